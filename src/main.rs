@@ -35,7 +35,12 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 const EXIT_CONFIG: u8 = 78;
 
 fn main() -> ExitCode {
-    let matches = cli::matches();
+    let code = run(&cli::matches());
+    stria_nvme::spdk::detach_all();
+    code
+}
+
+fn run(matches: &ArgMatches) -> ExitCode {
     let outcome = match matches.subcommand() {
         Some(("serve", flags)) => return exit(configured(flags).and_then(serve)),
         Some(("info", flags)) => configured(flags).and_then(|config| {
@@ -62,6 +67,7 @@ fn main() -> ExitCode {
         Some(("replace-volume", flags)) => {
             return exit(configured(flags).and_then(|config| replace(&config, flags)));
         }
+        Some(("devices", flags)) => cli::devices::run(flags).map(|text| show(text.trim_end())),
         Some(("inspect", flags)) => inspect(flags),
         Some((noun, flags)) if iam::flags::NOUNS.contains(&noun) => {
             iam::run(noun, flags).map(|text| show(text.trim_end())).map_err(|error| error.to_string())

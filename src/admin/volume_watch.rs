@@ -6,9 +6,9 @@
 //! thread and on blocking threads, which may hang on a drive.
 
 use std::{
-    fs::{File, Metadata, OpenOptions},
+    fs::Metadata,
     io,
-    os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt},
+    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     sync::{
         Arc,
@@ -18,7 +18,7 @@ use std::{
 };
 
 use stria_base::VolumeId;
-use stria_datadir::volumes::VolumePath;
+use stria_datadir::{DeviceReader, volumes::VolumePath};
 
 use crate::context::cores::Cores;
 
@@ -36,7 +36,7 @@ pub struct WatchedFile {
     /// Number of the volume; `None` for the metadata database.
     volume: Option<VolumeId>,
     path: PathBuf,
-    file: File,
+    reader: DeviceReader,
     /// Offsets that are read to see whether the drive still answers.
     probes: Vec<u64>,
     /// Free and total bytes of the file's file system at the last check; both 0 if unknown.
@@ -77,9 +77,13 @@ impl WatchedFile {
     }
 
     fn open(volume: Option<VolumeId>, path: PathBuf, probes: Vec<u64>) -> Option<Self> {
-        let direct = OpenOptions::new().read(true).custom_flags(libc::O_DIRECT).open(&path);
-        let file = direct.or_else(|_| File::open(&path)).ok()?;
-        let watched = Self { volume, path, file, probes, space: Default::default() };
+        let reader = DeviceReader::open(&path).ok()?;
+        if let DeviceReader::Nvme(namespace) = &reader
+            && let Err(error) = namespace.pin_label(stria_store::STORE_UUID_BYTES)
+        {
+            tracing::warn!(device = %path.display(), %error, "cannot read the store id; I/O will not resume after a lost connection");
+        }
+        let watched = Self { volume, path, reader, probes, space: Default::default() };
         watched.update_space();
         Some(watched)
     }
@@ -100,8 +104,10 @@ impl WatchedFile {
 
     /// Updates the file system statistics. They do not apply to a device.
     fn update_space(&self) {
-        let is_file = self.file.metadata().is_ok_and(|found| found.is_file());
-        if let (true, Ok((free, all))) = (is_file, stria_runtime::file_system_bytes(&self.file)) {
+        if let DeviceReader::File(file) = &self.reader
+            && file.metadata().is_ok_and(|found| found.is_file())
+            && let Ok((free, all)) = stria_runtime::file_system_bytes(file)
+        {
             self.space[0].store(free, Ordering::Relaxed);
             self.space[1].store(all, Ordering::Relaxed);
         }
@@ -110,7 +116,21 @@ impl WatchedFile {
     /// Checks the file; `None` if it is in place. Blocks for as long as the drive hangs.
     #[must_use]
     pub fn check(&self) -> Option<Loss> {
-        let open = self.file.metadata().ok()?;
+        if let Some(loss) = self.check_path() {
+            return Some(loss);
+        }
+        self.update_space();
+        let read = |at: &u64| self.reader.read_at(*at, BLOCK_BYTES);
+        let errors: Vec<io::Error> = self.probes.iter().filter_map(|at| read(at).err()).collect();
+        let is_dead = !errors.is_empty() && errors.len() == self.probes.len();
+        errors.into_iter().next().filter(|_| is_dead).map(Loss::Unreadable)
+    }
+
+    /// Checks that the path still leads to the open file. An NVMe namespace that has vanished fails
+    /// the probe reads instead.
+    fn check_path(&self) -> Option<Loss> {
+        let DeviceReader::File(file) = &self.reader else { return None };
+        let open = file.metadata().ok()?;
         if open.nlink() == 0 {
             return Some(Loss::Removed);
         }
@@ -118,16 +138,7 @@ impl WatchedFile {
             (there.dev(), there.ino()) == (open.dev(), open.ino())
                 || (there.rdev() != 0 && there.rdev() == open.rdev())
         };
-        if !std::fs::metadata(&self.path).is_ok_and(|there| is_same(&there)) {
-            return Some(Loss::Moved);
-        }
-        self.update_space();
-        let mut memory = vec![0; 2 * BLOCK_BYTES];
-        let start = memory.as_ptr().align_offset(BLOCK_BYTES);
-        let mut read = |at: &u64| self.file.read_exact_at(&mut memory[start..start + BLOCK_BYTES], *at);
-        let errors: Vec<io::Error> = self.probes.iter().filter_map(|at| read(at).err()).collect();
-        let is_dead = !errors.is_empty() && errors.len() == self.probes.len();
-        errors.into_iter().next().filter(|_| is_dead).map(Loss::Unreadable)
+        (!std::fs::metadata(&self.path).is_ok_and(|there| is_same(&there))).then_some(Loss::Moved)
     }
 
     /// Logs the loss and the remedy.
@@ -183,6 +194,8 @@ pub async fn run(watched: Arc<Vec<WatchedFile>>, cores: Cores, is_database_lost:
 
 #[cfg(test)]
 mod tests {
+    use std::fs::File;
+
     use super::*;
 
     #[test]

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use stria_base::{BucketId, VolumeId};
 use stria_datadir::volumes::{OpenError, VolumePath};
 use stria_engine::{codec, keys};
-use stria_host::{disk::FileDisk, env::LinuxEnv};
+use stria_host::{disk::LinuxDisk, env::LinuxEnv};
 use stria_node::hex;
 use stria_store::{
     BodyRef, CopyState, LogEntry, RowView, Segment, StoreError, VolumeHead, each_frame, probe_volume,
@@ -131,7 +131,7 @@ async fn show(
     env: &LinuxEnv,
     what: &Structure,
     heads: &[VolumeHead],
-    disks: Vec<(VolumeId, FileDisk)>,
+    disks: Vec<(VolumeId, LinuxDisk)>,
     paths: &[VolumePath],
     buckets: &BTreeMap<u64, String>,
 ) -> Result<Vec<Table>, OpenError> {
@@ -263,7 +263,7 @@ fn runs(heads: &[VolumeHead], paths: &[VolumePath]) -> Table {
 async fn log(
     env: &LinuxEnv,
     heads: &[VolumeHead],
-    disks: &[(VolumeId, FileDisk)],
+    disks: &[(VolumeId, LinuxDisk)],
 ) -> Result<Table, OpenError> {
     let columns = &["volume", "segment", "generation", "offset", "frame", "records", "bytes", "durable_upto"];
     let mut table = Table::new("log, oldest frame first", columns);
@@ -289,7 +289,7 @@ async fn log(
 async fn frame(
     env: &LinuxEnv,
     heads: &[VolumeHead],
-    disks: &[(VolumeId, FileDisk)],
+    disks: &[(VolumeId, LinuxDisk)],
     number: u64,
     buckets: &BTreeMap<u64, String>,
 ) -> Result<Vec<Table>, OpenError> {
@@ -329,7 +329,7 @@ fn uuid_of(heads: &[VolumeHead]) -> u128 {
 async fn extents(
     env: &LinuxEnv,
     heads: &[VolumeHead],
-    disks: Vec<(VolumeId, FileDisk)>,
+    disks: Vec<(VolumeId, LinuxDisk)>,
     buckets: &BTreeMap<u64, String>,
 ) -> Result<Table, OpenError> {
     let mut found = Vec::new();
@@ -366,7 +366,7 @@ async fn extents(
 async fn key_rows(
     env: &LinuxEnv,
     heads: &[VolumeHead],
-    disks: Vec<(VolumeId, FileDisk)>,
+    disks: Vec<(VolumeId, LinuxDisk)>,
     buckets: &BTreeMap<u64, String>,
     bucket: &str,
     key: &[u8],

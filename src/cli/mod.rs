@@ -6,6 +6,7 @@
 pub mod backup;
 pub mod bench;
 pub mod cluster;
+pub mod devices;
 pub mod fsck;
 pub mod iam;
 pub mod info;
@@ -57,7 +58,7 @@ fn advise(mut error: clap::Error, name: &str) -> clap::Error {
     // An argument without an option is probably the path of the data directory, except for commands
     // that take other arguments.
     let takes_others =
-        ["bench", "inspect", "options", "profile"].contains(&name) || iam::flags::NOUNS.contains(&name);
+        ["bench", "devices", "inspect", "options", "profile"].contains(&name) || iam::flags::NOUNS.contains(&name);
     let is_path = !given.starts_with('-') && !takes_others;
     if let Some(meant) = known.or_else(|| is_path.then(|| format!("--data {given}"))) {
         error.insert(ContextKind::SuggestedArg, ContextValue::String(meant));
@@ -81,6 +82,7 @@ pub fn command() -> Command {
             Command::new("info")
                 .about("Show the effective options, and the contents and health of the store"),
         ))
+        .subcommand(devices::command())
         .subcommand(top())
         .subcommand(bench::command())
         .subcommand(profile::command())
@@ -103,7 +105,9 @@ fn serve() -> Command {
     let about = "Run the S3 server; the first start creates the data directory and root credentials";
     let examples = "Examples:\n  \
                     stria serve --data /srv/stria\n  \
-                    stria serve --device /dev/nvme0n1 --device /dev/nvme1n1 --listen 0.0.0.0:9000";
+                    stria serve --device /dev/nvme0n1 --device /dev/nvme1n1 --listen 0.0.0.0:9000\n  \
+                    stria serve --device /dev/ng0n1          (NVMe passthrough)\n  \
+                    stria serve --device spdk:0000:01:00.0   (SPDK)";
     config::flags_command(Command::new("serve").about(about).after_help(examples), None)
 }
 

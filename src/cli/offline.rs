@@ -19,7 +19,7 @@ use stria_datadir::{
     volumes::{OpenError, VolumePath, open_disk},
 };
 use stria_engine::keys;
-use stria_host::{disk::FileDisk, env::LinuxEnv};
+use stria_host::{disk::LinuxDisk, env::LinuxEnv};
 use stria_meta::MetaStore;
 use stria_runtime::{CoreConfig, SlabConfig, run};
 use stria_store::{
@@ -119,7 +119,7 @@ pub fn hold_volumes(data: &Path) -> Result<Opened, ServeError> {
 /// When nothing at `path` holds a store, or the store cannot be read.
 pub fn open_read_only(path: &Path) -> Result<Opened, ServeError> {
     let kind = std::fs::metadata(path).map(|found| found.file_type());
-    if kind.is_ok_and(|kind| kind.is_file() || kind.is_block_device()) {
+    if stria_nvme::is_nvme_path(path) || kind.is_ok_and(|kind| kind.is_file() || kind.is_block_device()) {
         let volume =
             VolumePath { id: VolumeId(0), path: path.to_owned(), base_bytes: 0, bytes: None, new: None };
         return Ok(Opened {
@@ -175,7 +175,7 @@ pub fn on_core<T: 'static, F: Future<Output = Result<T, OpenError>> + 'static>(
 pub async fn open_disks(
     env: &LinuxEnv,
     paths: &[VolumePath],
-) -> Result<Vec<(VolumeId, FileDisk)>, OpenError> {
+) -> Result<Vec<(VolumeId, LinuxDisk)>, OpenError> {
     let mut disks = Vec::new();
     for path in paths {
         disks.push((path.id, open_disk(env, path).await?));
@@ -191,7 +191,7 @@ pub async fn open_disks(
 pub async fn write_index(
     env: &LinuxEnv,
     pg_count: u16,
-    disks: Vec<(VolumeId, FileDisk)>,
+    disks: Vec<(VolumeId, LinuxDisk)>,
     replayed: Replayed,
     accepted: &[u16],
 ) -> Result<(), OpenError> {

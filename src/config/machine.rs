@@ -75,14 +75,26 @@ pub fn limit_connections(config: &mut Config, volumes: usize) {
 /// Numbers of the CPUs on which this process may run, in order.
 pub fn cpus() -> Vec<usize> {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let list = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:")).unwrap_or("").trim();
+    let list = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:"));
+    parse_cpu_list(list.unwrap_or(""))
+}
+
+/// Numbers of the CPUs of a NUMA node, in order.
+pub fn cpus_of_node(node: u32) -> Vec<usize> {
+    parse_cpu_list(
+        &std::fs::read_to_string(format!("/sys/devices/system/node/node{node}/cpulist")).unwrap_or_default(),
+    )
+}
+
+/// Parses the kernel's list format, such as `0-3,8`.
+fn parse_cpu_list(list: &str) -> Vec<usize> {
     let range = |part: &str| -> Option<std::ops::RangeInclusive<usize>> {
         match part.split_once('-') {
             Some((first, last)) => Some(first.parse().ok()?..=last.parse().ok()?),
             None => part.parse().ok().map(|cpu| cpu..=cpu),
         }
     };
-    list.split(',').filter_map(range).flatten().collect()
+    list.trim().split(',').filter_map(range).flatten().collect()
 }
 
 fn mem_total_bytes(meminfo: &str) -> u64 {

@@ -114,7 +114,7 @@ pub const OPTIONS: &[OptionRow] = &[
             "PATH",
             Kind::Paths,
             "",
-            "Store objects on this raw block device instead of in the data directory; repeat for several devices",
+            "Store objects on this raw device instead of in the data directory: a block device, /dev/ngXnY for NVMe passthrough, or spdk:ADDRESS; repeat for several devices",
         )
     },
     row("listen", "ADDR", Kind::Address, "127.0.0.1:9000", "Address of the S3 port"),

@@ -4,6 +4,7 @@
 //! when it is new. Runs on the main thread.
 
 use std::{
+    collections::BTreeSet,
     io::IsTerminal,
     net::{SocketAddr, UdpSocket},
     path::Path,
@@ -58,12 +59,22 @@ impl Banner<'_> {
             print_size(config.memory_bytes),
             if uring { "io_uring" } else { "epoll" }
         ));
+        self.storage(print);
         print(&format!("  sync        {}", config.sync));
         self.recovered(print);
         self.notes(print);
         self.warnings(print);
         self.first_steps(&endpoint, print);
         print(&format!("  ready after {} ms; Ctrl-C stops", self.started.elapsed().as_millis()));
+    }
+
+    /// Prints the back ends of the volumes.
+    fn storage(&self, print: &mut dyn FnMut(&str)) {
+        let backends: BTreeSet<&str> =
+            self.ready.iter().filter_map(|core| core.disk_backend.as_deref()).collect();
+        for backend in backends {
+            print(&format!("  storage     {backend}"));
+        }
     }
 
     fn recovered(&self, print: &mut dyn FnMut(&str)) {

@@ -16,7 +16,7 @@ use std::{
 };
 
 use rustls::ServerConfig;
-use stria_base::CoreId;
+use stria_base::{CoreId, VolumeId};
 use stria_datadir::volumes::{OpenError, StoreFiles, VolumePath};
 use stria_engine::{Engine, EngineConfig, events::CountingSink};
 use stria_env::{
@@ -24,6 +24,7 @@ use stria_env::{
     sync::{Either, Notify, Sender, oneshot, race},
 };
 use stria_host::{
+    disk::LinuxDisk,
     env::{LinuxEnv, Router},
     net::TcpNet,
 };
@@ -92,6 +93,8 @@ pub struct Ready {
     pub report: ReplayReport,
     /// Whether I/O goes through io_uring.
     pub uring: bool,
+    /// The back end of this core's first volume; `None` if the volume is missing.
+    pub disk_backend: Option<String>,
     /// The method that makes log frames durable.
     pub flush_method: FlushMethod,
     /// Address on which the core serves S3.
@@ -280,12 +283,14 @@ async fn open_core(
     let opened = store.open(router, config.store_options(shares.store_index_bytes())).await?;
     let engine_config = EngineConfig { cache_bytes_max: shares.cache, index_bytes_max: shares.index };
     let events = CountingSink::default();
+    let disk_backend = opened.volumes.disk(VolumeId(env.core().0)).ok().map(LinuxDisk::describe);
     router.attach(Engine::new(opened.store, opened.volumes, engine_config, Box::new(events.clone())));
     // No bucket deletion is in progress yet, so there is nothing to purge.
     let _ = router.engine().set_bucket_states(&state.0.states);
     let mut how = Ready {
         report: opened.report,
         uring: !matches!(env.runtime().backend(), stria_runtime::ActiveBackend::Epoll),
+        disk_backend,
         flush_method: opened.flush_method,
         listen: config.listen,
         rows_are_local: opened.rows_are_local,

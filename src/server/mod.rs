@@ -19,7 +19,7 @@ use std::{
 use rustls::ServerConfig;
 use stria_base::{CoreId, Credentials};
 use stria_datadir::{
-    DataDir, DataDirError, SECRET_FILE, STORE_FORMAT, StoreRecord, VolumeRecord, devices,
+    DataDir, DataDirError, DeviceReader, SECRET_FILE, STORE_FORMAT, StoreRecord, VolumeRecord, devices,
     volumes::{OpenError, VolumePath},
 };
 use stria_meta::Consensus;
@@ -54,6 +54,7 @@ pub mod data_core;
 mod error;
 pub mod lifecycle;
 pub mod memory;
+mod numa;
 pub mod ports;
 mod store_layout;
 
@@ -264,7 +265,7 @@ pub(crate) fn wait_for_last_writes(volumes: &[VolumePath]) -> Result<(), ServeEr
 /// them.
 fn check_all_there(volumes: &[VolumePath], cores: u16) -> Result<(), ServeError> {
     for volume in volumes.iter().filter(|volume| !volume.is_new()) {
-        if let Err(error) = std::fs::File::open(&volume.path) {
+        if let Err(error) = DeviceReader::open(&volume.path) {
             let error = OpenError::Volume { path: volume.path.clone(), error };
             return Err(ServeError::Core { core: volume.id.owner(cores), error });
         }
@@ -405,8 +406,7 @@ fn check_fixed(config: &Config, record: &StoreRecord) -> Result<(), ServeError> 
     }
     let devices: Vec<_> =
         record.volumes.iter().filter(|volume| volume.bytes.is_some()).map(|v| &v.path).collect();
-    let same =
-        |device: &Path| devices.iter().any(|known| stria_datadir::same_file(device, known).unwrap_or(false));
+    let same = |device: &Path| devices.iter().any(|known| devices::same_device(device, known));
     if config.devices.iter().any(|device| !same(device)) {
         let made_with = if devices.is_empty() {
             "files in the data directory".to_owned()
@@ -507,7 +507,7 @@ fn start_cores(
     (shard_handle, links): (Option<ShardHandle>, Vec<InboxReceiver<OwnedFd>>),
 ) -> Result<Started, ServeError> {
     let uuid = u128::from_str_radix(&record.uuid, 16).unwrap_or_default();
-    let cpus = machine::cpus();
+    let cpus = numa::place_cores(config.cores, volumes);
     let (control, requests) = control_queue::channel(CONTROL_QUEUE);
     let (ready_sender, ready) = mpsc::channel();
     let mut inboxes = Vec::new();
@@ -518,7 +518,7 @@ fn start_cores(
         inboxes.push(sender);
         let start = Start {
             core: CoreId(i as u16),
-            pin_cpu: config.pin.then(|| cpus.get(i % cpus.len().max(1)).copied()).flatten(),
+            pin_cpu: cpus.get(i).copied().filter(|_| config.pin),
             config: config.clone(),
             shared: shared.clone(),
             identity: (uuid, record.pg_count),

@@ -1,10 +1,10 @@
 //! Finds the volumes of a store, and their segment geometry.
 
-use std::{os::unix::fs::FileExt, path::Path};
+use std::path::Path;
 
 use stria_base::{CoreId, VolumeId};
 use stria_datadir::{
-    DataDir, StoreRecord,
+    DataDir, DeviceReader, StoreRecord,
     volumes::{OpenError, VolumePath},
 };
 use stria_store::{Geometry, StoreError};
@@ -23,9 +23,8 @@ pub(super) fn geometry_for_new(paths: &[VolumePath], folder: &Path) -> Geometry 
 /// Reads the segment layout of a store's existing volumes. New volumes use the same layout.
 pub(crate) fn existing_geometry(kept: &[VolumePath]) -> Result<Geometry, ServeError> {
     let geometry = |volume: &VolumePath| {
-        let mut start = [0; 8192];
-        let read = std::fs::File::open(&volume.path)?.read_exact_at(&mut start, volume.base_bytes);
-        read.map(|()| stria_store::geometry_of(&start))
+        let start = DeviceReader::open(&volume.path)?.read_at(volume.base_bytes, 8192);
+        start.map(|start| stria_store::geometry_of(&start))
     };
     let mut found = kept.iter().map(|volume| (volume, geometry(volume)));
     let known = found.clone().find_map(|(_, geometry)| geometry.ok().flatten());
@@ -44,7 +43,10 @@ pub(crate) fn existing_geometry(kept: &[VolumePath]) -> Result<Geometry, ServeEr
 pub(super) fn volume_paths(record: &StoreRecord, directory: &Path) -> Vec<VolumePath> {
     let paths = record.volumes.iter().enumerate().map(|(i, volume)| VolumePath {
         id: VolumeId(i as u16),
-        path: if volume.path.is_absolute() { volume.path.clone() } else { directory.join(&volume.path) },
+        path: match stria_nvme::spdk::transport_id(&volume.path) {
+            Some(_) => volume.path.clone(),
+            None => directory.join(&volume.path),
+        },
         base_bytes: volume.base_bytes,
         bytes: volume.bytes,
         new: None,

@@ -1,19 +1,21 @@
-//! Checks raw block devices for a new store, and divides them among the cores.
+//! Checks raw devices for a new store, and divides them among the cores.
 //!
 //! A device is used only if the kernel is not using it and it has no known signature. Otherwise the
 //! error names the signature and the command that erases it. This module never writes to a device.
 //! It may block, so call it only at startup.
 
 use std::{
+    fmt::Display,
     fs::{File, OpenOptions},
     io,
-    os::unix::fs::{FileExt, FileTypeExt, OpenOptionsExt},
+    os::unix::fs::{FileTypeExt, OpenOptionsExt},
     path::{Path, PathBuf},
 };
 
 use stria_base::units::print_size;
+use stria_nvme::{Namespace, NvmeError, is_nvme_path, spdk, sysfs::BlockDevice};
 
-use crate::{VolumeRecord, same_file};
+use crate::{DeviceReader, VolumeRecord, same_file};
 
 /// Slice sizes are multiples of this many bytes. A slice then holds an integral number of segments
 /// and starts on an erase block boundary, whatever the erase block size.
@@ -80,7 +82,7 @@ const ZFS_RING: std::ops::Range<u64> = (128 << 10)..(256 << 10);
 #[derive(Debug, thiserror::Error)]
 pub enum DeviceError {
     /// The device cannot be opened or read.
-    #[error("cannot use {} as a device: {error}\nhint: use a block device that this user can read and write", path.display())]
+    #[error("cannot use {} as a device: {error}{}", path.display(), access_hint(error))]
     Io {
         /// Path of the device.
         path: PathBuf,
@@ -89,7 +91,7 @@ pub enum DeviceError {
         error: io::Error,
     },
     /// The path is not a block device.
-    #[error("{} is not a block device\nhint: set --device to a block device, or omit it to store objects in files", path.display())]
+    #[error("{} is not a block device\nhint: set --device to a block device, /dev/ngXnY or spdk:ADDRESS, or omit it to store objects in files", path.display())]
     NoBlockDevice {
         /// The path that was given for a device.
         path: PathBuf,
@@ -101,7 +103,7 @@ pub enum DeviceError {
         path: PathBuf,
     },
     /// The device has a known signature, such as that of a file system.
-    #[error("{path} contains {what}\nhint: if its data is no longer needed, erase the signature with: wipefs --all {path}", path = path.display())]
+    #[error("{} contains {what}\nhint: if its data is no longer needed, erase the signature with: {}", path.display(), erase_command(path, |device| format!("wipefs --all {device}")))]
     HasSignature {
         /// Path of the device.
         path: PathBuf,
@@ -109,7 +111,7 @@ pub enum DeviceError {
         what: &'static str,
     },
     /// The device holds a Stria volume.
-    #[error("{path} contains a volume of another store, or of one whose creation was interrupted\nhint: if its data is no longer needed, erase it with: dd if=/dev/zero of={path} bs=1M count={VOLUME_HEADER_MIB}", path = path.display())]
+    #[error("{} contains a volume of another store, or of one whose creation was interrupted\nhint: if its data is no longer needed, erase it with: {}", path.display(), erase_command(path, |device| format!("dd if=/dev/zero of={device} bs=1M count={VOLUME_HEADER_MIB} conv=fsync")))]
     OtherStore {
         /// Path of the device.
         path: PathBuf,
@@ -145,13 +147,16 @@ pub fn divide(devices: &[PathBuf], cores: u16) -> Result<Vec<VolumeRecord>, Devi
     let mut slices = Vec::new();
     for (i, given) in devices.iter().enumerate() {
         let failed = |error| DeviceError::Io { path: given.clone(), error };
-        if devices[..i].iter().any(|other| same_file(given, other).unwrap_or(false)) {
+        if devices[..i].iter().any(|other| same_device(given, other)) {
             return Err(DeviceError::Twice { path: given.clone() });
         }
         // Do not resolve symbolic links: names in /dev/disk/by-id are stable across reboots, their
         // targets are not.
-        let path = std::path::absolute(given).map_err(failed)?;
-        let bytes = check(&path)?;
+        let path = match spdk::transport_id(given) {
+            Some(_) => given.clone(),
+            None => std::path::absolute(given).map_err(failed)?,
+        };
+        let bytes = check_empty(&path)?;
         let slice = bytes / per_device / SLICE_ALIGN_BYTES * SLICE_ALIGN_BYTES;
         if slice < SLICE_BYTES_MIN {
             return Err(DeviceError::TooSmall { path, bytes, cores: per_device });
@@ -168,27 +173,70 @@ pub fn divide(devices: &[PathBuf], cores: u16) -> Result<Vec<VolumeRecord>, Devi
     Ok((0..per_device).flat_map(|nth| slices.iter().map(volume(nth))).collect())
 }
 
-/// Checks that a device is unused and has no known signature. Returns its size in bytes.
-fn check(path: &Path) -> Result<u64, DeviceError> {
-    let failed = |error| DeviceError::Io { path: path.to_owned(), error };
-    if !std::fs::metadata(path).map_err(failed)?.file_type().is_block_device() {
-        return Err(DeviceError::NoBlockDevice { path: path.to_owned() });
+/// Whether two paths name the same device, through any back end.
+#[must_use]
+pub fn same_device(a: &Path, b: &Path) -> bool {
+    if let (Some(a), Some(b)) = (spdk::transport_id(a), spdk::transport_id(b)) {
+        return spdk::same_namespace(a, b);
     }
-    // The device is opened exclusively: the kernel rejects that while a file system, swap, RAID or
-    // mapper holds it.
-    let opened = OpenOptions::new().read(true).write(true).custom_flags(libc::O_EXCL).open(path);
-    let device = match opened {
-        Ok(device) => device,
-        Err(error) if error.raw_os_error() == Some(libc::EBUSY) => {
-            return Err(DeviceError::InUse { path: path.to_owned() });
-        }
-        Err(error) => return Err(failed(error)),
+    let block_device = |path: &Path| match is_nvme_path(path) {
+        true => BlockDevice::of(path).map_or_else(|| path.to_owned(), |device| device.path()),
+        false => path.to_owned(),
     };
-    let bytes = io::Seek::seek(&mut &device, io::SeekFrom::End(0)).map_err(failed)?;
-    match identify(&device, bytes).map_err(failed)? {
+    same_file(&block_device(a), &block_device(b)).unwrap_or(false)
+}
+
+/// Checks that a device is unused and has no known signature, so that it may be overwritten.
+/// Returns its size in bytes.
+///
+/// # Errors
+/// See [`DeviceError`].
+pub fn check_empty(path: &Path) -> Result<u64, DeviceError> {
+    let failed = |error| DeviceError::Io { path: path.to_owned(), error };
+    let (bytes, block_device) = if is_nvme_path(path) {
+        let namespace = Namespace::open(path).map_err(failed)?;
+        namespace.check_usable().map_err(|error| failed(error.into()))?;
+        let block_device = BlockDevice::of(path).map(|device| device.path());
+        block_device.iter().try_for_each(|device| open_exclusively(device).map(drop))?;
+        (namespace.info().bytes, block_device)
+    } else if std::fs::metadata(path).map_err(failed)?.file_type().is_block_device() {
+        let bytes = io::Seek::seek(&mut open_exclusively(path)?, io::SeekFrom::End(0)).map_err(failed)?;
+        (bytes, Some(path.to_owned()))
+    } else {
+        return Err(DeviceError::NoBlockDevice { path: path.to_owned() });
+    };
+    // The errors name the block device, because `wipefs` and `dd` work only on that.
+    let path_to_erase = block_device.unwrap_or_else(|| path.to_owned());
+    match identify(&DeviceReader::open(path).map_err(failed)?, bytes).map_err(failed)? {
         None => Ok(bytes),
-        Some(Contents::Volume) => Err(DeviceError::OtherStore { path: path.to_owned() }),
-        Some(Contents::Foreign(what)) => Err(DeviceError::HasSignature { path: path.to_owned(), what }),
+        Some(Contents::Volume) => Err(DeviceError::OtherStore { path: path_to_erase }),
+        Some(Contents::Foreign(what)) => Err(DeviceError::HasSignature { path: path_to_erase, what }),
+    }
+}
+
+/// Opens a block device exclusively. The kernel rejects that while a file system, swap, RAID or
+/// mapper holds it.
+fn open_exclusively(path: &Path) -> Result<File, DeviceError> {
+    let opened = OpenOptions::new().read(true).write(true).custom_flags(libc::O_EXCL).open(path);
+    opened.map_err(|error| match error.raw_os_error() {
+        Some(libc::EBUSY) => DeviceError::InUse { path: path.to_owned() },
+        _ => DeviceError::Io { path: path.to_owned(), error },
+    })
+}
+
+/// Returns the hint for a device that cannot be opened, unless the error has its own.
+fn access_hint(error: &io::Error) -> &'static str {
+    match error.get_ref().is_some_and(|inner| inner.is::<NvmeError>()) {
+        true => "",
+        false => "\nhint: use a device that this user can read and write; `stria devices` lists them",
+    }
+}
+
+/// Formats the command that erases a device.
+fn erase_command(path: &Path, command: impl Fn(&dyn Display) -> String) -> String {
+    match spdk::transport_id(path) {
+        Some(_) => format!("{} (attach it to the kernel's NVMe driver first)", command(&"/dev/nvmeXnY")),
+        None => command(&path.display()),
     }
 }
 
@@ -199,9 +247,8 @@ enum Contents {
 }
 
 /// Identifies the contents of a device of `bytes` bytes; `None` if it has no known signature.
-fn identify(device: &File, bytes: u64) -> io::Result<Option<Contents>> {
-    let mut start = vec![0; bytes.min(ZFS_RING.end) as usize];
-    device.read_exact_at(&mut start, 0)?;
+fn identify(device: &DeviceReader, bytes: u64) -> io::Result<Option<Contents>> {
+    let start = device.read_at(0, (bytes.min(ZFS_RING.end) / 4096 * 4096) as usize)?;
     let is_at = |at: u64, magic: &[u8]| start.get(at as usize..).is_some_and(|rest| rest.starts_with(magic));
     if [0, 4096].into_iter().any(|at| is_at(at, VOLUME_MAGIC)) {
         return Ok(Some(Contents::Volume));
@@ -214,9 +261,7 @@ fn identify(device: &File, bytes: u64) -> io::Result<Option<Contents>> {
     }
     for (from_end, align) in RAID_AT_END {
         let Some(at) = bytes.checked_sub(*from_end).map(|at| at / align * align) else { continue };
-        let mut magic = [0; 4];
-        device.read_exact_at(&mut magic, at)?;
-        if magic == *b"\xfc\x4e\x2b\xa9" {
+        if device.read_at(at, 4096)?.starts_with(b"\xfc\x4e\x2b\xa9") {
             return Ok(Some(Contents::Foreign("a member of a RAID")));
         }
     }
@@ -225,6 +270,8 @@ fn identify(device: &File, bytes: u64) -> io::Result<Option<Contents>> {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::FileExt;
+
     use super::*;
 
     /// Identifies a zeroed device of `bytes` bytes with `pieces` written at their offsets.
@@ -234,7 +281,7 @@ mod tests {
         for (at, piece) in pieces {
             file.write_all_at(piece, *at).expect("written");
         }
-        identify(&file, bytes).expect("read")
+        identify(&DeviceReader::File(file), bytes).expect("read")
     }
 
     #[test]

@@ -19,6 +19,7 @@
 
 pub mod devices;
 mod error;
+mod reader;
 pub mod volumes;
 
 use std::{
@@ -36,6 +37,7 @@ use stria_sse::RootKeys;
 use zeroize::Zeroizing;
 
 pub use error::DataDirError;
+pub use reader::DeviceReader;
 
 /// Name of the marker file of an incomplete backup.
 pub const INCOMPLETE: &str = "backup-is-incomplete";

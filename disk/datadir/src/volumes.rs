@@ -5,10 +5,11 @@ use std::{io, os::unix::fs::MetadataExt, path::PathBuf};
 use stria_base::{MIB, VolumeId};
 use stria_env::Env;
 use stria_host::{
-    disk::{DiskOptions, FileDisk},
+    disk::{DiskOptions, LinuxDisk},
     env::{LinuxEnv, Router},
 };
 use stria_node::{Drives, FlushChoice, Opened, Plan, PlannedVolume, StartError};
+use stria_nvme::NvmeError;
 use stria_store::{FlushMethod, Geometry, StoreConfig, StoreError, SyncPolicy};
 
 /// Number of log bytes per core after which a checkpoint is due: about a second of replay.
@@ -40,9 +41,9 @@ impl VolumePath {
         self.new.is_some()
     }
 
-    async fn open(&self, env: &LinuxEnv) -> io::Result<FileDisk> {
+    async fn open(&self, env: &LinuxEnv) -> io::Result<LinuxDisk> {
         let options = DiskOptions { create: self.is_new() && self.bytes.is_none(), durable: None };
-        let disk = FileDisk::open(env, &self.path, options).await?;
+        let disk = LinuxDisk::open(env, &self.path, options).await?;
         Ok(match self.bytes {
             Some(bytes) => disk.slice(self.base_bytes, bytes),
             None => disk,
@@ -124,6 +125,7 @@ fn volume_hint(error: &io::Error) -> String {
     const REPLACE: &str =
         "if the drive has failed permanently, see `stria replace-volume`; in a cluster, replace the node";
     match error.kind() {
+        _ if error.get_ref().is_some_and(|inner| inner.is::<NvmeError>()) => String::new(),
         io::ErrorKind::NotFound => {
             format!("\nhint: if a drive is missing, attach it and start again; {REPLACE}")
         }
@@ -224,8 +226,8 @@ struct VolumePaths<'a> {
     paths: &'a [VolumePath],
 }
 
-impl Drives<FileDisk> for VolumePaths<'_> {
-    async fn open(&self, volume: VolumeId) -> io::Result<FileDisk> {
+impl Drives<LinuxDisk> for VolumePaths<'_> {
+    async fn open(&self, volume: VolumeId) -> io::Result<LinuxDisk> {
         let path = self.paths.iter().find(|path| path.id == volume).ok_or(io::ErrorKind::NotFound)?;
         let disk = path.open(self.env).await?;
         if !path.is_new() && path.bytes.is_none() && volume.owner(self.cores) == self.env.core() {
@@ -241,7 +243,7 @@ impl Drives<FileDisk> for VolumePaths<'_> {
 ///
 /// # Errors
 /// [`OpenError::Volume`].
-pub async fn open_disk(env: &LinuxEnv, path: &VolumePath) -> Result<FileDisk, OpenError> {
+pub async fn open_disk(env: &LinuxEnv, path: &VolumePath) -> Result<LinuxDisk, OpenError> {
     path.open(env).await.map_err(|error| OpenError::Volume { path: path.path.clone(), error })
 }
 

@@ -79,6 +79,12 @@ pub trait Disk: Clone + 'static {
     /// of them are durable, and a second flush proves nothing, so the caller must treat the volume
     /// as failed.
     fn flush(&self) -> impl Future<Output = io::Result<()>> + 'static;
+    /// Whether [`Disk::discard`] has an effect.
+    fn supports_discard(&self) -> bool;
+    /// Tells the device that `offset..offset + bytes` is unused, so that flash need not preserve
+    /// it. This acts like a write of arbitrary bytes: the range must not be written again before the
+    /// call has completed.
+    fn discard(&self, offset: u64, bytes: u64) -> impl Future<Output = io::Result<()>> + 'static;
     /// Current length of the volume in bytes.
     fn len_bytes(&self) -> u64;
     /// Makes the volume at least `bytes` long, the new range reading as zeros. Storage is reserved:

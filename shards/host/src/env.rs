@@ -7,7 +7,7 @@ use stria_base::CoreId;
 use stria_env::Env;
 use stria_runtime::{Core, MeshPort, SlabBuf};
 
-use crate::{disk::FileDisk, net::TcpNet, phases::Stopwatch};
+use crate::{disk::LinuxDisk, net::TcpNet, phases::Stopwatch};
 
 /// Runs calls on the engines of all cores.
 pub type Router = stria_pg::Router<LinuxEnv>;
@@ -43,7 +43,7 @@ impl LinuxEnv {
 
 impl Env for LinuxEnv {
     type Buf = SlabBuf;
-    type Disk = FileDisk;
+    type Disk = LinuxDisk;
     type Net = TcpNet;
     type Port<M: Send + 'static> = MeshPort<M>;
 

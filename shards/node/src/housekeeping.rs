@@ -1,5 +1,6 @@
 //! Small periodic tasks of one core: returning freed extents to the cores that own them, expiring
-//! backup holds, paging PGs back into memory, and logging changes in the health of the store.
+//! backup holds, paging PGs back into memory, discarding freed space, and logging changes in the
+//! health of the store.
 
 use std::collections::BTreeMap;
 
@@ -56,7 +57,8 @@ impl<E: Env> Job for HousekeepingJob<E> {
         {
             return Err(format!("cannot load the index of placement group {}: {error}", pg.0).into());
         }
-        Ok(())
+        let discarded = store.discard_free_space().await;
+        Ok(discarded.map(drop)?)
     }
 }
 

@@ -11,7 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use stria_datadir::volumes::VolumePath;
+use stria_datadir::{DeviceReader, volumes::VolumePath};
 use stria_store::VolumeImage;
 
 use super::{BackupError, lease::Lease, of};
@@ -69,7 +69,7 @@ impl Copier {
         to: &Path,
         lease: Option<&Lease>,
     ) -> Result<(), BackupError> {
-        let from = open(&path.path).map_err(of(&path.path))?;
+        let from = DeviceReader::open(&path.path).map_err(of(&path.path))?;
         let copy = OpenOptions::new().write(true).create_new(true).mode(0o600).open(to).map_err(of(to))?;
         copy.set_len(image.bytes).map_err(of(to))?;
         for (at, bytes) in &image.header {
@@ -82,7 +82,7 @@ impl Copier {
             let end = first + bytes;
             for at in (*first..end).step_by(PIECE_BYTES) {
                 let piece = &mut memory[start..start + PIECE_BYTES.min((end - at) as usize)];
-                let read = |block: &mut [u8], at| from.read_exact_at(block, path.base_bytes + at);
+                let read = |block: &mut [u8], at| from.read_aligned(block, path.base_bytes + at);
                 self.unreadable_bytes += read_piece(read, piece, at).map_err(of(&path.path))?;
                 write_piece(&copy, piece, at).map_err(of(to))?;
                 self.bytes += piece.len() as u64;
@@ -103,19 +103,6 @@ impl Copier {
         let due = Duration::from_secs_f64(self.bytes as f64 / rate as f64);
         thread::sleep(due.saturating_sub(self.begun.elapsed()));
     }
-}
-
-/// Opens a volume for reading without the page cache, because a copy would push out pages that the
-/// server needs. Where the file system rejects that, the page cache is used.
-fn open(path: &Path) -> io::Result<File> {
-    let direct = OpenOptions::new().read(true).custom_flags(libc::O_DIRECT).open(path);
-    let mut memory = vec![0; 2 * BLOCK_BYTES];
-    let start = memory.as_ptr().align_offset(BLOCK_BYTES);
-    let works = |file: &File| {
-        let read = file.read_at(&mut memory[start..start + BLOCK_BYTES], 0);
-        !read.is_err_and(|error| error.kind() == io::ErrorKind::InvalidInput)
-    };
-    direct.ok().filter(works).map_or_else(|| File::open(path), Ok)
 }
 
 /// Fills `piece` with the bytes from `at` on. What the drive cannot read is filled with zeros;

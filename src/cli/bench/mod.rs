@@ -1,5 +1,6 @@
 //! `stria bench`: the flags and output of the benchmarks. The crate `stria-bench` does the work.
 
+mod drive;
 mod flags;
 mod report;
 mod s3;
@@ -25,11 +26,12 @@ pub fn command() -> Command {
                  stria bench mixed --endpoint https://s3.example.com --compare baseline.json\n\n\
                  Exit codes: 0 success; 1 regression; 2 could not run; 3 failed operations or wrong data; 130 interrupted";
     Command::new("bench")
-        .about("Measure the throughput and latency of Stria or any other S3 server")
+        .about("Measure the throughput and latency of Stria, any other S3 server, or a drive")
         .after_help(notes)
         .subcommand_required(true)
         .arg_required_else_help(true)
         .subcommands(s3::commands())
+        .subcommand(drive::command())
         .subcommand(report::command())
 }
 
@@ -37,6 +39,7 @@ pub fn command() -> Command {
 #[must_use]
 pub fn run(flags: &ArgMatches) -> ExitCode {
     let outcome = match flags.subcommand().expect("clap demands a subcommand") {
+        ("drive", flags) => drive::run(flags),
         ("report", flags) => report::run(flags),
         (name, flags) => s3::run(name, flags),
     };

@@ -4,6 +4,7 @@ pub mod admin_access;
 pub mod audit_log;
 pub mod backup;
 pub mod bench;
+pub mod devices;
 pub mod formats;
 pub mod fsck;
 pub mod lost_volume;

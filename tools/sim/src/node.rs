@@ -170,13 +170,14 @@ impl Node {
         panic!("maintenance never finishes");
     }
 
-    /// Compacts one log segment or, if none is worth it, empties extent segments, as the product
-    /// does. Returns whether a segment was freed.
+    /// Discards freed space. Then compacts one log segment or, if none is worth it, empties extent
+    /// segments, as the product does. Returns whether a segment was freed.
     ///
     /// # Errors
     /// An error of any core.
     pub async fn compact(&self, core: usize) -> Result<bool, StoreError> {
         let owner = &self.stores[core];
+        owner.discard_free_space().await?;
         match owner.compaction_candidate() {
             Some(segment) => self.run_compaction(core, segment).await,
             None => owner.defragment().await,

@@ -1,5 +1,5 @@
-//! Background maintenance of a store: checkpoints, log compaction, defragmentation, scrubbing and
-//! backup holds.
+//! Background maintenance of a store: checkpoints, log compaction, defragmentation, discards,
+//! scrubbing and backup holds.
 //!
 //! Maintenance goes through the same log and index as client operations, and yields to them.
 
@@ -9,6 +9,7 @@ pub(crate) mod compaction;
 mod compaction_policy;
 pub(crate) mod compaction_salvage;
 pub(crate) mod defrag;
+mod discard;
 pub(crate) mod scrub;
 mod scrub_deep;
 pub(crate) mod scrub_header;

@@ -8,6 +8,7 @@ pub(crate) mod blocks;
 pub(crate) mod body;
 pub(crate) mod checksums;
 pub(crate) mod defrag;
+pub(crate) mod discard;
 pub(crate) mod headroom;
 pub(crate) mod io;
 pub(crate) mod map;

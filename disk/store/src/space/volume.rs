@@ -22,6 +22,7 @@ use crate::{
         alloc::Allocator,
         backup_hold::BackupHold,
         defrag::DefragState,
+        discard::PendingDiscards,
         io::{wait_for_buf, write_padded, write_superblock},
         map::{DeviceMap, Geometry, OpenSegment, RESERVED_LOG_SEGMENTS, SEGMENTS_MAX, SLOT_OFFSETS, Segment},
         superblock::{HEADER_BYTES, VolumeInfo},
@@ -66,6 +67,8 @@ pub struct Volume<E: Env> {
     /// Space freed during a running backup, which is withheld from allocation. `None` if no backup
     /// is running.
     pub(crate) backup_hold: RefCell<Option<BackupHold>>,
+    /// Freed space that the drive has not been told about; `None` if it does not support discards.
+    pub(crate) discards: Option<RefCell<PendingDiscards>>,
     /// The total size of the live runs on this volume, in bytes.
     pub(crate) run_bytes: Cell<u64>,
     /// Whether rows of lost runs exist only in the log. Startup then replays the entire log until a
@@ -90,6 +93,7 @@ impl<E: Env> Volume<E> {
                 alloc.free(geometry.offset(segment as u32), geometry.segment_bytes());
             }
         }
+        let supports_discard = volumes.disk(info.identity.volume).is_ok_and(Disk::supports_discard);
         Self {
             id: info.identity.volume,
             uuid: info.identity.store_uuid,
@@ -106,6 +110,7 @@ impl<E: Env> Volume<E> {
             withdrawn: RefCell::default(),
             defrag: RefCell::default(),
             backup_hold: RefCell::default(),
+            discards: supports_discard.then(RefCell::default),
             run_bytes: Cell::new(0),
             needs_full_replay: Cell::new(false),
             cannot_grow: Cell::new(false),
@@ -157,6 +162,11 @@ impl<E: Env> Volume<E> {
     /// The device map as it is on disk.
     pub(crate) fn map(&self) -> DeviceMap {
         self.map.borrow().clone()
+    }
+
+    /// The current use of a segment.
+    pub(crate) fn segment(&self, segment: u32) -> Segment {
+        self.map.borrow().segments[segment as usize]
     }
 
     /// Waits until the device map is not being written. No write of the map begins while the caller
@@ -367,6 +377,9 @@ impl<E: Env> Volume<E> {
         for extent in extents.iter().filter(|extent| self.volumes.is_healthy(extent)) {
             assert_eq!(extent.volume, self.id);
             defrag.free(&mut self.alloc.borrow_mut(), self.geometry, extent.offset, u64::from(extent.bytes));
+            if let Some(discards) = &self.discards {
+                discards.borrow_mut().add_extent(extent.offset, u64::from(extent.bytes));
+            }
         }
     }
 
@@ -508,6 +521,9 @@ impl<E: Env> Volume<E> {
         next.generation_floor = next.generation_high();
         next.segments[segment as usize] = Segment::Free;
         self.write_map(next).await?;
+        if let Some(discards) = &self.discards {
+            discards.borrow_mut().add_log_segment(segment);
+        }
         Ok(true)
     }
 

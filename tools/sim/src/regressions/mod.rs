@@ -7,6 +7,7 @@ mod backfill;
 mod backup_hold;
 mod compaction;
 mod defrag;
+mod discard;
 mod early_reads;
 mod expiration;
 mod paging;

@@ -92,6 +92,9 @@ pub fn run(seed: u64, ops: u64) -> Outcome {
         starts: Starts::default(),
         traffic: Rc::default(),
     };
+    if seed.is_multiple_of(2) {
+        machine.disks.iter().for_each(|disk| disk.enable_discard(0));
+    }
     let mut run = Run { machine, plan, model: Rc::default(), outcome: Outcome::default() };
     run.model.borrow_mut().is_held_back = run.plan.holds_commits;
     let mut cores = run.plan.cores;

@@ -120,8 +120,14 @@ impl SimDisk {
             superblock_writes: 0,
             flushes: 0,
             failed_flushes: 0,
+            discard_ns: None,
         };
         Self { world, id, media: Rc::new(RefCell::new(media)), seen_failed: Rc::default(), recorder: None }
+    }
+
+    /// Makes the drive support discards, which take `ns` nanoseconds.
+    pub fn enable_discard(&self, ns: u64) {
+        self.media.borrow_mut().discard_ns = Some(ns);
     }
 
     /// A volume with content, watched by `recorder` if there is one.
@@ -450,6 +456,22 @@ impl Disk for SimDisk {
                 disk.snap();
             }
             disk.media.borrow_mut().flush_numbers(&covered);
+            Ok(())
+        }
+    }
+
+    fn supports_discard(&self) -> bool {
+        self.media.borrow().discard_ns.is_some()
+    }
+
+    fn discard(&self, offset: u64, bytes: u64) -> impl Future<Output = io::Result<()>> + 'static {
+        check_aligned(offset, bytes as usize);
+        let (disk, ns) = (self.clone(), self.media.borrow().discard_ns.unwrap_or(0));
+        async move {
+            if ns > 0 {
+                disk.world.sleep_until(disk.world.now_ns() + ns).await;
+            }
+            disk.media.borrow_mut().discard(offset, bytes);
             Ok(())
         }
     }

@@ -40,6 +40,8 @@ pub struct Media {
     pub superblock_writes: u64,
     pub flushes: u64,
     pub failed_flushes: u64,
+    /// How long a discard takes, in nanoseconds; `None` if the drive does not support discards.
+    pub discard_ns: Option<u64>,
 }
 
 impl Media {
@@ -49,6 +51,12 @@ impl Media {
         for (slot, page) in self.pages[first..].iter_mut().zip(pages) {
             *slot = Some(page.clone());
         }
+    }
+
+    /// Replaces a range with garbage, durably: the worst that a discard can do.
+    pub fn discard(&mut self, offset: u64, bytes: u64) {
+        let garbage = vec![Rc::new([0xdd; PAGE_BYTES]); page_of(bytes)];
+        self.put_durable(self.next_number, offset, &garbage);
     }
 
     fn reach(&mut self, pages: usize) {

@@ -1,0 +1,374 @@
+//! Implements `Disk` for files, block devices and NVMe namespaces.
+//!
+//! The path of a volume selects its back end when the volume is opened:
+//!
+//! | Path | Back end |
+//! |---|---|
+//! | a file, or a block device | the core's main ring, or epoll's thread pool |
+//! | a block device with poll queues | the core's polled device ring |
+//! | `/dev/ngXnY` | NVMe commands on the core's device ring |
+//! | `spdk:<transport id>` | the core's SPDK queue pair |
+
+mod file;
+
+use std::{future::Future, io, path::Path, rc::Rc};
+
+use stria_env::{Disk, Durability, disk::BLOCK_BYTES};
+use stria_nvme::{Drive, Namespace, WriteCache, is_nvme_path, sysfs::BlockDevice};
+use stria_runtime::{ActiveBackend, Core, SlabBuf};
+
+use self::file::FileVolume;
+pub use crate::volume_file::Caching;
+use crate::{
+    env::LinuxEnv,
+    io_queue::{IoKind, IoQueue, IoStats},
+    volume_file,
+};
+
+/// How a volume is opened.
+#[derive(Clone, Copy, Debug)]
+pub struct DiskOptions {
+    /// Whether a missing file is created.
+    pub create: bool,
+    /// How writes are made durable; `None` chooses by the device's write cache settings in sysfs.
+    pub durable: Option<DurableMethod>,
+}
+
+/// The system calls that make one write durable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DurableMethod {
+    /// A write with `RWF_DSYNC`. Best if the device supports FUA or has no volatile cache.
+    Dsync,
+    /// A write followed by a cache flush. Best if the device has to flush its cache anyway.
+    WriteFlush,
+}
+
+enum Backend {
+    File(FileVolume),
+    /// A device with a queue of its own, and its capacity in bytes.
+    Drive(Drive, u64),
+}
+
+impl Backend {
+    async fn open(core: &Core, path: &Path, options: DiskOptions) -> io::Result<Self> {
+        if is_nvme_path(path) {
+            let namespace = Namespace::open(path)?;
+            let bytes = namespace.info().bytes / BLOCK_BYTES * BLOCK_BYTES;
+            return Ok(Self::Drive(Drive::nvme(core, namespace)?, bytes));
+        }
+        let (file, caching) = volume_file::open(core, path, options.create).await?;
+        // The lock tells the next process that our writes may still be in flight (see the server's
+        // `wait_for_last_writes`). File systems without `flock` do not get this protection.
+        let _ = file.lock_shared();
+        let device = BlockDevice::of(path);
+        // An unknown device gets a flush, which is always safe.
+        let durable = options.durable.unwrap_or(match &device {
+            Some(device) if device.has_durable_writes() => DurableMethod::Dsync,
+            _ => DurableMethod::WriteFlush,
+        });
+        let can_poll = caching == Caching::Direct && core.backend() != ActiveBackend::Epoll;
+        if can_poll
+            && file.is_device()?
+            && let Some(transfer_bytes) = device.and_then(|device| device.polled_transfer_bytes_max())
+        {
+            let bytes = file.len_bytes()? / BLOCK_BYTES * BLOCK_BYTES;
+            return Ok(Self::Drive(
+                Drive::polled_block(core, file, transfer_bytes, durable == DurableMethod::Dsync)?,
+                bytes,
+            ));
+        }
+        Ok(Self::File(FileVolume::new(file, caching, durable)?))
+    }
+}
+
+struct Volume {
+    backend: Backend,
+    queue: IoQueue,
+}
+
+/// A volume: a file, a device, or a slice of a device.
+#[derive(Clone)]
+pub struct LinuxDisk {
+    volume: Rc<Volume>,
+    slice: Slice,
+}
+
+/// The byte range of a device that a volume occupies.
+#[derive(Clone, Copy)]
+struct Slice {
+    base: u64,
+    /// Length in bytes; `None` for an entire file or device. Only a file can grow.
+    bytes: Option<u64>,
+}
+
+impl Slice {
+    const WHOLE: Self = Self { base: 0, bytes: None };
+
+    /// Translates a volume offset into an offset in the file or device.
+    ///
+    /// # Panics
+    /// If the range extends past the slice, where it would hit another volume.
+    fn place(self, offset: u64, bytes: usize) -> u64 {
+        check_range(offset, bytes);
+        assert!(
+            self.bytes.is_none_or(|end| offset + bytes as u64 <= end),
+            "{bytes} bytes at {offset} extend past the volume"
+        );
+        self.base + offset
+    }
+}
+
+fn check_range(offset: u64, bytes: usize) {
+    assert!(
+        offset.is_multiple_of(BLOCK_BYTES) && (bytes as u64).is_multiple_of(BLOCK_BYTES),
+        "{bytes} bytes at {offset} are not block-aligned"
+    );
+}
+
+impl LinuxDisk {
+    /// Opens a volume and probes what its device supports. May block, so call it only at startup.
+    ///
+    /// # Errors
+    /// If the file or device cannot be opened or inspected.
+    pub async fn open(env: &LinuxEnv, path: &Path, options: DiskOptions) -> io::Result<Self> {
+        let backend = Backend::open(env.runtime(), path, options).await?;
+        let volume = Rc::new(Volume { backend, queue: IoQueue::new(env.runtime().clone()) });
+        Ok(Self { volume, slice: Slice::WHOLE })
+    }
+
+    /// Returns the fixed-size volume that occupies `bytes` bytes of this device, starting at
+    /// `base`. Both must be multiples of 4 KiB.
+    #[must_use]
+    pub fn slice(&self, base: u64, bytes: u64) -> Self {
+        Self { volume: self.volume.clone(), slice: Slice { base, bytes: Some(bytes) } }
+    }
+
+    /// Returns the file of a volume that can grow.
+    fn growable_file(&self) -> Option<&FileVolume> {
+        match &self.volume.backend {
+            Backend::File(file) if !file.is_device && self.slice.bytes.is_none() => Some(file),
+            _ => None,
+        }
+    }
+
+    /// Allocates storage for the holes in this volume's file, which total `bytes` bytes. Copied
+    /// files often have holes, and the log needs its free segments to be writable even if other
+    /// programs fill the file system. Does nothing if there is not enough space for all holes.
+    pub async fn fill_holes(&self, bytes: u64) {
+        if let Some(file) = self.growable_file() {
+            file.fill_holes(bytes).await;
+        }
+    }
+
+    /// Describes the back end for an operator, for example "NVMe passthrough, polled, FUA".
+    #[must_use]
+    pub fn describe(&self) -> String {
+        let namespace = match &self.volume.backend {
+            Backend::File(file) => return file.describe().to_owned(),
+            Backend::Drive(drive, _) => drive.namespace(),
+        };
+        let Some(namespace) = namespace else { return "block device, polled".to_owned() };
+        let driver = match (namespace.uses_spdk(), namespace.controller().is_fabrics) {
+            (true, true) => "SPDK, NVMe over Fabrics",
+            (true, false) => "SPDK, PCIe",
+            (false, _) => "NVMe passthrough",
+        };
+        let completion = if namespace.is_polled() { "polled" } else { "interrupts" };
+        let durability = match namespace.write_cache() {
+            WriteCache::Absent => "no volatile cache",
+            WriteCache::Fua => "FUA",
+            WriteCache::FlushOnly => "flush",
+            WriteCache::Remote => "write-through",
+        };
+        format!("{driver}, {completion}, {durability}")
+    }
+
+    /// The counters of this core's I/O to this volume.
+    #[must_use]
+    pub fn io_stats(&self) -> IoStats {
+        self.volume.queue.stats()
+    }
+}
+
+impl Disk for LinuxDisk {
+    type Buf = SlabBuf;
+
+    fn read(&self, offset: u64, buf: SlabBuf) -> impl Future<Output = (io::Result<()>, SlabBuf)> + 'static {
+        let (volume, offset) = (self.volume.clone(), self.slice.place(offset, buf.len()));
+        self.volume.queue.count(IoKind::Read, buf.len(), async move {
+            match &volume.backend {
+                Backend::File(file) => file.read(offset, buf).await,
+                Backend::Drive(drive, _) => drive.read(offset, buf).await,
+            }
+        })
+    }
+
+    fn write(
+        &self,
+        offset: u64,
+        buf: SlabBuf,
+        durability: Durability,
+    ) -> impl Future<Output = (io::Result<()>, SlabBuf)> + 'static {
+        let (volume, offset) = (self.volume.clone(), self.slice.place(offset, buf.len()));
+        self.volume.queue.count(IoKind::Write, buf.len(), async move {
+            match &volume.backend {
+                Backend::File(file) => file.write(offset, buf, durability).await,
+                Backend::Drive(drive, _) => drive.write(offset, buf, durability).await,
+            }
+        })
+    }
+
+    fn flush(&self) -> impl Future<Output = io::Result<()>> + 'static {
+        let volume = self.volume.clone();
+        self.volume.queue.count(IoKind::Flush, 0, async move {
+            match &volume.backend {
+                Backend::File(file) => file.flush().await,
+                Backend::Drive(drive, _) => drive.flush().await,
+            }
+        })
+    }
+
+    fn supports_discard(&self) -> bool {
+        matches!(&self.volume.backend, Backend::Drive(drive, _) if drive.supports_deallocate())
+    }
+
+    fn discard(&self, offset: u64, bytes: u64) -> impl Future<Output = io::Result<()>> + 'static {
+        let (volume, offset) = (self.volume.clone(), self.slice.place(offset, bytes as usize));
+        async move {
+            match &volume.backend {
+                Backend::File(_) => Ok(()),
+                Backend::Drive(drive, _) => drive.deallocate(offset, bytes).await,
+            }
+        }
+    }
+
+    fn len_bytes(&self) -> u64 {
+        self.slice.bytes.unwrap_or_else(|| match &self.volume.backend {
+            Backend::File(file) => file.len_bytes(),
+            Backend::Drive(_, bytes) => *bytes,
+        })
+    }
+
+    fn grow(&self, bytes: u64) -> impl Future<Output = io::Result<()>> + 'static {
+        let disk = self.clone();
+        async move {
+            match disk.growable_file() {
+                Some(file) => file.grow(bytes).await,
+                None if bytes <= disk.len_bytes() => Ok(()),
+                None => Err(io::ErrorKind::StorageFull.into()),
+            }
+        }
+    }
+
+    fn prepare(&self, offset: u64, bytes: u64) -> impl Future<Output = io::Result<()>> + 'static {
+        let (volume, offset) = (self.volume.clone(), self.slice.place(offset, bytes as usize));
+        async move {
+            match &volume.backend {
+                Backend::File(file) if !file.is_device => file.prepare(offset, bytes).await,
+                _ => Ok(()),
+            }
+        }
+    }
+
+    fn len_bytes_max(&self) -> u64 {
+        self.growable_file().map_or_else(|| self.len_bytes(), FileVolume::len_bytes_max)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use stria_base::CoreId;
+    use stria_env::Env;
+    use stria_runtime::{Backend, CoreConfig, run};
+
+    fn on_each_backend<F: Future<Output = ()>>(test: impl Fn(LinuxEnv) -> F) {
+        for backend in [Backend::Auto, Backend::Epoll] {
+            let config = CoreConfig { backend, ..CoreConfig::new(CoreId(0)) };
+            run(config, async |core| test(LinuxEnv::new(core)).await).expect("the core runs");
+        }
+    }
+
+    fn scratch(name: &str) -> std::path::PathBuf {
+        std::env::temp_dir().join(format!("stria-file-disk-{}-{name}", std::process::id()))
+    }
+
+    const NEW: DiskOptions = DiskOptions { create: true, durable: None };
+
+    #[test]
+    fn a_volume_grows_reads_zeros_and_keeps_what_is_written() {
+        let path = scratch("volume");
+        on_each_backend(|env| {
+            let path = path.clone();
+            async move {
+                let disk = LinuxDisk::open(&env, &path, NEW).await.expect("opened");
+                assert_eq!(disk.len_bytes(), 0);
+                disk.grow(3 << 20).await.expect("grown");
+                disk.grow(1 << 20).await.expect("never shrinks");
+                assert_eq!(disk.len_bytes(), 3 << 20);
+                for (offset, durability) in [(8_192, Durability::Cached), (1 << 20, Durability::Durable)] {
+                    let mut buf = env.buf(8_192).expect("room");
+                    buf.fill(0xa5);
+                    disk.write(offset, buf, durability).await.0.expect("written");
+                }
+                disk.flush().await.expect("flushed");
+                drop(disk);
+                let disk = LinuxDisk::open(&env, &path, NEW).await.expect("opened again");
+                assert_eq!(disk.len_bytes(), 3 << 20);
+                let (read, buf) = disk.read(4_096, env.buf(1 << 20).expect("room")).await;
+                read.expect("read");
+                let ones = buf.iter().filter(|&&byte| byte == 0xa5).count();
+                let zeros = buf.iter().filter(|&&byte| byte == 0).count();
+                assert_eq!((ones, zeros), (8_192 + 4_096, (1 << 20) - 8_192 - 4_096));
+                let (read, _) = disk.read(3 << 20, env.buf(4_096).expect("room")).await;
+                assert_eq!(read.expect_err("the end").kind(), io::ErrorKind::UnexpectedEof);
+                std::fs::remove_file(&path).expect("removed");
+            }
+        });
+    }
+
+    #[test]
+    fn growth_beyond_the_file_system_is_refused() {
+        let path = scratch("full");
+        on_each_backend(|env| {
+            let path = path.clone();
+            async move {
+                let disk = LinuxDisk::open(&env, &path, NEW).await.expect("opened");
+                let max = disk.len_bytes_max();
+                let (free, total) = stria_runtime::file_system_bytes(
+                    &std::fs::OpenOptions::new().read(true).open(&path).expect("opened"),
+                )
+                .expect("known");
+                assert!(max <= free && max + total / 21 <= free.max(total / 21) && max % BLOCK_BYTES == 0);
+                // No file system is this large, so a broken check fails the test without filling
+                // the disk.
+                let error = disk.grow(1 << 60).await.expect_err("too much");
+                assert_eq!(error.kind(), io::ErrorKind::StorageFull);
+                assert_eq!(disk.len_bytes(), 0);
+                std::fs::remove_file(&path).expect("removed");
+            }
+        });
+    }
+
+    #[test]
+    fn both_durable_methods_write() {
+        let path = scratch("durable");
+        on_each_backend(|env| {
+            let path = path.clone();
+            async move {
+                for method in [DurableMethod::Dsync, DurableMethod::WriteFlush] {
+                    let options = DiskOptions { durable: Some(method), ..NEW };
+                    let disk = LinuxDisk::open(&env, &path, options).await.expect("opened");
+                    disk.grow(1 << 20).await.expect("grown");
+                    let mut buf = env.buf(4_096).expect("room");
+                    buf.fill(method as u8 + 1);
+                    disk.write(4_096, buf, Durability::Durable).await.0.expect("written");
+                    let (read, buf) = disk.read(4_096, env.buf(4_096).expect("room")).await;
+                    read.expect("read");
+                    assert!(buf.iter().all(|&byte| byte == method as u8 + 1));
+                }
+                std::fs::remove_file(&path).expect("removed");
+            }
+        });
+    }
+}
