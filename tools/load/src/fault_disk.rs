@@ -1,10 +1,11 @@
 //! A FUSE file system that injects faults under a running server: errors, short transfers, delays,
-//! a full disk and a lost disk. The data is stored in a folder of a real file system.
+//! a full disk, a lost disk and power cuts. The data is stored in a folder of a real file system.
 //!
 //! Invariant: a call that matches no rule behaves as on the real file. Runs on its own threads, and
 //! is unmounted when dropped.
 
 use std::{
+    collections::BTreeMap,
     ffi::{OsStr, OsString},
     fs::{self, File},
     io,
@@ -20,6 +21,7 @@ use fuser::{
     INodeNo, LockOwner, MountOption, OpenFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory,
     ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, WriteFlags,
 };
+use stria_bench::Random;
 
 /// Which call a rule applies to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,6 +80,27 @@ struct State {
     injected: u64,
     /// Offset of the last write to each file.
     last_write: Vec<u64>,
+    /// The writes since the last flush of their file, oldest first; `None` without a volatile cache.
+    unflushed: Option<Vec<Unflushed>>,
+    /// The bytes that were deallocated in each file, by the number in its name.
+    punched_bytes: BTreeMap<u16, u64>,
+}
+
+/// A write that a power cut may undo.
+struct Unflushed {
+    file: Arc<File>,
+    offset: u64,
+    previous: Vec<u8>,
+}
+
+impl State {
+    /// Writes to a file through the volatile cache.
+    fn write_cached(&mut self, file: &Arc<File>, bytes: &[u8], offset: u64) -> io::Result<()> {
+        let mut previous = vec![0; bytes.len()];
+        file.read_exact_at(&mut previous, offset)?;
+        self.unflushed.get_or_insert_default().push(Unflushed { file: file.clone(), offset, previous });
+        file.write_all_at(bytes, offset)
+    }
 }
 
 struct FaultFs {
@@ -122,6 +145,33 @@ impl FaultDisk {
     #[must_use]
     pub fn injected(&self) -> u64 {
         locked(&self.state).injected
+    }
+
+    /// Makes writes volatile until their file is flushed. The files must not grow afterwards.
+    pub fn enable_volatile_cache(&self) {
+        locked(&self.state).unflushed = Some(Vec::new());
+    }
+
+    /// Undoes about half of the unflushed 4 KiB blocks. Returns the number of unflushed writes.
+    ///
+    /// # Errors
+    /// If a file cannot be written.
+    pub fn cut_power(&self, random: &mut Random) -> io::Result<u64> {
+        let writes = locked(&self.state).unflushed.as_mut().map(std::mem::take).unwrap_or_default();
+        for Unflushed { file, offset, previous } in writes.iter().rev() {
+            for (block, at) in previous.chunks(4096).zip((*offset..).step_by(4096)) {
+                if random.below(2) == 0 {
+                    file.write_all_at(block, at)?;
+                }
+            }
+        }
+        Ok(writes.len() as u64)
+    }
+
+    /// The bytes that were deallocated in the file of this number.
+    #[must_use]
+    pub fn punched_bytes(&self, file: u16) -> u64 {
+        locked(&self.state).punched_bytes.get(&file).copied().unwrap_or(0)
     }
 
     /// Offset of the last write to the file of this number.
@@ -319,7 +369,14 @@ impl Filesystem for FaultFs {
         }
         locked(&self.state).last_write[nth] = offset;
         let is_durable = flags.0 & libc::O_DSYNC != 0;
-        let written = file.write_all_at(bytes, offset);
+        let mut state = locked(&self.state);
+        let is_cached = state.unflushed.is_some() && !is_durable;
+        let written = if is_cached {
+            state.write_cached(&file, bytes, offset)
+        } else {
+            file.write_all_at(bytes, offset)
+        };
+        drop(state);
         match written.and_then(|()| if is_durable { file.sync_data() } else { Ok(()) }) {
             Ok(()) => reply.written(bytes.len() as u32),
             Err(error) => reply.error(error.into()),
@@ -330,6 +387,10 @@ impl Filesystem for FaultFs {
         let Some((nth, file)) = self.file(inode) else { return reply.ok() };
         if let Some(Fault::Error(number)) = self.inject(nth, On::Flush, 0, u64::MAX) {
             return reply.error(io::Error::from_raw_os_error(number).into());
+        }
+        if let Some(unflushed) = &mut locked(&self.state).unflushed {
+            unflushed.retain(|write| !Arc::ptr_eq(&write.file, &file));
+            return reply.ok();
         }
         match file.sync_data() {
             Ok(()) => reply.ok(),
@@ -348,12 +409,21 @@ impl Filesystem for FaultFs {
         _: FileHandle,
         offset: u64,
         length: u64,
-        _: i32,
+        mode: i32,
         reply: ReplyEmpty,
     ) {
         let Some((nth, file)) = self.file(inode) else { return reply.error(Errno::EISDIR) };
         if let Some(Fault::Error(number)) = self.inject(nth, On::Grow, 0, u64::MAX) {
             return reply.error(io::Error::from_raw_os_error(number).into());
+        }
+        if mode & libc::FALLOC_FL_PUNCH_HOLE != 0 {
+            let mut state = locked(&self.state);
+            let number = number_of(&state.files[nth].0).unwrap_or_default();
+            *state.punched_bytes.entry(number).or_default() += length;
+            return match file.write_all_at(&vec![0; length as usize], offset) {
+                Ok(()) => reply.ok(),
+                Err(error) => reply.error(error.into()),
+            };
         }
         let end = offset + length;
         let grown =

@@ -20,6 +20,7 @@ mod full_disk;
 mod index;
 mod journal;
 mod limits;
+mod nvme;
 mod options;
 mod overload;
 mod restart;
@@ -58,6 +59,9 @@ stria-load COMMAND [--binary PATH] [--data DIR] [--seed S]
                       --nginx puts a proxy in front of the server
   fault-disk          inject disk faults: errors, short transfers, delays, a full disk, a lost disk
   devices             run on loop devices: kill the server, and check that unusable devices are rejected
+  nvme [--kills N] [--only guest|tcp] [--quick]
+                      test the NVMe back ends in a QEMU guest, and SPDK against its NVMe/TCP target;
+                      --quick omits timeouts, I/O errors and vanished drives
 ";
 
 fn main() -> ExitCode {
@@ -85,6 +89,7 @@ fn main() -> ExitCode {
         "limits" => limits::run(&options),
         "scale" => scale::run(&options),
         "overload" => overload::run(&options),
+        "nvme" => nvme::run(&options),
         "devices" => devices::run(&options),
         "fault-disk" => faults::run(&options),
         other => {

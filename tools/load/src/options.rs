@@ -46,12 +46,14 @@ pub struct Options {
     pub seed: u64,
     /// Folder for stores and journals.
     pub data: PathBuf,
-    /// Whether `overload` takes its short form, for CI.
+    /// Whether `overload` and `nvme` take their short forms.
     pub is_quick: bool,
     /// Whether `overload` also fails when requests become too slow.
     pub is_gate: bool,
     /// The one attack that `overload` tries, by its name in the report; `None` for every attack.
     pub attack: Option<String>,
+    /// The one part that `nvme` runs; `None` for both.
+    pub only: Option<String>,
     /// Whether all clients of `overload` reach the server through nginx.
     pub is_behind_nginx: bool,
 }
@@ -83,6 +85,7 @@ impl Options {
             seed,
             data: std::env::temp_dir().join("stria-load"),
             attack: None,
+            only: None,
             is_quick: words.iter().any(|word| word == "--quick"),
             is_gate: words.iter().any(|word| word == "--nightly"),
             is_behind_nginx: words.iter().any(|word| word == "--nginx"),
@@ -111,6 +114,7 @@ impl Options {
                 "--cuts" => options.cuts = number()?,
                 "--seconds" => options.seconds = number()?,
                 "--rate" => options.rate = number()?,
+                "--only" if ["guest", "tcp"].contains(&value.as_str()) => options.only = Some(value.clone()),
                 "--attack" => options.attack = Some(value.clone()),
                 "--seed" => options.seed = number()?,
                 other => return Err(format!("unknown option {other}")),

@@ -61,6 +61,8 @@ A real server under load (all take --binary PATH):
   container          Run with default options in 512 MiB [--seconds N] (needs root)
   fault-disk         Run on a disk that fails [--seed S] (needs FUSE)
   devices            Run on loop devices, with kills and unsuitable devices (needs root)
+  nvme               Test the NVMe and SPDK back ends on emulated drives, with power cuts [--kills N]
+                     [--only guest|tcp] [--quick] (needs QEMU and FUSE; SPDK is optional)
 ";
 
 fn main() -> ExitCode {
@@ -85,7 +87,7 @@ fn main() -> ExitCode {
         "conformance" => conformance::run(rest),
         "mutate-s3" => conformance::mutate(rest),
         "crash" | "restart" | "index" | "overload" | "limits" | "container" | "devices" | "churn"
-        | "fault-disk" => load::run(command, rest),
+        | "fault-disk" | "nvme" => load::run(command, rest),
         "help" | "--help" | "-h" => {
             print!("{HELP}");
             ExitCode::SUCCESS

@@ -97,6 +97,7 @@ pub const PARTS: &[Part] = &[
         sums: &["under load", "more during start", "operations"],
         ..SERVER
     },
+    Part { name: "NVMe back ends", seconds: 1800, work: Work::Alone(|_| load_test("nvme", &[])), ..SERVER },
     Part {
         name: "cluster crashes",
         units: || (1..=CLUSTERS).map(|seed| seed.to_string()).collect(),

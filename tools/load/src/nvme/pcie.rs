@@ -1,0 +1,256 @@
+//! The scenarios in the guest: one server per back end, each on its own drive.
+
+use std::{io, net::Ipv4Addr, path::Path, thread, time::Duration};
+
+use stria_bench::Random;
+
+use super::{
+    ensure,
+    guest::{Guest, Machine, pci_address},
+    initramfs::{self, shell},
+    mount_drives,
+    subject::{Errors, Subject, audit, inject_errors, passed, under_load, wait_for},
+};
+use crate::{
+    client::{ACCESS_KEY, SECRET_KEY},
+    fault_disk::{Fault, FaultDisk, On, Rule},
+    options::Options,
+    server::free_ports,
+};
+
+const SECOND: Duration = Duration::from_secs(1);
+/// Longer than SPDK's command timeout, and than two of the guest kernel's: it first tries an abort.
+const STALL: Duration = Duration::from_secs(40);
+
+/// A back end and its drive. Drives are numbered in the order of [`BACKENDS`].
+struct Backend {
+    name: &'static str,
+    device: &'static str,
+    block_bytes: u32,
+    /// How the banner must name the back end.
+    banner: &'static str,
+}
+
+const BLOCK: usize = 2;
+const SPDK: usize = 3;
+const BACKENDS: [Backend; 4] = [
+    Backend {
+        name: "passthrough",
+        device: "/dev/ng0n1",
+        block_bytes: 512,
+        banner: "NVMe passthrough, interrupts",
+    },
+    Backend { name: "polled", device: "/dev/ng1n1", block_bytes: 4096, banner: "NVMe passthrough, polled" },
+    Backend { name: "block", device: "/dev/nvme2n1", block_bytes: 512, banner: "block device, polled" },
+    Backend { name: "spdk", device: "spdk:0000:00:13.0", block_bytes: 4096, banner: "SPDK, PCIe, polled" },
+];
+
+struct Rig {
+    guest: Guest,
+    machine: Machine,
+    disk: FaultDisk,
+    subjects: Vec<Subject>,
+    random: Random,
+    torn_writes: u64,
+}
+
+/// Runs all scenarios, or reports why they are skipped.
+pub fn run(options: &Options, home: &Path) -> io::Result<()> {
+    let has_tools = shell("which qemu-system-x86_64 cpio mkfs.ext4 strip && ! ldd /bin/busybox").is_ok();
+    let Some(kernel_release) = initramfs::kernel_release().filter(|_| has_tools) else {
+        println!("guest: SKIPPED, needs qemu-system-x86, linux-image-amd64, busybox-static and cpio");
+        return Ok(());
+    };
+    let has_spdk = initramfs::spdk_libraries().is_some();
+    if !has_spdk {
+        println!("SPDK on PCIe: SKIPPED, needs SPDK");
+    }
+    let backends = &BACKENDS[..if has_spdk { BACKENDS.len() } else { SPDK }];
+    initramfs::build(home, &options.binary, &kernel_release)?;
+    shell(&format!("mkfs.ext4 -q '{}' 1G", home.join("data.img").display()))?;
+    let (disk, mut random) = (mount_drives(home, backends.len())?, Random::new(options.seed));
+    let ports = backends.iter().zip(free_ports::<4>(Ipv4Addr::LOCALHOST)?);
+    let subjects =
+        ports.clone().map(|(backend, address)| Subject::new(backend.name, address, home, &mut random));
+    let subjects = subjects.collect::<io::Result<_>>()?;
+    let drives = ports.map(|(backend, address)| (backend.block_bytes, address)).collect();
+    let machine = Machine { home: home.to_owned(), kernel_release, has_iommu: true, drives };
+    let mut rig = Rig { guest: machine.boot()?, machine, disk, subjects, random, torn_writes: 0 };
+    rig.bind_drivers()?;
+    rig.commands()?;
+    rig.sizes_and_deallocation()?;
+    if !options.is_quick {
+        rig.resets_and_timeouts()?;
+        rig.io_errors()?;
+        rig.vanished_drives()?;
+    }
+    rig.power_cuts(options.kills)
+}
+
+impl Rig {
+    /// Binds each drive to its driver. Only the first one gets no poll queues.
+    fn bind_drivers(&mut self) -> io::Result<()> {
+        self.guest.run("echo 10 > /sys/module/nvme_core/parameters/io_timeout")?;
+        for drive in 0..self.subjects.len() {
+            let (address, user_space) =
+                (pci_address(drive), if self.machine.has_iommu { "vfio-pci" } else { "uio_pci_generic" });
+            let driver = if drive == SPDK { user_space } else { "nvme" };
+            self.guest.run(&format!(
+                "echo {} > /sys/module/nvme/parameters/poll_queues; cd /sys/bus/pci; \
+                 echo {driver} > devices/{address}/driver_override; echo {address} > drivers_probe",
+                drive.min(1)
+            ))?;
+            if drive != SPDK {
+                wait_for("the drive", || Ok(self.guest.try_run(&format!("test -c /dev/ng{drive}n1"))?.0))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn start_servers(&mut self) -> io::Result<()> {
+        let backends = BACKENDS.iter().take(self.subjects.len()).enumerate();
+        for (number, Backend { device, .. }) in backends.clone() {
+            self.guest.run(&format!(
+                "(set -o pipefail; STRIA_ROOT_ACCESS_KEY={ACCESS_KEY} STRIA_ROOT_SECRET_KEY={SECRET_KEY} stria serve \
+                 --data /data/{number} --device {device} --listen 0.0.0.0:900{number} --admin-listen 127.0.0.1:800{number} \
+                 --cores 2 --memory 256M --pg-count 8 > /tmp/{number}.log 2>&1; echo ended >> /tmp/{number}.log) &"
+            ))?;
+        }
+        for (number, Backend { banner, .. }) in backends {
+            let log = format!("/tmp/{number}.log");
+            wait_for("the server", || {
+                Ok(self.guest.try_run(&format!("grep -qs 'ready after\\|^ended' {log}"))?.0)
+            })?;
+            self.guest
+                .run(&format!("cat {log}; grep -q 'storage  *{banner}' {log} && ! grep -q 'WARNING\\|registered buffers' {log}"))?;
+        }
+        Ok(())
+    }
+
+    /// Cuts the power unless that has been done, boots again, and audits all servers.
+    fn reboot(&mut self) -> io::Result<()> {
+        self.guest.cut_power();
+        self.torn_writes += self.disk.cut_power(&mut self.random)?;
+        self.guest = self.machine.boot()?;
+        self.bind_drivers()?;
+        self.start_servers()?;
+        audit(&mut self.subjects)
+    }
+
+    /// Runs `stria devices` and `stria bench drive` on the empty drives.
+    fn commands(&mut self) -> io::Result<()> {
+        let listing = self.guest.run("stria devices")?;
+        for expected in
+            ["QEMU NVMe Ctrl", "--device /dev/ng1n1  (polled)", "4096-byte blocks", "health       ok"]
+        {
+            ensure(listing.contains(expected), format!("`stria devices` lacks {expected:?}:\n{listing}"))?;
+        }
+        for Backend { device, .. } in &BACKENDS[..self.subjects.len()] {
+            self.guest.run(&format!("stria devices {device} | grep 'contents  *empty'"))?;
+            self.guest
+                .run(&format!("stria bench drive {device} --pattern randwrite --duration 1 --warmup 0 2> /tmp/errors || ! cat /tmp/errors"))?;
+        }
+        passed(&self.subjects, "stria devices, stria bench drive");
+        Ok(())
+    }
+
+    fn sizes_and_deallocation(&mut self) -> io::Result<()> {
+        self.start_servers()?;
+        self.subjects.iter().try_for_each(Subject::fill)?;
+        self.reboot()?;
+        self.subjects.iter().try_for_each(Subject::verify_and_delete_sizes)?;
+        let mut nvme_drives = (0..self.subjects.len()).filter(|drive| *drive != BLOCK);
+        nvme_drives.try_for_each(|drive| {
+            wait_for("deallocation", || Ok(self.disk.punched_bytes(drive as u16) >= 8 << 20))
+        })?;
+        passed(&self.subjects, "all sizes verify after a power cut; space is deallocated");
+        Ok(())
+    }
+
+    /// No request may fail while controllers are reset or commands time out.
+    fn resets_and_timeouts(&mut self) -> io::Result<()> {
+        let Self { guest, disk, subjects, .. } = self;
+        under_load(subjects, Errors::Forbidden, 2 * SECOND, || {
+            guest.run("for n in 0 1 2 0 1 2; do echo 1 > /sys/class/nvme/nvme$n/reset_controller; sleep 1; done").map(drop)
+        })?;
+        let stall = |file| Rule { file: Some(file), times: 1, ..Rule::new(On::Write, Fault::Slow(STALL)) };
+        // QEMU stops the whole guest while a reset waits for a stalled command, so the kernel's
+        // shorter timeout would hide SPDK's.
+        for drives in
+            [0..SPDK as u16, SPDK as u16..subjects.len() as u16].into_iter().filter(|it| !it.is_empty())
+        {
+            under_load(subjects, Errors::Forbidden, SECOND, || {
+                disk.set(&drives.map(stall).collect::<Vec<_>>());
+                thread::sleep(STALL + 5 * SECOND);
+                Ok(())
+            })?;
+        }
+        guest.run("dmesg | grep -q 'timeout, reset controller'")?;
+        if subjects.len() > SPDK {
+            guest.run(&format!("grep 'controller recovered' /tmp/{SPDK}.log"))?;
+        }
+        for subject in subjects.iter() {
+            ensure(subject.accepts_writes()?, format!("{} rejects writes after a timeout", subject.name))?;
+        }
+        audit(subjects)?;
+        passed(subjects, "controller resets and timeouts fail no request");
+        Ok(())
+    }
+
+    fn io_errors(&mut self) -> io::Result<()> {
+        // The kernel retries a block device's command five times.
+        for (on, times) in [(On::Read, 12), (On::Write, 6), (On::Flush, 1)] {
+            inject_errors(&mut self.subjects, &self.disk, on, times)?;
+            self.guest.run("tail -n 3 /tmp/*.log; ! grep ^ended /tmp/*.log")?;
+            self.reboot()?;
+        }
+        passed(&self.subjects, "read, write and flush errors give no wrong bytes");
+        Ok(())
+    }
+
+    fn vanished_drives(&mut self) -> io::Result<()> {
+        let Self { guest, subjects, .. } = self;
+        let count = subjects.len();
+        under_load(subjects, Errors::Allowed, 2 * SECOND, || {
+            for drive in 0..count {
+                // The kernel does not remove a device that VFIO has handed out, so that one is cut
+                // off the bus by clearing its PCI command register.
+                let unplug = if drive == SPDK {
+                    "dd if=/dev/zero of=config bs=1 seek=4 count=1"
+                } else {
+                    "echo 1 > remove"
+                };
+                guest.run(&format!("cd /sys/bus/pci/devices/{}; {unplug}; cd /", pci_address(drive)))?;
+            }
+            let is_lost = |drive| format!("grep -q 'volume 1 .* is lost' /tmp/{drive}.log");
+            (0..count).try_for_each(|drive| {
+                wait_for("the loss to be noticed", || Ok(guest.try_run(&is_lost(drive))?.0))
+            })
+        })?;
+        for subject in subjects.iter() {
+            ensure(!subject.accepts_writes()?, format!("{} accepts writes without its drive", subject.name))?;
+        }
+        guest.run("tail -n 5 /tmp/*.log; ! grep ^ended /tmp/*.log")?;
+        self.reboot()?;
+        passed(&self.subjects, "vanished drives reject writes, and lose nothing");
+        Ok(())
+    }
+
+    /// The last few boots have no IOMMU, so that SPDK uses bounce buffers.
+    fn power_cuts(&mut self, count: u64) -> io::Result<()> {
+        for cut in 1..=count {
+            let load = Duration::from_millis(2_000 + self.random.below(3_000));
+            under_load(&mut self.subjects, Errors::Allowed, load, || {
+                self.guest.cut_power();
+                Ok(())
+            })?;
+            self.machine.has_iommu = cut + 3 <= count;
+            self.reboot()?;
+            passed(
+                &self.subjects,
+                &format!("power cut {cut}; {} unflushed writes torn so far", self.torn_writes),
+            );
+        }
+        Ok(())
+    }
+}
