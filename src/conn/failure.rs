@@ -1,7 +1,7 @@
 //! The error type of request handlers.
 
 use stria_engine::EngineError;
-use stria_pg::Undelivered;
+use stria_pg::DeliveryFailure;
 use stria_s3::{ErrorCode, S3Error};
 
 /// A failure that ends a request.
@@ -31,8 +31,8 @@ impl From<EngineError> for Failure {
     }
 }
 
-impl From<Undelivered> for Failure {
-    fn from(undelivered: Undelivered) -> Self {
+impl From<DeliveryFailure> for Failure {
+    fn from(undelivered: DeliveryFailure) -> Self {
         EngineError::from(undelivered).into()
     }
 }

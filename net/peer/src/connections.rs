@@ -23,7 +23,7 @@ use std::{
 use rustls::ClientConfig;
 use stria_base::CoreId;
 use stria_control::{
-    HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, Heartbeat, MonoTime, OwnSeed, Peer, PeerTable, TransportError,
+    HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, Heartbeat, MonoTime, OwnSeedAddress, Peer, PeerTable, TransportError,
 };
 use stria_placement::{ClusterMap, NodeId, NodeState};
 use stria_rpc::frame::preamble;
@@ -170,7 +170,7 @@ impl PeerConnections {
         self.0.send_modify(|table| {
             // A configured seed takes precedence over the inferred address.
             if table.peer_table.own_seed.is_none() || table.inferred_address.as_deref() != Some(address) {
-                table.peer_table.own_seed = Some(OwnSeed { seed: address.to_owned(), resolved });
+                table.peer_table.own_seed = Some(OwnSeedAddress { seed: address.to_owned(), resolved });
             }
             table.peer_table.own_addresses.insert(address.to_owned());
         });
@@ -178,7 +178,7 @@ impl PeerConnections {
 
     /// If `node` is connected through an address other than `address`, returns that address and the
     /// id of the process behind it.
-    fn other_connection(&self, node: NodeId, address: &str) -> Option<(String, u64)> {
+    fn connection_at_other_address(&self, node: NodeId, address: &str) -> Option<(String, u64)> {
         let table = self.0.borrow();
         let other = table
             .connections
@@ -235,7 +235,7 @@ async fn maintain_connection<N: LocalNode>(address: String, endpoint: Rc<Endpoin
             Ok(Some(connection)) => {
                 let node = connection.peer.node;
                 // A node can have several addresses. Only one connection to it is kept open.
-                if connections.other_connection(node, &address).is_some() {
+                if connections.connection_at_other_address(node, &address).is_some() {
                     connections.0.send_modify(|table| table.mark_responsive(&address));
                     drop(connection);
                 } else {
@@ -243,7 +243,7 @@ async fn maintain_connection<N: LocalNode>(address: String, endpoint: Rc<Endpoin
                     connection.run(&address, &endpoint).await;
                     tracing::debug!(%node, %address, "control connection lost");
                 }
-                while connections.other_connection(node, &address).is_some() {
+                while connections.connection_at_other_address(node, &address).is_some() {
                     sleep(HEARTBEAT_TIMEOUT).await;
                 }
                 PeerError::Disconnected
@@ -292,7 +292,7 @@ async fn dial<N: LocalNode>(
     {
         return Err(PeerError::Forwarded(accepted));
     }
-    if !identity::certifies(stream.get_ref().1.peer_certificates(), peer.node) {
+    if !identity::is_certificate_of_node(stream.get_ref().1.peer_certificates(), peer.node) {
         return Err(PeerError::CertificateMismatch(peer.node));
     }
     if peer.process_id == options.process_id {
@@ -304,7 +304,7 @@ async fn dial<N: LocalNode>(
     }
     // Reject a second process with the same node id. The peer table has one entry per id, and the
     // heartbeat that it would lose might show that this node must not join.
-    let other = endpoint.connections.other_connection(peer.node, address);
+    let other = endpoint.connections.connection_at_other_address(peer.node, address);
     if let Some((other_address, _)) = other.filter(|(_, process_id)| *process_id != peer.process_id) {
         return Err(PeerError::DuplicateNodeId { node: peer.node, other_address });
     }

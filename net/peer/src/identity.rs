@@ -71,7 +71,7 @@ pub fn any_node_server_name() -> ServerName<'static> {
 
 /// Whether a peer's verified certificate chain belongs to `node`.
 #[must_use]
-pub fn certifies(certificates: Option<&[CertificateDer<'_>]>, node: NodeId) -> bool {
+pub fn is_certificate_of_node(certificates: Option<&[CertificateDer<'_>]>, node: NodeId) -> bool {
     let first = certificates.and_then(<[_]>::first).and_then(|first| ParsedCertificate::try_from(first).ok());
     first.is_some_and(|certificate| verify_server_name(&certificate, &server_name(node)).is_ok())
 }
@@ -214,8 +214,8 @@ mod tests {
             deliver(&mut server, &mut client)?;
         }
         Ok((
-            certifies(client.peer_certificates(), NodeId(2)),
-            certifies(server.peer_certificates(), NodeId(1)),
+            is_certificate_of_node(client.peer_certificates(), NodeId(2)),
+            is_certificate_of_node(server.peer_certificates(), NodeId(1)),
         ))
     }
 

@@ -114,7 +114,7 @@ pub async fn redeem_token(token: &JoinToken, seeds: &[String]) -> Result<(Secret
     for seed in seeds {
         let (token, seed) = (token.clone(), seed.clone());
         requests.spawn(async move {
-            let response = timeout(TOKEN_TIMEOUT, present_token(&token, &seed)).await;
+            let response = timeout(TOKEN_TIMEOUT, send_join_token(&token, &seed)).await;
             response.unwrap_or(Err(PeerError::Timeout)).map_err(|error| match error {
                 PeerError::DifferentSecret => format!("{seed} (the token is for another cluster)"),
                 error => format!("{seed} ({error})"),
@@ -132,7 +132,7 @@ pub async fn redeem_token(token: &JoinToken, seeds: &[String]) -> Result<(Secret
     Err(rejection.map_or_else(|| RedeemError::NoResponse(errors.join(", ")), RedeemError::Rejected))
 }
 
-async fn present_token(token: &JoinToken, address: &str) -> Result<TokenResponse, PeerError> {
+async fn send_join_token(token: &JoinToken, address: &str) -> Result<TokenResponse, PeerError> {
     let mut stream = connect(address, JOIN_CHANNEL, identity::join_client_config(&token.authority)).await?;
     let response = frames::round_trip(&mut stream, MessageKind::Join, token.credential().to_vec()).await?;
     Ok(serde_json::from_slice(&response)?)

@@ -60,7 +60,7 @@ impl EvictionExemption {
 
 /// Locks the process-wide table of exempt connections per account.
 #[expect(clippy::disallowed_types, reason = "data cores never take this lock")]
-fn exempt_counts() -> MutexGuard<'static, BTreeMap<String, usize>> {
+fn exempt_connections_by_account() -> MutexGuard<'static, BTreeMap<String, usize>> {
     static COUNTS: std::sync::Mutex<BTreeMap<String, usize>> = std::sync::Mutex::new(BTreeMap::new());
     COUNTS.lock().expect("no holder of this lock panics")
 }
@@ -71,10 +71,10 @@ struct ExemptionPermit(String);
 impl ExemptionPermit {
     /// Acquires a permit, unless the account already holds at least as many permits as remain free.
     fn new(account: &str) -> Option<Self> {
-        let mut exempt_counts = exempt_counts();
-        let free = EXEMPT_CONNECTIONS_MAX - exempt_counts.values().sum::<usize>();
-        (exempt_counts.get(account).copied().unwrap_or(0) < free).then(|| {
-            *exempt_counts.entry(account.to_owned()).or_default() += 1;
+        let mut exempt_connections_by_account = exempt_connections_by_account();
+        let free = EXEMPT_CONNECTIONS_MAX - exempt_connections_by_account.values().sum::<usize>();
+        (exempt_connections_by_account.get(account).copied().unwrap_or(0) < free).then(|| {
+            *exempt_connections_by_account.entry(account.to_owned()).or_default() += 1;
             Self(account.to_owned())
         })
     }
@@ -82,9 +82,9 @@ impl ExemptionPermit {
 
 impl Drop for ExemptionPermit {
     fn drop(&mut self) {
-        let mut exempt_counts = exempt_counts();
-        exempt_counts.entry(self.0.clone()).and_modify(|count| *count -= 1);
-        exempt_counts.retain(|_, count| *count > 0);
+        let mut exempt_connections_by_account = exempt_connections_by_account();
+        exempt_connections_by_account.entry(self.0.clone()).and_modify(|count| *count -= 1);
+        exempt_connections_by_account.retain(|_, count| *count > 0);
     }
 }
 
@@ -188,7 +188,7 @@ mod tests {
         let (first, second) = (acquire_all("first"), acquire_all("second"));
         assert_eq!((first.len(), second.len()), (1_000, 500));
         drop((first, second));
-        assert!(exempt_counts().is_empty());
+        assert!(exempt_connections_by_account().is_empty());
     }
 
     /// Regression test: when all clients had one connection each, the newest could be evicted.

@@ -92,7 +92,7 @@ async fn control_handshake<N: LocalNode>(
     let mut stream = TlsAcceptor::from(endpoint.options.identity.server.clone()).accept(stream).await?;
     let request = frames::read(&mut stream, BODY_BYTES_MAX).await?;
     let mut peer: Heartbeat = serde_json::from_slice(&request.body)?;
-    if !identity::certifies(stream.get_ref().1.peer_certificates(), peer.node) {
+    if !identity::is_certificate_of_node(stream.get_ref().1.peer_certificates(), peer.node) {
         return Err(PeerError::CertificateMismatch(peer.node));
     }
     let accepted = stream.get_ref().0.local_addr()?;

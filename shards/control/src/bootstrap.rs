@@ -104,7 +104,7 @@ impl StartingNode {
     /// If a peer's heartbeat conflicts with this node's identity or configuration.
     pub fn next_step(&self, table: &PeerTable, now: MonoTime) -> Result<BootstrapStep, BootstrapError> {
         if self.bootstraps_alone {
-            if let Some(peer) = table.peer_with_cluster() {
+            if let Some(peer) = table.find_cluster_member() {
                 return Err(BootstrapError::ClusterExists(peer));
             }
             // With discovery, the wait for peers starts at the first search, because no peer can
@@ -136,7 +136,7 @@ impl StartingNode {
     /// If the data directory is another one or an outdated copy, or has other encryption keys.
     pub fn check_identity(&self, table: &PeerTable) -> Result<(), BootstrapError> {
         let heartbeats = || table.peers.values().map(|peer| &peer.heartbeat);
-        if heartbeats().any(|peer| peer.nodes.contains_key(&self.id) && self.has_different_keys(peer)) {
+        if heartbeats().any(|peer| peer.nodes.contains_key(&self.id) && self.has_different_root_keys(peer)) {
             return Err(BootstrapError::KeyMismatch);
         }
         // A peer that has been down may remember only an old incarnation of this node, whose boot
@@ -153,10 +153,10 @@ impl StartingNode {
 
     /// Checks that this empty node has the same encryption keys and PG count as its peers.
     fn check_configuration(&self, table: &PeerTable) -> Result<(), BootstrapError> {
-        let cluster_exists = table.peer_with_cluster().is_some();
+        let cluster_exists = table.find_cluster_member().is_some();
         for (id, peer) in &table.peers {
             let peer = &peer.heartbeat;
-            if (peer.has_cluster || !cluster_exists) && self.has_different_keys(peer) {
+            if (peer.has_cluster || !cluster_exists) && self.has_different_root_keys(peer) {
                 return Err(BootstrapError::NewNodeKeyMismatch(*id));
             }
             if peer.pg_count != self.pg_count {
@@ -168,7 +168,7 @@ impl StartingNode {
     }
 
     /// Whether the peer reports root encryption keys, and they differ from this node's.
-    fn has_different_keys(&self, peer: &Heartbeat) -> bool {
+    fn has_different_root_keys(&self, peer: &Heartbeat) -> bool {
         !peer.key_ids.is_empty() && BTreeSet::from_iter(&peer.key_ids) != BTreeSet::from_iter(&self.key_ids)
     }
 
@@ -182,7 +182,7 @@ impl StartingNode {
         // of a partition cannot both bootstrap.
         voters.retain(|id| self.initial_nodes.is_none_or(|last| id.0 <= last));
         let is_complete = voters.len() >= self.initial_nodes.map_or(self.seeds.len(), usize::from);
-        (table.peer_with_cluster().is_none() && is_complete && voters.first() == Some(&self.id))
+        (table.find_cluster_member().is_none() && is_complete && voters.first() == Some(&self.id))
             .then_some(voters)
     }
 
@@ -232,7 +232,7 @@ impl StartingNode {
                     own.seed
                 )
             }
-            Some(_) if table.peer_with_cluster().is_some() => {
+            Some(_) if table.find_cluster_member().is_some() => {
                 "a Raft leader: a majority of the voters must be up".into()
             }
             Some(_) if table.peers.len() + 1 < self.seeds.len() => {

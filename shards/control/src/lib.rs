@@ -26,7 +26,7 @@ mod voters;
 pub use heartbeat::{
     HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, Heartbeat, NodeStats, Peer, Peers, node_stats, reachable_peers,
 };
-pub use peer_table::{OwnSeed, PeerTable};
+pub use peer_table::{OwnSeedAddress, PeerTable};
 pub use raft::{MembershipChange, RaftFailure, RaftStatus, StateDigest, StateDigests, TransportError};
 pub use supervisor::{
     BUCKET_DELETION_TIMEOUT, DownReason, ExitReason, Observations, Supervisor, SupervisorCommand,

@@ -11,7 +11,7 @@ use crate::{MonoTime, Peers, reachable_peers};
 
 /// The seed address that turned out to be this node's own.
 #[derive(Clone, Debug)]
-pub struct OwnSeed {
+pub struct OwnSeedAddress {
     /// The address as configured, which may contain a host name.
     pub seed: String,
     /// The socket address to which `seed` resolves on this machine.
@@ -24,7 +24,7 @@ pub struct PeerTable {
     /// The latest heartbeat of each peer.
     pub peers: Peers,
     /// The seed that addresses this node itself, once a connection has revealed it.
-    pub own_seed: Option<OwnSeed>,
+    pub own_seed: Option<OwnSeedAddress>,
     /// All dialed addresses that turned out to be this node's own.
     pub own_addresses: BTreeSet<String>,
     /// The address at which peers have connected to this node. It is more reliable than the address
@@ -62,7 +62,7 @@ impl PeerTable {
 
     /// Returns a peer that already belongs to a cluster, if there is one.
     #[must_use]
-    pub fn peer_with_cluster(&self) -> Option<NodeId> {
+    pub fn find_cluster_member(&self) -> Option<NodeId> {
         self.peers.iter().find(|(_, peer)| peer.heartbeat.has_cluster).map(|(id, _)| *id)
     }
 }

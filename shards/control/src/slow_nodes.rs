@@ -87,7 +87,7 @@ impl SlowNodeDetector {
                 let latency = LatencyComparison::of(latencies, id)?;
                 ((latency.own * 2 <= latency.threshold()).then_some(id), CLEAR_SLOW_FLAG_DELAY)
             }
-            None => (only_slow_node(map, latencies), SET_SLOW_FLAG_DELAY),
+            None => (sole_slow_node(map, latencies), SET_SLOW_FLAG_DELAY),
         };
         let since = self.pending.filter(|(id, _)| candidate == Some(*id)).map_or(now, |(_, since)| since);
         self.pending = candidate.map(|id| (id, since));
@@ -121,7 +121,7 @@ fn storage_nodes(map: &ClusterMap) -> impl Iterator<Item = (NodeId, &Node)> {
 }
 
 /// Returns the slow storage node, provided that it is the only one and all storage nodes are up.
-fn only_slow_node(map: &ClusterMap, latencies: &FlushLatencies) -> Option<NodeId> {
+fn sole_slow_node(map: &ClusterMap, latencies: &FlushLatencies) -> Option<NodeId> {
     let is_slow = |id: &NodeId| {
         LatencyComparison::of(latencies, *id).is_some_and(|latency| latency.own > latency.threshold())
     };

@@ -6,7 +6,7 @@ use stria_store::StoreError;
 
 /// The reason why a routed call has no reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Undelivered {
+pub enum DeliveryFailure {
     /// The receiver does not own the PG, or is not its primary. The call had no effect and may be
     /// retried.
     #[error("the call did not reach the owner of its placement group")]
@@ -16,11 +16,11 @@ pub enum Undelivered {
     Unreachable,
 }
 
-impl From<Undelivered> for EngineError {
-    fn from(undelivered: Undelivered) -> Self {
+impl From<DeliveryFailure> for EngineError {
+    fn from(undelivered: DeliveryFailure) -> Self {
         match undelivered {
-            Undelivered::WrongShard => Self::WrongShard,
-            Undelivered::Unreachable => Self::Unreachable,
+            DeliveryFailure::WrongShard => Self::WrongShard,
+            DeliveryFailure::Unreachable => Self::Unreachable,
         }
     }
 }

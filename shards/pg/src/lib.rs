@@ -35,7 +35,7 @@ mod timeouts;
 
 pub use body::{BodySink, BodySource, READ_CHUNK_BYTES, new_data_id};
 pub use cluster::{Cluster, ReplicationLag};
-pub use error::Undelivered;
+pub use error::DeliveryFailure;
 pub use replica::{PgBlocker, PgState, PgStatus, ReplicaStatus};
 pub use router::{PinGuard, RingStats, Router, RouterMessage, limits};
 pub use rpc::PROTOCOL_VERSION;

@@ -313,16 +313,16 @@ impl ClusterMap {
 
     /// Counts those of `nodes` that are up.
     #[must_use]
-    pub fn count_up(&self, nodes: &[NodeId]) -> usize {
+    pub fn count_up_nodes(&self, nodes: &[NodeId]) -> usize {
         nodes.iter().filter(|id| self.nodes.get(id).is_some_and(|node| node.is_up)).count()
     }
 
     /// Whether enough replicas of a PG are up to peer and to commit, and peering is not blocked.
     #[must_use]
     pub fn has_quorum(&self, mapping: &PgMapping) -> bool {
-        let can_peer = self.count_up(&mapping.last_acting) >= quorum::peering(mapping.last_acting.len())
+        let can_peer = self.count_up_nodes(&mapping.last_acting) >= quorum::peering(mapping.last_acting.len())
             && !mapping.is_blocked;
-        can_peer && self.count_up(&mapping.acting) >= quorum::write(mapping.acting.len())
+        can_peer && self.count_up_nodes(&mapping.acting) >= quorum::write(mapping.acting.len())
     }
 
     /// Returns the map that results from `change`.
@@ -353,17 +353,17 @@ impl ClusterMap {
             }
             MapChange::PauseRebalance(rebalance_paused) => next.rebalance_paused = *rebalance_paused,
             MapChange::SetSlow { node, incarnation, is_slow } => {
-                next.current_node(*node, *incarnation)?.is_slow = *is_slow;
+                next.node_with_incarnation(*node, *incarnation)?.is_slow = *is_slow;
             }
             MapChange::SetWrongClock { node, incarnation, is_wrong } => {
-                next.current_node(*node, *incarnation)?.has_wrong_clock = *is_wrong;
+                next.node_with_incarnation(*node, *incarnation)?.has_wrong_clock = *is_wrong;
             }
             MapChange::Shutdown { node, incarnation } => {
-                let known = next.current_node(*node, *incarnation)?;
+                let known = next.node_with_incarnation(*node, *incarnation)?;
                 (known.is_up, known.is_stopping) = (false, true);
             }
             MapChange::SetLiveness { node, incarnation, is_up } => {
-                let known = next.current_node(*node, *incarnation)?;
+                let known = next.node_with_incarnation(*node, *incarnation)?;
                 (known.is_up, known.is_stopping) = (*is_up, false);
                 if *is_up && known.state == NodeState::Out {
                     known.state = NodeState::Active;
@@ -410,7 +410,7 @@ impl ClusterMap {
     }
 
     /// Returns the node, unless it has restarted since `incarnation`.
-    fn current_node(&mut self, node: NodeId, incarnation: u64) -> Result<&mut Node, MapError> {
+    fn node_with_incarnation(&mut self, node: NodeId, incarnation: u64) -> Result<&mut Node, MapError> {
         let known = self.nodes.get_mut(&node).filter(|known| known.incarnation == incarnation);
         known.ok_or(MapError::NoSuchNode)
     }

@@ -267,7 +267,7 @@ fn choose_learners(
 fn least_redundant_first(map: &ClusterMap) -> Vec<(usize, &PgMapping)> {
     let mappings = map.pgs.iter().map(|mapping| &**mapping).enumerate();
     let mut mappings: Vec<_> = mappings.filter(|(_, mapping)| !mapping.acting.is_empty()).collect();
-    mappings.sort_by_cached_key(|(_, mapping)| map.count_up(&mapping.acting));
+    mappings.sort_by_cached_key(|(_, mapping)| map.count_up_nodes(&mapping.acting));
     mappings
 }
 

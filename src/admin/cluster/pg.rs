@@ -66,7 +66,7 @@ fn pg_detail(
     mapping: &PgMapping,
     statuses: &BTreeMap<NodeId, PgStatus>,
 ) -> PgDetail {
-    let is_up = |node| map.count_up(&[node]) == 1;
+    let is_up = |node| map.count_up_nodes(&[node]) == 1;
     // A status from another epoch says nothing about the current primary's progress.
     let primary = statuses.get(&mapping.primary).filter(|status| status.epoch == mapping.epoch);
     let blocker = match primary {

@@ -18,7 +18,7 @@ pub fn cluster_failure(map: &ClusterMap, head: &Head) -> Option<(u16, &'static s
     if !is_cluster_check(head.path()) {
         return None;
     }
-    if !map.pgs.iter().all(|pg| map.count_up(&[pg.primary]) == 1 && map.has_quorum(pg)) {
+    if !map.pgs.iter().all(|pg| map.count_up_nodes(&[pg.primary]) == 1 && map.has_quorum(pg)) {
         return Some((503, "placement groups unavailable"));
     }
     let can_lose_a_node = || {

@@ -108,12 +108,12 @@ pub struct DerivedKeyIds {
 
 impl DerivedKeyIds {
     pub(super) fn of(cluster_secret: &Secret) -> Self {
-        let key_id = only_key_id(&secret::encryption_key(cluster_secret)).expect("a derived key is valid");
+        let key_id = sole_root_key_id(&secret::encryption_key(cluster_secret)).expect("a derived key is valid");
         Self { access_key: secret::root_credentials(cluster_secret).access_key, key_id }
     }
 
     /// Whether the root credentials in the data directory are the derived ones.
-    pub(super) fn has_credentials_in(&self, directory: &DataDir) -> Result<bool, DataDirError> {
+    pub(super) fn match_stored_credentials(&self, directory: &DataDir) -> Result<bool, DataDirError> {
         Ok(read_credentials(directory.path())?.is_some_and(|stored| stored.access_key == self.access_key))
     }
 
@@ -121,12 +121,12 @@ impl DerivedKeyIds {
     /// that has never served. This is needed after a mistyped secret was corrected, because the
     /// cluster would reject the keys derived from the wrong one.
     pub(super) fn remove_files(&self, directory: &DataDir) -> Result<(), DataDirError> {
-        if self.has_credentials_in(directory)? {
+        if self.match_stored_credentials(directory)? {
             directory.remove(OWNERS_FILE)?;
             directory.remove(CREDENTIALS_FILE)?;
         }
         let text = read_file(&directory.path().join(KEYS_FILE))?.map(Zeroizing::new);
-        if text.is_some_and(|text| only_key_id(&text).as_ref() == Some(&self.key_id)) {
+        if text.is_some_and(|text| sole_root_key_id(&text).as_ref() == Some(&self.key_id)) {
             directory.remove(KEYS_FILE)?;
         }
         Ok(())
@@ -134,7 +134,7 @@ impl DerivedKeyIds {
 }
 
 /// Returns the id of the root key in a key file, or `None` unless the file has exactly one key.
-fn only_key_id(text: &str) -> Option<String> {
+fn sole_root_key_id(text: &str) -> Option<String> {
     let keys = RootKeys::parse(text).ok().filter(|keys| keys.ids().count() == 1)?;
     keys.current().map(|id| id.to_string())
 }

@@ -116,7 +116,7 @@ impl ClusterNode {
         let local = ServerNode::new(cluster, record.clone(), data_cores);
         let starting = StartingNode {
             id,
-            node: map_entry(record, config, cores),
+            node: cluster_map_entry(record, config, cores),
             seeds: config.seeds.clone(),
             initial_nodes: config.search.as_ref().map(|search| search.initial_nodes),
             pg_count: bundle.pg_count,
@@ -176,7 +176,7 @@ impl ClusterNode {
 }
 
 /// Builds this incarnation's entry for the cluster map. The address is filled in at registration.
-fn map_entry(record: &NodeRecord, config: &ClusterConfig, cores: u16) -> Node {
+fn cluster_map_entry(record: &NodeRecord, config: &ClusterConfig, cores: u16) -> Node {
     Node {
         cores,
         store: record.store.clone(),

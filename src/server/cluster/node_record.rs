@@ -104,7 +104,7 @@ pub fn start_incarnation(
         let previous = std::mem::replace(&mut record.derived, DerivedKeyIds::of(secret));
         if previous != record.derived && directory.store()?.is_none() {
             previous.remove_files(directory)?;
-        } else if previous != record.derived && previous.has_credentials_in(directory)? {
+        } else if previous != record.derived && previous.match_stored_credentials(directory)? {
             tracing::warn!(
                 "the cluster secret has changed, but the root credentials still derive from the old one; delete credentials.json on every node"
             );

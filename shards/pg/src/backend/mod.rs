@@ -52,7 +52,7 @@ impl BodyLocation {
 /// Identifies a row on the node that this replica copies from (the source), in order to fetch the
 /// row's body.
 #[derive(Clone, Copy)]
-pub(crate) struct SourceRow<'a> {
+pub(crate) struct BodyOwnerRow<'a> {
     pub(crate) node: NodeId,
     pub(crate) pg: PgId,
     /// The record that wrote the row. In a backfill: the last record that the source had applied
@@ -68,7 +68,7 @@ pub(crate) struct SourceRow<'a> {
 pub(crate) trait BodyBackend {
     /// On the primary: copies a local body to the replicas, before the record that references it is
     /// created. Returns once a write quorum has the body or all requests have ended. Replicas that
-    /// missed the body fetch it in `obtain_for_record`.
+    /// missed the body fetch it in `copy_body_for_record`.
     ///
     /// # Errors
     /// If no quorum has the body because replicas are full or have drive errors, or because the
@@ -89,17 +89,17 @@ pub(crate) trait BodyBackend {
 
     /// On a replica: obtains a local copy of the body that a replicated record references. Returns
     /// `None` if a later record has already overwritten or deleted the row on the sending node.
-    async fn obtain_for_record(
+    async fn copy_body_for_record(
         &self,
-        row: SourceRow<'_>,
+        row: BodyOwnerRow<'_>,
         body: &ExtentBody,
     ) -> Result<Option<NewBody>, ReplicationError>;
 
     /// Copies the body of a row from the backfill's source node. Returns `None` if the row has been
     /// overwritten or deleted there in the meantime.
-    async fn obtain_for_backfill(
+    async fn copy_body_for_backfill(
         &self,
-        row: SourceRow<'_>,
+        row: BodyOwnerRow<'_>,
         body: ExtentBody,
     ) -> Result<Option<NewBody>, ReplicationError>;
 
@@ -108,9 +108,9 @@ pub(crate) trait BodyBackend {
     ///
     /// If no node can read the body, the result is a placeholder that fails its checksums. Reads of
     /// the object then fail, but replication or backfill can continue.
-    async fn obtain_from_other_replica(
+    async fn copy_body_from_any_replica(
         &self,
-        row: SourceRow<'_>,
+        row: BodyOwnerRow<'_>,
         lost: ExtentBody,
     ) -> Result<NewBody, ReplicationError>;
 

@@ -70,7 +70,7 @@ impl<E: Env> ReplicaSelector<E> {
                 Err(error) => error,
             };
             self.failed.borrow_mut().insert(BodyLocation::of(&body));
-            let Some(next) = self.next_copy(router).await else { return Err(error) };
+            let Some(next) = self.select_best_copy(router).await else { return Err(error) };
             tracing::warn!(
                 pg = self.pg.0,
                 body = format_args!("{:032x}", body.id.0),
@@ -121,7 +121,7 @@ impl<E: Env> ReplicaSelector<E> {
         if let Some(selected) = &*self.selected.borrow() {
             return selected.body.clone();
         }
-        let first = self.next_copy(router).await;
+        let first = self.select_best_copy(router).await;
         let first = first.unwrap_or_else(|| SelectedCopy { body: self.primary_copy.clone(), _pin: None });
         let body = first.body.clone();
         self.selected.replace(Some(first));
@@ -129,7 +129,7 @@ impl<E: Env> ReplicaSelector<E> {
     }
 
     /// Returns the most preferred copy that has not failed.
-    async fn next_copy(&self, router: &Router<E>) -> Option<SelectedCopy<E>> {
+    async fn select_best_copy(&self, router: &Router<E>) -> Option<SelectedCopy<E>> {
         let has_failed = |location| self.failed.borrow().contains(&location);
         if !self.is_primary_local()
             && !has_failed(BodyLocation::Local)

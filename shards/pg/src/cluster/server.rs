@@ -7,9 +7,9 @@ use stria_env::Env;
 use super::DataPlane;
 use crate::{
     backend::{BodyLocation, replicated::CHUNK_BYTES},
-    error::{PgError, Undelivered},
+    error::{PgError, DeliveryFailure},
     peering::{NodeId, PeeringMessage},
-    recovery::would_decrease_seq,
+    recovery::would_decrease_wal_seq,
     replica::SentAppend,
     rpc::{
         AbortBody, Append, Attachment, BeginRelay, BeginUpload, ChunkRead, ExecuteCall, FetchLog, FetchRows,
@@ -116,16 +116,16 @@ async fn on_execute_call<E: Env>(
     }
     match plane.executor.execute(&pgs, *call).await {
         Ok(reply) => {
-            reply.pin().into_iter().for_each(|pin| plane.pins.hold_for_peer(pin));
+            reply.pin().into_iter().for_each(|pin| plane.pins.hold_pin_for_peer(pin));
             Ok(Box::new(reply))
         }
-        Err(Undelivered::WrongShard) => {
+        Err(DeliveryFailure::WrongShard) => {
             // This node is not the primary any more. Keep the uploaded body, because the new
             // primary copies it from here when the call is retried.
             claimed.into_iter().for_each(|body| plane.staging.stage(body));
             Err(PgError::NotPrimary)
         }
-        Err(Undelivered::Unreachable) => Err(PgError::OutcomeUnknown),
+        Err(DeliveryFailure::Unreachable) => Err(PgError::OutcomeUnknown),
     }
 }
 
@@ -152,7 +152,7 @@ fn on_message<E: Env>(plane: &DataPlane<E>, pg: PgId, from: NodeId, message: PgM
             plane.recovery.request_backfill(pg, from, committed);
         }
         PgMessage::SpaceLevel(level) => {
-            shard.peer(from, pg).into_iter().for_each(|peer| plane.space.on_peer_level(peer, level))
+            shard.peer(from, pg).into_iter().for_each(|peer| plane.space.on_peer_space_level(peer, level))
         }
         PgMessage::AppendReject { .. } | PgMessage::LogTrimmed { .. } => {}
     }
@@ -182,7 +182,7 @@ fn on_append<E: Env>(plane: &DataPlane<E>, pg: PgId, from: NodeId, append: Appen
     // needed.
     let cannot_roll_back = common != last
         && (common < plane.shard.store().commit_limit(pg)
-            || common >= after && would_decrease_seq(last, common, &records));
+            || common >= after && would_decrease_wal_seq(last, common, &records));
     // If the next record repeatedly fails for lack of space, the replica never reaches later
     // deletions that would free space. A backfill applies deletions first. It is safe because a
     // quorum has already committed records beyond the end of the local log.

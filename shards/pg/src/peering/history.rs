@@ -64,17 +64,17 @@ impl EpochHistory {
     /// Whether the log is known to contain the record `seq`.
     #[must_use]
     pub fn contains(&self, seq: PgSeq) -> bool {
-        self.last_in(epoch_of(seq)).is_some_and(|last| seq <= last)
+        self.last_seq_in_epoch(epoch_of(seq)).is_some_and(|last| seq <= last)
     }
 
     /// Returns the last record that both logs are known to contain, or 0 if there is none.
     #[must_use]
     pub fn last_common(&self, other: &Self) -> PgSeq {
-        let shared = |own: &PgSeq| Some(other.last_in(epoch_of(*own))?.min(*own));
+        let shared = |own: &PgSeq| Some(other.last_seq_in_epoch(epoch_of(*own))?.min(*own));
         self.0.iter().rev().find_map(shared).unwrap_or(0)
     }
 
-    fn last_in(&self, epoch: Epoch) -> Option<PgSeq> {
+    fn last_seq_in_epoch(&self, epoch: Epoch) -> Option<PgSeq> {
         self.0.iter().copied().find(|last| epoch_of(*last) == epoch)
     }
 

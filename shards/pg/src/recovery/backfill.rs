@@ -23,7 +23,7 @@ use stria_store::{Change, NewBody};
 
 use super::{KEYS_PER_PAGE, row_fingerprint};
 use crate::{
-    backend::{Backend, BodyBackend, SourceRow},
+    backend::{Backend, BodyBackend, BodyOwnerRow},
     error::ReplicationError,
     peering::{Epoch, NodeId, PgSeq},
     replication::Applier,
@@ -201,13 +201,13 @@ impl<E: Env> Backfiller<E> {
         let (mut changes, mut allocated) = (Vec::new(), Vec::new());
         let written: Result<(), ReplicationError> = async {
             for RemoteRow { key, hlc, meta, body } in rows {
-                let row = SourceRow { node: run.source, pg: run.pg, seq: run.base, key: &key };
+                let row = BodyOwnerRow { node: run.source, pg: run.pg, seq: run.base, key: &key };
                 let body = match body {
                     RemoteBody::None => Some(NewBody::None),
                     RemoteBody::Inline(id, bytes) => Some(NewBody::Inline { id, bytes }),
-                    RemoteBody::Extents(body) => self.backend.obtain_for_backfill(row, *body).await?,
+                    RemoteBody::Extents(body) => self.backend.copy_body_for_backfill(row, *body).await?,
                     RemoteBody::Unreadable(body) => {
-                        Some(self.backend.obtain_from_other_replica(row, *body).await?)
+                        Some(self.backend.copy_body_from_any_replica(row, *body).await?)
                     }
                 };
                 // Skip a row that was overwritten or deleted during the copy. Log replication

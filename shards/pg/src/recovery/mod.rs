@@ -63,7 +63,7 @@ fn row_fingerprint(row: &RowView<'_>) -> u64 {
 ///
 /// Sequence numbers in the WAL must increase, so in that case only a backfill can replace the
 /// divergent local records.
-pub(crate) fn would_decrease_seq(last: PgSeq, common: PgSeq, records: &[Bytes]) -> bool {
+pub(crate) fn would_decrease_wal_seq(last: PgSeq, common: PgSeq, records: &[Bytes]) -> bool {
     let first =
         records.iter().filter_map(|record| ReplicatedRecord::number(record)).find(|seq| *seq > common);
     first.is_some_and(|first| first <= last)
@@ -155,7 +155,7 @@ impl<E: Env> Recovery<E> {
             return self.backfill_primary(pg, epoch, source).await;
         }
         match self.shard.call(source, pg, FetchLog { pg, epoch, after: common }).await {
-            Ok(log) if would_decrease_seq(last, common, &log.records) => {
+            Ok(log) if would_decrease_wal_seq(last, common, &log.records) => {
                 self.backfill_primary(pg, epoch, source).await
             }
             Err(RpcError::Rejected(PgError::LogTrimmed)) => self.backfill_primary(pg, epoch, source).await,
@@ -170,7 +170,7 @@ impl<E: Env> Recovery<E> {
                 // The replica with the authoritative log is unreachable, or has lost records with
                 // its WAL tail since it replied. Forget its reply, so that it gets a new `Fence`
                 // and peering can also finish without it.
-                let writes = self.shard.replica_mut(pg).peering.forget_response(source);
+                let writes = self.shard.replica_mut(pg).peering.discard_fence_response(source);
                 self.applier.apply(pg, writes);
                 false
             }
@@ -207,7 +207,7 @@ impl<E: Env> Recovery<E> {
 
     fn dequeue_backfill(&self) -> Option<(PgId, NodeId)> {
         let mut queued = self.queued.borrow_mut();
-        let urgent = queued.iter().find(|(pg, backfill)| self.is_urgent(**pg, backfill.committed));
+        let urgent = queued.iter().find(|(pg, backfill)| self.is_backfill_needed_for_quorum(**pg, backfill.committed));
         let limit = if urgent.is_some() { URGENT_BACKFILLS_MAX } else { BACKFILLS_MAX };
         let (&pg, _) = urgent.or_else(|| queued.first_key_value()).filter(|_| self.running.get() < limit)?;
         queued.remove(&pg).map(|backfill| (pg, backfill.primary))
@@ -215,10 +215,10 @@ impl<E: Env> Recovery<E> {
 
     /// Whether the PG may be unable to commit without this replica: the primary has committed
     /// nothing in its epoch yet, or the live replicas are no more than a quorum.
-    fn is_urgent(&self, pg: PgId, committed: PgSeq) -> bool {
+    fn is_backfill_needed_for_quorum(&self, pg: PgId, committed: PgSeq) -> bool {
         let replica = self.shard.replica(pg);
         let PgMapping { epoch, acting, .. } = replica.mapping();
-        let has_no_spare = self.shard.map().count_up(acting) <= quorum::write(acting.len());
+        let has_no_spare = self.shard.map().count_up_nodes(acting) <= quorum::write(acting.len());
         acting.contains(&self.shard.node()) && (epoch_of(committed) < *epoch || has_no_spare)
     }
 

@@ -19,7 +19,7 @@ use stria_env::Env;
 
 use super::{KEYS_PER_PAGE, row_fingerprint};
 use crate::{
-    backend::replicated::export_row,
+    backend::replicated::read_row_for_peer,
     error::PgError,
     peering::{Epoch, EpochHistory, NodeId, PgSeq, Role, epoch_of, seq_of},
     replica::BackfillRequest,
@@ -64,12 +64,12 @@ impl<E: Env> RecoverySource<E> {
         self.check_epoch(pg, request.epoch)?;
         self.admit_backfill(from, &request)?;
         if self.shard.replica(pg).must_send_uncommitted_rows_to(from) {
-            let last = self.shard.replica_mut(pg).expose_uncommitted();
+            let last = self.shard.replica_mut(pg).mark_uncommitted_rows_visible();
             self.shard.log.borrow_mut().commit(pg, last);
             self.shard.store().advance(pg, last);
         }
         self.check_complete(pg)?;
-        let history = self.history_up_to(pg, self.last_visible(pg)).ok_or(PgError::Busy)?;
+        let history = self.history_up_to(pg, self.last_visible_seq(pg)).ok_or(PgError::Busy)?;
         let start = request.after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
         let (mut keys, mut has_more) = (Vec::new(), false);
         let scan = self.shard.store().scan_rows(pg, start, |key, row| {
@@ -97,11 +97,11 @@ impl<E: Env> RecoverySource<E> {
         replica.borrow_mut().reservation.renew(from, env.now());
         self.check_complete(pg)?;
         let is_valid = || replica.borrow().is_valid_backfill_source_for(from);
-        let as_of = is_valid().then(|| self.last_visible(pg)).filter(|seq| *seq > 0);
+        let as_of = is_valid().then(|| self.last_visible_seq(pg)).filter(|seq| *seq > 0);
         let deadline = env.now() + timeouts::ROW_BATCH_TIME_MAX;
         let (mut rows, mut bytes) = (Vec::new(), 0);
         for key in keys {
-            if let Some(row) = export_row(self.shard.store(), pg, key).await? {
+            if let Some(row) = read_row_for_peer(self.shard.store(), pg, key).await? {
                 bytes += row.key.len() + row.meta.len();
                 bytes += if let RemoteBody::Inline(_, body) = &row.body { body.len() } else { 0 };
                 rows.push(row);
@@ -157,7 +157,7 @@ impl<E: Env> RecoverySource<E> {
 
     /// Returns the last record that the visible rows reflect. Records that only start an epoch
     /// change no rows, so they count as visible if they directly follow the last visible record.
-    fn last_visible(&self, pg: PgId) -> PgSeq {
+    fn last_visible_seq(&self, pg: PgId) -> PgSeq {
         let published = self.shard.store().published_seq(pg);
         let unpublished = self.shard.log.borrow().records_after(pg, published).unwrap_or_default();
         let is_epoch_record = |seq: &PgSeq| *seq == seq_of(epoch_of(*seq), 0);

@@ -54,7 +54,7 @@ impl<E: Env> DiscardedTailRecovery<E> {
             for (pg, replica) in shard.replicas() {
                 let replica = replica.borrow();
                 let primary = replica.mapping().primary;
-                if replica.peering.needs_log_end()
+                if replica.peering.needs_catch_up_target()
                     && shard.is_reachable(primary)
                     && let Some(peer) = shard.peer(primary, pg)
                 {

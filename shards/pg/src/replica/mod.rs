@@ -84,7 +84,7 @@ pub(crate) struct ConsecutiveFailures {
 
 impl ConsecutiveFailures {
     /// Counts a failure at `seq`, and returns the number of consecutive failures there.
-    pub(crate) fn record_failure(&mut self, seq: PgSeq) -> u32 {
+    pub(crate) fn count_failure_at(&mut self, seq: PgSeq) -> u32 {
         *self = Self { seq, failures: self.failures_at(seq) + 1 };
         self.failures
     }
@@ -175,7 +175,7 @@ impl PgReplica {
         let peering = self.peering.restarted(EpochHistory::ending_with(last));
         let mut full = if was_full { self.full } else { ConsecutiveFailures::default() };
         if was_full {
-            full.record_failure(last);
+            full.count_failure_at(last);
         }
         let Self { node, writer, recovery, calls_in_flight, step_down, logged, .. } = *self;
         *self = Self {
@@ -211,7 +211,7 @@ impl PgReplica {
     /// Stops waiting for a node that went down or restarted.
     pub(crate) fn on_node_down(&mut self, node: NodeId) -> Vec<WalWrite> {
         self.reservation.remove(node);
-        self.peering.forget_response(node)
+        self.peering.discard_fence_response(node)
     }
 
     pub(crate) fn enqueue(&mut self, write: QueuedWrite) {
@@ -321,7 +321,7 @@ impl PgReplica {
 
     /// Records that the rows of all local records, committed or not, are about to be made visible.
     /// Returns the last record.
-    pub(crate) fn expose_uncommitted(&mut self) -> PgSeq {
+    pub(crate) fn mark_uncommitted_rows_visible(&mut self) -> PgSeq {
         self.exposed = self.peering.history().last();
         self.exposed
     }
@@ -375,7 +375,7 @@ impl PgReplica {
 
     /// Skips the wait for leases granted before this start to expire. Valid only on a node that has
     /// never been part of a cluster, and so has granted none.
-    pub(crate) fn assume_no_granted_lease(&mut self) {
+    pub(crate) fn skip_lease_expiry_wait(&mut self) {
         self.lease_granted_at = None;
         let writes = self.peering.on_granted_leases_expired();
         assert!(writes.is_empty(), "nothing is written before the first mapping");

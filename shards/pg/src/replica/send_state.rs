@@ -60,9 +60,9 @@ impl SendState {
     pub(crate) fn pending_for(&self, peering: &PeeringState, to: NodeId) -> Option<bool> {
         if peering.replicates_to(to) {
             let sent = self.appends.get(&to);
-            let is_urgent = sent.is_none_or(|sent| sent.needs_probe);
+            let is_backfill_needed_for_quorum = sent.is_none_or(|sent| sent.needs_probe);
             let has_records = sent.is_some_and(|sent| sent.last != peering.history().last());
-            return (is_urgent || has_records).then_some(is_urgent);
+            return (is_backfill_needed_for_quorum || has_records).then_some(is_backfill_needed_for_quorum);
         }
         let message = peering.message_for(to)?;
         (self.messages.get(&to) != Some(&message)).then_some(true)

@@ -243,7 +243,7 @@ mod tests {
         let (history, now) = (EpochHistory::ending_with(seq_of(1, 5)), Duration::ZERO);
         let mut replica = PgReplica::new(own, PeeringState::start(own, 1, 0, history.clone()), now);
         let summary = |replica: &PgReplica| (PgStatus::of(replica).state, PgStatus::of(replica).blocker);
-        replica.assume_no_granted_lease();
+        replica.skip_lease_expiry_wait();
         let (acting, last_acting) = (vec![own, second, third], vec![own, second, third]);
         let mapping =
             PgMapping { epoch: 2, primary: own, incarnation: 1, acting, last_acting, ..PgMapping::default() };

@@ -21,7 +21,7 @@ use super::{
     receive_window::{DroppedAppend, ReceiveWindow},
 };
 use crate::{
-    backend::{Backend, BodyBackend, SourceRow},
+    backend::{Backend, BodyBackend, BodyOwnerRow},
     error::ReplicationError,
     peering::{Epoch, Flushed, NodeId, PgSeq, Role, WalWrite, seq_of},
     replica::{QueuedWrite, WriterState},
@@ -307,7 +307,7 @@ impl<E: Env> Applier<E> {
             } else if let Some(inline) = find_inline_body(store, pg, &keys, body.id).await {
                 *new_body = inline;
             } else if let Some(received) =
-                self.backend.obtain_for_record(SourceRow { node: source, pg, seq, key }, body).await?
+                self.backend.copy_body_for_record(BodyOwnerRow { node: source, pg, seq, key }, body).await?
             {
                 if let NewBody::Extents(body) = &received {
                     allocated.extend(&body.extents);

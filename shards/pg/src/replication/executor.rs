@@ -2,8 +2,8 @@
 //!
 //! A reply that depends on reading rows is valid only if the primary still held its leases *after*
 //! the read. A committed write is acknowledged even if the leases have expired since. A call fails
-//! with [`Undelivered::WrongShard`], which makes the caller retry, only if it had no effect. If it
-//! may have had one, it fails with [`Undelivered::Unreachable`].
+//! with [`DeliveryFailure::WrongShard`], which makes the caller retry, only if it had no effect. If it
+//! may have had one, it fails with [`DeliveryFailure::Unreachable`].
 
 use std::{cell::Cell, pin::pin, rc::Rc};
 
@@ -22,7 +22,7 @@ use crate::{
         Backend, BodyBackend, BodyLocation,
         replicated::{RemotePins, ReplicaReads},
     },
-    error::{ReplicationError, Undelivered},
+    error::{ReplicationError, DeliveryFailure},
     peering::Epoch,
     shard::Shard,
     timeouts::{self, Clock},
@@ -79,13 +79,13 @@ impl<E: Env> CallExecutor<E> {
     /// # Errors
     /// `WrongShard` if the call had no effect: the caller still owns the call's large body and may
     /// retry. `Unreachable` otherwise: the caller must neither reuse nor free the body.
-    pub(crate) async fn execute(self: &Rc<Self>, pgs: &[PgId], mut call: Call) -> Result<Reply, Undelivered> {
+    pub(crate) async fn execute(self: &Rc<Self>, pgs: &[PgId], mut call: Call) -> Result<Reply, DeliveryFailure> {
         let timeout =
             self.shard.env.sleep_for(timeouts::call(call.extent_body_mut().map_or(0, |body| body.bytes)));
         if call.is_read_only() {
             return match race(Box::pin(self.execute_local(pgs, call)), timeout).await {
                 Either::First(outcome) => outcome,
-                Either::Second(()) => Err(Undelivered::Unreachable),
+                Either::Second(()) => Err(DeliveryFailure::Unreachable),
             };
         }
         // A write runs in its own task. It must not be cancelled between its record and the cleanup
@@ -99,7 +99,7 @@ impl<E: Env> CallExecutor<E> {
             match (&outcome, body) {
                 _ if sender.is_awaited() => {}
                 // The caller has gone away and will not retry, so free the body here.
-                (Err(Undelivered::WrongShard), Some(body)) => executor.shard.store().release(body.extents),
+                (Err(DeliveryFailure::WrongShard), Some(body)) => executor.shard.store().release(body.extents),
                 (Ok(reply), _) => executor.release_reply_pin(reply),
                 _ => {}
             }
@@ -107,40 +107,40 @@ impl<E: Env> CallExecutor<E> {
         });
         match wait::on(Wait::Replication, pin!(race(receiver, timeout))).await {
             Either::First(Some(outcome)) => outcome,
-            Either::First(None) | Either::Second(()) => Err(Undelivered::Unreachable),
+            Either::First(None) | Either::Second(()) => Err(DeliveryFailure::Unreachable),
         }
     }
 
     /// Executes a write. If its body was uploaded to an earlier primary, a local copy is made
     /// first.
-    async fn import_body_and_execute(&self, pgs: &[PgId], mut call: Call) -> Result<Reply, Undelivered> {
+    async fn import_body_and_execute(&self, pgs: &[PgId], mut call: Call) -> Result<Reply, DeliveryFailure> {
         let body = call.extent_body_mut().map(|body| (BodyLocation::of(body), body));
         let Some((BodyLocation::Remote(source), body)) = body else {
             return self.execute_local(pgs, call).await;
         };
         if !self.is_primary_in_map(pgs) {
-            return Err(Undelivered::WrongShard);
+            return Err(DeliveryFailure::WrongShard);
         }
         if !self.shard.is_reachable(source) {
-            return Err(Undelivered::Unreachable);
+            return Err(DeliveryFailure::Unreachable);
         }
         let copy = match self.backend.copy_from_previous_primary(source, body).await {
             Ok(copy) => copy,
             Err(ReplicationError::Store(error @ StoreError::Full { .. })) => {
                 return self.reject(call, error).await;
             }
-            Err(_) => return Err(Undelivered::Unreachable),
+            Err(_) => return Err(DeliveryFailure::Unreachable),
         };
         body.clone_from(&copy);
         let outcome = self.execute_local(pgs, call).await;
-        if let Err(Undelivered::WrongShard) = outcome {
+        if let Err(DeliveryFailure::WrongShard) = outcome {
             self.shard.store().release(copy.extents);
         }
         outcome
     }
 
     /// Executes a call whose large body, if it has one, is on the local drives.
-    async fn execute_local(&self, pgs: &[PgId], mut call: Call) -> Result<Reply, Undelivered> {
+    async fn execute_local(&self, pgs: &[PgId], mut call: Call) -> Result<Reply, DeliveryFailure> {
         let (shard, body) = (&self.shard, call.extent_body_mut().cloned());
         let stored = match &body {
             _ if self.space.is_any_replica_full(pgs[0], call.required_space()) => {
@@ -175,22 +175,22 @@ impl<E: Env> CallExecutor<E> {
             Some(EngineError::Store(StoreError::RolledBack)) => {}
             Some(EngineError::Store(_)) => return Ok(reply),
             None if reply.reports_change() && is_committed => return Ok(reply),
-            None if reply.reports_change() => return Err(Undelivered::Unreachable),
+            None if reply.reports_change() => return Err(DeliveryFailure::Unreachable),
             _ if has_lease => return Ok(reply),
             _ => {}
         }
         self.release_reply_pin(&reply);
         // The call had no effect, so it can be retried (`WrongShard`), unless it had a large body,
         // which the engine has already freed.
-        Err(if body.is_some() { Undelivered::Unreachable } else { Undelivered::WrongShard })
+        Err(if body.is_some() { DeliveryFailure::Unreachable } else { DeliveryFailure::WrongShard })
     }
 
     /// Fails a write before it has reached the engine, and releases its quota reservation.
-    async fn reject(&self, mut call: Call, error: StoreError) -> Result<Reply, Undelivered> {
+    async fn reject(&self, mut call: Call, error: StoreError) -> Result<Reply, DeliveryFailure> {
         if let Some(reservation) = call.take_reservation() {
             ReleaseQuota { reservation }.run(&self.shard.engine).await;
         }
-        call.error_reply(error).ok_or(Undelivered::Unreachable)
+        call.error_reply(error).ok_or(DeliveryFailure::Unreachable)
     }
 
     /// Releases the body pin in a reply that will not be delivered to the caller.
@@ -209,13 +209,13 @@ impl<E: Env> CallExecutor<E> {
         &'a self,
         pgs: &'a [PgId],
         is_read_only: bool,
-    ) -> Result<InFlightCall<'a, E>, Undelivered> {
+    ) -> Result<InFlightCall<'a, E>, DeliveryFailure> {
         let shard = &self.shard;
         let deadline = shard.env.now() + timeouts::PRIMARY_WAIT;
         loop {
             let changed = shard.signals.changed.notified();
             if !self.is_primary_in_map(pgs) || shard.env.now() >= deadline {
-                return Err(Undelivered::WrongShard);
+                return Err(DeliveryFailure::WrongShard);
             }
             let has_log_space = is_read_only || pgs.iter().all(|pg| shard.log.borrow().can_append(*pg));
             if has_log_space && pgs.iter().all(|pg| shard.may_serve(*pg)) {

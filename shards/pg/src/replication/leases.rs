@@ -48,7 +48,7 @@ impl<E: Env> LeaseRenewer<E> {
         };
         let peer = request.epochs.first().and_then(|(pg, _)| self.shard.peer(primary, *pg));
         let pgs = request.epochs.iter().filter(grant).map(|(pg, _)| *pg).collect();
-        LeasesGranted { pgs, space: self.space.level_for_lease_response(peer) }
+        LeasesGranted { pgs, space: self.space.space_level_for_lease_response(peer) }
     }
 
     /// Renews the leases of all PGs whose primary is this core. Never returns.
@@ -61,8 +61,8 @@ impl<E: Env> LeaseRenewer<E> {
                     shard.env.spawn(self.clone().renew(peer, epochs));
                 }
             }
-            let is_urgent = shard.replicas().any(|(pg, _)| shard.is_serving(pg) && !shard.may_serve(pg));
-            let interval = if is_urgent { timeouts::URGENT_LEASE_RENEWAL } else { timeouts::LEASE_RENEWAL };
+            let is_backfill_needed_for_quorum = shard.replicas().any(|(pg, _)| shard.is_serving(pg) && !shard.may_serve(pg));
+            let interval = if is_backfill_needed_for_quorum { timeouts::URGENT_LEASE_RENEWAL } else { timeouts::LEASE_RENEWAL };
             race(leases_due, shard.env.sleep_for(interval)).await;
         }
     }
@@ -86,7 +86,7 @@ impl<E: Env> LeaseRenewer<E> {
         let (shard, sent_at) = (&self.shard, self.shard.env.now());
         match shard.peers.call(peer, RenewLeases { epochs: epochs.clone() }, timeouts::FAST_RPC).await {
             Ok(granted) => {
-                self.space.on_peer_level(peer, granted.space);
+                self.space.on_peer_space_level(peer, granted.space);
                 for (pg, epoch) in epochs.into_iter().filter(|(pg, _)| granted.pgs.binary_search(pg).is_ok())
                 {
                     shard.replica_mut(pg).on_lease_granted(peer.node, epoch, sent_at + timeouts::LEASE);

@@ -66,8 +66,8 @@ impl<E: Env> Outbox<E> {
         let mapping = replica.mapping();
         let nodes = mapping.acting.iter().chain(&mapping.last_acting).chain(&mapping.learners);
         for node in nodes.chain([&mapping.primary]).filter(|node| **node != self.shard.node()) {
-            if let Some(is_urgent) = replica.sent.pending_for(&replica.peering, *node) {
-                self.enqueue(pg, *node, is_urgent, |queue| queue.pgs.extend([pg]));
+            if let Some(is_backfill_needed_for_quorum) = replica.sent.pending_for(&replica.peering, *node) {
+                self.enqueue(pg, *node, is_backfill_needed_for_quorum, |queue| queue.pgs.extend([pg]));
             }
         }
     }
@@ -103,8 +103,8 @@ impl<E: Env> Outbox<E> {
     /// Resynchronizes with the peers whose connections were reopened, because messages in either
     /// direction may have been lost.
     pub(crate) fn resend_after_reconnects(self: &Rc<Self>) {
-        for peer in self.shard.peers.take_reconnected() {
-            for pg in self.forget_sent(peer) {
+        for peer in self.shard.peers.take_reconnected_peers() {
+            for pg in self.reset_send_state(peer) {
                 self.schedule_for_peer(pg, peer.node);
                 if self.shard.replica(pg).mapping().primary == peer.node {
                     self.request_resend(pg);
@@ -113,7 +113,7 @@ impl<E: Env> Outbox<E> {
         }
     }
 
-    fn enqueue(self: &Rc<Self>, pg: PgId, node: NodeId, is_urgent: bool, add: impl FnOnce(&mut PeerQueue)) {
+    fn enqueue(self: &Rc<Self>, pg: PgId, node: NodeId, is_backfill_needed_for_quorum: bool, add: impl FnOnce(&mut PeerQueue)) {
         let Some(peer) = self.shard.peer(node, pg) else { return };
         let mut queues = self.queues.borrow_mut();
         let queue = queues.entry(peer).or_default();
@@ -121,7 +121,7 @@ impl<E: Env> Outbox<E> {
         if !queue.is_sending {
             queue.is_sending = true;
             self.shard.env.spawn(self.clone().drain(peer));
-        } else if is_urgent {
+        } else if is_backfill_needed_for_quorum {
             queue.flush.notify_all();
         }
     }
@@ -141,7 +141,7 @@ impl<E: Env> Outbox<E> {
                 return;
             }
             if self.shard.peers.send(peer, &batch).await.is_err() {
-                let pgs = self.forget_sent(peer);
+                let pgs = self.reset_send_state(peer);
                 self.shard.env.sleep_for(timeouts::SEND_RETRY).await;
                 self.queues.borrow_mut().entry(peer).or_default().pgs.extend(pgs);
             } else if batch.iter().any(will_be_acknowledged) {
@@ -151,7 +151,7 @@ impl<E: Env> Outbox<E> {
     }
 
     /// Forgets what was sent to `peer`, and returns the PGs that both cores own.
-    fn forget_sent(&self, peer: PeerShard) -> Vec<PgId> {
+    fn reset_send_state(&self, peer: PeerShard) -> Vec<PgId> {
         let shared = self.shard.replicas().filter(|(pg, _)| self.shard.peer(peer.node, *pg) == Some(peer));
         shared.inspect(|(_, replica)| replica.borrow_mut().sent.forget(peer.node)).map(|(pg, _)| pg).collect()
     }

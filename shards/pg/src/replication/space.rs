@@ -32,7 +32,7 @@ impl<E: Env> SpaceTracker<E> {
         Self { shard, outbox, peer_levels: RefCell::default(), announced: RefCell::default() }
     }
 
-    pub(crate) fn on_peer_level(&self, peer: PeerShard, level: SpaceLevel) {
+    pub(crate) fn on_peer_space_level(&self, peer: PeerShard, level: SpaceLevel) {
         self.peer_levels.borrow_mut().insert(peer, level);
     }
 
@@ -50,7 +50,7 @@ impl<E: Env> SpaceTracker<E> {
     /// Returns the local free-space level to include in a lease response to `peer`. That response
     /// may be lost, so if space is low, the level is sent again when the peer's next append
     /// arrives.
-    pub(super) fn level_for_lease_response(&self, peer: Option<PeerShard>) -> SpaceLevel {
+    pub(super) fn space_level_for_lease_response(&self, peer: Option<PeerShard>) -> SpaceLevel {
         if let Some(peer) = peer {
             self.announced.borrow_mut().remove(&peer);
         }

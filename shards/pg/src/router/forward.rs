@@ -15,7 +15,7 @@ use super::Router;
 use crate::{
     backend::BodyLocation,
     cluster::DataPlane,
-    error::{PgError, RpcError, Undelivered},
+    error::{PgError, RpcError, DeliveryFailure},
     peering::NodeId,
     rpc::{ExecuteCall, PeerShard},
     timeouts::{self, Clock},
@@ -53,7 +53,7 @@ impl<E: Env> CallForwarder<'_, E> {
     /// # Errors
     /// `WrongShard` if no primary accepted the call within [`timeouts::PRIMARY_WAIT`], or at once
     /// if the PGs no longer share a primary. `Unreachable` if the outcome is unknown.
-    pub(super) async fn call(self, pgs: &[PgId], mut call: Call) -> Result<Reply, Undelivered> {
+    pub(super) async fn call(self, pgs: &[PgId], mut call: Call) -> Result<Reply, DeliveryFailure> {
         let (router, shard) = (self.router, &self.plane.shard);
         let deadline = shard.env.now() + timeouts::PRIMARY_WAIT;
         let owns_body =
@@ -62,7 +62,7 @@ impl<E: Env> CallForwarder<'_, E> {
             let changed = shard.signals.changed.notified();
             let primary = self.locate(pgs[0]);
             if pgs[1..].iter().any(|pg| self.locate(*pg) != primary) {
-                return Err(Undelivered::WrongShard);
+                return Err(DeliveryFailure::WrongShard);
             }
             let is_remote = matches!(primary, Some(PrimaryLocation::Remote(_)));
             if let Some(body) = call.extent_body_mut().filter(|_| owns_body) {
@@ -76,9 +76,9 @@ impl<E: Env> CallForwarder<'_, E> {
             let outcome = match primary {
                 Some(PrimaryLocation::Local(core)) => router.call_primary(core, pgs, call.clone()).await,
                 Some(PrimaryLocation::Remote(peer)) => self.call_remote(peer, pgs, &call).await,
-                None => Err(Undelivered::WrongShard),
+                None => Err(DeliveryFailure::WrongShard),
             };
-            let is_undelivered = matches!(outcome, Err(Undelivered::WrongShard));
+            let is_undelivered = matches!(outcome, Err(DeliveryFailure::WrongShard));
             if is_undelivered && shard.env.now() < deadline {
                 shard.env.sleep_for(timeouts::CALL_RETRY_MIN).await;
                 race(changed, shard.env.sleep_for(timeouts::CALL_RETRY)).await;
@@ -99,7 +99,7 @@ impl<E: Env> CallForwarder<'_, E> {
         }
     }
 
-    async fn call_remote(&self, peer: PeerShard, pgs: &[PgId], call: &Call) -> Result<Reply, Undelivered> {
+    async fn call_remote(&self, peer: PeerShard, pgs: &[PgId], call: &Call) -> Result<Reply, DeliveryFailure> {
         let mut call = Box::new(call.clone());
         // Do not send the quota reservation, which is valid only on this node.
         call.take_reservation();
@@ -111,10 +111,10 @@ impl<E: Env> CallForwarder<'_, E> {
                 Ok(mark_reply_as_remote(peer.node, *reply))
             }
             Err(RpcError::NotSent | RpcError::Rejected(PgError::NotPrimary | PgError::SenderExcluded)) => {
-                Err(Undelivered::WrongShard)
+                Err(DeliveryFailure::WrongShard)
             }
-            Err(RpcError::NoResponse) if is_read_only => Err(Undelivered::WrongShard),
-            Err(RpcError::NoResponse | RpcError::Rejected(_)) => Err(Undelivered::Unreachable),
+            Err(RpcError::NoResponse) if is_read_only => Err(DeliveryFailure::WrongShard),
+            Err(RpcError::NoResponse | RpcError::Rejected(_)) => Err(DeliveryFailure::Unreachable),
         }
     }
 }

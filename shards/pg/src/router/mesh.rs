@@ -17,9 +17,9 @@ use stria_env::{
 
 use super::{
     limits::{LimitRequest, LimitResponse},
-    pending::{PendingReplies, UnsentGuard},
+    pending::{PendingReplies, UnsentRequestGuard},
 };
-use crate::error::Undelivered;
+use crate::error::DeliveryFailure;
 
 /// A message from one core to another core of the same node.
 #[derive(Debug)]
@@ -54,7 +54,7 @@ pub enum RouterMessage {
     },
     /// Sent instead of a `Reply` when a call could not be completed. Holds the call's request id
     /// and the reason.
-    Undelivered(u32, Undelivered),
+    DeliveryFailure(u32, DeliveryFailure),
     /// Asks the core that coordinates a quota or rate limit for a share of it. The `u32` is the
     /// request id, which the `LimitResponse` repeats.
     LimitRequest(u32, Box<LimitRequest>),
@@ -124,7 +124,7 @@ impl<E: Env> CoreMesh<E> {
         &self,
         to: CoreId,
         message: impl FnOnce(u32) -> RouterMessage,
-    ) -> Result<Reply, Undelivered> {
+    ) -> Result<Reply, DeliveryFailure> {
         let (reply, times) = *wait::on(Wait::Ring, pin!(self.request(to, &self.calls, message))).await?;
         wait::report_remote(times);
         Ok(reply)
@@ -134,7 +134,7 @@ impl<E: Env> CoreMesh<E> {
         &self,
         to: CoreId,
         request: LimitRequest,
-    ) -> Result<LimitResponse, Undelivered> {
+    ) -> Result<LimitResponse, DeliveryFailure> {
         self.request(to, &self.limit_requests, |id| RouterMessage::LimitRequest(id, Box::new(request))).await
     }
 
@@ -160,7 +160,7 @@ impl<E: Env> CoreMesh<E> {
                     self.state(from).last_written_frame.set(last_written_frame);
                     self.calls.borrow_mut().remove(id).send(Ok(reply));
                 }
-                RouterMessage::Undelivered(id, error) => self.calls.borrow_mut().remove(id).send(Err(error)),
+                RouterMessage::DeliveryFailure(id, error) => self.calls.borrow_mut().remove(id).send(Err(error)),
                 RouterMessage::LimitResponse(id, response) => {
                     self.limit_requests.borrow_mut().remove(id).send(Ok(response))
                 }
@@ -176,7 +176,7 @@ impl<E: Env> CoreMesh<E> {
 
     /// Sends `parts[n]` to core `n`, and returns the value that each core sent to this one. See
     /// [`super::Router::exchange`].
-    pub(super) async fn exchange<T: Send + 'static>(&self, parts: Vec<T>) -> Result<Vec<T>, Undelivered> {
+    pub(super) async fn exchange<T: Send + 'static>(&self, parts: Vec<T>) -> Result<Vec<T>, DeliveryFailure> {
         assert_eq!(parts.len(), self.cores.len(), "one part for each core");
         for (core, part) in (0..).map(CoreId).zip(parts) {
             // Ignore a failure to send to a stopped core, which may have sent its own value before
@@ -185,7 +185,7 @@ impl<E: Env> CoreMesh<E> {
         }
         let mut received = Vec::with_capacity(self.cores.len());
         for core in (0..self.core_count()).map(CoreId) {
-            let part = self.receive_exchange_value(core).await?;
+            let part = self.receive_all_to_all_value(core).await?;
             received.push(*part.downcast().expect("all cores perform the same exchanges"));
         }
         Ok(received)
@@ -222,26 +222,26 @@ impl<E: Env> CoreMesh<E> {
         to: CoreId,
         pending: &RefCell<PendingReplies<T>>,
         message: impl FnOnce(u32) -> RouterMessage,
-    ) -> Result<T, Undelivered> {
+    ) -> Result<T, DeliveryFailure> {
         if self.has_stopped(to) || self.has_stopped(self.core) {
-            return Err(Undelivered::Unreachable);
+            return Err(DeliveryFailure::Unreachable);
         }
         let (sender, receiver) = oneshot();
         let id = pending.borrow_mut().insert(to, sender);
-        let unsent = UnsentGuard { pending, id, receiver: &receiver };
+        let unsent = UnsentRequestGuard { pending, id, receiver: &receiver };
         self.send(to, message(id)).await?;
         // The request was sent, so disarm the guard. The id is now freed when the reply arrives.
         std::mem::forget(unsent);
-        receiver.await.unwrap_or(Err(Undelivered::Unreachable))
+        receiver.await.unwrap_or(Err(DeliveryFailure::Unreachable))
     }
 
     /// Sends a message. Fails if the receiver stops before its ring has space.
-    async fn send(&self, to: CoreId, message: RouterMessage) -> Result<(), Undelivered> {
+    async fn send(&self, to: CoreId, message: RouterMessage) -> Result<(), DeliveryFailure> {
         let mut sending = pin!(self.port.send(to, message));
         loop {
             let changed = self.changed.notified();
             if self.has_stopped(to) {
-                return Err(Undelivered::Unreachable);
+                return Err(DeliveryFailure::Unreachable);
             }
             if let Either::First(()) = race(sending.as_mut(), changed).await {
                 return Ok(());
@@ -249,14 +249,14 @@ impl<E: Env> CoreMesh<E> {
         }
     }
 
-    async fn receive_exchange_value(&self, from: CoreId) -> Result<Box<dyn Any + Send>, Undelivered> {
+    async fn receive_all_to_all_value(&self, from: CoreId) -> Result<Box<dyn Any + Send>, DeliveryFailure> {
         loop {
             let changed = self.changed.notified();
             if let Some(part) = self.state(from).parts.borrow_mut().pop_front() {
                 return Ok(part);
             }
             if self.has_stopped(from) || self.has_stopped(self.core) {
-                return Err(Undelivered::Unreachable);
+                return Err(DeliveryFailure::Unreachable);
             }
             changed.await;
         }

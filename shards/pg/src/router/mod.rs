@@ -36,7 +36,7 @@ pub use self::{
 };
 use crate::{
     cluster::Cluster,
-    error::Undelivered,
+    error::DeliveryFailure,
     timeouts::{self, Clock},
 };
 
@@ -162,7 +162,7 @@ impl<E: Env> Router<E> {
     /// Executes a call on the core that owns `pg`. In a cluster that core is on the PG's primary.
     ///
     /// # Errors
-    /// Those of the call, and `WrongShard` or `Unreachable` as in [`Undelivered`].
+    /// Those of the call, and `WrongShard` or `Unreachable` as in [`DeliveryFailure`].
     pub async fn call<T, O>(&self, pg: PgId, operation: O) -> Result<T, EngineError>
     where
         O: Operation<Output = Result<T, EngineError>>,
@@ -220,7 +220,7 @@ impl<E: Env> Router<E> {
     ///
     /// # Errors
     /// `Unreachable` if the core has stopped.
-    pub async fn run_on<O: Operation>(&self, core: CoreId, operation: O) -> Result<O::Output, Undelivered> {
+    pub async fn run_on<O: Operation>(&self, core: CoreId, operation: O) -> Result<O::Output, DeliveryFailure> {
         self.run(core, None, operation).await
     }
 
@@ -228,7 +228,7 @@ impl<E: Env> Router<E> {
     ///
     /// # Errors
     /// `Unreachable` if that core has stopped.
-    pub async fn request_limit(&self, request: LimitRequest) -> Result<LimitResponse, Undelivered> {
+    pub async fn request_limit(&self, request: LimitRequest) -> Result<LimitResponse, DeliveryFailure> {
         let coordinator =
             CoreId((hash64(0, request.name().as_bytes()) % u64::from(self.core_count())) as u16);
         if coordinator == self.0.env.core() {
@@ -245,7 +245,7 @@ impl<E: Env> Router<E> {
     ///
     /// # Panics
     /// If `parts` does not have exactly one element per core.
-    pub async fn exchange<T: Send + 'static>(&self, parts: Vec<T>) -> Result<Vec<T>, Undelivered> {
+    pub async fn exchange<T: Send + 'static>(&self, parts: Vec<T>) -> Result<Vec<T>, DeliveryFailure> {
         self.0.mesh.exchange(parts).await
     }
 
@@ -277,7 +277,7 @@ impl<E: Env> Router<E> {
         core: CoreId,
         pg: Option<PgId>,
         operation: O,
-    ) -> Result<O::Output, Undelivered> {
+    ) -> Result<O::Output, DeliveryFailure> {
         let count = &self.0.call_counts[O::KIND as usize];
         count.set(count.get() + 1);
         if core == self.0.env.core() {
@@ -288,7 +288,7 @@ impl<E: Env> Router<E> {
     }
 
     /// Executes a replicated call on a core of this node, if that is the primary of `pgs`.
-    async fn call_primary(&self, core: CoreId, pgs: &[PgId], call: Call) -> Result<Reply, Undelivered> {
+    async fn call_primary(&self, core: CoreId, pgs: &[PgId], call: Call) -> Result<Reply, DeliveryFailure> {
         if core == self.0.env.core() {
             return self.execute_as_primary(pgs, call).await;
         }
@@ -298,10 +298,10 @@ impl<E: Env> Router<E> {
             .await
     }
 
-    async fn execute_as_primary(&self, pgs: &[PgId], call: Call) -> Result<Reply, Undelivered> {
+    async fn execute_as_primary(&self, pgs: &[PgId], call: Call) -> Result<Reply, DeliveryFailure> {
         // `cluster` is unset while this core is still opening its store. `WrongShard` makes the
         // caller retry.
-        self.cluster().ok_or(Undelivered::WrongShard)?.0.executor.execute(pgs, call).await
+        self.cluster().ok_or(DeliveryFailure::WrongShard)?.0.executor.execute(pgs, call).await
     }
 
     /// Serves the requests of other cores, each in its own task.
@@ -329,7 +329,7 @@ impl<E: Env> Router<E> {
 
     async fn serve_call(self, from: CoreId, id: u32, pg: Option<PgId>, call: Box<Call>) {
         if pg.is_some_and(|pg| self.owner(pg) != self.0.env.core()) {
-            return self.0.mesh.reply(from, RouterMessage::Undelivered(id, Undelivered::WrongShard)).await;
+            return self.0.mesh.reply(from, RouterMessage::DeliveryFailure(id, DeliveryFailure::WrongShard)).await;
         }
         while self.0.engine.get().is_none() {
             self.0.engine_attached.notified().await;
@@ -338,13 +338,13 @@ impl<E: Env> Router<E> {
         self.0.mesh.reply(from, self.reply_message(id, Ok(reply), times)).await;
     }
 
-    fn reply_message(&self, id: u32, outcome: Result<Reply, Undelivered>, times: CallTimes) -> RouterMessage {
+    fn reply_message(&self, id: u32, outcome: Result<Reply, DeliveryFailure>, times: CallTimes) -> RouterMessage {
         match outcome {
             Ok(reply) => {
                 let last_written_frame = self.engine().store().last_written_frame();
                 RouterMessage::Reply { id, last_written_frame, reply: Box::new((reply, times)) }
             }
-            Err(error) => RouterMessage::Undelivered(id, error),
+            Err(error) => RouterMessage::DeliveryFailure(id, error),
         }
     }
 }

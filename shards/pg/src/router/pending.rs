@@ -5,9 +5,9 @@ use std::cell::RefCell;
 use stria_base::CoreId;
 use stria_env::sync::{Receiver, Sender};
 
-use crate::error::Undelivered;
+use crate::error::DeliveryFailure;
 
-type ReplySender<T> = Sender<Result<T, Undelivered>>;
+type ReplySender<T> = Sender<Result<T, DeliveryFailure>>;
 
 /// The requests that await a reply, indexed by request id. An id is reused only after its reply has
 /// arrived or its target core has stopped.
@@ -50,13 +50,13 @@ impl<T> PendingReplies<T> {
 }
 
 /// Frees a request's id if its task is cancelled before the request was sent.
-pub(super) struct UnsentGuard<'a, T> {
+pub(super) struct UnsentRequestGuard<'a, T> {
     pub(super) pending: &'a RefCell<PendingReplies<T>>,
     pub(super) id: u32,
-    pub(super) receiver: &'a Receiver<Result<T, Undelivered>>,
+    pub(super) receiver: &'a Receiver<Result<T, DeliveryFailure>>,
 }
 
-impl<T> Drop for UnsentGuard<'_, T> {
+impl<T> Drop for UnsentRequestGuard<'_, T> {
     fn drop(&mut self) {
         // Free the id only if the request is still pending. If the target core has stopped, the id
         // was already freed and may now belong to another request.

@@ -145,7 +145,7 @@ pub(crate) struct PeerClient<E: Env> {
     connections: RefCell<BTreeMap<Route, Rc<Connection<E>>>>,
     /// For each peer, a lock that is held while its bulk connection is being opened.
     bulk_connect_locks: RefCell<BTreeMap<PeerShard, Rc<Semaphore>>>,
-    /// The peers to which a connection was opened since the last [`Self::take_reconnected`].
+    /// The peers to which a connection was opened since the last [`Self::take_reconnected_peers`].
     reconnected: RefCell<Vec<PeerShard>>,
     /// When each node was last disconnected.
     disconnected_at: RefCell<BTreeMap<NodeId, Duration>>,
@@ -240,7 +240,7 @@ impl<E: Env> PeerClient<E> {
 
     /// Returns the peers to which a connection was opened since the last call. Messages sent to
     /// them on an earlier connection may have been lost.
-    pub(crate) fn take_reconnected(&self) -> Vec<PeerShard> {
+    pub(crate) fn take_reconnected_peers(&self) -> Vec<PeerShard> {
         self.reconnected.take()
     }
 

@@ -88,7 +88,7 @@ impl<E: Env> Shard<E> {
             }
             let mut replica = PgReplica::new(options.node, peering, env.now());
             if options.is_new {
-                replica.assume_no_granted_lease();
+                replica.skip_lease_expiry_wait();
             }
             if store.has_discarded_tail() {
                 replica.peering.mark_wal_tail_discarded();

@@ -267,7 +267,7 @@ fn take(model: &mut Model, node: u32, event_id: EventId) -> Option<u32> {
         EventId::NewMapping(entry) => model.entry(entry).epoch >= summary.epoch,
         EventId::Receive(envelope) => model.envelope(envelope).message.epoch() == summary.epoch,
         EventId::Fetch(_) => summary.wants != u8::MAX,
-        EventId::LogEnd(end) => summary.needs_log_end && epoch_of(end) == summary.epoch,
+        EventId::LogEnd(end) => summary.needs_catch_up_target && epoch_of(end) == summary.epoch,
         EventId::StartBackfill(rows) => {
             !summary.is_backfilling && !summary.is_writing && model.source_log(rows).epoch == summary.epoch
         }

@@ -269,6 +269,6 @@ fn due_between(model: &Model, state: &State, at: usize, from: usize) -> Vec<Even
     let (records, rows) = (other.records[at], other.rows[at]);
     let fetches = (usize::from(summary.wants) == from && records != NONE).then_some(EventId::Fetch(records));
     let copies = (summary.is_incomplete && rows != NONE).then_some(EventId::StartBackfill(rows));
-    let log_end = other.log_end.filter(|_| summary.needs_log_end && other.epoch == summary.epoch);
+    let log_end = other.log_end.filter(|_| summary.needs_catch_up_target && other.epoch == summary.epoch);
     receives.into_iter().chain(fetches).chain(copies).chain(log_end.map(EventId::LogEnd)).collect()
 }

@@ -130,7 +130,7 @@ pub struct NodeSummary {
     pub incarnation: u8,
     /// On the primary: the last record of its log.
     pub log_end: Option<u64>,
-    pub needs_log_end: bool,
+    pub needs_catch_up_target: bool,
     /// A rank that most steps increase.
     pub progress: u64,
     pub committed: Writes,
@@ -297,7 +297,7 @@ impl Model {
                 rows,
                 incarnation: node.incarnation as u8,
                 log_end: peering.log_end(),
-                needs_log_end: peering.needs_log_end(),
+                needs_catch_up_target: peering.needs_catch_up_target(),
                 progress: node.progress(),
                 committed: node.committed(),
                 leases: node.leases,

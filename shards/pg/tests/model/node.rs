@@ -266,7 +266,7 @@ impl Node {
             Event::Receive(Envelope { from, message, records }) => {
                 (self.peering.on_message(*from, message), &records[..])
             }
-            Event::Forget(of) => (self.peering.forget_response(*of), &[][..]),
+            Event::Forget(of) => (self.peering.discard_fence_response(*of), &[][..]),
             Event::Fetch(from) => return self.fetch(from, fault),
             Event::StartBackfill(from) => return self.start_backfill(from),
             Event::FinishBackfill => {

@@ -354,9 +354,9 @@ fn after_losing_two_of_five() -> ClusterMap {
 #[test]
 fn pgs_without_a_quorum_hold_up_no_backfill() {
     let mut map = after_losing_two_of_five();
-    let without_quorum = map.pgs.iter().filter(|mapping| map.count_up(&mapping.acting) < 2).count();
+    let without_quorum = map.pgs.iter().filter(|mapping| map.count_up_nodes(&mapping.acting) < 2).count();
     for _ in 0..400 {
-        let with_quorum = (0..).zip(&map.pgs).filter(|(_, mapping)| map.count_up(&mapping.acting) >= 2);
+        let with_quorum = (0..).zip(&map.pgs).filter(|(_, mapping)| map.count_up_nodes(&mapping.acting) >= 2);
         let reports = with_quorum.filter_map(|(pg, mapping)| {
             let report = |report| apply_report(&map, (PgId(pg), mapping.epoch, report));
             report(PgReport::Activated).or_else(|| report(PgReport::CaughtUp(mapping.learners.clone())))
@@ -364,7 +364,7 @@ fn pgs_without_a_quorum_hold_up_no_backfill() {
         map = set(&map, reports.collect());
         map = set(&map, plan(&map, RebalanceLimits { primaries: 0, backfills: 16 }));
     }
-    let degraded = map.pgs.iter().filter(|mapping| map.count_up(&mapping.acting) < REPLICATION_FACTOR);
+    let degraded = map.pgs.iter().filter(|mapping| map.count_up_nodes(&mapping.acting) < REPLICATION_FACTOR);
     assert!(without_quorum > 0 && degraded.clone().all(|mapping| mapping.learners.is_empty()));
     assert_eq!(degraded.count(), without_quorum);
 }
@@ -377,7 +377,7 @@ fn least_redundant_pgs_are_backfilled_first() {
         !mapping.learners.is_empty() && map.pgs[usize::from(*pg)].learners.is_empty()
     };
     let live: Vec<usize> =
-        started.iter().filter(is_new).map(|(_, mapping)| map.count_up(&mapping.acting)).collect();
+        started.iter().filter(is_new).map(|(_, mapping)| map.count_up_nodes(&mapping.acting)).collect();
     assert!(live.len() > 80 && live.iter().all(|live| *live == 2), "{live:?}");
 }
 

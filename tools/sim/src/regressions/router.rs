@@ -16,7 +16,7 @@ use stria_env::{
     sync::{Either, join_all, race},
 };
 use stria_node::sync_migration_phase;
-use stria_pg::{Router, RouterMessage, Undelivered};
+use stria_pg::{Router, RouterMessage, DeliveryFailure};
 use stria_store::{NewBody, StoreError};
 
 use crate::{
@@ -47,13 +47,13 @@ fn calls_for_placement_groups_of_others_come_back() {
         let call = Box::new(GetMigrationPhase.into());
         port.send(CoreId(1), RouterMessage::Call { id: 7, pg: Some(mine), call }).await;
         let (_, answer) = port.recv().await;
-        assert!(matches!(answer, RouterMessage::Undelivered(7, Undelivered::WrongShard)), "{answer:?}");
+        assert!(matches!(answer, RouterMessage::DeliveryFailure(7, DeliveryFailure::WrongShard)), "{answer:?}");
         // The other way round: the response reaches the caller.
         router.env().clone().spawn(async move {
             let (from, RouterMessage::Call { id: number, .. }) = port.recv().await else {
                 panic!("a call was sent")
             };
-            port.send(from, RouterMessage::Undelivered(number, Undelivered::WrongShard)).await;
+            port.send(from, RouterMessage::DeliveryFailure(number, DeliveryFailure::WrongShard)).await;
         });
         assert!(matches!(router.call(mine, IS_EMPTY).await, Err(EngineError::WrongShard)));
     });
@@ -72,16 +72,16 @@ fn pending_calls_fail_when_their_core_exits() {
             port.send(CoreId(1), RouterMessage::Stopped).await;
             // A response that comes after the end is not taken: its number may belong to another
             // call by now.
-            port.send(CoreId(1), RouterMessage::Undelivered(0, Undelivered::WrongShard)).await;
+            port.send(CoreId(1), RouterMessage::DeliveryFailure(0, DeliveryFailure::WrongShard)).await;
             loop {
                 port.recv().await;
             }
         });
         // More calls than the ring has space for: some have not been sent yet when the core ends.
         let waiting = join_all((0..10).map(|_| router.run_on(CoreId(0), GetMigrationPhase))).await;
-        assert!(waiting.iter().all(|answer| *answer == Err(Undelivered::Unreachable)), "{waiting:?}");
+        assert!(waiting.iter().all(|answer| *answer == Err(DeliveryFailure::Unreachable)), "{waiting:?}");
         let now_ns = router.env().mono_ns();
-        assert_eq!(router.run_on(CoreId(0), GetMigrationPhase).await, Err(Undelivered::Unreachable));
+        assert_eq!(router.run_on(CoreId(0), GetMigrationPhase).await, Err(DeliveryFailure::Unreachable));
         assert_eq!(router.env().mono_ns(), now_ns, "later calls are not sent");
     });
 }
@@ -98,7 +98,7 @@ fn calls_blocked_on_a_full_ring_fail_when_their_core_exits() {
             std::future::pending::<()>().await;
         });
         let calls = join_all((0..10).map(|_| router.run_on(CoreId(0), GetMigrationPhase))).await;
-        assert!(calls.iter().all(|answer| *answer == Err(Undelivered::Unreachable)), "{calls:?}");
+        assert!(calls.iter().all(|answer| *answer == Err(DeliveryFailure::Unreachable)), "{calls:?}");
     });
 }
 
@@ -115,11 +115,11 @@ fn a_core_that_has_ended_gets_no_answers() {
         });
         assert_eq!(
             router.run_on(CoreId(0), GetMigrationPhase).await,
-            Err(Undelivered::Unreachable),
+            Err(DeliveryFailure::Unreachable),
             "before"
         );
-        assert_eq!(router.run_on(CoreId(0), GetMigrationPhase).await, Err(Undelivered::Unreachable), "after");
-        assert_eq!(router.exchange(vec![(), ()]).await, Err(Undelivered::Unreachable));
+        assert_eq!(router.run_on(CoreId(0), GetMigrationPhase).await, Err(DeliveryFailure::Unreachable), "after");
+        assert_eq!(router.exchange(vec![(), ()]).await, Err(DeliveryFailure::Unreachable));
     });
 }
 
@@ -181,12 +181,12 @@ fn a_number_that_was_given_back_is_that_of_its_new_call() {
             }
             waiting.clear();
             for number in numbers {
-                other.send(CoreId(2), RouterMessage::Undelivered(number, Undelivered::WrongShard)).await;
+                other.send(CoreId(2), RouterMessage::DeliveryFailure(number, DeliveryFailure::WrongShard)).await;
             }
             std::future::pending::<()>().await;
         };
         let Either::First(answers) = race(calls, answering).await else { panic!("all are answered") };
-        assert!(answers.iter().all(|answer| *answer == Err(Undelivered::WrongShard)), "{answers:?}");
+        assert!(answers.iter().all(|answer| *answer == Err(DeliveryFailure::WrongShard)), "{answers:?}");
     });
 }
 
@@ -205,7 +205,7 @@ fn an_exchange_fails_on_all_cores_when_one_has_ended() {
         }
         routers[2].stop().await;
         let second = join_all(routers[..2].iter().map(|router| exchange(router, 2))).await;
-        assert_eq!(second, [Err(Undelivered::Unreachable), Err(Undelivered::Unreachable)]);
+        assert_eq!(second, [Err(DeliveryFailure::Unreachable), Err(DeliveryFailure::Unreachable)]);
     });
 }
 

@@ -38,10 +38,10 @@ use stria_store::{BodyWriter, ExtentBody, NewBody, StoreError, read_extents};
 pub(crate) use self::{
     pins::RemotePins,
     relay::{BodyRelay, RelayBudget},
-    replica_reads::{ReplicaReads, export_row},
+    replica_reads::{ReplicaReads, read_row_for_peer},
     staging::BodyStaging,
 };
-use super::{BodyBackend, BodyLocation, SourceRow};
+use super::{BodyBackend, BodyLocation, BodyOwnerRow};
 use crate::{
     error::{PgError, ReplicationError, RpcError},
     peering::NodeId,
@@ -68,7 +68,7 @@ struct CopyMemoryBudget {
 
 /// Counts the responses to the primary's requests that the replicas copy (pull) one body.
 #[derive(Default)]
-struct PullResponses {
+struct BodyPullProgress {
     pending: Cell<usize>,
     /// Number of other replicas that have stored the body and have acknowledged a record of the
     /// current epoch.
@@ -105,7 +105,7 @@ fn new_extent_body(body: ExtentBody) -> NewBody {
 impl<E: Env> BodyBackend for ReplicatedBackend<E> {
     async fn write(&self, pg: PgId, body: &ExtentBody) -> Result<(), StoreError> {
         let Ok(replica) = self.shard.find_replica(pg) else { return Ok(()) };
-        let tally = Rc::new(PullResponses::default());
+        let tally = Rc::new(BodyPullProgress::default());
         let needed = {
             let (replica, own) = (replica.borrow(), self.shard.node());
             let mapping = replica.mapping();
@@ -157,41 +157,41 @@ impl<E: Env> BodyBackend for ReplicatedBackend<E> {
         self.copy(from, body).await
     }
 
-    async fn obtain_for_record(
+    async fn copy_body_for_record(
         &self,
-        row: SourceRow<'_>,
+        row: BodyOwnerRow<'_>,
         body: &ExtentBody,
     ) -> Result<Option<NewBody>, ReplicationError> {
-        if let Some(staged) = self.staging.wait_and_claim(body).await {
+        if let Some(staged) = self.staging.wait_for_staged_body(body).await {
             return Ok(Some(new_extent_body(staged)));
         }
         let fetched = self.fetch(row, body).await;
         let is_lost = fetched.as_ref().is_err_and(ReplicationError::is_corrupt)
-            && self.unreadable.borrow_mut().entry(row.pg).or_default().record_failure(row.seq)
+            && self.unreadable.borrow_mut().entry(row.pg).or_default().count_failure_at(row.seq)
                 >= READ_ATTEMPTS_MAX;
-        if is_lost { self.obtain_from_other_replica(row, body.clone()).await.map(Some) } else { fetched }
+        if is_lost { self.copy_body_from_any_replica(row, body.clone()).await.map(Some) } else { fetched }
     }
 
-    async fn obtain_for_backfill(
+    async fn copy_body_for_backfill(
         &self,
-        row: SourceRow<'_>,
+        row: BodyOwnerRow<'_>,
         body: ExtentBody,
     ) -> Result<Option<NewBody>, ReplicationError> {
         match self.fetch(row, &body).await {
-            Err(error) if error.is_corrupt() => self.obtain_from_other_replica(row, body).await.map(Some),
+            Err(error) if error.is_corrupt() => self.copy_body_from_any_replica(row, body).await.map(Some),
             fetched => fetched,
         }
     }
 
-    async fn obtain_from_other_replica(
+    async fn copy_body_from_any_replica(
         &self,
-        row: SourceRow<'_>,
+        row: BodyOwnerRow<'_>,
         lost: ExtentBody,
     ) -> Result<NewBody, ReplicationError> {
-        if let Some(body) = self.copy_from_own_row(row, lost.id).await? {
+        if let Some(body) = self.copy_body_from_local_row(row, lost.id).await? {
             return Ok(body);
         }
-        let SourceRow { pg, key, .. } = row;
+        let BodyOwnerRow { pg, key, .. } = row;
         let mut others: BTreeSet<NodeId> = {
             let replica = self.shard.replica(pg);
             replica.mapping().acting.iter().chain(&replica.mapping().last_acting).copied().collect()
@@ -242,7 +242,7 @@ async fn request_pull<E: Env>(
     node: NodeId,
     pg: PgId,
     body: ExtentBody,
-    tally: Rc<PullResponses>,
+    tally: Rc<BodyPullProgress>,
 ) {
     let timeout = timeouts::call(body.bytes);
     match shard.call_within(node, pg, PullBody { body: Box::new(body) }, timeout).await {
@@ -351,7 +351,7 @@ impl<E: Env> ReplicatedBackend<E> {
     /// moved (the copy is retried), was replaced, or is really corrupt.
     async fn fetch(
         &self,
-        row: SourceRow<'_>,
+        row: BodyOwnerRow<'_>,
         body: &ExtentBody,
     ) -> Result<Option<NewBody>, ReplicationError> {
         let mut location = body.clone();
@@ -405,13 +405,13 @@ impl<E: Env> ReplicatedBackend<E> {
     }
 
     /// Copies the body `id` if the local row of the same key still references it and can be read.
-    async fn copy_from_own_row(
+    async fn copy_body_from_local_row(
         &self,
-        row: SourceRow<'_>,
+        row: BodyOwnerRow<'_>,
         id: DataId,
     ) -> Result<Option<NewBody>, ReplicationError> {
         let store = self.shard.store();
-        let local = match export_row(store, row.pg, row.key.into()).await?.map(|row| row.body) {
+        let local = match read_row_for_peer(store, row.pg, row.key.into()).await?.map(|row| row.body) {
             Some(RemoteBody::Inline(own, bytes)) if own == id => {
                 return Ok(Some(NewBody::Inline { id, bytes }));
             }

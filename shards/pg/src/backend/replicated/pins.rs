@@ -37,7 +37,7 @@ impl<E: Env> RemotePins<E> {
 
     /// Registers a local pin that a reply hands to a reader on another node. The pin expires unless
     /// that reader renews it.
-    pub(crate) fn hold_for_peer(&self, pin: Pin) {
+    pub(crate) fn hold_pin_for_peer(&self, pin: Pin) {
         self.granted
             .borrow_mut()
             .push(GrantedPin { pin, expires_at: self.shard.env.now() + timeouts::PEER_RESOURCE_TTL });

@@ -158,7 +158,7 @@ impl<E: Env> ReplicaReads<E> {
 
 /// Reads a local row in the form in which it is sent to other nodes, with its body if that is
 /// small.
-pub(crate) async fn export_row<E: Env>(
+pub(crate) async fn read_row_for_peer<E: Env>(
     store: &Store<E>,
     pg: PgId,
     key: Box<[u8]>,

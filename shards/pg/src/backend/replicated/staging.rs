@@ -208,7 +208,7 @@ impl<E: Env> BodyStaging<E> {
     }
 
     /// Like [`Self::claim`], but first waits for any transfer of the body to this node to end.
-    pub(super) async fn wait_and_claim(&self, body: &ExtentBody) -> Option<ExtentBody> {
+    pub(super) async fn wait_for_staged_body(&self, body: &ExtentBody) -> Option<ExtentBody> {
         loop {
             let transfer_ended = self.transfer_ended.notified();
             let (claimed, relay_time) = (self.claim(body), self.relay_time_left(body.id));

@@ -83,7 +83,7 @@ impl<'a> FenceResponses<'a> {
             return None;
         }
         let own = (state.node, &state.history, state.is_complete);
-        let own = (state.is_complete || self.includes_own()).then_some(own);
+        let own = (state.is_complete || self.counts_local_replica()).then_some(own);
         let logs = state.responses.iter().map(|other| (other.node, &other.history, other.is_complete));
         let logs = logs.chain(own);
         let longest = logs.clone().map(|(_, history, _)| history.last()).max()?;
@@ -93,7 +93,7 @@ impl<'a> FenceResponses<'a> {
     }
 
     /// Whether the local replica counts as having replied to its own `Fence`.
-    fn includes_own(self) -> bool {
+    fn counts_local_replica(self) -> bool {
         self.0.mapping.last_acting.contains(&self.0.node) && self.0.is_fenced()
     }
 
@@ -102,7 +102,7 @@ impl<'a> FenceResponses<'a> {
         if state.role != Role::Peering {
             return PeeringQuorum::TooFew;
         }
-        let own = self.includes_own().then_some((state.node, state.is_confirmed()));
+        let own = self.counts_local_replica().then_some((state.node, state.is_confirmed()));
         let replies = state.responses.iter().map(|other| (other.node, other.is_confirmed)).chain(own);
         let needed = quorum::peering(state.mapping.last_acting.len());
         if replies.clone().count() < needed {

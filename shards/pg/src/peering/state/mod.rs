@@ -236,7 +236,7 @@ impl PeeringState {
                     && self.is_complete =>
             {
                 self.promised = epoch;
-                let writes = self.adopt_history(history);
+                let writes = self.adopt_epoch_history(history);
                 self.committed = self.committed.max((*committed).min(self.history.last()));
                 writes
             }
@@ -333,14 +333,14 @@ impl PeeringState {
             // Peering ended while the fetch was in flight, so the fetched records are not needed.
             return Vec::new();
         }
-        let mut writes = self.adopt_history(history);
+        let mut writes = self.adopt_epoch_history(history);
         writes.extend(self.advance());
         writes
     }
 
     /// Discards the `Fenced` reply of a replica that failed before its log could be fetched.
     #[must_use]
-    pub fn forget_response(&mut self, node: NodeId) -> Vec<WalWrite> {
+    pub fn discard_fence_response(&mut self, node: NodeId) -> Vec<WalWrite> {
         if self.role != Role::Peering {
             return Vec::new();
         }
@@ -455,7 +455,7 @@ impl PeeringState {
     /// Whether this replica discarded a WAL tail and must still ask its primary for
     /// [`Self::log_end`], the record up to which it has to catch up.
     #[must_use]
-    pub fn needs_log_end(&self) -> bool {
+    pub fn needs_catch_up_target(&self) -> bool {
         self.tail == WalTail::Unconfirmed && self.role == Role::Replica && self.mapping.primary != self.node
     }
 
@@ -502,7 +502,7 @@ impl PeeringState {
     }
 
     /// Replaces the history with `other` if that contains records which the local log lacks.
-    fn adopt_history(&mut self, other: &EpochHistory) -> Vec<WalWrite> {
+    fn adopt_epoch_history(&mut self, other: &EpochHistory) -> Vec<WalWrite> {
         let after = self.history.last_common(other);
         if after == other.last() {
             return Vec::new();
