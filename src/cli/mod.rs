@@ -57,8 +57,8 @@ fn advise(mut error: clap::Error, name: &str) -> clap::Error {
     let known = FOREIGN_FLAGS.iter().find(|(other, _)| other == given).map(|(_, here)| (*here).to_owned());
     // An argument without an option is probably the path of the data directory, except for commands
     // that take other arguments.
-    let takes_others =
-        ["bench", "devices", "inspect", "options", "profile"].contains(&name) || iam::flags::NOUNS.contains(&name);
+    let takes_others = ["bench", "devices", "inspect", "options", "profile"].contains(&name)
+        || iam::flags::NOUNS.contains(&name);
     let is_path = !given.starts_with('-') && !takes_others;
     if let Some(meant) = known.or_else(|| is_path.then(|| format!("--data {given}"))) {
         error.insert(ContextKind::SuggestedArg, ContextValue::String(meant));

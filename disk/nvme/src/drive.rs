@@ -59,7 +59,11 @@ type Outcome = (Result<(), Failure>, Option<SlabBuf>);
 pub struct Drive {
     core: Core,
     device: Device,
+    /// The queue for reads and writes.
     queue: Rc<Queue>,
+    /// The queue for flushes and deallocations. With the kernel's driver it is never polled: these
+    /// commands are slow, and a command without data on a polled ring can crash Linux 6.1.
+    control_queue: Rc<Queue>,
     queue_slots: Rc<Semaphore>,
     failures: Cell<u64>,
     /// Whether a flush has covered the writes that a killed process may have left in the cache.
@@ -73,14 +77,14 @@ impl Drive {
     /// If the namespace is not usable, or the core's queue cannot be created.
     pub fn nvme(core: &Core, namespace: Arc<Namespace>) -> io::Result<Self> {
         namespace.check_usable()?;
-        let queue = match &namespace.driver {
+        let (queue, control_queue) = match &namespace.driver {
             Driver::Kernel(device) => {
                 device.lock_shared();
-                ring::queue(core, namespace.is_polled())?
+                (ring::queue(core, namespace.is_polled())?, ring::queue(core, false)?)
             }
-            Driver::Spdk(controller) => controller.queue(core)?,
+            Driver::Spdk(controller) => (controller.queue(core)?, controller.queue(core)?),
         };
-        Ok(Self::new(core, Device::Nvme(namespace), queue))
+        Ok(Self { control_queue, ..Self::new(core, Device::Nvme(namespace), queue) })
     }
 
     /// Attaches this core to a block device that has poll queues and was opened with `O_DIRECT`.
@@ -103,6 +107,7 @@ impl Drive {
         Self {
             core: core.clone(),
             device,
+            control_queue: queue.clone(),
             queue,
             queue_slots,
             failures: Cell::new(0),
@@ -240,7 +245,9 @@ impl Drive {
             Transfer { operation: self.operation(request, start, bytes), start, bytes }
         });
         let slots = self.queue_slots.take(u64::from(count).min(QUEUE_DEPTH)).await;
-        self.queue.execute(self.fd(), transfers, buf, slots).await
+        let is_control = matches!(request, Request::Flush | Request::Deallocate);
+        let queue = if is_control { &self.control_queue } else { &self.queue };
+        queue.execute(self.fd(), transfers, buf, slots).await
     }
 
     /// Builds the command for `bytes` bytes of a request, from byte `start` of its buffer on.

@@ -2,7 +2,7 @@
 //!
 //! These cannot share the core's main ring. NVMe commands need entries of twice the size, and a
 //! polled ring accepts no socket operations. All polled drives of a core share one ring, and so do
-//! all drives that use interrupts.
+//! all drives that use interrupts, and all flushes.
 
 use std::{
     cell::RefCell,

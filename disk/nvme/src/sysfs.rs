@@ -128,7 +128,7 @@ impl BlockDevice {
 
     /// Returns the largest transfer that the block layer does not split, in bytes: a power of two.
     /// `None` if the device cannot be polled, or if transfers are also split at fixed boundaries.
-    /// Linux 6.1 retries a polled transfer forever if it needs splitting.
+    /// A polled transfer must not wait in the block layer, so Linux 6.1 cannot split it.
     #[must_use]
     pub fn polled_transfer_bytes_max(&self) -> Option<u32> {
         let can_poll = self.has_poll_queues() && self.number("queue/chunk_sectors").unwrap_or(0) == 0;

@@ -23,7 +23,8 @@ use std::{
 use rustls::ClientConfig;
 use stria_base::CoreId;
 use stria_control::{
-    HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, Heartbeat, MonoTime, OwnSeedAddress, Peer, PeerTable, TransportError,
+    HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, Heartbeat, MonoTime, OwnSeedAddress, Peer, PeerTable,
+    TransportError,
 };
 use stria_placement::{ClusterMap, NodeId, NodeState};
 use stria_rpc::frame::preamble;

@@ -30,8 +30,10 @@ impl RedundancySummary {
         let storage_nodes =
             map.nodes.values().filter(|node| !matches!(node.state, NodeState::Witness | NodeState::Removed));
         let target = target_replicas(map).max(min_replicas(map).min(storage_nodes.count()));
-        let shortfalls =
-            map.pgs.iter().map(|mapping| target.saturating_sub(map.count_up_nodes(&mapping.last_acting)) as u64);
+        let shortfalls = map
+            .pgs
+            .iter()
+            .map(|mapping| target.saturating_sub(map.count_up_nodes(&mapping.last_acting)) as u64);
         // Count only nodes that are up. The replicas of the others were already counted as missing
         // from their acting sets.
         let up = stats.iter().filter(|(id, _)| map.count_up_nodes(&[**id]) == 1).map(|(_, stats)| stats);
@@ -53,6 +55,7 @@ impl RedundancySummary {
 /// Returns the PGs whose primary is down or that have no quorum, in ascending order.
 #[must_use]
 pub fn unavailable_pgs(map: &ClusterMap) -> Vec<u16> {
-    let is_available = |mapping: &PgMapping| map.count_up_nodes(&[mapping.primary]) == 1 && map.has_quorum(mapping);
+    let is_available =
+        |mapping: &PgMapping| map.count_up_nodes(&[mapping.primary]) == 1 && map.has_quorum(mapping);
     (0..).zip(&map.pgs).filter(|(_, mapping)| !is_available(mapping)).map(|(pg, _)| pg).collect()
 }

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, future::Future, io, sync::Arc};
 
 use stria_base::{PgId, VolumeId};
 use stria_env::{Disk, Durability, Env};
-use stria_pg::{Cluster, ClusterOptions, Router, DeliveryFailure};
+use stria_pg::{Cluster, ClusterOptions, DeliveryFailure, Router};
 use stria_placement::ClusterMap;
 use stria_store::{
     ExtentsInUse, FlushMethod, Geometry, IndexBudget, LogReplay, PgRows, ReplayReport, Replayed, Store,

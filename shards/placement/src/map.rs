@@ -320,7 +320,8 @@ impl ClusterMap {
     /// Whether enough replicas of a PG are up to peer and to commit, and peering is not blocked.
     #[must_use]
     pub fn has_quorum(&self, mapping: &PgMapping) -> bool {
-        let can_peer = self.count_up_nodes(&mapping.last_acting) >= quorum::peering(mapping.last_acting.len())
+        let can_peer = self.count_up_nodes(&mapping.last_acting)
+            >= quorum::peering(mapping.last_acting.len())
             && !mapping.is_blocked;
         can_peer && self.count_up_nodes(&mapping.acting) >= quorum::write(mapping.acting.len())
     }

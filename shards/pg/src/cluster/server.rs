@@ -7,7 +7,7 @@ use stria_env::Env;
 use super::DataPlane;
 use crate::{
     backend::{BodyLocation, replicated::CHUNK_BYTES},
-    error::{PgError, DeliveryFailure},
+    error::{DeliveryFailure, PgError},
     peering::{NodeId, PeeringMessage},
     recovery::would_decrease_wal_seq,
     replica::SentAppend,

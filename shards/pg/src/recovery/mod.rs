@@ -207,7 +207,8 @@ impl<E: Env> Recovery<E> {
 
     fn dequeue_backfill(&self) -> Option<(PgId, NodeId)> {
         let mut queued = self.queued.borrow_mut();
-        let urgent = queued.iter().find(|(pg, backfill)| self.is_backfill_needed_for_quorum(**pg, backfill.committed));
+        let urgent =
+            queued.iter().find(|(pg, backfill)| self.is_backfill_needed_for_quorum(**pg, backfill.committed));
         let limit = if urgent.is_some() { URGENT_BACKFILLS_MAX } else { BACKFILLS_MAX };
         let (&pg, _) = urgent.or_else(|| queued.first_key_value()).filter(|_| self.running.get() < limit)?;
         queued.remove(&pg).map(|backfill| (pg, backfill.primary))

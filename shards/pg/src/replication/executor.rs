@@ -22,7 +22,7 @@ use crate::{
         Backend, BodyBackend, BodyLocation,
         replicated::{RemotePins, ReplicaReads},
     },
-    error::{ReplicationError, DeliveryFailure},
+    error::{DeliveryFailure, ReplicationError},
     peering::Epoch,
     shard::Shard,
     timeouts::{self, Clock},
@@ -79,7 +79,11 @@ impl<E: Env> CallExecutor<E> {
     /// # Errors
     /// `WrongShard` if the call had no effect: the caller still owns the call's large body and may
     /// retry. `Unreachable` otherwise: the caller must neither reuse nor free the body.
-    pub(crate) async fn execute(self: &Rc<Self>, pgs: &[PgId], mut call: Call) -> Result<Reply, DeliveryFailure> {
+    pub(crate) async fn execute(
+        self: &Rc<Self>,
+        pgs: &[PgId],
+        mut call: Call,
+    ) -> Result<Reply, DeliveryFailure> {
         let timeout =
             self.shard.env.sleep_for(timeouts::call(call.extent_body_mut().map_or(0, |body| body.bytes)));
         if call.is_read_only() {
@@ -99,7 +103,9 @@ impl<E: Env> CallExecutor<E> {
             match (&outcome, body) {
                 _ if sender.is_awaited() => {}
                 // The caller has gone away and will not retry, so free the body here.
-                (Err(DeliveryFailure::WrongShard), Some(body)) => executor.shard.store().release(body.extents),
+                (Err(DeliveryFailure::WrongShard), Some(body)) => {
+                    executor.shard.store().release(body.extents)
+                }
                 (Ok(reply), _) => executor.release_reply_pin(reply),
                 _ => {}
             }

@@ -61,8 +61,13 @@ impl<E: Env> LeaseRenewer<E> {
                     shard.env.spawn(self.clone().renew(peer, epochs));
                 }
             }
-            let is_backfill_needed_for_quorum = shard.replicas().any(|(pg, _)| shard.is_serving(pg) && !shard.may_serve(pg));
-            let interval = if is_backfill_needed_for_quorum { timeouts::URGENT_LEASE_RENEWAL } else { timeouts::LEASE_RENEWAL };
+            let is_backfill_needed_for_quorum =
+                shard.replicas().any(|(pg, _)| shard.is_serving(pg) && !shard.may_serve(pg));
+            let interval = if is_backfill_needed_for_quorum {
+                timeouts::URGENT_LEASE_RENEWAL
+            } else {
+                timeouts::LEASE_RENEWAL
+            };
             race(leases_due, shard.env.sleep_for(interval)).await;
         }
     }

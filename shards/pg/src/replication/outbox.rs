@@ -113,7 +113,13 @@ impl<E: Env> Outbox<E> {
         }
     }
 
-    fn enqueue(self: &Rc<Self>, pg: PgId, node: NodeId, is_backfill_needed_for_quorum: bool, add: impl FnOnce(&mut PeerQueue)) {
+    fn enqueue(
+        self: &Rc<Self>,
+        pg: PgId,
+        node: NodeId,
+        is_backfill_needed_for_quorum: bool,
+        add: impl FnOnce(&mut PeerQueue),
+    ) {
         let Some(peer) = self.shard.peer(node, pg) else { return };
         let mut queues = self.queues.borrow_mut();
         let queue = queues.entry(peer).or_default();

@@ -15,7 +15,7 @@ use super::Router;
 use crate::{
     backend::BodyLocation,
     cluster::DataPlane,
-    error::{PgError, RpcError, DeliveryFailure},
+    error::{DeliveryFailure, PgError, RpcError},
     peering::NodeId,
     rpc::{ExecuteCall, PeerShard},
     timeouts::{self, Clock},
@@ -99,7 +99,12 @@ impl<E: Env> CallForwarder<'_, E> {
         }
     }
 
-    async fn call_remote(&self, peer: PeerShard, pgs: &[PgId], call: &Call) -> Result<Reply, DeliveryFailure> {
+    async fn call_remote(
+        &self,
+        peer: PeerShard,
+        pgs: &[PgId],
+        call: &Call,
+    ) -> Result<Reply, DeliveryFailure> {
         let mut call = Box::new(call.clone());
         // Do not send the quota reservation, which is valid only on this node.
         call.take_reservation();

@@ -160,7 +160,9 @@ impl<E: Env> CoreMesh<E> {
                     self.state(from).last_written_frame.set(last_written_frame);
                     self.calls.borrow_mut().remove(id).send(Ok(reply));
                 }
-                RouterMessage::DeliveryFailure(id, error) => self.calls.borrow_mut().remove(id).send(Err(error)),
+                RouterMessage::DeliveryFailure(id, error) => {
+                    self.calls.borrow_mut().remove(id).send(Err(error))
+                }
                 RouterMessage::LimitResponse(id, response) => {
                     self.limit_requests.borrow_mut().remove(id).send(Ok(response))
                 }

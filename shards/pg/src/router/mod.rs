@@ -220,7 +220,11 @@ impl<E: Env> Router<E> {
     ///
     /// # Errors
     /// `Unreachable` if the core has stopped.
-    pub async fn run_on<O: Operation>(&self, core: CoreId, operation: O) -> Result<O::Output, DeliveryFailure> {
+    pub async fn run_on<O: Operation>(
+        &self,
+        core: CoreId,
+        operation: O,
+    ) -> Result<O::Output, DeliveryFailure> {
         self.run(core, None, operation).await
     }
 
@@ -329,7 +333,11 @@ impl<E: Env> Router<E> {
 
     async fn serve_call(self, from: CoreId, id: u32, pg: Option<PgId>, call: Box<Call>) {
         if pg.is_some_and(|pg| self.owner(pg) != self.0.env.core()) {
-            return self.0.mesh.reply(from, RouterMessage::DeliveryFailure(id, DeliveryFailure::WrongShard)).await;
+            return self
+                .0
+                .mesh
+                .reply(from, RouterMessage::DeliveryFailure(id, DeliveryFailure::WrongShard))
+                .await;
         }
         while self.0.engine.get().is_none() {
             self.0.engine_attached.notified().await;
@@ -338,7 +346,12 @@ impl<E: Env> Router<E> {
         self.0.mesh.reply(from, self.reply_message(id, Ok(reply), times)).await;
     }
 
-    fn reply_message(&self, id: u32, outcome: Result<Reply, DeliveryFailure>, times: CallTimes) -> RouterMessage {
+    fn reply_message(
+        &self,
+        id: u32,
+        outcome: Result<Reply, DeliveryFailure>,
+        times: CallTimes,
+    ) -> RouterMessage {
         match outcome {
             Ok(reply) => {
                 let last_written_frame = self.engine().store().last_written_frame();

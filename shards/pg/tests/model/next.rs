@@ -129,7 +129,9 @@ impl Model {
         if summary.is_peering {
             event_id(self, EventId::Forget(to as u8));
         }
-        if let Some(end) = other.log_end.filter(|_| summary.needs_catch_up_target && summary.epoch == other.epoch) {
+        if let Some(end) =
+            other.log_end.filter(|_| summary.needs_catch_up_target && summary.epoch == other.epoch)
+        {
             event_id(self, EventId::LogEnd(end));
         }
         if self.bounds.copies && other.rows[at] != NONE {

@@ -54,7 +54,7 @@ impl Machine {
                 .split(' '),
         );
         qemu.args(["-kernel", &format!("/boot/vmlinuz-{}", self.kernel_release), "-append"]);
-        qemu.arg("console=ttyS0 quiet panic=-1 no_timer_check tsc=reliable mitigations=off intel_iommu=on hugepages=128");
+        qemu.arg("console=ttyS0 quiet oops=panic panic=-1 no_timer_check tsc=reliable mitigations=off intel_iommu=on hugepages=128");
         if self.has_iommu {
             qemu.args(["-device", "intel-iommu,intremap=on,aw-bits=48"]);
         }

@@ -16,7 +16,7 @@ use stria_env::{
     sync::{Either, join_all, race},
 };
 use stria_node::sync_migration_phase;
-use stria_pg::{Router, RouterMessage, DeliveryFailure};
+use stria_pg::{DeliveryFailure, Router, RouterMessage};
 use stria_store::{NewBody, StoreError};
 
 use crate::{
@@ -47,7 +47,10 @@ fn calls_for_placement_groups_of_others_come_back() {
         let call = Box::new(GetMigrationPhase.into());
         port.send(CoreId(1), RouterMessage::Call { id: 7, pg: Some(mine), call }).await;
         let (_, answer) = port.recv().await;
-        assert!(matches!(answer, RouterMessage::DeliveryFailure(7, DeliveryFailure::WrongShard)), "{answer:?}");
+        assert!(
+            matches!(answer, RouterMessage::DeliveryFailure(7, DeliveryFailure::WrongShard)),
+            "{answer:?}"
+        );
         // The other way round: the response reaches the caller.
         router.env().clone().spawn(async move {
             let (from, RouterMessage::Call { id: number, .. }) = port.recv().await else {
@@ -118,7 +121,11 @@ fn a_core_that_has_ended_gets_no_answers() {
             Err(DeliveryFailure::Unreachable),
             "before"
         );
-        assert_eq!(router.run_on(CoreId(0), GetMigrationPhase).await, Err(DeliveryFailure::Unreachable), "after");
+        assert_eq!(
+            router.run_on(CoreId(0), GetMigrationPhase).await,
+            Err(DeliveryFailure::Unreachable),
+            "after"
+        );
         assert_eq!(router.exchange(vec![(), ()]).await, Err(DeliveryFailure::Unreachable));
     });
 }
@@ -181,7 +188,9 @@ fn a_number_that_was_given_back_is_that_of_its_new_call() {
             }
             waiting.clear();
             for number in numbers {
-                other.send(CoreId(2), RouterMessage::DeliveryFailure(number, DeliveryFailure::WrongShard)).await;
+                other
+                    .send(CoreId(2), RouterMessage::DeliveryFailure(number, DeliveryFailure::WrongShard))
+                    .await;
             }
             std::future::pending::<()>().await;
         };
