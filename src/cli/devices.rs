@@ -52,7 +52,7 @@ struct BackendReport {
     device: String,
     is_usable: bool,
     is_polled: bool,
-    /// What is missing, and how to provide it.
+    /// The missing prerequisite, and how to provide it.
     problem: Option<String>,
 }
 

@@ -1,8 +1,8 @@
 //! Chooses a CPU for each core, on the NUMA node of the drive that holds the core's volume.
 //!
-//! A core writes its log and its bodies to its own volume, so most of its I/O stays on one node. Its
-//! memory follows: the thread is pinned before it allocates anything, and Linux places a page on the
-//! node of the thread that first touches it.
+//! A core writes its log and its bodies to its own volume, so most of its I/O stays on one node.
+//! Its memory follows: the thread is pinned before it allocates anything, and Linux places a page
+//! on the node of the thread that first touches it.
 
 use stria_datadir::volumes::VolumePath;
 use stria_nvme::{Namespace, is_nvme_path, sysfs::BlockDevice};
@@ -25,8 +25,8 @@ fn numa_node(volume: &VolumePath) -> Option<u32> {
     BlockDevice::of(&volume.path).or_else(|| BlockDevice::of(volume.path.parent()?))?.numa_node()
 }
 
-/// Gives each core a free CPU from its `preferred` ones if there is one, and otherwise any free CPU.
-/// Cores share a CPU only if there are more cores than `allowed` CPUs.
+/// Gives each core a free CPU from its `preferred` ones if there is one, and otherwise any free
+/// CPU. Cores share a CPU only if there are more cores than `allowed` CPUs.
 fn assign(preferred: &[Vec<usize>], allowed: &[usize]) -> Vec<usize> {
     let mut free = allowed.to_vec();
     let mut take = |cpus: &Vec<usize>| Some(free.remove(free.iter().position(|cpu| cpus.contains(cpu))?));

@@ -38,8 +38,8 @@ impl DeviceReader {
         direct.ok().map(Self::File).filter(accepts_reads).map_or_else(|| File::open(path).map(Self::File), Ok)
     }
 
-    /// Fills `buf` from `offset` on. The address of `buf`, its length and `offset` must be multiples
-    /// of 4 KiB.
+    /// Fills `buf` from `offset` on. The address of `buf`, its length and `offset` must be
+    /// multiples of 4 KiB.
     ///
     /// # Errors
     /// Device errors, or `UnexpectedEof`.

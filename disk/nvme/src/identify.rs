@@ -50,7 +50,8 @@ pub struct NamespaceInfo {
 
 impl NamespaceInfo {
     pub(crate) fn parse(data: &[u8; IDENTIFY_BYTES]) -> Self {
-        // FLBAS has the low bits of the format's index in bits 0 to 3, and the high bits in 5 and 6.
+        // FLBAS has the low bits of the format's index in bits 0 to 3, and the high bits in 5 and
+        // 6.
         let index = usize::from(data[26] & 0x0f | (data[26] & 0x60) >> 1);
         let format = &data[128 + 4 * index..][..4];
         let block_bytes = 1u32.checked_shl(format[2].into()).unwrap_or(0);

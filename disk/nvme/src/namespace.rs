@@ -56,7 +56,7 @@ pub(crate) fn ignores_fua(model: &str) -> bool {
     model.starts_with("QEMU NVMe")
 }
 
-/// What makes a write durable on a drive.
+/// The way in which a write becomes durable on a drive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriteCache {
     /// The drive has no volatile cache, so every completed write is durable.

@@ -54,7 +54,8 @@ pub(crate) trait Transport {
     /// [`Transport::poll`] later reports exactly one completion for it.
     ///
     /// # Safety
-    /// `buf` must contain the transfer. Its memory must not be used or freed before that completion.
+    /// `buf` must contain the transfer. Its memory must not be used or freed before that
+    /// completion.
     unsafe fn submit(
         &mut self,
         tag: Tag,

@@ -139,7 +139,8 @@ impl BlockDevice {
     /// Returns the NUMA node that the drive is attached to.
     #[must_use]
     pub fn numa_node(&self) -> Option<u32> {
-        // With native multipath, the block device is virtual and its subsystem lists the controllers.
+        // With native multipath, the block device is virtual and its subsystem lists the
+        // controllers.
         let controllers = || entries(self.0.join("device")).into_iter().filter(|path| path.is_symlink());
         numa_node(&self.0).or_else(|| controllers().find_map(|controller| numa_node(&controller)))
     }

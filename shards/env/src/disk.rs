@@ -82,8 +82,8 @@ pub trait Disk: Clone + 'static {
     /// Whether [`Disk::discard`] has an effect.
     fn supports_discard(&self) -> bool;
     /// Tells the device that `offset..offset + bytes` is unused, so that flash need not preserve
-    /// it. This acts like a write of arbitrary bytes: the range must not be written again before the
-    /// call has completed.
+    /// it. This acts like a write of arbitrary bytes: the range must not be written again before
+    /// the call has completed.
     fn discard(&self, offset: u64, bytes: u64) -> impl Future<Output = io::Result<()>> + 'static;
     /// Current length of the volume in bytes.
     fn len_bytes(&self) -> u64;

@@ -1,7 +1,7 @@
 //! `stria bench drive`: measures a device through the back ends that the server uses.
 //!
-//! Write patterns run only on an empty device, or on a temporary file in a directory. Each core runs
-//! a closed loop with a fixed number of operations in flight, on its own part of the target.
+//! Write patterns run only on an empty device, or on a temporary file in a directory. Each core
+//! runs a closed loop with a fixed number of operations in flight, on its own part of the target.
 
 use std::{
     cell::{Cell, RefCell},
@@ -233,8 +233,8 @@ fn run_core(id: CoreId, path: &Path, job: Job, recorder: Recorder) {
     }
 }
 
-/// Keeps one operation in flight until the run ends or an operation fails. The loops of a core share
-/// the `position` of a sequential pattern.
+/// Keeps one operation in flight until the run ends or an operation fails. The loops of a core
+/// share the `position` of a sequential pattern.
 async fn closed_loop(
     disk: LinuxDisk,
     job: Job,

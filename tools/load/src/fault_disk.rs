@@ -80,7 +80,8 @@ struct State {
     injected: u64,
     /// Offset of the last write to each file.
     last_write: Vec<u64>,
-    /// The writes since the last flush of their file, oldest first; `None` without a volatile cache.
+    /// The writes since the last flush of their file, oldest first; `None` without a volatile
+    /// cache.
     unflushed: Option<Vec<Unflushed>>,
     /// The bytes that were deallocated in each file, by the number in its name.
     punched_bytes: BTreeMap<u16, u64>,

@@ -1,8 +1,8 @@
 //! An SPDK controller, and the admin thread that recovers it.
 //!
 //! When a command times out or a queue fails, the admin thread destroys the queue pairs of all
-//! cores. It then resets a PCIe controller, or reconnects to a fabrics target, and gives each core a
-//! new queue pair. A target is used again only if it still has the same contents ([`Label`]). If
+//! cores. It then resets a PCIe controller, or reconnects to a fabrics target, and gives each core
+//! a new queue pair. A target is used again only if it still has the same contents ([`Label`]). If
 //! recovery fails, the controller stays offline until the process restarts.
 
 use std::{

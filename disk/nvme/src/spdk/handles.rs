@@ -50,7 +50,8 @@ unsafe extern "C" fn push_completion(id: Opaque, entry: *const [u32; 4]) {
 }
 
 unsafe extern "C" fn store_status(status: Opaque, entry: *const [u32; 4]) {
-    // SAFETY: `Connection::execute` passed a reference from `Arc::into_raw`, and SPDK calls back once.
+    // SAFETY: `Connection::execute` passed a reference from `Arc::into_raw`, and SPDK calls back
+    // once.
     unsafe { Arc::from_raw(status.cast::<AtomicU32>()).store(status_of(entry).into(), Ordering::Release) };
 }
 
@@ -253,8 +254,8 @@ impl IoQueue {
     /// accepted it.
     ///
     /// # Safety
-    /// The controller must be able to access `bytes` bytes at `data`. They must stay valid until the
-    /// command is reported or this queue is dropped.
+    /// The controller must be able to access `bytes` bytes at `data`. They must stay valid until
+    /// the command is reported or this queue is dropped.
     pub(super) unsafe fn submit(&mut self, id: usize, command: Command, data: *mut u8, bytes: u32) -> bool {
         // SAFETY: guaranteed by the caller; the callback does not dereference its argument.
         unsafe {

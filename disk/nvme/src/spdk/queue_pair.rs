@@ -1,8 +1,8 @@
 //! One core's queue pair on an SPDK controller.
 //!
-//! The queue pair is behind a lock, which the admin thread takes only to replace it after a failure.
-//! The core never waits for that lock. When it finds that the generation has changed, the commands
-//! of the old queue pair have been aborted, and it reports them as interrupted.
+//! The queue pair is behind a lock, which the admin thread takes only to replace it after a
+//! failure. The core never waits for that lock. When it finds that the generation has changed, the
+//! commands of the old queue pair have been aborted, and it reports them as interrupted.
 
 use std::{
     os::fd::RawFd,

@@ -3,8 +3,8 @@
 //! A discard is as destructive as a write, so it follows the same rule: it covers only space that
 //! the allocator could hand out, and that space is withheld until the discard has completed. Freed
 //! extents are remembered as 1 MiB granules, and a granule is discarded if all of it is still free
-//! when the job runs. Space that is reused before then costs no command. The list is not persistent,
-//! because a missed discard loses nothing. Owned by the volume's core.
+//! when the job runs. Space that is reused before then costs no command. The list is not
+//! persistent, because a missed discard loses nothing. Owned by the volume's core.
 
 use std::collections::BTreeSet;
 

@@ -2,8 +2,8 @@
 //!
 //! A reply that depends on reading rows is valid only if the primary still held its leases *after*
 //! the read. A committed write is acknowledged even if the leases have expired since. A call fails
-//! with [`DeliveryFailure::WrongShard`], which makes the caller retry, only if it had no effect. If it
-//! may have had one, it fails with [`DeliveryFailure::Unreachable`].
+//! with [`DeliveryFailure::WrongShard`], which makes the caller retry, only if it had no effect. If
+//! it may have had one, it fails with [`DeliveryFailure::Unreachable`].
 
 use std::{cell::Cell, pin::pin, rc::Rc};
 

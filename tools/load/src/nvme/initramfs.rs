@@ -66,7 +66,8 @@ pub fn kernel_release() -> Option<String> {
     names.filter(|release| Path::new(&format!("/boot/vmlinuz-{release}")).exists()).max()
 }
 
-/// Returns the files of SPDK's libraries, as the dynamic linker finds them; `None` if one is missing.
+/// Returns the files of SPDK's libraries, as the dynamic linker finds them; `None` if one is
+/// missing.
 pub fn spdk_libraries() -> Option<Vec<PathBuf>> {
     let path = std::env::var_os("LD_LIBRARY_PATH").unwrap_or_default();
     let cache = shell("ldconfig -p").unwrap_or_default();

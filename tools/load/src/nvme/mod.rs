@@ -1,4 +1,5 @@
-//! Tests the NVMe back ends on emulated drives: in a QEMU guest, and against SPDK's NVMe/TCP target.
+//! Tests the NVMe back ends on emulated drives: in a QEMU guest, and against SPDK's NVMe/TCP
+//! target.
 //!
 //! The drives' images are on a [`FaultDisk`] with a volatile cache, so a power cut really loses
 //! unflushed writes. Clients keep a journal, and every scenario ends with an audit of all keys.
