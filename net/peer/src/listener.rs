@@ -163,7 +163,7 @@ async fn handle_request<N: LocalNode>(
             Some(to_json(&endpoint.heartbeat()))
         }
         MessageKind::Join if matches!(state, Some(NodeState::Leaving | NodeState::Removed)) => {
-            tracing::warn!(%node, "refused the cluster's keys to a removed node");
+            tracing::warn!(%node, "denied a removed node's request for the cluster's credentials and encryption keys");
             None
         }
         MessageKind::Join => endpoint.node.heartbeat().has_cluster.then(|| to_json(&endpoint.options.bundle)),

@@ -33,7 +33,7 @@ const LISTED_MAX: usize = 16;
 /// A conflict between a starting node and its peers. Each message includes the remedy.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BootstrapError {
-    /// A standalone store is configured to bootstrap a cluster, but this peer already has one.
+    /// This standalone store is to bootstrap a cluster, but the given node already belongs to one.
     #[error(
         "cannot bootstrap: node {0} already belongs to a cluster; to join it, omit --bootstrap and use an empty data directory, or else change --seeds"
     )]

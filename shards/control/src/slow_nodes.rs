@@ -47,8 +47,9 @@ pub(crate) struct LatencyComparison {
 }
 
 impl LatencyComparison {
-    /// Returns `None` unless `id` and at least two other nodes report a latency. The median is
-    /// rounded up, so that two slow nodes out of three are not both compared with the fast one.
+    /// Compares the latency of `id` with the median of the other nodes. Returns `None` unless `id`
+    /// and at least two others report one. The upper median is used, so that if two of three nodes
+    /// are slow, neither is compared with the fast one.
     fn of(latencies: &FlushLatencies, id: NodeId) -> Option<Self> {
         let mut others: Vec<Duration> =
             latencies.iter().filter(|(other, _)| **other != id).map(|(_, latency)| *latency).collect();

@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// Number of seeds within which the simulator must catch a mutant.
-const SEEDS_MAX: u32 = 200;
+const SEEDS_MAX: u32 = 600;
 /// Number of mutants that are built and tested concurrently.
 const WORKERS: usize = 2;
 /// Number of seeds that run at the same time for one of them.

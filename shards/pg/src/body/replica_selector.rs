@@ -58,7 +58,7 @@ impl<E: Env> ReplicaSelector<E> {
         bytes: u64,
     ) -> Result<Bytes, ReplicationError> {
         loop {
-            let body = self.selected(router).await;
+            let body = self.body_on_selected_replica(router).await;
             let error = match self.read_copy(&body, offset, bytes).await {
                 Ok(bytes) => {
                     // Forget earlier failures. They may be transient, so those copies are worth
@@ -117,7 +117,7 @@ impl<E: Env> ReplicaSelector<E> {
         }
     }
 
-    async fn selected(&self, router: &Router<E>) -> Arc<ExtentBody> {
+    async fn body_on_selected_replica(&self, router: &Router<E>) -> Arc<ExtentBody> {
         if let Some(selected) = &*self.selected.borrow() {
             return selected.body.clone();
         }

@@ -27,8 +27,8 @@ pub struct BodySource<E: Env> {
 }
 
 impl<E: Env> BodySource<E> {
-    /// Creates a reader of `body`, which a row of `pg` references. `keys` returns the keys that
-    /// this row may have; a cluster uses them to find the body on other replicas.
+    /// Creates a reader of `body`, which a row of `pg` references. `keys` returns the index keys
+    /// under which that row may be stored. Other replicas look the body up by these keys.
     #[must_use]
     pub fn new(
         router: &Router<E>,

@@ -91,9 +91,9 @@ impl<E: Env> DiscardedTailRecovery<E> {
         request.pgs.iter().filter_map(end).collect()
     }
 
-    /// Logs the nodes that peering waits for because other replicas discarded a WAL tail and may
-    /// lack committed records. Peering continues without those nodes if all of them are down and
-    /// being removed by the operator.
+    /// A replica that discarded its WAL tail may lack committed records, so peering waits for the
+    /// nodes that may still have them. This logs those nodes. If all of them are down and being
+    /// removed by the operator, it lets peering continue without them.
     pub(crate) fn check_blocked_peering(&self) {
         let is_lost = |node: &Node| !node.is_up && node.state == NodeState::Leaving;
         let map = self.shard.map().clone();

@@ -333,11 +333,8 @@ impl<E: Env> Router<E> {
 
     async fn serve_call(self, from: CoreId, id: u32, pg: Option<PgId>, call: Box<Call>) {
         if pg.is_some_and(|pg| self.owner(pg) != self.0.env.core()) {
-            return self
-                .0
-                .mesh
-                .reply(from, RouterMessage::DeliveryFailure(id, DeliveryFailure::WrongShard))
-                .await;
+            let failure = RouterMessage::DeliveryFailure(id, DeliveryFailure::WrongShard);
+            return self.0.mesh.reply(from, failure).await;
         }
         while self.0.engine.get().is_none() {
             self.0.engine_attached.notified().await;
