@@ -79,9 +79,9 @@ impl WatchedFile {
     fn open(volume: Option<VolumeId>, path: PathBuf, probes: Vec<u64>) -> Option<Self> {
         let reader = DeviceReader::open(&path).ok()?;
         if let DeviceReader::Nvme(namespace) = &reader
-            && let Err(error) = namespace.pin_label(stria_store::STORE_UUID_BYTES)
+            && let Err(error) = namespace.pin_label(stria_store::VOLUME_LABEL_BYTES)
         {
-            tracing::warn!(device = %path.display(), %error, "cannot read the store id; I/O will not resume after a lost connection");
+            tracing::warn!(device = %path.display(), %error, "cannot read the volume label; I/O will not resume after a lost connection");
         }
         let watched = Self { volume, path, reader, probes, space: Default::default() };
         watched.update_space();

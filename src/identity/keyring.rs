@@ -46,7 +46,7 @@ impl Keyring {
     /// When the root keys cannot be read.
     pub fn load(config: &Config, directory: &DataDir, known: &[String]) -> Result<Self, DataDirError> {
         let first = || match &config.cluster {
-            Some(cluster) => stria_peer::secret::encryption_key(cluster.secret()),
+            Some(cluster) => stria_peer::secret::derive_root_encryption_key(cluster.secret()),
             None => RootKeys::random_line(),
         };
         let first = known.is_empty().then(first);

@@ -4,6 +4,7 @@
 //! Runs on the main thread.
 
 use std::{
+    collections::BTreeSet,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     os::{fd::OwnedFd, unix::fs::PermissionsExt},
     path::Path,
@@ -94,6 +95,7 @@ pub fn serve(mut config: Config, print: &mut dyn FnMut(&str)) -> Result<(), Serv
     let (mut identities, meta) =
         control_plane::open(&mut config, &directory, &credentials, &keyring, (&record, node.as_ref()))?;
     wait_for_last_writes(&volumes)?;
+    store_layout::wait_for_fabrics_targets(&directory, &volumes);
     let (links_in, links_out) = (0..config.cores).map(|_| inbox(LINKS_CAPACITY)).unzip();
     let bundle = cluster::join::read_bundle(&directory, record.pg_count, keyring.ids(), &credentials)?;
     let consensus = control_plane::start(&config, (&directory, meta), node.zip(links), links_in, bundle)?;
@@ -411,7 +413,8 @@ fn check_fixed(config: &Config, record: &StoreRecord) -> Result<(), ServeError> 
         let made_with = if devices.is_empty() {
             "files in the data directory".to_owned()
         } else {
-            devices.iter().map(|path| path.display().to_string()).collect::<Vec<_>>().join(", ")
+            let paths: BTreeSet<String> = devices.iter().map(|path| path.display().to_string()).collect();
+            Vec::from_iter(paths).join(", ")
         };
         return Err(DataDirError::FixedOption { option: "device", made_with }.into());
     }

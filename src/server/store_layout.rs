@@ -39,6 +39,16 @@ pub(crate) fn existing_geometry(kept: &[VolumePath]) -> Result<Geometry, ServeEr
     Err(ServeError::Core { core: CoreId(0), error })
 }
 
+/// After a crash, waits until no NVMe over Fabrics target can still execute a write of the previous
+/// process.
+pub(super) fn wait_for_fabrics_targets(directory: &DataDir, volumes: &[VolumePath]) {
+    let delay = volumes.iter().map(|volume| stria_nvme::spdk::fence_delay(&volume.path)).max();
+    if let Some(delay) = delay.filter(|delay| !delay.is_zero() && directory.was_left_unclean()) {
+        tracing::info!(?delay, "waiting for the NVMe target to drop the connections of the previous process");
+        std::thread::sleep(delay);
+    }
+}
+
 /// Number, path and place of every volume of a store, as needed to open them.
 pub(super) fn volume_paths(record: &StoreRecord, directory: &Path) -> Vec<VolumePath> {
     let paths = record.volumes.iter().enumerate().map(|(i, volume)| VolumePath {

@@ -97,7 +97,7 @@ pub enum DeviceError {
         path: PathBuf,
     },
     /// A file system on the device is mounted, or the kernel uses the device otherwise.
-    #[error("{} is in use: it is mounted, swap, or part of a RAID or volume group\nhint: release it (`lsblk` shows its users), or use another device", path.display())]
+    #[error("{} is in use: it is mounted, swap, part of a RAID or volume group, or being benchmarked\nhint: release it (`lsblk` shows its users), or use another device", path.display())]
     InUse {
         /// Path of the device.
         path: PathBuf,
@@ -111,7 +111,7 @@ pub enum DeviceError {
         what: &'static str,
     },
     /// The device holds a Stria volume.
-    #[error("{} contains a volume of another store, or of one whose creation was interrupted\nhint: if its data is no longer needed, erase it with: {}", path.display(), erase_command(path, |device| format!("dd if=/dev/zero of={device} bs=1M count={VOLUME_HEADER_MIB} conv=fsync")))]
+    #[error("{} contains a volume of another store, or of one whose creation was interrupted\nhint: if no server uses it and its data is no longer needed, erase it with: {}", path.display(), erase_command(path, |device| format!("dd if=/dev/zero of={device} bs=1M count={VOLUME_HEADER_MIB} conv=fsync")))]
     OtherStore {
         /// Path of the device.
         path: PathBuf,
@@ -147,7 +147,10 @@ pub fn divide(devices: &[PathBuf], cores: u16) -> Result<Vec<VolumeRecord>, Devi
     let mut slices = Vec::new();
     for (i, given) in devices.iter().enumerate() {
         let failed = |error| DeviceError::Io { path: given.clone(), error };
-        if devices[..i].iter().any(|other| same_device(given, other)) {
+        if devices[..i]
+            .iter()
+            .any(|other| same_device(given, other) || spdk::same_subsystem_namespace(given, other))
+        {
             return Err(DeviceError::Twice { path: given.clone() });
         }
         // Do not resolve symbolic links: names in /dev/disk/by-id are stable across reboots, their
@@ -156,7 +159,7 @@ pub fn divide(devices: &[PathBuf], cores: u16) -> Result<Vec<VolumeRecord>, Devi
             Some(_) => given.clone(),
             None => std::path::absolute(given).map_err(failed)?,
         };
-        let bytes = check_empty(&path)?;
+        let bytes = check_empty(&path)?.bytes;
         let slice = bytes / per_device / SLICE_ALIGN_BYTES * SLICE_ALIGN_BYTES;
         if slice < SLICE_BYTES_MIN {
             return Err(DeviceError::TooSmall { path, bytes, cores: per_device });
@@ -186,29 +189,38 @@ pub fn same_device(a: &Path, b: &Path) -> bool {
     same_file(&block_device(a), &block_device(b)).unwrap_or(false)
 }
 
-/// Checks that a device is unused and has no known signature, so that it may be overwritten.
-/// Returns its size in bytes.
+/// A device that may be overwritten.
+pub struct EmptyDevice {
+    /// Size in bytes.
+    pub bytes: u64,
+    /// The exclusively opened block device. While this value lives, the kernel refuses to mount the
+    /// device, and [`check_empty`] reports it as in use.
+    _claim: Option<File>,
+}
+
+/// Checks that a device is unused and has no known signature.
 ///
 /// # Errors
 /// See [`DeviceError`].
-pub fn check_empty(path: &Path) -> Result<u64, DeviceError> {
+pub fn check_empty(path: &Path) -> Result<EmptyDevice, DeviceError> {
     let failed = |error| DeviceError::Io { path: path.to_owned(), error };
-    let (bytes, block_device) = if is_nvme_path(path) {
+    let (bytes, block_device, claim) = if is_nvme_path(path) {
         let namespace = Namespace::open(path).map_err(failed)?;
         namespace.check_usable().map_err(|error| failed(error.into()))?;
         let block_device = BlockDevice::of(path).map(|device| device.path());
-        block_device.iter().try_for_each(|device| open_exclusively(device).map(drop))?;
-        (namespace.info().bytes, block_device)
+        let claim = block_device.as_deref().map(open_exclusively).transpose()?;
+        (namespace.info().bytes, block_device, claim)
     } else if std::fs::metadata(path).map_err(failed)?.file_type().is_block_device() {
-        let bytes = io::Seek::seek(&mut open_exclusively(path)?, io::SeekFrom::End(0)).map_err(failed)?;
-        (bytes, Some(path.to_owned()))
+        let claim = open_exclusively(path)?;
+        let bytes = io::Seek::seek(&mut &claim, io::SeekFrom::End(0)).map_err(failed)?;
+        (bytes, Some(path.to_owned()), Some(claim))
     } else {
         return Err(DeviceError::NoBlockDevice { path: path.to_owned() });
     };
     // The errors name the block device, because `wipefs` and `dd` work only on that.
     let path_to_erase = block_device.unwrap_or_else(|| path.to_owned());
     match identify(&DeviceReader::open(path).map_err(failed)?, bytes).map_err(failed)? {
-        None => Ok(bytes),
+        None => Ok(EmptyDevice { bytes, _claim: claim }),
         Some(Contents::Volume) => Err(DeviceError::OtherStore { path: path_to_erase }),
         Some(Contents::Foreign(what)) => Err(DeviceError::HasSignature { path: path_to_erase, what }),
     }

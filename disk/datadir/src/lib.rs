@@ -240,6 +240,12 @@ impl DataDir {
         self.unclean_lock_id.as_ref().is_some_and(|file| *file != self.this)
     }
 
+    /// Whether the last server that wrote to this directory did not shut down cleanly.
+    #[must_use]
+    pub fn was_left_unclean(&self) -> bool {
+        self.unclean_lock_id.is_some()
+    }
+
     /// Records a clean shutdown. Copies of the directory made from now on are consistent.
     pub fn end_serving(&mut self) {
         self.unclean_lock_id = None;

@@ -95,9 +95,11 @@ pub(crate) enum Failure {
 }
 
 impl Failure {
+    /// The drive aborted the command because it is losing power, and with it its write cache.
+    pub(crate) const POWER_LOSS: Self = Self::Status(0x005);
+
     /// Interprets the status field of a completion, without its phase bit.
     pub(crate) fn check_status(status: u16) -> Result<(), Self> {
-        const POWER_LOSS_ABORT: u16 = 0x005;
         const ABORT_REQUESTED: u16 = 0x007;
         const QUEUE_DELETED: u16 = 0x008;
         const COMMAND_INTERRUPTED: u16 = 0x021;
@@ -105,8 +107,7 @@ impl Failure {
         const NAMESPACE_NOT_READY: u16 = 0x082;
         match status & 0x7ff {
             0 => Ok(()),
-            POWER_LOSS_ABORT
-            | ABORT_REQUESTED
+            ABORT_REQUESTED
             | QUEUE_DELETED
             | COMMAND_INTERRUPTED
             | TRANSIENT_TRANSPORT_ERROR

@@ -209,6 +209,9 @@ impl Drive {
                 _ => self.attempt(request, buf).await,
             };
             let Err(failure) = result else { return (result, buf) };
+            if let Some(namespace) = self.namespace().filter(|_| failure == Failure::POWER_LOSS) {
+                namespace.fail_flushes();
+            }
             let now = self.core.now_ns();
             if failure != Failure::Interrupted || now >= *deadline.get_or_insert(now + RETRY_NS_MAX) {
                 self.log_failure(request, failure);

@@ -290,10 +290,15 @@ impl Namespace {
         Ok(())
     }
 
+    /// Makes all later flushes fail, because the write cache may have lost data.
+    pub(crate) fn fail_flushes(&self) {
+        self.has_failed_flush.store(true, Ordering::Release);
+    }
+
     /// Applies the result of a flush, and fails it if any earlier flush has failed.
     pub(crate) fn check_flush(&self, result: Result<(), Failure>) -> Result<(), Failure> {
         if result.is_err() {
-            self.has_failed_flush.store(true, Ordering::Release);
+            self.fail_flushes();
         } else if self.has_failed_flush.load(Ordering::Acquire) {
             return Err(Failure::Os(libc::EIO));
         }

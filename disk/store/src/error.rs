@@ -94,7 +94,7 @@ pub enum StoreError {
         found: u32,
     },
     /// The volume belongs to another store, or does not have the expected id.
-    #[error("expected volume {}, but found volume {} or a volume of another store; attach the original drive", .volume.0, .found.0)]
+    #[error("expected volume {}, but found volume {} or a volume of another store; the drives may be swapped: check the paths in store.json, or attach the original drive", .volume.0, .found.0)]
     WrongVolume {
         /// The id of the expected volume.
         volume: VolumeId,

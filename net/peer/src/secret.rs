@@ -39,7 +39,7 @@ pub fn root_credentials(secret: &Secret) -> Credentials {
 /// Derives the cluster's first root encryption key, as a line of the key file. All nodes need the
 /// same key in order to decrypt each other's data, such as the secrets of access keys.
 #[must_use]
-pub fn encryption_key(secret: &Secret) -> Zeroizing<String> {
+pub fn derive_root_encryption_key(secret: &Secret) -> Zeroizing<String> {
     Zeroizing::new(const_hex::encode(&derive_key(secret, b"encryption at rest")[..]))
 }
 
@@ -83,7 +83,7 @@ mod tests {
         assert_eq!(root.access_key, "STRIA61378B590D28EB1");
         assert_eq!(root.secret_key.0, "484d09d88da17c05817afb79958e6a238fd73985");
         assert_eq!(
-            *encryption_key(&secret),
+            *derive_root_encryption_key(&secret),
             "267120c743cbb226681cb7a9fd99bf9fc1e7dfeba924eb1a56cb73bbf11ee6eb"
         );
         assert_eq!(*session_key(&secret), "b08769f3ff4a8ec7ae0c90b5c7df766d3001f3ae2bd3532fcb0f7f49948a4268");

@@ -5,7 +5,9 @@
 
 use std::{
     cell::{Cell, RefCell},
+    fs::File,
     io,
+    os::fd::AsRawFd,
     path::{Path, PathBuf},
     rc::Rc,
     thread,
@@ -14,7 +16,7 @@ use std::{
 use clap::{ArgMatches, Command, arg, value_parser};
 use stria_base::{CoreId, MIB, units::print_size};
 use stria_bench::{Interrupt, Random, Recorder, Run, Workload};
-use stria_datadir::devices;
+use stria_datadir::devices::{self, EmptyDevice};
 use stria_env::{Disk, Durability, disk::BLOCK_BYTES, sync::oneshot};
 use stria_host::{
     disk::{DiskOptions, LinuxDisk},
@@ -78,13 +80,13 @@ struct Job {
     blocks: u64,
 }
 
-/// A file that is removed when the value is dropped.
-struct TemporaryFile(PathBuf);
-
-impl Drop for TemporaryFile {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_file(&self.0);
-    }
+/// Creates a file without a name in `directory`. Returns it, and a path by which cores can open it.
+fn temporary_file(directory: &Path) -> io::Result<(File, PathBuf)> {
+    let name = directory.join(format!("stria-bench-{}", std::process::id()));
+    let file = File::create_new(&name)?;
+    std::fs::remove_file(name)?;
+    let path = format!("/proc/self/fd/{}", file.as_raw_fd());
+    Ok((file, path.into()))
 }
 
 /// Runs the benchmark, and returns the exit status.
@@ -103,13 +105,13 @@ pub(super) fn run(flags: &ArgMatches) -> Result<u8, String> {
         "sync" => Some(Durability::Durable),
         other => other.ends_with("write").then_some(Durability::Cached),
     };
-    let file =
-        target.is_dir().then(|| TemporaryFile(target.join(format!("stria-bench-{}", std::process::id()))));
-    let is_empty = file.is_none() && check_device(&target, writes.is_some())?;
-    let path = file.as_ref().map_or(&target, |file| &file.0);
+    let cannot_use = |error| format!("cannot use {}: {error}", target.display());
+    let file = target.is_dir().then(|| temporary_file(&target)).transpose().map_err(cannot_use)?;
+    // Keeping the claim until the end prevents others from putting the device to use.
+    let claim = if file.is_none() { claim_device(&target, writes.is_some())? } else { None };
+    let path = file.as_ref().map_or(&target, |(_, path)| path);
     let file_bytes = file.as_ref().map(|_| if size == 0 { FILE_BYTES } else { size });
-    let (backend, bytes) = prepare(path, file_bytes, &session.plan.interrupt)
-        .map_err(|error| format!("cannot use {}: {error}", target.display()))?;
+    let (backend, bytes) = prepare(path, file_bytes, &session.plan.interrupt).map_err(cannot_use)?;
     let margin = if file.is_some() { 0 } else { MARGIN_BYTES };
     let usable = bytes.saturating_sub(2 * margin).min(if size == 0 { u64::MAX } else { size });
     let blocks = usable / cores / block_bytes;
@@ -127,9 +129,8 @@ pub(super) fn run(flags: &ArgMatches) -> Result<u8, String> {
         }
         run.wait(workload, format!("{} ({backend})", target.display()))
     });
-    if is_empty && writes.is_none() {
-        let warning =
-            "flash answers reads of unwritten blocks without accessing its media; run --pattern write first";
+    if claim.is_some() && writes.is_none() {
+        let warning = "the result is valid only if this range has been written before, because flash answers reads of unwritten blocks without accessing its media";
         measurement.warnings.push(warning.to_owned());
     }
     session.finish(measurement)
@@ -156,17 +157,21 @@ fn buffer_bytes(block_bytes: u64) -> u64 {
         .unwrap_or(block_bytes)
 }
 
-/// Checks that a device may be used, and returns whether it is empty.
-fn check_device(path: &Path, is_written: bool) -> Result<bool, String> {
+/// Checks that a device may be used. Returns the claim on it if it is empty.
+fn claim_device(path: &Path, is_written: bool) -> Result<Option<EmptyDevice>, String> {
     match devices::check_empty(path) {
-        Ok(_) => Ok(true),
+        Ok(claim) => Ok(Some(claim)),
         Err(devices::DeviceError::NoBlockDevice { .. }) => Err(format!(
             "{} is not a device\nhint: name a device, or a directory for a temporary file",
             path.display()
         )),
         Err(error @ devices::DeviceError::Io { .. }) => Err(error.to_string()),
+        Err(devices::DeviceError::OtherStore { .. }) if is_written => Err(format!(
+            "{} contains a Stria store\nhint: use a read pattern, or an empty device",
+            path.display()
+        )),
         Err(error) if is_written => Err(format!("only an empty device is written, but {error}")),
-        Err(_) => Ok(false),
+        Err(_) => Ok(None),
     }
 }
 
@@ -179,7 +184,7 @@ fn random_buf(core: &Core, bytes: u64) -> io::Result<SlabBuf> {
 /// Opens the target, and returns its back end and size. With `file_bytes`, creates and fills it.
 fn prepare(path: &Path, file_bytes: Option<u64>, interrupt: &Interrupt) -> io::Result<(String, u64)> {
     stria_runtime::run(CoreConfig::new(CoreId(0)), async |core| {
-        let options = DiskOptions { create: file_bytes.is_some(), durable: None };
+        let options = DiskOptions { create: false, durable: None };
         let disk = LinuxDisk::open(&LinuxEnv::new(core.clone()), path, options).await?;
         if let Some(bytes) = file_bytes.map(|bytes| bytes.div_ceil(MIB).saturating_mul(MIB)) {
             disk.grow(bytes).await?;

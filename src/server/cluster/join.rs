@@ -108,8 +108,8 @@ pub struct DerivedKeyIds {
 
 impl DerivedKeyIds {
     pub(super) fn of(cluster_secret: &Secret) -> Self {
-        let key_id =
-            sole_root_key_id(&secret::encryption_key(cluster_secret)).expect("a derived key is valid");
+        let key_id = sole_root_key_id(&secret::derive_root_encryption_key(cluster_secret))
+            .expect("a derived key is valid");
         Self { access_key: secret::root_credentials(cluster_secret).access_key, key_id }
     }
 

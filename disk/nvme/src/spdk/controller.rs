@@ -33,8 +33,7 @@ use crate::{
 
 /// Pause between two polls of the admin queue.
 const ADMIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Pause before each attempt to reconnect. It also lets the target finish or abort the commands of
-/// the old connection.
+/// Pause between two attempts to reconnect.
 const RECONNECT_DELAY: Duration = Duration::from_secs(2);
 /// How long a fabrics target may be unreachable.
 const RECONNECT_PERIOD: Duration = Duration::from_secs(60);
@@ -69,7 +68,7 @@ pub(crate) struct Label {
 
 #[derive(Debug, thiserror::Error)]
 enum RecoveryError {
-    #[error("the controller did not come back after a reset")]
+    #[error("the controller had a fatal error, or did not come back after a reset")]
     Reset,
     #[error("the target is unreachable")]
     Unreachable,
@@ -229,8 +228,10 @@ impl Controller {
     ) -> Result<Session, RecoveryError> {
         let mut locked: Vec<_> = queues.iter().map(|queue| lock(queue)).collect();
         // A PCIe controller must stop its DMA before the cores get their buffers back.
+        // After a fatal error it may have lost its write cache, so it is not used again.
+        let is_fatal = connection.has_fatal_error();
         // SAFETY: this thread holds all queue pairs of the controller.
-        let was_reset = connection.is_pcie().then(|| unsafe { connection.reset() });
+        let was_reset = connection.is_pcie().then(|| unsafe { connection.reset() } && !is_fatal);
         locked.iter_mut().for_each(|shared| shared.close(Failure::Interrupted));
         drop((locked, queue));
         match was_reset {
@@ -261,10 +262,12 @@ impl Controller {
             reopen_queues(session, queues).ok_or(RecoveryError::Unreachable)
         };
         let deadline = Instant::now() + RECONNECT_PERIOD;
+        thread::sleep(self.id.fence_delay());
         loop {
-            thread::sleep(RECONNECT_DELAY);
             match attempt() {
-                Err(RecoveryError::Unreachable) if Instant::now() < deadline => {}
+                Err(RecoveryError::Unreachable) if Instant::now() < deadline => {
+                    thread::sleep(RECONNECT_DELAY)
+                }
                 result => return result,
             }
         }

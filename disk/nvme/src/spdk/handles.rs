@@ -140,16 +140,19 @@ impl Connection {
         Failure::Interrupted
     }
 
-    /// Polls the admin queue, which also sends keep-alives. Returns whether the controller works.
-    pub(super) fn poll_admin(&self) -> bool {
+    /// Whether a PCIe controller reports a fatal error, or has been removed.
+    pub(super) fn has_fatal_error(&self) -> bool {
         /// The Controller Fatal Status bit. A removed device reads as all ones, which includes it.
         const FATAL: u32 = 1 << 1;
         // SAFETY: the controller is attached.
-        let is_broken = unsafe {
-            (self.api.spdk_nvme_ctrlr_process_admin_completions)(self.controller) < 0
-                || (self.is_pcie && (self.api.spdk_nvme_ctrlr_get_regs_csts)(self.controller) & FATAL != 0)
-        };
-        if is_broken {
+        self.is_pcie && unsafe { (self.api.spdk_nvme_ctrlr_get_regs_csts)(self.controller) } & FATAL != 0
+    }
+
+    /// Polls the admin queue, which also sends keep-alives. Returns whether the controller works.
+    pub(super) fn poll_admin(&self) -> bool {
+        // SAFETY: the controller is attached.
+        let polled = unsafe { (self.api.spdk_nvme_ctrlr_process_admin_completions)(self.controller) };
+        if polled < 0 || self.has_fatal_error() {
             self.fail();
         }
         !self.has_failed.load(Ordering::Relaxed)

@@ -20,6 +20,7 @@ mod transport_id;
 use std::{
     path::Path,
     sync::{Mutex, MutexGuard, PoisonError},
+    time::Duration,
 };
 
 pub use controller::detach_all;
@@ -42,6 +43,24 @@ pub fn transport_id(path: &Path) -> Option<&str> {
 pub fn same_namespace(a: &str, b: &str) -> bool {
     let (Ok(a), Ok(b)) = (a.parse::<TransportId>(), b.parse::<TransportId>()) else { return false };
     a.controller_address() == b.controller_address() && a.nsid().zip(b.nsid()).is_none_or(|(a, b)| a == b)
+}
+
+/// Whether two paths name the same namespace of one fabrics subsystem, at any of its addresses.
+#[must_use]
+pub fn same_subsystem_namespace(a: &Path, b: &Path) -> bool {
+    let (Some(a), Some(b)) = (parse(a), parse(b)) else { return false };
+    a.subsystem_nqn().is_some() && a.subsystem_nqn() == b.subsystem_nqn() && a.nsid() == b.nsid()
+}
+
+/// Returns how long a fabrics target may still execute the writes of a process that has crashed;
+/// zero for any other device.
+#[must_use]
+pub fn fence_delay(path: &Path) -> Duration {
+    parse(path).map_or(Duration::ZERO, |id| id.fence_delay())
+}
+
+fn parse(path: &Path) -> Option<TransportId> {
+    transport_id(path)?.parse().ok()
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

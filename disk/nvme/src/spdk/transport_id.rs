@@ -1,11 +1,18 @@
 //! Parses SPDK transport ids: `key:value` pairs separated by spaces, or a bare PCI address.
 
-use std::{collections::BTreeMap, str::FromStr};
+use std::{collections::BTreeMap, net::IpAddr, str::FromStr, time::Duration};
 
 use crate::NvmeError;
 
-/// The keys that select a controller, and `hostnqn` and `ns`, which SPDK leaves to the application.
-const KEYS: [&str; 7] = ["trtype", "adrfam", "traddr", "trsvcid", "subnqn", "hostnqn", "ns"];
+/// The keys that select a controller, and three that SPDK's own parser does not handle.
+const KEYS: [&str; 8] = ["trtype", "adrfam", "traddr", "trsvcid", "subnqn", "hostnqn", "ns", "fence"];
+/// The subsystem that only lists other subsystems.
+const DISCOVERY_NQN: &str = "nqn.2014-08.org.nvmexpress.discovery";
+/// How long a target may still execute commands of a connection whose close it has not seen. It
+/// drops the connection within two keep-alive timeouts, which SPDK sets to 10 seconds.
+const FENCE_DELAY: Duration = Duration::from_secs(25);
+/// The same on loopback, where the target sees the close at once.
+const LOOPBACK_FENCE_DELAY: Duration = Duration::from_secs(2);
 /// The longest NVMe qualified name, in bytes.
 pub(super) const NQN_BYTES_MAX: usize = 223;
 
@@ -14,6 +21,7 @@ pub(super) const NQN_BYTES_MAX: usize = 223;
 pub(crate) struct TransportId {
     fields: BTreeMap<&'static str, String>,
     nsid: Option<u32>,
+    fence_delay: Option<Duration>,
 }
 
 impl TransportId {
@@ -27,6 +35,21 @@ impl TransportId {
 
     pub(crate) fn pci_address(&self) -> Option<&str> {
         self.get("traddr").filter(|_| self.get("trtype") == Some("pcie"))
+    }
+
+    pub(super) fn subsystem_nqn(&self) -> Option<&str> {
+        self.get("subnqn")
+    }
+
+    /// Returns how long to wait after a connection was lost before writing through a new one. A
+    /// late write of the old connection would otherwise overwrite newer data.
+    pub(super) fn fence_delay(&self) -> Duration {
+        let address = self.get("traddr").and_then(|address| address.parse::<IpAddr>().ok());
+        self.fence_delay.unwrap_or(match address {
+            _ if self.pci_address().is_some() => Duration::ZERO,
+            Some(address) if address.is_loopback() => LOOPBACK_FENCE_DELAY,
+            _ => FENCE_DELAY,
+        })
     }
 
     pub(super) fn is_tcp(&self) -> bool {
@@ -55,6 +78,12 @@ impl FromStr for TransportId {
         let invalid = |reason: &str| NvmeError::TransportId(reason.to_owned());
         let nsid = fields.remove("ns").map(|nsid| nsid.parse().ok().filter(|nsid| *nsid > 0));
         let nsid = nsid.map(|nsid| nsid.ok_or(invalid("ns must be a positive number"))).transpose()?;
+        let fence = fields.remove("fence").map(|text| text.parse().ok().filter(|seconds| *seconds <= 50));
+        let fence =
+            fence.map(|seconds| seconds.ok_or(invalid("fence must be 0 to 50 seconds"))).transpose()?;
+        if fields.get("subnqn").is_some_and(|nqn| nqn == DISCOVERY_NQN) {
+            return Err(invalid("subnqn names the discovery service, which stores nothing"));
+        }
         let address = fields.get("traddr").ok_or(invalid("traddr is missing"))?.clone();
         match fields.get("trtype").map(String::as_str) {
             Some("pcie") => {
@@ -71,7 +100,7 @@ impl FromStr for TransportId {
             }
             _ => return Err(invalid("trtype must be PCIe, TCP or RDMA")),
         }
-        Ok(Self { fields, nsid })
+        Ok(Self { fields, nsid, fence_delay: fence.map(Duration::from_secs) })
     }
 }
 
@@ -122,6 +151,13 @@ mod tests {
     }
 
     #[test]
+    fn a_remote_target_is_fenced_for_longer_than_two_keep_alive_timeouts() {
+        let delay = |rest| parse(&format!("trtype:tcp subnqn:n {rest}")).unwrap().fence_delay().as_secs();
+        let ids = ["traddr:10.0.0.1", "traddr:target.example", "traddr:127.0.0.1", "traddr:::1 fence:30"];
+        assert_eq!(ids.map(delay), [25, 25, 2, 30]);
+    }
+
+    #[test]
     fn invalid_ids_are_rejected_with_the_reason() {
         for (text, reason) in [
             ("", "traddr is missing"),
@@ -131,6 +167,7 @@ mod tests {
             ("trtype:pcie traddr:../x", "not a PCI address"),
             ("trtype:pcie traddr:1:0.0 ns:0", "positive number"),
             ("trtype:pcie trtype:tcp", "given twice"),
+            ("trtype:tcp traddr:x subnqn:nqn.2014-08.org.nvmexpress.discovery", "discovery service"),
             ("trtype:pcie port:1", "unknown key"),
         ] {
             assert!(parse(text).unwrap_err().contains(reason), "{text}: {:?}", parse(text));

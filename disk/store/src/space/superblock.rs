@@ -15,8 +15,8 @@ pub const SUPERBLOCK_BYTES: usize = 4096;
 pub const COPY_OFFSETS: [u64; 4] = [0, 4096, HEADER_BYTES - 8192, HEADER_BYTES - 4096];
 /// Bytes of a volume before its first segment.
 pub const HEADER_BYTES: u64 = 4 << 20;
-/// Where a superblock has the UUID of its store. These bytes never change.
-pub const STORE_UUID_BYTES: std::ops::Range<usize> = 16..32;
+/// Where a superblock has the UUID of its store and the id of its volume. These bytes never change.
+pub const VOLUME_LABEL_BYTES: std::ops::Range<usize> = 16..34;
 
 const MAGIC: [u8; 8] = *b"STRIAVOL";
 const HASH_AT: usize = 4080;
@@ -183,7 +183,7 @@ pub fn encode(info: &VolumeInfo, copy: u32) -> [u8; SUPERBLOCK_BYTES] {
     out[..8].copy_from_slice(&MAGIC);
     out[8..12].copy_from_slice(&FORMAT.to_le_bytes());
     out[12..16].copy_from_slice(&copy.to_le_bytes());
-    out[STORE_UUID_BYTES].copy_from_slice(&info.identity.store_uuid.to_le_bytes());
+    out[16..32].copy_from_slice(&info.identity.store_uuid.to_le_bytes());
     out[32..34].copy_from_slice(&info.identity.volume.0.to_le_bytes());
     out[34..36].copy_from_slice(&info.identity.pg_count.to_le_bytes());
     out[36..40].copy_from_slice(&u32::from(info.clean).to_le_bytes());

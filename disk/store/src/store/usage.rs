@@ -1,6 +1,6 @@
 //! Statistics of one core's store, computed on demand.
 
-use stria_env::Env;
+use stria_env::{Disk, Env};
 
 use crate::{
     index::{
@@ -65,11 +65,18 @@ impl<E: Env> Store<E> {
     /// How full each volume of this core is.
     #[must_use]
     pub fn volume_usage(&self) -> Vec<VolumeUsage> {
-        let volumes = self.0.own_volumes.iter().map(|volume| VolumeUsage {
-            volume: volume.id,
-            total_bytes: volume.total_bytes(),
-            free_bytes: volume.free_bytes(),
-            growable_bytes: volume.growable_bytes(),
+        let volumes = self.0.own_volumes.iter().map(|volume| {
+            // A device already owns the segments that it has not used yet.
+            let is_fixed =
+                volume.volumes.disk(volume.id).is_ok_and(|disk| disk.len_bytes() == disk.len_bytes_max());
+            let (unused, growable_bytes) =
+                if is_fixed { (volume.growable_bytes(), 0) } else { (0, volume.growable_bytes()) };
+            VolumeUsage {
+                volume: volume.id,
+                total_bytes: volume.total_bytes() + unused,
+                free_bytes: volume.free_bytes() + unused,
+                growable_bytes,
+            }
         });
         volumes.collect()
     }

@@ -19,8 +19,6 @@ use crate::{
 };
 
 const SECOND: Duration = Duration::from_secs(1);
-/// Longer than SPDK's command timeout, and than two of the guest kernel's: it first tries an abort.
-const STALL: Duration = Duration::from_secs(40);
 
 /// A back end and its drive. Drives are numbered in the order of [`BACKENDS`].
 struct Backend {
@@ -76,21 +74,28 @@ pub fn run(options: &Options, home: &Path) -> io::Result<()> {
     let drives = ports.map(|(backend, address)| (backend.block_bytes, address)).collect();
     let machine = Machine { home: home.to_owned(), kernel_release, has_iommu: true, drives };
     let mut rig = Rig { guest: machine.boot()?, machine, disk, subjects, random, torn_writes: 0 };
-    rig.bind_drivers()?;
-    rig.commands()?;
-    rig.sizes_and_deallocation()?;
-    if !options.is_quick {
-        rig.resets_and_timeouts()?;
-        rig.io_errors()?;
-        rig.vanished_drives()?;
-    }
-    rig.power_cuts(options.kills)
+    rig.run_scenarios(options).inspect_err(|_| {
+        // The console is in the log directory. The guest may be gone already.
+        let _ = rig.guest.try_run("tail -n 40 /tmp/*.log; dmesg | tail -n 60");
+    })
 }
 
 impl Rig {
+    fn run_scenarios(&mut self, options: &Options) -> io::Result<()> {
+        self.bind_drivers()?;
+        self.commands()?;
+        self.sizes_and_deallocation()?;
+        if !options.is_quick {
+            self.resets_and_timeouts()?;
+            self.io_errors()?;
+            self.vanished_drives()?;
+        }
+        self.power_cuts(options.kills)
+    }
+
     /// Binds each drive to its driver. Only the first one gets no poll queues.
     fn bind_drivers(&mut self) -> io::Result<()> {
-        self.guest.run("echo 10 > /sys/module/nvme_core/parameters/io_timeout")?;
+        self.guest.run("echo 5 > /sys/module/nvme_core/parameters/io_timeout")?;
         for drive in 0..self.subjects.len() {
             let (address, user_space) =
                 (pci_address(drive), if self.machine.has_iommu { "vfio-pci" } else { "uio_pci_generic" });
@@ -170,18 +175,21 @@ impl Rig {
     /// No request may fail while controllers are reset or commands time out.
     fn resets_and_timeouts(&mut self) -> io::Result<()> {
         let Self { guest, disk, subjects, .. } = self;
-        under_load(subjects, Errors::Forbidden, 2 * SECOND, || {
-            guest.run("for n in 0 1 2 0 1 2; do echo 1 > /sys/class/nvme/nvme$n/reset_controller; sleep 1; done").map(drop)
-        })?;
-        let stall = |file| Rule { file: Some(file), times: 1, ..Rule::new(On::Write, Fault::Slow(STALL)) };
-        // QEMU stops the whole guest while a reset waits for a stalled command, so the kernel's
-        // shorter timeout would hide SPDK's.
-        for drives in
-            [0..SPDK as u16, SPDK as u16..subjects.len() as u16].into_iter().filter(|it| !it.is_empty())
-        {
+        // A stall outlasts SPDK's timeout, or two of the kernel's, which first tries an abort. The
+        // drives stall in turn: the driver reads `poll_queues` again at a reset, and QEMU stops
+        // the whole guest while a reset waits for a stalled command.
+        for (drives, seconds) in [(0..1, 14), (1..SPDK, 14), (SPDK..subjects.len(), 35)] {
+            guest.run(&format!("echo {} > /sys/module/nvme/parameters/poll_queues", drives.start.min(1)))?;
+            let fault = Rule { times: 1, ..Rule::new(On::Write, Fault::Slow(seconds * SECOND)) };
             under_load(subjects, Errors::Forbidden, SECOND, || {
-                disk.set(&drives.map(stall).collect::<Vec<_>>());
-                thread::sleep(STALL + 5 * SECOND);
+                for drive in drives.clone().filter(|drive| *drive != SPDK) {
+                    let reset = format!("echo 1 > /sys/class/nvme/nvme{drive}/reset_controller; sleep 1");
+                    guest.run(&format!("{reset}; {reset}"))?;
+                }
+                let rules: Vec<_> = drives.map(|drive| Rule { file: Some(drive as u16), ..fault }).collect();
+                disk.set(&rules);
+                wait_for("the stall", || Ok(disk.injected() == rules.len() as u64))?;
+                thread::sleep((seconds + 2) * SECOND);
                 Ok(())
             })?;
         }

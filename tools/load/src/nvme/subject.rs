@@ -106,8 +106,9 @@ impl Subject {
 
     fn check(&self, findings: &Findings, errors: Errors) -> io::Result<()> {
         let is_intact = findings.lost == 0 && findings.torn == 0;
+        let has_errors = !findings.wrong.is_empty() || findings.slow_downs > 0;
         ensure(
-            is_intact && (findings.wrong.is_empty() || errors == Errors::Allowed),
+            is_intact && (!has_errors || errors == Errors::Allowed),
             format!("{}: {findings:?}", self.name),
         )
     }
