@@ -74,7 +74,7 @@ impl BackendReport {
 
 impl DriveReport {
     fn of_block_device(block: &BlockDevice) -> Self {
-        let (path, is_polled) = (block.path(), block.has_poll_queues());
+        let path = block.path();
         let access = std::fs::OpenOptions::new().read(true).open(&path).map(drop);
         let access = access.map_err(|error| format!("{error}\nhint: give this user access to the device"));
         let mut report = Self {
@@ -94,7 +94,12 @@ impl DriveReport {
         };
         if let Some(path) = block.passthrough_path() {
             let check = report.add_namespace(&path);
-            report.backends.push(BackendReport::new("passthrough", &path, is_polled, check));
+            report.backends.push(BackendReport::new(
+                "passthrough",
+                &path,
+                block.can_poll_passthrough(),
+                check,
+            ));
         }
         report.backends.extend(block.pci_device().as_ref().map(BackendReport::spdk));
         report
@@ -179,7 +184,10 @@ impl DriveReport {
             let quote = if backend.device.contains(' ') { "'" } else { "" };
             let completion = match backend.is_polled {
                 true => "  (polled)",
-                false if self.serial.is_some() => "  (interrupts; set nvme.poll_queues to poll)",
+                false if backend.name == "passthrough" => {
+                    "  (interrupts; polling needs nvme.poll_queues and Linux 6.5)"
+                }
+                false if self.serial.is_some() => "  (interrupts; polling needs nvme.poll_queues)",
                 false => "",
             };
             let usable = || format!("--device {quote}{}{quote}{completion}", backend.device);

@@ -94,8 +94,7 @@ pub fn serve(mut config: Config, print: &mut dyn FnMut(&str)) -> Result<(), Serv
     let keyring = Arc::new(Keyring::load(&config, &directory, &record.encryption_keys)?);
     let (mut identities, meta) =
         control_plane::open(&mut config, &directory, &credentials, &keyring, (&record, node.as_ref()))?;
-    wait_for_last_writes(&volumes)?;
-    store_layout::wait_for_fabrics_targets(&directory, &volumes);
+    store_layout::wait_for_previous_process(&directory, &volumes)?;
     let (links_in, links_out) = (0..config.cores).map(|_| inbox(LINKS_CAPACITY)).unzip();
     let bundle = cluster::join::read_bundle(&directory, record.pg_count, keyring.ids(), &credentials)?;
     let consensus = control_plane::start(&config, (&directory, meta), node.zip(links), links_in, bundle)?;

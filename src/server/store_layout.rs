@@ -39,14 +39,18 @@ pub(crate) fn existing_geometry(kept: &[VolumePath]) -> Result<Geometry, ServeEr
     Err(ServeError::Core { core: CoreId(0), error })
 }
 
-/// After a crash, waits until no NVMe over Fabrics target can still execute a write of the previous
-/// process.
-pub(super) fn wait_for_fabrics_targets(directory: &DataDir, volumes: &[VolumePath]) {
+/// Waits until no write of a crashed process can still reach the volumes, neither through the
+/// kernel nor through an NVMe over Fabrics target.
+pub(super) fn wait_for_previous_process(
+    directory: &DataDir,
+    volumes: &[VolumePath],
+) -> Result<(), ServeError> {
     let delay = volumes.iter().map(|volume| stria_nvme::spdk::fence_delay(&volume.path)).max();
     if let Some(delay) = delay.filter(|delay| !delay.is_zero() && directory.was_left_unclean()) {
         tracing::info!(?delay, "waiting for the NVMe target to drop the connections of the previous process");
         std::thread::sleep(delay);
     }
+    super::wait_for_last_writes(volumes)
 }
 
 /// Number, path and place of every volume of a store, as needed to open them.

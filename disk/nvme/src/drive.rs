@@ -62,7 +62,7 @@ pub struct Drive {
     /// The queue for reads and writes.
     queue: Rc<Queue>,
     /// The queue for flushes and deallocations. With the kernel's driver it is never polled: these
-    /// commands are slow, and a command without data on a polled ring can crash Linux 6.1.
+    /// commands are slow, so the core can sleep meanwhile.
     control_queue: Rc<Queue>,
     queue_slots: Rc<Semaphore>,
     failures: Cell<u64>,

@@ -6,7 +6,7 @@
 //!
 //! | Device | Queue | Completions |
 //! |---|---|---|
-//! | `/dev/ngXnY` | io_uring with `IORING_OP_URING_CMD` | polled if the drive has poll queues |
+//! | `/dev/ngXnY` | io_uring with `IORING_OP_URING_CMD` | polled where possible |
 //! | block device with poll queues | io_uring with `IORING_SETUP_IOPOLL` | polled |
 //! | `spdk:<transport id>` | an SPDK queue pair | polled |
 //!

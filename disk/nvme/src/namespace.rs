@@ -156,7 +156,7 @@ impl Namespace {
         let transfer_bytes = transfer_bytes.unwrap_or(TRANSFER_BYTES_DEFAULT).min(ring::SLICE_BYTES as u64);
         let nsid = device.nsid;
         Ok(Self {
-            is_polled: block.as_ref().is_some_and(BlockDevice::has_poll_queues),
+            is_polled: block.as_ref().is_some_and(BlockDevice::can_poll_passthrough),
             numa_node: block.and_then(|block| block.numa_node()),
             ..Self::new(path, Driver::Kernel(device), nsid, transfer_bytes)?
         })

@@ -158,7 +158,7 @@ impl Queue {
             let is_idle = self.state.borrow().commands_in_flight == 0;
             match &mut interrupts {
                 _ if is_idle => self.submitted.notified().await,
-                Some(interrupts) => drop(race(self.submitted.notified(), interrupts.readable()).await),
+                Some(interrupts) => _ = race(self.submitted.notified(), interrupts.readable()).await,
                 None => core.yield_now().await,
             }
         }

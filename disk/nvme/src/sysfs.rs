@@ -111,6 +111,15 @@ impl BlockDevice {
         self.number("queue/io_poll") == Some(1)
     }
 
+    /// Whether NVMe commands to this device can be polled. Before Linux 6.5, the driver can mistake
+    /// a callback for a request during a controller reset, which crashes the kernel.
+    #[must_use]
+    pub fn can_poll_passthrough(&self) -> bool {
+        let release = attribute("/proc/sys/kernel/osrelease").unwrap_or_default();
+        let mut numbers = release.split(['.', '-']).map(|number| number.parse::<u32>().ok());
+        self.has_poll_queues() && numbers.next().flatten().zip(numbers.next().flatten()) >= Some((6, 5))
+    }
+
     /// Whether one write becomes durable without a flush of the whole cache: the drive has no
     /// volatile cache, or it implements FUA.
     #[must_use]

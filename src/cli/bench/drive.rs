@@ -225,7 +225,10 @@ fn run_core(id: CoreId, path: &Path, job: Job, recorder: Recorder) {
                 position.clone(),
                 recorder.clone(),
             );
-            core.spawn(async move { done.send(work.await) });
+            core.spawn(async move {
+                work.await;
+                done.send(());
+            });
             loops.push(is_done);
         }
         for is_done in loops {

@@ -59,11 +59,10 @@ pub fn shell(command: &str) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Returns the release of an installed kernel that has its modules.
+/// Returns the release of an installed kernel that can poll NVMe commands: 6.5 or later.
 pub fn kernel_release() -> Option<String> {
-    let names =
-        fs::read_dir("/lib/modules").ok()?.flatten().filter_map(|entry| entry.file_name().into_string().ok());
-    names.filter(|release| Path::new(&format!("/boot/vmlinuz-{release}")).exists()).max()
+    let newest = shell("ls /boot | sed -n s/^vmlinuz-//p | (cat; echo 6.5) | sort -V | tail -n 1").ok()?;
+    Some(newest.trim().to_owned()).filter(|release| Path::new("/lib/modules").join(release).exists())
 }
 
 /// Returns the files of SPDK's libraries, as the dynamic linker finds them; `None` if one is
@@ -110,9 +109,9 @@ pub fn build(home: &Path, binary: &Path, kernel_release: &str) -> io::Result<()>
     let mut order = Vec::new();
     let listed = shell(&format!("modprobe -S {kernel_release} -a --show-depends {}", MODULES.join(" ")))?;
     for module in listed.lines().filter_map(|line| line.strip_prefix("insmod ")?.split(' ').next()) {
-        let name = module.rsplit('/').next().unwrap_or_default();
+        let name = module.rsplit('/').next().unwrap_or_default().trim_end_matches(".xz");
         if !order.contains(&name) {
-            fs::copy(module, root.join("modules").join(name))?;
+            shell(&format!("xz -dcf '{module}' > '{}/modules/{name}'", root.display()))?;
             order.push(name);
         }
     }

@@ -56,7 +56,7 @@ struct Rig {
 pub fn run(options: &Options, home: &Path) -> io::Result<()> {
     let has_tools = shell("which qemu-system-x86_64 cpio mkfs.ext4 strip && ! ldd /bin/busybox").is_ok();
     let Some(kernel_release) = initramfs::kernel_release().filter(|_| has_tools) else {
-        println!("guest: SKIPPED, needs qemu-system-x86, linux-image-amd64, busybox-static and cpio");
+        println!("guest: SKIPPED, needs qemu-system-x86, busybox-static, cpio and a kernel 6.5 or later");
         return Ok(());
     };
     let has_spdk = initramfs::spdk_libraries().is_some();

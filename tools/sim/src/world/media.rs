@@ -55,7 +55,8 @@ impl Media {
 
     /// Replaces a range with garbage, durably: the worst that a discard can do.
     pub fn discard(&mut self, offset: u64, bytes: u64) {
-        let garbage = vec![Rc::new([0xdd; PAGE_BYTES]); page_of(bytes)];
+        let page = Rc::new([0xdd; PAGE_BYTES]);
+        let garbage = vec![page; page_of(bytes)];
         self.put_durable(self.next_number, offset, &garbage);
     }
 
