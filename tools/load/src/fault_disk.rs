@@ -148,6 +148,12 @@ impl FaultDisk {
         locked(&self.state).injected
     }
 
+    /// The remaining number of injections of each rule.
+    #[must_use]
+    pub fn remaining(&self) -> Vec<u64> {
+        locked(&self.state).rules.iter().map(|rule| rule.times).collect()
+    }
+
     /// Makes writes volatile until their file is flushed. The files must not grow afterwards.
     pub fn enable_volatile_cache(&self) {
         locked(&self.state).unflushed = Some(Vec::new());

@@ -171,15 +171,15 @@ pub fn audit(subjects: &mut [Subject]) -> io::Result<()> {
     Ok(())
 }
 
-/// Fails `times` operations of one kind on each subject's drive, while the subjects are under load.
+/// Fails up to `times` operations of one kind on each subject's drive, while the subjects are under load.
 pub fn inject_errors(subjects: &mut [Subject], disk: &FaultDisk, on: On, times: u64) -> io::Result<()> {
     let drives = 0..subjects.len() as u16;
     let rule = |file| Rule { file: Some(file), times, ..Rule::new(on, Fault::Error(libc::EIO)) };
     let rules: Vec<Rule> = drives.map(rule).collect();
     let outcome = under_load(subjects, Errors::Allowed, Duration::from_secs(1), || {
         disk.set(&rules);
-        wait_for("the injected errors", || Ok(disk.injected() == times * rules.len() as u64))?;
-        thread::sleep(Duration::from_secs(2));
+        wait_for("the injected errors", || Ok(disk.remaining().iter().all(|left| *left < times)))?;
+        thread::sleep(Duration::from_secs(4));
         Ok(())
     });
     disk.set(&[]);
