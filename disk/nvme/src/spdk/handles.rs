@@ -9,7 +9,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicU32, Ordering},
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use super::{
@@ -24,6 +24,9 @@ use crate::{
 
 /// A command that takes longer than this makes the controller count as hung. Linux uses the same.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a controller reset may take. SPDK's own limit comes from a register of the controller,
+/// which a broken one does not supply.
+const RESET_TIMEOUT: Duration = Duration::from_secs(60);
 /// Pause between two polls of a blocking command.
 const POLL_INTERVAL: Duration = Duration::from_micros(100);
 /// The status of a blocking command that has not completed.
@@ -74,6 +77,8 @@ pub(super) struct Connection {
     is_pcie: bool,
     /// Whether a command has timed out or a queue has failed since the last reset.
     has_failed: AtomicBool,
+    /// Whether a reset has failed. SPDK is then in the middle of it, and is not called again.
+    is_abandoned: AtomicBool,
 }
 
 // SAFETY: SPDK locks the controller in the functions that are called here.
@@ -103,7 +108,8 @@ impl Connection {
         if controller.is_null() {
             return Err(if is_pcie { NvmeError::Attach } else { NvmeError::Connect });
         }
-        let connection = Arc::new(Self { api, controller, is_pcie, has_failed: AtomicBool::new(false) });
+        let connection =
+            Arc::new(Self { api, controller, is_pcie, has_failed: false.into(), is_abandoned: false.into() });
         let (flag, timeout_us) = (connection.has_failed.as_ptr().cast(), COMMAND_TIMEOUT.as_micros() as u64);
         // SAFETY: the flag lives until the controller is detached. The second call only marks
         // descriptors close-on-exec: a re-executed server could not reopen VFIO's otherwise.
@@ -166,9 +172,26 @@ impl Connection {
     pub(super) unsafe fn reset(&self) -> bool {
         const PCI_COMMAND: u32 = 0x04;
         const BUS_MASTER: u16 = 1 << 2;
+        let deadline = Instant::now() + RESET_TIMEOUT;
+        let has_time = || {
+            std::thread::sleep(POLL_INTERVAL);
+            Instant::now() < deadline
+        };
+        let (api, controller) = (self.api, self.controller);
         // SAFETY: the controller is attached and has a PCI device; the caller excludes other users.
         unsafe {
-            if (self.api.spdk_nvme_ctrlr_reset)(self.controller) == 0 {
+            let mut result = (api.spdk_nvme_ctrlr_disconnect)(controller);
+            if result == 0 {
+                while (api.spdk_nvme_ctrlr_process_admin_completions)(controller) != -libc::ENXIO
+                    && has_time()
+                {}
+                result = -libc::EAGAIN;
+                (api.spdk_nvme_ctrlr_reconnect_async)(controller);
+            }
+            while result == -libc::EAGAIN && has_time() {
+                result = (api.spdk_nvme_ctrlr_reconnect_poll_async)(controller);
+            }
+            if result == 0 {
                 self.has_failed.store(false, Ordering::Relaxed);
                 return true;
             }
@@ -176,6 +199,7 @@ impl Connection {
             (self.api.spdk_pci_device_cfg_read16)(device, &raw mut command, PCI_COMMAND);
             (self.api.spdk_pci_device_cfg_write16)(device, command & !BUS_MASTER, PCI_COMMAND);
         }
+        self.is_abandoned.store(true, Ordering::Relaxed);
         false
     }
 
@@ -222,6 +246,9 @@ impl Connection {
 
 impl Drop for Connection {
     fn drop(&mut self) {
+        if self.is_abandoned.load(Ordering::Relaxed) {
+            return;
+        }
         // SAFETY: every queue pair holds a reference to this connection, so none is left.
         unsafe {
             if self.has_failed.load(Ordering::Relaxed) {
@@ -294,6 +321,9 @@ impl IoQueue {
 
 impl Drop for IoQueue {
     fn drop(&mut self) {
+        if self.connection.is_abandoned.load(Ordering::Relaxed) {
+            return;
+        }
         // SAFETY: the queue pair exists, and is not used again.
         unsafe { (self.connection.api.spdk_nvme_ctrlr_free_io_qpair)(self.pair) };
         COMPLETED.with_borrow_mut(Vec::clear);

@@ -112,7 +112,9 @@ functions! {
     fn spdk_nvme_ctrlr_get_default_ctrlr_opts(*mut ControllerOptions, usize);
     fn spdk_nvme_connect(Opaque, *const ControllerOptions, usize) -> Opaque;
     fn spdk_nvme_detach(Opaque) -> c_int;
-    fn spdk_nvme_ctrlr_reset(Opaque) -> c_int;
+    fn spdk_nvme_ctrlr_disconnect(Opaque) -> c_int;
+    fn spdk_nvme_ctrlr_reconnect_async(Opaque);
+    fn spdk_nvme_ctrlr_reconnect_poll_async(Opaque) -> c_int;
     fn spdk_nvme_ctrlr_fail(Opaque);
     fn spdk_nvme_ctrlr_get_pci_device(Opaque) -> Opaque;
     fn spdk_nvme_ctrlr_get_regs_csts(Opaque) -> u32;

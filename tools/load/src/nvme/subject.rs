@@ -171,7 +171,8 @@ pub fn audit(subjects: &mut [Subject]) -> io::Result<()> {
     Ok(())
 }
 
-/// Fails up to `times` operations of one kind on each subject's drive, while the subjects are under load.
+/// Fails up to `times` operations of one kind on each subject's drive, while the subjects are under
+/// load.
 pub fn inject_errors(subjects: &mut [Subject], disk: &FaultDisk, on: On, times: u64) -> io::Result<()> {
     let drives = 0..subjects.len() as u16;
     let rule = |file| Rule { file: Some(file), times, ..Rule::new(on, Fault::Error(libc::EIO)) };
