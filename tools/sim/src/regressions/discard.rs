@@ -4,7 +4,7 @@ use stria_base::PgId;
 use stria_env::{Env, sync::oneshot};
 use stria_store::Change;
 
-use crate::regressions::{compaction::change, cut, machine, put_large, read_back, run, up};
+use crate::regressions::{cut, machine, put_large, read_back, run, up};
 
 #[test]
 fn bodies_written_during_a_slow_discard_are_intact() {
@@ -14,7 +14,8 @@ fn bodies_written_during_a_slow_discard_are_intact() {
     let node = up(&machine, 1);
     (0..40).for_each(|number| put_large(&machine, &node, number).expect("there is room"));
     for number in (5u64..35).filter(|number| *number != 20) {
-        change(&machine, &node, Change::Delete { key: number.to_be_bytes().into() }).expect("no faults");
+        let (store, delete) = (node.stores[0].clone(), Change::Delete { key: number.to_be_bytes().into() });
+        run(&machine, async move { store.commit(PgId(0), vec![delete])?.wait().await }).expect("no faults");
     }
     let (store, (done, discarded)) = (node.stores[0].clone(), oneshot());
     node.envs[0].spawn(async move { done.send(store.discard_free_space().await) });
