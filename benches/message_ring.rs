@@ -23,7 +23,7 @@ fn one_core(criterion: &mut Criterion) {
         group.throughput(Throughput::Elements(batch));
         group.bench_function(BenchmarkId::new("send and receive on one core", batch), |bench| {
             bench.iter(|| {
-                (0..batch).for_each(|nth| port.send(CoreId(0), [nth; 8]).expect("the ring has room"));
+                (0..batch).for_each(|nth| port.send(CoreId(0), [nth; 8]).expect("the ring is not full"));
                 (0..batch).for_each(|_| _ = black_box(port.try_recv().expect("a message was sent")));
             });
         });
@@ -47,14 +47,14 @@ fn two_cores(criterion: &mut Criterion) {
         thread::scope(|scope| {
             scope.spawn(move || {
                 while let Some(message) = receive(&echo) {
-                    echo.send(CoreId(0), Some(message)).expect("the ring has room");
+                    echo.send(CoreId(0), Some(message)).expect("the ring is not full");
                 }
             });
             bench.iter(|| {
-                port.send(CoreId(1), Some([7; 8])).expect("the ring has room");
+                port.send(CoreId(1), Some([7; 8])).expect("the ring is not full");
                 receive(&port)
             });
-            port.send(CoreId(1), None).expect("the ring has room");
+            port.send(CoreId(1), None).expect("the ring is not full");
         });
     });
 }

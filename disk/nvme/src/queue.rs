@@ -78,7 +78,7 @@ struct Request {
     commands_in_flight: u32,
     result: Result<(), Failure>,
     waker: Option<Waker>,
-    /// Whether the future was dropped, so that nobody takes the result.
+    /// Whether the future was dropped, so that the result is discarded.
     is_detached: bool,
     _queue_slots: Permit,
 }

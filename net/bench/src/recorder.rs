@@ -83,8 +83,8 @@ impl Batch {
 
 /// Adds `count` occurrences of `message` to `errors`, which keeps a bounded number of messages.
 pub(crate) fn count_error(errors: &mut BTreeMap<String, u64>, message: String, count: u64) {
-    let has_room = errors.len() < ERROR_MESSAGES_MAX || errors.contains_key(&message);
-    *errors.entry(if has_room { message } else { "other errors".to_owned() }).or_default() += count;
+    let has_capacity = errors.len() < ERROR_MESSAGES_MAX || errors.contains_key(&message);
+    *errors.entry(if has_capacity { message } else { "other errors".to_owned() }).or_default() += count;
 }
 
 /// Records the operations of one thread. Drop it when the thread has finished its work.

@@ -350,10 +350,10 @@ impl TcpSender {
     async fn send_from_file(&self, file: &SendFile, mut head: Bytes, mut body: Bytes) -> io::Result<()> {
         while !body.is_empty() {
             self.set_nonblocking(true)?;
-            let may_have_room = file.send(self.fd.fd, &mut head, &mut body);
+            let may_be_writable = file.send(self.fd.fd, &mut head, &mut body);
             self.set_nonblocking(false)?;
-            if !may_have_room {
-                // An ordinary send waits until the socket has room, or reports its error.
+            if !may_be_writable {
+                // An ordinary send waits until the socket is writable, or reports its error.
                 let next = body.split_to(body.len().min(WAITING_SEND_BYTES));
                 self.send_parts(std::mem::take(&mut head), next).await?;
             } else if !body.is_empty() {

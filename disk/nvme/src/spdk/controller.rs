@@ -37,7 +37,7 @@ const ADMIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RECONNECT_DELAY: Duration = Duration::from_secs(2);
 /// How long a fabrics target may be unreachable.
 const RECONNECT_PERIOD: Duration = Duration::from_secs(60);
-/// The failure of commands on a controller that is offline for good.
+/// The failure of commands on a controller that is permanently offline.
 const OFFLINE: Failure = Failure::Os(libc::ENODEV);
 
 /// The attached controllers. They stay attached until [`detach_all`].

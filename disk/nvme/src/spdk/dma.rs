@@ -46,7 +46,7 @@ impl DmaBuf {
         let ptr = unsafe { (api.spdk_dma_malloc)(data.len(), 4096, std::ptr::null_mut()) };
         // Commands in flight free their buffers soon.
         let ptr = NonNull::new(ptr).ok_or(Failure::Interrupted)?;
-        // SAFETY: the new allocation has room for `data`.
+        // SAFETY: the new allocation is as long as `data`.
         unsafe { ptr.as_ptr().copy_from_nonoverlapping(data.as_ptr(), data.len()) };
         Ok(Self { api, ptr })
     }

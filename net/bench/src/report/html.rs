@@ -22,13 +22,13 @@ pub fn html(run: &Measurement, comparison: Option<&Comparison>) -> String {
          <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\
          <title>{title}</title>\n<style>\n{style}</style>\n\
          <h1>{title}</h1>\n<p class=\"subtitle\">{subtitle}</p>\n\
-         {problems}<div class=\"figures\">{figures}</div>\n{statistics}{comparison}\
+         {problems}<div class=\"figures\">{headline}</div>\n{statistics}{comparison}\
          <h2>Throughput over time</h2>\n{throughput}\
          <h2>Latency by percentile</h2>\n{latency}\
          <h2>Details</h2>\n{details}</html>\n",
         style = include_str!("style.css"),
         problems = problems(run),
-        figures = figures(run),
+        headline = headline_metrics(run),
         statistics = statistics_table(run).html(),
         comparison = comparison.unwrap_or_default(),
         throughput = throughput_plot(run),
@@ -46,7 +46,7 @@ fn problems(run: &Measurement) -> String {
     all.map(|text| format!("<p class=\"problem\">{}</p>\n", escape_html(&text))).collect()
 }
 
-fn figures(run: &Measurement) -> String {
+fn headline_metrics(run: &Measurement) -> String {
     let figure = |metric: Metric| Some((metric.name(), metric.format(metric.median(&[run])?)));
     let bandwidth =
         (run.total.bytes > 0).then(|| ("MiB per second", format::mebibytes(run.total.bytes_per_second)));

@@ -22,7 +22,7 @@ use crate::{
 
 const WORKERS: u64 = 3;
 /// How long a request or a state change may take. A hung drive is given up after 90 seconds.
-const PATIENCE: Duration = Duration::from_secs(240);
+const TIMEOUT: Duration = Duration::from_secs(240);
 /// Object sizes around the limits of the log, of a block and of one NVMe command.
 const SIZES: [usize; 10] =
     [0, 1, 4095, 4096, (32 << 10) + 1, (128 << 10) + 1, (512 << 10) - 1, 1 << 20, (4 << 20) + 511, 17 << 20];
@@ -42,7 +42,7 @@ pub struct Subject {
 
 /// Polls `is_done` until it returns true.
 pub fn wait_for(what: &str, mut is_done: impl FnMut() -> io::Result<bool>) -> io::Result<()> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !is_done()? {
         ensure(Instant::now() < deadline, format!("timed out waiting for {what}"))?;
         thread::sleep(Duration::from_millis(200));
@@ -51,7 +51,7 @@ pub fn wait_for(what: &str, mut is_done: impl FnMut() -> io::Result<bool>) -> io
 }
 
 fn client(address: SocketAddr) -> Client {
-    Client::new(address).within(PATIENCE)
+    Client::new(address).within(TIMEOUT)
 }
 
 impl Subject {
