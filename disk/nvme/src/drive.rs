@@ -76,7 +76,7 @@ impl Drive {
     /// # Errors
     /// If the namespace is not usable, or the core's queue cannot be created.
     pub fn nvme(core: &Core, namespace: Arc<Namespace>) -> io::Result<Self> {
-        namespace.check_usable()?;
+        namespace.check_format()?;
         let (queue, control_queue) = match &namespace.driver {
             Driver::Kernel(device) => {
                 device.lock_shared();

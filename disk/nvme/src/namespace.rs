@@ -191,10 +191,12 @@ impl Namespace {
     /// # Errors
     /// If its format is not supported, or the kernel cannot pass commands through io_uring.
     pub fn check_usable(&self) -> Result<(), NvmeError> {
-        if !self.info.is_supported() {
-            return Err(NvmeError::Format(self.info));
-        }
+        self.check_format()?;
         if self.uses_spdk() { Ok(()) } else { ring::probe() }
+    }
+
+    pub(crate) fn check_format(&self) -> Result<(), NvmeError> {
+        if self.info.is_supported() { Ok(()) } else { Err(NvmeError::Format(self.info)) }
     }
 
     /// Returns the path with which the namespace was opened.
@@ -254,9 +256,7 @@ impl Namespace {
     /// # Errors
     /// Device errors, or `UnexpectedEof` past the end of the namespace.
     pub fn read_exact_at(&self, mut buf: &mut [u8], mut offset: u64) -> io::Result<()> {
-        if !self.info.is_supported() {
-            return Err(NvmeError::Format(self.info).into());
-        }
+        self.check_format()?;
         if offset + buf.len() as u64 > self.info.bytes {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
