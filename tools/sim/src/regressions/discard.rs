@@ -10,7 +10,7 @@ use crate::regressions::{cut, machine, put_large, read_back, run, up};
 fn bodies_written_during_a_slow_discard_are_intact() {
     const SECOND_NS: u64 = 1_000_000_000;
     let machine = machine(60);
-    machine.disks[0].enable_discard(SECOND_NS);
+    machine.disks[0].enable_discard(60 * SECOND_NS);
     let node = up(&machine, 1);
     (0..40).for_each(|number| put_large(&machine, &node, number).expect("there is room"));
     for number in (5u64..35).filter(|number| *number != 20) {
@@ -19,13 +19,13 @@ fn bodies_written_during_a_slow_discard_are_intact() {
     }
     let (store, (done, discarded)) = (node.stores[0].clone(), oneshot());
     node.envs[0].spawn(async move { done.send(store.discard_free_space().await) });
-    // These writes begin and end while the first discard is in flight.
-    (40..60).for_each(|number| put_large(&machine, &node, number).expect("there is room"));
+    // These writes run while the first discard is in flight, and would fill the freed space.
+    (40..130).for_each(|number| put_large(&machine, &node, number).expect("there is room"));
     let bytes = run(&machine, discarded).expect("the task ends").expect("no faults");
     assert!(bytes >= 4 << 20, "only {bytes} bytes were discarded");
     cut(&machine);
     let node = up(&machine, 1);
-    for number in (0..5).chain([20]).chain(35..60) {
+    for number in (0..5).chain([20]).chain(35..130) {
         assert!(read_back(&machine, &node, PgId(0), number), "body {number}");
     }
 }
