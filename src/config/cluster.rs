@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, net::SocketAddr, path::PathBuf};
 use stria_base::Secret;
 use stria_datadir::SECRET_FILE;
 use stria_peer::{Discovery, token::JoinToken};
-use stria_placement::NodeId;
+use stria_placement::{Location, NodeId};
 
 use super::{
     Sync,
@@ -49,8 +49,10 @@ pub struct ClusterConfig {
     /// Whether the node joins as a witness, which votes but stores no objects. Only read at the
     /// first join.
     pub is_witness: bool,
-    /// The node's failure domain; empty if unknown.
+    /// The node's zone; empty if unknown.
     pub zone: String,
+    /// The node's region, rack and host.
+    pub location: Location,
     /// The node's share of the data, relative to the weights of the other nodes.
     pub weight: u16,
     /// Whether to bootstrap a cluster from this standalone store.
@@ -126,13 +128,15 @@ pub(super) fn read(read: &Reader<'_>, sync: Sync) -> Result<Option<ClusterConfig
         return Err(ConfigError::Cluster(why));
     }
     let (secret, secret_file) = secret(read, kept, token.as_ref())?;
+    let (zone, location) = location(read)?;
     Ok(Some(ClusterConfig {
         node,
         seeds,
         listen: listen(read, search.as_ref(), token.as_ref())?,
         search,
         is_witness: read.bool("witness")?,
-        zone: read.text("zone").map(|(zone, _)| zone).unwrap_or_default(),
+        zone,
+        location,
         weight: read.count("weight")? as u16,
         bootstraps,
         rebalance_bytes_per_s: read.size("rebalance-rate")?.expect("it has a default"),
@@ -140,6 +144,19 @@ pub(super) fn read(read: &Reader<'_>, sync: Sync) -> Result<Option<ClusterConfig
         secret_file,
         token,
     }))
+}
+
+/// Reads the zone and the rest of the location.
+fn location(read: &Reader<'_>) -> Result<(String, Location), ConfigError> {
+    const NAME: &str = "location";
+    let zone = read.text("zone").map(|(zone, _)| zone).unwrap_or_default();
+    let given = read.text(NAME).unwrap_or_default();
+    match Location::parse(&given.0) {
+        Ok((named, location)) if named.is_empty() => Ok((zone, location)),
+        Ok((named, location)) if zone.is_empty() || zone == named => Ok((named, location)),
+        Ok(_) => Reader::wrong(NAME, given, "--zone names another zone; set only one of them".to_owned()),
+        Err(error) => Reader::wrong(NAME, given, error.to_string()),
+    }
 }
 
 fn token(read: &Reader<'_>) -> Result<Option<JoinToken>, ConfigError> {

@@ -402,12 +402,13 @@ pub const OPTIONS: &[OptionRow] = &[
         "false",
         "Vote in the cluster but store no objects; serves as the tie-breaker for two storage nodes",
     ),
+    row("zone", "NAME", Kind::Text, "", "Zone of this node; short for --location zone=NAME"),
     row(
-        "zone",
-        "NAME",
+        "location",
+        "LEVELS",
         Kind::Text,
         "",
-        "Failure domain of this node, such as a rack; replicas are placed in different zones where possible",
+        "Failure domains of this node, as region=NAME,zone=NAME,rack=NAME,host=NAME with every level optional; data is spread over each level as evenly as possible",
     ),
     row(
         "weight",

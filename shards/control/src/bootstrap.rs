@@ -21,7 +21,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use stria_placement::{MapError, Node, NodeId};
+use stria_placement::{MapError, Node, NodeId, VERSION_MAX};
 
 use crate::{Heartbeat, MonoTime, PeerTable};
 
@@ -128,6 +128,18 @@ impl StartingNode {
             return Ok(BootstrapStep::WaitForPeers);
         }
         Ok(self.initial_voters(table, now).map_or(BootstrapStep::WaitForLeader, BootstrapStep::Initialize))
+    }
+
+    /// Returns the newest protocol version that all `voters` of a new cluster support. Returns
+    /// `None` unless this node is one of them, and all others report that no node has registered.
+    #[must_use]
+    pub fn initial_version(&self, table: &PeerTable, voters: &BTreeSet<NodeId>) -> Option<u16> {
+        let mut others = voters.iter().filter(|id| **id != self.id);
+        let version = others.try_fold(VERSION_MAX, |version, id| {
+            let peer = table.peers.get(id).filter(|peer| peer.heartbeat.nodes.is_empty())?;
+            Some(version.min(peer.heartbeat.newest_version()))
+        });
+        version.filter(|_| voters.contains(&self.id))
     }
 
     /// Checks this node against what its peers' cluster maps record about its id.

@@ -33,7 +33,7 @@ pub const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct Heartbeat {
     /// The sender's node id. The receiver checks it against the connection's TLS certificate.
     pub node: NodeId,
-    /// The sender's cluster protocol version. Peers with another version are rejected.
+    /// The oldest cluster protocol version that the sender supports.
     pub protocol_version: u16,
     /// A random id of the sending process, by which a node recognizes a connection to itself.
     pub process_id: u64,
@@ -74,9 +74,18 @@ pub struct Heartbeat {
     pub listener_address: Option<SocketAddr>,
     /// The nodes in the sender's copy of the cluster map.
     pub nodes: BTreeMap<NodeId, Node>,
+    /// The newest protocol version that the sender supports. Binaries of version 10 omit it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub version_max: Option<u16>,
 }
 
 impl Heartbeat {
+    /// Returns the newest protocol version that the sender supports.
+    #[must_use]
+    pub fn newest_version(&self) -> u16 {
+        self.version_max.unwrap_or(self.protocol_version)
+    }
+
     /// Whether the sender associates a node id (including its own) with another data directory than
     /// `nodes` does. If so, it belongs to another cluster, or a node has lost its data directory.
     #[must_use]

@@ -4,7 +4,7 @@
 //! header     header, deleted/FIRST-BUCKET-ID (the value is the last id of the range), proposals
 //! buckets    NAME
 //! accounts   ACCOUNT, ACCOUNT/KIND/NAME
-//! cluster    node/ID, pg/NUMBER, lock/NAME, rest/0, orders/0
+//! cluster    node/ID, pg/NUMBER, lock/NAME, rest/0, orders/0, version/0, policy/0, topology/0
 //! ```
 //!
 //! A command writes only the records that it changed. Nodes compare a digest of these records, so
@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use stria_accounts::{Accounts, SecretDecryptor};
 use stria_base::BucketStates;
 use stria_locks::Locks;
-use stria_placement::{ClusterMap, NodeId};
+use stria_placement::{ClusterMap, NodeId, StoragePolicy};
 
 use crate::{
     MetaStoreError,
@@ -122,6 +122,17 @@ fn cluster_map(before: &ClusterMap, next: &ClusterMap) -> Vec<TableWrite> {
     if before.admin_signatures != next.admin_signatures {
         writes.push(json(Table::Cluster, "orders/0", Some(&next.admin_signatures)));
     }
+    // These three keep their defaults in version 10, whose binaries reject the records.
+    if before.version != next.version {
+        writes.push(json(Table::Cluster, "version/0", Some(&next.version)));
+    }
+    if before.policy != next.policy {
+        let policy = Some(&next.policy).filter(|policy| **policy != StoragePolicy::default());
+        writes.push(json(Table::Cluster, "policy/0", policy));
+    }
+    if before.topology != next.topology {
+        writes.push(json(Table::Cluster, "topology/0", Some(&next.topology)));
+    }
     writes
 }
 
@@ -187,6 +198,9 @@ fn load_cluster(records: &[(&str, &[u8])]) -> Result<(ClusterMap, Locks), MetaSt
                 map.pgs[pg] = serde_json::from_slice(value)?;
             }
             Some(("orders", _)) => map.admin_signatures = serde_json::from_slice(value)?,
+            Some(("version", _)) => map.version = serde_json::from_slice(value)?,
+            Some(("policy", _)) => map.policy = serde_json::from_slice(value)?,
+            Some(("topology", _)) => map.topology = serde_json::from_slice(value)?,
             Some(("rest", _)) => map.rebalance_paused = serde_json::from_slice(value)?,
             _ => return Err(MetaStoreError::Corrupt(format!("unknown cluster record {key:?}"))),
         }

@@ -5,7 +5,7 @@
 
 use serde::{Serialize, de::DeserializeOwned};
 
-use crate::{MapChange, NodeState};
+use crate::{ClusterVersion, MapChange, Node, NodeState, StoragePolicy};
 
 const NODE: &str = r#"{"address":"h:1","cores":2,"store":"a","incarnation":5,"is_up":true,"is_slow":true,"has_wrong_clock":true,"ends":true,"duty":"removed","zone":"z","weight":7,"lives":[8,9]}"#;
 const MAPPING: &str = r#"{"epoch":3,"primary":1,"incarnation":5,"members":[1,2],"served":[2,3],"learners":[4],"heir":2,"is_blocked":true}"#;
@@ -30,6 +30,32 @@ fn map_changes_keep_their_stored_names() {
     ] {
         round_trip::<MapChange>(json);
     }
+}
+
+#[test]
+fn version_11_keeps_its_stored_names() {
+    for json in [
+        r#"{"Version":{"Initialize":11}}"#,
+        r#"{"Version":{"Prepare":11}}"#,
+        r#"{"Version":{"Prepared":[2,11]}}"#,
+        r#"{"Version":{"Activate":11}}"#,
+        r#"{"SetPolicy":{"Replicas":5}}"#,
+        r#"{"SetPolicy":{"Erasure":"auto"}}"#,
+        r#"{"SetPolicy":{"Erasure":"off"}}"#,
+        r#"{"SetPolicy":{"ErasureThreshold":7}}"#,
+        r#"{"SetPolicy":{"RebalanceRate":7}}"#,
+        r#"{"SetPolicy":{"Placement":"straw2"}}"#,
+        r#"{"SetPolicy":{"Placement":"modulo"}}"#,
+    ] {
+        round_trip::<MapChange>(json);
+    }
+    round_trip::<Node>(&NODE.replace('}', r#","location":{"region":"e","rack":"r","host":"h"}}"#));
+    round_trip::<ClusterVersion>(r#"{"active":10,"required":11,"prepared":[2]}"#);
+    round_trip::<StoragePolicy>(concat!(
+        r#"{"replicas":5,"are_replicas_fixed":true,"erasure":{"fixed":{"data":4,"parity":2}},"#,
+        r#""auto_profile":{"data":8,"parity":4},"erasure_threshold":7,"rebalance_bytes_per_s":9,"#,
+        r#""placement":"ring"}"#,
+    ));
 }
 
 #[test]

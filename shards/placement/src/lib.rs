@@ -11,10 +11,19 @@
 mod golden;
 mod map;
 mod plan;
+mod policy;
 pub mod quorum;
+mod topology;
+mod version;
 
 pub use map::{ClusterMap, DEFAULT_WEIGHT, MapChange, MapError, Node, NodeId, NodeState, PgMapping};
 pub use plan::{
     PgReport, REPLICATION_FACTOR, RebalanceLimits, apply_report, initial_mappings, min_replicas,
     misplaced_pgs, plan_changes, should_store, target_replicas,
 };
+pub use policy::{
+    ERASURE_THRESHOLD_MIN, ErasureProfile, ErasureSetting, FRAGMENTS_MAX, PlacementAlgorithm, PolicyChange,
+    PolicyError, StoragePolicy,
+};
+pub use topology::{DomainLevel, FailureDomains, InvalidLocation, Location, choose};
+pub use version::{ClusterVersion, Feature, VERSION_MAX, VERSION_MIN, VersionChange};

@@ -8,7 +8,9 @@ use std::{collections::BTreeMap, fmt, sync::Arc};
 use serde::{Deserialize, Serialize};
 use stria_base::PgId;
 
-use crate::quorum;
+use crate::{
+    ClusterVersion, Feature, Location, PolicyChange, PolicyError, StoragePolicy, VersionChange, quorum,
+};
 
 /// Placement weight of a node that has no `--weight`.
 pub const DEFAULT_WEIGHT: u16 = 100;
@@ -74,7 +76,7 @@ pub struct Node {
     /// The administrative state.
     #[serde(default, rename = "duty")]
     pub state: NodeState,
-    /// Failure domain, such as a rack. Empty if none was configured.
+    /// The zone, between the region and the rack of `location`. Empty if none was configured.
     #[serde(default)]
     pub zone: String,
     /// Relative share of PGs that the node stores. 0 means [`DEFAULT_WEIGHT`].
@@ -84,9 +86,24 @@ pub struct Node {
     /// restored from an old copy: it lacks the last boot id that the cluster has seen.
     #[serde(default, rename = "lives")]
     pub boot_ids: Vec<u64>,
+    /// The region, rack and host. Empty until the cluster supports [`Feature::Locations`].
+    #[serde(default, skip_serializing_if = "Location::is_empty")]
+    pub location: Location,
 }
 
 impl Node {
+    /// Whether the operator intends the node to store data. It may be down or out.
+    #[must_use]
+    pub fn is_storage(&self) -> bool {
+        matches!(self.state, NodeState::Active | NodeState::Drained | NodeState::Out)
+    }
+
+    /// Whether placement treats both entries alike.
+    pub(crate) fn is_placed_like(&self, other: &Self) -> bool {
+        (self.state, self.weight, self.cores, &self.zone, &self.location)
+            == (other.state, other.weight, other.cores, &other.zone, &other.location)
+    }
+
     /// Whether the node is a preferred primary, provided that it is up.
     pub(crate) fn is_preferred_primary(&self) -> bool {
         self.state == NodeState::Active && !self.is_slow && !self.has_wrong_clock
@@ -160,6 +177,14 @@ pub struct ClusterMap {
     /// Signatures of recent admin commands, oldest first. A command with one of these signatures is
     /// a replay and is rejected.
     pub admin_signatures: Vec<String>,
+    /// The protocol version.
+    pub version: ClusterVersion,
+    /// The replica count, erasure coding and placement.
+    pub policy: StoragePolicy,
+    /// Counts the changes of the policy, of the set of nodes, and of their states, weights, cores
+    /// and locations. Liveness is not among them. It is 0 until the cluster supports
+    /// [`Feature::Locations`].
+    pub topology: u64,
 }
 
 /// Number of admin request signatures that the map keeps for replay protection. It exceeds the
@@ -225,6 +250,10 @@ pub enum MapChange {
     /// map is skipped.
     #[serde(rename = "SetEntries")]
     SetMappings(Vec<(u16, PgMapping)>),
+    /// Takes a step towards a new protocol version. Binaries of version 10 cannot decode this.
+    Version(VersionChange),
+    /// Changes the storage policy. It may be proposed only with [`Feature::StoragePolicy`].
+    SetPolicy(PolicyChange),
 }
 
 /// The reason why a [`MapChange`] was rejected. The map is unchanged.
@@ -269,6 +298,12 @@ pub enum MapError {
         "rejected a replayed admin request: its signature was already used; sign each request separately"
     )]
     Replayed,
+    /// Some node has not raised its data directory to the version that is to be activated.
+    #[error("not all nodes have prepared for the new protocol version")]
+    NotPrepared,
+    /// A setting of the storage policy is impossible.
+    #[error(transparent)]
+    Policy(#[from] PolicyError),
 }
 
 impl ClusterMap {
@@ -276,6 +311,11 @@ impl ClusterMap {
     #[must_use]
     pub fn mapping(&self, pg: PgId) -> Option<&Arc<PgMapping>> {
         self.pgs.get(usize::from(pg.0)).filter(|mapping| !mapping.acting.is_empty())
+    }
+
+    /// Returns the nodes that are [meant to store data](Node::is_storage).
+    pub fn storage_nodes(&self) -> impl Iterator<Item = (NodeId, &Node)> {
+        self.nodes.iter().filter(|(_, node)| node.is_storage()).map(|(id, node)| (*id, node))
     }
 
     /// Whether the PGs have been placed. All PGs get their first mappings in one change.
@@ -331,6 +371,24 @@ impl ClusterMap {
     /// # Errors
     /// See [`MapError`].
     pub fn apply(&self, change: &MapChange) -> Result<Self, MapError> {
+        let mut next = self.with_change(change)?;
+        let is_same = self.has_topology_of(&next) && self.version.active == next.version.active;
+        if next.supports(Feature::Locations) && !is_same {
+            next.topology += 1;
+            next.update_automatic_settings();
+        }
+        Ok(next)
+    }
+
+    /// Whether both maps agree in everything that [`Self::topology`] covers.
+    pub(crate) fn has_topology_of(&self, other: &Self) -> bool {
+        let mut pairs = self.nodes.iter().zip(&other.nodes);
+        self.policy == other.policy
+            && self.nodes.len() == other.nodes.len()
+            && pairs.all(|((id, node), (other_id, other))| id == other_id && node.is_placed_like(other))
+    }
+
+    fn with_change(&self, change: &MapChange) -> Result<Self, MapError> {
         let mut next = self.clone();
         match change {
             MapChange::RegisterNode(id, node) => {
@@ -341,13 +399,19 @@ impl ClusterMap {
                     Some(state) => state,
                     None => node.state,
                 };
-                next.nodes.insert(*id, Node { state, ..node.clone() });
+                // Binaries of version 10 drop the location, and all nodes must store the same.
+                let location = if self.supports(Feature::Locations) {
+                    node.location.clone()
+                } else {
+                    Location::default()
+                };
+                next.nodes.insert(*id, Node { state, location, ..node.clone() });
             }
             MapChange::Admin(signature, _) if self.admin_signatures.contains(signature) => {
                 return Err(MapError::Replayed);
             }
             MapChange::Admin(signature, change) => {
-                next = self.apply(change)?;
+                next = self.with_change(change)?;
                 next.admin_signatures.push(signature.clone());
                 next.admin_signatures
                     .drain(..next.admin_signatures.len().saturating_sub(REPLAY_CACHE_ENTRIES_MAX));
@@ -371,6 +435,8 @@ impl ClusterMap {
                 }
             }
             MapChange::SetState(id, state) => next.set_state(*id, *state)?,
+            MapChange::Version(change) => next.change_version(*change)?,
+            MapChange::SetPolicy(change) => next.change_policy(*change)?,
             MapChange::SetMappings(mappings) => {
                 for (pg, mapping) in mappings {
                     next.set_mapping(usize::from(*pg), mapping);

@@ -15,27 +15,27 @@
 
 use std::collections::BTreeSet;
 
-use stria_base::{PgId, hash::hash64};
+use stria_base::PgId;
 
-use crate::map::{ClusterMap, DEFAULT_WEIGHT, Node, NodeId, NodeState, PgMapping};
+use crate::{ClusterMap, Node, NodeId, NodeState, PgMapping, choose};
 
-/// Number of replicas of each PG in a cluster with enough nodes.
+/// The default number of replicas of each PG, and the size of the smallest cluster.
 pub const REPLICATION_FACTOR: usize = 3;
 
-/// Returns the number of replicas that a PG must keep when a node leaves. Two are enough in a
-/// cluster with a witness.
+/// Returns the number of replicas that a PG must keep when a node leaves. Two are enough in
+/// place of three in a cluster with a witness.
 #[must_use]
 pub fn min_replicas(map: &ClusterMap) -> usize {
     let has_witness = map.nodes.values().any(|node| node.state == NodeState::Witness);
-    if has_witness { 2 } else { REPLICATION_FACTOR }
+    if has_witness && map.replicas() == REPLICATION_FACTOR { 2 } else { map.replicas() }
 }
 
-/// Returns the number of replicas that each PG should have: [`REPLICATION_FACTOR`], or the number
+/// Returns the number of replicas that each PG should have: the configured count, or the number
 /// of storage nodes if that is lower.
 #[must_use]
 pub fn target_replicas(map: &ClusterMap) -> usize {
     let stays = |node: &&Node| matches!(node.state, NodeState::Active | NodeState::Drained);
-    map.nodes.values().filter(stays).count().min(REPLICATION_FACTOR)
+    map.nodes.values().filter(stays).count().min(map.replicas())
 }
 
 /// Number of concurrent backfills allowed for PGs with a single replica, even while rebalancing is
@@ -56,46 +56,21 @@ impl RebalanceLimits {
     pub const NONE: Self = Self { primaries: 0, backfills: 0 };
 }
 
-/// Returns a node's straw2 score for a PG. Scores are negative and the highest wins. A node with
-/// twice the weight wins twice as often.
-fn straw2_score(id: NodeId, node: &Node, pg: u16) -> f64 {
-    let hash = hash64(u64::from(id.0), &pg.to_le_bytes());
-    let weight = if node.weight == 0 { DEFAULT_WEIGHT } else { node.weight };
-    // 53 bits of the hash give a fraction in the open interval (0, 1).
-    (((hash >> 11) as f64 + 0.5) / (1_u64 << 53) as f64).ln() / f64::from(weight)
-}
-
 /// Returns the nodes that should store a PG, with the preferred primary first.
 ///
-/// The set has [`REPLICATION_FACTOR`] nodes if there are enough, in distinct zones where possible.
+/// The set has [`ClusterMap::replicas`] nodes if there are enough, spread over failure domains.
 /// A member of `acting` that is leaving or out stays in the set while no other node can replace it.
 ///
 /// The order rotates between consecutive PGs, because a bucket uses consecutive PGs, and between
 /// the PGs of one core, so that all cores are primary equally often. The order of the other
 /// replicas alternates too, which spreads a failed node's primaries evenly.
 fn target_set(map: &ClusterMap, pg: u16, acting: &[NodeId]) -> Vec<NodeId> {
-    let is_of = |states: &[NodeState], id: &NodeId| states.contains(&map.nodes[id].state);
-    let mut ranked: Vec<(f64, NodeId)> =
-        map.nodes.iter().map(|(id, node)| (straw2_score(*id, node, pg), *id)).collect();
-    ranked.sort_by(|a, b| b.0.total_cmp(&a.0).then(a.1.cmp(&b.1)));
-    let ranked = || ranked.iter().map(|(_, id)| *id);
-    let staying = || ranked().filter(|id| is_of(&[NodeState::Active, NodeState::Drained], id));
-    let going = ranked().filter(|id| is_of(&[NodeState::Leaving, NodeState::Out], id) && acting.contains(id));
-    let mut target_set: Vec<NodeId> = Vec::with_capacity(REPLICATION_FACTOR);
-    for id in staying() {
-        let zone = &map.nodes[&id].zone;
-        if target_set.len() < REPLICATION_FACTOR
-            && (zone.is_empty() || target_set.iter().all(|other| map.nodes[other].zone != *zone))
-        {
-            target_set.push(id);
-        }
-    }
-    let rest = staying().map(|id| (id, REPLICATION_FACTOR)).chain(going.map(|id| (id, min_replicas(map))));
-    for (id, copies) in rest {
-        if target_set.len() < copies && !target_set.contains(&id) {
-            target_set.push(id);
-        }
-    }
+    let seed = pg.to_le_bytes();
+    let stays = |_, node: &Node| matches!(node.state, NodeState::Active | NodeState::Drained);
+    let goes =
+        |id, node: &Node| matches!(node.state, NodeState::Leaving | NodeState::Out) && acting.contains(&id);
+    let staying = choose(map, &seed, map.replicas(), &[], stays);
+    let mut target_set = choose(map, &seed, min_replicas(map), &staying, goes);
     target_set.sort_unstable();
     let cores = map.nodes.values().map(|node| node.cores).max().unwrap_or(1).max(1);
     let (turn, count) = (usize::from(pg / cores + pg % cores), target_set.len().max(1));

@@ -184,6 +184,7 @@ fn cluster_map_entry(record: &NodeRecord, config: &ClusterConfig, cores: u16) ->
         is_up: true,
         state: if config.is_witness { NodeState::Witness } else { NodeState::Active },
         zone: config.zone.clone(),
+        location: config.location.clone(),
         weight: config.weight,
         boot_ids: record.boot_ids.clone(),
         ..Node::default()

@@ -14,7 +14,7 @@ use std::{sync::atomic::Ordering, time::Duration};
 use stria_control::bootstrap::{BootstrapError, BootstrapStep, PEER_WAIT, StartingNode};
 use stria_meta::{Command, Consensus, ControlError, MetaError};
 use stria_peer::clock::{self, mono_now};
-use stria_placement::{MapChange, Node};
+use stria_placement::{MapChange, Node, VersionChange};
 use tokio::time::{Instant, sleep};
 
 use super::{JoinError, local_node::ServerNode};
@@ -113,6 +113,19 @@ async fn become_raft_member(
     Ok(())
 }
 
+/// Gives a new cluster the newest protocol version that all its initial nodes support. Returns
+/// `false` if the attempt must be repeated before this node registers.
+async fn initialize_version(starting: &StartingNode, cluster: &ClusterHandle) -> bool {
+    let (map, voters) = (cluster.state().cluster.clone(), cluster.raft_status().voters);
+    match cluster.connections.with_table(|table| starting.initial_version(table, &voters)) {
+        Some(version) if map.nodes.is_empty() && version > map.version.active => {
+            let change = MapChange::Version(VersionChange::Initialize(version));
+            cluster.raft.propose(Command::Cluster(change)).await.is_ok()
+        }
+        _ => true,
+    }
+}
+
 /// Registers this incarnation in the cluster map.
 async fn register(
     starting: &StartingNode,
@@ -125,7 +138,9 @@ async fn register(
         // A node that bootstraps alone has no peer to tell it its address, so it uses its seed
         // address. The supervisor corrects the address later if needed.
         let own_seed = table.own_seed.filter(|_| starting.bootstraps_alone).map(|own| own.resolved);
-        if let Some(address) = table.external_address.or(own_seed) {
+        if let Some(address) = table.external_address.or(own_seed)
+            && initialize_version(starting, cluster).await
+        {
             // In an existing cluster, the supervisor marks the node up once its cores serve.
             let is_up = !cluster.state().cluster.has_mappings();
             let node = Node { address: address.to_string(), is_up, ..starting.node.clone() };

@@ -105,7 +105,7 @@ fn account_change() -> impl Strategy<Value = Change> {
 }
 
 fn map_change() -> impl Strategy<Value = stria_placement::MapChange> {
-    use stria_placement::MapChange::*;
+    use stria_placement::{MapChange::*, PolicyChange, VersionChange};
     let change = |(variant, node, incarnation, flag, text): (u16, u16, u64, bool, String)| {
         let node = NodeId(node);
         let entry = PgMapping {
@@ -122,10 +122,12 @@ fn map_change() -> impl Strategy<Value = stria_placement::MapChange> {
             5 => SetWrongClock { node, incarnation, is_wrong: flag },
             6 => Admin(text, PauseRebalance(flag).into()),
             7 => SetState(node, if flag { NodeState::Leaving } else { NodeState::Removed }),
+            8 => Version(VersionChange::Initialize(11)),
+            9 => SetPolicy(PolicyChange::Replicas(flag.then_some(1))),
             pg => SetMappings(vec![(pg, entry)]),
         }
     };
-    (0..11_u16, 0..3_u16, number(), any::<bool>(), name()).prop_map(change)
+    (0..13_u16, 0..3_u16, number(), any::<bool>(), name()).prop_map(change)
 }
 
 fn lock_change() -> impl Strategy<Value = stria_locks::LockChange> {

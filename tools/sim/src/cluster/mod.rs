@@ -122,7 +122,7 @@ impl SimCluster {
     #[must_use]
     pub fn new(machines: Vec<Machine>, config: StoreConfig, states: &[NodeState]) -> Rc<Self> {
         let world = machines[0].world.clone();
-        let mut map = ClusterMap::default();
+        let mut map = ClusterMap::at_newest_version();
         for ((node, state), machine) in (1..).zip(states).zip(&machines) {
             let new = new_node(node, machine.cores(), *state);
             map = map.apply(&MapChange::RegisterNode(NodeId(node), new)).expect("a new node");

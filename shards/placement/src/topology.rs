@@ -1,0 +1,276 @@
+//! Locations, failure domains, and [`choose`], which spreads replicas and fragments over them.
+//!
+//! The hierarchy is region, zone, rack, host, node. A name is qualified by the levels above it, so
+//! two zones may each have a rack `1`. A node that has no name at some level shares that level only
+//! with the nodes with which it shares the next named level below. A node without any name is
+//! therefore a failure domain of its own.
+
+use std::{collections::BTreeMap, fmt};
+
+use serde::{Deserialize, Serialize};
+use stria_base::hash::hash64;
+
+use crate::{ClusterMap, DEFAULT_WEIGHT, Node, NodeId, PlacementAlgorithm};
+
+/// Number of levels that have names.
+const NAMED_LEVELS: usize = 4;
+/// Number of points that the heaviest node has on the hash ring.
+const RING_POINTS_MAX: u32 = 128;
+
+/// The place of a node in the hierarchy, apart from [`Node::zone`]. An empty name is unknown.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Location {
+    /// The region, which contains zones.
+    pub region: String,
+    /// The rack within the zone.
+    pub rack: String,
+    /// The machine within the rack.
+    pub host: String,
+}
+
+/// The text of a location is malformed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("name each of region, zone, rack and host at most once, as in zone=a,rack=r1,host=h1")]
+pub struct InvalidLocation;
+
+impl Location {
+    /// Parses `region=NAME,zone=NAME,rack=NAME,host=NAME`, in which every level is optional.
+    /// Returns the zone and the other levels.
+    ///
+    /// # Errors
+    /// If a level is unknown, repeated or has an empty name.
+    pub fn parse(text: &str) -> Result<(String, Self), InvalidLocation> {
+        let mut names = <[String; NAMED_LEVELS]>::default();
+        for part in text.split(',').filter(|part| !part.trim().is_empty()) {
+            let (level, name) = part.split_once('=').ok_or(InvalidLocation)?;
+            let at = DomainLevel::NAMED.iter().position(|known| known.to_string() == level.trim());
+            let at = at.filter(|at| names[*at].is_empty() && !name.trim().is_empty());
+            names[at.ok_or(InvalidLocation)?] = name.trim().to_owned();
+        }
+        let [region, zone, rack, host] = names;
+        Ok((zone, Self { region, rack, host }))
+    }
+
+    /// Whether no level has a name.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// A level of the hierarchy, from the highest to the lowest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum DomainLevel {
+    /// A group of zones.
+    Region,
+    /// A group of racks.
+    Zone,
+    /// A group of hosts.
+    Rack,
+    /// A machine.
+    Host,
+    /// A single node, which usually is one drive.
+    Node,
+}
+
+impl DomainLevel {
+    const NAMED: [Self; NAMED_LEVELS] = [Self::Region, Self::Zone, Self::Rack, Self::Host];
+}
+
+impl fmt::Display for DomainLevel {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(["region", "zone", "rack", "host", "node"][*self as usize])
+    }
+}
+
+/// Identifies a failure domain: by its qualified name, or by its only node.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum DomainKey<'a> {
+    Named([&'a str; NAMED_LEVELS]),
+    Single(NodeId),
+}
+
+fn names(node: &Node) -> [&str; NAMED_LEVELS] {
+    [&node.location.region, &node.zone, &node.location.rack, &node.location.host]
+}
+
+fn domain_key(id: NodeId, node: &Node, level: DomainLevel) -> DomainKey<'_> {
+    let mut names = names(node);
+    match (level as usize..NAMED_LEVELS).find(|level| !names[*level].is_empty()) {
+        Some(named) => {
+            names[named + 1..].fill("");
+            DomainKey::Named(names)
+        }
+        None => DomainKey::Single(id),
+    }
+}
+
+/// A partition of the nodes of a map into the failure domains of one level.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FailureDomains {
+    level: DomainLevel,
+    domains: BTreeMap<NodeId, usize>,
+    /// Number of storage nodes in each domain that has any.
+    sizes: Vec<usize>,
+}
+
+impl FailureDomains {
+    /// Returns the domains of the highest level at which the storage nodes differ. On a single
+    /// host, each node is a domain. Failures do not change the result.
+    #[must_use]
+    pub fn of(map: &ClusterMap) -> Self {
+        let is_named = |level: &DomainLevel| {
+            map.storage_nodes().any(|(_, node)| !names(node)[*level as usize].is_empty())
+        };
+        let mut levels = DomainLevel::NAMED.into_iter().filter(is_named).map(|level| Self::at(map, level));
+        levels.find(|domains| domains.count() > 1).unwrap_or_else(|| Self::at(map, DomainLevel::Node))
+    }
+
+    /// Returns the domains of the given level.
+    #[must_use]
+    pub fn at(map: &ClusterMap, level: DomainLevel) -> Self {
+        let (mut numbers, mut domains, mut sizes) = (BTreeMap::new(), BTreeMap::new(), Vec::new());
+        let others = map.nodes.iter().filter(|(_, node)| !node.is_storage()).map(|(id, node)| (*id, node));
+        for (id, node) in map.storage_nodes().chain(others) {
+            let next = numbers.len();
+            let domain = *numbers.entry(domain_key(id, node, level)).or_insert(next);
+            domains.insert(id, domain);
+            if node.is_storage() {
+                sizes.resize(numbers.len(), 0);
+                sizes[domain] += 1;
+            }
+        }
+        Self { level, domains, sizes }
+    }
+
+    /// Returns the number of a node's domain. It is below [`Self::count`] if the domain has a
+    /// storage node; that of a witness or of a leaving node may be higher. Nodes that are not in
+    /// the map share `usize::MAX`.
+    #[must_use]
+    pub fn domain(&self, node: NodeId) -> usize {
+        self.domains.get(&node).copied().unwrap_or(usize::MAX)
+    }
+
+    /// Returns the number of domains that have a storage node.
+    #[must_use]
+    pub fn count(&self) -> usize {
+        self.sizes.len()
+    }
+
+    /// Returns the level of the domains.
+    #[must_use]
+    pub fn level(&self) -> DomainLevel {
+        self.level
+    }
+
+    /// Returns how many storage nodes can be chosen with at most `per_domain` in each domain.
+    #[must_use]
+    pub fn capacity(&self, per_domain: usize) -> usize {
+        self.sizes.iter().map(|size| per_domain.min(*size)).sum()
+    }
+}
+
+/// Extends `keep` to `count` distinct nodes, or to fewer if too few are eligible.
+///
+/// The eligible nodes are ranked for `seed`. Each pick is the best-ranked node among those whose
+/// region has the fewest picks so far, then whose zone has, then rack, then host. The nodes of
+/// `keep` count as picks whether or not they are eligible.
+#[must_use]
+pub fn choose(
+    map: &ClusterMap,
+    seed: &[u8],
+    count: usize,
+    keep: &[NodeId],
+    is_eligible: impl Fn(NodeId, &Node) -> bool,
+) -> Vec<NodeId> {
+    let mut chosen = keep.to_vec();
+    if chosen.len() >= count {
+        return chosen;
+    }
+    let keys = |id: NodeId, node| DomainLevel::NAMED.map(|level| domain_key(id, node, level));
+    let eligible = map.nodes.iter().filter(|(id, node)| !keep.contains(id) && is_eligible(**id, node));
+    let ranking = Ranking::new(map, seed);
+    let mut candidates: Vec<Candidate<'_>> = eligible
+        .map(|(&id, node)| Candidate {
+            id,
+            score: ranking.score(id, node),
+            keys: keys(id, node),
+            picks: [0; NAMED_LEVELS],
+        })
+        .collect();
+    candidates.sort_by(|a, b| b.score.total_cmp(&a.score).then(a.id.cmp(&b.id)));
+    for kept in keep.iter().filter_map(|id| Some(keys(*id, map.nodes.get(id)?))) {
+        candidates.iter_mut().for_each(|candidate| candidate.count_pick(&kept));
+    }
+    while chosen.len() < count {
+        let Some(best) = (0..candidates.len()).min_by_key(|at| candidates[*at].picks) else { break };
+        let best = candidates.remove(best);
+        candidates.iter_mut().for_each(|candidate| candidate.count_pick(&best.keys));
+        chosen.push(best.id);
+    }
+    chosen
+}
+
+/// An eligible node, with the number of picks in its domain at each level.
+struct Candidate<'a> {
+    id: NodeId,
+    score: f64,
+    keys: [DomainKey<'a>; NAMED_LEVELS],
+    picks: [usize; NAMED_LEVELS],
+}
+
+impl Candidate<'_> {
+    fn count_pick(&mut self, picked: &[DomainKey<'_>; NAMED_LEVELS]) {
+        for ((picks, own), picked) in self.picks.iter_mut().zip(&self.keys).zip(picked) {
+            *picks += usize::from(own == picked);
+        }
+    }
+}
+
+/// The order of the nodes for one seed. The highest score wins.
+enum Ranking<'a> {
+    Straw2 { seed: &'a [u8] },
+    Ring { position: u64, weight_max: u32 },
+    Modulo { first: NodeId },
+}
+
+fn weight(node: &Node) -> u32 {
+    u32::from(if node.weight == 0 { DEFAULT_WEIGHT } else { node.weight })
+}
+
+impl<'a> Ranking<'a> {
+    fn new(map: &ClusterMap, seed: &'a [u8]) -> Self {
+        match map.policy.placement {
+            PlacementAlgorithm::Straw2 => Self::Straw2 { seed },
+            PlacementAlgorithm::Ring => {
+                let weight_max = map.storage_nodes().map(|(_, node)| weight(node)).max().unwrap_or(1);
+                Self::Ring { position: hash64(0, seed), weight_max }
+            }
+            PlacementAlgorithm::Modulo => {
+                let at = hash64(0, seed) % map.storage_nodes().count().max(1) as u64;
+                Self::Modulo { first: map.storage_nodes().nth(at as usize).map_or(NodeId(0), |(id, _)| id) }
+            }
+        }
+    }
+
+    fn score(&self, id: NodeId, node: &Node) -> f64 {
+        match *self {
+            // This is CRUSH's straw2 (Weil, 2006): a node with twice the weight wins twice as
+            // often. 53 bits of the hash give a fraction in the open interval (0, 1).
+            Self::Straw2 { seed } => {
+                let hash = hash64(u64::from(id.0), seed);
+                (((hash >> 11) as f64 + 0.5) / (1_u64 << 53) as f64).ln() / f64::from(weight(node))
+            }
+            Self::Ring { position, weight_max } => {
+                let points = (weight(node) * RING_POINTS_MAX).div_ceil(weight_max).min(RING_POINTS_MAX);
+                let distance = |point: u32| hash64(id.0.into(), &point.to_le_bytes()).wrapping_sub(position);
+                -((0..points).map(distance).min().unwrap_or(u64::MAX) as f64)
+            }
+            Self::Modulo { first } => -f64::from(id.0.wrapping_sub(first.0)),
+        }
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests;
