@@ -6,6 +6,7 @@
 //! | Module | Contents |
 //! |---|---|
 //! | [`cli`] | the subcommands of `stria` |
+//! | [`drives`] | the supervisor of a server with one node per drive |
 //! | [`server`] | startup, shutdown, the data cores and the control thread |
 //! | [`admin`] | the admin port: health, metrics and operator commands |
 //! | [`handlers`] | the S3, IAM and STS operations |
@@ -27,6 +28,7 @@ pub mod cli;
 pub mod config;
 pub mod conn;
 pub mod context;
+pub mod drives;
 pub mod handlers;
 pub mod identity;
 pub mod server;

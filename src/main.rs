@@ -14,12 +14,17 @@ use stria::{
         top::{self, Form},
     },
     config::{self, Config, LogLevel},
-    server,
+    drives,
+    server::{self, EXIT_CONFIG},
 };
 use stria_admin::client::{self};
 use stria_admin::cluster::LockStatus;
 use tracing_subscriber::{
     filter::{LevelFilter, Targets},
+    fmt::{
+        format::Writer,
+        time::{FormatTime, SystemTime},
+    },
     layer::SubscriberExt,
     util::SubscriberInitExt,
 };
@@ -29,10 +34,6 @@ use tracing_subscriber::{
 /// call per page.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
-/// The exit status for errors that a restart cannot fix (`EX_CONFIG` in sysexits.h). systemd does
-/// not restart on it; see cluster/stria.service.
-const EXIT_CONFIG: u8 = 78;
 
 fn main() -> ExitCode {
     let code = run(&cli::matches());
@@ -60,6 +61,12 @@ fn run(matches: &ArgMatches) -> ExitCode {
             Some((verb, flags)) => configured(flags).and_then(|config| change_cluster(&config, verb, flags)),
             _ => Err("missing subcommand\nhint: `stria cluster --help` lists them".to_owned()),
         },
+        Some(("drive", flags)) => {
+            let (verb, flags) = flags.subcommand().expect("clap demands it");
+            configured(flags)
+                .and_then(|config| cli::drive::run(&config, verb, flags))
+                .map(|text| show(text.trim_end()))
+        }
         Some(("fsck", flags)) => return exit(configured(flags).and_then(|config| fsck(&config, flags))),
         Some(("rebuild-index", flags)) => {
             return exit(configured(flags).and_then(|config| rebuild(&config, flags)));
@@ -82,13 +89,28 @@ fn run(matches: &ArgMatches) -> ExitCode {
 }
 
 fn serve(config: Config) -> Result<ExitCode, String> {
-    start_log(config.log_level);
+    // The nodes of a drive supervisor share its standard error, so each line names its node.
+    let node = config.assignment.as_ref().and(config.cluster.as_ref()).map(|cluster| cluster.node.0);
+    start_log(config.log_level, node);
     abort_on_panic();
-    config.notes.iter().for_each(|note| tracing::warn!("{note}"));
+    config.notes.iter().filter(|_| node.is_none()).for_each(|note| tracing::warn!("{note}"));
     // Keep standard output machine-readable if the request log goes there.
-    let mut say = if config.telemetry.takes_output() { complain } else { show };
+    let mut say = match node {
+        Some(_) => |_: &str| {},
+        None if config.telemetry.takes_output() => complain,
+        None => show,
+    };
+    if let Some(options) = config.drives.clone() {
+        return drives::serve(config, options, &mut say)
+            .map(|()| ExitCode::SUCCESS)
+            .map_err(|error| error.to_string());
+    }
     match server::serve(config, &mut say) {
         Ok(()) => Ok(ExitCode::SUCCESS),
+        Err(error) if node.is_some() => {
+            tracing::error!("{}", error.to_string().replace('\n', "; "));
+            Ok(if error.is_permanent() { ExitCode::from(EXIT_CONFIG) } else { ExitCode::FAILURE })
+        }
         Err(error) if error.is_permanent() => {
             eprintln!("error: {error}");
             Ok(ExitCode::from(EXIT_CONFIG))
@@ -121,7 +143,17 @@ fn configured(flags: &ArgMatches) -> Result<Config, String> {
         .map_err(|error| error.to_string())
 }
 
-fn start_log(level: LogLevel) {
+/// Starts each log line with the time, and with the node's id if it is given.
+struct LinePrefix(Option<u16>);
+
+impl FormatTime for LinePrefix {
+    fn format_time(&self, out: &mut Writer<'_>) -> std::fmt::Result {
+        SystemTime.format_time(out)?;
+        self.0.map_or(Ok(()), |node| write!(out, " [node {node}]"))
+    }
+}
+
+fn start_log(level: LogLevel, node: Option<u16>) {
     let level = match level {
         LogLevel::Error => tracing::Level::ERROR,
         LogLevel::Warn => tracing::Level::WARN,
@@ -134,6 +166,7 @@ fn start_log(level: LogLevel) {
     let log = tracing_subscriber::fmt()
         .with_max_level(level)
         .with_target(false)
+        .with_timer(LinePrefix(node))
         .with_writer(|| stria::telemetry::logs::EscapingWriter(std::io::stderr()));
     log.finish().with(shown).init();
 }

@@ -27,7 +27,7 @@ use stria_sigv4::{OneKey, Verified};
 use subtle::ConstantTimeEq;
 use tokio::sync::Mutex;
 
-use super::{RootSignature, Shared, cluster::Client, signature::signer, text};
+use super::{CLIENT_HEADER, RootSignature, Shared, cluster::Client, signature::signer, text};
 
 /// Paths that load balancers and Prometheus request.
 const PUBLIC_PATHS: [&str; 3] = ["/health", "/cluster/health", "/metrics"];
@@ -38,24 +38,33 @@ const SIGNATURE_LIFETIME: Duration = Duration::from_secs(30 * 60);
 pub const UNSIGNED: &str = "this request is not signed with the root credentials of this node\nhint: sign it with SigV4 for the service `stria`, and include x-amz-content-sha256\n";
 
 /// The error message for a replayed request.
-const REPLAYED: &str = "this signature was used before\nhint: sign each request separately\n";
+pub(crate) const REPLAYED: &str = "this signature was used before\nhint: sign each request separately\n";
 
 /// Applies the checks that every request must pass, and records root's signature for the handlers.
 pub(super) async fn authorize(State(state): Shared, mut request: Request, next: Next) -> Response {
-    let host = request.headers().get(header::HOST);
-    if !host.is_none_or(|host| is_own_host(host.as_bytes(), state.info.name.as_deref())) {
-        let message =
-            "unexpected Host header\nhint: use an IP address, localhost, or the name in --admin-listen";
-        return text(StatusCode::MISDIRECTED_REQUEST, message);
-    }
     let (signed, is_forwarded) = (state.info.root.verify(&request), is_forwarded(request.headers()));
+    let original = request.headers().get(CLIENT_HEADER).filter(|_| state.info.is_supervised);
+    let original = original.and_then(|address| address.to_str().ok()?.parse().ok());
     let client = request.extensions_mut().get_mut::<Client>().expect("`serve` adds the client");
     client.is_local &= !is_forwarded;
-    if !client.is_local && signed.is_none() && !is_public(request.uri().path()) {
-        return text(StatusCode::FORBIDDEN, UNSIGNED);
+    client.address = original.unwrap_or(client.address);
+    let is_trusted = client.is_local || signed.is_some();
+    if let Some(refusal) = refusal(&request, state.info.name.as_deref(), is_trusted) {
+        return refusal;
     }
     request.extensions_mut().insert(RootSignature(signed));
     next.run(request).await
+}
+
+/// Returns the error response for a request that no route may see. `name` is the host in the option
+/// `admin-listen`, and `is_trusted` says whether the client is local or has signed as root.
+pub(crate) fn refusal<B>(request: &Request<B>, name: Option<&str>, is_trusted: bool) -> Option<Response> {
+    if !request.headers().get(header::HOST).is_none_or(|host| is_own_host(host.as_bytes(), name)) {
+        let message =
+            "unexpected Host header\nhint: use an IP address, localhost, or the name in --admin-listen";
+        return Some(text(StatusCode::MISDIRECTED_REQUEST, message));
+    }
+    (!is_trusted && !is_public(request.uri().path())).then(|| text(StatusCode::FORBIDDEN, UNSIGNED))
 }
 
 /// Rejects a command whose signature was used before.
@@ -81,6 +90,10 @@ pub(super) async fn require_metrics_token(
     if signed.is_some() || has_token(request.headers(), state.info.metrics_token.as_ref()) {
         return next.run(request).await;
     }
+    missing_token()
+}
+
+pub(crate) fn missing_token() -> Response {
     let message = "missing or wrong metrics token\nhint: send the value of --metrics-token as `Authorization: Bearer TOKEN`";
     let mut response = text(StatusCode::UNAUTHORIZED, message);
     response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
@@ -90,14 +103,18 @@ pub(super) async fn require_metrics_token(
 /// Requires [`ADMIN_HEADER`], which a web page cannot send to another origin.
 pub(super) async fn require_admin_header(request: Request, next: Next) -> Response {
     if !request.headers().contains_key(ADMIN_HEADER) {
-        return text(StatusCode::FORBIDDEN, &format!("this request needs the header {ADMIN_HEADER}"));
+        return missing_admin_header();
     }
     next.run(request).await
 }
 
+pub(crate) fn missing_admin_header() -> Response {
+    text(StatusCode::FORBIDDEN, &format!("this request needs the header {ADMIN_HEADER}"))
+}
+
 /// Whether a request has the expected bearer token, if there is one. The comparison takes constant
 /// time for a given length.
-fn has_token(headers: &HeaderMap, wanted: Option<&Secret>) -> bool {
+pub(crate) fn has_token(headers: &HeaderMap, wanted: Option<&Secret>) -> bool {
     let Some(Secret(wanted)) = wanted else { return true };
     let given = headers.get("authorization").map(|value| value.as_bytes().split_at_checked("Bearer ".len()));
     given.flatten().is_some_and(|(scheme, token)| {
@@ -124,7 +141,7 @@ fn is_public(path: &str) -> bool {
 }
 
 /// Whether the headers show that a proxy has forwarded the request.
-fn is_forwarded(headers: &HeaderMap) -> bool {
+pub(crate) fn is_forwarded(headers: &HeaderMap) -> bool {
     headers
         .keys()
         .map(|name| name.as_str())

@@ -5,6 +5,7 @@
 //! because the admin port uses plain HTTP. Runs on the control thread.
 
 mod handle;
+mod membership;
 mod pg;
 pub(crate) mod status;
 
@@ -25,8 +26,8 @@ use super::{TEXT, access::UNSIGNED};
 /// The prefix of all routes in this module.
 pub const PATH: &str = "/cluster/";
 
-const UNKNOWN_PAGE: &str = "unknown route; available under /cluster: /status, /health, /leader, /nodes, /nodes/N, /pgs/ID, /placement?bucket=NAME&key=KEY, /maintenance, /rebalance/status, /metrics, /metrics/nodes/N, /metrics/replication, /metrics/storage, /locks";
-const UNKNOWN_COMMAND: &str = "unknown command; available under /cluster: POST /join, /leave?node=N, /nodes/N/drain, /nodes/N/activate, /nodes/N/decommission, /maintenance/enable, /maintenance/disable, /rebalance, /rebalance/cancel, and DELETE /nodes/N";
+const UNKNOWN_PAGE: &str = "unknown route; available under /cluster: /status, /health, /leader, /membership, /nodes, /nodes/N, /pgs/ID, /placement?bucket=NAME&key=KEY, /maintenance, /rebalance/status, /metrics, /metrics/nodes/N, /metrics/replication, /metrics/storage, /locks";
+const UNKNOWN_COMMAND: &str = "unknown command; available under /cluster: POST /join, /leave?node=N, /nodes/N/drain, /nodes/N/activate, /nodes/N/out, /nodes/N/decommission, /maintenance/enable, /maintenance/disable, /rebalance, /rebalance/cancel, and DELETE /nodes/N";
 
 /// The status, content type and body of a response.
 pub type AdminResponse = (StatusCode, &'static str, String);
@@ -70,6 +71,9 @@ pub async fn handle<B>(
     if matches!(*request.method(), Method::GET | Method::HEAD) {
         if let Some(id) = route.strip_prefix("pgs/") {
             return pg::pg_page(cluster, id).await;
+        }
+        if route == "membership" {
+            return membership::membership_page(cluster).await;
         }
         if route == "placement" {
             return placement(&cluster.state(), Query::new(query.unwrap_or_default().as_bytes()));
@@ -211,6 +215,7 @@ fn parse_command(method: &Method, route: &str, query: Option<&str>) -> Option<Ma
     let (node, verb) = route.split_once('/').unwrap_or((route, ""));
     let state = match (method, verb) {
         (&Method::POST, "drain") => NodeState::Drained,
+        (&Method::POST, "out") => NodeState::Out,
         (&Method::POST, "activate") => NodeState::Active,
         (&Method::DELETE, "") | (&Method::POST, "decommission") => NodeState::Leaving,
         _ => return None,

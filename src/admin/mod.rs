@@ -49,7 +49,9 @@ use crate::{context::cores::Cores, telemetry::logs::Writers};
 
 const TEXT: &str = "text/plain; charset=utf-8";
 /// Time limit for a client to send a request head.
-const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
+/// The header in which the drive supervisor passes a client's IP address to a node.
+pub(crate) const CLIENT_HEADER: &str = "x-stria-client";
 
 /// The settings and shared state of the server that the admin port reports on.
 #[derive(Clone)]
@@ -60,6 +62,8 @@ pub struct ServerInfo {
     pub name: Option<String>,
     /// The URL of the S3 port for local clients.
     pub s3: String,
+    /// Whether a drive supervisor forwards requests to this port.
+    pub is_supervised: bool,
     /// The random id of this process, with which its write receipts begin.
     pub process_id: String,
     /// Number of data cores.
@@ -206,11 +210,11 @@ async fn cluster_request(
 }
 
 /// Returns a plain-text response that ends with one newline.
-fn text(status: StatusCode, message: &str) -> Response {
+pub(crate) fn text(status: StatusCode, message: &str) -> Response {
     (status, format!("{}\n", message.trim_end())).into_response()
 }
 
-fn json(status: StatusCode, value: &impl serde::Serialize) -> Response {
+pub(crate) fn json(status: StatusCode, value: &impl serde::Serialize) -> Response {
     let body = serde_json::to_string(value).expect("responses encode as JSON") + "\n";
     (status, [(header::CONTENT_TYPE, "application/json")], body).into_response()
 }

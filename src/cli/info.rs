@@ -6,7 +6,10 @@
 
 use std::{cell::RefCell, fmt::Write, net::SocketAddr, rc::Rc};
 
-use stria_admin::client::{self, AdminClient};
+use stria_admin::{
+    client::{self, AdminClient},
+    drives::DriveStatus,
+};
 use stria_base::{CoreId, Credentials, units::print_size};
 use stria_datadir::{
     DataDir, DataDirError, open_meta, read_credentials,
@@ -32,6 +35,10 @@ pub fn info(config: &Config) -> Result<String, ServeError> {
         let _ = writeln!(out, "{name:<15} {value}");
     };
     line("stria", crate::VERSION.to_owned());
+    if config.drives.is_some() && !config.data.join("store.json").exists() {
+        line("drives", "see `stria drive list`, or pass --data with the directory of one drive".to_owned());
+        return Ok(out);
+    }
     line("data directory", config.data.display().to_string());
     if !config.data.join("store.json").exists() {
         options(config, &mut line);
@@ -174,6 +181,7 @@ pub fn admin_port(config: &Config) -> Result<SocketAddr, String> {
     // A node that waits for its cluster has no store yet.
     match config.data.join("lock").exists().then(|| DataDir::hold(&config.data)) {
         Some(Err(DataDirError::Held { pid, admin, .. })) => admin_of(config, (pid, admin)),
+        _ if config.drives.is_some() => Ok(config.admin_listen),
         None | Some(Ok(_)) if config.given.contains("data") && !config.given.contains("admin-listen") => {
             Err(format!(
                 "no server is running on {}\nhint: start it, set --data to the directory of a running server, or set --admin-listen",
@@ -193,12 +201,23 @@ pub fn root_credentials(config: &Config) -> Result<Credentials, String> {
         return Ok(Credentials { access_key: access_key.clone(), secret_key: secret_key.clone() });
     }
     let kept = read_credentials(&config.data).map_err(|error| error.to_string())?;
-    kept.ok_or_else(|| {
+    kept.or_else(|| credentials_on_drives(config)).ok_or_else(|| {
         format!(
             "no root credentials: {} has no credentials.json\nhint: set --data to a node's data directory, or set --root-access-key and --root-secret-key",
             config.data.display()
         )
     })
+}
+
+/// Returns the root credentials on a working drive of the local server, if it has drives.
+fn credentials_on_drives(config: &Config) -> Option<Credentials> {
+    if config.given.contains("data") && config.drives.is_none() {
+        return None;
+    }
+    let drives: Vec<DriveStatus> =
+        serde_json::from_str(&client::call(config.admin_listen, "GET", "/drives").ok()?).ok()?;
+    let mut running = drives.into_iter().filter(|drive| drive.pid.is_some());
+    running.find_map(|drive| read_credentials(&drive.path?).ok()?)
 }
 
 /// Describes a running server by querying its admin port.
@@ -284,7 +303,10 @@ fn describe_scrub(scrub: &serde_json::Value, line: &mut impl FnMut(&str, String)
     for core in scrub["cores"].as_array().into_iter().flatten() {
         let at = |name: &str| core[name].as_u64().unwrap_or(0);
         line(
-            &format!("  scrub core {}", at("core")),
+            &match core["node"].as_u64() {
+                Some(node) => format!("  scrub node {node} core {}", at("core")),
+                None => format!("  scrub core {}", at("core")),
+            },
             format!(
                 "last deep {}, last shallow {}; {} verified since startup{}",
                 ago(at("deep_done_ms")),

@@ -7,6 +7,7 @@ pub mod backup;
 pub mod bench;
 pub mod cluster;
 pub mod devices;
+pub mod drive;
 pub mod fsck;
 pub mod iam;
 pub mod info;
@@ -57,7 +58,7 @@ fn advise(mut error: clap::Error, name: &str) -> clap::Error {
     let known = FOREIGN_FLAGS.iter().find(|(other, _)| other == given).map(|(_, here)| (*here).to_owned());
     // An argument without an option is probably the path of the data directory, except for commands
     // that take other arguments.
-    let takes_others = ["bench", "devices", "inspect", "options", "profile"].contains(&name)
+    let takes_others = ["bench", "devices", "drive", "inspect", "options", "profile"].contains(&name)
         || iam::flags::NOUNS.contains(&name);
     let is_path = !given.starts_with('-') && !takes_others;
     if let Some(meant) = known.or_else(|| is_path.then(|| format!("--data {given}"))) {
@@ -88,6 +89,7 @@ pub fn command() -> Command {
         .subcommand(profile::command())
         .subcommand(backup())
         .subcommand(scrub())
+        .subcommand(drive::command())
         .subcommand(cluster())
         .subcommand(inspect())
         .subcommand(fsck())
@@ -105,6 +107,7 @@ fn serve() -> Command {
     let about = "Run the S3 server; the first start creates the data directory and root credentials";
     let examples = "Examples:\n  \
                     stria serve --data /srv/stria\n  \
+                    stria serve --drive /mnt/d1 --drive /mnt/d2 --drive /mnt/d3 --drive /mnt/d4\n  \
                     stria serve --device /dev/nvme0n1 --device /dev/nvme1n1 --listen 0.0.0.0:9000\n  \
                     stria serve --device /dev/ng0n1          (NVMe passthrough)\n  \
                     stria serve --device spdk:0000:01:00.0   (SPDK)";

@@ -5,6 +5,7 @@
 //! are read once at startup, before any core runs.
 
 mod cluster;
+pub mod drives;
 mod file;
 mod identity;
 pub mod machine;
@@ -198,6 +199,10 @@ pub struct Config {
     pub telemetry: TelemetryConfig,
     /// The cluster options; `None` for a standalone server.
     pub cluster: Option<ClusterConfig>,
+    /// The options of a server with one node per drive; `None` without `drive`, and in its nodes.
+    pub drives: Option<drives::DrivesConfig>,
+    /// The part of such a server that this process runs; `None` unless a supervisor started it.
+    pub assignment: Option<drives::NodeAssignment>,
 }
 
 #[cfg(test)]

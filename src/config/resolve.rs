@@ -13,7 +13,7 @@ use stria_base::{Secret, units::print_size};
 use stria_iam::Network;
 
 use super::{
-    Config, FlushMethod, IoBackend, LogLevel, Sync, cluster, file, identity, machine,
+    ClusterConfig, Config, FlushMethod, IoBackend, LogLevel, Sync, cluster, drives, file, identity, machine,
     table::{HEADINGS, Kind, OPTIONS, OptionRow, RENAMED, env_name, env_names, former_name, variable_of},
     telemetry,
     values::{parse_duration, parse_size, print_duration},
@@ -126,8 +126,9 @@ pub fn flags_command(command: Command, shown: Option<&[&str]>) -> Command {
         .long("config")
         .value_name("FILE")
         .help("Read options from a TOML file [env: STRIA_CONFIG]");
+    let assignment = Arg::new(drives::ASSIGNMENT_FLAG).long(drives::ASSIGNMENT_FLAG).hide(true);
     let mut heading = None;
-    OPTIONS.iter().fold(command.arg(config), |command, option| {
+    OPTIONS.iter().fold(command.arg(config).arg(assignment), |command, option| {
         let many = matches!(option.kind, Kind::Paths | Kind::Texts);
         let action = if many { ArgAction::Append } else { ArgAction::Set };
         heading = HEADINGS.iter().find(|(first, _)| *first == option.name).map(|(_, text)| *text).or(heading);
@@ -188,8 +189,10 @@ pub fn resolve(flags: &ArgMatches, env: &dyn Fn(&str) -> Option<String>) -> Resu
             values.insert(option.name, raw);
         }
     }
+    let assignment = flags.get_one::<String>(drives::ASSIGNMENT_FLAG);
+    let assignment = assignment.map(|json| drives::assign(json, &mut values)).transpose()?;
     let notes = super::variables::read(&mut values, env)?;
-    Ok(Config { identities, notes, file_with_secrets, ..build(&values)? })
+    Ok(Config { identities, notes, file_with_secrets, assignment, ..build(&values)? })
 }
 
 fn split(option: &OptionRow, text: &str) -> Vec<String> {
@@ -359,7 +362,7 @@ fn build(values: &Values) -> Result<Config, ConfigError> {
     let memory_bytes =
         read.size("memory")?.unwrap_or_else(|| machine::memory_budget(machine::memory_bytes()));
     let levels = [LogLevel::Error, LogLevel::Warn, LogLevel::Info, LogLevel::Debug];
-    let cluster = cluster::read(&read, sync(&read)?)?;
+    let (drives, cluster) = topology(&read)?;
     let index_bytes = default_index_bytes(memory_bytes, cluster.is_some());
     Ok(Config {
         given: values.keys().copied().collect(),
@@ -408,7 +411,18 @@ fn build(values: &Values) -> Result<Config, ConfigError> {
         log_level: levels[read.choice("log-level")?.unwrap_or(2)],
         telemetry: telemetry::read(&read)?,
         cluster,
+        drives,
+        assignment: None,
     })
+}
+
+/// Reads the options for drives and for the cluster. The nodes of a server with drives form a
+/// cluster without any further option, unless they are to join other servers.
+fn topology(read: &Reader<'_>) -> Result<(Option<drives::DrivesConfig>, Option<ClusterConfig>), ConfigError> {
+    match drives::read(read, sync(read)?)? {
+        Some(drives) if !drives::joins_other_servers(read) => Ok((Some(drives), None)),
+        drives => Ok((drives, cluster::read(read, sync(read)?)?)),
+    }
 }
 
 /// Access key and secret key of root from the options; both `None` when they are not given.

@@ -117,6 +117,27 @@ pub const OPTIONS: &[OptionRow] = &[
             "Store objects on this raw device instead of in the data directory: a block device, /dev/ngXnY for NVMe passthrough, or spdk:ADDRESS; repeat for several devices",
         )
     },
+    row(
+        "drive",
+        "DIR[=DEVICE]",
+        Kind::Paths,
+        "",
+        "Store data redundantly on several drives instead of in --data; repeat for each drive, at least three times. DIR is the drive's mount point. With DEVICE, the objects are on that raw device",
+    ),
+    row(
+        "drives-per-node",
+        "N",
+        Kind::Count { min: 1, max: 64 },
+        "1",
+        "Group this many consecutive drives into one node when formatting them; they then fail as a unit",
+    ),
+    row(
+        "allow-shared-drives",
+        "BOOL",
+        Kind::Bool,
+        "false",
+        "Allow several --drive directories on one file system, for testing",
+    ),
     row("listen", "ADDR", Kind::Address, "127.0.0.1:9000", "Address of the S3 port"),
     row(
         "admin-listen",

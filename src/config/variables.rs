@@ -104,7 +104,8 @@ pub(super) fn read(
         |name: &str, words: &[&str]| env(name).is_some_and(|text| words.contains(&&*text.to_lowercase()));
     let has_secret = |data: &str| Path::new(data).join(SECRET_FILE).exists();
     let has_joined = env(DATA).is_some_and(|data| has_secret(&data)) || has_secret(value_of(values, "data"));
-    let is_led = values.contains_key("seeds") || values.contains_key("cluster-token") || has_joined;
+    let is_led =
+        ["seeds", "cluster-token", "drive"].iter().any(|name| values.contains_key(name)) || has_joined;
     let is_named = values.contains_key("node-id") && env("CLUSTER_NODES").is_some();
     if !is_led && !is_named {
         let why = "CLUSTER_ENABLED is set, but no seeds or join token\nhint: set CLUSTER_SEEDS to the addresses of all nodes, or set CLUSTER_TOKEN";

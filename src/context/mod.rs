@@ -95,6 +95,9 @@ pub struct Shared {
     pub connections: AtomicU32,
     /// Number of cores that may still hold request bodies that other nodes need.
     pub cores_with_pending_bodies: AtomicU32,
+    /// Whether the cores must keep replicating during a shutdown, because the other nodes of this
+    /// server still have requests in flight.
+    pub is_needed_by_siblings: AtomicBool,
     /// Maximum number of client connections, over all cores.
     pub connections_max: u32,
     /// The queues of the log writer threads.

@@ -6,7 +6,7 @@
 use std::{
     collections::BTreeSet,
     io::IsTerminal,
-    net::{SocketAddr, UdpSocket},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
     path::Path,
     time::Instant,
 };
@@ -45,13 +45,8 @@ impl Banner<'_> {
     pub fn print(&self, print: &mut dyn FnMut(&str)) {
         let (config, ready) = (self.config, self.ready);
         let listen = ready.first().map_or(config.listen, |ready| ready.listen);
-        let scheme = if config.tls.is_some() { "https" } else { "http" };
-        let endpoint = format!("{scheme}://{}", reachable(listen));
+        let endpoint = print_addresses(config, listen, print);
         let uring = ready.iter().all(|core| core.uring);
-        print(&format!("stria {} is serving S3", env!("CARGO_PKG_VERSION")));
-        let all = if listen.ip().is_unspecified() { "   on all addresses of this machine" } else { "" };
-        print(&format!("  endpoint    {endpoint}   region {}{all}", config.region));
-        print(&format!("  admin       http://{}   /health /metrics /scrub", config.admin_listen));
         print(&format!("  data        {}", self.data.display()));
         print(&format!(
             "  cores       {}   memory {}   I/O {}",
@@ -64,7 +59,7 @@ impl Banner<'_> {
         self.recovered(print);
         self.notes(print);
         self.warnings(print);
-        self.first_steps(&endpoint, print);
+        print_first_steps(config, (self.credentials, self.are_new), self.data, &endpoint, print);
         print(&format!("  ready after {} ms; Ctrl-C stops", self.started.elapsed().as_millis()));
     }
 
@@ -108,13 +103,18 @@ impl Banner<'_> {
                 print_size(there_is_bytes)
             ));
         }
+        if self.config.devices.len() > 1 && self.config.cluster.is_none() {
+            print(
+                "  note        --device has no redundancy, so one failed device loses data; --drive DIR=DEVICE has",
+            );
+        }
         if let Some(note) = self.backend_note {
             print(&format!("  note        io_uring is not used: {note}"));
         }
     }
 
     /// Prints warnings about corrupt or missing data.
-    fn warnings(&self, print: &mut dyn FnMut(&str)) {
+    pub(super) fn warnings(&self, print: &mut dyn FnMut(&str)) {
         for core in self.ready.iter().filter(|core| core.report.corrupt_logs > 0) {
             print(&format!(
                 "  WARNING     {} logs have a corrupt frame with acknowledged writes; their PGs are read-only",
@@ -139,36 +139,68 @@ impl Banner<'_> {
             ));
         }
     }
+}
 
-    fn first_steps(&self, endpoint: &str, print: &mut dyn FnMut(&str)) {
-        let Credentials { access_key, secret_key } = self.credentials;
-        print(&format!("  access key  {access_key}"));
-        // Output that is not a terminal often goes to a journal, which would retain the secret.
-        let is_shown = self.are_new && std::io::stdout().is_terminal();
-        if is_shown {
-            print(&format!("  secret key  {}", secret_key.0));
-            print("  (new root credentials, kept in credentials.json of the data directory, mode 0600)");
-        } else if self.are_new {
-            print(&format!("  secret key  new, in {}", self.data.join("credentials.json").display()));
-        } else if self.config.root_secret_key.is_some() {
-            print("  secret key  as configured");
-        } else {
-            print(&format!("  secret key  in {}", self.data.join("credentials.json").display()));
-        }
-        let secret = if is_shown { secret_key.0.as_str() } else { "YOUR_SECRET_KEY" };
-        print("");
-        print("  try it:");
-        print(&format!(
-            "  AWS_ACCESS_KEY_ID={access_key} AWS_SECRET_ACCESS_KEY={secret} aws --endpoint-url {endpoint} --region {} s3 mb s3://first",
-            self.config.region
-        ));
+/// Prints the first lines of a banner, and returns the URL of the S3 port.
+pub(crate) fn print_addresses(config: &Config, listen: SocketAddr, print: &mut dyn FnMut(&str)) -> String {
+    let endpoint = url(config, reachable(listen));
+    print(&format!("stria {} is serving S3", env!("CARGO_PKG_VERSION")));
+    let all = if listen.ip().is_unspecified() { "   on all addresses of this machine" } else { "" };
+    print(&format!("  endpoint    {endpoint}   region {}{all}", config.region));
+    print(&format!("  admin       http://{}   /health /metrics /scrub", config.admin_listen));
+    endpoint
+}
+
+/// Prints the root credentials, which the directory `data` holds, and a first command to try.
+pub(crate) fn print_first_steps(
+    config: &Config,
+    (credentials, are_new): (&Credentials, bool),
+    data: &Path,
+    endpoint: &str,
+    print: &mut dyn FnMut(&str),
+) {
+    let Credentials { access_key, secret_key } = credentials;
+    print(&format!("  access key  {access_key}"));
+    // Output that is not a terminal often goes to a journal, which would retain the secret.
+    let is_shown = are_new && std::io::stdout().is_terminal();
+    if is_shown {
+        print(&format!("  secret key  {}", secret_key.0));
+        print("  (new root credentials, kept in credentials.json of the data directory, mode 0600)");
+    } else if are_new {
+        print(&format!("  secret key  new, in {}", data.join("credentials.json").display()));
+    } else if config.root_secret_key.is_some() {
+        print("  secret key  as configured");
+    } else {
+        print(&format!("  secret key  in {}", data.join("credentials.json").display()));
     }
+    let secret = if is_shown { secret_key.0.as_str() } else { "YOUR_SECRET_KEY" };
+    print("");
+    print("  try it:");
+    print(&format!(
+        "  AWS_ACCESS_KEY_ID={access_key} AWS_SECRET_ACCESS_KEY={secret} aws --endpoint-url {endpoint} --region {} s3 mb s3://first",
+        config.region
+    ));
+}
+
+fn url(config: &Config, address: SocketAddr) -> String {
+    format!("{}://{address}", if config.tls.is_some() { "https" } else { "http" })
+}
+
+/// Returns the URL of the S3 port for local clients, which reach a wildcard address through
+/// loopback.
+pub(crate) fn local_endpoint(config: &Config, mut listen: SocketAddr) -> String {
+    match listen.ip() {
+        IpAddr::V4(ip) if ip.is_unspecified() => listen.set_ip(Ipv4Addr::LOCALHOST.into()),
+        IpAddr::V6(ip) if ip.is_unspecified() => listen.set_ip(Ipv6Addr::LOCALHOST.into()),
+        _ => {}
+    }
+    url(config, listen)
 }
 
 /// An address at which clients reach a server that listens on `listen`. For the unspecified address
 /// (0.0.0.0) this is the machine's address towards other networks, or the loopback address when it
 /// has none.
-fn reachable(listen: SocketAddr) -> SocketAddr {
+pub(crate) fn reachable(listen: SocketAddr) -> SocketAddr {
     if !listen.ip().is_unspecified() {
         return listen;
     }
@@ -178,6 +210,6 @@ fn reachable(listen: SocketAddr) -> SocketAddr {
         socket.connect("192.0.2.1:9")?;
         socket.local_addr()
     });
-    let ip = own.map_or(std::net::Ipv4Addr::LOCALHOST.into(), |own| own.ip());
+    let ip = own.map_or(Ipv4Addr::LOCALHOST.into(), |own| own.ip());
     SocketAddr::new(ip, listen.port())
 }

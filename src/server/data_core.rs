@@ -87,8 +87,10 @@ pub struct Start {
 }
 
 /// The report of a core whose store is open and whose port is bound.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub struct Ready {
+    /// A copy of the core's S3 listener for the drive supervisor, if this process has one.
+    pub listener: Option<OwnedFd>,
     /// How much the replay read, and how long it took.
     pub report: ReplayReport,
     /// Whether I/O goes through io_uring.
@@ -293,6 +295,7 @@ async fn open_core(
         disk_backend,
         flush_method: opened.flush_method,
         listen: config.listen,
+        listener: None,
         rows_are_local: opened.rows_are_local,
         missing: opened.missing.map(|(_, error)| named(error).to_string()),
         is_reading: false,
@@ -306,6 +309,8 @@ async fn open_core(
     };
     let listener = env.runtime().listen(config.listen);
     let listener = listener.map_err(|error| OpenError::Port(config.listen, error))?;
+    let copy = config.assignment.as_ref().map(|_| listener.duplicate()).transpose();
+    how.listener = copy.map_err(|error| OpenError::Port(config.listen, error))?;
     how.listen = listener.local_addr().unwrap_or(config.listen);
     Ok(OpenCore { events, listener, how, beginning })
 }
@@ -564,7 +569,8 @@ async fn end(state: &Rc<CoreState>, timeout_ns: u64) -> bool {
         // calls to this core.
         let is_over = state.is_stopping_now.get() || state.env.mono_ns() >= deadline;
         let counts = [&shared.connections, &shared.cores_with_pending_bodies];
-        if counts.iter().all(|count| count.load(Ordering::Relaxed) == 0) || is_over {
+        let is_idle = counts.iter().all(|count| count.load(Ordering::Relaxed) == 0);
+        if is_idle && !shared.is_needed_by_siblings.load(Ordering::Relaxed) || is_over {
             break;
         }
         let _ = race(ended, state.env.sleep(20_000_000)).await;

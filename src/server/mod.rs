@@ -4,10 +4,10 @@
 //! Runs on the main thread.
 
 use std::{
-    collections::BTreeSet,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    net::{Ipv4Addr, SocketAddr},
     os::{fd::OwnedFd, unix::fs::PermissionsExt},
     path::Path,
+    rc::Rc,
     sync::{
         Arc,
         atomic::{AtomicU16, AtomicU32, AtomicU64},
@@ -20,7 +20,7 @@ use std::{
 use rustls::ServerConfig;
 use stria_base::{CoreId, Credentials};
 use stria_datadir::{
-    DataDir, DataDirError, DeviceReader, SECRET_FILE, STORE_FORMAT, StoreRecord, VolumeRecord, devices,
+    DataDir, DeviceReader, SECRET_FILE, StoreRecord,
     volumes::{OpenError, VolumePath},
 };
 use stria_meta::Consensus;
@@ -42,7 +42,8 @@ use crate::{
         data_core::{Ready, Start},
         memory::MemoryShares,
         ports::bind,
-        store_layout::{geometry_for_new, volume_paths},
+        store_layout::store_record,
+        supervisor_link::SupervisorLink,
     },
     telemetry::logs::{Logs, Writers},
 };
@@ -57,9 +58,13 @@ pub mod lifecycle;
 pub mod memory;
 mod numa;
 pub mod ports;
+mod process;
 mod store_layout;
+pub mod supervisor_link;
 
 pub use error::ServeError;
+pub use process::EXIT_CONFIG;
+pub(crate) use process::own_command;
 pub(crate) use store_layout::existing_geometry;
 pub use store_layout::{load_store, read_store};
 
@@ -81,16 +86,14 @@ pub fn serve(mut config: Config, print: &mut dyn FnMut(&str)) -> Result<(), Serv
     let mut certificate =
         config.tls.as_ref().map(|(certificate, key)| CertificateFiles::new(certificate, key));
     let tls = certificate.as_mut().map(CertificateFiles::load).transpose()?;
-    // A port conflict is the most common mistake, so check for it before writing anything.
-    drop(bind("listen", config.listen)?);
-    let admin =
-        StartupServer::start(bind("admin-listen", config.admin_listen)?).map_err(ServeError::Reactor)?;
+    let (admin, supervisor) = bind_ports(&mut config)?;
     let links = config.cluster.as_ref().map(|cluster| bind("node-listen", cluster.listen)).transpose()?;
     let mut directory = DataDir::hold(&config.data)?;
     let logs = Logs::start(&config.telemetry)?;
     let node = begin_as_node(&mut config, &directory)?;
     let (credentials, are_new) = credentials(&config, &directory)?;
     let (mut record, volumes) = store_record(&config, &directory, node.as_ref())?;
+    supervisor_link::weigh_by_capacity(&mut config, &volumes);
     let keyring = Arc::new(Keyring::load(&config, &directory, &record.encryption_keys)?);
     let (mut identities, meta) =
         control_plane::open(&mut config, &directory, &credentials, &keyring, (&record, node.as_ref()))?;
@@ -111,7 +114,7 @@ pub fn serve(mut config: Config, print: &mut dyn FnMut(&str)) -> Result<(), Serv
     let state = (consensus.snapshots().borrow().clone(), tls);
     let cores =
         start_cores(&config, &shared, &record, &volumes, state, (consensus.shard_handle(), links_out))?;
-    let ready = wait_ready(&cores.ready, config.cores)?;
+    let ready = wait_ready(&cores.ready, config.cores, supervisor.as_deref())?;
     note_settled(&ready, &mut record, config.cores)?;
     directory.write_store(&record)?;
     let watched = Arc::new(WatchedFile::all(&volumes, &directory.meta_path()?));
@@ -126,6 +129,7 @@ pub fn serve(mut config: Config, print: &mut dyn FnMut(&str)) -> Result<(), Serv
         about,
         watched: watched.clone(),
         shared: shared.clone(),
+        supervisor: supervisor.clone(),
     };
     let banner = Banner {
         config: &config,
@@ -137,7 +141,8 @@ pub fn serve(mut config: Config, print: &mut dyn FnMut(&str)) -> Result<(), Serv
         lost_keys: &lost_keys,
         started,
     };
-    control.run(&mut |moment| announce(moment, &banner, print)).map_err(ServeError::of_end)?;
+    let mut notify = |moment| announce(moment, &banner, supervisor.as_deref(), print);
+    control.run(&mut notify).map_err(ServeError::of_end)?;
     let ended = end(cores.threads, &watched);
     logs.end();
     ended?;
@@ -146,9 +151,29 @@ pub fn serve(mut config: Config, print: &mut dyn FnMut(&str)) -> Result<(), Serv
     Ok(())
 }
 
-fn announce(moment: ServerEvent, banner: &Banner<'_>, print: &mut dyn FnMut(&str)) {
+/// Checks that the S3 port is free, and binds the admin port. A port conflict is the most common
+/// mistake, so this precedes every write. A node of a drive supervisor shares the S3 port with the
+/// other nodes, and has a private admin port.
+fn bind_ports(config: &mut Config) -> Result<(StartupServer, Option<Rc<SupervisorLink>>), ServeError> {
+    let start = |address| StartupServer::start(bind("admin-listen", address)?).map_err(ServeError::Reactor);
+    if config.assignment.is_none() {
+        drop(bind("listen", config.listen)?);
+        return Ok((start(config.admin_listen)?, None));
+    }
+    let (link, admin) =
+        (SupervisorLink::open().map_err(ServeError::Reactor)?, start((Ipv4Addr::LOCALHOST, 0).into())?);
+    config.admin_listen = admin.address().map_err(ServeError::Reactor)?;
+    Ok((admin, Some(Rc::new(link))))
+}
+
+fn announce(
+    moment: ServerEvent,
+    banner: &Banner<'_>,
+    supervisor: Option<&SupervisorLink>,
+    print: &mut dyn FnMut(&str),
+) {
     match moment {
-        ServerEvent::Ready => banner.print(print),
+        ServerEvent::Ready => supervisor.map_or_else(|| banner.print(print), |link| link.send_ready(banner)),
         ServerEvent::Stopping(count) => {
             print(&format!("stopping: {count} requests in flight; press Ctrl-C again to stop immediately"));
         }
@@ -191,20 +216,15 @@ fn note_settled(ready: &[Ready], record: &mut StoreRecord, cores: u16) -> Result
 
 fn about(
     config: &Config,
-    (started, mut listen): (Instant, SocketAddr),
+    (started, listen): (Instant, SocketAddr),
     shared: &Shared,
     root: &Credentials,
     watched: Arc<Vec<WatchedFile>>,
 ) -> ServerInfo {
-    // Local clients reach a wildcard address through loopback.
-    match listen.ip() {
-        IpAddr::V4(ip) if ip.is_unspecified() => listen.set_ip(Ipv4Addr::LOCALHOST.into()),
-        IpAddr::V6(ip) if ip.is_unspecified() => listen.set_ip(Ipv6Addr::LOCALHOST.into()),
-        _ => {}
-    }
     ServerInfo {
         started,
-        s3: format!("{}://{listen}", if config.tls.is_some() { "https" } else { "http" }),
+        s3: banner::local_endpoint(config, listen),
+        is_supervised: config.assignment.is_some(),
         name: config.admin_name.clone(),
         process_id: shared.host_id.clone(),
         cores: config.cores,
@@ -328,61 +348,6 @@ fn credentials(config: &Config, directory: &DataDir) -> Result<(Credentials, boo
     Ok((credentials, are_made || directory.store()?.is_none()))
 }
 
-/// The record of the store, with volumes added for cores that have none, and how every volume is
-/// opened.
-fn store_record(
-    config: &Config,
-    directory: &DataDir,
-    node: Option<&NodeRecord>,
-) -> Result<(StoreRecord, Vec<VolumePath>), ServeError> {
-    let kept = directory.store()?;
-    let volumes_kept = kept.as_ref().map_or(0, |record| record.volumes.len());
-    let mut record = match kept {
-        Some(record) => {
-            check_fixed(config, &record)?;
-            record
-        }
-        None => StoreRecord {
-            format: STORE_FORMAT,
-            uuid: node
-                .map_or_else(|| format!("{:032x}", stria_datadir::random_uuid()), |node| node.store.clone()),
-            pg_count: config.pg_count,
-            volumes: devices::divide(&config.devices, config.cores)?,
-            settled_cores: None,
-            encryption_keys: Vec::new(),
-        },
-    };
-    let on_devices = record.volumes.iter().any(|volume| volume.bytes.is_some());
-    while record.volumes.len() < usize::from(config.cores) {
-        if on_devices && volumes_kept > 0 {
-            return Err(DataDirError::FixedOption {
-                option: "the maximum number of cores on raw devices",
-                made_with: format!("{volumes_kept} volumes"),
-            }
-            .into());
-        }
-        let path = format!("volumes/{:04}", record.volumes.len()).into();
-        record.volumes.push(VolumeRecord { path, base_bytes: 0, bytes: None });
-    }
-    let folder = directory.path().join("volumes");
-    for path in [folder.clone(), directory.path().join(stria_datadir::META)] {
-        stria_datadir::create_private_dir(&path).map_err(|error| DataDirError::Io {
-            doing: "create the directory",
-            path,
-            error,
-        })?;
-    }
-    let mut paths = volume_paths(&record, directory.path());
-    if volumes_kept < paths.len() {
-        let geometry = match volumes_kept {
-            0 => geometry_for_new(&paths, &folder),
-            _ => existing_geometry(&paths[..volumes_kept])?,
-        };
-        paths[volumes_kept..].iter_mut().for_each(|path| path.new = Some(geometry));
-    }
-    Ok((record, paths))
-}
-
 /// Warns of files with secrets that others than their owner may read.
 fn warn_of_open_secrets(config: &Config, data: &Path) {
     let keys = config.encryption_keys.clone().unwrap_or_else(|| data.join("encryption.keys"));
@@ -398,26 +363,6 @@ fn warn_of_open_secrets(config: &Config, data: &Path) {
             );
         }
     }
-}
-
-fn check_fixed(config: &Config, record: &StoreRecord) -> Result<(), ServeError> {
-    if config.given.contains("pg-count") && config.pg_count != record.pg_count {
-        let made_with = record.pg_count.to_string();
-        return Err(DataDirError::FixedOption { option: "pg-count", made_with }.into());
-    }
-    let devices: Vec<_> =
-        record.volumes.iter().filter(|volume| volume.bytes.is_some()).map(|v| &v.path).collect();
-    let same = |device: &Path| devices.iter().any(|known| devices::same_device(device, known));
-    if config.devices.iter().any(|device| !same(device)) {
-        let made_with = if devices.is_empty() {
-            "files in the data directory".to_owned()
-        } else {
-            let paths: BTreeSet<String> = devices.iter().map(|path| path.display().to_string()).collect();
-            Vec::from_iter(paths).join(", ")
-        };
-        return Err(DataDirError::FixedOption { option: "device", made_with }.into());
-    }
-    Ok(())
 }
 
 /// If the core count has changed, records durably that rows may be on any volume.
@@ -470,6 +415,7 @@ fn shared(
         bucket_pgs: bucket_pgs(config, pg_count),
         connections: AtomicU32::new(0),
         cores_with_pending_bodies: AtomicU32::new(0),
+        is_needed_by_siblings: false.into(),
         connections_max: config.connections_max,
         logs: logs.clone(),
         proxies: Proxies(config.trusted_proxies.clone()),
@@ -509,7 +455,7 @@ fn start_cores(
     (shard_handle, links): (Option<ShardHandle>, Vec<InboxReceiver<OwnedFd>>),
 ) -> Result<Started, ServeError> {
     let uuid = u128::from_str_radix(&record.uuid, 16).unwrap_or_default();
-    let cpus = numa::place_cores(config.cores, volumes);
+    let cpus = numa::place_cores(config, volumes);
     let (control, requests) = control_queue::channel(CONTROL_QUEUE);
     let (ready_sender, ready) = mpsc::channel();
     let mut inboxes = Vec::new();
@@ -545,6 +491,7 @@ fn start_cores(
 fn wait_ready(
     ready: &mpsc::Receiver<(CoreId, Result<Ready, OpenError>)>,
     cores: u16,
+    supervisor: Option<&SupervisorLink>,
 ) -> Result<Vec<Ready>, ServeError> {
     let mut all = Vec::new();
     while all.len() < usize::from(cores) {
@@ -556,5 +503,6 @@ fn wait_ready(
             }
         }
     }
+    supervisor.map_or(Ok(()), |link| link.send_listeners(&mut all)).map_err(ServeError::Reactor)?;
     Ok(all)
 }

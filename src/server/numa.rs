@@ -7,14 +7,15 @@
 use stria_datadir::volumes::VolumePath;
 use stria_nvme::{Namespace, is_nvme_path, sysfs::BlockDevice};
 
-use crate::config::machine;
+use crate::config::{Config, machine};
 
 /// Returns the CPU of each core; empty if the allowed CPUs are unknown. Blocks.
-pub(super) fn place_cores(cores: u16, volumes: &[VolumePath]) -> Vec<usize> {
+pub(super) fn place_cores(config: &Config, volumes: &[VolumePath]) -> Vec<usize> {
+    let allowed = config.assignment.as_ref().map_or_else(machine::cpus, |assignment| assignment.cpus.clone());
     let near_drive =
         |core| volumes.get(core).and_then(numa_node).map(machine::cpus_of_node).unwrap_or_default();
-    let preferred: Vec<_> = (0..usize::from(cores)).map(near_drive).collect();
-    assign(&preferred, &machine::cpus())
+    let preferred: Vec<_> = (0..usize::from(config.cores)).map(near_drive).collect();
+    assign(&preferred, &allowed)
 }
 
 fn numa_node(volume: &VolumePath) -> Option<u32> {

@@ -145,6 +145,9 @@ impl ClusterHandle {
                 "rebalancing is paused until `stria cluster resume`; failover stays enabled".to_owned()
             }
             MapChange::SetState(node, NodeState::Active) => format!("node {node} is active again"),
+            MapChange::SetState(node, NodeState::Out) => {
+                format!("node {node} is out; its replicas are rebuilt on the other nodes")
+            }
             MapChange::SetState(node, NodeState::Drained) if is_another_node_down(node) => {
                 format!("draining node {node}. Do NOT stop it yet: another node is down")
             }

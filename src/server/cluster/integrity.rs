@@ -6,10 +6,7 @@
 //! which Raft fills using the recovery protocol in `stria_meta`. The node's objects are not
 //! affected.
 
-use std::{
-    collections::BTreeSet, fs, io, os::unix::process::CommandExt, path::Path, process::Command,
-    time::Duration,
-};
+use std::{collections::BTreeSet, fs, io, os::unix::process::CommandExt, path::Path, time::Duration};
 
 use stria_control::{RaftFailure, integrity::compare_digests};
 use stria_meta::DATA_FILE;
@@ -77,10 +74,5 @@ pub(super) fn restart_to_recover(directory: &Path, reason: &str) -> io::Error {
     if let Err(error) = set_aside(directory, reason) {
         return error;
     }
-    // Prefer the binary's real path, which preserves the process name. That path no longer exists
-    // if the binary was replaced on disk.
-    let program = std::env::current_exe().ok().filter(|path| path.exists());
-    let mut arguments = std::env::args_os();
-    let mut command = Command::new(program.unwrap_or_else(|| "/proc/self/exe".into()));
-    command.arg0(arguments.next().unwrap_or_default()).args(arguments).exec()
+    crate::server::own_command().exec()
 }

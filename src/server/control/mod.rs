@@ -18,25 +18,32 @@ use tokio::{
     task::{JoinSet, LocalSet, spawn_local},
 };
 
-use self::{changes::MetadataWriter, signals::StopSignals};
+use self::{
+    changes::MetadataWriter,
+    signals::{StopRequests, StopSignals},
+};
 use crate::{
     admin::{
         cluster::ClusterHandle,
         locks::execute_for_core,
         volume_watch::{self, WatchedFile},
     },
-    config::tls::{self, CertificateFiles},
+    config::{
+        drives::NODE_ID_STRIDE,
+        tls::{self, CertificateFiles},
+    },
     context::{
         Shared,
         control::{ControlRequest, ServerStats},
         cores::Cores,
     },
     identity::oidc::Verifier,
+    server::supervisor_link::{NodeCommand, SupervisorLink},
     telemetry::process,
 };
 
 mod changes;
-mod signals;
+pub(crate) mod signals;
 
 /// Maximum number of metadata changes in flight. At this limit, the control thread stops reading
 /// requests from the cores.
@@ -79,6 +86,8 @@ pub struct Control<C> {
     pub watched: Arc<Vec<WatchedFile>>,
     /// The state shared by all cores.
     pub shared: Arc<Shared>,
+    /// The channel to the drive supervisor, if one has started this process.
+    pub supervisor: Option<Rc<SupervisorLink>>,
 }
 
 impl<C: Consensus + 'static> Control<C> {
@@ -96,12 +105,12 @@ impl<C: Consensus + 'static> Control<C> {
     }
 
     async fn serve(mut self, notify: &mut dyn FnMut(ServerEvent)) -> std::io::Result<()> {
-        let mut signals = StopSignals::install(self.about.logs.clone())?;
+        let supervisor = self.supervisor.as_ref().map(|link| link.commands()).transpose()?;
+        let mut stops = StopRequests { signals: StopSignals::install(self.about.logs.clone())?, supervisor };
         self.admin.set_nonblocking(true)?;
         let listener = tokio::net::TcpListener::from_std(self.admin)?;
         let (is_lost, is_stopping) = (self.about.is_database_lost.clone(), self.shared.is_stopping.clone());
         let cluster = self.about.cluster.clone();
-        let is_in_cluster = cluster.is_some();
         if let Some(cluster) = &cluster {
             cluster.cores.get_or_init(|| self.cores.clone());
         }
@@ -131,19 +140,13 @@ impl<C: Consensus + 'static> Control<C> {
                 },
                 Some(_) = in_flight.join_next() => {}
                 Some(Ok(count)) = shutdown.join_next() => notify(ServerEvent::Stopping(count)),
-                () = signals.recv() => match is_stopping.swap(true, Ordering::Relaxed) {
-                    false => {
-                        let (changes, shared) = (changes.clone(), self.shared.clone());
-                        shutdown.spawn_local(async move {
-                            let until = Instant::now() + shutdown_grace(&shared, is_in_cluster);
-                            changes.step_down().await;
-                            tokio::time::sleep_until(until.into()).await;
-                            // This node may have become the primary of a PG again meanwhile.
-                            changes.step_down().await;
-                            changes.cores().stop().await
-                        });
+                command = stops.recv() => match (command, is_stopping.swap(true, Ordering::Relaxed)) {
+                    (NodeCommand::Exit, _) => self.shared.is_needed_by_siblings.store(false, Ordering::Relaxed),
+                    (NodeCommand::Stop, false) => {
+                        let (shared, link) = (self.shared.clone(), self.supervisor.clone());
+                        shutdown.spawn_local(shut_down(changes.clone(), shared, cluster.clone(), link));
                     }
-                    true => {
+                    (NodeCommand::Stop, true) => {
                         notify(ServerEvent::StoppingNow);
                         shutdown.abort_all();
                         self.cores.stop().await;
@@ -155,17 +158,41 @@ impl<C: Consensus + 'static> Control<C> {
     }
 }
 
-/// Returns how long the server keeps accepting requests after the stop signal. Health checks fail
-/// during this time, so that a load balancer can route around the node. Zero for a standalone
-/// server or without a load balancer.
-fn shutdown_grace(shared: &Shared, is_in_cluster: bool) -> Duration {
+/// Hands this node's primaries to other servers, if there are any, and then stops the cores.
+/// Returns the number of requests in flight.
+async fn shut_down<C: Consensus + 'static>(
+    changes: Rc<MetadataWriter<C>>,
+    shared: Arc<Shared>,
+    cluster: Option<ClusterHandle>,
+    supervisor: Option<Rc<SupervisorLink>>,
+) -> u64 {
+    shared.is_needed_by_siblings.store(supervisor.is_some(), Ordering::Relaxed);
+    let has_other_servers = cluster.is_some_and(|cluster| {
+        let is_sibling = |id: u16| id % NODE_ID_STRIDE == cluster.node.0 % NODE_ID_STRIDE;
+        supervisor.is_none()
+            || cluster.state().cluster.nodes.iter().any(|(id, node)| node.is_up && !is_sibling(id.0))
+    });
+    if has_other_servers {
+        let until = Instant::now() + shutdown_grace(&shared);
+        changes.step_down().await;
+        tokio::time::sleep_until(until.into()).await;
+        // This node may have become the primary of a PG again meanwhile.
+        changes.step_down().await;
+    }
+    let in_flight = changes.cores().stop().await;
+    if let Some(link) = supervisor {
+        link.report_drained(&shared).await;
+    }
+    in_flight
+}
+
+/// Returns how long a cluster node keeps accepting requests after the stop signal. Health checks
+/// fail during this time, so that a load balancer can route around the node. Zero without a load
+/// balancer.
+fn shutdown_grace(shared: &Shared) -> Duration {
     let checked_at = Duration::from_millis(shared.last_health_check_ms.load(Ordering::Relaxed));
     let now = Duration::from_millis(stria_peer::clock::now_ms());
-    if is_in_cluster && now < checked_at + HEALTH_CHECK_INTERVAL_MAX {
-        LOAD_BALANCER_GRACE
-    } else {
-        Duration::ZERO
-    }
+    if now < checked_at + HEALTH_CHECK_INTERVAL_MAX { LOAD_BALANCER_GRACE } else { Duration::ZERO }
 }
 
 /// Reloads the TLS certificate on all cores whenever its files change.

@@ -2,13 +2,16 @@
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::telemetry::{
-    logs::{self, Writers},
-    process,
+use crate::{
+    server::supervisor_link::{NodeCommand, SupervisorCommands},
+    telemetry::{
+        logs::{self, Writers},
+        process,
+    },
 };
 
 /// Receives SIGTERM, SIGINT and SIGHUP.
-pub(super) struct StopSignals {
+pub(crate) struct StopSignals {
     terminate: Signal,
     interrupt: Signal,
     hangup: Signal,
@@ -18,7 +21,7 @@ pub(super) struct StopSignals {
 }
 
 impl StopSignals {
-    pub(super) fn install(logs: Writers) -> std::io::Result<Self> {
+    pub(crate) fn install(logs: Writers) -> std::io::Result<Self> {
         Ok(Self {
             terminate: signal(SignalKind::terminate())?,
             interrupt: signal(SignalKind::interrupt())?,
@@ -30,7 +33,7 @@ impl StopSignals {
 
     /// Waits for a signal that stops the server. SIGHUP counts only if the terminal was closed;
     /// otherwise it reopens the log files, for external log rotation.
-    pub(super) async fn recv(&mut self) {
+    pub(crate) async fn recv(&mut self) {
         let terminal_closed = async {
             while self.hangup.recv().await.is_some() && (!self.ends_with_terminal || process::has_terminal())
             {
@@ -41,6 +44,29 @@ impl StopSignals {
             _ = self.terminate.recv() => {}
             _ = self.interrupt.recv() => {}
             () = terminal_closed => {}
+        }
+    }
+}
+
+/// The source of the requests to stop: signals, or the commands of the drive supervisor.
+pub(super) struct StopRequests {
+    pub signals: StopSignals,
+    pub supervisor: Option<SupervisorCommands>,
+}
+
+impl StopRequests {
+    /// Waits for the next request. A supervised node ignores stop signals, because a service
+    /// manager may send one to all processes, and the supervisor then stops the nodes in order.
+    pub(super) async fn recv(&mut self) -> NodeCommand {
+        let Some(supervisor) = &self.supervisor else {
+            self.signals.recv().await;
+            return NodeCommand::Stop;
+        };
+        loop {
+            tokio::select! {
+                command = supervisor.recv() => return command,
+                () = self.signals.recv() => tracing::info!("ignoring a stop signal; send it to the supervisor"),
+            }
         }
     }
 }

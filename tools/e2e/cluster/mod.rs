@@ -3,6 +3,7 @@
 pub mod control_plane;
 pub mod diagnostics;
 pub mod discovery;
+pub mod drives;
 pub mod edge_cases;
 pub mod faults;
 pub mod join_tokens;

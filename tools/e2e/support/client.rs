@@ -350,6 +350,11 @@ impl Connection {
         Self::over(TcpStream::connect(("127.0.0.1", port)).expect("the server listens"))
     }
 
+    /// Returns `None` if the connection is refused or reset.
+    pub fn try_open_to(port: u16) -> Option<Self> {
+        TcpStream::connect(("127.0.0.1", port)).ok().map(Self::over)
+    }
+
     /// Connects from this address, so that the server sees a client of its own.
     pub fn open_from(address: IpAddr, port: u16) -> Self {
         let connect = async {

@@ -1,4 +1,5 @@
 //! The S3 client and the server process that the tests use.
 
 pub mod client;
+pub mod drives;
 pub mod server;

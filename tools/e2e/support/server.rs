@@ -256,7 +256,8 @@ impl Server {
     }
 }
 
-fn wait(child: &mut Child) -> ExitStatus {
+/// Waits until a process has ended.
+pub fn wait(child: &mut Child) -> ExitStatus {
     let deadline = Instant::now() + Duration::from_secs(STOP_SECONDS_MAX);
     loop {
         if let Some(status) = child.try_wait().expect("a child") {

@@ -14,6 +14,7 @@ mod cluster;
 mod container;
 mod crash;
 mod devices;
+mod drives;
 mod fault_disk;
 mod faults;
 mod full_disk;
@@ -44,6 +45,7 @@ stria-load COMMAND [--binary PATH] [--data DIR] [--seed S]
                       node, and no read may be stale; --small writes more and smaller objects
   cluster --cost      measure CPU time and latency of a 1 KiB PUT, in a cluster and standalone
   cluster --far       check that a 1 KiB PUT adds one round trip, with up to 10 ms between nodes (needs root)
+  drives              hang one node of a server with four drives, then destroy and replace each drive under load
   restart             fill a log with 1 GiB, kill, time the replay
   index [--objects N] [--before PATH]
                       fill with objects of 1 KiB, time restarts from the log and from runs
@@ -91,6 +93,7 @@ fn main() -> ExitCode {
         "overload" => overload::run(&options),
         "nvme" => nvme::run(&options),
         "devices" => devices::run(&options),
+        "drives" => drives::run(&options),
         "fault-disk" => faults::run(&options),
         other => {
             eprintln!("unknown command '{other}'\n\n{HELP}");

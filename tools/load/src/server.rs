@@ -22,7 +22,7 @@ use crate::client::{ACCESS_KEY, Client, SECRET_KEY, bench_target};
 pub struct Setup {
     /// The `stria` program.
     pub binary: PathBuf,
-    /// The data directory.
+    /// The data directory; unused if `flags` has `--drive=DIR`.
     pub data: PathBuf,
     /// Address of the S3 port.
     pub listen: SocketAddr,
@@ -97,7 +97,10 @@ impl Setup {
             None => Command::new(&self.binary),
         };
         let stderr = std::fs::OpenOptions::new().create(true).append(true).open(log)?;
-        command.arg("serve").arg("--data").arg(&self.data);
+        command.arg("serve");
+        if !self.flags.iter().any(|flag| flag.starts_with("--drive=")) {
+            command.arg("--data").arg(&self.data);
+        }
         command.args(["--listen", &self.listen.to_string(), "--admin-listen", &self.admin.to_string()]);
         command.args(["--cores", &cores.to_string()]).args(&self.flags);
         command.env("STRIA_ROOT_ACCESS_KEY", ACCESS_KEY).env("STRIA_ROOT_SECRET_KEY", SECRET_KEY);

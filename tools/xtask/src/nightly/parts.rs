@@ -97,6 +97,12 @@ pub const PARTS: &[Part] = &[
         sums: &["under load", "more during start", "operations"],
         ..SERVER
     },
+    Part {
+        name: "drives destroyed and replaced under load",
+        seconds: 300,
+        work: Work::Alone(|_| load_test("drives", &[])),
+        ..SERVER
+    },
     Part { name: "NVMe back ends", seconds: 1800, work: Work::Alone(|_| load_test("nvme", &[])), ..SERVER },
     Part {
         name: "cluster crashes",

@@ -1,0 +1,96 @@
+//! The JSON responses of `/drives` and `/cluster/membership`.
+
+use std::{fmt, path::PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::NodeRole;
+
+/// One drive of a server. `GET /drives` returns a list of these.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DriveStatus {
+    /// The drive's directory; `None` for a node of this server that no `--drive` option leads to.
+    pub path: Option<PathBuf>,
+    /// The raw device that holds the objects, if any.
+    pub device: Option<PathBuf>,
+    /// The node that the drive belongs to, if that is known.
+    pub node: Option<u16>,
+    /// The drive's condition.
+    pub state: DriveState,
+    /// The reason why the drive is not in service.
+    pub problem: Option<String>,
+    /// The id of the node's process while it runs.
+    pub pid: Option<u32>,
+    /// Number of PGs of which the node holds a replica.
+    pub pgs: Option<usize>,
+    /// Bytes in use on the node's volumes.
+    pub used_bytes: Option<u64>,
+}
+
+/// The condition of a drive.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum DriveState {
+    /// The node's process is starting, or waits for a quorum.
+    #[default]
+    Starting,
+    /// The node serves requests.
+    Up,
+    /// The node's process runs, but does not respond or cannot serve.
+    Unavailable,
+    /// The node's process has exited, or the drive cannot be used.
+    Failed,
+    /// The directory holds no data: the drive is new, or it is not mounted.
+    Empty,
+    /// The cluster expects this node on this server, but none of its drives has it.
+    Missing,
+    /// The node's data is moving to the other drives.
+    Leaving,
+    /// The node has left the cluster, and the drive can be unplugged.
+    Removed,
+}
+
+impl fmt::Display for DriveState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
+/// Every node that the cluster has ever had, from a map that the Raft leader has confirmed to be
+/// current. Response of `GET /cluster/membership`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Membership {
+    /// Number of replicas that each PG must keep when a node is removed.
+    pub min_replicas: usize,
+    /// The nodes, including removed ones.
+    pub nodes: Vec<Member>,
+}
+
+impl Membership {
+    /// Returns the node with this id.
+    #[must_use]
+    pub fn node(&self, id: u16) -> Option<&Member> {
+        self.nodes.iter().find(|member| member.node == id)
+    }
+}
+
+/// A node, and the quorums that depend on it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Member {
+    /// The node's id.
+    pub node: u16,
+    /// The address of its node port.
+    pub address: String,
+    /// The node's administrative state.
+    pub state: NodeRole,
+    /// Whether the node is up and responds to the reporting node.
+    pub is_up: bool,
+    /// Number of PGs of which the node holds a replica.
+    pub pgs: usize,
+    /// Bytes in use on the node's volumes; `None` while it is unreachable.
+    pub used_bytes: Option<u64>,
+    /// Number of the node's PGs that have no quorum without it.
+    pub dependent_pgs: usize,
+    /// Whether the Raft voters that are up have no majority without this node.
+    pub is_needed_for_raft: bool,
+}

@@ -1,0 +1,73 @@
+//! `GET /cluster/membership`: all nodes, including removed ones, and the quorums that need each.
+//!
+//! The drive supervisor allocates node ids and refuses removals on the basis of this page. It is
+//! therefore built from a map that the leader has confirmed, and fails without a Raft quorum.
+
+use std::collections::BTreeSet;
+
+use hyper::StatusCode;
+use stria_admin::drives::{Member, Membership};
+use stria_meta::Consensus;
+use stria_peer::clock;
+use stria_placement::{ClusterMap, NodeId, min_replicas};
+
+use super::{AdminResponse, ClusterHandle, json_response, text_response};
+
+pub(super) async fn membership_page(cluster: &ClusterHandle) -> AdminResponse {
+    let Some(state) = cluster.raft.confirmed_state().await else {
+        return text_response(StatusCode::SERVICE_UNAVAILABLE, "the cluster has no Raft quorum");
+    };
+    let (mut map, table) = (ClusterMap::clone(&state.cluster), cluster.connections.table());
+    let reachable = table.reachable(clock::mono_now());
+    for (id, node) in &mut map.nodes {
+        node.is_up &= *id == cluster.node || reachable.contains(id);
+    }
+    let mut membership = membership(map, &cluster.raft_status().voters);
+    let stats =
+        stria_control::node_stats(&table.peers, cluster.node, cluster.stats.total(), clock::mono_now());
+    for member in &mut membership.nodes {
+        member.used_bytes = stats.get(&NodeId(member.node)).map(|stats| stats.used_bytes);
+    }
+    json_response(StatusCode::OK, &membership)
+}
+
+fn membership(mut map: ClusterMap, voters: &BTreeSet<NodeId>) -> Membership {
+    let (voters, mut nodes) = (Vec::from_iter(voters.iter().copied()), Vec::new());
+    for (id, node) in map.nodes.clone() {
+        map.nodes.entry(id).and_modify(|node| node.is_up = false);
+        let mappings = || map.pgs.iter().filter(|mapping| mapping.includes(id));
+        nodes.push(Member {
+            node: id.0,
+            address: node.address.clone(),
+            state: node.state.into(),
+            is_up: node.is_up,
+            pgs: mappings().filter(|mapping| mapping.last_acting.contains(&id)).count(),
+            used_bytes: None,
+            dependent_pgs: mappings().filter(|mapping| !map.has_quorum(mapping)).count(),
+            is_needed_for_raft: voters.contains(&id) && 2 * map.count_up_nodes(&voters) <= voters.len(),
+        });
+        map.nodes.insert(id, node);
+    }
+    Membership { min_replicas: min_replicas(&map), nodes }
+}
+
+#[cfg(test)]
+mod tests {
+    use stria_placement::{MapChange, Node, initial_mappings};
+
+    use super::*;
+
+    #[test]
+    fn a_node_is_needed_while_another_replica_of_its_pgs_is_down() {
+        let node = |id| (NodeId(id), Node { is_up: true, ..Node::default() });
+        let map = ClusterMap { nodes: (1..=3).map(node).collect(), ..ClusterMap::default() };
+        let mut map = map.apply(&MapChange::SetMappings(initial_mappings(&map, 8))).expect("accepted");
+        let needs = |map: &ClusterMap| {
+            let nodes = membership(map.clone(), &map.nodes.keys().copied().collect()).nodes;
+            Vec::from_iter(nodes.iter().map(|member| (member.dependent_pgs, member.is_needed_for_raft)))
+        };
+        assert_eq!(needs(&map), [(0, false); 3]);
+        map.nodes.entry(NodeId(2)).and_modify(|node| node.is_up = false);
+        assert_eq!(needs(&map), [(8, true), (0, false), (8, true)]);
+    }
+}
