@@ -93,7 +93,7 @@ pub fn serve(mut config: Config, print: &mut dyn FnMut(&str)) -> Result<(), Serv
     let node = begin_as_node(&mut config, &directory)?;
     let (credentials, are_new) = credentials(&config, &directory)?;
     let (mut record, volumes) = store_record(&config, &directory, node.as_ref())?;
-    supervisor_link::weigh_by_capacity(&mut config, &volumes);
+    supervisor_link::set_placement_defaults(&mut config, &volumes);
     let keyring = Arc::new(Keyring::load(&config, &directory, &record.encryption_keys)?);
     let (mut identities, meta) =
         control_plane::open(&mut config, &directory, &credentials, &keyring, (&record, node.as_ref()))?;

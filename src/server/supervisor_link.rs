@@ -28,7 +28,10 @@ use serde::{Deserialize, Serialize};
 use stria_datadir::volumes::VolumePath;
 
 use super::{banner::Banner, data_core::Ready};
-use crate::{config::Config, context::Shared};
+use crate::{
+    config::{Config, drives::NODE_ID_STRIDE},
+    context::Shared,
+};
 
 /// The largest message in either direction.
 pub const MESSAGE_BYTES_MAX: usize = 4096;
@@ -145,14 +148,16 @@ impl SupervisorCommands {
     }
 }
 
-/// Sets the placement weight of a supervised node in proportion to the capacity of its drives,
-/// unless the option `weight` is given.
-pub(super) fn weigh_by_capacity(config: &mut Config, volumes: &[VolumePath]) {
-    let (Some(assignment), Some(cluster), false) =
-        (&config.assignment, &mut config.cluster, config.given.contains("weight"))
-    else {
+/// Sets the defaults for the placement of a supervised node. Its server is its host, and its weight
+/// is proportional to the capacity of its drives.
+pub(super) fn set_placement_defaults(config: &mut Config, volumes: &[VolumePath]) {
+    let (Some(assignment), Some(cluster)) = (&config.assignment, &mut config.cluster) else { return };
+    if cluster.location.host.is_empty() {
+        cluster.location.host = format!("server-{}", cluster.node.0 % NODE_ID_STRIDE);
+    }
+    if config.given.contains("weight") {
         return;
-    };
+    }
     // The first volumes are on different drives.
     let drives = 1 + assignment.other_directories.len();
     let of_file_system = |volume: &VolumePath| {

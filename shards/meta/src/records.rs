@@ -4,7 +4,8 @@
 //! header     header, deleted/FIRST-BUCKET-ID (the value is the last id of the range), proposals
 //! buckets    NAME
 //! accounts   ACCOUNT, ACCOUNT/KIND/NAME
-//! cluster    node/ID, pg/NUMBER, lock/NAME, rest/0, orders/0, version/0, policy/0, topology/0
+//! cluster    node/ID, pg/NUMBER, lock/NAME, rest/0, orders/0, version/0, policy/0, topology/0,
+//!            recovered/0, generation/0
 //! ```
 //!
 //! A command writes only the records that it changed. Nodes compare a digest of these records, so
@@ -133,6 +134,12 @@ fn cluster_map(before: &ClusterMap, next: &ClusterMap) -> Vec<TableWrite> {
     if before.topology != next.topology {
         writes.push(json(Table::Cluster, "topology/0", Some(&next.topology)));
     }
+    if before.recovered != next.recovered {
+        writes.push(json(Table::Cluster, "recovered/0", Some(&next.recovered).filter(|pgs| !pgs.is_empty())));
+    }
+    if before.generation != next.generation {
+        writes.push(json(Table::Cluster, "generation/0", Some(&next.generation)));
+    }
     writes
 }
 
@@ -201,6 +208,8 @@ fn load_cluster(records: &[(&str, &[u8])]) -> Result<(ClusterMap, Locks), MetaSt
             Some(("version", _)) => map.version = serde_json::from_slice(value)?,
             Some(("policy", _)) => map.policy = serde_json::from_slice(value)?,
             Some(("topology", _)) => map.topology = serde_json::from_slice(value)?,
+            Some(("recovered", _)) => map.recovered = serde_json::from_slice(value)?,
+            Some(("generation", _)) => map.generation = serde_json::from_slice(value)?,
             Some(("rest", _)) => map.rebalance_paused = serde_json::from_slice(value)?,
             _ => return Err(MetaStoreError::Corrupt(format!("unknown cluster record {key:?}"))),
         }

@@ -13,6 +13,7 @@ mod map;
 mod plan;
 mod policy;
 pub mod quorum;
+mod recovery;
 mod topology;
 mod version;
 
@@ -25,5 +26,6 @@ pub use policy::{
     ERASURE_THRESHOLD_MIN, ErasureProfile, ErasureSetting, FRAGMENTS_MAX, PlacementAlgorithm, PolicyChange,
     PolicyError, StoragePolicy,
 };
+pub use recovery::{ClusterGeneration, PgSurvivor, RaftPosition, Recovery, RecoveryPhase};
 pub use topology::{DomainLevel, FailureDomains, InvalidLocation, Location, choose};
 pub use version::{ClusterVersion, Feature, VERSION_MAX, VERSION_MIN, VersionChange};

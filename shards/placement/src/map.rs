@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 use stria_base::PgId;
 
 use crate::{
-    ClusterVersion, Feature, Location, PolicyChange, PolicyError, StoragePolicy, VersionChange, quorum,
+    ClusterGeneration, ClusterVersion, Feature, Location, PolicyChange, PolicyError, Recovery, RecoveryPhase,
+    StoragePolicy, VersionChange, quorum,
 };
 
 /// Placement weight of a node that has no `--weight`.
@@ -185,6 +186,10 @@ pub struct ClusterMap {
     /// and locations. Liveness is not among them. It is 0 until the cluster supports
     /// [`Feature::Locations`].
     pub topology: u64,
+    /// The PGs that a disaster recovery has restarted from a single survivor, by PG id.
+    pub recovered: BTreeMap<u16, RecoveryPhase>,
+    /// The generation, which changes when the Raft voters are reset.
+    pub generation: ClusterGeneration,
 }
 
 /// Number of admin request signatures that the map keeps for replay protection. It exceeds the
@@ -254,6 +259,14 @@ pub enum MapChange {
     Version(VersionChange),
     /// Changes the storage policy. It may be proposed only with [`Feature::StoragePolicy`].
     SetPolicy(PolicyChange),
+    /// Gives up lost nodes. This and the next three need [`Feature::DisasterRecovery`].
+    Recover(Recovery),
+    /// Starts a generation without these nodes. It is applied offline, by a reset of the voters.
+    StartGeneration(ClusterGeneration, Vec<NodeId>),
+    /// Moves all frozen PGs to [`RecoveryPhase::Resuming`].
+    ResumeRecovery,
+    /// Clears the recovery state of those of these PGs that are [`RecoveryPhase::Resuming`].
+    FinishRecovery(Vec<u16>),
 }
 
 /// The reason why a [`MapChange`] was rejected. The map is unchanged.
@@ -437,6 +450,12 @@ impl ClusterMap {
             MapChange::SetState(id, state) => next.set_state(*id, *state)?,
             MapChange::Version(change) => next.change_version(*change)?,
             MapChange::SetPolicy(change) => next.change_policy(*change)?,
+            MapChange::Recover(recovery) => next.recover(recovery)?,
+            MapChange::StartGeneration(generation, lost) => {
+                next = Self { generation: *generation, ..self.without_lost_nodes(lost)? };
+            }
+            MapChange::ResumeRecovery => next.resume_recovered_pgs(),
+            MapChange::FinishRecovery(pgs) => next.finish_recovery(pgs),
             MapChange::SetMappings(mappings) => {
                 for (pg, mapping) in mappings {
                     next.set_mapping(usize::from(*pg), mapping);

@@ -31,6 +31,8 @@ pub enum Feature {
     StoragePolicy,
     /// Bodies may be erasure coded.
     ErasureCoding,
+    /// The map records recovered PGs and the cluster's generation.
+    DisasterRecovery,
 }
 
 impl Feature {
@@ -41,6 +43,7 @@ impl Feature {
             Self::Locations => 11,
             Self::StoragePolicy => 11,
             Self::ErasureCoding => 11,
+            Self::DisasterRecovery => 11,
         }
     }
 }

@@ -1,0 +1,177 @@
+//! Disaster recovery: the changes of the map with which an operator gives up nodes that are lost
+//! together with a quorum.
+//!
+//! [`Recovery`] removes the lost nodes, and restarts each PG that has lost its quorum from a single
+//! survivor. That survivor may lack committed records, so rows that were deleted or overwritten can
+//! return, together with their references to fragments. The PG is therefore *recovered*: nothing
+//! that its rows may have named is deleted until the operator resumes it, and its primary has
+//! recomputed what is garbage.
+//!
+//! If the Raft voters have lost their majority too, one survivor first starts a new
+//! [`ClusterGeneration`] offline, with itself as the only voter. The lost nodes may return with a
+//! quorum of their own, so every control connection compares generations.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use stria_base::PgId;
+
+use crate::{ClusterMap, MapError, NodeId, NodeState, PgMapping};
+
+/// The state of a PG that was restarted from a single survivor.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum RecoveryPhase {
+    /// No fragment of the PG is deleted, until the operator resumes.
+    Frozen,
+    /// The operator has resumed. The primary recomputes the PG's garbage, and then proposes
+    /// [`MapChange::FinishRecovery`](crate::MapChange::FinishRecovery).
+    Resuming,
+}
+
+/// The position of an entry in the Raft log. Positions compare as in a Raft election.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct RaftPosition {
+    /// The term of the entry's leader.
+    pub term: u64,
+    /// The entry's index.
+    pub index: u64,
+}
+
+/// One period between two offline resets of the Raft voters. The default is a cluster's first.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterGeneration {
+    /// Number of resets so far.
+    pub number: u32,
+    /// A random id, which distinguishes independent resets of the same cluster.
+    pub id: u64,
+    /// The last entry of the previous generation that this one includes.
+    pub base: RaftPosition,
+    /// Whether the PGs that lost their quorum have yet to be recovered. The leader does that once
+    /// all remaining nodes are up.
+    pub is_pending: bool,
+}
+
+/// The replica from which a PG restarts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PgSurvivor {
+    /// The PG's id.
+    pub pg: u16,
+    /// The PG's epoch when its replicas were compared.
+    pub epoch: u32,
+    /// The node that becomes the PG's only replica.
+    pub node: NodeId,
+}
+
+/// An operator's decision to give up nodes, and the writes that only they had.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Recovery {
+    /// The nodes to remove. They must be down.
+    pub lost: Vec<NodeId>,
+    /// The PGs that have no quorum without these nodes.
+    pub survivors: Vec<PgSurvivor>,
+}
+
+impl ClusterMap {
+    /// Whether `pg` was restarted from a single survivor, and must not delete fragments yet.
+    #[must_use]
+    pub fn is_recovered(&self, pg: PgId) -> bool {
+        self.recovered.contains_key(&pg.0)
+    }
+
+    /// Returns this map with the `lost` nodes down and removed. PGs that still have a quorum
+    /// replace them through ordinary rebalancing.
+    ///
+    /// # Errors
+    /// [`MapError::NoSuchNode`].
+    pub fn without_lost_nodes(&self, lost: &[NodeId]) -> Result<Self, MapError> {
+        let mut next = self.clone();
+        for id in lost {
+            let node = next.nodes.get_mut(id).ok_or(MapError::NoSuchNode)?;
+            (node.state, node.is_up, node.is_stopping) = (NodeState::Removed, false, false);
+        }
+        Ok(next)
+    }
+
+    pub(crate) fn recover(&mut self, Recovery { lost, survivors }: &Recovery) -> Result<(), MapError> {
+        if self.count_up_nodes(lost) > 0 {
+            return Err(MapError::Outdated);
+        }
+        *self = self.without_lost_nodes(lost)?;
+        for &PgSurvivor { pg, epoch, node } in survivors {
+            let is_current = self.mapping(PgId(pg)).is_some_and(|mapping| mapping.epoch == epoch);
+            let survivor = self.nodes.get(&node).filter(|node| is_current && node.is_up);
+            let incarnation = survivor.ok_or(MapError::Outdated)?.incarnation;
+            self.pgs[usize::from(pg)] = Arc::new(PgMapping {
+                incarnation,
+                // An incomplete survivor continues its log in the epoch that is skipped here.
+                epoch: epoch + 2,
+                primary: node,
+                acting: vec![node],
+                last_acting: vec![node],
+                ..PgMapping::default()
+            });
+            self.recovered.insert(pg, RecoveryPhase::Frozen);
+        }
+        self.generation.is_pending = false;
+        Ok(())
+    }
+
+    pub(crate) fn resume_recovered_pgs(&mut self) {
+        self.recovered.values_mut().for_each(|phase| *phase = RecoveryPhase::Resuming);
+    }
+
+    pub(crate) fn finish_recovery(&mut self, pgs: &[u16]) {
+        self.recovered.retain(|pg, phase| *phase == RecoveryPhase::Frozen || !pgs.contains(pg));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{MapChange, Node, initial_mappings};
+
+    /// Returns a map of two PGs on three nodes, of which only the first is up.
+    fn after_a_disaster() -> ClusterMap {
+        let node = |id| (NodeId(id), Node { is_up: id == 1, incarnation: 4, ..Node::default() });
+        let map = ClusterMap { nodes: (1..=3).map(node).collect(), ..ClusterMap::at_newest_version() };
+        map.apply(&MapChange::SetMappings(initial_mappings(&map, 2))).expect("accepted")
+    }
+
+    fn recovery(lost: &[u16], epoch: u32, node: u16) -> MapChange {
+        let survivors = vec![PgSurvivor { pg: 1, epoch, node: NodeId(node) }];
+        MapChange::Recover(Recovery { lost: lost.iter().copied().map(NodeId).collect(), survivors })
+    }
+
+    #[test]
+    fn a_recovered_pg_stays_frozen_until_it_is_resumed_and_finished() {
+        let map = after_a_disaster().apply(&recovery(&[2, 3], 1, 1)).expect("accepted");
+        assert!(map.has_quorum(&map.pgs[1]) && map.nodes[&NodeId(3)].state == NodeState::Removed);
+        let finish = |map: &ClusterMap| map.apply(&MapChange::FinishRecovery(vec![1])).expect("accepted");
+        assert!(finish(&map).is_recovered(PgId(1)) && !map.is_recovered(PgId(0)));
+        let resumed = map.apply(&MapChange::ResumeRecovery).expect("accepted");
+        assert!(resumed.is_recovered(PgId(1)) && !finish(&resumed).is_recovered(PgId(1)));
+    }
+
+    #[test]
+    fn a_recovery_that_was_planned_on_an_outdated_map_is_rejected() {
+        for change in [recovery(&[1, 2], 1, 1), recovery(&[2, 3], 0, 1), recovery(&[3], 1, 2)] {
+            assert_eq!(after_a_disaster().apply(&change), Err(MapError::Outdated));
+        }
+    }
+
+    #[test]
+    fn recovery_keeps_its_stored_names() {
+        for json in [
+            r#"{"Recover":{"lost":[2],"survivors":[{"pg":1,"epoch":3,"node":4}]}}"#,
+            r#"{"StartGeneration":[{"number":1,"id":2,"base":{"term":3,"index":4},"is_pending":true},[5]]}"#,
+            r#""ResumeRecovery""#,
+            r#"{"FinishRecovery":[7]}"#,
+        ] {
+            let change: MapChange = serde_json::from_str(json).expect("decodes");
+            assert_eq!(serde_json::to_string(&change).expect("encodes"), json);
+        }
+        let phases = serde_json::to_string(&[RecoveryPhase::Frozen, RecoveryPhase::Resuming]);
+        assert_eq!(phases.expect("encodes"), r#"["frozen","resuming"]"#);
+    }
+}
