@@ -158,7 +158,7 @@ pub fn run(options: &Options) -> io::Result<bool> {
     setup.flags.extend(
         ["--allow-shared-drives=true", "--pin=false", "--memory=1G", "--pg-count=64"].map(String::from),
     );
-    let (mut server, banner) = setup.start(DRIVES as u16, &home.join("log"))?;
+    let (server, banner) = setup.start(DRIVES as u16, &home.join("log"))?;
     println!("started       in {:.1?}; the log is in {}", banner.ready, home.display());
     let (subject, address) = (Subject { setup: setup.clone(), drives }, setup.listen);
     let made = Client::new(address).request("PUT", "/drives", b"")?;
