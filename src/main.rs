@@ -57,6 +57,11 @@ fn run(matches: &ArgMatches) -> ExitCode {
             Some(("status", flags)) => configured(flags).and_then(|config| cluster_status(&config, flags)),
             Some(("pg", flags)) => configured(flags).and_then(|config| cluster_pg(&config, flags)),
             Some(("locks", flags)) => configured(flags).and_then(|config| cluster_locks(&config, flags)),
+            Some(("recover", flags)) => configured(flags).and_then(|config| {
+                cli::recover::run(&config, flags)
+                    .map(|text| show(text.trim_end()))
+                    .map_err(|error| error.to_string())
+            }),
             Some(("token", flags)) => configured(flags).and_then(|config| cluster_token(&config, flags)),
             Some((verb, flags)) => configured(flags).and_then(|config| change_cluster(&config, verb, flags)),
             _ => Err("missing subcommand\nhint: `stria cluster --help` lists them".to_owned()),

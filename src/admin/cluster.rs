@@ -7,6 +7,7 @@
 mod handle;
 mod membership;
 mod pg;
+pub mod recover;
 pub(crate) mod status;
 
 use hyper::{Method, Request, StatusCode};
@@ -67,6 +68,9 @@ pub async fn handle<B>(
             "this is a standalone server; start it with --seeds to form a cluster (see docs/tutorial/three-node-cluster.md)",
         );
     };
+    if request.uri().path().starts_with(recover::PATH) {
+        return recover::handle(request, cluster, signed).await;
+    }
     let (route, query) = (request.uri().path().strip_prefix(PATH).unwrap_or_default(), request.uri().query());
     if matches!(*request.method(), Method::GET | Method::HEAD) {
         if let Some(id) = route.strip_prefix("pgs/") {

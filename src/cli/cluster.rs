@@ -55,6 +55,12 @@ fn warnings(status: &ClusterStatus) -> String {
             "start or reconnect a majority of the nodes",
         );
     }
+    if status.pgs_frozen > 0 {
+        warn(
+            &format!("{} PGs were recovered after a disaster, and free no fragments", status.pgs_frozen),
+            "check your data, then run `stria cluster recover --resume`",
+        );
+    }
     if let full @ 1.. = status.count_nodes(|node| node.is_full) {
         warn(
             &format!("{full} of the nodes are full; new objects are rejected with 507"),

@@ -15,6 +15,7 @@ pub mod inspect;
 pub mod offline;
 pub mod profile;
 pub mod rebuild_index;
+pub mod recover;
 pub mod replace_volume;
 mod s3_access;
 pub mod table;
@@ -170,6 +171,7 @@ fn cluster() -> Command {
                 .arg(arg!(<ID> "Placement group id").value_parser(clap::value_parser!(u16)))
                 .arg(switch("json", "Print JSON")),
         )
+        .subcommand(recover::command())
         .subcommand(of_node("drain", drain))
         .subcommand(of_node("activate", "Return a drained node to service, or cancel its removal"))
         .subcommand(of_node("remove-node", remove))

@@ -20,6 +20,8 @@ const NODES_MIN: usize = 3;
 const BROADCAST: &str = "broadcast";
 /// Prefix of the seed `dns:N:NAME`, which selects discovery by DNS.
 const DNS: &str = "dns";
+/// Prefix of the seed `srv:N:NAME[@SERVER]`, which selects discovery by DNS SRV records.
+const SRV: &str = "srv";
 /// Minimum length of the cluster secret, in bytes. Anyone who can reach the node port can make
 /// unlimited guesses.
 const SECRET_BYTES_MIN: usize = 32;
@@ -202,8 +204,8 @@ fn given_seeds(read: &Reader<'_>) -> (Vec<String>, String) {
 fn search(read: &Reader<'_>) -> Result<Option<Search>, ConfigError> {
     let (seeds, source) = given_seeds(read);
     let is_search = |seed: &String| match seed.split_once(':').unwrap_or((seed, "")) {
-        // In a list of addresses, `dns` may be a host name.
-        (DNS, rest) => seeds.len() == 1 || rest.parse::<u16>().is_err(),
+        // In a list of addresses, `dns` or `srv` may be a host name.
+        (DNS | SRV, rest) => seeds.len() == 1 || rest.parse::<u16>().is_err(),
         (first, _) => first == BROADCAST,
     };
     if !seeds.iter().any(is_search) {
@@ -215,18 +217,24 @@ fn search(read: &Reader<'_>) -> Result<Option<Search>, ConfigError> {
         }
         _ => {
             let wanted = format!(
-                "use {BROADCAST}:3 or {DNS}:3:NAME as the only seed, where 3 (at least {NODES_MIN}) is the number of nodes that bootstrap the cluster; the port is taken from node-listen"
+                "use {BROADCAST}:3, {DNS}:3:NAME or {SRV}:3:NAME[@IP:PORT] as the only seed, where 3 (at least {NODES_MIN}) is the number of nodes that bootstrap the cluster; without SRV records, the port is taken from node-listen"
             );
             Reader::wrong("seeds", (seeds.join(","), source), wanted)
         }
     }
 }
 
-/// Reads `broadcast:N` or `dns:N:NAME`.
+/// Reads `broadcast:N`, `dns:N:NAME` or `srv:N:NAME[@SERVER]`.
 fn parse_search(seed: &str) -> Option<Search> {
-    let (initial_nodes, method) = match seed.split(':').collect::<Vec<_>>()[..] {
+    let (initial_nodes, method) = match seed.splitn(3, ':').collect::<Vec<_>>()[..] {
         [BROADCAST, initial_nodes] => (initial_nodes, Discovery::Broadcast),
-        [DNS, initial_nodes, name] if !name.is_empty() => (initial_nodes, Discovery::Dns(name.into())),
+        [DNS, initial_nodes, name] if !name.is_empty() && !name.contains(':') => {
+            (initial_nodes, Discovery::Dns(name.into()))
+        }
+        [SRV, initial_nodes, name] if !name.is_empty() => match name.split_once('@') {
+            Some((name, server)) => (initial_nodes, Discovery::Srv(name.into(), Some(server.parse().ok()?))),
+            None => (initial_nodes, Discovery::Srv(name.into(), None)),
+        },
         _ => return None,
     };
     Some(Search { initial_nodes: initial_nodes.parse().ok()?, method })

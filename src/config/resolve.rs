@@ -189,10 +189,26 @@ pub fn resolve(flags: &ArgMatches, env: &dyn Fn(&str) -> Option<String>) -> Resu
             values.insert(option.name, raw);
         }
     }
+    resolve_pod_name(&mut values)?;
     let assignment = flags.get_one::<String>(drives::ASSIGNMENT_FLAG);
     let assignment = assignment.map(|json| drives::assign(json, &mut values)).transpose()?;
     let notes = super::variables::read(&mut values, env)?;
     Ok(Config { identities, notes, file_with_secrets, assignment, ..build(&values)? })
+}
+
+/// Replaces a node id of the form `pod:NAME-N` by `N + 1`. Kubernetes numbers the pods of a
+/// StatefulSet from 0.
+fn resolve_pod_name(values: &mut Values) -> Result<(), ConfigError> {
+    let Some(Raw { values, source }) = values.get_mut("node-id") else { return Ok(()) };
+    for value in values.iter_mut().filter(|value| value.starts_with("pod:")) {
+        let Some(ordinal) = value.rsplit_once('-').and_then(|(_, ordinal)| ordinal.parse::<u16>().ok())
+        else {
+            let wanted = "use the name of a StatefulSet's pod, such as pod:stria-0".to_owned();
+            return Reader::wrong("node-id", (value.clone(), source.clone()), wanted);
+        };
+        *value = (u32::from(ordinal) + 1).to_string();
+    }
+    Ok(())
 }
 
 fn split(option: &OptionRow, text: &str) -> Vec<String> {

@@ -389,7 +389,7 @@ pub const OPTIONS: &[OptionRow] = &[
             "N",
             Kind::Count { min: 1, max: u16::MAX as u64 },
             "",
-            "Unique and permanent id of this node in its cluster",
+            "Unique and permanent id of this node in its cluster; pod:NAME-K means K + 1, for the pods of a StatefulSet",
         )
     },
     OptionRow {
@@ -399,7 +399,7 @@ pub const OPTIONS: &[OptionRow] = &[
             "HOST:PORT,...",
             Kind::Texts,
             "",
-            "Peer addresses of all nodes, including this one. Use broadcast:N to discover nodes 1 to N on the local network, or dns:N:NAME to discover them by a DNS name. Without seeds the server runs standalone",
+            "Peer addresses of all nodes, including this one. Use broadcast:N to discover nodes 1 to N on the local network, or dns:N:NAME or srv:N:NAME to discover them by the address or SRV records of a DNS name. Without seeds the server runs standalone",
         )
     },
     row(

@@ -156,6 +156,14 @@ impl DriveServer {
         nodes.sort_by_key(|node| !node.can_serve());
         for node in nodes {
             let Some(admin) = node.admin() else { continue };
+            // A command cannot be repeated, so it must not go to a node that has just failed.
+            if request.method() != Method::GET
+                && !timeout(NODE_TIMEOUT, NodeRequest::get("/health").send(admin))
+                    .await
+                    .is_ok_and(|it| it.is_ok())
+            {
+                continue;
+            }
             let hangs = async {
                 while node.with_process(|process| process.responds()) == Some(true) {
                     sleep(Duration::from_millis(250)).await;

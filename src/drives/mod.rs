@@ -122,6 +122,15 @@ pub fn serve(config: Config, drives: DrivesConfig, print: &mut dyn FnMut(&str)) 
     outcome
 }
 
+/// Returns the data directories of the nodes that the server would start.
+///
+/// # Errors
+/// If the drives do not belong together.
+pub fn data_directories(drives: &DrivesConfig) -> Result<Vec<std::path::PathBuf>, DriveError> {
+    let inventory = Inventory::read(drives, record::inspect_all(&drives.drives))?;
+    Ok(inventory.nodes.iter().map(|node| node.drives[0].directory.clone()).collect())
+}
+
 impl DriveServer {
     fn nodes(&self) -> Vec<Rc<DriveNode>> {
         self.nodes.borrow().clone()

@@ -31,6 +31,9 @@ pub struct ClusterStatus {
     pub pgs_degraded: u64,
     /// Number of PGs whose primary is down or that have no quorum.
     pub pgs_unavailable: usize,
+    /// Number of PGs that were restarted from a single survivor, and wait for `recover --resume`.
+    #[serde(default)]
+    pub pgs_frozen: usize,
     /// Number of replicas that are down, incomplete or corrupt.
     pub replicas_missing: u64,
     /// Number of replicas with known corruption.

@@ -14,6 +14,8 @@
 //! 11  HMAC-SHA256 of the preceding bytes, with a key derived from the cluster secret
 //! ```
 
+mod srv;
+
 use std::{
     collections::BTreeSet,
     io,
@@ -53,6 +55,9 @@ pub enum Discovery {
     Broadcast,
     /// A DNS name that resolves to the addresses of all nodes.
     Dns(String),
+    /// A DNS name whose SRV records give the host and port of each node, and the name server to ask
+    /// instead of the system's.
+    Srv(String, Option<SocketAddr>),
 }
 
 impl Discovery {
@@ -62,8 +67,8 @@ impl Discovery {
     /// If the broadcast sockets cannot be opened. A failed DNS lookup is not an error, because the
     /// name may get its addresses only once the nodes are running.
     pub async fn search_once(&self, listen: SocketAddr, secret: &Secret) -> io::Result<Vec<String>> {
-        if let Self::Dns(name) = self {
-            return Ok(timeout(LOOKUP_TIMEOUT, resolve(name, listen))
+        if *self != Self::Broadcast {
+            return Ok(timeout(LOOKUP_TIMEOUT, resolve(self, listen))
                 .await
                 .into_iter()
                 .flatten()
@@ -95,7 +100,9 @@ pub(crate) async fn run<N: LocalNode>(endpoint: Rc<Endpoint<N>>) {
                 }
             }
         }
-        Some(Discovery::Dns(name)) => run_dns(name, &endpoint).await,
+        Some(method @ (Discovery::Dns(name) | Discovery::Srv(name, _))) => {
+            run_dns(method, name, &endpoint).await
+        }
         None => {}
     }
 }
@@ -127,11 +134,11 @@ async fn run_broadcast<N: LocalNode>(beacon: &BroadcastSockets, endpoint: &Endpo
     }
 }
 
-async fn run_dns<N: LocalNode>(name: &str, endpoint: &Endpoint<N>) {
+async fn run_dns<N: LocalNode>(method: &Discovery, name: &str, endpoint: &Endpoint<N>) {
     let mut was_failing = false;
     loop {
         if is_missing_peers(endpoint) {
-            let found = resolve(name, endpoint.listen).await;
+            let found = resolve(method, endpoint.listen).await;
             found
                 .iter()
                 .flatten()
@@ -148,13 +155,18 @@ async fn run_dns<N: LocalNode>(name: &str, endpoint: &Endpoint<N>) {
     }
 }
 
-/// Resolves `name` to candidate addresses. All nodes use the same port and IP version as `listen`.
-async fn resolve(name: &str, listen: SocketAddr) -> io::Result<Vec<String>> {
-    let all = lookup_host((name, listen.port())).await?;
+/// Looks up candidate addresses. All nodes use the same IP version as `listen`, and without SRV
+/// records also the same port.
+async fn resolve(method: &Discovery, listen: SocketAddr) -> io::Result<Vec<String>> {
+    let all: Vec<SocketAddr> = match method {
+        Discovery::Dns(name) => lookup_host((name.as_str(), listen.port())).await?.collect(),
+        Discovery::Srv(name, server) => srv::resolve(name, *server).await?,
+        Discovery::Broadcast => Vec::new(),
+    };
     // Drop addresses of the other IP version, for which bootstrap would wait forever. Only `[::]`
     // listens on both versions.
     let is_dual_stack = listen.is_ipv6() && listen.ip().is_unspecified();
-    let usable = all.filter(|address| is_dual_stack || address.is_ipv4() == listen.is_ipv4());
+    let usable = all.into_iter().filter(|address| is_dual_stack || address.is_ipv4() == listen.is_ipv4());
     let found: Vec<String> =
         usable.take(DISCOVERED_ADDRESSES_MAX).map(|address| address.to_string()).collect();
     if found.is_empty() {

@@ -115,6 +115,9 @@ impl<N: LocalNode> Endpoint<N> {
         if peer.has_conflicting_store(&self.node.cluster_map().nodes) {
             return Err(PeerError::DifferentCluster(peer.node));
         }
+        if !stria_control::disaster::admits_generation(&self.node.cluster_map(), peer) {
+            return Err(PeerError::DifferentGeneration(peer.node));
+        }
         // Different root credentials cause only a warning, because they are rotated one node at a
         // time.
         if peer.root_credentials_hash.is_some_and(|hash| hash != self.options.bundle.root_credentials_hash) {

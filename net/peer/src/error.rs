@@ -22,6 +22,8 @@ pub(crate) enum PeerError {
     IncompatibleRelease,
     #[error("node {0} has lost its data directory, or belongs to another cluster with the same secret")]
     DifferentCluster(NodeId),
+    #[error("node {0} was left out of a disaster recovery, or was recovered separately")]
+    DifferentGeneration(NodeId),
     #[error("the peer also has --node-id {0}; give each node a unique id")]
     SameNodeId(NodeId),
     #[error("the peer and {other_address} both have --node-id {node}; give each node a unique id")]

@@ -104,6 +104,22 @@ pub async fn fetch_bundle(
     timeout(BUNDLE_TIMEOUT, first).await.unwrap_or(None)
 }
 
+/// Returns the heartbeats of the nodes that respond at `addresses`. The caller need not be running
+/// as a node.
+pub async fn fetch_heartbeats(addresses: Vec<String>, identity: &Identity) -> Vec<Heartbeat> {
+    let mut requests = JoinSet::new();
+    for address in addresses {
+        let (tls, heartbeat) =
+            (identity.client.clone(), Heartbeat { node: identity.node, ..Heartbeat::default() });
+        requests.spawn(timeout(TOKEN_TIMEOUT, async move {
+            let mut stream = connect(&address, CONTROL_CHANNEL, tls).await.ok()?;
+            let response = frames::round_trip(&mut stream, MessageKind::Heartbeat, to_json(&heartbeat)).await;
+            serde_json::from_slice(&response.ok()?).ok()
+        }));
+    }
+    requests.join_all().await.into_iter().flatten().flatten().collect()
+}
+
 /// Presents `token` to all `seeds` at once. Returns the cluster secret and the join bundle from the
 /// first node that accepts it.
 ///

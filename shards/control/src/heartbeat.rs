@@ -18,7 +18,7 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use stria_placement::{Node, NodeId};
+use stria_placement::{ClusterGeneration, Node, NodeId, RaftPosition};
 
 use crate::{MonoTime, StateDigests, clock::ClockOffset};
 
@@ -77,6 +77,12 @@ pub struct Heartbeat {
     /// The newest protocol version that the sender supports. Binaries of version 10 omit it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub version_max: Option<u16>,
+    /// The sender's generation of the cluster; `None` for the first.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub generation: Option<ClusterGeneration>,
+    /// The last Raft entry that the sender has applied; `None` if it has lost its metadata.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub applied: Option<RaftPosition>,
 }
 
 impl Heartbeat {

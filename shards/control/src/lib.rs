@@ -11,6 +11,7 @@
 
 pub mod bootstrap;
 pub mod clock;
+pub mod disaster;
 mod heartbeat;
 pub mod integrity;
 mod lock_leases;

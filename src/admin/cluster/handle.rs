@@ -145,6 +145,7 @@ impl ClusterHandle {
                 "rebalancing is paused until `stria cluster resume`; failover stays enabled".to_owned()
             }
             MapChange::SetState(node, NodeState::Active) => format!("node {node} is active again"),
+            MapChange::ResumeRecovery => "the recovered placement groups will free space again".to_owned(),
             MapChange::SetState(node, NodeState::Out) => {
                 format!("node {node} is out; its replicas are rebuilt on the other nodes")
             }

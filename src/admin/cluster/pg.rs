@@ -51,7 +51,7 @@ fn replica_nodes(mapping: &PgMapping) -> Vec<NodeId> {
     nodes
 }
 
-async fn replica_status(cluster: &ClusterHandle, node: NodeId, pg: PgId) -> Option<PgStatus> {
+pub(super) async fn replica_status(cluster: &ClusterHandle, node: NodeId, pg: PgId) -> Option<PgStatus> {
     if node == cluster.node {
         return cluster.local_replica_status(pg).await;
     }

@@ -98,6 +98,11 @@ pub(crate) fn summarize(
         pgs_misplaced: misplaced_pgs(map),
         pgs_degraded: redundancy.degraded_pgs,
         pgs_unavailable: unavailable_pgs.len(),
+        pgs_frozen: map
+            .recovered
+            .values()
+            .filter(|phase| **phase == stria_placement::RecoveryPhase::Frozen)
+            .count(),
         replicas_missing: redundancy.missing_replicas,
         replicas_corrupt: redundancy.corrupt_replicas,
         unavailable_pgs,

@@ -44,8 +44,11 @@ impl ServerNode {
 
 impl LocalNode for ServerNode {
     fn heartbeat(&self) -> Heartbeat {
-        let raft = self.raft_status();
+        // Read the position first, so that it is not newer than the generation.
+        let (applied, raft) = (self.cluster.raft.applied(), self.raft_status());
         Heartbeat {
+            applied: Some(applied).filter(|_| raft.has_cluster() && !raft.is_recovering),
+            generation: Some(self.cluster_map().generation).filter(|generation| generation.number > 0),
             incarnation: self.record.incarnation,
             store: self.record.store.clone(),
             has_cluster: raft.has_cluster() || self.record.bootstraps_alone,

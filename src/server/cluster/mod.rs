@@ -13,6 +13,7 @@
 
 mod control_plane;
 mod error;
+mod generation;
 pub mod integrity;
 pub mod join;
 mod local_node;
@@ -231,6 +232,7 @@ impl PeerThread {
             {
                 return tracing::error!(%error, "cannot serve the node port");
             }
+            spawn_local(generation::watch(local.cluster.clone()));
             spawn_local(transitions::log_transitions(local.cluster.clone()));
             tokio::select! {
                 _ = stopped => {}

@@ -138,7 +138,12 @@ async fn register(
         // A node that bootstraps alone has no peer to tell it its address, so it uses its seed
         // address. The supervisor corrects the address later if needed.
         let own_seed = table.own_seed.filter(|_| starting.bootstraps_alone).map(|own| own.resolved);
-        if let Some(address) = table.external_address.or(own_seed)
+        // Nor does the last node after a disaster, which keeps its address.
+        let map = cluster.state().cluster.clone();
+        let is_alone = map.generation.number > 0 && cluster.raft_status().voters == [starting.id].into();
+        let previous =
+            map.nodes.get(&starting.id).filter(|_| is_alone).and_then(|node| node.address.parse().ok());
+        if let Some(address) = table.external_address.or(own_seed).or(previous)
             && initialize_version(starting, cluster).await
         {
             // In an existing cluster, the supervisor marks the node up once its cores serve.

@@ -2,6 +2,7 @@
 
 pub mod control_plane;
 pub mod diagnostics;
+pub mod disaster;
 pub mod discovery;
 pub mod drives;
 pub mod edge_cases;
@@ -10,3 +11,4 @@ pub mod join_tokens;
 pub mod peer_port;
 pub mod replication;
 pub mod secret;
+pub mod srv;

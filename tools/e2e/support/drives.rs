@@ -152,6 +152,8 @@ impl DriveServer {
             fs::create_dir(self.path(*nth)).expect("created");
         }
         pids.iter().for_each(|pid| server::signal(*pid, "KILL"));
+        let has_ended = |pid: &u32| !std::path::Path::new(&format!("/proc/{pid}")).exists();
+        wait_for("end of the nodes", || pids.iter().all(has_ended).then_some(()));
     }
 }
 

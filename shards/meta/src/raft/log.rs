@@ -42,8 +42,8 @@ const CRC_BYTES: usize = 4;
 const MESSAGE_BYTES: usize = 1 << 20;
 /// Size of the log tail that a size-based purge keeps. The log grows to about twice this size.
 const KEPT_BYTES: usize = 4 << 20;
-const VOTE_KEY: &str = "vote";
-const PURGED_KEY: &str = "purged";
+pub(super) const VOTE_KEY: &str = "vote";
+pub(super) const PURGED_KEY: &str = "purged";
 
 /// openraft's log storage, backed by LMDB.
 #[derive(Clone)]
@@ -136,7 +136,7 @@ impl RaftLog {
         self.database.table(Table::Log).remap_key_type()
     }
 
-    fn read(&self, range: impl RangeBounds<u64>) -> Result<Vec<Entry>, MetaStoreError> {
+    pub fn read(&self, range: impl RangeBounds<u64>) -> Result<Vec<Entry>, MetaStoreError> {
         let txn = self.database.read()?;
         self.entries().range(&txn, &range)?.map(|entry| decode_record(entry?.1)).collect()
     }

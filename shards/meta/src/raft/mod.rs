@@ -10,6 +10,7 @@ mod log;
 mod network;
 mod node;
 mod recovery;
+mod reset;
 mod state_machine;
 mod worker;
 
@@ -22,6 +23,7 @@ use crate::Command;
 pub use lease::{LEASE, may_hold_lease};
 pub use network::Transport;
 pub use node::{RaftNode, RaftThread};
+pub use reset::RaftReset;
 use stria_control::{MembershipChange, RaftFailure, RaftStatus, StateDigests, TransportError};
 
 openraft::declare_raft_types!(

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, io, sync::Arc, thread};
 
 use stria_control::{MembershipChange, RaftStatus};
-use stria_placement::NodeId;
+use stria_placement::{NodeId, RaftPosition};
 use tokio::{
     sync::{mpsc, oneshot, watch},
     task::LocalSet,
@@ -41,6 +41,7 @@ pub struct RaftNode {
     pub(super) snapshots: watch::Receiver<Arc<Snapshot>>,
     pub(super) status: watch::Receiver<RaftStatus>,
     pub(super) published: watch::Sender<u64>,
+    pub(super) applied: watch::Sender<RaftPosition>,
     digests: watch::Receiver<StateDigests>,
 }
 
@@ -78,7 +79,8 @@ impl RaftNode {
         let (started_sender, started) = std::sync::mpsc::sync_channel(1);
         // Cores that are not serving yet cannot expose a stale state, so other nodes need not wait.
         let published = watch::Sender::new(u64::MAX);
-        let node = Self { requests, snapshots, status, published, digests };
+        let node =
+            Self { requests, snapshots, status, published, applied: watch::Sender::default(), digests };
         let this = node.clone();
         let thread = thread::Builder::new().name("metadata".into()).spawn(move || {
             let run = async move {
@@ -116,6 +118,12 @@ impl RaftNode {
         let (sender, response) = oneshot::channel();
         self.requests.send(request(sender)).await.ok()?;
         response.await.ok()
+    }
+
+    /// The position of the last applied entry. It is published after the state at that position.
+    #[must_use]
+    pub fn applied(&self) -> RaftPosition {
+        *self.applied.borrow()
     }
 
     /// The digests of this node's state, for comparison with those of the other nodes.

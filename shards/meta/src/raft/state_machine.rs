@@ -18,7 +18,7 @@ use openraft::{
 };
 use serde::{Deserialize, Serialize};
 use stria_control::{StateDigest, StateDigests};
-use stria_placement::NodeId;
+use stria_placement::{NodeId, RaftPosition};
 use tokio::sync::{oneshot, watch};
 
 use super::{
@@ -35,7 +35,7 @@ use crate::{
 
 type StorageResult<T> = Result<T, StorageError<NodeId>>;
 
-const APPLIED_KEY: &str = "applied";
+pub(super) const APPLIED_KEY: &str = "applied";
 /// Every node computes a digest at log indexes that are multiples of this, however it batches
 /// entries.
 const CHECKPOINT_ENTRIES: u64 = 64;
@@ -43,8 +43,8 @@ const CHECKPOINT_ENTRIES: u64 = 64;
 /// The last applied log id, and the Raft membership at that point.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct AppliedPosition {
-    last: Option<LogId<NodeId>>,
-    members: StoredMembership<NodeId, ()>,
+    pub last: Option<LogId<NodeId>>,
+    pub members: StoredMembership<NodeId, ()>,
 }
 
 /// openraft's state machine, backed by the metadata store. Clones share their state.
@@ -100,6 +100,11 @@ impl StateMachine {
         transaction.writes.push(self.0.dedup.borrow().record());
         store.commit(&transaction)?;
         store.database().verify()
+    }
+
+    /// The position of the last applied entry.
+    pub fn applied(&self) -> RaftPosition {
+        self.0.applied.borrow().last.map(super::reset::position_of).unwrap_or_default()
     }
 
     /// This node's view of the other nodes' leases.

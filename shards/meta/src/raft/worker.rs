@@ -116,6 +116,7 @@ impl<T: Transport + Sync> RaftWorker<T> {
                 .await;
         let raft = raft.map_err(|error| MetaStoreError::Raft(error.to_string()))?;
         status.send_modify(|status| status.is_recovering = !recovery.is_done());
+        node.applied.send_replace(machine.applied());
         let is_transferring = Cell::new(false);
         Ok(Rc::new(Self { raft, log, machine, recovery, transport, proposer, node, status, is_transferring }))
     }
@@ -153,6 +154,7 @@ impl<T: Transport + Sync> RaftWorker<T> {
 
     /// Publishes the state of Raft. Returns `false` if it has failed.
     fn publish_status(&self) -> bool {
+        self.node.applied.send_replace(self.machine.applied());
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
         let has_quorum = metrics.millis_since_quorum_ack.is_none_or(|ms| ms <= ELECTION_MS.1);

@@ -119,6 +119,7 @@ impl<E: Env> DataPlane<E> {
                 self.pins.renew_pins_on_peers();
             }
             self.strays.start_next(now);
+            self.recovery.accept_incomplete_survivors();
             if should_probe {
                 self.tails.check_blocked_peering();
             }

@@ -15,6 +15,7 @@
 mod backfill;
 mod source;
 mod stray;
+mod survivor;
 mod tail;
 
 use std::{

@@ -5,6 +5,8 @@
 //! supervisor and the data plane are the shipped code.
 
 pub(crate) mod clients;
+#[cfg(test)]
+mod disaster_tests;
 mod faults;
 mod invariants;
 mod rows;

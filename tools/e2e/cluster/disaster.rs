@@ -1,0 +1,94 @@
+//! `stria cluster recover`, after nodes were lost together with a quorum.
+
+use std::process::Command;
+
+use stria_admin::{client, cluster::ObjectPlacement};
+
+use crate::{
+    cluster::replication::{Nodes, cluster, node},
+    support::{client::*, drives::DriveServer, server::refused_with},
+};
+
+const KEYS: u64 = 32;
+
+fn acting_set(server: &DriveServer, key: u64) -> Vec<u16> {
+    let page = client::call(server.admin(), "GET", &format!("/cluster/placement?bucket=kept&key={key}"));
+    serde_json::from_str::<ObjectPlacement>(&page.expect("a page")).expect("JSON").acting
+}
+
+#[test]
+fn objects_with_a_surviving_replica_are_readable_after_recovery() {
+    let mut server = DriveServer::start(5, &["--pg-count=16", "--bucket-pgs=16"]);
+    server.send(&put("/kept", "")).expect(200);
+    for key in 0..KEYS {
+        server.send(&put(&format!("/kept/{key}"), body(100, key))).expect(200);
+    }
+    server.wait_for_status("settled replicas", |status| {
+        status.nodes.iter().all(|node| node.lag_records == Some(0))
+    });
+    let expect_objects = |server: &DriveServer, survives: &dyn Fn(u64) -> bool| {
+        for key in 0..KEYS {
+            let response = server.send(&get(&format!("/kept/{key}")));
+            if survives(key) {
+                response.expect(200).expect_body(&body(100, key));
+            } else {
+                assert!(response.status == 404 || response.body == body(100, key));
+            }
+        }
+    };
+
+    // Two of five voters are lost, and with them the quorum of some PGs.
+    server.destroy(&[0, 1]);
+    let recovered = server.run(&["cluster", "recover", "--lost=1,257", "--accept-loss"]).expect("recovered");
+    assert!(recovered.contains("may lose their latest writes") && recovered.contains("kept"), "{recovered}");
+    server.wait_for_status("three voters", |status| status.voters.len() == 3 && status.pgs_frozen > 0);
+    expect_objects(&server, &|_| true);
+
+    // Two of the three remaining voters are lost.
+    let on_last_drive: Vec<bool> = (0..KEYS).map(|key| acting_set(&server, key).contains(&1025)).collect();
+    server.destroy(&[2, 3]);
+    server.stop();
+    let drives = server.drive_flags();
+    let recover = |flags: &[&str]| {
+        server.run(
+            &[&["cluster", "recover"], flags, &Vec::from_iter(drives.iter().map(String::as_str))].concat(),
+        )
+    };
+    assert!(recover(&[]).expect("a plan").contains("--lost 513,769 --accept-loss"));
+    assert!(
+        recover(&["--lost=513", "--accept-loss"]).expect_err("refused").contains("node 769 does not respond")
+    );
+    recover(&["--lost=513,769", "--accept-loss"]).expect("recovered");
+    server.restart();
+    expect_objects(&server, &|key| on_last_drive[key as usize]);
+    server.send(&put("/kept/new", "written afterwards")).expect(200);
+    server.run(&["cluster", "recover", "--resume"]).expect("resumed");
+    server.wait_for_status("no frozen PG", |status| status.pgs_frozen == 0);
+}
+
+#[test]
+fn survivors_follow_a_reset_of_the_voters_and_lost_nodes_cannot_return() {
+    let nodes = Nodes::new();
+    let [one, two, three] = nodes.start_three();
+    put("/kept", "").send_to(one.ports.s3).expect(200);
+    put("/kept/key", "settled").send_to(one.ports.s3).expect(200);
+    let four = nodes.start(4);
+    wait_for("the fourth node", || (node(4, &one)["is_up"] == true).then_some(()));
+    // A change that the fourth node has applied is in the first node's log too.
+    assert!(cluster(&one, &["pause"]).contains("paused"));
+    let (data, lost_data) = (one.data().to_owned(), two.data().to_owned());
+    drop((two, three, one));
+
+    let mut recover = Command::new(env!("CARGO_BIN_EXE_stria"));
+    recover
+        .args(["cluster", "recover", "--lost=2,3", "--accept-loss", "--data"])
+        .arg(&data)
+        .args(nodes.flags(1));
+    let ended = recover.output().expect("it runs");
+    assert!(ended.status.success(), "{}", String::from_utf8_lossy(&ended.stderr));
+    let _one = nodes.start(1);
+    let read = || Some(get("/kept/key").send_to(four.ports.s3)).filter(|response| response.status != 503);
+    wait_for("recovery", read).expect(200).expect_body(b"settled");
+    let output = refused_with(&lost_data, &nodes.flags(2));
+    assert!(output.contains("recovered without this node") || output.contains("was removed"), "{output}");
+}
