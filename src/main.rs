@@ -54,6 +54,7 @@ fn run(matches: &ArgMatches) -> ExitCode {
         Some(("backup", flags)) => return exit(configured(flags).and_then(|config| backup(&config, flags))),
         Some(("scrub", flags)) => configured(flags).and_then(|config| scrub(&config, flags)),
         Some(("cluster", flags)) => match flags.subcommand() {
+            Some((verb @ ("set" | "ok-to-stop" | "plan" | "upgrade"), flags)) => operate_cluster(verb, flags),
             Some(("status", flags)) => configured(flags).and_then(|config| cluster_status(&config, flags)),
             Some(("pg", flags)) => configured(flags).and_then(|config| cluster_pg(&config, flags)),
             Some(("locks", flags)) => configured(flags).and_then(|config| cluster_locks(&config, flags)),
@@ -315,6 +316,27 @@ fn cluster_locks(config: &Config, flags: &ArgMatches) -> Result<(), String> {
 
 fn cluster_token(config: &Config, flags: &ArgMatches) -> Result<(), String> {
     show_response(&order(config, "POST", "/cluster/token")?, flags, cli::cluster::render_token)
+}
+
+/// Runs `stria cluster set`, `ok-to-stop`, `plan` or `upgrade`.
+fn operate_cluster(group: &str, flags: &ArgMatches) -> Result<(), String> {
+    use cli::cluster_operations::{render_plan, render_upgrade, route};
+    let (verb, flags) = flags.subcommand().unwrap_or((group, flags));
+    let config = configured(flags)?;
+    let text = match (group, verb) {
+        ("plan", _) => {
+            let page = read_page(&config, &format!("/cluster/plan/{}", route(verb, flags)))?;
+            return show_response(&page, flags, render_plan);
+        }
+        ("upgrade", "status") => {
+            return show_response(&read_page(&config, "/cluster/upgrade")?, flags, render_upgrade);
+        }
+        ("upgrade", _) => order(&config, "POST", &format!("/cluster/upgrade/{verb}"))?,
+        ("set", _) => order(&config, "POST", &format!("/cluster/{}", route(verb, flags)))?,
+        _ => read_page(&config, &format!("/cluster/{}", route(verb, flags)))?,
+    };
+    show(text.trim_end());
+    Ok(())
 }
 
 /// Prints a JSON response of the admin port: pretty-printed with `--json`, or else through

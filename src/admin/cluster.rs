@@ -8,12 +8,18 @@ mod handle;
 mod membership;
 mod pg;
 pub mod recover;
+mod plan;
+mod settings;
 pub(crate) mod status;
+mod upgrade;
 
 use hyper::{Method, Request, StatusCode};
 use serde::Serialize;
 use serde_json::json;
-use stria_admin::cluster::{ClusterHealth, ClusterStatus, NodeStatus, ObjectPlacement};
+use stria_admin::{
+    cluster::{ClusterHealth, ClusterStatus, NodeStatus, ObjectPlacement},
+    operations::ClusterSettings,
+};
 use stria_base::{date::parse_basic, ids::pg_of};
 use stria_http::Query;
 use stria_meta::Snapshot;
@@ -21,14 +27,14 @@ use stria_peer::limiter::EvictionExemption;
 use stria_placement::{MapChange, NodeId, NodeState};
 use stria_sigv4::Verified;
 
-pub use self::{handle::ClusterHandle, status::cluster_status};
+pub use self::{handle::ClusterHandle, status::cluster_status, upgrade::UpgradeHold};
 use super::{TEXT, access::UNSIGNED};
 
 /// The prefix of all routes in this module.
 pub const PATH: &str = "/cluster/";
 
-const UNKNOWN_PAGE: &str = "unknown route; available under /cluster: /status, /health, /leader, /membership, /nodes, /nodes/N, /pgs/ID, /placement?bucket=NAME&key=KEY, /maintenance, /rebalance/status, /metrics, /metrics/nodes/N, /metrics/replication, /metrics/storage, /locks";
-const UNKNOWN_COMMAND: &str = "unknown command; available under /cluster: POST /join, /leave?node=N, /nodes/N/drain, /nodes/N/activate, /nodes/N/out, /nodes/N/decommission, /maintenance/enable, /maintenance/disable, /rebalance, /rebalance/cancel, and DELETE /nodes/N";
+const UNKNOWN_PAGE: &str = "unknown route; available under /cluster: /status, /health, /leader, /membership, /nodes, /nodes/N, /pgs/ID, /placement?bucket=NAME&key=KEY, /maintenance, /rebalance/status, /metrics, /metrics/nodes/N, /metrics/replication, /metrics/storage, /locks, /settings, /upgrade, /ok-to-stop?target=HOST, /plan/add-node, /plan/remove-node?node=N, /plan/settings/NAME?value=VALUE";
+const UNKNOWN_COMMAND: &str = "unknown command; available under /cluster: POST /join, /leave?node=N, /nodes/N/drain, /nodes/N/activate, /nodes/N/out, /nodes/N/decommission, /maintenance/enable, /maintenance/disable, /rebalance, /rebalance/cancel, /settings/NAME?value=VALUE, /upgrade/hold, /upgrade/finalize, and DELETE /nodes/N";
 
 /// The status, content type and body of a response.
 pub type AdminResponse = (StatusCode, &'static str, String);
@@ -72,18 +78,24 @@ pub async fn handle<B>(
         return recover::handle(request, cluster, signed).await;
     }
     let (route, query) = (request.uri().path().strip_prefix(PATH).unwrap_or_default(), request.uri().query());
+    let parameters = Query::new(query.unwrap_or_default().as_bytes());
     if matches!(*request.method(), Method::GET | Method::HEAD) {
-        if let Some(id) = route.strip_prefix("pgs/") {
-            return pg::pg_page(cluster, id).await;
-        }
-        if route == "membership" {
-            return membership::membership_page(cluster).await;
-        }
-        if route == "placement" {
-            return placement(&cluster.state(), Query::new(query.unwrap_or_default().as_bytes()));
-        }
-        return status_page(&cluster_status(cluster), route)
-            .unwrap_or_else(|| text_response(StatusCode::NOT_FOUND, UNKNOWN_PAGE));
+        return page(cluster, route, parameters).await;
+    }
+    if request.method() == Method::POST && (route.starts_with("settings/") || route.starts_with("upgrade/")) {
+        let Some(signed) = signed else { return (StatusCode::FORBIDDEN, TEXT, UNSIGNED.to_owned()) };
+        let signature = String::from_utf8_lossy(&signed.seed_signature).into_owned();
+        return match route.strip_prefix("settings/") {
+            Some(name) => {
+                execute_checked(
+                    cluster,
+                    signature,
+                    settings::check(&cluster.state().cluster, name, parameters),
+                )
+                .await
+            }
+            None => upgrade::command(cluster, route, signature).await,
+        };
     }
     let wants_token = request.method() == Method::POST && ["token", "join"].contains(&route);
     let change = parse_command(request.method(), route, query);
@@ -99,10 +111,45 @@ pub async fn handle<B>(
             Err(error) => text_response(StatusCode::CONFLICT, error),
         };
     };
-    match cluster.execute(signature, change).await {
-        Ok(description) => text_response(StatusCode::ACCEPTED, description),
-        Err(error) => text_response(StatusCode::CONFLICT, error),
+    execute_checked(cluster, signature, Ok(change)).await
+}
+
+async fn page(cluster: &ClusterHandle, route: &str, query: Query<'_>) -> AdminResponse {
+    match route.split_once('/').unwrap_or((route, "")) {
+        ("pgs", id) => pg::pg_page(cluster, id).await,
+        ("plan", change) => plan::plan_page(cluster, change, query),
+        ("membership", "") => membership::membership_page(cluster).await,
+        ("placement", "") => placement(&cluster.state(), query),
+        ("ok-to-stop", "") => plan::ok_to_stop(cluster, query),
+        ("settings", "") => json_response(StatusCode::OK, &ClusterSettings::from(&*cluster.state().cluster)),
+        ("upgrade", "") => json_response(StatusCode::OK, &upgrade::status(cluster)),
+        _ => status_page(&cluster_status(cluster), route)
+            .unwrap_or_else(|| text_response(StatusCode::NOT_FOUND, UNKNOWN_PAGE)),
     }
+}
+
+/// Executes a command that has passed its checks, or else sends the response of the failed check.
+/// The signature is consumed in both cases, so that the request cannot be replayed later.
+async fn execute_checked(
+    cluster: &ClusterHandle,
+    signature: String,
+    checked: Result<MapChange, AdminResponse>,
+) -> AdminResponse {
+    match checked {
+        Ok(change) => match cluster.execute(signature, change).await {
+            Ok(description) => text_response(StatusCode::ACCEPTED, description),
+            Err(error) => text_response(StatusCode::CONFLICT, error),
+        },
+        Err(response) => {
+            let _ = cluster.consume_signature(signature).await;
+            response
+        }
+    }
+}
+
+/// Returns a decoded query parameter, or an empty text if it is missing or malformed.
+fn parameter(query: Query<'_>, name: &str) -> String {
+    String::from_utf8_lossy(&query.get(name).ok().flatten().unwrap_or_default()).into_owned()
 }
 
 fn join_token(signed: &Verified, cluster: &ClusterHandle, is_local: bool) -> AdminResponse {

@@ -8,7 +8,7 @@ use stria_admin::cluster::{
 };
 use stria_placement::{DEFAULT_WEIGHT, REPLICATION_FACTOR};
 
-use crate::cli::table::Table;
+use crate::cli::{cluster_operations::render_redundancy, table::Table};
 
 /// Maximum number of unavailable PGs and buckets that are listed in text output.
 const LISTED_MAX: usize = 16;
@@ -16,7 +16,15 @@ const LISTED_MAX: usize = 16;
 /// Renders the output of `stria cluster status`.
 #[must_use]
 pub fn render_status(status: &ClusterStatus) -> String {
-    format!("{}\n{}{}", summary_line(status), warnings(status), node_table(&status.nodes))
+    let redundancy =
+        status.settings.as_ref().map(|settings| render_redundancy(settings, &status.failures_tolerated));
+    format!(
+        "{}\n{}{}{}",
+        summary_line(status),
+        redundancy.unwrap_or_default(),
+        warnings(status),
+        node_table(&status.nodes)
+    )
 }
 
 fn summary_line(status: &ClusterStatus) -> String {
@@ -120,11 +128,12 @@ fn node_table(nodes: &[NodeStatus]) -> String {
         "backfilling",
         "used bytes",
         "flush ms",
-        "zone",
+        "location",
         "weight",
     ];
-    // Omit the last two columns unless zones or weights are configured.
-    let uses_defaults = nodes.iter().all(|node| node.zone.is_empty() && node.weight == DEFAULT_WEIGHT);
+    // Omit the last two columns unless locations or weights are configured.
+    let uses_defaults =
+        nodes.iter().all(|node| location_label(node).is_empty() && node.weight == DEFAULT_WEIGHT);
     let columns = if uses_defaults { COLUMNS.len() - 2 } else { COLUMNS.len() };
     let mut table = Table::new("nodes", &COLUMNS[..columns]);
     for node in nodes {
@@ -139,12 +148,24 @@ fn node_table(nodes: &[NodeStatus]) -> String {
             json!(node.pgs_backfilling),
             json!(node.used_bytes),
             json!(node.flush_ms),
-            json!(node.zone),
+            json!(location_label(node)),
             json!(node.weight),
         ];
         table.push(row[..columns].to_vec());
     }
     table.to_text()
+}
+
+fn location_label(node: &NodeStatus) -> String {
+    let location = &node.location;
+    let levels = [
+        ("region", &location.region),
+        ("zone", &node.zone),
+        ("rack", &location.rack),
+        ("host", &location.host),
+    ];
+    let named = levels.iter().filter(|(_, name)| !name.is_empty());
+    named.map(|(level, name)| format!("{level}={name}")).collect::<Vec<_>>().join(",")
 }
 
 fn state_label(node: &NodeStatus) -> String {
@@ -267,6 +288,7 @@ mod tests {
         let stats = [(NodeId(1), of(812, true)), (NodeId(3), of(60_000, false))].into();
         expect![[r#"
             2 of 3 nodes are up; node 3 is the leader; 60 PGs, 20 UNAVAILABLE, 60 degraded; 60 replicas missing
+            storage: 3 replicas, spread over nodes
             warning: 1 of the nodes are full; new objects are rejected with 507
             hint: delete objects or add a node
             warning: some PGs are unavailable

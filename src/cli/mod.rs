@@ -6,6 +6,7 @@
 pub mod backup;
 pub mod bench;
 pub mod cluster;
+pub mod cluster_operations;
 pub mod devices;
 pub mod drive;
 pub mod fsck;
@@ -175,6 +176,7 @@ fn cluster() -> Command {
         .subcommand(of_node("drain", drain))
         .subcommand(of_node("activate", "Return a drained node to service, or cancel its removal"))
         .subcommand(of_node("remove-node", remove))
+        .subcommands(cluster_operations::commands())
         .subcommand(
             with_server_options(Command::new("locks").about("List the holders and waiters of client locks"))
                 .arg(switch("json", "Print JSON")),

@@ -6,6 +6,7 @@ use std::{collections::BTreeSet, net::SocketAddr, path::PathBuf};
 
 use stria_base::Secret;
 use stria_datadir::SECRET_FILE;
+use stria_meta::raft::RaftTuning;
 use stria_peer::{Discovery, token::JoinToken};
 use stria_placement::{Location, NodeId};
 
@@ -61,6 +62,10 @@ pub struct ClusterConfig {
     pub bootstraps: bool,
     /// Maximum backfill rate into this node during rebalancing, in bytes per second.
     pub rebalance_bytes_per_s: u64,
+    /// The timing and batching of Raft.
+    pub raft: RaftTuning,
+    /// The suspicion level at which this node, as the Raft leader, marks another node down.
+    pub phi_threshold: u8,
     /// The cluster secret; `None` while this node has only a join token.
     pub secret: Option<Secret>,
     /// The file from which the secret was read; `None` if it was passed directly.
@@ -142,10 +147,21 @@ pub(super) fn read(read: &Reader<'_>, sync: Sync) -> Result<Option<ClusterConfig
         weight: read.count("weight")? as u16,
         bootstraps,
         rebalance_bytes_per_s: read.size("rebalance-rate")?.expect("it has a default"),
+        raft: raft(read)?,
+        phi_threshold: read.count("phi-threshold")? as u8,
         secret,
         secret_file,
         token,
     }))
+}
+
+fn raft(read: &Reader<'_>) -> Result<RaftTuning, ConfigError> {
+    let (heartbeat_ms, election_ms) = (read.count("raft-heartbeat-ms")?, read.count("raft-election-ms")?);
+    if election_ms < 3 * heartbeat_ms {
+        let why = "one late Raft heartbeat would cause an election\nhint: set --raft-election-ms to at least three times --raft-heartbeat-ms";
+        return Err(ConfigError::Cluster(why));
+    }
+    Ok(RaftTuning { heartbeat_ms, election_ms, batch_entries: read.count("raft-batch")? })
 }
 
 /// Reads the zone and the rest of the location.

@@ -378,9 +378,9 @@ pub const OPTIONS: &[OptionRow] = &[
     row(
         "bucket-pgs",
         "N",
-        Kind::Count { min: 0, max: 64 },
+        Kind::Count { min: 0, max: 256 },
         "0",
-        "Number of PGs that a new bucket is spread over; a power of two, or 0 to derive it from the number of cores",
+        "Number of PGs that a new bucket is spread over; a power of two, or 0 to derive it from the number of cores of the server or of its cluster",
     ),
     OptionRow {
         alias: "NODE_ID",
@@ -407,7 +407,7 @@ pub const OPTIONS: &[OptionRow] = &[
         "SIZE",
         Kind::Size { min: MIB, max: 1 << 40 },
         "200M",
-        "Maximum bytes per second that this node receives when rebalancing moves PGs to it",
+        "Maximum bytes per second that this node receives when rebalancing moves PGs to it, unless the cluster has a rate of its own",
     ),
     row(
         "bootstrap",
@@ -438,6 +438,28 @@ pub const OPTIONS: &[OptionRow] = &[
         "100",
         "Share of the data that this node stores, relative to the other nodes; applies to clusters of more than three nodes",
     ),
+    row(
+        "phi-threshold",
+        "N",
+        Kind::Count { min: 1, max: 16 },
+        "8",
+        "Suspicion level at which a silent node is marked down, after 2 to 10 seconds; a higher one tolerates more jitter",
+    ),
+    row(
+        "raft-heartbeat-ms",
+        "N",
+        Kind::Count { min: 50, max: 500 },
+        "250",
+        "Milliseconds between the Raft leader's heartbeats; must exceed a round trip and a sync of the metadata",
+    ),
+    row(
+        "raft-election-ms",
+        "N",
+        Kind::Count { min: 300, max: 1_500 },
+        "800",
+        "Shortest Raft election timeout in milliseconds; the longest is twice as long. Use the same on all nodes",
+    ),
+    row("raft-batch", "N", Kind::Count { min: 1, max: 16 }, "16", "Maximum Raft log entries per message"),
     row("node-listen", "ADDR", Kind::Address, "127.0.0.1:7000", "Address for connections from other nodes"),
     row(
         "cluster-secret-file",

@@ -88,8 +88,8 @@ pub struct Shared {
     pub ssec_over_http: bool,
     /// Number of placement groups of the store.
     pub pg_count: u16,
-    /// Number of placement groups over which a new bucket spreads.
-    pub bucket_pgs: u16,
+    /// The configured number of PGs of a new bucket; `None` derives it from the number of cores.
+    pub bucket_pgs: Option<u16>,
     /// Number of open connections on all cores. It is updated only when a connection opens or
     /// closes.
     pub connections: AtomicU32,

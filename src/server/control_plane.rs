@@ -18,6 +18,7 @@ use stria_s3::config::settings::compile;
 
 use super::ServeError;
 use crate::{
+    admin::cluster::UpgradeHold,
     config::Config,
     identity::{StaticIdentities, keyring::Keyring, owner_ids},
     server::cluster::{
@@ -104,6 +105,7 @@ pub(super) fn start(
             let resources = NodeResources {
                 meta,
                 meta_path: directory.meta_path()?,
+                upgrade_hold: UpgradeHold::load(directory.path())?,
                 listener,
                 data_cores: cores,
                 bundle,

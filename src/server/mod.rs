@@ -101,6 +101,7 @@ pub fn serve(mut config: Config, print: &mut dyn FnMut(&str)) -> Result<(), Serv
     let (links_in, links_out) = (0..config.cores).map(|_| inbox(LINKS_CAPACITY)).unzip();
     let bundle = cluster::join::read_bundle(&directory, record.pg_count, keyring.ids(), &credentials)?;
     let consensus = control_plane::start(&config, (&directory, meta), node.zip(links), links_in, bundle)?;
+    cluster::upgrade::prepare_store(&directory, &mut record, &consensus.snapshots().borrow().cluster)?;
     identities
         .join(&control_plane::first_account(&consensus, &identities.operator().principal.canonical_id)?);
     machine::limit_connections(&mut config, volumes.len());
@@ -412,7 +413,7 @@ fn shared(
         refuses_v2: !config.presigned_v2,
         ssec_over_http: config.ssec_over_http,
         pg_count,
-        bucket_pgs: bucket_pgs(config, pg_count),
+        bucket_pgs: config.bucket_pgs,
         connections: AtomicU32::new(0),
         cores_with_pending_bodies: AtomicU32::new(0),
         is_needed_by_siblings: false.into(),
@@ -428,14 +429,6 @@ fn shared(
         last_health_check_ms: AtomicU64::new(0),
         lease,
     }
-}
-
-/// Number of placement groups over which a new bucket spreads, never above the store's. By default
-/// it is the smallest power of two that is at least four times the number of cores, between 8 and
-/// 64.
-fn bucket_pgs(config: &Config, pg_count: u16) -> u16 {
-    let wanted = config.bucket_pgs.unwrap_or_else(|| (config.cores * 4).next_power_of_two().clamp(8, 64));
-    wanted.min(pg_count)
 }
 
 /// The threads of the cores while they start, and the channels to them.

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, path::Path};
 
 use stria_base::{CoreId, VolumeId};
 use stria_datadir::{
-    DataDir, DataDirError, DeviceReader, STORE_FORMAT, StoreRecord, VolumeRecord, devices,
+    DataDir, DataDirError, DeviceReader, STORE_FORMAT_INITIAL, StoreRecord, VolumeRecord, devices,
     volumes::{OpenError, VolumePath},
 };
 use stria_store::{Geometry, StoreError};
@@ -105,7 +105,7 @@ pub(super) fn store_record(
             record
         }
         None => StoreRecord {
-            format: STORE_FORMAT,
+            format: STORE_FORMAT_INITIAL,
             uuid: node
                 .map_or_else(|| format!("{:032x}", stria_datadir::random_uuid()), |node| node.store.clone()),
             pg_count: config.pg_count,

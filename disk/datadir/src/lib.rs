@@ -20,6 +20,7 @@
 pub mod devices;
 mod error;
 mod reader;
+pub mod upgrade;
 pub mod volumes;
 
 use std::{
@@ -51,8 +52,11 @@ const RESERVE_FILE: &str = "reserve";
 const RESERVE_BYTES: usize = 64 << 10;
 /// Prefix of the lock file line that holds the admin address.
 const ADMIN: &str = "admin ";
-/// The newest format of store.json that this release can read.
-pub const STORE_FORMAT: u32 = 1;
+/// The newest format of store.json that this release can read. Format 2 has the same fields as
+/// format 1. It marks a cluster node that may hold data of protocol version 11.
+pub const STORE_FORMAT: u32 = 2;
+/// The format of a new store. It is raised only when the store needs a newer one.
+pub const STORE_FORMAT_INITIAL: u32 = 1;
 
 /// The content of store.json.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -362,33 +366,37 @@ impl DataDir {
         }
     }
 
-    /// Replaces a file atomically and durably, with mode 0600. A crash leaves either the old or the
-    /// new content.
     fn replace(&self, name: &str, bytes: &[u8]) -> Result<(), DataDirError> {
-        let (path, temporary) = (self.path.join(name), self.path.join(format!("{name}.new")));
-        let write = || -> io::Result<()> {
-            let mut file =
-                OpenOptions::new().create(true).write(true).truncate(true).mode(0o600).open(&temporary)?;
-            file.write_all(bytes)?;
-            file.sync_all()?;
-            fs::rename(&temporary, &path)?;
-            File::open(&self.path)?.sync_all()
-        };
-        let reserve = self.path.join(RESERVE_FILE);
-        let written = match write() {
-            Err(error) if error.kind() == io::ErrorKind::StorageFull && fs::remove_file(&reserve).is_ok() => {
-                write()
-            }
-            written => written,
-        };
-        if !reserve.metadata().is_ok_and(|found| found.len() > 0) {
-            // Recreate the ballast. On a full file system it reuses the space of the file that was
-            // just replaced.
-            let file = OpenOptions::new().create(true).write(true).truncate(true).mode(0o600).open(&reserve);
-            let _ = file.and_then(|mut file| file.write_all(&[0; RESERVE_BYTES]));
-        }
-        written.map_err(failed("write", &path))
+        replace_file(&self.path, name, bytes)
     }
+}
+
+/// Replaces a file atomically and durably, with mode 0600. A crash leaves either the old or the
+/// new content.
+fn replace_file(directory: &Path, name: &str, bytes: &[u8]) -> Result<(), DataDirError> {
+    let (path, temporary) = (directory.join(name), directory.join(format!("{name}.new")));
+    let write = || -> io::Result<()> {
+        let mut file =
+            OpenOptions::new().create(true).write(true).truncate(true).mode(0o600).open(&temporary)?;
+        file.write_all(bytes)?;
+        file.sync_all()?;
+        fs::rename(&temporary, &path)?;
+        File::open(directory)?.sync_all()
+    };
+    let reserve = directory.join(RESERVE_FILE);
+    let written = match write() {
+        Err(error) if error.kind() == io::ErrorKind::StorageFull && fs::remove_file(&reserve).is_ok() => {
+            write()
+        }
+        written => written,
+    };
+    if !reserve.metadata().is_ok_and(|found| found.len() > 0) {
+        // Recreate the ballast. On a full file system it reuses the space of the file that was
+        // just replaced.
+        let file = OpenOptions::new().create(true).write(true).truncate(true).mode(0o600).open(&reserve);
+        let _ = file.and_then(|mut file| file.write_all(&[0; RESERVE_BYTES]));
+    }
+    written.map_err(failed("write", &path))
 }
 
 /// Reads a file; `None` when there is none.
@@ -536,9 +544,9 @@ mod tests {
     fn a_newer_store_is_refused() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let held = DataDir::hold(directory.path()).expect("the directory is unlocked");
-        fs::write(directory.path().join("store.json"), "{\"format\": 2, \"surprise\": true}")
+        fs::write(directory.path().join("store.json"), "{\"format\": 3, \"surprise\": true}")
             .expect("writes");
-        assert!(matches!(held.store(), Err(DataDirError::NewerFormat { found: 2, .. })));
+        assert!(matches!(held.store(), Err(DataDirError::NewerFormat { found: 3, .. })));
     }
 
     #[test]

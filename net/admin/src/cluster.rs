@@ -6,7 +6,9 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use stria_placement::NodeState;
+use stria_placement::{Location, NodeState};
+
+use crate::operations::{ClusterSettings, FailuresTolerated};
 
 /// The state of the cluster as one node sees it. Response of `GET /cluster/status`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -44,6 +46,11 @@ pub struct ClusterStatus {
     pub unavailable_buckets: Vec<String>,
     /// All nodes that have not been removed.
     pub nodes: Vec<NodeStatus>,
+    /// The storage settings; `None` in the response of a release that has none.
+    pub settings: Option<ClusterSettings>,
+    /// The further failures that the cluster survives now.
+    #[serde(default)]
+    pub failures_tolerated: Vec<FailuresTolerated>,
 }
 
 impl ClusterStatus {
@@ -90,8 +97,11 @@ pub struct NodeStatus {
     pub cores: u16,
     /// Number of times that the node has started.
     pub incarnation: u64,
-    /// The node's failure domain; empty if none is configured.
+    /// The node's zone; empty if none is configured.
     pub zone: String,
+    /// The node's region, rack and host.
+    #[serde(default)]
+    pub location: Location,
     /// The node's share of the data, relative to the weights of the other nodes.
     pub weight: u16,
     /// Number of PGs of which the node holds a replica.
@@ -165,6 +175,9 @@ pub struct ClusterHealth {
     pub pgs_degraded: u64,
     /// Number of PGs that cannot serve requests.
     pub pgs_unavailable: usize,
+    /// The further failures that the cluster survives now.
+    #[serde(default)]
+    pub failures_tolerated: Vec<FailuresTolerated>,
 }
 
 impl From<&ClusterStatus> for ClusterHealth {
@@ -177,6 +190,7 @@ impl From<&ClusterStatus> for ClusterHealth {
             nodes_full: status.count_nodes(|node| node.is_full),
             pgs_degraded: status.pgs_degraded,
             pgs_unavailable: status.pgs_unavailable,
+            failures_tolerated: status.failures_tolerated.clone(),
         }
     }
 }

@@ -3,6 +3,7 @@
 pub mod client;
 pub mod cluster;
 pub mod drives;
+pub mod operations;
 pub mod recovery;
 
 /// The header that a request needs to start a scrub, a backup or a profile, or to read key names. A

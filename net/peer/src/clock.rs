@@ -15,7 +15,7 @@ use stria_control::{
     MonoTime, Peers,
     clock::{ClockOffset, TOLERANCE_MS, majority_clock, node_clocks},
 };
-use stria_placement::NodeId;
+use stria_placement::{ClusterMap, NodeId};
 
 const UNKNOWN: i64 = i64::MIN;
 /// The cluster time as a [`ClockOffset`], or [`UNKNOWN`].
@@ -57,10 +57,10 @@ pub fn is_wrong() -> bool {
 }
 
 /// Updates the cluster time from the latest heartbeats. Returns whether it is known.
-pub fn update(local: NodeId, peers: &Peers, voters: &BTreeSet<NodeId>) -> bool {
+pub fn update(local: NodeId, peers: &Peers, voters: &BTreeSet<NodeId>, map: &ClusterMap) -> bool {
     let clocks = node_clocks(peers, local, local_ms(), mono_now());
     let of_running_node = || peers.values().find_map(|peer| peer.cluster_time);
-    let time = majority_clock(&clocks, voters).or_else(cluster_offset).or_else(of_running_node);
+    let time = majority_clock(&clocks, voters, map).or_else(cluster_offset).or_else(of_running_node);
     time.inspect(|offset| CLUSTER_TIME.store(offset.0, Relaxed)).is_some()
 }
 

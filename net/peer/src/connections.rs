@@ -199,6 +199,15 @@ async fn call(
     receiver.await.map_err(|_| TransportError::NoResponse)
 }
 
+/// Sends a heartbeat. Returns `None` if no valid response arrives in time.
+async fn exchange_heartbeats(
+    requests: &mpsc::Sender<QueuedRequest>,
+    request: &Heartbeat,
+) -> Option<Heartbeat> {
+    let response = timeout(HEARTBEAT_TIMEOUT, call(requests, MessageKind::Heartbeat, to_json(request))).await;
+    serde_json::from_slice(&response.ok()?.ok()?).ok()
+}
+
 /// Keeps one connection task running for each known address. Never returns.
 pub(crate) async fn maintain_connections<N: LocalNode>(endpoint: Rc<Endpoint<N>>) {
     let mut tasks: BTreeMap<String, JoinHandle<()>> = BTreeMap::new();
@@ -254,6 +263,9 @@ async fn maintain_connection<N: LocalNode>(address: String, endpoint: Rc<Endpoin
         // Warn, because this is the only sign that the two nodes serve different sets of objects.
         if matches!(error, PeerError::DifferentCluster(_)) && !std::mem::replace(&mut has_warned, true) {
             tracing::warn!(%address, %error, "peer is not part of this cluster and serves other data; remove it from the load balancer");
+        }
+        if matches!(error, PeerError::IncompatibleRelease) && !std::mem::replace(&mut has_warned, true) {
+            tracing::warn!(%address, %error, "rejected a peer");
         }
         connections.0.send_modify(|table| {
             drop(table.peer_table.connection_errors.insert(address.clone(), error.to_string()))
@@ -342,6 +354,7 @@ impl OutboundConnection {
                 );
             });
         };
+        let (mut nodes, mut nodes_revision) = (self.peer.nodes.clone(), self.peer.nodes_revision);
         record(self.peer, self.dialed_at);
         let (mut reader, mut writer) = split(self.stream);
         let pending = RefCell::new(BTreeMap::new());
@@ -366,18 +379,17 @@ impl OutboundConnection {
         let send_heartbeats = async {
             loop {
                 sleep(HEARTBEAT_INTERVAL).await;
-                let (request, sent_at) = (to_json(&endpoint.heartbeat()), mono_now());
-                let Ok(Ok(response)) =
-                    timeout(HEARTBEAT_TIMEOUT, call(&requests, MessageKind::Heartbeat, request)).await
-                else {
-                    return;
-                };
-                match serde_json::from_slice::<Heartbeat>(&response) {
-                    Ok(heartbeat) if heartbeat.node == node && endpoint.check_peer(&heartbeat).is_ok() => {
-                        record(heartbeat, sent_at)
-                    }
-                    _ => return,
+                let request = Heartbeat { nodes: Arc::default(), nodes_revision, ..endpoint.heartbeat() };
+                let sent_at = mono_now();
+                let Some(mut response) = exchange_heartbeats(&requests, &request).await else { return };
+                if nodes_revision.is_some() && response.nodes_revision == nodes_revision {
+                    response.nodes = nodes;
                 }
+                if response.node != node || endpoint.check_peer(&response).is_err() {
+                    return;
+                }
+                (nodes, nodes_revision) = (response.nodes.clone(), response.nodes_revision);
+                record(response, sent_at);
             }
         };
         // Returning drops `pending`, which fails all outstanding requests.

@@ -1,10 +1,10 @@
 //! The local end of all control connections, and the interface to the server behind it.
 
-use std::{io, net::SocketAddr, os::fd::OwnedFd, rc::Rc, sync::Arc};
+use std::{cell::RefCell, collections::BTreeMap, io, net::SocketAddr, os::fd::OwnedFd, rc::Rc, sync::Arc};
 
 use stria_base::{CoreId, PgId, Secret};
 use stria_control::{Heartbeat, RaftStatus};
-use stria_placement::ClusterMap;
+use stria_placement::{ClusterMap, Node, NodeId, VERSION_MAX, VERSION_MIN};
 use tokio::{net::TcpListener, task::spawn_local};
 
 use crate::{
@@ -15,8 +15,8 @@ use crate::{
 /// The parts of the server that control connections need. All methods run on the peer thread, and
 /// must not block.
 pub trait LocalNode: 'static {
-    /// Returns a heartbeat with the node's state: incarnation, store, Raft status, statistics and
-    /// cluster map. This crate fills in the identity, clock and connection fields.
+    /// Returns a heartbeat with the node's state: incarnation, store, Raft status and statistics.
+    /// This crate fills in the identity, version, clock, connection and cluster map fields.
     fn heartbeat(&self) -> Heartbeat;
 
     /// Returns the latest cluster map.
@@ -45,8 +45,6 @@ pub struct PeerOptions {
     pub seeds: Vec<String>,
     /// The method for finding further nodes, if any.
     pub discovery: Option<Discovery>,
-    /// The cluster protocol version. Peers with another version are rejected.
-    pub protocol_version: u16,
     /// A random id of this process.
     pub process_id: u64,
     /// The settings and key files that this node hands to joining nodes.
@@ -60,6 +58,8 @@ pub(crate) struct Endpoint<N> {
     pub listen: SocketAddr,
     pub connections: PeerConnections,
     pub node: N,
+    /// The nodes of the latest cluster map that a heartbeat has used, and their revision.
+    nodes: RefCell<(Arc<BTreeMap<NodeId, Node>>, u64)>,
 }
 
 /// Spawns the tasks that accept connections on `listener`, connect to all peers and run discovery.
@@ -73,7 +73,13 @@ pub fn spawn(
     connections: PeerConnections,
     node: impl LocalNode,
 ) -> io::Result<()> {
-    let endpoint = Rc::new(Endpoint { options, listen: listener.local_addr()?, connections, node });
+    let endpoint = Rc::new(Endpoint {
+        options,
+        listen: listener.local_addr()?,
+        connections,
+        node,
+        nodes: RefCell::default(),
+    });
     spawn_local(listener::accept_connections(listener, endpoint.clone()));
     spawn_local(discovery::run(endpoint.clone()));
     spawn_local(connections::maintain_connections(endpoint));
@@ -87,9 +93,16 @@ impl<N: LocalNode> Endpoint<N> {
         let (reachable, advertised_address) = self.connections.with_table(|table| {
             (table.reachable(clock::mono_now()), table.own_seed.as_ref().map(|own| own.seed.clone()))
         });
+        let (map, mut nodes) = (self.node.cluster_map(), self.nodes.borrow_mut());
+        if *nodes.0 != map.nodes {
+            *nodes = (Arc::new(map.nodes.clone()), nodes.1 + 1);
+        }
         Heartbeat {
             node: identity.node,
-            protocol_version: self.options.protocol_version,
+            protocol_version: VERSION_MIN,
+            version_max: Some(VERSION_MAX),
+            nodes: nodes.0.clone(),
+            nodes_revision: Some(nodes.1),
             process_id: self.options.process_id,
             pg_count: bundle.pg_count,
             key_ids: bundle.key_ids.clone(),
@@ -103,16 +116,17 @@ impl<N: LocalNode> Endpoint<N> {
         }
     }
 
-    /// Checks that a peer speaks this protocol version and belongs to this cluster.
+    /// Checks that a peer supports the required protocol version and belongs to this cluster.
     ///
     /// A matching secret is not enough. The peer may belong to a cluster that was recreated with
     /// the same secret, whose elections must not affect this one. It may also have lost its data
     /// directory, and would then vote without the entries that it acknowledged.
     pub fn check_peer(&self, peer: &Heartbeat) -> Result<(), PeerError> {
-        if peer.protocol_version != self.options.protocol_version {
+        let map = self.node.cluster_map();
+        if !peer.is_compatible(map.version.required) {
             return Err(PeerError::IncompatibleRelease);
         }
-        if peer.has_conflicting_store(&self.node.cluster_map().nodes) {
+        if peer.has_conflicting_store(&map.nodes) {
             return Err(PeerError::DifferentCluster(peer.node));
         }
         if !stria_control::disaster::admits_generation(&self.node.cluster_map(), peer) {

@@ -18,6 +18,7 @@ use std::{collections::BTreeMap, io, time::Duration};
 use serde::{Deserialize, Serialize};
 use stria_base::Secret;
 use stria_control::Heartbeat;
+use stria_placement::{VERSION_MAX, VERSION_MIN};
 use tokio::{io::AsyncWriteExt, net::TcpStream, task::JoinSet, time::timeout};
 use tokio_rustls::TlsAcceptor;
 
@@ -73,16 +74,17 @@ enum TokenResponse {
 
 /// Requests the join bundle from all `seeds` at once, and returns the first one. Returns `None` if
 /// no seed belongs to a cluster or responds in time.
-pub async fn fetch_bundle(
-    seeds: Vec<String>,
-    identity: &Identity,
-    protocol_version: u16,
-) -> Option<JoinBundle> {
+pub async fn fetch_bundle(seeds: Vec<String>, identity: &Identity) -> Option<JoinBundle> {
     let mut requests = JoinSet::new();
     for seed in seeds {
         let (tls, heartbeat) = (
             identity.client.clone(),
-            Heartbeat { node: identity.node, protocol_version, ..Heartbeat::default() },
+            Heartbeat {
+                node: identity.node,
+                protocol_version: VERSION_MIN,
+                version_max: Some(VERSION_MAX),
+                ..Heartbeat::default()
+            },
         );
         requests.spawn(async move {
             let mut stream = connect(&seed, CONTROL_CHANNEL, tls).await.ok()?;
@@ -180,7 +182,7 @@ pub(crate) async fn serve_token<N: LocalNode>(stream: TcpStream, endpoint: &Endp
 mod tests {
     use super::*;
 
-    /// If this fails, increment the cluster protocol version.
+    /// Adjacent releases exchange these messages, so this encoding must not change.
     #[test]
     fn token_responses_keep_their_encoding() {
         for json in [

@@ -155,12 +155,16 @@ async fn handle_request<N: LocalNode>(
             // Record the peer's address again: a node that has just started may not have known it
             // at the handshake.
             let peer = serde_json::from_slice::<Heartbeat>(&body).ok();
+            let mut response = endpoint.heartbeat();
+            if peer.as_ref().is_some_and(|peer| peer.nodes_revision == response.nodes_revision) {
+                response.nodes = Arc::default();
+            }
             if let Some(peer) =
                 peer.filter(|peer| peer.node == node && peer.process_id != endpoint.options.process_id)
             {
                 endpoint.connections.record_inbound_peer_address(&peer);
             }
-            Some(to_json(&endpoint.heartbeat()))
+            Some(to_json(&response))
         }
         MessageKind::Join if matches!(state, Some(NodeState::Leaving | NodeState::Removed)) => {
             tracing::warn!(%node, "denied a removed node's request for the cluster's credentials and encryption keys");

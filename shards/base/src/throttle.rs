@@ -54,7 +54,7 @@ impl Throttle {
 /// no burst after a quiet period.
 #[derive(Debug)]
 pub struct ByteThrottle {
-    bytes_per_second: NonZeroU64,
+    bytes_per_second: Cell<NonZeroU64>,
     /// Monotonic time at which the rate has paid for all bytes charged so far.
     paid_until_ns: Cell<u64>,
 }
@@ -63,13 +63,18 @@ impl ByteThrottle {
     /// Creates a throttle with the given rate.
     #[must_use]
     pub const fn new(bytes_per_second: NonZeroU64) -> Self {
-        Self { bytes_per_second, paid_until_ns: Cell::new(0) }
+        Self { bytes_per_second: Cell::new(bytes_per_second), paid_until_ns: Cell::new(0) }
+    }
+
+    /// Changes the rate for the bytes that are charged from now on.
+    pub fn set_rate(&self, bytes_per_second: NonZeroU64) {
+        self.bytes_per_second.set(bytes_per_second);
     }
 
     /// Charges `bytes` at the monotonic time `now_ns`. Returns how long to pause, in nanoseconds.
     #[must_use]
     pub fn pause_ns(&self, now_ns: u64, bytes: u64) -> u64 {
-        let cost_ns = u128::from(bytes) * NS_PER_SECOND / u128::from(self.bytes_per_second.get());
+        let cost_ns = u128::from(bytes) * NS_PER_SECOND / u128::from(self.bytes_per_second.get().get());
         let start_ns = self.paid_until_ns.get().max(now_ns);
         self.paid_until_ns.set(start_ns.saturating_add(u64::try_from(cost_ns).unwrap_or(u64::MAX)));
         self.paid_until_ns.get() - now_ns

@@ -130,6 +130,12 @@ impl StartingNode {
         Ok(self.initial_voters(table, now).map_or(BootstrapStep::WaitForLeader, BootstrapStep::Initialize))
     }
 
+    /// Returns the number of nodes that must register before a new cluster places its PGs.
+    #[must_use]
+    pub fn initial_node_count(&self) -> usize {
+        if self.bootstraps_alone { 1 } else { self.initial_nodes.map_or(self.seeds.len(), usize::from) }
+    }
+
     /// Returns the newest protocol version that all `voters` of a new cluster support. Returns
     /// `None` unless this node is one of them, and all others report that no node has registered.
     #[must_use]

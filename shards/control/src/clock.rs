@@ -3,6 +3,7 @@
 //! Lifecycle expiry, object locks and timestamps depend on the wall clock, so one wrong clock could
 //! delete data on all replicas. Heartbeats therefore carry each node's clock. When more than half
 //! of the voters are within [`TOLERANCE_MS`] of one another, their median is the cluster time.
+//! Voters on the same host share a clock, so they count as one.
 //!
 //! A node keeps that time as an offset from its monotonic clock, so a jump of the local wall clock
 //! does not affect it. While there is no majority, the last offset stays in force. A starting node
@@ -11,7 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use stria_placement::{ClusterMap, MapChange, NodeId};
+use stria_placement::{ClusterMap, DomainLevel, FailureDomains, MapChange, NodeId};
 
 use crate::{MonoTime, Peers, reachable_peers};
 
@@ -54,15 +55,23 @@ pub fn node_clocks(
     of_peers.chain([(local, ClockOffset::of(local_ms, now))]).collect()
 }
 
-/// Returns the median of the clocks with which more than half of the voters agree.
+/// Returns the median of the clocks with which more than half of the voters' hosts agree.
 #[must_use]
 pub fn majority_clock(
     clocks: &BTreeMap<NodeId, ClockOffset>,
     voters: &BTreeSet<NodeId>,
+    map: &ClusterMap,
 ) -> Option<ClockOffset> {
-    let votes = || voters.iter().filter_map(|voter| clocks.get(voter).copied());
+    let (domains, mut hosts) = (FailureDomains::at(map, DomainLevel::Host), BTreeMap::new());
+    for voter in voters {
+        // A voter that has not registered yet counts as a host of its own.
+        let host = if map.nodes.contains_key(voter) { Ok(domains.domain(*voter)) } else { Err(*voter) };
+        let vote: &mut Option<ClockOffset> = hosts.entry(host).or_default();
+        *vote = vote.or(clocks.get(voter).copied());
+    }
+    let votes = || hosts.values().flatten().copied();
     let has_majority =
-        |one: &ClockOffset| 2 * votes().filter(|other| one.is_near(*other)).count() > voters.len();
+        |one: &ClockOffset| 2 * votes().filter(|other| one.is_near(*other)).count() > hosts.len();
     let mut agreed: Vec<ClockOffset> = votes().filter(has_majority).collect();
     agreed.sort_unstable();
     agreed.get(agreed.len().checked_sub(1)? / 2).copied()
@@ -91,12 +100,28 @@ mod tests {
         const DAY: i64 = 86_400_000;
         let of = |clocks: &[(u16, i64)]| {
             let clocks = clocks.iter().map(|(id, ms)| (NodeId(*id), ClockOffset(*ms))).collect();
-            majority_clock(&clocks, &[1, 2, 3].map(NodeId).into()).map(|offset| offset.0)
+            majority_clock(&clocks, &[1, 2, 3].map(NodeId).into(), &ClusterMap::default())
+                .map(|offset| offset.0)
         };
         assert_eq!(of(&[(1, 0), (2, 5), (3, 40 * DAY)]), Some(0));
         assert_eq!(of(&[(1, 0), (2, 5), (3, -40 * DAY)]), Some(0));
         assert_eq!(of(&[(1, 0), (2, 8_000), (3, 16_000)]), Some(8_000));
         assert_eq!(of(&[(1, 0), (3, DAY)]), None, "one of the two is wrong");
         assert_eq!(of(&[(1, 0), (3, DAY), (4, DAY)]), None, "node 4 is not a voter");
+    }
+
+    #[test]
+    fn the_voters_of_one_host_have_one_vote() {
+        use stria_placement::{Location, Node};
+        let node = |host: char| Node {
+            location: Location { host: host.into(), ..Location::default() },
+            ..Node::default()
+        };
+        let map = ClusterMap {
+            nodes: (1..).map(NodeId).zip("aaabc".chars().map(node)).collect(),
+            ..ClusterMap::default()
+        };
+        let clocks = (1..).map(NodeId).zip([60_000, 60_000, 60_000, 0, 0].map(ClockOffset)).collect();
+        assert_eq!(majority_clock(&clocks, &map.nodes.keys().copied().collect(), &map), Some(ClockOffset(0)));
     }
 }

@@ -14,11 +14,12 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
+    sync::Arc,
     time::Duration,
 };
 
 use serde::{Deserialize, Serialize};
-use stria_placement::{ClusterGeneration, Node, NodeId, RaftPosition};
+use stria_placement::{ClusterGeneration, Node, NodeId, RaftPosition, VERSION_MAX};
 
 use crate::{MonoTime, StateDigests, clock::ClockOffset};
 
@@ -72,8 +73,9 @@ pub struct Heartbeat {
     /// Set only in the handshake: the listening end of the connection, as the sender sees it.
     /// Behind NAT, the two sides see different addresses.
     pub listener_address: Option<SocketAddr>,
-    /// The nodes in the sender's copy of the cluster map.
-    pub nodes: BTreeMap<NodeId, Node>,
+    /// The nodes in the sender's copy of the cluster map. After the handshake, a request omits
+    /// them, and so does a response if they have not changed on that connection.
+    pub nodes: Arc<BTreeMap<NodeId, Node>>,
     /// The newest protocol version that the sender supports. Binaries of version 10 omit it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub version_max: Option<u16>,
@@ -83,6 +85,14 @@ pub struct Heartbeat {
     /// The last Raft entry that the sender has applied; `None` if it has lost its metadata.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub applied: Option<RaftPosition>,
+    /// The protocol version whose automatic finalization the operator has suspended, if any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub upgrade_hold: Option<u16>,
+    /// In a response, the revision of the responder's `nodes`, which its process counts up. In a
+    /// request, the last revision received. A response with the same revision omits `nodes`.
+    /// Binaries of version 10 ignore it, and so always send and receive all nodes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub nodes_revision: Option<u64>,
 }
 
 impl Heartbeat {
@@ -90,6 +100,12 @@ impl Heartbeat {
     #[must_use]
     pub fn newest_version(&self) -> u16 {
         self.version_max.unwrap_or(self.protocol_version)
+    }
+
+    /// Whether this binary can work with the sender in a cluster that requires version `required`.
+    #[must_use]
+    pub fn is_compatible(&self, required: u16) -> bool {
+        self.protocol_version <= VERSION_MAX && self.newest_version() >= required
     }
 
     /// Whether the sender associates a node id (including its own) with another data directory than
@@ -211,8 +227,24 @@ mod tests {
         }
     }
 
-    /// If this fails, increment the cluster protocol version. `node` and `protocol_version` must
-    /// keep their names, so that different releases can report the mismatch.
+    #[test]
+    fn a_peer_needs_the_required_version_and_one_of_ours() {
+        let peer = |protocol_version, version_max| Heartbeat {
+            protocol_version,
+            version_max,
+            ..Heartbeat::default()
+        };
+        for (peer, with_10, with_11) in [
+            (peer(9, None), false, false),
+            (peer(10, None), true, false),
+            (peer(10, Some(11)), true, true),
+            (peer(VERSION_MAX + 1, None), false, false),
+        ] {
+            assert_eq!((peer.is_compatible(10), peer.is_compatible(11)), (with_10, with_11), "{peer:?}");
+        }
+    }
+
+    /// Fields may be added, but must keep their names, because adjacent releases exchange them.
     #[test]
     fn heartbeats_keep_their_encoding() {
         let json = concat!(
@@ -224,6 +256,9 @@ mod tests {
             r#""uses_discovery":true,"advertised_address":"a:1","listener_address":"127.0.0.1:1","nodes":{}}"#,
         );
         let heartbeat: Heartbeat = serde_json::from_str(json).expect("decodes");
+        assert_eq!(serde_json::to_string(&heartbeat).expect("encodes"), json);
+        let json = json.replace("{}}", r#"{},"version_max":11,"upgrade_hold":11,"nodes_revision":4}"#);
+        let heartbeat: Heartbeat = serde_json::from_str(&json).expect("decodes");
         assert_eq!(serde_json::to_string(&heartbeat).expect("encodes"), json);
     }
 }

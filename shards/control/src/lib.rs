@@ -17,11 +17,14 @@ pub mod integrity;
 mod lock_leases;
 mod partial_partition;
 mod peer_table;
+mod phi_accrual;
 mod raft;
 pub mod redundancy;
 mod slow_nodes;
 mod supervisor;
 mod time;
+pub mod tolerance;
+pub mod upgrade;
 mod voters;
 
 pub use heartbeat::{
@@ -34,3 +37,4 @@ pub use supervisor::{
     SupervisorConfig, SupervisorEvent,
 };
 pub use time::MonoTime;
+pub use voters::settled_voters;

@@ -30,8 +30,7 @@ use std::{
 use stria_base::{BucketId, BucketState, BucketStates};
 use stria_locks::{LockChange, Locks};
 use stria_placement::{
-    ClusterMap, MapChange, Node, NodeId, NodeState, REPLICATION_FACTOR, RebalanceLimits, initial_mappings,
-    plan_changes,
+    ClusterMap, MapChange, Node, NodeId, NodeState, RebalanceLimits, TargetSetCache, initial_mappings,
 };
 
 use crate::{
@@ -39,6 +38,7 @@ use crate::{
     lock_leases::LockLeaseTable,
     node_stats,
     partial_partition::{PartialPartitionDetector, connectivity},
+    phi_accrual::PhiAccrual,
     reachable_peers,
     redundancy::unavailable_pgs,
     slow_nodes::{FlushLatencies, SlowFlagChange, SlowNodeDetector, hung_node, is_storage_node},
@@ -71,6 +71,8 @@ pub struct SupervisorConfig {
     /// A node receives no new PGs for this long after it was last full, because it would soon fill
     /// up again. Zero ignores whether nodes are full.
     pub full_node_cooldown: Duration,
+    /// The suspicion level of the phi accrual detector at which a silent node is marked down.
+    pub phi_threshold: u8,
 }
 
 impl SupervisorConfig {
@@ -85,6 +87,7 @@ impl SupervisorConfig {
             rebalance_limits: RebalanceLimits { primaries: 64, backfills: 16 },
             down_out_interval: Duration::from_secs(1_800),
             full_node_cooldown: Duration::from_secs(600),
+            phi_threshold: 8,
         }
     }
 }
@@ -226,6 +229,9 @@ pub struct Supervisor {
     full_at: BTreeMap<NodeId, MonoTime>,
     /// The unavailable PGs as last logged.
     unavailable: Vec<u16>,
+    /// The heartbeat history of each peer. Followers keep it too, for when they are elected.
+    heartbeats: BTreeMap<NodeId, PhiAccrual>,
+    target_sets: TargetSetCache,
     timers: LeaderTimers,
 }
 
@@ -241,6 +247,8 @@ impl Supervisor {
             reached_at: now,
             full_at: BTreeMap::new(),
             unavailable: Vec::new(),
+            heartbeats: BTreeMap::new(),
+            target_sets: TargetSetCache::default(),
             timers: LeaderTimers::default(),
         }
     }
@@ -252,6 +260,13 @@ impl Supervisor {
         let up = map.nodes.iter().filter(|(_, node)| node.is_up).map(|(id, _)| *id).collect();
         if self.up != up {
             (self.up, self.up_changed_at) = (up, now);
+        }
+        for (id, peer) in peers {
+            let (incarnation, seen) = (peer.heartbeat.incarnation, peer.last_seen);
+            self.heartbeats
+                .entry(*id)
+                .or_insert_with(|| PhiAccrual::new(incarnation, seen))
+                .observe(incarnation, seen);
         }
         if let Some(reason) = exit_reason(local, observed) {
             return vec![SupervisorCommand::Exit(reason)];
@@ -361,10 +376,12 @@ impl Supervisor {
             observed.is_serving
         } else {
             let peer = observed.peers.get(&id).filter(|peer| peer.heartbeat.incarnation == node.incarnation);
-            if now.duration_since(peer.map_or(self.started_at, |peer| peer.last_seen)) >= HEARTBEAT_TIMEOUT {
+            let silence = now.duration_since(peer.map_or(self.started_at, |peer| peer.last_seen));
+            let suspects = |history: &PhiAccrual| history.suspects(silence, self.config.phi_threshold);
+            if peer.and(self.heartbeats.get(&id)).map_or(silence >= HEARTBEAT_TIMEOUT, suspects) {
                 return Liveness::Down(DownReason::HeartbeatTimeout);
             }
-            peer.is_some_and(|peer| peer.heartbeat.is_serving)
+            peer.is_some_and(|peer| peer.is_reachable(now) && peer.heartbeat.is_serving)
         };
         if is_serving { Liveness::Up } else { Liveness::Unknown }
     }
@@ -375,14 +392,19 @@ impl Supervisor {
     }
 
     /// Returns the initial PG mappings, or the remappings for failover and rebalancing.
-    fn mapping_change(&self, map: &ClusterMap, full: &BTreeSet<NodeId>, now: MonoTime) -> Option<MapChange> {
+    fn mapping_change(
+        &mut self,
+        map: &ClusterMap,
+        full: &BTreeSet<NodeId>,
+        now: MonoTime,
+    ) -> Option<MapChange> {
         if !map.has_mappings() {
             let is_complete = map.nodes.len() >= self.config.initial_nodes;
             return is_complete.then(|| MapChange::SetMappings(initial_mappings(map, self.config.pg_count)));
         }
         let may_rebalance = !map.rebalance_paused && self.is_membership_stable(now);
         let limits = if may_rebalance { self.config.rebalance_limits } else { RebalanceLimits::NONE };
-        let mappings = plan_changes(map, limits, full);
+        let mappings = self.target_sets.plan_changes(map, limits, full);
         (!mappings.is_empty()).then_some(MapChange::SetMappings(mappings))
     }
 
@@ -412,8 +434,7 @@ impl Supervisor {
         let (id, _) = down_since
             .iter()
             .find(|(_, since)| now.duration_since(**since) >= self.config.down_out_interval)?;
-        (up >= REPLICATION_FACTOR && !map.rebalance_paused)
-            .then_some(MapChange::SetState(*id, NodeState::Out))
+        (up >= map.replicas() && !map.rebalance_paused).then_some(MapChange::SetState(*id, NodeState::Out))
     }
 
     /// Returns a bucket whose deletion has exceeded [`BUCKET_DELETION_TIMEOUT`].

@@ -8,19 +8,22 @@
 //! If nodes share zones, voters are chosen so that a majority survives the loss of any one zone.
 //! With an odd number `n` of voters, a zone may have at most `n / 2` of them, and the largest
 //! feasible `n` wins. For example, five nodes in zones a, a, a, b, c yield three voters and two
-//! learners. A node without a zone is a zone of its own.
+//! learners. A node without a zone is a zone of its own. The same holds for regions, racks and
+//! hosts: the highest level at which such a choice exists decides.
 //!
 //! A voter that is being removed keeps its vote until it stores no PG, and until the remaining
 //! voters have a reachable majority. The leader makes one membership change at a time.
 
 use std::collections::BTreeSet;
 
-use stria_placement::{ClusterMap, MapChange, Node, NodeId, NodeState, REPLICATION_FACTOR};
+use stria_placement::{
+    ClusterMap, DomainLevel, FailureDomains, MapChange, Node, NodeId, NodeState, REPLICATION_FACTOR,
+};
 
 use crate::{Heartbeat, MembershipChange, MonoTime, Peers, RaftStatus};
 
 /// Maximum number of Raft voters.
-const VOTERS_MAX: usize = 7;
+const VOTERS_MAX: usize = 9;
 
 /// Returns the next membership change that the leader should make, if any.
 pub(crate) fn next_membership_change(
@@ -70,7 +73,7 @@ pub(crate) fn next_membership_change(
     }
 
     let to_next_odd = if is_even { 1 } else { 2 };
-    if let Some(voters) = voters_across_zones(map, raft) {
+    if let Some(voters) = voters_across_domains(map, raft) {
         if voters != raft.voters && has_reachable_majority(&voters) {
             return Some(MembershipChange::ReplaceVoters(voters));
         }
@@ -110,11 +113,11 @@ pub(crate) fn next_removal(map: &ClusterMap, raft: &RaftStatus) -> Option<MapCha
     evacuated.filter(|_| !raft.is_joint).map(|id| MapChange::SetState(*id, NodeState::Removed))
 }
 
-/// Returns a set of voters whose majority survives the loss of any one zone.
+/// Returns a set of voters whose majority survives the loss of any one failure domain.
 ///
-/// Returns `None` if zones do not matter: no two nodes share one, or no such set exists. The leader
+/// Returns `None` if at every level no two nodes share a domain, or no such set exists. The leader
 /// and the current voters are preferred, but a node that is up replaces a voter that is down.
-fn voters_across_zones(map: &ClusterMap, raft: &RaftStatus) -> Option<BTreeSet<NodeId>> {
+fn voters_across_domains(map: &ClusterMap, raft: &RaftStatus) -> Option<BTreeSet<NodeId>> {
     let is_candidate = |id: &&NodeId| {
         map.nodes.get(id).is_some_and(|node| match node.state {
             NodeState::Removed => false,
@@ -125,16 +128,22 @@ fn voters_across_zones(map: &ClusterMap, raft: &RaftStatus) -> Option<BTreeSet<N
     let mut candidates: Vec<NodeId> =
         raft.voters.union(&raft.learners).filter(is_candidate).copied().collect();
     candidates.sort_by_key(|id| (raft.leader != Some(*id), !map.nodes[id].is_up, !raft.voters.contains(id)));
-    // A candidate's rank is the number of preferred candidates in the same zone.
+    let levels = [DomainLevel::Region, DomainLevel::Zone, DomainLevel::Rack, DomainLevel::Host];
+    levels.into_iter().find_map(|level| spread(map, &candidates, &FailureDomains::at(map, level)))
+}
+
+/// Chooses voters from `candidates`, which are in the order of preference.
+fn spread(map: &ClusterMap, candidates: &[NodeId], domains: &FailureDomains) -> Option<BTreeSet<NodeId>> {
+    // A candidate's rank is the number of preferred candidates in the same domain.
     let ranked = candidates.iter().enumerate().map(|(at, id)| {
-        let zone = &map.nodes[id].zone;
-        let shares_zone = |other: &&NodeId| !zone.is_empty() && map.nodes[*other].zone == *zone;
-        (*id, candidates[..at].iter().filter(shares_zone).count())
+        (*id, candidates[..at].iter().filter(|other| domains.domain(**other) == domains.domain(*id)).count())
     });
-    let ranked: Vec<(NodeId, usize)> = ranked.collect();
+    let mut ranked: Vec<(NodeId, usize)> = ranked.collect();
     if ranked.iter().all(|(_, rank)| *rank == 0) {
         return None;
     }
+    // Take from the domains in turn, so that the majority survives the loss of as many as possible.
+    ranked.sort_by_key(|(id, rank)| (!map.nodes[id].is_up, *rank));
     (3..=VOTERS_MAX).rev().filter(|count| count % 2 == 1).find_map(|count| {
         let allowed = ranked.iter().filter(|(_, rank)| *rank < count / 2);
         let voters: BTreeSet<NodeId> = allowed.map(|(id, _)| *id).take(count).collect();
@@ -142,9 +151,20 @@ fn voters_across_zones(map: &ClusterMap, raft: &RaftStatus) -> Option<BTreeSet<N
     })
 }
 
+/// Predicts the voters once the membership has settled on the nodes of `map` that are up.
+#[must_use]
+pub fn settled_voters(map: &ClusterMap) -> BTreeSet<NodeId> {
+    let stays = |node: &Node| node.is_up && !matches!(node.state, NodeState::Leaving | NodeState::Removed);
+    let learners: BTreeSet<NodeId> =
+        map.nodes.iter().filter(|(_, node)| stays(node)).map(|(id, _)| *id).collect();
+    let count = (learners.len().saturating_sub(1) | 1).min(VOTERS_MAX);
+    let raft = RaftStatus { learners, ..RaftStatus::default() };
+    voters_across_domains(map, &raft).unwrap_or_else(|| raft.learners.iter().copied().take(count).collect())
+}
+
 #[cfg(test)]
 mod tests {
-    use stria_placement::initial_mappings;
+    use stria_placement::{Location, initial_mappings};
 
     use super::*;
     use crate::Peer;
@@ -161,7 +181,7 @@ mod tests {
         let map = ClusterMap { nodes, ..ClusterMap::default() };
         let (voters, learners) = map.nodes.keys().partition(|id| voters.contains(&id.0));
         let raft = RaftStatus { leader: Some(NodeId(2)), voters, learners, ..RaftStatus::default() };
-        voters_across_zones(&map, &raft).map(|voters| voters.iter().map(|id| id.0).collect())
+        voters_across_domains(&map, &raft).map(|voters| voters.iter().map(|id| id.0).collect())
     }
 
     #[test]
@@ -184,6 +204,27 @@ mod tests {
     fn zones_that_cannot_help_are_ignored() {
         for zones in ["-----", "abcde", "aaaaa", "aaabb"] {
             assert_eq!(chosen(zones, &[1, 2, 3]), None, "{zones}");
+        }
+    }
+
+    #[test]
+    fn voters_are_spread_evenly_over_hosts_if_zones_cannot_help() {
+        for (hosts, drives, expected) in [(3, 4, &[3, 3, 3][..]), (5, 3, &[2, 2, 2, 2, 1]), (1, 12, &[9])] {
+            let node = |at: usize| {
+                let location = Location { host: (at / drives).to_string(), ..Location::default() };
+                Node { zone: (at / drives % 2).to_string(), location, is_up: true, ..Node::default() }
+            };
+            let nodes = (1..).map(NodeId).zip((0..hosts * drives).map(node)).collect();
+            let map = ClusterMap { nodes, ..ClusterMap::default() };
+            let voters = settled_voters(&map);
+            let on_host = |host| voters.iter().filter(|id| usize::from(id.0 - 1) / drives == host).count();
+            assert_eq!((0..hosts).map(on_host).collect::<Vec<_>>(), expected);
+            // The choice is stable whichever voter leads.
+            for leader in voters.iter().copied().map(Some) {
+                let learners = map.nodes.keys().copied().filter(|id| !voters.contains(id)).collect();
+                let raft = RaftStatus { leader, voters: voters.clone(), learners, ..RaftStatus::default() };
+                assert!(voters_across_domains(&map, &raft).is_none_or(|next| next == voters));
+            }
         }
     }
 

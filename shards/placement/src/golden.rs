@@ -39,6 +39,7 @@ fn version_11_keeps_its_stored_names() {
         r#"{"Version":{"Prepare":11}}"#,
         r#"{"Version":{"Prepared":[2,11]}}"#,
         r#"{"Version":{"Activate":11}}"#,
+        r#"{"SetLocation":[2,{"region":"e","rack":"r","host":"h"}]}"#,
         r#"{"SetPolicy":{"Replicas":5}}"#,
         r#"{"SetPolicy":{"Erasure":"auto"}}"#,
         r#"{"SetPolicy":{"Erasure":"off"}}"#,

@@ -7,6 +7,7 @@
 //!
 //! Everything here is a value or a pure function: there is no I/O and no clock.
 
+mod forecast;
 #[cfg(test)]
 mod golden;
 mod map;
@@ -17,10 +18,11 @@ mod recovery;
 mod topology;
 mod version;
 
+pub use forecast::Forecast;
 pub use map::{ClusterMap, DEFAULT_WEIGHT, MapChange, MapError, Node, NodeId, NodeState, PgMapping};
 pub use plan::{
-    PgReport, REPLICATION_FACTOR, RebalanceLimits, apply_report, initial_mappings, min_replicas,
-    misplaced_pgs, plan_changes, should_store, target_replicas,
+    PgReport, REPLICATION_FACTOR, RebalanceLimits, TargetSetCache, apply_report, initial_mappings,
+    min_replicas, misplaced_pgs, plan_changes, should_store, target_replicas,
 };
 pub use policy::{
     ERASURE_THRESHOLD_MIN, ErasureProfile, ErasureSetting, FRAGMENTS_MAX, PlacementAlgorithm, PolicyChange,

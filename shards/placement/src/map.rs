@@ -87,7 +87,7 @@ pub struct Node {
     /// restored from an old copy: it lacks the last boot id that the cluster has seen.
     #[serde(default, rename = "lives")]
     pub boot_ids: Vec<u64>,
-    /// The region, rack and host. Empty until the cluster supports [`Feature::Locations`].
+    /// The region, rack and host. Empty until [`ClusterMap::records_locations`].
     #[serde(default, skip_serializing_if = "Location::is_empty")]
     pub location: Location,
 }
@@ -267,6 +267,8 @@ pub enum MapChange {
     ResumeRecovery,
     /// Clears the recovery state of those of these PGs that are [`RecoveryPhase::Resuming`].
     FinishRecovery(Vec<u16>),
+    /// Sets the location of a node that registered before the map could record it.
+    SetLocation(NodeId, Location),
 }
 
 /// The reason why a [`MapChange`] was rejected. The map is unchanged.
@@ -413,11 +415,8 @@ impl ClusterMap {
                     None => node.state,
                 };
                 // Binaries of version 10 drop the location, and all nodes must store the same.
-                let location = if self.supports(Feature::Locations) {
-                    node.location.clone()
-                } else {
-                    Location::default()
-                };
+                let location =
+                    if self.records_locations() { node.location.clone() } else { Location::default() };
                 next.nodes.insert(*id, Node { state, location, ..node.clone() });
             }
             MapChange::Admin(signature, _) if self.admin_signatures.contains(signature) => {
@@ -448,6 +447,9 @@ impl ClusterMap {
                 }
             }
             MapChange::SetState(id, state) => next.set_state(*id, *state)?,
+            MapChange::SetLocation(id, location) => {
+                next.nodes.get_mut(id).ok_or(MapError::NoSuchNode)?.location = location.clone();
+            }
             MapChange::Version(change) => next.change_version(*change)?,
             MapChange::SetPolicy(change) => next.change_policy(*change)?,
             MapChange::Recover(recovery) => next.recover(recovery)?,

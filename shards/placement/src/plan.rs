@@ -13,7 +13,7 @@
 //! Only the supervisor on the Raft leader calls [`plan_changes`]. A plan made from an outdated map
 //! is harmless, because the map accepts only the next epoch of each PG.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use stria_base::PgId;
 
@@ -38,16 +38,16 @@ pub fn target_replicas(map: &ClusterMap) -> usize {
     map.nodes.values().filter(stays).count().min(map.replicas())
 }
 
-/// Number of concurrent backfills allowed for PGs with a single replica, even while rebalancing is
-/// paused.
+/// Number of concurrent backfills to one node for PGs that have a single replica and need more,
+/// even while rebalancing is paused.
 const URGENT_BACKFILLS: usize = 16;
 
-/// Limits on concurrent rebalancing across the cluster. Failover is not limited.
+/// Limits on concurrent rebalancing. Failover is not limited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RebalanceLimits {
-    /// Maximum number of primary transfers in flight.
+    /// Maximum number of primary transfers in flight in the cluster.
     pub primaries: usize,
-    /// Maximum number of PGs that are being backfilled.
+    /// Maximum number of PGs that are being backfilled to any one node.
     pub backfills: usize,
 }
 
@@ -64,13 +64,51 @@ impl RebalanceLimits {
 /// The order rotates between consecutive PGs, because a bucket uses consecutive PGs, and between
 /// the PGs of one core, so that all cores are primary equally often. The order of the other
 /// replicas alternates too, which spreads a failed node's primaries evenly.
-fn target_set(map: &ClusterMap, pg: u16, acting: &[NodeId]) -> Vec<NodeId> {
-    let seed = pg.to_le_bytes();
+pub(crate) fn target_set(map: &ClusterMap, pg: u16, acting: &[NodeId]) -> Vec<NodeId> {
+    complete_target_set(map, pg, acting, &staying_targets(map, pg))
+}
+
+/// Returns the part of a PG's target set that depends only on the topology.
+fn staying_targets(map: &ClusterMap, pg: u16) -> Vec<NodeId> {
     let stays = |_, node: &Node| matches!(node.state, NodeState::Active | NodeState::Drained);
+    choose(map, &pg.to_le_bytes(), map.replicas(), &[], stays)
+}
+
+/// Remembers the ranking of the nodes for each PG until the topology changes.
+#[derive(Debug, Default)]
+pub struct TargetSetCache {
+    /// The nodes and policy for which `staying` was computed.
+    topology: ClusterMap,
+    staying: Vec<Vec<NodeId>>,
+}
+
+impl TargetSetCache {
+    fn refresh(&mut self, map: &ClusterMap) {
+        // This compares the maps themselves, because version 10 does not count topology changes.
+        if self.staying.len() != map.pgs.len() || !self.topology.has_topology_of(map) {
+            self.topology =
+                ClusterMap { nodes: map.nodes.clone(), policy: map.policy, ..ClusterMap::default() };
+            self.staying = (0..map.pgs.len()).map(|pg| staying_targets(map, pg as u16)).collect();
+        }
+    }
+
+    /// As [`plan_changes`], without ranking the nodes again.
+    #[must_use]
+    pub fn plan_changes(
+        &mut self,
+        map: &ClusterMap,
+        limits: RebalanceLimits,
+        full: &BTreeSet<NodeId>,
+    ) -> Vec<(u16, PgMapping)> {
+        self.refresh(map);
+        plan_with_targets(map, limits, full, &self.staying)
+    }
+}
+
+fn complete_target_set(map: &ClusterMap, pg: u16, acting: &[NodeId], staying: &[NodeId]) -> Vec<NodeId> {
     let goes =
         |id, node: &Node| matches!(node.state, NodeState::Leaving | NodeState::Out) && acting.contains(&id);
-    let staying = choose(map, &seed, map.replicas(), &[], stays);
-    let mut target_set = choose(map, &seed, min_replicas(map), &staying, goes);
+    let mut target_set = choose(map, &pg.to_le_bytes(), min_replicas(map), staying, goes);
     target_set.sort_unstable();
     let cores = map.nodes.values().map(|node| node.cores).max().unwrap_or(1).max(1);
     let (turn, count) = (usize::from(pg / cores + pg % cores), target_set.len().max(1));
@@ -150,14 +188,58 @@ pub fn plan_changes(
     limits: RebalanceLimits,
     full: &BTreeSet<NodeId>,
 ) -> Vec<(u16, PgMapping)> {
-    let mut changes = Vec::new();
-    let count = |moves: &dyn Fn(&PgMapping) -> bool| {
-        map.pgs.iter().filter(|mapping| moves(mapping) && map.has_quorum(mapping)).count()
-    };
-    let mut transfers = count(&|mapping| mapping.transfer_target.is_some());
-    let mut backfills = count(&|mapping| mapping.learners.iter().any(|id| !full.contains(id)));
+    TargetSetCache::default().plan_changes(map, limits, full)
+}
+
+/// The moves that are in flight, counted against their limits.
+struct MoveBudget {
+    limits: RebalanceLimits,
+    transfers: usize,
+    /// Number of PGs of which each node is a learner.
+    backfills: BTreeMap<NodeId, usize>,
+}
+
+impl MoveBudget {
+    fn new(map: &ClusterMap, limits: RebalanceLimits, full: &BTreeSet<NodeId>) -> Self {
+        let mut budget = Self { limits, transfers: 0, backfills: BTreeMap::new() };
+        let is_moving =
+            |mapping: &PgMapping| mapping.transfer_target.is_some() || !mapping.learners.is_empty();
+        for mapping in map.pgs.iter().filter(|mapping| is_moving(mapping) && map.has_quorum(mapping)) {
+            budget.transfers += usize::from(mapping.transfer_target.is_some());
+            // Urgent backfills start even towards a full node, so they must stay limited.
+            let counts = |id: &&NodeId| !full.contains(id) || mapping.acting.len() == 1;
+            mapping
+                .learners
+                .iter()
+                .filter(counts)
+                .for_each(|id| *budget.backfills.entry(*id).or_default() += 1);
+        }
+        budget
+    }
+
+    fn try_start_transfer(&mut self) -> bool {
+        let is_allowed = self.transfers < self.limits.primaries;
+        self.transfers += usize::from(is_allowed);
+        is_allowed
+    }
+
+    fn try_start_backfill(&mut self, learners: &[NodeId], is_urgent: bool) -> bool {
+        let limit = self.limits.backfills.max(if is_urgent { URGENT_BACKFILLS } else { 0 });
+        let is_allowed = learners.iter().all(|id| self.backfills.get(id).copied().unwrap_or(0) < limit);
+        learners.iter().for_each(|id| *self.backfills.entry(*id).or_default() += usize::from(is_allowed));
+        is_allowed
+    }
+}
+
+fn plan_with_targets(
+    map: &ClusterMap,
+    limits: RebalanceLimits,
+    full: &BTreeSet<NodeId>,
+    staying: &[Vec<NodeId>],
+) -> Vec<(u16, PgMapping)> {
+    let (mut changes, mut budget) = (Vec::new(), MoveBudget::new(map, limits, full));
     for (pg, mapping) in least_redundant_first(map) {
-        let target_set = target_set(map, pg as u16, &mapping.acting);
+        let target_set = complete_target_set(map, pg as u16, &mapping.acting, &staying[pg]);
         let Some(primary) = choose_primary(map, &mapping.acting, &target_set) else {
             // The whole acting set is down. If its epoch was never activated, it committed nothing,
             // and the PG can return to the last acting set.
@@ -190,16 +272,22 @@ pub fn plan_changes(
             changes.extend((idle != *mapping).then_some((pg as u16, idle)));
             continue;
         }
-        let mut transfer_target = transfer_target(map, mapping, &target_set, primary);
-        if transfer_target.is_some() && mapping.transfer_target.is_none() {
-            transfer_target = transfer_target.filter(|_| transfers < limits.primaries);
-            transfers += usize::from(transfer_target.is_some());
+        if target_set == [mapping.primary] && mapping.acting.len() > 1 {
+            // The PG shrinks to its primary, so no replica has to catch up first.
+            let alone = PgMapping {
+                acting: target_set,
+                learners: Vec::new(),
+                ..next_epoch(map, mapping, mapping.primary)
+            };
+            changes.extend(budget.try_start_transfer().then_some((pg as u16, alone)));
+            continue;
         }
+        let transfer_target = transfer_target(map, mapping, &target_set, primary)
+            .filter(|_| mapping.transfer_target.is_some() || budget.try_start_transfer());
         let mut learners = choose_learners(map, mapping, target_set, full);
-        if !learners.is_empty() && mapping.learners.is_empty() {
-            let urgent_limit = if mapping.acting.len() == 1 { URGENT_BACKFILLS } else { 0 };
-            learners.retain(|_| backfills < limits.backfills.max(urgent_limit));
-            backfills += usize::from(!learners.is_empty());
+        let is_urgent = mapping.acting.len() == 1 && map.replicas() > 1;
+        if mapping.learners.is_empty() && !budget.try_start_backfill(&learners, is_urgent) {
+            learners.clear();
         }
         let next = PgMapping { transfer_target, learners, ..PgMapping::clone(mapping) };
         if next != *mapping {
@@ -231,7 +319,7 @@ fn choose_learners(
     let candidates: Vec<NodeId> =
         target_set.into_iter().filter(|id| is_candidate(id) && is_up(map, id)).collect();
     let mut learners: Vec<NodeId> = candidates.iter().copied().filter(has_space).collect();
-    if learners.is_empty() && mapping.acting.len() == 1 {
+    if learners.is_empty() && mapping.acting.len() == 1 && map.replicas() > 1 {
         // If only one replica is left, try to backfill even to a node that is out of space.
         learners = candidates;
     }
@@ -344,5 +432,7 @@ fn promote(map: &ClusterMap, pg: PgId, mapping: &PgMapping, nodes: &[NodeId]) ->
     Some(PgMapping { acting, learners: Vec::new(), ..next_epoch(map, mapping, primary) })
 }
 
+#[cfg(test)]
+mod replica_count_tests;
 #[cfg(test)]
 mod tests;

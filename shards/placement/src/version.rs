@@ -100,6 +100,13 @@ impl ClusterMap {
         self.version.active >= feature.version()
     }
 
+    /// Whether the map records locations. It does so as soon as their version is required, so that
+    /// the failure domains are complete when the features that depend on them are activated.
+    #[must_use]
+    pub fn records_locations(&self) -> bool {
+        self.version.required >= Feature::Locations.version()
+    }
+
     /// Returns the nodes that keep the required version from being activated.
     #[must_use]
     pub fn unprepared_nodes(&self) -> Vec<NodeId> {

@@ -32,6 +32,10 @@ pub struct ClusterHandle {
     pub stats: LocalStats,
     /// This node's data cores. The control thread sets them once they are running.
     pub cores: Arc<OnceLock<Cores>>,
+    /// The operator's hold on an upgrade.
+    pub upgrade_hold: super::UpgradeHold,
+    /// This node's own rebalance rate, which applies unless the cluster has one.
+    pub rebalance_bytes_per_s: u64,
 }
 
 /// The reason why an admin command failed.
@@ -158,6 +162,8 @@ impl ClusterHandle {
             MapChange::SetState(node, _) => format!(
                 "removing node {node} once its PGs have been moved; follow the progress with `stria cluster status`. Its machine still has the cluster secret: to lock it out, change the secret (docs/how-to/manage-nodes.md)"
             ),
+            MapChange::SetPolicy(_) => super::settings::describe(&self.state().cluster, change),
+            MapChange::Version(_) => "finalizing the upgrade; nodes can no longer be rolled back".to_owned(),
             _ => "rebalancing is resumed".to_owned(),
         }
     }

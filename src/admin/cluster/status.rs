@@ -5,16 +5,21 @@ use std::{
     sync::Arc,
 };
 
-use stria_admin::cluster::{ClusterStatus, NodeStatus};
+use stria_admin::{
+    cluster::{ClusterStatus, NodeStatus},
+    operations::FailuresTolerated,
+};
 use stria_base::ids::pg_in_bucket;
 use stria_control::{
     NodeStats, node_stats,
     redundancy::{RedundancySummary, unavailable_pgs},
+    tolerance::Quorums,
 };
 use stria_meta::Snapshot;
 use stria_peer::clock;
 use stria_placement::{
-    ClusterMap, DEFAULT_WEIGHT, Node, NodeId, NodeState, PgMapping, min_replicas, misplaced_pgs,
+    ClusterMap, DEFAULT_WEIGHT, DomainLevel, FailureDomains, Node, NodeId, NodeState, PgMapping,
+    min_replicas, misplaced_pgs,
 };
 
 use super::ClusterHandle;
@@ -54,8 +59,26 @@ pub fn cluster_status(cluster: &ClusterHandle) -> ClusterStatus {
         reported_by: cluster.node.0,
         voters: raft.voters.iter().map(|id| id.0).collect(),
         unavailable_buckets: buckets_using(&cluster.state(), &status),
+        failures_tolerated: failures_tolerated(&map, &raft.voters, &stats),
         ..status
     }
+}
+
+/// Returns the failures that the cluster survives: of drives, of hosts, and of its failure domains
+/// if those are larger. Only the nodes in `stats` count as working.
+pub(super) fn failures_tolerated(
+    map: &ClusterMap,
+    voters: &BTreeSet<NodeId>,
+    stats: &BTreeMap<NodeId, NodeStats>,
+) -> Vec<FailuresTolerated> {
+    let quorums = Quorums::new(map, voters, stats);
+    let larger = Some(FailureDomains::of(map).level()).filter(|level| *level < DomainLevel::Host);
+    let of_level = |level| {
+        let tolerance = quorums.tolerance(&FailureDomains::at(map, level));
+        let domain = if level == DomainLevel::Node { "drive".to_owned() } else { level.to_string() };
+        FailuresTolerated { domain, service: tolerance.service, data: tolerance.data }
+    };
+    [DomainLevel::Node, DomainLevel::Host].into_iter().chain(larger).map(of_level).collect()
 }
 
 /// Returns the names of the buckets that use an unavailable PG, at most [`BUCKETS_MAX`].
@@ -107,6 +130,7 @@ pub(crate) fn summarize(
         replicas_corrupt: redundancy.corrupt_replicas,
         unavailable_pgs,
         nodes: nodes.collect(),
+        settings: Some(map.into()),
         ..ClusterStatus::default()
     }
 }
@@ -124,6 +148,7 @@ fn node_status(map: &ClusterMap, id: NodeId, node: &Node, stats: Option<&NodeSta
         cores: node.cores,
         incarnation: node.incarnation,
         zone: node.zone.clone(),
+        location: node.location.clone(),
         weight: if node.weight == 0 { DEFAULT_WEIGHT } else { node.weight },
         pgs: count_pgs(map, |mapping| mapping.last_acting.contains(&id)),
         primary_pgs: count_pgs(map, |mapping| mapping.epoch > 0 && mapping.primary == id),

@@ -59,7 +59,7 @@ pub async fn create_bucket(request: &Request<'_>, body: &mut Body<'_>) -> Result
         name: name.clone(),
         owner: owner.clone(),
         region: region.clone(),
-        pgs: state.shared.bucket_pgs,
+        pgs: pgs_of_new_bucket(request),
         configs,
         creator: maker(request),
         now_ms: state.now_ms(),
@@ -178,4 +178,17 @@ fn refusal(name: &str, error: &ControlError) -> S3Error {
         }
     };
     S3Error::from(code).with("BucketName", name.as_bytes())
+}
+
+/// Returns the number of PGs over which a new bucket spreads: by default about four for each core
+/// of the cluster's storage nodes, or of a standalone server.
+fn pgs_of_new_bucket(request: &Request<'_>) -> u16 {
+    let (shared, snapshot) = (&request.state.shared, request.state.snapshot.borrow());
+    let (cores, pgs_max) = match snapshot.cluster.storage_nodes().map(|(_, node)| u32::from(node.cores)).sum()
+    {
+        0 => (u32::from(request.state.router.core_count()), 64),
+        cores => (cores, 256),
+    };
+    let automatic = (4 * cores).next_power_of_two().clamp(8, pgs_max) as u16;
+    shared.bucket_pgs.unwrap_or(automatic).min(shared.pg_count)
 }

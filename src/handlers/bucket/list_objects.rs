@@ -145,7 +145,10 @@ pub fn shorten<T>(page: &mut Page<T>, key: impl Fn(&T) -> &[u8]) {
 }
 
 /// Merges one page of at most `entries_max` entries from all cores that own placement groups of the
-/// bucket.
+/// bucket. `call` builds the call for some PGs and a number of entries.
+///
+/// Each core is first asked only for its share of the page. If that leaves the page short, as when
+/// all cores return the same common prefixes, each is asked for a whole page.
 ///
 /// # Errors
 /// Errors of the engine.
@@ -153,8 +156,8 @@ pub async fn page_of_cores<T: 'static, O>(
     request: &Request<'_>,
     bucket: &Bucket,
     entries_max: usize,
-    call: impl Fn(Vec<PgId>) -> O,
-    merge: impl FnOnce(Vec<Page<T>>, usize) -> Page<T>,
+    call: impl Fn(Vec<PgId>, usize) -> O,
+    merge: impl Fn(Vec<Page<T>>, usize) -> Page<T>,
 ) -> Result<Page<T>, Failure>
 where
     O: Operation<Output = Result<Page<T>, EngineError>> + 'static,
@@ -163,8 +166,18 @@ where
         return Ok((Vec::new(), false));
     }
     let _storage = request.state.env.stopwatch().during(Phase::Storage);
-    let pages = request.state.router.call_each(pgs_of(request, bucket), call).await?;
-    Ok(merge(pages, entries_max))
+    let router = &request.state.router;
+    let share = |pgs: Vec<PgId>| {
+        // Keys are hashed to PGs, so four standard deviations above the mean nearly always suffice.
+        let mean = entries_max * pgs.len() / usize::from(bucket.pgs);
+        call(pgs, entries_max.min(mean + 4 * mean.isqrt() + 4))
+    };
+    let (entries, more) = merge(router.call_each(pgs_of(request, bucket), share).await?, entries_max);
+    if !more || entries.len() == entries_max {
+        return Ok((entries, more));
+    }
+    drop(entries);
+    Ok(merge(router.call_each(pgs_of(request, bucket), |pgs| call(pgs, entries_max)).await?, entries_max))
 }
 
 async fn entries(
@@ -172,7 +185,11 @@ async fn entries(
     bucket: &Bucket,
     query: ListQuery,
 ) -> Result<Page<ListEntry>, Failure> {
-    let call = |pgs| List { bucket: bucket.bucket_id(), pgs, query: query.clone() };
+    let call = |pgs, entries_max| List {
+        bucket: bucket.bucket_id(),
+        pgs,
+        query: ListQuery { entries_max, ..query.clone() },
+    };
     let mut page = page_of_cores(request, bucket, query.entries_max, call, merge).await?;
     shorten(&mut page, |entry| &entry.key);
     Ok(page)

@@ -24,7 +24,7 @@ pub fn cluster_failure(map: &ClusterMap, head: &Head) -> Option<(u16, &'static s
     let can_lose_a_node = || {
         !map.nodes.is_empty()
             && map.nodes.values().all(|node| node.is_up || node.state == NodeState::Removed)
-            && map.pgs.iter().all(|pg| pg.last_acting.len() >= min_replicas(map))
+            && map.pgs.iter().all(|pg| pg.last_acting.len() >= min_replicas(map).max(2))
     };
     let is_maintenance = Query::new(head.query()).get_raw("maintenance") == Some(b"true");
     (is_maintenance && !can_lose_a_node()).then_some((412, "stopping this node would lose availability"))

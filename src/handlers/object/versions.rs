@@ -72,7 +72,11 @@ pub async fn list_object_versions(request: &Request<'_>) -> Result<Reply, Failur
         after,
         entries_max: list_metadata::page_size(request, wanted.max_keys),
     };
-    let call = |pgs| ListVersions { bucket: bucket.bucket_id(), pgs, query: query.clone() };
+    let call = |pgs, entries_max| ListVersions {
+        bucket: bucket.bucket_id(),
+        pgs,
+        query: VersionQuery { entries_max, ..query.clone() },
+    };
     let mut page = page_of_cores(request, bucket, query.entries_max, call, merge).await?;
     shorten(&mut page, |entry| &entry.key);
     let (entries, more) = page;

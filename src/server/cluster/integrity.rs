@@ -30,7 +30,7 @@ pub(super) async fn monitor(cluster: &ClusterHandle) -> String {
         if let Some(RaftFailure::Corrupt(reason)) = raft.failure {
             return reason;
         }
-        clock::update(cluster.node, &peers, &raft.voters);
+        clock::update(cluster.node, &peers, &raft.voters, &cluster.state().cluster);
         if had_wrong_clock != clock::is_wrong() {
             had_wrong_clock = !had_wrong_clock;
             log_clock(had_wrong_clock, clock::skew_ms(cluster.node, &peers)[&cluster.node]);

@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize};
 use stria_base::{Credentials, Secret, hash::hash64};
 use stria_datadir::{DataDir, DataDirError, read_credentials, read_file};
 use stria_peer::{identity::Identity, join::JoinBundle, secret};
-use stria_pg::PROTOCOL_VERSION;
 use stria_sse::RootKeys;
 use tokio::runtime::Builder;
 use zeroize::Zeroizing;
@@ -75,12 +74,7 @@ pub fn fetch_bundle(config: &ClusterConfig) -> Result<Option<JoinBundle>, ServeE
                 holder: None,
             })?);
         }
-        Ok(stria_peer::join::fetch_bundle(
-            seeds,
-            &Identity::new(config.node, config.secret()),
-            PROTOCOL_VERSION,
-        )
-        .await)
+        Ok(stria_peer::join::fetch_bundle(seeds, &Identity::new(config.node, config.secret())).await)
     })
 }
 

@@ -13,7 +13,7 @@ use stria_base::{CoreId, PgId};
 use stria_control::{Heartbeat, RaftStatus, TransportError, reachable_peers};
 use stria_meta::{Consensus, raft::Transport};
 use stria_peer::{LocalNode, MessageKind, PeerConnections, clock::mono_now};
-use stria_placement::{ClusterMap, NodeId, VERSION_MAX};
+use stria_placement::{ClusterMap, NodeId};
 use stria_runtime::Inbox;
 
 use super::node_record::NodeRecord;
@@ -57,8 +57,7 @@ impl LocalNode for ServerNode {
             digests: self.cluster.raft.digests(),
             is_metadata_full: raft.is_disk_full,
             voters: (raft.leader == Some(self.record.node)).then_some(raft.voters),
-            nodes: self.cluster_map().nodes.clone(),
-            version_max: Some(VERSION_MAX),
+            upgrade_hold: self.cluster.upgrade_hold.version(),
             ..Heartbeat::default()
         }
     }

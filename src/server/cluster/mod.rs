@@ -21,6 +21,7 @@ pub mod node_record;
 mod startup;
 mod supervisor;
 mod transitions;
+pub mod upgrade;
 
 use std::{
     io,
@@ -34,8 +35,7 @@ use std::{
 use stria_control::{HEARTBEAT_INTERVAL, SupervisorConfig, bootstrap::StartingNode};
 use stria_meta::{Command, Consensus, MetaStore, RaftNode, Snapshot, raft::RaftThread};
 use stria_peer::{LocalStats, PeerConnections, PeerOptions, clock, identity::Identity, join::JoinBundle};
-use stria_pg::PROTOCOL_VERSION;
-use stria_placement::{MapChange, Node, NodeId, NodeState};
+use stria_placement::{Location, MapChange, Node, NodeId, NodeState};
 use stria_runtime::Inbox;
 use tokio::{
     runtime::{Builder, Runtime},
@@ -50,7 +50,10 @@ use self::{
     node_record::NodeRecord,
 };
 use crate::{
-    admin::cluster::ClusterHandle, config::ClusterConfig, context::lease::MetadataLease, server::ServeError,
+    admin::cluster::{ClusterHandle, UpgradeHold},
+    config::ClusterConfig,
+    context::lease::MetadataLease,
+    server::ServeError,
 };
 
 /// The values that a data core needs in order to replicate PGs with other nodes.
@@ -70,6 +73,8 @@ pub struct NodeResources {
     pub meta: MetaStore,
     /// The directory of the metadata store.
     pub meta_path: PathBuf,
+    /// The operator's hold on an upgrade, as the data directory records it.
+    pub upgrade_hold: UpgradeHold,
     /// The bound node port.
     pub listener: TcpListener,
     /// For each data core, the inbox that receives its connections from other nodes.
@@ -97,10 +102,10 @@ impl ClusterNode {
         record: &NodeRecord,
         resources: NodeResources,
     ) -> Result<Self, ServeError> {
-        let NodeResources { meta, meta_path, listener, data_cores, bundle } = resources;
+        let NodeResources { meta, meta_path, upgrade_hold, listener, data_cores, bundle } = resources;
         let (id, cores, connections) = (record.node, data_cores.len() as u16, PeerConnections::default());
         let (raft, raft_thread) =
-            RaftNode::start(meta, (id, record.incarnation), RaftTransport(connections.clone()))?;
+            RaftNode::start(meta, (id, record.incarnation), RaftTransport(connections.clone()), config.raft)?;
         let (identity, stats) = (Identity::new(id, config.secret()), LocalStats::new(cores));
         let shard_handle =
             ShardHandle { identity: identity.clone(), incarnation: record.incarnation, stats: stats.clone() };
@@ -113,6 +118,8 @@ impl ClusterNode {
             lease,
             stats,
             cores: Arc::default(),
+            upgrade_hold,
+            rebalance_bytes_per_s: config.rebalance_bytes_per_s,
         };
         let local = ServerNode::new(cluster, record.clone(), data_cores);
         let starting = StartingNode {
@@ -125,23 +132,27 @@ impl ClusterNode {
             bootstraps_alone: record.bootstraps_alone,
             started_at: clock::mono_now(),
         };
-        let initial_nodes = match starting.initial_nodes {
-            _ if record.bootstraps_alone => 1,
-            Some(count) => usize::from(count),
-            None => config.seeds.len(),
+        let supervisor = SupervisorConfig {
+            phi_threshold: config.phi_threshold,
+            ..SupervisorConfig::new(id, starting.initial_node_count(), bundle.pg_count)
         };
-        let supervisor = SupervisorConfig::new(id, initial_nodes, bundle.pg_count);
         let options = PeerOptions {
             identity,
             secret: config.secret().clone(),
             seeds: config.seeds.clone(),
             discovery: config.search.as_ref().map(|search| search.method.clone()),
-            protocol_version: PROTOCOL_VERSION,
             process_id: stria_datadir::random_uuid() as u64,
             bundle,
         };
-        let peer_thread = PeerThread::spawn(local.clone(), options, listener, supervisor, meta_path)
-            .map_err(ServeError::Reactor)?;
+        let peer_thread = PeerThread::spawn(
+            local.clone(),
+            options,
+            listener,
+            supervisor,
+            meta_path,
+            config.location.clone(),
+        )
+        .map_err(ServeError::Reactor)?;
         let runtime = Builder::new_current_thread().enable_time().build().map_err(ServeError::Reactor)?;
         runtime.block_on(startup::join(&starting, &local))?;
         warn_if_witness_flag_is_ignored(&local.cluster, config);
@@ -220,6 +231,7 @@ impl PeerThread {
         listener: TcpListener,
         supervisor: SupervisorConfig,
         meta_path: PathBuf,
+        location: Location,
     ) -> io::Result<Self> {
         listener.set_nonblocking(true)?;
         let runtime = Builder::new_current_thread().enable_all().build()?;
@@ -234,6 +246,7 @@ impl PeerThread {
             }
             spawn_local(generation::watch(local.cluster.clone()));
             spawn_local(transitions::log_transitions(local.cluster.clone()));
+            spawn_local(upgrade::run(local.clone(), location));
             tokio::select! {
                 _ = stopped => {}
                 reason = supervisor::run(&local, supervisor) => {

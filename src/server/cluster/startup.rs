@@ -49,7 +49,12 @@ pub(super) async fn join(starting: &StartingNode, local: &ServerNode) -> Result<
         poller.wait(|| tracing::warn!("waiting to recover the metadata: the other nodes must elect a Raft leader, which needs a majority of all voters without this one; if this is the only node, see docs/how-to/recover-from-failures.md")).await;
     }
     register(starting, cluster, &mut poller).await?;
-    while !clock::update(starting.id, &cluster.connections.table().peers, &cluster.raft_status().voters) {
+    while !clock::update(
+        starting.id,
+        &cluster.connections.table().peers,
+        &cluster.raft_status().voters,
+        &cluster.state().cluster,
+    ) {
         poller
             .wait(|| {
                 tracing::warn!(

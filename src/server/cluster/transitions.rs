@@ -47,6 +47,13 @@ fn log_map_changes(before: &ClusterMap, after: &ClusterMap) {
     if before.rebalance_paused != after.rebalance_paused {
         info!(paused = after.rebalance_paused, "rebalancing setting changed");
     }
+    let (active, required) = (after.version.active, after.version.required);
+    if (before.version.active, before.version.required) != (active, required) {
+        info!(active, required, "cluster protocol version changed");
+    }
+    if before.policy != after.policy {
+        info!(policy = ?after.policy, "storage policy changed");
+    }
 }
 
 fn log_node_changes(node: NodeId, before: &Node, after: &Node) {

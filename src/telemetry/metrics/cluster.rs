@@ -4,8 +4,21 @@ use stria_admin::cluster::{ClusterStatus, NodeStatus};
 
 use super::Exposition;
 
+fn failures_tolerated(out: &mut Exposition, status: &ClusterStatus) {
+    let family = out.gauge(
+        "stria_cluster_failures_tolerated",
+        "Further simultaneous failures of this kind of domain that the service or the data survives.",
+    );
+    for tolerated in &status.failures_tolerated {
+        for (of, count) in [("service", tolerated.service), ("data", tolerated.data)] {
+            family.add(&[("domain", &tolerated.domain), ("of", &of)], count as u64);
+        }
+    }
+}
+
 /// Appends the cluster-wide and per-node gauges.
 pub fn cluster(out: &mut Exposition, status: &ClusterStatus) {
+    failures_tolerated(out, status);
     for (name, help, value) in [
         (
             "stria_cluster_has_leader",

@@ -11,4 +11,5 @@ pub mod join_tokens;
 pub mod peer_port;
 pub mod replication;
 pub mod secret;
+pub mod settings;
 pub mod srv;

@@ -46,6 +46,8 @@ stria-load COMMAND [--binary PATH] [--data DIR] [--seed S]
   cluster --cost      measure CPU time and latency of a 1 KiB PUT, in a cluster and standalone
   cluster --far       check that a 1 KiB PUT adds one round trip, with up to 10 ms between nodes (needs root)
   drives              hang one node of a server with four drives, then destroy and replace each drive under load
+  upgrade --from PATH [--nodes N]
+                      under load, upgrade a cluster from that binary, roll it back, upgrade again and finalize
   restart             fill a log with 1 GiB, kill, time the replay
   index [--objects N] [--before PATH]
                       fill with objects of 1 KiB, time restarts from the log and from runs
@@ -86,6 +88,7 @@ fn main() -> ExitCode {
         "cluster" => cluster::run(&options),
         "crash" if options.nodes > 1 => cluster::run(&options),
         "crash" => crash::run(&options),
+        "upgrade" => cluster::upgrade::run(&options),
         "restart" => restart::run(&options),
         "index" => index::run(&options),
         "limits" => limits::run(&options),

@@ -9,7 +9,8 @@ use std::path::PathBuf;
 pub struct Options {
     /// The `stria` program under test.
     pub binary: PathBuf,
-    /// An earlier `stria` program, with which `index` compares `binary`.
+    /// An earlier `stria` program, with which `index` compares `binary`, and from which `upgrade`
+    /// starts.
     pub before: Option<PathBuf>,
     /// Number of objects in the store of `index` or `scale`, and in that which `cluster --grow`
     /// begins with.
@@ -99,7 +100,7 @@ impl Options {
             let number = || value.parse().map_err(|_| format!("{name} {value}: a number is needed"));
             match name.as_str() {
                 "--binary" => options.binary = value.into(),
-                "--before" => options.before = Some(value.into()),
+                "--before" | "--from" => options.before = Some(value.into()),
                 "--object-bytes" => options.object_bytes = number()?,
                 "--memory" => options.memory.clone_from(value),
                 "--index-memory" => options.index_memory = Some(value.clone()),

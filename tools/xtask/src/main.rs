@@ -53,6 +53,8 @@ A real server under load (all take --binary PATH):
                      [--data DIR]. With --nodes 3: kill nodes, partition them [--cuts N] (needs root),
                      slow a disk [--slow] (needs FUSE), add and remove nodes [--grow], or measure
                      writes [--cost | --far]
+  upgrade            Upgrade a cluster node by node, roll it back, upgrade again and finalize
+                     --from BINARY [--nodes N]
   restart            Time the replay of 1 GiB of WAL (use a release build)
   index              Time the start of a store with 1,000,000 objects [--objects N]
   churn              Overwrite and delete at 80% full for 30 minutes [--seconds N] [--rate OPS]
@@ -87,7 +89,7 @@ fn main() -> ExitCode {
         "conformance" => conformance::run(rest),
         "mutate-s3" => conformance::mutate(rest),
         "crash" | "restart" | "index" | "overload" | "limits" | "container" | "devices" | "churn"
-        | "fault-disk" | "nvme" => load::run(command, rest),
+        | "fault-disk" | "nvme" | "upgrade" => load::run(command, rest),
         "help" | "--help" | "-h" => {
             print!("{HELP}");
             ExitCode::SUCCESS

@@ -95,7 +95,7 @@ fn marking_down(node: u16, reason: DownReason) -> SupervisorCommand {
 
 #[test]
 fn pgs_are_mapped_only_after_all_initial_nodes_have_registered() {
-    let supervisor = Supervisor::new(SupervisorConfig::new(LEADER, 3, 16), MonoTime::default());
+    let mut supervisor = Supervisor::new(SupervisorConfig::new(LEADER, 3, 16), MonoTime::default());
     let map = ClusterMap { nodes: [(LEADER, Node::default())].into(), ..ClusterMap::default() };
     assert_eq!(supervisor.mapping_change(&map, &BTreeSet::new(), MonoTime::default()), None);
 }
@@ -112,6 +112,22 @@ fn failover_is_immediate_and_rebalancing_waits_for_stable_membership() {
     cluster.heartbeat(2).is_serving = true;
     assert_eq!(cluster.run(9).len(), 1, "the node is marked up, and nothing moves");
     assert!(cluster.node(2).is_up);
+}
+
+#[test]
+fn a_node_with_erratic_heartbeats_gets_more_time() {
+    let mut cluster = TestCluster::new(3);
+    let is_up_after = |cluster: &mut TestCluster, seconds| {
+        let heartbeat = cluster.running.remove(&NodeId(2)).expect("running");
+        cluster.run(seconds);
+        let is_up = cluster.node(2).is_up;
+        cluster.running.insert(NodeId(2), heartbeat);
+        cluster.run(1);
+        is_up
+    };
+    let survived: Vec<bool> = (0..20).map(|_| is_up_after(&mut cluster, 3)).collect();
+    assert_eq!((survived[0], survived[19]), (false, true));
+    assert!(!is_up_after(&mut cluster, 10));
 }
 
 #[test]

@@ -12,6 +12,7 @@ mod node;
 mod recovery;
 mod reset;
 mod state_machine;
+mod tuning;
 mod worker;
 
 use std::io::Cursor;
@@ -25,6 +26,7 @@ pub use network::Transport;
 pub use node::{RaftNode, RaftThread};
 pub use reset::RaftReset;
 use stria_control::{MembershipChange, RaftFailure, RaftStatus, StateDigests, TransportError};
+pub use tuning::RaftTuning;
 
 openraft::declare_raft_types!(
     /// The type configuration for openraft.

@@ -69,6 +69,7 @@ impl RaftNode {
         store: MetaStore,
         proposer: (NodeId, u64),
         transport: T,
+        tuning: super::RaftTuning,
     ) -> Result<(Self, RaftThread), MetaStoreError> {
         let (requests, queue) = mpsc::channel(QUEUE_CAPACITY);
         let (newest, snapshots) = watch::channel(store.snapshot());
@@ -84,7 +85,7 @@ impl RaftNode {
         let this = node.clone();
         let thread = thread::Builder::new().name("metadata".into()).spawn(move || {
             let run = async move {
-                match RaftWorker::start(store, proposer, transport, publishers, this).await {
+                match RaftWorker::start(store, proposer, transport, publishers, this, tuning).await {
                     Ok(worker) => {
                         let _ = started_sender.send(Ok(()));
                         worker.run(queue, stopped).await;

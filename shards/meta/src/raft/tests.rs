@@ -96,7 +96,8 @@ impl Cluster {
         let store =
             MetaStore::open(self.folders[&id].path(), |_, _, _, _| {}, &|_| None, SecretDecryptor::default());
         let links = TestTransport { from: NodeId(id), net: self.net.clone() };
-        let started = RaftNode::start(store.expect("opens"), (NodeId(id), self.incarnation), links);
+        let started =
+            RaftNode::start(store.expect("opens"), (NodeId(id), self.incarnation), links, Default::default());
         let (node, thread) = started.expect("starts");
         self.threads.insert(id, thread);
         self.net.send_modify(|net| drop(net.nodes.insert(NodeId(id), node)));

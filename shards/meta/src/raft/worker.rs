@@ -16,7 +16,8 @@ use tokio::{
 };
 
 use super::{
-    MembershipChange, Proposal, RaftFailure, RaftNode, RaftStatus, RaftTypes, StateDigests, TransportError,
+    MembershipChange, Proposal, RaftFailure, RaftNode, RaftStatus, RaftTuning, RaftTypes, StateDigests,
+    TransportError,
     lease::{LEASE, LEASE_EXPIRY},
     log::RaftLog,
     network::{self, ProposeResponse, RaftClientFactory, RaftRequest, Transport},
@@ -26,16 +27,10 @@ use super::{
 };
 use crate::{Command, ControlError, MetaStore, MetaStoreError, Snapshot};
 
-/// Heartbeat interval. Entries that a follower has not synced within it are sent again.
-const HEARTBEAT_MS: u64 = 250;
-/// Range of the election timeout. A slower sync of the log causes an election.
-const ELECTION_MS: (u64, u64) = (800, 1_600);
 /// Timeout for sending one snapshot chunk, and for installing the snapshot after the last one.
 const SNAPSHOT_CHUNK_TIMEOUT_MS: u64 = 10_000;
 /// Size of a snapshot chunk. Its JSON encoding is up to four times as large.
 const SNAPSHOT_CHUNK_BYTES: u64 = 512 << 10;
-/// Maximum number of log entries in one message. A single entry can be a mebibyte or more.
-const ENTRIES_MAX: u64 = 16;
 /// Entries between log compactions. A follower more than [`ENTRIES_KEPT`] behind gets a snapshot.
 const ENTRIES_UNTIL_SNAPSHOT: u64 = if cfg!(test) { 40 } else { 1_000 };
 const ENTRIES_KEPT: u64 = if cfg!(test) { 5 } else { 200 };
@@ -55,15 +50,15 @@ const CAMPAIGN_TIMEOUT: Duration = Duration::from_millis(400);
 /// Longest wait for another node in the last steps of a shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 
-fn config() -> Config {
+fn config(tuning: RaftTuning) -> Config {
     Config {
         cluster_name: "stria".into(),
-        heartbeat_interval: HEARTBEAT_MS,
-        election_timeout_min: ELECTION_MS.0,
-        election_timeout_max: ELECTION_MS.1,
+        heartbeat_interval: tuning.heartbeat_ms,
+        election_timeout_min: tuning.election_ms,
+        election_timeout_max: tuning.election_ms_max(),
         install_snapshot_timeout: SNAPSHOT_CHUNK_TIMEOUT_MS,
         snapshot_max_chunk_size: SNAPSHOT_CHUNK_BYTES,
-        max_payload_entries: ENTRIES_MAX,
+        max_payload_entries: tuning.batch_entries,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(ENTRIES_UNTIL_SNAPSHOT),
         replication_lag_threshold: ENTRIES_UNTIL_SNAPSHOT,
         max_in_snapshot_log_to_keep: ENTRIES_KEPT,
@@ -91,6 +86,7 @@ pub(super) struct RaftWorker<T> {
     status: watch::Sender<RaftStatus>,
     /// Whether this node is transferring its leadership, and therefore accepts no proposals.
     is_transferring: Cell<bool>,
+    tuning: RaftTuning,
 }
 
 /// A command that changes nothing.
@@ -105,12 +101,13 @@ impl<T: Transport + Sync> RaftWorker<T> {
         transport: T,
         StatePublishers { snapshots, digests, status }: StatePublishers,
         node: RaftNode,
+        tuning: RaftTuning,
     ) -> Result<Rc<Self>, MetaStoreError> {
         let log = RaftLog::new(store.database().clone());
         let recovery = MetadataRecovery::load(&log)?;
         let machine = StateMachine::new(store, proposer, snapshots, digests)?;
-        let config = Config { enable_elect: recovery.is_done(), ..config() };
-        let config = Arc::new(config.validate().expect("the constants fit each other"));
+        let config = Config { enable_elect: recovery.is_done(), ..config(tuning) };
+        let config = Arc::new(config.validate().map_err(|error| MetaStoreError::Raft(error.to_string()))?);
         let raft =
             Raft::new(proposer.0, config, RaftClientFactory(transport.clone()), log.clone(), machine.clone())
                 .await;
@@ -118,7 +115,18 @@ impl<T: Transport + Sync> RaftWorker<T> {
         status.send_modify(|status| status.is_recovering = !recovery.is_done());
         node.applied.send_replace(machine.applied());
         let is_transferring = Cell::new(false);
-        Ok(Rc::new(Self { raft, log, machine, recovery, transport, proposer, node, status, is_transferring }))
+        Ok(Rc::new(Self {
+            raft,
+            log,
+            machine,
+            recovery,
+            transport,
+            proposer,
+            node,
+            status,
+            is_transferring,
+            tuning,
+        }))
     }
 
     /// Handles requests until `stopped` fires or Raft fails.
@@ -157,7 +165,7 @@ impl<T: Transport + Sync> RaftWorker<T> {
         self.node.applied.send_replace(self.machine.applied());
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
-        let has_quorum = metrics.millis_since_quorum_ack.is_none_or(|ms| ms <= ELECTION_MS.1);
+        let has_quorum = metrics.millis_since_quorum_ack.is_none_or(|ms| ms <= self.tuning.election_ms_max());
         let members = metrics.membership_config.membership();
         let fatal = metrics.running_state.as_ref().err().map(|fatal| match self.log.database.verify() {
             Err(error) if error.is_corruption() => RaftFailure::Corrupt(error.to_string()),
@@ -398,7 +406,7 @@ impl<T: Transport + Sync> RaftWorker<T> {
     /// successor can win only with the whole log, so proposals are refused meanwhile (Ongaro's
     /// dissertation, section 3.10).
     async fn transfer_leadership(&self) {
-        let deadline = Instant::now() + Duration::from_millis(2 * ELECTION_MS.1);
+        let deadline = Instant::now() + Duration::from_millis(2 * self.tuning.election_ms_max());
         let (metrics, peers) = (self.raft.metrics().borrow().clone(), self.transport.peers());
         let progress = metrics.replication.into_iter().flatten();
         let voters =
@@ -458,7 +466,7 @@ impl<T: Transport + Sync> RaftWorker<T> {
                     break 'barrier barrier;
                 }
             }
-            sleep(Duration::from_millis(HEARTBEAT_MS)).await;
+            sleep(Duration::from_millis(self.tuning.heartbeat_ms)).await;
         };
         self.recovery.set_barrier(barrier);
         if self.raft.wait(None).applied_index_at_least(Some(barrier.index), "recovery").await.is_ok() {

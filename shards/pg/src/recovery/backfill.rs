@@ -12,7 +12,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    num::NonZeroU64,
     ops::{Bound, ControlFlow},
     rc::Rc,
 };
@@ -59,9 +58,7 @@ pub(super) struct Backfiller<E: Env> {
 
 impl<E: Env> Backfiller<E> {
     pub(super) fn new(shard: Rc<Shard<E>>, applier: Rc<Applier<E>>, backend: Rc<Backend<E>>) -> Self {
-        let rate =
-            NonZeroU64::new(shard.options.backfill_bytes_per_s).expect("the backfill rate is positive");
-        Self { throttle: ByteThrottle::new(rate), shard, applier, backend }
+        Self { throttle: ByteThrottle::new(shard.rebalance_rate()), shard, applier, backend }
     }
 
     /// Backfills `pg` from `source`. The caller must have started a recovery task on the replica.
@@ -227,11 +224,15 @@ impl<E: Env> Backfiller<E> {
         written
     }
 
-    /// Throttles a learner's backfill to `--rebalance-rate`. A replica of the acting set is not
-    /// throttled, because its PG is degraded until it finishes.
+    /// Throttles a learner's backfill to the rebalance rate. A replica of the acting set is not
+    /// throttled, because its PG is degraded until it finishes. Neither is the second replica of a
+    /// PG that should have two, because until then one more failure loses data.
     async fn throttle(&self, pg: PgId, bytes: u64) {
         let env = &self.shard.env;
-        if self.shard.replica(pg).mapping().learners.contains(&self.shard.node()) {
+        let mapping = self.shard.replica(pg).mapping().clone();
+        let is_urgent = mapping.acting.len() == 1 && stria_placement::min_replicas(&self.shard.map()) == 2;
+        if mapping.learners.contains(&self.shard.node()) && !is_urgent {
+            self.throttle.set_rate(self.shard.rebalance_rate());
             env.sleep(self.throttle.pause_ns(env.mono_ns(), bytes)).await;
         }
     }

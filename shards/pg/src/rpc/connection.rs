@@ -372,7 +372,9 @@ impl<E: Env, S: Service<E::Buf>> AcceptedConnection<E, S> {
     ) -> Option<()> {
         let hello = receiver.recv().await.ok().filter(|hello| hello.kind == HELLO)?;
         let from = NodeId(hello.number.try_into().ok()?);
-        if hello.flags != PROTOCOL_VERSION || receiver.node().is_some_and(|node| node != from.0) {
+        // A node with an outdated binary gets no further than its control connections.
+        let is_supported = (PROTOCOL_VERSION..=stria_placement::VERSION_MAX).contains(&hello.flags);
+        if !is_supported || receiver.node().is_some_and(|node| node != from.0) {
             return None;
         }
         drop(hello);

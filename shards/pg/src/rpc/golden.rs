@@ -1,4 +1,4 @@
-//! Golden test of the wire encoding. If it fails, increment [`PROTOCOL_VERSION`] and update it.
+//! Golden test of the wire encoding. Its lines may be added to, but must never change.
 
 use std::fmt::Write;
 

@@ -2,8 +2,9 @@
 //!
 //! Each request type implements [`Rpc`], which fixes its response type. The server replies with
 //! that response or a [`PgError`]. Everything is encoded with `postcard`, which identifies variants
-//! and fields by position: they can be renamed, but any other change needs a new
-//! [`PROTOCOL_VERSION`]. Chunks of large bodies are not encoded, but travel as [`Attachment`]s.
+//! and fields by position: they can be renamed, but never changed. A new variant goes at the end,
+//! and is sent only while the cluster map supports its `stria_placement::Feature`. Chunks of large
+//! bodies are not encoded, but travel as [`Attachment`]s.
 
 mod attachment;
 mod connection;
@@ -21,9 +22,8 @@ pub(crate) use self::{
 };
 use crate::error::PgError;
 
-/// Cluster protocol version. Increment it when an RPC message, an engine call, a Raft command or
-/// the cluster map changes. Peers with another version are rejected.
-pub const PROTOCOL_VERSION: u16 = 10;
+/// The protocol version with which a connection opens: the oldest one that this binary supports.
+pub const PROTOCOL_VERSION: u16 = stria_placement::VERSION_MIN;
 
 /// A request, paired with the type of its response.
 pub(crate) trait Rpc: Into<Request> {

@@ -122,6 +122,16 @@ impl<E: Env> Shard<E> {
         self.engine.store()
     }
 
+    /// Returns this core's share of the rebalance rate in bytes per second: of the cluster's rate
+    /// if the operator has set one, or else of this node's.
+    pub(crate) fn rebalance_rate(&self) -> std::num::NonZeroU64 {
+        let map = self.map();
+        let cores = map.nodes.get(&self.node()).map_or(1, |node| node.cores.max(1));
+        let of_cluster = map.policy.rebalance_bytes_per_s.map(|rate| rate / u64::from(cores));
+        let rate = of_cluster.unwrap_or(self.options.backfill_bytes_per_s);
+        rate.try_into().unwrap_or(std::num::NonZeroU64::MIN)
+    }
+
     pub(crate) fn map(&self) -> Ref<'_, Arc<ClusterMap>> {
         self.map.borrow()
     }

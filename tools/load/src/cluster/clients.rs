@@ -72,6 +72,8 @@ pub struct History {
     pub reads: Vec<Wait>,
     /// Calls that took long, in words.
     pub long: Vec<String>,
+    /// The most attempts that one call has needed.
+    pub attempts_max: u64,
     /// Responses that a correct server never sends.
     pub findings: Findings,
 }
@@ -98,6 +100,11 @@ impl Record {
         self.since.elapsed().as_nanos() as u64
     }
 
+    fn note_attempts(&self, attempts: u64) {
+        let mut history = self.history();
+        history.attempts_max = history.attempts_max.max(attempts);
+    }
+
     /// The history so far.
     pub fn history(&self) -> MutexGuard<'_, History> {
         self.history.lock().unwrap_or_else(PoisonError::into_inner)
@@ -113,6 +120,8 @@ pub struct Caller<'a> {
     retries: bool,
     /// The attempts of the present call that failed after [`SOON_NS`], in words.
     failed: Vec<String>,
+    /// Number of failed attempts of the present call.
+    failures: u64,
     random: Random,
     record: &'a Record,
 }
@@ -123,7 +132,15 @@ impl<'a> Caller<'a> {
     #[must_use]
     pub fn new(nodes: &[SocketAddr], seed: u64, record: &'a Record) -> Self {
         let nodes = nodes.iter().copied().map(Client::new).collect();
-        Self { nodes, at: 0, retries: true, failed: Vec::new(), random: Random::new(seed), record }
+        Self {
+            nodes,
+            at: 0,
+            retries: true,
+            failed: Vec::new(),
+            failures: 0,
+            random: Random::new(seed),
+            record,
+        }
     }
 
     /// Makes the client abandon slow or failed requests instead of retrying them.
@@ -160,7 +177,7 @@ impl<'a> Caller<'a> {
     /// or `should_try` returns false.
     fn write(&mut self, key: &str, bytes: Option<usize>, should_try: &dyn Fn() -> bool) {
         let first = self.record.now();
-        self.failed.clear();
+        (self.failed, self.failures) = (Vec::new(), 0);
         while should_try() {
             // Each attempt has a different body, so that a read identifies the attempt that it
             // sees.
@@ -188,7 +205,7 @@ impl<'a> Caller<'a> {
     /// without a response.
     pub fn read(&mut self, key: &str, should_try: &dyn Fn() -> bool) -> Option<KeyContent> {
         let first = self.record.now();
-        self.failed.clear();
+        (self.failed, self.failures) = (Vec::new(), 0);
         while should_try() {
             let begun = self.record.now();
             let outcome = self.ask("GET", key, b"");
@@ -235,6 +252,8 @@ impl<'a> Caller<'a> {
     /// Switches to the next node after a failed attempt.
     fn turn(&mut self, key: &str, begun: u64, outcome: io::Result<Response>) {
         let took = self.record.now() - begun;
+        self.failures += 1;
+        self.record.note_attempts(self.failures + 1);
         if took >= SOON_NS {
             let why = match &outcome {
                 Ok(response) => response.status.to_string(),

@@ -17,6 +17,7 @@ mod outages;
 mod relay;
 mod rounds;
 mod slow;
+pub mod upgrade;
 
 use std::{
     io,

@@ -112,13 +112,34 @@ impl Nodes {
     /// # Errors
     /// When it is refused.
     pub fn order(&self, order: &str, node: u8) -> io::Result<()> {
-        let by = &self.nodes[0].setup;
+        self.command(0, &[order, &node.to_string()]).map(drop)
+    }
+
+    /// Runs `stria cluster WORDS` with the binary of one node, and returns its output.
+    ///
+    /// # Errors
+    /// When it fails.
+    pub fn command(&self, nth: usize, words: &[&str]) -> io::Result<String> {
+        let by = &self.nodes[nth].setup;
         let mut command = Command::new(&by.binary);
-        command.args(["cluster", order, &node.to_string(), "--data"]).arg(&by.data);
+        command.arg("cluster").args(words).arg("--data").arg(&by.data);
         command.args(["--admin-listen", &by.admin.to_string()]);
         command.env("STRIA_ROOT_ACCESS_KEY", ACCESS_KEY).env("STRIA_ROOT_SECRET_KEY", SECRET_KEY);
         let output = command.output()?;
-        ensure(output.status.success(), || String::from_utf8_lossy(&output.stderr).into_owned())
+        ensure(output.status.success(), || String::from_utf8_lossy(&output.stderr).into_owned())?;
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    }
+
+    /// Stops a node in order if it runs, starts it with `binary`, and waits until it serves.
+    ///
+    /// # Errors
+    /// When it does not stop or start.
+    pub fn restart_with(&mut self, nth: usize, binary: &Path) -> io::Result<()> {
+        self.peak_kib = self.peak_kib();
+        self.nodes[nth].server.take().map_or(Ok(()), Server::stop)?;
+        self.nodes[nth].setup.binary = binary.into();
+        self.start(nth)?;
+        self.wait(nth)
     }
 
     /// Sets the data directory of the first node.

@@ -9,6 +9,7 @@ pub(crate) mod clients;
 mod disaster_tests;
 mod faults;
 mod invariants;
+mod replica_counts;
 mod rows;
 mod supervisor;
 #[cfg(test)]

@@ -102,6 +102,9 @@ pub(crate) fn nodes_of(
 /// If a guarantee is violated.
 #[must_use]
 pub fn run(seed: u64, ops: u64) -> Outcome {
+    if super::replica_counts::is_chosen(seed) {
+        return super::replica_counts::run(seed, ops.div_ceil(OPS_PER_ROUND));
+    }
     let plan = Plan::of(seed);
     let segments = std::array::from_fn(|nth| if plan.small == Some(nth) { SEGMENTS_FEW } else { SEGMENTS });
     let nodes = nodes_of(seed, plan.cores, plan.topology, segments);

@@ -1,0 +1,123 @@
+//! The JSON responses about a cluster's settings, fault tolerance, upgrade and planned changes.
+//!
+//! Field names are part of the public admin API.
+
+use serde::{Deserialize, Serialize};
+use stria_placement::{ClusterMap, FailureDomains};
+
+/// The cluster-wide storage settings. Response of `GET /cluster/settings`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterSettings {
+    /// Number of replicas of each PG.
+    pub replicas: usize,
+    /// The erasure setting: `auto`, `off` or a profile such as `8+4`.
+    pub erasure: String,
+    /// The profile of new large objects; `None` if they are replicated.
+    pub erasure_profile: Option<String>,
+    /// The size from which objects are erasure coded.
+    pub ec_threshold_bytes: u64,
+    /// The rate at which a node may receive data; `None` if each node has its own.
+    pub rebalance_bytes_per_second: Option<u64>,
+    /// The placement algorithm.
+    pub placement: String,
+    /// The highest level over which data is spread: `region`, `zone`, `rack`, `host` or `node`.
+    pub failure_domain: String,
+}
+
+impl From<&ClusterMap> for ClusterSettings {
+    fn from(map: &ClusterMap) -> Self {
+        Self {
+            replicas: map.replicas(),
+            erasure: map.policy.erasure.to_string(),
+            erasure_profile: map.erasure_profile().map(|profile| profile.to_string()),
+            ec_threshold_bytes: map.policy.erasure_threshold,
+            rebalance_bytes_per_second: map.policy.rebalance_bytes_per_s,
+            placement: map.policy.placement.to_string(),
+            failure_domain: FailureDomains::of(map).level().to_string(),
+        }
+    }
+}
+
+/// How many failures of one kind the cluster survives at the same time, in the worst case.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailuresTolerated {
+    /// The kind: `drive`, `host`, and the cluster's failure domain if that is larger. The failure
+    /// of a drive counts as that of its node.
+    pub domain: String,
+    /// Failures after which the cluster still serves all requests.
+    pub service: usize,
+    /// Failures after which the data still exists, although it may need recovery.
+    pub data: usize,
+}
+
+/// The progress of a rolling upgrade. Response of `GET /cluster/upgrade`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UpgradeStatus {
+    /// The protocol version that is in use.
+    pub active_version: u16,
+    /// The newest protocol version of the reporting node.
+    pub newest_version: u16,
+    /// The phase of the upgrade from the first to the second.
+    pub phase: UpgradePhase,
+    /// Whether the operator has suspended automatic finalization.
+    pub is_held: bool,
+    /// The nodes for which the next phase waits.
+    pub waiting_for: Vec<u16>,
+    /// All nodes that have not been removed.
+    pub nodes: Vec<NodeVersion>,
+}
+
+/// A phase of a rolling upgrade.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum UpgradePhase {
+    /// Some nodes run an older release or are unreachable.
+    Upgrading,
+    /// All nodes run the new release, and any of them can still be rolled back.
+    Ready,
+    /// The nodes are raising the format of their data directories.
+    Finalizing,
+    /// The newest version is active.
+    Complete,
+}
+
+/// The protocol version of one node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeVersion {
+    /// The node's id.
+    pub node: u16,
+    /// The newest version that the node supports; `None` while it is unreachable.
+    pub newest_version: Option<u16>,
+}
+
+/// The predicted effect of a change. Response of the routes under `GET /cluster/plan/`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChangePlan {
+    /// Number of PG replicas that would be copied.
+    pub replicas_copied: usize,
+    /// Number of PG replicas afterwards.
+    pub replicas_total: usize,
+    /// The bytes to copy, estimated from the mean size of a replica.
+    pub copied_bytes: u64,
+    /// The time that the busiest node needs for its share at the rebalance rate.
+    pub seconds_min: u64,
+    /// The settings afterwards.
+    pub settings: ClusterSettings,
+    /// The fault tolerance afterwards, with all nodes up.
+    pub failures_tolerated: Vec<FailuresTolerated>,
+    /// The storage nodes before and after the change.
+    pub nodes: Vec<NodePlan>,
+}
+
+/// The predicted effect of a change on one node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodePlan {
+    /// The node's id. A planned node gets an unused one.
+    pub node: u16,
+    /// Number of PGs that the node stores now.
+    pub pgs_before: usize,
+    /// Number of PGs that the node would store.
+    pub pgs_after: usize,
+    /// The estimated size of those.
+    pub bytes_after: u64,
+}

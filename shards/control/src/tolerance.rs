@@ -1,0 +1,213 @@
+//! How many further failures a cluster survives now, and whether given nodes may be stopped.
+//!
+//! Both are worst cases over all PGs. *Service* continues while every PG and Raft keep a quorum.
+//! *Data* survives while every PG keeps one replica, although without a quorum the PG stays
+//! unavailable until it is recovered, and may have lost its last writes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use stria_placement::{ClusterMap, FailureDomains, NodeId, PgMapping, quorum};
+
+use crate::{NodeStats, redundancy::unavailable_pgs};
+
+/// Numbers of failure domains that may fail at the same time, whichever they are.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Tolerance {
+    /// Failures after which the cluster still serves all requests.
+    pub service: usize,
+    /// Failures after which every PG still has a replica.
+    pub data: usize,
+}
+
+/// The reason why some nodes must not be stopped now.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum StopError {
+    /// Raft would lose its majority.
+    #[error("only {remaining} of the {voters} Raft voters would remain")]
+    NoRaftQuorum {
+        /// Number of voters that would be up.
+        remaining: usize,
+        /// Number of voters.
+        voters: usize,
+    },
+    /// This many PGs would lose their quorum.
+    #[error("{0} placement groups would have no quorum of complete replicas")]
+    NoPgQuorum(usize),
+    /// This many replicas are far behind, and heartbeats do not say which.
+    #[error("{0} replicas are still catching up")]
+    Lagging(u64),
+}
+
+/// The quorums of a cluster, and the nodes that count towards them now.
+pub struct Quorums<'a> {
+    map: &'a ClusterMap,
+    voters: &'a BTreeSet<NodeId>,
+    /// The nodes that are up and have no corrupt or incomplete replica. Heartbeats do not say which
+    /// replicas those are, so none of such a node's replicas counts.
+    usable: BTreeSet<NodeId>,
+    lagging_replicas: u64,
+}
+
+impl<'a> Quorums<'a> {
+    /// Combines the map and the Raft voters with the statistics of the reachable nodes.
+    #[must_use]
+    pub fn new(
+        map: &'a ClusterMap,
+        voters: &'a BTreeSet<NodeId>,
+        stats: &BTreeMap<NodeId, NodeStats>,
+    ) -> Self {
+        let is_intact = |id: &NodeId| {
+            let as_learner = || map.pgs.iter().filter(|mapping| mapping.learners.contains(id)).count() as u64;
+            stats.get(id).is_some_and(|stats| {
+                stats.corrupt_replicas == 0
+                    && (stats.pgs_backfilling == 0 || stats.pgs_backfilling <= as_learner())
+            })
+        };
+        let usable = map.nodes.iter().filter(|(id, node)| node.is_up && is_intact(id)).map(|(id, _)| *id);
+        let lagging_replicas = stats.values().map(|stats| stats.lagging_replicas).sum();
+        Self { map, voters, usable: usable.collect(), lagging_replicas }
+    }
+
+    /// Returns how many of `domains` may fail. Both numbers are 0 while a PG is unavailable.
+    #[must_use]
+    pub fn tolerance(&self, domains: &FailureDomains) -> Tolerance {
+        if !unavailable_pgs(self.map).is_empty() {
+            return Tolerance::default();
+        }
+        let spare = |nodes: &[NodeId], needed| {
+            spare_domains(domains, nodes.iter().copied().filter(|id| self.usable.contains(id)), needed)
+        };
+        let pgs = || self.map.pgs.iter();
+        let of_pgs =
+            pgs().flat_map(|mapping| pg_quorums(mapping).map(|(nodes, needed)| spare(nodes, needed)));
+        let of_raft = spare_domains(domains, self.live_voters(), quorum::write(self.voters.len()));
+        Tolerance {
+            service: of_pgs.fold(of_raft, usize::min),
+            data: pgs().map(|mapping| spare(&mapping.last_acting, 1)).min().unwrap_or(0),
+        }
+    }
+
+    /// Checks that the cluster keeps serving without the nodes in `stopped`.
+    ///
+    /// # Errors
+    /// See [`StopError`].
+    pub fn check_stop(&self, stopped: &BTreeSet<NodeId>) -> Result<(), StopError> {
+        let (remaining, voters) =
+            (self.live_voters().filter(|id| !stopped.contains(id)).count(), self.voters.len());
+        if remaining < quorum::write(voters) {
+            return Err(StopError::NoRaftQuorum { remaining, voters });
+        }
+        let remains = |id: &&NodeId| self.usable.contains(id) && !stopped.contains(id);
+        let is_lost = |mapping: &PgMapping| {
+            let mut quorums = pg_quorums(mapping).into_iter();
+            stopped.iter().any(|id| mapping.includes(*id))
+                && (mapping.is_blocked
+                    || quorums.any(|(nodes, needed)| nodes.iter().filter(remains).count() < needed))
+        };
+        match (self.map.pgs.iter().filter(|mapping| is_lost(mapping)).count(), self.lagging_replicas) {
+            (0, 0) => Ok(()),
+            (0, lagging) => Err(StopError::Lagging(lagging)),
+            (lost, _) => Err(StopError::NoPgQuorum(lost)),
+        }
+    }
+
+    fn live_voters(&self) -> impl Iterator<Item = NodeId> {
+        self.voters.iter().copied().filter(|id| self.map.count_up_nodes(&[*id]) == 1)
+    }
+}
+
+/// Returns the sets of nodes that a PG needs in order to serve, each with its quorum.
+fn pg_quorums(mapping: &PgMapping) -> [(&[NodeId], usize); 2] {
+    // Of two replicas, the survivor continues alone.
+    let to_write = if mapping.acting.len() == 2 { 1 } else { quorum::write(mapping.acting.len()) };
+    [(&mapping.acting, to_write), (&mapping.last_acting, quorum::peering(mapping.last_acting.len()))]
+}
+
+/// Returns how many domains may fail, whichever they are, such that `needed` of `nodes` remain.
+pub fn spare_domains(domains: &FailureDomains, nodes: impl Iterator<Item = NodeId>, needed: usize) -> usize {
+    let mut sizes = BTreeMap::<usize, usize>::new();
+    nodes.for_each(|id| *sizes.entry(domains.domain(id)).or_default() += 1);
+    let mut sizes: Vec<usize> = sizes.into_values().collect();
+    sizes.sort_unstable();
+    // The smallest domains are the last to fail.
+    (1..sizes.len()).filter(|survivors| sizes[..*survivors].iter().sum::<usize>() >= needed).count()
+}
+
+#[cfg(test)]
+mod tests {
+    use stria_placement::{DomainLevel, Location, MapChange, Node, NodeState, initial_mappings};
+
+    use super::*;
+    use crate::settled_voters;
+
+    /// Each letter is the host of one node. A capital is a witness.
+    fn cluster(hosts: &str) -> ClusterMap {
+        let mut map = ClusterMap::at_newest_version();
+        for (id, host) in (1..).map(NodeId).zip(hosts.chars()) {
+            let state = if host.is_uppercase() { NodeState::Witness } else { NodeState::Active };
+            let location = Location { host: host.into(), ..Location::default() };
+            let node = Node { location, state, is_up: true, ..Node::default() };
+            map = map.apply(&MapChange::RegisterNode(id, node)).expect("new");
+        }
+        map.apply(&MapChange::SetMappings(initial_mappings(&map, 256))).expect("accepted")
+    }
+
+    fn healthy(map: &ClusterMap) -> BTreeMap<NodeId, NodeStats> {
+        map.nodes.keys().map(|id| (*id, NodeStats::default())).collect()
+    }
+
+    /// Returns the service and data tolerance for nodes, and then for hosts.
+    fn tolerated(map: &ClusterMap, stats: &BTreeMap<NodeId, NodeStats>) -> [(usize, usize); 2] {
+        let voters = settled_voters(map);
+        let quorums = Quorums::new(map, &voters, stats);
+        let of = |level| quorums.tolerance(&FailureDomains::at(map, level));
+        [DomainLevel::Node, DomainLevel::Host].map(of).map(|it| (it.service, it.data))
+    }
+
+    #[test]
+    fn tolerance_depends_on_replicas_voters_and_hosts() {
+        for (hosts, expected) in [
+            ("abc", [(1, 2), (1, 2)]),
+            ("abW", [(1, 1), (1, 1)]),
+            ("aaaa", [(1, 2), (0, 0)]),
+            ("aaaaaaaaaaaa", [(2, 4), (0, 0)]),
+            ("aabb", [(1, 2), (0, 1)]),
+            ("aabbcc", [(2, 4), (1, 2)]),
+            ("aabbccddee", [(2, 4), (2, 4)]),
+        ] {
+            let map = cluster(hosts);
+            assert_eq!(tolerated(&map, &healthy(&map)), expected, "{hosts}");
+        }
+    }
+
+    #[test]
+    fn damage_lowers_the_tolerance_and_unavailable_pgs_leave_none() {
+        let mut map = cluster("abc");
+        for damage in [
+            NodeStats { corrupt_replicas: 1, ..NodeStats::default() },
+            NodeStats { pgs_backfilling: 1, ..NodeStats::default() },
+        ] {
+            let mut stats = healthy(&map);
+            stats.insert(NodeId(2), damage);
+            assert_eq!(tolerated(&map, &stats), [(0, 1); 2]);
+        }
+        map.nodes.get_mut(&NodeId(1)).expect("exists").is_up = false;
+        assert_eq!(tolerated(&map, &healthy(&map)), [(0, 0); 2], "its PGs have not failed over");
+    }
+
+    #[test]
+    fn nodes_may_stop_only_if_all_quorums_remain() {
+        let map = cluster("aabbcc");
+        let (voters, mut stats) = (settled_voters(&map), healthy(&map));
+        let check = |stats: &BTreeMap<_, _>, ids: &[u16]| {
+            Quorums::new(&map, &voters, stats).check_stop(&ids.iter().copied().map(NodeId).collect())
+        };
+        assert_eq!(check(&stats, &[1, 2]), Ok(()));
+        assert_eq!(check(&stats, &[1, 2, 3]), Err(StopError::NoRaftQuorum { remaining: 2, voters: 5 }));
+        stats.insert(NodeId(3), NodeStats { lagging_replicas: 7, ..NodeStats::default() });
+        assert_eq!(check(&stats, &[1]), Err(StopError::Lagging(7)));
+        stats.remove(&NodeId(3));
+        assert_eq!(check(&stats, &[1]), Ok(()));
+        assert!(matches!(check(&stats, &[1, 2]), Err(StopError::NoPgQuorum(_))));
+    }
+}

@@ -1,0 +1,72 @@
+//! Tests of changes of the replica count, and of the limits and forecasts of rebalancing.
+
+use super::*;
+use crate::{FailureDomains, Forecast, MapChange, PolicyChange, topology::tests::hosts};
+
+const LIMITS: RebalanceLimits = RebalanceLimits { primaries: 8, backfills: 4 };
+
+fn placed(host_count: usize, drives: usize, replicas: u8) -> ClusterMap {
+    let map = with_replicas(&hosts(host_count, drives), replicas);
+    map.apply(&MapChange::SetMappings(initial_mappings(&map, 128))).expect("accepted")
+}
+
+fn with_replicas(map: &ClusterMap, count: u8) -> ClusterMap {
+    map.apply(&MapChange::SetPolicy(PolicyChange::Replicas(Some(count)))).expect("possible")
+}
+
+/// Rebalances until nothing is left to do, with replicas that catch up at once.
+fn settle(mut map: ClusterMap, cache: &mut TargetSetCache) -> ClusterMap {
+    for _ in 0..1_000 {
+        let before = map.clone();
+        map = map
+            .apply(&MapChange::SetMappings(cache.plan_changes(&map, LIMITS, &BTreeSet::new())))
+            .expect("accepted");
+        for report in [PgReport::CaughtUp(map.nodes.keys().copied().collect()), PgReport::Activated] {
+            let pgs = (0..).map(PgId).zip(&map.pgs);
+            let mappings =
+                pgs.filter_map(|(pg, mapping)| apply_report(&map, (pg, mapping.epoch, report.clone())));
+            map = map.apply(&MapChange::SetMappings(mappings.collect())).expect("accepted");
+        }
+        if map == before {
+            return map;
+        }
+    }
+    panic!("rebalancing does not end");
+}
+
+#[test]
+fn every_change_of_the_replica_count_ends_as_forecast() {
+    let mut cache = TargetSetCache::default();
+    for (from, to) in [1, 2, 3, 5].into_iter().flat_map(|from| [1, 2, 3, 5].map(|to| (from, to))) {
+        let map = with_replicas(&placed(3, 2, from), to);
+        let (forecast, domains) = (Forecast::of(&map), FailureDomains::of(&map));
+        assert_eq!(forecast.backfills.values().sum::<usize>(), 128 * usize::from(to.saturating_sub(from)));
+        for (mapping, expected) in settle(map, &mut cache).pgs.iter().zip(&forecast.map.pgs) {
+            assert_eq!(
+                (&mapping.acting, mapping.primary),
+                (&expected.acting, expected.primary),
+                "{from} to {to}"
+            );
+            let hosts: BTreeSet<usize> = mapping.acting.iter().map(|id| domains.domain(*id)).collect();
+            assert_eq!((mapping.acting.len(), hosts.len()), (to.into(), to.min(3).into()));
+        }
+    }
+}
+
+#[test]
+fn backfills_are_limited_for_each_receiving_node() {
+    let map = with_replicas(&placed(6, 1, 2), 3);
+    let planned = plan_changes(&map, LIMITS, &BTreeSet::new());
+    for id in map.nodes.keys() {
+        assert_eq!(planned.iter().filter(|(_, mapping)| mapping.learners.contains(id)).count(), 4);
+    }
+}
+
+#[test]
+fn nothing_moves_or_shrinks_to_one_replica_while_rebalancing_is_paused() {
+    let leaving =
+        placed(3, 1, 1).apply(&MapChange::SetState(NodeId(1), NodeState::Leaving)).expect("accepted");
+    for map in [leaving, with_replicas(&placed(3, 1, 3), 1)] {
+        assert_eq!(plan_changes(&map, RebalanceLimits::NONE, &BTreeSet::new()), []);
+    }
+}

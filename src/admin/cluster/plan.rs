@@ -1,0 +1,167 @@
+//! The routes that predict the effect of a change without making it: `/cluster/plan` and
+//! `/cluster/ok-to-stop`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use hyper::StatusCode;
+use stria_admin::operations::{ChangePlan, NodePlan};
+use stria_control::{NodeStats, node_stats, settled_voters, tolerance::Quorums};
+use stria_http::Query;
+use stria_peer::clock::mono_now;
+use stria_placement::{ClusterMap, Forecast, Location, MapChange, Node, NodeId, NodeState, min_replicas};
+
+use super::{
+    AdminResponse, ClusterHandle, UNKNOWN_PAGE, json_response, node_ids, parameter, settings,
+    status::{current_map, failures_tolerated},
+    text_response,
+};
+
+/// Maximum number of nodes that one plan adds.
+const ADDED_NODES_MAX: u16 = 128;
+
+fn reported_stats(cluster: &ClusterHandle) -> BTreeMap<NodeId, NodeStats> {
+    let local = cluster.stats.total();
+    cluster.connections.with_table(|table| node_stats(&table.peers, cluster.node, local, mono_now()))
+}
+
+/// Responds with 200 if the cluster keeps serving without the host or node `target`, else with 412.
+pub(super) fn ok_to_stop(cluster: &ClusterHandle, query: Query<'_>) -> AdminResponse {
+    let (map, target) = (current_map(cluster), parameter(query, "target"));
+    let members = map.nodes.iter().filter(|(_, node)| node.state != NodeState::Removed);
+    let is_meant = |id: &NodeId, node: &Node| {
+        id.to_string() == target || !target.is_empty() && node.location.host == target
+    };
+    let stopped: BTreeSet<NodeId> =
+        members.filter(|(id, node)| is_meant(id, node)).map(|(id, _)| *id).collect();
+    if stopped.is_empty() {
+        let why = format!("no host or node is named '{target}'\nhint: `stria cluster status` lists them");
+        return text_response(StatusCode::NOT_FOUND, why);
+    }
+    let checked =
+        Quorums::new(&map, &cluster.raft_status().voters, &reported_stats(cluster)).check_stop(&stopped);
+    let nodes = node_ids(&Vec::from_iter(stopped));
+    let why = match checked {
+        Ok(()) if cluster.lease.has_quorum() => {
+            return text_response(StatusCode::OK, format!("nodes {nodes:?} can be stopped"));
+        }
+        Ok(()) => "this node has no contact with a Raft quorum".to_owned(),
+        Err(error) => error.to_string(),
+    };
+    let message =
+        format!("nodes {nodes:?} cannot be stopped safely: {why}\nhint: see `stria cluster status`");
+    text_response(StatusCode::PRECONDITION_FAILED, message)
+}
+
+/// Predicts the effect of `change`, which is the rest of the path after `/cluster/plan/`.
+pub(super) fn plan_page(cluster: &ClusterHandle, change: &str, query: Query<'_>) -> AdminResponse {
+    let map = cluster.state().cluster.clone();
+    let changes = match change.split_once('/').unwrap_or((change, "")) {
+        ("add-node", "") => new_nodes(&map, query).map_err(|why| text_response(StatusCode::BAD_REQUEST, why)),
+        ("remove-node", "") => {
+            let ids = parameter(query, "node");
+            let leave = |id: &str| id.parse().map(|id| MapChange::SetState(NodeId(id), NodeState::Leaving));
+            let changes: Result<_, _> = ids.split(',').map(leave).collect();
+            changes.map_err(|_| text_response(StatusCode::BAD_REQUEST, "expected ?node=N, or ?node=N,M"))
+        }
+        ("settings", name) => settings::check(&map, name, query).map(|change| vec![change]),
+        _ => Err(text_response(StatusCode::NOT_FOUND, UNKNOWN_PAGE)),
+    };
+    let changed = changes
+        .and_then(|changes| apply(&map, &changes).map_err(|why| text_response(StatusCode::CONFLICT, why)));
+    match changed {
+        Ok(changed) => json_response(
+            StatusCode::OK,
+            &predict(&changed, &reported_stats(cluster), cluster.rebalance_bytes_per_s),
+        ),
+        Err(response) => response,
+    }
+}
+
+/// Returns the registrations of `count` nodes, with the ids that join tokens would suggest.
+fn new_nodes(map: &ClusterMap, query: Query<'_>) -> Result<Vec<MapChange>, String> {
+    let number = |name, default: u16, max: u16| match parameter(query, name).as_str() {
+        "" => Ok(default),
+        text => text
+            .parse()
+            .ok()
+            .filter(|number| (1..=max).contains(number))
+            .ok_or(format!("invalid {name}\nhint: use 1 to {max}")),
+    };
+    let (zone, location) = Location::parse(&parameter(query, "location"))
+        .map_err(|error| format!("invalid location\nhint: {error}"))?;
+    let typical = map.storage_nodes().last().map(|(_, node)| node.clone()).unwrap_or_default();
+    let weight = number("weight", typical.weight, u16::MAX)?;
+    let node = Node { zone, location, weight, cores: typical.cores, is_up: true, ..Node::default() };
+    let unused = (1..=u16::MAX).map(NodeId).filter(|id| !map.nodes.contains_key(id));
+    let count = number("count", 1, ADDED_NODES_MAX)?;
+    Ok(unused.take(count.into()).map(|id| MapChange::RegisterNode(id, node.clone())).collect())
+}
+
+fn apply(map: &ClusterMap, changes: &[MapChange]) -> Result<ClusterMap, String> {
+    let changed = changes.iter().try_fold(map.clone(), |map, change| map.apply(change));
+    let changed = changed.map_err(|error| error.to_string())?;
+    let (remaining, needed) = (changed.storage_nodes().count(), min_replicas(&changed));
+    if remaining < needed.min(map.storage_nodes().count()) {
+        return Err(format!(
+            "the removal could not finish: {remaining} storage nodes would remain for {needed} replicas\nhint: add a node first, or lower the replica count"
+        ));
+    }
+    Ok(changed)
+}
+
+/// Predicts the rebalancing of `map`, assuming that all PGs are equally large.
+fn predict(map: &ClusterMap, stats: &BTreeMap<NodeId, NodeStats>, local_bytes_per_s: u64) -> ChangePlan {
+    let pgs_on =
+        |map: &ClusterMap, id: &NodeId| map.pgs.iter().filter(|mapping| mapping.acting.contains(id)).count();
+    let measured = stats
+        .iter()
+        .map(|(id, stats)| (pgs_on(map, id) as u64, stats.used_bytes))
+        .filter(|(pgs, _)| *pgs > 0);
+    let (replicas, bytes) =
+        measured.fold((0, 0), |(replicas, bytes), node| (replicas + node.0, bytes + node.1));
+    let bytes_of = |count: usize| bytes / replicas.max(1) * count as u64;
+    let Forecast { map: settled, backfills } = Forecast::of(map);
+    let nodes = settled.nodes.keys().map(|id| {
+        let pgs_after = pgs_on(&settled, id);
+        NodePlan { node: id.0, pgs_before: pgs_on(map, id), pgs_after, bytes_after: bytes_of(pgs_after) }
+    });
+    let healthy = settled.nodes.keys().map(|id| (*id, NodeStats::default())).collect();
+    let rate = map.policy.rebalance_bytes_per_s.unwrap_or(local_bytes_per_s);
+    let replicas_copied = backfills.values().sum();
+    ChangePlan {
+        replicas_copied,
+        replicas_total: settled.pgs.iter().map(|mapping| mapping.acting.len()).sum(),
+        copied_bytes: bytes_of(replicas_copied),
+        seconds_min: bytes_of(backfills.values().copied().max().unwrap_or(0)).div_ceil(rate),
+        settings: (&settled).into(),
+        failures_tolerated: failures_tolerated(&settled, &settled_voters(&settled), &healthy),
+        nodes: nodes.filter(|node| node.pgs_before + node.pgs_after > 0).collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use stria_placement::initial_mappings;
+
+    use super::*;
+
+    #[test]
+    fn a_fourth_node_receives_a_quarter_of_the_data() {
+        let add = |map: &ClusterMap, query: &str| {
+            apply(map, &new_nodes(map, Query::new(query.as_bytes())).expect("valid")).expect("possible")
+        };
+        let three = add(&ClusterMap::at_newest_version(), "count=3");
+        let three = three.apply(&MapChange::SetMappings(initial_mappings(&three, 1_000))).expect("accepted");
+        let full = NodeStats { used_bytes: 1_000_000, ..NodeStats::default() };
+        let plan = predict(&add(&three, ""), &three.nodes.keys().map(|id| (*id, full)).collect(), 1_000);
+        assert!((700..800).contains(&plan.replicas_copied), "{plan:?}");
+        let copied = plan.replicas_copied;
+        assert_eq!((plan.copied_bytes, plan.seconds_min), (1_000 * copied as u64, copied as u64));
+        assert_eq!(
+            (plan.nodes[3].pgs_before, plan.nodes[3].pgs_after, plan.replicas_total),
+            (0, copied, 3_000)
+        );
+        let refused = apply(&three, &[MapChange::SetState(NodeId(1), NodeState::Leaving)]);
+        assert!(refused.is_err_and(|why| why.contains("2 storage nodes would remain")));
+    }
+}

@@ -1,0 +1,120 @@
+//! The `/cluster/upgrade` routes: the progress of a rolling upgrade, its hold and its finalization.
+
+use std::{
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicU16, Ordering},
+    },
+};
+
+use hyper::StatusCode;
+use stria_admin::operations::{NodeVersion, UpgradePhase, UpgradeStatus};
+use stria_control::upgrade::{newest_versions, nodes_to_upgrade};
+use stria_datadir::{
+    DataDirError,
+    upgrade::{read_hold, write_hold},
+};
+use stria_peer::clock::mono_now;
+use stria_placement::{MapChange, VERSION_MAX, VersionChange};
+
+use super::{AdminResponse, ClusterHandle, UNKNOWN_COMMAND, execute_checked, node_ids, text_response};
+
+/// The protocol version whose automatic finalization is suspended. Clones share it.
+#[derive(Clone)]
+pub struct UpgradeHold {
+    directory: Arc<Path>,
+    /// The version, or 0 if none was ever on hold.
+    version: Arc<AtomicU16>,
+}
+
+impl UpgradeHold {
+    /// Reads the hold from a data directory that this process holds.
+    ///
+    /// # Errors
+    /// If its file cannot be read.
+    pub fn load(directory: &Path) -> Result<Self, DataDirError> {
+        Ok(Self { directory: directory.into(), version: Arc::new(read_hold(directory)?.into()) })
+    }
+
+    /// Returns the data directory.
+    #[must_use]
+    pub fn directory(&self) -> &Path {
+        &self.directory
+    }
+
+    /// Returns the version that is or last was on hold.
+    #[must_use]
+    pub fn version(&self) -> Option<u16> {
+        Some(self.version.load(Ordering::Relaxed)).filter(|version| *version > 0)
+    }
+
+    /// Durably puts `version` on hold. Blocks on the drive.
+    ///
+    /// # Errors
+    /// If the file cannot be written.
+    pub fn set(&self, version: u16) -> Result<(), DataDirError> {
+        if self.version() != Some(version) {
+            write_hold(&self.directory, version)?;
+            self.version.store(version, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+}
+
+/// Returns the progress of the upgrade to this binary's newest version.
+pub(super) fn status(cluster: &ClusterHandle) -> UpgradeStatus {
+    let (map, peers, now) = (cluster.state().cluster.clone(), cluster.connections.table().peers, mono_now());
+    let outdated = nodes_to_upgrade(&map, &peers, cluster.node, now);
+    let (phase, waiting_for) = match () {
+        () if map.version.active >= VERSION_MAX => (UpgradePhase::Complete, Vec::new()),
+        () if map.version.required > map.version.active => (UpgradePhase::Finalizing, map.unprepared_nodes()),
+        () if outdated.is_empty() => (UpgradePhase::Ready, outdated),
+        () => (UpgradePhase::Upgrading, outdated),
+    };
+    let versions = newest_versions(&map, &peers, cluster.node, now).into_iter();
+    UpgradeStatus {
+        active_version: map.version.active,
+        newest_version: VERSION_MAX,
+        phase,
+        is_held: cluster.upgrade_hold.version() > Some(map.version.required),
+        waiting_for: node_ids(&waiting_for),
+        nodes: versions.map(|(id, newest_version)| NodeVersion { node: id.0, newest_version }).collect(),
+    }
+}
+
+/// Handles `POST /cluster/upgrade/hold` and `POST /cluster/upgrade/finalize`.
+pub(super) async fn command(cluster: &ClusterHandle, route: &str, signature: String) -> AdminResponse {
+    use UpgradePhase::{Complete, Finalizing, Ready, Upgrading};
+    let UpgradeStatus { phase, waiting_for, .. } = status(cluster);
+    let conflict = |why: String| Err(text_response(StatusCode::CONFLICT, why));
+    let checked = match (route, phase) {
+        ("upgrade/hold", Upgrading | Ready) => return hold(cluster, signature).await,
+        ("upgrade/hold", _) => conflict(format!(
+            "version {VERSION_MAX} can no longer be held\nhint: to hold the next upgrade, run this on the first node that has the new release"
+        )),
+        ("upgrade/finalize", Ready) => Ok(MapChange::Version(VersionChange::Prepare(VERSION_MAX))),
+        ("upgrade/finalize", Upgrading) => conflict(format!(
+            "nodes {waiting_for:?} run an older release or are unreachable\nhint: upgrade and start them, or remove them from the cluster"
+        )),
+        ("upgrade/finalize", Finalizing) => {
+            Err(text_response(StatusCode::OK, "the upgrade is being finalized"))
+        }
+        ("upgrade/finalize", Complete) => Err(text_response(StatusCode::OK, "the upgrade is complete")),
+        _ => Err(text_response(StatusCode::NOT_FOUND, UNKNOWN_COMMAND)),
+    };
+    execute_checked(cluster, signature, checked).await
+}
+
+async fn hold(cluster: &ClusterHandle, signature: String) -> AdminResponse {
+    if let Err(error) = cluster.consume_signature(signature).await {
+        return text_response(StatusCode::CONFLICT, error);
+    }
+    match cluster.upgrade_hold.set(VERSION_MAX) {
+        Ok(()) => text_response(
+            StatusCode::ACCEPTED,
+            "the upgrade is on hold until `stria cluster upgrade finalize`",
+        ),
+        Err(error) => text_response(StatusCode::INTERNAL_SERVER_ERROR, error),
+    }
+}

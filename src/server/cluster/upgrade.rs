@@ -1,0 +1,74 @@
+//! Performs this node's part in finalizing an upgrade, as `stria_control::upgrade` decides it.
+
+use std::time::Duration;
+
+use stria_control::upgrade::{Finalizer, UpgradeStep};
+use stria_datadir::{
+    DataDir, DataDirError, StoreRecord,
+    upgrade::{raise_store_format, store_format_for},
+};
+use stria_meta::{Command, Consensus};
+use stria_peer::clock::mono_now;
+use stria_placement::{ClusterMap, Location, MapChange, VersionChange};
+use tokio::{task::spawn_blocking, time::sleep};
+
+use super::local_node::ServerNode;
+
+/// Time between two steps.
+const STEP_INTERVAL: Duration = Duration::from_millis(500);
+/// Pause after the data directory could not be written.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Raises the format of a starting node's store to the version that its cluster requires. This
+/// must precede the start of the data cores, which may at once receive records of that version.
+///
+/// # Errors
+/// If store.json cannot be written.
+pub fn prepare_store(
+    directory: &DataDir,
+    record: &mut StoreRecord,
+    map: &ClusterMap,
+) -> Result<(), DataDirError> {
+    let format = store_format_for(map.version.required);
+    if record.format < format {
+        record.format = format;
+        raise_store_format(directory.path(), format)?;
+    }
+    Ok(())
+}
+
+/// Takes the steps of an upgrade as they become due. Runs on the peer thread and never returns.
+pub(super) async fn run(local: ServerNode, location: Location) {
+    let (cluster, hold) = (&local.cluster, &local.cluster.upgrade_hold);
+    let mut finalizer = Finalizer::new(cluster.node, location);
+    loop {
+        sleep(STEP_INTERVAL).await;
+        // Until the node serves, the main thread may still replace store.json.
+        if !local.is_serving() {
+            continue;
+        }
+        let map = cluster.state().cluster.clone();
+        let step = cluster
+            .connections
+            .with_table(|table| finalizer.next_step(&map, &table.peers, hold.version(), mono_now()));
+        let Some(step) = step else { continue };
+        let (node, hold) = (cluster.node, hold.clone());
+        let write = move || match step {
+            UpgradeStep::Hold(version) => hold.set(version).map(|()| None),
+            UpgradeStep::Prepare(version) => raise_store_format(hold.directory(), store_format_for(version))
+                .map(|is_raised| {
+                    is_raised.then_some(MapChange::Version(VersionChange::Prepared(node, version)))
+                }),
+            UpgradeStep::Propose(change) => Ok(Some(change)),
+        };
+        match spawn_blocking(write).await {
+            // A proposal that fails is due again at the next step.
+            Ok(Ok(Some(change))) => drop(cluster.raft.propose(Command::Cluster(change)).await),
+            Ok(Err(error)) => {
+                tracing::error!(%error, "cannot record the upgrade in the data directory; retrying");
+                sleep(RETRY_INTERVAL).await;
+            }
+            Ok(Ok(None)) | Err(_) => {}
+        }
+    }
+}

@@ -1,0 +1,80 @@
+//! The protocol version, locations and storage settings of a cluster, and the commands that report
+//! and predict its fault tolerance.
+
+use std::fs;
+
+use serde_json::{Value, json};
+
+use crate::{
+    cluster::replication::{Nodes, ask, cluster},
+    s3::edge_cases::admin,
+    support::{client::*, server::Server},
+};
+
+fn expect_output(server: &Server, words: &[&str], expected: &str) {
+    let output = cluster(server, words);
+    assert!(output.contains(expected), "{words:?}: {output}");
+}
+
+fn wait_for_output(server: &Server, words: &[&str], expected: &str) {
+    wait_for(expected, || cluster(server, words).contains(expected).then_some(()));
+}
+
+#[test]
+fn a_new_cluster_has_the_newest_version_and_changes_its_replica_count() {
+    let nodes = Nodes::new();
+    let [one, two, three] = nodes.start_three_with(|id| {
+        let (flags, tuning) = (nodes.flags(id), "--raft-batch=2");
+        let location = format!("--location=rack=r,host=h{id}");
+        let flags: Vec<&str> = flags.iter().map(String::as_str).chain([&location, tuning]).collect();
+        Server::start_with(&nodes.folder.path().join(id.to_string()), &flags)
+    });
+    expect_output(&one, &["upgrade", "status"], "nothing is left to finalize");
+    expect_output(&one, &["upgrade", "hold"], "can no longer be held");
+    let store: Value =
+        serde_json::from_slice(&fs::read(two.data().join("store.json")).expect("exists")).expect("JSON");
+    assert_eq!(store["format"], 2, "older releases must refuse the directory");
+
+    wait_for_output(&one, &["status"], "service 1 drive or 1 host; data 2 drives or 2 hosts");
+    expect_output(&one, &["status"], "rack=r,host=h3");
+    let metrics = admin(one.ports, "/metrics").expect(200).text();
+    assert!(metrics.contains(r#"stria_cluster_failures_tolerated{domain="host",of="data"} 2"#), "{metrics}");
+    wait_for_output(&one, &["ok-to-stop", "h2"], "nodes [2] can be stopped");
+    expect_output(&one, &["ok-to-stop", "h4"], "no host or node is named 'h4'");
+    expect_output(&one, &["plan", "add-node", "rack=r,host=h4", "--count", "2"], "of 192 replicas");
+    expect_output(&one, &["plan", "remove-node", "3"], "2 storage nodes would remain");
+    expect_output(&one, &["plan", "set", "replicas", "1"], "would copy 0 of 64 replicas");
+
+    expect_output(&one, &["set", "erasure", "8+4"], "needs 12 storage nodes, but the cluster has 3");
+    expect_output(&one, &["set", "replicas", "4"], "use 1, 2, 3, 5 or auto");
+    expect_output(&one, &["set", "rebalance-rate", "50M"], "the setting is saved");
+    put("/kept", "").send_to(one.ports.s3).expect(200);
+    put("/kept/key", "text").send_to(one.ports.s3).expect(200);
+    expect_output(&one, &["set", "replicas", "2"], "PGs have 2 replicas");
+    let settings = ask(&two, "GET", "/cluster/settings").1;
+    assert_eq!(
+        (&settings["replicas"], &settings["rebalance_bytes_per_second"]),
+        (&json!(2), &json!(50 << 20))
+    );
+    wait_for_output(&one, &["status"], "data 1 drive or 1 host");
+
+    drop(three);
+    wait_for_output(&one, &["ok-to-stop", "2"], "only 1 of the 3 Raft voters would remain");
+    wait_for("failover", || (get("/kept/key").send_to(one.ports.s3).status == 200).then_some(()));
+}
+
+/// Each core is first asked for its share of a page. That is too little if all cores have the same
+/// common prefixes, or if one has all versions of a key.
+#[test]
+fn pages_are_full_when_entries_are_not_spread_evenly() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let server = Server::start_on_cores(folder.path(), "2");
+    let send = |request: Request| request.send_to(server.ports.s3).expect(200).text();
+    send(put("/skewed", ""));
+    send(put(
+        "/skewed?versioning",
+        "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>",
+    ));
+    (0..100).for_each(|_| drop(send(put("/skewed/key", ""))));
+    assert_eq!(send(get("/skewed?versions&max-keys=99")).matches("<Version>").count(), 99);
+}

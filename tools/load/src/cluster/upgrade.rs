@@ -1,0 +1,143 @@
+//! `upgrade` takes a cluster under load from the previous release to this one, back, and forward
+//! again, one node at a time. It then finalizes the upgrade and changes the replica count.
+//!
+//! Invariant: passes only when all histories are linearizable, no call needs more attempts than an
+//! SDK makes by default, and the previous release refuses a finalized data directory.
+
+use std::{
+    io,
+    path::Path,
+    thread,
+    time::{Duration, Instant},
+};
+
+use super::{
+    clients::Record,
+    harness::{Report, end, form, under_load},
+    nodes::{NodeAddress, Nodes},
+};
+use crate::{client::Client, faults::ensure, options::Options};
+
+/// Number of attempts that the AWS SDKs make by default.
+const SDK_ATTEMPTS: u64 = 3;
+/// Longest wait for the cluster to reach a state.
+const WAIT_MAX: Duration = Duration::from_secs(180);
+/// Time for which each mix of releases serves the clients.
+const DWELL: Duration = Duration::from_secs(2);
+
+/// The command `upgrade --from BINARY`. Returns whether nothing was found to be wrong.
+///
+/// # Errors
+/// When the cluster does not form.
+pub fn run(options: &Options) -> io::Result<bool> {
+    let old = options.before.as_ref().ok_or(io::Error::other("--from must name the previous release"))?;
+    let home = options.data.join(format!("upgrade-{}", options.seed));
+    std::fs::create_dir_all(&home)?;
+    let places = (1..=options.nodes.max(3)).map(NodeAddress::on_loopback).collect::<io::Result<_>>()?;
+    let mut nodes = Nodes::new(&Options { binary: old.clone(), ..options.clone() }, &home, places);
+    let (mut report, record) = (Report::default(), Record::new(options));
+    form(&mut nodes, &mut report)?;
+    let driven = under_load(&mut nodes, &record, options.seed, |nodes| {
+        upgrade_and_roll_back(nodes, old, &options.binary, &mut report)?;
+        finalize(nodes, &mut report)
+    });
+    let attempts = record.history().attempts_max;
+    report.line(&format!("attempts      at most {attempts} for one call"));
+    let checks = [driven, ensure(attempts <= SDK_ATTEMPTS, || format!("a call needed {attempts} attempts"))];
+    record.history().findings.wrong.extend(checks.into_iter().filter_map(|it| Some(it.err()?.to_string())));
+    let is_good = end(&mut nodes, &record, &home, &mut report)?;
+    if is_good {
+        (0..nodes.count()).try_for_each(|nth| check_refused(&mut nodes, nth, old, &home))?;
+        report.line("refused       the previous release opens none of the data directories");
+        std::fs::remove_dir_all(&home)?;
+    } else {
+        println!("KEPT  {} (histories of keys, stores, logs of the nodes)", home.display());
+    }
+    Ok(is_good)
+}
+
+fn wait_until(what: &str, mut holds: impl FnMut() -> bool) -> io::Result<()> {
+    let begun = Instant::now();
+    while !holds() {
+        ensure(begun.elapsed() < WAIT_MAX, || format!("timed out waiting for {what}"))?;
+        thread::sleep(Duration::from_millis(200));
+    }
+    Ok(())
+}
+
+/// Waits until every node reports that all nodes are up and all replicas are complete.
+fn wait_until_healthy(nodes: &Nodes) -> io::Result<()> {
+    let is_healthy = |nth| {
+        nodes.status(nth).is_ok_and(|status| {
+            status.is_available()
+                && status.nodes.iter().all(|node| node.is_up && node.used_bytes.is_some())
+                && status.replicas_missing == 0
+                && status.pgs_moving == 0
+        })
+    };
+    wait_until("a healthy cluster", || (0..nodes.count()).all(is_healthy))
+}
+
+/// Restarts one node with `binary`, and changes the metadata through it while releases are mixed.
+fn restart(nodes: &mut Nodes, nth: usize, binary: &Path) -> io::Result<()> {
+    nodes.restart_with(nth, binary)?;
+    wait_until_healthy(nodes)?;
+    let bucket = format!("/made-by-{nth}-{}", nodes.status(nth)?.nodes[nth].incarnation);
+    let endpoints = nodes.endpoints();
+    for (method, at) in [("PUT", endpoints[nth])].into_iter().chain(endpoints.iter().map(|at| ("GET", *at))) {
+        let response = Client::new(at).request(method, &bucket, b"")?;
+        ensure(response.is_success(), || format!("{method} {bucket} at {at}: {}", response.status))?;
+    }
+    thread::sleep(DWELL);
+    Ok(())
+}
+
+fn expect_refusal(nodes: &Nodes, words: &[&str], reason: &str) -> io::Result<()> {
+    let outcome = nodes.command(0, words);
+    ensure(outcome.as_ref().is_err_and(|error| error.to_string().contains(reason)), || {
+        format!("{words:?}: {outcome:?}")
+    })
+}
+
+fn upgrade_and_roll_back(nodes: &mut Nodes, old: &Path, new: &Path, report: &mut Report) -> io::Result<()> {
+    restart(nodes, 0, new)?;
+    expect_refusal(nodes, &["upgrade", "finalize"], "older release")?;
+    expect_refusal(nodes, &["set", "replicas", "2"], "previous protocol version")?;
+    nodes.command(0, &["upgrade", "hold"])?;
+    for (name, binary, first) in [("upgraded", new, 1), ("rolled back", old, 0), ("upgraded", new, 0)] {
+        let begun = Instant::now();
+        (first..nodes.count()).try_for_each(|nth| restart(nodes, nth, binary))?;
+        report.line(&format!("{name:<13} all nodes in {:.1} s", begun.elapsed().as_secs_f64()));
+    }
+    wait_for_upgrade_status(nodes, "ready to be finalized; ON HOLD")
+}
+
+fn wait_for_upgrade_status(nodes: &Nodes, text: &str) -> io::Result<()> {
+    let shows = |nth| nodes.command(nth, &["upgrade", "status"]).is_ok_and(|status| status.contains(text));
+    wait_until(text, || (0..nodes.count()).all(shows))
+}
+
+fn finalize(nodes: &Nodes, report: &mut Report) -> io::Result<()> {
+    let begun = Instant::now();
+    nodes.command(0, &["upgrade", "finalize"])?;
+    wait_for_upgrade_status(nodes, "nothing is left to finalize")?;
+    report.line(&format!("finalized     in {:.1} s", begun.elapsed().as_secs_f64()));
+    for replicas in [2, 3] {
+        nodes.command(0, &["set", "replicas", &replicas.to_string()])?;
+        wait_until("the new replica count", || {
+            let status = nodes.status(0);
+            status.is_ok_and(|status| {
+                status.nodes.iter().map(|node| node.pgs).sum::<usize>() == replicas * status.pgs
+            })
+        })?;
+    }
+    wait_until_healthy(nodes)
+}
+
+/// Checks that the previous release stops at the format of a stopped node's data directory.
+fn check_refused(nodes: &mut Nodes, nth: usize, old: &Path, home: &Path) -> io::Result<()> {
+    let started = nodes.restart_with(nth, old);
+    let log = std::fs::read_to_string(home.join(format!("node-{}.log", nth + 1)))?;
+    let is_refused = started.is_err() && log.contains("use the newer release");
+    ensure(is_refused, || format!("the previous release does not refuse node {}: {started:?}", nth + 1))
+}
