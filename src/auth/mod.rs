@@ -7,9 +7,11 @@
 mod authenticate;
 pub mod caller;
 pub mod conditions;
+pub mod consistency;
 pub mod request;
 pub mod required_access;
 
+use stria_base::consistency::ReadConsistency;
 use stria_bucket::{
     Acl, AuthzRequest, Decision, Needs, Ownership, RequiredAccess,
     authorize::{decide, may},
@@ -20,6 +22,7 @@ use stria_engine::{
     object::{ObjectMeta, VersionSelector},
 };
 use stria_host::env::PinGuard;
+use stria_host::phases::Phase;
 use stria_http::Head;
 use stria_iam::{
     AccessRequest,
@@ -378,7 +381,17 @@ pub async fn look_up(
     let state = request.state;
     let (pg, key, version) = (lookup.locator.pg, lookup.locator.key.clone(), lookup.version);
     let mut target = Target { key: std::str::from_utf8(&key).ok(), version, ..Target::BUCKET };
-    match state.call(pg, lookup).await {
+    let is_object_read = matches!(request.route.op(), Op::GetObject | Op::HeadObject);
+    let mut local = None;
+    if is_object_read && consistency::read_level(request, bucket)? == ReadConsistency::One {
+        let _storage = state.env.stopwatch().during(Phase::Storage);
+        local = Box::pin(stria_pg::Levels(&state.router).lookup_on_replica(&lookup)).await;
+    }
+    let found = match local {
+        Some(found) => Ok(found),
+        None => state.call(pg, lookup).await,
+    };
+    match found {
         Ok(found) => {
             let pin = stria_pg::PinGuard::for_lookup(&state.router, pg, &found);
             target.object = Some(&found.meta);

@@ -244,13 +244,13 @@ fn note_lost(pgs: &[RecoveredPg], options: &Options, findings: &mut Findings) {
             findings.repairable.push(line);
         } else {
             findings.add(format!(
-                "{line}; accept the loss with `stria fsck --repair --accept-loss {number}` (in a cluster, replace the node instead)"
+                "{line}; accept the loss with `stria fsck --repair --accept-loss {number}` (in a cluster, start the node instead: it recovers from its peers)"
             ));
         }
     }
     if !perhaps.is_empty() {
         findings.add(format!(
-            "PGs {} are read-only because their latest writes may be lost; accept the loss with `stria fsck --repair --accept-loss PG` (in a cluster, replace the node instead)",
+            "PGs {} are read-only because their latest writes may be lost; accept the loss with `stria fsck --repair --accept-loss PG` (in a cluster, start the node instead: it recovers from its peers)",
             perhaps.join(", ")
         ));
     }

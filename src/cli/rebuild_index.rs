@@ -56,7 +56,7 @@ pub fn lines(report: &RebuildReport) -> Vec<String> {
     ];
     if !report.incomplete.is_empty() {
         lines.push(format!(
-            "incomplete      PGs {}: log frames are lost, so objects may be missing; they stay read-only until you run `stria fsck --repair --accept-loss PG` (in a cluster, replace the node instead)",
+            "incomplete      PGs {}: log frames are lost, so objects may be missing; they stay read-only until you run `stria fsck --repair --accept-loss PG` (in a cluster, start the node instead: it recovers from its peers)",
             numbers(&report.incomplete)
         ));
     }

@@ -4,7 +4,10 @@
 
 use std::{collections::BTreeSet, net::SocketAddr, path::PathBuf};
 
-use stria_base::Secret;
+use stria_base::{
+    Secret,
+    consistency::{Consistency, ReadConsistency, WriteConsistency},
+};
 use stria_datadir::SECRET_FILE;
 use stria_meta::raft::RaftTuning;
 use stria_peer::{Discovery, token::JoinToken};
@@ -66,6 +69,8 @@ pub struct ClusterConfig {
     pub raft: RaftTuning,
     /// The suspicion level at which this node, as the Raft leader, marks another node down.
     pub phi_threshold: u8,
+    /// The consistency levels of buckets that set none, for requests that this node receives.
+    pub consistency: Consistency,
     /// The cluster secret; `None` while this node has only a join token.
     pub secret: Option<Secret>,
     /// The file from which the secret was read; `None` if it was passed directly.
@@ -146,6 +151,10 @@ pub(super) fn read(read: &Reader<'_>, sync: Sync) -> Result<Option<ClusterConfig
         location,
         weight: read.count("weight")? as u16,
         bootstraps,
+        consistency: Consistency {
+            read: level(read, "read-consistency", ReadConsistency::parse, ReadConsistency::NAMES)?,
+            write: level(read, "write-consistency", WriteConsistency::parse, WriteConsistency::NAMES)?,
+        },
         rebalance_bytes_per_s: read.size("rebalance-rate")?.expect("it has a default"),
         raft: raft(read)?,
         phi_threshold: read.count("phi-threshold")? as u8,
@@ -175,6 +184,16 @@ fn location(read: &Reader<'_>) -> Result<(String, Location), ConfigError> {
         Ok(_) => Reader::wrong(NAME, given, "--zone names another zone; set only one of them".to_owned()),
         Err(error) => Reader::wrong(NAME, given, error.to_string()),
     }
+}
+
+fn level<L>(
+    read: &Reader<'_>,
+    name: &'static str,
+    parse: fn(&str) -> Option<L>,
+    names: &str,
+) -> Result<L, ConfigError> {
+    let given = read.text(name).expect("it has a default");
+    parse(&given.0).map_or_else(|| Reader::wrong(name, given, format!("use {names}")), Ok)
 }
 
 fn token(read: &Reader<'_>) -> Result<Option<JoinToken>, ConfigError> {

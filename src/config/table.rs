@@ -410,6 +410,20 @@ pub const OPTIONS: &[OptionRow] = &[
         "Maximum bytes per second that this node receives when rebalancing moves PGs to it, unless the cluster has a rate of its own",
     ),
     row(
+        "read-consistency",
+        "LEVEL",
+        Kind::Text,
+        "quorum",
+        "Default level of object reads in a cluster: quorum, or one to allow stale reads from the local replica",
+    ),
+    row(
+        "write-consistency",
+        "LEVEL",
+        Kind::Text,
+        "quorum",
+        "Default level of object writes in a cluster: all, quorum, or replicated or local, which a failover can lose",
+    ),
+    row(
         "bootstrap",
         "BOOL",
         Kind::Bool,

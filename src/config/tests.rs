@@ -232,9 +232,7 @@ fn common_variables_of_clusters_are_options_or_refused() {
     assert_eq!(config.notes, ["CLUSTER_NAME has no effect: a cluster is identified by its secret"]);
     for (name, value) in [
         ("REPLICATION_FACTOR", "1"),
-        ("REPLICATION_STRATEGY", "async"),
-        ("DEFAULT_WRITE_CONSISTENCY", "ONE"),
-        ("DEFAULT_READ_CONSISTENCY", "eventual"),
+        ("REPLICATION_STRATEGY", "multi-master"),
         ("ENABLE_TLS", "false"),
         ("CLUSTER_ENABLED", "false"),
         ("NODE_API_PORT", "http"),
@@ -306,4 +304,29 @@ fn former_option_names_still_work() {
     check_variables(variables.iter().map(|(name, _)| (*name).to_owned())).expect("they are not misspellings");
     let both = from(&[], &[("STRIA_DRAIN", "7s"), ("STRIA_SHUTDOWN_TIMEOUT", "8s")]).expect("valid");
     assert_eq!(both.shutdown_timeout_s, 8);
+}
+
+#[test]
+fn replication_strategy_sets_the_consistency_levels_that_are_not_given() {
+    let levels = |more: &[(&str, &str)]| {
+        let node = [
+            ("CLUSTER_NODES", "a:1,b:1,c:1"),
+            ("NODE_ID", "1"),
+            ("CLUSTER_SECRET", "0123456789abcdef0123456789abcdef"),
+        ];
+        let cluster = from(&[], &[&node, more].concat()).map(|config| config.cluster.expect("is one"));
+        cluster.map(|cluster| format!("{:?} {:?}", cluster.consistency.write, cluster.consistency.read))
+    };
+    let chain = ("REPLICATION_STRATEGY", "chain");
+    for (variables, expected) in [
+        (&[][..], "Quorum Quorum"),
+        (&[chain], "All One"),
+        (&[chain, ("DEFAULT_READ_CONSISTENCY", "STRONG")], "All Quorum"),
+        (&[("REPLICATION_STRATEGY", "async")], "Replicated Quorum"),
+        (&[("DEFAULT_WRITE_CONSISTENCY", "ONE"), ("DEFAULT_READ_CONSISTENCY", "eventual")], "Local One"),
+    ] {
+        assert_eq!(levels(variables).expect("resolves"), expected);
+    }
+    let refused = levels(&[("DEFAULT_WRITE_CONSISTENCY", "two")]).expect_err("invalid").to_string();
+    assert!(refused.contains("local, replicated, quorum or all"), "{refused}");
 }

@@ -28,6 +28,9 @@ pub(super) enum Effect {
 
 const ENABLED: &str = "CLUSTER_ENABLED";
 const ROLE: &str = "NODE_ROLE";
+const STRATEGY: &str = "REPLICATION_STRATEGY";
+const READ_LEVEL: &str = "read-consistency";
+const WRITE_LEVEL: &str = "write-consistency";
 const DATA: &str = "STORAGE_PATH";
 const YES: &[&str] = &["true", "yes", "1"];
 const WITNESS: &str = "witness";
@@ -53,23 +56,14 @@ pub(super) const VARIABLES: &[(&str, Effect)] = &[
         Effect::Is(&["3", "2"], "each object has three replicas, or two if the third node is a witness"),
     ),
     (
-        "REPLICATION_STRATEGY",
+        STRATEGY,
         Effect::Is(
-            &["sync", "synchronous", "quorum"],
-            "a write is acknowledged only when it can survive a node failure",
+            &["sync", "synchronous", "quorum", "primary-backup", "async", "asynchronous", "chain"],
+            "async defaults to the write level replicated, and chain to the write level all with the read level one",
         ),
     ),
-    (
-        "DEFAULT_WRITE_CONSISTENCY",
-        Effect::Is(
-            &["quorum", "strong"],
-            "a write waits for a quorum: fewer replicas could lose it, and waiting for all would tolerate no failure",
-        ),
-    ),
-    (
-        "DEFAULT_READ_CONSISTENCY",
-        Effect::Is(&["quorum", "strong", "linearizable"], "a read sees every acknowledged write, as in S3"),
-    ),
+    ("DEFAULT_WRITE_CONSISTENCY", Effect::Sets(WRITE_LEVEL)),
+    ("DEFAULT_READ_CONSISTENCY", Effect::Sets(READ_LEVEL)),
     (
         "ENABLE_TLS",
         Effect::Is(YES, "nodes always authenticate each other with TLS; use --tls-cert for clients"),
@@ -138,6 +132,16 @@ pub(super) fn read(
     }
     if is(ROLE, &[WITNESS]) {
         values.entry(WITNESS).or_insert(Raw { values: vec!["true".to_owned()], source: ROLE.to_owned() });
+    }
+    let (chain, asynchronous) = (&["chain"][..], &["async", "asynchronous"][..]);
+    for (words, option, level) in
+        [(chain, WRITE_LEVEL, "all"), (chain, READ_LEVEL, "one"), (asynchronous, WRITE_LEVEL, "replicated")]
+    {
+        if is(STRATEGY, words) {
+            values
+                .entry(option)
+                .or_insert(Raw { values: vec![level.to_owned()], source: STRATEGY.to_owned() });
+        }
     }
     Ok(notes)
 }

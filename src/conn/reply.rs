@@ -9,6 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use stria_base::consistency::WriteConsistency;
 use stria_bucket::cors;
 use stria_http::response::{self, FieldName, FieldValue};
 use stria_qos::{ConnBudget, MemoryReservation};
@@ -42,6 +43,8 @@ pub struct Reply {
     pub body: ReplyBody,
     /// The memory reservation of a generated body; `None` if the body is small or cached.
     pub held: Option<MemoryReservation>,
+    /// In a cluster, the level that the request's write has reached.
+    pub durability: WriteConsistency,
 }
 
 impl Reply {
@@ -130,7 +133,7 @@ impl ReplyTo<'_> {
             fields(out);
         });
         let body = if self.is_head || body.is_empty() { ReplyBody::None } else { ReplyBody::Bytes(body) };
-        Reply { status, head, body, held: None }
+        Reply { status, head, body, held: None, durability: WriteConsistency::Quorum }
     }
 
     /// A reply whose body is an XML document.
@@ -141,7 +144,13 @@ impl ReplyTo<'_> {
     /// A reply without a body: 204, 304, or an empty 200.
     pub fn empty(&self, status: u16, fields: impl FnOnce(&mut response::Head<'_>)) -> Reply {
         let length = if matches!(status, 204 | 304) { None } else { Some(0) };
-        Reply { status, head: self.head(status, length, fields), body: ReplyBody::None, held: None }
+        Reply {
+            status,
+            head: self.head(status, length, fields),
+            body: ReplyBody::None,
+            held: None,
+            durability: WriteConsistency::Quorum,
+        }
     }
 
     /// A reply whose body has `length` bytes, which come from `body`.
@@ -154,7 +163,7 @@ impl ReplyTo<'_> {
     ) -> Reply {
         let head = self.head(status, Some(length), fields);
         let body = if self.is_head { ReplyBody::None } else { body };
-        Reply { status, head, body, held: None }
+        Reply { status, head, body, held: None, durability: WriteConsistency::Quorum }
     }
 
     fn head(

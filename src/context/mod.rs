@@ -108,6 +108,8 @@ pub struct Shared {
     pub oidc_networks: Arc<[stria_iam::Network]>,
     /// Whether a write is durable before it is acknowledged (`sync = always`).
     pub is_sync_always: bool,
+    /// The consistency levels of buckets that set none.
+    pub consistency: stria_base::consistency::Consistency,
     /// Random id of this process, sent in the header `x-amz-id-2`.
     pub host_id: String,
     /// Number of data cores.

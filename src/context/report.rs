@@ -41,6 +41,7 @@ impl CoreState {
         let runtime = self.env.runtime();
         let counters = &self.counters;
         let io = self.router.engine().volumes().disks().map(|(volume, disk)| (volume.0, disk.io_stats()));
+        let lag_by_node = self.router.cluster().map(Cluster::lag_by_node).unwrap_or_default();
         CoreReport {
             core: runtime.id().0,
             operations: counters
@@ -58,13 +59,16 @@ impl CoreState {
             evicted: self.shares.evicted.get(),
             handshakes_failed: counters.handshakes_failed.get(),
             cache: self.router.engine().cache().borrow().stats(),
-            calls: self.router.call_counts(),
+            calls: self.router.call_counts().into(),
             bucket_changes: counters.bucket_changes.get(),
             events: self.events.counts(),
             lifecycle: std::array::from_fn(|action| counters.lifecycle[action].get()),
             runtime: runtime.stats(),
             store: self.router.engine().store().stats(),
             lag: self.router.cluster().map(Cluster::lag).unwrap_or_default(),
+            lag_by_node: lag_by_node.into_iter().map(|(node, records)| (node.0, records)).collect(),
+            replica_reads: self.router.cluster().map_or(0, Cluster::replica_reads),
+            repairs: self.router.cluster().map(Cluster::repair_stats).unwrap_or_default(),
             volumes: self.router.engine().store().volume_usage(),
             rings: self.router.ring_stats(),
             io: io.filter(|(_, stats)| *stats != IoStats::default()).collect(),

@@ -14,6 +14,7 @@ pub(crate) mod multipart;
 pub(crate) mod object;
 pub mod quota_reservation;
 pub mod receipt;
+mod write_all;
 
 use std::rc::Rc;
 
@@ -173,7 +174,11 @@ async fn dispatch(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, F
     explain::begin(request);
     wait_for_index(request).await?;
     let held = reserve_listing_memory(request).await?;
+    let pgs_at_all = write_all::begin(request)?;
     let mut reply = run(request, body).await?;
+    if !pgs_at_all.is_empty() {
+        Box::pin(write_all::finish(request, pgs_at_all, &mut reply)).await?;
+    }
     reply.held = held;
     Ok(reply)
 }

@@ -7,13 +7,13 @@
 
 use std::fmt::{self, Write as _};
 
-use stria_base::{CoreId, ids::pg_of};
+use stria_base::{CoreId, consistency::WriteConsistency, ids::pg_of};
 use stria_s3::Op;
 
 use crate::{auth::request::Request, conn::reply::Reply};
 
-/// Response header with the durability of the write: `quorum` (durable on a quorum of replicas),
-/// `local` (durable on this node) or `none` (not flushed yet).
+/// Response header with the durability of the write: `all` or `quorum` (durable on that many
+/// replicas), `local` (durable on one node) or `none` (not flushed yet).
 const DURABLE: &str = "x-stria-durable";
 /// Response header with the receipt: a token for `GET /wait?lsn=` of the admin port.
 const LSN: &str = "x-stria-lsn";
@@ -55,9 +55,14 @@ pub fn add(request: &Request<'_>, reply: &mut Reply) {
     let cores = if reply.status < 300 { cores_written(request) } else { return };
     let Some(cores) = cores else { return };
     if state.router.cluster().is_some() {
-        // In a cluster the write is already durable, possibly on other nodes, so there is nothing
+        // In a cluster the write is already durable, possibly on other nodes, so there is no flush
         // to wait for.
-        return reply.add_lines(format!("{DURABLE}: quorum\r\n").as_bytes());
+        let durable = match reply.durability {
+            WriteConsistency::Local | WriteConsistency::Replicated => "local",
+            WriteConsistency::Quorum => "quorum",
+            WriteConsistency::All => "all",
+        };
+        return reply.add_lines(format!("{DURABLE}: {durable}\r\n").as_bytes());
     }
     let frames = cores.into_iter().map(|core| (core, state.router.last_written_frame(core))).collect();
     let receipt = Receipt { process_id: state.shared.host_id.clone(), frames };
@@ -71,7 +76,27 @@ pub fn add(request: &Request<'_>, reply: &mut Reply) {
 /// durable before the response whatever `sync` says.
 fn cores_written(request: &Request<'_>) -> Option<Vec<CoreId>> {
     let router = &request.state.router;
-    match request.route.op() {
+    match written_keys(request.route.op())? {
+        WrittenKeys::Named => {
+            let bucket = request.named_bucket?;
+            let (id, key) = (bucket.bucket_id(), request.route.key().as_bytes());
+            Some(vec![router.owner(pg_of(id, key, bucket.pgs, request.state.shared.pg_count))])
+        }
+        WrittenKeys::InBody => Some(router.cores().collect()),
+    }
+}
+
+/// The keys that an operation changes.
+pub(super) enum WrittenKeys {
+    /// The key in the request's path.
+    Named,
+    /// Any keys of the bucket, because the request's body names them.
+    InBody,
+}
+
+/// Returns `None` for operations that change no objects.
+pub(super) fn written_keys(op: Op) -> Option<WrittenKeys> {
+    match op {
         Op::PutObject
         | Op::CopyObject
         | Op::DeleteObject
@@ -84,13 +109,8 @@ fn cores_written(request: &Request<'_>) -> Option<Vec<CoreId>> {
         | Op::DeleteObjectTagging
         | Op::PutObjectRetention
         | Op::PutObjectLegalHold
-        | Op::PutObjectAcl => {
-            let bucket = request.named_bucket?;
-            let (id, key) = (bucket.bucket_id(), request.route.key().as_bytes());
-            Some(vec![router.owner(pg_of(id, key, bucket.pgs, request.state.shared.pg_count))])
-        }
-        // The keys of these operations are in the body, so any core may have written.
-        Op::DeleteObjects | Op::PostObject => Some(router.cores().collect()),
+        | Op::PutObjectAcl => Some(WrittenKeys::Named),
+        Op::DeleteObjects | Op::PostObject => Some(WrittenKeys::InBody),
         _ => None,
     }
 }

@@ -421,6 +421,7 @@ fn shared(
         logs: logs.clone(),
         proxies: Proxies(config.trusted_proxies.clone()),
         oidc_networks: config.oidc_networks.as_slice().into(),
+        consistency: config.cluster.as_ref().map(|cluster| cluster.consistency).unwrap_or_default(),
         is_sync_always: config.sync == config::Sync::Always,
         host_id: format!("{:016x}", stria_datadir::random_uuid() as u64),
         cores: config.cores,

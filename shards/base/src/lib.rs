@@ -8,6 +8,7 @@ pub mod bucket_states;
 pub mod checksum;
 pub mod class;
 mod client;
+pub mod consistency;
 pub mod date;
 pub mod hash;
 pub mod hlc;

@@ -4,7 +4,7 @@
 //! this release cannot read is taken for the strictest one of its kind. `net/s3` builds the
 //! settings from the texts that a bucket keeps, when the texts are stored and at the start.
 
-use stria_base::Versioning;
+use stria_base::{Versioning, consistency::BucketConsistency};
 use stria_iam::Policy;
 
 use crate::{acl::Acl, cors::Cors, lifecycle::Lifecycle, website::Website};
@@ -104,6 +104,8 @@ pub struct Settings {
     pub lifecycle: Option<Lifecycle>,
     /// Whether the bucket has a replication configuration.
     pub is_replicated: bool,
+    /// The consistency levels that the bucket's tags choose.
+    pub consistency: BucketConsistency,
 }
 
 /// Two settings that exclude each other.

@@ -24,6 +24,8 @@ impl Call {
             | Self::ListUploads(_)
             | Self::IsEmpty(_) => None,
             Self::PutObject(_) | Self::PutVersion(_) | Self::PutPart(_) => Some(SpaceLevel::All),
+            Self::AwaitReplicas(_) | Self::LookupOnReplica(_) => None,
+            Self::PutObjectEarly(_) => Some(SpaceLevel::All),
             Self::CreateUpload(_) | Self::UpdateMetadata(_) => Some(SpaceLevel::Rows),
             // These two add a delete marker.
             Self::DeleteVersion(call) if call.version == VersionSelector::Current => Some(SpaceLevel::Rows),
@@ -38,6 +40,7 @@ impl Call {
             // These are never replicated.
             Self::Unpin(_)
             | Self::FindCopy(_)
+            | Self::RequestBodyCheck(_)
             | Self::Allocate(_)
             | Self::Release(_)
             | Self::Relocate(_)
@@ -67,6 +70,7 @@ impl Call {
     pub fn extent_body_mut(&mut self) -> Option<&mut ExtentBody> {
         let body = match self {
             Self::PutObject(call) => &mut call.body,
+            Self::PutObjectEarly(call) => &mut call.put.body,
             Self::PutVersion(call) => &mut call.body,
             Self::PutPart(call) => &mut call.body,
             _ => return None,
@@ -78,6 +82,7 @@ impl Call {
     pub fn take_reservation(&mut self) -> Option<ReservationId> {
         match self {
             Self::PutObject(call) => call.reservation.take(),
+            Self::PutObjectEarly(call) => call.put.reservation.take(),
             Self::PutVersion(call) => call.reservation.take(),
             Self::PutPart(call) => call.reservation.take(),
             Self::CompleteUpload(call) => call.reservation.take(),
@@ -90,7 +95,7 @@ impl Reply {
     /// Returns the pin that the reply hands over to its receiver, if there is one.
     #[must_use]
     pub fn pin(&self) -> Option<Pin> {
-        if let Self::Lookup(Ok(found)) = self { found.pin } else { None }
+        if let Self::Lookup(Ok(found)) | Self::LookupOnReplica(Ok(found)) = self { found.pin } else { None }
     }
 
     /// Whether the reply reports that the call has changed rows.
@@ -101,6 +106,7 @@ impl Reply {
                 deleted.existed || deleted.is_delete_marker
             }
             Self::PutObject(Ok(_))
+            | Self::PutObjectEarly(Ok(_))
             | Self::PutVersion(Ok(_))
             | Self::Expire(Ok(true))
             | Self::UpdateMetadata(Ok(_))

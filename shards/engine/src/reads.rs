@@ -11,7 +11,10 @@ use stria_env::Env;
 use stria_store::{BodyRef, ExtentBody, InlineRef, RowView, Store};
 
 use crate::{
-    calls::{FindCopy, FindPart, Found, FoundBody, FoundPart, List, Lookup, ObjectLocator, Pin, Unpin},
+    calls::{
+        FindCopy, FindPart, Found, FoundBody, FoundPart, List, Lookup, ObjectLocator, Pin, RequestBodyCheck,
+        Unpin,
+    },
     codec,
     engine::Engine,
     error::EngineError,
@@ -208,6 +211,10 @@ impl<E: Env> Engine<E> {
             }
         }
         Ok(None)
+    }
+
+    pub(crate) async fn request_body_check(&self, call: RequestBodyCheck) {
+        call.rows.iter().for_each(|row_key| self.0.store.request_body_check(call.pg, row_key));
     }
 
     pub(crate) async fn unpin(&self, call: Unpin) {

@@ -3,7 +3,7 @@
 use std::ops::{Bound, ControlFlow};
 
 use stria_base::{BucketId, BucketState, Hlc, PgId};
-use stria_env::Env;
+use stria_env::{Env, sync::Sender};
 use stria_store::{
     Allocation, Change, MigrationPhase, NewBody, ReferencedSpace, RowView, StoreError, Ticket,
 };
@@ -11,7 +11,7 @@ use stria_store::{
 use crate::{
     calls::{
         Allocate, DeleteObject, DeleteVersion, Deleted, GetMigrationPhase, GetReferencedSpace, IsEmpty,
-        ObjectLocator, PutObject, PutVersion, Release, Relocate, Written,
+        ObjectLocator, PutObject, PutVersion, Release, Relocate, Written, WrittenEarly,
     },
     codec,
     engine::Engine,
@@ -66,7 +66,16 @@ impl<E: Env> Engine<E> {
         verdict
     }
 
-    pub(crate) async fn put_object(&self, call: PutObject) -> Result<Written, EngineError> {
+    pub(crate) fn put_object(&self, call: PutObject) -> impl Future<Output = Result<Written, EngineError>> {
+        self.put_object_and_notify(call, None)
+    }
+
+    /// Puts an object, and notifies `on_durable` when it is durable on this node but not committed.
+    pub(crate) async fn put_object_and_notify(
+        &self,
+        call: PutObject,
+        on_durable: Option<Sender<WrittenEarly>>,
+    ) -> Result<Written, EngineError> {
         let PutObject { locator, meta, body, condition, reservation } = call;
         let mode = self.versioning(locator.bucket, Versioning::Off);
         if mode != Versioning::Off {
@@ -85,7 +94,7 @@ impl<E: Env> Engine<E> {
             NewBody::Extents(extents) => extents.extents.clone(),
             _ => Vec::new(),
         };
-        let written = self.put_reserved(&locator, meta, body, condition, &reservation).await;
+        let written = self.put_reserved(&locator, meta, body, condition, &reservation, on_durable).await;
         if written.is_err() && !self.0.store.is_failed() {
             self.0.store.release(unused);
         }
@@ -99,6 +108,7 @@ impl<E: Env> Engine<E> {
         body: NewBody,
         condition: WriteCondition,
         reservation: &ReservationGuard<'_, E>,
+        on_durable: Option<Sender<WrittenEarly>>,
     ) -> Result<Written, EngineError> {
         let _in_flight = self.begin_write(locator.bucket)?;
         self.admit_row()?;
@@ -115,7 +125,13 @@ impl<E: Env> Engine<E> {
             _ => None,
         };
         let put = Change::Put { key: row_key, meta: codec::encode(&meta), body };
-        self.0.store.commit(locator.pg, vec![put])?.wait().await?;
+        let commit = self.0.store.commit(locator.pg, vec![put])?;
+        if let Some(on_durable) = on_durable {
+            commit.wait_until_written().await?;
+            let written = Written { hlc, modified_ms: meta.modified_ms, version: None };
+            on_durable.send(WrittenEarly { written, uncommitted: Some(commit.pg_seq()) });
+        }
+        commit.wait().await?;
         self.retire_replaced(locator, newest.meta.as_ref().filter(|meta| meta.version.is_none()));
         if let Some((id, bytes)) = cached {
             self.0.cache.borrow_mut().put(id, bytes);

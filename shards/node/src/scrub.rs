@@ -45,7 +45,10 @@ pub(crate) fn start<E: Env>(maintenance: &Rc<Maintenance<E>>, config: ScrubConfi
     if store.check_present().is_err() {
         return;
     }
-    for pg in store.pgs().filter(|pg| store.pg_state(*pg) == PgState::NeedsRepair) {
+    let cluster = maintenance.router.cluster();
+    let is_recovering =
+        |pg| cluster.and_then(|cluster| cluster.pg_status(pg)).is_some_and(|pg| !pg.is_complete);
+    for pg in store.pgs().filter(|pg| store.pg_state(*pg) == PgState::NeedsRepair && !is_recovering(*pg)) {
         tracing::error!(
             "placement group {} needs repair and is read-only: an acknowledged write may be lost. Stop the server, run `stria fsck`, then `stria fsck --repair`; docs/how-to/recover-from-failures.md explains the consequences of each remedy",
             pg.0
@@ -192,7 +195,7 @@ pub fn describe(corruption: &Corruption) -> String {
             "its rows are in memory and the next checkpoint saves them; corrupt objects in it are reported separately"
         }
         (CorruptionKind::Body, _) => {
-            "it will not be served: upload the object again, or restore it from a backup"
+            "it will not be served: a cluster repairs it from another replica; otherwise upload the object again, or restore it from a backup"
         }
         (CorruptionKind::ReadBack, _) => {
             "the drive loses writes: replace it; the object can no longer be trusted"

@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeMap, future::Future, io, sync::Arc};
 
-use stria_base::{PgId, VolumeId};
+use stria_base::VolumeId;
 use stria_env::{Disk, Durability, Env};
 use stria_pg::{Cluster, ClusterOptions, DeliveryFailure, Router};
 use stria_placement::ClusterMap;
@@ -211,15 +211,6 @@ pub async fn begin<E: Env>(
     exchange_extents(router, store).await?;
     if let Some(ClusterJoin { net, me, map }) = joining {
         let node = me.node;
-        let others_have =
-            |pg: &PgId| map.mapping(*pg).is_some_and(|of| of.last_acting.iter().any(|id| *id != node));
-        if let Some(pg) = store.corrupt_pgs().find(others_have) {
-            // Other nodes would treat the rows missing here as deleted.
-            tracing::error!(
-                "this node lost acknowledged writes to corruption; other nodes still have them. Replace it with a node that has a new id and an empty data directory, then run `stria cluster remove-node {node}`"
-            );
-            return Err(StartError::Store(StoreError::ReadOnly { pg }));
-        }
         let is_alone = map.nodes.keys().all(|id| *id == node);
         if is_alone && store.pgs().any(|pg| store.is_incomplete(pg)) {
             store.start()?;

@@ -16,6 +16,7 @@
 //! | `backend` | Redundancy of large bodies, which do not travel in records |
 //! | `replication` | Sending and applying records, leases, executing calls as primary |
 //! | `recovery` | Log recovery, backfill and removal of stray replicas |
+//! | `repair` | Repair of corrupt bodies and damaged replicas, and anti-entropy |
 //! | `cluster` | [`Cluster`], which connects the components and dispatches requests |
 //! | `router` | [`Router`], which delivers calls to the owning core or node |
 //! | `body` | [`BodySink`] and [`BodySource`], for the core that serves the client |
@@ -26,6 +27,7 @@ mod cluster;
 mod error;
 pub mod peering;
 mod recovery;
+mod repair;
 mod replica;
 mod replication;
 mod router;
@@ -37,6 +39,6 @@ pub use body::{BodySink, BodySource, READ_CHUNK_BYTES, new_data_id};
 pub use cluster::{Cluster, ReplicationLag};
 pub use error::DeliveryFailure;
 pub use replica::{PgBlocker, PgState, PgStatus, ReplicaStatus};
-pub use router::{PinGuard, RingStats, Router, RouterMessage, limits};
+pub use router::{Levels, PinGuard, RingStats, Router, RouterMessage, limits};
 pub use rpc::PROTOCOL_VERSION;
-pub use shard::ClusterOptions;
+pub use shard::{ClusterOptions, RepairStats};

@@ -58,6 +58,8 @@ pub(crate) const CALL_RETRY: Duration = ms(50);
 /// Shortest delay before a call is retried. A change in any PG of the core wakes the call, so
 /// without this delay it could retry in a busy loop.
 pub(crate) const CALL_RETRY_MIN: Duration = ms(5);
+/// Replication lag from which writes at the level `replicated` wait for their commit.
+pub(crate) const ASYNC_LAG_MAX: Duration = secs(1);
 /// How long a client's read waits for one replica before it tries another.
 pub(crate) const REPLICA_READ: Duration = secs(3);
 
@@ -91,6 +93,24 @@ pub(crate) const RESERVATION_IDLE: Duration = secs(30);
 /// How long the rows of a PG that has moved away are kept, in case a newer cluster map places it
 /// here again. Also the delay after a failed attempt to delete them.
 pub(crate) const STRAY_GRACE: Duration = secs(10);
+
+// Repair.
+
+/// Delay before the first retry of a body's repair. Each further delay is four times as long.
+pub(crate) const BODY_REPAIR_RETRY: Duration = secs(1);
+/// Longest delay before the repair of a body is retried if reads of it keep failing.
+pub(crate) const BODY_REPAIR_RETRY_MAX: Duration = secs(60);
+/// Interval at which a core checks whether its damaged replicas have been recovered.
+pub(crate) const DAMAGE_CHECK: Duration = secs(1);
+/// Delay from startup to the first comparison of replicas, and the interval of later ones.
+pub(crate) const FIRST_COMPARISON: Duration = secs(3_600);
+pub(crate) const COMPARISON_INTERVAL: Duration = secs(86_400);
+/// Delay before a PG is compared again after a failed comparison or a repair.
+pub(crate) const COMPARISON_RETRY: Duration = secs(60);
+/// Pause before each page of keys that a comparison reads.
+pub(crate) const COMPARISON_PAUSE: Duration = ms(2);
+/// How long an outvoted replica refuses records while it waits for its backfill to begin.
+pub(crate) const RESYNC: Duration = secs(10);
 
 // Large bodies.
 

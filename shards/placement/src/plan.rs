@@ -362,6 +362,9 @@ pub enum PgReport {
     SteppedDown(Option<NodeId>),
     /// Whether peering is blocked although a quorum has responded.
     Blocked(bool),
+    /// Sent by a replica, not by the primary: its WAL is damaged, so the acknowledgements that it
+    /// sent in this epoch are void.
+    NeedsNewEpoch,
 }
 
 /// Returns the mapping that follows from a primary's report about `epoch`. Returns `None` if the
@@ -377,6 +380,9 @@ pub fn apply_report(
         PgReport::Activated => PgMapping { last_acting: mapping.acting.clone(), ..PgMapping::clone(mapping) },
         PgReport::Blocked(is_blocked) if mapping.is_blocked == is_blocked => return None,
         PgReport::Blocked(is_blocked) => PgMapping { is_blocked, ..PgMapping::clone(mapping) },
+        // A primary that is down is replaced anyway.
+        PgReport::NeedsNewEpoch if !is_up(map, &mapping.primary) => return None,
+        PgReport::NeedsNewEpoch => next_epoch(map, mapping, mapping.primary),
         PgReport::CaughtUp(nodes) => promote(map, pg, mapping, &nodes)?,
         PgReport::SteppedDown(Some(best)) if mapping.acting.contains(&best) && is_up(map, &best) => {
             next_epoch(map, mapping, best)

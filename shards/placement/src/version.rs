@@ -33,6 +33,10 @@ pub enum Feature {
     ErasureCoding,
     /// The map records recovered PGs and the cluster's generation.
     DisasterRecovery,
+    /// Replicas compare their rows, and report unreadable bodies to each other.
+    Repair,
+    /// Requests may choose a consistency level.
+    ConsistencyLevels,
 }
 
 impl Feature {
@@ -43,7 +47,7 @@ impl Feature {
             Self::Locations => 11,
             Self::StoragePolicy => 11,
             Self::ErasureCoding => 11,
-            Self::DisasterRecovery => 11,
+            Self::DisasterRecovery | Self::Repair | Self::ConsistencyLevels => 11,
         }
     }
 }

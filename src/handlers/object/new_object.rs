@@ -4,17 +4,19 @@
 //! completed. All four operations describe the new object with the same headers. Runs on the
 //! accepting core.
 
-use stria_base::Versioning;
+use stria_base::{Versioning, consistency::WriteConsistency};
 use stria_engine::{
     EngineError,
-    calls::{self, ObjectLocator, Written},
+    calls::{self, ObjectLocator, Written, WrittenEarly},
     object::{ObjectMeta, Version},
     precondition::WriteCondition,
 };
+use stria_host::phases::Phase;
 use stria_http::response;
 use stria_meta::Bucket;
+use stria_pg::Levels;
 use stria_s3::{
-    S3Error,
+    Op, S3Error,
     checksum::{ChecksumType, EtagText},
     encryption::{ClientKey, Encryption},
 };
@@ -28,7 +30,10 @@ use super::{
     store_body::StoredBody,
 };
 use crate::{
-    auth::request::{Request, name_key},
+    auth::{
+        consistency::write_level,
+        request::{Request, name_key},
+    },
     conn::{failure::Failure, reply::field, version_id::print_version},
     handlers::{acl, quota_reservation::QuotaReservation},
     identity::keyring::BodyEncryption,
@@ -54,6 +59,8 @@ pub struct CreatedObject<'r> {
     pub meta: ObjectMeta,
     /// Version of the object; `None` in a bucket that never had versions.
     version: Option<Version>,
+    /// Whether the write is acknowledged before it is committed.
+    pub is_early: bool,
 }
 
 impl<'r> NewObject<'r> {
@@ -99,7 +106,8 @@ impl<'r> NewObject<'r> {
         let written =
             put_in(request, bucket, locator, meta.clone(), (stored.body, stored.room), condition).await;
         let written = written.map_err(|error| name_key(error.into(), request.route.key()))?;
-        Ok(CreatedObject::new(request, bucket, meta, &written, key))
+        let is_early = written.uncommitted.is_some();
+        Ok(CreatedObject { is_early, ..CreatedObject::new(request, bucket, meta, &written.written, key) })
     }
 }
 
@@ -113,7 +121,7 @@ impl<'r> CreatedObject<'r> {
         key: Option<&'r ClientKey>,
     ) -> Self {
         let meta = ObjectMeta { modified_ms: written.modified_ms, ..meta };
-        Self { request, bucket, meta, version: written.version, key }
+        Self { request, bucket, meta, version: written.version, key, is_early: false }
     }
 
     /// ETag of the object.
@@ -144,19 +152,27 @@ async fn put_in(
     meta: ObjectMeta,
     (body, reserve): (NewBody, Option<QuotaReservation>),
     condition: WriteCondition,
-) -> Result<Written, EngineError> {
+) -> Result<WrittenEarly, EngineError> {
     let (state, pg, room) = (request.state, locator.pg, reserve.as_ref().map(QuotaReservation::id));
     // Versioning may have been enabled while the body was arriving. The owning core checks too, but
     // its node may not have the change yet.
     let now = state.bucket(&bucket.name).filter(|now| now.id == bucket.id);
+    // The level was validated before the body was read.
+    let level = write_level(request, bucket).unwrap_or_default();
+    let committed = |written| WrittenEarly { written, uncommitted: None };
     let written = match now.as_deref().unwrap_or(bucket).settings.versioning {
         Versioning::Off => {
-            state.call(pg, calls::PutObject { locator, meta, body, condition, reservation: room }).await?
+            let put = calls::PutObject { locator, meta, body, condition, reservation: room };
+            if level < WriteConsistency::Quorum && request.route.op() == Op::PutObject {
+                let _storage = state.env.stopwatch().during(Phase::Storage);
+                Box::pin(Levels(&state.router).put_object(put, level)).await?
+            } else {
+                committed(state.call(pg, put).await?)
+            }
         }
         mode => {
-            state
-                .call(pg, calls::PutVersion { locator, meta, body, condition, mode, reservation: room })
-                .await?
+            let put = calls::PutVersion { locator, meta, body, condition, mode, reservation: room };
+            committed(state.call(pg, put).await?)
         }
     };
     QuotaReservation::spent(reserve);

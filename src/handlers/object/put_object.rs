@@ -1,5 +1,6 @@
 //! The S3 operation PutObject.
 
+use stria_base::consistency::WriteConsistency;
 use stria_engine::object::ObjectMeta;
 use stria_s3::{
     checksum::{Algorithm, BodyHasher, ChecksumType},
@@ -34,12 +35,13 @@ pub async fn put_object(request: &Request<'_>, body: &mut Body<'_>) -> Result<Re
         Destination { locator: &locator, encryption_key: object.encryption_key.as_ref(), is_part: false };
     let stored = from_request(state, &to, body, hasher, length).await?;
     let made = object.put(locator, stored, length, write_condition(&wanted.conditions)).await?;
-    Ok(request.to.empty(200, |out| {
+    let reply = request.to.empty(200, |out| {
         field(out, "ETag", made.etag().quoted());
         if let Some((checksum, _)) = made.meta.checksum.as_ref().and_then(wire_checksum) {
             field(out, checksum.algorithm.header(), checksum.to_base64().as_bytes());
             field(out, "x-amz-checksum-type", ChecksumType::FullObject.name().as_bytes());
         }
         made.write(out);
-    }))
+    });
+    Ok(if made.is_early { Reply { durability: WriteConsistency::Local, ..reply } } else { reply })
 }

@@ -101,6 +101,57 @@ const METRICS: &[Metric] = &[
         Gauge,
         |r| r.lag.log_bytes as f64,
     ),
+    (
+        "stria_repair_bodies_total",
+        "Corrupt bodies that were replaced with the copy of another replica.",
+        Counter,
+        |r| r.repairs.bodies_repaired as f64,
+    ),
+    (
+        "stria_repair_body_bytes_total",
+        "Length of the bodies that were replaced with the copy of another replica.",
+        Counter,
+        |r| r.repairs.body_bytes_repaired as f64,
+    ),
+    ("stria_repair_body_failures_total", "Failed attempts to repair a corrupt body.", Counter, |r| {
+        r.repairs.body_repair_failures as f64
+    }),
+    (
+        "stria_repair_damaged_pgs_total",
+        "Replicas that were backfilled because their WAL or index was corrupt.",
+        Counter,
+        |r| r.repairs.damaged_pgs_repaired as f64,
+    ),
+    (
+        "stria_anti_entropy_comparisons_total",
+        "Completed comparisons of the replicas of a PG whose primary is this node.",
+        Counter,
+        |r| r.repairs.comparisons as f64,
+    ),
+    (
+        "stria_anti_entropy_differing_rows_total",
+        "Rows in which comparisons found the replicas to differ.",
+        Counter,
+        |r| r.repairs.rows_differing as f64,
+    ),
+    (
+        "stria_anti_entropy_resyncs_total",
+        "Replicas on this node that were backfilled because they differed from the majority.",
+        Counter,
+        |r| r.repairs.resyncs as f64,
+    ),
+    (
+        "stria_anti_entropy_inconsistent_pgs",
+        "PGs whose replicas differ and cannot be repaired automatically.",
+        Gauge,
+        |r| r.repairs.inconsistent_pgs as f64,
+    ),
+    (
+        "stria_replica_reads_total",
+        "Reads at the consistency level one that were served without the primary.",
+        Counter,
+        |r| r.replica_reads as f64,
+    ),
     ("stria_rows", "Rows in the object index.", Gauge, |r| r.store.rows as f64),
     ("stria_index_bytes", "Memory used by the object index.", Gauge, |r| r.store.index_bytes as f64),
     ("stria_rows_in_memory", "Index rows held in memory.", Gauge, |r| r.store.paged.rows_in_memory as f64),
@@ -251,11 +302,11 @@ const METRICS: &[Metric] = &[
 ];
 
 /// Adds a counter with one series per core and kind.
-fn by_kind<const N: usize>(
+fn by_kind<const N: usize, C: IntoIterator<Item = u64>>(
     family: &mut Family,
     reports: &[CoreReport],
     kinds: [&str; N],
-    counts: fn(&CoreReport) -> [u64; N],
+    counts: fn(&CoreReport) -> C,
 ) {
     for report in reports {
         for (kind, count) in kinds.iter().zip(counts(report)) {
@@ -276,11 +327,20 @@ pub fn cores(out: &mut Exposition, reports: &[CoreReport]) {
     let repaired = out.counter("stria_corruptions_repaired_total", "Corruptions repaired by scrubbing.");
     by_kind(repaired, reports, kinds, |r| r.store.scrub.repaired);
     let calls = out.counter("stria_calls_total", "Calls to the storage engine, by kind.");
-    by_kind(calls, reports, CallKind::NAMES, |r| r.calls);
+    by_kind(calls, reports, CallKind::NAMES, |r| r.calls.clone());
     let events = out.counter("stria_events_total", "Committed changes to objects, by kind.");
     by_kind(events, reports, EventKind::ALL.map(EventKind::name), |r| r.events);
     let lifecycle = out.counter("stria_lifecycle_total", "Actions taken by lifecycle rules, by kind.");
     by_kind(lifecycle, reports, LifecycleAction::ALL.map(LifecycleAction::name), |r| r.lifecycle);
+    let lag = out.gauge(
+        "stria_replica_lag_records",
+        "Log records that a replica on this node is missing, in PGs whose primary is the reporting node.",
+    );
+    for report in reports {
+        for (node, records) in &report.lag_by_node {
+            lag.add(&[("core", &report.core), ("node", node)], *records);
+        }
+    }
     volumes(out, reports);
     outcomes(out, reports);
     requests(out, reports);

@@ -19,13 +19,13 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use stria_engine::{BucketUsage, calls::CallKind, events::EventKind};
+use stria_engine::{BucketUsage, events::EventKind};
 use stria_host::{
     io_queue::IoStats,
     phases::{Phase, Timing},
 };
 use stria_meta::Snapshot;
-use stria_pg::{ReplicationLag, RingStats};
+use stria_pg::{RepairStats, ReplicationLag, RingStats};
 use stria_runtime::CoreStats;
 use stria_s3::Op;
 use stria_store::{StoreStats, VolumeUsage};
@@ -206,8 +206,8 @@ pub struct CoreReport {
     /// Body cache statistics: bytes in use, hits and misses.
     pub cache: (usize, u64, u64),
     /// How many calls of each kind the core made to the engines of all cores, in the order of
-    /// [`CallKind::NAMES`].
-    pub calls: [u64; CallKind::NAMES.len()],
+    /// [`stria_engine::calls::CallKind::NAMES`].
+    pub calls: Vec<u64>,
     /// Number of changes of buckets and their configurations that requests requested.
     pub bucket_changes: u64,
     /// How many changes of each kind the core committed, in the order of [`EventKind::ALL`].
@@ -221,6 +221,12 @@ pub struct CoreReport {
     pub store: StoreStats,
     /// Replication lag in the core's PGs.
     pub lag: ReplicationLag,
+    /// The records that each other node lacks, by node id.
+    pub lag_by_node: Vec<(u16, u64)>,
+    /// The reads that the core has served as a replica.
+    pub replica_reads: u64,
+    /// The repairs from other replicas.
+    pub repairs: RepairStats,
     /// How full each volume of the core is.
     pub volumes: Vec<VolumeUsage>,
     /// The rings from the core to all cores.

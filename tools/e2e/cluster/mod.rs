@@ -1,5 +1,6 @@
 //! Clusters of several nodes.
 
+pub mod consistency;
 pub mod control_plane;
 pub mod diagnostics;
 pub mod disaster;
@@ -9,6 +10,7 @@ pub mod edge_cases;
 pub mod faults;
 pub mod join_tokens;
 pub mod peer_port;
+pub mod repair;
 pub mod replication;
 pub mod secret;
 pub mod settings;

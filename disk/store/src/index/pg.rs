@@ -50,6 +50,18 @@ pub(crate) struct PendingRow {
     pub(crate) completion: Rc<FrameCompletion>,
 }
 
+impl PendingRow {
+    /// Whether `change` is this pending change. The sequence number does not settle that: a repair
+    /// keeps it, and may follow a record in which compaction has rewritten the same row.
+    pub(crate) fn is(&self, change: &PendingChange) -> bool {
+        self.seq == change.seq
+            && match (self.row.as_ref().map(|row| &row.body), change.row.as_ref().map(|row| &row.body)) {
+                (Some(BodyRef::Extents(own)), Some(BodyRef::Extents(other))) => own.extents == other.extents,
+                _ => true,
+            }
+    }
+}
+
 /// A row of a paged PG that operations have pinned in memory.
 #[derive(Default)]
 pub(crate) struct HeldRow {

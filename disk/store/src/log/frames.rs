@@ -220,6 +220,14 @@ impl Commit {
         self.pg_seq
     }
 
+    /// Completes when the record is durable on this node. In a cluster it may still be rolled back.
+    ///
+    /// # Errors
+    /// `Failed` when the log failed.
+    pub async fn wait_until_written(&self) -> Result<(), StoreError> {
+        self.completion.wait().await.map(drop)
+    }
+
     /// Completes when the record is committed: durable at the promised level, and its rows visible.
     ///
     /// # Errors

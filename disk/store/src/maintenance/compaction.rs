@@ -302,6 +302,7 @@ impl<E: Env> Store<E> {
             return Ok(());
         }
         self.0.log_usage.borrow_mut().forget_deletions(segment.volume, segment.segment);
+        self.mark_segment_repaired(volume, &segment);
         self.0.compacted_segments.set(self.0.compacted_segments.get() + 1);
         Ok(())
     }

@@ -51,6 +51,9 @@ impl<E: Env> Store<E> {
     /// The log segment of a volume that is worth compaction, if there is one.
     pub(crate) fn segment_worth_compacting(&self, volume: &Volume<E>) -> Option<LogSegment> {
         let (sealed, log_usage) = (self.sealed_log_segments(volume), self.0.log_usage.borrow());
+        if let Some(corrupt) = sealed.iter().find(|segment| self.is_due_for_salvage(volume, segment)) {
+            return Some(*corrupt);
+        }
         let live_bytes = log_usage.live_bytes();
         let segment_bytes = volume.geometry.segment_bytes();
         let sealed_bytes: u64 = sealed.iter().map(|segment| u64::from(segment.end)).sum();

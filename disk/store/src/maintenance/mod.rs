@@ -10,6 +10,7 @@ mod compaction_policy;
 pub(crate) mod compaction_salvage;
 pub(crate) mod defrag;
 mod discard;
+mod repair;
 pub(crate) mod scrub;
 mod scrub_deep;
 pub(crate) mod scrub_header;

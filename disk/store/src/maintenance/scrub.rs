@@ -75,6 +75,9 @@ impl<E: Env> Store<E> {
 
     /// Records a finding. Repeated findings of the same corruption are counted once.
     pub(crate) fn record_corruption(&self, corruption: Corruption) {
+        if let Some(pg) = corruption.pg.filter(|_| !corruption.key.is_empty()) {
+            self.request_body_check(pg, &corruption.key);
+        }
         let state = &self.0.scrub;
         let stats = state.stats.get();
         let seen = if corruption.kind.is_shallow() { stats.shallow_passes } else { stats.deep_passes };

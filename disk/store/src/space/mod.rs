@@ -7,6 +7,7 @@ pub(crate) mod backup_hold;
 pub(crate) mod blocks;
 pub(crate) mod body;
 pub(crate) mod checksums;
+pub(crate) mod contested;
 pub(crate) mod defrag;
 pub(crate) mod discard;
 pub(crate) mod headroom;

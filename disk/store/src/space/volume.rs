@@ -21,6 +21,7 @@ use crate::{
     space::{
         alloc::Allocator,
         backup_hold::BackupHold,
+        contested::ContestedSpace,
         defrag::DefragState,
         discard::PendingDiscards,
         io::{wait_for_buf, write_padded, write_superblock},
@@ -52,7 +53,8 @@ pub struct Volume<E: Env> {
     good_slot: Cell<usize>,
     /// Whether rows of PGs that need repair reference space on this volume. Other rows may then
     /// reference the same space.
-    has_suspects: Cell<bool>,
+    pub(crate) has_suspects: Cell<bool>,
+    pub(crate) contested: RefCell<ContestedSpace>,
     /// Whether both copies of the device map have been seen intact since the volume was opened.
     /// Until then, an invalid copy may just be a write torn by a crash.
     has_intact_maps: Cell<bool>,
@@ -104,6 +106,7 @@ impl<E: Env> Volume<E> {
             alloc: RefCell::new(alloc),
             good_slot: Cell::new(good_slot),
             has_suspects: Cell::new(false),
+            contested: RefCell::default(),
             has_intact_maps: Cell::new(false),
             map_writer: Semaphore::new(1),
             free_count: Cell::new(None),
@@ -130,18 +133,18 @@ impl<E: Env> Volume<E> {
         }
         if self.has_suspects.get() {
             self.alloc.borrow_mut().take_free_parts(extent.offset, u64::from(extent.bytes));
+            self.contested.borrow_mut().add(extent);
             return Ok(());
         }
         Err(StoreError::Corrupt { id: stria_base::DataId(0), block: extent.offset, volume: self.id })
     }
 
     /// Marks the extents of rows in PGs that need repair as allocated, where they are still free.
-    /// Such rows are never dropped here, so space that they share with another row is not freed
-    /// twice.
+    /// The others are contested, and are never freed.
     pub(crate) fn adopt_suspect(&self, extents: &[Extent]) {
         for extent in extents {
             self.has_suspects.set(true);
-            self.alloc.borrow_mut().take_free_parts(extent.offset, u64::from(extent.bytes));
+            self.adopt(*extent).expect("a volume with suspects accepts any extent");
         }
     }
 
@@ -368,7 +371,7 @@ impl<E: Env> Volume<E> {
         Ok(pieces)
     }
 
-    /// Frees extents, except those in which a write failed.
+    /// Frees extents, except contested ones and those in which a write failed.
     pub(crate) fn free(&self, extents: &[Extent]) {
         if self.hold_for_backup(extents) {
             return;
@@ -376,6 +379,9 @@ impl<E: Env> Volume<E> {
         let mut defrag = self.defrag.borrow_mut();
         for extent in extents.iter().filter(|extent| self.volumes.is_healthy(extent)) {
             assert_eq!(extent.volume, self.id);
+            if self.contested.borrow().overlaps(extent) {
+                continue;
+            }
             defrag.free(&mut self.alloc.borrow_mut(), self.geometry, extent.offset, u64::from(extent.bytes));
             if let Some(discards) = &self.discards {
                 discards.borrow_mut().add_extent(extent.offset, u64::from(extent.bytes));

@@ -202,7 +202,7 @@ impl<E: Env> Store<E> {
             if change.row.is_none() {
                 self.0.log_usage.borrow_mut().add_deletion(self.0.own_volumes[0].id, segment, &change.key);
             }
-            if pg.pending.get(&change.key).is_some_and(|pending| pending.seq == change.seq) {
+            if pg.pending.get(&change.key).is_some_and(|pending| pending.is(&change)) {
                 pg.pending.remove(&change.key);
             }
             if origin.has_number() && self.samples_next() {

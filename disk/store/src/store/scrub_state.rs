@@ -4,7 +4,7 @@
 
 use std::{
     cell::{Cell, RefCell},
-    collections::VecDeque,
+    collections::{BTreeSet, VecDeque},
 };
 
 use stria_base::{PgId, Throttle, VolumeId};
@@ -190,6 +190,9 @@ pub(crate) struct ScrubState {
     pub(crate) known: RefCell<Vec<KnownCorruption>>,
     /// Corruption that was found and not reported yet.
     pub(crate) new: RefCell<Vec<Corruption>>,
+    /// The rows whose bodies wait to be verified and repaired from another replica.
+    pub(crate) body_checks: RefCell<BTreeSet<(PgId, Box<[u8]>)>>,
+    pub(crate) body_check_requested: Notify,
     pub(crate) fresh: ReadBackQueue,
     pub(crate) is_expedited: Cell<bool>,
     pub(crate) expedited: Notify,

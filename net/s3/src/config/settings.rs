@@ -4,13 +4,13 @@
 //! Configurations are compiled when they are stored and when the server starts, never for a single
 //! request.
 
-use stria_base::Versioning;
+use stria_base::{Versioning, consistency::BucketConsistency};
 use stria_bucket::{
     Acl, DefaultEncryption, LockSettings, Ownership, PublicAccessBlock, Settings, settings::DefaultRetention,
 };
 use stria_iam::Policy;
 
-use super::{checks::number_of, cors, lifecycle, named, tree::Element, website};
+use super::{checks::number_of, cors, lifecycle, named, tags, tree::Element, website};
 use crate::lock::LockMode;
 
 /// The name under which a bucket keeps its policy. The stored text is the document as the client
@@ -62,9 +62,21 @@ pub fn compile(settings: &mut Settings, bucket: &str, name: &str, stored: Option
             settings.lifecycle = document().map(|it| it.as_ref().map(lifecycle::compile).unwrap_or_default());
         }
         "replication" => settings.is_replicated = stored.is_some(),
+        "tagging" => {
+            settings.consistency = document().flatten().as_ref().map(consistency).unwrap_or_default()
+        }
         // The other configurations decide about no request.
         _ => {}
     }
+}
+
+fn consistency(tagging: &Element) -> BucketConsistency {
+    let mut settings = BucketConsistency::default();
+    for (key, value) in tags::of(tagging, usize::MAX).unwrap_or_default().pairs() {
+        // Only an earlier release can have stored an invalid value, and it had no meaning there.
+        let _ = settings.apply_tag(key, value);
+    }
+    settings
 }
 
 fn versioning(document: Option<&Element>) -> Versioning {

@@ -3,6 +3,7 @@
 //! Invariant: a [`TagSet`] that this file makes obeys the limits of S3. Runs on any core. Source:
 //! AWS S3 user guide, "Categorizing your storage using tags".
 
+use stria_base::consistency::BucketConsistency;
 pub use stria_bucket::TagSet;
 use stria_http::Query;
 
@@ -91,6 +92,12 @@ pub fn checked(pairs: Vec<(String, String)>, tags_max: usize) -> Result<TagSet, 
         }
         if pairs[..at].iter().any(|(earlier, _)| earlier == key) {
             return invalid("Cannot provide multiple Tags with the same key", key);
+        }
+        if tags_max == BUCKET_TAGS_MAX
+            && let Err(values) = BucketConsistency::default().apply_tag(key, value)
+        {
+            let message = format!("The value of this tag must be {values}");
+            return Err(S3Error::new(ErrorCode::InvalidTag, message).with("TagKey", key.as_bytes()));
         }
     }
     Ok(TagSet::new(pairs))

@@ -4,6 +4,7 @@
 //! Invariant: a call carries only descriptors and reference-counted buffers, so sending it never
 //! copies a body.
 
+mod consistency;
 mod multipart;
 
 use serde::{Deserialize, Serialize};
@@ -17,6 +18,7 @@ use stria_store::{
     StoreError,
 };
 
+pub use self::consistency::{AwaitReplicas, LookupOnReplica, PutObjectEarly, WrittenEarly};
 pub use self::multipart::{
     AbortUpload, CompleteUpload, CreateUpload, FindUpload, ListParts, ListUploads, PartEntry, PartsPage,
     PickedPart, PutPart, UploadEntry, UploadsPage,
@@ -179,6 +181,8 @@ calls! {
     List => Result<(Vec<ListEntry>, bool), EngineError>, list;
     ListUploads => Result<UploadsPage, EngineError>, list_uploads;
     IsEmpty => Result<bool, EngineError>, is_empty;
+    PutObjectEarly => Result<WrittenEarly, EngineError>, put_object_early;
+    AwaitReplicas => Result<(), EngineError>, await_replicas;
     // Node-local calls must come last, because `serde` numbers the variants as if skipped ones did
     // not exist.
     #[serde(skip)]
@@ -203,6 +207,19 @@ calls! {
     SetAllotment => (), set_allotment;
     #[serde(skip)]
     GetBucketUsage => Vec<BucketUsage>, get_bucket_usage;
+    #[serde(skip)]
+    RequestBodyCheck => (), request_body_check;
+    #[serde(skip)]
+    LookupOnReplica => Result<Found, EngineError>, lookup_on_replica;
+}
+
+/// Reports that a read of a local body has failed, so that it is repaired from another replica.
+#[derive(Clone, Debug)]
+pub struct RequestBodyCheck {
+    /// The PG of the rows.
+    pub pg: PgId,
+    /// The keys of the rows that may reference the body.
+    pub rows: Vec<Box<[u8]>>,
 }
 
 /// Finds a version of a key.

@@ -8,8 +8,9 @@ use std::{cell::RefCell, collections::BTreeSet, rc::Rc, sync::Arc};
 
 use bytes::Bytes;
 use stria_base::PgId;
-use stria_engine::calls::{FindCopy, Pin};
+use stria_engine::calls::{FindCopy, Pin, RequestBodyCheck};
 use stria_env::Env;
+use stria_placement::Feature;
 use stria_store::{ExtentBody, StoreError, read_extents};
 
 use crate::{
@@ -17,6 +18,7 @@ use crate::{
     backend::{BodyBackend, BodyLocation},
     cluster::DataPlane,
     error::{ReplicationError, RpcError},
+    rpc::CheckBody,
 };
 
 struct SelectedCopy<E: Env> {
@@ -69,6 +71,9 @@ impl<E: Env> ReplicaSelector<E> {
                 Err(error @ ReplicationError::Store(StoreError::NoBuffer)) => return Err(error),
                 Err(error) => error,
             };
+            if let ReplicationError::Store(StoreError::Corrupt { .. } | StoreError::Io { .. }) = error {
+                self.request_repair(router, BodyLocation::of(&body));
+            }
             self.failed.borrow_mut().insert(BodyLocation::of(&body));
             let Some(next) = self.select_best_copy(router).await else { return Err(error) };
             tracing::warn!(
@@ -81,6 +86,24 @@ impl<E: Env> ReplicaSelector<E> {
             );
             self.selected.replace(Some(next));
         }
+    }
+
+    /// Asks the core that owns an unreadable copy to verify and repair it. If the request is lost,
+    /// the next read or scrub repeats it.
+    fn request_repair(&self, router: &Router<E>, location: BodyLocation) {
+        let (router, shard, pg, keys) =
+            (router.clone(), self.plane.shard.clone(), self.pg, self.keys.clone());
+        self.plane.shard.env.spawn(async move {
+            match location {
+                BodyLocation::Local => {
+                    let _ = router.run_on(router.owner(pg), RequestBodyCheck { pg, rows: keys }).await;
+                }
+                BodyLocation::Remote(node) if shard.map().supports(Feature::Repair) => {
+                    drop(shard.call(node, pg, CheckBody { pg, keys }).await);
+                }
+                BodyLocation::Remote(_) => {}
+            }
+        });
     }
 
     fn node_of(&self, body: &ExtentBody) -> u16 {

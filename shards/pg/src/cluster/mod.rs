@@ -4,6 +4,7 @@
 mod server;
 
 use std::{
+    collections::BTreeMap,
     rc::{Rc, Weak},
     sync::Arc,
 };
@@ -22,10 +23,11 @@ use crate::{
     },
     peering::{Epoch, PeeringState, PgSeq, Role},
     recovery::{DiscardedTailRecovery, Recovery, RecoverySource, StrayRemover},
+    repair::{self, AntiEntropy, BodyRepairer},
     replica::PgStatus,
     replication::{Applier, CallExecutor, LeaseRenewer, Outbox, SpaceTracker},
     rpc,
-    shard::{ClusterOptions, Shard},
+    shard::{ClusterOptions, RepairStats, Shard},
     timeouts::{self, Clock},
 };
 
@@ -65,6 +67,7 @@ pub(crate) struct DataPlane<E: Env> {
     source: RecoverySource<E>,
     strays: Rc<StrayRemover<E>>,
     tails: Rc<DiscardedTailRecovery<E>>,
+    anti_entropy: Rc<AntiEntropy<E>>,
 }
 
 impl<E: Env> DataPlane<E> {
@@ -90,6 +93,7 @@ impl<E: Env> DataPlane<E> {
         let strays = Rc::new(StrayRemover::new(shard.clone(), recovery.clone()));
         let tails = Rc::new(DiscardedTailRecovery::new(shard.clone(), outbox.clone(), applier.clone()));
         Self {
+            anti_entropy: Rc::new(AntiEntropy::new(shard.clone(), recovery.clone())),
             shard,
             staging,
             backend,
@@ -212,6 +216,9 @@ impl<E: Env> Cluster<E> {
         if store.has_discarded_tail() {
             env.spawn(plane.tails.clone().run());
         }
+        env.spawn(plane.anti_entropy.clone().run());
+        env.spawn(BodyRepairer::new(plane.shard.clone(), plane.backend.clone()).run());
+        repair::mark_damaged_replicas(&plane.shard, &map);
         let cluster = Self(plane);
         cluster.on_map(map);
         cluster
@@ -291,6 +298,37 @@ impl<E: Env> Cluster<E> {
             }
         }
         lag
+    }
+
+    /// Returns how many records each other node lacks, summed over this core's primaries.
+    #[must_use]
+    pub fn lag_by_node(&self) -> BTreeMap<NodeId, u64> {
+        let mut lags = BTreeMap::new();
+        for (_, replica) in self.0.shard.replicas() {
+            let peering = &replica.borrow().peering;
+            for node in peering.mapping().acting.iter().filter(|node| peering.replicates_to(**node)) {
+                *lags.entry(*node).or_default() += peering.progress().lag(*node);
+            }
+        }
+        lags
+    }
+
+    /// Returns the number of reads at the level `one` that this core has served as a replica.
+    #[must_use]
+    pub fn replica_reads(&self) -> u64 {
+        self.0.executor.replica_reads.get()
+    }
+
+    /// Has the replicas of every PG that is stored on this core compared, and repaired if they
+    /// differ. The work is done in the background, by the primaries.
+    pub fn compare_replicas(&self) {
+        self.0.anti_entropy.request_all();
+    }
+
+    /// Returns the counters of this core's repairs.
+    #[must_use]
+    pub fn repair_stats(&self) -> RepairStats {
+        RepairStats { inconsistent_pgs: self.0.anti_entropy.inconsistent_pgs(), ..self.0.shard.repairs.get() }
     }
 
     /// Returns this node's id.

@@ -10,11 +10,13 @@ use crate::{
     error::{DeliveryFailure, PgError},
     peering::{NodeId, PeeringMessage},
     recovery::would_decrease_wal_seq,
+    repair::digest_rows,
     replica::SentAppend,
     rpc::{
-        AbortBody, Append, Attachment, BeginRelay, BeginUpload, ChunkRead, ExecuteCall, FetchLog, FetchRows,
-        FinishBody, GetLogEnds, IsClean, ListKeys, PgMessage, PullBody, ReadBody, ReleasePin, RenewLeases,
-        RenewPins, Request, Response, Service, WriteChunk, reject, respond,
+        AbortBody, Append, Attachment, BeginRelay, BeginUpload, CheckBody, ChunkRead, CompareReplicas,
+        DigestRows, ExecuteCall, FetchLog, FetchRows, FinishBody, GetLogEnds, IsClean, ListKeys, PgMessage,
+        PullBody, ReadBody, ReleasePin, RenewLeases, RenewPins, Request, Response, Resync, Service,
+        WriteChunk, reject, respond,
     },
 };
 
@@ -31,6 +33,7 @@ impl<E: Env> Service<E::Buf> for DataPlane<E> {
         }
         if let Some(pg) = acknowledged {
             self.outbox.on_acknowledged(from, pg);
+            self.shard.signals.acknowledged.notify_all();
         }
     }
 
@@ -51,6 +54,16 @@ impl<E: Env> Service<E::Buf> for DataPlane<E> {
             Request::FetchRows(request) => respond::<FetchRows>(self.source.fetch_rows(from, request).await),
             Request::GetLogEnds(request) => respond::<GetLogEnds>(Ok(self.tails.log_ends(&request))),
             Request::IsClean(request) => respond::<IsClean>(self.strays.on_is_clean(from, request)),
+            Request::CheckBody(CheckBody { pg, keys }) => {
+                keys.iter().for_each(|key| self.shard.store().request_body_check(pg, key));
+                respond::<CheckBody>(Ok(()))
+            }
+            Request::CompareReplicas(CompareReplicas { pgs }) => {
+                self.anti_entropy.on_request(pgs);
+                respond::<CompareReplicas>(Ok(()))
+            }
+            Request::DigestRows(request) => respond::<DigestRows>(digest_rows(&self.shard, request).await),
+            Request::Resync(request) => respond::<Resync>(self.anti_entropy.on_resync(from, request)),
             Request::ReadBody(request) => return on_read_body(self, from, request).await,
             Request::ReleasePin(ReleasePin { pin }) => {
                 self.pins.release_for_peer(pin).await;
@@ -187,6 +200,10 @@ fn on_append<E: Env>(plane: &DataPlane<E>, pg: PgId, from: NodeId, append: Appen
     // deletions that would free space. A backfill applies deletions first. It is safe because a
     // quorum has already committed records beyond the end of the local log.
     let is_stuck_out_of_space = replica.is_stuck_out_of_space() && committed > last;
+    if plane.recovery.awaits_resync_from(pg, from) {
+        drop(replica);
+        return plane.recovery.request_backfill(pg, from, committed);
+    }
     if !replica.peering.is_complete() || cannot_roll_back || is_stuck_out_of_space {
         drop(replica);
         return plane.recovery.request_backfill(pg, from, committed);

@@ -35,7 +35,7 @@ pub enum PeeringMessage {
         epoch: Epoch,
         /// The history of the primary's log.
         history: EpochHistory,
-        /// The last committed record.
+        /// The last record that is committed and visible on the primary.
         committed: PgSeq,
     },
     /// The acknowledgement of an `Append`.

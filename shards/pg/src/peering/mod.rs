@@ -54,6 +54,18 @@
 //! has every record that was committed before its restart. It also has every record that the
 //! primary may still commit on the basis of an acknowledgement sent before the restart.
 //!
+//! # Damaged logs
+//!
+//! Corruption in the middle of the WAL, or of the index, leaves a replica with an unknown subset of
+//! its rows and no record of what it acknowledged. Such a replica is *damaged* ([`DamagedLog`]). It
+//! is incomplete, and in addition it neither replies to a `Fence`, counts towards its own peering
+//! quorum, nor grants a lease.
+//!
+//! The primary may still commit records on the basis of acknowledgements that the replica sent
+//! before it lost them, and a backfill copies only committed rows. The replica therefore asks for a
+//! new epoch, and is backfilled only from a log that has reached it. The peering for that epoch did
+//! not count the replica, so that log contains every committed record.
+//!
 //! # Using the state machine
 //!
 //! [`PeeringState`] has no I/O and no clock. Its `on_*` methods take events and return the
@@ -70,5 +82,5 @@ pub use stria_placement::{NodeId, PgMapping};
 pub use self::{
     history::{Epoch, EpochHistory, PgSeq, epoch_of, index_of, seq_of},
     message::{Flushed, PeeringMessage, WalWrite},
-    state::{FenceResponses, PeeringState, ReplicaProgress, Role},
+    state::{DamagedLog, FenceResponses, PeeringState, ReplicaProgress, Role},
 };

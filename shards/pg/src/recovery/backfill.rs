@@ -18,13 +18,13 @@ use std::{
 
 use stria_base::{ByteThrottle, PgId};
 use stria_env::Env;
-use stria_store::{Change, NewBody};
+use stria_store::{Change, NewBody, PgState};
 
 use super::{KEYS_PER_PAGE, row_fingerprint};
 use crate::{
     backend::{Backend, BodyBackend, BodyOwnerRow},
     error::ReplicationError,
-    peering::{Epoch, NodeId, PgSeq},
+    peering::{DamagedLog, Epoch, NodeId, PgSeq},
     replication::Applier,
     rpc::{FetchRows, KeyPage, ListKeys, RemoteBody, RemoteRow},
     shard::Shard,
@@ -68,6 +68,10 @@ impl<E: Env> Backfiller<E> {
         let first_page = self.list_keys(run, None).await?;
         let history = first_page.history.clone();
         run.base = history.last();
+        if DamagedLog::of(&self.shard.replica(pg).peering).is_some_and(|log| !log.is_repaired_by(run.base)) {
+            return Err(ReplicationError::SourceBehind);
+        }
+        let needs_repair = store.pg_state(pg) == PgState::NeedsRepair;
         self.applier.pause(pg).await;
         // The backfill would discard the local records after `run.base`, and their commit may
         // depend on this replica's copy. Fail until the source has applied them too.
@@ -79,9 +83,12 @@ impl<E: Env> Backfiller<E> {
         let copied = self.copy_all(run, first_page).await;
         let writes = match &copied {
             Ok(()) => {
+                store.finish_repair(pg);
+                self.shard.repairs.update(|stats| stats.damaged_pgs_repaired += u64::from(needs_repair));
                 self.shard.log.borrow_mut().reset(pg, run.base);
                 self.shard.replica_mut(pg).peering.on_backfill_done(history)
             }
+            Err(_) if needs_repair => Vec::new(),
             Err(_) if !store.is_incomplete(pg) => self.shard.replica_mut(pg).peering.on_backfill_cancelled(),
             Err(_) => Vec::new(),
         };
@@ -143,7 +150,11 @@ impl<E: Env> Backfiller<E> {
             if range_end.is_some_and(|end| key > &end[..]) {
                 return ControlFlow::Break(());
             }
-            local.insert(key.into(), row_fingerprint(&row));
+            // Flipping a bit makes the row differ from the source's, so that it is copied again.
+            local.insert(
+                key.into(),
+                row_fingerprint(&row) ^ u64::from(store.has_contested_body(run.pg, &row)),
+            );
             ControlFlow::Continue(())
         });
         scan.await?;

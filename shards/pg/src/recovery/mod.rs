@@ -22,6 +22,7 @@ use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,
     rc::Rc,
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -50,12 +51,12 @@ const BACKFILLS_MAX: usize = 4;
 const URGENT_BACKFILLS_MAX: usize = 16;
 /// Number of keys that are compared or deleted at a time. A record that deletes this many keys fits
 /// into one WAL frame.
-const KEYS_PER_PAGE: usize = 1_000;
+pub(crate) const KEYS_PER_PAGE: usize = 1_000;
 
 /// Returns a hash that identifies the version of a row. The timestamp alone is not enough: two
 /// successive primaries may have given the same timestamp to different writes, one of which was
 /// rolled back.
-fn row_fingerprint(row: &RowView<'_>) -> u64 {
+pub(crate) fn row_fingerprint(row: &RowView<'_>) -> u64 {
     hash64(row.hlc.0, row.meta)
 }
 
@@ -86,6 +87,8 @@ pub(crate) struct Recovery<E: Env> {
     backfiller: Backfiller<E>,
     queued: RefCell<BTreeMap<PgId, QueuedBackfill>>,
     running: Cell<usize>,
+    /// The outvoted replicas, each with the node to backfill from and the time to give up.
+    resyncs: RefCell<BTreeMap<PgId, (NodeId, Duration)>>,
 }
 
 impl<E: Env> Recovery<E> {
@@ -96,7 +99,8 @@ impl<E: Env> Recovery<E> {
         backend: Rc<Backend<E>>,
     ) -> Self {
         let backfiller = Backfiller::new(shard.clone(), applier.clone(), backend);
-        Self { shard, outbox, applier, backfiller, queued: RefCell::default(), running: Cell::new(0) }
+        let (queued, resyncs) = Default::default();
+        Self { shard, outbox, applier, backfiller, queued, running: Cell::new(0), resyncs }
     }
 
     /// Fetches the authoritative log whenever a new primary on this core needs it. Never returns.
@@ -130,6 +134,18 @@ impl<E: Env> Recovery<E> {
             self.queued.borrow_mut().insert(pg, QueuedBackfill { primary, committed });
             self.start_backfills();
         }
+    }
+
+    /// Makes the replica of `pg` request a backfill instead of accepting records from `source`. It
+    /// stays complete until that backfill begins, and gives up if that takes too long, because the
+    /// PG may need it for a quorum.
+    pub(crate) fn resync_from(&self, pg: PgId, source: NodeId) {
+        self.resyncs.borrow_mut().insert(pg, (source, self.shard.env.now() + timeouts::RESYNC));
+    }
+
+    pub(crate) fn awaits_resync_from(&self, pg: PgId, primary: NodeId) -> bool {
+        let resync = self.resyncs.borrow().get(&pg).copied();
+        resync.is_some_and(|(source, until)| source == primary && self.shard.env.now() < until)
     }
 
     pub(crate) fn is_backfill_queued(&self, pg: PgId) -> bool {
@@ -235,6 +251,8 @@ impl<E: Env> Recovery<E> {
             let full_delay = (env.now() - started)
                 .clamp(timeouts::FULL_BACKFILL_RETRY_MIN, timeouts::FULL_BACKFILL_RETRY_MAX);
             env.sleep_for(if error.is_full() { full_delay } else { timeouts::RECOVERY_RETRY }).await;
+        } else if self.resyncs.borrow_mut().remove(&pg).is_some() {
+            self.shard.repairs.update(|stats| stats.resyncs += 1);
         }
         self.running.set(self.running.get() - 1);
         self.finish_task(pg);

@@ -17,7 +17,7 @@ use std::{
 use stria_base::PgId;
 use stria_env::Env;
 use stria_placement::{min_replicas, should_store};
-use stria_store::{Change, StoreError};
+use stria_store::{Change, PgState, StoreError};
 
 use super::{KEYS_PER_PAGE, Recovery};
 use crate::{
@@ -138,7 +138,9 @@ impl<E: Env> StrayRemover<E> {
         }
         let is_empty = self.first_page_of_keys(pg).await?.is_empty();
         let has_uncommitted = self.has_uncommitted_records(pg);
-        if is_empty && !has_uncommitted {
+        // A damaged replica may be empty only because it has lost its rows.
+        let needs_repair = self.shard.store().pg_state(pg) == PgState::NeedsRepair;
+        if is_empty && !has_uncommitted && !needs_repair {
             return Ok(true);
         }
         let is_clean = self.primary_confirms_clean(pg).await;
@@ -161,6 +163,7 @@ impl<E: Env> StrayRemover<E> {
         while !self.is_mapped(pg) {
             let keys = self.first_page_of_keys(pg).await?;
             if keys.is_empty() {
+                store.finish_repair(pg);
                 break;
             }
             let hlc = store.next_hlc();

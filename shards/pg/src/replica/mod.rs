@@ -31,7 +31,9 @@ pub(crate) use self::{
     send_state::{SendState, SentAppend},
 };
 use crate::{
-    peering::{Epoch, EpochHistory, NodeId, PeeringState, PgMapping, PgSeq, Role, WalWrite},
+    peering::{
+        DamagedLog, Epoch, EpochHistory, NodeId, PeeringState, PgMapping, PgSeq, Role, WalWrite, epoch_of,
+    },
     timeouts,
 };
 
@@ -348,6 +350,19 @@ impl PgReplica {
         self.is_serving && self.peering.has_lease()
     }
 
+    /// Whether this replica may serve reads at the level `one`: it follows a live primary, and its
+    /// rows, which reflect the record `visible`, are all committed.
+    pub(crate) fn may_serve_stale(&self, visible: PgSeq, now: Duration) -> bool {
+        let committed = self.peering.committed();
+        self.peering.role() == Role::Replica
+            && self.peering.is_complete()
+            && self.peering.is_confirmed()
+            && !self.is_recovering()
+            && self.lease_granted_at.is_some_and(|at| now < at + timeouts::LEASE)
+            && epoch_of(visible) == self.epoch()
+            && visible.max(self.exposed) <= committed
+    }
+
     /// On the primary: records a lease from `replica` that is valid until `expiry`.
     pub(crate) fn on_lease_granted(&mut self, replica: NodeId, epoch: Epoch, expiry: Duration) {
         if self.epoch() == epoch {
@@ -382,10 +397,14 @@ impl PgReplica {
     }
 
     /// Returns the report that this primary must send to the control plane, if any: it has stepped
-    /// down, activated, become blocked or unblocked, or has replicas that caught up.
+    /// down, activated, become blocked or unblocked, or has replicas that caught up. A damaged
+    /// replica reports too, to get a new epoch.
     pub(crate) fn report(&mut self) -> Option<PgReport> {
         if let Some(step_down) = self.current_step_down() {
             return Some(PgReport::SteppedDown(step_down.successor));
+        }
+        if DamagedLog::of(&self.peering).is_some_and(DamagedLog::needs_new_epoch) {
+            return Some(PgReport::NeedsNewEpoch);
         }
         let (responses, progress) = (self.peering.fence_responses(), self.peering.progress());
         if let Some(successor) = responses.better_primary() {

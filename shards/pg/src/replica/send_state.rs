@@ -71,7 +71,7 @@ impl SendState {
     /// Returns the replicas that have not been sent the current commit point.
     pub(crate) fn peers_with_stale_commit_point(&self, peering: &PeeringState) -> Vec<NodeId> {
         let is_stale = |(to, sent): &(&NodeId, &SentAppend)| {
-            peering.replicates_to(**to) && sent.committed != peering.committed()
+            peering.replicates_to(**to) && sent.committed != peering.visible()
         };
         self.appends.iter().filter(is_stale).map(|(to, _)| *to).collect()
     }

@@ -5,6 +5,8 @@
 //! with [`DeliveryFailure::WrongShard`], which makes the caller retry, only if it had no effect. If
 //! it may have had one, it fails with [`DeliveryFailure::Unreachable`].
 
+mod consistency;
+
 use std::{cell::Cell, pin::pin, rc::Rc};
 
 use stria_base::{PgId, VolumeId};
@@ -16,6 +18,7 @@ use stria_env::{
 };
 use stria_store::StoreError;
 
+use self::consistency::EarlyWriteTable;
 use super::SpaceTracker;
 use crate::{
     backend::{
@@ -37,6 +40,9 @@ pub(crate) struct CallExecutor<E: Env> {
     pins: Rc<RemotePins<E>>,
     /// Whether a call has had to wait for memory in the PG log since the last call ended.
     has_log_waiter: Cell<bool>,
+    early_writes: EarlyWriteTable,
+    /// Number of lookups that this core has served as a replica.
+    pub(crate) replica_reads: Cell<u64>,
 }
 
 /// Counts a call as in flight in its PGs until it is dropped.
@@ -71,7 +77,16 @@ impl<E: Env> CallExecutor<E> {
         reads: Rc<ReplicaReads<E>>,
         pins: Rc<RemotePins<E>>,
     ) -> Self {
-        Self { shard, space, backend, reads, pins, has_log_waiter: Cell::new(false) }
+        Self {
+            shard,
+            space,
+            backend,
+            reads,
+            pins,
+            has_log_waiter: Cell::new(false),
+            early_writes: EarlyWriteTable::default(),
+            replica_reads: Cell::new(0),
+        }
     }
 
     /// Executes a call if this core is the primary of all `pgs`.
@@ -84,6 +99,16 @@ impl<E: Env> CallExecutor<E> {
         pgs: &[PgId],
         mut call: Call,
     ) -> Result<Reply, DeliveryFailure> {
+        // The rare paths are boxed, so that they do not enlarge the future of every call.
+        match call {
+            Call::AwaitReplicas(_) => return Box::pin(self.await_replicas(pgs)).await,
+            Call::LookupOnReplica(lookup) => return Box::pin(self.lookup_on_replica(lookup)).await,
+            Call::PutObjectEarly(ref mut put) => put.level = self.level_within_lag_bound(pgs[0], put.level),
+            _ if call.is_read_only() && !self.early_writes.is_empty() => {
+                Box::pin(self.await_early_writes(pgs)).await?;
+            }
+            _ => {}
+        }
         let timeout =
             self.shard.env.sleep_for(timeouts::call(call.extent_body_mut().map_or(0, |body| body.bytes)));
         if call.is_read_only() {
@@ -100,6 +125,7 @@ impl<E: Env> CallExecutor<E> {
         let (executor, pgs) = (self.clone(), pgs.to_vec());
         self.shard.env.spawn(async move {
             let outcome = executor.import_body_and_execute(&pgs, call).await;
+            executor.note_early_write(pgs[0], &outcome);
             match (&outcome, body) {
                 _ if sender.is_awaited() => {}
                 // The caller has gone away and will not retry, so free the body here.

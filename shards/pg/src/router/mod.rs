@@ -4,6 +4,7 @@
 //! owner and one back ([`mesh`]). In a cluster the owner is on the node that is the PG's primary
 //! ([`forward`]).
 
+mod consistency;
 mod forward;
 pub mod limits;
 mod mesh;
@@ -25,14 +26,15 @@ use stria_env::{
     wait::{self, CallTimes},
 };
 
+pub use self::{
+    consistency::Levels,
+    mesh::{RingStats, RouterMessage},
+    pin_guard::PinGuard,
+};
 use self::{
     forward::{CallForwarder, PrimaryLocation},
     limits::{LimitCoordinator, LimitRequest, LimitResponse},
     mesh::CoreMesh,
-};
-pub use self::{
-    mesh::{RingStats, RouterMessage},
-    pin_guard::PinGuard,
 };
 use crate::{
     cluster::Cluster,

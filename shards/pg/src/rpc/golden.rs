@@ -100,3 +100,18 @@ fn wire_encoding_matches_the_protocol_version() {
     }
     expect_file!["golden.txt"].assert_eq(&text);
 }
+
+#[test]
+fn repair_and_consistency_requests_keep_their_encoding() {
+    let mut text = String::new();
+    rpc(&mut text, CheckBody { pg: PG, keys: vec![key()] }, ());
+    rpc(&mut text, CompareReplicas { pgs: vec![PG] }, ());
+    let ends = vec![Some(key()), None];
+    rpc(&mut text, DigestRows { pg: PG, epoch: 1, after: Some(key()), ends, root: 2 }, vec![3]);
+    rpc(&mut text, Resync { pg: PG, epoch: 1 }, ());
+    let written = stria_engine::calls::Written { hlc: Hlc(4), modified_ms: 5, version: None };
+    let reply = Reply::PutObjectEarly(Ok(stria_engine::calls::WrittenEarly { written, uncommitted: Some(6) }));
+    let call = Box::new(Call::AwaitReplicas(stria_engine::calls::AwaitReplicas));
+    rpc(&mut text, ExecuteCall { pgs: vec![PG], call }, Box::new(reply));
+    expect_file!["golden_repair.txt"].assert_eq(&text);
+}

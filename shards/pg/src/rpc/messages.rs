@@ -75,6 +75,10 @@ rpcs! {
     WriteChunk => (),
     FinishBody => Box<ExtentBody>,
     AbortBody => (),
+    CheckBody => (),
+    CompareReplicas => (),
+    DigestRows => Vec<u64>,
+    Resync => (),
 }
 
 /// Executes a client's call on the primary of `pgs`.
@@ -197,6 +201,39 @@ pub(crate) struct GetLogEnds {
 /// the sender is not one of them. If so, the sender can delete its leftover rows of the PG.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct IsClean {
+    pub(crate) pg: PgId,
+    pub(crate) epoch: Epoch,
+}
+
+/// Reports that a read of the receiver's copy of a body has failed. One of the rows `keys`
+/// references the body.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct CheckBody {
+    pub(crate) pg: PgId,
+    pub(crate) keys: Vec<Box<[u8]>>,
+}
+
+/// Asks the primary of `pgs` to compare their replicas soon.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct CompareReplicas {
+    pub(crate) pgs: Vec<PgId>,
+}
+
+/// Requests the digests of consecutive key ranges. The response is empty if their root is `root`.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct DigestRows {
+    pub(crate) pg: PgId,
+    pub(crate) epoch: Epoch,
+    /// The key that precedes the first range.
+    pub(crate) after: Option<Box<[u8]>>,
+    /// The last key of each range. `None` is the end of the PG.
+    pub(crate) ends: Vec<Option<Box<[u8]>>>,
+    pub(crate) root: u64,
+}
+
+/// Tells a replica that its rows differ from the majority's, and that it must be backfilled.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Resync {
     pub(crate) pg: PgId,
     pub(crate) epoch: Epoch,
 }

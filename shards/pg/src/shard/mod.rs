@@ -1,6 +1,7 @@
 //! The state that the replication and recovery components of one core share.
 
 mod pg_log;
+mod repair_stats;
 mod retry_log;
 
 use std::{
@@ -18,8 +19,9 @@ use stria_env::{Env, sync::Notify};
 use stria_placement::{ClusterMap, Node, NodeState};
 use stria_store::Store;
 
+pub use self::repair_stats::RepairStats;
 use self::retry_log::RetryLog;
-pub(crate) use self::{pg_log::PgLog, retry_log::RetriedOperation};
+pub(crate) use self::{pg_log::PgLog, repair_stats::RepairCounters, retry_log::RetriedOperation};
 use crate::{
     error::{PgError, RpcError},
     peering::{Epoch, EpochHistory, NodeId, PeeringState},
@@ -50,6 +52,8 @@ pub struct ClusterOptions {
 pub(crate) struct PgSignals {
     /// The map has changed, a PG has started or stopped serving, or a lease has arrived.
     pub(crate) changed: Notify,
+    /// A replica has acknowledged records.
+    pub(crate) acknowledged: Notify,
     /// A primary has something to report to the control plane.
     pub(crate) report_due: Notify,
     /// A PG has started serving and needs leases at once.
@@ -66,6 +70,7 @@ pub(crate) struct Shard<E: Env> {
     pub(crate) peers: PeerClient<E>,
     pub(crate) log: RefCell<PgLog>,
     pub(crate) signals: PgSignals,
+    pub(crate) repairs: RepairCounters,
     map: RefCell<Arc<ClusterMap>>,
     /// The parsed address and the number of cores of each node in `map`.
     addresses: RefCell<BTreeMap<NodeId, (SocketAddr, u16)>>,
@@ -108,6 +113,7 @@ impl<E: Env> Shard<E> {
             options,
             log: RefCell::new(log),
             signals: PgSignals::default(),
+            repairs: RepairCounters::default(),
             map: RefCell::default(),
             addresses: RefCell::default(),
             retry_log: RefCell::default(),

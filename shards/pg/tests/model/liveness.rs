@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use stria_base::{FixedSet, PgId};
-use stria_pg::peering::{NodeId, PgMapping};
+use stria_pg::peering::{DamagedLog, NodeId, PgMapping};
 use stria_placement::{
     ClusterMap, Node, PgReport, RebalanceLimits, apply_report, plan_changes, target_replicas,
 };
@@ -202,6 +202,10 @@ impl FailureFreeRun<'_> {
                 .filter(|nodes| !nodes.is_empty())
                 .map(PgReport::CaughtUp)
         };
+        let needs_new_epoch = |at: usize| {
+            DamagedLog::of(&self.model.node(state, at).peering).is_some_and(DamagedLog::needs_new_epoch)
+        };
+        let progress = progress.or(self.live_nodes().any(needs_new_epoch).then_some(PgReport::NeedsNewEpoch));
         let reported = progress.and_then(|progress| apply_report(&map, (PgId(0), newest.epoch, progress)));
         let pace = RebalanceLimits { primaries: 1, backfills: 1 };
         reported.or_else(|| plan_changes(&map, pace, &Default::default()).pop()).map(|(_, entry)| entry)

@@ -41,6 +41,7 @@ const FAILOVER: Bounds = Bounds {
     copies: false,
     has_messages_in_flight: false,
     discards_tails: false,
+    damages_logs: false,
     fault: Fault::None,
 };
 
@@ -50,10 +51,13 @@ const TWO: Bounds = Bounds { epochs: 3, ..FAILOVER };
 /// A failover and a restart that may discard the tail of the WAL.
 const TAIL: Bounds = Bounds { restarts: 1, discards_tails: true, ..FAILOVER };
 
+/// A failover and a restart that finds the log damaged.
+const DAMAGE: Bounds = Bounds { copies: true, damages_logs: true, ..TAIL };
+
 /// Each setting's name, whether it is explored exhaustively by default, and its bounds.
 /// `STRIA_PROTOCOL_SETTING` selects one setting and explores it exhaustively, unless it has
 /// messages in flight.
-const SETTINGS: [(&str, bool, Bounds); 25] = [
+const SETTINGS: [(&str, bool, Bounds); 27] = [
     ("takeover", true, FAILOVER),
     ("two-takeovers", true, TWO),
     ("restart", true, Bounds { restarts: 1, ..FAILOVER }),
@@ -64,6 +68,8 @@ const SETTINGS: [(&str, bool, Bounds); 25] = [
     ("tail", true, TAIL),
     ("two-tails", true, Bounds { restarts: 2, ..TAIL }),
     ("tail-members", true, Bounds { any_acting_set: true, ..TAIL }),
+    ("damage", true, DAMAGE),
+    ("damage-members", false, Bounds { any_acting_set: true, ..DAMAGE }),
     ("tail-copies", false, Bounds { any_acting_set: true, copies: true, ..TAIL }),
     ("tail-takeovers", false, Bounds { epochs: 3, ..TAIL }),
     ("tail-links", false, Bounds { has_messages_in_flight: true, ..TAIL }),
@@ -122,6 +128,7 @@ fn long_run(any_acting_set: bool, fault: Fault) -> Bounds {
         copies: any_acting_set,
         has_messages_in_flight,
         discards_tails: false,
+        damages_logs: false,
         fault,
     }
 }
@@ -133,6 +140,9 @@ fn random_walks_find_no_violation() {
             random_walks(Bounds { discards_tails, ..long_run(any_acting_set, Fault::None) }, WALKS, 400);
         assert!(violation.is_none(), "{:#?}", violation.unwrap_or_default());
     }
+    let damage = Bounds { discards_tails: true, damages_logs: true, ..long_run(true, Fault::None) };
+    let violation = random_walks(damage, WALKS, 400);
+    assert!(violation.is_none(), "{:#?}", violation.unwrap_or_default());
 }
 
 /// Shows that the checks can fail, by breaking each assumption about the environment.
@@ -154,5 +164,12 @@ fn each_rule_for_discarded_tails_is_needed() {
     for (fault, restarts) in [(Fault::TailIgnored, 1), (Fault::ConfirmedEarly, 1), (Fault::TailForgotten, 2)]
     {
         assert!(symbolic::explore(Bounds { restarts, fault, ..TAIL }).is_err(), "{fault:?}");
+    }
+}
+
+#[test]
+fn each_rule_for_damaged_logs_is_needed() {
+    for fault in [Fault::DamageIgnored, Fault::RepairedInOldEpoch] {
+        assert!(symbolic::explore(Bounds { fault, ..DAMAGE }).is_err(), "{fault:?}");
     }
 }

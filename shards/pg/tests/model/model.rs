@@ -61,6 +61,9 @@ pub struct Bounds {
     /// may have been flushed and corrupted. Every epoch then has two members or more, because no
     /// protocol survives the corruption of the only copy.
     pub discards_tails: bool,
+    /// Whether the one corruption that `discards_tails` allows destroys the whole log instead of its
+    /// tail. It needs `copies`.
+    pub damages_logs: bool,
     pub fault: Fault,
 }
 
@@ -83,6 +86,7 @@ impl Bounds {
             () if world.restarts >= self.restarts => &[],
             () if !self.discards_tails => &ALL[..1],
             () if world.was_corrupted => &ALL[..2],
+            () if self.damages_logs => &[Recovery::Damaged],
             () => &ALL,
         }
     }
@@ -441,7 +445,7 @@ impl Model {
             WorldChange::Wrote => world.writes += 1,
             WorldChange::Restarted(recovery) => {
                 world.restarts += 1;
-                world.was_corrupted |= matches!(recovery, Recovery::Corrupt(_));
+                world.was_corrupted |= matches!(recovery, Recovery::Corrupt(_) | Recovery::Damaged);
             }
             WorldChange::Saw(writes) => world.seen = writes,
             WorldChange::Sent { link, envelope } => world.links[usize::from(link)] = envelope,

@@ -6,7 +6,8 @@
 use std::collections::VecDeque;
 
 use stria_pg::peering::{
-    EpochHistory, Flushed, NodeId, PeeringMessage, PeeringState, PgMapping, Role, WalWrite, epoch_of, seq_of,
+    DamagedLog, EpochHistory, Flushed, NodeId, PeeringMessage, PeeringState, PgMapping, Role, WalWrite,
+    epoch_of, seq_of,
 };
 
 /// A record's sequence number and the id of its client write. An epoch record has id 0.
@@ -72,6 +73,10 @@ pub enum Fault {
     TailForgotten,
     /// A node counts as confirmed once it has any record of the primary's epoch.
     ConfirmedEarly,
+    /// A node with a damaged log replies to a `Fence` like any incomplete replica.
+    DamageIgnored,
+    /// A node with a damaged log is backfilled without waiting for a new epoch.
+    RepairedInOldEpoch,
 }
 
 /// The state in which a restart finds the end of the WAL.
@@ -82,6 +87,8 @@ pub enum Recovery {
     Torn,
     /// The last frame is discarded although it was flushed. It had this many records.
     Corrupt(u8),
+    /// The log is corrupt before its end. In the worst case, which this is, no record is left.
+    Damaged,
 }
 
 /// A message in flight. An append carries all records of its sender.
@@ -136,6 +143,8 @@ pub struct Node {
     pub is_incomplete: bool,
     /// The superblock's mark of a discarded tail. It is cleared as early as the protocol allows.
     pub has_discarded_tail: bool,
+    /// The store's mark that the PG needs repair. It lasts until a backfill has finished.
+    pub is_damaged: bool,
     /// The base of the last unfinished backfill. A later backfill must not have a lower one.
     pub backfill_base: u64,
     /// During a backfill: the source's log when it started.
@@ -172,6 +181,7 @@ impl Node {
             in_flight: VecDeque::new(),
             is_incomplete: false,
             has_discarded_tail: false,
+            is_damaged: false,
             backfill_base: 0,
             backfill: None,
             leases: 0,
@@ -268,10 +278,11 @@ impl Node {
             }
             Event::Forget(of) => (self.peering.discard_fence_response(*of), &[][..]),
             Event::Fetch(from) => return self.fetch(from, fault),
-            Event::StartBackfill(from) => return self.start_backfill(from),
+            Event::StartBackfill(from) => return self.start_backfill(from, fault),
             Event::FinishBackfill => {
                 let Some((log, records)) = self.backfill.take() else { return false };
                 (self.durable, self.is_incomplete, self.backfill_base) = (records, false, 0);
+                self.is_damaged = false;
                 (self.peering.on_backfill_done(log), &[][..])
             }
             Event::TakeWrite(write) => {
@@ -375,13 +386,14 @@ impl Node {
         (peering.is_complete() && log.last() > 0).then_some(SourceLog { from: self.me, epoch, log, records })
     }
 
-    fn start_backfill(&mut self, SourceLog { epoch, log, records, .. }: &SourceLog) -> bool {
+    fn start_backfill(&mut self, SourceLog { epoch, log, records, .. }: &SourceLog, fault: Fault) -> bool {
         // A source serves only requests of its own epoch.
         let is_shown = self.peering.mapping().epoch == *epoch;
         let is_as_far = log.last() >= self.peering.history().last().max(self.backfill_base);
         let can_begin =
             self.backfill.is_none() && self.in_flight.is_empty() && !self.peering.role().is_replicating();
-        if !(is_shown && is_as_far && can_begin) {
+        let is_repair = DamagedLog::of(&self.peering).is_none_or(|damage| damage.is_repaired_by(log.last()));
+        if !(is_shown && is_as_far && can_begin && (is_repair || fault == Fault::RepairedInOldEpoch)) {
             return false;
         }
         self.peering.mark_incomplete();
@@ -397,8 +409,14 @@ impl Node {
             self.promise = self.promise.max(self.durable.last().map_or(0, |(last, _)| epoch_of(*last)));
             self.durable.truncate(kept);
         }
+        if recovery == Recovery::Damaged {
+            self.promise = self.promise.max(self.peering.mapping().epoch);
+            self.durable.clear();
+            (self.is_incomplete, self.is_damaged) = (true, fault != Fault::DamageIgnored);
+        }
         self.has_discarded_tail &= fault != Fault::TailForgotten;
-        self.has_discarded_tail |= recovery != Recovery::Clean && fault != Fault::TailIgnored;
+        let is_discarded = matches!(recovery, Recovery::Torn | Recovery::Corrupt(_));
+        self.has_discarded_tail |= is_discarded && fault != Fault::TailIgnored;
         self.incarnation += 1;
         self.in_flight.clear();
         (self.backfill, self.leases) = (None, 0);
@@ -415,6 +433,9 @@ impl Node {
         }
         if self.has_discarded_tail {
             self.peering.mark_wal_tail_discarded();
+        }
+        if self.is_damaged {
+            DamagedLog::mark(&mut self.peering, self.promise);
         }
         true
     }

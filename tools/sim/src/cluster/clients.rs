@@ -71,8 +71,15 @@ fn has_versions(key: u64) -> bool {
     key % 4 == 3
 }
 
-fn locator(key: u64) -> ObjectLocator {
+pub(crate) fn locator(key: u64) -> ObjectLocator {
     ObjectLocator { pg: pg_of(key), bucket: BucketId(7), key: Bytes::copy_from_slice(&key.to_be_bytes()) }
+}
+
+/// Returns the key of an object's row.
+#[cfg(test)]
+pub(crate) fn row_key(key: u64) -> Box<[u8]> {
+    let locator = locator(key);
+    stria_engine::keys::object(locator.bucket, &locator.key)
 }
 
 /// Writes an object whose size and content encode the write's `number`.

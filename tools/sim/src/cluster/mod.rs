@@ -6,9 +6,13 @@
 
 pub(crate) mod clients;
 #[cfg(test)]
+mod consistency_tests;
+#[cfg(test)]
 mod disaster_tests;
 mod faults;
 mod invariants;
+#[cfg(test)]
+mod repair_tests;
 mod replica_counts;
 mod rows;
 mod supervisor;

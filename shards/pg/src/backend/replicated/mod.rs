@@ -15,6 +15,7 @@
 //! each chunk has a checksum for the transfer. A body that waits for its record is *staged*
 //! ([`BodyStaging`]), and is freed if no record comes.
 
+mod intact_copy;
 mod pins;
 mod relay;
 mod replica_reads;

@@ -127,6 +127,7 @@ impl<E: Env> ReplicaReads<E> {
                 _ => None,
             });
             let Some(unreadable) = unreadable else { continue };
+            store.request_body_check(pg, &key);
             for node in self.other_replicas(pg) {
                 let rows = self.fetch_rows(node, pg, std::slice::from_ref(&key)).await;
                 if let Some(RemoteBody::Inline(id, bytes)) = rows.into_iter().next().map(|row| row.body)
@@ -170,6 +171,7 @@ pub(crate) async fn read_row_for_peer<E: Env>(
         BodyRef::Inline(inline) => match store.read_inline(inline).await {
             Ok(bytes) => RemoteBody::Inline(inline.id, Bytes::copy_from_slice(&bytes)),
             Err(StoreError::Corrupt { .. } | StoreError::Io { .. }) => {
+                store.request_body_check(pg, &key);
                 RemoteBody::Unreadable(inline_body_metadata(inline))
             }
             Err(error) => return Err(error),

@@ -1,12 +1,13 @@
 //! The protocol state of one replica, and its transitions.
 
+mod damage;
 mod fence_responses;
 mod progress;
 
 use stria_placement::quorum;
 
 use self::fence_responses::FenceResponse;
-pub use self::{fence_responses::FenceResponses, progress::ReplicaProgress};
+pub use self::{damage::DamagedLog, fence_responses::FenceResponses, progress::ReplicaProgress};
 use super::{
     Epoch, EpochHistory, Flushed, NodeId, PeeringMessage, PgMapping, PgSeq, WalWrite, epoch_of, seq_of,
 };
@@ -50,6 +51,8 @@ enum WalTail {
     /// Crash recovery discarded a WAL tail. The replica has recovered all that it may have lost
     /// once its log is durable up to this record.
     ConfirmedAt(PgSeq),
+    /// Records are lost from anywhere in the WAL, up to this epoch. See [`DamagedLog`].
+    Damaged(Epoch),
 }
 
 /// The protocol state of one PG on one node. See the [module documentation](super).
@@ -123,7 +126,7 @@ impl PeeringState {
     /// Unlike a real restart, it keeps the incarnation (the process's restart counter).
     #[must_use]
     pub fn restarted(&self, history: EpochHistory) -> Self {
-        let tail = if self.is_confirmed() { WalTail::Confirmed } else { WalTail::Unconfirmed };
+        let tail = if let WalTail::ConfirmedAt(_) = self.tail { WalTail::Unconfirmed } else { self.tail };
         Self { is_complete: self.is_complete, tail, ..Self::start(self.node, self.incarnation, 0, history) }
     }
 
@@ -276,7 +279,8 @@ impl PeeringState {
             Role::Activating | Role::Active => self.replicates_to(to).then(|| PeeringMessage::Append {
                 epoch,
                 history: self.history.clone(),
-                committed: self.committed,
+                // No replica may show a row before the primary does.
+                committed: self.visible(),
             }),
             Role::Replica if to != self.mapping.primary || self.promised != epoch => None,
             Role::Replica if self.is_complete && epoch_of(self.flushed) == epoch => {
@@ -393,6 +397,9 @@ impl PeeringState {
     pub fn on_backfill_done(&mut self, history: EpochHistory) -> Vec<WalWrite> {
         let epoch = self.mapping.epoch;
         self.promised = self.promised.max(epoch);
+        if DamagedLog::of(self).is_some() {
+            self.tail = WalTail::Confirmed;
+        }
         (self.is_complete, self.flushed, self.history) = (true, history.last(), history);
         let mut writes = self.advance();
         if self.promised_durably < epoch {
@@ -413,6 +420,9 @@ impl PeeringState {
     /// Grants a lease to `to` if it is the primary of `epoch` and that epoch is current. Returns
     /// whether the lease was granted.
     pub fn grant_lease(&mut self, to: NodeId, epoch: Epoch) -> bool {
+        if DamagedLog::of(self).is_some() {
+            return false;
+        }
         let is_granted = self.mapping.epoch == epoch && self.mapping.primary == to && self.promised <= epoch;
         self.may_have_granted_lease |= is_granted;
         is_granted
@@ -484,7 +494,7 @@ impl PeeringState {
     fn check_wal_tail_recovered(&mut self) {
         let has_caught_up = match self.tail {
             WalTail::Confirmed => return,
-            WalTail::Unconfirmed => false,
+            WalTail::Unconfirmed | WalTail::Damaged(_) => false,
             WalTail::ConfirmedAt(log_end) => self.is_complete && self.flushed >= log_end,
         };
         let PgMapping { epoch, acting, last_acting, .. } = &self.mapping;
@@ -497,6 +507,9 @@ impl PeeringState {
     /// Whether this replica may reply to the current epoch's `Fence`: its promise to reject older
     /// epochs is durable, and no older primary can still use a lease that it granted.
     fn is_fenced(&self) -> bool {
+        if DamagedLog::of(self).is_some() {
+            return false;
+        }
         self.promised_durably >= self.mapping.epoch
             && (!self.may_have_granted_lease || self.previous_primary_stopped)
     }

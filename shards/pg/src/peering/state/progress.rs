@@ -47,13 +47,18 @@ impl ReplicaProgress<'_> {
         learners.iter().chain(transfer_target).copied().filter(|node| self.is_caught_up(*node)).collect()
     }
 
+    /// Returns how many records of this epoch `node` has not acknowledged.
+    #[must_use]
+    pub fn lag(self, node: NodeId) -> u64 {
+        self.0.history.last().saturating_sub(self.matched(node).max(seq_of(self.0.mapping.epoch, 0)))
+    }
+
     /// Returns how many records of this epoch the slowest replica of the acting set lacks. It is 0
     /// unless this node is the active primary.
     #[must_use]
     pub fn max_lag(self) -> u64 {
-        let (first, last) = (seq_of(self.0.mapping.epoch, 0), self.0.history.last());
-        let slowest = self.0.mapping.acting.iter().map(|node| self.matched(*node).max(first)).min();
-        if self.0.role == Role::Active { last.saturating_sub(slowest.unwrap_or(last)) } else { 0 }
+        let lags = self.0.mapping.acting.iter().map(|node| self.lag(*node));
+        lags.max().filter(|_| self.0.role == Role::Active).unwrap_or(0)
     }
 
     /// Returns the last record that is durable on a write quorum of the acting set.

@@ -1,0 +1,57 @@
+//! Finds and repairs corruption in the replicas of one core, without an operator.
+//!
+//! | Corruption | Found by | Repaired by |
+//! |---|---|---|
+//! | A body fails its checksums | A read or a scrub | [`bodies`], from another replica's copy |
+//! | Rows differ between replicas | [`anti_entropy`] | A backfill of the replica that is outvoted |
+//! | The WAL or the index has lost records | Crash recovery | A backfill in a new epoch; see [`crate::peering`] |
+
+mod anti_entropy;
+mod bodies;
+mod row_digests;
+
+use std::rc::Rc;
+
+use stria_base::PgId;
+use stria_env::Env;
+use stria_placement::ClusterMap;
+
+pub(crate) use self::{anti_entropy::AntiEntropy, bodies::BodyRepairer, row_digests::digest_rows};
+use crate::{
+    peering::DamagedLog,
+    shard::Shard,
+    timeouts::{self, Clock},
+};
+
+/// Marks the replicas that crash recovery found damaged, so that they are backfilled. `map` is the
+/// last one that the node stored. A PG of which this node has the only replica stays read-only.
+pub(crate) fn mark_damaged_replicas<E: Env>(shard: &Rc<Shard<E>>, map: &ClusterMap) {
+    let mut damaged = Vec::new();
+    for pg in shard.store().corrupt_pgs() {
+        let (Ok(replica), Some(mapping)) = (shard.find_replica(pg), map.mapping(pg)) else { continue };
+        if mapping.last_acting.iter().any(|node| *node != shard.node()) {
+            DamagedLog::mark(&mut replica.borrow_mut().peering, mapping.epoch);
+            damaged.push(pg);
+        }
+    }
+    if !damaged.is_empty() {
+        tracing::warn!(
+            core = shard.env.core().0,
+            pgs = damaged.len(),
+            "the WAL or the index is corrupt and has lost acknowledged writes; recovering the \
+             placement groups from their other replicas (check the drive)"
+        );
+        shard.env.spawn(await_repair(shard.clone(), damaged));
+    }
+}
+
+/// Logs when the `damaged` PGs are repaired. A PG that is placed on other nodes is not backfilled,
+/// and counts as repaired once its stray rows are deleted.
+async fn await_repair<E: Env>(shard: Rc<Shard<E>>, mut damaged: Vec<PgId>) {
+    let store = shard.store();
+    while !damaged.is_empty() {
+        shard.env.sleep_for(timeouts::DAMAGE_CHECK).await;
+        damaged.retain(|pg| store.pg_state(*pg) == stria_store::PgState::NeedsRepair);
+    }
+    tracing::info!(core = shard.env.core().0, "all damaged placement groups have been recovered");
+}

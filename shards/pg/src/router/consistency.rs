@@ -1,0 +1,84 @@
+//! Routes the calls of the consistency levels other than `quorum`. The levels are described in
+//! `replication::executor::consistency`.
+
+use stria_base::{PgId, consistency::WriteConsistency};
+use stria_engine::{
+    EngineError, Operation,
+    calls::{AwaitReplicas, Found, Lookup, LookupOnReplica, PutObject, PutObjectEarly, WrittenEarly},
+    object::VersionSelector,
+    precondition::WriteCondition,
+};
+use stria_env::Env;
+use stria_placement::{Feature, min_replicas};
+use stria_store::NewBody;
+
+use super::Router;
+
+/// Executes calls at a chosen consistency level. Where a weak level is not possible, they run at
+/// `quorum`.
+pub struct Levels<'a, E: Env>(pub &'a Router<E>);
+
+impl<E: Env> Levels<'_, E> {
+    /// Whether this node is in a cluster whose protocol version has consistency levels.
+    #[must_use]
+    pub fn are_supported(&self) -> bool {
+        self.0.cluster().is_some_and(|cluster| cluster.0.shard.map().supports(Feature::ConsistencyLevels))
+    }
+
+    /// Looks up the current version of an object on this node's replica. Returns `None` if the
+    /// primary must be asked, which is always so for an object that the replica does not have.
+    pub async fn lookup_on_replica(&self, lookup: &Lookup) -> Option<Found> {
+        let (router, pg) = (self.0, lookup.locator.pg);
+        let shard = &router.cluster()?.0.shard;
+        let is_replica = shard
+            .map()
+            .mapping(pg)
+            .is_some_and(|mapping| mapping.primary != shard.node() && mapping.acting.contains(&shard.node()));
+        if !is_replica || lookup.version != VersionSelector::Current || !self.are_supported() {
+            return None;
+        }
+        let reply =
+            router.call_primary(router.owner(pg), &[pg], LookupOnReplica(lookup.clone()).into()).await;
+        LookupOnReplica::output(reply.ok()?).ok()
+    }
+
+    /// Puts an object at `level`. Only an unconditional write without an object lock is ever
+    /// acknowledged before its commit. For `All`, follow this with [`Self::await_all_replicas`].
+    ///
+    /// # Errors
+    /// As [`Router::call`].
+    pub async fn put_object(
+        &self,
+        put: PutObject,
+        level: WriteConsistency,
+    ) -> Result<WrittenEarly, EngineError> {
+        let is_plain = matches!(put.condition, WriteCondition::Always)
+            && put.meta.lock == Default::default()
+            && matches!(put.body, NewBody::None | NewBody::Inline { .. } | NewBody::Extents(_));
+        let pg = put.locator.pg;
+        if level < WriteConsistency::Quorum && is_plain && self.are_supported() {
+            return self.0.call(pg, PutObjectEarly { put, level }).await;
+        }
+        Ok(WrittenEarly { written: self.0.call(pg, put).await?, uncommitted: None })
+    }
+
+    /// Whether the map shows `pg` with its full number of replicas, all of them up.
+    #[must_use]
+    pub fn are_all_replicas_up(&self, pg: PgId) -> bool {
+        let Some(cluster) = self.0.cluster() else { return true };
+        let map = cluster.0.shard.map();
+        map.mapping(pg).is_some_and(|mapping| {
+            mapping.acting.len() >= min_replicas(&map)
+                && map.count_up_nodes(&mapping.acting) == mapping.acting.len()
+        })
+    }
+
+    /// Waits until every replica of `pgs` has all writes that have been committed so far. The
+    /// levels must be [supported](Self::are_supported).
+    ///
+    /// # Errors
+    /// `Unreachable` or `WrongShard` if a replica does not catch up within about ten seconds.
+    pub async fn await_all_replicas(&self, pgs: impl Iterator<Item = PgId>) -> Result<(), EngineError> {
+        self.0.call_each(pgs, |_| AwaitReplicas).await.map(drop)
+    }
+}

@@ -1,0 +1,40 @@
+//! Counters of the repairs that one core has made.
+
+use std::cell::Cell;
+
+/// The repairs of one core since it started.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RepairStats {
+    /// Number of corrupt bodies that were replaced with another replica's copy.
+    pub bodies_repaired: u64,
+    /// Total length of those bodies, in bytes.
+    pub body_bytes_repaired: u64,
+    /// Number of attempts to repair a body that failed.
+    pub body_repair_failures: u64,
+    /// Number of replicas that were backfilled because their WAL or index was damaged.
+    pub damaged_pgs_repaired: u64,
+    /// Number of completed comparisons of a PG's replicas, on its primary.
+    pub comparisons: u64,
+    /// Number of rows in which those comparisons found the replicas to differ.
+    pub rows_differing: u64,
+    /// Number of replicas on this core that were backfilled because they were outvoted.
+    pub resyncs: u64,
+    /// Number of PGs whose last comparison found a difference that needs an operator.
+    pub inconsistent_pgs: u64,
+}
+
+/// The counters behind [`RepairStats`].
+#[derive(Default)]
+pub(crate) struct RepairCounters(Cell<RepairStats>);
+
+impl RepairCounters {
+    pub(crate) fn get(&self) -> RepairStats {
+        self.0.get()
+    }
+
+    pub(crate) fn update(&self, change: impl FnOnce(&mut RepairStats)) {
+        let mut stats = self.0.get();
+        change(&mut stats);
+        self.0.set(stats);
+    }
+}

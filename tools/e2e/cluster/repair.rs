@@ -1,0 +1,118 @@
+//! A cluster repairs corrupt bodies, index rows and WAL frames from the other replicas.
+
+use std::{path::Path, process::Command};
+
+use crate::{
+    cluster::replication::{Nodes, ask},
+    ops::scrub::{flip_at, places},
+    s3::edge_cases::admin,
+    support::{client::*, server::Server},
+};
+
+/// The name and size of each object. The size is also the seed of the content.
+const OBJECTS: [(&str, usize); 4] =
+    [("small", 2_000), ("large", 500_000), ("loses-its-row", 3_000), ("sound", 900)];
+
+/// Returns the sum of a metric over a node's cores.
+pub fn metric(node: &Server, name: &str) -> f64 {
+    let text = admin(node.ports, "/metrics").expect(200).text();
+    let values =
+        text.lines().filter(|line| line.strip_prefix(name).is_some_and(|rest| rest.starts_with('{')));
+    values.map(|line| line.rsplit(' ').next().and_then(|it| it.parse::<f64>().ok()).expect("a number")).sum()
+}
+
+/// Flips a bit in every copy of `bytes` on a node's volumes.
+fn corrupt(data: &Path, bytes: &[u8]) {
+    places(data, bytes).into_iter().for_each(|(volume, at)| flip_at(&volume, at + 5));
+}
+
+fn fsck(data: &Path, flags: &[&str]) -> (bool, String) {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_stria"));
+    let out = command.arg("fsck").args(flags).arg("--data").arg(data).output().expect("it runs");
+    (out.status.success(), String::from_utf8_lossy(&[out.stdout, out.stderr].concat()).into_owned())
+}
+
+/// Reads an object, retrying while its PG has no primary.
+fn read(node: &Server, name: &str) -> Response {
+    let target = format!("/healed/{name}");
+    wait_for("a primary", || Some(get(&target).send_to(node.ports.s3)).filter(|it| it.status != 503))
+}
+
+fn read_all(node: &Server) {
+    for (name, bytes) in OBJECTS {
+        read(node, name).expect(200).expect_body(&body(bytes, bytes as u64));
+    }
+}
+
+#[test]
+fn corrupt_bodies_rows_and_wal_are_repaired_from_other_replicas() {
+    let nodes = Nodes::new();
+    let start = |id: usize| {
+        let mut flags = nodes.flags(id);
+        flags[4] = "--pg-count=8".to_owned();
+        Server::start_with(&nodes.folder.path().join(id.to_string()), &flags.each_ref().map(String::as_str))
+    };
+    let [one, two, three] = nodes.start_three_with(start);
+    put("/healed", "").send_to(one.ports.s3).expect(200);
+    for (name, bytes) in OBJECTS {
+        let put = put(&format!("/healed/{name}"), body(bytes, bytes as u64));
+        put.with("x-stria-consistency", "all").send_to(one.ports.s3).expect(200);
+    }
+
+    // The key is in the index run and in the WAL, so the node loses the row.
+    let data = three.data().to_owned();
+    three.stop();
+    corrupt(&data, b"loses-its-row");
+    for bytes in [2_000, 500_000] {
+        corrupt(&data, &body(bytes, bytes as u64)[1_000..1_100]);
+    }
+    assert!(!fsck(&data, &[]).0);
+    let three = start(3);
+    [&three, &one, &two].into_iter().for_each(read_all);
+    wait_for("the recovery of the lost row", || {
+        let is_done = metric(&three, "stria_pgs_backfilling") == 0.0;
+        (is_done && metric(&three, "stria_repair_damaged_pgs_total") > 0.0).then_some(())
+    });
+    let passes = metric(&three, "stria_scrub_deep_passes_total");
+    wait_for("two scrubs that leave nothing to repair", || {
+        assert_eq!(ask(&three, "POST", "/scrub/deep").0, 202);
+        let is_done = metric(&three, "stria_scrub_deep_passes_total") >= passes + 4.0;
+        (is_done && metric(&three, "stria_repair_bodies_total") > 0.0).then_some(())
+    });
+    wait_for("the last repair", || (metric(&three, "stria_corruptions") == 0.0).then_some(()));
+
+    // Accepting the loss hides it from the node, as a bug would. All nodes restart together, so
+    // that the primaries stay where they are.
+    let placement = "/cluster/placement?bucket=healed&key=loses-its-row";
+    let primary = ask(&one, "GET", placement).1["primary"].as_u64().expect("a node");
+    let data = nodes.folder.path().join(primary.to_string());
+    stop_and_check([one, two, three]);
+    corrupt(&data, b"loses-its-row");
+    let (record, hidden) = (data.join("node.json"), nodes.folder.path().join("node.json"));
+    std::fs::rename(&record, &hidden).expect("renamed");
+    let (is_clean, output) = fsck(&data, &["--repair", "--accept-loss", "all"]);
+    assert!(is_clean && output.contains("3 objects"), "{output}");
+    std::fs::rename(&hidden, &record).expect("renamed");
+    let all = nodes.start_three_with(start);
+    let odd = &all[primary as usize - 1];
+    wait_for("the resync", || {
+        assert_eq!(ask(odd, "POST", "/scrub/shallow").0, 202);
+        (metric(odd, "stria_anti_entropy_resyncs_total") > 0.0).then_some(())
+    });
+    all.iter().for_each(read_all);
+    stop_and_check(all);
+}
+
+/// Stops the nodes, and checks that each has all objects and no corruption.
+fn stop_and_check(nodes: [Server; 3]) {
+    std::thread::scope(|scope| {
+        for node in nodes {
+            scope.spawn(|| {
+                let data = node.data().to_owned();
+                node.stop();
+                let (is_clean, output) = fsck(&data, &[]);
+                assert!(is_clean && output.contains("4 objects"), "{output}");
+            });
+        }
+    });
+}

@@ -1,0 +1,206 @@
+//! The consistency levels other than `quorum`.
+
+use std::{cell::Cell, rc::Rc};
+
+use stria_base::consistency::WriteConsistency::{self, Local, Replicated};
+use stria_engine::{
+    ObjectMeta,
+    calls::{Lookup, PutObject},
+    object::VersionSelector,
+    precondition::WriteCondition,
+};
+use stria_env::sync::{join_all, race};
+use stria_pg::Levels;
+use stria_store::NewBody;
+
+use super::{
+    SimCluster,
+    clients::{PGS, get, locator, pg_of, put},
+    rows,
+    tests::on_three,
+    workload::{Topology, nodes},
+};
+
+const KEY: u64 = 0;
+const MS: u64 = 1_000_000;
+
+async fn sleep_ms(nodes: &SimCluster, ms: u64) {
+    nodes.world.sleep_until(nodes.world.now_ns() + ms * MS).await;
+}
+
+/// Returns the primary of [`KEY`] and its two other replicas.
+fn roles(nodes: &SimCluster) -> [u16; 3] {
+    let primary = nodes.primary(pg_of(KEY));
+    [primary, primary % 3 + 1, (primary + 1) % 3 + 1]
+}
+
+/// Returns the number of the write that the replica on `node` shows, or `None` if it declines.
+async fn read_one(nodes: &SimCluster, node: u16, key: u64) -> Option<u64> {
+    let lookup = Lookup { locator: locator(key), version: VersionSelector::Current, body: false };
+    let found = Levels(nodes.routers(node).first()?).lookup_on_replica(&lookup).await?;
+    Some(found.meta.size >> 32)
+}
+
+/// Writes an empty object. Returns whether that was acknowledged before its commit.
+async fn put_at(nodes: &SimCluster, node: u16, number: u64, level: WriteConsistency) -> bool {
+    let (locator, meta) = (locator(KEY), ObjectMeta::new(number << 32, [0; 16]));
+    let put = PutObject {
+        locator,
+        meta,
+        body: NewBody::None,
+        condition: WriteCondition::Always,
+        reservation: None,
+    };
+    let written = Levels(&nodes.routers(node)[0]).put_object(put, level).await;
+    written.expect("the primary has its leases").uncommitted.is_some()
+}
+
+/// Starts three nodes with write 1 of [`KEY`], whose drives can be slowed without a failover.
+fn with_one_write(seed: u64, test: impl AsyncFnOnce(Rc<SimCluster>) + 'static) {
+    let cluster = nodes(seed, 1 + seed as u16 % 2, Topology::Three);
+    cluster.scrubs.set(false);
+    cluster.reports_flush_latency.set(false);
+    on_three(cluster, async |nodes| {
+        put(&nodes.routers(1)[0], KEY, 1, 100).await.expect("all nodes are up");
+        sleep_ms(&nodes, 1_000).await;
+        test(nodes).await;
+    });
+}
+
+#[test]
+fn read_one_needs_no_primary_but_a_recent_lease() {
+    with_one_write(1, async |nodes| {
+        let [_, replica, _] = roles(&nodes);
+        nodes.cut_links(replica, true, true);
+        assert_eq!(read_one(&nodes, replica, KEY).await, Some(1));
+        assert_eq!(read_one(&nodes, replica, KEY + 12).await, None, "a miss goes to the primary");
+        sleep_ms(&nodes, 2_100).await;
+        assert_eq!(read_one(&nodes, replica, KEY).await, None);
+    });
+}
+
+/// The two replicas commit each write long before the primary's own drive has it.
+#[test]
+fn read_one_is_never_ahead_of_the_primary() {
+    with_one_write(1, async |nodes| {
+        let [primary, replica, _] = roles(&nodes);
+        nodes.slow_down(primary, 2_000);
+        let (router, served) = (nodes.routers(primary).remove(0), Cell::new(0));
+        let write = async {
+            for number in 2..20 {
+                put(&router, KEY, number, 0).await.expect("all nodes are up");
+                sleep_ms(&nodes, 300).await;
+            }
+        };
+        let read = async {
+            loop {
+                if let Some(stale) = read_one(&nodes, replica, KEY).await {
+                    assert!(get(&router, KEY).await.expect("all nodes are up") >= stale);
+                    served.set(served.get() + 1);
+                }
+                sleep_ms(&nodes, 10).await;
+            }
+        };
+        race(Box::pin(write), Box::pin(read)).await;
+        assert!(served.get() > 100);
+    });
+}
+
+/// Write 2 is durable on the primary and one replica, but is not known to be committed. A restart
+/// makes its row visible on that replica.
+#[test]
+fn read_one_never_shows_an_uncommitted_row() {
+    with_one_write(1, async |nodes| {
+        let [primary, replica, third] = roles(&nodes);
+        nodes.slow_down(primary, 100_000);
+        nodes.cut_links(third, true, true);
+        let router = nodes.routers(primary).remove(0);
+        race(Box::pin(put(&router, KEY, 2, 0)), Box::pin(sleep_ms(&nodes, 200))).await;
+        assert_eq!(read_one(&nodes, replica, KEY).await, None, "a change of the key is pending");
+        nodes.kill(replica, false);
+        nodes.start(replica).await;
+        for _ in 0..100 {
+            assert_eq!(read_one(&nodes, replica, KEY).await, None);
+            sleep_ms(&nodes, 10).await;
+        }
+    });
+}
+
+#[test]
+fn write_all_waits_for_the_slowest_replica_and_read_one_sees_it() {
+    for seed in 1..=2 {
+        with_one_write(seed, async |nodes| {
+            let [_, gateway, slow] = roles(&nodes);
+            nodes.slow_down(slow, 500);
+            let (router, pg) = (nodes.routers(gateway).remove(0), pg_of(KEY));
+            for number in 2..20 {
+                put(&router, KEY, number, 100).await.expect("all nodes are up");
+                Levels(&router).await_all_replicas([pg].into_iter()).await.expect("all nodes are up");
+                for node in [slow, gateway] {
+                    assert!(read_one(&nodes, node, KEY).await.is_none_or(|found| found == number));
+                }
+            }
+            assert!(Levels(&router).are_all_replicas_up(pg));
+            nodes.kill(slow, false);
+            put(&router, KEY, 20, 100).await.expect("two nodes are up");
+            assert!(Levels(&router).await_all_replicas([pg].into_iter()).await.is_err());
+            assert!(!Levels(&router).are_all_replicas_up(pg));
+        });
+    }
+}
+
+#[test]
+fn weak_write_is_answered_before_the_replicas_have_it_and_reads_wait_for_it() {
+    with_one_write(1, async |nodes| {
+        let [primary, second, third] = roles(&nodes);
+        nodes.network.set_distance(50 * MS);
+        for number in 2..10 {
+            let begun_ns = nodes.world.now_ns();
+            assert!(put_at(&nodes, primary, number, Local).await);
+            assert!(nodes.world.now_ns() - begun_ns < 50 * MS);
+            assert_eq!(get(&nodes.routers(primary)[0], KEY).await.ok(), Some(number));
+        }
+        assert!(put_at(&nodes, second, 10, Replicated).await);
+        assert_eq!(get(&nodes.routers(third)[0], KEY).await.ok(), Some(10));
+        assert!(nodes.wait_until_clean(10).await);
+        rows::compare(&nodes, PGS).await;
+    });
+}
+
+#[test]
+fn replicated_falls_back_to_quorum_when_the_replicas_lag() {
+    with_one_write(1, async |nodes| {
+        let [primary, second, third] = roles(&nodes);
+        [second, third].into_iter().for_each(|node| nodes.slow_down(node, 100_000));
+        assert!(put_at(&nodes, primary, 2, Replicated).await);
+        sleep_ms(&nodes, 1_100).await;
+        assert!(put_at(&nodes, primary, 3, Local).await, "`local` has no bound");
+        let recover = async {
+            sleep_ms(&nodes, 100).await;
+            [second, third].into_iter().for_each(|node| nodes.slow_down(node, 1));
+            sleep_ms(&nodes, 60_000).await;
+        };
+        let write = async { assert!(!put_at(&nodes, primary, 4, Replicated).await) };
+        let both: [std::pin::Pin<Box<dyn Future<Output = ()>>>; 2] = [Box::pin(write), Box::pin(recover)];
+        join_all(both).await;
+    });
+}
+
+/// The lost write must not have freed or changed the object that it would have replaced.
+#[test]
+fn failover_may_lose_a_weak_write_but_keeps_its_predecessor() {
+    with_one_write(1, async |nodes| {
+        let [primary, second, _] = roles(&nodes);
+        put(&nodes.routers(1)[0], KEY, 2, 300_000).await.expect("all nodes are up");
+        assert!(nodes.wait_until_clean(10).await);
+        nodes.cut_links(primary, true, true);
+        assert!(put_at(&nodes, primary, 3, Local).await);
+        sleep_ms(&nodes, 20_000).await;
+        assert_eq!(get(&nodes.routers(second)[0], KEY).await.ok(), Some(2));
+        nodes.cut_links(primary, false, true);
+        sleep_ms(&nodes, 20_000).await;
+        assert!(nodes.wait_until_clean(60).await, "{}", nodes.describe());
+        assert_eq!(get(&nodes.routers(primary)[0], KEY).await.ok(), Some(2));
+        rows::compare(&nodes, PGS).await;
+    });
+}

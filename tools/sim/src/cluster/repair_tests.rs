@@ -1,0 +1,362 @@
+//! Repair of corrupt bodies, damaged logs and diverged rows from the other replicas.
+
+use std::rc::Rc;
+
+use stria_base::{PgId, VolumeId};
+use stria_env::sync::join_all;
+use stria_pg::RepairStats;
+use stria_store::{BodyRef, Change, LogEntry, NewBody, Store, each_frame, read_head};
+
+use super::{
+    Reachability, SimCluster,
+    clients::{PGS, delete, get, pg_of, put, row_key},
+    rows,
+    tests::on_three,
+    workload::{Topology, nodes},
+};
+use crate::world::SimEnv;
+
+const KEY: u64 = 0;
+const OBJECTS: u64 = 24;
+
+/// Returns a cluster that scrubs only when it is asked to.
+fn quiet_nodes(seed: u64, cores: u16) -> Rc<SimCluster> {
+    let nodes = nodes(seed, cores, Topology::Three);
+    nodes.scrubs.set(false);
+    nodes
+}
+
+async fn sleep_ms(nodes: &SimCluster, ms: u64) {
+    nodes.world.sleep_until(nodes.world.now_ns() + ms * 1_000_000).await;
+}
+
+fn total(nodes: &SimCluster, node: u16, of: fn(RepairStats) -> u64) -> u64 {
+    nodes.routers(node).iter().filter_map(|router| Some(of(router.cluster()?.repair_stats()))).sum()
+}
+
+async fn put_objects(nodes: &SimCluster) {
+    for key in 0..OBJECTS {
+        let bytes = [100, 30_000, 300_000, 1_500_000, 100][key as usize % 5];
+        put(&nodes.routers(1)[0], key, key + 1, bytes).await.expect("all nodes are up");
+    }
+    assert!(nodes.wait_until_clean(10).await);
+}
+
+async fn read_objects(nodes: &SimCluster, node: u16) {
+    for key in 0..OBJECTS {
+        assert_eq!(get(&nodes.routers(node)[0], key).await.ok(), Some(key + 1), "key {key} at node {node}");
+    }
+}
+
+/// Runs a deep scrub on every core of a node, and leaves time for the repairs.
+async fn scrub(nodes: &SimCluster, node: u16) {
+    for store in nodes.node(node).stores {
+        store.expedite_scrub(true);
+        // The first pass may have begun earlier.
+        store.scrub_deep().await.expect("the drives work");
+        store.scrub_deep().await.expect("the drives work");
+    }
+    sleep_ms(nodes, 10_000).await;
+}
+
+async fn body_of(nodes: &SimCluster, node: u16, key: u64) -> BodyRef {
+    let (store, row_key) = (nodes.node(node).store_of(pg_of(key)).clone(), row_key(key));
+    let _held = store.resolve(pg_of(key), &[&row_key]).await.expect("the drives work");
+    store.row(pg_of(key), &row_key, |row| row.expect("the object exists").body())
+}
+
+fn flip(nodes: &SimCluster, node: u16, volume: VolumeId, offset: u64) {
+    let disk = nodes.disk(node, volume);
+    disk.poke(offset, &[disk.peek(offset, 1)[0] ^ 1]);
+}
+
+#[test]
+fn scrub_repairs_every_body_durably() {
+    for seed in 1..=3 {
+        on_three(quiet_nodes(seed, 2), async |nodes| {
+            put_objects(&nodes).await;
+            assert_eq!(rows::corrupt_bodies(&nodes, 2, PGS).await, OBJECTS);
+            scrub(&nodes, 2).await;
+            assert_eq!(total(&nodes, 2, |stats| stats.bodies_repaired), OBJECTS);
+            rows::compare(&nodes, PGS).await;
+            for store in nodes.node(2).stores {
+                // The corrupt frames are now before the replay position.
+                store.checkpoint().await.expect("the drives work");
+            }
+            nodes.kill(2, true);
+            nodes.start(2).await;
+            assert!(nodes.wait_until_clean(30).await, "{}", nodes.describe());
+            rows::compare(&nodes, PGS).await;
+            // The restart has sealed the corrupt frames, so compaction can now remove them.
+            put_objects(&nodes).await;
+            scrub(&nodes, 2).await;
+            assert!(nodes.node(2).stores.iter().all(|store| store.scrub_stats().open == 0));
+        });
+    }
+}
+
+#[test]
+fn reads_repair_the_copy_that_failed() {
+    on_three(quiet_nodes(1, 2), async |nodes| {
+        put_objects(&nodes).await;
+        rows::corrupt_bodies(&nodes, 2, PGS).await;
+        read_objects(&nodes, 2).await;
+        sleep_ms(&nodes, 5_000).await;
+        // Small bodies are read only on the primary.
+        let is_read = |key: &u64| matches!(key % 5, 2 | 3) || nodes.primary(pg_of(*key)) == 2;
+        let read = (0..OBJECTS).filter(is_read).count() as u64;
+        assert!(total(&nodes, 2, |stats| stats.bodies_repaired) >= read);
+    });
+}
+
+#[test]
+fn copies_that_are_corrupt_in_different_blocks_repair_each_other() {
+    on_three(quiet_nodes(1, 1), async |nodes| {
+        put(&nodes.routers(1)[0], KEY, 1, 300_000).await.expect("all nodes are up");
+        assert!(nodes.wait_until_clean(10).await);
+        for node in 1..=3 {
+            let BodyRef::Extents(body) = body_of(&nodes, node, KEY).await else { panic!("a large body") };
+            flip(&nodes, node, body.extents[0].volume, body.extents[0].offset + u64::from(node) * 65_536);
+        }
+        assert!(get(&nodes.routers(2)[0], KEY).await.is_err(), "no copy has the whole range");
+        sleep_ms(&nodes, 10_000).await;
+        rows::compare(&nodes, PGS).await;
+        assert_eq!(get(&nodes.routers(2)[0], KEY).await.ok(), Some(1));
+    });
+}
+
+#[test]
+fn repair_races_with_overwrites() {
+    for seed in 1..=4 {
+        on_three(quiet_nodes(seed, 1), async |nodes| {
+            put_objects(&nodes).await;
+            rows::corrupt_bodies(&nodes, 2, PGS).await;
+            let overwrite = async |key: u64| {
+                get(&nodes.routers(2)[0], key).await.expect("two nodes have it");
+                sleep_ms(&nodes, nodes.world.rng(|rng| rng.below(30))).await;
+                put(&nodes.routers(1)[0], key, key + 1, 40_000).await.expect("all nodes are up");
+            };
+            join_all((0..OBJECTS).map(overwrite)).await;
+            scrub(&nodes, 2).await;
+            rows::compare(&nodes, PGS).await;
+        });
+    }
+}
+
+/// Flips a bit in the frame that is `nth` from the end among those with changes of `pg`, on a node
+/// that is down.
+async fn corrupt_frame(nodes: &SimCluster, node: u16, pg: PgId, nth: usize) {
+    let volume = VolumeId(pg.owner(nodes.cores(node)).0);
+    let (env, disk) = (SimEnv::new(nodes.world.clone(), 0), nodes.disk(node, volume).reopened());
+    let (head, mut offsets) = (read_head(&env, &disk).await.expect("the drive works"), Vec::new());
+    let collect = |entry: LogEntry| {
+        let has_changes = entry.records.iter().any(|record| record.pg == pg && record.pg_seq & 0xffff > 0);
+        offsets.extend(has_changes.then_some(entry.offset));
+    };
+    each_frame(&env, &disk, &head, collect).await.expect("the drive works");
+    flip(nodes, node, volume, offsets[offsets.len() - 1 - nth] + 70);
+}
+
+fn is_damaged(nodes: &SimCluster, node: u16) -> bool {
+    nodes.node(node).stores.iter().any(|store| store.corrupt_pgs().next().is_some())
+}
+
+async fn checkpoint(nodes: &SimCluster, node: u16) {
+    for store in nodes.node(node).stores {
+        store.checkpoint().await.expect("the drives work");
+    }
+}
+
+/// The lost frame deletes an object whose space a later object has reused, so two rows claim it.
+#[test]
+fn damaged_log_is_recovered_from_the_other_replicas() {
+    for seed in 1..=6 {
+        on_three(quiet_nodes(seed, 1 + seed as u16 % 2), async move |nodes| {
+            let (node, router) = (seed as u16 % 3 + 1, nodes.routers(1).remove(0));
+            let [gone, reusing] = [OBJECTS, OBJECTS + 12];
+            put_objects(&nodes).await;
+            put(&router, gone, 1, 300_000).await.expect("all nodes are up");
+            sleep_ms(&nodes, 1_000).await;
+            checkpoint(&nodes, node).await;
+            let old = body_of(&nodes, node, gone).await;
+            delete(&router, gone).await.expect("all nodes are up");
+            sleep_ms(&nodes, 1_000).await;
+            put(&router, reusing, 2, 300_000).await.expect("all nodes are up");
+            sleep_ms(&nodes, 1_000).await;
+            let (BodyRef::Extents(old), BodyRef::Extents(new)) = (old, body_of(&nodes, node, reusing).await)
+            else {
+                panic!("large bodies")
+            };
+            assert_eq!(old.extents[0].offset, new.extents[0].offset, "the space is reused");
+            nodes.kill(node, false);
+            corrupt_frame(&nodes, node, pg_of(gone), 1).await;
+            nodes.start(node).await;
+            assert!(is_damaged(&nodes, node));
+            if seed > 3 {
+                sleep_ms(&nodes, nodes.world.rng(|rng| rng.below(5_000))).await;
+                nodes.kill(node, true);
+                nodes.start(node).await;
+            }
+            assert!(nodes.wait_until_clean(60).await, "{}", nodes.describe());
+            // This would overwrite the shared space if it had been freed with the stale row.
+            put(&nodes.routers(1)[0], gone + 24, 3, 300_000).await.expect("all nodes are up");
+            sleep_ms(&nodes, 2_000).await;
+            rows::compare(&nodes, PGS).await;
+            nodes.kill(node, true);
+            nodes.start(node).await;
+            assert!(!is_damaged(&nodes, node), "the repair is durable");
+            assert!(nodes.wait_until_clean(60).await, "{}", nodes.describe());
+            assert_eq!(get(&nodes.routers(node)[0], gone).await.ok(), Some(0));
+            read_objects(&nodes, node).await;
+            rows::compare(&nodes, PGS).await;
+        });
+    }
+}
+
+/// Both nodes that stored write 2 have lost it. The third node must not take over with write 1.
+#[test]
+fn damaged_replicas_do_not_answer_the_fence() {
+    on_three(quiet_nodes(1, 1), async |nodes| {
+        put(&nodes.routers(1)[0], KEY, 1, 2_000).await.expect("all nodes are up");
+        assert!(nodes.wait_until_clean(10).await);
+        nodes.kill(3, false);
+        sleep_ms(&nodes, 10_000).await;
+        put(&nodes.routers(1)[0], KEY, 2, 2_000).await.expect("two nodes are up");
+        sleep_ms(&nodes, 1_000).await;
+        for node in [1, 2] {
+            nodes.kill(node, false);
+            corrupt_frame(&nodes, node, pg_of(KEY), 0).await;
+        }
+        for node in 1..=3 {
+            nodes.start(node).await;
+        }
+        assert!(is_damaged(&nodes, 1) && is_damaged(&nodes, 2));
+        sleep_ms(&nodes, 30_000).await;
+        assert_eq!(get(&nodes.routers(3)[0], KEY).await.ok(), None);
+    });
+}
+
+#[test]
+fn damaged_replica_is_not_backfilled_in_its_old_epoch() {
+    on_three(quiet_nodes(1, 1), async |nodes| {
+        let (pg, node) = (pg_of(KEY), nodes.primary(pg_of(KEY)) % 3 + 1);
+        put(&nodes.routers(1)[0], KEY, 1, 2_000).await.expect("all nodes are up");
+        sleep_ms(&nodes, 1_000).await;
+        nodes.kill(node, false);
+        corrupt_frame(&nodes, node, pg, 0).await;
+        nodes.start(node).await;
+        // The node cannot ask for a new epoch, and the primary keeps sending it records.
+        nodes.set_reachability(node, Reachability { receives_maps: false, sends_heartbeats: true });
+        put(&nodes.routers(nodes.primary(pg))[0], KEY, 2, 2_000).await.expect("two nodes are intact");
+        sleep_ms(&nodes, 5_000).await;
+        assert!(nodes.node(node).needs_repair(pg));
+        nodes.set_reachability(node, Reachability::GOOD);
+        assert!(nodes.wait_until_clean(60).await, "{}", nodes.describe());
+        assert!(!is_damaged(&nodes, node));
+    });
+}
+
+/// Changes rows on one idle replica without its protocol noticing, as a bug or bad memory would.
+async fn tamper(store: &Store<SimEnv>, pg: PgId, changes: Vec<Change>) {
+    let (last, hlc) = (store.last_record(pg), store.next_hlc());
+    store.set_incomplete(pg, None).await.expect("the drives work");
+    let rows = changes.into_iter().map(|change| (change, hlc)).collect();
+    store.backfill_rows(pg, last, rows).await.expect("the drives work");
+    store.set_incomplete(pg, Some(last)).await.expect("the drives work");
+}
+
+async fn remove_row(nodes: &SimCluster, node: u16, key: u64) {
+    tamper(nodes.node(node).store_of(pg_of(key)), pg_of(key), vec![Change::Delete { key: row_key(key) }])
+        .await;
+}
+
+fn compare_replicas(nodes: &SimCluster, node: u16) {
+    nodes.routers(node).iter().for_each(|router| router.cluster().expect("it joined").compare_replicas());
+}
+
+#[test]
+fn row_removed_from_one_replica_comes_back() {
+    for odd in 1..=3 {
+        on_three(quiet_nodes(u64::from(odd), 2), async move |nodes| {
+            put_objects(&nodes).await;
+            let is_primary = nodes.primary(pg_of(KEY)) == odd;
+            remove_row(&nodes, odd, KEY).await;
+            assert_eq!(get(&nodes.routers(1)[0], KEY).await.ok(), Some(u64::from(!is_primary)));
+            compare_replicas(&nodes, 2);
+            sleep_ms(&nodes, 10_000).await;
+            assert!(nodes.wait_until_clean(30).await, "{}", nodes.describe());
+            assert_eq!(total(&nodes, odd, |stats| stats.resyncs), 1);
+            read_objects(&nodes, 1).await;
+            rows::compare(&nodes, PGS).await;
+        });
+    }
+}
+
+/// The PG has more rows than one root covers, and one of the last pages differs.
+#[test]
+fn comparison_finds_one_row_among_many() {
+    on_three(quiet_nodes(1, 1), async |nodes| {
+        let (pg, odd) = (pg_of(KEY), nodes.primary(pg_of(KEY)) % 3 + 1);
+        put_objects(&nodes).await;
+        let (last, hlc) = (nodes.node(1).store_of(pg).last_record(pg), nodes.node(1).stores[0].next_hlc());
+        for node in 1..=3 {
+            let store = nodes.node(node).store_of(pg).clone();
+            store.set_incomplete(pg, None).await.expect("the drives work");
+            for page in 1..=18 {
+                let row = |nth| Change::Put {
+                    key: row_key(page * 1_000 + nth),
+                    meta: [].into(),
+                    body: NewBody::None,
+                };
+                let rows = (0..1_000).map(|nth| (row(nth), hlc)).collect();
+                store.backfill_rows(pg, last, rows).await.expect("the drives work");
+            }
+            store.set_incomplete(pg, Some(last)).await.expect("the drives work");
+        }
+        remove_row(&nodes, odd, 18_000).await;
+        compare_replicas(&nodes, odd);
+        sleep_ms(&nodes, 10_000).await;
+        assert_eq!(total(&nodes, nodes.primary(pg), |stats| stats.rows_differing), 1);
+        assert_eq!(total(&nodes, odd, |stats| stats.resyncs), 1);
+        rows::compare(&nodes, PGS).await;
+    });
+}
+
+#[test]
+fn row_that_only_a_minority_has_is_reported_and_kept() {
+    on_three(quiet_nodes(1, 1), async |nodes| {
+        put_objects(&nodes).await;
+        let primary = nodes.primary(pg_of(KEY));
+        let last_copy = primary % 3 + 1;
+        for node in (1..=3).filter(|node| *node != last_copy) {
+            remove_row(&nodes, node, KEY).await;
+        }
+        compare_replicas(&nodes, 1);
+        sleep_ms(&nodes, 10_000).await;
+        assert_eq!(total(&nodes, primary, |stats| stats.inconsistent_pgs), 1);
+        assert!(matches!(body_of(&nodes, last_copy, KEY).await, BodyRef::Inline(_)));
+        put(&nodes.routers(1)[0], KEY, 1, 100).await.expect("all nodes are up");
+        compare_replicas(&nodes, 1);
+        sleep_ms(&nodes, 10_000).await;
+        assert_eq!(total(&nodes, primary, |stats| stats.inconsistent_pgs), 0);
+    });
+}
+
+#[test]
+fn replication_lag_is_no_difference() {
+    on_three(quiet_nodes(1, 1), async |nodes| {
+        nodes.reports_flush_latency.set(false);
+        nodes.slow_down(3, 20);
+        let write = async |key: u64| {
+            for number in 1..=100 {
+                compare_replicas(&nodes, 1);
+                put(&nodes.routers(1)[0], key, number, 100).await.expect("all nodes are up");
+                sleep_ms(&nodes, nodes.world.rng(|rng| rng.below(20))).await;
+                delete(&nodes.routers(2)[0], key).await.expect("all nodes are up");
+            }
+        };
+        join_all((0..12).map(write)).await;
+        assert!((1..=3).map(|node| total(&nodes, node, |stats| stats.comparisons)).sum::<u64>() >= 12);
+        assert!((1..=3).all(|node| total(&nodes, node, |stats| stats.rows_differing) == 0));
+    });
+}
