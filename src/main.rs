@@ -17,8 +17,7 @@ use stria::{
     drives,
     server::{self, EXIT_CONFIG},
 };
-use stria_admin::client::{self};
-use stria_admin::cluster::LockStatus;
+use stria_admin::{client, cluster::LockStatus, erasure::Damage};
 use tracing_subscriber::{
     filter::{LevelFilter, Targets},
     fmt::{
@@ -58,6 +57,9 @@ fn run(matches: &ArgMatches) -> ExitCode {
             Some(("status", flags)) => configured(flags).and_then(|config| cluster_status(&config, flags)),
             Some(("pg", flags)) => configured(flags).and_then(|config| cluster_pg(&config, flags)),
             Some(("locks", flags)) => configured(flags).and_then(|config| cluster_locks(&config, flags)),
+            Some(("damage", flags)) => {
+                return exit(configured(flags).and_then(|config| cluster_damage(&config, flags)));
+            }
             Some(("recover", flags)) => configured(flags).and_then(|config| {
                 cli::recover::run(&config, flags)
                     .map(|text| show(text.trim_end()))
@@ -67,6 +69,10 @@ fn run(matches: &ArgMatches) -> ExitCode {
             Some((verb, flags)) => configured(flags).and_then(|config| change_cluster(&config, verb, flags)),
             _ => Err("missing subcommand\nhint: `stria cluster --help` lists them".to_owned()),
         },
+        Some(("bucket", flags)) => {
+            let (verb, flags) = flags.subcommand().expect("clap demands it");
+            configured(flags).and_then(|config| bucket(&config, verb, flags))
+        }
         Some(("drive", flags)) => {
             let (verb, flags) = flags.subcommand().expect("clap demands it");
             configured(flags)
@@ -316,6 +322,26 @@ fn cluster_locks(config: &Config, flags: &ArgMatches) -> Result<(), String> {
 
 fn cluster_token(config: &Config, flags: &ArgMatches) -> Result<(), String> {
     show_response(&order(config, "POST", "/cluster/token")?, flags, cli::cluster::render_token)
+}
+
+fn cluster_damage(config: &Config, flags: &ArgMatches) -> Result<ExitCode, String> {
+    let page = order(config, "GET", "/cluster/damage")?;
+    show_response(&page, flags, cli::erasure::render_damage)?;
+    let damage: Damage = serde_json::from_str(&page).map_err(|error| error.to_string())?;
+    Ok(ExitCode::from(if damage.unreadable_bodies > 0 { 3 } else { u8::from(damage.pgs_unchecked > 0) }))
+}
+
+/// Runs `stria bucket erasure` or `stria bucket reencode`.
+fn bucket(config: &Config, verb: &str, flags: &ArgMatches) -> Result<(), String> {
+    let (route, change) = cli::erasure::bucket_route(verb, flags);
+    if let Some(query) = change {
+        order(config, "POST", &format!("{route}?{query}"))?;
+    }
+    if verb == "reencode" && !flags.get_flag("no-wait") {
+        let read = || serde_json::from_str(&read_page(config, &route)?).map_err(|error| error.to_string());
+        cli::erasure::wait_for_reencode(read)?;
+    }
+    show_response(&read_page(config, &route)?, flags, cli::erasure::render_bucket)
 }
 
 /// Runs `stria cluster set`, `ok-to-stop`, `plan` or `upgrade`.

@@ -60,7 +60,9 @@ fn refused(why: BackupHoldError) -> Response {
     let status = match why {
         // The server is still starting. `stria backup` repeats its request after this status.
         BackupHoldError::Starting => StatusCode::SERVICE_UNAVAILABLE,
-        BackupHoldError::Busy | BackupHoldError::VolumeMissing => StatusCode::CONFLICT,
+        BackupHoldError::Busy | BackupHoldError::VolumeMissing | BackupHoldError::CodedBodies => {
+            StatusCode::CONFLICT
+        }
         BackupHoldError::Ended => StatusCode::GONE,
     };
     text(status, &why.to_string())

@@ -4,14 +4,17 @@
 //! only once, so a captured request cannot be replayed. Tokens are issued only to local clients,
 //! because the admin port uses plain HTTP. Runs on the control thread.
 
+mod erasure;
 mod handle;
 mod membership;
 mod pg;
-pub mod recover;
 mod plan;
+pub mod recover;
 mod settings;
 pub(crate) mod status;
 mod upgrade;
+
+use std::convert::identity;
 
 use hyper::{Method, Request, StatusCode};
 use serde::Serialize;
@@ -33,8 +36,8 @@ use super::{TEXT, access::UNSIGNED};
 /// The prefix of all routes in this module.
 pub const PATH: &str = "/cluster/";
 
-const UNKNOWN_PAGE: &str = "unknown route; available under /cluster: /status, /health, /leader, /membership, /nodes, /nodes/N, /pgs/ID, /placement?bucket=NAME&key=KEY, /maintenance, /rebalance/status, /metrics, /metrics/nodes/N, /metrics/replication, /metrics/storage, /locks, /settings, /upgrade, /ok-to-stop?target=HOST, /plan/add-node, /plan/remove-node?node=N, /plan/settings/NAME?value=VALUE";
-const UNKNOWN_COMMAND: &str = "unknown command; available under /cluster: POST /join, /leave?node=N, /nodes/N/drain, /nodes/N/activate, /nodes/N/out, /nodes/N/decommission, /maintenance/enable, /maintenance/disable, /rebalance, /rebalance/cancel, /settings/NAME?value=VALUE, /upgrade/hold, /upgrade/finalize, and DELETE /nodes/N";
+const UNKNOWN_PAGE: &str = "unknown route; available under /cluster: /status, /health, /leader, /membership, /nodes, /nodes/N, /pgs/ID, /placement?bucket=NAME&key=KEY, /maintenance, /rebalance/status, /metrics, /metrics/nodes/N, /metrics/replication, /metrics/storage, /locks, /damage, /buckets/NAME, /recover, /settings, /upgrade, /ok-to-stop?target=HOST, /plan/add-node, /plan/remove-node?node=N, /plan/settings/NAME?value=VALUE";
+const UNKNOWN_COMMAND: &str = "unknown command; available under /cluster: POST /join, /leave?node=N, /nodes/N/drain, /nodes/N/activate, /nodes/N/out, /nodes/N/decommission, /maintenance/enable, /maintenance/disable, /rebalance, /rebalance/cancel, /settings/NAME?value=VALUE, /buckets/NAME?profile=K+M, /recover?lost=IDS, /upgrade/hold, /upgrade/finalize, and DELETE /nodes/N";
 
 /// The status, content type and body of a response.
 pub type AdminResponse = (StatusCode, &'static str, String);
@@ -80,22 +83,18 @@ pub async fn handle<B>(
     let (route, query) = (request.uri().path().strip_prefix(PATH).unwrap_or_default(), request.uri().query());
     let parameters = Query::new(query.unwrap_or_default().as_bytes());
     if matches!(*request.method(), Method::GET | Method::HEAD) {
-        return page(cluster, route, parameters).await;
+        return page(cluster, route, parameters, signed.is_some()).await;
     }
-    if request.method() == Method::POST && (route.starts_with("settings/") || route.starts_with("upgrade/")) {
+    let (group, name) = route.split_once('/').unwrap_or((route, ""));
+    if request.method() == Method::POST && ["settings", "buckets", "upgrade"].contains(&group) {
         let Some(signed) = signed else { return (StatusCode::FORBIDDEN, TEXT, UNSIGNED.to_owned()) };
         let signature = String::from_utf8_lossy(&signed.seed_signature).into_owned();
-        return match route.strip_prefix("settings/") {
-            Some(name) => {
-                execute_checked(
-                    cluster,
-                    signature,
-                    settings::check(&cluster.state().cluster, name, parameters),
-                )
-                .await
-            }
-            None => upgrade::command(cluster, route, signature).await,
+        let checked = match group {
+            "settings" => settings::check(&cluster.state().cluster, name, parameters),
+            "buckets" => erasure::check_bucket_change(&cluster.state(), name, parameters),
+            _ => return upgrade::command(cluster, route, signature).await,
         };
+        return execute_checked(cluster, signature, checked).await;
     }
     let wants_token = request.method() == Method::POST && ["token", "join"].contains(&route);
     let change = parse_command(request.method(), route, query);
@@ -114,10 +113,14 @@ pub async fn handle<B>(
     execute_checked(cluster, signature, Ok(change)).await
 }
 
-async fn page(cluster: &ClusterHandle, route: &str, query: Query<'_>) -> AdminResponse {
+async fn page(cluster: &ClusterHandle, route: &str, query: Query<'_>, is_signed: bool) -> AdminResponse {
     match route.split_once('/').unwrap_or((route, "")) {
         ("pgs", id) => pg::pg_page(cluster, id).await,
         ("plan", change) => plan::plan_page(cluster, change, query),
+        ("buckets", name) => erasure::bucket_page(cluster, name).await.unwrap_or_else(identity),
+        // This page has object keys, which other users of this machine must not see.
+        ("damage", "") if !is_signed => (StatusCode::FORBIDDEN, TEXT, UNSIGNED.to_owned()),
+        ("damage", "") => erasure::damage_page(cluster).await.unwrap_or_else(identity),
         ("membership", "") => membership::membership_page(cluster).await,
         ("placement", "") => placement(&cluster.state(), query),
         ("ok-to-stop", "") => plan::ok_to_stop(cluster, query),

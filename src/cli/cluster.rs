@@ -8,7 +8,7 @@ use stria_admin::cluster::{
 };
 use stria_placement::{DEFAULT_WEIGHT, REPLICATION_FACTOR};
 
-use crate::cli::{cluster_operations::render_redundancy, table::Table};
+use crate::cli::{cluster_operations::render_redundancy, erasure::render_erasure, table::Table};
 
 /// Maximum number of unavailable PGs and buckets that are listed in text output.
 const LISTED_MAX: usize = 16;
@@ -19,9 +19,10 @@ pub fn render_status(status: &ClusterStatus) -> String {
     let redundancy =
         status.settings.as_ref().map(|settings| render_redundancy(settings, &status.failures_tolerated));
     format!(
-        "{}\n{}{}{}",
+        "{}\n{}{}{}{}",
         summary_line(status),
         redundancy.unwrap_or_default(),
+        render_erasure(&status.erasure, status.pgs_unevacuated),
         warnings(status),
         node_table(&status.nodes)
     )

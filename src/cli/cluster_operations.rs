@@ -55,7 +55,7 @@ pub(super) fn commands() -> [Command; 4] {
 }
 
 /// Returns the percent-encoded text of an argument, which is empty if it was not given.
-fn encoded(flags: &ArgMatches, name: &str) -> String {
+pub(super) fn encoded(flags: &ArgMatches, name: &str) -> String {
     let given: Vec<_> = flags.get_raw(name).into_iter().flatten().map(|it| it.to_string_lossy()).collect();
     let mut out = Vec::new();
     encode(given.join(",").as_bytes(), Keep::Unreserved, &mut out);

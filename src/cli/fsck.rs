@@ -6,7 +6,10 @@
 use std::collections::BTreeMap;
 
 use stria_datadir::volumes::{OpenError, VolumePath};
-use stria_engine::keys;
+use stria_engine::{
+    keys,
+    layout::{FragmentHeader, Layout},
+};
 use stria_host::env::LinuxEnv;
 use stria_store::{
     BodyRef, CopyState, CorruptionKind, Extent, ExtentBody, PgState, RecoveredPg, ReplayReport, StoreError,
@@ -42,6 +45,10 @@ pub struct Findings {
     pub report: ReplayReport,
     /// How many rows of each kind were found: objects, versions, uploads, parts.
     pub rows: [u64; 4],
+    /// Number of erasure-coded bodies. Their fragments are verified on the nodes that hold them.
+    pub layouts: u64,
+    /// Number of fragments on this node. Each also counts as a body.
+    pub fragments: u64,
     /// Number of bodies that were read and verified.
     pub bodies: u64,
     /// Total length of the bodies that were read, in bytes.
@@ -265,19 +272,26 @@ fn collect(
     space: &mut Vec<(Extent, usize)>,
 ) {
     pg.each(|key, row| {
-        let kind = keys::bucket_and_kind(key);
-        let place = match kind {
-            Some((_, keys::kind::OBJECT)) => 0,
-            Some((_, keys::kind::VERSION)) => 1,
-            Some((_, keys::kind::UPLOAD)) => 2,
-            _ => 3,
+        let kind = keys::bucket_and_kind(key).map_or(keys::kind::PART, |(_, kind)| kind);
+        let is_decodable = match kind {
+            keys::kind::LAYOUT => Layout::decode(row.meta).is_some(),
+            keys::kind::RETIRED => true,
+            keys::kind::FRAGMENT => FragmentHeader::decode(row.meta).is_some(),
+            _ => stria_engine::codec::decode(row.meta).is_some(),
         };
-        findings.rows[place] += 1;
-        if stria_engine::codec::decode(row.meta).is_none() {
+        match kind {
+            keys::kind::OBJECT..=keys::kind::PART => {
+                findings.rows[usize::from(kind - keys::kind::OBJECT)] += 1
+            }
+            keys::kind::LAYOUT => findings.layouts += 1,
+            keys::kind::FRAGMENT => findings.fragments += 1,
+            _ => {}
+        }
+        if !is_decodable {
             findings.add(format!("{}: the row cannot be decoded", name_of(key, buckets)));
         }
         let place = row.body();
-        if matches!(place, BodyRef::None) {
+        if matches!(place, BodyRef::None | BodyRef::Coded(_)) {
             return;
         }
         if let BodyRef::Extents(body) = &place {
@@ -307,7 +321,7 @@ async fn read_bodies(volumes: &Volumes<LinuxEnv>, bodies: &[Body], findings: &mu
         let read = match &body.place {
             BodyRef::Inline(inline) => read_inline(volumes, inline).await.map(|bytes| bytes.len() as u64),
             BodyRef::Extents(extents) => read_whole(volumes, extents).await,
-            BodyRef::None => Ok(0),
+            BodyRef::None | BodyRef::Coded(_) => Ok(0),
         };
         match read {
             Ok(bytes) => {
@@ -343,6 +357,9 @@ pub fn lines(found: &Findings) -> Vec<String> {
         format!("rows            {objects} objects, {versions} versions, {uploads} uploads, {parts} parts"),
         format!("bodies          {} read and verified, {}", found.bodies, size(found.bytes)),
     ]);
+    if found.layouts + found.fragments > 0 {
+        lines.push(format!("erasure coding  {} layouts, {} fragments", found.layouts, found.fragments));
+    }
     if report.torn > 0 {
         lines.push(format!(
             "torn log tails  {} (a crash interrupted the last write, or that write is corrupt)",

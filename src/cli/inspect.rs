@@ -429,6 +429,10 @@ fn push_places(table: &mut Table, name: &str, pg: u16, row: RowView<'_>) {
             let id = json!(hex(&inline.id.0.to_be_bytes()));
             push("in the log", u64::from(inline.bytes), inline.volume.0, json!(inline.offset), id);
         }
+        BodyRef::Coded(body) => {
+            let id = json!(hex(&body.id.0.to_be_bytes()));
+            push("erasure coded", body.bytes, row.location.volume.0, Value::Null, id);
+        }
         BodyRef::Extents(body) => {
             for extent in &body.extents {
                 let id = json!(hex(&body.id.0.to_be_bytes()));

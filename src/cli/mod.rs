@@ -9,6 +9,7 @@ pub mod cluster;
 pub mod cluster_operations;
 pub mod devices;
 pub mod drive;
+pub mod erasure;
 pub mod fsck;
 pub mod iam;
 pub mod info;
@@ -60,7 +61,8 @@ fn advise(mut error: clap::Error, name: &str) -> clap::Error {
     let known = FOREIGN_FLAGS.iter().find(|(other, _)| other == given).map(|(_, here)| (*here).to_owned());
     // An argument without an option is probably the path of the data directory, except for commands
     // that take other arguments.
-    let takes_others = ["bench", "devices", "drive", "inspect", "options", "profile"].contains(&name)
+    let takes_others = ["bench", "bucket", "devices", "drive", "inspect", "options", "profile"]
+        .contains(&name)
         || iam::flags::NOUNS.contains(&name);
     let is_path = !given.starts_with('-') && !takes_others;
     if let Some(meant) = known.or_else(|| is_path.then(|| format!("--data {given}"))) {
@@ -93,6 +95,7 @@ pub fn command() -> Command {
         .subcommand(scrub())
         .subcommand(drive::command())
         .subcommand(cluster())
+        .subcommand(erasure::bucket_command())
         .subcommand(inspect())
         .subcommand(fsck())
         .subcommand(rebuild_index())
@@ -172,6 +175,7 @@ fn cluster() -> Command {
                 .arg(arg!(<ID> "Placement group id").value_parser(clap::value_parser!(u16)))
                 .arg(switch("json", "Print JSON")),
         )
+        .subcommand(erasure::damage_command())
         .subcommand(recover::command())
         .subcommand(of_node("drain", drain))
         .subcommand(of_node("activate", "Return a drained node to service, or cancel its removal"))

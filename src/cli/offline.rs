@@ -253,6 +253,10 @@ pub fn name_of(key: &[u8], buckets: &BTreeMap<u64, String>) -> String {
             Some((key, id)) => format!("{of}/{} upload {:032x}", text(&key), id.0),
             None => of,
         },
+        keys::kind::LAYOUT | keys::kind::RETIRED | keys::kind::FRAGMENT => {
+            let name = if kind == keys::kind::FRAGMENT { "fragment" } else { "layout of the coded body" };
+            format!("{name} {:032x}", keys::reserved_id(kind, key).map_or(0, |id| id.0))
+        }
         _ => of,
     }
 }
@@ -277,9 +281,14 @@ impl Progress {
     }
 
     /// Counts one more step of the work, and updates the progress line.
-    #[expect(clippy::disallowed_methods, reason = "a progress line; not on a data core")]
     pub fn step(&mut self) {
-        self.done += 1;
+        self.set(self.done + 1, self.all);
+    }
+
+    /// Updates the progress line to `done` of `all` steps.
+    #[expect(clippy::disallowed_methods, reason = "a progress line; not on a data core")]
+    pub fn set(&mut self, done: u64, all: u64) {
+        (self.done, self.all) = (done, all);
         if !self.watched || self.shown.is_some_and(|shown| shown.elapsed().as_millis() < Self::STEP_MS) {
             return;
         }

@@ -129,7 +129,7 @@ async fn look(
                     there.map(|extent| extent.offset + u64::from(extent.bytes)).max()
                 }
                 BodyRef::Inline(inline) => (inline.volume == lost.id).then_some(0),
-                BodyRef::None => None,
+                BodyRef::None | BodyRef::Coded(_) => None,
             };
             let Some(end) = end else { return };
             loss.named_bytes = loss.named_bytes.max(end);

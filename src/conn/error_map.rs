@@ -46,7 +46,13 @@ pub fn s3_error(error: EngineError) -> S3Error {
             S3Error::from(ErrorCode::InvalidPart).with("PartNumber", number.to_string().as_bytes())
         }
         EngineError::OverBudget => ErrorCode::SlowDown.into(),
-        EngineError::WrongShard | EngineError::Unreachable => ErrorCode::ServiceUnavailable.into(),
+        EngineError::WrongShard | EngineError::Unreachable | EngineError::LayoutChanged => {
+            ErrorCode::ServiceUnavailable.into()
+        }
+        EngineError::TooFewFragments => S3Error::new(
+            ErrorCode::ServiceUnavailable,
+            "Too few of the drives that store this object are available. Try again later.",
+        ),
         EngineError::UnreadableRow => {
             tracing::error!(
                 "cannot decode an index row whose checksum is valid; either a newer release wrote it, or this is a bug"

@@ -5,10 +5,9 @@
 //! the stream is dropped. Runs on the accepting core, which reads every volume through its own I/O
 //! queue.
 
-use std::{ops::Range, pin::pin, rc::Rc, sync::Arc};
+use std::{ops::Range, pin::pin, rc::Rc};
 
 use bytes::Bytes;
-use stria_base::PgId;
 use stria_engine::{
     EngineError,
     calls::{FindPart, Found, FoundBody, ObjectLocator},
@@ -27,7 +26,7 @@ use stria_host::{
 use stria_pg::{BodySource, READ_CHUNK_BYTES};
 use stria_qos::{ConnBudget, MemoryReservation, Pool};
 use stria_sse::{CHUNK_BYTES, CorruptChunk, Decryptor, PLAIN_BYTES, TAG_BYTES};
-use stria_store::{ExtentBody, StoreError, share};
+use stria_store::{StoreError, share};
 
 use crate::{context::CoreState, identity::keyring::BodyKeys};
 
@@ -37,13 +36,13 @@ const SEALED_PIECE_BYTES: u64 = READ_CHUNK_BYTES / CHUNK_BYTES as u64 * PLAIN_BY
 /// Maximum wait for a buffer in the middle of a body, in nanoseconds.
 const BUFFER_WAIT_NS_MAX: u64 = 30_000_000_000;
 
-/// The source of the next bytes: memory, or extents of a volume.
+/// The source of the next bytes: memory, or a large body on drives.
 enum Source {
     Bytes(Bytes),
-    Extents(Stored),
+    Stored(Stored),
 }
 
-/// A body stored in extents, with its decryptor if it is encrypted.
+/// A body stored in extents or fragments, with its decryptor if it is encrypted.
 #[derive(Clone)]
 struct Stored {
     body: BodySource<LinuxEnv>,
@@ -51,16 +50,8 @@ struct Stored {
 }
 
 impl Stored {
-    /// `rows` returns the candidate keys of the row that references `body`.
-    fn new(
-        state: &CoreState,
-        pg: PgId,
-        rows: impl FnOnce() -> Vec<Box<[u8]>>,
-        body: &Arc<ExtentBody>,
-        keys: Option<&BodyKeys>,
-    ) -> Self {
-        let opener = keys.map(|keys| keys.opener(body.bytes));
-        Self { body: BodySource::new(&state.router, body.clone(), pg, rows), opener }
+    fn new(body: BodySource<LinuxEnv>, keys: Option<&BodyKeys>) -> Self {
+        Self { opener: keys.map(|keys| keys.opener(body.bytes())), body }
     }
 }
 
@@ -116,8 +107,12 @@ impl ObjectStream {
             FoundBody::Bytes(bytes) => (Source::Bytes(bytes.clone()), found.meta.size),
             FoundBody::Extents(body) => {
                 let rows = || locator.rows(found.meta.version.map(|version| version.id));
-                let stored = Stored::new(state, locator.pg, rows, body, keys.as_ref());
-                (Source::Extents(stored), found.meta.size)
+                let body = BodySource::new(&state.router, body.clone(), locator.pg, rows);
+                (Source::Stored(Stored::new(body, keys.as_ref())), found.meta.size)
+            }
+            FoundBody::Coded(body, set) => {
+                let body = BodySource::coded(&state.router, body.clone(), locator.pg, (**set).clone());
+                (Source::Stored(Stored::new(body, keys.as_ref())), found.meta.size)
             }
         };
         Self {
@@ -171,7 +166,7 @@ impl ObjectStream {
             Source::Bytes(bytes) => {
                 bytes.slice((self.at - self.source_start) as usize..(end - self.source_start) as usize)
             }
-            Source::Extents(stored) => {
+            Source::Stored(stored) => {
                 let stored = stored.clone();
                 match self.ahead.take() {
                     Some(ahead) => {
@@ -197,7 +192,7 @@ impl ObjectStream {
 
     /// Starts reading the next chunk, unless buffers are scarce: the client may never read it.
     fn read_ahead(&mut self, end: u64) {
-        let Source::Extents(stored) = &self.source else { return };
+        let Source::Stored(stored) = &self.source else { return };
         if self.at >= end {
             return;
         }
@@ -250,7 +245,7 @@ impl ObjectStream {
             return Ok(Some(whole));
         }
         // The memory of the body counts as held by this client until the cache takes the body.
-        let take = || self.state.shares.take_spare(&self.client, Pool::Buffers, body.body().bytes);
+        let take = || self.state.shares.take_spare(&self.client, Pool::Buffers, body.bytes());
         let Some(room) = body.is_worth_caching().then(take).flatten() else { return Ok(None) };
         let (whole, is_kept) = body.read_to_cache().await?;
         self.held = Some(room).filter(|_| !is_kept);
@@ -276,8 +271,15 @@ impl ObjectStream {
             }),
             FoundBody::Extents(body) => {
                 let rows = || vec![keys::part(self.locator.bucket, parts.id, part.number)];
-                Source::Extents(Stored::new(&self.state, self.locator.pg, rows, &body, keys.as_ref()))
+                Source::Stored(Stored::new(
+                    BodySource::new(&self.state.router, body, self.locator.pg, rows),
+                    keys.as_ref(),
+                ))
             }
+            FoundBody::Coded(body, set) => Source::Stored(Stored::new(
+                BodySource::coded(&self.state.router, body, self.locator.pg, *set),
+                keys.as_ref(),
+            )),
             FoundBody::None | FoundBody::Parts => return Err(EngineError::UnreadableRow),
         };
         self.source_start = part.start;
@@ -290,7 +292,7 @@ impl ObjectStream {
 /// Returns the buffer size for one chunk. It is at least one checksum block, because a block can
 /// only be verified in full.
 fn buffer_bytes(stored: &Stored) -> u64 {
-    READ_CHUNK_BYTES.max(stored.body.body().block_bytes())
+    READ_CHUNK_BYTES.max(stored.body.block_bytes())
 }
 
 /// Reads `bytes` bytes of a body from offset `from` on. Of a body that is not encrypted it may
@@ -301,16 +303,13 @@ async fn read_piece(state: &CoreState, stored: &Stored, from: u64, bytes: u64) -
     };
     let (first, last) = (from / PLAIN_BYTES as u64, (from + bytes - 1) / PLAIN_BYTES as u64);
     let (start, end) = (first * CHUNK_BYTES as u64, (last + 1) * CHUNK_BYTES as u64);
-    let body = stored.body.body();
-    let sealed = stored.body.read_range(start, end.min(body.bytes)).await?;
+    let sealed = stored.body.read_range(start, end.min(stored.body.bytes())).await?;
     let plain = sealed.chunks(CHUNK_BYTES).map(|chunk| chunk.len().saturating_sub(TAG_BYTES)).sum();
     let mut buf = state.env.buf(plain).ok_or(StoreError::NoBuffer)?;
     buf.set_len(plain);
-    opener.open(first, &sealed, &mut buf).map_err(|CorruptChunk { chunk }| StoreError::Corrupt {
-        id: body.id,
-        block: chunk,
-        volume: body.extents[0].volume,
-    })?;
+    opener
+        .open(first, &sealed, &mut buf)
+        .map_err(|CorruptChunk { chunk }| stored.body.corruption_at(chunk))?;
     let skip = (from - first * PLAIN_BYTES as u64) as usize;
     Ok(share(buf).slice(skip..skip + bytes as usize))
 }

@@ -18,7 +18,7 @@ use stria_base::{CoreId, PgId, VolumeId};
 use stria_http::Head;
 use stria_meta::Snapshot;
 use stria_node::Pass;
-use stria_pg::PgStatus;
+use stria_pg::{ErasureReport, PgStatus};
 use stria_runtime::{Inbox, InboxFull};
 use stria_s3::{ErrorCode, S3Error};
 use stria_store::{BackupHoldError, Corruption, VolumeImage};
@@ -51,6 +51,8 @@ pub enum CoreMessage {
     Corruption(oneshot::Sender<Vec<Corruption>>, QueryPermit),
     /// Requests the status of the local replica of a PG that the core owns.
     PgStatus(PgId, oneshot::Sender<Option<PgStatus>>, QueryPermit),
+    /// Requests the findings of erasure maintenance on all primaries of the cluster.
+    ErasureReport(oneshot::Sender<ErasureReport>, QueryPermit),
     /// Flushes the core's log up to and including this frame, and reports the result.
     FlushThrough(u64, oneshot::Sender<Flushed>, QueryPermit),
     /// Begins, renews or ends the backup hold with this id.
@@ -227,6 +229,15 @@ impl Cores {
         let permit = QueryPermit::acquire(&core.pg_queries, PG_QUERIES_MAX)?;
         core.inbox.try_send(CoreMessage::PgStatus(pg, reply, permit)).ok()?;
         tokio::time::timeout(REPORT_WAIT, response).await.ok()?.ok()?
+    }
+
+    /// Returns the findings of erasure maintenance in the whole cluster, or `None` if the first core
+    /// is busy with such queries or does not respond.
+    pub async fn erasure_report(&self) -> Option<ErasureReport> {
+        let (reply, response) = oneshot::channel();
+        let permit = QueryPermit::acquire(&self.0[0].pg_queries, PG_QUERIES_MAX)?;
+        self.0[0].inbox.try_send(CoreMessage::ErasureReport(reply, permit)).ok()?;
+        tokio::time::timeout(FLUSH_WAIT, response).await.ok()?.ok()
     }
 
     /// Returns the hot spots of each responsive core, and enables tracking for the next few

@@ -18,7 +18,11 @@ use std::{
 use rustls::ServerConfig;
 use stria_base::{CoreId, VolumeId};
 use stria_datadir::volumes::{OpenError, StoreFiles, VolumePath};
-use stria_engine::{Engine, EngineConfig, events::CountingSink};
+use stria_engine::{
+    Engine, EngineConfig,
+    events::CountingSink,
+    keys::{RESERVED_BUCKET, kind},
+};
 use stria_env::{
     Env,
     sync::{Either, Notify, Sender, oneshot, race},
@@ -33,11 +37,11 @@ use stria_md5lanes::Md5Lanes;
 use stria_meta::{Command, Snapshot};
 use stria_node::{ClusterJoin, Maintenance};
 use stria_peer::LocalStats;
-use stria_pg::{ClusterOptions, RouterMessage};
+use stria_pg::{ClusterOptions, ErasureMaintenance, ErasureOptions, RouterMessage};
 use stria_qos::FairShare;
 use stria_runtime::{Backend, Core, CoreConfig, InboxReceiver, MeshPort, SlabConfig, TcpListener, TcpStream};
 use stria_sigv4::KeyCache;
-use stria_store::{FlushMethod, ReplayReport, ScrubConfig, Store};
+use stria_store::{BackupHoldError, FlushMethod, ReplayReport, ScrubConfig, Store};
 
 use crate::{
     config::{Config, IoBackend},
@@ -247,6 +251,7 @@ fn start_background_tasks(state: &Rc<CoreState>, config: Arc<Config>, stats: Opt
         state.env.spawn(publish_stats(state.clone(), stats));
         state.env.spawn(stop_on_fatal_state(state.clone()));
         state.env.spawn(report_to_map(state.clone()));
+        state.env.spawn(maintain_coded_bodies(state.clone()));
     }
     state.maintenance.scheduler().add(lifecycle::LifecycleJob::new(state.clone(), &config));
 }
@@ -437,6 +442,13 @@ async fn handle_messages(state: Rc<CoreState>, inbox: InboxReceiver<CoreMessage>
             CoreMessage::PgStatus(pg, reply, _permit) => {
                 let _ = reply.send(state.router.cluster().and_then(|cluster| cluster.pg_status(pg)));
             }
+            CoreMessage::ErasureReport(reply, permit) => {
+                let Some(cluster) = state.router.cluster().cloned() else { continue };
+                state.env.spawn(async move {
+                    let _ = reply.send(cluster.erasure_report().await);
+                    drop(permit);
+                });
+            }
             CoreMessage::FlushThrough(frame, reply, asked) => {
                 let store = state.router.engine().store().clone();
                 state.env.spawn(async move {
@@ -448,6 +460,11 @@ async fn handle_messages(state: Rc<CoreState>, inbox: InboxReceiver<CoreMessage>
                 let store = state.router.engine().store().clone();
                 state.env.spawn(async move {
                     let _ = reply.send(match step {
+                        BackupHoldStep::Begin
+                            if store.usage_of_prefix(RESERVED_BUCKET.0, kind::LAYOUT).rows > 0 =>
+                        {
+                            Err(BackupHoldError::CodedBodies)
+                        }
                         BackupHoldStep::Begin => store.begin_backup_hold(id).await,
                         BackupHoldStep::Renew => store.renew_backup_hold(id),
                         BackupHoldStep::End => store.end_backup_hold(id),
@@ -501,6 +518,19 @@ async fn report_to_map(state: Rc<CoreState>) {
         let due = cluster.next_reports().await;
         let _ = state.control.send(ControlRequest::Progress(due)).await;
         state.env.sleep(REST_NS).await;
+    }
+}
+
+/// Runs this core's erasure maintenance, and records its progress in the cluster map.
+async fn maintain_coded_bodies(state: Rc<CoreState>) {
+    let Some(maintenance) = ErasureMaintenance::start(&state.router, ErasureOptions::default()) else {
+        return;
+    };
+    loop {
+        for change in maintenance.next_changes().await {
+            // A change that fails is returned again.
+            drop(state.propose(Command::Cluster(change)).await);
+        }
     }
 }
 

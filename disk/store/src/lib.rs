@@ -44,7 +44,8 @@ pub use log::frames::{Commit, CommitInfo, FlushMethod, SyncPolicy, Ticket};
 pub use log::usage::LogSegment;
 pub use maintenance::scrub_space::{ReferencedSpace, SpaceWindow};
 pub use row::{
-    Allocation, BodyRef, Change, Extent, ExtentBody, InlineRef, LogLocation, NewBody, Row, block_log2,
+    Allocation, BodyRef, Change, CodedBody, Extent, ExtentBody, InlineRef, LogLocation, NewBody, Row,
+    block_log2,
 };
 pub use space::backup_hold::{BACKUP_HOLD_TTL_NS, BackupHoldError, VolumeImage};
 pub use space::body::{BodyWriter, read_extents, read_inline, share};
@@ -66,6 +67,7 @@ pub use start::replay::{LogReplay, replay, replay_logs, replay_whole_log, replay
 pub use start::report::{ReplayReport, Replayed, VolumeReplay};
 pub use store::admission::SpaceLevel;
 pub use store::checkpoints::MigrationPhase;
+pub use store::coded::{RETIRED_KEY_PREFIX, local_pg_of, retired_key};
 pub use store::paged::Resolved;
 pub use store::replication::{ReplicatedRecord, Replicator};
 pub use store::scrub_state::{Corruption, CorruptionKind, ScrubConfig, ScrubStats};

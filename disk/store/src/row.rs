@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use stria_base::{
     DataId, Hlc, MIB, VolumeId,
+    checksum::Crc32c,
     limits::{EXTENT_BYTES_MAX, INLINE_BYTES_MAX},
 };
 use stria_wal::{BodyKind, INLINE_HEADER_BYTES, InlineHeader};
@@ -119,6 +120,12 @@ impl ExtentBody {
     /// numbers do not fit together.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
+        let covers_body =
+            |body: &Self| body.extents.iter().map(|e| u64::from(e.bytes)).sum::<u64>() >= body.bytes;
+        Self::decode_description(bytes).filter(covers_body)
+    }
+
+    fn decode_description(bytes: &[u8]) -> Option<Self> {
         let head = bytes.first_chunk::<DESCRIPTION_HEADER_BYTES>()?;
         let u32_at = |at: usize| u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
         let extent_count = u32_at(28) as usize;
@@ -158,7 +165,6 @@ impl ExtentBody {
     fn is_consistent(&self) -> bool {
         let blocks_fit = (12..=26).contains(&self.block_log2)
             && self.bytes.div_ceil(self.block_bytes()) == self.crcs.len() as u64;
-        let room: u64 = self.extents.iter().map(|extent| u64::from(extent.bytes)).sum();
         let aligned = self.extents.iter().all(|e| {
             e.offset.is_multiple_of(4096)
                 && e.bytes.is_multiple_of(4096)
@@ -167,7 +173,44 @@ impl ExtentBody {
         });
         let whole_blocks =
             self.extents.iter().rev().skip(1).all(|e| u64::from(e.bytes).is_multiple_of(self.block_bytes()));
-        blocks_fit && aligned && whole_blocks && room >= self.bytes
+        blocks_fit && aligned && whole_blocks
+    }
+}
+
+/// The length and the checksums of an erasure-coded body. A layout row lists its fragments.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CodedBody {
+    /// The id of the body.
+    pub id: DataId,
+    /// The size of the body, in bytes.
+    pub bytes: u64,
+    /// The base-2 logarithm of the checksum block size.
+    pub block_log2: u8,
+    /// The checksum of each block of the body.
+    pub crcs: Vec<u32>,
+}
+
+impl CodedBody {
+    /// The description of the body as stored in a log record: that of a body without extents.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        let Self { id, bytes, block_log2, crcs } = self.clone();
+        ExtentBody { node: 0, id, bytes, block_log2, extents: Vec::new(), crcs }.encode()
+    }
+
+    /// Decodes the stored description; `None` when it is malformed.
+    #[must_use]
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        let ExtentBody { id, bytes, block_log2, extents, crcs, .. } = ExtentBody::decode_description(bytes)?;
+        (extents.is_empty() && bytes > 0).then_some(Self { id, bytes, block_log2, crcs })
+    }
+
+    /// A checksum of the whole body: the CRC32C of its block checksums.
+    #[must_use]
+    pub fn checksum(&self) -> u32 {
+        let mut checksum = Crc32c::default();
+        self.crcs.iter().for_each(|crc| checksum.update(&crc.to_le_bytes()));
+        checksum.finish()
     }
 }
 
@@ -215,6 +258,22 @@ pub enum NewBody {
     /// The body is already durable in extents. If the replaced row has the same body id, the
     /// extents are kept and only the metadata changes.
     Extents(Box<ExtentBody>),
+    /// The body is already durable in fragments.
+    Coded {
+        /// The length and the checksums of the body.
+        body: Box<CodedBody>,
+        /// Set if no row has referenced the body yet: bit `i` says that fragment `i` is durable.
+        /// The engine records this in the layout row, and the store ignores it.
+        sealed: Option<u32>,
+    },
+}
+
+impl NewBody {
+    /// The extents that the body occupies on this node.
+    #[must_use]
+    pub fn extents(&self) -> &[Extent] {
+        if let Self::Extents(body) = self { &body.extents } else { &[] }
+    }
 }
 
 /// Where an inline body is in the log, and its checksum.
@@ -241,6 +300,8 @@ pub enum BodyRef {
     Inline(InlineRef),
     /// The body is in extents.
     Extents(Arc<ExtentBody>),
+    /// The body is erasure coded. Its fragments are rows of local PGs, mostly on other nodes.
+    Coded(Arc<CodedBody>),
 }
 
 /// A row of the index.
@@ -285,6 +346,7 @@ pub(crate) fn row_of(change: &stria_wal::Change<'_>, location: LogLocation, payl
             })
         }
         BodyKind::Extents => BodyRef::Extents(Arc::new(ExtentBody::decode(change.body)?)),
+        BodyKind::Coded => BodyRef::Coded(Arc::new(CodedBody::decode(change.body)?)),
     };
     Some(Row { seq: change.seq, hlc: change.hlc, meta: change.meta.into(), body, location })
 }

@@ -97,6 +97,8 @@ pub enum BodyKind {
     Inline = 1,
     /// The body is in extents, which the record describes.
     Extents = 2,
+    /// The body is erasure coded. The record has its length and checksums.
+    Coded = 3,
 }
 
 /// The change of one row, decoded from a log record.
@@ -247,6 +249,7 @@ fn decode_change(changes: &[u8], at: usize, changes_at: usize) -> Option<Change<
         0 => BodyKind::None,
         1 => BodyKind::Inline,
         2 => BodyKind::Extents,
+        3 => BodyKind::Coded,
         _ => return None,
     };
     let key_bytes = usize::from(u16::from_le_bytes([head[2], head[3]]));
@@ -358,7 +361,22 @@ impl RecordBuilder {
     /// Adds a row without a body, or with a body in extents, which `described` describes.
     pub fn put(&mut self, key: &[u8], meta: &[u8], described: Option<&[u8]>, seq: u64, hlc: Hlc) {
         let kind = if described.is_some() { BodyKind::Extents } else { BodyKind::None };
-        let body = described.unwrap_or_default();
+        self.put_described(key, meta, (kind, described.unwrap_or_default()), seq, hlc);
+    }
+
+    /// Adds a row with an erasure-coded body, which `described` describes.
+    pub fn put_coded(&mut self, key: &[u8], meta: &[u8], described: &[u8], seq: u64, hlc: Hlc) {
+        self.put_described(key, meta, (BodyKind::Coded, described), seq, hlc);
+    }
+
+    fn put_described(
+        &mut self,
+        key: &[u8],
+        meta: &[u8],
+        (kind, body): (BodyKind, &[u8]),
+        seq: u64,
+        hlc: Hlc,
+    ) {
         self.change(OP_PUT, kind, (key.len(), meta.len(), body.len()), seq, hlc);
         for part in [key, meta, body] {
             self.copy(part);

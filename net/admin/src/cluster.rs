@@ -8,7 +8,10 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use stria_placement::{Location, NodeState};
 
-use crate::operations::{ClusterSettings, FailuresTolerated};
+use crate::{
+    erasure::ErasureStatus,
+    operations::{ClusterSettings, FailuresTolerated},
+};
 
 /// The state of the cluster as one node sees it. Response of `GET /cluster/status`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -51,6 +54,12 @@ pub struct ClusterStatus {
     /// The further failures that the cluster survives now.
     #[serde(default)]
     pub failures_tolerated: Vec<FailuresTolerated>,
+    /// The state of the erasure-coded objects, summed over the reachable nodes.
+    #[serde(default)]
+    pub erasure: ErasureStatus,
+    /// Number of PGs that may still have fragments on nodes that are being removed.
+    #[serde(default)]
+    pub pgs_unevacuated: usize,
 }
 
 impl ClusterStatus {
@@ -118,6 +127,9 @@ pub struct NodeStatus {
     pub used_bytes: Option<u64>,
     /// WAL flush latency of the slowest core, in milliseconds. Also `None` while the node is idle.
     pub flush_ms: Option<f64>,
+    /// The coded objects whose primary is this node, and the fragments that it holds.
+    #[serde(default)]
+    pub erasure: Option<ErasureStatus>,
 }
 
 /// A node's [`NodeState`] under its public name, which is independent of the name stored on disk.
@@ -178,6 +190,9 @@ pub struct ClusterHealth {
     /// The further failures that the cluster survives now.
     #[serde(default)]
     pub failures_tolerated: Vec<FailuresTolerated>,
+    /// The state of the erasure-coded objects.
+    #[serde(default)]
+    pub erasure: ErasureStatus,
 }
 
 impl From<&ClusterStatus> for ClusterHealth {
@@ -191,6 +206,7 @@ impl From<&ClusterStatus> for ClusterHealth {
             pgs_degraded: status.pgs_degraded,
             pgs_unavailable: status.pgs_unavailable,
             failures_tolerated: status.failures_tolerated.clone(),
+            erasure: status.erasure.clone(),
         }
     }
 }

@@ -3,6 +3,7 @@
 pub mod client;
 pub mod cluster;
 pub mod drives;
+pub mod erasure;
 pub mod operations;
 pub mod recovery;
 

@@ -19,7 +19,7 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use stria_placement::{ClusterGeneration, Node, NodeId, RaftPosition, VERSION_MAX};
+use stria_placement::{ClusterGeneration, ErasureStats, Node, NodeId, RaftPosition, VERSION_MAX};
 
 use crate::{MonoTime, StateDigests, clock::ClockOffset};
 
@@ -136,13 +136,18 @@ pub struct NodeStats {
     pub lag_records: u64,
     /// Number of this node's replicas with corruption that scrubbing could not repair.
     pub corrupt_replicas: u64,
+    /// The state of the coded bodies of this node's primaries, and of the fragments that it holds.
+    #[serde(skip_serializing_if = "ErasureStats::is_empty")]
+    pub erasure: ErasureStats,
 }
 
 impl NodeStats {
     /// Combines the statistics of two cores.
     #[must_use]
-    pub fn merge(self, other: Self) -> Self {
+    pub fn merge(mut self, other: Self) -> Self {
+        self.erasure.merge(&other.erasure);
         Self {
+            erasure: self.erasure,
             flush_us: self.flush_us.max(other.flush_us),
             pgs_backfilling: self.pgs_backfilling + other.pgs_backfilling,
             lagging_replicas: self.lagging_replicas + other.lagging_replicas,

@@ -2,11 +2,12 @@
 //!
 //! Both are worst cases over all PGs. *Service* continues while every PG and Raft keep a quorum.
 //! *Data* survives while every PG keeps one replica, although without a quorum the PG stays
-//! unavailable until it is recovered, and may have lost its last writes.
+//! unavailable until it is recovered, and may have lost its last writes. Both also require that
+//! every erasure-coded body keeps enough fragments.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use stria_placement::{ClusterMap, FailureDomains, NodeId, PgMapping, quorum};
+use stria_placement::{ClusterMap, ErasureStats, FailureDomains, NodeId, PgMapping, quorum};
 
 use crate::{NodeStats, redundancy::unavailable_pgs};
 
@@ -15,7 +16,7 @@ use crate::{NodeStats, redundancy::unavailable_pgs};
 pub struct Tolerance {
     /// Failures after which the cluster still serves all requests.
     pub service: usize,
-    /// Failures after which every PG still has a replica.
+    /// Failures after which every PG still has a replica, and every coded body can be decoded.
     pub data: usize,
 }
 
@@ -36,6 +37,9 @@ pub enum StopError {
     /// This many replicas are far behind, and heartbeats do not say which.
     #[error("{0} replicas are still catching up")]
     Lagging(u64),
+    /// Some erasure-coded bodies might have too few fragments left.
+    #[error("some erasure-coded objects might become unreadable")]
+    TooFewFragments,
 }
 
 /// The quorums of a cluster, and the nodes that count towards them now.
@@ -46,6 +50,8 @@ pub struct Quorums<'a> {
     /// replicas those are, so none of such a node's replicas counts.
     usable: BTreeSet<NodeId>,
     lagging_replicas: u64,
+    /// The margins of the coded bodies, or of the next one if there are none yet.
+    erasure: ErasureStats,
 }
 
 impl<'a> Quorums<'a> {
@@ -65,7 +71,9 @@ impl<'a> Quorums<'a> {
         };
         let usable = map.nodes.iter().filter(|(id, node)| node.is_up && is_intact(id)).map(|(id, _)| *id);
         let lagging_replicas = stats.values().map(|stats| stats.lagging_replicas).sum();
-        Self { map, voters, usable: usable.collect(), lagging_replicas }
+        let stored = ErasureStats::sum(stats.values().map(|stats| &stats.erasure));
+        let erasure = if stored.margin().is_some() { stored } else { ErasureStats::of_new_body(map) };
+        Self { map, voters, usable: usable.collect(), lagging_replicas, erasure }
     }
 
     /// Returns how many of `domains` may fail. Both numbers are 0 while a PG is unavailable.
@@ -81,9 +89,11 @@ impl<'a> Quorums<'a> {
         let of_pgs =
             pgs().flat_map(|mapping| pg_quorums(mapping).map(|(nodes, needed)| spare(nodes, needed)));
         let of_raft = spare_domains(domains, self.live_voters(), quorum::write(self.voters.len()));
+        let of_fragments = self.erasure.tolerated_failures(self.map, domains);
+        let of_rows = pgs().map(|mapping| spare(&mapping.last_acting, 1)).min().unwrap_or(0);
         Tolerance {
-            service: of_pgs.fold(of_raft, usize::min),
-            data: pgs().map(|mapping| spare(&mapping.last_acting, 1)).min().unwrap_or(0),
+            service: of_pgs.chain(of_fragments).fold(of_raft, usize::min),
+            data: of_fragments.into_iter().fold(of_rows, usize::min),
         }
     }
 
@@ -105,7 +115,8 @@ impl<'a> Quorums<'a> {
                     || quorums.any(|(nodes, needed)| nodes.iter().filter(remains).count() < needed))
         };
         match (self.map.pgs.iter().filter(|mapping| is_lost(mapping)).count(), self.lagging_replicas) {
-            (0, 0) => Ok(()),
+            (0, 0) if self.erasure.survives_without(self.map, stopped) => Ok(()),
+            (0, 0) => Err(StopError::TooFewFragments),
             (0, lagging) => Err(StopError::Lagging(lagging)),
             (lost, _) => Err(StopError::NoPgQuorum(lost)),
         }
@@ -172,8 +183,8 @@ mod tests {
             ("aaaa", [(1, 2), (0, 0)]),
             ("aaaaaaaaaaaa", [(2, 4), (0, 0)]),
             ("aabb", [(1, 2), (0, 1)]),
-            ("aabbcc", [(2, 4), (1, 2)]),
-            ("aabbccddee", [(2, 4), (2, 4)]),
+            ("aabbcc", [(2, 3), (1, 1)]),
+            ("aabbccddee", [(2, 3), (1, 1)]),
         ] {
             let map = cluster(hosts);
             assert_eq!(tolerated(&map, &healthy(&map)), expected, "{hosts}");
@@ -193,6 +204,18 @@ mod tests {
         }
         map.nodes.get_mut(&NodeId(1)).expect("exists").is_up = false;
         assert_eq!(tolerated(&map, &healthy(&map)), [(0, 0); 2], "its PGs have not failed over");
+    }
+
+    #[test]
+    fn the_least_redundant_coded_body_limits_the_tolerance() {
+        let map = cluster("aaaaaaaaaaaa");
+        let (voters, mut stats) = (settled_voters(&map), healthy(&map));
+        stats.entry(NodeId(5)).or_default().erasure.add_body(1, 100);
+        assert_eq!(tolerated(&map, &stats), [(1, 1), (0, 0)]);
+        let check = |ids: &[u16]| {
+            Quorums::new(&map, &voters, &stats).check_stop(&ids.iter().copied().map(NodeId).collect())
+        };
+        assert_eq!((check(&[1]), check(&[1, 2])), (Ok(()), Err(StopError::TooFewFragments)));
     }
 
     #[test]

@@ -100,10 +100,11 @@ fn may_join(map: &ClusterMap, id: NodeId, peer: &Heartbeat) -> bool {
     !peer.has_cluster || map.nodes.iter().any(is_known_to_peer)
 }
 
-/// Whether the node is leaving and no PG is mapped to it any more.
+/// Whether the node is leaving, and stores neither PGs nor fragments any more.
 fn is_evacuated(map: &ClusterMap, id: NodeId) -> bool {
     map.nodes.get(&id).is_some_and(|node| node.state == NodeState::Leaving)
         && !map.pgs.iter().any(|mapping| mapping.includes(id))
+        && map.unevacuated_pgs() == 0
 }
 
 /// Returns the change that marks an evacuated node as removed. The node must no longer be a voter,

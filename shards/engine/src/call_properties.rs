@@ -1,5 +1,6 @@
 //! Properties of calls and replies that replication needs, without knowing each kind of call.
 
+use stria_base::DataId;
 use stria_store::{ExtentBody, NewBody, SpaceLevel};
 
 use crate::{
@@ -22,11 +23,17 @@ impl Call {
             | Self::ListParts(_)
             | Self::List(_)
             | Self::ListUploads(_)
+            | Self::GetLayout(_)
             | Self::IsEmpty(_) => None,
-            Self::PutObject(_) | Self::PutVersion(_) | Self::PutPart(_) => Some(SpaceLevel::All),
             Self::AwaitReplicas(_) | Self::LookupOnReplica(_) => None,
-            Self::PutObjectEarly(_) => Some(SpaceLevel::All),
-            Self::CreateUpload(_) | Self::UpdateMetadata(_) => Some(SpaceLevel::Rows),
+            Self::PutObject(_)
+            | Self::PutObjectEarly(_)
+            | Self::PutVersion(_)
+            | Self::PutPart(_)
+            | Self::ReplaceBody(_) => Some(SpaceLevel::All),
+            Self::CreateUpload(_) | Self::UpdateMetadata(_) | Self::OpenLayout(_) | Self::CommitLayout(_) => {
+                Some(SpaceLevel::Rows)
+            }
             // These two add a delete marker.
             Self::DeleteVersion(call) if call.version == VersionSelector::Current => Some(SpaceLevel::Rows),
             Self::Expire(call) if call.state == VersionState::Current && call.mode != Versioning::Off => {
@@ -36,6 +43,8 @@ impl Call {
             | Self::DeleteVersion(_)
             | Self::Expire(_)
             | Self::CompleteUpload(_)
+            | Self::CancelLayout(_)
+            | Self::ReapLayouts(_)
             | Self::AbortUpload(_) => Some(SpaceLevel::Deletions),
             // These are never replicated.
             Self::Unpin(_)
@@ -66,16 +75,25 @@ impl Call {
         self.write_class().unwrap_or(SpaceLevel::Deletions)
     }
 
-    /// Returns the large body that the call attaches to a row, if it has one.
+    fn body_mut(&mut self) -> Option<&mut NewBody> {
+        match self {
+            Self::PutObject(call) => Some(&mut call.body),
+            Self::PutObjectEarly(call) => Some(&mut call.put.body),
+            Self::PutVersion(call) => Some(&mut call.body),
+            Self::PutPart(call) => Some(&mut call.body),
+            Self::ReplaceBody(call) => Some(&mut call.body),
+            _ => None,
+        }
+    }
+
+    /// Returns the body in extents that the call attaches to a row, if it has one.
     pub fn extent_body_mut(&mut self) -> Option<&mut ExtentBody> {
-        let body = match self {
-            Self::PutObject(call) => &mut call.body,
-            Self::PutObjectEarly(call) => &mut call.put.body,
-            Self::PutVersion(call) => &mut call.body,
-            Self::PutPart(call) => &mut call.body,
-            _ => return None,
-        };
-        if let NewBody::Extents(body) = body { Some(body) } else { None }
+        if let NewBody::Extents(body) = self.body_mut()? { Some(body) } else { None }
+    }
+
+    /// Returns the id of the erasure-coded body that the call attaches to a row, if it has one.
+    pub fn coded_body_id(&mut self) -> Option<DataId> {
+        if let NewBody::Coded { body, .. } = self.body_mut()? { Some(body.id) } else { None }
     }
 
     /// Removes the call's quota reservation and returns it, if it has one.
@@ -113,6 +131,11 @@ impl Reply {
             | Self::CreateUpload(Ok(_))
             | Self::PutPart(Ok(_))
             | Self::CompleteUpload(Ok(_))
+            | Self::OpenLayout(Ok(()))
+            | Self::CommitLayout(Ok(()))
+            | Self::CancelLayout(Ok(true))
+            | Self::ReapLayouts(Ok(1..))
+            | Self::ReplaceBody(Ok(()))
             | Self::AbortUpload(Ok(())) => true,
             _ => false,
         }

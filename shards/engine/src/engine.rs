@@ -4,7 +4,12 @@
 //! Invariant: there is no await between checking a write and sequencing it, so writes to a key are
 //! ordered as they were checked.
 
-use std::{cell::RefCell, collections::BTreeSet, rc::Rc, sync::Arc};
+use std::{
+    cell::{OnceCell, RefCell},
+    collections::BTreeSet,
+    rc::{Rc, Weak},
+    sync::Arc,
+};
 
 use stria_base::{BucketId, BucketState, BucketStates, DataId, FixedMap, PgId, Versioning};
 use stria_env::{Env, sync::Notify};
@@ -16,6 +21,7 @@ use crate::{
     error::EngineError,
     events::{EventKind, EventSink, StorageEvent},
     keys::{self, UploadId},
+    layouts::LayoutObserver,
     object::PartTable,
     quota_account::QuotaAccount,
     versions::LockedKeys,
@@ -65,6 +71,9 @@ pub(crate) struct Inner<E: Env> {
     pub(crate) key_unlocked: Notify,
     /// This core's share of the quotas.
     pub(crate) quota_account: RefCell<QuotaAccount>,
+    /// Unset on a standalone node, which has no erasure-coded bodies. The reference is weak,
+    /// because the observer owns the engine.
+    pub(crate) layout_observer: OnceCell<Weak<dyn LayoutObserver>>,
     sink: Box<dyn EventSink>,
 }
 
@@ -107,6 +116,7 @@ impl<E: Env> Engine<E> {
             locked_keys: RefCell::default(),
             key_unlocked: Notify::default(),
             quota_account: RefCell::default(),
+            layout_observer: OnceCell::new(),
             sink,
         }))
     }
@@ -141,6 +151,9 @@ impl<E: Env> Engine<E> {
         let mut all: Vec<BucketUsage> = Vec::new();
         for (group, sum) in self.0.store.usage_by_key_prefix() {
             let Some((bucket, kind)) = keys::bucket_and_kind(&group) else { continue };
+            if bucket == keys::RESERVED_BUCKET {
+                break;
+            }
             if all.last().is_none_or(|last| last.bucket != bucket) {
                 all.push(BucketUsage { bucket, objects: 0, body_bytes: 0 });
             }

@@ -79,6 +79,13 @@ pub enum EngineError {
     /// The store refused or failed.
     #[error("{0}")]
     Store(#[from] StoreError),
+    /// A compare-and-swap on the layout or the body of a row has lost, or it names a node that
+    /// accepts no fragments.
+    #[error("the layout of the erasure-coded body has changed")]
+    LayoutChanged,
+    /// Too few fragments of an erasure-coded body could be written or read.
+    #[error("too few fragments of the erasure-coded body are available")]
+    TooFewFragments,
 }
 
 /// The name of a header with a condition. The alias keeps `serde` from borrowing it from a message.
@@ -109,6 +116,8 @@ impl EngineError {
             | Self::ConcurrentUpdate
             | Self::ChangedDuringUpload { .. }
             | Self::BucketBeingDeleted
+            | Self::LayoutChanged
+            | Self::TooFewFragments
             | Self::WrongShard
             | Self::Unreachable => ErrorClass::Retry,
             Self::UnreadableRow => ErrorClass::Corrupt,

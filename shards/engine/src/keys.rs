@@ -6,12 +6,15 @@
 //! version  bucket:8be 02 escaped(key) !id:16be
 //! upload   bucket:8be 03 escaped(key) id:16be
 //! part     bucket:8be 04 id:16be number:2be
+//! layout   ff:8       05 body_id:16be
+//! retired  ff:8       06 body_id:16be
+//! fragment ff:8       07 fragment_id:16be
 //! ```
 //! Versions sort newest first, because their ids are inverted. `escaped` ends a key so that a
 //! longer key sorts after a shorter one whatever follows: `00` becomes `00 ff`, the end is `00 01`.
 
 use serde::{Deserialize, Serialize};
-use stria_base::BucketId;
+use stria_base::{BucketId, DataId};
 
 use crate::object::VersionId;
 
@@ -25,7 +28,16 @@ pub mod kind {
     pub const UPLOAD: u8 = 3;
     /// The row of an uploaded part, of an upload or of a completed object.
     pub const PART: u8 = 4;
+    /// The row that lists the fragments of an erasure-coded body.
+    pub const LAYOUT: u8 = 5;
+    /// The row that marks an erasure-coded body as unreferenced.
+    pub const RETIRED: u8 = stria_store::RETIRED_KEY_PREFIX[8];
+    /// The row of a fragment, in a local PG.
+    pub const FRAGMENT: u8 = 7;
 }
+
+/// The bucket id of rows that belong to no bucket: layout, retired and fragment rows.
+pub const RESERVED_BUCKET: BucketId = BucketId(u64::MAX);
 
 /// Id of a multipart upload: the timestamp of its beginning, then random bits, so that the ids of
 /// one key sort by the time at which the uploads began. Once the upload is completed, its parts
@@ -145,6 +157,27 @@ pub fn part_of(bucket: BucketId, row: &[u8]) -> Option<(UploadId, u16)> {
     let rest = row.strip_prefix(&bucket.0.to_be_bytes())?.strip_prefix(&[kind::PART])?;
     let (id, number) = rest.split_at_checked(16)?;
     Some((UploadId(u128::from_be_bytes(id.try_into().ok()?)), u16::from_be_bytes(number.try_into().ok()?)))
+}
+
+/// Row key of the layout, retired or fragment row with this id.
+#[must_use]
+pub fn reserved(kind: u8, id: DataId) -> Box<[u8]> {
+    let mut row = start(RESERVED_BUCKET, kind, 16);
+    row.extend_from_slice(&id.0.to_be_bytes());
+    row.into_boxed_slice()
+}
+
+/// The id inside a key that [`reserved`] made; `None` when `row` is of another kind.
+#[must_use]
+pub fn reserved_id(kind: u8, row: &[u8]) -> Option<DataId> {
+    let id = row.strip_prefix(&RESERVED_BUCKET.0.to_be_bytes())?.strip_prefix(&[kind])?;
+    Some(DataId(u128::from_be_bytes(id.try_into().ok()?)))
+}
+
+/// Row key of the layout of the erasure-coded body `id`.
+#[must_use]
+pub fn layout(id: DataId) -> Box<[u8]> {
+    reserved(kind::LAYOUT, id)
 }
 
 /// Bucket and kind of row inside any row key; `None` when `row` is too short.

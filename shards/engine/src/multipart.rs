@@ -60,10 +60,7 @@ impl<E: Env> Engine<E> {
     }
 
     pub(crate) async fn put_part(&self, call: PutPart) -> Result<Written, EngineError> {
-        let unused = match &call.body {
-            NewBody::Extents(extents) => extents.extents.clone(),
-            _ => Vec::new(),
-        };
+        let unused = call.body.extents().to_vec();
         let written = self.put_part_reserved(call).await;
         if written.is_err() && !self.0.store.is_failed() {
             self.0.store.release(unused);
@@ -81,6 +78,7 @@ impl<E: Env> Engine<E> {
         self.unlocked(&upload_key).await;
         let _in_flight = self.begin_part_write(upload.locator.bucket, upload.id)?;
         self.admit_row()?;
+        let _layout_held = self.hold_layout_of(upload.locator.pg, &body).await?;
         let _held = self.0.store.resolve(upload.locator.pg, &[&upload_key, &key]).await?;
         if self.newest(upload.locator.pg, &upload_key)?.meta.is_none() {
             return Err(EngineError::NoSuchUpload);
@@ -88,7 +86,7 @@ impl<E: Env> Engine<E> {
         let hlc = self.0.store.next_hlc();
         meta.modified_ms = self.modified_ms(hlc);
         let put = Change::Put { key, meta: codec::encode(&meta), body };
-        self.0.store.commit(upload.locator.pg, vec![put])?.wait().await?;
+        self.commit_with_layout(upload.locator.pg, vec![put])?.wait().await?;
         Ok(Written { hlc, modified_ms: meta.modified_ms, version: None })
     }
 

@@ -8,12 +8,12 @@ use std::{
 use bytes::Bytes;
 use stria_base::PgId;
 use stria_env::Env;
-use stria_store::{BodyRef, ExtentBody, InlineRef, RowView, Store};
+use stria_store::{BodyRef, CodedBody, ExtentBody, InlineRef, RowView, Store};
 
 use crate::{
     calls::{
-        FindCopy, FindPart, Found, FoundBody, FoundPart, List, Lookup, ObjectLocator, Pin, RequestBodyCheck,
-        Unpin,
+        FindCopy, FindPart, Found, FoundBody, FoundPart, GetLayout, LayoutLocator, List, Lookup,
+        ObjectLocator, Pin, RequestBodyCheck, Unpin,
     },
     codec,
     engine::Engine,
@@ -35,6 +35,7 @@ enum RowBody {
     None,
     Inline(InlineRef),
     Extents(Arc<ExtentBody>),
+    Coded(Arc<CodedBody>),
 }
 
 pub(crate) fn decode_row(row: RowView<'_>) -> Result<ObjectMeta, EngineError> {
@@ -51,6 +52,7 @@ fn snapshot_row(row: Option<RowView<'_>>) -> Option<Result<RowSnapshot, EngineEr
             BodyRef::None => RowBody::None,
             BodyRef::Inline(inline) => RowBody::Inline(inline),
             BodyRef::Extents(extents) => RowBody::Extents(extents),
+            BodyRef::Coded(body) => RowBody::Coded(body),
         },
     }))
 }
@@ -74,8 +76,27 @@ impl<E: Env> Engine<E> {
                 let pin = Pin::Data(extents.id);
                 (FoundBody::Extents(extents), Some(pin))
             }
+            RowBody::Coded(body) => {
+                let id = body.id;
+                let found = Box::pin(self.with_fragments(call.locator.pg, body)).await?;
+                self.0.store.pin(id);
+                (found, Some(Pin::Data(id)))
+            }
         };
         Ok(Found { meta, hlc, body, pin, pin_node: 0 })
+    }
+
+    /// Adds the current fragments to a coded body. They stay if the caller pins the body at once.
+    ///
+    /// The layout is missing if the object was deleted while a paged layout row was being read, or
+    /// if it was lost in a disaster. The client is told to retry in both cases.
+    async fn with_fragments(&self, pg: PgId, body: Arc<CodedBody>) -> Result<FoundBody, EngineError> {
+        if self.0.layout_observer.get().is_none() {
+            // The fragments are on the other nodes of a cluster that this node has not joined.
+            return Err(EngineError::TooFewFragments);
+        }
+        let set = self.get_layout(GetLayout(LayoutLocator { pg, body: body.id })).await?;
+        Ok(FoundBody::Coded(body, Box::new(set.ok_or(EngineError::TooFewFragments)?)))
     }
 
     /// Copies a row; if its PG is paged, the row is first read into memory.
@@ -189,6 +210,10 @@ impl<E: Env> Engine<E> {
             RowBody::Extents(extents) => {
                 self.pin_part_body(call.id, extents.id);
                 FoundBody::Extents(extents)
+            }
+            RowBody::Coded(body) => {
+                self.pin_part_body(call.id, body.id);
+                Box::pin(self.with_fragments(call.locator.pg, body)).await?
             }
         };
         Ok(FoundPart { meta: seen.meta, body })

@@ -152,6 +152,7 @@ impl<E: Env> Engine<E> {
         Ok(match body {
             BodyRef::None => NewBody::None,
             BodyRef::Extents(extents) => NewBody::Extents(Box::new((**extents).clone())),
+            BodyRef::Coded(body) => NewBody::Coded { body: Box::new((**body).clone()), sealed: None },
             BodyRef::Inline(inline) => {
                 NewBody::Inline { id: inline.id, bytes: self.inline_body(inline).await? }
             }
@@ -317,10 +318,7 @@ impl<E: Env> Engine<E> {
         let PutVersion { locator, meta, body, condition, mode, reservation } = call;
         let mode = self.versioning(locator.bucket, mode);
         let reservation = self.begin_reserved_write(reservation);
-        let unused = match &body {
-            NewBody::Extents(extents) => extents.extents.clone(),
-            _ => Vec::new(),
-        };
+        let unused = body.extents().to_vec();
         let written = self.put_version_reserved(&locator, meta, body, (condition, mode), &reservation).await;
         if written.is_err() && !self.0.store.is_failed() {
             self.0.store.release(unused);
@@ -340,6 +338,7 @@ impl<E: Env> Engine<E> {
         self.admit_row()?;
         let row_key = keys::object(locator.bucket, &locator.key);
         let _lock = self.lock_key(&row_key).await;
+        let _layout_held = self.hold_layout_of(locator.pg, &body).await?;
         let cached = match &body {
             NewBody::Inline { id, bytes } => Some((*id, bytes.clone())),
             _ => None,
@@ -407,7 +406,7 @@ impl<E: Env> Engine<E> {
         if !self.0.store.newest(locator.pg, &row_key, |row, pending| is_newest(row, pending.is_some())) {
             return Ok(None);
         }
-        Ok(Some(self.0.store.commit(locator.pg, changes)?))
+        Ok(Some(self.commit_with_layout(locator.pg, changes)?))
     }
 
     /// Covers the key with a delete marker that belongs to `owner`; `None` when a write intervened.

@@ -90,10 +90,7 @@ impl<E: Env> Engine<E> {
             .await;
         }
         let reservation = self.begin_reserved_write(reservation);
-        let unused = match &body {
-            NewBody::Extents(extents) => extents.extents.clone(),
-            _ => Vec::new(),
-        };
+        let unused = body.extents().to_vec();
         let written = self.put_reserved(&locator, meta, body, condition, &reservation, on_durable).await;
         if written.is_err() && !self.0.store.is_failed() {
             self.0.store.release(unused);
@@ -113,6 +110,7 @@ impl<E: Env> Engine<E> {
         let _in_flight = self.begin_write(locator.bucket)?;
         self.admit_row()?;
         let row_key = keys::object(locator.bucket, &locator.key);
+        let _layout_held = self.hold_layout_of(locator.pg, &body).await?;
         let _held = self.0.store.resolve(locator.pg, &[&row_key]).await?;
         let mut newest = self.newest(locator.pg, &row_key)?;
         Self::evaluate(&mut newest, condition).await?;
@@ -125,7 +123,7 @@ impl<E: Env> Engine<E> {
             _ => None,
         };
         let put = Change::Put { key: row_key, meta: codec::encode(&meta), body };
-        let commit = self.0.store.commit(locator.pg, vec![put])?;
+        let commit = self.commit_with_layout(locator.pg, vec![put])?;
         if let Some(on_durable) = on_durable {
             commit.wait_until_written().await?;
             let written = Written { hlc, modified_ms: meta.modified_ms, version: None };
@@ -335,6 +333,9 @@ impl<E: Env> Engine<E> {
         while let Some(first) = from {
             let row = self.row_from(pg, &first.to_be_bytes()).await?;
             let Some((bucket, _)) = row.and_then(|row| keys::bucket_and_kind(&row)) else { break };
+            if bucket == keys::RESERVED_BUCKET {
+                break;
+            }
             let part = self.row_from(pg, &keys::part(bucket, keys::UploadId(0), 0)).await?;
             if !exists(bucket) || part.is_some_and(|row| keys::part_of(bucket, &row).is_some()) {
                 self.garbage_of(pg, bucket, exists(bucket), &mut dead).await?;

@@ -5,7 +5,7 @@
 //! buckets    NAME
 //! accounts   ACCOUNT, ACCOUNT/KIND/NAME
 //! cluster    node/ID, pg/NUMBER, lock/NAME, rest/0, orders/0, version/0, policy/0, topology/0,
-//!            recovered/0, generation/0
+//!            recovered/0, generation/0, erasure/0
 //! ```
 //!
 //! A command writes only the records that it changed. Nodes compare a digest of these records, so
@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use stria_accounts::{Accounts, SecretDecryptor};
 use stria_base::BucketStates;
 use stria_locks::Locks;
-use stria_placement::{ClusterMap, NodeId, StoragePolicy};
+use stria_placement::{ClusterMap, ErasureState, NodeId, StoragePolicy};
 
 use crate::{
     MetaStoreError,
@@ -123,7 +123,7 @@ fn cluster_map(before: &ClusterMap, next: &ClusterMap) -> Vec<TableWrite> {
     if before.admin_signatures != next.admin_signatures {
         writes.push(json(Table::Cluster, "orders/0", Some(&next.admin_signatures)));
     }
-    // These three keep their defaults in version 10, whose binaries reject the records.
+    // These keep their defaults in version 10, whose binaries reject the records.
     if before.version != next.version {
         writes.push(json(Table::Cluster, "version/0", Some(&next.version)));
     }
@@ -139,6 +139,10 @@ fn cluster_map(before: &ClusterMap, next: &ClusterMap) -> Vec<TableWrite> {
     }
     if before.generation != next.generation {
         writes.push(json(Table::Cluster, "generation/0", Some(&next.generation)));
+    }
+    if before.erasure != next.erasure {
+        let erasure = Some(&next.erasure).filter(|erasure| **erasure != ErasureState::default());
+        writes.push(json(Table::Cluster, "erasure/0", erasure));
     }
     writes
 }
@@ -207,6 +211,7 @@ fn load_cluster(records: &[(&str, &[u8])]) -> Result<(ClusterMap, Locks), MetaSt
             Some(("orders", _)) => map.admin_signatures = serde_json::from_slice(value)?,
             Some(("version", _)) => map.version = serde_json::from_slice(value)?,
             Some(("policy", _)) => map.policy = serde_json::from_slice(value)?,
+            Some(("erasure", _)) => map.erasure = serde_json::from_slice(value)?,
             Some(("topology", _)) => map.topology = serde_json::from_slice(value)?,
             Some(("recovered", _)) => map.recovered = serde_json::from_slice(value)?,
             Some(("generation", _)) => map.generation = serde_json::from_slice(value)?,

@@ -15,7 +15,7 @@ use stria_engine::{
 };
 use stria_env::Env;
 use stria_jobs::{Job, JobError, Priority, Schedule, Scheduler};
-use stria_pg::{Cluster, Router};
+use stria_pg::Router;
 use stria_store::{LogSegment, ScrubConfig, Store, StoreError};
 
 use crate::{
@@ -67,14 +67,17 @@ impl<E: Env> Maintenance<E> {
 
     /// Requests an immediate scrub pass. A requested deep pass runs as fast as its share of the
     /// drive allows. If one is already running, it is sped up instead of restarted. In a cluster,
-    /// the replicas of this core's PGs are also compared.
+    /// either pass also compares the replicas of this core's PGs, and their layouts and fragments.
     pub fn request_scrub(&self, pass: Pass) {
         match pass {
             Pass::Shallow => self.is_shallow_scrub_requested.set(true),
             Pass::Deep => self.store().expedite_scrub(true),
         }
         self.scheduler.wake(pass.job_name());
-        self.router.cluster().into_iter().for_each(Cluster::compare_replicas);
+        if let Some(cluster) = self.router.cluster() {
+            cluster.compare_replicas();
+            cluster.request_erasure_audit();
+        }
     }
 
     pub(crate) fn store(&self) -> &Store<E> {

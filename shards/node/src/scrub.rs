@@ -48,7 +48,9 @@ pub(crate) fn start<E: Env>(maintenance: &Rc<Maintenance<E>>, config: ScrubConfi
     let cluster = maintenance.router.cluster();
     let is_recovering =
         |pg| cluster.and_then(|cluster| cluster.pg_status(pg)).is_some_and(|pg| !pg.is_complete);
-    for pg in store.pgs().filter(|pg| store.pg_state(*pg) == PgState::NeedsRepair && !is_recovering(*pg)) {
+    for pg in
+        store.object_pgs().filter(|pg| store.pg_state(*pg) == PgState::NeedsRepair && !is_recovering(*pg))
+    {
         tracing::error!(
             "placement group {} needs repair and is read-only: an acknowledged write may be lost. Stop the server, run `stria fsck`, then `stria fsck --repair`; docs/how-to/recover-from-failures.md explains the consequences of each remedy",
             pg.0

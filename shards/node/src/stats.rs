@@ -17,5 +17,6 @@ pub fn core_stats<E: Env>(store: &Store<E>, cluster: &Cluster<E>) -> NodeStats {
         used_bytes: store.bytes_in_use(),
         lag_records: lag.records,
         corrupt_replicas: store.corrupt_pg_count(),
+        erasure: cluster.erasure_stats(),
     }
 }

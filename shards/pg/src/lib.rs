@@ -17,14 +17,18 @@
 //! | `replication` | Sending and applying records, leases, executing calls as primary |
 //! | `recovery` | Log recovery, backfill and removal of stray replicas |
 //! | `repair` | Repair of corrupt bodies and damaged replicas, and anti-entropy |
+//! | `fragments` | Storing, reading and deleting the fragments of erasure-coded bodies |
 //! | `cluster` | [`Cluster`], which connects the components and dispatches requests |
 //! | `router` | [`Router`], which delivers calls to the owning core or node |
 //! | `body` | [`BodySink`] and [`BodySource`], for the core that serves the client |
+//! | `erasure` | [`ErasureMaintenance`], which repairs, moves and converts coded bodies |
 
 mod backend;
 mod body;
 mod cluster;
+mod erasure;
 mod error;
+mod fragments;
 pub mod peering;
 mod recovery;
 mod repair;
@@ -35,10 +39,13 @@ mod rpc;
 mod shard;
 mod timeouts;
 
-pub use body::{BodySink, BodySource, READ_CHUNK_BYTES, new_data_id};
+pub use body::{BodySink, BodySource, FragmentsRequired, READ_CHUNK_BYTES};
 pub use cluster::{Cluster, ReplicationLag};
+pub use erasure::ErasureMaintenance;
 pub use error::DeliveryFailure;
+pub use fragments::{ErasureOptions, new_data_id};
 pub use replica::{PgBlocker, PgState, PgStatus, ReplicaStatus};
 pub use router::{Levels, PinGuard, RingStats, Router, RouterMessage, limits};
 pub use rpc::PROTOCOL_VERSION;
+pub use rpc::{ErasureReport, UnreadableObject};
 pub use shard::{ClusterOptions, RepairStats};

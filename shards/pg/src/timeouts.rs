@@ -129,6 +129,41 @@ pub(crate) const SHUTDOWN_READ_GRACE: Duration = secs(1);
 /// A graceful shutdown does not wait for a forwarded upload that has been idle for this long.
 pub(crate) const SHUTDOWN_UPLOAD_IDLE: Duration = secs(30);
 
+// Erasure coding.
+
+/// How long a write waits for the memory of a coded write, before it replicates the body instead.
+pub(crate) const CODED_WRITE_MEMORY: Duration = secs(1);
+/// A coded write that has made no progress for this long drops its slowest holder, if it can.
+pub(crate) const FRAGMENT_STALL: Duration = secs(2);
+/// Shortest wait for the remaining fragments once a write quorum of them is sealed.
+pub(crate) const SEAL_STRAGGLERS: Duration = ms(250);
+/// A holder discards an unsealed fragment after this long without a piece. It is long, because a
+/// slow client feeds each fragment only once per stripe.
+pub(crate) const FRAGMENT_IDLE: Duration = secs(1_200);
+/// How long a holder that was full gets no new fragments.
+pub(crate) const FULL_HOLDER: Duration = secs(30);
+/// Period at which erasure maintenance looks for work.
+pub(crate) const ERASURE_TICK: Duration = ms(500);
+/// Period at which all layouts and fragments are compared.
+pub(crate) const ERASURE_AUDIT: Duration = secs(86_400);
+/// Delay before a holder asks again about a fragment that it may not delete yet.
+pub(crate) const FRAGMENT_CHECK_RETRY: Duration = secs(3);
+/// Delay before a failed repair, conversion or cancellation is retried.
+pub(crate) const REPAIR_RETRY: Duration = secs(5);
+/// The time over which the rate of repairs is averaged.
+pub(crate) const REPAIR_RATE_WINDOW: Duration = secs(30);
+/// Age at which the primary cancels an unfinished write: in general, and if it keeps a node from
+/// being removed.
+pub(crate) const PENDING_MAX: Duration = secs(86_400);
+pub(crate) const PENDING_ON_LEAVING_NODE: Duration = secs(600);
+/// Pause between two pages of a background scan, in which the core serves clients.
+pub(crate) const SCAN_YIELD: Duration = ms(1);
+
+/// Returns the shortest pause before a background scan that took `duration` is repeated.
+pub(crate) fn scan_pause(duration: Duration) -> Duration {
+    (20 * duration).clamp(secs(2), secs(300))
+}
+
 /// The monotonic clock of an [`Env`], in `Duration`s.
 pub(crate) trait Clock: Env {
     fn now(&self) -> Duration {

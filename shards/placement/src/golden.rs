@@ -5,7 +5,7 @@
 
 use serde::{Serialize, de::DeserializeOwned};
 
-use crate::{ClusterVersion, MapChange, Node, NodeState, StoragePolicy};
+use crate::{ClusterVersion, ErasureState, MapChange, Node, NodeState, StoragePolicy};
 
 const NODE: &str = r#"{"address":"h:1","cores":2,"store":"a","incarnation":5,"is_up":true,"is_slow":true,"has_wrong_clock":true,"ends":true,"duty":"removed","zone":"z","weight":7,"lives":[8,9]}"#;
 const MAPPING: &str = r#"{"epoch":3,"primary":1,"incarnation":5,"members":[1,2],"served":[2,3],"learners":[4],"heir":2,"is_blocked":true}"#;
@@ -47,11 +47,17 @@ fn version_11_keeps_its_stored_names() {
         r#"{"SetPolicy":{"RebalanceRate":7}}"#,
         r#"{"SetPolicy":{"Placement":"straw2"}}"#,
         r#"{"SetPolicy":{"Placement":"modulo"}}"#,
+        r#"{"Erasure":{"SetBucket":{"bucket":1,"erasure":"off","threshold":2,"reencode":true,"deleted":[3]}}}"#,
+        r#"{"Erasure":{"Evacuated":{"topology":1,"pgs":[2]}}}"#,
     ] {
         round_trip::<MapChange>(json);
     }
     round_trip::<Node>(&NODE.replace('}', r#","location":{"region":"e","rack":"r","host":"h"}}"#));
     round_trip::<ClusterVersion>(r#"{"active":10,"required":11,"prepared":[2]}"#);
+    round_trip::<ErasureState>(concat!(
+        r#"{"buckets":{"1":{"erasure":"auto","threshold":2,"reencode":{"profile":{"data":4,"parity":2},"#,
+        r#""threshold":3}}},"evacuation":{"topology":4,"pgs":[5]}}"#,
+    ));
     round_trip::<StoragePolicy>(concat!(
         r#"{"replicas":5,"are_replicas_fixed":true,"erasure":{"fixed":{"data":4,"parity":2}},"#,
         r#""auto_profile":{"data":8,"parity":4},"erasure_threshold":7,"rebalance_bytes_per_s":9,"#,

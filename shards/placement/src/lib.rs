@@ -7,6 +7,7 @@
 //!
 //! Everything here is a value or a pure function: there is no I/O and no clock.
 
+mod erasure;
 mod forecast;
 #[cfg(test)]
 mod golden;
@@ -18,6 +19,9 @@ mod recovery;
 mod topology;
 mod version;
 
+pub use erasure::{
+    BodyForm, BucketErasure, ErasureChange, ErasureCounters, ErasureState, ErasureStats, Evacuation, MARGINS,
+};
 pub use forecast::Forecast;
 pub use map::{ClusterMap, DEFAULT_WEIGHT, MapChange, MapError, Node, NodeId, NodeState, PgMapping};
 pub use plan::{

@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use stria_base::PgId;
 
 use crate::{
-    ClusterGeneration, ClusterVersion, Feature, Location, PolicyChange, PolicyError, Recovery, RecoveryPhase,
-    StoragePolicy, VersionChange, quorum,
+    ClusterGeneration, ClusterVersion, ErasureChange, ErasureState, Feature, Location, PolicyChange,
+    PolicyError, Recovery, RecoveryPhase, StoragePolicy, VersionChange, quorum,
 };
 
 /// Placement weight of a node that has no `--weight`.
@@ -190,6 +190,8 @@ pub struct ClusterMap {
     pub recovered: BTreeMap<u16, RecoveryPhase>,
     /// The generation, which changes when the Raft voters are reset.
     pub generation: ClusterGeneration,
+    /// The erasure settings of buckets, and the evacuation of fragments.
+    pub erasure: ErasureState,
 }
 
 /// Number of admin request signatures that the map keeps for replay protection. It exceeds the
@@ -269,6 +271,8 @@ pub enum MapChange {
     FinishRecovery(Vec<u16>),
     /// Sets the location of a node that registered before the map could record it.
     SetLocation(NodeId, Location),
+    /// Changes the erasure state. It may be proposed only with [`Feature::ErasureCoding`].
+    Erasure(ErasureChange),
 }
 
 /// The reason why a [`MapChange`] was rejected. The map is unchanged.
@@ -302,6 +306,9 @@ pub enum MapError {
     /// The node still stores PGs.
     #[error("this node still stores placement groups")]
     HasPgs,
+    /// Some PG has not reported that it has no fragments on the node.
+    #[error("this node may still store fragments of erasure-coded objects")]
+    HasFragments,
     /// The change does not apply to a witness.
     #[error("this node is a witness and stores no data; it can be stopped at any time")]
     Witness,
@@ -391,6 +398,7 @@ impl ClusterMap {
         if next.supports(Feature::Locations) && !is_same {
             next.topology += 1;
             next.update_automatic_settings();
+            next.update_evacuation(self);
         }
         Ok(next)
     }
@@ -458,6 +466,7 @@ impl ClusterMap {
             }
             MapChange::ResumeRecovery => next.resume_recovered_pgs(),
             MapChange::FinishRecovery(pgs) => next.finish_recovery(pgs),
+            MapChange::Erasure(change) => next.change_erasure(change)?,
             MapChange::SetMappings(mappings) => {
                 for (pg, mapping) in mappings {
                     next.set_mapping(usize::from(*pg), mapping);
@@ -483,6 +492,9 @@ impl ClusterMap {
         }
         if state == NodeState::Removed && self.pgs.iter().any(|mapping| mapping.includes(id)) {
             return Err(MapError::HasPgs);
+        }
+        if state == NodeState::Removed && node.state == NodeState::Leaving && self.unevacuated_pgs() > 0 {
+            return Err(MapError::HasFragments);
         }
         // A previous leader may have decided this from an older map.
         let is_outdated = match state {

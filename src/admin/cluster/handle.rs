@@ -163,6 +163,7 @@ impl ClusterHandle {
                 "removing node {node} once its PGs have been moved; follow the progress with `stria cluster status`. Its machine still has the cluster secret: to lock it out, change the secret (docs/how-to/manage-nodes.md)"
             ),
             MapChange::SetPolicy(_) => super::settings::describe(&self.state().cluster, change),
+            MapChange::Erasure(_) => "the bucket's erasure setting is saved".to_owned(),
             MapChange::Version(_) => "finalizing the upgrade; nodes can no longer be rolled back".to_owned(),
             _ => "rebalancing is resumed".to_owned(),
         }

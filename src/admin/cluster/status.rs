@@ -18,8 +18,8 @@ use stria_control::{
 use stria_meta::Snapshot;
 use stria_peer::clock;
 use stria_placement::{
-    ClusterMap, DEFAULT_WEIGHT, DomainLevel, FailureDomains, Node, NodeId, NodeState, PgMapping,
-    min_replicas, misplaced_pgs,
+    ClusterMap, DEFAULT_WEIGHT, DomainLevel, ErasureStats, FailureDomains, Node, NodeId, NodeState,
+    PgMapping, min_replicas, misplaced_pgs,
 };
 
 use super::ClusterHandle;
@@ -131,6 +131,8 @@ pub(crate) fn summarize(
         unavailable_pgs,
         nodes: nodes.collect(),
         settings: Some(map.into()),
+        erasure: (&ErasureStats::sum(stats.values().map(|stats| &stats.erasure))).into(),
+        pgs_unevacuated: map.unevacuated_pgs(),
         ..ClusterStatus::default()
     }
 }
@@ -157,6 +159,7 @@ fn node_status(map: &ClusterMap, id: NodeId, node: &Node, stats: Option<&NodeSta
         lag_records: stats.map(|stats| stats.lag_records),
         used_bytes: stats.map(|stats| stats.used_bytes),
         flush_ms: stats.and_then(|stats| stats.flush_us).map(|micros| (micros as f64 / 100.0).round() / 10.0),
+        erasure: stats.map(|stats| (&stats.erasure).into()),
         ..NodeStatus::default()
     }
 }

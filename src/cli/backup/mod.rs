@@ -19,11 +19,15 @@ use stria_base::units::print_size;
 use stria_datadir::{
     DataDir, DataDirError, INCOMPLETE, SECRET_FILE, StoreRecord, VolumeRecord, open_meta, volumes::VolumePath,
 };
-use stria_store::VolumeImage;
+use stria_engine::keys;
+use stria_store::{BackupHoldError, VolumeImage, replay};
 
 use self::{copier::Copier, lease::Lease};
 use crate::{
-    cli::info,
+    cli::{
+        info,
+        offline::{on_core, open_disks},
+    },
     config::Config,
     server::{self, ServeError, cluster, wait_for_last_writes},
 };
@@ -163,8 +167,11 @@ pub fn backup(config: &Config, target: &Path, rate: Option<u64>) -> Result<Backu
     let mut copier = Copier::new(rate);
     let part = match DataDir::hold(data) {
         Ok(directory) => {
-            let (_, paths) = server::load_store(&directory)?;
+            let (record, paths) = server::load_store(&directory)?;
             wait_for_last_writes(&paths)?;
+            if data.join(cluster::node_record::NODE_FILE).exists() && has_coded_bodies(&record, &paths)? {
+                return Err(BackupError::Refused(BackupHoldError::CodedBodies.to_string()));
+            }
             crate::cli::offline::verified_buckets(data)?;
             let part = copy_meta(&directory.meta_path()?, &target)?;
             let images = images(&paths)?;
@@ -226,6 +233,18 @@ fn begin(target: &Path) -> Result<PathBuf, BackupError> {
     }
     fs::write(target.join(INCOMPLETE), "").map_err(of(&target))?;
     Ok(target)
+}
+
+/// Whether the stopped store has the layout of an erasure-coded body.
+fn has_coded_bodies(record: &StoreRecord, paths: &[VolumePath]) -> Result<bool, BackupError> {
+    let (uuid, paths) = (u128::from_str_radix(&record.uuid, 16).unwrap_or_default(), paths.to_vec());
+    Ok(on_core(async move |env| {
+        let mut is_found = false;
+        for pg in replay(&env, uuid, open_disks(&env, &paths).await?).await?.into_recovered_pgs() {
+            pg.each(|key, _| is_found |= keys::reserved_id(keys::kind::LAYOUT, key).is_some());
+        }
+        Ok(is_found)
+    })?)
 }
 
 /// Finds out what has to be copied of each volume of a stopped server: the volume's image.

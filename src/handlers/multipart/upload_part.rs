@@ -47,8 +47,7 @@ pub async fn upload_part(request: &Request<'_>, body: &mut Body<'_>) -> Result<R
         // parts.
         hasher = hasher.with_crc64nvme();
     }
-    let destination =
-        Destination { locator: &upload.locator, encryption_key: encryption_key.as_ref(), is_part: true };
+    let destination = Destination::new(request, &upload.locator, encryption_key.as_ref());
     let stored = from_request(state, &destination, body, hasher, length).await?;
     let mut meta = ObjectMeta::new(length, stored.digests.md5);
     meta.seal = encryption::stored(encryption_key.as_ref());

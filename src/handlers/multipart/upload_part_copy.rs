@@ -52,8 +52,7 @@ pub async fn upload_part_copy(request: &Request<'_>) -> Result<Reply, Failure> {
     let algorithm = asked_algorithm(&started).unwrap_or(Algorithm::Crc64Nvme);
     let mut source = ObjectStream::new(state, to.holder, &source_place, &found, start..end, pin, keys);
     let (hasher, bytes) = (plain_hasher(algorithm), end - start);
-    let destination =
-        Destination { locator: &upload.locator, encryption_key: encryption_key.as_ref(), is_part: true };
+    let destination = Destination::new(request, &upload.locator, encryption_key.as_ref());
     let stored = from_object(state, &destination, &mut source, hasher, bytes).await?;
     let mut meta = ObjectMeta::new(end - start, stored.digests.md5);
     meta.seal = encryption::stored(encryption_key.as_ref());

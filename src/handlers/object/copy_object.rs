@@ -71,8 +71,7 @@ pub async fn copy_object(request: &Request<'_>) -> Result<Reply, Failure> {
     let algorithm = wanted.checksum_algorithm.unwrap_or_else(|| source_algorithm(&found.meta));
     let mut source = ObjectStream::new(state, to.holder, &source_place, &found, 0..size, pin, keys);
     let hasher = plain_hasher(algorithm);
-    let destination =
-        Destination { locator: &locator, encryption_key: object.encryption_key.as_ref(), is_part: false };
+    let destination = Destination::new(request, &locator, object.encryption_key.as_ref());
     let stored = from_object(state, &destination, &mut source, hasher, size).await?;
     let made = object.put(locator, stored, size, write_condition(&wanted.conditions)).await?;
     let checksum = made.meta.checksum.as_ref().and_then(wire_checksum);

@@ -129,8 +129,7 @@ pub async fn post_object(request: &Request<'_>, body: &mut Body<'_>) -> Result<R
     let hasher = BodyHasher::new(RequestChecksums::parse(&head, false)?, None, Algorithm::Crc64Nvme);
     let bounds = bounds.map_or((0, PUT_BYTES_MAX), |(min, max)| (min, max.min(PUT_BYTES_MAX)));
     let pieces = FilePieces { body, file, first: Some(first) };
-    let to =
-        Destination { locator: &locator, encryption_key: object.encryption_key.as_ref(), is_part: false };
+    let to = Destination::new(request, &locator, object.encryption_key.as_ref());
     let (stored, bytes) = from_pieces(request.state, &to, pieces, hasher, bounds).await?;
     let made = object.put(locator, stored, bytes, WriteCondition::Always).await?;
     Ok(answer(request, &form, &key, made.etag().text(), |out| made.write(out)))

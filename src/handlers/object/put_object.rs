@@ -31,8 +31,7 @@ pub async fn put_object(request: &Request<'_>, body: &mut Body<'_>) -> Result<Re
     let object = NewObject::begin(request, request.bucket()?, wanted.encryption.as_ref(), meta)?;
     let locator = object.locator();
     let hasher = BodyHasher::new(wanted.checksums, payload_sha256(*payload), Algorithm::Crc64Nvme);
-    let to =
-        Destination { locator: &locator, encryption_key: object.encryption_key.as_ref(), is_part: false };
+    let to = Destination::new(request, &locator, object.encryption_key.as_ref());
     let stored = from_request(state, &to, body, hasher, length).await?;
     let made = object.put(locator, stored, length, write_condition(&wanted.conditions)).await?;
     let reply = request.to.empty(200, |out| {

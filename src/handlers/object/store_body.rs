@@ -7,15 +7,15 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
-use stria_base::{Amount, KIB, limits::INLINE_BYTES_MAX};
+use stria_base::{Amount, KIB, consistency::WriteConsistency, limits::INLINE_BYTES_MAX};
 use stria_engine::calls::ObjectLocator;
 use stria_env::Env;
 use stria_host::{env::LinuxEnv, phases::Phase};
-use stria_pg::{BodySink, new_data_id};
+use stria_pg::{BodySink, FragmentsRequired, new_data_id};
 use stria_qos::{ConnBudget, MemoryReservation, Pool};
 use stria_runtime::SlabBuf;
 use stria_s3::{
-    ErrorCode, S3Error,
+    ErrorCode, Op, S3Error,
     checksum::{Algorithm, BodyDigests, BodyHasher, RequestChecksums},
 };
 use stria_sigv4::PayloadMode;
@@ -23,7 +23,7 @@ use stria_sse::{CHUNK_BYTES, Encryptor, PLAIN_BYTES, TAG_BYTES, encrypted_bytes}
 use stria_store::{NewBody, StoreError};
 
 use crate::{
-    auth::request::Request,
+    auth::{consistency::write_level, request::Request},
     conn::{body::Body, error_map::store_error, failure::Failure, stream::ObjectStream},
     context::CoreState,
     handlers::quota_reservation::QuotaReservation,
@@ -51,14 +51,30 @@ pub struct StoredBody {
 /// The object or part that a body is stored for.
 pub struct Destination<'a> {
     /// Placement group, bucket and key of the object.
-    pub locator: &'a ObjectLocator,
+    locator: &'a ObjectLocator,
     /// How the body is encrypted; `None` when it is not.
-    pub encryption_key: Option<&'a BodyEncryption>,
+    encryption_key: Option<&'a BodyEncryption>,
     /// Whether the body is a part of an upload, and no object yet.
-    pub is_part: bool,
+    is_part: bool,
+    /// The fragments that must be durable if the body is erasure coded.
+    fragments: FragmentsRequired,
 }
 
-impl Destination<'_> {
+impl<'a> Destination<'a> {
+    /// Describes the object or part that `request` writes.
+    pub fn new(
+        request: &Request<'_>,
+        locator: &'a ObjectLocator,
+        encryption_key: Option<&'a BodyEncryption>,
+    ) -> Self {
+        let is_part = matches!(request.route.op(), Op::UploadPart | Op::UploadPartCopy);
+        let fragments = match request.named_bucket.map(|bucket| write_level(request, bucket)) {
+            Some(Ok(WriteConsistency::All)) => FragmentsRequired::All,
+            _ => FragmentsRequired::Quorum,
+        };
+        Self { locator, encryption_key, is_part, fragments }
+    }
+
     /// Number of bytes that a body of `length` bytes has when it is stored.
     fn stored_bytes(&self, length: u64) -> u64 {
         if self.encryption_key.is_some() { encrypted_bytes(length) } else { length }
@@ -103,8 +119,8 @@ pub async fn from_request(
         let digests = hasher.finish(&|name| body.trailer(name))?;
         return Ok(inline_body(state, bytes, digests, to.encryption_key, room));
     }
-    let mut sink = Sink::new(state, to, Some(length));
-    sink.held = Some(hold(state, body.holder(), PIECE_BYTES).await?);
+    let held = hold(state, body.holder(), PIECE_BYTES).await?;
+    let mut sink = Sink::new(state, to, Some(length), held).await;
     let stored = async {
         let mut left = length;
         while left > 0 {
@@ -211,9 +227,9 @@ pub async fn from_pieces(
         return Ok((inline_body(state, held, digests, to.encryption_key, room), bytes));
     }
     let room = to.room(state, 0).await?;
-    let mut sink = Sink::new(state, to, None);
     // Memory for two pieces: the bytes that gather in `held`, and the buffer they are copied into.
-    sink.held = Some(hold(state, pieces.holder(), 2 * PIECE_BYTES).await?);
+    let memory = hold(state, pieces.holder(), 2 * PIECE_BYTES).await?;
+    let mut sink = Sink::new(state, to, None, memory).await;
     let stored = async {
         let mut bytes = 0;
         while more || !held.is_empty() {
@@ -281,10 +297,10 @@ pub async fn from_object(
         let digests = hasher.finish(&|_| None)?;
         return Ok(inline_body(state, bytes, digests, to.encryption_key, room));
     }
-    let mut sink = Sink::new(state, to, Some(length));
     // Reserve memory for both the read and the write buffer at once. Copies that each held only one
     // could deadlock.
-    sink.held = Some(hold(state, source.client(), 2 * PIECE_BYTES).await?);
+    let held = hold(state, source.client(), 2 * PIECE_BYTES).await?;
+    let mut sink = Sink::new(state, to, Some(length), held).await;
     source.cover();
     let stored = async {
         let mut left = length;
@@ -342,20 +358,31 @@ struct Sink<'a> {
     fan: BodySink<LinuxEnv>,
     /// Encrypts what is written; `None` for a body that is not encrypted.
     sealer: Option<Encryptor>,
-    /// Memory reserved for the buffer that is being filled; `None` before the first one.
-    held: Option<MemoryReservation>,
+    /// Memory reserved for the buffer that is being filled.
+    _held: MemoryReservation,
 }
 
 impl<'a> Sink<'a> {
     /// Begins a body of `length` bytes before encryption; `None` when that is unknown.
-    fn new(state: &'a Rc<CoreState>, to: &Destination<'a>, length: Option<u64>) -> Self {
-        let fan = BodySink::new(&state.router, to.locator.pg, length.map(|length| to.stored_bytes(length)));
+    async fn new(
+        state: &'a Rc<CoreState>,
+        to: &Destination<'a>,
+        length: Option<u64>,
+        held: MemoryReservation,
+    ) -> Self {
+        let fan = BodySink::for_object(
+            &state.router,
+            to.locator,
+            length.map(|length| to.stored_bytes(length)),
+            to.fragments,
+        )
+        .await;
         Self {
             state,
             encryption_key: to.encryption_key,
             fan,
             sealer: to.encryption_key.map(BodyEncryption::sealer),
-            held: None,
+            _held: held,
         }
     }
 
@@ -404,7 +431,7 @@ impl<'a> Sink<'a> {
     ) -> Result<StoredBody, Failure> {
         let digests = shown(digests, self.encryption_key);
         let _storage = self.state.env.stopwatch().during(Phase::Storage);
-        let body = NewBody::Extents(Box::new(self.fan.finish().await?));
+        let body = self.fan.finish().await?;
         Ok(StoredBody { body, digests, room })
     }
 }

@@ -1,8 +1,11 @@
 //! The cluster metrics on `/metrics`, derived from the same status as `/cluster/status`.
 
-use stria_admin::cluster::{ClusterStatus, NodeStatus};
+use stria_admin::{
+    cluster::{ClusterStatus, NodeStatus},
+    erasure::ErasureStatus,
+};
 
-use super::Exposition;
+use super::{Exposition, exposition::Family};
 
 fn failures_tolerated(out: &mut Exposition, status: &ClusterStatus) {
     let family = out.gauge(
@@ -16,9 +19,37 @@ fn failures_tolerated(out: &mut Exposition, status: &ClusterStatus) {
     }
 }
 
+fn erasure(out: &mut Exposition, status: &ClusterStatus) {
+    let help = "Bytes of erasure-coded objects that can lose this many more fragments; -1 is unreadable.";
+    let family = out.gauge("stria_erasure_object_bytes", help);
+    for (margin, bytes) in &status.erasure.bytes_by_margin {
+        family.add(&[("margin", margin)], *bytes);
+    }
+    let per_node = |family: &mut Family, value: fn(&ErasureStatus) -> u64| {
+        for (node, erasure) in status.nodes.iter().filter_map(|it| Some((it.node, it.erasure.as_ref()?))) {
+            family.add(&[("node", &node)], value(erasure));
+        }
+    };
+    let help = "Bytes of the fragments that the node holds.";
+    per_node(out.gauge("stria_erasure_fragment_bytes", help), |it| it.fragment_bytes);
+    let help = "Bytes of the fragments that the node's primaries have yet to rebuild or move.";
+    per_node(out.gauge("stria_erasure_repair_pending_bytes", help), |it| it.repair_bytes);
+    let help = "Estimated time until the node's primaries have finished their repairs, or 0.";
+    per_node(out.gauge("stria_erasure_repair_eta_seconds", help), |it| it.repair_eta_seconds.unwrap_or(0));
+    let help = "Bytes of the missing fragments that no node can take, by the node of their primary.";
+    per_node(out.gauge("stria_erasure_unplaced_bytes", help), |it| it.unplaced_bytes);
+    let help = "Bytes of the fragments that the node's primaries have rebuilt or moved.";
+    per_node(out.counter("stria_erasure_repaired_bytes_total", help), |it| it.repaired_bytes);
+    let help = "Bytes that the node has decoded from parity.";
+    per_node(out.counter("stria_erasure_decoded_bytes_total", help), |it| it.decoded_bytes);
+    let help = "Bytes of the objects that the node's primaries have rewritten in another form.";
+    per_node(out.counter("stria_erasure_converted_bytes_total", help), |it| it.converted_bytes);
+}
+
 /// Appends the cluster-wide and per-node gauges.
 pub fn cluster(out: &mut Exposition, status: &ClusterStatus) {
     failures_tolerated(out, status);
+    erasure(out, status);
     for (name, help, value) in [
         (
             "stria_cluster_has_leader",

@@ -57,7 +57,9 @@ fn levels_come_from_the_node_the_bucket_and_the_request() {
     });
 
     let [one, _two, three] = all;
-    assert!(crate::s3::edge_cases::admin(one.ports, "/metrics").text().contains("stria_replica_lag_records{"));
+    assert!(
+        crate::s3::edge_cases::admin(one.ports, "/metrics").text().contains("stria_replica_lag_records{")
+    );
     three.stop();
     let refused = write().send_to(one.ports.s3).expect(503).text();
     assert!(refused.contains("Nothing was written"), "{refused}");

@@ -5,6 +5,8 @@
 //! replacement, and every acknowledged object is readable when no original drive is left. Keys are
 //! written once, so that a later write cannot hide a loss.
 
+pub mod erasure;
+
 use std::{
     fs, io,
     net::SocketAddr,
@@ -27,7 +29,7 @@ use crate::{
     client::{ACCESS_KEY, Client, SECRET_KEY},
     faults::ensure,
     options::Options,
-    server::Setup,
+    server::{Server, Setup},
 };
 
 const DRIVES: usize = 4;
@@ -76,6 +78,37 @@ fn write(address: SocketAddr, next_key: &AtomicU64, stop: &AtomicBool) -> (Vec<u
 }
 
 impl Subject {
+    /// Starts a server with `count` drives and a bucket. Also returns the folder of its files.
+    fn start(options: &Options, count: usize) -> io::Result<(Self, Server, PathBuf)> {
+        let home = std::path::absolute(options.data.join(format!("drives-{}", std::process::id())))?;
+        fs::create_dir_all(&home)?;
+        let drives: Vec<PathBuf> = (0..count).map(|nth| home.join(format!("d{nth}"))).collect();
+        let mut setup = Setup::new(&options.binary, &drives[0])?;
+        let [high, low] = setup.listen.port().to_be_bytes();
+        setup.flags = drives.iter().map(|drive| format!("--drive={}", drive.display())).collect();
+        setup.flags.push(format!("--node-listen=127.78.{high}.{low}:7000"));
+        setup.flags.push(format!("--memory={}M", 256 * count));
+        setup.flags.extend(["--allow-shared-drives=true", "--pin=false", "--pg-count=64"].map(String::from));
+        let (server, banner) = setup.start(count as u16, &home.join("log"))?;
+        println!("started       in {:.1?}; the log is in {}", banner.ready, home.display());
+        let (subject, address) = (Self { setup: setup.clone(), drives }, setup.listen);
+        let made = Client::new(address).request("PUT", "/drives", b"")?;
+        ensure(made.is_success(), || format!("the bucket was not made: {}", made.status))?;
+        Ok((subject, server, home))
+    }
+
+    /// Runs a `stria` command against the admin port, and returns its output.
+    fn command(&self, words: &[&str]) -> io::Result<String> {
+        let mut command = Command::new(&self.setup.binary);
+        command.args(words).arg(format!("--admin-listen={}", self.setup.admin));
+        let ended = command
+            .env("STRIA_ROOT_ACCESS_KEY", ACCESS_KEY)
+            .env("STRIA_ROOT_SECRET_KEY", SECRET_KEY)
+            .output()?;
+        ensure(ended.status.success(), || String::from_utf8_lossy(&ended.stderr).into_owned())?;
+        Ok(String::from_utf8_lossy(&ended.stdout).into_owned())
+    }
+
     fn get<T: serde::de::DeserializeOwned>(&self, path: &str) -> Option<T> {
         serde_json::from_str(&admin::call(self.setup.admin, "GET", path).ok()?).ok()
     }
@@ -90,7 +123,7 @@ impl Subject {
     fn wait_for_redundancy(&self) -> io::Result<()> {
         let is_settled = |status: &ClusterStatus| {
             (status.nodes.len(), status.count_nodes(|node| node.is_up)) == (DRIVES, DRIVES)
-                && status.replicas_missing == 0
+                && status.replicas_missing + status.erasure.degraded_bytes == 0
                 && status.pgs_misplaced + status.pgs_unavailable == 0
         };
         wait_for("full redundancy", || self.get("/cluster/status").filter(is_settled)).map(drop)
@@ -129,10 +162,7 @@ impl Subject {
         fs::create_dir(path)?;
         self.wait_for_drive(nth, DriveState::Failed)?;
         let failed = begun.elapsed();
-        let mut replace = Command::new(&self.setup.binary);
-        replace.args(["drive", "replace"]).arg(path).arg(format!("--admin-listen={}", self.setup.admin));
-        replace.env("STRIA_ROOT_ACCESS_KEY", ACCESS_KEY).env("STRIA_ROOT_SECRET_KEY", SECRET_KEY);
-        wait_for("replacement", || replace.output().ok().filter(|output| output.status.success()))?;
+        wait_for("replacement", || self.command(&["drive", "replace", &path.display().to_string()]).ok())?;
         self.wait_for_drive(nth, DriveState::Up)?;
         self.wait_for_redundancy()?;
         println!(
@@ -148,21 +178,8 @@ impl Subject {
 /// # Errors
 /// If the server does not start, stops serving, or does not regain its redundancy.
 pub fn run(options: &Options) -> io::Result<bool> {
-    let home = std::path::absolute(options.data.join(format!("drives-{}", std::process::id())))?;
-    fs::create_dir_all(&home)?;
-    let drives: Vec<PathBuf> = (0..DRIVES).map(|nth| home.join(format!("d{nth}"))).collect();
-    let mut setup = Setup::new(&options.binary, &drives[0])?;
-    let [high, low] = setup.listen.port().to_be_bytes();
-    setup.flags = drives.iter().map(|drive| format!("--drive={}", drive.display())).collect();
-    setup.flags.push(format!("--node-listen=127.78.{high}.{low}:7000"));
-    setup.flags.extend(
-        ["--allow-shared-drives=true", "--pin=false", "--memory=1G", "--pg-count=64"].map(String::from),
-    );
-    let (server, banner) = setup.start(DRIVES as u16, &home.join("log"))?;
-    println!("started       in {:.1?}; the log is in {}", banner.ready, home.display());
-    let (subject, address) = (Subject { setup: setup.clone(), drives }, setup.listen);
-    let made = Client::new(address).request("PUT", "/drives", b"")?;
-    ensure(made.is_success(), || format!("the bucket was not made: {}", made.status))?;
+    let (subject, server, home) = Subject::start(options, DRIVES)?;
+    let address = subject.setup.listen;
 
     let (next_key, stop) = (AtomicU64::new(0), AtomicBool::new(false));
     let (outcome, written) = thread::scope(|scope| {

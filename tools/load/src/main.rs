@@ -46,6 +46,7 @@ stria-load COMMAND [--binary PATH] [--data DIR] [--seed S]
   cluster --cost      measure CPU time and latency of a 1 KiB PUT, in a cluster and standalone
   cluster --far       check that a 1 KiB PUT adds one round trip, with up to 10 ms between nodes (needs root)
   drives              hang one node of a server with four drives, then destroy and replace each drive under load
+  erasure             on twelve drives with 8+4: measure space, re-encode, destroy four drives, recover, rebuild
   upgrade --from PATH [--nodes N]
                       under load, upgrade a cluster from that binary, roll it back, upgrade again and finalize
   restart             fill a log with 1 GiB, kill, time the replay
@@ -97,6 +98,7 @@ fn main() -> ExitCode {
         "nvme" => nvme::run(&options),
         "devices" => devices::run(&options),
         "drives" => drives::run(&options),
+        "erasure" => drives::erasure::run(&options),
         "fault-disk" => faults::run(&options),
         other => {
             eprintln!("unknown command '{other}'\n\n{HELP}");

@@ -8,7 +8,7 @@ use std::{
 };
 
 use crate::{
-    cluster::workload,
+    cluster::{erasure, workload},
     engine, oplog,
     store::{self, Outcome},
 };
@@ -28,11 +28,13 @@ pub enum Workload {
     Engine,
     /// Three nodes, of which any may die: clients put and read objects.
     Cluster,
+    /// Up to 13 nodes that store erasure-coded objects.
+    Erasure,
 }
 
 impl Workload {
     /// All workloads.
-    pub const ALL: [Self; 3] = [Self::Store, Self::Engine, Self::Cluster];
+    pub const ALL: [Self; 4] = [Self::Store, Self::Engine, Self::Cluster, Self::Erasure];
 
     /// The name of the workload on the command line.
     #[must_use]
@@ -41,6 +43,7 @@ impl Workload {
             Self::Store => "store",
             Self::Engine => "engine",
             Self::Cluster => "cluster",
+            Self::Erasure => "erasure",
         }
     }
 }
@@ -60,6 +63,7 @@ pub fn run_one(workload: Workload, seed: u64, ops: u64) -> Outcome {
         Workload::Store => store::run(seed, ops),
         Workload::Engine => engine::run(seed, ops),
         Workload::Cluster => workload::run(seed, ops),
+        Workload::Erasure => erasure::run(seed, ops),
     }
 }
 

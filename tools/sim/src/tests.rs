@@ -8,7 +8,8 @@ use crate::{
 
 #[test]
 fn invariants_hold_over_a_few_seeds() {
-    for workload in Workload::ALL {
+    // A seed of the erasure workload costs as much as twenty others, and CI runs some separately.
+    for workload in [Workload::Store, Workload::Engine, Workload::Cluster] {
         let sum = run_many(workload, 0..20, 100, 1);
         assert!(sum.acked > 250 && sum.crashes > 20, "the workload does little: {sum:?}");
     }
@@ -26,7 +27,7 @@ fn every_crash_state_of_a_single_operation_recovers() {
 #[test]
 fn a_seed_is_one_trace() {
     for workload in Workload::ALL {
-        for seed in 1_000..1_020 {
+        for seed in 1_000..if workload == Workload::Erasure { 1_001 } else { 1_020 } {
             assert_eq!(run_one(workload, seed, 60), run_one(workload, seed, 60), "seed {seed}");
         }
     }

@@ -9,12 +9,13 @@ use stria_base::{DataId, Hlc, VolumeId};
 
 use crate::{
     index::leaf::{put_varint, take_varint},
-    row::{BodyRef, ExtentBody, InlineRef, LogLocation, Row},
+    row::{BodyRef, CodedBody, ExtentBody, InlineRef, LogLocation, Row},
 };
 
 const NONE: u8 = 0;
 const INLINE: u8 = 1;
 const EXTENTS: u8 = 2;
+const CODED: u8 = 3;
 
 /// A borrowed view of a row in the index.
 #[derive(Clone, Copy, Debug)]
@@ -37,6 +38,9 @@ enum BodyView<'a> {
     Extents(&'a Arc<ExtentBody>),
     /// The body is in extents, which are described by the same bytes as in a log record.
     Described(&'a [u8]),
+    Coded(&'a Arc<CodedBody>),
+    /// The body is erasure coded, and is described by the same bytes as in a log record.
+    DescribedCoded(&'a [u8]),
 }
 
 impl RowView<'_> {
@@ -53,6 +57,20 @@ impl RowView<'_> {
             BodyView::Described(bytes) => {
                 BodyRef::Extents(Arc::new(ExtentBody::decode(bytes).expect("encoded by this process")))
             }
+            BodyView::Coded(body) => BodyRef::Coded(body.clone()),
+            BodyView::DescribedCoded(bytes) => {
+                BodyRef::Coded(Arc::new(CodedBody::decode(bytes).expect("encoded by this process")))
+            }
+        }
+    }
+
+    /// The id of the row's body, if that is erasure coded.
+    #[must_use]
+    pub fn coded_body_id(&self) -> Option<DataId> {
+        match self.body {
+            BodyView::Coded(body) => Some(body.id),
+            BodyView::DescribedCoded(bytes) => bytes.first_chunk().map(|id| DataId(u128::from_le_bytes(*id))),
+            _ => None,
         }
     }
 
@@ -69,7 +87,10 @@ impl RowView<'_> {
             BodyView::None => 0,
             BodyView::Inline(inline) => inline.bytes.into(),
             BodyView::Extents(body) => body.bytes,
-            BodyView::Described(bytes) => ExtentBody::described_bytes(bytes),
+            BodyView::Coded(body) => body.bytes,
+            BodyView::Described(bytes) | BodyView::DescribedCoded(bytes) => {
+                ExtentBody::described_bytes(bytes)
+            }
         }
     }
 
@@ -89,6 +110,7 @@ impl Row {
             BodyRef::None => BodyView::None,
             BodyRef::Inline(inline) => BodyView::Inline(*inline),
             BodyRef::Extents(body) => BodyView::Extents(body),
+            BodyRef::Coded(body) => BodyView::Coded(body),
         };
         RowView { seq: self.seq, hlc: self.hlc, meta: &self.meta, location: self.location, body }
     }
@@ -103,6 +125,7 @@ pub(crate) fn pack(row: &RowView<'_>, out: &mut Vec<u8>) {
         BodyView::None => NONE,
         BodyView::Inline(_) => INLINE,
         BodyView::Extents(_) | BodyView::Described(_) => EXTENTS,
+        BodyView::Coded(_) | BodyView::DescribedCoded(_) => CODED,
     });
     out.extend_from_slice(&row.hlc.0.to_le_bytes());
     let LogLocation { volume, segment, bytes } = row.location;
@@ -120,7 +143,8 @@ pub(crate) fn pack(row: &RowView<'_>, out: &mut Vec<u8>) {
             put_varint(out, inline.offset);
         }
         BodyView::Extents(body) => out.extend_from_slice(&body.encode()),
-        BodyView::Described(bytes) => out.extend_from_slice(bytes),
+        BodyView::Coded(body) => out.extend_from_slice(&body.encode()),
+        BodyView::Described(bytes) | BodyView::DescribedCoded(bytes) => out.extend_from_slice(bytes),
     }
 }
 
@@ -147,6 +171,11 @@ impl<'a> RowView<'a> {
         Self { body: BodyView::Described(bytes), ..self }
     }
 
+    /// The same row with an erasure-coded body. `bytes` describe it, and were decoded once before.
+    pub(crate) fn with_coded(self, bytes: &'a [u8]) -> Self {
+        Self { body: BodyView::DescribedCoded(bytes), ..self }
+    }
+
     /// A view of the row that [`pack`] wrote as `bytes`.
     pub(crate) fn of(mut bytes: &'a [u8]) -> Self {
         let [kind] = *take::<1>(&mut bytes);
@@ -164,6 +193,7 @@ impl<'a> RowView<'a> {
                 let (bytes, offset) = (take_varint(&mut rest) as u32, take_varint(&mut rest));
                 BodyView::Inline(InlineRef { id, volume, bytes, crc, offset })
             }
+            CODED => BodyView::DescribedCoded(rest),
             _ => BodyView::Described(rest),
         };
         Self { seq, hlc, meta, location: LogLocation { volume, segment, bytes: home_bytes }, body }

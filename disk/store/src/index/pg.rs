@@ -184,7 +184,7 @@ impl Pg {
     fn bodies_released_by(&self, dropped: &VecDeque<WrittenRecord>) -> Vec<(DataId, Vec<Extent>)> {
         let extents = |body: &BodyRef| match body {
             BodyRef::Extents(body) => Some((body.id, body.extents.clone())),
-            BodyRef::None | BodyRef::Inline(_) => None,
+            BodyRef::None | BodyRef::Inline(_) | BodyRef::Coded(_) => None,
         };
         let followed = || dropped.iter().filter(|record| record.origin == Origin::Replicated);
         let changes = || followed().flat_map(|record| &record.changes);

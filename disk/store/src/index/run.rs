@@ -30,6 +30,7 @@ pub(crate) const ROW_HEADER_BYTES: usize = 40;
 pub(crate) const INLINE_BYTES: usize = 40;
 pub(crate) const BODY_INLINE: u8 = 1;
 pub(crate) const BODY_EXTENTS: u8 = 2;
+pub(crate) const BODY_CODED: u8 = 3;
 pub(crate) const TOMBSTONE: u8 = 4;
 
 const _: () = assert!(ROW_HEADER_BYTES + INLINE_BYTES < BLOCK_BYTES as usize);
@@ -223,6 +224,7 @@ fn flags(row: Option<&RowView<'_>>) -> u8 {
         Some(BodyRef::None) => 0,
         Some(BodyRef::Inline(_)) => BODY_INLINE,
         Some(BodyRef::Extents(_)) => BODY_EXTENTS,
+        Some(BodyRef::Coded(_)) => BODY_CODED,
     }
 }
 
@@ -241,6 +243,7 @@ fn encode_body(row: &RowView<'_>) -> Vec<u8> {
             out
         }
         BodyRef::Extents(body) => body.encode(),
+        BodyRef::Coded(body) => body.encode(),
     }
 }
 

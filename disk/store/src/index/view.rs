@@ -11,11 +11,11 @@ use crate::{
     index::{
         packed::RowView,
         run::{
-            BODY_EXTENTS, BODY_INLINE, ENTRY_HEADER_BYTES, FORMATS, INDEX_HEADER_BYTES, INLINE_BYTES, MAGIC,
-            ROW_HEADER_BYTES, Run, TOMBSTONE, block_seed,
+            BODY_CODED, BODY_EXTENTS, BODY_INLINE, ENTRY_HEADER_BYTES, FORMATS, INDEX_HEADER_BYTES,
+            INLINE_BYTES, MAGIC, ROW_HEADER_BYTES, Run, TOMBSTONE, block_seed,
         },
     },
-    row::{ExtentBody, InlineRef, LogLocation},
+    row::{CodedBody, ExtentBody, InlineRef, LogLocation},
 };
 
 /// Bits for each row in the Bloom filter of a run, which rules out most keys that the run does not
@@ -251,6 +251,10 @@ impl<'a> RowBytes<'a> {
             BODY_EXTENTS => {
                 ExtentBody::decode(body).ok_or(Malformed)?;
                 Some(RowView::bare(seq, hlc, meta, location).with_described(body))
+            }
+            BODY_CODED => {
+                CodedBody::decode(body).ok_or(Malformed)?;
+                Some(RowView::bare(seq, hlc, meta, location).with_coded(body))
             }
             _ => return Err(Malformed),
         };

@@ -274,6 +274,9 @@ impl<E: Env> Store<E> {
                 BodyKind::Extents => {
                     builder.put(change.key, change.meta, Some(change.body), change.seq, change.hlc);
                 }
+                BodyKind::Coded => {
+                    builder.put_coded(change.key, change.meta, change.body, change.seq, change.hlc)
+                }
                 BodyKind::None => builder.put(change.key, change.meta, None, change.seq, change.hlc),
             }
             let location = LogLocation { volume, segment: 0, bytes: (builder.bytes() - before) as u32 };

@@ -134,6 +134,7 @@ impl<E: Env> Store<E> {
             let body = match &row.body {
                 BodyRef::None => Vec::new(),
                 BodyRef::Extents(body) => body.encode(),
+                BodyRef::Coded(body) => body.encode(),
                 BodyRef::Inline(inline) => self.read_inline_unverified(pg, key, inline).await?,
             };
             // The row may have been replaced while its body was read.
@@ -200,6 +201,7 @@ pub(crate) fn change_of<'a>(key: &'a [u8], row: &'a Row, body: &'a [u8]) -> Chan
         BodyRef::None => BodyKind::None,
         BodyRef::Inline(_) => BodyKind::Inline,
         BodyRef::Extents(_) => BodyKind::Extents,
+        BodyRef::Coded(_) => BodyKind::Coded,
     };
     Change {
         delete: false,

@@ -7,7 +7,10 @@
 //! Invariant: a repair changes where a body is stored, but neither its id, its length nor its kind.
 //! Runs on the PG's owner core.
 
-use std::sync::Arc;
+use std::{
+    ops::{Bound, ControlFlow},
+    sync::Arc,
+};
 
 use stria_base::{MIB, PgId};
 use stria_env::Env;
@@ -16,9 +19,9 @@ use stria_wal::InlineHeader;
 use crate::{
     error::StoreError,
     index::{packed::RowView, pg::PgState},
-    log::usage::LogSegment,
+    log::{frames::Origin, usage::LogSegment},
     maintenance::compaction_salvage::change_of,
-    row::{BodyRef, NewBody, Row, pieces},
+    row::{BodyRef, Change, NewBody, Row, pieces},
     space::{body::read_extents, volume::Volume},
     store::{
         Store,
@@ -28,6 +31,8 @@ use crate::{
 
 /// At most this many rows wait for a check of their bodies. The next scrub finds further ones.
 const BODY_CHECKS_MAX: usize = 10_000;
+/// A record that deletes this many fragments fits into one WAL frame.
+const DELETIONS_PER_RECORD: usize = 1_000;
 
 impl<E: Env> Store<E> {
     /// Queues the body of a row for verification and repair, after a read of it has failed. Does
@@ -193,6 +198,36 @@ impl<E: Env> Store<E> {
             // A lost record may have moved a body, whose row then still names the old location.
             self.expedite_scrub(true);
         }
+    }
+
+    /// Makes the local PGs that need repair writable again. They have no replicas, so the fragments
+    /// whose space is contested are deleted, and are then rebuilt like any that the log has lost.
+    /// Returns the number of those fragments.
+    ///
+    /// # Errors
+    /// `Full` or `Failed`, and the errors of [`Store::resolve`]. The call may be repeated.
+    pub async fn repair_local_pgs(&self) -> Result<usize, StoreError> {
+        self.check_present()?;
+        let own = (0..).map(PgId).zip(&self.0.pgs).filter(|(id, pg)| self.is_local_pg(*id) && pg.is_some());
+        let mut deleted = 0;
+        for pg in own.map(|(id, _)| id).filter(|pg| self.pg_state(*pg) == PgState::NeedsRepair) {
+            let mut contested: Vec<Box<[u8]>> = Vec::new();
+            let collect = |key: &[u8], row: RowView<'_>| {
+                contested.extend(self.has_contested_body(pg, &row).then(|| key.into()));
+                ControlFlow::Continue(())
+            };
+            self.scan_rows(pg, Bound::Unbounded, collect).await?;
+            for keys in contested.chunks(DELETIONS_PER_RECORD) {
+                let _held = self.resolve(pg, keys).await?;
+                self.check_replica()?;
+                let deletions = keys.iter().map(|key| Change::Delete { key: key.clone() }).collect();
+                let position = (self.last_record(pg) + 1, self.next_hlc());
+                self.sequence(pg, position, Origin::New, deletions)?.wait().await?;
+            }
+            deleted += contested.len();
+            self.finish_repair(pg);
+        }
+        Ok(deleted)
     }
 
     /// Whether compaction should free this log segment because a scrub has found a corrupt frame

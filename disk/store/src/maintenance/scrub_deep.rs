@@ -266,7 +266,8 @@ impl<E: Env> Store<E> {
         let mut bad = None;
         for _ in 0..BLOCK_READS_MAX {
             bad = match body {
-                BodyRef::None => None,
+                // The holders of a coded body scrub its fragments.
+                BodyRef::None | BodyRef::Coded(_) => None,
                 BodyRef::Inline(inline) => {
                     let begun_ns = self.0.env.mono_ns();
                     let read = self.retry_on_no_buffer(|| self.read_inline(inline)).await;
@@ -337,6 +338,7 @@ fn locate_in_body(body: &ExtentBody, error: &StoreError, offset: u64) -> (Volume
 fn is_same_location(one: &BodyRef, other: &BodyRef) -> bool {
     match (one, other) {
         (BodyRef::None, BodyRef::None) => true,
+        (BodyRef::Coded(one), BodyRef::Coded(other)) => one.id == other.id,
         (BodyRef::Inline(one), BodyRef::Inline(other)) => {
             (one.id, one.volume, one.offset) == (other.id, other.volume, other.offset)
         }

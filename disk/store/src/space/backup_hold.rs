@@ -43,6 +43,11 @@ pub enum BackupHoldError {
         "a volume is missing: attach its drive and restart the server, or continue without it (`stria replace-volume`)"
     )]
     VolumeMissing,
+    /// Rows of this node reference erasure-coded bodies, whose fragments are on other nodes.
+    #[error(
+        "this node has erasure-coded objects, but only one fragment of each\nhint: copy the buckets over S3 instead, for example with `rclone sync`"
+    )]
+    CodedBodies,
     /// The hold expired, because the backup did not renew it or writes needed the space.
     #[error(
         "the server aborted the backup, because it was nearly full or the backup timed out: free some space, or stop the server and copy its files"

@@ -5,7 +5,7 @@ use stria_base::{
     checksum::{Crc32c, block_seed, seed_crc},
 };
 
-use crate::row::block_log2;
+use crate::row::{CodedBody, block_log2};
 
 /// The checksums of the blocks of a body that is being written or sent.
 pub struct BlockChecksums {
@@ -63,6 +63,12 @@ impl BlockChecksums {
             self.close_block();
         }
         self.crcs
+    }
+
+    /// Returns the description of an erasure-coded body that consists of the `bytes` added so far.
+    #[must_use]
+    pub fn into_coded_body(self, bytes: u64) -> CodedBody {
+        CodedBody { id: self.id, bytes, block_log2: self.block_log2, crcs: self.finish() }
     }
 
     fn close_block(&mut self) {

@@ -82,6 +82,11 @@ impl Pins {
         !self.kept.borrow().contains_key(&id)
     }
 
+    /// Whether the body `id` has readers.
+    pub fn is_pinned(&self, id: DataId) -> bool {
+        self.bodies.borrow().contains_key(&id)
+    }
+
     /// Counts one more reader of the body `id`.
     pub fn pin(&self, id: DataId) {
         self.bodies.borrow_mut().entry(id).or_default().readers += 1;

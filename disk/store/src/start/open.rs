@@ -40,8 +40,8 @@ use crate::{
         report::VolumeReplay,
     },
     store::{
-        Inner, Store, StoreConfig, checkpoints::Checkpoints, log_writer::FRAME_BUFFER_BYTES,
-        scrub_state::ScrubState,
+        Inner, Store, StoreConfig, checkpoints::Checkpoints, coded::total_pg_count,
+        log_writer::FRAME_BUFFER_BYTES, scrub_state::ScrubState,
     },
 };
 
@@ -158,7 +158,7 @@ pub struct ExtentsInUse {
 
 /// The rows that replay found, by PG number; `None` for PGs of other cores.
 fn rows_by_pg(config: &StoreConfig, core: CoreId, rows: Vec<PgRows>) -> Vec<Option<PgRows>> {
-    let mut pgs: Vec<Option<PgRows>> = (0..config.pg_count)
+    let mut pgs: Vec<Option<PgRows>> = (0..total_pg_count(config.pg_count))
         .map(|pg| (PgId(pg).owner(config.cores) == core).then(|| PgRows::new(PgId(pg))))
         .collect();
     for part in rows {

@@ -23,6 +23,7 @@ use crate::{
         recover::{CheckpointReader, IndexBudget, read_manifest, read_views},
         report::{ReplayReport, Replayed, VolumeReplay, all_rows_are_local},
     },
+    store::coded::total_pg_count,
 };
 
 /// Reads the runs of `volumes`, which belong to store `store_uuid`, and replays their logs. All
@@ -220,7 +221,9 @@ impl<E: Env> LogReplay<E> {
             add_parts(&mut rows, parts.into_iter());
             replayed.volumes.push(log.volume);
         }
-        replayed.pgs = rows.into_values().collect();
+        // A local PG that was never written cannot have lost anything.
+        let pg_count = replayed.volumes.first().map_or(0, |volume| volume.info.identity.pg_count);
+        replayed.pgs = rows.into_values().filter(|rows| rows.pg.0 < pg_count || rows.seq_high > 0).collect();
         replayed.report.ns += env.mono_ns() - start_ns;
         Ok(replayed)
     }
@@ -240,11 +243,13 @@ fn mark_suspects(rows: &mut BTreeMap<PgId, PgRows>, volume: &VolumeReplay) {
     let is_suspect = |pg: &PgId| {
         (volume.is_corrupt && info.writers.may_have_written(*pg, id)) || lost.may_have_written(*pg, id)
     };
-    for pg in (0..info.identity.pg_count).map(PgId).filter(is_suspect) {
+    for pg in (0..total_pg_count(info.identity.pg_count)).map(PgId).filter(is_suspect) {
         rows.entry(pg).or_insert_with(|| PgRows::new(pg)).suspect = true;
     }
     let writers = volume.discarded_tail();
-    for pg in (0..info.identity.pg_count).map(PgId).filter(|pg| writers.may_have_written(*pg, id)) {
+    for pg in
+        (0..total_pg_count(info.identity.pg_count)).map(PgId).filter(|pg| writers.may_have_written(*pg, id))
+    {
         rows.entry(pg).or_insert_with(|| PgRows::new(pg)).has_discarded_tail = true;
     }
 }
@@ -259,7 +264,7 @@ pub(crate) fn rescued(
     let corrupt = bases.iter().filter(|base| base.is_corrupt).map(|base| base.pg);
     let writers = info.lost_with(info.manifest.is_some() && manifest.is_none());
     // A manifest written after the loss is authoritative for the PGs that it lists.
-    let lost = (0..info.identity.pg_count).map(PgId).filter(|pg| {
+    let lost = (0..total_pg_count(info.identity.pg_count)).map(PgId).filter(|pg| {
         writers.may_have_written(*pg, info.identity.volume)
             && manifest.is_none_or(|manifest| manifest.entry(*pg).is_none())
     });

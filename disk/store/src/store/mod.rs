@@ -6,6 +6,7 @@
 
 pub(crate) mod admission;
 pub(crate) mod checkpoints;
+pub(crate) mod coded;
 pub(crate) mod cursor;
 pub(crate) mod log_writer;
 mod merge;
@@ -63,7 +64,7 @@ use crate::{
 pub struct StoreConfig {
     /// The number of data cores of the node.
     pub cores: u16,
-    /// The number of placement groups of the store.
+    /// The number of placement groups of the store, not counting the local ones.
     pub pg_count: u16,
     /// When a commit completes, and when the device is flushed.
     pub sync: SyncPolicy,
@@ -146,9 +147,10 @@ impl<E: Env> Store<E> {
             .unwrap_or_else(|| panic!("PG {} is not owned by core {}", pg.0, self.0.env.core().0))
     }
 
-    /// The numbers of this core's PGs.
+    /// The numbers of this core's PGs, in order. Local PGs that were never written are left out.
     pub fn pgs(&self) -> impl Iterator<Item = PgId> + '_ {
-        self.0.pgs.iter().enumerate().filter(|(_, pg)| pg.is_some()).map(|(i, _)| PgId(i as u16))
+        let own = (0..).map(PgId).zip(&self.0.pgs).filter_map(|(id, pg)| Some((id, pg.as_ref()?)));
+        own.filter(|(id, pg)| !self.is_local_pg(*id) || pg.borrow().seq > 0).map(|(id, _)| id)
     }
 
     /// The environment of this core.
@@ -256,7 +258,7 @@ impl<E: Env> Store<E> {
     /// # Errors
     /// `Failed`, `ReadOnly` or `TooLarge`; `RolledBack` during a rollback or if this node is not
     /// the primary; `Full` for changes that add data. Nothing is sequenced on error.
-    pub fn commit(&self, pg: PgId, changes: Vec<Change>) -> Result<Commit, StoreError> {
+    pub fn commit(&self, pg: PgId, mut changes: Vec<Change>) -> Result<Commit, StoreError> {
         self.admit(pg, &changes)?;
         let pg_seq = {
             let state = self.pg(pg).borrow();
@@ -265,12 +267,16 @@ impl<E: Env> Store<E> {
             }
             state.seq + 1
         };
+        if self.0.replicator.get().is_some() {
+            // This follows admission, because a full volume must still accept deletions.
+            self.add_retired_rows(pg, &mut changes);
+        }
         let hlc = self.next_hlc();
         self.sequence(pg, (pg_seq, hlc), Origin::New, changes)
     }
 
     /// Appends the record with the number `pg_seq` to the log.
-    fn sequence(
+    pub(crate) fn sequence(
         &self,
         pg: PgId,
         (pg_seq, hlc): (u64, Hlc),
@@ -298,7 +304,8 @@ impl<E: Env> Store<E> {
             pending.iter().map(|change| (change.key.clone(), change.row.clone())).collect();
         let record = PendingRecord { origin, ..PendingRecord::new(pg, pg_seq, pending) };
         let pieces = builder.finish();
-        let replicator = self.0.replicator.get().map(|replicator| (replicator, pieces.clone()));
+        let replicator = self.0.replicator.get().filter(|_| !self.is_local_pg(pg));
+        let replicator = replicator.map(|replicator| (replicator, pieces.clone()));
         let completion = self.0.log.borrow_mut().append(record, pieces, bytes);
         state.add_pending(pg_seq, overlay, &completion);
         let watermark = state.watermark.clone();
@@ -339,6 +346,10 @@ impl<E: Env> Store<E> {
                     NewBody::Extents(extents) => {
                         builder.put(&key, &meta, Some(&extents.encode()), seq, hlc);
                         BodyRef::Extents(Arc::from(extents))
+                    }
+                    NewBody::Coded { body, .. } => {
+                        builder.put_coded(&key, &meta, &body.encode(), seq, hlc);
+                        BodyRef::Coded(Arc::from(body))
                     }
                 };
                 let location = LogLocation { volume, segment, bytes: (builder.bytes() - before) as u32 };

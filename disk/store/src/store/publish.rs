@@ -43,7 +43,7 @@ impl<E: Env> Store<E> {
                 self.publish_record(id, &mut pg, record, origin);
                 continue;
             }
-            shared.push((id, pg_seq));
+            shared.extend((!self.is_local_pg(id)).then_some((id, pg_seq)));
             pg.written.push_back(record);
             self.publish_written(id, &mut pg);
             is_committed &= pg.written.is_empty();

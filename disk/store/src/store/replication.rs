@@ -20,9 +20,9 @@ use crate::{
     error::StoreError,
     index::pg::PgState,
     log::frames::{FrameCompletion, Origin, PendingChange, PendingRecord, Watermark},
-    row::{Change, ExtentBody, NewBody},
+    row::{Change, CodedBody, ExtentBody, NewBody},
     space::superblock::{VolumeInfo, Writers},
-    store::Store,
+    store::{Store, coded::RETIRED_KEY_PREFIX},
 };
 
 /// Receives the records of replicated PGs. It is called on the owner core, between two steps of the
@@ -95,6 +95,7 @@ fn change_of(record: &Bytes, change: &stria_wal::Change<'_>) -> Option<Change> {
             NewBody::Inline { id: header.id, bytes: record.slice_ref(body) }
         }
         BodyKind::Extents => NewBody::Extents(Box::new(ExtentBody::decode(change.body)?)),
+        BodyKind::Coded => NewBody::Coded { body: Box::new(CodedBody::decode(change.body)?), sealed: None },
     };
     Some(Change::Put { key, meta: change.meta.into(), body })
 }
@@ -107,8 +108,8 @@ impl<E: Env> Store<E> {
     /// If replication is already enabled.
     pub fn enable_replication(&self, replicator: Rc<dyn Replicator>) {
         assert!(self.0.replicator.set(replicator).is_ok(), "replication is already enabled");
-        for pg in self.0.pgs.iter().flatten() {
-            let mut pg = pg.borrow_mut();
+        for pg in self.object_pgs() {
+            let mut pg = self.pg(pg).borrow_mut();
             (pg.is_replica, pg.may_commit) = (true, pg.seq);
         }
     }
@@ -122,7 +123,7 @@ impl<E: Env> Store<E> {
     /// The PGs of this core for which this node is the primary. On a single node, that is all of
     /// them.
     pub fn primary_pgs(&self) -> impl Iterator<Item = PgId> + '_ {
-        self.pgs().filter(|pg| !self.pg(*pg).borrow().is_replica)
+        self.object_pgs().filter(|pg| !self.pg(*pg).borrow().is_replica)
     }
 
     /// The last sequence number of a PG, whether or not it is committed.
@@ -211,11 +212,12 @@ impl<E: Env> Store<E> {
         &self,
         mut changes: impl Iterator<Item = &'a Change>,
     ) -> Result<(), StoreError> {
-        let adds = changes.any(|change| matches!(change, Change::Put { .. }));
+        let adds = changes
+            .any(|change| matches!(change, Change::Put { key, .. } if !key.starts_with(&RETIRED_KEY_PREFIX)));
         if adds && !self.log_accepts_rows() { Err(self.full()) } else { Ok(()) }
     }
 
-    fn check_replica(&self) -> Result<(), StoreError> {
+    pub(crate) fn check_replica(&self) -> Result<(), StoreError> {
         self.check_started()?;
         match self.is_failed() || self.is_stopping() {
             true => Err(StoreError::Failed),

@@ -89,6 +89,15 @@ impl<E: Env> Store<E> {
         self.0.key_usage.borrow().sums.clone()
     }
 
+    /// Like [`Store::usage_by_key_prefix`], for the prefix of `number` (big-endian) and `kind`.
+    #[must_use]
+    pub fn usage_of_prefix(&self, number: u64, kind: u8) -> PrefixUsage {
+        let sums = &self.0.key_usage.borrow().sums;
+        let at =
+            sums.binary_search_by(|(group, _)| (&group[..8], group[8]).cmp(&(&number.to_be_bytes(), kind)));
+        at.map_or_else(|_| PrefixUsage::default(), |at| sums[at].1)
+    }
+
     /// Turns the tracking of changed key prefixes on or off.
     pub fn track_usage_changes(&self, is_enabled: bool) {
         self.0.key_usage.borrow_mut().changed = is_enabled.then(BTreeSet::new);

@@ -5,6 +5,7 @@
 //! copies a body.
 
 mod consistency;
+mod layouts;
 mod multipart;
 
 use serde::{Deserialize, Serialize};
@@ -14,11 +15,14 @@ use bytes::Bytes;
 use stria_base::{Amount, BucketId, DataId, Hlc, PgId};
 use stria_env::Env;
 use stria_store::{
-    Allocation, Extent, ExtentBody, LogSegment, MigrationPhase, NewBody, ReferencedSpace, SpaceWindow,
-    StoreError,
+    Allocation, CodedBody, Extent, ExtentBody, LogSegment, MigrationPhase, NewBody, ReferencedSpace,
+    SpaceWindow, StoreError,
 };
 
 pub use self::consistency::{AwaitReplicas, LookupOnReplica, PutObjectEarly, WrittenEarly};
+pub use self::layouts::{
+    CancelLayout, CommitLayout, GetLayout, LayoutLocator, OpenLayout, ReapLayouts, ReplaceBody,
+};
 pub use self::multipart::{
     AbortUpload, CompleteUpload, CreateUpload, FindUpload, ListParts, ListUploads, PartEntry, PartsPage,
     PickedPart, PutPart, UploadEntry, UploadsPage,
@@ -29,6 +33,7 @@ use crate::{
     error::EngineError,
     expire::Expire,
     keys::UploadId,
+    layout::FragmentSet,
     list::{ListEntry, ListQuery},
     lock::Retention,
     object::{ObjectMeta, StorageClass, Version, VersionId, VersionSelector, Versioning},
@@ -183,6 +188,12 @@ calls! {
     IsEmpty => Result<bool, EngineError>, is_empty;
     PutObjectEarly => Result<WrittenEarly, EngineError>, put_object_early;
     AwaitReplicas => Result<(), EngineError>, await_replicas;
+    GetLayout => Result<Option<FragmentSet>, EngineError>, get_layout;
+    OpenLayout => Result<(), EngineError>, open_layout;
+    CommitLayout => Result<(), EngineError>, commit_layout;
+    CancelLayout => Result<bool, EngineError>, cancel_layout;
+    ReapLayouts => Result<usize, EngineError>, reap_layouts;
+    ReplaceBody => Result<(), EngineError>, replace_body;
     // Node-local calls must come last, because `serde` numbers the variants as if skipped ones did
     // not exist.
     #[serde(skip)]
@@ -259,6 +270,8 @@ pub enum FoundBody {
     Extents(Arc<ExtentBody>),
     /// The object consists of the parts of a completed upload. Look each one up with [`FindPart`].
     Parts,
+    /// An erasure-coded body, and its fragments at the time of the lookup.
+    Coded(Arc<CodedBody>, Box<FragmentSet>),
 }
 
 /// Keeps a body's space from being reused while it is read.

@@ -4,19 +4,15 @@
 //! client's core reads and writes the drives through its own queue. A body is durable before a row
 //! references it, and each block is verified before any of its bytes is returned.
 
+mod coded_sink;
+mod coded_source;
 mod replica_selector;
+mod replicated_sink;
 mod sink;
 mod source;
 
-use stria_base::DataId;
-use stria_env::Env;
-
 pub use self::{
+    coded_sink::FragmentsRequired,
     sink::BodySink,
     source::{BodySource, READ_CHUNK_BYTES},
 };
-
-/// Returns a random id for a new body.
-pub fn new_data_id<E: Env>(env: &E) -> DataId {
-    DataId(u128::from(env.random()) << 64 | u128::from(env.random()))
-}

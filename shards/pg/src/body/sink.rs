@@ -1,211 +1,104 @@
-//! Writes a client's large body to the drives of its PG's primary.
+//! Writes a client's large body, either replicated or erasure coded.
 
-use std::{pin::pin, rc::Rc};
+use stria_base::PgId;
+use stria_engine::{EngineError, calls::ObjectLocator};
+use stria_env::Env;
+use stria_placement::ErasureProfile;
+use stria_store::NewBody;
 
-use bytes::Bytes;
-use stria_base::{MIB, PgId};
-use stria_engine::{
-    EngineError,
-    calls::{Allocate, Release},
+use super::{
+    coded_sink::{CodedSink, FragmentsRequired},
+    replicated_sink::ReplicatedSink,
 };
-use stria_env::{
-    Env,
-    wait::{self, Wait},
-};
-use stria_store::{BlockChecksums, BodyWriter, Extent, ExtentBody};
-
-use super::new_data_id;
-use crate::{
-    Router,
-    backend::{
-        BodyLocation,
-        replicated::{BodyRelay, CHUNK_BYTES},
-    },
-    error::{ReplicationError, RpcError},
-    peering::NodeId,
-    rpc::{AbortBody, BeginUpload, BodyHeader, FinishBody, Rpc},
-    shard::Shard,
-    timeouts::{self, Clock},
-};
-
-/// Size of a body's first allocation in bytes. It is a multiple of the largest checksum block.
-const ALLOCATION_BYTES_MIN: u64 = MIB;
-/// Largest allocation for a body of known length, in bytes.
-const ALLOCATION_BYTES_MAX: u64 = 64 * MIB;
-/// Largest allocation for a body of unknown length, in bytes. It is small because the last
-/// allocation may remain mostly unused.
-const OPEN_ENDED_ALLOCATION_BYTES_MAX: u64 = 4 * MIB;
-/// A body's next allocation is this multiple of the space allocated to it so far. A slow client
-/// therefore cannot reserve much more space than it has filled.
-const ALLOCATION_GROWTH: u64 = 3;
+use crate::{Router, rpc::AttachmentBudget};
 
 /// A large body that is being written.
 ///
 /// It must be ended with [`BodySink::finish`] or [`BodySink::abort`]. If it is dropped, its extents
 /// stay allocated until the next restart.
-pub struct BodySink<E: Env> {
-    router: Router<E>,
-    header: BodyHeader,
-    target: SinkTarget<E>,
-}
+pub struct BodySink<E: Env>(SinkKind<E>);
 
-enum SinkTarget<E: Env> {
-    /// This node is standalone, or the PG's primary.
-    Local {
-        writer: Box<BodyWriter<E>>,
-        relay: Option<BodyRelay<E>>,
-        allocated_bytes: u64,
-    },
-    Remote(RemoteUpload<E>),
-}
-
-/// The stream of a body to the primary on another node.
-struct RemoteUpload<E: Env> {
-    shard: Rc<Shard<E>>,
-    primary: NodeId,
-    has_begun: bool,
-    /// The checksums of the bytes sent, with which the primary verifies its copy.
-    checksums: Box<BlockChecksums>,
-}
-
-impl<E: Env> RemoteUpload<E> {
-    async fn call<R: Rpc>(&self, pg: PgId, request: R) -> Result<R::Response, ReplicationError> {
-        self.check_primary(pg)?;
-        Ok(self.shard.call(self.primary, pg, request).await?)
-    }
-
-    async fn push(
-        &mut self,
-        BodyHeader { pg, id, .. }: BodyHeader,
-        buffer: E::Buf,
-    ) -> Result<(), ReplicationError> {
-        self.checksums.update(&buffer);
-        let mut rest = Bytes::from(self.shard.peers.attachments.admit(buffer));
-        while !rest.is_empty() {
-            self.check_primary(pg)?;
-            let chunk = rest.split_to(rest.len().min(CHUNK_BYTES as usize));
-            self.shard.send_chunk(self.primary, pg, id, chunk).await?;
-        }
-        Ok(())
-    }
-
-    fn check_primary(&self, pg: PgId) -> Result<(), RpcError> {
-        if self.shard.should_contact_primary(self.primary, pg) { Ok(()) } else { Err(RpcError::NotSent) }
-    }
+enum SinkKind<E: Env> {
+    Replicated(ReplicatedSink<E>),
+    Coded(Box<CodedSink<E>>, AttachmentBudget),
 }
 
 impl<E: Env> BodySink<E> {
-    /// Starts a body in `pg`. `length` is its size in bytes, if that is known.
+    /// Starts a replicated body in `pg`. `length` is its size in bytes, if that is known.
     #[must_use]
     pub fn new(router: &Router<E>, pg: PgId, length: Option<u64>) -> Self {
-        let header = BodyHeader { pg, id: new_data_id(router.env()), length };
-        let plane = router.cluster().map(|cluster| &cluster.0);
-        let remote = plane.and_then(|plane| {
-            let primary = plane.shard.map().mapping(pg)?.primary;
-            (primary != plane.shard.node()).then(|| RemoteUpload {
-                shard: plane.shard.clone(),
-                primary,
-                has_begun: false,
-                checksums: Box::new(BlockChecksums::new(header.id, length)),
-            })
-        });
-        let target = remote.map(SinkTarget::Remote).unwrap_or_else(|| SinkTarget::Local {
-            writer: Box::new(BodyWriter::new(router.engine().volumes().clone(), header.id, length)),
-            relay: plane.and_then(|plane| plane.staging.start_relay(header)),
-            allocated_bytes: 0,
-        });
-        Self { router: router.clone(), header, target }
+        Self(SinkKind::Replicated(ReplicatedSink::new(router, pg, length)))
     }
 
-    /// Writes the next chunk. Returns as soon as few enough writes are in flight, which may be
-    /// before this one completes.
+    /// Starts a body in the form that the bucket of `object` asks for. The body is replicated instead
+    /// of coded if its length is unknown or too few nodes are up, and is then converted later.
+    pub async fn for_object(
+        router: &Router<E>,
+        object: &ObjectLocator,
+        length: Option<u64>,
+        required: FragmentsRequired,
+    ) -> Self {
+        if let (Some(cluster), Some(length)) = (router.cluster(), length)
+            && let Some(profile) = { cluster.0.shard.map().erasure_profile_for(object.bucket, length) }
+            && let Some(sink) = Box::pin(Self::coded(router, object, length, profile, required)).await
+        {
+            return sink;
+        }
+        Self::new(router, object.pg, length)
+    }
+
+    /// Starts a body that is to replace an existing one. It is replicated if `profile` is `None`, and
+    /// otherwise needs all its fragments, so that redundancy never falls.
+    pub(crate) async fn for_conversion(
+        router: &Router<E>,
+        object: &ObjectLocator,
+        length: u64,
+        profile: Option<ErasureProfile>,
+    ) -> Result<Self, EngineError> {
+        let Some(profile) = profile else { return Ok(Self::new(router, object.pg, Some(length))) };
+        Self::coded(router, object, length, profile, FragmentsRequired::All)
+            .await
+            .ok_or(EngineError::TooFewFragments)
+    }
+
+    async fn coded(
+        router: &Router<E>,
+        object: &ObjectLocator,
+        length: u64,
+        profile: ErasureProfile,
+        required: FragmentsRequired,
+    ) -> Option<Self> {
+        let sink = CodedSink::start(router, object, length, profile, required).await?;
+        Some(Self(SinkKind::Coded(Box::new(sink), router.cluster()?.0.shard.peers.attachments.clone())))
+    }
+
+    /// Writes the next chunk, which is a multiple of 4 KiB unless it is the last. Returns as soon as
+    /// few enough writes are in flight, which may be before this one completes.
     ///
     /// # Errors
-    /// If there is no space, a drive fails, or the primary is unreachable.
+    /// If there is no space, a drive fails, or too many nodes are unreachable.
     pub async fn push(&mut self, buffer: E::Buf) -> Result<(), EngineError> {
-        self.begin_remote_upload().await?;
-        let BodyHeader { pg, length, .. } = self.header;
-        match &mut self.target {
-            SinkTarget::Remote(upload) => Ok(upload.push(self.header, buffer).await?),
-            SinkTarget::Local { writer, relay, allocated_bytes } => {
-                if let Some(relay) = relay {
-                    wait::on(Wait::Replication, pin!(relay.push(&buffer))).await;
-                }
-                let bytes_max =
-                    if length.is_some() { ALLOCATION_BYTES_MAX } else { OPEN_ENDED_ALLOCATION_BYTES_MAX };
-                while writer.remaining_bytes() < buffer.len() as u64 {
-                    let bytes = (*allocated_bytes * ALLOCATION_GROWTH).clamp(ALLOCATION_BYTES_MIN, bytes_max);
-                    let bytes = bytes.min(length.unwrap_or(u64::MAX) - *allocated_bytes);
-                    let allocation = self.router.call_core(self.router.owner(pg), Allocate { bytes }).await?;
-                    *allocated_bytes += bytes;
-                    writer.add_extents(allocation.extents);
-                }
-                Ok(writer.push(buffer).await?)
-            }
+        match &mut self.0 {
+            SinkKind::Replicated(sink) => sink.push(buffer).await,
+            SinkKind::Coded(sink, attachments) => sink.push(attachments.admit(buffer).into()).await,
         }
-    }
-
-    /// Opens the upload stream if the primary is another node and the stream is not open yet.
-    /// Retries during a failover.
-    async fn begin_remote_upload(&mut self) -> Result<(), ReplicationError> {
-        let deadline = self.router.env().now() + timeouts::PRIMARY_WAIT;
-        while let SinkTarget::Remote(upload @ RemoteUpload { has_begun: false, .. }) = &mut self.target {
-            match upload.call(self.header.pg, BeginUpload(self.header)).await {
-                Ok(()) => upload.has_begun = true,
-                Err(ReplicationError::Rpc(_)) if self.router.env().now() < deadline => {
-                    self.router.env().sleep_for(timeouts::CALL_RETRY).await;
-                    // Start over with a new body id, because the failed request may still reach the
-                    // primary.
-                    *self = Self::new(&self.router, self.header.pg, self.header.length);
-                }
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(())
     }
 
     /// Makes the body durable, so that a row may reference it.
     ///
     /// # Errors
-    /// If a drive fails or the primary is unreachable. The body's space is then released.
-    pub async fn finish(self) -> Result<ExtentBody, EngineError> {
-        let BodyHeader { pg, id, .. } = self.header;
-        match self.target {
-            SinkTarget::Remote(upload) => {
-                let body = upload.call(pg, FinishBody { id, checksum: upload.checksums.summary() }).await?;
-                Ok(BodyLocation::Remote(upload.primary).applied_to(*body))
-            }
-            SinkTarget::Local { writer, relay, .. } => {
-                // The replicas may finish first: if the local write then fails, they free their
-                // copies after a timeout.
-                relay.into_iter().for_each(|relay| relay.finish(writer.checksums()));
-                let (finished, unused) = match writer.finish().await {
-                    Ok((body, unused)) => (Ok(body), unused),
-                    Err((error, extents)) => (Err(error.into()), extents),
-                };
-                release(&self.router, pg, unused).await;
-                finished
-            }
+    /// As [`BodySink::push`]. The body's space is then released.
+    pub async fn finish(self) -> Result<NewBody, EngineError> {
+        match self.0 {
+            SinkKind::Replicated(sink) => Ok(NewBody::Extents(Box::new(sink.finish().await?))),
+            SinkKind::Coded(sink, _) => Box::pin(sink.finish()).await,
         }
     }
 
     /// Discards the body and releases its space.
     pub async fn abort(self) {
-        let BodyHeader { pg, id, .. } = self.header;
-        match self.target {
-            // Errors are ignored: if the request is lost, the primary frees the upload after a
-            // timeout.
-            SinkTarget::Remote(upload) if upload.has_begun => drop(upload.call(pg, AbortBody { id }).await),
-            SinkTarget::Remote(_) => {}
-            SinkTarget::Local { writer, .. } => release(&self.router, pg, writer.abort().await).await,
+        if let SinkKind::Replicated(sink) = self.0 {
+            sink.abort().await;
         }
-    }
-}
-
-async fn release<E: Env>(router: &Router<E>, pg: PgId, extents: Vec<Extent>) {
-    if !extents.is_empty() {
-        // This fails only if the owning core has stopped. No space leaks, because the core
-        // recomputes its free space at the next start.
-        let _ = router.run_on(router.owner(pg), Release { extents }).await;
     }
 }

@@ -1,14 +1,14 @@
-//! Reads a large body for a client, from the cache, the local drives or another replica.
+//! Reads a large body for a client, from the cache, the local drives, another replica or fragments.
 
 use std::{rc::Rc, sync::Arc};
 
 use bytes::Bytes;
-use stria_base::PgId;
-use stria_engine::{EngineError, cache::CachedBody};
+use stria_base::{DataId, PgId, VolumeId};
+use stria_engine::{EngineError, cache::CachedBody, layout::FragmentSet};
 use stria_env::Env;
-use stria_store::{ExtentBody, read_extents};
+use stria_store::{CodedBody, ExtentBody, StoreError, read_extents};
 
-use super::replica_selector::ReplicaSelector;
+use super::{coded_source::CodedSource, replica_selector::ReplicaSelector};
 use crate::Router;
 
 /// Largest body that the reading core may cache, in bytes.
@@ -21,9 +21,14 @@ pub const READ_CHUNK_BYTES: u64 = 256 << 10;
 #[derive(Clone)]
 pub struct BodySource<E: Env> {
     router: Router<E>,
-    body: Arc<ExtentBody>,
-    /// `None` on a standalone node.
-    replicas: Option<Rc<ReplicaSelector<E>>>,
+    kind: SourceKind<E>,
+}
+
+#[derive(Clone)]
+enum SourceKind<E: Env> {
+    /// The selector is `None` on a standalone node.
+    Extents(Arc<ExtentBody>, Option<Rc<ReplicaSelector<E>>>),
+    Coded(Rc<CodedSource<E>>),
 }
 
 impl<E: Env> BodySource<E> {
@@ -39,28 +44,70 @@ impl<E: Env> BodySource<E> {
         let replicas = router
             .cluster()
             .map(|cluster| Rc::new(ReplicaSelector::new(cluster.0.clone(), pg, keys(), body.clone())));
-        Self { router: router.clone(), body, replicas }
+        Self { router: router.clone(), kind: SourceKind::Extents(body, replicas) }
     }
 
-    /// Returns the body's metadata (id, length, extents and checksums), as stored in its row.
+    /// Creates a reader of an erasure-coded `body` of `pg`, whose fragments were last known as `set`.
+    ///
+    /// # Panics
+    /// On a standalone node, whose lookups never return a coded body.
     #[must_use]
-    pub fn body(&self) -> &ExtentBody {
-        &self.body
+    pub fn coded(router: &Router<E>, body: Arc<CodedBody>, pg: PgId, set: FragmentSet) -> Self {
+        let client = &router.cluster().expect("only a cluster has fragments").0.fragments;
+        Self {
+            router: router.clone(),
+            kind: SourceKind::Coded(Rc::new(CodedSource::new(client, pg, body, set))),
+        }
+    }
+
+    /// Returns the id of the body.
+    #[must_use]
+    pub fn id(&self) -> DataId {
+        match &self.kind {
+            SourceKind::Extents(body, _) => body.id,
+            SourceKind::Coded(source) => source.body.id,
+        }
+    }
+
+    /// Returns the length of the body in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        match &self.kind {
+            SourceKind::Extents(body, _) => body.bytes,
+            SourceKind::Coded(source) => source.body.bytes,
+        }
+    }
+
+    /// Returns the number of bytes that one checksum covers. A read fetches whole such blocks.
+    #[must_use]
+    pub fn block_bytes(&self) -> u64 {
+        match &self.kind {
+            SourceKind::Extents(body, _) => body.block_bytes(),
+            SourceKind::Coded(source) => 1 << source.body.block_log2,
+        }
+    }
+
+    /// Returns the error for a `block` of the body that has failed a check of the caller.
+    #[must_use]
+    pub fn corruption_at(&self, block: u64) -> StoreError {
+        let volume =
+            if let SourceKind::Extents(body, _) = &self.kind { body.extents[0].volume } else { VolumeId(0) };
+        StoreError::Corrupt { id: self.id(), block, volume }
     }
 
     /// Returns the entire body if it is in this core's cache.
     #[must_use]
     pub fn cached(&self) -> Option<Bytes> {
-        let is_small = self.body.bytes <= CACHED_BYTES_MAX;
-        is_small.then(|| self.router.engine().cache().borrow_mut().get(self.body.id)).flatten()
+        let is_small = self.bytes() <= CACHED_BYTES_MAX;
+        is_small.then(|| self.router.engine().cache().borrow_mut().get(self.id())).flatten()
     }
 
     /// Whether the body is small and popular enough for [`BodySource::read_to_cache`].
     #[must_use]
     pub fn is_worth_caching(&self) -> bool {
-        let bytes = self.body.bytes;
+        let bytes = self.bytes();
         let cache = self.router.engine().cache();
-        bytes <= CACHED_BYTES_MAX && cache.borrow_mut().admits(self.body.id, bytes as usize)
+        bytes <= CACHED_BYTES_MAX && cache.borrow_mut().admits(self.id(), bytes as usize)
     }
 
     /// Reads the entire body and offers it to this core's cache. Returns the body, and whether the
@@ -69,17 +116,17 @@ impl<E: Env> BodySource<E> {
     /// # Errors
     /// As [`BodySource::read`].
     pub async fn read_to_cache(&self) -> Result<(Bytes, bool), EngineError> {
-        let mut body = Vec::with_capacity(self.body.bytes as usize);
-        while (body.len() as u64) < self.body.bytes {
+        let mut body = Vec::with_capacity(self.bytes() as usize);
+        while (body.len() as u64) < self.bytes() {
             let offset = body.len() as u64;
-            body.extend_from_slice(&self.read(offset, READ_CHUNK_BYTES.min(self.body.bytes - offset)).await?);
+            body.extend_from_slice(&self.read(offset, READ_CHUNK_BYTES.min(self.bytes() - offset)).await?);
         }
         let mut cache = self.router.engine().cache().borrow_mut();
         let body = match self.router.env().copy_for_sending(&body) {
             Some(copy) => CachedBody::Foreign(Arc::new(copy)),
             None => CachedBody::Heap(body.into()),
         };
-        let (body, is_kept) = (body.share(), cache.put(self.body.id, body));
+        let (body, is_kept) = (body.share(), cache.put(self.id(), body));
         Ok((body, is_kept))
     }
 
@@ -87,11 +134,15 @@ impl<E: Env> BodySource<E> {
     ///
     /// # Errors
     /// If no I/O buffer is free, a block fails its checksum, or a drive fails. In a cluster, the
-    /// last two are errors only if no other replica can be read either.
+    /// last two are errors only if no other replica can be read either, or too few fragments.
     pub async fn read(&self, offset: u64, bytes: u64) -> Result<Bytes, EngineError> {
-        match &self.replicas {
-            Some(replicas) => Ok(replicas.read(&self.router, offset, bytes).await?),
-            None => Ok(read_extents(self.router.engine().volumes(), &self.body, offset, bytes).await?),
+        match &self.kind {
+            SourceKind::Extents(_, Some(replicas)) => Ok(replicas.read(&self.router, offset, bytes).await?),
+            SourceKind::Extents(body, None) => {
+                Ok(read_extents(self.router.engine().volumes(), body, offset, bytes).await?)
+            }
+            // Boxed, so that this path does not enlarge the future of every read.
+            SourceKind::Coded(source) => Box::pin(source.read(&self.router, offset, bytes)).await,
         }
     }
 

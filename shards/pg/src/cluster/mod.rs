@@ -21,6 +21,7 @@ use crate::{
         Backend,
         replicated::{BodyStaging, RemotePins, ReplicaReads},
     },
+    fragments::{FragmentClient, FragmentCollector, FragmentHolder, LayoutTracker},
     peering::{Epoch, PeeringState, PgSeq, Role},
     recovery::{DiscardedTailRecovery, Recovery, RecoverySource, StrayRemover},
     repair::{self, AntiEntropy, BodyRepairer},
@@ -59,6 +60,10 @@ pub(crate) struct DataPlane<E: Env> {
     pub(crate) pins: Rc<RemotePins<E>>,
     pub(crate) reads: Rc<ReplicaReads<E>>,
     pub(crate) executor: Rc<CallExecutor<E>>,
+    pub(crate) fragments: Rc<FragmentClient<E>>,
+    pub(crate) collector: Rc<FragmentCollector<E>>,
+    pub(crate) layouts: Rc<LayoutTracker<E>>,
+    holder: Rc<FragmentHolder<E>>,
     outbox: Rc<Outbox<E>>,
     space: Rc<SpaceTracker<E>>,
     leases: Rc<LeaseRenewer<E>>,
@@ -92,8 +97,14 @@ impl<E: Env> DataPlane<E> {
         let source = RecoverySource::new(shard.clone());
         let strays = Rc::new(StrayRemover::new(shard.clone(), recovery.clone()));
         let tails = Rc::new(DiscardedTailRecovery::new(shard.clone(), outbox.clone(), applier.clone()));
+        let fragments = Rc::new(FragmentClient::new(shard.clone()));
+        let holder = Rc::new(FragmentHolder::new(shard.clone(), backend.clone()));
         Self {
             anti_entropy: Rc::new(AntiEntropy::new(shard.clone(), recovery.clone())),
+            collector: Rc::new(FragmentCollector::new(fragments.clone(), holder.clone())),
+            layouts: Rc::new(LayoutTracker::new(shard.clone())),
+            fragments,
+            holder,
             shard,
             staging,
             backend,
@@ -204,6 +215,7 @@ impl<E: Env> Cluster<E> {
         let (env, store) = (engine.env(), engine.store());
         let plane = Rc::new(DataPlane::new(Rc::new(Shard::new(engine, net.clone(), options))));
         store.enable_replication(Rc::new(StoreListener(Rc::downgrade(&plane.applier))));
+        engine.set_layout_observer(Rc::downgrade(&plane.layouts) as _);
         env.spawn(rpc::serve_connections(
             env.clone(),
             net,
@@ -232,6 +244,7 @@ impl<E: Env> Cluster<E> {
         let shard = &self.0.shard;
         let before = shard.set_map(map.clone());
         self.0.handle_node_failures(&before, &map);
+        self.0.collector.on_map(&before, &map);
         for (pg, replica) in shard.replicas() {
             let Some(mapping) = map.mapping(pg) else { continue };
             if before.mapping(pg).is_none_or(|old| !Arc::ptr_eq(old, mapping) && old != mapping) {
@@ -353,6 +366,6 @@ impl<E: Env> Cluster<E> {
     /// A graceful shutdown waits for them.
     #[must_use]
     pub fn has_peer_transfers(&self) -> bool {
-        self.0.staging.is_in_use_by_peers()
+        self.0.staging.is_in_use_by_peers() || self.0.holder.is_in_use_by_peers()
     }
 }

@@ -8,15 +8,18 @@ use super::DataPlane;
 use crate::{
     backend::{BodyLocation, replicated::CHUNK_BYTES},
     error::{DeliveryFailure, PgError},
+    fragments::{check_fragments, check_layouts},
     peering::{NodeId, PeeringMessage},
     recovery::would_decrease_wal_seq,
     repair::digest_rows,
     replica::SentAppend,
     rpc::{
-        AbortBody, Append, Attachment, BeginRelay, BeginUpload, CheckBody, ChunkRead, CompareReplicas,
-        DigestRows, ExecuteCall, FetchLog, FetchRows, FinishBody, GetLogEnds, IsClean, ListKeys, PgMessage,
-        PullBody, ReadBody, ReleasePin, RenewLeases, RenewPins, Request, Response, Resync, Service,
-        WriteChunk, reject, respond,
+        AbortBody, Append, Attachment, BeginRelay, BeginUpload, CheckBody, CheckFragments, CheckLayouts,
+        ChunkRead, CompareReplicas, DigestRows, ExecuteCall, FetchLog, FetchRows, FinishBody,
+        GetErasureReport, GetLogEnds, IsClean, ListKeys, PgMessage, ProbeFragments, PullBody, ReadBody,
+        ReadFragment, ReleaseFragments, ReleasePin, RenewLeases, RenewPins, ReportFragmentDamage, Request,
+        ReserveRebuildRate, Response, Resync, SealFragment, Service, WriteChunk, WriteFragment, reject,
+        respond,
     },
 };
 
@@ -92,6 +95,32 @@ impl<E: Env> Service<E::Buf> for DataPlane<E> {
                 self.staging.abort_body(id).await;
                 respond::<AbortBody>(Ok(()))
             }
+            Request::WriteFragment(request) => {
+                respond::<WriteFragment>(self.holder.write(from, request, attachment).await)
+            }
+            Request::SealFragment(request) => respond::<SealFragment>(self.holder.seal(request).await),
+            Request::ReadFragment(request) => return on_read_fragment(self, request).await,
+            Request::ProbeFragments(ProbeFragments(ids)) => {
+                respond::<ProbeFragments>(self.holder.probe(ids).await)
+            }
+            Request::ReleaseFragments(ReleaseFragments(ids)) => {
+                self.collector.release(ids);
+                respond::<ReleaseFragments>(Ok(()))
+            }
+            Request::CheckFragments(request) => {
+                respond::<CheckFragments>(check_fragments(&self.shard, request).await)
+            }
+            Request::CheckLayouts(request) => {
+                respond::<CheckLayouts>(check_layouts(&self.shard, request).await)
+            }
+            Request::ReportFragmentDamage(request) => {
+                self.layouts.on_damage_report(request.pg, from);
+                respond::<ReportFragmentDamage>(Ok(()))
+            }
+            Request::ReserveRebuildRate(request) => {
+                respond::<ReserveRebuildRate>(Ok(self.holder.reserve_rate(request.bytes)))
+            }
+            Request::GetErasureReport(_) => respond::<GetErasureReport>(Ok(self.layouts.report())),
         };
         message.into()
     }
@@ -105,6 +134,21 @@ async fn on_read_body<E: Env>(plane: &DataPlane<E>, from: NodeId, request: ReadB
         Ok(chunk) => Response {
             message: respond::<ReadBody>(Ok(ChunkRead { crc: crc32c(&chunk) })),
             attachment: plane.shard.peers.attachments.admit_shared(chunk, CHUNK_BYTES as usize),
+        },
+        Err(error) => reject(error).into(),
+    }
+}
+
+async fn on_read_fragment<E: Env>(plane: &DataPlane<E>, request: ReadFragment) -> Response {
+    match plane.holder.read(&request).await {
+        Ok(piece) => Response {
+            message: respond::<ReadFragment>(Ok(request.with_checksum.then(|| crc32c(&piece)))),
+            // The read covers whole checksum blocks, so its buffer may be larger than the piece.
+            attachment: plane
+                .shard
+                .peers
+                .attachments
+                .admit_shared(piece, 2 * request.bytes.min(CHUNK_BYTES) as usize),
         },
         Err(error) => reject(error).into(),
     }

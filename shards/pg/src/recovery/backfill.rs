@@ -214,6 +214,7 @@ impl<E: Env> Backfiller<E> {
                     RemoteBody::None => Some(NewBody::None),
                     RemoteBody::Inline(id, bytes) => Some(NewBody::Inline { id, bytes }),
                     RemoteBody::Extents(body) => self.backend.copy_body_for_backfill(row, *body).await?,
+                    RemoteBody::Coded(body) => Some(NewBody::Coded { body, sealed: None }),
                     RemoteBody::Unreadable(body) => {
                         Some(self.backend.copy_body_from_any_replica(row, *body).await?)
                     }

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use stria_base::{CoreId, PgId};
 use stria_engine::{
     Call, Reply,
-    calls::{FoundBody, Release},
+    calls::{CancelLayout, FoundBody, LayoutLocator, Release},
+    layout::FragmentSet,
     quota::ReleaseQuota,
 };
 use stria_env::{Env, sync::race};
@@ -20,6 +21,8 @@ use crate::{
     rpc::{ExecuteCall, PeerShard},
     timeouts::{self, Clock},
 };
+
+const CANCEL_ATTEMPTS_MAX: u32 = 10;
 
 /// The core on which a PG's primary runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -95,6 +98,11 @@ impl<E: Env> CallForwarder<'_, E> {
                 let extents = std::mem::take(&mut body.extents);
                 let _ = router.run_on(router.owner(pgs[0]), Release { extents }).await;
             }
+            if let Some(body) = call.coded_body_id()
+                && !outcome.as_ref().is_ok_and(|reply| reply.error().is_none())
+            {
+                router.cancel_layout(LayoutLocator { pg: pgs[0], body }, None);
+            }
             return outcome;
         }
     }
@@ -121,6 +129,24 @@ impl<E: Env> CallForwarder<'_, E> {
             Err(RpcError::NoResponse) if is_read_only => Err(DeliveryFailure::WrongShard),
             Err(RpcError::NoResponse | RpcError::Rejected(_)) => Err(DeliveryFailure::Unreachable),
         }
+    }
+}
+
+impl<E: Env> Router<E> {
+    /// Cancels the write of a coded body in the background, which releases its fragments.
+    ///
+    /// This is safe even if the write may have committed, because the PG's log lets only one of the
+    /// two win. If no attempt reaches the primary, that cancels the write itself a day later.
+    pub(crate) fn cancel_layout(&self, locator: LayoutLocator, pending: Option<FragmentSet>) {
+        let router = self.clone();
+        self.env().spawn(async move {
+            for _ in 0..CANCEL_ATTEMPTS_MAX {
+                if router.call(locator.pg, CancelLayout { locator, pending: pending.clone() }).await.is_ok() {
+                    return;
+                }
+                router.env().sleep_for(timeouts::REPAIR_RETRY).await;
+            }
+        });
     }
 }
 

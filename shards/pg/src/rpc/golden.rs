@@ -110,8 +110,49 @@ fn repair_and_consistency_requests_keep_their_encoding() {
     rpc(&mut text, DigestRows { pg: PG, epoch: 1, after: Some(key()), ends, root: 2 }, vec![3]);
     rpc(&mut text, Resync { pg: PG, epoch: 1 }, ());
     let written = stria_engine::calls::Written { hlc: Hlc(4), modified_ms: 5, version: None };
-    let reply = Reply::PutObjectEarly(Ok(stria_engine::calls::WrittenEarly { written, uncommitted: Some(6) }));
+    let reply =
+        Reply::PutObjectEarly(Ok(stria_engine::calls::WrittenEarly { written, uncommitted: Some(6) }));
     let call = Box::new(Call::AwaitReplicas(stria_engine::calls::AwaitReplicas));
     rpc(&mut text, ExecuteCall { pgs: vec![PG], call }, Box::new(reply));
     expect_file!["golden_repair.txt"].assert_eq(&text);
+}
+
+#[test]
+fn fragment_requests_keep_their_encoding() {
+    let (mut text, fragments) = (String::new(), vec![FragmentOfBody { id: ID, body: DataId(8) }]);
+    rpc(&mut text, WriteFragment { id: ID, length: 2, offset: 1 }, ());
+    let header =
+        stria_engine::layout::FragmentHeader { pg: PG, body: DataId(8), index: 1, data: 4, parity: 2 };
+    rpc(&mut text, SealFragment { id: ID, checksum: 3, header }, ());
+    rpc(&mut text, ReadFragment { id: ID, pg: PG, offset: 1, bytes: 2, with_checksum: true }, Some(3));
+    rpc(&mut text, ProbeFragments(vec![ID]), vec![ID]);
+    rpc(&mut text, ReleaseFragments(vec![ID]), ());
+    let uses = vec![FragmentUse::Unused, FragmentUse::Undecided, FragmentUse::Current];
+    rpc(&mut text, CheckFragments { pg: PG, fragments: fragments.clone() }, uses.clone());
+    rpc(&mut text, CheckLayouts { pg: PG, epoch: 1, seq: 2, fragments }, uses);
+    rpc(&mut text, ReportFragmentDamage { pg: PG }, ());
+    rpc(&mut text, ReserveRebuildRate { bytes: 1 }, 2);
+    let unreadable = vec![UnreadableObject { bucket: 2, key: key().into(), version: Some(3) }];
+    let report =
+        ErasureReport { pgs: vec![PG], unreadable_bodies: 1, unreadable, unconverted_bytes: [(4, 5)].into() };
+    rpc(&mut text, GetErasureReport, report);
+    layout_calls().into_iter().for_each(|call| line(&mut text, &encode(&call)));
+    expect_file!["golden_erasure.txt"].assert_eq(&text);
+}
+
+fn layout_calls() -> [Call; 5] {
+    use stria_engine::{
+        calls::{CancelLayout, CommitLayout, GetLayout, LayoutLocator, OpenLayout, ReapLayouts},
+        layout::{Fragment, FragmentSet, PendingSet},
+    };
+    let (locator, bucket) = (LayoutLocator { pg: PG, body: ID }, stria_base::BucketId(5));
+    let set = FragmentSet { data: 1, cell_log2: 18, slots: vec![Some(Fragment { node: 2, id: ID }), None] };
+    let pending = PendingSet { set: set.clone(), writer: 3, incarnation: 4, opened_ms: 6 };
+    [
+        GetLayout(locator).into(),
+        OpenLayout { locator, bucket, bytes: 8, expected: Some(set.clone()), pending }.into(),
+        CommitLayout { locator, pending: set.clone(), sealed: 1 }.into(),
+        CancelLayout { locator, pending: Some(set) }.into(),
+        ReapLayouts { pg: PG, bodies: vec![ID] }.into(),
+    ]
 }

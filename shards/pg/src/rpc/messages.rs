@@ -4,9 +4,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use stria_base::{DataId, Hlc, PgId};
 use stria_engine::{Call, Reply, calls::Pin};
-use stria_store::{ExtentBody, SpaceLevel};
+use stria_store::{CodedBody, ExtentBody, SpaceLevel};
 
-use super::Rpc;
+use super::{Rpc, fragments::*};
 use crate::peering::{Epoch, EpochHistory, PeeringMessage, PgSeq};
 
 /// A one-way message about a PG. Messages of many PGs travel in one batch.
@@ -79,6 +79,16 @@ rpcs! {
     CompareReplicas => (),
     DigestRows => Vec<u64>,
     Resync => (),
+    WriteFragment => (),
+    SealFragment => (),
+    ReadFragment => Option<u32>,
+    ProbeFragments => Vec<DataId>,
+    ReleaseFragments => (),
+    CheckFragments => Vec<FragmentUse>,
+    CheckLayouts => Vec<FragmentUse>,
+    ReportFragmentDamage => (),
+    ReserveRebuildRate => u64,
+    GetErasureReport => ErasureReport,
 }
 
 /// Executes a client's call on the primary of `pgs`.
@@ -170,7 +180,7 @@ impl RemoteRow {
     /// Returns the size of the row and its body in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         let body = match &self.body {
-            RemoteBody::None => 0,
+            RemoteBody::None | RemoteBody::Coded(_) => 0,
             RemoteBody::Inline(_, bytes) => bytes.len() as u64,
             RemoteBody::Extents(body) | RemoteBody::Unreadable(body) => body.bytes,
         };
@@ -188,6 +198,8 @@ pub(crate) enum RemoteBody {
     Extents(Box<ExtentBody>),
     /// The id, length and checksum of a small body that the sender failed to read.
     Unreadable(Box<ExtentBody>),
+    /// The length and the checksums of an erasure-coded body, whose fragments stay where they are.
+    Coded(Box<CodedBody>),
 }
 
 /// Requests the last record of each of `pgs` from their primary. A replica that discarded a corrupt

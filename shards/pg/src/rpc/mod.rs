@@ -8,6 +8,7 @@
 
 mod attachment;
 mod connection;
+mod fragments;
 #[cfg(test)]
 mod golden;
 mod messages;
@@ -15,9 +16,11 @@ mod messages;
 use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
 
+pub use self::fragments::{ErasureReport, UnreadableObject};
 pub(crate) use self::{
     attachment::{Attachment, AttachmentBudget},
     connection::{PeerClient, PeerShard, Response, Service, serve_connections},
+    fragments::*,
     messages::*,
 };
 use crate::error::PgError;

@@ -84,7 +84,7 @@ impl<E: Env> Shard<E> {
     pub(crate) fn new(engine: &Engine<E>, net: E::Net, options: ClusterOptions) -> Self {
         let (env, store) = (engine.env().clone(), engine.store());
         let mut log = PgLog::new(options.log_bytes_max);
-        let replicas = store.pgs().map(|pg| {
+        let replicas = store.object_pgs().map(|pg| {
             log.reset(pg, store.last_record(pg));
             let history = EpochHistory::ending_with(store.acknowledged(pg));
             let mut peering = PeeringState::start(options.node, options.incarnation, 0, history);

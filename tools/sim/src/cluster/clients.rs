@@ -22,7 +22,7 @@ use stria_env::{
     Env,
     sync::{Either, Notify, race},
 };
-use stria_pg::{BodySink, BodySource, Router};
+use stria_pg::{BodySink, BodySource, FragmentsRequired, Router};
 use stria_store::NewBody;
 
 use super::SimCluster;
@@ -34,6 +34,8 @@ use crate::{
 /// Number of PGs, and of the keys that are spread evenly over them.
 pub(crate) const PGS: u16 = 6;
 pub(crate) const KEYS: u64 = 12;
+/// The bucket of all keys.
+pub(crate) const BUCKET: BucketId = BucketId(7);
 /// Longest client timeout, in nanoseconds. Some clients use a small fraction of it.
 const TIMEOUT_NS_MAX: u64 = 20_000_000_000;
 
@@ -72,7 +74,14 @@ fn has_versions(key: u64) -> bool {
 }
 
 pub(crate) fn locator(key: u64) -> ObjectLocator {
-    ObjectLocator { pg: pg_of(key), bucket: BucketId(7), key: Bytes::copy_from_slice(&key.to_be_bytes()) }
+    ObjectLocator { pg: pg_of(key), bucket: BUCKET, key: Bytes::copy_from_slice(&key.to_be_bytes()) }
+}
+
+/// Returns the body of the write `number`. Neighboring pages differ, so that misplaced ones show.
+fn content(number: u64, bytes: u64) -> Vec<u8> {
+    let mut content = vec![number as u8; bytes as usize];
+    content.iter_mut().step_by(4096).zip(0_u64..).for_each(|(byte, page)| *byte ^= page as u8);
+    content
 }
 
 /// Returns the key of an object's row.
@@ -90,12 +99,13 @@ pub(crate) async fn put(
     bytes: u64,
 ) -> Result<(), EngineError> {
     let id = DataId(u128::from(router.env().random()) << 64 | u128::from(number));
-    let content = vec![number as u8; bytes as usize];
+    let content = content(number, bytes);
     let body = match bytes {
         0 => NewBody::None,
         1..=32_768 => NewBody::Inline { id, bytes: Bytes::from(content) },
         _ => {
-            let mut sink = BodySink::new(router, pg_of(key), Some(bytes));
+            let mut sink =
+                BodySink::for_object(router, &locator(key), Some(bytes), FragmentsRequired::Quorum).await;
             for piece in content.chunks(256 << 10) {
                 let mut buf = router.env().buf(piece.len()).expect("none is refused");
                 buf.copy_from_slice(piece);
@@ -104,7 +114,7 @@ pub(crate) async fn put(
                     return Err(error);
                 }
             }
-            NewBody::Extents(Box::new(sink.finish().await?))
+            sink.finish().await?
         }
     };
     // The number is also encoded in the size, so that it can be recovered from an empty object.
@@ -146,9 +156,12 @@ pub(crate) async fn get(router: &Router<SimEnv>, key: u64) -> Result<u64, Engine
             let rows = || locator(key).rows(found.meta.version.map(|version| version.id));
             BodySource::new(router, body, pg_of(key), rows).read_range(0, bytes).await?
         }
+        FoundBody::Coded(body, set) => {
+            BodySource::coded(router, body, pg_of(key), *set).read_range(0, bytes).await?
+        }
         FoundBody::Parts => panic!("no parts were put"),
     };
-    assert!(body == vec![number as u8; bytes as usize], "write {number} of key {key}");
+    assert!(body == content(number, bytes), "write {number} of key {key}");
     Ok(number)
 }
 

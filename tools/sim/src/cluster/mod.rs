@@ -9,6 +9,9 @@ pub(crate) mod clients;
 mod consistency_tests;
 #[cfg(test)]
 mod disaster_tests;
+pub mod erasure;
+#[cfg(test)]
+mod erasure_tests;
 mod faults;
 mod invariants;
 #[cfg(test)]
@@ -33,7 +36,7 @@ use std::{
 use stria_base::{PgId, VolumeId};
 use stria_env::{Env, sync::Notify};
 use stria_node::{ClusterJoin, Maintenance};
-use stria_pg::{ClusterOptions, Router};
+use stria_pg::{ClusterOptions, ErasureMaintenance, ErasureOptions, Router};
 use stria_placement::{
     ClusterMap, MapChange, Node as NodeEntry, NodeId, NodeState, RebalanceLimits, apply_report,
     initial_mappings, plan_changes,
@@ -43,6 +46,7 @@ use stria_store::{ScrubConfig, Store, StoreConfig};
 use self::invariants::InvariantChecker;
 use crate::{
     node::{self, Machine, Node},
+    store::Outcome,
     world::{Faults, SimDisk, SimEnv, SimNetwork, World},
 };
 
@@ -64,6 +68,14 @@ const SCRUB_NS: u64 = 86_400_000_000_000;
 const CHECK_INTERVAL_NS: u64 = 200_000;
 /// Limits on concurrent rebalancing.
 const REBALANCE_LIMITS: RebalanceLimits = RebalanceLimits { primaries: 2, backfills: 2 };
+
+/// Ends the run of a workload that had `rounds` of faults and `acked` acknowledged writes.
+fn finish_run(world: &World, acked: u64, rounds: u64) -> Outcome {
+    let (trace, simulated_ns) = (world.trace(), world.now_ns());
+    // Running tasks hold references to the world, and would keep it from being freed.
+    world.kill_all();
+    Outcome { trace, acked, crashes: rounds, simulated_ns, ..Outcome::default() }
+}
 
 /// The connectivity between a node and the control plane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,6 +113,8 @@ pub struct SimCluster {
     reachability_changed: Notify,
     /// Size of each core's in-memory PG log in bytes, for nodes that start from now on.
     pub log_bytes_max: Cell<usize>,
+    /// The erasure options of nodes that start from now on.
+    erasure: Cell<ErasureOptions>,
     /// Whether nodes that start from now on scrub continuously.
     pub scrubs: Cell<bool>,
     /// Whether heartbeats include the WAL flush latency, from which the supervisor detects slow and
@@ -140,6 +154,7 @@ impl SimCluster {
             network: SimNetwork::new(world.clone()),
             config,
             log_bytes_max: Cell::new(world.rng(|rng| *rng.pick(&[4 << 10, 64 << 10, 64 << 10]))),
+            erasure: Cell::default(),
             scrubs: Cell::new(true),
             reports_flush_latency: Cell::new(true),
             commit_delay_ns_max: Cell::new(COMMIT_DELAY_NS_MAX),
@@ -261,6 +276,8 @@ impl SimCluster {
         for router in &up.routers {
             Maintenance::new(router.clone()).start(scrubbing);
             router.env().spawn(self.clone().report(node, router.clone()));
+            let erasure = ErasureMaintenance::start(router, self.erasure.get()).expect("it joined");
+            router.env().spawn(self.clone().report_erasure(node, erasure));
         }
         *self.up[nth].borrow_mut() = Some(up);
         self.deliver_map(node);
@@ -280,6 +297,15 @@ impl SimCluster {
                 progress.into_iter().filter_map(|report| apply_report(&map, report)).collect();
             self.propose(entries).await;
             router.env().sleep(REPORT_NS).await;
+        }
+    }
+
+    /// Forwards the progress of one core's erasure maintenance to the control plane.
+    async fn report_erasure(self: Rc<Self>, node: u16, erasure: Rc<ErasureMaintenance<SimEnv>>) {
+        loop {
+            let changes = erasure.next_changes().await;
+            self.until_receives_maps(node).await;
+            changes.iter().for_each(|change| self.change(change));
         }
     }
 

@@ -145,7 +145,7 @@ fn repair_races_with_overwrites() {
 
 /// Flips a bit in the frame that is `nth` from the end among those with changes of `pg`, on a node
 /// that is down.
-async fn corrupt_frame(nodes: &SimCluster, node: u16, pg: PgId, nth: usize) {
+pub(super) async fn corrupt_frame(nodes: &SimCluster, node: u16, pg: PgId, nth: usize) {
     let volume = VolumeId(pg.owner(nodes.cores(node)).0);
     let (env, disk) = (SimEnv::new(nodes.world.clone(), 0), nodes.disk(node, volume).reopened());
     let (head, mut offsets) = (read_head(&env, &disk).await.expect("the drive works"), Vec::new());
@@ -157,11 +157,11 @@ async fn corrupt_frame(nodes: &SimCluster, node: u16, pg: PgId, nth: usize) {
     flip(nodes, node, volume, offsets[offsets.len() - 1 - nth] + 70);
 }
 
-fn is_damaged(nodes: &SimCluster, node: u16) -> bool {
+pub(super) fn is_damaged(nodes: &SimCluster, node: u16) -> bool {
     nodes.node(node).stores.iter().any(|store| store.corrupt_pgs().next().is_some())
 }
 
-async fn checkpoint(nodes: &SimCluster, node: u16) {
+pub(super) async fn checkpoint(nodes: &SimCluster, node: u16) {
     for store in nodes.node(node).stores {
         store.checkpoint().await.expect("the drives work");
     }
@@ -302,8 +302,8 @@ fn comparison_finds_one_row_among_many() {
         for node in 1..=3 {
             let store = nodes.node(node).store_of(pg).clone();
             store.set_incomplete(pg, None).await.expect("the drives work");
-            for page in 1..=18 {
-                let row = |nth| Change::Put {
+            for page in 1..=18_u64 {
+                let row = |nth: u64| Change::Put {
                     key: row_key(page * 1_000 + nth),
                     meta: [].into(),
                     body: NewBody::None,

@@ -57,15 +57,7 @@ pub(super) fn run(seed: u64, rounds: u64) -> Outcome {
     let nodes = SimCluster::new((0..count).map(machine).collect(), config, &vec![NodeState::Active; count]);
     nodes.scrubs.set(false);
     let acked = world.run(change_under_faults(nodes, rounds)).expect("it ends");
-    let outcome = Outcome {
-        trace: world.trace(),
-        acked,
-        crashes: rounds,
-        simulated_ns: world.now_ns(),
-        ..Outcome::default()
-    };
-    world.kill_all();
-    outcome
+    super::finish_run(&world, acked, rounds)
 }
 
 /// Returns the number of acknowledged writes.

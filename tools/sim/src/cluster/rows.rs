@@ -48,7 +48,7 @@ pub(crate) async fn corrupt_bodies(nodes: &SimCluster, node: u16, pg_count: u16)
     for pg in (0..pg_count).map(PgId) {
         let each = |_: &[u8], row: stria_store::RowView<'_>| {
             bodies.extend(match row.body() {
-                BodyRef::None => None,
+                BodyRef::None | BodyRef::Coded(_) => None,
                 BodyRef::Inline(inline) => Some((inline.volume, inline.offset)),
                 BodyRef::Extents(body) => Some((body.extents[0].volume, body.extents[0].offset)),
             });
@@ -76,6 +76,7 @@ async fn rows_of(node: &Node, pg: PgId) -> Result<Rows, StoreError> {
     for (key, row) in found {
         let body = match &row.body {
             BodyRef::None => Bytes::new(),
+            BodyRef::Coded(body) => body.encode().into(),
             BodyRef::Inline(inline) => store.read_inline(inline).await?,
             BodyRef::Extents(body) => {
                 let volumes = &node.volumes[usize::from(pg.owner(node.cores()).0)];

@@ -3,10 +3,10 @@
 //! An acknowledged write must stay until a later write replaces it, and every read that starts
 //! after it must see it, on any node.
 
-use std::rc::Rc;
+use std::{rc::Rc, sync::Arc};
 
 use stria_base::MIB;
-use stria_placement::{MapChange, NodeId, NodeState};
+use stria_placement::{ErasureSetting, MapChange, NodeId, NodeState};
 use stria_store::{FlushMethod, Store, StoreConfig, SyncPolicy};
 
 use super::{
@@ -93,7 +93,10 @@ pub(crate) fn nodes_of(
         Topology::Witness => &[NodeState::Active, NodeState::Active, NodeState::Witness],
         Topology::Alone => &[NodeState::Active],
     };
-    SimCluster::new(segments.into_iter().map(machine).collect(), config, states)
+    let nodes = SimCluster::new(segments.into_iter().map(machine).collect(), config, states);
+    // Bodies stay replicated when the fourth node joins. The erasure workload covers coded ones.
+    Arc::make_mut(&mut nodes.map.borrow_mut()).policy.erasure = ErasureSetting::Off;
+    nodes
 }
 
 /// Runs one seed, with one round of faults per 50 of `ops`.
@@ -112,16 +115,7 @@ pub fn run(seed: u64, ops: u64) -> Outcome {
     let world = nodes.world.clone();
     let rounds = ops.div_ceil(OPS_PER_ROUND);
     let acked = world.run(run_faults(nodes, plan, rounds)).expect("it ends");
-    let outcome = Outcome {
-        trace: world.trace(),
-        acked,
-        crashes: rounds,
-        simulated_ns: world.now_ns(),
-        ..Outcome::default()
-    };
-    // Running tasks hold references to the world, and would keep it from being freed.
-    world.kill_all();
-    outcome
+    super::finish_run(&world, acked, rounds)
 }
 
 /// The membership changes between rounds of faults.

@@ -15,7 +15,7 @@ use stria_engine::{
 };
 use stria_env::Env;
 use stria_pg::{BodySink, BodySource, PinGuard, Router};
-use stria_store::{ExtentBody, NewBody};
+use stria_store::NewBody;
 
 use crate::{
     engine::clients::{EngineBoot, Object, object_of},
@@ -114,10 +114,10 @@ impl EngineBoot {
             fill_body(body, 0, &mut inline);
             return NewBody::Inline { id: DataId(u128::from(body)), bytes: Bytes::from(inline) };
         }
-        NewBody::Extents(Box::new(self.send_body(pg, body, u64::from(bytes)).await))
+        self.send_body(pg, body, u64::from(bytes)).await
     }
 
-    async fn send_body(&self, pg: PgId, body: u64, bytes: u64) -> ExtentBody {
+    async fn send_body(&self, pg: PgId, body: u64, bytes: u64) -> NewBody {
         let (router, _connected) = self.connect().await;
         let _writing = self.node.traffic.writing([router.env().core(), router.owner(pg)]);
         // The length is unknown when a client sends its body in chunks.
@@ -205,9 +205,9 @@ impl EngineBoot {
                 return;
             }
             FoundBody::Extents(extents) => BodySource::new(router, extents, PgId(0), Vec::new),
-            FoundBody::Parts => panic!("a part in parts"),
+            FoundBody::Parts | FoundBody::Coded(..) => panic!("a single node has returned {found:?}"),
         };
-        assert_eq!(source.body().bytes, u64::from(bytes));
+        assert_eq!(source.bytes(), u64::from(bytes));
         let mut at = 0;
         while at < u64::from(bytes) {
             if pause_ns_max > 0 {

@@ -194,8 +194,7 @@ fn a_part_can_be_read_to_its_end_while_it_moves() {
         let mut buf = router.env().buf(500_000).expect("none is refused");
         fill_body(1, 0, &mut buf);
         fan.push(buf).await?;
-        let (meta, body) =
-            (ObjectMeta::new(500_000, [0; 16]), NewBody::Extents(Box::new(fan.finish().await?)));
+        let (meta, body) = (ObjectMeta::new(500_000, [0; 16]), fan.finish().await?);
         let part = PutPart { upload: upload.clone(), number: 1, meta: meta.clone(), body, reservation: None };
         router.call(PG, part).await?;
         let listed = router.call(PG, ListParts { upload: upload.clone(), after: 0, parts_max: 9 }).await?;

@@ -138,6 +138,7 @@ impl Boot {
         };
         let store = self.store(core);
         match &row.body {
+            BodyRef::Coded(_) => panic!("a single node has no coded bodies"),
             BodyRef::None => assert_eq!(value.bytes, 0, "{key:?} has lost its body"),
             BodyRef::Inline(inline) => match store.read_inline(inline).await {
                 Ok(bytes) => {

@@ -77,6 +77,20 @@ pub const PARTS: &[Part] = &[
         ..SIMULATOR
     },
     Part {
+        name: "simulator, erasure coding",
+        seconds: 300,
+        work: Work::Alone(|unit| simulate("erasure", unit)),
+        ..SIMULATOR
+    },
+    Part {
+        name: "parity against ISA-L",
+        packages: &["stria-erasure"],
+        work: Work::Alone(|_| {
+            succeeds(&mut cargo(&["test", "--package", "stria-erasure", "--", "--ignored"]))
+        }),
+        ..SERVER
+    },
+    Part {
         name: "crash states, all sequences of up to four",
         units: || (1..=CRASH_PARTS).map(|part| format!("{part}/{CRASH_PARTS}")).collect(),
         seconds: 200,
@@ -101,6 +115,12 @@ pub const PARTS: &[Part] = &[
         name: "drives destroyed and replaced under load",
         seconds: 300,
         work: Work::Alone(|_| load_test("drives", &[])),
+        ..SERVER
+    },
+    Part {
+        name: "erasure coding on twelve drives",
+        seconds: 600,
+        work: Work::Alone(|_| load_test("erasure", &[])),
         ..SERVER
     },
     Part { name: "NVMe back ends", seconds: 1800, work: Work::Alone(|_| load_test("nvme", &[])), ..SERVER },
@@ -235,7 +255,7 @@ pub const PARTS: &[Part] = &[
         name: "conformance",
         packages: &["stria", "stria-conformance"],
         folders: &["tools/conformance/cases"],
-        units: || ["1", "3"].map(str::to_owned).into(),
+        units: || ["1", "3", "6"].map(str::to_owned).into(),
         work: Work::Alone(|nodes| succeeds(&mut conformance::start(RELEASED, &["--nodes", nodes]))),
         ..SERVER
     },

@@ -40,7 +40,7 @@ pub(crate) use self::{
     pins::RemotePins,
     relay::{BodyRelay, RelayBudget},
     replica_reads::{ReplicaReads, read_row_for_peer},
-    staging::BodyStaging,
+    staging::{BodyStaging, finish_writer, write_chunk},
 };
 use super::{BodyBackend, BodyLocation, BodyOwnerRow};
 use crate::{

@@ -177,6 +177,7 @@ pub(crate) async fn read_row_for_peer<E: Env>(
             Err(error) => return Err(error),
         },
         BodyRef::Extents(body) => RemoteBody::Extents(Box::new((**body).clone())),
+        BodyRef::Coded(body) => RemoteBody::Coded(Box::new((**body).clone())),
     };
     Ok(Some(RemoteRow { key, hlc: row.hlc, meta: row.meta, body }))
 }

@@ -324,7 +324,7 @@ impl<E: Env> BodyStaging<E> {
 }
 
 /// Appends a chunk to a body, allocating extents as needed.
-pub(super) async fn write_chunk<E: Env>(
+pub(crate) async fn write_chunk<E: Env>(
     shard: &Shard<E>,
     writer: &mut BodyWriter<E>,
     chunk: Attachment<E::Buf>,
@@ -349,7 +349,7 @@ pub(super) async fn write_chunk<E: Env>(
 }
 
 /// Makes a body durable and releases the extents that it does not use.
-pub(super) async fn finish_writer<E: Env>(
+pub(crate) async fn finish_writer<E: Env>(
     shard: &Shard<E>,
     writer: BodyWriter<E>,
 ) -> Result<ExtentBody, StoreError> {

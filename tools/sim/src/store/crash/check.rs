@@ -89,6 +89,7 @@ pub async fn rows(node: &Node) -> Rows {
     for (pg, value, body) in bodies {
         let core = usize::from(pg.owner(node.cores()).0);
         let bytes = match &body {
+            BodyRef::Coded(_) => panic!("a single node has no coded bodies"),
             BodyRef::None => Ok(Default::default()),
             BodyRef::Inline(inline) => {
                 node.stores[core].read_inline(inline).await.map(|bytes| bytes.to_vec())

@@ -304,7 +304,7 @@ async fn read_all(node: &Node) -> Vec<(Key, Value, Outcome)> {
     let mut found = Vec::new();
     for (key, value, body) in rows {
         let bytes = match &body {
-            BodyRef::None => panic!("{key:?} has lost its body"),
+            BodyRef::None | BodyRef::Coded(_) => panic!("{key:?} has lost its body"),
             BodyRef::Inline(inline) => store.read_inline(inline).await.map(|bytes| bytes.to_vec()),
             BodyRef::Extents(body) => {
                 read_extents(&node.volumes[0], body, 0, body.bytes).await.map(|bytes| bytes.to_vec())

@@ -1,0 +1,260 @@
+//! Changes of layout rows on the primary. The protocol is described in docs/internals/erasure.md.
+//!
+//! Invariant: there is no await between checking a layout, asking the [`LayoutObserver`] and
+//! sequencing the change. A scan that waits for the PG's earlier records therefore sees every
+//! layout that was accepted under an older cluster map.
+
+use std::rc::{Rc, Weak};
+
+use stria_base::{DataId, PgId};
+use stria_env::Env;
+use stria_store::{BodyRef, Change, Commit, NewBody, Resolved, RowView, retired_key};
+
+use crate::{
+    calls::{CancelLayout, CommitLayout, GetLayout, LayoutLocator, OpenLayout, ReapLayouts, ReplaceBody},
+    engine::Engine,
+    error::EngineError,
+    keys,
+    layout::{Fragment, FragmentSet, Layout, PendingSet},
+};
+
+/// Connects the layouts of one core with the cluster, of which the engine knows nothing.
+pub trait LayoutObserver {
+    /// Whether new fragments may be placed on `node`.
+    fn accepts_fragments(&self, node: u16) -> bool;
+    /// Whether the process that writes `pending` is still running. The open of one that is not may
+    /// arrive after the primary has cancelled its other writes.
+    fn is_writer_alive(&self, pending: &PendingSet) -> bool;
+    /// Whether a fragment that has just become durable on `node` counts.
+    fn keeps_fragments(&self, node: u16) -> bool;
+    /// Whether the fragments of `set` are enough to acknowledge the write of a new body.
+    fn is_write_quorum(&self, set: &FragmentSet) -> bool;
+    /// The layout of a new body has been sequenced.
+    fn on_new_layout(&self, pg: PgId, layout: &Layout);
+    /// A change has removed `fragments` from a layout. `removed` is that layout, if the
+    /// row is gone.
+    fn on_released(&self, pg: PgId, fragments: Vec<Fragment>, removed: Option<&Layout>);
+}
+
+/// Decodes a layout row.
+///
+/// # Errors
+/// `UnreadableRow` if a newer release wrote it.
+pub fn decode_layout(row: Option<RowView<'_>>) -> Result<Option<Layout>, EngineError> {
+    row.map(|row| Layout::decode(row.meta).ok_or(EngineError::UnreadableRow)).transpose()
+}
+
+fn layout_change(body: DataId, layout: Option<&Layout>) -> Change {
+    let key = keys::layout(body);
+    match layout {
+        Some(layout) => Change::Put { key, meta: layout.encode(), body: NewBody::None },
+        None => Change::Delete { key },
+    }
+}
+
+impl<E: Env> Engine<E> {
+    /// Enables erasure-coded bodies on this core.
+    ///
+    /// # Panics
+    /// If it is called twice.
+    pub fn set_layout_observer(&self, observer: Weak<dyn LayoutObserver>) {
+        assert!(self.0.layout_observer.set(observer).is_ok(), "a core joins one cluster");
+    }
+
+    fn layout_observer(&self) -> Result<Rc<dyn LayoutObserver>, EngineError> {
+        self.0.layout_observer.get().and_then(Weak::upgrade).ok_or(EngineError::LayoutChanged)
+    }
+
+    /// Holds the layout row of a body in memory, and returns its newest sequenced state.
+    pub(crate) async fn hold_layout(
+        &self,
+        LayoutLocator { pg, body }: LayoutLocator,
+    ) -> Result<(Resolved<E>, Option<Layout>), EngineError> {
+        let key = keys::layout(body);
+        let held = self.0.store.resolve(pg, &[&key]).await?;
+        Ok((held, self.0.store.newest(pg, &key, |row, _| decode_layout(row))?))
+    }
+
+    /// Holds the layout row that [`Engine::commit_with_layout`] needs if `body` is coded.
+    pub(crate) async fn hold_layout_of(
+        &self,
+        pg: PgId,
+        body: &NewBody,
+    ) -> Result<Option<Resolved<E>>, EngineError> {
+        let NewBody::Coded { body, .. } = body else { return Ok(None) };
+        // Boxed, so that this path does not enlarge the future for small objects.
+        Ok(Some(Box::pin(self.hold_layout(LayoutLocator { pg, body: body.id })).await?.0))
+    }
+
+    /// Sequences `changes`. If one of them is the first to reference a coded body, the same record
+    /// makes that body's sealed fragments current.
+    pub(crate) fn commit_with_layout(
+        &self,
+        pg: PgId,
+        mut changes: Vec<Change>,
+    ) -> Result<Commit, EngineError> {
+        let new_body = changes.iter().find_map(|change| match change {
+            Change::Put { body: NewBody::Coded { body, sealed: Some(sealed) }, .. } => Some((body, *sealed)),
+            _ => None,
+        });
+        let Some((body, sealed)) = new_body else { return Ok(self.0.store.commit(pg, changes)?) };
+        let observer = self.layout_observer()?;
+        let layout = self.0.store.newest(pg, &keys::layout(body.id), |row, _| decode_layout(row))?;
+        let Some(Layout { bucket, bytes, current: None, pending: Some(pending), .. }) = layout else {
+            return Err(EngineError::LayoutChanged);
+        };
+        let current = usable_fragments(&*observer, &pending.set, sealed);
+        if bytes != body.bytes || !observer.is_write_quorum(&current) {
+            return Err(EngineError::TooFewFragments);
+        }
+        let layout =
+            Layout { bucket, bytes, checksum: body.checksum(), current: Some(current), pending: None };
+        changes.push(layout_change(body.id, Some(&layout)));
+        let commit = self.0.store.commit(pg, changes)?;
+        observer.on_new_layout(pg, &layout);
+        let is_unused = |fragment: &Fragment| !layout.fragments().any(|used| used == *fragment);
+        observer.on_released(pg, pending.set.fragments().filter(is_unused).collect(), None);
+        Ok(commit)
+    }
+
+    pub(crate) async fn get_layout(
+        &self,
+        GetLayout(locator): GetLayout,
+    ) -> Result<Option<FragmentSet>, EngineError> {
+        Ok(self.hold_layout(locator).await?.1.and_then(|layout| layout.current))
+    }
+
+    pub(crate) async fn open_layout(&self, call: OpenLayout) -> Result<(), EngineError> {
+        let OpenLayout { locator, bucket, bytes, expected, pending } = call;
+        let (observer, retired) = (self.layout_observer()?, retired_key(locator.body));
+        let _retired_held = self.0.store.resolve(locator.pg, &[&retired]).await?;
+        let (_held, old) = self.hold_layout(locator).await?;
+        let is_expected = match (&old, &expected) {
+            (None, None) => self.admit_row().map(|()| pending.set.is_valid())?,
+            (Some(Layout { current: Some(current), .. }), Some(expected)) => {
+                current == expected && is_valid_replacement(current, &pending.set)
+            }
+            _ => false,
+        };
+        let is_retired = self.0.store.newest(locator.pg, &retired, |row, _| row.is_some());
+        let is_accepted = pending.set.fragments().all(|fragment| observer.accepts_fragments(fragment.node));
+        if !is_expected || is_retired || !is_accepted || !observer.is_writer_alive(&pending) {
+            return Err(EngineError::LayoutChanged);
+        }
+        let checksum = old.as_ref().map_or(0, |old| old.checksum);
+        let new = Layout { bucket, bytes, checksum, current: expected, pending: Some(pending) };
+        self.change_layout(locator, old, Some(new)).await
+    }
+
+    pub(crate) async fn commit_layout(&self, call: CommitLayout) -> Result<(), EngineError> {
+        let (_held, old) = self.hold_layout(call.locator).await?;
+        let Some(layout @ Layout { current: Some(current), pending: Some(pending), .. }) = &old else {
+            return Err(EngineError::LayoutChanged);
+        };
+        if pending.set != call.pending {
+            return Err(EngineError::LayoutChanged);
+        }
+        let current =
+            current.replaced_by(&usable_fragments(&*self.layout_observer()?, &pending.set, call.sealed));
+        let new = Layout { current: Some(current), pending: None, ..*layout };
+        self.change_layout(call.locator, old, Some(new)).await
+    }
+
+    pub(crate) async fn cancel_layout(&self, call: CancelLayout) -> Result<bool, EngineError> {
+        let (_held, old) = self.hold_layout(call.locator).await?;
+        let Some(layout @ Layout { current, pending: Some(pending), .. }) = &old else { return Ok(false) };
+        if !call.pending.map_or(current.is_none(), |expected| expected == pending.set) {
+            return Ok(false);
+        }
+        let new = current.clone().map(|current| Layout { current: Some(current), pending: None, ..*layout });
+        self.change_layout(call.locator, old, new).await.map(|()| true)
+    }
+
+    /// Replaces a layout row that the caller holds, and reports the fragments that have left it.
+    async fn change_layout(
+        &self,
+        LayoutLocator { pg, body }: LayoutLocator,
+        old: Option<Layout>,
+        new: Option<Layout>,
+    ) -> Result<(), EngineError> {
+        let observer = self.layout_observer()?;
+        self.0.store.commit(pg, vec![layout_change(body, new.as_ref())])?.wait().await?;
+        let is_released =
+            |fragment: &Fragment| !new.iter().flat_map(Layout::fragments).any(|kept| kept == *fragment);
+        observer.on_released(pg, old.iter().flat_map(Layout::fragments).filter(is_released).collect(), None);
+        Ok(())
+    }
+
+    pub(crate) async fn reap_layouts(
+        &self,
+        ReapLayouts { pg, bodies }: ReapLayouts,
+    ) -> Result<usize, EngineError> {
+        let (store, observer) = (&self.0.store, self.layout_observer()?);
+        let rows: Vec<_> = bodies.iter().flat_map(|body| [keys::layout(*body), retired_key(*body)]).collect();
+        let _held = store.resolve(pg, &rows).await?;
+        let (mut changes, mut layouts) = (Vec::new(), Vec::new());
+        for body in bodies {
+            let key = retired_key(body);
+            if store.newest(pg, &key, |row, pending| row.is_some() && pending.is_none())
+                && !store.is_pinned(body)
+            {
+                layouts.push(store.newest(pg, &keys::layout(body), |row, _| decode_layout(row))?);
+                changes.extend([layout_change(body, None), Change::Delete { key }]);
+            }
+        }
+        if !changes.is_empty() {
+            store.commit(pg, changes)?.wait().await?;
+        }
+        for layout in layouts.iter().flatten() {
+            observer.on_released(pg, layout.fragments().collect(), Some(layout));
+        }
+        Ok(layouts.len())
+    }
+
+    pub(crate) async fn replace_body(&self, call: ReplaceBody) -> Result<(), EngineError> {
+        let unused = call.body.extents().to_vec();
+        let replaced = self.replace_body_of_row(call).await;
+        if replaced.is_err() && !self.0.store.is_failed() {
+            self.0.store.release(unused);
+        }
+        replaced
+    }
+
+    async fn replace_body_of_row(&self, call: ReplaceBody) -> Result<(), EngineError> {
+        let ReplaceBody { locator, row: key, expected, body } = call;
+        let _in_flight = self.begin_write(locator.bucket)?;
+        // Changes of tags and versions copy the body's description while they hold this lock.
+        let _lock = self.lock_key(&keys::object(locator.bucket, &locator.key)).await;
+        let _layout_held = self.hold_layout_of(locator.pg, &body).await?;
+        let _held = self.0.store.resolve(locator.pg, &[&key]).await?;
+        let has_expected_body = |row: &RowView<'_>| match row.body() {
+            BodyRef::Extents(body) => body.id == expected,
+            BodyRef::Coded(body) => body.id == expected,
+            BodyRef::None | BodyRef::Inline(_) => false,
+        };
+        let meta =
+            self.0.store.newest(locator.pg, &key, |row, _| Some(row.filter(has_expected_body)?.meta.into()));
+        let put = Change::Put { key, meta: meta.ok_or(EngineError::LayoutChanged)?, body };
+        self.commit_with_layout(locator.pg, vec![put])?.wait().await?;
+        Ok(())
+    }
+}
+
+/// Returns the fragments of `pending` that were sealed on nodes that are still in the cluster.
+fn usable_fragments(observer: &dyn LayoutObserver, pending: &FragmentSet, sealed: u32) -> FragmentSet {
+    let mut set = pending.masked(sealed);
+    set.slots
+        .iter_mut()
+        .for_each(|slot| *slot = slot.filter(|fragment| observer.keeps_fragments(fragment.node)));
+    set
+}
+
+/// Whether no node ends up with two slots, whichever of the `replacements` are committed.
+fn is_valid_replacement(current: &FragmentSet, replacements: &FragmentSet) -> bool {
+    let has_same_profile = (current.data, current.cell_log2, current.slots.len())
+        == (replacements.data, replacements.cell_log2, replacements.slots.len());
+    has_same_profile
+        && replacements.is_valid()
+        && (0..current.slots.len())
+            .all(|index| current.replaced_by(&replacements.masked(1 << index)).is_valid())
+}

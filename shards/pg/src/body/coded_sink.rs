@@ -1,0 +1,154 @@
+//! Writes a new body as erasure-coded fragments: open, stream, seal.
+//!
+//! The layout is opened at the primary while the cells are already streaming to their holders. The
+//! fragments are sealed only once the open has committed. The call that puts the body's row then
+//! commits the layout.
+
+use std::rc::Rc;
+
+use bytes::Bytes;
+use stria_engine::{
+    EngineError,
+    calls::{LayoutLocator, ObjectLocator, OpenLayout},
+    layout::FragmentSet,
+};
+use stria_env::{
+    Env,
+    sync::{Either, Permit, Receiver, oneshot, race},
+};
+use stria_erasure::Encoder;
+use stria_placement::ErasureProfile;
+use stria_store::{BlockChecksums, NewBody};
+
+use crate::{
+    Router,
+    fragments::{
+        FragmentStreams, new_data_id,
+        placement::{choose_holders, is_write_quorum},
+    },
+    timeouts::{self, Clock},
+};
+
+/// The fragments that must be durable for a write to succeed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FragmentsRequired {
+    /// `k` and half of the parity, with `k` left after the loss of any failure domain.
+    Quorum,
+    /// All `k + m`.
+    All,
+}
+
+/// A coded body that is being written. Dropping it cancels the write.
+pub(crate) struct CodedSink<E: Env> {
+    guard: WriteGuard<E>,
+    length: u64,
+    encoder: Encoder,
+    checksums: BlockChecksums,
+    _memory: Permit,
+}
+
+/// Cancels an unfinished write when it is dropped.
+struct WriteGuard<E: Env> {
+    router: Router<E>,
+    locator: LayoutLocator,
+    streams: Rc<FragmentStreams<E>>,
+    /// The outcome of the open. `None` once it has been taken.
+    opened: Option<Receiver<Result<(), EngineError>>>,
+    was_opened: bool,
+    is_sealed: bool,
+}
+
+impl<E: Env> Drop for WriteGuard<E> {
+    fn drop(&mut self) {
+        if self.is_sealed {
+            return;
+        }
+        self.streams.abort();
+        let (router, locator, opened) = (self.router.clone(), self.locator, self.opened.take());
+        let was_opened = self.was_opened;
+        self.router.env().spawn(async move {
+            // A cancellation that overtook the open would find nothing to cancel.
+            let is_open_known = match opened {
+                Some(opened) => !matches!(opened.await, None | Some(Err(EngineError::Unreachable))),
+                None => was_opened,
+            };
+            router.cancel_layout(locator, None);
+            if !is_open_known {
+                // The open may still be waiting at the primary, but not for longer than this.
+                router.env().sleep_for(timeouts::call(0)).await;
+                router.cancel_layout(locator, None);
+            }
+        });
+    }
+}
+
+impl<E: Env> CodedSink<E> {
+    /// Starts a body of `length` bytes for `object`. Returns `None` if too few holders are up, or
+    /// if other coded writes keep the core's memory for them busy.
+    pub(crate) async fn start(
+        router: &Router<E>,
+        object: &ObjectLocator,
+        length: u64,
+        profile: ErasureProfile,
+        required: FragmentsRequired,
+    ) -> Option<Self> {
+        let (plane, env) = (&router.cluster()?.0, router.env());
+        let (client, cell_log2) = (&plane.fragments, plane.fragments.options.get().cell_log2);
+        let memory = client.write_memory.take(FragmentStreams::<E>::memory_bytes(profile.parity, cell_log2));
+        let Either::First(_memory) = race(memory, env.sleep_for(timeouts::CODED_WRITE_MEMORY)).await else {
+            return None;
+        };
+        let locator = LayoutLocator { pg: object.pg, body: new_data_id(env) };
+        let holders = choose_holders(&plane.shard.map(), locator.body, profile, |node| client.is_full(node));
+        let (set, domains) =
+            (client.new_fragments(profile.data, cell_log2, &holders), plane.layouts.domains());
+        let is_enough = move |set: &FragmentSet| {
+            is_write_quorum(&domains, set)
+                && (required == FragmentsRequired::Quorum || set.slots.iter().all(Option::is_some))
+        };
+        if !is_enough(&set) {
+            return None;
+        }
+        let open = OpenLayout {
+            locator,
+            bucket: object.bucket,
+            bytes: length,
+            expected: None,
+            pending: client.pending(set.clone()),
+        };
+        let ((sender, opened), caller) = (oneshot(), router.clone());
+        env.spawn(async move { sender.send(caller.call(locator.pg, open).await) });
+        let streams = FragmentStreams::new(client, locator, set, length, is_enough);
+        Some(Self {
+            guard: WriteGuard {
+                router: router.clone(),
+                locator,
+                streams,
+                opened: Some(opened),
+                was_opened: false,
+                is_sealed: false,
+            },
+            length,
+            encoder: Encoder::new(length, profile.data, profile.parity, cell_log2),
+            checksums: BlockChecksums::new(locator.body, Some(length)),
+            _memory,
+        })
+    }
+
+    /// Encodes and sends the next bytes. Unless they end the body, they are a multiple of 4 KiB.
+    pub(crate) async fn push(&mut self, bytes: Bytes) -> Result<(), EngineError> {
+        self.checksums.update(&bytes);
+        self.guard.streams.write(self.encoder.push(bytes)).await
+    }
+
+    /// Makes enough fragments durable, so that a row may reference the body.
+    pub(crate) async fn finish(mut self) -> Result<NewBody, EngineError> {
+        assert!(self.encoder.is_complete(), "a coded body has the length that was announced");
+        let opened = self.guard.opened.take().expect("only `finish` and `drop` take it");
+        opened.await.ok_or(EngineError::Unreachable)??;
+        self.guard.was_opened = true;
+        let sealed = Some(self.guard.streams.seal().await?);
+        self.guard.is_sealed = true;
+        Ok(NewBody::Coded { body: Box::new(self.checksums.into_coded_body(self.length)), sealed })
+    }
+}

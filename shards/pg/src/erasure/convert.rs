@@ -1,0 +1,259 @@
+//! Rewrites bodies in the form that their bucket asks for.
+//!
+//! One mechanism serves three cases: a large body that was replicated because it could not be coded
+//! at the time, a bucket that is being re-encoded, and a body that has more fragments than the
+//! cluster will have nodes. The body is read, written as a new body with a new id, and swapped into
+//! its row if that still has the old one. The record of the swap frees or retires the old body.
+
+use std::{collections::BTreeMap, rc::Rc};
+
+use stria_base::{ByteThrottle, PgId};
+use stria_engine::{
+    EngineError,
+    calls::{GetLayout, LayoutLocator, Operation, Pin, ReplaceBody},
+    large_bodies::LargeBody,
+    layout::FragmentSet,
+};
+use stria_env::{Env, IoBuf};
+use stria_placement::{ErasureProfile, NodeState};
+use stria_store::BodyRef;
+
+use super::ErasureMaintenance;
+use crate::{
+    BodySink, BodySource, PinGuard, READ_CHUNK_BYTES,
+    backend::BodyLocation,
+    fragments::placement::Urgency,
+    timeouts::{self, Clock},
+};
+
+/// What a scan of a PG does with the bodies that are in the wrong form.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Pass {
+    Count,
+    Convert,
+}
+
+/// The decision about one body.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Conversion {
+    NotNeeded,
+    /// The body should be coded, but is so young that it may well be deleted soon.
+    Later,
+    /// The body is to be coded with this profile, or replicated.
+    Now(Option<ErasureProfile>),
+}
+
+impl<E: Env> ErasureMaintenance<E> {
+    pub(super) async fn run_conversions(self: Rc<Self>) {
+        let throttle = ByteThrottle::new(self.shard.rebalance_rate());
+        loop {
+            self.shard.env.sleep_for(timeouts::ERASURE_TICK).await;
+            self.resume_recovered_pgs().await;
+            while let Some((pg, pass)) = self.next_pass() {
+                let topology = self.shard.map().topology;
+                let remaining = self.scan(pg, pass, &throttle).await;
+                self.record_pass(pg, pass, topology, remaining);
+            }
+        }
+    }
+
+    /// Recomputes the retired rows of the recovered PGs that the operator has resumed.
+    async fn resume_recovered_pgs(&self) {
+        let recovered: Vec<PgId> = self.shard.map().recovered.keys().copied().map(PgId).collect();
+        for pg in recovered.into_iter().filter(|pg| self.is_resuming(*pg) && self.shard.is_serving(*pg)) {
+            let epoch = self.shard.replica(pg).epoch();
+            let is_wanted = || self.shard.is_current(pg, epoch) && self.shard.is_serving(pg);
+            if self.recomputed.borrow().get(&pg) != Some(&epoch)
+                && self.shard.engine.recompute_retired_rows(pg, is_wanted).await.is_ok()
+            {
+                self.recomputed.borrow_mut().insert(pg, epoch);
+            }
+        }
+    }
+
+    /// Returns the next scan. Work that an operator waits for is counted in all PGs first, so that
+    /// its progress can be shown.
+    fn next_pass(&self) -> Option<(PgId, Pass)> {
+        let (map, pgs, now) = (self.shard.map(), self.plane.layouts.pgs.borrow(), self.shard.env.now());
+        let serving = || pgs.iter().filter(|(pg, _)| self.shard.is_serving(**pg));
+        if (map.is_reencoding_any() || map.erasure.evacuation.is_some())
+            && let Some((pg, _)) = serving().find(|(_, state)| state.counted_topology != Some(map.topology))
+        {
+            return Some((*pg, Pass::Count));
+        }
+        let is_rebuilding = serving().any(|(_, state)| {
+            matches!(state.tally.urgency, Some(Urgency::Rebuild(_))) && state.repair_at <= now
+        });
+        let due = serving().find(|(_, state)| state.convert_at <= now);
+        due.filter(|_| !map.rebalance_paused && !is_rebuilding).map(|(pg, _)| (*pg, Pass::Convert))
+    }
+
+    fn record_pass(
+        &self,
+        pg: PgId,
+        pass: Pass,
+        topology: u64,
+        remaining: Result<BTreeMap<u64, u64>, EngineError>,
+    ) {
+        let (map, now) = (self.shard.map(), self.shard.env.now());
+        let is_awaited = map.is_reencoding_any() || map.erasure.evacuation.is_some();
+        let retry = if is_awaited {
+            timeouts::REPAIR_RETRY
+        } else {
+            self.plane.fragments.options.get().conversion_age
+        };
+        self.plane.layouts.update(pg, |state| {
+            state.convert_at = match &remaining {
+                Ok(bytes) if bytes.is_empty() => now + timeouts::ERASURE_AUDIT,
+                Ok(_) if pass == Pass::Count => now,
+                _ => now + retry,
+            };
+            state.counted_topology = Some(topology);
+            if let Ok(bytes) = remaining {
+                state.unconverted_bytes = bytes;
+            }
+        });
+    }
+
+    /// Scans the bodies of `pg`, and returns the bytes that remain unconverted, by bucket id.
+    async fn scan(
+        &self,
+        pg: PgId,
+        pass: Pass,
+        throttle: &ByteThrottle,
+    ) -> Result<BTreeMap<u64, u64>, EngineError> {
+        let (env, mut cursor, mut remaining) = (&self.shard.env, Box::default(), BTreeMap::new());
+        let has_coded_bodies =
+            self.plane.layouts.update(pg, |state| state.tally.stats.margin().is_some() || state.is_stale);
+        if has_coded_bodies == Some(false) && !self.shard.map().codes_any_bucket() {
+            return Ok(remaining);
+        }
+        while let Some(page) = self.shard.engine.next_large_bodies(pg, &mut cursor).await? {
+            for body in page {
+                if !self.shard.is_serving(pg) {
+                    return Err(EngineError::WrongShard);
+                }
+                let is_unconverted = match self.decide(&body).await? {
+                    Conversion::NotNeeded => false,
+                    Conversion::Now(profile)
+                        if pass == Pass::Convert && !self.shard.map().rebalance_paused =>
+                    {
+                        self.convert(&body, profile, throttle).await.is_err()
+                    }
+                    Conversion::Now(_) | Conversion::Later => true,
+                };
+                if is_unconverted {
+                    *remaining.entry(body.locator.bucket.0).or_default() += body.bytes;
+                }
+            }
+            env.sleep_for(timeouts::SCAN_YIELD).await;
+        }
+        Ok(remaining)
+    }
+
+    async fn decide(&self, body: &LargeBody) -> Result<Conversion, EngineError> {
+        let (map, bucket) = (self.shard.map().clone(), body.locator.bucket);
+        let (wanted, is_reencoding) =
+            (map.erasure_profile_for(bucket, body.bytes), map.is_reencoding(bucket));
+        if !body.is_coded {
+            let age_ms = self.shard.env.wall_ms().abs_diff(body.modified_ms);
+            let is_old = u128::from(age_ms) >= self.plane.fragments.options.get().conversion_age.as_millis();
+            return Ok(match wanted {
+                None => Conversion::NotNeeded,
+                Some(_) if is_old || is_reencoding => Conversion::Now(wanted),
+                Some(_) => Conversion::Later,
+            });
+        }
+        if !is_reencoding && map.erasure.evacuation.is_none() {
+            return Ok(Conversion::NotNeeded);
+        }
+        let Some(set) = self.fragments_of(body).await? else { return Ok(Conversion::NotNeeded) };
+        let stays = |state| matches!(state, NodeState::Active | NodeState::Drained | NodeState::Out);
+        let is_too_wide = set.slots.len() > map.nodes.values().filter(|node| stays(node.state)).count();
+        let has_other_profile = wanted != Some(ErasureProfile { data: set.data, parity: set.parity() });
+        let is_needed = has_other_profile && (is_reencoding || is_too_wide && self.names_leaving_node(&set));
+        Ok(if is_needed { Conversion::Now(wanted) } else { Conversion::NotNeeded })
+    }
+
+    async fn fragments_of(&self, body: &LargeBody) -> Result<Option<FragmentSet>, EngineError> {
+        GetLayout(LayoutLocator { pg: body.locator.pg, body: body.id }).run(&self.shard.engine).await
+    }
+
+    /// Pins `body` and returns a reader of it, or `None` if its row has changed since the scan.
+    async fn open_source(
+        &self,
+        body: &LargeBody,
+    ) -> Result<Option<(BodySource<E>, PinGuard<E>)>, EngineError> {
+        let (store, pg) = (self.shard.store(), body.locator.pg);
+        let set = self.fragments_of(body).await?;
+        let _held = store.resolve(pg, &[&body.row]).await?;
+        let source = match (store.row(pg, &body.row, |row| row.map(|row| row.body())), set) {
+            (Some(BodyRef::Extents(extents)), _) => {
+                BodySource::new(&self.router, extents, pg, || vec![body.row.clone()])
+            }
+            (Some(BodyRef::Coded(coded)), Some(set)) => BodySource::coded(&self.router, coded, pg, set),
+            _ => return Ok(None),
+        };
+        Ok((source.id() == body.id).then(|| {
+            store.pin(body.id);
+            (source, PinGuard::new(&self.router, pg, BodyLocation::Local, Pin::Data(body.id)))
+        }))
+    }
+
+    async fn convert(
+        &self,
+        body: &LargeBody,
+        profile: Option<ErasureProfile>,
+        throttle: &ByteThrottle,
+    ) -> Result<(), EngineError> {
+        let (env, pg) = (&self.shard.env, body.locator.pg);
+        throttle.set_rate(self.shard.rebalance_rate());
+        let Some((source, _pin)) = self.open_source(body).await? else {
+            return Err(EngineError::LayoutChanged);
+        };
+        let mut sink = BodySink::for_conversion(&self.router, &body.locator, body.bytes, profile).await?;
+        if let Err(error) = copy_body(env, &source, &mut sink).await {
+            sink.abort().await;
+            return Err(error);
+        }
+        let (locator, row) = (body.locator.clone(), body.row.clone());
+        self.router
+            .call(pg, ReplaceBody { locator, row, expected: body.id, body: sink.finish().await? })
+            .await?;
+        self.plane.fragments.counters.borrow_mut().converted_bytes += body.bytes;
+        self.plane.layouts.update(pg, |state| {
+            state.is_stale |= state.tally.names_leaving_node;
+            state
+                .unconverted_bytes
+                .entry(body.locator.bucket.0)
+                .and_modify(|bytes| *bytes = bytes.saturating_sub(body.bytes).max(1));
+        });
+        env.sleep(throttle.pause_ns(env.mono_ns(), body.bytes)).await;
+        Ok(())
+    }
+}
+
+async fn copy_body<E: Env>(
+    env: &E,
+    source: &BodySource<E>,
+    sink: &mut BodySink<E>,
+) -> Result<(), EngineError> {
+    let step = READ_CHUNK_BYTES.max(source.block_bytes());
+    for start in (0..source.bytes()).step_by(step as usize) {
+        // The copy on the heap frees the read's buffer before the write waits for one.
+        let bytes = source.read_range(start, source.bytes().min(start + step)).await?.to_vec();
+        for chunk in bytes.chunks(READ_CHUNK_BYTES as usize) {
+            let mut buffer = loop {
+                let buffer_freed = env.buf_returned();
+                match env.buf(chunk.len()) {
+                    Some(buffer) => break buffer,
+                    None => buffer_freed.await,
+                }
+            };
+            buffer.set_len(chunk.len());
+            buffer.copy_from_slice(chunk);
+            sink.push(buffer).await?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,272 @@
+//! Background maintenance of erasure-coded bodies, on the primary of each PG.
+//!
+//! Three tasks run on every core, so that a long piece of work in one never delays the others:
+//!
+//! | Task | Work |
+//! |---|---|
+//! | Tracking | Notices changes of the cluster, removes the layouts of deleted bodies (`reaper`) |
+//! | Repair | Walks the layouts of a PG (`survey`), and rebuilds or moves fragments (`repair`) |
+//! | Conversion | Rewrites bodies that are not in the form that their bucket asks for (`convert`) |
+//!
+//! There is no queue of repairs. A survey only counts, and remembers the most urgent repair of its
+//! PG. The PG with the most urgent one is then walked again, and all its repairs of that urgency are
+//! carried out. The least redundant bodies thus go first, with memory for only one page of layouts.
+
+mod convert;
+mod reaper;
+mod repair;
+mod survey;
+
+use std::{
+    cell::{Cell, RefCell},
+    collections::{BTreeMap, VecDeque},
+    rc::Rc,
+    sync::Arc,
+    time::Duration,
+};
+
+use stria_base::{CoreId, PgId};
+use stria_engine::keys::{RESERVED_BUCKET, kind};
+use stria_env::{Env, sync::join_all};
+use stria_placement::{
+    ClusterMap, ErasureChange, ErasureStats, MapChange, Node, NodeId, NodeState, RecoveryPhase,
+};
+
+use crate::{
+    Cluster, Router,
+    cluster::DataPlane,
+    fragments::{ErasureOptions, PgLayouts, placement::Urgency},
+    peering::Epoch,
+    rpc::{ErasureReport, GetErasureReport},
+    shard::Shard,
+    timeouts::{self, Clock},
+};
+
+/// The erasure maintenance of one core.
+pub struct ErasureMaintenance<E: Env> {
+    router: Router<E>,
+    plane: Rc<DataPlane<E>>,
+    shard: Rc<Shard<E>>,
+    /// The cluster map as of the last tick.
+    map: RefCell<Arc<ClusterMap>>,
+    /// The number of times that nodes or settings have changed.
+    node_changes: Cell<u64>,
+    /// Since when this core has seen each node down.
+    down_since: RefCell<BTreeMap<NodeId, Duration>>,
+    /// The recovered PGs whose retired rows this primary has recomputed, with the epoch of that.
+    recomputed: RefCell<BTreeMap<PgId, Epoch>>,
+}
+
+impl<E: Env> ErasureMaintenance<E> {
+    /// Starts the maintenance of the core of `router`. Returns `None` on a standalone node.
+    ///
+    /// # Panics
+    /// If the Reed-Solomon library computes wrong parity on this processor.
+    #[must_use]
+    pub fn start(router: &Router<E>, options: ErasureOptions) -> Option<Rc<Self>> {
+        let plane = router.cluster()?.0.clone();
+        assert!(stria_erasure::self_test(), "the Reed-Solomon self-test has failed on this processor");
+        plane.fragments.options.set(options);
+        let (map, node_changes, down_since, recomputed) = Default::default();
+        let this = Rc::new(Self {
+            router: router.clone(),
+            shard: plane.shard.clone(),
+            plane,
+            map,
+            node_changes,
+            down_since,
+            recomputed,
+        });
+        let env = router.env();
+        env.spawn(this.plane.collector.clone().run());
+        env.spawn(this.plane.collector.clone().run_scans());
+        env.spawn(this.clone().run_tracking());
+        env.spawn(this.clone().run_repairs());
+        env.spawn(this.clone().run_conversions());
+        Some(this)
+    }
+
+    /// Waits until this core's primaries have progress to record in the cluster map. A change is
+    /// repeated until the map reflects it.
+    pub async fn next_changes(&self) -> Vec<MapChange> {
+        loop {
+            self.shard.env.sleep_for(timeouts::ERASURE_TICK).await;
+            let changes: Vec<MapChange> =
+                self.evacuation_report().into_iter().chain(self.recovery_report()).collect();
+            if !changes.is_empty() {
+                return changes;
+            }
+        }
+    }
+
+    fn evacuation_report(&self) -> Option<MapChange> {
+        let map = self.shard.map().clone();
+        let evacuation = map.erasure.evacuation.as_ref()?;
+        // The report must also hold if the PG is later recovered from any one of its replicas.
+        let is_evacuated = |(pg, state): &(&PgId, &PgLayouts)| {
+            let replica = self.shard.replica(**pg);
+            let stays =
+                |node: &&NodeId| map.nodes.get(node).is_some_and(|node| node.state != NodeState::Leaving);
+            let has_records = |seq| {
+                replica
+                    .mapping()
+                    .acting
+                    .iter()
+                    .filter(stays)
+                    .all(|node| replica.peering.progress().matched(*node) >= seq)
+            };
+            replica.epoch() == state.epoch
+                && !evacuation.pgs.contains(&pg.0)
+                && state
+                    .evacuated
+                    .is_some_and(|(topology, seq)| topology >= evacuation.topology && has_records(seq))
+        };
+        let pgs: Vec<u16> =
+            self.plane.layouts.pgs.borrow().iter().filter(is_evacuated).map(|(pg, _)| pg.0).collect();
+        (!pgs.is_empty())
+            .then_some(MapChange::Erasure(ErasureChange::Evacuated { topology: evacuation.topology, pgs }))
+    }
+
+    fn recovery_report(&self) -> Option<MapChange> {
+        let mut recomputed = self.recomputed.borrow_mut();
+        recomputed.retain(|pg, epoch| self.is_resuming(*pg) && self.shard.is_current(*pg, *epoch));
+        (!recomputed.is_empty())
+            .then(|| MapChange::FinishRecovery(recomputed.keys().map(|pg| pg.0).collect()))
+    }
+
+    fn is_resuming(&self, pg: PgId) -> bool {
+        self.shard.map().recovered.get(&pg.0) == Some(&RecoveryPhase::Resuming)
+    }
+
+    async fn run_tracking(self: Rc<Self>) {
+        let mut samples = VecDeque::new();
+        loop {
+            self.shard.env.sleep_for(timeouts::ERASURE_TICK).await;
+            self.measure_repair_rate(&mut samples);
+            self.track_primaries();
+            self.track_nodes();
+            self.reap().await;
+            self.plane.layouts.send_releases().await;
+        }
+    }
+
+    /// Updates the repair rate. `samples` has the repaired bytes at each recent tick. A core without
+    /// repairs starts over, so that idle time does not lower the rate.
+    fn measure_repair_rate(&self, samples: &mut VecDeque<(Duration, u64)>) {
+        let (now, bytes) = (self.shard.env.now(), self.plane.fragments.counters.borrow().repaired_bytes);
+        let is_idle = self.plane.layouts.pgs.borrow().values().all(|state| state.tally.urgency.is_none());
+        samples.retain(|(at, _)| !is_idle && now < *at + timeouts::REPAIR_RATE_WINDOW);
+        let rate =
+            samples.front().map_or(0.0, |(at, before)| (bytes - before) as f64 / (now - *at).as_secs_f64());
+        samples.push_back((now, bytes));
+        self.plane.fragments.repair_rate.set(rate as u64);
+    }
+
+    /// Starts to track the PGs that this core has begun to serve, and forgets those that it has lost.
+    fn track_primaries(&self) {
+        let (now, options) = (self.shard.env.now(), self.plane.fragments.options.get());
+        let mut pgs = self.plane.layouts.pgs.borrow_mut();
+        pgs.retain(|pg, _| self.shard.replica(*pg).mapping().primary == self.shard.node());
+        for (pg, replica) in self.shard.replicas() {
+            let (epoch, is_serving) = (replica.borrow().epoch(), replica.borrow().is_serving());
+            let known = pgs.get(&pg).map(|state| state.epoch);
+            if !is_serving || known == Some(epoch) {
+                continue;
+            }
+            let state = pgs.entry(pg).or_insert_with(|| PgLayouts {
+                convert_at: now + options.conversion_age,
+                ..PgLayouts::default()
+            });
+            // Another node may have served readers, unless this one was primary in the epoch before.
+            if known.unwrap_or(0) + 1 != epoch {
+                state.reap_at = now + options.reader_grace;
+            }
+            (state.epoch, state.is_stale, state.evacuated) = (epoch, true, None);
+        }
+    }
+
+    /// Schedules surveys and conversions if nodes or settings have changed.
+    fn track_nodes(&self) {
+        let (map, now) = (self.shard.map().clone(), self.shard.env.now());
+        let before = self.map.replace(map.clone());
+        let condition = |(id, node): (&NodeId, &Node)| (*id, node.is_up, node.incarnation);
+        if (before.topology, before.rebalance_paused) == (map.topology, map.rebalance_paused)
+            && before.nodes.iter().map(condition).eq(map.nodes.iter().map(condition))
+        {
+            return;
+        }
+        self.node_changes.update(|count| count + 1);
+        let down = map.nodes.iter().filter(|(_, node)| !node.is_up).map(|(id, _)| *id);
+        self.down_since
+            .replace_with(|since| down.map(|id| (id, since.get(&id).copied().unwrap_or(now))).collect());
+        let convert_at = now + self.plane.fragments.options.get().conversion_age;
+        for state in self.plane.layouts.pgs.borrow_mut().values_mut() {
+            (state.is_stale, state.is_surveyed, state.survey_at, state.repair_at) = (true, false, now, now);
+            state.convert_at = state.convert_at.min(convert_at);
+        }
+    }
+
+    async fn run_repairs(self: Rc<Self>) {
+        loop {
+            let work = self.next_walks();
+            if work.is_empty() {
+                self.shard.env.sleep_for(timeouts::ERASURE_TICK).await;
+            }
+            for (pg, repairs) in work {
+                self.walk(pg, repairs).await;
+            }
+        }
+    }
+
+    /// Returns the PGs that need a survey. If there are none, returns the one with the most urgent
+    /// repairs, with their urgency.
+    fn next_walks(&self) -> Vec<(PgId, Option<Urgency>)> {
+        let (pgs, now) = (self.plane.layouts.pgs.borrow(), self.shard.env.now());
+        let serving = || pgs.iter().filter(|(pg, _)| self.shard.is_serving(**pg));
+        let surveys: Vec<_> =
+            serving().filter(|(_, state)| state.is_survey_due(now)).map(|(pg, _)| (*pg, None)).collect();
+        if !surveys.is_empty() {
+            return surveys;
+        }
+        let repairable = serving().filter(|(_, state)| state.repair_at <= now);
+        let most_urgent = repairable.filter_map(|(pg, state)| Some((state.tally.urgency?, *pg))).min();
+        most_urgent.map(|(urgency, pg)| (pg, Some(urgency))).into_iter().collect()
+    }
+}
+
+impl<E: Env> Cluster<E> {
+    /// Returns the state of the coded bodies whose primary is this core, and of the fragments that
+    /// it holds.
+    #[must_use]
+    pub fn erasure_stats(&self) -> ErasureStats {
+        let fragments = self.0.shard.store().usage_of_prefix(RESERVED_BUCKET.0, kind::FRAGMENT);
+        ErasureStats {
+            fragments: fragments.rows,
+            fragment_bytes: fragments.body_bytes,
+            repair_bytes_per_s: self.0.fragments.repair_rate.get(),
+            counters: *self.0.fragments.counters.borrow(),
+            ..self.0.layouts.stats()
+        }
+    }
+
+    /// Makes this core compare all its layouts and fragments with those of the other nodes, and look
+    /// for bodies to convert. That otherwise happens daily.
+    pub fn request_erasure_audit(&self) {
+        self.0.layouts.request_audit();
+        self.0.collector.request_scan();
+    }
+
+    /// Collects the findings of all primaries of the cluster. The PGs of a core that does not
+    /// respond are missing from [`ErasureReport::pgs`].
+    pub async fn erasure_report(&self) -> ErasureReport {
+        let shard = &self.0.shard;
+        let cores = |(id, node): (&NodeId, &Node)| std::iter::repeat(*id).zip((0..node.cores).map(CoreId));
+        let cores: Vec<(NodeId, CoreId)> =
+            shard.map().nodes.iter().filter(|(_, node)| node.is_up).flat_map(cores).collect();
+        // PG `n` belongs to core `n` on a node with more than `n` cores.
+        let requests = cores.into_iter().map(|(node, core)| shard.call(node, PgId(core.0), GetErasureReport));
+        let mut report = ErasureReport::default();
+        join_all(requests).await.iter().flatten().for_each(|part| report.merge(part));
+        report
+    }
+}

@@ -1,0 +1,326 @@
+//! Walks the layouts of one PG: assesses each body, and carries out the repairs of one urgency.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use stria_base::{DataId, PgId};
+use stria_engine::{
+    EngineError, LayoutObserver,
+    calls::LayoutLocator,
+    keys::kind,
+    layout::{Fragment, FragmentSet, Layout, PendingSet},
+};
+use stria_env::{Env, sync::join_all};
+use stria_erasure::Striping;
+use stria_placement::{NodeId, NodeState};
+use stria_store::retired_key;
+
+use super::ErasureMaintenance;
+use crate::{
+    fragments::{
+        Tally, group_by_holder,
+        placement::{Assessment, RepairPlanner, Urgency},
+    },
+    peering::Epoch,
+    rpc::{ErasureReport, ProbeFragments, UnreadableObject},
+    timeouts::{self, Clock},
+};
+
+/// Number of bodies that one core repairs at the same time. Each holds one stripe in memory.
+const CONCURRENT_REPAIRS: usize = 4;
+
+/// The progress of one walk.
+struct Walk {
+    pg: PgId,
+    epoch: Epoch,
+    /// The count of node changes when the walk began.
+    node_changes: u64,
+    /// Repairs that are at least this urgent are carried out. `None` in a survey.
+    repairs: Option<Urgency>,
+    /// The holders whose fragments are not probed, with their incarnations.
+    verified: BTreeMap<NodeId, u64>,
+    /// The holders that lack fragments or did not respond to a probe.
+    doubtful: BTreeSet<NodeId>,
+    damaged: BTreeSet<Fragment>,
+    tally: Tally,
+    has_failed_repair: bool,
+    /// Whether the findings may change although nothing happens in the cluster.
+    needs_another_look: bool,
+}
+
+/// A body that has current fragments and is not retired.
+pub(super) struct CodedLayout {
+    pub(super) locator: LayoutLocator,
+    pub(super) layout: Layout,
+    pub(super) set: FragmentSet,
+}
+
+impl CodedLayout {
+    pub(super) fn fragment_bytes(&self) -> u64 {
+        Striping::new(self.layout.bytes, self.set.data, self.set.cell_log2).fragment_bytes()
+    }
+
+    fn repair_bytes(&self, assessment: &Assessment) -> u64 {
+        assessment.plan.iter().flat_map(|plan| plan.holders.iter().flatten()).count() as u64
+            * self.fragment_bytes()
+    }
+}
+
+impl<E: Env> ErasureMaintenance<E> {
+    /// Surveys `pg`, and carries out the repairs that are at least as urgent as `repairs`.
+    pub(super) async fn walk(&self, pg: PgId, repairs: Option<Urgency>) {
+        let (map, started) = (self.shard.map().clone(), self.shard.env.now());
+        let begun = self.plane.layouts.update(pg, |state| {
+            if started >= state.audit_at {
+                state.verified.clear();
+                state.audit_at = started + timeouts::ERASURE_AUDIT;
+            }
+            (state.is_stale, state.is_surveyed) = (false, state.is_surveyed && !state.verified.is_empty());
+            state.verified.retain(|id, incarnation| {
+                map.nodes.get(id).is_some_and(|node| node.incarnation == *incarnation)
+            });
+            (state.epoch, state.verified.clone())
+        });
+        let Some((epoch, verified)) = begun else { return };
+        let (doubtful, damaged, tally, has_failed_repair, needs_another_look) = Default::default();
+        let mut walk = Walk {
+            pg,
+            epoch,
+            node_changes: self.node_changes.get(),
+            repairs,
+            verified,
+            doubtful,
+            damaged,
+            tally,
+            has_failed_repair,
+            needs_another_look,
+        };
+        let unreadable = async {
+            self.visit_layouts(&mut walk).await?;
+            self.name_unreadable(pg, &walk.tally.unreadable).await
+        };
+        let (unreadable, now) = (unreadable.await, self.shard.env.now());
+        self.plane.layouts.update(pg, |state| {
+            let Ok(unreadable) = unreadable else {
+                let retry_at = now + timeouts::ERASURE_TICK;
+                (state.is_stale, state.survey_at, state.repair_at) = (true, retry_at, retry_at);
+                return;
+            };
+            if walk.tally.stats.unreadable_bodies > state.tally.stats.unreadable_bodies {
+                tracing::error!(
+                    pg = pg.0,
+                    bodies = walk.tally.stats.unreadable_bodies,
+                    "too few fragments are available to read some objects; see `stria cluster damage`"
+                );
+            }
+            if !state.is_stale {
+                // Holders that were verified before the walk have reported no damage since.
+                let probed = map.nodes.iter().filter(|(id, node)| node.is_up && !walk.doubtful.contains(id));
+                state.verified.extend(probed.map(|(id, node)| (*id, node.incarnation)));
+            }
+            if walk.tally.names_leaving_node && walk.tally.stats.unplaced_bytes > 0 {
+                // Bodies that have more fragments than there will be nodes must be converted.
+                state.convert_at = state.convert_at.min(now + timeouts::REPAIR_RETRY);
+            }
+            if walk.has_failed_repair {
+                state.repair_at = now + timeouts::REPAIR_RETRY;
+            }
+            state.is_stale |= walk.needs_another_look;
+            if self.node_changes.get() == walk.node_changes {
+                state.survey_at = now
+                    + timeouts::scan_pause(if repairs.is_none() { now - started } else { Duration::ZERO });
+            }
+            state.evacuated =
+                (!walk.tally.names_leaving_node).then(|| (map.topology, self.shard.store().last_record(pg)));
+            (state.tally, state.unreadable, state.is_surveyed) = (walk.tally, unreadable, true);
+        });
+    }
+
+    async fn visit_layouts(&self, walk: &mut Walk) -> Result<(), EngineError> {
+        let (pg, store) = (walk.pg, self.shard.store());
+        // Layouts that were accepted under an older cluster map must be visible before the scan.
+        let last = store.last_record(pg);
+        while store.published_seq(pg) < last {
+            self.check_continues(walk)?;
+            self.shard.env.sleep_for(timeouts::CALL_RETRY_MIN).await;
+        }
+        let mut after = None;
+        loop {
+            let page = self
+                .shard
+                .engine
+                .reserved_rows(pg, kind::LAYOUT, after, |row| Layout::decode(row.meta))
+                .await?;
+            self.check_continues(walk)?;
+            let Some((last, _)) = page.last() else { return Ok(()) };
+            after = Some(*last);
+            let bodies = self.live_bodies(walk, page).await?;
+            self.probe(walk, &bodies).await;
+            self.assess_and_repair(walk, bodies).await?;
+            self.shard.env.sleep_for(timeouts::SCAN_YIELD).await;
+        }
+    }
+
+    /// Fails if the PG has lost its primary. A walk that repairs also ends when nodes have
+    /// changed, because a new survey may find more urgent work.
+    fn check_continues(&self, walk: &Walk) -> Result<(), EngineError> {
+        let is_preempted = walk.repairs.is_some() && self.node_changes.get() != walk.node_changes;
+        let is_primary = self.shard.is_current(walk.pg, walk.epoch) && self.shard.is_serving(walk.pg);
+        if is_primary && !is_preempted { Ok(()) } else { Err(EngineError::WrongShard) }
+    }
+
+    /// Cancels the abandoned writes among `page`, and returns the bodies that need their fragments.
+    async fn live_bodies(
+        &self,
+        walk: &mut Walk,
+        page: Vec<(DataId, Option<Layout>)>,
+    ) -> Result<Vec<CodedLayout>, EngineError> {
+        let (pg, store, mut bodies) = (walk.pg, self.shard.store(), Vec::new());
+        let retired: Vec<_> = page.iter().map(|(body, _)| retired_key(*body)).collect();
+        let _held = store.resolve(pg, &retired).await?;
+        // The retired rows of a recovered PG may be wrong.
+        let trusts_retired = !self.shard.map().is_recovered(pg);
+        for ((body, layout), retired) in page.into_iter().zip(&retired) {
+            let (locator, layout) = (LayoutLocator { pg, body }, layout.ok_or(EngineError::UnreadableRow)?);
+            if let Some(pending) = &layout.pending {
+                let names_leaving_node = self.names_leaving_node(&pending.set);
+                walk.tally.names_leaving_node |= names_leaving_node;
+                walk.needs_another_look |= names_leaving_node;
+                if self.is_abandoned(pending, names_leaving_node) {
+                    self.router.cancel_layout(locator, Some(pending.set.clone()));
+                }
+            }
+            if let Some(set) = layout.current.clone()
+                && !(trusts_retired && store.row(pg, retired, |row| row.is_some()))
+            {
+                bodies.push(CodedLayout { locator, layout, set });
+            }
+        }
+        Ok(bodies)
+    }
+
+    /// Whether a write will probably never finish. Cancelling a live one is safe: it then fails.
+    fn is_abandoned(&self, pending: &PendingSet, names_leaving_node: bool) -> bool {
+        let age = Duration::from_millis(self.shard.env.wall_ms().saturating_sub(pending.opened_ms));
+        let age_max =
+            if names_leaving_node { timeouts::PENDING_ON_LEAVING_NODE } else { timeouts::PENDING_MAX };
+        !self.plane.layouts.is_writer_alive(pending) || age >= age_max
+    }
+
+    pub(super) fn names_leaving_node(&self, set: &FragmentSet) -> bool {
+        let map = self.shard.map();
+        set.fragments().any(|fragment| {
+            map.nodes.get(&NodeId(fragment.node)).is_some_and(|node| node.state == NodeState::Leaving)
+        })
+    }
+
+    /// Asks the holders that are not verified which fragments of `bodies` they lack.
+    async fn probe(&self, walk: &mut Walk, bodies: &[CodedLayout]) {
+        let is_unverified = |node| self.shard.is_reachable(node) && !walk.verified.contains_key(&node);
+        let fragments = bodies
+            .iter()
+            .flat_map(|body| body.set.fragments())
+            .filter(|fragment| is_unverified(NodeId(fragment.node)));
+        let probes = group_by_holder(&self.shard, fragments).into_iter().map(async |(holder, ids)| {
+            (holder.node, self.shard.peers.call(holder, ProbeFragments(ids), timeouts::DATA_RPC).await)
+        });
+        walk.damaged.clear();
+        for (node, damaged) in join_all(probes).await {
+            walk.needs_another_look |= damaged.is_err();
+            walk.doubtful.extend((!damaged.as_ref().is_ok_and(Vec::is_empty)).then_some(node));
+            walk.damaged.extend(damaged.into_iter().flatten().map(|id| Fragment { node: node.0, id }));
+        }
+    }
+
+    fn assess(&self, walk: &Walk, body: &CodedLayout) -> Assessment {
+        let (now, down_time) = (self.shard.env.now(), self.plane.fragments.options.get().urgent_down_time);
+        let planner = RepairPlanner {
+            map: &self.shard.map(),
+            domains: &self.plane.layouts.domains(),
+            is_damaged: &|fragment| walk.damaged.contains(&fragment),
+            is_long_down: &|node| {
+                self.down_since.borrow().get(&node).is_some_and(|since| now >= *since + down_time)
+            },
+            is_full: &|node| self.plane.fragments.is_full(node),
+        };
+        planner.assess(body.locator.body, &body.set)
+    }
+
+    async fn assess_and_repair(
+        &self,
+        walk: &mut Walk,
+        mut bodies: Vec<CodedLayout>,
+    ) -> Result<(), EngineError> {
+        let is_due = |walk: &Walk, assessment: &Assessment| {
+            assessment.plan.as_ref().is_some_and(|plan| Some(plan.urgency) <= walk.repairs)
+        };
+        let mut due: Vec<&mut CodedLayout> = bodies
+            .iter_mut()
+            .filter(|body| walk.repairs.is_some() && is_due(walk, &self.assess(walk, body)))
+            .collect();
+        for batch in due.chunks_mut(CONCURRENT_REPAIRS) {
+            self.check_continues(walk)?;
+            let repairs = batch.iter_mut().map(async |body| {
+                let assessment = self.assess(walk, body);
+                let Some(plan) = &assessment.plan else { return true };
+                let repaired = self.repair(body, plan, &walk.damaged).await;
+                if let Err(error) = &repaired {
+                    tracing::debug!(pg = walk.pg.0, body = format_args!("{:032x}", body.locator.body.0), %error, "failed to repair a coded body");
+                }
+                let done = if repaired.is_ok() { body.repair_bytes(&assessment) } else { 0 };
+                self.plane.layouts.update(walk.pg, |state| state.tally.stats.repair_bytes = state.tally.stats.repair_bytes.saturating_sub(done));
+                repaired.is_ok()
+            });
+            let has_failed = join_all(repairs).await.contains(&false);
+            walk.has_failed_repair |= has_failed;
+        }
+        for body in &bodies {
+            let assessment = self.assess(walk, body);
+            self.count(walk, body, &assessment);
+        }
+        Ok(())
+    }
+
+    fn count(&self, walk: &mut Walk, body: &CodedLayout, assessment: &Assessment) {
+        let Tally { stats, urgency, unreadable, names_leaving_node } = &mut walk.tally;
+        stats.add_body(assessment.margin, body.layout.bytes);
+        stats.domain_margin = stats.domain_margin.into_iter().chain([assessment.domain_margin]).min();
+        stats.degraded_bytes +=
+            if assessment.margin < body.set.parity() as i8 { body.layout.bytes } else { 0 };
+        stats.repair_bytes += body.repair_bytes(assessment);
+        stats.unplaced_bytes += assessment.unplaced as u64 * body.fragment_bytes();
+        *urgency = urgency.iter().copied().chain(assessment.plan.iter().map(|plan| plan.urgency)).min();
+        *names_leaving_node |= self.names_leaving_node(&body.set);
+        if assessment.margin < 0 {
+            stats.unreadable_bodies += 1;
+            unreadable
+                .extend((unreadable.len() < ErasureReport::UNREADABLE_MAX).then_some(body.locator.body));
+        }
+        // A holder may stay down for too long, or a full one may get space again.
+        walk.needs_another_look |= assessment.margin == 0 || assessment.unplaced > 0;
+    }
+
+    /// Finds the objects that `bodies` belong to.
+    async fn name_unreadable(
+        &self,
+        pg: PgId,
+        bodies: &BTreeSet<DataId>,
+    ) -> Result<Vec<UnreadableObject>, EngineError> {
+        let (mut cursor, mut objects) = (Box::default(), BTreeSet::new());
+        while !bodies.is_empty()
+            && let Some(page) = self.shard.engine.next_large_bodies(pg, &mut cursor).await?
+        {
+            objects.extend(page.into_iter().filter(|body| bodies.contains(&body.id)).map(|body| {
+                UnreadableObject {
+                    bucket: body.locator.bucket.0,
+                    key: body.locator.key.into(),
+                    version: body.version.filter(|version| !version.is_null).map(|version| version.id.0),
+                }
+            }));
+            self.shard.env.sleep_for(timeouts::SCAN_YIELD).await;
+        }
+        Ok(objects.into_iter().collect())
+    }
+}

@@ -1,0 +1,112 @@
+//! Decides whether a holder may delete a fragment.
+//!
+//! A fragment id that has left its layout row never returns, and a fragment is sealed only after a
+//! committed row names it. A sealed fragment that the committed row does not name is therefore
+//! unused for good. Deleting is irreversible, though, so the primary does not trust its own rows
+//! alone. Every replica and learner must have the primary's committed records, and must confirm
+//! from its own rows that the fragment is unused. Otherwise one lost row, or a disaster recovery from
+//! a lagging replica, could destroy an object. No space is freed while a replica of the PG is down.
+
+use stria_base::PgId;
+use stria_engine::{decode_layout, keys, layout::Layout};
+use stria_env::{Env, sync::join_all};
+use stria_placement::NodeId;
+use stria_store::{PgState, RowView};
+
+use crate::{
+    error::PgError,
+    rpc::{CheckFragments, CheckLayouts, FragmentOfBody, FragmentUse},
+    shard::Shard,
+};
+
+/// On the primary: handles [`CheckFragments`].
+pub(crate) async fn check_fragments<E: Env>(
+    shard: &Shard<E>,
+    request: CheckFragments,
+) -> Result<Vec<FragmentUse>, PgError> {
+    let CheckFragments { pg, fragments } = request;
+    let epoch = shard.find_replica(pg)?.borrow().epoch();
+    let is_authoritative =
+        || shard.is_current(pg, epoch) && shard.may_serve(pg) && !shard.map().is_recovered(pg);
+    if !is_authoritative() {
+        return Err(PgError::NotPrimary);
+    }
+    let mut uses = uses_in_local_rows(shard, pg, &fragments).await?;
+    let unused = fragments.iter().zip(&uses).filter(|(_, of)| **of == FragmentUse::Unused);
+    let unused: Vec<FragmentOfBody> = unused.map(|(fragment, _)| *fragment).collect();
+    if unused.is_empty() {
+        return Ok(uses);
+    }
+    let seq = shard.store().published_seq(pg);
+    let others: Vec<NodeId> = {
+        let replica = shard.replica(pg);
+        let members = replica.mapping().acting.iter().chain(&replica.mapping().learners);
+        members.copied().filter(|node| *node != shard.node()).collect()
+    };
+    if !others.iter().all(|node| shard.is_reachable(*node)) {
+        return Err(PgError::Busy);
+    }
+    let requests = others
+        .iter()
+        .map(|node| shard.call(*node, pg, CheckLayouts { pg, epoch, seq, fragments: unused.clone() }));
+    let confirmations: Result<Vec<Vec<FragmentUse>>, _> = join_all(requests).await.into_iter().collect();
+    let confirmations = confirmations.map_err(|_| PgError::Busy)?;
+    for (nth, own) in uses.iter_mut().filter(|own| **own == FragmentUse::Unused).enumerate() {
+        if !confirmations.iter().all(|theirs| theirs.get(nth) == Some(&FragmentUse::Unused)) {
+            *own = FragmentUse::Undecided;
+        }
+    }
+    if is_authoritative() { Ok(uses) } else { Err(PgError::NotPrimary) }
+}
+
+/// On a replica or learner: handles [`CheckLayouts`].
+pub(crate) async fn check_layouts<E: Env>(
+    shard: &Shard<E>,
+    request: CheckLayouts,
+) -> Result<Vec<FragmentUse>, PgError> {
+    let CheckLayouts { pg, epoch, seq, fragments } = request;
+    let replica = shard.find_replica(pg)?;
+    let has_records = || {
+        let peering = &replica.borrow().peering;
+        let is_durable = peering.history().contains(seq) && peering.progress().matched(shard.node()) >= seq;
+        shard.is_current(pg, epoch) && peering.is_complete() && is_durable
+    };
+    if !has_records() {
+        return Err(PgError::Busy);
+    }
+    let uses = uses_in_local_rows(shard, pg, &fragments).await?;
+    if has_records() { Ok(uses) } else { Err(PgError::Busy) }
+}
+
+/// Returns how this node's layout rows refer to each of `fragments`.
+async fn uses_in_local_rows<E: Env>(
+    shard: &Shard<E>,
+    pg: PgId,
+    fragments: &[FragmentOfBody],
+) -> Result<Vec<FragmentUse>, PgError> {
+    let store = shard.store();
+    store.check_present()?;
+    if store.pg_state(pg) == PgState::NeedsRepair {
+        return Err(PgError::Incomplete);
+    }
+    let rows: Vec<Box<[u8]>> = fragments.iter().map(|fragment| keys::layout(fragment.body)).collect();
+    let _held = store.resolve(pg, &rows).await?;
+    let use_of = |(fragment, key): (&FragmentOfBody, &[u8])| {
+        let committed = store.row(pg, key, |row| use_in_row(row, fragment));
+        let newest = store.newest(pg, key, |row, _| use_in_row(row, fragment));
+        if committed == newest { committed } else { FragmentUse::Undecided }
+    };
+    Ok(fragments.iter().zip(rows.iter().map(AsRef::as_ref)).map(use_of).collect())
+}
+
+fn use_in_row(row: Option<RowView<'_>>, fragment: &FragmentOfBody) -> FragmentUse {
+    let is_current =
+        |layout: &Layout| layout.current.iter().any(|set| set.fragments().any(|of| of.id == fragment.id));
+    match decode_layout(row) {
+        Ok(Some(layout)) if is_current(&layout) => FragmentUse::Current,
+        Ok(Some(layout)) if layout.fragments().any(|of| of.id == fragment.id) => FragmentUse::Undecided,
+        Ok(_) => FragmentUse::Unused,
+        // A row that this release cannot decode may name anything.
+        Err(_) => FragmentUse::Current,
+    }
+}

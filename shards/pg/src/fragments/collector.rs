@@ -1,0 +1,254 @@
+//! Deletes the fragments of this core that no layout names any more.
+//!
+//! Unless the WAL is damaged, a sealed fragment is deleted only when the primary has answered
+//! `CheckFragments` with `Unused`. An error or silence means that the fragment stays.
+//!
+//! The collector asks about the fragments that some node has *released*. Those messages can be lost,
+//! so it also scans for orphans: all fragments at startup, after this node was down, daily and on
+//! request, and the fragments of a PG whenever that PG has a new primary.
+
+use std::{
+    cell::{Cell, RefCell},
+    collections::{BTreeMap, BTreeSet},
+    rc::Rc,
+    time::Duration,
+};
+
+use stria_base::{DataId, PgId};
+use stria_engine::{
+    keys::{self, kind},
+    layout::FragmentHeader,
+};
+use stria_env::{Env, sync::join_all};
+use stria_placement::{ClusterMap, NodeId};
+use stria_store::{Change, CorruptionKind};
+
+use super::{FragmentClient, FragmentHolder, holder::fragment_key};
+use crate::{
+    error::{PgError, RpcError},
+    rpc::{CheckFragments, FragmentOfBody, FragmentUse, ReportFragmentDamage},
+    shard::Shard,
+    timeouts::{self, Clock},
+};
+
+/// Largest number of released fragments that a core remembers. Beyond it, a scan finds them.
+const RELEASED_MAX: usize = 100_000;
+/// Number of fragments that are checked in one step.
+const FRAGMENTS_PER_STEP: usize = 1_024;
+
+/// Finds and deletes the unused fragments of one core.
+pub(crate) struct FragmentCollector<E: Env> {
+    shard: Rc<Shard<E>>,
+    client: Rc<FragmentClient<E>>,
+    holder: Rc<FragmentHolder<E>>,
+    /// The fragments to ask about, each with the earliest time for that.
+    released: RefCell<BTreeMap<DataId, Duration>>,
+    /// The PGs whose fragments the next scan covers.
+    unscanned_pgs: RefCell<BTreeSet<PgId>>,
+    next_scan_at: Cell<Duration>,
+    next_full_scan_at: Cell<Duration>,
+}
+
+impl<E: Env> FragmentCollector<E> {
+    pub(crate) fn new(client: Rc<FragmentClient<E>>, holder: Rc<FragmentHolder<E>>) -> Self {
+        let (released, unscanned_pgs, next_scan_at, next_full_scan_at) = Default::default();
+        Self {
+            shard: client.shard.clone(),
+            client,
+            holder,
+            released,
+            unscanned_pgs,
+            next_scan_at,
+            next_full_scan_at,
+        }
+    }
+
+    /// Handles `ReleaseFragments`.
+    pub(crate) fn release(&self, ids: Vec<DataId>) {
+        for id in ids {
+            self.holder.discard_unsealed(id);
+            self.check_at(id, self.shard.env.now());
+        }
+    }
+
+    /// Schedules a scan of all fragments.
+    pub(crate) fn request_scan(&self) {
+        self.next_full_scan_at.set(Duration::ZERO);
+        self.next_scan_at.set(Duration::ZERO);
+    }
+
+    /// Schedules scans for the releases that may have been lost between two cluster maps.
+    pub(crate) fn on_map(&self, before: &ClusterMap, map: &ClusterMap) {
+        if self.shard.store().local_pgs().next().is_none() {
+            return;
+        }
+        if !before.is_participating(self.shard.node()) {
+            self.next_full_scan_at.set(Duration::ZERO);
+        }
+        let mappings = (0..).map(PgId).zip(before.pgs.iter().zip(&map.pgs));
+        let failed_over = mappings
+            .filter(|(_, (old, new))| (old.primary, old.incarnation) != (new.primary, new.incarnation));
+        self.unscanned_pgs.borrow_mut().extend(failed_over.map(|(pg, _)| pg));
+    }
+
+    /// Checks released fragments, expires unsealed ones and reports damage. Never returns.
+    pub(crate) async fn run(self: Rc<Self>) {
+        loop {
+            self.shard.env.sleep_for(timeouts::ERASURE_TICK).await;
+            self.holder.expire();
+            self.report_damage().await;
+            let now = self.shard.env.now();
+            let due: Vec<DataId> =
+                self.released.borrow_mut().extract_if(.., |_, at| *at <= now).map(|(id, _)| id).collect();
+            for ids in due.chunks(FRAGMENTS_PER_STEP) {
+                self.check_released(ids).await;
+            }
+        }
+    }
+
+    /// Scans for orphans whenever that is due. Never returns.
+    pub(crate) async fn run_scans(self: Rc<Self>) {
+        let env = &self.shard.env;
+        self.repair_local_pgs().await;
+        loop {
+            env.sleep_for(timeouts::ERASURE_TICK).await;
+            let is_full = env.now() >= self.next_full_scan_at.get();
+            if env.now() < self.next_scan_at.get() || !is_full && self.unscanned_pgs.borrow().is_empty() {
+                continue;
+            }
+            let (started, pgs) = (env.now(), self.unscanned_pgs.take());
+            if is_full {
+                self.next_full_scan_at.set(started + timeouts::ERASURE_AUDIT);
+            }
+            for local_pg in self.shard.store().local_pgs().collect::<Vec<_>>() {
+                self.scan(local_pg, |pg| is_full || pgs.contains(&pg)).await;
+            }
+            self.next_scan_at.set(env.now() + timeouts::scan_pause(env.now() - started));
+        }
+    }
+
+    /// Accepts the loss of fragments to a damaged log. The primaries find out which are missing,
+    /// because they probe every holder that has restarted.
+    async fn repair_local_pgs(&self) {
+        loop {
+            match self.shard.store().repair_local_pgs().await {
+                Ok(0) => return,
+                Ok(fragments) => {
+                    return tracing::warn!(
+                        fragments,
+                        "discarded fragments after WAL damage; they will be rebuilt"
+                    );
+                }
+                Err(_) => self.shard.env.sleep_for(timeouts::ERASURE_TICK).await,
+            }
+        }
+    }
+
+    async fn scan(&self, local_pg: PgId, is_wanted: impl Fn(PgId) -> bool) {
+        let mut after = None;
+        // After a read error the rest of this local PG is left to the next scan.
+        while let Ok(page) = self
+            .shard
+            .engine
+            .reserved_rows(local_pg, kind::FRAGMENT, after, |row| FragmentHeader::decode(row.meta))
+            .await
+            && let Some((last, _)) = page.last()
+        {
+            after = Some(*last);
+            let wanted = page
+                .into_iter()
+                .filter_map(|(id, header)| Some((id, header.filter(|header| is_wanted(header.pg))?)));
+            self.collect(wanted.collect()).await;
+            self.shard.env.sleep_for(timeouts::SCAN_YIELD).await;
+        }
+    }
+
+    fn check_at(&self, id: DataId, at: Duration) {
+        let mut released = self.released.borrow_mut();
+        if released.len() < RELEASED_MAX {
+            released.insert(id, at);
+        } else {
+            self.next_full_scan_at.set(Duration::ZERO);
+        }
+    }
+
+    fn check_later(&self, id: DataId) {
+        self.check_at(id, self.shard.env.now() + timeouts::FRAGMENT_CHECK_RETRY);
+    }
+
+    async fn header(&self, id: DataId) -> Result<Option<FragmentHeader>, PgError> {
+        let (store, pg, key) = (self.shard.store(), self.holder.local_pg(id)?, fragment_key(id));
+        let _held = store.resolve(pg, &[&key]).await?;
+        Ok(store.row(pg, &key, |row| FragmentHeader::decode(row?.meta)))
+    }
+
+    async fn check_released(&self, ids: &[DataId]) {
+        let mut stored = Vec::new();
+        for id in ids.iter().copied() {
+            if self.holder.discard_unsealed(id) {
+                self.check_later(id);
+            } else if let Ok(Some(header)) = self.header(id).await {
+                stored.push((id, header));
+            }
+        }
+        self.collect(stored).await;
+    }
+
+    /// Asks the primaries about `fragments`, and deletes those that are unused.
+    async fn collect(&self, fragments: Vec<(DataId, FragmentHeader)>) {
+        let mut by_pg: BTreeMap<PgId, Vec<FragmentOfBody>> = BTreeMap::new();
+        for (id, header) in fragments {
+            by_pg.entry(header.pg).or_default().push(FragmentOfBody { id, body: header.body });
+        }
+        let checks = by_pg.into_iter().map(async |(pg, fragments)| {
+            let request = CheckFragments { pg, fragments: fragments.clone() };
+            let uses =
+                async { self.shard.call(self.primary(pg)?, pg, request).await }.await.unwrap_or_default();
+            let use_of = |nth| uses.get(nth).copied().unwrap_or(FragmentUse::Undecided);
+            fragments.iter().enumerate().map(|(nth, fragment)| (fragment.id, use_of(nth))).collect::<Vec<_>>()
+        });
+        let deletions =
+            join_all(checks).await.into_iter().flatten().map(async |(id, fragment_use)| match fragment_use {
+                FragmentUse::Current => {}
+                FragmentUse::Unused if self.delete(id).await.is_ok() => {}
+                FragmentUse::Unused | FragmentUse::Undecided => self.check_later(id),
+            });
+        join_all(deletions).await;
+    }
+
+    async fn delete(&self, id: DataId) -> Result<(), PgError> {
+        let (store, pg, key) = (self.shard.store(), self.holder.local_pg(id)?, fragment_key(id));
+        let _held = store.resolve(pg, &[&key]).await?;
+        store.commit(pg, vec![Change::Delete { key }])?.wait().await?;
+        self.holder.on_deleted(id);
+        self.client.counters.borrow_mut().deleted_fragments += 1;
+        Ok(())
+    }
+
+    fn primary(&self, pg: PgId) -> Result<NodeId, RpcError> {
+        let primary = self.shard.map().mapping(pg).map(|mapping| mapping.primary);
+        primary.filter(|node| self.shard.is_reachable(*node)).ok_or(RpcError::NotSent)
+    }
+
+    /// Tells the primaries of the fragments that reads or scrubbing have found missing or corrupt.
+    async fn report_damage(&self) {
+        for found in
+            self.shard.store().corruptions().into_iter().filter(|found| found.kind == CorruptionKind::Body)
+        {
+            if let Some(id) = keys::reserved_id(kind::FRAGMENT, &found.key)
+                && let Ok(Some(header)) = self.header(id).await
+            {
+                self.holder.mark_corrupt(id, header.pg);
+            }
+        }
+        let reports = self.holder.unreported_pgs.take().into_iter().map(async |pg| {
+            if async { self.shard.call(self.primary(pg)?, pg, ReportFragmentDamage { pg }).await }
+                .await
+                .is_err()
+            {
+                self.holder.unreported_pgs.borrow_mut().insert(pg);
+            }
+        });
+        join_all(reports).await;
+    }
+}

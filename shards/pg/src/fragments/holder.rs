@@ -1,0 +1,279 @@
+//! Receives, stores and serves the fragments that this core holds.
+//!
+//! A fragment is a row of a local PG with an ordinary body in extents. Until it is sealed it exists
+//! only in memory and in allocated extents, so a restart or an expiry frees it.
+
+use std::{
+    cell::{Cell, RefCell},
+    collections::{BTreeMap, BTreeSet},
+    rc::Rc,
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use stria_base::{ByteThrottle, DataId, PgId};
+use stria_engine::keys::{self, kind};
+use stria_env::Env;
+use stria_placement::NodeId;
+use stria_store::{BodyRef, BodyWriter, Change, ExtentBody, NewBody, PgState, StoreError};
+
+use crate::{
+    backend::{
+        Backend,
+        replicated::{CHUNK_BYTES, finish_writer, write_chunk},
+    },
+    error::PgError,
+    rpc::{Attachment, ReadFragment, SealFragment, WriteFragment},
+    shard::Shard,
+    timeouts::{self, Clock},
+};
+
+/// Largest number of corrupt fragments that a core remembers. Scrubbing finds the others again.
+const CORRUPT_FRAGMENTS_MAX: usize = 10_000;
+
+/// A fragment that is being received.
+struct InboundFragment<E: Env> {
+    /// `None` while a piece is being written, or the fragment is being sealed.
+    writer: Option<BodyWriter<E>>,
+    sender: NodeId,
+    length: u64,
+    written_bytes: u64,
+    last_piece_at: Duration,
+}
+
+/// The fragments of one core.
+pub(crate) struct FragmentHolder<E: Env> {
+    shard: Rc<Shard<E>>,
+    backend: Rc<Backend<E>>,
+    inbound: RefCell<BTreeMap<DataId, InboundFragment<E>>>,
+    /// The fragments that have failed verification. They are kept until they are replaced, because
+    /// most of their blocks may still be needed.
+    corrupt: RefCell<BTreeSet<DataId>>,
+    /// The PGs whose primaries have yet to learn that a fragment is missing or corrupt.
+    pub(super) unreported_pgs: RefCell<BTreeSet<PgId>>,
+    rebuild_throttle: ByteThrottle,
+    last_read_at: Cell<Option<Duration>>,
+}
+
+pub(super) fn fragment_key(id: DataId) -> Box<[u8]> {
+    keys::reserved(kind::FRAGMENT, id)
+}
+
+impl<E: Env> FragmentHolder<E> {
+    pub(crate) fn new(shard: Rc<Shard<E>>, backend: Rc<Backend<E>>) -> Self {
+        let rate = shard.rebalance_rate();
+        let (inbound, corrupt, unreported_pgs, last_read_at) = Default::default();
+        Self {
+            shard,
+            backend,
+            inbound,
+            corrupt,
+            unreported_pgs,
+            rebuild_throttle: ByteThrottle::new(rate),
+            last_read_at,
+        }
+    }
+
+    /// Handles [`WriteFragment`]. After an error the fragment is discarded.
+    pub(crate) async fn write(
+        &self,
+        sender: NodeId,
+        request: WriteFragment,
+        piece: Attachment<E::Buf>,
+    ) -> Result<(), PgError> {
+        let WriteFragment { id, length, offset } = request;
+        self.local_pg(id)?;
+        let (end, now) = (offset.saturating_add(piece.len() as u64), self.shard.env.now());
+        let mut writer = {
+            let mut inbound = self.inbound.borrow_mut();
+            if offset == 0 {
+                // Without a length the writer uses small checksum blocks, which keep reads cheap.
+                let writer = Some(BodyWriter::new(self.shard.engine.volumes().clone(), id, None));
+                inbound.entry(id).or_insert(InboundFragment {
+                    writer,
+                    sender,
+                    length,
+                    written_bytes: 0,
+                    last_piece_at: now,
+                });
+            }
+            let fragment = inbound.get_mut(&id).ok_or(PgError::UnknownBody)?;
+            let is_next = (fragment.written_bytes, fragment.length) == (offset, length) && end <= length;
+            let writer = fragment
+                .writer
+                .take_if(|_| is_next && end.is_multiple_of(4096))
+                .ok_or(PgError::UnknownBody)?;
+            (fragment.written_bytes, fragment.last_piece_at) = (end, now);
+            writer
+        };
+        let written = async {
+            while writer.remaining_bytes() < end - offset {
+                let unallocated = length - offset - writer.remaining_bytes();
+                writer.add_extents(self.shard.store().allocate(unallocated.min(CHUNK_BYTES)).await?.extents);
+            }
+            write_chunk(&self.shard, &mut writer, piece).await
+        };
+        let written = written.await;
+        // The entry is gone if the fragment was released during the write.
+        if let (Ok(()), Some(fragment)) = (&written, self.inbound.borrow_mut().get_mut(&id)) {
+            fragment.writer = Some(writer);
+            return Ok(());
+        }
+        self.inbound.borrow_mut().remove(&id);
+        self.discard(Some(writer));
+        Err(written.err().map_or(PgError::UnknownBody, PgError::Store))
+    }
+
+    /// Handles [`SealFragment`]. It returns once the data and the row are durable.
+    pub(crate) async fn seal(&self, request: SealFragment) -> Result<(), PgError> {
+        let id = request.id;
+        let writer = self.inbound.borrow_mut().get_mut(&id).and_then(|fragment| {
+            let is_complete = fragment.written_bytes == fragment.length;
+            fragment.writer.take_if(|_| is_complete)
+        });
+        let sealed = self.store_fragment(request, writer.ok_or(PgError::UnknownBody)?).await;
+        self.inbound.borrow_mut().remove(&id);
+        sealed
+    }
+
+    async fn store_fragment(&self, request: SealFragment, writer: BodyWriter<E>) -> Result<(), PgError> {
+        if writer.checksums().summary() != request.checksum {
+            tracing::warn!(
+                fragment = format_args!("{:032x}", request.id.0),
+                "a fragment was corrupted in transit; discarding it"
+            );
+            self.discard(Some(writer));
+            return Err(PgError::ChecksumMismatch);
+        }
+        let (store, pg, key) = (self.shard.store(), self.local_pg(request.id)?, fragment_key(request.id));
+        let body = finish_writer(&self.shard, writer).await?;
+        let extents = body.extents.clone();
+        let committed = async {
+            let _held = store.resolve(pg, &[&key]).await?;
+            let put =
+                Change::Put { key, meta: request.header.encode(), body: NewBody::Extents(Box::new(body)) };
+            store.commit(pg, vec![put])?.wait().await.map(drop)
+        };
+        let committed = committed.await;
+        if committed.is_err() && !store.is_failed() {
+            store.release(extents);
+        }
+        Ok(committed?)
+    }
+
+    /// Handles [`ReadFragment`].
+    pub(crate) async fn read(&self, request: &ReadFragment) -> Result<Bytes, PgError> {
+        self.last_read_at.set(Some(self.shard.env.now()));
+        let Some(body) = self.find(request.id).await? else {
+            self.unreported_pgs.borrow_mut().insert(request.pg);
+            return Err(PgError::UnknownBody);
+        };
+        self.shard.store().pin(body.id);
+        let read = self.backend.read_local(&body, request.offset, request.bytes).await;
+        self.shard.store().unpin(body.id);
+        if let Err(PgError::Store(StoreError::Corrupt { .. } | StoreError::Io { .. })) = read {
+            self.mark_corrupt(request.id, request.pg);
+        }
+        read
+    }
+
+    /// Returns those of `ids` that are missing or known to be corrupt.
+    pub(crate) async fn probe(&self, ids: Vec<DataId>) -> Result<Vec<DataId>, PgError> {
+        let mut damaged = Vec::new();
+        for id in ids {
+            let (pg, key) = (self.local_pg(id)?, fragment_key(id));
+            let _held = self.shard.store().resolve(pg, &[&key]).await?;
+            if self.shard.store().row(pg, &key, |row| row.is_none()) || self.corrupt.borrow().contains(&id) {
+                damaged.push(id);
+            }
+        }
+        Ok(damaged)
+    }
+
+    /// Charges `bytes` to the rebalance rate, and returns how many nanoseconds the sender must wait.
+    pub(crate) fn reserve_rate(&self, bytes: u64) -> u64 {
+        self.rebuild_throttle.set_rate(self.shard.rebalance_rate());
+        self.rebuild_throttle.pause_ns(self.shard.env.mono_ns(), bytes)
+    }
+
+    /// Remembers that a fragment of a body of `pg` has failed verification.
+    pub(super) fn mark_corrupt(&self, id: DataId, pg: PgId) {
+        let mut corrupt = self.corrupt.borrow_mut();
+        if corrupt.len() < CORRUPT_FRAGMENTS_MAX && corrupt.insert(id) {
+            tracing::warn!(
+                pg = pg.0,
+                fragment = format_args!("{:032x}", id.0),
+                "a fragment is corrupt; it will be rebuilt"
+            );
+            self.unreported_pgs.borrow_mut().insert(pg);
+        }
+    }
+
+    pub(super) fn on_deleted(&self, id: DataId) {
+        self.corrupt.borrow_mut().remove(&id);
+    }
+
+    /// Discards the fragment `id` if it is unsealed. One that is being written or sealed right now
+    /// is left alone, and then the result is true.
+    pub(super) fn discard_unsealed(&self, id: DataId) -> bool {
+        let mut inbound = self.inbound.borrow_mut();
+        if inbound.get(&id).is_some_and(|fragment| fragment.writer.is_none()) {
+            return true;
+        }
+        self.discard(inbound.remove(&id).and_then(|fragment| fragment.writer));
+        false
+    }
+
+    /// Discards the unsealed fragments whose senders are down or have gone silent.
+    pub(super) fn expire(&self) {
+        let now = self.shard.env.now();
+        self.inbound.borrow_mut().retain(|_, fragment| {
+            let is_live = self.shard.is_reachable(fragment.sender)
+                && now < fragment.last_piece_at + timeouts::FRAGMENT_IDLE;
+            let abandoned = fragment.writer.take_if(|_| !is_live);
+            let is_kept = abandoned.is_none();
+            self.discard(abandoned);
+            is_kept
+        });
+    }
+
+    /// Whether other nodes are writing fragments to this core or reading from it.
+    pub(crate) fn is_in_use_by_peers(&self) -> bool {
+        let now = self.shard.env.now();
+        let is_active =
+            |fragment: &InboundFragment<E>| now < fragment.last_piece_at + timeouts::SHUTDOWN_UPLOAD_IDLE;
+        self.last_read_at.get().is_some_and(|at| now < at + timeouts::SHUTDOWN_READ_GRACE)
+            || self.inbound.borrow().values().any(is_active)
+    }
+
+    /// Returns the local PG of a fragment. It fails if this core's rows are unavailable, so that a
+    /// fragment is not reported as missing then.
+    pub(super) fn local_pg(&self, id: DataId) -> Result<PgId, PgError> {
+        self.shard.store().check_present()?;
+        let pg = self.shard.store().own_local_pg_of(id).ok_or(PgError::WrongShard)?;
+        // After damage to the log, it is not known yet which fragments are lost.
+        if self.shard.store().pg_state(pg) == PgState::NeedsRepair {
+            Err(PgError::Incomplete)
+        } else {
+            Ok(pg)
+        }
+    }
+
+    async fn find(&self, id: DataId) -> Result<Option<Arc<ExtentBody>>, PgError> {
+        let (store, pg, key) = (self.shard.store(), self.local_pg(id)?, fragment_key(id));
+        let _held = store.resolve(pg, &[&key]).await?;
+        Ok(store.row(
+            pg,
+            &key,
+            |row| if let BodyRef::Extents(body) = row?.body() { Some(body) } else { None },
+        ))
+    }
+
+    /// Frees the extents of an unsealed fragment in the background.
+    fn discard(&self, writer: Option<BodyWriter<E>>) {
+        let Some(writer) = writer else { return };
+        let shard = self.shard.clone();
+        self.shard.env.spawn(async move { shard.store().release(writer.abort().await) });
+    }
+}

@@ -1,0 +1,149 @@
+//! Stores, reads and deletes the fragments of erasure-coded bodies.
+//!
+//! A coded body has `k + m` fragments on as many nodes, its *holders*. They are chosen per body and
+//! are unrelated to the replicas of the body's PG, which only store its layout row. The protocol
+//! and its invariants are described in docs/internals/erasure.md.
+//!
+//! | Module | Runs on | Responsibility |
+//! |---|---|---|
+//! | [`placement`] | any node | Chooses holders and plans repairs, as pure functions |
+//! | `streams`, `reader` | the gateway, or the primary in a repair | Write and read fragments |
+//! | `holder` | the holder | Stores fragments in local PGs |
+//! | `collector` | the holder | Deletes the fragments that no layout names |
+//! | `check` | the primary and its replicas | Decides whether a fragment may be deleted |
+//! | `tracker` | the primary | Remembers the health of each PG's layouts |
+
+mod check;
+mod collector;
+mod holder;
+pub(crate) mod placement;
+mod reader;
+mod streams;
+mod tracker;
+
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
+    rc::Rc,
+    time::Duration,
+};
+
+use stria_base::{DataId, MIB};
+use stria_engine::layout::{Fragment, FragmentSet, PendingSet};
+use stria_env::{Env, sync::Semaphore};
+use stria_placement::{ErasureCounters, NodeId};
+use stria_store::local_pg_of;
+
+pub(crate) use self::{
+    check::{check_fragments, check_layouts},
+    collector::FragmentCollector,
+    holder::FragmentHolder,
+    reader::FragmentReader,
+    streams::FragmentStreams,
+    tracker::{LayoutTracker, PgLayouts, Tally},
+};
+use crate::{
+    rpc::PeerShard,
+    shard::Shard,
+    timeouts::{self, Clock},
+};
+
+/// Bounds of the memory that one core uses for coded writes, in bytes.
+const WRITE_MEMORY_BYTES_MIN: u64 = 32 * MIB;
+const WRITE_MEMORY_BYTES_MAX: u64 = 256 * MIB;
+
+/// The sizes and delays of erasure coding. Only tests use others than the defaults.
+#[derive(Clone, Copy, Debug)]
+pub struct ErasureOptions {
+    /// The base-2 logarithm of the cell size of new bodies, from 12 to 20.
+    pub cell_log2: u8,
+    /// How long a new primary keeps the fragments of deleted bodies, because clients may still be
+    /// reading them under pins that the previous primary held.
+    pub reader_grace: Duration,
+    /// The age at which a replicated body is converted. Younger ones are often deleted anyway.
+    pub conversion_age: Duration,
+    /// How long a holder of a body without any redundancy may be down before it is replaced.
+    pub urgent_down_time: Duration,
+}
+
+impl Default for ErasureOptions {
+    fn default() -> Self {
+        Self {
+            // A cell is as large as the buffers in which clients' bodies are received and sent, so
+            // most cells are passed on without a copy.
+            cell_log2: 18,
+            reader_grace: Duration::from_secs(300),
+            conversion_age: Duration::from_secs(600),
+            urgent_down_time: Duration::from_secs(300),
+        }
+    }
+}
+
+/// The state that all readers and writers of fragments on one core share.
+pub(crate) struct FragmentClient<E: Env> {
+    pub(crate) shard: Rc<Shard<E>>,
+    pub(crate) options: Cell<ErasureOptions>,
+    /// Bytes for the parity and the queued cells of coded writes.
+    pub(crate) write_memory: Rc<Semaphore>,
+    pub(crate) counters: RefCell<ErasureCounters>,
+    /// The recent rate of this core's repairs, in bytes per second.
+    pub(crate) repair_rate: Cell<u64>,
+    /// The holders that have refused a fragment for lack of space, and until when they are avoided.
+    full_until: RefCell<BTreeMap<NodeId, Duration>>,
+}
+
+impl<E: Env> FragmentClient<E> {
+    pub(crate) fn new(shard: Rc<Shard<E>>) -> Self {
+        let memory =
+            (4 * shard.options.log_bytes_max as u64).clamp(WRITE_MEMORY_BYTES_MIN, WRITE_MEMORY_BYTES_MAX);
+        let (options, counters, repair_rate, full_until) = Default::default();
+        Self { shard, options, write_memory: Semaphore::new(memory), counters, repair_rate, full_until }
+    }
+
+    /// Whether `node` has recently refused a fragment for lack of space.
+    pub(crate) fn is_full(&self, node: NodeId) -> bool {
+        self.full_until.borrow().get(&node).is_some_and(|until| self.shard.env.now() < *until)
+    }
+
+    fn mark_full(&self, node: NodeId) {
+        self.full_until.borrow_mut().insert(node, self.shard.env.now() + timeouts::FULL_HOLDER);
+    }
+
+    /// Returns a set that has a fragment with a new id for each of `holders`.
+    pub(crate) fn new_fragments(&self, data: u8, cell_log2: u8, holders: &[Option<NodeId>]) -> FragmentSet {
+        let env = &self.shard.env;
+        let fragment = |node: NodeId| Fragment { node: node.0, id: new_data_id(env) };
+        FragmentSet { data, cell_log2, slots: holders.iter().map(|holder| holder.map(fragment)).collect() }
+    }
+
+    /// Returns the entry of a layout row which says that this process is writing `set`.
+    pub(crate) fn pending(&self, set: FragmentSet) -> PendingSet {
+        let Shard { env, options, .. } = &*self.shard;
+        PendingSet { set, writer: options.node.0, incarnation: options.incarnation, opened_ms: env.wall_ms() }
+    }
+}
+
+/// Returns a random id for a new body or fragment.
+pub fn new_data_id<E: Env>(env: &E) -> DataId {
+    DataId(u128::from(env.random()) << 64 | u128::from(env.random()))
+}
+
+/// Returns the core that holds `fragment`, or `None` if its node is not in the map.
+pub(crate) fn holder_of<E: Env>(shard: &Shard<E>, fragment: Fragment) -> Option<PeerShard> {
+    let pg_count = shard.map().pgs.len() as u16;
+    shard.peer(NodeId(fragment.node), local_pg_of(fragment.id, pg_count.max(1)))
+}
+
+/// Groups the ids of `fragments` by the core that holds them.
+pub(crate) fn group_by_holder<E: Env>(
+    shard: &Shard<E>,
+    fragments: impl Iterator<Item = Fragment>,
+) -> BTreeMap<PeerShard, Vec<DataId>> {
+    let mut groups: BTreeMap<PeerShard, Vec<DataId>> = BTreeMap::new();
+    for fragment in fragments {
+        if let Some(holder) = holder_of(shard, fragment) {
+            groups.entry(holder).or_default().push(fragment.id);
+        }
+    }
+    groups
+}

@@ -1,0 +1,227 @@
+//! Chooses the holders of new fragments, and plans the repair of existing ones. Everything here is
+//! a pure function of the cluster map.
+
+use std::collections::BTreeMap;
+
+use stria_base::DataId;
+use stria_engine::layout::{Fragment, FragmentSet};
+use stria_placement::{ClusterMap, ErasureProfile, FailureDomains, Node, NodeId, NodeState, choose};
+
+/// Whether new fragments may be placed on a node, provided that it is up.
+pub(crate) fn is_storage_node(node: &Node) -> bool {
+    matches!(node.state, NodeState::Active | NodeState::Drained)
+}
+
+/// Returns how many of `holders` are in each failure domain, largest first.
+fn count_by_domain(domains: &FailureDomains, holders: impl Iterator<Item = NodeId>) -> Vec<usize> {
+    let mut counts: BTreeMap<usize, usize> = BTreeMap::new();
+    holders.for_each(|node| *counts.entry(domains.domain(node)).or_default() += 1);
+    let mut counts: Vec<usize> = counts.into_values().collect();
+    counts.sort_unstable_by(|a, b| b.cmp(a));
+    counts
+}
+
+/// Whether the write of a new body may be acknowledged with the fragments of `set`: there are at
+/// least `k + ceil(m / 2)`, and `k` remain if any one failure domain is lost.
+pub(crate) fn is_write_quorum(domains: &FailureDomains, set: &FragmentSet) -> bool {
+    let counts = count_by_domain(domains, set.fragments().map(|fragment| NodeId(fragment.node)));
+    let (total, data) = (counts.iter().sum::<usize>(), usize::from(set.data));
+    total >= data + usize::from(set.parity().div_ceil(2)) && total - counts[0] >= data
+}
+
+/// Chooses the holder of each slot of a new body. If too few nodes are usable, the last slots stay
+/// empty, so that reads need no decoding. Slow nodes are used only if there are no others.
+pub(crate) fn choose_holders(
+    map: &ClusterMap,
+    body: DataId,
+    profile: ErasureProfile,
+    is_full: impl Fn(NodeId) -> bool,
+) -> Vec<Option<NodeId>> {
+    let (seed, width) = (body.0.to_le_bytes(), usize::from(profile.data + profile.parity));
+    let is_usable = |id, node: &Node| node.is_up && is_storage_node(node) && !is_full(id);
+    let fast = choose(map, &seed, width, &[], |id, node| is_usable(id, node) && !node.is_slow);
+    let holders = choose(map, &seed, width, &fast, is_usable);
+    (0..width).map(|index| holders.get(index).copied()).collect()
+}
+
+/// The condition of one slot of a body.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum SlotHealth {
+    Readable,
+    /// The fragment is readable, but its holder is being removed.
+    Leaving,
+    /// The holder is down and expected back.
+    Down,
+    /// The slot is empty, the fragment is missing or corrupt, or its holder is gone.
+    Lost,
+}
+
+/// The urgency of a repair. Smaller values go first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Urgency {
+    /// Lost fragments are decoded, for a body with this margin.
+    Rebuild(i8),
+    /// Fragments are copied away from nodes that are being removed.
+    Evacuate,
+    /// Fragments are copied to the nodes that placement prefers.
+    Rebalance,
+}
+
+/// The new fragments that a body needs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct RepairPlan {
+    pub(crate) urgency: Urgency,
+    /// The new holder of each slot, or `None` for a slot that stays.
+    pub(crate) holders: Vec<Option<NodeId>>,
+}
+
+/// The health of one body.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Assessment {
+    /// The number of readable fragments minus `k`. The body is unreadable if this is negative.
+    pub(crate) margin: i8,
+    /// The number of whole failure domains that the body can lose.
+    pub(crate) domain_margin: u8,
+    /// The number of lost or leaving fragments for which there is no node.
+    pub(crate) unplaced: usize,
+    pub(crate) plan: Option<RepairPlan>,
+}
+
+/// Assesses bodies under one cluster map.
+pub(crate) struct RepairPlanner<'a> {
+    pub(crate) map: &'a ClusterMap,
+    pub(crate) domains: &'a FailureDomains,
+    /// Whether a holder has reported a fragment as missing or corrupt.
+    pub(crate) is_damaged: &'a dyn Fn(Fragment) -> bool,
+    /// Whether a node has been down for so long that a body without redundancy cannot wait for it.
+    pub(crate) is_long_down: &'a dyn Fn(NodeId) -> bool,
+    /// Whether a node lacks space for new fragments.
+    pub(crate) is_full: &'a dyn Fn(NodeId) -> bool,
+}
+
+impl RepairPlanner<'_> {
+    pub(crate) fn assess(&self, body: DataId, set: &FragmentSet) -> Assessment {
+        let holders: Vec<Option<NodeId>> =
+            set.slots.iter().map(|slot| slot.map(|of| NodeId(of.node))).collect();
+        let mut health: Vec<SlotHealth> = set.slots.iter().map(|slot| self.health(*slot)).collect();
+        let is_readable =
+            |index: &usize| matches!(health[*index], SlotHealth::Readable | SlotHealth::Leaving);
+        let counts = count_by_domain(
+            self.domains,
+            (0..health.len()).filter(is_readable).filter_map(|index| holders[index]),
+        );
+        let margin = counts.iter().sum::<usize>() as i8 - set.data as i8;
+        let lost_after = counts.iter().scan(0, |lost, count| {
+            *lost += *count as i8;
+            Some(*lost)
+        });
+        let domain_margin = lost_after.take_while(|lost| *lost <= margin).count() as u8;
+        if margin < 0 {
+            return Assessment { margin, domain_margin, unplaced: 0, plan: None };
+        }
+        for (health, holder) in health.iter_mut().zip(&holders) {
+            if *health == SlotHealth::Down && margin == 0 && holder.is_some_and(self.is_long_down) {
+                *health = SlotHealth::Lost;
+            }
+        }
+        let slots_with =
+            |wanted| (0..health.len()).filter(|index| health[*index] == wanted).collect::<Vec<_>>();
+        let (lost, leaving) = (slots_with(SlotHealth::Lost), slots_with(SlotHealth::Leaving));
+        let replaced = [&lost[..], &leaving].concat();
+        let (urgency, new) = if replaced.is_empty() {
+            let is_healthy = health.iter().all(|health| *health == SlotHealth::Readable);
+            (Urgency::Rebalance, if is_healthy { self.rebalance(body, &holders) } else { Vec::new() })
+        } else {
+            let new = self.replace(body, &holders, &replaced, set.parity().into(), margin);
+            let is_rebuild = lost.iter().any(|index| new[*index].is_some());
+            (if is_rebuild { Urgency::Rebuild(margin) } else { Urgency::Evacuate }, new)
+        };
+        let unplaced = replaced.iter().filter(|index| new[**index].is_none()).count();
+        let is_paused = self.map.rebalance_paused && urgency >= Urgency::Evacuate;
+        let plan =
+            (new.iter().any(Option::is_some) && !is_paused).then_some(RepairPlan { urgency, holders: new });
+        Assessment { margin, domain_margin, unplaced, plan }
+    }
+
+    fn health(&self, slot: Option<Fragment>) -> SlotHealth {
+        let intact = slot.filter(|fragment| !(self.is_damaged)(*fragment));
+        let Some(node) = intact.and_then(|fragment| self.map.nodes.get(&NodeId(fragment.node))) else {
+            return SlotHealth::Lost;
+        };
+        match (is_storage_node(node), node.is_up) {
+            (true, true) => SlotHealth::Readable,
+            (true, false) => SlotHealth::Down,
+            (false, true) if node.state == NodeState::Leaving => SlotHealth::Leaving,
+            (false, _) => SlotHealth::Lost,
+        }
+    }
+
+    fn is_usable(&self, id: NodeId, node: &Node) -> bool {
+        node.is_up && is_storage_node(node) && !(self.is_full)(id)
+    }
+
+    /// Finds new holders for the slots `replaced`, as far as there are nodes for them.
+    fn replace(
+        &self,
+        body: DataId,
+        holders: &[Option<NodeId>],
+        replaced: &[usize],
+        parity: usize,
+        margin: i8,
+    ) -> Vec<Option<NodeId>> {
+        let mut kept: Vec<NodeId> = (0..holders.len())
+            .filter(|index| !replaced.contains(index))
+            .filter_map(|index| holders[index])
+            .collect();
+        let chosen = choose(self.map, &body.0.to_le_bytes(), holders.len(), &kept, |id, node| {
+            self.is_usable(id, node)
+        });
+        // A domain with more than `m` fragments is a single point of failure. That is accepted only
+        // for a body without redundancy, or if the cluster will never offer anything better.
+        let members =
+            self.map.nodes.iter().filter(|(_, node)| is_storage_node(node) || node.state == NodeState::Out);
+        let domains = count_by_domain(self.domains, members.map(|(id, _)| *id));
+        let may_crowd =
+            margin == 0 || domains.iter().map(|nodes| parity.min(*nodes)).sum::<usize>() < holders.len();
+        let mut candidates = chosen[kept.len()..].to_vec();
+        candidates.retain(|node| {
+            let neighbors =
+                kept.iter().filter(|other| self.domains.domain(**other) == self.domains.domain(*node));
+            let is_allowed = neighbors.count() < parity || may_crowd;
+            kept.extend(is_allowed.then_some(*node));
+            is_allowed
+        });
+        // The holder of a corrupt fragment may only get the same slot again. Otherwise it would hold
+        // two slots if the replacement of the corrupt fragment failed.
+        let mut new = vec![None; holders.len()];
+        for index in replaced {
+            new[*index] = candidates.extract_if(.., |node| Some(*node) == holders[*index]).last();
+        }
+        let mut candidates = candidates.into_iter();
+        for index in replaced {
+            new[*index] = new[*index].or_else(|| candidates.next());
+        }
+        new
+    }
+
+    /// Moves fragments to the holders that a new body with this id would get, if those are usable.
+    fn rebalance(&self, body: DataId, holders: &[Option<NodeId>]) -> Vec<Option<NodeId>> {
+        let wanted =
+            choose(self.map, &body.0.to_le_bytes(), holders.len(), &[], |_, node| is_storage_node(node));
+        let mut missing: Vec<NodeId> =
+            wanted.iter().copied().filter(|node| !holders.contains(&Some(*node))).collect();
+        // Moving only some of the fragments could crowd a failure domain. So could following a
+        // placement that lacks a node which is out.
+        let largest_domain = |nodes: &[NodeId]| count_by_domain(self.domains, nodes.iter().copied())[0];
+        let current: Vec<NodeId> = holders.iter().flatten().copied().collect();
+        if !missing.iter().all(|id| self.is_usable(*id, &self.map.nodes[id]))
+            || largest_domain(&wanted) > largest_domain(&current)
+        {
+            return Vec::new();
+        }
+        current.iter().map(|holder| if wanted.contains(holder) { None } else { missing.pop() }).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,180 @@
+//! Reads ranges of an erasure-coded body from its fragments.
+//!
+//! A healthy read touches only the data cells of the range. A cell that cannot be read is decoded
+//! from the same range of any `k` other cells of its stripe. This is decided per stripe, so a body
+//! survives scattered corruption in more than `m` of its fragments.
+
+use std::{
+    cell::{Cell, OnceCell},
+    ops::Range,
+    pin::pin,
+    rc::Rc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use stria_base::{PgId, checksum::crc32c};
+use stria_engine::{
+    EngineError,
+    layout::{Fragment, FragmentSet},
+};
+use stria_env::{
+    Env,
+    sync::{Either, join_all, oneshot, race},
+    wait::{self, Wait},
+};
+use stria_erasure::{CellRange, Codec, Striping};
+use stria_placement::NodeId;
+
+use super::{FragmentClient, holder_of};
+use crate::{
+    error::RpcError,
+    rpc::ReadFragment,
+    shard::Shard,
+    timeouts::{self, Clock},
+};
+
+/// Bytes that have been read from the fragment of a slot.
+struct FragmentPiece {
+    index: usize,
+    offset: u64,
+    bytes: Bytes,
+}
+
+/// Reads one body. The holders verify what they read from their drives, and the caller must verify
+/// the result against the body's checksums.
+pub(crate) struct FragmentReader<E: Env> {
+    client: Rc<FragmentClient<E>>,
+    pg: PgId,
+    pub(crate) set: FragmentSet,
+    pub(crate) striping: Striping,
+    /// The slots that have failed, as a bit mask. They are read only if the others are not enough.
+    avoided: Cell<u32>,
+    codec: OnceCell<Codec>,
+}
+
+impl<E: Env> FragmentReader<E> {
+    pub(crate) fn new(client: &Rc<FragmentClient<E>>, pg: PgId, set: FragmentSet, body_bytes: u64) -> Self {
+        let striping = Striping::new(body_bytes, set.data, set.cell_log2);
+        Self { client: client.clone(), pg, set, striping, avoided: Cell::new(0), codec: OnceCell::new() }
+    }
+
+    /// Makes later reads decode the cells of slot `index` if they can.
+    pub(crate) fn avoid(&self, index: usize) {
+        self.avoided.update(|avoided| avoided | 1 << index);
+    }
+
+    /// Reads a range of the body, and returns it as one piece per cell.
+    ///
+    /// # Errors
+    /// `TooFewFragments` if some stripe has fewer than `k` readable cells.
+    pub(crate) async fn read(&self, range: Range<u64>) -> Result<Vec<Bytes>, EngineError> {
+        let cells: Vec<CellRange> = self.striping.cells(range).collect();
+        let direct = cells.iter().filter(|cell| self.is_preferred(cell.index));
+        let direct = join_all(direct.map(|cell| self.fetch(cell.index, cell, timeouts::REPLICA_READ))).await;
+        let mut fetched: Vec<FragmentPiece> = direct.into_iter().flatten().collect();
+        let mut pieces = Vec::with_capacity(cells.len());
+        for cell in &cells {
+            pieces.push(match find(&fetched, cell.index, cell) {
+                Some(piece) => piece,
+                None => Box::pin(self.decode(cell, &mut fetched)).await?,
+            });
+        }
+        Ok(pieces)
+    }
+
+    /// Reads a range of the fragment of slot `index` as it is, with a checksum for the transfer.
+    pub(crate) async fn read_fragment(&self, index: usize, range: Range<u64>) -> Option<Bytes> {
+        read_exactly(self.client.shard.clone(), self.pg, self.set.slots[index]?, range, true).await.ok()
+    }
+
+    fn is_preferred(&self, index: usize) -> bool {
+        self.avoided.get() >> index & 1 == 0
+            && self.set.slots[index]
+                .is_some_and(|fragment| self.client.shard.is_healthy(NodeId(fragment.node)))
+    }
+
+    /// Computes `cell` from other cells of its stripe. It uses those in `fetched`, and adds those
+    /// that it has to read.
+    async fn decode(&self, cell: &CellRange, fetched: &mut Vec<FragmentPiece>) -> Result<Bytes, EngineError> {
+        let slots = 0..self.set.slots.len();
+        let unread = || slots.clone().filter(|index| find(fetched, *index, cell).is_none());
+        // The preferred slots come first, with a short timeout. Then every slot gets a last chance.
+        let preferred =
+            unread().filter(|index| self.is_preferred(*index)).map(|index| (index, timeouts::REPLICA_READ));
+        let mut attempts: Vec<(usize, Duration)> =
+            preferred.chain(unread().map(|index| (index, timeouts::DATA_RPC))).collect();
+        loop {
+            let cells: Vec<Option<Bytes>> = slots.clone().map(|index| find(fetched, index, cell)).collect();
+            if let Some(bytes) = &cells[cell.index] {
+                return Ok(bytes.clone());
+            }
+            let needed = usize::from(self.set.data).saturating_sub(cells.iter().flatten().count());
+            if needed == 0 {
+                self.client.counters.borrow_mut().decoded_bytes += cell.bytes;
+                let codec = self.codec.get_or_init(|| Codec::new(self.set.data, self.set.parity()));
+                let cells: Vec<Option<&[u8]>> = cells.iter().map(Option::as_deref).collect();
+                return Ok(codec.decode(&cells, &[cell.index]).swap_remove(0).into());
+            }
+            attempts.retain(|(index, _)| cells[*index].is_none());
+            if attempts.is_empty() {
+                return Err(EngineError::TooFewFragments);
+            }
+            let round = attempts.drain(..needed.min(attempts.len()));
+            let read = join_all(round.map(|(index, timeout)| self.fetch(index, cell, timeout))).await;
+            fetched.extend(read.into_iter().flatten());
+        }
+    }
+
+    /// Reads the range of `cell` from the fragment of slot `index`.
+    async fn fetch(&self, index: usize, cell: &CellRange, timeout: Duration) -> Option<FragmentPiece> {
+        let (shard, offset) = (&self.client.shard, cell.fragment_offset());
+        let fragment = self.set.slots[index].filter(|fragment| !shard.is_removed(NodeId(fragment.node)))?;
+        // The request runs in its own task, so that giving up on it does not disturb the connection.
+        let (sender, receiver) = oneshot();
+        let read = read_exactly(shard.clone(), self.pg, fragment, offset..offset + cell.bytes, false);
+        shard.env.spawn(async move { sender.send(read.await) });
+        if let Either::First(Some(Ok(bytes))) =
+            wait::on(Wait::Replication, pin!(race(receiver, shard.env.sleep_for(timeout)))).await
+        {
+            return Some(FragmentPiece { index, offset, bytes });
+        }
+        self.avoid(index);
+        None
+    }
+}
+
+/// Returns the range of `cell` in the fragment of slot `index`, if one of `fetched` covers it.
+fn find(fetched: &[FragmentPiece], index: usize, cell: &CellRange) -> Option<Bytes> {
+    fetched.iter().filter(|piece| piece.index == index).find_map(|piece| {
+        let start = cell.fragment_offset().checked_sub(piece.offset)? as usize;
+        let end = start + cell.bytes as usize;
+        (end <= piece.bytes.len()).then(|| piece.bytes.slice(start..end))
+    })
+}
+
+/// Reads a range of a fragment. That takes several requests if it spans extents on the holder.
+async fn read_exactly<E: Env>(
+    shard: Rc<Shard<E>>,
+    pg: PgId,
+    fragment: Fragment,
+    range: Range<u64>,
+    with_checksum: bool,
+) -> Result<Bytes, RpcError> {
+    let holder = holder_of(&shard, fragment).ok_or(RpcError::NotSent)?;
+    let mut whole = Vec::new();
+    while range.start + (whole.len() as u64) < range.end {
+        let offset = range.start + whole.len() as u64;
+        let bytes = range.end - offset;
+        let request = ReadFragment { id: fragment.id, pg, offset, bytes, with_checksum };
+        let (crc, piece) = shard.peers.call_bulk(holder, request, Bytes::new(), timeouts::DATA_RPC).await?;
+        if piece.is_empty() || piece.len() as u64 > bytes || crc.is_some_and(|crc| crc != crc32c(&piece)) {
+            return Err(RpcError::NoResponse);
+        }
+        if whole.is_empty() && piece.len() as u64 == bytes {
+            return Ok(piece.into());
+        }
+        whole.extend_from_slice(&piece);
+    }
+    Ok(whole.into())
+}

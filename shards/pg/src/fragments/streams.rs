@@ -1,0 +1,253 @@
+//! Streams the fragments of one body to their holders, and seals them.
+
+use std::{
+    cell::{Cell, RefCell},
+    collections::VecDeque,
+    pin::pin,
+    rc::Rc,
+};
+
+use bytes::Bytes;
+use stria_engine::{
+    EngineError,
+    calls::LayoutLocator,
+    layout::{Fragment, FragmentHeader, FragmentSet},
+};
+use stria_env::{
+    Env,
+    sync::{Either, Notify, race},
+    wait::{self, Wait},
+};
+use stria_erasure::Striping;
+use stria_placement::NodeId;
+use stria_store::{BlockChecksums, StoreError};
+
+use super::{FragmentClient, group_by_holder, holder_of};
+use crate::{
+    error::{PgError, RpcError},
+    rpc::{ReleaseFragments, Rpc, SealFragment, WriteFragment},
+    timeouts::{self, Clock},
+};
+
+/// The stream of one fragment. Its pieces are sent one at a time, by a task that runs while there
+/// are any.
+struct FragmentStream {
+    fragment: Fragment,
+    /// The pieces that the holder has not acknowledged. The first is being sent.
+    queue: VecDeque<Bytes>,
+    acknowledged_bytes: u64,
+    checksums: BlockChecksums,
+}
+
+impl FragmentStream {
+    fn queued_bytes(&self) -> usize {
+        self.queue.iter().map(Bytes::len).sum()
+    }
+}
+
+/// The streams of the fragments that one write produces. Sets of slots are bit masks.
+///
+/// A stream that fails is dropped. The caller decides with `is_enough` whether the slots that remain
+/// are enough to go on.
+pub(crate) struct FragmentStreams<E: Env> {
+    client: Rc<FragmentClient<E>>,
+    locator: LayoutLocator,
+    set: FragmentSet,
+    fragment_bytes: u64,
+    is_enough: Box<dyn Fn(&FragmentSet) -> bool>,
+    /// `None` for a slot that is not written or has failed.
+    streams: RefCell<Vec<Option<FragmentStream>>>,
+    sealed: Cell<u32>,
+    /// Set if a holder has failed for lack of space.
+    full: Cell<Option<StoreError>>,
+    changed: Notify,
+}
+
+impl<E: Env> FragmentStreams<E> {
+    /// Prepares a stream for each fragment of `set`, which belongs to a body of `body_bytes`.
+    pub(crate) fn new(
+        client: &Rc<FragmentClient<E>>,
+        locator: LayoutLocator,
+        set: FragmentSet,
+        body_bytes: u64,
+        is_enough: impl Fn(&FragmentSet) -> bool + 'static,
+    ) -> Rc<Self> {
+        let stream = |fragment: Fragment| FragmentStream {
+            fragment,
+            queue: VecDeque::new(),
+            acknowledged_bytes: 0,
+            checksums: BlockChecksums::new(fragment.id, None),
+        };
+        Rc::new(Self {
+            client: client.clone(),
+            locator,
+            fragment_bytes: Striping::new(body_bytes, set.data, set.cell_log2).fragment_bytes(),
+            is_enough: Box::new(is_enough),
+            streams: RefCell::new(set.slots.iter().map(|slot| slot.map(stream)).collect()),
+            set,
+            sealed: Cell::new(0),
+            full: Cell::new(None),
+            changed: Notify::default(),
+        })
+    }
+
+    /// Returns the memory that a write with `parity` fragments needs, in bytes: the parity of one
+    /// stripe, and the window of queued pieces.
+    pub(crate) fn memory_bytes(parity: u8, cell_log2: u8) -> u64 {
+        (2 * u64::from(parity) + 2) << cell_log2
+    }
+
+    /// Queues each piece for the fragment of its slot, and waits until few enough bytes are queued.
+    /// A holder that stalls the write is dropped if the others are enough.
+    ///
+    /// # Errors
+    /// If too few streams remain.
+    pub(crate) async fn write(self: &Rc<Self>, pieces: Vec<(usize, Bytes)>) -> Result<(), EngineError> {
+        for (index, piece) in pieces {
+            let Some(stream) = &mut self.streams.borrow_mut()[index] else { continue };
+            stream.checksums.update(&piece);
+            stream.queue.push_back(piece);
+            if stream.queue.len() == 1 {
+                self.client.shard.env.spawn(self.clone().send_queued(index));
+            }
+        }
+        let window_bytes = (usize::from(self.set.parity()) + 2) << self.set.cell_log2;
+        loop {
+            let changed = self.changed.notified();
+            self.check_enough()?;
+            if self.streams.borrow().iter().flatten().map(FragmentStream::queued_bytes).sum::<usize>()
+                <= window_bytes
+            {
+                return Ok(());
+            }
+            let stall = self.client.shard.env.sleep_for(timeouts::FRAGMENT_STALL);
+            if let Either::Second(()) = wait::on(Wait::Replication, pin!(race(changed, stall))).await {
+                self.drop_slowest();
+            }
+        }
+    }
+
+    /// Makes the fragments durable, and returns the slots for which that has succeeded. Once these
+    /// are enough, the others are awaited only briefly.
+    ///
+    /// The layout row must name the fragments before this is called.
+    ///
+    /// # Errors
+    /// If too few fragments can be sealed.
+    pub(crate) async fn seal(self: &Rc<Self>) -> Result<u32, EngineError> {
+        let env = &self.client.shard.env;
+        let (started, mut deadline) = (env.now(), None);
+        (0..self.set.slots.len()).for_each(|index| env.spawn(self.clone().seal_slot(index)));
+        loop {
+            let changed = self.changed.notified();
+            self.check_enough()?;
+            let (sealed, now) = (self.sealed.get(), env.now());
+            if deadline.is_none() && (self.is_enough)(&self.set.masked(sealed)) {
+                deadline = Some(now + timeouts::SEAL_STRAGGLERS.max(now - started));
+            }
+            if sealed == self.live_slots() || deadline.is_some_and(|deadline| now >= deadline) {
+                return Ok(sealed);
+            }
+            let timeout = env.sleep_for(deadline.map_or(timeouts::DATA_RPC, |deadline| deadline - now));
+            wait::on(Wait::Replication, pin!(race(changed, timeout))).await;
+        }
+    }
+
+    /// Ends all streams, and tells the holders in the background. They discard what is unsealed, and
+    /// ask the primary about the rest.
+    pub(crate) fn abort(&self) {
+        self.streams.borrow_mut().fill_with(|| None);
+        self.changed.notify_all();
+        for (holder, ids) in group_by_holder(&self.client.shard, self.set.fragments()) {
+            let shard = self.client.shard.clone();
+            // Errors are ignored, because unsealed fragments also expire.
+            self.client.shard.env.spawn(async move {
+                drop(
+                    shard
+                        .peers
+                        .call_bulk(holder, ReleaseFragments(ids), Bytes::new(), timeouts::DATA_RPC)
+                        .await,
+                );
+            });
+        }
+    }
+
+    fn live_slots(&self) -> u32 {
+        self.streams
+            .borrow()
+            .iter()
+            .enumerate()
+            .map(|(index, stream)| u32::from(stream.is_some()) << index)
+            .sum()
+    }
+
+    fn check_enough(&self) -> Result<(), EngineError> {
+        if (self.is_enough)(&self.set.masked(self.live_slots())) {
+            return Ok(());
+        }
+        Err(self.full.take().map_or(EngineError::TooFewFragments, EngineError::Store))
+    }
+
+    fn drop_slowest(&self) {
+        let queued = |index: &usize| self.streams.borrow()[*index].as_ref().map(FragmentStream::queued_bytes);
+        if let Some(index) = (0..self.set.slots.len()).max_by_key(queued)
+            && (self.is_enough)(&self.set.masked(self.live_slots() & !(1 << index)))
+        {
+            self.fail(index, RpcError::NoResponse);
+        }
+    }
+
+    fn fail(&self, index: usize, error: RpcError) {
+        let Some(stream) = self.streams.borrow_mut()[index].take() else { return };
+        let node = NodeId(stream.fragment.node);
+        tracing::debug!(pg = self.locator.pg.0, %node, %error, "failed to write a fragment");
+        if let RpcError::Rejected(PgError::Store(error @ StoreError::Full { .. })) = error {
+            self.client.mark_full(node);
+            self.full.set(Some(error));
+        }
+    }
+
+    async fn call<R: Rpc>(&self, fragment: Fragment, request: R, attachment: Bytes) -> Result<(), RpcError> {
+        let holder = holder_of(&self.client.shard, fragment).ok_or(RpcError::NotSent)?;
+        self.client.shard.peers.call_bulk(holder, request, attachment, timeouts::DATA_RPC).await.map(drop)
+    }
+
+    async fn send_queued(self: Rc<Self>, index: usize) {
+        let next_piece = || {
+            let streams = self.streams.borrow();
+            let stream = streams[index].as_ref()?;
+            Some((stream.fragment, stream.acknowledged_bytes, stream.queue.front()?.clone()))
+        };
+        while let Some((fragment, offset, piece)) = next_piece() {
+            let request = WriteFragment { id: fragment.id, length: self.fragment_bytes, offset };
+            if let Err(error) = self.call(fragment, request, piece).await {
+                self.fail(index, error);
+            } else if let Some(stream) = &mut self.streams.borrow_mut()[index] {
+                stream.acknowledged_bytes += stream.queue.pop_front().map_or(0, |piece| piece.len() as u64);
+            }
+            self.changed.notify_all();
+        }
+    }
+
+    async fn seal_slot(self: Rc<Self>, index: usize) {
+        let (fragment, checksum) = loop {
+            let changed = self.changed.notified();
+            match &self.streams.borrow()[index] {
+                None => return,
+                Some(stream) if stream.queue.is_empty() => {
+                    break (stream.fragment, stream.checksums.summary());
+                }
+                Some(_) => {}
+            }
+            changed.await;
+        };
+        let LayoutLocator { pg, body } = self.locator;
+        let header =
+            FragmentHeader { pg, body, index: index as u8, data: self.set.data, parity: self.set.parity() };
+        match self.call(fragment, SealFragment { id: fragment.id, checksum, header }, Bytes::new()).await {
+            Ok(()) => self.sealed.update(|sealed| sealed | 1 << index),
+            Err(error) => self.fail(index, error),
+        }
+        self.changed.notify_all();
+    }
+}

@@ -1,0 +1,322 @@
+//! The part of the cluster map that concerns erasure-coded bodies: the settings of single buckets,
+//! and the evacuation of fragments from nodes that are being removed.
+//!
+//! The map does not know where fragments are. A leaving node is therefore removed only after the
+//! primary of every PG has reported that none of its layouts names such a node.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::RangeInclusive,
+};
+
+use serde::{Deserialize, Serialize};
+use stria_base::BucketId;
+
+use crate::{
+    ClusterMap, ERASURE_THRESHOLD_MIN, ErasureProfile, ErasureSetting, FailureDomains, Feature, NodeId,
+    NodeState, PolicyError,
+};
+
+/// The erasure state of a cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ErasureState {
+    /// The buckets that have settings of their own, by id.
+    pub buckets: BTreeMap<u64, BucketErasure>,
+    /// Set while some node is leaving.
+    pub evacuation: Option<Evacuation>,
+}
+
+/// The erasure settings of one bucket. `None` stands for the cluster's setting.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BucketErasure {
+    /// The erasure coding of new bodies.
+    pub erasure: Option<ErasureSetting>,
+    /// The size from which bodies are coded, in bytes.
+    pub threshold: Option<u64>,
+    /// The form into which existing bodies are rewritten. It applies only for as long as new bodies
+    /// get the same form, so a later change of the settings rewrites nothing by itself.
+    pub reencode: Option<BodyForm>,
+}
+
+/// The form in which a bucket stores its large bodies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BodyForm {
+    /// The erasure profile, or `None` if all bodies are replicated.
+    pub profile: Option<ErasureProfile>,
+    /// The size from which bodies are coded, in bytes.
+    pub threshold: u64,
+}
+
+/// The progress of moving all fragments away from the leaving nodes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Evacuation {
+    /// The [`ClusterMap::topology`] in which the last of these nodes began to leave.
+    pub topology: u64,
+    /// The PGs that have no fragments on them.
+    pub pgs: BTreeSet<u16>,
+}
+
+/// A change of the [`ErasureState`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ErasureChange {
+    /// Replaces the settings of a bucket.
+    SetBucket {
+        /// The id of the bucket.
+        bucket: u64,
+        /// See [`BucketErasure::erasure`].
+        erasure: Option<ErasureSetting>,
+        /// See [`BucketErasure::threshold`].
+        threshold: Option<u64>,
+        /// Whether to rewrite the existing bodies in the resulting form.
+        reencode: bool,
+        /// Deleted buckets, whose settings are dropped.
+        deleted: Vec<u64>,
+    },
+    /// Reports PGs whose layouts name no leaving node. A report for an earlier evacuation is ignored.
+    Evacuated {
+        /// The [`Evacuation::topology`] that the primary has seen.
+        topology: u64,
+        /// The ids of the PGs.
+        pgs: Vec<u16>,
+    },
+}
+
+impl ClusterMap {
+    /// Returns the form that `bucket` gives to new bodies. A fixed profile that has more fragments
+    /// than the cluster has nodes gives way to the automatic one.
+    #[must_use]
+    pub fn body_form(&self, bucket: BucketId) -> BodyForm {
+        let own = self.erasure.buckets.get(&bucket.0).copied().unwrap_or_default();
+        let profile = match self.resolve_erasure(own.erasure.unwrap_or(self.policy.erasure)) {
+            Some(profile) if profile.fragments() > self.storage_nodes().count() => self.policy.auto_profile,
+            profile => profile,
+        };
+        BodyForm { profile, threshold: self.erasure_threshold_of(bucket) }
+    }
+
+    /// Returns the profile for a new body of `bytes` in `bucket`, or `None` if it is replicated.
+    #[must_use]
+    pub fn erasure_profile_for(&self, bucket: BucketId, bytes: u64) -> Option<ErasureProfile> {
+        (bytes >= self.erasure_threshold_of(bucket)).then(|| self.body_form(bucket).profile)?
+    }
+
+    fn erasure_threshold_of(&self, bucket: BucketId) -> u64 {
+        self.erasure
+            .buckets
+            .get(&bucket.0)
+            .and_then(|own| own.threshold)
+            .unwrap_or(self.policy.erasure_threshold)
+    }
+
+    /// Whether any bucket may code its new bodies.
+    #[must_use]
+    pub fn codes_any_bucket(&self) -> bool {
+        self.erasure_profile().is_some() || !self.erasure.buckets.is_empty()
+    }
+
+    /// Whether the existing bodies of `bucket` are to be rewritten in the form of new ones.
+    #[must_use]
+    pub fn is_reencoding(&self, bucket: BucketId) -> bool {
+        self.erasure
+            .buckets
+            .get(&bucket.0)
+            .and_then(|own| own.reencode)
+            .is_some_and(|form| form == self.body_form(bucket))
+    }
+
+    /// Whether [`Self::is_reencoding`] holds for some bucket.
+    #[must_use]
+    pub fn is_reencoding_any(&self) -> bool {
+        self.erasure.buckets.keys().any(|bucket| self.is_reencoding(BucketId(*bucket)))
+    }
+
+    /// Returns the number of PGs that may still have fragments on leaving nodes.
+    #[must_use]
+    pub fn unevacuated_pgs(&self) -> usize {
+        let placed = (0..).zip(&self.pgs).filter(|(_, mapping)| !mapping.acting.is_empty());
+        self.erasure
+            .evacuation
+            .as_ref()
+            .map_or(0, |evacuation| placed.filter(|(pg, _)| !evacuation.pgs.contains(pg)).count())
+    }
+
+    pub(crate) fn change_erasure(&mut self, change: &ErasureChange) -> Result<(), PolicyError> {
+        if !self.supports(Feature::ErasureCoding) {
+            return Err(PolicyError::NotFinalized);
+        }
+        match *change {
+            ErasureChange::SetBucket { threshold: Some(..ERASURE_THRESHOLD_MIN), .. } => {
+                return Err(PolicyError::ThresholdTooLow);
+            }
+            ErasureChange::SetBucket { bucket, erasure, threshold, reencode, ref deleted } => {
+                if let Some(ErasureSetting::Fixed(profile)) = erasure {
+                    self.check_profile(profile)?;
+                }
+                self.erasure.buckets.insert(bucket, BucketErasure { erasure, threshold, reencode: None });
+                let reencode = reencode.then(|| self.body_form(BucketId(bucket)));
+                self.erasure.buckets.insert(bucket, BucketErasure { erasure, threshold, reencode });
+                self.erasure
+                    .buckets
+                    .retain(|id, own| !deleted.contains(id) && *own != BucketErasure::default());
+                self.topology += 1;
+            }
+            ErasureChange::Evacuated { topology, ref pgs } => {
+                let current =
+                    self.erasure.evacuation.iter_mut().filter(|evacuation| evacuation.topology == topology);
+                current.for_each(|evacuation| evacuation.pgs.extend(pgs));
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts the evacuation again if a node has begun to leave since the map `before`, and ends it
+    /// once no node is leaving.
+    pub(crate) fn update_evacuation(&mut self, before: &Self) {
+        let mut leaving = self.nodes.iter().filter(|(_, node)| node.state == NodeState::Leaving).peekable();
+        let is_new = |id| before.nodes.get(id).is_none_or(|node| node.state != NodeState::Leaving);
+        if leaving.peek().is_none() || !self.supports(Feature::ErasureCoding) {
+            self.erasure.evacuation = None;
+        } else if leaving.any(|(id, _)| is_new(id)) {
+            self.erasure.evacuation = Some(Evacuation { topology: self.topology, pgs: BTreeSet::new() });
+        }
+    }
+}
+
+/// The margins by which bodies are counted. The first and the last include all beyond them.
+pub const MARGINS: RangeInclusive<i8> = -1..=4;
+
+/// The state of the coded bodies of some primaries, and of the fragments of some holders. The
+/// *margin* of a body is the number of its readable fragments minus `k`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ErasureStats {
+    /// The bytes of the bodies with each of the [`MARGINS`].
+    pub bytes_by_margin: [u64; 6],
+    /// The number of whole failure domains that every body can lose. `None` without bodies.
+    pub domain_margin: Option<u8>,
+    /// The bytes of the bodies that lack some readable fragment.
+    pub degraded_bytes: u64,
+    /// The number of bodies with a negative margin.
+    pub unreadable_bodies: u64,
+    /// The bytes of the fragments that are going to be rebuilt or moved.
+    pub repair_bytes: u64,
+    /// The recent rate of those repairs, in bytes per second.
+    pub repair_bytes_per_s: u64,
+    /// The bytes of the fragments that should be rebuilt or moved, but for which there is no node.
+    pub unplaced_bytes: u64,
+    /// The bytes of the bodies that are known to be in another form than their bucket asks for.
+    pub unconverted_bytes: u64,
+    /// The number of fragments held.
+    pub fragments: u64,
+    /// The bytes of the fragments held.
+    pub fragment_bytes: u64,
+    /// The work done since the start of the process.
+    pub counters: ErasureCounters,
+}
+
+/// Totals of erasure work since the start of a process.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ErasureCounters {
+    /// The bytes that reads and repairs had to decode from parity.
+    pub decoded_bytes: u64,
+    /// The bytes of the fragments that were rebuilt or moved.
+    pub repaired_bytes: u64,
+    /// The bytes of the bodies that were rewritten in another form.
+    pub converted_bytes: u64,
+    /// The number of unused fragments that were deleted.
+    pub deleted_fragments: u64,
+}
+
+impl ErasureStats {
+    /// Returns the sum of `parts`.
+    pub fn sum<'a>(parts: impl Iterator<Item = &'a Self>) -> Self {
+        let mut sum = Self::default();
+        parts.for_each(|part| sum.merge(part));
+        sum
+    }
+
+    /// Returns the margins of a body that is written with the cluster's profile while all nodes are
+    /// up. They are `None` if the cluster has no profile.
+    #[must_use]
+    pub fn of_new_body(map: &ClusterMap) -> Self {
+        let (mut stats, domains) = (Self::default(), FailureDomains::of(map));
+        if let Some(profile) = map.erasure_profile() {
+            let fits = |per_domain: &usize| domains.capacity(*per_domain) >= profile.fragments();
+            let per_domain = (1..profile.fragments()).find(fits).unwrap_or(profile.fragments());
+            stats.add_body(profile.parity as i8, 1);
+            stats.domain_margin = Some(profile.parity / per_domain as u8);
+        }
+        stats
+    }
+
+    /// Counts a body of `bytes` with this margin.
+    pub fn add_body(&mut self, margin: i8, bytes: u64) {
+        *self.bytes_with_margin(margin) += bytes;
+    }
+
+    /// Takes back [`Self::add_body`].
+    pub fn remove_body(&mut self, margin: i8, bytes: u64) {
+        let sum = self.bytes_with_margin(margin);
+        *sum = sum.saturating_sub(bytes);
+    }
+
+    fn bytes_with_margin(&mut self, margin: i8) -> &mut u64 {
+        &mut self.bytes_by_margin[(margin.clamp(*MARGINS.start(), *MARGINS.end()) - MARGINS.start()) as usize]
+    }
+
+    /// Whether nothing has been counted.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// Returns the lowest margin of any body, or `None` without bodies.
+    #[must_use]
+    pub fn margin(&self) -> Option<i8> {
+        MARGINS.zip(self.bytes_by_margin).find(|(_, bytes)| *bytes > 0).map(|(margin, _)| margin)
+    }
+
+    /// Returns how many of `domains` may fail, whichever they are, without a body becoming
+    /// unreadable. `map` is the cluster map. Returns `None` without bodies.
+    #[must_use]
+    pub fn tolerated_failures(&self, map: &ClusterMap, domains: &FailureDomains) -> Option<usize> {
+        let largest =
+            (1..).find(|nodes| domains.capacity(*nodes) == domains.capacity(nodes + 1)).unwrap_or(1);
+        let by_nodes = self.margin()?.max(0) as usize / largest;
+        let by_domains = self.domain_margin.filter(|_| domains.level() >= FailureDomains::of(map).level());
+        Some(by_nodes.max(by_domains.map_or(0, usize::from)))
+    }
+
+    /// Whether every body certainly stays readable without the nodes in `stopped`.
+    #[must_use]
+    pub fn survives_without(&self, map: &ClusterMap, stopped: &BTreeSet<NodeId>) -> bool {
+        let domains = FailureDomains::of(map);
+        let holders = stopped.iter().filter(|id| {
+            map.nodes.get(id).is_some_and(|node| node.is_up && node.state != NodeState::Witness)
+        });
+        let stopped_domains: BTreeSet<usize> = holders.clone().map(|id| domains.domain(*id)).collect();
+        self.margin().is_none_or(|margin| holders.count() <= margin.max(0) as usize)
+            || stopped_domains.len() <= self.domain_margin.unwrap_or(0).into()
+    }
+
+    /// Adds the numbers of other primaries and holders.
+    pub fn merge(&mut self, other: &Self) {
+        MARGINS.zip(other.bytes_by_margin).for_each(|(margin, bytes)| self.add_body(margin, bytes));
+        self.domain_margin = self.domain_margin.into_iter().chain(other.domain_margin).min();
+        self.degraded_bytes += other.degraded_bytes;
+        self.unreadable_bodies += other.unreadable_bodies;
+        self.repair_bytes += other.repair_bytes;
+        self.repair_bytes_per_s += other.repair_bytes_per_s;
+        self.unplaced_bytes += other.unplaced_bytes;
+        self.unconverted_bytes += other.unconverted_bytes;
+        self.fragments += other.fragments;
+        self.fragment_bytes += other.fragment_bytes;
+        self.counters.decoded_bytes += other.counters.decoded_bytes;
+        self.counters.repaired_bytes += other.counters.repaired_bytes;
+        self.counters.converted_bytes += other.counters.converted_bytes;
+        self.counters.deleted_fragments += other.counters.deleted_fragments;
+    }
+}

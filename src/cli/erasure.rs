@@ -1,0 +1,202 @@
+//! `stria bucket erasure`, `stria bucket reencode` and `stria cluster damage`: their flags, and the
+//! text that they and `stria cluster status` print about erasure-coded objects.
+
+use std::{fmt::Write, time::Duration};
+
+use clap::{ArgMatches, Command, arg};
+use serde_json::json;
+use stria_admin::erasure::{BucketErasureStatus, Damage, ErasureStatus, ReencodeProgress};
+use stria_base::units::print_size;
+
+use super::{cluster_operations::encoded, offline::Progress, switch, table::Table, with_server_options};
+
+/// Time between two requests for the progress of a re-encoding.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Returns the command `stria bucket`.
+pub(super) fn bucket_command() -> Command {
+    let of_bucket = |name, about| {
+        with_server_options(Command::new(name).about(about))
+            .arg(arg!(<BUCKET> "Name of the bucket"))
+            .arg(arg!(--profile <PROFILE> "DATA+PARITY such as 8+4, auto, off, or default for the cluster's setting"))
+            .arg(arg!(--threshold <SIZE> "Size from which objects are erasure coded, such as 4M, or default"))
+            .arg(switch("json", "Print JSON"))
+    };
+    Command::new("bucket")
+        .about("Choose how a bucket's objects are stored in a cluster")
+        .subcommand_required(true)
+        .arg_required_else_help(true)
+        .subcommand(of_bucket("erasure", "Show or change the erasure coding of the bucket's new objects"))
+        .subcommand(
+            of_bucket(
+                "reencode",
+                "Rewrite the bucket's existing objects with its erasure setting, and show the progress",
+            )
+            .arg(switch("no-wait", "Return at once; the work continues in the background")),
+        )
+}
+
+/// Returns the command `stria cluster damage`.
+pub(super) fn damage_command() -> Command {
+    let about = "List the erasure-coded objects that cannot be read. Exit codes: 0 none; 1 the check failed or is incomplete; 3 some objects are unreadable";
+    with_server_options(Command::new("damage").about(about)).arg(switch("json", "Print JSON"))
+}
+
+/// Returns the admin route of the bucket in `flags`, and the query that changes its settings if the
+/// command asks for a change.
+#[must_use]
+pub fn bucket_route(verb: &str, flags: &ArgMatches) -> (String, Option<String>) {
+    let [bucket, profile, threshold] = ["BUCKET", "profile", "threshold"].map(|name| encoded(flags, name));
+    let is_change = verb == "reencode" || !profile.is_empty() || !threshold.is_empty();
+    let query = format!("profile={profile}&threshold={threshold}&reencode={}", verb == "reencode");
+    (format!("/cluster/buckets/{bucket}"), is_change.then_some(query))
+}
+
+/// Polls the state of a bucket with `read` until its re-encoding is done, and shows the progress.
+///
+/// # Errors
+/// Those of `read`, and if the bucket's setting is changed meanwhile.
+#[expect(clippy::disallowed_methods, reason = "a command-line tool may block")]
+pub fn wait_for_reencode(read: impl Fn() -> Result<BucketErasureStatus, String>) -> Result<(), String> {
+    let (mut bar, mut total) = (Progress::new("re-encoding MiB", 0), 0);
+    loop {
+        let progress =
+            read()?.reencode.ok_or("the bucket's setting has changed, which has ended the re-encoding")?;
+        total = total.max(progress.remaining_bytes);
+        bar.set((total - progress.remaining_bytes) >> 20, total >> 20);
+        if progress.is_done() {
+            bar.end();
+            return Ok(());
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// Renders the output of `stria bucket erasure` and `stria bucket reencode`.
+#[must_use]
+pub fn render_bucket(status: &BucketErasureStatus) -> String {
+    let form = match &status.profile {
+        Some(profile) => format!(
+            "new objects from {} are erasure coded with {profile}",
+            print_size(status.threshold_bytes)
+        ),
+        None => "new objects are replicated".to_owned(),
+    };
+    let source = status
+        .erasure
+        .as_ref()
+        .map_or("the cluster's setting".to_owned(), |own| format!("its own setting: {own}"));
+    let existing = match status.reencode {
+        None => "existing objects keep their form".to_owned(),
+        Some(progress) if progress.is_done() => "all existing objects are in that form".to_owned(),
+        Some(ReencodeProgress { pgs_unchecked: 0, remaining_bytes }) => {
+            format!("re-encoding: {} left", print_size(remaining_bytes))
+        }
+        Some(progress) => {
+            format!("re-encoding: waiting for {} PGs to count their objects", progress.pgs_unchecked)
+        }
+    };
+    format!("bucket {}: {form} ({source})\n{existing}", status.bucket)
+}
+
+/// Renders the output of `stria cluster damage`.
+#[must_use]
+pub fn render_damage(damage: &Damage) -> String {
+    let mut text = match damage.unreadable_bodies {
+        0 => "no unreadable erasure-coded objects were found\n".to_owned(),
+        count => {
+            let mut table = Table::new("objects", &["bucket", "key", "version"]);
+            damage
+                .objects
+                .iter()
+                .for_each(|it| table.push(vec![json!(it.bucket), json!(it.key), json!(it.version_id)]));
+            let hint = "hint: bring back their drives, or restore the objects from elsewhere";
+            format!("{}{count} objects or parts have too few readable fragments\n{hint}\n", table.to_text())
+        }
+    };
+    if damage.pgs_unchecked > 0 {
+        let _ = writeln!(
+            text,
+            "warning: {} PGs are unavailable or still being checked\nhint: see `stria cluster status`, and try again",
+            damage.pgs_unchecked
+        );
+    }
+    text
+}
+
+/// Renders the lines of `stria cluster status` about coded objects. There are none without them.
+pub(super) fn render_erasure(status: &ErasureStatus, pgs_unevacuated: usize) -> String {
+    let (mut text, total) = (String::new(), status.bytes_by_margin.values().sum());
+    if let Some(margin) = status.margin {
+        let _ = write!(text, "erasure-coded objects: {}", print_size(total));
+        if status.degraded_bytes > 0 {
+            let _ = write!(text, ", {} degraded", print_size(status.degraded_bytes));
+        }
+        let _ = match margin {
+            ..0 => writeln!(
+                text,
+                "\nwarning: {} objects or parts are UNREADABLE\nhint: list them with `stria cluster damage`",
+                status.unreadable_bodies
+            ),
+            0 => writeln!(
+                text,
+                "; {} WITHOUT REDUNDANCY",
+                print_size(status.bytes_by_margin.get("0").copied().unwrap_or(0))
+            ),
+            _ => writeln!(text),
+        };
+    }
+    if status.repair_bytes > 0 {
+        let _ = write!(text, "repair: {} of fragments to rebuild or move", print_size(status.repair_bytes));
+        if let Some(seconds) = status.repair_eta_seconds {
+            let (rate, eta) = (
+                print_size(status.repair_bytes_per_second),
+                humantime::format_duration(Duration::from_secs(seconds)),
+            );
+            let _ = write!(text, ", at {rate}/s; about {eta} left");
+        }
+        text.push('\n');
+    }
+    if status.unconverted_bytes > 0 {
+        let _ = writeln!(text, "re-encoding: {} left", print_size(status.unconverted_bytes));
+    }
+    if pgs_unevacuated > 0 && status.margin.is_some() {
+        let _ =
+            writeln!(text, "removal: {pgs_unevacuated} PGs may still have fragments on the leaving nodes");
+    }
+    if status.unplaced_bytes > 0 && status.unconverted_bytes == 0 {
+        let problem = format!("no drive can take {} of missing fragments", print_size(status.unplaced_bytes));
+        let _ =
+            writeln!(text, "warning: {problem}\nhint: bring back or replace the failed drives, or add one");
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use expect_test::expect;
+    use stria_placement::ErasureStats;
+
+    use super::*;
+
+    #[test]
+    fn status_shows_redundancy_and_repair_progress() {
+        assert_eq!(render_erasure(&ErasureStatus::default(), 5), "");
+        let stats = ErasureStats {
+            bytes_by_margin: [0, 1 << 30, 2 << 30, 7 << 30, 0, 0],
+            degraded_bytes: 3 << 30,
+            repair_bytes: 900 << 20,
+            repair_bytes_per_s: 10 << 20,
+            unplaced_bytes: 100 << 20,
+            ..ErasureStats::default()
+        };
+        expect![[r#"
+            erasure-coded objects: 10 GiB, 3 GiB degraded; 1 GiB WITHOUT REDUNDANCY
+            repair: 900 MiB of fragments to rebuild or move, at 10 MiB/s; about 1m 30s left
+            removal: 5 PGs may still have fragments on the leaving nodes
+            warning: no drive can take 100 MiB of missing fragments
+            hint: bring back or replace the failed drives, or add one
+        "#]]
+        .assert_eq(&render_erasure(&ErasureStatus::from(&stats), 5));
+    }
+}

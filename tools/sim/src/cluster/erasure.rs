@@ -1,0 +1,402 @@
+//! The erasure workload: 4 to 13 nodes with tiny cells, under the faults of the cluster workload and
+//! under changes of nodes and profiles.
+//!
+//! Besides linearizability it checks two things. At all times, every current slot on a running node
+//! has its fragment. In the end, coded rows and layouts match one to one, and the fragments on the
+//! drives are exactly those that the layouts name.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::{Bound, ControlFlow},
+    rc::Rc,
+    sync::Arc,
+    time::Duration,
+};
+
+use stria_base::{DataId, MIB, PgId};
+use stria_engine::{
+    keys::{self, kind},
+    layout::{Fragment, Layout},
+};
+use stria_pg::ErasureOptions;
+use stria_placement::{
+    ErasureChange, ErasureProfile, ErasureSetting, ErasureStats, MapChange, NodeId, NodeState,
+};
+use stria_store::{BodyRef, FlushMethod, Row, StoreConfig, SyncPolicy, local_pg_of};
+
+use super::{
+    SimCluster,
+    clients::{BUCKET, Clients, KEYS, PGS, Sizes},
+    faults::{CLEAN_SECONDS, FaultInjector},
+    rows,
+};
+use crate::{
+    node::{Machine, Starts},
+    oplog,
+    store::Outcome,
+    world::{NetFaults, SimDisk, World},
+};
+
+const SECOND_NS: u64 = 1_000_000_000;
+/// The size from which bodies are coded, in bytes. It is just above the size of inline bodies.
+const THRESHOLD_BYTES: u64 = 33_000;
+/// Interval between two checks that current slots have their fragments, in nanoseconds.
+const CHECK_INTERVAL_NS: u64 = SECOND_NS / 20;
+const CLIENTS: u64 = 6;
+/// Number of requested operations per round of faults.
+const OPS_PER_ROUND: u64 = 50;
+
+/// Cells of 4 KiB, and delays that fit into a simulation.
+pub(crate) const OPTIONS: ErasureOptions = ErasureOptions {
+    cell_log2: 12,
+    reader_grace: Duration::from_secs(2),
+    conversion_age: Duration::from_secs(4),
+    urgent_down_time: Duration::from_secs(3),
+};
+
+/// Creates a cluster of `count` stopped nodes, and one spare machine that may join.
+pub(crate) fn nodes(seed: u64, count: u16, index_bytes_max: u64) -> Rc<SimCluster> {
+    let world = World::new(seed);
+    let machine = |_| Machine {
+        node: 0,
+        joining: None,
+        world: world.clone(),
+        disks: (0..world.rng(|rng| *rng.pick(&[1, 1, 1, 2])))
+            .map(|core| SimDisk::new(world.clone(), core, 404 * MIB))
+            .collect(),
+        formatted: Rc::default(),
+        segment_log2: 21,
+        starts: Starts::default(),
+        traffic: Rc::default(),
+    };
+    let config = StoreConfig {
+        cores: 1,
+        pg_count: PGS,
+        sync: SyncPolicy::Always,
+        flush_method: FlushMethod::Durable,
+        index_bytes_max,
+        checkpoint_log_bytes: 100_000,
+        maintenance_share_percent: 100,
+    };
+    let nodes =
+        SimCluster::new((0..=count).map(machine).collect(), config, &vec![NodeState::Active; count.into()]);
+    Arc::make_mut(&mut nodes.map.borrow_mut()).policy.erasure_threshold = THRESHOLD_BYTES;
+    nodes.erasure.set(OPTIONS);
+    nodes.scrubs.set(false);
+    nodes
+}
+
+/// Runs one seed, with one round of faults per 50 of `ops`.
+///
+/// # Panics
+/// If a guarantee is violated.
+#[must_use]
+pub fn run(seed: u64, ops: u64) -> Outcome {
+    let count = [4, 5, 6, 7, 4, 5, 9, 13][seed as usize % 8];
+    let nodes = nodes(seed, count, if seed.is_multiple_of(3) { 0 } else { u64::MAX });
+    let (world, rounds) = (nodes.world.clone(), ops.div_ceil(OPS_PER_ROUND));
+    let acked = world.run(run_faults(nodes, rounds)).expect("it ends");
+    super::finish_run(&world, acked, rounds)
+}
+
+async fn run_faults(nodes: Rc<SimCluster>, rounds: u64) -> u64 {
+    let world = nodes.world.clone();
+    start(&nodes).await;
+    if world.rng(|rng| rng.chance(1, 3)) {
+        nodes.network.set_faults(NetFaults { stall_one_in: 1_000, reset_one_in: 3_000, cut_one_in: 0 });
+    }
+    let clients = Clients::new(nodes.clone(), Sizes { extents_one_in: 1, relayed_one_in: 0 });
+    let injector = FaultInjector::new(nodes.clone(), clients.clone(), SECOND_NS);
+    for _ in 0..CLIENTS {
+        world.spawn(clients.clone().work(2 * SECOND_NS));
+    }
+    for _ in 0..rounds {
+        sleep(&nodes, world.rng(|rng| rng.below(3 * SECOND_NS))).await;
+        operate(&nodes).await;
+        match world.rng(|rng| rng.below(8)) {
+            0 => injector.blackout().await,
+            1..4 => injector.burst().await,
+            _ => injector.fail_primary().await,
+        }
+    }
+    clients.are_stopped.set(true);
+    nodes.network.set_faults(NetFaults::default());
+    nodes.network.heal_all();
+    drop(injector);
+    while Rc::strong_count(&clients) > 1 || clients.are_calling() {
+        sleep(&nodes, SECOND_NS / 10).await;
+    }
+    // A release that was lost together with its sender is otherwise noticed only a day later.
+    wait_until_repaired(&nodes).await;
+    audit(&nodes);
+    wait_until_consistent(&nodes).await;
+    for key in 0..KEYS {
+        assert!(
+            clients.read(nodes.any(), key, 10 * SECOND_NS).await,
+            "key {key} cannot be read{}",
+            nodes.describe()
+        );
+    }
+    clients.check_linearizable();
+    rows::compare(&nodes, PGS).await;
+    clients.acked.get()
+}
+
+/// Starts all nodes but the spare one, and the continuous check of fragments.
+pub(crate) async fn start(nodes: &Rc<SimCluster>) {
+    for node in 1..nodes.count() {
+        nodes.start(node).await;
+    }
+    let watched = nodes.clone();
+    nodes.world.spawn(async move {
+        loop {
+            sleep(&watched, CHECK_INTERVAL_NS).await;
+            check_current_slots(&watched);
+        }
+    });
+}
+
+pub(crate) async fn sleep(nodes: &SimCluster, ns: u64) {
+    nodes.world.sleep_until(nodes.world.now_ns() + ns).await;
+}
+
+/// Does what an operator or a failing drive may do between two rounds of faults.
+async fn operate(nodes: &Rc<SimCluster>) {
+    let note = |what, node: u16| oplog::record(nodes.world.now_ns(), what, [u64::from(node), 0, 0, 0]);
+    let (storage_nodes, spare) = (nodes.map.borrow().storage_nodes().count(), nodes.count());
+    match nodes.world.rng(|rng| rng.below(6)) {
+        0 if nodes.starts[usize::from(spare) - 1].get() == 0 => {
+            note("node joins", spare);
+            nodes.start(spare).await;
+        }
+        choice @ (1 | 2) if storage_nodes > nodes.map.borrow().replicas() => {
+            if choice == 2 {
+                wait_until_repaired(nodes).await;
+            }
+            let node = nodes.any();
+            note(if choice == 2 { "node loses its drives" } else { "node leaves" }, node);
+            if choice == 2 {
+                nodes.kill(node, true);
+            }
+            nodes.change(&MapChange::SetState(NodeId(node), NodeState::Leaving));
+        }
+        3 if storage_nodes >= 4 => {
+            let data = nodes.world.rng(|rng| rng.between(1, storage_nodes as u64 - 2)) as u8;
+            note("bucket is re-encoded", data.into());
+            reencode(
+                nodes,
+                if data == 1 {
+                    ErasureSetting::Off
+                } else {
+                    ErasureSetting::Fixed(ErasureProfile { data, parity: 2 })
+                },
+            );
+        }
+        _ => {}
+    }
+}
+
+/// Changes the erasure setting of the clients' bucket, also for its existing objects.
+pub(crate) fn reencode(nodes: &Rc<SimCluster>, setting: ErasureSetting) {
+    let (bucket, erasure) = (BUCKET.0, Some(setting));
+    nodes.change(&MapChange::Erasure(ErasureChange::SetBucket {
+        bucket,
+        erasure,
+        threshold: None,
+        reencode: true,
+        deleted: Vec::new(),
+    }));
+}
+
+/// Makes all nodes compare their layouts and fragments.
+pub(crate) fn audit(nodes: &SimCluster) {
+    members(nodes)
+        .flat_map(|node| nodes.routers(node))
+        .for_each(|router| router.cluster().expect("it joined").request_erasure_audit());
+}
+
+fn members(nodes: &SimCluster) -> impl Iterator<Item = u16> + '_ {
+    (1..=nodes.count()).filter(|node| nodes.serves(*node))
+}
+
+/// Returns the sum of the statistics of all running nodes.
+pub(crate) fn stats(nodes: &SimCluster) -> ErasureStats {
+    let mut stats = ErasureStats::default();
+    members(nodes)
+        .flat_map(|node| nodes.routers(node))
+        .for_each(|router| stats.merge(&router.cluster().expect("it joined").erasure_stats()));
+    stats
+}
+
+fn describe(nodes: &SimCluster) -> String {
+    let map = nodes.map.borrow().clone();
+    let states: Vec<_> = map.nodes.iter().map(|(id, node)| (id.0, node.state, node.is_up)).collect();
+    format!(
+        "{:?}\n{states:?}; {:?}; clean: {}{}",
+        stats(nodes),
+        map.erasure,
+        nodes.is_clean(),
+        nodes.describe()
+    )
+}
+
+/// Waits until all nodes are up, none is leaving, and no fragment is missing or has to move.
+pub(crate) async fn wait_until_repaired(nodes: &SimCluster) {
+    let until_ns = nodes.world.now_ns() + 3 * CLEAN_SECONDS * SECOND_NS;
+    let is_repaired = || {
+        let (stats, map) = (stats(nodes), nodes.map.borrow().clone());
+        let is_settled = map
+            .nodes
+            .values()
+            .all(|node| node.state == NodeState::Removed || node.is_up && node.is_storage());
+        is_settled
+            && stats.repair_bytes == 0
+            && stats.margin().is_none_or(|margin| margin > 0)
+            && nodes.is_clean()
+    };
+    // The statistics follow a change within a few seconds.
+    let mut since_ns = nodes.world.now_ns();
+    while nodes.world.now_ns() < since_ns + 3 * SECOND_NS {
+        assert!(nodes.world.now_ns() < until_ns, "repairs do not end: {}", describe(nodes));
+        sleep(nodes, SECOND_NS / 4).await;
+        if !is_repaired() {
+            since_ns = nodes.world.now_ns();
+        }
+    }
+}
+
+/// Waits until rows, layouts and fragments agree exactly.
+pub(crate) async fn wait_until_consistent(nodes: &SimCluster) {
+    let (begun_ns, mut was_pinned) = (nodes.world.now_ns(), false);
+    loop {
+        let census = Census::take(nodes).await;
+        let Err(difference) = census.check(nodes) else { break };
+        // The pin of a reader that has crashed keeps a retired body for five minutes.
+        let seconds_max =
+            if census.retired.is_empty() && !was_pinned { CLEAN_SECONDS } else { 300 + CLEAN_SECONDS };
+        was_pinned |=
+            nodes.world.now_ns() > begun_ns + CLEAN_SECONDS * SECOND_NS / 2 && !census.retired.is_empty();
+        assert!(
+            nodes.world.now_ns() < begun_ns + seconds_max * SECOND_NS,
+            "{difference}; {}",
+            describe(nodes)
+        );
+        sleep(nodes, SECOND_NS).await;
+    }
+    assert!(nodes.wait_until_clean(CLEAN_SECONDS).await, "the cluster is not clean{}", nodes.describe());
+}
+
+/// Checks that each current slot of the serving primaries has its fragment, if its holder runs.
+/// Paged PGs cannot be read without I/O and are skipped.
+fn check_current_slots(nodes: &SimCluster) {
+    for pg in (0..PGS).map(PgId) {
+        let mapping = nodes.map.borrow().mapping(pg).expect("all have one").clone();
+        let is_current = |router: &stria_pg::Router<_>| {
+            router.is_serving(pg)
+                && router
+                    .cluster()
+                    .and_then(|cluster| cluster.pg_status(pg))
+                    .is_some_and(|status| status.epoch == mapping.epoch)
+        };
+        let Some(router) = nodes.routers(mapping.primary.0).into_iter().find(is_current) else { continue };
+        let store = router.engine().store();
+        if !store.is_resident(pg) {
+            continue;
+        }
+        store.scan(pg, Bound::Included(&keys::layout(DataId(0))), |key, row| {
+            let layout = keys::reserved_id(kind::LAYOUT, key).and_then(|_| Layout::decode(row.meta));
+            for fragment in layout.iter().flat_map(|layout| &layout.current).flat_map(|set| set.fragments()) {
+                assert!(
+                    has_fragment(nodes, fragment) != Some(false),
+                    "{fragment:?} of {layout:?} is missing{}",
+                    nodes.describe()
+                );
+            }
+            ControlFlow::Continue(())
+        });
+    }
+}
+
+fn has_fragment(nodes: &SimCluster, fragment: Fragment) -> Option<bool> {
+    let (holder, pg) =
+        (nodes.serves(fragment.node).then(|| nodes.node(fragment.node))?, local_pg_of(fragment.id, PGS));
+    let store = holder.store_of(pg);
+    store
+        .is_resident(pg)
+        .then(|| store.row(pg, &keys::reserved(kind::FRAGMENT, fragment.id), |row| row.is_some()))
+}
+
+/// The coded rows and layouts of all primaries, and the fragments of all running nodes.
+#[derive(Default)]
+pub(crate) struct Census {
+    pub(crate) coded: BTreeSet<DataId>,
+    /// The number of bodies that are replicated in extents.
+    pub(crate) replicated: usize,
+    pub(crate) layouts: BTreeMap<DataId, Layout>,
+    pub(crate) retired: BTreeSet<DataId>,
+    pub(crate) fragments: BTreeMap<Fragment, Row>,
+}
+
+impl Census {
+    pub(crate) async fn take(nodes: &SimCluster) -> Self {
+        let mut census = Self::default();
+        for node in members(nodes) {
+            for store in nodes.node(node).stores {
+                let pgs: Vec<PgId> =
+                    store.pgs().filter(|pg| store.is_local_pg(*pg) || nodes.primary(*pg) == node).collect();
+                for pg in pgs {
+                    let scan = store.scan_rows(pg, Bound::Unbounded, |key, row| {
+                        census.add(node, key, row.to_row());
+                        ControlFlow::Continue(())
+                    });
+                    scan.await.expect("the drives are intact");
+                }
+            }
+        }
+        census
+    }
+
+    fn add(&mut self, node: u16, key: &[u8], row: Row) {
+        self.retired.extend(keys::reserved_id(kind::RETIRED, key));
+        self.layouts.extend(
+            keys::reserved_id(kind::LAYOUT, key).map(|id| (id, Layout::decode(&row.meta).expect("valid"))),
+        );
+        match (keys::reserved_id(kind::FRAGMENT, key), &row.body) {
+            (Some(id), _) => drop(self.fragments.insert(Fragment { node, id }, row)),
+            (None, BodyRef::Coded(body)) => {
+                assert!(self.coded.insert(body.id), "two rows have the body {:?}", body.id)
+            }
+            (None, BodyRef::Extents(_)) => self.replicated += 1,
+            (None, _) => {}
+        }
+    }
+
+    fn check(&self, nodes: &SimCluster) -> Result<(), String> {
+        let named: BTreeSet<Fragment> = self.layouts.values().flat_map(Layout::fragments).collect();
+        let stored: BTreeSet<Fragment> = self.fragments.keys().copied().collect();
+        let storage_nodes = nodes.map.borrow().storage_nodes().count();
+        let is_whole = |layout: &&Layout| {
+            layout.pending.is_none()
+                && layout
+                    .current
+                    .as_ref()
+                    .is_some_and(|set| set.fragments().count() == set.slots.len().min(storage_nodes))
+        };
+        if let Some(layout) = self.layouts.values().find(|layout| !is_whole(layout)) {
+            return Err(format!("{layout:?} is incomplete"));
+        }
+        if !self.retired.is_empty() || !self.coded.iter().eq(self.layouts.keys()) {
+            return Err(format!(
+                "{} coded rows have {} layouts and {} retired rows",
+                self.coded.len(),
+                self.layouts.len(),
+                self.retired.len()
+            ));
+        }
+        match named.symmetric_difference(&stored).next() {
+            Some(fragment) if named.contains(fragment) => Err(format!("{fragment:?} is missing")),
+            Some(fragment) => Err(format!("{fragment:?} is an orphan")),
+            None => Ok(()),
+        }
+    }
+}
