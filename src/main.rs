@@ -331,15 +331,32 @@ fn cluster_damage(config: &Config, flags: &ArgMatches) -> Result<ExitCode, Strin
     Ok(ExitCode::from(if damage.unreadable_bodies > 0 { 3 } else { u8::from(damage.pgs_unchecked > 0) }))
 }
 
-/// Runs `stria bucket erasure` or `stria bucket reencode`.
+fn reshard_bucket(config: &Config, flags: &ArgMatches) -> Result<(), String> {
+    let (route, change) = cli::reshard::route(flags);
+    if let Some(query) = change {
+        order(config, "POST", &format!("{route}?{query}"))?;
+        if !flags.get_flag("no-wait") {
+            cli::reshard::wait(|| read_json(config, &route))?;
+        }
+    }
+    show_response(&read_page(config, &route)?, flags, cli::reshard::render)
+}
+
+fn read_json<T: serde::de::DeserializeOwned>(config: &Config, path: &str) -> Result<T, String> {
+    serde_json::from_str(&read_page(config, path)?).map_err(|error| error.to_string())
+}
+
+/// Runs a subcommand of `stria bucket`.
 fn bucket(config: &Config, verb: &str, flags: &ArgMatches) -> Result<(), String> {
+    if verb == "reshard" {
+        return reshard_bucket(config, flags);
+    }
     let (route, change) = cli::erasure::bucket_route(verb, flags);
     if let Some(query) = change {
         order(config, "POST", &format!("{route}?{query}"))?;
     }
     if verb == "reencode" && !flags.get_flag("no-wait") {
-        let read = || serde_json::from_str(&read_page(config, &route)?).map_err(|error| error.to_string());
-        cli::erasure::wait_for_reencode(read)?;
+        cli::erasure::wait_for_reencode(|| read_json(config, &route))?;
     }
     show_response(&read_page(config, &route)?, flags, cli::erasure::render_bucket)
 }

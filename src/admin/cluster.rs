@@ -10,6 +10,7 @@ mod membership;
 mod pg;
 mod plan;
 pub mod recover;
+mod reshard;
 mod settings;
 pub(crate) mod status;
 mod upgrade;
@@ -36,8 +37,8 @@ use super::{TEXT, access::UNSIGNED};
 /// The prefix of all routes in this module.
 pub const PATH: &str = "/cluster/";
 
-const UNKNOWN_PAGE: &str = "unknown route; available under /cluster: /status, /health, /leader, /membership, /nodes, /nodes/N, /pgs/ID, /placement?bucket=NAME&key=KEY, /maintenance, /rebalance/status, /metrics, /metrics/nodes/N, /metrics/replication, /metrics/storage, /locks, /damage, /buckets/NAME, /recover, /settings, /upgrade, /ok-to-stop?target=HOST, /plan/add-node, /plan/remove-node?node=N, /plan/settings/NAME?value=VALUE";
-const UNKNOWN_COMMAND: &str = "unknown command; available under /cluster: POST /join, /leave?node=N, /nodes/N/drain, /nodes/N/activate, /nodes/N/out, /nodes/N/decommission, /maintenance/enable, /maintenance/disable, /rebalance, /rebalance/cancel, /settings/NAME?value=VALUE, /buckets/NAME?profile=K+M, /recover?lost=IDS, /upgrade/hold, /upgrade/finalize, and DELETE /nodes/N";
+const UNKNOWN_PAGE: &str = "unknown route; available under /cluster: /status, /health, /leader, /membership, /nodes, /nodes/N, /pgs/ID, /placement?bucket=NAME&key=KEY, /maintenance, /rebalance/status, /metrics, /metrics/nodes/N, /metrics/replication, /metrics/storage, /locks, /damage, /buckets/NAME, /reshard/NAME, /recover, /settings, /upgrade, /ok-to-stop?target=HOST, /plan/add-node, /plan/remove-node?node=N, /plan/settings/NAME?value=VALUE";
+const UNKNOWN_COMMAND: &str = "unknown command; available under /cluster: POST /join, /leave?node=N, /nodes/N/drain, /nodes/N/activate, /nodes/N/out, /nodes/N/decommission, /maintenance/enable, /maintenance/disable, /rebalance, /rebalance/cancel, /settings/NAME?value=VALUE, /buckets/NAME?profile=K+M, /reshard/NAME?pgs=N, /recover?lost=IDS, /upgrade/hold, /upgrade/finalize, and DELETE /nodes/N";
 
 /// The status, content type and body of a response.
 pub type AdminResponse = (StatusCode, &'static str, String);
@@ -86,12 +87,13 @@ pub async fn handle<B>(
         return page(cluster, route, parameters, signed.is_some()).await;
     }
     let (group, name) = route.split_once('/').unwrap_or((route, ""));
-    if request.method() == Method::POST && ["settings", "buckets", "upgrade"].contains(&group) {
+    if request.method() == Method::POST && ["settings", "buckets", "reshard", "upgrade"].contains(&group) {
         let Some(signed) = signed else { return (StatusCode::FORBIDDEN, TEXT, UNSIGNED.to_owned()) };
         let signature = String::from_utf8_lossy(&signed.seed_signature).into_owned();
         let checked = match group {
             "settings" => settings::check(&cluster.state().cluster, name, parameters),
             "buckets" => erasure::check_bucket_change(&cluster.state(), name, parameters),
+            "reshard" => return reshard::command(cluster, name, parameters, signature).await,
             _ => return upgrade::command(cluster, route, signature).await,
         };
         return execute_checked(cluster, signature, checked).await;
@@ -121,6 +123,7 @@ async fn page(cluster: &ClusterHandle, route: &str, query: Query<'_>, is_signed:
         // This page has object keys, which other users of this machine must not see.
         ("damage", "") if !is_signed => (StatusCode::FORBIDDEN, TEXT, UNSIGNED.to_owned()),
         ("damage", "") => erasure::damage_page(cluster).await.unwrap_or_else(identity),
+        ("reshard", name) => reshard::page(cluster, name),
         ("membership", "") => membership::membership_page(cluster).await,
         ("placement", "") => placement(&cluster.state(), query),
         ("ok-to-stop", "") => plan::ok_to_stop(cluster, query),

@@ -173,6 +173,12 @@ pub fn authorize(request: &Request<'_>) -> Result<(), S3Error> {
                 return Err(ErrorCode::AccessDenied.into());
             }
         }
+        Op::WriteBatch => {
+            let could = |want| stria_bucket::authorize::could(request.principal(), &bucket.view(), want);
+            if !could(required_access::WRITE) && !could(required_access::DELETE) {
+                return Err(ErrorCode::AccessDenied.into());
+            }
+        }
         Op::DeleteObject => {
             let target = Target { version: version(), ..Target::of(request) };
             check_deletes(request, bucket, &target, request.head.get("if-match").map(Tags::parse).as_ref())?;

@@ -49,7 +49,7 @@ pub fn of(op: Op) -> RequiredAccess {
         Op::PutBucketAcl => want(Needs::Bucket(Permission::WriteAcp), &[PutBucketAcl]),
         Op::DeleteObject | Op::DeleteObjects => DELETE,
         Op::PutObject | Op::CopyObject | Op::PostObject | Op::CreateMultipartUpload => WRITE,
-        Op::UploadPart | Op::UploadPartCopy | Op::CompleteMultipartUpload => WRITE,
+        Op::UploadPart | Op::UploadPartCopy | Op::CompleteMultipartUpload | Op::WriteBatch => WRITE,
         Op::AbortMultipartUpload => want(Needs::Upload, &[AbortMultipartUpload]),
         Op::ListParts => want(Needs::Upload, &[ListMultipartUploadParts]),
         Op::GetObject | Op::HeadObject => READ,

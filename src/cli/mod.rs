@@ -19,6 +19,7 @@ pub mod profile;
 pub mod rebuild_index;
 pub mod recover;
 pub mod replace_volume;
+pub mod reshard;
 mod s3_access;
 pub mod table;
 pub mod top;
@@ -95,7 +96,7 @@ pub fn command() -> Command {
         .subcommand(scrub())
         .subcommand(drive::command())
         .subcommand(cluster())
-        .subcommand(erasure::bucket_command())
+        .subcommand(erasure::bucket_command().subcommand(reshard::command()))
         .subcommand(inspect())
         .subcommand(fsck())
         .subcommand(rebuild_index())

@@ -14,6 +14,9 @@ pub fn s3_error(error: EngineError) -> S3Error {
         EngineError::BucketBeingDeleted => {
             S3Error::new(ErrorCode::SlowDown, "The bucket is being deleted. Try the write again.")
         }
+        EngineError::Resharding => {
+            S3Error::new(ErrorCode::SlowDown, "The bucket is being resharded. Try the request again later.")
+        }
         EngineError::NoSuchKey => ErrorCode::NoSuchKey.into(),
         EngineError::NoSuchVersion => ErrorCode::NoSuchVersion.into(),
         EngineError::IsDeleteMarker { version, modified_ms, named } => {

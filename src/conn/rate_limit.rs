@@ -93,7 +93,7 @@ async fn count_request(state: &CoreState, key: &str, per_second: NonZeroU64) -> 
 
 /// Returns the number of tokens that this core prefetches at a time.
 fn prefetch(state: &CoreState, per_second: NonZeroU64) -> u64 {
-    (per_second.get() / (PREFETCH_DIVISOR * u64::from(state.shared.cores))).max(1)
+    (per_second.get() / (PREFETCH_DIVISOR * state.router.cores_sharing_limits())).max(1)
 }
 
 async fn request_tokens(state: &CoreState, wanted: TokenRequest) -> TokenGrant {

@@ -231,8 +231,8 @@ impl Cores {
         tokio::time::timeout(REPORT_WAIT, response).await.ok()?.ok()?
     }
 
-    /// Returns the findings of erasure maintenance in the whole cluster, or `None` if the first core
-    /// is busy with such queries or does not respond.
+    /// Returns the findings of erasure maintenance in the whole cluster, or `None` if the first
+    /// core is busy with such queries or does not respond.
     pub async fn erasure_report(&self) -> Option<ErasureReport> {
         let (reply, response) = oneshot::channel();
         let permit = QueryPermit::acquire(&self.0[0].pg_queries, PG_QUERIES_MAX)?;

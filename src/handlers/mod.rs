@@ -174,6 +174,7 @@ async fn dispatch(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, F
     explain::begin(request);
     wait_for_index(request).await?;
     let held = reserve_listing_memory(request).await?;
+    refuse_write_while_resharding(request)?;
     let pgs_at_all = write_all::begin(request)?;
     let mut reply = run(request, body).await?;
     if !pgs_at_all.is_empty() {
@@ -181,6 +182,16 @@ async fn dispatch(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, F
     }
     reply.held = held;
     Ok(reply)
+}
+
+/// Refuses a write before its body is read, because the engine would refuse it afterwards.
+fn refuse_write_while_resharding(request: &Request<'_>) -> Result<(), Failure> {
+    let reshard = request.named_bucket.and_then(|bucket| bucket.reshard.as_ref());
+    let is_paused = reshard.is_some_and(|reshard| reshard.phase != stria_base::reshard::ReshardPhase::Idle);
+    match is_paused && receipt::written_keys(request.route.op()).is_some() {
+        true => Err(stria_engine::EngineError::Resharding.into()),
+        false => Ok(()),
+    }
 }
 
 /// Reserves memory for a listing before it is built, because a client could request many listings
@@ -206,6 +217,11 @@ async fn reserve_listing_memory(request: &Request<'_>) -> Result<Option<MemoryRe
     held.map(Some).ok_or_else(|| ErrorCode::SlowDown.into())
 }
 
+fn not_implemented(op: Op) -> Failure {
+    let message = "This operation is not implemented by this server yet.";
+    S3Error::new(ErrorCode::NotImplemented, message).with("Operation", op.name().as_bytes()).into()
+}
+
 async fn run(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failure> {
     if request.route.op() == Op::QueryApi {
         return iam::query_api::query_api(request, body).await;
@@ -220,12 +236,7 @@ async fn run(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failur
                 None => bucket::default_config::unset(request).await,
             };
         }
-        State::NotYet => {
-            let message = "This operation is not implemented by this server yet.";
-            return Err(S3Error::new(ErrorCode::NotImplemented, message)
-                .with("Operation", request.route.op().name().as_bytes())
-                .into());
-        }
+        State::NotYet => return Err(not_implemented(request.route.op())),
     }
     match request.route.op() {
         Op::GetObject | Op::HeadObject => object::get_object::get_object(request).await,
@@ -243,6 +254,7 @@ async fn run(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failur
         Op::AbortMultipartUpload => multipart::abort_multipart_upload::abort_multipart_upload(request).await,
         Op::CopyObject => object::copy_object::copy_object(request).await,
         Op::UploadPartCopy => multipart::upload_part_copy::upload_part_copy(request).await,
+        Op::WriteBatch => Box::pin(object::write_batch::write_batch(request, body)).await,
         Op::DeleteObjects => object::delete_objects::delete_objects(request, body).await,
         Op::ListParts => multipart::list_parts::list_parts(request).await,
         Op::ListMultipartUploads => multipart::list_multipart_uploads::list_multipart_uploads(request).await,
@@ -270,9 +282,7 @@ async fn run(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failur
         Op::DeleteBucket => bucket::delete_bucket::delete_bucket(request).await,
         other => match stria_s3::config::of_op(other) {
             Some((kind, action)) => bucket::bucket_config::bucket_config(request, body, kind, action).await,
-            None => Err(S3Error::from(ErrorCode::NotImplemented)
-                .with("Operation", other.name().as_bytes())
-                .into()),
+            None => Err(not_implemented(other)),
         },
     }
 }

@@ -8,12 +8,12 @@ use std::rc::Rc;
 
 use stria_base::Amount;
 use stria_engine::{
-    BucketUsage,
-    calls::ObjectLocator,
-    quota::{GetBucketUsage, QuotaShortage, ReleaseQuota, ReservationId, ReserveOutcome, ReserveQuota},
+    calls::{Lookup, ObjectLocator},
+    object::VersionSelector,
+    quota::{QuotaShortage, ReleaseQuota, ReservationId, ReserveOutcome, ReserveQuota},
 };
-use stria_env::{Env, sync::join_all};
-use stria_host::{env::Router, phases::Phase};
+use stria_env::Env;
+use stria_host::phases::Phase;
 use stria_pg::limits::{LimitRequest, LimitResponse, QuotaOutcome, QuotaRequest};
 use stria_s3::{ErrorCode, S3Error};
 
@@ -93,7 +93,7 @@ impl Drop for QuotaReservation {
 async fn reserve(
     state: &CoreState,
     locator: &ObjectLocator,
-    amount: Amount,
+    mut amount: Amount,
     room: Option<ReservationId>,
 ) -> Result<Option<ReservationId>, Failure> {
     let (router, core) = (&state.router, state.router.owner(locator.pg));
@@ -112,6 +112,14 @@ async fn reserve(
         let shortfall = QuotaRequest { shortage: shortage.clone(), core };
         match router.request_limit(LimitRequest::Quota(shortfall)).await? {
             LimitResponse::Quota(QuotaOutcome::Redistributed) => {}
+            LimitResponse::Quota(QuotaOutcome::Exceeded(taken))
+                if amount.objects > 0
+                    && taken.objects >= shortage.limit.objects
+                    && exists(state, locator).await =>
+            {
+                // An overwrite adds no object. In a cluster the reserving core cannot know that.
+                amount.objects = 0;
+            }
             LimitResponse::Quota(QuotaOutcome::Exceeded(taken)) if seems_full => {
                 return Err(exceeded(&shortage, taken).into());
             }
@@ -126,6 +134,11 @@ async fn reserve(
     Err(ErrorCode::SlowDown.into())
 }
 
+async fn exists(state: &CoreState, locator: &ObjectLocator) -> bool {
+    let lookup = Lookup { locator: locator.clone(), version: VersionSelector::Current, body: false };
+    state.router.call(locator.pg, lookup).await.is_ok()
+}
+
 fn exceeded(shortage: &QuotaShortage, taken: Amount) -> S3Error {
     let QuotaShortage { quota, limit, needed: want } = shortage;
     let are_bytes = want.bytes > limit.bytes.saturating_sub(taken.bytes);
@@ -135,10 +148,4 @@ fn exceeded(shortage: &QuotaShortage, taken: Amount) -> S3Error {
     };
     let text = format!("The quota of {quota} is {limit} {what}, of which {taken} are used.");
     S3Error::new(ErrorCode::QuotaExceeded, text)
-}
-
-/// Collects the usage of each bucket from every core.
-pub async fn collect_usage(router: &Router) -> Vec<BucketUsage> {
-    let used = join_all(router.cores().map(|core| router.run_on(core, GetBucketUsage))).await;
-    used.into_iter().flatten().flatten().collect()
 }

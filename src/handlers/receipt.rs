@@ -110,7 +110,7 @@ pub(super) fn written_keys(op: Op) -> Option<WrittenKeys> {
         | Op::PutObjectRetention
         | Op::PutObjectLegalHold
         | Op::PutObjectAcl => Some(WrittenKeys::Named),
-        Op::DeleteObjects | Op::PostObject => Some(WrittenKeys::InBody),
+        Op::DeleteObjects | Op::PostObject | Op::WriteBatch => Some(WrittenKeys::InBody),
         _ => None,
     }
 }

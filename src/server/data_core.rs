@@ -37,7 +37,7 @@ use stria_md5lanes::Md5Lanes;
 use stria_meta::{Command, Snapshot};
 use stria_node::{ClusterJoin, Maintenance};
 use stria_peer::LocalStats;
-use stria_pg::{ClusterOptions, ErasureMaintenance, ErasureOptions, RouterMessage};
+use stria_pg::{ClusterOptions, RouterMessage};
 use stria_qos::FairShare;
 use stria_runtime::{Backend, Core, CoreConfig, InboxReceiver, MeshPort, SlabConfig, TcpListener, TcpStream};
 use stria_sigv4::KeyCache;
@@ -248,10 +248,7 @@ fn joining(
 fn start_background_tasks(state: &Rc<CoreState>, config: Arc<Config>, stats: Option<LocalStats>) {
     state.maintenance.start(scrubbing(&config));
     if let Some(stats) = stats {
-        state.env.spawn(publish_stats(state.clone(), stats));
-        state.env.spawn(stop_on_fatal_state(state.clone()));
-        state.env.spawn(report_to_map(state.clone()));
-        state.env.spawn(maintain_coded_bodies(state.clone()));
+        super::cluster_tasks::start(state, stats);
     }
     state.maintenance.scheduler().add(lifecycle::LifecycleJob::new(state.clone(), &config));
 }
@@ -459,16 +456,7 @@ async fn handle_messages(state: Rc<CoreState>, inbox: InboxReceiver<CoreMessage>
             CoreMessage::BackupHold(step, id, reply) => {
                 let store = state.router.engine().store().clone();
                 state.env.spawn(async move {
-                    let _ = reply.send(match step {
-                        BackupHoldStep::Begin
-                            if store.usage_of_prefix(RESERVED_BUCKET.0, kind::LAYOUT).rows > 0 =>
-                        {
-                            Err(BackupHoldError::CodedBodies)
-                        }
-                        BackupHoldStep::Begin => store.begin_backup_hold(id).await,
-                        BackupHoldStep::Renew => store.renew_backup_hold(id),
-                        BackupHoldStep::End => store.end_backup_hold(id),
-                    });
+                    let _ = reply.send(hold_for_backup(&store, step, id).await);
                 });
             }
             CoreMessage::Images(reply) => {
@@ -484,53 +472,18 @@ async fn handle_messages(state: Rc<CoreState>, inbox: InboxReceiver<CoreMessage>
     }
 }
 
-/// Stops the process if this core's log has failed, so that the other nodes take over its PGs. Also
-/// stops it if the node has been removed, since it no longer receives cluster updates.
-async fn stop_on_fatal_state(state: Rc<CoreState>) {
-    const POLL_INTERVAL_NS: u64 = 500_000_000;
-    let Some(cluster) = state.router.cluster() else { return };
-    let core = state.env.core().0;
-    let why = loop {
-        if state.router.engine().store().is_failed() {
-            break format!("the log of core {core} has failed; stopping so that the other nodes take over");
+async fn hold_for_backup(
+    store: &Store<LinuxEnv>,
+    step: BackupHoldStep,
+    id: u64,
+) -> Result<(), BackupHoldError> {
+    match step {
+        BackupHoldStep::Begin if store.usage_of_prefix(RESERVED_BUCKET.0, kind::LAYOUT).rows > 0 => {
+            Err(BackupHoldError::CodedBodies)
         }
-        if cluster.is_removed() {
-            break "this node has been removed from the cluster; the other nodes have all its objects\nhint: its data directory can be deleted".into();
-        }
-        state.env.sleep(POLL_INTERVAL_NS).await;
-    };
-    let _ = state.control.send(ControlRequest::GiveUp(why)).await;
-}
-
-/// Periodically publishes this core's statistics for the node's heartbeats.
-async fn publish_stats(state: Rc<CoreState>, stats: LocalStats) {
-    while let Some(cluster) = state.router.cluster() {
-        stats.set(state.env.core(), stria_node::core_stats(state.router.engine().store(), cluster));
-        state.env.sleep(250_000_000).await;
-    }
-}
-
-/// Reports the progress of this core's PGs in their current epochs to the cluster map.
-async fn report_to_map(state: Rc<CoreState>) {
-    const REST_NS: u64 = 100_000_000;
-    let Some(cluster) = state.router.cluster() else { return };
-    loop {
-        let due = cluster.next_reports().await;
-        let _ = state.control.send(ControlRequest::Progress(due)).await;
-        state.env.sleep(REST_NS).await;
-    }
-}
-
-/// Runs this core's erasure maintenance, and records its progress in the cluster map.
-async fn maintain_coded_bodies(state: Rc<CoreState>) {
-    let Some(maintenance) = ErasureMaintenance::start(&state.router, ErasureOptions::default()) else {
-        return;
-    };
-    loop {
-        for change in maintenance.next_changes().await {
-            // A change that fails is returned again.
-            drop(state.propose(Command::Cluster(change)).await);
-        }
+        BackupHoldStep::Begin => store.begin_backup_hold(id).await,
+        BackupHoldStep::Renew => store.renew_backup_hold(id),
+        BackupHoldStep::End => store.end_backup_hold(id),
     }
 }
 

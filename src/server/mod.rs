@@ -50,9 +50,10 @@ use crate::{
 
 pub mod banner;
 pub mod cluster;
+pub mod cluster_tasks;
 pub mod control;
 mod control_plane;
-pub mod data_core;
+mod data_core;
 mod error;
 pub mod lifecycle;
 pub mod memory;
@@ -146,8 +147,7 @@ pub fn serve(mut config: Config, print: &mut dyn FnMut(&str)) -> Result<(), Serv
     control.run(&mut notify).map_err(ServeError::of_end)?;
     let ended = end(cores.threads, &watched);
     logs.end();
-    ended?;
-    directory.end_serving();
+    ended.map(|()| directory.end_serving())?;
     print("stopped; everything acknowledged is on disk");
     Ok(())
 }

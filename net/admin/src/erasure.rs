@@ -12,7 +12,8 @@ use stria_placement::{ErasureStats, MARGINS};
 pub struct ErasureStatus {
     /// The lowest margin of any object; `None` if there are no coded objects.
     pub margin: Option<i8>,
-    /// The bytes of the objects with each margin. `-1` stands for unreadable, and `4` for 4 or more.
+    /// The bytes of the objects with each margin. `-1` stands for unreadable, and `4` for 4 or
+    /// more.
     pub bytes_by_margin: BTreeMap<String, u64>,
     /// The bytes of the objects that lack some readable fragment.
     pub degraded_bytes: u64,

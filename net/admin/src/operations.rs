@@ -121,3 +121,18 @@ pub struct NodePlan {
     /// The estimated size of those.
     pub bytes_after: u64,
 }
+
+/// The PGs of a bucket, and the progress of changing them. Response of `GET /cluster/reshard/NAME`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BucketSharding {
+    /// The name of the bucket.
+    pub bucket: String,
+    /// The number of PGs that serve the bucket now.
+    pub pgs: u16,
+    /// The phase of the resharding: `idle`, `copying` or `cleaning`.
+    pub phase: stria_base::reshard::ReshardPhase,
+    /// The number of PGs that was asked for; `None` while idle.
+    pub target_pgs: Option<u16>,
+    /// The number of PGs that have work left in this phase.
+    pub pgs_pending: usize,
+}

@@ -10,7 +10,7 @@ use std::{
     ops::RangeInclusive,
 };
 
-use crate::{BucketId, FixedMap, Versioning};
+use crate::{BucketId, FixedMap, Versioning, reshard::Sharding};
 
 /// Whether a bucket accepts writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,6 +31,8 @@ pub struct BucketStates {
     deleting: BTreeSet<BucketId>,
     /// The versioning of the buckets that have any.
     versioned: FixedMap<BucketId, Versioning>,
+    /// The buckets that have ever been resharded.
+    resharded: BTreeMap<BucketId, Sharding>,
 }
 
 impl BucketStates {
@@ -42,6 +44,7 @@ impl BucketStates {
             BucketState::Deleting => drop(self.deleting.insert(bucket)),
             BucketState::Gone => {
                 self.versioned.remove(&bucket);
+                self.resharded.remove(&bucket);
                 self.add_tombstones(bucket.0..=bucket.0);
             }
         }
@@ -53,6 +56,22 @@ impl BucketStates {
             Versioning::Off => self.versioned.remove(&bucket),
             _ => self.versioned.insert(bucket, mode),
         };
+    }
+
+    /// Records the sharding of a bucket whose resharding has begun or progressed.
+    pub fn set_sharding(&mut self, bucket: BucketId, sharding: Sharding) {
+        self.resharded.insert(bucket, sharding);
+    }
+
+    /// The sharding of a bucket; `None` if it was never resharded.
+    #[must_use]
+    pub fn sharding(&self, bucket: BucketId) -> Option<&Sharding> {
+        self.resharded.get(&bucket)
+    }
+
+    /// The buckets that are being resharded.
+    pub fn reshardings(&self) -> impl Iterator<Item = (BucketId, &Sharding)> {
+        self.resharded.iter().filter(|(_, of)| of.is_changing()).map(|(bucket, of)| (*bucket, of))
     }
 
     /// Adds tombstones for a range of ids, none of which has one yet.

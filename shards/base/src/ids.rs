@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 /// A pinned thread with its state, numbered from 0 on a node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct CoreId(pub u16);
 
 /// Number of a placement group, the unit that owns rows and moves between cores: `0..pg_count` of

@@ -17,6 +17,7 @@ pub mod limits;
 pub mod map;
 pub mod quota;
 pub mod random;
+pub mod reshard;
 pub mod secret;
 pub mod throttle;
 pub mod units;

@@ -21,7 +21,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use stria_placement::{ClusterGeneration, ErasureStats, Node, NodeId, RaftPosition, VERSION_MAX};
 
-use crate::{MonoTime, StateDigests, clock::ClockOffset};
+use crate::{CallLoad, MonoTime, StateDigests, clock::ClockOffset};
 
 /// Time between two heartbeats on a control connection.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
@@ -139,6 +139,9 @@ pub struct NodeStats {
     /// The state of the coded bodies of this node's primaries, and of the fragments that it holds.
     #[serde(skip_serializing_if = "ErasureStats::is_empty")]
     pub erasure: ErasureStats,
+    /// The calls that this node's primaries have recently executed.
+    #[serde(skip_serializing_if = "CallLoad::is_idle")]
+    pub load: CallLoad,
 }
 
 impl NodeStats {
@@ -148,6 +151,7 @@ impl NodeStats {
         self.erasure.merge(&other.erasure);
         Self {
             erasure: self.erasure,
+            load: self.load.merge(other.load),
             flush_us: self.flush_us.max(other.flush_us),
             pgs_backfilling: self.pgs_backfilling + other.pgs_backfilling,
             lagging_replicas: self.lagging_replicas + other.lagging_replicas,

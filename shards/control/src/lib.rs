@@ -13,6 +13,7 @@ pub mod bootstrap;
 pub mod clock;
 pub mod disaster;
 mod heartbeat;
+mod hot_spots;
 pub mod integrity;
 mod lock_leases;
 mod partial_partition;
@@ -30,6 +31,7 @@ mod voters;
 pub use heartbeat::{
     HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, Heartbeat, NodeStats, Peer, Peers, node_stats, reachable_peers,
 };
+pub use hot_spots::CallLoad;
 pub use peer_table::{OwnSeedAddress, PeerTable};
 pub use raft::{MembershipChange, RaftFailure, RaftStatus, StateDigest, StateDigests, TransportError};
 pub use supervisor::{

@@ -35,6 +35,7 @@ use stria_placement::{
 
 use crate::{
     HEARTBEAT_TIMEOUT, MembershipChange, MonoTime, NodeStats, Peers, RaftFailure, RaftStatus, clock,
+    hot_spots::HotSpotDetector,
     lock_leases::LockLeaseTable,
     node_stats,
     partial_partition::{PartialPartitionDetector, connectivity},
@@ -209,6 +210,7 @@ enum Liveness {
 struct LeaderTimers {
     lock_leases: LockLeaseTable,
     slow_nodes: SlowNodeDetector,
+    hot_spots: HotSpotDetector,
     partial_partitions: PartialPartitionDetector,
     /// When the leader first saw each bucket deletion, or last tried to abort it.
     deletions: BTreeMap<BucketId, MonoTime>,
@@ -314,11 +316,13 @@ impl Supervisor {
             let id = self.timers.partial_partitions.detect(map, &connectivity, &stats, now)?;
             Some((id, DownReason::PartialPartition))
         });
+        let relief = self.timers.hot_spots.detect(map, &stats, now);
         let without_event = |change| (change, None);
         clock::wrong_clock_flag_change(map, observed.clock_skew_ms)
             .map(without_event)
             .or_else(|| self.liveness_change(observed, impaired, now))
             .or_else(|| self.mapping_change(map, &full, now).map(without_event))
+            .or_else(|| relief.map(without_event))
             .or_else(|| next_removal(map, observed.raft).map(without_event))
             .or_else(|| self.node_to_mark_out(map, now).map(without_event))
             .or_else(|| {

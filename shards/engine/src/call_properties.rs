@@ -5,7 +5,7 @@ use stria_store::{ExtentBody, NewBody, SpaceLevel};
 
 use crate::{
     Call, Reply,
-    calls::Pin,
+    calls::{BatchOutcome, Pin},
     expire::VersionState,
     object::{VersionSelector, Versioning},
     quota::ReservationId,
@@ -30,6 +30,8 @@ impl Call {
             | Self::PutObjectEarly(_)
             | Self::PutVersion(_)
             | Self::PutPart(_)
+            | Self::ImportRow(_)
+            | Self::WriteBatch(_)
             | Self::ReplaceBody(_) => Some(SpaceLevel::All),
             Self::CreateUpload(_) | Self::UpdateMetadata(_) | Self::OpenLayout(_) | Self::CommitLayout(_) => {
                 Some(SpaceLevel::Rows)
@@ -81,6 +83,7 @@ impl Call {
             Self::PutObjectEarly(call) => Some(&mut call.put.body),
             Self::PutVersion(call) => Some(&mut call.body),
             Self::PutPart(call) => Some(&mut call.body),
+            Self::ImportRow(call) => Some(&mut call.body),
             Self::ReplaceBody(call) => Some(&mut call.body),
             _ => None,
         }
@@ -128,6 +131,8 @@ impl Reply {
             | Self::PutVersion(Ok(_))
             | Self::Expire(Ok(true))
             | Self::UpdateMetadata(Ok(_))
+            | Self::ImportRow(Ok(()))
+            | Self::WriteBatch(Ok(BatchOutcome::Committed))
             | Self::CreateUpload(Ok(_))
             | Self::PutPart(Ok(_))
             | Self::CompleteUpload(Ok(_))

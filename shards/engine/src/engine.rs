@@ -11,13 +11,13 @@ use std::{
     sync::Arc,
 };
 
-use stria_base::{BucketId, BucketState, BucketStates, DataId, FixedMap, PgId, Versioning};
+use stria_base::{Amount, BucketId, BucketState, BucketStates, DataId, FixedMap, PgId, Versioning};
 use stria_env::{Env, sync::Notify};
-use stria_store::{Change, Store, StoreError, Volumes};
+use stria_store::{Change, GROUP_BYTES, PrefixUsage, Store, StoreError, Volumes};
 
 use crate::{
     cache::BodyCache,
-    calls::Pin,
+    calls::{ObjectLocator, Pin},
     error::EngineError,
     events::{EventKind, EventSink, StorageEvent},
     keys::{self, UploadId},
@@ -48,6 +48,32 @@ pub struct BucketUsage {
     pub body_bytes: u64,
 }
 
+impl BucketUsage {
+    /// The usage as a quota counts it.
+    #[must_use]
+    pub fn amount(&self) -> Amount {
+        Amount { bytes: self.body_bytes, objects: self.objects }
+    }
+}
+
+/// Adds up the sums of the key prefixes of each bucket.
+fn by_bucket(sums: Vec<([u8; GROUP_BYTES], PrefixUsage)>) -> Vec<BucketUsage> {
+    let mut all: Vec<BucketUsage> = Vec::new();
+    for (group, sum) in sums {
+        let Some((bucket, kind)) = keys::bucket_and_kind(&group) else { continue };
+        if bucket == keys::RESERVED_BUCKET {
+            break;
+        }
+        if all.last().is_none_or(|last| last.bucket != bucket) {
+            all.push(BucketUsage { bucket, objects: 0, body_bytes: 0 });
+        }
+        let last = all.last_mut().expect("it was just pushed");
+        last.objects += if kind == keys::kind::OBJECT { sum.rows } else { 0 };
+        last.body_bytes += sum.body_bytes;
+    }
+    all
+}
+
 /// One core's engine. Cheap to clone; never leaves its core.
 pub struct Engine<E: Env>(pub(crate) Rc<Inner<E>>);
 
@@ -62,7 +88,7 @@ pub(crate) struct Inner<E: Env> {
     pub(crate) volumes: Volumes<E>,
     pub(crate) cache: RefCell<BodyCache>,
     pub(crate) config: EngineConfig,
-    bucket_states: RefCell<Arc<BucketStates>>,
+    pub(crate) bucket_states: RefCell<Arc<BucketStates>>,
     in_flight: RefCell<FixedMap<BucketId, u32>>,
     part_writes: RefCell<FixedMap<UploadId, u32>>,
     drained: Notify,
@@ -148,31 +174,25 @@ impl<E: Env> Engine<E> {
     /// The usage of each bucket on this core, in bucket id order. Buckets without rows are omitted.
     #[must_use]
     pub fn bucket_use(&self) -> Vec<BucketUsage> {
-        let mut all: Vec<BucketUsage> = Vec::new();
-        for (group, sum) in self.0.store.usage_by_key_prefix() {
-            let Some((bucket, kind)) = keys::bucket_and_kind(&group) else { continue };
-            if bucket == keys::RESERVED_BUCKET {
-                break;
-            }
-            if all.last().is_none_or(|last| last.bucket != bucket) {
-                all.push(BucketUsage { bucket, objects: 0, body_bytes: 0 });
-            }
-            let last = all.last_mut().expect("it was just pushed");
-            last.objects += if kind == keys::kind::OBJECT { sum.rows } else { 0 };
-            last.body_bytes += sum.body_bytes;
-        }
-        all
+        by_bucket(self.0.store.usage_by_key_prefix())
     }
 
-    /// Registers a write to `bucket`. Hold the result until the write is durable or has failed.
-    pub(crate) fn begin_write(&self, bucket: BucketId) -> Result<InFlight<'_, E>, EngineError> {
+    /// Like [`Engine::bucket_use`], for one PG of this core.
+    #[must_use]
+    pub fn bucket_use_in(&self, pg: PgId) -> Vec<BucketUsage> {
+        by_bucket(self.0.store.usage_in_pg(pg))
+    }
+
+    /// Registers a write to a key. Hold the result until the write is durable or has failed.
+    pub(crate) fn begin_write(&self, locator: &ObjectLocator) -> Result<InFlight<'_, E>, EngineError> {
+        let bucket = locator.bucket;
         // After a log failure, reject even a deletion that finds no row. A put that was in flight
         // may reappear after a restart.
         if self.0.store.is_failed() {
             return Err(EngineError::Store(StoreError::Failed));
         }
         match self.bucket_state(bucket) {
-            BucketState::Open => {}
+            BucketState::Open => self.check_sharding(locator)?,
             BucketState::Deleting => return Err(EngineError::BucketBeingDeleted),
             BucketState::Gone => return Err(EngineError::NoSuchBucket),
         }
@@ -183,10 +203,10 @@ impl<E: Env> Engine<E> {
     /// Announces a write as [`Engine::begin_write`] does, for a part of the upload `id`.
     pub(crate) fn begin_part_write(
         &self,
-        bucket: BucketId,
+        locator: &ObjectLocator,
         id: UploadId,
     ) -> Result<InFlight<'_, E>, EngineError> {
-        let mut in_flight = self.begin_write(bucket)?;
+        let mut in_flight = self.begin_write(locator)?;
         *self.0.part_writes.borrow_mut().entry(id).or_insert(0) += 1;
         in_flight.part_of = Some(id);
         Ok(in_flight)
@@ -231,8 +251,16 @@ impl<E: Env> Engine<E> {
     }
 
     /// Waits for the writes in flight to a bucket that accepts no new ones.
-    pub(crate) async fn drain_bucket_writes(&self, bucket: BucketId) {
-        assert_ne!(self.bucket_state(bucket), BucketState::Open, "bucket {} takes writes", bucket.0);
+    ///
+    /// # Panics
+    /// If the bucket accepts writes.
+    pub async fn drain_bucket_writes(&self, bucket: BucketId) {
+        let is_resharding = self.0.bucket_states.borrow().sharding(bucket).is_some_and(|of| of.is_changing());
+        assert!(
+            is_resharding || self.bucket_state(bucket) != BucketState::Open,
+            "bucket {} takes writes",
+            bucket.0
+        );
         loop {
             let drained = self.0.drained.notified();
             if !self.0.in_flight.borrow().contains_key(&bucket) {

@@ -86,6 +86,9 @@ pub enum EngineError {
     /// Too few fragments of an erasure-coded body could be written or read.
     #[error("too few fragments of the erasure-coded body are available")]
     TooFewFragments,
+    /// The bucket is being resharded, or the call was routed before it was.
+    #[error("the bucket is being resharded")]
+    Resharding,
 }
 
 /// The name of a header with a condition. The alias keeps `serde` from borrowing it from a message.
@@ -118,6 +121,7 @@ impl EngineError {
             | Self::BucketBeingDeleted
             | Self::LayoutChanged
             | Self::TooFewFragments
+            | Self::Resharding
             | Self::WrongShard
             | Self::Unreachable => ErrorClass::Retry,
             Self::UnreadableRow => ErrorClass::Corrupt,

@@ -48,7 +48,7 @@ impl<E: Env> Engine<E> {
     pub(crate) async fn expire(&self, call: Expire) -> Result<bool, EngineError> {
         let Expire { locator, version, state, mode } = call;
         let mode = self.versioning(locator.bucket, mode);
-        let _in_flight = self.begin_write(locator.bucket)?;
+        let _in_flight = self.begin_write(&locator)?;
         let row_key = keys::object(locator.bucket, &locator.key);
         let _lock = self.lock_key(&row_key).await;
         loop {

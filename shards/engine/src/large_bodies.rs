@@ -1,5 +1,5 @@
-//! Scans of the bodies, layouts and retired rows of a PG, for background work. Each call returns one
-//! page of bounded size.
+//! Scans of the bodies, layouts and retired rows of a PG, for background work. Each call returns
+//! one page of bounded size.
 
 use std::{
     collections::BTreeSet,
@@ -139,9 +139,9 @@ impl<E: Env> Engine<E> {
         Ok(page)
     }
 
-    /// Makes the retired rows of a PG agree with its other rows: a body is retired exactly if no row
-    /// references it. That may not hold after the PG was recovered from a replica in mid-backfill.
-    /// It stops with `WrongShard` once `is_wanted` returns false.
+    /// Makes the retired rows of a PG agree with its other rows: a body is retired exactly if no
+    /// row references it. That may not hold after the PG was recovered from a replica in
+    /// mid-backfill. It stops with `WrongShard` once `is_wanted` returns false.
     ///
     /// # Errors
     /// If a run cannot be read, or a change does not commit.

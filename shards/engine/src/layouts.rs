@@ -222,7 +222,7 @@ impl<E: Env> Engine<E> {
 
     async fn replace_body_of_row(&self, call: ReplaceBody) -> Result<(), EngineError> {
         let ReplaceBody { locator, row: key, expected, body } = call;
-        let _in_flight = self.begin_write(locator.bucket)?;
+        let _in_flight = self.begin_write(&locator)?;
         // Changes of tags and versions copy the body's description while they hold this lock.
         let _lock = self.lock_key(&keys::object(locator.bucket, &locator.key)).await;
         let _layout_held = self.hold_layout_of(locator.pg, &body).await?;

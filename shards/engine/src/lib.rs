@@ -5,6 +5,7 @@
 //! signatures, sockets or other cores. Each operation arrives as a plain value (see `calls`), and
 //! the engine cannot tell whether it came from this core or another.
 
+pub mod batch;
 pub mod cache;
 mod call_properties;
 pub mod calls;
@@ -25,6 +26,7 @@ pub mod precondition;
 pub mod quota;
 mod quota_account;
 mod reads;
+pub mod reshard;
 mod update_metadata;
 pub mod version_list;
 mod versions;

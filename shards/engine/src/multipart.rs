@@ -25,7 +25,7 @@ use crate::{
 impl<E: Env> Engine<E> {
     pub(crate) async fn create_upload(&self, call: CreateUpload) -> Result<UploadId, EngineError> {
         let CreateUpload { locator, random, mut meta } = call;
-        let _in_flight = self.begin_write(locator.bucket)?;
+        let _in_flight = self.begin_write(&locator)?;
         self.admit_row()?;
         // An upload's id begins with a timestamp, so ids sort by the time at which the uploads
         // began: listings show them in this order.
@@ -56,7 +56,7 @@ impl<E: Env> Engine<E> {
             // `NoSuchUpload` must be able to find the completed object.
             ticket.wait().await?;
         }
-        newest.meta.ok_or(EngineError::NoSuchUpload)
+        newest.meta.ok_or_else(|| self.unless_moved(&upload.locator, EngineError::NoSuchUpload))
     }
 
     pub(crate) async fn put_part(&self, call: PutPart) -> Result<Written, EngineError> {
@@ -76,7 +76,7 @@ impl<E: Env> Engine<E> {
         let key = keys::part(upload.locator.bucket, upload.id, number);
         // No part write begins while the upload is being completed or aborted.
         self.unlocked(&upload_key).await;
-        let _in_flight = self.begin_part_write(upload.locator.bucket, upload.id)?;
+        let _in_flight = self.begin_part_write(&upload.locator, upload.id)?;
         self.admit_row()?;
         let _layout_held = self.hold_layout_of(upload.locator.pg, &body).await?;
         let _held = self.0.store.resolve(upload.locator.pg, &[&upload_key, &key]).await?;
@@ -130,7 +130,7 @@ impl<E: Env> Engine<E> {
             reservation,
         } = call;
         let reservation = self.begin_reserved_write(reservation);
-        let _in_flight = self.begin_write(locator.bucket)?;
+        let _in_flight = self.begin_write(&locator)?;
         let object_key = keys::object(locator.bucket, &locator.key);
         let upload_key = keys::upload(locator.bucket, &locator.key, id);
         let _upload_lock = self.lock_key(&upload_key).await;
@@ -268,7 +268,7 @@ impl<E: Env> Engine<E> {
 
     pub(crate) async fn abort_upload(&self, call: AbortUpload) -> Result<(), EngineError> {
         let UploadLocator { locator, id } = call.upload;
-        let _in_flight = self.begin_write(locator.bucket)?;
+        let _in_flight = self.begin_write(&locator)?;
         let upload_key = keys::upload(locator.bucket, &locator.key, id);
         let _lock = self.lock_key(&upload_key).await;
         self.drain_part_writes(id).await;

@@ -45,7 +45,7 @@ pub enum ReserveOutcome {
 }
 
 /// Describes a quota for which a core needs a larger allotment.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct QuotaShortage {
     /// The ARN of the bucket, user or account that has the quota.
     pub quota: Arc<str>,
@@ -133,6 +133,17 @@ impl<E: Env> Engine<E> {
         }
     }
 
+    /// Makes this core's allotments credit from a cluster's coordinators, and gives up what it has.
+    pub fn reset_quota_credit(&self) {
+        self.0.quota_account.borrow_mut().reset_credit();
+    }
+
+    /// The buckets to which the quota with this ARN applies.
+    #[must_use]
+    pub fn buckets_under(&self, quota: &str) -> Vec<BucketId> {
+        self.0.quota_account.borrow().buckets_under(quota)
+    }
+
     /// Whether writes to the bucket need a quota reservation.
     #[must_use]
     pub fn has_quota(&self, bucket: BucketId) -> bool {
@@ -143,7 +154,7 @@ impl<E: Env> Engine<E> {
     fn quota_account(&self) -> RefMut<'_, QuotaAccount> {
         let (mut quota_account, store) = (self.0.quota_account.borrow_mut(), &self.0.store);
         if quota_account.is_stale {
-            store.track_usage_changes(quota_account.has_any());
+            store.track_usage_changes(quota_account.has_any() && !quota_account.uses_credit);
             quota_account.recount(store.usage_by_key_prefix());
         }
         for (group, sum) in store.take_usage_changes() {
@@ -162,7 +173,10 @@ impl<E: Env> Engine<E> {
 
     pub(crate) async fn reserve(&self, call: ReserveQuota) -> Result<ReserveOutcome, EngineError> {
         let ReserveQuota { locator, mut amount, reservation } = call;
-        let counts = amount.objects > 0 && self.0.quota_account.borrow().limits_objects(locator.bucket);
+        // With credit, only the primary knows whether the key exists.
+        let knows_key =
+            |account: &QuotaAccount| account.limits_objects(locator.bucket) && !account.uses_credit;
+        let counts = amount.objects > 0 && knows_key(&self.0.quota_account.borrow());
         if counts {
             let row_key = keys::object(locator.bucket, &locator.key);
             let _held = self.0.store.resolve(locator.pg, &[&row_key]).await?;

@@ -9,6 +9,9 @@
 //! allotment and reports its usage ([`QuotaAccount::freeze_allotment`]), and the coordinator
 //! divides the limit again ([`divide_quota`], [`QuotaAccount::set_allotment`]).
 //!
+//! In a cluster the rows of a write are on other nodes. An allotment is then *credit*: a core does
+//! not count its rows, but the reservations that have ended since it was last frozen.
+//!
 //! Invariant: the allotments of all cores never add up to more than the limit. Nothing is stored,
 //! because startup recounts the rows. This module does no I/O. Owned by one core.
 
@@ -32,7 +35,7 @@ struct Allotment {
     limit: Amount,
     /// The maximum that this core may use or reserve.
     allotment: Amount,
-    /// The usage of this core's rows.
+    /// The usage of this core's rows, or the credit that it has used up.
     used: Amount,
     /// The sum of the reservations of writes in flight.
     reserved: Amount,
@@ -106,6 +109,8 @@ pub(crate) struct QuotaAccount {
     next_reservation_id: u64,
     /// Whether the quotas are new, and the rows are still to be counted for them.
     pub is_stale: bool,
+    /// Whether allotments are credit.
+    pub uses_credit: bool,
 }
 
 impl QuotaAccount {
@@ -115,6 +120,18 @@ impl QuotaAccount {
             self.quotas = quotas.clone();
             self.is_stale = true;
         }
+    }
+
+    /// Makes allotments credit from now on, and gives up the present ones.
+    pub fn reset_credit(&mut self) {
+        (self.uses_credit, self.is_stale) = (true, true);
+        self.allotments.clear();
+    }
+
+    pub fn buckets_under(&self, quota: &str) -> Vec<BucketId> {
+        let under =
+            self.quotas.of_bucket.iter().filter(|(_, names)| names.iter().any(|name| **name == *quota));
+        under.map(|(bucket, _)| *bucket).collect()
     }
 
     pub fn has_any(&self) -> bool {
@@ -137,9 +154,10 @@ impl QuotaAccount {
         let before = std::mem::take(&mut self.allotments);
         for (name, limit) in &self.quotas.limits {
             let known = before.get(name).filter(|part| part.limit == *limit);
-            let allotment = known.map_or_else(Amount::default, |part| part.allotment);
+            let Allotment { allotment, used, .. } = known.copied().unwrap_or_default();
+            let used = if self.uses_credit { used } else { Amount::default() };
             self.allotments
-                .insert(name.clone(), Allotment { limit: *limit, allotment, ..Allotment::default() });
+                .insert(name.clone(), Allotment { limit: *limit, allotment, used, ..Allotment::default() });
         }
         self.counted.clear();
         for (group, sum) in sums {
@@ -154,7 +172,9 @@ impl QuotaAccount {
 
     /// Counts a group of rows that changed.
     pub fn count(&mut self, group: Group, sum: PrefixUsage) {
-        let Some((bucket, kind)) = keys::bucket_and_kind(&group) else { return };
+        let Some((bucket, kind)) = keys::bucket_and_kind(&group).filter(|_| !self.uses_credit) else {
+            return;
+        };
         let Some(names) = self.quotas.of_bucket.get(&bucket) else { return };
         let objects = if kind == keys::kind::OBJECT { sum.rows } else { 0 };
         let now = Amount { bytes: sum.body_bytes, objects };
@@ -235,6 +255,10 @@ impl QuotaAccount {
         for name in self.quotas.of_bucket.get(&reservation.bucket).into_iter().flatten() {
             if let Some(part) = self.allotments.get_mut(name) {
                 part.reserved = part.reserved.minus(reservation.amount);
+                if self.uses_credit {
+                    // The write may have committed on another node even if it has failed here.
+                    part.used = part.used.plus(reservation.amount);
+                }
             }
         }
     }
@@ -244,6 +268,9 @@ impl QuotaAccount {
     pub fn freeze_allotment(&mut self, quota: &str, limit: Amount) -> Option<Amount> {
         let part = self.allotments.get_mut(quota).filter(|part| part.limit == limit)?;
         part.allotment = Amount::default();
+        if self.uses_credit {
+            part.used = Amount::default();
+        }
         Some(part.taken())
     }
 

@@ -59,8 +59,9 @@ fn snapshot_row(row: Option<RowView<'_>>) -> Option<Result<RowSnapshot, EngineEr
 
 impl<E: Env> Engine<E> {
     pub(crate) async fn lookup(&self, call: Lookup) -> Result<Found, EngineError> {
+        let read = self.read_version(&call.locator, call.version, call.body).await;
         let RowSnapshot { meta, row, hlc, .. } =
-            self.read_version(&call.locator, call.version, call.body).await?;
+            read.map_err(|error| self.unless_moved(&call.locator, error))?;
         if !call.body {
             return Ok(Found { meta, hlc, body: FoundBody::None, pin: None, pin_node: 0 });
         }
@@ -203,7 +204,9 @@ impl<E: Env> Engine<E> {
     pub(crate) async fn find_part(&self, call: FindPart) -> Result<FoundPart, EngineError> {
         let row_key = keys::part(call.locator.bucket, call.id, call.number);
         let seen = self.read_row(call.locator.pg, &row_key).await?;
-        let seen = seen.ok_or(EngineError::InvalidPart { number: call.number })?;
+        let seen = seen.ok_or_else(|| {
+            self.unless_moved(&call.locator, EngineError::InvalidPart { number: call.number })
+        })?;
         let body = match seen.row {
             RowBody::None => FoundBody::None,
             RowBody::Inline(inline) => FoundBody::Bytes(self.inline_body(&inline).await?),

@@ -36,7 +36,7 @@ impl MetadataChange {
 impl<E: Env> Engine<E> {
     pub(crate) async fn update_metadata(&self, call: UpdateMetadata) -> Result<Option<Version>, EngineError> {
         let UpdateMetadata { locator, version: asked, change } = call;
-        let _in_flight = self.begin_write(locator.bucket)?;
+        let _in_flight = self.begin_write(&locator)?;
         let current_key = keys::object(locator.bucket, &locator.key);
         let _lock = self.lock_key(&current_key).await;
         loop {

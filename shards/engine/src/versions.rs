@@ -334,7 +334,7 @@ impl<E: Env> Engine<E> {
         (condition, mode): (WriteCondition, Versioning),
         reservation: &ReservationGuard<'_, E>,
     ) -> Result<Written, EngineError> {
-        let _in_flight = self.begin_write(locator.bucket)?;
+        let _in_flight = self.begin_write(locator)?;
         self.admit_row()?;
         let row_key = keys::object(locator.bucket, &locator.key);
         let _lock = self.lock_key(&row_key).await;
@@ -365,7 +365,7 @@ impl<E: Env> Engine<E> {
     pub(crate) async fn delete_version(&self, call: DeleteVersion) -> Result<Deleted, EngineError> {
         let DeleteVersion { locator, condition, version, mode, bypass, owner } = call;
         let mode = self.versioning(locator.bucket, mode);
-        let _in_flight = self.begin_write(locator.bucket)?;
+        let _in_flight = self.begin_write(&locator)?;
         let row_key = keys::object(locator.bucket, &locator.key);
         let _lock = self.lock_key(&row_key).await;
         match version {

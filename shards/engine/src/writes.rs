@@ -107,7 +107,7 @@ impl<E: Env> Engine<E> {
         reservation: &ReservationGuard<'_, E>,
         on_durable: Option<Sender<WrittenEarly>>,
     ) -> Result<Written, EngineError> {
-        let _in_flight = self.begin_write(locator.bucket)?;
+        let _in_flight = self.begin_write(locator)?;
         self.admit_row()?;
         let row_key = keys::object(locator.bucket, &locator.key);
         let _layout_held = self.hold_layout_of(locator.pg, &body).await?;
@@ -171,7 +171,7 @@ impl<E: Env> Engine<E> {
             let call = DeleteVersion { locator, condition, version, mode, bypass: false, owner };
             return Box::pin(self.delete_version(call)).await;
         }
-        let _in_flight = self.begin_write(locator.bucket)?;
+        let _in_flight = self.begin_write(&locator)?;
         let row_key = keys::object(locator.bucket, &locator.key);
         let _held = self.0.store.resolve(locator.pg, &[&row_key]).await?;
         let mut newest = self.newest(locator.pg, &row_key)?;
@@ -188,13 +188,7 @@ impl<E: Env> Engine<E> {
         let hlc = self.0.store.next_hlc();
         self.0.store.commit(locator.pg, vec![Change::Delete { key: row_key }])?.wait().await?;
         self.retire_replaced(&locator, Some(&meta).filter(|meta| meta.version.is_none()));
-        self.emit(EventKind::ObjectDeleted, || StorageEvent::ObjectDeleted {
-            bucket: locator.bucket,
-            key: locator.key.as_ref().into(),
-            version_id: None,
-            hlc,
-            is_delete_marker: false,
-        });
+        self.emit_deleted(&locator, None, hlc, false);
         Ok(Deleted { existed: true, version: None, is_delete_marker: false })
     }
 
@@ -304,7 +298,12 @@ impl<E: Env> Engine<E> {
         self.drop_rows(pg, &dead, &is_wanted).await
     }
 
-    async fn drop_rows(
+    /// Deletes rows of a PG whose primary is this core, in the given order. It stops early once
+    /// `is_wanted` returns false.
+    ///
+    /// # Errors
+    /// When the log fails, a run cannot be read, or this core is no longer the primary.
+    pub async fn drop_rows(
         &self,
         pg: PgId,
         rows: &[Box<[u8]>],

@@ -1,8 +1,8 @@
 //! Erasure coding of bodies: the Reed-Solomon [`Codec`], the [`Striping`] that maps the bytes of a
 //! body to its fragments, and a streaming [`Encoder`].
 //!
-//! The first two are part of the disk format (docs/internals/format/rows.md). This crate does no I/O and
-//! knows nothing of nodes.
+//! The first two are part of the disk format (docs/internals/format/rows.md). This crate does no
+//! I/O and knows nothing of nodes.
 
 mod codec;
 mod encoder;

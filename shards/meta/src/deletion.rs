@@ -29,6 +29,9 @@ impl Snapshot {
         if known.is_deleting {
             return Err(MetaError::BeingDeleted);
         }
+        if self.states.sharding(id).is_some_and(|sharding| sharding.is_changing()) {
+            return Err(MetaError::Reshard("the bucket is being resharded"));
+        }
         self.put_bucket(known.with_record(BucketRecord { is_deleting: true, ..known.record().clone() }));
         Ok(())
     }

@@ -80,6 +80,7 @@ pub(crate) fn changed_records(command: &Command, before: &Snapshot, next: &Snaps
         Command::CreateBucket { name, .. }
         | Command::BeginDeletion { name, .. }
         | Command::SetConfig { bucket: name, .. }
+        | Command::Reshard { bucket: name, .. }
         | Command::SetQuota { bucket: name, .. } => vec![bucket(next, name)],
     }
 }
@@ -143,6 +144,9 @@ fn cluster_map(before: &ClusterMap, next: &ClusterMap) -> Vec<TableWrite> {
     if before.erasure != next.erasure {
         let erasure = Some(&next.erasure).filter(|erasure| **erasure != ErasureState::default());
         writes.push(json(Table::Cluster, "erasure/0", erasure));
+    }
+    if before.preferred_primaries != next.preferred_primaries {
+        writes.push(json(Table::Cluster, "primaries/0", Some(&next.preferred_primaries)));
     }
     writes
 }
@@ -211,6 +215,7 @@ fn load_cluster(records: &[(&str, &[u8])]) -> Result<(ClusterMap, Locks), MetaSt
             Some(("orders", _)) => map.admin_signatures = serde_json::from_slice(value)?,
             Some(("version", _)) => map.version = serde_json::from_slice(value)?,
             Some(("policy", _)) => map.policy = serde_json::from_slice(value)?,
+            Some(("primaries", _)) => map.preferred_primaries = serde_json::from_slice(value)?,
             Some(("erasure", _)) => map.erasure = serde_json::from_slice(value)?,
             Some(("topology", _)) => map.topology = serde_json::from_slice(value)?,
             Some(("recovered", _)) => map.recovered = serde_json::from_slice(value)?,

@@ -8,6 +8,7 @@ use stria_accounts::{AccountError, Accounts, Change, Quota};
 use stria_base::{
     BucketId, BucketState, BucketStates, Quotas,
     limits::{ACCOUNT_CONFIG_BYTES_MAX, BUCKET_CONFIG_BYTES_MAX, BUCKETS_MAX},
+    reshard::{Reshard, ReshardChange, Sharding},
 };
 use stria_bucket::{BucketView, Settings, settings::Conflict};
 use stria_locks::Locks;
@@ -119,6 +120,9 @@ pub struct BucketRecord {
     /// Whether a deletion is in progress. All cores reject writes to the bucket meanwhile.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_deleting: bool,
+    /// The latest change of `pgs`; `None` if the bucket was never resharded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reshard: Option<Reshard>,
 }
 
 impl BucketRecord {
@@ -233,6 +237,16 @@ pub enum Command {
         /// The change.
         change: stria_locks::LockChange,
     },
+    /// Takes a step in resharding a bucket. It needs `Feature::Resharding`.
+    Reshard {
+        /// The bucket's name.
+        bucket: String,
+        /// The bucket's id.
+        #[serde(with = "BucketIdDef")]
+        id: BucketId,
+        /// The step.
+        change: ReshardChange,
+    },
 }
 
 /// The reason why the state machine rejected a command. Nothing changed.
@@ -273,6 +287,9 @@ pub enum MetaError {
     /// A client lock change was rejected.
     #[error(transparent)]
     Lock(stria_locks::LockError),
+    /// The bucket's resharding does not allow the change; the text says why.
+    #[error("{0}")]
+    Reshard(&'static str),
     /// The command cannot be stored or applied in any state; the text says why.
     #[error("{0}")]
     Invalid(&'static str),
@@ -336,6 +353,7 @@ impl Snapshot {
                 let record = BucketRecord {
                     format: BUCKET_FORMAT,
                     is_deleting: false,
+                    reshard: None,
                     name: name.clone(),
                     id: self.next_bucket_id,
                     created_ms: *now_ms,
@@ -368,6 +386,7 @@ impl Snapshot {
             }
             Command::BeginDeletion { name, id } => next.begin_deletion(name, *id)?,
             Command::EndDeletion { name, id, is_empty } => next.end_deletion(name, *id, *is_empty)?,
+            Command::Reshard { bucket, id, change } => next.reshard(bucket, *id, *change)?,
             Command::SetQuota { bucket, id, quota } => {
                 let existing = self.bucket(bucket, *id)?;
                 next.put_bucket(
@@ -380,6 +399,18 @@ impl Snapshot {
             }
         }
         Ok(next)
+    }
+
+    fn reshard(&mut self, name: &str, id: BucketId, change: ReshardChange) -> Result<(), MetaError> {
+        let known = self.bucket(name, id)?;
+        if known.is_deleting {
+            return Err(MetaError::BeingDeleted);
+        }
+        let mut sharding = Sharding { pgs: known.pgs, reshard: known.reshard.clone().unwrap_or_default() };
+        sharding.apply(change, self.cluster.pgs.len() as u16).map_err(MetaError::Reshard)?;
+        let (pgs, reshard) = (sharding.pgs, Some(sharding.reshard));
+        self.put_bucket(known.with_record(BucketRecord { pgs, reshard, ..known.record.clone() }));
+        Ok(())
     }
 
     /// Sets a configuration of a bucket, or removes it.
@@ -444,6 +475,9 @@ impl Snapshot {
             let states = Arc::make_mut(&mut self.states);
             states.set(id, state);
             states.set_versioning(id, versioning);
+        }
+        if let Some(reshard) = bucket.reshard.clone() {
+            Arc::make_mut(&mut self.states).set_sharding(id, Sharding { pgs: bucket.pgs, reshard });
         }
         self.buckets.insert_mut(bucket.name.clone(), Arc::new(bucket));
     }

@@ -60,6 +60,7 @@ impl Command {
             Self::BeginDeletion { .. }
             | Self::EndDeletion { .. }
             | Self::SetQuota { .. }
+            | Self::Reshard { .. }
             | Self::SkipBucketIds { .. }
             | Self::Cluster(_) => false,
         }

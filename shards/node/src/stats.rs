@@ -1,6 +1,6 @@
 //! Collects the statistics that a core contributes to its node's heartbeats.
 
-use stria_control::NodeStats;
+use stria_control::{CallLoad, NodeStats};
 use stria_env::Env;
 use stria_pg::Cluster;
 use stria_store::{SpaceLevel, Store};
@@ -18,5 +18,6 @@ pub fn core_stats<E: Env>(store: &Store<E>, cluster: &Cluster<E>) -> NodeStats {
         lag_records: lag.records,
         corrupt_replicas: store.corrupt_pg_count(),
         erasure: cluster.erasure_stats(),
+        load: CallLoad::of_core(cluster.call_rates().into_iter()),
     }
 }

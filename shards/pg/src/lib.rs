@@ -18,8 +18,10 @@
 //! | `recovery` | Log recovery, backfill and removal of stray replicas |
 //! | `repair` | Repair of corrupt bodies and damaged replicas, and anti-entropy |
 //! | `fragments` | Storing, reading and deleting the fragments of erasure-coded bodies |
+//! | [`limits`] | Quotas and rate limits that cores and nodes share |
 //! | `cluster` | [`Cluster`], which connects the components and dispatches requests |
 //! | `router` | [`Router`], which delivers calls to the owning core or node |
+//! | `reshard` | [`ReshardTask`], which moves the keys of a bucket to other PGs |
 //! | `body` | [`BodySink`] and [`BodySource`], for the core that serves the client |
 //! | `erasure` | [`ErasureMaintenance`], which repairs, moves and converts coded bodies |
 
@@ -29,11 +31,13 @@ mod cluster;
 mod erasure;
 mod error;
 mod fragments;
+pub mod limits;
 pub mod peering;
 mod recovery;
 mod repair;
 mod replica;
 mod replication;
+mod reshard;
 mod router;
 mod rpc;
 mod shard;
@@ -45,7 +49,8 @@ pub use erasure::ErasureMaintenance;
 pub use error::DeliveryFailure;
 pub use fragments::{ErasureOptions, new_data_id};
 pub use replica::{PgBlocker, PgState, PgStatus, ReplicaStatus};
-pub use router::{Levels, PinGuard, RingStats, Router, RouterMessage, limits};
+pub use reshard::ReshardTask;
+pub use router::{Levels, PinGuard, RingStats, Router, RouterMessage};
 pub use rpc::PROTOCOL_VERSION;
 pub use rpc::{ErasureReport, UnreadableObject};
 pub use shard::{ClusterOptions, RepairStats};

@@ -176,3 +176,6 @@ pub(crate) trait Clock: Env {
 }
 
 impl<E: Env> Clock for E {}
+
+/// The period over which the load of each PG is averaged.
+pub(crate) const LOAD_WINDOW: Duration = secs(5);

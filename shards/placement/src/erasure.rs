@@ -74,7 +74,8 @@ pub enum ErasureChange {
         /// Deleted buckets, whose settings are dropped.
         deleted: Vec<u64>,
     },
-    /// Reports PGs whose layouts name no leaving node. A report for an earlier evacuation is ignored.
+    /// Reports PGs whose layouts name no leaving node. A report for an earlier evacuation is
+    /// ignored.
     Evacuated {
         /// The [`Evacuation::topology`] that the primary has seen.
         topology: u64,

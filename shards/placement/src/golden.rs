@@ -48,6 +48,7 @@ fn version_11_keeps_its_stored_names() {
         r#"{"SetPolicy":{"Placement":"straw2"}}"#,
         r#"{"SetPolicy":{"Placement":"modulo"}}"#,
         r#"{"Erasure":{"SetBucket":{"bucket":1,"erasure":"off","threshold":2,"reencode":true,"deleted":[3]}}}"#,
+        r#"{"PreferPrimary":[1,2]}"#,
         r#"{"Erasure":{"Evacuated":{"topology":1,"pgs":[2]}}}"#,
     ] {
         round_trip::<MapChange>(json);

@@ -106,7 +106,8 @@ impl Node {
     }
 
     /// Whether the node is a preferred primary, provided that it is up.
-    pub(crate) fn is_preferred_primary(&self) -> bool {
+    #[must_use]
+    pub fn is_preferred_primary(&self) -> bool {
         self.state == NodeState::Active && !self.is_slow && !self.has_wrong_clock
     }
 
@@ -192,6 +193,9 @@ pub struct ClusterMap {
     pub generation: ClusterGeneration,
     /// The erasure settings of buckets, and the evacuation of fragments.
     pub erasure: ErasureState,
+    /// The primaries that load balancing has chosen, by PG id. Each applies for as long as its node
+    /// is in the PG's target set.
+    pub preferred_primaries: BTreeMap<u16, NodeId>,
 }
 
 /// Number of admin request signatures that the map keeps for replay protection. It exceeds the
@@ -273,6 +277,8 @@ pub enum MapChange {
     SetLocation(NodeId, Location),
     /// Changes the erasure state. It may be proposed only with [`Feature::ErasureCoding`].
     Erasure(ErasureChange),
+    /// Prefers a node as the primary of a PG. It needs [`Feature::LoadBalancing`].
+    PreferPrimary(u16, NodeId),
 }
 
 /// The reason why a [`MapChange`] was rejected. The map is unchanged.
@@ -466,6 +472,7 @@ impl ClusterMap {
             }
             MapChange::ResumeRecovery => next.resume_recovered_pgs(),
             MapChange::FinishRecovery(pgs) => next.finish_recovery(pgs),
+            MapChange::PreferPrimary(pg, node) => drop(next.preferred_primaries.insert(*pg, *node)),
             MapChange::Erasure(change) => next.change_erasure(change)?,
             MapChange::SetMappings(mappings) => {
                 for (pg, mapping) in mappings {

@@ -116,6 +116,9 @@ fn complete_target_set(map: &ClusterMap, pg: u16, acting: &[NodeId], staying: &[
     if let Some((_, others)) = target_set.split_first_mut().filter(|_| !(turn / count).is_multiple_of(2)) {
         others.reverse();
     }
+    if let Some(at) = target_set.iter().position(|id| map.preferred_primaries.get(&pg) == Some(id)) {
+        target_set[..=at].rotate_right(1);
+    }
     target_set
 }
 

@@ -37,6 +37,14 @@ pub enum Feature {
     Repair,
     /// Requests may choose a consistency level.
     ConsistencyLevels,
+    /// Quotas and rate limits apply to the whole cluster instead of each node.
+    ClusterLimits,
+    /// Buckets may be spread over more PGs.
+    Resharding,
+    /// The map records preferred primaries.
+    LoadBalancing,
+    /// Several keys may be written in one call.
+    AtomicBatches,
 }
 
 impl Feature {
@@ -44,10 +52,16 @@ impl Feature {
     #[must_use]
     pub const fn version(self) -> u16 {
         match self {
-            Self::Locations => 11,
-            Self::StoragePolicy => 11,
-            Self::ErasureCoding => 11,
-            Self::DisasterRecovery | Self::Repair | Self::ConsistencyLevels => 11,
+            Self::Locations
+            | Self::StoragePolicy
+            | Self::ErasureCoding
+            | Self::DisasterRecovery
+            | Self::Repair
+            | Self::ConsistencyLevels
+            | Self::ClusterLimits
+            | Self::Resharding
+            | Self::LoadBalancing
+            | Self::AtomicBatches => 11,
         }
     }
 }

@@ -51,9 +51,12 @@ pub(super) async fn damage_page(cluster: &ClusterHandle) -> Result<AdminResponse
     ))
 }
 
+pub(super) fn no_such_bucket(name: &str) -> AdminResponse {
+    text_response(StatusCode::NOT_FOUND, format!("bucket '{name}' does not exist"))
+}
+
 fn find_bucket(state: &Snapshot, name: &str) -> Result<BucketId, AdminResponse> {
-    let missing = || text_response(StatusCode::NOT_FOUND, format!("bucket '{name}' does not exist"));
-    state.buckets.get(name).map(|bucket| bucket.bucket_id()).ok_or_else(missing)
+    state.buckets.get(name).map(|bucket| bucket.bucket_id()).ok_or_else(|| no_such_bucket(name))
 }
 
 /// Handles `GET /cluster/buckets/NAME`.

@@ -212,6 +212,11 @@ fn copy_meta(from: &Path, target: &Path) -> Result<Option<(usize, usize)>, Backu
     let node =
         cluster::node_record::read_node_id(from.parent().unwrap_or(from))?.filter(|_| map.has_mappings());
     let Some(node) = node else { return Ok(None) };
+    if copy.snapshot().states.reshardings().next().is_some() {
+        return Err(BackupError::Refused(
+            "a bucket is being resharded\nhint: wait until that has ended".to_owned(),
+        ));
+    }
     copy.leave_cluster()?;
     let stored = map.pgs.iter().filter(|entry| entry.last_acting.contains(&node)).count();
     Ok(Some((stored, map.pgs.len())))

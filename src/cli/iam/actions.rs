@@ -9,7 +9,7 @@ use stria_s3::{Scope, ops::OPERATIONS};
 #[rustfmt::skip]
 static ACTIONS: &[(&str, &str)] = &[
     ("GetObject", "HeadObject SelectObjectContent"),
-    ("PutObject", "PostObject CopyObject CreateMultipartUpload UploadPart UploadPartCopy CompleteMultipartUpload"),
+    ("PutObject", "PostObject CopyObject CreateMultipartUpload UploadPart UploadPartCopy CompleteMultipartUpload WriteBatch"),
     ("DeleteObject", "DeleteObjects"),
     ("ListMultipartUploadParts", "ListParts"),
     ("ListAllMyBuckets", "ListBuckets"),

@@ -59,7 +59,7 @@ pub async fn create_bucket(request: &Request<'_>, body: &mut Body<'_>) -> Result
         name: name.clone(),
         owner: owner.clone(),
         region: region.clone(),
-        pgs: pgs_of_new_bucket(request),
+        pgs: pgs_of_new_bucket(request)?,
         configs,
         creator: maker(request),
         now_ms: state.now_ms(),
@@ -181,8 +181,9 @@ fn refusal(name: &str, error: &ControlError) -> S3Error {
 }
 
 /// Returns the number of PGs over which a new bucket spreads: by default about four for each core
-/// of the cluster's storage nodes, or of a standalone server.
-fn pgs_of_new_bucket(request: &Request<'_>) -> u16 {
+/// of the cluster's storage nodes, or of a standalone server. A header may ask for fewer.
+fn pgs_of_new_bucket(request: &Request<'_>) -> Result<u16, S3Error> {
+    const HEADER: &str = "x-stria-pgs";
     let (shared, snapshot) = (&request.state.shared, request.state.snapshot.borrow());
     let (cores, pgs_max) = match snapshot.cluster.storage_nodes().map(|(_, node)| u32::from(node.cores)).sum()
     {
@@ -190,5 +191,11 @@ fn pgs_of_new_bucket(request: &Request<'_>) -> u16 {
         cores => (cores, 256),
     };
     let automatic = (4 * cores).next_power_of_two().clamp(8, pgs_max) as u16;
-    shared.bucket_pgs.unwrap_or(automatic).min(shared.pg_count)
+    let default = shared.bucket_pgs.unwrap_or(automatic).min(shared.pg_count);
+    let Some(asked) = request.head.get(HEADER) else { return Ok(default) };
+    let pgs = String::from_utf8_lossy(asked).parse::<u16>().ok();
+    pgs.filter(|pgs| pgs.is_power_of_two() && *pgs <= default).ok_or_else(|| {
+        let message = format!("The number of PGs must be a power of two, and at most {default}.");
+        S3Error::new(ErrorCode::InvalidArgument, message).with("ArgumentName", HEADER.as_bytes())
+    })
 }

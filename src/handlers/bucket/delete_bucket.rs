@@ -67,9 +67,9 @@ fn check(changed: Changed) -> Result<(), S3Error> {
     match changed {
         Ok(_) => Ok(()),
         // Another deletion is in progress, or has ended this one.
-        Err(ControlError::Refused(MetaError::BeingDeleted | MetaError::NotBeingDeleted)) => {
-            Err(ErrorCode::OperationAborted.into())
-        }
+        Err(ControlError::Refused(
+            MetaError::BeingDeleted | MetaError::Reshard(_) | MetaError::NotBeingDeleted,
+        )) => Err(ErrorCode::OperationAborted.into()),
         Err(ControlError::Refused(_)) => Err(ErrorCode::NoSuchBucket.into()),
         Err(ControlError::Store(_) | ControlError::Unavailable | ControlError::OutcomeUnknown) => {
             Err(ErrorCode::ServiceUnavailable.into())

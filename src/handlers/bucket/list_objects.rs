@@ -1,6 +1,6 @@
 //! The S3 operations ListObjects and ListObjectsV2.
 
-use stria_base::{PgId, ids::pg_in_bucket};
+use stria_base::{PgId, ids::pg_in_bucket, reshard::ReshardPhase};
 use stria_engine::{
     EngineError, Operation,
     calls::List,
@@ -173,11 +173,25 @@ where
         call(pgs, entries_max.min(mean + 4 * mean.isqrt() + 4))
     };
     let (entries, more) = merge(router.call_each(pgs_of(request, bucket), share).await?, entries_max);
-    if !more || entries.len() == entries_max {
-        return Ok((entries, more));
+    let page = if !more || entries.len() == entries_max {
+        (entries, more)
+    } else {
+        drop(entries);
+        merge(router.call_each(pgs_of(request, bucket), |pgs| call(pgs, entries_max)).await?, entries_max)
+    };
+    check_sharding(request, bucket)?;
+    Ok(page)
+}
+
+/// Fails a listing that has ended if resharding may have made it miss keys or see them twice.
+pub fn check_sharding(request: &Request<'_>, bucket: &Bucket) -> Result<(), Failure> {
+    let snapshot = request.state.snapshot.borrow();
+    let Some(now) = snapshot.states.sharding(bucket.bucket_id()) else { return Ok(()) };
+    let was_cleaning = bucket.reshard.as_ref().is_some_and(|reshard| reshard.phase == ReshardPhase::Cleaning);
+    if was_cleaning || now.pgs != bucket.pgs {
+        return Err(stria_engine::EngineError::Resharding.into());
     }
-    drop(entries);
-    Ok(merge(router.call_each(pgs_of(request, bucket), |pgs| call(pgs, entries_max)).await?, entries_max))
+    Ok(())
 }
 
 async fn entries(

@@ -9,10 +9,7 @@ use stria_iam_api::{ApiError, Code, QuotaTask, QuotaUse, Response};
 use stria_meta::{Bucket, Command, Snapshot};
 
 use super::query_api::change;
-use crate::{
-    auth::request::Request, conn::failure::Failure, handlers::quota_reservation::collect_usage,
-    telemetry::metrics::usage::used,
-};
+use crate::{auth::request::Request, conn::failure::Failure, telemetry::metrics::usage::used};
 
 /// The prefix of bucket ARNs.
 const BUCKET_ARN: &str = "arn:aws:s3:::";
@@ -33,7 +30,7 @@ pub async fn finish(
         },
         QuotaTask::Show(arn) => {
             let is_seen = arn.strip_prefix(BUCKET_ARN).is_none_or(|name| owned(name).is_some());
-            let found = quotas(request, &snapshot, |known| is_seen && known == arn).await;
+            let found = quotas(request, &snapshot, |known| is_seen && known == arn).await?;
             Ok(found.first().map(QuotaTask::shown).ok_or_else(|| missing("There is no quota.")))
         }
         QuotaTask::List(account) => {
@@ -42,7 +39,7 @@ pub async fn finish(
                 Some(name) => owned(name).is_some(),
                 None => arn.starts_with(&of_account),
             };
-            Ok(QuotaTask::listed(form, &quotas(request, &snapshot, is_seen).await))
+            Ok(QuotaTask::listed(form, &quotas(request, &snapshot, is_seen).await?))
         }
     }
 }
@@ -65,12 +62,14 @@ async fn quotas(
     request: &Request<'_>,
     snapshot: &Snapshot,
     is_wanted: impl Fn(&str) -> bool,
-) -> Vec<QuotaUse> {
+) -> Result<Vec<QuotaUse>, Failure> {
     let wanted: Vec<_> = snapshot.quotas.limits.iter().filter(|(arn, _)| is_wanted(arn)).collect();
     if wanted.is_empty() {
-        return Vec::new();
+        return Ok(Vec::new());
     }
-    let sums = used(snapshot, collect_usage(&request.state.router).await.iter());
+    let under = snapshot.quotas.of_bucket.iter().filter(|(_, arns)| arns.iter().any(|arn| is_wanted(arn)));
+    let usage = request.state.router.bucket_usage(under.map(|(bucket, _)| *bucket).collect()).await;
+    let sums = used(snapshot, usage.ok_or(stria_s3::ErrorCode::ServiceUnavailable)?.iter());
     let one = |(arn, limit): (&std::sync::Arc<str>, &stria_base::Amount)| {
         let sum = sums.get(arn).copied().unwrap_or_default();
         QuotaUse {
@@ -80,5 +79,5 @@ async fn quotas(
             used_objects: sum.objects,
         }
     };
-    wanted.into_iter().map(one).collect()
+    Ok(wanted.into_iter().map(one).collect())
 }

@@ -18,7 +18,7 @@ use crate::{
     conn::{failure::Failure, reply::Reply},
     handlers::{
         acl::of_completed,
-        bucket::list_objects::{pgs_of, rolled_up, shorten},
+        bucket::list_objects::{check_sharding, pgs_of, rolled_up, shorten},
         object::object_meta::{checksum_type, wire_algorithm, wire_class},
         print_upload_id,
     },
@@ -204,6 +204,7 @@ async fn uploads(
         more |= page.more;
         all.extend(page.uploads);
     }
+    check_sharding(request, bucket)?;
     all.sort_by(|a, b| (&a.key, a.id).cmp(&(&b.key, b.id)));
     more |= all.len() > wanted.max_uploads.max(1);
     all.truncate(wanted.max_uploads.max(1));

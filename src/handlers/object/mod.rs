@@ -15,3 +15,4 @@ pub(crate) mod post_object;
 pub(crate) mod put_object;
 pub(crate) mod store_body;
 pub(crate) mod versions;
+pub mod write_batch;

@@ -87,6 +87,15 @@ impl<'r> NewObject<'r> {
         self.request.locator(self.bucket)
     }
 
+    /// Returns the metadata of the object with its stored body of `bytes`.
+    pub fn meta_with(self, stored: &StoredBody, bytes: u64) -> ObjectMeta {
+        let mut meta = self.meta;
+        meta.size = bytes;
+        meta.etag.md5 = stored.digests.md5;
+        meta.checksum = Some(stored_checksum(&stored.digests.checksum, ChecksumType::FullObject));
+        meta
+    }
+
     /// Commits the object by writing the row that references its stored body. `bytes` is the
     /// object's size.
     ///
@@ -99,10 +108,8 @@ impl<'r> NewObject<'r> {
         bytes: u64,
         condition: WriteCondition,
     ) -> Result<CreatedObject<'r>, Failure> {
-        let Self { request, bucket, mut meta, key, .. } = self;
-        meta.size = bytes;
-        meta.etag.md5 = stored.digests.md5;
-        meta.checksum = Some(stored_checksum(&stored.digests.checksum, ChecksumType::FullObject));
+        let Self { request, bucket, key, .. } = self;
+        let meta = self.meta_with(&stored, bytes);
         let written =
             put_in(request, bucket, locator, meta.clone(), (stored.body, stored.room), condition).await;
         let written = written.map_err(|error| name_key(error.into(), request.route.key()))?;

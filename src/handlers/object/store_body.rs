@@ -145,6 +145,24 @@ pub async fn from_request(
     }
 }
 
+/// Stores a body that is in memory and must be small enough for the log.
+///
+/// # Errors
+/// `EntityTooLarge`, and errors of the quota.
+pub async fn from_bytes(
+    state: &Rc<CoreState>,
+    to: &Destination<'_>,
+    bytes: Vec<u8>,
+    mut hasher: BodyHasher,
+) -> Result<StoredBody, Failure> {
+    if !to.takes_inline(bytes.len() as u64) {
+        return Err(ErrorCode::EntityTooLarge.into());
+    }
+    let room = to.room(state, bytes.len() as u64).await?;
+    hasher.update(&bytes);
+    Ok(inline_body(state, bytes, hasher.finish(&|_| None)?, to.encryption_key, room))
+}
+
 /// Prepares a small, fully buffered body for storage inline in the WAL, encrypting it if required.
 fn inline_body(
     state: &CoreState,
@@ -492,7 +510,19 @@ pub async fn read_form(body: &mut Body<'_>) -> Result<Vec<u8>, Failure> {
 /// # Errors
 /// `BadDigest`, or as [`read_xml`].
 pub async fn read_document(request: &Request<'_>, body: &mut Body<'_>) -> Result<Vec<u8>, Failure> {
-    let xml = read_xml(request, body, stria_base::limits::XML_BYTES_MAX).await?;
+    read_checked(request, body, stria_base::limits::XML_BYTES_MAX).await
+}
+
+/// Like [`read_document`], for a body of up to `bytes_max` bytes.
+///
+/// # Errors
+/// As [`read_document`].
+pub async fn read_checked(
+    request: &Request<'_>,
+    body: &mut Body<'_>,
+    bytes_max: usize,
+) -> Result<Vec<u8>, Failure> {
+    let xml = read_xml(request, body, bytes_max).await?;
     let checksums = RequestChecksums::parse(request.head, request.payload.has_trailer())?;
     let mut hasher = BodyHasher::new(checksums, None, Algorithm::Crc32);
     hasher.update(&xml);

@@ -162,7 +162,7 @@ impl Entry<'_> {
     /// a setting or permissions.
     fn is_audited(&self) -> bool {
         let changes = |op: Op| match op {
-            Op::DeleteObjects | Op::PostObject => false,
+            Op::DeleteObjects | Op::PostObject | Op::WriteBatch => false,
             Op::QueryApi => !self.subject.only_reads,
             Op::PutObjectAcl | Op::PutObjectRetention | Op::PutObjectLegalHold => true,
             _ => {

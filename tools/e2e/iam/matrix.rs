@@ -18,8 +18,10 @@ use self::requester::{BUCKET, KEYS, Requester, SigningMode, request_of, summary}
 use crate::support::{client::*, server::Server};
 
 /// Operations that are not tested here, because S3's permissions do not apply to them: the
-/// preflight requests of browsers, and requests to IAM, STS and SNS.
-const ASK_NOTHING: [&str; 4] = ["PreflightService", "PreflightBucket", "PreflightObject", "QueryApi"];
+/// preflight requests of browsers, and requests to IAM, STS and SNS. The writes of a batch are
+/// authorized as PutObject and DeleteObject, which `s3::batch` tests.
+const ASK_NOTHING: [&str; 5] =
+    ["PreflightService", "PreflightBucket", "PreflightObject", "QueryApi", "WriteBatch"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Caller {

@@ -16,7 +16,7 @@ const WRITERS: u64 = 64;
 const KIB: usize = 1 << 10;
 
 /// The quota of a resource as GetQuota shows it: bytes and objects that count for it.
-fn used(port: u16, resource: &str) -> (u64, u64) {
+pub fn used(port: u16, resource: &str) -> (u64, u64) {
     let quota = iam(&format!("Action=GetQuota&Resource={resource}")).send_to(port).expect(200);
     let number = |name| quota.element(name).expect("it is shown").parse().expect("a number");
     (number("UsedBytes"), number("UsedObjects"))
@@ -36,7 +36,7 @@ fn sizes(port: u16, bucket: &str) -> Vec<u64> {
 }
 
 /// Sends a request again and again while the server has no memory for it.
-fn send_with_retries(port: u16, request: &Request) -> Response {
+pub fn send_with_retries(port: u16, request: &Request) -> Response {
     loop {
         let response = request.send_to(port);
         if response.status != 503 {
@@ -63,7 +63,7 @@ impl Random {
 }
 
 /// Whether a write succeeded. The only failure allowed is an exceeded quota.
-fn is_accepted(response: &Response) -> bool {
+pub fn is_accepted(response: &Response) -> bool {
     if response.status == 200 {
         return true;
     }

@@ -1,6 +1,7 @@
 //! The S3 API and its HTTP transport.
 
 pub mod bad_input;
+pub mod batch;
 pub mod bucket_config;
 pub mod bucket_deletion;
 pub mod checksums;

@@ -2,7 +2,7 @@
 //! time, because many of them mostly wait.
 //!
 //! A failed step does not stop the steps that do not depend on it. Each step has a budget of CPU
-//! seconds, which other load on the machine hardly affects; together the budgets fit 30 minutes on
+//! seconds, which other load on the machine hardly affects; together the budgets fit 40 minutes on
 //! two cores. A step over its budget is marked in the output but does not fail.
 
 use std::{
@@ -48,14 +48,14 @@ const fn first(name: &'static str, cpu_s_max: u64, run: fn() -> bool) -> Step {
 /// All steps, in the order in which they begin. Steps that mostly wait stand next to steps that
 /// compute.
 const STEPS: &[Step] = &[
-    first("build", 1280, suites::build),
+    first("build", 1650, suites::build),
     first("format", 10, || succeeds(&mut cargo(&["fmt", "--all", "--check"]))),
     first("tidy", 10, || tidy::run() == ExitCode::SUCCESS),
     first("clients, installed", 60, || clients::run(&words("--quick --install")) == ExitCode::SUCCESS),
     step("clippy", 340, || succeeds(&mut check::clippy())),
-    step("tests", 305, || suites::pass(&suites::built(), &[], &[])),
-    Step { after: Some("clippy"), ..step("documentation", 120, documentation) },
-    step("end-to-end tests, epoll", 165, || suites::pass(&end_to_end(), &[], EPOLL)),
+    step("tests", 850, || suites::pass(&suites::built(), &[], &[])),
+    Step { after: Some("clippy"), ..step("documentation", 170, documentation) },
+    step("end-to-end tests, epoll", 340, || suites::pass(&end_to_end(), &[], EPOLL)),
     step("tests with prerequisites", 45, || {
         prerequisites::pass(&suites::built(), &[], &[]) & prerequisites::pass(&end_to_end(), &[], EPOLL)
     }),
@@ -63,8 +63,12 @@ const STEPS: &[Step] = &[
     step("simulator", 180, || {
         succeeds(&mut simulator::start(TESTED, &["--seeds", "0..2000", "--jobs", "2"]))
     }),
-    step("simulator, cluster", 270, || {
+    step("simulator, cluster", 160, || {
         let arguments = ["--workload", "cluster", "--seeds", "0..300", "--jobs", "2"];
+        succeeds(&mut simulator::start(TESTED, &arguments))
+    }),
+    step("simulator, erasure coding", 40, || {
+        let arguments = ["--workload", "erasure", "--seeds", "0..32", "--jobs", "2"];
         succeeds(&mut simulator::start(TESTED, &arguments))
     }),
     step("kills", 40, || succeeds(&mut load::start(TESTED, "crash", &["--kills", "20"]))),
@@ -171,7 +175,7 @@ pub fn run(only: &[String]) -> ExitCode {
         let text = String::from_utf8_lossy(&text);
         relevant_lines(&text).iter().for_each(|line| println!("{line}"));
     }
-    println!("\n{:>5} s of at most 1800 on two cores without neighbours", begun.elapsed().as_secs());
+    println!("\n{:>5} s of at most 2400 on two cores without neighbours", begun.elapsed().as_secs());
     println!("\n{} passed, {} failed", chosen.len() - failed.len(), failed.len());
     exit(failed.is_empty() && !chosen.is_empty())
 }
@@ -294,8 +298,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_fit_thirty_minutes_of_two_cores() {
-        assert!(STEPS.iter().map(|step| step.cpu_s_max).sum::<u64>() <= 2 * 30 * 60);
+    fn limits_fit_forty_minutes_of_two_cores() {
+        assert!(STEPS.iter().map(|step| step.cpu_s_max).sum::<u64>() <= 2 * 40 * 60);
     }
 
     #[test]

@@ -28,7 +28,7 @@ Usage: cargo xtask COMMAND
 
 Tiers:
   check              Run tidy, lints, the tests of changed packages, and 200 simulator seeds
-  ci [NAME]          Run everything that a change must pass (30 minutes on two cores), or the named steps
+  ci [NAME]          Run everything that a change must pass (35 minutes on two cores), or the named steps
   nightly --hours N  Run the long tests, resuming the last run; results go to target/nightly
 
 Static checks:
@@ -53,6 +53,8 @@ A real server under load (all take --binary PATH):
                      [--data DIR]. With --nodes 3: kill nodes, partition them [--cuts N] (needs root),
                      slow a disk [--slow] (needs FUSE), add and remove nodes [--grow], or measure
                      writes [--cost | --far]
+  drives             Destroy and replace each of four drives under load
+  erasure            On twelve drives with 8+4: measure space, re-encode, lose four drives, rebuild
   upgrade            Upgrade a cluster node by node, roll it back, upgrade again and finalize
                      --from BINARY [--nodes N]
   restart            Time the replay of 1 GiB of WAL (use a release build)
@@ -89,7 +91,7 @@ fn main() -> ExitCode {
         "conformance" => conformance::run(rest),
         "mutate-s3" => conformance::mutate(rest),
         "crash" | "restart" | "index" | "overload" | "limits" | "container" | "devices" | "churn"
-        | "fault-disk" | "nvme" | "upgrade" => load::run(command, rest),
+        | "fault-disk" | "nvme" | "upgrade" | "drives" | "erasure" => load::run(command, rest),
         "help" | "--help" | "-h" => {
             print!("{HELP}");
             ExitCode::SUCCESS

@@ -20,7 +20,7 @@ pub struct PrefixUsage {
 }
 
 /// The sums of all groups that have rows, in the order of the groups.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct KeyUsage {
     pub(crate) sums: Vec<([u8; GROUP_BYTES], PrefixUsage)>,
     /// The index of the group that changed last. Rows are mostly added in key order, so the next

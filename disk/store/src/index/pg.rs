@@ -90,6 +90,8 @@ pub(crate) struct PagingState {
 pub(crate) struct Pg {
     /// The number of visible rows in the PG, in memory or not.
     pub(crate) rows: u64,
+    /// The same rows and their bytes, by key prefix.
+    pub(crate) usage: super::key_usage::KeyUsage,
     pub(crate) index: MemoryIndex,
     pub(crate) pending: BTreeMap<Box<[u8]>, PendingRow>,
     /// The last sequence number assigned in this PG.

@@ -426,6 +426,7 @@ pub(crate) fn into_pg(rows: PgRows, location: VolumeId, rows_are_local: bool) ->
         (std::mem::take(&mut counts.log_usage), std::mem::take(&mut counts.key_usage));
     let pg = Pg {
         rows: key_usage.rows(),
+        usage: key_usage.clone(),
         index,
         pending: BTreeMap::new(),
         seq: seq_high,
@@ -453,6 +454,7 @@ fn unread_pg(mut log: PgRows) -> Pg {
     let Some(base) = log.base.take() else { unreachable!("only a PG with a checkpoint can be unloaded") };
     Pg {
         rows: 0,
+        usage: KeyUsage::default(),
         index: MemoryIndex::default(),
         pending: BTreeMap::new(),
         seq: log.seq_high,

@@ -41,6 +41,12 @@ pub fn retired_key(id: DataId) -> Box<[u8]> {
 }
 
 impl<E: Env> Store<E> {
+    /// The number of PGs of the whole store that hold objects.
+    #[must_use]
+    pub fn pg_count(&self) -> u16 {
+        self.0.config.pg_count
+    }
+
     /// Whether `pg` is a local PG, which holds fragments and is not replicated.
     #[must_use]
     pub fn is_local_pg(&self, pg: PgId) -> bool {

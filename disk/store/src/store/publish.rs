@@ -241,9 +241,11 @@ impl<E: Env> Store<E> {
             _ => Vec::new(),
         };
         pg.rows = pg.rows + u64::from(change.row.is_some()) - u64::from(old.is_some());
-        let mut key_usage = self.0.key_usage.borrow_mut();
-        old.iter().for_each(|(.., body_bytes, _)| key_usage.remove(&change.key, *body_bytes));
-        change.row.iter().for_each(|row| key_usage.add(&change.key, &row.view()));
+        for key_usage in [&mut *self.0.key_usage.borrow_mut(), &mut pg.usage] {
+            // Adding first keeps a group whose only row is overwritten.
+            change.row.iter().for_each(|row| key_usage.add(&change.key, &row.view()));
+            old.iter().for_each(|(.., body_bytes, _)| key_usage.remove(&change.key, *body_bytes));
+        }
         let mut log_usage = self.0.log_usage.borrow_mut();
         old.iter().for_each(|(_, location, ..)| log_usage.remove(location));
         match change.row {

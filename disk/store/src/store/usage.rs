@@ -89,6 +89,12 @@ impl<E: Env> Store<E> {
         self.0.key_usage.borrow().sums.clone()
     }
 
+    /// Like [`Store::usage_by_key_prefix`], for one PG of this core.
+    #[must_use]
+    pub fn usage_in_pg(&self, pg: stria_base::PgId) -> Vec<([u8; GROUP_BYTES], PrefixUsage)> {
+        self.pg(pg).borrow().usage.sums.clone()
+    }
+
     /// Like [`Store::usage_by_key_prefix`], for the prefix of `number` (big-endian) and `kind`.
     #[must_use]
     pub fn usage_of_prefix(&self, number: u64, kind: u8) -> PrefixUsage {

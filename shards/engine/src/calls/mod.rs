@@ -28,6 +28,10 @@ pub use self::multipart::{
     PickedPart, PutPart, UploadEntry, UploadsPage,
 };
 pub use crate::locator::{ObjectLocator, UploadLocator};
+pub use crate::{
+    batch::{BatchOutcome, WriteBatch},
+    reshard::ImportRow,
+};
 use crate::{
     engine::{BucketUsage, Engine},
     error::EngineError,
@@ -194,6 +198,8 @@ calls! {
     CancelLayout => Result<bool, EngineError>, cancel_layout;
     ReapLayouts => Result<usize, EngineError>, reap_layouts;
     ReplaceBody => Result<(), EngineError>, replace_body;
+    ImportRow => Result<(), EngineError>, import_row;
+    WriteBatch => Result<BatchOutcome, EngineError>, write_batch;
     // Node-local calls must come last, because `serde` numbers the variants as if skipped ones did
     // not exist.
     #[serde(skip)]

@@ -50,6 +50,9 @@ fn bucket_and_lock_commands_keep_their_encoding() {
         r#"{"EndDeletion":{"name":"a","id":3,"is_gone":true}}"#,
         r#"{"SetConfig":{"bucket":"a","id":3,"config":"cors","value":"v"}}"#,
         r#"{"SetQuota":{"bucket":"a","id":3,"quota":$QUOTA}}"#,
+        r#"{"Reshard":{"bucket":"a","id":3,"change":{"Begin":8}}}"#,
+        r#"{"Reshard":{"bucket":"a","id":3,"change":"Cancel"}}"#,
+        r#"{"Reshard":{"bucket":"a","id":3,"change":{"Done":{"attempt":1,"phase":"copying","index":2}}}}"#,
         r#"{"SkipBucketIds":{"last":3}}"#,
         r#"{"Cluster":{"Rest":true}}"#,
         r#"{"Lock":{"name":"1/a","change":{"Claim":{"rule":{"slots":2},"owner":"x","lease_ms":1000}}}}"#,
@@ -125,7 +128,7 @@ fn a_snapshot_loads_and_produces_the_same_records() {
         &[("deleted/1", "2"), ("header", r#"{"format":5,"epoch":20,"next_bucket_id":4}"#)],
         &[(
             "a",
-            r#"{"format":3,"name":"a","id":3,"created_ms":5,"owner":"c0","region":"eu","pgs":4,"configs":{"k":"v"},"maker":"AIDA1","quota":$QUOTA,"is_deleting":true}"#,
+            r#"{"format":3,"name":"a","id":3,"created_ms":5,"owner":"c0","region":"eu","pgs":4,"configs":{"k":"v"},"maker":"AIDA1","quota":$QUOTA,"is_deleting":true,"reshard":{"attempt":1,"target":4,"phase":"cleaning","pending":[0]}}"#,
         )],
         &[
             (

@@ -70,7 +70,8 @@ impl<E: Env> CodedSource<E> {
             let Some(corrupt) = self.first_corrupt_block(blocks.start, &whole) else {
                 return Ok(whole.slice((offset - blocks.start) as usize..(end - blocks.start) as usize));
             };
-            // The holders have verified their drives, so the damage happened in transit or in memory.
+            // The holders have verified their drives, so the damage happened in transit or in
+            // memory.
             error = StoreError::Corrupt {
                 id: self.body.id,
                 block: corrupt.start / block_bytes,

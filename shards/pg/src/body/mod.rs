@@ -6,11 +6,13 @@
 
 mod coded_sink;
 mod coded_source;
+mod copy;
 mod replica_selector;
 mod replicated_sink;
 mod sink;
 mod source;
 
+pub(crate) use self::copy::PinnedBody;
 pub use self::{
     coded_sink::FragmentsRequired,
     sink::BodySink,

@@ -30,8 +30,9 @@ impl<E: Env> BodySink<E> {
         Self(SinkKind::Replicated(ReplicatedSink::new(router, pg, length)))
     }
 
-    /// Starts a body in the form that the bucket of `object` asks for. The body is replicated instead
-    /// of coded if its length is unknown or too few nodes are up, and is then converted later.
+    /// Starts a body in the form that the bucket of `object` asks for. The body is replicated
+    /// instead of coded if its length is unknown or too few nodes are up, and is then converted
+    /// later.
     pub async fn for_object(
         router: &Router<E>,
         object: &ObjectLocator,
@@ -47,8 +48,8 @@ impl<E: Env> BodySink<E> {
         Self::new(router, object.pg, length)
     }
 
-    /// Starts a body that is to replace an existing one. It is replicated if `profile` is `None`, and
-    /// otherwise needs all its fragments, so that redundancy never falls.
+    /// Starts a body that is to replace an existing one. It is replicated if `profile` is `None`,
+    /// and otherwise needs all its fragments, so that redundancy never falls.
     pub(crate) async fn for_conversion(
         router: &Router<E>,
         object: &ObjectLocator,
@@ -72,8 +73,8 @@ impl<E: Env> BodySink<E> {
         Some(Self(SinkKind::Coded(Box::new(sink), router.cluster()?.0.shard.peers.attachments.clone())))
     }
 
-    /// Writes the next chunk, which is a multiple of 4 KiB unless it is the last. Returns as soon as
-    /// few enough writes are in flight, which may be before this one completes.
+    /// Writes the next chunk, which is a multiple of 4 KiB unless it is the last. Returns as soon
+    /// as few enough writes are in flight, which may be before this one completes.
     ///
     /// # Errors
     /// If there is no space, a drive fails, or too many nodes are unreachable.

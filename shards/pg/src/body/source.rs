@@ -47,7 +47,8 @@ impl<E: Env> BodySource<E> {
         Self { router: router.clone(), kind: SourceKind::Extents(body, replicas) }
     }
 
-    /// Creates a reader of an erasure-coded `body` of `pg`, whose fragments were last known as `set`.
+    /// Creates a reader of an erasure-coded `body` of `pg`, whose fragments were last known as
+    /// `set`.
     ///
     /// # Panics
     /// On a standalone node, whose lookups never return a coded body.

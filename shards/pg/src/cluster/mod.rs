@@ -4,16 +4,18 @@
 mod server;
 
 use std::{
+    cell::RefCell,
     collections::BTreeMap,
     rc::{Rc, Weak},
     sync::Arc,
+    time::Duration,
 };
 
 use bytes::Bytes;
 use stria_base::PgId;
 use stria_engine::Engine;
 use stria_env::{Env, sync::race};
-use stria_placement::{ClusterMap, NodeId, PgReport};
+use stria_placement::{ClusterMap, Feature, NodeId, PgReport};
 use stria_store::Replicator;
 
 use crate::{
@@ -22,6 +24,7 @@ use crate::{
         replicated::{BodyStaging, RemotePins, ReplicaReads},
     },
     fragments::{FragmentClient, FragmentCollector, FragmentHolder, LayoutTracker},
+    limits::ClusterLimits,
     peering::{Epoch, PeeringState, PgSeq, Role},
     recovery::{DiscardedTailRecovery, Recovery, RecoverySource, StrayRemover},
     repair::{self, AntiEntropy, BodyRepairer},
@@ -63,6 +66,10 @@ pub(crate) struct DataPlane<E: Env> {
     pub(crate) fragments: Rc<FragmentClient<E>>,
     pub(crate) collector: Rc<FragmentCollector<E>>,
     pub(crate) layouts: Rc<LayoutTracker<E>>,
+    pub(crate) limits: ClusterLimits<E>,
+    /// When the calls of the PGs were last counted, and the calls per second of each since the time
+    /// before.
+    call_rates: RefCell<(Duration, Vec<(u16, u64)>)>,
     holder: Rc<FragmentHolder<E>>,
     outbox: Rc<Outbox<E>>,
     space: Rc<SpaceTracker<E>>,
@@ -103,6 +110,8 @@ impl<E: Env> DataPlane<E> {
             anti_entropy: Rc::new(AntiEntropy::new(shard.clone(), recovery.clone())),
             collector: Rc::new(FragmentCollector::new(fragments.clone(), holder.clone())),
             layouts: Rc::new(LayoutTracker::new(shard.clone())),
+            limits: ClusterLimits::new(shard.clone()),
+            call_rates: RefCell::default(),
             fragments,
             holder,
             shard,
@@ -245,6 +254,11 @@ impl<E: Env> Cluster<E> {
         let before = shard.set_map(map.clone());
         self.0.handle_node_failures(&before, &map);
         self.0.collector.on_map(&before, &map);
+        // The coordinators of quotas do not take back the credit of a node that is down.
+        let had_credit = before.supports(Feature::ClusterLimits) && before.is_participating(shard.node());
+        if self.0.limits.are_shared() && !had_credit {
+            shard.engine.reset_quota_credit();
+        }
         for (pg, replica) in shard.replicas() {
             let Some(mapping) = map.mapping(pg) else { continue };
             if before.mapping(pg).is_none_or(|old| !Arc::ptr_eq(old, mapping) && old != mapping) {
@@ -324,6 +338,25 @@ impl<E: Env> Cluster<E> {
             }
         }
         lags
+    }
+
+    /// Returns the ids of the PGs that this core has recently served, with their calls per second.
+    #[must_use]
+    pub fn call_rates(&self) -> Vec<(u16, u64)> {
+        let (now, (since, rates)) = (self.0.shard.env.now(), &mut *self.0.call_rates.borrow_mut());
+        if now >= *since + timeouts::LOAD_WINDOW {
+            let elapsed_ms = (now - std::mem::replace(since, now)).as_millis() as u64;
+            let calls = self
+                .0
+                .shard
+                .replicas()
+                .map(|(pg, it)| (pg.0, std::mem::take(&mut it.borrow_mut().recent_calls)));
+            *rates = calls
+                .filter(|(_, calls)| *calls > 0)
+                .map(|(pg, calls)| (pg, calls * 1_000 / elapsed_ms))
+                .collect();
+        }
+        rates.clone()
     }
 
     /// Returns the number of reads at the level `one` that this core has served as a replica.

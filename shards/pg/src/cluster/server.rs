@@ -15,11 +15,11 @@ use crate::{
     replica::SentAppend,
     rpc::{
         AbortBody, Append, Attachment, BeginRelay, BeginUpload, CheckBody, CheckFragments, CheckLayouts,
-        ChunkRead, CompareReplicas, DigestRows, ExecuteCall, FetchLog, FetchRows, FinishBody,
-        GetErasureReport, GetLogEnds, IsClean, ListKeys, PgMessage, ProbeFragments, PullBody, ReadBody,
-        ReadFragment, ReleaseFragments, ReleasePin, RenewLeases, RenewPins, ReportFragmentDamage, Request,
-        ReserveRebuildRate, Response, Resync, SealFragment, Service, WriteChunk, WriteFragment, reject,
-        respond,
+        ChunkRead, CompareReplicas, DigestRows, ExecuteCall, FetchLog, FetchRows, FinishBody, FreezeCredit,
+        GetErasureReport, GetLogEnds, GetUsage, GrantCredit, IsClean, ListKeys, PgMessage, ProbeFragments,
+        PullBody, ReadBody, ReadFragment, ReleaseFragments, ReleasePin, RenewLeases, RenewPins,
+        ReportFragmentDamage, Request, RequestLimit, ReserveRebuildRate, Response, Resync, SealFragment,
+        Service, WriteChunk, WriteFragment, reject, respond,
     },
 };
 
@@ -57,16 +57,6 @@ impl<E: Env> Service<E::Buf> for DataPlane<E> {
             Request::FetchRows(request) => respond::<FetchRows>(self.source.fetch_rows(from, request).await),
             Request::GetLogEnds(request) => respond::<GetLogEnds>(Ok(self.tails.log_ends(&request))),
             Request::IsClean(request) => respond::<IsClean>(self.strays.on_is_clean(from, request)),
-            Request::CheckBody(CheckBody { pg, keys }) => {
-                keys.iter().for_each(|key| self.shard.store().request_body_check(pg, key));
-                respond::<CheckBody>(Ok(()))
-            }
-            Request::CompareReplicas(CompareReplicas { pgs }) => {
-                self.anti_entropy.on_request(pgs);
-                respond::<CompareReplicas>(Ok(()))
-            }
-            Request::DigestRows(request) => respond::<DigestRows>(digest_rows(&self.shard, request).await),
-            Request::Resync(request) => respond::<Resync>(self.anti_entropy.on_resync(from, request)),
             Request::ReadBody(request) => return on_read_body(self, from, request).await,
             Request::ReleasePin(ReleasePin { pin }) => {
                 self.pins.release_for_peer(pin).await;
@@ -98,31 +88,56 @@ impl<E: Env> Service<E::Buf> for DataPlane<E> {
             Request::WriteFragment(request) => {
                 respond::<WriteFragment>(self.holder.write(from, request, attachment).await)
             }
-            Request::SealFragment(request) => respond::<SealFragment>(self.holder.seal(request).await),
             Request::ReadFragment(request) => return on_read_fragment(self, request).await,
-            Request::ProbeFragments(ProbeFragments(ids)) => {
-                respond::<ProbeFragments>(self.holder.probe(ids).await)
-            }
-            Request::ReleaseFragments(ReleaseFragments(ids)) => {
-                self.collector.release(ids);
-                respond::<ReleaseFragments>(Ok(()))
-            }
-            Request::CheckFragments(request) => {
-                respond::<CheckFragments>(check_fragments(&self.shard, request).await)
-            }
-            Request::CheckLayouts(request) => {
-                respond::<CheckLayouts>(check_layouts(&self.shard, request).await)
-            }
-            Request::ReportFragmentDamage(request) => {
-                self.layouts.on_damage_report(request.pg, from);
-                respond::<ReportFragmentDamage>(Ok(()))
-            }
-            Request::ReserveRebuildRate(request) => {
-                respond::<ReserveRebuildRate>(Ok(self.holder.reserve_rate(request.bytes)))
-            }
-            Request::GetErasureReport(_) => respond::<GetErasureReport>(Ok(self.layouts.report())),
+            request => on_control_request(self, from, request).await,
         };
         message.into()
+    }
+}
+
+/// Handles the requests about repair, fragments and limits that carry no body bytes.
+async fn on_control_request<E: Env>(plane: &DataPlane<E>, from: NodeId, request: Request) -> bytes::Bytes {
+    match request {
+        Request::CheckBody(CheckBody { pg, keys }) => {
+            keys.iter().for_each(|key| plane.shard.store().request_body_check(pg, key));
+            respond::<CheckBody>(Ok(()))
+        }
+        Request::CompareReplicas(CompareReplicas { pgs }) => {
+            plane.anti_entropy.on_request(pgs);
+            respond::<CompareReplicas>(Ok(()))
+        }
+        Request::DigestRows(request) => respond::<DigestRows>(digest_rows(&plane.shard, request).await),
+        Request::Resync(request) => respond::<Resync>(plane.anti_entropy.on_resync(from, request)),
+        Request::SealFragment(request) => respond::<SealFragment>(plane.holder.seal(request).await),
+        Request::ProbeFragments(ProbeFragments(ids)) => {
+            respond::<ProbeFragments>(plane.holder.probe(ids).await)
+        }
+        Request::ReleaseFragments(ReleaseFragments(ids)) => {
+            plane.collector.release(ids);
+            respond::<ReleaseFragments>(Ok(()))
+        }
+        Request::CheckFragments(request) => {
+            respond::<CheckFragments>(check_fragments(&plane.shard, request).await)
+        }
+        Request::CheckLayouts(request) => respond::<CheckLayouts>(check_layouts(&plane.shard, request).await),
+        Request::ReportFragmentDamage(request) => {
+            plane.layouts.on_damage_report(request.pg, from);
+            respond::<ReportFragmentDamage>(Ok(()))
+        }
+        Request::ReserveRebuildRate(request) => {
+            respond::<ReserveRebuildRate>(Ok(plane.holder.reserve_rate(request.bytes)))
+        }
+        Request::RequestLimit(RequestLimit(request)) => {
+            respond::<RequestLimit>(Ok(Box::pin(plane.limits.coordinate(from, request)).await))
+        }
+        Request::FreezeCredit(request) => respond::<FreezeCredit>(Ok(plane.limits.freeze(request).await)),
+        Request::GrantCredit(request) => {
+            plane.limits.grant(request).await;
+            respond::<GrantCredit>(Ok(()))
+        }
+        Request::GetUsage(request) => respond::<GetUsage>(Ok(plane.limits.report_usage(request))),
+        Request::GetErasureReport(_) => respond::<GetErasureReport>(Ok(plane.layouts.report())),
+        _ => unreachable!("`on_request` handles the other requests"),
     }
 }
 

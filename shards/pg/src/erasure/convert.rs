@@ -10,23 +10,22 @@ use std::{collections::BTreeMap, rc::Rc};
 use stria_base::{ByteThrottle, PgId};
 use stria_engine::{
     EngineError,
-    calls::{GetLayout, LayoutLocator, Operation, Pin, ReplaceBody},
+    calls::{GetLayout, LayoutLocator, Operation, ReplaceBody},
     large_bodies::LargeBody,
     layout::FragmentSet,
 };
-use stria_env::{Env, IoBuf};
+use stria_env::Env;
 use stria_placement::{ErasureProfile, NodeState};
-use stria_store::BodyRef;
 
 use super::ErasureMaintenance;
 use crate::{
-    BodySink, BodySource, PinGuard, READ_CHUNK_BYTES,
-    backend::BodyLocation,
+    BodySink,
+    body::PinnedBody,
     fragments::placement::Urgency,
     timeouts::{self, Clock},
 };
 
-/// What a scan of a PG does with the bodies that are in the wrong form.
+/// Says what a scan of a PG does with the bodies that are in the wrong form.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Pass {
     Count,
@@ -179,27 +178,6 @@ impl<E: Env> ErasureMaintenance<E> {
         GetLayout(LayoutLocator { pg: body.locator.pg, body: body.id }).run(&self.shard.engine).await
     }
 
-    /// Pins `body` and returns a reader of it, or `None` if its row has changed since the scan.
-    async fn open_source(
-        &self,
-        body: &LargeBody,
-    ) -> Result<Option<(BodySource<E>, PinGuard<E>)>, EngineError> {
-        let (store, pg) = (self.shard.store(), body.locator.pg);
-        let set = self.fragments_of(body).await?;
-        let _held = store.resolve(pg, &[&body.row]).await?;
-        let source = match (store.row(pg, &body.row, |row| row.map(|row| row.body())), set) {
-            (Some(BodyRef::Extents(extents)), _) => {
-                BodySource::new(&self.router, extents, pg, || vec![body.row.clone()])
-            }
-            (Some(BodyRef::Coded(coded)), Some(set)) => BodySource::coded(&self.router, coded, pg, set),
-            _ => return Ok(None),
-        };
-        Ok((source.id() == body.id).then(|| {
-            store.pin(body.id);
-            (source, PinGuard::new(&self.router, pg, BodyLocation::Local, Pin::Data(body.id)))
-        }))
-    }
-
     async fn convert(
         &self,
         body: &LargeBody,
@@ -208,17 +186,11 @@ impl<E: Env> ErasureMaintenance<E> {
     ) -> Result<(), EngineError> {
         let (env, pg) = (&self.shard.env, body.locator.pg);
         throttle.set_rate(self.shard.rebalance_rate());
-        let Some((source, _pin)) = self.open_source(body).await? else {
-            return Err(EngineError::LayoutChanged);
-        };
-        let mut sink = BodySink::for_conversion(&self.router, &body.locator, body.bytes, profile).await?;
-        if let Err(error) = copy_body(env, &source, &mut sink).await {
-            sink.abort().await;
-            return Err(error);
-        }
+        let source = PinnedBody::open(&self.router, pg, &body.row, body.id).await?;
+        let sink = BodySink::for_conversion(&self.router, &body.locator, body.bytes, profile).await?;
         let (locator, row) = (body.locator.clone(), body.row.clone());
         self.router
-            .call(pg, ReplaceBody { locator, row, expected: body.id, body: sink.finish().await? })
+            .call(pg, ReplaceBody { locator, row, expected: body.id, body: source.copy_to(sink).await? })
             .await?;
         self.plane.fragments.counters.borrow_mut().converted_bytes += body.bytes;
         self.plane.layouts.update(pg, |state| {
@@ -231,29 +203,4 @@ impl<E: Env> ErasureMaintenance<E> {
         env.sleep(throttle.pause_ns(env.mono_ns(), body.bytes)).await;
         Ok(())
     }
-}
-
-async fn copy_body<E: Env>(
-    env: &E,
-    source: &BodySource<E>,
-    sink: &mut BodySink<E>,
-) -> Result<(), EngineError> {
-    let step = READ_CHUNK_BYTES.max(source.block_bytes());
-    for start in (0..source.bytes()).step_by(step as usize) {
-        // The copy on the heap frees the read's buffer before the write waits for one.
-        let bytes = source.read_range(start, source.bytes().min(start + step)).await?.to_vec();
-        for chunk in bytes.chunks(READ_CHUNK_BYTES as usize) {
-            let mut buffer = loop {
-                let buffer_freed = env.buf_returned();
-                match env.buf(chunk.len()) {
-                    Some(buffer) => break buffer,
-                    None => buffer_freed.await,
-                }
-            };
-            buffer.set_len(chunk.len());
-            buffer.copy_from_slice(chunk);
-            sink.push(buffer).await?;
-        }
-    }
-    Ok(())
 }

@@ -9,8 +9,9 @@
 //! | Conversion | Rewrites bodies that are not in the form that their bucket asks for (`convert`) |
 //!
 //! There is no queue of repairs. A survey only counts, and remembers the most urgent repair of its
-//! PG. The PG with the most urgent one is then walked again, and all its repairs of that urgency are
-//! carried out. The least redundant bodies thus go first, with memory for only one page of layouts.
+//! PG. The PG with the most urgent one is then walked again, and all its repairs of that urgency
+//! are carried out. The least redundant bodies thus go first, with memory for only one page of
+//! layouts.
 
 mod convert;
 mod reaper;
@@ -25,7 +26,7 @@ use std::{
     time::Duration,
 };
 
-use stria_base::{CoreId, PgId};
+use stria_base::PgId;
 use stria_engine::keys::{RESERVED_BUCKET, kind};
 use stria_env::{Env, sync::join_all};
 use stria_placement::{
@@ -150,8 +151,8 @@ impl<E: Env> ErasureMaintenance<E> {
         }
     }
 
-    /// Updates the repair rate. `samples` has the repaired bytes at each recent tick. A core without
-    /// repairs starts over, so that idle time does not lower the rate.
+    /// Updates the repair rate. `samples` has the repaired bytes at each recent tick. A core
+    /// without repairs starts over, so that idle time does not lower the rate.
     fn measure_repair_rate(&self, samples: &mut VecDeque<(Duration, u64)>) {
         let (now, bytes) = (self.shard.env.now(), self.plane.fragments.counters.borrow().repaired_bytes);
         let is_idle = self.plane.layouts.pgs.borrow().values().all(|state| state.tally.urgency.is_none());
@@ -162,7 +163,8 @@ impl<E: Env> ErasureMaintenance<E> {
         self.plane.fragments.repair_rate.set(rate as u64);
     }
 
-    /// Starts to track the PGs that this core has begun to serve, and forgets those that it has lost.
+    /// Starts to track the PGs that this core has begun to serve, and forgets those that it has
+    /// lost.
     fn track_primaries(&self) {
         let (now, options) = (self.shard.env.now(), self.plane.fragments.options.get());
         let mut pgs = self.plane.layouts.pgs.borrow_mut();
@@ -177,7 +179,8 @@ impl<E: Env> ErasureMaintenance<E> {
                 convert_at: now + options.conversion_age,
                 ..PgLayouts::default()
             });
-            // Another node may have served readers, unless this one was primary in the epoch before.
+            // Another node may have served readers, unless this one was primary in the epoch
+            // before.
             if known.unwrap_or(0) + 1 != epoch {
                 state.reap_at = now + options.reader_grace;
             }
@@ -249,8 +252,8 @@ impl<E: Env> Cluster<E> {
         }
     }
 
-    /// Makes this core compare all its layouts and fragments with those of the other nodes, and look
-    /// for bodies to convert. That otherwise happens daily.
+    /// Makes this core compare all its layouts and fragments with those of the other nodes, and
+    /// look for bodies to convert. That otherwise happens daily.
     pub fn request_erasure_audit(&self) {
         self.0.layouts.request_audit();
         self.0.collector.request_scan();
@@ -260,11 +263,10 @@ impl<E: Env> Cluster<E> {
     /// respond are missing from [`ErasureReport::pgs`].
     pub async fn erasure_report(&self) -> ErasureReport {
         let shard = &self.0.shard;
-        let cores = |(id, node): (&NodeId, &Node)| std::iter::repeat(*id).zip((0..node.cores).map(CoreId));
-        let cores: Vec<(NodeId, CoreId)> =
-            shard.map().nodes.iter().filter(|(_, node)| node.is_up).flat_map(cores).collect();
-        // PG `n` belongs to core `n` on a node with more than `n` cores.
-        let requests = cores.into_iter().map(|(node, core)| shard.call(node, PgId(core.0), GetErasureReport));
+        let requests = shard
+            .live_cores()
+            .into_iter()
+            .map(|(node, core)| shard.call(node, PgId(core.0), GetErasureReport));
         let mut report = ErasureReport::default();
         join_all(requests).await.iter().flatten().for_each(|part| report.merge(part));
         report

@@ -16,8 +16,8 @@ use crate::timeouts::Clock;
 const RECORDS_PER_TICK: usize = 4;
 
 impl<E: Env> ErasureMaintenance<E> {
-    /// Reaps in all PGs of this core. Errors are ignored, because the retired rows stay for the next
-    /// tick.
+    /// Reaps in all PGs of this core. Errors are ignored, because the retired rows stay for the
+    /// next tick.
     pub(super) async fn reap(&self) {
         let store = self.shard.store();
         if store.usage_of_prefix(RESERVED_BUCKET.0, kind::RETIRED).rows == 0 {
@@ -46,7 +46,8 @@ impl<E: Env> ErasureMaintenance<E> {
             let bodies: Vec<_> =
                 page.into_iter().map(|(id, ())| id).filter(|id| !self.shard.store().is_pinned(*id)).collect();
             if !bodies.is_empty() {
-                // The call is not forwarded, because another primary knows nothing of the local pins.
+                // The call is not forwarded, because another primary knows nothing of the local
+                // pins.
                 let reap = ReapLayouts { pg, bodies };
                 self.plane.executor.execute(&[pg], reap.into()).await?;
                 records += 1;

@@ -1,4 +1,5 @@
-//! Writes the new fragments of one body, in the same steps as an upload: open, stream, seal, commit.
+//! Writes the new fragments of one body, in the same steps as an upload: open, stream, seal,
+//! commit.
 //!
 //! A fragment that only has to move is copied. A lost one is computed by decoding and encoding the
 //! whole body, which is verified against the layout's checksum before anything is sealed. An old

@@ -4,8 +4,9 @@
 //! committed row names it. A sealed fragment that the committed row does not name is therefore
 //! unused for good. Deleting is irreversible, though, so the primary does not trust its own rows
 //! alone. Every replica and learner must have the primary's committed records, and must confirm
-//! from its own rows that the fragment is unused. Otherwise one lost row, or a disaster recovery from
-//! a lagging replica, could destroy an object. No space is freed while a replica of the PG is down.
+//! from its own rows that the fragment is unused. Otherwise one lost row, or a disaster recovery
+//! from a lagging replica, could destroy an object. No space is freed while a replica of the PG is
+//! down.
 
 use stria_base::PgId;
 use stria_engine::{decode_layout, keys, layout::Layout};

@@ -3,9 +3,9 @@
 //! Unless the WAL is damaged, a sealed fragment is deleted only when the primary has answered
 //! `CheckFragments` with `Unused`. An error or silence means that the fragment stays.
 //!
-//! The collector asks about the fragments that some node has *released*. Those messages can be lost,
-//! so it also scans for orphans: all fragments at startup, after this node was down, daily and on
-//! request, and the fragments of a PG whenever that PG has a new primary.
+//! The collector asks about the fragments that some node has *released*. Those messages can be
+//! lost, so it also scans for orphans: all fragments at startup, after this node was down, daily
+//! and on request, and the fragments of a PG whenever that PG has a new primary.
 
 use std::{
     cell::{Cell, RefCell},

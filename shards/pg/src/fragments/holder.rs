@@ -191,7 +191,8 @@ impl<E: Env> FragmentHolder<E> {
         Ok(damaged)
     }
 
-    /// Charges `bytes` to the rebalance rate, and returns how many nanoseconds the sender must wait.
+    /// Charges `bytes` to the rebalance rate, and returns how many nanoseconds the sender must
+    /// wait.
     pub(crate) fn reserve_rate(&self, bytes: u64) -> u64 {
         self.rebuild_throttle.set_rate(self.shard.rebalance_rate());
         self.rebuild_throttle.pause_ns(self.shard.env.mono_ns(), bytes)

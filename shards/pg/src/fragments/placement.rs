@@ -191,8 +191,8 @@ impl RepairPlanner<'_> {
             kept.extend(is_allowed.then_some(*node));
             is_allowed
         });
-        // The holder of a corrupt fragment may only get the same slot again. Otherwise it would hold
-        // two slots if the replacement of the corrupt fragment failed.
+        // The holder of a corrupt fragment may only get the same slot again. Otherwise it would
+        // hold two slots if the replacement of the corrupt fragment failed.
         let mut new = vec![None; holders.len()];
         for index in replaced {
             new[*index] = candidates.extract_if(.., |node| Some(*node) == holders[*index]).last();

@@ -67,8 +67,13 @@ impl<E: Env> FragmentReader<E> {
     /// Reads a range of the body, and returns it as one piece per cell.
     ///
     /// # Errors
-    /// `TooFewFragments` if some stripe has fewer than `k` readable cells.
+    /// `TooFewFragments` if some stripe has fewer than `k` readable cells, or fewer than `k`
+    /// holders are up. The latter spares clients a response that is bound to break off.
     pub(crate) async fn read(&self, range: Range<u64>) -> Result<Vec<Bytes>, EngineError> {
+        let live = self.set.fragments().filter(|it| self.client.shard.is_reachable(NodeId(it.node)));
+        if live.count() < self.set.data.into() {
+            return Err(EngineError::TooFewFragments);
+        }
         let cells: Vec<CellRange> = self.striping.cells(range).collect();
         let direct = cells.iter().filter(|cell| self.is_preferred(cell.index));
         let direct = join_all(direct.map(|cell| self.fetch(cell.index, cell, timeouts::REPLICA_READ))).await;
@@ -130,7 +135,8 @@ impl<E: Env> FragmentReader<E> {
     async fn fetch(&self, index: usize, cell: &CellRange, timeout: Duration) -> Option<FragmentPiece> {
         let (shard, offset) = (&self.client.shard, cell.fragment_offset());
         let fragment = self.set.slots[index].filter(|fragment| !shard.is_removed(NodeId(fragment.node)))?;
-        // The request runs in its own task, so that giving up on it does not disturb the connection.
+        // The request runs in its own task, so that giving up on it does not disturb the
+        // connection.
         let (sender, receiver) = oneshot();
         let read = read_exactly(shard.clone(), self.pg, fragment, offset..offset + cell.bytes, false);
         shard.env.spawn(async move { sender.send(read.await) });

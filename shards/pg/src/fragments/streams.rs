@@ -47,8 +47,8 @@ impl FragmentStream {
 
 /// The streams of the fragments that one write produces. Sets of slots are bit masks.
 ///
-/// A stream that fails is dropped. The caller decides with `is_enough` whether the slots that remain
-/// are enough to go on.
+/// A stream that fails is dropped. The caller decides with `is_enough` whether the slots that
+/// remain are enough to go on.
 pub(crate) struct FragmentStreams<E: Env> {
     client: Rc<FragmentClient<E>>,
     locator: LayoutLocator,
@@ -153,8 +153,8 @@ impl<E: Env> FragmentStreams<E> {
         }
     }
 
-    /// Ends all streams, and tells the holders in the background. They discard what is unsealed, and
-    /// ask the primary about the rest.
+    /// Ends all streams, and tells the holders in the background. They discard what is unsealed,
+    /// and ask the primary about the rest.
     pub(crate) fn abort(&self) {
         self.streams.borrow_mut().fill_with(|| None);
         self.changed.notify_all();

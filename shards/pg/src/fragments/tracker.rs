@@ -58,7 +58,8 @@ pub(crate) struct PgLayouts {
     pub(crate) audit_at: Duration,
     /// The earliest time of the next repair, which is later after a failure.
     pub(crate) repair_at: Duration,
-    /// The holders that had all their fragments when they were last probed, with their incarnations.
+    /// The holders that had all their fragments when they were last probed, with their
+    /// incarnations.
     pub(crate) verified: BTreeMap<NodeId, u64>,
     pub(crate) tally: Tally,
     pub(crate) unreadable: Vec<UnreadableObject>,

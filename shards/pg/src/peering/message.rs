@@ -45,6 +45,12 @@ pub enum PeeringMessage {
         /// The last record that is durable on the sender.
         flushed: PgSeq,
     },
+    /// The reply to a `Fence` of a replica whose log is damaged. It counts towards no quorum, and
+    /// only says that the primary need not wait for this replica.
+    Abstain {
+        /// The new epoch.
+        epoch: Epoch,
+    },
 }
 
 impl PeeringMessage {
@@ -53,6 +59,7 @@ impl PeeringMessage {
     pub fn epoch(&self) -> Epoch {
         let (Self::Fence { epoch, .. }
         | Self::Fenced { epoch, .. }
+        | Self::Abstain { epoch }
         | Self::Append { epoch, .. }
         | Self::Appended { epoch, .. }) = self;
         *epoch

@@ -58,8 +58,9 @@
 //!
 //! Corruption in the middle of the WAL, or of the index, leaves a replica with an unknown subset of
 //! its rows and no record of what it acknowledged. Such a replica is *damaged* ([`DamagedLog`]). It
-//! is incomplete, and in addition it neither replies to a `Fence`, counts towards its own peering
-//! quorum, nor grants a lease.
+//! is incomplete, and in addition it neither counts towards a peering quorum nor grants a lease. It
+//! replies to a `Fence` with `Abstain`, so that a primary does not wait for it when a power cut has
+//! also torn the tails of the other logs.
 //!
 //! The primary may still commit records on the basis of acknowledgements that the replica sent
 //! before it lost them, and a backfill copies only committed rows. The replica therefore asks for a

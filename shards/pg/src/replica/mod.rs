@@ -122,6 +122,8 @@ pub(crate) struct PgReplica {
     /// Number of client calls that are executing. A primary starts to serve a new epoch only after
     /// the calls of earlier epochs have ended.
     calls_in_flight: u32,
+    /// Number of calls that have begun since the load was last measured.
+    pub(crate) recent_calls: u64,
     step_down: Option<StepDown>,
     /// Failures to apply the next record for lack of space.
     full: ConsecutiveFailures,
@@ -156,6 +158,7 @@ impl PgReplica {
             recovery: None,
             is_serving: false,
             calls_in_flight: 0,
+            recent_calls: 0,
             step_down: None,
             full: ConsecutiveFailures::default(),
             catch_up_goal: None,
@@ -281,6 +284,7 @@ impl PgReplica {
     pub(crate) fn begin_call(&mut self) {
         assert!(self.is_serving, "only a serving primary executes calls");
         self.calls_in_flight += 1;
+        self.recent_calls += 1;
     }
 
     pub(crate) fn end_call(&mut self) {

@@ -194,7 +194,10 @@ impl<E: Env> Outbox<E> {
         let mut replica = self.shard.replica_mut(pg);
         let message = replica.peering.message_for(to)?;
         let PeeringMessage::Append { epoch, mut history, committed } = message else {
-            return replica.sent.record_message(to, &message).then_some(PgMessage::Peering(message));
+            let is_understood = !matches!(message, PeeringMessage::Abstain { .. })
+                || self.shard.map().supports(stria_placement::Feature::Repair);
+            let is_new = replica.sent.record_message(to, &message);
+            return (is_new && is_understood).then_some(PgMessage::Peering(message));
         };
         let (last, matched) = (history.last(), replica.peering.progress().matched(to));
         let previous = replica.sent.last_append(to);

@@ -15,11 +15,9 @@ use stria_env::{
     wait::{self, CallTimes, Wait},
 };
 
-use super::{
-    limits::{LimitRequest, LimitResponse},
-    pending::{PendingReplies, UnsentRequestGuard},
-};
+use super::pending::{PendingReplies, UnsentRequestGuard};
 use crate::error::DeliveryFailure;
+use crate::limits::{LimitRequest, LimitResponse};
 
 /// A message from one core to another core of the same node.
 #[derive(Debug)]

@@ -6,7 +6,7 @@
 
 mod consistency;
 mod forward;
-pub mod limits;
+mod limits;
 mod mesh;
 mod pending;
 mod pin_guard;
@@ -18,7 +18,7 @@ use std::{
     rc::Rc,
 };
 
-use stria_base::{CoreId, PgId, hash::hash64};
+use stria_base::{CoreId, PgId};
 use stria_engine::{Call, Engine, EngineError, Operation, Reply, calls::CallKind};
 use stria_env::{
     Env,
@@ -33,12 +33,12 @@ pub use self::{
 };
 use self::{
     forward::{CallForwarder, PrimaryLocation},
-    limits::{LimitCoordinator, LimitRequest, LimitResponse},
     mesh::CoreMesh,
 };
 use crate::{
     cluster::Cluster,
     error::DeliveryFailure,
+    limits::LimitCoordinator,
     timeouts::{self, Clock},
 };
 
@@ -230,19 +230,6 @@ impl<E: Env> Router<E> {
         self.run(core, None, operation).await
     }
 
-    /// Sends a request to the core that coordinates the quota or rate limit that it names.
-    ///
-    /// # Errors
-    /// `Unreachable` if that core has stopped.
-    pub async fn request_limit(&self, request: LimitRequest) -> Result<LimitResponse, DeliveryFailure> {
-        let coordinator =
-            CoreId((hash64(0, request.name().as_bytes()) % u64::from(self.core_count())) as u16);
-        if coordinator == self.0.env.core() {
-            return Ok(self.0.limits.handle(self, request).await);
-        }
-        self.0.mesh.request_limit(coordinator, request).await
-    }
-
     /// Sends `parts[n]` to core `n`, and returns the value that each core sent to this one, like
     /// MPI's all-to-all. All cores must make the same sequence of calls to this method.
     ///
@@ -325,7 +312,7 @@ impl<E: Env> Router<E> {
                     router.0.mesh.reply(from, router.reply_message(id, outcome, times)).await;
                 }),
                 RouterMessage::LimitRequest(id, request) => self.env().spawn(async move {
-                    let response = router.0.limits.handle(&router, *request).await;
+                    let response = router.coordinate_limit(*request).await;
                     router.0.mesh.reply(from, RouterMessage::LimitResponse(id, response)).await;
                 }),
                 other => unreachable!("{other:?} is not a request"),

@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use bytes::Bytes;
 use expect_test::expect_file;
-use stria_base::{DataId, Hlc, PgId};
+use stria_base::{Amount, BucketId, DataId, Hlc, PgId};
 use stria_engine::{Call, Reply, calls::Pin, calls::Unpin};
 use stria_store::{ExtentBody, SpaceLevel, StoreError};
 
@@ -114,6 +114,7 @@ fn repair_and_consistency_requests_keep_their_encoding() {
         Reply::PutObjectEarly(Ok(stria_engine::calls::WrittenEarly { written, uncommitted: Some(6) }));
     let call = Box::new(Call::AwaitReplicas(stria_engine::calls::AwaitReplicas));
     rpc(&mut text, ExecuteCall { pgs: vec![PG], call }, Box::new(reply));
+    line(&mut text, &encode(&PeeringMessage::Abstain { epoch: 2 }));
     expect_file!["golden_repair.txt"].assert_eq(&text);
 }
 
@@ -140,12 +141,44 @@ fn fragment_requests_keep_their_encoding() {
     expect_file!["golden_erasure.txt"].assert_eq(&text);
 }
 
+#[test]
+fn limit_requests_keep_their_encoding() {
+    use crate::limits::{LimitRequest, LimitResponse, QuotaOutcome, QuotaRequest, TokenGrant, TokenRequest};
+    let (mut text, quota, limit) =
+        (String::new(), std::sync::Arc::<str>::from("q"), Amount { bytes: 1, objects: 2 });
+    let (ballot, amount) =
+        (Ballot { round: 3, node: stria_placement::NodeId(4) }, Amount { bytes: 5, objects: 6 });
+    let shortage = stria_engine::quota::QuotaShortage { quota: quota.clone(), limit, needed: amount };
+    let request = LimitRequest::Quota(QuotaRequest { shortage, core: stria_base::CoreId(7) });
+    rpc(&mut text, RequestLimit(request), LimitResponse::Quota(QuotaOutcome::Exceeded(amount)));
+    let tokens = TokenRequest {
+        limit: "r".into(),
+        per_second: std::num::NonZeroU64::MIN,
+        least: 2,
+        most: 3,
+        wait_ns_max: 4,
+    };
+    rpc(
+        &mut text,
+        RequestLimit(LimitRequest::Rate(tokens)),
+        LimitResponse::Rate(TokenGrant { count: 5, wait_ns: 6 }),
+    );
+    rpc(&mut text, FreezeCredit { quota: quota.clone(), limit, ballot }, Ok(amount));
+    rpc(&mut text, GrantCredit { quota, limit, ballot, credit: amount }, ());
+    rpc(
+        &mut text,
+        GetUsage(vec![BucketId(8)]),
+        UsageReport { serving: vec![PG], usage: vec![(PG, BucketId(8), amount)] },
+    );
+    expect_file!["golden_limits.txt"].assert_eq(&text);
+}
+
 fn layout_calls() -> [Call; 5] {
     use stria_engine::{
         calls::{CancelLayout, CommitLayout, GetLayout, LayoutLocator, OpenLayout, ReapLayouts},
         layout::{Fragment, FragmentSet, PendingSet},
     };
-    let (locator, bucket) = (LayoutLocator { pg: PG, body: ID }, stria_base::BucketId(5));
+    let (locator, bucket) = (LayoutLocator { pg: PG, body: ID }, BucketId(5));
     let set = FragmentSet { data: 1, cell_log2: 18, slots: vec![Some(Fragment { node: 2, id: ID }), None] };
     let pending = PendingSet { set: set.clone(), writer: 3, incarnation: 4, opened_ms: 6 };
     [

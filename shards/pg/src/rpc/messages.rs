@@ -6,7 +6,7 @@ use stria_base::{DataId, Hlc, PgId};
 use stria_engine::{Call, Reply, calls::Pin};
 use stria_store::{CodedBody, ExtentBody, SpaceLevel};
 
-use super::{Rpc, fragments::*};
+use super::{Rpc, fragments::*, limits::*};
 use crate::peering::{Epoch, EpochHistory, PeeringMessage, PgSeq};
 
 /// A one-way message about a PG. Messages of many PGs travel in one batch.
@@ -89,6 +89,10 @@ rpcs! {
     ReportFragmentDamage => (),
     ReserveRebuildRate => u64,
     GetErasureReport => ErasureReport,
+    RequestLimit => crate::limits::LimitResponse,
+    FreezeCredit => Result<stria_base::Amount, Ballot>,
+    GrantCredit => (),
+    GetUsage => UsageReport,
 }
 
 /// Executes a client's call on the primary of `pgs`.

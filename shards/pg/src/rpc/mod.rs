@@ -11,6 +11,7 @@ mod connection;
 mod fragments;
 #[cfg(test)]
 mod golden;
+mod limits;
 mod messages;
 
 use bytes::Bytes;
@@ -21,6 +22,7 @@ pub(crate) use self::{
     attachment::{Attachment, AttachmentBudget},
     connection::{PeerClient, PeerShard, Response, Service, serve_connections},
     fragments::*,
+    limits::*,
     messages::*,
 };
 use crate::error::PgError;

@@ -189,6 +189,14 @@ impl<E: Env> Shard<E> {
         self.map().is_participating(node)
     }
 
+    /// Returns all cores of the nodes that may serve clients. The id of core `n` also selects it in
+    /// [`Shard::call`], because it owns PG `n`.
+    pub(crate) fn live_cores(&self) -> Vec<(NodeId, stria_base::CoreId)> {
+        let map = self.map();
+        let live = map.nodes.iter().filter(|(id, _)| self.is_reachable(**id) && !self.is_removed(**id));
+        live.flat_map(|(id, node)| (0..node.cores).map(|core| (*id, stria_base::CoreId(core)))).collect()
+    }
+
     /// Whether `node` is up and not marked slow.
     pub(crate) fn is_healthy(&self, node: NodeId) -> bool {
         self.map().nodes.get(&node).is_some_and(|node| node.is_up && !node.is_slow)

@@ -61,8 +61,8 @@ pub struct Bounds {
     /// may have been flushed and corrupted. Every epoch then has two members or more, because no
     /// protocol survives the corruption of the only copy.
     pub discards_tails: bool,
-    /// Whether the one corruption that `discards_tails` allows destroys the whole log instead of its
-    /// tail. It needs `copies`.
+    /// Whether the one corruption that `discards_tails` allows destroys the whole log instead of
+    /// its tail. It needs `copies`.
     pub damages_logs: bool,
     pub fault: Fault,
 }

@@ -78,7 +78,7 @@ pub(crate) fn locator(key: u64) -> ObjectLocator {
 }
 
 /// Returns the body of the write `number`. Neighboring pages differ, so that misplaced ones show.
-fn content(number: u64, bytes: u64) -> Vec<u8> {
+pub(crate) fn content(number: u64, bytes: u64) -> Vec<u8> {
     let mut content = vec![number as u8; bytes as usize];
     content.iter_mut().step_by(4096).zip(0_u64..).for_each(|(byte, page)| *byte ^= page as u8);
     content
@@ -91,21 +91,20 @@ pub(crate) fn row_key(key: u64) -> Box<[u8]> {
     stria_engine::keys::object(locator.bucket, &locator.key)
 }
 
-/// Writes an object whose size and content encode the write's `number`.
-pub(crate) async fn put(
+/// Writes the body of the write `number`.
+pub(crate) async fn write_body(
     router: &Router<SimEnv>,
-    key: u64,
+    object: &ObjectLocator,
     number: u64,
     bytes: u64,
-) -> Result<(), EngineError> {
+) -> Result<NewBody, EngineError> {
     let id = DataId(u128::from(router.env().random()) << 64 | u128::from(number));
     let content = content(number, bytes);
-    let body = match bytes {
+    Ok(match bytes {
         0 => NewBody::None,
         1..=32_768 => NewBody::Inline { id, bytes: Bytes::from(content) },
         _ => {
-            let mut sink =
-                BodySink::for_object(router, &locator(key), Some(bytes), FragmentsRequired::Quorum).await;
+            let mut sink = BodySink::for_object(router, object, Some(bytes), FragmentsRequired::Quorum).await;
             for piece in content.chunks(256 << 10) {
                 let mut buf = router.env().buf(piece.len()).expect("none is refused");
                 buf.copy_from_slice(piece);
@@ -116,7 +115,17 @@ pub(crate) async fn put(
             }
             sink.finish().await?
         }
-    };
+    })
+}
+
+/// Writes an object whose size and content encode the write's `number`.
+pub(crate) async fn put(
+    router: &Router<SimEnv>,
+    key: u64,
+    number: u64,
+    bytes: u64,
+) -> Result<(), EngineError> {
+    let body = write_body(router, &locator(key), number, bytes).await?;
     // The number is also encoded in the size, so that it can be recovered from an empty object.
     let meta = ObjectMeta::new(number << 32 | bytes, [0; 16]);
     let (locator, condition) = (locator(key), WriteCondition::Always);

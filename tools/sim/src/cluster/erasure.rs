@@ -1,5 +1,5 @@
-//! The erasure workload: 4 to 13 nodes with tiny cells, under the faults of the cluster workload and
-//! under changes of nodes and profiles.
+//! The erasure workload: 4 to 13 nodes with tiny cells, under the faults of the cluster workload
+//! and under changes of nodes and profiles.
 //!
 //! Besides linearizability it checks two things. At all times, every current slot on a running node
 //! has its fragment. In the end, coded rows and layouts match one to one, and the fragments on the
@@ -318,6 +318,9 @@ fn check_current_slots(nodes: &SimCluster) {
 }
 
 fn has_fragment(nodes: &SimCluster, fragment: Fragment) -> Option<bool> {
+    if nodes.corrupted_node.get() == Some(fragment.node) {
+        return None;
+    }
     let (holder, pg) =
         (nodes.serves(fragment.node).then(|| nodes.node(fragment.node))?, local_pg_of(fragment.id, PGS));
     let store = holder.store_of(pg);

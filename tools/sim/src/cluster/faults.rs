@@ -341,7 +341,9 @@ impl FaultInjector {
             while self.world().now_ns() < until_ns && !spared.is_empty() {
                 self.sleep(self.world().rng(|rng| rng.below(4 * READ_NS_MAX))).await;
                 let (at, key) = (self.nodes.any(), self.world().rng(|rng| *rng.pick(&spared)));
-                let is_read = at == node || self.clients.read(at, key, READ_NS_MAX).await;
+                // A node that has lost its drives stays a member until its removal has ended.
+                let is_read =
+                    at == node || !self.nodes.serves(at) || self.clients.read(at, key, READ_NS_MAX).await;
                 assert!(is_read, "key {key} waits for node {node}{}", self.nodes.describe());
             }
         };

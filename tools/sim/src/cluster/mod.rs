@@ -117,6 +117,8 @@ pub struct SimCluster {
     erasure: Cell<ErasureOptions>,
     /// Whether nodes that start from now on scrub continuously.
     pub scrubs: Cell<bool>,
+    /// A node whose WAL a test has corrupted, so that it may have lost fragments.
+    pub corrupted_node: Cell<Option<u16>>,
     /// Whether heartbeats include the WAL flush latency, from which the supervisor detects slow and
     /// hung drives.
     pub reports_flush_latency: Cell<bool>,
@@ -156,6 +158,7 @@ impl SimCluster {
             log_bytes_max: Cell::new(world.rng(|rng| *rng.pick(&[4 << 10, 64 << 10, 64 << 10]))),
             erasure: Cell::default(),
             scrubs: Cell::new(true),
+            corrupted_node: Cell::new(None),
             reports_flush_latency: Cell::new(true),
             commit_delay_ns_max: Cell::new(COMMIT_DELAY_NS_MAX),
             watch: InvariantChecker::new(machines.len(), config.pg_count),

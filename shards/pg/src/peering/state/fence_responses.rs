@@ -2,7 +2,7 @@
 
 use stria_placement::quorum;
 
-use super::{EpochHistory, NodeId, PeeringState, Role};
+use super::{DamagedLog, EpochHistory, NodeId, PeeringState, Role};
 
 /// The contents of one `Fenced` message.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -111,8 +111,12 @@ impl<'a> FenceResponses<'a> {
         if replies.clone().filter(|(_, is_confirmed)| *is_confirmed).count() >= needed {
             return PeeringQuorum::Reached;
         }
-        let is_awaited =
-            |id: &NodeId| !state.lost.contains(id) && replies.clone().all(|(node, _)| node != *id);
+        let abstains = |id: &NodeId| {
+            state.abstaining.contains(id) || *id == state.node && DamagedLog::of(state).is_some()
+        };
+        let is_awaited = |id: &NodeId| {
+            !state.lost.contains(id) && !abstains(id) && replies.clone().all(|(node, _)| node != *id)
+        };
         let awaited: Vec<NodeId> = state.mapping.last_acting.iter().copied().filter(is_awaited).collect();
         if awaited.is_empty() { PeeringQuorum::Reached } else { PeeringQuorum::Unconfirmed(awaited) }
     }

@@ -88,6 +88,8 @@ pub struct PeeringState {
     responses: Vec<FenceResponse>,
     /// While peering: the replicas that the operator has declared lost.
     lost: Vec<NodeId>,
+    /// While peering: the replicas that have replied that their logs are damaged, in order.
+    abstaining: Vec<NodeId>,
     /// On the primary: the last durable record that each replica has acknowledged in this epoch.
     matched: Vec<(NodeId, PgSeq)>,
     /// On the primary: the replicas from which it holds an unexpired lease.
@@ -117,6 +119,7 @@ impl PeeringState {
             previous_primary_stopped: false,
             responses: Vec::new(),
             lost: Vec::new(),
+            abstaining: Vec::new(),
             matched: Vec::new(),
             leases: Vec::new(),
         }
@@ -202,6 +205,7 @@ impl PeeringState {
         self.role = Role::Replica;
         self.previous_primary_stopped = self.last_active_epoch + 1 == epoch;
         self.responses.clear();
+        self.abstaining.clear();
         self.lost.clear();
         self.matched.clear();
         self.leases.clear();
@@ -254,6 +258,12 @@ impl PeeringState {
                 }
                 self.advance()
             }
+            PeeringMessage::Abstain { .. } if self.role == Role::Peering => {
+                if let Err(at) = self.abstaining.binary_search(&from) {
+                    self.abstaining.insert(at, from);
+                }
+                self.advance()
+            }
             PeeringMessage::Appended { flushed, .. } => {
                 self.matched.retain(|(node, _)| *node != from);
                 self.matched.push((from, *flushed));
@@ -286,6 +296,7 @@ impl PeeringState {
             Role::Replica if self.is_complete && epoch_of(self.flushed) == epoch => {
                 Some(PeeringMessage::Appended { epoch, flushed: self.flushed })
             }
+            Role::Replica if DamagedLog::of(self).is_some() => Some(PeeringMessage::Abstain { epoch }),
             Role::Replica => self.is_fenced().then(|| PeeringMessage::Fenced {
                 epoch,
                 history: self.history.clone(),
@@ -544,6 +555,7 @@ impl PeeringState {
             self.role = Role::Activating;
             writes.push(WalWrite::Epoch { epoch, kept });
             self.responses.clear();
+            self.abstaining.clear();
             self.lost.clear();
             self.set_catch_up_target(seq_of(epoch, 0));
         }

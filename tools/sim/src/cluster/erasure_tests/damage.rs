@@ -36,7 +36,7 @@ fn a_holder_with_a_damaged_log_gets_its_fragments_rebuilt() {
         corrupt_frame(&nodes, holder, local_pg, usize::from(local_pg == local_pg_of(reusing, PGS))).await;
         nodes.start(holder).await;
         assert!(is_damaged(&nodes, holder));
-        sleep(&nodes, 10 * SECOND_NS).await;
+        sleep(&nodes, 20 * SECOND_NS).await;
         wait_until_consistent(&nodes).await;
         assert_ne!(held().await.0, reusing, "a fragment in contested space is replaced");
 

@@ -2,6 +2,7 @@
 
 mod damage;
 mod partitions;
+mod reshard;
 
 use std::{rc::Rc, sync::Arc};
 
@@ -37,7 +38,11 @@ const BYTES: u64 = 100_000;
 
 /// Starts `count` nodes and runs a test on them.
 fn on_nodes(count: u16, test: impl AsyncFnOnce(Rc<SimCluster>) + 'static) {
-    let nodes = erasure::nodes(1, count, u64::MAX);
+    on_seed(1, count, test);
+}
+
+fn on_seed(seed: u64, count: u16, test: impl AsyncFnOnce(Rc<SimCluster>) + 'static) {
+    let nodes = erasure::nodes(seed, count, u64::MAX);
     let world = nodes.world.clone();
     let all = async move {
         erasure::start(&nodes).await;

@@ -4,13 +4,15 @@
 
 use std::{cell::RefCell, collections::BTreeMap, num::NonZeroU64};
 
+use serde::{Deserialize, Serialize};
+
 const SECOND_NS: u64 = 1_000_000_000;
 /// Maximum number of token buckets per core. Beyond it all buckets are reset, which gives each key
 /// one extra second's worth of tokens.
 pub const KEYS_MAX: usize = 10_000;
 
 /// Requests tokens from an access key's rate limit.
-#[derive(Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct TokenRequest {
     /// Name of the limit, made of its unit (requests or bytes) and the access key.
     pub limit: Box<str>,
@@ -25,7 +27,7 @@ pub struct TokenRequest {
 }
 
 /// Tokens granted to a core.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenGrant {
     /// Number of tokens granted, in requests or bytes. It is 0 if the caller would have to wait
     /// longer than it asked to.

@@ -10,17 +10,13 @@ use std::{
     sync::Arc,
 };
 
+use serde::{Deserialize, Serialize};
 use stria_base::{Amount, CoreId};
-use stria_engine::quota::{FreezeAllotment, QuotaShortage, SetAllotment};
-use stria_env::{
-    Env,
-    sync::{Semaphore, join_all},
-};
-
-use crate::Router;
+use stria_engine::quota::QuotaShortage;
+use stria_env::sync::Semaphore;
 
 /// A core's request for a larger allotment of a quota.
-#[derive(Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct QuotaRequest {
     /// The quota, and the amount that the core needs.
     pub shortage: QuotaShortage,
@@ -29,7 +25,7 @@ pub struct QuotaRequest {
 }
 
 /// The outcome of a [`QuotaRequest`].
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub enum QuotaOutcome {
     /// The quota was redistributed among the cores. The requester should retry its write, which can
     /// fail again if another write uses the new share first.
@@ -55,7 +51,11 @@ struct QuotaState {
 
 impl QuotaDistributor {
     /// Redistributes a quota so that the requesting core gets the amount that it needs.
-    pub async fn redistribute<E: Env>(&self, router: &Router<E>, request: QuotaRequest) -> QuotaOutcome {
+    pub async fn redistribute(
+        &self,
+        request: QuotaRequest,
+        round: impl AsyncFnOnce(QuotaRequest) -> QuotaOutcome,
+    ) -> QuotaOutcome {
         let new = || {
             Rc::new(QuotaState { lock: Semaphore::new(1), rounds: Cell::new(0), refused: Cell::new(None) })
         };
@@ -73,7 +73,7 @@ impl QuotaDistributor {
                 _ => QuotaOutcome::Redistributed,
             };
         }
-        let outcome = redistribute(router, request).await;
+        let outcome = round(request).await;
         if !matches!(outcome, QuotaOutcome::Unavailable) {
             state.rounds.set(before + 1);
         }
@@ -83,23 +83,4 @@ impl QuotaDistributor {
         });
         outcome
     }
-}
-
-async fn redistribute<E: Env>(
-    router: &Router<E>,
-    QuotaRequest { shortage, core: requester }: QuotaRequest,
-) -> QuotaOutcome {
-    let QuotaShortage { quota, limit, needed } = shortage;
-    let level = |core| router.run_on(core, FreezeAllotment { quota: quota.clone(), limit });
-    let levels = join_all(router.cores().map(level)).await;
-    let used: Option<Vec<Amount>> = levels.into_iter().map(|level| level.ok().flatten()).collect();
-    let Some(used) = used else { return QuotaOutcome::Unavailable };
-    let (allotments, is_enough) = stria_engine::divide_quota(limit, &used, needed, usize::from(requester.0));
-    let raise =
-        |(core, allotment)| router.run_on(core, SetAllotment { quota: quota.clone(), limit, allotment });
-    join_all(router.cores().zip(allotments).map(raise)).await;
-    if is_enough {
-        return QuotaOutcome::Redistributed;
-    }
-    QuotaOutcome::Exceeded(used.iter().fold(Amount::default(), |sum, one| sum.plus(*one)))
 }

@@ -1,0 +1,213 @@
+//! Quotas and rate limits across the nodes of a cluster.
+//!
+//! Each limit is coordinated by one core of the cluster, chosen by rendezvous hashing among the
+//! nodes that are up. It keeps only soft state, so any other core can take over.
+//!
+//! In a cluster, a core's allotment of a quota is *credit*: each write that the core admits uses
+//! some up, wherever its row is stored. When a core runs out, the coordinator starts a round. It
+//! freezes the credit of all cores and collects their open reservations. Then it sums the usage of
+//! the PGs, and divides what is left. In that order, a write that ends meanwhile may be counted
+//! twice but is never missed. Space that deletions have freed returns with the next round.
+//!
+//! Two nodes may briefly both act as coordinator. Rounds therefore carry ballots, as in Paxos: a
+//! core accepts credit only from the highest round that has frozen it.
+
+use std::{
+    cell::Cell,
+    collections::{BTreeMap, BTreeSet},
+    rc::Rc,
+    sync::Arc,
+};
+
+use stria_base::{Amount, BucketId, CoreId, PgId, hash::hash64};
+use stria_engine::{
+    BucketUsage, Operation, divide_quota,
+    quota::{FreezeAllotment, QuotaShortage, SetAllotment},
+};
+use stria_env::{Env, sync::join_all};
+use stria_placement::{Feature, NodeId};
+
+use super::{LimitCoordinator, LimitRequest, LimitResponse, QuotaOutcome, QuotaRequest};
+use crate::{
+    rpc::{Ballot, FreezeCredit, GetUsage, GrantCredit, RequestLimit, UsageReport},
+    shard::Shard,
+    timeouts::{self, Clock},
+};
+
+/// One core's part in the limits of the cluster.
+pub(crate) struct ClusterLimits<E: Env> {
+    shard: Rc<Shard<E>>,
+    coordinator: LimitCoordinator,
+    /// The highest round that this core has started or heard of, for any quota.
+    highest_round: Cell<u64>,
+    /// The ballot that has last frozen each quota on this core.
+    ballots: std::cell::RefCell<BTreeMap<Arc<str>, Ballot>>,
+}
+
+impl<E: Env> ClusterLimits<E> {
+    pub(crate) fn new(shard: Rc<Shard<E>>) -> Self {
+        let (coordinator, highest_round, ballots) = Default::default();
+        Self { shard, coordinator, highest_round, ballots }
+    }
+
+    /// Whether the cluster's protocol version shares limits. Otherwise each node has its own.
+    pub(crate) fn are_shared(&self) -> bool {
+        self.shard.map().supports(Feature::ClusterLimits)
+    }
+
+    /// Sends a request to the coordinator of its limit. Returns `None` if that does not respond.
+    pub(crate) async fn request(&self, request: LimitRequest) -> Option<LimitResponse> {
+        let name = request.name().as_bytes();
+        let nodes = self.shard.live_cores().into_iter().map(|(node, _)| node);
+        let node = nodes.max_by_key(|node| hash64(node.0.into(), name))?;
+        // Any PG id selects a core, whatever the number of cores on that node.
+        let core = PgId(hash64(0, name) as u16);
+        let timeout =
+            if let LimitRequest::Rate(_) = request { timeouts::FAST_RPC } else { timeouts::DATA_RPC };
+        self.shard.call_within(node, core, RequestLimit(request), timeout).await.ok()
+    }
+
+    /// On the coordinator: handles [`RequestLimit`] from `from`.
+    pub(crate) async fn coordinate(&self, from: NodeId, request: LimitRequest) -> LimitResponse {
+        let round = async |request| {
+            let outcome = self.redistribute(from, request).await;
+            if outcome.is_none() {
+                // The usual cause is a node that is about to be marked down, so retries can wait.
+                self.shard.env.sleep_for(timeouts::CALL_RETRY).await;
+            }
+            outcome.unwrap_or(QuotaOutcome::Unavailable)
+        };
+        self.coordinator.handle(self.shard.env.mono_ns(), request, round).await
+    }
+
+    async fn redistribute(&self, from: NodeId, request: QuotaRequest) -> Option<QuotaOutcome> {
+        let (shard, QuotaShortage { quota, limit, needed }) = (&self.shard, request.shortage);
+        let cores = shard.live_cores();
+        let requester = cores.iter().position(|core| *core == (from, request.core))?;
+        self.highest_round.update(|round| round + 1);
+        let ballot = Ballot { round: self.highest_round.get(), node: shard.node() };
+        let freezes = cores.iter().map(async |(node, core)| {
+            let freeze = FreezeCredit { quota: quota.clone(), limit, ballot };
+            match shard.call_within(*node, PgId(core.0), freeze, timeouts::FAST_RPC).await.ok()? {
+                Ok(reserved) => Some(reserved),
+                Err(seen) => {
+                    self.highest_round.update(|round| round.max(seen.round));
+                    None
+                }
+            }
+        });
+        let reserved: Vec<Amount> = join_all(freezes).await.into_iter().collect::<Option<_>>()?;
+        let usage = self.usage_on(&cores, shard.engine.buckets_under(&quota)).await?;
+        let used = usage.values().fold(Amount::default(), |sum, one| sum.plus(*one));
+        let (credits, is_enough) = divide_quota(limit.minus(used), &reserved, needed, requester);
+        let grants = cores.iter().zip(credits).map(|((node, core), credit)| {
+            let grant = GrantCredit { quota: quota.clone(), limit, ballot, credit };
+            shard.call_within(*node, PgId(core.0), grant, timeouts::FAST_RPC)
+        });
+        // A core that misses its credit asks for it when it needs some.
+        join_all(grants).await;
+        let taken = reserved.iter().fold(used, |sum, one| sum.plus(*one));
+        Some(if is_enough { QuotaOutcome::Redistributed } else { QuotaOutcome::Exceeded(taken) })
+    }
+
+    /// Handles [`FreezeCredit`]. It fails with this core's ballot if that is higher, or if the core
+    /// knows another limit.
+    pub(crate) async fn freeze(&self, request: FreezeCredit) -> Result<Amount, Ballot> {
+        let FreezeCredit { quota, limit, ballot } = request;
+        let highest = {
+            let mut ballots = self.ballots.borrow_mut();
+            if !ballots.contains_key(&quota) {
+                ballots.retain(|quota, _| !self.shard.engine.buckets_under(quota).is_empty());
+            }
+            let known = ballots.entry(quota.clone()).or_default();
+            std::mem::replace(known, ballot.max(*known))
+        };
+        if highest >= ballot || !self.are_shared() {
+            return Err(highest);
+        }
+        FreezeAllotment { quota, limit }.run(&self.shard.engine).await.ok_or(highest)
+    }
+
+    /// Handles [`GrantCredit`].
+    pub(crate) async fn grant(&self, GrantCredit { quota, limit, ballot, credit }: GrantCredit) {
+        if self.ballots.borrow().get(&quota) == Some(&ballot) {
+            SetAllotment { quota, limit, allotment: credit }.run(&self.shard.engine).await;
+        }
+    }
+
+    /// Handles [`GetUsage`].
+    pub(crate) fn report_usage(&self, GetUsage(buckets): GetUsage) -> UsageReport {
+        let (buckets, mut report) = (BTreeSet::from_iter(buckets), UsageReport::default());
+        for (pg, replica) in self.shard.replicas() {
+            let replica = replica.borrow();
+            report.serving.extend(replica.is_serving().then_some(pg));
+            if replica.mapping().includes(self.shard.node()) {
+                let usage = self.shard.engine.bucket_use_in(pg).into_iter();
+                let wanted = usage.filter(|usage| buckets.contains(&usage.bucket));
+                report.usage.extend(wanted.map(|usage| (pg, usage.bucket, usage.amount())));
+            }
+        }
+        report
+    }
+
+    /// Returns the usage of `buckets` in the whole cluster, or `None` if a core does not respond.
+    pub(crate) async fn usage(&self, buckets: Vec<BucketId>) -> Option<Vec<BucketUsage>> {
+        let usage = self.usage_on(&self.shard.live_cores(), buckets).await?.into_iter();
+        Some(
+            usage
+                .map(|(bucket, sum)| BucketUsage { bucket, objects: sum.objects, body_bytes: sum.bytes })
+                .collect(),
+        )
+    }
+
+    async fn usage_on(
+        &self,
+        cores: &[(NodeId, CoreId)],
+        buckets: Vec<BucketId>,
+    ) -> Option<BTreeMap<BucketId, Amount>> {
+        let requests = cores.iter().map(|(node, core)| {
+            self.shard.call_within(*node, PgId(core.0), GetUsage(buckets.clone()), timeouts::FAST_RPC)
+        });
+        Some(sum_usage(&join_all(requests).await.into_iter().collect::<Result<Vec<_>, _>>().ok()?))
+    }
+}
+
+/// Sums the usage of each bucket over its PGs. A PG counts as its primary reports it, or during a
+/// failover as its largest replica.
+fn sum_usage(reports: &[UsageReport]) -> BTreeMap<BucketId, Amount> {
+    let served: BTreeSet<PgId> = reports.iter().flat_map(|report| &report.serving).copied().collect();
+    let mut of_pgs: BTreeMap<(BucketId, PgId), Amount> = BTreeMap::new();
+    for report in reports {
+        let counts = |pg: &PgId| !served.contains(pg) || report.serving.contains(pg);
+        for (pg, bucket, usage) in report.usage.iter().filter(|(pg, ..)| counts(pg)) {
+            let known = of_pgs.entry((*bucket, *pg)).or_default();
+            *known =
+                Amount { bytes: known.bytes.max(usage.bytes), objects: known.objects.max(usage.objects) };
+        }
+    }
+    let mut sums: BTreeMap<BucketId, Amount> = BTreeMap::new();
+    for ((bucket, _), usage) in of_pgs {
+        let sum = sums.entry(bucket).or_default();
+        *sum = sum.plus(usage);
+    }
+    sums
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pg_counts_once_and_its_primary_is_believed() {
+        let report = |serving: &[u16], usage: &[(u16, u64)]| UsageReport {
+            serving: serving.iter().copied().map(PgId).collect(),
+            usage: usage
+                .iter()
+                .map(|&(pg, bytes)| (PgId(pg), BucketId(7), Amount { bytes, objects: 1 }))
+                .collect(),
+        };
+        // PG 1 is behind on the second node, PG 2 was emptied, and PG 3 has no primary.
+        let reports = [report(&[1, 2], &[(1, 10), (3, 300)]), report(&[], &[(1, 20), (2, 5), (3, 400)])];
+        assert_eq!(sum_usage(&reports)[&BucketId(7)], Amount { bytes: 410, objects: 2 });
+    }
+}

@@ -1,0 +1,53 @@
+//! The requests that share quotas and rate limits among the cores of a cluster. The protocol is
+//! described in `limits::cluster`.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use stria_base::{Amount, BucketId, PgId};
+use stria_placement::NodeId;
+
+use crate::limits::LimitRequest;
+
+/// Asks the coordinator of a limit for a share of it.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct RequestLimit(pub(crate) LimitRequest);
+
+/// Orders the redistributions of a quota.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Ballot {
+    pub(crate) round: u64,
+    /// The coordinator's node.
+    pub(crate) node: NodeId,
+}
+
+/// Takes away a core's credit under a quota. The response is the sum of its open reservations.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct FreezeCredit {
+    pub(crate) quota: Arc<str>,
+    pub(crate) limit: Amount,
+    pub(crate) ballot: Ballot,
+}
+
+/// Gives credit to a core that was last frozen with the same ballot.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct GrantCredit {
+    pub(crate) quota: Arc<str>,
+    pub(crate) limit: Amount,
+    pub(crate) ballot: Ballot,
+    /// It includes the reservations that the core reported.
+    pub(crate) credit: Amount,
+}
+
+/// Requests the usage of these buckets in a core's replicas.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct GetUsage(pub(crate) Vec<BucketId>);
+
+/// The response to [`GetUsage`].
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct UsageReport {
+    /// The PGs of which the core is the serving primary.
+    pub(crate) serving: Vec<PgId>,
+    /// The usage of each bucket in each PG in which it has rows.
+    pub(crate) usage: Vec<(PgId, BucketId, Amount)>,
+}

@@ -1,0 +1,115 @@
+//! Resharding of a bucket with inline, replicated and coded bodies, while nodes crash.
+
+use std::cell::RefCell;
+
+use bytes::Bytes;
+use stria_base::{
+    BucketStates, ids,
+    reshard::{ReshardChange, Sharding},
+};
+use stria_engine::calls::ObjectLocator;
+use stria_pg::ReshardTask;
+
+use super::*;
+use crate::cluster::clients::{PGS, content};
+
+const OBJECTS: u64 = 40;
+const OLD_PGS: u16 = 1;
+const NEW_PGS: u16 = 4;
+
+fn locate(key: u64, pgs: u16) -> ObjectLocator {
+    let key = Bytes::copy_from_slice(&key.to_be_bytes());
+    ObjectLocator { pg: ids::pg_of(BUCKET, &key, pgs, PGS), bucket: BUCKET, key }
+}
+
+fn size(key: u64) -> u64 {
+    [100, 32_900, BYTES][key as usize % 3]
+}
+
+async fn write(router: &Router<SimEnv>, locator: ObjectLocator, key: u64) -> Result<(), EngineError> {
+    let body = crate::cluster::clients::write_body(router, &locator, key, size(key)).await?;
+    let (pg, meta, condition) = (locator.pg, ObjectMeta::new(size(key), [0; 16]), WriteCondition::Always);
+    router.call(pg, PutObject { locator, meta, body, condition, reservation: None }).await.map(drop)
+}
+
+async fn read(router: &Router<SimEnv>, locator: ObjectLocator) -> Result<Bytes, EngineError> {
+    let pg = locator.pg;
+    let found = router.call(pg, Lookup { locator, version: VersionSelector::Current, body: true }).await?;
+    let _pin = PinGuard::for_lookup(router, pg, &found);
+    let source = match found.body {
+        FoundBody::Bytes(bytes) => return Ok(bytes),
+        FoundBody::Extents(body) => BodySource::new(router, body, pg, Vec::new),
+        FoundBody::Coded(body, set) => BodySource::coded(router, body, pg, *set),
+        other => panic!("{other:?}"),
+    };
+    source.read_range(0, source.bytes()).await
+}
+
+/// Plays the control plane: gives all cores the current state, and starts their pending tasks. A
+/// node crashes shortly afterwards in each of the first `crashes` rounds.
+async fn run_to_end(nodes: &Rc<SimCluster>, sharding: &Rc<RefCell<Sharding>>, crashes: u64, cancels: bool) {
+    for round in 0..200 {
+        if cancels && round == 1 {
+            // It may be too late for that.
+            let _ = sharding.borrow_mut().apply(ReshardChange::Cancel, PGS);
+        }
+        let mut states = BucketStates::default();
+        states.set_sharding(BUCKET, sharding.borrow().clone());
+        let (states, routers) =
+            (Arc::new(states), Vec::from_iter((1..nodes.count()).flat_map(|id| nodes.routers(id))));
+        routers.iter().for_each(|router| drop(router.engine().set_bucket_states(&states)));
+        if !sharding.borrow().is_changing() {
+            return;
+        }
+        for router in &routers {
+            for task in ReshardTask::pending(router) {
+                let sharding = sharding.clone();
+                router.env().spawn(async move {
+                    if let Ok(change) = task.run().await {
+                        sharding.borrow_mut().apply(change, PGS).expect("a report is never refused");
+                    }
+                });
+            }
+        }
+        if round < crashes {
+            sleep(nodes, nodes.world.rng(|rng| rng.below(SECOND_NS / 50))).await;
+            let pg = ids::pg_in_bucket(BUCKET, nodes.world.rng(|rng| rng.below(3)) as u16, PGS);
+            let node = nodes.primary(pg);
+            nodes.kill(node, true);
+            nodes.start(node).await;
+        }
+        sleep(nodes, 3 * SECOND_NS).await;
+    }
+    panic!("the resharding does not end: {:?}{}", sharding.borrow(), nodes.describe());
+}
+
+#[test]
+fn resharding_survives_crashes_and_leaves_one_copy_of_each_object() {
+    for seed in 1..=6 {
+        on_seed(seed, 4, async move |nodes| {
+            for key in 0..OBJECTS {
+                write(&router(&nodes, 1), locate(key, OLD_PGS), key).await.expect("all are up");
+            }
+            let sharding = Rc::new(RefCell::new(Sharding { pgs: OLD_PGS, ..Sharding::default() }));
+            sharding.borrow_mut().apply(ReshardChange::Begin(NEW_PGS), PGS).expect("possible");
+            run_to_end(&nodes, &sharding, seed - 1, seed.is_multiple_of(3)).await;
+            wait_until_repaired(&nodes).await;
+            let (pgs, router) = (sharding.borrow().pgs, router(&nodes, 2));
+            for key in 0..OBJECTS {
+                assert_eq!(
+                    read(&router, locate(key, pgs)).await.expect("all are up"),
+                    content(key, size(key))
+                );
+                let outdated = locate(key, OLD_PGS + NEW_PGS - pgs);
+                if outdated.pg != locate(key, pgs).pg {
+                    assert!(matches!(read(&router, outdated.clone()).await, Err(EngineError::Resharding)));
+                    assert!(matches!(write(&router, outdated, key).await, Err(EngineError::Resharding)));
+                }
+            }
+            audit(&nodes);
+            wait_until_consistent(&nodes).await;
+            let usage = router.bucket_usage(vec![BUCKET]).await.expect("all are up");
+            assert_eq!((usage[0].objects, usage[0].body_bytes), (OBJECTS, (0..OBJECTS).map(size).sum()));
+        });
+    }
+}
