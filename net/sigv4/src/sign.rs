@@ -1,5 +1,5 @@
-//! The client's side of signature version 4: signs heads, URLs and streaming bodies. For tests,
-//! tools and `stria info`.
+//! The client's side of signature version 4: signs heads, URLs and streaming bodies. For remotes,
+//! the command line and tests.
 //!
 //! Invariant: signer and verifier share the canonical form, so they can only be wrong together;
 //! tests with the examples of the AWS documentation would find that. Runs on any thread.
@@ -43,6 +43,17 @@ pub struct Request<'a> {
     pub headers: Vec<(String, String)>,
 }
 
+/// The fields of a [`Request`] other than its headers.
+#[derive(Clone, Copy, Debug)]
+pub struct RequestLine<'a> {
+    /// HTTP method in upper case.
+    pub method: &'a str,
+    /// The path as it will be sent, percent-encoded.
+    pub path: &'a str,
+    /// The query string as it will be sent, without `?`.
+    pub query: &'a str,
+}
+
 /// The signature of a request's head, and the key that made it. The signatures of a streaming body
 /// continue from both.
 #[derive(Clone, Debug)]
@@ -66,20 +77,26 @@ impl Signer<'_> {
         format!("{}/{}/{}/{TERMINATOR}", ascii(&amz_date[..8]), self.region, self.service)
     }
 
-    fn seed(&self, request: &Request<'_>, query: &str, hash: &str, unix_s: u64) -> Result<Seed, BadEscape> {
+    fn seed(
+        &self,
+        line: RequestLine<'_>,
+        headers: &[(String, impl AsRef<[u8]>)],
+        hash: &str,
+        unix_s: u64,
+    ) -> Result<Seed, BadEscape> {
         let amz_date = format_basic(unix_s);
         let scope = self.scope(&amz_date);
         let (mut canonical, mut string_to_sign) = (Vec::new(), Vec::new());
-        let headers = signed_headers(request);
+        let names = signed_headers(headers);
         let parts = Parts {
             sorts_values: true,
-            method: request.method.as_bytes(),
-            path: request.path.as_bytes(),
-            query: Query::new(query.as_bytes()),
-            signed_headers: &headers,
+            method: line.method.as_bytes(),
+            path: line.path.as_bytes(),
+            query: Query::new(line.query.as_bytes()),
+            signed_headers: &names,
             lookup: &|name, each| {
-                let same = request.headers.iter().filter(|(header, _)| header == name);
-                same.for_each(|(_, value)| each(value.as_bytes()));
+                let same = headers.iter().filter(|(header, _)| header == name);
+                same.for_each(|(_, value)| each(value.as_ref()));
             },
             payload_hash: hash.as_bytes(),
         };
@@ -102,21 +119,36 @@ impl Signer<'_> {
         payload_hash: &str,
         unix_s: u64,
     ) -> Result<Seed, BadEscape> {
+        let line = RequestLine { method: request.method, path: request.path, query: request.query };
+        self.sign_headers(line, &mut request.headers, payload_hash, unix_s)
+    }
+
+    /// Like [`Signer::sign`], for header values that need not be UTF-8.
+    ///
+    /// # Errors
+    /// [`BadEscape`] when path or query cannot be decoded.
+    pub fn sign_headers<V: AsRef<[u8]> + From<String>>(
+        &self,
+        line: RequestLine<'_>,
+        headers: &mut Vec<(String, V)>,
+        payload_hash: &str,
+        unix_s: u64,
+    ) -> Result<Seed, BadEscape> {
         let amz_date = format_basic(unix_s);
-        request.headers.push(("x-amz-date".into(), ascii(&amz_date).into()));
-        request.headers.push(("x-amz-content-sha256".into(), payload_hash.into()));
+        headers.push(("x-amz-date".into(), ascii(&amz_date).to_owned().into()));
+        headers.push(("x-amz-content-sha256".into(), payload_hash.to_owned().into()));
         if let Some(token) = self.session_token {
-            request.headers.push(("x-amz-security-token".into(), token.into()));
+            headers.push(("x-amz-security-token".into(), token.to_owned().into()));
         }
-        let seed = self.seed(request, request.query, payload_hash, unix_s)?;
+        let seed = self.seed(line, headers, payload_hash, unix_s)?;
         let value = format!(
             "{ALGORITHM} Credential={}/{}, SignedHeaders={}, Signature={}",
             self.access_key,
             seed.scope,
-            signed_headers(request),
+            signed_headers(headers),
             ascii(&seed.signature)
         );
-        request.headers.push(("authorization".into(), value));
+        headers.push(("authorization".into(), value.into()));
         Ok(seed)
     }
 
@@ -139,19 +171,20 @@ impl Signer<'_> {
             "X-Amz-Algorithm={ALGORITHM}&X-Amz-Credential={}&X-Amz-Date={}&X-Amz-Expires={expires_s}&X-Amz-SignedHeaders={}",
             escaped(&format!("{}/{}", self.access_key, self.scope(&amz_date))),
             ascii(&amz_date),
-            escaped(&signed_headers(request)),
+            escaped(&signed_headers(&request.headers)),
         ));
         if let Some(token) = self.session_token {
             query.push_str(&format!("&X-Amz-Security-Token={}", escaped(token)));
         }
-        let seed = self.seed(request, &query, "UNSIGNED-PAYLOAD", unix_s)?;
+        let line = RequestLine { method: request.method, path: request.path, query: &query };
+        let seed = self.seed(line, &request.headers, "UNSIGNED-PAYLOAD", unix_s)?;
         query.push_str(&format!("&X-Amz-Signature={}", ascii(&seed.signature)));
         Ok(query)
     }
 }
 
-fn signed_headers(request: &Request<'_>) -> String {
-    let mut names: Vec<&str> = request.headers.iter().map(|(name, _)| name.as_str()).collect();
+fn signed_headers<V>(headers: &[(String, V)]) -> String {
+    let mut names: Vec<&str> = headers.iter().map(|(name, _)| name.as_str()).collect();
     names.sort_unstable();
     names.dedup();
     names.join(";")

@@ -1,0 +1,126 @@
+//! The client of one remote, whatever its protocol.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::{
+    Egress, HttpRequest, HttpResponse, RemoteConfig, RemoteError, RemoteErrorKind, RemoteKind,
+    broker::BrokerClient, config::Endpoint, http::HttpClient,
+};
+
+/// Maximum number of requests in flight to one remote.
+pub(crate) const REQUESTS_MAX: usize = 32;
+/// Time without progress after which a request fails.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// An event for a remote.
+#[derive(Clone, Debug)]
+pub struct Message {
+    /// The deduplication id, which is the same on every redelivery.
+    pub id: String,
+    /// `BUCKET/KEY`. It selects the Kafka partition and the message group of a FIFO queue.
+    pub key: String,
+    /// A JSON document.
+    pub body: Bytes,
+}
+
+/// The client of one remote. Clones share its connections.
+///
+/// It connects on first use and again after an error, but does not retry a failed request. At most
+/// 32 requests are in flight, and others wait for their turn. A request fails after 30 s without
+/// progress. All futures must run on the [`ServiceThread`](crate::ServiceThread).
+#[derive(Clone)]
+pub struct Client {
+    kind: RemoteKind,
+    is_encrypted: bool,
+    slots: Arc<Semaphore>,
+    protocol: Protocol,
+}
+
+#[derive(Clone)]
+enum Protocol {
+    Http(Arc<HttpClient>),
+    Broker(Arc<BrokerClient>),
+}
+
+impl Client {
+    /// Validates `config`. Does no I/O and needs no runtime.
+    ///
+    /// # Errors
+    /// `InvalidConfig`, or `AddressNotAllowed` if the egress rules forbid a literal address.
+    /// Brokers are forbidden under any restriction.
+    pub fn new(config: RemoteConfig) -> Result<Self, RemoteError> {
+        let endpoint = Endpoint::parse(&config)?;
+        let (kind, is_encrypted) = (endpoint.kind, endpoint.tls);
+        let protocol = if !kind.is_broker() {
+            Protocol::Http(Arc::new(HttpClient::new(config, &endpoint)?))
+        } else if config.egress == Egress::Unrestricted {
+            Protocol::Broker(Arc::new(BrokerClient::new(config, &endpoint)?))
+        } else {
+            let message = format!("only the operator may add a remote of kind {}", kind.name());
+            return Err(RemoteError::new(RemoteErrorKind::AddressNotAllowed, message));
+        };
+        Ok(Self { kind, is_encrypted, slots: Arc::new(Semaphore::new(REQUESTS_MAX)), protocol })
+    }
+
+    /// Returns the protocol of the remote.
+    #[must_use]
+    pub fn kind(&self) -> RemoteKind {
+        self.kind
+    }
+
+    /// Returns whether connections use TLS.
+    #[must_use]
+    pub fn is_encrypted(&self) -> bool {
+        self.is_encrypted
+    }
+
+    /// Sends an event, and returns when the remote has acknowledged it.
+    ///
+    /// # Errors
+    /// After any error but `Refused`, the message may or may not have arrived.
+    pub async fn publish(&self, message: &Message) -> Result<(), RemoteError> {
+        let slot = self.slot().await;
+        match &self.protocol {
+            Protocol::Http(client) => client.publish(message, slot).await,
+            Protocol::Broker(client) => client.publish(message).await,
+        }
+    }
+
+    /// Signs and sends a request to an S3 remote, and returns the response whatever its status. The
+    /// request counts as in flight until the response body has ended or is dropped.
+    ///
+    /// # Errors
+    /// `InvalidConfig` for other kinds of remotes, and `Refused` if HTTP cannot carry the request.
+    pub async fn request(&self, request: HttpRequest) -> Result<HttpResponse, RemoteError> {
+        let client = self.s3()?;
+        let slot = match request.timeout {
+            None => self.slot().await,
+            Some(limit) => tokio::time::timeout(limit, self.slot())
+                .await
+                .map_err(|_| RemoteError::unreachable("too many requests to the remote are in flight"))?,
+        };
+        client.request(request, slot).await
+    }
+
+    /// Checks that an S3 remote accepts the credentials, even if they may not list buckets.
+    ///
+    /// # Errors
+    /// Those of [`Client::request`], and `Rejected` for an unknown key or a wrong signature.
+    pub async fn check(&self) -> Result<(), RemoteError> {
+        self.s3()?.check(self.slot().await).await
+    }
+
+    fn s3(&self) -> Result<&HttpClient, RemoteError> {
+        match &self.protocol {
+            Protocol::Http(client) if self.kind == RemoteKind::S3 => Ok(client),
+            _ => Err(RemoteError::invalid("the remote is not an S3 endpoint")),
+        }
+    }
+
+    async fn slot(&self) -> OwnedSemaphorePermit {
+        self.slots.clone().acquire_owned().await.expect("the semaphore is never closed")
+    }
+}

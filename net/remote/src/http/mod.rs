@@ -1,0 +1,346 @@
+//! Remotes that speak HTTP: webhooks, S3, SQS and SNS.
+//!
+//! Redirects are not followed and proxy variables are ignored, because either would bypass the
+//! egress rules.
+
+mod body;
+mod pool;
+
+use std::{sync::Arc, time::Duration};
+
+use aws_lc_rs::{digest, hmac};
+pub use body::RequestBody;
+use hyper::{
+    Request,
+    header::{HeaderName, HeaderValue},
+};
+use pool::ConnectionPool;
+pub use pool::ResponseBody;
+use stria_http::percent::{Keep, encode};
+use stria_sigv4::sign::{RequestLine, Signer};
+use tokio::sync::OwnedSemaphorePermit;
+
+use crate::{
+    Message, RemoteConfig, RemoteError, RemoteKind, client::TIMEOUT, config::Endpoint, connector::Connector,
+};
+
+const HEADERS_MAX: usize = 16;
+const HEADER_BYTES_MAX: usize = 8 << 10;
+/// Headers that the client sets itself, or that change the framing.
+const RESERVED_HEADERS: [&str; 9] = [
+    "connection",
+    "content-length",
+    "expect",
+    "host",
+    "te",
+    "trailer",
+    "transfer-encoding",
+    "upgrade",
+    "x-stria-signature",
+];
+/// Headers of an AWS signature.
+const SIGNATURE_HEADERS: [&str; 3] = ["authorization", "x-amz-content-sha256", "x-amz-date"];
+/// Bounds on reading a response body that matters only for its error code, or not at all.
+const REPLY_BYTES_MAX: usize = 64 << 10;
+const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Error codes of AWS services that messages may repeat. Other text of a response never appears.
+const KNOWN_CODES: [&str; 12] = [
+    "AccessDenied",
+    "AuthorizationError",
+    "AuthorizationHeaderMalformed",
+    "AWS.SimpleQueueService.NonExistentQueue",
+    "InvalidAccessKeyId",
+    "InvalidClientTokenId",
+    "InvalidMessageContents",
+    "InvalidParameterValue",
+    "NotFound",
+    "RequestTimeTooSkewed",
+    "SignatureDoesNotMatch",
+    "Throttling",
+];
+
+/// A request to an S3 remote.
+#[derive(Debug)]
+pub struct HttpRequest {
+    /// The method, in upper case.
+    pub method: &'static str,
+    /// The path, not percent-encoded. It is not normalized: `.`, `..` and `//` reach the server.
+    pub path: String,
+    /// Query parameters, not percent-encoded.
+    pub query: Vec<(String, String)>,
+    /// Headers, which are all signed. Those of framing and of the signature are replaced.
+    pub headers: Vec<(String, Vec<u8>)>,
+    /// The body.
+    pub body: RequestBody,
+    /// Replaces the timeout of 30 s without progress, and also bounds the wait for a turn.
+    pub timeout: Option<Duration>,
+}
+
+impl HttpRequest {
+    /// Returns a request without query, headers or body.
+    pub fn new(method: &'static str, path: impl Into<String>) -> Self {
+        let (query, headers) = (Vec::new(), Vec::new());
+        Self { method, path: path.into(), query, headers, body: RequestBody::Empty, timeout: None }
+    }
+}
+
+/// The response of an S3 remote.
+pub struct HttpResponse {
+    /// The status code.
+    pub status: u16,
+    /// The headers, with names in lower case.
+    pub headers: Vec<(String, Vec<u8>)>,
+    /// The body, which has not been read yet.
+    pub body: ResponseBody,
+}
+
+impl HttpResponse {
+    /// Returns the first value of a header, if it is UTF-8.
+    #[must_use]
+    pub fn header(&self, name: &str) -> Option<&str> {
+        let (_, value) = self.headers.iter().find(|(known, _)| known.eq_ignore_ascii_case(name))?;
+        std::str::from_utf8(value).ok()
+    }
+
+    /// Reads a short body, so that the connection can be reused, and returns its AWS error code.
+    async fn finish(self) -> Option<&'static str> {
+        let body =
+            tokio::time::timeout(REPLY_TIMEOUT, self.body.collect(REPLY_BYTES_MAX)).await.ok()?.ok()?;
+        let (code, _) = std::str::from_utf8(&body).ok()?.split_once("<Code>")?.1.split_once("</Code>")?;
+        KNOWN_CODES.into_iter().find(|known| *known == code)
+    }
+}
+
+/// The client of a webhook or of an AWS-style service.
+pub(crate) struct HttpClient {
+    kind: RemoteKind,
+    config: RemoteConfig,
+    /// The value of the `Host` header.
+    host: String,
+    /// The request target of a webhook, the URL of an SQS queue or the ARN of an SNS topic.
+    destination: String,
+    region: String,
+    pool: Arc<ConnectionPool>,
+}
+
+impl HttpClient {
+    pub fn new(config: RemoteConfig, endpoint: &Endpoint) -> Result<Self, RemoteError> {
+        let (kind, address) = (endpoint.kind, &endpoint.addresses[0]);
+        let (scheme, default_port) = if endpoint.tls { ("https", 443) } else { ("http", 80) };
+        let host = if address.port == default_port { address.host.to_string() } else { address.to_string() };
+        let destination = destination(endpoint, &format!("{scheme}://{host}"))?;
+        validate_headers(&config, kind)?;
+        if kind == RemoteKind::Webhook && config.user.is_some() {
+            return Err(RemoteError::invalid("a webhook has no user; set an Authorization header instead"));
+        }
+        if kind != RemoteKind::Webhook && (config.user.is_none() || config.secret.is_none()) {
+            return Err(RemoteError::invalid("the remote needs an access key as its user, and a secret"));
+        }
+        let in_arn = destination.split(':').nth(3).filter(|_| kind == RemoteKind::Sns);
+        let in_host = host.strip_suffix(".amazonaws.com").and_then(|name| Some(name.rsplit_once('.')?.1));
+        let region = config.region.as_deref().or(in_arn).or(in_host).unwrap_or("us-east-1").to_owned();
+        let is_token =
+            |text: &str| text.bytes().all(|byte| byte.is_ascii_graphic() && !b"/,".contains(&byte));
+        if !is_token(&region) || !config.user.as_deref().is_none_or(is_token) {
+            return Err(RemoteError::invalid("the access key or the region has an invalid character"));
+        }
+        let pool = Arc::new(ConnectionPool::new(Connector::new(&config, endpoint)?));
+        Ok(Self { kind, config, host, destination, region, pool })
+    }
+
+    pub async fn publish(&self, message: &Message, slot: OwnedSemaphorePermit) -> Result<(), RemoteError> {
+        let head = match self.kind {
+            RemoteKind::Webhook => self.webhook_request(message)?,
+            RemoteKind::Sqs | RemoteKind::Sns => self.signed(self.queue_request(message))?,
+            _ => return Err(RemoteError::invalid("an S3 remote does not accept events")),
+        };
+        let response = self.pool.send(head, true, TIMEOUT, slot).await?;
+        let (status, code) = (response.status, response.finish().await);
+        let is_definite = match self.kind {
+            RemoteKind::Webhook => matches!(status, 400 | 413 | 422),
+            // These services also respond with 400 to throttling and to a queue that is missing.
+            _ => status == 413 || matches!(code, Some("InvalidMessageContents" | "InvalidParameterValue")),
+        };
+        match status {
+            200..300 => Ok(()),
+            _ if is_definite => Err(RemoteError::refused(describe(status, code))),
+            _ => Err(RemoteError::rejected(describe(status, code))),
+        }
+    }
+
+    pub async fn request(
+        &self,
+        request: HttpRequest,
+        slot: OwnedSemaphorePermit,
+    ) -> Result<HttpResponse, RemoteError> {
+        let (is_read, limit) = (matches!(request.method, "GET" | "HEAD"), request.timeout.unwrap_or(TIMEOUT));
+        self.pool.send(self.signed(request)?, is_read, limit, slot).await
+    }
+
+    pub async fn check(&self, slot: OwnedSemaphorePermit) -> Result<(), RemoteError> {
+        let response = self.request(HttpRequest::new("GET", "/"), slot).await?;
+        let is_s3 = response.header("x-amz-request-id").is_some()
+            || response.header("content-type").is_some_and(|value| value.contains("/xml"));
+        match (response.status, response.finish().await) {
+            (200, _) if !is_s3 => {
+                Err(RemoteError::rejected("the remote does not respond like an S3 service"))
+            }
+            (200, _) | (403, Some("AccessDenied")) => Ok(()),
+            (status, code) => Err(RemoteError::rejected(describe(status, code))),
+        }
+    }
+
+    fn webhook_request(&self, message: &Message) -> Result<Request<RequestBody>, RemoteError> {
+        let mut headers = self.common_headers();
+        if !headers.iter().any(|(name, _)| name == "content-type") {
+            headers.push(("content-type".into(), "application/json".into()));
+        }
+        if let Some(secret) = self.config.secret() {
+            let time = unix_seconds();
+            let mut signature =
+                hmac::Context::with_key(&hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes()));
+            signature.update(format!("{time}.").as_bytes());
+            signature.update(&message.body);
+            let value = format!("t={time},v1={}", const_hex::encode(signature.sign()));
+            headers.push(("x-stria-signature".into(), value.into()));
+        }
+        build("POST", &self.destination, headers, RequestBody::Bytes(message.body.clone()))
+    }
+
+    /// Builds SQS's SendMessage or SNS's Publish in the query protocol.
+    fn queue_request(&self, message: &Message) -> HttpRequest {
+        let (action, version, destination, body) = match self.kind {
+            RemoteKind::Sqs => ("SendMessage", "2012-11-05", "QueueUrl", "MessageBody"),
+            _ => ("Publish", "2010-03-31", "TopicArn", "Message"),
+        };
+        let mut form = format!(
+            "Action={action}&Version={version}&{destination}={}&{body}={}",
+            escape(self.destination.as_bytes(), Keep::Unreserved),
+            escape(&message.body, Keep::Unreserved)
+        );
+        if self.destination.ends_with(".fifo") {
+            // Both values are limited to 128 ASCII characters.
+            let (group, id) = (sha256_hex(message.key.as_bytes()), sha256_hex(message.id.as_bytes()));
+            form.push_str(&format!("&MessageGroupId={group}&MessageDeduplicationId={id}"));
+        }
+        HttpRequest {
+            headers: vec![("content-type".into(), "application/x-www-form-urlencoded".into())],
+            body: RequestBody::Bytes(form.into()),
+            ..HttpRequest::new("POST", "/")
+        }
+    }
+
+    fn signed(&self, request: HttpRequest) -> Result<Request<RequestBody>, RemoteError> {
+        let path = escape(request.path.as_bytes(), Keep::Slash);
+        let component = |text: &str| escape(text.as_bytes(), Keep::Unreserved);
+        let pairs =
+            request.query.iter().map(|(name, value)| format!("{}={}", component(name), component(value)));
+        let query = Vec::from_iter(pairs).join("&");
+        let mut headers = self.common_headers();
+        let given = request.headers.into_iter().map(|(name, value)| (name.to_ascii_lowercase(), value));
+        headers.extend(given.filter(|(name, _)| !is_reserved(name, self.kind)));
+        let hash = match &request.body {
+            RequestBody::Empty => sha256_hex(b""),
+            RequestBody::Bytes(bytes) => sha256_hex(bytes),
+            RequestBody::Stream { .. } => "UNSIGNED-PAYLOAD".to_owned(),
+        };
+        let signer = Signer {
+            access_key: self.config.user.as_deref().unwrap_or_default(),
+            secret: self.config.secret().unwrap_or_default(),
+            region: &self.region,
+            service: self.kind.name(),
+            session_token: None,
+        };
+        let line = RequestLine { method: request.method, path: &path, query: &query };
+        signer.sign_headers(line, &mut headers, &hash, unix_seconds()).expect("our own escapes are valid");
+        let target = if query.is_empty() { path } else { format!("{path}?{query}") };
+        build(request.method, &target, headers, request.body)
+    }
+
+    fn common_headers(&self) -> Vec<(String, Vec<u8>)> {
+        let configured = self.config.headers.iter();
+        let configured = configured.map(|(name, value)| (name.to_ascii_lowercase(), value.clone().into()));
+        configured.chain([("host".to_owned(), self.host.clone().into())]).collect()
+    }
+}
+
+/// Validates the path and query of `endpoint`, and returns [`HttpClient::destination`].
+fn destination(endpoint: &Endpoint, origin: &str) -> Result<String, RemoteError> {
+    if endpoint.kind == RemoteKind::Webhook {
+        let target = &endpoint.resource[url::Position::BeforePath..];
+        let parsed = target.parse::<hyper::Uri>().map_err(|error| format!("invalid URL: {error}"));
+        return parsed.map(|_| target.to_owned()).map_err(RemoteError::invalid);
+    }
+    let ([], path) = (endpoint.parameters([])?, endpoint.path()?);
+    let has_parts = |separator, count| path.split(separator).filter(|part| !part.is_empty()).count() == count;
+    match endpoint.kind {
+        RemoteKind::Sqs if has_parts('/', 2) => Ok(format!("{origin}/{path}")),
+        RemoteKind::Sqs => {
+            Err(RemoteError::invalid("the URL must have the form sqs+https://HOST/ACCOUNT/QUEUE"))
+        }
+        RemoteKind::Sns if path.starts_with("arn:") && has_parts(':', 6) => Ok(path),
+        RemoteKind::Sns => Err(RemoteError::invalid("the URL must have the form sns+https://HOST/TOPIC_ARN")),
+        _ if path.is_empty() => Ok(path),
+        _ => Err(RemoteError::invalid("the URL of an S3 remote has no path; rules name the bucket")),
+    }
+}
+
+fn is_reserved(name: &str, kind: RemoteKind) -> bool {
+    RESERVED_HEADERS.contains(&name) || (kind != RemoteKind::Webhook && SIGNATURE_HEADERS.contains(&name))
+}
+
+fn validate_headers(config: &RemoteConfig, kind: RemoteKind) -> Result<(), RemoteError> {
+    let bytes: usize = config.headers.iter().map(|(name, value)| name.len() + value.len()).sum();
+    if config.headers.len() > HEADERS_MAX || bytes > HEADER_BYTES_MAX {
+        return Err(RemoteError::invalid(format!(
+            "a remote may have at most {HEADERS_MAX} headers of {HEADER_BYTES_MAX} bytes in all"
+        )));
+    }
+    for (name, value) in &config.headers {
+        let name = HeaderName::try_from(name).map_err(|_| RemoteError::invalid("invalid header name"))?;
+        if is_reserved(name.as_str(), kind) {
+            return Err(RemoteError::invalid(format!("the header {name} cannot be set")));
+        }
+        HeaderValue::try_from(value)
+            .map_err(|_| RemoteError::invalid(format!("the header {name} has an invalid value")))?;
+    }
+    Ok(())
+}
+
+fn build(
+    method: &str,
+    target: &str,
+    headers: Vec<(String, Vec<u8>)>,
+    body: RequestBody,
+) -> Result<Request<RequestBody>, RemoteError> {
+    let has_agent = headers.iter().any(|(name, _)| name == "user-agent");
+    let mut request = Request::builder().method(method).uri(target);
+    for (name, value) in headers {
+        request = request.header(name, value);
+    }
+    if !has_agent {
+        request = request.header("user-agent", concat!("Stria/", env!("CARGO_PKG_VERSION")));
+    }
+    if body.length() > 0 || matches!(method, "PUT" | "POST") {
+        request = request.header("content-length", body.length());
+    }
+    request.body(body).map_err(|error| RemoteError::refused(format!("cannot build the request: {error}")))
+}
+
+fn describe(status: u16, code: Option<&str>) -> String {
+    format!("the remote responded with HTTP {status} {}", code.unwrap_or_default()).trim_end().to_owned()
+}
+
+fn escape(bytes: &[u8], keep: Keep) -> String {
+    let mut escaped = Vec::new();
+    encode(bytes, keep, &mut escaped);
+    String::from_utf8(escaped).expect("escapes are ASCII")
+}
+
+fn sha256_hex(bytes: &[u8]) -> String {
+    const_hex::encode(digest::digest(&digest::SHA256, bytes))
+}
+
+fn unix_seconds() -> u64 {
+    std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
+}
