@@ -11,7 +11,7 @@ use std::{io, rc::Rc};
 use bytes::Bytes;
 use stria_base::limits::{BODY_BYTES_PER_SECOND_MIN, BODY_RATE_WINDOW_MS};
 use stria_host::{env::LinuxEnv, phases::Phase};
-use stria_http::{BodyFraming, Head, Method, chunked};
+use stria_http::{BodyFraming, Head, Method, Version, chunked};
 use stria_qos::{ConnBudget, MemoryReservation, Pool};
 use stria_runtime::SlabBuf;
 use stria_s3::{ErrorCode, S3Error};
@@ -47,6 +47,7 @@ pub struct Body<'c> {
     /// Whether the client will probably send the body that it announced: with GET, HEAD or DELETE
     /// clients often announce one and do not send it.
     is_expected: bool,
+    version: Version,
     /// The memory reservation of a body that [`Body::read_all`] has buffered. It lasts until the
     /// request ends.
     held: Option<MemoryReservation>,
@@ -107,6 +108,7 @@ impl<'c> Body<'c> {
             payload_bytes: 0,
             rate: Rate::default(),
             is_expected: !matches!(head.method(), Method::Get | Method::Head | Method::Delete),
+            version: head.version(),
             held: None,
             done,
         }
@@ -120,6 +122,19 @@ impl<'c> Body<'c> {
     /// Whether the body has been read to its end, so that the connection can be reused.
     pub fn is_done(&self) -> bool {
         self.done
+    }
+
+    /// Returns when the client has disconnected. The body must have been read to its end.
+    pub async fn closed(&mut self) {
+        self.input.closed().await;
+    }
+
+    pub(super) fn accepts_chunked_response(&self) -> bool {
+        self.version == Version::Http11
+    }
+
+    pub(super) fn input(&mut self) -> &mut Input {
+        self.input
     }
 
     /// Applies an access key's bandwidth limit to the request and its response.

@@ -10,7 +10,7 @@ use stria_http::{Head, HeadError};
 use stria_qos::{ConnBudget, FairShare, MemoryReservation};
 use stria_runtime::{Core, Elapsed, RecvBuf, SlabBuf};
 
-use super::wire::Wire;
+use super::{body_stream::StreamedResponse, wire::Wire};
 use crate::conn::rate_limit::BandwidthLimit;
 
 const NS_PER_MS: u64 = 1_000_000;
@@ -56,6 +56,8 @@ pub struct Input {
     pub(super) sent_bytes: u64,
     /// The bandwidth limit of the current request; `None` if its access key has none.
     pub(super) pace: Option<BandwidthLimit>,
+    /// Set once the handler of the current request has begun to send the response itself.
+    pub(super) streamed: Option<StreamedResponse>,
 }
 
 /// The reason why no request head was read.
@@ -95,6 +97,7 @@ impl Input {
             received_bytes: 0,
             sent_bytes: 0,
             pace: None,
+            streamed: None,
         }
     }
 
@@ -217,6 +220,19 @@ impl Input {
         let more = !received.is_empty();
         self.current = more.then_some(received);
         Ok(more)
+    }
+
+    /// Returns when the client has closed its side of the connection. Never returns if the client
+    /// has sent more bytes, which are kept for the next request.
+    pub async fn closed(&mut self) {
+        if self.data().is_empty() {
+            match self.wire.recv().await {
+                Ok(received) if !received.is_empty() => self.current = Some(received),
+                _ => return,
+            }
+        }
+        self.release_recv_buffer();
+        std::future::pending().await
     }
 
     /// Receives more bytes of a head. On a proxied connection this skips the fair-share scheduler,

@@ -5,6 +5,7 @@
 //! task on the accepting core.
 
 pub mod body;
+pub mod body_stream;
 pub mod error_map;
 pub mod failure;
 mod input;
@@ -74,6 +75,15 @@ pub enum Outcome {
     /// The request is answered with an error. Its body was read to the end, so the connection can
     /// carry another request.
     FailedKeepAlive(S3Error),
+}
+
+impl Outcome {
+    fn error(&self) -> Option<&S3Error> {
+        match self {
+            Self::Failed(Failure::Error(error)) | Self::FailedKeepAlive(error) => Some(error),
+            Self::Reply(..) | Self::Failed(Failure::Gone) => None,
+        }
+    }
 }
 
 /// Turns requests into responses. It is a type parameter of [`serve`], so calls are static.
@@ -234,7 +244,14 @@ async fn serve_request<H: Handler>(state: &Rc<CoreState>, input: &mut Input, hea
     };
     let mut operation = None;
     let outcome = H::handle(state, input, head, &to, &mut operation).await;
-    if holder.take_refusal() {
+    let is_refused = holder.take_refusal();
+    if let Some(streamed) = input.streamed.take() {
+        let error = outcome.error();
+        let record = RequestRecord { to: &to, head: Some(head), operation, error };
+        record_request(&record, input, streamed.status, Some(streamed.first_byte_ns));
+        return streamed.next;
+    }
+    if is_refused {
         input.release_recv_buffer();
         // During the delay, the connection can be evicted like that of a slow client.
         holder.waits(state.env.runtime().now_ns());

@@ -175,7 +175,18 @@ impl ReplyTo<'_> {
         let body_bytes = length.map_or(0, |length| usize::try_from(length).unwrap_or(usize::MAX));
         let copied_bytes = if body_bytes <= COPIED_BODY_BYTES_MAX { body_bytes } else { 0 };
         let mut bytes = Vec::with_capacity(HEAD_BYTES_TYPICAL + copied_bytes);
-        let mut head = response::Head::new(&mut bytes, status);
+        let mut head = self.begin_head(&mut bytes, status);
+        fields(&mut head);
+        match length {
+            Some(length) => head.finish_length(length),
+            None => head.finish_empty(),
+        }
+        bytes
+    }
+
+    /// Begins a head with the header lines that every response has.
+    pub(super) fn begin_head<'o>(&self, out: &'o mut Vec<u8>, status: u16) -> response::Head<'o> {
+        let mut head = response::Head::new(out, status);
         head.date(self.state.date.borrow_mut().at(self.state.now_ms() / 1000));
         head.constant("Server", "Stria");
         field(&mut head, "x-amz-request-id", self.request_id.as_bytes());
@@ -186,12 +197,7 @@ impl ReplyTo<'_> {
         if let Some(rule) = self.cors.get() {
             write_cors(&mut head, rule);
         }
-        fields(&mut head);
-        match length {
-            Some(length) => head.finish_length(length),
-            None => head.finish_empty(),
-        }
-        bytes
+        head
     }
 }
 

@@ -242,6 +242,16 @@ impl<'o> Head<'o> {
         self.out.extend_from_slice(b"\r\n");
     }
 
+    /// Ends the head of a response whose length is unknown. A chunked body follows if `is_chunked`.
+    /// Otherwise the body ends when the connection closes (RFC 9112 §6.3).
+    pub fn finish_stream(mut self, is_chunked: bool) {
+        assert!(!matches!(self.status, 204 | 304), "{} has no body", self.status);
+        if is_chunked {
+            self.constant("Transfer-Encoding", "chunked");
+        }
+        self.out.extend_from_slice(b"\r\n");
+    }
+
     /// Ends the head of a 204 or 304 response, which has no body.
     ///
     /// # Panics
