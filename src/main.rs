@@ -87,6 +87,7 @@ fn run(matches: &ArgMatches) -> ExitCode {
             return exit(configured(flags).and_then(|config| replace(&config, flags)));
         }
         Some(("devices", flags)) => cli::devices::run(flags).map(|text| show(text.trim_end())),
+        Some(("select-worker", flags)) => cli::select_worker::run(flags).map_err(|error| error.to_string()),
         Some(("inspect", flags)) => inspect(flags),
         Some((noun, flags)) if iam::flags::NOUNS.contains(&noun) => {
             iam::run(noun, flags).map(|text| show(text.trim_end())).map_err(|error| error.to_string())

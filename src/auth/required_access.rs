@@ -52,7 +52,7 @@ pub fn of(op: Op) -> RequiredAccess {
         Op::UploadPart | Op::UploadPartCopy | Op::CompleteMultipartUpload | Op::WriteBatch => WRITE,
         Op::AbortMultipartUpload => want(Needs::Upload, &[AbortMultipartUpload]),
         Op::ListParts => want(Needs::Upload, &[ListMultipartUploadParts]),
-        Op::GetObject | Op::HeadObject => READ,
+        Op::GetObject | Op::HeadObject | Op::SelectObjectContent => READ,
         Op::GetObjectAttributes => want(Needs::Object(Permission::Read), &[GetObject, GetObjectAttributes]),
         Op::GetObjectAcl => want(Needs::Object(Permission::ReadAcp), &[GetObjectAcl]),
         Op::PutObjectAcl => want(Needs::Object(Permission::WriteAcp), &[PutObjectAcl]),

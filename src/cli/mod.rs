@@ -21,6 +21,7 @@ pub mod recover;
 pub mod replace_volume;
 pub mod reshard;
 mod s3_access;
+pub mod select_worker;
 pub mod table;
 pub mod top;
 
@@ -99,6 +100,7 @@ pub fn command() -> Command {
         .subcommand(erasure::bucket_command().subcommand(reshard::command()))
         .subcommand(inspect())
         .subcommand(fsck())
+        .subcommand(select_worker::command())
         .subcommand(rebuild_index())
         .subcommand(replace_volume())
         .subcommands(iam::flags::commands())

@@ -10,7 +10,9 @@ mod file;
 mod identity;
 pub mod machine;
 mod markdown;
+mod option_row;
 mod resolve;
+mod select;
 mod store;
 pub mod table;
 mod telemetry;
@@ -27,6 +29,7 @@ pub use cluster::{ClusterConfig, Search};
 pub use identity::{IdentityConfig, canonical_id_of};
 pub use markdown::markdown;
 pub use resolve::{ConfigError, check_variables, flags_command, resolve};
+pub use select::SelectConfig;
 pub use telemetry::{AuditLog, Format, Rotation, TelemetryConfig};
 pub use values::{parse_duration, parse_size, print_duration};
 
@@ -195,6 +198,8 @@ pub struct Config {
     pub scrub_readback: u64,
     /// The lowest severity of messages that are logged.
     pub log_level: LogLevel,
+    /// The limits of S3 Select.
+    pub select: SelectConfig,
     /// Options for metrics and request logs.
     pub telemetry: TelemetryConfig,
     /// The cluster options; `None` for a standalone server.

@@ -312,7 +312,7 @@ impl Reader<'_> {
     }
 
     /// The value of an option that is a time, in seconds.
-    fn duration(&self, name: &'static str) -> Result<u64, ConfigError> {
+    pub(super) fn duration(&self, name: &'static str) -> Result<u64, ConfigError> {
         let Kind::Duration { min_s, max_s } = Self::row(name).kind else { panic!("{name} is no time") };
         let given = self.text(name).expect("times have defaults");
         match parse_duration(&given.0) {
@@ -412,6 +412,7 @@ fn build(values: &Values) -> Result<Config, ConfigError> {
         presigned_v2: read.bool("presigned-v2")?,
         tls: certificate.zip(key),
         encryption_keys: path("encryption-keys"),
+        select: super::select::read(&read)?,
         kms_keys: read.many("kms-key"),
         lifecycle_day_s: read.count("lifecycle-day-seconds")? as u32,
         domains: host_name(&read, "domain")?,

@@ -47,6 +47,8 @@ pub enum ControlRequest {
     },
     /// Runs a slow, blocking task off the data cores. These tasks run one at a time.
     RunBlocking(Box<dyn FnOnce() + Send>),
+    /// Starts and supervises a worker process of S3 Select.
+    SelectWorker(super::select_workers::WorkerRequest),
     /// Executes an authorized request of the lock API.
     Lock {
         /// The request.

@@ -10,6 +10,7 @@ pub mod lease;
 pub mod proxies;
 pub mod rate_tokens;
 mod report;
+pub mod select_workers;
 
 use std::{
     cell::{Cell, RefCell},
@@ -86,6 +87,8 @@ pub struct Shared {
     pub refuses_v2: bool,
     /// Whether encryption keys of clients (SSE-C) are accepted over plain HTTP.
     pub ssec_over_http: bool,
+    /// The limit on the worker processes of S3 Select.
+    pub select_workers: Arc<select_workers::SelectWorkers>,
     /// Number of placement groups of the store.
     pub pg_count: u16,
     /// The configured number of PGs of a new bucket; `None` derives it from the number of cores.

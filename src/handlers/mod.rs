@@ -269,6 +269,7 @@ async fn run(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failur
         }
         Op::GetBucketAcl | Op::GetObjectAcl => acl::get_acl(request).await,
         Op::PutBucketAcl | Op::PutObjectAcl => acl::put_acl(request, body).await,
+        Op::SelectObjectContent => Box::pin(object::select::select_object_content(request, body)).await,
         Op::PostObject => object::post_object::post_object(request, body).await,
         Op::GetObjectRetention | Op::GetObjectLegalHold => object::object_lock::get(request).await,
         Op::PutObjectRetention | Op::PutObjectLegalHold => object::object_lock::put(request, body).await,

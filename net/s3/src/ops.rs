@@ -395,7 +395,7 @@ operations! {
     DeleteObjectTagging Delete Object [Tagging] [] None IMPLEMENTED;
     GetObjectTorrent Get Object [Torrent] [] None NOT_YET;
     RestoreObject Post Object [Restore] [] None NOT_YET;
-    SelectObjectContent Post Object [Select] [] None NOT_YET;
+    SelectObjectContent Post Object [Select] [] None IMPLEMENTED;
     UpdateObjectEncryption Put Object [Encryption] [] None NOT_YET;
     PutObjectAnnotation Put Object [Annotation] [] None NOT_YET;
     GetObjectAnnotation Get Object [Annotation] [] None NOT_YET;

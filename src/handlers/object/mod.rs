@@ -13,6 +13,7 @@ pub(crate) mod object_meta;
 pub(crate) mod object_tagging;
 pub(crate) mod post_object;
 pub(crate) mod put_object;
+pub(crate) mod select;
 pub(crate) mod store_body;
 pub(crate) mod versions;
 pub mod write_batch;

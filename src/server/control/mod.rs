@@ -252,6 +252,7 @@ fn dispatch<C: Consensus + 'static>(
                 let _ = tokio::task::spawn_blocking(work).await;
             });
         }
+        ControlRequest::SelectWorker(request) => drop(tokio::spawn(request.supervise())),
         ControlRequest::Lock { request, reply } => {
             let cluster = cluster.cloned();
             tokio::spawn(async move { drop(reply.send(execute_for_core(&request, cluster.as_ref()).await)) });

@@ -19,11 +19,11 @@ fn keyed(request: Request, prefix: &str, (key, md5): (&str, &str)) -> Request {
         .with(&format!("{prefix}key-md5"), md5)
 }
 
-fn with_key(request: Request) -> Request {
+pub fn with_key(request: Request) -> Request {
     keyed(request, CLIENT, (KEY, KEY_MD5))
 }
 
-fn with_other(request: Request) -> Request {
+pub fn with_other(request: Request) -> Request {
     keyed(request, CLIENT, (OTHER, OTHER_MD5))
 }
 

@@ -20,6 +20,7 @@ pub mod post_object;
 pub mod presigned;
 pub mod ranges;
 pub mod receipts;
+pub mod select;
 pub mod sub_resources;
 pub mod tls;
 pub mod versions;

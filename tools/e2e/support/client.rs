@@ -485,13 +485,36 @@ impl Connection {
             .collect();
         let mut response = Response { status, headers, body: Vec::new() };
         if method != "HEAD" && status >= 200 && !matches!(status, 204 | 304) {
-            let length: usize = response.must("content-length").parse().expect("a length");
-            while self.buffer.len() < length {
-                assert!(self.fill(), "{} of {length} bytes of the body, then the end", self.buffer.len());
-            }
-            response.body = self.buffer.drain(..length).collect();
+            response.body = match (response.header("content-length"), response.header("transfer-encoding")) {
+                (Some(length), None) => self.take(length.parse().expect("a length")),
+                (None, Some("chunked")) => std::iter::from_fn(|| self.chunk()).collect::<Vec<_>>().concat(),
+                (None, None) if response.header("connection") == Some("close") => {
+                    while self.fill() {}
+                    std::mem::take(&mut self.buffer)
+                }
+                framing => panic!("a response framed by {framing:?}"),
+            };
         }
         Some(response)
+    }
+
+    fn take(&mut self, length: usize) -> Vec<u8> {
+        while self.buffer.len() < length {
+            assert!(self.fill(), "{} of {length} bytes of the body, then the end", self.buffer.len());
+        }
+        let rest = self.buffer.split_off(length);
+        std::mem::replace(&mut self.buffer, rest)
+    }
+
+    /// Reads the next chunk of a chunked body, or returns `None` after the last.
+    pub fn chunk(&mut self) -> Option<Vec<u8>> {
+        let mut line = String::new();
+        while !line.ends_with("\r\n") {
+            line.push(self.take(1)[0].into());
+        }
+        let chunk = self.take(usize::from_str_radix(line.trim_end(), 16).expect("a chunk size"));
+        assert_eq!(self.take(2), b"\r\n");
+        (!chunk.is_empty()).then_some(chunk)
     }
 
     /// Waits until the server sends something or closes the connection, and returns whether it

@@ -83,6 +83,7 @@ const CLIENTS: &[Client] = &[
     Client::data("pyarrow", "pyarrow_py.py"),
     Client::data("polars", "polars_py.py"),
     Client::data("duckdb-httpfs", "duckdb_py.py"),
+    Client::data("s3-select", "s3_select.py").from(Source::GoTool("mc")),
     Client::data("opendal", "opendal_py.py"),
     Client::own("pyiceberg", Program::Python(Environment::Data, "tables.py", Some("pyiceberg"))),
     Client::own("deltalake", Program::Python(Environment::Data, "tables.py", Some("deltalake"))),

@@ -1,0 +1,218 @@
+//! S3 Select: the event stream, every way of storing the object, and the limits of the workers.
+
+use std::{fs, io::Read};
+
+use stria_s3::checksum::{Algorithm, Hasher};
+use stria_select::{Cell, ColumnType, ParquetWriter};
+
+use super::{encryption, multipart};
+use crate::support::{client::*, server::Server};
+
+const CSV: &str = "<CSV/>";
+const GZIP: &str = "<CompressionType>GZIP</CompressionType><CSV/>";
+
+fn select_with(target: &str, sql: &str, input: &str, more: &str) -> Request {
+    let xml = format!(
+        "<SelectObjectContentRequest><Expression>{sql}</Expression><ExpressionType>SQL</ExpressionType>\
+         <InputSerialization>{input}</InputSerialization><OutputSerialization><CSV/></OutputSerialization>\
+         {more}</SelectObjectContentRequest>"
+    );
+    post(&format!("{target}?select&select-type=2"), xml)
+}
+
+fn select(target: &str, sql: &str, input: &str) -> Request {
+    select_with(target, sql, input, "")
+}
+
+/// Decodes an event stream and verifies its checksums. Returns the event type or error code of each
+/// message, with its payload.
+fn messages(mut stream: &[u8]) -> Vec<(String, String)> {
+    let number = |bytes: &[u8]| bytes.iter().fold(0, |sum, byte| sum << 8 | usize::from(*byte));
+    let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).expect("UTF-8");
+    let mut messages = Vec::new();
+    while !stream.is_empty() {
+        let message;
+        (message, stream) = stream.split_at(number(&stream[..4]));
+        for end in [8, message.len() - 4] {
+            assert_eq!(
+                Hasher::of(Algorithm::Crc32, &message[..end]).digest.as_bytes(),
+                &message[end..end + 4]
+            );
+        }
+        let (mut headers, payload) = message[12..message.len() - 4].split_at(number(&message[4..8]));
+        while let [length, rest @ ..] = headers {
+            let (name, rest) = rest.split_at(usize::from(*length));
+            let value;
+            (value, headers) = rest[3..].split_at(number(&rest[1..3]));
+            if name == b":event-type" || name == b":error-code" {
+                messages.push((text(value), text(payload)));
+            }
+        }
+    }
+    messages
+}
+
+/// Returns the records of a query that succeeded, or the error code of one that failed, however
+/// late.
+#[track_caller]
+fn outcome(response: &Response) -> Result<String, String> {
+    if response.status != 200 {
+        assert_eq!(response.status, 400, "{}", response.text());
+        return Err(response.element("Code").expect("an error"));
+    }
+    let messages = messages(&response.body);
+    let (last, _) = messages.last().expect("a message");
+    let records = messages.iter().filter(|(kind, _)| kind == "Records").map(|(_, payload)| payload.as_str());
+    if last == "End" { Ok(records.collect()) } else { Err(last.clone()) }
+}
+
+fn numbered_rows(count: usize) -> String {
+    (0..count).map(|n| format!("{n},{n:0>90}\n")).collect()
+}
+
+/// Returns 16 GiB of `byte`, compressed as many gzip members.
+fn bomb(byte: u8) -> Vec<u8> {
+    let mut member = Vec::new();
+    let mut encoder =
+        flate2::read::GzEncoder::new(std::io::repeat(byte).take(4 << 20), flate2::Compression::best());
+    encoder.read_to_end(&mut member).expect("compressed");
+    member.repeat(4096)
+}
+
+/// Counts the server's child processes, including those that it has not reaped.
+fn workers(server: &Server) -> usize {
+    let status = |entry: fs::DirEntry| fs::read_to_string(entry.path().join("status")).ok();
+    let parent = format!("\nPPid:\t{}\n", server.pid());
+    fs::read_dir("/proc")
+        .expect("procfs")
+        .flatten()
+        .filter_map(status)
+        .filter(|it| it.contains(&parent))
+        .count()
+}
+
+#[test]
+fn response_is_an_event_stream_on_a_reusable_connection() {
+    let target = &(bucket("select-stream") + "/k");
+    put(target, "1,a\n2,b\n").expect(200);
+    let progress = "<RequestProgress><Enabled>true</Enabled></RequestProgress>";
+    let mut connection = Connection::open();
+    for _ in 0..2 {
+        connection.write(&select_with(target, "SELECT _2 FROM S3Object WHERE _1 = 2", CSV, progress).bytes());
+        let messages = messages(&connection.response("POST").expect(200).body);
+        let [.., (records, result), (progress, _), (stats, xml), (end, _)] = &messages[..] else {
+            panic!("{messages:?}");
+        };
+        assert_eq!([records, result, progress, stats, end], ["Records", "b\n", "Progress", "Stats", "End"]);
+        let counts =
+            ["BytesScanned", "BytesProcessed", "BytesReturned"].map(|name| elements(xml, name).concat());
+        assert_eq!(counts, ["8", "8", "2"]);
+    }
+}
+
+#[test]
+fn http_1_0_response_ends_with_the_connection() {
+    let target = &(bucket("select-old-http") + "/k");
+    put(target, "a\n").expect(200);
+    let request = String::from_utf8(select(target, "SELECT * FROM S3Object", CSV).bytes()).unwrap();
+    let mut connection = Connection::open();
+    connection.write(request.replacen("HTTP/1.1", "HTTP/1.0", 1).as_bytes());
+    let response = connection.response("POST");
+    assert_eq!((response.header("transfer-encoding"), response.must("connection")), (None, "close"));
+    assert_eq!(outcome(&response).as_deref(), Ok("a\n"));
+}
+
+#[test]
+fn encrypted_multipart_object_is_read_with_its_key() {
+    let (target, rows) = (&(bucket("select-parts") + "/k"), numbered_rows(60_000));
+    let keyed = encryption::with_key;
+    let id = keyed(post(&format!("{target}?uploads"), "")).expect(200).element("UploadId").unwrap();
+    let upload = |(number, part): (u32, &[u8])| {
+        let sent = keyed(put(&format!("{target}?partNumber={number}&uploadId={id}"), part));
+        sent.expect(200).must("etag").to_owned()
+    };
+    let etags: Vec<_> = (1..).zip(rows.as_bytes().chunks(5 << 20)).map(upload).collect();
+    keyed(multipart::complete(target, &id, &[(1, &etags[0]), (2, &etags[1])])).expect(200);
+    let all = select(target, "SELECT * FROM S3Object", CSV);
+    assert!(outcome(&keyed(all.clone()).send()) == Ok(rows));
+    encryption::with_other(all.clone()).expect_error(403, "AccessDenied");
+    all.expect_error(400, "InvalidRequest");
+}
+
+#[test]
+fn late_error_is_a_message_without_end() {
+    let target = &(bucket("select-late") + "/k");
+    put(target, numbered_rows(2_000) + "x,y\n").expect(200);
+    let response = select(target, "SELECT CAST(_1 AS INT), _2 FROM S3Object", CSV).expect(200);
+    assert_eq!(outcome(&response), Err("CastFailed".to_owned()));
+    assert!(messages(&response.body).iter().any(|(kind, _)| kind == "Records"));
+}
+
+#[test]
+fn query_keeps_reading_the_version_that_it_started_with() {
+    let (target, rows) = (&(bucket("select-pinned") + "/k"), numbered_rows(160_000));
+    put(target, rows.clone()).expect(200);
+    let mut connection = Connection::open();
+    connection.write(&select(target, "SELECT * FROM S3Object", CSV).bytes());
+    // The result exceeds the socket buffers, so the query stalls until it is read.
+    connection.wait_for_response();
+    for _ in 0..2 {
+        put(target, vec![b'x'; rows.len()]).payload(Payload::Unsigned).expect(200);
+    }
+    assert!(outcome(&connection.response("POST")) == Ok(rows));
+}
+
+#[test]
+fn corrupt_parquet_ends_only_the_worker() {
+    let target = &(bucket("select-corrupt") + "/k");
+    let mut writer = ParquetWriter::new(&[("a", ColumnType::Text)]).unwrap();
+    (0..20).for_each(|n| writer.push(vec![Cell::Text((n % 3).to_string())]));
+    let (file, mut failures) = (writer.finish().unwrap(), 0);
+    for at in (0..file.len()).step_by(3) {
+        let mut corrupt = file.clone();
+        corrupt[at] ^= 0x0d;
+        put(target, corrupt).expect(200);
+        failures +=
+            usize::from(outcome(&select(target, "SELECT * FROM S3Object", "<Parquet/>").send()).is_err());
+    }
+    assert!(failures > 10, "{failures} failures");
+    still_serves();
+}
+
+#[test]
+fn limits_of_memory_and_cpu_end_only_the_worker() {
+    let folder = tempfile::tempdir().unwrap();
+    let server = Server::start_with(folder.path(), &["--select-cpu=1s", "--select-memory=64M"]);
+    let send = |request: Request| request.send_to(server.ports.s3);
+    let failure = |request: Request| {
+        let response = send(request);
+        assert_eq!(outcome(&response), Err("InvalidRequest".to_owned()));
+        response.text()
+    };
+    send(put("/bkt", "")).expect(200);
+    send(put("/bkt/wide", vec![b'a'; 1 << 20])).expect(200);
+    let repeated = |times| format!("SELECT CHAR_LENGTH(''{}) FROM S3Object", " || _1".repeat(times));
+    assert!(failure(select("/bkt/wide", &repeated(100), CSV)).contains("limit of memory"));
+    send(put("/bkt/bomb", bomb(b'\n')).payload(Payload::Unsigned)).expect(200);
+    assert!(failure(select("/bkt/bomb", "SELECT * FROM S3Object", GZIP)).contains("limit of CPU time"));
+    assert_eq!(outcome(&send(select("/bkt/wide", &repeated(4), CSV))).as_deref(), Ok("4194304\n"));
+    wait_for("reaping of the workers", || (workers(&server) == 0).then_some(()));
+}
+
+#[test]
+fn worker_is_killed_when_its_client_leaves() {
+    let folder = tempfile::tempdir().unwrap();
+    let server = Server::start_with(folder.path(), &["--select-workers=1", "--select-cpu=1h"]);
+    let port = server.ports.s3;
+    put("/bkt", "").send_to(port).expect(200);
+    put("/bkt/bomb", bomb(b'\n')).payload(Payload::Unsigned).send_to(port).expect(200);
+    put("/bkt/small", "a\n").send_to(port).expect(200);
+    let (mut leaving, mut waiting) = (Connection::open_to(port), Connection::open_to(port));
+    leaving.write(&select("/bkt/bomb", "SELECT * FROM S3Object", GZIP).bytes());
+    wait_for("worker", || (workers(&server) == 1).then_some(()));
+    waiting.write(&select("/bkt/small", "SELECT * FROM S3Object", CSV).bytes());
+    get("/bkt/small").send_to(port).expect(200);
+    drop(leaving);
+    // The waiting query would get 503 if the only worker stayed busy.
+    assert_eq!(outcome(&waiting.response("POST")).as_deref(), Ok("a\n"));
+}
