@@ -4,15 +4,12 @@
 //! a way into the server's network (SSRF). Redirects are not followed, and the address filter sits
 //! in the resolver, so that it checks the addresses that are then connected to. Blocks the thread.
 
-use std::{
-    net::{IpAddr, Ipv4Addr},
-    sync::{Arc, LazyLock},
-    time::Duration,
-};
+use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use jsonwebtoken::jwk::JwkSet;
 use serde::Deserialize;
 use stria_iam::Network;
+use stria_remote::{Egress, embedded_ipv4};
 use ureq::{
     Agent,
     config::Config,
@@ -32,15 +29,6 @@ const RESPONSE_BYTES_MAX: u64 = 256 << 10;
 /// Maximum number of keys of one provider, as in AWS.
 const KEYS_MAX: usize = 100;
 
-/// Networks that are not globally reachable. Source: IANA's special-purpose address registries.
-/// IPv6 outside `2000::/3` is covered by the first three IPv6 entries.
-static NON_PUBLIC: LazyLock<Vec<Network>> = LazyLock::new(|| {
-    let networks = "0.0.0.0/8 10.0.0.0/8 100.64.0.0/10 127.0.0.0/8 169.254.0.0/16 172.16.0.0/12 \
-        192.0.0.0/24 192.0.2.0/24 192.168.0.0/16 198.18.0.0/15 198.51.100.0/24 203.0.113.0/24 \
-        224.0.0.0/3 ::/3 4000::/2 8000::/1 2001::/23 2001:db8::/32 2002::/16";
-    networks.split(' ').map(|text| Network::parse(text).expect("a valid network")).collect()
-});
-
 /// The addresses from which a provider's keys may be fetched.
 #[derive(Clone, Debug)]
 pub enum Reachable {
@@ -53,15 +41,8 @@ pub enum Reachable {
 impl Reachable {
     fn allows(&self, address: IpAddr) -> bool {
         let Self::PublicAnd(allowed) = self else { return true };
-        let address = match address {
-            // NAT64's well-known prefix embeds an IPv4 address (RFC 6052).
-            IpAddr::V6(v6) if v6.segments()[..6] == [0x64, 0xff9b, 0, 0, 0, 0] => {
-                Ipv4Addr::from_bits(v6.to_bits() as u32).into()
-            }
-            _ => address.to_canonical(),
-        };
-        let contains = |network: &Network| network.contains(address);
-        !NON_PUBLIC.iter().any(contains) || allowed.iter().any(contains)
+        let public = Egress::Restricted { allowed: Vec::new(), own: Vec::new() };
+        public.allows(address) || allowed.iter().any(|network| network.contains(embedded_ipv4(address)))
     }
 }
 
