@@ -92,6 +92,9 @@ fn run(matches: &ArgMatches) -> ExitCode {
         Some((noun, flags)) if iam::flags::NOUNS.contains(&noun) => {
             iam::run(noun, flags).map(|text| show(text.trim_end())).map_err(|error| error.to_string())
         }
+        Some((noun, flags)) if cli::services::NOUNS.contains(&noun) => {
+            cli::services::run(noun, flags).map_err(|error| error.to_string())
+        }
         Some(("options", flags)) => {
             options(flags.get_flag("markdown"));
             Ok(())

@@ -22,6 +22,7 @@ pub mod replace_volume;
 pub mod reshard;
 mod s3_access;
 pub mod select_worker;
+pub mod services;
 pub mod table;
 pub mod top;
 
@@ -65,7 +66,8 @@ fn advise(mut error: clap::Error, name: &str) -> clap::Error {
     // that take other arguments.
     let takes_others = ["bench", "bucket", "devices", "drive", "inspect", "options", "profile"]
         .contains(&name)
-        || iam::flags::NOUNS.contains(&name);
+        || iam::flags::NOUNS.contains(&name)
+        || services::NOUNS.contains(&name);
     let is_path = !given.starts_with('-') && !takes_others;
     if let Some(meant) = known.or_else(|| is_path.then(|| format!("--data {given}"))) {
         error.insert(ContextKind::SuggestedArg, ContextValue::String(meant));
@@ -104,6 +106,7 @@ pub fn command() -> Command {
         .subcommand(rebuild_index())
         .subcommand(replace_volume())
         .subcommands(iam::flags::commands())
+        .subcommands(services::commands())
         .subcommand(
             Command::new("options")
                 .about("List all server options")

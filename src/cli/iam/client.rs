@@ -1,5 +1,5 @@
-//! A blocking client of the IAM API on the S3 port. It signs every request, and converts XML
-//! responses to JSON values.
+//! A blocking client of the IAM API and the JSON routes of the S3 port. It signs every request, and
+//! converts XML responses to JSON values.
 
 use std::time::Duration;
 
@@ -20,6 +20,8 @@ use crate::{
 
 /// Maximum wait for a response.
 const WAIT: Duration = Duration::from_secs(30);
+/// Maximum size of a response.
+const RESPONSE_BYTES_MAX: u64 = 64 << 20;
 /// The version of the IAM API.
 const VERSION: &str = "2010-05-08";
 
@@ -179,29 +181,71 @@ impl Client {
 
     /// Sends a form. Returns status and body of the response.
     fn send(&self, form: &[u8]) -> Result<(u16, Vec<u8>), IamError> {
+        self.exchange("iam", ("POST", "/"), "application/x-www-form-urlencoded; charset=utf-8", form)
+    }
+
+    /// Replaces the maximum wait for a response; `None` waits without limit.
+    pub fn set_timeout(&mut self, wait: Option<Duration>) {
+        self.agent = tls::client_config(WAIT).timeout_connect(Some(WAIT)).timeout_global(wait).build().into();
+    }
+
+    /// Calls a JSON route of the S3 port. `target` is the percent-encoded path and query, and a
+    /// null `body` is not sent.
+    ///
+    /// # Errors
+    /// If the server is unreachable or returns an error.
+    pub fn json(&self, method: &str, target: &str, body: &Value) -> Result<Value, IamError> {
+        let body = if body.is_null() { String::new() } else { body.to_string() };
+        let (status, body) = self.exchange("s3", (method, target), "application/json", body.as_bytes())?;
+        let parsed = if body.is_empty() {
+            Some(Value::Object(Map::new()))
+        } else {
+            serde_json::from_slice(&body).ok()
+        };
+        let (error, [code, message]) = match parsed {
+            Some(response) if (200..300).contains(&status) => return Ok(response),
+            Some(error) => (error, ["code", "message"]),
+            None => (read(&body).unwrap_or_default(), ["Code", "Message"]),
+        };
+        let (code, message) = (text(&error, code), text(&error, message));
+        let message = if code.is_empty() { status.to_string() } else { message.to_owned() };
+        Err(IamError::Refused { code: code.to_owned(), message, origin: self.signing.source })
+    }
+
+    /// Signs a request for `service` and sends it. Returns status and body of the response.
+    fn exchange(
+        &self,
+        service: &str,
+        (method, target): (&str, &str),
+        kind: &str,
+        body: &[u8],
+    ) -> Result<(u16, Vec<u8>), IamError> {
         let unreachable = |error| IamError::Unreachable { endpoint: self.endpoint.clone(), error };
         let host = self.endpoint.split("://").nth(1).unwrap_or_default();
-        let kind = "application/x-www-form-urlencoded; charset=utf-8";
+        let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let headers =
             vec![("host".to_owned(), host.to_owned()), ("content-type".to_owned(), kind.to_owned())];
-        let mut signed = Request { method: "POST", path: "/", query: "", headers };
+        let mut signed = Request { method, path, query, headers };
         let signer = Signer {
             access_key: &self.signing.access_key,
             secret: &self.signing.secret_key.0,
             region: "us-east-1",
-            service: "iam",
+            service,
             session_token: self.signing.session_token.as_deref(),
         };
-        let hash = Hasher::of(Algorithm::Sha256, form).digest;
+        let hash = Hasher::of(Algorithm::Sha256, body).digest;
         let hash = const_hex::encode(hash.as_bytes());
         let now = std::time::SystemTime::UNIX_EPOCH.elapsed().map_or(0, |elapsed| elapsed.as_secs());
-        signer.sign(&mut signed, &hash, now).expect("the path has no escapes");
-        let mut request = self.agent.post(format!("{}/", self.endpoint));
+        signer.sign(&mut signed, &hash, now).expect("the target is percent-encoded");
+        let mut request =
+            ureq::http::Request::builder().method(method).uri(format!("{}{target}", self.endpoint));
         for (name, value) in &signed.headers {
             request = request.header(name.as_str(), value.as_str());
         }
-        let mut answer = request.send(form).map_err(unreachable)?;
-        let body = answer.body_mut().read_to_vec().map_err(unreachable)?;
+        let request = request.body(body).map_err(|error| unreachable(error.into()))?;
+        let mut answer = self.agent.run(request).map_err(unreachable)?;
+        let body =
+            answer.body_mut().with_config().limit(RESPONSE_BYTES_MAX).read_to_vec().map_err(unreachable)?;
         Ok((answer.status().as_u16(), body))
     }
 }

@@ -66,17 +66,17 @@ pub fn run(noun: &str, matches: &ArgMatches) -> Result<String, IamError> {
 }
 
 /// The value of an argument that has to be there.
-fn required<'f>(flags: &'f ArgMatches, name: &str) -> &'f str {
+pub(super) fn required<'f>(flags: &'f ArgMatches, name: &str) -> &'f str {
     flags.get_one::<String>(name).map(String::as_str).expect("clap demands it")
 }
 
 /// The value of an argument; `None` when it is not given.
-fn given<'f>(flags: &'f ArgMatches, name: &str) -> Option<&'f str> {
+pub(super) fn given<'f>(flags: &'f ArgMatches, name: &str) -> Option<&'f str> {
     flags.get_one::<String>(name).map(String::as_str)
 }
 
 /// Prompts for confirmation of an irreversible action, unless `--yes` is set.
-fn confirm(flags: &ArgMatches, consequence: &str) -> Result<(), IamError> {
+pub(super) fn confirm(flags: &ArgMatches, consequence: &str) -> Result<(), IamError> {
     if flags.get_flag("yes") {
         return Ok(());
     }
