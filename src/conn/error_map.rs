@@ -17,6 +17,20 @@ pub fn s3_error(error: EngineError) -> S3Error {
         EngineError::Resharding => {
             S3Error::new(ErrorCode::SlowDown, "The bucket is being resharded. Try the request again later.")
         }
+        EngineError::OutboxFull => S3Error::new(
+            ErrorCode::SlowDown,
+            "A notification queue of the bucket is full. `stria queue list` shows which.",
+        ),
+        EngineError::CursorExpired => ErrorCode::CursorExpired.into(),
+        EngineError::VersionExists => ErrorCode::OperationAborted.into(),
+        EngineError::ClockSkew { ahead_ms } => S3Error::new(
+            ErrorCode::ClockSkew,
+            format!("The timestamp is {ahead_ms} ms ahead of the receiver's clock."),
+        ),
+        EngineError::NotVersioned => S3Error::new(
+            ErrorCode::InvalidBucketState,
+            "The destination bucket must have versioning enabled.",
+        ),
         EngineError::NoSuchKey => ErrorCode::NoSuchKey.into(),
         EngineError::NoSuchVersion => ErrorCode::NoSuchVersion.into(),
         EngineError::IsDeleteMarker { version, modified_ms, named } => {

@@ -15,7 +15,8 @@ const HOLD_FILE: &str = "upgrade-hold";
 pub const fn store_format_for(protocol_version: u16) -> u32 {
     match protocol_version {
         ..=10 => 1,
-        11.. => 2,
+        11 => 2,
+        12.. => 3,
     }
 }
 

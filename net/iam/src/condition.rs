@@ -120,7 +120,7 @@ const NARROW_ADDRESSES_MAX: u64 = 16 << 24;
 
 /// An IP network: all addresses that share their first bits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Network(IpNet);
+pub struct Network(pub IpNet);
 
 impl Condition {
     /// Compiles a condition from an operator, a condition key and the wanted values.

@@ -112,6 +112,7 @@ sub_resources! {
     Annotations "annotations"
     Attributes "attributes"
     Batch "batch"
+    Changes "changes"
     Cors "cors"
     Delete "delete"
     Encryption "encryption"
@@ -407,14 +408,15 @@ operations! {
     UntagResource Delete Bucket [] [] S3Control IMPLEMENTED;
     // MinIO's extensions. Without their rows they would run as the plain operation of their method.
     ListenNotification Get Service [Events] [] None NOT_YET;
-    ListenBucketNotification Get Bucket [Events] [] None NOT_YET;
+    ListenBucketNotification Get Bucket [Events] [] None IMPLEMENTED;
     CheckBucketReplication Get Bucket [ReplicationCheck] [] None NOT_YET;
     GetBucketReplicationMetrics Get Bucket [ReplicationMetrics] [] None NOT_YET;
     ResetBucketReplication Put Bucket [ReplicationReset] [] None NOT_YET;
     GetBucketReplicationResetStatus Get Bucket [ReplicationResetStatus] [] None NOT_YET;
     GetObjectLambda Get Object [LambdaArn] [] None NOT_YET;
-    // Stria's extension.
+    // Stria's extensions.
     WriteBatch Post Bucket [Batch] [] None IMPLEMENTED;
+    ListChanges Get Bucket [Changes] [] None IMPLEMENTED;
     // CORS preflight requests of browsers.
     PreflightService Options Service [] [] None IMPLEMENTED;
     PreflightBucket Options Bucket [] [] None IMPLEMENTED;

@@ -323,6 +323,17 @@ impl Accounts {
         Ok(Self { by_canonical_id: ids.collect(), accounts, identities, opener })
     }
 
+    /// Like [`Self::load`], with the secret decryptor of this state.
+    ///
+    /// # Errors
+    /// When a record is unreadable.
+    pub fn replaced_by<'r>(
+        &self,
+        records: impl Iterator<Item = (&'r str, &'r [u8])>,
+    ) -> Result<Self, serde_json::Error> {
+        Self::load(records, self.opener.clone())
+    }
+
     /// The records that differ from those of an earlier state.
     ///
     /// # Panics

@@ -7,7 +7,11 @@
 pub mod acl;
 pub mod authorize;
 pub mod cors;
+pub mod events;
 pub mod lifecycle;
+pub mod outbox;
+pub mod replication;
+pub mod reports;
 pub mod settings;
 pub mod storage_class;
 pub mod tags;

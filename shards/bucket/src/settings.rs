@@ -4,10 +4,20 @@
 //! this release cannot read is taken for the strictest one of its kind. `net/s3` builds the
 //! settings from the texts that a bucket keeps, when the texts are stored and at the start.
 
+use std::collections::BTreeMap;
+
 use stria_base::{Versioning, consistency::BucketConsistency};
 use stria_iam::Policy;
 
-use crate::{acl::Acl, cors::Cors, lifecycle::Lifecycle, website::Website};
+use crate::{
+    acl::Acl,
+    cors::Cors,
+    events::NotificationRule,
+    lifecycle::Lifecycle,
+    replication::ReplicationRule,
+    reports::{AccessLogging, Inventory},
+    website::Website,
+};
 
 /// To whom objects of a bucket belong.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -104,6 +114,14 @@ pub struct Settings {
     pub lifecycle: Option<Lifecycle>,
     /// Whether the bucket has a replication configuration.
     pub is_replicated: bool,
+    /// The enabled replication rules, highest priority first.
+    pub replication: Vec<ReplicationRule>,
+    /// The notification rules.
+    pub notifications: Vec<NotificationRule>,
+    /// The destination of server access logs, if they are enabled.
+    pub logging: Option<AccessLogging>,
+    /// The inventory configurations, by id.
+    pub inventories: BTreeMap<String, Inventory>,
     /// The consistency levels that the bucket's tags choose.
     pub consistency: BucketConsistency,
 }

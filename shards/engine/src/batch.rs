@@ -7,7 +7,13 @@ use stria_env::Env;
 use stria_store::{Change, NewBody};
 
 use crate::{
-    calls::ObjectLocator, codec, engine::Engine, error::EngineError, keys, object::ObjectMeta,
+    calls::ObjectLocator,
+    codec,
+    engine::Engine,
+    error::EngineError,
+    keys,
+    object::ObjectMeta,
+    outbox::{ChangeKind, ObjectChange},
     precondition::WriteCondition,
 };
 
@@ -73,7 +79,11 @@ impl<E: Env> Engine<E> {
             }
             None => Change::Delete { key },
         });
-        self.0.store.commit(first.pg, changes.collect())?.wait().await?;
+        let described = entries.iter().zip(&replaced).filter_map(|(entry, old)| match (&entry.object, old) {
+            (Some((meta, _)), _) => Some(ObjectChange::created(&entry.locator, meta)),
+            (None, old) => Some(ObjectChange::new(&entry.locator, old.as_ref()?, ChangeKind::Removed(None))),
+        });
+        self.commit_changes(first.pg, changes.collect(), &described.collect::<Vec<_>>())?.wait().await?;
         for (BatchEntry { locator, object, .. }, old) in entries.iter().zip(replaced) {
             self.retire_replaced(locator, old.as_ref().filter(|meta| meta.version.is_none()));
             match object {

@@ -26,6 +26,17 @@ impl Call {
             | Self::GetLayout(_)
             | Self::IsEmpty(_) => None,
             Self::AwaitReplicas(_) | Self::LookupOnReplica(_) => None,
+            Self::GetQueues(_)
+            | Self::ListFailedJobs(_)
+            | Self::ReadChanges(_)
+            | Self::PollWatch(_)
+            | Self::ListConflicts(_) => None,
+            Self::AttributedWrite(call) => call.write.write_class(),
+            Self::PutReplica(_) => Some(SpaceLevel::All),
+            Self::MergeReplica(_) => Some(SpaceLevel::Rows),
+            Self::MaintainQueue(_) | Self::DeleteReplica(_) | Self::ExpireSiteRows(_) => {
+                Some(SpaceLevel::Deletions)
+            }
             Self::PutObject(_)
             | Self::PutObjectEarly(_)
             | Self::PutVersion(_)
@@ -84,6 +95,8 @@ impl Call {
             Self::PutVersion(call) => Some(&mut call.body),
             Self::PutPart(call) => Some(&mut call.body),
             Self::ImportRow(call) => Some(&mut call.body),
+            Self::PutReplica(call) => Some(&mut call.body),
+            Self::AttributedWrite(call) => call.write.body_mut(),
             Self::ReplaceBody(call) => Some(&mut call.body),
             _ => None,
         }
@@ -107,6 +120,8 @@ impl Call {
             Self::PutVersion(call) => call.reservation.take(),
             Self::PutPart(call) => call.reservation.take(),
             Self::CompleteUpload(call) => call.reservation.take(),
+            Self::PutReplica(call) => call.reservation.take(),
+            Self::AttributedWrite(call) => call.write.take_reservation(),
             _ => None,
         }
     }
@@ -126,7 +141,9 @@ impl Reply {
             Self::DeleteObject(Ok(deleted)) | Self::DeleteVersion(Ok(deleted)) => {
                 deleted.existed || deleted.is_delete_marker
             }
+            Self::AttributedWrite(Ok(reply)) => reply.reports_change(),
             Self::PutObject(Ok(_))
+            | Self::PutReplica(Ok(()))
             | Self::PutObjectEarly(Ok(_))
             | Self::PutVersion(Ok(_))
             | Self::Expire(Ok(true))

@@ -23,7 +23,6 @@ pub const HEAD_BYTES: usize = 38;
 mod tag {
     pub const CHECKSUM: u8 = 1;
     pub const PARTS: u8 = 2;
-    pub const HOME_REGION: u8 = 3;
     pub const USER: u8 = 4;
     pub const TAGS: u8 = 5;
     pub const VERSION: u8 = 6;
@@ -32,6 +31,7 @@ mod tag {
     pub const LOCK: u8 = 9;
     pub const REPLACES: u8 = 10;
     pub const CRC64NVME: u8 = 11;
+    pub const REPLICATION: u8 = 12;
     // The tags 16..=22 stand for content headers: they are the numbers of `ContentHeader`.
 }
 
@@ -88,9 +88,6 @@ pub fn encode(meta: &ObjectMeta) -> Box<[u8]> {
         let runs: Vec<u8> = parts.runs.iter().flat_map(encode_run).collect();
         field(&mut out, tag::PARTS, &[&parts.id.0.to_le_bytes(), &runs]);
     }
-    if let Some(region) = &meta.home_region {
-        field(&mut out, tag::HOME_REGION, &[region]);
-    }
     if !meta.tags.is_empty() {
         field(&mut out, tag::TAGS, &[&meta.tags]);
     }
@@ -109,6 +106,9 @@ pub fn encode(meta: &ObjectMeta) -> Box<[u8]> {
     if let Some(crc64nvme) = &meta.crc64nvme {
         field(&mut out, tag::CRC64NVME, &[crc64nvme]);
     }
+    if let Some(replication) = &meta.replication {
+        field(&mut out, tag::REPLICATION, &[&encode_value(replication)]);
+    }
     if let Some(version) = meta.version {
         field(&mut out, tag::VERSION, &[&version.id.0.to_le_bytes()]);
     }
@@ -120,6 +120,21 @@ pub fn encode(meta: &ObjectMeta) -> Box<[u8]> {
         field(&mut out, tag::USER, &[&name_bytes.to_le_bytes(), name, value]);
     }
     out.into_boxed_slice()
+}
+
+/// The first byte of a value that [`encode_value`] wrote. A change of any such type raises it.
+const VALUE_FORMAT: u8 = 1;
+
+/// Encodes the value of an outbox, tombstone or conflict row, or the replication state of a
+/// version: a format byte, then postcard.
+pub(crate) fn encode_value(value: &impl Serialize) -> Box<[u8]> {
+    postcard::to_extend(value, vec![VALUE_FORMAT]).expect("the types have no unsized maps").into()
+}
+
+/// Decodes the output of [`encode_value`]; `None` if it is invalid or of another format.
+pub(crate) fn decode_value<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+    let (value, rest) = postcard::take_from_bytes(bytes.strip_prefix(&[VALUE_FORMAT])?).ok()?;
+    rest.is_empty().then_some(value)
 }
 
 fn flags(meta: &ObjectMeta) -> u8 {
@@ -193,7 +208,7 @@ pub fn decode_owner(bytes: &[u8]) -> &[u8] {
             tag::ACL => return owner_of_acl(value),
             // Only these fields come before the access control list: a row whose next field is
             // another one has no list.
-            tag::CHECKSUM | tag::PARTS | tag::HOME_REGION | tag::TAGS => rest = after,
+            tag::CHECKSUM | tag::PARTS | tag::TAGS => rest = after,
             _ => break,
         }
     }
@@ -233,7 +248,7 @@ pub fn decode(bytes: &[u8]) -> Option<ObjectMeta> {
         lock: Lock::default(),
         replaces_ms: None,
         crc64nvme: None,
-        home_region: None,
+        replication: None,
         version: head.is_versioned.then_some(Version { id: VersionId(0), is_null: head.is_null }),
         is_delete_marker: head.is_delete_marker,
     };
@@ -258,7 +273,7 @@ fn decode_field(meta: &mut ObjectMeta, tag: u8, value: &[u8]) -> Option<()> {
         tag::LOCK => meta.lock = Lock::decode(value)?,
         tag::REPLACES => meta.replaces_ms = Some(u64::from_le_bytes(value.try_into().ok()?)),
         tag::CRC64NVME => meta.crc64nvme = Some(value.try_into().ok()?),
-        tag::HOME_REGION => meta.home_region = Some(value.into()),
+        tag::REPLICATION => meta.replication = Some(decode_value(value)?),
         tag::USER => {
             let (name_bytes, rest) = value.split_first_chunk::<2>()?;
             let (name, value) = rest.split_at_checked(usize::from(u16::from_le_bytes(*name_bytes)))?;
@@ -334,7 +349,7 @@ mod tests {
             lock: Lock { retention: None, hold: Some(true) },
             replaces_ms: Some(1_700_000_000_000),
             crc64nvme: Some([5; 8]),
-            home_region: Some(b"eu-1"[..].into()),
+            replication: Some(Box::default()),
             version: Some(Version { id: VersionId(9 << 70), is_null: true }),
             is_delete_marker: false,
         }

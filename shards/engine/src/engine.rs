@@ -23,6 +23,7 @@ use crate::{
     keys::{self, UploadId},
     layouts::LayoutObserver,
     object::PartTable,
+    outbox::{Cause, Outbox},
     quota_account::QuotaAccount,
     versions::LockedKeys,
 };
@@ -75,11 +76,13 @@ fn by_bucket(sums: Vec<([u8; GROUP_BYTES], PrefixUsage)>) -> Vec<BucketUsage> {
 }
 
 /// One core's engine. Cheap to clone; never leaves its core.
-pub struct Engine<E: Env>(pub(crate) Rc<Inner<E>>);
+///
+/// A handle may carry the request on whose behalf it makes changes, which their events then name.
+pub struct Engine<E: Env>(pub(crate) Rc<Inner<E>>, pub(crate) Option<Rc<Cause>>);
 
 impl<E: Env> Clone for Engine<E> {
     fn clone(&self) -> Self {
-        Self(self.0.clone())
+        Self(self.0.clone(), self.1.clone())
     }
 }
 
@@ -100,6 +103,7 @@ pub(crate) struct Inner<E: Env> {
     /// Unset on a standalone node, which has no erasure-coded bodies. The reference is weak,
     /// because the observer owns the engine.
     pub(crate) layout_observer: OnceCell<Weak<dyn LayoutObserver>>,
+    pub(crate) outbox: Outbox,
     sink: Box<dyn EventSink>,
 }
 
@@ -129,7 +133,7 @@ impl<E: Env> Engine<E> {
     #[must_use]
     pub fn new(store: Store<E>, volumes: Volumes<E>, config: EngineConfig, sink: Box<dyn EventSink>) -> Self {
         let cache = BodyCache::new(config.cache_bytes_max);
-        Self(Rc::new(Inner {
+        let inner = Inner {
             store,
             volumes,
             cache: RefCell::new(cache),
@@ -143,8 +147,10 @@ impl<E: Env> Engine<E> {
             key_unlocked: Notify::default(),
             quota_account: RefCell::default(),
             layout_observer: OnceCell::new(),
+            outbox: Outbox::default(),
             sink,
-        }))
+        };
+        Self(Rc::new(inner), None)
     }
 
     /// The store with this core's rows.
@@ -163,6 +169,17 @@ impl<E: Env> Engine<E> {
     #[must_use]
     pub fn volumes(&self) -> &Volumes<E> {
         &self.0.volumes
+    }
+
+    /// The rules and queues of this core's outbox.
+    #[must_use]
+    pub fn outbox(&self) -> &Outbox {
+        &self.0.outbox
+    }
+
+    /// Returns a handle whose changes are attributed to `cause`.
+    pub(crate) fn on_behalf_of(&self, cause: Cause) -> Self {
+        Self(self.0.clone(), Some(Rc::new(cause)))
     }
 
     /// This core's cache of bodies.

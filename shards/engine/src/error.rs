@@ -89,6 +89,24 @@ pub enum EngineError {
     /// The bucket is being resharded, or the call was routed before it was.
     #[error("the bucket is being resharded")]
     Resharding,
+    /// A notification queue that must not drop events is full.
+    #[error("a notification queue of the bucket is full")]
+    OutboxFull,
+    /// A change feed cursor points to changes that have expired or were not recorded.
+    #[error("the cursor has expired")]
+    CursorExpired,
+    /// A replica's version exists already, or was deleted.
+    #[error("the version exists already")]
+    VersionExists,
+    /// A replica has a timestamp that is too far ahead of this node's clock.
+    #[error("the timestamp is {ahead_ms} ms ahead of the receiver's clock")]
+    ClockSkew {
+        /// The lead, in milliseconds.
+        ahead_ms: u64,
+    },
+    /// A replica was sent to a bucket whose versioning is not enabled.
+    #[error("the destination bucket does not have versioning enabled")]
+    NotVersioned,
 }
 
 /// The name of a header with a condition. The alias keeps `serde` from borrowing it from a message.
@@ -122,6 +140,7 @@ impl EngineError {
             | Self::LayoutChanged
             | Self::TooFewFragments
             | Self::Resharding
+            | Self::OutboxFull
             | Self::WrongShard
             | Self::Unreachable => ErrorClass::Retry,
             Self::UnreadableRow => ErrorClass::Corrupt,

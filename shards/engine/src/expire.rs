@@ -14,6 +14,7 @@ use crate::{
     error::EngineError,
     keys,
     object::{Version, VersionSelector, Versioning},
+    outbox::{Cause, ChangeKind, ObjectChange},
     precondition::WriteCondition,
     versions::StableRow,
 };
@@ -46,11 +47,18 @@ pub enum VersionState {
 
 impl<E: Env> Engine<E> {
     pub(crate) async fn expire(&self, call: Expire) -> Result<bool, EngineError> {
+        self.on_behalf_of(Cause::lifecycle()).expire_version(call).await
+    }
+
+    async fn expire_version(&self, call: Expire) -> Result<bool, EngineError> {
         let Expire { locator, version, state, mode } = call;
         let mode = self.versioning(locator.bucket, mode);
         let _in_flight = self.begin_write(&locator)?;
         let row_key = keys::object(locator.bucket, &locator.key);
         let _lock = self.lock_key(&row_key).await;
+        if !self.replication_allows_expiration(&locator, version.id).await? {
+            return Ok(false);
+        }
         loop {
             let mut current = self.current_of(&locator, mode).await?;
             if !self.has_state(&locator, current.as_ref(), version, state).await? {
@@ -107,12 +115,14 @@ impl<E: Env> Engine<E> {
         locator: &ObjectLocator,
         current: Option<&StableRow>,
     ) -> Result<bool, EngineError> {
-        self.check_removal(current.map(|row| &row.meta))?;
+        let Some(row) = current else { return Ok(false) };
+        self.check_removal(Some(&row.meta))?;
         let removal = Change::Delete { key: keys::object(locator.bucket, &locator.key) };
         let hlc = self.0.store.next_hlc();
-        let Some(commit) = self.commit_on(locator, current, vec![removal]).await? else { return Ok(false) };
+        let change = ObjectChange::new(locator, &row.meta, ChangeKind::Removed(None));
+        let Some(commit) = self.commit_on(change, current, vec![removal]).await? else { return Ok(false) };
         commit.wait().await?;
-        self.retire_replaced(locator, current.map(|row| &row.meta));
+        self.retire_replaced(locator, Some(&row.meta));
         self.emit_deleted(locator, None, hlc, false);
         Ok(true)
     }

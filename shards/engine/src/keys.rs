@@ -6,9 +6,14 @@
 //! version  bucket:8be 02 escaped(key) !id:16be
 //! upload   bucket:8be 03 escaped(key) id:16be
 //! part     bucket:8be 04 id:16be number:2be
+//! conflict bucket:8be 08 !winner:16be loser:16be hash(key):8be
+//! deleted  bucket:8be 13 escaped(key) !id:16be
 //! layout   ff:8       05 body_id:16be
 //! retired  ff:8       06 body_id:16be
 //! fragment ff:8       07 fragment_id:16be
+//! job      ff:8       10 queue:17 pg_seq:8be index:2be
+//! failed   ff:8       11 queue:17 pg_seq:8be index:2be
+//! scan     ff:8       12 queue:17
 //! ```
 //! Versions sort newest first, because their ids are inverted. `escaped` ends a key so that a
 //! longer key sorts after a shorter one whatever follows: `00` becomes `00 ff`, the end is `00 01`.
@@ -34,9 +39,19 @@ pub mod kind {
     pub const RETIRED: u8 = stria_store::RETIRED_KEY_PREFIX[8];
     /// The row of a fragment, in a local PG.
     pub const FRAGMENT: u8 = 7;
+    /// The row that records two concurrent writes of a key at different sites.
+    pub const CONFLICT: u8 = 8;
+    /// The row of a pending outbox job.
+    pub const JOB: u8 = 0x10;
+    /// The row of an outbox job that has failed.
+    pub const FAILED_JOB: u8 = 0x11;
+    /// The row with the progress of a queue's replication scan.
+    pub const SCAN: u8 = 0x12;
+    /// The row that records the deletion of a version for other sites.
+    pub const TOMBSTONE: u8 = 0x13;
 }
 
-/// The bucket id of rows that belong to no bucket: layout, retired and fragment rows.
+/// The bucket id of rows that belong to no bucket: layout, retired, fragment and outbox rows.
 pub const RESERVED_BUCKET: BucketId = BucketId(u64::MAX);
 
 /// Id of a multipart upload: the timestamp of its beginning, then random bits, so that the ids of
@@ -47,7 +62,7 @@ pub struct UploadId(pub u128);
 
 const BUCKET_AND_KIND_BYTES: usize = 9;
 
-fn start(bucket: BucketId, kind: u8, capacity: usize) -> Vec<u8> {
+pub(crate) fn start(bucket: BucketId, kind: u8, capacity: usize) -> Vec<u8> {
     let mut row = Vec::with_capacity(BUCKET_AND_KIND_BYTES + capacity);
     row.extend_from_slice(&bucket.0.to_be_bytes());
     row.push(kind);
@@ -106,6 +121,22 @@ pub fn versions_of_prefix(bucket: BucketId, prefix: &[u8]) -> Box<[u8]> {
 #[must_use]
 pub fn version_of(bucket: BucketId, row: &[u8]) -> Option<(Vec<u8>, VersionId)> {
     let rest = row.strip_prefix(&bucket.0.to_be_bytes())?.strip_prefix(&[kind::VERSION])?;
+    let (key, id) = unescape(rest)?;
+    Some((key, VersionId(!u128::from_be_bytes(id.try_into().ok()?))))
+}
+
+/// Row key of the tombstone of a version.
+#[must_use]
+pub fn tombstone(bucket: BucketId, key: &[u8], id: VersionId) -> Box<[u8]> {
+    let mut row = version(bucket, key, id);
+    row[BUCKET_AND_KIND_BYTES - 1] = kind::TOMBSTONE;
+    row
+}
+
+/// Object key and version id inside the row key of a tombstone of `bucket`.
+#[must_use]
+pub fn tombstone_of(bucket: BucketId, row: &[u8]) -> Option<(Vec<u8>, VersionId)> {
+    let rest = row.strip_prefix(&bucket.0.to_be_bytes())?.strip_prefix(&[kind::TOMBSTONE])?;
     let (key, id) = unescape(rest)?;
     Some((key, VersionId(!u128::from_be_bytes(id.try_into().ok()?))))
 }

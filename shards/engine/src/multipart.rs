@@ -17,6 +17,7 @@ use crate::{
     error::EngineError,
     keys::{self, UploadId},
     object::{ObjectMeta, PartTable, Versioning},
+    outbox::ObjectChange,
     precondition::WriteCondition,
     quota::ReservationGuard,
     reads::decode_row,
@@ -158,7 +159,7 @@ impl<E: Env> Engine<E> {
         let object = Change::Put { key: object_key, meta: codec::encode(&meta), body: NewBody::None };
         let mut changes = vec![object, Change::Delete { key: upload_key }];
         changes.extend(gone.into_iter().map(|key| Change::Delete { key }));
-        self.0.store.commit(locator.pg, changes)?.wait().await?;
+        self.commit_change(changes, &[ObjectChange::created(&locator, &meta)])?.wait().await?;
         self.retire_replaced(&locator, newest.meta.as_ref().filter(|meta| meta.version.is_none()));
         self.emit_created(&locator, &meta, hlc);
         Ok(Written { hlc, modified_ms: meta.modified_ms, version: None })
@@ -196,7 +197,9 @@ impl<E: Env> Engine<E> {
                 self.version_changes(locator, &mut meta, NewBody::None, current.as_mut(), mode).await?;
             changes.push(Change::Delete { key: upload_key.clone() });
             changes.extend(gone.iter().map(|key| Change::Delete { key: key.clone() }));
-            if let Some(commit) = self.commit_on(locator, current.as_ref(), changes).await? {
+            if let Some(commit) =
+                self.commit_on(ObjectChange::created(locator, &meta), current.as_ref(), changes).await?
+            {
                 commit.wait().await?;
                 break (hlc, retired);
             }
@@ -233,7 +236,7 @@ impl<E: Env> Engine<E> {
 
     /// Checks that each picked part is still the row from which the object's size and ETag were
     /// computed. Returns the numbers of uploaded parts that were not picked.
-    async fn check_picked(
+    pub(crate) async fn check_picked(
         &self,
         locator: &ObjectLocator,
         id: UploadId,

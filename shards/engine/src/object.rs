@@ -4,10 +4,10 @@
 //! keep the encoded form only.
 
 use serde::{Deserialize, Serialize};
-use stria_base::Hlc;
 pub use stria_base::Versioning;
+use stria_base::{Hlc, SiteName};
 
-use crate::{keys::UploadId, lock::Lock};
+use crate::{keys::UploadId, lock::Lock, replica::ReplicationMeta};
 
 /// An S3 ETag: the MD5 of the body, or of the part MD5s with their count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -305,7 +305,7 @@ impl PartTable {
 }
 
 /// Id of a version of a key: newer versions have greater ids.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct VersionId(pub u128);
 
 impl VersionId {
@@ -314,6 +314,25 @@ impl VersionId {
     #[must_use]
     pub fn of_plain(hlc: Hlc) -> Self {
         Self(u128::from(hlc.0) << 64)
+    }
+
+    /// The id of a version in a replicated bucket: the timestamp, the site's name and a spare bit.
+    /// The highest id is current, which is last-writer-wins with the site as the tie-break.
+    #[must_use]
+    pub fn at_site(hlc: Hlc, site: SiteName) -> Self {
+        Self(u128::from(hlc.0) << 64 | u128::from(site.code()) << 1)
+    }
+
+    /// The timestamp of the write.
+    #[must_use]
+    pub fn hlc(self) -> Hlc {
+        Hlc((self.0 >> 64) as u64)
+    }
+
+    /// The site that wrote the version (its home region), if [`Self::at_site`] made the id.
+    #[must_use]
+    pub fn site(self) -> SiteName {
+        SiteName::from_code(self.0 as u64 >> 1)
     }
 }
 
@@ -374,8 +393,8 @@ pub struct ObjectMeta {
     /// The CRC64NVME of a part that was sent with a different checksum although its upload
     /// specified no algorithm. Otherwise `None`.
     pub crc64nvme: Option<[u8; 8]>,
-    /// Name of the region that ordered the write of this row; `None` stands for the local region.
-    pub home_region: Option<Box<[u8]>>,
+    /// The replication state; `None` for a version that was never part of any replication.
+    pub replication: Option<Box<ReplicationMeta>>,
     /// Which version of its key the object is. If it is set, the version's own row carries the
     /// body, and the row of the current version does not. `None` for an object from before
     /// versioning: its one row carries the body.
@@ -403,7 +422,7 @@ impl ObjectMeta {
             lock: Lock::default(),
             replaces_ms: None,
             crc64nvme: None,
-            home_region: None,
+            replication: None,
             version: None,
             is_delete_marker: false,
         }

@@ -17,10 +17,21 @@ use crate::{
     events::{EventKind, StorageEvent},
     keys,
     object::{Version, VersionSelector},
+    outbox::{ChangeKind, ObjectChange},
     versions::StableRow,
 };
 
 impl MetadataChange {
+    fn kind(&self) -> ChangeKind {
+        match self {
+            Self::Tags { .. } => ChangeKind::Tags,
+            Self::Acl { authorized_acl, acl } => ChangeKind::Acl { is_different: authorized_acl != acl },
+            Self::Retention { .. } => ChangeKind::Retention,
+            Self::Hold { .. } => ChangeKind::Hold,
+            Self::Class { .. } => ChangeKind::Transitioned,
+        }
+    }
+
     /// Whether the row's ACL or version has changed since the request was authorized.
     fn is_stale(&self, row: &StableRow) -> bool {
         match self {
@@ -95,7 +106,7 @@ impl<E: Env> Engine<E> {
                 changes.push(Change::Put { key: current_key.clone(), meta: encoded, body: NewBody::None });
             }
             let hlc = self.0.store.next_hlc();
-            self.0.store.commit(locator.pg, changes)?.wait().await?;
+            self.commit_change(changes, &[ObjectChange::new(&locator, &meta, change.kind())])?.wait().await?;
             self.emit_metadata_change(&locator, &change, wanted, hlc);
             return Ok(meta.version);
         }

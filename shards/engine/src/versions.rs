@@ -15,7 +15,7 @@ use std::{
 
 use stria_base::{Hlc, PgId, hash::hash64};
 use stria_env::Env;
-use stria_store::{BodyRef, Change, Commit, MoveGuard, NewBody, RowView};
+use stria_store::{BodyRef, Change, MoveGuard, NewBody, RowView};
 
 use crate::{
     calls::{DeleteVersion, Deleted, ObjectLocator, PutVersion, Written},
@@ -26,9 +26,11 @@ use crate::{
     keys,
     lock::Lock,
     object::{ObjectMeta, Version, VersionId, VersionSelector, Versioning},
+    outbox::{ChangeCommit, ChangeKind, ObjectChange},
     precondition::WriteCondition,
     quota::ReservationGuard,
     reads::decode_row,
+    replica::ReplicationMeta,
 };
 
 /// Row keys of the keys whose versions are being changed.
@@ -161,7 +163,7 @@ impl<E: Env> Engine<E> {
 
     /// Calls `each` with the visible versions of a key, newest first, until `each` returns `Break`.
     /// Before a write, lock the key: then no version is pending.
-    async fn versions(
+    pub(crate) async fn versions(
         &self,
         locator: &ObjectLocator,
         mut each: impl FnMut(VersionId, codec::RowHead) -> ControlFlow<()>,
@@ -215,7 +217,7 @@ impl<E: Env> Engine<E> {
         Ok(found)
     }
 
-    async fn version_meta(
+    pub(crate) async fn version_meta(
         &self,
         locator: &ObjectLocator,
         id: VersionId,
@@ -225,16 +227,24 @@ impl<E: Env> Engine<E> {
         self.0.store.row(locator.pg, &row_key, |row| row.map(decode_row).transpose())
     }
 
-    /// Makes a timestamp, and a version id above every version that the key has.
+    /// Makes a timestamp, and a version id above every version that the key has. In a replicated
+    /// bucket, `meta` also records the newest version that the writer has seen.
     async fn next_version(
         &self,
         locator: &ObjectLocator,
+        meta: &mut ObjectMeta,
         current: Option<&StableRow>,
     ) -> Result<(Hlc, VersionId), EngineError> {
         let hlc = self.0.store.next_hlc();
         let drawn = u128::from(hlc.0) << 64 | u128::from(hash64(hlc.0, &locator.key));
         let newest =
             self.newest_version(locator, None).await?.map(|(id, _)| id).max(current.map(StableRow::id));
+        if self.0.outbox.is_replicated(locator.bucket) {
+            let id = Box::pin(self.next_replicated_id(locator, newest)).await?;
+            meta.replication = Some(Box::new(ReplicationMeta { parent: newest, ..Default::default() }));
+            // The id of an expiration's delete marker is older than the expiration.
+            return Ok((if self.is_lifecycle() { hlc } else { id.hlc() }, id));
+        }
         let least = newest.map_or(0, |id| id.0 + 1);
         Ok((hlc, VersionId(drawn.max(least))))
     }
@@ -242,7 +252,7 @@ impl<E: Env> Engine<E> {
     /// Prepares the existing rows for a new latest version. An object from before versioning
     /// becomes a version row. If the new version is `null`, the old null version is removed
     /// instead, and its metadata is returned.
-    async fn demote_previous_versions(
+    pub(crate) async fn demote_previous_versions(
         &self,
         locator: &ObjectLocator,
         current: Option<&mut StableRow>,
@@ -297,7 +307,7 @@ impl<E: Env> Engine<E> {
         let mut changes = Vec::with_capacity(3);
         let retired =
             self.demote_previous_versions(locator, current.as_deref_mut(), mode, &mut changes).await?;
-        let (hlc, id) = self.next_version(locator, current.as_deref()).await?;
+        let (hlc, id) = self.next_version(locator, meta, current.as_deref()).await?;
         meta.modified_ms = self.modified_ms(hlc);
         meta.version = Some(Version { id, is_null: mode != Versioning::Enabled });
         let encoded = codec::encode(meta);
@@ -349,7 +359,9 @@ impl<E: Env> Engine<E> {
             reservation.claim(current.is_none())?;
             let changes = self.version_changes(locator, &mut meta, body.clone(), current.as_mut(), mode);
             let (hlc, changes, retired) = changes.await?;
-            if let Some(commit) = self.commit_on(locator, current.as_ref(), changes).await? {
+            if let Some(commit) =
+                self.commit_on(ObjectChange::created(locator, &meta), current.as_ref(), changes).await?
+            {
                 commit.wait().await?;
                 break (hlc, retired);
             }
@@ -393,10 +405,11 @@ impl<E: Env> Engine<E> {
     /// because a write admitted before versioning was enabled has intervened.
     pub(crate) async fn commit_on(
         &self,
-        locator: &ObjectLocator,
+        change: ObjectChange<'_>,
         current: Option<&StableRow>,
         changes: Vec<Change>,
-    ) -> Result<Option<Commit>, EngineError> {
+    ) -> Result<Option<ChangeCommit<'_>>, EngineError> {
+        let locator = change.locator;
         let row_key = keys::object(locator.bucket, &locator.key);
         let mut keys: Vec<&[u8]> = changes.iter().map(Change::key).collect();
         keys.push(&row_key);
@@ -406,7 +419,7 @@ impl<E: Env> Engine<E> {
         if !self.0.store.newest(locator.pg, &row_key, |row, pending| is_newest(row, pending.is_some())) {
             return Ok(None);
         }
-        Ok(Some(self.commit_with_layout(locator.pg, changes)?))
+        Ok(Some(self.commit_change(changes, &[change])?))
     }
 
     /// Covers the key with a delete marker that belongs to `owner`; `None` when a write intervened.
@@ -423,7 +436,9 @@ impl<E: Env> Engine<E> {
         let mut current = current;
         let changes = self.version_changes(locator, &mut meta, NewBody::None, current.as_deref_mut(), mode);
         let (hlc, changes, retired) = changes.await?;
-        let Some(commit) = self.commit_on(locator, current.as_deref(), changes).await? else {
+        let Some(commit) =
+            self.commit_on(ObjectChange::created(locator, &meta), current.as_deref(), changes).await?
+        else {
             return Ok(None);
         };
         commit.wait().await?;
@@ -477,16 +492,17 @@ impl<E: Env> Engine<E> {
             self.promote(locator, id, current.is_some() && old.is_none(), &mut changes).await?;
         }
         let hlc = self.0.store.next_hlc();
-        let Some(commit) = self.commit_on(locator, current, changes).await? else { return Ok(None) };
+        let version = meta.version.unwrap_or(Version { id, is_null: true });
+        let removal = ObjectChange::new(locator, &meta, ChangeKind::Removed(Some(version)));
+        let Some(commit) = self.commit_on(removal, current, changes).await? else { return Ok(None) };
         commit.wait().await?;
         self.retire_replaced(locator, Some(&meta));
-        let version = meta.version.unwrap_or(Version { id, is_null: true });
         self.emit_deleted(locator, Some(version), hlc, false);
         Ok(Some(Deleted { existed: true, version: Some(version), is_delete_marker: meta.is_delete_marker }))
     }
 
     /// Adds the changes that make the newest remaining version the current one, in place of `gone`.
-    async fn promote(
+    pub(crate) async fn promote(
         &self,
         locator: &ObjectLocator,
         gone: VersionId,

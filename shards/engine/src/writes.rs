@@ -19,6 +19,7 @@ use crate::{
     events::{EventKind, StorageEvent},
     keys,
     object::{ObjectMeta, PartTable, VersionSelector, Versioning},
+    outbox::{ChangeKind, ObjectChange},
     precondition::WriteCondition,
     quota::ReservationGuard,
     reads::decode_row,
@@ -123,7 +124,7 @@ impl<E: Env> Engine<E> {
             _ => None,
         };
         let put = Change::Put { key: row_key, meta: codec::encode(&meta), body };
-        let commit = self.commit_with_layout(locator.pg, vec![put])?;
+        let commit = self.commit_change(vec![put], &[ObjectChange::created(locator, &meta)])?;
         if let Some(on_durable) = on_durable {
             commit.wait_until_written().await?;
             let written = Written { hlc, modified_ms: meta.modified_ms, version: None };
@@ -186,7 +187,8 @@ impl<E: Env> Engine<E> {
             return Ok(Deleted { existed: false, version: None, is_delete_marker: false });
         };
         let hlc = self.0.store.next_hlc();
-        self.0.store.commit(locator.pg, vec![Change::Delete { key: row_key }])?.wait().await?;
+        let removal = ObjectChange::new(&locator, &meta, ChangeKind::Removed(None));
+        self.commit_change(vec![Change::Delete { key: row_key }], &[removal])?.wait().await?;
         self.retire_replaced(&locator, Some(&meta).filter(|meta| meta.version.is_none()));
         self.emit_deleted(&locator, None, hlc, false);
         Ok(Deleted { existed: true, version: None, is_delete_marker: false })

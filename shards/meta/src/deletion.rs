@@ -44,6 +44,9 @@ impl Snapshot {
         }
         if is_empty {
             self.remove_bucket(name);
+            if self.outbox.contains_key(&id) {
+                Arc::make_mut(&mut self.outbox).remove(&id);
+            }
             Arc::make_mut(&mut self.states).set(id, BucketState::Gone);
             if self.quotas.of_bucket.contains_key(&id) {
                 self.compile_quotas();

@@ -16,6 +16,7 @@ mod error;
 mod quotas;
 pub mod raft;
 mod records;
+pub mod services;
 mod single_node;
 pub mod state;
 pub mod store;

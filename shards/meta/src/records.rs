@@ -5,13 +5,16 @@
 //! buckets    NAME
 //! accounts   ACCOUNT, ACCOUNT/KIND/NAME
 //! cluster    node/ID, pg/NUMBER, lock/NAME, rest/0, orders/0, version/0, policy/0, topology/0,
-//!            recovered/0, generation/0, erasure/0
+//!            recovered/0, generation/0, erasure/0, remote/OWNER/NAME, sites/0
 //! ```
 //!
 //! A command writes only the records that it changed. Nodes compare a digest of these records, so
 //! the same commands must produce the same bytes on every node.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use serde::{Deserialize, Serialize};
 use stria_accounts::{Accounts, SecretDecryptor};
@@ -22,6 +25,7 @@ use stria_placement::{ClusterMap, ErasureState, NodeId, StoragePolicy};
 use crate::{
     MetaStoreError,
     database::{Table, TableWrite},
+    services::Services,
     state::{BUCKET_FORMAT, Bucket, BucketRecord, Command, Compile, Snapshot},
 };
 
@@ -31,6 +35,8 @@ pub(crate) const FORMAT: u16 = 5;
 pub(crate) const HEADER_KEY: &str = "header";
 const TOMBSTONES: &str = "deleted/";
 const LOCK: &str = "lock/";
+const REMOTE: &str = "remote/";
+const SITES: &str = "sites/0";
 
 /// The keys and values of each table in [`Table::STATE`].
 pub(crate) type StateRecords<'r> = [Vec<(&'r str, &'r [u8])>; Table::STATE.len()];
@@ -67,7 +73,20 @@ fn lock(state: &Snapshot, name: &str) -> TableWrite {
 /// Returns the writes for the records that `command` changed from `before` to `next`, excluding the
 /// header.
 pub(crate) fn changed_records(command: &Command, before: &Snapshot, next: &Snapshot) -> Vec<TableWrite> {
-    match command {
+    let mut writes = services(&before.services, &next.services);
+    writes.extend(match command {
+        Command::Service(_) => {
+            let is_same = |name: &&String| match (before.buckets.get(*name), next.buckets.get(*name)) {
+                (Some(old), Some(new)) => Arc::ptr_eq(old, new),
+                _ => false,
+            };
+            let names: BTreeSet<_> =
+                before.buckets.keys().chain(next.buckets.keys()).filter(|it| !is_same(it)).collect();
+            let mut writes = tombstones(&before.states, &next.states);
+            writes.extend(names.into_iter().map(|name| bucket(next, name)));
+            writes.extend(accounts(&before.accounts, &next.accounts));
+            writes
+        }
         Command::Account(_) => accounts(&before.accounts, &next.accounts),
         Command::Cluster(_) => cluster_map(&before.cluster, &next.cluster),
         Command::Lock { name, .. } => vec![lock(next, name)],
@@ -82,7 +101,31 @@ pub(crate) fn changed_records(command: &Command, before: &Snapshot, next: &Snaps
         | Command::SetConfig { bucket: name, .. }
         | Command::Reshard { bucket: name, .. }
         | Command::SetQuota { bucket: name, .. } => vec![bucket(next, name)],
+    });
+    writes
+}
+
+fn services(before: &Services, next: &Services) -> Vec<TableWrite> {
+    if std::ptr::eq(before, next) {
+        return Vec::new();
     }
+    let names: BTreeSet<_> = before.remotes.keys().chain(next.remotes.keys()).collect();
+    let changed = names.into_iter().filter(|name| before.remotes.get(*name) != next.remotes.get(*name));
+    let remotes = changed.map(|name| json(Table::Cluster, format!("{REMOTE}{name}"), next.remotes.get(name)));
+    let sites = (before.sites != next.sites).then(|| json(Table::Cluster, SITES, next.sites.as_ref()));
+    remotes.chain(sites).collect()
+}
+
+fn load_services(records: &[(&str, &[u8])]) -> Result<Services, MetaStoreError> {
+    let mut services = Services::default();
+    for (key, value) in records {
+        if let Some(name) = key.strip_prefix(REMOTE) {
+            services.remotes.insert(name.to_owned(), serde_json::from_slice(value)?);
+        } else if *key == SITES {
+            services.sites = Some(serde_json::from_slice(value)?);
+        }
+    }
+    Ok(services)
 }
 
 /// All records of `state`.
@@ -93,6 +136,7 @@ pub(crate) fn all(state: &Snapshot) -> Vec<TableWrite> {
     writes.extend(state.buckets.keys().map(|name| bucket(state, name)));
     writes.extend(accounts(&empty.accounts, &state.accounts));
     writes.extend(cluster_map(&empty.cluster, &state.cluster));
+    writes.extend(services(&empty.services, &state.services));
     writes.extend(state.locks.all().map(|(name, _)| lock(state, name)));
     writes
 }
@@ -175,6 +219,7 @@ pub(crate) fn load(
         accounts: Arc::new(Accounts::load(accounts.iter().copied(), opener)?),
         cluster: Arc::new(map),
         locks: Arc::new(locks),
+        services: Arc::new(load_services(cluster)?),
         ..Snapshot::default()
     };
     for (key, last) in headers {
@@ -220,6 +265,7 @@ fn load_cluster(records: &[(&str, &[u8])]) -> Result<(ClusterMap, Locks), MetaSt
             Some(("topology", _)) => map.topology = serde_json::from_slice(value)?,
             Some(("recovered", _)) => map.recovered = serde_json::from_slice(value)?,
             Some(("generation", _)) => map.generation = serde_json::from_slice(value)?,
+            Some(("remote" | "sites", _)) => {}
             Some(("rest", _)) => map.rebalance_paused = serde_json::from_slice(value)?,
             _ => return Err(MetaStoreError::Corrupt(format!("unknown cluster record {key:?}"))),
         }

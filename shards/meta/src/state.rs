@@ -6,15 +6,18 @@ use rpds::RedBlackTreeMapSync;
 use serde::{Deserialize, Serialize};
 use stria_accounts::{AccountError, Accounts, Change, Quota};
 use stria_base::{
-    BucketId, BucketState, BucketStates, Quotas,
+    BucketId, BucketState, BucketStates, Quotas, Versioning,
     limits::{ACCOUNT_CONFIG_BYTES_MAX, BUCKET_CONFIG_BYTES_MAX, BUCKETS_MAX},
     reshard::{Reshard, ReshardChange, Sharding},
 };
-use stria_bucket::{BucketView, Settings, settings::Conflict};
+use stria_bucket::{BucketView, Settings, outbox::OutboxRules, settings::Conflict};
 use stria_locks::Locks;
 use stria_placement::ClusterMap;
 
-use crate::quotas;
+use crate::{
+    quotas,
+    services::{BucketServices, ServiceChange, ServiceError, Services},
+};
 
 /// The format version of stored bucket records.
 pub const BUCKET_FORMAT: u16 = 3;
@@ -123,6 +126,9 @@ pub struct BucketRecord {
     /// The latest change of `pgs`; `None` if the bucket was never resharded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reshard: Option<Reshard>,
+    /// The state of the bucket's background services.
+    #[serde(default, skip_serializing_if = "BucketServices::is_default")]
+    pub services: BucketServices,
 }
 
 impl BucketRecord {
@@ -247,6 +253,8 @@ pub enum Command {
         /// The step.
         change: ReshardChange,
     },
+    /// Changes a remote, a change feed or the sites. It needs `Feature::Services`.
+    Service(Box<ServiceChange>),
 }
 
 /// The reason why the state machine rejected a command. Nothing changed.
@@ -290,6 +298,9 @@ pub enum MetaError {
     /// The bucket's resharding does not allow the change; the text says why.
     #[error("{0}")]
     Reshard(&'static str),
+    /// A change of a remote, a change feed or the sites was rejected.
+    #[error(transparent)]
+    Service(#[from] ServiceError),
     /// The command cannot be stored or applied in any state; the text says why.
     #[error("{0}")]
     Invalid(&'static str),
@@ -326,6 +337,10 @@ pub struct Snapshot {
     pub cluster: Arc<ClusterMap>,
     /// The client locks. The `Arc` is replaced only when one of them changes.
     pub locks: Arc<Locks>,
+    /// The remotes and sites. The `Arc` is replaced only when they change.
+    pub services: Arc<Services>,
+    /// The outbox rules that follow from the buckets and `services`.
+    pub outbox: Arc<OutboxRules>,
 }
 
 impl Snapshot {
@@ -334,6 +349,21 @@ impl Snapshot {
     /// # Errors
     /// If the command is rejected.
     pub fn apply(&self, command: &Command, compile: Compile) -> Result<Self, MetaError> {
+        if !self.is_shared(command) {
+            return self.apply_locally(command, compile);
+        }
+        self.check_is_primary_site()?;
+        let mut next = self.apply_locally(command, compile)?;
+        next.count_shared_change();
+        Ok(next)
+    }
+
+    /// Like [`Self::apply`], even for a command that only the primary site may apply. Another site
+    /// uses this to reproduce the primary's rejection.
+    ///
+    /// # Errors
+    /// If the command is rejected.
+    pub fn apply_locally(&self, command: &Command, compile: Compile) -> Result<Self, MetaError> {
         command.validate()?;
         let mut next = self.clone();
         next.epoch += 1;
@@ -342,18 +372,14 @@ impl Snapshot {
                 self.check_account_owns_no_buckets(command)?;
                 next.accounts = Arc::new(self.accounts.apply(command).map_err(MetaError::Account)?);
                 next.compile_quotas();
+                next.remove_remotes_of_deleted_account(self, command);
             }
             Command::CreateBucket { name, owner, region, pgs, configs, creator, now_ms } => {
-                if let Some(bucket) = self.buckets.get(name) {
-                    return Err(MetaError::BucketExists { owner: bucket.owner.clone() });
-                }
-                if self.usage_of(owner).buckets >= BUCKETS_MAX {
-                    return Err(MetaError::TooManyBuckets);
-                }
                 let record = BucketRecord {
                     format: BUCKET_FORMAT,
                     is_deleting: false,
                     reshard: None,
+                    services: BucketServices::default(),
                     name: name.clone(),
                     id: self.next_bucket_id,
                     created_ms: *now_ms,
@@ -364,13 +390,7 @@ impl Snapshot {
                     creator: creator.clone(),
                     quota: None,
                 };
-                self.check_config_limits(&record)?;
-                next.next_bucket_id = id_after(record.bucket_id())?;
-                next.put_bucket(Bucket::new(record, compile));
-                // Skip the pass over all buckets if no quota exists.
-                if !next.quotas.limits.is_empty() {
-                    next.compile_quotas();
-                }
+                next.create_bucket(self.with_site_defaults(record), compile)?;
             }
             Command::SkipBucketIds { last } => {
                 next.next_bucket_id = self.next_bucket_id.max(id_after(*last)?)
@@ -387,6 +407,7 @@ impl Snapshot {
             Command::BeginDeletion { name, id } => next.begin_deletion(name, *id)?,
             Command::EndDeletion { name, id, is_empty } => next.end_deletion(name, *id, *is_empty)?,
             Command::Reshard { bucket, id, change } => next.reshard(bucket, *id, *change)?,
+            Command::Service(change) => next.change_services(change, compile)?,
             Command::SetQuota { bucket, id, quota } => {
                 let existing = self.bucket(bucket, *id)?;
                 next.put_bucket(
@@ -401,10 +422,32 @@ impl Snapshot {
         Ok(next)
     }
 
+    /// Adds a bucket whose record has the next id.
+    pub(crate) fn create_bucket(&mut self, record: BucketRecord, compile: Compile) -> Result<(), MetaError> {
+        if let Some(bucket) = self.buckets.get(&record.name) {
+            return Err(MetaError::BucketExists { owner: bucket.owner.clone() });
+        }
+        if self.usage_of(&record.owner).buckets >= BUCKETS_MAX {
+            return Err(MetaError::TooManyBuckets);
+        }
+        self.check_config_limits(&record)?;
+        self.next_bucket_id = id_after(record.bucket_id())?;
+        self.put_bucket(Bucket::new(record, compile));
+        // Skip the pass over all buckets if no quota exists.
+        if !self.quotas.limits.is_empty() {
+            self.compile_quotas();
+        }
+        Ok(())
+    }
+
     fn reshard(&mut self, name: &str, id: BucketId, change: ReshardChange) -> Result<(), MetaError> {
         let known = self.bucket(name, id)?;
         if known.is_deleting {
             return Err(MetaError::BeingDeleted);
+        }
+        // Queues and cursors belong to the PGs in which the keys were written.
+        if self.outbox.contains_key(&id) && !self.states.sharding(id).is_some_and(Sharding::is_changing) {
+            return Err(MetaError::Reshard("the bucket has notifications, replication or a change feed"));
         }
         let mut sharding = Sharding { pgs: known.pgs, reshard: known.reshard.clone().unwrap_or_default() };
         sharding.apply(change, self.cluster.pgs.len() as u16).map_err(MetaError::Reshard)?;
@@ -434,6 +477,10 @@ impl Snapshot {
         if let Some(conflict) = existing.settings.conflict_with(&settings) {
             return Err(MetaError::Conflict(conflict));
         }
+        if record.services.is_replicated_between_sites() && settings.versioning != Versioning::Enabled {
+            return Err(MetaError::Conflict(Conflict::ReplicationWithVersionsSuspended));
+        }
+        self.note_config_change(&mut record.services, &settings, config);
         self.put_bucket(Bucket { record, settings });
         Ok(())
     }
@@ -479,6 +526,7 @@ impl Snapshot {
         if let Some(reshard) = bucket.reshard.clone() {
             Arc::make_mut(&mut self.states).set_sharding(id, Sharding { pgs: bucket.pgs, reshard });
         }
+        self.compile_outbox_rules(&bucket);
         self.buckets.insert_mut(bucket.name.clone(), Arc::new(bucket));
     }
 

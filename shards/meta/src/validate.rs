@@ -57,6 +57,7 @@ impl Command {
             Self::SetConfig { value, .. } => value.is_some(),
             Self::Lock { change, .. } => matches!(change, stria_locks::LockChange::Acquire { .. }),
             Self::Account(command) => may_add_account_state(&command.change),
+            Self::Service(change) => matches!(**change, crate::services::ServiceChange::PutRemote(_)),
             Self::BeginDeletion { .. }
             | Self::EndDeletion { .. }
             | Self::SetQuota { .. }

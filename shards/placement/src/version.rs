@@ -20,7 +20,7 @@ use crate::{ClusterMap, MapError, NodeId, NodeState};
 /// The oldest cluster protocol version that this binary supports.
 pub const VERSION_MIN: u16 = 10;
 /// The newest cluster protocol version that this binary supports.
-pub const VERSION_MAX: u16 = 11;
+pub const VERSION_MAX: u16 = 12;
 
 /// A behavior that needs messages or stored formats that some supported version lacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,6 +45,8 @@ pub enum Feature {
     LoadBalancing,
     /// Several keys may be written in one call.
     AtomicBatches,
+    /// The outbox, remotes, bucket replication and sites.
+    Services,
 }
 
 impl Feature {
@@ -62,6 +64,7 @@ impl Feature {
             | Self::Resharding
             | Self::LoadBalancing
             | Self::AtomicBatches => 11,
+            Self::Services => 12,
         }
     }
 }
@@ -116,6 +119,13 @@ impl ClusterMap {
     #[must_use]
     pub fn supports(&self, feature: Feature) -> bool {
         self.version.active >= feature.version()
+    }
+
+    /// Whether services may be used. Unlike the features of a cluster, they also exist on a
+    /// standalone server.
+    #[must_use]
+    pub fn supports_services(&self) -> bool {
+        self.nodes.is_empty() || self.supports(Feature::Services)
     }
 
     /// Whether the map records locations. It does so as soon as their version is required, so that

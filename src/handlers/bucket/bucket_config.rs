@@ -133,7 +133,7 @@ fn check_here(
 /// checks the source bucket.
 fn check_replication(request: &Request<'_>, document: &Element) -> Result<(), S3Error> {
     let refused = |message| Err(S3Error::new(ErrorCode::InvalidRequest, message));
-    for name in replication::destinations(document) {
+    for (_, name) in replication::destinations(document) {
         match request.state.bucket(name) {
             None => return refused("Destination bucket must exist."),
             Some(found) if found.settings.versioning != Versioning::Enabled => {

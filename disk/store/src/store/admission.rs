@@ -105,6 +105,15 @@ impl<E: Env> Volume<E> {
     }
 }
 
+/// The kinds of rows (the ninth byte of the key) that a deletion may add: outbox rows and
+/// tombstones. They are admitted like deletions, and their writer keeps them few on a full volume.
+const BOOKKEEPING_KINDS: std::ops::RangeInclusive<u8> = 0x10..=0x13;
+
+fn adds_data(change: &Change) -> bool {
+    let is_bookkeeping = |key: &[u8]| key.get(8).is_some_and(|kind| BOOKKEEPING_KINDS.contains(kind));
+    matches!(change, Change::Put { key, .. } if !is_bookkeeping(key))
+}
+
 /// The kinds of write that a core has space for. Each level includes the earlier ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum SpaceLevel {
@@ -169,7 +178,7 @@ impl<E: Env> Store<E> {
         let is_inline = |change: &Change| matches!(change, Change::Put { body: NewBody::Inline { .. }, .. });
         let has_space = if changes.iter().any(is_inline) {
             !self.0.own_volumes[0].is_low()
-        } else if changes.iter().any(|change| matches!(change, Change::Put { .. })) {
+        } else if changes.iter().any(adds_data) {
             self.log_accepts_rows()
         } else {
             true

@@ -112,6 +112,21 @@ impl<E: Env> Store<E> {
         Ok(resolved)
     }
 
+    /// Like [`Store::resolve`], for keys that have never had a row or whose row is known to be
+    /// deleted. It needs no I/O, so it suits keys that contain the record's sequence number.
+    #[must_use]
+    pub fn resolve_new<K: AsRef<[u8]>>(&self, pg: PgId, keys: &[K]) -> Resolved<E> {
+        let resolved = self.hold(pg, keys);
+        let mut state = self.pg(pg).borrow_mut();
+        for key in resolved.keys.iter().flatten() {
+            if state.known(key).is_none() {
+                state.pages.held.entry(key.clone()).or_default().row = Some(None);
+            }
+        }
+        drop(state);
+        resolved
+    }
+
     /// Commits changes without waiting until they are durable. If the PG is paged, the rows to be
     /// changed are brought into memory first.
     pub fn commit_later(&self, pg: PgId, changes: Vec<Change>) {

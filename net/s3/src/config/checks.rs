@@ -236,7 +236,8 @@ pub fn notification(document: &mut Element) -> Checked {
             "CloudFunctionConfiguration" => ("CloudFunction", "arn:aws:lambda:"),
             _ => continue,
         };
-        if !rule.text_of(target).unwrap_or_default().starts_with(service) {
+        let arn = rule.text_of(target).unwrap_or_default();
+        if !arn.starts_with(service) && !arn.starts_with(&service.replace("aws", "minio")) {
             return Err(argument("The ARN is not well formed"));
         }
         let key = rule.child("Filter").and_then(|filter| filter.child("S3Key"));

@@ -226,6 +226,10 @@ pub const NOTIFICATION: Content = Of(&[
 
 const EVENT: Content = OneOf(&[
     "s3:ReducedRedundancyLostObject",
+    // MinIO's clients send these by default. They are accepted and never occur.
+    "s3:ObjectAccessed:*",
+    "s3:ObjectAccessed:Get",
+    "s3:ObjectAccessed:Head",
     "s3:ObjectCreated:*",
     "s3:ObjectCreated:Put",
     "s3:ObjectCreated:Post",

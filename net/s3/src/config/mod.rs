@@ -8,6 +8,7 @@
 pub mod acl;
 mod checks;
 mod cors;
+pub mod destinations;
 mod documents;
 mod lifecycle;
 pub mod replication;

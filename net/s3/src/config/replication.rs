@@ -8,8 +8,13 @@
 
 use std::collections::BTreeSet;
 
+use stria_bucket::{
+    TagSet,
+    replication::{ReplicaOverrides, ReplicationRule},
+};
+
 use super::{
-    checks::{check_id, malformed, request},
+    checks::{check_id, malformed, number_of, request},
     documents::{ENABLED_DISABLED, TAG},
     schema::{
         Content::{self, Number, Of, OneOf, Text},
@@ -25,7 +30,6 @@ const PREFIX_BYTES_MAX: usize = 1024;
 /// Schema of a time threshold for replication: 15 minutes is the only one S3 knows.
 const REPLICATION_MINUTES: Content = Of(&[one("Minutes", Number(15, 15))]);
 const SWITCH: Content = Of(&[one("Status", ENABLED_DISABLED)]);
-const ARN_OF_BUCKET: &str = "arn:aws:s3:::";
 
 /// Schema of the XML document `ReplicationConfiguration`.
 pub const REPLICATION: Content =
@@ -174,14 +178,51 @@ fn destination(rule: &Element) -> Result<(), S3Error> {
     Ok(())
 }
 
-/// The bucket that a replication destination names; `None` when the destination has no ARN of a
-/// bucket.
-fn bucket_of(destination: &Element) -> Option<&str> {
-    let name = destination.text_of("Bucket")?.strip_prefix(ARN_OF_BUCKET)?;
-    bucket_name::is_valid(name).then_some(name)
+/// The remote (empty for this store) and the bucket in a destination's `arn:aws:s3:REMOTE::BUCKET`.
+fn bucket_of(destination: &Element) -> Option<(&str, &str)> {
+    let (remote, name) = destination.text_of("Bucket")?.strip_prefix("arn:aws:s3:")?.split_once("::")?;
+    bucket_name::is_valid(name).then_some((remote, name))
 }
 
-/// The buckets to which a replication configuration copies objects, in the order of the rules.
-pub fn destinations(document: &Element) -> impl Iterator<Item = &str> {
+/// Returns the enabled rules of a checked configuration, highest priority first.
+#[must_use]
+pub fn compile(document: &Element) -> Vec<ReplicationRule> {
+    let mut rules: Vec<&Element> = document.all("Rule").filter(|rule| is_enabled(Some(rule))).collect();
+    rules.sort_by_key(|rule| std::cmp::Reverse(number_of(rule, "Priority")));
+    rules.into_iter().filter_map(compile_rule).collect()
+}
+
+/// Returns the remote (empty for this store) and the bucket of every rule, enabled or not.
+pub fn destinations(document: &Element) -> impl Iterator<Item = (&str, &str)> {
     document.all("Rule").filter_map(|rule| rule.child("Destination")).filter_map(bucket_of)
+}
+
+fn is_enabled(switch: Option<&Element>) -> bool {
+    switch.is_some_and(|switch| switch.text_of("Status") == Some("Enabled"))
+}
+
+fn compile_rule(rule: &Element) -> Option<ReplicationRule> {
+    let (destination, filter) = (rule.child("Destination")?, rule.child("Filter"));
+    let (remote, bucket) = bucket_of(destination)?;
+    let conditions = filter.map_or(rule, |filter| filter.child("And").unwrap_or(filter));
+    let tag = |tag: &Element| Some((tag.text_of("Key")?.to_owned(), tag.text_of("Value")?.to_owned()));
+    let encryption = destination.child("EncryptionConfiguration");
+    Some(ReplicationRule {
+        remote: Some(remote.to_owned()).filter(|remote| !remote.is_empty()),
+        bucket: bucket.to_owned(),
+        prefix: conditions.text_of("Prefix").unwrap_or_default().to_owned(),
+        tags: TagSet::new(conditions.all("Tag").filter_map(tag).collect()),
+        // A rule of the older form, without `Filter`, replicates delete markers by default.
+        has_delete_markers: rule
+            .child("DeleteMarkerReplication")
+            .map_or(filter.is_none(), |it| is_enabled(Some(it))),
+        has_existing_objects: is_enabled(rule.child("ExistingObjectReplication")),
+        has_replica_modifications: is_enabled(
+            rule.child("SourceSelectionCriteria").and_then(|criteria| criteria.child("ReplicaModifications")),
+        ),
+        overrides: ReplicaOverrides {
+            storage_class: destination.text_of("StorageClass").map(str::to_owned),
+            kms_key: encryption.and_then(|it| it.text_of("ReplicaKmsKeyID")).map(str::to_owned),
+        },
+    })
 }

@@ -10,7 +10,9 @@ use stria_bucket::{
 };
 use stria_iam::Policy;
 
-use super::{checks::number_of, cors, lifecycle, named, tags, tree::Element, website};
+use super::{
+    checks::number_of, cors, destinations, lifecycle, named, replication, tags, tree::Element, website,
+};
 use crate::lock::LockMode;
 
 /// The name under which a bucket keeps its policy. The stored text is the document as the client
@@ -61,7 +63,24 @@ pub fn compile(settings: &mut Settings, bucket: &str, name: &str, stored: Option
         "lifecycle" => {
             settings.lifecycle = document().map(|it| it.as_ref().map(lifecycle::compile).unwrap_or_default());
         }
-        "replication" => settings.is_replicated = stored.is_some(),
+        "replication" => {
+            settings.is_replicated = stored.is_some();
+            settings.replication =
+                document().flatten().as_ref().map(replication::compile).unwrap_or_default();
+        }
+        "notification" => {
+            settings.notifications =
+                document().flatten().as_ref().map(destinations::notifications).unwrap_or_default();
+        }
+        "logging" => settings.logging = document().flatten().as_ref().and_then(destinations::logging),
+        _ if name.starts_with("inventory/") => {
+            let (id, document) =
+                (&name["inventory/".len()..], stored.and_then(|it| named("inventory")?.load(it)));
+            match document.as_ref().and_then(destinations::inventory) {
+                Some(inventory) => settings.inventories.insert(id.to_owned(), inventory),
+                None => settings.inventories.remove(id),
+            };
+        }
         "tagging" => {
             settings.consistency = document().flatten().as_ref().map(consistency).unwrap_or_default()
         }

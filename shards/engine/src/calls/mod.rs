@@ -41,11 +41,16 @@ use crate::{
     list::{ListEntry, ListQuery},
     lock::Retention,
     object::{ObjectMeta, StorageClass, Version, VersionId, VersionSelector, Versioning},
+    outbox::{
+        AttributedWrite, ChangesPage, FailedJob, GetQueues, ListFailedJobs, MaintainQueue, PollWatch,
+        QueueStats, ReadChanges, WatchPage,
+    },
     precondition::WriteCondition,
     quota::{
         FreezeAllotment, GetBucketUsage, ReleaseQuota, ReservationId, ReserveOutcome, ReserveQuota,
         SetAllotment,
     },
+    replica::{Conflict, DeleteReplica, ExpireSiteRows, ListConflicts, MergeReplica, PutReplica},
     version_list::{VersionEntry, VersionQuery},
 };
 
@@ -66,6 +71,11 @@ pub trait Operation: Into<Call> {
 
 /// The result of a call, which may be able to report that the PG's volume is missing.
 pub(crate) trait CallOutput: Sized {
+    /// Moves the error out of the result, if it has one.
+    fn into_result(self) -> Result<Self, EngineError> {
+        Ok(self)
+    }
+
     /// The result if the volume is missing, or `None` if the call can run without it.
     fn volume_missing(_: StoreError) -> Option<Self> {
         None
@@ -82,6 +92,10 @@ pub(crate) trait CallOutput: Sized {
 }
 
 impl<T> CallOutput for Result<T, EngineError> {
+    fn into_result(self) -> Result<Self, EngineError> {
+        self.map(Ok)
+    }
+
     fn from_error(error: StoreError) -> Option<Self> {
         Some(Err(error.into()))
     }
@@ -128,6 +142,13 @@ macro_rules! calls {
         #[derive(Debug, Serialize, Deserialize)]
         pub enum Reply { $($(#[$attribute])? #[doc = concat!("Answers [`", stringify!($name), "`]")] $name($output),)* }
         impl Reply {
+            /// Moves the engine's error out of the reply, if the call failed with one.
+            pub(crate) fn into_result(self) -> Result<Self, EngineError> {
+                match self {
+                    $(Self::$name(output) => output.into_result().map(Self::$name),)*
+                }
+            }
+
             /// Returns the engine's error if the call failed with one.
             #[must_use]
             pub fn error(&self) -> Option<&EngineError> {
@@ -200,6 +221,17 @@ calls! {
     ReplaceBody => Result<(), EngineError>, replace_body;
     ImportRow => Result<(), EngineError>, import_row;
     WriteBatch => Result<BatchOutcome, EngineError>, write_batch;
+    AttributedWrite => Result<Box<Reply>, EngineError>, attributed_write;
+    GetQueues => Result<Vec<QueueStats>, EngineError>, get_queues;
+    ListFailedJobs => Result<Vec<FailedJob>, EngineError>, list_failed_jobs;
+    MaintainQueue => Result<usize, EngineError>, maintain_queue;
+    ReadChanges => Result<Vec<ChangesPage>, EngineError>, read_changes;
+    PollWatch => Result<WatchPage, EngineError>, poll_watch;
+    PutReplica => Result<(), EngineError>, put_replica;
+    MergeReplica => Result<(), EngineError>, merge_replica;
+    DeleteReplica => Result<(), EngineError>, delete_replica;
+    ListConflicts => Result<Vec<Conflict>, EngineError>, list_conflicts;
+    ExpireSiteRows => Result<Option<Box<[u8]>>, EngineError>, expire_site_rows;
     // Node-local calls must come last, because `serde` numbers the variants as if skipped ones did
     // not exist.
     #[serde(skip)]

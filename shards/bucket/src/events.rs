@@ -1,0 +1,104 @@
+//! The kinds of object events, and the notification rules that select them.
+//!
+//! Source: S3 user guide, "Event notification types and destinations".
+
+use serde::{Deserialize, Serialize};
+
+macro_rules! event_names {
+    ($($name:ident $text:literal)*) => {
+        /// The kind of an object event. Outbox rows store the position, so add variants at the end.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+        pub enum EventName {
+            $(#[doc = concat!("`", $text, "`")] $name,)*
+        }
+
+        impl EventName {
+            const ALL: &[Self] = &[$(Self::$name,)*];
+
+            /// The name in configurations, with the prefix `s3:`.
+            #[must_use]
+            pub fn name(self) -> &'static str {
+                match self {
+                    $(Self::$name => $text,)*
+                }
+            }
+        }
+    };
+}
+
+event_names! {
+    Put "s3:ObjectCreated:Put"
+    Post "s3:ObjectCreated:Post"
+    Copy "s3:ObjectCreated:Copy"
+    CompleteMultipartUpload "s3:ObjectCreated:CompleteMultipartUpload"
+    Delete "s3:ObjectRemoved:Delete"
+    DeleteMarkerCreated "s3:ObjectRemoved:DeleteMarkerCreated"
+    TaggingPut "s3:ObjectTagging:Put"
+    TaggingDelete "s3:ObjectTagging:Delete"
+    AclPut "s3:ObjectAcl:Put"
+    ExpirationDelete "s3:LifecycleExpiration:Delete"
+    ExpirationDeleteMarkerCreated "s3:LifecycleExpiration:DeleteMarkerCreated"
+    Transition "s3:LifecycleTransition"
+    ReplicationFailed "s3:Replication:OperationFailedReplication"
+}
+
+/// Selects events by their kind and key.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct EventFilter {
+    /// Bit `n` stands for the [`EventName`] at position `n`.
+    names: u32,
+    /// The required start of the key.
+    pub prefix: String,
+    /// The required end of the key.
+    pub suffix: String,
+}
+
+impl EventFilter {
+    /// Adds the events that `pattern` names: one event, or a group such as `s3:ObjectCreated:*`.
+    /// Names of events that never occur here add nothing.
+    pub fn add(&mut self, pattern: &str) {
+        let is_named = |name: &&EventName| match pattern.strip_suffix('*') {
+            Some(group) => name.name().starts_with(group),
+            None => name.name() == pattern,
+        };
+        EventName::ALL.iter().filter(is_named).for_each(|name| self.names |= 1 << *name as u32);
+    }
+
+    /// Whether the filter selects this event.
+    #[must_use]
+    pub fn matches(&self, name: EventName, key: &[u8]) -> bool {
+        self.names & 1 << name as u32 != 0
+            && key.starts_with(self.prefix.as_bytes())
+            && key.ends_with(self.suffix.as_bytes())
+    }
+}
+
+/// One entry of a bucket's notification configuration.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NotificationRule {
+    /// The id that messages carry as `configurationId`.
+    pub id: String,
+    /// The name of the remote that receives the messages.
+    pub remote: String,
+    /// Whether the rule has a MinIO ARN. Its consumers expect event names with the prefix `s3:`.
+    pub is_minio: bool,
+    /// The events to send.
+    pub filter: EventFilter,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_group_selects_only_its_own_events() {
+        let mut filter =
+            EventFilter { prefix: "in/".into(), suffix: ".jpg".into(), ..EventFilter::default() };
+        filter.add("s3:ObjectCreated:*");
+        filter.add("s3:ObjectAccessed:*");
+        assert!(filter.matches(EventName::Copy, b"in/a.jpg"));
+        assert!(!filter.matches(EventName::Delete, b"in/a.jpg"));
+        assert!(!filter.matches(EventName::Put, b"in/a.png"));
+        assert!(!filter.matches(EventName::Put, b"out/a.jpg"));
+    }
+}

@@ -1,0 +1,51 @@
+//! Replication rules: which versions of a bucket are copied to which other bucket.
+//!
+//! Source: S3 user guide, "Replication configuration file elements".
+
+use serde::{Deserialize, Serialize};
+
+use crate::tags::TagSet;
+
+/// An enabled replication rule.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ReplicationRule {
+    /// The name of the remote with the destination bucket; `None` for this store.
+    pub remote: Option<String>,
+    /// The destination bucket.
+    pub bucket: String,
+    /// The required start of the key.
+    pub prefix: String,
+    /// The tags that a version must have.
+    pub tags: TagSet,
+    /// Whether delete markers are replicated.
+    pub has_delete_markers: bool,
+    /// Whether versions from before the rule are replicated.
+    pub has_existing_objects: bool,
+    /// Whether changes to the tags and locks of replicas are replicated.
+    pub has_replica_modifications: bool,
+    /// The differences between a replica and its source.
+    pub overrides: ReplicaOverrides,
+}
+
+/// The attributes that a rule sets on its replicas instead of copying them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplicaOverrides {
+    /// The name of the storage class.
+    pub storage_class: Option<String>,
+    /// The key for versions that are encrypted with SSE-KMS.
+    pub kms_key: Option<String>,
+}
+
+impl ReplicationRule {
+    /// Whether the rule applies to a version of `key` with the stored tags `tags`.
+    #[must_use]
+    pub fn matches(&self, key: &[u8], tags: &[u8], is_delete_marker: bool) -> bool {
+        let has_tags = || {
+            let present = TagSet::decode(tags);
+            self.tags.pairs().iter().all(|tag| present.pairs().contains(tag))
+        };
+        key.starts_with(self.prefix.as_bytes())
+            && (self.has_delete_markers || !is_delete_marker)
+            && (self.tags.is_empty() || has_tags())
+    }
+}

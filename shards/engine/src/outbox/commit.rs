@@ -1,0 +1,306 @@
+//! The one path by which changes of objects are committed, together with their jobs.
+//!
+//! Invariant: there is no await between matching the rules, reading the next sequence number and
+//! sequencing the record. A bucket without rules or watchers pays two map lookups.
+
+use std::pin::Pin;
+
+use serde::{Deserialize, Serialize};
+use stria_base::{BucketId, PgId};
+use stria_bucket::{
+    events::EventName,
+    outbox::{BucketRules, Destination, QueueId},
+};
+use stria_env::Env;
+use stria_store::{Change, Commit, NewBody, StoreError};
+
+use super::{Cause, Job, JobOrder, ObjectEvent, Outbox, Task, job::job_key, queues::Admission};
+use crate::{
+    calls::{Call, ObjectLocator, Reply},
+    codec::encode_value,
+    engine::Engine,
+    error::EngineError,
+    keys::kind,
+    object::{ObjectMeta, Version},
+};
+
+/// A write together with the request that makes it, for a bucket whose events somebody receives.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct AttributedWrite {
+    /// The request.
+    pub cause: Cause,
+    /// The write. Its error becomes the error of this call.
+    pub write: Box<Call>,
+}
+
+/// The effect of a record on one object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ChangeKind {
+    /// A new object, version or delete marker.
+    Created,
+    /// The removal of a version, or of an object in a bucket without versions.
+    Removed(Option<Version>),
+    Tags,
+    Acl {
+        is_different: bool,
+    },
+    Retention,
+    Hold,
+    Transitioned,
+    /// A version has arrived from another bucket or site.
+    ReplicaCreated,
+    /// Attributes of a version have arrived from another bucket or site.
+    ReplicaMerged {
+        event: Option<EventName>,
+        is_for_peers: bool,
+    },
+    /// Another site has deleted the version.
+    ReplicaRemoved(Version),
+    /// A replication job of the version has ended.
+    ReplicationEnded {
+        has_failed: bool,
+    },
+}
+
+/// Describes the change of one object to the outbox.
+#[derive(Clone, Copy)]
+pub(crate) struct ObjectChange<'a> {
+    pub(crate) locator: &'a ObjectLocator,
+    /// The metadata that the record writes, or that of the version which it removes.
+    pub(crate) meta: &'a ObjectMeta,
+    pub(crate) kind: ChangeKind,
+}
+
+impl<'a> ObjectChange<'a> {
+    pub(crate) fn new(locator: &'a ObjectLocator, meta: &'a ObjectMeta, kind: ChangeKind) -> Self {
+        Self { locator, meta, kind }
+    }
+
+    pub(crate) fn created(locator: &'a ObjectLocator, meta: &'a ObjectMeta) -> Self {
+        Self::new(locator, meta, ChangeKind::Created)
+    }
+
+    fn event_name(&self, cause: &Cause) -> Option<EventName> {
+        use ChangeKind::*;
+        Some(match self.kind {
+            Created | ReplicaCreated if self.meta.is_delete_marker => match cause.is_lifecycle {
+                true => EventName::ExpirationDeleteMarkerCreated,
+                false => EventName::DeleteMarkerCreated,
+            },
+            Created | ReplicaCreated if self.meta.parts.is_some() => EventName::CompleteMultipartUpload,
+            Created | ReplicaCreated => cause.creation.unwrap_or(EventName::Put),
+            Removed(_) if cause.is_lifecycle => EventName::ExpirationDelete,
+            Removed(_) | ReplicaRemoved(_) => EventName::Delete,
+            Tags if self.meta.tags.is_empty() => EventName::TaggingDelete,
+            Tags => EventName::TaggingPut,
+            Acl { is_different: true } => EventName::AclPut,
+            Transitioned => EventName::Transition,
+            ReplicationEnded { has_failed: true } => EventName::ReplicationFailed,
+            ReplicaMerged { event, .. } => event?,
+            Acl { .. } | Retention | Hold | ReplicationEnded { .. } => return None,
+        })
+    }
+
+    fn event(&self, cause: Cause, time_ms: u64) -> Option<ObjectEvent> {
+        let (version, has_content) = match self.kind {
+            ChangeKind::Removed(version) => (version, false),
+            ChangeKind::ReplicaRemoved(version) => (Some(version), false),
+            _ => (self.meta.version, !self.meta.is_delete_marker),
+        };
+        let content = has_content.then_some((self.meta.size, self.meta.etag));
+        let (name, key) = (self.event_name(&cause)?, self.locator.key.clone());
+        Some(ObjectEvent { name, key, version, content, time_ms, cause })
+    }
+
+    /// Whether the change may be refused because a queue is full.
+    fn may_block(&self) -> bool {
+        let is_deletion = matches!(self.kind, ChangeKind::Removed(_) | ChangeKind::ReplicaRemoved(_));
+        !is_deletion
+            && !self.meta.is_delete_marker
+            && !matches!(self.kind, ChangeKind::ReplicationEnded { .. })
+    }
+}
+
+/// The rows that the outbox adds to one record.
+#[derive(Default)]
+pub(crate) struct JobBatch {
+    pub(crate) jobs: Vec<(QueueId, Job)>,
+    /// Other rows, whose keys are known to have no row yet.
+    pub(crate) new_rows: Vec<Change>,
+    pub(crate) watched: Vec<(BucketId, ObjectEvent)>,
+    /// Whether the jobs are added even to a full queue, because the caller bounds their number.
+    pub(crate) ignores_limit: bool,
+}
+
+impl JobBatch {
+    pub(crate) fn push(&mut self, queue: QueueId, job: Job) {
+        self.jobs.push((queue, job));
+    }
+}
+
+/// A sequenced record that may contain jobs.
+pub(crate) struct ChangeCommit<'a> {
+    commit: Commit,
+    /// Boxed, so that writes without jobs carry only a null pointer across their await.
+    effects: Option<Box<Effects<'a>>>,
+}
+
+/// The work that follows the commit of a record with jobs or watched events.
+struct Effects<'a> {
+    outbox: &'a Outbox,
+    pg: PgId,
+    queues: Vec<QueueId>,
+    watched: Vec<(BucketId, ObjectEvent)>,
+}
+
+impl ChangeCommit<'_> {
+    pub(crate) fn pg_seq(&self) -> u64 {
+        self.commit.pg_seq()
+    }
+
+    pub(crate) async fn wait_until_written(&self) -> Result<(), StoreError> {
+        self.commit.wait_until_written().await
+    }
+
+    /// Waits until the record is committed, then wakes the runner and informs watchers.
+    pub(crate) async fn wait(self) -> Result<(), StoreError> {
+        let pg_seq = self.commit.pg_seq();
+        self.commit.wait().await?;
+        if let Some(effects) = self.effects {
+            let Effects { outbox, pg, queues, watched } = *effects;
+            watched
+                .into_iter()
+                .for_each(|(bucket, event)| outbox.watches.borrow_mut().push(bucket, pg_seq, event));
+            if !queues.is_empty() {
+                outbox.ready.borrow_mut().extend(queues.into_iter().map(|queue| (pg, queue)));
+                outbox.changed.notify_all();
+            }
+        }
+        Ok(())
+    }
+}
+
+impl<E: Env> Engine<E> {
+    pub(crate) async fn attributed_write(&self, call: AttributedWrite) -> Result<Box<Reply>, EngineError> {
+        let engine = self.on_behalf_of(call.cause);
+        let write: Pin<Box<dyn Future<Output = Reply>>> = Box::pin(call.write.run(&engine));
+        write.await.into_result().map(Box::new)
+    }
+
+    /// Whether this handle acts for a lifecycle rule.
+    pub(crate) fn is_lifecycle(&self) -> bool {
+        self.1.as_ref().is_some_and(|cause| cause.is_lifecycle)
+    }
+
+    /// Sequences `changes`, which have the effect `described` on an object, with their jobs.
+    pub(crate) fn commit_change(
+        &self,
+        changes: Vec<Change>,
+        described: &[ObjectChange<'_>; 1],
+    ) -> Result<ChangeCommit<'_>, EngineError> {
+        self.commit_changes(described[0].locator.pg, changes, described)
+    }
+
+    /// Like [`Self::commit_change`], for any number of objects of one bucket.
+    pub(crate) fn commit_changes(
+        &self,
+        pg: PgId,
+        mut changes: Vec<Change>,
+        described: &[ObjectChange<'_>],
+    ) -> Result<ChangeCommit<'_>, EngineError> {
+        let (outbox, mut batch) = (&self.0.outbox, JobBatch::default());
+        for change in described {
+            let rules = outbox.rules(change.locator.bucket);
+            if outbox.has_listeners(change.locator.bucket) {
+                self.add_event_jobs(rules.as_deref(), change, &mut batch)?;
+            }
+            if rules.is_some() || change.meta.replication.is_some() {
+                self.add_replication_jobs(rules.as_deref(), change, &mut changes, &mut batch);
+            }
+        }
+        self.commit_jobs(pg, changes, batch)
+    }
+
+    fn add_event_jobs(
+        &self,
+        rules: Option<&BucketRules>,
+        change: &ObjectChange<'_>,
+        batch: &mut JobBatch,
+    ) -> Result<(), EngineError> {
+        let (bucket, created_ms) = (change.locator.bucket, self.0.store.wall_ms());
+        let Some(event) = change.event(self.1.as_deref().cloned().unwrap_or_default(), created_ms) else {
+            return Ok(());
+        };
+        if self.0.outbox.watches.borrow().contains(bucket) {
+            batch.watched.push((bucket, event.clone()));
+        }
+        let Some(rules) = rules else { return Ok(()) };
+        let mut add = |destination: Destination, rule: &str, is_minio| {
+            let (owner, region) = (rules.owner.clone(), rules.region.clone());
+            let task = Task::Event { event: event.clone(), owner, region, rule: rule.to_owned(), is_minio };
+            batch.push(
+                destination.queue(bucket),
+                Job { created_ms, bucket: rules.bucket.clone(), destination, task },
+            );
+        };
+        for target in &rules.notifications {
+            let Some(rule) = target.rules.iter().find(|rule| rule.filter.matches(event.name, &event.key))
+            else {
+                continue;
+            };
+            let destination = Destination::Remote(target.remote);
+            if target.blocks_when_full
+                && change.may_block()
+                && self.admission(change.locator.pg, destination.queue(bucket)) != Admission::Open
+            {
+                return Err(EngineError::OutboxFull);
+            }
+            add(destination, &rule.id, rule.is_minio);
+        }
+        if let Some(feed) = rules.change_feed {
+            add(Destination::ChangeFeed(feed.id), "changes", false);
+        }
+        Ok(())
+    }
+
+    /// Sequences `changes` and the rows of `batch` as one record. The jobs of a full queue are
+    /// replaced by a gap, unless its last job is one.
+    pub(crate) fn commit_jobs(
+        &self,
+        pg: PgId,
+        mut changes: Vec<Change>,
+        batch: JobBatch,
+    ) -> Result<ChangeCommit<'_>, EngineError> {
+        let JobBatch { jobs, mut new_rows, watched, ignores_limit } = batch;
+        if jobs.is_empty() && new_rows.is_empty() && watched.is_empty() {
+            return Ok(ChangeCommit { commit: self.commit_with_layout(pg, changes)?, effects: None });
+        }
+        let (store, outbox) = (&self.0.store, &self.0.outbox);
+        let pg_seq = store.last_record(pg) + 1;
+        let (mut added, mut dropped) = (Vec::<(QueueId, JobOrder, Job)>::new(), Vec::new());
+        for (index, (queue, job)) in (1..).zip(jobs) {
+            let admission = if ignores_limit { Admission::Open } else { self.admission(pg, queue) };
+            if admission == Admission::Open {
+                added.push((queue, JobOrder { pg_seq, index }, job));
+                continue;
+            }
+            if admission == Admission::NeedsGap && !dropped.contains(&queue) {
+                added.push((queue, JobOrder::end_of(pg_seq), Job { task: Task::Gap, ..job }));
+            }
+            dropped.push(queue);
+        }
+        new_rows.extend(added.iter().map(|(queue, order, job)| Change::Put {
+            key: job_key(kind::JOB, *queue, *order),
+            meta: encode_value(job),
+            body: NewBody::None,
+        }));
+        let _held = store.resolve_new(pg, &new_rows.iter().map(Change::key).collect::<Vec<_>>());
+        changes.append(&mut new_rows);
+        let commit = self.commit_with_layout(pg, changes)?;
+        assert_eq!(commit.pg_seq(), pg_seq, "job keys contain the number of their record");
+        added.iter().for_each(|(queue, order, job)| self.count_added(pg, *queue, *order, job));
+        dropped.into_iter().for_each(|queue| self.count_totals(pg, queue, |totals| totals.dropped += 1));
+        let queues = added.into_iter().map(|(queue, ..)| queue).collect();
+        Ok(ChangeCommit { commit, effects: Some(Box::new(Effects { outbox, pg, queues, watched })) })
+    }
+}

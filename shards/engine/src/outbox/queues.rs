@@ -1,0 +1,480 @@
+//! The counts of each PG's queues, which decide when a queue is full and which are reported.
+//!
+//! The counts belong to one epoch of the PG. When it changes they restart from zero, and a scan
+//! adds the rows from before that moment while new jobs are counted as they are sequenced.
+
+use std::{
+    cell::RefMut,
+    collections::{BTreeMap, btree_map},
+    ops::{Bound, ControlFlow},
+};
+
+use serde::{Deserialize, Serialize};
+use stria_base::PgId;
+use stria_bucket::outbox::{Destination, QueueId, QueueKind};
+use stria_env::Env;
+use stria_store::{RowView, SpaceLevel};
+
+use super::{
+    FailedJob, Job, JobOrder,
+    job::{job_key, parse_key, queue_prefix},
+};
+use crate::{
+    codec::decode_value,
+    engine::Engine,
+    error::EngineError,
+    keys::{self, RESERVED_BUCKET, kind},
+    replica::ScanState,
+};
+
+/// The estimated size of a job on the volume, in bytes.
+const JOB_BYTES: u64 = 512;
+/// The outbox of a core may take one part in this many of its volumes.
+const VOLUME_SHARE: u64 = 20;
+
+/// Returns the statistics of the queues in some PGs.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct GetQueues {
+    /// The PGs, all owned by the core that runs the call.
+    pub pgs: Vec<PgId>,
+}
+
+/// The state of a queue in one or more PGs.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QueueStats {
+    /// The queue.
+    pub queue: QueueId,
+    /// The name of its bucket.
+    pub bucket: String,
+    /// Its receiver.
+    pub destination: Destination,
+    /// The number of jobs, including gaps.
+    pub pending: u64,
+    /// The number of PGs with an unfinished replication scan.
+    pub scans: u64,
+    /// The length of the failed list.
+    pub failed: u64,
+    /// The number of gaps.
+    pub gaps: u64,
+    /// The creation time of the oldest job, in milliseconds since 1970.
+    pub oldest_ms: Option<u64>,
+    /// The error of the last attempt, unless a later one has succeeded.
+    pub last_error: Option<String>,
+}
+
+impl QueueStats {
+    /// The statistics of an empty queue.
+    #[must_use]
+    pub fn empty(queue: QueueId, bucket: &str, destination: &Destination) -> Self {
+        Self {
+            queue,
+            bucket: bucket.to_owned(),
+            destination: destination.clone(),
+            pending: 0,
+            scans: 0,
+            failed: 0,
+            gaps: 0,
+            oldest_ms: None,
+            last_error: None,
+        }
+    }
+
+    /// Adds up the parts of each queue. The result is ordered by queue.
+    pub fn sum(parts: impl IntoIterator<Item = Self>) -> Vec<Self> {
+        let mut sums: BTreeMap<QueueId, Self> = BTreeMap::new();
+        for part in parts {
+            let sum = sums.entry(part.queue);
+            let sum = sum.or_insert_with(|| Self::empty(part.queue, &part.bucket, &part.destination));
+            sum.pending += part.pending;
+            sum.scans += part.scans;
+            sum.failed += part.failed;
+            sum.gaps += part.gaps;
+            sum.oldest_ms = sum.oldest_ms.into_iter().chain(part.oldest_ms).min();
+            sum.last_error = sum.last_error.take().or(part.last_error);
+        }
+        sums.into_values().collect()
+    }
+}
+
+/// The counters of a queue on one core since the process started.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct QueueTotals {
+    /// The name of the queue's bucket.
+    pub bucket: String,
+    /// The queue's receiver.
+    pub destination: Destination,
+    /// The number of jobs that have succeeded.
+    pub done: u64,
+    /// The number of jobs that a gap has replaced.
+    pub dropped: u64,
+}
+
+/// One PG's part of a queue.
+pub(super) struct QueueState {
+    pub(super) stats: QueueStats,
+    is_full: bool,
+    /// Whether the last job is a gap that nobody has seen yet, and so covers further drops.
+    pub(super) has_open_gap: bool,
+}
+
+impl QueueState {
+    fn new(queue: QueueId, job: &Job) -> Self {
+        Self {
+            stats: QueueStats::empty(queue, &job.bucket, &job.destination),
+            is_full: false,
+            has_open_gap: false,
+        }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LoadState {
+    Missing,
+    Loading,
+    Loaded,
+}
+
+/// The queues of one PG in one epoch.
+pub(super) struct PgQueues {
+    epoch: u64,
+    /// Jobs up to this record are counted by the scan, and later ones as they are added.
+    horizon: u64,
+    load: LoadState,
+    pub(super) queues: BTreeMap<QueueId, QueueState>,
+    scans: BTreeMap<QueueId, ScanState>,
+}
+
+/// The rows that a scan of a PG's outbox has found.
+#[derive(Default)]
+struct LoadedRows {
+    queues: BTreeMap<QueueId, QueueStats>,
+    scans: BTreeMap<QueueId, ScanState>,
+}
+
+impl LoadedRows {
+    fn add(&mut self, (row_kind, queue, order): (u8, QueueId, JobOrder), row: RowView<'_>) -> Option<()> {
+        if row_kind == kind::SCAN {
+            self.scans.insert(queue, decode_value(row.meta)?);
+            return Some(());
+        }
+        if let btree_map::Entry::Vacant(entry) = self.queues.entry(queue) {
+            let is_pending = row_kind == kind::JOB;
+            let job =
+                if is_pending { decode_value(row.meta)? } else { decode_value::<FailedJob>(row.meta)?.job };
+            let oldest_ms = is_pending.then_some(job.created_ms);
+            entry.insert(QueueStats { oldest_ms, ..QueueState::new(queue, &job).stats });
+        }
+        let stats = self.queues.get_mut(&queue)?;
+        stats.pending += u64::from(row_kind == kind::JOB);
+        stats.gaps += u64::from(row_kind == kind::JOB && order.is_gap());
+        stats.failed += u64::from(row_kind == kind::FAILED_JOB);
+        Some(())
+    }
+}
+
+/// Whether a queue takes another job.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Admission {
+    Open,
+    /// The queue is full, and a gap must be added.
+    NeedsGap,
+    /// The queue is full, and its last job is a gap.
+    Covered,
+}
+
+impl<E: Env> Engine<E> {
+    /// The queues of `pg` in its current epoch.
+    pub(super) fn pg_queues(&self, pg: PgId) -> RefMut<'_, PgQueues> {
+        let (epoch, horizon) = (self.0.store.next_epoch(pg), self.0.store.last_record(pg));
+        let fresh = || PgQueues {
+            epoch,
+            horizon,
+            load: LoadState::Missing,
+            queues: BTreeMap::new(),
+            scans: BTreeMap::new(),
+        };
+        RefMut::map(self.0.outbox.pgs.borrow_mut(), |pgs| {
+            let state = pgs.entry(pg).or_insert_with(fresh);
+            if state.epoch != epoch {
+                *state = fresh();
+            }
+            state
+        })
+    }
+
+    /// The number of rows at which one PG's part of `queue` is full.
+    pub(super) fn queue_rows_max(&self, queue: QueueId) -> u64 {
+        let pgs = self.0.outbox.rules(queue.bucket).map_or(1, |rules| rules.pgs.max(1));
+        self.0.outbox.config().queue_rows_max.div_ceil(u64::from(pgs))
+    }
+
+    pub(super) fn admission(&self, pg: PgId, queue: QueueId) -> Admission {
+        // A change feed makes room by expiring its oldest rows.
+        let is_limited = queue.kind != QueueKind::ChangeFeed;
+        let mut is_full = self.0.store.space_level() == SpaceLevel::Deletions
+            || is_limited && self.0.outbox.oversized.get() == Some(queue);
+        let (rows_max, mut has_open_gap) = (self.queue_rows_max(queue), false);
+        if let Some(state) = self.pg_queues(pg).queues.get_mut(&queue) {
+            let rows = state.stats.pending + state.stats.failed;
+            state.is_full = is_limited && (rows >= rows_max || state.is_full && rows * 10 >= rows_max * 9);
+            (is_full, has_open_gap) = (is_full || state.is_full, state.has_open_gap);
+        }
+        match (is_full, has_open_gap) {
+            (false, _) => Admission::Open,
+            (true, false) => Admission::NeedsGap,
+            (true, true) => Admission::Covered,
+        }
+    }
+
+    /// Counts a job that has just been sequenced.
+    pub(super) fn count_added(&self, pg: PgId, queue: QueueId, order: JobOrder, job: &Job) {
+        let mut queues = self.pg_queues(pg);
+        if queues.load == LoadState::Missing {
+            // The state may have been created after the record, which the scan must not count too.
+            queues.horizon = queues.horizon.min(order.pg_seq - 1);
+        }
+        let state = queues.queues.entry(queue).or_insert_with(|| QueueState::new(queue, job));
+        state.stats.pending += 1;
+        state.stats.gaps += u64::from(order.is_gap());
+        state.stats.oldest_ms.get_or_insert(job.created_ms);
+        state.has_open_gap = order.is_gap();
+    }
+
+    /// Changes the state of a queue, and forgets it once it is empty.
+    pub(super) fn update_queue(&self, pg: PgId, queue: QueueId, update: impl FnOnce(&mut QueueState)) {
+        let mut queues = self.pg_queues(pg);
+        let Some(state) = queues.queues.get_mut(&queue) else { return };
+        update(state);
+        if state.stats.pending == 0 {
+            (state.stats.oldest_ms, state.stats.last_error, state.has_open_gap) = (None, None, false);
+            if state.stats.failed == 0 {
+                queues.queues.remove(&queue);
+            }
+        }
+    }
+
+    pub(super) fn count_totals(&self, pg: PgId, queue: QueueId, count: impl FnOnce(&mut QueueTotals)) {
+        let queues = self.pg_queues(pg);
+        let Some(QueueState { stats, .. }) = queues.queues.get(&queue) else { return };
+        count(self.0.outbox.totals.borrow_mut().entry(queue).or_insert_with(|| QueueTotals {
+            bucket: stats.bucket.clone(),
+            destination: stats.destination.clone(),
+            done: 0,
+            dropped: 0,
+        }));
+    }
+
+    /// The counters of this core's queues.
+    #[must_use]
+    pub fn queue_totals(&self) -> BTreeMap<QueueId, QueueTotals> {
+        self.0.outbox.totals.borrow().clone()
+    }
+
+    /// Records the runner's view of a queue for the statistics.
+    pub fn report_queue(&self, pg: PgId, queue: QueueId, oldest_ms: Option<u64>, last_error: Option<&str>) {
+        self.update_queue(pg, queue, |state| {
+            state.stats.oldest_ms = oldest_ms.or(state.stats.oldest_ms);
+            if state.stats.last_error.as_deref() != last_error {
+                state.stats.last_error = last_error.map(str::to_owned);
+            }
+        });
+    }
+
+    /// Makes the next dropped job add a gap of its own. Call this before a gap is acted on.
+    pub fn close_gap(&self, pg: PgId, queue: QueueId) {
+        self.update_queue(pg, queue, |state| state.has_open_gap = false);
+    }
+
+    /// Whether this core has outbox rows or rules. Without them the runner has nothing to do.
+    #[must_use]
+    pub fn has_outbox_work(&self) -> bool {
+        let has_rows = |kind| self.0.store.usage_of_prefix(RESERVED_BUCKET.0, kind).rows > 0;
+        !self.0.outbox.rules.borrow().is_empty()
+            || [kind::JOB, kind::FAILED_JOB, kind::SCAN].into_iter().any(has_rows)
+    }
+
+    /// Counts the outbox rows of a PG, unless that was done in its current epoch. Returns the
+    /// number of the last record whose jobs an earlier primary or process may have started.
+    ///
+    /// # Errors
+    /// If a run cannot be read, or a row cannot be decoded.
+    pub async fn load_queues(&self, pg: PgId) -> Result<u64, EngineError> {
+        loop {
+            let loaded = self.0.outbox.loaded.notified();
+            let (load, epoch, horizon) = {
+                let state = self.pg_queues(pg);
+                (state.load, state.epoch, state.horizon)
+            };
+            match load {
+                LoadState::Loaded => return Ok(horizon),
+                LoadState::Loading => loaded.await,
+                LoadState::Missing => {
+                    self.pg_queues(pg).load = LoadState::Loading;
+                    // The scan has a task of its own, because the caller may be cancelled.
+                    let ((sender, result), engine) = (stria_env::sync::oneshot(), self.clone());
+                    self.env().spawn(async move { sender.send(engine.count_rows(pg, epoch, horizon).await) });
+                    result.await.ok_or(EngineError::Unreachable)??;
+                }
+            }
+        }
+    }
+
+    async fn count_rows(&self, pg: PgId, epoch: u64, horizon: u64) -> Result<(), EngineError> {
+        let (mut rows, mut is_readable) = (LoadedRows::default(), true);
+        let first = keys::start(RESERVED_BUCKET, kind::JOB, 0);
+        let scan = self.0.store.scan_rows(pg, Bound::Included(&first), |key, row| {
+            let Some(parsed) = parse_key(key) else { return ControlFlow::Break(()) };
+            is_readable &= parsed.2.pg_seq > horizon || rows.add(parsed, row).is_some();
+            ControlFlow::Continue(())
+        });
+        let result = match scan.await {
+            Ok(()) if !is_readable => Err(EngineError::UnreadableRow),
+            result => result.map_err(EngineError::from),
+        };
+        self.0.outbox.loaded.notify_all();
+        let mut state = self.pg_queues(pg);
+        if state.epoch != epoch {
+            return Ok(());
+        }
+        state.load = if result.is_ok() { LoadState::Loaded } else { LoadState::Missing };
+        result?;
+        state.scans = rows.scans;
+        for (queue, stats) in rows.queues {
+            let added = state.queues.remove(&queue);
+            let has_open_gap = added.as_ref().is_some_and(|added| added.has_open_gap);
+            let stats = QueueStats::sum(added.map(|added| added.stats).into_iter().chain([stats])).remove(0);
+            state.queues.insert(queue, QueueState { stats, is_full: false, has_open_gap });
+        }
+        Ok(())
+    }
+
+    /// The stored progress of a queue's scan. The PG must be loaded.
+    pub(crate) fn scan_state(&self, pg: PgId, queue: QueueId) -> Option<ScanState> {
+        self.pg_queues(pg).scans.get(&queue).cloned()
+    }
+
+    pub(crate) fn set_scan_state(&self, pg: PgId, queue: QueueId, state: Option<ScanState>) {
+        let scans = &mut self.pg_queues(pg).scans;
+        match state {
+            Some(state) => scans.insert(queue, state),
+            None => scans.remove(&queue),
+        };
+    }
+
+    /// The queues of a PG that have jobs, failed jobs or a scan to make. It is empty until
+    /// [`Self::load_queues`] has succeeded.
+    #[must_use]
+    pub fn queue_stats(&self, pg: PgId) -> Vec<QueueStats> {
+        let state = self.pg_queues(pg);
+        if state.load != LoadState::Loaded {
+            return Vec::new();
+        }
+        let mut parts: Vec<QueueStats> = state.queues.values().map(|queue| queue.stats.clone()).collect();
+        let (all_rules, pg_count) = (self.0.outbox.all_rules(), self.0.store.pg_count());
+        for (bucket, rules) in all_rules.iter().filter(|(_, rules)| !rules.replication.is_empty()) {
+            let first = stria_base::ids::pg_in_bucket(*bucket, 0, pg_count);
+            if (pg.0 + pg_count - first.0) % pg_count >= rules.pgs {
+                continue;
+            }
+            for target in &rules.replication {
+                let queue = target.destination.queue(*bucket);
+                if ScanState::is_due(state.scans.get(&queue), target.scans) {
+                    parts.push(QueueStats {
+                        scans: 1,
+                        ..QueueStats::empty(queue, &rules.bucket, &target.destination)
+                    });
+                }
+            }
+        }
+        QueueStats::sum(parts)
+    }
+
+    /// The queues of a loaded PG that have a scan row, but no rule any more.
+    #[must_use]
+    pub fn obsolete_scans(&self, pg: PgId) -> Vec<QueueId> {
+        let has_rule = |queue: &QueueId| {
+            self.0.outbox.rules(queue.bucket).is_some_and(|rules| rules.replication_target(*queue).is_some())
+        };
+        self.pg_queues(pg).scans.keys().filter(|queue| !has_rule(queue)).copied().collect()
+    }
+
+    /// Whether [`super::QueueAction::AdvanceScan`] has something to do in a PG of the queue's bucket.
+    #[must_use]
+    pub fn has_scan(&self, pg: PgId, queue: QueueId) -> bool {
+        let (state, rules) = (self.pg_queues(pg), self.0.outbox.rules(queue.bucket));
+        match rules.as_ref().and_then(|rules| rules.replication_target(queue)) {
+            Some(target) => ScanState::is_due(state.scans.get(&queue), target.scans),
+            None => state.scans.contains_key(&queue),
+        }
+    }
+
+    /// The number of jobs in one PG's part of a queue.
+    #[must_use]
+    pub fn pending_jobs(&self, pg: PgId, queue: QueueId) -> u64 {
+        self.pg_queues(pg).queues.get(&queue).map_or(0, |state| state.stats.pending)
+    }
+
+    pub(crate) async fn get_queues(&self, call: GetQueues) -> Result<Vec<QueueStats>, EngineError> {
+        let mut parts = Vec::new();
+        for pg in call.pgs.into_iter().filter(|_| self.has_outbox_work()) {
+            self.load_queues(pg).await?;
+            parts.extend(self.queue_stats(pg));
+        }
+        Ok(QueueStats::sum(parts))
+    }
+
+    /// Closes the longest of `queues` while the outbox exceeds its share of this core's volumes,
+    /// and ends the watches that nobody polls. The runner calls this every second.
+    pub fn enforce_outbox_bounds(&self, queues: &[QueueStats]) {
+        let outbox = &self.0.outbox;
+        outbox.watches.borrow_mut().expire(self.env().mono_ns());
+        let rows = |stats: &&QueueStats| stats.pending + stats.failed;
+        let bytes = queues.iter().map(|stats| rows(&stats)).sum::<u64>() * JOB_BYTES;
+        let capacity = |usage: &stria_store::VolumeUsage| usage.total_bytes + usage.growable_bytes;
+        let is_oversized = bytes > 0 && {
+            let bytes_max = self.0.store.volume_usage().iter().map(capacity).sum::<u64>() / VOLUME_SHARE;
+            bytes >= if outbox.oversized.get().is_some() { bytes_max / 10 * 9 } else { bytes_max }
+        };
+        outbox
+            .oversized
+            .set(queues.iter().max_by_key(rows).filter(|_| is_oversized).map(|stats| stats.queue));
+    }
+
+    /// Returns up to `limit` committed jobs of a queue that follow `after`.
+    ///
+    /// # Errors
+    /// If a run cannot be read, or a row cannot be decoded.
+    pub async fn read_jobs(
+        &self,
+        (pg, queue): (PgId, QueueId),
+        after: JobOrder,
+        limit: usize,
+    ) -> Result<Vec<(JobOrder, Job)>, EngineError> {
+        let jobs = self.read_rows((pg, queue), kind::JOB, after, limit).await?;
+        if !jobs.is_empty() {
+            // Under a relaxed sync policy, a visible record could still be lost in a power cut.
+            self.0.store.flush_through(self.0.store.last_written_frame()).await?;
+        }
+        Ok(jobs)
+    }
+
+    pub(super) async fn read_rows<T: serde::de::DeserializeOwned>(
+        &self,
+        (pg, queue): (PgId, QueueId),
+        row_kind: u8,
+        after: JobOrder,
+        limit: usize,
+    ) -> Result<Vec<(JobOrder, T)>, EngineError> {
+        let (prefix, from, mut rows) =
+            (queue_prefix(row_kind, queue), job_key(row_kind, queue, after), Vec::new());
+        let scan = self.0.store.scan_rows(pg, Bound::Excluded(&from), |key, row| {
+            if rows.len() == limit || !key.starts_with(&prefix) {
+                return ControlFlow::Break(());
+            }
+            rows.push(parse_key(key).map(|(.., order)| order).zip(decode_value(row.meta)));
+            ControlFlow::Continue(())
+        });
+        scan.await?;
+        rows.into_iter().collect::<Option<_>>().ok_or(EngineError::UnreadableRow)
+    }
+}

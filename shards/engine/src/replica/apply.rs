@@ -1,0 +1,266 @@
+//! The receiving side: applies versions and tombstones from another bucket or site.
+
+use serde::{Deserialize, Serialize};
+use stria_base::hlc::HLC_SKEW_MS_MAX;
+use stria_bucket::events::EventName;
+use stria_env::Env;
+use stria_store::{Change, NewBody};
+
+use super::{
+    Stamp, Tombstone,
+    merge::{DeletionVerdict, is_deleted_by, judge_deletion, merge_registers, stamps_of},
+};
+use crate::{
+    calls::{ObjectLocator, PickedPart},
+    codec::{self, encode_value},
+    engine::Engine,
+    error::EngineError,
+    keys::{self, UploadId},
+    object::{ObjectMeta, PartTable, Version, VersionId, Versioning},
+    outbox::{ChangeKind, ObjectChange},
+    quota::{ReservationGuard, ReservationId},
+    versions::StableRow,
+};
+
+/// Adds a version that was written elsewhere. Fails with `VersionExists` if the key has the
+/// version or a tombstone that deletes it; follow that with [`MergeReplica`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct PutReplica {
+    /// The object key, with its bucket and PG.
+    pub locator: ObjectLocator,
+    /// The metadata, with the version and time that it has at its source.
+    pub meta: ObjectMeta,
+    /// The body, unless the version has parts.
+    pub body: NewBody,
+    /// The upload with the parts, if the version has any.
+    pub upload: Option<ReplicaUpload>,
+    /// The write's quota reservation, if its bucket has quotas.
+    pub reservation: Option<ReservationId>,
+}
+
+/// The upload through which the parts of a replica were stored.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ReplicaUpload {
+    /// The id of the upload.
+    pub id: UploadId,
+    /// All its parts.
+    pub parts: Vec<PickedPart>,
+}
+
+/// Merges the tags, ACL and lock of a version that was changed elsewhere. Fails with
+/// `NoSuchVersion` if the version has to be sent with its body.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct MergeReplica {
+    /// The object key, with its bucket and PG.
+    pub locator: ObjectLocator,
+    /// The metadata, as in [`PutReplica`].
+    pub meta: ObjectMeta,
+}
+
+/// Applies another site's deletion of a version.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct DeleteReplica {
+    /// The object key, with its bucket and PG.
+    pub locator: ObjectLocator,
+    /// The version.
+    pub version: VersionId,
+    /// The record of the deletion.
+    pub tombstone: Tombstone,
+}
+
+fn id_of(meta: &ObjectMeta) -> Result<VersionId, EngineError> {
+    meta.version.map(|version| version.id).ok_or(EngineError::NotVersioned)
+}
+
+impl<E: Env> Engine<E> {
+    fn check_replica(&self, locator: &ObjectLocator, newest: Stamp) -> Result<(), EngineError> {
+        if self.versioning(locator.bucket, Versioning::Off) != Versioning::Enabled {
+            return Err(EngineError::NotVersioned);
+        }
+        match newest.hlc().wall_ms().saturating_sub(self.0.outbox.site_clock_ms(self.0.store.wall_ms())) {
+            0..=HLC_SKEW_MS_MAX => Ok(()),
+            ahead_ms => Err(EngineError::ClockSkew { ahead_ms }),
+        }
+    }
+
+    /// Returns the current row of a locked key. An object from before versioning first becomes a
+    /// version row, which fixes its id.
+    pub(super) async fn versioned_current(
+        &self,
+        locator: &ObjectLocator,
+    ) -> Result<Option<StableRow>, EngineError> {
+        loop {
+            let mut current = self.current_of(locator, Versioning::Enabled).await?;
+            let Some(plain) = current.as_ref().filter(|row| row.meta.version.is_none()) else {
+                return Ok(current);
+            };
+            let meta =
+                ObjectMeta { version: Some(Version { id: plain.id(), is_null: true }), ..plain.meta.clone() };
+            let key = keys::object(locator.bucket, &locator.key);
+            let mut changes = vec![Change::Put { key, meta: codec::encode(&meta), body: NewBody::None }];
+            self.demote_previous_versions(locator, current.as_mut(), Versioning::Enabled, &mut changes)
+                .await?;
+            // The object has not changed for clients, so there is no event and no job.
+            let change =
+                ObjectChange::new(locator, &meta, ChangeKind::ReplicationEnded { has_failed: false });
+            if let Some(commit) = self.commit_on(change, current.as_ref(), changes).await? {
+                commit.wait().await?;
+            }
+        }
+    }
+
+    pub(crate) async fn put_replica(&self, mut call: PutReplica) -> Result<(), EngineError> {
+        let reservation = self.begin_reserved_write(call.reservation.take());
+        let unused = call.body.extents().to_vec();
+        let written = self.put_replica_reserved(call, &reservation).await;
+        if written.is_err() && !self.0.store.is_failed() {
+            self.0.store.release(unused);
+        }
+        written
+    }
+
+    async fn put_replica_reserved(
+        &self,
+        call: PutReplica,
+        reservation: &ReservationGuard<'_, E>,
+    ) -> Result<(), EngineError> {
+        let PutReplica { locator, mut meta, body, upload, .. } = call;
+        let (locator, id) = (&locator, id_of(&meta)?);
+        let _in_flight = self.begin_write(locator)?;
+        self.check_replica(locator, stamps_of(&meta).newest().max(id))?;
+        self.admit_row()?;
+        let (mut extra, mut _upload_lock) = (Vec::new(), None);
+        if let Some(ReplicaUpload { id: upload, parts }) = &upload {
+            let key = keys::upload(locator.bucket, &locator.key, *upload);
+            _upload_lock = Some(self.lock_key(&key).await);
+            self.drain_part_writes(*upload).await;
+            self.stable_row(locator.pg, &key).await?.ok_or(EngineError::NoSuchUpload)?;
+            let unpicked = self.check_picked(locator, *upload, parts).await?;
+            let unpicked = unpicked.into_iter().map(|number| keys::part(locator.bucket, *upload, number));
+            extra.extend(unpicked.chain([key]).map(|key| Change::Delete { key }));
+            meta.parts = Some(PartTable::new(*upload, parts.iter().map(|part| (part.number, part.bytes))));
+        }
+        let current_key = keys::object(locator.bucket, &locator.key);
+        let _lock = self.lock_key(&current_key).await;
+        let _layout_held = self.hold_layout_of(locator.pg, &body).await?;
+        loop {
+            let current = self.versioned_current(locator).await?;
+            let tombstone = self.tombstone(locator, id).await?;
+            if self.version_meta(locator, id).await?.is_some()
+                || tombstone.is_some_and(|tombstone| is_deleted_by(&stamps_of(&meta), &tombstone))
+            {
+                return Err(EngineError::VersionExists);
+            }
+            if meta.version.is_some_and(|version| version.is_null)
+                && self.null_version(locator).await?.is_some()
+            {
+                // A key has at most one null version, so this one becomes addressable by its id.
+                meta.version = Some(Version { id, is_null: false });
+            }
+            let is_newest = self.newest_version(locator, None).await?.is_none_or(|(newest, _)| newest < id);
+            reservation.claim(current.is_none() && is_newest && !meta.is_delete_marker)?;
+            let (mut changes, encoded) = (extra.clone(), codec::encode(&meta));
+            if is_newest && !meta.is_delete_marker {
+                changes.push(Change::Put {
+                    key: current_key.clone(),
+                    meta: encoded.clone(),
+                    body: NewBody::None,
+                });
+            } else if is_newest && current.is_some() {
+                changes.push(Change::Delete { key: current_key.clone() });
+            }
+            let key = keys::version(locator.bucket, &locator.key, id);
+            changes.push(Change::Put { key, meta: encoded, body: body.clone() });
+            changes.extend(
+                tombstone.map(|_| Change::Delete { key: keys::tombstone(locator.bucket, &locator.key, id) }),
+            );
+            changes.extend(self.conflict_rows(locator, id, &meta).await?);
+            let change = ObjectChange::new(locator, &meta, ChangeKind::ReplicaCreated);
+            if let Some(commit) = self.commit_on(change, current.as_ref(), changes).await? {
+                commit.wait().await?;
+                self.emit_created(locator, &meta, id.hlc());
+                return Ok(());
+            }
+        }
+    }
+
+    pub(crate) async fn merge_replica(&self, call: MergeReplica) -> Result<(), EngineError> {
+        let (locator, incoming, id) = (&call.locator, &call.meta, id_of(&call.meta)?);
+        let _in_flight = self.begin_write(locator)?;
+        self.check_replica(locator, stamps_of(incoming).newest().max(id))?;
+        let _lock = self.lock_key(&keys::object(locator.bucket, &locator.key)).await;
+        loop {
+            let current = self.versioned_current(locator).await?;
+            let Some(row) =
+                self.stable_row(locator.pg, &keys::version(locator.bucket, &locator.key, id)).await?
+            else {
+                let tombstone = self.tombstone(locator, id).await?;
+                let is_deleted =
+                    tombstone.is_some_and(|tombstone| is_deleted_by(&stamps_of(incoming), &tombstone));
+                return if is_deleted { Ok(()) } else { Err(EngineError::NoSuchVersion) };
+            };
+            let mut meta = row.meta.clone();
+            let merged = merge_registers(&mut meta, incoming, self.0.store.wall_ms());
+            if !merged.is_changed {
+                return Ok(());
+            }
+            let tagging = if meta.tags.is_empty() { EventName::TaggingDelete } else { EventName::TaggingPut };
+            let is_from_peer = incoming.replication.as_ref().is_some_and(|it| it.is_from_peer);
+            let kind = ChangeKind::ReplicaMerged {
+                event: (meta.tags != row.meta.tags).then_some(tagging),
+                is_for_peers: merged.is_for_peers || !is_from_peer,
+            };
+            let changes = self.rewrite_version(locator, (&row, current.as_ref()), &meta).await?;
+            if let Some(commit) =
+                self.commit_on(ObjectChange::new(locator, &meta, kind), current.as_ref(), changes).await?
+            {
+                return Ok(commit.wait().await?);
+            }
+        }
+    }
+
+    pub(crate) async fn delete_replica(&self, call: DeleteReplica) -> Result<(), EngineError> {
+        let DeleteReplica { locator, version: id, tombstone } = &call;
+        let _in_flight = self.begin_write(locator)?;
+        self.check_replica(locator, tombstone.stamp)?;
+        let _lock = self.lock_key(&keys::object(locator.bucket, &locator.key)).await;
+        let (version_key, now_ms) =
+            (keys::version(locator.bucket, &locator.key, *id), self.0.store.wall_ms());
+        let key = keys::tombstone(locator.bucket, &locator.key, *id);
+        let put_tombstone = Change::Put { key, meta: encode_value(tombstone), body: NewBody::None };
+        loop {
+            let current = self.versioned_current(locator).await?;
+            let Some(row) = self.stable_row(locator.pg, &version_key).await? else {
+                if self.tombstone(locator, *id).await?.is_none_or(|known| known.stamp < tombstone.stamp) {
+                    let _held = self.0.store.resolve(locator.pg, &[put_tombstone.key()]).await?;
+                    self.0.store.commit(locator.pg, vec![put_tombstone])?.wait().await?;
+                }
+                return Ok(());
+            };
+            let (mut meta, verdict) = (row.meta.clone(), judge_deletion(&row.meta, tombstone, now_ms));
+            let version = meta.version.ok_or(EngineError::UnreadableRow)?;
+            if verdict == DeletionVerdict::Protected {
+                let stamp = self.0.outbox.next_stamp(now_ms, tombstone.stamp);
+                meta.replication.get_or_insert_default().stamps.existence = stamp;
+            }
+            let (kind, changes) = if verdict == DeletionVerdict::Remove {
+                let mut changes = vec![Change::Delete { key: version_key.clone() }, put_tombstone.clone()];
+                if self.newest_version(locator, None).await?.is_some_and(|(newest, _)| newest == *id) {
+                    self.promote(locator, *id, current.is_some(), &mut changes).await?;
+                }
+                (ChangeKind::ReplicaRemoved(version), changes)
+            } else {
+                let changes = self.rewrite_version(locator, (&row, current.as_ref()), &meta).await?;
+                (ChangeKind::ReplicaMerged { event: None, is_for_peers: true }, changes)
+            };
+            let change = ObjectChange::new(locator, &meta, kind);
+            let Some(commit) = self.commit_on(change, current.as_ref(), changes).await? else { continue };
+            commit.wait().await?;
+            if verdict == DeletionVerdict::Remove {
+                self.retire_replaced(locator, Some(&meta));
+                self.emit_deleted(locator, Some(version), tombstone.stamp.hlc(), false);
+            }
+            return Ok(());
+        }
+    }
+}

@@ -1,0 +1,152 @@
+//! The log of concurrent writes, and the expiry of its rows and of tombstones.
+
+use std::ops::{Bound, ControlFlow};
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use stria_base::{BucketId, PgId, hash::hash64};
+use stria_env::Env;
+use stria_store::{Change, NewBody, RowView};
+
+use super::Tombstone;
+use crate::{
+    calls::ObjectLocator,
+    codec::{decode_value, encode_value},
+    engine::Engine,
+    error::EngineError,
+    keys::{self, kind},
+    object::{ObjectMeta, VersionId},
+    outbox::PAGE_JOBS,
+};
+
+/// Two versions of a key whose writers did not see each other's version. Both are kept.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Conflict {
+    /// The object key.
+    pub key: Bytes,
+    /// The version with the higher id.
+    pub winner: VersionId,
+    /// The version with the lower id.
+    pub loser: VersionId,
+}
+
+/// Returns the newest conflicts of a bucket in some PGs.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ListConflicts {
+    /// The bucket.
+    pub bucket: BucketId,
+    /// The PGs, all owned by the core that runs the call.
+    pub pgs: Vec<PgId>,
+    /// The largest number of conflicts to return.
+    pub limit: usize,
+}
+
+/// Removes the old rows among the next page of a bucket's conflicts and tombstones. Returns the
+/// cursor of the following page, if there is one.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ExpireSiteRows {
+    /// The bucket.
+    pub bucket: BucketId,
+    /// The PG.
+    pub pg: PgId,
+    /// The cursor from the previous page; empty for the first.
+    pub cursor: Box<[u8]>,
+    /// Conflicts from before this time are removed, in milliseconds since 1970.
+    pub conflicts_before_ms: u64,
+    /// Tombstones from before this time are removed.
+    pub tombstones_before_ms: u64,
+}
+
+/// Whether the writer of `higher` did not see the version `lower`.
+fn is_concurrent(higher: &ObjectMeta, lower: VersionId) -> bool {
+    let is_other_site = higher.version.is_some_and(|version| version.id.site() != lower.site());
+    is_other_site && higher.replication.as_ref().is_some_and(|it| it.parent < Some(lower))
+}
+
+impl<E: Env> Engine<E> {
+    /// The rows that record the conflicts of an arriving version with its two neighbours.
+    pub(super) async fn conflict_rows(
+        &self,
+        locator: &ObjectLocator,
+        id: VersionId,
+        meta: &ObjectMeta,
+    ) -> Result<Vec<Change>, EngineError> {
+        if !self.0.outbox.is_replicated(locator.bucket) {
+            return Ok(Vec::new());
+        }
+        let (mut higher, mut lower) = (None, None);
+        let visit = |other, _| {
+            *(if other > id { &mut higher } else { &mut lower }) = Some(other);
+            if other > id { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        };
+        self.versions(locator, visit).await?;
+        let mut pairs: Vec<_> =
+            lower.filter(|lower| is_concurrent(meta, *lower)).map(|it| (id, it)).into_iter().collect();
+        if let Some(higher) = higher
+            && self.version_meta(locator, higher).await?.is_some_and(|meta| is_concurrent(&meta, id))
+        {
+            pairs.push((higher, id));
+        }
+        let row = |(winner, loser): (VersionId, VersionId)| {
+            let mut key = keys::start(locator.bucket, kind::CONFLICT, 40);
+            // The winner's id is inverted, so that the newest conflicts come first.
+            key.extend([(!winner.0).to_be_bytes(), loser.0.to_be_bytes()].as_flattened());
+            key.extend(hash64(0, &locator.key).to_be_bytes());
+            let meta = encode_value(&Conflict { key: locator.key.clone(), winner, loser });
+            Change::Put { key: key.into(), meta, body: NewBody::None }
+        };
+        Ok(pairs.into_iter().map(row).collect())
+    }
+
+    pub(crate) async fn list_conflicts(&self, call: ListConflicts) -> Result<Vec<Conflict>, EngineError> {
+        let (prefix, mut all) = (keys::start(call.bucket, kind::CONFLICT, 0), Vec::<Conflict>::new());
+        for pg in call.pgs {
+            let end = all.len() + call.limit;
+            let scan = self.0.store.scan_rows(pg, Bound::Included(&prefix), |key, row| {
+                if all.len() == end || !key.starts_with(&prefix) {
+                    return ControlFlow::Break(());
+                }
+                all.extend(decode_value(row.meta));
+                ControlFlow::Continue(())
+            });
+            scan.await?;
+            all.sort_by_key(|conflict| std::cmp::Reverse(conflict.winner));
+            all.truncate(call.limit);
+        }
+        Ok(all)
+    }
+
+    pub(crate) async fn expire_site_rows(
+        &self,
+        call: ExpireSiteRows,
+    ) -> Result<Option<Box<[u8]>>, EngineError> {
+        let is_expired = |key: &[u8], row: RowView<'_>| match keys::bucket_and_kind(key) {
+            Some((_, kind::CONFLICT)) => decode_value::<Conflict>(row.meta)
+                .is_some_and(|conflict| conflict.winner.hlc().wall_ms() < call.conflicts_before_ms),
+            Some((_, kind::TOMBSTONE)) => decode_value::<Tombstone>(row.meta)
+                .is_some_and(|tombstone| tombstone.stamp.hlc().wall_ms() < call.tombstones_before_ms),
+            _ => false,
+        };
+        let from = call.cursor.clone().max(keys::start(call.bucket, kind::CONFLICT, 0).into());
+        let (mut expired, mut examined, mut last) = (Vec::<Box<[u8]>>::new(), 0, None);
+        let scan = self.0.store.scan_rows(call.pg, Bound::Excluded(&from), |key, row| {
+            if examined == PAGE_JOBS || !key.starts_with(&call.bucket.0.to_be_bytes()) {
+                return ControlFlow::Break(());
+            }
+            (examined, last) = (examined + 1, Some(key.into()));
+            expired.extend(is_expired(key, row).then(|| key.into()));
+            ControlFlow::Continue(())
+        });
+        scan.await?;
+        let _held = self.0.store.resolve(call.pg, &expired).await?;
+        // A newer tombstone may have replaced one of the rows meanwhile.
+        expired.retain(|key| {
+            self.0.store.newest(call.pg, key, |row, _| row.is_some_and(|row| is_expired(key, row)))
+        });
+        if !expired.is_empty() {
+            let changes = expired.into_iter().map(|key| Change::Delete { key }).collect();
+            self.0.store.commit(call.pg, changes)?.wait().await?;
+        }
+        Ok(last.filter(|_| examined == PAGE_JOBS))
+    }
+}

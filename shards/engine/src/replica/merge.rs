@@ -1,0 +1,88 @@
+//! The rules by which two states of one version are merged, as pure functions.
+
+use super::{Stamp, Stamps, Tombstone};
+use crate::{
+    lock::{Lock, Retention},
+    object::ObjectMeta,
+};
+
+/// The stamps of a version's registers.
+#[must_use]
+pub fn stamps_of(meta: &ObjectMeta) -> Stamps {
+    meta.replication.as_ref().map(|replication| replication.stamps).unwrap_or_default()
+}
+
+/// The effect of [`merge_registers`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Merged {
+    /// Whether the local version has changed.
+    pub is_changed: bool,
+    /// Whether the other sites may lack the change. Its author has not seen that the version
+    /// survived a deletion, and may have sent them a tombstone instead.
+    pub is_for_peers: bool,
+}
+
+/// Orders the values of the retention register. Compliance mode beats governance mode and a longer
+/// compliance period beats a shorter one, whatever their stamps.
+fn retention_rank(retention: Option<Retention>, stamp: Stamp) -> (Option<u64>, Stamp) {
+    (retention.filter(|retention| retention.is_compliance).map(|retention| retention.until_ms), stamp)
+}
+
+/// Merges the registers of `incoming` into `local`, another state of the same version.
+pub fn merge_registers(local: &mut ObjectMeta, incoming: &ObjectMeta, now_ms: u64) -> Merged {
+    let (before, theirs) = (stamps_of(local), stamps_of(incoming));
+    let mut stamps = Stamps { existence: before.existence.max(theirs.existence), ..before };
+    if theirs.tags > before.tags {
+        (local.tags, stamps.tags) = (incoming.tags.clone(), theirs.tags);
+    }
+    if theirs.acl > before.acl {
+        (local.acl, stamps.acl) = (incoming.acl.clone(), theirs.acl);
+    }
+    if theirs.hold > before.hold {
+        (local.lock.hold, stamps.hold) = (incoming.lock.hold, theirs.hold);
+    }
+    // A compliance period that has ended no longer outranks later changes.
+    let rank = |lock: &Lock, stamp| retention_rank(lock.retention.filter(|it| it.until_ms > now_ms), stamp);
+    if rank(&incoming.lock, theirs.retention) > rank(&local.lock, before.retention) {
+        (local.lock.retention, stamps.retention) = (incoming.lock.retention, theirs.retention);
+    }
+    let is_changed = stamps != before;
+    if is_changed {
+        local.replication.get_or_insert_default().stamps = stamps;
+    }
+    Merged { is_changed, is_for_peers: is_changed && theirs.existence < before.existence }
+}
+
+/// Whether `tombstone` deletes a version that arrives with these stamps.
+#[must_use]
+pub fn is_deleted_by(stamps: &Stamps, tombstone: &Tombstone) -> bool {
+    tombstone.stamp > stamps.existence
+}
+
+/// The fate of a version that meets a tombstone from another site.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DeletionVerdict {
+    /// The version is removed.
+    Remove,
+    /// The version has survived this deletion already. It is sent to all sites again.
+    Outdated,
+    /// A hold or retention that the author had not seen protects the version. It gets an existence
+    /// stamp above the tombstone's, and is sent to all sites again.
+    Protected,
+}
+
+/// Decides whether `tombstone` removes the local version `meta`.
+#[must_use]
+pub fn judge_deletion(meta: &ObjectMeta, tombstone: &Tombstone, now_ms: u64) -> DeletionVerdict {
+    let stamps = stamps_of(meta);
+    let is_held = meta.lock.hold == Some(true) && stamps.hold > tombstone.seen.hold;
+    let is_retained = meta.lock.retention.is_some_and(|retention| {
+        retention.until_ms > now_ms
+            && (retention.is_compliance || stamps.retention > tombstone.seen.retention)
+    });
+    match is_deleted_by(&stamps, tombstone) {
+        false => DeletionVerdict::Outdated,
+        true if is_held || is_retained => DeletionVerdict::Protected,
+        true => DeletionVerdict::Remove,
+    }
+}

@@ -1,0 +1,142 @@
+//! Replication of versions to other buckets and sites. (Replicas of a PG are `stria-pg`'s subject.)
+//!
+//! A job sends the present state of a version, never a delta, so messages may be lost, repeated
+//! or reordered. Receivers converge by these rules, which [`merge`] implements:
+//!
+//! 1. A version id is a timestamp and the writer's site, and the highest id of a key is current.
+//!    Concurrent writes all remain as versions.
+//! 2. A new id is above the key's newest version and tombstone.
+//! 3. A timestamp more than 500 ms ahead of the receiver is refused, and sent again later.
+//! 4. Existence, tags, ACL, legal hold and retention are separate last-writer-wins registers.
+//!    A retention in compliance mode only grows.
+//! 5. Between sites, deleting a version leaves a tombstone. It loses to a hold or retention that
+//!    its author had not seen, in which case the holder restamps the version and sends it again.
+//! 6. Only a bucket's home site expires objects. Its delete marker directly follows the expired
+//!    version, so it cannot hide a write that is still in transit.
+//! 7. A version records the newest id that its writer saw, which reveals concurrent writes.
+//!
+//! Everything here runs on the PG's owner core, under the lock of the key.
+
+mod apply;
+mod conflicts;
+pub mod merge;
+mod scan;
+mod source;
+
+use serde::{Deserialize, Serialize};
+
+pub(crate) use self::scan::ScanState;
+pub use self::{
+    apply::{DeleteReplica, MergeReplica, PutReplica, ReplicaUpload},
+    conflicts::{Conflict, ExpireSiteRows, ListConflicts},
+    source::{SOURCE_METADATA, VersionState},
+};
+use crate::object::VersionId;
+
+/// The time and site of a write to a register. It has the form of a version id, and zero stands
+/// for the creation of the version.
+pub type Stamp = VersionId;
+
+/// The stamps of a version's registers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Stamps {
+    /// The last time that the version has survived a deletion.
+    pub existence: Stamp,
+    /// The last change of the tags.
+    pub tags: Stamp,
+    /// The last change of the ACL.
+    pub acl: Stamp,
+    /// The last change of the legal hold.
+    pub hold: Stamp,
+    /// The last change of the retention.
+    pub retention: Stamp,
+}
+
+impl Stamps {
+    /// The highest of the stamps.
+    #[must_use]
+    pub fn newest(&self) -> Stamp {
+        self.existence.max(self.tags).max(self.acl).max(self.hold).max(self.retention)
+    }
+}
+
+/// The record of a version's deletion.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Tombstone {
+    /// The time and site of the deletion.
+    pub stamp: Stamp,
+    /// The stamps of the version as the author of the deletion saw them.
+    pub seen: Stamps,
+}
+
+/// The state of a version's replication to one destination.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum ReplicationStatus {
+    /// The destination has the present revision.
+    Completed,
+    /// A job or a gap stands for the present revision.
+    Pending,
+    /// The last job is in the failed list.
+    Failed,
+}
+
+/// The progress of a version towards one destination.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DestinationState {
+    /// See `Destination::id`.
+    pub destination: u64,
+    /// The state.
+    pub status: ReplicationStatus,
+    /// The id of the copy, if the destination assigns its own.
+    pub remote_version: Option<String>,
+}
+
+/// The replication state in a version's row.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplicationMeta {
+    /// Whether a replication rule of another bucket created the version. Rules never forward it.
+    pub is_replica: bool,
+    /// Whether the version was written at another site.
+    pub is_from_peer: bool,
+    /// The newest version of the key that the writer saw.
+    pub parent: Option<VersionId>,
+    /// The stamps of the registers.
+    pub stamps: Stamps,
+    /// Counts the local changes that had to be replicated.
+    pub revision: u64,
+    /// The destinations to which this store sends the version.
+    pub destinations: Vec<DestinationState>,
+}
+
+impl ReplicationMeta {
+    /// The value of `x-amz-replication-status`; `None` if no rule has applied to the version.
+    #[must_use]
+    pub fn status_name(&self) -> Option<&'static str> {
+        match self.destinations.iter().map(|state| state.status).max() {
+            _ if self.is_replica => Some("REPLICA"),
+            Some(ReplicationStatus::Pending) => Some("PENDING"),
+            Some(ReplicationStatus::Failed) => Some("FAILED"),
+            _ if self.is_from_peer => Some("REPLICA"),
+            Some(ReplicationStatus::Completed) => Some("COMPLETED"),
+            None => None,
+        }
+    }
+
+    /// The progress towards the destination with this id, if the version was ever meant for it.
+    #[must_use]
+    pub fn destination(&self, id: u64) -> Option<&DestinationState> {
+        self.destinations.iter().find(|state| state.destination == id)
+    }
+
+    /// Like [`Self::destination`], but adds a pending entry if there is none.
+    fn destination_mut(&mut self, destination: u64) -> &mut DestinationState {
+        let at = self.destinations.iter().position(|state| state.destination == destination).unwrap_or_else(
+            || {
+                let status = ReplicationStatus::Pending;
+                self.destinations.push(DestinationState { destination, status, remote_version: None });
+                self.destinations.len() - 1
+            },
+        );
+        &mut self.destinations[at]
+    }
+}

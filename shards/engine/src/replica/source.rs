@@ -1,0 +1,279 @@
+//! The sending side: assigns ids and stamps, adds replication jobs, and records their results.
+
+use std::ops::{Bound, ControlFlow};
+
+use stria_base::BucketState;
+use stria_bucket::{
+    outbox::{BucketRules, ReplicationTarget},
+    replication::{ReplicaOverrides, ReplicationRule},
+};
+use stria_env::Env;
+use stria_store::{Change, NewBody};
+
+use super::{ReplicationMeta, ReplicationStatus, Tombstone, merge::stamps_of};
+use crate::{
+    calls::ObjectLocator,
+    codec::{self, decode_value, encode_value},
+    engine::Engine,
+    error::EngineError,
+    keys,
+    object::{ObjectMeta, VersionId},
+    outbox::{ChangeKind, Job, JobBatch, JobResult, ObjectChange, ReplicationTask, Task},
+    versions::StableRow,
+};
+
+/// The user metadata that names the site and version from which an object was copied to an S3
+/// endpoint, as `SITE/VERSION`.
+pub const SOURCE_METADATA: &str = "stria-source";
+
+/// The present state of a version, as a replication job sends it.
+#[derive(Clone, Debug)]
+pub enum VersionState {
+    /// The version exists.
+    Present(Box<ObjectMeta>),
+    /// The version was deleted, and other sites must learn of that.
+    Deleted(Tombstone),
+    /// The version was deleted without a tombstone.
+    Absent,
+}
+
+impl<E: Env> Engine<E> {
+    /// Returns the id of a new version in a replicated bucket, given the key's newest version.
+    pub(crate) async fn next_replicated_id(
+        &self,
+        locator: &ObjectLocator,
+        newest: Option<VersionId>,
+    ) -> Result<VersionId, EngineError> {
+        let (from, mut deleted) = (keys::tombstone(locator.bucket, &locator.key, VersionId(u128::MAX)), None);
+        let scan = self.0.store.scan_rows(locator.pg, Bound::Included(&from), |key, _| {
+            deleted = keys::tombstone_of(locator.bucket, key).filter(|(key, _)| *key == locator.key);
+            ControlFlow::Break(())
+        });
+        scan.await?;
+        if let Some(marker) = newest.filter(|_| self.is_lifecycle()).map(|id| VersionId(id.0 + 1))
+            && self.tombstone(locator, marker).await?.is_none()
+        {
+            return Ok(marker);
+        }
+        let floor = newest.max(deleted.map(|(_, id)| id)).unwrap_or_default();
+        Ok(self.0.outbox.next_stamp(self.0.store.wall_ms(), floor))
+    }
+
+    pub(super) async fn tombstone(
+        &self,
+        locator: &ObjectLocator,
+        id: VersionId,
+    ) -> Result<Option<Tombstone>, EngineError> {
+        let key = keys::tombstone(locator.bucket, &locator.key, id);
+        let _held = self.0.store.resolve(locator.pg, &[&key]).await?;
+        let stored = self.0.store.row(locator.pg, &key, |row| row.map(|row| decode_value(row.meta)));
+        stored.map(|tombstone| tombstone.ok_or(EngineError::UnreadableRow)).transpose()
+    }
+
+    /// Returns the committed state of a version in a PG of this core.
+    ///
+    /// # Errors
+    /// If a run cannot be read, or a row cannot be decoded.
+    pub async fn version_state(
+        &self,
+        locator: &ObjectLocator,
+        id: VersionId,
+    ) -> Result<VersionState, EngineError> {
+        let _lock = self.lock_key(&keys::object(locator.bucket, &locator.key)).await;
+        let state = match self.version_meta(locator, id).await? {
+            Some(meta) => VersionState::Present(Box::new(meta)),
+            None => self.tombstone(locator, id).await?.map_or(VersionState::Absent, VersionState::Deleted),
+        };
+        self.0.store.flush_through(self.0.store.last_written_frame()).await?;
+        Ok(state)
+    }
+
+    /// Returns the newest version of a key in a PG of this core, which may be a delete marker.
+    ///
+    /// # Errors
+    /// As [`Self::version_state`].
+    pub async fn newest_version_meta(
+        &self,
+        locator: &ObjectLocator,
+    ) -> Result<Option<ObjectMeta>, EngineError> {
+        let Some((id, _)) = self.newest_version(locator, None).await? else { return Ok(None) };
+        self.version_meta(locator, id).await
+    }
+
+    /// Whether a lifecycle rule may remove or cover a version: this is the bucket's home site, and
+    /// no destination still waits for the version.
+    pub(crate) async fn replication_allows_expiration(
+        &self,
+        locator: &ObjectLocator,
+        id: VersionId,
+    ) -> Result<bool, EngineError> {
+        let Some(rules) = self.0.outbox.rules(locator.bucket) else { return Ok(true) };
+        let replication =
+            self.version_meta(locator, id).await?.and_then(|meta| meta.replication).unwrap_or_default();
+        let is_waiting = |target: &ReplicationTarget| {
+            let state = replication.destination(target.destination.id());
+            state.is_some_and(|state| state.status != ReplicationStatus::Completed)
+        };
+        Ok(!rules.has_remote_home && !rules.replication.iter().any(is_waiting))
+    }
+
+    /// Whether rules must not forward a version, because it is a replica or has come back from an
+    /// S3 endpoint to which this site sent it.
+    pub(super) fn is_replica(&self, meta: &ObjectMeta) -> bool {
+        let is_own_copy = |(name, value): &(Box<[u8]>, Box<[u8]>)| {
+            **name == *SOURCE_METADATA.as_bytes()
+                && value.starts_with(format!("{}/", self.0.outbox.config().site).as_bytes())
+        };
+        meta.replication.as_ref().is_some_and(|it| it.is_replica) || meta.user.iter().any(is_own_copy)
+    }
+
+    /// Returns the overrides of the rule by which `target` receives `change`, if it does.
+    fn overrides_for(
+        &self,
+        target: &ReplicationTarget,
+        change: &ObjectChange<'_>,
+    ) -> Option<ReplicaOverrides> {
+        use ChangeKind::*;
+        let ObjectChange { locator, meta, kind } = *change;
+        if target.is_site() {
+            let is_sent = match kind {
+                Created | Removed(_) | Tags | Acl { .. } | Retention | Hold => true,
+                ReplicaCreated => !meta.replication.as_ref().is_some_and(|it| it.is_from_peer),
+                ReplicaMerged { is_for_peers, .. } => is_for_peers,
+                Transitioned | ReplicaRemoved(_) | ReplicationEnded { .. } => false,
+            };
+            return is_sent.then(ReplicaOverrides::default);
+        }
+        let matches = |rule: &&ReplicationRule| rule.matches(&locator.key, &meta.tags, meta.is_delete_marker);
+        let rule = target.rules.iter().find(matches);
+        let was_sent =
+            meta.replication.as_ref().is_some_and(|it| it.destination(target.destination.id()).is_some());
+        let is_sent = match kind {
+            Created | ReplicaCreated => rule.is_some() && !self.is_replica(meta) && !self.is_lifecycle(),
+            Tags | Retention | Hold if self.is_replica(meta) => {
+                rule.is_some_and(|it| it.has_replica_modifications)
+            }
+            Tags | Retention | Hold => was_sent,
+            ReplicaMerged { .. } => was_sent && !self.is_replica(meta),
+            _ => false,
+        };
+        is_sent.then(|| rule.map(|rule| rule.overrides.clone()).unwrap_or_default())
+    }
+
+    /// Stamps the register that `change` writes, and adds a job for each destination that must
+    /// learn of it. Updates the rows in `changes` to match.
+    pub(crate) fn add_replication_jobs(
+        &self,
+        rules: Option<&BucketRules>,
+        change: &ObjectChange<'_>,
+        changes: &mut [Change],
+        batch: &mut JobBatch,
+    ) {
+        let ObjectChange { locator, meta, kind } = *change;
+        let version = if let ChangeKind::Removed(version) = kind { version } else { meta.version };
+        let Some(id) = version.map(|version| version.id) else { return };
+        let (created_ms, seen) = (self.0.store.wall_ms(), stamps_of(meta));
+        let stamp = || self.0.outbox.next_stamp(created_ms, seen.newest().max(id));
+        let mut state = meta.replication.as_deref().cloned().unwrap_or_default();
+        match kind {
+            ChangeKind::Tags => state.stamps.tags = stamp(),
+            ChangeKind::Acl { .. } => state.stamps.acl = stamp(),
+            ChangeKind::Retention => state.stamps.retention = stamp(),
+            ChangeKind::Hold => state.stamps.hold = stamp(),
+            ChangeKind::Removed(_) if rules.is_some_and(BucketRules::has_peer_sites) => {
+                let key = keys::tombstone(locator.bucket, &locator.key, id);
+                let meta = encode_value(&Tombstone { stamp: stamp(), seen });
+                batch.new_rows.push(Change::Put { key, meta, body: NewBody::None });
+            }
+            _ => {}
+        }
+        for (rules, target) in
+            rules.iter().flat_map(|rules| rules.replication.iter().map(move |it| (rules, it)))
+        {
+            let Some(overrides) = self.overrides_for(target, change) else { continue };
+            state.revision += 1;
+            state.destination_mut(target.destination.id()).status = ReplicationStatus::Pending;
+            let task = ReplicationTask { key: locator.key.clone(), version: id, overrides, is_resend: false };
+            let (bucket, destination) = (rules.bucket.clone(), target.destination.clone());
+            let job = Job { created_ms, bucket, destination, task: Task::Replicate(task) };
+            batch.push(target.destination.queue(locator.bucket), job);
+        }
+        if !matches!(kind, ChangeKind::Removed(_)) {
+            replace_state(changes, meta, state);
+        }
+    }
+
+    /// The changes that write `meta` over the version row `row`, and over the current row if that
+    /// is the same version.
+    pub(super) async fn rewrite_version(
+        &self,
+        locator: &ObjectLocator,
+        (row, current): (&StableRow, Option<&StableRow>),
+        meta: &ObjectMeta,
+    ) -> Result<Vec<Change>, EngineError> {
+        let (key, encoded) = (keys::version(locator.bucket, &locator.key, row.id()), codec::encode(meta));
+        let mut changes =
+            vec![Change::Put { key, meta: encoded.clone(), body: self.body_for_rewrite(&row.body).await? }];
+        if current.is_some_and(|current| current.id() == row.id()) {
+            let key = keys::object(locator.bucket, &locator.key);
+            changes.push(Change::Put { key, meta: encoded, body: NewBody::None });
+        }
+        Ok(changes)
+    }
+
+    /// Commits `removal`, which ends a job, and records the job's result in its version if that
+    /// still exists. The caller has locked the key and holds the rows of `removal`.
+    pub(crate) async fn record_replication_result(
+        &self,
+        locator: &ObjectLocator,
+        (id, destination): (VersionId, u64),
+        result: &JobResult,
+        removal: Vec<Change>,
+    ) -> Result<(), EngineError> {
+        let version_key = keys::version(locator.bucket, &locator.key, id);
+        while *result != JobResult::Done && self.bucket_state(locator.bucket) == BucketState::Open {
+            let Ok(_in_flight) = self.begin_write(locator) else { break };
+            let current = self.stable_row(locator.pg, &keys::object(locator.bucket, &locator.key)).await?;
+            let Some(row) = self.stable_row(locator.pg, &version_key).await? else { break };
+            let mut meta = row.meta.clone();
+            let replication = meta.replication.get_or_insert_default();
+            let (revision, state) = (replication.revision, replication.destination_mut(destination));
+            match result {
+                JobResult::Sent(sent) => {
+                    state.remote_version = sent.remote_version.clone().or(state.remote_version.take());
+                    if sent.revision == revision {
+                        state.status = ReplicationStatus::Completed;
+                    }
+                }
+                _ => state.status = ReplicationStatus::Failed,
+            }
+            if meta == row.meta {
+                break;
+            }
+            let mut changes = self.rewrite_version(locator, (&row, current.as_ref()), &meta).await?;
+            changes.extend(removal.iter().cloned());
+            let kind = ChangeKind::ReplicationEnded { has_failed: matches!(result, JobResult::Failed(_)) };
+            let change = ObjectChange::new(locator, &meta, kind);
+            if let Some(commit) = self.commit_on(change, current.as_ref(), changes).await? {
+                return Ok(commit.wait().await?);
+            }
+        }
+        Ok(self.0.store.commit(locator.pg, removal)?.wait().await.map(drop)?)
+    }
+}
+
+/// Gives the rows in `changes` that hold `meta` the replication state `state`.
+fn replace_state(changes: &mut [Change], meta: &ObjectMeta, state: ReplicationMeta) {
+    if meta.replication.as_deref().unwrap_or(&ReplicationMeta::default()) == &state {
+        return;
+    }
+    let before = codec::encode(meta);
+    let after = codec::encode(&ObjectMeta { replication: Some(Box::new(state)), ..meta.clone() });
+    for change in changes {
+        if let Change::Put { meta, .. } = change
+            && *meta == before
+        {
+            meta.clone_from(&after);
+        }
+    }
+}

@@ -1,0 +1,255 @@
+//! The control plane's part of the background services: remotes, change feeds and sites, and the
+//! outbox rules that follow from them.
+
+mod rules;
+mod sites;
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use serde::{Deserialize, Serialize};
+use stria_base::BucketId;
+use stria_bucket::outbox::{ChangeFeed, Destination, ScanGenerations};
+
+pub use self::sites::{
+    Handover, SITES_MAX, SharedBucket, SharedState, Site, SiteChange, SiteMesh, SiteMode, SitePlacement,
+    SitePosition, Sites,
+};
+use crate::state::{BucketRecord, Command, Compile, MetaError, Snapshot};
+
+/// The number of remotes that one account may have.
+pub const REMOTES_MAX: usize = 100;
+
+/// An external endpoint that receives notifications or replicas.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Remote {
+    /// The epoch at which the remote was added. It survives updates, and so do its queues.
+    pub id: u64,
+    /// The canonical id of the owning account.
+    pub owner: String,
+    /// The name, unique within the account.
+    pub name: String,
+    /// The URL, whose scheme selects the protocol.
+    pub url: String,
+    /// The user name or access key.
+    pub user: Option<String>,
+    /// The secret and the extra headers, encrypted.
+    pub sealed: String,
+    /// The region for signatures.
+    pub region: Option<String>,
+    /// Whether a broker is reached over TLS.
+    pub tls: bool,
+    /// Further trusted certificates, as PEM.
+    pub ca_pem: Option<String>,
+    /// Whether a full notification queue refuses writes instead of dropping their events.
+    pub blocks_when_full: bool,
+    /// Whether all accounts may use the remote.
+    pub is_shared: bool,
+    /// Whether the operator has added it, which exempts it from the address rules.
+    pub is_by_operator: bool,
+    /// Whether its jobs wait.
+    pub is_paused: bool,
+}
+
+/// The remotes and sites of a store.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Services {
+    /// The remotes by `OWNER/NAME`.
+    pub remotes: BTreeMap<String, Arc<Remote>>,
+    /// The sites; `None` if this store has never been linked to another.
+    pub sites: Option<Arc<Sites>>,
+}
+
+fn remote_key(owner: &str, name: &str) -> String {
+    format!("{owner}/{name}")
+}
+
+impl Services {
+    /// The remote of the account `owner` with this name.
+    #[must_use]
+    pub fn own_remote(&self, owner: &str, name: &str) -> Option<&Arc<Remote>> {
+        self.remotes.get(&remote_key(owner, name))
+    }
+
+    /// The remote that `name` means to the account `owner`: its own, or else a shared one.
+    #[must_use]
+    pub fn remote(&self, owner: &str, name: &str) -> Option<&Arc<Remote>> {
+        self.own_remote(owner, name)
+            .or_else(|| self.remotes.values().find(|it| it.is_shared && it.name == name))
+    }
+
+    /// The remote with this id.
+    #[must_use]
+    pub fn remote_by_id(&self, id: u64) -> Option<&Arc<Remote>> {
+        self.remotes.values().find(|remote| remote.id == id)
+    }
+}
+
+/// The state of one bucket's services, beside its configurations.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BucketServices {
+    /// The change feed, if it is enabled.
+    pub change_feed: Option<ChangeFeed>,
+    /// The id that each destination bucket had when a configuration named it, by
+    /// `CONFIGURATION>BUCKET`. A bucket that takes the name later receives nothing.
+    pub pinned: BTreeMap<String, u64>,
+    /// The scans requested for the replication rules.
+    pub scans: ScanGenerations,
+    /// The bucket's place among the sites; `None` if only this store knows it.
+    pub placement: Option<SitePlacement>,
+    /// The epoch at which the bucket was created here, if there were sites by then.
+    pub created_epoch: u64,
+    /// The epoch at which the bucket last began to be replicated between sites.
+    pub replicated_epoch: u64,
+}
+
+impl BucketServices {
+    pub(crate) fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// The id of the bucket that the configuration `config` means by `name`.
+    #[must_use]
+    pub fn pinned_bucket(&self, config: &str, name: &str) -> Option<BucketId> {
+        self.pinned.get(&format!("{config}>{name}")).copied().map(BucketId)
+    }
+
+    /// Whether every site has a copy of the bucket's objects.
+    #[must_use]
+    pub fn is_replicated_between_sites(&self) -> bool {
+        self.placement.is_some_and(|placement| placement.mode != SiteMode::Local)
+    }
+}
+
+/// A change of the services. A bucket is named by its name and id.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ServiceChange {
+    /// Adds a remote or updates the one of the same name. Its `id` and `is_paused` are ignored.
+    PutRemote(Remote),
+    /// Pauses or resumes the remote with this id.
+    PauseRemote(u64, bool),
+    /// Removes the remote with this id, and thereby its queues.
+    RemoveRemote(u64),
+    /// Enables a bucket's change feed with this retention in milliseconds, or disables it.
+    SetChangeFeed(String, u64, Option<u64>),
+    /// Replicates all versions of a bucket again.
+    Resync(String, u64),
+    /// Changes the sites.
+    Sites(SiteChange),
+}
+
+impl From<ServiceChange> for Command {
+    fn from(change: ServiceChange) -> Self {
+        Self::Service(Box::new(change))
+    }
+}
+
+/// The reason why a [`ServiceChange`] was rejected.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ServiceError {
+    /// The cluster still runs a protocol version without services.
+    #[error("This needs a finalized upgrade: run `stria cluster upgrade finalize`.")]
+    NotSupported,
+    /// The remote does not exist.
+    #[error("The remote does not exist.")]
+    NoSuchRemote,
+    /// The account has reached its limit of remotes.
+    #[error("An account may have at most {REMOTES_MAX} remotes.")]
+    TooManyRemotes,
+    /// The site is not a member.
+    #[error("The site does not exist.")]
+    NoSuchSite,
+    /// Only the primary site changes shared state.
+    #[error("Only the primary site can make this change.")]
+    NotPrimary,
+    /// The sites are in a state that does not allow the change; the text says why.
+    #[error("{0}")]
+    Conflict(&'static str),
+}
+
+impl Snapshot {
+    pub(crate) fn change_services(
+        &mut self,
+        change: &ServiceChange,
+        compile: Compile,
+    ) -> Result<(), MetaError> {
+        if !self.cluster.supports_services() {
+            return Err(ServiceError::NotSupported.into());
+        }
+        let epoch = self.epoch;
+        match change {
+            ServiceChange::PutRemote(remote) => self.put_remote(remote)?,
+            ServiceChange::PauseRemote(id, is_paused) => {
+                let remote = self.services.remote_by_id(*id).ok_or(ServiceError::NoSuchRemote)?;
+                self.insert_remote(Remote { is_paused: *is_paused, ..Remote::clone(remote) });
+            }
+            ServiceChange::RemoveRemote(id) => {
+                self.services.remote_by_id(*id).ok_or(ServiceError::NoSuchRemote)?;
+                Arc::make_mut(&mut self.services).remotes.retain(|_, remote| remote.id != *id);
+            }
+            ServiceChange::SetChangeFeed(name, id, keep_ms) => {
+                return self.update_bucket_services((name, *id), |services| {
+                    let id = services.change_feed.map_or(epoch, |feed| feed.id);
+                    services.change_feed = keep_ms.map(|keep_ms| ChangeFeed { id, keep_ms });
+                });
+            }
+            ServiceChange::Resync(name, id) => {
+                return self.update_bucket_services((name, *id), |services| services.scans.resync = epoch);
+            }
+            ServiceChange::Sites(change) => self.change_sites(change, compile)?,
+        }
+        self.compile_all_outbox_rules();
+        Ok(())
+    }
+
+    fn put_remote(&mut self, remote: &Remote) -> Result<(), ServiceError> {
+        let existing = self.services.own_remote(&remote.owner, &remote.name);
+        let count = self.services.remotes.values().filter(|other| other.owner == remote.owner).count();
+        if existing.is_none() && count >= REMOTES_MAX {
+            return Err(ServiceError::TooManyRemotes);
+        }
+        let (id, is_paused) = existing.map_or((self.epoch, false), |old| (old.id, old.is_paused));
+        self.insert_remote(Remote { id, is_paused, ..remote.clone() });
+        Ok(())
+    }
+
+    fn insert_remote(&mut self, remote: Remote) {
+        Arc::make_mut(&mut self.services)
+            .remotes
+            .insert(remote_key(&remote.owner, &remote.name), Arc::new(remote));
+    }
+
+    fn update_bucket_services(
+        &mut self,
+        (name, id): (&str, u64),
+        update: impl FnOnce(&mut BucketServices),
+    ) -> Result<(), MetaError> {
+        let bucket = self.bucket(name, BucketId(id))?;
+        let mut services = bucket.services.clone();
+        update(&mut services);
+        self.put_bucket(bucket.with_record(BucketRecord { services, ..bucket.record().clone() }));
+        Ok(())
+    }
+
+    pub(crate) fn remove_remotes_of_deleted_account(
+        &mut self,
+        before: &Self,
+        command: &stria_accounts::Command,
+    ) {
+        let deleted = before
+            .accounts
+            .account(&command.account)
+            .filter(|it| self.accounts.account(&it.record.id).is_none());
+        if let Some(account) = deleted.filter(|_| !self.services.remotes.is_empty()) {
+            Arc::make_mut(&mut self.services)
+                .remotes
+                .retain(|_, remote| remote.owner != account.record.canonical_id);
+        }
+    }
+
+    /// The name of a bucket whose rules use the remote with this id, if there is one.
+    #[must_use]
+    pub fn user_of_remote(&self, id: u64) -> Option<&str> {
+        let is_it = |it: Destination| matches!(it, Destination::Remote(of) | Destination::RemoteBucket(of, _) if of == id);
+        self.outbox.values().find(|rules| rules.destinations().any(is_it)).map(|rules| &*rules.bucket)
+    }
+}

@@ -1,0 +1,558 @@
+//! Sites: whole stores or clusters that share their buckets and accounts.
+//!
+//! The shared state has one writer, the *primary site*. The others forward their commands to it,
+//! fetch its [`SharedState`] and apply that through their own consensus. A [`SitePosition`] orders
+//! the states, so any site can pass the newest one on. Last-writer-wins would not do here, because
+//! it could revive a revoked access key.
+//!
+//! Bucket ids are local. Across sites a bucket is identified by its name and creation time.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use serde::{Deserialize, Serialize};
+use stria_accounts::{Accounts, Quota};
+use stria_base::SiteName;
+
+use super::{BucketServices, Remote, ServiceChange, ServiceError, Services};
+use crate::state::{BUCKET_FORMAT, Bucket, BucketRecord, Command, Compile, MetaError, Snapshot};
+
+/// The largest number of sites in a mesh.
+pub const SITES_MAX: usize = 8;
+const VERSIONING_ENABLED: (&str, &str) = ("versioning", "<Status>Enabled</Status>");
+
+/// The sites that serve a bucket's requests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum SiteMode {
+    /// Every site reads and writes its own copy.
+    Active,
+    /// Every site reads its own copy, and writes go to the home site.
+    Home,
+    /// Only the home site has the objects.
+    Local,
+}
+
+/// A bucket's place among the sites.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SitePlacement {
+    /// The mode.
+    pub mode: SiteMode,
+    /// The home site.
+    pub home: SiteName,
+}
+
+/// A member of the mesh.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Site {
+    /// The URL of its S3 port.
+    pub url: String,
+    /// Further certificates to trust for that URL, as PEM.
+    pub ca_pem: Option<String>,
+    /// Whether the site refuses the writes of clients.
+    pub is_read_only: bool,
+    /// The link key with which the site signs its requests to the others, encrypted.
+    pub sealed: String,
+}
+
+/// Orders shared states. A higher term wins, then the primary's name, then its count of changes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct SitePosition {
+    /// Rises with every promotion.
+    pub term: u64,
+    /// The primary site.
+    pub primary: SiteName,
+    /// Rises with every change of the shared state.
+    pub version: u64,
+}
+
+/// The membership of a mesh, which all its sites share.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SiteMesh {
+    /// The position of the shared state.
+    pub position: SitePosition,
+    /// All sites, including this one.
+    pub members: BTreeMap<SiteName, Site>,
+    /// Changes whenever every site must send all its versions again.
+    pub resyncs: u64,
+    /// The account as whose root user the operator of every site acts.
+    pub operator_account: String,
+    /// The canonical id of that account.
+    pub operator_id: String,
+}
+
+/// A planned promotion that the primary is preparing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Handover {
+    /// The next primary.
+    pub to: SiteName,
+    /// Until this time, in milliseconds since 1970, the primary accepts no writes as a home site.
+    pub until_ms: u64,
+}
+
+/// This store's view of the sites.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Sites {
+    /// The name of this site.
+    pub local: SiteName,
+    /// The membership.
+    pub mesh: SiteMesh,
+    /// The local epoch at which `mesh.resyncs` last changed.
+    pub resync_epoch: u64,
+    /// The promotion in progress, if any.
+    pub handover: Option<Handover>,
+}
+
+impl Sites {
+    /// The other sites.
+    pub fn peers(&self) -> impl Iterator<Item = (SiteName, &Site)> {
+        self.mesh.members.iter().filter(|(name, _)| **name != self.local).map(|(name, site)| (*name, site))
+    }
+
+    /// Whether this site is the primary.
+    #[must_use]
+    pub fn is_primary(&self) -> bool {
+        self.mesh.position.primary == self.local
+    }
+}
+
+impl Services {
+    /// The sites, if this store currently has a peer.
+    #[must_use]
+    pub fn linked_sites(&self) -> Option<&Arc<Sites>> {
+        self.sites.as_ref().filter(|sites| sites.mesh.members.len() > 1)
+    }
+
+    /// Whether this site is the bucket's home, as it is for a bucket that no other site knows.
+    #[must_use]
+    pub fn is_home_of(&self, bucket: &BucketRecord) -> bool {
+        bucket
+            .services
+            .placement
+            .zip(self.sites.as_ref())
+            .is_none_or(|(placement, sites)| placement.home == sites.local)
+    }
+}
+
+/// The fields of a bucket's record that all sites share.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the fields are those of `BucketRecord`")]
+pub struct SharedBucket {
+    pub name: String,
+    pub created_ms: u64,
+    pub owner: String,
+    pub region: String,
+    /// The number of PGs for a site that does not have the bucket yet.
+    pub pgs: u16,
+    pub configs: BTreeMap<String, String>,
+    pub creator: Option<String>,
+    pub quota: Option<Quota>,
+    pub is_deleting: bool,
+    pub placement: SitePlacement,
+}
+
+/// Everything that the sites share. Its secrets are encrypted with the keys of whoever holds it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SharedState {
+    /// The membership.
+    pub mesh: SiteMesh,
+    /// The buckets.
+    pub buckets: Vec<SharedBucket>,
+    /// The stored records of all accounts, by key.
+    pub accounts: BTreeMap<String, serde_json::Value>,
+}
+
+/// A change of the sites.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SiteChange {
+    /// Makes this store the primary and only member of a mesh.
+    Found(SiteMesh),
+    /// Adds a site, or updates one.
+    Add(SiteName, Site),
+    /// Removes a site. The primary becomes the home of its buckets.
+    Remove(SiteName),
+    /// Makes every site send all its versions again.
+    Resync,
+    /// Sets the placement of the bucket with this name.
+    Place(String, SitePlacement),
+    /// Applies a `CreateBucket` that this other site has forwarded, and makes that site the home.
+    CreateFor(SiteName, Box<Command>),
+    /// Starts or cancels the preparation of a planned promotion.
+    SetHandover(Option<Handover>),
+    /// Ends a planned promotion by making this other site the primary.
+    HandOver(SiteName),
+    /// Makes this site the primary without the consent of the present one.
+    ForcePromotion,
+    /// Joins a mesh under this name, replacing this store's accounts.
+    Join(SiteName, SharedState),
+    /// Applies a state from another site, unless it is outdated.
+    Sync(SharedState),
+}
+
+impl From<SiteChange> for Command {
+    fn from(change: SiteChange) -> Self {
+        ServiceChange::Sites(change).into()
+    }
+}
+
+impl Snapshot {
+    /// Whether `command` changes state that the sites share, and so belongs to the primary site.
+    #[must_use]
+    pub fn is_shared(&self, command: &Command) -> bool {
+        let is_placed =
+            |name: &String| self.buckets.get(name).is_some_and(|it| it.services.placement.is_some());
+        self.services.sites.is_some()
+            && match command {
+                Command::CreateBucket { .. } | Command::Account(_) => true,
+                Command::BeginDeletion { name, .. }
+                | Command::EndDeletion { name, .. }
+                | Command::SetConfig { bucket: name, .. }
+                | Command::SetQuota { bucket: name, .. } => is_placed(name),
+                Command::Service(change) => matches!(
+                    &**change,
+                    ServiceChange::Sites(
+                        SiteChange::Add(..)
+                            | SiteChange::Remove(_)
+                            | SiteChange::Resync
+                            | SiteChange::Place(..)
+                            | SiteChange::CreateFor(..)
+                            | SiteChange::SetHandover(_)
+                            | SiteChange::HandOver(_)
+                    )
+                ),
+                Command::SkipBucketIds { .. }
+                | Command::Cluster(_)
+                | Command::Lock { .. }
+                | Command::Reshard { .. } => false,
+            }
+    }
+
+    pub(crate) fn check_is_primary_site(&self) -> Result<(), ServiceError> {
+        self.services
+            .sites
+            .iter()
+            .all(|sites| sites.is_primary())
+            .then_some(())
+            .ok_or(ServiceError::NotPrimary)
+    }
+
+    pub(crate) fn count_shared_change(&mut self) {
+        if let Ok(sites) = self.sites_mut() {
+            sites.mesh.position.version += 1;
+        }
+    }
+
+    fn sites_mut(&mut self) -> Result<&mut Sites, ServiceError> {
+        Arc::make_mut(&mut self.services).sites.as_mut().map(Arc::make_mut).ok_or(ServiceError::NoSuchSite)
+    }
+
+    /// Returns the state that other sites need; `None` if this store has no sites.
+    #[must_use]
+    pub fn shared_state(&self) -> Option<SharedState> {
+        let shared = |bucket: &Arc<Bucket>| {
+            let BucketRecord {
+                name,
+                created_ms,
+                owner,
+                region,
+                pgs,
+                configs,
+                creator,
+                quota,
+                is_deleting,
+                ..
+            } = bucket.record().clone();
+            let placement = bucket.services.placement?;
+            Some(SharedBucket {
+                name,
+                created_ms,
+                owner,
+                region,
+                pgs,
+                configs,
+                creator,
+                quota,
+                is_deleting,
+                placement,
+            })
+        };
+        let records = self.accounts.changed_since(&Accounts::default()).into_iter();
+        Some(SharedState {
+            mesh: self.services.sites.as_ref()?.mesh.clone(),
+            buckets: self.buckets.values().filter_map(shared).collect(),
+            accounts: records
+                .filter_map(|(key, text)| Some((key, serde_json::from_slice(&text?).ok()?)))
+                .collect(),
+        })
+    }
+
+    /// Makes a new bucket of a linked site replicated and versioned.
+    pub(crate) fn with_site_defaults(&self, mut record: BucketRecord) -> BucketRecord {
+        if let Some(sites) = self.services.linked_sites() {
+            record.configs.insert(VERSIONING_ENABLED.0.into(), VERSIONING_ENABLED.1.into());
+            record.services.placement = Some(SitePlacement { mode: SiteMode::Active, home: sites.local });
+            record.services.created_epoch = self.epoch + 1;
+        }
+        record
+    }
+
+    pub(super) fn change_sites(&mut self, change: &SiteChange, compile: Compile) -> Result<(), MetaError> {
+        match change {
+            SiteChange::Found(mesh) if self.services.sites.is_none() => {
+                self.set_sites(mesh.position.primary, mesh)
+            }
+            SiteChange::Found(_) => {}
+            SiteChange::Add(name, site) => self.add_site(*name, site, compile)?,
+            SiteChange::Remove(name) => self.remove_site(*name, compile)?,
+            SiteChange::Resync => self.request_site_resync()?,
+            SiteChange::Place(name, placement) => {
+                self.check_member(placement.home)?;
+                let bucket = self.buckets.get(name).cloned().ok_or(MetaError::NoSuchBucket)?;
+                self.place(&bucket, Some(*placement), compile);
+            }
+            SiteChange::CreateFor(home, create) => {
+                let Command::CreateBucket { name, .. } = &**create else {
+                    return Err(MetaError::Invalid("only the creation of a bucket has a home"));
+                };
+                self.check_member(*home)?;
+                *self = Self { epoch: self.epoch - 1, ..self.clone() }.apply_locally(create, compile)?;
+                let placement = SitePlacement { mode: SiteMode::Active, home: *home };
+                self.place(&self.buckets[name].clone(), Some(placement), compile);
+            }
+            SiteChange::SetHandover(handover) => self.sites_mut()?.handover = *handover,
+            SiteChange::HandOver(next) => self.promote(*next, compile)?,
+            SiteChange::ForcePromotion => {
+                let local = self.sites_mut()?.local;
+                self.promote(local, compile)?;
+                self.request_site_resync()?;
+            }
+            SiteChange::Join(name, state) => self.join(*name, state, compile)?,
+            SiteChange::Sync(state) if state.mesh.position > self.sites_mut()?.mesh.position => {
+                self.apply_shared_state(state, compile)?;
+            }
+            SiteChange::Sync(_) => {}
+        }
+        Ok(())
+    }
+
+    fn set_sites(&mut self, local: SiteName, mesh: &SiteMesh) {
+        let sites = Sites { local, mesh: mesh.clone(), resync_epoch: 0, handover: None };
+        Arc::make_mut(&mut self.services).sites = Some(Arc::new(sites));
+    }
+
+    fn check_member(&mut self, name: SiteName) -> Result<(), ServiceError> {
+        self.sites_mut()?.mesh.members.get(&name).map(drop).ok_or(ServiceError::NoSuchSite)
+    }
+
+    fn request_site_resync(&mut self) -> Result<(), ServiceError> {
+        let (epoch, sites) = (self.epoch, self.sites_mut()?);
+        (sites.mesh.resyncs, sites.resync_epoch) = (sites.mesh.resyncs + 1, epoch);
+        Ok(())
+    }
+
+    /// Sets a bucket's placement, and enables versioning if it is replicated.
+    fn place(&mut self, bucket: &Bucket, placement: Option<SitePlacement>, compile: Compile) {
+        let mut record = BucketRecord { format: BUCKET_FORMAT, ..bucket.record().clone() };
+        record.services.placement = placement;
+        if record.services.is_replicated_between_sites() && !bucket.services.is_replicated_between_sites() {
+            record.configs.insert(VERSIONING_ENABLED.0.into(), VERSIONING_ENABLED.1.into());
+            record.services.replicated_epoch = self.epoch;
+        }
+        self.put_bucket(Bucket::new(record, compile));
+    }
+
+    /// Changes the placement of every bucket for which `change` returns another one.
+    fn place_all(
+        &mut self,
+        compile: Compile,
+        change: impl Fn(Option<SitePlacement>) -> Option<SitePlacement>,
+    ) {
+        for bucket in self.buckets.clone().values() {
+            let placement = change(bucket.services.placement);
+            if placement != bucket.services.placement {
+                self.place(bucket, placement, compile);
+            }
+        }
+    }
+
+    fn add_site(&mut self, name: SiteName, site: &Site, compile: Compile) -> Result<(), ServiceError> {
+        let sites = self.sites_mut()?;
+        let (home, was_alone) = (sites.local, sites.mesh.members.len() == 1);
+        sites.mesh.members.insert(name, site.clone());
+        if sites.mesh.members.len() > SITES_MAX {
+            return Err(ServiceError::Conflict("A mesh has at most 8 sites."));
+        }
+        if was_alone {
+            self.place_all(compile, |_| Some(SitePlacement { mode: SiteMode::Active, home }));
+        }
+        self.request_site_resync()
+    }
+
+    fn remove_site(&mut self, name: SiteName, compile: Compile) -> Result<(), ServiceError> {
+        let sites = self.sites_mut()?;
+        if name == sites.local {
+            return Err(ServiceError::Conflict(
+                "The primary site cannot be removed. Promote another one first.",
+            ));
+        }
+        sites.mesh.members.remove(&name).ok_or(ServiceError::NoSuchSite)?;
+        let (primary, is_alone) = (sites.local, sites.mesh.members.len() == 1);
+        let moved =
+            |it: SitePlacement| SitePlacement { home: if it.home == name { primary } else { it.home }, ..it };
+        self.place_all(compile, |placement| placement.filter(|_| !is_alone).map(moved));
+        // The removed site may have reached only some of the others with its last versions.
+        self.request_site_resync()
+    }
+
+    /// Makes `next` the primary, and the home of the present primary's replicated buckets.
+    fn promote(&mut self, next: SiteName, compile: Compile) -> Result<(), ServiceError> {
+        self.check_member(next)?;
+        let sites = self.sites_mut()?;
+        let SitePosition { term, primary, version } = sites.mesh.position;
+        (sites.mesh.position, sites.handover) =
+            (SitePosition { term: term + 1, primary: next, version }, None);
+        let is_moved = |it: &SitePlacement| it.home == primary && it.mode != SiteMode::Local;
+        self.place_all(compile, |it| {
+            it.map(|it| if is_moved(&it) { SitePlacement { home: next, ..it } } else { it })
+        });
+        // A deletion that the old primary began will never end.
+        let is_abandoned = |bucket: &&Arc<Bucket>| bucket.is_deleting && bucket.services.placement.is_some();
+        for bucket in self.buckets.clone().values().filter(is_abandoned) {
+            self.put_bucket(
+                bucket.with_record(BucketRecord { is_deleting: false, ..bucket.record().clone() }),
+            );
+        }
+        Ok(())
+    }
+
+    fn join(&mut self, name: SiteName, state: &SharedState, compile: Compile) -> Result<(), MetaError> {
+        let is_member = self.services.linked_sites().is_some_and(|sites| {
+            sites.local == name && sites.mesh.operator_account == state.mesh.operator_account
+        });
+        if is_member {
+            return self.change_sites(&SiteChange::Sync(state.clone()), compile);
+        }
+        if let Some(why) = self.reason_not_to_join() {
+            return Err(ServiceError::Conflict(why).into());
+        }
+        for remote in std::mem::take(&mut Arc::make_mut(&mut self.services).remotes).into_values() {
+            self.insert_remote(Remote { owner: state.mesh.operator_id.clone(), ..Remote::clone(&remote) });
+        }
+        self.set_sites(name, &state.mesh);
+        self.apply_shared_state(state, compile)
+    }
+
+    /// Says why this store cannot join a mesh, if it has anything that joining would replace.
+    #[must_use]
+    pub fn reason_not_to_join(&self) -> Option<&'static str> {
+        let has_users = self.accounts.all().any(|it| !it.entities.is_empty() || !it.keys.is_empty());
+        match () {
+            () if !self.buckets.is_empty() => Some("The joining site must have no buckets."),
+            () if has_users || self.accounts.all().count() > 1 => {
+                Some("The joining site must have no users, access keys or further accounts.")
+            }
+            () => None,
+        }
+    }
+
+    fn apply_shared_state(&mut self, state: &SharedState, compile: Compile) -> Result<(), MetaError> {
+        let (epoch, sites) = (self.epoch, self.sites_mut()?);
+        let (before, after) = (sites.mesh.position, state.mesh.position);
+        let is_same_term = (before.term, before.primary) == (after.term, after.primary);
+        // After a forced promotion, the counters of two primaries may be equal by chance.
+        if sites.mesh.resyncs != state.mesh.resyncs || !is_same_term && sites.is_primary() {
+            sites.resync_epoch = epoch;
+        }
+        (sites.mesh, sites.handover) = (state.mesh.clone(), None);
+        let texts: Vec<_> = state.accounts.iter().map(|(key, record)| (key, record.to_string())).collect();
+        let accounts =
+            self.accounts.replaced_by(texts.iter().map(|(key, text)| (key.as_str(), text.as_bytes())));
+        let accounts =
+            accounts.map_err(|_| MetaError::Invalid("the accounts of another site are unreadable"))?;
+        if accounts != *self.accounts {
+            self.accounts = Arc::new(accounts);
+        }
+        let shared: BTreeMap<_, _> = state.buckets.iter().map(|bucket| (&bucket.name, bucket)).collect();
+        let old = self.buckets.clone();
+        for bucket in old.values().filter(|bucket| bucket.services.placement.is_some()) {
+            if shared.get(&bucket.name).is_some_and(|shared| shared.created_ms == bucket.created_ms) {
+                continue;
+            }
+            // A bucket is deleted only after this site has confirmed that it is empty. Any other
+            // bucket that the primary does not know keeps its objects, and is no longer shared.
+            if bucket.is_deleting {
+                self.end_deletion(&bucket.name, bucket.bucket_id(), is_same_term)?;
+            }
+            if let Some(kept) = self.buckets.get(&bucket.name).cloned() {
+                tracing::warn!(bucket = %kept.name, "the primary site does not know this bucket; keeping it here");
+                self.place(&kept, None, compile);
+            }
+        }
+        state.buckets.iter().try_for_each(|bucket| self.apply_shared_bucket(bucket, compile))?;
+        for bucket in self.buckets.clone().values() {
+            self.pin_changed_configs(bucket, old.get(&bucket.name).filter(|old| old.id == bucket.id));
+        }
+        self.compile_quotas();
+        Ok(())
+    }
+
+    fn apply_shared_bucket(&mut self, shared: &SharedBucket, compile: Compile) -> Result<(), MetaError> {
+        let SharedBucket {
+            name,
+            created_ms,
+            owner,
+            region,
+            pgs,
+            configs,
+            creator,
+            quota,
+            is_deleting,
+            placement,
+        } = shared.clone();
+        let local = self.buckets.get(&name).cloned();
+        let mut record = BucketRecord {
+            format: BUCKET_FORMAT,
+            id: local.as_ref().map_or(self.next_bucket_id, |local| local.id),
+            pgs: local.as_ref().map_or(pgs, |local| local.pgs),
+            reshard: local.as_ref().and_then(|local| local.reshard.clone()),
+            services: BucketServices { created_epoch: self.epoch, ..BucketServices::default() },
+            name,
+            created_ms,
+            owner,
+            region,
+            configs,
+            creator,
+            quota,
+            is_deleting,
+        };
+        local.iter().for_each(|local| record.services = local.services.clone());
+        let was_replicated = record.services.is_replicated_between_sites();
+        record.services.placement = Some(placement);
+        match local {
+            None if !pgs.is_power_of_two() => {
+                return Err(MetaError::Invalid("a bucket has an invalid PG count"));
+            }
+            None => self.create_bucket(record, compile)?,
+            // This site keeps a bucket of its own under that name.
+            Some(local) if local.created_ms != created_ms || *local.record() == record => {}
+            Some(_) => {
+                if record.services.is_replicated_between_sites() && !was_replicated {
+                    record.services.replicated_epoch = self.epoch;
+                }
+                self.put_bucket(Bucket::new(record, compile));
+            }
+        }
+        Ok(())
+    }
+
+    fn pin_changed_configs(&mut self, bucket: &Bucket, old: Option<&Arc<Bucket>>) {
+        let mut services = bucket.services.clone();
+        for (config, text) in &bucket.configs {
+            if old.is_none_or(|old| old.configs.get(config) != Some(text)) {
+                self.note_config_change(&mut services, &bucket.settings, config);
+            }
+        }
+        if services != bucket.services {
+            self.put_bucket(bucket.with_record(BucketRecord { services, ..bucket.record().clone() }));
+        }
+    }
+}

@@ -1,0 +1,134 @@
+//! Starts and wakes the workers of one core.
+
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
+    rc::Rc,
+};
+
+use stria_base::PgId;
+use stria_bucket::outbox::{QueueId, QueueKind};
+use stria_engine::{
+    EngineError,
+    outbox::{MaintainQueue, QueueAction, QueueStats},
+};
+use stria_env::{
+    Env,
+    sync::{Notify, race},
+};
+use stria_pg::Router;
+
+use crate::{Courier, Readiness, worker::Worker};
+
+/// The time between two surveys of all PGs, which find the work that no commit has announced.
+pub(crate) const SURVEY_INTERVAL_NS: u64 = 1_000_000_000;
+
+/// The state that the workers of one queue share across the PGs of a core.
+#[derive(Default)]
+pub(crate) struct QueueHealth {
+    /// The number of deliveries that have succeeded.
+    pub(crate) successes: Cell<u64>,
+    /// The error of the last attempt, unless a later one has succeeded.
+    pub(crate) last_error: RefCell<Option<String>>,
+}
+
+/// Runs the outbox of one core.
+pub struct Runner<E: Env, C> {
+    pub(crate) router: Router<E>,
+    pub(crate) courier: C,
+    /// The signal that wakes each running worker.
+    workers: RefCell<BTreeMap<(PgId, QueueId), Rc<Notify>>>,
+    health: RefCell<BTreeMap<QueueId, Rc<QueueHealth>>>,
+}
+
+impl<E: Env, C: Courier> Runner<E, C> {
+    /// Starts running jobs, until the store stops. The core must accept writes.
+    pub fn start(router: &Router<E>, courier: C) {
+        let runner =
+            Self { router: router.clone(), courier, workers: RefCell::default(), health: RefCell::default() };
+        router.env().spawn(Rc::new(runner).run());
+    }
+
+    async fn run(self: Rc<Self>) {
+        let (env, engine) = (self.router.env(), self.router.engine());
+        let (mut survey_ns, mut surveyed_rules) = (0, engine.outbox().all_rules());
+        while !engine.store().is_stopping() {
+            let (changed, rules) = (engine.outbox().changed(), engine.outbox().all_rules());
+            if env.mono_ns() >= survey_ns || !std::sync::Arc::ptr_eq(&rules, &surveyed_rules) {
+                (survey_ns, surveyed_rules) = (env.mono_ns() + SURVEY_INTERVAL_NS, rules);
+                self.survey().await;
+            }
+            for (pg, queue) in engine.outbox().take_ready() {
+                // The survey trims change feeds, so their commits need no attention.
+                if queue.kind != QueueKind::ChangeFeed {
+                    self.wake(pg, queue, false);
+                }
+            }
+            race(changed, env.sleep(survey_ns.saturating_sub(env.mono_ns()))).await;
+        }
+    }
+
+    async fn survey(self: &Rc<Self>) {
+        let (engine, mut all) = (self.router.engine(), Vec::new());
+        let pgs = engine.store().object_pgs().filter(|pg| self.router.is_serving(*pg));
+        for pg in if engine.has_outbox_work() { pgs.collect() } else { Vec::new() } {
+            if let Err(error) = engine.load_queues(pg).await {
+                tracing::warn!(pg = pg.0, %error, "cannot read the outbox; retrying");
+                continue;
+            }
+            for stats in engine.queue_stats(pg) {
+                let is_removed =
+                    self.courier.readiness(stats.queue, &stats.destination) == Readiness::Removed;
+                if stats.pending + stats.scans > 0 || is_removed {
+                    self.wake(pg, stats.queue, is_removed);
+                }
+                all.push(stats);
+            }
+            engine.obsolete_scans(pg).into_iter().for_each(|queue| self.wake(pg, queue, false));
+        }
+        let all = QueueStats::sum(all);
+        self.health.borrow_mut().retain(|_, health| Rc::strong_count(health) > 1);
+        engine.enforce_outbox_bounds(&all);
+    }
+
+    /// Wakes the worker of a queue in `pg`, or starts one.
+    fn wake(self: &Rc<Self>, pg: PgId, queue: QueueId, is_removed: bool) {
+        if let Some(wake) = self.workers.borrow().get(&(pg, queue)) {
+            return wake.notify_all();
+        }
+        let (runner, wake) = (self.clone(), Rc::<Notify>::default());
+        let health = self.health.borrow_mut().entry(queue).or_default().clone();
+        self.workers.borrow_mut().insert((pg, queue), wake.clone());
+        self.router.env().spawn(async move {
+            let result = match queue.kind {
+                _ if is_removed => runner.repeat(pg, queue, QueueAction::Discard).await,
+                QueueKind::ChangeFeed => runner.repeat(pg, queue, QueueAction::Trim).await,
+                _ => Worker::new(&runner, (pg, queue), health, wake).run().await,
+            };
+            runner.workers.borrow_mut().remove(&(pg, queue));
+            // The next survey starts a new worker. Errors of a failover or shutdown are expected.
+            if let Err(error) = result
+                && runner.router.is_serving(pg)
+                && !runner.router.engine().store().is_stopping()
+            {
+                tracing::debug!(pg = pg.0, bucket = queue.bucket.0, %error, "an outbox worker failed; retrying");
+            }
+        });
+    }
+
+    /// Changes a queue through the PG's primary. Returns the number of jobs affected.
+    pub(crate) async fn maintain(
+        &self,
+        pg: PgId,
+        queue: QueueId,
+        action: QueueAction,
+    ) -> Result<usize, EngineError> {
+        self.router.call(pg, MaintainQueue { pg, queue, action }).await
+    }
+
+    /// Repeats an action until it has nothing left to do.
+    async fn repeat(&self, pg: PgId, queue: QueueId, action: QueueAction) -> Result<(), EngineError> {
+        while self.maintain(pg, queue, action.clone()).await? > 0 {}
+        Ok(())
+    }
+}
