@@ -40,10 +40,10 @@ const PROGRESS_INTERVAL_NS: u64 = 2_000_000_000;
 pub async fn select_object_content(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failure> {
     check_not_requested(request.head)?;
     let key = ClientKey::parse(request.head)?;
-    let xml = read_checked(request, body, REQUEST_BYTES_MAX).await?;
     let bucket = request.bucket()?;
     let (mut found, _pin) = find(request, bucket, true).await?;
     let keys = encryption::open(request, bucket, &mut found, key.as_ref())?;
+    let xml = read_checked(request, body, REQUEST_BYTES_MAX).await?;
     let wants_progress = SelectRequest::parse(&xml)?.wants_progress;
     let job = Job { object_bytes: found.meta.size, now_ms: request.state.now_ms(), request: xml };
     let (socket, lease) = unless_closed(body.closed(), start_worker(request, job)).await?;

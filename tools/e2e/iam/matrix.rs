@@ -80,7 +80,7 @@ fn cases() -> Vec<Case> {
 
 impl Case {
     fn has_versions(&self) -> bool {
-        let names = ["GetObject", "HeadObject", "DeleteObject", "GetObjectAttributes"];
+        let names = ["GetObject", "HeadObject", "DeleteObject", "GetObjectAttributes", "SelectObjectContent"];
         let name = self.row.op.name();
         names.contains(&name) || name.ends_with("ObjectAcl") || name.ends_with("ObjectTagging")
     }
@@ -116,7 +116,7 @@ fn action_of(operation: &str) -> String {
         "ListObjectVersions" => "ListBucketVersions",
         "ListMultipartUploads" => "ListBucketMultipartUploads",
         "ListParts" => "ListMultipartUploadParts",
-        "HeadObject" => "GetObject",
+        "HeadObject" | "SelectObjectContent" => "GetObject",
         "DeleteObjects" => "DeleteObject",
         "CopyObject" | "PostObject" | "CreateMultipartUpload" => "PutObject",
         "UploadPart" | "UploadPartCopy" | "CompleteMultipartUpload" => "PutObject",

@@ -39,6 +39,7 @@ fn allows(operation: &str, who: Caller, list: &str) -> bool {
         | "ListMultipartUploads"
         | "GetObject"
         | "HeadObject"
+        | "SelectObjectContent"
         | "GetObjectAttributes" => reads,
         "PutObject" | "CopyObject" | "DeleteObject" | "DeleteObjects" | "PostObject" => {
             list == "public-read-write"

@@ -90,6 +90,11 @@ fn body_of(row: &Operation, key: &str) -> Vec<u8> {
         "CreateBucket" | "CopyObject" | "CreateMultipartUpload" | "UploadPartCopy" => "",
         "DeleteObjects" => "<Delete><Object><Key>gone</Key></Object></Delete>",
         "PutObjectTagging" => "<Tagging><TagSet/></Tagging>",
+        "SelectObjectContent" => {
+            "<SelectRequest><Expression>SELECT * FROM S3Object</Expression><ExpressionType>SQL</ExpressionType>\
+             <InputSerialization><CSV/></InputSerialization><OutputSerialization><CSV/></OutputSerialization>\
+             </SelectRequest>"
+        }
         "PostObject" => return Form::unsigned(key).file("x").bytes(),
         // This is no XML, so a request that needs a document changes nothing; a part or an object
         // may have this body.
