@@ -16,6 +16,7 @@
 mod convert;
 mod reaper;
 mod repair;
+mod schedule;
 mod survey;
 
 use std::{
@@ -33,10 +34,11 @@ use stria_placement::{
     ClusterMap, ErasureChange, ErasureStats, MapChange, Node, NodeId, NodeState, RecoveryPhase,
 };
 
+use self::schedule::{NextWalk, WalkSchedule};
 use crate::{
     Cluster, Router,
     cluster::DataPlane,
-    fragments::{ErasureOptions, PgLayouts, placement::Urgency},
+    fragments::{ErasureOptions, PgLayouts},
     peering::Epoch,
     rpc::{ErasureReport, GetErasureReport},
     shard::Shard,
@@ -210,30 +212,24 @@ impl<E: Env> ErasureMaintenance<E> {
     }
 
     async fn run_repairs(self: Rc<Self>) {
+        let (env, mut schedule) = (&self.shard.env, WalkSchedule::default());
         loop {
-            let work = self.next_walks();
-            if work.is_empty() {
-                self.shard.env.sleep_for(timeouts::ERASURE_TICK).await;
-            }
-            for (pg, repairs) in work {
-                self.walk(pg, repairs).await;
+            let started = env.now();
+            let next = {
+                let pgs = self.plane.layouts.pgs.borrow();
+                schedule.next(pgs.iter().filter(|(pg, _)| self.shard.is_serving(**pg)), started)
+            };
+            match next {
+                NextWalk::Idle => env.sleep_for(timeouts::ERASURE_TICK).await,
+                NextWalk::Repair(pg, urgency) => self.walk(pg, Some(urgency)).await,
+                NextWalk::Survey(pgs) => {
+                    for pg in pgs {
+                        self.walk(pg, None).await;
+                    }
+                    schedule.on_surveyed(started, env.now());
+                }
             }
         }
-    }
-
-    /// Returns the PGs that need a survey. If there are none, returns the one with the most urgent
-    /// repairs, with their urgency.
-    fn next_walks(&self) -> Vec<(PgId, Option<Urgency>)> {
-        let (pgs, now) = (self.plane.layouts.pgs.borrow(), self.shard.env.now());
-        let serving = || pgs.iter().filter(|(pg, _)| self.shard.is_serving(**pg));
-        let surveys: Vec<_> =
-            serving().filter(|(_, state)| state.is_survey_due(now)).map(|(pg, _)| (*pg, None)).collect();
-        if !surveys.is_empty() {
-            return surveys;
-        }
-        let repairable = serving().filter(|(_, state)| state.repair_at <= now);
-        let most_urgent = repairable.filter_map(|(pg, state)| Some((state.tally.urgency?, *pg))).min();
-        most_urgent.map(|(urgency, pg)| (pg, Some(urgency))).into_iter().collect()
     }
 }
 
