@@ -240,6 +240,9 @@ fn render(report: &RecoveryReport, is_offline: bool) -> String {
         true => "every PG keeps its quorum\n".to_owned(),
         false => format!("affected buckets: {}\n", list(report.buckets.clone())),
     };
+    if report.lost_nodes.len() > 1 {
+        text += "erasure-coded objects are checked separately, by `stria cluster damage`\n";
+    }
     text + &match (report.is_committed, is_offline) {
         (false, _) => format!(
             "nothing was changed; if these nodes are lost for good, run the command again with --lost {} --accept-loss",

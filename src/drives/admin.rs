@@ -79,7 +79,10 @@ fn parameter(request: &Request<()>, name: &str) -> Option<String> {
 }
 
 fn unavailable() -> Response {
-    text(StatusCode::SERVICE_UNAVAILABLE, "no drive is serving; the log shows what the server is waiting for")
+    text(
+        StatusCode::SERVICE_UNAVAILABLE,
+        "no drive is serving; the log shows what the server is waiting for\nhint: if too many drives are lost for good, stop the server and run `stria cluster recover` with its options",
+    )
 }
 
 impl DriveServer {
@@ -116,6 +119,8 @@ impl DriveServer {
             ("GET", "/drives") => json(StatusCode::OK, &self.list().await),
             ("POST", "/drives/add" | "/drives/remove" | "/drives/replace") => match signed {
                 Some(_) => self.change_drives(&request).await,
+                // The credentials are unknown until a node has started.
+                None if root.is_none() => unavailable(),
                 None => text(StatusCode::FORBIDDEN, access::UNSIGNED),
             },
             ("GET", "/scrub") => match self.ask_all(&NodeRequest::get(path), NODE_TIMEOUT).await {

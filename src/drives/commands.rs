@@ -175,10 +175,17 @@ impl DriveServer {
         let _changing = self.changing.lock().await;
         let membership = self.membership().await?;
         let mut candidates = node.map_or_else(|| self.nodes_at(&specs), |node| vec![node]);
+        let is_removed = |id: &u16| membership.node(*id).is_some_and(|old| old.state == NodeRole::Removed);
         if candidates.is_empty() {
             let is_replaced = |id| self.nodes().iter().any(|node| node.drives.record.replaces == Some(id));
             let missing = self.missing_members(&membership).into_iter().filter(|member| stays(member));
             candidates = missing.map(|member| member.node).filter(|id| !is_replaced(*id)).collect();
+        }
+        let is_known =
+            |spec: &DriveSpec| self.local_drives().iter().any(|it| it.path.as_ref() == Some(&spec.directory));
+        if candidates.iter().all(is_removed) && specs.iter().all(is_known) {
+            // The failed node was removed or given up before its drive was swapped.
+            return self.start_new_node(specs, &membership, None).await;
         }
         let old = match candidates[..] {
             [node] => membership.node(node).filter(|member| member.state != NodeRole::Removed),
