@@ -401,7 +401,7 @@ impl ClusterMap {
     pub fn apply(&self, change: &MapChange) -> Result<Self, MapError> {
         let mut next = self.with_change(change)?;
         let is_same = self.has_topology_of(&next) && self.version.active == next.version.active;
-        if next.supports(Feature::Locations) && !is_same {
+        if next.supports(Feature::Locations) && (!is_same || crate::policy::can_widen_since(&next, self)) {
             next.topology += 1;
             next.update_automatic_settings();
             next.update_evacuation(self);

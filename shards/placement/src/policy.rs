@@ -1,7 +1,8 @@
 //! The cluster-wide storage policy: replica count, erasure coding and placement.
 //!
-//! The automatic settings depend only on the nodes that the operator has added and not removed.
-//! They never react to a failure, so an outage cannot lower the redundancy of new objects.
+//! The automatic erasure profile narrows only when the operator removes nodes, so an outage cannot
+//! lower the redundancy of new objects. It widens only as far as the nodes that are up allow,
+//! because a node that is down may be about to be replaced.
 
 use std::{fmt, str::FromStr};
 
@@ -304,10 +305,7 @@ impl ClusterMap {
 
     /// Recomputes the automatic settings after a change of the topology.
     pub(crate) fn update_automatic_settings(&mut self) {
-        let domains = FailureDomains::of(self);
-        let mut profiles = AUTO_PROFILES.into_iter().map(|(data, parity)| ErasureProfile { data, parity });
-        self.policy.auto_profile =
-            profiles.find(|profile| domains.capacity(usize::from(profile.parity) - 1) >= profile.fragments());
+        self.policy.auto_profile = best_auto_profile(self);
         if !self.policy.are_replicas_fixed {
             // The order in which the initial nodes register must not matter.
             let floor = if self.has_mappings() { self.policy.replicas } else { REPLICATION_FACTOR as u8 };
@@ -317,10 +315,30 @@ impl ClusterMap {
     }
 }
 
+/// Returns the best automatic profile. One that ranks above the present one must fit the
+/// storage nodes that are up; for the others, all storage nodes count.
+fn best_auto_profile(map: &ClusterMap) -> Option<ErasureProfile> {
+    let all = FailureDomains::of(map);
+    let up = all.restricted_to(map.storage_nodes().filter(|(_, node)| node.is_up).map(|(id, _)| id));
+    let mut is_widening = map.has_mappings();
+    let mut profiles = AUTO_PROFILES.into_iter().map(|(data, parity)| ErasureProfile { data, parity });
+    profiles.find(|profile| {
+        is_widening &= Some(*profile) != map.policy.auto_profile;
+        let domains = if is_widening { &up } else { &all };
+        domains.capacity(usize::from(profile.parity) - 1) >= profile.fragments()
+    })
+}
+
+/// Whether a node that has come up since the map `before` allows a wider automatic profile.
+pub(crate) fn can_widen_since(map: &ClusterMap, before: &ClusterMap) -> bool {
+    let mut pairs = map.nodes.values().zip(before.nodes.values());
+    pairs.any(|(node, was)| node.is_up && !was.is_up) && best_auto_profile(map) != map.policy.auto_profile
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{MapChange, MapError, NodeId, NodeState, initial_mappings, topology::tests::hosts};
+    use crate::{MapChange, MapError, Node, NodeId, NodeState, initial_mappings, topology::tests::hosts};
 
     fn settings(map: &ClusterMap) -> (String, usize) {
         (map.erasure_profile().map_or("none".into(), |profile| profile.to_string()), map.replicas())
@@ -364,6 +382,34 @@ mod tests {
         assert_eq!(settings(&map), ("4+2".into(), 5), "bodies with three parity fragments remain");
         map = map.apply(&MapChange::SetPolicy(PolicyChange::Replicas(None))).expect("accepted");
         assert_eq!(map.replicas(), 3);
+    }
+
+    /// Adds a drive to a single host, as a node that registers and then comes up.
+    fn with_new_drive(map: &ClusterMap, node: NodeId) -> ClusterMap {
+        let entry = Node { is_up: false, ..map.nodes[&NodeId(1)].clone() };
+        let joined = map.apply(&MapChange::RegisterNode(node, entry)).expect("a new node");
+        assert_eq!(settings(&joined), settings(map), "the node is not up yet");
+        joined.apply(&MapChange::SetLiveness { node, incarnation: 0, is_up: true }).expect("it exists")
+    }
+
+    /// The replacement joins before the dead node is removed. Counting both gave the bodies of that
+    /// moment more fragments than there are drives, and raised the replica count for good.
+    #[test]
+    fn replacing_a_dead_drive_never_changes_the_automatic_settings() {
+        for drives in [3, 4, 5, 8, 11] {
+            let (map, dead) = (hosts(1, drives), NodeId(2));
+            let map = map.apply(&MapChange::SetMappings(initial_mappings(&map, 4))).expect("accepted");
+            let before = settings(&map);
+            let set_up = |is_up| MapChange::SetLiveness { node: dead, incarnation: 0, is_up };
+            let both = with_new_drive(&map.apply(&set_up(false)).expect("accepted"), NodeId(99));
+            assert_eq!(settings(&both), before, "{drives} drives");
+            let replaced = both.apply(&MapChange::SetState(dead, NodeState::Leaving)).expect("accepted");
+            assert_eq!(settings(&replaced), before, "{drives} drives");
+
+            let returned = both.apply(&set_up(true)).expect("accepted");
+            assert_eq!(settings(&returned), settings(&hosts(1, drives + 1)), "it was not dead after all");
+            assert_eq!(returned.topology, both.topology + 1);
+        }
     }
 
     #[test]

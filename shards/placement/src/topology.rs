@@ -144,6 +144,13 @@ impl FailureDomains {
         Self { level, domains, sizes }
     }
 
+    /// Returns the same domains with only the storage nodes `members` in them.
+    pub(crate) fn restricted_to(&self, members: impl Iterator<Item = NodeId>) -> Self {
+        let mut sizes = vec![0; self.sizes.len()];
+        members.for_each(|node| sizes[self.domain(node)] += 1);
+        Self { sizes, ..self.clone() }
+    }
+
     /// Returns the number of a node's domain. It is below [`Self::count`] if the domain has a
     /// storage node; that of a witness or of a leaving node may be higher. Nodes that are not in
     /// the map share `usize::MAX`.

@@ -15,7 +15,7 @@ use stria_engine::{
     layout::FragmentSet,
 };
 use stria_env::Env;
-use stria_placement::{ErasureProfile, NodeState};
+use stria_placement::ErasureProfile;
 
 use super::ErasureMaintenance;
 use crate::{
@@ -163,14 +163,15 @@ impl<E: Env> ErasureMaintenance<E> {
                 Some(_) => Conversion::Later,
             });
         }
-        if !is_reencoding && map.erasure.evacuation.is_none() {
+        let may_be_too_wide = map.erasure.evacuation.is_some()
+            || self.plane.layouts.update(body.locator.pg, |state| state.tally.has_too_wide_body)
+                == Some(true);
+        if !is_reencoding && !may_be_too_wide {
             return Ok(Conversion::NotNeeded);
         }
         let Some(set) = self.fragments_of(body).await? else { return Ok(Conversion::NotNeeded) };
-        let stays = |state| matches!(state, NodeState::Active | NodeState::Drained | NodeState::Out);
-        let is_too_wide = set.slots.len() > map.nodes.values().filter(|node| stays(node.state)).count();
         let has_other_profile = wanted != Some(ErasureProfile { data: set.data, parity: set.parity() });
-        let is_needed = has_other_profile && (is_reencoding || is_too_wide && self.names_leaving_node(&set));
+        let is_needed = has_other_profile && (is_reencoding || self.is_too_wide(&set));
         Ok(if is_needed { Conversion::Now(wanted) } else { Conversion::NotNeeded })
     }
 
@@ -194,7 +195,7 @@ impl<E: Env> ErasureMaintenance<E> {
             .await?;
         self.plane.fragments.counters.borrow_mut().converted_bytes += body.bytes;
         self.plane.layouts.update(pg, |state| {
-            state.is_stale |= state.tally.names_leaving_node;
+            state.is_stale |= state.tally.names_leaving_node || state.tally.has_too_wide_body;
             state
                 .unconverted_bytes
                 .entry(body.locator.bucket.0)

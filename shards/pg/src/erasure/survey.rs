@@ -14,7 +14,7 @@ use stria_engine::{
 };
 use stria_env::{Env, sync::join_all};
 use stria_erasure::Striping;
-use stria_placement::{NodeId, NodeState};
+use stria_placement::{ClusterMap, NodeId, NodeState};
 use stria_store::retired_key;
 
 use super::ErasureMaintenance;
@@ -101,7 +101,20 @@ impl<E: Env> ErasureMaintenance<E> {
             self.visit_layouts(&mut walk).await?;
             self.name_unreadable(pg, &walk.tally.unreadable).await
         };
-        let (unreadable, now) = (unreadable.await, self.shard.env.now());
+        let unreadable = unreadable.await;
+        self.record_walk(walk, &map, started, unreadable);
+    }
+
+    /// Stores the findings of a walk that began with `map`, and schedules the work that follows.
+    fn record_walk(
+        &self,
+        walk: Walk,
+        map: &ClusterMap,
+        started: Duration,
+        unreadable: Result<Vec<UnreadableObject>, EngineError>,
+    ) {
+        let (pg, repairs, now) = (walk.pg, walk.repairs, self.shard.env.now());
+        let conversion_age = self.plane.fragments.options.get().conversion_age;
         self.plane.layouts.update(pg, |state| {
             let Ok(unreadable) = unreadable else {
                 let retry_at = now + timeouts::ERASURE_TICK;
@@ -123,6 +136,9 @@ impl<E: Env> ErasureMaintenance<E> {
             if walk.tally.names_leaving_node && walk.tally.stats.unplaced_bytes > 0 {
                 // Bodies that have more fragments than there will be nodes must be converted.
                 state.convert_at = state.convert_at.min(now + timeouts::REPAIR_RETRY);
+            } else if walk.tally.has_too_wide_body {
+                // No removal waits for these, and the operator may be about to add nodes.
+                state.convert_at = state.convert_at.min(now + conversion_age);
             }
             if walk.has_failed_repair {
                 state.repair_at = now + timeouts::REPAIR_RETRY;
@@ -209,7 +225,15 @@ impl<E: Env> ErasureMaintenance<E> {
         !self.plane.layouts.is_writer_alive(pending) || age >= age_max
     }
 
-    pub(super) fn names_leaving_node(&self, set: &FragmentSet) -> bool {
+    /// Whether a body must be converted because it has more slots than the cluster has nodes.
+    /// After a disaster that waits until the operator resumes, because no space is freed before.
+    pub(super) fn is_too_wide(&self, set: &FragmentSet) -> bool {
+        let map = self.shard.map();
+        set.slots.len() > map.storage_nodes().count()
+            && (map.recovered.is_empty() || self.names_leaving_node(set))
+    }
+
+    fn names_leaving_node(&self, set: &FragmentSet) -> bool {
         let map = self.shard.map();
         set.fragments().any(|fragment| {
             map.nodes.get(&NodeId(fragment.node)).is_some_and(|node| node.state == NodeState::Leaving)
@@ -284,7 +308,7 @@ impl<E: Env> ErasureMaintenance<E> {
     }
 
     fn count(&self, walk: &mut Walk, body: &CodedLayout, assessment: &Assessment) {
-        let Tally { stats, urgency, unreadable, names_leaving_node } = &mut walk.tally;
+        let Tally { stats, urgency, unreadable, names_leaving_node, has_too_wide_body } = &mut walk.tally;
         stats.add_body(assessment.margin, body.layout.bytes);
         stats.domain_margin = stats.domain_margin.into_iter().chain([assessment.domain_margin]).min();
         stats.degraded_bytes +=
@@ -293,6 +317,7 @@ impl<E: Env> ErasureMaintenance<E> {
         stats.unplaced_bytes += assessment.unplaced as u64 * body.fragment_bytes();
         *urgency = urgency.iter().copied().chain(assessment.plan.iter().map(|plan| plan.urgency)).min();
         *names_leaving_node |= self.names_leaving_node(&body.set);
+        *has_too_wide_body |= assessment.unplaced > 0 && self.is_too_wide(&body.set);
         if assessment.margin < 0 {
             stats.unreadable_bodies += 1;
             unreadable

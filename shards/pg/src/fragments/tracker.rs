@@ -41,6 +41,8 @@ pub(crate) struct Tally {
     pub(crate) unreadable: BTreeSet<DataId>,
     /// Whether some layout names a node that is being removed.
     pub(crate) names_leaving_node: bool,
+    /// Whether some body must be converted because it has more slots than the cluster has nodes.
+    pub(crate) has_too_wide_body: bool,
 }
 
 /// The maintenance state of the layouts of one PG.

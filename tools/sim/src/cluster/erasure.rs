@@ -270,7 +270,7 @@ pub(crate) async fn wait_until_consistent(nodes: &SimCluster) {
     let (begun_ns, mut was_pinned) = (nodes.world.now_ns(), false);
     loop {
         let census = Census::take(nodes).await;
-        let Err(difference) = census.check(nodes) else { break };
+        let Err(difference) = census.check() else { break };
         // The pin of a reader that has crashed keeps a retired body for five minutes.
         let seconds_max =
             if census.retired.is_empty() && !was_pinned { CLEAN_SECONDS } else { 300 + CLEAN_SECONDS };
@@ -374,16 +374,12 @@ impl Census {
         }
     }
 
-    fn check(&self, nodes: &SimCluster) -> Result<(), String> {
+    fn check(&self) -> Result<(), String> {
         let named: BTreeSet<Fragment> = self.layouts.values().flat_map(Layout::fragments).collect();
         let stored: BTreeSet<Fragment> = self.fragments.keys().copied().collect();
-        let storage_nodes = nodes.map.borrow().storage_nodes().count();
         let is_whole = |layout: &&Layout| {
             layout.pending.is_none()
-                && layout
-                    .current
-                    .as_ref()
-                    .is_some_and(|set| set.fragments().count() == set.slots.len().min(storage_nodes))
+                && layout.current.as_ref().is_some_and(|set| set.fragments().count() == set.slots.len())
         };
         if let Some(layout) = self.layouts.values().find(|layout| !is_whole(layout)) {
             return Err(format!("{layout:?} is incomplete"));

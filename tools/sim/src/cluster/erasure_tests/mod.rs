@@ -2,6 +2,7 @@
 
 mod damage;
 mod partitions;
+mod profiles;
 mod reshard;
 
 use std::{rc::Rc, sync::Arc};
