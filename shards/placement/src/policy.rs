@@ -260,17 +260,12 @@ impl ClusterMap {
         if !self.supports(Feature::ErasureCoding) {
             return Err(PolicyError::NotFinalized);
         }
-        self.check_node_count(profile.check_shape()?.fragments())?;
+        check_node_count(self, profile.check_shape()?.fragments())?;
         let domains = FailureDomains::of(self);
         if domains.capacity(profile.parity.into()) < profile.fragments() {
             return Err(PolicyError::TooFewDomains { profile, level: domains.level() });
         }
         Ok(())
-    }
-
-    fn check_node_count(&self, needed: usize) -> Result<(), PolicyError> {
-        let nodes = self.storage_nodes().count();
-        if nodes < needed { Err(PolicyError::TooFewNodes { needed, nodes }) } else { Ok(()) }
     }
 
     pub(crate) fn change_policy(&mut self, change: PolicyChange) -> Result<(), PolicyError> {
@@ -282,7 +277,7 @@ impl ClusterMap {
                 (self.policy.replicas, self.policy.are_replicas_fixed) = (REPLICATION_FACTOR as u8, false);
             }
             PolicyChange::Replicas(Some(count)) if REPLICA_COUNTS.contains(&count) => {
-                self.check_node_count(count.into())?;
+                check_node_count(self, count.into())?;
                 (self.policy.replicas, self.policy.are_replicas_fixed) = (count, true);
             }
             PolicyChange::Replicas(Some(_)) => return Err(PolicyError::InvalidReplicas),
@@ -315,12 +310,17 @@ impl ClusterMap {
     }
 }
 
+fn check_node_count(map: &ClusterMap, needed: usize) -> Result<(), PolicyError> {
+    let nodes = map.storage_nodes().count();
+    if nodes < needed { Err(PolicyError::TooFewNodes { needed, nodes }) } else { Ok(()) }
+}
+
 /// Returns the best automatic profile. One that ranks above the present one must fit the
 /// storage nodes that are up; for the others, all storage nodes count.
 fn best_auto_profile(map: &ClusterMap) -> Option<ErasureProfile> {
     let all = FailureDomains::of(map);
     let up = all.restricted_to(map.storage_nodes().filter(|(_, node)| node.is_up).map(|(id, _)| id));
-    let mut is_widening = map.has_mappings();
+    let mut is_widening = map.has_mappings() && map.supports(Feature::WideningByLiveNodes);
     let mut profiles = AUTO_PROFILES.into_iter().map(|(data, parity)| ErasureProfile { data, parity });
     profiles.find(|profile| {
         is_widening &= Some(*profile) != map.policy.auto_profile;

@@ -47,6 +47,8 @@ pub enum Feature {
     AtomicBatches,
     /// The outbox, remotes, bucket replication and sites.
     Services,
+    /// Nodes that are down do not widen the automatic erasure profile.
+    WideningByLiveNodes,
 }
 
 impl Feature {
@@ -64,7 +66,7 @@ impl Feature {
             | Self::Resharding
             | Self::LoadBalancing
             | Self::AtomicBatches => 11,
-            Self::Services => 12,
+            Self::Services | Self::WideningByLiveNodes => 12,
         }
     }
 }
