@@ -88,10 +88,10 @@ fn run(matches: &ArgMatches) -> ExitCode {
         }
         Some(("devices", flags)) => cli::devices::run(flags).map(|text| show(text.trim_end())),
         Some(("select-worker", flags)) => cli::select_worker::run(flags).map_err(|error| error.to_string()),
+        Some(("ledger", flags)) => show_result(cli::ledger::run(flags)),
+        Some(("verify", flags)) => show_result(cli::ledger::verify(flags)),
         Some(("inspect", flags)) => inspect(flags),
-        Some((noun, flags)) if iam::flags::NOUNS.contains(&noun) => {
-            iam::run(noun, flags).map(|text| show(text.trim_end())).map_err(|error| error.to_string())
-        }
+        Some((noun, flags)) if iam::flags::NOUNS.contains(&noun) => show_result(iam::run(noun, flags)),
         Some((noun, flags)) if cli::services::NOUNS.contains(&noun) => {
             cli::services::run(noun, flags).map_err(|error| error.to_string())
         }
@@ -145,6 +145,11 @@ fn exit(outcome: Result<ExitCode, String>) -> ExitCode {
 /// Prints a line. Ignores a closed standard output, which must not stop the server.
 fn show(line: &str) {
     let _ = writeln!(std::io::stdout(), "{line}");
+}
+
+/// Prints the output of a command that has succeeded.
+fn show_result(result: Result<String, impl std::error::Error>) -> Result<(), String> {
+    result.map(|text| show(text.trim_end())).map_err(|error| error.to_string())
 }
 
 /// Prints a line to standard error.

@@ -5,6 +5,7 @@
 //! `stria_bucket::decide` makes every decision. Runs on the accepting core.
 
 mod authenticate;
+pub mod bearer;
 pub mod caller;
 pub mod conditions;
 pub mod consistency;
@@ -197,7 +198,10 @@ pub fn authorize(request: &Request<'_>) -> Result<(), S3Error> {
 }
 
 /// Checks that the caller's identity policies allow an action. `values` is as in [`Target`].
-fn check_account(
+///
+/// # Errors
+/// `AccessDenied`
+pub fn check_account(
     request: &Request<'_>,
     action: Action,
     resource: &str,

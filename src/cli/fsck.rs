@@ -115,6 +115,7 @@ pub fn fsck(config: &Config, options: Options) -> Result<Findings, ServeError> {
     };
     if !options.accept_loss.is_empty() {
         cluster::node_record::check_may_discard_data(&config.data)?;
+        offline::freeze_ledgers(&config.data)?;
     }
     if options.repairs {
         opened.require_all_volumes()?;

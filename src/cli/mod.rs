@@ -14,6 +14,7 @@ pub mod fsck;
 pub mod iam;
 pub mod info;
 pub mod inspect;
+pub mod ledger;
 pub mod offline;
 pub mod profile;
 pub mod rebuild_index;
@@ -64,10 +65,11 @@ fn advise(mut error: clap::Error, name: &str) -> clap::Error {
     let known = FOREIGN_FLAGS.iter().find(|(other, _)| other == given).map(|(_, here)| (*here).to_owned());
     // An argument without an option is probably the path of the data directory, except for commands
     // that take other arguments.
-    let takes_others = ["bench", "bucket", "devices", "drive", "inspect", "options", "profile"]
-        .contains(&name)
-        || iam::flags::NOUNS.contains(&name)
-        || services::NOUNS.contains(&name);
+    let takes_others =
+        ["bench", "bucket", "devices", "drive", "inspect", "ledger", "options", "profile", "verify"]
+            .contains(&name)
+            || iam::flags::NOUNS.contains(&name)
+            || services::NOUNS.contains(&name);
     let is_path = !given.starts_with('-') && !takes_others;
     if let Some(meant) = known.or_else(|| is_path.then(|| format!("--data {given}"))) {
         error.insert(ContextKind::SuggestedArg, ContextValue::String(meant));
@@ -107,6 +109,7 @@ pub fn command() -> Command {
         .subcommand(replace_volume())
         .subcommands(iam::flags::commands())
         .subcommands(services::commands())
+        .subcommands(ledger::commands())
         .subcommand(
             Command::new("options")
                 .about("List all server options")

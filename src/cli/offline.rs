@@ -26,7 +26,7 @@ use stria_store::{
     FlushMethod, MigrationPhase, PgState, Replayed, Store, StoreConfig, StoreError, SyncPolicy, Volumes,
 };
 
-use crate::server::{ServeError, load_store, read_store};
+use crate::server::{ServeError, cluster::node_record, load_store, read_store};
 
 /// Memory for the I/O buffers of a command, in bytes; little is enough, because bodies are read a
 /// piece at a time.
@@ -146,6 +146,22 @@ pub fn open_read_only(path: &Path) -> Result<Opened, ServeError> {
 fn buckets(meta: &Path) -> Result<BTreeMap<u64, String>, ServeError> {
     let meta = open_meta(meta)?;
     Ok(meta.snapshot().buckets.values().map(|bucket| (bucket.id, bucket.name.clone())).collect())
+}
+
+/// Freezes the ledgers of a standalone store that this process holds, before a repair that may lose
+/// entries. A node of a cluster recovers them from its peers instead.
+///
+/// # Errors
+/// If the metadata store cannot be written.
+pub fn freeze_ledgers(data: &Path) -> Result<(), ServeError> {
+    if node_record::read_node_id(data)?.is_none() {
+        for name in open_meta(&stria_datadir::meta_path(data)?)?.freeze_ledgers()? {
+            eprintln!(
+                "warning: the ledger {name} is now frozen\nhint: continue it with `stria ledger resume {name}`"
+            );
+        }
+    }
+    Ok(())
 }
 
 /// Starts one core, runs `work` on it, and ends the core.

@@ -6,7 +6,7 @@
 use stria_store::{RebuildReport, rebuild};
 
 use crate::{
-    cli::offline::{hold, on_core, open_disks, write_index},
+    cli::offline::{freeze_ledgers, hold, on_core, open_disks, write_index},
     config::Config,
     server::ServeError,
 };
@@ -28,6 +28,7 @@ pub fn rebuild_index(config: &Config, options: Options) -> Result<RebuildReport,
     let opened = hold(&config.data)?;
     if !options.is_dry {
         opened.require_all_volumes()?;
+        freeze_ledgers(&config.data)?;
     }
     let (uuid, paths) = (opened.uuid(), opened.paths.clone());
     let pg_count = opened.record.as_ref().map_or(0, |record| record.pg_count);

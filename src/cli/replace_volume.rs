@@ -81,6 +81,7 @@ pub fn replace_volume(config: &Config, number: u16, accepts: bool) -> Result<Opt
     if !accepts {
         return Ok(Some(loss));
     }
+    offline::freeze_ledgers(&config.data)?;
     let name = (1..).map(|nth| PathBuf::from(format!("volumes/{number:04}-{nth}")));
     let name = name.into_iter().find(|name| !directory.path().join(name).exists()).unwrap_or_default();
     let path = directory.path().join(&name);

@@ -165,6 +165,8 @@ pub struct Config {
     pub owner_display_name: bool,
     /// Whether clients may send encryption keys of their own (SSE-C) over plain HTTP.
     pub ssec_over_http: bool,
+    /// Whether bearer tokens are accepted over plain HTTP from other machines.
+    pub bearer_over_http: bool,
     /// Whether presigned URLs and forms of signature version 2 are accepted.
     pub presigned_v2: bool,
     /// File with the root keys of encryption; `None` for the file in the data directory.

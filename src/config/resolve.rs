@@ -409,6 +409,7 @@ fn build(values: &Values) -> Result<Config, ConfigError> {
         buckets_closed: read.choice("bucket-defaults")? != Some(1),
         owner_display_name: read.bool("owner-display-name")?,
         ssec_over_http: read.bool("ssec-over-http")?,
+        bearer_over_http: read.bool("bearer-over-http")?,
         presigned_v2: read.bool("presigned-v2")?,
         tls: certificate.zip(key),
         encryption_keys: path("encryption-keys"),

@@ -270,6 +270,13 @@ pub const OPTIONS: &[OptionRow] = &[
         "Accept SSE-C keys over plain HTTP, which S3 rejects; use only behind a TLS proxy or on a trusted network",
     ),
     row(
+        "bearer-over-http",
+        "BOOL",
+        Kind::Bool,
+        "false",
+        "Accept bearer tokens over plain HTTP from other machines; use only behind a TLS proxy or on a trusted network",
+    ),
+    row(
         "presigned-v2",
         "BOOL",
         Kind::Bool,

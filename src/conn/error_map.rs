@@ -17,6 +17,8 @@ pub fn s3_error(error: EngineError) -> S3Error {
         EngineError::Resharding => {
             S3Error::new(ErrorCode::SlowDown, "The bucket is being resharded. Try the request again later.")
         }
+        EngineError::LedgerImmutable => ErrorCode::LedgerImmutable.into(),
+        EngineError::LedgerFrozen => ErrorCode::LedgerFrozen.into(),
         EngineError::OutboxFull => S3Error::new(
             ErrorCode::SlowDown,
             "A notification queue of the bucket is full. `stria queue list` shows which.",
@@ -34,19 +36,7 @@ pub fn s3_error(error: EngineError) -> S3Error {
         EngineError::NoSuchKey => ErrorCode::NoSuchKey.into(),
         EngineError::NoSuchVersion => ErrorCode::NoSuchVersion.into(),
         EngineError::IsDeleteMarker { version, modified_ms, named } => {
-            let code = if named { ErrorCode::MethodNotAllowed } else { ErrorCode::NoSuchKey };
-            let error = S3Error::from(code)
-                .with_header("x-amz-delete-marker", b"true")
-                .with_header("x-amz-version-id", crate::conn::version_id::print_version(version).as_bytes());
-            if !named {
-                return error;
-            }
-            let modified = stria_http::date::format_http(modified_ms / 1000);
-            error
-                .with("Method", b"GET")
-                .with("ResourceType", b"DeleteMarker")
-                .with_header("Allow", b"DELETE")
-                .with_header("Last-Modified", &modified)
+            delete_marker(version, modified_ms, named)
         }
         EngineError::Locked => {
             S3Error::new(ErrorCode::AccessDenied, "Access Denied because object protected by object lock.")
@@ -78,6 +68,23 @@ pub fn s3_error(error: EngineError) -> S3Error {
         }
         EngineError::Store(error) => store_error(&error),
     }
+}
+
+/// The error for a delete marker, which the request has `named` by its version or found as current.
+fn delete_marker(version: stria_engine::object::Version, modified_ms: u64, named: bool) -> S3Error {
+    let code = if named { ErrorCode::MethodNotAllowed } else { ErrorCode::NoSuchKey };
+    let error = S3Error::from(code)
+        .with_header("x-amz-delete-marker", b"true")
+        .with_header("x-amz-version-id", crate::conn::version_id::print_version(version).as_bytes());
+    if !named {
+        return error;
+    }
+    let modified = stria_http::date::format_http(modified_ms / 1000);
+    error
+        .with("Method", b"GET")
+        .with("ResourceType", b"DeleteMarker")
+        .with_header("Allow", b"DELETE")
+        .with_header("Last-Modified", &modified)
 }
 
 /// Converts a store error to an S3 error.

@@ -87,6 +87,8 @@ pub struct Shared {
     pub refuses_v2: bool,
     /// Whether encryption keys of clients (SSE-C) are accepted over plain HTTP.
     pub ssec_over_http: bool,
+    /// Whether bearer tokens are accepted over plain HTTP from other machines.
+    pub bearer_over_http: bool,
     /// The limit on the worker processes of S3 Select.
     pub select_workers: Arc<select_workers::SelectWorkers>,
     /// Number of placement groups of the store.

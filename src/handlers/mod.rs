@@ -9,6 +9,7 @@ pub(crate) mod bucket;
 mod explain;
 mod health;
 pub(crate) mod iam;
+pub mod ledger;
 pub mod locks;
 pub(crate) mod multipart;
 pub(crate) mod object;
@@ -87,9 +88,23 @@ async fn handle(
     if let Some(path) = locks::path_of(state, head) {
         return Box::pin(locks::handle(state, input, (head, path), to, operation)).await;
     }
+    if ledger::is_call(state, head) {
+        return Box::pin(ledger::handle(state, input, head, to, operation)).await;
+    }
     if iam::minio_admin::is_call(state, head) {
         return Box::pin(iam::minio_admin::handle(state, input, head, to, operation)).await;
     }
+    handle_s3(state, input, head, to, operation).await
+}
+
+/// Handles a request of the S3 API, or of the query APIs that share its routing.
+async fn handle_s3(
+    state: &Rc<CoreState>,
+    input: &mut ConnectionInput,
+    head: &Head,
+    to: &ReplyTo<'_>,
+    operation: &mut Option<Op>,
+) -> Outcome {
     let sent = head;
     let whole = stria_s3::presigned::with_parameters(sent);
     let head = whole.as_ref().ok().and_then(Option::as_ref).unwrap_or(sent);
@@ -175,6 +190,9 @@ async fn dispatch(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, F
     wait_for_index(request).await?;
     let held = reserve_listing_memory(request).await?;
     refuse_write_while_resharding(request)?;
+    if let Some(view) = request.named_bucket.and_then(|it| ledger::LedgerView::of(request.state, it)) {
+        Box::pin(ledger::check_s3_operation(request, view)).await?;
+    }
     let pgs_at_all = write_all::begin(request)?;
     let mut reply = run(request, body).await?;
     if !pgs_at_all.is_empty() {

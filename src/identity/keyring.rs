@@ -11,15 +11,19 @@ use stria_datadir::{DataDir, DataDirError};
 use stria_engine::{EngineError, object::ObjectMeta};
 use stria_http::base64;
 use stria_iam::kms_key_name;
+use stria_meta::services::LedgerKey;
 use stria_sse::{
     DataKey, Decryptor, Encryptor, Kek, KeyEnvelope, KeyId, Method, RootKeys, WrongKey, encrypted_bytes,
 };
+use stria_tlog::Signer;
 use zeroize::Zeroizing;
 
 use crate::config::Config;
 
 /// The key derivation context for session tokens.
 const SESSION: &[&[u8]] = &[b"session"];
+/// The key derivation context for the keys of ledgers.
+const LEDGER: &[u8] = b"ledger";
 /// Longest lifetime of temporary credentials that any STS call issues, in milliseconds.
 const SESSION_MS_MAX: u64 = 7 * 24 * 3_600_000;
 /// How far the clock of the node that issued a token may be ahead, in milliseconds.
@@ -101,6 +105,21 @@ impl Keyring {
     /// ciphertext does not belong to this access key.
     pub fn open_secret(&self, access_key: &str, sealed: &str) -> Option<Zeroizing<String>> {
         Self::open_text(&self.roots, &[b"access-key", access_key.as_bytes()], sealed.as_bytes())
+    }
+
+    /// Creates the key of the ledger `origin`; `None` if there is no root key to encrypt it.
+    pub fn new_ledger_key(&self, origin: String) -> Option<LedgerKey> {
+        let mut seed = Zeroizing::new([0; 32]);
+        aws_lc_rs::rand::fill(&mut *seed).ok()?;
+        let text = Zeroizing::new(const_hex::encode(&seed[..]));
+        let sealed = Self::seal_text(&self.roots, &[LEDGER, origin.as_bytes()], &text)?;
+        Some(LedgerKey { vkey: Signer::new(&origin, &seed).verifier().to_string(), origin, sealed })
+    }
+
+    /// Decrypts the key of a ledger; `None` if its root key is missing.
+    pub fn open_ledger_key(&self, key: &LedgerKey) -> Option<Signer> {
+        let text = Self::open_text(&self.roots, &[LEDGER, key.origin.as_bytes()], key.sealed.as_bytes())?;
+        Some(Signer::new(&key.origin, &Zeroizing::new(const_hex::decode_to_array(&*text).ok()?)))
     }
 
     /// Encrypts temporary credentials into a session token; `None` if there is no root key.

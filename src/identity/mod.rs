@@ -252,7 +252,7 @@ impl Directory for Identities {
 
 impl SecretSource for Identities {
     fn secret(&self, access_key: &str) -> Option<Secret<'_>> {
-        let identity = self.by_access_key(access_key)?;
+        let identity = self.by_access_key(access_key).filter(|identity| !identity.is_bearer())?;
         let session_token = self.of_session(access_key).map(|(_, token)| &**token);
         Some(Secret { key: identity.secret_key.as_bytes(), session_token })
     }

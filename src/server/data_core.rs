@@ -246,6 +246,7 @@ fn joining(
 
 /// Starts the core's background tasks.
 fn start_background_tasks(state: &Rc<CoreState>, config: Arc<Config>, stats: Option<LocalStats>) {
+    state.env.spawn(crate::handlers::ledger::manifest::maintain(state.clone()));
     state.maintenance.start(scrubbing(&config));
     if let Some(stats) = stats {
         super::cluster_tasks::start(state, stats);

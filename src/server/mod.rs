@@ -412,6 +412,7 @@ fn shared(
         is_tls: config.tls.is_some(),
         refuses_v2: !config.presigned_v2,
         ssec_over_http: config.ssec_over_http,
+        bearer_over_http: config.bearer_over_http,
         select_workers: crate::context::select_workers::SelectWorkers::new(config.select),
         pg_count,
         bucket_pgs: config.bucket_pgs,

@@ -11,6 +11,7 @@
 
 mod cluster;
 mod iam;
+mod ledger;
 mod ops;
 mod s3;
 mod support;

@@ -1,9 +1,10 @@
 //! Operations on access keys.
 
-use stria_accounts::{AccessKey, Change, Document};
+use stria_accounts::{AccessKey, Change, Document, bearer};
 
 use crate::{
     ApiCall, Plan,
+    accounts::no_root_key,
     error::{ApiError, Code},
     page::page,
     response::{self, KEY_FIELDS_OF_AWS, Node, Response},
@@ -27,7 +28,13 @@ impl ApiCall<'_> {
             return Err(ApiError::new(Code::AccessDenied, text.to_owned()));
         }
         let name = user.clone().unwrap_or_default();
-        let (key, secret) = self.new_key(user)?;
+        let (mut key, mut secret) = self.new_key(user)?;
+        let is_bearer = self.form.get("Bearer")?.is_some_and(|value| value == "true");
+        if is_bearer {
+            secret = bearer::token(&key.id, &secret);
+            key.sealed =
+                (self.request.seal)(&key.id, &bearer::stored_secret(&secret)).ok_or_else(no_root_key)?;
+        }
         let key = AccessKey {
             expires_ms: self.end()?,
             policy: self.form.get("PolicyDocument")?.map(|text| Document::parse(&text)).transpose()?,
@@ -36,7 +43,7 @@ impl ApiCall<'_> {
         };
         let mut shown = response::key(&key, &name, self.request.now_ms);
         // AWS's own fields come first.
-        shown.insert(KEY_FIELDS_OF_AWS, ("SecretAccessKey", secret.into()));
+        shown.insert(KEY_FIELDS_OF_AWS, (if is_bearer { "Token" } else { "SecretAccessKey" }, secret.into()));
         let response = Response::with(vec![("AccessKey", Node::Fields(shown))]);
         Ok(self.changes(Change::CreateKey(key), response))
     }

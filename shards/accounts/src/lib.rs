@@ -7,6 +7,7 @@
 //! quotas".
 
 mod apply;
+pub mod bearer;
 mod builtin;
 mod callers;
 mod command;

@@ -10,7 +10,7 @@ use std::{
     ops::RangeInclusive,
 };
 
-use crate::{BucketId, FixedMap, Versioning, reshard::Sharding};
+use crate::{BucketId, FixedMap, Versioning, ledger::LedgerRules, reshard::Sharding};
 
 /// Whether a bucket accepts writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,6 +33,8 @@ pub struct BucketStates {
     versioned: FixedMap<BucketId, Versioning>,
     /// The buckets that have ever been resharded.
     resharded: BTreeMap<BucketId, Sharding>,
+    /// The buckets that are ledgers.
+    ledgers: BTreeMap<BucketId, LedgerRules>,
 }
 
 impl BucketStates {
@@ -45,6 +47,7 @@ impl BucketStates {
             BucketState::Gone => {
                 self.versioned.remove(&bucket);
                 self.resharded.remove(&bucket);
+                self.ledgers.remove(&bucket);
                 self.add_tombstones(bucket.0..=bucket.0);
             }
         }
@@ -67,6 +70,23 @@ impl BucketStates {
     #[must_use]
     pub fn sharding(&self, bucket: BucketId) -> Option<&Sharding> {
         self.resharded.get(&bucket)
+    }
+
+    /// Records the rules of a bucket that is a ledger.
+    pub fn set_ledger(&mut self, bucket: BucketId, rules: LedgerRules) {
+        self.ledgers.insert(bucket, rules);
+    }
+
+    /// The rules of a bucket; `None` unless it is a ledger.
+    #[must_use]
+    pub fn ledger(&self, bucket: BucketId) -> Option<&LedgerRules> {
+        self.ledgers.get(&bucket)
+    }
+
+    /// Whether any bucket is a ledger.
+    #[must_use]
+    pub fn has_ledgers(&self) -> bool {
+        !self.ledgers.is_empty()
     }
 
     /// The buckets that are being resharded.

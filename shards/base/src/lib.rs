@@ -13,6 +13,7 @@ pub mod date;
 pub mod hash;
 pub mod hlc;
 pub mod ids;
+pub mod ledger;
 pub mod limits;
 pub mod map;
 pub mod quota;

@@ -32,6 +32,11 @@ impl Call {
             | Self::PollWatch(_)
             | Self::ListConflicts(_) => None,
             Self::AttributedWrite(call) => call.write.write_class(),
+            Self::GetLedgerHead(_) | Self::ReadEntries(_) | Self::ReadHashes(_) | Self::ReadSegments(_) => {
+                None
+            }
+            Self::AppendEntry(_) => Some(SpaceLevel::All),
+            Self::CloseSegment(_) => Some(SpaceLevel::Rows),
             Self::PutReplica(_) => Some(SpaceLevel::All),
             Self::MergeReplica(_) => Some(SpaceLevel::Rows),
             Self::MaintainQueue(_) | Self::DeleteReplica(_) | Self::ExpireSiteRows(_) => {
@@ -95,6 +100,7 @@ impl Call {
             Self::PutVersion(call) => Some(&mut call.body),
             Self::PutPart(call) => Some(&mut call.body),
             Self::ImportRow(call) => Some(&mut call.body),
+            Self::AppendEntry(call) => Some(&mut call.put.body),
             Self::PutReplica(call) => Some(&mut call.body),
             Self::AttributedWrite(call) => call.write.body_mut(),
             Self::ReplaceBody(call) => Some(&mut call.body),
@@ -120,6 +126,7 @@ impl Call {
             Self::PutVersion(call) => call.reservation.take(),
             Self::PutPart(call) => call.reservation.take(),
             Self::CompleteUpload(call) => call.reservation.take(),
+            Self::AppendEntry(call) => call.put.reservation.take(),
             Self::PutReplica(call) => call.reservation.take(),
             Self::AttributedWrite(call) => call.write.take_reservation(),
             _ => None,
@@ -144,6 +151,7 @@ impl Reply {
             Self::AttributedWrite(Ok(reply)) => reply.reports_change(),
             Self::PutObject(Ok(_))
             | Self::PutReplica(Ok(()))
+            | Self::AppendEntry(Ok(_))
             | Self::PutObjectEarly(Ok(_))
             | Self::PutVersion(Ok(_))
             | Self::Expire(Ok(true))

@@ -107,6 +107,12 @@ pub enum EngineError {
     /// A replica was sent to a bucket whose versioning is not enabled.
     #[error("the destination bucket does not have versioning enabled")]
     NotVersioned,
+    /// The call would change or remove an entry of a ledger, or add a version without one.
+    #[error("the bucket is a ledger, whose entries are immutable")]
+    LedgerImmutable,
+    /// The ledger may have lost entries, and must be resumed under a new key.
+    #[error("the ledger is frozen")]
+    LedgerFrozen,
 }
 
 /// The name of a header with a condition. The alias keeps `serde` from borrowing it from a message.

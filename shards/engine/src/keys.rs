@@ -8,6 +8,7 @@
 //! part     bucket:8be 04 id:16be number:2be
 //! conflict bucket:8be 08 !winner:16be loser:16be hash(key):8be
 //! deleted  bucket:8be 13 escaped(key) !id:16be
+//! ledger   bucket:8be 14..17 level:1 number:8be
 //! layout   ff:8       05 body_id:16be
 //! retired  ff:8       06 body_id:16be
 //! fragment ff:8       07 fragment_id:16be
@@ -49,6 +50,14 @@ pub mod kind {
     pub const SCAN: u8 = 0x12;
     /// The row that records the deletion of a version for other sites.
     pub const TOMBSTONE: u8 = 0x13;
+    /// The row with the state of a ledger after its last entry.
+    pub const LEDGER_HEAD: u8 = 0x14;
+    /// The row with the leaf of a ledger's entry.
+    pub const LEDGER_ENTRY: u8 = 0x15;
+    /// The row with the hash of a complete subtree of a ledger.
+    pub const LEDGER_HASH: u8 = 0x16;
+    /// The row of a ledger's closed segment.
+    pub const LEDGER_SEGMENT: u8 = 0x17;
 }
 
 /// The bucket id of rows that belong to no bucket: layout, retired, fragment and outbox rows.
@@ -139,6 +148,14 @@ pub fn tombstone_of(bucket: BucketId, row: &[u8]) -> Option<(Vec<u8>, VersionId)
     let rest = row.strip_prefix(&bucket.0.to_be_bytes())?.strip_prefix(&[kind::TOMBSTONE])?;
     let (key, id) = unescape(rest)?;
     Some((key, VersionId(!u128::from_be_bytes(id.try_into().ok()?))))
+}
+
+/// Row key of one of a ledger's own rows. Only hashes have a `level` above 0.
+pub(crate) fn ledger(bucket: BucketId, kind: u8, level: u8, number: u64) -> Box<[u8]> {
+    let mut row = start(bucket, kind, 9);
+    row.push(level);
+    row.extend_from_slice(&number.to_be_bytes());
+    row.into_boxed_slice()
 }
 
 /// Row key of a multipart upload in progress.

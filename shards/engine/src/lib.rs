@@ -17,6 +17,7 @@ pub mod keys;
 pub mod large_bodies;
 pub mod layout;
 mod layouts;
+pub mod ledger;
 pub mod list;
 mod locator;
 pub mod lock;

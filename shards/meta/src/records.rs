@@ -74,6 +74,9 @@ fn lock(state: &Snapshot, name: &str) -> TableWrite {
 /// header.
 pub(crate) fn changed_records(command: &Command, before: &Snapshot, next: &Snapshot) -> Vec<TableWrite> {
     let mut writes = services(&before.services, &next.services);
+    if command.may_lose_writes() {
+        writes.extend(crate::services::ledgers(next).map(|(frozen, _)| bucket(next, &frozen.name)));
+    }
     writes.extend(match command {
         Command::Service(_) => {
             let is_same = |name: &&String| match (before.buckets.get(*name), next.buckets.get(*name)) {

@@ -400,6 +400,9 @@ impl Snapshot {
                 if map != *self.cluster {
                     next.cluster = Arc::new(map);
                 }
+                if command.may_lose_writes() {
+                    crate::services::freeze_ledgers(&mut next);
+                }
             }
             Command::Lock { name, change } => {
                 next.locks = Arc::new(self.locks.apply(name, change, next.epoch).map_err(MetaError::Lock)?);
@@ -444,6 +447,9 @@ impl Snapshot {
         let known = self.bucket(name, id)?;
         if known.is_deleting {
             return Err(MetaError::BeingDeleted);
+        }
+        if known.services.ledger.is_some() {
+            return Err(MetaError::Reshard("a ledger has exactly one placement group"));
         }
         // Queues and cursors belong to the PGs in which the keys were written.
         if self.outbox.contains_key(&id) && !self.states.sharding(id).is_some_and(Sharding::is_changing) {
@@ -525,6 +531,9 @@ impl Snapshot {
         }
         if let Some(reshard) = bucket.reshard.clone() {
             Arc::make_mut(&mut self.states).set_sharding(id, Sharding { pgs: bucket.pgs, reshard });
+        }
+        if let Some(ledger) = &bucket.services.ledger {
+            Arc::make_mut(&mut self.states).set_ledger(id, ledger.rules());
         }
         self.compile_outbox_rules(&bucket);
         self.buckets.insert_mut(bucket.name.clone(), Arc::new(bucket));

@@ -185,6 +185,23 @@ impl MetaStore {
         self.rewrite(Arc::new(Snapshot { cluster, locks: Arc::default(), ..Snapshot::clone(&self.current) }))
     }
 
+    /// Freezes all ledgers, because the volumes that go with this store may lack entries. Returns
+    /// their names. The store must not belong to a node of a cluster.
+    ///
+    /// # Errors
+    /// When LMDB fails.
+    pub fn freeze_ledgers(&mut self) -> Result<Vec<String>, MetaStoreError> {
+        let mut state = Snapshot::clone(&self.current);
+        crate::services::freeze_ledgers(&mut state);
+        let names: Vec<String> =
+            crate::services::ledgers(&state).map(|(bucket, _)| bucket.name.clone()).collect();
+        if !names.is_empty() {
+            let writes = names.iter().map(|name| records::bucket(&state, name)).collect();
+            self.commit(&Transaction { writes, state: Arc::new(state) })?;
+        }
+        Ok(names)
+    }
+
     /// Verifies the store of a standalone server. If records are corrupt, rewrites them from memory
     /// and returns the corruption that was found.
     ///

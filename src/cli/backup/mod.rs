@@ -208,6 +208,8 @@ fn copy_meta(from: &Path, target: &Path) -> Result<Option<(usize, usize)>, Backu
     let to = target.join("meta");
     open_meta(from)?.copy_to(&to)?;
     let mut copy = open_meta(&to)?;
+    // The original may sign entries that the backup lacks.
+    copy.freeze_ledgers()?;
     let map = copy.snapshot().cluster.clone();
     let node =
         cluster::node_record::read_node_id(from.parent().unwrap_or(from))?.filter(|_| map.has_mappings());

@@ -200,6 +200,7 @@ fn key() -> Command {
             "Restrict the key to these permissions of its user, such as read:docs",
         ))
         .arg(text("policy-file", "FILE", "Restrict the key with this policy document").conflicts_with("can"))
+        .arg(switch("bearer", "Create a bearer token for the APIs below /-/ instead of a secret key"))
         .arg(text("description", "TEXT", "Description of the key's purpose"));
     let limit = Command::new("limit")
         .about("Set the rate limits of an access key; omitted limits are unchanged")

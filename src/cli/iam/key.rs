@@ -57,6 +57,7 @@ fn add(client: &Client, flags: &ArgMatches) -> Result<Output, IamError> {
         ("DurationSeconds", seconds.as_deref()),
         ("PolicyDocument", document.as_deref()),
         ("Description", given(flags, "description")),
+        ("Bearer", flags.get_flag("bearer").then_some("true")),
     ] {
         fields.extend(value.map(|value| (name, value)));
     }
@@ -72,7 +73,8 @@ fn add(client: &Client, flags: &ArgMatches) -> Result<Output, IamError> {
         ("", Some(_)) => format!("Created access key {id} for the root user.{until}"),
         _ => format!("Created access key {id} for user {name}.{until}"),
     }];
-    lines.extend(key_lines(client, &made));
+    let (secret_name, secret, usage) = secret_of(client, &made);
+    lines.extend(usage);
     let idle: Vec<String> =
         rights.rights.iter().filter(|it| is_idle(client, id, it)).map(Permission::to_string).collect();
     if !idle.is_empty() {
@@ -84,8 +86,19 @@ fn add(client: &Client, flags: &ArgMatches) -> Result<Output, IamError> {
     lines.push(format!("To revoke the key: stria key remove {id}"));
     Ok(Output::new(
         lines,
-        json!({"access_key": id, "secret_key": made["SecretAccessKey"], "user": made["UserName"], "expires": made["ExpirationDate"], "without_effect": idle}),
+        json!({"access_key": id, secret_name: secret, "user": made["UserName"], "expires": made["ExpirationDate"], "without_effect": idle}),
     ))
+}
+
+/// Returns the JSON name and the value of a new key's secret, and instructions for using it.
+fn secret_of<'k>(client: &Client, key: &'k Value) -> (&'static str, &'k str, Vec<String>) {
+    match text(key, "Token") {
+        "" => ("secret_key", text(key, "SecretAccessKey"), key_lines(client, key)),
+        token => {
+            let usage = "The token is shown only once. Send it in this header:".to_owned();
+            ("token", token, vec![usage, format!("  Authorization: Bearer {token}")])
+        }
+    }
 }
 
 /// Name of the user who gets a new access key; `None` for the root user.

@@ -78,7 +78,7 @@ pub async fn create_bucket(request: &Request<'_>, body: &mut Body<'_>) -> Result
 
 /// Id of the user that makes the bucket; `None` for root users, roles and identities of the
 /// configuration file.
-fn maker(request: &Request<'_>) -> Option<String> {
+pub(in crate::handlers) fn maker(request: &Request<'_>) -> Option<String> {
     let principal = request.principal()?;
     let account = request.identities.accounts().account(principal.account.as_deref()?)?;
     Some(account.user(principal)?.id.clone())

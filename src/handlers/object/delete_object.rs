@@ -1,13 +1,16 @@
 //! The S3 operation DeleteObject.
 
+use std::sync::Arc;
+
 use stria_engine::{
     EngineError,
-    calls::{self, Deleted, ObjectLocator},
-    object::{VersionSelector, Versioning},
+    calls::{self, Deleted, ObjectLocator, Written},
+    object::{ObjectMeta, VersionSelector, Versioning},
     precondition::WriteCondition,
 };
 use stria_meta::Bucket;
 use stria_s3::{S3Error, conditions::DeleteConditions, request::DeleteObject};
+use stria_store::NewBody;
 
 use super::{object_lock, object_meta::match_condition};
 use crate::{
@@ -18,7 +21,10 @@ use crate::{
         version_id::{parse_version, print_version},
     },
     context::CoreState,
-    handlers::acl,
+    handlers::{
+        acl,
+        ledger::{self, LedgerView},
+    },
 };
 
 /// Deletes the object or one version of it, or puts a delete marker over the object. The deletion
@@ -55,6 +61,8 @@ pub struct Deletion {
     /// The owner of the delete marker that this deletion may put, in the form of a stored access
     /// control list.
     owner: Box<[u8]>,
+    /// The bucket, if it is a ledger.
+    ledger: Option<Arc<Bucket>>,
 }
 
 impl Deletion {
@@ -68,15 +76,37 @@ impl Deletion {
         bypass: bool,
     ) -> Self {
         let owner = acl::of_marker(request, bucket);
-        Self { locator, version, condition, mode: bucket.settings.versioning, bypass, owner }
+        let ledger = request.named_bucket.filter(|bucket| bucket.services.ledger.is_some()).cloned();
+        Self { locator, version, condition, mode: bucket.settings.versioning, bypass, owner, ledger }
+    }
+
+    /// Appends a `delete` entry to a ledger.
+    pub(in crate::handlers) async fn append_marker(
+        self,
+        state: &CoreState,
+        view: LedgerView<'_>,
+    ) -> Result<Written, EngineError> {
+        let Self { locator, version: VersionSelector::Current, condition, mode, owner, .. } = self else {
+            return Err(EngineError::LedgerImmutable);
+        };
+        let meta = ObjectMeta { is_delete_marker: true, acl: owner, ..ObjectMeta::new(0, [0; 16]) };
+        let put =
+            calls::PutVersion { locator, meta, body: NewBody::None, condition, mode, reservation: None };
+        ledger::append(state, view, put, stria_tlog::sha256(&[])).await
     }
 
     /// Runs the deletion on the owner core.
     ///
     /// # Errors
     /// Errors of the engine.
-    pub async fn run(self, state: &CoreState) -> Result<Deleted, EngineError> {
-        let Self { locator, version, condition, mode, bypass, owner } = self;
+    pub async fn run(mut self, state: &CoreState) -> Result<Deleted, EngineError> {
+        if let Some(bucket) = self.ledger.take()
+            && let Some(view) = LedgerView::of(state, &bucket)
+        {
+            let Written { version, .. } = Box::pin(self.append_marker(state, view)).await?;
+            return Ok(Deleted { existed: true, version, is_delete_marker: true });
+        }
+        let Self { locator, version, condition, mode, bypass, owner, .. } = self;
         let pg = locator.pg;
         match (mode, version) {
             (Versioning::Off, VersionSelector::Current) => {

@@ -20,7 +20,6 @@ use stria_s3::{
     checksum::{ChecksumType, EtagText},
     encryption::{ClientKey, Encryption},
 };
-use stria_store::NewBody;
 
 use super::{
     encryption,
@@ -35,7 +34,11 @@ use crate::{
         request::{Request, name_key},
     },
     conn::{failure::Failure, reply::field, version_id::print_version},
-    handlers::{acl, quota_reservation::QuotaReservation},
+    handlers::{
+        acl,
+        ledger::{self, LedgerView},
+        quota_reservation::QuotaReservation,
+    },
     identity::keyring::BodyEncryption,
 };
 
@@ -58,7 +61,7 @@ pub struct CreatedObject<'r> {
     /// Metadata of the object.
     pub meta: ObjectMeta,
     /// Version of the object; `None` in a bucket that never had versions.
-    version: Option<Version>,
+    pub version: Option<Version>,
     /// Whether the write is acknowledged before it is committed.
     pub is_early: bool,
 }
@@ -110,8 +113,7 @@ impl<'r> NewObject<'r> {
     ) -> Result<CreatedObject<'r>, Failure> {
         let Self { request, bucket, key, .. } = self;
         let meta = self.meta_with(&stored, bytes);
-        let written =
-            put_in(request, bucket, locator, meta.clone(), (stored.body, stored.room), condition).await;
+        let written = put_in(request, bucket, locator, meta.clone(), stored, condition).await;
         let written = written.map_err(|error| name_key(error.into(), request.route.key()))?;
         let is_early = written.uncommitted.is_some();
         Ok(CreatedObject { is_early, ..CreatedObject::new(request, bucket, meta, &written.written, key) })
@@ -157,7 +159,7 @@ async fn put_in(
     bucket: &Bucket,
     locator: ObjectLocator,
     meta: ObjectMeta,
-    (body, reserve): (NewBody, Option<QuotaReservation>),
+    StoredBody { body, digests, room: reserve }: StoredBody,
     condition: WriteCondition,
 ) -> Result<WrittenEarly, EngineError> {
     let (state, pg, room) = (request.state, locator.pg, reserve.as_ref().map(QuotaReservation::id));
@@ -179,7 +181,13 @@ async fn put_in(
         }
         mode => {
             let put = calls::PutVersion { locator, meta, body, condition, mode, reservation: room };
-            committed(state.call(pg, put).await?)
+            committed(match LedgerView::of(state, now.as_deref().unwrap_or(bucket)) {
+                Some(view) => {
+                    let sha256 = digests.sha256.expect("the values of a ledger are hashed");
+                    Box::pin(ledger::append(state, view, put, sha256)).await?
+                }
+                None => state.call(pg, put).await?,
+            })
         }
     };
     QuotaReservation::spent(reserve);

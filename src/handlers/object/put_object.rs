@@ -8,7 +8,7 @@ use stria_s3::{
 };
 
 use super::{
-    new_object::NewObject,
+    new_object::{CreatedObject, NewObject},
     object_meta::{put_content, wire_checksum, write_condition},
     store_body::{Destination, from_request, payload_sha256},
 };
@@ -22,7 +22,20 @@ use crate::{
 };
 
 /// Stores an object: receives the body, makes it durable, then writes the row of the object.
-pub async fn put_object(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failure> {
+pub fn put_object(
+    request: &Request<'_>,
+    body: &mut Body<'_>,
+) -> impl Future<Output = Result<Reply, Failure>> {
+    put_object_then(request, body, |made, _| respond(request, made))
+}
+
+/// Like [`put_object`], but `respond` builds the response. It also gets the body's SHA-256, if that
+/// was computed.
+pub async fn put_object_then(
+    request: &Request<'_>,
+    body: &mut Body<'_>,
+    respond: impl FnOnce(&CreatedObject<'_>, Option<[u8; 32]>) -> Reply,
+) -> Result<Reply, Failure> {
     let Request { state, head, payload, .. } = request;
     let wanted = PutObject::parse(head, payload.has_trailer())?;
     let length = stored_length(head.framing(), body.decoded())?;
@@ -33,7 +46,12 @@ pub async fn put_object(request: &Request<'_>, body: &mut Body<'_>) -> Result<Re
     let hasher = BodyHasher::new(wanted.checksums, payload_sha256(*payload), Algorithm::Crc64Nvme);
     let to = Destination::new(request, &locator, object.encryption_key.as_ref());
     let stored = from_request(state, &to, body, hasher, length).await?;
+    let sha256 = stored.digests.sha256;
     let made = object.put(locator, stored, length, write_condition(&wanted.conditions)).await?;
+    Ok(respond(&made, sha256))
+}
+
+fn respond(request: &Request<'_>, made: &CreatedObject<'_>) -> Reply {
     let reply = request.to.empty(200, |out| {
         field(out, "ETag", made.etag().quoted());
         if let Some((checksum, _)) = made.meta.checksum.as_ref().and_then(wire_checksum) {
@@ -42,5 +60,5 @@ pub async fn put_object(request: &Request<'_>, body: &mut Body<'_>) -> Result<Re
         }
         made.write(out);
     });
-    Ok(if made.is_early { Reply { durability: WriteConsistency::Local, ..reply } } else { reply })
+    if made.is_early { Reply { durability: WriteConsistency::Local, ..reply } } else { reply }
 }

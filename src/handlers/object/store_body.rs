@@ -58,6 +58,8 @@ pub struct Destination<'a> {
     is_part: bool,
     /// The fragments that must be durable if the body is erasure coded.
     fragments: FragmentsRequired,
+    /// Whether the bucket is a ledger, whose leaves contain the SHA-256 of each value.
+    is_ledger: bool,
 }
 
 impl<'a> Destination<'a> {
@@ -72,7 +74,13 @@ impl<'a> Destination<'a> {
             Some(Ok(WriteConsistency::All)) => FragmentsRequired::All,
             _ => FragmentsRequired::Quorum,
         };
-        Self { locator, encryption_key, is_part, fragments }
+        let is_ledger = request.named_bucket.is_some_and(|bucket| bucket.services.ledger.is_some());
+        Self { locator, encryption_key, is_part, fragments, is_ledger }
+    }
+
+    /// Adds the digests that the destination needs to those of the request.
+    fn extend(&self, hasher: BodyHasher) -> BodyHasher {
+        if self.is_ledger { hasher.with_sha256() } else { hasher }
     }
 
     /// Number of bytes that a body of `length` bytes has when it is stored.
@@ -109,9 +117,10 @@ pub async fn from_request(
     state: &Rc<CoreState>,
     to: &Destination<'_>,
     body: &mut Body<'_>,
-    mut hasher: BodyHasher,
+    hasher: BodyHasher,
     length: u64,
 ) -> Result<StoredBody, Failure> {
+    let mut hasher = to.extend(hasher);
     let room = to.room(state, length).await?;
     if to.takes_inline(length) {
         let bytes = body.read_all(INLINE_BYTES_MAX as usize, ErrorCode::EntityTooLarge).await?;
@@ -153,8 +162,9 @@ pub async fn from_bytes(
     state: &Rc<CoreState>,
     to: &Destination<'_>,
     bytes: Vec<u8>,
-    mut hasher: BodyHasher,
+    hasher: BodyHasher,
 ) -> Result<StoredBody, Failure> {
+    let mut hasher = to.extend(hasher);
     if !to.takes_inline(bytes.len() as u64) {
         return Err(ErrorCode::EntityTooLarge.into());
     }
@@ -229,9 +239,10 @@ pub async fn from_pieces(
     state: &Rc<CoreState>,
     to: &Destination<'_>,
     mut pieces: impl Pieces,
-    mut hasher: BodyHasher,
+    hasher: BodyHasher,
     (min, max): (u64, u64),
 ) -> Result<(StoredBody, u64), Failure> {
+    let mut hasher = to.extend(hasher);
     let mut held = Vec::new();
     let mut more = true;
     while more && held.len() as u64 <= INLINE_BYTES_MAX {
@@ -302,9 +313,10 @@ pub async fn from_object(
     state: &Rc<CoreState>,
     to: &Destination<'_>,
     source: &mut ObjectStream,
-    mut hasher: BodyHasher,
+    hasher: BodyHasher,
     length: u64,
 ) -> Result<StoredBody, Failure> {
+    let mut hasher = to.extend(hasher);
     let room = to.room(state, length).await?;
     if to.takes_inline(length) {
         let mut bytes = Vec::with_capacity(length as usize);

@@ -72,6 +72,8 @@ fn survivors_follow_a_reset_of_the_voters_and_lost_nodes_cannot_return() {
     let [one, two, three] = nodes.start_three();
     put("/kept", "").send_to(one.ports.s3).expect(200);
     put("/kept/key", "settled").send_to(one.ports.s3).expect(200);
+    put("/-/ledger/log", "").send_to(one.ports.s3).expect(200);
+    put("/-/ledger/log/key", "settled").send_to(one.ports.s3).expect(200);
     let four = nodes.start(4);
     wait_for("the fourth node", || (node(4, &one)["is_up"] == true).then_some(()));
     // A change that the fourth node has applied is in the first node's log too.
@@ -89,6 +91,8 @@ fn survivors_follow_a_reset_of_the_voters_and_lost_nodes_cannot_return() {
     let _one = nodes.start(1);
     let read = || Some(get("/kept/key").send_to(four.ports.s3)).filter(|response| response.status != 503);
     wait_for("recovery", read).expect(200).expect_body(b"settled");
+    let sign = || Some(get("/-/ledger/log/checkpoint").send_to(four.ports.s3).expect(503).text());
+    wait_for("a frozen ledger", || sign().filter(|error| error.contains("LedgerFrozen")));
     let output = refused_with(&lost_data, &nodes.flags(2));
     assert!(output.contains("recovered without this node") || output.contains("was removed"), "{output}");
 }

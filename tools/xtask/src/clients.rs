@@ -93,6 +93,7 @@ const CLIENTS: &[Client] = &[
     Client::own("aws-sdk-rust", Program::Cargo("aws-sdk")),
     Client::own("aws-sdk-go", Program::Go("aws")),
     Client::own("minio-go", Program::Go("minio")),
+    Client::own("go-sumdb", Program::Go("ledger")),
     Client::own("aws-sdk-js", Program::Node).in_ci(),
     Client::own("aws-sdk-java", Program::Java),
     Client::shell("s5cmd", "s5cmd.sh").from(Source::GoTool("s5cmd")),

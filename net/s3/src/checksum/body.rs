@@ -153,6 +153,8 @@ pub struct BodyDigests {
     /// The CRC64NVME of the body, if [`BodyHasher::with_crc64nvme`] asked for it and it is not the
     /// checksum anyway.
     pub crc64nvme: Option<[u8; 8]>,
+    /// The SHA-256 of the body, if [`BodyHasher::with_sha256`] or the request asked for it.
+    pub sha256: Option<[u8; 32]>,
 }
 
 impl BodyHasher {
@@ -180,6 +182,13 @@ impl BodyHasher {
     pub fn with_crc64nvme(mut self) -> Self {
         let is_checksum = matches!(self.checksum, Some(Hasher::Crc(Algorithm::Crc64Nvme, _)));
         self.crc64nvme = (!is_checksum).then(|| Box::new(Hasher::new(Algorithm::Crc64Nvme)));
+        self
+    }
+
+    /// Makes the hasher compute the SHA-256 too, whatever the client sends.
+    #[must_use]
+    pub fn with_sha256(mut self) -> Self {
+        self.sha256.get_or_insert_with(|| Hasher::new(Algorithm::Sha256));
         self
     }
 
@@ -216,11 +225,11 @@ impl BodyHasher {
         let md5_digest = Digest::of(&md5);
         let of_md5 = Checksum { algorithm: Algorithm::Md5, digest: md5_digest };
         let checksum = self.checksum.map_or(of_md5, Hasher::finish);
-        if let Some(expected) = self.payload_sha256 {
-            let computed = self.sha256.map_or(checksum, Hasher::finish);
-            if computed.digest.as_bytes() != expected {
-                return Err(ErrorCode::XAmzContentSHA256Mismatch.into());
-            }
+        let sha256 = Some(self.sha256.map_or(checksum, Hasher::finish))
+            .filter(|computed| computed.algorithm == Algorithm::Sha256)
+            .and_then(|computed| computed.digest.as_bytes().try_into().ok());
+        if self.payload_sha256.is_some() && self.payload_sha256 != sha256 {
+            return Err(ErrorCode::XAmzContentSHA256Mismatch.into());
         }
         if self.request.content_md5.is_some_and(|expected| expected.digest != md5_digest) {
             let message = "The Content-MD5 you specified did not match what we received.";
@@ -241,6 +250,6 @@ impl BodyHasher {
         let crc64nvme = self
             .crc64nvme
             .map(|hasher| hasher.finish().digest.as_bytes().try_into().expect("a CRC64NVME has 8 bytes"));
-        Ok(BodyDigests { md5, checksum, crc64nvme })
+        Ok(BodyDigests { md5, checksum, crc64nvme, sha256 })
     }
 }

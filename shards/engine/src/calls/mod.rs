@@ -38,6 +38,10 @@ use crate::{
     expire::Expire,
     keys::UploadId,
     layout::FragmentSet,
+    ledger::{
+        AppendEntry, CloseSegment, GetLedgerHead, LedgerEntry, LedgerStatus, ReadEntries, ReadHashes,
+        ReadSegments,
+    },
     list::{ListEntry, ListQuery},
     lock::Retention,
     object::{ObjectMeta, StorageClass, Version, VersionId, VersionSelector, Versioning},
@@ -232,6 +236,12 @@ calls! {
     DeleteReplica => Result<(), EngineError>, delete_replica;
     ListConflicts => Result<Vec<Conflict>, EngineError>, list_conflicts;
     ExpireSiteRows => Result<Option<Box<[u8]>>, EngineError>, expire_site_rows;
+    AppendEntry => Result<Written, EngineError>, append_entry;
+    CloseSegment => Result<(), EngineError>, close_segment;
+    GetLedgerHead => Result<LedgerStatus, EngineError>, get_ledger_head;
+    ReadEntries => Result<Vec<LedgerEntry>, EngineError>, read_entries;
+    ReadHashes => Result<Vec<stria_tlog::Hash>, EngineError>, read_hashes;
+    ReadSegments => Result<Vec<stria_base::ledger::LedgerSegment>, EngineError>, read_segments;
     // Node-local calls must come last, because `serde` numbers the variants as if skipped ones did
     // not exist.
     #[serde(skip)]

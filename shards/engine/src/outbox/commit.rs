@@ -210,6 +210,7 @@ impl<E: Env> Engine<E> {
     ) -> Result<ChangeCommit<'_>, EngineError> {
         let (outbox, mut batch) = (&self.0.outbox, JobBatch::default());
         for change in described {
+            self.check_ledger_change(change, &changes)?;
             let rules = outbox.rules(change.locator.bucket);
             if outbox.has_listeners(change.locator.bucket) {
                 self.add_event_jobs(rules.as_deref(), change, &mut batch)?;

@@ -1,6 +1,7 @@
 //! The control plane's part of the background services: remotes, change feeds and sites, and the
 //! outbox rules that follow from them.
 
+mod ledger;
 mod rules;
 mod sites;
 
@@ -10,6 +11,8 @@ use serde::{Deserialize, Serialize};
 use stria_base::BucketId;
 use stria_bucket::outbox::{ChangeFeed, Destination, ScanGenerations};
 
+pub(crate) use self::ledger::freeze_ledgers;
+pub use self::ledger::{Ledger, LedgerChange, LedgerKey, LedgerUpdate, MANIFEST_SEGMENTS_MAX, ledgers};
 pub use self::sites::{
     Handover, SITES_MAX, SharedBucket, SharedState, Site, SiteChange, SiteMesh, SiteMode, SitePlacement,
     SitePosition, Sites,
@@ -100,6 +103,9 @@ pub struct BucketServices {
     pub created_epoch: u64,
     /// The epoch at which the bucket last began to be replicated between sites.
     pub replicated_epoch: u64,
+    /// The ledger, if the bucket is one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ledger: Option<Arc<Ledger>>,
 }
 
 impl BucketServices {
@@ -135,6 +141,8 @@ pub enum ServiceChange {
     Resync(String, u64),
     /// Changes the sites.
     Sites(SiteChange),
+    /// Creates or changes a ledger.
+    Ledger(LedgerChange),
 }
 
 impl From<ServiceChange> for Command {
@@ -195,6 +203,7 @@ impl Snapshot {
             ServiceChange::Resync(name, id) => {
                 return self.update_bucket_services((name, *id), |services| services.scans.resync = epoch);
             }
+            ServiceChange::Ledger(change) => return ledger::change_ledger(self, change, compile),
             ServiceChange::Sites(change) => self.change_sites(change, compile)?,
         }
         self.compile_all_outbox_rules();

@@ -18,7 +18,7 @@ use crate::state::{BUCKET_FORMAT, Bucket, BucketRecord, Command, Compile, MetaEr
 
 /// The largest number of sites in a mesh.
 pub const SITES_MAX: usize = 8;
-const VERSIONING_ENABLED: (&str, &str) = ("versioning", "<Status>Enabled</Status>");
+pub(super) const VERSIONING_ENABLED: (&str, &str) = ("versioning", "<Status>Enabled</Status>");
 
 /// The sites that serve a bucket's requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -351,6 +351,10 @@ impl Snapshot {
 
     /// Sets a bucket's placement, and enables versioning if it is replicated.
     fn place(&mut self, bucket: &Bucket, placement: Option<SitePlacement>, compile: Compile) {
+        // A ledger has one order and one key, so it stays at the site that created it.
+        if bucket.services.ledger.is_some() {
+            return;
+        }
         let mut record = BucketRecord { format: BUCKET_FORMAT, ..bucket.record().clone() };
         record.services.placement = placement;
         if record.services.is_replicated_between_sites() && !bucket.services.is_replicated_between_sites() {

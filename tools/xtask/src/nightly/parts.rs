@@ -141,6 +141,17 @@ pub const PARTS: &[Part] = &[
         ..SERVER
     },
     Part {
+        name: "ledger checkpoints across 30 kills",
+        folders: &["tools/e2e/ledger"],
+        seconds: 600,
+        work: Work::Alone(|_| {
+            let test =
+                ["test", "--workspace", "--test", "e2e", "--", "--nocapture", "checkpoints_stay_consistent"];
+            succeeds(cargo(&test).env("STRIA_LEDGER_KILLS", "30"))
+        }),
+        ..SERVER
+    },
+    Part {
         name: "cluster with a slow replica",
         seconds: 150,
         work: Work::Alone(|_| load_test("cluster", &["--slow"])),

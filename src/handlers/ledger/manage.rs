@@ -1,0 +1,85 @@
+//! Creates and resumes ledgers.
+
+use serde_json::json;
+use stria_base::MIB;
+use stria_http::Query;
+use stria_iam::Action;
+use stria_meta::{
+    CLOSED_CONFIGS, Command, MetaError,
+    services::{Ledger, LedgerChange, LedgerKey, LedgerUpdate},
+};
+use stria_s3::{ErrorCode, S3Error};
+
+use super::{LedgerView, PREFIX, json_reply, number};
+use crate::{
+    auth::{self, request::Request},
+    conn::{failure::Failure, reply::Reply},
+    handlers::{bucket::create_bucket::maker, health::RESERVED_BUCKET},
+};
+
+const SEGMENT_BYTES_DEFAULT: u64 = 64 * MIB;
+
+pub(super) async fn create(request: &Request<'_>) -> Result<Reply, Failure> {
+    let (state, name, query) = (request.state, request.route.bucket(), Query::new(request.head.query()));
+    auth::check_creation(&Request { tags: Some(&Default::default()), ..*request }, Some(&[]))?;
+    let flag = |name| match query.get_raw(name) {
+        None | Some(b"false") => Ok(false),
+        Some(b"" | b"true") => Ok(true),
+        Some(_) => Err(S3Error::new(
+            ErrorCode::InvalidArgument,
+            format!("The parameter {name} must be true or false."),
+        )),
+    };
+    let is_public = flag("public")?;
+    if is_public {
+        // A public ledger reveals its keys, which otherwise takes a bucket policy.
+        auth::check_account(request, Action::PutBucketPolicy, name, Some(&[]))?;
+    }
+    if name == RESERVED_BUCKET {
+        return Err(ErrorCode::InvalidBucketName.into());
+    }
+    let ledger = Ledger {
+        key: new_key(request)?,
+        is_public,
+        allows_delete: flag("allow-delete")?,
+        segment_bytes: number(request, "segment-size")?.unwrap_or(SEGMENT_BYTES_DEFAULT),
+        ..Ledger::default()
+    };
+    let bucket = Command::CreateBucket {
+        name: name.to_owned(),
+        owner: request.signer()?.principal.canonical_id.to_string(),
+        region: state.shared.region.clone(),
+        pgs: 1,
+        configs: CLOSED_CONFIGS.into_iter().map(|(name, text)| (name.to_owned(), text.to_owned())).collect(),
+        creator: maker(request),
+        now_ms: state.now_ms(),
+    };
+    let key = ledger.key.clone();
+    apply(request, LedgerChange::Create(Box::new(bucket), ledger).into(), &key).await
+}
+
+pub(super) async fn resume(request: &Request<'_>, view: LedgerView<'_>) -> Result<Reply, Failure> {
+    let key = new_key(request)?;
+    let reply =
+        apply(request, LedgerUpdate::Resume(key.clone()).of(&view.bucket.name, view.ledger), &key).await?;
+    tracing::warn!(ledger = %view.bucket.name, origin = %key.origin, "resumed a ledger under a new origin and key");
+    Ok(reply)
+}
+
+fn new_key(request: &Request<'_>) -> Result<LedgerKey, S3Error> {
+    let origin = format!("stria/{}/{}", request.route.bucket(), stria_datadir::random_text(16));
+    request.state.shared.keyring.new_ledger_key(origin).ok_or_else(|| ErrorCode::InternalError.into())
+}
+
+/// Commits a command that gives the request's ledger the key `key`, and describes the ledger.
+async fn apply(request: &Request<'_>, command: Command, key: &LedgerKey) -> Result<Reply, Failure> {
+    request.state.change_meta(request.caller(), command).await?.map_err(|refusal| match refusal {
+        MetaError::BucketExists { .. } => ErrorCode::BucketAlreadyExists.into(),
+        MetaError::TooManyBuckets => ErrorCode::TooManyBuckets.into(),
+        MetaError::NoSuchBucket => ErrorCode::NoSuchBucket.into(),
+        other => S3Error::new(ErrorCode::InvalidRequest, other.to_string()),
+    })?;
+    let (name, host) = (request.route.bucket(), String::from_utf8_lossy(request.head.host()));
+    let url = format!("{}://{host}{PREFIX}{name}", request.scheme());
+    Ok(json_reply(request.to, &json!({"name": name, "origin": key.origin, "vkey": key.vkey, "url": url})))
+}

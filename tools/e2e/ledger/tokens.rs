@@ -1,0 +1,104 @@
+//! Bearer tokens, and who may use which routes of a ledger.
+
+use serde_json::Value;
+
+use super::{Ledger, expect_code, stria};
+use crate::support::{
+    client::*,
+    server::{Server, shared},
+};
+
+/// Creates a user with these permissions. Returns the access key and the token of its bearer key.
+fn token_for(port: u16, user: &str, can: &str) -> (String, String) {
+    stria(port, &["user", "add", user, "--can", can]).expect("a user");
+    let made = stria(port, &["key", "add", "--user", user, "--bearer", "--json"]).expect("a key");
+    let made: Value = serde_json::from_str(&made).expect("JSON");
+    (
+        made["access_key"].as_str().expect("a key").to_owned(),
+        made["token"].as_str().expect("a token").to_owned(),
+    )
+}
+
+fn unsigned(port: u16, request: Request) -> Response {
+    let (head, body) = request.unsigned_parts();
+    let mut connection = Connection::open_to(port);
+    connection.write(&[head, body].concat());
+    connection.response(request.method)
+}
+
+#[test]
+fn token_has_its_users_permissions_and_cannot_sign() {
+    let port = shared();
+    Ledger::create(port, "ledger-token", &[]);
+    let (access_key, token) = token_for(port, "ledger-writer", "write:ledger-token");
+    let with = |request: Request, token: &str| {
+        unsigned(port, request.with("authorization", &format!("Bearer {token}")))
+    };
+    let write = || put("/-/ledger/ledger-token/k", "v");
+    with(write(), &token).expect(200);
+    unsigned(port, write().with("x-api-key", &token)).expect(200);
+    for forbidden in [
+        get("/-/ledger/ledger-token/k"),
+        put("/-/ledger/ledger-more", ""),
+        post("/-/ledger/ledger-token?resume", ""),
+    ] {
+        expect_code(with(forbidden, &token), 403, "AccessDenied");
+    }
+    assert_eq!(unsigned(port, write()).expect(401).must("www-authenticate"), "Bearer");
+    for wrong in ["", "x", &token[..token.len() - 1], "stria_e2e-root_e2e-secret-of-the-test-server"] {
+        expect_code(unsigned(port, write().with("x-api-key", wrong)), 401, "Unauthorized");
+    }
+
+    with(put("/ledger-token/k", "v"), &token).expect(400);
+    let digest =
+        stria_s3::checksum::Hasher::of(stria_s3::checksum::Algorithm::Sha256, token.as_bytes()).digest;
+    let stored = format!("bearer sha256 {}", hex(digest.as_bytes()));
+    put("/ledger-token/k", "v")
+        .by(access_key.clone().leak(), stored.leak())
+        .expect_error(403, "InvalidAccessKeyId");
+
+    stria(port, &["key", "disable", &access_key]).unwrap();
+    with(write(), &token).expect(401);
+}
+
+#[test]
+fn public_ledger_reveals_everything_but_values() {
+    for (name, flags, status) in [("ledger-public", &["--public"][..], 200), ("ledger-private", &[], 401)] {
+        let ledger = Ledger::create(shared(), name, flags);
+        ledger.put("k", "v").expect(200);
+        let anonymous = |path: &str| unsigned(shared(), get(&format!("{}/{path}", ledger.path)));
+        for path in [
+            "checkpoint",
+            "vkey",
+            "verify/k",
+            "consistency?from=1",
+            "tile/0/000.p/1",
+            "tile/entries/000.p/1",
+            "manifest",
+            "health",
+            "metrics",
+        ] {
+            anonymous(path).expect(status);
+        }
+        for path in ["k", "k?index=0", "never"] {
+            anonymous(path).expect(401);
+        }
+        unsigned(shared(), put(&format!("{}/k", ledger.path), "v")).expect(401);
+    }
+}
+
+#[test]
+fn token_is_refused_over_plain_http_from_other_machines() {
+    for (allowed, status) in [("false", 401), ("true", 200)] {
+        let folder = tempfile::tempdir().unwrap();
+        let server = Server::start_with(
+            folder.path(),
+            &["--trusted-proxies=127.0.0.1/32", "--bearer-over-http", allowed],
+        );
+        Ledger::create(server.ports.s3, "log", &[]);
+        let (_, token) = token_for(server.ports.s3, "reader", "read:log");
+        let request =
+            get("/-/ledger/log/checkpoint").with("x-api-key", &token).with("x-forwarded-for", "192.0.2.1");
+        unsigned(server.ports.s3, request).expect(status);
+    }
+}
