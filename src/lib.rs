@@ -9,6 +9,7 @@
 //! | [`drives`] | the supervisor of a server with one node per drive |
 //! | [`server`] | startup, shutdown, the data cores and the control thread |
 //! | [`admin`] | the admin port: health, metrics and operator commands |
+//! | [`services`] | notifications, replication, sites, reports, and their management API |
 //! | [`handlers`] | the S3, IAM and STS operations |
 //! | [`auth`] | authentication and authorization of requests |
 //! | [`conn`] | client connections: accepting, TLS, request and response bodies |
@@ -32,6 +33,7 @@ pub mod drives;
 pub mod handlers;
 pub mod identity;
 pub mod server;
+pub mod services;
 pub mod telemetry;
 
 /// The release version and the commit that it was built from.

@@ -79,7 +79,7 @@ pub fn authenticate<'a>(
 
 /// Returns the options for verifying S3 signatures. `virtual_bucket` is the bucket in the host
 /// name, if any.
-fn options<'o>(state: &CoreState, virtual_bucket: Option<&'o str>) -> VerifyOptions<'o> {
+pub(super) fn options<'o>(state: &CoreState, virtual_bucket: Option<&'o str>) -> VerifyOptions<'o> {
     VerifyOptions {
         now_unix_s: state.now_ms() / 1000,
         region: RegionPolicy::Any,
@@ -200,7 +200,7 @@ pub fn authenticate_form<'a>(
     }
 }
 
-fn auth_error(error: &AuthError) -> S3Error {
+pub(super) fn auth_error(error: &AuthError) -> S3Error {
     let mut out = named(error.code_name(), error.message());
     error.details(&mut |name, value| {
         out = std::mem::replace(&mut out, ErrorCode::AccessDenied.into()).with(name, value);

@@ -17,6 +17,10 @@ const HEADER: &str = "x-stria-consistency";
 /// `InvalidArgument` if the header names no level, or one that the bucket does not allow.
 pub fn read_level(request: &Request<'_>, bucket: &Bucket) -> Result<ReadConsistency, S3Error> {
     let default = bucket.settings.consistency.read.unwrap_or(request.state.shared.consistency.read);
+    // `strong` chooses the home site, and within it the primary.
+    if request.head.get(HEADER) == Some(b"strong") {
+        return Ok(ReadConsistency::default());
+    }
     level(request, bucket, default, (ReadConsistency::parse, ReadConsistency::NAMES))
 }
 

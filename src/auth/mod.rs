@@ -11,6 +11,7 @@ pub mod conditions;
 pub mod consistency;
 pub mod request;
 pub mod required_access;
+pub mod services;
 
 use stria_base::consistency::ReadConsistency;
 use stria_bucket::{

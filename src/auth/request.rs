@@ -4,12 +4,13 @@ use std::{net::IpAddr, rc::Rc, sync::Arc};
 
 use bytes::Bytes;
 use stria_accounts::Identity;
-use stria_base::ids::pg_of;
-use stria_bucket::ANONYMOUS_ID;
+use stria_base::{BucketId, ids::pg_of};
+use stria_bucket::{ANONYMOUS_ID, events::EventName};
 use stria_engine::{
     calls::{ObjectLocator, UploadLocator},
     keys::UploadId,
     object::VersionSelector,
+    outbox::Cause,
 };
 use stria_http::{
     Head,
@@ -17,7 +18,7 @@ use stria_http::{
 };
 use stria_iam::{Budget, Principal};
 use stria_meta::Bucket;
-use stria_s3::{ErrorCode, Route, S3Error, config::tags::TagSet};
+use stria_s3::{ErrorCode, Op, Route, S3Error, config::tags::TagSet};
 use stria_sigv4::PayloadMode;
 
 use crate::{
@@ -134,6 +135,24 @@ impl Request<'_> {
     /// `InvalidArgument` when the version id is empty.
     pub fn version_id(&self) -> Result<Option<String>, S3Error> {
         stria_s3::request::version_id(self.route.query)
+    }
+
+    /// The cause of this request's changes to `bucket`; `None` if nobody receives their events.
+    pub fn cause(&self, bucket: BucketId) -> Option<Box<Cause>> {
+        if !self.state.router.engine().outbox().has_listeners(bucket) {
+            return None;
+        }
+        Some(Box::new(Cause {
+            creation: match self.route.op() {
+                Op::PostObject => Some(EventName::Post),
+                Op::CopyObject => Some(EventName::Copy),
+                _ => None,
+            },
+            principal: self.principal().map_or("Anonymous", |principal| &principal.access_key).to_owned(),
+            address: self.peer.map(|peer| peer.to_string()).unwrap_or_default(),
+            request_id: self.to.request_id.to_owned(),
+            is_lifecycle: false,
+        }))
     }
 
     /// The scheme of this server's URLs: `http`, or `https`.

@@ -38,6 +38,11 @@ pub const COMPARE: RequiredAccess = want(Needs::Bucket(Permission::Read), &[GetO
 /// the current version only.
 pub const DELETE_VERSION: RequiredAccess = owner(&[DeleteObject]);
 
+/// Permission to add a replica.
+pub const REPLICATE: RequiredAccess = owner(&[ReplicateObject]);
+/// Permission to add the replica of a delete marker.
+pub const REPLICATE_DELETE: RequiredAccess = owner(&[ReplicateDelete]);
+
 /// The permissions that an operation needs. Source: S3 user guide, "Required permissions for Amazon
 /// S3 API operations".
 pub fn of(op: Op) -> RequiredAccess {
@@ -45,6 +50,7 @@ pub fn of(op: Op) -> RequiredAccess {
         Op::HeadBucket | Op::ListObjects | Op::ListObjectsV2 => LIST,
         Op::ListObjectVersions => want(Needs::Bucket(Permission::Read), &[ListBucketVersions]),
         Op::ListMultipartUploads => want(Needs::Bucket(Permission::Read), &[ListBucketMultipartUploads]),
+        Op::ListenBucketNotification | Op::ListChanges => owner(&[ListenBucketNotification]),
         Op::GetBucketAcl => want(Needs::Bucket(Permission::ReadAcp), &[GetBucketAcl]),
         Op::PutBucketAcl => want(Needs::Bucket(Permission::WriteAcp), &[PutBucketAcl]),
         Op::DeleteObject | Op::DeleteObjects => DELETE,

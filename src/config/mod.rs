@@ -13,6 +13,7 @@ mod markdown;
 mod option_row;
 mod resolve;
 mod select;
+mod services;
 mod store;
 pub mod table;
 mod telemetry;
@@ -30,6 +31,7 @@ pub use identity::{IdentityConfig, canonical_id_of};
 pub use markdown::markdown;
 pub use resolve::{ConfigError, check_variables, flags_command, resolve};
 pub use select::SelectConfig;
+pub use services::ServicesConfig;
 pub use telemetry::{AuditLog, Format, Rotation, TelemetryConfig};
 pub use values::{parse_duration, parse_size, print_duration};
 
@@ -204,6 +206,8 @@ pub struct Config {
     pub select: SelectConfig,
     /// Options for metrics and request logs.
     pub telemetry: TelemetryConfig,
+    /// Options for notifications, replication and sites.
+    pub services: ServicesConfig,
     /// The cluster options; `None` for a standalone server.
     pub cluster: Option<ClusterConfig>,
     /// The options of a server with one node per drive; `None` without `drive`, and in its nodes.

@@ -428,6 +428,7 @@ fn build(values: &Values) -> Result<Config, ConfigError> {
         scrub_readback: read.count("scrub-readback")?,
         log_level: levels[read.choice("log-level")?.unwrap_or(2)],
         telemetry: telemetry::read(&read)?,
+        services: super::services::read(&read)?,
         cluster,
         drives,
         assignment: None,
@@ -479,7 +480,7 @@ fn admin_address(read: &Reader<'_>, listen: SocketAddr) -> Result<SocketAddr, Co
     Ok(admin)
 }
 
-fn networks(read: &Reader<'_>, name: &'static str) -> Result<Vec<Network>, ConfigError> {
+pub(super) fn networks(read: &Reader<'_>, name: &'static str) -> Result<Vec<Network>, ConfigError> {
     let Some(Raw { values, source }) = read.raw(name) else { return Ok(Vec::new()) };
     let texts = values.iter().flat_map(|value| value.split(',')).map(str::trim);
     let parsed = texts.filter(|text| !text.is_empty()).map(|text| {

@@ -205,6 +205,23 @@ impl<'c> Body<'c> {
         Ok(0)
     }
 
+    /// Reads the next `bytes` bytes of the payload. The caller accounts for their memory.
+    ///
+    /// # Errors
+    /// `IncompleteBody` if the payload ends first, and the errors of [`Body::read_some`].
+    pub async fn read_exact(&mut self, bytes: usize) -> Result<Vec<u8>, Failure> {
+        let (mut data, mut filled) = (vec![0; bytes], 0);
+        self.input.holder.waits(self.env.runtime().now_ns());
+        while filled < bytes {
+            match self.read_some(&mut data[filled..]).await? {
+                0 => return Err(ErrorCode::IncompleteBody.into()),
+                read => filled += read,
+            }
+        }
+        self.input.holder.works();
+        Ok(data)
+    }
+
     /// Reads the rest of the body into memory, up to `bytes_max` bytes. It first reserves the
     /// memory in [`Pool::Bodies`], until the end of the request.
     ///

@@ -54,11 +54,24 @@ impl ReplyTo<'_> {
         status: u16,
         fields: impl FnOnce(&mut response::Head<'_>),
     ) -> Result<BodyStream<'a>, Failure> {
+        self.stream_with_length(body, (status, None), fields).await
+    }
+
+    /// Like [`Self::stream`]. If there is a `length`, the caller must send exactly that many bytes.
+    ///
+    /// # Errors
+    /// As [`Self::stream`].
+    pub async fn stream_with_length<'a>(
+        &'a self,
+        body: &'a mut Body<'_>,
+        (status, length): (u16, Option<u64>),
+        fields: impl FnOnce(&mut response::Head<'_>),
+    ) -> Result<BodyStream<'a>, Failure> {
         assert!(!self.is_head, "a response to HEAD has no body");
-        let is_chunked = body.accepts_chunked_response();
+        let is_chunked = length.is_none() && body.accepts_chunked_response();
         let next = match body.is_done() && body.drain().await {
             false => Next::Linger,
-            true if self.close || !is_chunked => Next::Close,
+            true if self.close || !is_chunked && length.is_none() => Next::Close,
             true => Next::Request,
         };
         let mut bytes = Vec::new();
@@ -67,7 +80,10 @@ impl ReplyTo<'_> {
             head.close();
         }
         fields(&mut head);
-        head.finish_stream(is_chunked);
+        match length {
+            Some(length) => head.finish_length(length),
+            None => head.finish_stream(is_chunked),
+        }
         let mut reply = without_body(status, bytes);
         let timing = self.state.env.stopwatch().read();
         if let Some(path) = self.path.take() {

@@ -218,7 +218,7 @@ async fn refuse(state: &Rc<CoreState>, input: &mut Input, error: &S3Error) -> Ne
         close: true,
         cors: OnceCell::new(),
         path: RefCell::new(None),
-        subject: state.logs.subject(),
+        subject: state.logs.subject(state.access_logs.is_enabled()),
     };
     let reply = error_reply(&to, error, None, None);
     let record = RequestRecord { to: &to, head: None, operation: None, error: Some(error) };
@@ -240,7 +240,7 @@ async fn serve_request<H: Handler>(state: &Rc<CoreState>, input: &mut Input, hea
         close: !keep,
         cors: OnceCell::new(),
         path: RefCell::new(None),
-        subject: state.logs.subject(),
+        subject: state.logs.subject(state.access_logs.is_enabled()),
     };
     let mut operation = None;
     let outcome = H::handle(state, input, head, &to, &mut operation).await;
@@ -344,7 +344,9 @@ fn record_request(record: &RequestRecord<'_>, input: &Input, status: u16, first_
     to.state.counters.served(operation, &served);
     if let Some(subject) = &to.subject {
         let (request_id, client, subject) = (to.request_id, input.peer(), &subject.borrow());
-        to.state.logs.write(&Entry { request_id, client, head, operation, subject, error, served: &served });
+        let entry = Entry { request_id, client, head, operation, subject, error, served: &served };
+        to.state.logs.write(&entry);
+        to.state.access_logs.record(to.state, &entry, input.wire.tls_version());
     }
 }
 

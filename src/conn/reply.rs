@@ -141,6 +141,12 @@ impl ReplyTo<'_> {
         self.bytes(status, Some("application/xml"), Bytes::from(document), |_| {})
     }
 
+    /// A reply whose body is a JSON document.
+    pub fn json(&self, status: u16, document: &impl serde::Serialize) -> Reply {
+        let body = serde_json::to_vec(document).expect("documents have text keys");
+        self.bytes(status, Some("application/json"), body.into(), |_| {})
+    }
+
     /// A reply without a body: 204, 304, or an empty 200.
     pub fn empty(&self, status: u16, fields: impl FnOnce(&mut response::Head<'_>)) -> Reply {
         let length = if matches!(status, 204 | 304) { None } else { Some(0) };
@@ -172,6 +178,7 @@ impl ReplyTo<'_> {
         length: Option<u64>,
         fields: impl FnOnce(&mut response::Head<'_>),
     ) -> Vec<u8> {
+        self.note(|subject| subject.response_bytes = length.filter(|_| !self.is_head).unwrap_or(0));
         let body_bytes = length.map_or(0, |length| usize::try_from(length).unwrap_or(usize::MAX));
         let copied_bytes = if body_bytes <= COPIED_BODY_BYTES_MAX { body_bytes } else { 0 };
         let mut bytes = Vec::with_capacity(HEAD_BYTES_TYPICAL + copied_bytes);

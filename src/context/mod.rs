@@ -4,13 +4,18 @@
 //! [`CoreState`] belongs to one core: its router, metadata snapshot, caches and counters. Cores
 //! share only [`Shared`].
 
+pub mod access_log;
 pub mod control;
 pub mod cores;
 pub mod lease;
+pub mod link;
+pub mod peer_health;
 pub mod proxies;
 pub mod rate_tokens;
+pub mod remotes;
 mod report;
 pub mod select_workers;
+mod services;
 
 use std::{
     cell::{Cell, RefCell},
@@ -32,7 +37,9 @@ use stria_host::{
 };
 use stria_http::{Head, date::DateCache};
 use stria_md5lanes::Md5Lanes;
-use stria_meta::{Bucket, Command, ControlError, MetaError, MetaStoreError, Snapshot};
+use stria_meta::{
+    Bucket, Command, ControlError, MetaError, MetaStoreError, Snapshot, services::ServiceError,
+};
 use stria_node::Maintenance;
 use stria_qos::{ConnBudget, FairShare, WorkClass};
 use stria_runtime::SlabBuf;
@@ -128,6 +135,8 @@ pub struct Shared {
     pub last_health_check_ms: AtomicU64,
     /// The metadata lease.
     pub lease: MetadataLease,
+    /// The state of notifications, replication and sites.
+    pub services: remotes::SharedServices,
 }
 
 impl Shared {
@@ -171,6 +180,10 @@ pub struct CoreState {
     pub counters: Counters,
     /// The logs of requests.
     pub logs: CoreLogs,
+    /// The buffers of server access logs.
+    pub access_logs: access_log::AccessLogs,
+    /// The clients of remotes and sites that this core has used.
+    pub endpoints: remotes::Endpoints,
     /// Counts the changes that this core's engine has committed, by their kind.
     pub events: CountingSink,
     /// Runs the core's maintenance, and accepts scrub requests.
@@ -221,7 +234,8 @@ impl CoreState {
         if let Some(cluster) = self.router.cluster() {
             cluster.on_map(snapshot.cluster.clone());
         }
-        *self.snapshot.borrow_mut() = snapshot;
+        let previous = self.snapshot.replace(snapshot);
+        self.install_services(&previous);
     }
 
     /// Returns the current identities, plus the session of `token` if there is one.
@@ -289,12 +303,30 @@ impl CoreState {
         Ok(done)
     }
 
-    /// Proposes a change immediately, bypassing the per-client limit.
+    /// Proposes a change immediately, bypassing the per-client limit. A change of state that
+    /// several sites share is forwarded to the primary site.
+    ///
+    /// # Errors
+    /// As [`Self::propose_locally`], and `ServiceUnavailable` if the primary site is.
+    pub async fn propose(&self, command: Command) -> Result<Changed, S3Error> {
+        let snapshot = self.snapshot.borrow().clone();
+        match snapshot
+            .services
+            .sites
+            .as_ref()
+            .filter(|sites| !sites.is_primary() && snapshot.is_shared(&command))
+        {
+            Some(sites) => Box::pin(link::SiteLink(self).forward(sites, command)).await,
+            None => self.propose_locally(command).await,
+        }
+    }
+
+    /// Proposes a change to this store's control plane.
     ///
     /// # Errors
     /// `SlowDown` if the control queue is full, `InsufficientStorage` if a node's file system is
     /// full, and `InvalidArgument` for a command that cannot be stored.
-    pub async fn propose(&self, command: Command) -> Result<Changed, S3Error> {
+    pub async fn propose_locally(&self, command: Command) -> Result<Changed, S3Error> {
         match self.send_control(|reply| ControlRequest::Change { command, reply }).await? {
             Err(ControlError::Store(MetaStoreError::Full)) => Err(S3Error::new(
                 ErrorCode::InsufficientStorage,
@@ -303,6 +335,10 @@ impl CoreState {
             Err(ControlError::Refused(MetaError::Invalid(why))) => {
                 Err(S3Error::new(ErrorCode::InvalidArgument, why))
             }
+            Err(ControlError::Refused(MetaError::Service(ServiceError::NotPrimary))) => Err(S3Error::new(
+                ErrorCode::ServiceUnavailable,
+                "The primary site has just changed. Try again.",
+            )),
             changed => Ok(changed),
         }
     }

@@ -72,6 +72,7 @@ impl CoreState {
             volumes: self.router.engine().store().volume_usage(),
             rings: self.router.ring_stats(),
             io: io.filter(|(_, stats)| *stats != IoStats::default()).collect(),
+            outbox: self.report_outbox(),
             pg_count: self.shared.pg_count,
             uring: !matches!(runtime.backend(), stria_runtime::ActiveBackend::Epoll),
         }

@@ -87,7 +87,10 @@ pub async fn put_acl(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply
         acl: stored(&acl, bucket_owner).into_bytes().into(),
     };
     let locator = request.locator(bucket);
-    let amended = request.state.call(locator.pg, UpdateMetadata { locator, version, change }).await;
+    let amended = request
+        .state
+        .write(locator.pg, request.cause(locator.bucket), UpdateMetadata { locator, version, change })
+        .await;
     let version = amended.map_err(|error| name_key(error.into(), request.route.key()))?;
     Ok(request.to.empty(200, |out| {
         if version.is_some() {

@@ -6,8 +6,9 @@
 
 mod acl;
 pub(crate) mod bucket;
+pub mod events;
 mod explain;
-mod health;
+pub(crate) mod health;
 pub(crate) mod iam;
 pub mod ledger;
 pub mod locks;
@@ -15,6 +16,8 @@ pub(crate) mod multipart;
 pub(crate) mod object;
 pub mod quota_reservation;
 pub mod receipt;
+pub mod remotes;
+mod site_proxy;
 mod write_all;
 
 use std::rc::Rc;
@@ -27,6 +30,7 @@ use stria_qos::{MemoryReservation, Pool};
 use stria_s3::{ErrorCode, Op, S3Error, State};
 use stria_store::StoreError;
 
+use self::site_proxy::ProxiedRequest;
 use crate::{
     auth::{self, request::Request},
     conn::{
@@ -94,18 +98,25 @@ async fn handle(
     if iam::minio_admin::is_call(state, head) {
         return Box::pin(iam::minio_admin::handle(state, input, head, to, operation)).await;
     }
-    handle_s3(state, input, head, to, operation).await
+    if !head.contains(site_proxy::CALLER) {
+        return handle_s3(state, input, (head, None), to, operation).await;
+    }
+    match ProxiedRequest::admit(state, head).map(Box::new) {
+        Ok(proxied) => {
+            Box::pin(handle_s3(state, input, (&proxied.head, Some(&proxied)), to, operation)).await
+        }
+        Err(error) => refused(&mut body_of(state, input, head, None), error.into()).await,
+    }
 }
 
-/// Handles a request of the S3 API, or of the query APIs that share its routing.
+/// Handles a request of the S3, IAM or STS API. `proxied` is set if another site has passed it on.
 async fn handle_s3(
     state: &Rc<CoreState>,
     input: &mut ConnectionInput,
-    head: &Head,
+    (sent, proxied): (&Head, Option<&ProxiedRequest>),
     to: &ReplyTo<'_>,
     operation: &mut Option<Op>,
 ) -> Outcome {
-    let sent = head;
     let whole = stria_s3::presigned::with_parameters(sent);
     let head = whole.as_ref().ok().and_then(Option::as_ref).unwrap_or(sent);
     let checked = whole.as_ref().map_err(Clone::clone).and(iam::minio_admin::check_supported(state, head));
@@ -121,13 +132,19 @@ async fn handle_s3(
     let identities = state.identities_with(token_of(sent).as_deref());
     state.env.stopwatch().enter(Phase::Auth);
     let refusal = |failure| bucket::head_bucket::with_region(failure, &route, bucket.as_deref());
-    let (signer, payload, aws) = match auth::authenticate(state, &identities, sent, &route) {
+    let authenticated =
+        auth::authenticate(state, &identities, sent, &route).and_then(|(signer, payload, aws)| {
+            Ok((proxied.map_or(Ok(signer), |proxied| proxied.signer(&identities))?, payload, aws))
+        });
+    let (signer, payload, aws) = match authenticated {
         Ok(admitted) => admitted,
         Err(error) => return refused(&mut body_of(state, input, head, None), refusal(error.into())).await,
     };
     signer.iter().for_each(|identity| to.note(|subject| subject.signed_by(identity)));
     state.counters.hot_spots.note_tenant(state.env.runtime().now_ns(), signer.map(|it| &it.principal));
-    let (peer, tls_version, budget) = (input.peer(), input.wire.tls_version(), &Budget::default());
+    let (peer, tls_version) =
+        proxied.map_or((input.peer(), input.wire.tls_version()), ProxiedRequest::connection);
+    let budget = &Budget::default();
     let mut body = body_of(state, input, head, aws);
     let request = Request {
         state,
@@ -145,7 +162,6 @@ async fn handle_s3(
     };
     match dispatch(&request, &mut body).await {
         Ok(mut reply) => {
-            receipt::add(&request, &mut reply);
             reply.held = reply.held.or_else(|| body.take_held());
             let done = body.drain().await;
             Outcome::Reply(reply, done)
@@ -186,6 +202,11 @@ async fn dispatch(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, F
     auth::authorize(request)?;
     request.state.env.stopwatch().enter(Phase::Work);
     stria_s3::minio::check_headers(request.head, request.route.op())?;
+    if request.state.snapshot.borrow().services.sites.is_some()
+        && let Some(reply) = Box::pin(site_proxy::route(request, body)).await?
+    {
+        return Ok(reply);
+    }
     explain::begin(request);
     wait_for_index(request).await?;
     let held = reserve_listing_memory(request).await?;
@@ -194,10 +215,17 @@ async fn dispatch(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, F
         Box::pin(ledger::check_s3_operation(request, view)).await?;
     }
     let pgs_at_all = write_all::begin(request)?;
-    let mut reply = run(request, body).await?;
+    let mut reply = match run(request, body).await {
+        Err(failure) if request.state.shared.services.config.proxies_misses => {
+            return Box::pin(site_proxy::retry_miss(request, body, failure)).await;
+        }
+        result => result?,
+    };
     if !pgs_at_all.is_empty() {
         Box::pin(write_all::finish(request, pgs_at_all, &mut reply)).await?;
     }
+    receipt::add(request, &mut reply);
+    site_proxy::add_headers(request, &mut reply);
     reply.held = held;
     Ok(reply)
 }
@@ -226,6 +254,7 @@ async fn reserve_listing_memory(request: &Request<'_>) -> Result<Option<MemoryRe
             | Op::ListObjectVersions
             | Op::ListMultipartUploads
             | Op::ListParts
+            | Op::ListChanges
     );
     if !lists {
         return Ok(None);
@@ -298,6 +327,8 @@ async fn run(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failur
         Op::ListTagsForResource | Op::TagResource | Op::UntagResource => {
             Box::pin(bucket::resource_tags::resource_tags(request, body)).await
         }
+        Op::ListenBucketNotification => Box::pin(events::watch::watch(request, body)).await,
+        Op::ListChanges => Box::pin(events::changes::list_changes(request)).await,
         Op::DeleteBucket => bucket::delete_bucket::delete_bucket(request).await,
         other => match stria_s3::config::of_op(other) {
             Some((kind, action)) => bucket::bucket_config::bucket_config(request, body, kind, action).await,

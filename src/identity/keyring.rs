@@ -147,14 +147,14 @@ impl Keyring {
 
     /// Encrypts `text` with a key derived for `purpose`. The result is the root key id, the wrapped
     /// data key and the ciphertext, concatenated and in base64.
-    fn seal_text(keys: &RootKeys, purpose: &[&[u8]], text: &str) -> Option<String> {
+    pub(super) fn seal_text(keys: &RootKeys, purpose: &[&[u8]], text: &str) -> Option<String> {
         let root = keys.current()?;
         let (kek, key) = (keys.kek(root, purpose)?, DataKey::random());
         let sealed = seal_whole(&mut Encryptor::new(&key), text.as_bytes().to_vec());
         Some(base64::encode(&[&root.0[..], &kek.wrap(&key), &sealed].concat()))
     }
 
-    fn open_text(keys: &RootKeys, purpose: &[&[u8]], sealed: &[u8]) -> Option<Zeroizing<String>> {
+    pub(super) fn open_text(keys: &RootKeys, purpose: &[&[u8]], sealed: &[u8]) -> Option<Zeroizing<String>> {
         let bytes = base64::decode(sealed)?;
         let (root, rest) = bytes.split_first_chunk()?;
         let (wrapped, body) = rest.split_first_chunk()?;

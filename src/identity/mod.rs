@@ -9,6 +9,7 @@ pub mod keyring;
 pub mod oidc;
 pub mod owner_ids;
 pub mod sessions;
+pub mod transport;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -23,7 +24,7 @@ use crate::config::IdentityConfig;
 
 /// The identities that are fixed at startup: the operator first, then those of the configuration
 /// file. Shared by all cores.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct StaticIdentities {
     all: Vec<Identity>,
     by_access_key: BTreeMap<Box<str>, usize>,
@@ -83,6 +84,19 @@ impl StaticIdentities {
     /// names another one.
     pub fn join(&mut self, account: &str) {
         self.all[0].principal.account.get_or_insert_with(|| account.into());
+    }
+
+    /// Returns these identities with the operator as the root user of an account that the sites
+    /// share.
+    #[must_use]
+    pub fn with_operator_of(&self, account: &str, canonical_id: &str) -> Self {
+        let mut adopted = self.clone();
+        let operator = &mut adopted.all[0].principal;
+        (operator.account, operator.canonical_id) = (Some(account.into()), canonical_id.into());
+        operator.owner_ids.push(canonical_id.into());
+        operator.owner_ids.sort_unstable();
+        adopted.by_canonical_id.insert(canonical_id.into(), 0);
+        adopted
     }
 
     /// The canonical id of a bucket's owner. `owner` is what the bucket stores: a canonical id or,

@@ -129,7 +129,10 @@ pub(super) fn start(
 /// Reopens buckets whose deletion was interrupted by a restart. The client got no response and can
 /// retry.
 fn abort_interrupted_deletions(meta: &mut MetaStore) -> Result<(), MetaStoreError> {
-    for bucket in meta.snapshot().buckets.values().filter(|bucket| bucket.is_deleting) {
+    // The deletion of a shared bucket belongs to the primary site.
+    let is_secondary = meta.snapshot().services.sites.as_ref().is_some_and(|sites| !sites.is_primary());
+    let is_own = |bucket: &&Arc<stria_meta::Bucket>| !is_secondary || bucket.services.placement.is_none();
+    for bucket in meta.snapshot().buckets.values().filter(|bucket| bucket.is_deleting).filter(is_own) {
         let (name, id) = (bucket.name.clone(), bucket.bucket_id());
         meta.apply(&Command::EndDeletion { name, id, is_empty: false })?
             .expect("the bucket is being deleted");

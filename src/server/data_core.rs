@@ -51,9 +51,10 @@ use crate::{
         cores::{BackupHoldStep, CoreMessage, Flushed},
         rate_tokens::RateTokens,
     },
-    handlers::{S3Handler, locks},
+    handlers::locks,
     identity::Identities,
     server::{cluster::ShardHandle, lifecycle, memory::MemoryShares},
+    services::PortHandler,
     telemetry::{logs::CoreLogs, metrics::Counters},
 };
 
@@ -179,6 +180,8 @@ async fn live(core: Core, start: Start, shares: MemoryShares) -> bool {
         identities: RefCell::new(Rc::new(identities)),
         snapshot: RefCell::new(snapshot.clone()),
         sessions: RefCell::default(),
+        access_logs: Default::default(),
+        endpoints: Default::default(),
         keys: RefCell::new(KeyCache::new()),
         tls: RefCell::new(tls),
         md5: Md5Lanes::default(),
@@ -251,6 +254,7 @@ fn start_background_tasks(state: &Rc<CoreState>, config: Arc<Config>, stats: Opt
     if let Some(stats) = stats {
         super::cluster_tasks::start(state, stats);
     }
+    crate::services::start(state);
     state.maintenance.scheduler().add(lifecycle::LifecycleJob::new(state.clone(), &config));
 }
 
@@ -525,7 +529,7 @@ fn admit(state: &Rc<CoreState>, stream: TcpStream) {
         stream.abort();
         return;
     }
-    state.env.spawn(crate::conn::serve::<S3Handler>(state.clone(), Some(count), stream));
+    state.env.spawn(crate::conn::serve::<PortHandler>(state.clone(), Some(count), stream));
 }
 
 /// Serves connections that arrive during shutdown: health checks report that the server is
@@ -533,7 +537,7 @@ fn admit(state: &Rc<CoreState>, stream: TcpStream) {
 async fn reject_new_connections(state: &Rc<CoreState>, listener: &TcpListener) -> Infallible {
     loop {
         match listener.accept().await {
-            Ok(stream) => state.env.spawn(crate::conn::serve::<S3Handler>(state.clone(), None, stream)),
+            Ok(stream) => state.env.spawn(crate::conn::serve::<PortHandler>(state.clone(), None, stream)),
             Err(_) => state.env.sleep(10_000_000).await,
         }
     }

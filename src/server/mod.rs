@@ -431,6 +431,7 @@ fn shared(
         is_stopping: Arc::default(),
         last_health_check_ms: AtomicU64::new(0),
         lease,
+        services: crate::context::remotes::SharedServices::new(config),
     }
 }
 

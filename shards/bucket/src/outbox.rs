@@ -68,6 +68,17 @@ pub enum QueueKind {
 }
 
 impl QueueKind {
+    /// The name in commands and metrics.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Event => "event",
+            Self::ChangeFeed => "changes",
+            Self::Replication => "replication",
+            Self::Verification => "verification",
+        }
+    }
+
     /// The kind with this stored number, if there is one.
     #[must_use]
     pub fn from_stored(number: u8) -> Option<Self> {

@@ -5,15 +5,14 @@
 
 use std::ops::Bound;
 
-use stria_base::Versioning;
 use stria_bucket::settings::Conflict;
 use stria_meta::{Bucket, Command, ControlError, MetaError};
 use stria_s3::{
     ErrorCode, S3Error,
-    config::{Action, Kind, replication, tags, tree::Element},
+    config::{Action, Kind, tags, tree::Element},
 };
 
-use super::default_config;
+use super::{default_config, destinations};
 use crate::{
     auth::{self, request::Request},
     conn::{body::Body, failure::Failure, reply::Reply},
@@ -24,16 +23,7 @@ use crate::{
 const PAGE_ENTRIES: usize = 100;
 
 /// Kinds of configurations that describe jobs which this release does not run.
-const NOT_RUN: [&str; 8] = [
-    "accelerate",
-    "analytics",
-    "intelligent-tiering",
-    "inventory",
-    "logging",
-    "metrics",
-    "notification",
-    "replication",
-];
+const NOT_RUN: [&str; 4] = ["accelerate", "analytics", "intelligent-tiering", "metrics"];
 
 /// Puts, gets, deletes or lists configurations of `kind`.
 pub async fn bucket_config(
@@ -76,6 +66,7 @@ async fn put(request: &Request<'_>, body: &mut Body<'_>, kind: &'static Kind) ->
     let id = id(request, kind)?;
     let document = kind.parse(&xml, id.as_deref())?;
     check_here(request, bucket, kind, &document)?;
+    Box::pin(destinations::check(request, bucket, kind.name, &document)).await?;
     // An empty document removes the configuration.
     let stored = Some(kind.stored(&document)).filter(|stored| !stored.is_empty());
     let is_set = stored.is_some();
@@ -102,16 +93,6 @@ fn check_here(
     document: &Element,
 ) -> Result<(), S3Error> {
     match kind.name {
-        "logging" => {
-            let enabled = document.child("LoggingEnabled");
-            let target = enabled.and_then(|enabled| enabled.text_of("TargetBucket"));
-            match target.map(|target| request.state.bucket(target)) {
-                Some(found) if found.as_ref().is_none_or(|found| found.owner != bucket.owner) => {
-                    Err(ErrorCode::InvalidTargetBucketForLogging.into())
-                }
-                _ => Ok(()),
-            }
-        }
         "lifecycle" => lifecycle::check(request),
         "tagging" => {
             // Policies may have conditions on the tags, which are known only now.
@@ -119,7 +100,6 @@ fn check_here(
             let request = &Request { tags: Some(&tags), ..*request };
             auth::check(request, bucket, auth::required_access::of(request.route.op()), &auth::Target::BUCKET)
         }
-        "replication" => check_replication(request, document),
         "accelerate" if bucket.name.contains('.') => {
             let message =
                 "S3 Transfer Acceleration is not supported for buckets with periods (.) in their names";
@@ -127,22 +107,6 @@ fn check_here(
         }
         _ => Ok(()),
     }
-}
-
-/// Rejects a replication to a bucket that does not exist or keeps no versions; the control thread
-/// checks the source bucket.
-fn check_replication(request: &Request<'_>, document: &Element) -> Result<(), S3Error> {
-    let refused = |message| Err(S3Error::new(ErrorCode::InvalidRequest, message));
-    for (_, name) in replication::destinations(document) {
-        match request.state.bucket(name) {
-            None => return refused("Destination bucket must exist."),
-            Some(found) if found.settings.versioning != Versioning::Enabled => {
-                return refused("Destination bucket must have versioning enabled.");
-            }
-            Some(_) => {}
-        }
-    }
-    Ok(())
 }
 
 fn list(request: &Request<'_>, kind: &'static Kind) -> Result<Reply, Failure> {
@@ -223,7 +187,7 @@ fn conflict_error(conflict: Conflict) -> S3Error {
             "An Object Lock configuration is present on this bucket, so the versioning state cannot be changed.",
         ),
         Conflict::ReplicationWithVersionsSuspended => state(
-            "A replication configuration is present on this bucket, so its versioning cannot be suspended. Delete that configuration first.",
+            "This bucket is replicated, so its versioning cannot be suspended. Delete its replication configuration first.",
         ),
         Conflict::LockWithoutVersions => {
             state("Versioning must be 'Enabled' on the bucket to apply a Object Lock configuration")

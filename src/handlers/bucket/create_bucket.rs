@@ -65,7 +65,13 @@ pub async fn create_bucket(request: &Request<'_>, body: &mut Body<'_>) -> Result
         now_ms: state.now_ms(),
     };
     match state.change(request.caller(), create).await? {
-        Ok(snapshot) => state.router.engine().bucket_created(snapshot.buckets[&name].bucket_id()),
+        Ok(snapshot) => {
+            snapshot
+                .buckets
+                .get(&name)
+                .iter()
+                .for_each(|it| state.router.engine().bucket_created(it.bucket_id()));
+        }
         // Another request created the bucket meanwhile.
         Err(ControlError::Refused(MetaError::BucketExists { .. })) => {
             let bucket = request.bucket_named(&name)?;
@@ -180,18 +186,11 @@ fn refusal(name: &str, error: &ControlError) -> S3Error {
     S3Error::from(code).with("BucketName", name.as_bytes())
 }
 
-/// Returns the number of PGs over which a new bucket spreads: by default about four for each core
-/// of the cluster's storage nodes, or of a standalone server. A header may ask for fewer.
+/// Returns the number of PGs over which a new bucket spreads. A header may ask for fewer than the
+/// default.
 fn pgs_of_new_bucket(request: &Request<'_>) -> Result<u16, S3Error> {
     const HEADER: &str = "x-stria-pgs";
-    let (shared, snapshot) = (&request.state.shared, request.state.snapshot.borrow());
-    let (cores, pgs_max) = match snapshot.cluster.storage_nodes().map(|(_, node)| u32::from(node.cores)).sum()
-    {
-        0 => (u32::from(request.state.router.core_count()), 64),
-        cores => (cores, 256),
-    };
-    let automatic = (4 * cores).next_power_of_two().clamp(8, pgs_max) as u16;
-    let default = shared.bucket_pgs.unwrap_or(automatic).min(shared.pg_count);
+    let default = request.state.default_bucket_pgs();
     let Some(asked) = request.head.get(HEADER) else { return Ok(default) };
     let pgs = String::from_utf8_lossy(asked).parse::<u16>().ok();
     pgs.filter(|pgs| pgs.is_power_of_two() && *pgs <= default).ok_or_else(|| {

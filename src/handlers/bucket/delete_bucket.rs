@@ -11,7 +11,7 @@ use stria_s3::{ErrorCode, S3Error, minio};
 use crate::{
     auth::request::Request,
     conn::{error_map::s3_error, failure::Failure, reply::Reply},
-    context::{Changed, CoreState},
+    context::{Changed, CoreState, link::SiteLink},
 };
 
 /// Pause before another attempt to end a deletion, in nanoseconds.
@@ -25,7 +25,7 @@ pub async fn delete_bucket(request: &Request<'_>) -> Result<Reply, Failure> {
     let (state, bucket) = (request.state, request.bucket()?);
     // Check first without blocking writes, so that a failing attempt to delete a non-empty bucket
     // does not disturb writers.
-    let is_gone = is_empty(state, bucket.bucket_id(), false).await?
+    let is_gone = is_empty_everywhere(state, bucket, false).await?
         && state.change_by(request.caller(), delete(state, bucket)).await?;
     if !is_gone && request.head.get(minio::FORCE_DELETE).is_some_and(minio::is_enabled) {
         return Err(minio::force_delete_error().into());
@@ -45,7 +45,7 @@ async fn delete(state: &Rc<CoreState>, bucket: &Bucket) -> Result<bool, S3Error>
     let (name, id, begun_ns) = (bucket.name.clone(), bucket.bucket_id(), state.env.mono_ns());
     check(state.propose(Command::BeginDeletion { name: name.clone(), id }).await?)?;
     let mut begun = PendingDeletion { state: state.clone(), name: name.clone(), id, has_ended: false };
-    let is_gone = is_empty(state, id, true).await?;
+    let is_gone = is_empty_everywhere(state, bucket, true).await?;
     if state.env.mono_ns() - begun_ns > DELETION_NS_MAX {
         return Err(ErrorCode::ServiceUnavailable.into());
     }
@@ -56,8 +56,31 @@ async fn delete(state: &Rc<CoreState>, bucket: &Bucket) -> Result<bool, S3Error>
     Ok(is_gone)
 }
 
+/// Whether no site has an object of the bucket.
+pub async fn is_empty_everywhere(
+    state: &CoreState,
+    bucket: &Bucket,
+    is_final: bool,
+) -> Result<bool, S3Error> {
+    /// The number of times that the other sites are asked, because deletions may be on their way.
+    const ATTEMPTS: u32 = 20;
+    if !is_empty(state, bucket.bucket_id(), is_final).await? {
+        return Ok(false);
+    }
+    let is_replicated = bucket.services.is_replicated_between_sites();
+    for _ in 0..if is_final || !is_replicated { 1 } else { ATTEMPTS } {
+        if bucket.services.placement.is_none()
+            || SiteLink(state).is_empty_at_peers(&bucket.name, is_final).await?
+        {
+            return Ok(true);
+        }
+        state.env.sleep(RETRY_NS / 4).await;
+    }
+    Ok(false)
+}
+
 /// Whether no core has an object of the bucket.
-async fn is_empty(state: &CoreState, bucket: BucketId, is_final: bool) -> Result<bool, S3Error> {
+pub async fn is_empty(state: &CoreState, bucket: BucketId, is_final: bool) -> Result<bool, S3Error> {
     let pgs = (0..state.shared.pg_count).map(PgId);
     let all = state.router.call_each(pgs, |_| IsEmpty { bucket, is_final }).await;
     Ok(all.map_err(s3_error)?.into_iter().all(|is_empty| is_empty))

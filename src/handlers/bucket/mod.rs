@@ -6,6 +6,7 @@ pub(crate) mod cors;
 pub(crate) mod create_bucket;
 pub(crate) mod default_config;
 pub(crate) mod delete_bucket;
+mod destinations;
 pub(crate) mod get_bucket_location;
 pub(crate) mod head_bucket;
 pub(crate) mod list_buckets;

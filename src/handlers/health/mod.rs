@@ -35,6 +35,14 @@ pub fn is_key(state: &CoreState, head: &Head) -> bool {
     stria_s3::route(head, &state.shared.route).is_ok_and(|route| route.virtual_host)
 }
 
+/// Whether this site is further behind another one than the parameter `max-lag` allows, in seconds.
+/// A malformed value allows no lag.
+fn is_lagging(state: &CoreState, head: &Head) -> bool {
+    let Some(value) = stria_http::Query::new(head.query()).get_raw("max-lag") else { return false };
+    let lag_ms_max = String::from_utf8_lossy(value).parse::<f64>().unwrap_or(0.0) * 1e3;
+    state.peer_statuses().iter().any(|(_, status)| status.lag_ms(state.now_ms()) as f64 > lag_ms_max)
+}
+
 /// The response to a health check; `None` for any other request.
 pub fn of_request(state: &CoreState, head: &Head, to: &ReplyTo<'_>) -> Option<Reply> {
     if !is_health_check(state, head) {
@@ -52,6 +60,7 @@ pub fn of_request(state: &CoreState, head: &Head, to: &ReplyTo<'_>) -> Option<Re
         () if store.failed => (503, "failing"),
         () if store.absent => (503, "degraded"),
         () if !state.shared.are_all_cores_writable() => (503, "starting"),
+        () if is_lagging(state, head) => (503, "lagging"),
         () => minio::cluster_failure(&state.snapshot.borrow().cluster, head).unwrap_or((200, "ok")),
     };
     Some(to.bytes(status, Some("text/plain; charset=utf-8"), format!("{word}\n").into_bytes().into(), |_| {}))

@@ -3,3 +3,4 @@
 pub(crate) mod minio_admin;
 pub(crate) mod query_api;
 pub(crate) mod quotas;
+mod topics;

@@ -16,7 +16,7 @@ use stria_meta::{Command, MetaError, Snapshot};
 use stria_qos::WorkClass;
 use stria_s3::{ErrorCode, config::settings::POLICY};
 
-use super::quotas;
+use super::{quotas, topics};
 use crate::{
     auth::{self, request::Request},
     conn::{body::Body, failure::Failure, rate_limit, reply::Reply},
@@ -46,7 +46,11 @@ pub async fn query_api(request: &Request<'_>, body: &mut Body<'_>) -> Result<Rep
         let signer = auth::authenticate_query_api(request.state, &identities, request.head, &sent_body)?;
         request.to.note(|subject| subject.signed_by(signer));
         rate_limit::enforce(request.state, Some(signer), body).await?;
-        answer(&Request { signer: Some(signer), identities: &identities, ..*request }, &form).await?
+        let request = &Request { signer: Some(signer), identities: &identities, ..*request };
+        if let Some(action) = topics::action_of(Query::new(&form)) {
+            return Ok(Box::pin(topics::answer(request, &action, Query::new(&form))).await?);
+        }
+        answer(request, &form).await?
     };
     let (mut out, id) = (Vec::with_capacity(1024), request.to.request_id);
     let status = match outcome {

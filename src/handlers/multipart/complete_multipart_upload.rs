@@ -73,7 +73,7 @@ pub async fn complete_multipart_upload(request: &Request<'_>, body: &mut Body<'_
         mode: bucket.settings.versioning,
         reservation: room.as_ref().map(QuotaReservation::id),
     };
-    match state.call(pg, complete).await {
+    match state.write(pg, request.cause(bucket.bucket_id()), complete).await {
         Ok(written) => {
             QuotaReservation::spent(room);
             Ok(answer(&CreatedObject::new(request, bucket, meta, &written, None), request))

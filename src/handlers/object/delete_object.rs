@@ -6,6 +6,7 @@ use stria_engine::{
     EngineError,
     calls::{self, Deleted, ObjectLocator, Written},
     object::{ObjectMeta, VersionSelector, Versioning},
+    outbox::Cause,
     precondition::WriteCondition,
 };
 use stria_meta::Bucket;
@@ -63,6 +64,7 @@ pub struct Deletion {
     owner: Box<[u8]>,
     /// The bucket, if it is a ledger.
     ledger: Option<Arc<Bucket>>,
+    cause: Option<Box<Cause>>,
 }
 
 impl Deletion {
@@ -77,7 +79,8 @@ impl Deletion {
     ) -> Self {
         let owner = acl::of_marker(request, bucket);
         let ledger = request.named_bucket.filter(|bucket| bucket.services.ledger.is_some()).cloned();
-        Self { locator, version, condition, mode: bucket.settings.versioning, bypass, owner, ledger }
+        let cause = request.cause(locator.bucket);
+        Self { locator, version, condition, mode: bucket.settings.versioning, bypass, owner, ledger, cause }
     }
 
     /// Appends a `delete` entry to a ledger.
@@ -106,19 +109,19 @@ impl Deletion {
             let Written { version, .. } = Box::pin(self.append_marker(state, view)).await?;
             return Ok(Deleted { existed: true, version, is_delete_marker: true });
         }
-        let Self { locator, version, condition, mode, bypass, owner, .. } = self;
+        let Self { locator, version, condition, mode, bypass, owner, cause, .. } = self;
         let pg = locator.pg;
         match (mode, version) {
             (Versioning::Off, VersionSelector::Current) => {
-                state.call(pg, calls::DeleteObject { locator, condition }).await
+                state.write(pg, cause, calls::DeleteObject { locator, condition }).await
             }
             _ => {
                 let call = calls::DeleteVersion { locator, condition, version, mode, bypass, owner };
-                match state.call(pg, call.clone()).await {
+                match state.write(pg, cause.clone(), call.clone()).await {
                     // Retry here, because clients do not retry single keys of a batch. Version ids
                     // are never reused, so deleting twice is harmless.
                     Err(EngineError::Unreachable) if matches!(version, VersionSelector::Id(_)) => {
-                        state.call(pg, call).await
+                        state.write(pg, cause, call).await
                     }
                     outcome => outcome,
                 }

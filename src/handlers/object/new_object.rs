@@ -129,6 +129,7 @@ impl<'r> CreatedObject<'r> {
         written: &Written,
         key: Option<&'r ClientKey>,
     ) -> Self {
+        request.to.note(|subject| subject.object_bytes = Some(meta.size));
         let meta = ObjectMeta { modified_ms: written.modified_ms, ..meta };
         Self { request, bucket, meta, version: written.version, key, is_early: false }
     }
@@ -168,15 +169,16 @@ async fn put_in(
     let now = state.bucket(&bucket.name).filter(|now| now.id == bucket.id);
     // The level was validated before the body was read.
     let level = write_level(request, bucket).unwrap_or_default();
+    let cause = request.cause(locator.bucket);
     let committed = |written| WrittenEarly { written, uncommitted: None };
     let written = match now.as_deref().unwrap_or(bucket).settings.versioning {
         Versioning::Off => {
             let put = calls::PutObject { locator, meta, body, condition, reservation: room };
-            if level < WriteConsistency::Quorum && request.route.op() == Op::PutObject {
+            if level < WriteConsistency::Quorum && request.route.op() == Op::PutObject && cause.is_none() {
                 let _storage = state.env.stopwatch().during(Phase::Storage);
                 Box::pin(Levels(&state.router).put_object(put, level)).await?
             } else {
-                committed(state.call(pg, put).await?)
+                committed(state.write(pg, cause, put).await?)
             }
         }
         mode => {
@@ -186,7 +188,7 @@ async fn put_in(
                     let sha256 = digests.sha256.expect("the values of a ledger are hashed");
                     Box::pin(ledger::append(state, view, put, sha256)).await?
                 }
-                None => state.call(pg, put).await?,
+                None => state.write(pg, cause, put).await?,
             })
         }
     };

@@ -59,7 +59,7 @@ async fn set(
     let locator = request.locator(bucket);
     let change = MetadataChange::Tags { authorized_acl: found.meta.acl, tags: tags.encode().into() };
     let update = UpdateMetadata { locator: locator.clone(), version, change };
-    let changed = request.state.call(locator.pg, update).await;
+    let changed = request.state.write(locator.pg, request.cause(locator.bucket), update).await;
     let version = changed.map_err(|error| name_key(error.into(), request.route.key()))?;
     Ok(request.to.empty(status, |out| versions::write_id(out, bucket, version)))
 }

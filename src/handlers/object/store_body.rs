@@ -486,7 +486,7 @@ pub async fn read_xml(
 }
 
 /// Checks a whole body against the SHA-256 that was signed, if one was.
-fn check_signed(payload: PayloadMode, body: &[u8]) -> Result<(), Failure> {
+pub fn check_signed(payload: PayloadMode, body: &[u8]) -> Result<(), Failure> {
     let Some(signed) = payload_sha256(payload) else { return Ok(()) };
     let found = stria_s3::checksum::Hasher::of(stria_s3::checksum::Algorithm::Sha256, body);
     if found.digest.as_bytes() == signed { Ok(()) } else { Err(ErrorCode::XAmzContentSHA256Mismatch.into()) }

@@ -108,7 +108,11 @@ pub async fn write_batch(request: &Request<'_>, body: &mut Body<'_>) -> Result<R
         request.state.env.runtime().yield_now().await;
     }
     check_bucket(request, bucket)?;
-    match request.state.call(entries[0].locator.pg, WriteBatch(entries)).await? {
+    match request
+        .state
+        .write(entries[0].locator.pg, request.cause(entries[0].locator.bucket), WriteBatch(entries))
+        .await?
+    {
         BatchOutcome::Committed => {}
         BatchOutcome::Rejected(index, error) => {
             return Err(s3_error(error).with("Key", writes[index].key.as_bytes()).into());

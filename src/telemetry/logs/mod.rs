@@ -51,6 +51,12 @@ pub struct Subject {
     about: Option<String>,
     /// Whether such an action only reads.
     only_reads: bool,
+    /// The signer as access logs name it: the canonical id of a root user, or else an ARN.
+    requester: Option<String>,
+    /// The length of the response's body.
+    pub response_bytes: u64,
+    /// The size of the object that was read or written.
+    pub object_bytes: Option<u64>,
 }
 
 /// IAM and STS parameters that are not logged: documents, secrets, and response formatting.
@@ -71,6 +77,7 @@ const NOT_SHOWN: &[&str] = &[
     "OldPassword",
     "NewPassword",
     "PrivateKey",
+    "push-endpoint",
     "X-Amz-Security-Token",
     "MaxItems",
     "Marker",
@@ -81,6 +88,24 @@ const NOT_SHOWN: &[&str] = &[
 const ABOUT_BYTES_MAX: usize = 512;
 
 impl Subject {
+    /// The bucket that the request names.
+    #[must_use]
+    pub fn bucket(&self) -> Option<&str> {
+        self.bucket.as_deref()
+    }
+
+    /// The key that the request names.
+    #[must_use]
+    pub fn key(&self) -> Option<&str> {
+        self.key.as_deref()
+    }
+
+    /// The signer as access logs name it.
+    #[must_use]
+    pub fn requester(&self) -> Option<&str> {
+        self.requester.as_deref()
+    }
+
     /// Records the bucket and the key that a request names.
     pub fn names(&mut self, route: &Route<'_>) {
         self.bucket = route.bucket.as_deref().map(str::to_owned);
@@ -90,6 +115,8 @@ impl Subject {
     /// Records the signer of a request.
     pub fn signed_by(&mut self, identity: &Identity) {
         let principal = &identity.principal;
+        self.requester =
+            Some(if principal.is_root { principal.canonical_id.to_string() } else { principal.arn() });
         self.signer = Some((principal.access_key.to_string(), principal.name.to_string()));
         self.account = principal.account.as_deref().filter(|_| principal.is_root).map(str::to_owned);
     }
@@ -364,10 +391,10 @@ impl CoreLogs {
         Self { requests: lines(&writers.requests), audit: lines(&writers.audit) }
     }
 
-    /// Returns an empty record for a handler to fill in; `None` if all logs are disabled.
+    /// Returns an empty record for a handler to fill in; `None` if no log needs one.
     #[must_use]
-    pub fn subject(&self) -> Option<Box<RefCell<Subject>>> {
-        (self.requests.is_some() || self.audit.is_some()).then(Box::default)
+    pub fn subject(&self, has_access_logs: bool) -> Option<Box<RefCell<Subject>>> {
+        (has_access_logs || self.requests.is_some() || self.audit.is_some()).then(Box::default)
     }
 
     /// Writes the line of a request.

@@ -9,6 +9,7 @@ pub mod exposition;
 mod histogram;
 pub mod lifecycle;
 mod node;
+pub mod outbox;
 mod queues;
 pub mod usage;
 
@@ -233,6 +234,8 @@ pub struct CoreReport {
     pub rings: RingStats,
     /// The core's I/O to each volume that it has used.
     pub io: Vec<(u16, IoStats)>,
+    /// The queues, remotes and sites as the core sees them.
+    pub outbox: outbox::OutboxReport,
     /// Number of placement groups of the store.
     pub pg_count: u16,
     /// Whether I/O goes through io_uring.

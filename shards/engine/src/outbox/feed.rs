@@ -52,6 +52,8 @@ pub struct ChangesPage {
     pub changes: Vec<(JobOrder, Job)>,
     /// The position of a reader that takes all of them.
     pub end: JobOrder,
+    /// Whether the PG had no rows after `end`.
+    pub is_at_end: bool,
 }
 
 impl<E: Env> Engine<E> {
@@ -101,7 +103,7 @@ impl<E: Env> Engine<E> {
         start: JobOrder,
         call: &ReadChanges,
     ) -> Result<ChangesPage, EngineError> {
-        let mut page = ChangesPage { pg, start, changes: Vec::new(), end: start };
+        let mut page = ChangesPage { pg, start, changes: Vec::new(), end: start, is_at_end: false };
         for _ in 0..EXAMINED_ROWS_MAX / PAGE_JOBS {
             let jobs = self.read_jobs((pg, call.queue), page.end, PAGE_JOBS).await?;
             let is_last = jobs.len() < PAGE_JOBS;
@@ -117,6 +119,7 @@ impl<E: Env> Engine<E> {
                 page.end = order;
             }
             if is_last {
+                page.is_at_end = true;
                 break;
             }
         }

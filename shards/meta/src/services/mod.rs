@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 use stria_base::BucketId;
-use stria_bucket::outbox::{ChangeFeed, Destination, ScanGenerations};
+use stria_bucket::outbox::{ChangeFeed, ScanGenerations};
 
 pub(crate) use self::ledger::freeze_ledgers;
 pub use self::ledger::{Ledger, LedgerChange, LedgerKey, LedgerUpdate, MANIFEST_SEGMENTS_MAX, ledgers};
@@ -253,12 +253,5 @@ impl Snapshot {
                 .remotes
                 .retain(|_, remote| remote.owner != account.record.canonical_id);
         }
-    }
-
-    /// The name of a bucket whose rules use the remote with this id, if there is one.
-    #[must_use]
-    pub fn user_of_remote(&self, id: u64) -> Option<&str> {
-        let is_it = |it: Destination| matches!(it, Destination::Remote(of) | Destination::RemoteBucket(of, _) if of == id);
-        self.outbox.values().find(|rules| rules.destinations().any(is_it)).map(|rules| &*rules.bucket)
     }
 }

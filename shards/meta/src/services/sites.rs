@@ -108,6 +108,12 @@ impl Sites {
         self.mesh.members.iter().filter(|(name, _)| **name != self.local).map(|(name, site)| (*name, site))
     }
 
+    /// Whether this site refuses the writes of clients. The primary never does.
+    #[must_use]
+    pub fn is_read_only(&self) -> bool {
+        !self.is_primary() && self.mesh.members.get(&self.local).is_some_and(|site| site.is_read_only)
+    }
+
     /// Whether this site is the primary.
     #[must_use]
     pub fn is_primary(&self) -> bool {

@@ -1,0 +1,231 @@
+//! The link between sites: forwards shared commands to the primary site, and fetches its state.
+//!
+//! Requests go to `/-/v1/site/` on the other site's S3 port, signed with this site's link key.
+//! `stria_meta::services` describes the shared state. Secrets in it are re-encrypted at both ends.
+
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde_json::Value;
+use stria_base::{MIB, SiteName};
+use stria_meta::{
+    Command, ControlError, Snapshot,
+    services::{SharedState, SiteChange, SitePosition, Sites},
+};
+use stria_remote::{HttpRequest, RemoteError, RequestBody};
+use stria_s3::{ErrorCode, S3Error, config::settings::compile};
+
+use super::{
+    Changed, CoreState,
+    remotes::{Lane, Remotes, local_error},
+};
+use crate::identity::transport::{TransportKey, link_access_key};
+
+/// The largest message between sites. The control plane accepts no larger command.
+pub const MESSAGE_BYTES_MAX: usize = 8 * MIB as usize;
+
+/// A shared command on its way to the primary site.
+#[derive(Serialize, Deserialize)]
+pub struct ForwardedCommand {
+    /// The command, with secrets under the transport key and bucket ids of the sender.
+    pub command: Value,
+    /// The creation time of the bucket that it names, which identifies it at the primary.
+    pub created_ms: Option<u64>,
+}
+
+/// The primary's response to a [`ForwardedCommand`].
+#[derive(Serialize, Deserialize)]
+pub struct ForwardResult {
+    /// Whether the command was applied rather than rejected.
+    pub is_applied: bool,
+}
+
+/// Asks another site whether a bucket is empty there.
+#[derive(Serialize, Deserialize)]
+pub struct EmptinessQuery {
+    /// The bucket's name.
+    pub bucket: String,
+    /// The state that the site must have applied before it looks.
+    pub position: SitePosition,
+    /// Whether the bucket is being deleted, so that the answer must stay true.
+    pub is_final: bool,
+}
+
+/// The bucket that a shared command changes, with its local id if the command has one.
+pub fn bucket_of(command: &mut Command) -> Option<(&str, Option<&mut stria_base::BucketId>)> {
+    match command {
+        Command::SetConfig { bucket, id, .. } | Command::SetQuota { bucket, id, .. } => {
+            Some((bucket, Some(id)))
+        }
+        Command::Service(change) => match &**change {
+            stria_meta::services::ServiceChange::Sites(SiteChange::Place(bucket, _)) => Some((bucket, None)),
+            _ => None,
+        },
+        _ => None,
+    }
+}
+
+/// Calls `reseal` with the id and the encrypted secret of every access key in `value`.
+fn reseal_keys(value: &mut Value, reseal: &dyn Fn(&str, &str) -> String) {
+    let is_key = value["is_active"].is_boolean();
+    if let (true, Some(id), Some(sealed)) = (is_key, value["id"].as_str(), value["sealed"].as_str()) {
+        value["sealed"] = reseal(id, sealed).into();
+    }
+    match value {
+        Value::Array(values) => values.iter_mut().for_each(|value| reseal_keys(value, reseal)),
+        Value::Object(fields) => fields.values_mut().for_each(|value| reseal_keys(value, reseal)),
+        _ => {}
+    }
+}
+
+fn reseal_state(state: &mut SharedState, reseal: &dyn Fn(&str, &str) -> String) {
+    state.accounts.values_mut().for_each(|record| reseal_keys(record, reseal));
+    for (name, site) in &mut state.mesh.members {
+        site.sealed = reseal(&link_access_key(*name), &site.sealed);
+    }
+}
+
+/// The error for a request that needs a site which does not respond.
+pub fn site_unavailable(site: SiteName, error: &RemoteError) -> S3Error {
+    S3Error::new(ErrorCode::ServiceUnavailable, format!("Site {site} is unavailable: {error}."))
+}
+
+/// One core's link to the other sites.
+#[derive(Clone, Copy)]
+pub struct SiteLink<'a>(pub &'a CoreState);
+
+impl SiteLink<'_> {
+    /// Re-encrypts a stored secret for transport. One that cannot be decrypted stays unusable.
+    fn export_secret(self, key: &TransportKey, id: &str, sealed: &str) -> String {
+        self.0.shared.keyring.open_secret(id, sealed).map(|secret| key.seal(id, &secret)).unwrap_or_default()
+    }
+
+    /// Re-encrypts a received secret for storage. An unchanged secret keeps its ciphertext.
+    fn import_secret(self, key: &TransportKey, id: &str, sealed: &str) -> String {
+        let (keyring, snapshot) = (&self.0.shared.keyring, self.0.snapshot.borrow());
+        let Some(secret) = key.open(id, sealed) else { return String::new() };
+        let members = snapshot.services.sites.iter().flat_map(|sites| &sites.mesh.members);
+        let link = members.filter(|(name, _)| link_access_key(**name) == id).map(|(_, site)| &site.sealed);
+        let mut stored = snapshot.accounts.key(id).map(|key| &key.sealed).into_iter().chain(link);
+        let unchanged = stored.find(|stored| keyring.open_secret(id, stored).is_some_and(|it| it == secret));
+        unchanged.cloned().or_else(|| keyring.seal_secret(id, &secret)).unwrap_or_default()
+    }
+
+    /// Returns the shared state for a site that knows `key`; `None` if this store has no sites.
+    #[must_use]
+    pub fn export_state(self, key: &TransportKey) -> Option<SharedState> {
+        let mut state = self.0.snapshot.borrow().shared_state()?;
+        reseal_state(&mut state, &|id, sealed| self.export_secret(key, id, sealed));
+        Some(state)
+    }
+
+    /// Prepares a state from another site for this store.
+    #[must_use]
+    pub fn import_state(self, key: &TransportKey, mut state: SharedState) -> SharedState {
+        reseal_state(&mut state, &|id, sealed| self.import_secret(key, id, sealed));
+        state.buckets.iter_mut().for_each(|bucket| bucket.pgs = self.0.default_bucket_pgs());
+        state
+    }
+
+    /// Decodes a command from another site for this store.
+    #[must_use]
+    pub fn import_command(self, key: &TransportKey, mut command: Value) -> Option<Command> {
+        reseal_keys(&mut command, &|id, sealed| self.import_secret(key, id, sealed));
+        serde_json::from_value(command).ok()
+    }
+
+    /// The transport key of this site's requests to `site`.
+    ///
+    /// # Errors
+    /// If that site is no longer a member.
+    pub async fn transport_key(self, site: SiteName) -> Result<TransportKey, RemoteError> {
+        let endpoint = Remotes(self.0).site(site, Lane::Control).await?;
+        Ok(TransportKey::of_secret(endpoint.config.secret.as_deref().map_or("", String::as_str)))
+    }
+
+    /// Posts `message` to `/-/v1/site/ROUTE` at another site, and decodes the response.
+    ///
+    /// # Errors
+    /// If the site is unreachable or responds with an error.
+    pub async fn call<T: DeserializeOwned>(
+        self,
+        site: SiteName,
+        route: &str,
+        message: &impl Serialize,
+    ) -> Result<T, RemoteError> {
+        let endpoint = Remotes(self.0).site(site, Lane::Control).await?;
+        let body = RequestBody::Bytes(serde_json::to_vec(message).expect("messages have text keys").into());
+        let request = HttpRequest { body, ..HttpRequest::new("POST", format!("/-/v1/site/{route}")) };
+        let response = Remotes(self.0).fetch(&endpoint, request, MESSAGE_BYTES_MAX).await?;
+        match response.status {
+            200 => {
+                serde_json::from_slice(&response.body).map_err(|_| local_error("the response is malformed"))
+            }
+            _ => Err(local_error(&response.describe())),
+        }
+    }
+
+    /// The position of this site's shared state.
+    #[must_use]
+    pub fn position(self) -> SitePosition {
+        self.0.snapshot.borrow().services.sites.as_ref().map(|sites| sites.mesh.position).unwrap_or_default()
+    }
+
+    /// Fetches the shared state of `site` and applies it, if it is newer than ours.
+    ///
+    /// # Errors
+    /// If the site is unreachable, or the state cannot be committed.
+    pub async fn sync_with(self, site: SiteName) -> Result<(), RemoteError> {
+        let Some(state) = self.call(site, "state", &self.position()).await? else { return Ok(()) };
+        let state = self.import_state(&self.transport_key(site).await?, state);
+        match self.0.propose_locally(SiteChange::Sync(state).into()).await {
+            Ok(Ok(_)) => Ok(()),
+            Ok(Err(error)) => Err(local_error(&error.to_string())),
+            Err(error) => Err(local_error(error.message())),
+        }
+    }
+
+    /// Has the primary site apply a shared command, and returns once this site has the result.
+    pub(super) async fn forward(self, sites: &Sites, mut command: Command) -> Result<Changed, S3Error> {
+        let primary = sites.mesh.position.primary;
+        if sites.is_read_only() && !matches!(command, Command::Service(_)) {
+            return Err(ErrorCode::SiteReadOnly.into());
+        }
+        let created_ms = bucket_of(&mut command).and_then(|(name, _)| Some(self.0.bucket(name)?.created_ms));
+        let exchange = async {
+            let key = self.transport_key(primary).await?;
+            let mut encoded =
+                serde_json::to_value(&command).map_err(|_| local_error("the command is too large"))?;
+            reseal_keys(&mut encoded, &|id, sealed| self.export_secret(&key, id, sealed));
+            let message = ForwardedCommand { command: encoded, created_ms };
+            let result: ForwardResult = self.call(primary, "command", &message).await?;
+            self.sync_with(primary).await.map(|()| result)
+        };
+        let result = exchange.await.map_err(|error| site_unavailable(primary, &error))?;
+        let snapshot: std::sync::Arc<Snapshot> = self.0.snapshot.borrow().clone();
+        if result.is_applied {
+            return Ok(Ok(snapshot));
+        }
+        // This site now has the state in which the primary has rejected the command.
+        Ok(Err(snapshot
+            .apply_locally(&command, compile)
+            .err()
+            .map_or(ControlError::Unavailable, ControlError::Refused)))
+    }
+
+    /// Whether a shared bucket is empty at all other sites.
+    ///
+    /// # Errors
+    /// `ServiceUnavailable` if one of them does not answer.
+    pub async fn is_empty_at_peers(self, bucket: &str, is_final: bool) -> Result<bool, S3Error> {
+        let query = EmptinessQuery { bucket: bucket.to_owned(), position: self.position(), is_final };
+        for (site, _) in self.0.peer_statuses() {
+            if !self
+                .call::<bool>(site, "empty", &query)
+                .await
+                .map_err(|error| site_unavailable(site, &error))?
+            {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}

@@ -1,0 +1,168 @@
+//! The parts of a core's state that the background services share with the request handlers.
+
+use std::{rc::Rc, sync::Arc};
+
+use stria_base::{PgId, SiteName, hash::hash64, ids::pg_in_bucket};
+use stria_bucket::outbox::{Destination, QueueKind};
+use stria_engine::{
+    EngineError, Operation,
+    outbox::{AttributedWrite, Cause, GetQueues, OutboxConfig, QueueStats},
+};
+use stria_meta::{Bucket, Snapshot};
+
+use super::{CoreState, remotes::Remotes};
+use crate::{
+    identity::Identities,
+    telemetry::metrics::outbox::{OutboxReport, QueueLabels, QueueMetrics, SiteMetrics},
+};
+
+impl CoreState {
+    /// Applies the services of the snapshot that has just replaced `previous`.
+    pub(super) fn install_services(&self, previous: &Arc<Snapshot>) {
+        let (snapshot, outbox) = (self.snapshot.borrow().clone(), self.router.engine().outbox());
+        let is_first = Arc::ptr_eq(previous, &snapshot);
+        if is_first || !Arc::ptr_eq(&previous.services, &snapshot.services) {
+            if let Some(mesh) = snapshot.services.sites.as_ref().map(|sites| &sites.mesh)
+                && *self.identities.borrow().operator().principal.canonical_id != *mesh.operator_id
+            {
+                let fixed =
+                    self.shared.identities.with_operator_of(&mesh.operator_account, &mesh.operator_id);
+                self.identities.replace(Rc::new(Identities::new(Arc::new(fixed), snapshot.accounts.clone())));
+                self.sessions.borrow_mut().clear();
+            }
+            let config = &self.shared.services.config;
+            let (queue_rows_max, clock_offset_ms) = (config.outbox_limit, config.clock_offset_ms);
+            outbox.configure(OutboxConfig { queue_rows_max, site: self.site_name(), clock_offset_ms });
+            self.endpoints.clear();
+        }
+        if !previous.cluster.nodes.keys().eq(snapshot.cluster.nodes.keys()) {
+            self.endpoints.clear();
+        }
+        if is_first || !previous.buckets.ptr_eq(&snapshot.buckets) {
+            self.access_logs
+                .is_enabled
+                .set(snapshot.buckets.values().any(|it| it.settings.logging.is_some()));
+        }
+        outbox.set_rules(&snapshot.outbox);
+    }
+
+    /// The name of this site: the one it has in its mesh, the configured one, or else one that is
+    /// derived from the store's random first account.
+    #[must_use]
+    pub fn site_name(&self) -> SiteName {
+        let derived = || {
+            let account = self.shared.identities.operator().principal.account.as_deref().unwrap_or_default();
+            let name = format!("s{:011x}", hash64(0, account.as_bytes()) >> 20);
+            SiteName::parse(&name).expect("a letter and 11 hex digits")
+        };
+        let linked = self.snapshot.borrow().services.sites.as_ref().map(|sites| sites.local);
+        linked.or(self.shared.services.config.site).unwrap_or_else(derived)
+    }
+
+    /// The number of PGs of a new bucket: by default about four for each core of the cluster's
+    /// storage nodes, or of a standalone server.
+    #[must_use]
+    pub fn default_bucket_pgs(&self) -> u16 {
+        let snapshot = self.snapshot.borrow();
+        let (cores, pgs_max) =
+            match snapshot.cluster.storage_nodes().map(|(_, node)| u32::from(node.cores)).sum() {
+                0 => (u32::from(self.router.core_count()), 64),
+                cores => (cores, 256),
+            };
+        let automatic = (4 * cores).next_power_of_two().clamp(8, pgs_max) as u16;
+        self.shared.bucket_pgs.unwrap_or(automatic).min(self.shared.pg_count)
+    }
+
+    /// The PGs of a bucket, in its own order.
+    pub fn pgs_of(&self, bucket: &Bucket) -> impl Iterator<Item = PgId> + Clone + use<> {
+        let (id, pg_count) = (bucket.bucket_id(), self.shared.pg_count);
+        (0..bucket.pgs).map(move |nth| pg_in_bucket(id, nth, pg_count))
+    }
+
+    /// Like [`Self::call`], for a write whose events name `cause`.
+    ///
+    /// # Errors
+    /// Those of the write.
+    pub async fn write<T, O>(
+        &self,
+        pg: PgId,
+        cause: Option<Box<Cause>>,
+        operation: O,
+    ) -> Result<T, EngineError>
+    where
+        O: Operation<Output = Result<T, EngineError>>,
+    {
+        let Some(cause) = cause else { return self.call(pg, operation).await };
+        let write = AttributedWrite { cause: *cause, write: Box::new(operation.into()) };
+        O::output(*Box::pin(self.call(pg, write)).await?)
+    }
+
+    /// Returns the statistics of all queues, summed over the cluster.
+    ///
+    /// # Errors
+    /// If a PG is unavailable.
+    pub async fn all_queues(&self) -> Result<Vec<QueueStats>, EngineError> {
+        if !self.snapshot.borrow().cluster.supports_services() {
+            return Ok(Vec::new());
+        }
+        let parts =
+            self.router.call_each((0..self.shared.pg_count).map(PgId), |pgs| GetQueues { pgs }).await?;
+        Ok(self.with_idle_queues(parts.into_iter().flatten()))
+    }
+
+    /// Sums up `parts`, and adds the queues that have a rule and no jobs. Change feeds and delayed
+    /// checks are left out, because they are no backlog.
+    fn with_idle_queues(&self, parts: impl Iterator<Item = QueueStats>) -> Vec<QueueStats> {
+        let all_rules = self.router.engine().outbox().all_rules();
+        let idle = all_rules.iter().flat_map(|(bucket, rules)| {
+            rules.destinations().map(|it| QueueStats::empty(it.queue(*bucket), &rules.bucket, &it))
+        });
+        let is_backlog =
+            |stats: &QueueStats| matches!(stats.queue.kind, QueueKind::Event | QueueKind::Replication);
+        QueueStats::sum(parts.chain(idle).filter(is_backlog))
+    }
+
+    /// The name of a queue's destination in commands and metrics; `None` if it was removed.
+    #[must_use]
+    pub fn destination_name(&self, destination: &Destination) -> Option<String> {
+        match destination {
+            Destination::Remote(id) | Destination::RemoteBucket(id, _) => {
+                self.snapshot.borrow().services.remote_by_id(*id).map(|remote| remote.name.clone())
+            }
+            Destination::LocalBucket(_, bucket) => Some(format!(":{bucket}")),
+            Destination::Site(name) => Some(name.to_string()),
+            Destination::ChangeFeed(_) => None,
+        }
+    }
+
+    /// Copies this core's part of the services' metrics.
+    pub(super) fn report_outbox(&self) -> OutboxReport {
+        let (engine, now_ms, mut report) = (self.router.engine(), self.now_ms(), OutboxReport::default());
+        let labels = |kind: QueueKind, bucket: &str, destination: &Destination| {
+            let kind = Some(kind.name()).filter(|_| kind != QueueKind::Verification)?;
+            Some(QueueLabels { kind, bucket: bucket.to_owned(), remote: self.destination_name(destination)? })
+        };
+        let pgs =
+            engine.store().object_pgs().filter(|pg| engine.has_outbox_work() && self.router.is_serving(*pg));
+        for stats in self.with_idle_queues(pgs.flat_map(|pg| engine.queue_stats(pg))) {
+            let (pending, failed) = (stats.pending + stats.scans, stats.failed);
+            let oldest_ms = stats.oldest_ms.map_or(0, |oldest_ms| now_ms.saturating_sub(oldest_ms));
+            let metrics = QueueMetrics { pending, failed, oldest_ms, ..QueueMetrics::default() };
+            report
+                .queues
+                .extend(labels(stats.queue.kind, &stats.bucket, &stats.destination).zip(Some(metrics)));
+        }
+        for (queue, totals) in engine.queue_totals() {
+            let metrics =
+                QueueMetrics { done: totals.done, dropped: totals.dropped, ..QueueMetrics::default() };
+            report.queues.extend(labels(queue.kind, &totals.bucket, &totals.destination).zip(Some(metrics)));
+        }
+        let named = |(id, is_up)| Some((self.destination_name(&Destination::Remote(id))?, is_up));
+        report.remotes = Remotes(self).outcomes().into_iter().filter_map(named).collect();
+        for (name, status) in self.peer_statuses() {
+            let (is_up, clock_offset_ms) = (status.is_up(now_ms), status.clock_offset_ms);
+            report.sites.push(SiteMetrics { name: name.to_string(), is_up, clock_offset_ms });
+        }
+        OutboxReport { dropped_log_lines: self.access_logs.dropped.get(), ..report }
+    }
+}

@@ -1,0 +1,288 @@
+//! Reads and writes bodies for background work.
+//!
+//! Chunks are copied to the heap, so a slow remote never holds an I/O buffer.
+
+use std::rc::Rc;
+
+use bytes::Bytes;
+use stria_base::{Amount, limits::INLINE_BYTES_MAX};
+use stria_bucket::DefaultEncryption;
+use stria_engine::{
+    EngineError,
+    calls::{FindPart, FoundBody, Lookup, ObjectLocator},
+    keys,
+    lock::Retention,
+    object::{ObjectMeta, Version, VersionSelector},
+};
+use stria_env::Env;
+use stria_host::env::{LinuxEnv, PinGuard};
+use stria_meta::Bucket;
+use stria_pg::{BodySink, BodySource, FragmentsRequired, new_data_id};
+use stria_s3::{ErrorCode, S3Error};
+use stria_sse::{CHUNK_BYTES, Decryptor, Kek, KeyEnvelope, Method, PLAIN_BYTES, TAG_BYTES, encrypted_bytes};
+use stria_store::NewBody;
+
+use crate::{
+    conn::failure::Failure,
+    context::CoreState,
+    handlers::quota_reservation::QuotaReservation,
+    identity::keyring::{BodyEncryption, BodyKeys, KMS_KEY_DEFAULT, seal_whole},
+};
+
+/// The number of encryption chunks that are read or written at a time.
+const STEP_CHUNKS: usize = 4;
+
+/// The length of the body of an object or part as it is stored.
+pub(super) fn stored_bytes(meta: &ObjectMeta) -> u64 {
+    if meta.seal.is_empty() || meta.size == 0 { meta.size } else { encrypted_bytes(meta.size) }
+}
+
+/// A version whose bodies stay in place until this is dropped.
+pub(super) struct OpenVersion {
+    state: Rc<CoreState>,
+    pub(super) locator: ObjectLocator,
+    pub(super) meta: ObjectMeta,
+    /// The number and metadata of each part; empty for an object that was put in one piece.
+    pub(super) parts: Vec<(u16, ObjectMeta)>,
+    body: FoundBody,
+    _pin: Option<PinGuard>,
+}
+
+impl OpenVersion {
+    /// Opens the version that `meta` describes, which may have changed since.
+    pub(super) async fn open(
+        state: &Rc<CoreState>,
+        locator: &ObjectLocator,
+        meta: ObjectMeta,
+    ) -> Result<Self, EngineError> {
+        let mut version = Self {
+            state: state.clone(),
+            locator: locator.clone(),
+            meta,
+            parts: Vec::new(),
+            body: FoundBody::None,
+            _pin: None,
+        };
+        let Some(Version { id, is_null }) = version.meta.version.filter(|_| !version.meta.is_delete_marker)
+        else {
+            return Ok(version);
+        };
+        let wanted = if is_null { VersionSelector::Null } else { VersionSelector::Id(id) };
+        let found = state
+            .router
+            .call(locator.pg, Lookup { locator: locator.clone(), version: wanted, body: true })
+            .await?;
+        version._pin = PinGuard::for_lookup(&state.router, locator.pg, &found);
+        if found.meta.version != version.meta.version {
+            return Err(EngineError::NoSuchVersion);
+        }
+        for number in found.meta.parts.iter().flat_map(|parts| parts.numbers()) {
+            let find = FindPart {
+                locator: locator.clone(),
+                id: found.meta.parts.as_ref().expect("it has parts").id,
+                number,
+            };
+            version.parts.push((number, state.router.call(locator.pg, find).await?.meta));
+        }
+        (version.meta, version.body) = (found.meta, found.body);
+        Ok(version)
+    }
+
+    /// The metadata of each body: of the parts, or else of the version itself.
+    pub(super) fn bodies(&self) -> Vec<&ObjectMeta> {
+        if self.parts.is_empty() {
+            vec![&self.meta]
+        } else {
+            self.parts.iter().map(|(_, meta)| meta).collect()
+        }
+    }
+
+    /// Starts reading the body at `index` of [`Self::bodies`]. With `kek`, it is decrypted.
+    pub(super) async fn read(&self, index: usize, kek: Option<&Kek>) -> Result<BodyReader, EngineError> {
+        let (router, locator) = (&self.state.router, &self.locator);
+        let (meta, body, rows) = match self.meta.parts.as_ref().zip(self.parts.get(index)) {
+            Some((table, (number, meta))) => {
+                let find = FindPart { locator: locator.clone(), id: table.id, number: *number };
+                (
+                    meta,
+                    router.call(locator.pg, find).await?.body,
+                    vec![keys::part(locator.bucket, table.id, *number)],
+                )
+            }
+            None => {
+                (&self.meta, self.body.clone(), locator.rows(self.meta.version.map(|version| version.id)))
+            }
+        };
+        let (source, length) = match body {
+            FoundBody::None | FoundBody::Parts => (StoredBody::Bytes(Bytes::new()), 0),
+            FoundBody::Bytes(bytes) => (StoredBody::Bytes(bytes.clone()), bytes.len() as u64),
+            FoundBody::Extents(body) => StoredBody::large(BodySource::new(router, body, locator.pg, || rows)),
+            FoundBody::Coded(body, set) => {
+                StoredBody::large(BodySource::coded(router, body, locator.pg, *set))
+            }
+        };
+        if length != stored_bytes(meta) {
+            return Err(EngineError::UnreadableRow);
+        }
+        let keys = |kek: &Kek| BodyKeys::of(&KeyEnvelope::decode(&meta.seal)?, kek.clone()).ok();
+        let keys =
+            kek.filter(|_| length > 0).map(|kek| keys(kek).ok_or(EngineError::UnreadableRow)).transpose()?;
+        Ok(BodyReader { source, decryptor: keys.map(|keys| keys.opener(length)), at: 0, length })
+    }
+}
+
+enum StoredBody {
+    Bytes(Bytes),
+    Large(BodySource<LinuxEnv>),
+}
+
+impl StoredBody {
+    fn large(source: BodySource<LinuxEnv>) -> (Self, u64) {
+        let length = source.bytes();
+        (Self::Large(source), length)
+    }
+}
+
+/// Reads one verified body from start to end.
+pub(super) struct BodyReader {
+    source: StoredBody,
+    decryptor: Option<Decryptor>,
+    at: u64,
+    length: u64,
+}
+
+impl BodyReader {
+    /// Returns the next chunk, or `None` at the end.
+    pub(super) async fn next(&mut self) -> Result<Option<Bytes>, EngineError> {
+        let first_chunk = self.at / CHUNK_BYTES as u64;
+        let stored = match &self.source {
+            _ if self.at == self.length => return Ok(None),
+            StoredBody::Bytes(bytes) => bytes.clone(),
+            StoredBody::Large(source) => {
+                let step = source.block_bytes().max((STEP_CHUNKS * CHUNK_BYTES) as u64);
+                source.read_range(self.at, self.length.min(self.at + step)).await?
+            }
+        };
+        self.at += stored.len() as u64;
+        let Some(decryptor) = &self.decryptor else { return Ok(Some(Bytes::copy_from_slice(&stored))) };
+        let mut plain =
+            vec![0; stored.chunks(CHUNK_BYTES).map(|chunk| chunk.len().saturating_sub(TAG_BYTES)).sum()];
+        decryptor.open(first_chunk, &stored, &mut plain).map_err(|_| EngineError::UnreadableRow)?;
+        Ok(Some(plain.into()))
+    }
+}
+
+/// Supplies the bytes of one or more bodies, one after the other.
+pub(super) trait BodyFeed {
+    /// Returns exactly the next `bytes` bytes of the current body.
+    async fn read(&mut self, bytes: usize) -> Result<Bytes, Failure>;
+
+    /// Verifies the body that has just been read to its end, and moves on to the next.
+    async fn end_body(&mut self) -> Result<(), Failure>;
+}
+
+impl BodyFeed for Bytes {
+    async fn read(&mut self, bytes: usize) -> Result<Bytes, Failure> {
+        Ok(self.split_to(bytes))
+    }
+
+    async fn end_body(&mut self) -> Result<(), Failure> {
+        Ok(())
+    }
+}
+
+/// Stores the next body of `feed`, which `meta` describes, for a row of `locator`.
+///
+/// With `encryption`, the feed has plaintext and `meta` gets a new key. Otherwise it has the body
+/// as it is to be stored. Returns the body together with the quota that it takes.
+pub(super) async fn write_body(
+    state: &Rc<CoreState>,
+    (locator, is_part): (&ObjectLocator, bool),
+    meta: &mut ObjectMeta,
+    encryption: Option<&(Method, Kek)>,
+    feed: &mut impl BodyFeed,
+) -> Result<(NewBody, Option<QuotaReservation>), Failure> {
+    let (length, key) =
+        (stored_bytes(meta), encryption.map(|(method, kek)| BodyEncryption::new(method.clone(), kek)));
+    key.iter().for_each(|key| meta.seal = key.seal.encode());
+    let amount = Amount { bytes: stored_bytes(meta), objects: u64::from(!is_part && !meta.is_delete_marker) };
+    let reservation = QuotaReservation::get(state, locator, amount).await?;
+    if amount.bytes <= INLINE_BYTES_MAX {
+        let bytes = feed.read(length as usize).await?;
+        feed.end_body().await?;
+        let sealed = key.map(|key| seal_whole(&mut key.sealer(), bytes.to_vec()));
+        let body = NewBody::Inline { id: new_data_id(&state.env), bytes: sealed.map_or(bytes, Bytes::from) };
+        return Ok((if length == 0 { NewBody::None } else { body }, reservation));
+    }
+    let mut sink =
+        BodySink::for_object(&state.router, locator, Some(amount.bytes), FragmentsRequired::Quorum).await;
+    match copy_to_sink(state, feed, length, key, &mut sink).await {
+        Ok(()) => Ok((sink.finish().await?, reservation)),
+        Err(failure) => {
+            sink.abort().await;
+            Err(failure)
+        }
+    }
+}
+
+async fn copy_to_sink(
+    state: &CoreState,
+    feed: &mut impl BodyFeed,
+    mut left: u64,
+    key: Option<BodyEncryption>,
+    sink: &mut BodySink<LinuxEnv>,
+) -> Result<(), Failure> {
+    let mut encryptor = key.map(|key| key.sealer());
+    let step = STEP_CHUNKS * if encryptor.is_some() { PLAIN_BYTES } else { CHUNK_BYTES };
+    while left > 0 {
+        let chunk = feed.read(left.min(step as u64) as usize).await?;
+        left -= chunk.len() as u64;
+        let stored =
+            if encryptor.is_some() { encrypted_bytes(chunk.len() as u64) as usize } else { chunk.len() };
+        let mut buffer = loop {
+            match state.env.buf(stored) {
+                Some(buffer) => break buffer,
+                None if state.is_over.get() => return Err(Failure::Gone),
+                None => state.shares.buf_returned(&state.env, stored as u64).await,
+            }
+        };
+        buffer.set_len(stored);
+        buffer[..chunk.len()].copy_from_slice(&chunk);
+        encryptor.iter_mut().for_each(|encryptor| encryptor.seal(&mut buffer, chunk.len(), left == 0));
+        sink.push(buffer).await?;
+    }
+    feed.end_body().await
+}
+
+/// The key that wraps data keys of `bucket` under `method`, with the current root key.
+pub(super) fn current_kek(
+    state: &CoreState,
+    bucket: &Bucket,
+    method: &DefaultEncryption,
+) -> Result<(Method, Kek), S3Error> {
+    let keyring = &state.shared.keyring;
+    let root = keyring.current().ok_or(ErrorCode::InternalError)?;
+    let method = match method {
+        DefaultEncryption::Server => Method::Bucket { root },
+        DefaultEncryption::Kms { key, by_bucket } => Method::Named {
+            root,
+            name: key.as_deref().unwrap_or(KMS_KEY_DEFAULT).into(),
+            by_bucket: *by_bucket,
+        },
+    };
+    let kek = keyring.kek(&method, bucket.bucket_id()).ok_or(ErrorCode::InternalError)?;
+    Ok((method, kek))
+}
+
+/// The retention that `bucket` gives a new version which has none of its own.
+pub(super) fn default_retention(state: &CoreState, bucket: &Bucket) -> Option<Retention> {
+    let default = bucket.settings.lock?.default?;
+    let until_ms = state.now_ms() + default.days * stria_bucket::lifecycle::DAY_MS;
+    Some(Retention { is_compliance: default.is_compliance, until_ms })
+}
+
+/// The locator of a key in a bucket.
+pub(super) fn locate(state: &CoreState, bucket: &Bucket, key: Bytes) -> ObjectLocator {
+    let pg = stria_base::ids::pg_of(bucket.bucket_id(), &key, bucket.pgs, state.shared.pg_count);
+    ObjectLocator { pg, bucket: bucket.bucket_id(), key }
+}

@@ -1,0 +1,229 @@
+//! The message that carries a version to another Stria store: `PUT /-/v1/replica/BUCKET/KEY`.
+//!
+//! ```text
+//! body    manifest (JSON)   then, if it announces them: bytes of body 1, CRC-64/NVME, body 2, ...
+//! ```
+//!
+//! Two signed headers give the manifest's length and SHA-256. Metadata travels in the row format,
+//! and ciphertext as it is stored. Only data keys are wrapped anew, so SSE-C needs no key.
+
+use serde::{Deserialize, Serialize};
+use stria_base::limits::{PART_COUNT_MAX, PUT_BYTES_MAX};
+use stria_bucket::{DefaultEncryption, replication::ReplicaOverrides};
+use stria_engine::{
+    EngineError, codec,
+    object::{ObjectMeta, StorageClass, VersionId},
+    replica::{ReplicationMeta, Stamps, Tombstone},
+};
+use stria_http::base64;
+use stria_meta::Bucket;
+use stria_s3::{ErrorCode, S3Error};
+use stria_sse::{KeyEnvelope, Method};
+
+use crate::{context::CoreState, identity::transport::TransportKey, services::bodies::current_kek};
+
+/// The header with the length of the manifest, in bytes.
+pub const MANIFEST_LENGTH: &str = "x-stria-manifest-length";
+/// The header with the SHA-256 of the manifest, in hexadecimal.
+pub const MANIFEST_SHA256: &str = "x-stria-manifest-sha256";
+/// The header with the creation time of a shared bucket, which tells it from a namesake.
+pub const BUCKET_CREATED: &str = "x-stria-bucket-created";
+/// The length of the checksum after each body.
+pub const CHECKSUM_BYTES: usize = 8;
+/// The largest manifest, which fits 10,000 parts.
+pub const MANIFEST_BYTES_MAX: usize = 4 << 20;
+/// The largest encoded metadata of a version. No request can create more.
+const ROW_BYTES_MAX: usize = 48 << 10;
+/// The last millisecond of the year 9999, beyond which dates cannot be formatted.
+const DATE_MS_MAX: u64 = 253_402_300_799_999;
+
+/// The start of a replica message.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Manifest {
+    /// The present state of a version.
+    Version(VersionManifest),
+    /// The deletion of a version. Only sites exchange these.
+    Tombstone(VersionId, Tombstone),
+}
+
+/// The metadata of a version in transit.
+#[derive(Serialize, Deserialize)]
+pub struct VersionManifest {
+    /// The row, in base64.
+    row: String,
+    /// The number and row of each part, if the bodies follow.
+    parts: Vec<(u16, String)>,
+    /// Whether the bodies follow. If not, the receiver merges the metadata or asks for them.
+    pub has_bodies: bool,
+}
+
+/// The sender of a replica.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Origin {
+    /// A replication rule of another bucket, whose owner the receiver does not trust.
+    Rule,
+    /// Another site with the same bucket and accounts.
+    Site,
+}
+
+/// A version as the receiving bucket stores it.
+pub struct ReceivedVersion {
+    /// The metadata, without a part table.
+    pub meta: ObjectMeta,
+    /// The number and metadata of each part.
+    pub parts: Vec<(u16, ObjectMeta)>,
+}
+
+fn malformed(why: &str) -> S3Error {
+    S3Error::new(ErrorCode::InvalidRequest, format!("The replica is malformed: {why}."))
+}
+
+impl VersionManifest {
+    /// Describes a version of `bucket`. `parts` is `None` if the bodies do not follow.
+    pub fn export(
+        state: &CoreState,
+        (bucket, transport): (&Bucket, &TransportKey),
+        meta: &ObjectMeta,
+        parts: Option<&[(u16, ObjectMeta)]>,
+        overrides: &ReplicaOverrides,
+    ) -> Result<Self, EngineError> {
+        let encode = |mut meta: ObjectMeta| {
+            if let Some(mut seal) =
+                KeyEnvelope::decode(&meta.seal).filter(|seal| seal.method != Method::Client)
+            {
+                let kek = state.shared.keyring.kek(&seal.method, bucket.bucket_id());
+                let key = kek
+                    .and_then(|kek| kek.unwrap_key(&seal.wrapped).ok())
+                    .ok_or(EngineError::UnreadableRow)?;
+                seal.wrapped = transport.kek().wrap(&key);
+                if let (Method::Named { name, .. }, Some(replacement)) =
+                    (&mut seal.method, &overrides.kms_key)
+                {
+                    *name = replacement.as_str().into();
+                }
+                meta.seal = seal.encode();
+            }
+            Ok::<_, EngineError>(base64::encode(&codec::encode(&meta)))
+        };
+        let class =
+            overrides.storage_class.as_ref().and_then(|name| StorageClass::from_name(name.as_bytes()));
+        let mut meta =
+            ObjectMeta { parts: None, storage_class: class.unwrap_or(meta.storage_class), ..meta.clone() };
+        meta.replication.iter_mut().for_each(|replication| replication.destinations.clear());
+        let encoded_parts =
+            parts.into_iter().flatten().map(|(number, part)| Ok((*number, encode(part.clone())?)));
+        Ok(Self {
+            row: encode(meta)?,
+            parts: encoded_parts.collect::<Result<_, EngineError>>()?,
+            has_bodies: parts.is_some(),
+        })
+    }
+
+    /// Validates the manifest, and converts it for `bucket`.
+    pub fn import(
+        &self,
+        state: &CoreState,
+        (bucket, transport): (&Bucket, &TransportKey),
+        origin: Origin,
+    ) -> Result<ReceivedVersion, S3Error> {
+        let decode = |row: &String| {
+            let bytes = base64::decode(row.as_bytes()).filter(|bytes| bytes.len() <= ROW_BYTES_MAX);
+            let mut meta = bytes
+                .and_then(|bytes| codec::decode(&bytes))
+                .ok_or_else(|| malformed("a row is unreadable"))?;
+            if !meta.seal.is_empty() {
+                meta.seal = import_seal(state, (bucket, transport), origin, &meta.seal)?;
+            }
+            Ok::<_, S3Error>(ObjectMeta { parts: None, replaces_ms: None, ..meta })
+        };
+        let parts = self.parts.iter().map(|(number, row)| Ok((*number, decode(row)?)));
+        let mut version =
+            ReceivedVersion { meta: decode(&self.row)?, parts: parts.collect::<Result<_, S3Error>>()? };
+        version.validate(self.has_bodies).map_err(malformed)?;
+        let meta = &mut version.meta;
+        let sent = meta.replication.take().unwrap_or_default();
+        let (is_replica, is_from_peer) = (sent.is_replica || origin == Origin::Rule, origin == Origin::Site);
+        let mut replication = ReplicationMeta {
+            is_replica,
+            is_from_peer,
+            parent: sent.parent,
+            stamps: sent.stamps,
+            ..Default::default()
+        };
+        if origin == Origin::Rule {
+            // The owner of the destination bucket owns its replicas.
+            meta.acl = Box::default();
+            replication.stamps = Stamps { acl: VersionId(0), existence: VersionId(0), ..sent.stamps };
+            if meta.lock != Default::default() && bucket.settings.lock.is_none() {
+                return Err(S3Error::new(
+                    ErrorCode::InvalidBucketState,
+                    "The destination bucket has no Object Lock.",
+                ));
+            }
+        }
+        meta.replication = Some(Box::new(replication));
+        Ok(version)
+    }
+}
+
+/// Wraps a received data key for `bucket`.
+fn import_seal(
+    state: &CoreState,
+    (bucket, transport): (&Bucket, &TransportKey),
+    origin: Origin,
+    seal: &[u8],
+) -> Result<Box<[u8]>, S3Error> {
+    let seal = KeyEnvelope::decode(seal).ok_or_else(|| malformed("a key is unreadable"))?;
+    let method = match seal.method {
+        Method::Client if origin == Origin::Rule && bucket.settings.blocks_client_keys => {
+            return Err(S3Error::new(ErrorCode::InvalidRequest, "The destination bucket blocks SSE-C."));
+        }
+        Method::Client => return Ok(seal.encode()),
+        Method::Bucket { .. } => DefaultEncryption::Server,
+        // A rule's replica gets the default key if this store has no key of that name.
+        Method::Named { name, by_bucket, .. } => {
+            let is_known = origin == Origin::Site || state.shared.keyring.has_kms_key(&name);
+            DefaultEncryption::Kms { key: is_known.then_some(name), by_bucket }
+        }
+    };
+    let key =
+        transport.kek().unwrap_key(&seal.wrapped).map_err(|_| malformed("a key cannot be unwrapped"))?;
+    let (method, kek) = current_kek(state, bucket, &method)?;
+    Ok(KeyEnvelope { method, wrapped: kek.wrap(&key) }.encode())
+}
+
+impl ReceivedVersion {
+    /// Checks everything that readers of a row take for granted.
+    fn validate(&self, has_bodies: bool) -> Result<(), &'static str> {
+        let Self { meta, parts } = self;
+        let method = |meta: &ObjectMeta| KeyEnvelope::decode(&meta.seal).map(|seal| seal.method);
+        let is_valid_part = |(number, part): &(u16, ObjectMeta)| {
+            (1..=PART_COUNT_MAX).contains(number)
+                && part.size <= PUT_BYTES_MAX
+                && method(part) == method(meta)
+        };
+        let dates =
+            parts.iter().map(|(_, part)| part.modified_ms).chain(meta.lock.retention.map(|it| it.until_ms));
+        match () {
+            () if meta.version.is_none() => Err("it is no version"),
+            () if dates.chain([meta.modified_ms]).any(|date_ms| date_ms > DATE_MS_MAX) => {
+                Err("a date is out of range")
+            }
+            () if meta.tags.len() > 16 << 10 => Err("its tags are too long"),
+            () if meta.is_delete_marker && (meta.size > 0 || !parts.is_empty()) => {
+                Err("a delete marker has a body")
+            }
+            () if !has_bodies => Ok(()),
+            () if usize::from(meta.etag.part_count) != parts.len() => Err("the number of parts is wrong"),
+            () if parts.is_empty() && meta.size > PUT_BYTES_MAX => Err("it is too large"),
+            () if !parts.iter().all(is_valid_part) || !parts.is_sorted_by(|a, b| a.0 < b.0) => {
+                Err("a part is invalid")
+            }
+            () if !parts.is_empty() && parts.iter().map(|(_, part)| part.size).sum::<u64>() != meta.size => {
+                Err("the sizes of the parts do not add up")
+            }
+            () => Ok(()),
+        }
+    }
+}
