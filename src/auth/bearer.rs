@@ -3,12 +3,14 @@
 //! A token is an access key whose secret is sent instead of a signature, so it needs a connection
 //! that others cannot read. Runs on the accepting core.
 
+use std::net::IpAddr;
+
 use stria_accounts::{Identity, bearer};
 use stria_http::Head;
 use stria_s3::{ErrorCode, S3Error};
 use subtle::ConstantTimeEq;
 
-use crate::{conn::ConnectionInput, context::CoreState, identity::Identities};
+use crate::{context::CoreState, identity::Identities};
 
 /// Returns the error for a request that has no valid credentials.
 pub fn unauthorized(message: &'static str) -> S3Error {
@@ -16,7 +18,7 @@ pub fn unauthorized(message: &'static str) -> S3Error {
 }
 
 /// Returns the identity of the token in `Authorization: Bearer` or `X-API-Key`; `None` if the
-/// request has no token.
+/// request has no token. The request must have come to the S3 port, from the client `peer`.
 ///
 /// # Errors
 /// `Unauthorized` if the token is unknown, disabled or expired, or the connection is not private.
@@ -24,13 +26,13 @@ pub fn authenticate<'a>(
     state: &CoreState,
     identities: &'a Identities,
     head: &Head,
-    input: &ConnectionInput,
+    peer: Option<IpAddr>,
 ) -> Result<Option<&'a Identity>, S3Error> {
     let authorization = head.get("authorization").and_then(|value| value.split_at_checked("Bearer ".len()));
     let token =
         authorization.filter(|(scheme, _)| scheme.eq_ignore_ascii_case(b"Bearer ")).map(|(_, token)| token);
     let Some(token) = token.or_else(|| head.get("x-api-key")) else { return Ok(None) };
-    let is_local = input.peer().is_some_and(|peer| peer.is_loopback());
+    let is_local = peer.is_some_and(|peer| peer.is_loopback());
     if !(state.shared.is_tls || is_local || state.shared.bearer_over_http) {
         return Err(unauthorized("Bearer tokens need HTTPS, unless the server has --bearer-over-http true."));
     }

@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 
 use super::health;
 use crate::{
-    auth::{authenticate_api_call, caller::CallerContext},
+    auth::{authenticate_api_call, bearer, caller::CallerContext},
     conn::{
         ConnectionInput, Outcome, body_of, rate_limit,
         reply::{ReplyTo, field},
@@ -51,7 +51,7 @@ pub(super) fn path_of<'h>(state: &CoreState, head: &'h Head) -> Option<&'h str> 
 }
 
 /// Verifies the signature, counts the request against its key's rate, and evaluates the caller's
-/// policies. `to` receives the caller's name for the request log.
+/// policies. `to` is given on the S3 port, and receives the caller's name for the request log.
 ///
 /// # Errors
 /// S3's authentication errors, `SlowDown` or `AccessDenied`.
@@ -67,12 +67,17 @@ pub async fn authorize(
             "This node is partitioned from its cluster.",
         ));
     }
-    if !head.contains("authorization") {
+    let identities = state.identities_with(token_of(head).as_deref());
+    // The admin port has no TLS, so it takes no bearer tokens.
+    let bearer = if to.is_some() { bearer::authenticate(state, &identities, head, peer)? } else { None };
+    if bearer.is_none() && !head.contains("authorization") {
         let text = "sign the request with an access key of the cluster: signature version 4, service stria";
         return Err(S3Error::new(ErrorCode::AccessDenied, text));
     }
-    let identities = state.identities_with(token_of(head).as_deref());
-    let (signer, _) = authenticate_api_call(state, &identities, head, SERVICE)?;
+    let signer = match bearer {
+        Some(identity) => identity,
+        None => authenticate_api_call(state, &identities, head, SERVICE)?.0,
+    };
     to.iter().for_each(|to| to.note(|subject| subject.signed_by(signer)));
     rate_limit::count(state, signer).await?;
     let (principal, budget) = (&signer.principal, &Budget::default());

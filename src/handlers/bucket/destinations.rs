@@ -52,14 +52,17 @@ pub(super) async fn check(
     }
 }
 
-/// Checks that the caller has the access `want` to the keys of `bucket` that start with `prefix`.
+/// Checks that the caller has the access `want` to the keys of `bucket` that start with `prefix`,
+/// and that the bucket is not a ledger.
 fn check_prefix(
     request: &Request<'_>,
     bucket: &Bucket,
     want: RequiredAccess,
     prefix: &str,
 ) -> Result<(), S3Error> {
-    auth::check(request, bucket, want, &Target { key: Some(&format!("{prefix}*")), ..Target::BUCKET })
+    auth::check(request, bucket, want, &Target { key: Some(&format!("{prefix}*")), ..Target::BUCKET })?;
+    let message = "A ledger cannot receive replicas, access logs or inventory reports.";
+    bucket.services.ledger.as_ref().map_or(Ok(()), |_| Err(S3Error::new(ErrorCode::LedgerImmutable, message)))
 }
 
 /// Returns the remote that `name` means for `bucket`, if the caller may use that name.
@@ -127,7 +130,11 @@ async fn check_replication(
             match find_remote(request, bucket, remote)? {
                 Some((remote, RemoteKind::S3)) => remote_problem(request, bucket, &remote, name).await,
                 _ => {
-                    return Err(S3Error::argument("The ARN names no S3 remote.", "Remote", remote.as_bytes()));
+                    return Err(S3Error::argument(
+                        "The ARN names no S3 remote.",
+                        "Remote",
+                        remote.as_bytes(),
+                    ));
                 }
             }
         };

@@ -6,6 +6,7 @@ use stria_engine::{
     calls::{PutVersion, Written},
     ledger::{AppendEntry, GetLedgerHead, LedgerEntry, ReadEntries},
     object::{ObjectMeta, VersionSelector},
+    outbox::Cause,
     precondition::WriteCondition,
 };
 use stria_s3::{ErrorCode, S3Error, request::GetObject};
@@ -25,11 +26,12 @@ pub(in crate::handlers) async fn append(
     view: LedgerView<'_>,
     put: PutVersion,
     sha256: Hash,
+    cause: Option<Box<Cause>>,
 ) -> Result<Written, EngineError> {
     if put.meta.is_delete_marker && !view.ledger.allows_delete {
         return Err(EngineError::LedgerImmutable);
     }
-    state.call(view.locator.pg, AppendEntry { ledger: view.locator, put, sha256 }).await
+    state.write(view.locator.pg, cause, AppendEntry { ledger: view.locator, put, sha256 }).await
 }
 
 /// Describes a new entry. The leaf is built from the same values as the one that was stored.

@@ -117,7 +117,7 @@ fn authenticate<'a>(
     if Query::new(head.query()).contains("AWSAccessKeyId") {
         return Err(bearer::unauthorized("Signature version 2 does not cover the parameters of this API."));
     }
-    match bearer::authenticate(state, identities, head, input)? {
+    match bearer::authenticate(state, identities, head, input.peer())? {
         Some(identity) => Ok((Some(identity), PayloadMode::Unsigned, None)),
         None => auth::authenticate(state, identities, head, route),
     }
@@ -128,6 +128,11 @@ async fn run(request: &Request<'_>, endpoint: &Endpoint, body: &mut Body<'_>) ->
     let ledger = request.named_bucket.and_then(|bucket| bucket.services.ledger.as_deref());
     if !(matches!(endpoint, Endpoint::Tree(_)) && ledger.is_some_and(|ledger| ledger.is_public)) {
         auth::authorize(request)?;
+    }
+    let is_read = matches!(endpoint, Endpoint::Get(_) | Endpoint::Tree(_));
+    if !is_read && request.state.snapshot.borrow().services.linked_sites().is_some_and(|it| it.is_read_only())
+    {
+        return Err(ErrorCode::SiteReadOnly.into());
     }
     wait_for_index(request).await?;
     let view = || LedgerView::of(request.state, request.bucket()?).ok_or_else(not_a_ledger);
@@ -154,7 +159,8 @@ fn json_reply(to: &ReplyTo<'_>, value: &Value) -> Reply {
     to.bytes(200, Some("application/json"), format!("{value}\n").into(), |_| {})
 }
 
-fn error_reply(to: &ReplyTo<'_>, error: &S3Error) -> Reply {
+/// Returns an error as JSON, with its header lines.
+pub(crate) fn error_reply(to: &ReplyTo<'_>, error: &S3Error) -> Reply {
     if error.code == ErrorCode::NotModified {
         return to.empty(304, |_| {});
     }

@@ -89,13 +89,14 @@ impl Deletion {
         state: &CoreState,
         view: LedgerView<'_>,
     ) -> Result<Written, EngineError> {
-        let Self { locator, version: VersionSelector::Current, condition, mode, owner, .. } = self else {
+        let Self { locator, version: VersionSelector::Current, condition, mode, owner, cause, .. } = self
+        else {
             return Err(EngineError::LedgerImmutable);
         };
         let meta = ObjectMeta { is_delete_marker: true, acl: owner, ..ObjectMeta::new(0, [0; 16]) };
         let put =
             calls::PutVersion { locator, meta, body: NewBody::None, condition, mode, reservation: None };
-        ledger::append(state, view, put, stria_tlog::sha256(&[])).await
+        ledger::append(state, view, put, stria_tlog::sha256(&[]), cause).await
     }
 
     /// Runs the deletion on the owner core.

@@ -186,7 +186,7 @@ async fn put_in(
             committed(match LedgerView::of(state, now.as_deref().unwrap_or(bucket)) {
                 Some(view) => {
                     let sha256 = digests.sha256.expect("the values of a ledger are hashed");
-                    Box::pin(ledger::append(state, view, put, sha256)).await?
+                    Box::pin(ledger::append(state, view, put, sha256, cause)).await?
                 }
                 None => state.write(pg, cause, put).await?,
             })

@@ -1,6 +1,7 @@
 //! The management API below `/-/v1/` on the S3 port (docs/reference/services-api.md).
 //!
-//! Requests are signed like those of S3, by a user or by another site. Bodies and errors are JSON.
+//! Requests are signed like those of S3, by a user or by another site, or have a user's bearer
+//! token. Bodies and errors are JSON.
 
 mod link;
 mod queues;
@@ -24,7 +25,7 @@ use crate::{
     auth::{self, Target, request::Request, required_access, services::authenticate_site},
     conn::{ConnectionInput, Outcome, body::Body, body_of, failure::Failure, rate_limit, reply::ReplyTo},
     context::CoreState,
-    handlers::{health, object::store_body::check_signed},
+    handlers::{health, ledger, object::store_body::check_signed},
     identity::sessions::token_of,
 };
 
@@ -67,9 +68,7 @@ pub(super) async fn handle(
     let reply = match authenticate_and_run(request, path, &mut body).await {
         Ok(document) => to.json(200, &document),
         Err(Failure::Gone) => return Outcome::Failed(Failure::Gone),
-        Err(Failure::Error(error)) => {
-            to.json(error.status(), &json!({ "code": error.code.name(), "message": error.message() }))
-        }
+        Err(Failure::Error(error)) => ledger::error_reply(to, &error),
     };
     Outcome::Reply(reply, body.drain().await)
 }
@@ -95,8 +94,11 @@ async fn authenticate_and_run(
     let (signer, payload) = match &site {
         Some(site) => (None, site.payload),
         None if path == "hello" => (None, request.payload),
-        None => auth::authenticate_api_call(state, identities, head, "s3")
-            .map(|(signer, payload)| (Some(signer), payload))?,
+        None => match auth::bearer::authenticate(state, identities, head, request.peer)? {
+            None => auth::authenticate_api_call(state, identities, head, "s3")
+                .map(|(signer, payload)| (Some(signer), payload))?,
+            bearer => (bearer, request.payload),
+        },
     };
     signer.iter().for_each(|signer| to.note(|subject| subject.signed_by(signer)));
     rate_limit::enforce(state, signer, body).await?;

@@ -78,6 +78,8 @@ fn s3_writes_become_entries_and_nothing_removes_one() {
     for (key, value) in [("put?", &large), ("copy?", &large), ("form?", &small)] {
         assert!(ledger.verify(key, value).is_ok(), "{key}");
     }
+    let log_to_ledger = "<BucketLoggingStatus><LoggingEnabled><TargetBucket>ledger-s3</TargetBucket>\
+                         <TargetPrefix/></LoggingEnabled></BucketLoggingStatus>";
     let suspend = "<VersioningConfiguration><Status>Suspended</Status></VersioningConfiguration>";
     for request in [
         delete("/ledger-s3/put"),
@@ -86,6 +88,7 @@ fn s3_writes_become_entries_and_nothing_removes_one() {
         post("/ledger-s3/parts?uploads", ""),
         put("/ledger-s3?versioning", suspend),
         put("/ledger-s3?lifecycle", "<LifecycleConfiguration/>"),
+        put(&(bucket("ledger-logged") + "?logging"), log_to_ledger),
     ] {
         request.expect_error(403, "LedgerImmutable");
     }
@@ -110,6 +113,16 @@ fn deletion_is_an_entry_that_keeps_the_history() {
     assert_eq!(delete("/ledger-delete/k").expect(204).must("x-amz-delete-marker"), "true");
     assert_eq!(json(ledger.get("verify/k"))["index"], 2);
     delete(&format!("/ledger-delete/k?versionId={version}")).expect_error(403, "LedgerImmutable");
+}
+
+#[test]
+fn entries_cause_events_that_name_their_request() {
+    let ledger = Ledger::create(shared(), "ledger-events", &[]);
+    super::stria(shared(), &["changes", "enable", "ledger-events"]).unwrap();
+    ledger.put("k", "v").expect(200);
+    put("/ledger-events/copy", "").with("x-amz-copy-source", "/ledger-events/k").expect(200);
+    let changes = get("/ledger-events?changes&from=oldest").expect(200).text();
+    assert!(changes.contains("ObjectCreated:Put") && changes.contains("ObjectCreated:Copy"), "{changes}");
 }
 
 #[test]

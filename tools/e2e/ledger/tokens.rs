@@ -62,6 +62,19 @@ fn token_has_its_users_permissions_and_cannot_sign() {
 }
 
 #[test]
+fn token_works_for_the_other_apis_of_the_s3_port() {
+    let made = stria(shared(), &["key", "add", "--root", "--bearer", "--json"]).unwrap();
+    let root = serde_json::from_str::<Value>(&made).unwrap()["token"].as_str().unwrap().to_owned();
+    let (_, user) = token_for(shared(), "ledger-no-apis", "read:nothing");
+    for (token, status) in [(&*root, 200), (&*user, 403), ("wrong", 401)] {
+        unsigned(shared(), get("/-/v1/remotes").with("x-api-key", token)).expect(status);
+        // A standalone server has no locks, but authorizes the request first.
+        let locks = unsigned(shared(), get("/-/locks").with("x-api-key", token)).status;
+        assert!(if status == 200 { ![401, 403].contains(&locks) } else { locks == status }, "{locks}");
+    }
+}
+
+#[test]
 fn public_ledger_reveals_everything_but_values() {
     for (name, flags, status) in [("ledger-public", &["--public"][..], 200), ("ledger-private", &[], 401)] {
         let ledger = Ledger::create(shared(), name, flags);
