@@ -129,6 +129,9 @@ impl<E: Env> Engine<E> {
         let _in_flight = self.begin_write(locator)?;
         self.check_replica(locator, stamps_of(&meta).newest().max(id))?;
         self.admit_row()?;
+        // The sender's progress towards its destinations means nothing here.
+        let replication = meta.replication.get_or_insert_default();
+        (replication.revision, replication.destinations) = (0, Vec::new());
         let (mut extra, mut _upload_lock) = (Vec::new(), None);
         if let Some(ReplicaUpload { id: upload, parts }) = &upload {
             let key = keys::upload(locator.bucket, &locator.key, *upload);
@@ -200,7 +203,7 @@ impl<E: Env> Engine<E> {
                 return if is_deleted { Ok(()) } else { Err(EngineError::NoSuchVersion) };
             };
             let mut meta = row.meta.clone();
-            let merged = merge_registers(&mut meta, incoming, self.0.store.wall_ms());
+            let merged = merge_registers(&mut meta, incoming);
             if !merged.is_changed {
                 return Ok(());
             }

@@ -1,10 +1,7 @@
 //! The rules by which two states of one version are merged, as pure functions.
 
 use super::{Stamp, Stamps, Tombstone};
-use crate::{
-    lock::{Lock, Retention},
-    object::ObjectMeta,
-};
+use crate::{lock::Retention, object::ObjectMeta};
 
 /// The stamps of a version's registers.
 #[must_use]
@@ -17,19 +14,21 @@ pub fn stamps_of(meta: &ObjectMeta) -> Stamps {
 pub struct Merged {
     /// Whether the local version has changed.
     pub is_changed: bool,
-    /// Whether the other sites may lack the change. Its author has not seen that the version
-    /// survived a deletion, and may have sent them a tombstone instead.
+    /// Whether the other sites may lack the result. One of the two states is from before the version
+    /// survived a deletion, so sites with the tombstone have ignored its changes.
     pub is_for_peers: bool,
 }
 
-/// Orders the values of the retention register. Compliance mode beats governance mode and a longer
-/// compliance period beats a shorter one, whatever their stamps.
-fn retention_rank(retention: Option<Retention>, stamp: Stamp) -> (Option<u64>, Stamp) {
-    (retention.filter(|retention| retention.is_compliance).map(|retention| retention.until_ms), stamp)
+/// Orders the values of the retention register. A compliance period beats a shorter one, and every
+/// other change that was made before it ends. The order does not depend on the time of the merge,
+/// or sites that merge before and after the end of the period would disagree.
+fn retention_rank(retention: Option<Retention>, stamp: Stamp) -> (u64, Stamp) {
+    let compliance_ms = retention.filter(|it| it.is_compliance).map_or(0, |it| it.until_ms);
+    (compliance_ms.max(stamp.hlc().wall_ms()), stamp)
 }
 
 /// Merges the registers of `incoming` into `local`, another state of the same version.
-pub fn merge_registers(local: &mut ObjectMeta, incoming: &ObjectMeta, now_ms: u64) -> Merged {
+pub fn merge_registers(local: &mut ObjectMeta, incoming: &ObjectMeta) -> Merged {
     let (before, theirs) = (stamps_of(local), stamps_of(incoming));
     let mut stamps = Stamps { existence: before.existence.max(theirs.existence), ..before };
     if theirs.tags > before.tags {
@@ -41,16 +40,19 @@ pub fn merge_registers(local: &mut ObjectMeta, incoming: &ObjectMeta, now_ms: u6
     if theirs.hold > before.hold {
         (local.lock.hold, stamps.hold) = (incoming.lock.hold, theirs.hold);
     }
-    // A compliance period that has ended no longer outranks later changes.
-    let rank = |lock: &Lock, stamp| retention_rank(lock.retention.filter(|it| it.until_ms > now_ms), stamp);
-    if rank(&incoming.lock, theirs.retention) > rank(&local.lock, before.retention) {
+    if retention_rank(incoming.lock.retention, theirs.retention)
+        > retention_rank(local.lock.retention, before.retention)
+    {
         (local.lock.retention, stamps.retention) = (incoming.lock.retention, theirs.retention);
     }
     let is_changed = stamps != before;
     if is_changed {
         local.replication.get_or_insert_default().stamps = stamps;
     }
-    Merged { is_changed, is_for_peers: is_changed && theirs.existence < before.existence }
+    Merged {
+        is_changed,
+        is_for_peers: is_changed && theirs.existence != before.existence && stamps != theirs,
+    }
 }
 
 /// Whether `tombstone` deletes a version that arrives with these stamps.

@@ -87,6 +87,8 @@ pub struct DestinationState {
     pub destination: u64,
     /// The state.
     pub status: ReplicationStatus,
+    /// The revision of the last change that was meant for this destination.
+    pub revision: u64,
     /// The id of the copy, if the destination assigns its own.
     pub remote_version: Option<String>,
 }
@@ -102,7 +104,8 @@ pub struct ReplicationMeta {
     pub parent: Option<VersionId>,
     /// The stamps of the registers.
     pub stamps: Stamps,
-    /// Counts the local changes that had to be replicated.
+    /// The sequence number of the record with the last change that had to be replicated. Unlike a
+    /// count, it also rises when the version is deleted and then sent back by another site.
     pub revision: u64,
     /// The destinations to which this store sends the version.
     pub destinations: Vec<DestinationState>,
@@ -132,8 +135,13 @@ impl ReplicationMeta {
     fn destination_mut(&mut self, destination: u64) -> &mut DestinationState {
         let at = self.destinations.iter().position(|state| state.destination == destination).unwrap_or_else(
             || {
-                let status = ReplicationStatus::Pending;
-                self.destinations.push(DestinationState { destination, status, remote_version: None });
+                let (status, revision) = (ReplicationStatus::Pending, 0);
+                self.destinations.push(DestinationState {
+                    destination,
+                    status,
+                    revision,
+                    remote_version: None,
+                });
                 self.destinations.len() - 1
             },
         );

@@ -175,6 +175,7 @@ impl<E: Env> Engine<E> {
         let (created_ms, seen) = (self.0.store.wall_ms(), stamps_of(meta));
         let stamp = || self.0.outbox.next_stamp(created_ms, seen.newest().max(id));
         let mut state = meta.replication.as_deref().cloned().unwrap_or_default();
+        let revision = self.0.store.last_record(locator.pg) + 1;
         match kind {
             ChangeKind::Tags => state.stamps.tags = stamp(),
             ChangeKind::Acl { .. } => state.stamps.acl = stamp(),
@@ -191,8 +192,9 @@ impl<E: Env> Engine<E> {
             rules.iter().flat_map(|rules| rules.replication.iter().map(move |it| (rules, it)))
         {
             let Some(overrides) = self.overrides_for(target, change) else { continue };
-            state.revision += 1;
-            state.destination_mut(target.destination.id()).status = ReplicationStatus::Pending;
+            state.revision = revision;
+            let progress = state.destination_mut(target.destination.id());
+            (progress.status, progress.revision) = (ReplicationStatus::Pending, revision);
             let task = ReplicationTask { key: locator.key.clone(), version: id, overrides, is_resend: false };
             let (bucket, destination) = (rules.bucket.clone(), target.destination.clone());
             let job = Job { created_ms, bucket, destination, task: Task::Replicate(task) };
@@ -236,12 +238,11 @@ impl<E: Env> Engine<E> {
             let current = self.stable_row(locator.pg, &keys::object(locator.bucket, &locator.key)).await?;
             let Some(row) = self.stable_row(locator.pg, &version_key).await? else { break };
             let mut meta = row.meta.clone();
-            let replication = meta.replication.get_or_insert_default();
-            let (revision, state) = (replication.revision, replication.destination_mut(destination));
+            let state = meta.replication.get_or_insert_default().destination_mut(destination);
             match result {
                 JobResult::Sent(sent) => {
                     state.remote_version = sent.remote_version.clone().or(state.remote_version.take());
-                    if sent.revision == revision {
+                    if sent.revision >= state.revision {
                         state.status = ReplicationStatus::Completed;
                     }
                 }
