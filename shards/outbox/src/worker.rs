@@ -139,10 +139,23 @@ impl<'a, E: Env, C: Courier> Worker<'a, E, C> {
             }
             let oldest_ms = self.window.values().next().map(|entry| entry.job.created_ms);
             engine.report_queue(pg, self.queue, oldest_ms, self.health.last_error.borrow().as_deref());
-            if self.commit_results().await? {
-                may_scan = true;
-            } else if may_scan && engine.has_scan(pg, self.queue) && self.window.len() < PROBING_WINDOW {
-                may_scan = self.runner.maintain(pg, self.queue, QueueAction::AdvanceScan).await? > 0;
+            let step = match self.commit_results().await {
+                Ok(false)
+                    if may_scan && engine.has_scan(pg, self.queue) && self.window.len() < PROBING_WINDOW =>
+                {
+                    let scanned = self.runner.maintain(pg, self.queue, QueueAction::AdvanceScan).await;
+                    may_scan = !matches!(scanned, Ok(0));
+                    scanned.map(|_| true)
+                }
+                committed => committed.inspect(|has_committed| may_scan |= has_committed),
+            };
+            if let Err(error) = &step {
+                // The results are kept. A new worker would send the same versions again and again,
+                // for as long as a full volume has no room for their status.
+                engine.report_queue(pg, self.queue, oldest_ms, Some(&error.to_string()));
+                router.env().sleep(SURVEY_INTERVAL_NS).await;
+            } else if matches!(step, Ok(true)) {
+                continue;
             } else if engine.pending_jobs(pg, self.queue) == 0 && self.window.is_empty() {
                 break;
             } else {

@@ -133,7 +133,7 @@ impl<E: Env> Engine<E> {
         let jobs = self.read_jobs((pg, queue), JobOrder::default(), PAGE_JOBS).await?;
         let leading_gaps = jobs.iter().take_while(|(_, job)| job.task == Task::Gap).count();
         let changes = self.pending_jobs(pg, queue).saturating_sub(leading_gaps as u64);
-        let excess = match self.0.outbox.oversized.get() == Some(queue) {
+        let excess = match self.0.outbox.oversized.borrow().contains(&queue) {
             true => changes,
             false => changes.saturating_sub(self.queue_rows_max(queue)),
         };

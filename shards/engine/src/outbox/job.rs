@@ -192,7 +192,25 @@ pub(super) fn parse_key(row: &[u8]) -> Option<(u8, QueueId, JobOrder)> {
     Some((*row_kind, queue, order))
 }
 
-/// Whether an outbox, tombstone or conflict row can be decoded; `None` for rows of other kinds.
+/// Describes a job, failed or scan row by its key. Returns the bucket of its queue, and a text.
+#[must_use]
+pub fn describe_row(row_key: &[u8]) -> Option<(BucketId, String)> {
+    let (row_kind, QueueId { bucket, kind, destination }, JobOrder { pg_seq, index }) = parse_key(row_key)?;
+    let row = match row_kind {
+        kind::SCAN => "scan".to_owned(),
+        kind::FAILED_JOB => format!("failed job {pg_seq:x}.{index}"),
+        _ => format!("job {pg_seq:x}.{index}"),
+    };
+    let purpose = match kind {
+        QueueKind::Event => "notification",
+        QueueKind::ChangeFeed => "change feed",
+        QueueKind::Replication => "replication",
+        QueueKind::Verification => "verification",
+    };
+    Some((bucket, format!("{row} of {purpose} queue {destination:x}")))
+}
+
+/// Whether an outbox, tombstone, conflict or ledger row can be decoded; `None` for other kinds.
 #[must_use]
 pub fn is_decodable(row_key: &[u8], value: &[u8]) -> Option<bool> {
     Some(match keys::bucket_and_kind(row_key)?.1 {
@@ -201,6 +219,90 @@ pub fn is_decodable(row_key: &[u8], value: &[u8]) -> Option<bool> {
         kind::SCAN => decode_value::<ScanState>(value).is_some(),
         kind::TOMBSTONE => decode_value::<Tombstone>(value).is_some(),
         kind::CONFLICT => decode_value::<Conflict>(value).is_some(),
+        kind::LEDGER_HEAD => decode_value::<crate::ledger::LedgerHead>(value).is_some(),
+        kind::LEDGER_ENTRY => decode_value::<crate::ledger::LedgerEntry>(value).is_some(),
+        kind::LEDGER_HASH => decode_value::<stria_tlog::Hash>(value).is_some(),
+        kind::LEDGER_SEGMENT => decode_value::<stria_base::ledger::LedgerSegment>(value).is_some(),
         _ => return None,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde::de::DeserializeOwned;
+
+    use super::*;
+    use crate::{codec::encode_value, replica::ReplicationMeta};
+
+    /// Checks a stored value. The fixtures follow docs/internals/format/rows.md, and never change.
+    #[track_caller]
+    fn assert_stored<T: Serialize + DeserializeOwned + std::fmt::Debug>(fields: &[&[u8]], expected: &str) {
+        let stored = [&[1], &fields.concat()[..]].concat();
+        let value: T = decode_value(&stored).expect("it decodes");
+        let text: String = format!("{value:?}").chars().filter(|it| !" \"".contains(*it)).collect();
+        assert_eq!((&*encode_value(&value), &*text), (&stored[..], expected));
+    }
+
+    #[test]
+    fn keys_keep_their_encoding() {
+        let queue = QueueId { bucket: BucketId(7), kind: QueueKind::Replication, destination: 9 };
+        let key = job_key(kind::FAILED_JOB, queue, JobOrder { pg_seq: 10, index: 2 });
+        let number = |last| [0, 0, 0, 0, 0, 0, 0, last];
+        assert_eq!(
+            *key,
+            [&[255; 8][..], &[0x11], &number(7), &[3], &number(9), &number(10), &[0, 2]].concat()
+        );
+        assert_eq!(describe_row(&key), Some((BucketId(7), "failed job a.2 of replication queue 9".into())));
+    }
+
+    #[test]
+    fn jobs_keep_their_encoding() {
+        assert_stored::<FailedJob>(
+            &[b"\x05\x01a", b"\x04\x02eu", b"\x00", b"\x01e"],
+            "FailedJob{job:Job{created_ms:5,bucket:a,destination:Site(eu),task:Gap},error:e}",
+        );
+        assert_stored::<Job>(
+            &[b"\x05\x01a", b"\x02\x07\x01d", b"\x02\x01k\x09\x01\x01c\x01\x01m\x01"],
+            "Job{created_ms:5,bucket:a,destination:RemoteBucket(7,d),task:Replicate(ReplicationTask{key:bk,\
+             version:VersionId(9),overrides:ReplicaOverrides{storage_class:Some(c),kms_key:Some(m)},is_resend:true})}",
+        );
+        assert_stored::<Task>(
+            &[
+                b"\x01",
+                b"\x04\x01k\x01\x09\x01\x00\x06",
+                b"\x01\x02\x01p\x01h\x01i\x01",
+                b"\x01o\x01r\x01u\x01",
+            ],
+            "Event{event:ObjectEvent{name:Delete,key:bk,version:Some(Version{id:VersionId(9),is_null:true}),\
+             content:None,time_ms:6,cause:Cause{creation:Some(Copy),principal:p,address:h,request_id:i,\
+             is_lifecycle:true}},owner:o,region:r,rule:u,is_minio:true}",
+        );
+    }
+
+    #[test]
+    fn replication_state_keeps_its_encoding() {
+        let stamps = "Stamps{existence:VersionId(1),tags:VersionId(2),acl:VersionId(3),hold:VersionId(4),\
+                      retention:VersionId(5)}";
+        assert_stored::<Tombstone>(
+            &[&[9, 1, 2, 3, 4, 5]],
+            &format!("Tombstone{{stamp:VersionId(9),seen:{stamps}}}"),
+        );
+        assert_stored::<Conflict>(
+            &[b"\x01k\x09\x08"],
+            "Conflict{key:bk,winner:VersionId(9),loser:VersionId(8)}",
+        );
+        assert_stored::<ScanState>(
+            &[&[3, 4, 1, 0, 1, 1, 1, 7]],
+            "ScanState{generations:ScanGenerations{existing:3,resync:4},\
+             scope:ScanScope{existing:true,pending:false,all:true},cursor:Some([7])}",
+        );
+        assert_stored::<ReplicationMeta>(
+            &[&[0, 1, 1, 9], &[1, 2, 3, 4, 5], &[8], b"\x01\x07\x02\x06\x01\x01v"],
+            &format!(
+                "ReplicationMeta{{is_replica:false,is_from_peer:true,parent:Some(VersionId(9)),stamps:{stamps},\
+                 revision:8,destinations:[DestinationState{{destination:7,status:Failed,revision:6,\
+                 remote_version:Some(v)}}]}}"
+            ),
+        );
+    }
 }

@@ -71,7 +71,7 @@ pub enum JobResult {
 /// The state of a version that a replication job has sent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SentVersion {
-    /// The revision that was sent. The version counts as replicated only if it still has it.
+    /// The revision that was sent. It must include the last change for the destination.
     pub revision: u64,
     /// The id that an S3 destination has given its copy.
     pub remote_version: Option<String>,
@@ -121,10 +121,11 @@ impl<E: Env> Engine<E> {
 
     pub(crate) async fn maintain_queue(&self, call: MaintainQueue) -> Result<usize, EngineError> {
         let MaintainQueue { pg, queue, action } = call;
-        self.load_queues(pg).await?;
         // Actions of one queue take turns, so each sees the committed result of the last.
         let lock_name = [&super::scan_key(queue)[..], &pg.0.to_be_bytes()].concat();
         let _lock = self.lock_key(&lock_name).await;
+        self.load_queues(pg).await?;
+        let _running = self.pg_queues(pg).actions.clone();
         match action {
             QueueAction::Complete(completions) => self.complete_jobs(pg, queue, completions).await,
             QueueAction::AdvanceScan => self.advance_scan(pg, queue).await,
@@ -165,7 +166,7 @@ impl<E: Env> Engine<E> {
     }
 
     fn count_removed(&self, pg: PgId, queue: QueueId, order: JobOrder, has_failed: bool) {
-        self.update_queue(pg, queue, |state| {
+        self.count_removal(pg, queue, |state| {
             state.stats.pending = state.stats.pending.saturating_sub(1);
             state.stats.gaps = state.stats.gaps.saturating_sub(order.is_gap().into());
             state.stats.failed += u64::from(has_failed);
@@ -228,7 +229,9 @@ impl<E: Env> Engine<E> {
             return self.restart_scan_after_gap(pg, queue, changes).await;
         };
         if matches!(&completion.result, JobResult::Sent(sent) if sent.needs_verification) {
-            let (mut batch, created_ms) = (JobBatch::default(), self.0.store.wall_ms());
+            // No gap could stand for a verification, and each takes the place of a finished job.
+            let mut batch = JobBatch { ignores_limit: true, ..JobBatch::default() };
+            let created_ms = self.0.store.wall_ms();
             let verification = Job { created_ms, task: Task::Verify(task.clone()), ..job.clone() };
             batch.push(QueueId { kind: QueueKind::Verification, ..queue }, verification);
             self.commit_jobs(pg, Vec::new(), batch)?.wait().await?;
@@ -257,7 +260,7 @@ impl<E: Env> Engine<E> {
         }
         let _held = self.hold_rows(pg, &changes).await?;
         self.commit_jobs(pg, changes, batch)?.wait().await?;
-        self.update_queue(pg, queue, |state| {
+        self.count_removal(pg, queue, |state| {
             state.stats.failed = state.stats.failed.saturating_sub(count as u64)
         });
         Ok(count)

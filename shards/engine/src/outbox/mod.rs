@@ -34,7 +34,7 @@ use stria_env::sync::{Notified, Notify};
 pub use self::{
     commit::AttributedWrite,
     feed::{ChangesPage, FeedPosition, ReadChanges},
-    job::{Cause, FailedJob, Job, JobOrder, ObjectEvent, ReplicationTask, Task, is_decodable},
+    job::{Cause, FailedJob, Job, JobOrder, ObjectEvent, ReplicationTask, Task, describe_row, is_decodable},
     maintain::{Completion, JobResult, ListFailedJobs, MaintainQueue, QueueAction, SentVersion},
     queues::{GetQueues, QueueStats, QueueTotals},
     watch::{PollWatch, WatchPage, WatchPosition},
@@ -74,8 +74,8 @@ pub struct Outbox {
     pgs: RefCell<BTreeMap<PgId, PgQueues>>,
     loaded: Notify,
     totals: RefCell<BTreeMap<QueueId, QueueTotals>>,
-    /// The longest queue, while the outbox takes too much of the volume.
-    oversized: Cell<Option<QueueId>>,
+    /// The longest queues, while the outbox takes too much of the volume.
+    oversized: RefCell<BTreeSet<QueueId>>,
     /// The queues that have got jobs since the runner last asked.
     ready: RefCell<BTreeSet<(PgId, QueueId)>>,
     changed: Notify,

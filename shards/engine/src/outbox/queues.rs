@@ -7,6 +7,7 @@ use std::{
     cell::RefMut,
     collections::{BTreeMap, btree_map},
     ops::{Bound, ControlFlow},
+    rc::Rc,
 };
 
 use serde::{Deserialize, Serialize};
@@ -31,6 +32,8 @@ use crate::{
 const JOB_BYTES: u64 = 512;
 /// The outbox of a core may take one part in this many of its volumes.
 const VOLUME_SHARE: u64 = 20;
+/// The time between two checks whether a PG's rows can be counted, in nanoseconds.
+const COMMIT_POLL_NS: u64 = 10_000_000;
 
 /// Returns the statistics of the queues in some PGs.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -137,6 +140,8 @@ enum LoadState {
 /// The queues of one PG in one epoch.
 pub(super) struct PgQueues {
     epoch: u64,
+    /// Each running [`super::QueueAction`] has a clone, including those from earlier epochs.
+    pub(super) actions: Rc<()>,
     /// Jobs up to this record are counted by the scan, and later ones as they are added.
     horizon: u64,
     load: LoadState,
@@ -188,6 +193,7 @@ impl<E: Env> Engine<E> {
         let (epoch, horizon) = (self.0.store.next_epoch(pg), self.0.store.last_record(pg));
         let fresh = || PgQueues {
             epoch,
+            actions: Rc::default(),
             horizon,
             load: LoadState::Missing,
             queues: BTreeMap::new(),
@@ -196,7 +202,7 @@ impl<E: Env> Engine<E> {
         RefMut::map(self.0.outbox.pgs.borrow_mut(), |pgs| {
             let state = pgs.entry(pg).or_insert_with(fresh);
             if state.epoch != epoch {
-                *state = fresh();
+                *state = PgQueues { actions: state.actions.clone(), ..fresh() };
             }
             state
         })
@@ -212,7 +218,7 @@ impl<E: Env> Engine<E> {
         // A change feed makes room by expiring its oldest rows.
         let is_limited = queue.kind != QueueKind::ChangeFeed;
         let mut is_full = self.0.store.space_level() == SpaceLevel::Deletions
-            || is_limited && self.0.outbox.oversized.get() == Some(queue);
+            || is_limited && self.0.outbox.oversized.borrow().contains(&queue);
         let (rows_max, mut has_open_gap) = (self.queue_rows_max(queue), false);
         if let Some(state) = self.pg_queues(pg).queues.get_mut(&queue) {
             let rows = state.stats.pending + state.stats.failed;
@@ -238,6 +244,14 @@ impl<E: Env> Engine<E> {
         state.stats.gaps += u64::from(order.is_gap());
         state.stats.oldest_ms.get_or_insert(job.created_ms);
         state.has_open_gap = order.is_gap();
+    }
+
+    /// Like [`Self::update_queue`], for rows that an action has removed. If a new epoch has begun
+    /// during the action, the scan that is yet to come will not count them in the first place.
+    pub(super) fn count_removal(&self, pg: PgId, queue: QueueId, update: impl FnOnce(&mut QueueState)) {
+        if self.pg_queues(pg).load == LoadState::Loaded {
+            self.update_queue(pg, queue, update);
+        }
     }
 
     /// Changes the state of a queue, and forgets it once it is empty.
@@ -320,6 +334,12 @@ impl<E: Env> Engine<E> {
     }
 
     async fn count_rows(&self, pg: PgId, epoch: u64, horizon: u64) -> Result<(), EngineError> {
+        // An action from an earlier epoch may still remove rows, and only the scan accounts for it.
+        let is_wanted = || self.pg_queues(pg).epoch == epoch && !self.0.store.is_failed();
+        let is_changing = || Rc::strong_count(&self.pg_queues(pg).actions) > 1;
+        while (is_changing() || self.0.store.published_seq(pg) < horizon) && is_wanted() {
+            self.env().sleep(COMMIT_POLL_NS).await;
+        }
         let (mut rows, mut is_readable) = (LoadedRows::default(), true);
         let first = keys::start(RESERVED_BUCKET, kind::JOB, 0);
         let scan = self.0.store.scan_rows(pg, Bound::Included(&first), |key, row| {
@@ -398,7 +418,7 @@ impl<E: Env> Engine<E> {
         self.pg_queues(pg).scans.keys().filter(|queue| !has_rule(queue)).copied().collect()
     }
 
-    /// Whether [`super::QueueAction::AdvanceScan`] has something to do in a PG of the queue's bucket.
+    /// Whether [`super::QueueAction::AdvanceScan`] has something to do in a PG of the bucket.
     #[must_use]
     pub fn has_scan(&self, pg: PgId, queue: QueueId) -> bool {
         let (state, rules) = (self.pg_queues(pg), self.0.outbox.rules(queue.bucket));
@@ -433,11 +453,12 @@ impl<E: Env> Engine<E> {
         let capacity = |usage: &stria_store::VolumeUsage| usage.total_bytes + usage.growable_bytes;
         let is_oversized = bytes > 0 && {
             let bytes_max = self.0.store.volume_usage().iter().map(capacity).sum::<u64>() / VOLUME_SHARE;
-            bytes >= if outbox.oversized.get().is_some() { bytes_max / 10 * 9 } else { bytes_max }
+            bytes >= if outbox.oversized.borrow().is_empty() { bytes_max } else { bytes_max / 10 * 9 }
         };
-        outbox
-            .oversized
-            .set(queues.iter().max_by_key(rows).filter(|_| is_oversized).map(|stats| stats.queue));
+        // Closing only the very longest would let several queues take turns to grow.
+        let longest = queues.iter().map(|stats| rows(&stats)).max().unwrap_or(0);
+        let closed = queues.iter().filter(|stats| is_oversized && 2 * rows(stats) >= longest);
+        outbox.oversized.replace(closed.map(|stats| stats.queue).collect());
     }
 
     /// Returns up to `limit` committed jobs of a queue that follow `after`.
