@@ -49,6 +49,10 @@ pub struct Findings {
     pub layouts: u64,
     /// Number of fragments on this node. Each also counts as a body.
     pub fragments: u64,
+    /// Number of outbox jobs, including the entries of change feeds.
+    pub jobs: u64,
+    /// Number of outbox jobs in failed lists.
+    pub failed_jobs: u64,
     /// Number of bodies that were read and verified.
     pub bodies: u64,
     /// Total length of the bodies that were read, in bytes.
@@ -278,7 +282,8 @@ fn collect(
             keys::kind::LAYOUT => Layout::decode(row.meta).is_some(),
             keys::kind::RETIRED => true,
             keys::kind::FRAGMENT => FragmentHeader::decode(row.meta).is_some(),
-            _ => stria_engine::codec::decode(row.meta).is_some(),
+            _ => stria_engine::outbox::is_decodable(key, row.meta)
+                .unwrap_or_else(|| stria_engine::codec::decode(row.meta).is_some()),
         };
         match kind {
             keys::kind::OBJECT..=keys::kind::PART => {
@@ -286,6 +291,8 @@ fn collect(
             }
             keys::kind::LAYOUT => findings.layouts += 1,
             keys::kind::FRAGMENT => findings.fragments += 1,
+            keys::kind::JOB => findings.jobs += 1,
+            keys::kind::FAILED_JOB => findings.failed_jobs += 1,
             _ => {}
         }
         if !is_decodable {
@@ -360,6 +367,9 @@ pub fn lines(found: &Findings) -> Vec<String> {
     ]);
     if found.layouts + found.fragments > 0 {
         lines.push(format!("erasure coding  {} layouts, {} fragments", found.layouts, found.fragments));
+    }
+    if found.jobs + found.failed_jobs > 0 {
+        lines.push(format!("outbox          {} jobs, {} failed", found.jobs, found.failed_jobs));
     }
     if report.torn > 0 {
         lines.push(format!(

@@ -382,7 +382,8 @@ async fn key_rows(
         pg.each(|found, row| {
             let upload = keys::upload_parts_of(bucket, found).filter(|(of, _)| of == key).map(|(_, id)| id);
             let is_it = keys::object_key(bucket, found).is_some_and(|of| of == key)
-                || keys::version_of(bucket, found).is_some_and(|(of, _)| of == key);
+                || keys::version_of(bucket, found).is_some_and(|(of, _)| of == key)
+                || keys::tombstone_of(bucket, found).is_some_and(|(of, _)| of == key);
             if is_it || upload.is_some() {
                 let parts = codec::decode(row.meta).and_then(|meta| meta.parts);
                 uploads.extend(upload.or(parts.map(|parts| parts.id)));

@@ -250,7 +250,8 @@ pub async fn write_index(
 #[must_use]
 pub fn name_of(key: &[u8], buckets: &BTreeMap<u64, String>) -> String {
     let Some((bucket, kind)) = keys::bucket_and_kind(key) else { return format!("row {key:?}") };
-    let BucketId(number) = bucket;
+    let outbox_row = stria_engine::outbox::describe_row(key);
+    let BucketId(number) = outbox_row.as_ref().map_or(bucket, |(bucket, _)| *bucket);
     let of = buckets.get(&number).cloned().unwrap_or_else(|| format!("bucket number {number}"));
     let text = |key: &[u8]| String::from_utf8_lossy(key).into_owned();
     match kind {
@@ -273,7 +274,16 @@ pub fn name_of(key: &[u8], buckets: &BTreeMap<u64, String>) -> String {
             let name = if kind == keys::kind::FRAGMENT { "fragment" } else { "layout of the coded body" };
             format!("{name} {:032x}", keys::reserved_id(kind, key).map_or(0, |id| id.0))
         }
-        _ => of,
+        keys::kind::TOMBSTONE => match keys::tombstone_of(bucket, key) {
+            Some((key, id)) => format!("{of}/{} tombstone of version {:032x}", text(&key), id.0),
+            None => of,
+        },
+        keys::kind::CONFLICT => format!("{of}: conflict between sites"),
+        keys::kind::LEDGER_HEAD..=keys::kind::LEDGER_SEGMENT => {
+            let name = ["head", "entry", "hash", "segment"][usize::from(kind - keys::kind::LEDGER_HEAD)];
+            format!("{of}: ledger {name} {}", key.last_chunk().copied().map_or(0, u64::from_be_bytes))
+        }
+        _ => outbox_row.map_or_else(|| of.clone(), |(_, row)| format!("{of}: {row}")),
     }
 }
 

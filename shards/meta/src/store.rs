@@ -202,6 +202,16 @@ impl MetaStore {
         Ok(names)
     }
 
+    /// Keeps a copy of a store from acting as the original towards other systems: pauses all
+    /// remotes, and leaves the sites. Returns whether there were any.
+    ///
+    /// # Errors
+    /// When LMDB fails; nothing changed then.
+    pub fn suspend_services(&mut self) -> Result<bool, MetaStoreError> {
+        let Some(state) = crate::services::suspended(&self.current, self.compile) else { return Ok(false) };
+        self.rewrite(Arc::new(state)).map(|()| true)
+    }
+
     /// Verifies the store of a standalone server. If records are corrupt, rewrites them from memory
     /// and returns the corruption that was found.
     ///

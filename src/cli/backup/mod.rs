@@ -95,6 +95,8 @@ pub struct BackupReport {
     pub has_keys: bool,
     /// Whether root's credentials are in the backup; else they come from the server's options.
     pub has_credentials: bool,
+    /// Whether the store has remotes or sites, from which the backup is cut off.
+    pub has_suspended_services: bool,
     /// How long the backup took.
     pub took: Duration,
 }
@@ -110,6 +112,7 @@ impl BackupReport {
             "placement_groups_missing": self.part.map_or(0, |(stored, all)| all - stored),
             "has_encryption_keys": self.has_keys,
             "has_credentials": self.has_credentials,
+            "has_suspended_services": self.has_suspended_services,
             "milliseconds": self.took.as_millis() as u64,
         })
     }
@@ -140,6 +143,9 @@ impl BackupReport {
             true => "keys            the backup contains encryption.keys; protect it like the store".to_owned(),
             false => "WARNING         the root encryption keys (--encryption-keys) are NOT in the backup; back them up separately".to_owned(),
         });
+        if self.has_suspended_services {
+            lines.push("services        in the backup, all remotes are paused and no site is linked; see `stria remote resume`".to_owned());
+        }
         let root = if self.has_credentials { "" } else { " and root's credentials" };
         lines.push(format!(
             "not included    the server's options{root}; also copy the configuration file with its identities"
@@ -190,6 +196,8 @@ pub fn backup(config: &Config, target: &Path, rate: Option<u64>) -> Result<Backu
         }
         Err(error) => return Err(error.into()),
     };
+    // A restore that is only a test must not send events again, or write to other sites.
+    let has_suspended_services = open_meta(&target.join("meta"))?.suspend_services()?;
     finish(data, &target)?;
     Ok(BackupReport {
         part,
@@ -197,6 +205,7 @@ pub fn backup(config: &Config, target: &Path, rate: Option<u64>) -> Result<Backu
         unreadable_bytes: copier.unreadable_bytes,
         has_keys: target.join("encryption.keys").exists() && config.encryption_keys.is_none(),
         has_credentials: target.join("credentials.json").exists(),
+        has_suspended_services,
         took: begun.elapsed(),
         path: target,
     })

@@ -22,6 +22,12 @@ const TRUST: &str = r#""{\"Version\":\"2012-10-17\",\"Statement\":[{\"Effect\":\
 /// Replaces the placeholders for nested records.
 fn expand(json: &str) -> String {
     [
+        ("$LEDGER", r#"{"key":{"origin":"o","vkey":"v","sealed":"s"},"generation":2,"is_public":true,"allows_delete":true,"segment_bytes":3,"is_frozen":true,"manifest_version":4,"segments":[$SEGMENT]}"#),
+        ("$SEGMENT", r#"{"id":1,"first":2,"end":3,"bytes":4,"closed_ms":5,"root":[6,6,6,6,6,6,6,6,6,6,6,6,6,6,6,6,6,6,6,6,6,6,6,6,6,6,6,6,6,6,6,6]}"#),
+        ("$SHARED", r#"{"mesh":$MESH,"buckets":[{"name":"a","created_ms":5,"owner":"c0","region":"eu","pgs":4,"configs":{"k":"v"},"creator":"AIDA1","quota":$QUOTA,"is_deleting":true,"placement":{"mode":"home","home":"eu-1"}}],"accounts":{"111122223333":{"name":"a"}}}"#),
+        ("$MESH", r#"{"position":{"term":2,"primary":"eu-1","version":3},"members":{"eu-1":$SITE,"us-1":$SITE},"resyncs":4,"operator_account":"111122223333","operator_id":"c0"}"#),
+        ("$SITE", r#"{"url":"https://s.example","ca_pem":"p","is_read_only":true,"sealed":"s"}"#),
+        ("$REMOTE", r#"{"id":7,"owner":"c0","name":"r","url":"https://r.example","user":"u","sealed":"s","region":"eu","tls":true,"ca_pem":"p","blocks_when_full":true,"is_shared":true,"is_by_operator":true,"is_paused":true}"#),
         ("$USER", r#"{"name":"ann","path":"/","id":"AIDA1","created_ms":2,"inline":{"p":$DOCUMENT},"attached":["arn:aws:iam::111122223333:policy/p"],"boundary":"arn:aws:iam::111122223333:policy/p","tags":{"k":"v"},"is_disabled":true,"quota":$QUOTA}"#),
         ("$TERMS", r#"{"trust":$TRUST,"users":{"arn:aws:iam::111122223333:user/ann":"AIDA1"},"session_s_max":3600,"description":"d"}"#),
         ("$PROVIDER", r#"{"url":"id.example","client_ids":["c"],"thumbprints":["t"],"created_ms":3,"by_operator":true,"tags":{"k":"v"}}"#),
@@ -62,6 +68,35 @@ fn bucket_and_lock_commands_keep_their_encoding() {
         r#"{"Lock":{"name":"1/a","change":{"Expire":[7,2]}}}"#,
     ] {
         assert_round_trip::<Command>(json);
+    }
+}
+
+#[test]
+fn service_commands_keep_their_encoding() {
+    for change in [
+        r#"{"PutRemote":$REMOTE}"#,
+        r#"{"PauseRemote":[7,true]}"#,
+        r#"{"RemoveRemote":7}"#,
+        r#"{"SetChangeFeed":["a",3,1000]}"#,
+        r#"{"Resync":["a",3]}"#,
+        r#"{"Ledger":{"Create":[{"SkipBucketIds":{"last":3}},$LEDGER]}}"#,
+        r#"{"Ledger":{"Update":{"name":"a","origin":"o","update":{"AddSegments":[$SEGMENT]}}}}"#,
+        r#"{"Ledger":{"Update":{"name":"a","origin":"o","update":"Freeze"}}}"#,
+        r#"{"Ledger":{"Update":{"name":"a","origin":"o","update":{"Resume":{"origin":"o","vkey":"v","sealed":"s"}}}}}"#,
+        r#"{"Sites":{"Found":$MESH}}"#,
+        r#"{"Sites":{"Add":["us-1",$SITE]}}"#,
+        r#"{"Sites":{"Remove":"us-1"}}"#,
+        r#"{"Sites":"Resync"}"#,
+        r#"{"Sites":{"Place":["a",{"mode":"active","home":"eu-1"}]}}"#,
+        r#"{"Sites":{"Place":["a",{"mode":"local","home":"eu-1"}]}}"#,
+        r#"{"Sites":{"CreateFor":["us-1",{"SkipBucketIds":{"last":3}}]}}"#,
+        r#"{"Sites":{"SetHandover":{"to":"us-1","until_ms":9}}}"#,
+        r#"{"Sites":{"HandOver":"us-1"}}"#,
+        r#"{"Sites":"ForcePromotion"}"#,
+        r#"{"Sites":{"Join":["us-1",$SHARED]}}"#,
+        r#"{"Sites":{"Sync":$SHARED}}"#,
+    ] {
+        assert_round_trip::<Command>(&format!(r#"{{"Service":{change}}}"#));
     }
 }
 
@@ -128,7 +163,7 @@ fn a_snapshot_loads_and_produces_the_same_records() {
         &[("deleted/1", "2"), ("header", r#"{"format":5,"epoch":20,"next_bucket_id":4}"#)],
         &[(
             "a",
-            r#"{"format":3,"name":"a","id":3,"created_ms":5,"owner":"c0","region":"eu","pgs":4,"configs":{"k":"v"},"maker":"AIDA1","quota":$QUOTA,"is_deleting":true,"reshard":{"attempt":1,"target":4,"phase":"cleaning","pending":[0]}}"#,
+            r#"{"format":3,"name":"a","id":3,"created_ms":5,"owner":"c0","region":"eu","pgs":4,"configs":{"k":"v"},"maker":"AIDA1","quota":$QUOTA,"is_deleting":true,"reshard":{"attempt":1,"target":4,"phase":"cleaning","pending":[0]},"services":{"change_feed":{"id":8,"keep_ms":1000},"pinned":{"replication>b":2},"scans":{"existing":9,"resync":10},"placement":{"mode":"active","home":"eu-1"},"created_epoch":11,"replicated_epoch":12,"ledger":$LEDGER}}"#,
         )],
         &[
             (
@@ -150,7 +185,12 @@ fn a_snapshot_loads_and_produces_the_same_records() {
                 "lock/1/a",
                 r#"{"rule":{"slots":2},"claims":[{"ticket":7,"owner":"x","lease_ms":1000,"renewals":1,"fence":8}]}"#,
             ),
+            ("remote/c0/r", "$REMOTE"),
             ("rest/0", "true"),
+            (
+                "sites/0",
+                r#"{"local":"us-1","mesh":$MESH,"resync_epoch":6,"handover":{"to":"us-1","until_ms":9}}"#,
+            ),
         ],
     ];
     let tables = tables
@@ -170,4 +210,31 @@ fn a_snapshot_loads_and_produces_the_same_records() {
     }
     rewritten.iter_mut().for_each(|table| table.sort());
     assert_eq!(rewritten, tables);
+}
+
+#[test]
+fn a_suspended_copy_has_paused_remotes_and_no_sites() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let open = || {
+        MetaStore::open(directory.path(), |_, _, _, _| {}, &|_| None, SecretDecryptor::default())
+            .expect("opens")
+    };
+    let mut store = open();
+    assert!(!store.suspend_services().expect("commits"));
+    for json in [
+        r#"{"CreateBucket":{"name":"a","owner":"c0","region":"eu","pgs":4,"configs":{},"now_ms":5}}"#,
+        r#"{"Service":{"PutRemote":$REMOTE}}"#,
+        r#"{"Service":{"Sites":{"Found":$MESH}}}"#,
+        r#"{"Service":{"Sites":{"Place":["a",{"mode":"active","home":"us-1"}]}}}"#,
+    ] {
+        store.apply(&serde_json::from_str(&expand(json)).expect("decodes")).expect("commits").expect(json);
+    }
+    let summary = |store: &MetaStore| {
+        let state = store.snapshot();
+        (state.services.remotes["c0/r"].is_paused, state.services.sites.is_some(), state.outbox.len())
+    };
+    assert_eq!(summary(&store), (false, true, 1));
+    assert!(store.suspend_services().expect("commits"));
+    drop(store);
+    assert_eq!(summary(&open()), (true, false, 0));
 }

@@ -174,6 +174,21 @@ pub enum ServiceError {
     Conflict(&'static str),
 }
 
+/// Returns `state` with its remotes paused and without sites, or `None` if it has neither.
+pub(crate) fn suspended(state: &Snapshot, compile: Compile) -> Option<Snapshot> {
+    if *state.services == Services::default() {
+        return None;
+    }
+    let pause = |(key, remote): (&String, &Arc<Remote>)| {
+        (key.clone(), Arc::new(Remote { is_paused: true, ..Remote::clone(remote) }))
+    };
+    let services = Services { remotes: state.services.remotes.iter().map(pause).collect(), sites: None };
+    let mut next = Snapshot { services: Arc::new(services), ..state.clone() };
+    next.place_all(compile, |_| None);
+    next.compile_all_outbox_rules();
+    Some(next)
+}
+
 impl Snapshot {
     pub(crate) fn change_services(
         &mut self,

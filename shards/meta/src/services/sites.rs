@@ -371,7 +371,7 @@ impl Snapshot {
     }
 
     /// Changes the placement of every bucket for which `change` returns another one.
-    fn place_all(
+    pub(super) fn place_all(
         &mut self,
         compile: Compile,
         change: impl Fn(Option<SitePlacement>) -> Option<SitePlacement>,
