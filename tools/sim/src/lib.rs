@@ -19,8 +19,10 @@ pub mod engine;
 mod linearizable;
 pub mod node;
 pub mod oplog;
+mod outbox;
 pub mod plan;
 pub mod seeds;
+pub mod sites;
 pub mod store;
 pub mod world;
 

@@ -8,8 +8,8 @@ use std::{
 };
 
 use crate::{
-    cluster::{erasure, workload},
-    engine, oplog,
+    cluster::{erasure, notifications, workload},
+    engine, oplog, sites,
     store::{self, Outcome},
 };
 
@@ -30,11 +30,16 @@ pub enum Workload {
     Cluster,
     /// Up to 13 nodes that store erasure-coded objects.
     Erasure,
+    /// Three nodes whose writes are notified to an unreliable receiver.
+    Outbox,
+    /// Three sites that replicate a bucket to each other.
+    Sites,
 }
 
 impl Workload {
     /// All workloads.
-    pub const ALL: [Self; 4] = [Self::Store, Self::Engine, Self::Cluster, Self::Erasure];
+    pub const ALL: [Self; 6] =
+        [Self::Store, Self::Engine, Self::Cluster, Self::Erasure, Self::Outbox, Self::Sites];
 
     /// The name of the workload on the command line.
     #[must_use]
@@ -44,6 +49,8 @@ impl Workload {
             Self::Engine => "engine",
             Self::Cluster => "cluster",
             Self::Erasure => "erasure",
+            Self::Outbox => "outbox",
+            Self::Sites => "sites",
         }
     }
 }
@@ -64,6 +71,8 @@ pub fn run_one(workload: Workload, seed: u64, ops: u64) -> Outcome {
         Workload::Engine => engine::run(seed, ops),
         Workload::Cluster => workload::run(seed, ops),
         Workload::Erasure => erasure::run(seed, ops),
+        Workload::Outbox => notifications::run(seed, ops),
+        Workload::Sites => sites::run(seed, ops),
     }
 }
 

@@ -15,6 +15,12 @@ fn invariants_hold_over_a_few_seeds() {
     }
 }
 
+#[test]
+fn sites_converge_without_loss() {
+    let sum = run_many(Workload::Sites, 0..100, 100, 1);
+    assert!(sum.acked > 2_000, "the workload does little: {sum:?}");
+}
+
 /// Regression: after a power cut in the second half of writing a superblock, the next startup first
 /// wrote over the copies that still agreed. A power cut in that start left no two copies alike, and
 /// the volume was refused.
@@ -27,7 +33,8 @@ fn every_crash_state_of_a_single_operation_recovers() {
 #[test]
 fn a_seed_is_one_trace() {
     for workload in Workload::ALL {
-        for seed in 1_000..if workload == Workload::Erasure { 1_001 } else { 1_020 } {
+        let is_costly = matches!(workload, Workload::Erasure | Workload::Outbox);
+        for seed in 1_000..if is_costly { 1_001 } else { 1_020 } {
             assert_eq!(run_one(workload, seed, 60), run_one(workload, seed, 60), "seed {seed}");
         }
     }

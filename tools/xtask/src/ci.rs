@@ -71,6 +71,10 @@ const STEPS: &[Step] = &[
         let arguments = ["--workload", "erasure", "--seeds", "0..32", "--jobs", "2"];
         succeeds(&mut simulator::start(TESTED, &arguments))
     }),
+    step("simulator, outbox", 20, || {
+        let arguments = ["--workload", "outbox", "--seeds", "0..32", "--jobs", "2"];
+        succeeds(&mut simulator::start(TESTED, &arguments))
+    }),
     step("kills", 40, || succeeds(&mut load::start(TESTED, "crash", &["--kills", "20"]))),
     step("cluster crashes", 70, || succeeds(&mut load::start(TESTED, "cluster", &["--kills", "3"]))),
     step("cluster partitions", 60, || succeeds(&mut load::start(TESTED, "cluster", &["--cuts", "2"]))),

@@ -185,8 +185,8 @@ impl BuildDir {
     }
 
     /// Builds and runs the simulator in the copy. Returns `None` if it does not build, and
-    /// otherwise the first failure, if any. Mutants named `cluster-*` and `erasure-*` run those
-    /// workloads, and all others the single-node workloads.
+    /// otherwise the first failure, if any. Mutants whose names start with that of a workload of
+    /// several nodes run it, and all others the single-node workloads.
     fn simulated(&self, name: &str) -> Option<Option<Caught>> {
         let simulator = self.simulator();
         let built = succeeds(&mut self.cargo("build"));
@@ -194,8 +194,10 @@ impl BuildDir {
             Check::Seeds => {
                 let seeds = |workload| simulate(&simulator, workload, 0..SEEDS_MAX);
                 let again = known().get(name).and_then(|at| self.again(at));
-                if name.starts_with("erasure-") {
-                    return again.or_else(|| self.tests(Some("erasure"))).or_else(|| seeds("erasure"));
+                if let Some(workload) =
+                    ["erasure", "outbox", "sites"].into_iter().find(|it| name.starts_with(it))
+                {
+                    return again.or_else(|| self.tests(Some(workload))).or_else(|| seeds(workload));
                 }
                 if name.starts_with("cluster-") {
                     return again

@@ -69,7 +69,7 @@ pub(crate) fn pg_of(key: u64) -> PgId {
 }
 
 /// Whether the key is in a versioned bucket.
-fn has_versions(key: u64) -> bool {
+pub(crate) fn has_versions(key: u64) -> bool {
     key % 4 == 3
 }
 
@@ -298,6 +298,16 @@ impl Clients {
                 self.write(node, key, timeout_ns).await;
             }
         }
+    }
+
+    /// Returns the acknowledged PUTs and deletions of a key: the number of each, which is 0 for a
+    /// deletion, and the time at which it began.
+    pub(crate) fn acknowledged_writes(&self, key: u64) -> Vec<(u64, u64)> {
+        let write = |operation: &Operation<u64>| match operation.call {
+            Call::Write(number) => operation.ended.map(|_| (number, operation.begun)),
+            Call::Read(_) => None,
+        };
+        self.histories.borrow().get(&key).into_iter().flatten().filter_map(write).collect()
     }
 
     /// Checks that the history of each key is linearizable.

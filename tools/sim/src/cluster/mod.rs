@@ -14,6 +14,7 @@ pub mod erasure;
 mod erasure_tests;
 mod faults;
 mod invariants;
+pub mod notifications;
 #[cfg(test)]
 mod repair_tests;
 mod replica_counts;
@@ -124,6 +125,8 @@ pub struct SimCluster {
     pub reports_flush_latency: Cell<bool>,
     /// Longest delay until a map change is committed, in nanoseconds.
     commit_delay_ns_max: Cell<u64>,
+    /// The receiver of the outbox jobs of nodes that start from now on.
+    receiver: RefCell<Option<Rc<crate::outbox::SimReceiver>>>,
     watch: InvariantChecker,
 }
 
@@ -157,6 +160,7 @@ impl SimCluster {
             config,
             log_bytes_max: Cell::new(world.rng(|rng| *rng.pick(&[4 << 10, 64 << 10, 64 << 10]))),
             erasure: Cell::default(),
+            receiver: RefCell::default(),
             scrubs: Cell::new(true),
             corrupted_node: Cell::new(None),
             reports_flush_latency: Cell::new(true),
@@ -277,6 +281,7 @@ impl SimCluster {
         let period_ns = if self.scrubs.get() { 0 } else { SCRUB_NS };
         let scrubbing = ScrubConfig { deep_ns: period_ns, shallow_ns: period_ns, ..ScrubConfig::default() };
         for router in &up.routers {
+            self.receiver.borrow().iter().for_each(|receiver| receiver.attach(router));
             Maintenance::new(router.clone()).start(scrubbing);
             router.env().spawn(self.clone().report(node, router.clone()));
             let erasure = ErasureMaintenance::start(router, self.erasure.get()).expect("it joined");

@@ -10,6 +10,7 @@ mod defrag;
 mod discard;
 mod early_reads;
 mod expiration;
+mod outbox;
 mod paging;
 mod router;
 mod scheduler;

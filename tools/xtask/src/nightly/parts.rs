@@ -83,6 +83,18 @@ pub const PARTS: &[Part] = &[
         ..SIMULATOR
     },
     Part {
+        name: "simulator, outbox",
+        seconds: 300,
+        work: Work::Alone(|unit| simulate("outbox", unit)),
+        ..SIMULATOR
+    },
+    Part {
+        name: "simulator, sites",
+        seconds: 60,
+        work: Work::Alone(|unit| simulate("sites", unit)),
+        ..SIMULATOR
+    },
+    Part {
         name: "parity against ISA-L",
         packages: &["stria-erasure"],
         work: Work::Alone(|_| {

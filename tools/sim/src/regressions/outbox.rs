@@ -1,0 +1,302 @@
+//! The outbox of a standalone store: its bounds, a full volume, a deleted bucket, and failing jobs.
+
+use std::{rc::Rc, sync::Arc};
+
+use bytes::Bytes;
+use stria_base::{BucketId, BucketState, BucketStates, DataId, PgId, SiteName, Versioning};
+use stria_bucket::{
+    outbox::{BucketRules, Destination, NotificationTarget, ReplicationTarget},
+    replication::ReplicationRule,
+};
+use stria_engine::{
+    Engine, EngineError, ObjectMeta,
+    calls::{DeleteObject, MetadataChange, ObjectLocator, Operation, PutObject, PutVersion, UpdateMetadata},
+    object::VersionSelector,
+    outbox::{MaintainQueue, OutboxConfig, QueueAction, Task},
+    precondition::WriteCondition,
+};
+use stria_outbox::DeliveryErrorKind;
+use stria_store::{NewBody, SpaceLevel, StoreConfig, SyncPolicy};
+
+use super::{config, cut, machine, run};
+use crate::{
+    node::{self, Machine},
+    outbox::{SimReceiver, notification_target, rules_of, versions},
+    world::SimEnv,
+};
+
+const BUCKET: BucketId = BucketId(7);
+const PG: PgId = PgId(0);
+/// A time in which every backoff ends, in seconds.
+const BACKOFF_SECONDS: u64 = 70;
+
+/// A running store with one core, and the receiver of its jobs.
+#[derive(Clone)]
+struct Subject {
+    machine: Machine,
+    engine: Engine<SimEnv>,
+    receiver: Rc<SimReceiver>,
+}
+
+fn locator(key: u64) -> ObjectLocator {
+    ObjectLocator { pg: PG, bucket: BUCKET, key: Bytes::copy_from_slice(&key.to_be_bytes()) }
+}
+
+fn notifying(remotes: &[u64]) -> BucketRules {
+    let notifications = remotes.iter().copied().map(notification_target).collect();
+    BucketRules { pgs: 1, notifications, ..BucketRules::default() }
+}
+
+fn replicating(destinations: Vec<Destination>) -> BucketRules {
+    let target = |destination| ReplicationTarget {
+        destination,
+        rules: vec![ReplicationRule::default()],
+        scans: Default::default(),
+    };
+    BucketRules {
+        pgs: 1,
+        replication: destinations.into_iter().map(target).collect(),
+        ..BucketRules::default()
+    }
+}
+
+impl Subject {
+    fn new(segments: u64, rules: BucketRules, queue_rows_max: u64) -> Self {
+        Self::start(machine(segments), config(1), rules, queue_rows_max)
+    }
+
+    fn start(machine: Machine, config: StoreConfig, rules: BucketRules, queue_rows_max: u64) -> Self {
+        let router = run(&machine, node::open(machine.clone(), config)).expect("it starts").routers.remove(0);
+        let config = OutboxConfig { queue_rows_max, ..OutboxConfig::default() };
+        let receiver = SimReceiver::new(&machine.world, rules_of(BUCKET, rules), config);
+        receiver.attach(&router);
+        Self { machine, engine: router.engine().clone(), receiver }
+    }
+
+    fn call<O: Operation + 'static>(&self, call: O) -> O::Output {
+        let engine = self.engine.clone();
+        run(&self.machine, async move { call.run(&engine).await })
+    }
+
+    fn wait(&self, seconds: u64) {
+        let world = self.machine.world.clone();
+        run(&self.machine, async move { world.sleep_until(world.now_ns() + seconds * 1_000_000_000).await });
+    }
+
+    /// Writes an object, or a version if the bucket is replicated.
+    fn put(&self, key: u64, bytes: usize) -> Result<(), EngineError> {
+        let (locator, condition, reservation) = (locator(key), WriteCondition::Always, None);
+        let meta = ObjectMeta::new(bytes as u64, [0; 16]);
+        let body = if bytes == 0 {
+            NewBody::None
+        } else {
+            NewBody::Inline { id: DataId(key.into()), bytes: vec![1; bytes].into() }
+        };
+        if self.engine.outbox().rules(BUCKET).is_some_and(|rules| !rules.replication.is_empty()) {
+            return self
+                .call(PutVersion { locator, meta, body, condition, mode: Versioning::Enabled, reservation })
+                .map(drop);
+        }
+        self.call(PutObject { locator, meta, body, condition, reservation }).map(drop)
+    }
+
+    fn put_all(&self, keys: std::ops::Range<u64>) {
+        keys.for_each(|key| self.put(key, 10).expect("there is room"));
+    }
+
+    fn delete(&self, key: u64) {
+        self.call(DeleteObject { locator: locator(key), condition: WriteCondition::Always })
+            .expect("it is never refused");
+    }
+
+    fn versions(&self, key: u64) -> Vec<ObjectMeta> {
+        let engine = self.engine.clone();
+        run(&self.machine, async move { versions(&engine, &locator(key)).await })
+    }
+
+    /// Returns the sorted keys of all deliveries, with `None` for a gap.
+    fn received(&self) -> Vec<Option<u64>> {
+        let key = |key: &Bytes| u64::from_be_bytes(key[..].try_into().expect("a number"));
+        let mut keys: Vec<_> =
+            self.receiver.received.borrow().iter().map(|(_, it)| it.job.key().map(key)).collect();
+        keys.sort_unstable();
+        keys
+    }
+
+    /// Returns the numbers of pending and of failed jobs.
+    fn rows(&self) -> (u64, u64) {
+        self.engine.queue_stats(PG).iter().fold((0, 0), |sum, it| (sum.0 + it.pending, sum.1 + it.failed))
+    }
+}
+
+#[test]
+fn a_full_queue_gets_only_gaps_and_takes_jobs_again_once_it_has_drained() {
+    let subject = Subject::new(20, notifying(&[1]), 3);
+    subject.receiver.set_down(true);
+    subject.put_all(0..100);
+    subject.wait(1);
+    // The first gap stops standing for further jobs when its delivery is attempted.
+    assert_eq!(subject.rows(), (5, 0));
+    subject.receiver.set_down(false);
+    subject.wait(BACKOFF_SECONDS);
+    subject.put_all(100..101);
+    subject.wait(1);
+    assert_eq!(subject.received(), [None, None, Some(0), Some(1), Some(2), Some(100)]);
+}
+
+#[test]
+fn a_blocking_queue_refuses_writes_but_not_deletions() {
+    let notifications = vec![NotificationTarget { blocks_when_full: true, ..notification_target(1) }];
+    let subject = Subject::new(20, BucketRules { notifications, ..notifying(&[]) }, 2);
+    subject.receiver.set_down(true);
+    subject.put_all(0..2);
+    assert!(matches!(subject.put(2, 10), Err(EngineError::OutboxFull)));
+    subject.delete(0);
+    subject.receiver.set_down(false);
+    subject.wait(BACKOFF_SECONDS);
+    assert_eq!(subject.received(), [None, Some(0), Some(1)]);
+}
+
+#[test]
+fn deletions_on_a_full_volume_succeed_and_leave_a_gap() {
+    let subject = Subject::new(8, notifying(&[1]), u64::MAX / 10);
+    let mut count = 0;
+    for bytes in [30_000, 0] {
+        count += (count..).take_while(|key| subject.put(*key, bytes).is_ok()).count() as u64;
+    }
+    assert_eq!(subject.engine.store().space_level(), SpaceLevel::Deletions);
+    subject.wait(BACKOFF_SECONDS);
+    subject.receiver.received.take();
+    subject.receiver.set_down(true);
+    (0..20).for_each(|key| subject.delete(key));
+    subject.receiver.set_down(false);
+    subject.wait(BACKOFF_SECONDS);
+    let received = subject.received();
+    assert!((1..=2).contains(&received.len()) && received.iter().all(Option::is_none), "{received:?}");
+    assert_eq!(subject.rows(), (0, 0));
+}
+
+/// Only the single longest queue used to be closed, so the others grew past it in turns.
+#[test]
+fn several_dead_destinations_stay_within_their_share_of_the_volume() {
+    let subject = Subject::new(8, notifying(&[1, 2, 3, 4]), u64::MAX / 10);
+    subject.receiver.set_down(true);
+    let rows_after = |rounds: std::ops::Range<u64>| {
+        for round in rounds {
+            subject.put_all(100 * round..100 * (round + 1));
+            subject.wait(2);
+        }
+        subject.rows().0
+    };
+    let (full, later) = (rows_after(0..7), rows_after(7..10));
+    assert!(full < 4 * 700 && later < full + 20, "{full} rows, and then {later}");
+}
+
+#[test]
+fn the_events_of_a_deleted_bucket_survive_its_purge_and_a_power_cut() {
+    let subject = Subject::new(20, notifying(&[1]), 100);
+    subject.receiver.set_down(true);
+    subject.put_all(0..2);
+    (0..2).for_each(|key| subject.delete(key));
+    cut(&subject.machine);
+
+    let subject = Subject::start(subject.machine, config(1), BucketRules::default(), 100);
+    subject.receiver.set_down(true);
+    let (engine, mut states) = (subject.engine.clone(), BucketStates::default());
+    states.set(BUCKET, BucketState::Gone);
+    drop(engine.set_bucket_states(&Arc::new(states)));
+    engine.outbox().set_rules(&Arc::default());
+    run(&subject.machine, async move { engine.purge(BUCKET).await.and(engine.sweep().await) })
+        .expect("no faults");
+    subject.receiver.set_down(false);
+    subject.wait(BACKOFF_SECONDS);
+    assert_eq!((subject.received(), subject.rows()), ([0, 0, 1, 1].map(Some).into(), (0, 0)));
+}
+
+#[test]
+fn a_write_is_durable_before_it_is_delivered_whatever_the_sync_policy() {
+    let relaxed = StoreConfig { sync: SyncPolicy::None, ..config(1) };
+    for seed in 0..8 {
+        let mut rules = replicating(vec![Destination::RemoteBucket(2, "other".into())]);
+        rules.notifications.push(notification_target(1));
+        // The rule makes the writes versions, but matches none of them.
+        rules.replication[0].rules[0].prefix = "none".into();
+        let subject = Subject::start(super::machine_of(seed, 20), relaxed, rules, 100);
+        subject.put_all(0..1);
+        assert!(subject.machine.world.run_until(|| !subject.receiver.received.borrow().is_empty()));
+        cut(&subject.machine);
+        let subject = Subject::start(subject.machine, relaxed, BucketRules::default(), 100);
+        assert_eq!(subject.versions(0).len(), 1, "seed {seed}");
+    }
+}
+
+#[test]
+fn a_dead_destination_delays_no_other() {
+    let subject = Subject::new(20, notifying(&[1, 2]), 1_000);
+    subject.receiver.failure.set(|it| (it.queue.destination == 1).then_some(DeliveryErrorKind::Unavailable));
+    subject.put_all(0..300);
+    subject.wait(2);
+    assert_eq!((subject.received().len(), subject.rows()), (300, (300, 0)));
+}
+
+#[test]
+fn a_job_fails_only_if_others_succeed_and_can_be_retried() {
+    let subject = Subject::new(20, notifying(&[1]), 1_000);
+    subject
+        .receiver
+        .failure
+        .set(|it| (it.job.key() == Some(&locator(0).key)).then_some(DeliveryErrorKind::Rejected));
+    subject.put_all(0..1);
+    subject.wait(20 * BACKOFF_SECONDS);
+    assert_eq!(subject.rows(), (1, 0));
+    for key in 1..15 {
+        subject.put_all(key..key + 1);
+        subject.wait(2 * BACKOFF_SECONDS);
+    }
+    assert_eq!((subject.received().len(), subject.rows()), (14, (0, 1)));
+    subject.receiver.set_down(false);
+    let retry = MaintainQueue {
+        pg: PG,
+        queue: Destination::Remote(1).queue(BUCKET),
+        action: QueueAction::RetryFailed,
+    };
+    assert!(matches!(subject.call(retry), Ok(1)));
+    subject.wait(1);
+    assert_eq!((subject.received().len(), subject.rows()), (15, (0, 0)));
+}
+
+/// Recording a result rewrites the version, for which a full volume has no room. The worker used to
+/// fail there, and its successor sent the version again, every second.
+#[test]
+fn a_full_volume_does_not_make_replication_repeat_itself() {
+    let subject = Subject::new(8, replicating(vec![Destination::RemoteBucket(1, "other".into())]), 1_000);
+    subject.receiver.set_down(true);
+    assert!((0..).take_while(|key| subject.put(*key, 30_000).is_ok()).count() > 16);
+    subject.receiver.set_down(false);
+    subject.wait(2 * BACKOFF_SECONDS);
+    let mut received = subject.received();
+    let count = received.len();
+    received.dedup();
+    assert!(count > 0 && received.len() == count, "{count} deliveries of {} versions", received.len());
+}
+
+/// The change of an ACL goes to sites only. It used to invalidate the result of a running job for
+/// another destination, which then stayed pending without a job.
+#[test]
+fn a_change_for_one_destination_leaves_no_other_pending() {
+    let site = Destination::Site(SiteName::parse("b").expect("valid"));
+    let subject =
+        Subject::new(20, replicating(vec![Destination::RemoteBucket(1, "other".into()), site]), 100);
+    for key in 0..8 {
+        subject.put_all(key..key + 1);
+        let is_sent = |(_, it): &(u64, stria_outbox::Delivery)| matches!((&it.job.destination, &it.job.task), (Destination::RemoteBucket(..), Task::Replicate(task)) if task.key == locator(key).key);
+        assert!(subject.machine.world.run_until(|| subject.receiver.received.borrow().iter().any(is_sent)));
+        let change = MetadataChange::Acl { authorized_acl: Box::default(), acl: b"owner"[..].into() };
+        subject
+            .call(UpdateMetadata { locator: locator(key), version: VersionSelector::Current, change })
+            .expect("it exists");
+        subject.wait(1);
+        let replication = subject.versions(key).remove(0).replication.expect("it is replicated");
+        assert_eq!(replication.status_name(), Some("COMPLETED"));
+    }
+}
