@@ -148,8 +148,8 @@ impl Courier for ServiceCourier {
             Destination::LocalBucket(..) => Readiness::Ready,
             Destination::Site(name) => match &snapshot.services.sites {
                 Some(sites) if sites.mesh.members.contains_key(name) => Readiness::Ready,
-                Some(_) => Readiness::Removed,
-                None => Readiness::Paused,
+                // A backup has the queues of its original, but no sites.
+                _ => Readiness::Removed,
             },
         }
     }
