@@ -78,6 +78,11 @@ impl History {
                 action.before.iter().all(|id| *id < action.version),
                 "rule 2: not the newest: {action:?}"
             );
+            let is_above_deleted = |other: &Action| {
+                (other.site, other.key, &other.effect) != (action.site, action.key, &Effect::Deleted)
+                    || other.version < action.version
+            };
+            assert!(self.actions.iter().all(is_above_deleted), "rule 2: below a tombstone: {action:?}");
         }
         assert!(action.effect != Effect::Expired || action.site == 0, "rule 6: not at home: {action:?}");
         self.actions.push(action);
