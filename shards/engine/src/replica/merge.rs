@@ -14,8 +14,8 @@ pub fn stamps_of(meta: &ObjectMeta) -> Stamps {
 pub struct Merged {
     /// Whether the local version has changed.
     pub is_changed: bool,
-    /// Whether the other sites may lack the result. One of the two states is from before the version
-    /// survived a deletion, so sites with the tombstone have ignored its changes.
+    /// Whether the other sites may lack the result. One of the two states is from before the
+    /// version survived a deletion, so sites with the tombstone have ignored its changes.
     pub is_for_peers: bool,
 }
 

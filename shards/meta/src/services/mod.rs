@@ -80,6 +80,21 @@ impl Services {
             .or_else(|| self.remotes.values().find(|it| it.is_shared && it.name == name))
     }
 
+    fn put_remote(&mut self, remote: &Remote, epoch: u64) -> Result<(), ServiceError> {
+        let existing = self.own_remote(&remote.owner, &remote.name);
+        let count = self.remotes.values().filter(|other| other.owner == remote.owner).count();
+        if existing.is_none() && count >= REMOTES_MAX {
+            return Err(ServiceError::TooManyRemotes);
+        }
+        let (id, is_paused) = existing.map_or((epoch, false), |old| (old.id, old.is_paused));
+        self.insert_remote(Remote { id, is_paused, ..remote.clone() });
+        Ok(())
+    }
+
+    fn insert_remote(&mut self, remote: Remote) {
+        self.remotes.insert(remote_key(&remote.owner, &remote.name), Arc::new(remote));
+    }
+
     /// The remote with this id.
     #[must_use]
     pub fn remote_by_id(&self, id: u64) -> Option<&Arc<Remote>> {
@@ -200,10 +215,13 @@ impl Snapshot {
         }
         let epoch = self.epoch;
         match change {
-            ServiceChange::PutRemote(remote) => self.put_remote(remote)?,
+            ServiceChange::PutRemote(remote) => {
+                Arc::make_mut(&mut self.services).put_remote(remote, epoch)?
+            }
             ServiceChange::PauseRemote(id, is_paused) => {
                 let remote = self.services.remote_by_id(*id).ok_or(ServiceError::NoSuchRemote)?;
-                self.insert_remote(Remote { is_paused: *is_paused, ..Remote::clone(remote) });
+                let remote = Remote { is_paused: *is_paused, ..Remote::clone(remote) };
+                Arc::make_mut(&mut self.services).insert_remote(remote);
             }
             ServiceChange::RemoveRemote(id) => {
                 self.services.remote_by_id(*id).ok_or(ServiceError::NoSuchRemote)?;
@@ -223,23 +241,6 @@ impl Snapshot {
         }
         self.compile_all_outbox_rules();
         Ok(())
-    }
-
-    fn put_remote(&mut self, remote: &Remote) -> Result<(), ServiceError> {
-        let existing = self.services.own_remote(&remote.owner, &remote.name);
-        let count = self.services.remotes.values().filter(|other| other.owner == remote.owner).count();
-        if existing.is_none() && count >= REMOTES_MAX {
-            return Err(ServiceError::TooManyRemotes);
-        }
-        let (id, is_paused) = existing.map_or((self.epoch, false), |old| (old.id, old.is_paused));
-        self.insert_remote(Remote { id, is_paused, ..remote.clone() });
-        Ok(())
-    }
-
-    fn insert_remote(&mut self, remote: Remote) {
-        Arc::make_mut(&mut self.services)
-            .remotes
-            .insert(remote_key(&remote.owner, &remote.name), Arc::new(remote));
     }
 
     fn update_bucket_services(

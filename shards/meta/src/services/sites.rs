@@ -445,7 +445,8 @@ impl Snapshot {
             return Err(ServiceError::Conflict(why).into());
         }
         for remote in std::mem::take(&mut Arc::make_mut(&mut self.services).remotes).into_values() {
-            self.insert_remote(Remote { owner: state.mesh.operator_id.clone(), ..Remote::clone(&remote) });
+            Arc::make_mut(&mut self.services)
+                .insert_remote(Remote { owner: state.mesh.operator_id.clone(), ..Remote::clone(&remote) });
         }
         self.set_sites(name, &state.mesh);
         self.apply_shared_state(state, compile)

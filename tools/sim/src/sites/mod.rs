@@ -1,9 +1,9 @@
 //! The sites workload: a randomized model of three sites that replicate one bucket to each other.
 //!
 //! Each site is a standalone store with the shipped engine, outbox and merge rules; only the links
-//! between them (`links`) are simulated. Clients write, tag, lock, delete and expire the versions of
-//! a few keys at all sites, often in the same millisecond. Clocks are skewed, and in some seeds one
-//! site dies. In the end `oracle` compares the survivors with each other and with what was
+//! between them (`links`) are simulated. Clients write, tag, lock, delete and expire the versions
+//! of a few keys at all sites, often in the same millisecond. Clocks are skewed, and in some seeds
+//! one site dies. In the end `oracle` compares the survivors with each other and with what was
 //! acknowledged. The rules are numbered as in `stria_engine::replica`.
 
 mod clients;
