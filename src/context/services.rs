@@ -22,8 +22,11 @@ impl CoreState {
         let (snapshot, outbox) = (self.snapshot.borrow().clone(), self.router.engine().outbox());
         let is_first = Arc::ptr_eq(previous, &snapshot);
         if is_first || !Arc::ptr_eq(&previous.services, &snapshot.services) {
+            // Stores with the same root key have the same canonical id, but different accounts.
+            let operator = self.identities.borrow().operator().principal.clone();
             if let Some(mesh) = snapshot.services.sites.as_ref().map(|sites| &sites.mesh)
-                && *self.identities.borrow().operator().principal.canonical_id != *mesh.operator_id
+                && (*operator.canonical_id != *mesh.operator_id
+                    || operator.account.as_deref() != Some(&*mesh.operator_account))
             {
                 let fixed =
                     self.shared.identities.with_operator_of(&mesh.operator_account, &mesh.operator_id);

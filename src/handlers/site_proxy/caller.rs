@@ -16,6 +16,8 @@ use crate::{
 
 /// The header with the encrypted [`Caller`]. A request that has it must be signed by a site.
 pub const CALLER: &str = "x-stria-caller";
+/// Carries `Content-Encoding`, because the site's own signature does not allow `aws-chunked`.
+pub(super) const CONTENT_ENCODING: &str = "x-stria-content-encoding";
 
 /// Everything that the first site knows about a client.
 #[derive(Serialize, Deserialize)]
@@ -84,6 +86,10 @@ impl ProxiedRequest {
         let replaced: [&[u8]; 3] = [b"authorization", b"x-amz-content-sha256", b"x-amz-security-token"];
         let kept =
             sent.headers().filter(|(name, _)| !replaced.iter().any(|it| name.eq_ignore_ascii_case(it)));
+        let kept = kept.map(|(name, value)| match name.eq_ignore_ascii_case(CONTENT_ENCODING.as_bytes()) {
+            true => (&b"content-encoding"[..], value),
+            false => (name, value),
+        });
         let added = [(replaced[1], Some(&caller.payload)), (replaced[2], token.as_ref())];
         let added = added.into_iter().filter_map(|(name, value)| Some((name, value?.as_bytes())));
         let mut bytes =

@@ -14,7 +14,7 @@ use stria_remote::{HttpRequest, HttpResponse, RequestBody};
 use stria_s3::{ErrorCode, Op, S3Error, checksum::Algorithm};
 use tokio::sync::mpsc;
 
-use super::caller::{CALLER, Caller};
+use super::caller::{CALLER, CONTENT_ENCODING, Caller};
 use crate::{
     auth::request::Request,
     conn::{
@@ -35,7 +35,8 @@ const QUEUED_CHUNKS: usize = 4;
 const COPY_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// Request headers that belong to the client's connection or signature.
-const DROPPED_HEADERS: [&str; 15] = [
+const DROPPED_HEADERS: [&str; 16] = [
+    CONTENT_ENCODING,
     "authorization",
     "connection",
     "content-length",
@@ -144,6 +145,9 @@ fn outgoing_head(request: &Request<'_>) -> HttpRequest {
     let headers =
         request.head.headers().map(|(name, value)| (text(name).to_ascii_lowercase(), value.to_vec()));
     outgoing.headers = headers.filter(|(name, _)| !DROPPED_HEADERS.contains(&&**name)).collect();
+    for (name, _) in outgoing.headers.iter_mut().filter(|(name, _)| name == "content-encoding") {
+        *name = CONTENT_ENCODING.into();
+    }
     let is_slow = matches!(request.route.op(), Op::CopyObject | Op::UploadPartCopy | Op::SelectObjectContent);
     HttpRequest { timeout: is_slow.then_some(COPY_TIMEOUT), ..outgoing }
 }
