@@ -14,4 +14,5 @@ mod iam;
 mod ledger;
 mod ops;
 mod s3;
+mod services;
 mod support;

@@ -65,7 +65,7 @@ fn every_configuration_round_trips() {
         ),
     ] {
         let target = format!("{bucket}?{name}");
-        put(&target, xml(root, content)).expect(status);
+        put(&target, xml(root, content)).with("x-amz-skip-destination-validation", "true").expect(status);
         let read = get(&target).expect(200);
         assert!(read.text().contains(content), "{name}: {}", read.text());
         assert!(read.text().contains(&format!("<{root} xmlns=")), "{name}: {}", read.text());

@@ -14,7 +14,7 @@ use crate::{
     support::{client::*, server, server::Server},
 };
 
-const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tools/e2e/fixtures/tls");
+pub const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tools/e2e/fixtures/tls");
 
 /// Puts a certificate and its key where the server looks.
 fn install(folder: &Path, name: &str) {
@@ -39,7 +39,7 @@ fn start() -> (TempDir, Server) {
     (folder, server)
 }
 
-fn connect(port: u16) -> Connection {
+pub fn connect(port: u16) -> Connection {
     let mut roots = RootCertStore::empty();
     let authority =
         CertificateDer::from_pem_file(format!("{FIXTURES}/authority.pem")).expect("a certificate");

@@ -213,7 +213,8 @@ impl Server {
         Self::run(ports, data, whole.stdout(Stdio::null()).stderr(Stdio::null()))
     }
 
-    fn start_quietly(ports: Ports, data: &Path, flags: &[&str]) -> Self {
+    /// Starts a server on these ports with further flags, and discards its messages.
+    pub fn start_quietly(ports: Ports, data: &Path, flags: &[&str]) -> Self {
         Self::start_as(ports, data, flags, [Stdio::null(), Stdio::null()])
     }
 

@@ -1,0 +1,120 @@
+//! Reading changes: the live stream of `mc watch`, and the resumable change feed.
+
+use std::{
+    io::{BufRead, BufReader, Write},
+    net::TcpStream,
+    time::Duration,
+};
+
+use serde_json::Value;
+
+use super::store::{ROOT, Store, json_of};
+use crate::{iam::authorization::encoded, support::client::*};
+
+/// Returns the name and the key of an event record.
+fn summary(record: &Value) -> String {
+    let name = record["eventName"].as_str().expect("a name");
+    format!("{} {}", name.trim_start_matches("s3:"), record["s3"]["object"]["key"].as_str().expect("a key"))
+}
+
+/// Reads the feed of `docs` from `from` to its end, in small pages. Also returns the last cursor.
+fn read_feed(store: &Store, from: &str) -> (Vec<String>, String) {
+    let (mut all, mut cursor) = (Vec::new(), from.to_owned());
+    loop {
+        let page = json_of(&store.ok(get(&format!("/docs?changes&from={cursor}&limit=7"))));
+        let changes = page["changes"].as_array().expect("a list");
+        assert!(changes.len() <= 7);
+        cursor = encoded(page["cursor"].as_str().expect("a cursor"));
+        if changes.is_empty() {
+            return (all, cursor);
+        }
+        all.extend(changes.iter().map(summary));
+    }
+}
+
+#[test]
+fn a_watcher_sees_matching_events_and_pings() {
+    let store = Store::start(&[]);
+    store.ok(put("/docs", ""));
+    let watch = get(
+        "/docs?events=s3%3AObjectRemoved%3A%2A&events=s3%3AObjectCreated%3A%2A&prefix=in%2F&suffix=&ping=1",
+    );
+    let ann = store.new_key("user add ann --can read:docs");
+    store.send(watch.clone().by(ann.0, ann.1)).expect_error(403, "AccessDenied");
+    let mut stream = TcpStream::connect(("127.0.0.1", store.ports.s3)).unwrap();
+    stream.set_read_timeout(Some(Duration::from_secs(90))).unwrap();
+    stream.write_all(&watch.bytes()).unwrap();
+    let mut lines = BufReader::new(stream).lines().map(Result::unwrap);
+    assert!(lines.next().unwrap().starts_with("HTTP/1.1 200"));
+    store.ok(put("/docs/out/a", ""));
+    store.ok(put("/docs/in/a%20b", ""));
+    store.ok(delete("/docs/in/a%20b"));
+    let mut messages =
+        lines.filter(|line| line.starts_with('{')).map(|line| serde_json::from_str::<Value>(&line).unwrap());
+    let records =
+        messages.by_ref().take(90).filter_map(|message| message["Records"].as_array().cloned()).flatten();
+    let seen = Vec::from_iter(records.take(2).map(|record| summary(&record)));
+    assert_eq!(seen, ["ObjectCreated:Put in/a b", "ObjectRemoved:Delete in/a b"]);
+    assert_eq!(messages.next().unwrap(), serde_json::json!({"Records": null}));
+}
+
+#[test]
+fn the_feed_resumes_after_a_kill_without_gaps_or_duplicates() {
+    let mut store = Store::start(&[]);
+    store.ok(put("/docs", ""));
+    assert!(store.try_run(ROOT, "changes follow docs").unwrap_err().contains("stria changes enable"));
+    store.run("changes enable docs --keep 1h");
+    let write = |store: &Store, request: fn(&str) -> Request, name: &str| {
+        (0..30).for_each(|key| drop(store.ok(request(&format!("/docs/{key:02}")))));
+        Vec::from_iter((0..30).map(|key| format!("{name} {key:02}")))
+    };
+    let sorted = |mut changes: Vec<String>| (changes.sort(), changes).1;
+    let created = write(&store, |path| put(path, ""), "ObjectCreated:Put");
+    let (changes, cursor) = read_feed(&store, "oldest");
+    assert_eq!(sorted(changes), created);
+    assert!(read_feed(&store, "now").0.is_empty());
+
+    let removed = write(&store, delete, "ObjectRemoved:Delete");
+    store.restart();
+    assert_eq!(sorted(read_feed(&store, &cursor).0), removed);
+    let of_key = Vec::from_iter(
+        read_feed(&store, "2020-01-01T00%3A00%3A00Z").0.into_iter().filter(|c| c.ends_with(" 07")),
+    );
+    assert_eq!(of_key, ["ObjectCreated:Put 07", "ObjectRemoved:Delete 07"]);
+    store.send(get("/docs?changes&from=nonsense")).expect(400);
+    store.run("changes disable docs");
+    store.send(get("/docs?changes&from=oldest")).expect(409);
+}
+
+#[test]
+fn follow_filters_by_prefix_and_continues_from_its_cursor_file() {
+    let store = Store::start(&[]);
+    store.ok(put("/docs", ""));
+    store.run("changes enable docs");
+    let file = store.folder.path().join("cursor");
+    let line = format!("changes follow docs --from oldest --prefix in/ --cursor-file {}", file.display());
+    for key in ["in/a", "out/a"] {
+        store.ok(put(&format!("/docs/{key}"), ""));
+    }
+    let parse = |line: &str| summary(&serde_json::from_str(line).unwrap());
+    assert_eq!(parse(&store.run(&format!("{line} --once"))), "ObjectCreated:Put in/a");
+    let mut follower = store.command(ROOT, &line).stdout(std::process::Stdio::piped()).spawn().unwrap();
+    store.ok(put("/docs/in/b", ""));
+    let printed = BufReader::new(follower.stdout.take().unwrap()).lines().next();
+    let _ = (follower.kill(), follower.wait());
+    assert_eq!(parse(&printed.unwrap().unwrap()), "ObjectCreated:Put in/b");
+}
+
+#[test]
+fn a_cursor_behind_dropped_changes_expires() {
+    let store = Store::start(&["--outbox-limit", "100"]);
+    store.ok(put("/docs", ""));
+    store.run("changes enable docs");
+    let (_, cursor) = read_feed(&store, "now");
+    (0..300).for_each(|_| drop(store.ok(put("/docs/k", ""))));
+    let expired = wait_for("an expired cursor", || {
+        Some(store.send(get(&format!("/docs?changes&from={cursor}"))))
+            .filter(|response| response.status != 200)
+    });
+    assert!(expired.expect(410).text().contains("CursorExpired"));
+}

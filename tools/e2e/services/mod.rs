@@ -1,0 +1,10 @@
+//! Work that follows a write: notifications, change feeds, reports, replication and sites.
+
+mod changes;
+mod notifications;
+mod remotes;
+mod replication;
+mod reports;
+mod sites;
+mod store;
+mod webhook;

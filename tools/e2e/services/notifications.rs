@@ -1,0 +1,217 @@
+//! Event notifications to a webhook: their content and order, and what happens when either side
+//! fails.
+
+use std::collections::BTreeSet;
+
+use aws_lc_rs::hmac;
+use stria_s3::checksum::{Algorithm, Hasher};
+
+use super::{
+    store::{Store, json_of, tagging},
+    webhook::{ALL_WRITES, Delivery, SILENT, Webhook, notification},
+};
+use crate::{cluster::replication::Nodes, s3::edge_cases::admin, support::client::*};
+
+/// Starts a server whose bucket `docs` sends its writes to the remote `hook`.
+fn start(flags: &[&str], remote_flags: &str) -> (Store, Webhook) {
+    let (store, hook) = (Store::start(flags), Webhook::start());
+    store.run(format!("remote add hook {} {remote_flags}", hook.url).trim_end());
+    store.create_versioned("docs");
+    store.ok(notification("docs", &[("hook", ALL_WRITES)]));
+    (store, hook)
+}
+
+fn summaries(hook: &Webhook) -> Vec<String> {
+    hook.accepted().iter().map(Delivery::summary).collect()
+}
+
+#[test]
+fn an_event_describes_its_write_and_is_signed() {
+    let (store, hook) = start(&[], "--secret key --header Authorization:token");
+    let written = store.ok(put("/docs/a%20b%2Bc/d", "hello"));
+    let event = hook.next();
+    for (path, expected) in [
+        ("/eventName", "ObjectCreated:Put"),
+        ("/eventSource", "aws:s3"),
+        ("/requestParameters/sourceIPAddress", "127.0.0.1"),
+        ("/responseElements/x-amz-request-id", written.must("x-amz-request-id")),
+        ("/s3/configurationId", "hook"),
+        ("/s3/bucket/arn", "arn:aws:s3:::docs"),
+        ("/s3/object/key", "a+b%2Bc/d"),
+        ("/s3/object/eTag", &md5_hex(b"hello")),
+        ("/s3/object/versionId", written.must("x-amz-version-id")),
+    ] {
+        assert_eq!(event.field(path), expected, "{path} of {}", event.record());
+    }
+    assert_eq!(event.record()["s3"]["object"]["size"], 5);
+    assert!(event.head.contains(&"authorization: token".to_owned()), "{:?}", event.head);
+    let signature = event.head.iter().find_map(|line| line.strip_prefix("x-stria-signature: t=")).unwrap();
+    let (time, tag) = signature.split_once(",v1=").unwrap();
+    let signed = [time.as_bytes(), b".", &event.body].concat();
+    assert_eq!(tag, hex(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, b"key"), &signed).as_ref()));
+}
+
+#[test]
+fn each_operation_has_its_event_and_a_failed_one_has_none() {
+    let (store, hook) = start(&[], "");
+    store.ok(notification("docs", &[("hook", &format!("{ALL_WRITES}<Event>s3:ObjectTagging:*</Event>"))]));
+    let first = store.version_of(put("/docs/k", body(3 << 20, 1)));
+    store.send(put("/docs/k", "").with("if-none-match", "*")).expect(412);
+    store.ok(put("/docs/k", "").with("x-amz-copy-source", &format!("docs/k?versionId={first}")));
+    store.upload_in_parts(post("/docs/k?uploads", ""));
+    store.ok(tagging("/docs/k?tagging", "new"));
+    store.ok(delete("/docs/k?tagging"));
+    store.ok(delete(&format!("/docs/k?versionId={first}")));
+    let list = "<Delete><Object><Key>k</Key></Object></Delete>";
+    store.ok(post("/docs?delete", list)
+        .with("content-md5", &Hasher::of(Algorithm::Md5, list.as_bytes()).to_base64()));
+    store.drain();
+    let events = hook.accepted();
+    let expected = "ObjectCreated:Put ObjectCreated:Copy ObjectCreated:CompleteMultipartUpload ObjectTagging:Put \
+        ObjectTagging:Delete ObjectRemoved:Delete ObjectRemoved:DeleteMarkerCreated";
+    assert_eq!(Vec::from_iter(events.iter().map(|event| event.field("/eventName"))).join(" "), expected);
+    assert!(events.iter().map(|event| event.field("/s3/object/sequencer")).is_sorted_by(|a, b| a < b));
+}
+
+#[test]
+fn rules_select_by_event_prefix_and_suffix() {
+    let ((store, images), removals) = (start(&[], ""), Webhook::start());
+    store.run(&format!("remote add removals {}", removals.url));
+    let rule = |name, value| format!("<FilterRule><Name>{name}</Name><Value>{value}</Value></FilterRule>");
+    let filter =
+        format!("<Filter><S3Key>{}{}</S3Key></Filter>", rule("prefix", "in/"), rule("suffix", ".jpg"));
+    let created = format!("<Event>s3:ObjectCreated:Put</Event>{filter}");
+    store.ok(notification("docs", &[("hook", &created), ("removals", "<Event>s3:ObjectRemoved:*</Event>")]));
+    for key in ["in/a.jpg", "in/a.png", "out/a.jpg"] {
+        store.ok(put(&format!("/docs/{key}"), ""));
+    }
+    store.ok(delete("/docs/in/a.jpg"));
+    store.ok(notification("docs", &[]));
+    store.ok(put("/docs/in/b.jpg", ""));
+    store.drain();
+    assert_eq!(summaries(&images), ["ObjectCreated:Put in/a.jpg"]);
+    assert_eq!(summaries(&removals), ["ObjectRemoved:DeleteMarkerCreated in/a.jpg"]);
+}
+
+#[test]
+fn errors_are_retried_in_order_with_the_same_event_id() {
+    let (store, hook) = start(&[], "");
+    hook.respond_with(503);
+    let versions = [(); 3].map(|()| store.version_of(put("/docs/k", "")));
+    let rejected = hook.attempt();
+    let shown =
+        wait_for("an error", || Some(store.run("queue list docs")).filter(|shown| shown.contains("503")));
+    assert!(!shown.contains("internal data"), "{shown}");
+    assert_eq!((store.queued("pending"), store.queued("failed")), (3, 0));
+    wait_for("the backlog in the metrics", || {
+        let page = admin(store.ports, "/metrics").text();
+        page.lines()
+            .any(|line| line.starts_with("stria_outbox_pending{") && line.ends_with(" 3"))
+            .then_some(())
+    });
+    hook.respond_with(200);
+    let events = [(); 3].map(|()| hook.next());
+    assert_eq!(events.each_ref().map(|event| event.field("/s3/object/versionId")), versions);
+    assert_eq!(events[0].field("/eventId"), rejected.field("/eventId"));
+    assert_ne!(events[0].field("/eventId"), events[1].field("/eventId"));
+}
+
+#[test]
+fn refused_events_wait_in_the_failed_list() {
+    let (store, hook) = start(&[], "");
+    let refuse = |key: &str| {
+        hook.respond_with(422);
+        store.ok(put(&format!("/docs/{key}"), ""));
+        wait_for("a failed entry", || (store.queued("failed") == 1).then_some(()));
+        hook.respond_with(200);
+    };
+    refuse("retried");
+    let failed = store.json("queue failed docs --remote hook")["failed"][0].take();
+    assert!(failed["key"] == "retried" && failed["error"].to_string().contains("422"), "{failed}");
+    assert_eq!(store.json("queue retry docs --remote hook")["count"], 1);
+    assert_eq!(hook.next().summary(), "ObjectCreated:Put retried");
+    refuse("purged");
+    assert_eq!(store.json("queue purge docs --remote hook")["count"], 1);
+    assert_eq!((store.queued("pending"), store.queued("failed")), (0, 0));
+    assert!(hook.accepted().is_empty());
+}
+
+#[test]
+fn queued_events_survive_a_kill_and_the_deletion_of_their_bucket() {
+    let (mut store, hook) = start(&[], "");
+    store.run("remote pause hook");
+    for key in 0..20 {
+        let version = store.version_of(put(&format!("/docs/{key}"), ""));
+        store.ok(delete(&format!("/docs/{key}?versionId={version}")));
+    }
+    store.ok(delete("/docs"));
+    store.restart();
+    assert_eq!(store.json("remote list")["remotes"][0]["state"], "paused");
+    assert_eq!((store.queued("pending"), hook.accepted().len()), (40, 0));
+    store.run("remote resume hook");
+    store.drain();
+    assert_eq!(BTreeSet::from_iter(summaries(&hook)).len(), 40);
+}
+
+#[test]
+fn a_silent_target_delays_neither_clients_nor_other_targets() {
+    let ((store, silent), healthy) = (start(&[], ""), Webhook::start());
+    silent.respond_with(SILENT);
+    store.run(&format!("remote add healthy {}", healthy.url));
+    store.ok(put("/other", ""));
+    store.ok(notification("other", &[("healthy", ALL_WRITES)]));
+    for key in 0..100 {
+        store.ok(put(&format!("/docs/{key}"), ""));
+        store.ok(put(&format!("/other/{key}"), ""));
+    }
+    (0..100).for_each(|_| drop(healthy.next()));
+    assert_eq!(store.json("queue list docs")["queues"][0]["pending"], 100);
+}
+
+#[test]
+fn a_full_queue_reports_its_gap() {
+    let (store, hook) = start(&["--outbox-limit", "100"], "");
+    store.run("remote pause hook");
+    (0..300).for_each(|_| drop(store.ok(put("/docs/k", ""))));
+    assert!(store.queued("pending") <= 101 && store.queued("gaps") == 1, "{}", store.run("queue list"));
+    store.run("remote resume hook");
+    while !hook.next().field("/eventName").ends_with("EventsLost") {}
+    store.drain();
+    store.ok(put("/docs/k", ""));
+    store.ok(put("/docs/later", ""));
+    while hook.next().summary() != "ObjectCreated:Put later" {}
+}
+
+#[test]
+fn a_full_queue_can_block_writes_but_never_deletes() {
+    let (store, hook) = start(&["--outbox-limit", "100"], "--on-full block");
+    store.run("remote pause hook");
+    let accepted = (0..300).take_while(|_| store.send(put("/docs/k", "")).status == 200).count();
+    store.send(put("/docs/k", "")).expect_error(503, "SlowDown");
+    store.ok(delete("/docs/k"));
+    store.run("remote resume hook");
+    store.drain();
+    assert_eq!(summaries(&hook).iter().filter(|event| *event == "ObjectCreated:Put k").count(), accepted);
+    store.ok(put("/docs/k", ""));
+}
+
+#[test]
+fn the_surviving_nodes_deliver_the_events_of_a_dead_one() {
+    let (nodes, hook) = (Nodes::new(), Webhook::start());
+    let [one, two, _three] = nodes.start_three();
+    let remote = serde_json::json!({"url": hook.url}).to_string();
+    let setup = [put("/-/v1/remotes/hook", remote), post("/-/v1/remotes/hook/pause", ""), put("/docs", "")];
+    let writes = (0..40).map(|key| put(&format!("/docs/{key}"), ""));
+    for request in setup.into_iter().chain([notification("docs", &[("hook", ALL_WRITES)])]).chain(writes) {
+        request.send_to(one.ports.s3).expect(200);
+    }
+    assert_eq!(json_of(&get("/-/v1/queues").send_to(two.ports.s3))["queues"][0]["pending"], 40);
+    drop(one);
+    wait_for("a leader", || {
+        (post("/-/v1/remotes/hook/resume", "").send_to(two.ports.s3).status == 200).then_some(())
+    });
+    let mut seen = BTreeSet::new();
+    while seen.len() < 40 {
+        seen.insert(hook.next().summary());
+    }
+}

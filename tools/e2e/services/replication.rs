@@ -1,0 +1,234 @@
+//! Bucket replication within one store and to a second Stria.
+
+use super::store::{ROOT, Store, authority, document, enable_versioning, legal_hold, tagging};
+use crate::{s3::encryption::with_key, support::client::*};
+
+const STATUS: &str = "x-amz-replication-status";
+const MARKERS: &str = "<DeleteMarkerReplication><Status>Enabled</Status></DeleteMarkerReplication>";
+const NO_MARKERS: &str = "<DeleteMarkerReplication><Status>Disabled</Status></DeleteMarkerReplication>";
+
+/// Returns a PutBucketReplication with one rule. `destination` is `REMOTE::BUCKET`, where the
+/// remote is empty for this store.
+fn rule(bucket: &str, destination: &str, prefix: &str, settings: &str) -> Request {
+    let xml = format!(
+        "<ReplicationConfiguration><Role>arn:aws:iam::000000000000:role/unused</Role><Rule><Priority>1</Priority>\
+         <Status>Enabled</Status><Filter><Prefix>{prefix}</Prefix></Filter>{settings}\
+         <Destination><Bucket>arn:aws:s3:{destination}</Bucket></Destination></Rule></ReplicationConfiguration>"
+    );
+    document(&format!("/{bucket}?replication"), &xml)
+}
+
+/// Replicates the bucket `docs` of `source` to that of `destination`, through the remote `peer`.
+fn link(source: &Store, destination: &Store) {
+    let url = destination.url();
+    let trust = if url.starts_with("https") { format!(" --ca-file {}", authority()) } else { String::new() };
+    source.run(&format!("remote add peer s3+{url} --user {} --secret {}{trust}", ROOT.0, ROOT.1));
+    source.run("remote test peer");
+    source.ok(rule("docs", "peer::docs", "", MARKERS));
+}
+
+fn linked_pair(flags: &[&str]) -> (Store, Store) {
+    let (source, destination) = (Store::start(flags), Store::start(&[]));
+    source.create_versioned("docs");
+    destination.create_versioned("docs");
+    link(&source, &destination);
+    (source, destination)
+}
+
+/// Checks that both stores respond to `request` with the same body and object headers.
+#[track_caller]
+fn assert_same(source: &Store, destination: &Store, request: Request) {
+    let [original, replica] = [source, destination].map(|store| {
+        let mut response = store.ok(request.clone());
+        let varying = ["date", "x-amz-request-id", "x-amz-id-2", STATUS];
+        response.headers.retain(|(name, _)| !varying.contains(&name.to_ascii_lowercase().as_str()));
+        response.headers.sort();
+        response
+    });
+    assert_eq!(original.headers, replica.headers, "{}?{}", request.path, request.query);
+    assert!(original.body == replica.body, "the bodies of {}?{} differ", request.path, request.query);
+}
+
+#[test]
+fn a_rule_copies_matching_versions_to_a_local_bucket() {
+    let store = Store::start(&[]);
+    store.create_versioned("docs");
+    store.ok(put("/copy", ""));
+    for destination in ["::copy", "::missing", "::docs", "unknown::copy"] {
+        store.send(rule("docs", destination, "in/", NO_MARKERS)).expect(400);
+    }
+    store.ok(enable_versioning("copy"));
+    store.ok(put("/docs/in/earlier", ""));
+    store.ok(rule("docs", "::copy", "in/", NO_MARKERS));
+    let first = store.version_of(put("/docs/in/a", "one"));
+    store.ok(put("/docs/in/a", "two"));
+    store.ok(put("/docs/out/a", ""));
+    store.drain();
+    assert_eq!(store.ok(head("/docs/in/a")).must(STATUS), "COMPLETED");
+    assert_eq!(store.ok(get("/copy/in/a")).expect_body(b"two").must(STATUS), "REPLICA");
+    assert_eq!(store.ok(head("/docs/out/a")).header(STATUS), None);
+    let copied = store.versions("copy");
+    assert_eq!(copied, store.versions("docs")[..2]);
+
+    // Neither a version delete nor, under this rule, a delete marker is replicated.
+    store.ok(delete(&format!("/docs/in/a?versionId={first}")));
+    store.ok(delete("/docs/in/a"));
+    store.drain();
+    assert_eq!(store.versions("copy"), copied);
+    store.run("replication resync docs");
+    store.drain();
+    store.ok(head("/copy/in/earlier"));
+}
+
+#[test]
+fn a_second_stria_gets_identical_versions_metadata_tags_and_locks() {
+    let (source, destination) = (Store::start(&[]), Store::start(&[]));
+    for store in [&source, &destination] {
+        store.ok(put("/docs", "").with("x-amz-bucket-object-lock-enabled", "true"));
+    }
+    link(&source, &destination);
+    let described =
+        put("/docs/described", "text").with("content-type", "text/x-test").with("cache-control", "no-cache");
+    source.ok(described.with("x-amz-meta-owner", "ann").with("x-amz-tagging", "a=1&b=x%20y"));
+    let summed = Payload::UnsignedChunksTrailer(stria_s3::checksum::Algorithm::Crc32c);
+    source.ok(put("/docs/large", body(3 << 20, 1)).payload(summed));
+    source.upload_in_parts(post("/docs/parts?uploads", "").with("x-amz-meta-kind", "multipart"));
+    let odd = "a/..//%C3%BC%20%2B%25%3F";
+    for key in ["empty", odd, "deleted", "changed"] {
+        source.ok(put(&format!("/docs/{key}"), ""));
+    }
+    source.ok(delete("/docs/deleted"));
+    source.drain();
+    source.ok(tagging("/docs/changed?tagging", "later"));
+    source.ok(legal_hold("/docs/changed?legal-hold", "ON"));
+    let until = "<RetainUntilDate>2099-01-01T00:00:00Z</RetainUntilDate>";
+    source.ok(document(
+        "/docs/changed?retention",
+        &format!("<Retention><Mode>GOVERNANCE</Mode>{until}</Retention>"),
+    ));
+    source.drain();
+
+    assert_eq!(source.queued("failed"), 0);
+    assert_eq!((source.versions("docs").len(), source.versions("docs")), (8, destination.versions("docs")));
+    for key in ["described", "large", "parts", "empty", odd, "changed"] {
+        assert_same(
+            &source,
+            &destination,
+            get(&format!("/docs/{key}")).with("x-amz-checksum-mode", "ENABLED"),
+        );
+        assert_same(&source, &destination, get(&format!("/docs/{key}?tagging")));
+    }
+    assert_same(&source, &destination, get("/docs/parts?partNumber=2"));
+    assert_eq!(destination.ok(head("/docs/changed")).must("x-amz-object-lock-legal-hold"), "ON");
+}
+
+#[test]
+fn encrypted_objects_are_readable_at_the_destination() {
+    let (source, destination) = (Store::start(&[]), Store::start_with_tls());
+    source.create_versioned("docs");
+    destination.create_versioned("docs");
+    link(&source, &destination);
+    let encrypted = |request: Request| request.with("x-amz-server-side-encryption", "AES256");
+    source.ok(encrypted(put("/docs/small", "secret")));
+    source.ok(encrypted(put("/docs/large", body(3 << 20, 1))));
+    source.upload_in_parts(encrypted(post("/docs/parts?uploads", "")));
+    source.ok(with_key(put("/docs/customer", body(100_000, 2))));
+    source.drain();
+    assert_eq!(source.queued("failed"), 0, "{}", source.run("queue failed docs --remote peer"));
+    for request in
+        [get("/docs/small"), get("/docs/large"), get("/docs/parts"), with_key(get("/docs/customer"))]
+    {
+        assert_same(&source, &destination, request);
+    }
+    destination.send(get("/docs/customer")).expect(400);
+}
+
+#[test]
+fn a_backlog_that_overflows_and_outlives_both_servers_ends_in_equality() {
+    let (mut source, mut destination) = linked_pair(&["--outbox-limit", "100"]);
+    destination.kill();
+    for index in 0..300 {
+        source.ok(put(&format!("/docs/{}", index % 2), index.to_string()));
+    }
+    source.ok(delete("/docs/0"));
+    assert_eq!(source.ok(head("/docs/1")).must(STATUS), "PENDING");
+    assert!(source.queued("gaps") > 0);
+    destination.restart();
+    source.restart();
+    source.drain();
+    assert_eq!(source.versions("docs"), destination.versions("docs"));
+    assert_eq!(source.ok(head("/docs/1")).must(STATUS), "COMPLETED");
+}
+
+#[test]
+fn existing_objects_replicate_if_the_rule_says_so() {
+    let store = Store::start(&[]);
+    store.ok(put("/docs", ""));
+    store.ok(put("/docs/unversioned", "old"));
+    store.ok(enable_versioning("docs"));
+    store.ok(put("/docs/versioned", "new"));
+    store.create_versioned("copy");
+    let existing =
+        format!("{MARKERS}<ExistingObjectReplication><Status>Enabled</Status></ExistingObjectReplication>");
+    store.ok(rule("docs", "::copy", "", &existing));
+    wait_for("both objects", || (store.versions("copy").len() == 2).then_some(()));
+    store.ok(get("/copy/unversioned")).expect_body(b"old");
+    store.ok(get("/docs/unversioned?versionId=null")).expect_body(b"old");
+}
+
+#[test]
+fn rules_in_both_directions_converge_and_fall_silent() {
+    let (east, west) = linked_pair(&[]);
+    link(&west, &east);
+    for round in 0..10 {
+        east.ok(put("/docs/k", format!("east {round}")));
+        west.ok(put("/docs/k", format!("west {round}")));
+    }
+    east.drain();
+    west.drain();
+    assert_eq!((east.queued("pending"), east.versions("docs").len()), (0, 20));
+    assert_eq!(east.versions("docs"), west.versions("docs"));
+}
+
+#[test]
+fn replication_needs_permission_at_the_destination() {
+    let (source, destination) = linked_pair(&[]);
+    let tenant = source.new_key("account add tenant");
+    let as_tenant = |request: Request| source.send(request.by(tenant.0, tenant.1));
+    as_tenant(put("/theirs", "")).expect(200);
+    as_tenant(enable_versioning("theirs")).expect(200);
+    for target in ["::docs", "peer::docs"] {
+        assert!(matches!(as_tenant(rule("theirs", target, "", MARKERS)).status, 400 | 403), "{target}");
+    }
+
+    // The right to write objects does not include that to choose their version ids and times.
+    let writer = destination.new_key("user add writer --can write:docs");
+    source.run(&format!(
+        "remote add peer s3+{} --user {} --secret {}",
+        destination.url(),
+        writer.0,
+        writer.1
+    ));
+    source.ok(put("/docs/k", ""));
+    wait_for("a refusal", || source.run("queue list").contains("403").then_some(()));
+    assert!(destination.versions("docs").is_empty());
+}
+
+#[test]
+fn a_local_destination_is_pinned_to_its_bucket_not_its_name() {
+    let store = Store::start(&[]);
+    let tenant = store.new_key("account add tenant");
+    store.create_versioned("docs");
+    store.create_versioned("copy");
+    store.ok(rule("docs", "::copy", "", MARKERS));
+    store.ok(delete("/copy"));
+    for request in [put("/copy", ""), enable_versioning("copy")] {
+        store.ok(request.by(tenant.0, tenant.1));
+    }
+    store.ok(put("/docs/secret", ""));
+    wait_for("an error", || {
+        let queue = store.json("queue list docs")["queues"][0].take();
+        (queue["last_error"].is_string() || queue["failed"] == 1).then_some(())
+    });
+    store.send(get("/copy/secret").by(tenant.0, tenant.1)).expect(404);
+}
