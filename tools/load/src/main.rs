@@ -49,6 +49,9 @@ stria-load COMMAND [--binary PATH] [--data DIR] [--seed S]
   erasure             on twelve drives with 8+4: measure space, re-encode, destroy four drives, recover, rebuild
   upgrade --from PATH [--nodes N]
                       under load, upgrade a cluster from that binary, roll it back, upgrade again and finalize
+  services [--only PART] [--kills N]
+                      check that no event or replica is lost. PART: kills (of three nodes), minio, sites, or a
+                      broker that is restarted: amqp, aws, jetstream, kafka, mqtt, nats, postgres, redis
   restart             fill a log with 1 GiB, kill, time the replay
   index [--objects N] [--before PATH]
                       fill with objects of 1 KiB, time restarts from the log and from runs
@@ -90,6 +93,7 @@ fn main() -> ExitCode {
         "crash" if options.nodes > 1 => cluster::run(&options),
         "crash" => crash::run(&options),
         "upgrade" => cluster::upgrade::run(&options),
+        "services" => cluster::services::run(&options),
         "restart" => restart::run(&options),
         "index" => index::run(&options),
         "limits" => limits::run(&options),

@@ -4,6 +4,8 @@
 
 use std::path::PathBuf;
 
+use crate::cluster::services::PARTS;
+
 /// The options of the command line.
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -53,7 +55,7 @@ pub struct Options {
     pub is_gate: bool,
     /// The one attack that `overload` tries, by its name in the report; `None` for every attack.
     pub attack: Option<String>,
-    /// The one part that `nvme` runs; `None` for both.
+    /// The one part that `nvme` or `services` runs; `None` for all.
     pub only: Option<String>,
     /// Whether all clients of `overload` reach the server through nginx.
     pub is_behind_nginx: bool,
@@ -115,7 +117,9 @@ impl Options {
                 "--cuts" => options.cuts = number()?,
                 "--seconds" => options.seconds = number()?,
                 "--rate" => options.rate = number()?,
-                "--only" if ["guest", "tcp"].contains(&value.as_str()) => options.only = Some(value.clone()),
+                "--only" if ["guest", "tcp"].contains(&value.as_str()) || PARTS.contains(&value.as_str()) => {
+                    options.only = Some(value.clone());
+                }
                 "--attack" => options.attack = Some(value.clone()),
                 "--seed" => options.seed = number()?,
                 other => return Err(format!("unknown option {other}")),

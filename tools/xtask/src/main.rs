@@ -57,6 +57,8 @@ A real server under load (all take --binary PATH):
   erasure            On twelve drives with 8+4: measure space, re-encode, lose four drives, rebuild
   upgrade            Upgrade a cluster node by node, roll it back, upgrade again and finalize
                      --from BINARY [--nodes N]
+  services           Check that no event or replica is lost: with nodes killed, brokers restarted, MinIO
+                     as the destination, and three partitioned sites [--only PART] [--kills N]
   restart            Time the replay of 1 GiB of WAL (use a release build)
   index              Time the start of a store with 1,000,000 objects [--objects N]
   churn              Overwrite and delete at 80% full for 30 minutes [--seconds N] [--rate OPS]
@@ -91,7 +93,7 @@ fn main() -> ExitCode {
         "conformance" => conformance::run(rest),
         "mutate-s3" => conformance::mutate(rest),
         "crash" | "restart" | "index" | "overload" | "limits" | "container" | "devices" | "churn"
-        | "fault-disk" | "nvme" | "upgrade" | "drives" | "erasure" => load::run(command, rest),
+        | "fault-disk" | "nvme" | "upgrade" | "drives" | "erasure" | "services" => load::run(command, rest),
         "help" | "--help" | "-h" => {
             print!("{HELP}");
             ExitCode::SUCCESS

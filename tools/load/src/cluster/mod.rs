@@ -16,6 +16,7 @@ mod nodes;
 mod outages;
 mod relay;
 mod rounds;
+pub mod services;
 mod slow;
 pub mod upgrade;
 

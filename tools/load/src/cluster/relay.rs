@@ -1,4 +1,4 @@
-//! A TCP relay that adds network delay between nodes.
+//! A TCP relay that adds network delay between nodes, or partitions them.
 //!
 //! Invariant: bytes keep their order, and the delay does not limit how many are in flight. Each
 //! connection has four threads; listeners last as long as the process.
@@ -8,7 +8,7 @@ use std::{
     net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream},
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
         mpsc,
     },
     thread,
@@ -22,12 +22,18 @@ const PIECE_BYTES: usize = 64 << 10;
 #[derive(Clone, Default)]
 pub struct Relay {
     one_way_us: Arc<AtomicU64>,
+    is_cut: Arc<AtomicBool>,
 }
 
 impl Relay {
     /// Sets the delay in each direction for all further bytes, in microseconds.
     pub fn delay(&self, one_way_us: u64) {
         self.one_way_us.store(one_way_us, Ordering::Relaxed);
+    }
+
+    /// While the relay is cut, it closes each connection instead of passing on its next bytes.
+    pub fn cut(&self, is_cut: bool) {
+        self.is_cut.store(is_cut, Ordering::Relaxed);
     }
 
     /// Opens a port of `ip` whose connections lead to `to`, and returns its address.
@@ -54,11 +60,12 @@ impl Relay {
     fn pass(&self, mut from: TcpStream, mut to: TcpStream) -> io::Result<()> {
         to.set_nodelay(true)?;
         let ((sent, in_flight), one_way_us) = (mpsc::channel(), self.one_way_us.clone());
+        let is_cut = self.is_cut.clone();
         thread::spawn(move || {
             let mut piece = vec![0; PIECE_BYTES];
             while let Ok(bytes @ 1..) = from.read(&mut piece) {
                 let due = Instant::now() + Duration::from_micros(one_way_us.load(Ordering::Relaxed));
-                if sent.send((due, piece[..bytes].to_vec())).is_err() {
+                if is_cut.load(Ordering::Relaxed) || sent.send((due, piece[..bytes].to_vec())).is_err() {
                     return;
                 }
             }

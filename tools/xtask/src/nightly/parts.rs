@@ -135,6 +135,15 @@ pub const PARTS: &[Part] = &[
         work: Work::Alone(|_| load_test("erasure", &[])),
         ..SERVER
     },
+    Part {
+        name: "events, replication and sites",
+        folders: &["tools/load/servers.py"],
+        units: || ci::words("kills minio sites amqp aws jetstream kafka mqtt nats postgres redis"),
+        seconds: 400,
+        work: Work::Alone(|part| load_test("services", &["--only", part, "--kills", "30"])),
+        sums: &["writes acknowledged"],
+        ..SERVER
+    },
     Part { name: "NVMe back ends", seconds: 1800, work: Work::Alone(|_| load_test("nvme", &[])), ..SERVER },
     Part {
         name: "cluster crashes",
