@@ -87,6 +87,23 @@ fn record_hash(key: &[u8], value: &[u8]) -> u64 {
     xxh3_64_with_seed(value, xxh3_64(key))
 }
 
+/// Keeps child processes from inheriting LMDB's descriptor of `file`. LMDB opens it without
+/// `O_CLOEXEC`, and heed does not expose it.
+fn close_on_exec(file: &Path) -> std::io::Result<()> {
+    let file = file.canonicalize()?;
+    for entry in std::fs::read_dir("/proc/self/fd").into_iter().flatten().flatten() {
+        if entry.path().read_link().is_ok_and(|target| target == file)
+            && let Ok(number) = entry.file_name().to_string_lossy().parse()
+        {
+            #[expect(unsafe_code, reason = "LMDB owns the descriptor")]
+            // SAFETY: the descriptors of this file belong to the environment that the caller holds.
+            let descriptor = unsafe { std::os::fd::BorrowedFd::borrow_raw(number) };
+            rustix::io::fcntl_setfd(descriptor, rustix::io::FdFlags::CLOEXEC)?;
+        }
+    }
+    Ok(())
+}
+
 /// The opened environment. Clones share it.
 #[derive(Clone)]
 pub(crate) struct Database {
@@ -119,6 +136,7 @@ impl Database {
         // The file's directory entry has to survive a power cut too.
         File::options().read(true).open(directory)?.sync_all()?;
         let file = directory.join(DATA_FILE);
+        close_on_exec(&file)?;
         let reserve = Arc::new(SpaceReserve::open(&file)?);
         Ok(Self { env, tables, checksums, file, reserve })
     }

@@ -216,3 +216,24 @@ fn worker_is_killed_when_its_client_leaves() {
     // The waiting query would get 503 if the only worker stayed busy.
     assert_eq!(outcome(&waiting.response("POST")).as_deref(), Ok("a\n"));
 }
+
+/// Regression: LMDB opens the metadata without `O_CLOEXEC`, so workers inherited it.
+#[test]
+fn workers_inherit_no_file_of_the_store() {
+    let folder = tempfile::tempdir().unwrap();
+    let server = Server::start(folder.path());
+    let (data, mut checked) = (folder.path().canonicalize().unwrap(), 0);
+    for entry in fs::read_dir(format!("/proc/{}/fd", server.pid())).unwrap().flatten() {
+        let Some(file) = entry.path().read_link().ok().filter(|file| file.starts_with(&data)) else {
+            continue;
+        };
+        let info =
+            fs::read_to_string(format!("/proc/{}/fdinfo/{}", server.pid(), entry.file_name().display()));
+        // The server may have closed the file meanwhile.
+        let Ok(info) = info else { continue };
+        let flags = info.lines().find_map(|line| line.strip_prefix("flags:")).unwrap();
+        assert_ne!(i32::from_str_radix(flags.trim(), 8).unwrap() & libc::O_CLOEXEC, 0, "{}", file.display());
+        checked += 1;
+    }
+    assert!(checked > 2);
+}
