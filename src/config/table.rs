@@ -235,6 +235,13 @@ pub const OPTIONS: &[OptionRow] = &[
         "Allow this SSE-KMS key name in addition to aws/s3; the key is derived from the root keys. Repeat for several names",
     ),
     row(
+        "kms-cache",
+        "TIME",
+        Kind::Duration { min_s: 1, max_s: DAY_S },
+        "5m",
+        "Time for which a key from an external key service is cached, and so the delay of its revocation",
+    ),
+    row(
         "tls-cert",
         "FILE",
         Kind::Path,
@@ -342,13 +349,7 @@ pub const OPTIONS: &[OptionRow] = &[
         "false",
         "Fetch keys that this site does not have yet from other sites",
     ),
-    row(
-        "clock-offset-ms",
-        "N",
-        Kind::Text,
-        "0",
-        "Shift the clock of replicated versions, to try out clock skew",
-    ),
+    row("clock-offset-ms", "N", Kind::Text, "0", "Shift the clock of replicated versions, to try out skew"),
     row(
         "select-workers",
         "N",

@@ -7,6 +7,7 @@
 pub mod access_log;
 pub mod control;
 pub mod cores;
+pub mod kms;
 pub mod lease;
 pub mod link;
 pub mod peer_health;
@@ -184,6 +185,8 @@ pub struct CoreState {
     pub access_logs: access_log::AccessLogs,
     /// The clients of remotes and sites that this core has used.
     pub endpoints: remotes::Endpoints,
+    /// The external keys that this core has decrypted.
+    pub kms_cache: kms::KmsCache,
     /// Counts the changes that this core's engine has committed, by their kind.
     pub events: CountingSink,
     /// Runs the core's maintenance, and accepts scrub requests.

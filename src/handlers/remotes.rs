@@ -69,11 +69,25 @@ pub fn refusal(error: &MetaError) -> S3Error {
     let code = match error {
         MetaError::NoSuchBucket => ErrorCode::NoSuchBucket,
         MetaError::Service(ServiceError::NoSuchRemote) => ErrorCode::NoSuchRemote,
+        MetaError::Service(ServiceError::RemoteHoldsKeys) => ErrorCode::RemoteInUse,
         MetaError::Service(ServiceError::NoSuchSite) => ErrorCode::NoSuchSite,
         MetaError::Service(ServiceError::Conflict(_) | ServiceError::NotPrimary) => ErrorCode::SiteConflict,
         _ => ErrorCode::InvalidRequest,
     };
     S3Error::new(code, error.to_string())
+}
+
+/// Checks the name of a remote or a key; `noun` says which.
+///
+/// # Errors
+/// `InvalidArgument`.
+pub fn check_name(noun: &str, name: &str) -> Result<(), S3Error> {
+    let is_legal = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+    if !is_legal || !(1..=NAME_BYTES_MAX).contains(&name.len()) {
+        let message = format!("A {noun}'s name has 1 to 128 letters, digits, dots, dashes and underscores.");
+        return Err(S3Error::new(ErrorCode::InvalidArgument, message));
+    }
+    Ok(())
 }
 
 /// Adds a remote to the caller's account, or updates the one with this name.
@@ -86,23 +100,23 @@ pub async fn put(
     settings: RemoteSettings,
 ) -> Result<Arc<Remote>, S3Error> {
     check_remote(request, MANAGE_REMOTE, name)?;
-    let is_legal = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
-    if !is_legal || !(1..=NAME_BYTES_MAX).contains(&name.len()) {
-        let message = "A remote's name has 1 to 128 letters, digits, dots, dashes and underscores.";
-        return Err(S3Error::new(ErrorCode::InvalidArgument, message));
-    }
+    check_name("remote", name)?;
     let (state, owner) = (request.state, &*request.signer()?.principal.canonical_id);
     let RemoteSettings { url, user, secret, region, headers, tls, ca_pem, on_full, shared } = settings;
     let kind = RemoteKind::of_url(&url).map_err(invalid)?;
     let is_by_operator = check_operator(request, "").is_ok();
     let existing = state.snapshot.borrow().services.own_remote(owner, name).cloned();
     // Broker clients follow the addresses that their server advertises, so no rule could hold them.
-    if kind.is_broker() || shared || existing.as_ref().is_some_and(|old| old.is_shared) {
-        check_operator(request, "add brokers or shared remotes")?;
+    if kind.is_broker()
+        || kind.is_key_service()
+        || shared
+        || existing.as_ref().is_some_and(|old| old.is_shared)
+    {
+        check_operator(request, "add brokers, key services or shared remotes")?;
     }
     let old_kind = existing.and_then(|old| RemoteKind::of_url(&old.url).ok());
-    if old_kind.is_some_and(|old| old.accepts_events() != kind.accepts_events()) {
-        let message = "An S3 remote cannot become a notification target, or the reverse. Remove it first.";
+    if old_kind.is_some_and(|old| old != kind && !(old.accepts_events() && kind.accepts_events())) {
+        let message = "Only a notification target can become a remote of another kind. Remove it first.";
         return Err(S3Error::new(ErrorCode::InvalidArgument, message));
     }
     let remote = Remote {
@@ -171,6 +185,7 @@ pub fn arn(request: &Request<'_>, remote: &Remote, service: &str) -> String {
     let account = request.identities.account_of(&remote.owner).unwrap_or_default();
     match RemoteKind::of_url(&remote.url) {
         Ok(RemoteKind::S3) => format!("arn:aws:s3:{}::", remote.name),
+        Ok(kind) if kind.is_key_service() => String::new(),
         _ => format!("arn:aws:{service}:{}:{account}:{}", request.state.shared.region, remote.name),
     }
 }

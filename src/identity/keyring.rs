@@ -84,16 +84,10 @@ impl Keyring {
         name == KMS_KEY_DEFAULT || self.kms_keys.iter().any(|known| kms_key_name(known) == name)
     }
 
-    /// The key that encrypts the keys of a bucket's bodies; `None` when the client keeps it, or the
-    /// root key is missing.
+    /// The key that encrypts the keys of a bucket's bodies; `None` unless it is derived from one of
+    /// the root keys.
     pub fn kek(&self, method: &Method, bucket: BucketId) -> Option<Kek> {
-        match method {
-            Method::Bucket { root } => self.roots.kek(*root, &[b"bucket", &bucket.0.to_le_bytes()]),
-            Method::Named { root, name, .. } => {
-                self.roots.kek(*root, &[b"named", kms_key_name(name).as_bytes()])
-            }
-            Method::Client => None,
-        }
+        derive_kek(&self.roots, method, bucket)
     }
 
     /// Encrypts the secret of an access key for storage; `None` if there is no root key.
@@ -169,6 +163,21 @@ impl Keyring {
     /// Id of the root key that new bodies use; `None` when there is no root key.
     pub fn current(&self) -> Option<KeyId> {
         self.roots.current()
+    }
+}
+
+/// Derives the key that wraps data keys under `method`; `None` if its root is not among `roots`.
+pub fn derive_kek(roots: &RootKeys, method: &Method, bucket: BucketId) -> Option<Kek> {
+    match method {
+        Method::Bucket { root } => roots.kek(*root, &[b"bucket", &bucket.0.to_le_bytes()]),
+        Method::Named { root, name, context, .. } if context.is_empty() => {
+            roots.kek(*root, &[b"named", kms_key_name(name).as_bytes()])
+        }
+        Method::Named { root, name, context, .. } => {
+            let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, context.as_bytes());
+            roots.kek(*root, &[b"context", digest.as_ref(), kms_key_name(name).as_bytes()])
+        }
+        Method::Client => None,
     }
 }
 
@@ -355,6 +364,20 @@ mod tests {
         assert_eq!(keys.open_whole(&sealed, 4).expect("whole"), &b"text"[..]);
         assert!(keys.open_whole(&sealed, 3).is_err());
         assert!(BodyKeys::of(&sealing.seal, kek(2)).is_err());
+    }
+
+    #[test]
+    fn a_data_key_is_bound_to_its_encryption_context() {
+        let keyring = keyring_of(&["42"]);
+        let kek = |context: &str| {
+            let (root, context) = (keyring.current().expect("there is one"), context.into());
+            let method =
+                Method::Named { root, name: "k".into(), by_bucket: false, is_external: false, context };
+            keyring.kek(&method, BucketId(1)).expect("the root key is here")
+        };
+        let wrapped = kek(r#"{"a":"1"}"#).wrap(&DataKey::random());
+        assert!(kek(r#"{"a":"1"}"#).unwrap_key(&wrapped).is_ok());
+        assert!(kek(r#"{"a":"2"}"#).unwrap_key(&wrapped).is_err() && kek("").unwrap_key(&wrapped).is_err());
     }
 
     /// Release 0.1.0 produced these ciphertexts with the root key `4242...42`.

@@ -182,6 +182,7 @@ async fn live(core: Core, start: Start, shares: MemoryShares) -> bool {
         sessions: RefCell::default(),
         access_logs: Default::default(),
         endpoints: Default::default(),
+        kms_cache: Default::default(),
         keys: RefCell::new(KeyCache::new()),
         tls: RefCell::new(tls),
         md5: Md5Lanes::default(),

@@ -18,15 +18,15 @@ use stria_env::Env;
 use stria_host::env::{LinuxEnv, PinGuard};
 use stria_meta::Bucket;
 use stria_pg::{BodySink, BodySource, FragmentsRequired, new_data_id};
-use stria_s3::{ErrorCode, S3Error};
+use stria_s3::S3Error;
 use stria_sse::{CHUNK_BYTES, Decryptor, Kek, KeyEnvelope, Method, PLAIN_BYTES, TAG_BYTES, encrypted_bytes};
 use stria_store::NewBody;
 
 use crate::{
     conn::failure::Failure,
-    context::CoreState,
+    context::{CoreState, kms::Kms},
     handlers::quota_reservation::QuotaReservation,
-    identity::keyring::{BodyEncryption, BodyKeys, KMS_KEY_DEFAULT, seal_whole},
+    identity::keyring::{BodyEncryption, BodyKeys, seal_whole},
 };
 
 /// The number of encryption chunks that are read or written at a time.
@@ -254,24 +254,14 @@ async fn copy_to_sink(
     feed.end_body().await
 }
 
-/// The key that wraps data keys of `bucket` under `method`, with the current root key.
-pub(super) fn current_kek(
+/// The method and key for a new body of `bucket`; `None` if `encryption` is.
+pub(super) async fn current_kek(
     state: &CoreState,
     bucket: &Bucket,
-    method: &DefaultEncryption,
-) -> Result<(Method, Kek), S3Error> {
-    let keyring = &state.shared.keyring;
-    let root = keyring.current().ok_or(ErrorCode::InternalError)?;
-    let method = match method {
-        DefaultEncryption::Server => Method::Bucket { root },
-        DefaultEncryption::Kms { key, by_bucket } => Method::Named {
-            root,
-            name: key.as_deref().unwrap_or(KMS_KEY_DEFAULT).into(),
-            by_bucket: *by_bucket,
-        },
-    };
-    let kek = keyring.kek(&method, bucket.bucket_id()).ok_or(ErrorCode::InternalError)?;
-    Ok((method, kek))
+    encryption: Option<&DefaultEncryption>,
+) -> Result<Option<(Method, Kek)>, S3Error> {
+    let Some(encryption) = encryption else { return Ok(None) };
+    Kms(state).current_kek(bucket.bucket_id(), encryption, "".into()).await.map(Some)
 }
 
 /// The retention that `bucket` gives a new version which has none of its own.

@@ -87,8 +87,7 @@ impl<'a> ReportWriter<'a> {
         meta.headers.push((ContentHeader::ContentType, content_type.as_bytes().into()));
         meta.lock.retention = default_retention(state, destination);
         let locator = locate(state, destination, Bytes::copy_from_slice(key.as_bytes()));
-        let encryption =
-            self.encryption.as_ref().map(|method| current_kek(state, destination, method)).transpose()?;
+        let encryption = current_kek(state, destination, self.encryption.as_ref()).await?;
         let (body, room) =
             write_body(state, (&locator, false), &mut meta, encryption.as_ref(), &mut content).await?;
         let (pg, condition, reservation) =

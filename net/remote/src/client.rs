@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use zeroize::Zeroizing;
 
 use crate::{
     Egress, HttpRequest, HttpResponse, RemoteConfig, RemoteError, RemoteErrorKind, RemoteKind,
@@ -105,12 +106,39 @@ impl Client {
         client.request(request, slot).await
     }
 
-    /// Checks that an S3 remote accepts the credentials, even if they may not list buckets.
+    /// Checks that an S3 remote or a key service accepts the credentials, even if they may not list
+    /// buckets or keys.
     ///
     /// # Errors
     /// Those of [`Client::request`], and `Rejected` for an unknown key or a wrong signature.
     pub async fn check(&self) -> Result<(), RemoteError> {
-        self.s3()?.check(self.slot().await).await
+        match self.key_service() {
+            Ok(service) => service.check_key_service(self.slot().await).await,
+            Err(_) => self.s3()?.check(self.slot().await).await,
+        }
+    }
+
+    /// Has a key service encrypt up to 4 KiB with its key `key`, and returns the ciphertext.
+    ///
+    /// # Errors
+    /// `Refused` if the service denies the use of the key. A request times out after 10 s.
+    pub async fn encrypt(&self, key: &str, plaintext: &[u8]) -> Result<String, RemoteError> {
+        self.key_service()?.encrypt(key, plaintext, self.slot().await).await
+    }
+
+    /// Has a key service decrypt the output of [`Client::encrypt`].
+    ///
+    /// # Errors
+    /// Those of [`Client::encrypt`].
+    pub async fn decrypt(&self, key: &str, ciphertext: &str) -> Result<Zeroizing<Vec<u8>>, RemoteError> {
+        self.key_service()?.decrypt(key, ciphertext, self.slot().await).await
+    }
+
+    fn key_service(&self) -> Result<&HttpClient, RemoteError> {
+        match &self.protocol {
+            Protocol::Http(client) if self.kind.is_key_service() => Ok(client),
+            _ => Err(RemoteError::invalid("the remote is not a key service")),
+        }
     }
 
     fn s3(&self) -> Result<&HttpClient, RemoteError> {

@@ -23,6 +23,10 @@ pub enum RemoteKind {
     Sqs,
     /// `sns+http(s)://HOST/TOPIC_ARN`
     Sns,
+    /// `vault+http(s)://HOST/MOUNT`: the transit secrets engine of Vault or OpenBao.
+    Vault,
+    /// `kms+http(s)://HOST`: the AWS KMS API.
+    Kms,
     /// `nats://HOST/SUBJECT[?jetstream]`
     Nats,
     /// `kafka://HOST[,HOST]/TOPIC[?sasl=MECHANISM]`
@@ -46,6 +50,8 @@ impl RemoteKind {
             Self::S3 => "s3",
             Self::Sqs => "sqs",
             Self::Sns => "sns",
+            Self::Vault => "vault",
+            Self::Kms => "kms",
             Self::Nats => "nats",
             Self::Kafka => "kafka",
             Self::Amqp => "amqp",
@@ -59,13 +65,19 @@ impl RemoteKind {
     /// that the server advertises, which the egress rules cannot check.
     #[must_use]
     pub fn is_broker(self) -> bool {
-        !matches!(self, Self::Webhook | Self::S3 | Self::Sqs | Self::Sns)
+        matches!(self, Self::Nats | Self::Kafka | Self::Amqp | Self::Mqtt | Self::Redis | Self::Postgres)
+    }
+
+    /// Returns whether such a remote encrypts and decrypts keys.
+    #[must_use]
+    pub fn is_key_service(self) -> bool {
+        matches!(self, Self::Vault | Self::Kms)
     }
 
     /// Returns whether event notifications can be sent to such a remote.
     #[must_use]
     pub fn accepts_events(self) -> bool {
-        self != Self::S3
+        self != Self::S3 && !self.is_key_service()
     }
 
     /// Returns the kind that the scheme of `url` names.
@@ -78,6 +90,8 @@ impl RemoteKind {
             "s3+http" | "s3+https" => Self::S3,
             "sqs+http" | "sqs+https" => Self::Sqs,
             "sns+http" | "sns+https" => Self::Sns,
+            "vault+http" | "vault+https" => Self::Vault,
+            "kms+http" | "kms+https" => Self::Kms,
             "nats" => Self::Nats,
             "kafka" => Self::Kafka,
             "amqp" => Self::Amqp,
@@ -87,7 +101,7 @@ impl RemoteKind {
             _ => {
                 return Err(RemoteError::invalid(
                     "the URL must start with http(s)://, s3+http(s)://, sqs+http(s)://, sns+http(s)://, \
-                     nats://, kafka://, amqp://, mqtt://, redis:// or postgres://",
+                     vault+http(s)://, kms+http(s)://, nats://, kafka://, amqp://, mqtt://, redis:// or postgres://",
                 ));
             }
         })
@@ -95,7 +109,7 @@ impl RemoteKind {
 
     fn default_port(self, tls: bool) -> u16 {
         let (plain, encrypted) = match self {
-            Self::Webhook | Self::S3 | Self::Sqs | Self::Sns => (80, 443),
+            Self::Webhook | Self::S3 | Self::Sqs | Self::Sns | Self::Vault | Self::Kms => (80, 443),
             Self::Nats => (4222, 4222),
             Self::Kafka => (9092, 9093),
             Self::Amqp => (5672, 5671),
@@ -116,7 +130,7 @@ pub struct RemoteConfig {
     pub user: Option<String>,
     /// The secret key, password or token; for a webhook, the key of its signatures.
     pub secret: Option<Zeroizing<String>>,
-    /// The region for which S3, SQS and SNS requests are signed.
+    /// The region for which S3, SQS, SNS and KMS requests are signed.
     pub region: Option<String>,
     /// Headers that are added to every HTTP request.
     pub headers: Vec<(String, String)>,

@@ -15,6 +15,8 @@ use crate::{
 const ALGORITHM: &str = "x-amz-server-side-encryption";
 const KMS_KEY: &str = "x-amz-server-side-encryption-aws-kms-key-id";
 const KMS_BY_BUCKET: &str = "x-amz-server-side-encryption-bucket-key-enabled";
+/// The header with the encryption context of SSE-KMS.
+pub const KMS_CONTEXT: &str = "x-amz-server-side-encryption-context";
 
 /// The kind of server-side encryption, by the owner of the key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,6 +29,8 @@ pub enum Encryption {
         key: Option<Box<str>>,
         /// Whether the key service is to be asked once for a bucket rather than for each object.
         by_bucket: bool,
+        /// The encryption context, decoded from base64. It should be a JSON object of strings.
+        context: Option<Box<[u8]>>,
     },
     /// The client keeps the key (SSE-C).
     Client(ClientKey),
@@ -132,7 +136,7 @@ impl ClientKey {
 /// # Errors
 /// `InvalidArgument` when the request has such a header.
 pub fn check_not_requested(head: &Head) -> Result<(), S3Error> {
-    match [ALGORITHM, KMS_KEY].into_iter().find_map(|name| Some((name, head.get(name)?))) {
+    match [ALGORITHM, KMS_KEY, KMS_CONTEXT].into_iter().find_map(|name| Some((name, head.get(name)?))) {
         None => Ok(()),
         Some((name, value)) => {
             Err(S3Error::argument("The header is not supported for this operation.", name, value))
@@ -149,7 +153,7 @@ impl Encryption {
     /// layers.
     pub fn parse(head: &Head) -> Result<Option<Self>, S3Error> {
         let (client, algorithm) = (ClientKey::parse(head)?, head.get(ALGORITHM));
-        let key = head.get(KMS_KEY);
+        let (key, context) = (head.get(KMS_KEY), head.get(KMS_CONTEXT));
         match (client, algorithm) {
             (Some(_), Some(algorithm)) => {
                 let message = "Server Side Encryption with Customer provided key is incompatible with the encryption method specified";
@@ -162,9 +166,15 @@ impl Encryption {
                 });
                 let by_bucket =
                     head.get(KMS_BY_BUCKET).is_some_and(|value| value.eq_ignore_ascii_case(b"true"));
-                Ok(Some(Self::Kms { key: key.transpose()?, by_bucket }))
+                let context = context.map(|text| {
+                    let decoded = base64::decode(text).map(Box::from);
+                    decoded.ok_or_else(|| {
+                        S3Error::argument("The encryption context must be base64.", KMS_CONTEXT, text)
+                    })
+                });
+                Ok(Some(Self::Kms { key: key.transpose()?, by_bucket, context: context.transpose()? }))
             }
-            _ if key.is_some() => {
+            _ if key.or(context).is_some() => {
                 let message = "Server Side Encryption with AWS KMS managed key requires HTTP header x-amz-server-side-encryption : aws:kms";
                 Err(S3Error::argument(message, ALGORITHM, algorithm.unwrap_or(b"null")))
             }
@@ -216,7 +226,9 @@ mod tests {
 
     #[test]
     fn encryption_headers_of_a_write_are_parsed() {
-        let kms = |key: Option<&str>, by_bucket| Some(Encryption::Kms { key: key.map(Box::from), by_bucket });
+        let kms = |key: Option<&str>, by_bucket| {
+            Some(Encryption::Kms { key: key.map(Box::from), by_bucket, context: None })
+        };
         let parse = |lines: &[(&str, &str)]| Encryption::parse(&head(lines));
         assert_eq!(parse(&[]), Ok(None));
         assert_eq!(parse(&[(ALGORITHM, "AES256")]), Ok(Some(Encryption::Server)));
@@ -226,6 +238,8 @@ mod tests {
         let both = [(ALGORITHM, "AES256"), (OWN.algorithm, "AES256"), (OWN.key, KEY), (OWN.md5, MD5)];
         for (wrong, code) in [
             (&both[..], ErrorCode::InvalidArgument),
+            (&[(KMS_CONTEXT, "e30=")], ErrorCode::InvalidArgument),
+            (&[(ALGORITHM, "aws:kms"), (KMS_CONTEXT, "{}")], ErrorCode::InvalidArgument),
             (&[(KMS_KEY, "k")], ErrorCode::InvalidArgument),
             (&[(ALGORITHM, "AES256"), (KMS_KEY, "k")], ErrorCode::InvalidArgument),
             (&[(ALGORITHM, "aws:kms:dsse")], ErrorCode::NotImplemented),

@@ -35,6 +35,7 @@ pub(crate) const FORMAT: u16 = 5;
 pub(crate) const HEADER_KEY: &str = "header";
 const TOMBSTONES: &str = "deleted/";
 const LOCK: &str = "lock/";
+const KMS_KEY: &str = "kms/";
 const REMOTE: &str = "remote/";
 const SITES: &str = "sites/0";
 
@@ -116,7 +117,9 @@ fn services(before: &Services, next: &Services) -> Vec<TableWrite> {
     let changed = names.into_iter().filter(|name| before.remotes.get(*name) != next.remotes.get(*name));
     let remotes = changed.map(|name| json(Table::Cluster, format!("{REMOTE}{name}"), next.remotes.get(name)));
     let sites = (before.sites != next.sites).then(|| json(Table::Cluster, SITES, next.sites.as_ref()));
-    remotes.chain(sites).collect()
+    let changed = next.kms_keys.iter().filter(|(name, key)| before.kms_keys.get(*name) != Some(key));
+    let kms_keys = changed.map(|(name, key)| json(Table::Cluster, format!("{KMS_KEY}{name}"), Some(key)));
+    remotes.chain(kms_keys).chain(sites).collect()
 }
 
 fn load_services(records: &[(&str, &[u8])]) -> Result<Services, MetaStoreError> {
@@ -124,6 +127,8 @@ fn load_services(records: &[(&str, &[u8])]) -> Result<Services, MetaStoreError> 
     for (key, value) in records {
         if let Some(name) = key.strip_prefix(REMOTE) {
             services.remotes.insert(name.to_owned(), serde_json::from_slice(value)?);
+        } else if let Some(name) = key.strip_prefix(KMS_KEY) {
+            services.kms_keys.insert(name.to_owned(), serde_json::from_slice(value)?);
         } else if *key == SITES {
             services.sites = Some(serde_json::from_slice(value)?);
         }
@@ -268,7 +273,7 @@ fn load_cluster(records: &[(&str, &[u8])]) -> Result<(ClusterMap, Locks), MetaSt
             Some(("topology", _)) => map.topology = serde_json::from_slice(value)?,
             Some(("recovered", _)) => map.recovered = serde_json::from_slice(value)?,
             Some(("generation", _)) => map.generation = serde_json::from_slice(value)?,
-            Some(("remote" | "sites", _)) => {}
+            Some(("kms" | "remote" | "sites", _)) => {}
             Some(("rest", _)) => map.rebalance_paused = serde_json::from_slice(value)?,
             _ => return Err(MetaStoreError::Corrupt(format!("unknown cluster record {key:?}"))),
         }

@@ -1,11 +1,11 @@
-//! The flags and subcommands for remotes, queues, change feeds, inventories, replication and sites.
+//! The flags and subcommands for remotes, queues, change feeds, reports, replication, sites and keys.
 
 use clap::{Arg, Command, arg};
 
 use crate::cli::{s3_access, switch};
 
 /// Names of the commands that [`super::run`] runs.
-pub const NOUNS: [&str; 6] = ["remote", "queue", "changes", "inventory", "replication", "site"];
+pub const NOUNS: [&str; 7] = ["remote", "queue", "changes", "inventory", "replication", "site", "kms"];
 
 const REMOTE_URLS: &str = "\
 URLs:
@@ -20,6 +20,8 @@ Only the operator may add these:
   mqtt://HOST/TOPIC
   redis://HOST/DB?stream=S
   postgres://HOST/DB?table=T
+  vault+https://HOST/MOUNT                    transit engine of Vault or OpenBao, for `stria kms`
+  kms+https://HOST                            AWS KMS, for `stria kms`
 
 Example:
   stria remote add hook https://example.com/events --secret-file hook.key";
@@ -27,7 +29,7 @@ Example:
 /// Returns the commands with their verbs.
 #[must_use]
 pub fn commands() -> Vec<Command> {
-    vec![remote(), queue(), changes(), inventory(), replication(), site()]
+    vec![remote(), queue(), changes(), inventory(), replication(), site(), kms()]
 }
 
 fn noun(name: &'static str, about: &'static str, verbs: impl IntoIterator<Item = Command>) -> Command {
@@ -164,6 +166,18 @@ fn site() -> Command {
             Command::new("resync").about("Send all versions to the other sites again"),
         ],
     )
+}
+
+fn kms() -> Command {
+    let named =
+        |name, about| Command::new(name).about(about).arg(arg!(<NAME> "The key's name in SSE-KMS requests"));
+    let add = named("add", "Create a key that only an external key service can decrypt").args([
+        arg!(--remote <NAME> "A remote whose URL starts with vault+ or kms+").required(true),
+        arg!(--key <ID> "The service's name, id or ARN of its own key").required(true),
+    ]);
+    let rotate = named("rotate", "Create a new version of a key for new objects");
+    let status = Command::new("status").about("List the keys and their versions");
+    noun("kms", "Manage SSE-KMS keys that Vault, OpenBao or AWS KMS protects", [add, rotate, status])
 }
 
 #[cfg(test)]

@@ -1,10 +1,11 @@
-//! The commands `stria remote`, `queue`, `changes`, `inventory`, `replication` and `site`.
+//! The commands `stria remote`, `queue`, `changes`, `inventory`, `replication`, `site` and `kms`.
 //!
 //! They call the management routes below `/-/v1/` of the S3 port. With `--json` they print the
 //! server's response unchanged.
 
 mod bucket;
 mod flags;
+mod kms;
 mod remote;
 mod site;
 
@@ -60,6 +61,7 @@ pub fn run(noun: &str, matches: &ArgMatches) -> Result<(), IamError> {
         "changes" => bucket::changes(&invocation, verb),
         "inventory" => bucket::run_inventory(&invocation),
         "replication" => bucket::resync(&invocation),
+        "kms" => kms::run(&invocation, verb),
         _ => site::run(&invocation, verb),
     };
     outcome.map_err(|error| match HINTS.iter().find(|(code, _)| error.is(code)) {

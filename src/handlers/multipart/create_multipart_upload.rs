@@ -33,7 +33,7 @@ pub async fn create_multipart_upload(request: &Request<'_>) -> Result<Reply, Fai
     put_content(&mut meta, &wanted.content)?;
     meta.acl = acl::of_upload(request, bucket)?;
     meta.lock = object_lock::asked(request, bucket)?;
-    let encryption_key = encryption::of_write(request, bucket, wanted.encryption.as_ref())?;
+    let encryption_key = encryption::of_write(request, bucket, wanted.encryption.as_ref()).await?;
     // This data key encrypts no body. It only serves to check that parts and reads use the same
     // SSE-C key.
     meta.seal = encryption::stored(encryption_key.as_ref());
@@ -57,5 +57,6 @@ pub async fn create_multipart_upload(request: &Request<'_>) -> Result<Reply, Fai
         }
         lifecycle::write_abort(out, request, bucket, state.now_ms());
         encryption::write(out, &seal, encryption::client_key(wanted.encryption.as_ref()));
+        encryption::write_context(out, &seal);
     }))
 }

@@ -20,7 +20,7 @@ use crate::{
 
 /// Returns the parts that an upload has so far, in order of their numbers.
 pub async fn list_parts(request: &Request<'_>) -> Result<Reply, Failure> {
-    let wanted = ListParts::parse(request.route, request.head)?;
+    let wanted = ListParts::parse(request.route)?;
     let bucket = request.bucket()?;
     let upload = request.upload(bucket, &wanted.upload_id).await?;
     let list = calls::ListParts {

@@ -40,7 +40,7 @@ pub async fn upload_part(request: &Request<'_>, body: &mut Body<'_>) -> Result<R
     let asked = asked_algorithm(&started);
     check_algorithm(asked, wanted.checksums.algorithm())?;
     let default = asked.unwrap_or(Algorithm::Crc64Nvme);
-    let encryption_key = encryption::of_part(request, bucket, &started, wanted.key.as_ref())?;
+    let encryption_key = encryption::of_part(request, bucket, &started, wanted.key.as_ref()).await?;
     let mut hasher = BodyHasher::new(wanted.checksums, payload_sha256(*payload), default);
     if asked.is_none() {
         // The checksum of the whole object will be its CRC64NVME, which follows from those of the

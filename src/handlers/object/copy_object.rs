@@ -66,7 +66,7 @@ pub async fn copy_object(request: &Request<'_>) -> Result<Reply, Failure> {
     let tags = if copies_tags { &TagSet::decode(&found.meta.tags) } else { &wanted.content.tags };
     check_write(&Request { tags: Some(tags), ..*request }, bucket)?;
     let meta = target_meta(&wanted, &found.meta)?;
-    let object = NewObject::begin(request, bucket, wanted.encryption.as_ref(), meta)?;
+    let object = NewObject::begin(request, bucket, wanted.encryption.as_ref(), meta).await?;
     let locator = object.locator();
     let algorithm = wanted.checksum_algorithm.unwrap_or_else(|| source_algorithm(&found.meta));
     let mut source = ObjectStream::new(state, to.holder, &source_place, &found, 0..size, pin, keys);
@@ -134,7 +134,7 @@ pub async fn find_source(
     };
     let etag = found.meta.etag.to_string();
     conditions.decide_copy_source(object_state(&found.meta, &etag, request.state.now_ms())).into_result()?;
-    let keys = encryption::open(request, &bucket, &mut found, key)?;
+    let keys = encryption::open(request, &bucket, &mut found, key).await?;
     Ok((bucket, locator, found, (pin, keys)))
 }
 

@@ -4,24 +4,30 @@
 //! Data is never stored with less protection than requested. An SSE-C object's data and metadata
 //! are returned only with its key. Runs on the accepting core.
 
+use std::collections::BTreeMap;
+
 use stria_bucket::DefaultEncryption;
 use stria_engine::{
     calls::{Found, FoundBody},
     object::ObjectMeta,
 };
-use stria_http::response;
-use stria_meta::Bucket;
+use stria_http::{base64, response};
+use stria_meta::{Bucket, services::ServiceError};
 use stria_s3::{
     ErrorCode, S3Error,
-    encryption::{ClientKey, Encryption},
+    encryption::{ClientKey, Encryption, KMS_CONTEXT},
 };
 use stria_sse::{Kek, KeyEnvelope, Method};
 
 use crate::{
     auth::request::Request,
     conn::{failure::Failure, reply::field},
-    identity::keyring::{BodyEncryption, BodyKeys, KMS_KEY_DEFAULT},
+    context::kms::Kms,
+    identity::keyring::{BodyEncryption, BodyKeys},
 };
+
+/// The largest encryption context, as JSON.
+const CONTEXT_BYTES_MAX: usize = 2048;
 
 fn invalid(message: &'static str) -> S3Error {
     S3Error::new(ErrorCode::InvalidRequest, message)
@@ -32,38 +38,46 @@ fn invalid(message: &'static str) -> S3Error {
 ///
 /// # Errors
 /// S3's errors for a key that does not exist or may not be used here.
-pub fn of_write(
+pub async fn of_write(
     request: &Request<'_>,
     bucket: &Bucket,
     asked: Option<&Encryption>,
 ) -> Result<Option<BodyEncryption>, S3Error> {
-    let by_default = match (asked, &bucket.settings.encryption) {
-        (None, Some(DefaultEncryption::Server)) => Some(Encryption::Server),
-        (None, Some(DefaultEncryption::Kms { key, by_bucket })) => {
-            Some(Encryption::Kms { key: key.clone(), by_bucket: *by_bucket })
+    let (encryption, context) = match (asked, &bucket.settings.encryption) {
+        (None, None) => return Ok(None),
+        (None, Some(default)) => (default.clone(), None),
+        (Some(Encryption::Server), _) => (DefaultEncryption::Server, None),
+        (Some(Encryption::Kms { key, by_bucket, context }), _) => {
+            (DefaultEncryption::Kms { key: key.clone(), by_bucket: *by_bucket }, context.as_deref())
         }
-        _ => None,
-    };
-    let Some(encryption) = asked.or(by_default.as_ref()) else { return Ok(None) };
-    let keyring = &request.state.shared.keyring;
-    let root = || keyring.current().ok_or_else(no_root_key);
-    let method = match encryption {
-        Encryption::Server => Method::Bucket { root: root()? },
-        Encryption::Kms { key, by_bucket } => {
-            check_signed(request)?;
-            let name = key.as_deref().unwrap_or(KMS_KEY_DEFAULT);
-            if !keyring.has_kms_key(name) {
-                return Err(S3Error::from(ErrorCode::KmsNotFoundException).with("KeyId", name.as_bytes()));
-            }
-            Method::Named { root: root()?, name: name.into(), by_bucket: *by_bucket }
-        }
-        Encryption::Client(key) => {
+        (Some(Encryption::Client(key)), _) => {
             check_client_keys(request, bucket)?;
             return Ok(Some(BodyEncryption::new(Method::Client, &Kek::of_client(&key.key))));
         }
     };
-    let kek = keyring.kek(&method, bucket.bucket_id()).ok_or_else(no_root_key)?;
+    let kms = Kms(request.state);
+    if let DefaultEncryption::Kms { key, .. } = &encryption {
+        check_signed(request)?;
+        if let Some(name) = key.as_deref().filter(|name| !kms.has_key(name)) {
+            return Err(S3Error::from(ErrorCode::KmsNotFoundException).with("KeyId", name.as_bytes()));
+        }
+    }
+    let context = context.map(|json| canonical_context(request, json)).transpose()?.unwrap_or_default();
+    let (method, kek) = kms.current_kek(bucket.bucket_id(), &encryption, context).await?;
     Ok(Some(BodyEncryption::new(method, &kek)))
+}
+
+/// Validates an encryption context, and returns it as compact JSON with sorted names.
+fn canonical_context(request: &Request<'_>, json: &[u8]) -> Result<Box<str>, S3Error> {
+    let pairs = serde_json::from_slice::<BTreeMap<String, String>>(json).ok();
+    let Some(pairs) = pairs.filter(|_| json.len() <= CONTEXT_BYTES_MAX) else {
+        let message = "The encryption context must be a JSON object of strings, of at most 2048 bytes.";
+        return Err(S3Error::argument(message, KMS_CONTEXT, b"***"));
+    };
+    if !request.state.snapshot.borrow().cluster.supports_services() {
+        return Err(S3Error::new(ErrorCode::InvalidRequest, ServiceError::NotSupported.to_string()));
+    }
+    Ok(serde_json::to_string(&pairs).expect("the names are strings").into())
 }
 
 /// How a part is encrypted: by the method of its upload, with a data key of its own. `None` when
@@ -72,13 +86,13 @@ pub fn of_write(
 /// # Errors
 /// `InvalidRequest` when the client's key is missing, or is not the one that the upload was started
 /// with.
-pub fn of_part(
+pub async fn of_part(
     request: &Request<'_>,
     bucket: &Bucket,
     upload: &ObjectMeta,
     key: Option<&ClientKey>,
 ) -> Result<Option<BodyEncryption>, Failure> {
-    let keys = keys_of(request, bucket, upload, key).map_err(|refused| match refused {
+    let keys = keys_of(request, bucket, upload, key).await.map_err(|refused| match refused {
         Refused::NoKey => invalid(
             "The multipart upload initiate requested encryption. Subsequent part requests must include the appropriate encryption parameters.",
         ),
@@ -99,13 +113,13 @@ pub fn of_part(
 /// # Errors
 /// `InvalidRequest` when the client's key is missing or the object needs none, `AccessDenied` for a
 /// wrong key.
-pub fn open(
+pub async fn open(
     request: &Request<'_>,
     bucket: &Bucket,
     found: &mut Found,
     key: Option<&ClientKey>,
 ) -> Result<Option<BodyKeys>, Failure> {
-    let keys = keys_of(request, bucket, &found.meta, key).map_err(|refused| match refused {
+    let keys = keys_of(request, bucket, &found.meta, key).await.map_err(|refused| match refused {
         Refused::NoKey => invalid(
             "The object was stored using a form of Server Side Encryption. The correct parameters must be provided to retrieve the object.",
         ),
@@ -134,7 +148,7 @@ enum Refused {
     Other(S3Error),
 }
 
-fn keys_of(
+async fn keys_of(
     request: &Request<'_>,
     bucket: &Bucket,
     meta: &ObjectMeta,
@@ -157,8 +171,7 @@ fn keys_of(
             if matches!(method, Method::Named { .. }) {
                 check_signed(request).map_err(Refused::Other)?;
             }
-            let kek = request.state.shared.keyring.kek(method, bucket.bucket_id());
-            kek.ok_or_else(|| Refused::Other(no_root_key()))?
+            Kms(request.state).kek(method, bucket.bucket_id()).await.map_err(Refused::Other)?
         }
     };
     match BodyKeys::of(&seal, kek) {
@@ -166,13 +179,6 @@ fn keys_of(
         Err(_) if seal.method == Method::Client => Err(Refused::WrongKey),
         Err(_) => Err(unreadable()),
     }
-}
-
-/// Logs that a root key is missing in the file of encryption keys, and returns the error for the
-/// client.
-fn no_root_key() -> S3Error {
-    tracing::error!("a root encryption key is missing from the key file; restore it and restart");
-    ErrorCode::InternalError.into()
 }
 
 /// Rejects KMS keys to anonymous requests, as S3 does.
@@ -229,6 +235,15 @@ pub fn write(head: &mut response::Head<'_>, seal: &[u8], key: Option<&ClientKey>
             field(head, "x-amz-server-side-encryption-customer-key-MD5", key.md5.as_bytes());
         }
         (Some(Method::Client) | None, _) => {}
+    }
+}
+
+/// Writes the encryption context of a new object or upload. S3 does not return it to readers.
+pub fn write_context(head: &mut response::Head<'_>, seal: &[u8]) {
+    if let Some(KeyEnvelope { method: Method::Named { context, .. }, .. }) = KeyEnvelope::decode(seal)
+        && !context.is_empty()
+    {
+        field(head, KMS_CONTEXT, base64::encode(context.as_bytes()).as_bytes());
     }
 }
 

@@ -61,7 +61,7 @@ pub async fn send_object(
     status: u16,
 ) -> Result<Reply, Failure> {
     let Request { state, head, to, .. } = request;
-    let keys = encryption::open(request, bucket, &mut found, wanted.key.as_ref())?;
+    let keys = encryption::open(request, bucket, &mut found, wanted.key.as_ref()).await?;
     to.note(|subject| subject.object_bytes = Some(found.meta.size));
     let etag = etag_text(&found.meta.etag);
     let decision = wanted.conditions.decide_read(object_state(&found.meta, etag.text(), state.now_ms()));

@@ -30,7 +30,7 @@ pub async fn get_object_attributes(request: &Request<'_>) -> Result<Reply, Failu
     // The object is pinned as for a read, so that the rows of its parts stay until they were looked
     // up.
     let (mut found, _pin) = find(request, bucket, wanted.parts).await?;
-    encryption::open(request, bucket, &mut found, wanted.key.as_ref())?;
+    encryption::open(request, bucket, &mut found, wanted.key.as_ref()).await?;
     let locator = request.locator(bucket);
     let meta = &found.meta;
     let etag = meta.etag.to_string();

@@ -72,7 +72,7 @@ impl<'r> NewObject<'r> {
     ///
     /// # Errors
     /// S3's errors for an invalid ACL, lock or encryption key.
-    pub fn begin(
+    pub async fn begin(
         request: &'r Request<'r>,
         bucket: &'r Bucket,
         asked: Option<&'r Encryption>,
@@ -80,7 +80,7 @@ impl<'r> NewObject<'r> {
     ) -> Result<Self, S3Error> {
         meta.acl = acl::of_write(request, bucket)?;
         meta.lock = object_lock::of_new(request, bucket, object_lock::asked(request, bucket)?);
-        let encryption_key = encryption::of_write(request, bucket, asked)?;
+        let encryption_key = encryption::of_write(request, bucket, asked).await?;
         meta.seal = encryption::stored(encryption_key.as_ref());
         Ok(Self { request, bucket, meta, encryption_key, key: encryption::client_key(asked) })
     }
@@ -148,6 +148,7 @@ impl<'r> CreatedObject<'r> {
             field(out, "x-amz-version-id", print_version(version).as_bytes());
         }
         encryption::write(out, &self.meta.seal, self.key);
+        encryption::write_context(out, &self.meta.seal);
         let matcher = RuleMatcher::of(self.bucket, &self.meta);
         write_expiry(out, self.request, matcher.as_ref(), self.meta.modified_ms);
     }

@@ -117,14 +117,13 @@ pub async fn post_object(request: &Request<'_>, body: &mut Body<'_>) -> Result<R
     let bucket = request.bucket()?;
     auth::check_write(request, bucket)?;
     auth::check_owner_and_payer(request, bucket, "x-amz-expected-bucket-owner")?;
-    stria_s3::request::check_unsupported(&head)?;
     let mut meta = ObjectMeta::new(0, [0; 16]);
     put_content(&mut meta, &Content::parse(&head)?)?;
     if let Some(tags) = &tags {
         meta.tags = tags.encode().into();
     }
     let asked = Encryption::parse(&head)?;
-    let object = NewObject::begin(request, bucket, asked.as_ref(), meta)?;
+    let object = NewObject::begin(request, bucket, asked.as_ref(), meta).await?;
     let locator = object.locator();
     let hasher = BodyHasher::new(RequestChecksums::parse(&head, false)?, None, Algorithm::Crc64Nvme);
     let bounds = bounds.map_or((0, PUT_BYTES_MAX), |(min, max)| (min, max.min(PUT_BYTES_MAX)));

@@ -41,7 +41,7 @@ pub async fn put_object_then(
     let length = stored_length(head.framing(), body.decoded())?;
     let mut meta = ObjectMeta::new(length, [0; 16]);
     put_content(&mut meta, &wanted.content)?;
-    let object = NewObject::begin(request, request.bucket()?, wanted.encryption.as_ref(), meta)?;
+    let object = NewObject::begin(request, request.bucket()?, wanted.encryption.as_ref(), meta).await?;
     let locator = object.locator();
     let hasher = BodyHasher::new(wanted.checksums, payload_sha256(*payload), Algorithm::Crc64Nvme);
     let to = Destination::new(request, &locator, object.encryption_key.as_ref());

@@ -42,7 +42,7 @@ pub async fn select_object_content(request: &Request<'_>, body: &mut Body<'_>) -
     let key = ClientKey::parse(request.head)?;
     let bucket = request.bucket()?;
     let (mut found, _pin) = find(request, bucket, true).await?;
-    let keys = encryption::open(request, bucket, &mut found, key.as_ref())?;
+    let keys = encryption::open(request, bucket, &mut found, key.as_ref()).await?;
     let xml = read_checked(request, body, REQUEST_BYTES_MAX).await?;
     let wants_progress = SelectRequest::parse(&xml)?.wants_progress;
     let job = Job { object_bytes: found.meta.size, now_ms: request.state.now_ms(), request: xml };

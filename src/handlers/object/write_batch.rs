@@ -179,7 +179,7 @@ async fn prepare(
         STANDARD.decode(&write.body).map_err(|_| invalid("The body of a write is not valid base64."))?;
     let (length, mut meta) = (bytes.len() as u64, ObjectMeta::new(0, [0; 16]));
     put_content(&mut meta, &wanted.content)?;
-    let object = NewObject::begin(request, bucket, wanted.encryption.as_ref(), meta)?;
+    let object = NewObject::begin(request, bucket, wanted.encryption.as_ref(), meta).await?;
     let to = Destination::new(request, &locator, object.encryption_key.as_ref());
     let hasher = BodyHasher::new(wanted.checksums, None, Algorithm::Crc64Nvme);
     let stored = from_bytes(request.state, &to, bytes, hasher).await?;

@@ -3,6 +3,7 @@
 //! Requests are signed like those of S3, by a user or by another site, or have a user's bearer
 //! token. Bodies and errors are JSON.
 
+mod kms;
 mod link;
 mod queues;
 mod remotes;
@@ -144,6 +145,7 @@ async fn run(request: &Request<'_>, path: &str, body: &mut Body<'_>) -> Result<V
         (Post, ["replication", bucket, "resync"]) => queues::resync(request, bucket).await,
         (Post, ["inventory", bucket, id, "run"]) => queues::run_inventory(request, bucket, id).await,
         (Get, ["conflicts", bucket]) => sites::conflicts(request, bucket).await,
+        (_, ["kms", route @ ..]) => kms::run(request, route, body).await,
         (_, ["sites" | "site", ..]) => sites::run(request, path, body).await,
         _ => Err(no_such_route()),
     }

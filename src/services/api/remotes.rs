@@ -89,7 +89,7 @@ pub(super) async fn pause(request: &Request<'_>, name: &str, is_paused: bool) ->
     Ok(json!({}))
 }
 
-/// Sends `s3:TestEvent` to a notification target, or checks the credentials of an S3 remote.
+/// Sends `s3:TestEvent` to a notification target, or checks the credentials of another remote.
 pub(super) async fn test(request: &Request<'_>, name: &str) -> Result<Value, Failure> {
     let (state, remote) = (request.state, remotes::find(request, name)?);
     let testing = async {

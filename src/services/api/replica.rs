@@ -110,7 +110,7 @@ pub(super) async fn put(
             state.router.call(locator.pg, DeleteReplica { locator, version, tombstone }).await?;
         }
         Manifest::Version(manifest) => {
-            let version = manifest.import(state, (bucket, &transport), origin)?;
+            let version = manifest.import(state, (bucket, &transport), origin).await?;
             if origin == Origin::Rule {
                 check(if version.meta.is_delete_marker {
                     required_access::REPLICATE_DELETE

@@ -18,9 +18,13 @@ use stria_engine::{
 use stria_http::base64;
 use stria_meta::Bucket;
 use stria_s3::{ErrorCode, S3Error};
-use stria_sse::{KeyEnvelope, Method};
+use stria_sse::{Kek, KeyEnvelope, Method};
 
-use crate::{context::CoreState, identity::transport::TransportKey, services::bodies::current_kek};
+use crate::{
+    conn::failure::Failure,
+    context::{CoreState, kms::Kms},
+    identity::transport::TransportKey,
+};
 
 /// The header with the length of the manifest, in bytes.
 pub const MANIFEST_LENGTH: &str = "x-stria-manifest-length";
@@ -81,22 +85,22 @@ fn malformed(why: &str) -> S3Error {
 
 impl VersionManifest {
     /// Describes a version of `bucket`. `parts` is `None` if the bodies do not follow.
-    pub fn export(
+    pub async fn export(
         state: &CoreState,
         (bucket, transport): (&Bucket, &TransportKey),
         meta: &ObjectMeta,
         parts: Option<&[(u16, ObjectMeta)]>,
         overrides: &ReplicaOverrides,
-    ) -> Result<Self, EngineError> {
+    ) -> Result<Self, Failure> {
+        // Parts have the method of their object.
+        let kek = match server_side_seal(meta) {
+            Some(seal) => Some(Kms(state).kek(&seal.method, bucket.bucket_id()).await?),
+            None => None,
+        };
         let encode = |mut meta: ObjectMeta| {
-            if let Some(mut seal) =
-                KeyEnvelope::decode(&meta.seal).filter(|seal| seal.method != Method::Client)
-            {
-                let kek = state.shared.keyring.kek(&seal.method, bucket.bucket_id());
-                let key = kek
-                    .and_then(|kek| kek.unwrap_key(&seal.wrapped).ok())
-                    .ok_or(EngineError::UnreadableRow)?;
-                seal.wrapped = transport.kek().wrap(&key);
+            if let Some(mut seal) = server_side_seal(&meta) {
+                let key = kek.as_ref().and_then(|kek| kek.unwrap_key(&seal.wrapped).ok());
+                seal.wrapped = transport.kek().wrap(&key.ok_or(EngineError::UnreadableRow)?);
                 if let (Method::Named { name, .. }, Some(replacement)) =
                     (&mut seal.method, &overrides.kms_key)
                 {
@@ -121,7 +125,7 @@ impl VersionManifest {
     }
 
     /// Validates the manifest, and converts it for `bucket`.
-    pub fn import(
+    pub async fn import(
         &self,
         state: &CoreState,
         (bucket, transport): (&Bucket, &TransportKey),
@@ -129,18 +133,25 @@ impl VersionManifest {
     ) -> Result<ReceivedVersion, S3Error> {
         let decode = |row: &String| {
             let bytes = base64::decode(row.as_bytes()).filter(|bytes| bytes.len() <= ROW_BYTES_MAX);
-            let mut meta = bytes
-                .and_then(|bytes| codec::decode(&bytes))
-                .ok_or_else(|| malformed("a row is unreadable"))?;
-            if !meta.seal.is_empty() {
-                meta.seal = import_seal(state, (bucket, transport), origin, &meta.seal)?;
-            }
+            let meta = bytes.and_then(|bytes| codec::decode(&bytes));
+            let meta = meta.filter(|meta| meta.seal.is_empty() || KeyEnvelope::decode(&meta.seal).is_some());
+            let meta = meta.ok_or_else(|| malformed("a row is unreadable"))?;
             Ok::<_, S3Error>(ObjectMeta { parts: None, replaces_ms: None, ..meta })
         };
         let parts = self.parts.iter().map(|(number, row)| Ok((*number, decode(row)?)));
         let mut version =
             ReceivedVersion { meta: decode(&self.row)?, parts: parts.collect::<Result<_, S3Error>>()? };
         version.validate(self.has_bodies).map_err(malformed)?;
+        if let Some(seal) = KeyEnvelope::decode(&version.meta.seal)
+            && let Some((method, kek)) = receiving_kek(state, bucket, origin, seal.method).await?
+        {
+            for meta in version.parts.iter_mut().map(|(_, part)| part).chain([&mut version.meta]) {
+                let key = KeyEnvelope::decode(&meta.seal)
+                    .and_then(|it| transport.kek().unwrap_key(&it.wrapped).ok());
+                let wrapped = kek.wrap(&key.ok_or_else(|| malformed("a key cannot be unwrapped"))?);
+                meta.seal = KeyEnvelope { method: method.clone(), wrapped }.encode();
+            }
+        }
         let meta = &mut version.meta;
         let sent = meta.replication.take().unwrap_or_default();
         let (is_replica, is_from_peer) = (sent.is_replica || origin == Origin::Rule, origin == Origin::Site);
@@ -167,30 +178,42 @@ impl VersionManifest {
     }
 }
 
-/// Wraps a received data key for `bucket`.
-fn import_seal(
+/// The envelope of a row, unless it has none or its client keeps the key.
+fn server_side_seal(meta: &ObjectMeta) -> Option<KeyEnvelope> {
+    KeyEnvelope::decode(&meta.seal).filter(|seal| seal.method != Method::Client)
+}
+
+/// The method and key under which `bucket` stores a version that was encrypted by `sent`. Returns
+/// `None` for SSE-C, whose envelopes stay as they are.
+async fn receiving_kek(
     state: &CoreState,
-    (bucket, transport): (&Bucket, &TransportKey),
+    bucket: &Bucket,
     origin: Origin,
-    seal: &[u8],
-) -> Result<Box<[u8]>, S3Error> {
-    let seal = KeyEnvelope::decode(seal).ok_or_else(|| malformed("a key is unreadable"))?;
-    let method = match seal.method {
+    sent: Method,
+) -> Result<Option<(Method, Kek)>, S3Error> {
+    let kms = Kms(state);
+    let (encryption, context) = match sent {
         Method::Client if origin == Origin::Rule && bucket.settings.blocks_client_keys => {
             return Err(S3Error::new(ErrorCode::InvalidRequest, "The destination bucket blocks SSE-C."));
         }
-        Method::Client => return Ok(seal.encode()),
-        Method::Bucket { .. } => DefaultEncryption::Server,
+        Method::Client => return Ok(None),
+        Method::Bucket { .. } => (DefaultEncryption::Server, "".into()),
+        // A built-in key would put the copy beyond the reach of a revocation.
+        Method::Named { name, is_external: true, .. }
+            if origin == Origin::Site && !kms.is_external(&name) =>
+        {
+            return Err(S3Error::new(
+                ErrorCode::KmsNotFoundException,
+                format!("This site has no external key {name}."),
+            ));
+        }
         // A rule's replica gets the default key if this store has no key of that name.
-        Method::Named { name, by_bucket, .. } => {
-            let is_known = origin == Origin::Site || state.shared.keyring.has_kms_key(&name);
-            DefaultEncryption::Kms { key: is_known.then_some(name), by_bucket }
+        Method::Named { name, by_bucket, context, .. } => {
+            let is_known = origin == Origin::Site || kms.has_key(&name);
+            (DefaultEncryption::Kms { key: is_known.then_some(name), by_bucket }, context)
         }
     };
-    let key =
-        transport.kek().unwrap_key(&seal.wrapped).map_err(|_| malformed("a key cannot be unwrapped"))?;
-    let (method, kek) = current_kek(state, bucket, &method)?;
-    Ok(KeyEnvelope { method, wrapped: kek.wrap(&key) }.encode())
+    kms.current_kek(bucket.bucket_id(), &encryption, context).await.map(Some)
 }
 
 impl ReceivedVersion {

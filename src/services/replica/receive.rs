@@ -57,7 +57,7 @@ impl Receiver<'_> {
         let has_defaults = self.origin == Origin::Rule && !meta.is_delete_marker;
         let default =
             self.bucket.settings.encryption.as_ref().filter(|_| has_defaults && meta.seal.is_empty());
-        let encryption = default.map(|method| current_kek(self.state, self.bucket, method)).transpose()?;
+        let encryption = current_kek(self.state, self.bucket, default).await?;
         if has_defaults && meta.lock.retention.is_none() {
             meta.lock.retention = default_retention(self.state, self.bucket);
         }

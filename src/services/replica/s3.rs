@@ -26,6 +26,8 @@ use stria_sse::{Kek, KeyEnvelope, Method};
 
 use super::{BodySender, RESPONSE_BYTES_MAX, Transfer, check_readable, sent, upload};
 use crate::{
+    conn::failure::Failure,
+    context::kms::Kms,
     context::remotes::{BufferedResponse, Endpoint, Remotes},
     handlers::events::iso_time,
     services::{bodies::OpenVersion, courier::JobError},
@@ -230,12 +232,16 @@ impl S3Destination<'_> {
             return Ok(version_id(&successful(self.fetch(self.request("DELETE", &[])).await?)?));
         }
         let method = KeyEnvelope::decode(&meta.seal).map(|seal| seal.method);
-        let kek = method.as_ref().map(|method| courier.state.shared.keyring.kek(method, locator.bucket));
-        let kek = kek.map(|kek| {
-            kek.ok_or_else(|| JobError::Permanent("SSE-C objects can be replicated only to Stria".into()))
-        });
-        let (kek, _memory) =
-            (kek.transpose()?, courier.reserve_transfer(&delivery.job.destination, meta.size).await);
+        let kek = match &method {
+            Some(Method::Client) => {
+                return Err(JobError::Permanent("SSE-C objects can be replicated only to Stria".into()));
+            }
+            Some(method) => {
+                Some(Kms(&courier.state).kek(method, locator.bucket).await.map_err(Failure::from)?)
+            }
+            None => None,
+        };
+        let _memory = courier.reserve_transfer(&delivery.job.destination, meta.size).await;
         let version = OpenVersion::open(&courier.state, locator, meta).await?;
         let headers = self.headers_of(&version.meta, method.as_ref());
         // The ETag of an object under SSE-KMS is not its MD5.

@@ -102,7 +102,8 @@ impl StriaDestination<'_> {
         let transport = TransportKey::of_secret(secret.map_or("", String::as_str));
         let parts = bodies.map(|version| version.parts.as_slice());
         let manifest =
-            VersionManifest::export(state, (source, &transport), meta, parts, &transfer.task.overrides)?;
+            VersionManifest::export(state, (source, &transport), meta, parts, &transfer.task.overrides)
+                .await?;
         let (id, name) = match self {
             Self::Local(id, name) => (*id, *name),
             Self::Remote(to, bucket) => {
@@ -125,7 +126,8 @@ impl StriaDestination<'_> {
             return Err(Failure::from(stria_s3::ErrorCode::AccessDenied).into());
         }
         check_stored_here(state, bucket).map_err(Failure::from)?;
-        let version = manifest.import(state, (bucket, &transport), Origin::Rule).map_err(Failure::from)?;
+        let version =
+            manifest.import(state, (bucket, &transport), Origin::Rule).await.map_err(Failure::from)?;
         let receiver = Receiver {
             state,
             bucket,

@@ -41,7 +41,7 @@ pub fn route(line: &[u8]) {
     let _ = request::ListObjects::parse(&route);
     let _ = request::ListMultipartUploads::parse(&route);
     let _ = request::ListBuckets::parse(&route);
-    let _ = request::ListParts::parse(&route, &head);
+    let _ = request::ListParts::parse(&route);
     let _ = request::GetObject::parse(&route, &head, false);
     let _ = request::UploadPart::parse(&route, &head, false);
     if let Ok(list) = request::ListObjectsV2::parse(&route) {

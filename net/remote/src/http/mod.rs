@@ -1,9 +1,10 @@
-//! Remotes that speak HTTP: webhooks, S3, SQS and SNS.
+//! Remotes that speak HTTP: webhooks, S3, SQS, SNS and key services.
 //!
 //! Redirects are not followed and proxy variables are ignored, because either would bypass the
 //! egress rules.
 
 mod body;
+mod kms;
 mod pool;
 
 use std::{sync::Arc, time::Duration};
@@ -117,7 +118,8 @@ pub(crate) struct HttpClient {
     config: RemoteConfig,
     /// The value of the `Host` header.
     host: String,
-    /// The request target of a webhook, the URL of an SQS queue or the ARN of an SNS topic.
+    /// The request target of a webhook, the URL of an SQS queue, the ARN of an SNS topic or the
+    /// mount of Vault's transit engine.
     destination: String,
     region: String,
     pool: Arc<ConnectionPool>,
@@ -133,7 +135,12 @@ impl HttpClient {
         if kind == RemoteKind::Webhook && config.user.is_some() {
             return Err(RemoteError::invalid("a webhook has no user; set an Authorization header instead"));
         }
-        if kind != RemoteKind::Webhook && (config.user.is_none() || config.secret.is_none()) {
+        if kind == RemoteKind::Vault && (config.user.is_some() || config.secret.is_none()) {
+            return Err(RemoteError::invalid("Vault needs a token as its secret, and no user"));
+        }
+        if !matches!(kind, RemoteKind::Webhook | RemoteKind::Vault)
+            && (config.user.is_none() || config.secret.is_none())
+        {
             return Err(RemoteError::invalid("the remote needs an access key as its user, and a secret"));
         }
         let in_arn = destination.split(':').nth(3).filter(|_| kind == RemoteKind::Sns);
@@ -152,7 +159,7 @@ impl HttpClient {
         let head = match self.kind {
             RemoteKind::Webhook => self.webhook_request(message)?,
             RemoteKind::Sqs | RemoteKind::Sns => self.signed(self.queue_request(message))?,
-            _ => return Err(RemoteError::invalid("an S3 remote does not accept events")),
+            _ => return Err(RemoteError::invalid("the remote does not accept events")),
         };
         let response = self.pool.send(head, true, TIMEOUT, slot).await?;
         let (status, code) = (response.status, response.finish().await);
@@ -280,7 +287,12 @@ fn destination(endpoint: &Endpoint, origin: &str) -> Result<String, RemoteError>
         }
         RemoteKind::Sns if path.starts_with("arn:") && has_parts(':', 6) => Ok(path),
         RemoteKind::Sns => Err(RemoteError::invalid("the URL must have the form sns+https://HOST/TOPIC_ARN")),
+        RemoteKind::Vault if path.trim_matches('/').is_empty() => {
+            Err(RemoteError::invalid("the URL must have the form vault+https://HOST/MOUNT"))
+        }
+        RemoteKind::Vault => Ok(path.trim_matches('/').to_owned()),
         _ if path.is_empty() => Ok(path),
+        RemoteKind::Kms => Err(RemoteError::invalid("the URL must have the form kms+https://HOST")),
         _ => Err(RemoteError::invalid("the URL of an S3 remote has no path; rules name the bucket")),
     }
 }

@@ -41,7 +41,6 @@ impl GetObjectAttributes {
     /// `InvalidArgument` for an unknown attribute or number, `InvalidRequest` without any
     /// attribute.
     pub fn parse(route: &Route<'_>, head: &Head) -> Result<Self, S3Error> {
-        super::unsupported::check(head)?;
         let mut request = Self { version_id: version_id(route.query)?, ..Self::default() };
         let words = head.get_all("x-amz-object-attributes").flat_map(|value| value.split(|&b| b == b','));
         let mut any = false;

@@ -48,7 +48,6 @@ impl CreateBucket {
     /// # Errors
     /// `MalformedXML`, `InvalidTag`, `InvalidArgument` for an unknown ownership.
     pub fn parse(head: &Head, body: &[u8]) -> Result<Self, S3Error> {
-        super::unsupported::check(head)?;
         let locks = head.get("x-amz-bucket-object-lock-enabled");
         let is = |word: &str| locks.is_some_and(|value| value.eq_ignore_ascii_case(word.as_bytes()));
         let has_locks = is("true");

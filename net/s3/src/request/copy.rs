@@ -5,7 +5,7 @@
 
 use stria_http::Head;
 
-use super::{part_number, unsupported, upload_id};
+use super::{part_number, upload_id};
 use crate::checksum::Algorithm;
 use crate::code::ErrorCode;
 use crate::conditions::Conditions;
@@ -85,7 +85,6 @@ impl CopyObject {
     /// `InvalidArgument`, `InvalidRequest` for a copy onto itself that changes nothing,
     /// `NotImplemented`.
     pub fn parse(route: &Route<'_>, head: &Head) -> Result<Self, S3Error> {
-        unsupported::check(head)?;
         let source = source(head)?;
         let request = Self {
             source_conditions: Conditions::of_copy_source(head),
@@ -140,7 +139,6 @@ impl UploadPartCopy {
     /// # Errors
     /// `InvalidArgument`, `NotImplemented`.
     pub fn parse(route: &Route<'_>, head: &Head) -> Result<Self, S3Error> {
-        unsupported::check(head)?;
         check_not_requested(head)?;
         let number = route.query.get("partNumber").map_err(|_| ErrorCode::InvalidURI)?.unwrap_or_default();
         Ok(Self {

@@ -5,7 +5,6 @@
 
 use stria_base::checksum::crc32c;
 use stria_base::limits::LIST_KEYS_MAX;
-use stria_http::Head;
 
 use super::{count, text, upload_id};
 use crate::checksum::{base64_decode, base64_encode};
@@ -202,13 +201,11 @@ pub struct ListParts {
 }
 
 impl ListParts {
-    /// Reads the request from its route and head.
+    /// Reads the request from its route.
     ///
     /// # Errors
-    /// `InvalidArgument`, `NotImplemented` for a header that asks for something this server does
-    /// not do yet.
-    pub fn parse(route: &Route<'_>, head: &Head) -> Result<Self, S3Error> {
-        super::unsupported::check(head)?;
+    /// `InvalidArgument`.
+    pub fn parse(route: &Route<'_>) -> Result<Self, S3Error> {
         let query = route.query;
         // A marker above the largest part number is legal here; no part is found after it.
         let marker = match text(query, "part-number-marker")? {

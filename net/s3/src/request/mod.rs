@@ -1,8 +1,7 @@
 //! Requests as plain values, one type per operation, validated as S3 validates them.
 //!
 //! Invariant: parsing either yields a request whose every field is inside its range, or the S3
-//! error; a header that promises something this server does not do is refused (`unsupported`). Runs
-//! on the accepting core.
+//! error. Runs on the accepting core.
 
 mod attributes;
 mod bucket;
@@ -13,7 +12,6 @@ mod multipart;
 mod object;
 #[cfg(test)]
 mod tests;
-mod unsupported;
 mod versions;
 
 use stria_base::limits::{PART_COUNT_MAX, PUT_BYTES_MAX};
@@ -31,7 +29,6 @@ pub use multipart::{
     AbortMultipartUpload, CompleteMultipartUpload, CompletePart, CreateMultipartUpload, UploadPart,
 };
 pub use object::{GetObject, PutObject};
-pub use unsupported::check as check_unsupported;
 pub use versions::ListObjectVersions;
 
 /// The length in bytes of a body that is to be stored. For an aws-chunked body it is `decoded`, the

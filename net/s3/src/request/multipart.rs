@@ -8,7 +8,7 @@ use stria_base::limits::PART_COUNT_MAX;
 use stria_http::Head;
 
 use super::copy::checksum_algorithm;
-use super::{part_number, unsupported, upload_id};
+use super::{part_number, upload_id};
 use crate::checksum::{Algorithm, Checksum, ChecksumType, RequestChecksums};
 use crate::code::ErrorCode;
 use crate::conditions::Conditions;
@@ -45,7 +45,6 @@ impl CreateMultipartUpload {
     /// The errors of a PutObject request; `InvalidRequest` for a checksum type the algorithm does
     /// not allow.
     pub fn parse(head: &Head) -> Result<Self, S3Error> {
-        unsupported::check(head)?;
         let invalid = |message| S3Error::new(ErrorCode::InvalidRequest, message);
         let checksum = match (checksum_algorithm(head)?, checksum_type(head)?) {
             (None, None) => None,
@@ -87,7 +86,6 @@ impl UploadPart {
     /// # Errors
     /// `InvalidArgument`, and the errors of [`RequestChecksums::parse`].
     pub fn parse(route: &Route<'_>, head: &Head, has_trailer: bool) -> Result<Self, S3Error> {
-        unsupported::check(head)?;
         check_not_requested(head)?;
         let number = route.query.get("partNumber").map_err(|_| ErrorCode::InvalidURI)?.unwrap_or_default();
         Ok(Self {
@@ -154,7 +152,6 @@ impl CompleteMultipartUpload {
     /// # Errors
     /// `MalformedXML`, `InvalidPartOrder`, `InvalidArgument`, `InvalidRequest`, `NotImplemented`.
     pub fn parse(route: &Route<'_>, head: &Head, body: &[u8]) -> Result<Self, S3Error> {
-        unsupported::check(head)?;
         let object_bytes = match head.get("x-amz-mp-object-size") {
             None => None,
             Some(text) => {

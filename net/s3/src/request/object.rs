@@ -5,7 +5,7 @@
 
 use stria_http::Head;
 
-use super::{part_number, unsupported, version_id};
+use super::{part_number, version_id};
 use crate::checksum::RequestChecksums;
 use crate::code::ErrorCode;
 use crate::conditions::Conditions;
@@ -34,7 +34,6 @@ impl PutObject {
     /// # Errors
     /// Any error that S3 has for the headers of a PUT.
     pub fn parse(head: &Head, has_trailer: bool) -> Result<Self, S3Error> {
-        unsupported::check(head)?;
         Ok(Self {
             content: Content::parse(head)?,
             checksums: RequestChecksums::parse(head, has_trailer)?,
@@ -71,7 +70,6 @@ impl GetObject {
     /// # Errors
     /// `InvalidArgument`, `InvalidRequest`.
     pub fn parse(route: &Route<'_>, head: &Head, is_anonymous: bool) -> Result<Self, S3Error> {
-        unsupported::check(head)?;
         check_not_requested(head)?;
         let number = route.query.get("partNumber").map_err(|_| ErrorCode::InvalidURI)?;
         let part_number = number.map(|text| part_number(&text)).transpose()?;

@@ -191,7 +191,9 @@ fn listings() {
     let uploads =
         show("GET /bkt?uploads&upload-id-marker=x", "", |route, _| ListMultipartUploads::parse(route));
     assert_eq!(uploads.expect("good").upload_id_marker, None, "means nothing without key-marker");
-    let parts = show("GET /bkt/k?uploadId=u&part-number-marker=70000&max-parts=2", "", ListParts::parse);
+    let parts = show("GET /bkt/k?uploadId=u&part-number-marker=70000&max-parts=2", "", |route, _| {
+        ListParts::parse(route)
+    });
     let parts = parts.expect("good");
     assert_eq!((&*parts.upload_id, parts.part_number_marker, parts.max_parts), ("u", u16::MAX, 2));
     let buckets = |query: &str| show(&format!("GET /?{query}"), "", |route, _| ListBuckets::parse(route));

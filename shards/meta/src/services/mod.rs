@@ -1,6 +1,7 @@
 //! The control plane's part of the background services: remotes, change feeds and sites, and the
 //! outbox rules that follow from them.
 
+mod kms;
 mod ledger;
 mod rules;
 mod sites;
@@ -11,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use stria_base::BucketId;
 use stria_bucket::outbox::{ChangeFeed, ScanGenerations};
 
+pub use self::kms::{KMS_KEYS_MAX, KmsChange, KmsKey, KmsKeyVersion};
 pub(crate) use self::ledger::freeze_ledgers;
 pub use self::ledger::{Ledger, LedgerChange, LedgerKey, LedgerUpdate, MANIFEST_SEGMENTS_MAX, ledgers};
 pub use self::sites::{
@@ -53,11 +55,13 @@ pub struct Remote {
     pub is_paused: bool,
 }
 
-/// The remotes and sites of a store.
+/// The remotes, external keys and sites of a store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Services {
     /// The remotes by `OWNER/NAME`.
     pub remotes: BTreeMap<String, Arc<Remote>>,
+    /// The external keys by name.
+    pub kms_keys: BTreeMap<String, Arc<KmsKey>>,
     /// The sites; `None` if this store has never been linked to another.
     pub sites: Option<Arc<Sites>>,
 }
@@ -158,6 +162,8 @@ pub enum ServiceChange {
     Sites(SiteChange),
     /// Creates or changes a ledger.
     Ledger(LedgerChange),
+    /// Creates or rotates an external key.
+    Kms(KmsChange),
 }
 
 impl From<ServiceChange> for Command {
@@ -184,6 +190,12 @@ pub enum ServiceError {
     /// Only the primary site changes shared state.
     #[error("Only the primary site can make this change.")]
     NotPrimary,
+    /// The remote leads to the service of an external key.
+    #[error("The remote holds keys of `stria kms`, whose objects would become unreadable.")]
+    RemoteHoldsKeys,
+    /// An external key cannot be changed as requested; the text says why.
+    #[error("{0}")]
+    Kms(&'static str),
     /// The sites are in a state that does not allow the change; the text says why.
     #[error("{0}")]
     Conflict(&'static str),
@@ -225,6 +237,9 @@ impl Snapshot {
             }
             ServiceChange::RemoveRemote(id) => {
                 self.services.remote_by_id(*id).ok_or(ServiceError::NoSuchRemote)?;
+                if self.services.holds_kms_keys(*id) {
+                    return Err(ServiceError::RemoteHoldsKeys.into());
+                }
                 Arc::make_mut(&mut self.services).remotes.retain(|_, remote| remote.id != *id);
             }
             ServiceChange::SetChangeFeed(name, id, keep_ms) => {
@@ -237,6 +252,7 @@ impl Snapshot {
                 return self.update_bucket_services((name, *id), |services| services.scans.resync = epoch);
             }
             ServiceChange::Ledger(change) => return ledger::change_ledger(self, change, compile),
+            ServiceChange::Kms(change) => Arc::make_mut(&mut self.services).change_kms(change)?,
             ServiceChange::Sites(change) => self.change_sites(change, compile)?,
         }
         self.compile_all_outbox_rules();
@@ -265,9 +281,9 @@ impl Snapshot {
             .account(&command.account)
             .filter(|it| self.accounts.account(&it.record.id).is_none());
         if let Some(account) = deleted.filter(|_| !self.services.remotes.is_empty()) {
-            Arc::make_mut(&mut self.services)
-                .remotes
-                .retain(|_, remote| remote.owner != account.record.canonical_id);
+            Arc::make_mut(&mut self.services).remotes.retain(|_, remote| {
+                remote.owner != account.record.canonical_id || before.services.holds_kms_keys(remote.id)
+            });
         }
     }
 }

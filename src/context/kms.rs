@@ -1,0 +1,182 @@
+//! Finds the key that wraps the data keys of a bucket or of an SSE-KMS key name.
+//!
+//! Built-in keys are derived from the root keys. An external key is decrypted by its key service
+//! and then cached by each core for `--kms-cache`, which is therefore the delay of a revocation.
+
+use std::{cell::RefCell, collections::BTreeMap, rc::Rc};
+
+use stria_base::BucketId;
+use stria_bucket::DefaultEncryption;
+use stria_env::{Env, sync::Semaphore};
+use stria_iam::kms_key_name;
+use stria_meta::services::{KmsKey, KmsKeyVersion};
+use stria_remote::{RemoteError, RemoteErrorKind};
+use stria_s3::{ErrorCode, S3Error};
+use stria_sse::{Kek, KeyId, Method, RootKeys};
+
+use super::{
+    CoreState,
+    remotes::{Remotes, local_error},
+};
+use crate::identity::keyring::{KMS_KEY_DEFAULT, derive_kek};
+
+/// The time for which a failure is cached, so that a burst of requests asks the service once.
+const FAILURE_NS: u64 = 1_000_000_000;
+
+/// One core's decrypted external keys, by name and version.
+#[derive(Default)]
+pub struct KmsCache(RefCell<BTreeMap<(String, KeyId), Rc<CacheSlot>>>);
+
+struct CacheSlot {
+    /// Held by the one task that asks the service.
+    loading: Rc<Semaphore>,
+    cached: RefCell<Option<CachedKey>>,
+}
+
+struct CachedKey {
+    result: Result<RootKeys, S3Error>,
+    until_ns: u64,
+}
+
+/// One core's access to key-encryption keys.
+#[derive(Clone, Copy)]
+pub struct Kms<'a>(pub &'a CoreState);
+
+impl Kms<'_> {
+    /// Whether the key `name` is held by an external service.
+    #[must_use]
+    pub fn is_external(self, name: &str) -> bool {
+        self.active_version(name).is_some()
+    }
+
+    /// Whether SSE-KMS requests may name the key `name`.
+    #[must_use]
+    pub fn has_key(self, name: &str) -> bool {
+        self.0.shared.keyring.has_kms_key(name) || self.is_external(name)
+    }
+
+    fn active_version(self, name: &str) -> Option<KeyId> {
+        let snapshot = self.0.snapshot.borrow();
+        Some(KeyId(snapshot.services.kms_keys.get(kms_key_name(name))?.versions.last()?.id))
+    }
+
+    /// Returns the method and the key for a new body. `context` is the canonical encryption
+    /// context, or empty. An external key takes precedence over a built-in one of the same name.
+    ///
+    /// # Errors
+    /// Those of [`Self::kek`].
+    pub async fn current_kek(
+        self,
+        bucket: BucketId,
+        encryption: &DefaultEncryption,
+        context: Box<str>,
+    ) -> Result<(Method, Kek), S3Error> {
+        let built_in = || self.0.shared.keyring.current().ok_or_else(no_root_key);
+        let method = match encryption {
+            DefaultEncryption::Server => Method::Bucket { root: built_in()? },
+            DefaultEncryption::Kms { key, by_bucket } => {
+                let name = key.as_deref().unwrap_or(KMS_KEY_DEFAULT);
+                let external = self.active_version(name);
+                let (root, is_external) = (external.map_or_else(built_in, Ok)?, external.is_some());
+                Method::Named { root, name: name.into(), by_bucket: *by_bucket, is_external, context }
+            }
+        };
+        let kek = self.kek(&method, bucket).await?;
+        Ok((method, kek))
+    }
+
+    /// Returns the key of a method other than SSE-C.
+    ///
+    /// # Errors
+    /// `AccessDenied` if the key service refuses, `ServiceUnavailable` if it does not respond, and
+    /// `InternalError` if the key is missing here.
+    pub async fn kek(self, method: &Method, bucket: BucketId) -> Result<Kek, S3Error> {
+        let kek = match method {
+            Method::Named { root, name, is_external: true, .. } => {
+                // Boxed, so that the futures of other requests do not contain its state.
+                derive_kek(&Box::pin(self.external(kms_key_name(name), *root)).await?, method, bucket)
+            }
+            _ => self.0.shared.keyring.kek(method, bucket),
+        };
+        kek.ok_or_else(no_root_key)
+    }
+
+    async fn external(self, name: &str, id: KeyId) -> Result<RootKeys, S3Error> {
+        let new_slot = || Rc::new(CacheSlot { loading: Semaphore::new(1), cached: RefCell::default() });
+        let slot =
+            self.0.kms_cache.0.borrow_mut().entry((name.to_owned(), id)).or_insert_with(new_slot).clone();
+        let _loading = slot.loading.take(1).await;
+        let begun_ns = self.0.env.mono_ns();
+        if let Some(cached) = slot.cached.borrow().as_ref().filter(|cached| begun_ns < cached.until_ns) {
+            return cached.result.clone();
+        }
+        let key = self.0.snapshot.borrow().services.kms_keys.get(name).cloned();
+        let found = key.as_ref().and_then(|key| Some((key, key.versions.iter().find(|it| it.id == id.0)?)));
+        let Some((key, version)) = found else {
+            tracing::error!(key = name, version = %id, "an object needs an external key that the store does not have");
+            return Err(ErrorCode::InternalError.into());
+        };
+        let result = self.decrypt(key, version).await.map_err(|error| {
+            tracing::warn!(key = name, %error, "cannot decrypt an external key");
+            service_error(name, &error)
+        });
+        let until_ns = match result {
+            Ok(_) => begun_ns + self.0.shared.services.config.kms_cache_s * 1_000_000_000,
+            Err(_) => self.0.env.mono_ns() + FAILURE_NS,
+        };
+        slot.cached.replace(Some(CachedKey { result: result.clone(), until_ns }));
+        result
+    }
+
+    async fn decrypt(self, key: &KmsKey, version: &KmsKeyVersion) -> Result<RootKeys, RemoteError> {
+        let endpoint = Remotes(self.0).remote(key.remote).await?;
+        let (external_id, ciphertext) = (key.external_id.clone(), version.ciphertext.clone());
+        let decrypting = async move {
+            let result = endpoint.client.decrypt(&external_id, &ciphertext).await;
+            endpoint.record(result.as_ref().map(drop).map_err(ToString::to_string));
+            result
+        };
+        let line = Remotes(self.0).run(decrypting).await?;
+        let keys = str::from_utf8(&line).ok().and_then(|line| RootKeys::parse(line).ok());
+        keys.filter(|keys| keys.current() == Some(KeyId(version.id)))
+            .ok_or_else(|| local_error("the service has returned a different key"))
+    }
+
+    /// Creates a random version for `key`, and checks that its service can decrypt it again.
+    ///
+    /// # Errors
+    /// If the service fails.
+    ///
+    /// # Panics
+    /// If the kernel gives no random bytes.
+    pub async fn new_version(self, key: &KmsKey) -> Result<KmsKeyVersion, RemoteError> {
+        let (endpoint, external_id) = (Remotes(self.0).remote(key.remote).await?, key.external_id.clone());
+        let line = RootKeys::random_line();
+        let KeyId(id) =
+            RootKeys::parse(&line).ok().and_then(|keys| keys.current()).expect("the line is a key");
+        let encrypting = async move { endpoint.client.encrypt(&external_id, line.as_bytes()).await };
+        let version = KmsKeyVersion { id, ciphertext: Remotes(self.0).run(encrypting).await? };
+        self.decrypt(key, &version).await?;
+        Ok(version)
+    }
+}
+
+/// The S3 error for a failure of the service that holds the key `name`.
+#[must_use]
+pub fn service_error(name: &str, error: &RemoteError) -> S3Error {
+    match error.kind {
+        RemoteErrorKind::Refused => {
+            S3Error::new(ErrorCode::AccessDenied, format!("The key service refuses the use of key {name}."))
+        }
+        _ => S3Error::new(
+            ErrorCode::ServiceUnavailable,
+            format!("The key service of key {name} is unavailable."),
+        ),
+    }
+}
+
+/// Logs that a root key is missing in the key file, and returns the error for the client.
+fn no_root_key() -> S3Error {
+    tracing::error!("a root encryption key is missing from the key file; restore it and restart");
+    ErrorCode::InternalError.into()
+}
