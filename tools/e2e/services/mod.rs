@@ -1,6 +1,7 @@
 //! Work that follows a write: notifications, change feeds, reports, replication and sites.
 
 mod changes;
+mod kms;
 mod notifications;
 mod remotes;
 mod replication;

@@ -209,7 +209,8 @@ pub(crate) fn suspended(state: &Snapshot, compile: Compile) -> Option<Snapshot> 
     let pause = |(key, remote): (&String, &Arc<Remote>)| {
         (key.clone(), Arc::new(Remote { is_paused: true, ..Remote::clone(remote) }))
     };
-    let services = Services { remotes: state.services.remotes.iter().map(pause).collect(), sites: None };
+    let remotes = state.services.remotes.iter().map(pause).collect();
+    let services = Services { remotes, sites: None, ..Services::clone(&state.services) };
     let mut next = Snapshot { services: Arc::new(services), ..state.clone() };
     next.place_all(compile, |_| None);
     next.compile_all_outbox_rules();

@@ -144,6 +144,12 @@ pub const PARTS: &[Part] = &[
         sums: &["writes acknowledged"],
         ..SERVER
     },
+    Part {
+        name: "external key services",
+        folders: &["scripts/test-key-services.sh"],
+        work: Work::Alone(|_| succeeds(&mut command("bash", &["scripts/test-key-services.sh"]))),
+        ..SERVER
+    },
     Part { name: "NVMe back ends", seconds: 1800, work: Work::Alone(|_| load_test("nvme", &[])), ..SERVER },
     Part {
         name: "cluster crashes",
