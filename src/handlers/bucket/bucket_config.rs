@@ -187,7 +187,7 @@ fn conflict_error(conflict: Conflict) -> S3Error {
             "An Object Lock configuration is present on this bucket, so the versioning state cannot be changed.",
         ),
         Conflict::ReplicationWithVersionsSuspended => state(
-            "This bucket is replicated, so its versioning cannot be suspended. Delete its replication configuration first.",
+            "This bucket is replicated by a rule or between sites, so its versioning cannot be suspended.",
         ),
         Conflict::LockWithoutVersions => {
             state("Versioning must be 'Enabled' on the bucket to apply a Object Lock configuration")

@@ -19,6 +19,7 @@ use super::receipt;
 use crate::{
     auth::request::Request,
     conn::{body::Body, failure::Failure, reply::Reply},
+    context::link::{SiteLink, site_unavailable},
 };
 
 /// Whether a request asks to be served by the bucket's home site.
@@ -101,6 +102,13 @@ pub(super) async fn route(request: &Request<'_>, body: &mut Body<'_>) -> Result<
         }
         site => {
             let response = forward::send(request, body, site).await?;
+            // The client's next request here must see the changed or deleted bucket.
+            if response.status < 300 && !is_about_objects(op) {
+                SiteLink(request.state)
+                    .sync_with(site)
+                    .await
+                    .map_err(|error| site_unavailable(site, &error))?;
+            }
             forward::relay(request, body, response).await.map(Some)
         }
     }

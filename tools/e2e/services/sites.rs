@@ -170,7 +170,7 @@ fn a_bucket_is_deleted_only_if_it_is_empty_at_every_site() {
     until(&west, head("/empty"), 200);
     west.ok(delete("/empty"));
     east.send(head("/empty")).expect(404);
-    until(&west, head("/empty"), 404);
+    west.send(head("/empty")).expect(404);
 }
 
 #[test]
