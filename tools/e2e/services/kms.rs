@@ -106,7 +106,7 @@ fn vault_decides_whether_objects_are_readable() {
     assert!(store.try_run(ROOT, "remote remove vault --force").is_err());
 
     ["source", "copy"].into_iter().for_each(|bucket| store.create_versioned(bucket));
-    let rule = "<ReplicationConfiguration><Role>r</Role><Rule><Status>Enabled</Status><Prefix></Prefix>\
+    let rule = "<ReplicationConfiguration><Role>arn:aws:iam::111122223333:role/r</Role><Rule><Status>Enabled</Status><Prefix></Prefix>\
         <SourceSelectionCriteria><SseKmsEncryptedObjects><Status>Enabled</Status></SseKmsEncryptedObjects>\
         </SourceSelectionCriteria><Destination><Bucket>arn:aws:s3:::copy</Bucket><EncryptionConfiguration>\
         <ReplicaKmsKeyID>finance</ReplicaKmsKeyID></EncryptionConfiguration></Destination></Rule>\
