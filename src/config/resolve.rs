@@ -363,21 +363,22 @@ fn default_index_bytes(memory_bytes: u64, is_in_cluster: bool) -> u64 {
     if is_in_cluster { (memory_bytes - (64 << 20).min(memory_bytes / 4)) / 3 } else { memory_bytes / 2 }
 }
 
+const LOG_LEVELS: [LogLevel; 4] = [LogLevel::Error, LogLevel::Warn, LogLevel::Info, LogLevel::Debug];
+
 fn build(values: &Values) -> Result<Config, ConfigError> {
     let read = Reader(values);
     let (root_access_key, root_secret_key) = root_keys(&read)?;
     let path = |name| read.text(name).map(|(path, _)| PathBuf::from(path));
-    let (certificate, key) = (path("tls-cert"), path("tls-key"));
-    if certificate.is_some() != key.is_some() {
-        return Err(ConfigError::HalfCertificate);
-    }
+    let tls = match (path("tls-cert"), path("tls-key")) {
+        (Some(_), None) | (None, Some(_)) => return Err(ConfigError::HalfCertificate),
+        (certificate, key) => certificate.zip(key),
+    };
     let cores = match read.count("cores")? {
         0 => std::thread::available_parallelism().map_or(1, |n| n.get() as u64),
         n => n,
     };
     let memory_bytes =
         read.size("memory")?.unwrap_or_else(|| machine::memory_budget(machine::memory_bytes()));
-    let levels = [LogLevel::Error, LogLevel::Warn, LogLevel::Info, LogLevel::Debug];
     let (drives, cluster) = topology(&read)?;
     let index_bytes = default_index_bytes(memory_bytes, cluster.is_some());
     Ok(Config {
@@ -411,7 +412,7 @@ fn build(values: &Values) -> Result<Config, ConfigError> {
         ssec_over_http: read.bool("ssec-over-http")?,
         bearer_over_http: read.bool("bearer-over-http")?,
         presigned_v2: read.bool("presigned-v2")?,
-        tls: certificate.zip(key),
+        tls,
         encryption_keys: path("encryption-keys"),
         select: super::select::read(&read)?,
         kms_keys: read.many("kms-key"),
@@ -426,7 +427,7 @@ fn build(values: &Values) -> Result<Config, ConfigError> {
         scrub_shallow_period_s: read.duration("scrub-shallow-period")?,
         scrub_share: read.count("scrub-share")? as u32,
         scrub_readback: read.count("scrub-readback")?,
-        log_level: levels[read.choice("log-level")?.unwrap_or(2)],
+        log_level: LOG_LEVELS[read.choice("log-level")?.unwrap_or(2)],
         telemetry: telemetry::read(&read)?,
         services: super::services::read(&read)?,
         cluster,

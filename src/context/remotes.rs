@@ -375,7 +375,7 @@ impl Endpoint {
         }
     }
 
-    /// Whether the endpoint is a Stria server, if it has said so or denied it after `since_ms`.
+    /// Whether the endpoint is a Stria server, if that was determined after `since_ms`.
     #[must_use]
     pub fn is_stria(&self, since_ms: u64) -> Option<bool> {
         let hello = self.hello.load(Ordering::Relaxed);

@@ -51,7 +51,7 @@ pub(super) async fn run(
             if link.position() < query.position {
                 link.sync_with(site.name).await.map_err(|error| site_unavailable(site.name, &error))?;
             }
-            // A bucket of this site alone under the same name is not the one in question.
+            // A bucket of this site alone under the same name is a different bucket.
             let Some(bucket) = state.bucket(&query.bucket).filter(|it| it.services.placement.is_some())
             else {
                 return Ok(json!(true));
@@ -150,7 +150,7 @@ async fn hand_over(state: &CoreState, site: &PeerSite) -> Result<bool, Failure> 
     let begun_ms = state.now_ms();
     while state.now_ms() < until_ms && !state.stopping.get() {
         state.env.sleep(POLL_NS / 10).await;
-        // Writes to buckets in active mode go on, so the queues need not become empty.
+        // Writes to buckets in active mode continue, so the queues need not become empty.
         let is_drained = |it: QueueStats| {
             it.scans + it.gaps + it.failed == 0 && it.oldest_ms.is_none_or(|ms| ms > begun_ms)
         };

@@ -39,7 +39,7 @@ async fn describe(request: &Request<'_>, remote: &Remote, queues: &[QueueStats])
         Some(Err(_)) => "down",
         None => "unknown",
     };
-    // The URL of a webhook is often its secret, so other accounts see only the name of a shared one.
+    // A webhook's URL is often its secret, so other accounts see only the name of a shared one.
     let is_own = request.principal().is_some_and(|principal| *principal.canonical_id == *remote.owner);
     json!({
         "name": remote.name,

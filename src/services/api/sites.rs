@@ -292,7 +292,8 @@ async fn place(request: &Request<'_>, bucket: &str, settings: PlacementSettings)
         None => return Err(conflict("Only this site knows the bucket. Promote this site to share it.")),
     };
     let new = SitePlacement { mode: settings.mode, home: settings.home.unwrap_or(old.home) };
-    // Other sites would keep copies that nothing updates or deletes, or the new home would lack the objects.
+    // Other sites would keep copies that nothing updates or deletes, or the new home would lack the
+    // objects.
     let strands_objects = match (old.mode, new.mode) {
         (SiteMode::Local, _) => old.home != new.home,
         (_, mode) => mode == SiteMode::Local,

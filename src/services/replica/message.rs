@@ -5,7 +5,7 @@
 //! ```
 //!
 //! Two signed headers give the manifest's length and SHA-256. Metadata travels in the row format,
-//! and ciphertext as it is stored. Only data keys are wrapped anew, so SSE-C needs no key.
+//! and ciphertext as it is stored. Only data keys are rewrapped, so SSE-C needs no key.
 
 use serde::{Deserialize, Serialize};
 use stria_base::limits::{PART_COUNT_MAX, PUT_BYTES_MAX};

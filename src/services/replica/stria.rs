@@ -87,7 +87,7 @@ impl StriaDestination<'_> {
         Ok(JobResult::Sent(sent(&version.meta)))
     }
 
-    /// Sends a version. Returns false if it was sent without `bodies`, and the destination needs them.
+    /// Sends a version. Returns false if the destination needs the `bodies` that were omitted.
     async fn put(
         &self,
         transfer: &Transfer<'_>,
