@@ -1,4 +1,4 @@
-//! The flags and subcommands for remotes, queues, change feeds, reports, replication, sites and keys.
+//! The flags and subcommands of the commands in this folder.
 
 use clap::{Arg, Command, arg};
 
