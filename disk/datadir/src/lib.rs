@@ -544,9 +544,9 @@ mod tests {
     fn a_newer_store_is_refused() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let held = DataDir::hold(directory.path()).expect("the directory is unlocked");
-        fs::write(directory.path().join("store.json"), "{\"format\": 3, \"surprise\": true}")
+        fs::write(directory.path().join("store.json"), "{\"format\": 99, \"surprise\": true}")
             .expect("writes");
-        assert!(matches!(held.store(), Err(DataDirError::NewerFormat { found: 3, .. })));
+        assert!(matches!(held.store(), Err(DataDirError::NewerFormat { found: 99, .. })));
     }
 
     #[test]
