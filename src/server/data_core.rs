@@ -148,8 +148,8 @@ pub fn run(start: Start) -> std::io::Result<bool> {
 async fn live(core: Core, start: Start, shares: MemoryShares) -> bool {
     let env = LinuxEnv::new(core);
     start.port.bind(env.runtime());
-    let Start { config, shared, port, inbox, control, snapshot, ready, tls, shard_handle, .. } = start;
-    let router = Router::start(env.clone(), port);
+    let Start { config, shared, inbox, control, snapshot, ready, tls, shard_handle, .. } = start;
+    let router = Router::start(env.clone(), start.port);
     let stats = shard_handle.as_ref().map(|(shard_handle, _)| shard_handle.stats.clone());
     let Start { identity, volumes, allow_missing_volumes, .. } = start;
     let store = StoreFiles { identity, volumes, allow_missing_volumes };
@@ -202,9 +202,8 @@ async fn live(core: Core, start: Start, shares: MemoryShares) -> bool {
     env.spawn(handle_messages(state.clone(), inbox, fresh));
     let (starting, timeout_ns) = (state.clone(), config.shutdown_timeout_s * 1_000_000_000);
     env.spawn(async move {
-        if report_ready(&starting, beginning, how, ready).await
-            && starting.wait_until_writable(u64::MAX).await
-        {
+        let is_ready = report_ready(&starting, beginning, how, ready).await;
+        if is_ready && starting.wait_until_writable(u64::MAX).await {
             start_background_tasks(&starting, config, stats);
         }
     });

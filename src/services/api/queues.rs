@@ -54,12 +54,25 @@ async fn visible_queues(request: &Request<'_>) -> Result<Vec<(QueueStats, String
     Ok(visible)
 }
 
+/// Whether a destination is another account's remote, whose address an error message may reveal.
+fn is_foreign(request: &Request<'_>, destination: &Destination) -> bool {
+    let (Destination::Remote(id) | Destination::RemoteBucket(id, _)) = destination else { return false };
+    let remote = request.state.snapshot.borrow().services.remote_by_id(*id).cloned();
+    remote
+        .zip(request.principal())
+        .is_some_and(|(remote, it)| !it.is_operator && !it.is_known_as(&remote.owner))
+}
+
 pub(super) async fn list(request: &Request<'_>) -> Result<Value, Failure> {
     let bucket =
         request.route.query.get("bucket").map_err(|_| ErrorCode::InvalidURI)?.filter(|name| !name.is_empty());
     let describe = |(stats, remote): (QueueStats, String)| {
         let oldest_ms =
             stats.oldest_ms.map_or(0, |oldest_ms| request.state.now_ms().saturating_sub(oldest_ms));
+        let last_error = match stats.last_error {
+            Some(_) if is_foreign(request, &stats.destination) => Some("the shared remote has failed".into()),
+            error => error,
+        };
         json!({
             "bucket": stats.bucket,
             "kind": stats.queue.kind.name(),
@@ -68,7 +81,7 @@ pub(super) async fn list(request: &Request<'_>) -> Result<Value, Failure> {
             "failed": stats.failed,
             "oldest_seconds": oldest_ms as f64 / 1e3,
             "gaps": stats.gaps,
-            "last_error": stats.last_error,
+            "last_error": last_error,
         })
     };
     let mut queues = visible_queues(request).await?;
