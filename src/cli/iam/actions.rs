@@ -16,6 +16,7 @@ static ACTIONS: &[(&str, &str)] = &[
     ("ListBucket", "HeadBucket ListObjects ListObjectsV2"),
     ("ListBucketVersions", "ListObjectVersions"),
     ("ListBucketMultipartUploads", "ListMultipartUploads"),
+    ("ListenBucketNotification", "ListChanges"),
     ("GetAccelerateConfiguration", "GetBucketAccelerateConfiguration"),
     ("PutAccelerateConfiguration", "PutBucketAccelerateConfiguration"),
     ("GetAnalyticsConfiguration", "GetBucketAnalyticsConfiguration ListBucketAnalyticsConfigurations"),
