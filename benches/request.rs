@@ -199,7 +199,7 @@ fn telemetry(criterion: &mut Criterion, env: &LinuxEnv, identities: &Identities,
     for (name, requests) in [("request log, off", None), ("request log, on", Some(writer.clone()))] {
         let logs = CoreLogs::new(env, &Writers { requests, audit: None });
         measure(criterion, name, || {
-            let subject = black_box(&logs).subject();
+            let subject = black_box(&logs).subject(false);
             let Some(subject) = &subject else { return };
             subject.borrow_mut().names(&route);
             subject.borrow_mut().signed_by(signer);
