@@ -430,7 +430,7 @@ mod tests {
             action: text("CreateUser"),
             user: text("ann"),
             about: text("p"),
-            only_reads: false,
+            ..Subject::default()
         };
         let mut timing = Timing::begun(0);
         timing.ns = [1_000, 2_000, 3_000, 0, 0, 0, 0, 4_000, 5_000, 6_000];
