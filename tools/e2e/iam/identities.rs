@@ -170,7 +170,7 @@ fn other_services_get_errors_in_their_own_format() {
         ("iam", "us-east-1", "CreateSAMLProvider"),
         ("iam", "", "CreateLoginProfile"),
         ("sts", "eu-west-1", "GetFederationToken"),
-        ("sns", "us-east-1", "ListTopics"),
+        ("sns", "us-east-1", "SetTopicAttributes"),
     ];
     for (service, region, action) in absent {
         let response = ask(service, region, &format!("Action={action}&Version=2010-05-08")).expect(501);

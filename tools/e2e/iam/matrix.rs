@@ -116,6 +116,7 @@ fn action_of(operation: &str) -> String {
         "ListObjectVersions" => "ListBucketVersions",
         "ListMultipartUploads" => "ListBucketMultipartUploads",
         "ListParts" => "ListMultipartUploadParts",
+        "ListChanges" => "ListenBucketNotification",
         "HeadObject" | "SelectObjectContent" => "GetObject",
         "DeleteObjects" => "DeleteObject",
         "CopyObject" | "PostObject" | "CreateMultipartUpload" => "PutObject",

@@ -62,7 +62,7 @@ fn promises_are_refused_not_ignored() {
     let parse = |lines: &str| PutObject::parse(&head("PUT /bkt/k", lines), false).map_err(|e| e.code);
     assert!(parse("x-amz-meta-a: b\r\n").is_ok());
     for (lines, code) in [
-        ("X-Amz-Server-Side-Encryption-Context: e30=\r\n", ErrorCode::NotImplemented),
+        ("X-Amz-Server-Side-Encryption-Context: e30=\r\n", ErrorCode::InvalidArgument),
         ("If-None-Match: \"a\"\r\n", ErrorCode::NotImplemented),
         ("x-amz-storage-class: FLOPPY\r\n", ErrorCode::InvalidStorageClass),
     ] {

@@ -79,6 +79,8 @@ fn target(row: &Operation, key: &str, upload: &str) -> String {
             "partNumber" => "partNumber=1".to_owned(),
             "list-type" => "list-type=2".to_owned(),
             "id" => "id=x".to_owned(),
+            // With a valid interval, the response would never end.
+            "events" => "events&ping=0".to_owned(),
             other => other.to_owned(),
         })
         .collect();
