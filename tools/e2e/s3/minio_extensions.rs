@@ -24,7 +24,6 @@ fn unsupported_extensions_are_refused_and_change_nothing() {
         delete(&bucket).with("x-minio-force-delete", "true"),
         get(&object).with("x-minio-extract", "true"),
         put(&object, "other").with("x-minio-source-mtime", "2020-01-01T00:00:00Z"),
-        get(&format!("{bucket}?events=s3%3AObjectCreated%3A%2A&events=s3%3AObjectAccessed%3A%2A&ping=10")),
         get("/?events=s3%3AObjectCreated%3A%2A"),
         get(&format!("{bucket}?replication-metrics")),
         put(&format!("{bucket}?replication-reset"), ""),

@@ -487,7 +487,7 @@ impl Connection {
         if method != "HEAD" && status >= 200 && !matches!(status, 204 | 304) {
             response.body = match (response.header("content-length"), response.header("transfer-encoding")) {
                 (Some(length), None) => self.take(length.parse().expect("a length")),
-                (None, Some("chunked")) => std::iter::from_fn(|| self.chunk()).collect::<Vec<_>>().concat(),
+                (None, Some("chunked")) => self.all_chunks(),
                 (None, None) if response.header("connection") == Some("close") => {
                     while self.fill() {}
                     std::mem::take(&mut self.buffer)
@@ -504,6 +504,16 @@ impl Connection {
         }
         let rest = self.buffer.split_off(length);
         std::mem::replace(&mut self.buffer, rest)
+    }
+
+    /// Reads a chunked body. An endless stream fails the test instead of blocking the suite.
+    fn all_chunks(&mut self) -> Vec<u8> {
+        let (deadline, mut body) = (now() + 300, Vec::new());
+        while let Some(chunk) = self.chunk() {
+            assert!(now() < deadline, "the response does not end");
+            body.extend(chunk);
+        }
+        body
     }
 
     /// Reads the next chunk of a chunked body, or returns `None` after the last.
