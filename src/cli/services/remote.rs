@@ -60,6 +60,7 @@ fn add(invocation: &Invocation<'_>, name: &str, route: &str) -> Result<(), IamEr
     let response = invocation.put(route, &without_nulls(settings))?;
     let usage = match text(&response, "kind") {
         "s3" => format!("In replication rules, name a bucket there as arn:aws:s3:{name}::BUCKET"),
+        "vault" | "kms" => format!("To create a key: stria kms add NAME --remote {name} --key ID"),
         _ => format!("In notification rules, name it as {}", text(&response, "arn")),
     };
     invocation
