@@ -50,7 +50,8 @@ fn run(matches: &ArgMatches) -> ExitCode {
         Some(("top", flags)) => configured(flags).and_then(|config| top(&config, flags)),
         Some(("bench", flags)) => return cli::bench::run(flags),
         Some(("profile", flags)) => profile(flags),
-        Some(("backup", flags)) => return exit(configured(flags).and_then(|config| backup(&config, flags))),
+        Some(("backup", flags)) => return exit(backup(flags)),
+        Some(("restore", flags)) => return exit(use_repository("restore", flags)),
         Some(("scrub", flags)) => configured(flags).and_then(|config| scrub(&config, flags)),
         Some(("cluster", flags)) => match flags.subcommand() {
             Some((verb @ ("set" | "ok-to-stop" | "plan" | "upgrade"), flags)) => operate_cluster(verb, flags),
@@ -215,7 +216,17 @@ fn options(markdown: bool) {
     }
 }
 
-fn backup(config: &Config, flags: &ArgMatches) -> Result<ExitCode, String> {
+fn use_repository(verb: &str, flags: &ArgMatches) -> Result<ExitCode, String> {
+    let (text, code) = backup::repository::run(verb, flags).map_err(|error| error.to_string())?;
+    show(text.trim_end());
+    Ok(code)
+}
+
+fn backup(flags: &ArgMatches) -> Result<ExitCode, String> {
+    if let Some((verb, flags)) = flags.subcommand() {
+        return use_repository(verb, flags);
+    }
+    let config = &configured(flags)?;
     let folder = flags.get_one::<String>("FOLDER").expect("clap demands it");
     let rate = flags.get_one::<String>("rate").map(|text| {
         let rate = config::parse_size(text).filter(|rate| *rate > 0);

@@ -65,11 +65,12 @@ fn advise(mut error: clap::Error, name: &str) -> clap::Error {
     let known = FOREIGN_FLAGS.iter().find(|(other, _)| other == given).map(|(_, here)| (*here).to_owned());
     // An argument without an option is probably the path of the data directory, except for commands
     // that take other arguments.
-    let takes_others =
-        ["bench", "bucket", "devices", "drive", "inspect", "ledger", "options", "profile", "verify"]
-            .contains(&name)
-            || iam::flags::NOUNS.contains(&name)
-            || services::NOUNS.contains(&name);
+    let takes_others = [
+        "bench", "bucket", "devices", "drive", "inspect", "ledger", "options", "profile", "restore", "verify",
+    ]
+    .contains(&name)
+        || iam::flags::NOUNS.contains(&name)
+        || services::NOUNS.contains(&name);
     let is_path = !given.starts_with('-') && !takes_others;
     if let Some(meant) = known.or_else(|| is_path.then(|| format!("--data {given}"))) {
         error.insert(ContextKind::SuggestedArg, ContextValue::String(meant));
@@ -98,6 +99,7 @@ pub fn command() -> Command {
         .subcommand(bench::command())
         .subcommand(profile::command())
         .subcommand(backup())
+        .subcommand(backup::repository::restore_command())
         .subcommand(scrub())
         .subcommand(drive::command())
         .subcommand(cluster())
@@ -212,8 +214,11 @@ fn top() -> Command {
 }
 
 fn backup() -> Command {
-    let about = "Back up a running or stopped store to a directory that `stria serve --data` can start from. The backup includes every object acknowledged before it began. Exit codes: 0 complete; 1 failed; 3 incomplete, because of read errors or because this cluster node stores only part of the data";
+    let about = "Back up a whole store or cluster incrementally with the subcommands. Without one, copy a running or stopped node to a directory that `stria serve --data` can start from. A backup includes every object acknowledged before it began. Exit codes: 0 complete; 1 failed; 3 incomplete, because of read errors or because this cluster node stores only part of the data";
     with_server_options(Command::new("backup").about(about))
+        .subcommands(backup::repository::commands())
+        .subcommand_negates_reqs(true)
+        .args_conflicts_with_subcommands(true)
         .arg(arg!(<FOLDER> "Destination directory; must be new or empty"))
         .arg(
             Arg::new("rate")

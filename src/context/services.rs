@@ -24,12 +24,10 @@ impl CoreState {
         if is_first || !Arc::ptr_eq(&previous.services, &snapshot.services) {
             // Stores with the same root key have the same canonical id, but different accounts.
             let operator = self.identities.borrow().operator().principal.clone();
-            if let Some(mesh) = snapshot.services.sites.as_ref().map(|sites| &sites.mesh)
-                && (*operator.canonical_id != *mesh.operator_id
-                    || operator.account.as_deref() != Some(&*mesh.operator_account))
+            if let Some((account, id)) = snapshot.services.adopted_operator()
+                && (*operator.canonical_id != *id || operator.account.as_deref() != Some(account))
             {
-                let fixed =
-                    self.shared.identities.with_operator_of(&mesh.operator_account, &mesh.operator_id);
+                let fixed = self.shared.identities.with_operator_of(account, id);
                 self.identities.replace(Rc::new(Identities::new(Arc::new(fixed), snapshot.accounts.clone())));
                 self.sessions.borrow_mut().clear();
             }
@@ -54,7 +52,8 @@ impl CoreState {
     #[must_use]
     pub fn site_name(&self) -> SiteName {
         let derived = || {
-            let account = self.shared.identities.operator().principal.account.as_deref().unwrap_or_default();
+            let identities = self.identities.borrow();
+            let account = identities.operator().principal.account.as_deref().unwrap_or_default();
             let name = format!("s{:011x}", hash64(0, account.as_bytes()) >> 20);
             SiteName::parse(&name).expect("a letter and 11 hex digits")
         };

@@ -122,6 +122,10 @@ impl ServiceCourier {
 }
 
 impl Courier for ServiceCourier {
+    fn is_restoring(&self) -> bool {
+        self.state.snapshot.borrow().services.running_restore().is_some()
+    }
+
     fn readiness(&self, queue: QueueId, destination: &Destination) -> Readiness {
         let snapshot = self.state.snapshot.borrow();
         // Without the lease, the snapshot may lack a remote that exists or have one that does not.

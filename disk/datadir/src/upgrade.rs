@@ -16,7 +16,8 @@ pub const fn store_format_for(protocol_version: u16) -> u32 {
     match protocol_version {
         ..=10 => 1,
         11 => 2,
-        12.. => 3,
+        12 => 3,
+        13.. => 4,
     }
 }
 

@@ -31,6 +31,8 @@ impl Call {
             | Self::ReadChanges(_)
             | Self::PollWatch(_)
             | Self::ListConflicts(_) => None,
+            Self::ScanRows(_) => None,
+            Self::RestoreRows(_) => Some(SpaceLevel::All),
             Self::AttributedWrite(call) => call.write.write_class(),
             Self::GetLedgerHead(_) | Self::ReadEntries(_) | Self::ReadHashes(_) | Self::ReadSegments(_) => {
                 None
@@ -100,6 +102,7 @@ impl Call {
             Self::PutVersion(call) => Some(&mut call.body),
             Self::PutPart(call) => Some(&mut call.body),
             Self::ImportRow(call) => Some(&mut call.body),
+            Self::RestoreRows(call) => Some(&mut call.rows.first_mut()?.body),
             Self::AppendEntry(call) => Some(&mut call.put.body),
             Self::PutReplica(call) => Some(&mut call.body),
             Self::AttributedWrite(call) => call.write.body_mut(),
@@ -157,6 +160,7 @@ impl Reply {
             | Self::Expire(Ok(true))
             | Self::UpdateMetadata(Ok(_))
             | Self::ImportRow(Ok(()))
+            | Self::RestoreRows(Ok(()))
             | Self::WriteBatch(Ok(BatchOutcome::Committed))
             | Self::CreateUpload(Ok(_))
             | Self::PutPart(Ok(_))

@@ -5,6 +5,7 @@
 //! signatures, sockets or other cores. Each operation arrives as a plain value (see `calls`), and
 //! the engine cannot tell whether it came from this core or another.
 
+pub mod backup;
 pub mod batch;
 pub mod cache;
 mod call_properties;

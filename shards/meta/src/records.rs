@@ -5,7 +5,7 @@
 //! buckets    NAME
 //! accounts   ACCOUNT, ACCOUNT/KIND/NAME
 //! cluster    node/ID, pg/NUMBER, lock/NAME, rest/0, orders/0, version/0, policy/0, topology/0,
-//!            recovered/0, generation/0, erasure/0, remote/OWNER/NAME, sites/0
+//!            recovered/0, generation/0, erasure/0, remote/OWNER/NAME, sites/0, restore/0
 //! ```
 //!
 //! A command writes only the records that it changed. Nodes compare a digest of these records, so
@@ -38,6 +38,7 @@ const LOCK: &str = "lock/";
 const KMS_KEY: &str = "kms/";
 const REMOTE: &str = "remote/";
 const SITES: &str = "sites/0";
+const RESTORE: &str = "restore/0";
 
 /// The keys and values of each table in [`Table::STATE`].
 pub(crate) type StateRecords<'r> = [Vec<(&'r str, &'r [u8])>; Table::STATE.len()];
@@ -119,7 +120,9 @@ fn services(before: &Services, next: &Services) -> Vec<TableWrite> {
     let sites = (before.sites != next.sites).then(|| json(Table::Cluster, SITES, next.sites.as_ref()));
     let changed = next.kms_keys.iter().filter(|(name, key)| before.kms_keys.get(*name) != Some(key));
     let kms_keys = changed.map(|(name, key)| json(Table::Cluster, format!("{KMS_KEY}{name}"), Some(key)));
-    remotes.chain(kms_keys).chain(sites).collect()
+    let restore =
+        (before.restore != next.restore).then(|| json(Table::Cluster, RESTORE, next.restore.as_ref()));
+    remotes.chain(kms_keys).chain(sites).chain(restore).collect()
 }
 
 fn load_services(records: &[(&str, &[u8])]) -> Result<Services, MetaStoreError> {
@@ -129,6 +132,8 @@ fn load_services(records: &[(&str, &[u8])]) -> Result<Services, MetaStoreError> 
             services.remotes.insert(name.to_owned(), serde_json::from_slice(value)?);
         } else if let Some(name) = key.strip_prefix(KMS_KEY) {
             services.kms_keys.insert(name.to_owned(), serde_json::from_slice(value)?);
+        } else if *key == RESTORE {
+            services.restore = Some(serde_json::from_slice(value)?);
         } else if *key == SITES {
             services.sites = Some(serde_json::from_slice(value)?);
         }
@@ -273,7 +278,7 @@ fn load_cluster(records: &[(&str, &[u8])]) -> Result<(ClusterMap, Locks), MetaSt
             Some(("topology", _)) => map.topology = serde_json::from_slice(value)?,
             Some(("recovered", _)) => map.recovered = serde_json::from_slice(value)?,
             Some(("generation", _)) => map.generation = serde_json::from_slice(value)?,
-            Some(("kms" | "remote" | "sites", _)) => {}
+            Some(("kms" | "remote" | "restore" | "sites", _)) => {}
             Some(("rest", _)) => map.rebalance_paused = serde_json::from_slice(value)?,
             _ => return Err(MetaStoreError::Corrupt(format!("unknown cluster record {key:?}"))),
         }

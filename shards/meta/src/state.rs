@@ -365,6 +365,7 @@ impl Snapshot {
     /// If the command is rejected.
     pub fn apply_locally(&self, command: &Command, compile: Compile) -> Result<Self, MetaError> {
         command.validate()?;
+        crate::services::check_not_restoring(self, command)?;
         let mut next = self.clone();
         next.epoch += 1;
         match command {

@@ -65,6 +65,12 @@ pub enum DeliveryErrorKind {
 
 /// Carries out jobs. All methods are called on the core of the [`Runner`].
 pub trait Courier: 'static {
+    /// Whether a backup is being restored. The buckets and remotes of its jobs do not exist yet, so
+    /// its queues must be left alone.
+    fn is_restoring(&self) -> bool {
+        false
+    }
+
     /// Whether the jobs of `queue`, which has this destination, may run now.
     fn readiness(&self, queue: QueueId, destination: &Destination) -> Readiness;
 

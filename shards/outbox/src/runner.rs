@@ -71,7 +71,8 @@ impl<E: Env, C: Courier> Runner<E, C> {
     async fn survey(self: &Rc<Self>) {
         let (engine, mut all) = (self.router.engine(), Vec::new());
         let pgs = engine.store().object_pgs().filter(|pg| self.router.is_serving(*pg));
-        for pg in if engine.has_outbox_work() { pgs.collect() } else { Vec::new() } {
+        let has_work = engine.has_outbox_work() && !self.courier.is_restoring();
+        for pg in if has_work { pgs.collect() } else { Vec::new() } {
             if let Err(error) = engine.load_queues(pg).await {
                 tracing::warn!(pg = pg.0, %error, "cannot read the outbox; retrying");
                 continue;

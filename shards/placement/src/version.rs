@@ -20,7 +20,7 @@ use crate::{ClusterMap, MapError, NodeId, NodeState};
 /// The oldest cluster protocol version that this binary supports.
 pub const VERSION_MIN: u16 = 10;
 /// The newest cluster protocol version that this binary supports.
-pub const VERSION_MAX: u16 = 12;
+pub const VERSION_MAX: u16 = 13;
 
 /// A behavior that needs messages or stored formats that some supported version lacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,6 +49,8 @@ pub enum Feature {
     Services,
     /// Nodes that are down do not widen the automatic erasure profile.
     WideningByLiveNodes,
+    /// Backups of the whole cluster, and their restore.
+    Backups,
 }
 
 impl Feature {
@@ -67,6 +69,7 @@ impl Feature {
             | Self::LoadBalancing
             | Self::AtomicBatches => 11,
             Self::Services | Self::WideningByLiveNodes => 12,
+            Self::Backups => 13,
         }
     }
 }

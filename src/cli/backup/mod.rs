@@ -7,6 +7,7 @@
 
 mod copier;
 mod lease;
+pub mod repository;
 
 use std::{
     fs, io,

@@ -3,11 +3,13 @@
 //! Requests are signed like those of S3, by a user or by another site, or have a user's bearer
 //! token. Bodies and errors are JSON.
 
+mod backup;
 mod kms;
 mod link;
 mod queues;
 mod remotes;
 mod replica;
+mod restore;
 mod sites;
 
 use std::{rc::Rc, sync::Arc};
@@ -24,7 +26,14 @@ use stria_s3::{ErrorCode, Op, Route, S3Error};
 
 use crate::{
     auth::{self, Target, request::Request, required_access, services::authenticate_site},
-    conn::{ConnectionInput, Outcome, body::Body, body_of, failure::Failure, rate_limit, reply::ReplyTo},
+    conn::{
+        ConnectionInput, Outcome,
+        body::Body,
+        body_of,
+        failure::Failure,
+        rate_limit,
+        reply::{Reply, ReplyTo},
+    },
     context::CoreState,
     handlers::{health, ledger, object::store_body::check_signed},
     identity::sessions::token_of,
@@ -67,7 +76,7 @@ pub(super) async fn handle(
     };
     let mut body = body_of(state, input, head, None);
     let reply = match authenticate_and_run(request, path, &mut body).await {
-        Ok(document) => to.json(200, &document),
+        Ok(reply) => reply,
         Err(Failure::Gone) => return Outcome::Failed(Failure::Gone),
         Err(Failure::Error(error)) => ledger::error_reply(to, &error),
     };
@@ -78,7 +87,7 @@ async fn authenticate_and_run(
     request: Request<'_>,
     path: &[u8],
     body: &mut Body<'_>,
-) -> Result<Value, Failure> {
+) -> Result<Reply, Failure> {
     let Request { state, head, to, identities, .. } = request;
     let path = decode(path, Plus::Literal).ok().and_then(|path| String::from_utf8(path.into_owned()).ok());
     let path = &*path.ok_or(ErrorCode::InvalidURI)?;
@@ -89,7 +98,7 @@ async fn authenticate_and_run(
     to.note(|subject| subject.calls(&action, &Query::new(b""), is_traffic || head.method() == Method::Get));
     let is_supported = state.snapshot.borrow().cluster.supports_services();
     if path == "hello" && is_supported {
-        return Ok(json!({ "product": "stria", "protocol": 1 }));
+        return Ok(to.json(200, &json!({ "product": "stria", "protocol": 1 })));
     }
     let site = authenticate_site(state, head)?;
     let (signer, payload) = match &site {
@@ -117,13 +126,17 @@ async fn authenticate_and_run(
         return Err(ErrorCode::SlowDown.into());
     }
     let request = &Request { signer, payload, ..request };
-    match (path.strip_prefix("replica/").and_then(|rest| rest.split_once('/')), site) {
+    if let (["backup", route @ ..], None) = (&path.split('/').collect::<Vec<_>>()[..], &site) {
+        return backup::run(request, route, body).await;
+    }
+    let document = match (path.strip_prefix("replica/").and_then(|rest| rest.split_once('/')), site) {
         (Some(object), site) if head.method() == Method::Put => {
             replica::put(request, object, site, body).await
         }
         (_, Some(site)) => link::run(request, path, &site, body).await,
         (_, None) => run(request, path, body).await,
-    }
+    };
+    Ok(to.json(200, &document?))
 }
 
 /// Runs the request of a user.
@@ -145,6 +158,7 @@ async fn run(request: &Request<'_>, path: &str, body: &mut Body<'_>) -> Result<V
         (Post, ["replication", bucket, "resync"]) => queues::resync(request, bucket).await,
         (Post, ["inventory", bucket, id, "run"]) => queues::run_inventory(request, bucket, id).await,
         (Get, ["conflicts", bucket]) => sites::conflicts(request, bucket).await,
+        (_, ["restore", backup, route @ ..]) => restore::run(request, backup, route, body).await,
         (_, ["kms", route @ ..]) => kms::run(request, route, body).await,
         (_, ["sites" | "site", ..]) => sites::run(request, path, body).await,
         _ => Err(no_such_route()),

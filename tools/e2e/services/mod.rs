@@ -1,5 +1,6 @@
 //! Work that follows a write: notifications, change feeds, reports, replication and sites.
 
+mod backups;
 mod changes;
 mod kms;
 mod notifications;

@@ -28,11 +28,8 @@ pub use self::multipart::{
     PickedPart, PutPart, UploadEntry, UploadsPage,
 };
 pub use crate::locator::{ObjectLocator, UploadLocator};
-pub use crate::{
-    batch::{BatchOutcome, WriteBatch},
-    reshard::ImportRow,
-};
 use crate::{
+    backup::{RestoreRows, RowsPage, ScanRows},
     engine::{BucketUsage, Engine},
     error::EngineError,
     expire::Expire,
@@ -56,6 +53,10 @@ use crate::{
     },
     replica::{Conflict, DeleteReplica, ExpireSiteRows, ListConflicts, MergeReplica, PutReplica},
     version_list::{VersionEntry, VersionQuery},
+};
+pub use crate::{
+    batch::{BatchOutcome, WriteBatch},
+    reshard::ImportRow,
 };
 
 /// A call to an owner core, with its result type and its implementation.
@@ -242,6 +243,8 @@ calls! {
     ReadEntries => Result<Vec<LedgerEntry>, EngineError>, read_entries;
     ReadHashes => Result<Vec<stria_tlog::Hash>, EngineError>, read_hashes;
     ReadSegments => Result<Vec<stria_base::ledger::LedgerSegment>, EngineError>, read_segments;
+    ScanRows => Result<RowsPage, EngineError>, scan_for_backup;
+    RestoreRows => Result<(), EngineError>, restore_rows;
     // Node-local calls must come last, because `serde` numbers the variants as if skipped ones did
     // not exist.
     #[serde(skip)]

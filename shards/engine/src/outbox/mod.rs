@@ -19,6 +19,7 @@ mod feed;
 mod job;
 mod maintain;
 mod queues;
+mod restore;
 mod watch;
 
 use std::{

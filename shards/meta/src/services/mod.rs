@@ -3,6 +3,7 @@
 
 mod kms;
 mod ledger;
+mod restore;
 mod rules;
 mod sites;
 
@@ -15,6 +16,8 @@ use stria_bucket::outbox::{ChangeFeed, ScanGenerations};
 pub use self::kms::{KMS_KEYS_MAX, KmsChange, KmsKey, KmsKeyVersion};
 pub(crate) use self::ledger::freeze_ledgers;
 pub use self::ledger::{Ledger, LedgerChange, LedgerKey, LedgerUpdate, MANIFEST_SEGMENTS_MAX, ledgers};
+pub(crate) use self::restore::check_not_restoring;
+pub use self::restore::{METADATA_BYTES_MAX, Restore, RestoreChange, export_for_backup, supports_backups};
 pub use self::sites::{
     Handover, SITES_MAX, SharedBucket, SharedState, Site, SiteChange, SiteMesh, SiteMode, SitePlacement,
     SitePosition, Sites,
@@ -64,6 +67,8 @@ pub struct Services {
     pub kms_keys: BTreeMap<String, Arc<KmsKey>>,
     /// The sites; `None` if this store has never been linked to another.
     pub sites: Option<Arc<Sites>>,
+    /// The restore of a backup, if one is running or has filled this store.
+    pub restore: Option<Arc<Restore>>,
 }
 
 fn remote_key(owner: &str, name: &str) -> String {
@@ -164,6 +169,8 @@ pub enum ServiceChange {
     Ledger(LedgerChange),
     /// Creates or rotates an external key.
     Kms(KmsChange),
+    /// Takes a step in restoring a backup. It needs `Feature::Backups`.
+    Restore(RestoreChange),
 }
 
 impl From<ServiceChange> for Command {
@@ -203,7 +210,7 @@ pub enum ServiceError {
 
 /// Returns `state` with its remotes paused and without sites, or `None` if it has neither.
 pub(crate) fn suspended(state: &Snapshot, compile: Compile) -> Option<Snapshot> {
-    if *state.services == Services::default() {
+    if *state.services == (Services { restore: state.services.restore.clone(), ..Services::default() }) {
         return None;
     }
     let pause = |(key, remote): (&String, &Arc<Remote>)| {
@@ -254,6 +261,7 @@ impl Snapshot {
             }
             ServiceChange::Ledger(change) => return ledger::change_ledger(self, change, compile),
             ServiceChange::Kms(change) => Arc::make_mut(&mut self.services).change_kms(change)?,
+            ServiceChange::Restore(change) => restore::change_restore(self, change, compile)?,
             ServiceChange::Sites(change) => self.change_sites(change, compile)?,
         }
         self.compile_all_outbox_rules();

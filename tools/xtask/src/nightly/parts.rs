@@ -150,6 +150,13 @@ pub const PARTS: &[Part] = &[
         work: Work::Alone(|_| succeeds(&mut command("bash", &["scripts/test-key-services.sh"]))),
         ..SERVER
     },
+    Part {
+        name: "backup of an erasure-coded cluster into MinIO",
+        folders: &["scripts/test-backup.sh", "tools/e2e/services"],
+        seconds: 300,
+        work: Work::Alone(|_| succeeds(&mut command("bash", &["scripts/test-backup.sh"]))),
+        ..SERVER
+    },
     Part { name: "NVMe back ends", seconds: 1800, work: Work::Alone(|_| load_test("nvme", &[])), ..SERVER },
     Part {
         name: "cluster crashes",

@@ -1,0 +1,220 @@
+//! The backups of a repository: their manifests, and the tree of chunks below each.
+//!
+//! ```text
+//! manifest ─► Contents ─► index of a PG ─► objects with their rows ─► chunks of the bodies
+//! ```
+//!
+//! Every backup is complete by itself, although it shares chunks with earlier ones. The types in
+//! chunks are stored by position, so a change of them raises [`FORMAT`].
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use stria_engine::{
+    codec,
+    keys::{self, kind},
+};
+
+use crate::{
+    BackupError, Storage,
+    pack::{Chunk, PACKS, PackId, PackReader, sha256},
+    protocol::{ExportedMetadata, StoreInfo},
+};
+
+const BACKUPS: &str = "backups";
+/// The version of the repository's format.
+pub(crate) const FORMAT: u32 = 1;
+const MANIFEST_BYTES_MAX: u64 = 64 << 10;
+
+/// The size of a backup or of a part of it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Totals {
+    /// The number of objects, versions and delete markers.
+    pub objects: u64,
+    /// The length of their local bodies as they are stored.
+    pub bytes: u64,
+}
+
+impl Totals {
+    pub(crate) fn of(object: &[StoredRow]) -> Self {
+        let is_object = |row: &&StoredRow| {
+            matches!(keys::bucket_and_kind(&row.key), Some((_, kind::OBJECT | kind::VERSION)))
+        };
+        Self {
+            objects: object.iter().filter(is_object).count() as u64,
+            bytes: object.iter().map(StoredRow::body_bytes).sum(),
+        }
+    }
+}
+
+/// The description of one finished backup.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Manifest {
+    pub(crate) format: u32,
+    /// The start time in the basic format of ISO 8601. Ids sort by age.
+    pub id: String,
+    /// The start time, in milliseconds since 1970.
+    pub started_ms: u64,
+    /// The end time.
+    pub finished_ms: u64,
+    /// The id of the operator's account, which identifies the store.
+    pub store: String,
+    /// The number of PGs, which a store must have to restore the backup.
+    pub pg_count: u16,
+    /// The ids of the root encryption keys, which are not in the backup.
+    pub root_keys: Vec<String>,
+    /// The size of everything in the backup.
+    pub totals: Totals,
+    /// The bytes that the backup has added to the repository.
+    pub written_bytes: u64,
+    /// The number of objects that are missing because the store could not read them.
+    pub unreadable: u64,
+    pub(crate) contents: Chunk,
+}
+
+/// The root of a backup's tree.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct Contents {
+    /// The JSON of an [`ExportedMetadata`].
+    pub metadata: Vec<Chunk>,
+    /// For each PG that has rows, the chunk with the list of its chunks of objects.
+    pub pgs: Vec<Option<Chunk>>,
+    /// The packs with all chunks below this one.
+    pub packs: BTreeSet<PackId>,
+}
+
+impl Contents {
+    pub fn read_metadata(&self, reader: &mut PackReader<'_>) -> Result<ExportedMetadata, BackupError> {
+        let pieces: Result<Vec<_>, _> = self.metadata.iter().map(|chunk| reader.read(chunk)).collect();
+        serde_json::from_slice(&pieces?.concat()).map_err(|_| BackupError::Damaged("the metadata".into()))
+    }
+}
+
+/// A row, and the chunks of its body.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct StoredRow {
+    pub key: Box<[u8]>,
+    pub meta: Box<[u8]>,
+    pub body: Vec<Chunk>,
+}
+
+/// A row followed by those of its parts.
+pub(crate) type StoredObject = Vec<StoredRow>;
+
+impl StoredRow {
+    pub fn body_bytes(&self) -> u64 {
+        self.body.iter().map(|chunk| u64::from(chunk.bytes)).sum()
+    }
+}
+
+/// Names the object of a row for an operator.
+pub(crate) fn describe(store: &StoreInfo, key: &[u8], meta: &[u8]) -> String {
+    let Some((bucket, _)) = keys::bucket_and_kind(key) else { return const_hex::encode(key) };
+    let name = store.buckets.get(&bucket.0).map_or("(deleted bucket)", |bucket| &bucket.name);
+    let object =
+        keys::object_key(bucket, key).map(<[u8]>::to_vec).or_else(|| Some(keys::version_of(bucket, key)?.0));
+    let object = String::from_utf8_lossy(&object.unwrap_or_default()).replace(char::is_control, "\u{fffd}");
+    let modified_ms = codec::decode_head(meta).map_or(0, |head| head.modified_ms);
+    format!("{name}/{object} of {}", print_time(modified_ms))
+}
+
+pub(crate) fn print_time(time_ms: u64) -> String {
+    // RFC 3339 ends with the year 9999.
+    let time = std::time::UNIX_EPOCH + std::time::Duration::from_millis(time_ms.min(253_402_300_799_999));
+    humantime::format_rfc3339_millis(time).to_string()
+}
+
+/// The result of [`Repository::prune`].
+#[derive(Debug, Serialize)]
+pub struct Pruned {
+    /// The ids of the deleted backups.
+    pub backups: Vec<String>,
+    /// The number of deleted packs.
+    pub packs: usize,
+}
+
+/// The backups of one store.
+pub struct Repository(pub Storage);
+
+impl Repository {
+    /// Returns the ids of all finished backups, oldest first.
+    ///
+    /// # Errors
+    /// If the repository cannot be listed.
+    pub fn ids(&self) -> Result<Vec<String>, BackupError> {
+        let mut ids = self.0.list(BACKUPS)?;
+        ids.retain(|id| id.ends_with('Z') && id.starts_with(|first: char| first.is_ascii_digit()));
+        ids.sort();
+        Ok(ids)
+    }
+
+    /// Returns the backup `id`, or else the newest.
+    ///
+    /// # Errors
+    /// If there is none, or its manifest is corrupt or of a newer format.
+    pub fn find(&self, id: Option<&str>) -> Result<Manifest, BackupError> {
+        let found = self.ids()?.into_iter().rfind(|known| id.is_none_or(|id| id == known));
+        self.manifest(&found.ok_or_else(|| {
+            BackupError::Invalid(match id {
+                Some(id) => {
+                    format!("the repository has no backup {id}\nhint: `stria backup list` shows the ids")
+                }
+                None => {
+                    "the repository has no backup\nhint: check its path, or run `stria backup create`".into()
+                }
+            })
+        })?)
+    }
+
+    /// Reads the manifest of a backup that [`Self::ids`] has returned.
+    ///
+    /// # Errors
+    /// If it is corrupt or of a newer format.
+    pub fn manifest(&self, id: &str) -> Result<Manifest, BackupError> {
+        let name = format!("{BACKUPS}/{id}");
+        let (file, damaged) =
+            (self.0.get(&name, 0..MANIFEST_BYTES_MAX)?, || BackupError::Damaged(name.clone()));
+        let (sum, text) = file.split_at_checked(64).ok_or_else(damaged)?;
+        let json = serde_json::from_slice::<serde_json::Value>(text).ok();
+        let json = json.filter(|_| const_hex::encode(sha256(text)).as_bytes() == sum).ok_or_else(damaged)?;
+        if json["format"] != FORMAT {
+            return Err(BackupError::Invalid(format!(
+                "backup {id} has a newer format\nhint: use a newer release"
+            )));
+        }
+        serde_json::from_value(json).map_err(|_| damaged())
+    }
+
+    /// Writes a manifest, which finishes its backup.
+    pub(crate) fn commit(&self, manifest: &Manifest) -> Result<(), BackupError> {
+        let text = format!("\n{}\n", serde_json::json!(manifest));
+        let file = const_hex::encode(sha256(text.as_bytes())) + &text;
+        self.0.put(&format!("{BACKUPS}/{}", manifest.id), file.as_bytes())
+    }
+
+    pub(crate) fn packs(&self) -> Result<BTreeSet<PackId>, BackupError> {
+        Ok(self.0.list(PACKS)?.iter().filter_map(|name| PackId::parse(name)).collect())
+    }
+
+    /// Deletes all but the newest `keep` backups (at least one), and the packs that no remaining
+    /// backup references. Packs that are newer than all backups stay, because their backup may
+    /// still be running.
+    ///
+    /// # Errors
+    /// If a remaining backup is unreadable, in which case nothing is deleted.
+    pub fn prune(&self, keep: usize) -> Result<Pruned, BackupError> {
+        let mut backups = self.ids()?;
+        let kept = backups.split_off(backups.len().saturating_sub(keep.max(1)));
+        let (mut unused, mut newest_ms) = (self.packs()?, 0);
+        for id in kept {
+            let manifest = self.manifest(&id)?;
+            let contents: Contents = PackReader::new(&self.0).decode(&manifest.contents)?;
+            unused.retain(|pack| *pack != manifest.contents.pack && !contents.packs.contains(pack));
+            newest_ms = manifest.started_ms;
+        }
+        unused.retain(|pack| pack.started_ms <= newest_ms);
+        backups.iter().try_for_each(|id| self.0.delete(&format!("{BACKUPS}/{id}")))?;
+        unused.iter().try_for_each(|pack| self.0.delete(&pack.file()))?;
+        Ok(Pruned { backups, packs: unused.len() })
+    }
+}

@@ -1,0 +1,23 @@
+#!/usr/bin/env bash
+# Backs up an erasure-coded cluster under load into a real MinIO, destroys it, and restores it.
+# Installs MinIO below the target directory if the machine lacks it, which needs micromamba.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+
+tools=$(realpath -m "${CARGO_TARGET_DIR:-target}/tools")
+PATH=$PATH:$tools/minio/bin
+command -v minio >/dev/null ||
+    micromamba create -y -p "$tools/minio" -c conda-forge minio-server=2025.01.20.14.49.07
+
+data=$(mktemp -d) address=127.0.0.61:19610
+export BACKUP_ACCESS_KEY_ID=backup-user BACKUP_SECRET_ACCESS_KEY=backup-password
+MINIO_ROOT_USER=$BACKUP_ACCESS_KEY_ID MINIO_ROOT_PASSWORD=$BACKUP_SECRET_ACCESS_KEY MINIO_BROWSER=off MINIO_UPDATE=off \
+    minio server --quiet --address "$address" "$data" &
+minio=$!
+trap 'kill "$minio"; wait; rm -rf "$data"' EXIT
+curl --silent --show-error --fail --retry 60 --retry-delay 1 --retry-all-errors --noproxy '*' --request PUT \
+    --aws-sigv4 aws:amz:us-east-1:s3 --user "$BACKUP_ACCESS_KEY_ID:$BACKUP_SECRET_ACCESS_KEY" \
+    --header 'x-amz-content-sha256: UNSIGNED-PAYLOAD' "http://$address/backups"
+
+BACKUP_TEST_REPOSITORY=s3+http://$address/backups/stria BACKUP_TEST_DRIVES=5 BACKUP_TEST_ROUNDS=200 \
+    cargo test --workspace --test e2e -- --nocapture cluster_is_backed_up_under_load

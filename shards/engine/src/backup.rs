@@ -1,0 +1,346 @@
+//! Reads the rows of a PG for a backup, and writes them into another store for a restore.
+//!
+//! A scan takes many calls while clients keep writing, so it yields only rows that are valid on
+//! their own (docs/adr/2026-12-27-backup.md):
+//!
+//! - The row of a versioned key's current version is left out. A restore derives it again.
+//! - The parts of an object follow its row. Unfinished uploads are left out.
+//! - A ledger's head is read first, and the rows of later entries are left out.
+//! - Layout, retired and fragment rows name physical locations, and are left out.
+//!
+//! All other rows are copied as they are, whatever their kind. Runs on the PG's owner core.
+
+use std::{
+    collections::BTreeMap,
+    ops::{Bound, ControlFlow},
+};
+
+use serde::{Deserialize, Serialize};
+use stria_base::{BucketId, PgId};
+use stria_env::Env;
+use stria_store::{Change, NewBody, RowView};
+use stria_tlog::TILE_WIDTH;
+
+use crate::{
+    calls::ObjectLocator,
+    codec::{self, decode_value},
+    engine::Engine,
+    error::EngineError,
+    keys::{self, RESERVED_BUCKET, kind},
+    ledger::LedgerHead,
+    object::{PartTable, VersionId},
+    reads::decode_row,
+};
+
+/// A page ends after the object at which it has examined this many rows or holds this many bytes.
+const PAGE_ROWS: usize = 512;
+const PAGE_BYTES: usize = 256 << 10;
+/// The factor by which a page may exceed these sizes to keep the versions of one key together.
+const OVERRUN_MAX: usize = 4;
+/// A bound on the length of a row key, whose object key may double when it is escaped.
+const ROW_KEY_BYTES_MAX: usize = 4096;
+
+/// Returns the next rows of a PG that belong in a backup.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ScanRows {
+    /// The PG.
+    pub pg: PgId,
+    /// The default starts the scan.
+    pub cursor: ScanCursor,
+}
+
+/// The position of a scan. It stays valid when the PG fails over.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct ScanCursor {
+    after: Box<[u8]>,
+    bucket: Option<BucketId>,
+    /// Set if `bucket` is a ledger.
+    ledger: Option<LedgerCut>,
+}
+
+/// The size that a ledger had when the scan reached it.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+struct LedgerCut {
+    entries: u64,
+    segments: u64,
+}
+
+impl LedgerCut {
+    /// Whether the ledger had the row `key` at that time.
+    fn covers(self, bucket: BucketId, row_kind: u8, key: &[u8]) -> bool {
+        let number = key.last_chunk().map_or(u64::MAX, |number| u64::from_be_bytes(*number));
+        match row_kind {
+            kind::VERSION => {
+                keys::version_of(bucket, key).is_some_and(|(_, id)| id.ledger_index() < self.entries)
+            }
+            kind::LEDGER_HEAD => false,
+            kind::LEDGER_ENTRY => number < self.entries,
+            kind::LEDGER_HASH => {
+                let leaves = key.get(9).and_then(|level| TILE_WIDTH.checked_pow((*level).into()));
+                leaves.is_some_and(|leaves| number < self.entries / leaves)
+            }
+            kind::LEDGER_SEGMENT => number < self.segments,
+            _ => true,
+        }
+    }
+}
+
+/// A row without its body.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ScannedRow {
+    /// The key of the row.
+    pub key: Box<[u8]>,
+    /// The metadata, as it is stored.
+    pub meta: Box<[u8]>,
+    /// The length of the local body in bytes, or 0 if there is none.
+    pub body_bytes: u64,
+}
+
+impl ScannedRow {
+    fn new(key: &[u8], row: RowView<'_>) -> Self {
+        Self { key: key.into(), meta: row.meta.into(), body_bytes: row.body_bytes() }
+    }
+}
+
+/// A row, followed by its parts if it is a multipart object.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct RowGroup {
+    /// The rows; never empty.
+    pub rows: Vec<ScannedRow>,
+    /// Whether parts are missing, as when the object was replaced during the scan.
+    pub is_stale: bool,
+}
+
+/// The result of [`ScanRows`].
+///
+/// An object from before versioning may become a version row at any time. The caller must therefore
+/// read the bodies of one page before it asks for the next, which then has that row.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct RowsPage {
+    /// The rows. There may be none, even if more pages follow.
+    pub groups: Vec<RowGroup>,
+    /// The position of the next page, or `None` at the end of the PG.
+    pub next: Option<ScanCursor>,
+}
+
+/// Writes rows of a backup in one record. Repeating it is harmless, except that it repeats jobs.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct RestoreRows {
+    /// The PG that the rows had in the original store.
+    pub pg: PgId,
+    /// The rows. A row with a large body must be the only one.
+    pub rows: Vec<RestoredRow>,
+}
+
+/// A row with its body.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct RestoredRow {
+    /// The key of the row.
+    pub key: Box<[u8]>,
+    /// The metadata, as it is stored.
+    pub meta: Box<[u8]>,
+    /// The body.
+    pub body: NewBody,
+}
+
+/// Whether a scan can have yielded a row with this key and metadata.
+#[must_use]
+pub fn is_restorable(key: &[u8], meta: &[u8], has_body: bool) -> bool {
+    let Some((bucket, row_kind)) = keys::bucket_and_kind(key).filter(|_| key.len() <= ROW_KEY_BYTES_MAX)
+    else {
+        return false;
+    };
+    match row_kind {
+        kind::OBJECT | kind::PART => bucket != RESERVED_BUCKET && codec::decode(meta).is_some(),
+        kind::VERSION => keys::version_of(bucket, key).is_some() && codec::decode(meta).is_some(),
+        kind::UPLOAD | kind::LAYOUT | kind::RETIRED | kind::FRAGMENT => false,
+        _ => !has_body,
+    }
+}
+
+/// The reason why one pass over the rows has stopped.
+enum ScanStop {
+    PageFull,
+    NextBucket(BucketId),
+    Parts(BucketId, PartTable),
+    Unreadable,
+}
+
+#[derive(Default)]
+struct PageBuilder {
+    groups: Vec<RowGroup>,
+    cursor: ScanCursor,
+    examined: usize,
+    bytes: usize,
+    /// Whether the page has an object from before versioning. It must then end before the place of
+    /// that bucket's version rows, even if there are none yet.
+    has_plain_object: bool,
+}
+
+impl PageBuilder {
+    fn push(&mut self, row: ScannedRow) {
+        self.bytes += row.key.len() + row.meta.len();
+        self.groups.push(RowGroup { rows: vec![row], is_stale: false });
+    }
+
+    fn is_full_before(&self, (bucket, row_kind): (BucketId, u8), key: &[u8]) -> bool {
+        // The keys of two versions of an object differ only in their last 16 bytes.
+        let object = &key[..key.len().saturating_sub(16)];
+        let is_same_object = row_kind == kind::VERSION && self.cursor.after.starts_with(object);
+        let factor = if is_same_object { OVERRUN_MAX } else { 1 };
+        self.examined >= factor * PAGE_ROWS
+            || self.bytes >= factor * PAGE_BYTES
+            || self.has_plain_object && (Some(bucket), row_kind) != (self.cursor.bucket, kind::OBJECT)
+    }
+
+    fn examine(&mut self, key: &[u8], row: RowView<'_>) -> Option<ScanStop> {
+        let Some((bucket, row_kind)) = keys::bucket_and_kind(key) else { return Some(ScanStop::Unreadable) };
+        if self.is_full_before((bucket, row_kind), key) {
+            return Some(ScanStop::PageFull);
+        }
+        self.examined += 1;
+        if self.cursor.bucket != Some(bucket) {
+            return Some(ScanStop::NextBucket(bucket));
+        }
+        self.cursor.after = key.into();
+        match row_kind {
+            kind::UPLOAD | kind::PART | kind::LAYOUT | kind::RETIRED | kind::FRAGMENT => None,
+            _ if self.cursor.ledger.is_some_and(|cut| !cut.covers(bucket, row_kind, key)) => None,
+            kind::OBJECT | kind::VERSION => {
+                let Ok(meta) = decode_row(row) else { return Some(ScanStop::Unreadable) };
+                if row_kind == kind::OBJECT && meta.version.is_some() {
+                    return None;
+                }
+                self.has_plain_object |= row_kind == kind::OBJECT;
+                self.push(ScannedRow::new(key, row));
+                meta.parts.map(|parts| ScanStop::Parts(bucket, parts))
+            }
+            _ if row.body_bytes() > 0 => Some(ScanStop::Unreadable),
+            _ => {
+                self.push(ScannedRow::new(key, row));
+                None
+            }
+        }
+    }
+}
+
+impl<E: Env> Engine<E> {
+    pub(crate) async fn scan_for_backup(&self, call: ScanRows) -> Result<RowsPage, EngineError> {
+        // Boxed, so that the future of every other call does not grow.
+        Box::pin(self.next_backup_page(call)).await
+    }
+
+    async fn next_backup_page(&self, ScanRows { pg, cursor }: ScanRows) -> Result<RowsPage, EngineError> {
+        let mut page = PageBuilder { cursor, ..PageBuilder::default() };
+        loop {
+            let (after, mut stop) = (page.cursor.after.clone(), None);
+            let scan = self.0.store.scan_rows(pg, Bound::Excluded(&after), |key, row| {
+                stop = page.examine(key, row);
+                if stop.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            });
+            scan.await?;
+            match stop {
+                None if !page.has_plain_object => return Ok(RowsPage { groups: page.groups, next: None }),
+                None | Some(ScanStop::PageFull) => {
+                    return Ok(RowsPage { groups: page.groups, next: Some(page.cursor) });
+                }
+                Some(ScanStop::Unreadable) => return Err(EngineError::UnreadableRow),
+                Some(ScanStop::NextBucket(bucket)) => self.enter_bucket(pg, bucket, &mut page).await?,
+                Some(ScanStop::Parts(bucket, parts)) => self.add_parts(pg, bucket, &parts, &mut page).await?,
+            }
+        }
+    }
+
+    /// Moves the scan to a bucket that has rows. If it is a ledger, it therefore has a head.
+    async fn enter_bucket(
+        &self,
+        pg: PgId,
+        bucket: BucketId,
+        page: &mut PageBuilder,
+    ) -> Result<(), EngineError> {
+        let key = keys::ledger(bucket, kind::LEDGER_HEAD, 0, 0);
+        let _held = self.0.store.resolve(pg, &[&key]).await?;
+        (page.cursor.bucket, page.cursor.ledger) = (Some(bucket), None);
+        if let Some(row) = self.0.store.row(pg, &key, |row| row.map(|row| ScannedRow::new(&key, row))) {
+            let head: LedgerHead = decode_value(&row.meta).ok_or(EngineError::UnreadableRow)?;
+            page.cursor.ledger = Some(LedgerCut { entries: head.tree.size(), segments: head.segments });
+            page.push(row);
+        }
+        Ok(())
+    }
+
+    async fn add_parts(
+        &self,
+        pg: PgId,
+        bucket: BucketId,
+        parts: &PartTable,
+        page: &mut PageBuilder,
+    ) -> Result<(), EngineError> {
+        let (group, first) =
+            (page.groups.last_mut().expect("the object's row"), keys::part(bucket, parts.id, 0));
+        let scan = self.0.store.scan_rows(pg, Bound::Included(&first), |key, row| {
+            if keys::part_of(bucket, key).is_none_or(|(id, _)| id != parts.id) {
+                return ControlFlow::Break(());
+            }
+            page.bytes += key.len() + row.meta.len();
+            group.rows.push(ScannedRow::new(key, row));
+            ControlFlow::Continue(())
+        });
+        scan.await?;
+        group.is_stale = group.rows.len() != 1 + usize::from(parts.part_count());
+        Ok(())
+    }
+
+    pub(crate) async fn restore_rows(&self, call: RestoreRows) -> Result<(), EngineError> {
+        let unused: Vec<_> = call.rows.iter().flat_map(|row| row.body.extents()).cloned().collect();
+        let restored = Box::pin(self.commit_restored_rows(call)).await;
+        if restored.is_err() && !self.0.store.is_failed() {
+            self.0.store.release(unused);
+        }
+        restored
+    }
+
+    async fn commit_restored_rows(&self, RestoreRows { pg, rows }: RestoreRows) -> Result<(), EngineError> {
+        self.admit_row()?;
+        let _layout_held =
+            self.hold_layout_of(pg, rows.first().map_or(&NewBody::None, |row| &row.body)).await?;
+        let current_rows = self.current_rows(pg, &rows).await?;
+        let puts = rows.into_iter().map(|RestoredRow { key, meta, body }| Change::Put { key, meta, body });
+        // A later change of a key replaces an earlier one.
+        let changes: BTreeMap<Box<[u8]>, Change> =
+            puts.chain(current_rows).map(|change| (change.key().into(), change)).collect();
+        let _held = self.0.store.resolve(pg, &Vec::from_iter(changes.keys())).await?;
+        if let Some(commit) = self.commit_with_restored_queues(pg, changes.into_values())? {
+            commit.wait().await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the changes that make the newest version of each key in `rows` its current one.
+    async fn current_rows(&self, pg: PgId, rows: &[RestoredRow]) -> Result<Vec<Change>, EngineError> {
+        let mut newest: BTreeMap<(BucketId, Vec<u8>), (VersionId, &[u8])> = BTreeMap::new();
+        for row in rows {
+            if let Some((bucket, _)) = keys::bucket_and_kind(&row.key)
+                && let Some((key, id)) = keys::version_of(bucket, &row.key)
+            {
+                let known = newest.entry((bucket, key)).or_insert((id, &row.meta));
+                *known = (*known).max((id, &row.meta));
+            }
+        }
+        let mut changes = Vec::new();
+        for ((bucket, key), (id, meta)) in newest {
+            let locator = ObjectLocator { pg, bucket, key: key.into() };
+            if self.newest_version(&locator, None).await?.is_some_and(|(stored, _)| stored > id) {
+                continue;
+            }
+            let key = keys::object(bucket, &locator.key);
+            changes.push(
+                match codec::decode_head(meta).ok_or(EngineError::UnreadableRow)?.is_delete_marker {
+                    true => Change::Delete { key },
+                    false => Change::Put { key, meta: meta.into(), body: NewBody::None },
+                },
+            );
+        }
+        Ok(changes)
+    }
+}
