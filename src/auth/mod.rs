@@ -95,14 +95,14 @@ fn evaluate(request: &Request<'_>, bucket: &Bucket, want: RequiredAccess, target
     decide(request.principal(), &bucket.view(), &ask, list.as_ref().map(Option::as_ref))
 }
 
-/// Returns whether `want` depends on tags or an object lock that have not been read yet, from the
+/// Returns whether `want` depends on tags, a lock or a key that have not been read yet, from the
 /// request body or the copy source. The handler authorizes the request again once it has them.
 fn awaits_body(request: &Request<'_>, want: RequiredAccess, target: &Target<'_>) -> bool {
     let gives_tags = || want.actions.iter().any(|action| [PutObject, PutObjectTagging].contains(action));
     match request.route.op() {
         Op::PutObjectTagging | Op::CopyObject => request.tags.is_none() && gives_tags(),
         Op::PutBucketTagging | Op::TagResource | Op::UntagResource => request.tags.is_none(),
-        op @ (Op::PutObjectRetention | Op::PutObjectLegalHold) => {
+        op @ (Op::PutObjectRetention | Op::PutObjectLegalHold | Op::UpdateObjectEncryption) => {
             target.values.is_none() && want.actions == required_access::of(op).actions
         }
         _ => false,
@@ -258,7 +258,10 @@ pub fn may_see_bucket(request: &Request<'_>, name: &str) -> bool {
 /// Whether the operation is about the version of an object that the request's query names.
 fn reads_version(op: Op) -> bool {
     matches!(required_access::of(op).needs, Needs::Object(_) | Needs::ObjectOwner)
-        || matches!(op, Op::PutObjectRetention | Op::PutObjectLegalHold)
+        || matches!(
+            op,
+            Op::PutObjectRetention | Op::PutObjectLegalHold | Op::RestoreObject | Op::UpdateObjectEncryption
+        )
 }
 
 /// Authorizes everything that the headers of a write request: the object, its tags, its ACL and its

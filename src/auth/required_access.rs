@@ -69,6 +69,8 @@ pub fn of(op: Op) -> RequiredAccess {
         Op::GetObjectRetention => want(Needs::ObjectOwner, &[GetObjectRetention]),
         Op::PutObjectLegalHold => owner(&[PutObjectLegalHold]),
         Op::PutObjectRetention => owner(&[PutObjectRetention]),
+        Op::RestoreObject => owner(&[RestoreObject]),
+        Op::UpdateObjectEncryption => owner(&[UpdateObjectEncryption]),
         other => owner(on_bucket(other)),
     }
 }

@@ -419,6 +419,7 @@ fn push_places(table: &mut Table, name: &str, pg: u16, row: RowView<'_>) {
             let meta = codec::decode(row.meta);
             let kind = match &meta {
                 Some(meta) if meta.is_delete_marker => "delete marker",
+                Some(meta) if meta.pointer().is_some() => "in a cold tier",
                 Some(meta) if meta.parts.is_some() => "in its parts",
                 Some(meta) if meta.version.is_some() && meta.size > 0 => "in its version",
                 _ => "no body",

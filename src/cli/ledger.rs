@@ -20,7 +20,7 @@ use super::{
     iam::{IamError, client::Client, confirm, given, required},
     s3_access, switch,
 };
-use crate::config::{parse_size, tls};
+use crate::config::{parse_duration, parse_size, tls};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -74,7 +74,9 @@ pub(super) fn commands() -> [Command; 2] {
                 .long("segment-size")
                 .value_name("SIZE")
                 .help("Close a segment at this size [default: 64M]"),
-        );
+        )
+        .arg(arg!(--archive <CLASS> "Move values to the cold tier of this storage class"))
+        .arg(arg!(--after <TIME> "Age at which values are archived [default: 30d]").requires("archive"));
     let resume = on_server("resume", "Continue a frozen ledger under a new origin and verifier key")
         .arg(switch("yes", "Do not ask for confirmation"));
     let audit = Command::new("audit")
@@ -131,6 +133,14 @@ fn creation_query(flags: &ArgMatches) -> Result<String> {
             ))
         };
         query += &format!("&segment-size={}", parse_size(text).ok_or_else(invalid)?);
+    }
+    if let Some(class) = given(flags, "archive") {
+        query += &format!("&archive={}", super::services::escape(class));
+    }
+    if let Some(text) = given(flags, "after") {
+        let invalid =
+            || IamError::Usage(format!("invalid value '{text}' for --after\nhint: use a time such as 30d"));
+        query += &format!("&after={}", parse_duration(text).ok_or_else(invalid)?);
     }
     Ok(query)
 }

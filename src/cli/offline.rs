@@ -278,6 +278,10 @@ pub fn name_of(key: &[u8], buckets: &BTreeMap<u64, String>) -> String {
             Some((key, id)) => format!("{of}/{} tombstone of version {:032x}", text(&key), id.0),
             None => of,
         },
+        keys::kind::SEGMENT => match stria_engine::tier::SegmentKey::of_row(key) {
+            Some(segment) => format!("tier segment {}/{}", segment.bucket.0, segment.id),
+            None => of,
+        },
         keys::kind::CONFLICT => format!("{of}: conflict between sites"),
         keys::kind::LEDGER_HEAD..=keys::kind::LEDGER_SEGMENT => {
             let name = ["head", "entry", "hash", "segment"][usize::from(kind - keys::kind::LEDGER_HEAD)];

@@ -326,6 +326,13 @@ pub const OPTIONS: &[OptionRow] = &[
         "",
         "Memory for objects on their way to other stores; by default an eighth of --memory",
     ),
+    row(
+        "tier-grace",
+        "TIME",
+        Kind::Duration { min_s: 1, max_s: 3650 * DAY_S },
+        "",
+        "Time for which a cold tier keeps segments that no object uses; by default 7 lifecycle days",
+    ),
     row("egress-allow", "CIDR", Kind::Texts, "", "Allow tenants' remotes on these private networks"),
     row(
         "access-log-interval",

@@ -8,21 +8,25 @@ use stria_store::StoreError;
 /// here.
 #[must_use]
 pub fn s3_error(error: EngineError) -> S3Error {
+    let slow_down = |message| S3Error::new(ErrorCode::SlowDown, message);
+    let unavailable = |message| S3Error::new(ErrorCode::ServiceUnavailable, message);
     match error {
         EngineError::NoSuchBucket => ErrorCode::NoSuchBucket.into(),
         // Clients retry, and then find out whether the bucket is gone.
-        EngineError::BucketBeingDeleted => {
-            S3Error::new(ErrorCode::SlowDown, "The bucket is being deleted. Try the write again.")
-        }
-        EngineError::Resharding => {
-            S3Error::new(ErrorCode::SlowDown, "The bucket is being resharded. Try the request again later.")
-        }
+        EngineError::BucketBeingDeleted => slow_down("The bucket is being deleted. Try the write again."),
+        EngineError::Resharding => slow_down("The bucket is being resharded. Try the request again later."),
         EngineError::LedgerImmutable => ErrorCode::LedgerImmutable.into(),
         EngineError::LedgerFrozen => ErrorCode::LedgerFrozen.into(),
-        EngineError::OutboxFull => S3Error::new(
-            ErrorCode::SlowDown,
-            "A notification queue of the bucket is full. `stria queue list` shows which.",
+        EngineError::OutboxFull => {
+            slow_down("A queue of the bucket is full. `stria queue list` shows which.")
+        }
+        EngineError::TierUnavailable => unavailable("The cold tier of this object is unavailable."),
+        EngineError::TierCorrupt => S3Error::new(
+            ErrorCode::InternalError,
+            "The object's data in the cold tier is missing or corrupt.",
         ),
+        EngineError::KeyFenced => slow_down("The encryption key has been rotated. Try again."),
+        EngineError::KeyUnavailable => unavailable("The object's encryption key is unavailable."),
         EngineError::CursorExpired => ErrorCode::CursorExpired.into(),
         EngineError::VersionExists => ErrorCode::OperationAborted.into(),
         EngineError::ClockSkew { ahead_ms } => S3Error::new(
@@ -56,10 +60,9 @@ pub fn s3_error(error: EngineError) -> S3Error {
         EngineError::WrongShard | EngineError::Unreachable | EngineError::LayoutChanged => {
             ErrorCode::ServiceUnavailable.into()
         }
-        EngineError::TooFewFragments => S3Error::new(
-            ErrorCode::ServiceUnavailable,
-            "Too few of the drives that store this object are available. Try again later.",
-        ),
+        EngineError::TooFewFragments => {
+            unavailable("Too few of the drives that store this object are available. Try again later.")
+        }
         EngineError::UnreadableRow => {
             tracing::error!(
                 "cannot decode an index row whose checksum is valid; either a newer release wrote it, or this is a bug"

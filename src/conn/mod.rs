@@ -13,6 +13,7 @@ pub mod proxy;
 pub mod rate_limit;
 pub mod reply;
 pub mod stream;
+mod tiered_body;
 pub mod version_id;
 mod wire;
 

@@ -28,7 +28,11 @@ use stria_qos::{ConnBudget, MemoryReservation, Pool};
 use stria_sse::{CHUNK_BYTES, CorruptChunk, Decryptor, PLAIN_BYTES, TAG_BYTES};
 use stria_store::{StoreError, share};
 
-use crate::{context::CoreState, identity::keyring::BodyKeys};
+use super::tiered_body::TieredBody;
+use crate::{
+    context::{CoreState, kms::Kms},
+    identity::keyring::BodyKeys,
+};
 
 /// Plaintext length of one read from an encrypted body, in bytes: as many complete encryption
 /// chunks as fit in a buffer.
@@ -72,6 +76,8 @@ pub struct ObjectStream {
     source: Source,
     source_start: u64,
     source_end: u64,
+    /// The tiered body of which `source` is one frame.
+    tiered: Option<Box<TieredBody>>,
     at: u64,
     end: u64,
     ahead: Option<ReadAhead>,
@@ -103,7 +109,7 @@ impl ObjectStream {
         let Range { start, end } = range;
         assert!(start <= end && end <= found.meta.size, "{start}..{end} of {}", found.meta.size);
         let (source, source_end) = match &found.body {
-            FoundBody::None | FoundBody::Parts => (Source::Bytes(Bytes::new()), 0),
+            FoundBody::None | FoundBody::Parts | FoundBody::Tiered => (Source::Bytes(Bytes::new()), 0),
             FoundBody::Bytes(bytes) => (Source::Bytes(bytes.clone()), found.meta.size),
             FoundBody::Extents(body) => {
                 let rows = || locator.rows(found.meta.version.map(|version| version.id));
@@ -115,7 +121,10 @@ impl ObjectStream {
                 (Source::Stored(Stored::new(body, keys.as_ref())), found.meta.size)
             }
         };
+        let tiered =
+            || TieredBody::new(state, locator.bucket, &found.meta, 0, keys.as_ref()).ok().map(Box::new);
         Self {
+            tiered: matches!(found.body, FoundBody::Tiered).then(tiered).flatten(),
             state: state.clone(),
             locator: locator.clone(),
             parts: found.meta.parts.clone(),
@@ -149,6 +158,11 @@ impl ObjectStream {
         self.held.is_some()
     }
 
+    /// Whether the last chunk came from a cold tier.
+    pub fn is_tiered(&self) -> bool {
+        self.tiered.is_some()
+    }
+
     /// Returns the next chunk of the range, or `None` at its end.
     ///
     /// # Errors
@@ -159,9 +173,11 @@ impl ObjectStream {
         }
         let _storage = self.state.env.stopwatch().during(Phase::Storage);
         if self.at >= self.source_end {
-            self.next_part().await?;
+            // Boxed, so that the future of every other read does not grow.
+            Box::pin(self.next_source()).await?;
         }
-        let end = self.end.min(self.source_end);
+        let piece_end = if self.is_tiered() { self.at + READ_CHUNK_BYTES } else { u64::MAX };
+        let end = self.end.min(self.source_end).min(piece_end);
         let piece = match &self.source {
             Source::Bytes(bytes) => {
                 bytes.slice((self.at - self.source_start) as usize..(end - self.source_start) as usize)
@@ -252,18 +268,38 @@ impl ObjectStream {
         Ok(Some(whole))
     }
 
+    /// Switches the source to the part or the frame that contains the current offset.
+    async fn next_source(&mut self) -> Result<(), EngineError> {
+        self.tiered.take_if(|body| self.at >= body.range.end);
+        if !self.is_tiered() {
+            self.next_part().await?;
+        }
+        if let Some(body) = &mut self.tiered {
+            (self.source, self.held) = (Source::Bytes(Bytes::new()), None);
+            let (start, frame) = body.frame(&self.state, &self.client, self.at..self.end).await?;
+            (self.source_start, self.source_end) = (start, start + frame.len() as u64);
+            self.source = Source::Bytes(frame);
+        }
+        Ok(())
+    }
+
     /// Switches the source to the part of a multipart object that contains the current offset.
     async fn next_part(&mut self) -> Result<(), EngineError> {
         let part = self.parts.as_ref().and_then(|parts| parts.at_offset(self.at));
         let (Some(part), Some(parts)) = (part, &self.parts) else {
-            panic!("offset {} of an object without that part: sizes are sums of parts", self.at)
+            return Err(EngineError::UnreadableRow);
         };
         let call = FindPart { locator: self.locator.clone(), id: parts.id, number: part.number };
         let found = self.state.call(self.locator.pg, call).await?;
         if found.meta.size != part.bytes {
             return Err(EngineError::UnreadableRow);
         }
-        let keys = self.keys.as_ref().map(|keys| keys.of_part(&found.meta)).transpose()?;
+        let keys = match &self.keys {
+            Some(keys) => {
+                Some(Kms(&self.state).body_keys(&found.meta.seal, self.locator.bucket, keys.kek()).await?)
+            }
+            None => None,
+        };
         self.source = match found.body {
             FoundBody::Bytes(bytes) => Source::Bytes(match keys {
                 Some(keys) => keys.open_whole(&bytes, part.bytes)?,
@@ -280,6 +316,17 @@ impl ObjectStream {
                 BodySource::coded(&self.state.router, body, self.locator.pg, *set),
                 keys.as_ref(),
             )),
+            FoundBody::Tiered => {
+                let body = TieredBody::new(
+                    &self.state,
+                    self.locator.bucket,
+                    &found.meta,
+                    part.start,
+                    keys.as_ref(),
+                )?;
+                self.tiered = Some(Box::new(body));
+                Source::Bytes(Bytes::new())
+            }
             FoundBody::None | FoundBody::Parts => return Err(EngineError::UnreadableRow),
         };
         self.source_start = part.start;

@@ -7,18 +7,19 @@ use std::{cell::RefCell, collections::BTreeMap, rc::Rc};
 
 use stria_base::BucketId;
 use stria_bucket::DefaultEncryption;
+use stria_engine::EngineError;
 use stria_env::{Env, sync::Semaphore};
 use stria_iam::kms_key_name;
 use stria_meta::services::{KmsKey, KmsKeyVersion};
 use stria_remote::{RemoteError, RemoteErrorKind};
 use stria_s3::{ErrorCode, S3Error};
-use stria_sse::{Kek, KeyId, Method, RootKeys};
+use stria_sse::{Kek, KeyEnvelope, KeyId, Method, RootKeys};
 
 use super::{
     CoreState,
     remotes::{Remotes, local_error},
 };
-use crate::identity::keyring::{KMS_KEY_DEFAULT, derive_kek};
+use crate::identity::keyring::{BodyKeys, KMS_KEY_DEFAULT, derive_kek};
 
 /// The time for which a failure is cached, so that a burst of requests asks the service once.
 const FAILURE_NS: u64 = 1_000_000_000;
@@ -85,6 +86,63 @@ impl Kms<'_> {
         Ok((method, kek))
     }
 
+    /// Returns a method other than SSE-C with the active version of its key, and that key.
+    ///
+    /// # Errors
+    /// Those of [`Self::kek`].
+    pub async fn renewed(self, mut method: Method, bucket: BucketId) -> Result<(Method, Kek), S3Error> {
+        match &mut method {
+            Method::Named { root, name, is_external: true, .. } => {
+                *root = self.active_version(name).unwrap_or(*root)
+            }
+            Method::Named { root, .. } | Method::Bucket { root } => {
+                *root = self.0.shared.keyring.current().ok_or_else(no_root_key)?
+            }
+            Method::Client => {}
+        }
+        let kek = self.kek(&method, bucket).await?;
+        Ok((method, kek))
+    }
+
+    /// Unwraps the data key in the envelope `seal`. `likely` is tried first: a part has the key of
+    /// its object, unless that was rotated or changed.
+    ///
+    /// # Errors
+    /// `KeyUnavailable`, or `UnreadableRow` if the envelope is damaged.
+    pub async fn body_keys(
+        self,
+        seal: &[u8],
+        bucket: BucketId,
+        likely: &Kek,
+    ) -> Result<BodyKeys, EngineError> {
+        let seal = KeyEnvelope::decode(seal).ok_or(EngineError::UnreadableRow)?;
+        match BodyKeys::of(&seal, likely.clone()) {
+            Err(_) if seal.method != Method::Client => {
+                let kek = self.kek(&seal.method, bucket).await.map_err(|_| EngineError::KeyUnavailable)?;
+                BodyKeys::of(&seal, kek)
+            }
+            keys => keys,
+        }
+        .map_err(|_| EngineError::UnreadableRow)
+    }
+
+    /// Returns an envelope with the data key of `seal`, wrapped by `kek` under `method`.
+    ///
+    /// # Errors
+    /// Those of [`Self::kek`] for the present key.
+    pub async fn rewrap(
+        self,
+        seal: &KeyEnvelope,
+        bucket: BucketId,
+        (method, kek): &(Method, Kek),
+    ) -> Result<Box<[u8]>, S3Error> {
+        let key = self.kek(&seal.method, bucket).await?.unwrap_key(&seal.wrapped).map_err(|_| {
+            tracing::error!(bucket_id = bucket.0, "cannot unwrap the data key of an object");
+            ErrorCode::InternalError
+        })?;
+        Ok(KeyEnvelope { method: method.clone(), wrapped: kek.wrap(&key) }.encode())
+    }
+
     /// Returns the key of a method other than SSE-C.
     ///
     /// # Errors
@@ -96,7 +154,7 @@ impl Kms<'_> {
                 // Boxed, so that the futures of other requests do not contain its state.
                 derive_kek(&Box::pin(self.external(kms_key_name(name), *root)).await?, method, bucket)
             }
-            _ => self.0.shared.keyring.kek(method, bucket),
+            _ => derive_kek(&self.0.shared.keyring.roots, method, bucket),
         };
         kek.ok_or_else(no_root_key)
     }

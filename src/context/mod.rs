@@ -17,6 +17,7 @@ pub mod remotes;
 mod report;
 pub mod select_workers;
 mod services;
+pub mod tier;
 
 use std::{
     cell::{Cell, RefCell},

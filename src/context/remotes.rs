@@ -68,14 +68,20 @@ pub struct RemoteSecrets {
 }
 
 impl RemoteSecrets {
+    /// The name under which the keyring encrypts the secrets of the remote `name`.
+    #[must_use]
+    pub fn secret_name(name: &str) -> String {
+        format!("remote:{name}")
+    }
+
     /// Encrypts the secrets of the remote `name`; `None` if there is no root key.
     #[must_use]
     pub fn seal(&self, keyring: &Keyring, name: &str) -> Option<String> {
-        keyring.seal_secret(&format!("remote:{name}"), &Zeroizing::new(serde_json::to_string(self).ok()?))
+        keyring.seal_secret(&Self::secret_name(name), &Zeroizing::new(serde_json::to_string(self).ok()?))
     }
 
     fn open(keyring: &Keyring, remote: &Remote) -> Option<Self> {
-        serde_json::from_str(&keyring.open_secret(&format!("remote:{}", remote.name), &remote.sealed)?).ok()
+        serde_json::from_str(&keyring.open_secret(&Self::secret_name(&remote.name), &remote.sealed)?).ok()
     }
 }
 

@@ -7,8 +7,10 @@ use stria_bucket::outbox::{Destination, QueueKind};
 use stria_engine::{
     EngineError, Operation,
     outbox::{AttributedWrite, Cause, GetQueues, OutboxConfig, QueueStats},
+    rewrap::KeyFence,
 };
 use stria_meta::{Bucket, Snapshot};
+use stria_placement::Feature;
 
 use super::{CoreState, remotes::Remotes};
 use crate::{
@@ -34,6 +36,9 @@ impl CoreState {
             let config = &self.shared.services.config;
             let (queue_rows_max, clock_offset_ms) = (config.outbox_limit, config.clock_offset_ms);
             outbox.configure(OutboxConfig { queue_rows_max, site: self.site_name(), clock_offset_ms });
+            let old_keys = &snapshot.services.old_keys;
+            let versions = old_keys.versions.keys().map(|id| id.to_be_bytes()).collect();
+            self.router.engine().set_key_fence(KeyFence { epoch: old_keys.epoch, versions });
             self.endpoints.clear();
         }
         if !previous.cluster.nodes.keys().eq(snapshot.cluster.nodes.keys()) {
@@ -104,7 +109,7 @@ impl CoreState {
     /// # Errors
     /// If a PG is unavailable.
     pub async fn all_queues(&self) -> Result<Vec<QueueStats>, EngineError> {
-        if !self.snapshot.borrow().cluster.supports_services() {
+        if !self.snapshot.borrow().cluster.allows(Feature::Services) {
             return Ok(Vec::new());
         }
         let parts =
@@ -119,8 +124,9 @@ impl CoreState {
         let idle = all_rules.iter().flat_map(|(bucket, rules)| {
             rules.destinations().map(|it| QueueStats::empty(it.queue(*bucket), &rules.bucket, &it))
         });
-        let is_backlog =
-            |stats: &QueueStats| matches!(stats.queue.kind, QueueKind::Event | QueueKind::Replication);
+        let is_backlog = |stats: &QueueStats| {
+            matches!(stats.queue.kind, QueueKind::Event | QueueKind::Replication | QueueKind::Tier)
+        };
         QueueStats::sum(parts.chain(idle).filter(is_backlog))
     }
 
@@ -133,6 +139,12 @@ impl CoreState {
             }
             Destination::LocalBucket(_, bucket) => Some(format!(":{bucket}")),
             Destination::Site(name) => Some(name.to_string()),
+            Destination::Tier(class) => {
+                let remote = self.snapshot.borrow().services.tiers.get(class).map(|tier| tier.remote);
+                remote
+                    .and_then(|id| self.destination_name(&Destination::Remote(id)))
+                    .or_else(|| Some(class.clone()))
+            }
             Destination::ChangeFeed(_) => None,
         }
     }

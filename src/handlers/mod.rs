@@ -30,7 +30,7 @@ use stria_qos::{MemoryReservation, Pool};
 use stria_s3::{ErrorCode, Op, S3Error, State};
 use stria_store::StoreError;
 
-use self::site_proxy::ProxiedRequest;
+use self::{object::update_encryption::update_object_encryption, site_proxy::ProxiedRequest};
 use crate::{
     auth::{self, request::Request},
     conn::{
@@ -317,6 +317,8 @@ async fn run(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failur
         Op::GetBucketAcl | Op::GetObjectAcl => acl::get_acl(request).await,
         Op::PutBucketAcl | Op::PutObjectAcl => acl::put_acl(request, body).await,
         Op::SelectObjectContent => Box::pin(object::select::select_object_content(request, body)).await,
+        Op::RestoreObject => Box::pin(object::restore_object::restore_object(request, body)).await,
+        Op::UpdateObjectEncryption => Box::pin(update_object_encryption(request, body)).await,
         Op::PostObject => object::post_object::post_object(request, body).await,
         Op::GetObjectRetention | Op::GetObjectLegalHold => object::object_lock::get(request).await,
         Op::PutObjectRetention | Op::PutObjectLegalHold => object::object_lock::put(request, body).await,

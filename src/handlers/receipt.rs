@@ -109,6 +109,7 @@ pub(super) fn written_keys(op: Op) -> Option<WrittenKeys> {
         | Op::DeleteObjectTagging
         | Op::PutObjectRetention
         | Op::PutObjectLegalHold
+        | Op::UpdateObjectEncryption
         | Op::PutObjectAcl => Some(WrittenKeys::Named),
         Op::DeleteObjects | Op::PostObject | Op::WriteBatch => Some(WrittenKeys::InBody),
         _ => None,

@@ -69,7 +69,10 @@ pub fn refusal(error: &MetaError) -> S3Error {
     let code = match error {
         MetaError::NoSuchBucket => ErrorCode::NoSuchBucket,
         MetaError::Service(ServiceError::NoSuchRemote) => ErrorCode::NoSuchRemote,
-        MetaError::Service(ServiceError::RemoteHoldsKeys) => ErrorCode::RemoteInUse,
+        MetaError::Service(ServiceError::RemoteHoldsKeys | ServiceError::RemoteHoldsTier) => {
+            ErrorCode::RemoteInUse
+        }
+        MetaError::Service(ServiceError::TierChanged) => ErrorCode::OperationAborted,
         MetaError::Service(ServiceError::NoSuchSite) => ErrorCode::NoSuchSite,
         MetaError::Service(ServiceError::Conflict(_) | ServiceError::NotPrimary) => ErrorCode::SiteConflict,
         _ => ErrorCode::InvalidRequest,
@@ -110,9 +113,9 @@ pub async fn put(
     if kind.is_broker()
         || kind.is_key_service()
         || shared
-        || existing.as_ref().is_some_and(|old| old.is_shared)
+        || existing.as_ref().is_some_and(|old| is_reserved(request, old))
     {
-        check_operator(request, "add brokers, key services or shared remotes")?;
+        check_operator(request, "manage brokers, key services, shared remotes or the remotes of tiers")?;
     }
     let old_kind = existing.and_then(|old| RemoteKind::of_url(&old.url).ok());
     if old_kind.is_some_and(|old| old != kind && !(old.accepts_events() && kind.accepts_events())) {
@@ -141,6 +144,11 @@ pub async fn put(
     find(request, name)
 }
 
+/// Whether a remote receives the data of other accounts, so that only the operator may change it.
+fn is_reserved(request: &Request<'_>, remote: &Remote) -> bool {
+    remote.is_shared || request.state.snapshot.borrow().services.holds_tier(remote.id)
+}
+
 /// Returns a remote of the caller's account that the caller may manage.
 ///
 /// # Errors
@@ -151,8 +159,8 @@ pub fn find(request: &Request<'_>, name: &str) -> Result<Arc<Remote>, S3Error> {
     let remote = request.state.snapshot.borrow().services.own_remote(owner, name).cloned();
     let remote = remote
         .ok_or_else(|| S3Error::new(ErrorCode::NoSuchRemote, format!("There is no remote named {name}.")))?;
-    if remote.is_shared {
-        check_operator(request, "change a shared remote")?;
+    if is_reserved(request, &remote) {
+        check_operator(request, "change a shared remote, or that of a tier")?;
     }
     Ok(remote)
 }

@@ -8,10 +8,10 @@ use bytes::Bytes;
 use stria_accounts::TemporaryKey;
 use stria_base::BucketId;
 use stria_datadir::{DataDir, DataDirError};
-use stria_engine::{EngineError, object::ObjectMeta};
+use stria_engine::EngineError;
 use stria_http::base64;
 use stria_iam::kms_key_name;
-use stria_meta::services::LedgerKey;
+use stria_meta::services::{LedgerKey, OldKeyState};
 use stria_sse::{
     DataKey, Decryptor, Encryptor, Kek, KeyEnvelope, KeyId, Method, RootKeys, WrongKey, encrypted_bytes,
 };
@@ -68,8 +68,10 @@ impl Keyring {
     }
 
     /// Adds the ids of the present root keys to `known`, the ids of all root keys that may have
-    /// encrypted something. Returns those ids in `known` whose keys are missing.
-    pub fn note(&self, known: &mut Vec<String>) -> Vec<String> {
+    /// encrypted something. Returns those ids in `known` whose keys are missing and not retired.
+    pub fn note(&self, known: &mut Vec<String>, snapshot: &stria_meta::Snapshot) -> Vec<String> {
+        let state = |id| snapshot.services.old_keys.state(const_hex::decode_to_array(id).ok()?);
+        known.retain(|id| state(id.clone()) != Some(OldKeyState::Retired));
         let there = self.ids();
         let lost = known.iter().filter(|id| !there.contains(id)).cloned().collect();
         known.extend(there);
@@ -82,12 +84,6 @@ impl Keyring {
     pub fn has_kms_key(&self, key: &str) -> bool {
         let name = kms_key_name(key);
         name == KMS_KEY_DEFAULT || self.kms_keys.iter().any(|known| kms_key_name(known) == name)
-    }
-
-    /// The key that encrypts the keys of a bucket's bodies; `None` unless it is derived from one of
-    /// the root keys.
-    pub fn kek(&self, method: &Method, bucket: BucketId) -> Option<Kek> {
-        derive_kek(&self.roots, method, bucket)
     }
 
     /// Encrypts the secret of an access key for storage; `None` if there is no root key.
@@ -114,6 +110,21 @@ impl Keyring {
     pub fn open_ledger_key(&self, key: &LedgerKey) -> Option<Signer> {
         let text = Self::open_text(&self.roots, &[LEDGER, key.origin.as_bytes()], key.sealed.as_bytes())?;
         Some(Signer::new(&key.origin, &Zeroizing::new(const_hex::decode_to_array(&*text).ok()?)))
+    }
+
+    /// The root key of a stored secret.
+    pub fn root_of(sealed: &str) -> Option<KeyId> {
+        base64::decode(sealed.as_bytes())?.first_chunk().copied().map(KeyId)
+    }
+
+    /// Encrypts the key of a ledger with the current root key; `None` if its own is missing.
+    pub fn reseal_ledger_key(&self, key: &LedgerKey) -> Option<String> {
+        let purpose = [LEDGER, key.origin.as_bytes()];
+        Self::seal_text(
+            &self.roots,
+            &purpose,
+            &Self::open_text(&self.roots, &purpose, key.sealed.as_bytes())?,
+        )
     }
 
     /// Encrypts temporary credentials into a session token; `None` if there is no root key.
@@ -235,16 +246,7 @@ impl BodyKeys {
         Ok(Self { key: kek.unwrap_key(&seal.wrapped)?, kek })
     }
 
-    /// Unwraps the key of a part of the object that these keys are for.
-    ///
-    /// # Errors
-    /// `UnreadableRow` when the part is not encrypted as its object is.
-    pub fn of_part(&self, part: &ObjectMeta) -> Result<Self, EngineError> {
-        let seal = KeyEnvelope::decode(&part.seal).ok_or(EngineError::UnreadableRow)?;
-        Self::of(&seal, self.kek.clone()).map_err(|_| EngineError::UnreadableRow)
-    }
-
-    /// The key that wraps the key of this body, and the keys of further parts.
+    /// The key that wraps the key of this body.
     pub fn kek(&self) -> &Kek {
         &self.kek
     }
@@ -357,7 +359,8 @@ mod tests {
         let roots = RootKeys::parse(&"42".repeat(32)).expect("a key");
         let keyring = Keyring { roots, ..Keyring::default() };
         let method = Method::Bucket { root: keyring.current().expect("there is one") };
-        let kek = |bucket| keyring.kek(&method, BucketId(bucket)).expect("the root key is here");
+        let kek =
+            |bucket| derive_kek(&keyring.roots, &method, BucketId(bucket)).expect("the root key is here");
         let sealing = BodyEncryption::new(method.clone(), &kek(1));
         let sealed = Bytes::from(seal_whole(&mut sealing.sealer(), b"text".to_vec()));
         let keys = BodyKeys::of(&sealing.seal, kek(1)).expect("its own");
@@ -373,7 +376,7 @@ mod tests {
             let (root, context) = (keyring.current().expect("there is one"), context.into());
             let method =
                 Method::Named { root, name: "k".into(), by_bucket: false, is_external: false, context };
-            keyring.kek(&method, BucketId(1)).expect("the root key is here")
+            derive_kek(&keyring.roots, &method, BucketId(1)).expect("the root key is here")
         };
         let wrapped = kek(r#"{"a":"1"}"#).wrap(&DataKey::random());
         assert!(kek(r#"{"a":"1"}"#).unwrap_key(&wrapped).is_ok());

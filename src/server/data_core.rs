@@ -53,7 +53,7 @@ use crate::{
     },
     handlers::locks,
     identity::Identities,
-    server::{cluster::ShardHandle, lifecycle, memory::MemoryShares},
+    server::{cluster::ShardHandle, memory::MemoryShares},
     services::PortHandler,
     telemetry::{logs::CoreLogs, metrics::Counters},
 };
@@ -254,8 +254,7 @@ fn start_background_tasks(state: &Rc<CoreState>, config: Arc<Config>, stats: Opt
     if let Some(stats) = stats {
         super::cluster_tasks::start(state, stats);
     }
-    crate::services::start(state);
-    state.maintenance.scheduler().add(lifecycle::LifecycleJob::new(state.clone(), &config));
+    crate::services::start(state, config.maintenance_share);
 }
 
 /// The options of scrubbing, in the form that the store takes.

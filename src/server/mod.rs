@@ -55,7 +55,6 @@ pub mod control;
 mod control_plane;
 mod data_core;
 mod error;
-pub mod lifecycle;
 pub mod memory;
 mod numa;
 pub mod ports;
@@ -108,7 +107,7 @@ pub fn serve(mut config: Config, print: &mut dyn FnMut(&str)) -> Result<(), Serv
     machine::limit_connections(&mut config, volumes.len());
     let config = Arc::new(config);
     warn_of_open_secrets(&config, directory.path());
-    let lost_keys = keyring.note(&mut record.encryption_keys);
+    let lost_keys = keyring.note(&mut record.encryption_keys, &consensus.snapshots().borrow());
     let shared =
         Arc::new(shared(&config, &logs.writers, identities, keyring, record.pg_count, consensus.lease()));
     record_core_count_change(&config, &directory, &mut record, &volumes)?;

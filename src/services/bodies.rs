@@ -9,24 +9,29 @@ use stria_base::{Amount, limits::INLINE_BYTES_MAX};
 use stria_bucket::DefaultEncryption;
 use stria_engine::{
     EngineError,
-    calls::{FindPart, FoundBody, Lookup, ObjectLocator},
+    calls::{FindPart, FoundBody, FoundPart, Lookup, ObjectLocator},
     keys,
     lock::Retention,
-    object::{ObjectMeta, Version, VersionSelector},
+    object::{ObjectMeta, VersionSelector},
+    tier::{BodyIdentity, FRAME_BYTES},
 };
 use stria_env::Env;
 use stria_host::env::{LinuxEnv, PinGuard};
 use stria_meta::Bucket;
 use stria_pg::{BodySink, BodySource, FragmentsRequired, new_data_id};
-use stria_s3::S3Error;
-use stria_sse::{CHUNK_BYTES, Decryptor, Kek, KeyEnvelope, Method, PLAIN_BYTES, TAG_BYTES, encrypted_bytes};
+use stria_s3::{S3Error, xml::Writer};
+use stria_sse::{CHUNK_BYTES, Decryptor, Kek, Method, PLAIN_BYTES, TAG_BYTES, encrypted_bytes};
 use stria_store::NewBody;
 
 use crate::{
     conn::failure::Failure,
-    context::{CoreState, kms::Kms},
+    context::{
+        CoreState,
+        kms::Kms,
+        tier::{READ_AHEAD_FRAMES, TierReader},
+    },
     handlers::quota_reservation::QuotaReservation,
-    identity::keyring::{BodyEncryption, BodyKeys, seal_whole},
+    identity::keyring::{BodyEncryption, seal_whole},
 };
 
 /// The number of encryption chunks that are read or written at a time.
@@ -55,37 +60,37 @@ impl OpenVersion {
         locator: &ObjectLocator,
         meta: ObjectMeta,
     ) -> Result<Self, EngineError> {
-        let mut version = Self {
+        if meta.is_delete_marker {
+            let (state, locator) = (state.clone(), locator.clone());
+            return Ok(Self { state, locator, meta, parts: Vec::new(), body: FoundBody::None, _pin: None });
+        }
+        let version = Self::find(state, locator, VersionSelector::of(meta.version)).await?;
+        if version.meta.version == meta.version { Ok(version) } else { Err(EngineError::NoSuchVersion) }
+    }
+
+    /// Opens a version that is no delete marker.
+    pub(super) async fn find(
+        state: &Rc<CoreState>,
+        locator: &ObjectLocator,
+        version: VersionSelector,
+    ) -> Result<Self, EngineError> {
+        let found =
+            state.router.call(locator.pg, Lookup { locator: locator.clone(), version, body: true }).await?;
+        let (_pin, mut parts) = (PinGuard::for_lookup(&state.router, locator.pg, &found), Vec::new());
+        if let Some(table) = &found.meta.parts {
+            for number in table.numbers() {
+                let find = FindPart { locator: locator.clone(), id: table.id, number };
+                parts.push((number, state.router.call(locator.pg, find).await?.meta));
+            }
+        }
+        Ok(Self {
             state: state.clone(),
             locator: locator.clone(),
-            meta,
-            parts: Vec::new(),
-            body: FoundBody::None,
-            _pin: None,
-        };
-        let Some(Version { id, is_null }) = version.meta.version.filter(|_| !version.meta.is_delete_marker)
-        else {
-            return Ok(version);
-        };
-        let wanted = if is_null { VersionSelector::Null } else { VersionSelector::Id(id) };
-        let found = state
-            .router
-            .call(locator.pg, Lookup { locator: locator.clone(), version: wanted, body: true })
-            .await?;
-        version._pin = PinGuard::for_lookup(&state.router, locator.pg, &found);
-        if found.meta.version != version.meta.version {
-            return Err(EngineError::NoSuchVersion);
-        }
-        for number in found.meta.parts.iter().flat_map(|parts| parts.numbers()) {
-            let find = FindPart {
-                locator: locator.clone(),
-                id: found.meta.parts.as_ref().expect("it has parts").id,
-                number,
-            };
-            version.parts.push((number, state.router.call(locator.pg, find).await?.meta));
-        }
-        (version.meta, version.body) = (found.meta, found.body);
-        Ok(version)
+            meta: found.meta,
+            parts,
+            body: found.body,
+            _pin,
+        })
     }
 
     /// The metadata of each body: of the parts, or else of the version itself.
@@ -100,17 +105,14 @@ impl OpenVersion {
     /// Starts reading the body at `index` of [`Self::bodies`]. With `kek`, it is decrypted.
     pub(super) async fn read(&self, index: usize, kek: Option<&Kek>) -> Result<BodyReader, EngineError> {
         let (router, locator) = (&self.state.router, &self.locator);
-        let (meta, body, rows) = match self.meta.parts.as_ref().zip(self.parts.get(index)) {
-            Some((table, (number, meta))) => {
+        let (FoundPart { meta, body }, rows) = match self.meta.parts.as_ref().zip(self.parts.get(index)) {
+            Some((table, (number, _))) => {
                 let find = FindPart { locator: locator.clone(), id: table.id, number: *number };
-                (
-                    meta,
-                    router.call(locator.pg, find).await?.body,
-                    vec![keys::part(locator.bucket, table.id, *number)],
-                )
+                (router.call(locator.pg, find).await?, vec![keys::part(locator.bucket, table.id, *number)])
             }
             None => {
-                (&self.meta, self.body.clone(), locator.rows(self.meta.version.map(|version| version.id)))
+                let whole = FoundPart { meta: self.meta.clone(), body: self.body.clone() };
+                (whole, locator.rows(self.meta.version.map(|version| version.id)))
             }
         };
         let (source, length) = match body {
@@ -120,20 +122,28 @@ impl OpenVersion {
             FoundBody::Coded(body, set) => {
                 StoredBody::large(BodySource::coded(router, body, locator.pg, *set))
             }
+            FoundBody::Tiered => {
+                let pointer = meta.pointer().ok_or(EngineError::UnreadableRow)?;
+                (StoredBody::Tiered(TierReader::new(&self.state, locator.bucket, pointer)), pointer.bytes)
+            }
         };
-        if length != stored_bytes(meta) {
+        if length != stored_bytes(&meta) {
             return Err(EngineError::UnreadableRow);
         }
-        let keys = |kek: &Kek| BodyKeys::of(&KeyEnvelope::decode(&meta.seal)?, kek.clone()).ok();
-        let keys =
-            kek.filter(|_| length > 0).map(|kek| keys(kek).ok_or(EngineError::UnreadableRow)).transpose()?;
-        Ok(BodyReader { source, decryptor: keys.map(|keys| keys.opener(length)), at: 0, length })
+        let decryptor = match kek.filter(|_| length > 0) {
+            Some(kek) => {
+                Some(Kms(&self.state).body_keys(&meta.seal, locator.bucket, kek).await?.opener(length))
+            }
+            None => None,
+        };
+        Ok(BodyReader { source, decryptor, at: 0, length, unread: Bytes::new() })
     }
 }
 
 enum StoredBody {
     Bytes(Bytes),
     Large(BodySource<LinuxEnv>),
+    Tiered(TierReader),
 }
 
 impl StoredBody {
@@ -148,16 +158,43 @@ pub(super) struct BodyReader {
     source: StoredBody,
     decryptor: Option<Decryptor>,
     at: u64,
-    length: u64,
+    /// The length of the body as it is stored.
+    pub(super) length: u64,
+    /// The rest of the last chunk, which [`Self::read_exact`] has yet to return.
+    unread: Bytes,
 }
 
 impl BodyReader {
+    /// The identity of the body if it is read from a tier.
+    pub(super) fn tiered_identity(&self) -> Option<BodyIdentity> {
+        if let StoredBody::Tiered(reader) = &self.source { Some(reader.pointer().identity()) } else { None }
+    }
+
+    /// Returns exactly the next `bytes` bytes. Do not mix this with [`Self::next`].
+    pub(super) async fn read_exact(&mut self, bytes: usize) -> Result<Bytes, EngineError> {
+        let mut joined = Vec::new();
+        while joined.len() + self.unread.len() < bytes {
+            joined.extend_from_slice(&self.unread);
+            self.unread = self.next().await?.ok_or(EngineError::UnreadableRow)?;
+        }
+        let rest = self.unread.split_to(bytes - joined.len());
+        if joined.is_empty() {
+            return Ok(rest);
+        }
+        joined.extend_from_slice(&rest);
+        Ok(joined.into())
+    }
+
     /// Returns the next chunk, or `None` at the end.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, EngineError> {
         let first_chunk = self.at / CHUNK_BYTES as u64;
-        let stored = match &self.source {
+        let stored = match &mut self.source {
             _ if self.at == self.length => return Ok(None),
             StoredBody::Bytes(bytes) => bytes.clone(),
+            StoredBody::Tiered(reader) => {
+                let frame = (self.at / FRAME_BYTES) as usize;
+                reader.read(frame..frame + READ_AHEAD_FRAMES).await?
+            }
             StoredBody::Large(source) => {
                 let step = source.block_bytes().max((STEP_CHUNKS * CHUNK_BYTES) as u64);
                 source.read_range(self.at, self.length.min(self.at + step)).await?
@@ -179,6 +216,16 @@ pub(super) trait BodyFeed {
 
     /// Verifies the body that has just been read to its end, and moves on to the next.
     async fn end_body(&mut self) -> Result<(), Failure>;
+}
+
+impl BodyFeed for BodyReader {
+    async fn read(&mut self, bytes: usize) -> Result<Bytes, Failure> {
+        Ok(self.read_exact(bytes).await?)
+    }
+
+    async fn end_body(&mut self) -> Result<(), Failure> {
+        Ok(())
+    }
 }
 
 impl BodyFeed for Bytes {
@@ -275,4 +322,19 @@ pub(super) fn default_retention(state: &CoreState, bucket: &Bucket) -> Option<Re
 pub(super) fn locate(state: &CoreState, bucket: &Bucket, key: Bytes) -> ObjectLocator {
     let pg = stria_base::ids::pg_of(bucket.bucket_id(), &key, bucket.pgs, state.shared.pg_count);
     ObjectLocator { pg, bucket: bucket.bucket_id(), key }
+}
+
+/// Returns the document of a CompleteMultipartUpload with these part numbers and ETags.
+pub(super) fn completion_document(parts: impl Iterator<Item = (u16, impl AsRef<str>)>) -> Vec<u8> {
+    let mut document = Vec::new();
+    let mut xml = Writer::document(&mut document);
+    xml.open_root("CompleteMultipartUpload");
+    for (number, etag) in parts {
+        xml.open("Part");
+        xml.text("PartNumber", &number.to_string());
+        xml.text("ETag", etag.as_ref());
+        xml.close("Part");
+    }
+    xml.close("CompleteMultipartUpload");
+    document
 }

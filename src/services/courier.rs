@@ -13,7 +13,7 @@ use stria_outbox::{Courier, Delivery, DeliveryError, DeliveryErrorKind, Readines
 use stria_remote::{RemoteError, RemoteErrorKind};
 use stria_s3::ErrorCode;
 
-use super::{notify, replica};
+use super::{notify, replica, tier};
 use crate::{
     conn::failure::Failure,
     context::{CoreState, remotes::BufferedResponse},
@@ -149,7 +149,8 @@ impl Courier for ServiceCourier {
                 let feed = snapshot.outbox.get(&queue.bucket).and_then(|rules| rules.change_feed);
                 if feed.is_some_and(|feed| feed.id == *id) { Readiness::Ready } else { missing(*id) }
             }
-            Destination::LocalBucket(..) => Readiness::Ready,
+            // A restore only reads from its tier, which a paused remote allows.
+            Destination::LocalBucket(..) | Destination::Tier(_) => Readiness::Ready,
             Destination::Site(name) => match &snapshot.services.sites {
                 Some(sites) if sites.mesh.members.contains_key(name) => Readiness::Ready,
                 // A backup has the queues of its original, but no sites.
@@ -162,6 +163,7 @@ impl Courier for ServiceCourier {
         let result = match &delivery.job.task {
             Task::Event { .. } | Task::Gap => notify::send(&self.state, delivery).await,
             Task::Replicate(task) | Task::Verify(task) => replica::send(self, delivery, task).await,
+            Task::Restore { key, version } => tier::restore::run(self, delivery, key, *version).await,
         };
         match result {
             Ok(result) => Ok(result),

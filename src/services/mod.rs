@@ -1,5 +1,5 @@
-//! Background services: notifications, replication, sites, access logs and inventories, and their
-//! management API below `/-/v1/`. docs/internals/services.md gives an overview.
+//! Background services: lifecycle rules, cold tiers, notifications, replication, sites, reports
+//! and rewrapping, and their management API below `/-/v1/`. See docs/internals/services.md.
 //!
 //! Everything here runs on the data cores. Sockets to other systems and compression belong to the
 //! service thread.
@@ -8,13 +8,18 @@ mod api;
 mod bodies;
 mod courier;
 mod inventory;
+mod lifecycle;
 mod notify;
 mod replica;
 mod reports;
+mod rewrap;
 mod sites;
+mod survey;
+mod tier;
 
 use std::rc::Rc;
 
+use stria_base::Throttle;
 use stria_env::Env;
 use stria_http::Head;
 use stria_outbox::Runner;
@@ -26,8 +31,19 @@ use crate::{
     handlers::S3Handler,
 };
 
-/// Starts the services of a core that accepts writes.
-pub fn start(state: &Rc<CoreState>) {
+/// The longest pause between two pages of a lifecycle or tiering pass, in nanoseconds.
+const PAUSE_NS_MAX: u64 = 1_000_000_000;
+
+/// Starts the services of a core that accepts writes. Scans take `share_percent` of its time.
+pub fn start(state: &Rc<CoreState>, share_percent: u32) {
+    let (throttle, schedule) =
+        (Throttle::time_share(share_percent).with_pause_ns_max(PAUSE_NS_MAX), tier::TierSchedule::default());
+    state.maintenance.scheduler().add(lifecycle::LifecycleJob::new(
+        state.clone(),
+        throttle,
+        schedule.clone(),
+    ));
+    state.maintenance.scheduler().add(tier::TierJob::new(state.clone(), throttle, schedule));
     Runner::start(&state.router, courier::ServiceCourier::new(state.clone()));
     state.env.spawn(reports::write_access_logs(state.clone()));
     state.maintenance.scheduler().add(inventory::InventoryJob::new(state.clone()));

@@ -127,11 +127,17 @@ pub fn create(
     Ok(transfer.outcome(manifest))
 }
 
-/// Fails if rows may have moved between PGs during the scan, or belong to no bucket yet.
+/// Fails if rows may have moved between PGs during the scan, belong to no bucket yet, or were
+/// copied under a key version that the metadata no longer protects.
 fn check_stable(before: &StoreInfo, after: &StoreInfo) -> Result<(), BackupError> {
     if after.restoring.is_some() || before.operator_account != after.operator_account {
         return Err(BackupError::Invalid(
             "the store is being restored\nhint: finish `stria restore` first".into(),
+        ));
+    }
+    if before.unused_keys != after.unused_keys {
+        return Err(BackupError::Invalid(
+            "keys were rewrapped during the backup\nhint: take it again".into(),
         ));
     }
     for (id, bucket) in &after.buckets {

@@ -33,6 +33,9 @@ pub struct StoreInfo {
     pub operator_id: String,
     /// The ids of the root encryption keys.
     pub root_keys: Vec<String>,
+    /// The key versions that a rewrap has found unused, and that may therefore be retired.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unused_keys: Vec<u32>,
     /// The buckets by id.
     pub buckets: BTreeMap<u64, BucketInfo>,
     /// The id of the backup that is being restored.

@@ -111,7 +111,7 @@ pub fn requests_bypass(head: &Head) -> bool {
     head.get("x-amz-bypass-governance-retention").is_some_and(|value| value.eq_ignore_ascii_case(b"true"))
 }
 
-fn document(body: &[u8], root: &'static str, content: Content) -> Result<Element, S3Error> {
+pub(crate) fn document(body: &[u8], root: &'static str, content: Content) -> Result<Element, S3Error> {
     if body.trim_ascii().is_empty() {
         return Err(ErrorCode::MissingRequestBodyError.into());
     }

@@ -395,9 +395,9 @@ operations! {
     PutObjectTagging Put Object [Tagging] [] None IMPLEMENTED;
     DeleteObjectTagging Delete Object [Tagging] [] None IMPLEMENTED;
     GetObjectTorrent Get Object [Torrent] [] None NOT_YET;
-    RestoreObject Post Object [Restore] [] None NOT_YET;
+    RestoreObject Post Object [Restore] [] None IMPLEMENTED;
     SelectObjectContent Post Object [Select] [] None IMPLEMENTED;
-    UpdateObjectEncryption Put Object [Encryption] [] None NOT_YET;
+    UpdateObjectEncryption Put Object [Encryption] [] None IMPLEMENTED;
     PutObjectAnnotation Put Object [Annotation] [] None NOT_YET;
     GetObjectAnnotation Get Object [Annotation] [] None NOT_YET;
     DeleteObjectAnnotation Delete Object [Annotation] [] None NOT_YET;

@@ -334,6 +334,21 @@ impl Accounts {
         Self::load(records, self.opener.clone())
     }
 
+    /// Returns this state with new ciphertexts of the same secrets. `secrets` maps old to new ones.
+    #[must_use]
+    pub fn resealed(&self, secrets: &BTreeMap<String, String>) -> Self {
+        let mut next = self.clone();
+        for account in next.accounts.values_mut() {
+            for key in account.clone().keys.values() {
+                let Some(sealed) = secrets.get(&key.sealed).cloned() else { continue };
+                Arc::make_mut(account)
+                    .keys
+                    .insert(key.id.clone(), Arc::new(AccessKey { sealed, ..AccessKey::clone(key) }));
+            }
+        }
+        next
+    }
+
     /// The records that differ from those of an earlier state.
     ///
     /// # Panics

@@ -40,6 +40,9 @@ event_names! {
     ExpirationDeleteMarkerCreated "s3:LifecycleExpiration:DeleteMarkerCreated"
     Transition "s3:LifecycleTransition"
     ReplicationFailed "s3:Replication:OperationFailedReplication"
+    RestorePost "s3:ObjectRestore:Post"
+    RestoreCompleted "s3:ObjectRestore:Completed"
+    RestoreDelete "s3:ObjectRestore:Delete"
 }
 
 /// Selects events by their kind and key.

@@ -108,7 +108,8 @@ pub enum Verdict {
 
 /// The first midnight that is at least `days` days after `from_ms`, in milliseconds since 1970. A
 /// day has `day_ms` milliseconds.
-fn midnight_after(from_ms: u64, days: u64, day_ms: u64) -> u64 {
+#[must_use]
+pub fn midnight_after(from_ms: u64, days: u64, day_ms: u64) -> u64 {
     from_ms.saturating_add(days.saturating_mul(day_ms)).div_ceil(day_ms).saturating_mul(day_ms)
 }
 

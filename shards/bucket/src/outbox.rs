@@ -28,6 +28,8 @@ pub enum Destination {
     LocalBucket(BucketId, String),
     /// Another site receives replicas.
     Site(SiteName),
+    /// Objects are restored from the tier of the storage class with this name.
+    Tier(String),
 }
 
 impl Destination {
@@ -39,6 +41,7 @@ impl Destination {
             Self::RemoteBucket(id, bucket) => hash64(*id, bucket.as_bytes()),
             Self::LocalBucket(id, _) => hash64(id.0, b""),
             Self::Site(name) => name.code(),
+            Self::Tier(class) => hash64(0, class.as_bytes()),
         }
     }
 
@@ -49,6 +52,7 @@ impl Destination {
             Self::Remote(_) => QueueKind::Event,
             Self::ChangeFeed(_) => QueueKind::ChangeFeed,
             Self::RemoteBucket(..) | Self::LocalBucket(..) | Self::Site(_) => QueueKind::Replication,
+            Self::Tier(_) => QueueKind::Tier,
         };
         QueueId { bucket, kind, destination: self.id() }
     }
@@ -65,6 +69,8 @@ pub enum QueueKind {
     Replication = 3,
     /// Delayed comparisons with an S3 destination, after a request whose outcome is unknown.
     Verification = 4,
+    /// Restores from a cold tier.
+    Tier = 5,
 }
 
 impl QueueKind {
@@ -76,13 +82,14 @@ impl QueueKind {
             Self::ChangeFeed => "changes",
             Self::Replication => "replication",
             Self::Verification => "verification",
+            Self::Tier => "tier",
         }
     }
 
     /// The kind with this stored number, if there is one.
     #[must_use]
     pub fn from_stored(number: u8) -> Option<Self> {
-        let all = [Self::Event, Self::ChangeFeed, Self::Replication, Self::Verification];
+        let all = [Self::Event, Self::ChangeFeed, Self::Replication, Self::Verification, Self::Tier];
         all.into_iter().find(|kind| *kind as u8 == number)
     }
 }

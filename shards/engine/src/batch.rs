@@ -52,7 +52,7 @@ impl<E: Env> Engine<E> {
         };
         let _in_flight = self.begin_write(&first)?;
         // A batch that was routed before a resharding may have its first key in the right PG.
-        entries.iter().try_for_each(|entry| self.check_sharding(&entry.locator))?;
+        entries.iter().try_for_each(|entry| self.check_routing(&entry.locator))?;
         self.admit_row()?;
         let rows: Vec<_> =
             entries.iter().map(|entry| keys::object(first.bucket, &entry.locator.key)).collect();

@@ -9,78 +9,58 @@ use crate::{
     expire::VersionState,
     object::{VersionSelector, Versioning},
     quota::ReservationId,
+    tier::{BodyMove, MoveBody, RestoreOutcome},
 };
 
 impl Call {
     /// Returns the free space that each replica needs for this call, or `None` if it only reads.
     /// The match is exhaustive, so that every new call has to be classified.
     fn write_class(&self) -> Option<SpaceLevel> {
-        match self {
-            Self::Lookup(_)
-            | Self::FindPart(_)
-            | Self::ListVersions(_)
-            | Self::FindUpload(_)
-            | Self::ListParts(_)
-            | Self::List(_)
-            | Self::ListUploads(_)
-            | Self::GetLayout(_)
-            | Self::IsEmpty(_) => None,
-            Self::AwaitReplicas(_) | Self::LookupOnReplica(_) => None,
-            Self::GetQueues(_)
-            | Self::ListFailedJobs(_)
-            | Self::ReadChanges(_)
-            | Self::PollWatch(_)
-            | Self::ListConflicts(_) => None,
-            Self::ScanRows(_) => None,
-            Self::RestoreRows(_) => Some(SpaceLevel::All),
-            Self::AttributedWrite(call) => call.write.write_class(),
-            Self::GetLedgerHead(_) | Self::ReadEntries(_) | Self::ReadHashes(_) | Self::ReadSegments(_) => {
-                None
+        use Call::*;
+        Some(match self {
+            Lookup(_) | LookupOnReplica(_) | FindPart(_) | FindUpload(_) | GetLayout(_) => return None,
+            List(_) | ListVersions(_) | ListParts(_) | ListUploads(_) | IsEmpty(_) => return None,
+            GetQueues(_) | ListFailedJobs(_) | ReadChanges(_) | PollWatch(_) | ListConflicts(_) => {
+                return None;
             }
-            Self::AppendEntry(_) => Some(SpaceLevel::All),
-            Self::CloseSegment(_) => Some(SpaceLevel::Rows),
-            Self::PutReplica(_) => Some(SpaceLevel::All),
-            Self::MergeReplica(_) => Some(SpaceLevel::Rows),
-            Self::MaintainQueue(_) | Self::DeleteReplica(_) | Self::ExpireSiteRows(_) => {
-                Some(SpaceLevel::Deletions)
+            GetLedgerHead(_) | ReadEntries(_) | ReadHashes(_) | ReadSegments(_) => return None,
+            ListSegments(_) | SumSegments(_) | RunTierPass(_) | SurveyRows(_) => return None,
+            AwaitReplicas(_) | ScanRows(_) => return None,
+            AttributedWrite(call) => return call.write.write_class(),
+
+            PutObject(_) | PutObjectEarly(_) | PutVersion(_) | PutPart(_) | WriteBatch(_) => SpaceLevel::All,
+            AppendEntry(_) | PutReplica(_) | ImportRow(_) | RestoreRows(_) | ReplaceBody(_) => {
+                SpaceLevel::All
             }
-            Self::PutObject(_)
-            | Self::PutObjectEarly(_)
-            | Self::PutVersion(_)
-            | Self::PutPart(_)
-            | Self::ImportRow(_)
-            | Self::WriteBatch(_)
-            | Self::ReplaceBody(_) => Some(SpaceLevel::All),
-            Self::CreateUpload(_) | Self::UpdateMetadata(_) | Self::OpenLayout(_) | Self::CommitLayout(_) => {
-                Some(SpaceLevel::Rows)
-            }
+            MoveBody(call) if matches!(call.change, BodyMove::Fetch(..)) => SpaceLevel::All,
+
+            CreateUpload(_) | UpdateMetadata(_) | MergeReplica(_) | CloseSegment(_) => SpaceLevel::Rows,
+            MoveBody(_) | RestoreObject(_) | UpdateSegment(_) | RewrapRow(_) => SpaceLevel::Rows,
+            OpenLayout(_) | CommitLayout(_) => SpaceLevel::Rows,
             // These two add a delete marker.
-            Self::DeleteVersion(call) if call.version == VersionSelector::Current => Some(SpaceLevel::Rows),
-            Self::Expire(call) if call.state == VersionState::Current && call.mode != Versioning::Off => {
-                Some(SpaceLevel::Rows)
+            DeleteVersion(call) if call.version == VersionSelector::Current => SpaceLevel::Rows,
+            Expire(call) if call.state == VersionState::Current && call.mode != Versioning::Off => {
+                SpaceLevel::Rows
             }
-            Self::DeleteObject(_)
-            | Self::DeleteVersion(_)
-            | Self::Expire(_)
-            | Self::CompleteUpload(_)
-            | Self::CancelLayout(_)
-            | Self::ReapLayouts(_)
-            | Self::AbortUpload(_) => Some(SpaceLevel::Deletions),
+
+            DeleteObject(_) | DeleteVersion(_) | DeleteReplica(_) | Expire(_) => SpaceLevel::Deletions,
+            CompleteUpload(_) | AbortUpload(_) | CancelLayout(_) | ReapLayouts(_) => SpaceLevel::Deletions,
+            MaintainQueue(_) | ExpireSiteRows(_) => SpaceLevel::Deletions,
             // These are never replicated.
-            Self::Unpin(_)
-            | Self::FindCopy(_)
-            | Self::RequestBodyCheck(_)
-            | Self::Allocate(_)
-            | Self::Release(_)
-            | Self::Relocate(_)
-            | Self::GetMigrationPhase(_)
-            | Self::GetReferencedSpace(_)
-            | Self::ReserveQuota(_)
-            | Self::ReleaseQuota(_)
-            | Self::FreezeAllotment(_)
-            | Self::SetAllotment(_)
-            | Self::GetBucketUsage(_) => Some(SpaceLevel::Deletions),
-        }
+            Unpin(_)
+            | FindCopy(_)
+            | RequestBodyCheck(_)
+            | Allocate(_)
+            | Release(_)
+            | Relocate(_)
+            | GetMigrationPhase(_)
+            | GetReferencedSpace(_)
+            | ReserveQuota(_)
+            | ReleaseQuota(_)
+            | FreezeAllotment(_)
+            | SetAllotment(_)
+            | GetBucketUsage(_) => SpaceLevel::Deletions,
+        })
     }
 
     /// Whether the call changes nothing, and so may be cancelled or repeated at any point.
@@ -107,6 +87,7 @@ impl Call {
             Self::PutReplica(call) => Some(&mut call.body),
             Self::AttributedWrite(call) => call.write.body_mut(),
             Self::ReplaceBody(call) => Some(&mut call.body),
+            Self::MoveBody(MoveBody { change: BodyMove::Fetch(_, body), .. }) => Some(body),
             _ => None,
         }
     }
@@ -170,6 +151,10 @@ impl Reply {
             | Self::CancelLayout(Ok(true))
             | Self::ReapLayouts(Ok(1..))
             | Self::ReplaceBody(Ok(()))
+            | Self::MoveBody(Ok(()))
+            | Self::RestoreObject(Ok(RestoreOutcome::Started | RestoreOutcome::Extended))
+            | Self::UpdateSegment(Ok(()))
+            | Self::RewrapRow(Ok(()))
             | Self::AbortUpload(Ok(())) => true,
             _ => false,
         }

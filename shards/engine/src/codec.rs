@@ -12,6 +12,7 @@ use crate::{
         ChecksumAlgorithm, ContentHeader, Etag, ObjectMeta, PartRun, PartTable, StorageClass, StoredChecksum,
         Version, VersionId,
     },
+    tier::{FRAME_BYTES, TierState},
 };
 use serde::{Deserialize, Serialize};
 
@@ -32,6 +33,7 @@ mod tag {
     pub const REPLACES: u8 = 10;
     pub const CRC64NVME: u8 = 11;
     pub const REPLICATION: u8 = 12;
+    pub const TIER: u8 = 13;
     // The tags 16..=22 stand for content headers: they are the numbers of `ContentHeader`.
 }
 
@@ -108,6 +110,9 @@ pub fn encode(meta: &ObjectMeta) -> Box<[u8]> {
     }
     if let Some(replication) = &meta.replication {
         field(&mut out, tag::REPLICATION, &[&encode_value(replication)]);
+    }
+    if let Some(tier) = &meta.tier {
+        field(&mut out, tag::TIER, &[&encode_value(tier)]);
     }
     if let Some(version) = meta.version {
         field(&mut out, tag::VERSION, &[&version.id.0.to_le_bytes()]);
@@ -251,6 +256,7 @@ pub fn decode(bytes: &[u8]) -> Option<ObjectMeta> {
         replication: None,
         version: head.is_versioned.then_some(Version { id: VersionId(0), is_null: head.is_null }),
         is_delete_marker: head.is_delete_marker,
+        tier: None,
     };
     let mut rest = &bytes[HEAD_BYTES..];
     while let Some((&tag, after_tag)) = rest.split_first() {
@@ -274,6 +280,7 @@ fn decode_field(meta: &mut ObjectMeta, tag: u8, value: &[u8]) -> Option<()> {
         tag::REPLACES => meta.replaces_ms = Some(u64::from_le_bytes(value.try_into().ok()?)),
         tag::CRC64NVME => meta.crc64nvme = Some(value.try_into().ok()?),
         tag::REPLICATION => meta.replication = Some(decode_value(value)?),
+        tag::TIER => meta.tier = Some(Box::new(decode_value(value).filter(is_valid_tier_state)?)),
         tag::USER => {
             let (name_bytes, rest) = value.split_first_chunk::<2>()?;
             let (name, value) = rest.split_at_checked(usize::from(u16::from_le_bytes(*name_bytes)))?;
@@ -282,6 +289,14 @@ fn decode_field(meta: &mut ObjectMeta, tag: u8, value: &[u8]) -> Option<()> {
         other => meta.headers.push((ContentHeader::from_stored(other)?, value.into())),
     }
     Some(())
+}
+
+/// Readers index a pointer's frames by offset, so their number must match its length.
+fn is_valid_tier_state(state: &TierState) -> bool {
+    state
+        .pointer
+        .as_ref()
+        .is_none_or(|it| it.frames.len() as u64 == it.bytes.div_ceil(FRAME_BYTES) && it.offset < 1 << 62)
 }
 
 fn decode_parts(value: &[u8]) -> Option<PartTable> {
@@ -310,6 +325,7 @@ fn decode_parts(value: &[u8]) -> Option<PartTable> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::tier::{Frame, Restore, SegmentId, TierPointer};
     use proptest::prelude::*;
 
     /// These numbers are stored in rows, so they must never change.
@@ -352,6 +368,30 @@ mod tests {
             replication: Some(Box::default()),
             version: Some(Version { id: VersionId(9 << 70), is_null: true }),
             is_delete_marker: false,
+            tier: Some(Box::new(TierState {
+                pointer: Some(TierPointer {
+                    class: StorageClass::Glacier,
+                    segment: SegmentId(3),
+                    offset: 7,
+                    bytes: 12_345,
+                    frames: vec![Frame { bytes: 99, crc: [1; 4] }],
+                }),
+                restore: Some(Restore::Done { until_ms: 8 }),
+            })),
+        }
+    }
+
+    #[test]
+    fn tier_state_keeps_its_encoding() {
+        let encoded = encode_value(&sample().tier.expect("it is tiered"));
+        assert_eq!(const_hex::encode(encoded), "0101050307b960016301010101010108");
+    }
+
+    #[test]
+    fn tier_state_and_delete_marker_survive_a_message() {
+        let local = ObjectMeta { tier: None, ..sample() };
+        for meta in [sample(), ObjectMeta { is_delete_marker: true, ..local.clone() }, local] {
+            assert_eq!(decode_value(&encode_value(&meta)), Some(meta));
         }
     }
 

@@ -25,6 +25,8 @@ use crate::{
     object::PartTable,
     outbox::{Cause, Outbox},
     quota_account::QuotaAccount,
+    rewrap::KeyFence,
+    tier::{ColdReads, PassRequests},
     versions::LockedKeys,
 };
 
@@ -104,6 +106,9 @@ pub(crate) struct Inner<E: Env> {
     /// because the observer owns the engine.
     pub(crate) layout_observer: OnceCell<Weak<dyn LayoutObserver>>,
     pub(crate) outbox: Outbox,
+    pub(crate) key_fence: RefCell<Rc<KeyFence>>,
+    pub(crate) cold_reads: ColdReads,
+    pub(crate) pass_requests: PassRequests,
     sink: Box<dyn EventSink>,
 }
 
@@ -148,6 +153,9 @@ impl<E: Env> Engine<E> {
             quota_account: RefCell::default(),
             layout_observer: OnceCell::new(),
             outbox: Outbox::default(),
+            key_fence: RefCell::default(),
+            cold_reads: ColdReads::default(),
+            pass_requests: PassRequests::default(),
             sink,
         };
         Self(Rc::new(inner), None)
@@ -202,14 +210,20 @@ impl<E: Env> Engine<E> {
 
     /// Registers a write to a key. Hold the result until the write is durable or has failed.
     pub(crate) fn begin_write(&self, locator: &ObjectLocator) -> Result<InFlight<'_, E>, EngineError> {
-        let bucket = locator.bucket;
+        let in_flight = self.begin_write_in_place(locator.bucket)?;
+        self.check_routing(locator)?;
+        Ok(in_flight)
+    }
+
+    /// Like [`Engine::begin_write`], for a change of a row that exists, wherever its key belongs.
+    pub(crate) fn begin_write_in_place(&self, bucket: BucketId) -> Result<InFlight<'_, E>, EngineError> {
         // After a log failure, reject even a deletion that finds no row. A put that was in flight
         // may reappear after a restart.
         if self.0.store.is_failed() {
             return Err(EngineError::Store(StoreError::Failed));
         }
         match self.bucket_state(bucket) {
-            BucketState::Open => self.check_sharding(locator)?,
+            BucketState::Open => self.check_not_resharding(bucket)?,
             BucketState::Deleting => return Err(EngineError::BucketBeingDeleted),
             BucketState::Gone => return Err(EngineError::NoSuchBucket),
         }

@@ -113,6 +113,18 @@ pub enum EngineError {
     /// The ledger may have lost entries, and must be resumed under a new key.
     #[error("the ledger is frozen")]
     LedgerFrozen,
+    /// The cold tier with the body does not respond, or refuses the request.
+    #[error("the cold tier is unavailable")]
+    TierUnavailable,
+    /// The cold tier has lost the body, or has returned other bytes than were written.
+    #[error("the body in the cold tier is missing or corrupt")]
+    TierCorrupt,
+    /// The write was prepared under a key version that is being rewrapped.
+    #[error("the encryption key has been rotated")]
+    KeyFenced,
+    /// The key of one of an object's parts cannot be decrypted at the moment.
+    #[error("the encryption key is unavailable")]
+    KeyUnavailable,
 }
 
 /// The name of a header with a condition. The alias keeps `serde` from borrowing it from a message.
@@ -147,9 +159,12 @@ impl EngineError {
             | Self::TooFewFragments
             | Self::Resharding
             | Self::OutboxFull
+            | Self::TierUnavailable
+            | Self::KeyFenced
+            | Self::KeyUnavailable
             | Self::WrongShard
             | Self::Unreachable => ErrorClass::Retry,
-            Self::UnreadableRow => ErrorClass::Corrupt,
+            Self::UnreadableRow | Self::TierCorrupt => ErrorClass::Corrupt,
             _ => ErrorClass::Client,
         }
     }

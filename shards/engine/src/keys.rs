@@ -15,14 +15,17 @@
 //! job      ff:8       10 queue:17 pg_seq:8be index:2be
 //! failed   ff:8       11 queue:17 pg_seq:8be index:2be
 //! scan     ff:8       12 queue:17
+//! segment  ff:8       18 bucket:8be segment_id:16be
 //! ```
 //! Versions sort newest first, because their ids are inverted. `escaped` ends a key so that a
 //! longer key sorts after a shorter one whatever follows: `00` becomes `00 ff`, the end is `00 01`.
 
+use std::ops::Range;
+
 use serde::{Deserialize, Serialize};
 use stria_base::{BucketId, DataId};
 
-use crate::object::VersionId;
+use crate::{codec::RowHead, object::VersionId};
 
 /// Kinds of rows, the ninth byte of a row key.
 pub mod kind {
@@ -58,9 +61,12 @@ pub mod kind {
     pub const LEDGER_HASH: u8 = 0x16;
     /// The row of a ledger's closed segment.
     pub const LEDGER_SEGMENT: u8 = 0x17;
+    /// The row of a segment in a cold tier.
+    pub const SEGMENT: u8 = 0x18;
 }
 
-/// The bucket id of rows that belong to no bucket: layout, retired, fragment and outbox rows.
+/// The bucket id of rows that belong to no bucket: layout, retired, fragment, outbox and
+/// segment rows.
 pub const RESERVED_BUCKET: BucketId = BucketId(u64::MAX);
 
 /// Id of a multipart upload: the timestamp of its beginning, then random bits, so that the ids of
@@ -205,6 +211,23 @@ pub fn part_of(bucket: BucketId, row: &[u8]) -> Option<(UploadId, u16)> {
     let rest = row.strip_prefix(&bucket.0.to_be_bytes())?.strip_prefix(&[kind::PART])?;
     let (id, number) = rest.split_at_checked(16)?;
     Some((UploadId(u128::from_be_bytes(id.try_into().ok()?)), u16::from_be_bytes(number.try_into().ok()?)))
+}
+
+/// A range of row keys that contains all object and version rows of a bucket.
+#[must_use]
+pub fn objects_and_versions(bucket: BucketId) -> Range<Box<[u8]>> {
+    start(bucket, kind::OBJECT, 0).into()..start(bucket, kind::UPLOAD, 0).into()
+}
+
+/// A range of row keys that contains all part rows of an upload.
+#[must_use]
+pub fn parts(bucket: BucketId, id: UploadId) -> Range<Box<[u8]>> {
+    part(bucket, id, 0)..part(bucket, id, u16::MAX)
+}
+
+/// Whether a row is the object row of a versioned key, which only repeats its newest version.
+pub(crate) fn is_repetition(row: &[u8], head: &RowHead) -> bool {
+    head.is_versioned && bucket_and_kind(row).is_some_and(|(_, of)| of == kind::OBJECT)
 }
 
 /// Row key of the layout, retired or fragment row with this id.

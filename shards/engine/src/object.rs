@@ -3,11 +3,11 @@
 //! Invariant: a value of these types survives `codec` unchanged. Plain values on any core; rows
 //! keep the encoded form only.
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 pub use stria_base::Versioning;
 use stria_base::{Hlc, SiteName};
 
-use crate::{keys::UploadId, lock::Lock, replica::ReplicationMeta};
+use crate::{keys::UploadId, lock::Lock, replica::ReplicationMeta, tier::TierState};
 
 /// An S3 ETag: the MD5 of the body, or of the part MD5s with their count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -89,8 +89,8 @@ pub struct StoredChecksum {
     pub value: Box<[u8]>,
 }
 
-/// S3's storage class names, stored and returned; all data is on the same drives today.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// S3's storage classes. A class is only a label unless the operator has set a tier for it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[repr(u8)]
 pub enum StorageClass {
     /// STANDARD.
@@ -357,9 +357,18 @@ pub enum VersionSelector {
     Id(VersionId),
 }
 
+impl VersionSelector {
+    /// Names `version`, which is `None` for an object from before versioning.
+    #[must_use]
+    pub fn of(version: Option<Version>) -> Self {
+        version.filter(|version| !version.is_null).map_or(Self::Null, |version| Self::Id(version.id))
+    }
+}
+
 /// Everything about an object but its bytes. The metadata of uploads (with size 0) and of parts has
 /// this type, too.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct ObjectMeta {
     /// Size of the object in bytes.
     pub size: u64,
@@ -400,7 +409,45 @@ pub struct ObjectMeta {
     /// versioning: its one row carries the body.
     pub version: Option<Version>,
     /// Whether this version is a delete marker.
+    #[serde(skip)]
     pub is_delete_marker: bool,
+    /// The pointer and the restore of a row in a cold tier; `None` for any other row.
+    #[serde(skip)]
+    pub tier: Option<Box<TierState>>,
+}
+
+/// The end of an [`ObjectMeta`] in messages. The first two variants are encoded like the flag that
+/// ended it before protocol version 13, so older nodes understand all rows without a tier state.
+#[derive(Serialize, Deserialize)]
+enum MetaTail<T> {
+    Object,
+    DeleteMarker,
+    Tiered(T),
+}
+
+impl Serialize for ObjectMeta {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        #[derive(Serialize)]
+        struct Fields<'a>(#[serde(serialize_with = "ObjectMeta::serialize")] &'a ObjectMeta);
+        let tail = match &self.tier {
+            _ if self.is_delete_marker => MetaTail::DeleteMarker,
+            Some(tier) => MetaTail::Tiered(tier),
+            None => MetaTail::Object,
+        };
+        (Fields(self), tail).serialize(to)
+    }
+}
+
+impl<'de> Deserialize<'de> for ObjectMeta {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        #[derive(Deserialize)]
+        struct Fields(#[serde(deserialize_with = "ObjectMeta::deserialize")] ObjectMeta);
+        Ok(match Deserialize::deserialize(from)? {
+            (Fields(meta), MetaTail::Object) => meta,
+            (Fields(meta), MetaTail::DeleteMarker) => Self { is_delete_marker: true, ..meta },
+            (Fields(meta), MetaTail::Tiered(tier)) => Self { tier: Some(tier), ..meta },
+        })
+    }
 }
 
 impl ObjectMeta {
@@ -425,6 +472,7 @@ impl ObjectMeta {
             replication: None,
             version: None,
             is_delete_marker: false,
+            tier: None,
         }
     }
 

@@ -70,6 +70,7 @@ impl<E: Env> Engine<E> {
             return Ok(Found { meta, hlc, body: FoundBody::Parts, pin: Some(pin), pin_node: 0 });
         }
         let (body, pin) = match row {
+            RowBody::None if meta.pointer().is_some() => (FoundBody::Tiered, None),
             RowBody::None => (FoundBody::None, None),
             RowBody::Inline(inline) => (FoundBody::Bytes(self.inline_body(&inline).await?), None),
             RowBody::Extents(extents) => {
@@ -208,6 +209,7 @@ impl<E: Env> Engine<E> {
             self.unless_moved(&call.locator, EngineError::InvalidPart { number: call.number })
         })?;
         let body = match seen.row {
+            RowBody::None if seen.meta.pointer().is_some() => FoundBody::Tiered,
             RowBody::None => FoundBody::None,
             RowBody::Inline(inline) => FoundBody::Bytes(self.inline_body(&inline).await?),
             RowBody::Extents(extents) => {

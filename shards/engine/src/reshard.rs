@@ -83,10 +83,18 @@ impl<E: Env> Engine<E> {
         locator.pg != pg_of(locator.bucket, &locator.key, sharding.pgs, self.0.store.pg_count())
     }
 
-    /// Refuses a write to a bucket that is being resharded, or that was routed before that.
-    pub(crate) fn check_sharding(&self, locator: &ObjectLocator) -> Result<(), EngineError> {
+    /// Refuses a write to a bucket that is being resharded.
+    pub(crate) fn check_not_resharding(&self, bucket: BucketId) -> Result<(), EngineError> {
+        match self.0.bucket_states.borrow().sharding(bucket) {
+            Some(of) if of.is_changing() => Err(EngineError::Resharding),
+            _ => Ok(()),
+        }
+    }
+
+    /// Refuses a write that was routed before its bucket was resharded.
+    pub(crate) fn check_routing(&self, locator: &ObjectLocator) -> Result<(), EngineError> {
         match self.0.bucket_states.borrow().sharding(locator.bucket) {
-            Some(of) if of.is_changing() || self.is_misrouted(locator, of) => Err(EngineError::Resharding),
+            Some(of) if self.is_misrouted(locator, of) => Err(EngineError::Resharding),
             _ => Ok(()),
         }
     }

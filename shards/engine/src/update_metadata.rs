@@ -39,7 +39,7 @@ impl MetadataChange {
             | Self::Acl { authorized_acl, .. }
             | Self::Retention { authorized_acl, .. }
             | Self::Hold { authorized_acl, .. } => row.meta.acl != *authorized_acl,
-            Self::Class { of, .. } => row.id() != *of,
+            Self::Class { of, class } => row.id() != *of || row.meta.storage_class == *class,
         }
     }
 }

@@ -36,6 +36,8 @@ pub(crate) const HEADER_KEY: &str = "header";
 const TOMBSTONES: &str = "deleted/";
 const LOCK: &str = "lock/";
 const KMS_KEY: &str = "kms/";
+const OLD_KEYS: &str = "old-keys/0";
+const TIER: &str = "tier/";
 const REMOTE: &str = "remote/";
 const SITES: &str = "sites/0";
 const RESTORE: &str = "restore/0";
@@ -122,7 +124,12 @@ fn services(before: &Services, next: &Services) -> Vec<TableWrite> {
     let kms_keys = changed.map(|(name, key)| json(Table::Cluster, format!("{KMS_KEY}{name}"), Some(key)));
     let restore =
         (before.restore != next.restore).then(|| json(Table::Cluster, RESTORE, next.restore.as_ref()));
-    remotes.chain(kms_keys).chain(sites).chain(restore).collect()
+    let old_keys =
+        (before.old_keys != next.old_keys).then(|| json(Table::Cluster, OLD_KEYS, Some(&next.old_keys)));
+    let classes: BTreeSet<_> = before.tiers.keys().chain(next.tiers.keys()).collect();
+    let changed = classes.into_iter().filter(|class| before.tiers.get(*class) != next.tiers.get(*class));
+    let tiers = changed.map(|class| json(Table::Cluster, format!("{TIER}{class}"), next.tiers.get(class)));
+    remotes.chain(kms_keys).chain(old_keys).chain(tiers).chain(sites).chain(restore).collect()
 }
 
 fn load_services(records: &[(&str, &[u8])]) -> Result<Services, MetaStoreError> {
@@ -134,6 +141,10 @@ fn load_services(records: &[(&str, &[u8])]) -> Result<Services, MetaStoreError> 
             services.kms_keys.insert(name.to_owned(), serde_json::from_slice(value)?);
         } else if *key == RESTORE {
             services.restore = Some(serde_json::from_slice(value)?);
+        } else if let Some(class) = key.strip_prefix(TIER) {
+            services.tiers.insert(class.to_owned(), serde_json::from_slice(value)?);
+        } else if *key == OLD_KEYS {
+            services.old_keys = serde_json::from_slice(value)?;
         } else if *key == SITES {
             services.sites = Some(serde_json::from_slice(value)?);
         }
@@ -278,7 +289,7 @@ fn load_cluster(records: &[(&str, &[u8])]) -> Result<(ClusterMap, Locks), MetaSt
             Some(("topology", _)) => map.topology = serde_json::from_slice(value)?,
             Some(("recovered", _)) => map.recovered = serde_json::from_slice(value)?,
             Some(("generation", _)) => map.generation = serde_json::from_slice(value)?,
-            Some(("kms" | "remote" | "restore" | "sites", _)) => {}
+            Some(("kms" | "old-keys" | "remote" | "restore" | "sites" | "tier", _)) => {}
             Some(("rest", _)) => map.rebalance_paused = serde_json::from_slice(value)?,
             _ => return Err(MetaStoreError::Corrupt(format!("unknown cluster record {key:?}"))),
         }

@@ -51,6 +51,8 @@ pub enum Feature {
     WideningByLiveNodes,
     /// Backups of the whole cluster, and their restore.
     Backups,
+    /// Cold tiers, restores, and the rewrapping of data keys.
+    Tiering,
 }
 
 impl Feature {
@@ -69,7 +71,7 @@ impl Feature {
             | Self::LoadBalancing
             | Self::AtomicBatches => 11,
             Self::Services | Self::WideningByLiveNodes => 12,
-            Self::Backups => 13,
+            Self::Backups | Self::Tiering => 13,
         }
     }
 }
@@ -126,11 +128,10 @@ impl ClusterMap {
         self.version.active >= feature.version()
     }
 
-    /// Whether services may be used. Unlike the features of a cluster, they also exist on a
-    /// standalone server.
+    /// Whether a feature may be used that also exists on a standalone server.
     #[must_use]
-    pub fn supports_services(&self) -> bool {
-        self.nodes.is_empty() || self.supports(Feature::Services)
+    pub fn allows(&self, feature: Feature) -> bool {
+        self.nodes.is_empty() || self.supports(feature)
     }
 
     /// Whether the map records locations. It does so as soon as their version is required, so that

@@ -75,6 +75,13 @@ impl KeyEnvelope {
         [&[kind][..], &self.wrapped, root, name.as_bytes()].concat().into()
     }
 
+    /// The root key or external key version of an encoded envelope; `None` for an empty one, and if
+    /// the client keeps the key.
+    #[must_use]
+    pub fn key_id(bytes: &[u8]) -> Option<KeyId> {
+        bytes.get(1 + WRAPPED_BYTES..)?.first_chunk().copied().map(KeyId)
+    }
+
     /// Reads the bytes that [`KeyEnvelope::encode`] wrote; `None` when they are invalid.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {

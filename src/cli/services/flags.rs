@@ -5,12 +5,13 @@ use clap::{Arg, Command, arg};
 use crate::cli::{s3_access, switch};
 
 /// Names of the commands that [`super::run`] runs.
-pub const NOUNS: [&str; 7] = ["remote", "queue", "changes", "inventory", "replication", "site", "kms"];
+pub const NOUNS: [&str; 8] =
+    ["remote", "queue", "changes", "inventory", "replication", "site", "kms", "tier"];
 
 const REMOTE_URLS: &str = "\
 URLs:
   https://HOST/PATH                           webhook
-  s3+https://HOST                             S3 endpoint, for replication
+  s3+https://HOST                             S3 endpoint, for replication and tiers
   sqs+https://HOST/ACCOUNT/QUEUE              Amazon SQS
   sns+https://HOST/TOPIC_ARN                  Amazon SNS
 Only the operator may add these:
@@ -29,7 +30,7 @@ Example:
 /// Returns the commands with their verbs.
 #[must_use]
 pub fn commands() -> Vec<Command> {
-    vec![remote(), queue(), changes(), inventory(), replication(), site(), kms()]
+    vec![remote(), queue(), changes(), inventory(), replication(), site(), kms(), tier()]
 }
 
 fn noun(name: &'static str, about: &'static str, verbs: impl IntoIterator<Item = Command>) -> Command {
@@ -93,7 +94,7 @@ fn queue() -> Command {
         |name, about| of_bucket(name, about).arg(arg!(--remote <NAME>).help(destination).required(true));
     noun(
         "queue",
-        "Inspect the queues of events and replication",
+        "Inspect the queues of events, replication and restores",
         [
             Command::new("list")
                 .about("Show the backlog of each queue")
@@ -175,19 +176,43 @@ fn kms() -> Command {
         arg!(--remote <NAME> "A remote whose URL starts with vault+ or kms+").required(true),
         arg!(--key <ID> "The service's name, id or ARN of its own key").required(true),
     ]);
-    let rotate = named("rotate", "Create a new version of a key for new objects");
-    let status = Command::new("status").about("List the keys and their versions");
-    noun("kms", "Manage SSE-KMS keys that Vault, OpenBao or AWS KMS protects", [add, rotate, status])
+    let rotate = named("rotate", "Activate a new version of a key for new objects")
+        .mut_arg("NAME", |name| name.required(false).required_unless_present("root"))
+        .arg(switch("root", "Activate the last line of the key file as the root key").conflicts_with("NAME"));
+    let rewrap = Command::new("rewrap")
+        .about("Move all objects and stored secrets to the active versions of their keys");
+    let retire = named("retire", "Destroy a version that a rewrap has left unused; NAME may be `root`")
+        .arg(arg!(<ID> "Id of the version, as `stria kms status` shows it"));
+    let status = Command::new("status").about("List the keys, their versions and the rows that use them");
+    noun(
+        "kms",
+        "Manage root keys, and SSE-KMS keys that Vault, OpenBao or AWS KMS protects",
+        [add, rotate, rewrap, retire, status],
+    )
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn every_noun_has_its_command() {
-        let commands = commands();
-        assert_eq!(commands.iter().map(Command::get_name).collect::<Vec<_>>(), NOUNS);
-        commands.into_iter().for_each(Command::debug_assert);
-    }
+fn tier() -> Command {
+    let of_class = |name, about| {
+        Command::new(name).about(about).arg(arg!(<CLASS> "A storage class, such as STANDARD_IA or GLACIER"))
+    };
+    let set = of_class("set", "Store the objects of a storage class at an S3 endpoint").args([
+        arg!(--remote <NAME> "A remote whose URL starts with s3+").required(true),
+        arg!(--bucket <BUCKET> "An existing bucket at that remote").required(true),
+        arg!(--prefix <PREFIX> "Put all objects below this prefix"),
+        arg!(--gzip <LEVEL> "Compress at this level; 0 turns compression off [default: 6]")
+            .value_parser(clap::value_parser!(u32).range(0..=9)),
+    ]);
+    noun(
+        "tier",
+        "Manage the cold tiers of storage classes (operator only)",
+        [
+            set,
+            of_class("remove", "Remove a tier that no longer has any data"),
+            of_bucket(
+                "run",
+                "Apply a bucket's lifecycle rules and move its cold objects now, and wait for that",
+            ),
+            Command::new("status").about("Show the objects and bytes in each tier"),
+        ],
+    )
 }

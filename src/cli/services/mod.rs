@@ -1,4 +1,5 @@
-//! The commands `stria remote`, `queue`, `changes`, `inventory`, `replication`, `site` and `kms`.
+//! The commands `stria remote`, `queue`, `changes`, `inventory`, `replication`, `site`, `kms` and
+//! `tier`.
 //!
 //! They call the management routes below `/-/v1/` of the S3 port. With `--json` they print the
 //! server's response unchanged.
@@ -8,11 +9,13 @@ mod flags;
 mod kms;
 mod remote;
 mod site;
+mod tier;
 
 use std::io::Write;
 
 use clap::ArgMatches;
 pub use flags::{NOUNS, commands};
+use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::Value;
 use stria_http::percent::{Keep, encode};
 
@@ -22,7 +25,9 @@ use super::{
 };
 
 /// Hints for the server's error codes.
-const HINTS: [(&str, &str); 7] = [
+const HINTS: [(&str, &str); 9] = [
+    ("NoSuchTier", "`stria tier status` shows the tiers"),
+    ("TierInUse", "delete its objects or copy them to STANDARD; unused segments go after --tier-grace"),
     ("AddressNotAllowed", "the operator can allow a private network with `stria serve --egress-allow CIDR`"),
     ("ChangesNotEnabled", "start recording with `stria changes enable BUCKET`"),
     ("CursorExpired", "changes were missed; list the bucket, then follow it with --from now"),
@@ -51,7 +56,7 @@ struct Invocation<'a> {
 pub fn run(noun: &str, matches: &ArgMatches) -> Result<(), IamError> {
     let (verb, flags) = matches.subcommand().expect("clap demands a verb");
     let mut invocation = Invocation { client: Client::new(flags, &|name| std::env::var(name).ok())?, flags };
-    if matches!(verb, "test" | "run" | "promote" | "retry" | "purge") {
+    if matches!(verb, "test" | "run" | "promote" | "retry" | "purge" | "rewrap") {
         // These take as long as a remote or a backlog needs.
         invocation.client.set_timeout(None);
     }
@@ -62,6 +67,7 @@ pub fn run(noun: &str, matches: &ArgMatches) -> Result<(), IamError> {
         "inventory" => bucket::run_inventory(&invocation),
         "replication" => bucket::resync(&invocation),
         "kms" => kms::run(&invocation, verb),
+        "tier" => tier::run(&invocation, verb),
         _ => site::run(&invocation, verb),
     };
     outcome.map_err(|error| match HINTS.iter().find(|(code, _)| error.is(code)) {
@@ -74,6 +80,17 @@ impl Invocation<'_> {
     /// Calls a route below `/-/v1/` without a body.
     fn call(&self, method: &str, route: &str) -> Result<Value, IamError> {
         self.client.json(method, &format!("/-/v1/{route}"), &Value::Null)
+    }
+
+    /// Posts to a route that takes long, and shows on a terminal that it is still at work.
+    fn call_with_spinner(&self, route: &str, activity: &str) -> Result<Value, IamError> {
+        let style =
+            ProgressStyle::with_template("{spinner} {msg} ({elapsed})").expect("the template is valid");
+        let spinner = ProgressBar::new_spinner().with_style(style).with_message(activity.to_owned());
+        spinner.enable_steady_tick(std::time::Duration::from_millis(100));
+        let response = self.call("POST", route);
+        spinner.finish_and_clear();
+        response
     }
 
     fn put(&self, route: &str, body: &Value) -> Result<Value, IamError> {
@@ -110,7 +127,7 @@ impl Invocation<'_> {
     }
 }
 
-fn escape(text: &str) -> String {
+pub(super) fn escape(text: &str) -> String {
     let mut escaped = Vec::new();
     encode(text.as_bytes(), Keep::Unreserved, &mut escaped);
     String::from_utf8(escaped).expect("escapes are ASCII")

@@ -11,6 +11,7 @@ use stria_meta::{
     Bucket,
     services::{Remote, ServiceError},
 };
+use stria_placement::Feature;
 use stria_remote::{HttpRequest, RemoteKind};
 use stria_s3::{
     ErrorCode, S3Error,
@@ -41,7 +42,7 @@ pub(super) async fn check(
     if !has_destination || document.children.is_empty() {
         return Ok(());
     }
-    if !request.state.snapshot.borrow().cluster.supports_services() {
+    if !request.state.snapshot.borrow().cluster.allows(Feature::Services) {
         return Err(S3Error::new(ErrorCode::InvalidRequest, ServiceError::NotSupported.to_string()));
     }
     match name {

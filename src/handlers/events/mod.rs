@@ -6,6 +6,7 @@ pub(super) mod watch;
 use serde_json::{Value, json};
 use stria_engine::outbox::ObjectEvent;
 use stria_http::percent::{Keep, encode};
+use stria_placement::Feature;
 use stria_s3::{ErrorCode, S3Error};
 
 use crate::{auth::request::Request, conn::version_id::print_version};
@@ -94,7 +95,7 @@ pub fn event_id(bucket: u64, pg: u16, position: (u64, u16), time_ms: u64) -> Str
 
 fn check_supported(request: &Request<'_>) -> Result<(), S3Error> {
     let text = stria_meta::services::ServiceError::NotSupported.to_string();
-    let is_supported = request.state.snapshot.borrow().cluster.supports_services();
+    let is_supported = request.state.snapshot.borrow().cluster.allows(Feature::Services);
     is_supported.then_some(()).ok_or_else(|| S3Error::new(ErrorCode::InvalidRequest, text))
 }
 

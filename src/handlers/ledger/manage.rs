@@ -2,11 +2,12 @@
 
 use serde_json::json;
 use stria_base::MIB;
+use stria_engine::object::StorageClass;
 use stria_http::Query;
 use stria_iam::Action;
 use stria_meta::{
     CLOSED_CONFIGS, Command, MetaError,
-    services::{Ledger, LedgerChange, LedgerKey, LedgerUpdate},
+    services::{Ledger, LedgerArchive, LedgerChange, LedgerKey, LedgerUpdate},
 };
 use stria_s3::{ErrorCode, S3Error};
 
@@ -18,6 +19,7 @@ use crate::{
 };
 
 const SEGMENT_BYTES_DEFAULT: u64 = 64 * MIB;
+const ARCHIVE_AFTER_S_DEFAULT: u64 = 30 * 86_400;
 
 pub(super) async fn create(request: &Request<'_>) -> Result<Reply, Failure> {
     let (state, name, query) = (request.state, request.route.bucket(), Query::new(request.head.query()));
@@ -43,6 +45,7 @@ pub(super) async fn create(request: &Request<'_>) -> Result<Reply, Failure> {
         is_public,
         allows_delete: flag("allow-delete")?,
         segment_bytes: number(request, "segment-size")?.unwrap_or(SEGMENT_BYTES_DEFAULT),
+        archive: archive(request)?,
         ..Ledger::default()
     };
     let bucket = Command::CreateBucket {
@@ -56,6 +59,20 @@ pub(super) async fn create(request: &Request<'_>) -> Result<Reply, Failure> {
     };
     let key = ledger.key.clone();
     apply(request, LedgerChange::Create(Box::new(bucket), ledger).into(), &key).await
+}
+
+fn archive(request: &Request<'_>) -> Result<Option<LedgerArchive>, S3Error> {
+    let (class, after_s) = (Query::new(request.head.query()).get_raw("archive"), number(request, "after")?);
+    if class.is_none() && after_s.is_none() {
+        return Ok(None);
+    }
+    let class = class.and_then(StorageClass::from_name).filter(|class| *class != StorageClass::Standard);
+    let message = "The parameter archive must be a storage class other than STANDARD, such as GLACIER_IR.";
+    let class = class.ok_or_else(|| S3Error::new(ErrorCode::InvalidStorageClass, message))?;
+    Ok(Some(LedgerArchive {
+        class: class.name().to_owned(),
+        after_s: after_s.unwrap_or(ARCHIVE_AFTER_S_DEFAULT),
+    }))
 }
 
 pub(super) async fn resume(request: &Request<'_>, view: LedgerView<'_>) -> Result<Reply, Failure> {

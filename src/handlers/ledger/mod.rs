@@ -208,6 +208,7 @@ pub(super) async fn check_s3_operation(request: &Request<'_>, view: LedgerView<'
         Op::CreateMultipartUpload => "A ledger takes no multipart uploads. Send the value in one request.",
         Op::PutBucketVersioning => "The versioning of a ledger cannot be changed.",
         Op::PutBucketLifecycleConfiguration => "The entries of a ledger cannot expire.",
+        Op::UpdateObjectEncryption => "The key of a ledger's value cannot be changed.",
         Op::PutBucketReplication => "A ledger cannot be replicated.",
         Op::DeleteBucket
             if request.state.call(view.locator.pg, GetLedgerHead(view.locator)).await?.head.tree.size()

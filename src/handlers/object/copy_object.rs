@@ -134,6 +134,7 @@ pub async fn find_source(
     };
     let etag = found.meta.etag.to_string();
     conditions.decide_copy_source(object_state(&found.meta, &etag, request.state.now_ms())).into_result()?;
+    super::restore_object::check_readable(request.state, &found.meta)?;
     let keys = encryption::open(request, &bucket, &mut found, key).await?;
     Ok((bucket, locator, found, (pin, keys)))
 }

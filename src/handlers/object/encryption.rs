@@ -13,6 +13,7 @@ use stria_engine::{
 };
 use stria_http::{base64, response};
 use stria_meta::{Bucket, services::ServiceError};
+use stria_placement::Feature;
 use stria_s3::{
     ErrorCode, S3Error,
     encryption::{ClientKey, Encryption, KMS_CONTEXT},
@@ -74,7 +75,7 @@ fn canonical_context(request: &Request<'_>, json: &[u8]) -> Result<Box<str>, S3E
         let message = "The encryption context must be a JSON object of strings, of at most 2048 bytes.";
         return Err(S3Error::argument(message, KMS_CONTEXT, b"***"));
     };
-    if !request.state.snapshot.borrow().cluster.supports_services() {
+    if !request.state.snapshot.borrow().cluster.allows(Feature::Services) {
         return Err(S3Error::new(ErrorCode::InvalidRequest, ServiceError::NotSupported.to_string()));
     }
     Ok(serde_json::to_string(&pairs).expect("the names are strings").into())
@@ -104,7 +105,13 @@ pub async fn of_part(
         ),
         Refused::Other(error) => error,
     })?;
-    Ok(keys.map(|(seal, keys)| BodyEncryption::new(seal.method, keys.kek())))
+    let (method, kek) = match keys {
+        None => return Ok(None),
+        Some((KeyEnvelope { method: Method::Client, .. }, keys)) => (Method::Client, keys.kek().clone()),
+        // The key may have been rotated since the upload began.
+        Some((seal, _)) => Kms(request.state).renewed(seal.method, bucket.bucket_id()).await?,
+    };
+    Ok(Some(BodyEncryption::new(method, &kek)))
 }
 
 /// The keys that decrypt an object; `None` when it is not encrypted. A small body in `found` is

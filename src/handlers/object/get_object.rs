@@ -18,7 +18,7 @@ use super::{
     lifecycle::{RuleMatcher, write_expiry},
     object_lock,
     object_meta::{checksum_type, etag_text, object_state, wire_checksum, write_object_headers},
-    versions,
+    restore_object, versions,
 };
 use crate::{
     auth::{find, request::Request},
@@ -28,6 +28,7 @@ use crate::{
         stream::ObjectStream,
     },
     handlers::explain,
+    identity::keyring::BodyKeys,
 };
 
 /// The range `start..end` of the object that is sent, and how the response describes it.
@@ -73,6 +74,9 @@ pub async fn send_object(
         }));
     }
     decision.into_result()?;
+    if !to.is_head {
+        restore_object::check_readable(state, &found.meta)?;
+    }
     let known = range_applies(head, etag.quoted(), found.meta.modified_ms / 1000);
     let range = wanted.range.filter(|_| known);
     let selected = select(wanted, range, head.get("range").unwrap_or_default(), &found.meta)?;
@@ -83,12 +87,7 @@ pub async fn send_object(
         FoundBody::Bytes(bytes) => {
             ReplyBody::Bytes(bytes.slice(selected.start as usize..selected.end as usize))
         }
-        _ => {
-            let locator = request.locator(bucket);
-            let (start, end) = (selected.start, selected.end);
-            let stream = ObjectStream::new(state, to.holder, &locator, &found, start..end, pin, keys);
-            first_piece(stream).await?
-        }
+        _ => start_stream(request, bucket, &found, selected, pin, keys).await?,
     };
     let part_checksum = match (&found.meta.parts, wanted.part_number) {
         (Some(parts), Some(number)) if wanted.checksum_mode => {
@@ -112,6 +111,7 @@ pub async fn send_object(
             }
         }
         encryption::write(out, &found.meta.seal, wanted.key.as_ref());
+        restore_object::write_status(out, state, &found.meta);
         object_lock::write(out, request, bucket, &found.meta);
         versions::write_id(out, bucket, found.meta.version);
         write_expiry(out, request, matcher.as_ref(), found.meta.modified_ms);
@@ -138,13 +138,23 @@ async fn checksum_of_part(
     Ok(found.meta.checksum.as_ref().and_then(wire_checksum).map(|(checksum, _)| checksum))
 }
 
-async fn first_piece(mut stream: ObjectStream) -> Result<ReplyBody, Failure> {
+async fn start_stream(
+    request: &Request<'_>,
+    bucket: &Bucket,
+    found: &Found,
+    Selected { start, end, .. }: Selected,
+    pin: Option<PinGuard>,
+    keys: Option<BodyKeys>,
+) -> Result<ReplyBody, Failure> {
+    let (state, locator) = (request.state, request.locator(bucket));
+    let mut stream = ObjectStream::new(state, request.to.holder, &locator, found, start..end, pin, keys);
     // The first piece is verified before the head is sent, so that an error in this piece can still
     // be answered.
-    match stream.next().await? {
-        Some(first) => Ok(ReplyBody::Object(first, Box::new(stream))),
-        None => Ok(ReplyBody::None),
+    let Some(first) = stream.next().await? else { return Ok(ReplyBody::None) };
+    if stream.is_tiered() {
+        restore_object::count_tiered_read(state, bucket, locator, &found.meta, end - start);
     }
+    Ok(ReplyBody::Object(first, Box::new(stream)))
 }
 
 /// Whether the requested range applies, by the header `If-Range`: a client that resumes a download

@@ -91,7 +91,10 @@ pub(super) async fn route(request: &Request<'_>, body: &mut Body<'_>) -> Result<
     };
     let (op, is_proxied) = (request.route.op(), request.head.contains(CALLER));
     let is_read = matches!(request.head.method(), Method::Get | Method::Head | Method::Options);
-    if sites.is_read_only() && !is_read && !matches!(op, Op::SelectObjectContent | Op::QueryApi) {
+    if sites.is_read_only()
+        && !is_read
+        && !matches!(op, Op::SelectObjectContent | Op::RestoreObject | Op::QueryApi)
+    {
         return Err(ErrorCode::SiteReadOnly.into());
     }
     let placement = request.named_bucket.and_then(|bucket| bucket.services.placement);

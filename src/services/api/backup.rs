@@ -19,9 +19,10 @@ use stria_host::env::PinGuard;
 use stria_http::Method;
 use stria_meta::{
     Snapshot,
-    services::{ServiceError, export_for_backup, supports_backups},
+    services::{OldKeyState, ServiceError, export_for_backup},
 };
 use stria_pg::{BodySource, READ_CHUNK_BYTES};
+use stria_placement::Feature;
 use stria_qos::{MemoryReservation, Pool};
 use stria_s3::{ErrorCode, S3Error};
 
@@ -45,7 +46,7 @@ const TRANSFER_BYTES: u64 = 1 << 20;
 /// Checks that the caller and the cluster may back up and restore.
 pub(super) fn check_allowed(request: &Request<'_>) -> Result<(), S3Error> {
     check_operator(request, "back up or restore the store")?;
-    match supports_backups(&request.state.snapshot.borrow()) {
+    match request.state.snapshot.borrow().cluster.allows(Feature::Backups) {
         true => Ok(()),
         false => Err(S3Error::new(ErrorCode::InvalidRequest, ServiceError::NotSupported.to_string())),
     }
@@ -112,7 +113,10 @@ fn store_info(request: &Request<'_>, snapshot: &Snapshot) -> StoreInfo {
         let is_resharding = sharding.is_some_and(|sharding| sharding.is_changing());
         (bucket.id, BucketInfo { name: bucket.name.clone(), reshardings, is_resharding })
     });
+    let unused_keys =
+        snapshot.services.old_keys.versions.iter().filter(|(_, state)| **state != OldKeyState::Fenced);
     StoreInfo {
+        unused_keys: unused_keys.map(|(id, _)| *id).collect(),
         pg_count: shared.pg_count,
         operator_account: operator.account.as_deref().unwrap_or_default().to_owned(),
         operator_id: operator.canonical_id.to_string(),
@@ -264,7 +268,7 @@ impl ObjectSender<'_> {
                 append_data(&mut self.frames, &bytes);
                 return self.flush(SEND_BYTES).await;
             }
-            FoundBody::None | FoundBody::Parts | FoundBody::Bytes(_) => {
+            FoundBody::None | FoundBody::Parts | FoundBody::Tiered | FoundBody::Bytes(_) => {
                 Message::Row(row).append_to(&mut self.frames);
                 return self.flush(SEND_BYTES).await;
             }

@@ -11,6 +11,7 @@ mod remotes;
 mod replica;
 mod restore;
 mod sites;
+mod tiers;
 
 use std::{rc::Rc, sync::Arc};
 
@@ -22,6 +23,7 @@ use stria_http::{
 };
 use stria_iam::Budget;
 use stria_meta::{Bucket, services::ServiceError};
+use stria_placement::Feature;
 use stria_s3::{ErrorCode, Op, Route, S3Error};
 
 use crate::{
@@ -96,7 +98,7 @@ async fn authenticate_and_run(
         ["replica/", "site/poll", "site/state", "site/empty"].iter().any(|it| path.starts_with(it));
     let action = format!("{} /-/v1/{path}", String::from_utf8_lossy(head.method_bytes()));
     to.note(|subject| subject.calls(&action, &Query::new(b""), is_traffic || head.method() == Method::Get));
-    let is_supported = state.snapshot.borrow().cluster.supports_services();
+    let is_supported = state.snapshot.borrow().cluster.allows(Feature::Services);
     if path == "hello" && is_supported {
         return Ok(to.json(200, &json!({ "product": "stria", "protocol": 1 })));
     }
@@ -160,6 +162,7 @@ async fn run(request: &Request<'_>, path: &str, body: &mut Body<'_>) -> Result<V
         (Get, ["conflicts", bucket]) => sites::conflicts(request, bucket).await,
         (_, ["restore", backup, route @ ..]) => restore::run(request, backup, route, body).await,
         (_, ["kms", route @ ..]) => kms::run(request, route, body).await,
+        (_, route @ ["tiers" | "tiering", ..]) => tiers::run(request, route, body).await,
         (_, ["sites" | "site", ..]) => sites::run(request, path, body).await,
         _ => Err(no_such_route()),
     }

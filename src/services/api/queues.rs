@@ -94,6 +94,7 @@ fn describe_failed(FailedJob { job, error }: FailedJob) -> Value {
     let version = match &job.task {
         Task::Event { event, .. } => event.version,
         Task::Replicate(task) | Task::Verify(task) => Some(Version { id: task.version, is_null: false }),
+        Task::Restore { version, .. } => *version,
         Task::Gap => None,
     };
     json!({ "key": job.key().map(|key| String::from_utf8_lossy(key)), "version_id": version.map(print_version), "error": error })

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use stria_base::limits::{PART_COUNT_MAX, PUT_BYTES_MAX};
 use stria_bucket::{DefaultEncryption, replication::ReplicaOverrides};
 use stria_engine::{
-    EngineError, codec,
+    codec,
     object::{ObjectMeta, StorageClass, VersionId},
     replica::{ReplicationMeta, Stamps, Tombstone},
 };
@@ -92,36 +92,28 @@ impl VersionManifest {
         parts: Option<&[(u16, ObjectMeta)]>,
         overrides: &ReplicaOverrides,
     ) -> Result<Self, Failure> {
-        // Parts have the method of their object.
-        let kek = match server_side_seal(meta) {
-            Some(seal) => Some(Kms(state).kek(&seal.method, bucket.bucket_id()).await?),
-            None => None,
-        };
-        let encode = |mut meta: ObjectMeta| {
-            if let Some(mut seal) = server_side_seal(&meta) {
-                let key = kek.as_ref().and_then(|kek| kek.unwrap_key(&seal.wrapped).ok());
-                seal.wrapped = transport.kek().wrap(&key.ok_or(EngineError::UnreadableRow)?);
-                if let (Method::Named { name, .. }, Some(replacement)) =
-                    (&mut seal.method, &overrides.kms_key)
-                {
-                    *name = replacement.as_str().into();
-                }
-                meta.seal = seal.encode();
+        // A part may have another key than its object, but the receiver gets one method for all.
+        let mut method = server_side_seal(meta).map(|seal| seal.method);
+        if let (Some(Method::Named { name, .. }), Some(replacement)) = (&mut method, &overrides.kms_key) {
+            *name = replacement.as_str().into();
+        }
+        let in_transit = method.map(|method| (method, transport.kek()));
+        let encode = async |mut meta: ObjectMeta| {
+            if let Some((seal, in_transit)) = server_side_seal(&meta).zip(in_transit.as_ref()) {
+                meta.seal = Kms(state).rewrap(&seal, bucket.bucket_id(), in_transit).await?;
             }
-            Ok::<_, EngineError>(base64::encode(&codec::encode(&meta)))
+            Ok::<_, Failure>(base64::encode(&codec::encode(&ObjectMeta { tier: None, ..meta })))
         };
         let class =
             overrides.storage_class.as_ref().and_then(|name| StorageClass::from_name(name.as_bytes()));
         let mut meta =
             ObjectMeta { parts: None, storage_class: class.unwrap_or(meta.storage_class), ..meta.clone() };
         meta.replication.iter_mut().for_each(|replication| replication.destinations.clear());
-        let encoded_parts =
-            parts.into_iter().flatten().map(|(number, part)| Ok((*number, encode(part.clone())?)));
-        Ok(Self {
-            row: encode(meta)?,
-            parts: encoded_parts.collect::<Result<_, EngineError>>()?,
-            has_bodies: parts.is_some(),
-        })
+        let mut encoded_parts = Vec::new();
+        for (number, part) in parts.into_iter().flatten() {
+            encoded_parts.push((*number, encode(part.clone()).await?));
+        }
+        Ok(Self { row: encode(meta).await?, parts: encoded_parts, has_bodies: parts.is_some() })
     }
 
     /// Validates the manifest, and converts it for `bucket`.
@@ -136,7 +128,8 @@ impl VersionManifest {
             let meta = bytes.and_then(|bytes| codec::decode(&bytes));
             let meta = meta.filter(|meta| meta.seal.is_empty() || KeyEnvelope::decode(&meta.seal).is_some());
             let meta = meta.ok_or_else(|| malformed("a row is unreadable"))?;
-            Ok::<_, S3Error>(ObjectMeta { parts: None, replaces_ms: None, ..meta })
+            // Part tables and pointers would let the sender read the bodies of other objects.
+            Ok::<_, S3Error>(ObjectMeta { parts: None, tier: None, replaces_ms: None, ..meta })
         };
         let parts = self.parts.iter().map(|(number, row)| Ok((*number, decode(row)?)));
         let mut version =

@@ -95,7 +95,9 @@ pub(super) async fn send(
             }
             StriaDestination::Remote(endpoint, bucket)
         }
-        Destination::Remote(_) | Destination::ChangeFeed(_) => return Ok(JobResult::Done),
+        Destination::Remote(_) | Destination::ChangeFeed(_) | Destination::Tier(_) => {
+            return Ok(JobResult::Done);
+        }
     };
     if is_check { Ok(JobResult::Done) } else { destination.send(transfer, version).await }
 }

@@ -20,7 +20,6 @@ use stria_remote::{HttpRequest, RequestBody};
 use stria_s3::{
     checksum::{Algorithm, Hasher},
     config::stored_tagging,
-    xml::Writer,
 };
 use stria_sse::{Kek, KeyEnvelope, Method};
 
@@ -30,7 +29,10 @@ use crate::{
     context::kms::Kms,
     context::remotes::{BufferedResponse, Endpoint, Remotes},
     handlers::events::iso_time,
-    services::{bodies::OpenVersion, courier::JobError},
+    services::{
+        bodies::{OpenVersion, completion_document},
+        courier::JobError,
+    },
 };
 
 type Headers = Vec<(String, Vec<u8>)>;
@@ -282,16 +284,7 @@ impl S3Destination<'_> {
                 self.put_body(source, index, request).await?.header("etag").unwrap_or_default().to_owned(),
             ));
         }
-        let mut document = Vec::new();
-        let mut xml = Writer::document(&mut document);
-        xml.open_root("CompleteMultipartUpload");
-        for (number, etag) in etags {
-            xml.open("Part");
-            xml.text("PartNumber", &number.to_string());
-            xml.text("ETag", &etag);
-            xml.close("Part");
-        }
-        xml.close("CompleteMultipartUpload");
+        let document = completion_document(etags.into_iter().map(|(number, etag)| (*number, etag)));
         self.send_document(self.request("POST", &[("uploadId", upload_id)]), document).await
     }
 

@@ -135,9 +135,7 @@ impl StriaDestination<'_> {
             origin: Origin::Rule,
         };
         let Some(bodies) = bodies else { return Ok(receiver.merge(&version.meta).await?) };
-        receiver
-            .store(version, &mut LocalFeed { version: bodies, index: 0, reader: None, unread: Bytes::new() })
-            .await?;
+        receiver.store(version, &mut LocalFeed { version: bodies, index: 0, reader: None }).await?;
         Ok(true)
     }
 }
@@ -206,7 +204,6 @@ struct LocalFeed<'a> {
     version: &'a OpenVersion,
     index: usize,
     reader: Option<BodyReader>,
-    unread: Bytes,
 }
 
 impl BodyFeed for LocalFeed<'_> {
@@ -215,12 +212,7 @@ impl BodyFeed for LocalFeed<'_> {
             Some(reader) => reader,
             empty => empty.insert(self.version.read(self.index, None).await?),
         };
-        while self.unread.len() < bytes {
-            let chunk = reader.next().await?.ok_or(EngineError::UnreadableRow)?;
-            self.unread =
-                if self.unread.is_empty() { chunk } else { [&self.unread[..], &chunk].concat().into() };
-        }
-        Ok(self.unread.split_to(bytes))
+        reader.read(bytes).await
     }
 
     async fn end_body(&mut self) -> Result<(), Failure> {

@@ -32,7 +32,10 @@ const WRITERS: u64 = 3;
 /// credentials, unless the environment names others.
 fn command(port: u16, key: Key, line: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_stria"));
-    command.args(line.split(' ')).args((!line.starts_with("ledger")).then_some("--json")).env("AWS_ENDPOINT_URL", format!("http://127.0.0.1:{port}"));
+    command
+        .args(line.split(' '))
+        .args((!line.starts_with("ledger")).then_some("--json"))
+        .env("AWS_ENDPOINT_URL", format!("http://127.0.0.1:{port}"));
     command
         .env("AWS_ACCESS_KEY_ID", key.0)
         .env("AWS_SECRET_ACCESS_KEY", key.1)

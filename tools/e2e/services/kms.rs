@@ -1,60 +1,21 @@
-//! Encryption contexts, and external keys in a real Vault and in moto's AWS KMS.
+//! Encryption contexts, rewrapping, and external keys in a real Vault and in moto's AWS KMS.
 
 use std::{
-    net::TcpStream,
-    process::{Child, Command, Stdio},
+    sync::atomic::{AtomicBool, Ordering::SeqCst},
+    thread,
 };
 
 use serde_json::Value;
 use stria_http::base64;
 
-use super::store::{ROOT, Store, document, json_of};
-use crate::support::{
-    client::*,
-    server::{Ports, signal},
+use super::{
+    external::ExternalServer,
+    store::{ROOT, Store, document, json_of},
 };
+use crate::support::{client::*, server::signal};
 
 const CONTEXT: &str = "x-amz-server-side-encryption-context";
 const KEY_ID: &str = "x-amz-server-side-encryption-aws-kms-key-id";
-
-/// A key service that is killed on drop.
-struct KeyService {
-    process: Child,
-    port: u16,
-}
-
-impl KeyService {
-    /// Runs a command line in which `PORT` stands for a free port.
-    fn start(line: &str) -> Self {
-        let port = Ports::free().s3;
-        let line = line.replace("PORT", &port.to_string());
-        let (program, arguments) = line.split_once(' ').expect("arguments");
-        let mut command = Command::new(program);
-        command.args(arguments.split(' ')).stdout(Stdio::null()).stderr(Stdio::null());
-        let service = Self { process: command.spawn().expect("the program is installed"), port };
-        wait_for("the key service", || TcpStream::connect(("127.0.0.1", port)).ok());
-        service
-    }
-
-    /// Sends an unsigned POST, and repeats it until the service is ready to accept it.
-    fn post(&self, path: &str, headers: &[(&str, &str)], body: &str) -> Response {
-        let request =
-            headers.iter().fold(post(path, body), |request, (name, value)| request.with(name, value));
-        wait_for("the key service's consent", || {
-            let (head, body) = request.unsigned_parts();
-            let mut connection = Connection::open_to(self.port);
-            connection.write(&[head, body].concat());
-            Some(connection.response("POST")).filter(|response| response.status < 300)
-        })
-    }
-}
-
-impl Drop for KeyService {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
-    }
-}
 
 fn under(key: &str, request: Request) -> Request {
     request.with("x-amz-server-side-encryption", "aws:kms").with(KEY_ID, key)
@@ -85,23 +46,31 @@ fn a_key_needs_a_key_service_that_responds() {
     assert!(error("kms add a --remote hook --key k").contains("not a key service"));
     assert!(error("kms add a --remote vault --key k").contains("Cannot use the key k"));
     assert!(error("kms rotate a").contains("no external key named a"));
-    assert_eq!(store.json("kms status")["keys"], Value::Array(Vec::new()));
+    assert_eq!(store.json("kms status")["keys"][0]["name"], "root");
 }
 
-#[test]
-#[ignore = "needs the program vault"]
-fn vault_decides_whether_objects_are_readable() {
-    let vault = KeyService::start(
+/// Starts a Vault, and a store with the key `finance` in it.
+fn store_with_vault() -> (ExternalServer, Store) {
+    let vault = ExternalServer::start(
         "vault server -dev -dev-no-store-token -dev-root-token-id=token -dev-listen-address=127.0.0.1:PORT",
     );
     let call =
         |path: &str, body: &str| vault.post(&format!("/v1/{path}"), &[("x-vault-token", "token")], body);
     call("sys/mounts/transit", r#"{"type": "transit"}"#);
     call("transit/keys/master", "{}");
-    let mut store = Store::start(&["--kms-cache", "1s"]);
+    let store = Store::start(&["--kms-cache", "1s"]);
     store.run(&format!("remote add vault vault+http://127.0.0.1:{}/transit --secret token", vault.port));
     store.run("remote test vault");
     store.run("kms add finance --remote vault --key master");
+    (vault, store)
+}
+
+#[test]
+#[ignore = "needs the program vault"]
+fn vault_decides_whether_objects_are_readable() {
+    let (vault, mut store) = store_with_vault();
+    let call =
+        |path: &str, body: &str| vault.post(&format!("/v1/{path}"), &[("x-vault-token", "token")], body);
     assert!(store.try_run(ROOT, "kms add finance --remote vault --key master").is_err());
     assert!(store.try_run(ROOT, "remote remove vault --force").is_err());
 
@@ -140,7 +109,7 @@ fn vault_decides_whether_objects_are_readable() {
 #[test]
 #[ignore = "needs the program moto_server"]
 fn keys_in_aws_kms_survive_a_restart_and_end_with_their_service() {
-    let moto = KeyService::start("moto_server --host 127.0.0.1 --port PORT");
+    let moto = ExternalServer::start("moto_server --host 127.0.0.1 --port PORT");
     let headers = [
         ("authorization", "AWS4-HMAC-SHA256 Credential=key/20260101/us-east-1/kms/aws4_request"),
         ("content-type", "application/x-amz-json-1.1"),
@@ -163,4 +132,130 @@ fn keys_in_aws_kms_survive_a_restart_and_end_with_their_service() {
     store.ok(get("/books/k")).expect_body(b"text");
     drop(moto);
     until(&store, "/books/k", 503);
+}
+
+/// The id and the number of rows of each version of a key.
+fn versions(store: &Store, name: &str) -> Vec<(String, u64)> {
+    let status = store.json("kms status");
+    let key =
+        status["keys"].as_array().expect("a list").iter().find(|key| key["name"] == name).expect("the key");
+    let describe =
+        |it: &Value| (it["id"].as_str().expect("an id").to_owned(), it["rows"].as_u64().expect("a count"));
+    key["versions"].as_array().expect("a list").iter().map(describe).collect()
+}
+
+fn sse_s3(request: Request) -> Request {
+    request.with("x-amz-server-side-encryption", "AES256")
+}
+
+#[test]
+fn old_root_key_can_be_removed_after_a_rewrap() {
+    let mut store = Store::start(&[]);
+    store.ok(put("/plain", ""));
+    store.create_versioned("versioned");
+    store.run("user add ann");
+    store.run("remote add hook http://127.0.0.1:1/ --secret s");
+    store.run("ledger create books");
+    let key = store.new_key("key add --user ann");
+    let objects =
+        [("/plain/small", body(100, 1)), ("/plain/large", body(200_000, 2)), ("/versioned/k", body(100, 3))];
+    objects.iter().for_each(|(target, data)| drop(store.ok(sse_s3(put(target, data.clone())))));
+    let parts = store.upload_in_parts(under("aws/s3", post("/versioned/parts?uploads", "")));
+    let upload = store.ok(sse_s3(post("/plain/open?uploads", ""))).element("UploadId").expect("an id");
+    let etag =
+        store.ok(put(&format!("/plain/open?partNumber=1&uploadId={upload}"), "part")).must("etag").to_owned();
+    let error = |store: &Store, line: &str| store.try_run(ROOT, line).expect_err("it fails");
+    assert!(error(&store, "kms rotate --root").contains("no new root key"));
+
+    let (file, new_line) =
+        (store.folder.path().join("data/encryption.keys"), format!("{}\n", "5a".repeat(32)));
+    std::fs::write(&file, std::fs::read_to_string(&file).expect("the keys") + &new_line).expect("written");
+    store.restart();
+    let [(old, rows), (new, 0)] = &versions(&store, "root")[..] else { panic!("two root keys") };
+    assert_eq!(*rows, 12, "4 versions, 3 parts, an upload and 4 secrets");
+    store.run("kms rotate --root");
+    assert!(error(&store, &format!("kms retire root {old}")).contains("rewrap"));
+    assert_eq!(store.json("kms rewrap")["rows"], 8);
+    assert_eq!(versions(&store, "root"), [(old.clone(), 0), (new.clone(), 12)]);
+    assert!(error(&store, &format!("kms retire root {new}")).contains("active"));
+    store.run(&format!("kms retire root {old}"));
+
+    std::fs::write(&file, new_line).expect("written");
+    store.restart();
+    store.ok(crate::s3::multipart::complete("/plain/open", &upload, &[(1, &etag)]));
+    for (target, data) in
+        objects.into_iter().chain([("/versioned/parts", parts), ("/plain/open", "part".into())])
+    {
+        store.ok(get(target)).expect_body(&data);
+    }
+    store.send(get("/plain/small").by(key.0, key.1)).expect_error(403, "AccessDenied");
+    store.ok(get("/-/ledger/books/checkpoint"));
+    assert_eq!(store.json("remote list")["remotes"][0]["state"], "unknown");
+}
+
+#[test]
+fn update_object_encryption_changes_only_the_key() {
+    let store = Store::start(&["--kms-key", "finance"]);
+    let update = |target: &str, key: &str| {
+        let kms = format!("<SSE-KMS><KMSKeyArn>{key}</KMSKeyArn></SSE-KMS>");
+        store.send(document(
+            &format!("{target}?encryption"),
+            &format!("<ObjectEncryption>{kms}</ObjectEncryption>"),
+        ))
+    };
+    store.create_versioned("books");
+    let data = store.upload_in_parts(sse_s3(post("/books/parts?uploads", "")));
+    store.ok(put("/books/plain", "text"));
+    let before = store.versions("books");
+    update("/books/plain", "finance").expect_error(400, "InvalidRequest");
+    update("/books/parts", "unknown").expect_error(400, "KMS.NotFoundException");
+    update("/books/parts", "finance").expect(200);
+    assert_eq!(store.ok(get("/books/parts")).expect_body(&data).must(KEY_ID), "finance");
+    assert_eq!(store.versions("books"), before);
+}
+
+#[test]
+#[ignore = "needs the program vault"]
+fn rotation_under_load_leaves_every_object_readable() {
+    let (_vault, mut store) = store_with_vault();
+    store.create_versioned("books");
+    let content = |number: u64| body(1 + number as usize * 7919 % 60_000, number);
+    // A write that began under the first version, and ends after that is retired.
+    let (head, slow_body) =
+        under("finance", put("/books/slow", body(100_000, 1))).with("expect", "100-continue").parts();
+    let mut slow = Connection::open_to(store.ports.s3);
+    slow.write(&head);
+    slow.response("PUT").expect(100);
+    slow.write(&slow_body[..50_000]);
+    let (is_over, port) = (AtomicBool::new(false), store.ports.s3);
+    let write = |first: u64| {
+        let is_acknowledged = |number: &u64| {
+            let status =
+                under("finance", put(&format!("/books/{number}"), content(*number))).send_to(port).status;
+            assert!([200, 503].contains(&status), "{status}");
+            status == 200
+        };
+        Vec::from_iter(
+            (first..1 << 20).step_by(4).take_while(|_| !is_over.load(SeqCst)).filter(is_acknowledged),
+        )
+    };
+    let written = thread::scope(|scope| {
+        let writers = [0, 1, 2, 3].map(|first| scope.spawn(move || write(first)));
+        for _ in 0..5 {
+            let old =
+                wait_for("rows", || versions(&store, "finance").pop().filter(|(_, rows)| *rows > 100)).0;
+            store.run("kms rotate finance");
+            store.run("kms rewrap");
+            store.run(&format!("kms retire finance {old}"));
+        }
+        is_over.store(true, SeqCst);
+        writers.map(|writer| writer.join().expect("it ends")).concat()
+    });
+    slow.write(&slow_body[50_000..]);
+    slow.response("PUT").expect_error(503, "SlowDown");
+    store.restart();
+    assert_eq!(versions(&store, "finance").len(), 1);
+    written
+        .into_iter()
+        .for_each(|number| drop(store.ok(get(&format!("/books/{number}"))).expect_body(&content(number))));
 }

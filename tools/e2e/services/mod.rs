@@ -1,7 +1,9 @@
-//! Work that follows a write: notifications, change feeds, reports, replication and sites.
+//! Work that follows a write: notifications, change feeds, reports, replication, sites and
+//! tiers.
 
 mod backups;
 mod changes;
+mod external;
 mod kms;
 mod notifications;
 mod remotes;
@@ -9,4 +11,5 @@ mod replication;
 mod reports;
 mod sites;
 mod store;
+mod tier;
 mod webhook;

@@ -7,6 +7,7 @@ mod attributes;
 mod bucket;
 mod copy;
 mod delete;
+mod in_place;
 mod list;
 mod multipart;
 mod object;
@@ -24,6 +25,7 @@ pub use attributes::GetObjectAttributes;
 pub use bucket::{CreateBucket, ListBuckets};
 pub use copy::{CopyObject, Directive, UploadPartCopy};
 pub use delete::{DeleteEntry, DeleteObject, DeleteObjects};
+pub use in_place::{RestoreObject, UpdateObjectEncryption};
 pub use list::{ContinuationToken, ListMultipartUploads, ListObjects, ListObjectsV2, ListParts};
 pub use multipart::{
     AbortMultipartUpload, CompleteMultipartUpload, CompletePart, CreateMultipartUpload, UploadPart,

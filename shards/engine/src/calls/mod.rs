@@ -9,7 +9,7 @@ mod layouts;
 mod multipart;
 
 use serde::{Deserialize, Serialize};
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use stria_base::{Amount, BucketId, DataId, Hlc, PgId};
@@ -52,6 +52,12 @@ use crate::{
         SetAllotment,
     },
     replica::{Conflict, DeleteReplica, ExpireSiteRows, ListConflicts, MergeReplica, PutReplica},
+    rewrap::RewrapRow,
+    survey::{RowSurvey, SurveyRows},
+    tier::{
+        ListSegments, MoveBody, PassOutcome, RestoreObject, RestoreOutcome, RunTierPass, Segment, SegmentKey,
+        SumSegments, TierUsage, UpdateSegment,
+    },
     version_list::{VersionEntry, VersionQuery},
 };
 pub use crate::{
@@ -245,6 +251,14 @@ calls! {
     ReadSegments => Result<Vec<stria_base::ledger::LedgerSegment>, EngineError>, read_segments;
     ScanRows => Result<RowsPage, EngineError>, scan_for_backup;
     RestoreRows => Result<(), EngineError>, restore_rows;
+    MoveBody => Result<(), EngineError>, move_body;
+    RestoreObject => Result<RestoreOutcome, EngineError>, restore_object;
+    UpdateSegment => Result<(), EngineError>, update_segment;
+    ListSegments => Result<Vec<(SegmentKey, Segment)>, EngineError>, list_segments;
+    SumSegments => Result<BTreeMap<StorageClass, TierUsage>, EngineError>, sum_segments;
+    RunTierPass => Result<Option<PassOutcome>, EngineError>, run_tier_pass;
+    SurveyRows => Result<RowSurvey, EngineError>, survey_rows;
+    RewrapRow => Result<(), EngineError>, rewrap_row;
     // Node-local calls must come last, because `serde` numbers the variants as if skipped ones did
     // not exist.
     #[serde(skip)]
@@ -323,6 +337,8 @@ pub enum FoundBody {
     Parts,
     /// An erasure-coded body, and its fragments at the time of the lookup.
     Coded(Arc<CodedBody>, Box<FragmentSet>),
+    /// The body is in a cold tier, where the row's pointer says.
+    Tiered,
 }
 
 /// Keeps a body's space from being reused while it is read.

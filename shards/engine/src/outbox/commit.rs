@@ -60,6 +60,9 @@ pub(crate) enum ChangeKind {
     ReplicationEnded {
         has_failed: bool,
     },
+    RestoreRequested,
+    RestoreCompleted,
+    RestoreExpired,
 }
 
 /// Describes the change of one object to the outbox.
@@ -95,6 +98,9 @@ impl<'a> ObjectChange<'a> {
             Tags => EventName::TaggingPut,
             Acl { is_different: true } => EventName::AclPut,
             Transitioned => EventName::Transition,
+            RestoreRequested => EventName::RestorePost,
+            RestoreCompleted => EventName::RestoreCompleted,
+            RestoreExpired => EventName::RestoreDelete,
             ReplicationEnded { has_failed: true } => EventName::ReplicationFailed,
             ReplicaMerged { event, .. } => event?,
             Acl { .. } | Retention | Hold | ReplicationEnded { .. } => return None,
@@ -205,11 +211,25 @@ impl<E: Env> Engine<E> {
     pub(crate) fn commit_changes(
         &self,
         pg: PgId,
-        mut changes: Vec<Change>,
+        changes: Vec<Change>,
         described: &[ObjectChange<'_>],
     ) -> Result<ChangeCommit<'_>, EngineError> {
-        let (outbox, mut batch) = (&self.0.outbox, JobBatch::default());
+        self.commit_changes_with(pg, changes, described, JobBatch::default())
+    }
+
+    /// Like [`Self::commit_changes`], for a record that also has the jobs of `batch`.
+    pub(crate) fn commit_changes_with(
+        &self,
+        pg: PgId,
+        mut changes: Vec<Change>,
+        described: &[ObjectChange<'_>],
+        mut batch: JobBatch,
+    ) -> Result<ChangeCommit<'_>, EngineError> {
+        let outbox = &self.0.outbox;
         for change in described {
+            if matches!(change.kind, ChangeKind::Created | ChangeKind::ReplicaCreated) {
+                self.check_key_fence(&change.meta.seal)?;
+            }
             self.check_ledger_change(change, &changes)?;
             let rules = outbox.rules(change.locator.bucket);
             if outbox.has_listeners(change.locator.bucket) {
@@ -220,6 +240,11 @@ impl<E: Env> Engine<E> {
             }
         }
         self.commit_jobs(pg, changes, batch)
+    }
+
+    /// Fails with `OutboxFull` unless `queue` takes another job.
+    pub(crate) fn check_queue_is_open(&self, pg: PgId, queue: QueueId) -> Result<(), EngineError> {
+        if self.admission(pg, queue) == Admission::Open { Ok(()) } else { Err(EngineError::OutboxFull) }
     }
 
     fn add_event_jobs(
@@ -250,11 +275,8 @@ impl<E: Env> Engine<E> {
                 continue;
             };
             let destination = Destination::Remote(target.remote);
-            if target.blocks_when_full
-                && change.may_block()
-                && self.admission(change.locator.pg, destination.queue(bucket)) != Admission::Open
-            {
-                return Err(EngineError::OutboxFull);
+            if target.blocks_when_full && change.may_block() {
+                self.check_queue_is_open(change.locator.pg, destination.queue(bucket))?;
             }
             add(destination, &rule.id, rule.is_minio);
         }

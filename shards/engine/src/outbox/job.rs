@@ -93,6 +93,13 @@ pub enum Task {
     Replicate(ReplicationTask),
     /// Checks that an S3 destination has the key's current version, and sends it again if not.
     Verify(ReplicationTask),
+    /// Fetches the bodies of a version from their tier, if its restore is still ongoing.
+    Restore {
+        /// The object key.
+        key: Bytes,
+        /// The version; `None` for an object from before versioning.
+        version: Option<Version>,
+    },
 }
 
 /// The value of a job row. It is self-contained, because the bucket may be deleted before it runs.
@@ -115,6 +122,7 @@ impl Job {
         match &self.task {
             Task::Gap => None,
             Task::Event { event, .. } => Some(&event.key),
+            Task::Restore { key, .. } => Some(key),
             Task::Replicate(task) | Task::Verify(task) => Some(&task.key),
         }
     }
@@ -206,11 +214,13 @@ pub fn describe_row(row_key: &[u8]) -> Option<(BucketId, String)> {
         QueueKind::ChangeFeed => "change feed",
         QueueKind::Replication => "replication",
         QueueKind::Verification => "verification",
+        QueueKind::Tier => "restore",
     };
     Some((bucket, format!("{row} of {purpose} queue {destination:x}")))
 }
 
-/// Whether an outbox, tombstone, conflict or ledger row can be decoded; `None` for other kinds.
+/// Whether an outbox, tombstone, conflict, ledger or segment row can be decoded; `None` for other
+/// kinds.
 #[must_use]
 pub fn is_decodable(row_key: &[u8], value: &[u8]) -> Option<bool> {
     Some(match keys::bucket_and_kind(row_key)?.1 {
@@ -219,6 +229,7 @@ pub fn is_decodable(row_key: &[u8], value: &[u8]) -> Option<bool> {
         kind::SCAN => decode_value::<ScanState>(value).is_some(),
         kind::TOMBSTONE => decode_value::<Tombstone>(value).is_some(),
         kind::CONFLICT => decode_value::<Conflict>(value).is_some(),
+        kind::SEGMENT => decode_value::<crate::tier::Segment>(value).is_some(),
         kind::LEDGER_HEAD => decode_value::<crate::ledger::LedgerHead>(value).is_some(),
         kind::LEDGER_ENTRY => decode_value::<crate::ledger::LedgerEntry>(value).is_some(),
         kind::LEDGER_HASH => decode_value::<stria_tlog::Hash>(value).is_some(),

@@ -197,7 +197,7 @@ impl<E: Env> Engine<E> {
         if jobs.is_empty() {
             return Ok(0);
         }
-        if queue.kind == QueueKind::Event {
+        if matches!(queue.kind, QueueKind::Event | QueueKind::Tier) {
             let changes =
                 jobs.iter().flat_map(|(job, completion)| completion_changes(queue, job, completion));
             self.0.store.commit(pg, changes.collect())?.wait().await?;

@@ -141,6 +141,7 @@ impl<E: Env> Engine<E> {
                 ReplicaCreated => !meta.replication.as_ref().is_some_and(|it| it.is_from_peer),
                 ReplicaMerged { is_for_peers, .. } => is_for_peers,
                 Transitioned | ReplicaRemoved(_) | ReplicationEnded { .. } => false,
+                RestoreRequested | RestoreCompleted | RestoreExpired => false,
             };
             return is_sent.then(ReplicaOverrides::default);
         }

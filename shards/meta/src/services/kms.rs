@@ -1,6 +1,6 @@
 //! Key-encryption keys that only an external key service can decrypt.
 //!
-//! Invariant: a version is never changed or removed, because objects may depend on it.
+//! Invariant: a version is never changed, and is removed only once a rewrap has found it unused.
 
 use std::sync::Arc;
 

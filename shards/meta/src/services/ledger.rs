@@ -45,6 +45,18 @@ pub struct Ledger {
     pub manifest_version: u64,
     /// The newest segments, without gaps.
     pub segments: Vec<LedgerSegment>,
+    /// The rule by which values move to a cold tier, if they do.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub archive: Option<LedgerArchive>,
+}
+
+/// Moves the values of a ledger to a cold tier. Leaves stay local, so proofs need no tier.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LedgerArchive {
+    /// The name of the storage class.
+    pub class: String,
+    /// The age at which a value moves, in seconds.
+    pub after_s: u64,
 }
 
 impl Ledger {
@@ -125,7 +137,7 @@ pub(crate) fn freeze_ledgers(state: &mut Snapshot) {
     }
 }
 
-fn put_ledger(state: &mut Snapshot, bucket: &Bucket, ledger: Ledger) {
+pub(super) fn put_ledger(state: &mut Snapshot, bucket: &Bucket, ledger: Ledger) {
     let services = BucketServices { ledger: Some(Arc::new(ledger)), ..bucket.services.clone() };
     state.put_bucket(bucket.with_record(BucketRecord { services, ..bucket.record().clone() }));
 }

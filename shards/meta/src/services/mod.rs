@@ -4,24 +4,31 @@
 mod kms;
 mod ledger;
 mod restore;
+mod rewrap;
 mod rules;
 mod sites;
+mod tier;
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 use stria_base::BucketId;
 use stria_bucket::outbox::{ChangeFeed, ScanGenerations};
+use stria_placement::Feature;
 
 pub use self::kms::{KMS_KEYS_MAX, KmsChange, KmsKey, KmsKeyVersion};
 pub(crate) use self::ledger::freeze_ledgers;
-pub use self::ledger::{Ledger, LedgerChange, LedgerKey, LedgerUpdate, MANIFEST_SEGMENTS_MAX, ledgers};
+pub use self::ledger::{
+    Ledger, LedgerArchive, LedgerChange, LedgerKey, LedgerUpdate, MANIFEST_SEGMENTS_MAX, ledgers,
+};
 pub(crate) use self::restore::check_not_restoring;
-pub use self::restore::{METADATA_BYTES_MAX, Restore, RestoreChange, export_for_backup, supports_backups};
+pub use self::restore::{METADATA_BYTES_MAX, Restore, RestoreChange, export_for_backup};
+pub use self::rewrap::{OldKeyState, OldKeys, ROOT_KEY_NAME, RewrapChange};
 pub use self::sites::{
     Handover, SITES_MAX, SharedBucket, SharedState, Site, SiteChange, SiteMesh, SiteMode, SitePlacement,
     SitePosition, Sites,
 };
+pub use self::tier::{Tier, TierChange};
 use crate::state::{BucketRecord, Command, Compile, MetaError, Snapshot};
 
 /// The number of remotes that one account may have.
@@ -58,13 +65,17 @@ pub struct Remote {
     pub is_paused: bool,
 }
 
-/// The remotes, external keys and sites of a store.
+/// The remotes, external keys, tiers and sites of a store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Services {
     /// The remotes by `OWNER/NAME`.
     pub remotes: BTreeMap<String, Arc<Remote>>,
     /// The external keys by name.
     pub kms_keys: BTreeMap<String, Arc<KmsKey>>,
+    /// The key versions that are being rewrapped, or have been.
+    pub old_keys: OldKeys,
+    /// The cold tiers by the name of their storage class.
+    pub tiers: BTreeMap<String, Arc<Tier>>,
     /// The sites; `None` if this store has never been linked to another.
     pub sites: Option<Arc<Sites>>,
     /// The restore of a backup, if one is running or has filled this store.
@@ -171,6 +182,10 @@ pub enum ServiceChange {
     Kms(KmsChange),
     /// Takes a step in restoring a backup. It needs `Feature::Backups`.
     Restore(RestoreChange),
+    /// Takes a step towards the retirement of key versions.
+    Rewrap(RewrapChange),
+    /// Changes the tier of the storage class with this name.
+    Tier(String, TierChange),
 }
 
 impl From<ServiceChange> for Command {
@@ -200,6 +215,12 @@ pub enum ServiceError {
     /// The remote leads to the service of an external key.
     #[error("The remote holds keys of `stria kms`, whose objects would become unreadable.")]
     RemoteHoldsKeys,
+    /// The remote leads to a cold tier.
+    #[error("The remote holds a cold tier. Remove that first with `stria tier remove`.")]
+    RemoteHoldsTier,
+    /// Another command has changed the tier since the sender saw it.
+    #[error("The tier has been changed meanwhile. Try again.")]
+    TierChanged,
     /// An external key cannot be changed as requested; the text says why.
     #[error("{0}")]
     Kms(&'static str),
@@ -230,7 +251,11 @@ impl Snapshot {
         change: &ServiceChange,
         compile: Compile,
     ) -> Result<(), MetaError> {
-        if !self.cluster.supports_services() {
+        let needs_tiering = match change {
+            ServiceChange::Ledger(LedgerChange::Create(_, ledger)) => ledger.archive.is_some(),
+            change => matches!(change, ServiceChange::Rewrap(_) | ServiceChange::Tier(..)),
+        };
+        if !self.cluster.allows(if needs_tiering { Feature::Tiering } else { Feature::Services }) {
             return Err(ServiceError::NotSupported.into());
         }
         let epoch = self.epoch;
@@ -248,6 +273,9 @@ impl Snapshot {
                 if self.services.holds_kms_keys(*id) {
                     return Err(ServiceError::RemoteHoldsKeys.into());
                 }
+                if self.services.holds_tier(*id) {
+                    return Err(ServiceError::RemoteHoldsTier.into());
+                }
                 Arc::make_mut(&mut self.services).remotes.retain(|_, remote| remote.id != *id);
             }
             ServiceChange::SetChangeFeed(name, id, keep_ms) => {
@@ -262,6 +290,10 @@ impl Snapshot {
             ServiceChange::Ledger(change) => return ledger::change_ledger(self, change, compile),
             ServiceChange::Kms(change) => Arc::make_mut(&mut self.services).change_kms(change)?,
             ServiceChange::Restore(change) => restore::change_restore(self, change, compile)?,
+            ServiceChange::Rewrap(change) => rewrap::change_rewrap(self, change)?,
+            ServiceChange::Tier(class, change) => {
+                Arc::make_mut(&mut self.services).change_tier(class, change)?
+            }
             ServiceChange::Sites(change) => self.change_sites(change, compile)?,
         }
         self.compile_all_outbox_rules();
@@ -291,7 +323,9 @@ impl Snapshot {
             .filter(|it| self.accounts.account(&it.record.id).is_none());
         if let Some(account) = deleted.filter(|_| !self.services.remotes.is_empty()) {
             Arc::make_mut(&mut self.services).remotes.retain(|_, remote| {
-                remote.owner != account.record.canonical_id || before.services.holds_kms_keys(remote.id)
+                remote.owner != account.record.canonical_id
+                    || before.services.holds_kms_keys(remote.id)
+                    || before.services.holds_tier(remote.id)
             });
         }
     }

@@ -73,12 +73,6 @@ impl Services {
     }
 }
 
-/// Whether all nodes understand the calls and commands of backups.
-#[must_use]
-pub fn supports_backups(state: &Snapshot) -> bool {
-    state.cluster.nodes.is_empty() || state.cluster.supports(Feature::Backups)
-}
-
 /// Encodes the buckets, accounts and services as JSON. Secrets stay encrypted.
 ///
 /// # Panics
@@ -123,7 +117,7 @@ pub(super) fn change_restore(
     compile: Compile,
 ) -> Result<(), MetaError> {
     let mut restore = match (change, state.services.restore.as_deref()) {
-        _ if !supports_backups(state) => return Err(super::ServiceError::NotSupported.into()),
+        _ if !state.cluster.allows(Feature::Backups) => return Err(super::ServiceError::NotSupported.into()),
         (RestoreChange::Begin(new), _) if is_unused(state) => {
             Restore { staged: Some(Vec::new()), ..new.clone() }
         }

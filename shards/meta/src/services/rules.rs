@@ -7,6 +7,7 @@ use stria_bucket::{
     outbox::{BucketRules, Destination, NotificationTarget, ReplicationTarget, ScanGenerations},
     replication::ReplicationRule,
 };
+use stria_placement::Feature;
 
 use super::{BucketServices, Services};
 use crate::state::{Bucket, Snapshot};
@@ -125,7 +126,7 @@ impl Snapshot {
         config: &str,
     ) {
         // Nodes of an earlier version would not store these fields.
-        if !self.cluster.supports_services() {
+        if !self.cluster.allows(Feature::Services) {
             return;
         }
         services.pinned.retain(|key, _| key.split_once('>').is_none_or(|(of, _)| of != config));

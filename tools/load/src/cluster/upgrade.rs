@@ -102,9 +102,9 @@ fn expect_refusal(nodes: &Nodes, words: &[&str], reason: &str) -> io::Result<()>
 fn upgrade_and_roll_back(nodes: &mut Nodes, old: &Path, new: &Path, report: &mut Report) -> io::Result<()> {
     restart(nodes, 0, new)?;
     expect_refusal(nodes, &["upgrade", "finalize"], "older release")?;
-    // The services are the newest feature that needs a finalized upgrade.
-    let status = Client::new(nodes.endpoints()[0]).request("GET", "/-/v1/remotes", b"")?.status;
-    ensure(status == 503, || format!("the services respond with {status} while releases are mixed"))?;
+    // Tiers are the newest feature that needs a finalized upgrade.
+    let status = Client::new(nodes.endpoints()[0]).request("GET", "/-/v1/tiers", b"")?.status;
+    ensure(status == 503, || format!("the tiers respond with {status} while releases are mixed"))?;
     nodes.command(0, &["upgrade", "hold"])?;
     for (name, binary, first) in [("upgraded", new, 1), ("rolled back", old, 0), ("upgraded", new, 0)] {
         let begun = Instant::now();

@@ -168,7 +168,7 @@ pub(crate) async fn get(router: &Router<SimEnv>, key: u64) -> Result<u64, Engine
         FoundBody::Coded(body, set) => {
             BodySource::coded(router, body, pg_of(key), *set).read_range(0, bytes).await?
         }
-        FoundBody::Parts => panic!("no parts were put"),
+        FoundBody::Parts | FoundBody::Tiered => panic!("only whole, local bodies were put"),
     };
     assert!(body == content(number, bytes), "write {number} of key {key}");
     Ok(number)

@@ -205,7 +205,9 @@ impl EngineBoot {
                 return;
             }
             FoundBody::Extents(extents) => BodySource::new(router, extents, PgId(0), Vec::new),
-            FoundBody::Parts | FoundBody::Coded(..) => panic!("a single node has returned {found:?}"),
+            FoundBody::Parts | FoundBody::Coded(..) | FoundBody::Tiered => {
+                panic!("a single node has returned {found:?}")
+            }
         };
         assert_eq!(source.bytes(), u64::from(bytes));
         let mut at = 0;

@@ -145,9 +145,9 @@ pub const PARTS: &[Part] = &[
         ..SERVER
     },
     Part {
-        name: "external key services",
-        folders: &["scripts/test-key-services.sh"],
-        work: Work::Alone(|_| succeeds(&mut command("bash", &["scripts/test-key-services.sh"]))),
+        name: "key services and tiers",
+        folders: &["scripts/test-external-services.sh"],
+        work: Work::Alone(|_| succeeds(&mut command("bash", &["scripts/test-external-services.sh"]))),
         ..SERVER
     },
     Part {

@@ -8,13 +8,13 @@
 
 use std::{cell::Cell, collections::BTreeMap, ops::Range, rc::Rc, sync::Arc};
 
-use stria_base::{PgId, Throttle, ids::pg_in_bucket};
+use stria_base::{PgId, Throttle};
 use stria_bucket::{
     TagSet,
     lifecycle::{Lifecycle, Subject, Verdict, VersionState},
 };
 use stria_engine::{
-    EngineError, Operation,
+    EngineError,
     calls::{
         AbortUpload, ListUploads, ListVersions, Lookup, MetadataChange, ObjectLocator, UpdateMetadata,
         UploadLocator,
@@ -29,8 +29,8 @@ use stria_jobs::{Job, JobError, Priority, Schedule};
 use stria_meta::{Bucket, Snapshot};
 use stria_peer::clock;
 
+use super::tier::TierSchedule;
 use crate::{
-    config::Config,
     context::CoreState,
     handlers::{stored_class, wire_class},
     telemetry::metrics::lifecycle::{ActionCounts, LifecycleAction},
@@ -38,8 +38,6 @@ use crate::{
 
 /// Interval at which the job checks whether rules are due, in nanoseconds.
 const POLL_INTERVAL_NS: u64 = 250_000_000;
-/// Longest pause between two pages of versions or uploads, nanoseconds.
-const PAUSE_NS_MAX: u64 = 1_000_000_000;
 /// The number of versions or uploads evaluated per step.
 const PAGE_ENTRIES: usize = 256;
 
@@ -51,10 +49,10 @@ struct LastPass {
 }
 
 /// Applies the lifecycle rules of all buckets to the placement groups of this core.
-pub struct LifecycleJob {
+pub(super) struct LifecycleJob {
     state: Rc<CoreState>,
-    day_ms: u64,
     throttle: Throttle,
+    tiering: TierSchedule,
     /// The last pass over each bucket that has rules, by bucket id.
     last_passes: BTreeMap<u64, LastPass>,
     /// No bucket is due as long as the metadata is this snapshot and the time is in this range.
@@ -64,15 +62,38 @@ pub struct LifecycleJob {
 impl LifecycleJob {
     /// Creates the job for the core that `state` belongs to.
     #[must_use]
-    pub fn new(state: Rc<CoreState>, config: &Config) -> Self {
-        Self {
-            state,
-            day_ms: u64::from(config.lifecycle_day_s) * 1000,
-            throttle: Throttle::time_share(config.maintenance_share).with_pause_ns_max(PAUSE_NS_MAX),
-            last_passes: BTreeMap::new(),
-            idle: None,
-        }
+    pub(super) fn new(state: Rc<CoreState>, throttle: Throttle, tiering: TierSchedule) -> Self {
+        Self { state, throttle, tiering, last_passes: BTreeMap::new(), idle: None }
     }
+
+    /// Applies the rules of a bucket in the PGs that this core serves. Returns when they have to be
+    /// applied next, in milliseconds since 1970: at midnight, or sooner if something has failed.
+    async fn apply(&self, bucket: &Bucket, rules: &Lifecycle) -> u64 {
+        let (state, pass) = (&self.state, Pass::new(&self.state, bucket, rules, self.throttle));
+        for pg in state.pgs_of(bucket).filter(|pg| state.router.is_serving(*pg)) {
+            let transitions = || pass.actions.get()[LifecycleAction::Moved as usize];
+            let before = transitions();
+            pass.visit(pg).await;
+            if transitions() > before {
+                self.tiering.wake(pg);
+            }
+        }
+        let Pass { begun_ms, day_ms, .. } = pass;
+        if pass.finish().is_ok() { (begun_ms / day_ms + 1) * day_ms } else { begun_ms + day_ms.div_ceil(24) }
+    }
+}
+
+/// Applies the lifecycle rules of `bucket` in all its PGs, at full speed.
+///
+/// # Errors
+/// The first failure of the store.
+pub(super) async fn run_now(state: &CoreState, bucket: &Bucket) -> Result<(), EngineError> {
+    let Some(rules) = &bucket.settings.lifecycle else { return Ok(()) };
+    let pass = Pass::new(state, bucket, rules, Throttle::time_share(100));
+    for pg in state.pgs_of(bucket) {
+        pass.visit(pg).await;
+    }
+    pass.finish()
 }
 
 impl Job for LifecycleJob {
@@ -110,10 +131,7 @@ impl Job for LifecycleJob {
             let Some(rules) = &bucket.settings.lifecycle else { continue };
             let last = match self.last_passes.remove(&bucket.id) {
                 Some(last) if last.rules == *rules && last.valid_ms.contains(&now_ms) => last,
-                _ => {
-                    let pass = Pass::new(&self.state, bucket, rules, self.day_ms, self.throttle);
-                    LastPass { rules: rules.clone(), valid_ms: now_ms..pass.run().await }
-                }
+                _ => LastPass { rules: rules.clone(), valid_ms: now_ms..self.apply(bucket, rules).await },
             };
             passes.insert(bucket.id, last);
         }
@@ -186,7 +204,7 @@ impl VersionClassifier {
     }
 }
 
-/// Applies the lifecycle rules of one bucket once to all placement groups of this core.
+/// Applies the lifecycle rules of one bucket once.
 struct Pass<'a> {
     state: &'a CoreState,
     bucket: &'a Bucket,
@@ -200,14 +218,8 @@ struct Pass<'a> {
 }
 
 impl<'a> Pass<'a> {
-    fn new(
-        state: &'a CoreState,
-        bucket: &'a Bucket,
-        rules: &'a Lifecycle,
-        day_ms: u64,
-        throttle: Throttle,
-    ) -> Self {
-        let begun_ms = state.now_ms();
+    fn new(state: &'a CoreState, bucket: &'a Bucket, rules: &'a Lifecycle, throttle: Throttle) -> Self {
+        let (begun_ms, day_ms) = (state.now_ms(), state.shared.services.day_ms);
         Self {
             state,
             bucket,
@@ -220,24 +232,19 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Applies the rules to all versions and uploads. Returns when the rules have to be applied
-    /// next, milliseconds since 1970: at midnight, or sooner when something failed.
-    async fn run(self) -> u64 {
-        let Some(prefix) = self.rules.prefix() else { return u64::MAX };
-        let count = self.state.shared.pg_count;
-        let pgs = (0..self.bucket.pgs).map(|nth| pg_in_bucket(self.bucket.bucket_id(), nth, count));
-        for pg in pgs.filter(|pg| self.state.router.is_serving(*pg)) {
-            self.record_error(self.versions(pg, prefix).await);
-            if self.rules.has_uploads() {
-                self.record_error(self.uploads(pg, prefix).await);
-            }
+    /// Applies the rules to all versions and uploads in `pg`.
+    async fn visit(&self, pg: PgId) {
+        let Some(prefix) = self.rules.prefix() else { return };
+        self.record_error(self.versions(pg, prefix).await);
+        if self.rules.has_uploads() {
+            self.record_error(self.uploads(pg, prefix).await);
         }
+    }
+
+    fn finish(self) -> Result<(), EngineError> {
         let failed = self.failed.take();
         self.log_result(failed.as_ref());
-        if failed.is_some() {
-            return self.begun_ms + self.day_ms.div_ceil(24);
-        }
-        (self.begun_ms / self.day_ms + 1) * self.day_ms
+        failed.map_or(Ok(()), Err)
     }
 
     fn log_result(&self, failed: Option<&EngineError>) {
@@ -265,10 +272,6 @@ impl<'a> Pass<'a> {
         !self.state.stopping.get() && rules == Some(self.rules)
     }
 
-    async fn call<O: Operation>(&self, operation: O) -> O::Output {
-        operation.run(self.state.router.engine()).await
-    }
-
     /// Pauses after a step that started at `from_ns`, as the throttle requires.
     async fn pause(&self, from_ns: u64) {
         let took_ns = self.state.env.mono_ns() - from_ns;
@@ -286,7 +289,7 @@ impl<'a> Pass<'a> {
                 entries_max: PAGE_ENTRIES,
             };
             let list = ListVersions { bucket: self.bucket.bucket_id(), pgs: vec![pg], query };
-            let (entries, more) = self.call(list).await?;
+            let (entries, more) = self.state.router.call(pg, list).await?;
             let last = entries.last().filter(|_| more);
             after = last.map(|last| (last.key.clone(), last.version.as_ref().map(|(id, _)| *id)));
             let mut listed = Vec::with_capacity(entries.len() + 1);
@@ -327,7 +330,11 @@ impl<'a> Pass<'a> {
         let named = if version.is_null { VersionSelector::Null } else { VersionSelector::Id(*id) };
         let mut verdict = self.evaluate(listed, None);
         if self.rules.has_tags() && !head.is_delete_marker {
-            let found = self.call(Lookup { locator: locator.clone(), version: named, body: false }).await?;
+            let found = self
+                .state
+                .router
+                .call(pg, Lookup { locator: locator.clone(), version: named, body: false })
+                .await?;
             verdict = self.evaluate(listed, Some(&TagSet::decode(&found.meta.tags)));
         }
         match verdict {
@@ -371,7 +378,7 @@ impl<'a> Pass<'a> {
                 after: after.take(),
                 uploads_max: PAGE_ENTRIES,
             };
-            let page = self.call(list).await?;
+            let page = self.state.router.call(pg, list).await?;
             let is_due = |key: &[u8], begun_ms| {
                 self.rules
                     .abort(key, begun_ms, self.day_ms)
@@ -384,7 +391,7 @@ impl<'a> Pass<'a> {
             let aborts = due.map(async |upload| {
                 let key = bytes::Bytes::copy_from_slice(&upload.key);
                 let upload = UploadLocator { locator: ObjectLocator { pg, bucket, key }, id: upload.id };
-                self.call(AbortUpload { upload }).await?;
+                self.state.router.call(pg, AbortUpload { upload }).await?;
                 self.count(LifecycleAction::Upload);
                 Ok(())
             });

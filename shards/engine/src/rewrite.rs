@@ -1,0 +1,120 @@
+//! Rewrites one row for background work, without changing what clients read from it.
+//!
+//! Invariant: the edit sees the newest sequenced state of the row, and there is no await between it
+//! and the commit. The current row of a key changes together with the version row that it repeats.
+
+use serde::{Deserialize, Serialize};
+use stria_base::{BucketId, DataId, PgId};
+use stria_env::Env;
+use stria_store::{BodyRef, Change, NewBody};
+
+use crate::{
+    calls::ObjectLocator,
+    codec,
+    engine::Engine,
+    error::EngineError,
+    keys::{self, UploadId},
+    object::ObjectMeta,
+    outbox::{ChangeKind, JobBatch, ObjectChange},
+};
+
+/// An object, version, upload or part row.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct RowLocator {
+    /// The PG of the row.
+    pub pg: PgId,
+    /// Its bucket.
+    pub bucket: BucketId,
+    /// Its key.
+    pub row: Box<[u8]>,
+}
+
+impl RowLocator {
+    /// The row that carries the body of the version which `meta` describes.
+    #[must_use]
+    pub fn of_version(locator: &ObjectLocator, meta: &ObjectMeta) -> Self {
+        let row = match meta.version {
+            Some(version) => keys::version(locator.bucket, &locator.key, version.id),
+            None => keys::object(locator.bucket, &locator.key),
+        };
+        Self { pg: locator.pg, bucket: locator.bucket, row }
+    }
+
+    /// The row of a part of the object at `locator`.
+    #[must_use]
+    pub fn of_part(locator: &ObjectLocator, id: UploadId, number: u16) -> Self {
+        Self { pg: locator.pg, bucket: locator.bucket, row: keys::part(locator.bucket, id, number) }
+    }
+
+    /// The object of an object or version row; `None` for other rows.
+    #[must_use]
+    pub fn object(&self) -> Option<ObjectLocator> {
+        let of_version = || keys::version_of(self.bucket, &self.row).map(|(key, _)| key);
+        let key = keys::object_key(self.bucket, &self.row).map(<[u8]>::to_vec).or_else(of_version)?;
+        Some(ObjectLocator { pg: self.pg, bucket: self.bucket, key: key.into() })
+    }
+}
+
+/// The parts of a rewrite other than the new metadata.
+#[derive(Default)]
+pub(crate) struct RowEdit {
+    /// The new body; `None` keeps the present one.
+    pub(crate) body: Option<NewBody>,
+    /// The effect on the object, if it causes an event.
+    pub(crate) effect: Option<ChangeKind>,
+    pub(crate) jobs: JobBatch,
+}
+
+pub(crate) fn local_body_id(body: &BodyRef) -> Option<DataId> {
+    match body {
+        BodyRef::None => None,
+        BodyRef::Inline(inline) => Some(inline.id),
+        BodyRef::Extents(body) => Some(body.id),
+        BodyRef::Coded(body) => Some(body.id),
+    }
+}
+
+impl<E: Env> Engine<E> {
+    /// Lets `edit` change the metadata of a row, given the id of its local body, and commits that.
+    /// Fails with `ConcurrentUpdate` if the row does not exist or only repeats a version row.
+    pub(crate) async fn rewrite_row(
+        &self,
+        at: &RowLocator,
+        edit: impl FnOnce(&mut ObjectMeta, Option<DataId>) -> Result<RowEdit, EngineError>,
+    ) -> Result<(), EngineError> {
+        let (pg, object) = (at.pg, at.object());
+        let _in_flight = self.begin_write_in_place(at.bucket)?;
+        let current_key =
+            object.as_ref().map_or_else(|| at.row.clone(), |it| keys::object(it.bucket, &it.key));
+        let _lock = self.lock_key(&current_key).await;
+        let _held = self.0.store.resolve(pg, &[&at.row, &current_key]).await?;
+        let (row, current, body) = loop {
+            let current =
+                if current_key == at.row { None } else { self.stable_row(pg, &current_key).await? };
+            let row = self.stable_row(pg, &at.row).await?.ok_or(EngineError::ConcurrentUpdate)?;
+            let body = self.body_for_rewrite(&row.body).await?;
+            // Unversioned writes and the deletion of parts take no lock.
+            if self.is_newest(pg, &at.row, row.seq)
+                && current.as_ref().is_none_or(|it| self.is_newest(pg, &current_key, it.seq))
+            {
+                break (row, current, body);
+            }
+        };
+        if current_key == at.row && row.meta.version.is_some() {
+            return Err(EngineError::ConcurrentUpdate);
+        }
+        let mut meta = row.meta.clone();
+        let edit = edit(&mut meta, local_body_id(&row.body))?;
+        let encoded = codec::encode(&meta);
+        let mut changes =
+            vec![Change::Put { key: at.row.clone(), meta: encoded.clone(), body: edit.body.unwrap_or(body) }];
+        if current.is_some_and(|current| current.meta.version == meta.version) {
+            changes.push(Change::Put { key: current_key, meta: encoded, body: NewBody::None });
+        }
+        let described =
+            object.as_ref().zip(edit.effect).map(|(object, kind)| ObjectChange::new(object, &meta, kind));
+        let commit = self.commit_changes_with(pg, changes, described.as_slice(), edit.jobs)?;
+        drop(row);
+        Ok(commit.wait().await?)
+    }
+}

@@ -1,0 +1,216 @@
+//! Access to the objects of cold tiers, and verified reads of the bodies in them.
+
+use std::{collections::VecDeque, io::Read, ops::Range, rc::Rc, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use stria_base::{BucketId, DataId, checksum::crc32c, hash::hash64};
+use stria_engine::{
+    EngineError,
+    object::StorageClass,
+    tier::{SegmentKey, TierPointer},
+};
+use stria_meta::services::Tier;
+use stria_remote::{HttpRequest, RemoteError};
+
+use super::{
+    CoreState,
+    remotes::{BufferedResponse, Endpoint, Remotes, local_error},
+};
+
+/// The number of frames that one request fetches if memory permits.
+pub const READ_AHEAD_FRAMES: usize = 4;
+/// The largest response without a body's bytes that is read.
+const RESPONSE_BYTES_MAX: usize = 64 << 10;
+/// A read fails after this time without progress, so that the client gets its 503 in time.
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The client of one tier.
+pub struct TierClient<'a> {
+    state: &'a CoreState,
+    /// The settings of the tier.
+    pub tier: Arc<Tier>,
+    endpoint: Arc<Endpoint>,
+}
+
+impl<'a> TierClient<'a> {
+    /// Returns the client of `tier`.
+    ///
+    /// # Errors
+    /// If its remote was removed or has invalid settings.
+    pub async fn new(state: &'a CoreState, tier: Arc<Tier>) -> Result<Self, RemoteError> {
+        Ok(Self { state, endpoint: Remotes(state).remote(tier.remote).await?, tier })
+    }
+
+    /// Returns the client of the tier of `class`.
+    ///
+    /// # Errors
+    /// As [`Self::new`], and if the class has no tier.
+    pub async fn of_class(state: &'a CoreState, class: StorageClass) -> Result<Self, RemoteError> {
+        Self::new(state, state.tier(class).ok_or_else(|| local_error("the storage class has no tier"))?).await
+    }
+
+    /// The object key of `name` among this store's objects in the tier.
+    #[must_use]
+    pub fn key(&self, name: &str) -> String {
+        let Tier { prefix, store, .. } = &*self.tier;
+        if prefix.is_empty() { format!("{store}/{name}") } else { format!("{prefix}/{store}/{name}") }
+    }
+
+    /// The object key of a segment's data (`seg`) or index (`json`).
+    #[must_use]
+    pub fn segment_key(&self, segment: SegmentKey, extension: &str) -> String {
+        self.key(&format!("{}/{}.{extension}", segment.bucket.0, segment.id))
+    }
+
+    /// Returns a request for the object `key`, or for the bucket if that is empty.
+    #[must_use]
+    pub fn request(&self, method: &'static str, key: &str, query: &[(&str, &str)]) -> HttpRequest {
+        let query = query.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
+        HttpRequest { query, ..HttpRequest::new(method, format!("/{}/{key}", self.tier.bucket)) }
+    }
+
+    /// Sends a request that must succeed. A DELETE also succeeds if its object does not exist.
+    ///
+    /// # Errors
+    /// If the tier does not respond, or responds with an error.
+    pub async fn send(&self, request: HttpRequest) -> Result<BufferedResponse, RemoteError> {
+        let is_deletion = request.method == "DELETE";
+        let response = Remotes(self.state).fetch(&self.endpoint, request, RESPONSE_BYTES_MAX).await?;
+        match response.status {
+            // CompleteMultipartUpload may fail with status 200.
+            200..300 if response.element("Code").is_none() => Ok(response),
+            404 if is_deletion => Ok(response),
+            _ => Err(local_error(&response.describe())),
+        }
+    }
+
+    /// Fetches a range of a segment. Returns `None` if the tier does not have those bytes.
+    async fn read(&self, segment: SegmentKey, range: Range<u64>) -> Result<Option<Bytes>, RemoteError> {
+        let mut request = self.request("GET", &self.segment_key(segment, "seg"), &[]);
+        request.headers.push(("range".into(), format!("bytes={}-{}", range.start, range.end - 1).into()));
+        request.timeout = Some(READ_TIMEOUT);
+        let length = (range.end - range.start) as usize;
+        let response =
+            Remotes(self.state).fetch(&self.endpoint, request, length.max(RESPONSE_BYTES_MAX)).await?;
+        match response.status {
+            200 | 206 => Ok(Some(response.body).filter(|body| body.len() == length)),
+            404 | 416 => Ok(None),
+            _ => Err(local_error(&response.describe())),
+        }
+    }
+}
+
+impl CoreState {
+    /// The tier of a storage class, if it has one.
+    #[must_use]
+    pub fn tier(&self, class: StorageClass) -> Option<Arc<Tier>> {
+        self.snapshot.borrow().services.tiers.get(class.name()).cloned()
+    }
+}
+
+/// Runs CPU-bound work in the blocking pool of the service thread.
+///
+/// # Errors
+/// If that thread has stopped.
+pub async fn offload<T: Send + 'static>(
+    state: &CoreState,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, RemoteError> {
+    let working =
+        async { tokio::task::spawn_blocking(work).await.map_err(|_| local_error("the server is stopping")) };
+    Remotes(state).run(working).await
+}
+
+/// Reads the frames of one tiered body in ascending order. Each is verified before it is returned.
+pub struct TierReader {
+    state: Rc<CoreState>,
+    bucket: BucketId,
+    pointer: Arc<TierPointer>,
+    /// The frames that were fetched ahead, with their indexes.
+    fetched: VecDeque<(usize, Bytes)>,
+}
+
+impl TierReader {
+    /// Starts reading a body of `bucket`.
+    #[must_use]
+    pub fn new(state: &Rc<CoreState>, bucket: BucketId, pointer: &TierPointer) -> Self {
+        Self { state: state.clone(), bucket, pointer: Arc::new(pointer.clone()), fetched: VecDeque::new() }
+    }
+
+    /// The location of the body.
+    #[must_use]
+    pub fn pointer(&self) -> &TierPointer {
+        &self.pointer
+    }
+
+    /// Returns the content of the first of `frames`. If that takes a request, it fetches the others
+    /// too.
+    ///
+    /// # Errors
+    /// `TierUnavailable` or `TierCorrupt`.
+    pub async fn read(&mut self, frames: Range<usize>) -> Result<Bytes, EngineError> {
+        let (index, cache) = (frames.start, self.state.router.engine().cache());
+        let id = self.cache_id(index);
+        self.fetched.retain(|(of, _)| *of >= index);
+        if let Some(content) = cache.borrow_mut().get(id) {
+            return Ok(content);
+        }
+        if self.fetched.front().is_none_or(|(of, _)| *of != index) {
+            let frames = index..frames.end.min(self.pointer.frames.len());
+            self.fetched = frames.clone().zip(self.fetch(frames).await?).collect();
+        }
+        let (_, content) = self.fetched.pop_front().ok_or(EngineError::UnreadableRow)?;
+        let mut cache = cache.borrow_mut();
+        if cache.admits(id, content.len()) {
+            cache.put(id, content.clone());
+        }
+        Ok(content)
+    }
+
+    /// The id of a frame in the body cache, whose sketch needs both halves to be random.
+    fn cache_id(&self, index: usize) -> DataId {
+        let hash = u128::from(hash64(self.pointer.offset, &index.to_le_bytes()));
+        DataId(self.pointer.segment.0 ^ (hash << 64 | hash))
+    }
+
+    async fn fetch(&self, frames: Range<usize>) -> Result<Vec<Bytes>, EngineError> {
+        let (pointer, segment) =
+            (self.pointer.clone(), SegmentKey { bucket: self.bucket, id: self.pointer.segment });
+        let fetching = async {
+            let client = TierClient::of_class(&self.state, pointer.class).await?;
+            let Some(stored) = client.read(segment, pointer.range_of(frames.clone())).await? else {
+                return Ok(None);
+            };
+            offload(&self.state, move || decode_frames(&pointer, frames, &stored)).await
+        };
+        let class = self.pointer.class.name();
+        match fetching.await {
+            Ok(Some(contents)) => Ok(contents),
+            Ok(None) => {
+                tracing::error!(class, bucket_id = self.bucket.0, segment = %segment.id, "a segment of a cold tier is missing or corrupt");
+                Err(EngineError::TierCorrupt)
+            }
+            // `stria remote list` and the metrics show the outage, without a line for each read.
+            Err(error) => {
+                tracing::debug!(class, %error, "cannot read from a cold tier");
+                Err(EngineError::TierUnavailable)
+            }
+        }
+    }
+}
+
+/// Decompresses and verifies consecutive frames; `None` if any is corrupt.
+fn decode_frames(pointer: &TierPointer, frames: Range<usize>, mut stored: &[u8]) -> Option<Vec<Bytes>> {
+    let decode = |index| {
+        let (frame, length) = (pointer.frames[index], pointer.content_bytes(index));
+        let encoded = stored.split_off(..frame.bytes as usize)?;
+        let mut content = vec![0; length];
+        if encoded.len() == length {
+            content.copy_from_slice(encoded);
+        } else {
+            flate2::bufread::GzDecoder::new(encoded).read_exact(&mut content).ok()?;
+        }
+        (crc32c(&content).to_le_bytes() == frame.crc).then(|| content.into())
+    };
+    frames.map(decode).collect()
+}

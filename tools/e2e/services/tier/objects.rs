@@ -1,0 +1,219 @@
+//! The behavior of tiered and archived objects on one server, with a second one as the tier.
+
+use super::{MIB, Port, in_class, restore, text};
+use crate::{
+    services::{
+        store::{ROOT, Store, document, enable_versioning, tagging},
+        webhook::{Webhook, notification},
+    },
+    support::client::*,
+};
+
+/// Starts a store with the bucket `hot` in one PG, and the tier of `classes`.
+fn start(flags: &[&str], classes: &[&str]) -> (Store, Port, Store) {
+    let (store, tier) =
+        (Store::start(&[&["--bucket-pgs", "1", "--tier-grace", "1s"], flags].concat()), Store::start(&[]));
+    let port = Port(store.ports.s3);
+    store.ok(put("/hot", ""));
+    tier.ok(put("/cold", ""));
+    port.set_tier(Port(tier.ports.s3), classes);
+    (store, port, tier)
+}
+
+/// The local bytes of all buckets, as quotas count them.
+fn local_bytes(store: &Store) -> u64 {
+    let mut connection = Connection::open_to(store.ports.admin);
+    connection.write(&get("/metrics").unsigned_parts().0);
+    let metrics = connection.response("GET").text();
+    let values = metrics
+        .lines()
+        .filter(|line| line.starts_with("stria_bucket_bytes{"))
+        .filter_map(|line| line.rsplit(' ').next());
+    values.map(|value| value.parse::<u64>().expect("a number")).sum()
+}
+
+#[test]
+fn transitioned_objects_read_through_and_their_segments_are_collected() {
+    let (mut store, port, tier) = start(&[], &["STANDARD_IA"]);
+    let objects = [
+        ("/hot/small", text(900, 1)),
+        ("/hot/text", text(3 * MIB + 1, 2)),
+        ("/hot/sealed", text(2 * MIB, 3)),
+    ];
+    for (target, content) in &objects {
+        let request = put(target, content.clone()).payload(Payload::Unsigned);
+        store.ok(if target.ends_with("sealed") {
+            request.with("x-amz-server-side-encryption", "AES256")
+        } else {
+            request
+        });
+    }
+    let parts =
+        store.upload_in_parts(post("/hot/parts?uploads", "").with("x-amz-server-side-encryption", "AES256"));
+    let objects = [&objects[..], &[("/hot/parts", parts)]].concat();
+    wait_for("local bytes", || (local_bytes(&store) > 10 * MIB as u64).then_some(()));
+    let rule = "<Rule><Status>Enabled</Status><Filter><ObjectSizeGreaterThan>1</ObjectSizeGreaterThan></Filter>\
+        <Transition><Date>2020-01-01T00:00:00Z</Date><StorageClass>STANDARD_IA</StorageClass></Transition></Rule>";
+    store.ok(document("/hot?lifecycle", &format!("<LifecycleConfiguration>{rule}</LifecycleConfiguration>")));
+    store.run("tier run hot");
+    assert_eq!(port.tiered("objects"), 4);
+    assert!(
+        port.tiered("stored_bytes") < port.tiered("live_bytes") - 2 * MIB as u64,
+        "the text is compressed"
+    );
+    wait_for("freed space", || (local_bytes(&store) == 0).then_some(()));
+
+    // The pointer follows its row through changes of metadata and into a version row.
+    store.ok(delete("/hot?lifecycle"));
+    store.ok(tagging("/hot/small?tagging", "cold"));
+    store.ok(enable_versioning("hot"));
+    let newer = store.version_of(put("/hot/text", "newer"));
+    store.restart();
+    port.run_pass("hot");
+    objects
+        .iter()
+        .for_each(|(target, content)| port.expect_content(&format!("{target}?versionId=null"), content));
+    store.ok(put("/hot/copy", "").with("x-amz-copy-source", "/hot/sealed"));
+    assert!(store.try_run(ROOT, "tier remove STANDARD_IA").expect_err("in use").contains("still has"));
+    assert!(store.try_run(ROOT, "tier set STANDARD_IA --remote far --bucket cold").is_err());
+    assert!(store.try_run(ROOT, "remote remove far --force").is_err());
+
+    // Only a small part of the segments stays live, and is rewritten.
+    ["parts", "sealed"].iter().for_each(|key| drop(store.ok(delete(&format!("/hot/{key}?versionId=null")))));
+    wait_for("compaction", || (port.tiered("stored_bytes") < MIB as u64).then_some(()));
+    port.expect_content("/hot/text?versionId=null", &objects[1].1);
+    let copy = store.ok(get("/hot/copy")).expect_body(&objects[2].1).must("x-amz-version-id").to_owned();
+    for (key, version) in [("small", "null"), ("text", "null"), ("text", &newer), ("copy", &copy)] {
+        store.ok(delete(&format!("/hot/{key}?versionId={version}")));
+    }
+    store.ok(delete("/hot"));
+    wait_for("an empty tier", || (port.tiered("segments") == 0).then_some(()));
+    assert_eq!(Port(tier.ports.s3).cold_keys(), [""; 0]);
+    store.run("tier remove STANDARD_IA");
+    store.run("remote remove far");
+}
+
+#[test]
+fn archived_object_is_readable_only_while_it_is_restored() {
+    let (store, port, mut tier) = start(&["--lifecycle-day-seconds", "1"], &["GLACIER"]);
+    let (hook, content) = (Webhook::start(), body(MIB + 5, 1));
+    store.run(&format!("remote add hook {}", hook.url));
+    store.ok(notification("hot", &[("hook", "<Event>s3:ObjectRestore:*</Event>")]));
+    store.ok(in_class("GLACIER", put("/hot/k", content.clone())));
+    store.ok(put("/hot/standard", "text"));
+    port.run_pass("hot");
+    store.send(restore("/hot/standard", 1)).expect_error(403, "InvalidObjectState");
+    store.send(restore("/hot/k", 0)).expect_error(400, "InvalidArgument");
+    store.send(get("/hot/k")).expect_error(403, "InvalidObjectState");
+    store
+        .send(put("/hot/copy", "").with("x-amz-copy-source", "/hot/k"))
+        .expect_error(403, "InvalidObjectState");
+
+    tier.kill();
+    store.send(restore("/hot/k", 1000)).expect(202);
+    store.send(restore("/hot/k", 1000)).expect_error(409, "RestoreAlreadyInProgress");
+    assert_eq!(store.ok(head("/hot/k")).must("x-amz-restore"), r#"ongoing-request="true""#);
+    store.send(get("/hot/k")).expect_error(403, "InvalidObjectState");
+    assert_eq!(store.json("queue list")["queues"][0]["kind"], "tier");
+    tier.restart();
+    wait_for("the restore", || port.is_restored("/hot/k").then_some(()));
+    tier.kill();
+    port.expect_content("/hot/k", &content);
+
+    store.send(restore("/hot/k", 1)).expect(200);
+    let events = [(); 4].map(|()| hook.next().summary().replace("ObjectRestore:", ""));
+    assert_eq!(events, ["Post k", "Completed k", "Post k", "Delete k"]);
+    store.send(get("/hot/k")).expect_error(403, "InvalidObjectState");
+    wait_for("freed space", || (local_bytes(&store) == 4).then_some(()));
+
+    // A class without a tier behaves alike.
+    store.ok(in_class("DEEP_ARCHIVE", put("/hot/deep", "deep")));
+    store.send(get("/hot/deep")).expect_error(403, "InvalidObjectState");
+    store.send(restore("/hot/deep", 1000)).expect(202);
+    wait_for("the restore", || port.is_restored("/hot/deep").then_some(()));
+    store.ok(get("/hot/deep")).expect_body(b"deep");
+}
+
+#[test]
+fn faulty_tier_affects_only_its_objects_and_never_their_bytes() {
+    let (store, port, mut tier) = start(&[], &["GLACIER_IR", "GLACIER"]);
+    for (key, class) in
+        [("popular", "GLACIER_IR"), ("rare", "GLACIER_IR"), ("archived", "GLACIER"), ("local", "STANDARD")]
+    {
+        store.ok(in_class(class, put(&format!("/hot/{key}"), body(50_000, 1))));
+    }
+    port.run_pass("hot");
+    wait_for("freed space", || (local_bytes(&store) == 50_000).then_some(()));
+    (0..3).for_each(|_| drop(store.ok(get("/hot/popular"))));
+    wait_for("a local copy", || (local_bytes(&store) == 100_000).then_some(()));
+
+    for key in Port(tier.ports.s3).cold_keys().iter().filter(|key| key.ends_with(".seg")) {
+        let mut segment = tier.ok(get(&format!("/cold/{key}"))).body;
+        segment.iter_mut().step_by(40_000).for_each(|byte| *byte ^= 1);
+        tier.ok(put(&format!("/cold/{key}"), segment));
+    }
+    store.send(get("/hot/rare")).expect_error(500, "InternalError");
+    store.send(restore("/hot/archived", 1)).expect(202);
+    wait_for("a failed restore", || (store.queued("failed") == 1).then_some(()));
+    assert_eq!(store.ok(head("/hot/archived")).header("x-amz-restore"), None);
+
+    tier.kill();
+    store.send(get("/hot/rare")).expect_error(503, "ServiceUnavailable");
+    assert_eq!(store.ok(head("/hot/rare")).must("x-amz-storage-class"), "GLACIER_IR");
+    store.ok(in_class("GLACIER_IR", put("/hot/new", body(50_000, 1))));
+    assert!(store.try_run(ROOT, "tier run hot").expect_err("it is down").contains("the tier of GLACIER_IR"));
+    ["popular", "local", "new"]
+        .iter()
+        .for_each(|key| port.expect_content(&format!("/hot/{key}"), &body(50_000, 1)));
+}
+
+#[test]
+fn replica_of_a_tiered_version_gets_its_bytes() {
+    let (store, port, mut tier) = start(&[], &["STANDARD_IA"]);
+    store.ok(enable_versioning("hot"));
+    store.create_versioned("copy");
+    let content =
+        store.upload_in_parts(post("/hot/k?uploads", "").with("x-amz-storage-class", "STANDARD_IA"));
+    port.run_pass("hot");
+    let rule = "<Rule><Status>Enabled</Status><Prefix></Prefix><Destination><Bucket>arn:aws:s3:::copy</Bucket>\
+        <StorageClass>STANDARD</StorageClass></Destination></Rule>";
+    store.ok(document("/hot?replication", &format!("<ReplicationConfiguration><Role>arn:aws:iam::111122223333:role/r</Role>{rule}</ReplicationConfiguration>")));
+    store.run("replication resync hot");
+    store.drain();
+    tier.kill();
+    port.expect_content("/copy/k", &content);
+}
+
+#[test]
+fn ledger_archives_its_values_and_proves_them_without_the_tier() {
+    let (store, port, mut tier) = start(&["--lifecycle-day-seconds", "1"], &["GLACIER_IR"]);
+    store.run("ledger create books --archive GLACIER_IR --after 1d");
+    ["first", "second"].iter().for_each(|value| drop(store.ok(put("/-/ledger/books/k", *value))));
+    let checkpoint = store.ok(get("/-/ledger/books/checkpoint")).body;
+    wait_for("archival", || (port.tiered("objects") == 2).then_some(()));
+    store.ok(get("/-/ledger/books/k?index=0")).expect_body(b"first");
+    tier.kill();
+    store.send(get("/-/ledger/books/k")).expect(503);
+    store.ok(get("/-/ledger/books/verify/k"));
+    store.ok(get("/-/ledger/books/checkpoint")).expect_body(&checkpoint);
+}
+
+#[test]
+fn only_the_operator_manages_tiers_and_their_remotes() {
+    let (store, _, _tier) = start(&[], &["GLACIER"]);
+    store.run("user add admin");
+    store.run("policy attach AdministratorAccess --user admin");
+    let admin = store.new_key("key add --user admin");
+    store.try_run(admin, "remote list").expect("it manages remotes");
+    for line in [
+        "tier status",
+        "tier run hot",
+        "remote pause far",
+        "remote add far s3+https://example.com --user a --secret b",
+    ] {
+        assert!(store.try_run(admin, line).expect_err(line).contains("Only the operator"), "{line}");
+    }
+    let error = |line| store.try_run(ROOT, line).expect_err(line);
+    assert!(error("tier set STANDARD --remote far --bucket cold").contains("other than STANDARD"));
+    assert!(error("tier set ONEZONE_IA --remote far --bucket missing").contains("NoSuchBucket"));
+}
