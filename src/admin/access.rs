@@ -2,7 +2,7 @@
 //!
 //! Requests from the server's own machine are trusted. Remote requests need root's signature,
 //! except for health checks and `/metrics`. A request that a proxy has forwarded is remote, even if
-//! the proxy is local.
+//! the proxy is local. So is a request of the web console, which acts for its signed-in user.
 //!
 //! Two checks keep web pages in a local browser out. The `Host` check defeats DNS rebinding, and
 //! [`ADMIN_HEADER`] defeats cross-site requests. Runs on the control thread.
@@ -27,7 +27,10 @@ use stria_sigv4::{OneKey, Verified};
 use subtle::ConstantTimeEq;
 use tokio::sync::Mutex;
 
-use super::{CLIENT_HEADER, RootSignature, Shared, cluster::Client, signature::signer, text};
+use super::{
+    CLIENT_HEADER, RootSignature, Shared, cluster::Client, signature::signer, text, transport::OverTls,
+};
+use crate::config::console::CONSOLE_HEADER;
 
 /// Paths that load balancers and Prometheus request.
 const PUBLIC_PATHS: [&str; 3] = ["/health", "/cluster/health", "/metrics"];
@@ -42,14 +45,18 @@ pub(crate) const REPLAYED: &str = "this signature was used before\nhint: sign ea
 
 /// Applies the checks that every request must pass, and records root's signature for the handlers.
 pub(super) async fn authorize(State(state): Shared, mut request: Request, next: Next) -> Response {
-    let (signed, is_forwarded) = (state.info.root.verify(&request), is_forwarded(request.headers()));
+    if let Some(response) = state.info.console.as_ref().and_then(|console| console.respond(&request)) {
+        return response;
+    }
+    let (signed, name) = (state.info.root.verify(&request), state.info.name.as_deref());
+    let may_be_local = may_be_local(&request, name);
     let original = request.headers().get(CLIENT_HEADER).filter(|_| state.info.is_supervised);
     let original = original.and_then(|address| address.to_str().ok()?.parse().ok());
     let client = request.extensions_mut().get_mut::<Client>().expect("`serve` adds the client");
-    client.is_local &= !is_forwarded;
+    client.is_local &= may_be_local;
     client.address = original.unwrap_or(client.address);
     let is_trusted = client.is_local || signed.is_some();
-    if let Some(refusal) = refusal(&request, state.info.name.as_deref(), is_trusted) {
+    if let Some(refusal) = refusal(&request, name, is_trusted) {
         return refusal;
     }
     request.extensions_mut().insert(RootSignature(signed));
@@ -59,12 +66,23 @@ pub(super) async fn authorize(State(state): Shared, mut request: Request, next: 
 /// Returns the error response for a request that no route may see. `name` is the host in the option
 /// `admin-listen`, and `is_trusted` says whether the client is local or has signed as root.
 pub(crate) fn refusal<B>(request: &Request<B>, name: Option<&str>, is_trusted: bool) -> Option<Response> {
-    if !request.headers().get(header::HOST).is_none_or(|host| is_own_host(host.as_bytes(), name)) {
+    // A page that has rebound its domain has neither root's signature nor our certificate.
+    if !is_trusted && request.extensions().get::<OverTls>().is_none() && !has_own_host(request, name) {
         let message =
             "unexpected Host header\nhint: use an IP address, localhost, or the name in --admin-listen";
         return Some(text(StatusCode::MISDIRECTED_REQUEST, message));
     }
     (!is_trusted && !is_public(request.uri().path())).then(|| text(StatusCode::FORBIDDEN, UNSIGNED))
+}
+
+/// Whether a request that comes from this machine is trusted as local.
+pub(crate) fn may_be_local<B>(request: &Request<B>, name: Option<&str>) -> bool {
+    let headers = request.headers();
+    has_own_host(request, name) && !is_forwarded(headers) && !headers.contains_key(CONSOLE_HEADER)
+}
+
+fn has_own_host<B>(request: &Request<B>, name: Option<&str>) -> bool {
+    request.headers().get(header::HOST).is_none_or(|host| is_own_host(host.as_bytes(), name))
 }
 
 /// Rejects a command whose signature was used before.
@@ -167,7 +185,7 @@ impl RootAccess {
         signer(request, &OneKey { access_key: &self.root.access_key, secret: &self.root.secret_key.0 })
     }
 
-    /// Records a signature, and returns whether it was used before. The port uses plain HTTP, so
+    /// Records a signature, and returns whether it was used before. The port accepts plain HTTP, so
     /// requests can be captured and replayed.
     pub async fn is_replay(&self, signed: Option<&Verified>) -> bool {
         let Some(signed) = signed else { return false };

@@ -1,5 +1,5 @@
-//! The admin port: health, metrics, profiling, scrubbing, backups and cluster management. Runs on
-//! the control thread.
+//! The admin port: health, metrics, profiling, scrubbing, backups, cluster management and the web
+//! console. Runs on the control thread.
 //!
 //! No request to this port changes stored objects, and only root can change the cluster. Every
 //! request first passes `access::authorize`, so a new route is restricted to local clients and
@@ -8,12 +8,14 @@
 pub mod access;
 pub mod backup;
 pub mod cluster;
+pub mod console;
 mod core_queries;
 mod debug;
 pub mod locks;
 mod routes;
 pub mod signature;
 pub mod startup;
+pub mod transport;
 pub mod volume_watch;
 
 use std::{
@@ -25,22 +27,15 @@ use std::{
 use axum::{
     Extension, Router,
     extract::{Request, State},
-    http::{HeaderValue, StatusCode, header},
-    middleware::{from_fn, from_fn_with_state, map_response},
+    http::{StatusCode, header},
+    middleware::{from_fn, from_fn_with_state},
     response::{IntoResponse, Response},
     routing::{MethodRouter, any, get, post},
 };
-use hyper::{
-    body::Incoming,
-    server::conn::http1,
-    service::{Service, service_fn},
-};
-use hyper_util::{
-    rt::{TokioIo, TokioTimer},
-    service::TowerToHyperService,
-};
+use hyper::{body::Incoming, service::Service};
+use hyper_util::service::TowerToHyperService;
 use stria_base::Secret;
-use stria_peer::limiter::{ConnectionLimiter, EvictionExemption, WriteTimeoutStream};
+use stria_peer::limiter::{ConnectionLimiter, EvictionExemption};
 use stria_sigv4::Verified;
 
 pub use self::cluster::{AdminResponse, ClusterHandle};
@@ -60,6 +55,10 @@ pub struct ServerInfo {
     pub started: Instant,
     /// The host in the option `admin-listen`. Requests may use it in their `Host` header.
     pub name: Option<String>,
+    /// The certificate for HTTPS.
+    pub certificate: transport::AdminCertificate,
+    /// The web console; `None` if it is off.
+    pub console: Option<console::Console>,
     /// The URL of the S3 port for local clients.
     pub s3: String,
     /// Whether a drive supervisor forwards requests to this port.
@@ -152,17 +151,12 @@ fn router(state: Arc<AdminState>) -> Router {
             )
         })
         .layer(from_fn_with_state(state.clone(), access::authorize))
-        .layer(map_response(async |mut response: Response| {
-            response
-                .headers_mut()
-                .insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-            response
-        }))
         .with_state(state)
 }
 
 /// Serves the admin port until the process exits.
 pub async fn serve(listener: tokio::net::TcpListener, cores: Cores, info: ServerInfo) {
+    let mut certificate = info.certificate.clone();
     let router = router(Arc::new(AdminState { queries: CoreQueries::new(cores), info }));
     let mut limiter = ConnectionLimiter::default();
     loop {
@@ -180,15 +174,12 @@ pub async fn serve(listener: tokio::net::TcpListener, cores: Cores, info: Server
             Client { is_local, address, exemption: exemption.clone() },
             TowerToHyperService::new(router.clone()),
         );
-        let service = service_fn(move |mut request: Request<Incoming>| {
+        let respond = move |mut request: Request<Incoming>| {
             request.extensions_mut().insert(client.clone());
-            router.call(request)
-        });
-        let connection = http1::Builder::new()
-            .header_read_timeout(HEAD_TIMEOUT)
-            .timer(TokioTimer::new())
-            .serve_connection(TokioIo::new(WriteTimeoutStream::new(stream)), service);
-        // An error only means that the client has disconnected.
+            let response = router.call(request);
+            async move { response.await.into_response() }
+        };
+        let connection = transport::serve_connection(stream, certificate.current(), respond);
         limiter.add(address, tokio::spawn(connection).abort_handle(), exemption);
     }
 }

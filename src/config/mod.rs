@@ -5,6 +5,7 @@
 //! are read once at startup, before any core runs.
 
 mod cluster;
+pub mod console;
 pub mod drives;
 mod file;
 mod identity;
@@ -130,6 +131,8 @@ pub struct Config {
     pub admin_listen: SocketAddr,
     /// Host in the option `admin-listen`, as the operator wrote it.
     pub admin_name: Option<String>,
+    /// The options of the web console; `None` if it is off.
+    pub console: Option<console::ConsoleConfig>,
     /// Number of data cores.
     pub cores: u16,
     /// Whether the thread of each core is pinned to a CPU.

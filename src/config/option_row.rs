@@ -1,4 +1,4 @@
-//! The type of a row of the option table.
+//! A row of the option table, and the other names of its option.
 
 /// The type of an option's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,4 +69,49 @@ pub struct OptionRow {
     pub help: &'static str,
     /// An additional environment variable that sets the option, for compatibility; may be empty.
     pub alias: &'static str,
+}
+
+pub(super) const fn row(
+    name: &'static str,
+    value: &'static str,
+    kind: Kind,
+    default: &'static str,
+    help: &'static str,
+) -> OptionRow {
+    OptionRow { name, value, kind, default, scope: Scope::Node, help, alias: "" }
+}
+
+/// Lists the environment variables that set an option, for `--help`.
+#[must_use]
+pub fn env_names(option: &OptionRow) -> String {
+    match option.alias {
+        "" => env_name(option),
+        alias => format!("{} or {alias}", env_name(option)),
+    }
+}
+
+/// Name of the environment variable that sets an option.
+#[must_use]
+pub fn env_name(option: &OptionRow) -> String {
+    variable_of(option.name)
+}
+
+/// Renamed options, as former name and current name. The former flag, environment variable and file
+/// key still work, but are not documented.
+pub const RENAMED: [(&str, &str); 3] = [
+    ("drain", "shutdown-timeout"),
+    ("scrub-light-period", "scrub-shallow-period"),
+    ("upkeep-share", "maintenance-share"),
+];
+
+/// Returns the former name of a renamed option.
+#[must_use]
+pub fn former_name(option: &OptionRow) -> Option<&'static str> {
+    RENAMED.iter().find(|(_, current)| *current == option.name).map(|(former, _)| *former)
+}
+
+/// Returns the environment variable for an option name.
+#[must_use]
+pub fn variable_of(name: &str) -> String {
+    format!("STRIA_{}", name.to_uppercase().replace('-', "_"))
 }

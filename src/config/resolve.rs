@@ -373,10 +373,6 @@ fn build(values: &Values) -> Result<Config, ConfigError> {
         (Some(_), None) | (None, Some(_)) => return Err(ConfigError::HalfCertificate),
         (certificate, key) => certificate.zip(key),
     };
-    let cores = match read.count("cores")? {
-        0 => std::thread::available_parallelism().map_or(1, |n| n.get() as u64),
-        n => n,
-    };
     let memory_bytes =
         read.size("memory")?.unwrap_or_else(|| machine::memory_budget(machine::memory_bytes()));
     let (drives, cluster) = topology(&read)?;
@@ -390,7 +386,8 @@ fn build(values: &Values) -> Result<Config, ConfigError> {
         listen: read.address("listen")?,
         admin_listen: admin_address(&read, read.address("listen")?)?,
         admin_name: read.text("admin-listen").and_then(|(text, _)| Some(text.rsplit_once(':')?.0.to_owned())),
-        cores: u16::try_from(cores).unwrap_or(1024).min(1024),
+        console: super::console::read(&read)?,
+        cores: cores(&read)?,
         pin: read.bool("pin")?,
         memory_bytes,
         index_bytes: read.size("index-memory")?.unwrap_or(index_bytes).min(memory_bytes / 2),
@@ -443,6 +440,14 @@ fn topology(read: &Reader<'_>) -> Result<(Option<drives::DrivesConfig>, Option<C
         Some(drives) if !drives::joins_other_servers(read) => Ok((Some(drives), None)),
         drives => Ok((drives, cluster::read(read, sync(read)?)?)),
     }
+}
+
+fn cores(read: &Reader<'_>) -> Result<u16, ConfigError> {
+    let cores = match read.count("cores")? {
+        0 => std::thread::available_parallelism().map_or(1, |n| n.get() as u64),
+        n => n,
+    };
+    Ok(u16::try_from(cores).unwrap_or(1024).min(1024))
 }
 
 /// Access key and secret key of root from the options; both `None` when they are not given.

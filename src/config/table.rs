@@ -1,20 +1,11 @@
 //! The option table. Adding a row here adds the flag, the environment variable, the file key, its
 //! line of `--help` and of docs/reference/configuration.md.
 
-pub use super::option_row::{Kind, OptionRow, Scope};
+use super::option_row::row;
+pub use super::option_row::{Kind, OptionRow, RENAMED, Scope, env_name, env_names, former_name, variable_of};
 
 /// Length of a real day, in seconds.
 pub const DAY_SECONDS: u32 = 86_400;
-
-const fn row(
-    name: &'static str,
-    value: &'static str,
-    kind: Kind,
-    default: &'static str,
-    help: &'static str,
-) -> OptionRow {
-    OptionRow { name, value, kind, default, scope: Scope::Node, help, alias: "" }
-}
 
 const MIB: u64 = stria_base::MIB;
 const DAY_S: u64 = 86_400;
@@ -28,6 +19,7 @@ pub const HEADINGS: &[(&str, &str)] = &[
     ("maintenance-share", "Maintenance and scrubbing"),
     ("encryption-keys", "Encryption at rest"),
     ("tls-cert", "HTTPS"),
+    ("console", "Web console"),
     ("region", "S3"),
     ("outbox-limit", "Notifications, replication and sites"),
     ("select-workers", "S3 Select"),
@@ -77,7 +69,7 @@ pub const OPTIONS: &[OptionRow] = &[
         "ADDR",
         Kind::Address,
         "127.0.0.1:8080",
-        "Address of the admin port. Remote requests other than /health and /metrics must be signed by root",
+        "Address of the admin port and the web console. Remote API requests other than /health and /metrics must be signed by root",
     ),
     row(
         "metrics-token",
@@ -246,9 +238,27 @@ pub const OPTIONS: &[OptionRow] = &[
         "FILE",
         Kind::Path,
         "",
-        "Serve only HTTPS on --listen, with this PEM certificate chain; reloaded when the file changes",
+        "PEM certificate chain, reloaded when the file changes. --listen then serves only HTTPS, and --admin-listen both HTTPS and HTTP",
     ),
     row("tls-key", "FILE", Kind::Path, "", "PEM private key for --tls-cert"),
+    row("console", "BOOL", Kind::Bool, "true", "Serve the web console on the admin port"),
+    row(
+        "console-url",
+        "URL",
+        Kind::Text,
+        "",
+        "URL at which browsers reach the admin port, if its host name differs from that of the S3 port",
+    ),
+    row(
+        "console-s3-url",
+        "URL",
+        Kind::Text,
+        "",
+        "URL at which browsers reach the S3 port; by default the console's host with the port of --listen",
+    ),
+    row("console-oidc-issuer", "URL", Kind::Text, "", "Offer sign-in through this OpenID Connect provider"),
+    row("console-oidc-client", "ID", Kind::Text, "", "Client ID of the console at that provider"),
+    row("console-oidc-role", "ARN", Kind::Texts, "", "Role that its users may choose; repeat for each role"),
     row(
         "region",
         "NAME",
@@ -566,38 +576,3 @@ pub const OPTIONS: &[OptionRow] = &[
         "Log denied requests and changes to buckets, settings and permissions as JSON lines, to a file or by POST to an HTTP(S) URL",
     ),
 ];
-
-/// Lists the environment variables that set an option, for `--help`.
-#[must_use]
-pub fn env_names(option: &OptionRow) -> String {
-    match option.alias {
-        "" => env_name(option),
-        alias => format!("{} or {alias}", env_name(option)),
-    }
-}
-
-/// Name of the environment variable that sets an option.
-#[must_use]
-pub fn env_name(option: &OptionRow) -> String {
-    variable_of(option.name)
-}
-
-/// Renamed options, as former name and current name. The former flag, environment variable and file
-/// key still work, but are not documented.
-pub const RENAMED: [(&str, &str); 3] = [
-    ("drain", "shutdown-timeout"),
-    ("scrub-light-period", "scrub-shallow-period"),
-    ("upkeep-share", "maintenance-share"),
-];
-
-/// Returns the former name of a renamed option.
-#[must_use]
-pub fn former_name(option: &OptionRow) -> Option<&'static str> {
-    RENAMED.iter().find(|(_, current)| *current == option.name).map(|(former, _)| *former)
-}
-
-/// Returns the environment variable for an option name.
-#[must_use]
-pub fn variable_of(name: &str) -> String {
-    format!("STRIA_{}", name.to_uppercase().replace('-', "_"))
-}

@@ -1,4 +1,4 @@
-//! TLS settings: the certificate of the S3 port, and the HTTP client for outbound requests.
+//! TLS settings: the server's certificate, and the HTTP client for outbound requests.
 //!
 //! Cores only receive a certificate that was read completely and matches its key. If new files do
 //! not match, the old certificate stays in use. Runs on the main and control threads; cores receive

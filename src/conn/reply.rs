@@ -112,8 +112,7 @@ impl ReplyTo<'_> {
     /// Adds the CORS headers to the response, even if it is an error.
     pub fn set_cors(&self, allowed: Option<cors::Allowed>) {
         if let Some(allowed) = allowed {
-            // `set` fails only when a value is there already, and this function is called once per
-            // request.
+            // The first value stays, so that a bucket's rule cannot restrict the web console.
             let _ = self.cors.set(allowed);
         }
     }

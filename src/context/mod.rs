@@ -82,6 +82,8 @@ pub struct Caller<'a> {
 pub struct Shared {
     /// Region for which clients sign; a new bucket gets it when its creator names none.
     pub region: String,
+    /// The options of the web console; `None` if it is off.
+    pub console: Option<crate::config::console::ConsoleConfig>,
     /// Base domains of virtual-host style requests and of websites.
     pub route: RouteConfig,
     /// The identities that are fixed at startup.

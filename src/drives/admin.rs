@@ -4,18 +4,16 @@
 //! to one node, which verifies their signatures itself. For `/metrics`, `/scrub` and `/debug`, it
 //! asks all nodes and merges their responses.
 
-use std::{convert::Infallible, net::IpAddr, rc::Rc, time::Duration};
+use std::{net::IpAddr, rc::Rc, time::Duration};
 
 use axum::{
     http::{HeaderValue, Method, Request, StatusCode, header},
     response::{IntoResponse, Response},
 };
-use hyper::{server::conn::http1, service::service_fn};
-use hyper_util::rt::{TokioIo, TokioTimer};
 use serde_json::{Value, json};
 use stria_admin::{ADMIN_HEADER, PROFILE_SECONDS_MAX, drives::DriveState};
 use stria_http::Query;
-use stria_peer::limiter::{ConnectionLimiter, EvictionExemption, WriteTimeoutStream};
+use stria_peer::limiter::{ConnectionLimiter, EvictionExemption};
 use tokio::{
     task::{JoinSet, spawn_local},
     time::{sleep, timeout},
@@ -27,7 +25,12 @@ use super::{
     merge,
 };
 use crate::{
-    admin::{CLIENT_HEADER, HEAD_TIMEOUT, access, json, text},
+    admin::{
+        CLIENT_HEADER, access,
+        console::Console,
+        json, text,
+        transport::{AdminCertificate, serve_connection},
+    },
     config::drives::DriveSpec,
     server::banner::local_endpoint,
     telemetry::metrics::{Exposition, exposition::CONTENT_TYPE},
@@ -42,6 +45,8 @@ const ONE_NODE_ONLY: &str = "this request applies to a single node\nhint: pass -
 /// Serves the admin port until the process exits.
 pub(super) async fn serve(listener: tokio::net::TcpListener, server: Rc<DriveServer>) {
     let mut limiter = ConnectionLimiter::default();
+    let mut certificate = AdminCertificate::new(&server.config);
+    let console = Console::new(&server.config, server.config.listen.port()).map(Rc::new);
     loop {
         let Ok((stream, peer)) = listener.accept().await else {
             sleep(Duration::from_millis(100)).await;
@@ -50,21 +55,18 @@ pub(super) async fn serve(listener: tokio::net::TcpListener, server: Rc<DriveSer
         let address = peer.ip().to_canonical();
         let is_local = address.is_loopback()
             || stream.local_addr().is_ok_and(|local| local.ip().to_canonical() == address);
-        let server = server.clone();
-        let service = service_fn(move |request: Request<_>| {
+        let (server, console) = (server.clone(), console.clone());
+        let respond = move |request: Request<_>| {
             let (server, request) = (server.clone(), request.map(drop));
+            let file = console.as_ref().and_then(|console| console.respond(&request));
             async move {
-                let mut response = server.respond(request, address, is_local).await;
-                response
-                    .headers_mut()
-                    .insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-                Ok::<_, Infallible>(response)
+                match file {
+                    Some(file) => file,
+                    None => server.respond(request, address, is_local).await,
+                }
             }
-        });
-        let connection = http1::Builder::new()
-            .header_read_timeout(HEAD_TIMEOUT)
-            .timer(TokioTimer::new())
-            .serve_connection(TokioIo::new(WriteTimeoutStream::new(stream)), service);
+        };
+        let connection = serve_connection(stream, certificate.current(), respond);
         limiter.add(address, spawn_local(connection).abort_handle(), EvictionExemption::default());
     }
 }
@@ -88,10 +90,10 @@ fn unavailable() -> Response {
 impl DriveServer {
     async fn respond(self: Rc<Self>, request: Request<()>, client: IpAddr, is_local: bool) -> Response {
         let (path, headers) = (request.uri().path(), request.headers());
-        let is_local = is_local && !access::is_forwarded(headers);
+        let name = self.config.admin_name.as_deref();
+        let is_local = is_local && access::may_be_local(&request, name);
         let root = self.root.get().map(|(_, root)| root);
         let signed = root.and_then(|root| root.verify(&request));
-        let name = self.config.admin_name.as_deref();
         if let Some(refusal) = access::refusal(&request, name, is_local || signed.is_some()) {
             return refusal;
         }
@@ -154,6 +156,10 @@ impl DriveServer {
             headers.insert("x-forwarded-for", client.clone());
         }
         headers.insert(CLIENT_HEADER, client);
+        // The node cannot know that the request arrived over TLS, and would reject its host name.
+        if !headers.contains_key(header::AUTHORIZATION) {
+            headers.remove(header::HOST);
+        }
         let forwarded =
             NodeRequest { method: request.method().clone(), target: target_of(request).into(), headers };
         let mut nodes = self.nodes();

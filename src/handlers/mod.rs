@@ -6,6 +6,7 @@
 
 mod acl;
 pub(crate) mod bucket;
+pub mod console;
 pub mod events;
 mod explain;
 pub(crate) mod health;

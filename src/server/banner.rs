@@ -147,6 +147,10 @@ pub(crate) fn print_addresses(config: &Config, listen: SocketAddr, print: &mut d
     print(&format!("stria {} is serving S3", env!("CARGO_PKG_VERSION")));
     let all = if listen.ip().is_unspecified() { "   on all addresses of this machine" } else { "" };
     print(&format!("  endpoint    {endpoint}   region {}{all}", config.region));
+    if let Some(console) = &config.console {
+        let origin = console.origin.clone().unwrap_or_else(|| url(config, reachable(config.admin_listen)));
+        print(&format!("  console     {origin}{}", crate::admin::console::PATH));
+    }
     print(&format!("  admin       http://{}   /health /metrics /scrub", config.admin_listen));
     endpoint
 }

@@ -30,7 +30,8 @@ use tokio::sync::mpsc as control_queue;
 
 use crate::{
     admin::{
-        ScrubSettings, ServerInfo, access::RootAccess, startup::StartupServer, volume_watch::WatchedFile,
+        ScrubSettings, ServerInfo, access::RootAccess, console::Console, startup::StartupServer,
+        transport::AdminCertificate, volume_watch::WatchedFile,
     },
     config::{self, ClusterConfig, Config, IoBackend, machine, tls::CertificateFiles},
     context::{Shared, control::CONTROL_QUEUE, cores::Cores, lease::MetadataLease, proxies::Proxies},
@@ -226,6 +227,8 @@ fn about(
         s3: banner::local_endpoint(config, listen),
         is_supervised: config.assignment.is_some(),
         name: config.admin_name.clone(),
+        certificate: AdminCertificate::new(config),
+        console: Console::new(config, listen.port()),
         process_id: shared.host_id.clone(),
         cores: config.cores,
         sync: config.sync.to_string(),
@@ -401,6 +404,7 @@ fn shared(
 ) -> Shared {
     Shared {
         region: config.region.clone(),
+        console: config.console.clone(),
         route: RouteConfig {
             base_domains: config.domains.iter().map(|name| name.to_lowercase()).collect(),
             website_domains: config.website_domains.iter().map(|name| name.to_lowercase()).collect(),

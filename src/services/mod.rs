@@ -68,6 +68,9 @@ impl Handler for PortHandler {
         to: &ReplyTo<'_>,
         operation: &mut Option<Op>,
     ) -> Outcome {
+        if let Some(preflight) = crate::handlers::console::admit(state, head, to) {
+            return Outcome::Reply(preflight, crate::conn::body_of(state, input, head, None).drain().await);
+        }
         match api::path_of(state, head) {
             Some(path) => Box::pin(api::handle(state, input, (head, path), to, operation)).await,
             None => S3Handler::handle(state, input, head, to, operation).await,

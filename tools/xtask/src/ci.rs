@@ -94,6 +94,7 @@ const STEPS: &[Step] = &[
         };
         run("") && run("--tls protection aws-sdk-js")
     }),
+    step("console", 60, || clients::console::run(&["--binary".into(), TESTED.path("stria")])),
     first("loom models of the cross-core queues", 110, loom::hold),
 ];
 

@@ -5,6 +5,7 @@
 //! checked; a client that cannot be installed is "not available", never passed. The server and its
 //! data are removed afterwards.
 
+pub mod console;
 mod page;
 mod process;
 mod programs;

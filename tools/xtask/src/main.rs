@@ -10,6 +10,7 @@ mod ci;
 mod clients;
 mod conformance;
 mod copies;
+mod coverage;
 mod load;
 mod loom;
 mod mutate_sim;
@@ -34,6 +35,9 @@ Tiers:
 Static checks:
   tidy               Check the style guide, layers, documentation links, and that mutants still apply
 
+Coverage:
+  coverage [CRATE]   Report the lines that the tests of all crates, or of the named ones, execute
+
 Simulator and model checkers:
   crash-states       Check every state that a power cut can leave [--full] [--jobs N]
   faults             Inject one fault of each kind into each on-disk structure [--write]
@@ -44,6 +48,7 @@ Simulator and model checkers:
 S3 behavior:
   clients            Test real S3 clients [NAME...] [--binary PATH | --endpoint URL] [--quick] [--tls]
                      [--cluster] [--install] [--write]
+  console            Test the web console in Chromium [--binary PATH] [--screenshots DIR]
   conformance        Test the documented rules of S3 [--endpoint URL --access-key K --secret-key S]
                      [--filter AREA|CASE] [--junit FILE] [--json FILE] [--binary PATH] [--list]
   mutate-s3 [NAME]   Break rules of S3 one at a time; the conformance suite must catch each
@@ -90,6 +95,8 @@ fn main() -> ExitCode {
         "loom" => loom::run(rest),
         "tidy" => tidy::run(),
         "clients" => clients::run(rest),
+        "console" => run::exit(clients::console::run(rest)),
+        "coverage" => coverage::run(rest),
         "conformance" => conformance::run(rest),
         "mutate-s3" => conformance::mutate(rest),
         "crash" | "restart" | "index" | "overload" | "limits" | "container" | "devices" | "churn"

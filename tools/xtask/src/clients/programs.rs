@@ -90,7 +90,7 @@ impl Places {
             }
             Program::Cargo(binary) => self.cargo(binary)?,
             Program::Go(name) => self.go(name)?,
-            Program::Node => self.node()?,
+            Program::Node => self.node("tools/clients/js/client.mjs")?,
             Program::Java => self.java()?,
             Program::None(why) => return Err(why),
         };
@@ -203,9 +203,9 @@ impl Places {
         self.folder.join("go/tools")
     }
 
-    /// The command of the JavaScript client. Its packages, pinned by package-lock.json, are
-    /// installed if necessary.
-    fn node(&self) -> Result<Command, &'static str> {
+    /// The command of a JavaScript program. The packages that tools/clients/js/package-lock.json
+    /// pins are installed if necessary.
+    pub fn node(&self, script: &str) -> Result<Command, &'static str> {
         if output(&mut command("npm", &["--version"])).is_none() {
             return Err("no Node.js");
         }
@@ -229,7 +229,7 @@ impl Places {
             }
         }
         let mut program = Command::new("node");
-        program.arg(source.join("client.mjs")).env("STRIA_CLIENTS_MODULES", &kept);
+        program.arg(top().join(script)).env("STRIA_CLIENTS_MODULES", &kept);
         Ok(program)
     }
 

@@ -83,11 +83,13 @@ pub fn features(tree: &[Source]) -> Vec<String> {
         if !seen.insert(id.to_owned()) {
             complaints.push(format!("{PAGE}:{}: {id} stands twice", number + 1));
         }
-        if !["works", "partly", "not yet"].contains(&state) {
+        if !["works", "differently", "needs people", "partly", "not yet"].contains(&state) {
             complaints.push(format!("{PAGE}:{}: {id} has the state '{state}'", number + 1));
         }
         if state == "works" && proof.is_empty() {
             complaints.push(format!("{PAGE}:{}: {id} works, but names no test", number + 1));
+        } else if state != "not yet" && proof.is_empty() {
+            complaints.push(format!("{PAGE}:{}: {id} does not explain its state", number + 1));
         }
     }
     if seen.is_empty() {

@@ -1,0 +1,234 @@
+// The overview: health, capacity, live traffic, and problems that need attention.
+
+import { admin, unless } from "../lib/api.js";
+import { lineChart } from "../lib/chart.js";
+import { h } from "../lib/dom.js";
+import { bytes, capitalize, count, duration, number, percent } from "../lib/format.js";
+import { sampleMetrics } from "../lib/metrics.js";
+import { server } from "../lib/session.js";
+import {
+  card,
+  facts,
+  link,
+  livePanel,
+  meter,
+  muted,
+  namedLink,
+  notice,
+  pageHeader,
+  table,
+  tile,
+} from "../lib/widgets.js";
+
+const INTERVAL_MS = 2000;
+const POINTS_MAX = 120;
+const FULL_WARNING = 0.85;
+const QUEUE_AGE_WARNING_SECONDS = 300;
+
+const perSecond = (format) => (value) => (value === undefined ? format(value) : `${format(value)}/s`);
+
+const CHARTS = [
+  {
+    title: "Requests",
+    series: [
+      ["requests", "All"],
+      ["errors", "Server errors"],
+    ],
+    format: perSecond(number),
+    floor: 10,
+  },
+  {
+    title: "Throughput",
+    series: [
+      ["received", "In"],
+      ["sent", "Out"],
+    ],
+    format: perSecond(bytes),
+    floor: 1024,
+    base: 1024,
+  },
+  {
+    title: "Time to first byte",
+    series: [
+      ["median", "Median"],
+      ["tail", "99th percentile"],
+    ],
+    format: duration,
+    floor: 0.001,
+  },
+];
+
+/** The charts' history, which is kept while the user visits other pages. */
+const points = [];
+
+function record(earlier, sample) {
+  const latency = (fraction) => sample.quantile(earlier, "stria_request_first_byte_seconds", fraction);
+  points.push({
+    seconds: sample.seconds,
+    requests: sample.rate(earlier, "stria_requests_total"),
+    errors: sample.rate(earlier, "stria_requests_total", ({ outcome }) => outcome === "server_error"),
+    received: sample.rate(earlier, "stria_received_bytes_total"),
+    sent: sample.rate(earlier, "stria_sent_bytes_total"),
+    median: latency(0.5),
+    tail: latency(0.99),
+  });
+  if (points.length > POINTS_MAX) points.shift();
+}
+
+/** Returns `[applies, tone, text]` for each problem of the cluster. */
+function clusterProblems(cluster) {
+  const pgs = (value) => count(value, "placement group");
+  const unreadable = cluster.erasure?.unreadable_bodies;
+  return [
+    [cluster.leader === null, "bad", "The cluster has no leader, so buckets and users cannot be changed."],
+    [cluster.pgs_unavailable, "bad", `${pgs(cluster.pgs_unavailable)} cannot serve requests.`],
+    [unreadable, "bad", `${count(unreadable, "erasure-coded object")} cannot be read.`],
+    [cluster.pgs_degraded, "warning", `Replicas are missing in ${pgs(cluster.pgs_degraded)}.`],
+    [cluster.is_rebalance_paused, "warning", "Rebalancing is paused."],
+    ...cluster.nodes.flatMap((node) => [
+      [!node.is_up, "bad", `Node ${node.node} is down.`],
+      [node.is_full, "bad", `Node ${node.node} is full.`],
+      [node.is_slow, "warning", `Node ${node.node} is slow.`],
+      [node.has_wrong_clock, "warning", `The clock of node ${node.node} is wrong.`],
+    ]),
+  ];
+}
+
+function serverProblems(health, sample, usedFraction) {
+  const corruptions = sample.sum("stria_corruptions");
+  const cores = (field, text) => [health[field]?.length, "bad", `${text} (core ${health[field]?.join(", ")}).`];
+  return [
+    [health.status !== "ok", "warning", `The server reports the state “${health.status}”.`],
+    [health.metadata_lost, "bad", "The metadata database is corrupt or missing."],
+    cores("cores_not_responding", "A core does not respond"),
+    cores("cores_with_failed_log", "A write-ahead log has failed"),
+    cores("cores_with_missing_volume", "A volume is missing"),
+    cores("cores_with_full_volume", "A volume is full"),
+    ...(health.drives_down ?? []).map((path) => [true, "bad", `The drive ${path} is not in service.`]),
+    [corruptions, "bad", `Scrubbing has found ${count(corruptions, "unrepaired corruption")}.`],
+    [usedFraction >= FULL_WARNING, "warning", `Storage is ${percent(usedFraction)} full.`],
+  ];
+}
+
+function queueProblems(sample) {
+  const failed = sample.sum("stria_outbox_failed");
+  const oldest = Math.max(0, ...sample.series("stria_outbox_oldest_seconds").map(({ value }) => value));
+  const down = (family, label) =>
+    sample
+      .series(family)
+      .map(({ labels, value }) => [value === 0, "warning", `The ${label} ${labels[label]} is down.`]);
+  return [
+    [failed, "warning", `${count(failed, "delivery", "deliveries")} of events or replicas failed.`],
+    [oldest > QUEUE_AGE_WARNING_SECONDS, "warning", `A queue is ${duration(oldest)} behind.`],
+    ...down("stria_remote_up", "remote"),
+    ...down("stria_site_up", "site"),
+  ];
+}
+
+function attention(byPage) {
+  const notices = Object.entries(byPage).flatMap(([page, problems]) => {
+    const present = new Map(problems.filter(([applies]) => applies).map(([, tone, text]) => [text, tone]));
+    return [...present].map(([text, tone]) => notice(tone, text, " ", link("Details", [page])));
+  });
+  return card({ title: "Needs attention" }, notices.length > 0 ? notices : notice("good", "Nothing needs attention."));
+}
+
+function clusterTiles({ nodes, failures_tolerated: tolerated }) {
+  const hosts = tolerated.find(({ domain }) => domain === "host");
+  const drives = tolerated.find(({ domain }) => domain === "drive");
+  return [
+    tile(
+      "Nodes up",
+      `${nodes.filter((node) => node.is_up).length} of ${nodes.length}`,
+      link("Nodes and drives", ["nodes"]),
+    ),
+    drives &&
+      tile(
+        "Can lose",
+        count(drives.service, "drive"),
+        muted(hosts?.service ? `or ${count(hosts.service, "host")}, and keep serving` : "and keep serving"),
+      ),
+  ];
+}
+
+function standaloneTiles(sample) {
+  const buckets = sample.series("stria_bucket_objects").length;
+  return [
+    tile("Objects", number(sample.sum("stria_bucket_objects")), muted(`in ${count(buckets, "bucket")}`)),
+    tile("Stored", bytes(sample.sum("stria_bucket_bytes")), muted("including old versions")),
+  ];
+}
+
+function largestBuckets(sample) {
+  const buckets = sample
+    .series("stria_bucket_bytes")
+    .toSorted((a, b) => b.value - a.value)
+    .slice(0, 5);
+  const columns = [
+    ["Bucket", ({ labels }) => namedLink("bucket", labels.bucket, ["buckets", labels.bucket])],
+    ["Size", ({ value }) => bytes(value), "number"],
+  ];
+  const none = h("p.muted", "There are no buckets yet. ", link("Create the first one.", ["buckets"]));
+  return card({ title: "Largest buckets" }, table(columns, buckets, none));
+}
+
+function overview(health, cluster, sample) {
+  const totalBytes = sample.sum("stria_volume_bytes");
+  const freeBytes = sample.sum("stria_volume_free_bytes");
+  const usedFraction = 1 - freeBytes / totalBytes;
+  const isHealthy = health.status === "ok" && !cluster?.pgs_degraded && !cluster?.pgs_unavailable;
+  const status = isHealthy ? "Healthy" : capitalize(health.status === "ok" ? "degraded" : health.status);
+  const details = facts([
+    ["S3 endpoint", h("code", server.s3)],
+    ["Region", server.region],
+    ["Version", health.version],
+    ["Durability", capitalize(health.sync)],
+    ["Memory in use", bytes(sample.sum("process_resident_memory_bytes"))],
+    ["Connections", number(sample.sum("stria_connections"))],
+  ]);
+  return [
+    h(
+      "div.tiles",
+      tile(
+        "Status",
+        h(`span.status.${isHealthy ? "good" : "warning"}`, status),
+        muted(`up for ${duration(health.uptime_seconds)}`),
+      ),
+      tile(
+        cluster ? "Free on this server" : "Free space",
+        bytes(freeBytes),
+        meter("Space in use", usedFraction, { warns: true }),
+        muted(`of ${bytes(totalBytes)}${cluster ? ", before redundancy" : ""}`),
+      ),
+      // Each node counts only its own part of a bucket, so a cluster has no totals here.
+      cluster ? clusterTiles(cluster) : standaloneTiles(sample),
+    ),
+    attention({
+      nodes: [...serverProblems(health, sample, usedFraction), ...(cluster ? clusterProblems(cluster) : [])],
+      replication: queueProblems(sample),
+    }),
+    h(
+      "div.columns.three",
+      CHARTS.map((chart) => lineChart(chart, points)),
+    ),
+    h("div.columns", card({ title: "This server" }, details), !cluster && largestBuckets(sample)),
+  ];
+}
+
+export function overviewPage({ signal }) {
+  let earlier = null;
+  const load = async () => {
+    const [health, cluster, sample] = await Promise.all([
+      admin("GET", "/health", { accept: [503] }),
+      unless([404], admin("GET", "/cluster/status")),
+      sampleMetrics(),
+    ]);
+    if (earlier) record(earlier, sample);
+    earlier = sample;
+    return overview(health, cluster, sample);
+  };
+  return [
+    pageHeader({ title: "Overview", subtitle: `Health and live traffic of ${location.hostname}` }),
+    livePanel(signal, INTERVAL_MS, load),
+  ];
+}

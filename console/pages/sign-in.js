@@ -1,0 +1,99 @@
+// The sign-in page.
+
+import { admin, iam, services, sts } from "../lib/api.js";
+import { fill, h } from "../lib/dom.js";
+import { field, form } from "../lib/form.js";
+import { beginOidc, finishOidc } from "../lib/oidc.js";
+import { createSigner, saveSession, server, takeSignOutReason } from "../lib/session.js";
+import { notice } from "../lib/widgets.js";
+
+const WRONG_CREDENTIALS = ["InvalidClientTokenId", "SignatureDoesNotMatch"];
+
+function explain(error) {
+  if (WRONG_CREDENTIALS.includes(error.code)) return new Error("The access key or the secret key is wrong.");
+  if (error.status !== 0) return error;
+  return new Error(
+    `This browser cannot reach the S3 port at ${server.s3}. If that address is wrong, start the server with ` +
+      "--console-s3-url, and also with --console-url if the host names differ.",
+  );
+}
+
+async function identify(signer) {
+  try {
+    const { Arn: arn } = await sts("GetCallerIdentity", {}, signer);
+    return { arn, name: arn.split(/[:/]/).at(-1) };
+  } catch (error) {
+    // Identities of the configuration file can use S3, but STS does not describe them.
+    if (error.code === "AccessDenied" && error.message.includes("configuration file")) {
+      return { arn: "", name: signer.accessKey };
+    }
+    throw explain(error);
+  }
+}
+
+/** Checks the credentials, and finds out which pages are of use to their owner. */
+async function startSession(credentials) {
+  const signer = createSigner(credentials);
+  const identity = await identify(signer);
+  const isAllowed = (request) =>
+    request.then(
+      () => true,
+      (error) => ![403, 421].includes(error.status),
+    );
+  const [operator, users, remotes] = await Promise.all([
+    isAllowed(admin("GET", "/cluster/leader", { signer })),
+    isAllowed(iam("ListUsers", { MaxItems: 1 }, signer)),
+    isAllowed(services("GET", ["remotes"], { signer })),
+  ]);
+  const keys = Boolean(identity.arn) && !signer.token;
+  saveSession({ ...signer, ...identity, access: { operator, iam: users, remotes, keys } });
+}
+
+function keyForm(onSignedIn) {
+  const submit = async ({ accessKey, secretKey }) => {
+    await startSession({ accessKey: accessKey.trim(), secretKey: secretKey.trim() });
+    onSignedIn();
+  };
+  return form(
+    { label: "Sign in", kind: "primary", submit },
+    field("accessKey", "Access key", { required: true, autocomplete: "username", pattern: "[ -~]+" }),
+    field("secretKey", "Secret key", { required: true, autocomplete: "current-password", type: "password" }),
+  );
+}
+
+function oidcForm({ roles }) {
+  const options = roles.map((arn) => [arn, arn.split("/").at(-1)]);
+  return form(
+    { label: "Continue with single sign-on", submit: ({ role = roles[0] }) => beginOidc(role) },
+    roles.length > 1 && field("role", "Role", { options }),
+  );
+}
+
+/** Resolves once the user has signed in. */
+export async function signIn(root) {
+  const reason = takeSignOutReason();
+  let problem = reason && notice("neutral", reason);
+  try {
+    const credentials = await finishOidc();
+    if (credentials) return await startSession(credentials);
+  } catch (error) {
+    problem = notice("bad", `Single sign-on has failed. ${error.message}`);
+  }
+  const unencrypted = "This connection is not encrypted. Sign in only on a network that you trust.";
+  document.title = "Sign in · Stria";
+  await new Promise((resolve) => {
+    const content = h(
+      "section.card",
+      h("img", { src: "icon.svg", alt: "" }),
+      h("h1", "Sign in to Stria"),
+      problem,
+      keyForm(resolve),
+      server.oidc && [h("p.divider", "or"), oidcForm(server.oidc)],
+      !isSecureContext && notice("warning", unencrypted),
+    );
+    const hint = h("p.muted", "The root credentials are in ", h("code", "credentials.json"), " in the data directory.");
+    fill(root, h("main.sign-in", content, hint))
+      .querySelector("input")
+      .focus();
+  });
+}

@@ -1,0 +1,43 @@
+//! `cargo xtask console`: tests the web console in headless Chromium, against real servers.
+//!
+//! The tests are in `tools/console`. They fail if Chromium or Node.js cannot be installed.
+
+use std::path::{Path, absolute};
+
+use super::programs::{Places, debian};
+use crate::run::{Profile, Programs, command, succeeds, target};
+
+/// Runs the tests, or takes screenshots of all pages.
+pub fn run(arguments: &[String]) -> bool {
+    test(arguments).unwrap_or_else(|message| {
+        eprintln!("console: {message}");
+        false
+    })
+}
+
+fn test(arguments: &[String]) -> Result<bool, String> {
+    let (mut binary, mut screenshots) = (None, None);
+    for option in arguments.chunks(2) {
+        match option {
+            [name, path] if name == "--binary" => binary = Some(path.clone()),
+            [name, path] if name == "--screenshots" => screenshots = Some(path),
+            _ => return Err("the options are --binary PATH and --screenshots DIR".into()),
+        }
+    }
+    let binary = match binary {
+        Some(path) => path,
+        None => Programs::build(Profile::Dev).ok_or("the server does not build")?.path("stria"),
+    };
+    if debian("chromium", "chromium").is_err() {
+        // A fresh machine may have no package lists.
+        succeeds(&mut command("apt-get", &["update", "-qq"]));
+        debian("chromium", "chromium").map_err(|_| "install Debian's package chromium")?;
+    }
+    let resolve = |path: &Path| absolute(path).map_err(|error| format!("{}: {error}", path.display()));
+    let places = Places { folder: resolve(&target().join("clients"))? };
+    let script = if screenshots.is_some() { "screenshots" } else { "flows" };
+    let mut node =
+        places.node(&format!("tools/console/{script}.mjs")).map_err(|why| format!("npm: {why}"))?;
+    node.env("STRIA_BINARY", resolve(Path::new(&binary))?).args(screenshots);
+    Ok(succeeds(node.env("STRIA_CONSOLE_DIR", places.folder.join("console"))))
+}

@@ -1,0 +1,80 @@
+//! `cargo xtask coverage`: reports the lines of the product that tests execute.
+//!
+//! It uses rustc's source-based coverage, in a target directory of its own. A process writes its
+//! counters when it exits, so servers that a test kills contribute nothing.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::{Command, ExitCode, Stdio},
+};
+
+use serde_json::Value;
+
+use crate::run::{cargo, command, exit, output, succeeds, target, top};
+
+/// Tests the named packages, or all, and prints a report. `target/coverage/html` has the details.
+pub fn run(packages: &[String]) -> ExitCode {
+    exit(measure(packages).unwrap_or_else(|message| {
+        eprintln!("coverage: {message}");
+        false
+    }))
+}
+
+fn measure(packages: &[String]) -> Result<bool, String> {
+    let (profdata, cov) = (llvm_tool("llvm-profdata")?, llvm_tool("llvm-cov")?);
+    let folder = target().join("coverage");
+    let (counters, merged, html) =
+        (folder.join("counters"), folder.join("all.profdata"), folder.join("html"));
+    let test = |arguments: &[&str]| {
+        let mut test = cargo(&["test", "--tests"]);
+        test.args(packages.iter().flat_map(|name| ["--package", name]));
+        test.args(packages.is_empty().then_some("--workspace")).args(arguments);
+        test.env("CARGO_TARGET_DIR", &folder).env("RUSTFLAGS", "-C instrument-coverage");
+        // Processes of one program merge their counters into four files.
+        test.env("LLVM_PROFILE_FILE", counters.join("%4m.profraw")).stderr(Stdio::inherit());
+        test
+    };
+    let built = output(&mut test(&["--no-run", "--message-format=json"])).ok_or("the tests do not build")?;
+    let programs: Vec<String> = built.lines().filter_map(executable).collect();
+    for old in [&counters, &html] {
+        let _ = fs::remove_dir_all(old);
+    }
+    let passed = succeeds(&mut test(&["--no-fail-fast", "--quiet"]));
+    if !succeeds(Command::new(profdata).args(["merge", "--sparse"]).arg(&counters).arg("-o").arg(&merged)) {
+        return Err("cannot merge the counters".into());
+    }
+    let report = |arguments: &[&str]| {
+        let mut report = Command::new(&cov);
+        report.args(arguments).arg("--instr-profile").arg(&merged);
+        report.args(programs.iter().flat_map(|program| ["--object", program]));
+        let ignored = format!("/registry/|/rustlib/|^/rustc/|^{}/tools/|/tests(/|\\.rs$)", top().display());
+        succeeds(report.arg("--ignore-filename-regex").arg(ignored))
+    };
+    let is_reported = report(&["report", "--show-region-summary=false", "--show-branch-summary=false"])
+        && report(&["show", "--format=html", &format!("--output-dir={}", html.display())]);
+    if is_reported {
+        println!("\nannotated sources: {}", html.join("index.html").display());
+    }
+    Ok(passed && is_reported)
+}
+
+/// Returns the program that a JSON message of Cargo announces.
+fn executable(message: &str) -> Option<String> {
+    Some(serde_json::from_str::<Value>(message).ok()?["executable"].as_str()?.to_owned())
+}
+
+/// Finds a tool of rustc's own LLVM version, because the format of the counters depends on it.
+fn llvm_tool(name: &str) -> Result<PathBuf, String> {
+    let rustc = |arguments| output(&mut command("rustc", arguments)).ok_or("cannot run rustc");
+    let (libraries, version) = (rustc(&["--print", "target-libdir"])?, rustc(&["-vV"])?);
+    let major = version.lines().find_map(|line| line.strip_prefix("LLVM version: ")?.split('.').next());
+    let major = major.ok_or("rustc does not report its LLVM version")?;
+    let bundled = Path::new(libraries.trim()).with_file_name("bin").join(name);
+    [bundled, format!("{name}-{major}").into()]
+        .into_iter()
+        .find(|tool| output(Command::new(tool).arg("--version")).is_some())
+        .ok_or(format!(
+            "{name} is missing\nhint: run `rustup component add llvm-tools`, or install llvm-{major}"
+        ))
+}
