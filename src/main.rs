@@ -47,6 +47,12 @@ fn run(matches: &ArgMatches) -> ExitCode {
             show(info::info(&config).map_err(|error| error.to_string())?.trim_end());
             Ok(())
         }),
+        Some(("health", flags)) => configured(flags)
+            .and_then(|config| read_page(&config, "/health"))
+            .map(|page| show(page.trim_end())),
+        Some(("credentials", flags)) => configured(flags).and_then(|config| credentials(&config)),
+        Some(("migrate", flags)) => return exit(cli::migrate::run(flags)),
+        Some((name @ ("completions" | "manual"), flags)) => cli::manual::run(name, flags),
         Some(("top", flags)) => configured(flags).and_then(|config| top(&config, flags)),
         Some(("bench", flags)) => return cli::bench::run(flags),
         Some(("profile", flags)) => profile(flags),
@@ -201,6 +207,16 @@ fn abort_on_panic() {
         report(panic);
         std::process::abort();
     }));
+}
+
+fn credentials(config: &Config) -> Result<(), String> {
+    let root = info::root_credentials(config)?;
+    for (name, value) in
+        [("AWS_ACCESS_KEY_ID", &root.access_key), ("AWS_SECRET_ACCESS_KEY", &root.secret_key.0)]
+    {
+        show(&format!("export {name}='{}'", value.replace('\'', r"'\''")));
+    }
+    Ok(())
 }
 
 fn options(markdown: bool) {

@@ -15,6 +15,8 @@ pub mod iam;
 pub mod info;
 pub mod inspect;
 pub mod ledger;
+pub mod manual;
+pub mod migrate;
 pub mod offline;
 pub mod profile;
 pub mod rebuild_index;
@@ -94,12 +96,20 @@ pub fn command() -> Command {
             Command::new("info")
                 .about("Show the effective options, and the contents and health of the store"),
         ))
+        .subcommand(with_server_options(
+            Command::new("health")
+                .about("Exit with 0 if the running server is healthy, and otherwise with 1"),
+        ))
+        .subcommand(with_server_options(
+            Command::new("credentials").about("Print the root credentials as shell variables for S3 clients"),
+        ))
         .subcommand(devices::command())
         .subcommand(top())
         .subcommand(bench::command())
         .subcommand(profile::command())
         .subcommand(backup())
         .subcommand(backup::repository::restore_command())
+        .subcommand(migrate::command())
         .subcommand(scrub())
         .subcommand(drive::command())
         .subcommand(cluster())
@@ -112,6 +122,7 @@ pub fn command() -> Command {
         .subcommands(iam::flags::commands())
         .subcommands(services::commands())
         .subcommands(ledger::commands())
+        .subcommands(manual::commands())
         .subcommand(
             Command::new("options")
                 .about("List all server options")

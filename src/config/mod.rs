@@ -4,6 +4,7 @@
 //! Each option is defined once, in `table::OPTIONS`. [`Config`] holds the parsed values. Options
 //! are read once at startup, before any core runs.
 
+mod buckets;
 mod cluster;
 pub mod console;
 pub mod drives;
@@ -27,6 +28,7 @@ use std::{collections::BTreeSet, net::SocketAddr, path::PathBuf};
 use stria_base::{Secret, units::print_size};
 use stria_iam::Network;
 
+pub use buckets::BucketFeatures;
 pub use cluster::{ClusterConfig, Search};
 pub use identity::{IdentityConfig, canonical_id_of};
 pub use markdown::markdown;
@@ -166,6 +168,8 @@ pub struct Config {
     pub region: String,
     /// Whether new buckets have no access control lists and block public access.
     pub buckets_closed: bool,
+    /// The buckets that are created at the start if they do not exist.
+    pub declared_buckets: Vec<(String, BucketFeatures)>,
     /// Whether responses include the display names of owners.
     pub owner_display_name: bool,
     /// Whether clients may send encryption keys of their own (SSE-C) over plain HTTP.

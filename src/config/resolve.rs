@@ -405,6 +405,7 @@ fn build(values: &Values) -> Result<Config, ConfigError> {
         oidc_networks: networks(&read, "oidc-networks")?,
         region: host_name(&read, "region")?.pop().expect("it has a default"),
         buckets_closed: read.choice("bucket-defaults")? != Some(1),
+        declared_buckets: super::buckets::read(&read)?,
         owner_display_name: read.bool("owner-display-name")?,
         ssec_over_http: read.bool("ssec-over-http")?,
         bearer_over_http: read.bool("bearer-over-http")?,

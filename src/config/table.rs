@@ -274,6 +274,13 @@ pub const OPTIONS: &[OptionRow] = &[
         "Defaults for new buckets. current: ACLs disabled and public access blocked, as in S3 since April 2023. classic: ACLs enabled, writers own their objects, nothing blocked",
     ),
     row(
+        "create-bucket",
+        "NAME",
+        Kind::Texts,
+        "",
+        "Create this bucket at startup unless it exists; repeat for several. NAME:versioned enables versioning, and NAME:locked also Object Lock",
+    ),
+    row(
         "owner-display-name",
         "BOOL",
         Kind::Bool,
@@ -525,14 +532,26 @@ pub const OPTIONS: &[OptionRow] = &[
             "Join a cluster with a token from `stria cluster token`, instead of seeds and a secret; a token is valid for one hour",
         )
     },
-    row("root-access-key", "KEY", Kind::Text, "", "Root access key; by default read from the data directory"),
-    row(
-        "root-secret-key",
-        "SECRET",
-        Kind::Secret,
-        "",
-        "Root secret key; prefer the environment variable, because flags are visible in the process list",
-    ),
+    OptionRow {
+        alias: "MINIO_ROOT_USER",
+        ..row(
+            "root-access-key",
+            "KEY",
+            Kind::Text,
+            "",
+            "Root access key; by default read from the data directory",
+        )
+    },
+    OptionRow {
+        alias: "MINIO_ROOT_PASSWORD",
+        ..row(
+            "root-secret-key",
+            "SECRET",
+            Kind::Secret,
+            "",
+            "Root secret key; prefer the environment variable, because flags are visible in the process list",
+        )
+    },
     row(
         "log-level",
         "LEVEL",

@@ -16,7 +16,7 @@ pub mod rate_tokens;
 pub mod remotes;
 mod report;
 pub mod select_workers;
-mod services;
+pub mod services;
 pub mod tier;
 
 use std::{

@@ -18,6 +18,17 @@ use crate::{
     telemetry::metrics::outbox::{OutboxReport, QueueLabels, QueueMetrics, SiteMetrics},
 };
 
+/// The number of PGs of a new bucket unless an option sets it. `local_cores` are this node's.
+#[must_use]
+pub fn automatic_bucket_pgs(snapshot: &stria_meta::Snapshot, local_cores: u16) -> u16 {
+    let (cores, pgs_max) = match snapshot.cluster.storage_nodes().map(|(_, node)| u32::from(node.cores)).sum()
+    {
+        0 => (u32::from(local_cores), 64),
+        cores => (cores, 256),
+    };
+    (4 * cores).next_power_of_two().clamp(8, pgs_max) as u16
+}
+
 impl CoreState {
     /// Applies the services of the snapshot that has just replaced `previous`.
     pub(super) fn install_services(&self, previous: &Arc<Snapshot>) {
@@ -70,13 +81,7 @@ impl CoreState {
     /// storage nodes, or of a standalone server.
     #[must_use]
     pub fn default_bucket_pgs(&self) -> u16 {
-        let snapshot = self.snapshot.borrow();
-        let (cores, pgs_max) =
-            match snapshot.cluster.storage_nodes().map(|(_, node)| u32::from(node.cores)).sum() {
-                0 => (u32::from(self.router.core_count()), 64),
-                cores => (cores, 256),
-            };
-        let automatic = (4 * cores).next_power_of_two().clamp(8, pgs_max) as u16;
+        let automatic = automatic_bucket_pgs(&self.snapshot.borrow(), self.router.core_count());
         self.shared.bucket_pgs.unwrap_or(automatic).min(self.shared.pg_count)
     }
 

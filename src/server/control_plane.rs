@@ -140,12 +140,24 @@ fn abort_interrupted_deletions(meta: &mut MetaStore) -> Result<(), MetaStoreErro
     Ok(())
 }
 
+/// Creates the first account and the declared buckets unless they exist. Returns the account's id.
+pub(super) fn populate(
+    config: &Config,
+    consensus: &ControlPlane,
+    canonical_id: &str,
+    pg_count: u16,
+) -> Result<String, ServeError> {
+    let account = first_account(consensus, canonical_id)?;
+    super::declared_buckets::create(config, consensus, canonical_id, pg_count)?;
+    Ok(account)
+}
+
 /// Returns the id of the first account, whose root user is the operator, and creates it if
 /// necessary.
 ///
 /// The id is random, because policies in different deployments may refer to each other's accounts.
 /// In a cluster, one node creates the account and the others wait for it.
-pub(super) fn first_account(consensus: &ControlPlane, canonical_id: &str) -> Result<String, ServeError> {
+fn first_account(consensus: &ControlPlane, canonical_id: &str) -> Result<String, ServeError> {
     let first = |state: &Snapshot| {
         let first = state.accounts.all().min_by_key(|account| account.record.created_ms);
         first.map(|account| account.record.id.clone())

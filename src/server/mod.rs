@@ -55,6 +55,7 @@ pub mod cluster_tasks;
 pub mod control;
 mod control_plane;
 mod data_core;
+mod declared_buckets;
 mod error;
 pub mod memory;
 mod numa;
@@ -103,8 +104,8 @@ pub fn serve(mut config: Config, print: &mut dyn FnMut(&str)) -> Result<(), Serv
     let bundle = cluster::join::read_bundle(&directory, record.pg_count, keyring.ids(), &credentials)?;
     let consensus = control_plane::start(&config, (&directory, meta), node.zip(links), links_in, bundle)?;
     cluster::upgrade::prepare_store(&directory, &mut record, &consensus.snapshots().borrow().cluster)?;
-    identities
-        .join(&control_plane::first_account(&consensus, &identities.operator().principal.canonical_id)?);
+    let operator = identities.operator().principal.canonical_id.clone();
+    identities.join(&control_plane::populate(&config, &consensus, &operator, record.pg_count)?);
     machine::limit_connections(&mut config, volumes.len());
     let config = Arc::new(config);
     warn_of_open_secrets(&config, directory.path());

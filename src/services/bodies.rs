@@ -216,6 +216,9 @@ pub(super) trait BodyFeed {
 
     /// Verifies the body that has just been read to its end, and moves on to the next.
     async fn end_body(&mut self) -> Result<(), Failure>;
+
+    /// Adds the digests that only the feed knows to a part or version whose bodies have ended.
+    fn fill_in(&mut self, _: &mut ObjectMeta) {}
 }
 
 impl BodyFeed for BodyReader {

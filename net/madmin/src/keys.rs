@@ -58,7 +58,7 @@ struct KeyChange {
 
 /// The policy of a key; `None` for a document without statements, with which the key may do what
 /// its user may.
-fn policy_of(document: &Value) -> Result<Option<Document>, ApiError> {
+pub fn policy_of(document: &Value) -> Result<Option<Document>, ApiError> {
     // Only a document that has no statement in any spelling leaves the key unrestricted.
     let mut fields = document.as_object().into_iter().flatten();
     let has_statements = fields.any(|(name, value)| {
@@ -105,7 +105,7 @@ impl ApiCall<'_> {
     }
 
     /// The name of the account's root user. For the operator, this is its access key.
-    fn root(&self) -> &str {
+    pub fn root(&self) -> &str {
         let operator = self.request.operator;
         let is_operators = operator.account.as_deref() == Some(&*self.account.record.id);
         if is_operators { &operator.access_key } else { ROOT }
@@ -324,7 +324,7 @@ fn is_drawn(id: &str) -> bool {
     id.len() == DRAWN_BYTES && id.bytes().all(|byte| byte.is_ascii_uppercase() || byte.is_ascii_digit())
 }
 
-fn check_texts(key: &AccessKey) -> Result<(), ApiError> {
+pub fn check_texts(key: &AccessKey) -> Result<(), ApiError> {
     if key.name.len() > NAME_BYTES_MAX || key.description.len() > DESCRIPTION_BYTES_MAX {
         let text = "The name of an access key has up to 32 bytes, its description up to 256.";
         return Err(ApiError::argument(text));

@@ -3,14 +3,15 @@
 //!
 //! Invariant: [`Call::plan`] changes nothing. It returns the change as a single command, and the
 //! response to send afterwards. A call applies to the caller's own account. Runs on any core,
-//! without I/O; only [`open`] and [`seal`] are slow. Source of names and formats: the client
-//! library `github.com/minio/madmin-go`. MinIO's multi-server and configuration APIs are not
-//! supported.
+//! without I/O; only [`open`], [`seal`] and [`ImportCall`] are slow. Source of names and formats:
+//! the client library `github.com/minio/madmin-go`. MinIO's multi-server and configuration APIs are
+//! not supported.
 
 mod authorize;
 mod encrypted;
 mod error;
 mod groups;
+mod import;
 mod keys;
 mod policies;
 mod quota;
@@ -28,6 +29,7 @@ use self::authorize::Target;
 pub use self::{
     encrypted::{DecryptError, open, seal},
     error::{ApiError, Code, error_body},
+    import::{ARCHIVE_BYTES_MAX, ImportCall},
     request::Request,
     response::{BucketQuota, Plan, Response},
     stats::{BucketStats, PeerStats, ServerStats, VolumeStats},
@@ -47,6 +49,8 @@ pub enum Needs {
     Body,
     /// A body in JSON that the client has encrypted.
     SealedBody,
+    /// A ZIP archive with secrets, for [`ImportCall`].
+    Archive,
     /// The statistics of the server.
     ServerStats,
 }
@@ -86,7 +90,7 @@ const fn op(
 #[rustfmt::skip]
 static OPERATIONS: &[Operation] = {
     use Method::{Delete, Get, Post, Put};
-    use Needs::{Body, ServerStats, SealedBody};
+    use Needs::{Archive, Body, ServerStats, SealedBody};
     &[
         op(Get, "info", ServerStats, |call| call.check("admin:ServerInfo", "iam:GetAccountSummary", Target::Account),
             |call| Ok(call.server_info())),
@@ -118,6 +122,8 @@ static OPERATIONS: &[Operation] = {
         simple(Get, "list-access-keys-bulk", |call| call.list_keys_of_many()),
         op(Post, "update-service-account", SealedBody, |call| call.key_to_update().map(drop), |call| call.update_key()),
         simple(Delete, "delete-service-account", |call| call.delete_key()),
+        op(Put, "import-iam", Archive, |call| call.precheck_import(), |call| call.import_all()),
+        op(Put, "import-iam-v2", Archive, |call| call.precheck_import(), |call| call.import()),
         simple(Get, "get-bucket-quota", |call| call.get_quota()),
         op(Put, "set-bucket-quota", Body, |call| call.precheck_quota(), |call| call.set_quota()),
     ]

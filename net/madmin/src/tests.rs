@@ -15,8 +15,8 @@ use crate::{
     open, seal,
 };
 
-const ID: &str = "111122223333";
-const NOW_MS: u64 = 1_800_000_000_000;
+pub const ID: &str = "111122223333";
+pub const NOW_MS: u64 = 1_800_000_000_000;
 /// An access key such as clients draw.
 const NARROW: &str = "ANNSNARROWACCESSKEY1";
 
@@ -32,13 +32,13 @@ impl Context for Nothing {
     }
 }
 
-struct Service {
-    accounts: Accounts,
-    root: Identity,
+pub struct Service {
+    pub accounts: Accounts,
+    pub root: Identity,
 }
 
 impl Service {
-    fn new() -> Self {
+    pub fn new() -> Self {
         let opener = SecretDecryptor::new(|key| Some(Zeroizing::new(key.sealed.clone())));
         let accounts = Accounts::load(std::iter::empty(), opener).expect("empty");
         let change = Change::CreateAccount {

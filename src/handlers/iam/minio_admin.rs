@@ -13,8 +13,8 @@ use stria_host::phases::Phase;
 use stria_http::{Head, Method, Query};
 use stria_iam::Budget;
 use stria_madmin::{
-    ApiError, BucketQuota, BucketStats, Call, Code, DecryptError, Needs, PREFIX, PeerStats, Plan, Response,
-    ServerStats, VolumeStats, open, seal,
+    ARCHIVE_BYTES_MAX, ApiError, BucketQuota, BucketStats, Call, Code, DecryptError, ImportCall, Needs,
+    PREFIX, PeerStats, Plan, Response, ServerStats, VolumeStats, open, seal,
 };
 use stria_meta::{Command, MetaError};
 use stria_placement::NodeState;
@@ -35,8 +35,12 @@ use crate::{
         reply::{Reply, ReplyTo},
     },
     context::{Caller, CoreState, control::ControlRequest},
-    handlers::{health, object::store_body::read_admin_call, refused},
-    identity::sessions::token_of,
+    handlers::{
+        health,
+        object::store_body::{read_admin_call, read_signed},
+        refused,
+    },
+    identity::{Identities, sessions::token_of},
     telemetry::metrics::{bucket_sums, volume_spaces},
 };
 
@@ -142,8 +146,10 @@ impl AdminRequest<'_> {
         let (secret, payload, needs) =
             self.admitted(|signer, payload, call| Ok((signer.secret_key.clone(), payload, call.needs())))?;
         let (mut text, mut stats) = (Zeroizing::<Vec<u8>>::default(), ServerStats::default());
+        let mut imported = None;
         match needs {
             Needs::Nothing => {}
+            Needs::Archive => imported = Some(self.plan_import(payload, body).await?),
             Needs::ServerStats => stats = self.stats().await?,
             Needs::Body => {
                 *text = read_admin_call(payload, body).await?;
@@ -156,8 +162,9 @@ impl AdminRequest<'_> {
         }
         // That may have been slow, so authorize again in case the caller's key or permissions were
         // revoked.
-        let (signer, Plan { command, quota, response: answer }) =
-            self.admitted(|signer, _, call| Ok((signer.clone(), call.plan(&text, &stats)?)))?;
+        let (signer, Plan { command, quota, response: answer }) = self.admitted(|signer, _, call| {
+            Ok((signer.clone(), imported.map_or_else(|| call.plan(&text, &stats), Ok)?))
+        })?;
         // Build the response before making the change, because nothing may fail after it.
         let reply = match answer {
             Response::Done => self.json(200, Vec::new()),
@@ -183,6 +190,31 @@ impl AdminRequest<'_> {
             Err(MetaError::Account(refusal)) => Err(ApiError::from(refusal).into()),
             Err(why) => Err(ApiError::new(Code::Internal, why.to_string()).into()),
         }
+    }
+
+    /// Reads the archive of an import, and plans the import on a blocking thread.
+    async fn plan_import(&self, payload: PayloadMode, body: &mut Body<'_>) -> Result<Plan, Refused> {
+        let archive = Zeroizing::new(read_signed(payload, body, ARCHIVE_BYTES_MAX).await?);
+        let signer = self.admitted(|signer, _, _| Ok(signer.clone()))?;
+        let identities = Identities::clone(&self.state.identities_with(None));
+        let (keyring, now_ms) = (self.state.shared.keyring.clone(), self.state.now_ms());
+        let path = String::from_utf8_lossy(&self.head.path()[PREFIX.len()..]).into_owned();
+        let query = self.head.query().to_vec();
+        let plan = move || {
+            let call = ImportCall {
+                path: &path,
+                query: &query,
+                signer: &signer,
+                operator: &identities.operator().principal,
+                accounts: identities.accounts(),
+                now_ms,
+                random: &random_text,
+                seal: &|key, secret| keyring.seal_secret(key, secret),
+                is_fixed: &|key| identities.is_fixed(key),
+            };
+            call.plan(&archive)
+        };
+        Ok(self.run_blocking(plan).await??)
     }
 
     /// The change that gives a bucket another quota in bytes; its quota in objects stays. `None`

@@ -498,11 +498,23 @@ pub fn check_signed(payload: PayloadMode, body: &[u8]) -> Result<(), Failure> {
 /// `InvalidRequest` when the signature does not cover the body, `MaxMessageLengthExceeded`,
 /// `XAmzContentSHA256Mismatch`, or errors of the body.
 pub async fn read_admin_call(payload: PayloadMode, body: &mut Body<'_>) -> Result<Vec<u8>, Failure> {
+    read_signed(payload, body, stria_base::limits::FORM_BYTES_MAX).await
+}
+
+/// Like [`read_admin_call`], for a body of up to `bytes_max` bytes.
+///
+/// # Errors
+/// As [`read_admin_call`].
+pub async fn read_signed(
+    payload: PayloadMode,
+    body: &mut Body<'_>,
+    bytes_max: usize,
+) -> Result<Vec<u8>, Failure> {
     if payload_sha256(payload).is_none() {
         let text = "The signature has to cover the body: send its SHA-256 in x-amz-content-sha256.";
         return Err(S3Error::new(ErrorCode::InvalidRequest, text).into());
     }
-    let text = read_form(body).await?;
+    let text = body.read_all(bytes_max, ErrorCode::MaxMessageLengthExceeded).await?;
     check_signed(payload, &text)?;
     Ok(text)
 }

@@ -1,4 +1,4 @@
-//! `PUT replica/BUCKET/KEY`: receives a version from a replication rule or from another site.
+//! `PUT replica/BUCKET/KEY`: receives a version from a replication rule, a site or a migration.
 
 use bytes::Bytes;
 use serde_json::{Value, json};
@@ -16,6 +16,7 @@ use crate::{
     services::{
         bodies::BodyFeed,
         replica::{
+            import::{self, DigestingFeed},
             message::{
                 BUCKET_CREATED, CHECKSUM_BYTES, MANIFEST_BYTES_MAX, MANIFEST_LENGTH, MANIFEST_SHA256,
                 Manifest, Origin,
@@ -35,6 +36,12 @@ struct MessageFeed<'a, 'c> {
     checksum: Hasher,
 }
 
+impl<'a, 'c> MessageFeed<'a, 'c> {
+    fn new(body: &'a mut Body<'c>) -> Self {
+        Self { body, checksum: Hasher::new(Algorithm::Crc64Nvme) }
+    }
+}
+
 impl BodyFeed for MessageFeed<'_, '_> {
     async fn read(&mut self, bytes: usize) -> Result<Bytes, Failure> {
         let chunk = self.body.read_exact(bytes).await?;
@@ -47,6 +54,10 @@ impl BodyFeed for MessageFeed<'_, '_> {
         let is_intact = self.body.read_exact(CHECKSUM_BYTES).await? == computed.digest.as_bytes();
         if is_intact { Ok(()) } else { Err(ErrorCode::BadDigest.into()) }
     }
+}
+
+fn access_for(is_delete_marker: bool) -> stria_bucket::RequiredAccess {
+    if is_delete_marker { required_access::REPLICATE_DELETE } else { required_access::REPLICATE }
 }
 
 fn number(request: &Request<'_>, header: &str) -> Option<u64> {
@@ -109,19 +120,21 @@ pub(super) async fn put(
             let locator = receiver.locator;
             state.router.call(locator.pg, DeleteReplica { locator, version, tombstone }).await?;
         }
+        Manifest::Import(_) if origin == Origin::Site => return Err(ErrorCode::AccessDenied.into()),
+        Manifest::Import(imported) => {
+            check(access_for(imported.is_delete_marker))?;
+            let receiver =
+                Receiver { origin: Origin::Import { is_encrypted: imported.is_encrypted }, ..receiver };
+            let version = import::describe(&imported, request.head, bucket)?;
+            receiver.store(version, &mut DigestingFeed::new(MessageFeed::new(body), &imported)).await?;
+        }
         Manifest::Version(manifest) => {
             let version = manifest.import(state, (bucket, &transport), origin).await?;
             if origin == Origin::Rule {
-                check(if version.meta.is_delete_marker {
-                    required_access::REPLICATE_DELETE
-                } else {
-                    required_access::REPLICATE
-                })?;
+                check(access_for(version.meta.is_delete_marker))?;
             }
             if manifest.has_bodies {
-                receiver
-                    .store(version, &mut MessageFeed { body, checksum: Hasher::new(Algorithm::Crc64Nvme) })
-                    .await?;
+                receiver.store(version, &mut MessageFeed::new(body)).await?;
             } else if !receiver.merge(&version.meta).await? {
                 return Err(ErrorCode::NoSuchVersion.into());
             }

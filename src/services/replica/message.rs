@@ -17,6 +17,8 @@ use stria_engine::{
 };
 use stria_http::base64;
 use stria_meta::Bucket;
+use stria_migrate::import::ImportedVersion;
+pub use stria_migrate::import::{CHECKSUM_BYTES, MANIFEST_LENGTH, MANIFEST_SHA256};
 use stria_s3::{ErrorCode, S3Error};
 use stria_sse::{Kek, KeyEnvelope, Method};
 
@@ -26,14 +28,8 @@ use crate::{
     identity::transport::TransportKey,
 };
 
-/// The header with the length of the manifest, in bytes.
-pub const MANIFEST_LENGTH: &str = "x-stria-manifest-length";
-/// The header with the SHA-256 of the manifest, in hexadecimal.
-pub const MANIFEST_SHA256: &str = "x-stria-manifest-sha256";
 /// The header with the creation time of a shared bucket, which tells it from a namesake.
 pub const BUCKET_CREATED: &str = "x-stria-bucket-created";
-/// The length of the checksum after each body.
-pub const CHECKSUM_BYTES: usize = 8;
 /// The largest manifest, which fits 10,000 parts.
 pub const MANIFEST_BYTES_MAX: usize = 4 << 20;
 /// The largest encoded metadata of a version. No request can create more.
@@ -49,6 +45,8 @@ pub enum Manifest {
     Version(VersionManifest),
     /// The deletion of a version. Only sites exchange these.
     Tombstone(VersionId, Tombstone),
+    /// A version from another S3 store; see [`super::import`].
+    Import(ImportedVersion),
 }
 
 /// The metadata of a version in transit.
@@ -69,6 +67,11 @@ pub enum Origin {
     Rule,
     /// Another site with the same bucket and accounts.
     Site,
+    /// A migration from another S3 store.
+    Import {
+        /// Whether the version was encrypted there.
+        is_encrypted: bool,
+    },
 }
 
 /// A version as the receiving bucket stores it.
@@ -79,7 +82,18 @@ pub struct ReceivedVersion {
     pub parts: Vec<(u16, ObjectMeta)>,
 }
 
-fn malformed(why: &str) -> S3Error {
+/// Refuses a locked version for a bucket that could not show or lift its lock.
+pub(super) fn check_lock_support(meta: &ObjectMeta, bucket: &Bucket) -> Result<(), S3Error> {
+    if meta.lock != Default::default() && bucket.settings.lock.is_none() {
+        return Err(S3Error::new(
+            ErrorCode::InvalidBucketState,
+            "The destination bucket has no Object Lock.",
+        ));
+    }
+    Ok(())
+}
+
+pub(super) fn malformed(why: &str) -> S3Error {
     S3Error::new(ErrorCode::InvalidRequest, format!("The replica is malformed: {why}."))
 }
 
@@ -159,12 +173,7 @@ impl VersionManifest {
             // The owner of the destination bucket owns its replicas.
             meta.acl = Box::default();
             replication.stamps = Stamps { acl: VersionId(0), existence: VersionId(0), ..sent.stamps };
-            if meta.lock != Default::default() && bucket.settings.lock.is_none() {
-                return Err(S3Error::new(
-                    ErrorCode::InvalidBucketState,
-                    "The destination bucket has no Object Lock.",
-                ));
-            }
+            check_lock_support(meta, bucket)?;
         }
         meta.replication = Some(Box::new(replication));
         Ok(version)
@@ -211,7 +220,7 @@ async fn receiving_kek(
 
 impl ReceivedVersion {
     /// Checks everything that readers of a row take for granted.
-    fn validate(&self, has_bodies: bool) -> Result<(), &'static str> {
+    pub(super) fn validate(&self, has_bodies: bool) -> Result<(), &'static str> {
         let Self { meta, parts } = self;
         let method = |meta: &ObjectMeta| KeyEnvelope::decode(&meta.seal).map(|seal| seal.method);
         let is_valid_part = |(number, part): &(u16, ObjectMeta)| {

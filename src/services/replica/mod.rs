@@ -3,6 +3,7 @@
 //! A Stria server or a bucket of this store gets an exact copy through a [`message`]. Any other S3
 //! endpoint gets a new object with the same content through the S3 API ([`s3`]).
 
+pub(super) mod import;
 pub(super) mod message;
 pub(super) mod receive;
 mod s3;

@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use stria_bucket::DefaultEncryption;
 use stria_engine::{
     EngineError,
     calls::{AbortUpload, CreateUpload, ListParts, ObjectLocator, PickedPart, PutPart, UploadLocator},
@@ -54,16 +55,25 @@ impl Receiver<'_> {
             return Ok(());
         }
         // A replica gets at least the protection that its bucket gives every new object.
-        let has_defaults = self.origin == Origin::Rule && !meta.is_delete_marker;
-        let default =
-            self.bucket.settings.encryption.as_ref().filter(|_| has_defaults && meta.seal.is_empty());
+        let has_defaults = self.origin != Origin::Site && !meta.is_delete_marker;
+        let required =
+            (self.origin == Origin::Import { is_encrypted: true }).then_some(&DefaultEncryption::Server);
+        let default = self
+            .bucket
+            .settings
+            .encryption
+            .as_ref()
+            .or(required)
+            .filter(|_| has_defaults && meta.seal.is_empty());
         let encryption = current_kek(self.state, self.bucket, default).await?;
-        if has_defaults && meta.lock.retention.is_none() {
+        // An import keeps the lock that it had, because a new retention could not be undone.
+        if has_defaults && self.origin == Origin::Rule && meta.lock.retention.is_none() {
             meta.lock.retention = default_retention(self.state, self.bucket);
         }
         let put = if parts.is_empty() {
             let (body, room) =
                 write_body(self.state, (&self.locator, false), &mut meta, encryption.as_ref(), feed).await?;
+            feed.fill_in(&mut meta);
             self.put(meta, (body, room), None).await
         } else {
             self.store_parts((meta, parts), encryption.as_ref(), feed).await?
@@ -105,16 +115,19 @@ impl Receiver<'_> {
         };
         let upload = UploadLocator { locator: locator.clone(), id: router.call(pg, create).await? };
         let stored = async {
-            let expected: Vec<_> = parts.iter().map(|(number, part)| (*number, part.etag)).collect();
+            let mut expected = Vec::new();
             for (number, mut part) in parts {
                 let (body, room) =
                     write_body(self.state, (locator, true), &mut part, encryption, feed).await?;
+                feed.fill_in(&mut part);
+                expected.push((number, part.etag));
                 let reservation = room.as_ref().map(QuotaReservation::id);
                 router
                     .call(pg, PutPart { upload: upload.clone(), number, meta: part, body, reservation })
                     .await?;
                 QuotaReservation::spent(room);
             }
+            feed.fill_in(&mut meta);
             // The upload is visible to the bucket's clients, so its parts may have been replaced.
             let listed = router
                 .call(pg, ListParts { upload: upload.clone(), after: 0, parts_max: usize::MAX })

@@ -9,6 +9,7 @@ pub mod formats;
 pub mod fsck;
 pub mod lost_volume;
 pub mod metrics;
+pub mod migrate;
 pub mod missing_volume;
 pub mod operator;
 pub mod overload;

@@ -333,7 +333,7 @@ impl Kind {
     /// not well-formed XML.
     #[must_use]
     pub fn load(&self, stored: &str) -> Option<Element> {
-        Element::of_stored(format!("<{0}>{stored}</{0}>", self.root).as_bytes()).ok()
+        Element::read(format!("<{0}>{stored}</{0}>", self.root).as_bytes()).ok()
     }
 
     /// Writes a stored configuration as the response to a request that reads it.

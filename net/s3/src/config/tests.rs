@@ -7,8 +7,7 @@ use super::*;
 
 fn code(kind: &str, body: &str) -> Result<String, ErrorCode> {
     let kind = named(kind).expect("a kind");
-    let id =
-        kind.list.and_then(|_| Element::of_stored(body.as_bytes()).ok()?.text_of("Id").map(str::to_owned));
+    let id = kind.list.and_then(|_| Element::read(body.as_bytes()).ok()?.text_of("Id").map(str::to_owned));
     let document = kind.parse(body.as_bytes(), id.as_deref()).map_err(|error| error.code)?;
     let stored = kind.stored(&document);
     assert_eq!(kind.load(&stored).as_ref(), Some(&document), "what is stored is what was checked");
@@ -103,7 +102,7 @@ fn cors_evaluation() {
         rule("https://*.example.org", "PUT", "x-amz-*"),
         rule("*", "GET", "none")
     );
-    let rules = cors::compile(&Element::of_stored(text.as_bytes()).expect("well-formed"));
+    let rules = cors::compile(&Element::read(text.as_bytes()).expect("well-formed"));
     let ask = |origin: &str, method: &str, headers: &str| {
         rules.allowed(&CorsRequest { origin, method, headers }).map(|a| a.origin)
     };

@@ -32,11 +32,11 @@ impl Element {
         Ok(document)
     }
 
-    /// Reads a stored XML document, which passed its checks before it was stored.
+    /// Reads an XML document without a schema: a stored one, or the response of another server.
     ///
     /// # Errors
     /// When the document is not well-formed.
-    pub(super) fn of_stored(document: &[u8]) -> Result<Self, XmlError> {
+    pub fn read(document: &[u8]) -> Result<Self, XmlError> {
         let mut builder = Builder::default();
         read(document, &mut builder)?;
         builder.root.ok_or(XmlError::Malformed)

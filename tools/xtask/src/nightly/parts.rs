@@ -145,6 +145,17 @@ pub const PARTS: &[Part] = &[
         ..SERVER
     },
     Part {
+        name: "migration from MinIO through five interruptions",
+        folders: &["tools/load/migration.py"],
+        seconds: 600,
+        work: Work::Alone(|_| {
+            let mut script = command("python3", &["tools/load/migration.py", &RELEASED.path("stria")]);
+            succeeds(script.arg(target().join("tools")))
+        }),
+        sums: &["versions compare equal"],
+        ..SERVER
+    },
+    Part {
         name: "key services and tiers",
         folders: &["scripts/test-external-services.sh"],
         work: Work::Alone(|_| succeeds(&mut command("bash", &["scripts/test-external-services.sh"]))),

@@ -1,0 +1,401 @@
+//! `mc admin cluster iam import`: adds the users, groups, policies and service accounts of a MinIO
+//! export to an account, as one atomic change.
+//!
+//! Each item is planned as the call that would create it, on a private copy of the accounts. An
+//! item that is refused is left out and reported. Existing items of the same name are replaced.
+//!
+//! Invariant: a partial import grants nobody more than the archive does. A missing policy may hold
+//! a denial, so a user is disabled unless all its policies and groups were imported. Only the
+//! account's root user may import. Planning takes too long for a data core.
+
+mod archive;
+#[cfg(test)]
+mod tests;
+mod zip;
+
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, BTreeSet},
+};
+
+use serde_json::{Value, json};
+use stria_accounts::{AccessKey, Accounts, BUILTIN_POLICIES, Change, Command, Identity, Kind};
+use stria_http::{
+    Method, Query,
+    percent::{Keep, encode},
+};
+use stria_iam::{Budget, Context, Key, Principal};
+
+use self::archive::{Archive, Mapping, ServiceAccount, is_default_policy, is_same_policy};
+use crate::{
+    ApiCall, ApiError, Code, Plan, Request, Response, ServerStats,
+    authorize::Target,
+    keys::{check_texts, policy_of},
+    request::{parse_status, parse_time},
+};
+
+/// The largest archive, in bytes.
+pub const ARCHIVE_BYTES_MAX: usize = 2 << 20;
+/// The most attempts to apply a batch of items. Each takes time in proportion to the account.
+const ATTEMPTS_MAX: usize = 500;
+/// The most memberships and attachments that an archive may have.
+const LINKS_MAX: usize = 100_000;
+/// The most policies of one archive, which each cost a scan of the account if they exist.
+const POLICIES_MAX: usize = 2 * stria_accounts::POLICIES_MAX;
+
+/// The changes for one item, or the reason why there can be none.
+type Planned = Result<Vec<Change>, ApiError>;
+
+impl ApiCall<'_> {
+    pub(crate) fn precheck_import(&self) -> Result<(), ApiError> {
+        let text = "Access Denied. Only the root user of an account may import identities.";
+        self.check_unrestricted()?;
+        self.check("admin:ImportIAM", "iam:CreateAccessKey", Target::Root)
+            .map_err(|_| ApiError::new(Code::AccessDenied, text))
+    }
+
+    /// Imports what it can, and responds with the outcome for each item.
+    pub(crate) fn import(&self) -> Result<Plan, ApiError> {
+        let import = Import::run(self)?;
+        let mut result = json!({ "added": import.added, "failed": import.failed });
+        result["renamedPolicies"] = json!(import.renamed);
+        Ok(self.changes(import.changes, Response::Json(result)))
+    }
+
+    /// Imports everything or nothing, because older clients take any success for a complete one.
+    pub(crate) fn import_all(&self) -> Result<Plan, ApiError> {
+        let import = Import::run(self)?;
+        match import.failed.values().flatten().next() {
+            Some(first) => {
+                Err(ApiError::argument(format!("Cannot import {}: {}", first["name"], first["reason"])))
+            }
+            None => Ok(self.changes(import.changes, Response::Done)),
+        }
+    }
+}
+
+/// The condition keys of an import. Root has no policies that could ask for any.
+#[derive(Default)]
+struct NoContext(Budget);
+
+impl Context for NoContext {
+    fn values(&self, _: &Key) -> Vec<Cow<'_, str>> {
+        Vec::new()
+    }
+
+    fn budget(&self) -> &Budget {
+        &self.0
+    }
+}
+
+/// An admitted import, with everything that is needed to plan it on another thread.
+pub struct ImportCall<'a> {
+    /// The path of the request behind [`crate::PREFIX`].
+    pub path: &'a str,
+    /// The query string of the request.
+    pub query: &'a [u8],
+    /// The caller.
+    pub signer: &'a Identity,
+    /// The operator of the server.
+    pub operator: &'a Principal,
+    /// All accounts.
+    pub accounts: &'a Accounts,
+    /// The current time, in milliseconds since 1970.
+    pub now_ms: u64,
+    /// See [`Request::random`].
+    pub random: &'a dyn Fn(usize) -> String,
+    /// See [`Request::seal`].
+    pub seal: &'a dyn Fn(&str, &str) -> Option<String>,
+    /// See [`Request::is_fixed`].
+    pub is_fixed: &'a dyn Fn(&str) -> bool,
+}
+
+impl ImportCall<'_> {
+    /// Returns the change and the response for `archive`.
+    ///
+    /// # Errors
+    /// If the caller may not import, or the archive is malformed or too large.
+    pub fn plan(&self, archive: &[u8]) -> Result<Plan, ApiError> {
+        let Self { path, signer, operator, accounts, now_ms, random, seal, is_fixed, .. } = *self;
+        let (method, query, context) = (Method::Put, Query::new(self.query), &NoContext::default());
+        let quota_of = &|_: &str| None;
+        let request = Request {
+            method,
+            path,
+            query,
+            signer,
+            operator,
+            context,
+            accounts,
+            now_ms,
+            random,
+            seal,
+            is_fixed,
+            quota_of,
+        };
+        crate::Call::admit(&request)?.plan(archive, &ServerStats::default())
+    }
+}
+
+/// An import that is being planned.
+struct Import<'a> {
+    call: &'a ApiCall<'a>,
+    /// The accounts with `changes` applied.
+    accounts: Accounts,
+    changes: Vec<Change>,
+    attempts: usize,
+    /// The items by the name of their list in the response.
+    added: BTreeMap<&'static str, Vec<Value>>,
+    failed: BTreeMap<&'static str, Vec<Value>>,
+    /// The new names of policies that redefine built-in ones.
+    renamed: BTreeMap<String, String>,
+}
+
+impl<'a> Import<'a> {
+    fn run(call: &'a ApiCall<'a>) -> Result<Self, ApiError> {
+        let archive = Archive::read(call.body)?;
+        let mappings = archive.user_mappings.values().chain(archive.group_mappings.values());
+        let links = mappings.map(|it| it.policy.split(',').count());
+        let links = links.chain(archive.groups.values().map(|it| it.members.iter().flatten().count()));
+        if links.sum::<usize>() > LINKS_MAX || archive.policies.len() > POLICIES_MAX {
+            return Err(ApiError::argument("The archive has too many policies, attachments or memberships."));
+        }
+        let mut import = Self {
+            call,
+            accounts: call.request.accounts.clone(),
+            changes: Vec::new(),
+            attempts: 0,
+            added: BTreeMap::new(),
+            failed: BTreeMap::new(),
+            renamed: BTreeMap::new(),
+        };
+        let policies = import.add_policies(&archive)?;
+        let users = import.stage("users", &archive.users, |import, name, user| {
+            let body = json!({ "secretKey": user.secret_key, "status": user.status });
+            import.plan_as(("accessKey", name), &body, |call| Ok(changes_of(call.add_user()?)))
+        })?;
+        let groups = import.stage("groups", &archive.groups, |import, name, group| {
+            let members: Vec<_> = group.members.iter().flatten().filter(|it| users.contains(*it)).collect();
+            let body = json!({ "group": name, "members": members });
+            let mut changes =
+                import.plan_as(("group", name), &body, |call| Ok(changes_of(call.update_members()?)))?;
+            let is_disabled = !parse_status(&group.status)?;
+            changes.push(Change::SetDisabled { kind: Kind::Group, name: name.to_owned(), is_disabled });
+            Ok(changes)
+        })?;
+        let mut attach = |list, kind, mappings, holders: &BTreeSet<String>| {
+            let done = import.stage(list, mappings, |import, name, mapping| {
+                let text =
+                    format!("The {} was not imported, or belongs to an identity provider.", Kind::name(kind));
+                holders.get(name).ok_or_else(|| ApiError::argument(text))?;
+                import.plan_attachments((kind, name), mapping, (&archive, &policies))
+            })?;
+            let is_whole = |name: &&String| done.contains(*name) || !mappings.contains_key(*name);
+            Ok::<BTreeSet<String>, ApiError>(holders.iter().filter(is_whole).cloned().collect())
+        };
+        let mut whole_users = attach("userPolicies", Kind::User, &archive.user_mappings, &users)?;
+        let whole_groups = attach("groupPolicies", Kind::Group, &archive.group_mappings, &groups)?;
+        for (_, group) in archive.groups.iter().filter(|(name, _)| !whole_groups.contains(*name)) {
+            group.members.iter().flatten().for_each(|member| _ = whole_users.remove(member));
+        }
+        for name in users.difference(&whole_users) {
+            import.changes.push(Change::SetDisabled {
+                kind: Kind::User,
+                name: name.clone(),
+                is_disabled: true,
+            });
+            import.added.entry("users").or_default().retain(|added| added != name);
+            import.fail(
+                "users",
+                name,
+                "The user is disabled, because some of its policies or groups are missing.",
+            );
+        }
+        import.add_service_accounts(&archive, &users)?;
+        for name in archive.external_mappings.keys() {
+            import.fail("stsPolicies", name, "Users of an identity provider get their policies from a role.");
+        }
+        Ok(import)
+    }
+
+    /// Imports the service accounts of `users` and of MinIO's root user.
+    fn add_service_accounts(&mut self, archive: &Archive, users: &BTreeSet<String>) -> Result<(), ApiError> {
+        let call = self.call;
+        let root = call.get("root")?.filter(|name| !archive.users.contains_key(name));
+        self.stage("serviceAccounts", &archive.service_accounts, |import, id, account| {
+            let is_root = account.parent == call.root() && !archive.users.contains_key(&account.parent);
+            let user = match users.get(&account.parent) {
+                None if is_root || root.as_ref() == Some(&account.parent) => None,
+                None => {
+                    return Err(ApiError::argument(format!(
+                        "Its parent {} is not an imported user.",
+                        account.parent
+                    )));
+                }
+                user => user.cloned(),
+            };
+            import.plan_as(("accessKey", id), &Value::Null, |call| plan_key(call, id, user, account))
+        })?;
+        Ok(())
+    }
+
+    /// Imports the policies. Returns the archive's names of those that can be attached.
+    fn add_policies(&mut self, archive: &Archive) -> Result<BTreeSet<String>, ApiError> {
+        let (mut usable, mut own) = (BTreeSet::new(), BTreeMap::new());
+        for (name, document) in &archive.policies {
+            if is_default_policy(name, document) {
+                usable.insert(name.clone());
+            } else if BUILTIN_POLICIES.iter().any(|(known, _)| known == name) {
+                let new = (1..)
+                    .map(|nth| format!("{name}{}", "-minio".repeat(nth)))
+                    .find(|it| !archive.policies.contains_key(it));
+                let new = new.expect("the archive has finitely many names");
+                own.insert(new.clone(), document);
+                self.renamed.insert(name.clone(), new);
+            } else {
+                own.insert(name.clone(), document);
+            }
+        }
+        let added = self.stage("policies", &own, |import, name, document| {
+            import.plan_as(("name", name), document, |call| {
+                let present = call
+                    .account
+                    .policies
+                    .get(name)
+                    .map(|it| serde_json::from_str(it.current().document.text()));
+                match present {
+                    Some(Ok(present)) if is_same_policy(&present, document) => Ok(Vec::new()),
+                    _ => Ok(changes_of(call.put_policy()?)),
+                }
+            })
+        })?;
+        usable
+            .extend(self.renamed.iter().filter(|(_, new)| added.contains(*new)).map(|(old, _)| old.clone()));
+        Ok(&usable | &added)
+    }
+
+    fn plan_attachments(
+        &self,
+        (kind, name): (Kind, &str),
+        mapping: &Mapping,
+        (archive, usable): (&Archive, &BTreeSet<String>),
+    ) -> Planned {
+        self.plan_as(("name", name), &Value::Null, |call| {
+            let mut names = Vec::new();
+            for policy in mapping.policy.split(',').map(str::trim) {
+                if usable.contains(policy) {
+                    names.push(self.renamed.get(policy).map_or(policy, String::as_str));
+                } else if archive.policies.contains_key(policy) {
+                    return Err(ApiError::argument(format!("The policy {policy} was not imported.")));
+                } else if archive.policies.is_empty() {
+                    names.push(policy);
+                }
+                // Any other policy was deleted in MinIO, so it has no effect there either.
+            }
+            call.attachments(kind, name, &names.join(","))
+        })
+    }
+
+    /// Runs `plan` as a call with one query parameter and a body, on the accounts so far.
+    fn plan_as(
+        &self,
+        (parameter, value): (&str, &str),
+        body: &Value,
+        plan: impl FnOnce(&ApiCall<'_>) -> Planned,
+    ) -> Planned {
+        let mut query = format!("{parameter}=").into_bytes();
+        encode(value.as_bytes(), Keep::Unreserved, &mut query);
+        let context = &NoContext::default();
+        let request =
+            &Request { query: Query::new(&query), accounts: &self.accounts, context, ..*self.call.request };
+        let account =
+            self.accounts.account(&self.call.account.record.id).expect("an import deletes no account");
+        plan(&ApiCall { request, account, body: body.to_string().as_bytes(), stats: self.call.stats })
+    }
+
+    /// Plans and applies the items of one list. Returns the names of those that succeeded.
+    fn stage<T>(
+        &mut self,
+        list: &'static str,
+        items: &BTreeMap<String, T>,
+        plan: impl Fn(&Self, &str, &T) -> Planned,
+    ) -> Result<BTreeSet<String>, ApiError> {
+        let (mut planned, mut done) = (Vec::new(), BTreeSet::new());
+        for (name, item) in items {
+            match plan(self, name, item) {
+                Ok(changes) => planned.push((name.as_str(), changes)),
+                Err(error) => self.fail(list, name, &error.message),
+            }
+        }
+        // Applying items one by one would take quadratic time, so a refused batch is bisected.
+        let mut batches = vec![&planned[..]];
+        while let Some(batch) = batches.pop().filter(|batch| !batch.is_empty()) {
+            let changes: Vec<Change> = batch.iter().flat_map(|(_, changes)| changes.clone()).collect();
+            let command = Command {
+                account: self.call.account.record.id.clone(),
+                change: Change::All(changes.clone()),
+            };
+            self.attempts += 1;
+            match (self.accounts.apply(&command), batch) {
+                (Ok(accounts), _) => {
+                    self.accounts = accounts;
+                    self.changes.extend(changes);
+                    done.extend(batch.iter().map(|(name, _)| (*name).to_owned()));
+                }
+                (Err(refusal), _) if self.attempts > ATTEMPTS_MAX => return Err(refusal.into()),
+                (Err(refusal), [(name, _)]) => self.fail(list, name, refusal.message()),
+                (Err(_), _) => batches.extend([&batch[batch.len() / 2..], &batch[..batch.len() / 2]]),
+            }
+        }
+        // Clients expect the lists of attachments to map each name to its policies.
+        let kind = [("userPolicies", Kind::User), ("groupPolicies", Kind::Group)]
+            .into_iter()
+            .find(|it| it.0 == list);
+        let account =
+            self.accounts.account(&self.call.account.record.id).expect("an import deletes no account");
+        let shown = |name: &String| match kind.and_then(|(_, kind)| account.entity(kind, name)) {
+            Some(entity) => json!({ name: crate::policies::names(entity) }),
+            None => json!(name),
+        };
+        self.added.insert(list, done.iter().map(shown).collect());
+        Ok(done)
+    }
+
+    /// Records a failure. MinIO's field `error` stays out, because its clients cannot decode it.
+    fn fail(&mut self, list: &'static str, name: &str, reason: &str) {
+        self.failed.entry(list).or_default().push(json!({ "name": name, "reason": reason }));
+    }
+}
+
+fn changes_of(plan: Plan) -> Vec<Change> {
+    match plan.command.map(|command| command.change) {
+        Some(Change::All(changes)) => changes,
+        other => other.into_iter().collect(),
+    }
+}
+
+/// Plans a service account of `user`, or of the root user for `None`.
+fn plan_key(call: &ApiCall<'_>, id: &str, user: Option<String>, account: &ServiceAccount) -> Planned {
+    let present = call.account.keys.get(id);
+    if present.is_some_and(|key| key.user != user) || call.account.entity(Kind::User, id).is_some() {
+        return Err(ApiError::new(Code::InvalidAccessKey, format!("The access key {id} is taken.")));
+    }
+    let key = AccessKey {
+        id: id.to_owned(),
+        sealed: call.seal(id, &account.secret_key)?,
+        user,
+        is_active: parse_status(&account.status)?,
+        created_ms: call.request.now_ms,
+        expires_ms: account.expiration.as_deref().map(parse_time).transpose()?.filter(|end_ms| *end_ms > 0),
+        policy: account.session_policy.as_ref().map(policy_of).transpose()?.flatten(),
+        name: account.name.clone().unwrap_or_default(),
+        description: account.description.clone().unwrap_or_default(),
+        rate: present.and_then(|key| key.rate),
+    };
+    check_texts(&key)?;
+    Ok(match present {
+        None if key.expires_ms.is_some_and(|end_ms| end_ms <= key.created_ms) => Vec::new(),
+        Some(seen) => vec![Change::ReplaceKey { seen: Box::new(AccessKey::clone(seen)), key: Box::new(key) }],
+        None => vec![Change::CreateKey(key)],
+    })
+}

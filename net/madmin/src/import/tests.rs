@@ -1,0 +1,135 @@
+//! Imports of archives, without a server.
+
+use serde_json::{Value, json};
+use stria_accounts::Kind;
+
+use super::{ImportCall, zip};
+use crate::{
+    ApiError, Code, Response,
+    tests::{ID, NOW_MS, Service},
+};
+
+fn import(service: &mut Service, caller: &str, call: &str, files: &Value) -> Result<Value, ApiError> {
+    let file = |(name, items): (&String, &Value)| (format!("iam-assets/{name}.json"), items.to_string());
+    let archive = zip::build(&files.as_object().unwrap().iter().map(file).collect::<Vec<_>>());
+    let (path, query) = call.split_once('?').unwrap_or((call, ""));
+    let call = ImportCall {
+        path: &format!("v3/{path}"),
+        query: query.as_bytes(),
+        signer: service.accounts.identity(caller).map_or(&service.root, |identity| identity),
+        operator: &service.root.principal,
+        accounts: &service.accounts,
+        now_ms: NOW_MS,
+        random: &|letters| "R".repeat(letters),
+        seal: &|_, secret| Some(secret.to_owned()),
+        is_fixed: &|key| key == "minioadmin",
+    };
+    let plan = call.plan(&archive)?;
+    service.accounts = service.accounts.apply(&plan.command.unwrap())?;
+    Ok(if let Response::Json(result) = plan.response { result } else { Value::Null })
+}
+
+fn policy(effect: &str, action: &str) -> Value {
+    json!({ "Version": "2012-10-17", "Statement": [{ "Effect": effect, "Action": [action], "Resource": ["arn:aws:s3:::*"] }] })
+}
+
+fn user(name: &str) -> Value {
+    json!({ "secretKey": format!("secret-of-{name}"), "status": "enabled" })
+}
+
+fn key(parent: &str) -> Value {
+    json!({ "parent": parent, "secretKey": "secret-of-key", "status": "on", "sessionPolicy": null, "expiration": "1970-01-01T00:00:00Z" })
+}
+
+fn failed<'v>(result: &'v Value, list: &str) -> Vec<&'v str> {
+    result["failed"][list].as_array().into_iter().flatten().map(|it| it["name"].as_str().unwrap()).collect()
+}
+
+#[test]
+fn import_is_complete_and_repeatable() {
+    let mut service = Service::new();
+    let files = json!({
+        "policies": { "readwrite": policy("Allow", "s3:*"), "keep": policy("Deny", "s3:DeleteObject") },
+        "users": { "ann": user("ann"), "bob": { "secretKey": "secret-of-bob", "status": "disabled" } },
+        "groups": { "staff": { "status": "enabled", "members": ["ann", "bob"] } },
+        "svcaccts": { "of-ann": key("ann"), "of-root": key("minioadmin") },
+        "user_mappings": { "ann": { "policy": "keep,deleted" } },
+        "group_mappings": { "staff": { "policy": "readwrite" } },
+    });
+    for _ in 0..2 {
+        let result = import(&mut service, "", "import-iam-v2", &files).unwrap();
+        assert_eq!(
+            (&result["failed"], &result["added"]["userPolicies"]),
+            (&json!({}), &json!([{ "ann": ["keep"] }]))
+        );
+        let (accounts, account) = (&service.accounts, service.accounts.account(ID).unwrap());
+        assert_eq!(*accounts.identity("ann").unwrap().secret_key, "secret-of-ann");
+        assert!(accounts.identity("bob").is_none());
+        assert_eq!(
+            ["of-ann", "of-root"].map(|key| accounts.identity(key).unwrap().principal.is_root),
+            [false, true]
+        );
+        assert_eq!(account.entity(Kind::Group, "staff").unwrap().members.len(), 2);
+        assert_eq!(account.policies.values().map(|it| it.versions.len()).collect::<Vec<_>>(), [1]);
+    }
+}
+
+#[test]
+fn user_is_disabled_if_a_policy_that_restricts_it_is_refused() {
+    let mut service = Service::new();
+    let files = json!({
+        "policies": { "readwrite": policy("Allow", "s3:*"), "odd": policy("Never", "s3:*") },
+        "users": { "ann": user("ann"), "bob": user("bob"), "eve": user("eve"), "Eve": user("Eve") },
+        "groups": { "all": { "status": "enabled", "members": ["ann", "bob"] }, "few": { "status": "enabled", "members": ["bob"] } },
+        "svcaccts": { "of-ann": key("ann"), "of-eve": key("eve") },
+        "user_mappings": { "ann": { "policy": "odd" }, "eve": { "policy": "readwrite" } },
+        "group_mappings": { "all": { "policy": "readwrite" }, "few": { "policy": "odd" } },
+    });
+    assert_eq!(import(&mut service, "", "import-iam", &files).unwrap_err().code, Code::InvalidArgument);
+    let result = import(&mut service, "", "import-iam-v2", &files).unwrap();
+    assert_eq!(failed(&result, "users"), ["eve", "ann", "bob"]);
+    for key in ["ann", "bob", "eve", "of-ann", "of-eve"] {
+        assert!(service.accounts.identity(key).is_none(), "{key}");
+    }
+    // Names differ in more than case here, so `Eve` must not get the policies of `eve`.
+    assert!(service.accounts.account(ID).unwrap().entity(Kind::User, "Eve").unwrap().attached.is_empty());
+}
+
+#[test]
+fn redefined_built_in_policy_keeps_its_document() {
+    let files = json!({
+        "policies": { "readwrite": policy("Allow", "s3:GetObject") },
+        "users": { "ann": user("ann") },
+        "user_mappings": { "ann": { "policy": "readwrite" } },
+    });
+    let result = import(&mut Service::new(), "", "import-iam-v2", &files).unwrap();
+    assert_eq!(result["added"]["userPolicies"], json!([{ "ann": ["readwrite-minio"] }]));
+}
+
+#[test]
+fn service_account_of_an_unknown_parent_does_not_become_root() {
+    let files = json!({ "svcaccts": { "of-ldap": key("uid=ann,dc=example"), "of-root": key("old-root") } });
+    let failed_keys =
+        |call| failed(&import(&mut Service::new(), "", call, &files).unwrap(), "serviceAccounts").join(" ");
+    assert_eq!(failed_keys("import-iam-v2"), "of-ldap of-root");
+    assert_eq!(failed_keys("import-iam-v2?root=old-root"), "of-ldap");
+}
+
+#[test]
+fn only_root_may_import() {
+    let mut service = Service::new();
+    let mut narrow = key("minioadmin");
+    narrow["sessionPolicy"] = policy("Allow", "s3:GetObject");
+    let files = json!({
+        "users": { "ann": user("ann") },
+        "svcaccts": { "narrow": narrow },
+        "user_mappings": { "ann": { "policy": "consoleAdmin" } },
+    });
+    import(&mut service, "", "import-iam", &files).unwrap();
+    for caller in ["ann", "narrow"] {
+        assert_eq!(
+            import(&mut service, caller, "import-iam-v2", &files).unwrap_err().code,
+            Code::AccessDenied
+        );
+    }
+}

@@ -1,0 +1,56 @@
+//! Copies the users, groups, policies and service accounts of MinIO.
+//!
+//! MinIO exports them as an archive, which the destination imports in one atomic change.
+
+use serde_json::Value;
+
+use crate::{
+    Migration, MigrationError,
+    client::{Request, RequestError},
+    lock,
+};
+
+/// The lists in the response of an import, and the names of their items.
+const KINDS: [(&str, &str); 7] = [
+    ("policies", "policy"),
+    ("users", "user"),
+    ("groups", "group"),
+    ("serviceAccounts", "service account"),
+    ("userPolicies", "policies of user"),
+    ("groupPolicies", "policies of group"),
+    ("stsPolicies", "policies of external user"),
+];
+
+pub(crate) fn copy(migration: &Migration<'_>) -> Result<(), MigrationError> {
+    if !migration.is_from_minio {
+        migration.note("users", "are not copied, because only MinIO exports their secrets");
+        return Ok(());
+    }
+    migration.tolerate("users".to_owned(), transfer(migration))
+}
+
+fn transfer(migration: &Migration<'_>) -> Result<(), RequestError> {
+    let archive = migration.source.fetch(&Request::new("GET", "/minio/admin/v3/export-iam"))?.body;
+    // The archive does not name MinIO's root user. Permanent credentials that it does not list
+    // can only be root's.
+    let root = migration.source.session_token.is_none().then_some(&*migration.source.credentials.access_key);
+    let import = Request::new("PUT", "/minio/admin/v3/import-iam-v2").query_if("root", root).body(archive);
+    let result = migration.destination.fetch(&import)?.json();
+    let items = |outcome: &str, list: &str| result[outcome][list].as_array().cloned().unwrap_or_default();
+    for (list, kind) in KINDS {
+        for failed in items("failed", list) {
+            let text = |field| Value::as_str(&failed[field]).unwrap_or_default().to_owned();
+            migration.problem(format!("{kind} {}", text("name")), text("reason"));
+        }
+    }
+    for (list, kind) in &KINDS[..4] {
+        lock(&migration.report).identities.insert(kind, items("added", list).len());
+    }
+    for (old, new) in result["renamedPolicies"].as_object().into_iter().flatten() {
+        migration.note(
+            format!("policy {old}"),
+            format!("differs from the built-in policy, and is now named {new}"),
+        );
+    }
+    Ok(())
+}

@@ -1,0 +1,233 @@
+//! `stria migrate` between two servers, and the options that ease a switch from MinIO.
+//! `tools/load/migration.py` migrates from a real MinIO.
+
+use std::process::{Command, Stdio};
+
+use serde_json::{Value, json};
+use stria_migrate::import::{ImportedVersion, MANIFEST_LENGTH, MANIFEST_SHA256};
+use stria_s3::checksum::{Algorithm, Hasher};
+
+use crate::support::{
+    client::*,
+    server::{ACCESS_KEY, SECRET_KEY, Server},
+};
+
+const HOLD: &str = "<LegalHold><Status>ON</Status></LegalHold>";
+
+struct Stores {
+    old: Server,
+    new: Server,
+    _folder: tempfile::TempDir,
+}
+
+impl Stores {
+    fn start(buckets: &[&str]) -> Self {
+        let folder = tempfile::tempdir().expect("a directory");
+        let flags: Vec<&str> = buckets.iter().flat_map(|bucket| ["--create-bucket", bucket]).collect();
+        let old = Server::start_with(&folder.path().join("old"), &flags);
+        Self { old, new: Server::start(&folder.path().join("new")), _folder: folder }
+    }
+
+    fn command(&self, flags: &[&str]) -> Command {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_stria"));
+        command
+            .args(["migrate", "--json", "--access-key", ACCESS_KEY, "--secret-key", SECRET_KEY])
+            .args(flags);
+        command.args(["--from", &format!("127.0.0.1:{}", self.old.ports.s3)]);
+        command.args(["--endpoint", &format!("127.0.0.1:{}", self.new.ports.s3)]);
+        command.env("MIGRATE_ACCESS_KEY", ACCESS_KEY).env("MIGRATE_SECRET_KEY", SECRET_KEY);
+        command
+    }
+
+    /// Runs a migration that must exit with `code`, and returns its report.
+    fn migrate(&self, flags: &[&str], code: i32) -> Value {
+        let out = self.command(flags).output().expect("it runs");
+        let text = String::from_utf8_lossy(&out.stdout) + String::from_utf8_lossy(&out.stderr);
+        assert_eq!(out.status.code(), Some(code), "{text}");
+        serde_json::from_slice(&out.stdout).expect("JSON")
+    }
+
+    fn write(&self, request: Request) -> Response {
+        let response = request.send_to(self.old.ports.s3);
+        assert!(response.status < 300, "{}", response.text());
+        response
+    }
+
+    fn write_parts(&self, path: &str) {
+        let id = self.write(post(&format!("{path}?uploads"), "")).element("UploadId").expect("an id");
+        let part = |(number, bytes): (u64, usize)| {
+            let part =
+                self.write(put(&format!("{path}?partNumber={number}&uploadId={id}"), body(bytes, number)));
+            format!("<Part><PartNumber>{number}</PartNumber><ETag>{}</ETag></Part>", part.must("etag"))
+        };
+        let parts = [(1, (5 << 20) + 1), (4, 77)].map(part).concat();
+        self.write(post(
+            &format!("{path}?uploadId={id}"),
+            format!("<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>"),
+        ));
+    }
+
+    /// Asserts that both stores give the same values for `names` in their response to a GET.
+    fn assert_same(&self, target: &str, names: &[&str]) {
+        let [old, new] =
+            [&self.old, &self.new].map(|server| get(target).send_to(server.ports.s3).expect(200));
+        for name in names {
+            let values = |it: &Response| (it.header(name).map(str::to_owned), elements(&it.text(), name));
+            assert_ne!(values(&old), (None, Vec::new()), "{name} of {target}");
+            assert_eq!(values(&old), values(&new), "{name} of {target}");
+        }
+    }
+}
+
+#[test]
+fn killed_migration_resumes_without_duplicates() {
+    let stores = Stores::start(&["docs"]);
+    stores.write(put("/docs/k0", "from before versioning"));
+    stores.write(put(
+        "/docs?versioning",
+        "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>",
+    ));
+    for nth in 0..60 {
+        let path = format!("/docs/k{}", nth % 9);
+        stores.write(if nth % 7 == 6 { delete(&path) } else { put(&path, body(2_000, nth)) });
+    }
+    stores.write_parts("/docs/z%20%2B%C3%A4/..//parts");
+
+    // The rate leaves minutes for the kill.
+    let mut killed = stores
+        .command(&["--rate", "20K"])
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()
+        .expect("it runs");
+    let listed = || elements(&get("/docs?versions").send_to(stores.new.ports.s3).text(), "Key").len();
+    wait_for("the first copies", || (listed() >= 5).then_some(()));
+    killed.kill().and_then(|()| killed.wait()).expect("it runs until it is killed");
+
+    let report = stores.migrate(&["--verify", "content"], 0);
+    assert_eq!(report["buckets"][0]["verified"], 62, "{report}");
+    assert!((1..=57).contains(&report["buckets"][0]["copied"].as_u64().expect("a count")), "{report}");
+    stores.assert_same("/docs?versions", &["Key", "ETag", "LastModified", "IsLatest", "Size"]);
+    get("/docs/k0?versionId=null").send_to(stores.new.ports.s3).expect_body(b"from before versioning");
+    assert_eq!(stores.migrate(&[], 0)["buckets"][0]["copied"], 0);
+}
+
+#[test]
+fn metadata_locks_and_settings_are_copied_and_kept_up_to_date() {
+    let stores = Stores::start(&["vault:locked"]);
+    let with_md5 = |target, text: &str| {
+        put(target, text).with("content-md5", &Hasher::of(Algorithm::Md5, text.as_bytes()).to_base64())
+    };
+    stores.write(put("/vault/unlocked", "text").with("x-amz-server-side-encryption", "AES256"));
+    let rule = "<ObjectLockEnabled>Enabled</ObjectLockEnabled><Rule><DefaultRetention><Mode>COMPLIANCE</Mode><Days>1</Days></DefaultRetention></Rule>";
+    stores.write(with_md5(
+        "/vault?object-lock",
+        &format!("<ObjectLockConfiguration>{rule}</ObjectLockConfiguration>"),
+    ));
+    stores.write(
+        with_md5("/vault/locked", "text")
+            .with("cache-control", "no-cache")
+            .with("x-amz-meta-a", "b")
+            .with("x-amz-tagging", "c=d%20e"),
+    );
+    let lifecycle =
+        "<Rule><ID>r</ID><Filter/><Status>Enabled</Status><Expiration><Days>9</Days></Expiration></Rule>";
+    stores.write(with_md5(
+        "/vault?lifecycle",
+        &format!("<LifecycleConfiguration>{lifecycle}</LifecycleConfiguration>"),
+    ));
+    stores.migrate(&[], 0);
+    let headers =
+        ["cache-control", "x-amz-meta-a", "x-amz-object-lock-mode", "x-amz-object-lock-retain-until-date"];
+    stores.assert_same("/vault/locked", &headers);
+    stores.assert_same("/vault/locked?tagging", &["Tag"]);
+    stores.assert_same("/vault?object-lock", &["Rule"]);
+    stores.assert_same("/vault?lifecycle", &["Rule"]);
+    stores.assert_same("/vault/unlocked", &["x-amz-server-side-encryption", "etag"]);
+    let copy = get("/vault/unlocked").send_to(stores.new.ports.s3).expect_body(b"text");
+    assert_eq!(
+        [copy.header("x-amz-object-lock-mode"), copy.header("x-amz-replication-status")],
+        [None, None]
+    );
+
+    stores.write(with_md5("/vault/unlocked?legal-hold", HOLD));
+    stores.write(delete("/vault/locked?tagging"));
+    assert_eq!(stores.migrate(&["--verify-only"], 3)["buckets"][0]["verified"], 0);
+    assert_eq!(stores.migrate(&[], 0)["buckets"][0]["updated"], 2);
+    stores.assert_same("/vault/unlocked", &["x-amz-object-lock-legal-hold"]);
+}
+
+#[test]
+fn differences_are_reported_and_removed_only_on_request() {
+    let stores = Stores::start(&["plain"]);
+    for key in ["changed", "edited", "gone"] {
+        stores.write(put(&format!("/plain/{key}"), "first"));
+    }
+    stores.write(put("/plain/empty", ""));
+    stores.write_parts("/plain/parts");
+    let written = now();
+    wait_for("the next second", || (now() > written).then_some(()));
+    stores.migrate(&[], 0);
+    stores.write(put("/plain/changed", "other"));
+    stores.write(delete("/plain/gone"));
+    put("/plain/edited", "newer").send_to(stores.new.ports.s3).expect(200);
+
+    let report = stores.migrate(&[], 3);
+    let subjects: Vec<&String> = report["problems"].as_object().expect("a map").keys().collect();
+    assert_eq!(subjects, ["plain/edited", "plain/gone"]);
+    for (key, text) in [("changed", "other"), ("edited", "newer"), ("gone", "first")] {
+        get(&format!("/plain/{key}")).send_to(stores.new.ports.s3).expect_body(text.as_bytes());
+    }
+    stores.migrate(&["--delete"], 0);
+    stores.assert_same("/plain?list-type=2", &["Key", "ETag"]);
+}
+
+#[test]
+fn import_is_checked_before_it_is_visible() {
+    let bucket = bucket("imports");
+    put(
+        &format!("{bucket}?versioning"),
+        "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>",
+    )
+    .expect(200);
+    let import = |version: &ImportedVersion| {
+        let manifest = format!("{{\"import\":{}}}", serde_json::to_string(version).expect("JSON"));
+        let checksum = Hasher::of(Algorithm::Crc64Nvme, b"text");
+        put(
+            &format!("/-/v1/replica{bucket}/key"),
+            [manifest.as_bytes(), b"text", checksum.digest.as_bytes()].concat(),
+        )
+        .with(MANIFEST_LENGTH, &manifest.len().to_string())
+        .with(MANIFEST_SHA256, &hex(Hasher::of(Algorithm::Sha256, manifest.as_bytes()).digest.as_bytes()))
+        .send()
+    };
+    let good = ImportedVersion { id: 1, size: 4, etag: Some(md5_hex(b"text")), ..ImportedVersion::default() };
+    for (version, code) in [
+        (ImportedVersion { etag: Some(md5_hex(b"test")), ..good.clone() }, "BadDigest"),
+        (ImportedVersion { part_sizes: vec![4], ..good.clone() }, "BadDigest"),
+        (ImportedVersion { part_sizes: vec![u64::MAX, 5], ..good.clone() }, "InvalidRequest"),
+        (ImportedVersion { modified_ms: u64::MAX, ..good.clone() }, "InvalidRequest"),
+        (ImportedVersion { is_held: true, ..good.clone() }, "InvalidBucketState"),
+    ] {
+        assert_eq!(
+            serde_json::from_slice::<Value>(&import(&version).body).expect("JSON")["code"],
+            json!(code)
+        );
+    }
+    for _ in 0..2 {
+        import(&good).expect(200);
+    }
+    assert_eq!(elements(&get(&format!("{bucket}?versions")).expect(200).text(), "Key"), ["key"]);
+}
+
+#[test]
+fn minio_variables_set_the_root_credentials() {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_stria"));
+    command
+        .arg("credentials")
+        .env_clear()
+        .env("MINIO_ROOT_USER", "admin")
+        .env("MINIO_ROOT_PASSWORD", "it's-secret");
+    let printed = String::from_utf8(command.output().expect("it runs").stdout).expect("UTF-8");
+    assert_eq!(printed, "export AWS_ACCESS_KEY_ID='admin'\nexport AWS_SECRET_ACCESS_KEY='it'\\''s-secret'\n");
+}
