@@ -197,7 +197,7 @@ fn telemetry(criterion: &mut Criterion, env: &LinuxEnv, identities: &Identities,
     let signer = identities.by_access_key("AK1").expect("the key works");
     let (writer, thread) = Writer::start("request log", Format::Text, Box::new(Discard)).expect("a thread");
     for (name, requests) in [("request log, off", None), ("request log, on", Some(writer.clone()))] {
-        let logs = CoreLogs::new(env, &Writers { requests, audit: None });
+        let logs = CoreLogs::new(env, &Writers { requests, ..Writers::default() });
         measure(criterion, name, || {
             let subject = black_box(&logs).subject(false);
             let Some(subject) = &subject else { return };

@@ -13,9 +13,10 @@ use stria::{
         profile, rebuild_index, replace_volume,
         top::{self, Form},
     },
-    config::{self, Config, LogLevel},
+    config::{self, Config, Format, LogLevel},
     drives,
     server::{self, EXIT_CONFIG},
+    telemetry::{logs::JsonFormat, metrics::Histogram},
 };
 use stria_admin::{client, cluster::LockStatus, erasure::Damage};
 use tracing_subscriber::{
@@ -114,23 +115,30 @@ fn run(matches: &ArgMatches) -> ExitCode {
 fn serve(config: Config) -> Result<ExitCode, String> {
     // The nodes of a drive supervisor share its standard error, so each line names its node.
     let node = config.assignment.as_ref().and(config.cluster.as_ref()).map(|cluster| cluster.node.0);
-    start_log(config.log_level, node);
+    let is_json = config.telemetry.log_format == Format::Json;
+    start_log(config.log_level, is_json, node);
+    Histogram::configure(&config.telemetry.histogram_bounds_us);
     abort_on_panic();
     config.notes.iter().filter(|_| node.is_none()).for_each(|note| tracing::warn!("{note}"));
     // Keep standard output machine-readable if the request log goes there.
     let mut say = match node {
         Some(_) => |_: &str| {},
+        None if is_json && !std::io::stdout().is_terminal() => log_line,
         None if config.telemetry.takes_output() => complain,
         None => show,
     };
     if let Some(options) = config.drives.clone() {
-        return drives::serve(config, options, &mut say)
-            .map(|()| ExitCode::SUCCESS)
-            .map_err(|error| error.to_string());
+        return match drives::serve(config, options, &mut say) {
+            Err(error) if is_json => {
+                tracing::error!("{error}");
+                Ok(ExitCode::FAILURE)
+            }
+            served => served.map(|()| ExitCode::SUCCESS).map_err(|error| error.to_string()),
+        };
     }
     match server::serve(config, &mut say) {
         Ok(()) => Ok(ExitCode::SUCCESS),
-        Err(error) if node.is_some() => {
+        Err(error) if node.is_some() || is_json => {
             tracing::error!("{}", error.to_string().replace('\n', "; "));
             Ok(if error.is_permanent() { ExitCode::from(EXIT_CONFIG) } else { ExitCode::FAILURE })
         }
@@ -159,6 +167,13 @@ fn show_result(result: Result<String, impl std::error::Error>) -> Result<(), Str
     result.map(|text| show(text.trim_end())).map_err(|error| error.to_string())
 }
 
+/// Logs a line of the start banner.
+fn log_line(line: &str) {
+    if !line.trim().is_empty() {
+        tracing::info!("{}", line.trim());
+    }
+}
+
 /// Prints a line to standard error.
 fn complain(line: &str) {
     let _ = writeln!(std::io::stderr(), "{line}");
@@ -181,7 +196,7 @@ impl FormatTime for LinePrefix {
     }
 }
 
-fn start_log(level: LogLevel, node: Option<u16>) {
+fn start_log(level: LogLevel, is_json: bool, node: Option<u16>) {
     let level = match level {
         LogLevel::Error => tracing::Level::ERROR,
         LogLevel::Warn => tracing::Level::WARN,
@@ -191,8 +206,12 @@ fn start_log(level: LogLevel, node: Option<u16>) {
     // openraft logs every election and unreachable node. The cluster code logs what an operator
     // needs.
     let shown = Targets::new().with_default(level).with_target("openraft", LevelFilter::OFF);
-    let log = tracing_subscriber::fmt()
-        .with_max_level(level)
+    let log = tracing_subscriber::fmt().with_max_level(level);
+    if is_json {
+        let log = log.event_format(JsonFormat { drive_node: node }).with_writer(std::io::stderr);
+        return log.finish().with(shown).init();
+    }
+    let log = log
         .with_target(false)
         .with_timer(LinePrefix(node))
         .with_writer(|| stria::telemetry::logs::EscapingWriter(std::io::stderr()));

@@ -33,7 +33,7 @@ use super::{
 use crate::config::console::CONSOLE_HEADER;
 
 /// Paths that load balancers and Prometheus request.
-const PUBLIC_PATHS: [&str; 3] = ["/health", "/cluster/health", "/metrics"];
+const PUBLIC_PATHS: [&str; 4] = ["/health", "/cluster/health", "/metrics", "/metrics/prometheus"];
 /// A signature is valid from 15 minutes before its date until 15 minutes after it.
 const SIGNATURE_LIFETIME: Duration = Duration::from_secs(30 * 60);
 

@@ -136,6 +136,7 @@ fn router(state: Arc<AdminState>) -> Router {
         .route("/top", get(routes::top).route_layer(admin_header.clone()))
         .route("/usage", get(routes::usage).route_layer(admin_header.clone()))
         .route("/metrics", get(routes::metrics))
+        .route("/metrics/prometheus", get(routes::metrics))
         .route_layer(from_fn_with_state(state.clone(), access::require_metrics_token));
     Router::new()
         .route("/health", get(routes::health))

@@ -177,6 +177,8 @@ pub(super) async fn metrics(State(state): Shared) -> Response {
     let (info, reports, mut out) = (&state.info, state.queries.reports().await, Exposition::default());
     metrics::cores(&mut out, &reports);
     metrics::queues(&mut out, &reports);
+    metrics::traffic(&mut out, &reports);
+    metrics::host(&mut out);
     metrics::outbox::write(&mut out, &reports);
     let file_systems: Vec<_> =
         info.watched.iter().filter_map(|file| Some((file.path(), file.space()?))).collect();

@@ -35,7 +35,7 @@ pub use markdown::markdown;
 pub use resolve::{ConfigError, check_variables, flags_command, resolve};
 pub use select::SelectConfig;
 pub use services::ServicesConfig;
-pub use telemetry::{AuditLog, Format, Rotation, TelemetryConfig};
+pub use telemetry::{AuditLog, Format, HISTOGRAM_BOUNDS_MAX, Rotation, TelemetryConfig, TraceConfig};
 pub use values::{parse_duration, parse_size, print_duration};
 
 /// Determines when an acknowledged write is durable (option `sync`).

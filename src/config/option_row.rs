@@ -115,3 +115,23 @@ pub fn former_name(option: &OptionRow) -> Option<&'static str> {
 pub fn variable_of(name: &str) -> String {
     format!("STRIA_{}", name.to_uppercase().replace('-', "_"))
 }
+
+/// Headings of `--help`: name of the first option below the heading, and text of the heading.
+pub const HEADINGS: &[(&str, &str)] = &[
+    ("data", "Storage and addresses"),
+    ("cores", "Cores and memory"),
+    ("sync", "Durability"),
+    ("io-backend", "I/O and connections"),
+    ("maintenance-share", "Maintenance and scrubbing"),
+    ("encryption-keys", "Encryption at rest"),
+    ("tls-cert", "HTTPS"),
+    ("console", "Web console"),
+    ("region", "S3"),
+    ("outbox-limit", "Notifications, replication and sites"),
+    ("select-workers", "S3 Select"),
+    ("pg-count", "Placement"),
+    ("node-id", "Cluster"),
+    ("root-access-key", "Credentials"),
+    ("log-level", "Logging"),
+    ("bucket-metrics", "Metrics and traces"),
+];

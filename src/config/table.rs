@@ -2,32 +2,15 @@
 //! line of `--help` and of docs/reference/configuration.md.
 
 use super::option_row::row;
-pub use super::option_row::{Kind, OptionRow, RENAMED, Scope, env_name, env_names, former_name, variable_of};
+pub use super::option_row::{
+    HEADINGS, Kind, OptionRow, RENAMED, Scope, env_name, env_names, former_name, variable_of,
+};
 
 /// Length of a real day, in seconds.
 pub const DAY_SECONDS: u32 = 86_400;
 
 const MIB: u64 = stria_base::MIB;
 const DAY_S: u64 = 86_400;
-
-/// Headings of `--help`: name of the first option below the heading, and text of the heading.
-pub const HEADINGS: &[(&str, &str)] = &[
-    ("data", "Storage and addresses"),
-    ("cores", "Cores and memory"),
-    ("sync", "Durability"),
-    ("io-backend", "I/O and connections"),
-    ("maintenance-share", "Maintenance and scrubbing"),
-    ("encryption-keys", "Encryption at rest"),
-    ("tls-cert", "HTTPS"),
-    ("console", "Web console"),
-    ("region", "S3"),
-    ("outbox-limit", "Notifications, replication and sites"),
-    ("select-workers", "S3 Select"),
-    ("pg-count", "Placement"),
-    ("node-id", "Cluster"),
-    ("root-access-key", "Credentials"),
-    ("log-level", "Logging"),
-];
 
 /// Every option, in the order of `--help`.
 pub const OPTIONS: &[OptionRow] = &[
@@ -559,6 +542,7 @@ pub const OPTIONS: &[OptionRow] = &[
         "info",
         "Minimum severity of log messages",
     ),
+    row("log-format", "FORMAT", Kind::Choice(&["text", "json"]), "text", "Format of log messages"),
     row(
         "request-log",
         "FILE",
@@ -593,5 +577,16 @@ pub const OPTIONS: &[OptionRow] = &[
         Kind::Path,
         "",
         "Log denied requests and changes to buckets, settings and permissions as JSON lines, to a file or by POST to an HTTP(S) URL",
+    ),
+    row("bucket-metrics", "BOOL", Kind::Bool, "false", "Count requests and their bytes for each bucket"),
+    row("histogram-bounds", "LIST", Kind::Text, "", "Bounds of the latency histograms, such as 1ms,50ms,1s"),
+    row("otlp-endpoint", "URL", Kind::Text, "", "Send OpenTelemetry traces to this OTLP/HTTP collector"),
+    row("otlp-headers", "SECRET", Kind::Secret, "", "Headers for that collector, as NAME=VALUE,NAME=VALUE"),
+    row(
+        "trace-sample",
+        "N",
+        Kind::Count { min: 0, max: 1_000_000_000 },
+        "100",
+        "Trace one in N requests, or none for 0. The traceparent header of a signed request overrides this",
     ),
 ];

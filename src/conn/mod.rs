@@ -347,6 +347,11 @@ fn record_request(record: &RequestRecord<'_>, input: &Input, status: u16, first_
         let (request_id, client, subject) = (to.request_id, input.peer(), &subject.borrow());
         let entry = Entry { request_id, client, head, operation, subject, error, served: &served };
         to.state.logs.write(&entry);
+        let exists = |name: &&str| to.state.snapshot.borrow().buckets.contains_key(*name);
+        if let Some(bucket) = subject.bucket().filter(|_| to.state.shared.logs.counts_buckets).filter(exists)
+        {
+            to.state.counters.traffic.record(bucket, &served);
+        }
         to.state.access_logs.record(to.state, &entry, input.wire.tls_version());
     }
 }

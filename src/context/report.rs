@@ -51,6 +51,7 @@ impl CoreState {
                 .map(|(op, count)| (op.name(), *count))
                 .collect(),
             phases: *counters.phases.borrow(),
+            traffic: counters.traffic.report(),
             unrouted: counters.unrouted.get(),
             in_flight: counters.in_flight.get(),
             connections: u64::from(self.connections.get()),

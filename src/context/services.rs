@@ -56,6 +56,7 @@ impl CoreState {
             self.endpoints.clear();
         }
         if is_first || !previous.buckets.ptr_eq(&snapshot.buckets) {
+            self.counters.traffic.retain(|name| snapshot.buckets.contains_key(name));
             self.access_logs
                 .is_enabled
                 .set(snapshot.buckets.values().any(|it| it.settings.logging.is_some()));

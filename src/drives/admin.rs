@@ -114,10 +114,12 @@ impl DriveServer {
         let token = self.config.telemetry.metrics_token.as_ref();
         match (method, path) {
             ("GET", "/health") => self.health(),
-            ("GET", "/metrics") if signed.is_none() && !access::has_token(headers, token) => {
+            ("GET", "/metrics" | "/metrics/prometheus")
+                if signed.is_none() && !access::has_token(headers, token) =>
+            {
                 access::missing_token()
             }
-            ("GET", "/metrics") => self.metrics().await,
+            ("GET", "/metrics" | "/metrics/prometheus") => self.metrics().await,
             ("GET", "/drives") => json(StatusCode::OK, &self.list().await),
             ("POST", "/drives/add" | "/drives/remove" | "/drives/replace") => match signed {
                 Some(_) => self.change_drives(&request).await,

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt::Write};
 use serde_json::{Value, json};
 
 /// Metrics with this prefix describe the cluster, so every node reports the same series.
-const CLUSTER_PREFIX: &str = "stria_cluster_";
+const SHARED_PREFIXES: [&str; 2] = ["stria_cluster_", "stria_host_"];
 
 /// Merges pages in the Prometheus text format. Each series gets the label `drive_node`, except for
 /// those of the cluster, which are taken from the first page that has them.
@@ -18,12 +18,8 @@ pub fn metrics(pages: &[(u16, String)]) -> String {
             name = comment.and_then(|comment| comment.split(' ').nth(1)).unwrap_or(name);
             let (first, text) = families.entry(name).or_insert((*node, String::new()));
             let _ = match line.find(['{', ' ']).map(|at| line.split_at(at)) {
-                _ if comment.is_some() || name.starts_with(CLUSTER_PREFIX) => {
-                    if first == node {
-                        writeln!(text, "{line}")
-                    } else {
-                        Ok(())
-                    }
+                _ if comment.is_some() || SHARED_PREFIXES.iter().any(|it| name.starts_with(it)) => {
+                    if first == node { writeln!(text, "{line}") } else { Ok(()) }
                 }
                 Some((series, rest)) => match rest.strip_prefix('{') {
                     Some(rest) => writeln!(text, "{series}{{drive_node=\"{node}\",{rest}"),

@@ -91,7 +91,7 @@ pub fn serve(mut config: Config, print: &mut dyn FnMut(&str)) -> Result<(), Serv
     let (admin, supervisor) = bind_ports(&mut config)?;
     let links = config.cluster.as_ref().map(|cluster| bind("node-listen", cluster.listen)).transpose()?;
     let mut directory = DataDir::hold(&config.data)?;
-    let logs = Logs::start(&config.telemetry)?;
+    let logs = Logs::start(&config.telemetry, config.cluster.as_ref().map(|cluster| cluster.node.0))?;
     let node = begin_as_node(&mut config, &directory)?;
     let (credentials, are_new) = credentials(&config, &directory)?;
     let (mut record, volumes) = store_record(&config, &directory, node.as_ref())?;

@@ -7,7 +7,7 @@ use prometheus_client::metrics::MetricType::{self, Counter, Gauge};
 use std::{collections::BTreeMap, fs};
 
 /// `USER_HZ`, the unit of CPU times in /proc. It is the same on all supported architectures.
-const TICKS_PER_SECOND: f64 = 100.0;
+pub(super) const TICKS_PER_SECOND: f64 = 100.0;
 
 /// Returns the standard Prometheus process metrics, as name, help text, type and value.
 #[must_use]
@@ -83,7 +83,7 @@ fn field_of_stat(text: &str, nth: usize) -> Option<f64> {
 }
 
 /// The first number behind `name`, with which a line of `text` begins.
-fn value_of(text: &str, name: &str) -> Option<f64> {
+pub(super) fn value_of(text: &str, name: &str) -> Option<f64> {
     let rest = text.lines().find_map(|line| line.strip_prefix(name))?;
     rest.split_ascii_whitespace().next()?.parse().ok()
 }

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     hot_keys::HotSpotReport,
-    metrics::{CoreReport, OperationCount, Phases, ring_depths, volume_io, volume_spaces},
+    metrics::{CoreReport, Histogram, OperationCount, Phases, ring_depths, volume_io, volume_spaces},
     process,
 };
 
@@ -19,6 +19,9 @@ pub struct Sample {
     pub volumes: Vec<VolumeSample>,
     /// The busiest keys, PGs and tenants.
     pub hot_spots: HotSpotReport,
+    /// The upper bounds of the buckets of all histograms, in microseconds.
+    #[serde(default)]
+    pub histogram_bounds_us: Vec<u64>,
 }
 
 /// A snapshot of one volume's size, and of the I/O of all cores to it.
@@ -90,5 +93,6 @@ pub fn sample(uptime_s: f64, reports: &[CoreReport], hot_spots: HotSpotReport) -
         ring_full: report.rings.full_count,
         operations_in_flight: report.runtime.operations_in_flight,
     });
-    Sample { uptime_s, cores: cores.collect(), volumes: volumes.collect(), hot_spots }
+    let histogram_bounds_us = Histogram::bounds_us().to_vec();
+    Sample { uptime_s, cores: cores.collect(), volumes: volumes.collect(), hot_spots, histogram_bounds_us }
 }

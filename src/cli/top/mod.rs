@@ -12,7 +12,7 @@ pub use self::view::view;
 use crate::{
     cli::{info, table::Table},
     config::Config,
-    telemetry::sample::Sample,
+    telemetry::{metrics::Histogram, sample::Sample},
 };
 
 /// Time between two samples.
@@ -38,7 +38,8 @@ pub fn top(config: &Config, form: Form) -> Result<String, String> {
     let client = info::connect(admin, config);
     let ask = || {
         let page = client.call("GET", "/top").map_err(|error| error.to_string())?;
-        serde_json::from_str::<Sample>(&page).map_err(|error| {
+        let sample = serde_json::from_str::<Sample>(&page);
+        sample.inspect(|sample| Histogram::configure(&sample.histogram_bounds_us)).map_err(|error| {
             format!("cannot parse the response from {admin}, which may run another release: {error}")
         })
     };

@@ -5,6 +5,12 @@
 
 use std::io::{self, Write};
 
+/// Whether a character changes how a line reads: a control character, or one of Unicode's line
+/// separators and bidirectional overrides.
+pub(super) fn is_unsafe(c: char) -> bool {
+    c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
 /// A writer that escapes control characters. Each `write` must be one whole event, which is how
 /// `tracing_subscriber` writes; the event's final newline is kept.
 pub struct EscapingWriter<W>(pub W);
@@ -13,8 +19,7 @@ impl<W: Write> Write for EscapingWriter<W> {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
         let mut line = String::with_capacity(event.len());
         for c in String::from_utf8_lossy(event.strip_suffix(b"\n").unwrap_or(event)).chars() {
-            // Unicode's line separators and bidirectional overrides also change how a line reads.
-            match c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}') {
+            match is_unsafe(c) {
                 true => line.extend(c.escape_default()),
                 false => line.push(c),
             }

@@ -1,4 +1,4 @@
-//! The request log and the audit log, with one line per request.
+//! The request log, the audit log and the export of traces, with one line or span per request.
 //!
 //! Logging never blocks a core. Each core buffers lines in its [`CoreLogs`] and passes them to the
 //! log's writer thread. If the queue between them is full, lines are dropped and counted.
@@ -6,7 +6,9 @@
 mod collector;
 mod escape;
 mod file;
+mod json;
 mod line;
+mod trace;
 mod writer;
 
 use std::{cell::RefCell, net::IpAddr, path::PathBuf, rc::Rc, thread::JoinHandle};
@@ -17,12 +19,13 @@ use stria_host::{env::LinuxEnv, phases::Phase};
 use stria_http::{Head, Method, Query};
 use stria_s3::{Op, Route, S3Error, Scope};
 
-pub use self::escape::EscapingWriter;
+use self::trace::{SpanExporter, TraceParent, write_span};
 pub use self::{
     collector::Collector,
     file::{LogFile, Output},
     writer::{Batch, Target, Writer},
 };
+pub use self::{escape::EscapingWriter, json::JsonFormat};
 use crate::{
     config::{AuditLog, Format, Rotation, TelemetryConfig},
     telemetry::metrics::Served,
@@ -218,6 +221,8 @@ impl Entry<'_> {
         };
         text("time", Some(&stria_base::date::format_iso_ms(now_ms)));
         text("id", Some(self.request_id.as_bytes()));
+        let trace_id = self.head.and_then(TraceParent::of).map(|parent| const_hex::encode(parent.trace_id));
+        text("trace_id", trace_id.as_deref().map(str::as_bytes));
         text("client", client.as_deref().map(str::as_bytes));
         text("access_key", access_key);
         text("name", name);
@@ -264,9 +269,23 @@ impl Lines {
     }
 
     fn write(&self, entry: &Entry<'_>) {
+        self.append(|out| self.0.format.write(out, |put| entry.fields(self.0.env.wall_ms(), put)));
+    }
+
+    /// Writes the span of one request in `one_in`. A caller who has signed the request decides
+    /// instead, if it sends its own span.
+    fn trace(&self, entry: &Entry<'_>, one_in: u64) {
+        let (env, parent) = (&self.0.env, entry.head.and_then(TraceParent::of));
+        let decided = parent.filter(|_| entry.subject.signer.is_some()).map(|parent| parent.is_sampled);
+        if decided.unwrap_or_else(|| one_in > 0 && env.random().is_multiple_of(one_in)) {
+            self.append(|out| write_span(out, entry, parent, || env.random()));
+        }
+    }
+
+    fn append(&self, line: impl FnOnce(&mut Vec<u8>)) {
         let (is_first, bytes) = {
             let mut batch = self.0.batch.borrow_mut();
-            self.0.format.write(&mut batch.bytes, |put| entry.fields(self.0.env.wall_ms(), put));
+            line(&mut batch.bytes);
             batch.lines += 1;
             (batch.lines == 1, batch.bytes.len())
         };
@@ -317,11 +336,11 @@ pub enum LogError {
 }
 
 impl Logs {
-    /// Opens the logs that the options ask for.
+    /// Opens the logs that the options ask for. `node` is the id of this node in its cluster.
     ///
     /// # Errors
     /// When a file cannot be opened.
-    pub fn start(config: &TelemetryConfig) -> Result<Self, LogError> {
+    pub fn start(config: &TelemetryConfig, node: Option<u16>) -> Result<Self, LogError> {
         let mut logs = Self::default();
         let open = |option, path: &PathBuf, rotation| match LogFile::open(path, rotation) {
             Ok(file) => Ok(Box::new(file) as Box<dyn Target>),
@@ -336,11 +355,18 @@ impl Logs {
         }
         if let Some(audit) = &config.audit_log {
             let target: Box<dyn Target> = match audit {
-                AuditLog::Collector(url) => Box::new(Collector::new(url.clone())),
+                AuditLog::Collector(url) => {
+                    Box::new(Collector::new(url.clone(), "application/x-ndjson", Vec::new()))
+                }
                 AuditLog::File(path) => open("audit-log", path, Rotation::NEVER)?,
             };
             logs.writers.audit = Some(logs.add("audit log", Format::Json, target)?);
         }
+        if let Some(traces) = &config.traces {
+            let exporter = Box::new(SpanExporter::new(traces, node));
+            logs.writers.traces = Some((logs.add("trace export", Format::Json, exporter)?, traces.one_in));
+        }
+        logs.writers.counts_buckets = config.bucket_metrics;
         Ok(logs)
     }
 
@@ -368,12 +394,19 @@ pub struct Writers {
     pub requests: Option<Writer>,
     /// The audit log: denied requests, and changes to buckets, settings and permissions.
     pub audit: Option<Writer>,
+    /// The export of spans, and the number of requests of which one is sampled.
+    pub traces: Option<(Writer, u64)>,
+    /// Whether requests are counted for each bucket, which needs their [`Subject`] like a log.
+    pub counts_buckets: bool,
 }
 
 impl Writers {
     /// The writers of all logs there are.
     pub fn all(&self) -> impl Iterator<Item = &Writer> {
-        [&self.requests, &self.audit].into_iter().flatten()
+        [&self.requests, &self.audit]
+            .into_iter()
+            .flatten()
+            .chain(self.traces.iter().map(|(writer, _)| writer))
     }
 }
 
@@ -381,6 +414,8 @@ impl Writers {
 pub struct CoreLogs {
     requests: Option<Lines>,
     audit: Option<Lines>,
+    traces: Option<(Lines, u64)>,
+    needs_subject: bool,
 }
 
 impl CoreLogs {
@@ -388,24 +423,31 @@ impl CoreLogs {
     #[must_use]
     pub fn new(env: &LinuxEnv, writers: &Writers) -> Self {
         let lines = |writer: &Option<Writer>| writer.as_ref().map(|writer| Lines::new(env, writer));
-        Self { requests: lines(&writers.requests), audit: lines(&writers.audit) }
+        Self {
+            requests: lines(&writers.requests),
+            audit: lines(&writers.audit),
+            traces: writers.traces.as_ref().map(|(writer, one_in)| (Lines::new(env, writer), *one_in)),
+            needs_subject: writers.counts_buckets || writers.all().next().is_some(),
+        }
     }
 
     /// Returns an empty record for a handler to fill in; `None` if no log needs one.
     #[must_use]
     pub fn subject(&self, has_access_logs: bool) -> Option<Box<RefCell<Subject>>> {
-        (has_access_logs || self.requests.is_some() || self.audit.is_some()).then(Box::default)
+        (has_access_logs || self.needs_subject).then(Box::default)
     }
 
     /// Writes the line of a request.
     pub fn write(&self, entry: &Entry<'_>) {
         self.requests.iter().for_each(|lines| lines.write(entry));
         self.audit.iter().filter(|_| entry.is_audited()).for_each(|lines| lines.write(entry));
+        self.traces.iter().for_each(|(spans, one_in)| spans.trace(entry, *one_in));
     }
 
     /// Flushes the buffers when the core stops.
     pub fn end(&self) {
         [&self.requests, &self.audit].into_iter().flatten().for_each(Lines::hand_over);
+        self.traces.iter().for_each(|(spans, _)| spans.hand_over());
     }
 }
 

@@ -42,6 +42,11 @@ pub trait Target: Send {
     /// The lines were not written.
     fn write(&mut self, lines: &[u8]) -> io::Result<()>;
 
+    /// The size up to which batches that are waiting are joined into one write.
+    fn preferred_bytes(&self) -> usize {
+        0
+    }
+
     /// Opens the target again by its name, because an operator has moved the file away.
     ///
     /// # Errors
@@ -158,14 +163,20 @@ impl Thread {
                 tracing::error!("cannot reopen the {}: {error}; continuing with the old file", self.name);
             }
             match next {
-                Ok(batch) => self.write(&batch),
+                Ok(batch) => self.write(batch),
                 Err(RecvTimeoutError::Timeout) if !ends => {}
                 Err(_) => return,
             }
         }
     }
 
-    fn write(&mut self, batch: &Batch) {
+    fn write(&mut self, mut batch: Batch) {
+        while batch.bytes.len() < self.target.preferred_bytes()
+            && let Ok(next) = self.batches.try_recv()
+        {
+            batch.bytes.extend_from_slice(&next.bytes);
+            batch.lines += next.lines;
+        }
         let written = self.target.write(&batch.bytes);
         if written.is_err() {
             self.state.dropped.fetch_add(batch.lines, Ordering::Relaxed);

@@ -10,7 +10,7 @@ use stria_host::phases::Phase;
 use stria_store::CorruptionKind;
 
 use super::{
-    CoreReport, OperationCount, Phases, VolumeSpace,
+    CoreReport, OUTCOMES, OperationCount, Phases, VolumeSpace,
     exposition::{
         Exposition, Family,
         MetricType::{self, Counter, Gauge},
@@ -370,13 +370,8 @@ fn outcomes(out: &mut Exposition, reports: &[CoreReport]) {
     let family = out.counter("stria_requests_total", "Requests by operation and outcome.");
     for report in reports {
         for (operation, count) in &report.operations {
-            for (outcome, n) in [
-                ("ok", count.ok),
-                ("client_error", count.client_errors),
-                ("slow_down", count.slowed),
-                ("server_error", count.server_errors),
-                ("client_gone", count.gone),
-            ] {
+            let counts = [count.ok, count.client_errors, count.slowed, count.server_errors, count.gone];
+            for (outcome, n) in OUTCOMES.iter().zip(counts) {
                 family.add(&[("core", &report.core), ("operation", operation), ("outcome", &outcome)], n);
             }
         }

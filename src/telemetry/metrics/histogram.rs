@@ -1,26 +1,44 @@
-//! A latency histogram with fixed buckets.
+//! A latency histogram, whose buckets are the same in the whole process.
 //!
 //! Each core records into its own histograms; copies from several cores can be added.
 
+use std::sync::OnceLock;
+
 use serde::{Deserialize, Serialize};
 
-/// The upper bounds of the buckets, in microseconds. An additional bucket holds larger values.
-const BOUNDS_US: [u64; 18] = [
+use crate::config::HISTOGRAM_BOUNDS_MAX;
+
+const DEFAULT_BOUNDS_US: [u64; HISTOGRAM_BOUNDS_MAX] = [
     100, 250, 600, 1_000, 2_500, 6_000, 10_000, 25_000, 60_000, 100_000, 250_000, 600_000, 1_000_000,
     2_500_000, 6_000_000, 10_000_000, 25_000_000, 60_000_000,
 ];
 
+static BOUNDS_US: OnceLock<Vec<u64>> = OnceLock::new();
+
 /// The number of durations in each bucket, and their sum.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct Histogram {
-    counts: [u64; BOUNDS_US.len() + 1],
+    counts: [u64; HISTOGRAM_BOUNDS_MAX + 1],
     sum_ns: u64,
 }
 
 impl Histogram {
+    /// Replaces the default bounds by a list that is not empty, before any histogram is used.
+    pub fn configure(bounds_us: &[u64]) {
+        if (1..=HISTOGRAM_BOUNDS_MAX).contains(&bounds_us.len()) {
+            BOUNDS_US.get_or_init(|| bounds_us.to_vec());
+        }
+    }
+
+    /// The upper bounds of the buckets, in microseconds. An additional bucket holds larger values.
+    #[must_use]
+    pub fn bounds_us() -> &'static [u64] {
+        BOUNDS_US.get().map_or(&DEFAULT_BOUNDS_US, Vec::as_slice)
+    }
+
     /// Records a duration in nanoseconds.
     pub fn record(&mut self, ns: u64) {
-        self.counts[BOUNDS_US.partition_point(|bound| bound * 1_000 < ns)] += 1;
+        self.counts[Self::bounds_us().partition_point(|bound| bound * 1_000 < ns)] += 1;
         self.sum_ns += ns;
     }
 
@@ -43,7 +61,7 @@ impl Histogram {
     pub fn quantile(&self, of: f64) -> Option<f64> {
         let wanted = of * self.count() as f64;
         let (mut below, mut from_ns) = (0.0, 0.0);
-        for (bound_us, count) in BOUNDS_US.iter().zip(self.counts) {
+        for (bound_us, count) in Self::bounds_us().iter().zip(self.counts) {
             let (bound_ns, count) = (*bound_us as f64 * 1e3, count as f64);
             if count > 0.0 && below + count >= wanted {
                 return Some((from_ns + (bound_ns - from_ns) * (wanted - below) / count) / 1e9);
@@ -69,7 +87,7 @@ impl Histogram {
     /// bound is infinite.
     #[must_use]
     pub fn buckets(&self) -> Vec<(f64, u64)> {
-        let bounds = BOUNDS_US.iter().map(|bound| *bound as f64 / 1e6).chain([f64::INFINITY]);
+        let bounds = Self::bounds_us().iter().map(|bound| *bound as f64 / 1e6).chain([f64::INFINITY]);
         bounds.zip(self.counts).collect()
     }
 }

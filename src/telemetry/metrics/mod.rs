@@ -7,10 +7,12 @@ mod cluster;
 mod cores;
 pub mod exposition;
 mod histogram;
+mod host;
 pub mod lifecycle;
 mod node;
 pub mod outbox;
 mod queues;
+mod traffic;
 pub mod usage;
 
 use std::{
@@ -36,8 +38,10 @@ pub use self::{
     cores::cores,
     exposition::Exposition,
     histogram::Histogram,
+    host::host,
     node::{buckets, node},
     queues::{queues, ring_depths, volume_io},
+    traffic::{BucketTraffic, TrafficCounters, traffic},
     usage::{VolumeSpace, bucket_sums, volume_spaces},
 };
 use crate::telemetry::{
@@ -65,6 +69,22 @@ pub struct Served {
     pub sent_bytes: u64,
 }
 
+/// The values of the label `outcome`.
+const OUTCOMES: [&str; 5] = ["ok", "client_error", "slow_down", "server_error", "client_gone"];
+
+impl Served {
+    /// The index of the request's outcome in [`OUTCOMES`].
+    fn outcome(&self) -> usize {
+        match self.status {
+            0..400 => 0,
+            STATUS_CLIENT_CLOSED => 4,
+            400..500 => 1,
+            503 | 507 => 2,
+            _ => 3,
+        }
+    }
+}
+
 /// Counters of a core's S3 traffic.
 #[derive(Default)]
 pub struct Counters {
@@ -75,6 +95,8 @@ pub struct Counters {
     pub hot_spots: HotSpots,
     /// Precise latency histograms; recorded only during a request for `/debug/latency`.
     pub latencies: LatencyRecorder,
+    /// The requests to each bucket; counted only with `--bucket-metrics`.
+    pub traffic: TrafficCounters,
     /// Number of requests that named no S3 operation.
     pub unrouted: Cell<u64>,
     /// Number of requests that are being served.
@@ -162,13 +184,8 @@ impl Counters {
         self.latencies.record(operation, &served.timing);
         let mut all = self.by_operation.borrow_mut();
         let count = all.entry(operation).or_default();
-        match served.status {
-            0..400 => count.ok += 1,
-            503 | 507 => count.slowed += 1,
-            STATUS_CLIENT_CLOSED => count.gone += 1,
-            400..500 => count.client_errors += 1,
-            _ => count.server_errors += 1,
-        }
+        let OperationCount { ok, client_errors, slowed, server_errors, gone, .. } = count;
+        *[ok, client_errors, slowed, server_errors, gone][served.outcome()] += 1;
         count.received_bytes += served.received_bytes;
         count.sent_bytes += served.sent_bytes;
         count.durations.record(served.timing.total_ns());
@@ -190,6 +207,8 @@ pub struct CoreReport {
     pub operations: Vec<(&'static str, OperationCount)>,
     /// How long the phases of requests took.
     pub phases: Phases,
+    /// The requests to each bucket.
+    pub traffic: BTreeMap<String, BucketTraffic>,
     /// Number of requests that named no S3 operation.
     pub unrouted: u64,
     /// Number of requests that are being served.

@@ -20,4 +20,5 @@ pub mod repair;
 pub mod request_log;
 pub mod scrub;
 pub mod start_up;
+pub mod telemetry;
 pub mod top;

@@ -205,6 +205,8 @@ fn cluster_is_backed_up_under_load_destroyed_and_restored() {
             for step in 1..=rounds {
                 wait_for("load", || acknowledged().iter().all(|count| *count >= step).then_some(()));
             }
+            // Erasure-coded objects must be read through a failover and from parity.
+            original.destroy(&Vec::from_iter(4..drives.min(5)));
             run(original.ports.s3, &format!("backup create {repository}"));
             let (size, _) = checkpoint(original);
             let proof =
@@ -353,6 +355,57 @@ fn objects_that_become_versions_during_a_backup_are_kept() {
     for key in &keys {
         restored.ok(get(&format!("{key}?versionId=null"))).expect_body(&value(key));
     }
+}
+
+#[test]
+fn tiered_objects_keep_their_pointers_and_the_tier_is_left_alone() {
+    let (store, tier) = (Store::start(&["--pg-count=8"]), Store::start(&["--pg-count=8"]));
+    tier.ok(put("/cold", ""));
+    store.run(&format!("remote add far s3+{} --user {} --secret {}", tier.url(), ROOT.0, ROOT.1));
+    store.run("tier set STANDARD_IA --remote far --bucket cold");
+    store.create_versioned("docs");
+    let cold = |request: Request| request.with("x-amz-storage-class", "STANDARD_IA");
+    let version = store.version_of(cold(put("/docs/whole", content(7))));
+    let parts = store.upload_in_parts(cold(post("/docs/parts?uploads", "")));
+    store.run("tier run docs");
+    let repository = store.folder.path().join("repository");
+    assert_eq!(run(store.ports.s3, &format!("backup create {}", repository.display()))["bytes"], 0);
+
+    let keys = save_keys(&store.folder.path().join("data"), store.folder.path());
+    let restored = Store::start(&["--pg-count=8", &keys, "--tier-grace=1s"]);
+    run(restored.ports.s3, &format!("restore {}", repository.display()));
+    assert_eq!(restored.run("tier status --json"), store.run("tier status --json").replace("open", "paused"));
+    restored.ok(get("/docs/whole")).expect_body(&content(7));
+    restored.ok(get("/docs/parts")).expect_body(&parts);
+    restored.ok(delete(&format!("/docs/whole?versionId={version}")));
+    for _ in 0..3 {
+        restored.run("tier run docs");
+        thread::sleep(std::time::Duration::from_millis(600));
+    }
+    store.ok(get("/docs/whole")).expect_body(&content(7));
+}
+
+/// The ledger has several pages of rows, and grows while the bodies of the first are read.
+#[test]
+fn a_ledger_is_cut_at_one_size() {
+    let store = Store::start(&["--pg-count=8", "--sync=none"]);
+    store.run("ledger create log");
+    let append = |key: String, bytes| {
+        store.ok(put(&format!("/-/ledger/log/{key}"), body(bytes, 1)).payload(Payload::Unsigned))
+    };
+    (0..300).for_each(|number| drop(append(format!("a{number:03}"), if number < 3 { 8 << 20 } else { 1 })));
+    let root = |store: &Store| json_of(&store.ok(get("/-/ledger/log/verify/a000")))["root"].take();
+    let (expected, repository) = (root(&store), store.folder.path().join("repository"));
+    let backup =
+        command(store.ports.s3, ROOT, &format!("backup create {} --rate 10M", repository.display())).spawn();
+    wait_for("first pack", || repository.join("packs").exists().then_some(()));
+    append("later".to_owned(), 1);
+    ended(backup.unwrap().wait_with_output(), 0);
+
+    let restored = start_with_keys_of(&store);
+    run(restored.ports.s3, &format!("restore {}", repository.display()));
+    restored.run("ledger resume log --yes");
+    assert_eq!((root(&restored), restored.versions("log").len()), (expected, 300));
 }
 
 #[test]

@@ -12,4 +12,4 @@ mod reports;
 mod sites;
 mod store;
 mod tier;
-mod webhook;
+pub mod webhook;

@@ -168,6 +168,15 @@ pub const PARTS: &[Part] = &[
         work: Work::Alone(|_| succeeds(&mut command("bash", &["scripts/test-backup.sh"]))),
         ..SERVER
     },
+    Part {
+        name: "alerts and dashboard against Prometheus",
+        folders: &["monitoring", "tools/monitoring", "scripts/test-monitoring.sh"],
+        seconds: 500,
+        work: Work::Alone(|_| {
+            succeeds(&mut command("bash", &["scripts/test-monitoring.sh", &RELEASED.path("stria")]))
+        }),
+        ..SERVER
+    },
     Part { name: "NVMe back ends", seconds: 1800, work: Work::Alone(|_| load_test("nvme", &[])), ..SERVER },
     Part {
         name: "cluster crashes",

@@ -1,0 +1,52 @@
+# Unit tests for `promtool test rules`: the alerts whose faults check.py does not cause, and the
+# forecast and the anomaly detection over their real durations.
+rule_files: [../../monitoring/alerts.yml]
+evaluation_interval: 1m
+tests:
+  - name: capacity forecast
+    interval: 1m
+    input_series:
+      # Full after three days, full after twenty days, and idle after a bulk load of half an hour.
+      - { series: 'stria_volume_free_bytes{job="stria", instance="fast"}', values: "43200-10x600" }
+      - { series: 'stria_volume_free_bytes{job="stria", instance="slow"}', values: "43200-1.5x600" }
+      - { series: 'stria_volume_free_bytes{job="stria", instance="bulk"}', values: "49000x300 49000-1000x30 19000x270" }
+      - { series: 'stria_volume_bytes{job="stria", instance="fast"}', values: "100000x600" }
+      - { series: 'stria_volume_bytes{job="stria", instance="slow"}', values: "100000x600" }
+      - { series: 'stria_volume_bytes{job="stria", instance="bulk"}', values: "100000x600" }
+    promql_expr_test:
+      - expr: count by (alertname, instance) (count_over_time(ALERTS{alertstate="firing"}[10h]))
+        eval_time: 10h
+        exp_samples: [{ labels: '{alertname="StriaCapacityForecast", instance="fast"}', value: 1 }]
+
+  - name: latency anomaly
+    interval: 1m
+    input_series:
+      # Flushes that slow down after three hours, and flushes that have always been slow.
+      - { series: 'stria_request_phase_seconds_bucket{job="stria", instance="new", phase="wal", le="0.01"}', values: "0+600x180 108000x60" }
+      - { series: 'stria_request_phase_seconds_bucket{job="stria", instance="new", phase="wal", le="0.25"}', values: "0+600x240" }
+      - { series: 'stria_request_phase_seconds_bucket{job="stria", instance="new", phase="wal", le="+Inf"}', values: "0+600x240" }
+      - { series: 'stria_request_phase_seconds_count{job="stria", instance="new", phase="wal"}', values: "0+600x240" }
+      - { series: 'stria_request_phase_seconds_bucket{job="stria", instance="old", phase="wal", le="0.01"}', values: "0x240" }
+      - { series: 'stria_request_phase_seconds_bucket{job="stria", instance="old", phase="wal", le="0.25"}', values: "0+600x240" }
+      - { series: 'stria_request_phase_seconds_bucket{job="stria", instance="old", phase="wal", le="+Inf"}', values: "0+600x240" }
+      - { series: 'stria_request_phase_seconds_count{job="stria", instance="old", phase="wal"}', values: "0+600x240" }
+    promql_expr_test:
+      - { expr: 'count_over_time(ALERTS[3h])', eval_time: 3h, exp_samples: [] }
+      - expr: count by (alertname, instance) (count_over_time(ALERTS{alertstate="firing"}[4h]))
+        eval_time: 4h
+        exp_samples: [{ labels: '{alertname="StriaLatencyAnomaly", instance="new"}', value: 1 }]
+
+  - name: saturated cores and slow nodes
+    interval: 1m
+    input_series:
+      - { series: 'stria_core_cpu_seconds_total{job="stria", instance="busy", core="0"}', values: "0+57x60" }
+      - { series: 'stria_core_cpu_seconds_total{job="stria", instance="half", core="0"}', values: "0+60x60" }
+      - { series: 'stria_core_cpu_seconds_total{job="stria", instance="half", core="1"}', values: "0+6x60" }
+      - { series: 'stria_cluster_node_slow{job="stria", instance="busy", node="1"}', values: "1x60" }
+      - { series: 'stria_cluster_node_slow{job="stria", instance="busy", node="2"}', values: "1x5 0x55" }
+    promql_expr_test:
+      - expr: count by (alertname, instance, node) (count_over_time(ALERTS{alertstate="firing"}[1h]))
+        eval_time: 1h
+        exp_samples:
+          - { labels: '{alertname="StriaCoresSaturated", instance="busy"}', value: 1 }
+          - { labels: '{alertname="StriaNodeSlow", node="1"}', value: 1 }
