@@ -4,7 +4,7 @@
 // element, where browsers run no scripts and load no other resources.
 
 import { encodeKey, getConfig, presignedUrl, putConfig, s3, s3Request, unless } from "../lib/api.js";
-import { fill, h, navigate } from "../lib/dom.js";
+import { fill, h, navigate, sleep } from "../lib/dom.js";
 import {
   checkbox,
   confirmDialog,
@@ -42,6 +42,7 @@ import { download, fileName, folderLinks, listPage, openObject, undelete } from 
 const TEXT_PREVIEW_BYTES = 128 << 10;
 const IMAGE_PREVIEW_BYTES_MAX = 64 << 20;
 const PREVIEW_SECONDS = 3600;
+const RESTORE_POLL_MS = 2000;
 const ARCHIVE_CLASSES = ["GLACIER", "DEEP_ARCHIVE"];
 const ENCRYPTION_HEADERS = ["x-amz-server-side-encryption", "x-amz-server-side-encryption-aws-kms-key-id"];
 const LINK_LIFETIMES = [
@@ -146,8 +147,22 @@ function share(target) {
   ]);
 }
 
+/** Reloads the page's content once a restore has finished, unless the user has left. */
+function restoreProgress(target, reload) {
+  const element = notice("neutral", "This object is being restored.");
+  const watch = async () => {
+    for (await sleep(RESTORE_POLL_MS); element.isConnected; await sleep(RESTORE_POLL_MS)) {
+      if (!isArchived(await head(target))) return;
+    }
+  };
+  watch()
+    .catch(() => {})
+    .then(() => element.isConnected && reload());
+  return element;
+}
+
 function archiveNotice(target, headers, reload) {
-  if (headers["x-amz-restore"]) return notice("neutral", "This object is being restored. ", button("Refresh", reload));
+  if (headers["x-amz-restore"]) return restoreProgress(target, reload);
   const submit = ({ days }) => s3("POST", target, { query: { restore: "" }, xml: ["RestoreRequest", { Days: days }] });
   const restore = () =>
     formDialog(

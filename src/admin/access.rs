@@ -68,8 +68,7 @@ pub(super) async fn authorize(State(state): Shared, mut request: Request, next: 
 pub(crate) fn refusal<B>(request: &Request<B>, name: Option<&str>, is_trusted: bool) -> Option<Response> {
     // A page that has rebound its domain has neither root's signature nor our certificate.
     if !is_trusted && request.extensions().get::<OverTls>().is_none() && !has_own_host(request, name) {
-        let message =
-            "unexpected Host header\nhint: use an IP address, localhost, or the name in --admin-listen";
+        let message = "unexpected Host header\nhint: use HTTPS, an IP address, localhost, or the name in --admin-listen";
         return Some(text(StatusCode::MISDIRECTED_REQUEST, message));
     }
     (!is_trusted && !is_public(request.uri().path())).then(|| text(StatusCode::FORBIDDEN, UNSIGNED))

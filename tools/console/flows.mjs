@@ -224,6 +224,38 @@ describe("console", { timeout: 600_000 }, () => {
     await root.submit({}, { error: /denied|lock|hold/i });
   });
 
+  it("restores an archived object", async () => {
+    await server.s3.putObject({ Bucket, Key: "cold.txt", Body: "thawed", StorageClass: "GLACIER" });
+    await root.go(objectRoute("cold.txt"));
+    await root.click("Restore");
+    await root.submit();
+    await root.see("Restored until");
+    await root.see("thawed");
+  });
+
+  it("aborts a canceled upload, and deletes a bucket with its versions", async () => {
+    const target = { Bucket: "scratch" };
+    await server.s3.createBucket({ ...target, ObjectLockEnabledForBucket: true });
+    await server.s3.putObject({ ...target, Key: "a", Body: "x" });
+    await server.s3.deleteObject({ ...target, Key: "a" });
+    await root.go("buckets/scratch");
+    // The parts never get a response.
+    await root.page.route(/partNumber=/, () => {});
+    const sent = root.page.waitForRequest(/partNumber=/);
+    await root.page.locator("[type=file]").setInputFiles(join(process.env.STRIA_CONSOLE_DIR, "files/large.bin"));
+    await sent;
+    await root.click("Cancel large.bin");
+    await root.see("Canceled");
+    await root.page.unrouteAll();
+    await root.click("Close uploads");
+    assert.equal((await server.s3.listMultipartUploads(target)).Uploads, undefined);
+
+    await root.go("buckets/scratch/settings");
+    await root.click("Delete bucket");
+    await root.submit({ "Type the bucket's name": "scratch", "Also delete all its objects and versions": true });
+    await assert.rejects(server.s3.headBucket(target), { name: "NotFound" });
+  });
+
   it("edits rules, and keeps what its forms do not show", async () => {
     const Filter = { And: { Prefix: "tmp/", Tags: [{ Key: "a", Value: "b" }], ObjectSizeGreaterThan: 5 } };
     const rule = { ID: "old", Status: "Enabled", Filter, Expiration: { Days: 90 } };
@@ -300,6 +332,13 @@ describe("console", { timeout: 600_000 }, () => {
     await tab.page.getByRole("link", { name: "Settings" }).click();
     await tab.see("Your credentials are no longer valid.");
     await tab.close();
+
+    await root.go("policies");
+    await root.main.getByRole("link", { name: "keep" }).click();
+    await root.save("Statements", { "Policy document": JSON.stringify(deny).replace("Delete", "Put") });
+    assert.match(await server.cli("policy", "show", "keep"), /s3:PutObject/);
+    await root.click("Delete");
+    await root.submit();
   });
 
   it("verifies ledger proofs, and rejects forged ones", async () => {
@@ -486,7 +525,7 @@ describe("console", { timeout: 600_000 }, () => {
       `--console-oidc-role=${Role.Arn}`,
     ];
     const tls = [`--tls-cert=${TLS_FIXTURES}first.pem`, `--tls-key=${TLS_FIXTURES}first.key`];
-    server = await startServer({ directory: server.directory, options: [...oidc, ...tls] });
+    server = await startServer({ directory: server.directory, options: () => [...oidc, ...tls] });
     assert.equal((await fetch(`${server.admin}/health`)).status, 200);
     const tab = await Tab.open(browser, server.admin);
     assert.ok(server.url.startsWith("https://") && tab.page.url() === server.url);
@@ -501,6 +540,23 @@ describe("console", { timeout: 600_000 }, () => {
     // Another host name may reach the port over TLS, but is not trusted as local.
     const response = await tab.page.goto(new URL("/scrub", server.url.replace("127.0.0.1", LAN_HOST)).href);
     assert.equal(response.status(), 403);
+    await tab.close();
+  });
+
+  it("reaches an S3 port on another host name only if the options name both", async () => {
+    await server.stop();
+    const options = ({ s3Port, adminPort }) => [
+      `--console-url=http://console.example:${adminPort}`,
+      `--console-s3-url=http://s3.example:${s3Port}`,
+    ];
+    server = await startServer({ directory: server.directory, options });
+    const tab = await (await Tab.open(browser, server.url)).signIn(ROOT);
+    await tab.see("http://s3.example:");
+    await tab.page.goto(server.url.replace("console.example", LAN_HOST));
+    await tab.fill({ "Access key": ROOT.accessKey, "Secret key": ROOT.secretKey });
+    await tab.click("Sign in");
+    await tab.see("This browser cannot reach the S3 port");
+    assert.match(tab.problems.splice(0).join(), /CORS/);
     await tab.close();
   });
 

@@ -17,6 +17,9 @@ const { chromium } = require("playwright-core");
 
 const TIMEOUT_MS = 30_000;
 
+/** Nodes need consecutive ports, so they get a loopback address that no other program uses. */
+const NODE_ADDRESS = `127.77.${(process.pid >> 8) & 255}.${process.pid & 255}:17000`;
+
 /** The browser logs error statuses that the console handles, and ignores one header on plain HTTP. */
 const EXPECTED_MESSAGES = /the server responded with a status|Opener-Policy header has been ignored/;
 
@@ -43,22 +46,22 @@ async function freePorts(count) {
 }
 
 /** Starts a server with one store, or with `drives` nodes. `directory` keeps an earlier store. */
-export async function startServer({ name, directory = scratch(name), drives = 0, options = [] }) {
-  const [s3Port, adminPort, nodePort] = await freePorts(3);
+export async function startServer({ name, directory = scratch(name), drives = 0, options = () => [] }) {
+  const [s3Port, adminPort] = await freePorts(2);
   const drivePaths = Array.from({ length: drives }, (_, i) => join(directory, `drive${i + 1}`));
   drivePaths.forEach((path) => mkdirSync(path, { recursive: true }));
   const storage =
     drives > 0
-      ? [
-          ...drivePaths.map((path) => `--drive=${path}`),
-          "--allow-shared-drives=true",
-          `--node-listen=127.0.0.1:${nodePort}`,
-        ]
+      ? [...drivePaths.map((path) => `--drive=${path}`), "--allow-shared-drives=true", `--node-listen=${NODE_ADDRESS}`]
       : [`--data=${directory}`];
   const addresses = [`--listen=127.0.0.1:${s3Port}`, `--admin-listen=127.0.0.1:${adminPort}`];
   const resources = ["--cores=2", "--memory=1G", "--pin=false", "--pg-count=16"];
   const env = { STRIA_ROOT_ACCESS_KEY: ROOT.accessKey, STRIA_ROOT_SECRET_KEY: ROOT.secretKey };
-  const child = spawn(STRIA_BINARY, ["serve", ...storage, ...addresses, ...resources, ...options], { env });
+  const child = spawn(
+    STRIA_BINARY,
+    ["serve", ...storage, ...addresses, ...resources, ...options({ s3Port, adminPort })],
+    { env },
+  );
   process.on("exit", () => child.kill("SIGKILL"));
   const closed = once(child, "close");
   let log = "";
