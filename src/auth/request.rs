@@ -22,7 +22,7 @@ use stria_s3::{ErrorCode, Op, Route, S3Error, config::tags::TagSet};
 use stria_sigv4::PayloadMode;
 
 use crate::{
-    conn::{failure::Failure, reply::ReplyTo, version_id::parse_version},
+    conn::{ConnectionInput, failure::Failure, reply::ReplyTo, version_id::parse_version},
     context::{Caller, CoreState},
     identity::Identities,
 };
@@ -56,7 +56,34 @@ pub struct Request<'a> {
     pub budget: &'a Budget,
 }
 
-impl Request<'_> {
+impl<'a> Request<'a> {
+    /// Returns the request that has arrived on `input`, without a signer and without its bucket.
+    pub fn anonymous(
+        state: &'a Rc<CoreState>,
+        input: &ConnectionInput,
+        (head, route): (&'a Head, &'a Route<'a>),
+        to: &'a ReplyTo<'a>,
+        identities: &'a Identities,
+        budget: &'a Budget,
+    ) -> Self {
+        let (peer, tls_version, payload) = (input.peer(), input.wire.tls_version(), PayloadMode::Unsigned);
+        let (signer, named_bucket, tags) = (None, None, None);
+        Self {
+            state,
+            head,
+            route,
+            payload,
+            to,
+            identities,
+            signer,
+            named_bucket,
+            tags,
+            peer,
+            tls_version,
+            budget,
+        }
+    }
+
     /// The bucket that the request names.
     ///
     /// # Errors

@@ -4,6 +4,7 @@
 //! on behalf of a data core. The core only exchanges bytes with it over a socket.
 
 use std::{
+    collections::BTreeMap,
     io,
     os::{
         fd::OwnedFd,
@@ -16,7 +17,7 @@ use std::{
 
 use stria_s3::{ErrorCode, S3Error};
 use tokio::{
-    sync::{Semaphore, oneshot},
+    sync::{Mutex, Semaphore, SemaphorePermit, oneshot},
     task::spawn_blocking,
     time::timeout,
 };
@@ -34,11 +35,15 @@ pub struct SelectWorkers {
     /// The options.
     pub config: SelectConfig,
     slots: Semaphore,
+    /// Only one query of each account waits for a slot, so accounts take turns. Only the control
+    /// thread locks this.
+    turns: Mutex<BTreeMap<Box<str>, Arc<Mutex<()>>>>,
 }
 
 /// A data core's request for a worker.
 pub struct WorkerRequest {
     workers: Arc<SelectWorkers>,
+    account: Box<str>,
     socket: oneshot::Sender<Result<OwnedFd, S3Error>>,
     released: oneshot::Receiver<()>,
     exited: oneshot::Sender<ExitStatus>,
@@ -62,18 +67,35 @@ impl SelectWorkers {
     /// Creates the limit. No process runs until there is a query.
     #[must_use]
     pub fn new(config: SelectConfig) -> Arc<Self> {
-        Arc::new(Self { config, slots: Semaphore::new(config.workers) })
+        Arc::new(Self { config, slots: Semaphore::new(config.workers), turns: Mutex::default() })
     }
 
     /// Returns a request for the control thread, the lease on its worker, and the receiver of the
     /// socket to that worker.
     pub fn request(
         self: &Arc<Self>,
+        account: &str,
     ) -> (WorkerRequest, WorkerLease, oneshot::Receiver<Result<OwnedFd, S3Error>>) {
         let ((socket, connected), (release, released)) = (oneshot::channel(), oneshot::channel());
         let (report_exit, exited) = oneshot::channel();
-        let request = WorkerRequest { workers: self.clone(), socket, released, exited: report_exit };
+        let request = WorkerRequest {
+            workers: self.clone(),
+            account: account.into(),
+            socket,
+            released,
+            exited: report_exit,
+        };
         (request, WorkerLease { release, exited }, connected)
+    }
+
+    async fn acquire(&self, account: &str) -> Option<SemaphorePermit<'_>> {
+        let turn = {
+            let mut turns = self.turns.lock().await;
+            turns.retain(|_, turn| Arc::strong_count(turn) > 1);
+            turns.entry(account.into()).or_default().clone()
+        };
+        let _turn = turn.lock().await;
+        self.slots.acquire().await.ok()
     }
 }
 
@@ -81,10 +103,10 @@ impl WorkerRequest {
     /// Starts a worker when a slot is free, and kills it when its lease ends. Runs on tokio.
     pub async fn supervise(mut self) {
         let slot = tokio::select! {
-            slot = timeout(QUEUE_TIMEOUT, self.workers.slots.acquire()) => slot,
+            slot = timeout(QUEUE_TIMEOUT, self.workers.acquire(&self.account)) => slot,
             _ = &mut self.released => return,
         };
-        let Ok(_slot) = slot else {
+        let Ok(Some(_slot)) = slot else {
             let busy = S3Error::new(ErrorCode::SlowDown, "All S3 Select workers are busy. Try again later.");
             return drop(self.socket.send(Err(busy)));
         };
@@ -121,4 +143,26 @@ fn spawn(config: SelectConfig) -> io::Result<(Child, OwnedFd)> {
         .stderr(Stdio::null())
         .spawn()?;
     Ok((child, ours.into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn waiting_accounts_take_turns() {
+        let (workers, served) = (
+            SelectWorkers::new(SelectConfig { workers: 1, memory_bytes: 0, cpu_s: 0 }),
+            RefCell::new(String::new()),
+        );
+        let query = async |account| {
+            let _slot = workers.acquire(account).await;
+            served.borrow_mut().push_str(account);
+            tokio::task::yield_now().await;
+        };
+        tokio::join!(biased; query("a"), query("a"), query("a"), query("a"), query("b"));
+        assert_eq!(served.take(), "aabaa");
+    }
 }

@@ -143,24 +143,12 @@ async fn handle_s3(
     };
     signer.iter().for_each(|identity| to.note(|subject| subject.signed_by(identity)));
     state.counters.hot_spots.note_tenant(state.env.runtime().now_ns(), signer.map(|it| &it.principal));
-    let (peer, tls_version) =
-        proxied.map_or((input.peer(), input.wire.tls_version()), ProxiedRequest::connection);
     let budget = &Budget::default();
+    let anonymous = Request::anonymous(state, input, (head, &route), to, &identities, budget);
+    let (peer, tls_version) =
+        proxied.map_or((anonymous.peer, anonymous.tls_version), ProxiedRequest::connection);
+    let request = Request { payload, signer, named_bucket: bucket.as_ref(), peer, tls_version, ..anonymous };
     let mut body = body_of(state, input, head, aws);
-    let request = Request {
-        state,
-        head,
-        route: &route,
-        payload,
-        to,
-        identities: &identities,
-        signer,
-        named_bucket: bucket.as_ref(),
-        tags: None,
-        peer,
-        tls_version,
-        budget,
-    };
     match dispatch(&request, &mut body).await {
         Ok(mut reply) => {
             reply.held = reply.held.or_else(|| body.take_held());

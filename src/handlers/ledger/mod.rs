@@ -80,21 +80,9 @@ pub(super) async fn handle(
     signer.iter().for_each(|identity| to.note(|subject| subject.signed_by(identity)));
     let bucket = state.bucket(route.bucket());
     to.set_cors(super::bucket::cors::of_request(bucket.as_deref(), head));
-    let (peer, tls_version, budget) = (input.peer(), input.wire.tls_version(), &Budget::default());
-    let request = Request {
-        state,
-        head,
-        route: &route,
-        payload,
-        to,
-        identities: &identities,
-        signer,
-        named_bucket: bucket.as_ref(),
-        tags: None,
-        peer,
-        tls_version,
-        budget,
-    };
+    let budget = &Budget::default();
+    let anonymous = Request::anonymous(state, input, (head, &route), to, &identities, budget);
+    let request = Request { payload, signer, named_bucket: bucket.as_ref(), ..anonymous };
     let mut body = body_of(state, input, head, aws);
     let reply = match run(&request, &endpoint, &mut body).await {
         Ok(reply) => reply,

@@ -108,7 +108,8 @@ async fn start_worker(request: &Request<'_>, job: Job) -> Result<(TcpStream, Wor
     if state.shared.select_workers.config.workers == 0 {
         return Err(S3Error::new(ErrorCode::NotImplemented, "S3 Select is turned off on this server.").into());
     }
-    let (wanted, lease, connected) = state.shared.select_workers.request();
+    let account = request.principal().map_or("", |principal| &principal.canonical_id);
+    let (wanted, lease, connected) = state.shared.select_workers.request(account);
     state.control.try_send(ControlRequest::SelectWorker(wanted)).map_err(|_| ErrorCode::SlowDown)?;
     let descriptor = connected.await.map_err(|_| ErrorCode::ServiceUnavailable)??;
     let mut socket = state.env.runtime().adopt(descriptor).map_err(|_| ErrorCode::ServiceUnavailable)?;

@@ -58,24 +58,10 @@ pub(super) async fn handle(
     operation: &mut Option<Op>,
 ) -> Outcome {
     *operation = Some(Op::QueryApi);
-    let (peer, tls_version, budget) = (input.peer(), input.wire.tls_version(), &Budget::default());
+    let budget = &Budget::default();
     let (identities, query) = (&state.identities_with(token_of(head).as_deref()), Query::new(head.query()));
     let route = &Route { operation: Op::QueryApi.row(), bucket: None, key: None, query, virtual_host: false };
-    let payload = stria_sigv4::PayloadMode::Unsigned;
-    let request = Request {
-        state,
-        head,
-        route,
-        payload,
-        to,
-        identities,
-        signer: None,
-        named_bucket: None,
-        tags: None,
-        peer,
-        tls_version,
-        budget,
-    };
+    let request = Request::anonymous(state, input, (head, route), to, identities, budget);
     let mut body = body_of(state, input, head, None);
     let reply = match authenticate_and_run(request, path, &mut body).await {
         Ok(reply) => reply,

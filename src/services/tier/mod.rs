@@ -30,9 +30,11 @@ use stria_remote::RemoteError;
 use self::pass::TierPass;
 use crate::context::CoreState;
 
-const POLL_INTERVAL_NS: u64 = 100_000_000;
+const POLL_INTERVAL_NS: u64 = 250_000_000;
 /// The default of `--tier-grace`, in lifecycle days.
 const GRACE_DAYS: u64 = 7;
+
+type BucketsById = BTreeMap<BucketId, Arc<Bucket>>;
 
 /// The reason why a pass has left work undone.
 #[derive(Debug, thiserror::Error)]
@@ -109,6 +111,16 @@ impl TierJob {
         Ok(buckets)
     }
 
+    fn buckets_by_id(&self) -> BucketsById {
+        self.state
+            .snapshot
+            .borrow()
+            .buckets
+            .values()
+            .map(|bucket| (bucket.bucket_id(), bucket.clone()))
+            .collect()
+    }
+
     /// Makes the passes that `stria tier run` waits for, at full speed.
     async fn serve_requests(&self) {
         let engine = self.state.router.engine();
@@ -117,6 +129,7 @@ impl TierJob {
             let pass = TierPass::new(
                 &self.state,
                 (request.pg, request.bucket),
+                &self.buckets_by_id(),
                 Throttle::time_share(100),
                 &failed_tiers,
             );
@@ -125,7 +138,12 @@ impl TierJob {
     }
 
     /// Makes the scheduled passes over one PG. A tier that is in `failed_tiers` is left alone.
-    async fn visit(&self, pg: PgId, failed_tiers: &RefCell<BTreeSet<StorageClass>>) -> Result<(), JobError> {
+    async fn visit(
+        &self,
+        pg: PgId,
+        buckets: &BucketsById,
+        failed_tiers: &RefCell<BTreeSet<StorageClass>>,
+    ) -> Result<(), JobError> {
         let (day_ms, now_ms) = (self.state.shared.services.day_ms, self.state.now_ms());
         let interval_ms = day_ms.min(grace_ms(&self.state));
         let next_ms = (now_ms / interval_ms + 1) * interval_ms;
@@ -139,7 +157,7 @@ impl TierJob {
         {
             self.serve_requests().await;
             let PassOutcome { error: failure, .. } =
-                TierPass::new(&self.state, (pg, bucket), self.throttle, failed_tiers).run().await;
+                TierPass::new(&self.state, (pg, bucket), buckets, self.throttle, failed_tiers).run().await;
             error = error.or(failure);
         }
         if error.is_some() || !failed_tiers.borrow().is_empty() {
@@ -182,10 +200,10 @@ impl Job for TierJob {
             self.schedule.0.borrow_mut().clear();
         }
         self.serve_requests().await;
-        let (failed_tiers, mut result) = (RefCell::default(), Ok(()));
+        let (buckets, failed_tiers, mut result) = (self.buckets_by_id(), RefCell::default(), Ok(()));
         for pg in Vec::from_iter(self.state.router.engine().store().object_pgs()) {
             if self.is_pg_due(pg) {
-                result = result.and(self.visit(pg, &failed_tiers).await);
+                result = result.and(self.visit(pg, &buckets, &failed_tiers).await);
             }
         }
         result.or_else(|error| if self.state.stopping.get() { Ok(()) } else { Err(error) })
@@ -214,7 +232,7 @@ pub(super) async fn run_now(state: &CoreState, bucket: &Bucket) -> Result<PassOu
         if state.stopping.get() {
             return Err(EngineError::Unreachable);
         }
-        state.env.sleep(POLL_INTERVAL_NS / 2).await;
+        state.env.sleep(POLL_INTERVAL_NS / 5).await;
     }
     Ok(total)
 }

@@ -24,7 +24,7 @@ use stria_env::Env;
 use stria_meta::Bucket;
 
 use super::{
-    TierError,
+    BucketsById, TierError,
     garbage::GarbageCollector,
     segment_writer::{SegmentWriter, SourceBody},
     writable_tier,
@@ -51,10 +51,11 @@ impl<'a> TierPass<'a> {
     pub(super) fn new(
         state: &'a Rc<CoreState>,
         (pg, bucket_id): (PgId, BucketId),
+        buckets: &BucketsById,
         throttle: Throttle,
         failed_tiers: &'a RefCell<BTreeSet<StorageClass>>,
     ) -> Self {
-        let bucket = state.snapshot.borrow().buckets.values().find(|it| it.bucket_id() == bucket_id).cloned();
+        let bucket = buckets.get(&bucket_id).cloned();
         let (sparse, writers, outcome) = Default::default();
         Self { state, pg, bucket_id, bucket, throttle, failed_tiers, sparse, writers, outcome }
     }

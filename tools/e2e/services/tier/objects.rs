@@ -199,6 +199,27 @@ fn ledger_archives_its_values_and_proves_them_without_the_tier() {
 }
 
 #[test]
+fn restored_backup_reads_the_tier_and_never_changes_it() {
+    let (store, port, tier) = start(&[], &["GLACIER_IR"]);
+    store.ok(in_class("GLACIER_IR", put("/hot/k", body(50_000, 1))));
+    port.run_pass("hot");
+    let (repository, segments) = (store.folder.path().join("backups"), Port(tier.ports.s3).cold_keys());
+    store.run(&format!("backup create {}", repository.display()));
+    let keys = format!("--encryption-keys={}", store.folder.path().join("data/encryption.keys").display());
+    let copy = Store::start(&["--tier-grace", "1s", &keys]);
+    copy.run(&format!("restore {}", repository.display()));
+    let copy_port = Port(copy.ports.s3);
+    copy_port.expect_content("/hot/k", &body(50_000, 1));
+
+    copy.ok(delete("/hot/k"));
+    copy.ok(in_class("GLACIER_IR", put("/hot/other", "other")));
+    copy_port.run_pass("hot");
+    std::thread::sleep(std::time::Duration::from_secs(1));
+    copy_port.run_pass("hot");
+    assert_eq!(Port(tier.ports.s3).cold_keys(), segments);
+}
+
+#[test]
 fn only_the_operator_manages_tiers_and_their_remotes() {
     let (store, _, _tier) = start(&[], &["GLACIER"]);
     store.run("user add admin");
