@@ -23,7 +23,7 @@ $compose up -d "$@"
 for _ in $(seq 60); do
     if ./health.sh >/dev/null 2>&1; then
         ./health.sh
-        echo "root credentials:  (cd cluster && $compose exec -T node1 cat credentials.json)"
+        echo "root credentials:  (cd cluster && $compose exec -T node1 stria credentials)"
         exit 0
     fi
     sleep 1

@@ -32,6 +32,9 @@ Tiers:
   ci [NAME]          Run everything that a change must pass (35 minutes on two cores), or the named steps
   nightly --hours N  Run the long tests, resuming the last run; results go to target/nightly
 
+Packages, which go to target/package:
+  package KIND       Build the portable binary, deb, image, chart, or all [--binary PATH]
+
 Static checks:
   tidy               Check the style guide, layers, documentation links, and that mutants still apply
 
@@ -94,6 +97,9 @@ fn main() -> ExitCode {
         "crash-states" => simulator::crash_states(rest),
         "loom" => loom::run(rest),
         "tidy" => tidy::run(),
+        "package" => run::exit(run::succeeds(
+            std::process::Command::new(run::top().join("packaging/build.sh")).args(rest),
+        )),
         "clients" => clients::run(rest),
         "console" => run::exit(clients::console::run(rest)),
         "coverage" => coverage::run(rest),

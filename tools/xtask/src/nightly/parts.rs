@@ -145,6 +145,24 @@ pub const PARTS: &[Part] = &[
         ..SERVER
     },
     Part {
+        name: "packages",
+        folders: &["packaging", "cluster", "Dockerfile"],
+        units: || ci::words("binary deb image chart toolchain"),
+        seconds: 120,
+        work: Work::Alone(|kind| {
+            succeeds(&mut command("bash", &["packaging/test.sh", &RELEASED.path("stria"), kind]))
+        }),
+        ..SERVER
+    },
+    Part {
+        name: "three nodes through the scripts",
+        folders: &["scripts"],
+        work: Work::Alone(|_| {
+            succeeds(command("bash", &["scripts/test-cluster.sh"]).env("STRIA", RELEASED.path("stria")))
+        }),
+        ..SERVER
+    },
+    Part {
         name: "migration from MinIO through five interruptions",
         folders: &["tools/load/migration.py"],
         seconds: 600,

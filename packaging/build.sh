@@ -1,0 +1,196 @@
+#!/usr/bin/env bash
+# Builds a package into target/package. `cargo xtask package` runs this script.
+#
+#   packaging/build.sh binary|deb|image|chart|all [--binary PATH]
+#
+# Without --binary, it builds a release binary that needs only glibc 2.28, with a C toolchain from
+# conda-forge (which needs micromamba). Two more commands serve the Dockerfile and the tests:
+#
+#   packaging/build.sh rootfs --binary PATH    the files of the image
+#   packaging/build.sh cargo ARGUMENT...       Cargo with that toolchain
+set -euo pipefail
+umask 022
+
+GLIBC=2.28
+top=$(realpath "$(dirname "$0")/..")
+arch=$(uname -m)
+triple=$arch-unknown-linux-gnu
+version=$(sed -n 's/^version = "\(.*\)"$/\1/p' "$top/Cargo.toml")
+binary=
+
+fail() {
+    printf 'error: %s\nhint: %s\n' "$1" "$2" >&2
+    exit 1
+}
+
+need() {
+    command -v "$1" >/dev/null || fail "$1 is not installed" "install $2"
+}
+
+portable_cargo() {
+    local prefix=$target/tools/portable platform=linux-${arch/x86_64/64}
+    local gcc=$prefix/bin/$arch-conda-linux-gnu-gcc name=${triple//-/_}
+    if [ ! -x "$gcc" ]; then
+        need micromamba "micromamba, or pass --binary"
+        micromamba create -q -y -p "$prefix" -c conda-forge "gcc_impl_$platform=14" "sysroot_$platform=$GLIBC"
+    fi
+    # This compiler would add its own directory to the binary's library search path.
+    sed -i -E 's/-rpath [^ }]+//g' "$("$gcc" -print-file-name=specs)"
+    # `cargo xtask` sets variables that the build script of ring watches.
+    unset "${!CARGO_PKG_@}" "${!CARGO_MANIFEST_@}"
+    env "CC_$name=$gcc" "AR_$name=$gcc-ar" "CARGO_TARGET_${name^^}_LINKER=$gcc" \
+        "CARGO_BUILD_TARGET=$triple" "CARGO_TARGET_DIR=$target/portable" "${CARGO:-cargo}" "$@"
+}
+
+# Prints the oldest glibc that can run a binary.
+glibc_of() {
+    readelf --version-info "$1" | grep -o 'GLIBC_[0-9.]\+' | cut -d_ -f2 | sort -V | tail -n 1
+}
+
+# Puts the binary into $work/stria. It keeps its symbols and unwind tables, which flame graphs need.
+prepare_binary() {
+    [ ! -e "$work/stria" ] || return 0
+    need strip binutils
+    if [ -z "$binary" ]; then
+        portable_cargo build --release --locked --bin stria
+        binary=$target/portable/$triple/release/stria
+        [ "$(printf '%s\n' "$GLIBC" "$(glibc_of "$binary")" | sort -V | tail -n 1)" = "$GLIBC" ] ||
+            fail "the binary needs glibc $(glibc_of "$binary")" "unset RUSTFLAGS and CFLAGS"
+    fi
+    strip --strip-debug -o "$work/stria" "$binary"
+    version=$("$work/stria" --version | cut -d' ' -f2)
+    collect_licenses | gzip -9n >"$work/third-party-licenses.gz"
+}
+
+# Prints the license and the license files of every crate in the binary.
+collect_licenses() {
+    local name number license file
+    "${CARGO:-cargo}" tree --locked --package stria --edges normal,no-proc-macro --prefix none --format '{p} {l}' |
+        grep -v '^stria' | sed 's/ (\*)$//' | sort -u | while read -r name number license; do
+        printf '\n======== %s %s: %s (https://crates.io/crates/%s)\n\n' "$name" "${number#v}" "$license" "$name"
+        for file in "${CARGO_HOME:-$HOME/.cargo}"/registry/src/*/"$name-${number#v}"/{LICEN[CS]E,COPYING,NOTICE}*; do
+            if [ -f "$file" ]; then cat "$file"; fi
+        done
+    done
+}
+
+# Installs the binary and its licenses below the prefix $1.
+install_binary() {
+    prepare_binary
+    install -D -m 755 "$work/stria" "$1/bin/stria"
+    install -D -m 644 -t "$1/share/doc/stria" LICENSE "$work/third-party-licenses.gz"
+}
+
+# Installs the binary, man pages, completions and examples below the prefix $1. $2 is the name of
+# zsh's directory, which depends on the prefix.
+install_all() {
+    install_binary "$1"
+    install -D -m 644 -t "$1/share/doc/stria/examples" packaging/examples/*
+    "$work/stria" manual "$1/share/man/man1"
+    gzip -9n "$1"/share/man/man1/*.1
+    mkdir -p "$1"/share/{bash-completion/completions,fish/vendor_completions.d,"zsh/$2"}
+    "$work/stria" completions bash >"$1/share/bash-completion/completions/stria"
+    "$work/stria" completions fish >"$1/share/fish/vendor_completions.d/stria.fish"
+    "$work/stria" completions zsh >"$1/share/zsh/$2/_stria"
+}
+
+build_binary() {
+    prepare_binary
+    local name=stria-$version-linux-$arch
+    install_all "$work/$name" site-functions
+    install -m 644 -t "$work/$name/share/doc/stria/examples" cluster/stria.service cluster/stria.env
+    tar -C "$work" --owner=0 --group=0 --sort=name -czf "$out/$name.tar.gz" "$name"
+    echo "$out/$name.tar.gz (needs glibc $(glibc_of "$work/stria"))"
+}
+
+build_deb() {
+    need dpkg-deb dpkg
+    local root=$work/deb machine
+    machine=$(dpkg --print-architecture)
+    install_all "$root/usr" vendor-completions
+    mv "$root/usr/share/doc/stria/LICENSE" "$root/usr/share/doc/stria/copyright"
+    install -D -m 644 -t "$root/lib/systemd/system" cluster/stria.service
+    install -D -m 600 -t "$root/etc/stria" cluster/stria.env
+    install -D -m 755 -t "$root/DEBIAN" packaging/debian/{postinst,prerm,postrm}
+    echo /etc/stria/stria.env >"$root/DEBIAN/conffiles"
+    (cd "$root" && find lib usr -type f -exec md5sum {} + | sort -k 2 >DEBIAN/md5sums)
+    VERSION=${version/-/\~} MACHINE=$machine GLIBC=$(glibc_of "$work/stria") KIB=$(du -sk "$root" | cut -f1) \
+    MAINTAINER="${DEBFULLNAME:-The Stria developers} <${DEBEMAIL:-stria@example.invalid}>" \
+        perl -pe 's/@(\w+)@/$ENV{$1}/g' packaging/debian/control >"$root/DEBIAN/control"
+    # Older releases of dpkg cannot read zstd.
+    dpkg-deb --root-owner-group -Zgzip --build "$root" "$out/stria_${version}_$machine.deb" >/dev/null
+    echo "$out/stria_${version}_$machine.deb"
+}
+
+# Collects the binary and this machine's copies of the libraries and CA certificates that it needs.
+build_rootfs() {
+    local root=$1/rootfs library bundle libc
+    rm -rf "$root"
+    install_binary "$root/usr"
+    for library in $(ldd "$work/stria" | grep -o '/[^ ]*'); do install -D -m 755 "$library" "$root$library"; done
+    # Before version 2.34, glibc loads its resolver at run time.
+    libc=$(ldd "$work/stria" | grep -o '/[^ ]*/libc\.so\.6')
+    for library in "${libc%/*}"/{libnss_dns,libnss_files,libresolv}.so.2; do
+        if [ -e "$library" ]; then install -D -m 755 "$library" "$root$library"; fi
+    done
+    for library in libc6 libgcc-s1 ca-certificates; do
+        bundle=/usr/share/doc/$library/copyright
+        if [ -e "$bundle" ]; then install -D -m 644 "$bundle" "$root$bundle"; fi
+    done
+    for bundle in "${CA_BUNDLE:-}" /etc/ssl/certs/ca-certificates.crt /etc/pki/tls/certs/ca-bundle.crt; do
+        if [ -f "$bundle" ]; then break; fi
+    done
+    [ -f "$bundle" ] || fail "this machine has no CA certificates" "install ca-certificates, or set CA_BUNDLE"
+    install -D -m 644 "$bundle" "$root/etc/ssl/certs/ca-certificates.crt"
+    echo 'hosts: files dns' >"$root/etc/nsswitch.conf"
+    echo 'stria:x:9000:9000::/data:/nonexistent' >"$root/etc/passwd"
+    echo 'stria:x:9000:' >"$root/etc/group"
+    mkdir -p "$1/data"
+}
+
+build_image() {
+    need docker Docker
+    build_rootfs "$work/image/target/package"
+    # The last stage of the Dockerfile, with the files of the first one in its context.
+    sed -n '/^FROM scratch/,$p' Dockerfile | sed 's|--from=build ||; s| /stria/| |' >"$work/image/Dockerfile"
+    docker build --quiet --tag "stria:$version" --tag stria:latest "$work/image" >/dev/null
+    docker save "stria:$version" | gzip -n >"$out/stria-$version-image-$arch.tar.gz"
+    echo "$out/stria-$version-image-$arch.tar.gz (and stria:$version in Docker)"
+}
+
+build_chart() {
+    need helm Helm
+    helm lint --quiet --strict packaging/helm/stria
+    helm package packaging/helm/stria --version "$version" --app-version "$version" --destination "$out" >/dev/null
+    echo "$out/stria-$version.tgz"
+}
+
+kind=${1:-}
+if [ "$kind" != cargo ] && [ "${2:-}" = --binary ] && [ $# = 3 ]; then
+    [ -x "$3" ] || fail "$3 is not an executable" "pass the path of a stria binary"
+    binary=$(realpath "$3")
+elif [ "$kind" != cargo ] && [ $# != 1 ]; then
+    kind=
+fi
+cd "$top"
+target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
+out=$target/package
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+mkdir -p "$out"
+
+case $kind in
+cargo) portable_cargo "${@:2}" ;;
+rootfs) build_rootfs "$out" ;;
+binary | deb | image | chart) "build_$kind" ;;
+all)
+    # Fail before the long build rather than after it.
+    need dpkg-deb dpkg && need helm Helm && need docker Docker
+    for kind in binary deb image chart; do "build_$kind"; done
+    ;;
+*)
+    echo "usage: cargo xtask package binary|deb|image|chart|all [--binary PATH]" >&2
+    exit 2
+    ;;
+esac
+(cd "$out" && find . -maxdepth 1 -type f -name 'stria*' -printf '%P\n' | sort | xargs -r sha256sum >SHA256SUMS)

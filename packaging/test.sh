@@ -1,0 +1,153 @@
+#!/usr/bin/env bash
+# Builds packages from a binary, and tests them.
+#
+#   packaging/test.sh BINARY [binary|deb|image|chart|toolchain]...
+#
+# deb and image need root. They run in their own namespaces, and leave the machine's packages, network and
+# Docker daemon alone. Missing tools are installed with apt-get, micromamba and pip.
+set -euo pipefail
+binary=$(realpath "$1")
+cd "$(dirname "$0")/.."
+top=$PWD
+target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
+PATH=$PATH:$target/tools/helm/bin:$target/tools/kubernetes-validate/bin
+work=$(mktemp -d)
+trap 'kill $(jobs -p) 2>/dev/null || true; wait; rm -rf --one-file-system "$work"' EXIT
+
+build() {
+    packaging/build.sh "$1" --binary "$binary" | tee /dev/stderr | cut -d' ' -f1
+}
+
+eventually() {
+    for _ in $(seq 300); do
+        if "$@" >/dev/null 2>&1; then return; fi
+        sleep 0.2
+    done
+    "$@"
+}
+
+# Sends a request for the path $1 with the credentials in the environment.
+s3() {
+    curl -fsS --noproxy '*' --aws-sigv4 aws:amz:us-east-1:s3 -u "$AWS_ACCESS_KEY_ID:$AWS_SECRET_ACCESS_KEY" \
+        -H 'x-amz-content-sha256: UNSIGNED-PAYLOAD' "${@:2}" "http://127.0.0.1:9000/$1"
+}
+
+write_object() {
+    s3 test -X PUT
+    s3 test/key -T "$top/LICENSE"
+}
+
+check_object() {
+    s3 test/key | cmp - "$top/LICENSE"
+}
+
+test_binary() {
+    tar -C "$work" --strip-components=1 -xf "$(build binary)"
+    test -s "$work/share/man/man1/stria-migrate.1.gz"
+    bash -n "$work/share/bash-completion/completions/stria"
+    # Every command parses the whole configuration.
+    for example in "$work"/share/doc/stria/examples/*.toml; do
+        openssl rand -hex 32 >"$work/secret"
+        sed "s|/etc/stria/cluster.secret|$work/secret|" "$example" >"$work/example.toml"
+        "$work/bin/stria" credentials --config "$work/example.toml" --root-access-key a --root-secret-key 12345678 >/dev/null
+    done
+    "$work/bin/stria" serve --data "$work/data" --listen 127.0.0.1:0 --admin-listen 127.0.0.1:0 --cores 1 \
+        --pin false --memory 256M >/dev/null &
+    eventually "$work/bin/stria" health --data "$work/data"
+    while "$work/bin/stria" health --data "$work/data" >/dev/null 2>&1; do :; done &
+    "$work/bin/stria" profile cpu --data "$work/data" --secs 5 --output "$work/cpu.svg"
+    grep -q 'stria::server::' "$work/cpu.svg"
+}
+
+# Runs in a copy-on-write view of this machine.
+test_deb() {
+    local deb root=$work/root
+    deb=$(build deb)
+    mount -t tmpfs tmpfs "$work"
+    mkdir "$work"/{upper,work,root}
+    mount -t overlay -o "lowerdir=/,upperdir=$work/upper,workdir=$work/work" overlay "$root"
+    for directory in dev proc sys; do mount --rbind "/$directory" "$root/$directory"; done
+    cp "$deb" "$root/stria.deb"
+    chroot "$root" dpkg --install /stria.deb
+    mount -t tmpfs -o "uid=$(chroot "$root" id -u stria),mode=700" tmpfs "$root/var/lib/stria"
+    chroot "$root" sh -c 'set -a; . /etc/stria/stria.env; exec setpriv --reuid stria --regid stria --clear-groups stria serve' &
+    eventually chroot "$root" stria health --data /var/lib/stria
+    eval "$(chroot "$root" stria credentials --data /var/lib/stria)"
+    write_object
+    check_object
+    kill $!
+    wait $!
+    chroot "$root" dpkg --purge stria
+    test -s "$root/var/lib/stria/store.json" -a ! -e "$root/usr/bin/stria"
+    umount --lazy "$work"
+}
+
+test_image() {
+    export DOCKER_HOST=unix://$work/docker.sock
+    dockerd --host "$DOCKER_HOST" --data-root "$work/docker" --exec-root "$work/run" --pidfile "$work/pid" \
+        --iptables=false --ip-masq=false >"$work/docker.log" 2>&1 &
+    eventually docker info
+    build image >/dev/null
+    docker run --detach --name stria --publish 127.0.0.1:9000:9000 stria
+    eventually sh -c 'docker inspect --format "{{.State.Health.Status}}" stria | grep -x healthy'
+    eval "$(docker exec stria stria credentials)"
+    write_object
+    docker restart stria
+    eventually check_object
+    docker rm --force --volumes stria
+
+    export AWS_ACCESS_KEY_ID=admin AWS_SECRET_ACCESS_KEY=secret-of-admin
+    docker run --detach --name stria --publish 127.0.0.1:9000:9000 --read-only --cap-drop ALL \
+        -e MINIO_ROOT_USER=admin -e MINIO_ROOT_PASSWORD=secret-of-admin -e STRIA_CREATE_BUCKET=test stria
+    eventually s3 test/key -T LICENSE
+    docker stop stria
+    [ "$(docker inspect --format '{{.State.ExitCode}}' stria)" = 0 ]
+}
+
+test_chart() {
+    command -v helm >/dev/null || micromamba create -q -y -p "$target/tools/helm" -c conda-forge kubernetes-helm
+    if ! command -v kubernetes-validate >/dev/null; then
+        python3 -m venv "$target/tools/kubernetes-validate"
+        "$target/tools/kubernetes-validate/bin/pip" install --quiet kubernetes-validate
+    fi
+    local chart values all='replicas=5,tlsSecret=tls,existingSecret=own,antiAffinity=preferred,buckets={abc,def:locked}'
+    all+=',image.pullSecrets={a},persistence.storageClass=b,options.domain={c,d},env[0].name=E,env[0].value=f'
+    chart=$(build chart)
+    for values in replicas=1 replicas=3 "$all"; do
+        helm lint --strict "$chart" --set "$values"
+        helm template test "$chart" --set "$values" >"$work/chart.yaml"
+        kubernetes-validate --strict "$work/chart.yaml"
+    done
+    if helm template test "$chart" --set replicas=2 >/dev/null 2>&1; then return 1; fi
+}
+
+# Runs the profiler's tests, as the portable toolchain builds them, on the oldest supported glibc.
+test_toolchain() {
+    local arch libraries
+    arch=$(uname -m)
+    libraries=$target/tools/portable/$arch-conda-linux-gnu/sysroot/lib64
+    packaging/build.sh cargo rustc --package stria-profiler --lib --profile test -- \
+        -C "link-arg=-Wl,--dynamic-linker=$libraries/ld-2.28.so,--disable-new-dtags,-rpath,$libraries:$target/tools/portable/lib" \
+        --emit "link=$work/tests"
+    "$work/tests"
+}
+
+if [ $# = 1 ]; then set -- "$1" binary deb image chart toolchain; fi
+if [ -n "${IS_ISOLATED:-}" ]; then
+    if [ "$IS_ISOLATED" = network ]; then ip link set lo up; fi
+    "test_$2"
+    exit
+fi
+for kind in "${@:2}"; do
+    case $kind in
+    deb | image)
+        command -v ip >/dev/null || apt-get install -y --no-install-recommends iproute2
+        if [ "$kind" = image ] && ! command -v dockerd >/dev/null; then apt-get install -y --no-install-recommends docker.io; fi
+        # Cargo lists the licenses, and has no network in the namespace.
+        cargo fetch --locked --quiet
+        IS_ISOLATED=network unshare --mount --net packaging/test.sh "$binary" "$kind"
+        ;;
+    *) IS_ISOLATED=process packaging/test.sh "$binary" "$kind" ;;
+    esac
+    echo "ok: $kind"
+done
