@@ -22,6 +22,9 @@ use crate::{
 /// A transfer times out if it averages fewer bytes per second than this.
 const BYTES_PER_SECOND_MIN: u64 = 64 << 10;
 
+/// Transfers may lead the rate limit by this much, because short pauses take longer than asked.
+const THROTTLE_LEAD: Duration = Duration::from_millis(50);
+
 /// The metadata of a version that a listing does not show.
 #[derive(Debug, Default)]
 pub(crate) struct Metadata {
@@ -151,7 +154,7 @@ impl Read for Content<'_> {
         (self.on_bytes)(read as u64);
         if let Some(Migration { throttle: Some(throttle), started, .. }) = self.throttled_by {
             let pause_ns = lock(throttle).pause_ns(started.elapsed().as_nanos() as u64, read as u64);
-            std::thread::sleep(Duration::from_nanos(pause_ns));
+            std::thread::sleep(Duration::from_nanos(pause_ns).saturating_sub(THROTTLE_LEAD));
         }
         Ok(read)
     }

@@ -63,7 +63,7 @@ impl Progress {
         let rate = (bytes as f64 / self.bar.elapsed().as_secs_f64().max(1.0)) as u64;
         self.bar.inc(weight);
         self.bar.set_message(format!(
-            "{versions} versions, {} read, {}/s",
+            "version {versions}, {} read, {}/s",
             print_size(bytes),
             print_size(rate)
         ));
