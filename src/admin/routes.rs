@@ -184,7 +184,7 @@ pub(super) async fn metrics(State(state): Shared) -> Response {
         info.watched.iter().filter_map(|file| Some((file.path(), file.space()?))).collect();
     metrics::node(&mut out, info.memory_bytes, &file_systems, &info.logs);
     if let Some(cluster) = &info.cluster {
-        metrics::cluster(&mut out, &cluster::cluster_status(cluster));
+        metrics::cluster(&mut out, &cluster::cluster_status(cluster), cluster.raft.applied());
     }
     // Bucket usage is correct only if every core has responded and has loaded its entire index.
     if reports.len() == usize::from(info.cores) && !reports.iter().any(|report| report.store.is_starting) {

@@ -115,7 +115,10 @@ fn store_message(error: &StoreError) -> String {
                 .to_owned()
         }
         StoreError::Io { error: cause, .. } if cause.kind() == io::ErrorKind::StorageFull => {
-            format!("{error}\nhint: free some space, or set --data to a directory on another disk")
+            format!(
+                "{error}\nhint: Stria leaves 5% of the file system free; free some space, or set --data to a \
+                 directory on another disk"
+            )
         }
         _ => error.to_string(),
     }

@@ -4,6 +4,7 @@ use stria_admin::{
     cluster::{ClusterStatus, NodeStatus},
     erasure::ErasureStatus,
 };
+use stria_placement::RaftPosition;
 
 use super::{Exposition, exposition::Family};
 
@@ -46,8 +47,16 @@ fn erasure(out: &mut Exposition, status: &ClusterStatus) {
     per_node(out.counter("stria_erasure_converted_bytes_total", help), |it| it.converted_bytes);
 }
 
-/// Appends the cluster-wide and per-node gauges.
-pub fn cluster(out: &mut Exposition, status: &ClusterStatus) {
+fn raft(out: &mut Exposition, applied: RaftPosition) {
+    let help = "Index of the last committed Raft entry that the reporting node has applied.";
+    out.gauge("stria_cluster_raft_applied_index", help).add(&[], applied.index);
+    let help = "Term of the last committed Raft entry that the reporting node has applied.";
+    out.gauge("stria_cluster_raft_applied_term", help).add(&[], applied.term);
+}
+
+/// Appends the cluster-wide and per-node gauges. `applied` is this node's position in the Raft log.
+pub fn cluster(out: &mut Exposition, status: &ClusterStatus, applied: RaftPosition) {
+    raft(out, applied);
     failures_tolerated(out, status);
     erasure(out, status);
     for (name, help, value) in [

@@ -39,6 +39,9 @@ fn a_new_cluster_has_the_newest_version_and_changes_its_replica_count() {
     expect_output(&one, &["status"], "rack=r,host=h3");
     let metrics = admin(one.ports, "/metrics").expect(200).text();
     assert!(metrics.contains(r#"stria_cluster_failures_tolerated{domain="host",of="data"} 2"#), "{metrics}");
+    assert!(
+        metrics.contains("\nstria_cluster_raft_applied_index ") && !metrics.contains("_applied_index 0\n")
+    );
     wait_for_output(&one, &["ok-to-stop", "h2"], "nodes [2] can be stopped");
     expect_output(&one, &["ok-to-stop", "h4"], "no host or node is named 'h4'");
     expect_output(&one, &["plan", "add-node", "rack=r,host=h4", "--count", "2"], "of 192 replicas");
