@@ -6,6 +6,7 @@
 //! - The row of a versioned key's current version is left out. A restore derives it again.
 //! - The parts of an object follow its row. Unfinished uploads are left out.
 //! - A ledger's head is read first, and the rows of later entries are left out.
+//! - Tier segments are read after the objects, which may move to a new segment until they are copied.
 //! - Layout, retired and fragment rows name physical locations, and are left out.
 //!
 //! All other rows are copied as they are, whatever their kind. Runs on the PG's owner core.
@@ -30,6 +31,7 @@ use crate::{
     ledger::LedgerHead,
     object::{PartTable, VersionId},
     reads::decode_row,
+    tier::Restore,
 };
 
 /// A page ends after the object at which it has examined this many rows or holds this many bytes.
@@ -143,6 +145,19 @@ pub struct RestoredRow {
     pub body: NewBody,
 }
 
+impl RestoredRow {
+    /// Removes the mark of an unfinished RestoreObject. Its job may have ended before the scan came
+    /// to the jobs, and the mark alone would refuse all further requests for the object.
+    fn cancel_ongoing_restore(&mut self) {
+        if let Some((_, kind::OBJECT | kind::VERSION)) = keys::bucket_and_kind(&self.key)
+            && let Some(mut meta) = codec::decode(&self.meta)
+            && let Some(Restore::Ongoing { .. }) = meta.replace_restore(None)
+        {
+            self.meta = codec::encode(&meta);
+        }
+    }
+}
+
 /// Whether a scan can have yielded a row with this key and metadata.
 #[must_use]
 pub fn is_restorable(key: &[u8], meta: &[u8], has_body: bool) -> bool {
@@ -175,6 +190,8 @@ struct PageBuilder {
     /// Whether the page has an object from before versioning. It must then end before the place of
     /// that bucket's version rows, even if there are none yet.
     has_plain_object: bool,
+    /// Whether the page has any object. It must then end before the place of the segment rows.
+    has_object: bool,
 }
 
 impl PageBuilder {
@@ -190,6 +207,7 @@ impl PageBuilder {
         let factor = if is_same_object { OVERRUN_MAX } else { 1 };
         self.examined >= factor * PAGE_ROWS
             || self.bytes >= factor * PAGE_BYTES
+            || self.has_object && bucket == RESERVED_BUCKET
             || self.has_plain_object && (Some(bucket), row_kind) != (self.cursor.bucket, kind::OBJECT)
     }
 
@@ -211,6 +229,7 @@ impl PageBuilder {
                 if row_kind == kind::OBJECT && meta.version.is_some() {
                     return None;
                 }
+                self.has_object = true;
                 self.has_plain_object |= row_kind == kind::OBJECT;
                 self.push(ScannedRow::new(key, row));
                 meta.parts.map(|parts| ScanStop::Parts(bucket, parts))
@@ -240,7 +259,7 @@ impl<E: Env> Engine<E> {
             });
             scan.await?;
             match stop {
-                None if !page.has_plain_object => return Ok(RowsPage { groups: page.groups, next: None }),
+                None if !page.has_object => return Ok(RowsPage { groups: page.groups, next: None }),
                 None | Some(ScanStop::PageFull) => {
                     return Ok(RowsPage { groups: page.groups, next: Some(page.cursor) });
                 }
@@ -300,8 +319,12 @@ impl<E: Env> Engine<E> {
         restored
     }
 
-    async fn commit_restored_rows(&self, RestoreRows { pg, rows }: RestoreRows) -> Result<(), EngineError> {
+    async fn commit_restored_rows(
+        &self,
+        RestoreRows { pg, mut rows }: RestoreRows,
+    ) -> Result<(), EngineError> {
         self.admit_row()?;
+        rows.iter_mut().for_each(RestoredRow::cancel_ongoing_restore);
         let _layout_held =
             self.hold_layout_of(pg, rows.first().map_or(&NewBody::None, |row| &row.body)).await?;
         let current_rows = self.current_rows(pg, &rows).await?;

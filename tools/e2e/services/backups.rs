@@ -385,6 +385,54 @@ fn tiered_objects_keep_their_pointers_and_the_tier_is_left_alone() {
     store.ok(get("/docs/whole")).expect_body(&content(7));
 }
 
+/// The objects move to their tier between the scan of their page and the read of their bodies.
+#[test]
+fn objects_that_move_to_a_tier_during_a_backup_keep_their_segments() {
+    let (store, tier) = (Store::start(&["--pg-count=8", "--bucket-pgs=1"]), Store::start(&["--pg-count=8"]));
+    tier.ok(put("/cold", ""));
+    store.run(&format!("remote add far s3+{} --user {} --secret {}", tier.url(), ROOT.0, ROOT.1));
+    store.run("tier set GLACIER --remote far --bucket cold");
+    store.run("remote pause far");
+    store.create_versioned("docs");
+    // These bodies fill the socket, so the server has yet to look up the last object.
+    for key in ["/docs/a", "/docs/b", "/docs/c"] {
+        store.ok(put(key, body(8 << 20, 1)).payload(Payload::Unsigned));
+    }
+    store.ok(put("/docs/z", "archived").with("x-amz-storage-class", "GLACIER"));
+    let repository = store.folder.path().join("repository");
+    let backup =
+        command(store.ports.s3, ROOT, &format!("backup create {} --rate 10M", repository.display())).spawn();
+    wait_for("first pack", || repository.join("packs").exists().then_some(()));
+    store.run("remote resume far");
+    store.run("tier run docs");
+    ended(backup.unwrap().wait_with_output(), 0);
+
+    let restored = start_with_keys_of(&store);
+    run(restored.ports.s3, &format!("restore {}", repository.display()));
+    let refusal = restored.try_run(ROOT, "tier remove GLACIER").expect_err("the tier has a segment");
+    assert!(refusal.contains("segment"), "{refusal}");
+}
+
+#[test]
+fn an_unfinished_restore_request_can_be_repeated_in_the_restored_store() {
+    let (store, tier) = (Store::start(&["--pg-count=8"]), Store::start(&["--pg-count=8"]));
+    tier.ok(put("/cold", ""));
+    store.run(&format!("remote add far s3+{} --user {} --secret {}", tier.url(), ROOT.0, ROOT.1));
+    store.run("tier set GLACIER --remote far --bucket cold");
+    store.create_versioned("docs");
+    store.ok(put("/docs/k", "archived").with("x-amz-storage-class", "GLACIER"));
+    store.run("tier run docs");
+    drop(tier);
+    let request = || post("/docs/k?restore", "<RestoreRequest><Days>1</Days></RestoreRequest>");
+    assert_eq!(store.send(request()).status, 202);
+    let repository = store.folder.path().join("repository");
+    run(store.ports.s3, &format!("backup create {}", repository.display()));
+
+    let restored = start_with_keys_of(&store);
+    run(restored.ports.s3, &format!("restore {}", repository.display()));
+    assert_eq!(restored.send(request()).status, 202);
+}
+
 /// The ledger has several pages of rows, and grows while the bodies of the first are read.
 #[test]
 fn a_ledger_is_cut_at_one_size() {
