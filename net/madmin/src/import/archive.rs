@@ -10,6 +10,10 @@ use crate::ApiError;
 
 /// The most items in one file.
 const ITEMS_MAX: usize = 20_000;
+/// The most JSON objects and values in one file. They bound its memory at about 50 MB, because a
+/// parsed object takes about 700 bytes however short its text is.
+const OBJECTS_MAX: usize = 25_000;
+const VALUES_MAX: usize = 250_000;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -59,6 +63,10 @@ fn file<T: DeserializeOwned>(archive: &[u8], name: &str) -> Result<BTreeMap<Stri
     let Some(text) = zip::extract(archive, &format!("iam-assets/{name}.json"))? else {
         return Ok(BTreeMap::new());
     };
+    let count = |marks: &[u8]| text.iter().filter(|byte| marks.contains(byte)).count();
+    if count(b"{") > OBJECTS_MAX || count(b"[,") > VALUES_MAX {
+        return Err(ApiError::argument(format!("{name}.json has too many values. Import it in parts.")));
+    }
     // The parser's message could quote a secret.
     let invalid = |error: serde_json::Error| {
         ApiError::argument(format!(

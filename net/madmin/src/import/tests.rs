@@ -133,3 +133,12 @@ fn only_root_may_import() {
         );
     }
 }
+
+#[test]
+fn file_that_would_take_too_much_memory_is_refused() {
+    for document in [vec![json!({ "": 0 }); 25_001], vec![json!([0]); 125_001]] {
+        let files = json!({ "policies": { "p": document } });
+        let error = import(&mut Service::new(), "", "import-iam-v2", &files).unwrap_err();
+        assert!(format!("{error:?}").contains("too many values"), "{error:?}");
+    }
+}
