@@ -100,6 +100,7 @@ function serverProblems(health, sample, usedFraction) {
   return [
     [health.status !== "ok", "warning", `The server reports the state “${health.status}”.`],
     [health.metadata_lost, "bad", "The metadata database is corrupt or missing."],
+    [health.root_keys_missing?.length, "bad", "A root key is missing from the key file; its objects cannot be read."],
     cores("cores_not_responding", "A core does not respond"),
     cores("cores_with_failed_log", "A write-ahead log has failed"),
     cores("cores_with_missing_volume", "A volume is missing"),

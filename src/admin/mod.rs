@@ -61,6 +61,8 @@ pub struct ServerInfo {
     pub console: Option<console::Console>,
     /// The URL of the S3 port for local clients.
     pub s3: String,
+    /// The ids of the root keys that the store has used and that the key file lacks.
+    pub missing_root_keys: Vec<String>,
     /// Whether a drive supervisor forwards requests to this port.
     pub is_supervised: bool,
     /// The random id of this process, with which its write receipts begin.

@@ -62,6 +62,7 @@ pub(super) async fn health(State(state): Shared) -> Response {
         "cores_with_full_volume": full,
         "metadata_lost": is_metadata_lost,
         "pgs_needing_repair": needing_repair,
+        "root_keys_missing": info.missing_root_keys,
         "sync": info.sync,
     });
     json(if problem.is_some() { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::OK }, &body)

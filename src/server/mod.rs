@@ -122,7 +122,8 @@ pub fn serve(mut config: Config, print: &mut dyn FnMut(&str)) -> Result<(), Serv
     directory.write_store(&record)?;
     let watched = Arc::new(WatchedFile::all(&volumes, &directory.meta_path()?));
     let about = about(&config, (started, ready[0].listen), &shared, &credentials, watched.clone());
-    let about = ServerInfo { cluster: consensus.cluster_handle(), ..about };
+    let about =
+        ServerInfo { cluster: consensus.cluster_handle(), missing_root_keys: lost_keys.clone(), ..about };
     let control = Control {
         consensus,
         cores: cores.inboxes,
@@ -226,6 +227,7 @@ fn about(
     ServerInfo {
         started,
         s3: banner::local_endpoint(config, listen),
+        missing_root_keys: Vec::new(),
         is_supervised: config.assignment.is_some(),
         name: config.admin_name.clone(),
         certificate: AdminCertificate::new(config),

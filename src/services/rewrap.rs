@@ -2,9 +2,14 @@
 //!
 //! Old versions are fenced first, so no row can get one behind the scan. Each PG is then surveyed
 //! and rewrapped until a whole survey finds nothing, and only that survey counts as evidence. The
-//! work is idempotent, so an interrupted rewrap is simply run again. It runs on the accepting core.
+//! work is idempotent, so an interrupted rewrap is simply run again. A version that its key service
+//! refuses keeps its rows and stays fenced, without holding up the others. The rewrap runs on the
+//! accepting core.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use stria_base::{BucketId, PgId};
 use stria_engine::{
@@ -46,6 +51,9 @@ pub(super) struct Rewrapped {
     pub(super) secrets: usize,
 }
 
+/// The key versions of which a row could not be rewrapped, with the row's bucket and the cause.
+type FailedVersions = RefCell<BTreeMap<KeyVersion, (BucketId, S3Error)>>;
+
 pub(super) async fn change(request: &Request<'_>, change: RewrapChange) -> Result<(), S3Error> {
     remotes::change(request, ServiceChange::Rewrap(change)).await
 }
@@ -70,10 +78,11 @@ pub(super) async fn run(request: &Request<'_>) -> Result<Rewrapped, Failure> {
     if snapshot.services.old_keys.versions.is_empty() {
         return Ok(Rewrapped { rows, secrets });
     }
+    let failed = FailedVersions::default();
     for bucket in snapshot.buckets.values() {
         for pgs in Vec::from_iter(state.pgs_of(bucket)).chunks(CONCURRENT_PGS) {
             for result in
-                join_all(pgs.iter().map(|pg| rewrap_pg(state, *pg, bucket.bucket_id(), epoch))).await
+                join_all(pgs.iter().map(|pg| rewrap_pg(state, *pg, bucket.bucket_id(), epoch, &failed))).await
             {
                 rows += result?;
             }
@@ -87,16 +96,36 @@ pub(super) async fn run(request: &Request<'_>) -> Result<Rewrapped, Failure> {
             "Recovered placement groups may yet get old rows back. Finish the disaster recovery first.";
         return Err(S3Error::new(ErrorCode::OperationAborted, message).into());
     }
-    change(request, RewrapChange::Finish(epoch)).await?;
-    Ok(Rewrapped { rows, secrets })
+    let failed = failed.into_inner();
+    change(request, RewrapChange::Finish(epoch, failed.keys().copied().collect())).await?;
+    if failed.is_empty() {
+        return Ok(Rewrapped { rows, secrets });
+    }
+    let mut message = String::new();
+    for (id, (bucket_id, cause)) in failed {
+        let name = snapshot.buckets.iter().find(|(_, it)| it.bucket_id() == bucket_id).map(|(name, _)| name);
+        let (name, cause) =
+            (name.map_or("", |name| name), cause.message.as_deref().unwrap_or(cause.code.name()));
+        message += &format!("Cannot rewrap key version {} in the bucket {name}: {cause} ", KeyId(id));
+    }
+    Err(S3Error::new(ErrorCode::OperationAborted, message + "All other versions are rewrapped.").into())
 }
 
 /// Rewraps the rows of a bucket in one PG, and returns their number.
-async fn rewrap_pg(state: &CoreState, pg: PgId, bucket: BucketId, fence_epoch: u64) -> Result<u64, Failure> {
+async fn rewrap_pg(
+    state: &CoreState,
+    pg: PgId,
+    bucket: BucketId,
+    fence_epoch: u64,
+    failed: &FailedVersions,
+) -> Result<u64, Failure> {
     let mut rewrapped = 0;
     for _ in 0..ROUNDS_MAX {
         let (mut survey, mut is_clean) = (Survey::new(state, pg, bucket, fence_epoch), true);
-        while let Some(page) = survey.next_page().await? {
+        while let Some(mut page) = survey.next_page().await? {
+            page.fenced.retain(|it| {
+                KeyEnvelope::key_id(&it.seal).is_none_or(|id| !failed.borrow().contains_key(&id.0))
+            });
             is_clean &= page.fenced.is_empty();
             // The parts of an upload precede it in the survey, and must be done before it.
             let (parts, others): (Vec<_>, _) = page
@@ -104,7 +133,9 @@ async fn rewrap_pg(state: &CoreState, pg: PgId, bucket: BucketId, fence_epoch: u
                 .into_iter()
                 .partition(|it| stria_engine::keys::part_of(bucket, &it.row).is_some());
             for rows in [parts, others] {
-                for result in join_all(rows.into_iter().map(|row| rewrap_row(state, pg, bucket, row))).await {
+                for result in
+                    join_all(rows.into_iter().map(|row| rewrap_row(state, pg, bucket, row, failed))).await
+                {
                     rewrapped += u64::from(result?);
                 }
             }
@@ -116,16 +147,26 @@ async fn rewrap_pg(state: &CoreState, pg: PgId, bucket: BucketId, fence_epoch: u
     Err(EngineError::ConcurrentUpdate.into())
 }
 
-/// Returns false if the row has changed or is gone.
+/// Returns false if the row has changed or is gone, or its key version has failed.
 async fn rewrap_row(
     state: &CoreState,
     pg: PgId,
     bucket: BucketId,
     SealedRow { row, seal: expected }: SealedRow,
+    failed: &FailedVersions,
 ) -> Result<bool, Failure> {
     let old = KeyEnvelope::decode(&expected).ok_or(EngineError::UnreadableRow)?;
-    let seal =
-        Kms(state).rewrap(&old, bucket, &Kms(state).renewed(old.method.clone(), bucket).await?).await?;
+    let rewrapped = async {
+        Kms(state).rewrap(&old, bucket, &Kms(state).renewed(old.method.clone(), bucket).await?).await
+    };
+    let seal = match rewrapped.await {
+        Ok(seal) => seal,
+        Err(cause) => {
+            let id = KeyEnvelope::key_id(&expected).ok_or(EngineError::UnreadableRow)?;
+            failed.borrow_mut().insert(id.0, (bucket, cause));
+            return Ok(false);
+        }
+    };
     match state.router.call(pg, RewrapRow { row: RowLocator { pg, bucket, row }, expected, seal }).await {
         Err(EngineError::ConcurrentUpdate | EngineError::NoSuchBucket) => Ok(false),
         result => Ok(result.map(|()| true)?),

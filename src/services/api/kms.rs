@@ -94,7 +94,8 @@ async fn new_version(request: &Request<'_>, name: &str, key: &KmsKey) -> Result<
     })
 }
 
-/// Makes the newest line of the key file the only root key that new data and secrets may have.
+/// Moves the stored secrets to the newest line of the key file, which new data has had since the
+/// start. The old keys are not fenced yet, because their uploads could then not be completed.
 async fn rotate_root(request: &Request<'_>) -> Result<(), S3Error> {
     check_tiering_is_supported(request.state)?;
     let old_keys = request.state.snapshot.borrow().services.old_keys.clone();
@@ -104,8 +105,6 @@ async fn rotate_root(request: &Request<'_>) -> Result<(), S3Error> {
             "The key file has no new root key. Append the same line on every node, and restart them.";
         return Err(S3Error::new(ErrorCode::InvalidRequest, message));
     }
-    let fenced = old_keys.versions.keys().map(|id| id.to_be_bytes()).chain(old_roots);
-    rewrap::change(request, RewrapChange::Fence(fenced.collect())).await?;
     rewrap::reseal_secrets(request).await.map(drop)
 }
 

@@ -164,6 +164,8 @@ fn old_root_key_can_be_removed_after_a_rewrap() {
     let upload = store.ok(sse_s3(post("/plain/open?uploads", ""))).element("UploadId").expect("an id");
     let etag =
         store.ok(put(&format!("/plain/open?partNumber=1&uploadId={upload}"), "part")).must("etag").to_owned();
+    let early = store.ok(sse_s3(post("/plain/early?uploads", ""))).element("UploadId").expect("an id");
+    store.ok(put(&format!("/plain/early?partNumber=1&uploadId={early}"), "part"));
     let error = |store: &Store, line: &str| store.try_run(ROOT, line).expect_err("it fails");
     assert!(error(&store, "kms rotate --root").contains("no new root key"));
 
@@ -172,11 +174,13 @@ fn old_root_key_can_be_removed_after_a_rewrap() {
     std::fs::write(&file, std::fs::read_to_string(&file).expect("the keys") + &new_line).expect("written");
     store.restart();
     let [(old, rows), (new, 0)] = &versions(&store, "root")[..] else { panic!("two root keys") };
-    assert_eq!(*rows, 12, "4 versions, 3 parts, an upload and 4 secrets");
+    assert_eq!(*rows, 14, "4 versions, 4 parts, 2 uploads and 4 secrets");
     store.run("kms rotate --root");
+    let listed = store.ok(get(&format!("/plain/early?uploadId={early}"))).element("ETag").expect("an ETag");
+    store.ok(crate::s3::multipart::complete("/plain/early", &early, &[(1, &listed)]));
     assert!(error(&store, &format!("kms retire root {old}")).contains("rewrap"));
-    assert_eq!(store.json("kms rewrap")["rows"], 8);
-    assert_eq!(versions(&store, "root"), [(old.clone(), 0), (new.clone(), 12)]);
+    assert_eq!(store.json("kms rewrap")["rows"], 10);
+    assert_eq!(versions(&store, "root"), [(old.clone(), 0), (new.clone(), 14)]);
     assert!(error(&store, &format!("kms retire root {new}")).contains("active"));
     store.run(&format!("kms retire root {old}"));
 
@@ -191,6 +195,31 @@ fn old_root_key_can_be_removed_after_a_rewrap() {
     store.send(get("/plain/small").by(key.0, key.1)).expect_error(403, "AccessDenied");
     store.ok(get("/-/ledger/books/checkpoint"));
     assert_eq!(store.json("remote list")["remotes"][0]["state"], "unknown");
+}
+
+#[test]
+#[ignore = "needs the program vault"]
+fn a_revoked_key_holds_up_only_its_own_rewrap() {
+    let (vault, store) = store_with_vault();
+    let call =
+        |path: &str, body: &str| vault.post(&format!("/v1/{path}"), &[("x-vault-token", "token")], body);
+    call("transit/keys/second", "{}");
+    store.run("kms add staff --remote vault --key second");
+    for name in ["finance", "staff"] {
+        store.ok(put(&format!("/{name}"), ""));
+        store.ok(under(name, put(&format!("/{name}/k"), name)));
+        store.run(&format!("kms rotate {name}"));
+    }
+    call("transit/keys/master/rotate", "{}");
+    call("transit/keys/master/config", r#"{"min_decryption_version": 2}"#);
+    until(&store, "/finance/k", 403);
+
+    let [revoked, other] = ["finance", "staff"].map(|name| versions(&store, name).remove(0).0);
+    let error = store.try_run(ROOT, "kms rewrap").expect_err("one version fails");
+    assert!(error.contains(&format!("{revoked} in the bucket finance")), "{error}");
+    assert!(store.try_run(ROOT, &format!("kms retire finance {revoked}")).is_err());
+    store.run(&format!("kms retire staff {other}"));
+    store.ok(get("/staff/k")).expect_body(b"staff");
 }
 
 #[test]

@@ -52,8 +52,9 @@ pub enum RewrapChange {
     Fence(BTreeSet<[u8; 4]>),
     /// Replaces stored secrets, given by their present ciphertexts.
     Reseal(BTreeMap<String, String>),
-    /// Records that a scan which began under the fence of this epoch has found no fenced row.
-    Finish(u64),
+    /// Records that a scan which began under the fence of this epoch has found no fenced row,
+    /// except under these versions.
+    Finish(u64, BTreeSet<[u8; 4]>),
     /// Retires an unused version of the key with this name.
     Retire(String, [u8; 4]),
 }
@@ -63,12 +64,15 @@ pub(super) fn change_rewrap(state: &mut Snapshot, change: &RewrapChange) -> Resu
     match change {
         RewrapChange::Fence(ids) => services.fence(ids, state.epoch),
         RewrapChange::Reseal(secrets) => reseal(state, secrets),
-        RewrapChange::Finish(epoch) if *epoch != services.old_keys.epoch => {
+        RewrapChange::Finish(epoch, _) if *epoch != services.old_keys.epoch => {
             return Err(ServiceError::Kms("Another rewrap has begun meanwhile."));
         }
-        RewrapChange::Finish(_) => {
-            let fenced = services.old_keys.versions.values_mut().filter(|it| **it == OldKeyState::Fenced);
-            fenced.for_each(|it| *it = OldKeyState::Unused);
+        RewrapChange::Finish(_, still_used) => {
+            for (id, state) in &mut services.old_keys.versions {
+                if *state == OldKeyState::Fenced && !still_used.contains(&id.to_be_bytes()) {
+                    *state = OldKeyState::Unused;
+                }
+            }
         }
         RewrapChange::Retire(name, id) => services.retire(name, *id)?,
     }
@@ -134,10 +138,12 @@ mod tests {
             (retire.clone(), false),
             (RewrapChange::Fence([older].into()), true),
             (RewrapChange::Fence([older, old].into()), true),
-            (RewrapChange::Finish(2), false),
+            (RewrapChange::Finish(2, [].into()), false),
             (retire.clone(), false),
             (RewrapChange::Fence([older, old].into()), true),
-            (RewrapChange::Finish(3), true),
+            (RewrapChange::Finish(3, [old].into()), true),
+            (retire.clone(), false),
+            (RewrapChange::Finish(3, [older].into()), true),
             (retire, true),
             (RewrapChange::Fence([].into()), true),
         ];
