@@ -1,6 +1,7 @@
 //! Finds the endpoint and the credentials for commands that use the S3 port.
 //!
-//! Flags take precedence over the environment, and the environment over the data directory.
+//! Flags take precedence over the environment, and the environment over the default data directory.
+//! `--data` is such a flag: it overrides variables that were exported for another server.
 
 use std::path::Path;
 
@@ -67,6 +68,13 @@ impl<'a> S3Access<'a> {
     /// Returns the first credentials found. An incomplete pair is an error, because falling back
     /// would run the command as root instead of as the intended user.
     pub fn credentials(&self) -> Result<Signing, String> {
+        let has_key_flags = self.flag("access-key").or_else(|| self.flag("secret-key")).is_some();
+        if !has_key_flags
+            && self.flag("data").is_some()
+            && let Ok(Some(root)) = self.stored_credentials()
+        {
+            return Ok(root);
+        }
         let secret = self.flag("secret-key").or_else(|| self.variable("AWS_SECRET_ACCESS_KEY"));
         let (access_key, session_token, source) = match self.flag("access-key") {
             Some(access_key) => (Some(access_key), None, "--access-key"),
@@ -91,24 +99,29 @@ impl<'a> S3Access<'a> {
             }
             (None, None) => {}
         }
-        let data = self.data_directory();
-        let kept = read_credentials(Path::new(&data)).map_err(|error| error.to_string())?;
-        let kept = kept.ok_or_else(|| {
+        self.stored_credentials()?.ok_or_else(|| {
+            let data = self.data_directory();
             format!(
                 "no credentials: {data} has no credentials.json\nhint: pass --access-key and --secret-key, set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or set --data to the server's data directory"
             )
-        })?;
-        Ok(Signing {
+        })
+    }
+
+    /// Returns the root credentials in the data directory, if it has any.
+    fn stored_credentials(&self) -> Result<Option<Signing>, String> {
+        let kept = read_credentials(Path::new(&self.data_directory())).map_err(|error| error.to_string())?;
+        Ok(kept.map(|kept| Signing {
             access_key: kept.access_key,
             secret_key: kept.secret_key,
             session_token: None,
             source: "credentials.json of the data directory",
-        })
+        }))
     }
 
     /// Returns the URL of the server, without a slash at its end.
     pub fn endpoint(&self) -> String {
-        let given = self.flag("endpoint").or_else(|| self.variable("AWS_ENDPOINT_URL"));
+        let exported = self.variable("AWS_ENDPOINT_URL").filter(|_| self.flag("data").is_none());
+        let given = self.flag("endpoint").or(exported);
         let listen = || {
             let scheme = if self.variable("STRIA_TLS_CERT").is_some() { "https" } else { "http" };
             self.variable("STRIA_LISTEN").map(|address| format!("{scheme}://{address}"))

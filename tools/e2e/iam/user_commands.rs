@@ -297,7 +297,7 @@ fn server_and_credentials_are_discovered_or_required() {
     let shell = Shell { server: &server };
     let data = folder.path().to_str().expect("UTF-8");
     let mut asked = shell.command(&["user", "list", "--data", data]);
-    let (code, output) = outcome(asked.env_remove("AWS_ENDPOINT_URL"));
+    let (code, output) = outcome(asked.env("AWS_ENDPOINT_URL", "http://127.0.0.1:1"));
     assert_eq!(code, 0, "the lock file leads to the server: {output}");
     for (missing, option) in
         [("AWS_ACCESS_KEY_ID", "--access-key"), ("AWS_SECRET_ACCESS_KEY", "--secret-key")]
