@@ -221,9 +221,16 @@ impl<'a> TierPass<'a> {
                     entry.insert(SegmentWriter::begin(state, self.pg, bucket, target).await?)
                 }
             };
-            writer.append(source, reader).await?;
+            writer.append(source, reader).await.inspect_err(|error| self.note_source(body, error))?;
         }
         Ok(())
+    }
+
+    /// Marks the tier from which `body` was being read as failed, if it has caused `error`.
+    fn note_source(&self, body: &BodyRow, error: &TierError) {
+        if matches!(error, TierError::Engine(EngineError::TierUnavailable)) {
+            self.failed_tiers.borrow_mut().extend(source_tier(body));
+        }
     }
 
     /// The tier to which a body has to be written, if any. `class` is that of its version.
@@ -236,7 +243,8 @@ impl<'a> TierPass<'a> {
             _ => class,
         };
         let is_open = writable_tier(self.state, target).is_some_and(|tier| tier.closed_by.is_none());
-        (is_open && !self.failed_tiers.borrow().contains(&target)).then_some(target)
+        let has_failed = |class| self.failed_tiers.borrow().contains(&class);
+        (is_open && !has_failed(target) && !source_tier(body).is_some_and(has_failed)).then_some(target)
     }
 
     async fn finish_segment(&mut self, class: StorageClass) -> Result<(), TierError> {
@@ -247,6 +255,11 @@ impl<'a> TierPass<'a> {
     fn locate(&self, body: &BodyRow) -> RowLocator {
         RowLocator { pg: self.pg, bucket: self.bucket_id, row: body.row.clone() }
     }
+}
+
+/// The tier from which a body is read; `None` if it has a local copy.
+fn source_tier(body: &BodyRow) -> Option<StorageClass> {
+    body.meta.pointer().filter(|_| body.local.is_none()).map(|pointer| pointer.class)
 }
 
 /// The class to which a ledger archives, and the time up to which its values are due.

@@ -150,7 +150,7 @@ impl ObjectMeta {
     }
 
     /// Replaces the restore, and returns the previous one.
-    fn replace_restore(&mut self, restore: Option<Restore>) -> Option<Restore> {
+    pub(crate) fn replace_restore(&mut self, restore: Option<Restore>) -> Option<Restore> {
         let previous = std::mem::replace(&mut self.tier.get_or_insert_default().restore, restore);
         self.tier.take_if(|tier| **tier == TierState::default());
         previous
