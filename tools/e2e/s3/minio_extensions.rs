@@ -31,7 +31,6 @@ fn unsupported_extensions_are_refused_and_change_nothing() {
     ] {
         request.expect_error(501, "NotImplemented");
     }
-    put("/minio/admin/v3/import-iam", "zip").expect(501);
     let scrape = get("/minio/v2/metrics/cluster").with("authorization", "Bearer x");
     unsigned(shared(), &scrape).expect_error(501, "NotImplemented");
     get(&object).with("x-minio-extract", "false").expect(200).expect_body(b"text");

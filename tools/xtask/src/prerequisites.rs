@@ -28,6 +28,7 @@ const PROBES: &[(&str, &str)] = &[
     ("needs a mount namespace (root)", "unshare --mount true"),
     ("needs python3 and ptrace", PTRACE),
     ("needs io_uring and 64 MiB of locked memory", URING),
+    ("needs the program minio", "minio --version"),
     ("needs the program moto_server", "moto_server --help"),
     ("needs the program vault", "vault version"),
     ("needs the program script", "script --version"),
