@@ -263,6 +263,13 @@ fn backup(flags: &ArgMatches) -> Result<ExitCode, String> {
     }
     let config = &configured(flags)?;
     let folder = flags.get_one::<String>("FOLDER").expect("clap demands it");
+    // A mistyped subcommand must not copy the store and its keys into the working directory.
+    if !folder.contains('/') {
+        return Err(format!(
+            "unknown subcommand '{folder}'\n\
+             hint: use create, list, verify or prune; to copy the store to a directory, write ./{folder}"
+        ));
+    }
     let rate = flags.get_one::<String>("rate").map(|text| {
         let rate = config::parse_size(text).filter(|rate| *rate > 0);
         rate.ok_or_else(|| {

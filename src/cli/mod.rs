@@ -230,7 +230,7 @@ fn backup() -> Command {
         .subcommands(backup::repository::commands())
         .subcommand_negates_reqs(true)
         .args_conflicts_with_subcommands(true)
-        .arg(arg!(<FOLDER> "Destination directory; must be new or empty"))
+        .arg(arg!(<FOLDER> "Destination directory, with a / as in ./copy; must be new or empty"))
         .arg(
             Arg::new("rate")
                 .long("rate")

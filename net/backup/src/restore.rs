@@ -84,7 +84,8 @@ fn check_fits(original: &StoreInfo, target: &StoreInfo, accepts_loss: bool) -> R
     match original.root_keys.iter().find(|id| !target.root_keys.contains(id)) {
         Some(id) if !accepts_loss => Err(BackupError::Invalid(format!(
             "the store lacks the root encryption key {id}, which the backup's secrets and encrypted objects need\n\
-             hint: start it with the original's encryption.keys; --accept-loss restores without the key"
+             hint: start it in an empty data directory with the original's encryption.keys; \
+             --accept-loss restores without the key"
         ))),
         _ => Ok(()),
     }

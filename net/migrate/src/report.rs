@@ -108,7 +108,7 @@ impl fmt::Display for Report {
         write_findings(out, "Notes", self.notes.iter().map(|(subject, text)| (subject, text)))?;
         write_findings(out, "Not carried over", self.problems.iter())?;
         match self.problems.is_empty() {
-            true => writeln!(out, "\nthe destination matches the source"),
+            true => writeln!(out, "\nthe objects listed in the source's buckets match their copies"),
             false => writeln!(out, "\nthe migration is incomplete"),
         }
     }

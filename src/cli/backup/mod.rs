@@ -151,7 +151,9 @@ impl BackupReport {
         lines.push(format!(
             "not included    the server's options{root}; also copy the configuration file with its identities"
         ));
-        lines.push(format!("to restore      stria serve --data {path}"));
+        lines.push(format!(
+            "to restore      serve a copy: stria backup ./NEW --data {path} && stria serve --data ./NEW"
+        ));
         lines
     }
 }

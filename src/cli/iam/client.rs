@@ -88,6 +88,12 @@ fn unreachable_message(endpoint: &str, error: &ureq::Error) -> String {
     }
 }
 
+/// Whether an external key service refused the server. The error code is the same as when the
+/// server refuses the caller, so only the message tells them apart.
+fn is_from_key_service(message: &str) -> bool {
+    message.contains("The key service refuses") || message.contains(" of the key service: ")
+}
+
 /// `source` says where the credentials came from.
 fn refused_message(code: &str, message: &str, source: &str) -> String {
     match code {
@@ -97,6 +103,10 @@ fn refused_message(code: &str, message: &str, source: &str) -> String {
         "SignatureDoesNotMatch" => {
             format!("the secret key from {source} does not match its access key")
         }
+        "AccessDenied" if is_from_key_service(message) => format!(
+            "{}\nhint: check that the remote's token or access key may encrypt and decrypt with that key",
+            message.trim_end_matches('.')
+        ),
         "AccessDenied" => format!(
             "{}\nhint: these credentials came from {source}; to act as root, pass root's --access-key and --secret-key",
             message.trim_end_matches('.')

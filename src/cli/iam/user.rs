@@ -65,12 +65,13 @@ fn add(client: &Client, flags: &ArgMatches) -> Result<Output, IamError> {
         (true, Some(group)) => format!("Created user {name} with the permissions of group {group}."),
         (true, None) => format!("Created user {name} with no permissions."),
     }];
-    lines.extend(key_lines(client, &made));
+    // The suggested command needs the caller's credentials, which the exports replace.
     lines.push(if rights.are_none() && groups.is_empty() {
         format!("Next, grant permissions: stria user allow {name} read:BUCKET")
     } else {
         format!("Next, check the permissions: stria policy why --user {name} --action GetObject --resource BUCKET/KEY")
     });
+    lines.extend(key_lines(client, &made));
     Ok(Output::new(
         lines,
         json!({"user": name, "access_key": made["AccessKeyId"], "secret_key": made["SecretAccessKey"]}),

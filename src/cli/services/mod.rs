@@ -27,7 +27,11 @@ use super::{
 /// Hints for the server's error codes.
 const HINTS: [(&str, &str); 9] = [
     ("NoSuchTier", "`stria tier status` shows the tiers"),
-    ("TierInUse", "delete its objects or copy them to STANDARD; unused segments go after --tier-grace"),
+    (
+        "TierInUse",
+        "delete its objects or copy them to STANDARD, then run `stria tier run LOCAL_BUCKET`; \
+         unused segments go after --tier-grace",
+    ),
     ("AddressNotAllowed", "the operator can allow a private network with `stria serve --egress-allow CIDR`"),
     ("ChangesNotEnabled", "start recording with `stria changes enable BUCKET`"),
     ("CursorExpired", "changes were missed; list the bucket, then follow it with --from now"),

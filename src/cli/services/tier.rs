@@ -17,7 +17,8 @@ pub(super) fn run(invocation: &Invocation<'_>, verb: &str) -> Result<(), IamErro
                 "gzip": flags.get_one::<u32>("gzip"),
             });
             let shown = format!(
-                "Objects of class {class} now move to bucket {bucket}. To move them at once: stria tier run BUCKET"
+                "Objects of class {class} now move to bucket {bucket}. \
+                 To move them at once: stria tier run LOCAL_BUCKET"
             );
             (invocation.put(&format!("tiers/{escaped}"), &without_nulls(settings))?, shown)
         }

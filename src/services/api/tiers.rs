@@ -58,8 +58,17 @@ pub(super) async fn run(
 fn parse_class(name: &str) -> Result<StorageClass, S3Error> {
     let message =
         "A tier needs a storage class other than STANDARD, such as STANDARD_IA, GLACIER_IR or GLACIER.";
-    let class = StorageClass::from_name(name.as_bytes()).filter(|class| *class != StorageClass::Standard);
-    class.ok_or_else(|| S3Error::new(ErrorCode::InvalidStorageClass, message))
+    match StorageClass::from_name(name.as_bytes()) {
+        Some(StorageClass::Standard) => Err(S3Error::new(ErrorCode::InvalidStorageClass, message)),
+        Some(class) => Ok(class),
+        None => {
+            let classes = (0..=u8::MAX).filter_map(StorageClass::from_stored);
+            let names: Vec<&str> =
+                classes.filter(|class| *class != StorageClass::Standard).map(StorageClass::name).collect();
+            let message = format!("Unknown storage class '{name}'. Use one of {}.", names.join(", "));
+            Err(S3Error::new(ErrorCode::InvalidStorageClass, message))
+        }
+    }
 }
 
 async fn change(request: &Request<'_>, class: StorageClass, change: TierChange) -> Result<(), S3Error> {
@@ -123,8 +132,10 @@ async fn remove(request: &Request<'_>, class: StorageClass) -> Result<(), Failur
         .ok_or_else(|| S3Error::new(ErrorCode::NoSuchTier, format!("{name} has no tier.")))?;
     let check_empty = async || match usage(state).await?.get(&class) {
         Some(TierUsage { segments, live, .. }) => {
-            let message =
-                format!("The tier of {name} still has {segments} segments with {} objects.", live.objects);
+            let message = format!(
+                "The tier of {name} still has {segments} segments with {} objects, as of the last pass.",
+                live.objects
+            );
             Err(Failure::from(S3Error::new(ErrorCode::TierInUse, message)))
         }
         None => Ok(()),

@@ -133,7 +133,10 @@ impl HttpClient {
         let destination = destination(endpoint, &format!("{scheme}://{host}"))?;
         validate_headers(&config, kind)?;
         if kind == RemoteKind::Webhook && config.user.is_some() {
-            return Err(RemoteError::invalid("a webhook has no user; set an Authorization header instead"));
+            return Err(RemoteError::invalid(
+                "a webhook has no user; for an S3 endpoint, start the URL with s3+http:// or s3+https://, \
+                 and for a webhook, set an Authorization header",
+            ));
         }
         if kind == RemoteKind::Vault && (config.user.is_some() || config.secret.is_none()) {
             return Err(RemoteError::invalid("Vault needs a token as its secret, and no user"));

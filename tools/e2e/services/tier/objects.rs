@@ -236,5 +236,6 @@ fn only_the_operator_manages_tiers_and_their_remotes() {
     }
     let error = |line| store.try_run(ROOT, line).expect_err(line);
     assert!(error("tier set STANDARD --remote far --bucket cold").contains("other than STANDARD"));
+    assert!(error("tier set glacier-ir --remote far --bucket cold").contains("Unknown storage class"));
     assert!(error("tier set ONEZONE_IA --remote far --bucket missing").contains("NoSuchBucket"));
 }
