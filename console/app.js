@@ -111,7 +111,7 @@ function render(hash, signal) {
   const [, label, , page = notFoundPage, access] =
     MENU.flatMap(({ pages }) => pages).find(([known]) => known === name) ?? [];
   if (access === "operator" && !session.access.operator) {
-    const denial = new ApiError(403, "AccessDenied", "This page needs the server's root credentials.");
+    const denial = new ApiError(403, "AccessDenied", "This page needs the permission stria:ViewCluster.");
     return [pageHeader({ title: label }), failure(denial)];
   }
   return page({ path, query: Object.fromEntries(new URLSearchParams(search)), signal });

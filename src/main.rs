@@ -469,10 +469,10 @@ fn read_page(config: &Config, path: &str) -> Result<String, String> {
     }
 }
 
-/// Asks the admin port as root. Returns the body of the response; that of an error is the error.
+/// Sends a signed request to the admin port, and returns the body of the response or of the error.
 fn order(config: &Config, method: &str, path: &str) -> Result<String, String> {
-    let root = info::root_credentials(config)?;
-    let answer = client::request_signed(info::admin_port(config)?, method, path, &root);
+    let credentials = info::admin_credentials(config)?;
+    let answer = client::request_signed(info::admin_port(config)?, method, path, &credentials);
     match answer.map_err(|error| error.to_string())? {
         (200..300, text) => Ok(text),
         (_, why) => Err(why.trim_end().to_owned()),

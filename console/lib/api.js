@@ -181,7 +181,7 @@ export function ledgerRequest(method, name, route, options = {}) {
 
 export const ledger = async (...request) => bodyOf(await ledgerRequest(...request));
 
-/** Calls the admin API, which accepts only root's signature from the console, and each only once. */
+/** Calls the admin API, which accepts only signed requests from the console, and each command only once. */
 export async function admin(method, path, options = {}) {
   const headers = { "x-stria-admin": "1", "x-stria-nonce": randomHex(8) };
   return bodyOf(await send({ ...options, method, origin: location.origin, service: "stria", path, headers }));

@@ -105,7 +105,7 @@ export function keysCard(UserName) {
 }
 
 export function keysPage() {
-  const subtitle = session.access.operator
+  const subtitle = session.arn.endsWith(":root")
     ? "Further keys of the root user. The server's own root credentials are not listed."
     : "Programs use these keys to act with your permissions.";
   return [pageHeader({ title: "My access keys", subtitle }), keysCard()];

@@ -1,15 +1,16 @@
 //! Access control of the admin port, as axum middleware.
 //!
-//! Requests from the server's own machine are trusted. Remote requests need root's signature,
-//! except for health checks and `/metrics`. A request that a proxy has forwarded is remote, even if
-//! the proxy is local. So is a request of the web console, which acts for its signed-in user.
+//! Requests from the server's own machine are trusted. Remote requests need the signature of root
+//! or of a user whom `auth::cluster` authorizes, except for health checks and `/metrics`. A request
+//! that a proxy has forwarded is remote, even if the proxy is local. So is a request of the web
+//! console, which acts for its signed-in user.
 //!
 //! Two checks keep web pages in a local browser out. The `Host` check defeats DNS rebinding, and
 //! [`ADMIN_HEADER`] defeats cross-site requests. Runs on the control thread.
 
 use std::{
     collections::BTreeMap,
-    net::{Ipv4Addr, Ipv6Addr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -19,7 +20,7 @@ use axum::{
     extract::{Request, State},
     http::{HeaderMap, HeaderValue, StatusCode, header},
     middleware::Next,
-    response::Response,
+    response::{IntoResponse, Response},
 };
 use stria_admin::ADMIN_HEADER;
 use stria_base::{Credentials, Secret};
@@ -28,45 +29,78 @@ use subtle::ConstantTimeEq;
 use tokio::sync::Mutex;
 
 use super::{
-    CLIENT_HEADER, RootSignature, Shared, cluster::Client, signature::signer, text, transport::OverTls,
+    AUTHORIZE_ONLY_HEADER, CLIENT_HEADER, Shared, Signature,
+    cluster::Client,
+    signature::{head_of, signer},
+    text,
+    transport::OverTls,
 };
-use crate::config::console::CONSOLE_HEADER;
+use crate::{
+    auth::cluster::{AdminRequest, action_of},
+    config::console::CONSOLE_HEADER,
+};
 
 /// Paths that load balancers and Prometheus request.
 const PUBLIC_PATHS: [&str; 4] = ["/health", "/cluster/health", "/metrics", "/metrics/prometheus"];
 /// A signature is valid from 15 minutes before its date until 15 minutes after it.
 const SIGNATURE_LIFETIME: Duration = Duration::from_secs(30 * 60);
 
-/// The error message for a request without root's signature.
-pub const UNSIGNED: &str = "this request is not signed with the root credentials of this node\nhint: sign it with SigV4 for the service `stria`, and include x-amz-content-sha256\n";
+/// The error message for a request without an authorized signature.
+pub const UNSIGNED: &str = "this request is not signed with the root credentials of this node, or by a user who may make it\nhint: sign it with SigV4 for the service `stria`, and include x-amz-content-sha256; a user needs stria:ViewCluster or stria:ManageCluster\n";
 
 /// The error message for a replayed request.
 pub(crate) const REPLAYED: &str = "this signature was used before\nhint: sign each request separately\n";
 
-/// Applies the checks that every request must pass, and records root's signature for the handlers.
+/// Applies the checks that every request must pass, and records its signature for the handlers.
 pub(super) async fn authorize(State(state): Shared, mut request: Request, next: Next) -> Response {
     if let Some(response) = state.info.console.as_ref().and_then(|console| console.respond(&request)) {
         return response;
     }
-    let (signed, name) = (state.info.root.verify(&request), state.info.name.as_deref());
+    let (mut signed, name) = (state.info.root.verify(&request), state.info.name.as_deref());
     let may_be_local = may_be_local(&request, name);
     let original = request.headers().get(CLIENT_HEADER).filter(|_| state.info.is_supervised);
     let original = original.and_then(|address| address.to_str().ok()?.parse().ok());
     let client = request.extensions_mut().get_mut::<Client>().expect("`serve` adds the client");
     client.is_local &= may_be_local;
     client.address = original.unwrap_or(client.address);
-    let is_trusted = client.is_local || signed.is_some();
-    if let Some(refusal) = refusal(&request, name, is_trusted) {
+    let (is_local, peer) = (client.is_local, client.address);
+    if let Some(delegated) = signed.is_none().then(|| delegated_request(&request, peer)).flatten() {
+        match state.queries.cores.authorize_admin(delegated).await {
+            Ok(verified) => signed = Some(verified),
+            // These requests are also served without a signature.
+            Err(_) if is_local || is_public(request.uri().path()) => {}
+            Err(error) => {
+                let status = StatusCode::from_u16(error.status()).unwrap_or(StatusCode::FORBIDDEN);
+                return text(status, error.message());
+            }
+        }
+    }
+    if let Some(refusal) = refusal(&request, name, is_local || signed.is_some()) {
         return refusal;
     }
-    request.extensions_mut().insert(RootSignature(signed));
+    if state.info.is_supervised && request.headers().contains_key(AUTHORIZE_ONLY_HEADER) {
+        return match signed {
+            Some(signed) => signed.seed_signature.to_vec().into_response(),
+            None => text(StatusCode::FORBIDDEN, UNSIGNED),
+        };
+    }
+    request.extensions_mut().insert(Signature(signed));
     next.run(request).await
 }
 
+/// Returns a request in the form in which a core authorizes it; `None` if it claims no signature,
+/// or if no policy can allow it.
+pub(crate) fn delegated_request<B>(request: &Request<B>, peer: IpAddr) -> Option<AdminRequest> {
+    request.headers().get(header::AUTHORIZATION).filter(|value| value.as_bytes().starts_with(b"AWS4-"))?;
+    let head = head_of(request)?;
+    let tls_version = request.extensions().get::<OverTls>().map(|tls| tls.version);
+    Some(AdminRequest { action: action_of(&head)?, head, peer, tls_version })
+}
+
 /// Returns the error response for a request that no route may see. `name` is the host in the option
-/// `admin-listen`, and `is_trusted` says whether the client is local or has signed as root.
+/// `admin-listen`, and `is_trusted` says whether the client is local or authorized.
 pub(crate) fn refusal<B>(request: &Request<B>, name: Option<&str>, is_trusted: bool) -> Option<Response> {
-    // A page that has rebound its domain has neither root's signature nor our certificate.
+    // A page that has rebound its domain has neither a signature nor our certificate.
     if !is_trusted && request.extensions().get::<OverTls>().is_none() && !has_own_host(request, name) {
         let message = "unexpected Host header\nhint: use HTTPS, an IP address, localhost, or the name in --admin-listen";
         return Some(text(StatusCode::MISDIRECTED_REQUEST, message));
@@ -87,20 +121,20 @@ fn has_own_host<B>(request: &Request<B>, name: Option<&str>) -> bool {
 /// Rejects a command whose signature was used before.
 pub(super) async fn reject_replay(
     State(state): Shared,
-    Extension(RootSignature(signed)): Extension<RootSignature>,
+    Extension(Signature(signed)): Extension<Signature>,
     request: Request,
     next: Next,
 ) -> Response {
-    if state.info.root.is_replay(signed.as_ref()).await {
+    if state.info.root.is_replay(signed.as_ref().map(|signed| &signed.seed_signature[..])).await {
         return text(StatusCode::CONFLICT, REPLAYED);
     }
     next.run(request).await
 }
 
-/// Requires the metrics token, if one is configured, unless root has signed the request.
+/// Requires the metrics token, if one is configured, unless the request has an authorized signature.
 pub(super) async fn require_metrics_token(
     State(state): Shared,
-    Extension(RootSignature(signed)): Extension<RootSignature>,
+    Extension(Signature(signed)): Extension<Signature>,
     request: Request,
     next: Next,
 ) -> Response {
@@ -186,11 +220,11 @@ impl RootAccess {
 
     /// Records a signature, and returns whether it was used before. The port accepts plain HTTP, so
     /// requests can be captured and replayed.
-    pub async fn is_replay(&self, signed: Option<&Verified>) -> bool {
-        let Some(signed) = signed else { return false };
+    pub async fn is_replay(&self, signature: Option<&[u8]>) -> bool {
+        let Some(signature) = signature else { return false };
         let mut used = self.used.lock().await;
         used.retain(|_, used_at| used_at.elapsed() < SIGNATURE_LIFETIME);
-        used.insert(signed.seed_signature.to_vec(), Instant::now()).is_some()
+        used.insert(signature.to_vec(), Instant::now()).is_some()
     }
 }
 

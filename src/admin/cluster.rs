@@ -1,7 +1,7 @@
 //! The `/cluster` routes of the admin port: status, admin commands and join tokens.
 //!
-//! Commands and tokens require the root user's signature, and the cluster accepts each signature
-//! only once, so a captured request cannot be replayed. Tokens are issued only to local clients,
+//! Commands and tokens require an authorized signature, and the cluster accepts each signature only
+//! once, so a captured request cannot be replayed. Tokens are issued only to local clients,
 //! because the admin port uses plain HTTP. Runs on the control thread.
 
 mod erasure;
@@ -64,7 +64,7 @@ pub(super) fn text_response(status: StatusCode, message: impl std::fmt::Display)
 
 /// Handles a request whose path starts with [`PATH`]. `cluster` is `None` on a standalone server.
 ///
-/// `signed` is the root user's verified signature, if the request has one. The caller has already
+/// `signed` is the request's signature if it is verified and authorized. The caller has already
 /// rejected remote requests that lack a required signature.
 pub async fn handle<B>(
     request: &Request<B>,

@@ -1,9 +1,9 @@
 //! The admin port: health, metrics, profiling, scrubbing, backups, cluster management and the web
 //! console. Runs on the control thread.
 //!
-//! No request to this port changes stored objects, and only root can change the cluster. Every
-//! request first passes `access::authorize`, so a new route is restricted to local clients and
-//! root unless it is added to the public paths there. No handler reads a request body.
+//! No request to this port changes stored objects, and every change needs a signature or a local
+//! client. Every request first passes `access::authorize`, so a new command is restricted to local
+//! clients and root unless `auth::cluster` gives it an action. No handler reads a request body.
 
 pub mod access;
 pub mod backup;
@@ -47,6 +47,9 @@ const TEXT: &str = "text/plain; charset=utf-8";
 pub(crate) const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// The header in which the drive supervisor passes a client's IP address to a node.
 pub(crate) const CLIENT_HEADER: &str = "x-stria-client";
+/// The header with which the drive supervisor asks a node only to authorize a request. The node
+/// responds with the verified signature.
+pub(crate) const AUTHORIZE_ONLY_HEADER: &str = "x-stria-authorize-only";
 
 /// The settings and shared state of the server that the admin port reports on.
 #[derive(Clone)]
@@ -114,10 +117,10 @@ struct AdminState {
 
 type Shared = State<Arc<AdminState>>;
 
-/// Root's verified signature, if the request has one. `access::authorize` adds it to each
-/// request.
+/// The verified signature of root, or of a user whose policies allow the request. `access::authorize`
+/// adds it to each request.
 #[derive(Clone)]
-struct RootSignature(Option<Verified>);
+struct Signature(Option<Verified>);
 
 fn router(state: Arc<AdminState>) -> Router {
     let admin_header = from_fn(access::require_admin_header);
@@ -191,7 +194,7 @@ pub async fn serve(listener: tokio::net::TcpListener, cores: Cores, info: Server
 async fn cluster_request(
     State(state): Shared,
     Extension(client): Extension<Client>,
-    Extension(RootSignature(signed)): Extension<RootSignature>,
+    Extension(Signature(signed)): Extension<Signature>,
     request: Request,
 ) -> Response {
     let (request, cluster) = (request.map(drop), state.info.cluster.as_ref());

@@ -23,7 +23,7 @@ use tokio_rustls::TlsAcceptor;
 use super::HEAD_TIMEOUT;
 use crate::config::{
     Config,
-    tls::{CertificateFiles, LOOK_INTERVAL},
+    tls::{CertificateFiles, LOOK_INTERVAL, version_name},
 };
 
 /// The content type of a TLS handshake record (RFC 8446, section 5.1).
@@ -31,7 +31,10 @@ const TLS_HANDSHAKE: u8 = 22;
 
 /// An extension of the requests that arrived over TLS.
 #[derive(Clone, Copy)]
-pub(crate) struct OverTls;
+pub(crate) struct OverTls {
+    /// The TLS version, as policies write it.
+    pub version: &'static str,
+}
 
 /// The certificate of the admin port, if the server has one.
 #[derive(Clone)]
@@ -79,7 +82,8 @@ async fn accept(
         && first == [TLS_HANDSHAKE]
     {
         let stream = TlsAcceptor::from(tls).accept(WriteTimeoutStream::new(stream)).await?;
-        return Ok((Box::new(stream), Some(OverTls)));
+        let version = version_name(stream.get_ref().1);
+        return Ok((Box::new(stream), Some(OverTls { version })));
     }
     Ok((Box::new(WriteTimeoutStream::new(stream)), None))
 }

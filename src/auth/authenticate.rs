@@ -14,7 +14,7 @@ use stria_s3::{
     post::Form,
 };
 use stria_sigv4::{
-    AuthError, Authenticated, FormSignature, PayloadMode, RegionPolicy, VerifyOptions, aws_chunked,
+    AuthError, Authenticated, FormSignature, PayloadMode, RegionPolicy, Verified, VerifyOptions, aws_chunked,
     is_signed_in_v2, verify, verify_form, verify_query_api,
 };
 
@@ -155,11 +155,11 @@ pub fn authenticate_api_call<'a>(
     identities: &'a Identities,
     head: &Head,
     service: &'static str,
-) -> Result<(&'a Identity, PayloadMode), S3Error> {
+) -> Result<(&'a Identity, Verified), S3Error> {
     let options = VerifyOptions { service, ..options(state, None) };
     match verify(&mut state.keys.borrow_mut(), identities, head, &options) {
         Ok(Authenticated::Signed(verified)) if !verified.presigned => {
-            Ok((signer(state, identities, &verified.access_key)?, verified.payload))
+            Ok((signer(state, identities, &verified.access_key)?, verified))
         }
         Ok(_) => Err(ErrorCode::AccessDenied.into()),
         Err(error) => Err(auth_error(&error)),

@@ -7,6 +7,7 @@
 mod authenticate;
 pub mod bearer;
 pub mod caller;
+pub mod cluster;
 pub mod conditions;
 pub mod consistency;
 pub mod request;

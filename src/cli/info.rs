@@ -10,7 +10,7 @@ use stria_admin::{
     client::{self, AdminClient},
     drives::DriveStatus,
 };
-use stria_base::{CoreId, Credentials, units::print_size};
+use stria_base::{CoreId, Credentials, Secret, units::print_size};
 use stria_datadir::{
     DataDir, DataDirError, open_meta, read_credentials,
     volumes::{VolumePath, open_disk},
@@ -209,6 +209,22 @@ pub fn root_credentials(config: &Config) -> Result<Credentials, String> {
     })
 }
 
+/// Returns the credentials for the admin port: root's, or else those of a user in the variables of
+/// the AWS tools.
+///
+/// # Errors
+/// If there are none.
+pub fn admin_credentials(config: &Config) -> Result<Credentials, String> {
+    root_credentials(config).or_else(|error| {
+        match (std::env::var("AWS_ACCESS_KEY_ID"), std::env::var("AWS_SECRET_ACCESS_KEY")) {
+            (Ok(access_key), Ok(secret_key)) => {
+                Ok(Credentials { access_key, secret_key: Secret(secret_key) })
+            }
+            _ => Err(error),
+        }
+    })
+}
+
 /// Returns the root credentials on a working drive of the local server, if it has drives.
 fn credentials_on_drives(config: &Config) -> Option<Credentials> {
     if config.given.contains("data") && config.drives.is_none() {
@@ -348,6 +364,6 @@ pub fn connect(address: std::net::SocketAddr, config: &Config) -> AdminClient {
     AdminClient {
         address,
         token: config.telemetry.metrics_token.clone(),
-        root: root_credentials(config).ok(),
+        root: admin_credentials(config).ok(),
     }
 }

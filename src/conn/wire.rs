@@ -14,6 +14,8 @@ use rustls::{ServerConfig, ServerConnection};
 use stria_http::response;
 use stria_runtime::{RecvBuf, SlabBuf, TcpStream};
 
+use crate::config::tls::version_name;
+
 /// First byte of a TLS connection: a handshake record.
 const HANDSHAKE: u8 = 22;
 /// Maximum number of bytes that TLS adds to a record of 16 KiB.
@@ -59,8 +61,7 @@ impl Wire {
     /// Returns the TLS version in the format of policy conditions; `None` for plain HTTP.
     pub fn tls_version(&self) -> Option<&'static str> {
         let Self::Tls(session) = self else { return None };
-        let is_latest = session.tls.protocol_version() == Some(rustls::ProtocolVersion::TLSv1_3);
-        Some(if is_latest { "1.3" } else { "1.2" })
+        Some(version_name(&session.tls))
     }
 
     fn stream(&self) -> &TcpStream {

@@ -21,14 +21,18 @@ use stria_node::Pass;
 use stria_pg::{ErasureReport, PgStatus};
 use stria_runtime::{Inbox, InboxFull};
 use stria_s3::{ErrorCode, S3Error};
+use stria_sigv4::Verified;
 use stria_store::{BackupHoldError, Corruption, VolumeImage};
 use tokio::sync::oneshot;
 
 use super::control::LockRequest;
-use crate::telemetry::{
-    hot_keys::HotSpotReport,
-    latency::CoreLatencies,
-    metrics::{BucketsReport, CoreReport},
+use crate::{
+    auth::cluster::AdminRequest,
+    telemetry::{
+        hot_keys::HotSpotReport,
+        latency::CoreLatencies,
+        metrics::{BucketsReport, CoreReport},
+    },
 };
 
 /// A message from the control thread to a data core.
@@ -61,6 +65,8 @@ pub enum CoreMessage {
     Images(oneshot::Sender<Vec<VolumeImage>>),
     /// Asks the core to authorize a lock request that arrived on the admin port.
     AuthorizeLock(Box<LockAuthorization>),
+    /// Asks the core to authorize another request of the admin port.
+    AuthorizeAdmin(Box<AdminRequest>, oneshot::Sender<Result<Verified, S3Error>>, QueryPermit),
     /// Reports a lost volume. Data written to it from now on would not survive a restart.
     Lost(VolumeId),
     /// Shuts down gracefully: finishes in-flight requests and flushes the log.
@@ -124,6 +130,10 @@ const FLUSHING_MAX: u32 = 64;
 /// they cannot crowd out the health check.
 const PG_QUERIES_MAX: u32 = 16;
 
+/// Maximum number of admin requests that wait for their authorization. Anyone can send them, so they
+/// must not crowd out the health check either.
+const AUTHORIZING_MAX: u32 = 32;
+
 /// Maximum number of concurrent latency recordings per core, which bounds their memory.
 const RECORDINGS_MAX: u32 = 2;
 
@@ -154,6 +164,7 @@ struct CoreHandle {
     flushing: Arc<AtomicU32>,
     pg_queries: Arc<AtomicU32>,
     recordings: Arc<AtomicU32>,
+    authorizing: Arc<AtomicU32>,
 }
 
 impl CoreHandle {
@@ -198,6 +209,7 @@ impl Cores {
             flushing: Arc::default(),
             pg_queries: Arc::default(),
             recordings: Arc::default(),
+            authorizing: Arc::default(),
         };
         Self(inboxes.into_iter().map(handle).collect())
     }
@@ -394,6 +406,18 @@ impl Cores {
         let (reply, decision) = oneshot::channel();
         let message = CoreMessage::AuthorizeLock(Box::new(LockAuthorization { head, path, peer, reply }));
         self.0[0].send(message).await;
+        decision.await.unwrap_or_else(|_| Err(ErrorCode::ServiceUnavailable.into()))
+    }
+
+    /// Authorizes a request of the admin port by its signer's policies.
+    ///
+    /// # Errors
+    /// Authentication and authorization errors, `SlowDown` if too many requests wait, or
+    /// `ServiceUnavailable` if the core has ended.
+    pub async fn authorize_admin(&self, request: AdminRequest) -> Result<Verified, S3Error> {
+        let (core, (reply, decision)) = (&self.0[0], oneshot::channel());
+        let permit = QueryPermit::acquire(&core.authorizing, AUTHORIZING_MAX).ok_or(ErrorCode::SlowDown)?;
+        core.send(CoreMessage::AuthorizeAdmin(Box::new(request), reply, permit)).await;
         decision.await.unwrap_or_else(|_| Err(ErrorCode::ServiceUnavailable.into()))
     }
 }

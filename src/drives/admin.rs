@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{
     admin::{
-        CLIENT_HEADER, access,
+        AUTHORIZE_ONLY_HEADER, CLIENT_HEADER, access,
         console::Console,
         json, text,
         transport::{AdminCertificate, serve_connection},
@@ -93,7 +93,10 @@ impl DriveServer {
         let name = self.config.admin_name.as_deref();
         let is_local = is_local && access::may_be_local(&request, name);
         let root = self.root.get().map(|(_, root)| root);
-        let signed = root.and_then(|root| root.verify(&request));
+        let signed = match root.and_then(|root| root.verify(&request)) {
+            Some(verified) => Some(verified.seed_signature.to_vec()),
+            None => self.delegated_signature(&request, client).await,
+        };
         if let Some(refusal) = access::refusal(&request, name, is_local || signed.is_some()) {
             return refusal;
         }
@@ -106,7 +109,7 @@ impl DriveServer {
                 return access::missing_admin_header();
             }
             if let Some(root) = root
-                && root.is_replay(signed.as_ref()).await
+                && root.is_replay(signed.as_deref()).await
             {
                 return text(StatusCode::CONFLICT, access::REPLAYED);
             }
@@ -148,6 +151,18 @@ impl DriveServer {
                 "unknown route; available: /cluster/status, /debug/flame, /debug/latency, /drives, /health, /metrics, /scrub",
             ),
         }
+    }
+
+    /// Returns the signature of a request that its signer's policies allow. Only the nodes know the
+    /// users, so one of them decides.
+    async fn delegated_signature(&self, request: &Request<()>, client: IpAddr) -> Option<Vec<u8>> {
+        access::delegated_request(request, client)?;
+        let mut question = request.clone();
+        question.headers_mut().insert(AUTHORIZE_ONLY_HEADER, HeaderValue::from_static("1"));
+        let response = self.forward(&question, client, false).await;
+        let is_allowed = response.status() == StatusCode::OK;
+        let signature = axum::body::to_bytes(response.into_body(), 1 << 10).await.ok()?;
+        (is_allowed && !signature.is_empty()).then(|| signature.to_vec())
     }
 
     /// Passes a request to one node, preferably one that can serve.

@@ -44,6 +44,7 @@ use stria_sigv4::KeyCache;
 use stria_store::{BackupHoldError, FlushMethod, ReplayReport, ScrubConfig, Store};
 
 use crate::{
+    auth,
     config::{Config, IoBackend},
     context::{
         ConnectionCount, CoreState, Shared,
@@ -468,6 +469,13 @@ async fn handle_messages(state: Rc<CoreState>, inbox: InboxReceiver<CoreMessage>
             }
             CoreMessage::AuthorizeLock(request) => {
                 state.env.spawn(locks::authorize_for_admin_port(state.clone(), request))
+            }
+            CoreMessage::AuthorizeAdmin(request, reply, permit) => {
+                let core = state.clone();
+                state.env.spawn(async move {
+                    let _ = reply.send(auth::cluster::authorize(&core, &request).await);
+                    drop(permit);
+                });
             }
             CoreMessage::Lost(volume) => state.router.engine().store().lose(volume),
             CoreMessage::Stop => state.begin_stop(),

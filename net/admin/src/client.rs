@@ -49,7 +49,7 @@ pub enum AdminError {
 fn explain(status: u16) -> String {
     match status {
         401 => "requires a metrics token\nhint: pass the server's token with --metrics-token".into(),
-        403 => "requires root's signature on remote requests\nhint: check --root-access-key and --root-secret-key".into(),
+        403 => "requires root's signature on remote requests, or that of a user with stria:ViewCluster or stria:ManageCluster\nhint: check --root-access-key and --root-secret-key, or AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY".into(),
         503 => "is still starting\nhint: its log shows what it is waiting for".into(),
         _ => format!("returned HTTP status {status}\nhint: check that this is the admin port of a Stria server of the same release"),
     }

@@ -20,7 +20,7 @@ use stria_meta::{Command, MetaError};
 use stria_placement::NodeState;
 use stria_qos::WorkClass;
 use stria_s3::{ErrorCode, Op, S3Error};
-use stria_sigv4::PayloadMode;
+use stria_sigv4::{PayloadMode, Verified};
 use zeroize::Zeroizing;
 
 use crate::{
@@ -235,7 +235,7 @@ impl AdminRequest<'_> {
         let query = Query::new(head.query());
         let identities = state.identities_with(token_of(head).as_deref());
         let identities = &*identities;
-        let (signer, payload) = auth::authenticate_api_call(state, identities, head, "s3")?;
+        let (signer, Verified { payload, .. }) = auth::authenticate_api_call(state, identities, head, "s3")?;
         let path = String::from_utf8_lossy(&head.path()[PREFIX.len()..]);
         to.note(|subject| {
             subject.signed_by(signer);

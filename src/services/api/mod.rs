@@ -94,7 +94,7 @@ async fn authenticate_and_run(
         None if path == "hello" => (None, request.payload),
         None => match auth::bearer::authenticate(state, identities, head, request.peer)? {
             None => auth::authenticate_api_call(state, identities, head, "s3")
-                .map(|(signer, payload)| (Some(signer), payload))?,
+                .map(|(signer, verified)| (Some(signer), verified.payload))?,
             bearer => (bearer, request.payload),
         },
     };

@@ -3,6 +3,7 @@
 pub mod access;
 pub mod acls;
 pub mod authorization;
+pub mod cluster_access;
 pub mod identities;
 pub mod matrix;
 pub mod minio_admin;

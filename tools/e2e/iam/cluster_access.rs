@@ -1,0 +1,108 @@
+//! Policies that delegate the admin port to users of the operator's account.
+
+use std::process::Command;
+
+use crate::{
+    cluster::replication::{Nodes, ask},
+    iam::users::{Key, allowing, iam},
+    support::{client::*, drives::DriveServer},
+};
+
+/// Creates a user whose policy allows `actions`, through `send`.
+fn user(send: &dyn Fn(Request) -> Response, name: &str, actions: &str) -> Key {
+    let policy = allowing(actions, r#"["*"]"#);
+    let call = |action: &str| send(iam(&format!("Action={action}&UserName={name}"))).expect(200);
+    call("CreateUser");
+    call(&format!("PutUserPolicy&PolicyName=p&PolicyDocument={policy}"));
+    key_in(&call("CreateAccessKey"))
+}
+
+fn key_in(response: &Response) -> Key {
+    let part = |name| &*response.element(name).expect("the response has it").leak();
+    Key(part("AccessKeyId"), part("SecretAccessKey"))
+}
+
+/// A signed request that counts as remote.
+fn remote(key: Key, method: &'static str, path: &str) -> Request {
+    let request = request(method, path).by(key.0, key.1).with("x-stria-admin", "1");
+    let mut request = request.unsigned("x-forwarded-for", "192.0.2.1");
+    request.signer.service = stria_admin::SERVICE;
+    request
+}
+
+/// Sends the same bytes twice, and returns both statuses.
+fn send_twice(port: u16, request: &Request) -> [u16; 2] {
+    let bytes = request.bytes();
+    [(); 2].map(|()| {
+        let mut connection = Connection::open_to(port);
+        connection.write_all(&bytes);
+        connection.response("POST").status
+    })
+}
+
+#[test]
+fn policies_delegate_status_and_commands_but_not_secrets() {
+    let nodes = Nodes::new();
+    let [one, _two, _three] = nodes.start_three();
+    let send = |request: Request| request.send_to(one.ports.s3);
+    let viewer = user(&send, "viewer", r#"["stria:ViewCluster"]"#);
+    let admin = user(&send, "admin", r#"["*"]"#);
+    let other = user(&send, "other", r#"["s3:*","iam:*"]"#);
+    let tenant = key_in(&send(iam("Action=CreateAccount&AccountName=tenant")).expect(200));
+    let tenant_admin = user(&|request| tenant.send(one.ports.s3, request), "admin", r#"["*"]"#);
+    let forged = Key(admin.0, "not the secret key");
+
+    for (method, path, allowed) in [
+        ("GET", "/cluster/status", &[viewer, admin][..]),
+        ("GET", "/usage", &[viewer, admin]),
+        ("POST", "/scrub/shallow", &[admin]),
+        ("POST", "/cluster/maintenance/enable", &[admin]),
+        ("POST", "/cluster/token", &[]),
+        ("POST", "/cluster/join", &[]),
+        ("POST", "/cluster/recover?lost=2", &[]),
+        ("POST", "/backup", &[]),
+    ] {
+        for key in [viewer, admin, other, tenant, tenant_admin, forged] {
+            let response = remote(key, method, path).send_to(one.ports.admin);
+            let is_allowed = allowed.iter().any(|it| it.1 == key.1);
+            let expected = if is_allowed { 200..300 } else { 403..404 };
+            assert!(expected.contains(&response.status), "{} {path}: {}", key.0, response.text());
+        }
+    }
+    let resume = remote(admin, "POST", "/cluster/maintenance/disable");
+    assert_eq!(send_twice(one.ports.admin, &resume), [202, 409]);
+
+    // A local client is trusted to read, but its commands are authorized like remote ones.
+    let run = |key: Key, verb: &str| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_stria"));
+        command.args(["cluster", verb, &format!("--admin-listen=127.0.0.1:{}", one.ports.admin)]);
+        command.env("AWS_ACCESS_KEY_ID", key.0).env("AWS_SECRET_ACCESS_KEY", key.1);
+        command.current_dir(nodes.folder.path()).output().expect("it runs")
+    };
+    assert!(String::from_utf8_lossy(&run(viewer, "pause").stderr).contains("stria:ManageCluster"));
+    assert!(String::from_utf8_lossy(&run(admin, "token").stderr).contains("root credentials"));
+    assert_eq!(ask(&one, "GET", "/cluster/maintenance").1["is_enabled"], false);
+    assert!(run(admin, "pause").status.success());
+    assert_eq!(ask(&one, "GET", "/cluster/maintenance").1["is_enabled"], true);
+
+    send(iam("Action=DeleteUserPolicy&UserName=viewer&PolicyName=p")).expect(200);
+    remote(viewer, "GET", "/cluster/status").send_to(one.ports.admin).expect(403);
+}
+
+#[test]
+fn drive_supervisor_applies_the_same_policies() {
+    let server = DriveServer::start(3, &["--pg-count=8"]);
+    let send = |request: Request| server.send(&request);
+    let viewer = user(&send, "viewer", r#"["stria:ViewCluster"]"#);
+    let admin = user(&send, "admin", r#"["*"]"#);
+    let other = user(&send, "other", r#"["s3:*"]"#);
+    let port = server.admin().port();
+    for path in ["/drives", "/scrub", "/cluster/status"] {
+        remote(viewer, "GET", path).send_to(port).expect(200);
+        remote(other, "GET", path).send_to(port).expect(403);
+    }
+    remote(viewer, "POST", "/scrub/shallow").send_to(port).expect(403);
+    assert_eq!(send_twice(port, &remote(admin, "POST", "/scrub/shallow")), [202, 409]);
+    remote(admin, "POST", "/cluster/maintenance/enable").send_to(port).expect(202);
+    remote(admin, "POST", "/drives/remove?node=1").send_to(port).expect(403);
+}
