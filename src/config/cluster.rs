@@ -2,7 +2,7 @@
 //!
 //! Values that would weaken the cluster's guarantees are rejected, with the reason and a hint.
 
-use std::{collections::BTreeSet, net::SocketAddr, path::PathBuf};
+use std::{collections::BTreeSet, net::SocketAddr, path::PathBuf, time::Duration};
 
 use stria_base::{
     Secret,
@@ -71,6 +71,8 @@ pub struct ClusterConfig {
     pub phi_threshold: u8,
     /// The consistency levels of buckets that set none, for requests that this node receives.
     pub consistency: Consistency,
+    /// Replication lag from which writes at the level `replicated` wait for their commit.
+    pub async_lag_max: Duration,
     /// The cluster secret; `None` while this node has only a join token.
     pub secret: Option<Secret>,
     /// The file from which the secret was read; `None` if it was passed directly.
@@ -155,6 +157,7 @@ pub(super) fn read(read: &Reader<'_>, sync: Sync) -> Result<Option<ClusterConfig
             read: level(read, "read-consistency", ReadConsistency::parse, ReadConsistency::NAMES)?,
             write: level(read, "write-consistency", WriteConsistency::parse, WriteConsistency::NAMES)?,
         },
+        async_lag_max: Duration::from_millis(read.count("async-lag-ms")?),
         rebalance_bytes_per_s: read.size("rebalance-rate")?.expect("it has a default"),
         raft: raft(read)?,
         phi_threshold: read.count("phi-threshold")? as u8,

@@ -437,6 +437,13 @@ pub const OPTIONS: &[OptionRow] = &[
         "Default level of object writes in a cluster: all, quorum, or replicated or local, which a failover can lose",
     ),
     row(
+        "async-lag-ms",
+        "N",
+        Kind::Count { min: 1, max: 10_000 },
+        "1000",
+        "Replication lag in milliseconds from which writes at the level replicated wait for a quorum",
+    ),
+    row(
         "bootstrap",
         "BOOL",
         Kind::Bool,

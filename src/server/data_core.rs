@@ -69,7 +69,7 @@ pub struct Start {
     pub config: Arc<Config>,
     /// State that all cores share.
     pub shared: Arc<Shared>,
-    /// ClusterOptions of the store, and its number of placement groups.
+    /// Identity of the store, and its number of placement groups.
     pub identity: (u128, u16),
     /// All volumes of the store.
     pub volumes: Vec<VolumePath>,
@@ -236,14 +236,14 @@ fn joining(
     log_bytes_max: usize,
     snapshot: &Snapshot,
 ) -> ClusterJoin<LinuxEnv> {
-    let backfill_bytes_per_s =
-        config.cluster.as_ref().map_or(u64::MAX, |cluster| cluster.rebalance_bytes_per_s);
+    let cluster = config.cluster.as_ref().expect("only a cluster node joins");
     let me = ClusterOptions {
         node: identity.node,
         incarnation,
         is_new: incarnation == 1,
         log_bytes_max,
-        backfill_bytes_per_s: (backfill_bytes_per_s / u64::from(config.cores)).max(1),
+        backfill_bytes_per_s: (cluster.rebalance_bytes_per_s / u64::from(config.cores)).max(1),
+        async_lag_max: cluster.async_lag_max,
     };
     ClusterJoin { me, net: TcpNet::new(env, Some(identity), links), map: snapshot.cluster.clone() }
 }

@@ -97,7 +97,11 @@ impl<N: LocalNode> Endpoint<N> {
         if *nodes.0 != map.nodes {
             *nodes = (Arc::new(map.nodes.clone()), nodes.1 + 1);
         }
+        let state = self.node.heartbeat();
         Heartbeat {
+            stats: self
+                .connections
+                .with_table(|table| state.stats.with_round_trip(&table.peers, clock::mono_now())),
             node: identity.node,
             protocol_version: VERSION_MIN,
             version_max: Some(VERSION_MAX),
@@ -112,7 +116,7 @@ impl<N: LocalNode> Endpoint<N> {
             reachable,
             uses_discovery: self.options.discovery.is_some(),
             advertised_address,
-            ..self.node.heartbeat()
+            ..state
         }
     }
 

@@ -1,16 +1,47 @@
 //! The statistics that data cores publish for this node's heartbeats.
+//!
+//! Cores publish several times a second, so a core that stops doing so is stalled.
 
 #![expect(clippy::disallowed_types, reason = "a data core only tries the lock, and never waits for it")]
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::{
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
 
 use stria_base::CoreId;
-use stria_control::NodeStats;
+use stria_control::{MonoTime, NodeStats};
+
+use crate::clock::mono_now;
+
+/// A core that has not published for this long is reported as stalled. It is also the most that one
+/// reading adds to a core's silence, so that a pause of the whole process does not count.
+const STALL_MIN: Duration = Duration::from_secs(1);
+
+/// The latest statistics of one core.
+#[derive(Default)]
+struct Published {
+    stats: NodeStats,
+    /// When a reader last saw these statistics; `None` until the core has started.
+    read_at: Option<MonoTime>,
+    /// For how long readers have seen no newer ones.
+    silence: Duration,
+}
+
+impl Published {
+    fn read(&mut self, now: MonoTime) -> NodeStats {
+        if let Some(read_at) = &mut self.read_at {
+            self.silence += now.duration_since(std::mem::replace(read_at, now)).min(STALL_MIN);
+        }
+        let stalled_ms = (self.silence > STALL_MIN).then_some(self.silence.as_millis() as u64);
+        NodeStats { stalled_ms, ..self.stats }
+    }
+}
 
 /// The latest statistics of each data core. Each core writes its own entry without waiting, and any
 /// thread may read the total. Clones share the entries.
 #[derive(Clone)]
-pub struct LocalStats(Arc<[Mutex<NodeStats>]>);
+pub struct LocalStats(Arc<[Mutex<Published>]>);
 
 impl LocalStats {
     /// Creates empty statistics for this number of cores.
@@ -23,14 +54,30 @@ impl LocalStats {
     /// Cores publish periodically, so a skipped update is soon made up for.
     pub fn set(&self, core: CoreId, stats: NodeStats) {
         if let Ok(mut entry) = self.0[usize::from(core.0)].try_lock() {
-            *entry = stats;
+            *entry = Published { stats, read_at: Some(mono_now()), silence: Duration::ZERO };
         }
     }
 
     /// Returns the combined statistics of all cores.
     #[must_use]
     pub fn total(&self) -> NodeStats {
-        let load = |entry: &Mutex<NodeStats>| *entry.lock().unwrap_or_else(PoisonError::into_inner);
-        self.0.iter().map(load).fold(NodeStats::default(), NodeStats::merge)
+        let read =
+            |entry: &Mutex<Published>| entry.lock().unwrap_or_else(PoisonError::into_inner).read(mono_now());
+        self.0.iter().map(read).fold(NodeStats::default(), NodeStats::merge)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn silence_counts_only_after_the_start_and_while_the_reader_runs() {
+        let at = |seconds| MonoTime::default() + Duration::from_secs(seconds);
+        let mut core = Published::default();
+        assert!((0..20).all(|second| core.read(at(second)).stalled_ms.is_none()));
+        core.read_at = Some(at(20));
+        assert_eq!(core.read(at(80)).stalled_ms, None, "the process was paused");
+        assert_eq!([81, 82].map(|second| core.read(at(second)).stalled_ms), [Some(2_000), Some(3_000)]);
     }
 }

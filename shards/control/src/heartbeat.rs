@@ -124,6 +124,12 @@ impl Heartbeat {
 pub struct NodeStats {
     /// WAL flush latency of the slowest core, in microseconds; `None` while the node is idle.
     pub flush_us: Option<u64>,
+    /// For how many milliseconds a core has not run; `None` while all cores do.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stalled_ms: Option<u64>,
+    /// The latest heartbeat round trip to the nearest peer, in microseconds; `None` without peers.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub round_trip_us: Option<u64>,
     /// Number of this node's PG replicas that are still being backfilled.
     pub pgs_backfilling: u64,
     /// Number of replicas on other nodes that lag far behind a primary on this node.
@@ -145,6 +151,14 @@ pub struct NodeStats {
 }
 
 impl NodeStats {
+    /// Adds the round trip to the nearest of `peers`. It is long only if this node's own link is
+    /// slow, or those of all its peers.
+    #[must_use]
+    pub fn with_round_trip(self, peers: &Peers, now: MonoTime) -> Self {
+        let nearest = reachable_peers(peers, now).map(|(_, peer)| peer.round_trip).min();
+        Self { round_trip_us: nearest.map(|time| time.as_micros() as u64), ..self }
+    }
+
     /// Combines the statistics of two cores.
     #[must_use]
     pub fn merge(mut self, other: Self) -> Self {
@@ -153,6 +167,8 @@ impl NodeStats {
             erasure: self.erasure,
             load: self.load.merge(other.load),
             flush_us: self.flush_us.max(other.flush_us),
+            stalled_ms: self.stalled_ms.max(other.stalled_ms),
+            round_trip_us: self.round_trip_us.max(other.round_trip_us),
             pgs_backfilling: self.pgs_backfilling + other.pgs_backfilling,
             lagging_replicas: self.lagging_replicas + other.lagging_replicas,
             is_full: self.is_full || other.is_full,
@@ -170,6 +186,8 @@ pub struct Peer {
     pub heartbeat: Heartbeat,
     /// The time at which that heartbeat arrived.
     pub last_seen: MonoTime,
+    /// The time from the request to that response.
+    pub round_trip: Duration,
     /// The peer's wall clock; `None` if the round trip was too slow for a reliable reading.
     pub clock: Option<ClockOffset>,
     /// The peer's estimate of the cluster time; `None` if it has none or the reading is unreliable.
@@ -184,10 +202,11 @@ impl Peer {
     #[must_use]
     pub fn new(heartbeat: Heartbeat, sent_at: MonoTime, now: MonoTime) -> Self {
         // If this process was paused, the clock readings in the response may be arbitrarily old.
-        let is_fresh = now.duration_since(sent_at) <= HEARTBEAT_TIMEOUT;
+        let round_trip = now.duration_since(sent_at);
+        let is_fresh = round_trip <= HEARTBEAT_TIMEOUT;
         let offset = |reading: Option<u64>| reading.filter(|_| is_fresh).map(|ms| ClockOffset::of(ms, now));
         let (clock, cluster_time) = (offset(heartbeat.clock_ms), offset(heartbeat.cluster_time_ms));
-        Self { heartbeat, last_seen: now, clock, cluster_time }
+        Self { heartbeat, last_seen: now, round_trip, clock, cluster_time }
     }
 
     /// Whether the peer has responded within [`HEARTBEAT_TIMEOUT`].
@@ -217,7 +236,7 @@ pub fn node_stats(
 ) -> BTreeMap<NodeId, NodeStats> {
     reachable_peers(peers, now)
         .map(|(id, peer)| (id, peer.heartbeat.stats))
-        .chain([(local, local_stats)])
+        .chain([(local, local_stats.with_round_trip(peers, now))])
         .collect()
 }
 

@@ -1,13 +1,13 @@
-//! Detection of nodes whose drives are slow or hung, from the WAL flush latency in heartbeats.
+//! Detection of nodes that respond to heartbeats, but are slow or hung (gray failures).
 //!
 //! A write needs only a quorum of replicas, but it always needs the primary. A node with a slow
-//! drive therefore delays every PG of which it is primary. If its flushes stay far slower than
-//! those of the other nodes, the leader flags it as slow, which moves its primaries elsewhere.
+//! drive or link therefore delays every PG of which it is primary. If its writes stay far slower
+//! than those of the other nodes, the leader flags it as slow, which moves its primaries elsewhere.
 //! Clearing the flag takes longer and uses a lower threshold, so that primaries do not move back
 //! and forth.
 //!
-//! A node whose flushes do not complete at all cannot even hand over its primaries, because that
-//! requires its drive. The leader marks such a node down instead.
+//! A node with a hung drive or core cannot even hand over its primaries, because that requires
+//! both. The leader marks such a node down instead.
 //!
 //! Both measures shift load to the other nodes. They apply to at most one node, and only while all
 //! other storage nodes are up.
@@ -16,9 +16,9 @@ use std::{collections::BTreeMap, time::Duration};
 
 use stria_placement::{ClusterMap, Node, NodeId, NodeState};
 
-use crate::MonoTime;
+use crate::{MonoTime, NodeStats, supervisor::DownReason};
 
-/// A node is slow if its flush latency exceeds both this minimum and [`SLOW_FACTOR`] times the
+/// A node is slow if its write latency exceeds both this minimum and [`SLOW_FACTOR`] times the
 /// typical latency.
 const SLOW_LATENCY_MIN: Duration = Duration::from_millis(10);
 const SLOW_FACTOR: u32 = 5;
@@ -26,11 +26,23 @@ const SLOW_FACTOR: u32 = 5;
 const SET_SLOW_FLAG_DELAY: Duration = Duration::from_secs(5);
 /// How long a flagged node must stay below half the threshold before the flag is cleared.
 const CLEAR_SLOW_FLAG_DELAY: Duration = Duration::from_secs(60);
-/// A drive is considered hung if a flush takes this long.
+/// Shorter round trips are ignored, so that a node in another zone of the region keeps its primaries.
+const SLOW_ROUND_TRIP_MIN: Duration = Duration::from_millis(50);
+/// A node is considered hung if a flush takes this long, or a core does not run for this long.
 const HUNG_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The WAL flush latency of each node that has recently flushed.
-pub(crate) type FlushLatencies = BTreeMap<NodeId, Duration>;
+/// The time that a write takes at least on each node that has recently flushed.
+pub(crate) type WriteLatencies = BTreeMap<NodeId, Duration>;
+
+/// Adds the round trip of a slow link to each node's WAL flush latency.
+pub(crate) fn write_latencies(stats: &BTreeMap<NodeId, NodeStats>) -> WriteLatencies {
+    let latency = |stats: &NodeStats| {
+        let round_trip = stats.round_trip_us.map(Duration::from_micros);
+        let link = round_trip.filter(|time| *time >= SLOW_ROUND_TRIP_MIN).unwrap_or_default();
+        Some(Duration::from_micros(stats.flush_us?) + link)
+    };
+    stats.iter().filter_map(|(id, stats)| Some((*id, latency(stats)?))).collect()
+}
 
 /// A decision to set or clear a node's slow flag, with the measurements behind it.
 pub(crate) struct SlowFlagChange {
@@ -39,7 +51,7 @@ pub(crate) struct SlowFlagChange {
     pub latency: LatencyComparison,
 }
 
-/// One node's flush latency, and the median latency of the other nodes.
+/// One node's write latency, and the median latency of the other nodes.
 #[derive(Clone, Copy)]
 pub(crate) struct LatencyComparison {
     pub own: Duration,
@@ -50,7 +62,7 @@ impl LatencyComparison {
     /// Compares the latency of `id` with the median of the other nodes. Returns `None` unless `id`
     /// and at least two others report one. The upper median is used, so that if two of three nodes
     /// are slow, neither is compared with the fast one.
-    fn of(latencies: &FlushLatencies, id: NodeId) -> Option<Self> {
+    fn of(latencies: &WriteLatencies, id: NodeId) -> Option<Self> {
         let mut others: Vec<Duration> =
             latencies.iter().filter(|(other, _)| **other != id).map(|(_, latency)| *latency).collect();
         others.sort_unstable();
@@ -78,7 +90,7 @@ impl SlowNodeDetector {
     pub fn detect(
         &mut self,
         map: &ClusterMap,
-        latencies: &FlushLatencies,
+        latencies: &WriteLatencies,
         now: MonoTime,
     ) -> Option<SlowFlagChange> {
         let flagged = storage_nodes(map).find(|(_, node)| node.is_slow).map(|(id, _)| id);
@@ -101,14 +113,21 @@ impl SlowNodeDetector {
     }
 }
 
-/// Returns the node to mark down because its drive is hung. Returns `None` if several are hung,
-/// another storage node is down, or the node holds the last replica of a PG.
-pub(crate) fn hung_node(map: &ClusterMap, latencies: &FlushLatencies) -> Option<NodeId> {
-    let is_hung = |id: &NodeId| latencies.get(id).is_some_and(|latency| *latency >= HUNG_TIMEOUT);
-    let mut hung = storage_nodes(map).map(|(id, _)| id).filter(is_hung);
-    let id = hung.next().filter(|_| hung.next().is_none())?;
+/// Returns the node to mark down because it is hung. Returns `None` if several are hung, another
+/// storage node is down, or the node holds the last replica of a PG.
+pub(crate) fn hung_node(
+    map: &ClusterMap,
+    stats: &BTreeMap<NodeId, NodeStats>,
+) -> Option<(NodeId, DownReason)> {
+    let reason = |stats: &NodeStats| {
+        let is_hung = |time: Option<Duration>| time.is_some_and(|time| time >= HUNG_TIMEOUT);
+        let drive = is_hung(stats.flush_us.map(Duration::from_micros)).then_some(DownReason::HungDrive);
+        drive.or(is_hung(stats.stalled_ms.map(Duration::from_millis)).then_some(DownReason::HungCore))
+    };
+    let mut hung = storage_nodes(map).filter_map(|(id, _)| Some((id, reason(stats.get(&id)?)?)));
+    let (id, reason) = hung.next().filter(|_| hung.next().is_none())?;
     let are_others_up = storage_nodes(map).all(|(other, node)| other == id || node.is_up);
-    (are_others_up && !map.is_last_replica(id)).then_some(id)
+    (are_others_up && !map.is_last_replica(id)).then_some((id, reason))
 }
 
 /// Whether the node is meant to store PGs, as opposed to a witness or a node that is out or
@@ -122,7 +141,7 @@ fn storage_nodes(map: &ClusterMap) -> impl Iterator<Item = (NodeId, &Node)> {
 }
 
 /// Returns the slow storage node, provided that it is the only one and all storage nodes are up.
-fn sole_slow_node(map: &ClusterMap, latencies: &FlushLatencies) -> Option<NodeId> {
+fn sole_slow_node(map: &ClusterMap, latencies: &WriteLatencies) -> Option<NodeId> {
     let is_slow = |id: &NodeId| {
         LatencyComparison::of(latencies, *id).is_some_and(|latency| latency.own > latency.threshold())
     };
@@ -189,8 +208,9 @@ mod tests {
     #[test]
     fn a_hung_node_is_marked_down_only_if_the_others_can_serve() {
         let detected = |map: &ClusterMap, seconds: &[u64]| {
-            let latencies = (1..).map(NodeId).zip(seconds.iter().copied().map(Duration::from_secs)).collect();
-            hung_node(map, &latencies).map(|id| id.0)
+            let flushing =
+                |seconds: &u64| NodeStats { flush_us: Some(seconds * 1_000_000), ..NodeStats::default() };
+            hung_node(map, &(1..).map(NodeId).zip(seconds.iter().map(flushing)).collect()).map(|(id, _)| id.0)
         };
         let two = cluster(2);
         assert_eq!(detected(&two, &[0, 12]), Some(2));
@@ -202,6 +222,22 @@ mod tests {
         };
         assert_eq!(detected(&down(2), &[0, 12]), Some(2), "it stays down");
         assert_eq!(detected(&down(1), &[0, 12]), None, "the other one is down");
+    }
+
+    #[test]
+    fn a_slow_link_counts_but_the_distance_between_zones_does_not() {
+        let detected = |round_trips_ms: [u64; 3]| {
+            let stats = |ms: u64| NodeStats {
+                flush_us: Some(1_000),
+                round_trip_us: Some(ms * 1_000),
+                ..NodeStats::default()
+            };
+            let latencies = write_latencies(&(1..).map(NodeId).zip(round_trips_ms.map(stats)).collect());
+            sole_slow_node(&cluster(3), &latencies).map(|id| id.0)
+        };
+        assert_eq!(detected([0, 80, 0]), Some(2));
+        assert_eq!(detected([0, 30, 0]), None);
+        assert_eq!(detected([80, 80, 80]), None);
     }
 
     #[test]

@@ -42,7 +42,7 @@ use crate::{
     phi_accrual::PhiAccrual,
     reachable_peers,
     redundancy::unavailable_pgs,
-    slow_nodes::{FlushLatencies, SlowFlagChange, SlowNodeDetector, hung_node, is_storage_node},
+    slow_nodes::{SlowFlagChange, SlowNodeDetector, hung_node, is_storage_node, write_latencies},
     voters::{next_membership_change, next_removal},
 };
 
@@ -157,9 +157,9 @@ pub enum SupervisorEvent {
         node: NodeId,
         /// The new value of the flag.
         is_slow: bool,
-        /// The node's WAL flush latency.
+        /// The node's WAL flush latency, plus the round trip of a slow link.
         latency: Duration,
-        /// The median flush latency of the other nodes.
+        /// The median latency of the other nodes.
         typical_latency: Duration,
     },
     /// The set of PGs that remain unavailable after failover has changed. It may now be empty.
@@ -175,6 +175,9 @@ pub enum DownReason {
     /// A WAL flush on the node does not complete.
     #[error("hung drive")]
     HungDrive,
+    /// A data core of the node does not run.
+    #[error("hung core")]
+    HungCore,
     /// The node and another storage node cannot reach each other.
     #[error("partial partition")]
     PartialPartition,
@@ -306,12 +309,9 @@ impl Supervisor {
     ) -> Option<(MapChange, Option<SupervisorEvent>)> {
         let map = observed.map;
         let stats = node_stats(observed.peers, self.config.node, observed.local_stats, now);
-        let latency =
-            |(id, stats): (&NodeId, &NodeStats)| Some((*id, Duration::from_micros(stats.flush_us?)));
-        let latencies: FlushLatencies = stats.iter().filter_map(latency).collect();
         let full = self.recently_full_nodes(&stats, now);
-        let slow = self.timers.slow_nodes.detect(map, &latencies, now);
-        let impaired = hung_node(map, &latencies).map(|id| (id, DownReason::HungDrive)).or_else(|| {
+        let slow = self.timers.slow_nodes.detect(map, &write_latencies(&stats), now);
+        let impaired = hung_node(map, &stats).or_else(|| {
             let connectivity = connectivity(observed.peers, self.config.node, now);
             let id = self.timers.partial_partitions.detect(map, &connectivity, &stats, now)?;
             Some((id, DownReason::PartialPartition))

@@ -4,11 +4,17 @@
 //! transaction. A command whose records could not be stored is refused during the evaluation, in
 //! the same way on every node. Only an I/O error can therefore make a committed command fail.
 
-use std::{path::Path, sync::Arc};
+use std::{
+    io::{Read, Write},
+    path::Path,
+    sync::Arc,
+};
 
+use flate2::{Compression, read::GzDecoder, write::GzEncoder};
 use heed::{AnyTls, RoTxn};
 use serde::{Deserialize, Serialize};
 use stria_accounts::SecretDecryptor;
+use stria_placement::Feature;
 
 use crate::{
     MetaStoreError,
@@ -22,6 +28,8 @@ pub(crate) type CommandOutcome = Result<Arc<Snapshot>, MetaError>;
 
 /// Key of the [`StoreOwner`] in the table of Raft's records, which is not replicated.
 const OWNER_KEY: &str = "owner";
+/// The first bytes of a gzip stream (RFC 1952), with which no JSON text begins.
+const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 
 /// The data directory to which a metadata store belongs. With the metadata of another directory,
 /// bucket ids and tombstones would refer to the wrong objects.
@@ -281,7 +289,8 @@ impl MetaStore {
         Ok(())
     }
 
-    /// Verifies the store, and encodes all records of the state for another node.
+    /// Verifies the store, and encodes all records of the state for another node: as JSON, which is
+    /// compressed once the cluster supports that.
     ///
     /// # Errors
     /// When the store is corrupt or LMDB fails.
@@ -291,7 +300,13 @@ impl MetaStore {
         let as_text = |table: Vec<(&str, &[u8])>| -> Vec<(String, String)> {
             table.iter().map(|(key, value)| ((*key).into(), String::from_utf8_lossy(value).into())).collect()
         };
-        Ok(serde_json::to_vec(&read_state(&self.database, &txn)?.map(as_text))?)
+        let json = serde_json::to_vec(&read_state(&self.database, &txn)?.map(as_text))?;
+        if !self.snapshot().cluster.supports(Feature::CompressedSnapshots) {
+            return Ok(json);
+        }
+        let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+        encoder.write_all(&json)?;
+        Ok(encoder.finish()?)
     }
 
     /// Prepares a transaction that replaces the state with the output of another node's
@@ -300,7 +315,14 @@ impl MetaStore {
     /// # Errors
     /// If the records cannot be decoded.
     pub(crate) fn import(&self, exported: &[u8]) -> Result<Transaction, MetaStoreError> {
-        let tables: [Vec<(String, String)>; Table::STATE.len()] = serde_json::from_slice(exported)?;
+        let mut decompressed = Vec::new();
+        let json = if exported.starts_with(&GZIP_MAGIC) {
+            GzDecoder::new(exported).read_to_end(&mut decompressed)?;
+            &decompressed
+        } else {
+            exported
+        };
+        let tables: [Vec<(String, String)>; Table::STATE.len()] = serde_json::from_slice(json)?;
         let records: StateRecords<'_> = tables
             .each_ref()
             .map(|table| table.iter().map(|(key, value)| (&**key, value.as_bytes())).collect());

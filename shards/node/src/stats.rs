@@ -19,5 +19,6 @@ pub fn core_stats<E: Env>(store: &Store<E>, cluster: &Cluster<E>) -> NodeStats {
         corrupt_replicas: store.corrupt_pg_count(),
         erasure: cluster.erasure_stats(),
         load: CallLoad::of_core(cluster.call_rates().into_iter()),
+        ..NodeStats::default()
     }
 }

@@ -58,8 +58,6 @@ pub(crate) const CALL_RETRY: Duration = ms(50);
 /// Shortest delay before a call is retried. A change in any PG of the core wakes the call, so
 /// without this delay it could retry in a busy loop.
 pub(crate) const CALL_RETRY_MIN: Duration = ms(5);
-/// Replication lag from which writes at the level `replicated` wait for their commit.
-pub(crate) const ASYNC_LAG_MAX: Duration = secs(1);
 /// How long a client's read waits for one replica before it tries another.
 pub(crate) const REPLICA_READ: Duration = secs(3);
 

@@ -53,6 +53,8 @@ pub enum Feature {
     Backups,
     /// Cold tiers, restores, and the rewrapping of data keys.
     Tiering,
+    /// Raft snapshots are compressed.
+    CompressedSnapshots,
 }
 
 impl Feature {
@@ -71,7 +73,7 @@ impl Feature {
             | Self::LoadBalancing
             | Self::AtomicBatches => 11,
             Self::Services | Self::WideningByLiveNodes => 12,
-            Self::Backups | Self::Tiering => 13,
+            Self::Backups | Self::Tiering | Self::CompressedSnapshots => 13,
         }
     }
 }

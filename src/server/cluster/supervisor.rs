@@ -76,8 +76,8 @@ fn log(event: &SupervisorEvent, state: &Snapshot) {
         }
         SupervisorEvent::ChangingSlowFlag { node, is_slow, latency, typical_latency } => {
             let message = match is_slow {
-                true => "WAL flushes are much slower than on other nodes; marking the node slow",
-                false => "WAL flush latency is back to normal; clearing the node's slow flag",
+                true => "the drive or link is much slower than on other nodes; marking the node slow",
+                false => "write latency is back to normal; clearing the node's slow flag",
             };
             tracing::info!(%node, ?latency, ?typical_latency, "{message}");
         }

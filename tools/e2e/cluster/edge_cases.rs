@@ -13,6 +13,7 @@ use stria_base::{Credentials, Secret};
 use crate::{
     cluster::replication::{Nodes, ask, cluster, node},
     iam::users::{Key, allowing, do_all},
+    s3::edge_cases::HungCore,
     support::client::*,
 };
 
@@ -120,4 +121,25 @@ fn locks_are_authorized_by_policy_and_allow_many_waiters() {
             thread::sleep(Duration::from_millis(20));
         }
     });
+}
+
+#[test]
+#[ignore = "needs python3 and ptrace"]
+fn node_with_a_hung_core_is_marked_down_until_the_core_runs_again() {
+    let nodes = Nodes::new();
+    let servers = nodes.start_three();
+    put("/docs", "").send_to(servers[0].ports.s3).expect(200);
+    // The leader is the hardest case, because it must notice its own failure.
+    let leader = ask(&servers[0], "GET", "/cluster/leader").1["node"].as_u64().expect("a leader") as usize;
+    let other = &servers[leader % 3];
+    let hung = HungCore::core(&servers[leader - 1], 1).expect("this test needs permission to use ptrace");
+    wait_for("the failover", || (node(leader, other)["primary_pgs"] == 0).then_some(()));
+    assert_eq!(node(leader, other)["is_up"], false);
+    for key in 0..32 {
+        put(&format!("/docs/{key}"), "text").send_to(other.ports.s3).expect(200);
+    }
+    put("/more", "").send_to(other.ports.s3).expect(200);
+    drop(hung);
+    wait_for("the node's return", || (node(leader, other)["is_up"] == true).then_some(()));
+    get("/docs/0").send_to(servers[leader - 1].ports.s3).expect(200).expect_body(b"text");
 }

@@ -118,12 +118,12 @@ sys.stdin.read()
 "#;
 
 /// Keeps one thread of the server stopped until this value is dropped.
-struct HungCore(Child);
+pub struct HungCore(Child);
 
 impl HungCore {
     /// Stops the thread of a core. Returns `None` when the kernel does not allow it to this user,
     /// or there is no Python.
-    fn core(server: &Server, core: u16) -> Option<Self> {
+    pub fn core(server: &Server, core: u16) -> Option<Self> {
         let name = format!("core-{core}\n");
         let tasks = std::fs::read_dir(format!("/proc/{}/task", server.pid())).expect("threads").flatten();
         let thread = tasks

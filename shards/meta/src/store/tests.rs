@@ -5,7 +5,7 @@
 use std::{fs::File, ops::Bound, os::unix::fs::FileExt};
 
 use stria_base::{BucketId, BucketState};
-use stria_placement::{ClusterMap, MapChange, Node, NodeId, PgMapping};
+use stria_placement::{ClusterMap, MapChange, Node, NodeId, PgMapping, VersionChange};
 use tempfile::TempDir;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -209,6 +209,22 @@ fn nodes_with_the_same_state_have_the_same_digest() {
     delete(&mut leader, "a");
     delete(&mut follower, "a");
     assert_eq!((digest(&leader), leader.snapshot()), (digest(&follower), follower.snapshot()));
+}
+
+#[test]
+fn snapshots_are_compressed_once_all_nodes_can_read_that() {
+    let (one, other) = (scratch(), scratch());
+    let (mut leader, mut follower) = (with_buckets(&one, &["a", "b", "c"]), with_buckets(&other, &["x"]));
+    let plain = leader.export().expect("sound");
+    assert!(plain.starts_with(b"["));
+    run(&mut leader, &Command::Cluster(MapChange::Version(VersionChange::Initialize(13))));
+    let mut compressed = leader.export().expect("sound");
+    assert!(compressed.len() < plain.len());
+    let imported = follower.import(&compressed).expect("decodes");
+    follower.commit(&imported).expect("written");
+    assert_eq!(follower.snapshot(), leader.snapshot());
+    compressed.pop();
+    assert!(follower.import(&compressed).is_err());
 }
 
 fn random(counter: u64, bound: u64) -> u64 {

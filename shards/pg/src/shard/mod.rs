@@ -45,6 +45,8 @@ pub struct ClusterOptions {
     pub log_bytes_max: usize,
     /// Rate at which the core backfills PGs as a learner, in bytes per second. Must be positive.
     pub backfill_bytes_per_s: u64,
+    /// Replication lag from which writes at the level `replicated` wait for their commit.
+    pub async_lag_max: Duration,
 }
 
 /// Wakes the tasks that wait for a change in some PG of the core.

@@ -272,6 +272,7 @@ impl SimCluster {
                 is_new: incarnation == 1,
                 log_bytes_max,
                 backfill_bytes_per_s: 4 << 20,
+                async_lag_max: std::time::Duration::from_secs(1),
             },
             map: map.clone(),
         };

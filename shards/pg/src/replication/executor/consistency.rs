@@ -69,7 +69,7 @@ impl<E: Env> CallExecutor<E> {
         let early = self.unsettled_early_writes(pg).filter(|_| level == WriteConsistency::Replicated);
         let Some(early) = early else { return level };
         let is_old = !self.is_settled(pg, early.sample)
-            && self.shard.env.now() >= early.sampled_at + timeouts::ASYNC_LAG_MAX;
+            && self.shard.env.now() >= early.sampled_at + self.shard.options.async_lag_max;
         let uncommitted = early.last - self.shard.store().published_seq(pg);
         if is_old || uncommitted >= UNCOMMITTED_MAX { WriteConsistency::Quorum } else { level }
     }
