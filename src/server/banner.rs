@@ -177,6 +177,9 @@ pub(crate) fn print_first_steps(
     } else {
         print(&format!("  secret key  in {}", data.join("credentials.json").display()));
     }
+    if !is_shown && config.root_secret_key.is_none() {
+        print("              `stria credentials` prints both");
+    }
     let secret = if is_shown { secret_key.0.as_str() } else { "YOUR_SECRET_KEY" };
     print("");
     print("  try it:");

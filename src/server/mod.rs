@@ -349,9 +349,15 @@ fn credentials(config: &Config, directory: &DataDir) -> Result<(Credentials, boo
     let of_cluster = |cluster: &ClusterConfig| stria_peer::secret::root_credentials(cluster.secret());
     let first = || config.cluster.as_ref().map_or_else(stria_datadir::random_credentials, of_cluster);
     let (credentials, are_made) = directory.credentials(first)?;
+    let has_store = directory.store()?.is_some();
+    if are_made && has_store {
+        tracing::warn!(
+            "created new root credentials for an existing store; if they were set by options or variables such as MINIO_ROOT_USER before, set those again"
+        );
+    }
     // Credentials without a store come from a start that failed before it printed them, so they
     // count as new.
-    Ok((credentials, are_made || directory.store()?.is_none()))
+    Ok((credentials, are_made || !has_store))
 }
 
 /// Warns of files with secrets that others than their owner may read.

@@ -9,7 +9,7 @@ use stria_http::{
     percent::{Keep, encode},
 };
 
-use crate::{ErrorCode, Op, S3Error, config::tags::TagSet, xml::Writer};
+use crate::{ErrorCode, Op, S3Error, config::tags::TagSet, response::RestoreStatus, xml::Writer};
 
 const HEADER_PREFIX: &[u8] = b"x-minio-";
 /// Asks to delete all versions of a key or prefix, or a bucket with its contents.
@@ -74,17 +74,22 @@ pub fn wants_metadata(query: Query<'_>) -> bool {
     query.get_raw("metadata") == Some(b"true")
 }
 
-/// The metadata of an object in a listing with `metadata=true`.
+/// The metadata of an object that a listing shows only on request.
 #[derive(Clone, Debug, Default)]
 pub struct ListedMetadata {
     /// Names and values of the headers that the object was stored with.
     pub headers: Vec<(String, Box<[u8]>)>,
     /// The object's tags.
     pub tags: TagSet,
+    /// The state of the restore of an archived object, if there is one.
+    pub restore: Option<RestoreStatus>,
 }
 
 impl ListedMetadata {
     pub(crate) fn write(&self, xml: &mut Writer<'_>) {
+        if let Some(restore) = self.restore {
+            restore.write(xml);
+        }
         if !self.headers.is_empty() {
             xml.open("UserMetadata");
             // Header names become element names, and not every header name is valid as one.

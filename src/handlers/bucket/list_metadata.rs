@@ -1,14 +1,20 @@
-//! Object metadata and tags in listings: MinIO's `metadata=true`, which `mc find --tags` and
-//! `mc mirror --preserve` send.
+//! Metadata that a listing shows on request: S3's `RestoreStatus`, and the headers and tags of
+//! MinIO's `metadata=true`, which `mc find --tags` and `mc mirror --preserve` send.
 //!
-//! Each object is looked up and authorized as for HeadObject and GetObjectTagging, so the listing
-//! shows nothing that the caller could not read. Runs on the accepting core.
+//! Headers and tags are authorized as for HeadObject and GetObjectTagging, so the listing shows
+//! nothing that the caller could not read. Runs on the accepting core.
 
-use stria_engine::{EngineError, calls::Lookup, object::VersionSelector};
+use stria_engine::{
+    EngineError,
+    calls::Lookup,
+    object::{StorageClass, VersionSelector},
+    tier::Restore,
+};
 use stria_meta::Bucket;
 use stria_s3::{
     config::tags::TagSet,
     minio::{ListedMetadata, wants_metadata},
+    response::RestoreStatus,
 };
 
 use crate::{
@@ -26,6 +32,21 @@ pub fn page_size(request: &Request<'_>, max_keys: usize) -> usize {
     if wants_metadata(request.route.query) { max_keys.min(PAGE_ENTRIES_MAX) } else { max_keys }
 }
 
+/// An object or version on a page.
+pub struct Listed<'k> {
+    /// Its key.
+    pub key: &'k [u8],
+    /// Its version.
+    pub version: VersionSelector,
+    /// Its storage class.
+    pub class: StorageClass,
+}
+
+fn wants_restore_status(request: &Request<'_>) -> bool {
+    let lines = request.head.get_all("x-amz-optional-object-attributes");
+    lines.flat_map(|line| line.split(|byte| *byte == b',')).any(|name| name.trim_ascii() == b"RestoreStatus")
+}
+
 /// Returns the metadata of each entry of a page, or an empty list if the request does not ask for
 /// metadata. The caller passes `None` for a common prefix.
 ///
@@ -34,12 +55,14 @@ pub fn page_size(request: &Request<'_>, max_keys: usize) -> usize {
 pub async fn of_page<'k>(
     request: &Request<'_>,
     bucket: &Bucket,
-    entries: impl Iterator<Item = Option<(&'k [u8], VersionSelector)>>,
+    entries: impl Iterator<Item = Option<Listed<'k>>>,
 ) -> Result<Vec<ListedMetadata>, Failure> {
     let mut page = Vec::new();
-    if wants_metadata(request.route.query) {
+    let wants_all = wants_metadata(request.route.query);
+    if wants_all || wants_restore_status(request) {
         for entry in entries {
-            page.push(match entry.and_then(|(key, version)| Some((str::from_utf8(key).ok()?, version))) {
+            let entry = entry.filter(|entry| wants_all || entry.class.is_archive());
+            page.push(match entry.and_then(|entry| Some((str::from_utf8(entry.key).ok()?, entry.version))) {
                 Some((key, version)) => Box::pin(of_object(request, bucket, key, version)).await?,
                 None => ListedMetadata::default(),
             });
@@ -64,8 +87,17 @@ async fn of_object(
         }
         Err(error) => return Err(error.into()),
     };
-    let target = Target { key: Some(key), version, object: Some(&meta), ..Target::BUCKET };
     let mut metadata = ListedMetadata::default();
+    if meta.storage_class.is_archive() && wants_restore_status(request) {
+        metadata.restore = meta.active_restore(request.state.now_ms()).map(|restore| match restore {
+            Restore::Ongoing { .. } => RestoreStatus { expiry_unix_ms: None },
+            Restore::Done { until_ms } => RestoreStatus { expiry_unix_ms: Some(until_ms) },
+        });
+    }
+    if !wants_metadata(request.route.query) {
+        return Ok(metadata);
+    }
+    let target = Target { key: Some(key), version, object: Some(&meta), ..Target::BUCKET };
     if !encryption::needs_client_key(&meta) && check(request, bucket, required_access::READ, &target).is_ok()
     {
         metadata.headers = stored_headers(&meta);

@@ -19,7 +19,7 @@ use stria_s3::{
     },
 };
 
-use super::list_metadata;
+use super::list_metadata::{self, Listed};
 use crate::{
     auth::{Owners, request::Request},
     conn::{failure::Failure, reply::Reply},
@@ -42,11 +42,12 @@ pub async fn list_objects(request: &Request<'_>) -> Result<Reply, Failure> {
             let end = rolled_up(marker, &wanted.prefix, wanted.delimiter.as_deref());
             marker.as_bytes()[..end.unwrap_or(marker.len())].into()
         }),
-        entries_max: wanted.max_keys,
+        entries_max: list_metadata::page_size(request, wanted.max_keys),
     };
     let (entries, more) = entries(request, bucket, query).await?;
     let owners = Owners::of(request.identities, bucket);
-    let rows = Rows::of(&entries, Some(&owners), &[]);
+    let metadata = list_metadata::of_page(request, bucket, entries.iter().map(listed)).await?;
+    let rows = Rows::of(&entries, Some(&owners), &metadata);
     let next = entries.last().and_then(|entry| std::str::from_utf8(&entry.key).ok());
     let mut out = Vec::with_capacity(entries.len() * ENTRY_XML_BYTES + 512);
     let result = ListObjectsResult {
@@ -78,9 +79,7 @@ pub async fn list_objects_v2(request: &Request<'_>) -> Result<Reply, Failure> {
         entries_max: list_metadata::page_size(request, wanted.max_keys),
     };
     let (entries, more) = entries(request, bucket, query).await?;
-    let objects =
-        entries.iter().map(|entry| entry.head.is_some().then_some((&*entry.key, VersionSelector::Current)));
-    let metadata = list_metadata::of_page(request, bucket, objects).await?;
+    let metadata = list_metadata::of_page(request, bucket, entries.iter().map(listed)).await?;
     let owners = Owners::of(request.identities, bucket);
     let rows = Rows::of(&entries, wanted.fetch_owner.then_some(&owners), &metadata);
     let last = entries.last().and_then(|entry| std::str::from_utf8(&entry.key).ok());
@@ -101,6 +100,10 @@ pub async fn list_objects_v2(request: &Request<'_>) -> Result<Reply, Failure> {
     };
     write_v2(&mut out, &result);
     Ok(request.to.xml(200, out))
+}
+
+fn listed(entry: &ListEntry) -> Option<Listed<'_>> {
+    Some(Listed { key: &entry.key, version: VersionSelector::Current, class: entry.head?.storage_class })
 }
 
 /// Length of the common prefix that stands for `key` in a listing, in bytes; `None` when the key is

@@ -24,7 +24,7 @@ use crate::{
         version_id::{parse_version, print_version},
     },
     handlers::bucket::{
-        list_metadata,
+        list_metadata::{self, Listed},
         list_objects::{page_of_cores, shorten},
     },
 };
@@ -82,7 +82,8 @@ pub async fn list_object_versions(request: &Request<'_>) -> Result<Reply, Failur
     let (entries, more) = page;
     let versions = entries.iter().map(|entry| {
         let (id, head) = entry.version.as_ref()?;
-        Some((&*entry.key, if head.is_null { VersionSelector::Null } else { VersionSelector::Id(*id) }))
+        let version = if head.is_null { VersionSelector::Null } else { VersionSelector::Id(*id) };
+        Some(Listed { key: &entry.key, version, class: head.storage_class })
     });
     let metadata = list_metadata::of_page(request, bucket, versions).await?;
     let etags: Vec<String> = entries

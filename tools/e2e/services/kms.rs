@@ -12,7 +12,10 @@ use super::{
     external::ExternalServer,
     store::{ROOT, Store, document, json_of},
 };
-use crate::support::{client::*, server::signal};
+use crate::{
+    cluster::replication::{Nodes, node},
+    support::{client::*, server::signal},
+};
 
 const CONTEXT: &str = "x-amz-server-side-encryption-context";
 const KEY_ID: &str = "x-amz-server-side-encryption-aws-kms-key-id";
@@ -51,6 +54,10 @@ fn a_key_needs_a_key_service_that_responds() {
 
 /// Starts a Vault, and a store with the key `finance` in it.
 fn store_with_vault() -> (ExternalServer, Store) {
+    with_vault(Store::start(&["--kms-cache", "1s"]))
+}
+
+fn with_vault(store: Store) -> (ExternalServer, Store) {
     let vault = ExternalServer::start(
         "vault server -dev -dev-no-store-token -dev-root-token-id=token -dev-listen-address=127.0.0.1:PORT",
     );
@@ -58,7 +65,6 @@ fn store_with_vault() -> (ExternalServer, Store) {
         |path: &str, body: &str| vault.post(&format!("/v1/{path}"), &[("x-vault-token", "token")], body);
     call("sys/mounts/transit", r#"{"type": "transit"}"#);
     call("transit/keys/master", "{}");
-    let store = Store::start(&["--kms-cache", "1s"]);
     store.run(&format!("remote add vault vault+http://127.0.0.1:{}/transit --secret token", vault.port));
     store.run("remote test vault");
     store.run("kms add finance --remote vault --key master");
@@ -287,4 +293,54 @@ fn rotation_under_load_leaves_every_object_readable() {
     written
         .into_iter()
         .for_each(|number| drop(store.ok(get(&format!("/books/{number}"))).expect_body(&content(number))));
+}
+
+#[test]
+#[ignore = "needs the program vault"]
+fn replica_that_missed_a_rewrap_serves_every_object_after_the_retirement() {
+    let nodes = Nodes::new();
+    let (first, two, three) = thread::scope(|scope| {
+        let nodes = &nodes;
+        let [two, three] = [2, 3].map(|id| scope.spawn(move || nodes.start(id)));
+        let first = Store::start(&nodes.flags(1).each_ref().map(String::as_str));
+        (first, two.join().expect("a node"), three.join().expect("a node"))
+    });
+    let (_vault, mut store) = with_vault(first);
+    store.create_versioned("books");
+    let content = |number: u64| body(1 + number as usize * 7919 % 200_000, number);
+    let write = |number: &u64| {
+        let request = under("finance", put(&format!("/books/{number}"), content(*number)));
+        let status = request.send_to(two.ports.s3).status;
+        assert!([200, 503].contains(&status), "{status}");
+        status == 200
+    };
+    let mut written = Vec::from_iter((0..200).filter(write));
+    let (is_over, mut three) = (AtomicBool::new(false), Some(three));
+    thread::scope(|scope| {
+        let writer =
+            scope.spawn(|| Vec::from_iter((200..5_000).take_while(|_| !is_over.load(SeqCst)).filter(write)));
+        let retry = |line: &str| wait_for(line, || store.try_run(ROOT, line).ok());
+        for round in 0..2 {
+            let old = versions(&store, "finance").pop().expect("a version").0;
+            store.run("kms rotate finance");
+            // The node is killed between the rotation and the second rewrap.
+            drop(three.take_if(|_| round == 1));
+            retry("kms rewrap");
+            retry(&format!("kms retire finance {old}"));
+        }
+        is_over.store(true, SeqCst);
+        written.extend(writer.join().expect("it ends"));
+    });
+    let three = nodes.start(3);
+    wait_for("the node's recovery", || {
+        let status = node(3, &two);
+        (status["is_up"] == true && status["pgs_backfilling"] == 0).then_some(())
+    });
+    assert_eq!(versions(&store, "finance").len(), 1);
+    store.kill();
+    for number in written {
+        let read = || Some(get(&format!("/books/{number}")).send_to(three.ports.s3));
+        let response = wait_for("the failover", || read().filter(|response| response.status != 503));
+        response.expect(200).expect_body(&content(number));
+    }
 }

@@ -26,8 +26,26 @@ pub struct Contents<'a> {
     pub storage_class: StorageClass,
     /// Owner of the object; `None` when the listing does not show owners.
     pub owner: Option<Owner<'a>>,
-    /// Metadata and tags, if the client requested them (a MinIO extension).
+    /// Further metadata, if the client requested it.
     pub metadata: Option<&'a crate::minio::ListedMetadata>,
+}
+
+/// The state of a restore, for a listing with `x-amz-optional-object-attributes: RestoreStatus`.
+#[derive(Clone, Copy, Debug)]
+pub struct RestoreStatus {
+    /// When the restored copy expires, in milliseconds since 1970; `None` while it is being made.
+    pub expiry_unix_ms: Option<u64>,
+}
+
+impl RestoreStatus {
+    pub(crate) fn write(self, xml: &mut Writer<'_>) {
+        xml.open("RestoreStatus");
+        xml.boolean("IsRestoreInProgress", self.expiry_unix_ms.is_none());
+        if let Some(expiry) = self.expiry_unix_ms {
+            xml.time("RestoreExpiryDate", expiry);
+        }
+        xml.close("RestoreStatus");
+    }
 }
 
 fn contents(xml: &mut Writer<'_>, entry: &Contents<'_>, encode_url: bool) {

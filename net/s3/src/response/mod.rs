@@ -20,8 +20,8 @@ use crate::xml::Writer;
 pub use attributes::{ObjectAttributes, PartAttributes, PartsAttributes, object_attributes};
 pub use html::{ErrorPage, error_page};
 pub use list::{
-    Contents, ListObjectsResult, ListObjectsV2Result, ListUploadsResult, UploadEntry, list_objects,
-    list_objects_v2, list_uploads,
+    Contents, ListObjectsResult, ListObjectsV2Result, ListUploadsResult, RestoreStatus, UploadEntry,
+    list_objects, list_objects_v2, list_uploads,
 };
 pub use multipart::{CompleteResult, ListPartsResult, PartEntry, complete_upload, create_upload, list_parts};
 pub use versions::{ListVersionsResult, VersionRow, list_versions};

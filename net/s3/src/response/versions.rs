@@ -34,7 +34,7 @@ pub struct VersionRow<'a> {
     pub storage_class: StorageClass,
     /// Owner of the version.
     pub owner: Owner<'a>,
-    /// Metadata and tags, if the client requested them (a MinIO extension).
+    /// Further metadata, if the client requested it.
     pub metadata: Option<&'a crate::minio::ListedMetadata>,
 }
 

@@ -113,12 +113,21 @@ fn archived_object_is_readable_only_while_it_is_restored() {
     store.send(restore("/hot/k", 1000)).expect(202);
     store.send(restore("/hot/k", 1000)).expect_error(409, "RestoreAlreadyInProgress");
     assert_eq!(store.ok(head("/hot/k")).must("x-amz-restore"), r#"ongoing-request="true""#);
+    let listed = |query: &str, element| {
+        let list = get(&format!("/hot?{query}")).with("x-amz-optional-object-attributes", "RestoreStatus");
+        elements(&store.ok(list).text(), element)
+    };
+    for query in ["prefix=", "list-type=2", "versions"] {
+        assert_eq!(listed(query, "RestoreStatus"), ["<IsRestoreInProgress>true</IsRestoreInProgress>"]);
+    }
+    assert_eq!(store.ok(get("/hot")).element("RestoreStatus"), None);
     store.send(get("/hot/k")).expect_error(403, "InvalidObjectState");
     assert_eq!(store.json("queue list")["queues"][0]["kind"], "tier");
     tier.restart();
     wait_for("the restore", || port.is_restored("/hot/k").then_some(()));
     tier.kill();
     port.expect_content("/hot/k", &content);
+    assert_eq!(listed("list-type=2", "RestoreExpiryDate").len(), 1);
 
     store.send(restore("/hot/k", 1)).expect(200);
     let events = [(); 4].map(|()| hook.next().summary().replace("ObjectRestore:", ""));
