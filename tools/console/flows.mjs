@@ -397,6 +397,19 @@ describe("console", { timeout: 600_000 }, () => {
     await root.see("Started a deep scrub");
   });
 
+  it("shows the system pages to a user who may view the cluster", async () => {
+    const credentials = await createUser("viewer");
+    const Statement = { Effect: "Allow", Action: "stria:ViewCluster", Resource: "arn:stria:stria:::cluster" };
+    const PolicyDocument = JSON.stringify({ Version: "2012-10-17", Statement });
+    await iam("PutUserPolicy", { UserName: "viewer", PolicyName: "view", PolicyDocument });
+    const tab = await (await Tab.open(browser, server.url)).signIn(credentials);
+    await tab.go("performance");
+    await tab.see(/\d%/, tab.card("Cores"));
+    await tab.go("nodes");
+    await tab.click("Deep scrub");
+    await tab.see(/needs stria:ManageCluster/);
+  });
+
   it("shows nothing to a user without permissions, and lets it change nothing", async () => {
     const tab = await (await Tab.open(browser, server.url)).signIn(await createUser("nobody"));
     const state = async () => [
