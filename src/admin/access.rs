@@ -35,10 +35,7 @@ use super::{
     text,
     transport::OverTls,
 };
-use crate::{
-    auth::cluster::{AdminRequest, action_of},
-    config::console::CONSOLE_HEADER,
-};
+use crate::{auth::cluster::action_of, config::console::CONSOLE_HEADER, context::cores::AdminRequest};
 
 /// Paths that load balancers and Prometheus request.
 const PUBLIC_PATHS: [&str; 4] = ["/health", "/cluster/health", "/metrics", "/metrics/prometheus"];
@@ -131,7 +128,8 @@ pub(super) async fn reject_replay(
     next.run(request).await
 }
 
-/// Requires the metrics token, if one is configured, unless the request has an authorized signature.
+/// Requires the metrics token, if one is configured, unless the request has an authorized
+/// signature.
 pub(super) async fn require_metrics_token(
     State(state): Shared,
     Extension(Signature(signed)): Extension<Signature>,

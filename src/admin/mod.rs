@@ -117,8 +117,8 @@ struct AdminState {
 
 type Shared = State<Arc<AdminState>>;
 
-/// The verified signature of root, or of a user whose policies allow the request. `access::authorize`
-/// adds it to each request.
+/// The verified signature of root, or of a user whose policies allow the request.
+/// `access::authorize` adds it to each request.
 #[derive(Clone)]
 struct Signature(Option<Verified>);
 

@@ -4,8 +4,6 @@
 //! data core, so that sessions, rate limits and condition keys work as on the S3 port. Only the
 //! operator's account qualifies: the cluster is shared, and a tenant writes its own policies.
 
-use std::net::IpAddr;
-
 use stria_admin::SERVICE;
 use stria_http::{Head, Method};
 use stria_iam::{Budget, Call, ImplicitGrant};
@@ -13,7 +11,11 @@ use stria_s3::{ErrorCode, S3Error};
 use stria_sigv4::Verified;
 
 use super::{authenticate_api_call, caller::CallerContext};
-use crate::{conn::rate_limit, context::CoreState, identity::sessions::token_of};
+use crate::{
+    conn::rate_limit,
+    context::{CoreState, cores::AdminRequest},
+    identity::sessions::token_of,
+};
 
 /// The action that allows reading the status, metrics and usage of the whole cluster.
 const VIEW: &str = "stria:ViewCluster";
@@ -25,18 +27,6 @@ const RESOURCE: &str = "arn:stria:stria:::cluster";
 /// they yield the root credentials, and disaster recovery because it discards data.
 const CLUSTER_COMMANDS: [&str; 8] =
     ["buckets", "leave", "maintenance", "nodes", "rebalance", "reshard", "settings", "upgrade"];
-
-/// A signed request of the admin port.
-pub struct AdminRequest {
-    /// The request head.
-    pub head: Head,
-    /// The action that the caller needs, from [`action_of`].
-    pub action: &'static str,
-    /// The remote address of the connection.
-    pub peer: IpAddr,
-    /// TLS version of the connection; `None` for plain HTTP.
-    pub tls_version: Option<&'static str>,
-}
 
 /// Returns the action that allows a request of the admin port; `None` if no policy can allow it.
 #[must_use]

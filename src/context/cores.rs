@@ -26,13 +26,10 @@ use stria_store::{BackupHoldError, Corruption, VolumeImage};
 use tokio::sync::oneshot;
 
 use super::control::LockRequest;
-use crate::{
-    auth::cluster::AdminRequest,
-    telemetry::{
-        hot_keys::HotSpotReport,
-        latency::CoreLatencies,
-        metrics::{BucketsReport, CoreReport},
-    },
+use crate::telemetry::{
+    hot_keys::HotSpotReport,
+    latency::CoreLatencies,
+    metrics::{BucketsReport, CoreReport},
 };
 
 /// A message from the control thread to a data core.
@@ -87,6 +84,18 @@ pub struct LockAuthorization {
     pub reply: oneshot::Sender<Result<LockRequest, S3Error>>,
 }
 
+/// A signed request of the admin port that waits for a data core to authorize it.
+pub struct AdminRequest {
+    /// The request head.
+    pub head: Head,
+    /// The action that the caller needs.
+    pub action: &'static str,
+    /// The remote address of the connection.
+    pub peer: IpAddr,
+    /// TLS version of the connection; `None` for plain HTTP.
+    pub tls_version: Option<&'static str>,
+}
+
 /// An operation on a backup hold, which keeps the cores from reusing freed space while a backup
 /// copies their volumes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -130,8 +139,8 @@ const FLUSHING_MAX: u32 = 64;
 /// they cannot crowd out the health check.
 const PG_QUERIES_MAX: u32 = 16;
 
-/// Maximum number of admin requests that wait for their authorization. Anyone can send them, so they
-/// must not crowd out the health check either.
+/// Maximum number of admin requests that wait for their authorization. Anyone can send them, so
+/// they must not crowd out the health check either.
 const AUTHORIZING_MAX: u32 = 32;
 
 /// Maximum number of concurrent latency recordings per core, which bounds their memory.

@@ -122,15 +122,14 @@ pub fn serve(mut config: Config, print: &mut dyn FnMut(&str)) -> Result<(), Serv
     directory.write_store(&record)?;
     let watched = Arc::new(WatchedFile::all(&volumes, &directory.meta_path()?));
     let about = about(&config, (started, ready[0].listen), &shared, &credentials, watched.clone());
-    let about =
-        ServerInfo { cluster: consensus.cluster_handle(), missing_root_keys: lost_keys.clone(), ..about };
+    let (cluster, missing_root_keys) = (consensus.cluster_handle(), lost_keys.clone());
     let control = Control {
         consensus,
         cores: cores.inboxes,
         requests: cores.requests,
         certificate,
         admin: admin.end(),
-        about,
+        about: ServerInfo { cluster, missing_root_keys, ..about },
         watched: watched.clone(),
         shared: shared.clone(),
         supervisor: supervisor.clone(),

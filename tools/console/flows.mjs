@@ -463,7 +463,7 @@ describe("console", { timeout: 600_000 }, () => {
       await tab.submit(values, { error });
     }
     const scrub = async () => (await import("/console/lib/api.js")).admin("POST", "/scrub/deep");
-    await assert.rejects(tab.page.evaluate(scrub), /not signed with the root credentials/);
+    await assert.rejects(tab.page.evaluate(scrub), /needs stria:ManageCluster/);
     assert.deepEqual(await state(), stateBefore);
     await tab.close();
   });

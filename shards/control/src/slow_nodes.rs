@@ -26,7 +26,8 @@ const SLOW_FACTOR: u32 = 5;
 const SET_SLOW_FLAG_DELAY: Duration = Duration::from_secs(5);
 /// How long a flagged node must stay below half the threshold before the flag is cleared.
 const CLEAR_SLOW_FLAG_DELAY: Duration = Duration::from_secs(60);
-/// Shorter round trips are ignored, so that a node in another zone of the region keeps its primaries.
+/// Shorter round trips are ignored, so that a node in another zone of the region keeps its
+/// primaries.
 const SLOW_ROUND_TRIP_MIN: Duration = Duration::from_millis(50);
 /// A node is considered hung if a flush takes this long, or a core does not run for this long.
 const HUNG_TIMEOUT: Duration = Duration::from_secs(10);

@@ -80,12 +80,7 @@ pub async fn list_object_versions(request: &Request<'_>) -> Result<Reply, Failur
     let mut page = page_of_cores(request, bucket, query.entries_max, call, merge).await?;
     shorten(&mut page, |entry| &entry.key);
     let (entries, more) = page;
-    let versions = entries.iter().map(|entry| {
-        let (id, head) = entry.version.as_ref()?;
-        let version = if head.is_null { VersionSelector::Null } else { VersionSelector::Id(*id) };
-        Some(Listed { key: &entry.key, version, class: head.storage_class })
-    });
-    let metadata = list_metadata::of_page(request, bucket, versions).await?;
+    let metadata = list_metadata::of_page(request, bucket, entries.iter().map(listed)).await?;
     let etags: Vec<String> = entries
         .iter()
         .map(|entry| entry.version.as_ref().map_or(String::new(), |(_, head)| head.etag.to_string()))
@@ -122,6 +117,12 @@ pub async fn list_object_versions(request: &Request<'_>) -> Result<Reply, Failur
     let mut out = Vec::with_capacity(rows.len() * ENTRY_XML_BYTES + 512);
     write_versions(&mut out, &result);
     Ok(request.to.xml(200, out))
+}
+
+fn listed(entry: &VersionEntry) -> Option<Listed<'_>> {
+    let (id, head) = entry.version.as_ref()?;
+    let version = if head.is_null { VersionSelector::Null } else { VersionSelector::Id(*id) };
+    Some(Listed { key: &entry.key, version, class: head.storage_class })
 }
 
 fn id_of((id, head): &(VersionId, RowHead)) -> String {
