@@ -7,7 +7,7 @@
 //! - The parts of an object follow its row. Unfinished uploads are left out.
 //! - A ledger's head is read first, and the rows of later entries are left out.
 //! - Tier segments are read after the objects, which may move to a new segment until they are
-//! copied.
+//!   copied.
 //! - Layout, retired and fragment rows name physical locations, and are left out.
 //!
 //! All other rows are copied as they are, whatever their kind. Runs on the PG's owner core.
