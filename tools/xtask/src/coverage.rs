@@ -1,7 +1,7 @@
 //! `cargo xtask coverage`: reports the lines of the product that tests execute.
 //!
-//! It uses rustc's source-based coverage, in a target directory of its own. A process writes its
-//! counters when it exits, so servers that a test kills contribute nothing.
+//! It uses rustc's source-based coverage, in a target directory of its own. The counters live in
+//! mapped files (LLVM's continuous mode), so servers that a test kills are counted too.
 
 use std::{
     fs,
@@ -30,9 +30,10 @@ fn measure(packages: &[String]) -> Result<bool, String> {
         let mut test = cargo(&["test", "--tests"]);
         test.args(packages.iter().flat_map(|name| ["--package", name]));
         test.args(packages.is_empty().then_some("--workspace")).args(arguments);
-        test.env("CARGO_TARGET_DIR", &folder).env("RUSTFLAGS", "-C instrument-coverage");
+        test.env("CARGO_TARGET_DIR", &folder).env("CARGO_INCREMENTAL", "0");
+        test.env("RUSTFLAGS", "-C instrument-coverage -C llvm-args=-runtime-counter-relocation");
         // Processes of one program merge their counters into four files.
-        test.env("LLVM_PROFILE_FILE", counters.join("%4m.profraw")).stderr(Stdio::inherit());
+        test.env("LLVM_PROFILE_FILE", counters.join("%c%4m.profraw")).stderr(Stdio::inherit());
         test
     };
     let built = output(&mut test(&["--no-run", "--message-format=json"])).ok_or("the tests do not build")?;
