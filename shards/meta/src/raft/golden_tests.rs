@@ -89,7 +89,7 @@ fn service_commands_keep_their_encoding() {
         r#"{"Tier":["GLACIER",{"Remove":5}]}"#,
         r#"{"Rewrap":{"Fence":[[1,2,3,4]]}}"#,
         r#"{"Rewrap":{"Reseal":{"old":"new"}}}"#,
-        r#"{"Rewrap":{"Finish":5}}"#,
+        r#"{"Rewrap":{"Finish":[5,[[1,2,3,4]]]}}"#,
         r#"{"Rewrap":{"Retire":["root",[1,2,3,4]]}}"#,
         r#"{"Sites":{"Found":$MESH}}"#,
         r#"{"Sites":{"Add":["us-1",$SITE]}}"#,
