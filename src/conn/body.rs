@@ -51,6 +51,8 @@ pub struct Body<'c> {
     /// The memory reservation of a body that [`Body::read_all`] has buffered. It lasts until the
     /// request ends.
     held: Option<MemoryReservation>,
+    /// Whether the reservation also covers the parsed body and the response.
+    reserves_working_memory: bool,
     done: bool,
 }
 
@@ -110,6 +112,7 @@ impl<'c> Body<'c> {
             is_expected: !matches!(head.method(), Method::Get | Method::Head | Method::Delete),
             version: head.version(),
             held: None,
+            reserves_working_memory: false,
             done,
         }
     }
@@ -264,9 +267,18 @@ impl<'c> Body<'c> {
         Ok(all)
     }
 
-    async fn reserve_memory(&mut self, bytes: u64) -> Result<(), Failure> {
+    /// Makes [`Body::read_all`] also reserve twice the body's size, up to 1 MiB, for a handler that
+    /// keeps the parsed body and its results while it waits.
+    pub fn reserve_working_memory(&mut self) {
+        self.reserves_working_memory = true;
+    }
+
+    async fn reserve_memory(&mut self, mut bytes: u64) -> Result<(), Failure> {
         if bytes == 0 {
             return Ok(());
+        }
+        if self.reserves_working_memory {
+            bytes += (2 * bytes).min(1 << 20);
         }
         let (shares, holder) = (self.input.shares.clone(), self.input.holder.clone());
         self.held = match shares.try_take(&holder, Pool::Bodies, bytes) {

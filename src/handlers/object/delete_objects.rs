@@ -32,9 +32,11 @@ const TURN_NS_MAX: u64 = 200_000;
 /// Removes up to 1,000 keys at once; each key has its own outcome. The deletions share frames of
 /// the log, so a thousand deletions cost a few flushes, not a thousand.
 pub async fn delete_objects(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failure> {
+    body.reserve_working_memory();
     let xml = read_xml(request, body, DeleteObjects::BODY_BYTES_MAX).await?;
     let has_trailer = request.payload.has_trailer();
     let wanted = DeleteObjects::parse(request.head, &xml, has_trailer, &|name| body.trailer(name))?;
+    drop(xml);
     let bucket = request.bucket()?;
     let signer = signer_for_batch(request, &bucket.name, &wanted.entries);
     let request = &Request { signer: signer.as_ref().or(request.signer), ..*request };
