@@ -12,6 +12,7 @@ use stria_engine::{
 };
 use stria_meta::Bucket;
 use stria_s3::{
+    S3Error,
     config::tags::TagSet,
     minio::{ListedMetadata, wants_metadata},
     response::RestoreStatus,
@@ -42,16 +43,21 @@ pub struct Listed<'k> {
     pub class: StorageClass,
 }
 
-fn wants_restore_status(request: &Request<'_>) -> bool {
-    let lines = request.head.get_all("x-amz-optional-object-attributes");
-    lines.flat_map(|line| line.split(|byte| *byte == b',')).any(|name| name.trim_ascii() == b"RestoreStatus")
+fn wants_restore_status(request: &Request<'_>) -> Result<bool, S3Error> {
+    const HEADER: &str = "x-amz-optional-object-attributes";
+    let names = request.head.get_all(HEADER).flat_map(|line| line.split(|byte| *byte == b','));
+    names.map(<[u8]>::trim_ascii).try_fold(false, |is_wanted, name| match name {
+        b"" => Ok(is_wanted),
+        b"RestoreStatus" => Ok(true),
+        _ => Err(S3Error::argument("Invalid attribute name specified.", HEADER, name)),
+    })
 }
 
 /// Returns the metadata of each entry of a page, or an empty list if the request does not ask for
 /// metadata. The caller passes `None` for a common prefix.
 ///
 /// # Errors
-/// Errors of the engine.
+/// `InvalidArgument` for an unknown optional attribute, or errors of the engine.
 pub async fn of_page<'k>(
     request: &Request<'_>,
     bucket: &Bucket,
@@ -59,7 +65,7 @@ pub async fn of_page<'k>(
 ) -> Result<Vec<ListedMetadata>, Failure> {
     let mut page = Vec::new();
     let wants_all = wants_metadata(request.route.query);
-    if wants_all || wants_restore_status(request) {
+    if wants_restore_status(request)? || wants_all {
         for entry in entries {
             let entry = entry.filter(|entry| wants_all || entry.class.is_archive());
             page.push(match entry.and_then(|entry| Some((str::from_utf8(entry.key).ok()?, entry.version))) {
@@ -88,7 +94,7 @@ async fn of_object(
         Err(error) => return Err(error.into()),
     };
     let mut metadata = ListedMetadata::default();
-    if meta.storage_class.is_archive() && wants_restore_status(request) {
+    if meta.storage_class.is_archive() && wants_restore_status(request)? {
         metadata.restore = meta.active_restore(request.state.now_ms()).map(|restore| match restore {
             Restore::Ongoing { .. } => RestoreStatus { expiry_unix_ms: None },
             Restore::Done { until_ms } => RestoreStatus { expiry_unix_ms: Some(until_ms) },

@@ -121,6 +121,7 @@ fn archived_object_is_readable_only_while_it_is_restored() {
         assert_eq!(listed(query, "RestoreStatus"), ["<IsRestoreInProgress>true</IsRestoreInProgress>"]);
     }
     assert_eq!(store.ok(get("/hot")).element("RestoreStatus"), None);
+    store.send(get("/hot").with("x-amz-optional-object-attributes", "Size")).expect(400);
     store.send(get("/hot/k")).expect_error(403, "InvalidObjectState");
     assert_eq!(store.json("queue list")["queues"][0]["kind"], "tier");
     tier.restart();
