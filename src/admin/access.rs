@@ -29,7 +29,7 @@ use subtle::ConstantTimeEq;
 use tokio::sync::Mutex;
 
 use super::{
-    AUTHORIZE_ONLY_HEADER, CLIENT_HEADER, Shared, Signature,
+    AUTHORIZE_ONLY_HEADER, CLIENT_HEADER, CLIENT_TLS_HEADER, Shared, Signature,
     cluster::Client,
     signature::{head_of, signer},
     text,
@@ -43,7 +43,7 @@ const PUBLIC_PATHS: [&str; 4] = ["/health", "/cluster/health", "/metrics", "/met
 const SIGNATURE_LIFETIME: Duration = Duration::from_secs(30 * 60);
 
 /// The error message for a request without an authorized signature.
-pub const UNSIGNED: &str = "this request is not signed with the root credentials of this node, or by a user who may make it\nhint: sign it with SigV4 for the service `stria`, and include x-amz-content-sha256; a user needs stria:ViewCluster or stria:ManageCluster\n";
+pub const UNSIGNED: &str = "this request is not signed with the root credentials of this node, or by a user who may make it\nhint: sign it with SigV4 for the service `stria`, and include x-amz-content-sha256; a user needs stria:ViewCluster or stria:ManageCluster, and no policy allows join tokens, backups, drive commands or recovery\n";
 
 /// The error message for a replayed request.
 pub(crate) const REPLAYED: &str = "this signature was used before\nhint: sign each request separately\n";
@@ -59,13 +59,17 @@ pub(super) async fn authorize(State(state): Shared, mut request: Request, next: 
     let original = original.and_then(|address| address.to_str().ok()?.parse().ok());
     let client = request.extensions_mut().get_mut::<Client>().expect("`serve` adds the client");
     client.is_local &= may_be_local;
+    client.is_delegated = signed.is_none();
     client.address = original.unwrap_or(client.address);
     let (is_local, peer) = (client.is_local, client.address);
-    if let Some(delegated) = signed.is_none().then(|| delegated_request(&request, peer)).flatten() {
+    if let Some(mut delegated) = signed.is_none().then(|| delegated_request(&request, peer)).flatten() {
+        if state.info.is_supervised {
+            let version = request.headers().get(CLIENT_TLS_HEADER);
+            delegated.tls_version = ["1.2", "1.3"].into_iter().find(|it| version.is_some_and(|v| v == it));
+        }
         match state.queries.cores.authorize_admin(delegated).await {
             Ok(verified) => signed = Some(verified),
-            // These requests are also served without a signature.
-            Err(_) if is_local || is_public(request.uri().path()) => {}
+            Err(_) if is_served_unsigned(&request, is_local) => {}
             Err(error) => {
                 let status = StatusCode::from_u16(error.status()).unwrap_or(StatusCode::FORBIDDEN);
                 return text(status, error.message());
@@ -83,6 +87,13 @@ pub(super) async fn authorize(State(state): Shared, mut request: Request, next: 
     }
     request.extensions_mut().insert(Signature(signed));
     next.run(request).await
+}
+
+/// Whether a request that a policy could allow is also served without a signature.
+pub(crate) fn is_served_unsigned<B>(request: &Request<B>, is_local: bool) -> bool {
+    let path = request.uri().path();
+    let is_cluster_command = path.starts_with(super::cluster::PATH) && !request.method().is_safe();
+    is_public(path) || (is_local && !is_cluster_command)
 }
 
 /// Returns a request in the form in which a core authorizes it; `None` if it claims no signature,

@@ -28,7 +28,7 @@ use stria_base::{date::parse_basic, ids::pg_of};
 use stria_http::Query;
 use stria_meta::Snapshot;
 use stria_peer::limiter::EvictionExemption;
-use stria_placement::{MapChange, NodeId, NodeState};
+use stria_placement::{DELEGATED_PREFIX, MapChange, NodeId, NodeState};
 use stria_sigv4::Verified;
 
 pub use self::{handle::ClusterHandle, status::cluster_status, upgrade::UpgradeHold};
@@ -48,10 +48,20 @@ pub type AdminResponse = (StatusCode, &'static str, String);
 pub struct Client {
     /// Whether the client is on this machine.
     pub is_local: bool,
+    /// Whether the request lacks root's signature, so that only a policy can authorize it.
+    pub is_delegated: bool,
     /// The client's IP address.
     pub address: std::net::IpAddr,
     /// Protects the client's connection from eviction during a long poll.
     pub exemption: EvictionExemption,
+}
+
+impl Client {
+    /// Returns the form in which the cluster map records this client's signature.
+    fn replay_key(&self, signed: &Verified) -> String {
+        let prefix = if self.is_delegated { DELEGATED_PREFIX } else { "" };
+        format!("{prefix}{}", String::from_utf8_lossy(&signed.seed_signature))
+    }
 }
 
 pub(super) fn json_response(status: StatusCode, value: &impl Serialize) -> AdminResponse {
@@ -89,7 +99,7 @@ pub async fn handle<B>(
     let (group, name) = route.split_once('/').unwrap_or((route, ""));
     if request.method() == Method::POST && ["settings", "buckets", "reshard", "upgrade"].contains(&group) {
         let Some(signed) = signed else { return (StatusCode::FORBIDDEN, TEXT, UNSIGNED.to_owned()) };
-        let signature = String::from_utf8_lossy(&signed.seed_signature).into_owned();
+        let signature = from.replay_key(&signed);
         let checked = match group {
             "settings" => settings::check(&cluster.state().cluster, name, parameters),
             "buckets" => erasure::check_bucket_change(&cluster.state(), name, parameters),
@@ -104,7 +114,7 @@ pub async fn handle<B>(
         return text_response(StatusCode::NOT_FOUND, UNKNOWN_COMMAND);
     }
     let Some(signed) = signed else { return (StatusCode::FORBIDDEN, TEXT, UNSIGNED.to_owned()) };
-    let signature = String::from_utf8_lossy(&signed.seed_signature).into_owned();
+    let signature = from.replay_key(&signed);
     let Some(change) = change else {
         // Consume the signature of a remote request too, or it could be replayed from this machine.
         return match cluster.consume_signature(signature).await {
@@ -118,7 +128,7 @@ pub async fn handle<B>(
 async fn page(cluster: &ClusterHandle, route: &str, query: Query<'_>, is_signed: bool) -> AdminResponse {
     match route.split_once('/').unwrap_or((route, "")) {
         ("pgs", id) => pg::pg_page(cluster, id).await,
-        ("plan", change) => plan::plan_page(cluster, change, query),
+        ("plan", change) => plan::plan_page(cluster, change, query).await,
         ("buckets", name) => erasure::bucket_page(cluster, name).await.unwrap_or_else(identity),
         // This page has object keys, which other users of this machine must not see.
         ("damage", "") if !is_signed => (StatusCode::FORBIDDEN, TEXT, UNSIGNED.to_owned()),

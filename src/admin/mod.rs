@@ -47,6 +47,8 @@ const TEXT: &str = "text/plain; charset=utf-8";
 pub(crate) const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// The header in which the drive supervisor passes a client's IP address to a node.
 pub(crate) const CLIENT_HEADER: &str = "x-stria-client";
+/// The header in which the drive supervisor passes the TLS version of a client's connection.
+pub(crate) const CLIENT_TLS_HEADER: &str = "x-stria-client-tls";
 /// The header with which the drive supervisor asks a node only to authorize a request. The node
 /// responds with the verified signature.
 pub(crate) const AUTHORIZE_ONLY_HEADER: &str = "x-stria-authorize-only";
@@ -177,7 +179,7 @@ pub async fn serve(listener: tokio::net::TcpListener, cores: Cores, info: Server
             || stream.local_addr().is_ok_and(|local| local.ip().to_canonical() == address);
         let exemption = EvictionExemption::default();
         let (client, router) = (
-            Client { is_local, address, exemption: exemption.clone() },
+            Client { is_local, is_delegated: false, address, exemption: exemption.clone() },
             TowerToHyperService::new(router.clone()),
         );
         let respond = move |mut request: Request<Incoming>| {

@@ -59,10 +59,12 @@ pub async fn authorize(state: &CoreState, request: &AdminRequest) -> Result<Veri
     let (signer, verified) = authenticate_api_call(state, &identities, head, SERVICE)?;
     rate_limit::count(state, signer).await?;
     let (principal, budget) = (&signer.principal, &Budget::default());
-    let peer = Some(state.shared.proxies.client_of(head, peer));
+    let client = state.shared.proxies.client_of(head, peer);
+    let peer = Some(client);
     let context = CallerContext { state, head, principal: Some(principal), peer, tls_version, budget };
     let call = Call { action, resource: RESOURCE, context: &context };
-    // A user of the configuration file has no policies, which elsewhere means no restrictions.
+    // A user of the configuration file has no policies, which elsewhere means no restrictions. It
+    // can grant itself the action through IAM, but does not have it by default.
     let is_allowed = principal.account.is_some()
         && principal.account == identities.operator().principal.account
         && (principal.is_root || principal.permissions.is_some())
@@ -70,6 +72,16 @@ pub async fn authorize(state: &CoreState, request: &AdminRequest) -> Result<Veri
     if !is_allowed {
         let text = format!("The caller needs {action} for {RESOURCE}, in the operator's account.");
         return Err(S3Error::new(ErrorCode::AccessDenied, text));
+    }
+    if action == MANAGE {
+        tracing::info!(
+            principal = &*principal.name,
+            access_key = principal.permanent_key(),
+            client = %client,
+            method = ?head.method(),
+            path = ?String::from_utf8_lossy(head.path()),
+            "authorized a delegated admin request"
+        );
     }
     Ok(verified)
 }

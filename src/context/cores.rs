@@ -23,7 +23,7 @@ use stria_runtime::{Inbox, InboxFull};
 use stria_s3::{ErrorCode, S3Error};
 use stria_sigv4::Verified;
 use stria_store::{BackupHoldError, Corruption, VolumeImage};
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use super::control::LockRequest;
 use crate::telemetry::{
@@ -63,7 +63,7 @@ pub enum CoreMessage {
     /// Asks the core to authorize a lock request that arrived on the admin port.
     AuthorizeLock(Box<LockAuthorization>),
     /// Asks the core to authorize another request of the admin port.
-    AuthorizeAdmin(Box<AdminRequest>, oneshot::Sender<Result<Verified, S3Error>>, QueryPermit),
+    AuthorizeAdmin(Box<AdminRequest>, oneshot::Sender<Result<Verified, S3Error>>, OwnedSemaphorePermit),
     /// Reports a lost volume. Data written to it from now on would not survive a restart.
     Lost(VolumeId),
     /// Shuts down gracefully: finishes in-flight requests and flushes the log.
@@ -141,7 +141,7 @@ const PG_QUERIES_MAX: u32 = 16;
 
 /// Maximum number of admin requests that wait for their authorization. Anyone can send them, so
 /// they must not crowd out the health check either.
-const AUTHORIZING_MAX: u32 = 32;
+const AUTHORIZING_MAX: usize = 32;
 
 /// Maximum number of concurrent latency recordings per core, which bounds their memory.
 const RECORDINGS_MAX: u32 = 2;
@@ -173,7 +173,7 @@ struct CoreHandle {
     flushing: Arc<AtomicU32>,
     pg_queries: Arc<AtomicU32>,
     recordings: Arc<AtomicU32>,
-    authorizing: Arc<AtomicU32>,
+    authorizing: Arc<Semaphore>,
 }
 
 impl CoreHandle {
@@ -218,7 +218,7 @@ impl Cores {
             flushing: Arc::default(),
             pg_queries: Arc::default(),
             recordings: Arc::default(),
-            authorizing: Arc::default(),
+            authorizing: Arc::new(Semaphore::new(AUTHORIZING_MAX)),
         };
         Self(inboxes.into_iter().map(handle).collect())
     }
@@ -421,13 +421,18 @@ impl Cores {
     /// Authorizes a request of the admin port by its signer's policies.
     ///
     /// # Errors
-    /// Authentication and authorization errors, `SlowDown` if too many requests wait, or
-    /// `ServiceUnavailable` if the core has ended.
+    /// Authentication and authorization errors, or `ServiceUnavailable` if the core does not
+    /// respond in time.
     pub async fn authorize_admin(&self, request: AdminRequest) -> Result<Verified, S3Error> {
         let (core, (reply, decision)) = (&self.0[0], oneshot::channel());
-        let permit = QueryPermit::acquire(&core.authorizing, AUTHORIZING_MAX).ok_or(ErrorCode::SlowDown)?;
-        core.send(CoreMessage::AuthorizeAdmin(Box::new(request), reply, permit)).await;
-        decision.await.unwrap_or_else(|_| Err(ErrorCode::ServiceUnavailable.into()))
+        let decision = async {
+            let permit = core.authorizing.clone().acquire_owned().await.ok()?;
+            core.send(CoreMessage::AuthorizeAdmin(Box::new(request), reply, permit)).await;
+            decision.await.ok()
+        };
+        let decision = tokio::time::timeout(REPORT_WAIT, decision).await.ok().flatten();
+        let text = "This node cannot check policies now, and accepts only the root credentials.";
+        decision.unwrap_or_else(|| Err(S3Error::new(ErrorCode::ServiceUnavailable, text)))
     }
 }
 

@@ -26,10 +26,10 @@ use super::{
 };
 use crate::{
     admin::{
-        AUTHORIZE_ONLY_HEADER, CLIENT_HEADER, access,
+        AUTHORIZE_ONLY_HEADER, CLIENT_HEADER, CLIENT_TLS_HEADER, access,
         console::Console,
         json, text,
-        transport::{AdminCertificate, serve_connection},
+        transport::{AdminCertificate, OverTls, serve_connection},
     },
     config::drives::DriveSpec,
     server::banner::local_endpoint,
@@ -88,19 +88,29 @@ fn unavailable() -> Response {
 }
 
 impl DriveServer {
-    async fn respond(self: Rc<Self>, request: Request<()>, client: IpAddr, is_local: bool) -> Response {
+    async fn respond(self: Rc<Self>, mut request: Request<()>, client: IpAddr, is_local: bool) -> Response {
+        // The nodes trust these headers to come from the supervisor.
+        request.headers_mut().remove(AUTHORIZE_ONLY_HEADER);
+        request.headers_mut().remove(CLIENT_TLS_HEADER);
         let (path, headers) = (request.uri().path(), request.headers());
         let name = self.config.admin_name.as_deref();
         let is_local = is_local && access::may_be_local(&request, name);
         let root = self.root.get().map(|(_, root)| root);
+        let is_for_one_node = path.starts_with(crate::admin::cluster::PATH);
         let signed = match root.and_then(|root| root.verify(&request)) {
             Some(verified) => Some(verified.seed_signature.to_vec()),
-            None => self.delegated_signature(&request, client).await,
+            None if access::delegated_request(&request, client).is_none() => None,
+            None if is_for_one_node => return self.forward(&request, client, is_local).await,
+            None => match self.delegated_signature(&request, client).await {
+                Ok(signature) => Some(signature),
+                Err(_) if access::is_served_unsigned(&request, is_local) => None,
+                Err(refusal) => return refusal,
+            },
         };
         if let Some(refusal) = access::refusal(&request, name, is_local || signed.is_some()) {
             return refusal;
         }
-        if path.starts_with(crate::admin::cluster::PATH) {
+        if is_for_one_node {
             return self.forward(&request, client, is_local).await;
         }
         let method = if request.method() == Method::HEAD { "GET" } else { request.method().as_str() };
@@ -153,16 +163,17 @@ impl DriveServer {
         }
     }
 
-    /// Returns the signature of a request that its signer's policies allow. Only the nodes know the
-    /// users, so one of them decides.
-    async fn delegated_signature(&self, request: &Request<()>, client: IpAddr) -> Option<Vec<u8>> {
-        access::delegated_request(request, client)?;
+    /// Returns the signature of a request that its signer's policies allow, or else the refusal.
+    /// Only the nodes know the users, so one of them decides.
+    async fn delegated_signature(&self, request: &Request<()>, client: IpAddr) -> Result<Vec<u8>, Response> {
         let mut question = request.clone();
         question.headers_mut().insert(AUTHORIZE_ONLY_HEADER, HeaderValue::from_static("1"));
         let response = self.forward(&question, client, false).await;
-        let is_allowed = response.status() == StatusCode::OK;
-        let signature = axum::body::to_bytes(response.into_body(), 1 << 10).await.ok()?;
-        (is_allowed && !signature.is_empty()).then(|| signature.to_vec())
+        if response.status() != StatusCode::OK {
+            return Err(response);
+        }
+        let signature = axum::body::to_bytes(response.into_body(), 1 << 10).await.ok();
+        signature.filter(|bytes| !bytes.is_empty()).map(Vec::from).ok_or_else(unavailable)
     }
 
     /// Passes a request to one node, preferably one that can serve.
@@ -173,7 +184,10 @@ impl DriveServer {
             headers.insert("x-forwarded-for", client.clone());
         }
         headers.insert(CLIENT_HEADER, client);
-        // The node cannot know that the request arrived over TLS, and would reject its host name.
+        if let Some(tls) = request.extensions().get::<OverTls>() {
+            headers.insert(CLIENT_TLS_HEADER, HeaderValue::from_static(tls.version));
+        }
+        // The node receives plain HTTP, and would reject the host name of a request over TLS.
         if !headers.contains_key(header::AUTHORIZATION) {
             headers.remove(header::HOST);
         }

@@ -23,7 +23,9 @@ pub use erasure::{
     BodyForm, BucketErasure, ErasureChange, ErasureCounters, ErasureState, ErasureStats, Evacuation, MARGINS,
 };
 pub use forecast::Forecast;
-pub use map::{ClusterMap, DEFAULT_WEIGHT, MapChange, MapError, Node, NodeId, NodeState, PgMapping};
+pub use map::{
+    ClusterMap, DEFAULT_WEIGHT, DELEGATED_PREFIX, MapChange, MapError, Node, NodeId, NodeState, PgMapping,
+};
 pub use plan::{
     PgReport, REPLICATION_FACTOR, RebalanceLimits, TargetSetCache, apply_report, initial_mappings,
     min_replicas, misplaced_pgs, plan_changes, should_store, target_replicas,

@@ -202,6 +202,14 @@ pub struct ClusterMap {
 /// number of commands that an operator issues before a signature expires.
 const REPLAY_CACHE_ENTRIES_MAX: usize = 1_000;
 
+/// Marks the signature in a [`MapChange::Admin`] as that of a user other than root. Such signatures
+/// evict only each other, or a user could flush root's and then replay root's requests.
+pub const DELEGATED_PREFIX: &str = "user:";
+
+fn without_prefix(signature: &str) -> &str {
+    signature.trim_start_matches(DELEGATED_PREFIX)
+}
+
 /// A change of the cluster map, replicated as a Raft command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MapChange {
@@ -433,14 +441,12 @@ impl ClusterMap {
                     if self.records_locations() { node.location.clone() } else { Location::default() };
                 next.nodes.insert(*id, Node { state, location, ..node.clone() });
             }
-            MapChange::Admin(signature, _) if self.admin_signatures.contains(signature) => {
+            MapChange::Admin(signature, _) if self.has_seen_signature(signature) => {
                 return Err(MapError::Replayed);
             }
             MapChange::Admin(signature, change) => {
                 next = self.with_change(change)?;
-                next.admin_signatures.push(signature.clone());
-                next.admin_signatures
-                    .drain(..next.admin_signatures.len().saturating_sub(REPLAY_CACHE_ENTRIES_MAX));
+                next.record_signature(signature);
             }
             MapChange::PauseRebalance(rebalance_paused) => next.rebalance_paused = *rebalance_paused,
             MapChange::SetSlow { node, incarnation, is_slow } => {
@@ -514,6 +520,22 @@ impl ClusterMap {
         }
         self.nodes.entry(id).and_modify(|node| node.state = state);
         Ok(())
+    }
+
+    fn has_seen_signature(&self, signature: &str) -> bool {
+        self.admin_signatures.iter().any(|seen| without_prefix(seen) == without_prefix(signature))
+    }
+
+    /// Adds a signature to the replay cache, and evicts the oldest of its class if that is full.
+    fn record_signature(&mut self, signature: &str) {
+        let has_classes = self.supports(Feature::DelegatedCommands);
+        let is_delegated = |signature: &str| has_classes && signature.starts_with(DELEGATED_PREFIX);
+        let is_same_class = |seen: &String| is_delegated(seen) == is_delegated(signature);
+        let cache = &mut self.admin_signatures;
+        if cache.iter().filter(|seen| is_same_class(seen)).count() >= REPLAY_CACHE_ENTRIES_MAX {
+            cache.remove(cache.iter().position(is_same_class).expect("the class is full"));
+        }
+        cache.push(signature.to_owned());
     }
 
     /// Returns the node, unless it has restarted since `incarnation`.

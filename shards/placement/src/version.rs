@@ -55,6 +55,8 @@ pub enum Feature {
     Tiering,
     /// Raft snapshots are compressed.
     CompressedSnapshots,
+    /// The replay cache limits the signatures of root and of other users separately.
+    DelegatedCommands,
 }
 
 impl Feature {
@@ -73,7 +75,7 @@ impl Feature {
             | Self::LoadBalancing
             | Self::AtomicBatches => 11,
             Self::Services | Self::WideningByLiveNodes => 12,
-            Self::Backups | Self::Tiering | Self::CompressedSnapshots => 13,
+            Self::Backups | Self::Tiering | Self::CompressedSnapshots | Self::DelegatedCommands => 13,
         }
     }
 }

@@ -9,6 +9,7 @@ use stria_control::{NodeStats, node_stats, settled_voters, tolerance::Quorums};
 use stria_http::Query;
 use stria_peer::clock::mono_now;
 use stria_placement::{ClusterMap, Forecast, Location, MapChange, Node, NodeId, NodeState, min_replicas};
+use tokio::{sync::Mutex, task::spawn_blocking};
 
 use super::{
     AdminResponse, ClusterHandle, UNKNOWN_PAGE, json_response, node_ids, parameter, settings,
@@ -18,6 +19,9 @@ use super::{
 
 /// Maximum number of nodes that one plan adds.
 const ADDED_NODES_MAX: u16 = 128;
+
+/// Held while a plan is computed, so that plans use at most one thread.
+static PLANNER: Mutex<()> = Mutex::const_new(());
 
 fn reported_stats(cluster: &ClusterHandle) -> BTreeMap<NodeId, NodeStats> {
     let local = cluster.stats.total();
@@ -53,27 +57,35 @@ pub(super) fn ok_to_stop(cluster: &ClusterHandle, query: Query<'_>) -> AdminResp
 }
 
 /// Predicts the effect of `change`, which is the rest of the path after `/cluster/plan/`.
-pub(super) fn plan_page(cluster: &ClusterHandle, change: &str, query: Query<'_>) -> AdminResponse {
+pub(super) async fn plan_page(cluster: &ClusterHandle, change: &str, query: Query<'_>) -> AdminResponse {
     let map = cluster.state().cluster.clone();
     let changes = match change.split_once('/').unwrap_or((change, "")) {
         ("add-node", "") => new_nodes(&map, query).map_err(|why| text_response(StatusCode::BAD_REQUEST, why)),
         ("remove-node", "") => {
             let ids = parameter(query, "node");
-            let leave = |id: &str| id.parse().map(|id| MapChange::SetState(NodeId(id), NodeState::Leaving));
-            let changes: Result<_, _> = ids.split(',').map(leave).collect();
-            changes.map_err(|_| text_response(StatusCode::BAD_REQUEST, "expected ?node=N, or ?node=N,M"))
+            let ids: Result<BTreeSet<u16>, _> = ids.split(',').map(str::parse).collect();
+            let leave = |id| MapChange::SetState(NodeId(id), NodeState::Leaving);
+            ids.map(|ids| ids.into_iter().map(leave).collect())
+                .map_err(|_| text_response(StatusCode::BAD_REQUEST, "expected ?node=N, or ?node=N,M"))
         }
         ("settings", name) => settings::check(&map, name, query).map(|change| vec![change]),
         _ => Err(text_response(StatusCode::NOT_FOUND, UNKNOWN_PAGE)),
     };
-    let changed = changes
-        .and_then(|changes| apply(&map, &changes).map_err(|why| text_response(StatusCode::CONFLICT, why)));
-    match changed {
-        Ok(changed) => json_response(
-            StatusCode::OK,
-            &predict(&changed, &reported_stats(cluster), cluster.rebalance_bytes_per_s),
-        ),
-        Err(response) => response,
+    let changes = match changes {
+        Ok(changes) => changes,
+        Err(response) => return response,
+    };
+    // A large plan takes seconds, for which the control thread must not stop running Raft.
+    let turn = PLANNER.lock().await;
+    let (stats, bytes_per_s) = (reported_stats(cluster), cluster.rebalance_bytes_per_s);
+    let plan = spawn_blocking(move || {
+        let _turn = turn;
+        apply(&map, &changes).map(|changed| predict(&changed, &stats, bytes_per_s))
+    });
+    match plan.await {
+        Ok(Ok(plan)) => json_response(StatusCode::OK, &plan),
+        Ok(Err(why)) => text_response(StatusCode::CONFLICT, why),
+        Err(error) => text_response(StatusCode::INTERNAL_SERVER_ERROR, error),
     }
 }
 

@@ -153,6 +153,20 @@ fn admin_command_is_not_replayed() {
 }
 
 #[test]
+fn delegated_commands_do_not_evict_the_signatures_of_root() {
+    let signed = |signature: String| MapChange::Admin(signature, Box::new(MapChange::PauseRebalance(true)));
+    let delegated = |nth: usize| signed(format!("{DELEGATED_PREFIX}{nth}"));
+    let mut map = ClusterMap::at_newest_version().apply(&signed("root".into())).expect("new");
+    for nth in 0..=REPLAY_CACHE_ENTRIES_MAX {
+        map = map.apply(&delegated(nth)).expect("new");
+    }
+    assert_eq!(map.admin_signatures.len(), REPLAY_CACHE_ENTRIES_MAX + 1);
+    assert_eq!(map.apply(&signed("root".into())), Err(MapError::Replayed));
+    assert_eq!(map.apply(&delegated(1)), Err(MapError::Replayed));
+    assert_eq!(map.apply(&signed("1".into())), Err(MapError::Replayed));
+}
+
+#[test]
 fn changes_survive_a_round_trip() {
     let mapping =
         PgMapping { epoch: 7, incarnation: u64::MAX, acting: vec![NodeId(1)], ..PgMapping::default() };
