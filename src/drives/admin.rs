@@ -144,14 +144,7 @@ impl DriveServer {
                 Ok(pages) => json(StatusCode::OK, &merge::scrub(&pages)),
                 Err(response) => response,
             },
-            ("POST", "/scrub/shallow" | "/scrub/deep") => {
-                let start = NodeRequest { method: Method::POST, ..NodeRequest::get(path) };
-                let started = |pages: Vec<_>| {
-                    format!("started on {} nodes; `stria scrub` shows its progress", pages.len())
-                };
-                let pages = self.ask_all(&start, NODE_TIMEOUT).await;
-                pages.map_or_else(|response| response, |pages| text(StatusCode::ACCEPTED, &started(pages)))
-            }
+            ("POST", "/scrub/shallow" | "/scrub/deep") => self.start_scrub(path).await,
             ("GET", "/debug/flame" | "/debug/latency") => {
                 self.profile(&request).await.unwrap_or_else(|error| error)
             }
@@ -160,6 +153,18 @@ impl DriveServer {
                 StatusCode::NOT_FOUND,
                 "unknown route; available: /cluster/status, /debug/flame, /debug/latency, /drives, /health, /metrics, /scrub",
             ),
+        }
+    }
+
+    /// Starts the scrub with this route on all nodes.
+    async fn start_scrub(&self, path: &str) -> Response {
+        let start = NodeRequest { method: Method::POST, ..NodeRequest::get(path) };
+        match self.ask_all(&start, NODE_TIMEOUT).await {
+            Ok(pages) => {
+                let message = format!("started on {} nodes; `stria scrub` shows its progress", pages.len());
+                text(StatusCode::ACCEPTED, &message)
+            }
+            Err(response) => response,
         }
     }
 

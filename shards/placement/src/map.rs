@@ -206,8 +206,21 @@ const REPLAY_CACHE_ENTRIES_MAX: usize = 1_000;
 /// evict only each other, or a user could flush root's and then replay root's requests.
 pub const DELEGATED_PREFIX: &str = "user:";
 
-fn without_prefix(signature: &str) -> &str {
-    signature.trim_start_matches(DELEGATED_PREFIX)
+fn has_seen_signature(map: &ClusterMap, signature: &str) -> bool {
+    let signature = signature.trim_start_matches(DELEGATED_PREFIX);
+    map.admin_signatures.iter().any(|seen| seen.trim_start_matches(DELEGATED_PREFIX) == signature)
+}
+
+/// Adds a signature to the replay cache, and evicts the oldest of its class if that is full.
+fn record_signature(map: &mut ClusterMap, signature: &str) {
+    let has_classes = map.supports(Feature::DelegatedCommands);
+    let is_delegated = |signature: &str| has_classes && signature.starts_with(DELEGATED_PREFIX);
+    let is_same_class = |seen: &String| is_delegated(seen) == is_delegated(signature);
+    let cache = &mut map.admin_signatures;
+    if cache.iter().filter(|seen| is_same_class(seen)).count() >= REPLAY_CACHE_ENTRIES_MAX {
+        cache.remove(cache.iter().position(is_same_class).expect("the class is full"));
+    }
+    cache.push(signature.to_owned());
 }
 
 /// A change of the cluster map, replicated as a Raft command.
@@ -441,12 +454,12 @@ impl ClusterMap {
                     if self.records_locations() { node.location.clone() } else { Location::default() };
                 next.nodes.insert(*id, Node { state, location, ..node.clone() });
             }
-            MapChange::Admin(signature, _) if self.has_seen_signature(signature) => {
+            MapChange::Admin(signature, _) if has_seen_signature(self, signature) => {
                 return Err(MapError::Replayed);
             }
             MapChange::Admin(signature, change) => {
                 next = self.with_change(change)?;
-                next.record_signature(signature);
+                record_signature(&mut next, signature);
             }
             MapChange::PauseRebalance(rebalance_paused) => next.rebalance_paused = *rebalance_paused,
             MapChange::SetSlow { node, incarnation, is_slow } => {
@@ -520,22 +533,6 @@ impl ClusterMap {
         }
         self.nodes.entry(id).and_modify(|node| node.state = state);
         Ok(())
-    }
-
-    fn has_seen_signature(&self, signature: &str) -> bool {
-        self.admin_signatures.iter().any(|seen| without_prefix(seen) == without_prefix(signature))
-    }
-
-    /// Adds a signature to the replay cache, and evicts the oldest of its class if that is full.
-    fn record_signature(&mut self, signature: &str) {
-        let has_classes = self.supports(Feature::DelegatedCommands);
-        let is_delegated = |signature: &str| has_classes && signature.starts_with(DELEGATED_PREFIX);
-        let is_same_class = |seen: &String| is_delegated(seen) == is_delegated(signature);
-        let cache = &mut self.admin_signatures;
-        if cache.iter().filter(|seen| is_same_class(seen)).count() >= REPLAY_CACHE_ENTRIES_MAX {
-            cache.remove(cache.iter().position(is_same_class).expect("the class is full"));
-        }
-        cache.push(signature.to_owned());
     }
 
     /// Returns the node, unless it has restarted since `incarnation`.
