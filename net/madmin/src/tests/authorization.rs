@@ -76,8 +76,9 @@ fn calls() -> Vec<(&'static str, (Method, &'static str, Value))> {
 
 #[test]
 fn every_call_needs_its_iam_or_admin_action_and_either_denial_wins() {
-    // `temporary-account-info` returns the same response to every caller.
-    assert_eq!(calls().len() + 1, OPERATIONS.len());
+    // `temporary-account-info` returns the same response to every caller. No policy allows the two
+    // imports, which have their own tests.
+    assert_eq!(calls().len() + 3, OPERATIONS.len());
     for (action, call) in calls() {
         let iam_denial = deny(&format!("iam:{action}"), "*");
         for (statements, expected) in [
