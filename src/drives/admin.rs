@@ -171,9 +171,9 @@ impl DriveServer {
     /// Returns the signature of a request that its signer's policies allow, or else the refusal.
     /// Only the nodes know the users, so one of them decides.
     async fn delegated_signature(&self, request: &Request<()>, client: IpAddr) -> Result<Vec<u8>, Response> {
-        let mut question = request.clone();
-        question.headers_mut().insert(AUTHORIZE_ONLY_HEADER, HeaderValue::from_static("1"));
-        let response = self.forward(&question, client, false).await;
+        let mut check = request.clone();
+        check.headers_mut().insert(AUTHORIZE_ONLY_HEADER, HeaderValue::from_static("1"));
+        let response = self.forward(&check, client, false).await;
         if response.status() != StatusCode::OK {
             return Err(response);
         }

@@ -2,7 +2,7 @@
 //!
 //! Invariant: a key of a resharded bucket is written only in its PG under the current count, and is
 //! reported as missing only by that PG. A request that was routed before the switch gets
-//! [`EngineError::Resharding`], and its retry is routed anew.
+//! [`EngineError::Resharding`], and its retry is routed again.
 
 use std::ops::{Bound, ControlFlow};
 
