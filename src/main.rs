@@ -18,7 +18,7 @@ use stria::{
     server::{self, EXIT_CONFIG},
     telemetry::{logs::JsonFormat, metrics::Histogram},
 };
-use stria_admin::{client, cluster::LockStatus, erasure::Damage};
+use stria_api::{client, cluster::LockStatus, erasure::Damage};
 use tracing_subscriber::{
     filter::{LevelFilter, Targets},
     fmt::{

@@ -22,7 +22,7 @@ use axum::{
     middleware::Next,
     response::{IntoResponse, Response},
 };
-use stria_admin::ADMIN_HEADER;
+use stria_api::ADMIN_HEADER;
 use stria_base::{Credentials, Secret};
 use stria_sigv4::{OneKey, Verified};
 use subtle::ConstantTimeEq;

@@ -20,7 +20,7 @@ use std::convert::identity;
 use hyper::{Method, Request, StatusCode};
 use serde::Serialize;
 use serde_json::json;
-use stria_admin::{
+use stria_api::{
     cluster::{ClusterHealth, ClusterStatus, NodeStatus, ObjectPlacement},
     operations::ClusterSettings,
 };

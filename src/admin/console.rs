@@ -1,4 +1,4 @@
-//! Serves the files of the web console, which are embedded from the folder `console`.
+//! Serves the files of the web console, which are embedded from the folder `src/console`.
 //!
 //! The files and `config.json` are public and contain no secrets. The console has no API of its
 //! own: the browser signs requests to the S3 port and to the admin API, as other clients do. The
@@ -21,7 +21,7 @@ use crate::config::{
 pub const PATH: &str = "/console/";
 
 macro_rules! embed {
-    ($($name:literal),* $(,)?) => { &[$(($name, include_str!(concat!("../../console/", $name)))),*] };
+    ($($name:literal),* $(,)?) => { &[$(($name, include_str!(concat!("../console/", $name)))),*] };
 }
 
 /// The name and content of each file.

@@ -11,7 +11,7 @@ use axum::{
     http::{StatusCode, Uri, header},
     response::{IntoResponse, Response},
 };
-use stria_admin::PROFILE_SECONDS_MAX;
+use stria_api::PROFILE_SECONDS_MAX;
 use stria_profiler::{ProfileError, Profiler};
 use tokio::{sync::Semaphore, task::spawn_blocking};
 

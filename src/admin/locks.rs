@@ -15,7 +15,7 @@
 use std::{net::IpAddr, time::Duration};
 
 use hyper::{Request, StatusCode};
-use stria_admin::cluster::{LockRequestStatus, LockStatus};
+use stria_api::cluster::{LockRequestStatus, LockStatus};
 use stria_http::Method;
 use stria_locks::{Lock, LockChange, LockKind};
 use stria_meta::{Command, Consensus, ControlError, MetaError};

@@ -5,7 +5,7 @@
 //! thread.
 
 use hyper::Request;
-use stria_admin::SERVICE;
+use stria_api::SERVICE;
 use stria_sigv4::{Authenticated, KeyCache, RegionPolicy, SecretSource, Verified, VerifyOptions, verify};
 
 /// Seconds since 1970.

@@ -4,7 +4,7 @@
 //! data core, so that sessions, rate limits and condition keys work as on the S3 port. Only the
 //! operator's account qualifies: the cluster is shared, and a tenant writes its own policies.
 
-use stria_admin::SERVICE;
+use stria_api::SERVICE;
 use stria_http::{Head, Method};
 use stria_iam::{Budget, Call, ImplicitGrant};
 use stria_s3::{ErrorCode, S3Error};

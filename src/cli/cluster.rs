@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use serde_json::json;
-use stria_admin::cluster::{
+use stria_api::cluster::{
     ClusterStatus, JoinTokenResponse, LockRequestStatus, LockStatus, NodeRole, NodeStatus, PgDetail,
 };
 use stria_placement::{DEFAULT_WEIGHT, REPLICATION_FACTOR};
@@ -252,8 +252,8 @@ pub fn render_locks(locks: &[LockStatus]) -> String {
 #[cfg(test)]
 mod tests {
     use expect_test::expect;
-    use stria_control::NodeStats;
     use stria_placement::{ClusterMap, MapChange, Node, NodeId, initial_mappings};
+    use stria_supervisor::NodeStats;
 
     use super::*;
     use crate::admin::cluster::status::summarize;

@@ -5,7 +5,7 @@ use std::{fmt::Write, time::Duration};
 
 use clap::{ArgMatches, Command, arg, value_parser};
 use serde_json::json;
-use stria_admin::operations::{ChangePlan, ClusterSettings, FailuresTolerated, UpgradePhase, UpgradeStatus};
+use stria_api::operations::{ChangePlan, ClusterSettings, FailuresTolerated, UpgradePhase, UpgradeStatus};
 use stria_base::units::print_size;
 use stria_http::percent::{Keep, encode};
 

@@ -3,7 +3,7 @@
 use clap::{Arg, ArgMatches, Command, arg};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::json;
-use stria_admin::{client, drives::DriveStatus};
+use stria_api::{client, drives::DriveStatus};
 
 use super::{info, switch, table::Table};
 use crate::config::{self, Config, drives::DriveSpec};

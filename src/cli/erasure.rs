@@ -5,7 +5,7 @@ use std::{fmt::Write, time::Duration};
 
 use clap::{ArgMatches, Command, arg};
 use serde_json::json;
-use stria_admin::erasure::{BucketErasureStatus, Damage, ErasureStatus, ReencodeProgress};
+use stria_api::erasure::{BucketErasureStatus, Damage, ErasureStatus, ReencodeProgress};
 use stria_base::units::print_size;
 
 use super::{cluster_operations::encoded, offline::Progress, switch, table::Table, with_server_options};

@@ -6,7 +6,7 @@
 
 use std::{cell::RefCell, fmt::Write, net::SocketAddr, rc::Rc};
 
-use stria_admin::{
+use stria_api::{
     client::{self, AdminClient},
     drives::DriveStatus,
 };

@@ -9,7 +9,7 @@ use std::{
 };
 
 use clap::{Arg, ArgMatches, Command, arg, value_parser};
-use stria_admin::{PROFILE_SECONDS_MAX, client::AdminError};
+use stria_api::{PROFILE_SECONDS_MAX, client::AdminError};
 
 use super::{info, with_server_options};
 use crate::config::Config;

@@ -10,19 +10,19 @@ use std::{
 };
 
 use clap::{ArgMatches, Command, arg};
-use stria_admin::{
+use stria_api::{
     client,
     recovery::{PgLoss, RecoveredPg, RecoveryReport},
 };
 use stria_base::Secret;
-use stria_control::{
-    Heartbeat,
-    disaster::{SurvivingCopy, has_lost_replica, keeps_quorum},
-};
 use stria_datadir::{DataDir, DataDirError, SECRET_FILE, open_meta, random_uuid, read_file};
 use stria_meta::{MetaStore, raft::RaftReset};
 use stria_peer::{identity::Identity, join::fetch_heartbeats};
 use stria_placement::{ClusterMap, NodeId, NodeState};
+use stria_supervisor::{
+    Heartbeat,
+    disaster::{SurvivingCopy, has_lost_replica, keeps_quorum},
+};
 
 use super::{info, switch, with_server_options};
 use crate::{

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::{ArgMatches, Command, arg, value_parser};
-use stria_admin::operations::BucketSharding;
+use stria_api::operations::BucketSharding;
 use stria_base::reshard::ReshardPhase;
 
 use super::{cluster_operations::encoded, offline::Progress, switch, with_server_options};

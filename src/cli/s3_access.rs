@@ -7,7 +7,7 @@ use std::path::Path;
 
 use clap::{Arg, ArgMatches};
 use serde_json::Value;
-use stria_admin::client;
+use stria_api::client;
 use stria_base::Secret;
 use stria_datadir::{DataDir, DataDirError, read_credentials};
 

@@ -11,7 +11,7 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use serde_json::{Value, json};
-use stria_admin::{ADMIN_HEADER, PROFILE_SECONDS_MAX, drives::DriveState};
+use stria_api::{ADMIN_HEADER, PROFILE_SECONDS_MAX, drives::DriveState};
 use stria_http::Query;
 use stria_peer::limiter::{ConnectionLimiter, EvictionExemption};
 use tokio::{

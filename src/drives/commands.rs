@@ -6,7 +6,7 @@
 
 use std::{rc::Rc, time::Duration};
 
-use stria_admin::{
+use stria_api::{
     client,
     cluster::NodeRole,
     drives::{DriveState, DriveStatus, Member, Membership},

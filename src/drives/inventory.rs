@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, net::SocketAddr};
 
-use stria_admin::drives::DriveState;
+use stria_api::drives::DriveState;
 use stria_base::Secret;
 use stria_datadir::{devices, random_uuid};
 

@@ -16,7 +16,7 @@ use rustix::{
     process::{Pid, Signal, kill_process},
 };
 use serde_json::Value;
-use stria_admin::drives::DriveState;
+use stria_api::drives::DriveState;
 use tokio::{
     io::Interest,
     net::UnixDatagram,

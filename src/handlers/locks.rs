@@ -5,7 +5,7 @@
 
 use std::{net::IpAddr, rc::Rc};
 
-use stria_admin::SERVICE;
+use stria_api::SERVICE;
 use stria_http::{Head, Query};
 use stria_iam::{Budget, Call, ImplicitGrant};
 use stria_s3::{ErrorCode, Op, S3Error};

@@ -7,7 +7,6 @@ use std::{net::TcpListener, os::fd::OwnedFd, path::Path, sync::Arc, time::Durati
 
 use stria_accounts::{Change, SecretDecryptor};
 use stria_base::Credentials;
-use stria_control::bootstrap::BootstrapError;
 use stria_datadir::{DataDir, StoreRecord};
 use stria_meta::{
     Command, Consensus, ControlError, MetaStore, MetaStoreError, RaftNode, SingleNode, Snapshot, StoreOwner,
@@ -15,6 +14,7 @@ use stria_meta::{
 use stria_peer::{clock, join::JoinBundle};
 use stria_runtime::Inbox;
 use stria_s3::config::settings::compile;
+use stria_supervisor::bootstrap::BootstrapError;
 
 use super::ServeError;
 use crate::{

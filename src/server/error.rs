@@ -3,7 +3,6 @@
 use std::net::SocketAddr;
 
 use stria_base::CoreId;
-use stria_control::bootstrap::BootstrapError;
 use stria_datadir::{
     DataDirError,
     devices::DeviceError,
@@ -11,6 +10,7 @@ use stria_datadir::{
 };
 use stria_meta::MetaStoreError;
 use stria_peer::join::RedeemError;
+use stria_supervisor::bootstrap::BootstrapError;
 
 use crate::{
     config::tls::TlsError,

@@ -1,6 +1,6 @@
 # Unit tests for `promtool test rules`: the alerts whose faults check.py does not cause, and the
 # forecast and the anomaly detection over their real durations.
-rule_files: [../../monitoring/alerts.yml]
+rule_files: [alerts.yml]
 evaluation_interval: 1m
 tests:
   - name: capacity forecast

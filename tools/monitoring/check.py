@@ -36,7 +36,7 @@ from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTrace
 from opentelemetry.proto.trace.v1.trace_pb2 import Span, Status
 
 TOP = Path(__file__).resolve().parents[2]
-RULES = (TOP / "monitoring/alerts.yml").read_text()
+RULES = (TOP / "tools/monitoring/alerts.yml").read_text()
 STRIA = os.path.abspath(sys.argv[1])
 KEY, SECRET = "monitoring-root", "monitoring-secret"
 PROMETHEUS = "127.0.62.250:19690"
@@ -386,7 +386,7 @@ def traces(scenario):
 
 def check_dashboard(start):
     """Every query must have returned a number at some time during the scenarios."""
-    dashboard = json.loads((TOP / "monitoring/dashboard.json").read_text())
+    dashboard = json.loads((TOP / "tools/monitoring/dashboard.json").read_text())
     queries = [target["expr"] for panel in dashboard["panels"] for target in panel.get("targets", [])]
     jobs = api("label/job/values", **{"match[]": "stria_build_info"})
     for query in queries:

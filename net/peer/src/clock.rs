@@ -1,6 +1,6 @@
 //! The process's wall clock, corrected by the cluster time.
 //!
-//! `stria_control::clock` explains how the nodes agree on the cluster time. This module stores it
+//! `stria_supervisor::clock` explains how the nodes agree on the cluster time. This module stores it
 //! for the whole process. [`now_ms`] compares the local clock with it on every call, so a jump of
 //! the local clock never affects a decision, not even before the next heartbeat. A standalone
 //! server has no cluster time and trusts its own clock.
@@ -11,11 +11,11 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-use stria_control::{
+use stria_placement::{ClusterMap, NodeId};
+use stria_supervisor::{
     MonoTime, Peers,
     clock::{ClockOffset, TOLERANCE_MS, majority_clock, node_clocks},
 };
-use stria_placement::{ClusterMap, NodeId};
 
 const UNKNOWN: i64 = i64::MIN;
 /// The cluster time as a [`ClockOffset`], or [`UNKNOWN`].

@@ -22,12 +22,12 @@ use std::{
 
 use rustls::ClientConfig;
 use stria_base::CoreId;
-use stria_control::{
+use stria_placement::{ClusterMap, NodeId, NodeState};
+use stria_rpc::frame::preamble;
+use stria_supervisor::{
     HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, Heartbeat, MonoTime, OwnSeedAddress, Peer, PeerTable,
     TransportError,
 };
-use stria_placement::{ClusterMap, NodeId, NodeState};
-use stria_rpc::frame::preamble;
 use tokio::{
     io::{AsyncWriteExt, split},
     net::TcpStream,

@@ -3,8 +3,8 @@
 use std::{cell::RefCell, collections::BTreeMap, io, net::SocketAddr, os::fd::OwnedFd, rc::Rc, sync::Arc};
 
 use stria_base::{CoreId, PgId, Secret};
-use stria_control::{Heartbeat, RaftStatus};
 use stria_placement::{ClusterMap, Node, NodeId, VERSION_MAX, VERSION_MIN};
+use stria_supervisor::{Heartbeat, RaftStatus};
 use tokio::{net::TcpListener, task::spawn_local};
 
 use crate::{
@@ -133,7 +133,7 @@ impl<N: LocalNode> Endpoint<N> {
         if peer.has_conflicting_store(&map.nodes) {
             return Err(PeerError::DifferentCluster(peer.node));
         }
-        if !stria_control::disaster::admits_generation(&self.node.cluster_map(), peer) {
+        if !stria_supervisor::disaster::admits_generation(&self.node.cluster_map(), peer) {
             return Err(PeerError::DifferentGeneration(peer.node));
         }
         // Different root credentials cause only a warning, because they are rotated one node at a

@@ -17,8 +17,8 @@ use std::{collections::BTreeMap, io, time::Duration};
 
 use serde::{Deserialize, Serialize};
 use stria_base::Secret;
-use stria_control::Heartbeat;
 use stria_placement::{VERSION_MAX, VERSION_MIN};
+use stria_supervisor::Heartbeat;
 use tokio::{io::AsyncWriteExt, net::TcpStream, task::JoinSet, time::timeout};
 use tokio_rustls::TlsAcceptor;
 

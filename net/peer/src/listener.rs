@@ -12,9 +12,9 @@
 use std::{io, rc::Rc, sync::Arc, time::Duration};
 
 use stria_base::PgId;
-use stria_control::Heartbeat;
 use stria_placement::{NodeId, NodeState};
 use stria_rpc::frame::{PREAMBLE_BYTES, parse_preamble};
+use stria_supervisor::Heartbeat;
 use tokio::{
     io::{AsyncReadExt, split},
     net::{TcpListener, TcpStream},

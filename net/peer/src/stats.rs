@@ -10,7 +10,7 @@ use std::{
 };
 
 use stria_base::CoreId;
-use stria_control::{MonoTime, NodeStats};
+use stria_supervisor::{MonoTime, NodeStats};
 
 use crate::clock::mono_now;
 

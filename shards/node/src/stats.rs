@@ -1,9 +1,9 @@
 //! Collects the statistics that a core contributes to its node's heartbeats.
 
-use stria_control::{CallLoad, NodeStats};
 use stria_env::Env;
 use stria_pg::Cluster;
 use stria_store::{SpaceLevel, Store};
+use stria_supervisor::{CallLoad, NodeStats};
 
 /// Returns the current statistics of the core that owns `store` and `cluster`.
 #[must_use]

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use hyper::StatusCode;
-use stria_admin::erasure::{BucketErasureStatus, Damage, DamagedObject, ReencodeProgress};
+use stria_api::erasure::{BucketErasureStatus, Damage, DamagedObject, ReencodeProgress};
 use stria_base::BucketId;
 use stria_engine::object::{Version, VersionId};
 use stria_http::Query;

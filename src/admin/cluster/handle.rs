@@ -2,9 +2,8 @@
 
 use std::sync::{Arc, OnceLock};
 
-use stria_admin::cluster::JoinTokenResponse;
+use stria_api::cluster::JoinTokenResponse;
 use stria_base::{PgId, Secret};
-use stria_control::RaftStatus;
 use stria_meta::{Command, Consensus, ControlError, MetaError, RaftNode, Snapshot};
 use stria_peer::{
     LocalStats, PeerConnections,
@@ -12,6 +11,7 @@ use stria_peer::{
 };
 use stria_pg::PgStatus;
 use stria_placement::{MapChange, MapError, NodeId, NodeState};
+use stria_supervisor::RaftStatus;
 
 use crate::context::{cores::Cores, lease::MetadataLease};
 

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use hyper::StatusCode;
-use stria_admin::drives::{Member, Membership};
+use stria_api::drives::{Member, Membership};
 use stria_meta::Consensus;
 use stria_peer::clock;
 use stria_placement::{ClusterMap, NodeId, min_replicas};
@@ -24,7 +24,7 @@ pub(super) async fn membership_page(cluster: &ClusterHandle) -> AdminResponse {
     }
     let mut membership = membership(map, &cluster.raft_status().voters);
     let stats =
-        stria_control::node_stats(&table.peers, cluster.node, cluster.stats.total(), clock::mono_now());
+        stria_supervisor::node_stats(&table.peers, cluster.node, cluster.stats.total(), clock::mono_now());
     for member in &mut membership.nodes {
         member.used_bytes = stats.get(&NodeId(member.node)).map(|stats| stats.used_bytes);
     }

@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use hyper::StatusCode;
-use stria_admin::cluster::{LogPosition, PgDetail, ReplicaDetail, ReplicaState};
+use stria_api::cluster::{LogPosition, PgDetail, ReplicaDetail, ReplicaState};
 use stria_base::PgId;
 use stria_peer::MessageKind;
 use stria_pg::{

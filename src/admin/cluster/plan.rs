@@ -4,11 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use hyper::StatusCode;
-use stria_admin::operations::{ChangePlan, NodePlan};
-use stria_control::{NodeStats, node_stats, settled_voters, tolerance::Quorums};
+use stria_api::operations::{ChangePlan, NodePlan};
 use stria_http::Query;
 use stria_peer::clock::mono_now;
 use stria_placement::{ClusterMap, Forecast, Location, MapChange, Node, NodeId, NodeState, min_replicas};
+use stria_supervisor::{NodeStats, node_stats, settled_voters, tolerance::Quorums};
 use tokio::{sync::Mutex, task::spawn_blocking};
 
 use super::{

@@ -10,14 +10,14 @@ use std::{
 };
 
 use hyper::{Method, Request, StatusCode};
-use stria_admin::recovery::{PgLoss, RecoveredPg, RecoveryReport};
+use stria_api::recovery::{PgLoss, RecoveredPg, RecoveryReport};
 use stria_base::{PgId, ids::pg_in_bucket};
-use stria_control::disaster::{CopyQuality, SurvivingCopy, best_survivor, has_lost_replica, keeps_quorum};
 use stria_http::Query;
 use stria_meta::{Command, Consensus, ControlError, Snapshot};
 use stria_peer::clock;
 use stria_placement::{ClusterMap, Feature, MapChange, NodeId, NodeState, PgSurvivor, Recovery};
 use stria_sigv4::Verified;
+use stria_supervisor::disaster::{CopyQuality, SurvivingCopy, best_survivor, has_lost_replica, keeps_quorum};
 use tokio::{
     task::JoinSet,
     time::{Instant, sleep, timeout},

@@ -1,7 +1,7 @@
 //! `/cluster/reshard/NAME`: spreads a bucket over more PGs, and reports the progress.
 
 use hyper::StatusCode;
-use stria_admin::operations::BucketSharding;
+use stria_api::operations::BucketSharding;
 use stria_base::reshard::{ReshardChange, ReshardPhase};
 use stria_http::Query;
 use stria_meta::{Bucket, Command, Consensus};

@@ -5,21 +5,21 @@ use std::{
     sync::Arc,
 };
 
-use stria_admin::{
+use stria_api::{
     cluster::{ClusterStatus, NodeStatus},
     operations::FailuresTolerated,
 };
 use stria_base::ids::pg_in_bucket;
-use stria_control::{
-    NodeStats, node_stats,
-    redundancy::{RedundancySummary, unavailable_pgs},
-    tolerance::Quorums,
-};
 use stria_meta::Snapshot;
 use stria_peer::clock;
 use stria_placement::{
     ClusterMap, DEFAULT_WEIGHT, DomainLevel, ErasureStats, FailureDomains, Node, NodeId, NodeState,
     PgMapping, min_replicas, misplaced_pgs,
+};
+use stria_supervisor::{
+    NodeStats, node_stats,
+    redundancy::{RedundancySummary, unavailable_pgs},
+    tolerance::Quorums,
 };
 
 use super::ClusterHandle;

@@ -9,14 +9,14 @@ use std::{
 };
 
 use hyper::StatusCode;
-use stria_admin::operations::{NodeVersion, UpgradePhase, UpgradeStatus};
-use stria_control::upgrade::{newest_versions, nodes_to_upgrade};
+use stria_api::operations::{NodeVersion, UpgradePhase, UpgradeStatus};
 use stria_datadir::{
     DataDirError,
     upgrade::{read_hold, write_hold},
 };
 use stria_peer::clock::mono_now;
 use stria_placement::{MapChange, VERSION_MAX, VersionChange};
+use stria_supervisor::upgrade::{newest_versions, nodes_to_upgrade};
 
 use super::{AdminResponse, ClusterHandle, UNKNOWN_COMMAND, execute_checked, node_ids, text_response};
 

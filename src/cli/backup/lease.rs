@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use stria_admin::client::AdminClient;
+use stria_api::client::AdminClient;
 use stria_store::{BACKUP_HOLD_TTL_NS, VolumeImage};
 
 use super::BackupError;

@@ -15,7 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use stria_admin::client::AdminError;
+use stria_api::client::AdminError;
 use stria_base::units::print_size;
 use stria_datadir::{
     DataDir, DataDirError, INCOMPLETE, SECRET_FILE, StoreRecord, VolumeRecord, open_meta, volumes::VolumePath,

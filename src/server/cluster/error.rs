@@ -1,8 +1,8 @@
 //! Errors that keep a node from joining its cluster.
 
-use stria_control::bootstrap::BootstrapError;
 use stria_peer::join::RedeemError;
 use stria_placement::NodeId;
+use stria_supervisor::bootstrap::BootstrapError;
 
 /// The reason why a node cannot be part of its cluster. Each message includes the remedy.
 #[derive(Debug, thiserror::Error)]

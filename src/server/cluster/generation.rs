@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use stria_control::disaster::is_superseded;
+use stria_supervisor::disaster::is_superseded;
 use tokio::time::{Instant, sleep};
 
 use crate::{
@@ -23,7 +23,7 @@ pub(super) async fn watch(cluster: ClusterHandle) {
         // Read the position first, so that it is not newer than the generation.
         let (applied, generation) = (cluster.raft.applied(), cluster.state().cluster.generation);
         let excludes_this_node =
-            |peer: &stria_control::Peer| is_superseded(cluster.node, generation, applied, &peer.heartbeat);
+            |peer: &stria_supervisor::Peer| is_superseded(cluster.node, generation, applied, &peer.heartbeat);
         if cluster.connections.with_table(|table| table.peers.values().any(excludes_this_node)) {
             tracing::error!(
                 "the cluster was recovered without this node, or without its latest metadata, so it cannot rejoin. Its data is untouched; to reuse the machine, start it with an empty data directory and a new node id"

@@ -1,16 +1,16 @@
 //! Detects that this node's metadata is corrupt, and replaces it with a copy from the other nodes.
 //!
 //! Checksums detect corruption on the drive. The digests in heartbeats also detect a state that has
-//! diverged although its checksums are valid (see `stria_control::integrity`). In both cases the
+//! diverged although its checksums are valid (see `stria_supervisor::integrity`). In both cases the
 //! node renames its metadata store and re-executes itself. It then starts with an empty store,
 //! which Raft fills using the recovery protocol in `stria_meta`. The node's objects are not
 //! affected.
 
 use std::{collections::BTreeSet, fs, io, os::unix::process::CommandExt, path::Path, time::Duration};
 
-use stria_control::{RaftFailure, integrity::compare_digests};
 use stria_meta::DATA_FILE;
 use stria_peer::clock;
+use stria_supervisor::{RaftFailure, integrity::compare_digests};
 use tokio::time::sleep;
 
 use crate::admin::cluster::ClusterHandle;

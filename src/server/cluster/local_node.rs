@@ -10,11 +10,11 @@ use std::{
 };
 
 use stria_base::{CoreId, PgId};
-use stria_control::{Heartbeat, RaftStatus, TransportError, reachable_peers};
 use stria_meta::{Consensus, raft::Transport};
 use stria_peer::{LocalNode, MessageKind, PeerConnections, clock::mono_now};
 use stria_placement::{ClusterMap, NodeId};
 use stria_runtime::Inbox;
+use stria_supervisor::{Heartbeat, RaftStatus, TransportError, reachable_peers};
 
 use super::node_record::NodeRecord;
 use crate::admin::cluster::ClusterHandle;

@@ -1,5 +1,5 @@
 //! The server as a member of a cluster. This module wires together Raft (`stria-meta`), the node
-//! port (`stria-peer`) and the control plane's decisions (`stria-control`).
+//! port (`stria-peer`) and the control plane's decisions (`stria-supervisor`).
 //!
 //! ```text
 //! "metadata" thread   Raft and LMDB; may block on the drive
@@ -32,11 +32,11 @@ use std::{
     thread,
 };
 
-use stria_control::{HEARTBEAT_INTERVAL, SupervisorConfig, bootstrap::StartingNode};
 use stria_meta::{Command, Consensus, MetaStore, RaftNode, Snapshot, raft::RaftThread};
 use stria_peer::{LocalStats, PeerConnections, PeerOptions, clock, identity::Identity, join::JoinBundle};
 use stria_placement::{Location, MapChange, Node, NodeId, NodeState};
 use stria_runtime::Inbox;
+use stria_supervisor::{HEARTBEAT_INTERVAL, SupervisorConfig, bootstrap::StartingNode};
 use tokio::{
     runtime::{Builder, Runtime},
     sync::oneshot,

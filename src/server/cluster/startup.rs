@@ -1,6 +1,6 @@
 //! The steps by which a node enters its cluster at every start, before it serves requests.
 //!
-//! 1. Become a Raft member. A node without a Raft log follows `stria_control::bootstrap`.
+//! 1. Become a Raft member. A node without a Raft log follows `stria_supervisor::bootstrap`.
 //! 2. If the metadata store was lost, wait until Raft has recovered it from the other nodes.
 //! 3. Register this incarnation and its address in the cluster map.
 //! 4. Wait until the cluster time is known.
@@ -11,10 +11,10 @@
 
 use std::{sync::atomic::Ordering, time::Duration};
 
-use stria_control::bootstrap::{BootstrapError, BootstrapStep, PEER_WAIT, StartingNode};
 use stria_meta::{Command, Consensus, ControlError, MetaError};
 use stria_peer::clock::{self, mono_now};
 use stria_placement::{MapChange, Node, VersionChange};
+use stria_supervisor::bootstrap::{BootstrapError, BootstrapStep, PEER_WAIT, StartingNode};
 use tokio::time::{Instant, sleep};
 
 use super::{JoinError, local_node::ServerNode};

@@ -1,14 +1,14 @@
-//! Runs `stria_control::Supervisor` in the server: collects its observations and executes its
+//! Runs `stria_supervisor::Supervisor` in the server: collects its observations and executes its
 //! commands.
 
 use std::time::Duration;
 
-use stria_control::{
-    ExitReason, Observations, Supervisor, SupervisorCommand, SupervisorConfig, SupervisorEvent,
-};
 use stria_meta::{Command, Consensus, Snapshot};
 use stria_peer::clock;
 use stria_placement::NodeState;
+use stria_supervisor::{
+    ExitReason, Observations, Supervisor, SupervisorCommand, SupervisorConfig, SupervisorEvent,
+};
 use tokio::{task::spawn_local, time::interval};
 
 use super::local_node::ServerNode;

@@ -6,10 +6,10 @@
 
 use std::collections::BTreeSet;
 
-use stria_admin::cluster::NodeRole;
-use stria_control::RaftStatus;
+use stria_api::cluster::NodeRole;
 use stria_meta::Consensus;
 use stria_placement::{ClusterMap, Node, NodeId};
+use stria_supervisor::RaftStatus;
 use tracing::{info, warn};
 
 use crate::admin::cluster::ClusterHandle;

@@ -1,8 +1,7 @@
-//! Performs this node's part in finalizing an upgrade, as `stria_control::upgrade` decides it.
+//! Performs this node's part in finalizing an upgrade, as `stria_supervisor::upgrade` decides it.
 
 use std::time::Duration;
 
-use stria_control::upgrade::{Finalizer, UpgradeStep};
 use stria_datadir::{
     DataDir, DataDirError, StoreRecord,
     upgrade::{raise_store_format, store_format_for},
@@ -10,6 +9,7 @@ use stria_datadir::{
 use stria_meta::{Command, Consensus};
 use stria_peer::clock::mono_now;
 use stria_placement::{ClusterMap, Location, MapChange, VersionChange};
+use stria_supervisor::upgrade::{Finalizer, UpgradeStep};
 use tokio::{task::spawn_blocking, time::sleep};
 
 use super::local_node::ServerNode;

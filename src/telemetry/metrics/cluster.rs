@@ -1,6 +1,6 @@
 //! The cluster metrics on `/metrics`, derived from the same status as `/cluster/status`.
 
-use stria_admin::{
+use stria_api::{
     cluster::{ClusterStatus, NodeStatus},
     erasure::ErasureStatus,
 };

@@ -1,6 +1,6 @@
 //! Diagnosing a cluster: `stria cluster pg` and the log of node transitions.
 
-use stria_admin::cluster::{ObjectPlacement, PgDetail};
+use stria_api::cluster::{ObjectPlacement, PgDetail};
 
 use crate::{
     cluster::replication::{Nodes, cluster},

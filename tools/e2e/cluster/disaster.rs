@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use stria_admin::{client, cluster::ObjectPlacement};
+use stria_api::{client, cluster::ObjectPlacement};
 
 use crate::{
     cluster::replication::{Nodes, cluster, node},

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use stria_admin::{client, drives::DriveState};
+use stria_api::{client, drives::DriveState};
 
 use crate::support::{
     client::*,

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use stria_admin::client;
+use stria_api::client;
 use stria_base::{Credentials, Secret};
 
 use crate::{

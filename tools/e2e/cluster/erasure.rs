@@ -1,6 +1,6 @@
 //! Erasure-coded objects on a server with several drives.
 
-use stria_admin::{
+use stria_api::{
     client,
     cluster::{ClusterStatus, ObjectPlacement},
 };

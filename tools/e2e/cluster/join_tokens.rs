@@ -9,7 +9,7 @@ use std::{
 };
 
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
-use stria_admin::client;
+use stria_api::client;
 use stria_base::{CoreId, Secret, checksum::crc32c};
 use stria_http::base64;
 use stria_peer::{

@@ -2,7 +2,7 @@
 
 use std::{process::Command, thread};
 
-use stria_admin::client;
+use stria_api::client;
 use stria_base::{Credentials, Secret};
 
 use crate::{

@@ -26,7 +26,7 @@ fn key_in(response: &Response) -> Key {
 fn remote(key: Key, method: &'static str, path: &str) -> Request {
     let request = request(method, path).by(key.0, key.1).with("x-stria-admin", "1");
     let mut request = request.unsigned("x-forwarded-for", "192.0.2.1");
-    request.signer.service = stria_admin::SERVICE;
+    request.signer.service = stria_api::SERVICE;
     request
 }
 

@@ -8,7 +8,7 @@ use std::{
     thread,
 };
 
-use stria_admin::client;
+use stria_api::client;
 use stria_base::{Credentials, Secret};
 
 use crate::{

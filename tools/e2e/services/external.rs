@@ -1,4 +1,4 @@
-//! Third-party servers, for the tests that `scripts/test-external-services.sh` runs.
+//! Third-party servers, for the tests that `tools/scripts/test-external-services.sh` runs.
 
 use std::{
     net::TcpStream,

@@ -7,7 +7,7 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
-use stria_admin::{
+use stria_api::{
     client,
     cluster::ClusterStatus,
     drives::{DriveState, DriveStatus},

@@ -18,7 +18,7 @@ use std::{
 };
 
 use rustix::process::{Pid, Signal, kill_process};
-use stria_admin::{
+use stria_api::{
     client as admin,
     cluster::ClusterStatus,
     drives::{DriveState, DriveStatus},

@@ -98,7 +98,7 @@ fn main() -> ExitCode {
         "loom" => loom::run(rest),
         "tidy" => tidy::run(),
         "package" => run::exit(run::succeeds(
-            std::process::Command::new(run::top().join("packaging/build.sh")).args(rest),
+            std::process::Command::new(run::top().join("tools/packaging/build.sh")).args(rest),
         )),
         "clients" => clients::run(rest),
         "console" => run::exit(clients::console::run(rest)),

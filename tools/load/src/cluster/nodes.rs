@@ -13,7 +13,7 @@ use std::{
 };
 
 use serde::de::DeserializeOwned;
-use stria_admin::cluster::{ClusterStatus, ObjectPlacement};
+use stria_api::cluster::{ClusterStatus, ObjectPlacement};
 
 use crate::{
     client::{ACCESS_KEY, Client, SECRET_KEY},

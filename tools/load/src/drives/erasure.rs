@@ -11,7 +11,7 @@ use std::{
     time::Instant,
 };
 
-use stria_admin::{cluster::ClusterStatus, drives::DriveState};
+use stria_api::{cluster::ClusterStatus, drives::DriveState};
 use stria_base::MIB;
 use stria_bench::Random;
 

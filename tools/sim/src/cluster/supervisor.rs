@@ -2,13 +2,13 @@
 
 use std::{collections::BTreeMap, rc::Rc, time::Duration};
 
-use stria_control::{
-    HEARTBEAT_TIMEOUT, Heartbeat, MonoTime, NodeStats, Observations, Peer, Peers, RaftStatus, Supervisor,
-    SupervisorCommand, SupervisorConfig,
-};
 use stria_node::core_stats;
 use stria_pg::Router;
 use stria_placement::NodeId;
+use stria_supervisor::{
+    HEARTBEAT_TIMEOUT, Heartbeat, MonoTime, NodeStats, Observations, Peer, Peers, RaftStatus, Supervisor,
+    SupervisorCommand, SupervisorConfig,
+};
 
 use super::{REBALANCE_LIMITS, SimCluster, address};
 use crate::world::SimEnv;

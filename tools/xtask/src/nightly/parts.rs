@@ -146,11 +146,11 @@ pub const PARTS: &[Part] = &[
     },
     Part {
         name: "packages",
-        folders: &["packaging", "cluster", "Dockerfile"],
+        folders: &["tools/packaging", "cluster", "Dockerfile"],
         units: || ci::words("binary deb image chart toolchain"),
         seconds: 120,
         work: Work::Alone(|kind| {
-            succeeds(&mut command("bash", &["packaging/test.sh", &RELEASED.path("stria"), kind]))
+            succeeds(&mut command("bash", &["tools/packaging/test.sh", &RELEASED.path("stria"), kind]))
         }),
         ..SERVER
     },
@@ -175,23 +175,23 @@ pub const PARTS: &[Part] = &[
     },
     Part {
         name: "key services and tiers",
-        folders: &["scripts/test-external-services.sh"],
-        work: Work::Alone(|_| succeeds(&mut command("bash", &["scripts/test-external-services.sh"]))),
+        folders: &["tools/scripts/test-external-services.sh"],
+        work: Work::Alone(|_| succeeds(&mut command("bash", &["tools/scripts/test-external-services.sh"]))),
         ..SERVER
     },
     Part {
         name: "backup of an erasure-coded cluster into MinIO",
-        folders: &["scripts/test-backup.sh", "tools/e2e/services"],
+        folders: &["tools/scripts/test-backup.sh", "tools/e2e/services"],
         seconds: 300,
-        work: Work::Alone(|_| succeeds(&mut command("bash", &["scripts/test-backup.sh"]))),
+        work: Work::Alone(|_| succeeds(&mut command("bash", &["tools/scripts/test-backup.sh"]))),
         ..SERVER
     },
     Part {
         name: "alerts and dashboard against Prometheus",
-        folders: &["monitoring", "tools/monitoring", "scripts/test-monitoring.sh"],
+        folders: &["tools/monitoring", "tools/scripts/test-monitoring.sh"],
         seconds: 500,
         work: Work::Alone(|_| {
-            succeeds(&mut command("bash", &["scripts/test-monitoring.sh", &RELEASED.path("stria")]))
+            succeeds(&mut command("bash", &["tools/scripts/test-monitoring.sh", &RELEASED.path("stria")]))
         }),
         ..SERVER
     },

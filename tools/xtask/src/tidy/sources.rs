@@ -11,9 +11,9 @@ const METHODS_MAX: usize = 40;
 /// The folders in which [`METHODS_MAX`] is enforced.
 const CLUSTER_CODE: [&str; 6] = [
     "shards/pg/",
-    "shards/placement/",
-    "shards/control/",
-    "shards/meta/",
+    "shards/control/placement/",
+    "shards/control/supervisor/",
+    "shards/control/meta/",
     "net/peer/",
     "src/server/cluster/",
 ];

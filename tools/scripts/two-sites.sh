@@ -2,17 +2,17 @@
 # Starts two linked sites on this machine, shows a write travelling in each direction, and keeps them
 # running until Ctrl-C. With --once it stops after the demonstration. Needs curl 7.75 or later.
 #
-#   scripts/two-sites.sh [--once]
+#   tools/scripts/two-sites.sh [--once]
 #
 # The sites listen on 127.0.0.1: S3 on ports 9101 (east) and 9102 (west), admin on 8101 and 8102. Their
 # data is temporary. STRIA is the path of the binary (default target/release/stria).
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 
 case ${1:-} in
 "" | --once) ;;
 *)
-    echo "usage: scripts/two-sites.sh [--once]" >&2
+    echo "usage: tools/scripts/two-sites.sh [--once]" >&2
     exit 2
     ;;
 esac

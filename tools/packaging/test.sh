@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
 # Builds packages from a binary, and tests them.
 #
-#   packaging/test.sh BINARY [binary|deb|image|chart|toolchain]...
+#   tools/packaging/test.sh BINARY [binary|deb|image|chart|toolchain]...
 #
 # deb and image need root. They run in their own namespaces, and leave the machine's packages, network and
 # Docker daemon alone. Missing tools are installed with apt-get, micromamba and pip.
 set -euo pipefail
 binary=$(realpath "$1")
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 top=$PWD
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 PATH=$PATH:$target/tools/helm/bin:$target/tools/kubernetes-validate/bin
@@ -15,7 +15,7 @@ work=$(mktemp -d)
 trap 'kill $(jobs -p) 2>/dev/null || true; wait; rm -rf --one-file-system "$work"' EXIT
 
 build() {
-    packaging/build.sh "$1" --binary "$binary" | tee /dev/stderr | cut -d' ' -f1
+    tools/packaging/build.sh "$1" --binary "$binary" | tee /dev/stderr | cut -d' ' -f1
 }
 
 eventually() {
@@ -126,7 +126,7 @@ test_toolchain() {
     local arch libraries
     arch=$(uname -m)
     libraries=$target/tools/portable/$arch-conda-linux-gnu/sysroot/lib64
-    packaging/build.sh cargo rustc --package stria-profiler --lib --profile test -- \
+    tools/packaging/build.sh cargo rustc --package stria-profiler --lib --profile test -- \
         -C "link-arg=-Wl,--dynamic-linker=$libraries/ld-2.28.so,--disable-new-dtags,-rpath,$libraries:$target/tools/portable/lib" \
         --emit "link=$work/tests"
     "$work/tests"
@@ -145,9 +145,9 @@ for kind in "${@:2}"; do
         if [ "$kind" = image ] && ! command -v dockerd >/dev/null; then apt-get install -y --no-install-recommends docker.io; fi
         # Cargo lists the licenses, and has no network in the namespace.
         cargo fetch --locked --quiet
-        IS_ISOLATED=network unshare --mount --net packaging/test.sh "$binary" "$kind"
+        IS_ISOLATED=network unshare --mount --net tools/packaging/test.sh "$binary" "$kind"
         ;;
-    *) IS_ISOLATED=process packaging/test.sh "$binary" "$kind" ;;
+    *) IS_ISOLATED=process tools/packaging/test.sh "$binary" "$kind" ;;
     esac
     echo "ok: $kind"
 done

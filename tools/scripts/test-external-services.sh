@@ -3,7 +3,7 @@
 # Installs them below the target directory if the machine lacks them,
 # which needs micromamba and python3.
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 
 tools=$(realpath -m "${CARGO_TARGET_DIR:-target}/tools")
 PATH=$PATH:$tools/vault/bin:$tools/moto/bin:$tools/minio/bin

@@ -14,8 +14,8 @@ use openraft::{
     },
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use stria_control::TransportError;
 use stria_placement::NodeId;
+use stria_supervisor::TransportError;
 
 use super::{Proposal, RaftTypes};
 

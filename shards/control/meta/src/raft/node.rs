@@ -2,8 +2,8 @@
 
 use std::{collections::BTreeSet, io, sync::Arc, thread};
 
-use stria_control::{MembershipChange, RaftStatus};
 use stria_placement::{NodeId, RaftPosition};
+use stria_supervisor::{MembershipChange, RaftStatus};
 use tokio::{
     sync::{mpsc, oneshot, watch},
     task::LocalSet,

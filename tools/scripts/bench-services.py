@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures a ledger and S3 Select. Needs boto3, and for the comparison the program `minio`.
 
-    scripts/bench-services.py target/release/stria [ledger] [select]
+    tools/scripts/bench-services.py target/release/stria [ledger] [select]
 
 Each server gets the first CPU and the clients get the others, so the machine should be idle.
 """

@@ -1,18 +1,18 @@
 #!/usr/bin/env bash
 # Builds a package into target/package. `cargo xtask package` runs this script.
 #
-#   packaging/build.sh binary|deb|image|chart|all [--binary PATH]
+#   tools/packaging/build.sh binary|deb|image|chart|all [--binary PATH]
 #
 # Without --binary, it builds a release binary that needs only glibc 2.28, with a C toolchain from
 # conda-forge (which needs micromamba). Two more commands serve the Dockerfile and the tests:
 #
-#   packaging/build.sh rootfs --binary PATH    the files of the image
-#   packaging/build.sh cargo ARGUMENT...       Cargo with that toolchain
+#   tools/packaging/build.sh rootfs --binary PATH    the files of the image
+#   tools/packaging/build.sh cargo ARGUMENT...       Cargo with that toolchain
 set -euo pipefail
 umask 022
 
 GLIBC=2.28
-top=$(realpath "$(dirname "$0")/..")
+top=$(realpath "$(dirname "$0")/../..")
 arch=$(uname -m)
 triple=$arch-unknown-linux-gnu
 version=$(sed -n 's/^version = "\(.*\)"$/\1/p' "$top/Cargo.toml")
@@ -85,7 +85,7 @@ install_binary() {
 # zsh's directory, which depends on the prefix.
 install_all() {
     install_binary "$1"
-    install -D -m 644 -t "$1/share/doc/stria/examples" packaging/examples/*
+    install -D -m 644 -t "$1/share/doc/stria/examples" tools/packaging/examples/*
     "$work/stria" manual "$1/share/man/man1"
     gzip -9n "$1"/share/man/man1/*.1
     mkdir -p "$1"/share/{bash-completion/completions,fish/vendor_completions.d,"zsh/$2"}
@@ -111,12 +111,12 @@ build_deb() {
     mv "$root/usr/share/doc/stria/LICENSE" "$root/usr/share/doc/stria/copyright"
     install -D -m 644 -t "$root/lib/systemd/system" cluster/stria.service
     install -D -m 600 -t "$root/etc/stria" cluster/stria.env
-    install -D -m 755 -t "$root/DEBIAN" packaging/debian/{postinst,prerm,postrm}
+    install -D -m 755 -t "$root/DEBIAN" tools/packaging/debian/{postinst,prerm,postrm}
     echo /etc/stria/stria.env >"$root/DEBIAN/conffiles"
     (cd "$root" && find lib usr -type f -exec md5sum {} + | sort -k 2 >DEBIAN/md5sums)
     VERSION=${version/-/\~} MACHINE=$machine GLIBC=$(glibc_of "$work/stria") KIB=$(du -sk "$root" | cut -f1) \
     MAINTAINER="${DEBFULLNAME:-The Stria developers} <${DEBEMAIL:-stria@example.invalid}>" \
-        perl -pe 's/@(\w+)@/$ENV{$1}/g' packaging/debian/control >"$root/DEBIAN/control"
+        perl -pe 's/@(\w+)@/$ENV{$1}/g' tools/packaging/debian/control >"$root/DEBIAN/control"
     # Older releases of dpkg cannot read zstd.
     dpkg-deb --root-owner-group -Zgzip --build "$root" "$out/stria_${version}_$machine.deb" >/dev/null
     echo "$out/stria_${version}_$machine.deb"
@@ -160,8 +160,8 @@ build_image() {
 
 build_chart() {
     need helm Helm
-    helm lint --quiet --strict packaging/helm/stria
-    helm package packaging/helm/stria --version "$version" --app-version "$version" --destination "$out" >/dev/null
+    helm lint --quiet --strict tools/packaging/helm/stria
+    helm package tools/packaging/helm/stria --version "$version" --app-version "$version" --destination "$out" >/dev/null
     echo "$out/stria-$version.tgz"
 }
 

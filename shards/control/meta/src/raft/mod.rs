@@ -25,7 +25,7 @@ pub use lease::{LEASE, may_hold_lease};
 pub use network::Transport;
 pub use node::{RaftNode, RaftThread};
 pub use reset::RaftReset;
-use stria_control::{MembershipChange, RaftFailure, RaftStatus, StateDigests, TransportError};
+use stria_supervisor::{MembershipChange, RaftFailure, RaftStatus, StateDigests, TransportError};
 pub use tuning::RaftTuning;
 
 openraft::declare_raft_types!(

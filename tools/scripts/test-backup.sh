@@ -2,7 +2,7 @@
 # Backs up an erasure-coded cluster under load into a real MinIO, destroys it, and restores it.
 # Installs MinIO below the target directory if the machine lacks it, which needs micromamba.
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 
 tools=$(realpath -m "${CARGO_TARGET_DIR:-target}/tools")
 PATH=$PATH:$tools/minio/bin

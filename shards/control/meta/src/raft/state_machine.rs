@@ -17,8 +17,8 @@ use openraft::{
     storage::{RaftStateMachine, Snapshot as RaftSnapshot},
 };
 use serde::{Deserialize, Serialize};
-use stria_control::{StateDigest, StateDigests};
 use stria_placement::{NodeId, RaftPosition};
+use stria_supervisor::{StateDigest, StateDigests};
 use tokio::sync::{oneshot, watch};
 
 use super::{

@@ -3,7 +3,7 @@
 # tools/monitoring/check.py. Needs root. Unpacks Debian's Prometheus and installs the Python
 # packages below the target directory if the machine lacks them.
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 
 tools=$(realpath -m "${CARGO_TARGET_DIR:-target}/tools/monitoring")
 PATH=$PATH:$tools/usr/bin
@@ -16,6 +16,6 @@ fi
 [ -x "$tools/venv/bin/pip" ] || python3 -m venv "$tools/venv"
 "$tools/venv/bin/pip" install --quiet --requirement tools/monitoring/requirements.txt
 
-promtool check rules monitoring/alerts.yml
+promtool check rules tools/monitoring/alerts.yml
 promtool test rules tools/monitoring/alerts_test.yml
 "$tools/venv/bin/python" tools/monitoring/check.py "$@"
