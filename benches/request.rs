@@ -7,19 +7,19 @@
 use std::{borrow::Cow, hint::black_box, sync::Arc};
 
 use criterion::Criterion;
-use stria::{
-    config::Format,
+use stria_accounts::{
+    AccessKey, Accounts, Change, Command, Document, Entity, Identity, Kind, SecretDecryptor,
+};
+use stria_base::{CoreId, Credentials, Secret};
+use stria_bucket::{AuthzRequest, BucketView, Decision, Needs, Permission, RequiredAccess, Settings, decide};
+use stria_config::Format;
+use stria_gateway::{
     identity::{Identities, StaticIdentities},
     telemetry::{
         logs::{CoreLogs, Entry, Target, Writer, Writers},
         metrics::{Counters, Served},
     },
 };
-use stria_accounts::{
-    AccessKey, Accounts, Change, Command, Document, Entity, Identity, Kind, SecretDecryptor,
-};
-use stria_base::{CoreId, Credentials, Secret};
-use stria_bucket::{AuthzRequest, BucketView, Decision, Needs, Permission, RequiredAccess, Settings, decide};
 use stria_host::{env::LinuxEnv, phases::Phase};
 use stria_http::Head;
 use stria_iam::{Action, Context, Key};

@@ -6,6 +6,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use stria_meta::MetaStoreError;
+
 use crate::STORE_FORMAT;
 
 /// The data directory cannot be used. Where a remedy is known, the message ends with a `hint:`
@@ -82,6 +84,20 @@ pub enum DataDirError {
         /// Path of the data directory.
         path: PathBuf,
     },
+    /// The data directory holds no store.
+    #[error("{} holds no store\nhint: set --data to a store's data directory, or create one with `stria serve`", .0.display())]
+    NoStore(PathBuf),
+    /// No volume of the store can be read; the text says why for the first one.
+    #[error(
+        "no volume of the store can be read: {0}\nhint: attach the drive; if all volumes are lost, restore a backup"
+    )]
+    AllMissing(String),
+    /// Another process uses a volume.
+    #[error("{} is in use by another process\nhint: stop it; two servers must not share a volume", path.display())]
+    VolumeBusy {
+        /// Path of the volume.
+        path: PathBuf,
+    },
     /// An option that is fixed at store creation has been changed.
     #[error(
         "{option} is fixed when a store is created, and this one was created with {made_with}\nhint: omit the option, or create a new store with another --data"
@@ -117,5 +133,15 @@ fn record_hint(path: &Path) -> &'static str {
         "delete it, and the next start creates new root credentials; buckets and objects are kept"
     } else {
         "restore it from a backup, or set --data to another directory"
+    }
+}
+
+/// Returns a `hint:` line for a corrupt metadata database, or an empty string for other errors.
+#[must_use]
+pub fn metadata_hint(error: &MetaStoreError) -> &'static str {
+    if error.is_corruption() {
+        "\nhint: a cluster node recovers its metadata from its peers when it starts; for a standalone server, restore meta/ from a backup of the same store (the objects stay in place)"
+    } else {
+        ""
     }
 }

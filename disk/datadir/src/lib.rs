@@ -17,8 +17,11 @@
     reason = "this crate runs at startup, where blocking file I/O is allowed"
 )]
 
+pub mod backup;
 pub mod devices;
+pub mod drives;
 mod error;
+pub mod layout;
 mod reader;
 pub mod upgrade;
 pub mod volumes;
@@ -31,19 +34,22 @@ use std::{
     path::{Path, PathBuf},
 };
 
+pub use error::{DataDirError, metadata_hint};
+pub use reader::DeviceReader;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use stria_base::{Credentials, Secret};
 use stria_meta::{MetaStore, MetaStoreError};
+use stria_placement::NodeId;
 use stria_sse::RootKeys;
 use zeroize::Zeroizing;
-
-pub use error::DataDirError;
-pub use reader::DeviceReader;
 
 /// Name of the marker file of an incomplete backup.
 pub const INCOMPLETE: &str = "backup-is-incomplete";
 /// File of the data directory with the secret of the cluster, which a node gets for its token.
 pub const SECRET_FILE: &str = "cluster.secret";
+/// The file that makes a data directory a node of a cluster. Backups omit it, so that a restored
+/// copy cannot impersonate the node.
+pub const NODE_FILE: &str = "node.json";
 /// Name of the directory of the metadata store.
 pub const META: &str = "meta";
 /// A ballast file. It is deleted to free space for another file, so that a node can start on a full
@@ -503,10 +509,23 @@ pub fn open_meta(path: &Path) -> Result<MetaStore, MetaStoreError> {
     MetaStore::open_to_read(path, stria_s3::config::settings::compile)
 }
 
+/// Returns the node id of the data directory at `directory`, or `None` if it is standalone.
+///
+/// # Errors
+/// If the file cannot be read.
+pub fn read_node_id(directory: &Path) -> Result<Option<NodeId>, DataDirError> {
+    #[derive(Deserialize)]
+    struct NodeFile {
+        node: NodeId,
+    }
+    Ok(read_json::<NodeFile>(&directory.join(NODE_FILE))?.map(|record| record.node))
+}
+
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
 
     #[test]
     fn locked_directory_reports_the_pid_of_its_holder() {

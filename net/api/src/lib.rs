@@ -4,8 +4,12 @@ pub mod client;
 pub mod cluster;
 pub mod drives;
 pub mod erasure;
+pub mod histogram;
+pub mod latency;
 pub mod operations;
 pub mod recovery;
+pub mod summary;
+pub mod top;
 
 /// The header that a request needs to start a scrub, a backup or a profile, or to read key names. A
 /// web page cannot send a custom header to another origin, so this prevents cross-site request

@@ -10,6 +10,7 @@
 
 pub mod disk;
 pub mod net;
+pub mod phase;
 pub mod port;
 pub mod sync;
 pub mod wait;

@@ -8,7 +8,7 @@ use std::{
 };
 
 use hdrhistogram::serialization::interval_log::{IntervalLogIterator, LogEntry};
-use stria::telemetry::latency::LatencyRow;
+use stria_api::latency::LatencyRow;
 
 use crate::{
     ops::admin_access::proxy,
@@ -140,7 +140,7 @@ fn remote_operator_gets_cpu_profiles_while_requests_succeed() {
     });
     assert!(folded.lines().all(|line| line.starts_with("core-1;")), "{folded}");
     assert!(
-        folded.contains("stria::server::data_core::run;") && folded.contains("stria::conn::"),
+        folded.contains("stria_server::serve::data_core::run;") && folded.contains("stria_gateway::conn::"),
         "{folded}"
     );
     assert!(svg.contains("<svg") && svg.contains("<title>cores (") && svg.contains("samples at 99.0 Hz"));

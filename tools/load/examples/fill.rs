@@ -11,14 +11,12 @@
 use std::{cell::Cell, ops::Range, rc::Rc, thread};
 
 use bytes::Bytes;
-use stria::{
-    config::{self, Config},
-    server::load_store,
-};
 use stria_base::{BucketId, ids::pg_of};
 use stria_bench::{Content, s3::object_key};
+use stria_config::Config;
 use stria_datadir::{
     DataDir,
+    layout::load_store,
     volumes::{StoreFiles, VolumePath},
 };
 use stria_engine::{
@@ -57,11 +55,11 @@ fn main() {
         panic!("BUCKET OBJECTS BYTES [options]")
     };
     let number = |text: &str| text.parse::<u64>().unwrap_or_else(|_| panic!("{text} is no number"));
-    let command = config::flags_command(clap::Command::new("fill"), None);
+    let command = stria_config::flags_command(clap::Command::new("fill"), None);
     let flags = command.get_matches_from(std::iter::once("fill".to_owned()).chain(flags.iter().cloned()));
-    let config = config::resolve(&flags, &|_| None).unwrap_or_else(|error| panic!("{error}"));
+    let config = stria_config::resolve(&flags, &|_| None).unwrap_or_else(|error| panic!("{error}"));
     let directory = DataDir::hold(&config.data).unwrap_or_else(|error| panic!("{error}"));
-    let (record, volumes) = load_store(&directory).unwrap_or_else(|error| panic!("{error}"));
+    let (record, volumes) = load_store(directory.path()).unwrap_or_else(|error| panic!("{error}"));
     let meta = stria_datadir::open_meta(&directory.meta_path().expect("a new store"))
         .unwrap_or_else(|error| panic!("{error}"));
     let found = meta.snapshot().buckets.get(bucket.as_str()).cloned().expect("the bucket exists");

@@ -16,6 +16,7 @@ mod error;
 mod quotas;
 pub mod raft;
 mod records;
+pub mod recovery;
 pub mod services;
 mod single_node;
 pub mod state;

@@ -15,7 +15,7 @@ const CLUSTER_CODE: [&str; 6] = [
     "shards/control/supervisor/",
     "shards/control/meta/",
     "net/peer/",
-    "src/server/cluster/",
+    "src/server/src/serve/cluster/",
 ];
 
 fn rust(tree: &[Source]) -> impl Iterator<Item = &Source> {

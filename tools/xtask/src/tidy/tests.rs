@@ -48,8 +48,8 @@ fn a_function_of_that_name_elsewhere_does_not_make_the_data_path_true() {
         texts::data_path(&tree).is_empty()
     };
     assert!(!found("`Engine::put()`", "src/a.rs", "impl Store {\n    fn put(&self) {}\n}"));
-    assert!(found("`auth::admit()`", "src/handlers/auth/mod.rs", "fn admit() {}"));
-    assert!(!found("`auth::admit()`", "src/handlers/form.rs", "fn admit() {}"));
+    assert!(found("`auth::admit()`", "src/gateway/src/handlers/auth/mod.rs", "fn admit() {}"));
+    assert!(!found("`auth::admit()`", "src/gateway/src/handlers/form.rs", "fn admit() {}"));
     assert!(found("`stria_s3::route()`", "net/s3/src/route.rs", "fn route() {}"));
     assert!(found("`put()` in `src/put.rs`", "src/put.rs", "fn put() {}"));
     assert!(!found("`put()` in `src/put.rs`", "src/get.rs", "fn put() {}"));

@@ -1,0 +1,68 @@
+//! The drives of a server with several: their identities, and the nodes that they form.
+
+mod error;
+pub mod inventory;
+pub mod record;
+
+use std::{fmt, net::SocketAddr, path::PathBuf, str::FromStr};
+
+pub use self::error::InventoryError;
+use self::inventory::Inventory;
+
+/// The nodes of one server have the ids `server_id + NODE_ID_STRIDE * slot`.
+pub const NODE_ID_STRIDE: u16 = 256;
+
+/// One value of the option `drive`: `DIR` or `DIR=DEVICE`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DriveSpec {
+    /// The absolute path of the drive's data directory.
+    pub directory: PathBuf,
+    /// The raw device for the objects; `None` if they are in files in the directory.
+    pub device: Option<PathBuf>,
+}
+
+impl FromStr for DriveSpec {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        const WANTED: &str = "use DIR, or DIR=DEVICE to store the objects on a raw device";
+        let absolute = |path: &str| std::path::absolute(path).map_err(|_| WANTED);
+        let (directory, device) = match text.split_once('=') {
+            Some((directory, device)) if device.starts_with("spdk:") => (directory, Some(device.into())),
+            Some((directory, device)) => (directory, Some(absolute(device)?)),
+            None => (text, None),
+        };
+        Ok(Self { directory: absolute(directory)?.components().collect(), device })
+    }
+}
+
+impl fmt::Display for DriveSpec {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.directory.display().fmt(f)?;
+        self.device.as_ref().map_or(Ok(()), |device| write!(f, "={}", device.display()))
+    }
+}
+
+/// The options of a server that runs one node per drive.
+#[derive(Clone, Debug)]
+pub struct DrivesConfig {
+    /// The drives, in the order in which they were given.
+    pub drives: Vec<DriveSpec>,
+    /// Number of drives that form one new node.
+    pub per_node: usize,
+    /// Whether several drives may be on one file system.
+    pub may_share_file_system: bool,
+    /// The option `node-id`, from which the ids of the nodes derive; `None` if it is not given.
+    pub server_id: Option<u16>,
+    /// The address of the first node's port. The other nodes use the ports after it.
+    pub node_listen: SocketAddr,
+}
+
+/// Returns the data directories of the nodes that the server would start.
+///
+/// # Errors
+/// If the drives do not belong together.
+pub fn data_directories(drives: &DrivesConfig) -> Result<Vec<PathBuf>, InventoryError> {
+    let inventory = Inventory::read(drives, record::inspect_all(&drives.drives))?;
+    Ok(inventory.nodes.iter().map(|node| node.drives[0].directory.clone()).collect())
+}

@@ -1,0 +1,67 @@
+//! The rules that the online and the offline recovery from a lost quorum have in common.
+
+use std::collections::BTreeSet;
+
+use stria_base::ids::pg_in_bucket;
+use stria_placement::{ClusterMap, Feature, NodeId};
+
+use crate::{ControlError, Snapshot};
+
+/// Maximum number of buckets in a report.
+const BUCKETS_MAX: usize = 1_000;
+
+/// The reason why a recovery cannot be planned or committed.
+#[derive(Debug, thiserror::Error)]
+pub enum RecoverError {
+    /// Raft has no quorum.
+    #[error(
+        "the cluster has no Raft quorum\nhint: if a majority of the voters is lost for good, stop one surviving server and run this command with its --data or --drive options"
+    )]
+    NoQuorum,
+    /// The cluster's protocol version is too old.
+    #[error(
+        "the cluster's upgrade has not been finalized, so it cannot record a recovery\nhint: see docs/how-to/recover-from-disaster.md"
+    )]
+    Unsupported,
+    /// A node that was declared lost does not exist.
+    #[error("node {0} does not exist\nhint: `stria cluster status` lists the nodes")]
+    NoSuchNode(NodeId),
+    /// A node that was declared lost is running.
+    #[error("node {0} is running, so it is not lost\nhint: stop it, or omit it from --lost")]
+    Alive(NodeId),
+    /// A node is neither reachable nor declared lost.
+    #[error("node {0} does not respond\nhint: start it, or add it to --lost if it is lost for good")]
+    Unreachable(NodeId),
+    /// No node is left that could store a PG.
+    #[error("no storage node survives\nhint: restore a backup")]
+    NoSurvivor,
+    /// Raft did not commit the change.
+    #[error(transparent)]
+    Control(#[from] ControlError),
+}
+
+/// Returns the map with the `lost` nodes removed.
+///
+/// # Errors
+/// If a node does not exist, or the cluster cannot record a recovery.
+pub fn without_lost_nodes(map: &ClusterMap, lost: &[NodeId]) -> Result<ClusterMap, RecoverError> {
+    if !map.supports(Feature::DisasterRecovery) {
+        return Err(RecoverError::Unsupported);
+    }
+    let unknown = lost.iter().find(|id| !map.nodes.contains_key(id)).copied().unwrap_or_default();
+    map.without_lost_nodes(lost).map_err(|_| RecoverError::NoSuchNode(unknown))
+}
+
+/// Returns the names of the first 1,000 buckets that use one of `pgs`.
+#[must_use]
+pub fn buckets_using(state: &Snapshot, pgs: impl IntoIterator<Item = u16>) -> Vec<String> {
+    let pgs = BTreeSet::from_iter(pgs);
+    if pgs.is_empty() {
+        return Vec::new();
+    }
+    let pg_count = state.cluster.pgs.len() as u16;
+    let buckets = state.buckets.values().filter(|bucket| {
+        (0..bucket.pgs).any(|nth| pgs.contains(&pg_in_bucket(bucket.bucket_id(), nth, pg_count).0))
+    });
+    buckets.map(|bucket| bucket.name.clone()).take(BUCKETS_MAX).collect()
+}

@@ -1,0 +1,329 @@
+//! `stria backup`: copies a running or stopped store to a directory that `stria serve --data` can
+//! open.
+//!
+//! A marker file flags the copy as incomplete, and store.json is written only after everything else
+//! is durable. A copy of a running store is valid only if the backup hold lasted until the last
+//! byte was copied.
+
+mod copier;
+mod lease;
+pub mod repository;
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
+
+use stria_api::client::AdminError;
+use stria_base::units::print_size;
+use stria_config::Config;
+use stria_datadir::{
+    DataDir, DataDirError, INCOMPLETE, NODE_FILE, SECRET_FILE, StoreRecord, VolumeRecord,
+    layout::{load_store, wait_for_last_writes},
+    open_meta, read_node_id,
+    volumes::VolumePath,
+};
+use stria_engine::keys;
+use stria_store::{BackupHoldError, VolumeImage, replay};
+
+use self::{copier::Copier, lease::Lease};
+use crate::{
+    error::OfflineError,
+    info,
+    offline::{on_core, open_disks},
+};
+
+/// Files that are not copied verbatim. The lock belongs to the running server, the backup gets its
+/// own store.json, and a backup is not a cluster node.
+const NOT_COPIED: [&str; 4] = ["lock", "store.json", NODE_FILE, SECRET_FILE];
+/// A backup failed. Where a remedy is known, the message ends with a `hint:` line.
+#[derive(Debug, thiserror::Error)]
+pub enum BackupError {
+    /// The store cannot be read.
+    #[error(transparent)]
+    Store(OfflineError),
+    /// The request to the admin port failed.
+    #[error(transparent)]
+    Admin(AdminError),
+    /// The server rejected or aborted the backup; the text is the reason.
+    #[error("backup failed: {}", .0.trim_end())]
+    Refused(String),
+    /// The destination is not empty.
+    #[error("{} is not empty\nhint: use a new directory, or delete its contents", .0.display())]
+    NotEmpty(PathBuf),
+    /// The destination is inside the data directory.
+    #[error("{} is inside the data directory, and would be lost with it\nhint: use a directory elsewhere", .0.display())]
+    Inside(PathBuf),
+    /// A volume has no valid copy of its superblock or device map.
+    #[error("cannot read the header of {}\nhint: run `stria fsck` for details", .0.display())]
+    NoHead(PathBuf),
+    /// A file cannot be read or written.
+    #[error("backup failed: {}: {}{}", .0.display(), .1, io_hint(.1))]
+    Io(PathBuf, #[source] io::Error),
+}
+
+impl<E: Into<OfflineError>> From<E> for BackupError {
+    fn from(error: E) -> Self {
+        Self::Store(error.into())
+    }
+}
+
+fn io_hint(error: &io::Error) -> &'static str {
+    match error.kind() {
+        io::ErrorKind::StorageFull => "\nhint: use a directory with more free space",
+        io::ErrorKind::PermissionDenied => "\nhint: run the command as the server's user, or as root",
+        _ => "",
+    }
+}
+
+fn of(path: &Path) -> impl FnOnce(io::Error) -> BackupError + '_ {
+    |error| BackupError::Io(path.to_owned(), error)
+}
+
+/// A finished backup.
+#[derive(Debug)]
+pub struct BackupReport {
+    /// Absolute path of the directory with the backup.
+    pub path: PathBuf,
+    /// Number of bytes that were read from the volumes.
+    pub bytes: u64,
+    /// Of a node of a cluster: how many placement groups it stores, and how many there are; `None`
+    /// without a cluster.
+    pub part: Option<(usize, usize)>,
+    /// Number of bytes that the drives could not read; they are zeros in the backup.
+    pub unreadable_bytes: u64,
+    /// Whether the root keys of encryption are in the backup.
+    pub has_keys: bool,
+    /// Whether root's credentials are in the backup; else they come from the server's options.
+    pub has_credentials: bool,
+    /// Whether the store has remotes or sites, from which the backup is cut off.
+    pub has_suspended_services: bool,
+    /// How long the backup took.
+    pub took: Duration,
+}
+
+impl BackupReport {
+    /// The backup as JSON.
+    #[must_use]
+    pub fn to_json(&self) -> serde_json::Value {
+        serde_json::json!({
+            "path": self.path,
+            "bytes": self.bytes,
+            "unreadable_bytes": self.unreadable_bytes,
+            "placement_groups_missing": self.part.map_or(0, |(stored, all)| all - stored),
+            "has_encryption_keys": self.has_keys,
+            "has_credentials": self.has_credentials,
+            "has_suspended_services": self.has_suspended_services,
+            "milliseconds": self.took.as_millis() as u64,
+        })
+    }
+
+    /// Whether the backup has all objects and all their data.
+    #[must_use]
+    pub fn is_complete(&self) -> bool {
+        self.unreadable_bytes == 0 && self.part.is_none_or(|(stored, all)| stored == all)
+    }
+
+    /// Formats the result as text.
+    #[must_use]
+    pub fn lines(&self) -> Vec<String> {
+        let (path, seconds) = (self.path.display(), self.took.as_secs_f64());
+        let mut lines = vec![format!("backup          {path}: {} in {seconds:.1} s", print_size(self.bytes))];
+        if self.unreadable_bytes > 0 {
+            let lost = print_size(self.unreadable_bytes);
+            lines.push(format!(
+                "WARNING         {lost} could not be read from the drives; `stria fsck --data {path}` lists the affected objects"
+            ));
+        }
+        if let Some((stored, all)) = self.part.filter(|(stored, all)| stored < all) {
+            lines.push(format!(
+                "WARNING         this node has current data for only {stored} of {all} PGs; the others are stale or missing in the backup"
+            ));
+        }
+        lines.push(match self.has_keys {
+            true => "keys            the backup contains encryption.keys; protect it like the store".to_owned(),
+            false => "WARNING         the root encryption keys (--encryption-keys) are NOT in the backup; back them up separately".to_owned(),
+        });
+        if self.has_suspended_services {
+            lines.push("services        in the backup, all remotes are paused and no site is linked; see `stria remote resume`".to_owned());
+        }
+        let root = if self.has_credentials { "" } else { " and root's credentials" };
+        lines.push(format!(
+            "not included    the server's options{root}; also copy the configuration file with its identities"
+        ));
+        lines.push(format!(
+            "to restore      serve a copy: stria backup ./NEW --data {path} && stria serve --data ./NEW"
+        ));
+        lines
+    }
+}
+
+/// Copies the store in the data directory of `config` into the directory `target`, which is created
+/// when it is missing, reading at most `rate` bytes a second.
+///
+/// # Errors
+/// See [`BackupError`]. What was copied until then stays, with a note that it is incomplete.
+pub fn backup(config: &Config, target: &Path, rate: Option<u64>) -> Result<BackupReport, BackupError> {
+    let (begun, data) = (Instant::now(), &config.data);
+    if !data.join("store.json").exists() {
+        return Err(DataDirError::NoStore(data.clone()).into());
+    }
+    let inside = std::path::absolute(target).and_then(|path| Ok(path.starts_with(data.canonicalize()?)));
+    if inside.is_ok_and(|inside| inside) {
+        return Err(BackupError::Inside(target.to_owned()));
+    }
+    let target = begin(target)?;
+    let mut copier = Copier::new(rate);
+    let part = match DataDir::hold(data) {
+        Ok(directory) => {
+            let (record, paths) = load_store(directory.path())?;
+            wait_for_last_writes(&paths)?;
+            if data.join(NODE_FILE).exists() && has_coded_bodies(&record, &paths)? {
+                return Err(BackupError::Refused(BackupHoldError::CodedBodies.to_string()));
+            }
+            crate::offline::verified_buckets(data)?;
+            let part = copy_meta(&directory.meta_path()?, &target)?;
+            let images = images(&paths)?;
+            copy(data, &target, &images, &mut copier, None)?;
+            part
+        }
+        Err(DataDirError::Held { .. }) => {
+            let admin = info::admin_port(config).map_err(BackupError::Refused)?;
+            let (lease, images) = Lease::begin(info::connect(admin, config))?;
+            // Copy the metadata after taking the volume images, so that it has every bucket with
+            // rows in the images, unless the bucket has been deleted since.
+            let part = copy_meta(&stria_datadir::meta_path(data)?, &target)?;
+            copy(data, &target, &images, &mut copier, Some(&lease))?;
+            lease.end()?;
+            part
+        }
+        Err(error) => return Err(error.into()),
+    };
+    // A restore that is only a test must not send events again, or write to other sites.
+    let has_suspended_services = open_meta(&target.join("meta"))?.suspend_services()?;
+    finish(data, &target)?;
+    Ok(BackupReport {
+        part,
+        bytes: copier.bytes,
+        unreadable_bytes: copier.unreadable_bytes,
+        has_keys: target.join("encryption.keys").exists() && config.encryption_keys.is_none(),
+        has_credentials: target.join("credentials.json").exists(),
+        has_suspended_services,
+        took: begun.elapsed(),
+        path: target,
+    })
+}
+
+/// Copies the metadata database, converting a cluster node's to a standalone one. For a cluster
+/// node, returns the number of PGs that it stores and the total number.
+fn copy_meta(from: &Path, target: &Path) -> Result<Option<(usize, usize)>, BackupError> {
+    let to = target.join("meta");
+    open_meta(from)?.copy_to(&to)?;
+    let mut copy = open_meta(&to)?;
+    // The original may sign entries that the backup lacks.
+    copy.freeze_ledgers()?;
+    let map = copy.snapshot().cluster.clone();
+    let node = read_node_id(from.parent().unwrap_or(from))?.filter(|_| map.has_mappings());
+    let Some(node) = node else { return Ok(None) };
+    if copy.snapshot().states.reshardings().next().is_some() {
+        return Err(BackupError::Refused(
+            "a bucket is being resharded\nhint: wait until that has ended".to_owned(),
+        ));
+    }
+    copy.leave_cluster()?;
+    let stored = map.pgs.iter().filter(|entry| entry.last_acting.contains(&node)).count();
+    Ok(Some((stored, map.pgs.len())))
+}
+
+/// Creates the destination with its incomplete marker. Only the owner may access it, because it
+/// will contain keys.
+fn begin(target: &Path) -> Result<PathBuf, BackupError> {
+    stria_datadir::create_private_dir(target).map_err(of(target))?;
+    let target = target.canonicalize().map_err(of(target))?;
+    if target.join(INCOMPLETE).exists() {
+        return Err(DataDirError::Incomplete { path: target }.into());
+    }
+    if fs::read_dir(&target).map_err(of(&target))?.next().is_some() {
+        return Err(BackupError::NotEmpty(target));
+    }
+    for folder in ["meta", "volumes"] {
+        stria_datadir::create_private_dir(&target.join(folder)).map_err(of(&target))?;
+    }
+    fs::write(target.join(INCOMPLETE), "").map_err(of(&target))?;
+    Ok(target)
+}
+
+/// Whether the stopped store has the layout of an erasure-coded body.
+fn has_coded_bodies(record: &StoreRecord, paths: &[VolumePath]) -> Result<bool, BackupError> {
+    let (uuid, paths) = (u128::from_str_radix(&record.uuid, 16).unwrap_or_default(), paths.to_vec());
+    Ok(on_core(async move |env| {
+        let mut is_found = false;
+        for pg in replay(&env, uuid, open_disks(&env, &paths).await?).await?.into_recovered_pgs() {
+            pg.each(|key, _| is_found |= keys::reserved_id(keys::kind::LAYOUT, key).is_some());
+        }
+        Ok(is_found)
+    })?)
+}
+
+/// Finds out what has to be copied of each volume of a stopped server: the volume's image.
+fn images(paths: &[VolumePath]) -> Result<Vec<VolumeImage>, BackupError> {
+    let heads = info::heads(paths.to_vec())?;
+    let image = |(path, head): (&VolumePath, Option<stria_store::VolumeHead>)| {
+        let parts = head.and_then(|head| head.info.zip(head.map));
+        let (info, map) = parts.ok_or_else(|| BackupError::NoHead(path.path.clone()))?;
+        Ok(VolumeImage::new(&info, &map))
+    };
+    paths.iter().zip(heads).map(image).collect()
+}
+
+/// Copies files and volumes into the directory `target`, durably.
+fn copy(
+    data: &Path,
+    target: &Path,
+    images: &[VolumeImage],
+    copier: &mut Copier,
+    lease: Option<&Lease>,
+) -> Result<(), BackupError> {
+    for entry in fs::read_dir(data).map_err(of(data))?.flatten() {
+        let (name, path) = (entry.file_name(), entry.path());
+        let is_wanted =
+            !NOT_COPIED.iter().any(|other| name == *other) && !name.to_string_lossy().ends_with(".new");
+        if is_wanted && entry.file_type().is_ok_and(|kind| kind.is_file()) {
+            let to = target.join(name);
+            fs::copy(&path, &to).map_err(of(&path))?;
+            fs::File::open(&to).and_then(|file| file.sync_all()).map_err(of(&to))?;
+        }
+    }
+    let (record, paths) = load_store(data)?;
+    copier.begin(images);
+    for image in images {
+        let Some(path) = paths.iter().find(|path| path.id == image.volume) else { continue };
+        copier.volume(path, image, &target.join(&volume_record(image.volume.0).path), lease)?;
+    }
+    copier.end();
+    assert_eq!(images.len(), record.volumes.len(), "every volume has an image");
+    Ok(())
+}
+
+/// The entry in store.json for a volume of the backup. There every volume is a file, also when the
+/// original is a device.
+fn volume_record(number: u16) -> VolumeRecord {
+    VolumeRecord { path: format!("volumes/{number:04}").into(), base_bytes: 0, bytes: None }
+}
+
+/// Turns the copied files into a store that can be served: writes store.json and removes the note
+/// that the backup is incomplete.
+fn finish(data: &Path, target: &Path) -> Result<(), BackupError> {
+    let record = stria_datadir::read_store(data)?.ok_or_else(|| DataDirError::NoStore(data.to_owned()))?;
+    let volumes = (0..record.volumes.len()).map(|number| volume_record(number as u16)).collect();
+    let bytes = serde_json::to_vec_pretty(&StoreRecord { volumes, ..record }).expect("plain fields encode");
+    let sync = |path: &Path| fs::File::open(path).and_then(|file| file.sync_all()).map_err(of(path));
+    let path = target.join("store.json");
+    fs::write(&path, bytes).map_err(of(&path))?;
+    for path in [path, target.join("volumes"), target.join("meta"), target.to_owned()] {
+        sync(&path)?;
+    }
+    fs::remove_file(target.join(INCOMPLETE)).map_err(of(target))?;
+    sync(target)
+}

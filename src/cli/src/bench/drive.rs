@@ -1,0 +1,271 @@
+//! `stria bench drive`: measures a device through the back ends that the server uses.
+//!
+//! Write patterns run only on an empty device, or on a temporary file in a directory. Each core
+//! runs a closed loop with a fixed number of operations in flight, on its own part of the target.
+
+use std::{
+    cell::{Cell, RefCell},
+    fs::File,
+    io,
+    os::fd::AsRawFd,
+    path::{Path, PathBuf},
+    rc::Rc,
+    thread,
+};
+
+use clap::{ArgMatches, Command, arg, value_parser};
+use stria_base::{CoreId, MIB, units::print_size};
+use stria_bench::{Interrupt, Random, Recorder, Run, Workload};
+use stria_config::machine;
+use stria_datadir::devices::{self, EmptyDevice};
+use stria_env::{Disk, Durability, disk::BLOCK_BYTES, sync::oneshot};
+use stria_host::{
+    disk::{DiskOptions, LinuxDisk},
+    env::LinuxEnv,
+};
+use stria_runtime::{CHUNK_BYTES, CLASS_BYTES, Core, CoreConfig, SlabBuf, SlabConfig};
+
+use super::{
+    flags::{option, size, value},
+    session::{self, Session},
+};
+
+/// The bytes at each end of a device that are left alone. Random data there could look like the
+/// signature of a file system.
+const MARGIN_BYTES: u64 = 4 * MIB;
+/// The size of the temporary file, unless `--size` is given.
+const FILE_BYTES: u64 = 1024 * MIB;
+/// The most buffer memory of all cores together.
+const BUFFER_BYTES_MAX: u64 = 4096 * MIB;
+
+/// Returns the subcommand.
+pub(super) fn command() -> Command {
+    let notes = "Examples:\n  \
+                 stria bench drive /dev/ng0n1\n  \
+                 stria bench drive spdk:0000:01:00.0 --pattern write --block-size 1M --depth 8\n  \
+                 stria bench drive /srv/stria --pattern sync --depth 1";
+    let patterns = "Read or write at random or sequentially; `sync` makes each sequential write durable, as the log does";
+    let count = |name, default, max, help| {
+        option(name, "N", help).default_value(default).value_parser(value_parser!(u64).range(1..=max))
+    };
+    Command::new("drive")
+        .about("Measure a drive through Stria's own disk back ends")
+        .after_help(notes)
+        .arg(
+            arg!(<TARGET> "A block device, /dev/ngXnY, spdk:ADDRESS, or a directory for a temporary file; only an empty device is written")
+                .value_parser(value_parser!(PathBuf)),
+        )
+        .arg(
+            option("pattern", "PATTERN", patterns)
+                .value_parser(["randread", "read", "randwrite", "write", "sync"])
+                .default_value("randread"),
+        )
+        .arg(size("block-size", "4K", "Transfer this much per operation; a multiple of 4K, up to 4M"))
+        .arg(count("depth", "32", 1024, "Keep this many operations in flight on each core"))
+        .arg(count("cores", "1", 256, "Use this many cores"))
+        .arg(size("size", "0", "Use only this much of the target [default: a whole device, or 1G]").hide_default_value(true))
+        .args(session::flags())
+}
+
+/// The work of one core.
+#[derive(Clone, Copy)]
+struct Job {
+    /// The durability of writes; `None` for reads.
+    writes: Option<Durability>,
+    is_random: bool,
+    block_bytes: u64,
+    depth: u64,
+    /// The byte offset and the number of the blocks that the core uses.
+    start: u64,
+    blocks: u64,
+}
+
+/// Creates a file without a name in `directory`. Returns it, and a path by which cores can open it.
+fn temporary_file(directory: &Path) -> io::Result<(File, PathBuf)> {
+    let name = directory.join(format!("stria-bench-{}", std::process::id()));
+    let file = File::create_new(&name)?;
+    std::fs::remove_file(name)?;
+    let path = format!("/proc/self/fd/{}", file.as_raw_fd());
+    Ok((file, path.into()))
+}
+
+/// Runs the benchmark, and returns the exit status.
+pub(super) fn run(flags: &ArgMatches) -> Result<u8, String> {
+    let (target, pattern): (PathBuf, String) = (value(flags, "TARGET"), value(flags, "pattern"));
+    let [block_bytes, depth, cores, size] =
+        ["block-size", "depth", "cores", "size"].map(|name| value::<u64>(flags, name));
+    check_limits(block_bytes, depth * cores)?;
+    let title = format!("{pattern} {}, queue depth {depth}, cores {cores}", print_size(block_bytes));
+    let parameters = [("block-size", block_bytes), ("depth", depth), ("cores", cores), ("size", size)];
+    let workload = Workload::new("drive", title).with("pattern", &pattern);
+    let workload =
+        parameters.into_iter().fold(workload, |workload, (name, value)| workload.with(name, value));
+    let session = Session::new(flags, &workload)?;
+    let writes = match pattern.as_str() {
+        "sync" => Some(Durability::Durable),
+        other => other.ends_with("write").then_some(Durability::Cached),
+    };
+    let cannot_use = |error| format!("cannot use {}: {error}", target.display());
+    let file = target.is_dir().then(|| temporary_file(&target)).transpose().map_err(cannot_use)?;
+    // Keeping the claim until the end prevents others from putting the device to use.
+    let claim = if file.is_none() { claim_device(&target, writes.is_some())? } else { None };
+    let path = file.as_ref().map_or(&target, |(_, path)| path);
+    let file_bytes = file.as_ref().map(|_| if size == 0 { FILE_BYTES } else { size });
+    let (backend, bytes) = prepare(path, file_bytes, &session.plan.interrupt).map_err(cannot_use)?;
+    let margin = if file.is_some() { 0 } else { MARGIN_BYTES };
+    let usable = bytes.saturating_sub(2 * margin).min(if size == 0 { u64::MAX } else { size });
+    let blocks = usable / cores / block_bytes;
+    if blocks == 0 && !session.plan.interrupt.is_set() {
+        return Err("the target has less than one block for each core\nhint: raise --size".to_owned());
+    }
+    let job =
+        Job { writes, is_random: pattern.starts_with("rand"), block_bytes, depth, start: margin, blocks };
+    let (run, recorders) =
+        Run::start(&session.plan, &[if writes.is_some() { "write" } else { "read" }], cores as usize);
+    let mut measurement = thread::scope(|scope| {
+        for (core, recorder) in (0..).zip(recorders) {
+            let job = Job { start: job.start + u64::from(core) * blocks * block_bytes, ..job };
+            scope.spawn(move || run_core(CoreId(core), path, job, recorder));
+        }
+        run.wait(workload, format!("{} ({backend})", target.display()))
+    });
+    if claim.is_some() && writes.is_none() {
+        let warning = "the result is valid only if this range has been written before, because flash answers reads of unwritten blocks without accessing its media";
+        measurement.warnings.push(warning.to_owned());
+    }
+    session.finish(measurement)
+}
+
+fn check_limits(block_bytes: u64, buffers: u64) -> Result<(), String> {
+    if !(BLOCK_BYTES..=CHUNK_BYTES as u64).contains(&block_bytes) || !block_bytes.is_multiple_of(BLOCK_BYTES)
+    {
+        return Err("invalid value for --block-size\nhint: use a multiple of 4K, up to 4M".to_owned());
+    }
+    if buffer_bytes(block_bytes) * buffers > BUFFER_BYTES_MAX {
+        let limit = print_size(BUFFER_BYTES_MAX);
+        return Err(format!("the buffers would need more than {limit}\nhint: lower --depth or --block-size"));
+    }
+    Ok(())
+}
+
+/// Returns the size of the I/O buffer that holds one block.
+fn buffer_bytes(block_bytes: u64) -> u64 {
+    CLASS_BYTES
+        .into_iter()
+        .map(|bytes| bytes as u64)
+        .find(|bytes| *bytes >= block_bytes)
+        .unwrap_or(block_bytes)
+}
+
+/// Checks that a device may be used. Returns the claim on it if it is empty.
+fn claim_device(path: &Path, is_written: bool) -> Result<Option<EmptyDevice>, String> {
+    match devices::check_empty(path) {
+        Ok(claim) => Ok(Some(claim)),
+        Err(devices::DeviceError::NoBlockDevice { .. }) => Err(format!(
+            "{} is not a device\nhint: name a device, or a directory for a temporary file",
+            path.display()
+        )),
+        Err(error @ devices::DeviceError::Io { .. }) => Err(error.to_string()),
+        Err(devices::DeviceError::OtherStore { .. }) if is_written => Err(format!(
+            "{} contains a Stria store\nhint: use a read pattern, or an empty device",
+            path.display()
+        )),
+        Err(error) if is_written => Err(format!("only an empty device is written, but {error}")),
+        Err(_) => Ok(None),
+    }
+}
+
+fn random_buf(core: &Core, bytes: u64) -> io::Result<SlabBuf> {
+    let mut buf = core.buf(bytes as usize).ok_or(io::ErrorKind::OutOfMemory)?;
+    buf.copy_from_slice(&Random::new(core.random()).bytes(bytes as usize));
+    Ok(buf)
+}
+
+/// Opens the target, and returns its back end and size. With `file_bytes`, creates and fills it.
+fn prepare(path: &Path, file_bytes: Option<u64>, interrupt: &Interrupt) -> io::Result<(String, u64)> {
+    stria_runtime::run(CoreConfig::new(CoreId(0)), async |core| {
+        let options = DiskOptions { create: false, durable: None };
+        let disk = LinuxDisk::open(&LinuxEnv::new(core.clone()), path, options).await?;
+        if let Some(bytes) = file_bytes.map(|bytes| bytes.div_ceil(MIB).saturating_mul(MIB)) {
+            disk.grow(bytes).await?;
+            let mut progress = crate::offline::Progress::new("MiB prepared", bytes / MIB);
+            let mut buf = random_buf(&core, MIB)?;
+            for offset in (0..bytes).step_by(MIB as usize).take_while(|_| !interrupt.is_set()) {
+                let written;
+                (written, buf) = disk.write(offset, buf, Durability::Cached).await;
+                written?;
+                progress.step();
+            }
+            progress.end();
+            disk.flush().await?;
+        }
+        Ok((disk.describe(), disk.len_bytes()))
+    })?
+}
+
+fn run_core(id: CoreId, path: &Path, job: Job, recorder: Recorder) {
+    let (recorder, cpus) = (Rc::new(RefCell::new(recorder)), machine::cpus());
+    let bytes = (buffer_bytes(job.block_bytes) * job.depth) as usize + 2 * CHUNK_BYTES;
+    let config = CoreConfig {
+        pin_cpu: cpus.get(usize::from(id.0) % cpus.len().max(1)).copied(),
+        slab: SlabConfig { budget_bytes: bytes, registered_bytes: bytes },
+        ..CoreConfig::new(id)
+    };
+    let outcome = stria_runtime::run(config, async |core| {
+        let options = DiskOptions { create: false, durable: None };
+        let disk = LinuxDisk::open(&LinuxEnv::new(core.clone()), path, options).await?;
+        let (position, mut loops) = (Rc::new(Cell::new(0)), Vec::new());
+        for _ in 0..job.depth {
+            let (buf, (done, is_done)) = (random_buf(&core, job.block_bytes)?, oneshot());
+            let work = closed_loop(
+                disk.clone(),
+                job,
+                buf,
+                Random::new(core.random()),
+                position.clone(),
+                recorder.clone(),
+            );
+            core.spawn(async move {
+                work.await;
+                done.send(());
+            });
+            loops.push(is_done);
+        }
+        for is_done in loops {
+            is_done.await;
+        }
+        Ok(())
+    });
+    if let Err(error) = outcome.flatten() {
+        recorder.borrow_mut().record_error(0, format!("cannot use {}: {error}", path.display()));
+    }
+}
+
+/// Keeps one operation in flight until the run ends or an operation fails. The loops of a core
+/// share the `position` of a sequential pattern.
+async fn closed_loop(
+    disk: LinuxDisk,
+    job: Job,
+    mut buf: SlabBuf,
+    mut random: Random,
+    position: Rc<Cell<u64>>,
+    recorder: Rc<RefCell<Recorder>>,
+) {
+    loop {
+        let Some(started) = recorder.borrow().next_start() else { return };
+        let block = match job.is_random {
+            true => random.below(job.blocks),
+            false => position.replace((position.get() + 1) % job.blocks),
+        };
+        let offset = job.start + block * job.block_bytes;
+        let result;
+        (result, buf) = match job.writes {
+            Some(durability) => disk.write(offset, buf, durability).await,
+            None => disk.read(offset, buf).await,
+        };
+        match result {
+            Ok(()) => recorder.borrow_mut().record(0, started, job.block_bytes),
+            Err(error) => return recorder.borrow_mut().record_error(0, error.to_string()),
+        }
+    }
+}

@@ -1,0 +1,325 @@
+//! Renders the responses of the `/cluster` routes as text for `stria cluster`.
+
+use std::fmt::Write;
+
+use serde_json::json;
+use stria_api::cluster::{
+    ClusterStatus, JoinTokenResponse, LockRequestStatus, LockStatus, NodeRole, NodeStatus, PgDetail,
+};
+use stria_placement::{DEFAULT_WEIGHT, REPLICATION_FACTOR};
+
+use crate::{cluster_operations::render_redundancy, erasure::render_erasure, table::Table};
+
+/// Maximum number of unavailable PGs and buckets that are listed in text output.
+const LISTED_MAX: usize = 16;
+
+/// Renders the output of `stria cluster status`.
+#[must_use]
+pub fn render_status(status: &ClusterStatus) -> String {
+    let redundancy =
+        status.settings.as_ref().map(|settings| render_redundancy(settings, &status.failures_tolerated));
+    format!(
+        "{}\n{}{}{}{}",
+        summary_line(status),
+        redundancy.unwrap_or_default(),
+        render_erasure(&status.erasure, status.pgs_unevacuated),
+        warnings(status),
+        node_table(&status.nodes)
+    )
+}
+
+fn summary_line(status: &ClusterStatus) -> String {
+    let up = status.count_nodes(|node| node.is_up);
+    let leader =
+        status.leader.map_or_else(|| "NO LEADER".to_owned(), |leader| format!("node {leader} is the leader"));
+    let backfilling: u64 = status.nodes.iter().map(|node| node.pgs_backfilling).sum();
+    let mut line = format!("{up} of {} nodes are up; {leader}; {} PGs", status.nodes.len(), status.pgs);
+    for (count, label) in [
+        (status.pgs_unavailable as u64, "UNAVAILABLE"),
+        (status.pgs_degraded, "degraded"),
+        (status.pgs_misplaced as u64, "misplaced"),
+    ] {
+        if count > 0 {
+            let _ = write!(line, ", {count} {label}");
+        }
+    }
+    match status.replicas_missing.max(backfilling) {
+        0 if up == status.nodes.len() => line.push_str("; all replicas complete"),
+        0 => {}
+        missing => line.push_str(&format!("; {missing} replicas missing")),
+    }
+    if status.is_rebalance_paused {
+        line.push_str("; rebalancing PAUSED");
+    }
+    line
+}
+
+/// Lists the problems that need an operator's attention, each with a hint.
+fn warnings(status: &ClusterStatus) -> String {
+    let mut text = String::new();
+    let mut warn = |problem: &str, hint: &str| text.push_str(&format!("warning: {problem}\nhint: {hint}\n"));
+    if status.leader.is_none() {
+        warn(
+            "no Raft quorum, so buckets and accounts cannot be changed",
+            "start or reconnect a majority of the nodes",
+        );
+    }
+    if status.pgs_frozen > 0 {
+        warn(
+            &format!("{} PGs were recovered after a disaster, and free no fragments", status.pgs_frozen),
+            "check your data, then run `stria cluster recover --resume`",
+        );
+    }
+    if let full @ 1.. = status.count_nodes(|node| node.is_full) {
+        warn(
+            &format!("{full} of the nodes are full; new objects are rejected with 507"),
+            "delete objects or add a node",
+        );
+    }
+    for node in &status.nodes {
+        if let Some(offset) = node.clock_offset_seconds.filter(|_| node.has_wrong_clock) {
+            let direction = if offset > 0.0 { "ahead of" } else { "behind" };
+            warn(
+                &format!("the clock of node {} is {:.0} s {direction} the cluster", node.node, offset.abs()),
+                "synchronize it with NTP",
+            );
+        }
+        if let Some(count @ 1..) = node.corrupt_replicas {
+            warn(
+                &format!("node {} has {count} corrupt replicas", node.node),
+                "run `stria scrub` on that node",
+            );
+        }
+    }
+    let storage_nodes = status.count_nodes(|node| matches!(node.state, NodeRole::Active | NodeRole::Drained));
+    let is_node_leaving = status.count_nodes(|node| node.state == NodeRole::Leaving && node.pgs > 0) > 0;
+    if status.pgs_unavailable > 0 && status.count_nodes(|node| !node.is_up) > 0 {
+        warn(
+            "some PGs are unavailable",
+            "if this persists, only nodes that are down have their latest writes; start those nodes",
+        );
+    } else if is_node_leaving && storage_nodes < status.min_replicas {
+        warn(
+            "a node cannot finish leaving, because too few storage nodes would remain",
+            "add a node with a new id to replace it",
+        );
+    } else if status.nodes.len() < REPLICATION_FACTOR {
+        warn("fewer than 3 nodes, no fault tolerance", "add a node with `stria cluster token`");
+    }
+    let pgs: Vec<String> = status.unavailable_pgs.iter().map(ToString::to_string).collect();
+    for (label, names) in [("PGs", &pgs), ("buckets", &status.unavailable_buckets)] {
+        if !names.is_empty() {
+            let more = if names.len() > LISTED_MAX { ", ... (see --json)" } else { "" };
+            let _ =
+                writeln!(text, "affected {label}: {}{more}", names[..names.len().min(LISTED_MAX)].join(", "));
+        }
+    }
+    text
+}
+
+fn node_table(nodes: &[NodeStatus]) -> String {
+    const COLUMNS: [&str; 12] = [
+        "node",
+        "state",
+        "address",
+        "cores",
+        "incarnation",
+        "pgs",
+        "primary",
+        "backfilling",
+        "used bytes",
+        "flush ms",
+        "location",
+        "weight",
+    ];
+    // Omit the last two columns unless locations or weights are configured.
+    let uses_defaults =
+        nodes.iter().all(|node| location_label(node).is_empty() && node.weight == DEFAULT_WEIGHT);
+    let columns = if uses_defaults { COLUMNS.len() - 2 } else { COLUMNS.len() };
+    let mut table = Table::new("nodes", &COLUMNS[..columns]);
+    for node in nodes {
+        let row = [
+            json!(node.node),
+            json!(state_label(node)),
+            json!(node.address),
+            json!(node.cores),
+            json!(node.incarnation),
+            json!(node.pgs),
+            json!(node.primary_pgs),
+            json!(node.pgs_backfilling),
+            json!(node.used_bytes),
+            json!(node.flush_ms),
+            json!(location_label(node)),
+            json!(node.weight),
+        ];
+        table.push(row[..columns].to_vec());
+    }
+    table.to_text()
+}
+
+fn location_label(node: &NodeStatus) -> String {
+    let location = &node.location;
+    let levels = [
+        ("region", &location.region),
+        ("zone", &node.zone),
+        ("rack", &location.rack),
+        ("host", &location.host),
+    ];
+    let named = levels.iter().filter(|(_, name)| !name.is_empty());
+    named.map(|(level, name)| format!("{level}={name}")).collect::<Vec<_>>().join(",")
+}
+
+fn state_label(node: &NodeStatus) -> String {
+    match (node.is_up, node.state) {
+        (true, _) if node.has_wrong_clock => "WRONG CLOCK".to_owned(),
+        (true, NodeRole::Active) if node.is_full => "FULL".to_owned(),
+        (true, NodeRole::Active) if node.is_slow => "slow".to_owned(),
+        (true, NodeRole::Active) => "up".to_owned(),
+        (true, state) => state.to_string(),
+        (false, NodeRole::Active) => "DOWN".to_owned(),
+        (false, state) => format!("DOWN, {state}"),
+    }
+}
+
+/// Renders the output of `stria cluster pg`.
+#[must_use]
+pub fn render_pg(pg: &PgDetail) -> String {
+    let is_degraded = pg.replicas.iter().any(|replica| !replica.is_up && pg.acting.contains(&replica.node));
+    let health = match (&pg.blocker, is_degraded) {
+        (Some(_), _) => ", BLOCKED",
+        (None, true) => ", degraded",
+        (None, false) => "",
+    };
+    let mut text = format!(
+        "PG {}: {}{health}; epoch {}; primary {}; acting set {:?}",
+        pg.pg, pg.state, pg.epoch, pg.primary, pg.acting
+    );
+    if pg.last_acting != pg.acting {
+        let _ = write!(text, "; last acting set {:?}", pg.last_acting);
+    }
+    if !pg.learners.is_empty() {
+        let _ = write!(text, "; learners {:?}", pg.learners);
+    }
+    if let Some(target) = pg.transfer_target {
+        let _ = write!(text, "; transferring the primary role to node {target}");
+    }
+    if let Some(blocker) = &pg.blocker {
+        let _ = write!(text, "\nblocked: {blocker}");
+    }
+    let mut table = Table::new(
+        "replicas",
+        &["node", "state", "epoch", "last record", "committed", "acknowledged", "caught up"],
+    );
+    for replica in &pg.replicas {
+        let reported = replica.reported.as_ref();
+        let state =
+            reported.map_or(if replica.is_up { "no response" } else { "DOWN" }, |reported| &reported.state);
+        table.push(vec![
+            json!(replica.node),
+            json!(state),
+            json!(reported.map(|reported| reported.epoch)),
+            json!(reported.map(|reported| reported.last.to_string())),
+            json!(reported.map(|reported| reported.committed.to_string())),
+            json!(replica.acknowledged.map(|position| position.to_string())),
+            json!(replica.is_caught_up.map(|is_caught_up| if is_caught_up { "yes" } else { "no" })),
+        ]);
+    }
+    format!("{text}\n{}", table.to_text())
+}
+
+/// Renders the output of `stria cluster token`.
+#[must_use]
+pub fn render_token(response: &JoinTokenResponse) -> String {
+    format!(
+        "{}\n\nThis token is valid for one hour. Keep it secret: it grants access to all data. Run this on the new machine, with an unused node id and the options that all nodes share (such as --root-access-key):\n\n{}\n",
+        response.token, response.command
+    )
+}
+
+/// Renders the output of `stria cluster locks`.
+#[must_use]
+pub fn render_locks(locks: &[LockStatus]) -> String {
+    let owners = |requests: &[LockRequestStatus]| {
+        json!(requests.iter().map(|request| &*request.owner).collect::<Vec<_>>().join(", "))
+    };
+    let mut table = Table::new("locks", &["account", "name", "held by", "waiting"]);
+    for lock in locks {
+        table.push(vec![json!(lock.account), json!(lock.name), owners(&lock.holders), owners(&lock.waiting)]);
+    }
+    table.to_text()
+}
+
+#[cfg(test)]
+mod tests {
+    use expect_test::expect;
+    use stria_api::summary::summarize;
+    use stria_placement::{ClusterMap, MapChange, Node, NodeId, initial_mappings};
+    use stria_supervisor::NodeStats;
+
+    use super::*;
+
+    fn three_nodes() -> ClusterMap {
+        let node = |id| {
+            (
+                NodeId(id),
+                Node {
+                    address: format!("10.0.0.{id}:7000"),
+                    cores: 2,
+                    incarnation: 1,
+                    is_up: true,
+                    ..Node::default()
+                },
+            )
+        };
+        let map = ClusterMap { nodes: (1..=3).map(node).collect(), ..ClusterMap::default() };
+        map.apply(&MapChange::SetMappings(initial_mappings(&map, 60))).expect("accepted")
+    }
+
+    #[test]
+    fn the_status_shows_down_full_and_slow_nodes() {
+        let mut map = three_nodes();
+        map.nodes.get_mut(&NodeId(2)).expect("exists").is_up = false;
+        map.nodes.get_mut(&NodeId(3)).expect("exists").is_slow = true;
+        let of = |flush_us, is_full| NodeStats {
+            flush_us: Some(flush_us),
+            is_full,
+            used_bytes: 3 << 30,
+            ..NodeStats::default()
+        };
+        let stats = [(NodeId(1), of(812, true)), (NodeId(3), of(60_000, false))].into();
+        expect![[r#"
+            2 of 3 nodes are up; node 3 is the leader; 60 PGs, 20 UNAVAILABLE, 60 degraded; 60 replicas missing
+            storage: 3 replicas, spread over nodes
+            warning: 1 of the nodes are full; new objects are rejected with 507
+            hint: delete objects or add a node
+            warning: some PGs are unavailable
+            hint: if this persists, only nodes that are down have their latest writes; start those nodes
+            affected PGs: 1, 2, 7, 8, 13, 14, 19, 20, 25, 26, 31, 32, 37, 38, 43, 44, ... (see --json)
+            nodes
+              node  state  address        cores  incarnation  pgs  primary  backfilling  used bytes  flush ms
+                 1  FULL   10.0.0.1:7000      2            1   60       20            0       3 GiB       0.8
+                 2  DOWN   10.0.0.2:7000      2            1   60       20            0           -         -
+                 3  slow   10.0.0.3:7000      2            1   60       20            0       3 GiB      60.0
+        "#]].assert_eq(&render_status(&summarize(&map, &stats, Some(NodeId(3)))));
+        assert!(render_status(&summarize(&map, &stats, None)).contains("NO LEADER"));
+    }
+
+    #[test]
+    fn replicas_that_are_down_or_corrupt_count_as_missing() {
+        let mut map = three_nodes();
+        let status = |map: &ClusterMap, corrupt_replicas| {
+            summarize(
+                map,
+                &[(NodeId(2), NodeStats { corrupt_replicas, ..NodeStats::default() })].into(),
+                Some(NodeId(1)),
+            )
+        };
+        let counts = |status: ClusterStatus| (status.replicas_missing, status.pgs_degraded);
+        assert!(render_status(&status(&map, 0)).contains("all replicas complete"));
+        let text = render_status(&status(&map, 7));
+        assert!(!text.contains("all replicas complete") && text.contains("node 2 has 7 corrupt"), "{text}");
+        assert_eq!(counts(status(&map, 7)), (7, 7));
+        map.nodes.get_mut(&NodeId(3)).expect("exists").is_up = false;
+        assert_eq!(counts(status(&map, 7)), (67, 60));
+    }
+}

@@ -1,0 +1,96 @@
+//! `stria drive`: lists, adds, removes and replaces the drives of a running server.
+
+use clap::{Arg, ArgMatches, Command, arg};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde_json::json;
+use stria_api::{client, drives::DriveStatus};
+use stria_config::Config;
+use stria_datadir::drives::DriveSpec;
+
+use super::{info, switch, table::Table};
+
+/// Returns the definition of the subcommand.
+#[must_use]
+pub fn command() -> Command {
+    let verb =
+        |name, about| stria_config::flags_command(Command::new(name).about(about), Some(&["admin-listen"]));
+    let drives = Arg::new("DRIVE").num_args(1..).help("DIR or DIR=DEVICE; several with --drives-per-node");
+    let node = |help| arg!(--node <ID>).value_parser(clap::value_parser!(u16)).help(help);
+    Command::new("drive")
+        .about("List, add, remove and replace the drives of a server that was started with --drive")
+        .subcommand_required(true)
+        .arg_required_else_help(true)
+        .subcommand(verb("list", "Show the state of each drive").arg(switch("json", "Print JSON")))
+        .subcommand(
+            verb("add", "Format an empty drive and move a share of the data to it")
+                .arg(drives.clone().required(true)),
+        )
+        .subcommand(
+            verb("remove", "Move the data of a drive to the others, so that it can be unplugged")
+                .arg(drives.clone().required_unless_present("node"))
+                .arg(node("Remove this node, whose drive is missing")),
+        )
+        .subcommand(
+            verb("replace", "Format an empty drive in place of a failed one, and rebuild its data")
+                .arg(drives.required(true))
+                .arg(node("The failed node, if the path does not identify it")),
+        )
+}
+
+/// Runs a verb of the subcommand, and returns its output.
+///
+/// # Errors
+/// If the server is unreachable or refuses the change.
+pub fn run(config: &Config, verb: &str, flags: &ArgMatches) -> Result<String, String> {
+    let drives = list(config)?;
+    if verb == "list" {
+        return Ok(if flags.get_flag("json") { format!("{:#}", json!(drives)) } else { render(&drives) });
+    }
+    let given = flags.get_many::<String>("DRIVE").into_iter().flatten();
+    let specs = given
+        .map(|text| text.parse().map(|spec: DriveSpec| spec.to_string()))
+        .collect::<Result<Vec<_>, _>>()?;
+    let mut path =
+        format!("/drives/{verb}?drives={}", utf8_percent_encode(&specs.join(","), NON_ALPHANUMERIC));
+    if let Ok(Some(node)) = flags.try_get_one::<u16>("node") {
+        path += &format!("&node={node}");
+    }
+    let root = info::root_credentials(config)?;
+    match client::request_signed(config.admin_listen, "POST", &path, &root)
+        .map_err(|error| error.to_string())?
+    {
+        (200..300, message) => Ok(message),
+        (_, reason) => Err(reason.trim_end().to_owned()),
+    }
+}
+
+fn list(config: &Config) -> Result<Vec<DriveStatus>, String> {
+    match info::connect(config.admin_listen, config)
+        .request("GET", "/drives")
+        .map_err(|error| error.to_string())?
+    {
+        (200, body) => serde_json::from_str(&body).map_err(|error| error.to_string()),
+        (404, _) => {
+            Err("this server was not started with --drive\nhint: manage its nodes with `stria cluster`"
+                .into())
+        }
+        (_, reason) => Err(reason.trim_end().to_owned()),
+    }
+}
+
+fn render(drives: &[DriveStatus]) -> String {
+    let mut table =
+        Table::new("drives", &["path", "device", "node", "state", "pgs", "used bytes", "problem"]);
+    for DriveStatus { path, device, node, state, problem, pgs, used_bytes, .. } in drives {
+        table.push(vec![
+            json!(path),
+            json!(device),
+            json!(node),
+            json!(state),
+            json!(pgs),
+            json!(used_bytes),
+            json!(problem),
+        ]);
+    }
+    table.to_text()
+}

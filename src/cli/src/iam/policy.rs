@@ -1,0 +1,224 @@
+//! `stria policy`: manages policy documents. It never creates a policy with the name of a built-in
+//! one.
+
+use std::io::Read;
+
+use clap::ArgMatches;
+use serde_json::{Value, json};
+
+use super::{
+    Output,
+    client::{Client, IamError, text},
+    confirm,
+    entity::{CAN, IamEntity, check, plain},
+    explain::why,
+    required,
+};
+use crate::table::Table;
+
+/// Runs one subcommand.
+///
+/// # Errors
+/// The reason why the policy was not found, changed or explained.
+pub fn run(client: &Client, verb: &str, flags: &ArgMatches) -> Result<Output, IamError> {
+    match verb {
+        "list" => list(client),
+        "show" => show(client, flags),
+        "put" => put(client, required(flags, "NAME"), required(flags, "FILE")),
+        "remove" => remove(client, flags),
+        "why" => why(client, flags),
+        verb => set_attached(client, flags, verb == "attach"),
+    }
+}
+
+/// Name of the managed policy with this ARN.
+#[must_use]
+pub fn name_of(arn: &str) -> String {
+    arn.rsplit('/').next().unwrap_or_default().to_owned()
+}
+
+/// Name that a policy from a file gets: that of the file, with a dash for each letter that names
+/// cannot have.
+#[must_use]
+pub fn name_of_file(file: &str) -> String {
+    let name = name_of(file);
+    let name = name.strip_suffix(".json").unwrap_or(&name);
+    name.chars().map(|c| if c.is_ascii_alphanumeric() || "+=,.@_-".contains(c) { c } else { '-' }).collect()
+}
+
+/// Reads a policy document from a file, or from standard input when the file is called `-`.
+///
+/// # Errors
+/// When the file cannot be read or holds no policy.
+pub fn read(file: &str) -> Result<String, IamError> {
+    let mut document = String::new();
+    let read = match file {
+        "-" => std::io::stdin().read_to_string(&mut document).map(drop),
+        _ => std::fs::read_to_string(file).map(|text| document = text),
+    };
+    read.map_err(|error| format!("cannot read the policy document {file}: {error}"))?;
+    check(file, &document)?;
+    Ok(document)
+}
+
+/// ARN of the managed policy with this name.
+///
+/// # Errors
+/// When there is none, or when the account and the server both have one.
+pub fn arn(client: &Client, name: &str) -> Result<String, IamError> {
+    if name.starts_with("arn:") {
+        return Ok(name.to_owned());
+    }
+    let all = client.list("ListPolicies", &[], "Policies")?;
+    let found = all.iter().filter(|policy| text(policy, "PolicyName").eq_ignore_ascii_case(name));
+    let found: Vec<&str> = found.map(|policy| text(policy, "Arn")).collect();
+    match found[..] {
+        [arn] => Ok(arn.to_owned()),
+        [] => Err(IamError::Usage(format!(
+            "there is no policy {name}\nhint: `stria policy list` shows all policies; `stria policy put {name} FILE` creates one"
+        ))),
+        _ => Err(IamError::Usage(format!(
+            "{} policies are named {name}\nhint: use an ARN instead: {}",
+            found.len(),
+            found.join(" or ")
+        ))),
+    }
+}
+
+/// Whether the ARN is that of a built-in policy.
+fn is_built_in(arn: &str) -> bool {
+    arn.starts_with("arn:aws:iam::aws:")
+}
+
+fn list(client: &Client) -> Result<Output, IamError> {
+    let mut table = Table::new("policies", &["name", "attached", "from", "description"]);
+    for policy in client.list("ListPolicies", &[], "Policies")? {
+        let count: u64 = text(&policy, "AttachmentCount").parse().unwrap_or_default();
+        let from = if is_built_in(text(&policy, "Arn")) { "server" } else { "account" };
+        table.push(vec![
+            json!(text(&policy, "PolicyName")),
+            json!(count),
+            json!(from),
+            json!(text(&policy, "Description")),
+        ]);
+    }
+    Ok(Output::new(vec![table.to_text().trim_end().to_owned()], table.to_json()))
+}
+
+/// Returns the default version of a managed policy's document.
+fn document(client: &Client, arn: &str) -> Result<String, IamError> {
+    let policy = client.call("GetPolicy", &[("PolicyArn", arn)])?;
+    let version = text(&policy["Policy"], "DefaultVersionId");
+    let found = client.call("GetPolicyVersion", &[("PolicyArn", arn), ("VersionId", version)])?;
+    Ok(plain(text(&found["PolicyVersion"], "Document")))
+}
+
+fn show(client: &Client, flags: &ArgMatches) -> Result<Output, IamError> {
+    let name = required(flags, "NAME");
+    let document = match IamEntity::given(flags) {
+        Some(holder) => holder.document(client, name)?,
+        None => document(client, &arn(client, name)?)?,
+    };
+    let json = serde_json::from_str(&document).unwrap_or_default();
+    Ok(Output::new(vec![document.trim_end().to_owned()], json))
+}
+
+fn put(client: &Client, name: &str, file: &str) -> Result<Output, IamError> {
+    let document = read(file)?;
+    let mut all = client.list("ListPolicies", &[], "Policies")?;
+    all.retain(|policy| text(policy, "PolicyName").eq_ignore_ascii_case(name));
+    if name.eq_ignore_ascii_case(CAN) || all.iter().any(|policy| is_built_in(text(policy, "Arn"))) {
+        return Err(IamError::Usage(format!(
+            "{name} is the name of a built-in policy\nhint: choose another name, such as: stria policy put my-{name} {file}"
+        )));
+    }
+    let Some(known) = all.first() else {
+        client.call("CreatePolicy", &[("PolicyName", name), ("PolicyDocument", &document)])?;
+        let lines = vec![
+            format!("Created policy {name}."),
+            format!("Next, attach it: stria policy attach {name} --user NAME"),
+        ];
+        return Ok(Output::new(lines, json!({"policy": name, "is_new": true})));
+    };
+    let arn = text(known, "Arn");
+    prune_oldest_version(client, arn)?;
+    let fields = [("PolicyArn", arn), ("PolicyDocument", &document), ("SetAsDefault", "true")];
+    client.call("CreatePolicyVersion", &fields)?;
+    let count = text(known, "AttachmentCount");
+    let line = format!("Updated policy {name}, which is attached to {count} users, groups and roles.");
+    Ok(Output::new(vec![line], json!({"policy": name, "is_new": false})))
+}
+
+/// Deletes the oldest version of a policy that has reached the version limit.
+fn prune_oldest_version(client: &Client, arn: &str) -> Result<(), IamError> {
+    const VERSIONS_MAX: usize = 5;
+    let versions = client.list("ListPolicyVersions", &[("PolicyArn", arn)], "Versions")?;
+    let number = |version: &&Value| text(version, "VersionId")[1..].parse::<u32>().unwrap_or(u32::MAX);
+    let unused = versions.iter().filter(|version| text(version, "IsDefaultVersion") != "true");
+    if let Some(oldest) = unused.min_by_key(number).filter(|_| versions.len() >= VERSIONS_MAX) {
+        client
+            .call("DeletePolicyVersion", &[("PolicyArn", arn), ("VersionId", text(oldest, "VersionId"))])?;
+    }
+    Ok(())
+}
+
+fn remove(client: &Client, flags: &ArgMatches) -> Result<Output, IamError> {
+    let name = required(flags, "NAME");
+    let arn = arn(client, name)?;
+    if is_built_in(&arn) {
+        return Err(IamError::Usage(format!(
+            "policy {name} is built in and cannot be removed\nhint: to detach it: stria policy detach {name} --user NAME"
+        )));
+    }
+    let used = client
+        .call("ListEntitiesForPolicy", &[("PolicyArn", &arn), ("PolicyUsageFilter", "PermissionsPolicy")])?;
+    let names = |list: &str, field: &str| -> Vec<String> {
+        used[list].as_array().into_iter().flatten().map(|one| text(one, field).to_owned()).collect()
+    };
+    let (users, groups) = (names("PolicyUsers", "UserName"), names("PolicyGroups", "GroupName"));
+    let roles = names("PolicyRoles", "RoleName");
+    let holders: Vec<IamEntity<'_>> = users
+        .iter()
+        .map(|name| IamEntity::user(name))
+        .chain(groups.iter().map(|name| IamEntity::group(name)))
+        .chain(roles.iter().map(|name| IamEntity::role(name)))
+        .collect();
+    let words: Vec<String> = holders.iter().map(IamEntity::words).collect();
+    let rest = if words.is_empty() { String::new() } else { format!(", also from {}", words.join(", ")) };
+    confirm(flags, &format!("This removes policy {name}{rest}"))?;
+    for holder in holders {
+        holder.call(client, "Detach{}Policy", &[("PolicyArn", &arn)])?;
+    }
+    for version in client.list("ListPolicyVersions", &[("PolicyArn", &arn)], "Versions")? {
+        if text(&version, "IsDefaultVersion") != "true" {
+            client.call(
+                "DeletePolicyVersion",
+                &[("PolicyArn", &arn), ("VersionId", text(&version, "VersionId"))],
+            )?;
+        }
+    }
+    client.call("DeletePolicy", &[("PolicyArn", &arn)])?;
+    Ok(Output::new(vec![format!("Removed policy {name}.")], json!({"removed": name, "from": words})))
+}
+
+fn set_attached(client: &Client, flags: &ArgMatches, is_attached: bool) -> Result<Output, IamError> {
+    let name = required(flags, "NAME");
+    let holder = IamEntity::given(flags).ok_or_else(|| {
+        "no user, group or role specified\nhint: pass --user NAME, --group NAME or --role NAME".to_owned()
+    })?;
+    let to = holder.words();
+    let line = if is_attached {
+        holder.call(client, "Attach{}Policy", &[("PolicyArn", &arn(client, name)?)])?;
+        format!("Attached policy {name} to {to}.")
+    } else if holder.policies(client)?.0.iter().any(|own| own == name) {
+        holder.call(client, "Delete{}Policy", &[("PolicyName", name)])?;
+        format!("Removed the inline policy {name} of {to}.")
+    } else {
+        holder.call(client, "Detach{}Policy", &[("PolicyArn", &arn(client, name)?)])?;
+        format!(
+            "Detached policy {name} from {to}. To undo that: stria policy attach {name} {}",
+            holder.option()
+        )
+    };
+    Ok(Output::new(vec![line], json!({"policy": name, "holder": to, "is_attached": is_attached})))
+}

@@ -1,0 +1,174 @@
+//! `stria quota`: manages the storage quotas of buckets, users and accounts. Setting a quota leaves
+//! omitted limits unchanged.
+
+use clap::ArgMatches;
+use serde_json::{Value, json};
+use stria_config::parse_size;
+
+use super::{
+    Output,
+    client::{Client, IamError, text},
+    entity::IamEntity,
+    given, permissions,
+};
+use crate::table::Table;
+
+/// Runs one subcommand.
+///
+/// # Errors
+/// The reason why the quota was not found or changed.
+pub fn run(client: &Client, verb: &str, flags: &ArgMatches) -> Result<Output, IamError> {
+    if verb == "list" {
+        return Ok(shown(&client.list("ListQuotas", &[], "Quotas")?));
+    }
+    let target = resource(client, flags)?;
+    match verb {
+        "set" => set(client, flags, &target),
+        "show" => show(client, &target),
+        _ => remove(client, &target),
+    }
+}
+
+fn remove(client: &Client, target: &str) -> Result<Output, IamError> {
+    client.call("DeleteQuota", &[("Resource", target)])?;
+    Ok(Output::new(vec![format!("{} no longer has a quota.", name(target))], json!({"removed": target})))
+}
+
+/// Applies a size flag to the limit `before`: `none` removes the limit, and an omitted flag keeps
+/// it.
+///
+/// # Errors
+/// If the value is not a size.
+pub fn size(flags: &ArgMatches, option: &str, before: Option<u64>) -> Result<Option<u64>, IamError> {
+    limit(flags, option, before, "bytes, such as 10M or 2G", &parse_size)
+}
+
+/// Like [`size`], for a count such as `1M` (one million).
+///
+/// # Errors
+/// If the value is not a number.
+pub fn count(flags: &ArgMatches, option: &str, before: Option<u64>) -> Result<Option<u64>, IamError> {
+    limit(flags, option, before, "a number, such as 500 or 1M", &parse_count)
+}
+
+fn limit(
+    flags: &ArgMatches,
+    option: &str,
+    before: Option<u64>,
+    wanted: &str,
+    read: &dyn Fn(&str) -> Option<u64>,
+) -> Result<Option<u64>, IamError> {
+    match given(flags, option) {
+        None => Ok(before),
+        Some("none") => Ok(None),
+        Some(text) => match read(text) {
+            Some(number) => Ok(Some(number)),
+            None => Err(IamError::Usage(format!(
+                "invalid value '{text}' for --{option}\nhint: use {wanted}; `none` removes the limit"
+            ))),
+        },
+    }
+}
+
+fn parse_count(text: &str) -> Option<u64> {
+    let digits = text.trim_end_matches(|c: char| !c.is_ascii_digit());
+    let unit = match text[digits.len()..].to_ascii_lowercase().as_str() {
+        "" => 1,
+        "k" => 1_000,
+        "m" => 1_000_000,
+        "g" => 1_000_000_000,
+        _ => return None,
+    };
+    digits.parse::<u64>().ok()?.checked_mul(unit)
+}
+
+/// ARN of what the options name.
+fn resource(client: &Client, flags: &ArgMatches) -> Result<String, IamError> {
+    if let Some(name) = given(flags, "BUCKET") {
+        return match permissions::place(name)? {
+            (bucket, "") => Ok(permissions::arn(bucket, "")),
+            _ => Err(IamError::Usage(format!("{name} is not a bucket; quotas apply only to whole buckets"))),
+        };
+    }
+    if let Some(user) = given(flags, "user") {
+        let user = IamEntity::user(user).call(client, "GetUser", &[])?;
+        return Ok(text(&user["User"], "Arn").to_owned());
+    }
+    if !flags.get_flag("account") {
+        return Err(IamError::Usage(
+            "no quota specified\nhint: pass BUCKET, --user NAME or --account".to_owned(),
+        ));
+    }
+    let caller = client.call("GetCallerIdentity", &[])?;
+    Ok(format!("arn:aws:iam::{}:root", text(&caller, "Account")))
+}
+
+/// The target of a quota in words, from its ARN.
+fn name(arn: &str) -> String {
+    match arn.rsplit(':').next().unwrap_or_default() {
+        "root" => format!("account {}", arn.split(':').nth(4).unwrap_or_default()),
+        rest => match rest.strip_prefix("user/") {
+            Some(path) => format!("user {}", path.rsplit('/').next().unwrap_or_default()),
+            None => format!("bucket {rest}"),
+        },
+    }
+}
+
+/// The quota of a bucket, user or account, by its ARN; null when it has none.
+fn find(client: &Client, target: &str) -> Result<Value, IamError> {
+    match client.call("GetQuota", &[("Resource", target)]) {
+        Ok(answer) => Ok(answer["Quota"].clone()),
+        Err(error) if error.is("NoSuchEntity") => Ok(Value::Null),
+        Err(error) => Err(error),
+    }
+}
+
+fn show(client: &Client, target: &str) -> Result<Output, IamError> {
+    let found = find(client, target)?;
+    if !found.is_null() {
+        return Ok(shown(&[found]));
+    }
+    let option = match name(target).split_once(' ') {
+        Some(("bucket", name)) => name.to_owned(),
+        Some(("user", name)) => format!("--user {name}"),
+        _ => "--account".to_owned(),
+    };
+    let line = format!("No quota limits {}. To set one: stria quota set {option} --bytes 10G", name(target));
+    Ok(Output::new(vec![line], json!([])))
+}
+
+fn set(client: &Client, flags: &ArgMatches, target: &str) -> Result<Output, IamError> {
+    if given(flags, "bytes").or_else(|| given(flags, "objects")).is_none() {
+        let text = "no limit specified\nhint: pass --bytes 10G, --objects 1M or both; `none` removes a limit";
+        return Err(IamError::Usage(text.to_owned()));
+    }
+    let before = find(client, target)?;
+    let before = |field: &str| text(&before, field).parse::<u64>().ok();
+    let (bytes, objects) =
+        (size(flags, "bytes", before("MaxBytes"))?, count(flags, "objects", before("MaxObjects"))?);
+    if bytes.is_none() && objects.is_none() {
+        return remove(client, target);
+    }
+    let numbers = [("MaxBytes", bytes), ("MaxObjects", objects)];
+    let numbers = numbers.map(|(name, number)| (name, number.map(|number| number.to_string())));
+    let mut fields = vec![("Resource", target)];
+    fields.extend(numbers.iter().filter_map(|(name, number)| Some((*name, number.as_deref()?))));
+    client.call("PutQuota", &fields)?;
+    let most = [bytes.map(stria_base::units::print_size), objects.map(|number| format!("{number} objects"))];
+    let most: Vec<String> = most.into_iter().flatten().collect();
+    let lines = vec![
+        format!("{} may hold up to {}. Existing data is kept.", name(target), most.join(" and ")),
+        "To see how much is used: stria quota list".to_owned(),
+    ];
+    Ok(Output::new(lines, json!({"resource": target, "bytes": bytes, "objects": objects})))
+}
+
+fn shown(quotas: &[Value]) -> Output {
+    let mut table = Table::new("quotas", &["of", "used_bytes", "max_bytes", "used_objects", "max_objects"]);
+    for quota in quotas {
+        let number = |field: &str| json!(text(quota, field).parse::<u64>().ok());
+        let numbers = ["UsedBytes", "MaxBytes", "UsedObjects", "MaxObjects"].map(number);
+        table.push([json!(name(text(quota, "Resource")))].into_iter().chain(numbers).collect());
+    }
+    Output::new(vec![table.to_text().trim_end().to_owned()], table.to_json())
+}

@@ -1,0 +1,224 @@
+//! `stria user`: manages users and their permissions. If creating a user fails halfway, it is
+//! rolled back.
+
+use clap::ArgMatches;
+use serde_json::{Value, json};
+
+use super::{
+    Output,
+    client::{Client, IamError, text},
+    confirm,
+    entity::{IamEntity, InitialPermissions},
+    key_lines,
+    policy::name_of,
+    required,
+};
+use crate::table::Table;
+
+/// Runs one subcommand.
+///
+/// # Errors
+/// The reason why the user was not created, found or changed.
+pub fn run(client: &Client, verb: &str, flags: &ArgMatches) -> Result<Output, IamError> {
+    match verb {
+        "add" => add(client, flags),
+        "list" => list(client),
+        "show" => show(client, required(flags, "NAME")),
+        "allow" => allow(client, IamEntity::user(required(flags, "NAME")), flags),
+        "disallow" => disallow(client, IamEntity::user(required(flags, "NAME")), flags),
+        "remove" => remove(client, flags),
+        verb => set_enabled(client, IamEntity::user(required(flags, "NAME")), verb == "enable"),
+    }
+}
+
+fn add(client: &Client, flags: &ArgMatches) -> Result<Output, IamError> {
+    let name = required(flags, "NAME");
+    let (rights, user) = (InitialPermissions::given(client, flags)?, IamEntity::user(name));
+    let groups: Vec<&String> = flags.get_many::<String>("group").into_iter().flatten().collect();
+    for group in &groups {
+        client.call("GetGroup", &[("GroupName", group), ("MaxItems", "1")])?;
+    }
+    client.call("CreateUser", &[("UserName", name)])?;
+    let give = || {
+        rights.give(client, user)?;
+        for group in &groups {
+            client.call("AddUserToGroup", &[("GroupName", group), ("UserName", name)])?;
+        }
+        client.call("CreateAccessKey", &[("UserName", name)])
+    };
+    let made = match give() {
+        Ok(made) => made["AccessKey"].clone(),
+        Err(error) => {
+            let text = match delete_with_dependents(client, name) {
+                Ok(()) => format!("{error}\nnote: user {name} was not created"),
+                Err(_) => {
+                    format!(
+                        "{error}\nhint: user {name} was only partly set up; remove it with `stria user remove {name}`"
+                    )
+                }
+            };
+            return Err(IamError::Usage(text));
+        }
+    };
+    let mut lines = vec![match (rights.are_none(), groups.first()) {
+        (false, _) => format!("Created user {name} with {}.", rights.describe()),
+        (true, Some(group)) => format!("Created user {name} with the permissions of group {group}."),
+        (true, None) => format!("Created user {name} with no permissions."),
+    }];
+    // The suggested command needs the caller's credentials, which the exports replace.
+    lines.push(if rights.are_none() && groups.is_empty() {
+        format!("Next, grant permissions: stria user allow {name} read:BUCKET")
+    } else {
+        format!("Next, check the permissions: stria policy why --user {name} --action GetObject --resource BUCKET/KEY")
+    });
+    lines.extend(key_lines(client, &made));
+    Ok(Output::new(
+        lines,
+        json!({"user": name, "access_key": made["AccessKeyId"], "secret_key": made["SecretAccessKey"]}),
+    ))
+}
+
+fn list(client: &Client) -> Result<Output, IamError> {
+    let mut table = Table::new("users", &["name", "state", "created", "arn"]);
+    for user in client.list("ListUsers", &[], "Users")? {
+        table.push(vec![
+            json!(text(&user, "UserName")),
+            json!(state(&user)),
+            json!(date(&user)),
+            user["Arn"].clone(),
+        ]);
+    }
+    let mut lines = vec![table.to_text().trim_end().to_owned()];
+    if table.is_empty() {
+        lines.push("To create one: stria user add NAME --can read:BUCKET".to_owned());
+    }
+    Ok(Output::new(lines, table.to_json()))
+}
+
+/// Whether a user or group is `enabled` or `disabled`.
+pub fn state(entity: &Value) -> &'static str {
+    if text(entity, "IsDisabled") == "true" { "disabled" } else { "enabled" }
+}
+
+/// The day on which something was created.
+pub fn date(made: &Value) -> &str {
+    text(made, "CreateDate").split('T').next().unwrap_or_default()
+}
+
+/// The groups to which a user belongs.
+pub fn groups(client: &Client, name: &str) -> Result<Vec<Value>, IamError> {
+    client.list("ListGroupsForUser", &[("UserName", name)], "Groups")
+}
+
+fn show(client: &Client, name: &str) -> Result<Output, IamError> {
+    let user = client.call("GetUser", &[("UserName", name)])?["User"].clone();
+    let name = text(&user, "UserName");
+    let groups = groups(client, name)?;
+    let names: Vec<&str> = groups.iter().map(|group| text(group, "GroupName")).collect();
+    let mut policies = Table::new("policies", &["name", "from", "state"]);
+    let holders = groups.iter().map(|group| (IamEntity::group(text(group, "GroupName")), state(group)));
+    for (holder, state) in [(IamEntity::user(name), "enabled")].into_iter().chain(holders) {
+        let (inline, attached) = holder.policies(client)?;
+        for policy in inline.into_iter().chain(attached.iter().map(|arn| name_of(arn))) {
+            policies.push(vec![json!(policy), json!(holder.words()), json!(state)]);
+        }
+    }
+    let keys = super::key::table(client, &[name.to_owned()])?;
+    let boundary = text(&user["PermissionsBoundary"], "PermissionsBoundaryArn");
+    let mut lines = vec![format!("user {name}, {}, made {}", state(&user), date(&user))];
+    lines.push(format!("  arn     {}", text(&user, "Arn")));
+    lines.push(format!("  groups  {}", if names.is_empty() { "none".to_owned() } else { names.join(", ") }));
+    if !boundary.is_empty() {
+        lines.push(format!("  limit   {boundary}, the permissions boundary"));
+    }
+    lines.extend([&policies, &keys].map(|table| table.to_text().trim_end().to_owned()));
+    if policies.is_empty() {
+        lines.push(format!("{name} has no permissions. To grant some: stria user allow {name} read:BUCKET"));
+    }
+    let json = json!({
+        "name": name, "arn": user["Arn"], "state": state(&user), "created": user["CreateDate"], "groups": names,
+        "boundary": user["PermissionsBoundary"]["PermissionsBoundaryArn"], "policies": policies.to_json(), "keys": keys.to_json(),
+    });
+    Ok(Output::new(lines, json))
+}
+
+/// Grants permissions to a user or group.
+pub fn allow(client: &Client, holder: IamEntity<'_>, flags: &ArgMatches) -> Result<Output, IamError> {
+    let only = flags.get_flag("only");
+    let rights = holder.allow(client, required(flags, "PERMISSIONS"), only)?;
+    let rest = if only { ", replacing what `allow` granted before" } else { "" };
+    let lines = vec![
+        format!("{} {} now has {rights}{rest}.", holder.kind, holder.name),
+        format!("To undo that: stria {} disallow {} {rights}", holder.kind.to_lowercase(), holder.name),
+    ];
+    Ok(Output::new(lines, json!({"name": holder.name, "allowed": rights})))
+}
+
+/// Revokes permissions that [`allow`] granted to a user or group.
+pub fn disallow(client: &Client, holder: IamEntity<'_>, flags: &ArgMatches) -> Result<Output, IamError> {
+    let rights = holder.disallow(client, required(flags, "PERMISSIONS"))?;
+    let line = format!(
+        "{} {} no longer has {rights}, unless another policy grants it: stria {} show {1}",
+        holder.kind,
+        holder.name,
+        holder.kind.to_lowercase()
+    );
+    Ok(Output::new(vec![line], json!({"name": holder.name, "disallowed": rights})))
+}
+
+fn remove(client: &Client, flags: &ArgMatches) -> Result<Output, IamError> {
+    let name = required(flags, "NAME");
+    let keys = client.list("ListAccessKeys", &[("UserName", name)], "AccessKeyMetadata")?;
+    let (groups, (inline, attached)) = (groups(client, name)?, IamEntity::user(name).policies(client)?);
+    let mut removed = vec![format!("This removes user {name}")];
+    removed.extend(keys.iter().map(|key| format!("access key {}", text(key, "AccessKeyId"))));
+    removed.extend(inline.iter().map(|policy| format!("inline policy \"{policy}\"")));
+    removed.extend(attached.iter().map(|arn| format!("its attachment to policy {}", name_of(arn))));
+    removed
+        .extend(groups.iter().map(|group| format!("its membership in group {}", text(group, "GroupName"))));
+    confirm(flags, &removed.join(", "))?;
+    delete_with_dependents(client, name)?;
+    let lines = vec![format!("Removed user {name}. Its objects belong to the account and are kept.")];
+    Ok(Output::new(
+        lines,
+        json!({"removed": name, "keys": keys.iter().map(|key| &key["AccessKeyId"]).collect::<Vec<_>>()}),
+    ))
+}
+
+/// Removes a user, after removing its keys, policies and memberships as the API requires.
+fn delete_with_dependents(client: &Client, name: &str) -> Result<(), IamError> {
+    for key in client.list("ListAccessKeys", &[("UserName", name)], "AccessKeyMetadata")? {
+        client.call("DeleteAccessKey", &[("UserName", name), ("AccessKeyId", text(&key, "AccessKeyId"))])?;
+    }
+    for group in groups(client, name)? {
+        client
+            .call("RemoveUserFromGroup", &[("UserName", name), ("GroupName", text(&group, "GroupName"))])?;
+    }
+    IamEntity::user(name).remove_all_policies(client)?;
+    client.call("DeleteUser", &[("UserName", name)])?;
+    Ok(())
+}
+
+/// Disables or enables a user or group.
+pub fn set_enabled(client: &Client, holder: IamEntity<'_>, is_enabled: bool) -> Result<Output, IamError> {
+    holder.call(client, if is_enabled { "Enable{}" } else { "Disable{}" }, &[])?;
+    let name = holder.name;
+    let line = match (holder.kind, is_enabled) {
+        ("Group", true) => format!("Enabled group {name}: its policies apply again."),
+        ("Group", false) => format!(
+            "Disabled group {name}: its policies no longer apply. To undo that: stria group enable {name}"
+        ),
+        (_, true) => {
+            format!("Enabled user {name}: its access keys work again, unless they are disabled individually.")
+        }
+        (_, false) => {
+            format!(
+                "Disabled user {name}: its access keys are rejected. To undo that: stria user enable {name}"
+            )
+        }
+    };
+    Ok(Output::new(
+        vec![line],
+        json!({"name": name, "state": if is_enabled { "enabled" } else { "disabled" }}),
+    ))
+}

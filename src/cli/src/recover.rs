@@ -1,0 +1,258 @@
+//! `stria cluster recover`: gives up nodes that are lost together with a quorum.
+//!
+//! If the server runs, the command goes to its admin port. If it is stopped, the command resets the
+//! Raft voters in its data directory, and the leader recovers the PGs after the next start.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Write,
+    path::{Path, PathBuf},
+};
+
+use clap::{ArgMatches, Command, arg};
+use stria_api::{
+    client,
+    recovery::{PgLoss, RecoveredPg, RecoveryReport},
+};
+use stria_base::Secret;
+use stria_config::Config;
+use stria_datadir::{
+    DataDir, DataDirError, SECRET_FILE, drives, open_meta, random_uuid, read_file, read_node_id,
+};
+use stria_meta::{
+    MetaStore,
+    raft::RaftReset,
+    recovery::{RecoverError, buckets_using, without_lost_nodes},
+};
+use stria_peer::{identity::Identity, join::fetch_heartbeats};
+use stria_placement::{ClusterMap, NodeId, NodeState};
+use stria_supervisor::{
+    Heartbeat,
+    disaster::{SurvivingCopy, has_lost_replica, keeps_quorum},
+};
+
+use super::{info, switch, with_server_options};
+
+/// Maximum number of PGs and buckets that are listed in text output.
+const LISTED_MAX: usize = 32;
+
+type Outcome<T> = Result<T, Box<dyn std::error::Error>>;
+
+/// Returns the definition of the subcommand.
+#[must_use]
+pub fn command() -> Command {
+    let about = "Give up nodes that are lost for good together with a quorum; without --accept-loss, only show what would be lost";
+    let lost = arg!(--lost <IDS> "The lost nodes, separated by commas [default: all that do not respond]");
+    with_server_options(Command::new("recover").about(about))
+        .arg(lost.value_delimiter(',').value_parser(clap::value_parser!(u16)))
+        .arg(
+            switch(
+                "accept-loss",
+                "Remove the nodes in --lost, and accept the loss of data that only they had",
+            )
+            .requires("lost"),
+        )
+        .arg(
+            switch("resume", "Let the recovered placement groups free space again")
+                .conflicts_with_all(["lost", "accept-loss"]),
+        )
+        .arg(switch("json", "Print JSON"))
+}
+
+/// Runs the subcommand, and returns its output.
+///
+/// # Errors
+/// If the recovery is refused or fails.
+pub fn run(config: &Config, flags: &ArgMatches) -> Outcome<String> {
+    let request = |method, path: &str| -> Outcome<String> {
+        match client::request_signed(
+            info::admin_port(config)?,
+            method,
+            path,
+            &info::root_credentials(config)?,
+        )? {
+            (200..300, body) => Ok(body),
+            (_, reason) => Err(reason.trim_end().into()),
+        }
+    };
+    if flags.get_flag("resume") {
+        return request("POST", "/cluster/recover/resume");
+    }
+    let lost: Option<Vec<NodeId>> = flags.get_many("lost").map(|ids| ids.copied().map(NodeId).collect());
+    let (commits, stopped) = (flags.get_flag("accept-loss"), stopped_nodes(config)?);
+    let report = if stopped.is_empty() {
+        let path = format!("/cluster/recover?lost={}", join(lost.iter().flatten(), "%2C"));
+        serde_json::from_str(&request(if commits { "POST" } else { "GET" }, &path)?)?
+    } else {
+        reset_voters(config, &stopped, lost, commits)?
+    };
+    Ok(if flags.get_flag("json") {
+        format!("{:#}", serde_json::json!(report))
+    } else {
+        render(&report, !stopped.is_empty())
+    })
+}
+
+fn join(items: impl IntoIterator<Item = impl ToString>, separator: &str) -> String {
+    items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(separator)
+}
+
+/// Locks the data directories that the options name. Returns none if their server is running.
+fn stopped_nodes(config: &Config) -> Outcome<BTreeMap<NodeId, DataDir>> {
+    let directories: Vec<PathBuf> = match &config.drives {
+        Some(options) => drives::data_directories(options)?,
+        None => config.given.contains("data").then(|| config.data.clone()).into_iter().collect(),
+    };
+    let mut nodes = BTreeMap::new();
+    for path in directories {
+        let Some(node) = read_node_id(&path)? else { continue };
+        match DataDir::hold(&path) {
+            Err(DataDirError::Held { .. }) => return Ok(BTreeMap::new()),
+            held => nodes.insert(node, held?),
+        };
+    }
+    Ok(nodes)
+}
+
+fn read_log(directory: &DataDir) -> Outcome<Option<RaftReset>> {
+    let path = directory.meta_path()?;
+    MetaStore::verify_pages(&path)?;
+    Ok(RaftReset::read(open_meta(&path)?)?)
+}
+
+/// Plans a reset of the voters on the stopped node with the newest log, and commits it if asked to.
+fn reset_voters(
+    config: &Config,
+    stopped: &BTreeMap<NodeId, DataDir>,
+    lost: Option<Vec<NodeId>>,
+    commits: bool,
+) -> Outcome<RecoveryReport> {
+    let mut logs = Vec::new();
+    for (id, directory) in
+        stopped.iter().filter(|(id, _)| !lost.as_ref().is_some_and(|lost| lost.contains(id)))
+    {
+        match read_log(directory) {
+            Ok(log) => logs.extend(log.map(|log| (*id, log))),
+            // The node recovers its metadata from the others when it starts.
+            Err(error) => eprintln!("warning: cannot read the metadata of node {id}: {error}"),
+        }
+    }
+    let mut able_to_vote: BTreeSet<NodeId> = logs.iter().map(|(id, _)| *id).collect();
+    let (local, newest) = logs
+        .into_iter()
+        .max_by_key(|(_, log)| log.position())
+        .ok_or("this server has no usable metadata\nhint: run the command on another surviving server")?;
+    let state = newest.state();
+    let members = state.cluster.nodes.iter().filter(|(_, node)| node.state != NodeState::Removed);
+    let remote: BTreeMap<NodeId, String> = members
+        .filter(|(id, _)| !stopped.contains_key(id))
+        .map(|(id, node)| (*id, node.address.clone()))
+        .collect();
+    let running = probe(config, (local, stopped[&local].path()), remote.values().cloned().collect())?;
+    let lost =
+        lost.unwrap_or_else(|| remote.keys().copied().filter(|id| !running.contains_key(id)).collect());
+    let map = without_lost_nodes(&state.cluster, &lost)?;
+    for id in remote.keys() {
+        match (running.get(id), lost.contains(id)) {
+            (None, true) => {}
+            (None, false) => return Err(RecoverError::Unreachable(*id).into()),
+            (Some(_), true) => return Err(RecoverError::Alive(*id).into()),
+            (Some(peer), false) if peer.applied.is_some_and(|applied| applied > newest.position()) => {
+                let hint = "start this server again, stop that one, and run the command there";
+                return Err(format!("node {id} has newer metadata than this server\nhint: {hint}").into());
+            }
+            (Some(peer), false) => able_to_vote.extend(peer.applied.map(|_| *id)),
+        }
+    }
+    if newest.is_quorum(&able_to_vote) {
+        return Err(
+            "the surviving nodes still have a Raft quorum\nhint: start the server, and run the command again"
+                .into(),
+        );
+    }
+    let pgs = pgs_without_quorum(&map);
+    let buckets = buckets_using(&state, pgs.iter().map(|it| it.pg));
+    let lost_nodes = lost.iter().map(|id| id.0).collect();
+    let report = RecoveryReport { lost_nodes, pgs, buckets, is_committed: commits };
+    if commits {
+        newest.commit(local, &lost, random_uuid() as u64)?;
+    }
+    Ok(report)
+}
+
+/// Returns the heartbeats of the nodes that respond at `addresses`.
+fn probe(
+    config: &Config,
+    (local, data): (NodeId, &Path),
+    addresses: Vec<String>,
+) -> Outcome<BTreeMap<NodeId, Heartbeat>> {
+    let stored = read_file(&data.join(SECRET_FILE))?.map(|text| Secret(text.trim().to_owned()));
+    let secret = stored.or_else(|| config.cluster.as_ref()?.secret.clone());
+    let secret = secret.ok_or(
+        "the cluster secret is needed to ask the other nodes\nhint: pass the options of `stria serve`",
+    )?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let heartbeats = runtime.block_on(fetch_heartbeats(addresses, &Identity::new(local, &secret)));
+    runtime.shutdown_background();
+    Ok(heartbeats.into_iter().map(|heartbeat| (heartbeat.node, heartbeat)).collect())
+}
+
+/// Estimates the affected PGs from the map alone, assuming that all surviving replicas are intact.
+fn pgs_without_quorum(map: &ClusterMap) -> Vec<RecoveredPg> {
+    let intact = SurvivingCopy { last_seq: 1, is_complete: true, is_confirmed: true };
+    let survivors = map.nodes.iter().filter(|(_, node)| node.state != NodeState::Removed);
+    let copies: BTreeMap<NodeId, SurvivingCopy> = survivors.map(|(id, _)| (*id, intact)).collect();
+    let affected =
+        (0..).zip(&map.pgs).filter(|(_, it)| has_lost_replica(map, it) && !keeps_quorum(it, &copies));
+    let estimate = affected.map(|(pg, mapping)| {
+        let has_replica = mapping.last_acting.iter().any(|id| copies.contains_key(id));
+        RecoveredPg {
+            pg,
+            survivor: None,
+            loss: if has_replica { PgLoss::LatestWrites } else { PgLoss::AllObjects },
+        }
+    });
+    estimate.collect()
+}
+
+fn render(report: &RecoveryReport, is_offline: bool) -> String {
+    let list = |items: Vec<String>| {
+        let more = if items.len() > LISTED_MAX { ", ... (see --json)" } else { "" };
+        join(items.iter().take(LISTED_MAX), ", ") + more
+    };
+    if report.lost_nodes.is_empty() {
+        return "all nodes respond, so there is nothing to recover".to_owned();
+    }
+    let mut text = format!("lost nodes: {}\n", join(&report.lost_nodes, ", "));
+    if is_offline {
+        text +=
+            "the Raft voters have no majority: the latest changes of buckets, users and keys may be undone\n";
+    }
+    for (loss, consequence) in [
+        (PgLoss::LatestWrites, "may lose their latest writes"),
+        (PgLoss::WritesSinceMove, "return to an outdated copy"),
+        (PgLoss::SomeObjects, "have only an incomplete copy, and may lose ANY object"),
+        (PgLoss::AllObjects, "have no surviving replica, and lose ALL objects"),
+    ] {
+        let pgs: Vec<String> =
+            report.pgs.iter().filter(|it| it.loss == loss).map(|it| it.pg.to_string()).collect();
+        if !pgs.is_empty() {
+            let _ = writeln!(text, "{} PGs {consequence}: {}", pgs.len(), list(pgs));
+        }
+    }
+    text += &match report.pgs.is_empty() {
+        true => "every PG keeps its quorum\n".to_owned(),
+        false => format!("affected buckets: {}\n", list(report.buckets.clone())),
+    };
+    if report.lost_nodes.len() > 1 {
+        text += "erasure-coded objects are checked separately, by `stria cluster damage`\n";
+    }
+    text + &match (report.is_committed, is_offline) {
+        (false, _) => format!(
+            "nothing was changed; if these nodes are lost for good, run the command again with --lost {} --accept-loss",
+            join(&report.lost_nodes, ",")
+        ),
+        (true, true) => "the voters are reset; start the server, check your data, and then run `stria cluster recover --resume`".to_owned(),
+        (true, false) => "recovered; check your data, and then run `stria cluster recover --resume`".to_owned(),
+    }
+}

@@ -1,0 +1,558 @@
+//! Builds a [`Config`] from the configuration file, the environment and the flags. Flags override
+//! the environment, which overrides the file.
+
+use std::{
+    collections::BTreeMap,
+    io,
+    net::{SocketAddr, ToSocketAddrs},
+    path::PathBuf,
+};
+
+use clap::{Arg, ArgAction, ArgMatches, Command};
+use stria_base::{Secret, units::print_size};
+use stria_iam::Network;
+
+use super::{
+    ClusterConfig, Config, FlushMethod, IoBackend, LogLevel, Sync, cluster, drives, file, identity, machine,
+    table::{HEADINGS, Kind, OPTIONS, OptionRow, RENAMED, env_name, env_names, former_name, variable_of},
+    telemetry,
+    values::{parse_duration, parse_size, print_duration},
+};
+
+/// The options are invalid. Where a remedy is known, the message ends with a `hint:` line.
+#[derive(Debug, thiserror::Error)]
+pub enum ConfigError {
+    /// The configuration file cannot be read.
+    #[error("cannot read the configuration file {}: {error}", path.display())]
+    File {
+        /// Path of the configuration file.
+        path: PathBuf,
+        /// The reason why the configuration file cannot be read.
+        #[source]
+        error: io::Error,
+    },
+    /// The configuration file is not valid TOML.
+    #[error("{}, line {line}, is not valid TOML: {}{remedy}", path.display(), error.message())]
+    Syntax {
+        /// Path of the configuration file.
+        path: PathBuf,
+        /// Number of the line with the mistake, from 1.
+        line: usize,
+        /// The parser's error.
+        #[source]
+        error: Box<toml::de::Error>,
+        /// A `hint:` line with the correct syntax; may be empty.
+        remedy: String,
+    },
+    /// The configuration file or the environment names an unknown option.
+    #[error("unknown option '{key}' in {place}\nhint: {remedy}")]
+    Unknown {
+        /// The unknown name.
+        key: String,
+        /// The location of the name: the environment, or a file and line.
+        place: String,
+        /// The hint.
+        remedy: String,
+    },
+    /// The value of an option is malformed or out of bounds.
+    #[error("{option} = '{value}' (from {origin}) is not valid\nhint: {wanted}")]
+    Value {
+        /// Name of the option with the wrong value.
+        option: &'static str,
+        /// Where the wrong value came from: the configuration file, an environment variable, a flag
+        /// or the default.
+        origin: String,
+        /// The refused value; for a secret `...` stands here instead.
+        value: String,
+        /// Advice on what value to give instead.
+        wanted: String,
+    },
+    /// An environment variable requests behavior that a cluster does not support.
+    #[error("{name}={value} is not supported: {wanted}")]
+    Variable {
+        /// Name of the variable.
+        name: &'static str,
+        /// The refused value.
+        value: String,
+        /// The reason, followed by a `hint:` line.
+        wanted: String,
+    },
+    /// An identity of the configuration file is incomplete, or has an access key, canonical id or
+    /// e-mail address that belongs to another identity.
+    #[error("{}, line {line}: {which}: {why}", path.display())]
+    Identity {
+        /// Path of the configuration file.
+        path: PathBuf,
+        /// Number of the line where the table of the identity begins, from 1.
+        line: usize,
+        /// Name of the identity, or the number of its table when it has no name.
+        which: String,
+        /// The problem.
+        why: String,
+    },
+    /// Only one of `root-access-key` and `root-secret-key` is given.
+    #[error(
+        "only one of root-access-key and root-secret-key is set\nhint: set both, or neither to use the credentials in the data directory"
+    )]
+    HalfCredentials,
+    /// Only one of `tls-cert` and `tls-key` is given.
+    #[error("only one of tls-cert and tls-key is set\nhint: set both, or neither for plain HTTP")]
+    HalfCertificate,
+    /// The cluster options are inconsistent. The text has the reason and a hint.
+    #[error("{0}")]
+    Cluster(&'static str),
+}
+
+/// The unparsed values of an option, and where they came from.
+#[derive(Clone)]
+pub(super) struct Raw {
+    pub(super) values: Vec<String>,
+    pub(super) source: String,
+}
+
+pub(super) type Values = BTreeMap<&'static str, Raw>;
+
+/// The source of a value that was not set.
+pub(super) const DEFAULT: &str = "the default";
+/// An unknown name counts as a misspelling of an option when it is at least this similar to the
+/// option's name, from 0 to 1.
+const LIKENESS_MIN: f64 = 0.7;
+
+/// Adds to `command` one argument per option, and `--config`. The help shows the options in
+/// `shown`; when that is `None`, all options, under the headings of the option table.
+#[must_use]
+pub fn flags_command(command: Command, shown: Option<&[&str]>) -> Command {
+    let config = Arg::new("config")
+        .long("config")
+        .value_name("FILE")
+        .help("Read options from a TOML file [env: STRIA_CONFIG]");
+    let assignment = Arg::new(drives::ASSIGNMENT_FLAG).long(drives::ASSIGNMENT_FLAG).hide(true);
+    let mut heading = None;
+    OPTIONS.iter().fold(command.arg(config).arg(assignment), |command, option| {
+        let many = matches!(option.kind, Kind::Paths | Kind::Texts);
+        let action = if many { ArgAction::Append } else { ArgAction::Set };
+        heading = HEADINGS.iter().find(|(first, _)| *first == option.name).map(|(_, text)| *text).or(heading);
+        command.arg(
+            Arg::new(option.name)
+                .long(option.name)
+                .aliases(former_name(option))
+                .value_name(option.value)
+                .action(action)
+                .help(help_line(option))
+                .help_heading(heading.filter(|_| shown.is_none()))
+                .hide(shown.is_some_and(|shown| !shown.contains(&option.name))),
+        )
+    })
+}
+
+fn help_line(option: &OptionRow) -> String {
+    let default = match option.default {
+        "" => String::new(),
+        text => format!(" [default: {text}]"),
+    };
+    let words = match option.kind {
+        Kind::Choice(words) => format!(" [{}]", words.join("|")),
+        _ => String::new(),
+    };
+    format!("{}{words}{default} [env: {}]", option.help, env_names(option))
+}
+
+/// The configuration from the flags, the environment (`env` gives the value of a variable) and the
+/// configuration file.
+///
+/// # Errors
+/// The first value that is wrong, and where it came from.
+pub fn resolve(flags: &ArgMatches, env: &dyn Fn(&str) -> Option<String>) -> Result<Config, ConfigError> {
+    let file = flags.get_one::<String>("config").cloned().or_else(|| env("STRIA_CONFIG"));
+    let (mut values, identities) = match &file {
+        Some(path) => file::read(PathBuf::from(path))?,
+        None => (Values::new(), Vec::new()),
+    };
+    let is_secret = |option: &OptionRow| option.kind == Kind::Secret && values.contains_key(option.name);
+    let has_secrets = !identities.is_empty() || OPTIONS.iter().any(is_secret);
+    let file_with_secrets = file.filter(|_| has_secrets).map(PathBuf::from);
+    for option in OPTIONS {
+        let name = env_name(option);
+        // Treat an empty variable as unset, because Compose files often leave them empty. Empty
+        // credentials are an error.
+        let is_credential = option.name.starts_with("root-") || option.kind == Kind::Secret;
+        let given = |text: &String| !text.is_empty() || is_credential;
+        let former = former_name(option).map(variable_of).unwrap_or_default();
+        let names = [name, former, option.alias.to_owned()].into_iter().filter(|name| !name.is_empty());
+        if let Some((text, source)) =
+            names.filter_map(|name| Some((env(&name)?, name))).find(|(text, _)| given(text))
+        {
+            values.insert(option.name, Raw { values: split(option, &text), source });
+        }
+        if let Some(given) = flags.get_many::<String>(option.name) {
+            let raw = Raw { values: given.cloned().collect(), source: format!("--{}", option.name) };
+            values.insert(option.name, raw);
+        }
+    }
+    resolve_pod_name(&mut values)?;
+    let assignment = flags.get_one::<String>(drives::ASSIGNMENT_FLAG);
+    let assignment = assignment.map(|json| drives::assign(json, &mut values)).transpose()?;
+    let notes = super::variables::read(&mut values, env)?;
+    Ok(Config { identities, notes, file_with_secrets, assignment, ..build(&values)? })
+}
+
+/// Replaces a node id of the form `pod:NAME-N` by `N + 1`. Kubernetes numbers the pods of a
+/// StatefulSet from 0.
+fn resolve_pod_name(values: &mut Values) -> Result<(), ConfigError> {
+    let Some(Raw { values, source }) = values.get_mut("node-id") else { return Ok(()) };
+    for value in values.iter_mut().filter(|value| value.starts_with("pod:")) {
+        let Some(ordinal) = value.rsplit_once('-').and_then(|(_, ordinal)| ordinal.parse::<u16>().ok())
+        else {
+            let wanted = "use the name of a StatefulSet's pod, such as pod:stria-0".to_owned();
+            return Reader::wrong("node-id", (value.clone(), source.clone()), wanted);
+        };
+        *value = (u32::from(ordinal) + 1).to_string();
+    }
+    Ok(())
+}
+
+fn split(option: &OptionRow, text: &str) -> Vec<String> {
+    match option.kind {
+        Kind::Paths | Kind::Texts => text.split(',').filter(|s| !s.is_empty()).map(str::to_owned).collect(),
+        _ => vec![text.to_owned()],
+    }
+}
+
+/// The option of which `name` is probably a misspelling; `None` when no option is similar enough.
+pub(super) fn nearest(name: &str) -> Option<&'static OptionRow> {
+    let likeness = |option: &OptionRow| strsim::normalized_damerau_levenshtein(option.name, name);
+    let best = OPTIONS.iter().max_by(|a, b| likeness(a).total_cmp(&likeness(b)))?;
+    (likeness(best) >= LIKENESS_MIN).then_some(best)
+}
+
+/// Rejects environment variables whose names are misspelt options. Other variables that begin with
+/// `STRIA_` are left alone, because tools and containers set variables named after a service.
+///
+/// # Errors
+/// `ConfigError::Unknown`, for the first misspelt variable.
+pub fn check_variables(names: impl Iterator<Item = String>) -> Result<(), ConfigError> {
+    for key in names {
+        let Some(rest) = key.strip_prefix("STRIA_").filter(|rest| *rest != "CONFIG") else { continue };
+        if RENAMED.iter().any(|(former, _)| variable_of(former) == key) {
+            continue;
+        }
+        let Some(option) = nearest(&rest.to_ascii_lowercase().replace('_', "-")) else { continue };
+        let name = env_name(option);
+        if name != key {
+            let remedy = format!("did you mean '{name}'?");
+            return Err(ConfigError::Unknown { key, place: "the environment".to_owned(), remedy });
+        }
+    }
+    Ok(())
+}
+
+/// Reads the raw values of options as the type that each option has.
+pub(super) struct Reader<'a>(&'a Values);
+
+impl Reader<'_> {
+    fn row(name: &'static str) -> &'static OptionRow {
+        OPTIONS.iter().find(|option| option.name == name).expect("only names of the table are read")
+    }
+
+    fn raw(&self, name: &'static str) -> Option<Raw> {
+        let option = Self::row(name);
+        self.0.get(name).cloned().or_else(|| {
+            (!option.default.is_empty())
+                .then(|| Raw { values: vec![option.default.to_owned()], source: DEFAULT.to_owned() })
+        })
+    }
+
+    pub(super) fn text(&self, name: &'static str) -> Option<(String, String)> {
+        let raw = self.raw(name)?;
+        Some((raw.values.last()?.clone(), raw.source))
+    }
+
+    pub(super) fn many(&self, name: &'static str) -> Vec<String> {
+        self.raw(name).map(|raw| raw.values).unwrap_or_default()
+    }
+
+    pub(super) fn wrong<T>(
+        name: &'static str,
+        (value, source): (String, String),
+        wanted: String,
+    ) -> Result<T, ConfigError> {
+        Err(ConfigError::Value { option: name, origin: source, value, wanted })
+    }
+
+    pub(super) fn count(&self, name: &'static str) -> Result<u64, ConfigError> {
+        let Kind::Count { min, max } = Self::row(name).kind else { panic!("{name} is no count") };
+        let given = self.text(name).expect("counts have defaults");
+        match given.0.parse::<u64>() {
+            Ok(count) if (min..=max).contains(&count) => Ok(count),
+            _ => Self::wrong(name, given, format!("use an integer from {min} to {max}")),
+        }
+    }
+
+    fn power_of_two(&self, name: &'static str) -> Result<u16, ConfigError> {
+        let count = self.count(name)?;
+        if count == 0 || count.is_power_of_two() {
+            return Ok(u16::try_from(count).expect("the bounds of PG counts fit 16 bits"));
+        }
+        let given = self.text(name).expect("counts have defaults");
+        Self::wrong(name, given, "use a power of two".to_owned())
+    }
+
+    pub(super) fn size(&self, name: &'static str) -> Result<Option<u64>, ConfigError> {
+        let Kind::Size { min, max } = Self::row(name).kind else { panic!("{name} is no size") };
+        let Some(given) = self.text(name) else { return Ok(None) };
+        match parse_size(&given.0) {
+            Some(bytes) if (min..=max).contains(&bytes) => Ok(Some(bytes)),
+            Some(_) => Self::wrong(
+                name,
+                given,
+                format!("use a size from {} to {}", print_size(min), print_size(max)),
+            ),
+            None => Self::wrong(name, given, "use a size such as 512M or 4G".to_owned()),
+        }
+    }
+
+    /// The value of an option that is a time, in seconds.
+    pub(super) fn duration(&self, name: &'static str) -> Result<u64, ConfigError> {
+        let Kind::Duration { min_s, max_s } = Self::row(name).kind else { panic!("{name} is no time") };
+        let given = self.text(name).expect("times have defaults");
+        match parse_duration(&given.0) {
+            Some(seconds) if (min_s..=max_s).contains(&seconds) => Ok(seconds),
+            _ => Self::wrong(
+                name,
+                given,
+                format!(
+                    "use a duration from {} to {}, such as 12h",
+                    print_duration(min_s),
+                    print_duration(max_s)
+                ),
+            ),
+        }
+    }
+
+    pub(super) fn choice(&self, name: &'static str) -> Result<Option<usize>, ConfigError> {
+        let Kind::Choice(words) = Self::row(name).kind else { panic!("{name} is no choice") };
+        let Some(given) = self.text(name) else { return Ok(None) };
+        match words.iter().position(|word| *word == given.0) {
+            Some(index) => Ok(Some(index)),
+            None => Self::wrong(name, given, format!("use one of {}", words.join(", "))),
+        }
+    }
+
+    pub(super) fn address(&self, name: &'static str) -> Result<SocketAddr, ConfigError> {
+        let given = self.text(name).expect("addresses have defaults");
+        let full = if given.0.starts_with(':') { format!("0.0.0.0{}", given.0) } else { given.0.clone() };
+        match full.to_socket_addrs().ok().and_then(|mut found| found.next()) {
+            Some(address) => Ok(address),
+            None => Self::wrong(name, given, "use host:port, such as 127.0.0.1:9000".to_owned()),
+        }
+    }
+
+    pub(super) fn bool(&self, name: &'static str) -> Result<bool, ConfigError> {
+        let given = self.text(name).expect("switches have defaults");
+        match given.0.as_str() {
+            "true" | "yes" | "on" | "1" => Ok(true),
+            "false" | "no" | "off" | "0" => Ok(false),
+            _ => Self::wrong(name, given, "use true or false".to_owned()),
+        }
+    }
+}
+
+/// Returns the default of `index-memory`. A cluster node gets less, because it also buffers records
+/// for its replicas, and with a small budget the program itself takes a large part.
+fn default_index_bytes(memory_bytes: u64, is_in_cluster: bool) -> u64 {
+    if is_in_cluster { (memory_bytes - (64 << 20).min(memory_bytes / 4)) / 3 } else { memory_bytes / 2 }
+}
+
+const LOG_LEVELS: [LogLevel; 4] = [LogLevel::Error, LogLevel::Warn, LogLevel::Info, LogLevel::Debug];
+
+fn build(values: &Values) -> Result<Config, ConfigError> {
+    let read = Reader(values);
+    let (root_access_key, root_secret_key) = root_keys(&read)?;
+    let path = |name| read.text(name).map(|(path, _)| PathBuf::from(path));
+    let tls = match (path("tls-cert"), path("tls-key")) {
+        (Some(_), None) | (None, Some(_)) => return Err(ConfigError::HalfCertificate),
+        (certificate, key) => certificate.zip(key),
+    };
+    let memory_bytes =
+        read.size("memory")?.unwrap_or_else(|| machine::memory_budget(machine::memory_bytes()));
+    let (drives, cluster) = topology(&read)?;
+    let index_bytes = default_index_bytes(memory_bytes, cluster.is_some());
+    Ok(Config {
+        given: values.keys().copied().collect(),
+        notes: Vec::new(),
+        file_with_secrets: None,
+        data: PathBuf::from(read.text("data").expect("it has a default").0),
+        devices: read.many("device").into_iter().map(PathBuf::from).collect(),
+        listen: read.address("listen")?,
+        admin_listen: admin_address(&read, read.address("listen")?)?,
+        admin_name: read.text("admin-listen").and_then(|(text, _)| Some(text.rsplit_once(':')?.0.to_owned())),
+        console: super::console::read(&read)?,
+        cores: cores(&read)?,
+        pin: read.bool("pin")?,
+        memory_bytes,
+        index_bytes: read.size("index-memory")?.unwrap_or(index_bytes).min(memory_bytes / 2),
+        sync: sync(&read)?,
+        io_backend: [IoBackend::Auto, IoBackend::Uring, IoBackend::Epoll]
+            [read.choice("io-backend")?.unwrap_or(0)],
+        flush_method: [FlushMethod::Auto, FlushMethod::Fdatasync, FlushMethod::Dsync]
+            [read.choice("flush-method")?.unwrap_or(0)],
+        spin_us: read.count("spin-us")? as u32,
+        pg_count: read.power_of_two("pg-count")?,
+        bucket_pgs: Some(read.power_of_two("bucket-pgs")?).filter(|pgs| *pgs > 0),
+        connections_max: read.count("connections-max")? as u32,
+        shutdown_timeout_s: read.duration("shutdown-timeout")?,
+        trusted_proxies: networks(&read, "trusted-proxies")?,
+        oidc_networks: networks(&read, "oidc-networks")?,
+        region: host_name(&read, "region")?.pop().expect("it has a default"),
+        buckets_closed: read.choice("bucket-defaults")? != Some(1),
+        declared_buckets: super::buckets::read(&read)?,
+        owner_display_name: read.bool("owner-display-name")?,
+        ssec_over_http: read.bool("ssec-over-http")?,
+        bearer_over_http: read.bool("bearer-over-http")?,
+        presigned_v2: read.bool("presigned-v2")?,
+        tls,
+        encryption_keys: path("encryption-keys"),
+        select: super::select::read(&read)?,
+        kms_keys: read.many("kms-key"),
+        lifecycle_day_s: read.count("lifecycle-day-seconds")? as u32,
+        domains: host_name(&read, "domain")?,
+        website_domains: website_domains(&read)?,
+        root_access_key,
+        root_secret_key,
+        identities: Vec::new(),
+        maintenance_share: read.count("maintenance-share")? as u32,
+        scrub_period_s: read.duration("scrub-period")?,
+        scrub_shallow_period_s: read.duration("scrub-shallow-period")?,
+        scrub_share: read.count("scrub-share")? as u32,
+        scrub_readback: read.count("scrub-readback")?,
+        log_level: LOG_LEVELS[read.choice("log-level")?.unwrap_or(2)],
+        telemetry: telemetry::read(&read)?,
+        services: super::services::read(&read)?,
+        cluster,
+        drives,
+        assignment: None,
+    })
+}
+
+/// Reads the options for drives and for the cluster. The nodes of a server with drives form a
+/// cluster without any further option, unless they are to join other servers.
+fn topology(
+    read: &Reader<'_>,
+) -> Result<(Option<stria_datadir::drives::DrivesConfig>, Option<ClusterConfig>), ConfigError> {
+    match drives::read(read, sync(read)?)? {
+        Some(drives) if !drives::joins_other_servers(read) => Ok((Some(drives), None)),
+        drives => Ok((drives, cluster::read(read, sync(read)?)?)),
+    }
+}
+
+fn cores(read: &Reader<'_>) -> Result<u16, ConfigError> {
+    let cores = match read.count("cores")? {
+        0 => std::thread::available_parallelism().map_or(1, |n| n.get() as u64),
+        n => n,
+    };
+    Ok(u16::try_from(cores).unwrap_or(1024).min(1024))
+}
+
+/// Access key and secret key of root from the options; both `None` when they are not given.
+fn root_keys(read: &Reader<'_>) -> Result<(Option<String>, Option<Secret>), ConfigError> {
+    let root_access_key = read.text("root-access-key").map(|(text, _)| text);
+    let root_secret_key = read.text("root-secret-key").map(|(text, _)| Secret(text));
+    if root_access_key.is_some() != root_secret_key.is_some() {
+        return Err(ConfigError::HalfCredentials);
+    }
+    for (name, wrong) in [
+        ("root-access-key", root_access_key.as_deref().and_then(identity::wrong_access_key)),
+        ("root-secret-key", root_secret_key.as_ref().and_then(|key| identity::wrong_secret_key(&key.0))),
+    ] {
+        if let Some(wanted) = wrong {
+            let (value, source) = read.text(name).expect("it was given");
+            let value = if name == "root-secret-key" { hidden(&value) } else { value };
+            return Reader::wrong(name, (value, source), wanted.to_owned());
+        }
+    }
+    Ok((root_access_key, root_secret_key))
+}
+
+fn hidden(secret: &str) -> String {
+    if secret.is_empty() { String::new() } else { "...".to_owned() }
+}
+
+/// Address of the admin port. It is rejected when S3 is served there too.
+fn admin_address(read: &Reader<'_>, listen: SocketAddr) -> Result<SocketAddr, ConfigError> {
+    const NAME: &str = "admin-listen";
+    let admin = read.address(NAME)?;
+    let is_same = admin.ip() == listen.ip() || admin.ip().is_unspecified() || listen.ip().is_unspecified();
+    if admin.port() != 0 && admin.port() == listen.port() && is_same {
+        let given = read.text(NAME).expect("it has a default");
+        return Reader::wrong(NAME, given, "the S3 port uses this address; choose another port".to_owned());
+    }
+    Ok(admin)
+}
+
+pub(super) fn networks(read: &Reader<'_>, name: &'static str) -> Result<Vec<Network>, ConfigError> {
+    let Some(Raw { values, source }) = read.raw(name) else { return Ok(Vec::new()) };
+    let texts = values.iter().flat_map(|value| value.split(',')).map(str::trim);
+    let parsed = texts.filter(|text| !text.is_empty()).map(|text| {
+        let wanted = "use addresses or networks such as 10.0.0.0/8 or 2001:db8::/32".to_owned();
+        Network::parse(text)
+            .map_or_else(|| Reader::wrong(name, (text.to_owned(), source.clone()), wanted), Ok)
+    });
+    parsed.collect()
+}
+
+/// Reads an option whose values become part of host names.
+fn host_name(read: &Reader<'_>, name: &'static str) -> Result<Vec<String>, ConfigError> {
+    let is_name = |text: &String| {
+        !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte))
+    };
+    let values = read.many(name);
+    match values.iter().find(|text| !is_name(text)) {
+        None => Ok(values),
+        Some(text) => {
+            let source = read.raw(name).map(|raw| raw.source).unwrap_or_default();
+            let wanted = "use only letters, digits, dots and dashes, as in a host name".to_owned();
+            Reader::wrong(name, (text.clone(), source), wanted)
+        }
+    }
+}
+
+/// Base domains of websites. One that is also given as `domain` is rejected, because a host cannot
+/// be both an endpoint of S3 and a website.
+fn website_domains(read: &Reader<'_>) -> Result<Vec<String>, ConfigError> {
+    const NAME: &str = "website-domain";
+    let domains = host_name(read, NAME)?;
+    let base = read.many("domain");
+    match domains.iter().find(|name| base.iter().any(|other| other.eq_ignore_ascii_case(name))) {
+        None => Ok(domains),
+        Some(name) => {
+            let source = read.raw(NAME).map(|raw| raw.source).unwrap_or_default();
+            Reader::wrong(
+                NAME,
+                (name.clone(), source),
+                "use a domain that is not also set as --domain".to_owned(),
+            )
+        }
+    }
+}
+
+fn sync(read: &Reader<'_>) -> Result<Sync, ConfigError> {
+    let preset = read.choice("preset")?.unwrap_or(0);
+    // For each of the presets durable, balanced and performance: the index of the word that it
+    // chooses for the option `sync`.
+    let index = read.choice("sync")?.unwrap_or([0, 2, 3][preset]);
+    Ok(match index {
+        0 => Sync::Always,
+        1 => Sync::Threshold { bytes: read.size("sync-bytes")?.expect("it has a default") },
+        2 => Sync::Periodic { ms: read.count("sync-ms")? },
+        _ => Sync::None,
+    })
+}
+
+/// Resolves the options from `flags`, the environment of this process and the configuration file.
+///
+/// # Errors
+/// If a variable is unknown, or a value is invalid.
+pub fn load(flags: &ArgMatches) -> Result<Config, ConfigError> {
+    check_variables(std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()))?;
+    resolve(flags, &|name| std::env::var(name).ok())
+}

@@ -1,0 +1,533 @@
+//! Authenticates callers, and authorizes every S3 operation by the same rules.
+//!
+//! Authorization has two stages. [`authorize`] checks the request head before the body is read.
+//! [`look_up`] checks again once the object has been found, because its ACL and tags may matter.
+//! `stria_bucket::decide` makes every decision. Runs on the accepting core.
+
+mod authenticate;
+pub mod bearer;
+pub mod caller;
+pub mod cluster;
+pub mod conditions;
+pub mod consistency;
+pub mod request;
+pub mod required_access;
+pub mod services;
+
+pub use authenticate::{authenticate, authenticate_api_call, authenticate_form, authenticate_query_api};
+use stria_base::consistency::ReadConsistency;
+use stria_bucket::{
+    Acl, AuthzRequest, Decision, Needs, Ownership, RequiredAccess,
+    authorize::{decide, may},
+};
+use stria_engine::{
+    EngineError,
+    calls::{FindUpload, Found, Lookup, UploadLocator},
+    object::{ObjectMeta, VersionSelector},
+};
+use stria_host::{env::PinGuard, phases::Phase};
+use stria_http::Head;
+use stria_iam::{
+    AccessRequest,
+    Action::{
+        self, CreateBucket, GetBucketLocation, ListAllMyBuckets, ListBucket, PutObject, PutObjectTagging,
+    },
+    Dialect, Key, Verdict,
+};
+use stria_meta::Bucket;
+use stria_s3::{ErrorCode, Op, S3Error, Scope, conditions::Tags, response::Owner};
+
+use self::{caller::CallerContext, conditions::ConditionContext};
+use crate::{
+    auth::request::{Request, name_key, requested_version},
+    conn::failure::Failure,
+    identity::Identities,
+};
+
+/// The resource within a bucket that a request accesses.
+#[derive(Clone, Copy)]
+pub struct Target<'a> {
+    /// The key; `None` for the bucket itself.
+    pub key: Option<&'a str>,
+    /// The requested version of the key.
+    pub version: VersionSelector,
+    /// Metadata of the object or upload; `None` until it was looked up.
+    pub object: Option<&'a ObjectMeta>,
+    /// The ETag condition of one entry of DeleteObjects; `None` for other requests, which use a
+    /// header.
+    pub if_match: Option<&'a Tags>,
+    /// Values of condition keys that do not come from the request head; `None` until they are
+    /// known.
+    pub values: Option<&'a [(Key, &'a str)]>,
+}
+
+impl<'a> Target<'a> {
+    /// The bucket itself, not one of its keys.
+    pub const BUCKET: Self =
+        Self { key: None, version: VersionSelector::Current, object: None, if_match: None, values: None };
+
+    /// The request's key in its current version.
+    pub fn of(request: &'a Request<'_>) -> Self {
+        Self { key: request.route.key.as_deref(), ..Self::BUCKET }
+    }
+}
+
+/// The access control list (ACL) of an object, even where its bucket disables ACLs; `None` when the
+/// bucket's owner alone has access, or when the ACL cannot be decoded.
+pub fn object_acl(meta: &ObjectMeta) -> Option<Acl> {
+    (!meta.acl.is_empty()).then(|| Acl::decode(&meta.acl)).flatten()
+}
+
+/// Evaluates whether the caller has the access `want` to `target`.
+fn evaluate(request: &Request<'_>, bucket: &Bucket, want: RequiredAccess, target: &Target<'_>) -> Decision {
+    let ask = AuthzRequest {
+        want,
+        key: target.key,
+        is_version: target.version != VersionSelector::Current,
+        context: &ConditionContext {
+            request,
+            bucket: Some(bucket),
+            target,
+            has_body_values: !awaits_body(request, want, target),
+        },
+    };
+    let list = target.object.map(object_acl);
+    decide(request.principal(), &bucket.view(), &ask, list.as_ref().map(Option::as_ref))
+}
+
+/// Returns whether `want` depends on tags, a lock or a key that have not been read yet, from the
+/// request body or the copy source. The handler authorizes the request again once it has them.
+fn awaits_body(request: &Request<'_>, want: RequiredAccess, target: &Target<'_>) -> bool {
+    let gives_tags = || want.actions.iter().any(|action| [PutObject, PutObjectTagging].contains(action));
+    match request.route.op() {
+        Op::PutObjectTagging | Op::CopyObject => request.tags.is_none() && gives_tags(),
+        Op::PutBucketTagging | Op::TagResource | Op::UntagResource => request.tags.is_none(),
+        op @ (Op::PutObjectRetention | Op::PutObjectLegalHold | Op::UpdateObjectEncryption) => {
+            target.values.is_none() && want.actions == required_access::of(op).actions
+        }
+        _ => false,
+    }
+}
+
+/// Returns the global condition keys of a request.
+pub fn caller_context<'a>(request: &'a Request<'a>) -> CallerContext<'a> {
+    let Request { state, head, peer, tls_version, budget, .. } = *request;
+    CallerContext { state, head, principal: request.principal(), peer, tls_version, budget }
+}
+
+/// Returns the error for a denied request.
+pub fn denied(request: &Request<'_>) -> S3Error {
+    if request.budget.is_exhausted() {
+        let message = "Evaluating the policies exceeds the work limit of one request. Simplify the policies, or name fewer keys or buckets.";
+        return S3Error::new(ErrorCode::AccessDenied, message);
+    }
+    ErrorCode::AccessDenied.into()
+}
+
+/// Checks that the caller has the access `want` to `target`. If the decision depends on an object
+/// or upload that has not been looked up yet, the check passes and must be repeated after the
+/// lookup.
+///
+/// # Errors
+/// `AccessDenied`
+pub fn check(
+    request: &Request<'_>,
+    bucket: &Bucket,
+    want: RequiredAccess,
+    target: &Target<'_>,
+) -> Result<(), S3Error> {
+    match evaluate(request, bucket, want, target) {
+        Decision::Allowed | Decision::NeedsObjectAcl => Ok(()),
+        Decision::Denied => Err(denied(request)),
+    }
+}
+
+/// Authorizes a request by its head, before its body is read.
+///
+/// # Errors
+/// `NoSuchBucket`, `AccessDenied`, `InvalidArgument` for a repeated header.
+pub fn authorize(request: &Request<'_>) -> Result<(), S3Error> {
+    reject_repeated_headers(request.head)?;
+    let op = request.route.op();
+    match op {
+        // These requests are not authorized here. The IAM, STS and SNS handler verifies signatures
+        // itself, and preflight requests only read a bucket's CORS rules.
+        Op::QueryApi | Op::PreflightService | Op::PreflightBucket | Op::PreflightObject => return Ok(()),
+        Op::CreateBucket => return check_creation(request, None),
+        Op::ListBuckets => return may_list_all_buckets(request).map(drop),
+        _ if request.route.operation.scope == Scope::Service => {
+            return check_account(request, ListAllMyBuckets, "*", Some(&[]));
+        }
+        _ => {}
+    }
+    let bucket = request.bucket()?;
+    // A malformed version id is treated like the id of a version when the request is authorized;
+    // the handler rejects it later.
+    let version = || requested_version(request).unwrap_or(VersionSelector::Null);
+    match op {
+        // The signer and the key are in the form fields, so `post_object` authorizes the request.
+        Op::PostObject => return Ok(()),
+        Op::PutObject | Op::CopyObject | Op::CreateMultipartUpload => check_write(request, bucket)?,
+        // The handler authorizes each key of the body. Callers that could not delete any key are
+        // rejected here.
+        Op::DeleteObjects => {
+            if !stria_bucket::authorize::could(request.principal(), &bucket.view(), required_access::DELETE) {
+                return Err(ErrorCode::AccessDenied.into());
+            }
+        }
+        Op::WriteBatch => {
+            let could = |want| stria_bucket::authorize::could(request.principal(), &bucket.view(), want);
+            if !could(required_access::WRITE) && !could(required_access::DELETE) {
+                return Err(ErrorCode::AccessDenied.into());
+            }
+        }
+        Op::DeleteObject => {
+            let target = Target { version: version(), ..Target::of(request) };
+            check_deletes(request, bucket, &target, request.head.get("if-match").map(Tags::parse).as_ref())?;
+        }
+        _ if reads_version(op) => {
+            check(
+                request,
+                bucket,
+                required_access::of(op),
+                &Target { version: version(), ..Target::of(request) },
+            )?;
+        }
+        _ => check(request, bucket, required_access::of(op), &Target::of(request))?,
+    }
+    check_owner_and_payer(request, bucket, "x-amz-expected-bucket-owner")
+}
+
+/// Checks that the caller's identity policies allow an action. `values` is as in [`Target`].
+///
+/// # Errors
+/// `AccessDenied`
+pub fn check_account(
+    request: &Request<'_>,
+    action: Action,
+    resource: &str,
+    values: Option<&[(Key, &str)]>,
+) -> Result<(), S3Error> {
+    let target = &Target { values, ..Target::BUCKET };
+    let context = ConditionContext { request, bucket: None, target, has_body_values: values.is_some() };
+    if may(&request.signer()?.principal, action, resource, &context) { Ok(()) } else { Err(denied(request)) }
+}
+
+/// Authorizes CreateBucket. `values` are the condition keys from its body; `None` before it is
+/// read.
+///
+/// # Errors
+/// `AccessDenied`
+pub fn check_creation(request: &Request<'_>, values: Option<&[(Key, &str)]>) -> Result<(), S3Error> {
+    check_account(request, CreateBucket, request.route.bucket(), values)
+}
+
+/// Returns whether ListBuckets shows the caller all buckets of its account. Otherwise it shows
+/// those for which [`may_see_bucket`] holds, as MinIO does. That takes a MinIO policy, and no
+/// explicit denial in an AWS policy.
+///
+/// # Errors
+/// `AccessDenied` if the caller may not list buckets at all.
+pub fn may_list_all_buckets(request: &Request<'_>) -> Result<bool, S3Error> {
+    let Err(error) = check_account(request, ListAllMyBuckets, "*", Some(&[])) else { return Ok(true) };
+    let principal = request.principal();
+    let Some(rights) = principal.and_then(|principal| principal.permissions.as_deref()) else {
+        return Err(error);
+    };
+    let access = AccessRequest {
+        action: ListAllMyBuckets,
+        resource: "*",
+        principal,
+        context: &caller_context(request),
+    };
+    let mut of_aws = rights.policies().filter(|policy| policy.dialect() == Dialect::Aws);
+    let is_filtered = rights.policies().any(|policy| policy.dialect() == Dialect::Minio)
+        && !of_aws.any(|policy| policy.evaluate(&access) == Verdict::Denied);
+    if is_filtered { Ok(false) } else { Err(error) }
+}
+
+/// Returns whether the caller's own policies let it list the top level of a bucket, or ask for its
+/// location.
+pub fn may_see_bucket(request: &Request<'_>, name: &str) -> bool {
+    let top_level = [(Key::Parameter("prefix"), ""), (Key::Parameter("delimiter"), "/")];
+    [ListBucket, GetBucketLocation]
+        .into_iter()
+        .any(|action| check_account(request, action, name, Some(&top_level)).is_ok())
+}
+
+/// Whether the operation is about the version of an object that the request's query names.
+fn reads_version(op: Op) -> bool {
+    matches!(required_access::of(op).needs, Needs::Object(_) | Needs::ObjectOwner)
+        || matches!(
+            op,
+            Op::PutObjectRetention | Op::PutObjectLegalHold | Op::RestoreObject | Op::UpdateObjectEncryption
+        )
+}
+
+/// Authorizes everything that the headers of a write request: the object, its tags, its ACL and its
+/// locks.
+///
+/// # Errors
+/// `AccessDenied`
+pub fn check_write(request: &Request<'_>, bucket: &Bucket) -> Result<(), S3Error> {
+    let (head, target) = (request.head, Target::of(request));
+    if request.route.op() == Op::CreateMultipartUpload && request.signer.is_none() {
+        return Err(ErrorCode::AccessDenied.into());
+    }
+    let has_list = || head.headers().any(|(name, _)| is_list_header(name));
+    let has_retention = ["x-amz-object-lock-mode", "x-amz-object-lock-retain-until-date"];
+    let wants = [
+        (true, required_access::WRITE),
+        (
+            request.tags.map_or(head.contains("x-amz-tagging"), |tags| !tags.is_empty()),
+            required_access::WRITE_TAGS,
+        ),
+        (has_list() && (bucket.settings.policy.is_some() || shares_object(head)), required_access::WRITE_ACL),
+        (has_retention.iter().any(|name| head.contains(name)), required_access::of(Op::PutObjectRetention)),
+        (head.contains("x-amz-object-lock-legal-hold"), required_access::of(Op::PutObjectLegalHold)),
+    ];
+    wants
+        .iter()
+        .filter(|(is_asked, _)| *is_asked)
+        .try_for_each(|(_, want)| check(request, bucket, *want, &target))
+}
+
+/// Returns whether the ACL headers of a write grant access to anyone other than the owners.
+fn shares_object(head: &Head) -> bool {
+    let is_private = |value: &[u8]| value == b"private" || value.starts_with(b"bucket-owner-");
+    head.headers().any(|(name, value)| is_list_header(name) && !is_private(value))
+}
+
+fn is_list_header(name: &[u8]) -> bool {
+    let name = name.to_ascii_lowercase();
+    name == b"x-amz-acl" || name.starts_with(b"x-amz-grant-")
+}
+
+/// Rejects a repeated `x-amz-` header, so that the value that is authorized is the one that is
+/// used. Grants, metadata and attribute lists may repeat.
+fn reject_repeated_headers(head: &Head) -> Result<(), S3Error> {
+    let is_single = |name: &[u8]| {
+        let starts = |start: &str| {
+            name.get(..start.len()).is_some_and(|begin| begin.eq_ignore_ascii_case(start.as_bytes()))
+        };
+        let may_repeat =
+            ["x-amz-meta-", "x-amz-grant-", "x-amz-object-attributes", "x-amz-optional-object-attributes"];
+        starts("x-amz-") && !may_repeat.iter().any(|start| starts(start))
+    };
+    for (at, (name, _)) in head.headers().enumerate().filter(|(_, (name, _))| is_single(name)) {
+        if head.headers().take(at).any(|(earlier, _)| earlier.eq_ignore_ascii_case(name)) {
+            let message = "This header must not be repeated";
+            return Err(S3Error::new(ErrorCode::InvalidArgument, message).with("ArgumentName", name));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that the expected owner in `owner_header` owns the bucket, and that the caller has agreed
+/// to pay for a Requester Pays bucket.
+///
+/// # Errors
+/// `AccessDenied`, or `InvalidBucketOwnerAWSAccountID` if the header is neither an account id nor a
+/// canonical id.
+pub fn check_owner_and_payer(
+    request: &Request<'_>,
+    bucket: &Bucket,
+    owner_header: &str,
+) -> Result<(), S3Error> {
+    if let Some(expected) = request.head.get(owner_header) {
+        check_owner(request, bucket, expected)?;
+    }
+    let agrees = || request.signer.is_some() && request.head.get("x-amz-request-payer") == Some(b"requester");
+    if bucket.settings.requester_pays && !request.owns(bucket) && !agrees() {
+        return Err(ErrorCode::AccessDenied.into());
+    }
+    Ok(())
+}
+
+fn check_owner(request: &Request<'_>, bucket: &Bucket, expected: &[u8]) -> Result<(), S3Error> {
+    let account = request.identities.account_of(&bucket.owner);
+    let is_known = [account, Some(&bucket.owner)].into_iter().flatten().any(|id| id.as_bytes() == expected);
+    let is_account = expected.len() == 12 && expected.iter().all(u8::is_ascii_digit);
+    let is_canonical = expected.len() == 64 && expected.iter().all(u8::is_ascii_hexdigit);
+    match is_known {
+        true => Ok(()),
+        false if is_account || is_canonical => Err(ErrorCode::AccessDenied.into()),
+        false => Err(ErrorCode::InvalidBucketOwnerAWSAccountID.into()),
+    }
+}
+
+/// Checks that the caller may delete the key or version in `target`, with the condition `if_match`.
+/// Source: S3 user guide, "How to perform conditional deletes".
+///
+/// # Errors
+/// `AccessDenied`
+pub fn check_deletes(
+    request: &Request<'_>,
+    bucket: &Bucket,
+    target: &Target<'_>,
+    if_match: Option<&Tags>,
+) -> Result<(), S3Error> {
+    let is_current = target.version == VersionSelector::Current;
+    check(
+        request,
+        bucket,
+        if is_current { required_access::DELETE } else { required_access::DELETE_VERSION },
+        target,
+    )?;
+    match if_match {
+        Some(Tags::List(_)) => check(request, bucket, required_access::COMPARE, target),
+        None | Some(Tags::Any) => Ok(()),
+    }
+}
+
+/// Looks up an object and checks that the caller has the access `want` to it. The request head must
+/// have been authorized already. A caller without permission to list the key does not learn whether
+/// it exists.
+///
+/// # Errors
+/// The outer error is `AccessDenied`; the inner one comes from the engine.
+pub async fn look_up(
+    request: &Request<'_>,
+    bucket: &Bucket,
+    lookup: Lookup,
+    want: RequiredAccess,
+) -> Result<Result<(Found, Option<PinGuard>), EngineError>, Failure> {
+    let state = request.state;
+    let (pg, key, version) = (lookup.locator.pg, lookup.locator.key.clone(), lookup.version);
+    let mut target = Target { key: std::str::from_utf8(&key).ok(), version, ..Target::BUCKET };
+    let is_object_read = matches!(request.route.op(), Op::GetObject | Op::HeadObject);
+    let mut local = None;
+    if is_object_read && consistency::read_level(request, bucket)? == ReadConsistency::One {
+        let _storage = state.env.stopwatch().during(Phase::Storage);
+        local = Box::pin(stria_pg::Levels(&state.router).lookup_on_replica(&lookup)).await;
+    }
+    let found = match local {
+        Some(found) => Ok(found),
+        None => state.call(pg, lookup).await,
+    };
+    match found {
+        Ok(found) => {
+            let pin = stria_pg::PinGuard::for_lookup(&state.router, pg, &found);
+            target.object = Some(&found.meta);
+            check(request, bucket, want, &target)?;
+            Ok(Ok((found, pin)))
+        }
+        Err(
+            error
+            @ (EngineError::NoSuchKey | EngineError::NoSuchVersion | EngineError::IsDeleteMarker { .. }),
+        ) => {
+            // A listing with the key as its prefix would reveal the same information.
+            let prefix = [(Key::Parameter("prefix"), target.key.unwrap_or_default())];
+            let listing = Target { values: Some(&prefix), ..Target::BUCKET };
+            check(request, bucket, required_access::LIST, &listing)?;
+            Ok(Err(error))
+        }
+        Err(error) => Ok(Err(error)),
+    }
+}
+
+/// Looks up the request's object and authorizes the request's operation on it.
+///
+/// # Errors
+/// `AccessDenied`, `NoSuchKey`, `NoSuchVersion`.
+pub async fn find(
+    request: &Request<'_>,
+    bucket: &Bucket,
+    body: bool,
+) -> Result<(Found, Option<PinGuard>), Failure> {
+    find_version(request, bucket, requested_version(request)?, body).await
+}
+
+/// Looks up a version of the request's object and authorizes the request's operation on it.
+///
+/// # Errors
+/// `AccessDenied`, `NoSuchKey`, `NoSuchVersion`.
+pub async fn find_version(
+    request: &Request<'_>,
+    bucket: &Bucket,
+    version: VersionSelector,
+    body: bool,
+) -> Result<(Found, Option<PinGuard>), Failure> {
+    let lookup = Lookup { locator: request.locator(bucket), version, body };
+    let found = look_up(request, bucket, lookup, required_access::of(request.route.op())).await?;
+    found.map_err(|error| match error {
+        // These operations return `MethodNotAllowed` for a delete marker, even when the request
+        // does not name its version.
+        EngineError::IsDeleteMarker { version, modified_ms, .. } if is_about_marker(request.route.op()) => {
+            EngineError::IsDeleteMarker { version, modified_ms, named: true }.into()
+        }
+        error => name_key(error.into(), request.route.key()),
+    })
+}
+
+fn is_about_marker(op: Op) -> bool {
+    matches!(op, Op::GetObjectTagging | Op::PutObjectTagging | Op::DeleteObjectTagging | Op::PutObjectAcl)
+}
+
+/// Checks that the caller may use a multipart upload. The bucket owner, the account that started
+/// the upload, and callers allowed by the policy may.
+///
+/// # Errors
+/// `AccessDenied`; `NoSuchUpload` if the upload does not exist and the caller may write to the
+/// bucket.
+pub async fn check_upload(
+    request: &Request<'_>,
+    bucket: &Bucket,
+    upload: &UploadLocator,
+) -> Result<(), Failure> {
+    let want = upload_want(request);
+    let target = Target::of(request);
+    match evaluate(request, bucket, want, &target) {
+        Decision::Allowed => return Ok(()),
+        Decision::Denied => return Err(ErrorCode::AccessDenied.into()),
+        Decision::NeedsObjectAcl => {}
+    }
+    match request.state.call(upload.locator.pg, FindUpload { upload: upload.clone() }).await {
+        Ok(meta) => Ok(check(request, bucket, want, &Target { object: Some(&meta), ..target })?),
+        Err(error @ EngineError::NoSuchUpload) => {
+            check(request, bucket, required_access::WRITE, &target)?;
+            // A retried CompleteMultipartUpload is served from the completed object.
+            if request.route.op() == Op::CompleteMultipartUpload { Ok(()) } else { Err(error.into()) }
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Whether the caller may use an upload, or the object that the upload has become.
+pub fn may_use_upload(request: &Request<'_>, bucket: &Bucket, meta: &ObjectMeta) -> bool {
+    check(request, bucket, upload_want(request), &Target { object: Some(meta), ..Target::of(request) })
+        .is_ok()
+}
+
+fn upload_want(request: &Request<'_>) -> RequiredAccess {
+    RequiredAccess { needs: Needs::Upload, ..required_access::of(request.route.op()) }
+}
+
+/// The owners that listings of a bucket show for its objects.
+pub struct Owners<'a> {
+    identities: &'a Identities,
+    bucket: Owner<'a>,
+    lists_count: bool,
+}
+
+impl<'a> Owners<'a> {
+    /// The owners that listings of `bucket` show.
+    pub fn of(identities: &'a Identities, bucket: &'a Bucket) -> Self {
+        let lists_count = bucket.settings.ownership != Ownership::Enforced;
+        Self { identities, bucket: identities.shown(&bucket.owner), lists_count }
+    }
+
+    /// The owner of an object whose row stores the id `stored`; the bucket's owner when `stored` is
+    /// empty or ACLs are disabled.
+    pub fn shown(&self, stored: &'a [u8]) -> Owner<'a> {
+        if self.lists_count { self.writer(stored) } else { self.bucket }
+    }
+
+    /// The account that wrote the object, even when the object belongs to the bucket's owner.
+    pub fn writer(&self, stored: &'a [u8]) -> Owner<'a> {
+        match std::str::from_utf8(stored) {
+            Ok(id) if !id.is_empty() => self.identities.shown(id),
+            _ => self.bucket,
+        }
+    }
+}

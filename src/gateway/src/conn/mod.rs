@@ -1,0 +1,477 @@
+//! Serves one client connection: reads requests and sends responses until the connection closes.
+//!
+//! Responses are sent in request order, with the head and the first body bytes in one send. A
+//! request whose body was not read to its end is the last on its connection. Each connection is one
+//! task on the accepting core.
+
+pub mod body;
+pub mod body_stream;
+pub mod error_map;
+pub mod failure;
+mod input;
+pub mod proxy;
+pub mod rate_limit;
+pub mod reply;
+pub mod stream;
+mod tiered_body;
+pub mod version_id;
+mod wire;
+
+use std::{
+    cell::{OnceCell, RefCell},
+    io,
+    net::IpAddr,
+    pin::pin,
+    rc::Rc,
+};
+
+use bytes::Bytes;
+use stria_base::limits::{HEAD_TIMEOUT_MS, IDLE_TIMEOUT_MS};
+use stria_env::{
+    Env,
+    sync::{Either, race},
+};
+use stria_host::phases::{Phase, Timing};
+use stria_http::{Head, HeadError, Method};
+use stria_runtime::TcpStream;
+use stria_s3::{
+    ErrorCode, Op, S3Error,
+    error::{ErrorContext, write_error, write_query_api_error},
+};
+
+use self::{
+    body::Body,
+    failure::Failure,
+    input::{HeadReadError, Input},
+    reply::{Reply, ReplyTo},
+    wire::Wire,
+};
+use crate::{
+    context::{ConnectionCount, CoreState},
+    telemetry::{
+        logs::Entry,
+        metrics::{STATUS_CLIENT_CLOSED, Served},
+    },
+};
+
+/// Time limit for a client to receive one chunk of a response, in nanoseconds.
+const SEND_TIMEOUT_NS: u64 = 60_000_000_000;
+
+/// Average delay of the response to a client that has too many requests queued, in nanoseconds.
+/// Without it, clients that retry immediately would keep a proxy busy and delay all other clients
+/// behind it.
+const REFUSAL_NS: u64 = 1_000_000_000;
+
+/// Chunks up to this size, in bytes, are charged to the client, because they may be copies made for
+/// this response alone.
+const SMALL_PIECE_BYTES_MAX: usize = 64 << 10;
+
+/// How a request ended.
+pub enum Outcome {
+    /// The request has a response. The flag says whether the connection can carry another request:
+    /// it cannot when the body of this one was not read to its end.
+    Reply(Reply, bool),
+    /// The request failed, and the connection closes.
+    Failed(Failure),
+    /// The request is answered with an error. Its body was read to the end, so the connection can
+    /// carry another request.
+    FailedKeepAlive(S3Error),
+}
+
+impl Outcome {
+    fn error(&self) -> Option<&S3Error> {
+        match self {
+            Self::Failed(Failure::Error(error)) | Self::FailedKeepAlive(error) => Some(error),
+            Self::Reply(..) | Self::Failed(Failure::Gone) => None,
+        }
+    }
+}
+
+/// Turns requests into responses. It is a type parameter of [`serve`], so calls are static.
+pub trait Handler {
+    /// Whether the request is a health check. These are served even during shutdown, and without
+    /// a metadata lease.
+    fn is_health_check(state: &CoreState, head: &Head) -> bool;
+
+    /// Handles one request. Sets `operation` as soon as it is known, for metrics and logs.
+    fn handle(
+        state: &Rc<CoreState>,
+        input: &mut Input,
+        head: &Head,
+        to: &ReplyTo<'_>,
+        operation: &mut Option<Op>,
+    ) -> impl Future<Output = Outcome>;
+}
+
+/// The action to take on a connection after a response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Next {
+    /// Read the next request.
+    Request,
+    /// Close after the client, which may still be sending, has had time to read the response.
+    Linger,
+    /// Close immediately.
+    Close,
+}
+
+/// Serves one client connection until it closes. `count` includes it in the number of open
+/// connections. It is `None` if the connection arrived during shutdown, in which case only health
+/// checks are served.
+pub async fn serve<H: Handler>(state: Rc<CoreState>, count: Option<ConnectionCount>, mut stream: TcpStream) {
+    let is_late = count.is_none();
+    let (runtime, settings) = (state.env.runtime().clone(), state.tls.borrow().clone());
+    let mut peer = stream.peer_addr().ok().map(|peer| peer.ip().to_canonical());
+    let slot = state.shares.enter(peer, stream.abort_handle(), runtime.now_ns());
+    let is_proxy = peer.is_some_and(|peer| state.shared.proxies.trust(peer));
+    if is_proxy {
+        match Box::pin(read_proxy_header(&state, &mut stream)).await {
+            Ok(client) => peer = client.or(peer),
+            Err(_) => return,
+        }
+    }
+    let handshake = runtime.timeout(HEAD_TIMEOUT_MS * 1_000_000, Wire::accept(stream, settings));
+    let Ok(Ok(wire)) = handshake.await else {
+        state.counters.handshakes_failed.set(state.counters.handshakes_failed.get() + 1);
+        return;
+    };
+    let (shares, holder) = (state.shares.clone(), slot.holder.clone());
+    let mut input = Input::new(runtime, wire, shares, holder, peer, is_proxy);
+    let mut stop = pin!(state.stop.notified());
+    loop {
+        if state.stopping.get() && input.data().is_empty() && !is_late {
+            break;
+        }
+        let head = match race(input.head(IDLE_TIMEOUT_MS, HEAD_TIMEOUT_MS), stop.as_mut()).await {
+            Either::First(head) => head,
+            // The server is shutting down. The loop ends if the connection is idle, and continues
+            // if a head is partly received.
+            Either::Second(()) => {
+                stop.set(state.stop.notified());
+                continue;
+            }
+        };
+        if let (true, Some(from), Ok(head)) = (is_proxy, peer, &head) {
+            input.set_peer(Some(state.shared.proxies.client_of(head, from)));
+        }
+        if matches!(head, Err(HeadReadError::Closed)) {
+            break;
+        }
+        input.step().await;
+        let timing = Timing::begun(input.head_begun_ns);
+        let responding = Box::pin(respond::<H>(&state, &mut input, &head, is_late));
+        let next = state.env.stopwatch().time(timing, slot.holder.worked_ns(), responding).await;
+        input.end_bandwidth_limit();
+        match next {
+            Next::Request => {}
+            Next::Linger => return input.linger().await,
+            Next::Close => break,
+        }
+    }
+    input.close().await;
+}
+
+/// Reads the client address from a trusted proxy's PROXY header; `None` if it reports none. The
+/// idle timeout applies, because proxies may open connections long before they use them.
+async fn read_proxy_header(state: &CoreState, stream: &mut TcpStream) -> io::Result<Option<IpAddr>> {
+    let read_proxy_header =
+        state.env.runtime().timeout(IDLE_TIMEOUT_MS * 1_000_000, proxy::read_proxy_header(stream));
+    read_proxy_header.await.unwrap_or(Err(io::ErrorKind::TimedOut.into()))
+}
+
+/// Responds to a request, or to a failure to read its head. `is_late` is true if the connection
+/// arrived during shutdown.
+async fn respond<H: Handler>(
+    state: &Rc<CoreState>,
+    input: &mut Input,
+    head: &Result<Head, HeadReadError>,
+    is_late: bool,
+) -> Next {
+    let error = match head {
+        Ok(head) if H::is_health_check(state, head) || !is_late && state.has_lease().await => {
+            return serve_request::<H>(state, input, head).await;
+        }
+        Ok(_) if is_late => S3Error::new(ErrorCode::ServiceUnavailable, "The server is stopping."),
+        Ok(_) => {
+            let text = "This node is partitioned from its cluster. Try another node.";
+            S3Error::new(ErrorCode::ServiceUnavailable, text)
+        }
+        Err(HeadReadError::Closed) => return Next::Close,
+        Err(HeadReadError::TimedOut) => ErrorCode::RequestTimeout.into(),
+        Err(HeadReadError::Malformed(error)) => head_error(error),
+    };
+    refuse(state, input, &error).await
+}
+
+/// The S3 error for a malformed head.
+fn head_error(error: &HeadError) -> S3Error {
+    S3Error::new(ErrorCode::BadRequest, error.reason())
+}
+
+/// Sends an error without calling the handler, and closes the connection.
+async fn refuse(state: &Rc<CoreState>, input: &mut Input, error: &S3Error) -> Next {
+    let request_id = request_id(state);
+    let holder = &input.holder.clone();
+    let to = ReplyTo {
+        state,
+        holder,
+        request_id: request_id.text(),
+        is_head: false,
+        close: true,
+        cors: OnceCell::new(),
+        path: RefCell::new(None),
+        subject: state.logs.subject(state.access_logs.is_enabled()),
+    };
+    let reply = error_reply(&to, error, None, None);
+    let record = RequestRecord { to: &to, head: None, operation: None, error: Some(error) };
+    if send(&record, input, reply).await { Next::Linger } else { Next::Close }
+}
+
+/// Serves one request, and returns what to do with the connection.
+async fn serve_request<H: Handler>(state: &Rc<CoreState>, input: &mut Input, head: &Head) -> Next {
+    let _in_flight = state.counters.begin();
+    let request_id = request_id(state);
+    let keep = head.keep_alive() && !state.stopping.get();
+    let mut after = if keep { Next::Request } else { Next::Close };
+    let holder = &input.holder.clone();
+    let mut to = ReplyTo {
+        state,
+        holder,
+        request_id: request_id.text(),
+        is_head: head.method() == Method::Head,
+        close: !keep,
+        cors: OnceCell::new(),
+        path: RefCell::new(None),
+        subject: state.logs.subject(state.access_logs.is_enabled()),
+    };
+    let mut operation = None;
+    let outcome = H::handle(state, input, head, &to, &mut operation).await;
+    let is_refused = holder.take_refusal();
+    if let Some(streamed) = input.streamed.take() {
+        let error = outcome.error();
+        let record = RequestRecord { to: &to, head: Some(head), operation, error };
+        record_request(&record, input, streamed.status, Some(streamed.first_byte_ns));
+        return streamed.next;
+    }
+    if is_refused {
+        input.release_recv_buffer();
+        // During the delay, the connection can be evicted like that of a slow client.
+        holder.waits(state.env.runtime().now_ns());
+        // Add jitter: a thousand simultaneous responses would also keep the proxy busy.
+        state.env.sleep(REFUSAL_NS / 2 + state.env.random() % REFUSAL_NS).await;
+        holder.works();
+    }
+    let (mut reply, error) = match outcome {
+        Outcome::Reply(reply, body_done) => {
+            if !body_done {
+                after = Next::Linger;
+            }
+            (reply, None)
+        }
+        Outcome::Failed(Failure::Gone) => {
+            let record = RequestRecord { to: &to, head: Some(head), operation, error: None };
+            record_request(&record, input, STATUS_CLIENT_CLOSED, None);
+            return Next::Close;
+        }
+        Outcome::Failed(Failure::Error(error)) => {
+            to.close = true;
+            after = Next::Linger;
+            (error_reply(&to, &error, Some(head), operation), Some(error))
+        }
+        Outcome::FailedKeepAlive(error) => (error_reply(&to, &error, Some(head), operation), Some(error)),
+    };
+    if after == Next::Request && state.stopping.get() {
+        after = Next::Close;
+    }
+    // The response head was built before we knew that the connection must close, because of an
+    // unread request body or a shutdown.
+    if after != Next::Request && !to.close {
+        reply.announce_close();
+    }
+    let record = RequestRecord { to: &to, head: Some(head), operation, error: error.as_ref() };
+    if send(&record, input, reply).await { after } else { Next::Close }
+}
+
+/// A request and its outcome, for metrics and logs.
+struct RequestRecord<'a> {
+    to: &'a ReplyTo<'a>,
+    /// The head of the request; `None` when it was malformed.
+    head: Option<&'a Head>,
+    /// The operation; `None` when the request named none.
+    operation: Option<Op>,
+    /// The error in the response, if any.
+    error: Option<&'a S3Error>,
+}
+
+/// Sends the response, then records the request in metrics and logs. Returns whether the response
+/// was sent completely.
+async fn send(record: &RequestRecord<'_>, input: &mut Input, mut reply: Reply) -> bool {
+    let (status, stopwatch) = (reply.status, record.to.state.env.stopwatch());
+    stopwatch.enter(Phase::Send);
+    let timing = stopwatch.read();
+    if let Some(path) = record.to.path.take() {
+        reply.add_lines(explanation(&path, &timing).as_bytes());
+    }
+    let first_byte_ns = timing.total_ns();
+    let is_complete = send_reply(record.to.state, input, reply).await;
+    record_request(record, input, status, Some(first_byte_ns));
+    is_complete
+}
+
+/// Builds the headers that report a request's path, and the duration of each phase before the
+/// response in microseconds.
+fn explanation(path: &str, timing: &Timing) -> String {
+    let mut line = format!("x-stria-path: {path}\r\nx-stria-explained:");
+    for (phase, ns) in Phase::ALL.iter().zip(timing.ns).filter(|(phase, _)| **phase != Phase::Send) {
+        line += &format!(" {}={}", phase.field(), ns / 1000);
+    }
+    line + "\r\n"
+}
+
+/// Records a finished request in metrics and logs. `first_byte_ns` is the time to the first byte of
+/// the response; `None` if there was no response.
+fn record_request(record: &RequestRecord<'_>, input: &Input, status: u16, first_byte_ns: Option<u64>) {
+    let RequestRecord { to, head, operation, error } = *record;
+    if to.state.counters.latencies.is_recording() {
+        // Read the clock. The cached time may lack the system call that has sent the response.
+        to.state.env.stopwatch().enter(Phase::Send);
+    }
+    let served = Served {
+        status,
+        timing: to.state.env.stopwatch().read(),
+        first_byte_ns,
+        received_bytes: input.received_bytes,
+        sent_bytes: input.sent_bytes,
+    };
+    to.state.counters.served(operation, &served);
+    if let Some(subject) = &to.subject {
+        let (request_id, client, subject) = (to.request_id, input.peer(), &subject.borrow());
+        let entry = Entry { request_id, client, head, operation, subject, error, served: &served };
+        to.state.logs.write(&entry);
+        let exists = |name: &&str| to.state.snapshot.borrow().buckets.contains_key(*name);
+        if let Some(bucket) = subject.bucket().filter(|_| to.state.shared.logs.counts_buckets).filter(exists)
+        {
+            to.state.counters.traffic.record(bucket, &served);
+        }
+        to.state.access_logs.record(to.state, &entry, input.wire.tls_version());
+    }
+}
+
+async fn send_reply(state: &CoreState, input: &mut Input, mut reply: Reply) -> bool {
+    // The client may read slowly, and must not hold a shared receive buffer meanwhile.
+    input.release_recv_buffer();
+    let held = reply.held.take();
+    let (head, first, rest) = reply.into_sends();
+    // Charge the client for response bytes beyond the reservation. If memory runs short, a client
+    // that does not read its response is evicted.
+    let excess = held.as_ref().map(|held| (first.len() as u64).saturating_sub(held.bytes()));
+    let _retained = excess
+        .filter(|bytes| *bytes > 0)
+        .map(|bytes| state.shares.charge(&input.holder, bytes as usize, state.env.runtime().now_ns()));
+    let is_counted = rest.as_ref().is_some_and(|rest| rest.is_counted());
+    if !send_piece(state, input, head, first, is_counted).await {
+        return false;
+    }
+    let Some(mut rest) = rest else { return true };
+    loop {
+        match rest.next().await {
+            Ok(None) => return true,
+            Ok(Some(piece)) => {
+                input.step().await;
+                if !send_piece(state, input, Bytes::new(), piece, rest.is_counted()).await {
+                    return false;
+                }
+            }
+            Err(error) => {
+                // The response head has been sent, so the error can only be logged, which
+                // `s3_error` does. The client sees the connection break.
+                drop(error_map::s3_error(error));
+                return false;
+            }
+        }
+    }
+}
+
+/// Sends one chunk of a response, and returns whether that succeeded. The chunk stays in memory
+/// until the client has read it.
+async fn send_piece(
+    state: &CoreState,
+    input: &mut Input,
+    head: Bytes,
+    piece: Bytes,
+    is_counted: bool,
+) -> bool {
+    let (runtime, holder) = (state.env.runtime(), input.holder.clone());
+    // A larger chunk that has no reservation is in the body cache, which accounts for it.
+    let is_small = (1..=SMALL_PIECE_BYTES_MAX).contains(&piece.len());
+    let _retained =
+        (is_small && !is_counted).then(|| state.shares.charge(&holder, piece.len(), runtime.now_ns()));
+    holder.waits(runtime.now_ns());
+    let bytes = (head.len() + piece.len()) as u64;
+    let sent = runtime.timeout(SEND_TIMEOUT_NS, input.wire.send(head, piece)).await;
+    holder.works();
+    let is_sent = matches!(sent, Ok(Ok(())));
+    input.sent_bytes += if is_sent { bytes } else { 0 };
+    is_sent
+}
+
+fn error_reply(to: &ReplyTo<'_>, error: &S3Error, head: Option<&Head>, operation: Option<Op>) -> Reply {
+    let resource = head.map(Head::path).unwrap_or_default();
+    let status = error.status();
+    if matches!(error.code, ErrorCode::NotModified) {
+        return to.empty(304, |_| {});
+    }
+    let is_query_api = operation == Some(Op::QueryApi);
+    if is_query_api && resource.starts_with(stria_madmin::PREFIX.as_bytes()) {
+        let text = stria_madmin::error_body(error.code.name(), error.message(), to.request_id);
+        return to.bytes(status, Some("application/json"), text.into(), |_| {});
+    }
+    let mut xml = Vec::with_capacity(512);
+    if is_query_api || head.is_some_and(stria_s3::control::is_request) {
+        write_query_api_error(error, to.request_id, &mut xml);
+    } else {
+        let context = ErrorContext { resource, request_id: to.request_id, host_id: &to.state.shared.host_id };
+        write_error(error, &context, &mut xml);
+    }
+    to.bytes(status, Some("application/xml"), xml.into(), |out| {
+        for line in &error.headers {
+            reply::field(out, line.name, &line.value);
+        }
+        if to.is_head {
+            // A response to HEAD has no body. MinIO's clients read the code from this header to
+            // tell a wrong secret from a missing permission.
+            reply::field(out, "x-minio-error-code", error.code.name().as_bytes());
+        }
+    })
+}
+
+/// Id of a request: 16 hex digits, unique enough to find the request in a log.
+struct RequestId([u8; 16]);
+
+impl RequestId {
+    fn text(&self) -> &str {
+        std::str::from_utf8(&self.0).expect("hex digits are ASCII")
+    }
+}
+
+fn request_id(state: &CoreState) -> RequestId {
+    let random = state.env.random();
+    let digit = |at: usize| b"0123456789ABCDEF"[(random >> (60 - 4 * at) & 15) as usize];
+    RequestId(std::array::from_fn(digit))
+}
+
+/// Makes the reader of a request's body.
+pub fn body_of<'c>(
+    state: &Rc<CoreState>,
+    input: &'c mut Input,
+    head: &Head,
+    aws: Option<stria_sigv4::aws_chunked::Decoder>,
+) -> Body<'c> {
+    if !state.shared.are_all_cores_writable() {
+        // Writes may wait a long time for the index to load, and must not hold a shared receive
+        // buffer meanwhile.
+        input.release_recv_buffer();
+    }
+    Body::new(input, state.env.clone(), head, aws)
+}
+
+pub use self::input::Input as ConnectionInput;

@@ -1,0 +1,228 @@
+//! A client connection as a byte stream, with or without TLS.
+//!
+//! Both kinds behave alike. In particular, cancelling a receive loses no data. Runs on the
+//! accepting core.
+
+use std::{
+    io::{self, Read, Write},
+    net::SocketAddr,
+    sync::Arc,
+};
+
+use bytes::Bytes;
+use rustls::{ServerConfig, ServerConnection};
+use stria_config::tls::version_name;
+use stria_http::response;
+use stria_runtime::{RecvBuf, SlabBuf, TcpStream};
+
+/// First byte of a TLS connection: a handshake record.
+const HANDSHAKE: u8 = 22;
+/// Maximum number of bytes that TLS adds to a record of 16 KiB.
+const RECORD_OVERHEAD_BYTES: usize = 32;
+const RECORD_BYTES: usize = 16 << 10;
+/// Number of body bytes that are encrypted and sent at once.
+const SLICE_BYTES: usize = 8 * RECORD_BYTES;
+/// The response to a plain HTTP request on an HTTPS port.
+const SPEAK_TLS: &str = "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n<Error><Code>InvalidRequest</Code><Message>This port speaks HTTPS: use https:// in the endpoint.</Message></Error>";
+
+/// A connection to a client.
+pub enum Wire {
+    /// A connection without TLS.
+    Plain(TcpStream),
+    /// A connection under TLS.
+    Tls(Box<Session>),
+}
+
+/// A TLS connection whose handshake is done.
+pub struct Session {
+    stream: TcpStream,
+    tls: ServerConnection,
+    /// Decrypted bytes that no receive has taken yet.
+    plain: Vec<u8>,
+    is_ended: bool,
+}
+
+impl Wire {
+    /// Accepts a connection, with TLS when there are settings for it.
+    ///
+    /// # Errors
+    /// When the handshake fails, or the client does not speak TLS; such a client gets an error as
+    /// plain HTTP.
+    pub async fn accept(stream: TcpStream, settings: Option<Arc<ServerConfig>>) -> io::Result<Self> {
+        match settings {
+            None => Ok(Self::Plain(stream)),
+            // The handshake is boxed, so that the future of a connection without TLS does not
+            // contain its state.
+            Some(settings) => Ok(Self::Tls(Box::new(Box::pin(Session::accept(stream, settings)).await?))),
+        }
+    }
+
+    /// Returns the TLS version in the format of policy conditions; `None` for plain HTTP.
+    pub fn tls_version(&self) -> Option<&'static str> {
+        let Self::Tls(session) = self else { return None };
+        Some(version_name(&session.tls))
+    }
+
+    fn stream(&self) -> &TcpStream {
+        match self {
+            Self::Plain(stream) => stream,
+            Self::Tls(session) => &session.stream,
+        }
+    }
+
+    /// Receives bytes of the client, decrypted, as [`TcpStream::recv`] does.
+    ///
+    /// # Errors
+    /// Errors of the connection.
+    pub async fn recv(&mut self) -> io::Result<RecvBuf> {
+        match self {
+            Self::Plain(stream) => stream.recv().await,
+            Self::Tls(session) => {
+                session.fill().await?;
+                Ok(RecvBuf::owned(std::mem::take(&mut session.plain)))
+            }
+        }
+    }
+
+    /// Receives into `buf[from..to]` whatever bytes arrive first, as [`TcpStream::recv_into`] does.
+    pub async fn recv_into(
+        &mut self,
+        mut buf: SlabBuf,
+        from: usize,
+        to: usize,
+    ) -> (io::Result<usize>, SlabBuf) {
+        match self {
+            Self::Plain(stream) => stream.recv_into(buf, from, to, false).await,
+            Self::Tls(session) => {
+                let filled = session.fill().await;
+                let take = session.plain.len().min(to - from);
+                buf[from..from + take].copy_from_slice(&session.plain[..take]);
+                session.plain.drain(..take);
+                (filled.map(|()| take), buf)
+            }
+        }
+    }
+
+    /// Sends `head` and then `body`, as [`TcpStream::send`] does.
+    ///
+    /// # Errors
+    /// Errors of the connection.
+    pub async fn send(&mut self, head: Bytes, body: Bytes) -> io::Result<()> {
+        match self {
+            Self::Plain(stream) => stream.send(head, body).await,
+            Self::Tls(session) => {
+                session.tls.writer().write_all(&head)?;
+                let mut head_bytes = head.len();
+                // Send the body in slices, because no memory budget covers the encrypted copy.
+                for slice in body.chunks(SLICE_BYTES) {
+                    session.tls.writer().write_all(slice)?;
+                    session.flush(std::mem::take(&mut head_bytes) + slice.len()).await?;
+                }
+                if head_bytes > 0 { session.flush(head_bytes).await } else { Ok(()) }
+            }
+        }
+    }
+
+    /// Sends the TLS `close_notify` alert, so that the client can distinguish the end of the stream
+    /// from a broken connection.
+    ///
+    /// # Errors
+    /// If the connection is closed.
+    pub async fn notify_end(&mut self) -> io::Result<()> {
+        let Self::Tls(session) = self else { return Ok(()) };
+        session.tls.send_close_notify();
+        session.flush(0).await
+    }
+
+    /// Tells the client that nothing more will be sent.
+    ///
+    /// # Errors
+    /// When the connection is gone.
+    pub async fn end(&mut self) -> io::Result<()> {
+        self.notify_end().await?;
+        self.stream().shutdown_write()
+    }
+
+    /// Address of the other end of the connection.
+    ///
+    /// # Errors
+    /// When the connection is gone.
+    pub fn peer_addr(&self) -> io::Result<SocketAddr> {
+        self.stream().peer_addr()
+    }
+}
+
+impl Session {
+    async fn accept(stream: TcpStream, settings: Arc<ServerConfig>) -> io::Result<Self> {
+        let mut tls = ServerConnection::new(settings).map_err(io::Error::other)?;
+        // The buffer for bytes to encrypt needs no limit: `Wire::send` fills it with one slice at a
+        // time.
+        tls.set_buffer_limit(None);
+        let mut session = Self { stream, tls, plain: Vec::new(), is_ended: false };
+        let mut is_first = true;
+        while session.tls.is_handshaking() {
+            let received = session.stream.recv().await?;
+            if received.is_empty() {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+            if std::mem::take(&mut is_first) && received[0] != HANDSHAKE {
+                let mut respond = Vec::with_capacity(512);
+                let mut head = response::Head::new(&mut respond, 400);
+                head.constant("Content-Type", "application/xml");
+                head.close();
+                head.finish_length(SPEAK_TLS.len() as u64);
+                session.stream.send(respond, Bytes::from_static(SPEAK_TLS.as_bytes())).await?;
+                return Err(io::ErrorKind::InvalidData.into());
+            }
+            let taken = session.take(&received);
+            drop(received);
+            // Flush even after an error, because the TLS alert tells the client the reason.
+            session.flush(0).await?;
+            taken?;
+        }
+        Ok(session)
+    }
+
+    /// Waits until there are decrypted bytes, or the client has closed the stream.
+    async fn fill(&mut self) -> io::Result<()> {
+        while self.plain.is_empty() && !self.is_ended {
+            let received = self.stream.recv().await?;
+            self.is_ended = received.is_empty();
+            self.take(&received)?;
+        }
+        Ok(())
+    }
+
+    /// Decrypts received bytes into `plain`.
+    fn take(&mut self, mut received: &[u8]) -> io::Result<()> {
+        while !received.is_empty() {
+            // After the client's closing message TLS reads nothing more, and later bytes are
+            // dropped.
+            if self.tls.read_tls(&mut received)? == 0 {
+                break;
+            }
+            let state = self
+                .tls
+                .process_new_packets()
+                .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
+            let (from, more) = (self.plain.len(), state.plaintext_bytes_to_read());
+            self.plain.resize(from + more, 0);
+            self.tls.reader().read_exact(&mut self.plain[from..])?;
+            self.is_ended |= state.peer_has_closed();
+        }
+        Ok(())
+    }
+
+    /// Sends the pending TLS records. `plain_bytes` is a capacity hint.
+    async fn flush(&mut self, plain_bytes: usize) -> io::Result<()> {
+        let records = plain_bytes / RECORD_BYTES + 2;
+        let mut sealed = Vec::with_capacity(plain_bytes + records * RECORD_OVERHEAD_BYTES);
+        while self.tls.wants_write() {
+            self.tls.write_tls(&mut sealed)?;
+        }
+        if sealed.is_empty() {
+            return Ok(());
+        }
+        self.stream.send_bytes(sealed.into()).await
+    }
+}

@@ -1,0 +1,127 @@
+//! The metadata lease, which a cluster node must hold in order to serve requests.
+//!
+//! The lease guarantees that the node has every acknowledged metadata change;
+//! `stria_meta::raft::LEASE` describes the protocol. The control thread renews it. Cores compare
+//! its expiry with their own clock on each request, so a process that was paused cannot serve stale
+//! state.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use stria_meta::{
+    Consensus,
+    raft::{LEASE, may_hold_lease},
+};
+use stria_placement::NodeId;
+use stria_runtime::mono_ns;
+use tokio::time::{sleep, timeout};
+
+/// Pause between two renewals.
+const RENEW_INTERVAL: Duration = Duration::from_secs(1);
+/// Pause after a failed renewal.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// How long after the end of the lease requests wait for its renewal instead of getting 503. This
+/// covers a slow election, and the time between a start and the first lease.
+const GRACE: Duration = Duration::from_secs(3);
+
+/// The lease of this process. Clones share it.
+#[derive(Clone)]
+pub struct MetadataLease(Arc<LeaseTimes>);
+
+/// Monotonic times in nanoseconds.
+struct LeaseTimes {
+    /// The node that holds the lease; `None` on a standalone server, whose lease never ends.
+    node: Option<NodeId>,
+    valid_until: AtomicU64,
+    /// When a quorum last confirmed this node's state, even if the node was down and got no lease.
+    confirmed_at: AtomicU64,
+}
+
+impl MetadataLease {
+    /// An expired lease for a node of a cluster, or a permanent one for a standalone server.
+    #[must_use]
+    pub fn new(node: Option<NodeId>) -> Self {
+        let now_ns = mono_ns();
+        Self(Arc::new(LeaseTimes { node, valid_until: now_ns.into(), confirmed_at: now_ns.into() }))
+    }
+
+    fn lasts(&self, beyond: Duration) -> bool {
+        // Acquire: a core that sees the new end has handled the snapshot that came before it.
+        self.0.node.is_none()
+            || mono_ns() < self.0.valid_until.load(Ordering::Acquire) + beyond.as_nanos() as u64
+    }
+
+    /// Whether the cores' state includes every acknowledged change.
+    #[must_use]
+    pub fn is_valid(&self) -> bool {
+        self.lasts(Duration::ZERO)
+    }
+
+    /// Whether the lease is valid, or ended so recently that a request should wait for its renewal.
+    #[must_use]
+    pub fn is_worth_waiting_for(&self) -> bool {
+        self.lasts(GRACE)
+    }
+
+    /// Whether a leader with a quorum has responded to this node recently.
+    #[must_use]
+    pub fn has_quorum(&self) -> bool {
+        mono_ns() < self.0.confirmed_at.load(Ordering::Relaxed) + (LEASE + GRACE).as_nanos() as u64
+    }
+
+    /// Waits for the lease while that is worthwhile, calling `pause` between checks. Returns
+    /// whether it is valid.
+    pub async fn wait<F: Future>(&self, pause: impl Fn(Duration) -> F) -> bool {
+        while !self.is_valid() {
+            if !self.is_worth_waiting_for() {
+                return false;
+            }
+            pause(Duration::from_millis(10)).await;
+        }
+        true
+    }
+
+    /// Begins the grace period in which requests wait for the first lease.
+    pub fn begin_serving(&self) {
+        self.0.valid_until.store(mono_ns(), Ordering::Release);
+    }
+
+    /// Renews the lease until the process ends.
+    pub async fn keep_renewed(&self, consensus: &impl Consensus) {
+        let Some(node) = self.0.node else { return };
+        let (mut published, mut states) = (consensus.published().subscribe(), consensus.snapshots());
+        let mut was_serving = true;
+        loop {
+            let requested_ns = mono_ns();
+            match consensus.confirmed_state().await {
+                Some(state) if may_hold_lease(&state.cluster, node) => {
+                    self.0.confirmed_at.store(requested_ns, Ordering::Relaxed);
+                    if published.wait_for(|epoch| *epoch >= state.epoch).await.is_err() {
+                        return;
+                    }
+                    self.0.valid_until.store(requested_ns + LEASE.as_nanos() as u64, Ordering::Release);
+                    sleep(RENEW_INTERVAL).await;
+                }
+                Some(_) => {
+                    self.0.confirmed_at.store(requested_ns, Ordering::Relaxed);
+                    let is_up = states.wait_for(|state| may_hold_lease(&state.cluster, node));
+                    let _ = timeout(RENEW_INTERVAL, is_up).await;
+                }
+                None => sleep(RETRY_PAUSE).await,
+            }
+            let is_serving = if was_serving { self.is_worth_waiting_for() } else { self.is_valid() };
+            match (std::mem::replace(&mut was_serving, is_serving), is_serving) {
+                (false, true) => tracing::info!("renewed the metadata lease; serving clients again"),
+                (true, false) => {
+                    tracing::warn!("the metadata lease has expired; clients get 503 until it is renewed")
+                }
+                _ => {}
+            }
+        }
+    }
+}

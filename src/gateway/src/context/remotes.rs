@@ -1,0 +1,388 @@
+//! The clients of remotes and other sites, and what this node knows of their health.
+//!
+//! A node has one client per endpoint, so that its limit on requests in flight holds across cores.
+//! The registry is locked only on the service thread; each core caches the clients that it uses.
+
+use std::{
+    cell::RefCell,
+    collections::BTreeMap,
+    net::{IpAddr, Ipv6Addr, SocketAddr},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use stria_base::SiteName;
+use stria_config::{Config, ServicesConfig};
+use stria_meta::services::{Remote, SITES_MAX};
+use stria_remote::{Client, Egress, HttpRequest, RemoteConfig, RemoteError, RemoteErrorKind, ServiceThread};
+use tokio::sync::{Mutex, watch};
+use zeroize::Zeroizing;
+
+use super::{CoreState, peer_health::PeerHealth};
+use crate::identity::{keyring::Keyring, transport::link_access_key};
+
+/// The traffic of one client of another site. Separate clients keep bulk transfers from delaying
+/// the rest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Lane {
+    /// Polls, shared state and forwarded commands.
+    Control,
+    /// Replicas.
+    Replication,
+    /// The requests of clients.
+    Proxy,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum EndpointKey {
+    Remote(u64),
+    Site(SiteName, Lane),
+}
+
+/// A client with the outcome of its last request.
+pub struct Endpoint {
+    /// The client. Its futures run on the service thread.
+    pub client: Client,
+    /// The settings with which it was created.
+    pub config: RemoteConfig,
+    /// The error of the last request, or `Ok`; `None` before the first.
+    pub outcome: watch::Sender<Option<Result<(), String>>>,
+    /// When the endpoint last identified itself, in milliseconds since 1970, shifted left by one.
+    /// The lowest bit is set if it is a Stria server.
+    pub hello: AtomicU64,
+}
+
+/// The parts of a remote that are stored encrypted.
+#[derive(Default, Serialize, Deserialize)]
+pub struct RemoteSecrets {
+    /// The password, secret key or signing secret.
+    pub secret: Option<String>,
+    /// Further HTTP headers, which often carry tokens.
+    pub headers: Vec<(String, String)>,
+}
+
+impl RemoteSecrets {
+    /// The name under which the keyring encrypts the secrets of the remote `name`.
+    #[must_use]
+    pub fn secret_name(name: &str) -> String {
+        format!("remote:{name}")
+    }
+
+    /// Encrypts the secrets of the remote `name`; `None` if there is no root key.
+    #[must_use]
+    pub fn seal(&self, keyring: &Keyring, name: &str) -> Option<String> {
+        keyring.seal_secret(&Self::secret_name(name), &Zeroizing::new(serde_json::to_string(self).ok()?))
+    }
+
+    fn open(keyring: &Keyring, remote: &Remote) -> Option<Self> {
+        serde_json::from_str(&keyring.open_secret(&Self::secret_name(&remote.name), &remote.sealed)?).ok()
+    }
+}
+
+/// The state of the services that all cores share.
+pub struct SharedServices {
+    /// The options.
+    pub config: ServicesConfig,
+    /// The thread that does all outbound I/O.
+    pub thread: ServiceThread,
+    /// The health of the other sites, in the order of their names.
+    pub peers: [PeerHealth; SITES_MAX],
+    /// The length of a day for inventories and tombstones, in milliseconds.
+    pub day_ms: u64,
+    /// Each core's memory for bodies in transit, in bytes.
+    pub core_memory_bytes: u64,
+    /// The addresses of this machine that tenants must not reach.
+    own_addresses: Vec<IpAddr>,
+    endpoints: Arc<Mutex<BTreeMap<EndpointKey, Arc<Endpoint>>>>,
+}
+
+impl SharedServices {
+    /// Creates the state. Call this on the main thread, before any thread is pinned.
+    #[must_use]
+    pub fn new(config: &Config) -> Self {
+        let listeners = [config.listen.ip(), config.admin_listen.ip()];
+        let is_on_all = listeners.iter().any(IpAddr::is_unspecified);
+        let memory_bytes = config.services.memory_bytes.unwrap_or(config.memory_bytes / 8);
+        Self {
+            config: config.services.clone(),
+            thread: ServiceThread::default(),
+            peers: Default::default(),
+            day_ms: u64::from(config.lifecycle_day_s) * 1000,
+            core_memory_bytes: memory_bytes / u64::from(config.cores),
+            own_addresses: listeners
+                .into_iter()
+                .chain(is_on_all.then(interface_addresses).into_iter().flatten())
+                .collect(),
+            endpoints: Arc::default(),
+        }
+    }
+}
+
+/// The addresses of this machine's network interfaces, as the kernel lists them.
+fn interface_addresses() -> Vec<IpAddr> {
+    let read = |path| std::fs::read_to_string(path).unwrap_or_default();
+    let (routes, v6) = (read("/proc/net/fib_trie"), read("/proc/net/if_inet6"));
+    let local =
+        routes.lines().zip(routes.lines().skip(1)).filter(|(_, kind)| kind.contains("/32 host LOCAL"));
+    let v4 = local.filter_map(|(address, _)| address.split_whitespace().next_back()?.parse().ok());
+    let v6 = v6.lines().filter_map(|line| u128::from_str_radix(line.get(..32)?, 16).ok());
+    v4.chain(v6.map(|bits| Ipv6Addr::from_bits(bits).into())).collect()
+}
+
+/// One core's cache of clients.
+#[derive(Default)]
+pub struct Endpoints(RefCell<BTreeMap<EndpointKey, Arc<Endpoint>>>);
+
+impl Endpoints {
+    /// Forgets the clients, because their settings may have changed.
+    pub(super) fn clear(&self) {
+        self.0.borrow_mut().clear();
+    }
+}
+
+/// A complete HTTP response.
+pub struct BufferedResponse {
+    /// The status.
+    pub status: u16,
+    /// The headers, with lower-case names.
+    pub headers: Vec<(String, Vec<u8>)>,
+    /// The body.
+    pub body: Bytes,
+}
+
+impl BufferedResponse {
+    /// The value of a header, if it is present and is text.
+    #[must_use]
+    pub fn header(&self, name: &str) -> Option<&str> {
+        self.headers.iter().find(|(known, _)| known == name).and_then(|(_, value)| str::from_utf8(value).ok())
+    }
+
+    /// The text of the first XML element with this name, which must have no markup in it.
+    #[must_use]
+    pub fn element(&self, name: &str) -> Option<&str> {
+        let (_, rest) = str::from_utf8(&self.body).ok()?.split_once(&format!("<{name}>"))?;
+        Some(rest.split_once('<')?.0)
+    }
+
+    /// The code of an S3 or management API error, if it looks like one. Nothing else of a body may
+    /// be shown, or tenants could read internal services.
+    #[must_use]
+    pub fn error_code(&self) -> Option<String> {
+        let json = || {
+            Some(serde_json::from_slice::<serde_json::Value>(&self.body).ok()?["code"].as_str()?.to_owned())
+        };
+        let is_code = |code: &String| {
+            code.len() <= 64 && code.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'.')
+        };
+        self.element("Code").map(str::to_owned).or_else(json).filter(is_code)
+    }
+
+    /// Describes an error response for operators.
+    #[must_use]
+    pub fn describe(&self) -> String {
+        format!("the server responded with {} {}", self.status, self.error_code().unwrap_or_default())
+            .trim()
+            .into()
+    }
+}
+
+/// The error for a failure on this side of the connection.
+pub fn local_error(message: &str) -> RemoteError {
+    RemoteError { kind: RemoteErrorKind::Unreachable, message: message.to_owned() }
+}
+
+/// One core's access to remotes and other sites.
+#[derive(Clone, Copy)]
+pub struct Remotes<'a>(pub &'a CoreState);
+
+impl Remotes<'_> {
+    /// Runs `work` on the service thread.
+    ///
+    /// # Errors
+    /// Those of `work`.
+    pub async fn run<T: Send + 'static>(
+        self,
+        work: impl Future<Output = Result<T, RemoteError>> + Send + 'static,
+    ) -> Result<T, RemoteError> {
+        let task = self.0.shared.services.thread.spawn(work);
+        task.await.unwrap_or_else(|| Err(local_error("the service thread has stopped")))
+    }
+
+    /// The settings of a remote's client.
+    ///
+    /// # Errors
+    /// If its secrets cannot be decrypted.
+    pub fn config_of(self, remote: &Remote) -> Result<RemoteConfig, RemoteError> {
+        let (shared, snapshot) = (&self.0.shared, self.0.snapshot.borrow());
+        let secrets = RemoteSecrets::open(&shared.keyring, remote);
+        let RemoteSecrets { secret, headers } =
+            secrets.ok_or_else(|| local_error("cannot decrypt the remote's secret"))?;
+        let nodes =
+            snapshot.cluster.nodes.values().filter_map(|node| node.address.parse::<SocketAddr>().ok());
+        let restricted = Egress::Restricted {
+            allowed: shared.services.config.egress_allow.iter().map(|network| network.0).collect(),
+            own: nodes
+                .map(|address| address.ip())
+                .chain(shared.services.own_addresses.iter().copied())
+                .collect(),
+        };
+        Ok(RemoteConfig {
+            url: remote.url.clone(),
+            user: remote.user.clone(),
+            secret: secret.map(Zeroizing::new),
+            region: remote.region.clone(),
+            headers,
+            tls: remote.tls,
+            ca_pem: remote.ca_pem.clone(),
+            egress: if remote.is_by_operator { Egress::Unrestricted } else { restricted },
+        })
+    }
+
+    /// The client of the remote with this id.
+    ///
+    /// # Errors
+    /// If the remote no longer exists, or its settings are invalid.
+    pub async fn remote(self, id: u64) -> Result<Arc<Endpoint>, RemoteError> {
+        self.endpoint(EndpointKey::Remote(id), || {
+            let remote = self.0.snapshot.borrow().services.remote_by_id(id).cloned();
+            self.config_of(&*remote.ok_or_else(|| local_error("the remote was removed"))?)
+        })
+        .await
+    }
+
+    /// A client of another site, which signs with this site's link key.
+    ///
+    /// # Errors
+    /// If that site is no longer a member.
+    pub async fn site(self, name: SiteName, lane: Lane) -> Result<Arc<Endpoint>, RemoteError> {
+        let config = || {
+            let sites = self.0.snapshot.borrow().services.sites.clone()?;
+            let (peer, access_key) = (sites.mesh.members.get(&name)?, link_access_key(sites.local));
+            let secret = self
+                .0
+                .shared
+                .keyring
+                .open_secret(&access_key, &sites.mesh.members.get(&sites.local)?.sealed)?;
+            Some(site_config(&peer.url, peer.ca_pem.clone(), access_key, secret))
+        };
+        self.endpoint(EndpointKey::Site(name, lane), || {
+            config().ok_or_else(|| local_error("the site was removed"))
+        })
+        .await
+    }
+
+    async fn endpoint(
+        self,
+        key: EndpointKey,
+        config: impl FnOnce() -> Result<RemoteConfig, RemoteError>,
+    ) -> Result<Arc<Endpoint>, RemoteError> {
+        if let Some(endpoint) = self.0.endpoints.0.borrow().get(&key) {
+            return Ok(endpoint.clone());
+        }
+        let (config, registry) = (config()?, self.0.shared.services.endpoints.clone());
+        let services = self.0.snapshot.borrow().services.clone();
+        let remotes = services.clone();
+        let endpoint = self.run(async move {
+            let mut registry = registry.lock().await;
+            if let Some(endpoint) = registry.get(&key).filter(|endpoint| endpoint.config == config) {
+                return Ok(endpoint.clone());
+            }
+            registry.retain(
+                |key, _| !matches!(key, EndpointKey::Remote(id) if remotes.remote_by_id(*id).is_none()),
+            );
+            let (client, outcome) = (Client::new(config.clone())?, watch::Sender::new(None));
+            let endpoint = Arc::new(Endpoint { client, config, outcome, hello: AtomicU64::new(0) });
+            registry.insert(key, endpoint.clone());
+            Ok(endpoint)
+        });
+        let endpoint = endpoint.await?;
+        if Arc::ptr_eq(&services, &self.0.snapshot.borrow().services) {
+            self.0.endpoints.0.borrow_mut().insert(key, endpoint.clone());
+        }
+        Ok(endpoint)
+    }
+
+    /// Whether the last request to each remote that this core has used has succeeded, by id.
+    #[must_use]
+    pub fn outcomes(self) -> Vec<(u64, bool)> {
+        let outcome = |(key, endpoint): (&EndpointKey, &Arc<Endpoint>)| match key {
+            EndpointKey::Remote(id) => Some((*id, endpoint.outcome.borrow().as_ref()?.is_ok())),
+            EndpointKey::Site(..) => None,
+        };
+        self.0.endpoints.0.borrow().iter().filter_map(outcome).collect()
+    }
+
+    /// Sends a request and reads a response of up to `limit_bytes`.
+    ///
+    /// # Errors
+    /// If no complete response arrives. An error status is no error.
+    pub async fn fetch(
+        self,
+        endpoint: &Arc<Endpoint>,
+        request: HttpRequest,
+        limit_bytes: usize,
+    ) -> Result<BufferedResponse, RemoteError> {
+        let endpoint = endpoint.clone();
+        self.run(async move {
+            let response = fetch(&endpoint.client, request, limit_bytes).await;
+            endpoint.record(match &response {
+                Ok(response) if response.status == 403 || response.status >= 500 => Err(response.describe()),
+                Ok(_) => Ok(()),
+                Err(error) => Err(error.to_string()),
+            });
+            response
+        })
+        .await
+    }
+}
+
+/// Sends a request and reads a response of up to `limit_bytes`. Runs on the service thread.
+///
+/// # Errors
+/// If no complete response arrives.
+pub async fn fetch(
+    client: &Client,
+    request: HttpRequest,
+    limit_bytes: usize,
+) -> Result<BufferedResponse, RemoteError> {
+    let response = client.request(request).await?;
+    let (status, headers) = (response.status, response.headers);
+    Ok(BufferedResponse { status, headers, body: response.body.collect(limit_bytes).await? })
+}
+
+/// The settings of a client of the site at `url`.
+#[must_use]
+pub fn site_config(
+    url: &str,
+    ca_pem: Option<String>,
+    user: String,
+    secret: Zeroizing<String>,
+) -> RemoteConfig {
+    RemoteConfig {
+        url: format!("s3+{url}"),
+        user: Some(user),
+        secret: Some(secret),
+        ca_pem,
+        ..RemoteConfig::default()
+    }
+}
+
+impl Endpoint {
+    /// Records the outcome of a request. Runs on the service thread.
+    pub fn record(&self, outcome: Result<(), String>) {
+        if self.outcome.borrow().as_ref() != Some(&outcome) {
+            self.outcome.send_replace(Some(outcome));
+        }
+    }
+
+    /// Whether the endpoint is a Stria server, if that was determined after `since_ms`.
+    #[must_use]
+    pub fn is_stria(&self, since_ms: u64) -> Option<bool> {
+        let hello = self.hello.load(Ordering::Relaxed);
+        (hello >> 1 > since_ms).then_some(hello & 1 == 1)
+    }
+}

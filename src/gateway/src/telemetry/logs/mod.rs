@@ -1,0 +1,500 @@
+//! The request log, the audit log and the export of traces, with one line or span per request.
+//!
+//! Logging never blocks a core. Each core buffers lines in its [`CoreLogs`] and passes them to the
+//! log's writer thread. If the queue between them is full, lines are dropped and counted.
+
+mod collector;
+mod escape;
+mod file;
+mod json;
+mod line;
+mod trace;
+mod writer;
+
+use std::{cell::RefCell, net::IpAddr, path::PathBuf, rc::Rc, thread::JoinHandle};
+
+use stria_accounts::Identity;
+use stria_config::{AuditLog, Format, Rotation, TelemetryConfig};
+use stria_env::Env;
+use stria_host::{env::LinuxEnv, phases::Phase};
+use stria_http::{Head, Method, Query};
+use stria_s3::{Op, Route, S3Error, Scope};
+
+use self::trace::{SpanExporter, TraceParent, write_span};
+pub use self::{
+    collector::Collector,
+    escape::EscapingWriter,
+    file::{LogFile, Output},
+    json::JsonFormat,
+    writer::{Batch, Target, Writer},
+};
+use crate::telemetry::metrics::Served;
+
+/// Lines wait at most this long on their core, in nanoseconds.
+const GATHER_NS: u64 = 100_000_000;
+/// A core hands its lines over when it has gathered this many bytes.
+const GATHER_BYTES: usize = 32 << 10;
+
+/// Details of a request that a handler records for the logs.
+#[derive(Default)]
+pub struct Subject {
+    bucket: Option<String>,
+    key: Option<String>,
+    /// Access key and name of the identity that signed the request.
+    signer: Option<(String, String)>,
+    /// The signer's account if the signer is a root user, because all root users have the same
+    /// name.
+    account: Option<String>,
+    /// Action of IAM or STS, such as `CreateUser`.
+    action: Option<String>,
+    /// The user or group that such an action is about.
+    user: Option<String>,
+    /// Other resources that the action names: keys, policies and so on.
+    about: Option<String>,
+    /// Whether such an action only reads.
+    only_reads: bool,
+    /// The signer as access logs name it: the canonical id of a root user, or else an ARN.
+    requester: Option<String>,
+    /// The length of the response's body.
+    pub response_bytes: u64,
+    /// The size of the object that was read or written.
+    pub object_bytes: Option<u64>,
+}
+
+/// IAM and STS parameters that are not logged: documents, secrets, and response formatting.
+const NOT_SHOWN: &[&str] = &[
+    "Action",
+    "Version",
+    "PolicyDocument",
+    "AssumeRolePolicyDocument",
+    "Policy",
+    "ResourcePolicy",
+    "WebIdentityToken",
+    "WebIdentityAccessToken",
+    "Token",
+    "TokenCode",
+    "SAMLAssertion",
+    "LDAPPassword",
+    "Password",
+    "OldPassword",
+    "NewPassword",
+    "PrivateKey",
+    "push-endpoint",
+    "X-Amz-Security-Token",
+    "MaxItems",
+    "Marker",
+    "UserName",
+    "GroupName",
+];
+/// Maximum length of the `about` field, in bytes.
+const ABOUT_BYTES_MAX: usize = 512;
+
+impl Subject {
+    /// The bucket that the request names.
+    #[must_use]
+    pub fn bucket(&self) -> Option<&str> {
+        self.bucket.as_deref()
+    }
+
+    /// The key that the request names.
+    #[must_use]
+    pub fn key(&self) -> Option<&str> {
+        self.key.as_deref()
+    }
+
+    /// The signer as access logs name it.
+    #[must_use]
+    pub fn requester(&self) -> Option<&str> {
+        self.requester.as_deref()
+    }
+
+    /// Records the bucket and the key that a request names.
+    pub fn names(&mut self, route: &Route<'_>) {
+        self.bucket = route.bucket.as_deref().map(str::to_owned);
+        self.key = route.key.as_deref().map(str::to_owned);
+    }
+
+    /// Records the signer of a request.
+    pub fn signed_by(&mut self, identity: &Identity) {
+        let principal = &identity.principal;
+        self.requester =
+            Some(if principal.is_root { principal.canonical_id.to_string() } else { principal.arn() });
+        self.signer = Some((principal.access_key.to_string(), principal.name.to_string()));
+        self.account = principal.account.as_deref().filter(|_| principal.is_root).map(str::to_owned);
+    }
+
+    /// Records the action of an IAM or STS request, and the user that it applies to.
+    pub fn record_action(&mut self, form: &Query<'_>) {
+        self.action = parameter(form, "Action");
+        self.user = parameter(form, "UserName").or_else(|| parameter(form, "GroupName"));
+        self.only_reads = self.action.as_ref().is_some_and(|action| {
+            ["Get", "List", "Simulate"].iter().any(|word| action.starts_with(word))
+                && action != "GetSessionToken"
+        });
+        let mut about = String::new();
+        for (name, value) in form.decoded().flatten() {
+            let (name, value) = (String::from_utf8_lossy(&name), String::from_utf8_lossy(&value));
+            if !NOT_SHOWN.contains(&&*name) && about.len() + name.len() + value.len() < ABOUT_BYTES_MAX {
+                about += &format!("{}{name}={value}", if about.is_empty() { "" } else { " " });
+            }
+        }
+        self.about = Some(about).filter(|about| !about.is_empty());
+    }
+
+    /// Records the name of a MinIO admin call, and the user that it applies to.
+    pub fn calls(&mut self, name: &str, query: &Query<'_>, only_reads: bool) {
+        (self.action, self.only_reads) = (Some(name.to_owned()), only_reads);
+        let names = ["accessKey", "group", "userOrGroup"];
+        self.user = names.iter().find_map(|name| parameter(query, name));
+    }
+
+    /// Records the body of a MinIO admin call, which identifies its target. Bodies with secrets are
+    /// encrypted and never reach this function.
+    pub fn record_body(&mut self, body: &[u8]) {
+        self.about = Some(String::from_utf8_lossy(&body[..body.len().min(ABOUT_BYTES_MAX)]).into_owned());
+    }
+}
+
+/// The value of a parameter as a log shows it; `None` when it is missing.
+fn parameter(query: &Query<'_>, name: &str) -> Option<String> {
+    query.get(name).ok().flatten().map(|text| String::from_utf8_lossy(&text).into_owned())
+}
+
+/// A finished request, as logged.
+pub struct Entry<'a> {
+    /// Value of the header `x-amz-request-id` of the response.
+    pub request_id: &'a str,
+    /// Address of the client; `None` when it is not known.
+    pub client: Option<IpAddr>,
+    /// The head of the request; `None` when it was malformed.
+    pub head: Option<&'a Head>,
+    /// The operation; `None` when the request named none.
+    pub operation: Option<Op>,
+    /// The details recorded by the handler.
+    pub subject: &'a Subject,
+    /// The error that was answered; `None` when there was none.
+    pub error: Option<&'a S3Error>,
+    /// Status, times and bytes.
+    pub served: &'a Served,
+}
+
+/// The value of a field of a line.
+pub enum Value<'a> {
+    /// Bytes that came from the client, or a text.
+    Text(&'a [u8]),
+    /// A number.
+    Number(u64),
+}
+
+impl Entry<'_> {
+    /// Whether the request belongs in the audit log: it was denied, or it tried to change a bucket,
+    /// a setting or permissions.
+    fn is_audited(&self) -> bool {
+        let changes = |op: Op| match op {
+            Op::DeleteObjects | Op::PostObject | Op::WriteBatch => false,
+            Op::QueryApi => !self.subject.only_reads,
+            Op::PutObjectAcl | Op::PutObjectRetention | Op::PutObjectLegalHold => true,
+            _ => {
+                let is_read = matches!(op.row().method, Method::Get | Method::Head | Method::Options);
+                op.row().scope == Scope::Bucket && !is_read
+            }
+        };
+        self.served.status == 403 || self.operation.is_some_and(changes)
+    }
+
+    /// Passes the fields of the line to `put`, in order. Fields without a value are omitted.
+    fn fields(&self, now_ms: u64, put: &mut dyn FnMut(&str, Value<'_>)) {
+        let mut text = |name: &str, value: Option<&[u8]>| {
+            if let Some(value) = value {
+                put(name, Value::Text(value));
+            }
+        };
+        let client = self.client.map(|client| client.to_string());
+        // Log the access key that a denied request claims. It is unverified, so no user name is
+        // logged.
+        let claimed =
+            self.error.and_then(|error| error.details.iter().find(|one| one.name == "AWSAccessKeyId"));
+        let (access_key, name) = match (&self.subject.signer, claimed) {
+            (Some((access_key, name)), _) => (Some(access_key.as_bytes()), Some(name.as_bytes())),
+            (None, claimed) => (claimed.map(|claimed| &*claimed.value), None),
+        };
+        text("time", Some(&stria_base::date::format_iso_ms(now_ms)));
+        text("id", Some(self.request_id.as_bytes()));
+        let trace_id = self.head.and_then(TraceParent::of).map(|parent| const_hex::encode(parent.trace_id));
+        text("trace_id", trace_id.as_deref().map(str::as_bytes));
+        text("client", client.as_deref().map(str::as_bytes));
+        text("access_key", access_key);
+        text("name", name);
+        text("account", self.subject.account.as_deref().map(str::as_bytes));
+        text("method", self.head.map(Head::method_bytes));
+        text("operation", self.operation.map(|operation| operation.name().as_bytes()));
+        text("action", self.subject.action.as_deref().map(str::as_bytes));
+        text("user", self.subject.user.as_deref().map(str::as_bytes));
+        text("about", self.subject.about.as_deref().map(str::as_bytes));
+        text("path", self.head.filter(|_| self.operation.is_none()).map(Head::path));
+        text("bucket", self.subject.bucket.as_deref().map(str::as_bytes));
+        text("key", self.subject.key.as_deref().map(str::as_bytes));
+        text("code", self.error.map(|error| error.code.name().as_bytes()));
+        text("agent", self.head.and_then(|head| head.get("user-agent")));
+        let timing = &self.served.timing;
+        let numbers = [
+            ("status", u64::from(self.served.status)),
+            ("received_bytes", self.served.received_bytes),
+            ("sent_bytes", self.served.sent_bytes),
+            ("total_us", timing.total_ns() / 1000),
+        ];
+        numbers.into_iter().for_each(|(name, value)| put(name, Value::Number(value)));
+        for (phase, ns) in Phase::ALL.iter().zip(timing.ns) {
+            put(phase.field(), Value::Number(ns / 1000));
+        }
+    }
+}
+
+/// One core's buffer for a log. It passes batches of lines to the log's thread.
+#[derive(Clone)]
+struct Lines(Rc<LineBuffer>);
+
+struct LineBuffer {
+    env: LinuxEnv,
+    format: Format,
+    writer: Writer,
+    batch: RefCell<Batch>,
+}
+
+impl Lines {
+    fn new(env: &LinuxEnv, writer: &Writer) -> Self {
+        let (env, writer, batch) = (env.clone(), writer.clone(), RefCell::default());
+        Self(Rc::new(LineBuffer { env, format: writer.format(), writer, batch }))
+    }
+
+    fn write(&self, entry: &Entry<'_>) {
+        self.append(|out| line::write(self.0.format, out, |put| entry.fields(self.0.env.wall_ms(), put)));
+    }
+
+    /// Writes the span of one request in `one_in`. A caller who has signed the request decides
+    /// instead, if it sends its own span.
+    fn trace(&self, entry: &Entry<'_>, one_in: u64) {
+        let (env, parent) = (&self.0.env, entry.head.and_then(TraceParent::of));
+        let decided = parent.filter(|_| entry.subject.signer.is_some()).map(|parent| parent.is_sampled);
+        if decided.unwrap_or_else(|| one_in > 0 && env.random().is_multiple_of(one_in)) {
+            self.append(|out| write_span(out, entry, parent, || env.random()));
+        }
+    }
+
+    fn append(&self, line: impl FnOnce(&mut Vec<u8>)) {
+        let (is_first, bytes) = {
+            let mut batch = self.0.batch.borrow_mut();
+            line(&mut batch.bytes);
+            batch.lines += 1;
+            (batch.lines == 1, batch.bytes.len())
+        };
+        if bytes >= GATHER_BYTES {
+            self.hand_over();
+        } else if is_first {
+            let lines = self.clone();
+            self.0.env.spawn(async move {
+                lines.0.env.sleep(GATHER_NS).await;
+                lines.hand_over();
+            });
+        }
+    }
+
+    fn hand_over(&self) {
+        let batch = self.0.batch.take();
+        if batch.lines > 0 {
+            self.0.writer.take(batch);
+        }
+    }
+}
+
+/// All logs of requests of this process, and their threads.
+#[derive(Default)]
+pub struct Logs {
+    /// The queues to the writer threads.
+    pub writers: Writers,
+    threads: Vec<(Writer, JoinHandle<()>)>,
+}
+
+/// A log cannot be started.
+#[derive(Debug, thiserror::Error)]
+pub enum LogError {
+    /// The log file cannot be opened.
+    #[error("cannot write to {}: {error}\nhint: set --{option} to a file in an existing directory", path.display())]
+    Open {
+        /// The option that names the file.
+        option: &'static str,
+        /// The path of the file.
+        path: PathBuf,
+        /// The cause.
+        #[source]
+        error: std::io::Error,
+    },
+    /// The writer thread cannot be spawned.
+    #[error("cannot start the log writer thread: {0}")]
+    Thread(#[source] std::io::Error),
+}
+
+impl Logs {
+    /// Opens the logs that the options ask for. `node` is the id of this node in its cluster.
+    ///
+    /// # Errors
+    /// When a file cannot be opened.
+    pub fn start(config: &TelemetryConfig, node: Option<u16>) -> Result<Self, LogError> {
+        let mut logs = Self::default();
+        let open = |option, path: &PathBuf, rotation| match LogFile::open(path, rotation) {
+            Ok(file) => Ok(Box::new(file) as Box<dyn Target>),
+            Err(error) => Err(LogError::Open { option, path: path.clone(), error }),
+        };
+        if let Some(path) = &config.request_log {
+            let target: Box<dyn Target> = match config.takes_output() {
+                true => Box::new(Output),
+                false => open("request-log", path, config.request_log_rotation)?,
+            };
+            logs.writers.requests = Some(logs.add("request log", config.request_log_format, target)?);
+        }
+        if let Some(audit) = &config.audit_log {
+            let target: Box<dyn Target> = match audit {
+                AuditLog::Collector(url) => {
+                    Box::new(Collector::new(url.clone(), "application/x-ndjson", Vec::new()))
+                }
+                AuditLog::File(path) => open("audit-log", path, Rotation::NEVER)?,
+            };
+            logs.writers.audit = Some(logs.add("audit log", Format::Json, target)?);
+        }
+        if let Some(traces) = &config.traces {
+            let exporter = Box::new(SpanExporter::new(traces, node));
+            logs.writers.traces = Some((logs.add("trace export", Format::Json, exporter)?, traces.one_in));
+        }
+        logs.writers.counts_buckets = config.bucket_metrics;
+        Ok(logs)
+    }
+
+    fn add(
+        &mut self,
+        name: &'static str,
+        format: Format,
+        target: Box<dyn Target>,
+    ) -> Result<Writer, LogError> {
+        let (writer, thread) = Writer::start(name, format, target).map_err(LogError::Thread)?;
+        self.threads.push((writer.clone(), thread));
+        Ok(writer)
+    }
+
+    /// Flushes the queues and stops the threads. Call it after the cores have stopped.
+    pub fn end(&self) {
+        self.threads.iter().for_each(|(writer, thread)| writer.end(thread));
+    }
+}
+
+/// The queue of each log; `None` if that log is disabled.
+#[derive(Clone, Default)]
+pub struct Writers {
+    /// The request log, which has a line for each request.
+    pub requests: Option<Writer>,
+    /// The audit log: denied requests, and changes to buckets, settings and permissions.
+    pub audit: Option<Writer>,
+    /// The export of spans, and the number of requests of which one is sampled.
+    pub traces: Option<(Writer, u64)>,
+    /// Whether requests are counted for each bucket, which needs their [`Subject`] like a log.
+    pub counts_buckets: bool,
+}
+
+impl Writers {
+    /// The writers of all logs there are.
+    pub fn all(&self) -> impl Iterator<Item = &Writer> {
+        [&self.requests, &self.audit]
+            .into_iter()
+            .flatten()
+            .chain(self.traces.iter().map(|(writer, _)| writer))
+    }
+}
+
+/// The logs of requests as one core writes them.
+pub struct CoreLogs {
+    requests: Option<Lines>,
+    audit: Option<Lines>,
+    traces: Option<(Lines, u64)>,
+    needs_subject: bool,
+}
+
+impl CoreLogs {
+    /// Creates the log buffers of the core of `env`.
+    #[must_use]
+    pub fn new(env: &LinuxEnv, writers: &Writers) -> Self {
+        let lines = |writer: &Option<Writer>| writer.as_ref().map(|writer| Lines::new(env, writer));
+        Self {
+            requests: lines(&writers.requests),
+            audit: lines(&writers.audit),
+            traces: writers.traces.as_ref().map(|(writer, one_in)| (Lines::new(env, writer), *one_in)),
+            needs_subject: writers.counts_buckets || writers.all().next().is_some(),
+        }
+    }
+
+    /// Returns an empty record for a handler to fill in; `None` if no log needs one.
+    #[must_use]
+    pub fn subject(&self, has_access_logs: bool) -> Option<Box<RefCell<Subject>>> {
+        (has_access_logs || self.needs_subject).then(Box::default)
+    }
+
+    /// Writes the line of a request.
+    pub fn write(&self, entry: &Entry<'_>) {
+        self.requests.iter().for_each(|lines| lines.write(entry));
+        self.audit.iter().filter(|_| entry.is_audited()).for_each(|lines| lines.write(entry));
+        self.traces.iter().for_each(|(spans, one_in)| spans.trace(entry, *one_in));
+    }
+
+    /// Flushes the buffers when the core stops.
+    pub fn end(&self) {
+        [&self.requests, &self.audit].into_iter().flatten().for_each(Lines::hand_over);
+        self.traces.iter().for_each(|(spans, _)| spans.hand_over());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use stria_host::phases::Timing;
+    use stria_s3::ErrorCode;
+
+    use super::*;
+
+    /// Log collectors parse these field names.
+    #[test]
+    fn log_lines_keep_their_field_names() {
+        let head = stria_http::head::parse(b"PUT /b/k HTTP/1.1\r\nhost: x\r\nuser-agent: ua\r\n\r\n");
+        let (head, _) = head.expect("well formed").expect("complete");
+        let text = |text: &str| Some(text.to_owned());
+        let subject = Subject {
+            bucket: text("b"),
+            key: text("k"),
+            signer: Some(("AK".into(), "root".into())),
+            account: text("1"),
+            action: text("CreateUser"),
+            user: text("ann"),
+            about: text("p"),
+            ..Subject::default()
+        };
+        let mut timing = Timing::begun(0);
+        timing.ns = [1_000, 2_000, 3_000, 0, 0, 0, 0, 4_000, 5_000, 6_000];
+        let entry = Entry {
+            request_id: "ID",
+            client: Some([192, 0, 2, 7].into()),
+            head: Some(&head),
+            operation: Some(Op::PutObject),
+            subject: &subject,
+            error: Some(&ErrorCode::AccessDenied.into()),
+            served: &Served { status: 403, timing, first_byte_ns: None, received_bytes: 7, sent_bytes: 8 },
+        };
+        let mut line = Vec::new();
+        line::write(Format::Json, &mut line, |put| entry.fields(1_000, put));
+        let expected = concat!(
+            r#"{"time":"1970-01-01T00:00:01.000Z","id":"ID","client":"192.0.2.7","access_key":"AK","#,
+            r#""name":"root","account":"1","method":"PUT","operation":"PutObject","action":"CreateUser","#,
+            r#""user":"ann","about":"p","bucket":"b","key":"k","code":"AccessDenied","agent":"ua","#,
+            r#""status":403,"received_bytes":7,"sent_bytes":8,"total_us":21,"head_us":1,"auth_us":2,"#,
+            r#""storage_us":3,"ring_us":0,"disk_us":0,"wal_us":0,"replication_us":0,"#,
+            r#""body_us":4,"work_us":5,"send_us":6}"#,
+            "\n"
+        );
+        assert_eq!(String::from_utf8_lossy(&line), expected);
+    }
+}

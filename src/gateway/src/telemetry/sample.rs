@@ -1,0 +1,39 @@
+//! Builds the sample that `/top` returns.
+
+use stria_api::top::{CoreSample, HotSpotReport, Sample, VolumeSample};
+
+use super::{
+    metrics::{CoreReport, Histogram, ring_depths, volume_io, volume_spaces},
+    process,
+};
+
+/// Makes a sample of what the cores reported.
+#[must_use]
+pub fn sample(uptime_s: f64, reports: &[CoreReport], hot_spots: HotSpotReport) -> Sample {
+    let (cpu_s, ring_depths, io) = (process::cpu_by_thread(), ring_depths(reports), volume_io(reports));
+    let volumes = volume_spaces(reports).into_iter().map(|space| {
+        let io = io.get(&space.volume).copied().unwrap_or_default();
+        VolumeSample {
+            volume: space.volume,
+            core: space.core,
+            bytes: space.bytes,
+            free_bytes: space.free_bytes,
+            queue_depth: io.in_flight,
+            operations: io.operations.iter().sum(),
+            io_ns: io.ns.iter().sum(),
+        }
+    });
+    let cores = reports.iter().map(|report| CoreSample {
+        core: report.core,
+        cpu_s: cpu_s.get(&format!("core-{}", report.core)).copied(),
+        connections: report.connections,
+        in_flight: report.in_flight,
+        operations: report.operations.iter().map(|(name, count)| ((*name).to_owned(), *count)).collect(),
+        phases: report.phases,
+        ring_messages: ring_depths[usize::from(report.core)],
+        ring_full: report.rings.full_count,
+        operations_in_flight: report.runtime.operations_in_flight,
+    });
+    let histogram_bounds_us = Histogram::bounds_us().to_vec();
+    Sample { uptime_s, cores: cores.collect(), volumes: volumes.collect(), hot_spots, histogram_bounds_us }
+}

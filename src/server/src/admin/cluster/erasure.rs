@@ -1,0 +1,119 @@
+//! The routes about erasure-coded objects: `/cluster/damage` and `/cluster/buckets/NAME`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use hyper::StatusCode;
+use stria_api::erasure::{BucketErasureStatus, Damage, DamagedObject, ReencodeProgress};
+use stria_base::BucketId;
+use stria_config::parse_size;
+use stria_engine::object::{Version, VersionId};
+use stria_gateway::conn::version_id::print_version;
+use stria_http::Query;
+use stria_meta::Snapshot;
+use stria_pg::{ErasureReport, UnreadableObject};
+use stria_placement::{ErasureChange, MapChange, PolicyError};
+
+use super::{AdminResponse, ClusterHandle, json_response, parameter, text_response};
+
+/// Collects the findings of all primaries, and counts the PGs that they do not cover.
+async fn report(cluster: &ClusterHandle) -> Result<(ErasureReport, usize), AdminResponse> {
+    let report = async { cluster.cores.get()?.erasure_report().await }.await;
+    let report = report.ok_or_else(|| {
+        text_response(StatusCode::SERVICE_UNAVAILABLE, "the node is starting or busy; try again")
+    })?;
+    let checked: BTreeSet<_> = report.pgs.iter().collect();
+    let unchecked = cluster.state().cluster.pgs.len().saturating_sub(checked.len());
+    Ok((report, unchecked))
+}
+
+fn check_supported(state: &Snapshot) -> Result<(), AdminResponse> {
+    let is_supported = state.cluster.supports(stria_placement::Feature::ErasureCoding);
+    if is_supported { Ok(()) } else { Err(text_response(StatusCode::CONFLICT, PolicyError::NotFinalized)) }
+}
+
+/// Handles `GET /cluster/damage`.
+pub(super) async fn damage_page(cluster: &ClusterHandle) -> Result<AdminResponse, AdminResponse> {
+    check_supported(&cluster.state())?;
+    let ((report, pgs_unchecked), state) = (report(cluster).await?, cluster.state());
+    let names: BTreeMap<u64, &str> =
+        state.buckets.values().map(|bucket| (bucket.bucket_id().0, &*bucket.name)).collect();
+    // An object whose bucket is missing from the snapshot is being deleted with that bucket.
+    let named = |object: &UnreadableObject| {
+        Some(DamagedObject {
+            bucket: (*names.get(&object.bucket)?).to_owned(),
+            key: String::from_utf8_lossy(&object.key).into_owned(),
+            version_id: object.version.map(|id| print_version(Version { id: VersionId(id), is_null: false })),
+        })
+    };
+    let objects = Vec::from_iter(report.unreadable.iter().filter_map(named).collect::<BTreeSet<_>>());
+    Ok(json_response(
+        StatusCode::OK,
+        &Damage { pgs_unchecked, unreadable_bodies: report.unreadable_bodies, objects },
+    ))
+}
+
+pub(super) fn no_such_bucket(name: &str) -> AdminResponse {
+    text_response(StatusCode::NOT_FOUND, format!("bucket '{name}' does not exist"))
+}
+
+fn find_bucket(state: &Snapshot, name: &str) -> Result<BucketId, AdminResponse> {
+    state.buckets.get(name).map(|bucket| bucket.bucket_id()).ok_or_else(|| no_such_bucket(name))
+}
+
+/// Handles `GET /cluster/buckets/NAME`.
+pub(super) async fn bucket_page(cluster: &ClusterHandle, name: &str) -> Result<AdminResponse, AdminResponse> {
+    let state = cluster.state();
+    let (id, map) = (find_bucket(&state, name)?, &state.cluster);
+    let mut status = BucketErasureStatus {
+        bucket: name.to_owned(),
+        erasure: map
+            .erasure
+            .buckets
+            .get(&id.0)
+            .and_then(|own| own.erasure)
+            .map(|setting| setting.to_string()),
+        profile: map.body_form(id).profile.map(|profile| profile.to_string()),
+        threshold_bytes: map.body_form(id).threshold,
+        reencode: None,
+    };
+    if map.is_reencoding(id) {
+        let (report, pgs_unchecked) = report(cluster).await?;
+        let remaining_bytes = report.unconverted_bytes.get(&id.0).copied().unwrap_or(0);
+        status.reencode = Some(ReencodeProgress { pgs_unchecked, remaining_bytes });
+    }
+    Ok(json_response(StatusCode::OK, &status))
+}
+
+/// Parses `POST /cluster/buckets/NAME?profile=..&threshold=..&reencode=true` and tries it on the
+/// current map. A setting that is not given stays, and `default` returns it to the cluster's.
+pub(super) fn check_bucket_change(
+    state: &Snapshot,
+    name: &str,
+    query: Query<'_>,
+) -> Result<MapChange, AdminResponse> {
+    check_supported(state)?;
+    let (id, map) = (find_bucket(state, name)?, &state.cluster);
+    let own = map.erasure.buckets.get(&id.0).copied().unwrap_or_default();
+    let invalid = |why: String| text_response(StatusCode::BAD_REQUEST, why);
+    // The plus sign of a profile arrives as a space unless the client has encoded it.
+    let erasure = match &*parameter(query, "profile").replace(' ', "+") {
+        "" => own.erasure,
+        "default" => None,
+        profile => Some(profile.parse().map_err(|error: PolicyError| invalid(error.to_string()))?),
+    };
+    let threshold = match &*parameter(query, "threshold") {
+        "" => own.threshold,
+        "default" => None,
+        size => Some(
+            parse_size(size)
+                .ok_or_else(|| invalid(format!("invalid size '{size}'\nhint: write it like 512K or 4M")))?,
+        ),
+    };
+    let existing: BTreeSet<u64> = state.buckets.values().map(|bucket| bucket.bucket_id().0).collect();
+    let deleted = map.erasure.buckets.keys().copied().filter(|id| !existing.contains(id)).collect();
+    let reencode = parameter(query, "reencode") == "true";
+    let change =
+        MapChange::Erasure(ErasureChange::SetBucket { bucket: id.0, erasure, threshold, reencode, deleted });
+    map.apply(&change).map_err(|error| text_response(StatusCode::CONFLICT, error))?;
+    Ok(change)
+}

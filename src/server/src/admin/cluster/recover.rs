@@ -1,0 +1,182 @@
+//! `/cluster/recover`: gives up lost nodes while Raft still has a quorum, and restarts the PGs that
+//! have lost theirs. `stria_placement::Recovery` describes the procedure.
+//!
+//! A plan is made only from a map that the leader has confirmed, and only if every node that is not
+//! declared lost has reported its replicas. The map rejects the plan if a PG's epoch has changed.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use hyper::{Method, Request, StatusCode};
+use stria_api::recovery::{PgLoss, RecoveredPg, RecoveryReport};
+use stria_base::PgId;
+use stria_http::Query;
+use stria_meta::{
+    Command, Consensus, ControlError,
+    recovery::{RecoverError, buckets_using, without_lost_nodes},
+};
+use stria_peer::clock;
+use stria_placement::{MapChange, NodeId, NodeState, PgSurvivor, Recovery};
+use stria_sigv4::Verified;
+use stria_supervisor::disaster::{CopyQuality, SurvivingCopy, best_survivor, has_lost_replica, keeps_quorum};
+use tokio::{
+    task::JoinSet,
+    time::{Instant, sleep, timeout},
+};
+
+use super::{AdminResponse, ClusterHandle, TEXT, UNSIGNED, json_response, pg::replica_status, text_response};
+
+/// The prefix of the routes in this module.
+pub(super) const PATH: &str = "/cluster/recover";
+/// A node whose drive has just failed can look alive for several seconds, and a new Raft leader
+/// takes a few more. A request waits this long for both.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(20);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A planned recovery, and its description for the operator.
+pub struct RecoveryPlan {
+    change: Recovery,
+    report: RecoveryReport,
+}
+
+/// Handles a request whose path starts with [`PATH`]. GET only plans, and POST needs a signature.
+pub(super) async fn handle<B>(
+    request: &Request<B>,
+    cluster: &ClusterHandle,
+    signed: Option<Verified>,
+) -> AdminResponse {
+    let query = Query::new(request.uri().query().unwrap_or_default().as_bytes());
+    let signature = signed.map(|signed| String::from_utf8_lossy(&signed.seed_signature).into_owned());
+    match (request.method(), &request.uri().path()[PATH.len()..], signature) {
+        (&Method::GET, "", _) => recover(cluster, query, None).await,
+        (&Method::POST, _, None) => (StatusCode::FORBIDDEN, TEXT, UNSIGNED.to_owned()),
+        (&Method::POST, "", signature) => recover(cluster, query, signature).await,
+        (&Method::POST, "/resume", Some(signature)) if cluster.state().cluster.recovered.is_empty() => {
+            let _ = cluster.consume_signature(signature).await;
+            text_response(StatusCode::CONFLICT, "no placement group was recovered, or all have been resumed")
+        }
+        (&Method::POST, "/resume", Some(signature)) => {
+            match cluster.execute(signature, MapChange::ResumeRecovery).await {
+                Ok(description) => text_response(StatusCode::ACCEPTED, description),
+                Err(error) => text_response(StatusCode::CONFLICT, error),
+            }
+        }
+        _ => text_response(
+            StatusCode::NOT_FOUND,
+            "expected GET or POST /cluster/recover, or POST /cluster/recover/resume",
+        ),
+    }
+}
+
+/// Plans a recovery, and commits it if the request has a `signature`.
+async fn recover(cluster: &ClusterHandle, query: Query<'_>, signature: Option<String>) -> AdminResponse {
+    let ids = String::from_utf8_lossy(&query.get("lost").ok().flatten().unwrap_or_default()).into_owned();
+    let lost = ids.split(',').filter(|id| !id.is_empty()).map(|id| id.parse().map(NodeId));
+    let lost = match lost.collect::<Result<Vec<_>, _>>() {
+        Ok(lost) if !lost.is_empty() => Some(lost),
+        Ok(_) if signature.is_none() => None,
+        _ => return text_response(StatusCode::BAD_REQUEST, "expected /cluster/recover?lost=ID,ID,..."),
+    };
+    // Consume the signature first, so that a refused request cannot be replayed later.
+    let commits = signature.is_some();
+    if let Some(signature) = signature {
+        match cluster.consume_signature(signature).await {
+            Ok(()) => {}
+            Err(error @ ControlError::Refused(_)) => return text_response(StatusCode::CONFLICT, error),
+            Err(_) => return text_response(StatusCode::CONFLICT, RecoverError::NoQuorum),
+        }
+    }
+    let deadline = Instant::now() + SETTLE_TIMEOUT;
+    loop {
+        let outcome = match RecoveryPlan::new(cluster, lost.as_deref()).await {
+            Ok(plan) if commits => plan.commit(cluster).await,
+            planned => planned.map(|plan| plan.report),
+        };
+        match outcome {
+            Ok(report) => return json_response(StatusCode::OK, &report),
+            Err(RecoverError::NoQuorum | RecoverError::Alive(_) | RecoverError::Unreachable(_))
+            | Err(RecoverError::Control(ControlError::Refused(_)))
+                if Instant::now() < deadline => {}
+            Err(error) => return text_response(StatusCode::CONFLICT, error),
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+impl RecoveryPlan {
+    /// Plans the recovery without the `lost` nodes, or else without all nodes that are down.
+    ///
+    /// # Errors
+    /// See [`RecoverError`].
+    pub async fn new(cluster: &ClusterHandle, lost: Option<&[NodeId]>) -> Result<Self, RecoverError> {
+        let state = cluster.raft.confirmed_state().await.ok_or(RecoverError::NoQuorum)?;
+        let mut reachable = cluster.connections.with_table(|table| table.reachable(clock::mono_now()));
+        reachable.insert(cluster.node);
+        let down =
+            state.cluster.nodes.iter().filter(|(_, node)| !node.is_up && node.state != NodeState::Removed);
+        let down = down.map(|(id, _)| *id).filter(|id| !reachable.contains(id));
+        let lost = lost.map_or_else(|| down.collect(), <[NodeId]>::to_vec);
+        let map = without_lost_nodes(&state.cluster, &lost)?;
+        if let Some(id) = lost.iter().find(|id| state.cluster.nodes[id].is_up || reachable.contains(id)) {
+            return Err(RecoverError::Alive(*id));
+        }
+        let survivors = || map.nodes.iter().filter(|(_, node)| node.state != NodeState::Removed);
+        if let Some((id, _)) = survivors().find(|(id, node)| !node.is_up || !reachable.contains(id)) {
+            return Err(RecoverError::Unreachable(*id));
+        }
+        let storage: Vec<NodeId> =
+            survivors().filter(|(_, node)| node.state != NodeState::Witness).map(|(id, _)| *id).collect();
+        let (mut change, mut pgs) = (Recovery { lost: lost.clone(), survivors: Vec::new() }, Vec::new());
+        for (pg, mapping) in (0..).zip(&map.pgs).filter(|(_, mapping)| has_lost_replica(&map, mapping)) {
+            let members = storage.iter().filter(|id| mapping.includes(**id));
+            if keeps_quorum(mapping, &copies(cluster, PgId(pg), members).await?) {
+                continue;
+            }
+            // A former replica may still have a copy.
+            let all = copies(cluster, PgId(pg), storage.iter()).await?;
+            let (node, quality) = best_survivor(mapping, &all).ok_or(RecoverError::NoSurvivor)?;
+            let loss = match quality {
+                CopyQuality::Complete if mapping.includes(node) => PgLoss::LatestWrites,
+                CopyQuality::Complete => PgLoss::WritesSinceMove,
+                CopyQuality::Partial => PgLoss::SomeObjects,
+                CopyQuality::Empty => PgLoss::AllObjects,
+            };
+            change.survivors.push(PgSurvivor { pg, epoch: mapping.epoch, node });
+            pgs.push(RecoveredPg { pg, survivor: Some(node.0), loss });
+        }
+        let buckets = buckets_using(&state, pgs.iter().map(|it| it.pg));
+        let lost_nodes = lost.iter().map(|id| id.0).collect();
+        Ok(Self { change, report: RecoveryReport { lost_nodes, pgs, buckets, is_committed: false } })
+    }
+
+    /// Commits the plan, and logs what it gives up.
+    ///
+    /// # Errors
+    /// If the plan is outdated, or Raft has no quorum.
+    pub async fn commit(self, cluster: &ClusterHandle) -> Result<RecoveryReport, RecoverError> {
+        cluster.raft.propose(Command::Cluster(MapChange::Recover(self.change))).await?;
+        for RecoveredPg { pg, survivor, loss } in &self.report.pgs {
+            tracing::warn!(pg, survivor, ?loss, "restarted a placement group that had lost its quorum");
+        }
+        Ok(RecoveryReport { is_committed: true, ..self.report })
+    }
+}
+
+/// Asks `nodes` for the state of their copies of a PG. All must respond.
+async fn copies(
+    cluster: &ClusterHandle,
+    pg: PgId,
+    nodes: impl Iterator<Item = &NodeId>,
+) -> Result<BTreeMap<NodeId, SurvivingCopy>, RecoverError> {
+    let mut requests = JoinSet::new();
+    for &node in nodes {
+        let cluster = cluster.clone();
+        requests.spawn(async move {
+            let status = timeout(STATUS_TIMEOUT, replica_status(&cluster, node, pg)).await.ok().flatten();
+            let status = status.ok_or(node)?;
+            let (is_complete, is_confirmed) = (status.is_complete, status.is_confirmed);
+            Ok((node, SurvivingCopy { last_seq: status.last_seq, is_complete, is_confirmed }))
+        });
+    }
+    requests.join_all().await.into_iter().collect::<Result<_, NodeId>>().map_err(RecoverError::Unreachable)
+}

@@ -1,0 +1,117 @@
+//! Connections to the admin port, which serves HTTPS and plain HTTP side by side.
+//!
+//! The first byte tells them apart. Plain HTTP stays available for probes and for the `stria`
+//! commands, which sign their requests and send no secrets. Runs on the thread of the port.
+
+use std::{io, sync::Arc, time::Instant};
+
+use axum::{
+    http::{HeaderValue, Request, header},
+    response::Response,
+};
+use hyper::{body::Incoming, server::conn::http1, service::service_fn};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use rustls::ServerConfig;
+use stria_config::{
+    Config,
+    tls::{CertificateFiles, LOOK_INTERVAL, version_name},
+};
+use stria_peer::limiter::WriteTimeoutStream;
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::TcpStream,
+    time::timeout,
+};
+use tokio_rustls::TlsAcceptor;
+
+use super::HEAD_TIMEOUT;
+
+/// The content type of a TLS handshake record (RFC 8446, section 5.1).
+const TLS_HANDSHAKE: u8 = 22;
+
+/// An extension of the requests that arrived over TLS.
+#[derive(Clone, Copy)]
+pub(crate) struct OverTls {
+    /// The TLS version, as policies write it.
+    pub version: &'static str,
+}
+
+/// The certificate of the admin port, if the server has one.
+#[derive(Clone)]
+pub struct AdminCertificate {
+    files: Option<CertificateFiles>,
+    settings: Option<Arc<ServerConfig>>,
+    checked: Option<Instant>,
+}
+
+impl AdminCertificate {
+    /// Names the files of the option `tls-cert`. They are read at the first connection.
+    #[must_use]
+    pub fn new(config: &Config) -> Self {
+        let files = config.tls.as_ref().map(|(certificate, key)| CertificateFiles::new(certificate, key));
+        Self { files, settings: None, checked: None }
+    }
+
+    /// Returns the settings for a new connection, after reloading the files if they have changed.
+    pub(crate) fn current(&mut self) -> Option<Arc<ServerConfig>> {
+        let files = self.files.as_mut()?;
+        if self.checked.is_none_or(|checked| checked.elapsed() >= LOOK_INTERVAL) {
+            self.checked = Some(Instant::now());
+            match files.reload() {
+                Some(Ok(settings)) => self.settings = Some(settings),
+                Some(Err(error)) => tracing::warn!(%error, "cannot load the certificate of the admin port"),
+                None => {}
+            }
+        }
+        self.settings.clone()
+    }
+}
+
+trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
+
+/// Performs the TLS handshake if the client begins one.
+async fn accept(
+    stream: TcpStream,
+    tls: Option<Arc<ServerConfig>>,
+) -> io::Result<(Box<dyn Stream>, Option<OverTls>)> {
+    let mut first = [0];
+    if let Some(tls) = tls
+        && stream.peek(&mut first).await? == 1
+        && first == [TLS_HANDSHAKE]
+    {
+        let stream = TlsAcceptor::from(tls).accept(WriteTimeoutStream::new(stream)).await?;
+        let version = version_name(stream.get_ref().1);
+        return Ok((Box::new(stream), Some(OverTls { version })));
+    }
+    Ok((Box::new(WriteTimeoutStream::new(stream)), None))
+}
+
+/// Passes the requests of one connection to `respond`, until the connection closes.
+pub(crate) async fn serve_connection<F: Future<Output = Response>>(
+    stream: TcpStream,
+    tls: Option<Arc<ServerConfig>>,
+    respond: impl Fn(Request<Incoming>) -> F,
+) {
+    let Ok(Ok((stream, over_tls))) = timeout(HEAD_TIMEOUT, accept(stream, tls)).await else { return };
+    let service = service_fn(move |mut request: Request<Incoming>| {
+        if let Some(over_tls) = over_tls {
+            request.extensions_mut().insert(over_tls);
+        }
+        let response = respond(request);
+        async move {
+            let mut response = response.await;
+            response
+                .headers_mut()
+                .insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+            Ok::<_, std::convert::Infallible>(response)
+        }
+    });
+    let connection = http1::Builder::new()
+        .header_read_timeout(HEAD_TIMEOUT)
+        .timer(TokioTimer::new())
+        .serve_connection(TokioIo::new(stream), service);
+    // An error only means that the client has disconnected.
+    let _ = connection.await;
+}

@@ -1,0 +1,226 @@
+//! Checks that the volumes and the metadata database are still in place. A file that was removed,
+//! unmounted or unplugged keeps accepting writes while it is open, but these writes do not survive
+//! a restart.
+//!
+//! A lost file stays lost until a restart. A single failed check is tolerated. Runs on the control
+//! thread and on blocking threads, which may hang on a drive.
+
+use std::{
+    fs::Metadata,
+    io,
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use stria_base::VolumeId;
+use stria_datadir::{DeviceReader, volumes::VolumePath};
+use stria_gateway::context::cores::Cores;
+
+/// Pause between two checks of the files. A file that is not found by two checks in a row is lost.
+const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+/// A warning is logged if a check takes longer than this.
+const HANG_TIMEOUT: Duration = Duration::from_secs(20);
+const BLOCK_BYTES: usize = 4096;
+/// Offsets of the first and last superblock copies. Both are read, because one bad sector does not
+/// mean a lost drive.
+const PROBES: [u64; 2] = [0, (4 << 20) - BLOCK_BYTES as u64];
+
+/// A volume or the metadata database, as opened at startup.
+pub struct WatchedFile {
+    /// Number of the volume; `None` for the metadata database.
+    volume: Option<VolumeId>,
+    path: PathBuf,
+    reader: DeviceReader,
+    /// Offsets that are read to see whether the drive still answers.
+    probes: Vec<u64>,
+    /// Free and total bytes of the file's file system at the last check; both 0 if unknown.
+    space: [AtomicU64; 2],
+}
+
+/// The way in which a volume or the metadata database was lost.
+#[derive(Debug, thiserror::Error)]
+pub enum Loss {
+    /// The file was removed: its space is freed when the process ends.
+    #[error("the file was removed")]
+    Removed,
+    /// The path no longer exists, or refers to another file.
+    #[error("it is no longer at its path (unmounted, mounted over, moved or unplugged)")]
+    Moved,
+    /// All probe reads failed.
+    #[error("the drive cannot read it: {0}")]
+    Unreadable(#[source] io::Error),
+}
+
+impl WatchedFile {
+    /// Opens the volumes that are in place now, to watch them.
+    fn volumes(volumes: &[VolumePath]) -> Vec<Self> {
+        let watched = |volume: &VolumePath| {
+            let probes = PROBES.iter().map(|at| volume.base_bytes + at).collect();
+            Self::open(Some(volume.id), volume.path.clone(), probes)
+        };
+        volumes.iter().filter_map(watched).collect()
+    }
+
+    /// Opens the volumes that are in place now, and the metadata database in the directory
+    /// `database`, to watch them.
+    #[must_use]
+    pub fn all(volumes: &[VolumePath], database: &Path) -> Vec<Self> {
+        let mut all = Self::volumes(volumes);
+        all.extend(Self::open(None, database.join("data.mdb"), Vec::new()));
+        all
+    }
+
+    fn open(volume: Option<VolumeId>, path: PathBuf, probes: Vec<u64>) -> Option<Self> {
+        let reader = DeviceReader::open(&path).ok()?;
+        if let DeviceReader::Nvme(namespace) = &reader
+            && let Err(error) = namespace.pin_label(stria_store::VOLUME_LABEL_BYTES)
+        {
+            tracing::warn!(device = %path.display(), %error, "cannot read the volume label; I/O will not resume after a lost connection");
+        }
+        let watched = Self { volume, path, reader, probes, space: Default::default() };
+        watched.update_space();
+        Some(watched)
+    }
+
+    /// Path of the file or device.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Returns the free and total bytes of the file's file system at the last check; `None` for a
+    /// device.
+    #[must_use]
+    pub fn space(&self) -> Option<(u64, u64)> {
+        let [free, all] = self.space.each_ref().map(|bytes| bytes.load(Ordering::Relaxed));
+        (all > 0).then_some((free, all))
+    }
+
+    /// Updates the file system statistics. They do not apply to a device.
+    fn update_space(&self) {
+        if let DeviceReader::File(file) = &self.reader
+            && file.metadata().is_ok_and(|found| found.is_file())
+            && let Ok((free, all)) = stria_runtime::file_system_bytes(file)
+        {
+            self.space[0].store(free, Ordering::Relaxed);
+            self.space[1].store(all, Ordering::Relaxed);
+        }
+    }
+
+    /// Checks the file; `None` if it is in place. Blocks for as long as the drive hangs.
+    #[must_use]
+    pub fn check(&self) -> Option<Loss> {
+        if let Some(loss) = self.check_path() {
+            return Some(loss);
+        }
+        self.update_space();
+        let read = |at: &u64| self.reader.read_at(*at, BLOCK_BYTES);
+        let errors: Vec<io::Error> = self.probes.iter().filter_map(|at| read(at).err()).collect();
+        let is_dead = !errors.is_empty() && errors.len() == self.probes.len();
+        errors.into_iter().next().filter(|_| is_dead).map(Loss::Unreadable)
+    }
+
+    /// Checks that the path still leads to the open file. An NVMe namespace that has vanished fails
+    /// the probe reads instead.
+    fn check_path(&self) -> Option<Loss> {
+        let DeviceReader::File(file) = &self.reader else { return None };
+        let open = file.metadata().ok()?;
+        if open.nlink() == 0 {
+            return Some(Loss::Removed);
+        }
+        let is_same = |there: &Metadata| {
+            (there.dev(), there.ino()) == (open.dev(), open.ino())
+                || (there.rdev() != 0 && there.rdev() == open.rdev())
+        };
+        (!std::fs::metadata(&self.path).is_ok_and(|there| is_same(&there))).then_some(Loss::Moved)
+    }
+
+    /// Logs the loss and the remedy.
+    pub fn report(&self, loss: &Loss) {
+        let path = self.path.display();
+        match self.volume {
+            Some(volume) => tracing::error!(
+                "volume {} ({path}) is lost: {loss}; its core rejects writes. Copy off any data that is still readable, reattach the drive and restart",
+                volume.0
+            ),
+            None => tracing::error!(
+                "the metadata database ({path}) is lost: {loss}; buckets and their settings cannot be changed. Restore it and restart"
+            ),
+        }
+    }
+}
+
+/// Checks all files periodically, and reports lost volumes to the cores.
+pub async fn run(watched: Arc<Vec<WatchedFile>>, cores: Cores, is_database_lost: Arc<AtomicBool>) {
+    let mut missed = vec![false; watched.len()];
+    let mut lost = vec![false; watched.len()];
+    loop {
+        tokio::time::sleep(LOOK_INTERVAL).await;
+        for nth in (0..watched.len()).filter(|nth| !lost[*nth]).collect::<Vec<_>>() {
+            let all = watched.clone();
+            let mut check = tokio::task::spawn_blocking(move || all[nth].check());
+            let looked = match tokio::time::timeout(HANG_TIMEOUT, &mut check).await {
+                Ok(looked) => looked,
+                Err(_) => {
+                    tracing::error!(
+                        "{} has not responded for {HANG_TIMEOUT:?}; check its drive",
+                        watched[nth].path.display()
+                    );
+                    check.await
+                }
+            };
+            let Ok(Some(loss)) = looked else {
+                missed[nth] = false;
+                continue;
+            };
+            if !std::mem::replace(&mut missed[nth], true) {
+                continue;
+            }
+            lost[nth] = true;
+            watched[nth].report(&loss);
+            match watched[nth].volume {
+                Some(volume) => cores.lose(volume).await,
+                None => is_database_lost.store(true, Ordering::Relaxed),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::File;
+
+    use super::*;
+
+    #[test]
+    fn every_way_to_lose_a_file_is_seen() {
+        let home = tempfile::tempdir().expect("a folder");
+        let (path, other) = (home.path().join("volume"), home.path().join("other"));
+        let make =
+            |path: &PathBuf, bytes| File::create(path).and_then(|file| file.set_len(bytes)).expect("made");
+        let watch = |bytes| {
+            make(&path, bytes);
+            let volume =
+                VolumePath { id: VolumeId(3), path: path.clone(), base_bytes: 0, bytes: None, new: None };
+            WatchedFile::volumes(&[volume]).pop().expect("it is there")
+        };
+        let watched = watch(8 << 20);
+        assert!(watched.check().is_none());
+        std::fs::rename(&path, &other).expect("moved");
+        assert!(matches!(watched.check(), Some(Loss::Moved)));
+        make(&path, 8 << 20);
+        assert!(matches!(watched.check(), Some(Loss::Moved)), "another file is in its place");
+        std::fs::rename(&other, &path).expect("moved back");
+        assert!(watched.check().is_none());
+        std::fs::remove_file(&path).expect("removed");
+        assert!(matches!(watched.check(), Some(Loss::Removed)));
+        // A file that is shorter than its superblocks counts like a drive that fails every read.
+        let watched = watch(0);
+        assert!(matches!(watched.check(), Some(Loss::Unreadable(_))));
+    }
+}

@@ -1,0 +1,204 @@
+//! The banner that `stria serve` prints when it is ready: addresses, main options and warnings.
+//!
+//! A WARNING line reports lost or missing data and its remedy. The root secret key is shown only
+//! when it is new. Runs on the main thread.
+
+use std::{
+    collections::BTreeSet,
+    io::IsTerminal,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    path::Path,
+    time::Instant,
+};
+
+use stria_base::{Credentials, units::print_size};
+use stria_config::{Config, machine, table::DAY_SECONDS};
+use stria_host::net::reachable;
+use stria_store::ReplayReport;
+
+use crate::serve::data_core::Ready;
+
+/// The contents of the startup banner.
+pub struct Banner<'a> {
+    /// The options of the server.
+    pub config: &'a Config,
+    /// The root credentials.
+    pub credentials: &'a Credentials,
+    /// Whether the root credentials were created at this start.
+    pub are_new: bool,
+    /// Path of the data directory.
+    pub data: &'a Path,
+    /// The startup report of each core.
+    pub ready: &'a [Ready],
+    /// Why io_uring is not used; `None` when it is used, or not wanted.
+    pub backend_note: Option<&'a str>,
+    /// Ids of the root keys that may have encrypted something and are missing in the file of
+    /// encryption keys.
+    pub lost_keys: &'a [String],
+    /// When the process started.
+    pub started: Instant,
+}
+
+impl Banner<'_> {
+    /// Prints the banner, line by line.
+    pub fn print(&self, print: &mut dyn FnMut(&str)) {
+        let (config, ready) = (self.config, self.ready);
+        let listen = ready.first().map_or(config.listen, |ready| ready.listen);
+        let endpoint = print_addresses(config, listen, print);
+        let uring = ready.iter().all(|core| core.uring);
+        print(&format!("  data        {}", self.data.display()));
+        print(&format!(
+            "  cores       {}   memory {}   I/O {}",
+            config.cores,
+            print_size(config.memory_bytes),
+            if uring { "io_uring" } else { "epoll" }
+        ));
+        self.storage(print);
+        print(&format!("  sync        {}", config.sync));
+        self.recovered(print);
+        self.notes(print);
+        self.warnings(print);
+        print_first_steps(config, (self.credentials, self.are_new), self.data, &endpoint, print);
+        print(&format!("  ready after {} ms; Ctrl-C stops", self.started.elapsed().as_millis()));
+    }
+
+    /// Prints the back ends of the volumes.
+    fn storage(&self, print: &mut dyn FnMut(&str)) {
+        let backends: BTreeSet<&str> =
+            self.ready.iter().filter_map(|core| core.disk_backend.as_deref()).collect();
+        for backend in backends {
+            print(&format!("  storage     {backend}"));
+        }
+    }
+
+    fn recovered(&self, print: &mut dyn FnMut(&str)) {
+        let sum = |of: fn(&ReplayReport) -> u64| self.ready.iter().map(|core| of(&core.report)).sum::<u64>();
+        let (run_rows, frames, bytes) = (sum(|r| r.run_rows), sum(|r| r.frames), sum(|r| r.bytes));
+        let ns = self.ready.iter().map(|core| core.report.ns).max().unwrap_or(0);
+        if run_rows + frames > 0 {
+            print(&format!(
+                "  recovered   {run_rows} index rows from checkpoints, {frames} log frames ({}) in {} ms",
+                print_size(bytes),
+                ns / 1_000_000
+            ));
+        }
+        if self.ready.iter().any(|core| core.is_reading) {
+            print("  starting    the index is still loading: reads are served, writes wait");
+        }
+    }
+
+    /// Prints notes on options whose effect may surprise the operator.
+    fn notes(&self, print: &mut dyn FnMut(&str)) {
+        if self.config.lifecycle_day_s != DAY_SECONDS {
+            let seconds = self.config.lifecycle_day_s;
+            print(&format!(
+                "  note        a lifecycle day lasts {seconds} seconds; use this only for testing"
+            ));
+        }
+        let there_is_bytes = machine::memory_bytes();
+        if (1..self.config.memory_bytes).contains(&there_is_bytes) {
+            print(&format!(
+                "  note        the memory budget exceeds the {} available to this process, so the kernel may kill it; lower --memory",
+                print_size(there_is_bytes)
+            ));
+        }
+        if self.config.devices.len() > 1 && self.config.cluster.is_none() {
+            print(
+                "  note        --device has no redundancy, so one failed device loses data; --drive DIR=DEVICE has",
+            );
+        }
+        if let Some(note) = self.backend_note {
+            print(&format!("  note        io_uring is not used: {note}"));
+        }
+    }
+
+    /// Prints warnings about corrupt or missing data.
+    pub(super) fn warnings(&self, print: &mut dyn FnMut(&str)) {
+        for core in self.ready.iter().filter(|core| core.report.corrupt_logs > 0) {
+            print(&format!(
+                "  WARNING     {} logs have a corrupt frame with acknowledged writes; their PGs are read-only",
+                core.report.corrupt_logs
+            ));
+        }
+        for missing in self.ready.iter().filter_map(|core| core.missing.as_deref()) {
+            let missing = missing.replace('\n', "; ");
+            print(&format!(
+                "  WARNING     a drive is missing; requests for its data return 503 until you reattach it and restart: {missing}"
+            ));
+        }
+        let damaged = self.ready.iter().map(|core| core.report.corrupt_checkpoints).sum::<u64>();
+        if damaged > 0 {
+            print(&format!(
+                "  WARNING     {damaged} parts of the index checkpoint are corrupt; PGs that cannot be recovered from the log are read-only"
+            ));
+        }
+        for key in self.lost_keys {
+            print(&format!(
+                "  WARNING     root key {key} is missing from the encryption key file; objects encrypted with it return 500 until you restore it and restart"
+            ));
+        }
+    }
+}
+
+/// Prints the first lines of a banner, and returns the URL of the S3 port.
+pub(crate) fn print_addresses(config: &Config, listen: SocketAddr, print: &mut dyn FnMut(&str)) -> String {
+    let endpoint = url(config, reachable(listen));
+    print(&format!("stria {} is serving S3", env!("CARGO_PKG_VERSION")));
+    let all = if listen.ip().is_unspecified() { "   on all addresses of this machine" } else { "" };
+    print(&format!("  endpoint    {endpoint}   region {}{all}", config.region));
+    if let Some(console) = &config.console {
+        let origin = console.origin.clone().unwrap_or_else(|| url(config, reachable(config.admin_listen)));
+        print(&format!("  console     {origin}{}", crate::admin::console::PATH));
+    }
+    print(&format!("  admin       http://{}   /health /metrics /scrub", config.admin_listen));
+    endpoint
+}
+
+/// Prints the root credentials, which the directory `data` holds, and a first command to try.
+pub(crate) fn print_first_steps(
+    config: &Config,
+    (credentials, are_new): (&Credentials, bool),
+    data: &Path,
+    endpoint: &str,
+    print: &mut dyn FnMut(&str),
+) {
+    let Credentials { access_key, secret_key } = credentials;
+    print(&format!("  access key  {access_key}"));
+    // Output that is not a terminal often goes to a journal, which would retain the secret.
+    let is_shown = are_new && std::io::stdout().is_terminal();
+    if is_shown {
+        print(&format!("  secret key  {}", secret_key.0));
+        print("  (new root credentials, kept in credentials.json of the data directory, mode 0600)");
+    } else if are_new {
+        print(&format!("  secret key  new, in {}", data.join("credentials.json").display()));
+    } else if config.root_secret_key.is_some() {
+        print("  secret key  as configured");
+    } else {
+        print(&format!("  secret key  in {}", data.join("credentials.json").display()));
+    }
+    if !is_shown && config.root_secret_key.is_none() {
+        print("              `stria credentials` prints both");
+    }
+    let secret = if is_shown { secret_key.0.as_str() } else { "YOUR_SECRET_KEY" };
+    print("");
+    print("  try it:");
+    print(&format!(
+        "  AWS_ACCESS_KEY_ID={access_key} AWS_SECRET_ACCESS_KEY={secret} aws --endpoint-url {endpoint} --region {} s3 mb s3://first",
+        config.region
+    ));
+}
+
+fn url(config: &Config, address: SocketAddr) -> String {
+    format!("{}://{address}", if config.tls.is_some() { "https" } else { "http" })
+}
+
+/// Returns the URL of the S3 port for local clients, which reach a wildcard address through
+/// loopback.
+pub(crate) fn local_endpoint(config: &Config, mut listen: SocketAddr) -> String {
+    match listen.ip() {
+        IpAddr::V4(ip) if ip.is_unspecified() => listen.set_ip(Ipv4Addr::LOCALHOST.into()),
+        IpAddr::V6(ip) if ip.is_unspecified() => listen.set_ip(Ipv6Addr::LOCALHOST.into()),
+        _ => {}
+    }
+    url(config, listen)
+}

@@ -1,0 +1,119 @@
+//! One interface to the control plane for a standalone server and for a node of a cluster.
+
+use std::{sync::Arc, time::Duration};
+
+use stria_gateway::context::lease::MetadataLease;
+use stria_meta::{Command, Consensus, ControlError, SingleNode, Snapshot};
+use tokio::{sync::watch, time::timeout};
+
+use super::{ClusterNode, ShardHandle};
+use crate::admin::cluster::ClusterHandle;
+
+/// Longest time that a graceful shutdown waits for other nodes to take over primaries.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(6);
+
+/// The [`Consensus`] implementation of a standalone server or of a cluster node.
+pub enum ControlPlane {
+    /// The server is standalone.
+    Single(SingleNode),
+    /// The server is a node of a cluster.
+    Cluster(Box<ClusterNode>),
+}
+
+impl ControlPlane {
+    /// The handle that reads and changes the cluster state; `None` on a standalone server.
+    #[must_use]
+    pub fn cluster_handle(&self) -> Option<ClusterHandle> {
+        match self {
+            Self::Single(_) => None,
+            Self::Cluster(node) => Some(node.local.cluster.clone()),
+        }
+    }
+
+    /// The data cores' view of the cluster; `None` on a standalone server.
+    #[must_use]
+    pub fn shard_handle(&self) -> Option<ShardHandle> {
+        match self {
+            Self::Single(_) => None,
+            Self::Cluster(node) => Some(node.shard_handle.clone()),
+        }
+    }
+
+    /// The lease under which the cores may serve requests.
+    #[must_use]
+    pub fn lease(&self) -> MetadataLease {
+        match self {
+            Self::Single(_) => MetadataLease::new(None),
+            Self::Cluster(node) => node.local.cluster.lease.clone(),
+        }
+    }
+
+    /// Whether this node creates the first account. In a cluster, only the node with the lowest id
+    /// does, so that there is exactly one.
+    #[must_use]
+    pub fn creates_first_account(&self) -> bool {
+        match self {
+            Self::Single(_) => true,
+            Self::Cluster(node) => {
+                let map = node.local.cluster.raft.snapshots().borrow().cluster.clone();
+                map.nodes.keys().next() == Some(&node.local.cluster.node)
+            }
+        }
+    }
+}
+
+impl Consensus for ControlPlane {
+    async fn propose(&self, command: Command) -> Result<Arc<Snapshot>, ControlError> {
+        match self {
+            Self::Single(node) => node.propose(command).await,
+            Self::Cluster(node) => node.local.cluster.raft.propose(command).await,
+        }
+    }
+
+    fn snapshots(&self) -> watch::Receiver<Arc<Snapshot>> {
+        match self {
+            Self::Single(node) => node.snapshots(),
+            Self::Cluster(node) => node.local.cluster.raft.snapshots(),
+        }
+    }
+
+    fn published(&self) -> watch::Sender<u64> {
+        match self {
+            Self::Single(node) => node.published(),
+            Self::Cluster(node) => node.local.cluster.raft.published(),
+        }
+    }
+
+    async fn confirmed_state(&self) -> Option<Arc<Snapshot>> {
+        match self {
+            Self::Single(node) => node.confirmed_state().await,
+            Self::Cluster(node) => node.local.cluster.raft.confirmed_state().await,
+        }
+    }
+
+    async fn scrub(&self) -> Result<(), ControlError> {
+        match self {
+            Self::Single(node) => node.scrub().await,
+            Self::Cluster(node) => node.local.cluster.raft.scrub().await,
+        }
+    }
+
+    async fn propagate(&self) {
+        if let Self::Cluster(node) = self {
+            node.local.cluster.raft.propagate().await;
+        }
+    }
+
+    async fn release_lease(&self) {
+        if let Self::Cluster(node) = self {
+            node.local.cluster.raft.release_lease().await;
+        }
+    }
+
+    async fn step_down(&self) {
+        if let Self::Cluster(node) = self {
+            let _ = timeout(HANDOVER_TIMEOUT, node.hand_over_primaries()).await;
+            node.local.cluster.raft.transfer_leadership().await;
+        }
+    }
+}

@@ -1,0 +1,148 @@
+//! `node.json`: the file that makes a data directory a node of a cluster.
+//!
+//! Every start increments the incarnation, appends a random *boot id*, and syncs the file before
+//! the node contacts a peer. The cluster map records the boot id of the last incarnation that
+//! registered. A data directory whose list lacks that boot id is a diverged or outdated copy, and
+//! is rejected. After a successful registration, the list is cut back to the current boot id.
+
+use serde::{Deserialize, Serialize};
+use stria_config::ClusterConfig;
+use stria_datadir::{DataDir, DataDirError, NODE_FILE};
+use stria_peer::secret;
+use stria_placement::NodeId;
+
+use super::{JoinError, join::DerivedKeyIds};
+use crate::serve::ServeError;
+
+/// Maximum number of boot ids that are kept for consecutive starts that never registered.
+const BOOT_IDS_MAX: usize = 1_000;
+
+/// The contents of `node.json`. The serialized names are part of the on-disk format.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeRecord {
+    /// The node's id.
+    pub node: NodeId,
+    /// The number of the latest process start, counting from 1.
+    pub incarnation: u64,
+    /// The unique id of this data directory in the cluster, as 32 hex digits. A store that the node
+    /// creates uses it as its UUID.
+    pub store: String,
+    /// Whether this was a standalone server with data, which bootstraps its cluster as the only
+    /// voter.
+    #[serde(default, rename = "founds")]
+    pub bootstraps_alone: bool,
+    /// One random id per process start, oldest first. The list begins with the last start that is
+    /// known to be recorded in the cluster map, and ends with the current one.
+    #[serde(default, rename = "lives")]
+    pub boot_ids: Vec<u64>,
+    /// Identifies the keys derived from the cluster secret with which the node was last started.
+    #[serde(default)]
+    pub derived: DerivedKeyIds,
+}
+
+impl NodeRecord {
+    /// Returns the last incarnation that is known to be recorded in the cluster map, or 0 if there
+    /// may be none.
+    #[must_use]
+    pub fn last_joined(&self) -> u64 {
+        // `record_joined` keeps only that incarnation's boot id, and each later start adds one.
+        let oldest = (self.incarnation + 1).saturating_sub(self.boot_ids.len() as u64);
+        if oldest > 1 || !self.bootstraps_alone { oldest } else { 0 }
+    }
+
+    /// Creates the record for a data directory's first start as a cluster node.
+    fn first(directory: &DataDir, config: &ClusterConfig) -> Result<Self, ServeError> {
+        let bootstraps_alone = directory.store()?.is_some();
+        if bootstraps_alone && !config.bootstraps {
+            return Err(JoinError::StandaloneStore.into());
+        }
+        if bootstraps_alone && secret::is_weak(config.secret()) {
+            return Err(JoinError::WeakSecret.into());
+        }
+        // A fresh id distinguishes a restored backup that starts a new cluster from the original
+        // node.
+        let store = format!("{:032x}", stria_datadir::random_uuid());
+        Ok(Self {
+            node: config.node,
+            incarnation: 1,
+            store,
+            bootstraps_alone,
+            boot_ids: Vec::new(),
+            derived: DerivedKeyIds::default(),
+        })
+    }
+}
+
+/// Durably records a new incarnation and returns it. Returns `None` for a standalone server.
+///
+/// # Errors
+/// If the data directory does not match the cluster options, or on an I/O error.
+pub fn start_incarnation(
+    directory: &DataDir,
+    config: Option<&ClusterConfig>,
+) -> Result<Option<NodeRecord>, ServeError> {
+    let stored: Option<NodeRecord> = stria_datadir::read_json(&directory.path().join(NODE_FILE))?;
+    let Some(config) = config else {
+        return stored.map_or(Ok(None), |stored| Err(JoinError::MissingClusterOptions(stored.node).into()));
+    };
+    let mut record = match stored {
+        Some(stored) if stored.node != config.node => return Err(JoinError::WrongNodeId(stored.node).into()),
+        Some(stored) if directory.is_copy() => return Err(JoinError::CopiedDataDirectory(stored.node).into()),
+        Some(stored) => NodeRecord { incarnation: stored.incarnation + 1, ..stored },
+        None => NodeRecord::first(directory, config)?,
+    };
+    // A new node needs seeds or discovery to find its peers. A node that has served before can use
+    // the addresses in its cluster map instead.
+    let has_addresses = !config.seeds.is_empty() || config.search.is_some();
+    if !has_addresses && (record.bootstraps_alone || directory.store()?.is_none()) {
+        return Err(JoinError::NoPeerAddresses.into());
+    }
+    if let Some(secret) = &config.secret {
+        let previous = std::mem::replace(&mut record.derived, DerivedKeyIds::of(secret));
+        if previous != record.derived && directory.store()?.is_none() {
+            previous.remove_files(directory)?;
+        } else if previous != record.derived && previous.match_stored_credentials(directory)? {
+            tracing::warn!(
+                "the cluster secret has changed, but the root credentials still derive from the old one; delete credentials.json on every node"
+            );
+        }
+    }
+    // When the list is full, keep its first boot id: that is the last one known to be recorded in
+    // the cluster map.
+    if record.boot_ids.len() >= BOOT_IDS_MAX {
+        record.boot_ids.remove(1);
+    }
+    record.boot_ids.push(stria_datadir::random_uuid() as u64);
+    directory.write_json(NODE_FILE, &record)?;
+    Ok(Some(record))
+}
+
+/// Drops all boot ids but the current one. Called once the cluster map has recorded this start,
+/// because the earlier ids are then no longer needed to prove that the directory is current.
+///
+/// # Errors
+/// If the file cannot be written.
+pub fn record_joined(directory: &DataDir, mut record: NodeRecord) -> Result<(), DataDirError> {
+    record.boot_ids.drain(..record.boot_ids.len() - 1);
+    directory.write_json(NODE_FILE, &record)
+}
+
+/// Makes a data directory standalone again after it failed to bootstrap a cluster.
+///
+/// # Errors
+/// If the file cannot be removed.
+pub fn revert_to_standalone(directory: &DataDir) -> Result<(), DataDirError> {
+    directory.remove(NODE_FILE)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_json_keeps_its_stored_names() {
+        let json = r#"{"node":2,"incarnation":3,"store":"s","founds":true,"lives":[4,5],"derived":{"access_key":"a","key_id":"k"}}"#;
+        let record: NodeRecord = serde_json::from_str(json).expect("decodes");
+        assert_eq!(serde_json::to_string(&record).expect("encodes"), json);
+    }
+}

@@ -1,0 +1,227 @@
+//! Starts the control plane: opens the metadata store, starts consensus and creates the first
+//! account.
+//!
+//! All of this completes on the main thread before the data cores start.
+
+use std::{net::TcpListener, os::fd::OwnedFd, path::Path, sync::Arc, time::Duration};
+
+use stria_accounts::{Change, SecretDecryptor};
+use stria_base::Credentials;
+use stria_config::Config;
+use stria_datadir::{DataDir, StoreRecord};
+use stria_gateway::identity::{StaticIdentities, keyring::Keyring, owner_ids};
+use stria_meta::{
+    Command, Consensus, ControlError, MetaStore, MetaStoreError, RaftNode, SingleNode, Snapshot, StoreOwner,
+};
+use stria_peer::{clock, join::JoinBundle};
+use stria_runtime::Inbox;
+use stria_s3::config::settings::compile;
+use stria_supervisor::bootstrap::BootstrapError;
+
+use super::ServeError;
+use crate::{
+    admin::cluster::UpgradeHold,
+    serve::cluster::{
+        ClusterNode, ControlPlane, JoinError, NodeResources, integrity,
+        node_record::{NodeRecord, record_joined, revert_to_standalone},
+    },
+};
+
+/// Delay between checks for the first account, and between attempts to create it.
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Loads the identities that may sign requests, and opens the database of buckets and accounts.
+pub(super) fn open(
+    config: &mut Config,
+    directory: &DataDir,
+    credentials: &Credentials,
+    keyring: &Arc<Keyring>,
+    (store, node): (&StoreRecord, Option<&NodeRecord>),
+) -> Result<(StaticIdentities, MetaStore), ServeError> {
+    let root_id = owner_ids::keep(directory, credentials, &mut config.identities)?;
+    let identities =
+        StaticIdentities::new(credentials, root_id, &config.identities, config.owner_display_name);
+    let keyring = keyring.clone();
+    let opener = SecretDecryptor::new(move |key| keyring.open_secret(&key.id, &key.sealed));
+    let owner_of = |owner: &str| identities.canonical_owner(owner);
+    let has_served = directory.store()?.is_some();
+    // A node that opens an older state than it joined with has forgotten what it promised in Raft.
+    let open = |path: &Path, incarnation_min: u64| {
+        let meta = MetaStore::open(path, compile, &owner_of, opener.clone())?;
+        let problem = match meta.owner().filter(|_| has_served) {
+            Some(owner) if owner.uuid != store.uuid => "it belongs to another data directory",
+            Some(owner) if owner.incarnation < incarnation_min => "it is an old copy",
+            _ => return Ok(meta),
+        };
+        Err(MetaStoreError::Corrupt(problem.into()))
+    };
+    let open_existing = || Ok::<_, ServeError>(open(&directory.meta_path()?, 0)?);
+    let mut meta = match node {
+        // A standalone store that is about to bootstrap a cluster has no peer to recover from.
+        Some(node) if node.bootstraps_alone && node.incarnation == 1 => {
+            open_existing().inspect_err(|_| drop(revert_to_standalone(directory)))?
+        }
+        Some(node) if has_served => {
+            let path = directory.path().join(stria_datadir::META);
+            open_or_recover(&path, || open(&path, node.last_joined()))?
+        }
+        _ => open_existing()?,
+    };
+    let incarnation = node.map_or(0, |node| node.incarnation);
+    meta.set_owner(StoreOwner { uuid: store.uuid.clone(), incarnation })?;
+    Ok((identities, meta))
+}
+
+/// Opens the store of a node that has served before. A corrupt or missing store is replaced with an
+/// empty one, which the node fills from the other nodes before it votes or serves.
+fn open_or_recover(
+    path: &Path,
+    open: impl Fn() -> Result<MetaStore, MetaStoreError>,
+) -> Result<MetaStore, MetaStoreError> {
+    let meta = match open() {
+        Err(error) if error.is_corruption() => {
+            integrity::set_aside(path, &error.to_string())?;
+            open()?
+        }
+        opened => opened?,
+    };
+    // A store that has served has at least its first account.
+    if meta.snapshot().epoch == 0 {
+        RaftNode::prepare_recovery(&meta)?;
+    }
+    Ok(meta)
+}
+
+/// Starts consensus: a [`SingleNode`] on a standalone server, or else Raft, by joining the cluster.
+pub(super) fn start(
+    config: &Config,
+    (directory, mut meta): (&DataDir, MetaStore),
+    node: Option<(NodeRecord, TcpListener)>,
+    cores: Vec<Inbox<OwnedFd>>,
+    bundle: JoinBundle,
+) -> Result<ControlPlane, ServeError> {
+    match (&config.cluster, node) {
+        (Some(cluster), Some((node, listener))) => {
+            let resources = NodeResources {
+                meta,
+                meta_path: directory.meta_path()?,
+                upgrade_hold: UpgradeHold::load(directory.path())?,
+                listener,
+                data_cores: cores,
+                bundle,
+            };
+            let joined = ClusterNode::join(cluster, &node, resources);
+            if let Err(ServeError::Join(JoinError::Bootstrap(BootstrapError::ClusterExists(_)))) = &joined {
+                // If this fails, the next start reports that the store belongs to a cluster.
+                let _ = revert_to_standalone(directory);
+            }
+            let member = joined?;
+            record_joined(directory, node)?;
+            Ok(ControlPlane::Cluster(Box::new(member)))
+        }
+        _ => {
+            abort_interrupted_deletions(&mut meta)?;
+            Ok(ControlPlane::Single(SingleNode::start(meta).map_err(ServeError::Reactor)?))
+        }
+    }
+}
+
+/// Reopens buckets whose deletion was interrupted by a restart. The client got no response and can
+/// retry.
+fn abort_interrupted_deletions(meta: &mut MetaStore) -> Result<(), MetaStoreError> {
+    // The deletion of a shared bucket belongs to the primary site.
+    let is_secondary = meta.snapshot().services.sites.as_ref().is_some_and(|sites| !sites.is_primary());
+    let is_own = |bucket: &&Arc<stria_meta::Bucket>| !is_secondary || bucket.services.placement.is_none();
+    for bucket in meta.snapshot().buckets.values().filter(|bucket| bucket.is_deleting).filter(is_own) {
+        let (name, id) = (bucket.name.clone(), bucket.bucket_id());
+        meta.apply(&Command::EndDeletion { name, id, is_empty: false })?
+            .expect("the bucket is being deleted");
+    }
+    Ok(())
+}
+
+/// Creates the first account and the declared buckets unless they exist. Returns the account's id.
+pub(super) fn populate(
+    config: &Config,
+    consensus: &ControlPlane,
+    canonical_id: &str,
+    pg_count: u16,
+) -> Result<String, ServeError> {
+    let account = first_account(consensus, canonical_id)?;
+    super::declared_buckets::create(config, consensus, canonical_id, pg_count)?;
+    Ok(account)
+}
+
+/// Returns the id of the first account, whose root user is the operator, and creates it if
+/// necessary.
+///
+/// The id is random, because policies in different deployments may refer to each other's accounts.
+/// In a cluster, one node creates the account and the others wait for it.
+fn first_account(consensus: &ControlPlane, canonical_id: &str) -> Result<String, ServeError> {
+    let first = |state: &Snapshot| {
+        let first = state.accounts.all().min_by_key(|account| account.record.created_ms);
+        first.map(|account| account.record.id.clone())
+    };
+    let make = async {
+        loop {
+            if let Some(id) = first(&consensus.snapshots().borrow()) {
+                return Ok(id);
+            }
+            if consensus.creates_first_account() {
+                match consensus.propose(create_account(canonical_id)).await {
+                    Err(ControlError::Store(error)) => return Err(error.into()),
+                    Ok(_) => continue,
+                    Err(_) => {}
+                }
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
+    runtime.map_err(ServeError::Reactor)?.block_on(make)
+}
+
+fn create_account(canonical_id: &str) -> Command {
+    let account = format!("{:012}", stria_datadir::random_uuid() % 900_000_000_000 + 100_000_000_000);
+    let now_ms = clock::now_ms();
+    let change = Change::CreateAccount {
+        name: "main".into(),
+        canonical_id: canonical_id.into(),
+        now_ms,
+        root_key: None,
+    };
+    Command::Account(Box::new(stria_accounts::Command { account, change }))
+}
+
+#[cfg(test)]
+mod tests {
+    use stria_base::BucketState;
+    use stria_datadir::open_meta;
+
+    use super::*;
+
+    #[test]
+    fn startup_reopens_buckets_whose_deletion_was_interrupted() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let create = Command::CreateBucket {
+            name: "a".into(),
+            owner: "o".into(),
+            region: String::new(),
+            pgs: 4,
+            configs: Default::default(),
+            creator: None,
+            now_ms: 5,
+        };
+        let mut meta = open_meta(folder.path()).expect("opens");
+        let made = meta.apply(&create).expect("durable").expect("the name is free");
+        let id = made.buckets["a"].bucket_id();
+        let begin = Command::BeginDeletion { name: "a".into(), id };
+        meta.apply(&begin).expect("durable").expect("it exists");
+        drop(meta);
+        let mut meta = open_meta(folder.path()).expect("opens");
+        assert_eq!(meta.snapshot().states.of(id), BucketState::Deleting);
+        abort_interrupted_deletions(&mut meta).expect("durable");
+        assert_eq!(meta.snapshot().states.of(id), BucketState::Open);
+        assert_eq!(meta.snapshot().buckets, made.buckets);
+    }
+}

@@ -1,0 +1,159 @@
+//! Errors of `stria serve`.
+
+use std::net::SocketAddr;
+
+use stria_base::CoreId;
+use stria_config::tls::TlsError;
+use stria_datadir::{
+    DataDirError,
+    devices::DeviceError,
+    metadata_hint,
+    volumes::{OpenError, resource_hint},
+};
+use stria_gateway::telemetry::logs::LogError;
+use stria_meta::MetaStoreError;
+use stria_peer::join::RedeemError;
+use stria_supervisor::bootstrap::BootstrapError;
+
+use crate::serve::{cluster::JoinError, ports::ListeningProcess};
+
+/// The server cannot start or had to stop. Where a remedy is known, the message ends with a `hint:`
+/// line.
+#[derive(Debug, thiserror::Error)]
+pub enum ServeError {
+    /// The data directory cannot be used.
+    #[error(transparent)]
+    DataDir(#[from] DataDirError),
+    /// The metadata database cannot be used.
+    #[error("{}{}", .0, metadata_hint(.0))]
+    Meta(#[from] MetaStoreError),
+    /// This node cannot be part of its cluster.
+    #[error(transparent)]
+    Join(JoinError),
+    /// A port cannot be bound.
+    #[error("cannot listen on {address}: {error}{}", bind_hint(option, error, holder.as_ref()))]
+    Bind {
+        /// Name of the option that gives the port.
+        option: &'static str,
+        /// Address with the port.
+        address: SocketAddr,
+        /// The reason why the port cannot be bound.
+        #[source]
+        error: std::io::Error,
+        /// The process that listens there already; `None` when it cannot be found out.
+        holder: Option<ListeningProcess>,
+    },
+    /// A core cannot open its part of the store.
+    #[error("core {}: {error}", core.0)]
+    Core {
+        /// Id of the core.
+        core: CoreId,
+        /// The reason why the core cannot open its part of the store.
+        #[source]
+        error: OpenError,
+    },
+    /// The reactor (event loop) or the thread of a core failed.
+    #[error("a core could not start: {}{}", .0, resource_hint(.0))]
+    Reactor(#[source] std::io::Error),
+    /// A core or the control plane hit a fatal error.
+    #[error(transparent)]
+    GivenUp(std::io::Error),
+    /// io_uring was required but is unavailable.
+    #[error("{0}\nhint: to fall back to epoll instead, use --io-backend auto")]
+    Uring(stria_runtime::UringMissing),
+    /// The memory budget is too small for the cores.
+    #[error("{}", memory_message(*cores, *cores_max))]
+    Memory {
+        /// The configured number of cores.
+        cores: u16,
+        /// The number of cores that fit in the budget.
+        cores_max: u16,
+    },
+    /// The open file limit is too low for the cores.
+    #[error(
+        "{cores} cores need at least {needed} file descriptors, but the open file limit is {limit}\nhint: raise the limit with `ulimit -n` or LimitNOFILE, or lower --cores"
+    )]
+    Descriptors {
+        /// The configured number of cores.
+        cores: u16,
+        /// The number of descriptors that they need before any client connects.
+        needed: u64,
+        /// The hard limit of the process.
+        limit: u64,
+    },
+    /// The certificate of the S3 port cannot be used.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    /// The file of a log cannot be opened.
+    #[error(transparent)]
+    Log(#[from] LogError),
+    /// A device that was given for a new store cannot be used.
+    #[error(transparent)]
+    Device(#[from] DeviceError),
+    /// The server was stopped, and something acknowledged may be lost.
+    #[error(
+        "stopped, but the latest writes may not be durable\nhint: the log above names the volume and the remedy"
+    )]
+    NotDurable,
+}
+
+impl ServeError {
+    /// Classifies the error with which the control thread ended: an OS error of its own, or the
+    /// fatal error of a core.
+    #[must_use]
+    pub fn of_end(error: std::io::Error) -> Self {
+        if error.raw_os_error().is_some() { Self::Reactor(error) } else { Self::GivenUp(error) }
+    }
+}
+
+impl ServeError {
+    /// Whether a restart would fail in the same way, because the cluster rejects this node or their
+    /// settings do not match.
+    #[must_use]
+    pub fn is_permanent(&self) -> bool {
+        // A node that started before its cluster was bootstrapped adopts the cluster's keys at its
+        // next start.
+        let may_pass = |error: &JoinError| {
+            matches!(
+                error,
+                JoinError::Token(RedeemError::NoResponse(_))
+                    | JoinError::Bootstrap(BootstrapError::NewNodeKeyMismatch(_))
+                    | JoinError::Bootstrap(BootstrapError::PgCountMismatch { .. })
+            )
+        };
+        matches!(self, Self::Join(error) if !may_pass(error))
+    }
+}
+
+fn bind_hint(option: &str, error: &std::io::Error, holder: Option<&ListeningProcess>) -> String {
+    match error.kind() {
+        std::io::ErrorKind::AddrInUse => {
+            let process = holder
+                .map(|ListeningProcess { pid, name }| format!(" (pid {pid}, {name})"))
+                .unwrap_or_default();
+            format!("\nhint: another program uses the port{process}; stop it, or change --{option}")
+        }
+        std::io::ErrorKind::PermissionDenied => {
+            format!("\nhint: ports below 1024 need CAP_NET_BIND_SERVICE; grant it, or change --{option}")
+        }
+        std::io::ErrorKind::AddrNotAvailable => {
+            format!("\nhint: this machine has no such address; set --{option} to one of its own")
+        }
+        _ => resource_hint(error).to_owned(),
+    }
+}
+
+fn memory_message(cores: u16, cores_max: u16) -> String {
+    match cores_max {
+        0 => "the memory budget is too small for one core\nhint: raise --memory".to_owned(),
+        _ => format!(
+            "the memory budget is enough for {cores_max} cores, not {cores}\nhint: raise --memory or lower --cores"
+        ),
+    }
+}
+
+impl From<JoinError> for ServeError {
+    fn from(error: JoinError) -> Self {
+        Self::Join(error)
+    }
+}

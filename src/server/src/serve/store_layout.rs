@@ -1,0 +1,119 @@
+//! Chooses the volumes that a server opens or creates.
+
+use std::{collections::BTreeSet, path::Path};
+
+use stria_base::CoreId;
+use stria_config::Config;
+use stria_datadir::{
+    DataDir, DataDirError, STORE_FORMAT_INITIAL, StoreRecord, VolumeRecord, devices,
+    layout::{existing_geometry, volume_paths, wait_for_last_writes},
+    volumes::VolumePath,
+};
+use stria_store::Geometry;
+
+use crate::serve::{ServeError, cluster::node_record::NodeRecord};
+
+/// Chooses the segment layout of a new store from the size of its device or file system.
+fn geometry_for_new(paths: &[VolumePath], folder: &Path) -> Geometry {
+    let of_file_system = || {
+        let folder = std::fs::File::open(folder).ok()?;
+        stria_runtime::file_system_bytes(&folder).ok().map(|(_, total)| total / paths.len() as u64)
+    };
+    paths[0].bytes.or_else(of_file_system).map_or_else(Geometry::default, Geometry::for_room)
+}
+
+/// Waits until no write of a crashed process can still reach the volumes, neither through the
+/// kernel nor through an NVMe over Fabrics target.
+pub(super) fn wait_for_previous_process(
+    directory: &DataDir,
+    volumes: &[VolumePath],
+) -> Result<(), ServeError> {
+    let delay = volumes.iter().map(|volume| stria_nvme::spdk::fence_delay(&volume.path)).max();
+    if let Some(delay) = delay.filter(|delay| !delay.is_zero() && directory.was_left_unclean()) {
+        tracing::info!(?delay, "waiting for the NVMe target to drop the connections of the previous process");
+        std::thread::sleep(delay);
+    }
+    Ok(wait_for_last_writes(volumes)?)
+}
+
+/// The record of the store, with volumes added for cores that have none, and how every volume is
+/// opened.
+pub(super) fn store_record(
+    config: &Config,
+    directory: &DataDir,
+    node: Option<&NodeRecord>,
+) -> Result<(StoreRecord, Vec<VolumePath>), ServeError> {
+    let kept = directory.store()?;
+    let volumes_kept = kept.as_ref().map_or(0, |record| record.volumes.len());
+    let mut record = match kept {
+        Some(record) => {
+            check_fixed(config, &record)?;
+            record
+        }
+        None => StoreRecord {
+            format: STORE_FORMAT_INITIAL,
+            uuid: node
+                .map_or_else(|| format!("{:032x}", stria_datadir::random_uuid()), |node| node.store.clone()),
+            pg_count: config.pg_count,
+            volumes: devices::divide(&config.devices, config.cores)?,
+            settled_cores: None,
+            encryption_keys: Vec::new(),
+        },
+    };
+    let on_devices = record.volumes.iter().any(|volume| volume.bytes.is_some());
+    // Volume files alternate between the drives of the node.
+    let others = config.assignment.iter().flat_map(|assignment| &assignment.other_directories);
+    let folders: Vec<_> =
+        ["volumes".into()].into_iter().chain(others.map(|other| other.join("volumes"))).collect();
+    while record.volumes.len() < usize::from(config.cores).max(folders.len()) {
+        if on_devices && volumes_kept > 0 {
+            return Err(DataDirError::FixedOption {
+                option: "the maximum number of cores on raw devices",
+                made_with: format!("{volumes_kept} volumes"),
+            }
+            .into());
+        }
+        let path = folders[record.volumes.len() % folders.len()].join(format!("{:04}", record.volumes.len()));
+        record.volumes.push(VolumeRecord { path, base_bytes: 0, bytes: None });
+    }
+    let folder = directory.path().join("volumes");
+    for path in
+        folders.iter().chain([&stria_datadir::META.into()]).map(|folder| directory.path().join(folder))
+    {
+        stria_datadir::create_private_dir(&path).map_err(|error| DataDirError::Io {
+            doing: "create the directory",
+            path,
+            error,
+        })?;
+    }
+    let mut paths = volume_paths(&record, directory.path());
+    if volumes_kept < paths.len() {
+        let geometry = match volumes_kept {
+            0 => geometry_for_new(&paths, &folder),
+            _ => existing_geometry(&paths[..volumes_kept])
+                .map_err(|error| ServeError::Core { core: CoreId(0), error })?,
+        };
+        paths[volumes_kept..].iter_mut().for_each(|path| path.new = Some(geometry));
+    }
+    Ok((record, paths))
+}
+
+fn check_fixed(config: &Config, record: &StoreRecord) -> Result<(), ServeError> {
+    if config.given.contains("pg-count") && config.pg_count != record.pg_count {
+        let made_with = record.pg_count.to_string();
+        return Err(DataDirError::FixedOption { option: "pg-count", made_with }.into());
+    }
+    let devices: Vec<_> =
+        record.volumes.iter().filter(|volume| volume.bytes.is_some()).map(|v| &v.path).collect();
+    let same = |device: &Path| devices.iter().any(|known| devices::same_device(device, known));
+    if config.devices.iter().any(|device| !same(device)) {
+        let made_with = if devices.is_empty() {
+            "files in the data directory".to_owned()
+        } else {
+            let paths: BTreeSet<String> = devices.iter().map(|path| path.display().to_string()).collect();
+            Vec::from_iter(paths).join(", ")
+        };
+        return Err(DataDirError::FixedOption { option: "device", made_with }.into());
+    }
+    Ok(())
+}

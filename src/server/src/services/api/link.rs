@@ -1,0 +1,165 @@
+//! The routes below `site/` that other sites call with their link key (see `context::link`).
+
+use serde_json::{Value, json};
+use stria_bucket::outbox::Destination;
+use stria_engine::outbox::QueueStats;
+use stria_env::Env;
+use stria_gateway::{
+    auth::{request::Request, services::PeerSite},
+    conn::{body::Body, failure::Failure},
+    context::{
+        CoreState,
+        link::{
+            EmptinessQuery, ForwardResult, ForwardedCommand, MESSAGE_BYTES_MAX, SiteLink, bucket_of,
+            site_unavailable,
+        },
+    },
+    handlers::{bucket::delete_bucket::is_empty, remotes::refusal},
+};
+use stria_meta::{
+    Command, ControlError,
+    services::{Handover, ServiceChange, SiteChange, SitePosition},
+};
+use stria_s3::{ErrorCode, S3Error};
+
+use super::{SETTINGS_BYTES_MAX, no_such_route, read_json};
+use crate::services::sites::{POLL_NS, PollResponse, site_clock_ms};
+
+/// The time for which a primary tries to drain its queues before it gives up a handover.
+const DRAIN_MS_MAX: u64 = 25_000;
+
+pub(super) async fn run(
+    request: &Request<'_>,
+    path: &str,
+    site: &PeerSite,
+    body: &mut Body<'_>,
+) -> Result<Value, Failure> {
+    let (state, link) = (request.state, SiteLink(request.state));
+    match path {
+        "site/poll" => {
+            Ok(json!(poll(state, site, read_json(request, body, SETTINGS_BYTES_MAX).await?).await?))
+        }
+        "site/state" => {
+            let known: SitePosition = read_json(request, body, SETTINGS_BYTES_MAX).await?;
+            Ok(json!((link.position() > known).then(|| link.export_state(&site.transport))))
+        }
+        "site/command" => {
+            Ok(json!(apply_command(state, site, read_json(request, body, MESSAGE_BYTES_MAX).await?).await?))
+        }
+        "site/empty" => {
+            let query: EmptinessQuery = read_json(request, body, SETTINGS_BYTES_MAX).await?;
+            if link.position() < query.position {
+                link.sync_with(site.name).await.map_err(|error| site_unavailable(site.name, &error))?;
+            }
+            // A bucket of this site alone under the same name is a different bucket.
+            let Some(bucket) = state.bucket(&query.bucket).filter(|it| it.services.placement.is_some())
+            else {
+                return Ok(json!(true));
+            };
+            state.confirm_unchanged().await?;
+            Ok(json!(is_empty(state, bucket.bucket_id(), query.is_final).await?))
+        }
+        "site/handover" => {
+            read_json::<Value>(request, body, SETTINGS_BYTES_MAX).await?;
+            Ok(json!(hand_over(state, site).await?))
+        }
+        _ => Err(no_such_route()),
+    }
+}
+
+/// The sum of this site's queues for another one; `None` if there are none.
+pub(super) fn backlog(queues: &[QueueStats], site: stria_base::SiteName) -> Option<QueueStats> {
+    let mut parts = queues.iter().filter(|stats| stats.destination == Destination::Site(site)).peekable();
+    let queue = parts.peek()?.queue;
+    QueueStats::sum(parts.map(|stats| QueueStats { queue, ..stats.clone() })).pop()
+}
+
+async fn poll(
+    state: &CoreState,
+    site: &PeerSite,
+    known: Option<SitePosition>,
+) -> Result<PollResponse, Failure> {
+    let (link, begun_ns) = (SiteLink(state), state.env.mono_ns());
+    while known >= Some(link.position()) && state.env.mono_ns() < begun_ns + POLL_NS && !state.stopping.get()
+    {
+        state.env.sleep(POLL_NS / 50).await;
+    }
+    let oldest_ms = backlog(&state.all_queues().await?, site.name).and_then(|stats| stats.oldest_ms);
+    Ok(PollResponse {
+        position: link.position(),
+        time_ms: site_clock_ms(state),
+        held_us: (state.env.mono_ns() - begun_ns) / 1000,
+        behind_ms: oldest_ms.map_or(0, |oldest_ms| state.now_ms().saturating_sub(oldest_ms)),
+    })
+}
+
+/// Applies a command that another site has authorized and forwarded.
+async fn apply_command(
+    state: &CoreState,
+    site: &PeerSite,
+    forwarded: ForwardedCommand,
+) -> Result<ForwardResult, Failure> {
+    let command = SiteLink(state).import_command(&site.transport, forwarded.command);
+    let mut command =
+        command.ok_or(S3Error::new(ErrorCode::InvalidRequest, "The command is unknown to this release."))?;
+    if let Some((name, id)) = bucket_of(&mut command) {
+        let Some(bucket) = state.bucket(name).filter(|it| Some(it.created_ms) == forwarded.created_ms) else {
+            return Ok(ForwardResult { is_applied: false });
+        };
+        id.into_iter().for_each(|id| *id = bucket.bucket_id());
+    }
+    if let Command::CreateBucket { pgs, .. } = &mut command {
+        *pgs = state.default_bucket_pgs().min(*pgs);
+        command = SiteChange::CreateFor(site.name, Box::new(command)).into();
+    } else if !is_forwardable(&command) || !state.snapshot.borrow().is_shared(&command) {
+        return Err(ErrorCode::AccessDenied.into());
+    }
+    match state.propose_locally(command).await? {
+        Ok(_) => Ok(ForwardResult { is_applied: true }),
+        Err(ControlError::Refused(_)) => Ok(ForwardResult { is_applied: false }),
+        Err(_) => Err(ErrorCode::ServiceUnavailable.into()),
+    }
+}
+
+fn is_forwardable(command: &Command) -> bool {
+    match command {
+        Command::Service(change) => {
+            matches!(
+                **change,
+                ServiceChange::Sites(SiteChange::Remove(_) | SiteChange::Resync | SiteChange::Place(..))
+            )
+        }
+        _ => matches!(command, Command::Account(_) | Command::SetConfig { .. } | Command::SetQuota { .. }),
+    }
+}
+
+async fn commit(state: &CoreState, change: SiteChange) -> Result<(), S3Error> {
+    match state.propose_locally(change.into()).await? {
+        Ok(_) => Ok(()),
+        Err(ControlError::Refused(error)) => Err(refusal(&error)),
+        Err(_) => Err(ErrorCode::ServiceUnavailable.into()),
+    }
+}
+
+/// Makes `site` the primary once it has every version that was written here before now. Writes to
+/// this site as a home pause meanwhile. Returns false if the queues did not drain in time.
+async fn hand_over(state: &CoreState, site: &PeerSite) -> Result<bool, Failure> {
+    let until_ms = state.now_ms() + DRAIN_MS_MAX;
+    commit(state, SiteChange::SetHandover(Some(Handover { to: site.name, until_ms: until_ms + 5_000 })))
+        .await?;
+    let begun_ms = state.now_ms();
+    while state.now_ms() < until_ms && !state.stopping.get() {
+        state.env.sleep(POLL_NS / 10).await;
+        // Writes to buckets in active mode continue, so the queues need not become empty.
+        let is_drained = |it: QueueStats| {
+            it.scans + it.gaps + it.failed == 0 && it.oldest_ms.is_none_or(|ms| ms > begun_ms)
+        };
+        if state.all_queues().await.is_ok_and(|queues| backlog(&queues, site.name).is_none_or(is_drained)) {
+            commit(state, SiteChange::HandOver(site.name)).await?;
+            tracing::info!(site = %site.name, "handed the primary role to another site");
+            return Ok(true);
+        }
+    }
+    commit(state, SiteChange::SetHandover(None)).await?;
+    Ok(false)
+}

@@ -1,0 +1,146 @@
+//! `PUT replica/BUCKET/KEY`: receives a version from a replication rule, a site or a migration.
+
+use bytes::Bytes;
+use serde_json::{Value, json};
+use stria_engine::replica::DeleteReplica;
+use stria_gateway::{
+    auth,
+    auth::{Target, request::Request, required_access, services::PeerSite},
+    conn::{body::Body, failure::Failure},
+    identity::transport::TransportKey,
+};
+use stria_qos::Pool;
+use stria_s3::{
+    ErrorCode, S3Error,
+    checksum::{Algorithm, Hasher},
+};
+
+use crate::services::{
+    bodies::BodyFeed,
+    replica::{
+        import,
+        import::DigestingFeed,
+        message::{
+            BUCKET_CREATED, CHECKSUM_BYTES, MANIFEST_BYTES_MAX, MANIFEST_LENGTH, MANIFEST_SHA256, Manifest,
+            Origin,
+        },
+        receive::Receiver,
+    },
+    reports::check_stored_here,
+};
+
+/// The memory for one chunk as it is received and as it is written.
+const CHUNKS_BYTES: u64 = 512 << 10;
+
+/// Feeds the bodies of a replica message, and verifies the checksum after each.
+struct MessageFeed<'a, 'c> {
+    body: &'a mut Body<'c>,
+    checksum: Hasher,
+}
+
+impl<'a, 'c> MessageFeed<'a, 'c> {
+    fn new(body: &'a mut Body<'c>) -> Self {
+        Self { body, checksum: Hasher::new(Algorithm::Crc64Nvme) }
+    }
+}
+
+impl BodyFeed for MessageFeed<'_, '_> {
+    async fn read(&mut self, bytes: usize) -> Result<Bytes, Failure> {
+        let chunk = self.body.read_exact(bytes).await?;
+        self.checksum.update(&chunk);
+        Ok(chunk.into())
+    }
+
+    async fn end_body(&mut self) -> Result<(), Failure> {
+        let computed = std::mem::replace(&mut self.checksum, Hasher::new(Algorithm::Crc64Nvme)).finish();
+        let is_intact = self.body.read_exact(CHECKSUM_BYTES).await? == computed.digest.as_bytes();
+        if is_intact { Ok(()) } else { Err(ErrorCode::BadDigest.into()) }
+    }
+}
+
+fn access_for(is_delete_marker: bool) -> stria_bucket::RequiredAccess {
+    if is_delete_marker { required_access::REPLICATE_DELETE } else { required_access::REPLICATE }
+}
+
+fn number(request: &Request<'_>, header: &str) -> Option<u64> {
+    str::from_utf8(request.head.get(header)?).ok()?.parse().ok()
+}
+
+async fn read_manifest(request: &Request<'_>, body: &mut Body<'_>, length: u64) -> Result<Manifest, Failure> {
+    let text = body.read_exact(length as usize).await?;
+    let digest = const_hex::encode(Hasher::of(Algorithm::Sha256, &text).digest.as_bytes());
+    if request.head.get(MANIFEST_SHA256) != Some(digest.as_bytes()) {
+        return Err(ErrorCode::BadDigest.into());
+    }
+    Ok(serde_json::from_slice(&text)
+        .map_err(|_| S3Error::new(ErrorCode::InvalidRequest, "The manifest is malformed."))?)
+}
+
+pub(super) async fn put(
+    request: &Request<'_>,
+    (bucket, key): (&str, &str),
+    site: Option<PeerSite>,
+    body: &mut Body<'_>,
+) -> Result<Value, Failure> {
+    let (state, bucket) = (request.state, &*request.bucket_named(bucket)?);
+    let check = |want| auth::check(request, bucket, want, &Target { key: Some(key), ..Target::BUCKET });
+    let (origin, transport) = match site {
+        Some(_)
+            if !bucket.services.is_replicated_between_sites()
+                || number(request, BUCKET_CREATED) != Some(bucket.created_ms) =>
+        {
+            return Err(
+                S3Error::new(ErrorCode::SiteConflict, "This site does not replicate that bucket.").into()
+            );
+        }
+        Some(site) => (Origin::Site, site.transport),
+        None => {
+            check(required_access::REPLICATE).or_else(|_| check(required_access::REPLICATE_DELETE))?;
+            check_stored_here(state, bucket)?;
+            if state.snapshot.borrow().services.sites.as_ref().is_some_and(|sites| sites.is_read_only()) {
+                return Err(ErrorCode::SiteReadOnly.into());
+            }
+            (Origin::Rule, TransportKey::of_secret(&request.signer()?.secret_key))
+        }
+    };
+    stria_s3::route::check_key(Some(key))?;
+    let length = number(request, MANIFEST_LENGTH)
+        .filter(|length| *length <= MANIFEST_BYTES_MAX as u64 && !key.is_empty());
+    let length = length
+        .ok_or(S3Error::new(ErrorCode::InvalidRequest, "The key or the manifest's length is invalid."))?;
+    let total =
+        if let stria_http::BodyFraming::Length(total) = request.head.framing() { total } else { u64::MAX };
+    let memory = state
+        .shares
+        .take(&state.env, request.to.holder, Pool::Bodies, length + total.min(CHUNKS_BYTES), false)
+        .await;
+    let _memory = memory.ok_or(ErrorCode::SlowDown)?;
+    let receiver = Receiver { state, bucket, locator: request.locator_of(bucket, key), origin };
+    match read_manifest(request, body, length).await? {
+        Manifest::Tombstone(..) if origin == Origin::Rule => return Err(ErrorCode::AccessDenied.into()),
+        Manifest::Tombstone(version, tombstone) => {
+            let locator = receiver.locator;
+            state.router.call(locator.pg, DeleteReplica { locator, version, tombstone }).await?;
+        }
+        Manifest::Import(_) if origin == Origin::Site => return Err(ErrorCode::AccessDenied.into()),
+        Manifest::Import(imported) => {
+            check(access_for(imported.is_delete_marker))?;
+            let receiver =
+                Receiver { origin: Origin::Import { is_encrypted: imported.is_encrypted }, ..receiver };
+            let version = import::describe(&imported, request.head, bucket)?;
+            receiver.store(version, &mut DigestingFeed::new(MessageFeed::new(body), &imported)).await?;
+        }
+        Manifest::Version(manifest) => {
+            let version = manifest.import(state, (bucket, &transport), origin).await?;
+            if origin == Origin::Rule {
+                check(access_for(version.meta.is_delete_marker))?;
+            }
+            if manifest.has_bodies {
+                receiver.store(version, &mut MessageFeed::new(body)).await?;
+            } else if !receiver.merge(&version.meta).await? {
+                return Err(ErrorCode::NoSuchVersion.into());
+            }
+        }
+    }
+    Ok(json!({}))
+}

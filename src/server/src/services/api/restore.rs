@@ -1,0 +1,183 @@
+//! The routes below `restore/BACKUP`, through which the operator fills an unused store.
+//!
+//! Rows are accepted only while the control plane records that this backup is being restored, so
+//! they can never replace what a client has written.
+
+use bytes::{Bytes, BytesMut};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use stria_backup::protocol::{Frame, HEADER_BYTES, Message, REQUEST_FRAME_BYTES_MAX};
+use stria_base::{PgId, limits::INLINE_BYTES_MAX};
+use stria_engine::{
+    backup::{RestoreRows, RestoredRow, ScannedRow, is_restorable},
+    calls::ObjectLocator,
+    codec, keys,
+};
+use stria_gateway::{
+    auth::request::Request,
+    conn::{body::Body, failure::Failure},
+    handlers::remotes,
+};
+use stria_http::Method;
+use stria_meta::services::{Restore, RestoreChange};
+use stria_s3::{ErrorCode, S3Error};
+use stria_store::NewBody;
+
+use super::{
+    SETTINGS_BYTES_MAX,
+    backup::{check_allowed, malformed, parse_pg, reserve_memory},
+    no_such_route, read_json,
+};
+use crate::services::bodies::{BodyFeed, stored_bytes, write_body};
+
+/// The largest piece of the metadata, as a JSON string.
+const PIECE_BYTES_MAX: usize = 3 << 20;
+/// Small rows are committed together, up to this number or size.
+const BATCH_ROWS: usize = 128;
+const BATCH_BYTES: usize = 192 << 10;
+/// A bound on the size of any body, which keeps the arithmetic on it from overflowing.
+const BODY_BYTES_MAX: u64 = 1 << 43;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct OriginalOperator {
+    operator_account: String,
+    operator_id: String,
+}
+
+pub(super) async fn run(
+    request: &Request<'_>,
+    backup: &str,
+    route: &[&str],
+    body: &mut Body<'_>,
+) -> Result<Value, Failure> {
+    check_allowed(request)?;
+    let restore = request.state.snapshot.borrow().services.restore.clone();
+    let change = match (request.head.method(), route) {
+        (Method::Put, []) => {
+            remotes::check_name("backup", backup)?;
+            let OriginalOperator { operator_account, operator_id } =
+                read_json(request, body, SETTINGS_BYTES_MAX).await?;
+            RestoreChange::Begin(Restore {
+                backup: backup.to_owned(),
+                operator_account,
+                operator_id,
+                staged: None,
+            })
+        }
+        (Method::Put, ["metadata", index]) => {
+            check_running(request, backup)?;
+            let index = index.parse().map_err(|_| no_such_route())?;
+            RestoreChange::Stage(index, read_json(request, body, PIECE_BYTES_MAX).await?)
+        }
+        (Method::Post, ["rows", pg]) => {
+            check_running(request, backup)?;
+            receive_rows(request, (backup, parse_pg(request.state, pg)?), body).await?;
+            return Ok(json!({}));
+        }
+        (Method::Post, ["finish"]) if restore.is_some_and(|restore| restore.backup == backup) => {
+            RestoreChange::Finish
+        }
+        (Method::Post, ["finish"]) => return Err(not_running().into()),
+        _ => return Err(no_such_route()),
+    };
+    remotes::change(request, change).await?;
+    Ok(json!({}))
+}
+
+fn not_running() -> S3Error {
+    S3Error::new(ErrorCode::InvalidRequest, "This backup is not being restored.")
+}
+
+fn check_running(request: &Request<'_>, backup: &str) -> Result<(), S3Error> {
+    let is_running = request.state.snapshot.borrow().services.running_restore() == Some(backup);
+    if is_running { Ok(()) } else { Err(not_running()) }
+}
+
+/// Reads the frames of a request, and feeds the bodies in them.
+struct FrameReader<'a, 'c> {
+    body: &'a mut Body<'c>,
+    data: BytesMut,
+}
+
+impl FrameReader<'_, '_> {
+    async fn next(&mut self) -> Result<Frame, Failure> {
+        let header = self.body.read_exact(HEADER_BYTES).await?;
+        let bytes = Frame::payload_bytes(&header, REQUEST_FRAME_BYTES_MAX).ok_or_else(malformed)?;
+        Ok(Frame::decode(&header, self.body.read_exact(bytes).await?).ok_or(ErrorCode::BadDigest)?)
+    }
+}
+
+impl BodyFeed for FrameReader<'_, '_> {
+    async fn read(&mut self, bytes: usize) -> Result<Bytes, Failure> {
+        while self.data.len() < bytes {
+            let Frame::Data(data) = self.next().await? else { return Err(malformed()) };
+            self.data.extend_from_slice(&data);
+        }
+        // A small body may stay in memory, and must not keep a larger buffer alive.
+        Ok(Bytes::copy_from_slice(&self.data.split_to(bytes)))
+    }
+
+    async fn end_body(&mut self) -> Result<(), Failure> {
+        if self.data.is_empty() { Ok(()) } else { Err(malformed()) }
+    }
+}
+
+async fn receive_rows(
+    request: &Request<'_>,
+    (backup, pg): (&str, PgId),
+    body: &mut Body<'_>,
+) -> Result<(), Failure> {
+    let _memory = reserve_memory(request).await?;
+    let commit = async |rows: Vec<RestoredRow>| {
+        check_running(request, backup)?;
+        if !rows.is_empty() {
+            request.state.router.call(pg, RestoreRows { pg, rows }).await?;
+        }
+        Ok::<(), Failure>(())
+    };
+    let (mut frames, mut batch, mut batch_bytes) =
+        (FrameReader { body, data: BytesMut::new() }, Vec::new(), 0);
+    loop {
+        let row = match frames.next().await? {
+            Frame::Message(Message::Row(row)) if is_restorable(&row.key, &row.meta, row.body_bytes > 0) => {
+                row
+            }
+            Frame::Message(Message::End) if frames.body.read_some(&mut [0; 64]).await? == 0 => {
+                return commit(batch).await;
+            }
+            _ => return Err(malformed()),
+        };
+        let is_large = row.body_bytes > INLINE_BYTES_MAX;
+        if is_large || batch.len() == BATCH_ROWS || batch_bytes >= BATCH_BYTES {
+            commit(std::mem::take(&mut batch)).await?;
+            batch_bytes = 0;
+        }
+        let body = receive_body(request, pg, &row, &mut frames).await?;
+        let restored = RestoredRow { key: row.key, meta: row.meta, body };
+        if is_large {
+            commit(vec![restored]).await?;
+        } else {
+            batch_bytes += restored.key.len() + restored.meta.len() + row.body_bytes as usize;
+            batch.push(restored);
+        }
+    }
+}
+
+/// Stores a body in the form that this store's policy asks for.
+async fn receive_body(
+    request: &Request<'_>,
+    pg: PgId,
+    row: &ScannedRow,
+    frames: &mut FrameReader<'_, '_>,
+) -> Result<NewBody, Failure> {
+    if row.body_bytes == 0 {
+        return Ok(NewBody::None);
+    }
+    let meta = codec::decode(&row.meta)
+        .filter(|meta| meta.size <= BODY_BYTES_MAX && stored_bytes(meta) == row.body_bytes);
+    let (mut meta, (bucket, _)) = meta.zip(keys::bucket_and_kind(&row.key)).ok_or_else(malformed)?;
+    let locator = ObjectLocator { pg, bucket, key: Bytes::new() };
+    // There are no quotas before the metadata is installed, so nothing is reserved.
+    Ok(write_body(request.state, (&locator, false), &mut meta, None, frames).await?.0)
+}

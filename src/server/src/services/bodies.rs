@@ -1,0 +1,342 @@
+//! Reads and writes bodies for background work.
+//!
+//! Chunks are copied to the heap, so a slow remote never holds an I/O buffer.
+
+use std::rc::Rc;
+
+use bytes::Bytes;
+use stria_base::{Amount, limits::INLINE_BYTES_MAX};
+use stria_bucket::DefaultEncryption;
+use stria_engine::{
+    EngineError,
+    calls::{FindPart, FoundBody, FoundPart, Lookup, ObjectLocator},
+    keys,
+    lock::Retention,
+    object::{ObjectMeta, VersionSelector},
+    tier::{BodyIdentity, FRAME_BYTES},
+};
+use stria_env::Env;
+use stria_gateway::{
+    conn::failure::Failure,
+    context::{
+        CoreState,
+        kms::Kms,
+        tier::{READ_AHEAD_FRAMES, TierReader},
+    },
+    handlers::quota_reservation::QuotaReservation,
+    identity::keyring::{BodyEncryption, seal_whole},
+};
+use stria_host::env::{LinuxEnv, PinGuard};
+use stria_meta::Bucket;
+use stria_pg::{BodySink, BodySource, FragmentsRequired, new_data_id};
+use stria_s3::{S3Error, xml::Writer};
+use stria_sse::{CHUNK_BYTES, Decryptor, Kek, Method, PLAIN_BYTES, TAG_BYTES, encrypted_bytes};
+use stria_store::NewBody;
+
+/// The number of encryption chunks that are read or written at a time.
+const STEP_CHUNKS: usize = 4;
+
+/// The length of the body of an object or part as it is stored.
+pub(super) fn stored_bytes(meta: &ObjectMeta) -> u64 {
+    if meta.seal.is_empty() || meta.size == 0 { meta.size } else { encrypted_bytes(meta.size) }
+}
+
+/// A version whose bodies stay in place until this is dropped.
+pub(super) struct OpenVersion {
+    state: Rc<CoreState>,
+    pub(super) locator: ObjectLocator,
+    pub(super) meta: ObjectMeta,
+    /// The number and metadata of each part; empty for an object that was put in one piece.
+    pub(super) parts: Vec<(u16, ObjectMeta)>,
+    body: FoundBody,
+    _pin: Option<PinGuard>,
+}
+
+impl OpenVersion {
+    /// Opens the version that `meta` describes, which may have changed since.
+    pub(super) async fn open(
+        state: &Rc<CoreState>,
+        locator: &ObjectLocator,
+        meta: ObjectMeta,
+    ) -> Result<Self, EngineError> {
+        if meta.is_delete_marker {
+            let (state, locator) = (state.clone(), locator.clone());
+            return Ok(Self { state, locator, meta, parts: Vec::new(), body: FoundBody::None, _pin: None });
+        }
+        let version = Self::find(state, locator, VersionSelector::of(meta.version)).await?;
+        if version.meta.version == meta.version { Ok(version) } else { Err(EngineError::NoSuchVersion) }
+    }
+
+    /// Opens a version that is no delete marker.
+    pub(super) async fn find(
+        state: &Rc<CoreState>,
+        locator: &ObjectLocator,
+        version: VersionSelector,
+    ) -> Result<Self, EngineError> {
+        let found =
+            state.router.call(locator.pg, Lookup { locator: locator.clone(), version, body: true }).await?;
+        let (_pin, mut parts) = (PinGuard::for_lookup(&state.router, locator.pg, &found), Vec::new());
+        if let Some(table) = &found.meta.parts {
+            for number in table.numbers() {
+                let find = FindPart { locator: locator.clone(), id: table.id, number };
+                parts.push((number, state.router.call(locator.pg, find).await?.meta));
+            }
+        }
+        Ok(Self {
+            state: state.clone(),
+            locator: locator.clone(),
+            meta: found.meta,
+            parts,
+            body: found.body,
+            _pin,
+        })
+    }
+
+    /// The metadata of each body: of the parts, or else of the version itself.
+    pub(super) fn bodies(&self) -> Vec<&ObjectMeta> {
+        if self.parts.is_empty() {
+            vec![&self.meta]
+        } else {
+            self.parts.iter().map(|(_, meta)| meta).collect()
+        }
+    }
+
+    /// Starts reading the body at `index` of [`Self::bodies`]. With `kek`, it is decrypted.
+    pub(super) async fn read(&self, index: usize, kek: Option<&Kek>) -> Result<BodyReader, EngineError> {
+        let (router, locator) = (&self.state.router, &self.locator);
+        let (FoundPart { meta, body }, rows) = match self.meta.parts.as_ref().zip(self.parts.get(index)) {
+            Some((table, (number, _))) => {
+                let find = FindPart { locator: locator.clone(), id: table.id, number: *number };
+                (router.call(locator.pg, find).await?, vec![keys::part(locator.bucket, table.id, *number)])
+            }
+            None => {
+                let whole = FoundPart { meta: self.meta.clone(), body: self.body.clone() };
+                (whole, locator.rows(self.meta.version.map(|version| version.id)))
+            }
+        };
+        let (source, length) = match body {
+            FoundBody::None | FoundBody::Parts => (StoredBody::Bytes(Bytes::new()), 0),
+            FoundBody::Bytes(bytes) => (StoredBody::Bytes(bytes.clone()), bytes.len() as u64),
+            FoundBody::Extents(body) => StoredBody::large(BodySource::new(router, body, locator.pg, || rows)),
+            FoundBody::Coded(body, set) => {
+                StoredBody::large(BodySource::coded(router, body, locator.pg, *set))
+            }
+            FoundBody::Tiered => {
+                let pointer = meta.pointer().ok_or(EngineError::UnreadableRow)?;
+                (StoredBody::Tiered(TierReader::new(&self.state, locator.bucket, pointer)), pointer.bytes)
+            }
+        };
+        if length != stored_bytes(&meta) {
+            return Err(EngineError::UnreadableRow);
+        }
+        let decryptor = match kek.filter(|_| length > 0) {
+            Some(kek) => {
+                Some(Kms(&self.state).body_keys(&meta.seal, locator.bucket, kek).await?.opener(length))
+            }
+            None => None,
+        };
+        Ok(BodyReader { source, decryptor, at: 0, length, unread: Bytes::new() })
+    }
+}
+
+enum StoredBody {
+    Bytes(Bytes),
+    Large(BodySource<LinuxEnv>),
+    Tiered(TierReader),
+}
+
+impl StoredBody {
+    fn large(source: BodySource<LinuxEnv>) -> (Self, u64) {
+        let length = source.bytes();
+        (Self::Large(source), length)
+    }
+}
+
+/// Reads one verified body from start to end.
+pub(super) struct BodyReader {
+    source: StoredBody,
+    decryptor: Option<Decryptor>,
+    at: u64,
+    /// The length of the body as it is stored.
+    pub(super) length: u64,
+    /// The rest of the last chunk, which [`Self::read_exact`] has yet to return.
+    unread: Bytes,
+}
+
+impl BodyReader {
+    /// The identity of the body if it is read from a tier.
+    pub(super) fn tiered_identity(&self) -> Option<BodyIdentity> {
+        if let StoredBody::Tiered(reader) = &self.source { Some(reader.pointer().identity()) } else { None }
+    }
+
+    /// Returns exactly the next `bytes` bytes. Do not mix this with [`Self::next`].
+    pub(super) async fn read_exact(&mut self, bytes: usize) -> Result<Bytes, EngineError> {
+        let mut joined = Vec::new();
+        while joined.len() + self.unread.len() < bytes {
+            joined.extend_from_slice(&self.unread);
+            self.unread = self.next().await?.ok_or(EngineError::UnreadableRow)?;
+        }
+        let rest = self.unread.split_to(bytes - joined.len());
+        if joined.is_empty() {
+            return Ok(rest);
+        }
+        joined.extend_from_slice(&rest);
+        Ok(joined.into())
+    }
+
+    /// Returns the next chunk, or `None` at the end.
+    pub(super) async fn next(&mut self) -> Result<Option<Bytes>, EngineError> {
+        let first_chunk = self.at / CHUNK_BYTES as u64;
+        let stored = match &mut self.source {
+            _ if self.at == self.length => return Ok(None),
+            StoredBody::Bytes(bytes) => bytes.clone(),
+            StoredBody::Tiered(reader) => {
+                let frame = (self.at / FRAME_BYTES) as usize;
+                reader.read(frame..frame + READ_AHEAD_FRAMES).await?
+            }
+            StoredBody::Large(source) => {
+                let step = source.block_bytes().max((STEP_CHUNKS * CHUNK_BYTES) as u64);
+                source.read_range(self.at, self.length.min(self.at + step)).await?
+            }
+        };
+        self.at += stored.len() as u64;
+        let Some(decryptor) = &self.decryptor else { return Ok(Some(Bytes::copy_from_slice(&stored))) };
+        let mut plain =
+            vec![0; stored.chunks(CHUNK_BYTES).map(|chunk| chunk.len().saturating_sub(TAG_BYTES)).sum()];
+        decryptor.open(first_chunk, &stored, &mut plain).map_err(|_| EngineError::UnreadableRow)?;
+        Ok(Some(plain.into()))
+    }
+}
+
+/// Supplies the bytes of one or more bodies, one after the other.
+pub(super) trait BodyFeed {
+    /// Returns exactly the next `bytes` bytes of the current body.
+    async fn read(&mut self, bytes: usize) -> Result<Bytes, Failure>;
+
+    /// Verifies the body that has just been read to its end, and moves on to the next.
+    async fn end_body(&mut self) -> Result<(), Failure>;
+
+    /// Adds the digests that only the feed knows to a part or version whose bodies have ended.
+    fn fill_in(&mut self, _: &mut ObjectMeta) {}
+}
+
+impl BodyFeed for BodyReader {
+    async fn read(&mut self, bytes: usize) -> Result<Bytes, Failure> {
+        Ok(self.read_exact(bytes).await?)
+    }
+
+    async fn end_body(&mut self) -> Result<(), Failure> {
+        Ok(())
+    }
+}
+
+impl BodyFeed for Bytes {
+    async fn read(&mut self, bytes: usize) -> Result<Bytes, Failure> {
+        Ok(self.split_to(bytes))
+    }
+
+    async fn end_body(&mut self) -> Result<(), Failure> {
+        Ok(())
+    }
+}
+
+/// Stores the next body of `feed`, which `meta` describes, for a row of `locator`.
+///
+/// With `encryption`, the feed has plaintext and `meta` gets a new key. Otherwise it has the body
+/// as it is to be stored. Returns the body together with the quota that it takes.
+pub(super) async fn write_body(
+    state: &Rc<CoreState>,
+    (locator, is_part): (&ObjectLocator, bool),
+    meta: &mut ObjectMeta,
+    encryption: Option<&(Method, Kek)>,
+    feed: &mut impl BodyFeed,
+) -> Result<(NewBody, Option<QuotaReservation>), Failure> {
+    let (length, key) =
+        (stored_bytes(meta), encryption.map(|(method, kek)| BodyEncryption::new(method.clone(), kek)));
+    key.iter().for_each(|key| meta.seal = key.seal.encode());
+    let amount = Amount { bytes: stored_bytes(meta), objects: u64::from(!is_part && !meta.is_delete_marker) };
+    let reservation = QuotaReservation::get(state, locator, amount).await?;
+    if amount.bytes <= INLINE_BYTES_MAX {
+        let bytes = feed.read(length as usize).await?;
+        feed.end_body().await?;
+        let sealed = key.map(|key| seal_whole(&mut key.sealer(), bytes.to_vec()));
+        let body = NewBody::Inline { id: new_data_id(&state.env), bytes: sealed.map_or(bytes, Bytes::from) };
+        return Ok((if length == 0 { NewBody::None } else { body }, reservation));
+    }
+    let mut sink =
+        BodySink::for_object(&state.router, locator, Some(amount.bytes), FragmentsRequired::Quorum).await;
+    match copy_to_sink(state, feed, length, key, &mut sink).await {
+        Ok(()) => Ok((sink.finish().await?, reservation)),
+        Err(failure) => {
+            sink.abort().await;
+            Err(failure)
+        }
+    }
+}
+
+async fn copy_to_sink(
+    state: &CoreState,
+    feed: &mut impl BodyFeed,
+    mut left: u64,
+    key: Option<BodyEncryption>,
+    sink: &mut BodySink<LinuxEnv>,
+) -> Result<(), Failure> {
+    let mut encryptor = key.map(|key| key.sealer());
+    let step = STEP_CHUNKS * if encryptor.is_some() { PLAIN_BYTES } else { CHUNK_BYTES };
+    while left > 0 {
+        let chunk = feed.read(left.min(step as u64) as usize).await?;
+        left -= chunk.len() as u64;
+        let stored =
+            if encryptor.is_some() { encrypted_bytes(chunk.len() as u64) as usize } else { chunk.len() };
+        let mut buffer = loop {
+            match state.env.buf(stored) {
+                Some(buffer) => break buffer,
+                None if state.is_over.get() => return Err(Failure::Gone),
+                None => state.shares.buf_returned(&state.env, stored as u64).await,
+            }
+        };
+        buffer.set_len(stored);
+        buffer[..chunk.len()].copy_from_slice(&chunk);
+        encryptor.iter_mut().for_each(|encryptor| encryptor.seal(&mut buffer, chunk.len(), left == 0));
+        sink.push(buffer).await?;
+    }
+    feed.end_body().await
+}
+
+/// The method and key for a new body of `bucket`; `None` if `encryption` is.
+pub(super) async fn current_kek(
+    state: &CoreState,
+    bucket: &Bucket,
+    encryption: Option<&DefaultEncryption>,
+) -> Result<Option<(Method, Kek)>, S3Error> {
+    let Some(encryption) = encryption else { return Ok(None) };
+    Kms(state).current_kek(bucket.bucket_id(), encryption, "".into()).await.map(Some)
+}
+
+/// The retention that `bucket` gives a new version which has none of its own.
+pub(super) fn default_retention(state: &CoreState, bucket: &Bucket) -> Option<Retention> {
+    let default = bucket.settings.lock?.default?;
+    let until_ms = state.now_ms() + default.days * stria_bucket::lifecycle::DAY_MS;
+    Some(Retention { is_compliance: default.is_compliance, until_ms })
+}
+
+/// The locator of a key in a bucket.
+pub(super) fn locate(state: &CoreState, bucket: &Bucket, key: Bytes) -> ObjectLocator {
+    let pg = stria_base::ids::pg_of(bucket.bucket_id(), &key, bucket.pgs, state.shared.pg_count);
+    ObjectLocator { pg, bucket: bucket.bucket_id(), key }
+}
+
+/// Returns the document of a CompleteMultipartUpload with these part numbers and ETags.
+pub(super) fn completion_document(parts: impl Iterator<Item = (u16, impl AsRef<str>)>) -> Vec<u8> {
+    let mut document = Vec::new();
+    let mut xml = Writer::document(&mut document);
+    xml.open_root("CompleteMultipartUpload");
+    for (number, etag) in parts {
+        xml.open("Part");
+        xml.text("PartNumber", &number.to_string());
+        xml.text("ETag", etag.as_ref());
+        xml.close("Part");
+    }
+    xml.close("CompleteMultipartUpload");
+    document
+}

@@ -1,0 +1,178 @@
+//! Carries out the outbox jobs of one core.
+
+use std::{cell::RefCell, collections::BTreeMap, rc::Rc};
+
+use stria_base::{BucketState, MIB};
+use stria_bucket::outbox::{Destination, QueueId, QueueKind};
+use stria_engine::{
+    EngineError,
+    outbox::{JobResult, Task},
+};
+use stria_env::sync::{Permit, Semaphore};
+use stria_gateway::{
+    conn::failure::Failure,
+    context::{CoreState, remotes::BufferedResponse},
+};
+use stria_outbox::{Courier, Delivery, DeliveryError, DeliveryErrorKind, Readiness};
+use stria_remote::{RemoteError, RemoteErrorKind};
+use stria_s3::ErrorCode;
+
+use super::{notify, replica, tier};
+
+/// The most memory that the transfer of one object takes: a few chunks on their way.
+const TRANSFER_BYTES_MAX: u64 = MIB;
+
+/// The reason why an attempt did not succeed.
+pub(super) enum JobError {
+    /// The job is tried again.
+    Retry(DeliveryErrorKind, String),
+    /// The job can never succeed, and moves to the failed list.
+    Permanent(String),
+}
+
+impl JobError {
+    pub(super) fn unavailable(message: impl Into<String>) -> Self {
+        Self::Retry(DeliveryErrorKind::Unavailable, message.into())
+    }
+
+    /// Classifies an error status of S3 or of a Stria server.
+    fn of_status(status: u16, code: Option<&str>, message: String) -> Self {
+        // These say that the request was damaged on its way, or that our credentials are stale.
+        let is_transient = matches!(
+            code,
+            Some(
+                "RequestTimeout"
+                    | "IncompleteBody"
+                    | "BadDigest"
+                    | "ExpiredToken"
+                    | "AuthorizationHeaderMalformed"
+            )
+        );
+        match status {
+            400 | 413 | 422 | 501 if !is_transient => Self::Permanent(message),
+            429 | 503 | 507 => Self::unavailable(message),
+            _ if code == Some("ClockSkew") => Self::unavailable(message),
+            _ => Self::Retry(DeliveryErrorKind::Rejected, message),
+        }
+    }
+}
+
+impl From<BufferedResponse> for JobError {
+    fn from(response: BufferedResponse) -> Self {
+        Self::of_status(response.status, response.error_code().as_deref(), response.describe())
+    }
+}
+
+impl From<RemoteError> for JobError {
+    fn from(error: RemoteError) -> Self {
+        match error.kind {
+            RemoteErrorKind::Refused => Self::Permanent(error.message),
+            RemoteErrorKind::Rejected => Self::Retry(DeliveryErrorKind::Rejected, error.message),
+            RemoteErrorKind::TimedOut => Self::Retry(DeliveryErrorKind::TimedOut, error.message),
+            _ => Self::unavailable(error.message),
+        }
+    }
+}
+
+impl From<EngineError> for JobError {
+    fn from(error: EngineError) -> Self {
+        Failure::from(error).into()
+    }
+}
+
+impl From<Failure> for JobError {
+    fn from(failure: Failure) -> Self {
+        let Failure::Error(error) = failure else { return Self::unavailable("the transfer was interrupted") };
+        let message = format!("{}: {}", error.code.name(), error.message());
+        match error.code {
+            ErrorCode::QuotaExceeded => Self::unavailable(message),
+            code => Self::of_status(code.status(), Some(code.name()), message),
+        }
+    }
+}
+
+/// The [`Courier`] of the server.
+pub(super) struct ServiceCourier {
+    pub(super) state: Rc<CoreState>,
+    memory: Rc<Semaphore>,
+    /// Each endpoint may take only a part of `memory`, so a slow one does not stall the others.
+    endpoint_memory: RefCell<BTreeMap<u64, Rc<Semaphore>>>,
+}
+
+impl ServiceCourier {
+    pub(super) fn new(state: Rc<CoreState>) -> Self {
+        let memory = Semaphore::new(state.shared.services.core_memory_bytes.max(2 * TRANSFER_BYTES_MAX));
+        Self { state, memory, endpoint_memory: RefCell::default() }
+    }
+
+    /// Waits for the memory to transfer an object of `bytes` to `destination`.
+    pub(super) async fn reserve_transfer(&self, destination: &Destination, bytes: u64) -> [Permit; 2] {
+        let endpoint =
+            if let Destination::RemoteBucket(id, _) = destination { *id } else { destination.id() };
+        let share = {
+            let mut shares = self.endpoint_memory.borrow_mut();
+            shares.retain(|_, share| Rc::strong_count(share) > 1);
+            let share_bytes = (self.state.shared.services.core_memory_bytes / 4).max(TRANSFER_BYTES_MAX);
+            shares.entry(endpoint).or_insert_with(|| Semaphore::new(share_bytes)).clone()
+        };
+        // Small objects count for a fixed part, which also bounds the number of requests.
+        let bytes = bytes.clamp(TRANSFER_BYTES_MAX / 16, TRANSFER_BYTES_MAX);
+        [share.take(bytes).await, self.memory.take(bytes).await]
+    }
+}
+
+impl Courier for ServiceCourier {
+    fn is_restoring(&self) -> bool {
+        self.state.snapshot.borrow().services.running_restore().is_some()
+    }
+
+    fn readiness(&self, queue: QueueId, destination: &Destination) -> Readiness {
+        let snapshot = self.state.snapshot.borrow();
+        // Without the lease, the snapshot may lack a remote that exists or have one that does not.
+        if !self.state.shared.lease.is_valid() || self.state.stopping.get() {
+            return Readiness::Paused;
+        }
+        if queue.kind != QueueKind::Event && snapshot.states.of(queue.bucket) == BucketState::Gone {
+            return Readiness::Removed;
+        }
+        // An id is the epoch of its creation, so an older one that is missing has been removed.
+        let missing = |id: u64| if id <= snapshot.epoch { Readiness::Removed } else { Readiness::Paused };
+        match destination {
+            Destination::Remote(id) | Destination::RemoteBucket(id, _) => {
+                match snapshot.services.remote_by_id(*id) {
+                    Some(remote) if remote.is_paused => Readiness::Paused,
+                    Some(_) => Readiness::Ready,
+                    None => missing(*id),
+                }
+            }
+            Destination::ChangeFeed(id) => {
+                let feed = snapshot.outbox.get(&queue.bucket).and_then(|rules| rules.change_feed);
+                if feed.is_some_and(|feed| feed.id == *id) { Readiness::Ready } else { missing(*id) }
+            }
+            // A restore only reads from its tier, which a paused remote allows.
+            Destination::LocalBucket(..) | Destination::Tier(_) => Readiness::Ready,
+            Destination::Site(name) => match &snapshot.services.sites {
+                Some(sites) if sites.mesh.members.contains_key(name) => Readiness::Ready,
+                // A backup has the queues of its original, but no sites.
+                _ => Readiness::Removed,
+            },
+        }
+    }
+
+    async fn deliver(&self, delivery: &Delivery) -> Result<JobResult, DeliveryError> {
+        let result = match &delivery.job.task {
+            Task::Event { .. } | Task::Gap => notify::send(&self.state, delivery).await,
+            Task::Replicate(task) | Task::Verify(task) => replica::send(self, delivery, task).await,
+            Task::Restore { key, version } => tier::restore::run(self, delivery, key, *version).await,
+        };
+        match result {
+            Ok(result) => Ok(result),
+            Err(JobError::Permanent(message)) => Ok(JobResult::Failed(message)),
+            // Sites must converge, so a site's errors are retried for as long as it is a member.
+            Err(JobError::Retry(_, message)) if matches!(delivery.job.destination, Destination::Site(_)) => {
+                Err(DeliveryError { kind: DeliveryErrorKind::Unavailable, message })
+            }
+            Err(JobError::Retry(kind, message)) => Err(DeliveryError { kind, message }),
+        }
+    }
+}

@@ -1,0 +1,253 @@
+//! The message that carries a version to another Stria store: `PUT /-/v1/replica/BUCKET/KEY`.
+//!
+//! ```text
+//! body    manifest (JSON)   then, if it announces them: bytes of body 1, CRC-64/NVME, body 2, ...
+//! ```
+//!
+//! Two signed headers give the manifest's length and SHA-256. Metadata travels in the row format,
+//! and ciphertext as it is stored. Only data keys are rewrapped, so SSE-C needs no key.
+
+use serde::{Deserialize, Serialize};
+use stria_base::limits::{PART_COUNT_MAX, PUT_BYTES_MAX};
+use stria_bucket::{DefaultEncryption, replication::ReplicaOverrides};
+use stria_engine::{
+    codec,
+    object::{ObjectMeta, StorageClass, VersionId},
+    replica::{ReplicationMeta, Stamps, Tombstone},
+};
+use stria_gateway::{
+    conn::failure::Failure,
+    context::{CoreState, kms::Kms},
+    identity::transport::TransportKey,
+};
+use stria_http::base64;
+use stria_meta::Bucket;
+use stria_migrate::import::ImportedVersion;
+pub use stria_migrate::import::{CHECKSUM_BYTES, MANIFEST_LENGTH, MANIFEST_SHA256};
+use stria_s3::{ErrorCode, S3Error};
+use stria_sse::{Kek, KeyEnvelope, Method};
+
+/// The header with the creation time of a shared bucket, which tells it from a namesake.
+pub const BUCKET_CREATED: &str = "x-stria-bucket-created";
+/// The largest manifest, which fits 10,000 parts.
+pub const MANIFEST_BYTES_MAX: usize = 4 << 20;
+/// The largest encoded metadata of a version. No request can create more.
+const ROW_BYTES_MAX: usize = 48 << 10;
+/// The last millisecond of the year 9999, beyond which dates cannot be formatted.
+const DATE_MS_MAX: u64 = 253_402_300_799_999;
+
+/// The start of a replica message.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Manifest {
+    /// The present state of a version.
+    Version(VersionManifest),
+    /// The deletion of a version. Only sites exchange these.
+    Tombstone(VersionId, Tombstone),
+    /// A version from another S3 store; see [`super::import`].
+    Import(ImportedVersion),
+}
+
+/// The metadata of a version in transit.
+#[derive(Serialize, Deserialize)]
+pub struct VersionManifest {
+    /// The row, in base64.
+    row: String,
+    /// The number and row of each part, if the bodies follow.
+    parts: Vec<(u16, String)>,
+    /// Whether the bodies follow. If not, the receiver merges the metadata or asks for them.
+    pub has_bodies: bool,
+}
+
+/// The sender of a replica.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Origin {
+    /// A replication rule of another bucket, whose owner the receiver does not trust.
+    Rule,
+    /// Another site with the same bucket and accounts.
+    Site,
+    /// A migration from another S3 store.
+    Import {
+        /// Whether the version was encrypted there.
+        is_encrypted: bool,
+    },
+}
+
+/// A version as the receiving bucket stores it.
+pub struct ReceivedVersion {
+    /// The metadata, without a part table.
+    pub meta: ObjectMeta,
+    /// The number and metadata of each part.
+    pub parts: Vec<(u16, ObjectMeta)>,
+}
+
+/// Refuses a locked version for a bucket that could not show or lift its lock.
+pub(super) fn check_lock_support(meta: &ObjectMeta, bucket: &Bucket) -> Result<(), S3Error> {
+    if meta.lock != Default::default() && bucket.settings.lock.is_none() {
+        return Err(S3Error::new(
+            ErrorCode::InvalidBucketState,
+            "The destination bucket has no Object Lock.",
+        ));
+    }
+    Ok(())
+}
+
+pub(super) fn malformed(why: &str) -> S3Error {
+    S3Error::new(ErrorCode::InvalidRequest, format!("The replica is malformed: {why}."))
+}
+
+impl VersionManifest {
+    /// Describes a version of `bucket`. `parts` is `None` if the bodies do not follow.
+    pub async fn export(
+        state: &CoreState,
+        (bucket, transport): (&Bucket, &TransportKey),
+        meta: &ObjectMeta,
+        parts: Option<&[(u16, ObjectMeta)]>,
+        overrides: &ReplicaOverrides,
+    ) -> Result<Self, Failure> {
+        // A part may have another key than its object, but the receiver gets one method for all.
+        let mut method = server_side_seal(meta).map(|seal| seal.method);
+        if let (Some(Method::Named { name, .. }), Some(replacement)) = (&mut method, &overrides.kms_key) {
+            *name = replacement.as_str().into();
+        }
+        let in_transit = method.map(|method| (method, transport.kek()));
+        let encode = async |mut meta: ObjectMeta| {
+            if let Some((seal, in_transit)) = server_side_seal(&meta).zip(in_transit.as_ref()) {
+                meta.seal = Kms(state).rewrap(&seal, bucket.bucket_id(), in_transit).await?;
+            }
+            Ok::<_, Failure>(base64::encode(&codec::encode(&ObjectMeta { tier: None, ..meta })))
+        };
+        let class =
+            overrides.storage_class.as_ref().and_then(|name| StorageClass::from_name(name.as_bytes()));
+        let mut meta =
+            ObjectMeta { parts: None, storage_class: class.unwrap_or(meta.storage_class), ..meta.clone() };
+        meta.replication.iter_mut().for_each(|replication| replication.destinations.clear());
+        let mut encoded_parts = Vec::new();
+        for (number, part) in parts.into_iter().flatten() {
+            encoded_parts.push((*number, encode(part.clone()).await?));
+        }
+        Ok(Self { row: encode(meta).await?, parts: encoded_parts, has_bodies: parts.is_some() })
+    }
+
+    /// Validates the manifest, and converts it for `bucket`.
+    pub async fn import(
+        &self,
+        state: &CoreState,
+        (bucket, transport): (&Bucket, &TransportKey),
+        origin: Origin,
+    ) -> Result<ReceivedVersion, S3Error> {
+        let decode = |row: &String| {
+            let bytes = base64::decode(row.as_bytes()).filter(|bytes| bytes.len() <= ROW_BYTES_MAX);
+            let meta = bytes.and_then(|bytes| codec::decode(&bytes));
+            let meta = meta.filter(|meta| meta.seal.is_empty() || KeyEnvelope::decode(&meta.seal).is_some());
+            let meta = meta.ok_or_else(|| malformed("a row is unreadable"))?;
+            // Part tables and pointers would let the sender read the bodies of other objects.
+            Ok::<_, S3Error>(ObjectMeta { parts: None, tier: None, replaces_ms: None, ..meta })
+        };
+        let parts = self.parts.iter().map(|(number, row)| Ok((*number, decode(row)?)));
+        let mut version =
+            ReceivedVersion { meta: decode(&self.row)?, parts: parts.collect::<Result<_, S3Error>>()? };
+        version.validate(self.has_bodies).map_err(malformed)?;
+        if let Some(seal) = KeyEnvelope::decode(&version.meta.seal)
+            && let Some((method, kek)) = receiving_kek(state, bucket, origin, seal.method).await?
+        {
+            for meta in version.parts.iter_mut().map(|(_, part)| part).chain([&mut version.meta]) {
+                let key = KeyEnvelope::decode(&meta.seal)
+                    .and_then(|it| transport.kek().unwrap_key(&it.wrapped).ok());
+                let wrapped = kek.wrap(&key.ok_or_else(|| malformed("a key cannot be unwrapped"))?);
+                meta.seal = KeyEnvelope { method: method.clone(), wrapped }.encode();
+            }
+        }
+        let meta = &mut version.meta;
+        let sent = meta.replication.take().unwrap_or_default();
+        let (is_replica, is_from_peer) = (sent.is_replica || origin == Origin::Rule, origin == Origin::Site);
+        let mut replication = ReplicationMeta {
+            is_replica,
+            is_from_peer,
+            parent: sent.parent,
+            stamps: sent.stamps,
+            ..Default::default()
+        };
+        if origin == Origin::Rule {
+            // The owner of the destination bucket owns its replicas.
+            meta.acl = Box::default();
+            replication.stamps = Stamps { acl: VersionId(0), existence: VersionId(0), ..sent.stamps };
+            check_lock_support(meta, bucket)?;
+        }
+        meta.replication = Some(Box::new(replication));
+        Ok(version)
+    }
+}
+
+/// The envelope of a row, unless it has none or its client keeps the key.
+fn server_side_seal(meta: &ObjectMeta) -> Option<KeyEnvelope> {
+    KeyEnvelope::decode(&meta.seal).filter(|seal| seal.method != Method::Client)
+}
+
+/// The method and key under which `bucket` stores a version that was encrypted by `sent`. Returns
+/// `None` for SSE-C, whose envelopes stay as they are.
+async fn receiving_kek(
+    state: &CoreState,
+    bucket: &Bucket,
+    origin: Origin,
+    sent: Method,
+) -> Result<Option<(Method, Kek)>, S3Error> {
+    let kms = Kms(state);
+    let (encryption, context) = match sent {
+        Method::Client if origin == Origin::Rule && bucket.settings.blocks_client_keys => {
+            return Err(S3Error::new(ErrorCode::InvalidRequest, "The destination bucket blocks SSE-C."));
+        }
+        Method::Client => return Ok(None),
+        Method::Bucket { .. } => (DefaultEncryption::Server, "".into()),
+        // A built-in key would put the copy beyond the reach of a revocation.
+        Method::Named { name, is_external: true, .. }
+            if origin == Origin::Site && !kms.is_external(&name) =>
+        {
+            return Err(S3Error::new(
+                ErrorCode::KmsNotFoundException,
+                format!("This site has no external key {name}."),
+            ));
+        }
+        // A rule's replica gets the default key if this store has no key of that name.
+        Method::Named { name, by_bucket, context, .. } => {
+            let is_known = origin == Origin::Site || kms.has_key(&name);
+            (DefaultEncryption::Kms { key: is_known.then_some(name), by_bucket }, context)
+        }
+    };
+    kms.current_kek(bucket.bucket_id(), &encryption, context).await.map(Some)
+}
+
+impl ReceivedVersion {
+    /// Checks everything that readers of a row take for granted.
+    pub(super) fn validate(&self, has_bodies: bool) -> Result<(), &'static str> {
+        let Self { meta, parts } = self;
+        let method = |meta: &ObjectMeta| KeyEnvelope::decode(&meta.seal).map(|seal| seal.method);
+        let is_valid_part = |(number, part): &(u16, ObjectMeta)| {
+            (1..=PART_COUNT_MAX).contains(number)
+                && part.size <= PUT_BYTES_MAX
+                && method(part) == method(meta)
+        };
+        let dates =
+            parts.iter().map(|(_, part)| part.modified_ms).chain(meta.lock.retention.map(|it| it.until_ms));
+        match () {
+            () if meta.version.is_none() => Err("it is no version"),
+            () if dates.chain([meta.modified_ms]).any(|date_ms| date_ms > DATE_MS_MAX) => {
+                Err("a date is out of range")
+            }
+            () if meta.tags.len() > 16 << 10 => Err("its tags are too long"),
+            () if meta.is_delete_marker && (meta.size > 0 || !parts.is_empty()) => {
+                Err("a delete marker has a body")
+            }
+            () if !has_bodies => Ok(()),
+            () if usize::from(meta.etag.part_count) != parts.len() => Err("the number of parts is wrong"),
+            () if parts.is_empty() && meta.size > PUT_BYTES_MAX => Err("it is too large"),
+            () if !parts.iter().all(is_valid_part) || !parts.is_sorted_by(|a, b| a.0 < b.0) => {
+                Err("a part is invalid")
+            }
+            () if !parts.is_empty() && parts.iter().map(|(_, part)| part.size).sum::<u64>() != meta.size => {
+                Err("the sizes of the parts do not add up")
+            }
+            () => Ok(()),
+        }
+    }
+}

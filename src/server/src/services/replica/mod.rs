@@ -1,0 +1,154 @@
+//! Sends versions to their destinations, and receives them from other stores.
+//!
+//! A Stria server or a bucket of this store gets an exact copy through a [`message`]. Any other S3
+//! endpoint gets a new object with the same content through the S3 API ([`s3`]).
+
+pub(super) mod import;
+pub(super) mod message;
+pub(super) mod receive;
+mod s3;
+mod stria;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use stria_bucket::outbox::Destination;
+use stria_engine::{
+    EngineError,
+    calls::ObjectLocator,
+    object::ObjectMeta,
+    outbox::{JobResult, ReplicationTask, SentVersion, Task},
+    replica::{DestinationState, ReplicationStatus, VersionState},
+};
+use stria_gateway::{
+    auth::{required_access, services::may_account},
+    context::{
+        CoreState,
+        remotes::{BufferedResponse, Endpoint, Lane, Remotes},
+    },
+};
+use stria_meta::Bucket;
+use stria_outbox::Delivery;
+use stria_remote::{HttpRequest, RequestBody};
+use tokio::sync::mpsc;
+
+use self::stria::StriaDestination;
+use super::courier::{JobError, ServiceCourier};
+
+/// The largest response of a destination that is read.
+const RESPONSE_BYTES_MAX: usize = 64 << 10;
+
+/// One attempt of a replication job.
+struct Transfer<'a> {
+    courier: &'a ServiceCourier,
+    delivery: &'a Delivery,
+    task: &'a ReplicationTask,
+    source: Arc<Bucket>,
+    locator: ObjectLocator,
+}
+
+impl Transfer<'_> {
+    /// The recorded progress of a version towards this job's destination.
+    fn progress<'m>(&self, meta: &'m ObjectMeta) -> Option<&'m DestinationState> {
+        meta.replication.as_ref()?.destination(self.delivery.queue.destination)
+    }
+}
+
+fn sent(meta: &ObjectMeta) -> SentVersion {
+    SentVersion { revision: meta.replication.as_ref().map_or(0, |it| it.revision), ..SentVersion::default() }
+}
+
+/// Makes one attempt to bring a destination up to date with the present state of a version.
+pub(super) async fn send(
+    courier: &ServiceCourier,
+    delivery: &Delivery,
+    task: &ReplicationTask,
+) -> Result<JobResult, JobError> {
+    let state = &courier.state;
+    let source =
+        state.bucket(&delivery.job.bucket).filter(|bucket| bucket.bucket_id() == delivery.queue.bucket);
+    let source = source.ok_or_else(|| JobError::unavailable("the source bucket is unknown"))?;
+    let locator = ObjectLocator { pg: delivery.pg, bucket: source.bucket_id(), key: task.key.clone() };
+    let transfer = &Transfer { courier, delivery, task, source, locator };
+    let version = state.router.engine().version_state(&transfer.locator, task.version).await?;
+    let is_check = matches!(delivery.job.task, Task::Verify(_));
+    if let (VersionState::Present(meta), false) = (&version, is_check) {
+        // An earlier job of the version has already sent its present state.
+        if !task.is_resend
+            && transfer.progress(meta).is_some_and(|it| it.status == ReplicationStatus::Completed)
+        {
+            return Ok(JobResult::Done);
+        }
+        check_readable(transfer, meta)?;
+    }
+    let destination = match &delivery.job.destination {
+        Destination::LocalBucket(id, name) => StriaDestination::Local(*id, name),
+        Destination::Site(_) if !transfer.source.services.is_replicated_between_sites() => {
+            return Ok(JobResult::Done);
+        }
+        Destination::Site(name) => {
+            StriaDestination::Site(Remotes(state).site(*name, Lane::Replication).await?)
+        }
+        Destination::RemoteBucket(id, bucket) => {
+            let endpoint = Remotes(state).remote(*id).await?;
+            if !stria::is_stria(state, &endpoint).await? {
+                return s3::S3Destination { transfer, endpoint, bucket }.send(version, is_check).await;
+            }
+            StriaDestination::Remote(endpoint, bucket)
+        }
+        Destination::Remote(_) | Destination::ChangeFeed(_) | Destination::Tier(_) => {
+            return Ok(JobResult::Done);
+        }
+    };
+    if is_check { Ok(JobResult::Done) } else { destination.send(transfer, version).await }
+}
+
+/// Refuses to copy another account's object that the bucket's owner may not read.
+fn check_readable(transfer: &Transfer<'_>, meta: &ObjectMeta) -> Result<(), JobError> {
+    let (source, key) = (&*transfer.source, &*String::from_utf8_lossy(&transfer.task.key));
+    let owner = stria_engine::codec::owner_of_acl(&meta.acl);
+    let is_exempt = owner.is_empty()
+        || owner == source.owner.as_bytes()
+        || meta.is_delete_marker
+        || matches!(transfer.delivery.job.destination, Destination::Site(_));
+    if is_exempt
+        || may_account(
+            &transfer.courier.state,
+            &source.owner,
+            (source, key),
+            required_access::READ,
+            Some(meta),
+        )
+    {
+        return Ok(());
+    }
+    Err(JobError::Permanent("the bucket's owner may not read this object".into()))
+}
+
+/// The channel through which a request's body reaches the service thread.
+struct BodySender(mpsc::Sender<Bytes>);
+
+impl BodySender {
+    /// Sends a chunk. Returns false if the request has ended early.
+    async fn send(&self, chunk: Bytes) -> bool {
+        chunk.is_empty() || self.0.send(chunk).await.is_ok()
+    }
+}
+
+/// Sends `request` with a body of `length` bytes, which `produce` supplies. If that fails, the
+/// connection is aborted, so the destination never takes a partial body for a whole one.
+async fn upload(
+    state: &CoreState,
+    endpoint: &Arc<Endpoint>,
+    (request, length): (HttpRequest, u64),
+    produce: impl AsyncFnOnce(BodySender) -> Result<(), EngineError>,
+) -> Result<BufferedResponse, JobError> {
+    let (sender, chunks) = mpsc::channel(2);
+    let body = if length == 0 { RequestBody::Empty } else { RequestBody::Stream { length, chunks } };
+    let (produced, response) = tokio::join!(
+        produce(BodySender(sender)),
+        Remotes(state).fetch(endpoint, HttpRequest { body, ..request }, RESPONSE_BYTES_MAX)
+    );
+    produced?;
+    Ok(response?)
+}

@@ -1,0 +1,327 @@
+//! Replicates versions to any S3 endpoint, through PutObject and multipart uploads.
+//!
+//! The endpoint assigns its own version ids and makes the last write current. A repeated request
+//! therefore leaves a duplicate, and a late one can hide a newer version. Whenever that may have
+//! happened, a later check compares the endpoint's current version with ours and sends ours again.
+
+use std::sync::Arc;
+
+use stria_bucket::TagSet;
+use stria_engine::{
+    object::{ObjectMeta, StorageClass},
+    outbox::{JobResult, SentVersion},
+    replica::{SOURCE_METADATA, VersionState},
+};
+use stria_gateway::{
+    conn::failure::Failure,
+    context::{
+        kms::Kms,
+        remotes::{BufferedResponse, Endpoint, Remotes},
+    },
+    handlers::events::iso_time,
+};
+use stria_http::{
+    base64,
+    percent::{Keep, encode},
+};
+use stria_remote::{HttpRequest, RequestBody};
+use stria_s3::{
+    checksum::{Algorithm, Hasher},
+    config::stored_tagging,
+};
+use stria_sse::{Kek, KeyEnvelope, Method};
+
+use super::{BodySender, RESPONSE_BYTES_MAX, Transfer, check_readable, sent, upload};
+use crate::services::{
+    bodies::{OpenVersion, completion_document},
+    courier::JobError,
+};
+
+type Headers = Vec<(String, Vec<u8>)>;
+
+/// A bucket at an S3 endpoint.
+pub(super) struct S3Destination<'a> {
+    pub(super) transfer: &'a Transfer<'a>,
+    pub(super) endpoint: Arc<Endpoint>,
+    pub(super) bucket: &'a str,
+}
+
+/// Fails unless the response reports success. CompleteMultipartUpload may fail with status 200.
+fn successful(response: BufferedResponse) -> Result<BufferedResponse, JobError> {
+    match response.status {
+        200..300 if response.element("Code").is_none() => Ok(response),
+        _ => Err(response.into()),
+    }
+}
+
+fn version_id(response: &BufferedResponse) -> Option<String> {
+    response.header("x-amz-version-id").filter(|id| id.len() <= 1024).map(str::to_owned)
+}
+
+fn lock_mode(is_compliance: bool) -> &'static str {
+    if is_compliance { "COMPLIANCE" } else { "GOVERNANCE" }
+}
+
+impl S3Destination<'_> {
+    pub(super) async fn send(&self, version: VersionState, is_check: bool) -> Result<JobResult, JobError> {
+        let (meta, is_uncertain) = match version {
+            _ if is_check => return self.check_current().await.map(|()| JobResult::Done),
+            VersionState::Present(meta) => (*meta, self.transfer.delivery.is_uncertain),
+            VersionState::Deleted(_) | VersionState::Absent => return Ok(JobResult::Done),
+        };
+        let known = self.transfer.progress(&meta).and_then(|progress| progress.remote_version.clone());
+        if let Some(id) = &known
+            && self.update(&meta, id).await?
+        {
+            return Ok(JobResult::Sent(sent(&meta)));
+        }
+        // A copy that is not the first of its version may land on top of a newer one.
+        let needs_verification = is_uncertain || self.transfer.task.is_resend || known.is_some();
+        let revision = sent(&meta).revision;
+        let remote_version = self.create(meta).await?;
+        Ok(JobResult::Sent(SentVersion { revision, remote_version, needs_verification }))
+    }
+
+    fn request(&self, method: &'static str, query: &[(&str, &str)]) -> HttpRequest {
+        let path = format!("/{}/{}", self.bucket, String::from_utf8_lossy(&self.transfer.task.key));
+        let query = query.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
+        HttpRequest { query, ..HttpRequest::new(method, path) }
+    }
+
+    async fn fetch(&self, request: HttpRequest) -> Result<BufferedResponse, JobError> {
+        Ok(Remotes(&self.transfer.courier.state).fetch(&self.endpoint, request, RESPONSE_BYTES_MAX).await?)
+    }
+
+    async fn send_document(
+        &self,
+        mut request: HttpRequest,
+        document: Vec<u8>,
+    ) -> Result<BufferedResponse, JobError> {
+        request
+            .headers
+            .push(("content-md5".into(), Hasher::of(Algorithm::Md5, &document).to_base64().into()));
+        successful(self.fetch(HttpRequest { body: RequestBody::Bytes(document.into()), ..request }).await?)
+    }
+
+    /// The value of the user metadata that names a copy's source.
+    fn source_name(&self, meta: &ObjectMeta) -> String {
+        format!(
+            "{}/{:032x}",
+            self.transfer.courier.state.site_name(),
+            meta.version.map_or(0, |version| version.id.0)
+        )
+    }
+
+    /// Sends our newest version of the key again, unless it is the endpoint's current one.
+    async fn check_current(&self) -> Result<(), JobError> {
+        let engine = self.transfer.courier.state.router.engine();
+        let Some(newest) = engine.newest_version_meta(&self.transfer.locator).await? else { return Ok(()) };
+        // A pending version is on its way, and one that no rule covers stays here.
+        if self
+            .transfer
+            .progress(&newest)
+            .is_none_or(|it| it.status != stria_engine::replica::ReplicationStatus::Completed)
+        {
+            return Ok(());
+        }
+        let response = self.fetch(self.request("HEAD", &[])).await?;
+        let is_current = match response.status {
+            404 => newest.is_delete_marker,
+            // An object without a source of ours was written by someone else, and stays current.
+            _ => {
+                successful(response)?.header(&format!("x-amz-meta-{SOURCE_METADATA}")).is_none_or(|source| {
+                    let own = self.source_name(&newest);
+                    source == own || source.split('/').next() != own.split('/').next()
+                })
+            }
+        };
+        if !is_current {
+            check_readable(self.transfer, &newest)?;
+            self.create(newest).await?;
+        }
+        Ok(())
+    }
+
+    /// Brings the tags and lock of an existing copy up to date. Returns false if the copy is gone.
+    async fn update(&self, meta: &ObjectMeta, id: &str) -> Result<bool, JobError> {
+        let response = self.fetch(self.request("HEAD", &[("versionId", id)])).await?;
+        match response.status {
+            405 => return Ok(meta.is_delete_marker),
+            400 | 404 => return Ok(false),
+            _ => drop(successful(response)?),
+        }
+        let put = async |resource: &str, document: String| {
+            let mut request = self.request("PUT", &[(resource, ""), ("versionId", id)]);
+            if resource == "retention" {
+                request.headers.push(("x-amz-bypass-governance-retention".into(), "true".into()));
+            }
+            self.send_document(request, document.into()).await.map(drop)
+        };
+        let stamps = stria_engine::replica::merge::stamps_of(meta);
+        let has_changed = |stamp: stria_engine::replica::Stamp| stamp.0 != 0;
+        if has_changed(stamps.tags) {
+            put("tagging", format!("<Tagging>{}</Tagging>", stored_tagging(&TagSet::decode(&meta.tags))))
+                .await?;
+        }
+        if let Some(is_on) = meta.lock.hold.filter(|_| has_changed(stamps.hold)) {
+            put(
+                "legal-hold",
+                format!("<LegalHold><Status>{}</Status></LegalHold>", if is_on { "ON" } else { "OFF" }),
+            )
+            .await?;
+        }
+        let now_ms = self.transfer.courier.state.now_ms();
+        if has_changed(stamps.retention) && meta.lock.retention.is_none_or(|it| it.until_ms > now_ms) {
+            let fields = meta.lock.retention.map(|it| {
+                format!(
+                    "<Mode>{}</Mode><RetainUntilDate>{}</RetainUntilDate>",
+                    lock_mode(it.is_compliance),
+                    iso_time(it.until_ms)
+                )
+            });
+            put("retention", format!("<Retention>{}</Retention>", fields.unwrap_or_default())).await?;
+        }
+        Ok(true)
+    }
+
+    /// The headers that give a new copy the metadata of its source.
+    fn headers_of(&self, meta: &ObjectMeta, method: Option<&Method>) -> Headers {
+        let overrides = &self.transfer.task.overrides;
+        let mut headers: Headers =
+            meta.headers.iter().map(|(name, value)| (name.name().into(), value.to_vec())).collect();
+        let user = meta.user.iter().filter(|(name, _)| **name != *SOURCE_METADATA.as_bytes());
+        headers.extend(
+            user.map(|(name, value)| {
+                (format!("x-amz-meta-{}", String::from_utf8_lossy(name)), value.to_vec())
+            }),
+        );
+        let mut add = |name: &str, value: &str| headers.push((name.into(), value.into()));
+        add(&format!("x-amz-meta-{SOURCE_METADATA}"), &self.source_name(meta));
+        let own_class =
+            Some(meta.storage_class).filter(|class| *class != StorageClass::Standard).map(StorageClass::name);
+        overrides.storage_class.as_deref().or(own_class).inspect(|class| add("x-amz-storage-class", class));
+        let mut tags = Vec::new();
+        for (key, value) in TagSet::decode(&meta.tags).pairs() {
+            encode(key.as_bytes(), Keep::Unreserved, &mut tags);
+            tags.push(b'=');
+            encode(value.as_bytes(), Keep::Unreserved, &mut tags);
+            tags.push(b'&');
+        }
+        tags.pop().inspect(|_| add("x-amz-tagging", &String::from_utf8_lossy(&tags)));
+        if let Some(retention) =
+            meta.lock.retention.filter(|it| it.until_ms > self.transfer.courier.state.now_ms())
+        {
+            add("x-amz-object-lock-mode", lock_mode(retention.is_compliance));
+            add("x-amz-object-lock-retain-until-date", &iso_time(retention.until_ms));
+        }
+        meta.lock
+            .hold
+            .inspect(|is_on| add("x-amz-object-lock-legal-hold", if *is_on { "ON" } else { "OFF" }));
+        if let Some(method) = method {
+            let is_kms = matches!(method, Method::Named { .. });
+            add("x-amz-server-side-encryption", if is_kms { "aws:kms" } else { "AES256" });
+            overrides
+                .kms_key
+                .as_ref()
+                .filter(|_| is_kms)
+                .inspect(|key| add("x-amz-server-side-encryption-aws-kms-key-id", key));
+        }
+        headers
+    }
+
+    /// Creates a copy of a version, and returns the id that the endpoint has given it.
+    async fn create(&self, meta: ObjectMeta) -> Result<Option<String>, JobError> {
+        let Transfer { courier, delivery, locator, .. } = self.transfer;
+        if meta.is_delete_marker {
+            return Ok(version_id(&successful(self.fetch(self.request("DELETE", &[])).await?)?));
+        }
+        let method = KeyEnvelope::decode(&meta.seal).map(|seal| seal.method);
+        let kek = match &method {
+            Some(Method::Client) => {
+                return Err(JobError::Permanent("SSE-C objects can be replicated only to Stria".into()));
+            }
+            Some(method) => {
+                Some(Kms(&courier.state).kek(method, locator.bucket).await.map_err(Failure::from)?)
+            }
+            None => None,
+        };
+        let _memory = courier.reserve_transfer(&delivery.job.destination, meta.size).await;
+        let version = OpenVersion::open(&courier.state, locator, meta).await?;
+        let headers = self.headers_of(&version.meta, method.as_ref());
+        // The ETag of an object under SSE-KMS is not its MD5.
+        let source = CopySource {
+            version: &version,
+            kek: kek.as_ref(),
+            has_md5: !matches!(method, Some(Method::Named { .. })),
+        };
+        if version.parts.is_empty() {
+            return Ok(version_id(
+                &self.put_body(&source, 0, HttpRequest { headers, ..self.request("PUT", &[]) }).await?,
+            ));
+        }
+        let created = successful(
+            self.fetch(HttpRequest { headers, ..self.request("POST", &[("uploads", "")]) }).await?,
+        )?;
+        let id = created
+            .element("UploadId")
+            .ok_or_else(|| JobError::unavailable("the response names no upload"))?;
+        let completed = self.put_parts(&source, id).await;
+        if completed.is_err() {
+            drop(self.fetch(self.request("DELETE", &[("uploadId", id)])).await);
+        }
+        Ok(version_id(&completed?))
+    }
+
+    async fn put_parts(
+        &self,
+        source: &CopySource<'_>,
+        upload_id: &str,
+    ) -> Result<BufferedResponse, JobError> {
+        let mut etags = Vec::new();
+        for (index, (number, _)) in source.version.parts.iter().enumerate() {
+            let request =
+                self.request("PUT", &[("partNumber", &number.to_string()), ("uploadId", upload_id)]);
+            etags.push((
+                number,
+                self.put_body(source, index, request).await?.header("etag").unwrap_or_default().to_owned(),
+            ));
+        }
+        let document = completion_document(etags.into_iter().map(|(number, etag)| (*number, etag)));
+        self.send_document(self.request("POST", &[("uploadId", upload_id)]), document).await
+    }
+
+    async fn put_body(
+        &self,
+        source: &CopySource<'_>,
+        index: usize,
+        mut request: HttpRequest,
+    ) -> Result<BufferedResponse, JobError> {
+        let meta = source.version.parts.get(index).map_or(&source.version.meta, |(_, part)| part);
+        let mut md5 = base64::encode(&meta.etag.md5);
+        if !source.has_md5 {
+            let (mut reader, mut hasher) =
+                (source.version.read(index, source.kek).await?, Hasher::new(Algorithm::Md5));
+            while let Some(chunk) = reader.next().await? {
+                hasher.update(&chunk);
+            }
+            md5 = hasher.finish().to_base64();
+        }
+        request.headers.push(("content-md5".into(), md5.into()));
+        let produce = async |sender: BodySender| {
+            let mut reader = source.version.read(index, source.kek).await?;
+            while let Some(chunk) = reader.next().await?
+                && sender.send(chunk).await
+            {}
+            Ok(())
+        };
+        successful(upload(&self.transfer.courier.state, &self.endpoint, (request, meta.size), produce).await?)
+    }
+}
+
+/// A version that is read as plaintext.
+struct CopySource<'a> {
+    version: &'a OpenVersion,
+    kek: Option<&'a Kek>,
+    /// Whether the ETag of each body is its MD5.
+    has_md5: bool,
+}

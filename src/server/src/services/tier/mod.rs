@@ -1,0 +1,238 @@
+//! Moves bodies to cold tiers and back, and collects the garbage there. `stria_engine::tier`
+//! describes the protocol.
+//!
+//! The primary of a PG makes a *pass* over each of its buckets daily, after lifecycle transitions,
+//! and on request. One task per core makes all passes, so two never work on the same rows.
+
+mod garbage;
+mod pass;
+pub(super) mod restore;
+mod segment_writer;
+
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet},
+    rc::Rc,
+    sync::Arc,
+};
+
+use stria_base::{BucketId, PgId, Throttle};
+use stria_engine::{
+    EngineError,
+    object::StorageClass,
+    tier::{ListSegments, PassOutcome, PassRequest, RunTierPass, SegmentKey},
+};
+use stria_env::Env;
+use stria_gateway::context::CoreState;
+use stria_jobs::{Job, JobError, Priority, Schedule};
+use stria_meta::{Bucket, services::Tier};
+use stria_remote::RemoteError;
+
+use self::pass::TierPass;
+
+const POLL_INTERVAL_NS: u64 = 250_000_000;
+/// The default of `--tier-grace`, in lifecycle days.
+const GRACE_DAYS: u64 = 7;
+
+type BucketsById = BTreeMap<BucketId, Arc<Bucket>>;
+
+/// The reason why a pass has left work undone.
+#[derive(Debug, thiserror::Error)]
+enum TierError {
+    #[error(transparent)]
+    Engine(#[from] EngineError),
+    #[error("the tier of {}: {}", .0.name(), .1)]
+    Remote(StorageClass, #[source] RemoteError),
+}
+
+/// The time of each PG's next pass, in milliseconds since 1970. A PG without an entry is due.
+#[derive(Clone, Default)]
+pub(super) struct TierSchedule(Rc<RefCell<BTreeMap<PgId, u64>>>);
+
+impl TierSchedule {
+    /// Makes a pass over `pg` due now.
+    pub(super) fn wake(&self, pg: PgId) {
+        self.0.borrow_mut().remove(&pg);
+    }
+}
+
+/// The time for which an unreferenced segment is kept, in milliseconds.
+fn grace_ms(state: &CoreState) -> u64 {
+    let services = &state.shared.services;
+    services.config.tier_grace_s.map_or(GRACE_DAYS * services.day_ms, |seconds| seconds * 1000)
+}
+
+/// The tier of `class`, unless its remote is paused or this node's metadata may be stale. A
+/// restored backup has paused remotes, so it never changes the segments of its original.
+fn writable_tier(state: &CoreState, class: StorageClass) -> Option<Arc<Tier>> {
+    let is_active = |tier: &Arc<Tier>| {
+        state.snapshot.borrow().services.remote_by_id(tier.remote).is_some_and(|it| !it.is_paused)
+    };
+    state.tier(class).filter(|tier| is_active(tier) && state.shared.lease.is_valid())
+}
+
+/// Makes the passes of one core.
+pub(super) struct TierJob {
+    state: Rc<CoreState>,
+    throttle: Throttle,
+    schedule: TierSchedule,
+    /// The tiers for which `schedule` is valid.
+    tiers: BTreeMap<String, Arc<Tier>>,
+}
+
+impl TierJob {
+    pub(super) fn new(state: Rc<CoreState>, throttle: Throttle, schedule: TierSchedule) -> Self {
+        Self { state, throttle, schedule, tiers: BTreeMap::new() }
+    }
+
+    fn has_new_tiers(&self) -> bool {
+        self.tiers != self.state.snapshot.borrow().services.tiers
+    }
+
+    fn is_pg_due(&self, pg: PgId) -> bool {
+        let state = &self.state;
+        self.schedule.0.borrow().get(&pg).is_none_or(|due_ms| *due_ms <= state.now_ms())
+            && !self.tiers.is_empty()
+            && state.router.is_serving(pg)
+            && !state.stopping.get()
+            && !stria_peer::clock::is_wrong()
+    }
+
+    /// Returns the buckets that have bodies or segments in `pg`.
+    async fn buckets_in(&self, pg: PgId) -> Result<BTreeSet<BucketId>, EngineError> {
+        let router = &self.state.router;
+        let mut buckets =
+            BTreeSet::from_iter(router.engine().bucket_use_in(pg).iter().map(|usage| usage.bucket));
+        let mut after = SegmentKey::first_of(BucketId(0));
+        while let [(key, _)] = router.call(pg, ListSegments { pg, after, limit: 1 }).await?[..] {
+            buckets.insert(key.bucket);
+            after = SegmentKey::first_of(BucketId(key.bucket.0 + 1));
+        }
+        Ok(buckets)
+    }
+
+    fn buckets_by_id(&self) -> BucketsById {
+        self.state
+            .snapshot
+            .borrow()
+            .buckets
+            .values()
+            .map(|bucket| (bucket.bucket_id(), bucket.clone()))
+            .collect()
+    }
+
+    /// Makes the passes that `stria tier run` waits for, at full speed.
+    async fn serve_requests(&self) {
+        let engine = self.state.router.engine();
+        while let Some(request) = engine.requested_tier_pass() {
+            let failed_tiers = RefCell::default();
+            let pass = TierPass::new(
+                &self.state,
+                (request.pg, request.bucket),
+                &self.buckets_by_id(),
+                Throttle::time_share(100),
+                &failed_tiers,
+            );
+            engine.finish_tier_pass(request, pass.run().await);
+        }
+    }
+
+    /// Makes the scheduled passes over one PG. A tier that is in `failed_tiers` is left alone.
+    async fn visit(
+        &self,
+        pg: PgId,
+        buckets: &BucketsById,
+        failed_tiers: &RefCell<BTreeSet<StorageClass>>,
+    ) -> Result<(), JobError> {
+        let (day_ms, now_ms) = (self.state.shared.services.day_ms, self.state.now_ms());
+        let interval_ms = day_ms.min(grace_ms(&self.state));
+        let next_ms = (now_ms / interval_ms + 1) * interval_ms;
+        self.schedule.0.borrow_mut().insert(pg, next_ms);
+        let mut error = None;
+        for bucket in self
+            .buckets_in(pg)
+            .await
+            .inspect_err(|failure| error = Some(failure.to_string()))
+            .unwrap_or_default()
+        {
+            self.serve_requests().await;
+            let PassOutcome { error: failure, .. } =
+                TierPass::new(&self.state, (pg, bucket), buckets, self.throttle, failed_tiers).run().await;
+            error = error.or(failure);
+        }
+        if error.is_some() || !failed_tiers.borrow().is_empty() {
+            self.schedule
+                .0
+                .borrow_mut()
+                .insert(pg, next_ms.min(self.state.now_ms() + (day_ms / 24).max(1000)));
+        }
+        error.map_or(Ok(()), |error| Err(error.into()))
+    }
+}
+
+impl Job for TierJob {
+    fn name(&self) -> &'static str {
+        "tiering"
+    }
+
+    fn priority(&self) -> Priority {
+        Priority::Background
+    }
+
+    fn budget(&self) -> Throttle {
+        self.throttle
+    }
+
+    fn schedule(&self) -> Schedule {
+        Schedule::every(POLL_INTERVAL_NS)
+    }
+
+    fn is_due(&self) -> bool {
+        let engine = self.state.router.engine();
+        engine.requested_tier_pass().is_some()
+            || self.has_new_tiers()
+            || !self.tiers.is_empty() && engine.store().object_pgs().any(|pg| self.is_pg_due(pg))
+    }
+
+    async fn run(&mut self) -> Result<(), JobError> {
+        if self.has_new_tiers() {
+            self.tiers = self.state.snapshot.borrow().services.tiers.clone();
+            self.schedule.0.borrow_mut().clear();
+        }
+        self.serve_requests().await;
+        let (buckets, failed_tiers, mut result) = (self.buckets_by_id(), RefCell::default(), Ok(()));
+        for pg in Vec::from_iter(self.state.router.engine().store().object_pgs()) {
+            if self.is_pg_due(pg) {
+                result = result.and(self.visit(pg, &buckets, &failed_tiers).await);
+            }
+        }
+        result.or_else(|error| if self.state.stopping.get() { Ok(()) } else { Err(error) })
+    }
+}
+
+/// Asks the primaries of `bucket` for a pass, and waits for them.
+///
+/// # Errors
+/// If a PG is unavailable.
+pub(super) async fn run_now(state: &CoreState, bucket: &Bucket) -> Result<PassOutcome, EngineError> {
+    let (token, mut total) = (state.env.random(), PassOutcome::default());
+    let mut waiting =
+        Vec::from_iter(state.pgs_of(bucket).map(|pg| PassRequest { pg, bucket: bucket.bucket_id(), token }));
+    while !waiting.is_empty() {
+        for request in std::mem::take(&mut waiting) {
+            let Some(outcome) = state.router.call(request.pg, RunTierPass(request)).await? else {
+                waiting.push(request);
+                continue;
+            };
+            total.moved_bodies += outcome.moved_bodies;
+            total.moved_bytes += outcome.moved_bytes;
+            total.deleted_segments += outcome.deleted_segments;
+            total.error = total.error.or(outcome.error);
+        }
+        if state.stopping.get() {
+            return Err(EngineError::Unreachable);
+        }
+        state.env.sleep(POLL_INTERVAL_NS / 5).await;
+    }
+    Ok(total)
+}

@@ -1,0 +1,275 @@
+//! One pass over the rows of a bucket in a PG: moves bodies to their tiers, rewrites sparse
+//! segments, drops expired restores, and collects garbage.
+//!
+//! The pass reads the local rows, which may be outdated. Every change is a compare-and-set.
+
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
+    rc::Rc,
+    sync::Arc,
+};
+
+use stria_base::{BucketId, BucketState, PgId, Throttle};
+use stria_bucket::lifecycle::DAY_MS;
+use stria_engine::{
+    EngineError,
+    codec::RowHead,
+    keys,
+    object::{StorageClass, VersionSelector},
+    rewrite::RowLocator,
+    tier::{BodyMove, BodyRow, MoveBody, PassOutcome, SegmentId},
+};
+use stria_env::Env;
+use stria_gateway::context::CoreState;
+use stria_meta::Bucket;
+
+use super::{
+    BucketsById, TierError,
+    garbage::GarbageCollector,
+    segment_writer::{SegmentWriter, SourceBody},
+    writable_tier,
+};
+use crate::services::bodies::OpenVersion;
+
+pub(super) struct TierPass<'a> {
+    state: &'a Rc<CoreState>,
+    pg: PgId,
+    bucket_id: BucketId,
+    /// `None` if the bucket was deleted, or this node does not know it.
+    bucket: Option<Arc<Bucket>>,
+    throttle: Throttle,
+    /// The tiers that have failed. They get no further request, each of which could take a timeout.
+    failed_tiers: &'a RefCell<BTreeSet<StorageClass>>,
+    /// The segments that are less than half live.
+    sparse: BTreeSet<SegmentId>,
+    /// The segment that is being written to each tier.
+    writers: BTreeMap<StorageClass, SegmentWriter<'a>>,
+    outcome: PassOutcome,
+}
+
+impl<'a> TierPass<'a> {
+    pub(super) fn new(
+        state: &'a Rc<CoreState>,
+        (pg, bucket_id): (PgId, BucketId),
+        buckets: &BucketsById,
+        throttle: Throttle,
+        failed_tiers: &'a RefCell<BTreeSet<StorageClass>>,
+    ) -> Self {
+        let bucket = buckets.get(&bucket_id).cloned();
+        let (sparse, writers, outcome) = Default::default();
+        Self { state, pg, bucket_id, bucket, throttle, failed_tiers, sparse, writers, outcome }
+    }
+
+    pub(super) async fn run(mut self) -> PassOutcome {
+        let is_deleted = self.state.snapshot.borrow().states.of(self.bucket_id) == BucketState::Gone;
+        if is_deleted || self.bucket.is_some() {
+            self.collect_garbage().await;
+        }
+        if let Some(bucket) = self.bucket.clone() {
+            let moved = self.move_bodies(&bucket).await;
+            self.record(moved);
+            for class in Vec::from_iter(self.writers.keys().copied()) {
+                let finished = self.finish_segment(class).await;
+                self.record(finished);
+            }
+        }
+        if self.outcome.moved_bodies > 0 {
+            // This brings the usage of the old and the new segments up to date.
+            self.collect_garbage().await;
+        }
+        let PassOutcome { moved_bodies, moved_bytes, deleted_segments, .. } = self.outcome;
+        if moved_bodies + deleted_segments > 0 {
+            tracing::info!(
+                pg = self.pg.0,
+                bucket_id = self.bucket_id.0,
+                moved_bodies,
+                moved_bytes,
+                deleted_segments,
+                "finished a tiering pass"
+            );
+        }
+        self.outcome
+    }
+
+    /// Remembers the first error, except those that say that a client has changed the object.
+    fn record(&mut self, result: Result<(), TierError>) {
+        use EngineError::{ConcurrentUpdate, IsDeleteMarker, NoSuchBucket, NoSuchKey, NoSuchVersion};
+        match result {
+            Ok(())
+            | Err(TierError::Engine(
+                ConcurrentUpdate | IsDeleteMarker { .. } | NoSuchBucket | NoSuchKey | NoSuchVersion,
+            )) => {}
+            Err(error) => {
+                if let TierError::Remote(class, _) = &error {
+                    self.failed_tiers.borrow_mut().insert(*class);
+                    self.writers.remove(class);
+                }
+                self.outcome.error.get_or_insert_with(|| error.to_string());
+            }
+        }
+    }
+
+    async fn collect_garbage(&mut self) {
+        let (state, bucket) = (&**self.state, self.bucket.clone());
+        let collector = GarbageCollector {
+            state,
+            pg: self.pg,
+            bucket_id: self.bucket_id,
+            bucket,
+            throttle: self.throttle,
+        };
+        let segments = match collector.mark().await {
+            Ok(segments) => segments,
+            Err(error) => return self.record(Err(error.into())),
+        };
+        for marked in segments {
+            self.sparse.extend(marked.is_sparse().then_some(marked.key.id));
+            if !self.failed_tiers.borrow().contains(&marked.row.class) {
+                let swept = collector.sweep(marked).await;
+                self.outcome.deleted_segments += u64::from(matches!(swept, Ok(true)));
+                self.record(swept.map(drop));
+            }
+        }
+    }
+
+    async fn move_bodies(&mut self, bucket: &Bucket) -> Result<(), TierError> {
+        let (state, mut rows) = (self.state, keys::objects_and_versions(self.bucket_id));
+        let archive = ledger_archive(state, bucket);
+        let class_of = |class, modified_ms| match archive {
+            Some((archived, before_ms)) if class == StorageClass::Standard && modified_ms <= before_ms => {
+                archived
+            }
+            _ => class,
+        };
+        let is_cold =
+            |head: &RowHead| class_of(head.storage_class, head.modified_ms) != StorageClass::Standard;
+        loop {
+            let begun_ns = state.env.mono_ns();
+            let Some(page) = state.router.engine().next_body_rows(self.pg, &mut rows, is_cold).await? else {
+                return Ok(());
+            };
+            for version in page {
+                if state.stopping.get() || !state.router.is_serving(self.pg) {
+                    return Err(EngineError::WrongShard.into());
+                }
+                let class = class_of(version.meta.storage_class, version.meta.modified_ms);
+                let placed = self.place_version(bucket, version, class).await;
+                self.record(placed);
+            }
+            state.env.sleep(self.throttle.pause_ns(state.env.mono_ns() - begun_ns)).await;
+        }
+    }
+
+    /// Puts the bodies of a version where its storage class `class` and its restore say.
+    async fn place_version(
+        &mut self,
+        bucket: &Bucket,
+        version: BodyRow,
+        class: StorageClass,
+    ) -> Result<(), TierError> {
+        let (state, at) = (self.state, self.locate(&version));
+        let (locator, mut opened) = (at.object().ok_or(EngineError::UnreadableRow)?, None);
+        let is_restored = version.meta.active_restore(state.now_ms()).is_some();
+        let mut parts = Vec::new();
+        if let Some(mut rows) = version.meta.parts.as_ref().map(|table| keys::parts(self.bucket_id, table.id))
+        {
+            while let Some(page) = state.router.engine().next_body_rows(self.pg, &mut rows, |_| true).await? {
+                parts.extend(page);
+            }
+        }
+        for (index, body) in parts.iter().enumerate().chain([(0, &version)]) {
+            let has_leftovers =
+                body.meta.tier.as_ref().is_some_and(|it| it.restore.is_some() || body.local.is_some());
+            if has_leftovers && !is_restored {
+                state
+                    .router
+                    .call(self.pg, MoveBody { row: self.locate(body), change: BodyMove::Evict })
+                    .await?;
+            }
+            let Some((expected, target)) = body.identity().zip(self.target_of(body, class, is_restored))
+            else {
+                continue;
+            };
+            let open = match &opened {
+                Some(open) => open,
+                None => &*opened.insert(
+                    OpenVersion::find(state, &locator, VersionSelector::of(version.meta.version)).await?,
+                ),
+            };
+            // A null version may have been replaced. Its parts would still pass the
+            // compare-and-set while they await their deletion.
+            if open.meta.parts != version.meta.parts || open.parts.len() != parts.len() {
+                return Err(EngineError::ConcurrentUpdate.into());
+            }
+            let (key, part) = (locator.key.clone(), open.parts.get(index).map(|(number, _)| *number));
+            let is_encrypted = !body.meta.seal.is_empty();
+            let source = SourceBody {
+                row: self.locate(body),
+                expected,
+                key,
+                version: version.meta.version,
+                part,
+                is_encrypted,
+            };
+            let reader = open.read(index, None).await?;
+            if self.writers.get(&target).is_some_and(|writer| !writer.has_room_for(reader.length)) {
+                self.finish_segment(target).await?;
+            }
+            let writer = match self.writers.entry(target) {
+                Entry::Occupied(entry) => entry.into_mut(),
+                Entry::Vacant(entry) => {
+                    entry.insert(SegmentWriter::begin(state, self.pg, bucket, target).await?)
+                }
+            };
+            writer.append(source, reader).await.inspect_err(|error| self.note_source(body, error))?;
+        }
+        Ok(())
+    }
+
+    /// Marks the tier from which `body` was being read as failed, if it has caused `error`.
+    fn note_source(&self, body: &BodyRow, error: &TierError) {
+        if matches!(error, TierError::Engine(EngineError::TierUnavailable)) {
+            self.failed_tiers.borrow_mut().extend(source_tier(body));
+        }
+    }
+
+    /// The tier to which a body has to be written, if any. `class` is that of its version.
+    fn target_of(&self, body: &BodyRow, class: StorageClass, is_restored: bool) -> Option<StorageClass> {
+        let target = match (body.meta.pointer(), self.state.tier(class)) {
+            (None, _) if is_restored => return None,
+            (Some(pointer), tier) if pointer.class == class || tier.is_none() => {
+                self.sparse.contains(&pointer.segment).then_some(pointer.class)?
+            }
+            _ => class,
+        };
+        let is_open = writable_tier(self.state, target).is_some_and(|tier| tier.closed_by.is_none());
+        let has_failed = |class| self.failed_tiers.borrow().contains(&class);
+        (is_open && !has_failed(target) && !source_tier(body).is_some_and(has_failed)).then_some(target)
+    }
+
+    async fn finish_segment(&mut self, class: StorageClass) -> Result<(), TierError> {
+        let Some(writer) = self.writers.remove(&class) else { return Ok(()) };
+        writer.finish(&mut self.outcome).await
+    }
+
+    fn locate(&self, body: &BodyRow) -> RowLocator {
+        RowLocator { pg: self.pg, bucket: self.bucket_id, row: body.row.clone() }
+    }
+}
+
+/// The tier from which a body is read; `None` if it has a local copy.
+fn source_tier(body: &BodyRow) -> Option<StorageClass> {
+    body.meta.pointer().filter(|_| body.local.is_none()).map(|pointer| pointer.class)
+}
+
+/// The class to which a ledger archives, and the time up to which its values are due.
+fn ledger_archive(state: &CoreState, bucket: &Bucket) -> Option<(StorageClass, u64)> {
+    let archive = bucket.services.ledger.as_ref()?.archive.as_ref()?;
+    let after_ms =
+        u128::from(archive.after_s) * 1000 * u128::from(state.shared.services.day_ms) / u128::from(DAY_MS);
+    Some((
+        StorageClass::from_name(archive.class.as_bytes())?,
+        state.now_ms().checked_sub(after_ms.try_into().ok()?)?,
+    ))
+}
