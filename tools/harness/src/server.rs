@@ -1,0 +1,151 @@
+//! A running server in any topology.
+//!
+//! A host with several drives is a supervisor with one child process per drive. Tests that need
+//! these processes get them from [`Server::storage_pids`].
+
+use std::{
+    fs,
+    io::{self, Read, Write},
+    net::{SocketAddr, TcpStream},
+    process::ExitStatus,
+    time::{Duration, Instant},
+};
+
+use crate::{Process, Setup, Topology, signal};
+
+/// Part of the banner's last line. A server that has printed it handles requests and signals.
+const READY: &str = "ready after";
+
+/// A running server: one process per host. It is killed when dropped.
+pub struct Server {
+    setup: Setup,
+    hosts: Vec<Process>,
+}
+
+impl Server {
+    /// Starts all hosts, and does not wait until they serve.
+    pub fn spawn(setup: &Setup) -> io::Result<Self> {
+        let mut hosts = Vec::new();
+        for host in setup.hosts() {
+            let mut process = Process::spawn(&mut host.command(), host.log.as_deref())?;
+            process.timeout = setup.timeout;
+            hosts.push(process);
+        }
+        Ok(Self { setup: setup.clone(), hosts })
+    }
+
+    /// The setup from which the server was started.
+    pub fn setup(&self) -> &Setup {
+        &self.setup
+    }
+
+    /// Waits until every host has printed its banner.
+    pub fn wait_for_banner(&mut self) -> io::Result<()> {
+        self.hosts
+            .iter_mut()
+            .try_for_each(|host| host.wait_until("banner", |host| host.log().contains(READY)))
+    }
+
+    /// Waits until every host passes its health check.
+    pub fn wait_for_health(&mut self) -> io::Result<()> {
+        for (host, setup) in self.hosts.iter_mut().zip(self.setup.hosts()) {
+            host.wait_until("passed health check", |_| get(setup.admin, "/health").is_some())?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn enable_erasure_coding(&mut self) -> io::Result<()> {
+        self.setup.run(&["cluster", "set", "ec-threshold", "128K"])?;
+        let has_profile = |page: String| page.replace(' ', "").contains(r#""erasure_profile":""#);
+        let admin = self.setup.admin;
+        self.hosts[0]
+            .wait_until("erasure profile", |_| get(admin, "/cluster/settings").is_some_and(has_profile))
+    }
+
+    /// The process id of the first host.
+    pub fn pid(&self) -> u32 {
+        self.hosts[0].pid()
+    }
+
+    /// Returns the ids of the processes that serve requests and hold the drives.
+    pub fn storage_pids(&self) -> Vec<u32> {
+        if self.setup.topology != Topology::Drives {
+            return self.hosts.iter().map(Process::pid).collect();
+        }
+        let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+        let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+        pids.filter(|pid| status_field(*pid, "PPid") == Some(self.pid().into())).collect()
+    }
+
+    /// Returns a memory figure such as `VmRSS` or `VmHWM`, summed over the storage processes.
+    pub fn status_kib(&self, name: &str) -> u64 {
+        self.storage_pids().into_iter().filter_map(|pid| status_field(pid, name)).sum()
+    }
+
+    /// Returns everything that the hosts have printed since their start.
+    pub fn log(&self) -> String {
+        self.hosts.iter().map(Process::log).collect()
+    }
+
+    /// Whether all hosts still run.
+    pub fn is_alive(&mut self) -> bool {
+        self.hosts.iter_mut().all(|host| host.status().is_none())
+    }
+
+    /// Sends a signal such as `TERM` to every host.
+    pub fn signal(&self, name: &str) -> io::Result<()> {
+        self.hosts.iter().try_for_each(|host| signal(host.pid(), name))
+    }
+
+    /// Waits until all hosts have ended. Returns the status of one that failed, if any did.
+    pub fn wait(&mut self) -> io::Result<ExitStatus> {
+        let statuses = self.hosts.iter_mut().map(Process::wait).collect::<io::Result<Vec<_>>>()?;
+        Ok(statuses.into_iter().find(|status| !status.success()).unwrap_or_default())
+    }
+
+    /// Stops the hosts with SIGTERM. Fails unless all were running and exit with success.
+    pub fn stop(mut self) -> io::Result<()> {
+        self.hosts.iter_mut().try_for_each(Process::stop)
+    }
+
+    /// Kills the server with SIGKILL. Fails if a host had ended by itself.
+    pub fn kill(mut self) -> io::Result<()> {
+        self.hosts.iter_mut().try_for_each(Process::ensure_running)
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        let pids = self.storage_pids();
+        self.hosts.clear();
+        // The kernel kills a supervisor's children after it. Each holds its ports and locks until
+        // its last thread has closed the file table.
+        let holds_files =
+            |pid: &u32| status_field(*pid, "Threads") > Some(1) || status_field(*pid, "FDSize") > Some(0);
+        let begun = Instant::now();
+        while self.setup.topology == Topology::Drives
+            && pids.iter().any(holds_files)
+            && begun.elapsed() < self.setup.timeout
+        {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    }
+}
+
+/// Returns a numeric field of /proc/PID/status.
+fn status_field(pid: u32, name: &str) -> Option<u64> {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    let value = status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
+    value.split_whitespace().next()?.parse().ok()
+}
+
+/// Returns the response to a GET if its status is 200.
+fn get(address: SocketAddr, path: &str) -> Option<String> {
+    let mut stream = TcpStream::connect(address).ok()?;
+    stream.set_read_timeout(Some(Duration::from_secs(10))).ok()?;
+    let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
+    stream.write_all(request.as_bytes()).ok()?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response).ok()?;
+    response.starts_with("HTTP/1.1 200").then_some(response)
+}
