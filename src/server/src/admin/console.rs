@@ -20,11 +20,18 @@ use super::{access::is_forwarded, json, text, transport::OverTls};
 /// The path of the console on the admin port.
 pub const PATH: &str = "/console/";
 
+#[cfg(debug_assertions)]
+macro_rules! embed {
+    ($($name:literal),* $(,)?) => { &[$(($name, concat!(env!("CARGO_MANIFEST_DIR"), "/../console/", $name))),*] };
+}
+
+#[cfg(not(debug_assertions))]
 macro_rules! embed {
     ($($name:literal),* $(,)?) => { &[$(($name, include_str!(concat!("../../../console/", $name)))),*] };
 }
 
-/// The name and content of each file.
+/// The name and content of each file. A development build has the path instead of the content, so
+/// that an edit of the console needs no rebuild.
 const FILES: &[(&str, &str)] = embed![
     "app.js",
     "icon.svg",
@@ -120,8 +127,15 @@ impl Console {
             );
         }
         let name = if name.is_empty() { "index.html" } else { name };
-        let Some((_, content)) = FILES.iter().find(|(known, _)| *known == name) else {
+        let Some(&(_, content)) = FILES.iter().find(|(known, _)| *known == name) else {
             return text(StatusCode::NOT_FOUND, "the console has no such file");
+        };
+        #[cfg(debug_assertions)]
+        let content = match std::fs::read_to_string(content) {
+            Ok(content) => content,
+            Err(error) => {
+                return text(StatusCode::INTERNAL_SERVER_ERROR, &format!("cannot read {name}: {error}"));
+            }
         };
         let content_type = match name.rsplit('.').next() {
             Some("html") => "text/html; charset=utf-8",
@@ -129,7 +143,7 @@ impl Console {
             Some("svg") => "image/svg+xml",
             _ => "text/javascript; charset=utf-8",
         };
-        ([(header::CONTENT_TYPE, content_type)], *content).into_response()
+        ([(header::CONTENT_TYPE, content_type)], content).into_response()
     }
 
     /// Returns the origin of the S3 port for a browser that has reached the console at `host`.
