@@ -3,8 +3,9 @@
 use std::{io, os::unix::fs::MetadataExt, path::PathBuf};
 
 use stria_base::{MIB, VolumeId};
-use stria_env::Env;
+use stria_env::{Env, LocalBoxFuture};
 use stria_host::{
+    data_plane,
     disk::{DiskOptions, LinuxDisk},
     env::{LinuxEnv, Router},
 };
@@ -197,7 +198,7 @@ impl StoreFiles {
     /// See [`OpenError`].
     pub async fn open(&self, router: &Router, options: StoreOptions) -> Result<Opened<LinuxEnv>, OpenError> {
         let drives = VolumePaths { env: router.env(), cores: options.cores, paths: &self.volumes };
-        let opened = stria_node::open(router, &self.plan(options), &drives, options.allow_early_reads).await;
+        let opened = data_plane::open(router, &self.plan(options), &drives, options.allow_early_reads).await;
         opened.map_err(|error| OpenError::of(error, &self.volumes))
     }
 
@@ -230,15 +231,17 @@ struct VolumePaths<'a> {
 }
 
 impl Drives<LinuxDisk> for VolumePaths<'_> {
-    async fn open(&self, volume: VolumeId) -> io::Result<LinuxDisk> {
-        let path = self.paths.iter().find(|path| path.id == volume).ok_or(io::ErrorKind::NotFound)?;
-        let disk = path.open(self.env).await?;
-        if !path.is_new() && path.bytes.is_none() && volume.owner(self.cores) == self.env.core() {
-            let found = std::fs::metadata(&path.path);
-            let holes = found.map_or(0, |found| found.len().saturating_sub(found.blocks() * 512));
-            disk.fill_holes(holes).await;
-        }
-        Ok(disk)
+    fn open(&self, volume: VolumeId) -> LocalBoxFuture<'_, io::Result<LinuxDisk>> {
+        Box::pin(async move {
+            let path = self.paths.iter().find(|path| path.id == volume).ok_or(io::ErrorKind::NotFound)?;
+            let disk = path.open(self.env).await?;
+            if !path.is_new() && path.bytes.is_none() && volume.owner(self.cores) == self.env.core() {
+                let found = std::fs::metadata(&path.path);
+                let holes = found.map_or(0, |found| found.len().saturating_sub(found.blocks() * 512));
+                disk.fill_holes(holes).await;
+            }
+            Ok(disk)
+        })
     }
 }
 

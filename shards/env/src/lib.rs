@@ -8,6 +8,7 @@
 //! Invariant: the library crates get time, randomness, I/O and concurrency only through this crate.
 //! Client sockets, threads and file paths are deliberately not part of it.
 
+mod boundary;
 pub mod disk;
 pub mod net;
 pub mod phase;
@@ -17,6 +18,7 @@ pub mod wait;
 
 use std::future::Future;
 
+pub use boundary::{LocalBoxFuture, OutOfLine};
 use bytes::Bytes;
 pub use disk::{Disk, Durability, IoBuf};
 pub use net::Net;

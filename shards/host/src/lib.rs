@@ -3,6 +3,7 @@
 //! Code below the server is generic over `Env`. The server runs it on [`env::LinuxEnv`], and the
 //! simulator runs the same code on its own implementation.
 
+pub mod data_plane;
 pub mod disk;
 pub mod env;
 pub mod io_queue;

@@ -4,10 +4,10 @@
 //! Invariant: no core accepts a write until it has marked as allocated all extents that any core's
 //! rows reference. Reads may be served earlier. Runs on every core.
 
-use std::{collections::BTreeMap, future::Future, io, sync::Arc};
+use std::{collections::BTreeMap, io, sync::Arc};
 
 use stria_base::VolumeId;
-use stria_env::{Disk, Durability, Env};
+use stria_env::{Disk, Durability, Env, LocalBoxFuture};
 use stria_pg::{Cluster, ClusterOptions, DeliveryFailure, Router};
 use stria_placement::ClusterMap;
 use stria_store::{
@@ -28,7 +28,7 @@ pub struct PlannedVolume {
 pub trait Drives<D> {
     /// Opens the drive of an existing volume, or of one that the caller is about to format. The
     /// owning core opens a volume first, and the others open it once it is formatted.
-    fn open(&self, volume: VolumeId) -> impl Future<Output = io::Result<D>>;
+    fn open(&self, volume: VolumeId) -> LocalBoxFuture<'_, io::Result<D>>;
 }
 
 /// How a core chooses the method that makes its log durable.
@@ -134,7 +134,7 @@ struct ShardStartState {
 pub async fn open<E: Env>(
     router: &Router<E>,
     plan: &Plan,
-    drives: &impl Drives<E::Disk>,
+    drives: &dyn Drives<E::Disk>,
     allow_early_reads: bool,
 ) -> Result<Opened<E>, StartError> {
     let (env, me, cores) = (router.env(), router.env().core(), router.core_count());
@@ -241,7 +241,7 @@ pub async fn accept_incomplete_pgs<E: Env>(store: &Store<E>) {
 async fn open_own_volumes<E: Env>(
     env: &E,
     plan: &Plan,
-    drives: &impl Drives<E::Disk>,
+    drives: &dyn Drives<E::Disk>,
     mine: &[PlannedVolume],
 ) -> Result<(Vec<(VolumeId, E::Disk)>, LogReplay<E>), (VolumeId, StartError)> {
     let (store_uuid, pg_count) = (plan.store_uuid, plan.config.pg_count);

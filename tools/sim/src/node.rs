@@ -9,7 +9,7 @@ use std::{io, rc::Rc};
 use stria_base::{PgId, VolumeId};
 use stria_engine::{Engine, EngineConfig, EngineError, events::CountingSink};
 use stria_env::{
-    Env,
+    Env, LocalBoxFuture,
     sync::{Receiver, oneshot},
 };
 use stria_node::{
@@ -20,8 +20,7 @@ use stria_pg::Router;
 use stria_store::{Geometry, LogSegment, PgState, ReplayReport, Store, StoreConfig, StoreError, Volumes};
 
 use crate::{
-    store::early_reads,
-    store::interruptions::Traffic,
+    store::{early_reads, interruptions::Traffic},
     world::{SimDisk, SimEnv, World, mesh},
 };
 
@@ -225,8 +224,8 @@ const MESSAGE_NS_MAX: u64 = 50_000;
 struct SimDrives(Machine);
 
 impl Drives<SimDisk> for SimDrives {
-    async fn open(&self, volume: VolumeId) -> io::Result<SimDisk> {
-        Ok(self.0.disks[usize::from(volume.0)].reopened())
+    fn open(&self, volume: VolumeId) -> LocalBoxFuture<'_, io::Result<SimDisk>> {
+        Box::pin(async move { Ok(self.0.disks[usize::from(volume.0)].reopened()) })
     }
 }
 

@@ -8,26 +8,25 @@ mod consistency;
 mod layouts;
 mod multipart;
 
-use serde::{Deserialize, Serialize};
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, pin::pin, sync::Arc};
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 use stria_base::{Amount, BucketId, DataId, Hlc, PgId};
-use stria_env::Env;
+use stria_env::{Env, OutOfLine};
 use stria_store::{
     Allocation, CodedBody, Extent, ExtentBody, LogSegment, MigrationPhase, NewBody, ReferencedSpace,
     SpaceWindow, StoreError,
 };
 
-pub use self::consistency::{AwaitReplicas, LookupOnReplica, PutObjectEarly, WrittenEarly};
-pub use self::layouts::{
-    CancelLayout, CommitLayout, GetLayout, LayoutLocator, OpenLayout, ReapLayouts, ReplaceBody,
+pub use self::{
+    consistency::{AwaitReplicas, LookupOnReplica, PutObjectEarly, WrittenEarly},
+    layouts::{CancelLayout, CommitLayout, GetLayout, LayoutLocator, OpenLayout, ReapLayouts, ReplaceBody},
+    multipart::{
+        AbortUpload, CompleteUpload, CreateUpload, FindUpload, ListParts, ListUploads, PartEntry, PartsPage,
+        PickedPart, PutPart, UploadEntry, UploadsPage,
+    },
 };
-pub use self::multipart::{
-    AbortUpload, CompleteUpload, CreateUpload, FindUpload, ListParts, ListUploads, PartEntry, PartsPage,
-    PickedPart, PutPart, UploadEntry, UploadsPage,
-};
-pub use crate::locator::{ObjectLocator, UploadLocator};
 use crate::{
     backup::{RestoreRows, RowsPage, ScanRows},
     engine::{BucketUsage, Engine},
@@ -62,6 +61,7 @@ use crate::{
 };
 pub use crate::{
     batch::{BatchOutcome, WriteBatch},
+    locator::{ObjectLocator, UploadLocator},
     reshard::ImportRow,
 };
 
@@ -189,7 +189,7 @@ macro_rules! calls {
                     {
                         return answer;
                     }
-                    engine.$run(self).await
+                    OutOfLine(pin!(engine.$run(self))).await
                 }
                 fn output(reply: Reply) -> Self::Output {
                     match reply {

@@ -21,7 +21,7 @@ use std::{
 use stria_base::{CoreId, PgId};
 use stria_engine::{Call, Engine, EngineError, Operation, Reply, calls::CallKind};
 use stria_env::{
-    Env,
+    Env, OutOfLine,
     sync::{Notify, join_all},
     wait::{self, CallTimes},
 };
@@ -170,7 +170,8 @@ impl<E: Env> Router<E> {
         O: Operation<Output = Result<T, EngineError>>,
     {
         if let Some(forwarder) = self.forwarder() {
-            return O::output(forwarder.call(&[pg], operation.into()).await?);
+            let pgs = [pg];
+            return O::output(OutOfLine(pin!(forwarder.call(&pgs, operation.into()))).await?);
         }
         self.run(self.owner(pg), Some(pg), operation).await?
     }
@@ -194,7 +195,9 @@ impl<E: Env> Router<E> {
         while !remaining.is_empty() {
             let groups = self.group_by_owner(std::mem::take(&mut remaining));
             let calls = groups.iter().map(async |pgs| match self.forwarder() {
-                Some(forwarder) => O::output(forwarder.call(pgs, operation(pgs.clone()).into()).await?),
+                Some(forwarder) => {
+                    O::output(OutOfLine(pin!(forwarder.call(pgs, operation(pgs.clone()).into()))).await?)
+                }
                 None => self.call_core(self.owner(pgs[0]), operation(pgs.clone())).await,
             });
             for (pgs, result) in groups.iter().zip(join_all(calls).await) {
@@ -294,7 +297,8 @@ impl<E: Env> Router<E> {
     async fn execute_as_primary(&self, pgs: &[PgId], call: Call) -> Result<Reply, DeliveryFailure> {
         // `cluster` is unset while this core is still opening its store. `WrongShard` makes the
         // caller retry.
-        self.cluster().ok_or(DeliveryFailure::WrongShard)?.0.executor.execute(pgs, call).await
+        let cluster = self.cluster().ok_or(DeliveryFailure::WrongShard)?;
+        OutOfLine(pin!(cluster.0.executor.execute(pgs, call))).await
     }
 
     /// Serves the requests of other cores, each in its own task.

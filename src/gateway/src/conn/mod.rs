@@ -88,13 +88,14 @@ impl Outcome {
 }
 
 /// Turns requests into responses. It is a type parameter of [`serve`], so calls are static.
-pub trait Handler {
+pub trait Handler: Copy {
     /// Whether the request is a health check. These are served even during shutdown, and without
     /// a metadata lease.
     fn is_health_check(state: &CoreState, head: &Head) -> bool;
 
     /// Handles one request. Sets `operation` as soon as it is known, for metrics and logs.
     fn handle(
+        self,
         state: &Rc<CoreState>,
         input: &mut Input,
         head: &Head,
@@ -117,7 +118,12 @@ enum Next {
 /// Serves one client connection until it closes. `count` includes it in the number of open
 /// connections. It is `None` if the connection arrived during shutdown, in which case only health
 /// checks are served.
-pub async fn serve<H: Handler>(state: Rc<CoreState>, count: Option<ConnectionCount>, mut stream: TcpStream) {
+pub async fn serve<H: Handler>(
+    handler: H,
+    state: Rc<CoreState>,
+    count: Option<ConnectionCount>,
+    mut stream: TcpStream,
+) {
     let is_late = count.is_none();
     let (runtime, settings) = (state.env.runtime().clone(), state.tls.borrow().clone());
     let mut peer = stream.peer_addr().ok().map(|peer| peer.ip().to_canonical());
@@ -158,7 +164,7 @@ pub async fn serve<H: Handler>(state: Rc<CoreState>, count: Option<ConnectionCou
         }
         input.step().await;
         let timing = Timing::begun(input.head_begun_ns);
-        let responding = Box::pin(respond::<H>(&state, &mut input, &head, is_late));
+        let responding = Box::pin(respond(handler, &state, &mut input, &head, is_late));
         let next = state.env.stopwatch().time(timing, slot.holder.worked_ns(), responding).await;
         input.end_bandwidth_limit();
         match next {
@@ -181,6 +187,7 @@ async fn read_proxy_header(state: &CoreState, stream: &mut TcpStream) -> io::Res
 /// Responds to a request, or to a failure to read its head. `is_late` is true if the connection
 /// arrived during shutdown.
 async fn respond<H: Handler>(
+    handler: H,
     state: &Rc<CoreState>,
     input: &mut Input,
     head: &Result<Head, HeadReadError>,
@@ -188,7 +195,7 @@ async fn respond<H: Handler>(
 ) -> Next {
     let error = match head {
         Ok(head) if H::is_health_check(state, head) || !is_late && state.has_lease().await => {
-            return serve_request::<H>(state, input, head).await;
+            return serve_request(handler, state, input, head).await;
         }
         Ok(_) if is_late => S3Error::new(ErrorCode::ServiceUnavailable, "The server is stopping."),
         Ok(_) => {
@@ -227,7 +234,12 @@ async fn refuse(state: &Rc<CoreState>, input: &mut Input, error: &S3Error) -> Ne
 }
 
 /// Serves one request, and returns what to do with the connection.
-async fn serve_request<H: Handler>(state: &Rc<CoreState>, input: &mut Input, head: &Head) -> Next {
+async fn serve_request<H: Handler>(
+    handler: H,
+    state: &Rc<CoreState>,
+    input: &mut Input,
+    head: &Head,
+) -> Next {
     let _in_flight = state.counters.begin();
     let request_id = request_id(state);
     let keep = head.keep_alive() && !state.stopping.get();
@@ -244,7 +256,7 @@ async fn serve_request<H: Handler>(state: &Rc<CoreState>, input: &mut Input, hea
         subject: state.logs.subject(state.access_logs.is_enabled()),
     };
     let mut operation = None;
-    let outcome = H::handle(state, input, head, &to, &mut operation).await;
+    let outcome = handler.handle(state, input, head, &to, &mut operation).await;
     let is_refused = holder.take_refusal();
     if let Some(streamed) = input.streamed.take() {
         let error = outcome.error();

@@ -6,10 +6,10 @@
 
 mod acl;
 pub mod bucket;
-pub mod console;
+mod console;
 pub mod events;
 mod explain;
-pub mod health;
+mod health;
 pub(crate) mod iam;
 pub mod ledger;
 pub mod locks;
@@ -24,10 +24,12 @@ mod write_all;
 use std::rc::Rc;
 
 use stria_engine::keys::UploadId;
+use stria_env::{Env, LocalBoxFuture};
 use stria_host::phases::Phase;
 use stria_http::{Head, Method};
 use stria_iam::Budget;
 use stria_qos::{MemoryReservation, Pool};
+use stria_runtime::TcpStream;
 use stria_s3::{ErrorCode, Op, S3Error, State};
 use stria_store::StoreError;
 
@@ -43,7 +45,7 @@ use crate::{
         rate_limit,
         reply::{Reply, ReplyTo},
     },
-    context::CoreState,
+    context::{ConnectionCount, CoreState},
     identity::sessions::token_of,
 };
 
@@ -54,22 +56,52 @@ fn print_upload_id(id: UploadId) -> String {
 
 pub use object::object_meta::{stored_class, wire_class};
 
+/// Handles a request to the management API. The bytes are the part of its path after `/-/v1/`.
+pub type ManagementApi = for<'a> fn(
+    &'a Rc<CoreState>,
+    &'a mut ConnectionInput,
+    &'a Head,
+    &'a [u8],
+    &'a ReplyTo<'a>,
+) -> LocalBoxFuture<'a, Outcome>;
+
 /// The handler of the S3 port.
-pub struct S3Handler;
+#[derive(Clone, Copy)]
+pub struct S3Handler {
+    /// The management API, which belongs to a higher layer.
+    pub management_api: ManagementApi,
+}
+
+impl S3Handler {
+    /// Runs [`crate::conn::serve`] as a task of this core. This function is neither generic nor
+    /// inlined, so the request path is compiled in this crate alone.
+    #[inline(never)]
+    pub fn spawn_connection(self, state: &Rc<CoreState>, count: Option<ConnectionCount>, stream: TcpStream) {
+        state.env.spawn(crate::conn::serve(self, state.clone(), count, stream));
+    }
+}
 
 impl Handler for S3Handler {
     fn is_health_check(state: &CoreState, head: &Head) -> bool {
         health::is_health_check(state, head)
     }
 
-    fn handle(
+    async fn handle(
+        self,
         state: &Rc<CoreState>,
         input: &mut ConnectionInput,
         head: &Head,
         to: &ReplyTo<'_>,
         operation: &mut Option<Op>,
-    ) -> impl Future<Output = Outcome> {
-        handle(state, input, head, to, operation)
+    ) -> Outcome {
+        if let Some(preflight) = console::admit(state, head, to) {
+            return Outcome::Reply(preflight, body_of(state, input, head, None).drain().await);
+        }
+        if let Some(path) = head.path().strip_prefix(b"/-/v1/").filter(|_| !health::is_key(state, head)) {
+            *operation = Some(Op::QueryApi);
+            return (self.management_api)(state, input, head, path, to).await;
+        }
+        handle(state, input, head, to, operation).await
     }
 }
 

@@ -41,6 +41,7 @@ use stria_gateway::{
     telemetry::{logs::CoreLogs, metrics::Counters},
 };
 use stria_host::{
+    data_plane,
     disk::LinuxDisk,
     env::{LinuxEnv, Router},
     net::TcpNet,
@@ -54,11 +55,11 @@ use stria_pg::{ClusterOptions, RouterMessage};
 use stria_qos::FairShare;
 use stria_runtime::{Backend, Core, CoreConfig, InboxReceiver, MeshPort, SlabConfig, TcpListener, TcpStream};
 use stria_sigv4::KeyCache;
-use stria_store::{BackupHoldError, FlushMethod, ReplayReport, ScrubConfig, Store};
+use stria_store::{BackupHoldError, ReplayReport, ScrubConfig, Store};
 
 use crate::{
     serve::{cluster::ShardHandle, memory::MemoryShares},
-    services::PortHandler,
+    services::S3_HANDLER,
 };
 
 /// Everything that a core needs to start.
@@ -105,8 +106,6 @@ pub struct Ready {
     pub uring: bool,
     /// The back end of this core's first volume; `None` if the volume is missing.
     pub disk_backend: Option<String>,
-    /// The method that makes log frames durable.
-    pub flush_method: FlushMethod,
     /// Address on which the core serves S3.
     pub listen: SocketAddr,
     /// Whether every core's rows are on its own volume and nowhere else.
@@ -152,7 +151,7 @@ async fn live(core: Core, start: Start, shares: MemoryShares) -> bool {
     let env = LinuxEnv::new(core);
     start.port.bind(env.runtime());
     let Start { config, shared, inbox, control, snapshot, ready, tls, shard_handle, .. } = start;
-    let router = Router::start(env.clone(), start.port);
+    let router = data_plane::start_router(env.clone(), start.port);
     let stats = shard_handle.as_ref().map(|(shard_handle, _)| shard_handle.stats.clone());
     let Start { identity, volumes, allow_missing_volumes, .. } = start;
     let store = StoreFiles { identity, volumes, allow_missing_volumes };
@@ -253,7 +252,7 @@ fn joining(
 /// Starts the core's background tasks.
 fn start_background_tasks(state: &Rc<CoreState>, config: Arc<Config>, stats: Option<LocalStats>) {
     state.env.spawn(stria_gateway::handlers::ledger::manifest::maintain(state.clone()));
-    state.maintenance.start(scrubbing(&config));
+    data_plane::start_maintenance(&state.maintenance, scrubbing(&config));
     if let Some(stats) = stats {
         super::cluster_tasks::start(state, stats);
     }
@@ -302,7 +301,6 @@ async fn open_core(
         report: opened.report,
         uring: !matches!(env.runtime().backend(), stria_runtime::ActiveBackend::Epoll),
         disk_backend,
-        flush_method: opened.flush_method,
         listen: config.listen,
         listener: None,
         rows_are_local: opened.rows_are_local,
@@ -333,7 +331,7 @@ async fn begin_writes(
     volumes: Vec<VolumePath>,
 ) -> Result<ReplayReport, OpenError> {
     let (engine, is_alone) = (router.engine(), joining.is_none());
-    let report = stria_node::begin(&router, engine.store(), joining).await;
+    let report = data_plane::begin(&router, joining).await;
     let report = report.map_err(|error| OpenError::of(error, &volumes))?;
     if is_alone {
         stria_node::accept_incomplete_pgs(engine.store()).await;
@@ -538,7 +536,7 @@ fn admit(state: &Rc<CoreState>, stream: TcpStream) {
         stream.abort();
         return;
     }
-    state.env.spawn(stria_gateway::conn::serve::<PortHandler>(state.clone(), Some(count), stream));
+    S3_HANDLER.spawn_connection(state, Some(count), stream);
 }
 
 /// Serves connections that arrive during shutdown: health checks report that the server is
@@ -546,9 +544,7 @@ fn admit(state: &Rc<CoreState>, stream: TcpStream) {
 async fn reject_new_connections(state: &Rc<CoreState>, listener: &TcpListener) -> Infallible {
     loop {
         match listener.accept().await {
-            Ok(stream) => {
-                state.env.spawn(stria_gateway::conn::serve::<PortHandler>(state.clone(), None, stream))
-            }
+            Ok(stream) => S3_HANDLER.spawn_connection(state, None, stream),
             Err(_) => state.env.sleep(10_000_000).await,
         }
     }

@@ -21,14 +21,8 @@ use std::rc::Rc;
 
 use stria_base::Throttle;
 use stria_env::Env;
-use stria_gateway::{
-    conn::{ConnectionInput, Handler, Outcome, reply::ReplyTo},
-    context::CoreState,
-    handlers::S3Handler,
-};
-use stria_http::Head;
+use stria_gateway::{context::CoreState, handlers::S3Handler};
 use stria_outbox::Runner;
-use stria_s3::Op;
 
 /// The longest pause between two pages of a lifecycle or tiering pass, in nanoseconds.
 const PAUSE_NS_MAX: u64 = 1_000_000_000;
@@ -52,30 +46,7 @@ pub fn start(state: &Rc<CoreState>, share_percent: u32) {
     }
 }
 
-/// The handler of the S3 port: the management API, and [`S3Handler`] for everything else.
-pub struct PortHandler;
-
-impl Handler for PortHandler {
-    fn is_health_check(state: &CoreState, head: &Head) -> bool {
-        S3Handler::is_health_check(state, head)
-    }
-
-    async fn handle(
-        state: &Rc<CoreState>,
-        input: &mut ConnectionInput,
-        head: &Head,
-        to: &ReplyTo<'_>,
-        operation: &mut Option<Op>,
-    ) -> Outcome {
-        if let Some(preflight) = stria_gateway::handlers::console::admit(state, head, to) {
-            return Outcome::Reply(
-                preflight,
-                stria_gateway::conn::body_of(state, input, head, None).drain().await,
-            );
-        }
-        match api::path_of(state, head) {
-            Some(path) => Box::pin(api::handle(state, input, (head, path), to, operation)).await,
-            None => S3Handler::handle(state, input, head, to, operation).await,
-        }
-    }
-}
+/// The handler of the S3 port, with the management API of these services.
+pub const S3_HANDLER: S3Handler = S3Handler {
+    management_api: |state, input, head, path, to| Box::pin(api::handle(state, input, head, path, to)),
+};

@@ -226,7 +226,7 @@ pub trait Pieces {
     /// The connection that sends the body.
     fn holder(&self) -> &Rc<ConnBudget>;
     /// Appends the next bytes of the body to `out`; false at the end of the body.
-    async fn next(&mut self, out: &mut Vec<u8>) -> Result<bool, Failure>;
+    fn next(&mut self, out: &mut Vec<u8>) -> impl Future<Output = Result<bool, Failure>>;
 }
 
 /// Stores a body of `min..=max` bytes whose length is known only at its end. Returns that length

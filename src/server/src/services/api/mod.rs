@@ -29,7 +29,7 @@ use stria_gateway::{
         reply::{Reply, ReplyTo},
     },
     context::CoreState,
-    handlers::{health, ledger, object::store_body::check_signed},
+    handlers::{ledger, object::store_body::check_signed},
     identity::sessions::token_of,
 };
 use stria_http::{
@@ -41,23 +41,16 @@ use stria_meta::{Bucket, services::ServiceError};
 use stria_placement::Feature;
 use stria_s3::{ErrorCode, Op, Route, S3Error};
 
-const PREFIX: &[u8] = b"/-/v1/";
 /// The largest body of a user's request, which may contain certificates.
 const SETTINGS_BYTES_MAX: usize = 64 << 10;
-
-/// Returns the part of a request's path that follows `/-/v1/`; `None` for other requests.
-pub(super) fn path_of<'h>(state: &CoreState, head: &'h Head) -> Option<&'h [u8]> {
-    head.path().strip_prefix(PREFIX).filter(|_| !health::is_key(state, head))
-}
 
 pub(super) async fn handle(
     state: &Rc<CoreState>,
     input: &mut ConnectionInput,
-    (head, path): (&Head, &[u8]),
+    head: &Head,
+    path: &[u8],
     to: &ReplyTo<'_>,
-    operation: &mut Option<Op>,
 ) -> Outcome {
-    *operation = Some(Op::QueryApi);
     let budget = &Budget::default();
     let (identities, query) = (&state.identities_with(token_of(head).as_deref()), Query::new(head.query()));
     let route = &Route { operation: Op::QueryApi.row(), bucket: None, key: None, query, virtual_host: false };

@@ -1,0 +1,51 @@
+//! Starts the store, the engine and replication on [`LinuxEnv`].
+//!
+//! These functions only call their generic counterparts. Because they are neither generic nor
+//! inlined, the tasks of a data core are compiled in this crate, once and fully optimized. They run
+//! on the core of `router`.
+
+use std::rc::Rc;
+
+use stria_env::LocalBoxFuture;
+use stria_node::{ClusterJoin, Drives, Maintenance, Opened, Plan, StartError};
+use stria_pg::RouterMessage;
+use stria_runtime::MeshPort;
+use stria_store::{ReplayReport, ScrubConfig};
+
+use crate::{
+    disk::LinuxDisk,
+    env::{LinuxEnv, Router},
+};
+
+/// Calls [`stria_pg::Router::start`].
+#[inline(never)]
+#[must_use]
+pub fn start_router(env: LinuxEnv, port: MeshPort<RouterMessage>) -> Router {
+    Router::start(env, port)
+}
+
+/// Calls [`stria_node::open`].
+#[inline(never)]
+pub fn open<'a>(
+    router: &'a Router,
+    plan: &'a Plan,
+    drives: &'a dyn Drives<LinuxDisk>,
+    allow_early_reads: bool,
+) -> LocalBoxFuture<'a, Result<Opened<LinuxEnv>, StartError>> {
+    Box::pin(stria_node::open(router, plan, drives, allow_early_reads))
+}
+
+/// Calls [`stria_node::begin`] with the store of the attached engine.
+#[inline(never)]
+pub fn begin(
+    router: &Router,
+    joining: Option<ClusterJoin<LinuxEnv>>,
+) -> LocalBoxFuture<'_, Result<ReplayReport, StartError>> {
+    Box::pin(stria_node::begin(router, router.engine().store(), joining))
+}
+
+/// Calls [`Maintenance::start`].
+#[inline(never)]
+pub fn start_maintenance(maintenance: &Rc<Maintenance<LinuxEnv>>, scrubbing: ScrubConfig) {
+    maintenance.start(scrubbing);
+}
