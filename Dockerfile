@@ -10,7 +10,7 @@ FROM rust:1.95-slim-bookworm AS build
 WORKDIR /stria
 COPY . .
 ARG STRIA_COMMIT
-RUN cargo build --release --locked --bin stria && tools/packaging/build.sh rootfs --binary target/release/stria
+RUN cargo build --profile dist --locked --bin stria && tools/packaging/build.sh rootfs --binary target/dist/stria
 
 FROM scratch
 COPY --from=build /stria/target/package/rootfs/ /

@@ -14,7 +14,7 @@
 #
 # These environment variables are optional:
 #
-#   STRIA         the server and load generator (default: builds target/release/stria)
+#   STRIA         the server and load generator (default: a release build, or dist with --publish)
 #   SERVE_FLAGS   further options of `stria serve`
 #   SERVER_CPUS, CLIENT_CPUS   CPU lists for taskset (default: half of the CPUs each)
 #   DATA_PARENT   a directory on the drive to measure (default: target)
@@ -53,7 +53,7 @@ usage() {
 }
 
 cases=$full_cases rounds=5 duration=10s warmup=2s publish='' report_flags=()
-labels=(Stria) kinds=(stria) places=("${STRIA:-$top/target/release/stria}")
+labels=(Stria) kinds=(stria) places=("${STRIA:-}")
 add_system() { labels+=("$1") kinds+=("$2") places+=("$3"); }
 while [ $# -gt 0 ]; do
     case $1 in
@@ -79,7 +79,12 @@ if [ ${#report_flags[@]} -gt 0 ] && [ ${#labels[@]} -gt 2 ]; then
     echo "error: --baseline compares two builds of Stria, so it excludes other systems" >&2
     exit 2
 fi
-[ -n "${STRIA:-}" ] || (cd "$top" && cargo build --release --bin stria)
+if [ -z "${STRIA:-}" ]; then
+    profile=release
+    [ -z "$publish" ] || profile=dist
+    (cd "$top" && cargo build --profile "$profile" --bin stria)
+    places[0]=$top/target/$profile/stria
+fi
 stria=${places[0]} port=${PORT:-19300} out=${OUT:-$top/target/benchmarks}
 
 # The servers get the first half of the CPUs that this process may use, and the client the rest.

@@ -3,7 +3,7 @@
 #
 #   tools/packaging/build.sh binary|deb|image|chart|all [--binary PATH]
 #
-# Without --binary, it builds a release binary that needs only glibc 2.28, with a C toolchain from
+# Without --binary, it builds a `dist` binary that needs only glibc 2.28, with a C toolchain from
 # conda-forge (which needs micromamba). Two more commands serve the Dockerfile and the tests:
 #
 #   tools/packaging/build.sh rootfs --binary PATH    the files of the image
@@ -52,8 +52,8 @@ prepare_binary() {
     [ ! -e "$work/stria" ] || return 0
     need strip binutils
     if [ -z "$binary" ]; then
-        portable_cargo build --release --locked --bin stria
-        binary=$target/portable/$triple/release/stria
+        portable_cargo build --profile dist --locked --bin stria
+        binary=$target/portable/$triple/dist/stria
         [ "$(printf '%s\n' "$GLIBC" "$(glibc_of "$binary")" | sort -V | tail -n 1)" = "$GLIBC" ] ||
             fail "the binary needs glibc $(glibc_of "$binary")" "unset RUSTFLAGS and CFLAGS"
     fi
