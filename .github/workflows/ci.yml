@@ -4,12 +4,15 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 1 * * *"
+  workflow_dispatch:
 
 permissions:
   contents: read
 
 concurrency:
-  group: ci-${{ github.ref }}
+  group: ci-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
@@ -24,18 +27,71 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - uses: actions/setup-node@v4
-        with:
-          node-version: 22
-      - name: Install the prerequisites
-        run: |
-          git config --global --add safe.directory "$PWD"
-          rustup component add clippy rustfmt
-          apt-get update
-          apt-get install -y --no-install-recommends chromium fuse3 iproute2 python3-venv
+      - uses: ./.github/actions/prerequisites
       - run: .ci/run
       - uses: actions/upload-artifact@v4
         if: failure()
         with:
           name: logs
           path: target/ci
+
+  s3-tests:
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init --ulimit memlock=-1 --volume /dev:/dev
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/prerequisites
+      - uses: actions/checkout@v4
+        with:
+          repository: ceph/s3-tests
+          ref: 8f0ae7b404a3a2fcf7038bf1e6bf29544fe9b6a3
+          path: target/ceph-s3-tests
+          persist-credentials: false
+      - run: cargo xtask s3-tests target/ceph-s3-tests
+
+  nightly:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-latest
+    timeout-minutes: 355
+    env:
+      # Each run resumes where the last one ended, and compares its speed with the last good build.
+      STATE: |
+        target/nightly/results
+        target/nightly/target/benchmark-baseline
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init --ulimit memlock=-1 --volume /dev:/dev
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/prerequisites
+      - uses: actions/setup-go@v5
+        with:
+          go-version: stable
+          cache: false
+      - name: Install the prerequisites of the nightly tier
+        run: >-
+          apt-get install -y --no-install-recommends busybox-static cpio default-jdk-headless docker.io
+          libisal-dev linux-image-6.12-amd64 maven nginx qemu-system-x86
+      - uses: actions/cache/restore@v4
+        with:
+          path: ${{ env.STATE }}
+          key: nightly-${{ github.run_id }}-${{ github.run_attempt }}
+          restore-keys: nightly-
+      - run: cargo xtask nightly --hours 5
+      - uses: actions/cache/save@v4
+        if: always()
+        with:
+          path: ${{ env.STATE }}
+          key: nightly-${{ github.run_id }}-${{ github.run_attempt }}
+      - uses: actions/upload-artifact@v4
+        if: always()
+        with:
+          name: nightly-results
+          path: target/nightly/results

@@ -1,13 +1,10 @@
 #!/usr/bin/env bash
 # Backs up an erasure-coded cluster under load into a real MinIO, destroys it, and restores it.
-# Installs MinIO below the target directory if the machine lacks it, which needs micromamba.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
-tools=$(realpath -m "${CARGO_TARGET_DIR:-target}/tools")
-PATH=$PATH:$tools/minio/bin
-command -v minio >/dev/null ||
-    micromamba create -y -p "$tools/minio" -c conda-forge minio-server=2025.01.20.14.49.07
+tools/scripts/install-test-servers.sh
+PATH=$(realpath "${CARGO_TARGET_DIR:-target}/tools/bin"):$PATH
 
 data=$(mktemp -d) address=127.0.0.61:19610
 export BACKUP_ACCESS_KEY_ID=backup-user BACKUP_SECRET_ACCESS_KEY=backup-password

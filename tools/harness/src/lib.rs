@@ -13,6 +13,7 @@ mod ports;
 mod process;
 mod server;
 mod setup;
+pub mod skip;
 
 pub use self::{
     cleanup::Scratch,

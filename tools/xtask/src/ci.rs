@@ -2,11 +2,11 @@
 //! time, because many of them mostly wait.
 //!
 //! A failed step does not stop the steps that do not depend on it. Each step has a budget of CPU
-//! seconds, which other load on the machine hardly affects; together the budgets fit 40 minutes on
-//! two cores. A step over its budget is marked in the output but does not fail.
+//! seconds, which other load on the machine hardly affects; together the budgets fit 30 minutes on
+//! two cores. A step over its budget is marked in the output but does not fail. A step that skips
+//! a check fails, unless `.ci/allowed-skips` lists the check.
 
 use std::{
-    collections::BTreeSet,
     fs::{self, File},
     path::{Path, PathBuf},
     process::{Command, ExitCode, Stdio},
@@ -15,8 +15,12 @@ use std::{
 };
 
 use crate::{
-    check, clients, conformance, load, loom, prerequisites,
-    run::{OWN_PROGRAM, Profile, Programs, cargo, command, exit, output, succeeds, target, top},
+    check, clients, conformance, load,
+    outcome::{Outcome, describe_skips},
+    prerequisites,
+    run::{
+        OWN_PROGRAM, Profile, Programs, cargo, command, exit, has_no_failure, output, succeeds, target, top,
+    },
     simulator, suites, tidy,
 };
 
@@ -29,36 +33,42 @@ const TAIL_LINES: usize = 30;
 /// processes together.
 const CPU_LINE: &str = "processor seconds: ";
 
+/// The steps that others refer to.
+const BUILD: &str = "build";
+const INSTALL: &str = "installation";
+const TESTS: &str = "workspace tests";
+
 struct Step {
     name: &'static str,
-    /// The step that has to pass before this one begins.
-    after: Option<&'static str>,
+    /// The steps that have to end before this one begins. If the build fails, this step fails too.
+    after: &'static [&'static str],
     cpu_s_max: u64,
     run: fn() -> bool,
 }
 
 const fn step(name: &'static str, cpu_s_max: u64, run: fn() -> bool) -> Step {
-    Step { name, after: Some("build"), cpu_s_max, run }
+    Step { name, after: &[BUILD], cpu_s_max, run }
+}
+
+const fn after_install(name: &'static str, cpu_s_max: u64, run: fn() -> bool) -> Step {
+    Step { name, after: &[BUILD, INSTALL], cpu_s_max, run }
 }
 
 const fn first(name: &'static str, cpu_s_max: u64, run: fn() -> bool) -> Step {
-    Step { name, after: None, cpu_s_max, run }
+    Step { name, after: &[], cpu_s_max, run }
 }
 
 /// All steps, in the order in which they begin. Steps that mostly wait stand next to steps that
 /// compute.
 const STEPS: &[Step] = &[
-    first("build", 1650, suites::build),
+    first(BUILD, 1000, suites::build),
+    first(INSTALL, 60, install),
     first("format", 10, || succeeds(&mut cargo(&["fmt", "--all", "--check"]))),
     first("tidy", 10, || tidy::run() == ExitCode::SUCCESS),
-    first("clients, installed", 60, || clients::run(&words("--quick --install")) == ExitCode::SUCCESS),
     step("clippy", 340, || succeeds(&mut check::clippy())),
-    step("tests", 850, || suites::pass(&suites::built(), &[], &[])),
-    Step { after: Some("clippy"), ..step("documentation", 170, documentation) },
-    step("end-to-end tests, epoll", 340, || suites::pass(&end_to_end(), &[], EPOLL)),
-    step("tests with prerequisites", 45, || {
-        prerequisites::pass(&suites::built(), &[], &[]) & prerequisites::pass(&end_to_end(), &[], EPOLL)
-    }),
+    step(TESTS, 850, || succeeds(&mut cargo(&["test", "--workspace", "--no-fail-fast", "--quiet"]))),
+    after_install("tests with prerequisites", 45, || prerequisites::pass(&suites::built(), &[], &[])),
+    step("end-to-end tests of S3, epoll", 60, epoll),
     step("io_uring refused by seccomp", 20, seccomp),
     step("simulator", 180, || {
         succeeds(&mut simulator::start(TESTED, &["--seeds", "0..2000", "--jobs", "2"]))
@@ -75,31 +85,29 @@ const STEPS: &[Step] = &[
         let arguments = ["--workload", "outbox", "--seeds", "0..32", "--jobs", "2"];
         succeeds(&mut simulator::start(TESTED, &arguments))
     }),
-    step("kills", 40, || succeeds(&mut load::start(TESTED, "crash", &["--kills", "20"]))),
-    step("cluster crashes", 70, || succeeds(&mut load::start(TESTED, "cluster", &["--kills", "3"]))),
-    step("cluster partitions", 60, || succeeds(&mut load::start(TESTED, "cluster", &["--cuts", "2"]))),
+    step("kills", 40, || has_no_failure(&mut load::start(TESTED, "crash", &["--kills", "20"]))),
+    step("cluster crashes", 70, || has_no_failure(&mut load::start(TESTED, "cluster", &["--kills", "3"]))),
+    after_install("cluster partitions", 60, || {
+        has_no_failure(&mut load::start(TESTED, "cluster", &["--cuts", "2"]))
+    }),
     step("crash states", 150, || {
         succeeds(&mut simulator::start(TESTED, &["--crash-states", "ci", "--jobs", "2"]))
     }),
     step("single faults", 10, || simulator::faults_match(TESTED, false)),
-    step("conformance", 50, || succeeds(&mut conformance::start(TESTED, &[]))),
-    step("disk faults", 60, || succeeds(&mut load::start(TESTED, "fault-disk", &[]))),
-    step("raw devices", 20, || succeeds(&mut load::start(TESTED, "devices", &[]))),
-    step("overload", 60, || succeeds(&mut load::start(TESTED, "overload", &["--quick"]))),
+    step("conformance", 50, || has_no_failure(&mut conformance::start(TESTED, &[]))),
+    after_install("disk faults", 60, || has_no_failure(&mut load::start(TESTED, "fault-disk", &[]))),
+    step("raw devices", 20, || has_no_failure(&mut load::start(TESTED, "devices", &[]))),
+    step("overload", 60, || has_no_failure(&mut load::start(TESTED, "overload", &["--quick"]))),
     step("configuration page", 1, config_page),
-    step("clients", 160, || {
+    after_install("clients", 160, || {
         let run = |more: &str| {
             let all = format!("--quick --binary {} {more}", TESTED.path("stria"));
             clients::run(&words(&all)) == ExitCode::SUCCESS
         };
         run("") && run("--tls protection aws-sdk-js")
     }),
-    step("console", 60, || clients::console::run(&["--binary".into(), TESTED.path("stria")])),
-    first("loom models of the cross-core queues", 110, loom::hold),
+    after_install("console", 60, || clients::console::run(&["--binary".into(), TESTED.path("stria")])),
 ];
-
-/// The environment that makes the end-to-end tests start their servers with epoll.
-const EPOLL: &[(&str, &str)] = &[("STRIA_TEST_IO_BACKEND", "epoll")];
 
 /// The built programs that the steps run.
 const TESTED: Programs = Programs::built(Profile::Dev);
@@ -109,16 +117,26 @@ pub fn words(text: &str) -> Vec<String> {
     text.split_whitespace().map(str::to_owned).collect()
 }
 
-fn documentation() -> bool {
-    let mut doc = cargo(&["doc", "--workspace", "--no-deps", "--quiet"]);
-    succeeds(doc.env("RUSTDOCFLAGS", "-D warnings"))
+/// Installs the programs that other steps need. Debian packages need root.
+fn install() -> bool {
+    let mut passed = true;
+    for (package, program) in
+        [("chromium", "chromium"), ("iproute2", "ip"), ("nftables", "nft"), ("xz-utils", "xz")]
+    {
+        if clients::debian(package, program).is_err() {
+            println!("cannot install {program}\nhint: run `apt-get install {package}` as root");
+            passed = false;
+        }
+    }
+    passed &= prerequisites::install_servers();
+    passed & (clients::run(&words("--quick --install")) == ExitCode::SUCCESS)
 }
 
-/// The end-to-end suite, which reads `STRIA_TEST_IO_BACKEND`.
-fn end_to_end() -> Vec<suites::Suite> {
-    let mut suites = suites::built();
-    suites.retain(|suite| suite.name == "e2e");
-    suites
+/// Runs the end-to-end tests of the S3 API with epoll. The nightly tier runs the others.
+fn epoll() -> bool {
+    suites::built().iter().find(|suite| suite.name == "e2e").is_some_and(|suite| {
+        succeeds(suite.command(&[]).args(["--quiet", "s3::"]).env("STRIA_TEST_IO_BACKEND", "epoll"))
+    })
 }
 
 /// Checks that the runtime and the server use epoll by themselves where io_uring is refused, as
@@ -151,14 +169,20 @@ fn config_page() -> bool {
 enum State {
     Left,
     Running,
-    Passed,
-    Failed,
+    Ended(Outcome),
 }
 
-/// Runs all steps, or those whose name contains one of `only` and the steps that these need.
-pub fn run(only: &[String]) -> ExitCode {
+/// Runs all steps, or those whose name contains one of the arguments and the steps that these need.
+pub fn run(arguments: &[String]) -> ExitCode {
     let begun = Instant::now();
-    let chosen = chosen(only);
+    let chosen = match chosen(arguments) {
+        Ok(chosen) => chosen,
+        Err(word) => {
+            let names: Vec<&str> = STEPS.iter().map(|step| step.name).collect();
+            eprintln!("error: no step matches '{word}'\nhint: the steps are\n  {}", names.join("\n  "));
+            return ExitCode::from(2);
+        }
+    };
     let states = Mutex::new(vec![State::Left; chosen.len()]);
     let changed = Condvar::new();
     std::thread::scope(|scope| {
@@ -170,7 +194,7 @@ pub fn run(only: &[String]) -> ExitCode {
     let failed: Vec<&Step> = chosen
         .iter()
         .zip(&states)
-        .filter(|(_, state)| **state != State::Passed)
+        .filter(|(_, state)| **state == State::Ended(Outcome::Failed))
         .map(|(step, _)| *step)
         .collect();
     for step in &failed {
@@ -180,9 +204,15 @@ pub fn run(only: &[String]) -> ExitCode {
         let text = String::from_utf8_lossy(&text);
         relevant_lines(&text).iter().for_each(|line| println!("{line}"));
     }
-    println!("\n{:>5} s of at most 2400 on two cores without neighbours", begun.elapsed().as_secs());
-    println!("\n{} passed, {} failed", chosen.len() - failed.len(), failed.len());
-    exit(failed.is_empty() && !chosen.is_empty())
+    let count = |outcome| states.iter().filter(|state| **state == State::Ended(outcome)).count();
+    println!(
+        "\n{} passed, {} skipped, {} failed in {} s",
+        count(Outcome::Passed),
+        count(Outcome::Skipped),
+        failed.len(),
+        begun.elapsed().as_secs()
+    );
+    exit(failed.is_empty())
 }
 
 /// Returns the most useful lines of a failed step's output: those of the first failed test, or else
@@ -194,28 +224,35 @@ fn relevant_lines(output: &str) -> Vec<&str> {
     lines.into_iter().skip(first).take(TAIL_LINES).collect()
 }
 
-fn chosen(only: &[String]) -> Vec<&'static Step> {
-    let is_named = |step: &Step| only.is_empty() || only.iter().any(|word| step.name.contains(word.as_str()));
-    let mut names: Vec<&str> = STEPS.iter().filter(|step| is_named(step)).map(|step| step.name).collect();
-    // Every step stands after the one it needs, so going backwards finds all that are needed.
-    for step in STEPS.iter().rev() {
-        if let Some(needed) = step.after.filter(|_| names.contains(&step.name)) {
-            names.push(needed);
-        }
+/// Selects the steps to run. The error is an argument that matches no step.
+fn chosen(arguments: &[String]) -> Result<Vec<&'static Step>, &str> {
+    let only: Vec<&str> =
+        arguments.iter().map(String::as_str).filter(|word| *word != "--after-tests").collect();
+    if let Some(unknown) = only.iter().find(|word| !STEPS.iter().any(|step| step.name.contains(**word))) {
+        return Err(unknown);
     }
-    STEPS.iter().filter(|step| names.contains(&step.name)).collect()
+    let have_tests_run = only.len() < arguments.len();
+    let is_named = |step: &Step| only.is_empty() || only.iter().any(|word| step.name.contains(word));
+    let is_needed =
+        |step: &Step| STEPS.iter().any(|other| is_named(other) && other.after.contains(&step.name));
+    let steps = STEPS.iter().filter(|step| is_named(step) || is_needed(step));
+    Ok(steps.filter(|step| !have_tests_run || step.name != TESTS).collect())
+}
+
+/// Returns the outcome of the step `name`, or `None` if it has not ended.
+fn outcome_of(name: &str, steps: &[&Step], states: &[State]) -> Option<Outcome> {
+    match states[steps.iter().position(|step| step.name == name)?] {
+        State::Ended(outcome) => Some(outcome),
+        State::Left | State::Running => None,
+    }
 }
 
 /// The next step that can begin: `Ok(None)` when none is left, `Err` when those that are left have
 /// to wait.
 fn next(steps: &[&Step], states: &[State]) -> Result<Option<usize>, ()> {
-    let needed = |step: &Step| {
-        let needed = steps.iter().position(|other| Some(other.name) == step.after);
-        needed.map_or(State::Passed, |needed| states[needed])
-    };
+    let can_begin = |step: &Step| step.after.iter().all(|name| outcome_of(name, steps, states).is_some());
     let left = || (0..steps.len()).filter(|nth| states[*nth] == State::Left);
-    // If the step that another one needs has failed, the other one begins, too, and fails at once.
-    match left().find(|nth| matches!(needed(steps[*nth]), State::Passed | State::Failed)) {
+    match left().find(|nth| can_begin(steps[*nth])) {
         None if left().next().is_some() => Err(()),
         found => Ok(found),
     }
@@ -224,59 +261,58 @@ fn next(steps: &[&Step], states: &[State]) -> Result<Option<usize>, ()> {
 fn work(steps: &[&Step], states: &Mutex<Vec<State>>, changed: &Condvar) {
     let lock = || states.lock().expect("no step panics");
     loop {
-        let (nth, can_pass) = {
-            let mut states = changed.wait_while(lock(), |states| next(steps, states).is_err());
-            let states = states.as_mut().expect("no step panics");
-            let Ok(Some(nth)) = next(steps, states) else { return };
-            states[nth] = State::Running;
-            let needed = steps.iter().position(|other| Some(other.name) == steps[nth].after);
-            (nth, needed.is_none_or(|needed| states[needed] == State::Passed))
-        };
-        let passed = if can_pass {
-            run_step(steps[nth])
+        let mut states =
+            changed.wait_while(lock(), |states| next(steps, states).is_err()).expect("no step panics");
+        let Ok(Some(nth)) = next(steps, &states) else { return };
+        states[nth] = State::Running;
+        let step = steps[nth];
+        let lacks_build =
+            step.after.contains(&BUILD) && outcome_of(BUILD, steps, &states) == Some(Outcome::Failed);
+        drop(states);
+        let outcome = if lacks_build {
+            let _ = fs::write(log(step), "not run, because the build failed\n");
+            Outcome::Failed
         } else {
-            let needed = steps[nth].after.unwrap_or_default();
-            println!("   FAILED  {}: needs '{needed}'", steps[nth].name);
-            fs::write(log(steps[nth]), format!("not run: '{needed}' failed\n")).is_err()
+            run_step(step)
         };
-        lock()[nth] = if passed { State::Passed } else { State::Failed };
+        lock()[nth] = State::Ended(outcome);
         changed.notify_all();
     }
 }
 
 fn log(step: &Step) -> PathBuf {
-    target().join("ci").join(format!("{}.log", step.name.replace(", ", "-").replace(' ', "-")))
+    target().join("ci").join(format!("{}.log", step.name.replace(", ", "-").replace([' ', '/'], "-")))
 }
 
 /// Runs one step as a process of its own, so that everything it prints is kept, and prints how long
 /// it took.
-fn run_step(step: &Step) -> bool {
+fn run_step(step: &Step) -> Outcome {
     let (begun, log) = (Instant::now(), log(step));
-    let passed = run_logged(step, &log);
+    let status = run_logged(step, &log);
     let text = fs::read(&log).unwrap_or_default();
     let text = String::from_utf8_lossy(&text);
     let cpu_s: u64 =
         text.lines().rev().find_map(|line| line.strip_prefix(CPU_LINE)?.parse().ok()).unwrap_or_default();
     let over = if cpu_s > step.cpu_s_max { "  MORE THAN ITS LIMIT" } else { "" };
     let (seconds, limit) = (begun.elapsed().as_secs(), step.cpu_s_max);
-    let verdict = if passed { "ok    " } else { "FAILED" };
-    println!("{seconds:>5} s, processor {cpu_s:>4} of {limit:>4} s  {verdict}  {}{over}", step.name);
-    // A check that this machine cannot run must not look as if it had passed.
-    let skipped: BTreeSet<&str> = text.lines().filter(|line| line.contains("SKIPPED")).collect();
-    skipped.iter().for_each(|line| println!("         {line}"));
-    passed
+    let outcome = Outcome::of(status, &text);
+    let verdict = outcome.name();
+    let skips = describe_skips(&text);
+    print!("{seconds:>5} s, processor {cpu_s:>4} of {limit:>4} s  {verdict:7}  {}{over}\n{skips}", step.name);
+    outcome
 }
 
-fn run_logged(step: &Step, log: &Path) -> bool {
+/// Returns the exit status of the step's process.
+fn run_logged(step: &Step, log: &Path) -> Option<i32> {
     let kept = fs::create_dir_all(log.parent().expect("a file in a folder")).and_then(|()| File::create(log));
     let Ok(file) = kept else {
         println!("cannot write {}", log.display());
-        return false;
+        return None;
     };
-    let Ok(copy) = file.try_clone() else { return false };
+    let copy = file.try_clone().ok()?;
     let mut process = Command::new(OWN_PROGRAM);
     process.args(["ci-step", step.name]).stdin(Stdio::null()).stdout(file).stderr(copy);
-    succeeds(&mut process)
+    process.status().ok()?.code()
 }
 
 /// Runs the step of this name in this process.
@@ -303,21 +339,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_fit_forty_minutes_of_two_cores() {
-        assert!(STEPS.iter().map(|step| step.cpu_s_max).sum::<u64>() <= 2 * 40 * 60);
+    fn limits_fit_thirty_minutes_of_two_cores() {
+        assert!(STEPS.iter().map(|step| step.cpu_s_max).sum::<u64>() <= 2 * 30 * 60);
     }
 
     #[test]
     fn a_step_begins_when_its_need_has_ended() {
         let steps: Vec<&Step> = STEPS.iter().collect();
         let at = |name: &str| steps.iter().position(|step| step.name == name).expect("a step");
-        let mut states = vec![State::Passed; steps.len()];
+        let mut states = vec![State::Ended(Outcome::Passed); steps.len()];
         states[at("build")] = State::Running;
-        states[at("tests")] = State::Left;
+        states[at(TESTS)] = State::Left;
         assert_eq!(next(&steps, &states), Err(()), "the build runs");
-        states[at("build")] = State::Failed;
-        assert_eq!(next(&steps, &states), Ok(Some(at("tests"))), "to fail at once");
-        states[at("tests")] = State::Failed;
+        states[at("build")] = State::Ended(Outcome::Failed);
+        assert_eq!(next(&steps, &states), Ok(Some(at(TESTS))), "to fail at once");
+        states[at(TESTS)] = State::Ended(Outcome::Failed);
         assert_eq!(next(&steps, &states), Ok(None));
     }
 
@@ -330,8 +366,11 @@ mod tests {
 
     #[test]
     fn a_chosen_step_brings_what_it_needs() {
-        let names = |word: &str| chosen(&[word.to_owned()]).iter().map(|step| step.name).collect::<Vec<_>>();
-        assert_eq!(names("documentation"), ["build", "clippy", "documentation"]);
-        assert!(chosen(&["nothing of that name".to_owned()]).is_empty());
+        let names = |word: &str| {
+            chosen(&[word.to_owned()]).expect("a step").iter().map(|step| step.name).collect::<Vec<_>>()
+        };
+        assert_eq!(names("console"), [BUILD, INSTALL, "console"]);
+        assert_eq!(names("--after-tests").len(), STEPS.len() - 1);
+        assert!(chosen(&words("console misspelled")).is_err());
     }
 }

@@ -2,7 +2,7 @@
 //! own in `tools/clients` or `tools/clients-rust`.
 //!
 //! Invariant: a client counts as passed only when its program ran to its end and printed what it
-//! checked; a client that cannot be installed is "not available", never passed. The server and its
+//! checked; a client that cannot be installed is skipped, never passed. The server and its
 //! data are removed afterwards.
 
 pub mod console;
@@ -18,6 +18,7 @@ use std::{
     time::Instant,
 };
 
+pub use self::programs::debian;
 use self::{
     programs::{Environment, Places, Program, Source},
     server::Server,
@@ -259,6 +260,7 @@ fn run_one(client: &'static Client, places: &Places, server: &Server, quick: boo
     let mut program = match places.start_of(&client.program, &client.source) {
         Ok(program) => program,
         Err(why) => {
+            stria_harness::skip::report(&format!("client {}", client.name), why);
             row.verdict = Verdict::NotAvailable(why);
             return row;
         }

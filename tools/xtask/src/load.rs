@@ -6,13 +6,13 @@
 
 use std::process::{Command, ExitCode};
 
-use crate::run::{Profile, Programs, exit, succeeds, target};
+use crate::run::{Profile, Programs, exit, has_no_failure, target};
 
 /// Builds all programs without optimisation, and runs `stria-load COMMAND`.
 pub fn run(command: &str, arguments: &[String]) -> ExitCode {
     exit(Programs::build(Profile::Dev).is_some_and(|programs| {
         let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-        succeeds(&mut start(programs, command, &arguments))
+        has_no_failure(&mut start(programs, command, &arguments))
     }))
 }
 

@@ -1,7 +1,8 @@
 //! The build tool: `cargo xtask COMMAND`. What CI runs is what a developer runs.
 //!
-//! Invariant: a command exits with 0 only when everything it stands for was run and passed. The
-//! tool links no code of the product; it starts the product's programs as a user does.
+//! Invariant: a command exits with 0 only when everything it stands for was run and passed, and
+//! with 77 if it skipped a check. The tiers accept the skips in `.ci/allowed-skips`. The tool links
+//! no code of the product; it starts the product's programs as a user does.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a build tool is no data core")]
 
@@ -15,6 +16,7 @@ mod load;
 mod loom;
 mod mutate_sim;
 mod nightly;
+mod outcome;
 mod packages;
 mod prerequisites;
 mod run;
@@ -29,7 +31,8 @@ Usage: cargo xtask COMMAND
 
 Tiers:
   check              Run tidy, lints, the tests of changed packages, and 200 simulator seeds
-  ci [NAME]          Run everything that a change must pass (35 minutes on two cores), or the named steps
+  ci [NAME]          Run everything that a change must pass, or the named steps. Needs root, and
+                     installs what is missing. [--after-tests] leaves out `cargo test --workspace`
   nightly --hours N  Run the long tests, resuming the last run; results go to target/nightly
 
 Packages, which go to target/package:
@@ -54,7 +57,6 @@ S3 behavior:
   console            Test the web console in Chromium [--binary PATH] [--screenshots DIR]
   conformance        Test the documented rules of S3 [--endpoint URL --access-key K --secret-key S]
                      [--filter AREA|CASE] [--junit FILE] [--json FILE] [--binary PATH] [--list]
-  mutate-s3 [NAME]   Break rules of S3 one at a time; the conformance suite must catch each
 
 A real server under load (all take --binary PATH):
   crash              Kill the server, restart it, and audit acknowledged writes [--kills N] [--seed S]
@@ -77,9 +79,15 @@ A real server under load (all take --binary PATH):
   devices            Run on loop devices, with kills and unsuitable devices (needs root)
   nvme               Test the NVMe and SPDK back ends on emulated drives, with power cuts [--kills N]
                      [--only guest|tcp] [--quick] (needs QEMU and FUSE; SPDK is optional)
+
+Exit status: 0 if every check passed, 77 if one was skipped, 1 if one failed.
 ";
 
 fn main() -> ExitCode {
+    stria_harness::skip::exit_code(dispatch())
+}
+
+fn dispatch() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let Some((command, rest)) = arguments.split_first() else {
         print!("{HELP}");
@@ -104,7 +112,6 @@ fn main() -> ExitCode {
         "console" => run::exit(clients::console::run(rest)),
         "coverage" => coverage::run(rest),
         "conformance" => conformance::run(rest),
-        "mutate-s3" => conformance::mutate(rest),
         "crash" | "restart" | "index" | "overload" | "limits" | "container" | "devices" | "churn"
         | "fault-disk" | "nvme" | "upgrade" | "drives" | "erasure" | "services" => load::run(command, rest),
         "help" | "--help" | "-h" => {

@@ -2,13 +2,15 @@
 //!
 //! Such a test is marked `#[ignore = "needs ..."]`, so `cargo test` reports it as ignored, and it
 //! fails when it is run without its prerequisite. This module reads the reasons from the test
-//! programs, probes the machine, and runs the tests that it can. A reason that starts with "needs"
-//! but has no probe is an error. Tests that are ignored for other reasons are not run.
+//! programs, probes the machine, and runs the tests that it can. A test that belongs to the nightly
+//! tier has a reason that starts with "nightly:". Any other reason without a probe is an error.
 
 use std::process::Command;
 
+use stria_harness::skip;
+
 use crate::{
-    run::{output, succeeds},
+    run::{command, output, succeeds, target},
     suites::Suite,
 };
 
@@ -28,6 +30,10 @@ const PROBES: &[(&str, &str)] = &[
     ("needs a mount namespace (root)", "unshare --mount true"),
     ("needs python3 and ptrace", PTRACE),
     ("needs io_uring and 64 MiB of locked memory", URING),
+    (
+        "needs 4 KiB pages and no file size limit",
+        r#"[ "$(getconf PAGESIZE)" = 4096 ] && [ "$(ulimit -f)" = unlimited ]"#,
+    ),
     ("needs the program minio", "minio --version"),
     ("needs the program moto_server", "moto_server --help"),
     ("needs the program vault", "vault version"),
@@ -35,10 +41,17 @@ const PROBES: &[(&str, &str)] = &[
     ("needs the program xz", "xz --version"),
 ];
 
-/// Runs the ignored tests of `suites` whose prerequisites this machine meets, and prints a line
-/// with `SKIPPED` for each other one. The other arguments are those of [`crate::suites::pass`].
+/// Installs MinIO, Vault and moto below the target directory, where [`pass`] finds them.
+pub fn install_servers() -> bool {
+    succeeds(&mut command("bash", &["tools/scripts/install-test-servers.sh"]))
+}
+
+/// Runs the ignored tests of `suites` whose prerequisites this machine meets, and reports each
+/// other one as skipped. The other arguments are those of [`crate::suites::pass`].
 /// Returns whether no test failed.
 pub fn pass(suites: &[Suite], under: &[String], environment: &[(&str, &str)]) -> bool {
+    let path =
+        format!("{}:{}", target().join("tools/bin").display(), std::env::var("PATH").unwrap_or_default());
     let mut passed = true;
     for suite in suites {
         let Some(report) = report_of_ignored(suite) else {
@@ -49,10 +62,12 @@ pub fn pass(suites: &[Suite], under: &[String], environment: &[(&str, &str)]) ->
         let mut runnable = Vec::new();
         for (test, reason) in with_prerequisites(&report) {
             match PROBES.iter().find(|(known, _)| *known == reason) {
-                Some((_, probe)) if output(Command::new("sh").args(["-c", probe])).is_some() => {
+                Some((_, probe))
+                    if output(Command::new("sh").args(["-c", probe]).env("PATH", &path)).is_some() =>
+                {
                     runnable.push(test);
                 }
-                Some(_) => println!("{test}: SKIPPED, {reason}"),
+                Some(_) => skip::report(test, reason),
                 None => {
                     println!("{test}: no probe for '{reason}'; add one to {}", file!());
                     passed = false;
@@ -62,7 +77,7 @@ pub fn pass(suites: &[Suite], under: &[String], environment: &[(&str, &str)]) ->
         if !runnable.is_empty() {
             let mut tests = suite.command(under);
             tests.args(["--ignored", "--exact"]).args(runnable).envs(environment.iter().copied());
-            passed &= succeeds(&mut tests);
+            passed &= succeeds(tests.env("PATH", &path));
         }
     }
     passed
@@ -79,10 +94,12 @@ fn report_of_ignored(suite: &Suite) -> Option<String> {
     output(suite.command(&[]).args(["--color=never", "--exact"]).args(names))
 }
 
-/// Returns the name and the reason of each test in `report` that is ignored for a prerequisite.
+/// Returns the name and the reason of each test in `report` that is ignored, except those of the
+/// nightly tier.
 fn with_prerequisites(report: &str) -> impl Iterator<Item = (&str, &str)> {
-    let ignored = report.lines().filter_map(|line| line.strip_prefix("test ")?.split_once(" ... ignored, "));
-    ignored.filter(|(_, reason)| reason.starts_with("needs "))
+    let ignored = report.lines().filter_map(|line| line.strip_prefix("test ")?.split_once(" ... ignored"));
+    let ignored = ignored.map(|(test, reason)| (test, reason.trim_start_matches(", ")));
+    ignored.filter(|(_, reason)| !reason.starts_with("nightly:"))
 }
 
 #[cfg(test)]
@@ -90,8 +107,9 @@ mod tests {
     use super::with_prerequisites;
 
     #[test]
-    fn tests_ignored_for_other_reasons_are_not_selected() {
-        let report = "test a::b ... ignored, needs root\ntest c ... ignored, slow\ntest d ... ignored\n";
-        assert_eq!(with_prerequisites(report).collect::<Vec<_>>(), [("a::b", "needs root")]);
+    fn only_nightly_tests_are_left_out() {
+        let report =
+            "test a::b ... ignored, needs root\ntest c ... ignored, nightly: slow\ntest d ... ignored\n";
+        assert_eq!(with_prerequisites(report).collect::<Vec<_>>(), [("a::b", "needs root"), ("d", "")]);
     }
 }

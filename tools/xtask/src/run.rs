@@ -5,7 +5,7 @@
 
 use std::{
     path::{Path, PathBuf},
-    process::{Command, ExitCode},
+    process::{Command, ExitCode, ExitStatus},
 };
 
 /// The program that is running now, even after a build has replaced its file.
@@ -45,13 +45,16 @@ pub fn cargo(arguments: &[&str]) -> Command {
 
 /// Runs a command to its end, with its output shown. Returns whether it succeeded.
 pub fn succeeds(command: &mut Command) -> bool {
-    match command.status() {
-        Ok(status) => status.success(),
-        Err(error) => {
-            eprintln!("cannot start {:?}: {error}", command.get_program());
-            false
-        }
-    }
+    status(command).is_some_and(|status| status.success())
+}
+
+/// Like [`succeeds`], for a program that may skip checks. Its skips become those of this process.
+pub fn has_no_failure(command: &mut Command) -> bool {
+    status(command).is_some_and(stria_harness::skip::inherit)
+}
+
+fn status(command: &mut Command) -> Option<ExitStatus> {
+    command.status().inspect_err(|error| eprintln!("cannot start {:?}: {error}", command.get_program())).ok()
 }
 
 /// Runs a command to its end, and returns what it printed, or `None` if it failed.

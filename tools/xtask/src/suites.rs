@@ -43,9 +43,9 @@ impl Suite {
 }
 
 /// Builds all programs, tests and examples without optimisation. Returns whether all of them build.
-/// `cargo-timings/cargo-timing.html` in the target directory shows what took how long.
+/// After `cargo test --workspace`, only the programs in `tools/` are left to build.
 pub fn build() -> bool {
-    let mut build = cargo(&["build", "--workspace", "--all-targets", "--quiet", "--timings"]);
+    let mut build = cargo(&["build", "--workspace", "--bins", "--tests", "--examples", "--quiet"]);
     build.arg("--message-format=json-render-diagnostics").stderr(Stdio::inherit());
     output(&mut build).is_some_and(|messages| {
         let tests: String =

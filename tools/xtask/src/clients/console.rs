@@ -5,7 +5,7 @@
 use std::path::{Path, absolute};
 
 use super::programs::{Places, debian};
-use crate::run::{Profile, Programs, command, succeeds, target};
+use crate::run::{Profile, Programs, succeeds, target};
 
 /// Runs the tests, or takes screenshots of all pages.
 pub fn run(arguments: &[String]) -> bool {
@@ -28,11 +28,7 @@ fn test(arguments: &[String]) -> Result<bool, String> {
         Some(path) => path,
         None => Programs::build(Profile::Dev).ok_or("the server does not build")?.path("stria"),
     };
-    if debian("chromium", "chromium").is_err() {
-        // A fresh machine may have no package lists.
-        succeeds(&mut command("apt-get", &["update", "-qq"]));
-        debian("chromium", "chromium").map_err(|_| "install Debian's package chromium")?;
-    }
+    debian("chromium", "chromium").map_err(|_| "install Debian's package chromium")?;
     let resolve = |path: &Path| absolute(path).map_err(|error| format!("{}: {error}", path.display()));
     let places = Places { folder: resolve(&target().join("clients"))? };
     let script = if screenshots.is_some() { "screenshots" } else { "flows" };

@@ -281,7 +281,10 @@ pub fn debian(package: &str, binary: &str) -> Result<(), &'static str> {
     let is_root = || output(&mut command("id", &["-u"])).is_some_and(|id| id.trim() == "0");
     let mut install = command("apt-get", &["install", "-y", "-q", "--no-install-recommends", package]);
     install.env("DEBIAN_FRONTEND", "noninteractive").stdout(Stdio::null());
-    if is_there() || (is_root() && succeeds(&mut install) && is_there()) {
+    // A fresh machine may have no package lists, or outdated ones.
+    let update = || succeeds(&mut command("apt-get", &["update", "-qq"]));
+    let mut installs = || succeeds(&mut install) || (update() && succeeds(&mut install));
+    if is_there() || (is_root() && installs() && is_there()) {
         return Ok(());
     }
     Err("not installed")

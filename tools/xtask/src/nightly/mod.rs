@@ -22,7 +22,8 @@ use self::{
     results::{Line, ResultsLog, Summary},
 };
 use crate::{
-    conformance, copies, mutate_sim,
+    copies, mutate_sim,
+    outcome::{Outcome, describe_skips},
     packages::Packages,
     run::{OWN_PROGRAM, Profile, Programs, cargo, command, exit, output, succeeds, target},
     suites,
@@ -178,8 +179,8 @@ fn run_all(until: Instant, results: PathBuf) -> Result<bool, String> {
                     && !run.results_log().has_passed(part.name, &unit.name, &unit.key)
             };
             let left: Vec<&Unit> = units.iter().filter(left).collect();
-            for (name, unit_passed) in run.turn(part, &left)? {
-                passed &= unit_passed;
+            for (name, outcome) in run.turn(part, &left)? {
+                passed &= outcome != Outcome::Failed;
                 tried.insert((part.name, name));
             }
             run.results_log().write_page(&title(), &summaries)?;
@@ -213,12 +214,6 @@ fn units(part: &Part, packages: &Packages) -> Vec<Unit> {
             let patch = patches.iter().find(|patch| copies::name(patch) == name);
             patch.and_then(|patch| fs::read_to_string(patch).ok()).unwrap_or_default()
         }
-        Work::S3Mutants => {
-            let mutant = conformance::all().into_iter().find(|mutant| mutant.name == name);
-            mutant
-                .map(|mutant| [mutant.file, mutant.from, mutant.to, mutant.areas].concat())
-                .unwrap_or_default()
-        }
     };
     (part.units)().into_iter().map(|name| Unit { key: key(&(sources.clone() + &own(&name))), name }).collect()
 }
@@ -244,15 +239,16 @@ impl Run {
         part: &Part,
         unit: &Unit,
         begun: Instant,
-        passed: bool,
+        outcome: Outcome,
         printed: &str,
     ) -> Result<(), String> {
         let seconds = begun.elapsed().as_secs();
-        println!(
-            "{seconds:>5} s  {}  {}: {}",
-            if passed { "ok    " } else { "FAILED" },
+        print!(
+            "{seconds:>5} s  {:7}  {}: {}\n{}",
+            outcome.name(),
             part.name,
-            unit.name
+            unit.name,
+            describe_skips(printed)
         );
         let lines: Vec<&str> = printed.lines().filter(|line| !line.is_empty()).collect();
         self.results_log().add(Line {
@@ -261,29 +257,29 @@ impl Run {
             key: unit.key.clone(),
             commit: self.commit.clone(),
             seconds,
-            passed,
+            outcome,
             printed: lines[lines.len().saturating_sub(OUTPUT_LINES)..].join("\n"),
         })
     }
 
-    /// Does the next of the units that are left. Returns their names, and whether they passed.
-    fn turn<'a>(&self, part: &Part, left: &[&'a Unit]) -> Result<Vec<(&'a String, bool)>, String> {
+    /// Does the next of the units that are left. Returns their names and outcomes.
+    fn turn<'a>(&self, part: &Part, left: &[&'a Unit]) -> Result<Vec<(&'a String, Outcome)>, String> {
         let Some(first) = left.first().filter(|_| self.has_time(part.seconds)) else { return Ok(Vec::new()) };
         let some = &left[..left.len().min(MUTANTS_PER_TURN)];
         let progress = Mutex::new((Instant::now(), Vec::new(), None));
-        let record = |name: &str, passed: bool, printed: &str| {
+        let record = |name: &str, outcome: Outcome, printed: &str| {
             let mut progress = progress.lock().expect("no thread panics while it holds the lock");
             let Some(unit) = some.iter().find(|unit| unit.name == name) else { return false };
-            let noted = self.note(part, unit, progress.0, passed, printed);
+            let noted = self.note(part, unit, progress.0, outcome, printed);
             progress.0 = Instant::now();
-            progress.1.push((&unit.name, passed));
+            progress.1.push((&unit.name, outcome));
             progress.2 = noted.err();
             progress.2.is_none() && self.has_time(part.seconds)
         };
         match part.work {
             Work::Alone(_) => {
-                let (passed, printed) = alone(part, first);
-                record(&first.name, passed, &printed);
+                let (outcome, printed) = alone(part, first);
+                record(&first.name, outcome, &printed);
             }
             Work::SimMutants => {
                 let mut patches = mutate_sim::patches();
@@ -291,16 +287,9 @@ impl Run {
                 mutate_sim::test_mutants(&patches, mutate_sim::Check::Seeds, &|verdict| {
                     record(
                         &verdict.name,
-                        verdict.caught_at().is_some(),
+                        verdict.caught_at().map_or(Outcome::Failed, |_| Outcome::Passed),
                         verdict.caught_at().unwrap_or("SURVIVED"),
                     )
-                });
-            }
-            Work::S3Mutants => {
-                let mut mutants = conformance::all();
-                mutants.retain(|mutant| some.iter().any(|unit| unit.name == mutant.name));
-                conformance::break_each(&mutants, &mut |mutant, verdict| {
-                    record(&mutant.name, conformance::is_caught(verdict), verdict)
                 });
             }
         }
@@ -313,16 +302,17 @@ impl Run {
     }
 }
 
-/// Runs a unit as a process of its own, and returns whether it passed and what it printed.
-fn alone(part: &Part, unit: &Unit) -> (bool, String) {
+/// Runs a unit as a process of its own, and returns its outcome and what it printed.
+fn alone(part: &Part, unit: &Unit) -> (Outcome, String) {
     let mut process = Command::new(OWN_PROGRAM);
     process.args(["nightly-unit", part.name, &unit.name]).stdin(Stdio::null());
     match process.output() {
         Ok(output) => {
             let printed = [output.stderr, output.stdout].concat();
-            (output.status.success(), String::from_utf8_lossy(&printed).into_owned())
+            let printed = String::from_utf8_lossy(&printed).into_owned();
+            (Outcome::of(output.status.code(), &printed), printed)
         }
-        Err(error) => (false, error.to_string()),
+        Err(error) => (Outcome::Failed, error.to_string()),
     }
 }
 

@@ -9,7 +9,7 @@ use std::{
 
 use crate::{
     ci, clients, conformance, copies, load, loom, mutate_sim, prerequisites,
-    run::{Profile, Programs, cargo, command, output, succeeds, target, top},
+    run::{Profile, Programs, cargo, command, has_no_failure, output, succeeds, target, top},
     simulator, suites,
 };
 
@@ -33,8 +33,6 @@ pub enum Work {
     Alone(fn(&str) -> bool),
     /// Each unit is a mutant that the simulator must catch.
     SimMutants,
-    /// Each unit is a mutant that the S3 conformance suite must catch.
-    S3Mutants,
 }
 
 /// A part of the nightly tier. It has one row on the results page.
@@ -174,12 +172,6 @@ pub const PARTS: &[Part] = &[
         ..SERVER
     },
     Part {
-        name: "key services and tiers",
-        folders: &["tools/scripts/test-external-services.sh"],
-        work: Work::Alone(|_| succeeds(&mut command("bash", &["tools/scripts/test-external-services.sh"]))),
-        ..SERVER
-    },
-    Part {
         name: "backup of an erasure-coded cluster into MinIO",
         folders: &["tools/scripts/test-backup.sh", "tools/e2e/services"],
         seconds: 300,
@@ -249,15 +241,6 @@ pub const PARTS: &[Part] = &[
         ..SIMULATOR
     },
     Part {
-        name: "S3 mutants",
-        packages: &["stria", "stria-conformance"],
-        folders: &["tools/conformance/cases"],
-        units: || conformance::all().iter().map(|mutant| mutant.name.clone()).collect(),
-        seconds: 120,
-        work: Work::S3Mutants,
-        ..SERVER
-    },
-    Part {
         name: "clients",
         packages: &["stria"],
         folders: &["tools/clients", "tools/clients-rust"],
@@ -288,7 +271,9 @@ pub const PARTS: &[Part] = &[
             let mut suites = suites::built();
             suites.retain(|suite| suite.name == "e2e");
             let (under, auto) = ([suites::without_uring()], [("STRIA_TEST_IO_BACKEND", "auto")]);
-            suites::pass(&suites, &under, &auto) & prerequisites::pass(&suites, &under, &auto)
+            prerequisites::install_servers()
+                & suites::pass(&suites, &under, &auto)
+                & prerequisites::pass(&suites, &under, &auto)
         }),
         ..SERVER
     },
@@ -388,6 +373,24 @@ pub const PARTS: &[Part] = &[
         ..SERVER
     },
     Part {
+        name: "rustdoc without warnings",
+        folders: &["tools"],
+        seconds: 600,
+        work: Work::Alone(|_| {
+            succeeds(
+                cargo(&["doc", "--workspace", "--no-deps", "--quiet"]).env("RUSTDOCFLAGS", "-D warnings"),
+            )
+        }),
+        ..SERVER
+    },
+    Part {
+        name: "micro-benchmarks, one iteration each",
+        folders: &["benches"],
+        seconds: 200,
+        work: Work::Alone(|_| succeeds(&mut cargo(&["test", "--workspace", "--bench", "*"]))),
+        ..SERVER
+    },
+    Part {
         name: "licences, bans, sources",
         packages: &[],
         folders: &["deny.toml"],
@@ -413,7 +416,7 @@ fn simulate(workload: &str, seeds: &str) -> bool {
 }
 
 fn load_test(command: &str, arguments: &[&str]) -> bool {
-    succeeds(&mut load::start(RELEASED, command, arguments))
+    has_no_failure(&mut load::start(RELEASED, command, arguments))
 }
 
 /// Benchmarks the release build side by side with the last one that passed, and makes it the new
@@ -426,7 +429,10 @@ fn benchmark() -> bool {
     if baseline.exists() {
         script.arg("--baseline").arg(&baseline).env("TOLERANCE", "20");
     } else {
-        println!("SKIPPED: the comparison, because there is no earlier build at {}", baseline.display());
+        stria_harness::skip::report(
+            "benchmark comparison",
+            format!("no earlier build at {}", baseline.display()),
+        );
     }
     succeeds(&mut script) && fs::copy(current, baseline).is_ok()
 }

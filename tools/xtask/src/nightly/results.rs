@@ -13,6 +13,8 @@ use std::{
 
 use serde_json::{Value, json};
 
+use crate::outcome::Outcome;
+
 /// Name of the file in each folder of results.
 const FILE: &str = "ledger.jsonl";
 
@@ -25,7 +27,7 @@ pub struct Line {
     pub key: String,
     pub commit: String,
     pub seconds: u64,
-    pub passed: bool,
+    pub outcome: Outcome,
     /// The last lines that the tests of this unit of work printed.
     pub printed: String,
 }
@@ -40,14 +42,14 @@ impl Line {
             key: word("key")?,
             commit: word("commit")?,
             seconds: value["seconds"].as_u64()?,
-            passed: value["passed"].as_bool()?,
+            outcome: Outcome::from_name(&word("outcome")?)?,
             printed: word("output")?,
         })
     }
 
     fn print(&self) -> String {
         json!({"part": self.part, "unit": self.unit, "key": self.key, "commit": self.commit, "seconds": self.seconds,
-            "passed": self.passed, "output": self.printed})
+            "outcome": self.outcome.name(), "output": self.printed})
         .to_string()
     }
 
@@ -94,7 +96,9 @@ impl ResultsLog {
 
     /// Whether a unit of work has passed with the sources whose hash is `key`.
     pub fn has_passed(&self, part: &str, unit: &str, key: &str) -> bool {
-        self.lines.iter().any(|line| line.passed && line.part == part && line.unit == unit && line.key == key)
+        self.lines.iter().any(|line| {
+            line.outcome == Outcome::Passed && line.part == part && line.unit == unit && line.key == key
+        })
     }
 
     /// The part to which the newest result belongs; `None` when there is no result.
@@ -124,7 +128,7 @@ impl ResultsLog {
     /// A message for the user.
     pub fn write_page(&self, title: &str, parts: &[Summary<'_>]) -> Result<(), String> {
         let mut page = format!(
-            "# {title}\n\n| test | passed | not passed since | commits | hours | totals |\n|---|---|---|---|---|---|\n"
+            "# {title}\n\n| test | passed | failed | skipped | commits | hours | totals |\n|---|---|---|---|---|---|---|\n"
         );
         for part in parts {
             let _ = writeln!(page, "{}", self.row(part));
@@ -146,9 +150,11 @@ impl ResultsLog {
                 last.insert(&line.unit, line);
             }
         }
-        let passed = last.values().filter(|line| line.passed).count();
-        let failed: Vec<&str> =
-            last.values().filter(|line| !line.passed).map(|line| line.unit.as_str()).collect();
+        let passed = last.values().filter(|line| line.outcome == Outcome::Passed).count();
+        let units_with = |outcome| {
+            let lines = last.values().filter(|line| line.outcome == outcome);
+            lines.map(|line| line.unit.as_str()).collect::<Vec<_>>().join(" ")
+        };
         let commits: BTreeSet<&str> = last.values().map(|line| line.commit.as_str()).collect();
         let seconds: u64 = last.values().map(|line| line.seconds).sum();
         let sum = |words: &&str| {
@@ -156,10 +162,11 @@ impl ResultsLog {
             format!("{sum} {words}")
         };
         format!(
-            "| {} | {passed} of {} | {} | {} | {:.1} | {} |",
+            "| {} | {passed} of {} | {} | {} | {} | {:.1} | {} |",
             part.name,
             part.units.len(),
-            failed.join(" "),
+            units_with(Outcome::Failed),
+            units_with(Outcome::Skipped),
             Vec::from_iter(commits).join(" "),
             seconds as f64 / 3600.0,
             part.sums.iter().map(sum).collect::<Vec<_>>().join(", ")
@@ -171,7 +178,7 @@ impl ResultsLog {
 mod tests {
     use super::*;
 
-    fn line(unit: &str, key: &str, passed: bool) -> Line {
+    fn line(unit: &str, key: &str, outcome: Outcome) -> Line {
         let printed = "store: 500 seeds in 3.1 s, 1200 writes acknowledged, 34 crashes".to_owned();
         Line {
             part: "seeds".into(),
@@ -179,7 +186,7 @@ mod tests {
             key: key.into(),
             commit: "abc".into(),
             seconds: 3600,
-            passed,
+            outcome,
             printed,
         }
     }
@@ -188,14 +195,15 @@ mod tests {
     fn runs_add_up_while_the_sources_are_the_same() {
         let all = std::env::temp_dir().join(format!("stria-ledger-{}", std::process::id()));
         let mut first = ResultsLog::open(&all.join("2026-01-01-nightly")).expect("a folder");
-        first.add(line("0..500", "old", true)).expect("written");
-        first.add(line("500..1000", "new", true)).expect("written");
-        first.add(line("1000..1500", "new", false)).expect("written");
+        first.add(line("0..500", "old", Outcome::Passed)).expect("written");
+        first.add(line("500..1000", "new", Outcome::Passed)).expect("written");
+        first.add(line("1000..1500", "new", Outcome::Failed)).expect("written");
+        first.add(line("2000..2500", "new", Outcome::Skipped)).expect("written");
         // A kill in the middle of a line.
         let path = all.join("2026-01-01-nightly").join(FILE);
         let whole = fs::read_to_string(&path).expect("the ledger");
         fs::write(&path, format!("{whole}{{\"part\": \"se")).expect("written");
-        first.add(line("1500..2000", "new", true)).expect("written");
+        first.add(line("1500..2000", "new", Outcome::Passed)).expect("written");
 
         let second = ResultsLog::open(&all.join("2026-01-02-nightly")).expect("a folder");
         fs::remove_dir_all(&all).expect("ours");
@@ -204,12 +212,13 @@ mod tests {
         assert!(!passed("0..500"), "of other sources");
         assert!(passed("500..1000") && passed("1500..2000"));
         assert!(!passed("1000..1500"), "a failed unit runs again");
-        let names = ["0..500", "500..1000", "1000..1500", "1500..2000"];
+        assert!(!passed("2000..2500"), "a skipped unit runs again");
+        let names = ["0..500", "500..1000", "1000..1500", "1500..2000", "2000..2500"];
         let units = names.map(|unit| ("new".to_owned(), unit.to_owned())).into();
         let part = Summary { name: "seeds", units, sums: &["writes acknowledged", "crashes"] };
         assert_eq!(
             second.row(&part),
-            "| seeds | 2 of 4 | 1000..1500 | abc | 3.0 | 3600 writes acknowledged, 102 crashes |"
+            "| seeds | 2 of 5 | 1000..1500 | 2000..2500 | abc | 4.0 | 4800 writes acknowledged, 136 crashes |"
         );
     }
 }

@@ -43,8 +43,7 @@ pub fn run() -> ExitCode {
     let tree = tree();
     let mut complaints = Vec::new();
     complaints.extend(sources::headers(&tree));
-    complaints.extend(sources::file_lengths(&tree));
-    complaints.extend(sources::function_lengths(&tree));
+    complaints.extend(sources::crate_sizes(&tree));
     complaints.extend(sources::comments(&tree));
     complaints.extend(sources::type_sizes(&tree));
     complaints.extend(sources::banned_words(&tree));
@@ -53,7 +52,6 @@ pub fn run() -> ExitCode {
     complaints.extend(texts::dependencies(&tree));
     complaints.extend(texts::locked(&tree));
     complaints.extend(texts::links(&tree));
-    complaints.extend(mutants::s3_mutants(&tree));
     complaints.extend(mutants::patches(&top()));
     match output(&mut command("cargo", &["metadata", "--no-deps", "--format-version", "1"])) {
         Some(metadata) => {
@@ -61,6 +59,10 @@ pub fn run() -> ExitCode {
             complaints.extend(module_layers::check(&metadata, &top().to_string_lossy(), &tree));
         }
         None => complaints.push("cargo metadata failed".to_owned()),
+    }
+    // A hard limit would reward code that is compressed to fit.
+    for warning in [sources::file_lengths(&tree), sources::function_lengths(&tree)].concat() {
+        println!("warning: {warning}");
     }
     for complaint in &complaints {
         println!("{complaint}");

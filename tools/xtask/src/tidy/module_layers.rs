@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::Source;
 
-/// Maximum number of files directly in the root package's `src/`.
+/// Maximum number of files directly in the `src/` of a layered crate of the program.
 const TOP_LEVEL_FILES_MAX: usize = 3;
 
 /// Checks all crates that have layers, by the output of `cargo metadata` and the files of the
@@ -24,8 +24,8 @@ pub fn check(metadata: &str, top: &str, tree: &[Source]) -> Vec<String> {
             .collect();
         let manifest = package["manifest_path"].as_str().unwrap_or_default();
         let folder = manifest.trim_start_matches(top).trim_start_matches('/').trim_end_matches("Cargo.toml");
-        if folder.is_empty() && !layers.is_empty() {
-            complaints.extend(check_root_layout(&layers, tree));
+        if folder.starts_with("src/") && !layers.is_empty() {
+            complaints.extend(check_layout(&format!("{folder}src/"), &layers, tree));
         }
         for (nth, layer) in layers.iter().enumerate() {
             let inside = format!("{folder}src/{layer}/");
@@ -75,17 +75,18 @@ fn imports(text: &str) -> Vec<&str> {
     names
 }
 
-/// Checks that every folder of the root package's `src/` is a layer, and that few files are outside
-/// the layers.
-fn check_root_layout(layers: &[&str], tree: &[Source]) -> Vec<String> {
-    let paths = || tree.iter().filter_map(|file| file.path.strip_prefix("src/"));
+/// Checks that every folder in `sources` is a layer, and that few files are outside the layers.
+fn check_layout(sources: &str, layers: &[&str], tree: &[Source]) -> Vec<String> {
+    let paths = || tree.iter().filter_map(|file| file.path.strip_prefix(sources));
     let folders: BTreeSet<&str> = paths().filter_map(|path| Some(path.split_once('/')?.0)).collect();
     let unlisted = folders.into_iter().filter(|folder| !layers.contains(folder));
-    let mut complaints: Vec<String> =
-        unlisted.map(|folder| format!("src/{folder}: not listed in module-layers in Cargo.toml")).collect();
+    let mut complaints: Vec<String> = unlisted
+        .map(|folder| format!("{sources}{folder}: not listed in module-layers in Cargo.toml"))
+        .collect();
     let top_level = paths().filter(|path| !path.contains('/')).count();
     if top_level > TOP_LEVEL_FILES_MAX {
-        complaints.push(format!("src/: {top_level} top-level files, but the limit is {TOP_LEVEL_FILES_MAX}"));
+        complaints
+            .push(format!("{sources}: {top_level} top-level files, but the limit is {TOP_LEVEL_FILES_MAX}"));
     }
     complaints
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use super::Source;
 
+const CRATE_LINES_MAX: usize = 25_000;
 const FILE_LINES_MAX: usize = 600;
 const FUNCTION_LINES_MAX: usize = 70;
 const COMMENT_COLUMNS_MAX: usize = 100;
@@ -27,6 +28,24 @@ pub fn headers(tree: &[Source]) -> Vec<String> {
     rust(tree)
         .filter(|file| !file.text.starts_with("//!"))
         .map(|file| format!("{}: does not start with `//!`", file.path))
+        .collect()
+}
+
+/// Checks that no package, with its tests, is so large that an edit of it takes long to compile.
+pub fn crate_sizes(tree: &[Source]) -> Vec<String> {
+    let folders = tree.iter().filter_map(|file| file.path.strip_suffix("Cargo.toml"));
+    let mut sizes: BTreeMap<&str, usize> = folders.map(|folder| (folder, 0)).collect();
+    for file in rust(tree) {
+        // A folder sorts after the folders around it.
+        if let Some((_, lines)) = sizes.iter_mut().rfind(|(folder, _)| file.path.starts_with(**folder)) {
+            *lines += file.text.lines().count();
+        }
+    }
+    let too_large = sizes.into_iter().filter(|(_, lines)| *lines > CRATE_LINES_MAX);
+    too_large
+        .map(|(folder, lines)| {
+            format!("{folder}Cargo.toml: {lines} lines of Rust, at most {CRATE_LINES_MAX}")
+        })
         .collect()
 }
 

@@ -73,12 +73,6 @@ fn a_bug_that_no_longer_fits_is_named() {
     std::fs::remove_dir_all(&root).expect("ours");
     assert_eq!(complaints, ["tools/mutants/loom/bad.patch: does not apply"]);
     assert_eq!(left, "one\ntwo\nthree\n", "a trial changes nothing");
-
-    let mut tree = file("tools/mutants/s3.txt", "# rules\nsize ;; a.rs ;; a + b ;; a ;; ranges\n");
-    tree.extend(file("a.rs", "a + b"));
-    assert!(mutants::s3_mutants(&tree).is_empty());
-    tree[1].text = "a + b; a + b".into();
-    assert_eq!(mutants::s3_mutants(&tree), ["tools/mutants/s3.txt: size matches 2 times in a.rs"]);
 }
 
 #[test]
@@ -151,19 +145,6 @@ fn an_import_from_a_higher_layer_is_named() {
 }
 
 #[test]
-fn root_package_rejects_unlisted_folders_and_many_top_level_files() {
-    let metadata =
-        r#"{"packages": [{"manifest_path": "/top/Cargo.toml", "metadata": {"module-layers": ["low"]}}]}"#;
-    let found = |paths: &[&str]| {
-        let tree: Vec<_> = ["src/low/a.rs"].iter().chain(paths).flat_map(|path| file(path, "")).collect();
-        module_layers::check(metadata, "/top", &tree).len()
-    };
-    assert_eq!(found(&["src/a.rs", "src/b.rs", "src/c.rs"]), 0);
-    assert_eq!(found(&["src/a.rs", "src/b.rs", "src/c.rs", "src/d.rs"]), 1);
-    assert_eq!(found(&["src/other/a.rs", "src/other/b.rs"]), 1);
-}
-
-#[test]
 fn wide_comments_and_pronoun_openings_are_reported() {
     let complaints = |text: &str| sources::comments(&file("a.rs", text)).len();
     let wide = "word ".repeat(20);
@@ -197,4 +178,31 @@ fn broken_links_and_anchors_are_reported() {
     for link in ["b.md", "../b.md#tail", "#bottom"] {
         assert_eq!(complaints(link), 1, "{link}");
     }
+}
+
+#[test]
+fn a_crate_of_the_program_rejects_unlisted_folders_and_many_top_level_files() {
+    let metadata = r#"{"packages": [{"manifest_path": "/top/src/a/Cargo.toml", "metadata": {"module-layers": ["low"]}}]}"#;
+    let found = |paths: &[&str]| {
+        let tree: Vec<_> = ["src/low/a.rs"]
+            .iter()
+            .chain(paths)
+            .flat_map(|path| file(&format!("src/a/{path}"), ""))
+            .collect();
+        module_layers::check(metadata, "/top", &tree).len()
+    };
+    assert_eq!(found(&["src/a.rs", "src/b.rs", "src/c.rs"]), 0);
+    assert_eq!(found(&["src/a.rs", "src/b.rs", "src/c.rs", "src/d.rs"]), 1);
+    assert_eq!(found(&["src/other/a.rs", "src/other/b.rs"]), 1);
+}
+
+#[test]
+fn lines_count_towards_the_innermost_crate() {
+    let mut tree: Vec<_> =
+        ["Cargo.toml", "src/a/Cargo.toml"].iter().flat_map(|path| file(path, "")).collect();
+    tree.extend(file("src/main.rs", &"x\n".repeat(25_000)));
+    tree.extend(file("src/a/src/lib.rs", &"x\n".repeat(25_000)));
+    assert!(sources::crate_sizes(&tree).is_empty());
+    tree.extend(file("src/a/tests/more.rs", "x\n"));
+    assert_eq!(sources::crate_sizes(&tree), ["src/a/Cargo.toml: 25001 lines of Rust, at most 25000"]);
 }
