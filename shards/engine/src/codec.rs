@@ -127,7 +127,7 @@ pub fn encode(meta: &ObjectMeta) -> Box<[u8]> {
     out.into_boxed_slice()
 }
 
-/// The first byte of a value that [`encode_value`] wrote. A change of any such type raises it.
+/// The first byte of a value that [`encode_value`] wrote. An incompatible change raises it.
 const VALUE_FORMAT: u8 = 1;
 
 /// Encodes the value of an outbox, tombstone or conflict row, or the replication state of a
@@ -140,6 +140,11 @@ pub(crate) fn encode_value(value: &impl Serialize) -> Box<[u8]> {
 pub(crate) fn decode_value<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     let (value, rest) = postcard::take_from_bytes(bytes.strip_prefix(&[VALUE_FORMAT])?).ok()?;
     rest.is_empty().then_some(value)
+}
+
+/// Like [`decode_value`], for a type whose last field is an `Option` that older rows lack.
+pub(crate) fn decode_extended_value<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+    decode_value(bytes).or_else(|| decode_value(&[bytes, &[0]].concat()))
 }
 
 fn flags(meta: &ObjectMeta) -> u8 {

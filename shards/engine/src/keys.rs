@@ -140,6 +140,11 @@ pub fn version_of(bucket: BucketId, row: &[u8]) -> Option<(Vec<u8>, VersionId)> 
     Some((key, VersionId(!u128::from_be_bytes(id.try_into().ok()?))))
 }
 
+/// The id at the end of a row key that is known to be that of a version.
+pub(crate) fn id_of_version(row: &[u8]) -> Option<VersionId> {
+    row.last_chunk().map(|id| VersionId(!u128::from_be_bytes(*id)))
+}
+
 /// Row key of the tombstone of a version.
 #[must_use]
 pub fn tombstone(bucket: BucketId, key: &[u8], id: VersionId) -> Box<[u8]> {

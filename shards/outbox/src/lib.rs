@@ -1,8 +1,8 @@
 //! Runs the outbox jobs of the PGs that one core serves. `stria_engine::outbox` describes the rows.
 //!
 //! The [`Runner`] gives each PG's part of a queue a worker task while it has work. Workers share
-//! nothing except the health of their destination, so a slow destination delays only itself. They
-//! reach the outside through a [`Courier`], which the simulator replaces.
+//! only spare memory and the health of their destination, so a slow destination stalls no other.
+//! They reach the outside through a [`Courier`], which the simulator replaces.
 //!
 //! Invariant: the jobs of one key in one queue run one at a time, in commit order, and only on the
 //! PG's serving primary.
@@ -69,6 +69,11 @@ pub trait Courier: 'static {
     /// its queues must be left alone.
     fn is_restoring(&self) -> bool {
         false
+    }
+
+    /// The memory with which replication workers read ahead and run jobs concurrently, in bytes.
+    fn worker_memory_bytes(&self) -> u64 {
+        4 << 20
     }
 
     /// Whether the jobs of `queue`, which has this destination, may run now.

@@ -14,7 +14,7 @@ use stria_engine::{
 };
 use stria_env::{
     Env,
-    sync::{Notify, race},
+    sync::{Notify, Semaphore, race},
 };
 use stria_pg::Router;
 
@@ -36,6 +36,10 @@ pub(crate) struct QueueHealth {
 pub struct Runner<E: Env, C> {
     pub(crate) router: Router<E>,
     pub(crate) courier: C,
+    /// The memory for the full windows of replication workers.
+    pub(crate) window_memory: Rc<Semaphore>,
+    /// The memory for the attempts that replication workers run beside their first.
+    pub(crate) attempt_memory: Rc<Semaphore>,
     /// The signal that wakes each running worker.
     workers: RefCell<BTreeMap<(PgId, QueueId), Rc<Notify>>>,
     health: RefCell<BTreeMap<QueueId, Rc<QueueHealth>>>,
@@ -44,8 +48,14 @@ pub struct Runner<E: Env, C> {
 impl<E: Env, C: Courier> Runner<E, C> {
     /// Starts running jobs, until the store stops. The core must accept writes.
     pub fn start(router: &Router<E>, courier: C) {
-        let runner =
-            Self { router: router.clone(), courier, workers: RefCell::default(), health: RefCell::default() };
+        let runner = Self {
+            router: router.clone(),
+            window_memory: Semaphore::new(courier.worker_memory_bytes() / 2),
+            attempt_memory: Semaphore::new(courier.worker_memory_bytes() / 2),
+            courier,
+            workers: RefCell::default(),
+            health: RefCell::default(),
+        };
         router.env().spawn(Rc::new(runner).run());
     }
 

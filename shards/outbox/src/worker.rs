@@ -6,6 +6,9 @@
 //! After a failure the whole queue backs off, and then probes with one job at a time. A success of
 //! any worker of the queue ends that. If other jobs succeed between a job's failures, the fault is
 //! probably the job's: only it backs off then, and after ten such failures it is given up.
+//!
+//! One replication configuration can give every PG a backlog for every destination. A replication
+//! worker therefore has a small window and runs one job at a time, unless it gets memory for more.
 
 use std::{
     cell::RefCell,
@@ -21,7 +24,7 @@ use stria_engine::{
 };
 use stria_env::{
     Env,
-    sync::{Notify, race},
+    sync::{Notify, Permit, Semaphore, race},
 };
 
 use crate::{
@@ -33,6 +36,10 @@ use crate::{
 const RUNNING_MAX: usize = 8;
 /// The size of the window while the destination is failing or paused.
 const PROBING_WINDOW: usize = 16;
+/// The memory of a full window of replication jobs with the longest keys, in bytes.
+const WINDOW_BYTES: u64 = PAGE_JOBS as u64 * 1536;
+/// The estimated memory of an attempt without its bodies, in bytes.
+const ATTEMPT_BYTES: u64 = 32 << 10;
 /// Results are committed once this many have gathered, or when no other job can start.
 const COMPLETION_BATCH: usize = 64;
 /// The number of rejections, each after a success of another job, at which a job is given up.
@@ -77,6 +84,8 @@ pub(crate) struct Worker<'a, E: Env, C> {
     health: Rc<QueueHealth>,
     wake: Rc<Notify>,
     window: BTreeMap<JobOrder, WindowEntry>,
+    /// Held while the window may exceed [`PROBING_WINDOW`].
+    window_memory: Option<Permit>,
     /// The last job that was read into the window.
     read_through: JobOrder,
     /// The number of jobs still to be read that an earlier primary may have started.
@@ -101,6 +110,7 @@ impl<'a, E: Env, C: Courier> Worker<'a, E, C> {
             health,
             wake,
             window: BTreeMap::new(),
+            window_memory: None,
             read_through: JobOrder::default(),
             inherited: PAGE_JOBS,
             running: 0,
@@ -172,11 +182,25 @@ impl<'a, E: Env, C: Courier> Worker<'a, E, C> {
         until_ns.map_or(SURVEY_INTERVAL_NS, |until_ns| (until_ns - now_ns).min(SURVEY_INTERVAL_NS))
     }
 
+    /// Takes `bytes` from `memory` if this is a replication worker, and otherwise nothing.
+    fn try_reserve(&self, memory: &Rc<Semaphore>, bytes: u64) -> Option<Permit> {
+        let is_charged = matches!(self.queue.kind, QueueKind::Replication | QueueKind::Verification);
+        memory.try_take(if is_charged { bytes } else { 0 })
+    }
+
     async fn fill_window(&mut self, horizon: u64) -> Result<(), EngineError> {
         let has_succeeded = self.backoff.is_none() && self.health.successes.get() > 0;
-        let room = (if has_succeeded { PAGE_JOBS } else { PROBING_WINDOW }).saturating_sub(self.window.len());
         let engine = self.runner.router.engine();
-        if room == 0 || engine.pending_jobs(self.pg, self.queue) <= self.window.len() as u64 {
+        let pending = engine.pending_jobs(self.pg, self.queue);
+        if self.window.len() <= PROBING_WINDOW {
+            self.window_memory = None;
+            if has_succeeded && pending > PROBING_WINDOW as u64 {
+                self.window_memory = self.try_reserve(&self.runner.window_memory, WINDOW_BYTES);
+            }
+        }
+        let size = if has_succeeded && self.window_memory.is_some() { PAGE_JOBS } else { PROBING_WINDOW };
+        let room = size.saturating_sub(self.window.len());
+        if room == 0 || pending <= self.window.len() as u64 {
             return Ok(());
         }
         for (order, job) in engine.read_jobs((self.pg, self.queue), self.read_through, room).await? {
@@ -227,11 +251,13 @@ impl<'a, E: Env, C: Courier> Worker<'a, E, C> {
             orders.sort_by_key(|order| self.window[order].attempts);
         }
         for order in orders.into_iter().take(limit - self.running) {
-            self.start(order);
+            let bytes = if self.running == 0 { 0 } else { ATTEMPT_BYTES };
+            let Some(memory) = self.try_reserve(&self.runner.attempt_memory, bytes) else { break };
+            self.start(order, memory);
         }
     }
 
-    fn start(&mut self, order: JobOrder) {
+    fn start(&mut self, order: JobOrder, memory: Permit) {
         let (pg, queue) = (self.pg, self.queue);
         let entry = self.window.get_mut(&order).expect("only jobs of the window start");
         if entry.job.task == Task::Gap {
@@ -249,6 +275,7 @@ impl<'a, E: Env, C: Courier> Worker<'a, E, C> {
         let (runner, ended, wake) = (self.runner.clone(), self.ended.clone(), self.wake.clone());
         self.runner.router.env().spawn(async move {
             let result = runner.courier.deliver(&delivery).await;
+            drop(memory);
             ended.borrow_mut().push((order, result));
             wake.notify_all();
         });

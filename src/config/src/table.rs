@@ -324,7 +324,7 @@ pub const OPTIONS: &[OptionRow] = &[
         "SIZE",
         Kind::Size { min: MIB, max: 1 << 40 },
         "",
-        "Memory for objects on their way to other stores; by default an eighth of --memory",
+        "Memory for replication scans and objects on their way to other stores; by default an eighth of --memory",
     ),
     row(
         "tier-grace",

@@ -179,6 +179,12 @@ pub struct ReplicationTarget {
 }
 
 impl ReplicationTarget {
+    /// The rule that applies to a version of `key` with the stored tags `tags`.
+    #[must_use]
+    pub fn rule_for(&self, key: &[u8], tags: &[u8], is_delete_marker: bool) -> Option<&ReplicationRule> {
+        self.rules.iter().find(|rule| rule.matches(key, tags, is_delete_marker))
+    }
+
     /// Whether the destination is another site.
     #[must_use]
     pub fn is_site(&self) -> bool {

@@ -2,8 +2,6 @@
 //!
 //! Source: S3 user guide, "Replication configuration file elements".
 
-use serde::{Deserialize, Serialize};
-
 use crate::tags::TagSet;
 
 /// An enabled replication rule.
@@ -28,7 +26,7 @@ pub struct ReplicationRule {
 }
 
 /// The attributes that a rule sets on its replicas instead of copying them.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReplicaOverrides {
     /// The name of the storage class.
     pub storage_class: Option<String>,

@@ -9,11 +9,10 @@ use stria_base::BucketId;
 use stria_bucket::{
     events::EventName,
     outbox::{Destination, QueueId, QueueKind},
-    replication::ReplicaOverrides,
 };
 
 use crate::{
-    codec::decode_value,
+    codec::{decode_extended_value, decode_value},
     keys::{self, RESERVED_BUCKET, kind},
     object::{Etag, Version, VersionId},
     replica::{Conflict, ScanState, Tombstone},
@@ -58,17 +57,38 @@ pub struct ObjectEvent {
     pub cause: Cause,
 }
 
-/// The replication of one version. The job sends the state that the version has when it runs.
+/// The replication of one version. The job sends the state that the version has when it runs,
+/// under the rule that its queue has for the version then. Its size does not depend on that rule.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "StoredReplicationTask", into = "StoredReplicationTask")]
 pub struct ReplicationTask {
     /// The object key.
     pub key: Bytes,
     /// The version.
     pub version: VersionId,
-    /// The attributes that the rule sets on the replica.
-    pub overrides: ReplicaOverrides,
     /// Whether the version is sent even if it is recorded as replicated.
     pub is_resend: bool,
+}
+
+#[derive(Serialize, Deserialize)]
+struct StoredReplicationTask {
+    key: Bytes,
+    version: VersionId,
+    /// Older rows have values of their rule here.
+    _unused: [Option<String>; 2],
+    is_resend: bool,
+}
+
+impl From<StoredReplicationTask> for ReplicationTask {
+    fn from(stored: StoredReplicationTask) -> Self {
+        Self { key: stored.key, version: stored.version, is_resend: stored.is_resend }
+    }
+}
+
+impl From<ReplicationTask> for StoredReplicationTask {
+    fn from(task: ReplicationTask) -> Self {
+        Self { key: task.key, version: task.version, _unused: [None, None], is_resend: task.is_resend }
+    }
 }
 
 /// The work of a [`Job`].
@@ -226,7 +246,7 @@ pub fn is_decodable(row_key: &[u8], value: &[u8]) -> Option<bool> {
     Some(match keys::bucket_and_kind(row_key)?.1 {
         kind::JOB => decode_value::<Job>(value).is_some(),
         kind::FAILED_JOB => decode_value::<FailedJob>(value).is_some(),
-        kind::SCAN => decode_value::<ScanState>(value).is_some(),
+        kind::SCAN => decode_extended_value::<ScanState>(value).is_some(),
         kind::TOMBSTONE => decode_value::<Tombstone>(value).is_some(),
         kind::CONFLICT => decode_value::<Conflict>(value).is_some(),
         kind::SEGMENT => decode_value::<crate::tier::Segment>(value).is_some(),
@@ -273,9 +293,9 @@ mod tests {
             "FailedJob{job:Job{created_ms:5,bucket:a,destination:Site(eu),task:Gap},error:e}",
         );
         assert_stored::<Job>(
-            &[b"\x05\x01a", b"\x02\x07\x01d", b"\x02\x01k\x09\x01\x01c\x01\x01m\x01"],
+            &[b"\x05\x01a", b"\x02\x07\x01d", b"\x02\x01k\x09\x00\x00\x01"],
             "Job{created_ms:5,bucket:a,destination:RemoteBucket(7,d),task:Replicate(ReplicationTask{key:bk,\
-             version:VersionId(9),overrides:ReplicaOverrides{storage_class:Some(c),kms_key:Some(m)},is_resend:true})}",
+             version:VersionId(9),is_resend:true})}",
         );
         assert_stored::<Task>(
             &[
@@ -291,6 +311,14 @@ mod tests {
     }
 
     #[test]
+    fn earlier_encodings_stay_readable() {
+        let task = ReplicationTask { key: "k".into(), version: VersionId(9), is_resend: true };
+        assert_eq!(decode_value(b"\x01\x02\x01k\x09\x01\x01c\x01\x01m\x01"), Some(Task::Replicate(task)));
+        let scan: ScanState = decode_extended_value(&[1, 3, 4, 1, 0, 1, 1, 1, 7]).expect("it decodes");
+        assert_eq!(*encode_value(&scan), [1, 3, 4, 1, 0, 1, 1, 1, 7, 0]);
+    }
+
+    #[test]
     fn replication_state_keeps_its_encoding() {
         let stamps = "Stamps{existence:VersionId(1),tags:VersionId(2),acl:VersionId(3),hold:VersionId(4),\
                       retention:VersionId(5)}";
@@ -303,9 +331,9 @@ mod tests {
             "Conflict{key:bk,winner:VersionId(9),loser:VersionId(8)}",
         );
         assert_stored::<ScanState>(
-            &[&[3, 4, 1, 0, 1, 1, 1, 7]],
+            &[&[3, 4, 1, 0, 1, 1, 1, 7], &[1, 9]],
             "ScanState{generations:ScanGenerations{existing:3,resync:4},\
-             scope:ScanScope{existing:true,pending:false,all:true},cursor:Some([7])}",
+             scope:ScanScope{existing:true,pending:false,all:true},cursor:Some([7]),split_from:Some(VersionId(9))}",
         );
         assert_stored::<ReplicationMeta>(
             &[&[0, 1, 1, 9], &[1, 2, 3, 4, 5], &[8], b"\x01\x07\x02\x06\x01\x01v"],

@@ -23,14 +23,15 @@ mod restore;
 mod watch;
 
 use std::{
-    cell::{Cell, RefCell},
+    cell::{Cell, OnceCell, RefCell},
     collections::{BTreeMap, BTreeSet},
+    rc::Rc,
     sync::Arc,
 };
 
 use stria_base::{BucketId, Hlc, PgId, SiteName};
 use stria_bucket::outbox::{BucketRules, OutboxRules, QueueId};
-use stria_env::sync::{Notified, Notify};
+use stria_env::sync::{Notified, Notify, Semaphore};
 
 pub use self::{
     commit::AttributedWrite,
@@ -43,9 +44,10 @@ pub use self::{
 pub(crate) use self::{
     commit::{ChangeCommit, ChangeKind, JobBatch, ObjectChange},
     job::scan_key,
+    queues::JOB_BYTES,
 };
 use self::{queues::PgQueues, watch::Watches};
-use crate::object::VersionId;
+use crate::{object::VersionId, replica::SCAN_STEP_BYTES};
 
 /// The number of jobs that one step reads, completes or adds.
 pub const PAGE_JOBS: usize = 256;
@@ -59,11 +61,18 @@ pub struct OutboxConfig {
     pub site: SiteName,
     /// Shifts the clock of version ids and of the skew check, for trials.
     pub clock_offset_ms: i64,
+    /// The memory for the pages of replication scans, in bytes. It is read at the first scan.
+    pub scan_memory_bytes: u64,
 }
 
 impl Default for OutboxConfig {
     fn default() -> Self {
-        Self { queue_rows_max: 10_000_000, site: SiteName::default(), clock_offset_ms: 0 }
+        Self {
+            queue_rows_max: 10_000_000,
+            site: SiteName::default(),
+            clock_offset_ms: 0,
+            scan_memory_bytes: 2 * SCAN_STEP_BYTES,
+        }
     }
 }
 
@@ -82,6 +91,7 @@ pub struct Outbox {
     changed: Notify,
     watches: RefCell<Watches>,
     last_stamp: Cell<Hlc>,
+    scan_memory: OnceCell<Rc<Semaphore>>,
 }
 
 impl Outbox {
@@ -94,6 +104,11 @@ impl Outbox {
     /// Sets the options.
     pub fn configure(&self, config: OutboxConfig) {
         self.config.set(config);
+    }
+
+    /// The memory that the scans of this core share. It suffices for at least one step.
+    pub(crate) fn scan_memory(&self) -> &Rc<Semaphore> {
+        self.scan_memory.get_or_init(|| Semaphore::new(self.config().scan_memory_bytes.max(SCAN_STEP_BYTES)))
     }
 
     /// Applies the rules of a new metadata snapshot to all later commits.

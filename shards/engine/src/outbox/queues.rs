@@ -21,7 +21,7 @@ use super::{
     job::{job_key, parse_key, queue_prefix},
 };
 use crate::{
-    codec::decode_value,
+    codec::{decode_extended_value, decode_value},
     engine::Engine,
     error::EngineError,
     keys::{self, RESERVED_BUCKET, kind},
@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// The estimated size of a job on the volume, in bytes.
-const JOB_BYTES: u64 = 512;
+pub(crate) const JOB_BYTES: u64 = 512;
 /// The outbox of a core may take one part in this many of its volumes.
 const VOLUME_SHARE: u64 = 20;
 /// The time between two checks whether a PG's rows can be counted, in nanoseconds.
@@ -159,7 +159,7 @@ struct LoadedRows {
 impl LoadedRows {
     fn add(&mut self, (row_kind, queue, order): (u8, QueueId, JobOrder), row: RowView<'_>) -> Option<()> {
         if row_kind == kind::SCAN {
-            self.scans.insert(queue, decode_value(row.meta)?);
+            self.scans.insert(queue, decode_extended_value(row.meta)?);
             return Some(());
         }
         if let btree_map::Entry::Vacant(entry) = self.queues.entry(queue) {
@@ -230,6 +230,15 @@ impl<E: Env> Engine<E> {
             (true, false) => Admission::NeedsGap,
             (true, true) => Admission::Covered,
         }
+    }
+
+    /// The number of jobs that one PG's part of `queue` takes before it is full.
+    pub(crate) fn queue_room(&self, pg: PgId, queue: QueueId) -> u64 {
+        if self.admission(pg, queue) != Admission::Open {
+            return 0;
+        }
+        let rows = self.pg_queues(pg).queues.get(&queue).map_or(0, |it| it.stats.pending + it.stats.failed);
+        self.queue_rows_max(queue).saturating_sub(rows)
     }
 
     /// Counts a job that has just been sequenced.

@@ -25,7 +25,7 @@ mod source;
 
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::scan::ScanState;
+pub(crate) use self::scan::{SCAN_STEP_BYTES, ScanState};
 pub use self::{
     apply::{DeleteReplica, MergeReplica, PutReplica, ReplicaUpload},
     conflicts::{Conflict, ExpireSiteRows, ListConflicts},

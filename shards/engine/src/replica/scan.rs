@@ -4,13 +4,20 @@
 //! It walks the bucket's rows in key order: objects from before versioning become version rows,
 //! then versions and tombstones get jobs. Its cursor is committed together with those jobs, and its
 //! first record follows every write that was sequenced before the scan was requested.
+//!
+//! Each step handles one *page*, which is bounded in rows, in bytes and by the room in the queue.
+//! The pages of all scans of a core share a memory budget.
+//!
+//! The versions of a key must be sent oldest first, but their rows are ordered newest first and
+//! can only be read forwards. A key that does not fit into its page is therefore *split*: each of
+//! the next pages takes the oldest versions that remain, and finds them by bisecting the ids.
 
-use std::ops::{Bound, ControlFlow};
+use std::ops::{Bound, ControlFlow, RangeInclusive};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use stria_base::PgId;
-use stria_bucket::outbox::{BucketRules, Destination, QueueId, ReplicationTarget, ScanGenerations};
+use stria_base::{BucketId, PgId, limits::INLINE_BYTES_MAX};
+use stria_bucket::outbox::{Destination, QueueId, ReplicationTarget, ScanGenerations};
 use stria_env::{Env, sync::join_all};
 use stria_store::{Change, NewBody, RowView, SpaceLevel};
 
@@ -22,8 +29,13 @@ use crate::{
     error::EngineError,
     keys::{self, kind},
     object::VersionId,
-    outbox::{Job, JobBatch, PAGE_JOBS, ReplicationTask, Task, scan_key},
+    outbox::{JOB_BYTES, Job, JobBatch, PAGE_JOBS, ReplicationTask, Task, scan_key},
 };
+
+/// The size of the jobs and converted rows at which a page ends.
+const PAGE_BYTES: usize = 128 << 10;
+/// The memory of one step, which holds its page as tasks, as rows and as a WAL record.
+pub(crate) const SCAN_STEP_BYTES: u64 = 4 * PAGE_BYTES as u64;
 
 /// The versions that a scan sends, by their state for its destination.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,6 +56,8 @@ pub(crate) struct ScanState {
     scope: ScanScope,
     /// The last row that was examined; `None` when the scan is finished.
     cursor: Option<Box<[u8]>>,
+    /// If the key of the cursor is split, the lowest of its ids that was not examined yet.
+    split_from: Option<VersionId>,
 }
 
 impl ScanState {
@@ -67,7 +81,7 @@ impl ScanState {
             pending: old.pending || more.pending,
             all: old.all || more.all,
         };
-        Self { generations: self.generations, scope, cursor: Some(Box::default()) }
+        Self { generations: self.generations, scope, cursor: Some(Box::default()), split_from: None }
     }
 }
 
@@ -78,8 +92,43 @@ struct ScanPage {
     plain: Vec<Bytes>,
     /// The versions to send, newest first within each key.
     tasks: Vec<ReplicationTask>,
+    /// The split key that this page continues.
+    split_key: Option<Bytes>,
     /// The last row examined, unless the bucket has no more.
     cursor: Option<Box<[u8]>>,
+    /// See [`ScanState::split_from`].
+    split_from: Option<VersionId>,
+}
+
+impl ScanPage {
+    /// Orders the tasks of each key oldest first, because an S3 endpoint makes the last write
+    /// current. A check follows the key's last task, in case its newest version was sent earlier.
+    fn ordered_tasks(&self, destination: &Destination) -> Vec<Task> {
+        let needs_check = matches!(destination, Destination::RemoteBucket(..));
+        let mut tasks = Vec::new();
+        for of_key in self.tasks.chunk_by(|a, b| a.key == b.key) {
+            tasks.extend(of_key.iter().rev().cloned().map(Task::Replicate));
+            if needs_check && self.split_key.is_none() {
+                tasks.push(Task::Verify(of_key[0].clone()));
+            }
+        }
+        if let Some(key) = self.split_key.clone().filter(|_| needs_check && self.split_from.is_none()) {
+            // A check concerns the newest version of its key, whichever version it names.
+            tasks.push(Task::Verify(ReplicationTask { key, version: VersionId(0), is_resend: false }));
+        }
+        tasks
+    }
+}
+
+/// Reads one page of a scan.
+struct PageReader<'a, E: Env> {
+    engine: &'a Engine<E>,
+    pg: PgId,
+    bucket: BucketId,
+    target: &'a ReplicationTarget,
+    scope: ScanScope,
+    /// The number of versions for which the queue has room; at least 1.
+    tasks_max: usize,
 }
 
 impl<E: Env> Engine<E> {
@@ -114,8 +163,9 @@ impl<E: Env> Engine<E> {
         Ok(())
     }
 
-    /// Takes one step of a scan. Returns 0 if there was nothing to do, and otherwise 1.
+    /// Takes one step of a scan. Returns 0 if it is finished or its queue is full, and otherwise 1.
     pub(crate) async fn advance_scan(&self, pg: PgId, queue: QueueId) -> Result<usize, EngineError> {
+        let _memory = self.0.outbox.scan_memory().take(SCAN_STEP_BYTES).await;
         let (part, stored, rules) =
             ((pg, queue), self.scan_state(pg, queue), self.0.outbox.rules(queue.bucket));
         let Some((rules, target)) = rules.as_deref().and_then(|it| Some((it, it.replication_target(queue)?)))
@@ -135,86 +185,70 @@ impl<E: Env> Engine<E> {
         if self.0.store.space_level() == SpaceLevel::Deletions {
             return Err(EngineError::OverBudget);
         }
-        let page = self.scan_page(part, (target, state.scope), cursor).await?;
-        let conversions = page.plain.into_iter().map(async |key| {
+        self.admit_row()?;
+        let room = self.queue_room(pg, queue);
+        if room == 0 {
+            return Ok(0);
+        }
+        // A version may take two jobs, and new writes should not find the queue full.
+        let tasks_max = (room / 4).clamp(1, PAGE_JOBS as u64) as usize;
+        let reader =
+            PageReader { engine: self, pg, bucket: queue.bucket, target, scope: state.scope, tasks_max };
+        let page = match keys::version_of(queue.bucket, cursor).zip(state.split_from) {
+            Some(((key, _), from)) => reader.read_split_key(key.into(), from).await?,
+            None => reader.read(cursor).await?,
+        };
+        let conversions = page.plain.iter().cloned().map(async |key| {
             let locator = ObjectLocator { pg, bucket: queue.bucket, key };
             let _in_flight = self.begin_write(&locator)?;
             let _lock = self.lock_key(&keys::object(queue.bucket, &locator.key)).await;
             self.versioned_current(&locator).await.map(drop)
         });
         join_all(conversions).await.into_iter().collect::<Result<(), _>>()?;
-        let mut jobs = self.scan_jobs(rules, target, page.tasks).into_iter().map(|job| (queue, job));
-        let mut next_batch = || JobBatch {
-            jobs: jobs.by_ref().take(PAGE_JOBS).collect(),
-            ignores_limit: true,
-            ..JobBatch::default()
-        };
-        let (mut batch, mut following) = (next_batch(), next_batch());
-        while !following.jobs.is_empty() {
-            self.commit_jobs(pg, Vec::new(), batch)?.wait().await?;
-            (batch, following) = (following, next_batch());
+        // A gap in place of these jobs would lose them, because their versions are not pending.
+        let mut batch = JobBatch { ignores_limit: true, ..JobBatch::default() };
+        let created_ms = self.0.store.wall_ms();
+        for task in page.ordered_tasks(&target.destination) {
+            let destination = target.destination.clone();
+            batch.push(queue, Job { created_ms, bucket: rules.bucket.clone(), destination, task });
         }
-        self.commit_scan(part, Some(ScanState { cursor: page.cursor, ..state }), Vec::new(), batch)
-            .await
-            .map(|()| 1)
+        let state = ScanState { cursor: page.cursor, split_from: page.split_from, ..state };
+        self.commit_scan(part, Some(state), Vec::new(), batch).await.map(|()| 1)
     }
+}
 
-    /// Orders the tasks of each key oldest first, because an S3 endpoint makes the last write
-    /// current. A check follows, in case the key's newest version was sent earlier.
-    fn scan_jobs(
-        &self,
-        rules: &BucketRules,
-        target: &ReplicationTarget,
-        tasks: Vec<ReplicationTask>,
-    ) -> Vec<Job> {
-        let (created_ms, destination) = (self.0.store.wall_ms(), &target.destination);
-        let job =
-            |task| Job { created_ms, bucket: rules.bucket.clone(), destination: destination.clone(), task };
-        let mut jobs = Vec::new();
-        for of_key in tasks.chunk_by(|a, b| a.key == b.key) {
-            jobs.extend(of_key.iter().rev().cloned().map(Task::Replicate).map(job));
-            if matches!(destination, Destination::RemoteBucket(..)) {
-                jobs.push(job(Task::Verify(of_key[0].clone())));
-            }
-        }
-        jobs
-    }
+/// The estimated size of a job for `key`, in bytes.
+fn job_bytes(key: &[u8]) -> usize {
+    JOB_BYTES as usize + key.len()
+}
 
-    /// Examines the rows after `cursor`. A page ends between two keys.
-    async fn scan_page(
-        &self,
-        (pg, queue): (PgId, QueueId),
-        (target, scope): (&ReplicationTarget, ScanScope),
-        cursor: &[u8],
-    ) -> Result<ScanPage, EngineError> {
-        let (bucket, mut page) = (queue.bucket, ScanPage::default());
+impl<E: Env> PageReader<'_, E> {
+    /// Examines the rows after `cursor`. If the page ends within a key, it splits that key.
+    async fn read(&self, cursor: &[u8]) -> Result<ScanPage, EngineError> {
+        let bucket = self.bucket;
         let from = cursor.max(&bucket.0.to_be_bytes()).to_vec();
-        let (mut examined, mut last_row, mut last_key) = (0, Vec::new(), Vec::new());
-        let scan = self.0.store.scan_rows(pg, Bound::Excluded(&from), |row_key, row| {
+        let mut page = ScanPage::default();
+        let mut examined = 0;
+        let mut bytes = 0;
+        let mut last_row = Vec::new();
+        let scan = self.engine.0.store.scan_rows(self.pg, Bound::Excluded(&from), |row_key, row| {
             let Some((_, row_kind)) = keys::bucket_and_kind(row_key).filter(|(of, _)| *of == bucket) else {
                 return ControlFlow::Break(());
             };
-            let version = keys::version_of(bucket, row_key);
-            let is_same_key = version.as_ref().is_some_and(|(key, _)| *key == last_key);
+            let is_full = examined >= PAGE_JOBS || bytes >= PAGE_BYTES || page.tasks.len() >= self.tasks_max;
             // Converted objects become version rows, which only the next page may read.
-            if examined >= PAGE_JOBS && !is_same_key || row_kind != kind::OBJECT && !page.plain.is_empty() {
+            if is_full || row_kind != kind::OBJECT && !page.plain.is_empty() {
+                let key_of = |row_key| keys::version_of(bucket, row_key).map(|(key, _)| key);
+                if let Some(key) = key_of(row_key).filter(|key| key_of(&last_row).as_ref() == Some(key)) {
+                    page.tasks.retain(|task| task.key != key);
+                    page.split_from = Some(VersionId(0));
+                }
                 page.cursor = Some(last_row.as_slice().into());
                 return ControlFlow::Break(());
             }
-            (examined, last_row) = (examined + 1, row_key.to_vec());
-            if let Some((key, id)) = version {
-                page.tasks.extend(self.task_of_version((target, scope), (&key, id), row));
-                last_key = key;
-            } else if let Some(key) = keys::object_key(bucket, row_key) {
-                let is_plain = codec::decode_head(row.meta).is_some_and(|head| !head.is_versioned);
-                page.plain
-                    .extend((is_plain && (scope.all || scope.existing)).then(|| Bytes::copy_from_slice(key)));
-            } else if let Some((key, version)) =
-                keys::tombstone_of(bucket, row_key).filter(|_| target.is_site())
-            {
-                let overrides = Default::default();
-                page.tasks.push(ReplicationTask { key: key.into(), version, overrides, is_resend: true });
-            }
+            examined += 1;
+            bytes += self.examine(row_key, row, &mut page);
+            last_row = row_key.to_vec();
             ControlFlow::Continue(())
         });
         scan.await?;
@@ -224,27 +258,105 @@ impl<E: Env> Engine<E> {
         Ok(page)
     }
 
-    fn task_of_version(
+    /// Adds the work for one row to `page`. Returns the bytes that this work will write.
+    fn examine(&self, row_key: &[u8], row: RowView<'_>, page: &mut ScanPage) -> usize {
+        if let Some(key) = keys::object_key(self.bucket, row_key) {
+            let is_wanted = self.scope.all || self.scope.existing;
+            let Some(head) = codec::decode_head(row.meta).filter(|head| is_wanted && !head.is_versioned)
+            else {
+                return 0;
+            };
+            page.plain.push(Bytes::copy_from_slice(key));
+            return 2 * (row_key.len() + row.meta.len()) + head.size.min(INLINE_BYTES_MAX) as usize;
+        }
+        let task = match keys::version_of(self.bucket, row_key) {
+            Some((key, id)) => self.task_of_version(key.into(), id, row),
+            None => keys::tombstone_of(self.bucket, row_key)
+                .filter(|_| self.target.is_site())
+                .map(|(key, version)| ReplicationTask { key: key.into(), version, is_resend: true }),
+        };
+        let bytes = task.as_ref().map_or(0, |task| job_bytes(&task.key));
+        page.tasks.extend(task);
+        bytes
+    }
+
+    /// Examines the oldest versions of `key` whose ids are at least `from`.
+    async fn read_split_key(&self, key: Bytes, from: VersionId) -> Result<ScanPage, EngineError> {
+        let ids = self.oldest_ids(&key, from.0).await?;
+        let mut tasks = Vec::new();
+        let add = |id, row: RowView<'_>| tasks.extend(self.task_of_version(key.clone(), id, row));
+        let split_from = match self.visit_versions(&key, &ids, add).await? {
+            None => ids.end().checked_add(1).map(VersionId),
+            // Versions have arrived since the ids were chosen, so the next step chooses again.
+            Some(_) => {
+                tasks.clear();
+                Some(from)
+            }
+        };
+        let cursor = Some(keys::version(self.bucket, &key, VersionId(0)));
+        Ok(ScanPage { plain: Vec::new(), tasks, split_key: Some(key), cursor, split_from })
+    }
+
+    /// Returns a range of ids that fits into a page, and that includes the oldest version of `key`
+    /// whose id is at least `from`. It ends at `u128::MAX` if all such versions fit.
+    async fn oldest_ids(&self, key: &[u8], from: u128) -> Result<RangeInclusive<u128>, EngineError> {
+        let remaining = from..=u128::MAX;
+        let Some(VersionId(mut high)) = self.visit_versions(key, &remaining, |_, _| {}).await? else {
+            return Ok(remaining);
+        };
+        // Invariant: the oldest version lies in `low..=high`.
+        let mut low = from;
+        while low < high {
+            let middle = low.midpoint(high);
+            let mut is_empty = true;
+            match self.visit_versions(key, &(low..=middle), |_, _| is_empty = false).await? {
+                Some(excess) => high = excess.0,
+                None if is_empty => low = middle + 1,
+                None => return Ok(from..=middle),
+            }
+        }
+        Ok(from..=high)
+    }
+
+    /// Visits the versions of `key` in `ids`, newest first, as far as they fit into a page. Returns
+    /// the first one that does not fit.
+    async fn visit_versions(
         &self,
-        (target, scope): (&ReplicationTarget, ScanScope),
-        (key, version): (&[u8], VersionId),
-        row: RowView<'_>,
-    ) -> Option<ReplicationTask> {
+        key: &[u8],
+        ids: &RangeInclusive<u128>,
+        mut visit: impl FnMut(VersionId, RowView<'_>),
+    ) -> Result<Option<VersionId>, EngineError> {
+        let first = keys::version(self.bucket, key, VersionId(*ids.end()));
+        let last = keys::version(self.bucket, key, VersionId(*ids.start()));
+        let mut room = self.tasks_max.min(PAGE_BYTES.div_ceil(job_bytes(key)));
+        let mut excess = None;
+        let scan = self.engine.0.store.scan_rows(self.pg, Bound::Included(&first), |row_key, row| {
+            let Some(id) = keys::id_of_version(row_key).filter(|_| *row_key <= *last) else {
+                return ControlFlow::Break(());
+            };
+            if room == 0 {
+                excess = Some(id);
+                return ControlFlow::Break(());
+            }
+            room -= 1;
+            visit(id, row);
+            ControlFlow::Continue(())
+        });
+        scan.await?;
+        Ok(excess)
+    }
+
+    fn task_of_version(&self, key: Bytes, version: VersionId, row: RowView<'_>) -> Option<ReplicationTask> {
+        let Self { target, scope, .. } = *self;
         let meta = codec::decode(row.meta)?;
-        let rule = target.rules.iter().find(|rule| rule.matches(key, &meta.tags, meta.is_delete_marker));
+        let rule = target.rule_for(&key, &meta.tags, meta.is_delete_marker);
         let state = meta.replication.as_ref().and_then(|it| it.destination(target.destination.id()));
-        let is_covered = target.is_site() || rule.is_some() && !self.is_replica(&meta);
+        let is_covered = target.is_site() || rule.is_some() && !self.engine.is_replica(&meta);
         let is_sent = match state.map(|state| state.status) {
             Some(ReplicationStatus::Pending) if scope.pending => true,
             None if scope.existing && rule.is_some_and(|rule| rule.has_existing_objects) => is_covered,
             _ => scope.all && is_covered,
         };
-        let overrides = rule.map(|rule| rule.overrides.clone()).unwrap_or_default();
-        is_sent.then(|| ReplicationTask {
-            key: Bytes::copy_from_slice(key),
-            version,
-            overrides,
-            is_resend: scope.all,
-        })
+        is_sent.then_some(ReplicationTask { key, version, is_resend: scope.all })
     }
 }

@@ -3,10 +3,7 @@
 use std::ops::{Bound, ControlFlow};
 
 use stria_base::BucketState;
-use stria_bucket::{
-    outbox::{BucketRules, ReplicationTarget},
-    replication::{ReplicaOverrides, ReplicationRule},
-};
+use stria_bucket::outbox::{BucketRules, ReplicationTarget};
 use stria_env::Env;
 use stria_store::{Change, NewBody};
 
@@ -127,29 +124,23 @@ impl<E: Env> Engine<E> {
         meta.replication.as_ref().is_some_and(|it| it.is_replica) || meta.user.iter().any(is_own_copy)
     }
 
-    /// Returns the overrides of the rule by which `target` receives `change`, if it does.
-    fn overrides_for(
-        &self,
-        target: &ReplicationTarget,
-        change: &ObjectChange<'_>,
-    ) -> Option<ReplicaOverrides> {
+    /// Whether `target` receives `change`.
+    fn is_sent_to(&self, target: &ReplicationTarget, change: &ObjectChange<'_>) -> bool {
         use ChangeKind::*;
         let ObjectChange { locator, meta, kind } = *change;
         if target.is_site() {
-            let is_sent = match kind {
+            return match kind {
                 Created | Removed(_) | Tags | Acl { .. } | Retention | Hold => true,
                 ReplicaCreated => !meta.replication.as_ref().is_some_and(|it| it.is_from_peer),
                 ReplicaMerged { is_for_peers, .. } => is_for_peers,
                 Transitioned | ReplicaRemoved(_) | ReplicationEnded { .. } => false,
                 RestoreRequested | RestoreCompleted | RestoreExpired => false,
             };
-            return is_sent.then(ReplicaOverrides::default);
         }
-        let matches = |rule: &&ReplicationRule| rule.matches(&locator.key, &meta.tags, meta.is_delete_marker);
-        let rule = target.rules.iter().find(matches);
+        let rule = target.rule_for(&locator.key, &meta.tags, meta.is_delete_marker);
         let was_sent =
             meta.replication.as_ref().is_some_and(|it| it.destination(target.destination.id()).is_some());
-        let is_sent = match kind {
+        match kind {
             Created | ReplicaCreated => rule.is_some() && !self.is_replica(meta) && !self.is_lifecycle(),
             Tags | Retention | Hold if self.is_replica(meta) => {
                 rule.is_some_and(|it| it.has_replica_modifications)
@@ -157,8 +148,7 @@ impl<E: Env> Engine<E> {
             Tags | Retention | Hold => was_sent,
             ReplicaMerged { .. } => was_sent && !self.is_replica(meta),
             _ => false,
-        };
-        is_sent.then(|| rule.map(|rule| rule.overrides.clone()).unwrap_or_default())
+        }
     }
 
     /// Stamps the register that `change` writes, and adds a job for each destination that must
@@ -192,11 +182,13 @@ impl<E: Env> Engine<E> {
         for (rules, target) in
             rules.iter().flat_map(|rules| rules.replication.iter().map(move |it| (rules, it)))
         {
-            let Some(overrides) = self.overrides_for(target, change) else { continue };
+            if !self.is_sent_to(target, change) {
+                continue;
+            }
             state.revision = revision;
             let progress = state.destination_mut(target.destination.id());
             (progress.status, progress.revision) = (ReplicationStatus::Pending, revision);
-            let task = ReplicationTask { key: locator.key.clone(), version: id, overrides, is_resend: false };
+            let task = ReplicationTask { key: locator.key.clone(), version: id, is_resend: false };
             let (bucket, destination) = (rules.bucket.clone(), target.destination.clone());
             let job = Job { created_ms, bucket, destination, task: Task::Replicate(task) };
             batch.push(target.destination.queue(locator.bucket), job);

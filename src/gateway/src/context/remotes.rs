@@ -95,6 +95,10 @@ pub struct SharedServices {
     pub day_ms: u64,
     /// Each core's memory for bodies in transit, in bytes.
     pub core_memory_bytes: u64,
+    /// Each core's memory for the pages of replication scans, in bytes.
+    pub scan_memory_bytes: u64,
+    /// Each core's memory for the jobs that replication workers hold, in bytes.
+    pub worker_memory_bytes: u64,
     /// The addresses of this machine that tenants must not reach.
     own_addresses: Vec<IpAddr>,
     endpoints: Arc<Mutex<BTreeMap<EndpointKey, Arc<Endpoint>>>>,
@@ -107,12 +111,15 @@ impl SharedServices {
         let listeners = [config.listen.ip(), config.admin_listen.ip()];
         let is_on_all = listeners.iter().any(IpAddr::is_unspecified);
         let memory_bytes = config.services.memory_bytes.unwrap_or(config.memory_bytes / 8);
+        let eighth_bytes = memory_bytes / u64::from(config.cores) / 8;
         Self {
             config: config.services.clone(),
             thread: ServiceThread::default(),
             peers: Default::default(),
             day_ms: u64::from(config.lifecycle_day_s) * 1000,
-            core_memory_bytes: memory_bytes / u64::from(config.cores),
+            core_memory_bytes: 6 * eighth_bytes,
+            scan_memory_bytes: eighth_bytes,
+            worker_memory_bytes: eighth_bytes,
             own_addresses: listeners
                 .into_iter()
                 .chain(is_on_all.then(interface_addresses).into_iter().flatten())

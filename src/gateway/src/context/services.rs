@@ -46,7 +46,12 @@ impl CoreState {
             }
             let config = &self.shared.services.config;
             let (queue_rows_max, clock_offset_ms) = (config.outbox_limit, config.clock_offset_ms);
-            outbox.configure(OutboxConfig { queue_rows_max, site: self.site_name(), clock_offset_ms });
+            outbox.configure(OutboxConfig {
+                queue_rows_max,
+                site: self.site_name(),
+                clock_offset_ms,
+                scan_memory_bytes: self.shared.services.scan_memory_bytes,
+            });
             let old_keys = &snapshot.services.old_keys;
             let versions = old_keys.versions.keys().map(|id| id.to_be_bytes()).collect();
             self.router.engine().set_key_fence(KeyFence { epoch: old_keys.epoch, versions });

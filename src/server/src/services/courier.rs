@@ -126,6 +126,10 @@ impl Courier for ServiceCourier {
         self.state.snapshot.borrow().services.running_restore().is_some()
     }
 
+    fn worker_memory_bytes(&self) -> u64 {
+        self.state.shared.services.worker_memory_bytes
+    }
+
     fn readiness(&self, queue: QueueId, destination: &Destination) -> Readiness {
         let snapshot = self.state.snapshot.borrow();
         // Without the lease, the snapshot may lack a remote that exists or have one that does not.

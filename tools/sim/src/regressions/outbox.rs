@@ -300,3 +300,43 @@ fn a_change_for_one_destination_leaves_no_other_pending() {
         assert_eq!(replication.status_name(), Some("COMPLETED"));
     }
 }
+
+/// A page used to take all versions of its last key, whatever the limit of the queue.
+#[test]
+fn a_scan_splits_a_key_within_the_queue_limit_and_resumes_oldest_first_after_a_power_cut() {
+    for queue_rows_max in [2, 40, 100_000] {
+        let mut rules = replicating(vec![Destination::RemoteBucket(1, "other".into())]);
+        rules.replication[0].rules[0].prefix = "none".into();
+        let subject = Subject::new(40, rules.clone(), queue_rows_max);
+        for (key, count) in [(0, 1), (1, 600), (2, 3)] {
+            (0..count).for_each(|_| subject.put(key, 0).expect("there is room"));
+        }
+        cut(&subject.machine);
+        rules.replication[0].rules[0].prefix.clear();
+        rules.replication[0].scans.resync = 1;
+
+        let first = Subject::start(subject.machine, config(1), rules.clone(), queue_rows_max);
+        assert!(first.machine.world.run_until(|| {
+            // The check of a key may exceed the limit by one job.
+            let pending = first.rows().0;
+            assert!(pending <= queue_rows_max.min(300) + 1, "{pending} jobs, limit {queue_rows_max}");
+            first.receiver.received.borrow().len() >= 200
+        }));
+        cut(&first.machine);
+        let second = Subject::start(first.machine, config(1), rules, queue_rows_max);
+        second.wait(2 * BACKOFF_SECONDS);
+        let received = [first.receiver.received.take(), second.receiver.received.take()].concat();
+        for key in 0..3 {
+            let jobs = received.iter().map(|(_, delivery)| &delivery.job);
+            let of_key = jobs.filter(|job| job.key() == Some(&locator(key).key));
+            let mut sent = Vec::from_iter(of_key.map(|job| match &job.task {
+                Task::Replicate(task) => Some(task.version),
+                _ => None,
+            }));
+            sent.dedup();
+            let oldest_first =
+                second.versions(key).into_iter().rev().map(|meta| meta.version.map(|it| it.id));
+            assert_eq!(sent, Vec::from_iter(oldest_first.chain([None])), "key {key}, limit {queue_rows_max}");
+        }
+    }
+}

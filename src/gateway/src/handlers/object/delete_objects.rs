@@ -2,7 +2,10 @@
 
 use stria_accounts::Identity;
 use stria_engine::{calls::Deleted, object::VersionSelector, precondition::WriteCondition};
-use stria_env::{Env, sync::oneshot};
+use stria_env::{
+    Env,
+    sync::{Semaphore, oneshot},
+};
 use stria_s3::{
     ErrorCode, S3Error,
     request::{DeleteEntry, DeleteObjects},
@@ -28,6 +31,8 @@ use crate::{
 /// Maximum time for which keys are checked before other tasks of the core get a turn, in
 /// nanoseconds.
 const TURN_NS_MAX: u64 = 200_000;
+/// The number of outbox jobs that the uncommitted deletions of one request may hold in memory.
+const JOBS_IN_FLIGHT_MAX: u64 = 1000;
 
 /// Removes up to 1,000 keys at once; each key has its own outcome. The deletions share frames of
 /// the log, so a thousand deletions cost a few flushes, not a thousand.
@@ -41,6 +46,9 @@ pub async fn delete_objects(request: &Request<'_>, body: &mut Body<'_>) -> Resul
     let signer = signer_for_batch(request, &bucket.name, &wanted.entries);
     let request = &Request { signer: signer.as_ref().or(request.signer), ..*request };
     request.budget.begin_batch();
+    let rules = request.state.router.engine().outbox().rules(bucket.bucket_id());
+    let jobs_per_key = rules.map_or(0, |rules| rules.destinations().count() as u64).min(JOBS_IN_FLIGHT_MAX);
+    let jobs_in_flight = Semaphore::new(JOBS_IN_FLIGHT_MAX);
     let mut waiting = Vec::with_capacity(wanted.entries.len());
     let mut since_ns = request.state.env.mono_ns();
     for entry in &wanted.entries {
@@ -52,6 +60,7 @@ pub async fn delete_objects(request: &Request<'_>, body: &mut Body<'_>) -> Resul
             request.state.shares.step(runtime, request.to.holder).await;
             since_ns = request.state.env.mono_ns();
         }
+        let jobs = jobs_in_flight.take(jobs_per_key).await;
         let checked = checked(entry).and_then(|(version, condition)| {
             let if_match = entry.conditions.if_match.as_ref();
             let target = Target { key: Some(&entry.key), version, if_match, ..Target::BUCKET };
@@ -63,7 +72,10 @@ pub async fn delete_objects(request: &Request<'_>, body: &mut Body<'_>) -> Resul
             let call = Deletion::new(request, bucket, locator, (version, condition), bypass);
             let (sender, receiver) = oneshot();
             let state = request.state.clone();
-            request.state.env.spawn(async move { sender.send(call.run(&state).await.map_err(s3_error)) });
+            request.state.env.spawn(async move {
+                sender.send(call.run(&state).await.map_err(s3_error));
+                drop(jobs);
+            });
             receiver
         }));
     }

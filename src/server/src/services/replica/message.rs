@@ -33,6 +33,8 @@ pub const BUCKET_CREATED: &str = "x-stria-bucket-created";
 pub const MANIFEST_BYTES_MAX: usize = 4 << 20;
 /// The largest encoded metadata of a version. No request can create more.
 const ROW_BYTES_MAX: usize = 48 << 10;
+/// The longest id of a rule's KMS key that is sent as it is.
+const KEY_ID_BYTES_MAX: usize = 256;
 /// The last millisecond of the year 9999, beyond which dates cannot be formatted.
 const DATE_MS_MAX: u64 = 253_402_300_799_999;
 
@@ -108,7 +110,7 @@ impl VersionManifest {
         // A part may have another key than its object, but the receiver gets one method for all.
         let mut method = server_side_seal(meta).map(|seal| seal.method);
         if let (Some(Method::Named { name, .. }), Some(replacement)) = (&mut method, &overrides.kms_key) {
-            *name = replacement.as_str().into();
+            *name = bounded_key_id(replacement);
         }
         let in_transit = method.map(|method| (method, transport.kek()));
         let encode = async |mut meta: ObjectMeta| {
@@ -177,6 +179,12 @@ impl VersionManifest {
         meta.replication = Some(Box::new(replication));
         Ok(version)
     }
+}
+
+/// Reduces an overlong key id to the name that it stands for, because every part repeats it.
+fn bounded_key_id(id: &str) -> Box<str> {
+    let id = if id.len() > KEY_ID_BYTES_MAX { stria_iam::kms_key_name(id) } else { id };
+    id.char_indices().take_while(|(at, _)| *at < KEY_ID_BYTES_MAX).map(|(_, letter)| letter).collect()
 }
 
 /// The envelope of a row, unless it has none or its client keeps the key.

@@ -12,7 +12,10 @@ mod stria;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use stria_bucket::outbox::Destination;
+use stria_bucket::{
+    outbox::{BucketRules, Destination},
+    replication::ReplicaOverrides,
+};
 use stria_engine::{
     EngineError,
     calls::ObjectLocator,
@@ -44,10 +47,26 @@ struct Transfer<'a> {
     delivery: &'a Delivery,
     task: &'a ReplicationTask,
     source: Arc<Bucket>,
+    /// The rules of `source` when the attempt began.
+    rules: Option<Arc<BucketRules>>,
     locator: ObjectLocator,
 }
 
 impl Transfer<'_> {
+    /// The attributes that the rule of a version sets on its replica. If the version has lost the
+    /// tags that its rule requires, the key alone selects the rule.
+    fn overrides(&self, meta: &ObjectMeta) -> &ReplicaOverrides {
+        static NONE: ReplicaOverrides = ReplicaOverrides { storage_class: None, kms_key: None };
+        let key = &self.task.key;
+        let queue = self.delivery.job.destination.queue(self.locator.bucket);
+        let Some(target) = self.rules.as_ref().and_then(|rules| rules.replication_target(queue)) else {
+            return &NONE;
+        };
+        let by_key = || target.rules.iter().find(|rule| key.starts_with(rule.prefix.as_bytes()));
+        let rule = target.rule_for(key, &meta.tags, meta.is_delete_marker).or_else(by_key);
+        rule.map_or(&NONE, |rule| &rule.overrides)
+    }
+
     /// The recorded progress of a version towards this job's destination.
     fn progress<'m>(&self, meta: &'m ObjectMeta) -> Option<&'m DestinationState> {
         meta.replication.as_ref()?.destination(self.delivery.queue.destination)
@@ -69,7 +88,8 @@ pub(super) async fn send(
         state.bucket(&delivery.job.bucket).filter(|bucket| bucket.bucket_id() == delivery.queue.bucket);
     let source = source.ok_or_else(|| JobError::unavailable("the source bucket is unknown"))?;
     let locator = ObjectLocator { pg: delivery.pg, bucket: source.bucket_id(), key: task.key.clone() };
-    let transfer = &Transfer { courier, delivery, task, source, locator };
+    let rules = state.router.engine().outbox().rules(locator.bucket);
+    let transfer = &Transfer { courier, delivery, task, source, rules, locator };
     let version = state.router.engine().version_state(&transfer.locator, task.version).await?;
     let is_check = matches!(delivery.job.task, Task::Verify(_));
     if let (VersionState::Present(meta), false) = (&version, is_check) {

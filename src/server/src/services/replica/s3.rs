@@ -186,7 +186,7 @@ impl S3Destination<'_> {
 
     /// The headers that give a new copy the metadata of its source.
     fn headers_of(&self, meta: &ObjectMeta, method: Option<&Method>) -> Headers {
-        let overrides = &self.transfer.task.overrides;
+        let overrides = self.transfer.overrides(meta);
         let mut headers: Headers =
             meta.headers.iter().map(|(name, value)| (name.name().into(), value.to_vec())).collect();
         let user = meta.user.iter().filter(|(name, _)| **name != *SOURCE_METADATA.as_bytes());

@@ -102,7 +102,7 @@ impl StriaDestination<'_> {
         let transport = TransportKey::of_secret(secret.map_or("", String::as_str));
         let parts = bodies.map(|version| version.parts.as_slice());
         let manifest =
-            VersionManifest::export(state, (source, &transport), meta, parts, &transfer.task.overrides)
+            VersionManifest::export(state, (source, &transport), meta, parts, transfer.overrides(meta))
                 .await?;
         let (id, name) = match self {
             Self::Local(id, name) => (*id, *name),
