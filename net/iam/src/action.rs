@@ -75,6 +75,12 @@ impl Action {
         known.map(|(action, _)| action)
     }
 
+    /// The name in policies, such as `s3:GetObject`.
+    #[must_use]
+    pub fn name(self) -> String {
+        [PREFIX, Self::ALL[self as usize].1].concat()
+    }
+
     /// The action that policies use instead of this one when the request names a version:
     /// `GetObjectVersion` for `GetObject`.
     #[must_use]

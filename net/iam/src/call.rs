@@ -15,6 +15,9 @@ use crate::{
     statement::{Except, Statement},
 };
 
+/// The action that allows adding a version with an id and a date of the caller's choice.
+/// A statement with `NotAction` never allows it.
+pub const IMPORT_OBJECT: &str = "stria:ImportObject";
 /// The resource that MinIO's own policies give in statements about admin actions.
 const ADMIN_RESOURCE: &str = "arn:aws:s3:::*";
 const S3_ARN: &str = "arn:aws:s3:";
@@ -114,7 +117,8 @@ impl Statement {
     fn covers_call(&self, call: &Call<'_>, action: &str) -> bool {
         let OtherServices { actions, resources } = &self.other_services;
         let context = call.context;
-        if !actions.covers(action, context) {
+        let is_unintended = self.allows && actions.inverted && action.eq_ignore_ascii_case(IMPORT_OBJECT);
+        if is_unintended || !actions.covers(action, context) {
             return false;
         }
         if self.dialect == Dialect::Minio && action.starts_with("sts:") && !self.allows {

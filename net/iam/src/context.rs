@@ -24,6 +24,12 @@ pub trait Context {
         true
     }
 
+    /// Returns whether the headers that describe an object, such as its encryption, are known. If
+    /// not, they are treated like the values of the body, which must then be unknown too.
+    fn has_object_headers(&self) -> bool {
+        true
+    }
+
     /// Returns the action of the enclosing operation if `action` is checked only as a part of it,
     /// as `PutObjectTagging` is for a PUT with tags. MinIO policies know only the enclosing action.
     fn enclosing_action(&self, _action: Action) -> Option<Action> {

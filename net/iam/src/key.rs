@@ -319,6 +319,11 @@ impl Key {
         }
     }
 
+    /// Whether the value is a header that describes the object which a request writes.
+    pub(crate) fn is_object_header(&self) -> bool {
+        matches!(self, Self::KmsKey) || matches!(self, Self::Header(name) if name.starts_with("x-amz-"))
+    }
+
     /// Whether fixing the value of this key restricts a wildcard grant to specific callers. Source:
     /// S3 user guide, "The meaning of public". Unlike on AWS, SSE-KMS keys do not qualify, because
     /// any caller may use them here.

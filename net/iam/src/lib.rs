@@ -31,6 +31,7 @@ pub use self::{
     authorize::ImplicitGrant,
     binding::{PrincipalIds, join_bindings, split_bindings},
     budget::{Budget, STEPS_MAX},
+    call::IMPORT_OBJECT,
     condition::Network,
     context::{Context, ServiceContext},
     document::statement_ranges,

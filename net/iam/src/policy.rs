@@ -221,6 +221,7 @@ impl Policy {
     pub fn denying_all() -> Self {
         let statement = Statement {
             allows: false,
+            admits_replicas: false,
             dialect: Dialect::Aws,
             actions: ActionSet::default().complement(),
             principals: Except { of: Vec::new(), inverted: true },
@@ -240,6 +241,16 @@ impl Policy {
         verdict(access_request.principal, access_request.context, candidates, |statement, resources| {
             statement.applies_to(access_request, resources)
         })
+    }
+
+    /// Whether a statement that spells out `s3:ReplicateObject` allows a request. No client of AWS
+    /// can use that action, so the author of a wildcard or of `NotAction` has not meant it.
+    #[must_use]
+    pub fn admits_replica(&self, access_request: &AccessRequest<'_>) -> bool {
+        let admits = |statement: &Statement, ()| {
+            statement.admits_replicas && statement.applies_to(access_request, &statement.resources.of)
+        };
+        verdict(access_request.principal, access_request.context, self.all(), admits).allows()
     }
 
     /// Returns whether the policy may apply to an object whose resource begins with `prefix`.

@@ -36,6 +36,8 @@ pub(crate) enum Kind<'a> {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Statement {
     pub(crate) allows: bool,
+    /// Whether the statement allows `s3:ReplicateObject` by that name, without a wildcard.
+    pub(crate) admits_replicas: bool,
     pub(crate) dialect: Dialect,
     pub(crate) principals: Except<Vec<PrincipalPattern>>,
     pub(crate) conditions: Vec<Condition>,
@@ -110,6 +112,8 @@ impl Statement {
         let conditions = conditions.map(|value| parse_conditions(value, syntax, kind, allows)).transpose()?;
         let (conditions, dialect) = (conditions.unwrap_or_default(), syntax.dialect);
         let actions = needed("Action", actions)?;
+        let is_replication = |name: &&str| name.eq_ignore_ascii_case("s3:ReplicateObject");
+        let admits_replicas = allows && !actions.inverted && actions.of.iter().any(is_replication);
         match kind {
             Kind::Bucket(bucket) => {
                 let principals = needed("Principal", principals)?;
@@ -117,7 +121,16 @@ impl Statement {
                 let (resources, possible) = parse_resources(resources, bucket, syntax)?;
                 let (actions, other_services) =
                     (parse_actions(&actions, possible)?, OtherServices::default());
-                Ok(Self { allows, dialect, actions, principals, resources, conditions, other_services })
+                Ok(Self {
+                    allows,
+                    admits_replicas,
+                    dialect,
+                    actions,
+                    principals,
+                    resources,
+                    conditions,
+                    other_services,
+                })
             }
             Kind::Identity => {
                 let principals = Except { of: vec![PrincipalPattern::Wildcard], inverted: false };
@@ -127,7 +140,16 @@ impl Statement {
                 let (resources, resources_elsewhere) = parse_any_resources(&resources, syntax)?;
                 let other_services =
                     OtherServices { actions: actions_elsewhere, resources: resources_elsewhere };
-                Ok(Self { allows, dialect, actions, principals, resources, conditions, other_services })
+                Ok(Self {
+                    allows,
+                    admits_replicas,
+                    dialect,
+                    actions,
+                    principals,
+                    resources,
+                    conditions,
+                    other_services,
+                })
             }
             Kind::Trust => {
                 let principals = needed("Principal", principals)?;
@@ -139,7 +161,16 @@ impl Statement {
                     ..OtherServices::everything()
                 };
                 let (actions, resources) = (ActionSet::default(), Except::default());
-                Ok(Self { allows, dialect, actions, principals, resources, conditions, other_services })
+                Ok(Self {
+                    allows,
+                    admits_replicas,
+                    dialect,
+                    actions,
+                    principals,
+                    resources,
+                    conditions,
+                    other_services,
+                })
             }
         }
     }
@@ -172,7 +203,8 @@ impl Statement {
         let is_open = |condition: &Condition| {
             !context.has_body_values()
                 && context.budget().spend(condition.memory_bytes() / 8)
-                && condition.references_key(Key::is_of_body)
+                && (condition.references_key(Key::is_of_body)
+                    || !context.has_object_headers() && condition.references_key(Key::is_object_header))
         };
         self.actions.contains(action)
             && self.names(principal, context.budget())

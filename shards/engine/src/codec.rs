@@ -12,6 +12,7 @@ use crate::{
         ChecksumAlgorithm, ContentHeader, Etag, ObjectMeta, PartRun, PartTable, StorageClass, StoredChecksum,
         Version, VersionId,
     },
+    replica::{Arrival, ReplicationMeta},
     tier::{FRAME_BYTES, TierState},
 };
 use serde::{Deserialize, Serialize};
@@ -208,21 +209,34 @@ pub fn decode_head(bytes: &[u8]) -> Option<RowHead> {
 /// every row, so it stops at the first field after the ACL.
 #[must_use]
 pub fn decode_owner(bytes: &[u8]) -> &[u8] {
-    let mut rest = bytes.get(HEAD_BYTES..).unwrap_or_default();
-    while let Some((&tag, after_tag)) = rest.split_first() {
-        let Some((length, after_length)) = after_tag.split_first_chunk::<4>() else { break };
-        let Some((value, after)) = after_length.split_at_checked(u32::from_le_bytes(*length) as usize) else {
-            break;
-        };
+    for (tag, value) in fields(bytes) {
         match tag {
             tag::ACL => return owner_of_acl(value),
             // Only these fields come before the access control list: a row whose next field is
             // another one has no list.
-            tag::CHECKSUM | tag::PARTS | tag::TAGS => rest = after,
+            tag::CHECKSUM | tag::PARTS | tag::TAGS => {}
             _ => break,
         }
     }
     &[]
+}
+
+/// The arrival in a row's replication state, without decoding the other fields.
+pub(crate) fn decode_arrival(bytes: &[u8]) -> Option<Arrival> {
+    let (_, value) = fields(bytes).find(|(tag, _)| *tag == tag::REPLICATION)?;
+    decode_extended_value::<ReplicationMeta>(value)?.arrival
+}
+
+/// The tag and value of each field of a row, up to the first that is truncated.
+fn fields(bytes: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
+    let mut rest = bytes.get(HEAD_BYTES..).unwrap_or_default();
+    std::iter::from_fn(move || {
+        let (tag, after_tag) = rest.split_first()?;
+        let (length, after_length) = after_tag.split_first_chunk::<4>()?;
+        let (value, after) = after_length.split_at_checked(u32::from_le_bytes(*length) as usize)?;
+        rest = after;
+        Some((*tag, value))
+    })
 }
 
 /// The owner of a stored ACL, which is its first line.
@@ -284,7 +298,7 @@ fn decode_field(meta: &mut ObjectMeta, tag: u8, value: &[u8]) -> Option<()> {
         tag::LOCK => meta.lock = Lock::decode(value)?,
         tag::REPLACES => meta.replaces_ms = Some(u64::from_le_bytes(value.try_into().ok()?)),
         tag::CRC64NVME => meta.crc64nvme = Some(value.try_into().ok()?),
-        tag::REPLICATION => meta.replication = Some(decode_value(value)?),
+        tag::REPLICATION => meta.replication = Some(decode_extended_value(value)?),
         tag::TIER => meta.tier = Some(Box::new(decode_value(value).filter(is_valid_tier_state)?)),
         tag::USER => {
             let (name_bytes, rest) = value.split_first_chunk::<2>()?;

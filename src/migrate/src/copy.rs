@@ -175,6 +175,8 @@ impl BucketMigration<'_> {
             part_sizes: layout.part_sizes.clone(),
             etag: layout.etag.clone(),
             retention: metadata.retention,
+            // A new retention could not be undone.
+            skips_default_retention: true,
             is_held: metadata.is_held,
             is_encrypted: metadata.encryption.is_some(),
         };

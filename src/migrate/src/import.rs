@@ -34,6 +34,10 @@ pub struct ImportedVersion {
     pub etag: Option<String>,
     /// The retention, which may have ended.
     pub retention: Option<Retention>,
+    /// Whether a version without a retention stays so, although its bucket has a default. This is
+    /// authorized like a retention that ends now.
+    #[serde(default)]
+    pub skips_default_retention: bool,
     /// Whether the version is under a legal hold.
     pub is_held: bool,
     /// Whether to encrypt the version even if its bucket has no default encryption.

@@ -50,14 +50,16 @@ use crate::{
         FreezeAllotment, GetBucketUsage, ReleaseQuota, ReservationId, ReserveOutcome, ReserveQuota,
         SetAllotment,
     },
-    replica::{Conflict, DeleteReplica, ExpireSiteRows, ListConflicts, MergeReplica, PutReplica},
+    replica::{
+        Conflict, DeleteReplica, ExpireSiteRows, ListConflicts, MergeOutcome, MergeReplica, PutReplica,
+    },
     rewrap::RewrapRow,
     survey::{RowSurvey, SurveyRows},
     tier::{
         ListSegments, MoveBody, PassOutcome, RestoreObject, RestoreOutcome, RunTierPass, Segment, SegmentKey,
         SumSegments, TierUsage, UpdateSegment,
     },
-    version_list::{VersionEntry, VersionQuery},
+    version_list::{HistoryEntry, ListVersionHistory, VersionEntry, VersionQuery},
 };
 pub use crate::{
     batch::{BatchOutcome, WriteBatch},
@@ -239,7 +241,7 @@ calls! {
     ReadChanges => Result<Vec<ChangesPage>, EngineError>, read_changes;
     PollWatch => Result<WatchPage, EngineError>, poll_watch;
     PutReplica => Result<(), EngineError>, put_replica;
-    MergeReplica => Result<(), EngineError>, merge_replica;
+    MergeReplica => Result<MergeOutcome, EngineError>, merge_replica;
     DeleteReplica => Result<(), EngineError>, delete_replica;
     ListConflicts => Result<Vec<Conflict>, EngineError>, list_conflicts;
     ExpireSiteRows => Result<Option<Box<[u8]>>, EngineError>, expire_site_rows;
@@ -259,6 +261,7 @@ calls! {
     RunTierPass => Result<Option<PassOutcome>, EngineError>, run_tier_pass;
     SurveyRows => Result<RowSurvey, EngineError>, survey_rows;
     RewrapRow => Result<(), EngineError>, rewrap_row;
+    ListVersionHistory => Result<(Vec<HistoryEntry>, bool), EngineError>, list_version_history;
     // Node-local calls must come last, because `serde` numbers the variants as if skipped ones did
     // not exist.
     #[serde(skip)]

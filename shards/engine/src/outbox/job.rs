@@ -316,6 +316,9 @@ mod tests {
         assert_eq!(decode_value(b"\x01\x02\x01k\x09\x01\x01c\x01\x01m\x01"), Some(Task::Replicate(task)));
         let scan: ScanState = decode_extended_value(&[1, 3, 4, 1, 0, 1, 1, 1, 7]).expect("it decodes");
         assert_eq!(*encode_value(&scan), [1, 3, 4, 1, 0, 1, 1, 1, 7, 0]);
+        let stored = b"\x01\x00\x01\x01\x09\x01\x02\x03\x04\x05\x08\x01\x07\x02\x06\x01\x01v";
+        let state: ReplicationMeta = decode_extended_value(stored).expect("it decodes");
+        assert_eq!(*encode_value(&state), [&stored[..], &[0]].concat());
     }
 
     #[test]
@@ -336,11 +339,12 @@ mod tests {
              scope:ScanScope{existing:true,pending:false,all:true},cursor:Some([7]),split_from:Some(VersionId(9))}",
         );
         assert_stored::<ReplicationMeta>(
-            &[&[0, 1, 1, 9], &[1, 2, 3, 4, 5], &[8], b"\x01\x07\x02\x06\x01\x01v"],
+            &[&[0, 1, 1, 9], &[1, 2, 3, 4, 5], &[8], b"\x01\x07\x02\x06\x01\x01v", &[1, 5], &[3; 16]],
             &format!(
                 "ReplicationMeta{{is_replica:false,is_from_peer:true,parent:Some(VersionId(9)),stamps:{stamps},\
                  revision:8,destinations:[DestinationState{{destination:7,status:Failed,revision:6,\
-                 remote_version:Some(v)}}]}}"
+                 remote_version:Some(v)}}],arrival:Some(Arrival{{time_ms:5,\
+                 sender:SenderId([3,3,3,3,3,3,3,3,3,3,3,3,3,3,3,3])}})}}"
             ),
         );
     }

@@ -55,6 +55,28 @@ pub struct MergeReplica {
     pub locator: ObjectLocator,
     /// The metadata, as in [`PutReplica`].
     pub meta: ObjectMeta,
+    /// The states of the version that the merge may change.
+    pub approval: MergeApproval,
+}
+
+/// The states of a version that a [`MergeReplica`] may change.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum MergeApproval {
+    /// Any state, because another site has authorized the change.
+    Any,
+    /// No state.
+    None,
+    /// The state against which the change was authorized.
+    Only(Box<ObjectMeta>),
+}
+
+/// The result of a [`MergeReplica`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum MergeOutcome {
+    /// The change is committed, or there was none.
+    Merged,
+    /// The version has this state, which the merge would change but may not.
+    NeedsApproval(Box<ObjectMeta>),
 }
 
 /// Applies another site's deletion of a version.
@@ -187,7 +209,7 @@ impl<E: Env> Engine<E> {
         }
     }
 
-    pub(crate) async fn merge_replica(&self, call: MergeReplica) -> Result<(), EngineError> {
+    pub(crate) async fn merge_replica(&self, call: MergeReplica) -> Result<MergeOutcome, EngineError> {
         let (locator, incoming, id) = (&call.locator, &call.meta, id_of(&call.meta)?);
         let _in_flight = self.begin_write(locator)?;
         self.check_replica(locator, stamps_of(incoming).newest().max(id))?;
@@ -200,12 +222,17 @@ impl<E: Env> Engine<E> {
                 let tombstone = self.tombstone(locator, id).await?;
                 let is_deleted =
                     tombstone.is_some_and(|tombstone| is_deleted_by(&stamps_of(incoming), &tombstone));
-                return if is_deleted { Ok(()) } else { Err(EngineError::NoSuchVersion) };
+                return if is_deleted { Ok(MergeOutcome::Merged) } else { Err(EngineError::NoSuchVersion) };
             };
             let mut meta = row.meta.clone();
             let merged = merge_registers(&mut meta, incoming);
             if !merged.is_changed {
-                return Ok(());
+                return Ok(MergeOutcome::Merged);
+            }
+            match &call.approval {
+                MergeApproval::Any => {}
+                MergeApproval::Only(approved) if **approved == row.meta => {}
+                _ => return Ok(MergeOutcome::NeedsApproval(Box::new(row.meta))),
             }
             let tagging = if meta.tags.is_empty() { EventName::TaggingDelete } else { EventName::TaggingPut };
             let is_from_peer = incoming.replication.as_ref().is_some_and(|it| it.is_from_peer);
@@ -217,7 +244,8 @@ impl<E: Env> Engine<E> {
             if let Some(commit) =
                 self.commit_on(ObjectChange::new(locator, &meta, kind), current.as_ref(), changes).await?
             {
-                return Ok(commit.wait().await?);
+                commit.wait().await?;
+                return Ok(MergeOutcome::Merged);
             }
         }
     }

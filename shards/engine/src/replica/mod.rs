@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use self::scan::{SCAN_STEP_BYTES, ScanState};
 pub use self::{
-    apply::{DeleteReplica, MergeReplica, PutReplica, ReplicaUpload},
+    apply::{DeleteReplica, MergeApproval, MergeOutcome, MergeReplica, PutReplica, ReplicaUpload},
     conflicts::{Conflict, ExpireSiteRows, ListConflicts},
     source::{SOURCE_METADATA, VersionState},
 };
@@ -93,6 +93,19 @@ pub struct DestinationState {
     pub remote_version: Option<String>,
 }
 
+/// Identifies the principal or the local bucket that has sent a version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SenderId(pub [u8; 16]);
+
+/// The receiver's own record of a replica or an import, whose sender chose its id and its dates.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Arrival {
+    /// The time at which the version was stored, in milliseconds since 1970.
+    pub time_ms: u64,
+    /// The sender.
+    pub sender: SenderId,
+}
+
 /// The replication state in a version's row.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicationMeta {
@@ -109,6 +122,8 @@ pub struct ReplicationMeta {
     pub revision: u64,
     /// The destinations to which this store sends the version.
     pub destinations: Vec<DestinationState>,
+    /// Set if a rule or a migration has sent the version. Sites pass it on unchanged.
+    pub arrival: Option<Arrival>,
 }
 
 impl ReplicationMeta {

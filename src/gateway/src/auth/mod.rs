@@ -10,6 +10,7 @@ pub mod caller;
 pub mod cluster;
 pub mod conditions;
 pub mod consistency;
+pub mod replica;
 pub mod request;
 pub mod required_access;
 pub mod services;

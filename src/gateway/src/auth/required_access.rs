@@ -42,6 +42,8 @@ pub const DELETE_VERSION: RequiredAccess = owner(&[DeleteObject]);
 pub const REPLICATE: RequiredAccess = owner(&[ReplicateObject]);
 /// Permission to add the replica of a delete marker.
 pub const REPLICATE_DELETE: RequiredAccess = owner(&[ReplicateDelete]);
+/// Permission to change the tags of a replica.
+pub const REPLICATE_TAGS: RequiredAccess = owner(&[ReplicateTags]);
 
 /// The permissions that an operation needs. Source: S3 user guide, "Required permissions for Amazon
 /// S3 API operations".

@@ -99,7 +99,7 @@ pub fn check_operator(request: &Request<'_>, what: &str) -> Result<(), S3Error> 
 
 /// The condition keys of background work, which has no client and no headers.
 #[derive(Default)]
-struct BackgroundContext(Budget);
+pub(super) struct BackgroundContext(Budget);
 
 impl Context for BackgroundContext {
     fn values(&self, key: &Key) -> Vec<Cow<'_, str>> {
@@ -109,6 +109,20 @@ impl Context for BackgroundContext {
     fn budget(&self) -> &Budget {
         &self.0
     }
+}
+
+/// The principal of background work for the account with the canonical id `owner`.
+pub(super) fn account_principal(state: &CoreState, owner: &str) -> Principal {
+    let identities = state.identities_with(None);
+    let root = Principal {
+        name: "root".into(),
+        canonical_id: owner.into(),
+        account: identities.account_of(owner).map(Into::into),
+        owner_ids: vec![owner.into()],
+        is_root: true,
+        ..Principal::default()
+    };
+    Some(&identities.operator().principal).filter(|it| it.is_known_as(owner)).cloned().unwrap_or(root)
 }
 
 /// Whether background work may access `key` in `bucket` for the account with the canonical id
@@ -121,17 +135,7 @@ pub fn may_account(
     want: RequiredAccess,
     object: Option<&ObjectMeta>,
 ) -> bool {
-    let identities = state.identities_with(None);
-    let root = Principal {
-        name: "root".into(),
-        canonical_id: owner.into(),
-        account: identities.account_of(owner).map(Into::into),
-        owner_ids: vec![owner.into()],
-        is_root: true,
-        ..Principal::default()
-    };
-    let principal =
-        Some(&identities.operator().principal).filter(|it| it.is_known_as(owner)).unwrap_or(&root);
+    let principal = &account_principal(state, owner);
     let ask =
         AuthzRequest { want, key: Some(key), is_version: false, context: &BackgroundContext::default() };
     let acl = object.map(object_acl);

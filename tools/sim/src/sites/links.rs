@@ -9,7 +9,10 @@ use stria_engine::{
     calls::{ObjectLocator, Operation},
     object::VersionId,
     outbox::{JobResult, SentVersion, Task},
-    replica::{DeleteReplica, MergeReplica, PutReplica, ReplicationStatus, VersionState, merge::stamps_of},
+    replica::{
+        DeleteReplica, MergeApproval, MergeReplica, PutReplica, ReplicationStatus, VersionState,
+        merge::stamps_of,
+    },
 };
 use stria_env::{
     Env,
@@ -51,10 +54,14 @@ impl Request {
             VersionState::Present(mut meta) => {
                 meta.replication.get_or_insert_default().is_from_peer = true;
                 let (newest, meta) = (stamps_of(&meta).newest().max(version), *meta);
-                let merge = MergeReplica { locator: locator.clone(), meta: meta.clone() };
+                let merge = MergeReplica {
+                    locator: locator.clone(),
+                    meta: meta.clone(),
+                    approval: MergeApproval::Any,
+                };
                 let put = PutReplica { locator, meta, body: NewBody::None, upload: None, reservation: None };
                 match put.run(engine).await {
-                    Err(EngineError::VersionExists) => merge.run(engine).await?,
+                    Err(EngineError::VersionExists) => drop(merge.run(engine).await?),
                     result => result?,
                 }
                 newest

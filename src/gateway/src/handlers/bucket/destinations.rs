@@ -21,6 +21,7 @@ use stria_s3::{
 use crate::{
     auth::{
         self, Target,
+        replica::Sender,
         request::Request,
         required_access,
         services::{USE_REMOTE, check_remote},
@@ -124,6 +125,11 @@ async fn check_replication(
                     destination.iter().cycle().zip(&wants[..=rule.has_delete_markers.into()])
                 {
                     check_prefix(request, destination, *want, &rule.prefix)?;
+                }
+                if let Some(destination) = &destination {
+                    let keys = format!("{}*", rule.prefix);
+                    Sender::of_request(request, destination, &keys)?
+                        .check_rule_author(rule.has_delete_markers)?;
                 }
             }
             local_problem(bucket, destination.as_deref())

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use stria_engine::replica::DeleteReplica;
 use stria_gateway::{
     auth,
-    auth::{Target, request::Request, required_access, services::PeerSite},
+    auth::{replica::Sender, request::Request, services::PeerSite},
     conn::{body::Body, failure::Failure},
     identity::transport::TransportKey,
 };
@@ -58,10 +58,6 @@ impl BodyFeed for MessageFeed<'_, '_> {
     }
 }
 
-fn access_for(is_delete_marker: bool) -> stria_bucket::RequiredAccess {
-    if is_delete_marker { required_access::REPLICATE_DELETE } else { required_access::REPLICATE }
-}
-
 fn number(request: &Request<'_>, header: &str) -> Option<u64> {
     str::from_utf8(request.head.get(header)?).ok()?.parse().ok()
 }
@@ -83,7 +79,8 @@ pub(super) async fn put(
     body: &mut Body<'_>,
 ) -> Result<Value, Failure> {
     let (state, bucket) = (request.state, &*request.bucket_named(bucket)?);
-    let check = |want| auth::check(request, bucket, want, &Target { key: Some(key), ..Target::BUCKET });
+    let sender = site.is_none().then(|| Sender::of_request(request, bucket, key)).transpose()?;
+    sender.iter().try_for_each(Sender::check_could_send)?;
     let (origin, transport) = match site {
         Some(_)
             if !bucket.services.is_replicated_between_sites()
@@ -95,7 +92,7 @@ pub(super) async fn put(
         }
         Some(site) => (Origin::Site, site.transport),
         None => {
-            check(required_access::REPLICATE).or_else(|_| check(required_access::REPLICATE_DELETE))?;
+            auth::check_owner_and_payer(request, bucket, "x-amz-expected-bucket-owner")?;
             check_stored_here(state, bucket)?;
             if state.snapshot.borrow().services.sites.as_ref().is_some_and(|sites| sites.is_read_only()) {
                 return Err(ErrorCode::SiteReadOnly.into());
@@ -115,7 +112,8 @@ pub(super) async fn put(
         .take(&state.env, request.to.holder, Pool::Bodies, length + total.min(CHUNKS_BYTES), false)
         .await;
     let _memory = memory.ok_or(ErrorCode::SlowDown)?;
-    let receiver = Receiver { state, bucket, locator: request.locator_of(bucket, key), origin };
+    let receiver =
+        Receiver { state, bucket, locator: request.locator_of(bucket, key), origin, sender: sender.as_ref() };
     match read_manifest(request, body, length).await? {
         Manifest::Tombstone(..) if origin == Origin::Rule => return Err(ErrorCode::AccessDenied.into()),
         Manifest::Tombstone(version, tombstone) => {
@@ -124,17 +122,16 @@ pub(super) async fn put(
         }
         Manifest::Import(_) if origin == Origin::Site => return Err(ErrorCode::AccessDenied.into()),
         Manifest::Import(imported) => {
-            check(access_for(imported.is_delete_marker))?;
-            let receiver =
-                Receiver { origin: Origin::Import { is_encrypted: imported.is_encrypted }, ..receiver };
+            let origin = Origin::Import {
+                is_encrypted: imported.is_encrypted,
+                skips_default_retention: imported.skips_default_retention,
+            };
+            let receiver = Receiver { origin, ..receiver };
             let version = import::describe(&imported, request.head, bucket)?;
             receiver.store(version, &mut DigestingFeed::new(MessageFeed::new(body), &imported)).await?;
         }
         Manifest::Version(manifest) => {
             let version = manifest.import(state, (bucket, &transport), origin).await?;
-            if origin == Origin::Rule {
-                check(access_for(version.meta.is_delete_marker))?;
-            }
             if manifest.has_bodies {
                 receiver.store(version, &mut MessageFeed::new(body)).await?;
             } else if !receiver.merge(&version.meta).await? {

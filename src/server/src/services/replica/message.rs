@@ -9,7 +9,7 @@
 
 use serde::{Deserialize, Serialize};
 use stria_base::limits::{PART_COUNT_MAX, PUT_BYTES_MAX};
-use stria_bucket::{DefaultEncryption, replication::ReplicaOverrides};
+use stria_bucket::{DefaultEncryption, TagSet, replication::ReplicaOverrides};
 use stria_engine::{
     codec,
     object::{ObjectMeta, StorageClass, VersionId},
@@ -24,7 +24,10 @@ use stria_http::base64;
 use stria_meta::Bucket;
 use stria_migrate::import::ImportedVersion;
 pub use stria_migrate::import::{CHECKSUM_BYTES, MANIFEST_LENGTH, MANIFEST_SHA256};
-use stria_s3::{ErrorCode, S3Error};
+use stria_s3::{
+    ErrorCode, S3Error,
+    config::tags::{self, OBJECT_TAGS_MAX},
+};
 use stria_sse::{Kek, KeyEnvelope, Method};
 
 /// The header with the creation time of a shared bucket, which tells it from a namesake.
@@ -72,6 +75,8 @@ pub enum Origin {
     Import {
         /// Whether the version was encrypted there.
         is_encrypted: bool,
+        /// See [`ImportedVersion::skips_default_retention`].
+        skips_default_retention: bool,
     },
 }
 
@@ -90,6 +95,18 @@ pub(super) fn check_lock_support(meta: &ObjectMeta, bucket: &Bucket) -> Result<(
             ErrorCode::InvalidBucketState,
             "The destination bucket has no Object Lock.",
         ));
+    }
+    Ok(())
+}
+
+/// Refuses tags and locks that no S3 request can set, and that policies would therefore misjudge.
+fn check_attributes(meta: &ObjectMeta) -> Result<(), S3Error> {
+    let tags = tags::checked(TagSet::decode(&meta.tags).pairs().to_vec(), OBJECT_TAGS_MAX)?;
+    if tags.encode() != *meta.tags {
+        return Err(malformed("its tags are unreadable"));
+    }
+    if meta.is_delete_marker && (meta.lock != Default::default() || !tags.is_empty()) {
+        return Err(malformed("a delete marker has a lock or tags"));
     }
     Ok(())
 }
@@ -168,6 +185,7 @@ impl VersionManifest {
             is_from_peer,
             parent: sent.parent,
             stamps: sent.stamps,
+            arrival: sent.arrival.filter(|_| is_from_peer),
             ..Default::default()
         };
         if origin == Origin::Rule {
@@ -175,6 +193,7 @@ impl VersionManifest {
             meta.acl = Box::default();
             replication.stamps = Stamps { acl: VersionId(0), existence: VersionId(0), ..sent.stamps };
             check_lock_support(meta, bucket)?;
+            check_attributes(meta)?;
         }
         meta.replication = Some(Box::new(replication));
         Ok(version)

@@ -6,14 +6,15 @@ use bytes::Bytes;
 use stria_base::BucketId;
 use stria_engine::{EngineError, object::ObjectMeta, outbox::JobResult, replica::VersionState};
 use stria_gateway::{
-    auth::{required_access, services::may_account},
+    auth::replica::Sender,
     conn::failure::Failure,
     context::{
         CoreState,
-        remotes::{Endpoint, Remotes, local_error},
+        remotes::{BufferedResponse, Endpoint, Remotes, local_error},
     },
     identity::transport::TransportKey,
 };
+use stria_outbox::DeliveryErrorKind;
 use stria_remote::{HttpRequest, RemoteError};
 use stria_s3::checksum::{Algorithm, Hasher};
 
@@ -116,15 +117,9 @@ impl StriaDestination<'_> {
         let bucket = state.bucket(name).filter(|bucket| bucket.bucket_id() == id);
         let bucket =
             &*bucket.ok_or_else(|| JobError::Permanent("the destination bucket was deleted".into()))?;
-        let want = if meta.is_delete_marker {
-            required_access::REPLICATE_DELETE
-        } else {
-            required_access::REPLICATE
-        };
         let key = &*String::from_utf8_lossy(&transfer.task.key);
-        if bucket.owner != source.owner && !may_account(state, &source.owner, (bucket, key), want, None) {
-            return Err(Failure::from(stria_s3::ErrorCode::AccessDenied).into());
-        }
+        let sender = Sender::of_rule(state, source, bucket, key);
+        sender.check_could_send().map_err(Failure::from)?;
         check_stored_here(state, bucket).map_err(Failure::from)?;
         let version =
             manifest.import(state, (bucket, &transport), Origin::Rule).await.map_err(Failure::from)?;
@@ -133,6 +128,7 @@ impl StriaDestination<'_> {
             bucket,
             locator: locate(state, bucket, transfer.task.key.clone()),
             origin: Origin::Rule,
+            sender: Some(&sender),
         };
         let Some(bodies) = bodies else { return Ok(receiver.merge(&version.meta).await?) };
         receiver.store(version, &mut LocalFeed { version: bodies, index: 0, reader: None }).await?;
@@ -168,8 +164,18 @@ async fn put_remote(
     match response.status {
         200 => Ok(true),
         404 if bodies.is_none() && response.error_code().as_deref() == Some("NoSuchVersion") => Ok(false),
+        403 => Err(JobError::Retry(DeliveryErrorKind::Rejected, describe_denial(&response))),
         _ => Err(response.into()),
     }
+}
+
+/// Describes a denial with the start of its message, which says what the destination must grant.
+fn describe_denial(response: &BufferedResponse) -> String {
+    const MESSAGE_BYTES_MAX: usize = 300;
+    let error = serde_json::from_slice::<serde_json::Value>(&response.body).unwrap_or_default();
+    let Some(message) = error["message"].as_str() else { return response.describe() };
+    let printable = message.chars().filter(|letter| matches!(letter, ' '..='~'));
+    format!("{}: {}", response.describe(), String::from_iter(printable.take(MESSAGE_BYTES_MAX)))
 }
 
 /// Sends the manifest and the bodies. Small pieces are joined, so a small object is one write.
