@@ -1,15 +1,18 @@
 //! Bucket replication within one store and to a second Stria.
 
-use super::store::{ROOT, Store, authority, document, enable_versioning, legal_hold, tagging};
+use super::{
+    replica_access::admit_own_account,
+    store::{ROOT, Store, authority, document, enable_versioning, legal_hold, tagging},
+};
 use crate::{s3::encryption::with_key, support::client::*};
 
 const STATUS: &str = "x-amz-replication-status";
-const MARKERS: &str = "<DeleteMarkerReplication><Status>Enabled</Status></DeleteMarkerReplication>";
+pub const MARKERS: &str = "<DeleteMarkerReplication><Status>Enabled</Status></DeleteMarkerReplication>";
 const NO_MARKERS: &str = "<DeleteMarkerReplication><Status>Disabled</Status></DeleteMarkerReplication>";
 
 /// Returns a PutBucketReplication with one rule. `destination` is `REMOTE::BUCKET`, where the
 /// remote is empty for this store.
-fn rule(bucket: &str, destination: &str, prefix: &str, settings: &str) -> Request {
+pub fn rule(bucket: &str, destination: &str, prefix: &str, settings: &str) -> Request {
     let xml = format!(
         "<ReplicationConfiguration><Role>arn:aws:iam::000000000000:role/unused</Role><Rule><Priority>1</Priority>\
          <Status>Enabled</Status><Filter><Prefix>{prefix}</Prefix></Filter>{settings}\
@@ -24,6 +27,7 @@ fn link(source: &Store, destination: &Store) {
     let trust = if url.starts_with("https") { format!(" --ca-file {}", authority()) } else { String::new() };
     source.run(&format!("remote add peer s3+{url} --user {} --secret {}{trust}", ROOT.0, ROOT.1));
     source.run("remote test peer");
+    admit_own_account(destination);
     source.ok(rule("docs", "peer::docs", "", MARKERS));
 }
 

@@ -68,6 +68,20 @@ impl Api {
         self.send("PUT", &format!("/{bucket}?notification"), &rules).map(drop)
     }
 
+    /// Makes `bucket` accept replicas from the root credentials.
+    pub fn admit_replicas(&mut self, bucket: &str) -> io::Result<()> {
+        let acl = self.send("GET", &format!("/{bucket}?acl"), "")?;
+        let acl = String::from_utf8_lossy(&acl.body);
+        let owner = acl.split(['<', '>']).skip_while(|word| *word != "ID").nth(1);
+        let statement = serde_json::json!({
+            "Effect": "Allow",
+            "Principal": {"CanonicalUser": owner},
+            "Action": "s3:ReplicateObject",
+            "Resource": format!("arn:aws:s3:::{bucket}/*"),
+        });
+        self.send("PUT", &format!("/{bucket}?policy"), &format!(r#"{{"Statement":[{statement}]}}"#)).map(drop)
+    }
+
     /// Replicates `bucket`, with its delete markers, to the bucket of the same name at `remote`.
     pub fn replicate(&mut self, bucket: &str, remote: &Value) -> io::Result<()> {
         self.manage("PUT", "remotes/replica", remote)?;

@@ -31,6 +31,7 @@ pub fn run(options: &Options, home: &Path) -> io::Result<String> {
     let (mut source, mut destination) = (Api::new(nodes.endpoints()[0]), Api::new(second.listen));
     source.create_versioned_bucket(BUCKET)?;
     destination.create_versioned_bucket(BUCKET)?;
+    destination.admit_replicas(BUCKET)?;
     source.notify(BUCKET, &json!({"url": webhook.url}))?;
     let url = format!("s3+http://{}", second.listen);
     source.replicate(BUCKET, &json!({"url": url, "user": ACCESS_KEY, "secret": SECRET_KEY}))?;
