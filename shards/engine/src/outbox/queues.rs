@@ -214,10 +214,18 @@ impl<E: Env> Engine<E> {
         self.0.outbox.config().queue_rows_max.div_ceil(u64::from(pgs))
     }
 
+    /// Whether rows arrive faster than the index pages them out, so that writes will soon be
+    /// refused. Delete markers are never refused, but their jobs can wait for a scan.
+    fn is_index_nearly_full(&self) -> bool {
+        // This must be above the seven eighths at which paging begins, or the queue stays full.
+        self.0.store.index_bytes() > self.0.config.index_bytes_max as u64 / 16 * 15
+    }
+
     pub(super) fn admission(&self, pg: PgId, queue: QueueId) -> Admission {
         // A change feed makes room by expiring its oldest rows.
         let is_limited = queue.kind != QueueKind::ChangeFeed;
         let mut is_full = self.0.store.space_level() == SpaceLevel::Deletions
+            || queue.kind == QueueKind::Replication && self.is_index_nearly_full()
             || is_limited && self.0.outbox.oversized.borrow().contains(&queue);
         let (rows_max, mut has_open_gap) = (self.queue_rows_max(queue), false);
         if let Some(state) = self.pg_queues(pg).queues.get_mut(&queue) {

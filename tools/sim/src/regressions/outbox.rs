@@ -9,8 +9,12 @@ use stria_bucket::{
     replication::ReplicationRule,
 };
 use stria_engine::{
-    Engine, EngineError, ObjectMeta,
-    calls::{DeleteObject, MetadataChange, ObjectLocator, Operation, PutObject, PutVersion, UpdateMetadata},
+    Engine, EngineConfig, EngineError, ObjectMeta,
+    calls::{
+        DeleteObject, DeleteVersion, MetadataChange, ObjectLocator, Operation, PutObject, PutVersion,
+        UpdateMetadata,
+    },
+    events::CollectingSink,
     object::VersionSelector,
     outbox::{MaintainQueue, OutboxConfig, QueueAction, Task},
     precondition::WriteCondition,
@@ -339,4 +343,33 @@ fn a_scan_splits_a_key_within_the_queue_limit_and_resumes_oldest_first_after_a_p
             assert_eq!(sent, Vec::from_iter(oldest_first.chain([None])), "key {key}, limit {queue_rows_max}");
         }
     }
+}
+
+/// Delete markers are never refused, and their jobs used to fill the index beyond its limit.
+#[test]
+fn the_jobs_of_delete_markers_leave_the_index_room_for_writes() {
+    let machine = machine(40);
+    let node = super::up(&machine, 1);
+    let config = EngineConfig { cache_bytes_max: 0, index_bytes_max: 1 << 20 };
+    let sink = Box::new(CollectingSink::default());
+    let engine = Engine::new(node.stores[0].clone(), node.volumes[0].clone(), config, sink);
+    let destinations = (0..16).map(|id| Destination::RemoteBucket(id, "other".into()));
+    let mut rules = replicating(destinations.collect());
+    rules.replication.iter_mut().for_each(|target| target.rules[0].has_delete_markers = true);
+    engine.outbox().set_rules(&rules_of(BUCKET, rules));
+    let marker = DeleteVersion {
+        locator: ObjectLocator { key: vec![b'k'; 1000].into(), ..locator(0) },
+        condition: WriteCondition::Always,
+        version: VersionSelector::Current,
+        mode: Versioning::Enabled,
+        bypass: false,
+        owner: Box::default(),
+    };
+    run(&machine, async move {
+        engine.load_queues(PG).await.expect("no faults");
+        while engine.queue_stats(PG).iter().map(|queue| queue.gaps).sum::<u64>() < 16 {
+            marker.clone().run(&engine).await.expect("it is never refused");
+            assert!(engine.store().index_bytes() <= 1 << 20);
+        }
+    });
 }
