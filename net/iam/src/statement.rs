@@ -114,6 +114,16 @@ impl Statement {
         let actions = needed("Action", actions)?;
         let is_replication = |name: &&str| name.eq_ignore_ascii_case("s3:ReplicateObject");
         let admits_replicas = allows && !actions.inverted && actions.of.iter().any(is_replication);
+        let compiled = |actions, principals, resources, other_services| Self {
+            allows,
+            admits_replicas,
+            dialect,
+            actions,
+            principals,
+            resources,
+            conditions,
+            other_services,
+        };
         match kind {
             Kind::Bucket(bucket) => {
                 let principals = needed("Principal", principals)?;
@@ -121,16 +131,7 @@ impl Statement {
                 let (resources, possible) = parse_resources(resources, bucket, syntax)?;
                 let (actions, other_services) =
                     (parse_actions(&actions, possible)?, OtherServices::default());
-                Ok(Self {
-                    allows,
-                    admits_replicas,
-                    dialect,
-                    actions,
-                    principals,
-                    resources,
-                    conditions,
-                    other_services,
-                })
+                Ok(compiled(actions, principals, resources, other_services))
             }
             Kind::Identity => {
                 let principals = Except { of: vec![PrincipalPattern::Wildcard], inverted: false };
@@ -140,16 +141,7 @@ impl Statement {
                 let (resources, resources_elsewhere) = parse_any_resources(&resources, syntax)?;
                 let other_services =
                     OtherServices { actions: actions_elsewhere, resources: resources_elsewhere };
-                Ok(Self {
-                    allows,
-                    admits_replicas,
-                    dialect,
-                    actions,
-                    principals,
-                    resources,
-                    conditions,
-                    other_services,
-                })
+                Ok(compiled(actions, principals, resources, other_services))
             }
             Kind::Trust => {
                 let principals = needed("Principal", principals)?;
@@ -161,16 +153,7 @@ impl Statement {
                     ..OtherServices::everything()
                 };
                 let (actions, resources) = (ActionSet::default(), Except::default());
-                Ok(Self {
-                    allows,
-                    admits_replicas,
-                    dialect,
-                    actions,
-                    principals,
-                    resources,
-                    conditions,
-                    other_services,
-                })
+                Ok(compiled(actions, principals, resources, other_services))
             }
         }
     }
