@@ -8,7 +8,7 @@
 pub mod console;
 mod page;
 mod process;
-mod programs;
+pub mod programs;
 mod server;
 
 use std::{

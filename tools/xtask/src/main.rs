@@ -20,6 +20,7 @@ mod outcome;
 mod packages;
 mod prerequisites;
 mod run;
+mod s3_tests;
 mod simulator;
 mod suites;
 mod tidy;
@@ -52,6 +53,8 @@ Simulator and model checkers:
                      [--crash-states | --faults] [--note]
 
 S3 behavior:
+  s3-tests DIR       Run a checkout of ceph/s3-tests against the list of expected failures [FILTER]
+                     [--core] [--binary PATH] [--topology drive|drives|hosts]
   clients            Test real S3 clients [NAME...] [--binary PATH | --endpoint URL] [--quick] [--tls]
                      [--cluster] [--install] [--write]
   console            Test the web console in Chromium [--binary PATH] [--screenshots DIR]
@@ -110,6 +113,7 @@ fn dispatch() -> ExitCode {
         )),
         "clients" => clients::run(rest),
         "console" => run::exit(clients::console::run(rest)),
+        "s3-tests" => s3_tests::run(rest),
         "coverage" => coverage::run(rest),
         "conformance" => conformance::run(rest),
         "crash" | "restart" | "index" | "overload" | "limits" | "container" | "devices" | "churn"

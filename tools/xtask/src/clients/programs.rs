@@ -37,6 +37,7 @@ pub enum Environment {
     Base,
     Data,
     S3fs,
+    S3Tests,
 }
 
 impl Environment {
@@ -46,6 +47,7 @@ impl Environment {
             Self::Base => ("venv", "requirements.txt"),
             Self::Data => ("venv-data", "requirements-data.txt"),
             Self::S3fs => ("venv-s3fs", "requirements-s3fs.txt"),
+            Self::S3Tests => ("venv-s3-tests", "../s3-tests/requirements.txt"),
         }
     }
 }
@@ -118,7 +120,7 @@ impl Places {
 
     /// The folder of a Python environment with its pinned packages. It is made when it does not
     /// exist or the pinned versions have changed.
-    fn venv(&self, environment: Environment) -> Result<PathBuf, &'static str> {
+    pub fn venv(&self, environment: Environment) -> Result<PathBuf, &'static str> {
         let (name, file) = environment.names();
         let (venv, pins) = (self.folder.join(name), top().join("tools/clients").join(file));
         // The other lists of packages refer to requirements.txt, so a change of that file counts,
