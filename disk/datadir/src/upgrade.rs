@@ -17,7 +17,8 @@ pub const fn store_format_for(protocol_version: u16) -> u32 {
         ..=10 => 1,
         11 => 2,
         12 => 3,
-        13.. => 4,
+        13 => 4,
+        14.. => 5,
     }
 }
 

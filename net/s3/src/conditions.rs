@@ -40,6 +40,10 @@ impl Tags {
         Self::List(tags.collect())
     }
 
+    fn has_several(&self) -> bool {
+        matches!(self, Self::List(tags) if tags.len() > 1)
+    }
+
     fn matches(&self, etag: &str) -> bool {
         match self {
             Self::Any => true,
@@ -129,17 +133,20 @@ impl Conditions {
         )
     }
 
-    /// Reads the preconditions of a write: `If-None-Match: *` or `If-Match` with one entity tag.
+    /// Reads the preconditions of a write: `If-None-Match` or `If-Match`, with `*` or one entity
+    /// tag.
     ///
     /// # Errors
-    /// `NotImplemented` for forms of these headers that S3 does not accept on writes.
+    /// `NotImplemented` for several entity tags, for both headers together, and for dates.
     pub fn of_write(head: &Head) -> Result<Self, S3Error> {
         let if_none_match = head.get("if-none-match").map(Tags::parse);
-        if if_none_match.as_ref().is_some_and(|tags| *tags != Tags::Any) {
+        // A client that sends `"*"` or nothing does not mean "any object but this one".
+        let is_ambiguous = |tags: &Tags| *tags != Tags::Any && (tags.matches("*") || tags.matches(""));
+        if if_none_match.as_ref().is_some_and(|tags| tags.has_several() || is_ambiguous(tags)) {
             return Err(S3Error::header_not_implemented("If-None-Match"));
         }
         let if_match = head.get("if-match").map(Tags::parse);
-        let many = matches!(&if_match, Some(Tags::List(tags)) if tags.len() != 1);
+        let many = if_match.as_ref().is_some_and(Tags::has_several);
         if many || (if_match.is_some() && if_none_match.is_some()) {
             return Err(S3Error::header_not_implemented("If-Match"));
         }
@@ -303,8 +310,13 @@ mod tests {
         assert_eq!(parse("If-None-Match: *\r\n"), Ok(absent));
         let same = Conditions { if_match: Some(Tags::List(vec!["abc".into()])), ..Conditions::default() };
         assert_eq!(parse("If-Match: \"abc\"\r\n"), Ok(same));
+        let other =
+            Conditions { if_none_match: Some(Tags::List(vec!["abc".into()])), ..Conditions::default() };
+        assert_eq!(parse("If-None-Match: \"abc\"\r\n"), Ok(other));
         for lines in [
-            "If-None-Match: \"abc\"\r\n",
+            "If-None-Match: a, b\r\n",
+            "If-None-Match: \"*\"\r\n",
+            "If-None-Match: \r\n",
             "If-Match: a, b\r\n",
             "If-Match: a\r\nIf-None-Match: *\r\n",
             "If-Unmodified-Since: x\r\n",

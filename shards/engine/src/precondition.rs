@@ -20,6 +20,9 @@ pub enum WriteCondition {
     Present,
     /// `If-Match: "etag"`; `None` stands for an ETag that no stored object can have.
     Matches(Option<Etag>),
+    /// `If-None-Match: "etag"`: the key has no object with this ETag. `None` is as in `Matches`.
+    /// Needs protocol version 14.
+    Differs(Option<Etag>),
 }
 
 impl WriteCondition {
@@ -30,8 +33,11 @@ impl WriteCondition {
     /// `PreconditionFailed`, or `NoSuchKey` when an object is demanded and there is none.
     pub fn evaluate(self, newest: Option<Etag>) -> Result<(), EngineError> {
         match (self, newest) {
-            (Self::Always, _) | (Self::Absent, None) | (Self::Present, Some(_)) => Ok(()),
-            (Self::Absent, Some(_)) => Err(EngineError::PreconditionFailed { condition: "If-None-Match" }),
+            (Self::Always, _) | (Self::Absent | Self::Differs(_), None) | (Self::Present, Some(_)) => Ok(()),
+            (Self::Differs(excluded), Some(found)) if excluded != Some(found) => Ok(()),
+            (Self::Absent | Self::Differs(_), Some(_)) => {
+                Err(EngineError::PreconditionFailed { condition: "If-None-Match" })
+            }
             (Self::Present | Self::Matches(_), None) => Err(EngineError::NoSuchKey),
             (Self::Matches(wanted), Some(found)) if wanted == Some(found) => Ok(()),
             (Self::Matches(_), Some(_)) => Err(EngineError::PreconditionFailed { condition: "If-Match" }),
@@ -67,7 +73,7 @@ impl WriteCondition {
         self.evaluate(newest.map(|meta| meta.etag))?;
         let condition = match self {
             Self::Always => return Ok(()),
-            Self::Absent => "If-None-Match",
+            Self::Absent | Self::Differs(_) => "If-None-Match",
             Self::Present | Self::Matches(_) => "If-Match",
         };
         let newest_ms = newest.map_or(0, |meta| meta.modified_ms);

@@ -94,6 +94,22 @@ fn one_of_many_concurrent_creates_wins() {
 }
 
 #[test]
+fn one_of_many_writes_that_exclude_their_own_etag_wins() {
+    let target = bucket("exclusion-race") + "/key";
+    for size in [10, 200_000].repeat(3) {
+        let etag = put(&target, body(size, 1)).expect(200).must("etag").to_owned();
+        put(&target, "old").expect(200);
+        let racers = [(); 8].map(|()| {
+            let request = put(&target, body(size, 1)).with("if-none-match", &etag);
+            thread::spawn(move || request.send().status)
+        });
+        let mut statuses = racers.map(|racer| racer.join().expect("a racer"));
+        statuses.sort_unstable();
+        assert_eq!(statuses, [200, 412, 412, 412, 412, 412, 412, 412]);
+    }
+}
+
+#[test]
 fn updates_by_etag_lose_nothing() {
     let target = bucket("counter") + "/key";
     put(&target, "0").expect(200);

@@ -20,7 +20,7 @@ use crate::{ClusterMap, MapError, NodeId, NodeState};
 /// The oldest cluster protocol version that this binary supports.
 pub const VERSION_MIN: u16 = 10;
 /// The newest cluster protocol version that this binary supports.
-pub const VERSION_MAX: u16 = 13;
+pub const VERSION_MAX: u16 = 14;
 
 /// A behavior that needs messages or stored formats that some supported version lacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,6 +57,8 @@ pub enum Feature {
     CompressedSnapshots,
     /// The replay cache limits the signatures of root and of other users separately.
     DelegatedCommands,
+    /// A write may name an ETag in `If-None-Match`.
+    EtagExclusion,
 }
 
 impl Feature {
@@ -76,6 +78,7 @@ impl Feature {
             | Self::AtomicBatches => 11,
             Self::Services | Self::WideningByLiveNodes => 12,
             Self::Backups | Self::Tiering | Self::CompressedSnapshots | Self::DelegatedCommands => 13,
+            Self::EtagExclusion => 14,
         }
     }
 }

@@ -12,6 +12,7 @@ use stria_iam::{Action, Budget, Context, Key, kms_key_name};
 use stria_meta::Bucket;
 use stria_s3::{
     Op,
+    conditions::Tags,
     config::tags::{TagSet, parse_header},
     copy_source::CopySource,
 };
@@ -193,6 +194,10 @@ impl Context for ConditionContext<'_> {
             }
             Key::Header("if-match") if self.target.if_match.is_some() => {
                 self.target.if_match.map(|tags| tags.to_string().into())
+            }
+            // Policies require this key in order to forbid overwrites, which only `*` prevents.
+            Key::Header("if-none-match") if creates_object(route.op()).is_some() => {
+                self.header("if-none-match").filter(|value| Tags::parse(value.as_bytes()) == Tags::Any)
             }
             Key::LockMode => self.lock_header("x-amz-object-lock-mode"),
             Key::LockRetainUntil => self.lock_header("x-amz-object-lock-retain-until-date"),

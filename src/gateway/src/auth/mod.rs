@@ -196,6 +196,11 @@ pub fn authorize(request: &Request<'_>) -> Result<(), S3Error> {
         }
         _ => check(request, bucket, required_access::of(op), &Target::of(request))?,
     }
+    if matches!(op, Op::PutObject | Op::CopyObject | Op::CompleteMultipartUpload)
+        && matches!(request.head.get("if-none-match").map(Tags::parse), Some(Tags::List(_)))
+    {
+        check(request, bucket, required_access::COMPARE, &Target::of(request))?;
+    }
     check_owner_and_payer(request, bucket, "x-amz-expected-bucket-owner")
 }
 

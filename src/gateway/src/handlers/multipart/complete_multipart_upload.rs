@@ -52,6 +52,7 @@ pub async fn complete_multipart_upload(request: &Request<'_>, body: &mut Body<'_
     let upload = request.upload(bucket, &upload_id(route.query)?).await?;
     let xml = read_xml(request, body, CompleteMultipartUpload::BODY_BYTES_MAX).await?;
     let wanted = CompleteMultipartUpload::parse(route, head, &xml)?;
+    let condition = write_condition(&wanted.conditions, &state.snapshot.borrow().cluster)?;
     let pg = upload.locator.pg;
     let list = ListParts { upload: upload.clone(), after: 0, parts_max: usize::from(PART_COUNT_MAX) };
     let page = match state.call(pg, list).await {
@@ -69,7 +70,7 @@ pub async fn complete_multipart_upload(request: &Request<'_>, body: &mut Body<'_
         upload: upload.clone(),
         parts: assembled.picked,
         meta: assembled.meta,
-        condition: write_condition(&wanted.conditions),
+        condition,
         mode: bucket.settings.versioning,
         reservation: room.as_ref().map(QuotaReservation::id),
     };

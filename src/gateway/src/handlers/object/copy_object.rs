@@ -46,6 +46,7 @@ const COPY_BYTES_MAX: u64 = stria_base::limits::PUT_BYTES_MAX;
 pub async fn copy_object(request: &Request<'_>) -> Result<Reply, Failure> {
     let Request { state, head, to, .. } = request;
     let wanted = CopyObject::parse(request.route, head)?;
+    let condition = write_condition(&wanted.conditions, &state.snapshot.borrow().cluster)?;
     let bucket = request.bucket()?;
     let (source_bucket, source_place, found, (pin, keys)) =
         find_source(request, &wanted.source, &wanted.source_conditions, wanted.source_key.as_ref()).await?;
@@ -73,7 +74,7 @@ pub async fn copy_object(request: &Request<'_>) -> Result<Reply, Failure> {
     let hasher = plain_hasher(algorithm);
     let destination = Destination::new(request, &locator, object.encryption_key.as_ref());
     let stored = from_object(state, &destination, &mut source, hasher, size).await?;
-    let made = object.put(locator, stored, size, write_condition(&wanted.conditions)).await?;
+    let made = object.put(locator, stored, size, condition).await?;
     let checksum = made.meta.checksum.as_ref().and_then(wire_checksum);
     let (etag, mut out) = (made.etag(), Vec::with_capacity(512));
     let result = CopyResult {

@@ -38,6 +38,7 @@ pub async fn put_object_then(
 ) -> Result<Reply, Failure> {
     let Request { state, head, payload, .. } = request;
     let wanted = PutObject::parse(head, payload.has_trailer())?;
+    let condition = write_condition(&wanted.conditions, &state.snapshot.borrow().cluster)?;
     let length = stored_length(head.framing(), body.decoded())?;
     let mut meta = ObjectMeta::new(length, [0; 16]);
     put_content(&mut meta, &wanted.content)?;
@@ -47,7 +48,7 @@ pub async fn put_object_then(
     let to = Destination::new(request, &locator, object.encryption_key.as_ref());
     let stored = from_request(state, &to, body, hasher, length).await?;
     let sha256 = stored.digests.sha256;
-    let made = object.put(locator, stored, length, write_condition(&wanted.conditions)).await?;
+    let made = object.put(locator, stored, length, condition).await?;
     Ok(respond(&made, sha256))
 }
 

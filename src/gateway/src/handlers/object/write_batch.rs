@@ -175,6 +175,7 @@ async fn prepare(
         ));
     }
     let wanted = PutObject::parse(&head, false)?;
+    let condition = write_condition(&wanted.conditions, &request.state.snapshot.borrow().cluster)?;
     let bytes =
         STANDARD.decode(&write.body).map_err(|_| invalid("The body of a write is not valid base64."))?;
     let (length, mut meta) = (bytes.len() as u64, ObjectMeta::new(0, [0; 16]));
@@ -184,7 +185,7 @@ async fn prepare(
     let hasher = BodyHasher::new(wanted.checksums, None, Algorithm::Crc64Nvme);
     let stored = from_bytes(request.state, &to, bytes, hasher).await?;
     let object = Some((object.meta_with(&stored, length), stored.body));
-    Ok((BatchEntry { locator, condition: write_condition(&wanted.conditions), object }, stored.room))
+    Ok((BatchEntry { locator, condition, object }, stored.room))
 }
 
 /// Builds the head of one write from its own headers and those of the batch.
