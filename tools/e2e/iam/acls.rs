@@ -74,7 +74,7 @@ fn acls_round_trip() {
         ];
         alice(put(target, policy("a11ce", &all))).send_to(port).expect(200);
         let text = read().text();
-        assert_eq!(elements(&text, "Permission"), ["READ", "WRITE_ACP", "READ_ACP"]);
+        assert_eq!(elements(&text, "Permission"), ["READ_ACP", "READ", "WRITE_ACP"]);
         assert_eq!(elements(&text, "ID"), ["a11ce", "b0b", "b0b"], "e-mail addresses become ids");
         assert_eq!(elements(&text, "URI"), [ALL_USERS]);
         assert_eq!(elements(&text, "DisplayName"), ["Alice", "bob", "bob"]);
@@ -89,7 +89,7 @@ fn acls_round_trip() {
         alice(put(target, "")).send_to(port).expect_error(400, "MissingSecurityHeader");
         assert_eq!(elements(&read().text(), "Permission").len(), 3, "a refused list changes nothing");
         alice(put(target, "").with("x-amz-acl", "public-read")).send_to(port).expect(200);
-        assert_eq!(elements(&read().text(), "Permission"), ["FULL_CONTROL", "READ"]);
+        assert_eq!(elements(&read().text(), "Permission"), ["READ", "FULL_CONTROL"]);
         alice(put(target, "").with("x-amz-grant-full-control", "id=\"b0b\"")).send_to(port).expect(200);
         assert_eq!(elements(&read().text(), "Permission"), ["FULL_CONTROL"]);
     }
@@ -113,9 +113,9 @@ fn writes_accept_acl_headers() {
         let read = alice(get(&format!("{target}?acl"))).send_to(port).expect(200);
         elements(&read.text(), "Permission").join(" ")
     };
-    assert_eq!(grants("/bkt"), "FULL_CONTROL READ WRITE");
+    assert_eq!(grants("/bkt"), "READ WRITE FULL_CONTROL");
     alice(put("/bkt/k", "x").with("x-amz-acl", "public-read")).send_to(port).expect(200);
-    assert_eq!(grants("/bkt/k"), "FULL_CONTROL READ");
+    assert_eq!(grants("/bkt/k"), "READ FULL_CONTROL");
     unsigned(port, &get("/bkt/k")).expect(200).expect_body(b"x");
     alice(put("/bkt/copy", "").with("x-amz-copy-source", "/bkt/k")).send_to(port).expect(200);
     assert_eq!(grants("/bkt/copy"), "FULL_CONTROL", "a list is not copied");

@@ -27,7 +27,10 @@ pub fn write<'a>(acl: &'a Acl, out: &mut Vec<u8>, shown: impl Fn(&'a str) -> Own
     xml.open_root("AccessControlPolicy");
     shown(&acl.owner).write("Owner", &mut xml);
     xml.open("AccessControlList");
-    for grant in &acl.grants {
+    // S3 specifies no order. Groups come first, as in Ceph, whose tests compare by position.
+    let mut grants = Vec::from_iter(&acl.grants);
+    grants.sort_by_key(|grant| matches!(grant.grantee, Grantee::Id(_)));
+    for grant in grants {
         xml.open("Grant");
         match &grant.grantee {
             Grantee::Id(id) => {
