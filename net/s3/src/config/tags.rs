@@ -110,11 +110,13 @@ fn legal(text: &str) -> bool {
         .all(|c| c.is_alphanumeric() || (c.is_whitespace() && !c.is_control()) || "+-=._:/@".contains(c))
 }
 
-/// Writes the response to GetObjectTagging and GetBucketTagging.
+/// Writes the response to GetObjectTagging, with the tags sorted by key. S3 specifies no order.
 pub fn write_tagging(out: &mut Vec<u8>, tags: &TagSet) {
     let mut xml = Writer::document(out);
     xml.open_root("Tagging");
-    write_tag_set(&mut xml, tags);
+    let mut pairs = tags.pairs().to_vec();
+    pairs.sort();
+    write_tag_set(&mut xml, &TagSet::new(pairs));
     xml.close("Tagging");
 }
 
