@@ -220,8 +220,8 @@ fn parse_presigned(params: Params<'_>) -> Result<AuthKind<'_>, AuthError> {
     if digits.is_empty() || !digits.bytes().all(|b| b.is_ascii_digit()) {
         return Err(fault(Fault::ExpiresNumber));
     }
-    if expires.starts_with('-') || digits.bytes().all(|b| b == b'0') {
-        return Err(fault(Fault::ExpiresTooShort));
+    if expires.starts_with('-') {
+        return Err(fault(Fault::ExpiresNegative));
     }
     let expires_s = expires.parse::<u64>().unwrap_or(u64::MAX);
     if expires_s > PRESIGN_SECONDS_MAX {

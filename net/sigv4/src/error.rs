@@ -96,8 +96,8 @@ pub enum Fault {
     Algorithm,
     /// The lifetime of the URL is not a number.
     ExpiresNumber,
-    /// The lifetime of the URL is 0 or less.
-    ExpiresTooShort,
+    /// The lifetime of the URL is negative.
+    ExpiresNegative,
     /// The lifetime of the URL exceeds seven days.
     ExpiresTooLong,
 }
@@ -237,7 +237,7 @@ impl Fault {
             Self::Service => "Incorrect service in the Credential. This endpoint belongs to \"s3\".",
             Self::Algorithm => "X-Amz-Algorithm only supports \"AWS4-HMAC-SHA256\"",
             Self::ExpiresNumber => "X-Amz-Expires should be a number",
-            Self::ExpiresTooShort => "X-Amz-Expires must be at least 1",
+            Self::ExpiresNegative => "X-Amz-Expires must be non-negative",
             Self::ExpiresTooLong => {
                 "X-Amz-Expires must be less than a week (in seconds); that is, the given X-Amz-Expires must be less than 604800 seconds"
             }

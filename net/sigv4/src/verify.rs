@@ -224,7 +224,7 @@ fn check_lifetime(from_unix_s: u64, expires_s: u64, now_unix_s: u64) -> Result<(
         return Err(AuthError::NotYetValid);
     }
     let expired_unix_s = from_unix_s + expires_s;
-    if now_unix_s > expired_unix_s {
+    if expires_s == 0 || now_unix_s > expired_unix_s {
         return Err(AuthError::Expired { expires_s, expired_unix_s, server_unix_s: now_unix_s });
     }
     Ok(())

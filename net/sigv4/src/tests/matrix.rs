@@ -208,8 +208,11 @@ fn presigned_queries() {
     };
     for (query, want) in [
         (replaced("X-Amz-Expires=60", "X-Amz-Expires="), AuthError::Query(Fault::ExpiresNumber)),
-        (replaced("X-Amz-Expires=60", "X-Amz-Expires=-1"), AuthError::Query(Fault::ExpiresTooShort)),
-        (replaced("X-Amz-Expires=60", "X-Amz-Expires=0"), AuthError::Query(Fault::ExpiresTooShort)),
+        (replaced("X-Amz-Expires=60", "X-Amz-Expires=-1"), AuthError::Query(Fault::ExpiresNegative)),
+        (
+            SIGNER.presign(&plain, 0, NOW).expect("well-formed"),
+            AuthError::Expired { expires_s: 0, expired_unix_s: NOW, server_unix_s: NOW },
+        ),
         (replaced("X-Amz-Expires=60", "X-Amz-Expires=%2B60"), AuthError::Query(Fault::ExpiresNumber)),
         (replaced("X-Amz-Expires=60", "X-Amz-Expires=604801"), AuthError::Query(Fault::ExpiresTooLong)),
         (
