@@ -21,7 +21,14 @@ use crate::{
 /// without `Origin` or a matching rule.
 pub fn of_request(bucket: Option<&Bucket>, head: &Head) -> Option<Allowed> {
     let origin = text(head, "origin")?;
-    let method = std::str::from_utf8(head.method_bytes()).ok()?;
+    if head.method_bytes() == b"OPTIONS" {
+        // `preflight` writes its own headers, and browsers reject repeated ones.
+        return None;
+    }
+    // The header takes precedence in any request (S3 user guide, "Testing CORS"). Browsers do not
+    // let a page set it.
+    let method = head.get("access-control-request-method").unwrap_or(head.method_bytes());
+    let method = std::str::from_utf8(method).ok()?;
     bucket?.settings.cors.as_ref()?.allowed(&CorsRequest { origin, method, headers: "" })
 }
 
