@@ -50,6 +50,12 @@ impl MetadataLease {
         Self(Arc::new(LeaseTimes { node, valid_until: now_ns.into(), confirmed_at: now_ns.into() }))
     }
 
+    /// The node that holds the lease; `None` on a standalone server.
+    #[must_use]
+    pub fn node(&self) -> Option<NodeId> {
+        self.0.node
+    }
+
     fn lasts(&self, beyond: Duration) -> bool {
         // Acquire: a core that sees the new end has handled the snapshot that came before it.
         self.0.node.is_none()

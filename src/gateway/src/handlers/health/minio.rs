@@ -3,7 +3,7 @@
 //! They add the state of the cluster map to the node's own health. Runs on the accepting core.
 
 use stria_http::{Head, Query};
-use stria_placement::{ClusterMap, NodeState, min_replicas};
+use stria_placement::{ClusterMap, NodeId, NodeState, min_replicas, quorum};
 
 /// Returns whether `path` asks about the whole cluster. Reads and writes need the same quorum here.
 pub fn is_cluster_check(path: &[u8]) -> bool {
@@ -12,20 +12,32 @@ pub fn is_cluster_check(path: &[u8]) -> bool {
 
 /// Returns the status and reason with which a cluster check fails on a healthy node, if it does.
 ///
-/// With `maintenance=true` the check asks whether this node can be stopped, and fails with 412 as
-/// in MinIO. That is safe only if no other node is down and no PG lacks a replica.
-pub fn cluster_failure(map: &ClusterMap, head: &Head) -> Option<(u16, &'static str)> {
+/// With `maintenance=true` the check asks whether this host can be stopped, and fails with 412 as
+/// in MinIO. That is safe only if no other node is down, no PG lacks a replica, and the drives of
+/// the host of `local` are not needed for a quorum.
+pub fn cluster_failure(map: &ClusterMap, local: Option<NodeId>, head: &Head) -> Option<(u16, &'static str)> {
     if !is_cluster_check(head.path()) {
         return None;
     }
     if !map.pgs.iter().all(|pg| map.count_up_nodes(&[pg.primary]) == 1 && map.has_quorum(pg)) {
         return Some((503, "placement groups unavailable"));
     }
-    let can_lose_a_node = || {
+    let can_stop = || {
         !map.nodes.is_empty()
             && map.nodes.values().all(|node| node.is_up || node.state == NodeState::Removed)
             && map.pgs.iter().all(|pg| pg.last_acting.len() >= min_replicas(map).max(2))
+            && !local.is_some_and(|node| host_holds_a_quorum(map, node))
     };
     let is_maintenance = Query::new(head.query()).get_raw("maintenance") == Some(b"true");
-    (is_maintenance && !can_lose_a_node()).then_some((412, "stopping this node would lose availability"))
+    (is_maintenance && !can_stop()).then_some((412, "stopping this node would lose availability"))
+}
+
+/// Whether the host of `node` has several replicas of a PG, and the other hosts have no quorum.
+fn host_holds_a_quorum(map: &ClusterMap, node: NodeId) -> bool {
+    let host_of = |id: &NodeId| map.nodes.get(id).map(|node| &node.location.host);
+    let Some(host) = host_of(&node).filter(|host| !host.is_empty()) else { return false };
+    map.pgs.iter().any(|pg| {
+        let local = pg.acting.iter().filter(|id| host_of(id) == Some(host)).count();
+        local > 1 && pg.acting.len() - local < quorum::write(pg.acting.len())
+    })
 }

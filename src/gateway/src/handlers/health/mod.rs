@@ -61,7 +61,8 @@ pub fn of_request(state: &CoreState, head: &Head, to: &ReplyTo<'_>) -> Option<Re
         () if store.absent => (503, "degraded"),
         () if !state.shared.are_all_cores_writable() => (503, "starting"),
         () if is_lagging(state, head) => (503, "lagging"),
-        () => minio::cluster_failure(&state.snapshot.borrow().cluster, head).unwrap_or((200, "ok")),
+        () => minio::cluster_failure(&state.snapshot.borrow().cluster, state.shared.lease.node(), head)
+            .unwrap_or((200, "ok")),
     };
     Some(to.bytes(status, Some("text/plain; charset=utf-8"), format!("{word}\n").into_bytes().into(), |_| {}))
 }
