@@ -144,6 +144,14 @@ pub struct Shared {
 }
 
 impl Shared {
+    /// Whether no core of a stopping process has a client connection or a pending body left.
+    #[must_use]
+    pub fn is_drained(&self) -> bool {
+        [&self.connections, &self.cores_with_pending_bodies]
+            .iter()
+            .all(|count| count.load(Ordering::Relaxed) == 0)
+    }
+
     /// Whether every core has read its index: until then only reads are served.
     pub fn are_all_cores_writable(&self) -> bool {
         self.cores_writable.load(Ordering::Acquire) >= self.cores

@@ -563,9 +563,7 @@ async fn end(state: &Rc<CoreState>, timeout_ns: u64) -> bool {
         // Keep running until the connections of all cores have closed, because they still send
         // calls to this core.
         let is_over = state.is_stopping_now.get() || state.env.mono_ns() >= deadline;
-        let counts = [&shared.connections, &shared.cores_with_pending_bodies];
-        let is_idle = counts.iter().all(|count| count.load(Ordering::Relaxed) == 0);
-        if is_idle && !shared.is_needed_by_siblings.load(Ordering::Relaxed) || is_over {
+        if shared.is_drained() && !shared.is_needed_by_siblings.load(Ordering::Relaxed) || is_over {
             break;
         }
         let _ = race(ended, state.env.sleep(20_000_000)).await;

@@ -16,7 +16,6 @@ use std::{
         fd::{AsFd, BorrowedFd},
         unix::net::UnixDatagram,
     },
-    sync::atomic::Ordering,
     time::Duration,
 };
 
@@ -122,9 +121,10 @@ impl SupervisorLink {
         Ok(SupervisorCommands(tokio::net::UnixDatagram::from_std(self.0.try_clone()?)?))
     }
 
-    /// Waits until all client connections have closed, and reports that.
+    /// Waits until all client connections have closed and the access logs are written, which needs
+    /// the other nodes. Then reports that.
     pub(super) async fn report_drained(&self, shared: &Shared) {
-        while shared.connections.load(Ordering::Relaxed) > 0 {
+        while !shared.is_drained() {
             tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
         }
         let _ = self.send(&NodeEvent::Drained, None);
