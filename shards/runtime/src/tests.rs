@@ -14,12 +14,12 @@ use stria_base::CoreId;
 
 /// Makes each test twice, once per back end.
 macro_rules! on_each_backend {
-    ($($name:ident),* $(,)?) => {
+    ($($(#[$attribute:meta])* $name:ident),* $(,)?) => {
         mod auto {
-            $(#[test] fn $name() { super::$name(crate::tests::small(crate::Backend::Auto)) })*
+            $(#[test] $(#[$attribute])* fn $name() { super::$name(crate::tests::small(crate::Backend::Auto)) })*
         }
         mod epoll {
-            $(#[test] fn $name() { super::$name(crate::tests::small(crate::Backend::Epoll)) })*
+            $(#[test] $(#[$attribute])* fn $name() { super::$name(crate::tests::small(crate::Backend::Epoll)) })*
         }
     };
 }

@@ -37,8 +37,12 @@ fn uring_is_refused_with_the_cause() {
     let error = run(config(Backend::Uring), async |_| ()).expect_err("no ring");
     assert_eq!(error.kind(), io::ErrorKind::Unsupported);
     let missing = error.get_ref().and_then(|inner| inner.downcast_ref::<UringMissing>()).expect("the cause");
-    assert!(matches!(missing, UringMissing::Blocked { sysctl: None | Some(0) }), "{missing:?}");
-    assert!(error.to_string().contains("seccomp"), "{error}");
+    // Some distributions disable io_uring with this setting, which is then the cause to report.
+    #[expect(clippy::disallowed_methods, reason = "this is no data core")]
+    let sysctl = std::fs::read("/proc/sys/kernel/io_uring_disabled").ok().map(|text| text[0] - b'0');
+    assert_eq!(*missing, UringMissing::Blocked { sysctl });
+    let cause = if sysctl > Some(0) { "io_uring_disabled" } else { "seccomp" };
+    assert!(error.to_string().contains(cause), "{error}");
     assert_eq!(probe(), Err(*missing));
 }
 

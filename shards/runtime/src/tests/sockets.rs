@@ -31,6 +31,7 @@ on_each_backend!(
     bytes_given_back_come_first,
     halves_send_and_receive_at_once,
     a_stream_with_unread_bytes_stays_on_its_core,
+    #[ignore = "needs 4 KiB pages and no file size limit"]
     bodies_sent_without_a_copy_survive_the_reuse_of_their_memory,
 );
 
@@ -450,9 +451,7 @@ fn bodies_sent_without_a_copy_survive_the_reuse_of_their_memory(config: CoreConf
         const BODIES: usize = 24;
         const BODY_BYTES: usize = 700_001;
         let body = |number: usize| pattern(BODY_BYTES + number).slice(number..);
-        if core.copy_for_sending(&body(0)).is_none() {
-            return eprintln!("skipped: this machine cannot send from an in-memory file");
-        }
+        assert!(core.copy_for_sending(&body(0)).is_some(), "cannot send from an in-memory file");
         let (mut client, mut server) = pair(&core).await;
         let sender = core.clone();
         core.spawn(async move {
