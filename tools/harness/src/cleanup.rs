@@ -25,6 +25,12 @@ impl Watchdog {
         // In a process group of its own, it survives Ctrl-C.
         shell.process_group(0).spawn().map(Self)
     }
+
+    /// Arms a watchdog that removes a directory.
+    pub(crate) fn removing(directory: &Path) -> io::Result<Self> {
+        // The second pass removes what servers wrote while they were being killed.
+        Self::arm(r#"rm -rf "$1"; sleep 1; rm -rf "$1""#, directory)
+    }
 }
 
 impl Drop for Watchdog {
@@ -50,8 +56,7 @@ impl Scratch {
     pub fn new() -> io::Result<Self> {
         let path = temporary_path();
         DirBuilder::new().mode(0o700).create(&path)?;
-        // The second pass removes what servers wrote while they were being killed.
-        let watchdog = Watchdog::arm(r#"rm -rf "$1"; sleep 1; rm -rf "$1""#, &path)?;
+        let watchdog = Watchdog::removing(&path)?;
         Ok(Self { path, _watchdog: watchdog })
     }
 

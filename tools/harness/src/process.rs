@@ -3,6 +3,7 @@
 use std::{
     fs::{self, File},
     io,
+    net::{SocketAddr, TcpStream},
     os::unix::fs::FileExt,
     path::Path,
     process::{Child, Command, ExitStatus, Stdio},
@@ -76,6 +77,11 @@ impl Process {
             true => Some(Ok(())),
             false => process.ensure_running().err().map(Err),
         })?
+    }
+
+    /// Waits until `address` accepts connections.
+    pub fn wait_for_port(&mut self, address: SocketAddr) -> io::Result<()> {
+        self.wait_until("open port", |_| TcpStream::connect(address).is_ok())
     }
 
     /// Waits until the process has ended.

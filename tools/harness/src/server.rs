@@ -11,7 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::{Process, Setup, Topology, signal};
+use crate::{Process, Setup, Topology, cleanup::Watchdog, signal};
 
 /// Part of the banner's last line. A server that has printed it handles requests and signals.
 const READY: &str = "ready after";
@@ -20,18 +20,20 @@ const READY: &str = "ready after";
 pub struct Server {
     setup: Setup,
     hosts: Vec<Process>,
+    _data_watchdog: Option<Watchdog>,
 }
 
 impl Server {
     /// Starts all hosts, and does not wait until they serve.
     pub fn spawn(setup: &Setup) -> io::Result<Self> {
+        let watchdog = setup.is_temporary.then(|| Watchdog::removing(&setup.data)).transpose()?;
         let mut hosts = Vec::new();
         for host in setup.hosts() {
             let mut process = Process::spawn(&mut host.command(), host.log.as_deref())?;
             process.timeout = setup.timeout;
             hosts.push(process);
         }
-        Ok(Self { setup: setup.clone(), hosts })
+        Ok(Self { setup: setup.clone(), hosts, _data_watchdog: watchdog })
     }
 
     /// The setup from which the server was started.
@@ -46,17 +48,22 @@ impl Server {
             .try_for_each(|host| host.wait_until("banner", |host| host.log().contains(READY)))
     }
 
-    /// Waits until every host passes its health check.
-    pub fn wait_for_health(&mut self) -> io::Result<()> {
+    /// Waits until every host is healthy and sees all nodes up, with complete replicas.
+    pub(crate) fn wait_for_redundancy(&mut self) -> io::Result<()> {
+        let nodes_up = format!(r#""nodes_up":{},"#, self.setup.drives().len());
+        let is_complete = |page: String| page.contains(&nodes_up) && page.contains(r#""pgs_degraded":0,"#);
         for (host, setup) in self.hosts.iter_mut().zip(self.setup.hosts()) {
             host.wait_until("passed health check", |_| get(setup.admin, "/health").is_some())?;
+            host.wait_until("full redundancy", |_| {
+                get(setup.admin, "/cluster/health").is_some_and(is_complete)
+            })?;
         }
         Ok(())
     }
 
     pub(crate) fn enable_erasure_coding(&mut self) -> io::Result<()> {
         self.setup.run(&["cluster", "set", "ec-threshold", "128K"])?;
-        let has_profile = |page: String| page.replace(' ', "").contains(r#""erasure_profile":""#);
+        let has_profile = |page: String| page.contains(r#""erasure_profile":""#);
         let admin = self.setup.admin;
         self.hosts[0]
             .wait_until("erasure profile", |_| get(admin, "/cluster/settings").is_some_and(has_profile))
@@ -105,6 +112,11 @@ impl Server {
 
     /// Stops the hosts with SIGTERM. Fails unless all were running and exit with success.
     pub fn stop(mut self) -> io::Result<()> {
+        self.shut_down()
+    }
+
+    /// Like [`Server::stop`], but the log stays readable.
+    pub fn shut_down(&mut self) -> io::Result<()> {
         self.hosts.iter_mut().try_for_each(Process::stop)
     }
 
@@ -139,7 +151,7 @@ fn status_field(pid: u32, name: &str) -> Option<u64> {
     value.split_whitespace().next()?.parse().ok()
 }
 
-/// Returns the response to a GET if its status is 200.
+/// Returns the response to a GET, without spaces, if its status is 200.
 fn get(address: SocketAddr, path: &str) -> Option<String> {
     let mut stream = TcpStream::connect(address).ok()?;
     stream.set_read_timeout(Some(Duration::from_secs(10))).ok()?;
@@ -147,5 +159,5 @@ fn get(address: SocketAddr, path: &str) -> Option<String> {
     stream.write_all(request.as_bytes()).ok()?;
     let mut response = String::new();
     stream.read_to_string(&mut response).ok()?;
-    response.starts_with("HTTP/1.1 200").then_some(response)
+    response.starts_with("HTTP/1.1 200").then(|| response.replace(' ', ""))
 }

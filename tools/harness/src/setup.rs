@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeMap,
+    hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
     io,
     net::{Ipv4Addr, SocketAddr},
     path::{Path, PathBuf},
@@ -10,15 +11,14 @@ use std::{
     time::Duration,
 };
 
-use crate::{Server, free_address, process::TIMEOUT};
+use crate::{Process, Server, free_address, process::TIMEOUT};
 
 /// The default root access key.
 pub const ACCESS_KEY: &str = "e2e-root";
 /// The default root secret key.
 pub const SECRET_KEY: &str = "e2e-secret-of-the-test-server";
-/// The secret with which the nodes of a cluster authenticate each other.
+/// A secret with which the nodes of a cluster authenticate each other.
 pub const CLUSTER_SECRET: &str = "194b7a37989a38693323ddd8b467264eeccb0e58683d010220fea6e0b65b67be";
-const HOSTS: u8 = 3;
 const FIRST_PEER_PORT: u16 = 11_000;
 
 /// The shape of a deployment. Parses from `drive`, `drives` or `hosts`.
@@ -27,9 +27,9 @@ pub enum Topology {
     /// One host with one drive.
     #[default]
     Drive,
-    /// One host with [`Setup::drives`] drives and erasure coding.
+    /// One host with [`Setup::drive_count`] drives and erasure coding.
     Drives,
-    /// A cluster of three hosts with one drive each.
+    /// A cluster of [`Setup::host_count`] hosts with one drive each.
     Hosts,
 }
 
@@ -54,9 +54,13 @@ pub struct Setup {
     /// The shape of the deployment.
     pub topology: Topology,
     /// The number of drives in [`Topology::Drives`]; four by default.
-    pub drives: usize,
+    pub drive_count: usize,
+    /// The number of hosts in [`Topology::Hosts`]; three by default.
+    pub host_count: u8,
     /// The data directory, or the parent of those of several drives or hosts.
     pub data: PathBuf,
+    /// Whether to remove `data` if this program ends while the server runs.
+    pub is_temporary: bool,
     /// The S3 address of the first host.
     pub listen: SocketAddr,
     /// The admin address of the first host.
@@ -87,8 +91,10 @@ impl Setup {
         Ok(Self {
             binary: binary.to_owned(),
             topology: Topology::Drive,
-            drives: 4,
+            drive_count: 4,
+            host_count: 3,
             data: data.to_owned(),
+            is_temporary: false,
             listen: free_address()?,
             admin: free_address()?,
             cores: None,
@@ -130,21 +136,30 @@ impl Setup {
         if self.topology == Topology::Drive { self.data.clone() } else { self.data.join(format!("d{nth}")) }
     }
 
+    /// Returns the directories of all drives.
+    pub fn drives(&self) -> Vec<PathBuf> {
+        let count = if self.topology == Topology::Drives { self.drive_count } else { self.hosts().len() };
+        (0..count).map(|nth| self.drive(nth)).collect()
+    }
+
     /// Returns the `--data` or `--drive` flags of the first host.
     pub fn drive_flags(&self) -> Vec<String> {
         let flag = |name, nth| format!("--{name}={}", self.drive(nth).display());
         match self.topology {
-            Topology::Drives => (0..self.drives).map(|nth| flag("drive", nth)).collect(),
+            Topology::Drives => (0..self.drive_count).map(|nth| flag("drive", nth)).collect(),
             Topology::Drive | Topology::Hosts => vec![flag("data", 0)],
         }
     }
 
-    /// Returns one setup per host. Several hosts use the same ports, on 127.0.0.1, .2 and .3.
+    /// Returns one setup per host. Several hosts use the same ports, on 127.0.0.1, .2 and so on.
     pub fn hosts(&self) -> Vec<Self> {
         if self.topology != Topology::Hosts {
             return vec![self.clone()];
         }
-        let peers: Vec<SocketAddr> = (0..HOSTS).map(|nth| self.peer_address(nth)).collect();
+        let peers: Vec<SocketAddr> = (0..self.host_count).map(|nth| self.peer_address(nth)).collect();
+        // Root encryption keys derive from the secret, so each store gets its own.
+        let store = BuildHasherDefault::<DefaultHasher>::default().hash_one(&self.data);
+        let secret = format!("{store:016x}{}", &CLUSTER_SECRET[16..]);
         let host = |id: u8| {
             let ip = Ipv4Addr::new(127, 0, 0, id);
             let host = Self {
@@ -155,9 +170,9 @@ impl Setup {
                 log: self.log.as_ref().map(|log| log.with_extension(format!("{id}.log"))),
                 ..self.clone()
             };
-            host.with_flags(&cluster_flags(id.into(), &peers))
+            host.with_flags(&cluster_flags(id.into(), &peers, &secret))
         };
-        (1..=HOSTS).map(host).collect()
+        (1..=self.host_count).map(host).collect()
     }
 
     /// The nodes of several drives need consecutive ports, so each server gets its own IP address.
@@ -220,22 +235,35 @@ impl Setup {
         let mut server = Server::spawn(self)?;
         server.wait_for_banner()?;
         if self.topology != Topology::Drive {
-            server.wait_for_health()?;
+            server.wait_for_redundancy()?;
         }
         if self.topology == Topology::Drives {
             server.enable_erasure_coding()?;
         }
         Ok(server)
     }
+
+    /// Runs a server that must refuse to start, and returns its standard error.
+    pub fn refusal(&self) -> io::Result<String> {
+        let quiet = ["sh", "-c", r#"exec "$@" >/dev/null"#, "sh"].map(str::to_owned);
+        let setup = Self { through: [&quiet[..], &self.through].concat(), ..self.clone() };
+        let mut process = Process::spawn(&mut setup.command(), None)?;
+        let status = process.wait()?;
+        // 78 (`EX_CONFIG`) says that another start would not help.
+        match status.code() {
+            Some(1 | 78) => Ok(process.log()),
+            _ => Err(io::Error::other(format!("not a refusal ({status}): {}", process.log()))),
+        }
+    }
 }
 
 /// Returns the flags of node `id` in a cluster whose nodes 1, 2, ... have these peer addresses.
-pub fn cluster_flags(id: usize, peers: &[SocketAddr]) -> [String; 4] {
+pub fn cluster_flags(id: usize, peers: &[SocketAddr], secret: &str) -> [String; 4] {
     let seeds: Vec<String> = peers.iter().map(SocketAddr::to_string).collect();
     [
         format!("--node-id={id}"),
         format!("--node-listen={}", peers[id - 1]),
         format!("--seeds={}", seeds.join(",")),
-        format!("--cluster-secret={CLUSTER_SECRET}"),
+        format!("--cluster-secret={secret}"),
     ]
 }
