@@ -33,10 +33,10 @@ const HELP: &str = "\
 stria-conformance [--endpoint http://HOST:PORT[,...] --access-key KEY --secret-key SECRET] [--region REGION]
                   [--alt-access-key KEY --alt-secret-key SECRET [--alt-email ADDRESS]] [--domain DOMAIN]
                   [--iam-access-key KEY --iam-secret-key SECRET]
-                  [--binary PATH] [--nodes N]
+                  [--binary PATH] [--topology drive|drives|hosts] [--hosts N]
                   [--filter AREA|CASE[,...]] [--junit FILE] [--json FILE] [--list]
-Without --endpoint a `stria serve` is started on a temporary directory, or N of them as one cluster. Of a cluster each request goes to the
-next node.
+Without --endpoint, a server is started in a temporary directory: on one drive, on four drives, or on three (or N) hosts.
+Requests go to the hosts or endpoints in turn.
 ";
 
 macro_rules! files {
@@ -63,7 +63,8 @@ fn run_cases(options: &Options) -> Result<bool, String> {
         return Ok(true);
     }
     let given = options.target()?;
-    let server = if given.is_none() { Some(Server::start(&options.binary, options.nodes)?) } else { None };
+    let server =
+        given.is_none().then(|| Server::start(options)).transpose().map_err(|error| error.to_string())?;
     let target = given.or_else(|| server.as_ref().map(|server| server.target.clone()));
     let target = target.ok_or("no endpoint")?;
     let start = Instant::now();
@@ -77,6 +78,9 @@ fn run_cases(options: &Options) -> Result<bool, String> {
         }
     }
     let failed = outcomes.iter().any(|outcome| matches!(outcome, Outcome::Failed(_)));
+    if failed && let Some(server) = &server {
+        eprintln!("the server's log:\n{}", server.log());
+    }
     Ok(!failed && outcomes.contains(&Outcome::Passed))
 }
 

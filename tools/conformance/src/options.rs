@@ -4,6 +4,8 @@
 
 use std::path::PathBuf;
 
+use stria_harness::Topology;
+
 use crate::target::Target;
 
 /// The options of the command line.
@@ -12,8 +14,10 @@ pub struct Options {
     /// Addresses of a running server to test, as `http://host:port`: of a cluster those of all
     /// nodes. None to start a server.
     pub endpoints: Vec<String>,
-    /// How many servers to start, as nodes of one cluster when there are several.
-    pub nodes: u16,
+    /// The topology of the server to start.
+    pub topology: Topology,
+    /// The number of hosts in the topology `hosts`.
+    pub hosts: Option<u8>,
     pub access_key: String,
     pub secret: String,
     pub region: Option<String>,
@@ -40,7 +44,7 @@ impl Options {
     /// # Errors
     /// An option that is not known or lacks its value.
     pub fn parse(words: &[String]) -> Result<Self, String> {
-        let mut options = Self { binary: "stria".into(), nodes: 1, ..Self::default() };
+        let mut options = Self { binary: "stria".into(), ..Self::default() };
         let mut words = words.iter();
         while let Some(name) = words.next() {
             if name == "--list" {
@@ -50,9 +54,10 @@ impl Options {
             let value = words.next().ok_or_else(|| format!("{name} needs a value"))?;
             match name.as_str() {
                 "--endpoint" => options.endpoints.extend(value.split(',').map(str::to_owned)),
-                "--nodes" => {
-                    let nodes = value.parse().ok().filter(|nodes| (1..=9).contains(nodes));
-                    options.nodes = nodes.ok_or("--nodes has to be a number from 1 to 9")?;
+                "--topology" => options.topology = value.parse()?,
+                "--hosts" => {
+                    let hosts = value.parse().ok().filter(|hosts| (3..=9).contains(hosts));
+                    options.hosts = Some(hosts.ok_or("--hosts has to be a number from 3 to 9")?);
                 }
                 "--access-key" => options.access_key = value.clone(),
                 "--secret-key" => options.secret = value.clone(),
@@ -69,6 +74,12 @@ impl Options {
                 "--binary" => options.binary = value.into(),
                 _ => return Err(format!("unknown option {name}")),
             }
+        }
+        if options.hosts.is_some() && options.topology != Topology::Hosts {
+            return Err("--hosts needs --topology hosts".into());
+        }
+        if !options.endpoints.is_empty() && options.topology != Topology::default() {
+            return Err("--topology cannot be combined with --endpoint".into());
         }
         Ok(options)
     }

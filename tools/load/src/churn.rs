@@ -22,7 +22,7 @@ use crate::{
     client::Client,
     devices::Loop,
     options::Options,
-    server::{Metrics, Server, Setup},
+    server::{Metrics, Server, Setup, launch},
 };
 
 /// Size of each of the two devices.
@@ -268,7 +268,7 @@ fn on_devices(options: &Options, home: &Path, devices: [&Loop; 2]) -> io::Result
         setup.flags.extend(["--device".to_owned(), device.path.display().to_string()]);
     }
     let log = home.join("server.log");
-    let (server, _) = setup.start(2, &log)?;
+    let (server, _) = launch(&setup, 2, &log)?;
     Client::new(setup.listen).request("PUT", "/churn", b"")?;
     let run = Run {
         setup,
@@ -295,7 +295,7 @@ fn on_devices(options: &Options, home: &Path, devices: [&Loop; 2]) -> io::Result
     );
     churn(&run, &mut workers, &server, Duration::from_secs(options.seconds))?;
     server.kill()?;
-    let (server, banner) = run.setup.start(2, &log)?;
+    let (server, banner) = launch(&run.setup, 2, &log)?;
     let began = Instant::now();
     all(&mut workers, Worker::check_all)?;
     println!(

@@ -16,16 +16,13 @@ use stria_bench::{
     http::{Connection, Request},
     s3::Target,
 };
+pub use stria_harness::{ACCESS_KEY, SECRET_KEY};
 use stria_http::base64;
 use stria_sigv4::sign::Signer;
 use tokio::runtime::Runtime;
 
 /// Default timeout for the server to send or accept bytes.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// Access key of the operator, which the tools give to their servers.
-pub const ACCESS_KEY: &str = "stria";
-/// Secret key of the operator.
-pub const SECRET_KEY: &str = "secretsecret";
 const REGION: &str = "us-east-1";
 /// The bucket of [`bench_target`].
 pub const BENCH_BUCKET: &str = "bucket";

@@ -14,7 +14,7 @@ use crate::{
     client::Client,
     limits::{press, serves},
     options::Options,
-    server::Setup,
+    server::{Setup, launch},
 };
 
 const LIMIT_BYTES: u64 = 512 << 20;
@@ -72,7 +72,7 @@ pub fn run(options: &Options) -> io::Result<bool> {
     let container = Container::new(&format!("stria-load-{}", options.seed))?;
     let mut setup = Setup::new(&options.binary, &home.join("data"))?;
     setup.through = container.through();
-    let (mut server, _) = setup.start(2, &home.join("server.log"))?;
+    let (mut server, _) = launch(&setup, 2, &home.join("server.log"))?;
     Client::new(setup.listen).request("PUT", "/bucket", b"")?;
     let end = Instant::now() + Duration::from_secs(options.seconds);
     let answers = press(&setup, options.seed, CONNECTIONS, OBJECT_BYTES, end);

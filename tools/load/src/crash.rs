@@ -18,7 +18,7 @@ use crate::{
     client::Client,
     journal::Journal,
     options::Options,
-    server::{Banner, Server, Setup},
+    server::{Banner, Server, Setup, launch, spawn},
     worker::{BUCKET, Findings, Worker, audit_list},
 };
 
@@ -120,7 +120,7 @@ fn one_store(
         let journal = Journal::create(&home.join(format!("journal-{number}")))?;
         workers.push(Worker::new(number, random.next_u64(), journal));
     }
-    let (mut server, _) = setup.start(2, &log)?;
+    let (mut server, _) = launch(&setup, 2, &log)?;
     let made = Client::new(setup.listen).request("PUT", &format!("/{BUCKET}"), b"")?;
     if !made.is_success() {
         return Err(io::Error::other(format!("the bucket was not made: {}", made.status)));
@@ -184,12 +184,12 @@ fn restart(
 ) -> io::Result<(Server, Banner)> {
     let cores = [2, 2, 2, 1, 3][random.below(5) as usize];
     if random.below(5) == 0 {
-        let server = setup.spawn(cores, log)?;
+        let server = spawn(setup, cores, log)?;
         thread::sleep(Duration::from_millis(random.below(60)));
         server.kill()?;
         totals.start_kills += 1;
     }
-    let (server, banner) = setup.start(cores, log)?;
+    let (server, banner) = launch(setup, cores, log)?;
     totals.restarts.record(banner.ready);
     totals.log_bytes += banner.log_bytes;
     totals.replay_ms += banner.replay_ms;

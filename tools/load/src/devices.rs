@@ -22,7 +22,7 @@ use crate::{
     client::{Client, elements},
     full_disk,
     options::Options,
-    server::Setup,
+    server::{Setup, launch},
 };
 
 /// Size in bytes of each device of the store; the files that hold the devices' data are sparse.
@@ -149,7 +149,7 @@ fn store(options: &Options, home: &Path, first: &Loop, second: &Loop) -> io::Res
     let mut client = Client::new(setup.listen);
     for round in 0..ROUNDS {
         // The last rounds have fewer cores than volumes: one core owns both devices.
-        let (server, _) = setup.start(if round == 0 { 2 } else { 1 }, &log)?;
+        let (server, _) = launch(&setup, if round == 0 { 2 } else { 1 }, &log)?;
         if round == 0 {
             ok(client.request("PUT", "/devices", b""), "the bucket")?;
         }
@@ -170,7 +170,7 @@ fn store(options: &Options, home: &Path, first: &Loop, second: &Loop) -> io::Res
         server.kill()?;
         client = Client::new(setup.listen);
     }
-    let (server, _) = setup.start(2, &log)?;
+    let (server, _) = launch(&setup, 2, &log)?;
     verify(&mut client, &expected)?;
     server.stop()?;
     Ok((expected.len(), ROUNDS))
@@ -231,23 +231,9 @@ fn refused(options: &Options, home: &Path, devices: &[&Loop], cause: &str) -> io
     ensure(before == after, || format!("a device refused for '{cause}' was written to"))
 }
 
-/// Starts a server that must refuse to start, and returns what it wrote to stderr.
+/// Starts a server that must refuse to start, and returns its output.
 fn startup_error(setup: &Setup) -> io::Result<String> {
-    let mut command = Command::new(&setup.binary);
-    command.arg("serve").arg("--data").arg(&setup.data).args(["--cores", "2"]).args(&setup.flags);
-    command.args(["--listen", &setup.listen.to_string(), "--admin-listen", &setup.admin.to_string()]);
-    let mut child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
-    let deadline = Instant::now() + std::time::Duration::from_secs(60);
-    while child.try_wait()?.is_none() {
-        if Instant::now() > deadline {
-            child.kill()?;
-            child.wait()?;
-            return Err(io::Error::other("the server started, or did not end"));
-        }
-        std::thread::sleep(std::time::Duration::from_millis(10));
-    }
-    let stderr = child.wait_with_output()?.stderr;
-    Ok(String::from_utf8_lossy(&stderr).trim().to_owned())
+    Ok(Setup { cores: Some(2), ..setup.clone() }.refusal()?.trim().to_owned())
 }
 
 /// Tries all kinds of devices that must not become part of a new store. Returns how many were
@@ -284,7 +270,7 @@ fn refusals(options: &Options, home: &Path, used: &Loop, sector_bytes: u32) -> i
         if done(Command::new("wipefs").args(["--all", "--quiet"]).arg(&device.path)) {
             let _ = std::fs::remove_dir_all(home.join("other"));
             let setup = setup(options, &home.join("other"), &[&device.path])?;
-            setup.start(1, &home.join("server.log"))?.0.stop()?;
+            launch(&setup, 1, &home.join("server.log"))?.0.stop()?;
         }
     }
     Ok(count)
@@ -307,6 +293,6 @@ fn exchanged(options: &Options, home: &Path, first: &Loop, second: &Loop) -> io:
     let stderr = startup_error(&setup)?;
     ensure(stderr.contains("has no Stria superblock"), || format!("an empty device: {stderr}"))?;
     first.overwrite(0, &start)?;
-    setup.start(2, &home.join("server.log"))?.0.stop()?;
+    launch(&setup, 2, &home.join("server.log"))?.0.stop()?;
     ensure(first.file.exists(), || "the file behind a device is gone".to_owned())
 }

@@ -11,7 +11,6 @@ use std::{
     fs, io,
     net::SocketAddr,
     path::PathBuf,
-    process::Command,
     sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
     thread,
     time::{Duration, Instant},
@@ -24,12 +23,13 @@ use stria_api::{
     drives::{DriveState, DriveStatus},
 };
 use stria_bench::Random;
+use stria_harness::Topology;
 
 use crate::{
-    client::{ACCESS_KEY, Client, SECRET_KEY},
+    client::Client,
     faults::ensure,
     options::Options,
-    server::{Server, Setup},
+    server::{Server, Setup, launch},
 };
 
 const DRIVES: usize = 4;
@@ -82,31 +82,16 @@ impl Subject {
     fn start(options: &Options, count: usize) -> io::Result<(Self, Server, PathBuf)> {
         let home = std::path::absolute(options.data.join(format!("drives-{}", std::process::id())))?;
         fs::create_dir_all(&home)?;
-        let drives: Vec<PathBuf> = (0..count).map(|nth| home.join(format!("d{nth}"))).collect();
-        let mut setup = Setup::new(&options.binary, &drives[0])?;
-        let [high, low] = setup.listen.port().to_be_bytes();
-        setup.flags = drives.iter().map(|drive| format!("--drive={}", drive.display())).collect();
-        setup.flags.push(format!("--node-listen=127.78.{high}.{low}:7000"));
-        setup.flags.push(format!("--memory={}M", 256 * count));
-        setup.flags.extend(["--allow-shared-drives=true", "--pin=false", "--pg-count=64"].map(String::from));
-        let (server, banner) = setup.start(count as u16, &home.join("log"))?;
+        let mut setup =
+            Setup::small(&options.binary, &home, Topology::Drives)?.with_flags(&["--pg-count=64"]);
+        setup.drive_count = count;
+        let drives = setup.drives();
+        let (server, banner) = launch(&setup, count as u16, &home.join("log"))?;
         println!("started       in {:.1?}; the log is in {}", banner.ready, home.display());
         let (subject, address) = (Self { setup: setup.clone(), drives }, setup.listen);
         let made = Client::new(address).request("PUT", "/drives", b"")?;
         ensure(made.is_success(), || format!("the bucket was not made: {}", made.status))?;
         Ok((subject, server, home))
-    }
-
-    /// Runs a `stria` command against the admin port, and returns its output.
-    fn command(&self, words: &[&str]) -> io::Result<String> {
-        let mut command = Command::new(&self.setup.binary);
-        command.args(words).arg(format!("--admin-listen={}", self.setup.admin));
-        let ended = command
-            .env("STRIA_ROOT_ACCESS_KEY", ACCESS_KEY)
-            .env("STRIA_ROOT_SECRET_KEY", SECRET_KEY)
-            .output()?;
-        ensure(ended.status.success(), || String::from_utf8_lossy(&ended.stderr).into_owned())?;
-        Ok(String::from_utf8_lossy(&ended.stdout).into_owned())
     }
 
     fn get<T: serde::de::DeserializeOwned>(&self, path: &str) -> Option<T> {
@@ -162,7 +147,7 @@ impl Subject {
         fs::create_dir(path)?;
         self.wait_for_drive(nth, DriveState::Failed)?;
         let failed = begun.elapsed();
-        wait_for("replacement", || self.command(&["drive", "replace", &path.display().to_string()]).ok())?;
+        wait_for("replacement", || self.setup.run(&["drive", "replace", &path.display().to_string()]).ok())?;
         self.wait_for_drive(nth, DriveState::Up)?;
         self.wait_for_redundancy()?;
         println!(

@@ -21,7 +21,7 @@ use crate::{
     fault_disk::{Fault, FaultDisk, On, Rule},
     journal::Journal,
     options::Options,
-    server::{Metrics, Server, Setup},
+    server::{Metrics, Server, Setup, launch},
     slow_start,
     worker::{BUCKET, Findings, Worker, audit_list},
 };
@@ -203,7 +203,7 @@ fn one_scenario(
     random: &mut Random,
 ) -> io::Result<String> {
     let log = home.join("server.log");
-    let (server, _) = setup.start(2, &log)?;
+    let (server, _) = launch(setup, 2, &log)?;
     let made = Client::new(setup.listen).request("PUT", &format!("/{BUCKET}"), b"")?;
     ensure(made.is_success(), || format!("the bucket was not made: {}", made.status))?;
     let mut workers = Vec::new();
@@ -241,7 +241,7 @@ fn one_scenario(
         format!("{} were refused on the healthy disk", after.slow_downs)
     })?;
     end(server, random)?;
-    let (server, banner) = setup.start(2, &log)?;
+    let (server, banner) = launch(setup, 2, &log)?;
     ensure(banner.warnings.is_empty(), || format!("after the restart: {:?}", banner.warnings))?;
     audit(&mut workers, setup)?;
     server.stop()?;
@@ -255,7 +255,7 @@ fn one_scenario(
 /// Makes a log write hang, and checks that its core serves another client meanwhile.
 fn hang(setup: &Setup, home: &Path, disk: &FaultDisk) -> io::Result<String> {
     const HANG: Duration = Duration::from_secs(5);
-    let (server, _) = setup.start(1, &home.join("server.log"))?;
+    let (server, _) = launch(setup, 1, &home.join("server.log"))?;
     let put = |key: &str| Client::new(setup.listen).request("PUT", &format!("/{BUCKET}{key}"), b"");
     put("")?;
     put("/before")?;

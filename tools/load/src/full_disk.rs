@@ -19,7 +19,7 @@ use crate::{
     client::Client,
     devices::{Loop, done, ensure, ok},
     options::Options,
-    server::{Metrics, Setup},
+    server::{Metrics, Setup, launch},
 };
 
 /// Size of the file system.
@@ -57,7 +57,7 @@ pub fn run(options: &Options, home: &Path) -> io::Result<bool> {
     let mounted = Mounted(folder);
     let (started, setup) = (Instant::now(), Setup::new(&options.binary, &mounted.0.join("data"))?);
     let log = home.join("full.log");
-    let (server, _) = setup.start(2, &log)?;
+    let (server, _) = launch(&setup, 2, &log)?;
     let mut client = Client::new(setup.listen);
     ok(client.request("PUT", "/full", b""), "the bucket")?;
     let (mut keys, mut random) = (Vec::new(), Random::new(options.seed));
@@ -71,7 +71,7 @@ pub fn run(options: &Options, home: &Path) -> io::Result<bool> {
     let half = keys.split_off(keys.len() / 2);
     delete(&mut client, &keys)?;
     server.kill()?;
-    let (server, _) = setup.start(2, &log)?;
+    let (server, _) = launch(&setup, 2, &log)?;
     let mut client = Client::new(setup.listen);
     delete(&mut client, &half)?;
     wait_for_health(&setup, "ok", |full| full == 0.0)?;

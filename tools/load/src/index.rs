@@ -11,7 +11,7 @@ use std::{
 
 use crate::{
     options::Options,
-    server::{Server, Setup, fill},
+    server::{Server, Setup, fill, launch},
 };
 
 const OBJECT_BYTES: u64 = 1 << 10;
@@ -29,7 +29,7 @@ pub fn run(options: &Options) -> io::Result<bool> {
     let before = options.before.as_ref().map(|binary| Setup { binary: binary.clone(), ..now.clone() });
     let log = home.join("server.log");
     let first = before.as_ref().unwrap_or(&now);
-    let (server, _) = first.start(2, &log)?;
+    let (server, _) = launch(first, 2, &log)?;
     let start = Instant::now();
     println!("index: idle RSS {} MiB", server.status_kib("VmRSS") / 1024);
     fill(first.listen, options.objects, OBJECT_BYTES)?;
@@ -58,7 +58,7 @@ pub fn run(options: &Options) -> io::Result<bool> {
 }
 
 fn timed(what: &str, setup: &Setup, log: &std::path::Path) -> io::Result<Server> {
-    let (server, banner) = setup.start(2, log)?;
+    let (server, banner) = launch(setup, 2, log)?;
     println!(
         "index: {what}: recovered in {:.0} ms ({:.0} MiB of log), serving after {} ms, RSS {} MiB, peak {} MiB",
         banner.replay_ms,

@@ -17,7 +17,7 @@ use crate::{
     client::Client,
     journal::Content,
     options::Options,
-    server::{Server, Setup},
+    server::{Server, Setup, launch},
 };
 
 /// Memory budget that the server gets: the smallest one there is.
@@ -72,7 +72,7 @@ pub fn run(options: &Options) -> io::Result<bool> {
     let mut setup = Setup::new(&options.binary, &home.join("data"))?;
     setup.flags = ["--memory", BUDGET].map(str::to_owned).to_vec();
     let log = home.join("server.log");
-    let (mut server, _) = setup.start(2, &log)?;
+    let (mut server, _) = launch(&setup, 2, &log)?;
     println!("limits: budget {BUDGET}, fresh server RSS {} MiB", server.status_kib("VmRSS") / 1024);
     Client::new(setup.listen).request("PUT", "/bucket", b"")?;
     let mut large = true;
@@ -82,7 +82,7 @@ pub fn run(options: &Options) -> io::Result<bool> {
     drop(server);
     std::fs::remove_dir_all(&home)?;
     std::fs::create_dir_all(&home)?;
-    let (mut server, _) = setup.start(2, &log)?;
+    let (mut server, _) = launch(&setup, 2, &log)?;
     let idle = idle_connections(&setup, &mut server)?;
     drop(server);
     std::fs::remove_dir_all(&home)?;

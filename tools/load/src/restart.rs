@@ -7,7 +7,7 @@ use std::io;
 
 use crate::{
     options::Options,
-    server::{Server, Setup, fill},
+    server::{Server, Setup, fill, launch},
 };
 
 /// Bytes of log that are written before the kill.
@@ -28,12 +28,12 @@ pub fn run(options: &Options) -> io::Result<bool> {
     let mut setup = Setup::new(&options.binary, &home.join("data"))?;
     setup.flags = ["--sync", "none", "--memory", "2G"].map(str::to_owned).to_vec();
     let log = home.join("server.log");
-    let (server, _) = setup.start(1, &log)?;
+    let (server, _) = launch(&setup, 1, &log)?;
     fill(setup.listen, LOG_BYTES / OBJECT_BYTES, OBJECT_BYTES)?;
     server.kill()?;
     let mut speeds = Vec::new();
     for _ in 0..RUNS {
-        let (server, banner): (Server, _) = setup.start(1, &log)?;
+        let (server, banner): (Server, _) = launch(&setup, 1, &log)?;
         let mib = banner.log_bytes / 1048576.0;
         let speed = mib / (banner.replay_ms / 1000.0).max(0.001);
         println!(

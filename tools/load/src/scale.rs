@@ -18,7 +18,7 @@ use crate::{
     client::{BENCH_BUCKET, Client},
     faults::ensure,
     options::Options,
-    server::{Metrics, Server, Setup, measure},
+    server::{Metrics, Server, Setup, launch, measure},
 };
 
 const CONNECTIONS: usize = 16;
@@ -63,7 +63,7 @@ fn rss(server: &Server) -> u64 {
 
 fn start(what: &str, setup: &Setup, options: &Options, log: &std::path::Path) -> io::Result<Server> {
     let begun = Instant::now();
-    let (server, banner) = setup.start(2, log)?;
+    let (server, banner) = launch(setup, 2, log)?;
     let ready = begun.elapsed();
     let key = object_key("", Random::new(1).below(options.objects.max(1)));
     let response = Client::new(setup.listen).request("GET", &format!("/{BENCH_BUCKET}/{key}"), b"")?;

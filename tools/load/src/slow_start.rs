@@ -11,7 +11,7 @@ use crate::{
     client::Client,
     fault_disk::{Fault, FaultDisk, On, Rule},
     faults::ensure,
-    server::Setup,
+    server::{Setup, launch},
 };
 
 /// Enough objects that loading their runs takes many more reads than the server has in flight at
@@ -28,7 +28,7 @@ const READ: Duration = Duration::from_millis(150);
 /// When the server cannot be run, or a promise was broken.
 pub fn run(setup: &Setup, disk: &FaultDisk, log: &Path, random: &mut Random) -> io::Result<String> {
     let keys: Vec<String> = (0..OBJECTS).map(|_| key(random)).collect();
-    let (server, _) = setup.start(2, log)?;
+    let (server, _) = launch(setup, 2, log)?;
     let mut client = Client::new(setup.listen);
     client.request("PUT", "/slow", b"")?;
     thread::scope(|scope| {
@@ -37,7 +37,7 @@ pub fn run(setup: &Setup, disk: &FaultDisk, log: &Path, random: &mut Random) -> 
     })?;
     server.stop()?;
     disk.set(&[Rule::new(On::Read, Fault::Slow(READ))]);
-    let (server, banner) = setup.start(2, log)?;
+    let (server, banner) = launch(setup, 2, log)?;
     ensure(banner.warnings.is_empty(), || format!("at the start: {:?}", banner.warnings))?;
     let mut early = 0;
     for key in keys.iter().step_by(OBJECTS / 4) {

@@ -7,7 +7,6 @@
 
 pub mod console;
 mod page;
-mod process;
 pub mod programs;
 mod server;
 
@@ -249,10 +248,11 @@ fn start(options: &Options, folder: &Path) -> Result<Server, String> {
             Programs::build(Profile::Dev).ok_or("the server does not build")?.path("stria").into()
         }
     };
-    match options.cluster {
+    let started = match options.cluster {
         true => Server::start_cluster(&program, folder),
-        false => Server::start(Command::new(program), folder, options.tls),
-    }
+        false => Server::start(&Command::new(program), folder, options.tls),
+    };
+    started.map_err(|error| error.to_string())
 }
 
 fn run_one(client: &'static Client, places: &Places, server: &Server, quick: bool) -> Row {
@@ -304,7 +304,8 @@ pub fn starts_with(command: Command, line: &str) -> bool {
         let is_printed = server.log().contains(line);
         server.stop().and(if is_printed { Ok(()) } else { Err(format!("it did not print '{line}'")) })
     };
-    let outcome = Server::start(command, &target().join("server"), false).and_then(says);
+    let started = Server::start(&command, &target().join("server"), false);
+    let outcome = started.map_err(|error| error.to_string()).and_then(says);
     outcome.inspect_err(|message| println!("the server: {message}")).is_ok()
 }
 

@@ -32,8 +32,8 @@ pub fn run(options: &Options) -> io::Result<bool> {
 
 /// Writes through the node that is the primary of all PGs, alternating with a standalone server.
 fn in_cluster(options: &Options, home: &Path, report: &mut Report) -> io::Result<()> {
-    let places = (1..=3).map(NodeAddress::on_loopback).collect::<io::Result<_>>()?;
-    let mut nodes = form_with_one_primary(Nodes::new(options, home, places), report)?;
+    let places = NodeAddress::on_loopback(3)?;
+    let mut nodes = form_with_one_primary(Nodes::new(options, home, places)?, report)?;
     let (alone, at) = start_alone(&options.binary, &home.join("alone"))?;
     let servers: Vec<&Server> = nodes.servers().collect();
     for connections in CONNECTIONS {

@@ -20,7 +20,13 @@ use super::{
     harness::{Report, end, under_load, waits},
     nodes::{NodeAddress, Nodes},
 };
-use crate::{client::Client, faults::ensure, options::Options, server::Setup, worker::BUCKET};
+use crate::{
+    client::Client,
+    faults::ensure,
+    options::Options,
+    server::{Setup, launch},
+    worker::BUCKET,
+};
 
 /// The bucket of the objects that are there before.
 const OLD: &str = "old";
@@ -42,8 +48,8 @@ const COPIES_MAX: Duration = Duration::from_secs(3_600);
 pub fn run(options: &Options) -> io::Result<bool> {
     let home = options.data.join(format!("cluster-grows-{}", options.seed));
     std::fs::create_dir_all(&home)?;
-    let places = (1..=4).map(NodeAddress::on_loopback).collect::<io::Result<_>>()?;
-    let mut nodes = Nodes::new(options, &home, places);
+    let places = NodeAddress::on_loopback(4)?;
+    let mut nodes = Nodes::new(options, &home, places)?;
     let (record, mut report, count) = (Record::new(options), Report::default(), options.objects);
     report.line(&format!("cluster: seed {}, {count} objects, {}", options.seed, options.binary.display()));
     fill(&nodes.alone(0), &home, count, &mut report)?;
@@ -132,7 +138,7 @@ fn for_each(
 
 /// Puts the objects into a store on its own, and stops that.
 fn fill(setup: &Setup, home: &Path, count: u64, report: &mut Report) -> io::Result<()> {
-    let (server, _) = setup.start(2, &home.join("alone.log"))?;
+    let (server, _) = launch(setup, 2, &home.join("alone.log"))?;
     let begun = Instant::now();
     for bucket in [OLD, BUCKET] {
         let made = Client::new(setup.listen).request("PUT", &format!("/{bucket}"), b"")?;

@@ -32,7 +32,7 @@ const MANY_CONNECTIONS: usize = 256;
 pub fn measure(options: &Options, home: &Path, report: &mut Report) -> io::Result<()> {
     let (Some(network), relay) = (Network::unless_refused(3), Relay::default()) else { return Ok(()) };
     network.lead_through(&relay)?;
-    let mut nodes = form_with_one_primary(Nodes::new(options, home, network.places()), report)?;
+    let mut nodes = form_with_one_primary(Nodes::new(options, home, network.places())?, report)?;
     let (alone, at) = start_alone(&options.binary, &home.join("alone"))?;
     let echo = relay.open(CLIENTS, start_echo()?)?;
     let mut round_trips = 0.0;

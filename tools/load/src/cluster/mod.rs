@@ -67,10 +67,10 @@ pub fn run(options: &Options) -> io::Result<bool> {
     };
     let places = match &network {
         Some(network) => network.places(),
-        None => (1..=count).map(NodeAddress::on_loopback).collect::<io::Result<_>>()?,
+        None => NodeAddress::on_loopback(count)?,
     };
     std::fs::create_dir_all(&home)?;
-    let mut nodes = Nodes::new(options, &home, places);
+    let mut nodes = Nodes::new(options, &home, places)?;
     let is_good = run_outages(options, plan, &mut nodes, network.as_ref(), &home)?;
     if is_good {
         std::fs::remove_dir_all(&home)?;

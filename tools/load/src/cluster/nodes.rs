@@ -5,26 +5,25 @@
 
 use std::{
     io,
-    net::{Ipv4Addr, SocketAddr},
+    net::SocketAddr,
     path::{Path, PathBuf},
-    process::Command,
     thread,
     time::{Duration, Instant},
 };
 
 use serde::de::DeserializeOwned;
 use stria_api::cluster::{ClusterStatus, ObjectPlacement};
+use stria_harness::{CLUSTER_SECRET, cluster_flags, free_address};
 
 use crate::{
-    client::{ACCESS_KEY, Client, SECRET_KEY},
+    client::Client,
     faults::ensure,
     limits::BUDGET,
     options::Options,
-    server::{Server, Setup, free_ports},
+    server::{Server, Setup, spawn, warnings},
     worker::BUCKET,
 };
 
-const SECRET: &str = "c31e6892e53dde02ee2b0a774bfabf5b3f294fb08fc30d5c292a61a5141c9204";
 /// Default number of data cores per node.
 const CORES: u16 = 2;
 /// Longest time from the start of a node until it serves, while most of the others live.
@@ -46,14 +45,17 @@ pub struct NodeAddress {
 }
 
 impl NodeAddress {
-    /// A place on this machine's loopback for the node of this number. Each node has an address of
-    /// its own: the kernel gives the ports of a dead node to no client then.
-    ///
-    /// # Errors
-    /// When no port is free.
-    pub fn on_loopback(id: u8) -> io::Result<Self> {
-        let [listen, admin, links] = free_ports(Ipv4Addr::new(127, 0, 0, 10 + id))?;
-        Ok(Self { listen, admin, links, through: Vec::new() })
+    /// Returns free addresses on the loopback interface for `count` nodes.
+    pub fn on_loopback(count: u8) -> io::Result<Vec<Self>> {
+        let node = |_| {
+            Ok(Self {
+                listen: free_address()?,
+                admin: free_address()?,
+                links: free_address()?,
+                through: Vec::new(),
+            })
+        };
+        (0..count).map(node).collect()
     }
 }
 
@@ -73,26 +75,18 @@ pub struct Nodes {
 
 impl Nodes {
     /// Prepares nodes at these addresses, with their data and logs in `home`.
-    #[must_use]
-    pub fn new(options: &Options, home: &Path, places: Vec<NodeAddress>) -> Self {
-        let seeds = places.iter().map(|place| place.links.to_string()).collect::<Vec<_>>().join(",");
-        let node = |(place, id): (NodeAddress, u8)| {
-            let (number, links) = (id.to_string(), place.links.to_string());
-            let flags = ["--memory", BUDGET, "--node-id", &number, "--node-listen", &links];
-            let flags = flags.into_iter().chain(["--seeds", &seeds, "--cluster-secret", SECRET]);
-            let flags =
-                flags.chain(options.rebalance_rate.iter().flat_map(|rate| ["--rebalance-rate", rate]));
-            let setup = Setup {
-                binary: options.binary.clone(),
-                data: home.join(format!("node-{id}")),
-                listen: place.listen,
-                admin: place.admin,
-                flags: flags.map(str::to_owned).collect(),
-                through: place.through,
-            };
-            Node { setup, log: home.join(format!("node-{id}.log")), server: None }
-        };
-        Self { nodes: places.into_iter().zip(1..).map(node).collect(), cores: CORES, peak_kib: 0 }
+    pub fn new(options: &Options, home: &Path, places: Vec<NodeAddress>) -> io::Result<Self> {
+        let peers: Vec<SocketAddr> = places.iter().map(|place| place.links).collect();
+        let mut nodes = Vec::new();
+        for (NodeAddress { listen, admin, through, .. }, id) in places.into_iter().zip(1..) {
+            let data = home.join(format!("node-{id}"));
+            let mut setup = Setup { listen, admin, through, ..Setup::new(&options.binary, &data)? }
+                .with_flags(&["--memory", BUDGET])
+                .with_flags(&cluster_flags(id, &peers, CLUSTER_SECRET));
+            setup.flags.extend(options.rebalance_rate.iter().map(|rate| format!("--rebalance-rate={rate}")));
+            nodes.push(Node { setup, log: data.with_extension("log"), server: None });
+        }
+        Ok(Self { nodes, cores: CORES, peak_kib: 0 })
     }
 
     /// Sets the number of data cores per node.
@@ -120,14 +114,7 @@ impl Nodes {
     /// # Errors
     /// When it fails.
     pub fn command(&self, nth: usize, words: &[&str]) -> io::Result<String> {
-        let by = &self.nodes[nth].setup;
-        let mut command = Command::new(&by.binary);
-        command.arg("cluster").args(words).arg("--data").arg(&by.data);
-        command.args(["--admin-listen", &by.admin.to_string()]);
-        command.env("STRIA_ROOT_ACCESS_KEY", ACCESS_KEY).env("STRIA_ROOT_SECRET_KEY", SECRET_KEY);
-        let output = command.output()?;
-        ensure(output.status.success(), || String::from_utf8_lossy(&output.stderr).into_owned())?;
-        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+        self.nodes[nth].setup.run(&[&["cluster"], words].concat())
     }
 
     /// Stops a node in order if it runs, starts it with `binary`, and waits until it serves.
@@ -229,7 +216,7 @@ impl Nodes {
     pub fn start(&mut self, nth: usize) -> io::Result<()> {
         let node = &mut self.nodes[nth];
         assert!(node.server.is_none(), "node {} runs", nth + 1);
-        node.server = Some(node.setup.spawn(self.cores, &node.log)?);
+        node.server = Some(spawn(&node.setup, self.cores, &node.log)?);
         Ok(())
     }
 
@@ -246,7 +233,8 @@ impl Nodes {
             ensure(begun.elapsed() < START_MAX, || format!("node {} does not serve", nth + 1))?;
             thread::sleep(POLL);
         }
-        let warnings = server.wait_until_ready()?.warnings;
+        server.wait_for_banner()?;
+        let warnings = warnings(&server.log());
         ensure(warnings.is_empty(), || format!("node {}: {warnings:?}", nth + 1))
     }
 

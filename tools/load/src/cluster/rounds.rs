@@ -13,7 +13,7 @@ use super::{
     harness::{Report, form},
     nodes::Nodes,
 };
-use crate::server::{Server, Setup, fill, measure};
+use crate::server::{Server, Setup, fill, launch, measure};
 
 /// Size of the objects, in bytes.
 pub const BODY_BYTES: usize = 1024;
@@ -38,7 +38,7 @@ pub fn form_with_one_primary(nodes: Nodes, report: &mut Report) -> io::Result<No
 /// Starts a server on its own, and makes the bucket.
 pub fn start_alone(program: &Path, data: &Path) -> io::Result<(Server, SocketAddr)> {
     let setup = Setup { flags: ["--memory", "1G"].map(str::to_owned).to_vec(), ..Setup::new(program, data)? };
-    let (server, _) = setup.start(1, &data.with_extension("log"))?;
+    let (server, _) = launch(&setup, 1, &data.with_extension("log"))?;
     make_bucket(setup.listen)?;
     Ok((server, setup.listen))
 }

@@ -32,8 +32,8 @@ const PHASE: Duration = Duration::from_secs(30);
 /// When the cluster does not form, or a check failed; the lines before say which.
 pub fn run(options: &Options) -> io::Result<bool> {
     on_fault_disk(options, "a slow replica", |home, disk| {
-        let places = (1..=options.nodes.max(3)).map(NodeAddress::on_loopback).collect::<io::Result<_>>()?;
-        let mut nodes = Nodes::new(options, home, places);
+        let places = NodeAddress::on_loopback(options.nodes.max(3))?;
+        let mut nodes = Nodes::new(options, home, places)?;
         nodes.move_first(home.join("data"));
         let (record, mut report) = (Record::new(options), Report::default());
         report.line(&format!("cluster: seed {}, node 1 slow, {}", options.seed, options.binary.display()));

@@ -33,8 +33,8 @@ pub fn run(options: &Options) -> io::Result<bool> {
     let old = options.before.as_ref().ok_or(io::Error::other("--from must name the previous release"))?;
     let home = options.data.join(format!("upgrade-{}", options.seed));
     std::fs::create_dir_all(&home)?;
-    let places = (1..=options.nodes.max(3)).map(NodeAddress::on_loopback).collect::<io::Result<_>>()?;
-    let mut nodes = Nodes::new(&Options { binary: old.clone(), ..options.clone() }, &home, places);
+    let places = NodeAddress::on_loopback(options.nodes.max(3))?;
+    let mut nodes = Nodes::new(&Options { binary: old.clone(), ..options.clone() }, &home, places)?;
     let (mut report, record) = (Report::default(), Record::new(options));
     form(&mut nodes, &mut report)?;
     let driven = under_load(&mut nodes, &record, options.seed, |nodes| {

@@ -74,7 +74,7 @@ impl Subject {
         let (next_key, stop, address) = (AtomicU64::new(0), AtomicBool::new(false), self.setup.listen);
         let (outcome, (keys, failures)) = thread::scope(|scope| {
             let writer = scope.spawn(|| write(address, &next_key, &stop));
-            let reencode = |profile| self.command(&["bucket", "reencode", "drives", profile]);
+            let reencode = |profile| self.setup.run(&["bucket", "reencode", "drives", profile]);
             let outcome = reencode("--profile=4+2").and_then(|_| reencode("--profile=8+4"));
             stop.store(true, SeqCst);
             (outcome, writer.join().expect("no panic"))
@@ -106,7 +106,7 @@ impl Subject {
         let before = self.status("status", |_| true)?.erasure.fragment_bytes;
         for nth in drives {
             let path = self.drives[*nth].display().to_string();
-            wait_for("replacement", || self.command(&["drive", "replace", &path]).ok())?;
+            wait_for("replacement", || self.setup.run(&["drive", "replace", &path]).ok())?;
         }
         self.status("start of the rebuild", |status| status.erasure.fragment_bytes > before)?;
         let begun = Instant::now();
@@ -140,20 +140,20 @@ pub fn run(options: &Options) -> io::Result<bool> {
     let lost = format!("--lost={}", lost.iter().map(u16::to_string).collect::<Vec<_>>().join(","));
     print!(
         "{}",
-        wait_for("recovery", || subject.command(&["cluster", "recover", &lost, "--accept-loss"]).ok())?
+        wait_for("recovery", || subject.setup.run(&["cluster", "recover", &lost, "--accept-loss"]).ok())?
     );
     subject.verify("4 destroyed", &keys)?;
 
-    subject.command(&["cluster", "set", "rebalance-rate", &REBUILD_RATE.to_string()])?;
+    subject.setup.run(&["cluster", "set", "rebalance-rate", &REBUILD_RATE.to_string()])?;
     let urgent = subject.rebuild(&[0], 1)? / MIB as f64;
     let limited = subject.rebuild(&[1], 2)? / REBUILD_RATE as f64;
     println!(
         "rebuilt       {urgent:.1} MiB/s without redundancy; then at {:.0} % of the set rate",
         100.0 * limited
     );
-    subject.command(&["cluster", "set", "rebalance-rate", "auto"])?;
+    subject.setup.run(&["cluster", "set", "rebalance-rate", "auto"])?;
     subject.rebuild(&[2, 3], 4)?;
-    subject.command(&["cluster", "recover", "--resume"])?;
+    subject.setup.run(&["cluster", "recover", "--resume"])?;
     subject.verify("rebuilt", &keys)?;
     server.stop()?;
     fs::remove_dir_all(&home)?;

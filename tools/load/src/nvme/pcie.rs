@@ -1,6 +1,6 @@
 //! The scenarios in the guest: one server per back end, each on its own drive.
 
-use std::{io, net::Ipv4Addr, path::Path, thread, time::Duration};
+use std::{io, path::Path, thread, time::Duration};
 
 use stria_bench::Random;
 
@@ -15,7 +15,6 @@ use crate::{
     client::{ACCESS_KEY, SECRET_KEY},
     fault_disk::{Fault, FaultDisk, On, Rule},
     options::Options,
-    server::free_ports,
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -67,7 +66,8 @@ pub fn run(options: &Options, home: &Path) -> io::Result<()> {
     initramfs::build(home, &options.binary, &kernel_release)?;
     shell(&format!("mkfs.ext4 -q '{}' 1G", home.join("data.img").display()))?;
     let (disk, mut random) = (mount_drives(home, backends.len())?, Random::new(options.seed));
-    let ports = backends.iter().zip(free_ports::<4>(Ipv4Addr::LOCALHOST)?);
+    let addresses = backends.iter().map(|_| stria_harness::free_address()).collect::<io::Result<Vec<_>>>()?;
+    let ports = backends.iter().zip(addresses);
     let subjects =
         ports.clone().map(|(backend, address)| Subject::new(backend.name, address, home, &mut random));
     let subjects = subjects.collect::<io::Result<_>>()?;

@@ -3,7 +3,7 @@
 use std::{
     fs::{self, OpenOptions},
     io,
-    net::{Ipv4Addr, SocketAddr, TcpStream},
+    net::{SocketAddr, TcpStream},
     path::{Path, PathBuf},
     process::{Child, Command},
     thread,
@@ -22,7 +22,7 @@ use super::{
 use crate::{
     fault_disk::{FaultDisk, On},
     options::Options,
-    server::{Server, Setup, free_ports},
+    server::{Server, Setup, launch},
 };
 
 const NQN: &str = "nqn.2026-12.example.stria:test";
@@ -109,7 +109,8 @@ pub fn run(options: &Options, home: &Path) -> io::Result<()> {
         println!("SPDK over NVMe/TCP: SKIPPED, needs SPDK and its nvmf_tgt");
         return Ok(());
     }
-    let ([address], mut random) = (free_ports(Ipv4Addr::LOCALHOST)?, Random::new(options.seed));
+    let address = stria_harness::free_address()?;
+    let mut random = Random::new(options.seed);
     let mut setup = Setup::new(&options.binary, &home.join("data"))?;
     let device = format!(
         "spdk:trtype:TCP traddr:{} trsvcid:{} subnqn:{NQN} hostnqn:{HOST_NQN}",
@@ -145,7 +146,7 @@ impl Rig {
         self.server.take().map_or(Ok(()), Server::kill)?;
         self.target.cut_power()?;
         self.target.start(0)?;
-        let (server, banner) = self.setup.start(2, &self.log)?;
+        let (server, banner) = launch(&self.setup, 2, &self.log)?;
         self.server = Some(server);
         ensure(banner.warnings.is_empty(), banner.warnings.join("\n"))
     }

@@ -26,7 +26,7 @@ use crate::{
     client::Client,
     limits::{BUDGET, BUDGET_KIB},
     options::Options,
-    server::{Server, Setup},
+    server::{Server, Setup, launch},
 };
 
 const CONNECTIONS: usize = 1_000;
@@ -68,7 +68,7 @@ pub fn run(options: &Options) -> io::Result<bool> {
     let mut setup = Setup::new(&options.binary, &home.join("data"))?;
     setup.flags = ["--memory", BUDGET, "--pin", "false"].map(str::to_owned).to_vec();
     setup.flags.extend(if options.is_behind_nginx { Proxy::trusted().to_vec() } else { Vec::new() });
-    let (mut server, _) = setup.start(2, &home.join("server.log"))?;
+    let (mut server, _) = launch(&setup, 2, &home.join("server.log"))?;
     // If there is a proxy, all clients connect to it; only the admin port is used directly.
     let proxy = if options.is_behind_nginx { Some(Proxy::start(&home, setup.listen)?) } else { None };
     setup.listen = proxy.as_ref().map_or(setup.listen, |(_, listen)| *listen);

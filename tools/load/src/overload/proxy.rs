@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use crate::server::free_ports;
+use stria_harness::{free_address, signal};
 
 const CONFIGURATION: &str = include_str!("../../../../docs/how-to/proxies/nginx.conf");
 /// Connections that nginx may have: two for each client.
@@ -28,7 +28,7 @@ impl Proxy {
     /// # Errors
     /// When nginx is not installed, or does not listen within 5 seconds.
     pub fn start(home: &Path, server: SocketAddr) -> io::Result<(Self, SocketAddr)> {
-        let [listen] = free_ports(Ipv4Addr::LOCALHOST)?;
+        let listen = free_address()?;
         let site = CONFIGURATION
             .replace("127.0.0.1:9000", &server.to_string())
             .replace("listen 8000", &format!("listen {listen}"));
@@ -66,7 +66,7 @@ impl Proxy {
 impl Drop for Proxy {
     fn drop(&mut self) {
         // nginx is stopped with SIGTERM, because its worker processes would survive SIGKILL.
-        let _ = Command::new("kill").arg(self.0.id().to_string()).status();
+        let _ = signal(self.0.id(), "TERM");
         let _ = self.0.wait();
     }
 }

@@ -323,8 +323,22 @@ pub const PARTS: &[Part] = &[
         name: "conformance",
         packages: &["stria", "stria-conformance"],
         folders: &["tools/conformance/cases"],
-        units: || ["1", "3", "6"].map(str::to_owned).into(),
-        work: Work::Alone(|nodes| succeeds(&mut conformance::start(RELEASED, &["--nodes", nodes]))),
+        units: || ["drive", "drives", "hosts", "hosts --hosts 6"].map(str::to_owned).into(),
+        work: Work::Alone(|unit| {
+            succeeds(conformance::start(RELEASED, &["--topology"]).args(unit.split(' ')))
+        }),
+        ..SERVER
+    },
+    Part {
+        name: "S3 and service end-to-end tests in each topology",
+        packages: &["stria", "stria-harness"],
+        folders: &["tools/e2e"],
+        units: || ci::words("drive drives hosts"),
+        seconds: 900,
+        work: Work::Alone(|topology| {
+            let test = ["test", "--workspace", "--test", "e2e", "--", "s3::", "services::"];
+            succeeds(cargo(&test).env("STRIA_TEST_TOPOLOGY", topology))
+        }),
         ..SERVER
     },
     Part { name: "raw devices", work: Work::Alone(|_| load_test("devices", &[])), ..SERVER },

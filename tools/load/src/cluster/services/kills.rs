@@ -23,8 +23,7 @@ use crate::{
 };
 
 pub fn run(options: &Options, home: &Path) -> io::Result<String> {
-    let mut nodes =
-        Nodes::new(options, home, (1..=3).map(NodeAddress::on_loopback).collect::<io::Result<_>>()?);
+    let mut nodes = Nodes::new(options, home, NodeAddress::on_loopback(3)?)?;
     nodes.form()?;
     let (webhook, second) = (Webhook::start()?, standalone(options, home, "destination")?);
     let _second_server = start(&second)?;

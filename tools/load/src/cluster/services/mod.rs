@@ -20,7 +20,7 @@ use std::{
 use crate::{
     faults::ensure,
     options::Options,
-    server::{Server, Setup},
+    server::{Server, Setup, launch},
 };
 
 /// The values of `--only`. All but the first three are brokers.
@@ -70,7 +70,7 @@ fn standalone(options: &Options, home: &Path, name: &str) -> io::Result<Setup> {
 }
 
 fn start(setup: &Setup) -> io::Result<Server> {
-    Ok(setup.start(2, &setup.data.with_extension("log"))?.0)
+    Ok(launch(setup, 2, &setup.data.with_extension("log"))?.0)
 }
 
 /// Repeats `check` until it succeeds. Returns its last error after [`SETTLE_MAX`].
