@@ -48,7 +48,7 @@ fn objects_with_a_surviving_replica_are_readable_after_recovery() {
     let on_last_drive: Vec<bool> = (0..KEYS).map(|key| acting_set(&server, key).contains(&1025)).collect();
     server.destroy(&[2, 3]);
     server.stop();
-    let drives = server.drive_flags();
+    let drives = server.setup.drive_flags();
     let recover = |flags: &[&str]| {
         server.run(
             &[&["cluster", "recover"], flags, &Vec::from_iter(drives.iter().map(String::as_str))].concat(),

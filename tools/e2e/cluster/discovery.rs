@@ -13,7 +13,7 @@ use crate::{
     cluster::replication::{SECRET, node},
     support::{
         client::*,
-        server::{Ports, Server, command},
+        server::{Ports, Server, setup},
     },
 };
 
@@ -171,9 +171,9 @@ fn node_joins_after_its_wrong_secret_is_corrected() {
     let data = |id: usize| folder.path().join(id.to_string());
     let mut wrong = flags(3, (3, port), "broadcast:3");
     wrong[3].push('0');
-    let mut waiting = command(Ports::free(), &data(3)).args(wrong).spawn().expect("a node");
+    let waiting = stria_harness::Server::spawn(&setup(&data(3)).with_flags(&wrong)).expect("a node");
     wait_for("its keys", || data(3).join("encryption.keys").exists().then_some(()));
-    waiting.kill().and_then(|()| waiting.wait()).expect("it ends");
+    drop(waiting);
     let start = |id| {
         Server::start_with(&data(id), &flags(id, (id, port), "broadcast:3").each_ref().map(String::as_str))
     };

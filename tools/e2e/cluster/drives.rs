@@ -62,8 +62,8 @@ fn a_destroyed_drive_is_replaced_while_the_server_keeps_serving() {
 #[test]
 fn a_hung_node_leaves_the_port_and_a_dead_one_is_restarted() {
     let mut server = DriveServer::new(4, &["--drives-per-node=2", "--pg-count=8"]);
-    assert!(refused(&mut server.command()).contains("at least 6 times") && !server.path(0).exists());
-    server.drives = 6;
+    assert!(refused(&server.setup).contains("at least 6 times") && !server.path(0).exists());
+    server.setup.drive_count = 6;
     server.restart();
     assert!(server.path(1).join("volumes/0001").exists());
     let pid = server.wait_for_drive(0, DriveState::Up).pid.expect("a process");

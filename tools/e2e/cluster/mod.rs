@@ -18,3 +18,4 @@ pub mod reshard;
 pub mod secret;
 pub mod settings;
 pub mod srv;
+mod topologies;

@@ -4,6 +4,7 @@ use std::{process::Command, thread};
 
 use stria_api::client;
 use stria_base::{Credentials, Secret};
+pub use stria_harness::CLUSTER_SECRET as SECRET;
 
 use crate::{
     s3::edge_cases::admin,
@@ -12,8 +13,6 @@ use crate::{
         server::{ACCESS_KEY, Ports, SECRET_KEY, Server, refused_with},
     },
 };
-
-pub const SECRET: &str = "194b7a37989a38693323ddd8b467264eeccb0e58683d010220fea6e0b65b67be";
 
 /// The data directories of up to four nodes, and the ports of their links.
 pub struct Nodes {
@@ -58,15 +57,9 @@ impl Nodes {
     /// The first three nodes bootstrap the cluster. Any other node lists itself and the nodes it
     /// knows.
     pub fn flags(&self, id: usize) -> [String; 5] {
-        let seeds: Vec<String> =
-            self.links.iter().take(id.max(3)).map(|port| format!("127.0.0.1:{port}")).collect();
-        [
-            format!("--node-id={id}"),
-            format!("--node-listen=127.0.0.1:{}", self.links[id - 1]),
-            format!("--seeds={}", seeds.join(",")),
-            format!("--cluster-secret={SECRET}"),
-            "--pg-count=64".to_owned(),
-        ]
+        let peers = self.links.map(|port| ([127, 0, 0, 1], port).into());
+        let [name, listen, seeds, secret] = stria_harness::cluster_flags(id, &peers[..id.max(3)], SECRET);
+        [name, listen, seeds, secret, "--pg-count=64".to_owned()]
     }
 }
 

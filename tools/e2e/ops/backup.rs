@@ -13,7 +13,7 @@ use std::{
 
 use crate::support::{
     client::*,
-    server::{Ports, Server, command, refused},
+    server::{Server, refused, setup},
 };
 
 const LARGE: usize = 40;
@@ -139,7 +139,7 @@ fn interrupted_backup_is_rejected_as_a_store() {
     }
     slow.kill().expect("killed");
     slow.wait().expect("ended");
-    let output = refused(&mut command(Ports::free(), &copy));
+    let output = refused(&setup(&copy));
     assert!(output.contains("is an incomplete backup"), "{output}");
     write_all(server.ports.s3, 2);
     read_all(server.ports.s3, 2);

@@ -4,7 +4,7 @@ use std::{fs, path::Path, process::Command};
 
 use crate::support::{
     client::*,
-    server::{Ports, Server, command, refused},
+    server::{Server, Setup, refused, setup},
 };
 
 const KEYS: usize = 40;
@@ -47,12 +47,8 @@ fn bring_back(data: &Path) {
     fs::rename(data.join("hidden"), data.join("volumes/0001")).expect("moved back");
 }
 
-/// The command that starts a server with this number of cores, on any free ports.
-fn on_cores(data: &Path, cores: &str) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_stria"));
-    command.arg("serve").arg("--data").arg(data).args(["--cores", cores, "--memory", "256M"]);
-    command.args(["--listen", "127.0.0.1:0", "--admin-listen", "127.0.0.1:0"]);
-    command
+fn on_cores(data: &Path, cores: &str) -> Setup {
+    setup(data).with_flags(&["--cores", cores])
 }
 
 #[test]
@@ -102,7 +98,7 @@ fn truncated_volume_is_treated_as_missing() {
     let left = readable(server.ports.s3);
     assert!(left > 0 && left < KEYS, "{left} of {KEYS}");
     server.stop();
-    let output = refused(&mut on_cores(folder.path(), "1"));
+    let output = refused(&on_cores(folder.path(), "1"));
     assert!(output.contains("is truncated") && output.contains("restore the complete file"), "{output}");
     fs::write(&path, &whole).expect("restored");
     let server = Server::start(folder.path());
@@ -118,10 +114,10 @@ fn start_fails_when_rows_may_be_on_a_missing_volume_or_all_are_missing() {
     put_all(server.ports.s3);
     server.stop();
     hide(folder.path());
-    let output = refused(&mut on_cores(folder.path(), "1"));
+    let output = refused(&on_cores(folder.path(), "1"));
     assert!(output.contains("0001") && output.contains("if a drive is missing"), "{output}");
     fs::rename(folder.path().join("volumes/0000"), folder.path().join("hidden-too")).expect("moved");
-    let output = refused(&mut command(Ports::free(), folder.path()));
+    let output = refused(&setup(folder.path()));
     assert!(output.contains("no volume of the store can be read"), "{output}");
     fs::rename(folder.path().join("hidden-too"), folder.path().join("volumes/0000")).expect("moved");
     bring_back(folder.path());
@@ -142,7 +138,7 @@ fn killed_start_with_more_cores_leaves_the_store_unchanged() {
     // A folder in the place of the new volume makes the start fail at the earliest moment at which
     // a kill could do harm.
     fs::create_dir(folder.path().join("volumes/0002")).expect("in the way");
-    let output = refused(&mut on_cores(folder.path(), "3"));
+    let output = refused(&on_cores(folder.path(), "3"));
     assert!(output.contains("0002"), "{output}");
     let record = fs::read_to_string(folder.path().join("store.json")).expect("store.json");
     assert!(record.contains("0001") && !record.contains("0002"), "{record}");

@@ -168,7 +168,9 @@ fn shutdown_aborts_copies_after_the_timeout() {
 #[ignore = "needs the program script"]
 fn closing_the_terminal_shuts_down_gracefully() {
     let folder = tempfile::tempdir().expect("a directory");
-    let mut server = Server::start_in_terminal(folder.path());
+    // The process is `script`, which closes the server's terminal when it is killed.
+    let terminal = r#"exec script --quiet --command "exec $(printf "'%s' " "$@")" /dev/null"#;
+    let mut server = Server::start_through(&["sh", "-c", terminal, "sh"], folder.path(), &[]);
     put("/kept", "").send_to(server.ports.s3).expect(200);
     let (mut slow, rest) = half_sent(&server, &put("/kept/slow", body(200_000, 1)));
     server.signal("KILL");

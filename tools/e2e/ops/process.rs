@@ -1,13 +1,13 @@
 //! Start and end of the server's process: restarts keep everything, signals lose nothing, and a
 //! start that fails names the cause.
 
-use std::{path::Path, time::Duration};
+use std::path::Path;
 
 use crate::{
     ops::operator::half_sent,
     support::{
         client::*,
-        server::{Ports, Server, command, refused},
+        server::{Server, refused, setup},
     },
 };
 
@@ -107,12 +107,12 @@ fn one_error(output: &str, cause: &str) {
 #[test]
 fn start_fails_on_a_port_in_use() {
     let folder = tempfile::tempdir().expect("a directory");
-    let ports = Ports::free();
-    let taken = std::net::TcpListener::bind(("127.0.0.1", ports.s3)).expect("the port");
-    one_error(&refused(&mut command(ports, folder.path())), "--listen");
+    let setup = setup(folder.path());
+    let taken = std::net::TcpListener::bind(setup.listen).expect("the port");
+    one_error(&refused(&setup), "--listen");
     drop(taken);
-    let taken = std::net::TcpListener::bind(("127.0.0.1", ports.admin)).expect("the port");
-    one_error(&refused(&mut command(ports, folder.path())), "--admin-listen");
+    let taken = std::net::TcpListener::bind(setup.admin).expect("the port");
+    one_error(&refused(&setup), "--admin-listen");
     drop(taken);
     assert!(std::fs::read_dir(folder.path()).expect("a directory").next().is_none(), "nothing was written");
 }
@@ -121,7 +121,7 @@ fn start_fails_on_a_port_in_use() {
 fn start_fails_on_a_directory_in_use() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start(folder.path());
-    one_error(&refused(&mut command(Ports::free(), folder.path())), &folder.path().display().to_string());
+    one_error(&refused(&setup(folder.path())), &folder.path().display().to_string());
     put("/alive", "").send_to(server.ports.s3).expect(200);
 }
 
@@ -129,21 +129,16 @@ fn start_fails_on_a_directory_in_use() {
 fn start_fails_on_an_unwritable_directory() {
     // The test may run as root, which ignores file modes, so the directory is a path below a file.
     let file = tempfile::NamedTempFile::new().expect("a file");
-    one_error(&refused(&mut command(Ports::free(), &file.path().join("data"))), "data");
+    one_error(&refused(&setup(&file.path().join("data"))), "data");
     let on_proc = Path::new("/proc/stria-data");
-    one_error(&refused(&mut command(Ports::free(), on_proc)), "/proc/stria-data");
+    one_error(&refused(&setup(on_proc)), "/proc/stria-data");
 }
 
 #[test]
 fn start_fails_on_invalid_options() {
     let folder = tempfile::tempdir().expect("a directory");
     for (flag, value) in [("--cores", "x"), ("--memory", "1"), ("--sync", "sometimes"), ("--pg-count", "7")] {
-        let ports = Ports::free();
-        let mut start = std::process::Command::new(env!("CARGO_BIN_EXE_stria"));
-        start.arg("serve").arg("--data").arg(folder.path()).args([flag, value]);
-        start.args(["--listen", &format!("127.0.0.1:{}", ports.s3)]);
-        start.args(["--admin-listen", &format!("127.0.0.1:{}", ports.admin)]);
-        one_error(&refused(start.stdout(std::process::Stdio::null())), &flag[2..]);
+        one_error(&refused(&setup(folder.path()).with_flags(&[flag, value])), &flag[2..]);
     }
 }
 
@@ -151,17 +146,13 @@ fn start_fails_on_invalid_options() {
 fn generated_credentials_are_persistent_and_private() {
     use std::os::unix::fs::PermissionsExt;
     let folder = tempfile::tempdir().expect("a directory");
-    let ports = Ports::free();
-    let mut start = command(ports, folder.path());
+    let setup = setup(folder.path());
+    let mut start = setup.command();
     start.env_remove("STRIA_ROOT_ACCESS_KEY").env_remove("STRIA_ROOT_SECRET_KEY");
-    let mut child = start.spawn().expect("the server");
+    let mut server = stria_harness::Process::spawn(&mut start, None).expect("the server");
+    server.wait_for_port(setup.listen).expect("it listens");
+    drop(server);
     let file = folder.path().join("credentials.json");
-    while std::net::TcpStream::connect(("127.0.0.1", ports.s3)).is_err() {
-        assert!(child.try_wait().expect("a child").is_none());
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    let _ = child.kill();
-    let _ = child.wait();
     let mode = std::fs::metadata(&file).expect("kept").permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
     assert!(std::fs::read_to_string(&file).expect("text").len() > 40);

@@ -3,7 +3,6 @@
 use std::{
     fs,
     path::Path,
-    process::Stdio,
     time::{Duration, Instant},
 };
 
@@ -13,7 +12,7 @@ use crate::{
     s3::edge_cases::admin,
     support::{
         client::*,
-        server::{Ports, Server, command, refused_with},
+        server::{Server, refused_with},
     },
 };
 
@@ -106,12 +105,11 @@ fn rotated_log_is_reopened() {
 #[test]
 fn stalled_log_reader_blocks_no_core() {
     let folder = tempfile::tempdir().expect("a directory");
-    let ports = Ports::free();
-    let mut server = command(ports, folder.path());
-    // The pipe is never read, so it is full after 64 KiB.
-    let server = server.args(["--request-log", "-"]).stdout(Stdio::piped()).stderr(Stdio::null());
-    let mut server = server.spawn().expect("the server");
-    wait_for("server", || std::net::TcpStream::connect(("127.0.0.1", ports.s3)).ok());
+    // Standard output is a FIFO that nobody reads, so it is full after 64 KiB.
+    let fifo = folder.path().join("output");
+    let through = ["sh", "-c", r#"mkfifo "$0" && exec "$@" 1<>"$0""#, fifo.to_str().expect("UTF-8")];
+    let server = Server::start_through(&through, &folder.path().join("data"), &["--request-log", "-"]);
+    let ports = server.ports;
     let long = "x".repeat(6000);
     let mut connections: Vec<Connection> = (0..8).map(|_| Connection::open_to(ports.s3)).collect();
     let dropped = || {
@@ -130,6 +128,4 @@ fn stalled_log_reader_blocks_no_core() {
         }
         assert!(begun.elapsed() < Duration::from_secs(60), "the queue is bounded");
     }
-    server.kill().expect("killed");
-    server.wait().expect("ended");
 }

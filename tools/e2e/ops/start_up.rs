@@ -1,14 +1,10 @@
 //! File modes, and the messages of a start that lacks resources.
 
-use std::{
-    fs,
-    os::unix::fs::PermissionsExt,
-    process::{Command, Stdio},
-};
+use std::{fs, os::unix::fs::PermissionsExt, path::Path};
 
 use crate::support::{
     client::{body, get, put},
-    server::{Ports, Server, command_with_file_limit, refused},
+    server::{Server, Setup, refused, setup},
 };
 
 #[test]
@@ -43,10 +39,15 @@ fn a_readable_configuration_file_is_reported_if_it_has_secrets() {
 #[test]
 fn small_memory_budget_suggests_fewer_cores() {
     let folder = tempfile::tempdir().expect("a directory");
-    let mut command = Command::new(env!("CARGO_BIN_EXE_stria"));
-    command.args(["serve", "--cores=128", "--memory=4G", "--data"]).arg(folder.path()).stdout(Stdio::null());
-    let output = refused(&mut command);
+    let output = refused(&setup(folder.path()).with_flags(&["--cores=128", "--memory=4G"]));
     assert!(output.contains("enough for 126 cores, not 128"), "{output}");
+}
+
+/// Describes a server with 24 cores and a hard limit of open files.
+fn many_cores(data: &Path, file_limit: u32) -> Setup {
+    let through =
+        ["sh", "-c", &format!("ulimit -n {file_limit}; exec \"$0\" \"$@\"")].map(str::to_owned).into();
+    Setup { through, cores: Some(24), memory_mib: Some(24 * 128), ..setup(data) }
 }
 
 /// With a descriptor per core and volume, these cores would need more than 600.
@@ -56,13 +57,13 @@ fn many_cores_serve_within_a_low_open_file_limit() {
     let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory");
     let object =
         |nth: u64| (format!("/wide/{nth}"), body(if nth.is_multiple_of(2) { 500 } else { 200_000 }, nth));
-    let server = Server::start_with_file_limit(folder.path(), 24, 256);
+    let server = Server::launch(&many_cores(folder.path(), 256));
     put("/wide", "").send_to(server.ports.s3).expect(200);
     for (key, bytes) in (0..48).map(object) {
         put(&key, bytes).send_to(server.ports.s3).expect(200);
     }
     drop(server);
-    let server = Server::start_with_file_limit(folder.path(), 24, 256);
+    let server = Server::launch(&many_cores(folder.path(), 256));
     for (key, bytes) in (0..48).map(object) {
         get(&key).send_to(server.ports.s3).expect(200).expect_body(&bytes);
     }
@@ -72,7 +73,7 @@ fn many_cores_serve_within_a_low_open_file_limit() {
 fn too_low_an_open_file_limit_is_reported_before_anything_is_written() {
     let folder = tempfile::tempdir().expect("a directory");
     let data = folder.path().join("data");
-    let output = refused(&mut command_with_file_limit(Ports::free(), &data, 24, 100));
+    let output = refused(&many_cores(&data, 100));
     assert!(output.contains("24 cores need at least") && output.contains("ulimit -n"), "{output}");
     assert!(!output.contains("replace-volume") && !data.exists(), "{output}");
 }

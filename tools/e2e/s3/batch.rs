@@ -4,7 +4,10 @@ use serde_json::{Value, json};
 
 use crate::{
     iam::users::{Key, do_all},
-    support::{client::*, server::Server},
+    support::{
+        client::*,
+        server::{Server, topology},
+    },
 };
 
 fn batch(bucket: &str, writes: Value) -> Request {
@@ -18,7 +21,7 @@ fn put_one(key: &str, headers: Value) -> Value {
 
 fn start() -> (tempfile::TempDir, Server) {
     let folder = tempfile::tempdir().expect("a directory");
-    let server = Server::start_with(folder.path(), &[]);
+    let server = Server::start_in(topology(), folder.path(), &[]);
     put("/atomic", "").with("x-stria-pgs", "1").send_to(server.ports.s3).expect(200);
     (folder, server)
 }

@@ -9,7 +9,10 @@ use std::{
     time::Duration,
 };
 
-use crate::support::{client::*, server::Server};
+use crate::support::{
+    client::*,
+    server::{Server, Topology, topology},
+};
 
 /// An acknowledged write is never lost to a DeleteBucket that began while the bucket was empty,
 /// regardless of which core served the write.
@@ -61,7 +64,7 @@ fn interrupted_bucket_deletion_completes_or_rolls_back() {
     const BUCKETS: usize = 48;
     let folder = tempfile::tempdir().expect("a directory");
     for round in 0..4 {
-        let server = Server::start(folder.path());
+        let server = Server::start_in(topology(), folder.path(), &[]);
         let (port, next, answered) = (server.ports.s3, AtomicUsize::new(0), AtomicUsize::new(0));
         let name = |nth: usize| format!("/doomed-{round}-{nth}");
         (0..BUCKETS).for_each(|nth| drop(put(&name(nth), "").send_to(port).expect(200)));
@@ -83,9 +86,13 @@ fn interrupted_bucket_deletion_completes_or_rolls_back() {
             server.signal("KILL");
         });
         drop(server);
-        let server = Server::start(folder.path());
+        let server = Server::start_in(topology(), folder.path(), &[]);
         for nth in 0..BUCKETS {
-            let status = put(&format!("{}/key", name(nth)), "x").send_to(server.ports.s3).status;
+            let write = put(&format!("{}/key", name(nth)), "x");
+            // In a cluster another node could still be deleting, so the rollback awaits a timeout.
+            let is_final = |status: &u16| *status != 503 || topology() == Topology::Drive;
+            let status =
+                wait_for("rollback", || Some(write.send_to(server.ports.s3).status).filter(is_final));
             assert!([200, 404].contains(&status), "round {round}, bucket {nth}: {status}");
         }
         server.stop();

@@ -9,7 +9,7 @@ use std::{
 
 use crate::support::{
     client::*,
-    server::{self, Ports, Server, command},
+    server::{self, Ports, Server, Setup, Topology, setup_in, topology},
 };
 
 /// Size in bytes of a body that is too large for the server to read it only to keep the connection:
@@ -152,7 +152,7 @@ impl Drop for HungCore {
 #[ignore = "needs python3 and ptrace"]
 fn health_reports_a_hung_core() {
     let folder = tempfile::tempdir().expect("a directory");
-    let server = Server::start(folder.path());
+    let server = Server::start_in(Topology::Drive, folder.path(), &[]);
     let ask = || admin(server.ports, "/health");
     let well = ask().expect(200).text();
     assert!(well.contains("\"status\":\"ok\"") && well.contains("\"cores_not_responding\":[]"), "{well}");
@@ -174,7 +174,7 @@ fn health_reports_a_hung_core() {
 #[test]
 fn events_are_counted_by_kind() {
     let folder = tempfile::tempdir().expect("a directory");
-    let server = Server::start(folder.path());
+    let server = Server::start_in(topology(), folder.path(), &[]);
     let port = server.ports.s3;
     put("/events", "").send_to(port).expect(200);
     // Creating the bucket again succeeds, but is no event.
@@ -195,7 +195,7 @@ fn events_are_counted_by_kind() {
 #[test]
 fn configured_region_is_reported() {
     let folder = tempfile::tempdir().expect("a directory");
-    let server = Server::start_with(folder.path(), &["--region", "eu-west-1"]);
+    let server = Server::start_in(topology(), folder.path(), &["--region", "eu-west-1"]);
     let port = server.ports.s3;
     let location = |bucket: &str| {
         let text = get(&format!("/{bucket}?location")).send_to(port).expect(200).text();
@@ -217,19 +217,13 @@ fn configured_region_is_reported() {
 
 /// How many events of each kind the server has counted.
 fn events<const N: usize>(server: &Server, kinds: [&str; N]) -> [u64; N] {
-    let page = admin(server.ports, "/metrics").text();
-    kinds.map(|kind| {
-        let lines = page.lines().filter(|line| {
-            line.starts_with("stria_events_total{") && line.contains(&format!("kind=\"{kind}\""))
-        });
-        lines.map(|line| line.rsplit(' ').next().expect("a value").parse::<u64>().expect("a number")).sum()
-    })
+    kinds.map(|kind| server::metric(server.setup(), "stria_events_total", &format!("kind=\"{kind}\"")))
 }
 
 #[test]
 fn acl_change_emits_an_event() {
     let folder = tempfile::tempdir().expect("a directory");
-    let server = Server::start_with(folder.path(), &["--bucket-defaults", "classic"]);
+    let server = Server::start_in(topology(), folder.path(), &["--bucket-defaults", "classic"]);
     let port = server.ports.s3;
     put("/events", "").send_to(port).expect(200);
     put("/events/k", "x").send_to(port).expect(200);
@@ -245,15 +239,15 @@ fn acl_change_emits_an_event() {
 fn port_conflict_names_the_owning_process() {
     let (folder, other) =
         (tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory"));
-    let server = Server::start(folder.path());
-    let output = server::refused(&mut command(server.ports, other.path()));
+    let server = Server::start_in(topology(), folder.path(), &[]);
+    let output = server::refused(&Setup { data: other.path().into(), ..server.setup().clone() });
     assert!(output.contains(&format!("pid {}, stria", server.pid())), "{output}");
 }
 
 #[test]
 fn killed_server_restarts_immediately() {
     let folder = tempfile::tempdir().expect("a directory");
-    let mut server = Server::start(folder.path());
+    let mut server = Server::start_in(topology(), folder.path(), &[]);
     for round in 0..3 {
         put("/again", "").send_to(server.ports.s3).expect(200);
         // The server is killed with I/O in flight, so that the kernel takes a while to remove its
@@ -263,7 +257,7 @@ fn killed_server_restarts_immediately() {
         let ports = server.ports;
         server.signal("KILL");
         server.wait();
-        server = Server::start_on(ports, folder.path());
+        server = Server::launch(server.setup());
         // Use the admin port: the killed server's io_uring instance may still accept connections on
         // the S3 port without ever serving them.
         admin(ports, "/health").expect(200);
@@ -274,7 +268,7 @@ fn killed_server_restarts_immediately() {
 fn signal_right_after_the_banner_is_handled_with_stdout_unread() {
     let folder = tempfile::tempdir().expect("a directory");
     for _ in 0..5 {
-        let mut start = command(Ports::free(), folder.path());
+        let mut start = setup_in(Topology::Drive, folder.path()).command();
         let mut child = start.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("the server");
         let lines = BufReader::new(child.stdout.take().expect("piped")).lines();
         for line in lines {

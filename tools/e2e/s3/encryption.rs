@@ -1,7 +1,10 @@
 //! Encryption at rest: with every method, objects come back as they were written and cannot be read
 //! on the drive; keys that clients provide (SSE-C) are demanded wherever they are needed.
 
-use crate::support::{client::*, server::Server};
+use crate::support::{
+    client::*,
+    server::{Server, read_root_keys, refused, setup_in, topology, write_root_keys},
+};
 
 const KEY: &str = "MzJieXRlc2xvbmdzZWNyZXRrZXltdXN0cHJvdmlkZWQ=";
 const KEY_MD5: &str = "7PpPLAK26ONlVUGOWlusfg==";
@@ -224,10 +227,10 @@ fn bucket_default_encryption_applies() {
     with_key(put(&target, "text")).expect(200);
 }
 
-/// Whether a volume in the data directory `data` contains this text.
+/// Whether a file in the data directory `data` contains this text.
 fn is_on_disk(data: &std::path::Path, text: &str) -> bool {
     let mut grep = std::process::Command::new("grep");
-    let found = grep.args(["-r", "-q", "-a", "-F", text]).arg(data.join("volumes")).status();
+    let found = grep.args(["-r", "-q", "-a", "-F", text]).arg(data).status();
     match found.expect("grep").code() {
         Some(0) => true,
         Some(1) => false,
@@ -239,7 +242,7 @@ fn is_on_disk(data: &std::path::Path, text: &str) -> bool {
 fn no_plaintext_reaches_the_disk() {
     let folder = tempfile::tempdir().expect("a directory");
     let data = folder.path().join("data");
-    let server = Server::start_with(&data, &[]);
+    let server = Server::start_in(topology(), &data, &[]);
     let port = server.ports.s3;
     let mark = |name: &str| format!("canary of {name};");
     let text = |name: &str| mark(name).repeat(20_000).into_bytes();
@@ -265,35 +268,35 @@ fn no_plaintext_reaches_the_disk() {
 fn keys_survive_restart_and_rotation_and_their_loss_is_detected() {
     let folder = tempfile::tempdir().expect("a directory");
     let data = folder.path().join("data");
-    let keys = data.join("encryption.keys");
+    let setup = setup_in(topology(), &data);
     let written = |server: &Server, name: &str| {
         let request = put(&format!("/box/{name}"), name).with(SSE, "AES256");
         request.send_to(server.ports.s3).expect(200);
     };
     let read = |server: &Server, name: &str| get(&format!("/box/{name}")).send_to(server.ports.s3);
-    let server = Server::start_with(&data, &[]);
+    let server = Server::start_in(topology(), &data, &[]);
     put("/box", "").send_to(server.ports.s3).expect(200);
     written(&server, "first");
     server.stop();
-    let first = std::fs::read_to_string(&keys).expect("a file of keys");
-    std::fs::write(&keys, format!("{first}{}\n", "7b".repeat(32))).expect("written");
-    let server = Server::start_with(&data, &[]);
+    let first = read_root_keys(&setup);
+    write_root_keys(&setup, &format!("{first}{}\n", "7b".repeat(32)));
+    let server = Server::start_in(topology(), &data, &[]);
     read(&server, "first").expect(200).expect_body(b"first");
     written(&server, "second");
     server.stop();
-    std::fs::write(&keys, format!("{}\n", "7b".repeat(32))).expect("written");
-    let server = Server::start_with(&data, &[]);
+    write_root_keys(&setup, &format!("{}\n", "7b".repeat(32)));
+    let server = Server::start_in(topology(), &data, &[]);
     read(&server, "first").expect_error(500, "InternalError");
     read(&server, "second").expect(200).expect_body(b"second");
     server.stop();
-    std::fs::write(&keys, "not a key\n").expect("written");
-    assert!(crate::support::server::refused_with(&data, &[]).contains("line 1 of"));
+    write_root_keys(&setup, "not a key\n");
+    assert!(refused(&setup).contains("line 1 of"));
 }
 
 #[test]
 fn sse_c_over_plain_http_is_rejected_by_default() {
     let folder = tempfile::tempdir().expect("a directory");
-    let server = Server::start_with(&folder.path().join("data"), &["--ssec-over-http", "false"]);
+    let server = Server::start_in(topology(), &folder.path().join("data"), &["--ssec-over-http", "false"]);
     let port = server.ports.s3;
     put("/box", "").send_to(port).expect(200);
     with_key(put("/box/k", "text")).send_to(port).expect_error(400, "InvalidArgument");

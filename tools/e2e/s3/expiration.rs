@@ -2,13 +2,16 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::{client::*, server::Server};
+use crate::support::{
+    client::*,
+    server::{Server, metric, topology},
+};
 
 /// A test fails when a rule has not taken effect after this time.
 const EXPIRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn start(folder: &std::path::Path) -> Server {
-    Server::start_with(&folder.join("data"), &["--lifecycle-day-seconds", "1"])
+    Server::start_in(topology(), &folder.join("data"), &["--lifecycle-day-seconds", "1"])
 }
 
 fn rule(id: &str, filter: &str, action: &str) -> String {
@@ -136,13 +139,7 @@ fn uploads_are_aborted_and_storage_classes_change() {
     });
     assert_eq!(class("small"), None, "too small to move");
     get("/mixed/large").send_to(port).expect(200).expect_body(&body(200_000, 1));
-    let metrics = get("/metrics").send_to(server.ports.admin).expect(200).text();
-    let count = |kind: &str| -> u64 {
-        let lines = metrics.lines().filter(|line| {
-            line.starts_with("stria_lifecycle_total{") && line.contains(&format!("\"{kind}\""))
-        });
-        lines.map(|line| line.rsplit(' ').next().and_then(|n| n.parse().ok()).unwrap_or(0)).sum()
-    };
+    let count = |kind: &str| metric(server.setup(), "stria_lifecycle_total", &format!("\"{kind}\""));
     assert_eq!(["moved", "upload", "expired"].map(count), [1, 1, 0]);
     server.stop();
 }

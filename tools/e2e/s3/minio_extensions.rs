@@ -10,7 +10,7 @@ use crate::{
     },
     support::{
         client::*,
-        server::{Server, shared},
+        server::{Server, Topology, shared, topology},
     },
 };
 
@@ -64,7 +64,7 @@ fn refused_documents_name_the_reason() {
 #[test]
 fn listings_include_only_the_metadata_that_the_caller_may_read() {
     let folder = tempfile::tempdir().expect("a directory");
-    let server = Server::start(folder.path());
+    let server = Server::start_in(topology(), folder.path(), &[]);
     let port = server.ports.s3;
     put("/docs", "").send_to(port).expect(200);
     for key in ["open", "secret"] {
@@ -93,7 +93,12 @@ fn listings_include_only_the_metadata_that_the_caller_may_read() {
 #[test]
 fn cluster_health_and_server_info_show_a_dead_node() {
     let status = |port, path: &str| unsigned(port, &get(&format!("/minio/health/cluster{path}"))).status;
-    assert_eq!(["", "/read", "?maintenance=true"].map(|path| status(shared(), path)), [200, 200, 412]);
+    // Maintenance takes a whole host down.
+    let maintenance = if topology() == Topology::Hosts { 200 } else { 412 };
+    assert_eq!(
+        ["", "/read", "?maintenance=true"].map(|path| status(shared(), path)),
+        [200, 200, maintenance]
+    );
 
     let nodes = Nodes::new();
     let [one, two, three] = nodes.start_three();

@@ -1,6 +1,9 @@
 //! Durability receipts in write responses, and waiting on the admin port until a write is durable.
 
-use crate::support::{client::*, server::Server};
+use crate::support::{
+    client::*,
+    server::{Server, Topology, topology},
+};
 
 fn wait(server: &Server, query: &str) -> Response {
     get(&format!("/wait{query}")).send_to(server.ports.admin)
@@ -16,24 +19,31 @@ fn unflushed_bytes(server: &Server) -> u64 {
 #[test]
 fn write_response_reports_durability() {
     let folder = tempfile::tempdir().expect("a directory");
-    let server = Server::start(folder.path());
+    let server = Server::start_in(topology(), folder.path(), &[]);
     let port = server.ports.s3;
     assert!(put("/kept", "").send_to(port).expect(200).header("x-stria-lsn").is_none(), "of a bucket");
+    let is_replicated = topology() != Topology::Drive;
+    let durable = if is_replicated { "quorum" } else { "local" };
     for key in 0..8 {
         let response = put(&format!("/kept/{key}"), "x").send_to(port).expect(200);
-        assert_eq!(response.must("x-stria-durable"), "local");
-        wait(&server, &format!("?lsn={}", response.must("x-stria-lsn"))).expect(200);
+        assert_eq!(response.must("x-stria-durable"), durable);
+        if is_replicated {
+            assert_eq!(response.header("x-stria-lsn"), None, "there is no flush to wait for");
+        } else {
+            wait(&server, &format!("?lsn={}", response.must("x-stria-lsn"))).expect(200);
+        }
         assert!(get(&format!("/kept/{key}")).send_to(port).expect(200).header("x-stria-durable").is_none());
     }
     put("/kept/0", "x").with("if-none-match", "*").send_to(port).expect_error(412, "PreconditionFailed");
-    assert_eq!(delete("/kept/0").send_to(port).expect(204).must("x-stria-durable"), "local");
+    assert_eq!(delete("/kept/0").send_to(port).expect(204).must("x-stria-durable"), durable);
     server.stop();
 }
 
 #[test]
 fn client_can_wait_for_a_receipt() {
     let folder = tempfile::tempdir().expect("a directory");
-    let server = Server::start_with(folder.path(), &["--sync", "none"]);
+    // Only a server with one drive may acknowledge a write before it is durable.
+    let server = Server::start_in(Topology::Drive, folder.path(), &["--sync", "none"]);
     let port = server.ports.s3;
     put("/kept", "").send_to(port).expect(200);
     let small = put("/kept/small", "x").send_to(port).expect(200);
@@ -56,7 +66,7 @@ fn client_can_wait_for_a_receipt() {
     wait(&server, &format!("?lsn={life}-0.{}", u64::MAX)).expect(400);
     let token = small.must("x-stria-lsn").to_owned();
     server.stop();
-    let server = Server::start(folder.path());
+    let server = Server::start_in(Topology::Drive, folder.path(), &[]);
     wait(&server, &format!("?lsn={token}")).expect(410);
     server.stop();
 }

@@ -6,7 +6,10 @@ use stria_s3::checksum::{Algorithm, Hasher};
 use stria_select::{Cell, ColumnType, ParquetWriter};
 
 use super::{encryption, multipart};
-use crate::support::{client::*, server::Server};
+use crate::support::{
+    client::*,
+    server::{Server, topology},
+};
 
 const CSV: &str = "<CSV/>";
 const GZIP: &str = "<CompressionType>GZIP</CompressionType><CSV/>";
@@ -82,12 +85,12 @@ fn bomb(byte: u8) -> Vec<u8> {
 /// Counts the server's child processes, including those that it has not reaped.
 fn workers(server: &Server) -> usize {
     let status = |entry: fs::DirEntry| fs::read_to_string(entry.path().join("status")).ok();
-    let parent = format!("\nPPid:\t{}\n", server.pid());
+    let parents = server.running.storage_pids();
     fs::read_dir("/proc")
         .expect("procfs")
         .flatten()
         .filter_map(status)
-        .filter(|it| it.contains(&parent))
+        .filter(|it| parents.iter().any(|pid| it.contains(&format!("\nPPid:\t{pid}\n"))))
         .count()
 }
 
@@ -182,7 +185,7 @@ fn corrupt_parquet_ends_only_the_worker() {
 #[test]
 fn limits_of_memory_and_cpu_end_only_the_worker() {
     let folder = tempfile::tempdir().unwrap();
-    let server = Server::start_with(folder.path(), &["--select-cpu=1s", "--select-memory=64M"]);
+    let server = Server::start_in(topology(), folder.path(), &["--select-cpu=1s", "--select-memory=64M"]);
     let send = |request: Request| request.send_to(server.ports.s3);
     let failure = |request: Request| {
         let response = send(request);
@@ -202,7 +205,7 @@ fn limits_of_memory_and_cpu_end_only_the_worker() {
 #[test]
 fn worker_is_killed_when_its_client_leaves() {
     let folder = tempfile::tempdir().unwrap();
-    let server = Server::start_with(folder.path(), &["--select-workers=1", "--select-cpu=1h"]);
+    let server = Server::start_in(topology(), folder.path(), &["--select-workers=1", "--select-cpu=1h"]);
     let port = server.ports.s3;
     put("/bkt", "").send_to(port).expect(200);
     put("/bkt/bomb", bomb(b'\n')).payload(Payload::Unsigned).send_to(port).expect(200);
@@ -221,14 +224,14 @@ fn worker_is_killed_when_its_client_leaves() {
 #[test]
 fn workers_inherit_no_file_of_the_store() {
     let folder = tempfile::tempdir().unwrap();
-    let server = Server::start(folder.path());
+    let server = Server::start_in(topology(), folder.path(), &[]);
     let (data, mut checked) = (folder.path().canonicalize().unwrap(), 0);
-    for entry in fs::read_dir(format!("/proc/{}/fd", server.pid())).unwrap().flatten() {
+    let pid = server.running.storage_pids()[0];
+    for entry in fs::read_dir(format!("/proc/{pid}/fd")).unwrap().flatten() {
         let Some(file) = entry.path().read_link().ok().filter(|file| file.starts_with(&data)) else {
             continue;
         };
-        let info =
-            fs::read_to_string(format!("/proc/{}/fdinfo/{}", server.pid(), entry.file_name().display()));
+        let info = fs::read_to_string(format!("/proc/{pid}/fdinfo/{}", entry.file_name().display()));
         // The server may have closed the file meanwhile.
         let Ok(info) = info else { continue };
         let flags = info.lines().find_map(|line| line.strip_prefix("flags:")).unwrap();

@@ -11,7 +11,11 @@ use tempfile::TempDir;
 
 use crate::{
     iam::authorization::{document, statement},
-    support::{client::*, server, server::Server},
+    support::{
+        client::*,
+        server,
+        server::{Server, topology},
+    },
 };
 
 pub const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tools/e2e/fixtures/tls");
@@ -35,7 +39,7 @@ fn start() -> (TempDir, Server) {
     let flags = flags(folder.path());
     let mut flags: Vec<&str> = flags.iter().map(String::as_str).collect();
     flags.extend(["--ssec-over-http", "false"]);
-    let server = Server::start_with(&folder.path().join("data"), &flags);
+    let server = Server::start_in(topology(), &folder.path().join("data"), &flags);
     (folder, server)
 }
 
@@ -147,12 +151,13 @@ fn invalid_tls_configuration_fails_the_start() {
     let folder = tempfile::tempdir().expect("a directory");
     install(folder.path(), "first");
     let data = folder.path().join("data");
+    let refused = |flags: &[String]| server::refused(&server::setup_in(topology(), &data).with_flags(flags));
     std::fs::copy(format!("{FIXTURES}/second.key"), folder.path().join("key.pem")).expect("copied");
-    let output = server::refused_with(&data, &flags(folder.path()));
+    let output = refused(&flags(folder.path()));
     assert!(output.contains("with its key") && output.contains("--tls-key"), "{output}");
     std::fs::write(folder.path().join("key.pem"), "nothing").expect("written");
-    let output = server::refused_with(&data, &flags(folder.path()));
+    let output = refused(&flags(folder.path()));
     assert!(output.contains("is not a private key"), "{output}");
-    let output = server::refused_with(&data, &flags(folder.path())[..2]);
+    let output = refused(&flags(folder.path())[..2]);
     assert!(output.contains("only one of tls-cert and tls-key is set"), "{output}");
 }

@@ -3,7 +3,10 @@
 
 use stria_s3::checksum::{Algorithm, Hasher};
 
-use crate::support::{client::*, server::Server};
+use crate::support::{
+    client::*,
+    server::{Server, topology},
+};
 
 fn set(bucket: &str, status: &str) {
     let document = format!("<VersioningConfiguration><Status>{status}</Status></VersioningConfiguration>");
@@ -343,7 +346,7 @@ fn concurrent_writes_of_a_key_are_all_kept() {
 #[test]
 fn versions_survive_a_kill() {
     let folder = tempfile::tempdir().expect("a directory");
-    let mut server = crate::support::server::Server::start(folder.path());
+    let mut server = Server::start_in(topology(), folder.path(), &[]);
     let port = server.ports.s3;
     put("/kept", "").send_to(port).expect(200);
     // Two objects from before versioning, one stored in the log and one in extents. They become
@@ -362,7 +365,7 @@ fn versions_survive_a_kill() {
     }
     server.signal("KILL");
     server.wait();
-    let server = crate::support::server::Server::start(folder.path());
+    let server = Server::start_in(topology(), folder.path(), &[]);
     let port = server.ports.s3;
     for (name, bytes, id) in ids {
         get(&format!("/kept/{name}")).send_to(port).expect_error(404, "NoSuchKey");
@@ -397,7 +400,7 @@ fn page_can_start_after_a_null_version() {
 fn object_lock_expires() {
     let folder = tempfile::tempdir().expect("a directory");
     let data = folder.path().join("data");
-    let server = Server::start_with(&data, &[]);
+    let server = Server::start_in(topology(), &data, &[]);
     let made = put("/locked", "").with("x-amz-bucket-object-lock-enabled", "true");
     made.send_to(server.ports.s3).expect(200);
     let until =
@@ -407,7 +410,7 @@ fn object_lock_expires() {
         .with("x-amz-object-lock-retain-until-date", &until);
     let id = stored.send_to(server.ports.s3).expect(200).must("x-amz-version-id").to_owned();
     server.stop();
-    let server = Server::start_with(&data, &[]);
+    let server = Server::start_in(topology(), &data, &[]);
     loop {
         let deleted = delete(&format!("/locked/k?versionId={id}")).send_to(server.ports.s3);
         let is_over = stria_http::date::parse_iso(until.as_bytes()).expect("a date") <= now();

@@ -275,6 +275,6 @@ fn pages_support_cors() {
 fn website_domain_must_differ_from_the_s3_domain() {
     let folder = tempfile::tempdir().expect("a directory");
     let flags = ["--website-domain".to_owned(), server::DOMAIN.to_uppercase()];
-    let output = server::refused_with(folder.path(), &flags);
+    let output = server::refused(&server::setup_in(server::topology(), folder.path()).with_flags(&flags));
     assert!(output.contains("website-domain") && output.contains("domain"), "{output}");
 }

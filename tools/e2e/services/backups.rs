@@ -257,7 +257,7 @@ fn files(repository: &Path, folder: &str) -> BTreeMap<PathBuf, Vec<u8>> {
 }
 
 fn start_with_keys_of(original: &Store) -> Store {
-    Store::start(&["--pg-count=8", &save_keys(&original.folder.path().join("data"), original.folder.path())])
+    Store::start(&["--pg-count=8", &save_keys(&original.setup.drive(0), original.folder.path())])
 }
 
 #[test]
@@ -288,8 +288,10 @@ fn backups_in_a_bucket_are_incremental_and_survive_pruning() {
     assert_eq!(run(0, &format!("backup list {repository}"))["backups"].as_array().unwrap().len(), 1);
 
     // The new operator has another key, and still owns the buckets.
-    let keys = save_keys(&store.folder.path().join("data"), store.folder.path());
-    let mut newer = Store::start(&["--pg-count=8", &keys, "--root-access-key=other-root"]);
+    let keys = save_keys(&store.setup.drive(0), store.folder.path());
+    let mut newer = Store::new(server::topology(), &["--pg-count=8", &keys]);
+    newer.setup.access_key = "other-root".to_owned();
+    newer.restart();
     let root = Key("other-root", ROOT.1);
     expect_message(Store::start(&["--pg-count=8"]).ports.s3, create, 1, "another store");
     ended(command(newer.ports.s3, root, &format!("restore {repository}")).output(), 0);
@@ -311,7 +313,7 @@ fn damage_is_reported_and_a_failed_restore_can_be_run_again() {
     run(store.ports.s3, &format!("backup create {}", path.display()));
     let find =
         |content: &[u8], text: &str| content.windows(text.len()).position(|window| window == text.as_bytes());
-    let keys = fs::read_to_string(store.folder.path().join("data/encryption.keys")).unwrap();
+    let keys = server::read_root_keys(&store.setup);
     for (file, mut content) in files(&path, "packs") {
         assert!([ann.1, ROOT.1, keys.trim()].iter().all(|secret| find(&content, secret).is_none()));
         find(&content, "will be damaged").into_iter().for_each(|at| content[at] ^= 1);
@@ -371,7 +373,7 @@ fn tiered_objects_keep_their_pointers_and_the_tier_is_left_alone() {
     let repository = store.folder.path().join("repository");
     assert_eq!(run(store.ports.s3, &format!("backup create {}", repository.display()))["bytes"], 0);
 
-    let keys = save_keys(&store.folder.path().join("data"), store.folder.path());
+    let keys = save_keys(&store.setup.drive(0), store.folder.path());
     let restored = Store::start(&["--pg-count=8", &keys, "--tier-grace=1s"]);
     run(restored.ports.s3, &format!("restore {}", repository.display()));
     assert_eq!(restored.run("tier status --json"), store.run("tier status --json").replace("open", "paused"));
@@ -436,7 +438,7 @@ fn an_unfinished_restore_request_can_be_repeated_in_the_restored_store() {
 /// The ledger has several pages of rows, and grows while the bodies of the first are read.
 #[test]
 fn a_ledger_is_cut_at_one_size() {
-    let store = Store::start(&["--pg-count=8", "--sync=none"]);
+    let store = Store::start(&["--pg-count=8"]);
     store.run("ledger create log");
     let append = |key: String, bytes| {
         store.ok(put(&format!("/-/ledger/log/{key}"), body(bytes, 1)).payload(Payload::Unsigned))

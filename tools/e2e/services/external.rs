@@ -1,29 +1,27 @@
 //! Third-party servers, for the tests that `tools/scripts/test-external-services.sh` runs.
 
-use std::{
-    net::TcpStream,
-    process::{Child, Command, Stdio},
-};
+use std::process::Command;
 
-use crate::support::{client::*, server::Ports};
+use stria_harness::{Process, free_address};
+
+use crate::support::{client::*, server::must};
 
 /// A server that is killed on drop.
 pub struct ExternalServer {
-    pub process: Child,
+    pub process: Process,
     pub port: u16,
 }
 
 impl ExternalServer {
     /// Runs a command line in which `PORT` stands for a free port.
     pub fn start(line: &str) -> Self {
-        let port = Ports::free().s3;
+        let address = must(free_address());
+        let port = address.port();
         let line = line.replace("PORT", &port.to_string());
         let (program, arguments) = line.split_once(' ').expect("arguments");
-        let mut command = Command::new(program);
-        command.args(arguments.split(' ')).stdout(Stdio::null()).stderr(Stdio::null());
-        let service = Self { process: command.spawn().expect("the program is installed"), port };
-        wait_for("the server", || TcpStream::connect(("127.0.0.1", port)).ok());
-        service
+        let mut process = must(Process::spawn(Command::new(program).args(arguments.split(' ')), None));
+        must(process.wait_for_port(address));
+        Self { process, port }
     }
 
     /// Sends an unsigned POST, and repeats it until the service is ready to accept it.
@@ -36,12 +34,5 @@ impl ExternalServer {
             connection.write(&[head, body].concat());
             Some(connection.response("POST")).filter(|response| response.status < 300)
         })
-    }
-}
-
-impl Drop for ExternalServer {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
     }
 }

@@ -14,7 +14,10 @@ use super::{
 };
 use crate::{
     cluster::replication::{Nodes, node},
-    support::{client::*, server::signal},
+    support::{
+        client::*,
+        server::{read_root_keys, signal, write_root_keys},
+    },
 };
 
 const CONTEXT: &str = "x-amz-server-side-encryption-context";
@@ -107,7 +110,7 @@ fn vault_decides_whether_objects_are_readable() {
     call("transit/keys/master/config", r#"{"min_decryption_version": 1}"#);
     until(&store, "/source/old", 200).expect_body(b"old");
 
-    signal(vault.process.id(), "KILL");
+    signal(vault.process.pid(), "KILL");
     until(&store, "/source/old", 503);
     store.ok(get("/source/plain"));
 }
@@ -175,9 +178,8 @@ fn old_root_key_can_be_removed_after_a_rewrap() {
     let error = |store: &Store, line: &str| store.try_run(ROOT, line).expect_err("it fails");
     assert!(error(&store, "kms rotate --root").contains("no new root key"));
 
-    let (file, new_line) =
-        (store.folder.path().join("data/encryption.keys"), format!("{}\n", "5a".repeat(32)));
-    std::fs::write(&file, std::fs::read_to_string(&file).expect("the keys") + &new_line).expect("written");
+    let new_line = format!("{}\n", "5a".repeat(32));
+    write_root_keys(&store.setup, &(read_root_keys(&store.setup) + &new_line));
     store.restart();
     let [(old, rows), (new, 0)] = &versions(&store, "root")[..] else { panic!("two root keys") };
     assert_eq!(*rows, 14, "4 versions, 4 parts, 2 uploads and 4 secrets");
@@ -190,7 +192,7 @@ fn old_root_key_can_be_removed_after_a_rewrap() {
     assert!(error(&store, &format!("kms retire root {new}")).contains("active"));
     store.run(&format!("kms retire root {old}"));
 
-    std::fs::write(&file, new_line).expect("written");
+    write_root_keys(&store.setup, &new_line);
     store.restart();
     store.ok(crate::s3::multipart::complete("/plain/open", &upload, &[(1, &etag)]));
     for (target, data) in

@@ -10,7 +10,10 @@ use super::{
     store::{Store, json_of, tagging},
     webhook::{ALL_WRITES, Delivery, SILENT, Webhook, notification},
 };
-use crate::{cluster::replication::Nodes, s3::edge_cases::admin, support::client::*};
+use crate::{
+    cluster::replication::Nodes,
+    support::{client::*, server::metric},
+};
 
 /// Starts a server whose bucket `docs` sends its writes to the remote `hook`.
 fn start(flags: &[&str], remote_flags: &str) -> (Store, Webhook) {
@@ -104,10 +107,7 @@ fn errors_are_retried_in_order_with_the_same_event_id() {
     assert!(!shown.contains("internal data"), "{shown}");
     assert_eq!((store.queued("pending"), store.queued("failed")), (3, 0));
     wait_for("the backlog in the metrics", || {
-        let page = admin(store.ports, "/metrics").text();
-        page.lines()
-            .any(|line| line.starts_with("stria_outbox_pending{") && line.ends_with(" 3"))
-            .then_some(())
+        (metric(&store.setup, "stria_outbox_pending", "") == 3).then_some(())
     });
     hook.respond_with(200);
     let events = [(); 3].map(|()| hook.next());

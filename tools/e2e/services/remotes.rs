@@ -6,7 +6,10 @@ use super::{
     store::{ROOT, Store, json_of},
     webhook::{ALL_WRITES, Webhook, notification},
 };
-use crate::{iam::acls::unsigned, support::client::*};
+use crate::{
+    iam::acls::unsigned,
+    support::{client::*, server::Topology},
+};
 
 #[test]
 fn remotes_are_added_tested_and_removed() {
@@ -18,7 +21,7 @@ fn remotes_are_added_tested_and_removed() {
     let listed = store.json("remote list");
     assert!(added.contains(listed["remotes"][0]["arn"].as_str().unwrap()), "{added}");
     assert!(listed["remotes"][0]["kind"] == "webhook" && !listed.to_string().contains("hunter2"), "{listed}");
-    let stored = std::fs::read(store.folder.path().join("data/meta/data.mdb")).unwrap();
+    let stored = std::fs::read(store.setup.drive(0).join("meta/data.mdb")).unwrap();
     assert!(!stored.windows(7).any(|bytes| bytes == b"hunter2"), "secrets are stored in plain text");
 
     store.run("remote test hook");
@@ -67,7 +70,9 @@ fn malformed_requests_are_refused() {
 
 #[test]
 fn tenants_cannot_reach_private_addresses() {
-    let (store, hook) = (Store::start(&["--egress-allow", "127.0.0.0/24"]), Webhook::start());
+    // The webhook must be on the address of the host that delivers, so there can be only one host.
+    let store = Store::start_in(Topology::Drive, &["--egress-allow", "127.0.0.0/24"]);
+    let hook = Webhook::start();
     let tenant = store.new_key("account add tenant");
     let add = |url: &str| {
         let settings = json!({"url": url}).to_string();

@@ -1,7 +1,5 @@
 //! Server access logs and inventory reports.
 
-use std::process::Command;
-
 use super::store::{Store, document, json_of};
 use crate::support::client::*;
 
@@ -80,10 +78,7 @@ fn an_inventory_equals_the_listing() {
     for file in manifest["files"].as_array().unwrap() {
         let compressed = store.ok(get(&format!("/reports/{}", file["key"].as_str().unwrap()))).body;
         assert!(file["MD5checksum"] == md5_hex(&compressed) && file["size"] == compressed.len(), "{file}");
-        let copy = store.folder.path().join("report.gz");
-        std::fs::write(&copy, compressed).unwrap();
-        let csv =
-            String::from_utf8(Command::new("gzip").arg("-dc").arg(copy).output().unwrap().stdout).unwrap();
+        let csv = std::io::read_to_string(flate2::read::MultiGzDecoder::new(&compressed[..])).unwrap();
         reported.extend(csv.lines().map(|line| line.replace('"', "")));
     }
     let mut listed = Vec::from_iter(store.versions("docs").iter().map(|version| {

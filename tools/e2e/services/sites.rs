@@ -3,12 +3,13 @@
 use stria_s3::checksum::Algorithm;
 
 use super::store::{ROOT, Store, legal_hold, tagging};
-use crate::support::{client::*, server::Ports};
+use crate::support::{client::*, server::topology};
 
 fn site(name: &str, flags: &[&str]) -> Store {
-    let ports = Ports::free();
-    let url = format!("http://127.0.0.1:{}", ports.s3);
-    Store::start_on(ports, &[&["--site", name, "--site-url", &url], flags].concat())
+    let mut site = Store::new(topology(), flags);
+    site.setup.flags.extend([format!("--site={name}"), format!("--site-url={}", site.url())]);
+    site.restart();
+    site
 }
 
 fn add_west(west: &Store) -> String {

@@ -14,7 +14,7 @@ use crate::{
     },
     support::{
         client::*,
-        server::{ACCESS_KEY, Ports, SECRET_KEY, Server},
+        server::{ACCESS_KEY, Ports, SECRET_KEY, Server, Setup, Topology, setup_in, topology},
     },
 };
 
@@ -23,14 +23,13 @@ pub const ROOT: Key = Key(ACCESS_KEY, SECRET_KEY);
 pub struct Store {
     server: Option<Server>,
     pub ports: Ports,
-    flags: Vec<String>,
-    has_tls: bool,
+    pub setup: Setup,
     pub folder: TempDir,
 }
 
 impl Store {
     pub fn start(flags: &[&str]) -> Self {
-        Self::start_on(Ports::free(), flags)
+        Self::start_in(topology(), flags)
     }
 
     pub fn start_with_tls() -> Self {
@@ -38,12 +37,17 @@ impl Store {
         Self::start(&["--tls-cert", &file("pem"), "--tls-key", &file("key")])
     }
 
-    pub fn start_on(ports: Ports, flags: &[&str]) -> Self {
-        let (folder, has_tls) = (tempfile::tempdir().expect("a directory"), flags.contains(&"--tls-cert"));
-        let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
-        let mut store = Self { server: None, ports, flags, has_tls, folder };
+    pub fn start_in(topology: Topology, flags: &[&str]) -> Self {
+        let mut store = Self::new(topology, flags);
         store.restart();
         store
+    }
+
+    /// Prepares a server without starting it.
+    pub fn new(topology: Topology, flags: &[&str]) -> Self {
+        let folder = tempfile::tempdir().expect("a directory");
+        let setup = setup_in(topology, &folder.path().join("data")).with_flags(flags);
+        Self { server: None, ports: Ports::of(&setup), setup, folder }
     }
 
     /// Kills the server with SIGKILL.
@@ -59,16 +63,15 @@ impl Store {
     /// Kills the server if it runs, and starts it on the same ports.
     pub fn restart(&mut self) {
         self.kill();
-        let flags = Vec::from_iter(self.flags.iter().map(String::as_str));
-        self.server = Some(Server::start_quietly(self.ports, &self.folder.path().join("data"), &flags));
+        self.server = Some(Server::launch(&self.setup));
     }
 
     pub fn url(&self) -> String {
-        format!("{}://127.0.0.1:{}", if self.has_tls { "https" } else { "http" }, self.ports.s3)
+        self.setup.endpoint()
     }
 
     pub fn send(&self, request: Request) -> Response {
-        let open = if self.has_tls { tls::connect } else { Connection::open_to };
+        let open = if self.url().starts_with("https:") { tls::connect } else { Connection::open_to };
         let mut connection = open(self.ports.s3);
         connection.write(&request.bytes());
         connection.response(request.method)

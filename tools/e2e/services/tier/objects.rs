@@ -20,16 +20,10 @@ fn start(flags: &[&str], classes: &[&str]) -> (Store, Port, Store) {
     (store, port, tier)
 }
 
-/// The local bytes of all buckets, as quotas count them.
+/// The local bytes of all buckets, as quotas count them. Each replica reports them.
 fn local_bytes(store: &Store) -> u64 {
-    let mut connection = Connection::open_to(store.ports.admin);
-    connection.write(&get("/metrics").unsigned_parts().0);
-    let metrics = connection.response("GET").text();
-    let values = metrics
-        .lines()
-        .filter(|line| line.starts_with("stria_bucket_bytes{"))
-        .filter_map(|line| line.rsplit(' ').next());
-    values.map(|value| value.parse::<u64>().expect("a number")).sum()
+    let replicas = store.setup.drives().len().min(3) as u64;
+    crate::support::server::metric(&store.setup, "stria_bucket_bytes", "").div_ceil(replicas)
 }
 
 #[test]
@@ -215,7 +209,7 @@ fn restored_backup_reads_the_tier_and_never_changes_it() {
     port.run_pass("hot");
     let (repository, segments) = (store.folder.path().join("backups"), Port(tier.ports.s3).cold_keys());
     store.run(&format!("backup create {}", repository.display()));
-    let keys = format!("--encryption-keys={}", store.folder.path().join("data/encryption.keys").display());
+    let keys = format!("--encryption-keys={}", store.setup.drive(0).join("encryption.keys").display());
     let copy = Store::start(&["--tier-grace", "1s", &keys]);
     copy.run(&format!("restore {}", repository.display()));
     let copy_port = Port(copy.ports.s3);
