@@ -77,6 +77,11 @@ fn run_cases(options: &Options) -> Result<bool, String> {
             std::fs::write(path, text).map_err(|error| format!("{}: {error}", path.display()))?;
         }
     }
+    let skipped = outcomes.iter().filter(|outcome| **outcome == Outcome::Skipped).count();
+    if skipped > 0 {
+        let reason = format!("{skipped} need identities or a domain that the options do not name");
+        stria_harness::skip::report("conformance cases", reason);
+    }
     let failed = outcomes.iter().any(|outcome| matches!(outcome, Outcome::Failed(_)));
     if failed && let Some(server) = &server {
         eprintln!("the server's log:\n{}", server.log());
@@ -94,7 +99,7 @@ fn main() -> ExitCode {
         }
     };
     match run_cases(&options) {
-        Ok(true) => ExitCode::SUCCESS,
+        Ok(true) => stria_harness::skip::exit_code(ExitCode::SUCCESS),
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
             eprintln!("{error}");

@@ -17,6 +17,7 @@ use std::{
 };
 
 use stria_bench::{LatencyHistogram, Random};
+use stria_harness::skip;
 
 use crate::{
     client::Client,
@@ -253,7 +254,7 @@ pub fn run(options: &Options) -> io::Result<bool> {
     let outcome = match [0, 1].map(|name| Loop::new(&home, &name.to_string(), DEVICE_BYTES, 4096)) {
         [Ok(one), Ok(other)] => on_devices(options, &home, [&one, &other]),
         [Err(why), _] | [_, Err(why)] => {
-            println!("churn: SKIPPED, this machine gives no loop devices ({why})");
+            skip::report("churn", format!("this machine gives no loop devices ({why})"));
             Ok(true)
         }
     };

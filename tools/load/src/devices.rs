@@ -17,6 +17,7 @@ use std::{
 };
 
 use stria_bench::Random;
+use stria_harness::skip;
 
 use crate::{
     client::{Client, elements},
@@ -57,7 +58,7 @@ fn run_in(options: &Options, home: &Path) -> io::Result<bool> {
         let [first, second] = match devices {
             [Ok(first), Ok(second)] => [first, second],
             [Err(why), _] | [_, Err(why)] => {
-                println!("devices: SKIPPED, this machine gives no loop devices ({why})");
+                skip::report("raw devices", format!("this machine gives no loop devices ({why})"));
                 return Ok(true);
             }
         };

@@ -15,6 +15,7 @@ use std::{
 };
 
 use stria_bench::Random;
+use stria_harness::skip;
 
 use crate::{
     client::Client,
@@ -170,7 +171,7 @@ pub(crate) fn on_fault_disk(
     let disk = match FaultDisk::mount(&home.join("below"), &home.join("data/volumes")) {
         Ok(disk) => disk,
         Err(why) => {
-            println!("faults: SKIPPED, this machine mounts no FUSE file system ({why})");
+            skip::report("disk faults", format!("this machine mounts no FUSE file system ({why})"));
             return Ok(false);
         }
     };

@@ -14,6 +14,7 @@ use std::{
 };
 
 use stria_bench::Random;
+use stria_harness::skip;
 
 use crate::{
     client::Client,
@@ -51,7 +52,7 @@ pub fn run(options: &Options, home: &Path) -> io::Result<bool> {
     std::fs::create_dir_all(&folder)?;
     let made = done(Command::new("mkfs.ext4").args(["-q", "-m", "0"]).arg(&device.path));
     if !made || !done(Command::new("mount").arg(&device.path).arg(&folder)) {
-        println!("a full file system: SKIPPED, this machine makes or mounts none");
+        skip::report("a full file system", "this machine makes or mounts none");
         return Ok(false);
     }
     let mounted = Mounted(folder);

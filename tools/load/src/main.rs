@@ -110,7 +110,7 @@ fn main() -> ExitCode {
         }
     };
     match outcome {
-        Ok(true) => ExitCode::SUCCESS,
+        Ok(true) => stria_harness::skip::exit_code(ExitCode::SUCCESS),
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
             eprintln!("{command}: {error}");

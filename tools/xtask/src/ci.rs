@@ -21,7 +21,7 @@ use crate::{
     run::{
         OWN_PROGRAM, Profile, Programs, cargo, command, exit, has_no_failure, output, succeeds, target, top,
     },
-    simulator, suites, tidy,
+    s3_tests, simulator, suites, tidy,
 };
 
 /// Number of steps that run at the same time.
@@ -36,6 +36,7 @@ const CPU_LINE: &str = "processor seconds: ";
 /// The steps that others refer to.
 const BUILD: &str = "build";
 const INSTALL: &str = "installation";
+const S3_TESTS: &str = "ceph/s3-tests";
 const TESTS: &str = "workspace tests";
 
 struct Step {
@@ -66,7 +67,7 @@ const STEPS: &[Step] = &[
     first("format", 10, || succeeds(&mut cargo(&["fmt", "--all", "--check"]))),
     first("tidy", 10, || tidy::run() == ExitCode::SUCCESS),
     step("clippy", 340, || succeeds(&mut check::clippy())),
-    step(TESTS, 850, || succeeds(&mut cargo(&["test", "--workspace", "--no-fail-fast", "--quiet"]))),
+    step(TESTS, 600, || succeeds(&mut cargo(&["test", "--workspace", "--no-fail-fast", "--quiet"]))),
     after_install("tests with prerequisites", 45, || prerequisites::pass(&suites::built(), &[], &[])),
     step("end-to-end tests of S3, epoll", 60, epoll),
     step("io_uring refused by seccomp", 20, seccomp),
@@ -95,6 +96,10 @@ const STEPS: &[Step] = &[
     }),
     step("single faults", 10, || simulator::faults_match(TESTED, false)),
     step("conformance", 50, || has_no_failure(&mut conformance::start(TESTED, &[]))),
+    step("conformance, several drives", 100, || {
+        has_no_failure(&mut conformance::start(TESTED, &["--topology", "drives"]))
+    }),
+    step(S3_TESTS, 0, ceph_suite),
     after_install("disk faults", 60, || has_no_failure(&mut load::start(TESTED, "fault-disk", &[]))),
     step("raw devices", 20, || has_no_failure(&mut load::start(TESTED, "devices", &[]))),
     step("overload", 60, || has_no_failure(&mut load::start(TESTED, "overload", &["--quick"]))),
@@ -130,6 +135,15 @@ fn install() -> bool {
     }
     passed &= prerequisites::install_servers();
     passed & (clients::run(&words("--quick --install")) == ExitCode::SUCCESS)
+}
+
+/// Runs ceph/s3-tests if the caller provides a checkout. Its time is not part of the budget.
+fn ceph_suite() -> bool {
+    let Ok(checkout) = std::env::var("STRIA_S3_TESTS") else {
+        stria_harness::skip::report(S3_TESTS, "STRIA_S3_TESTS names no checkout of the suite");
+        return true;
+    };
+    s3_tests::run(&[checkout, "--binary".to_owned(), TESTED.path("stria")]) == ExitCode::SUCCESS
 }
 
 /// Runs the end-to-end tests of the S3 API with epoll. The nightly tier runs the others.

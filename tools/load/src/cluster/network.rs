@@ -18,6 +18,7 @@ use std::{
 };
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use stria_harness::skip;
 
 use super::{nodes::NodeAddress, relay::Relay};
 
@@ -43,8 +44,12 @@ impl Network {
     /// created.
     #[must_use]
     pub fn unless_refused(nodes: u8) -> Option<Self> {
-        let skip =
-            |why: &io::Error| println!("cluster: SKIPPED, this machine makes no network namespaces ({why})");
+        let skip = |why: &io::Error| {
+            skip::report(
+                "cluster partitions and latency",
+                format!("this machine makes no network namespaces ({why})"),
+            )
+        };
         Self::new(nodes).inspect_err(skip).ok()
     }
 

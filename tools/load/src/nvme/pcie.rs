@@ -3,6 +3,7 @@
 use std::{io, path::Path, thread, time::Duration};
 
 use stria_bench::Random;
+use stria_harness::skip;
 
 use super::{
     ensure,
@@ -55,12 +56,12 @@ struct Rig {
 pub fn run(options: &Options, home: &Path) -> io::Result<()> {
     let has_tools = shell("which qemu-system-x86_64 cpio mkfs.ext4 strip && ! ldd /bin/busybox").is_ok();
     let Some(kernel_release) = initramfs::kernel_release().filter(|_| has_tools) else {
-        println!("guest: SKIPPED, needs qemu-system-x86, busybox-static, cpio and a kernel 6.5 or later");
+        skip::report("NVMe guest", "needs qemu-system-x86, busybox-static, cpio and a kernel 6.5 or later");
         return Ok(());
     };
     let has_spdk = initramfs::spdk_libraries().is_some();
     if !has_spdk {
-        println!("SPDK on PCIe: SKIPPED, needs SPDK");
+        skip::report("SPDK on PCIe", "needs SPDK");
     }
     let backends = &BACKENDS[..if has_spdk { BACKENDS.len() } else { SPDK }];
     initramfs::build(home, &options.binary, &kernel_release)?;

@@ -12,6 +12,7 @@ use std::{
 
 use serde_json::json;
 use stria_bench::Random;
+use stria_harness::skip;
 
 use super::{
     ensure,
@@ -106,7 +107,7 @@ struct Rig {
 /// Runs all scenarios, or reports why they are skipped.
 pub fn run(options: &Options, home: &Path) -> io::Result<()> {
     if spdk_libraries().is_none() || shell("which nvmf_tgt").is_err() {
-        println!("SPDK over NVMe/TCP: SKIPPED, needs SPDK and its nvmf_tgt");
+        skip::report("SPDK over NVMe/TCP", "needs SPDK and its nvmf_tgt");
         return Ok(());
     }
     let address = stria_harness::free_address()?;
