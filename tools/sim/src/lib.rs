@@ -2,7 +2,7 @@
 //! network, under a scheduler that is driven by a seed.
 //!
 //! `world` is the simulated machine. `store`, `engine` and the cluster modules are workloads that
-//! run nodes on it and check them against models. `regressions` holds directed tests.
+//! run nodes on it and check them against models. The directed tests are in `tests/scenarios`.
 //!
 //! Invariant: the same seed always produces the same events. The product contains no code that is
 //! specific to simulation.
@@ -19,14 +19,9 @@ pub mod engine;
 mod linearizable;
 pub mod node;
 pub mod oplog;
-mod outbox;
+pub mod outbox;
 pub mod plan;
 pub mod seeds;
 pub mod sites;
 pub mod store;
 pub mod world;
-
-#[cfg(test)]
-mod regressions;
-#[cfg(test)]
-mod tests;

@@ -32,7 +32,7 @@ const LATENCY_NS_MAX: u64 = 20_000_000;
 const TIMEOUT_NS: u64 = 2_000_000_000;
 
 /// Returns a target that receives all creations and removals.
-pub(crate) fn notification_target(remote: u64) -> NotificationTarget {
+pub fn notification_target(remote: u64) -> NotificationTarget {
     let mut filter = EventFilter::default();
     ["s3:ObjectCreated:*", "s3:ObjectRemoved:*"].into_iter().for_each(|pattern| filter.add(pattern));
     let rule = NotificationRule { id: "all".into(), remote: "receiver".into(), is_minio: false, filter };
@@ -40,12 +40,12 @@ pub(crate) fn notification_target(remote: u64) -> NotificationTarget {
 }
 
 /// Returns the rules of a store in which only `bucket` has any.
-pub(crate) fn rules_of(bucket: BucketId, rules: BucketRules) -> Arc<OutboxRules> {
+pub fn rules_of(bucket: BucketId, rules: BucketRules) -> Arc<OutboxRules> {
     Arc::new([(bucket, Arc::new(rules))].into_iter().collect())
 }
 
 /// Returns the committed version rows of a key, newest first.
-pub(crate) async fn versions(engine: &Engine<SimEnv>, locator: &ObjectLocator) -> Vec<ObjectMeta> {
+pub async fn versions(engine: &Engine<SimEnv>, locator: &ObjectLocator) -> Vec<ObjectMeta> {
     let (prefix, mut versions) = (keys::versions_from(locator.bucket, &locator.key, None), Vec::new());
     let scan = engine.store().scan_rows(locator.pg, Bound::Included(&prefix), |key, row| {
         if !key.starts_with(&prefix) {
@@ -59,22 +59,23 @@ pub(crate) async fn versions(engine: &Engine<SimEnv>, locator: &ObjectLocator) -
 }
 
 /// Records the deliveries that take effect, and fails attempts on request.
-pub(crate) struct SimReceiver {
+pub struct SimReceiver {
     world: Rc<World>,
     rules: Arc<OutboxRules>,
     config: OutboxConfig,
     /// The deliveries that have taken effect, each with its time in nanoseconds.
-    pub(crate) received: RefCell<Vec<(u64, Delivery)>>,
+    pub received: RefCell<Vec<(u64, Delivery)>>,
     /// The jobs that were refused for good at least once.
     pub(crate) refused: RefCell<BTreeSet<(PgId, JobOrder)>>,
     /// One in this many attempts fails in a random way. 0 means none.
     pub(crate) fault_one_in: Cell<u64>,
     /// Returns the error with which an attempt fails before it takes effect.
-    pub(crate) failure: Cell<fn(&Delivery) -> Option<DeliveryErrorKind>>,
+    pub failure: Cell<fn(&Delivery) -> Option<DeliveryErrorKind>>,
 }
 
 impl SimReceiver {
-    pub(crate) fn new(world: &Rc<World>, rules: Arc<OutboxRules>, config: OutboxConfig) -> Rc<Self> {
+    /// Creates a receiver for engines that have these rules and this configuration.
+    pub fn new(world: &Rc<World>, rules: Arc<OutboxRules>, config: OutboxConfig) -> Rc<Self> {
         let (received, refused, fault_one_in) = Default::default();
         let failure: fn(&Delivery) -> _ = |_| None;
         Rc::new(Self {
@@ -89,14 +90,14 @@ impl SimReceiver {
     }
 
     /// Gives a core the rules, and starts to run its jobs.
-    pub(crate) fn attach(self: &Rc<Self>, router: &Router<SimEnv>) {
+    pub fn attach(self: &Rc<Self>, router: &Router<SimEnv>) {
         router.engine().outbox().configure(self.config);
         router.engine().outbox().set_rules(&self.rules);
         Runner::start(router, SimCourier { receiver: self.clone(), engine: router.engine().clone() });
     }
 
     /// Makes the receiver unavailable, or available again.
-    pub(crate) fn set_down(&self, is_down: bool) {
+    pub fn set_down(&self, is_down: bool) {
         self.failure.set(if is_down { |_| Some(DeliveryErrorKind::Unavailable) } else { |_| None });
     }
 

@@ -269,7 +269,7 @@ impl BuildDir {
     fn tests(&self, only: Option<&str>) -> Option<Caught> {
         let seeds = ["tests::invariants_hold_over_a_few_seeds", "tests::a_seed_is_one_trace"];
         let skipped = seeds.into_iter().flat_map(|name| ["--skip", name]);
-        failed_test("test", self.cargo("test").args(["--lib", "--"]).args(skipped).args(only))
+        failed_test("test", self.cargo("test").args(["--tests", "--"]).args(skipped).args(only))
     }
 
     /// Runs the model checker of the PG protocol, or one of its tests. Some mutants need an order

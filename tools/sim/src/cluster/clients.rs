@@ -32,10 +32,11 @@ use crate::{
 };
 
 /// Number of PGs, and of the keys that are spread evenly over them.
-pub(crate) const PGS: u16 = 6;
-pub(crate) const KEYS: u64 = 12;
+pub const PGS: u16 = 6;
+/// The number of keys that the clients use.
+pub const KEYS: u64 = 12;
 /// The bucket of all keys.
-pub(crate) const BUCKET: BucketId = BucketId(7);
+pub const BUCKET: BucketId = BucketId(7);
 /// Longest client timeout, in nanoseconds. Some clients use a small fraction of it.
 const TIMEOUT_NS_MAX: u64 = 20_000_000_000;
 
@@ -64,7 +65,7 @@ impl Sizes {
 }
 
 /// The placement group of a key.
-pub(crate) fn pg_of(key: u64) -> PgId {
+pub fn pg_of(key: u64) -> PgId {
     PgId((key % u64::from(PGS)) as u16)
 }
 
@@ -73,26 +74,26 @@ pub(crate) fn has_versions(key: u64) -> bool {
     key % 4 == 3
 }
 
-pub(crate) fn locator(key: u64) -> ObjectLocator {
+/// Returns the PG, bucket and name of the object with this number.
+pub fn locator(key: u64) -> ObjectLocator {
     ObjectLocator { pg: pg_of(key), bucket: BUCKET, key: Bytes::copy_from_slice(&key.to_be_bytes()) }
 }
 
 /// Returns the body of the write `number`. Neighboring pages differ, so that misplaced ones show.
-pub(crate) fn content(number: u64, bytes: u64) -> Vec<u8> {
+pub fn content(number: u64, bytes: u64) -> Vec<u8> {
     let mut content = vec![number as u8; bytes as usize];
     content.iter_mut().step_by(4096).zip(0_u64..).for_each(|(byte, page)| *byte ^= page as u8);
     content
 }
 
 /// Returns the key of an object's row.
-#[cfg(test)]
-pub(crate) fn row_key(key: u64) -> Box<[u8]> {
+pub fn row_key(key: u64) -> Box<[u8]> {
     let locator = locator(key);
     stria_engine::keys::object(locator.bucket, &locator.key)
 }
 
 /// Writes the body of the write `number`.
-pub(crate) async fn write_body(
+pub async fn write_body(
     router: &Router<SimEnv>,
     object: &ObjectLocator,
     number: u64,
@@ -119,12 +120,7 @@ pub(crate) async fn write_body(
 }
 
 /// Writes an object whose size and content encode the write's `number`.
-pub(crate) async fn put(
-    router: &Router<SimEnv>,
-    key: u64,
-    number: u64,
-    bytes: u64,
-) -> Result<(), EngineError> {
+pub async fn put(router: &Router<SimEnv>, key: u64, number: u64, bytes: u64) -> Result<(), EngineError> {
     let body = write_body(router, &locator(key), number, bytes).await?;
     // The number is also encoded in the size, so that it can be recovered from an empty object.
     let meta = ObjectMeta::new(number << 32 | bytes, [0; 16]);
@@ -137,7 +133,7 @@ pub(crate) async fn put(
 }
 
 /// Deletes the object of a key.
-pub(crate) async fn delete(router: &Router<SimEnv>, key: u64) -> Result<(), EngineError> {
+pub async fn delete(router: &Router<SimEnv>, key: u64) -> Result<(), EngineError> {
     let (locator, condition) = (locator(key), WriteCondition::Always);
     if !has_versions(key) {
         return router.call(pg_of(key), DeleteObject { locator, condition }).await.map(drop);
@@ -149,7 +145,7 @@ pub(crate) async fn delete(router: &Router<SimEnv>, key: u64) -> Result<(), Engi
 
 /// Reads an object, verifies its body, and returns the number of the write that created it, or 0 if
 /// there is none.
-pub(crate) async fn get(router: &Router<SimEnv>, key: u64) -> Result<u64, EngineError> {
+pub async fn get(router: &Router<SimEnv>, key: u64) -> Result<u64, EngineError> {
     let lookup = Lookup { locator: locator(key), version: VersionSelector::Current, body: true };
     let found = match router.call(pg_of(key), lookup).await {
         Ok(found) => found,
@@ -198,7 +194,7 @@ pub(crate) struct Clients {
 }
 
 impl Clients {
-    pub(crate) fn new(nodes: Rc<SimCluster>, sizes: Sizes) -> Rc<Self> {
+    pub fn new(nodes: Rc<SimCluster>, sizes: Sizes) -> Rc<Self> {
         Rc::new(Self {
             nodes,
             sizes,

@@ -55,7 +55,7 @@ pub(crate) const OPTIONS: ErasureOptions = ErasureOptions {
 };
 
 /// Creates a cluster of `count` stopped nodes, and one spare machine that may join.
-pub(crate) fn nodes(seed: u64, count: u16, index_bytes_max: u64) -> Rc<SimCluster> {
+pub fn nodes(seed: u64, count: u16, index_bytes_max: u64) -> Rc<SimCluster> {
     let world = World::new(seed);
     let machine = |_| Machine {
         node: 0,
@@ -143,7 +143,7 @@ async fn run_faults(nodes: Rc<SimCluster>, rounds: u64) -> u64 {
 }
 
 /// Starts all nodes but the spare one, and the continuous check of fragments.
-pub(crate) async fn start(nodes: &Rc<SimCluster>) {
+pub async fn start(nodes: &Rc<SimCluster>) {
     for node in 1..nodes.count() {
         nodes.start(node).await;
     }
@@ -156,7 +156,8 @@ pub(crate) async fn start(nodes: &Rc<SimCluster>) {
     });
 }
 
-pub(crate) async fn sleep(nodes: &SimCluster, ns: u64) {
+/// Waits for `ns` nanoseconds of simulated time.
+pub async fn sleep(nodes: &SimCluster, ns: u64) {
     nodes.world.sleep_until(nodes.world.now_ns() + ns).await;
 }
 
@@ -197,7 +198,7 @@ async fn operate(nodes: &Rc<SimCluster>) {
 }
 
 /// Changes the erasure setting of the clients' bucket, also for its existing objects.
-pub(crate) fn reencode(nodes: &Rc<SimCluster>, setting: ErasureSetting) {
+pub fn reencode(nodes: &Rc<SimCluster>, setting: ErasureSetting) {
     let (bucket, erasure) = (BUCKET.0, Some(setting));
     nodes.change(&MapChange::Erasure(ErasureChange::SetBucket {
         bucket,
@@ -209,7 +210,7 @@ pub(crate) fn reencode(nodes: &Rc<SimCluster>, setting: ErasureSetting) {
 }
 
 /// Makes all nodes compare their layouts and fragments.
-pub(crate) fn audit(nodes: &SimCluster) {
+pub fn audit(nodes: &SimCluster) {
     members(nodes)
         .flat_map(|node| nodes.routers(node))
         .for_each(|router| router.cluster().expect("it joined").request_erasure_audit());
@@ -220,7 +221,7 @@ fn members(nodes: &SimCluster) -> impl Iterator<Item = u16> + '_ {
 }
 
 /// Returns the sum of the statistics of all running nodes.
-pub(crate) fn stats(nodes: &SimCluster) -> ErasureStats {
+pub fn stats(nodes: &SimCluster) -> ErasureStats {
     let mut stats = ErasureStats::default();
     members(nodes)
         .flat_map(|node| nodes.routers(node))
@@ -241,7 +242,7 @@ fn describe(nodes: &SimCluster) -> String {
 }
 
 /// Waits until all nodes are up, none is leaving, and no fragment is missing or has to move.
-pub(crate) async fn wait_until_repaired(nodes: &SimCluster) {
+pub async fn wait_until_repaired(nodes: &SimCluster) {
     let until_ns = nodes.world.now_ns() + 3 * CLEAN_SECONDS * SECOND_NS;
     let is_repaired = || {
         let (stats, map) = (stats(nodes), nodes.map.borrow().clone());
@@ -266,7 +267,7 @@ pub(crate) async fn wait_until_repaired(nodes: &SimCluster) {
 }
 
 /// Waits until rows, layouts and fragments agree exactly.
-pub(crate) async fn wait_until_consistent(nodes: &SimCluster) {
+pub async fn wait_until_consistent(nodes: &SimCluster) {
     let (begun_ns, mut was_pinned) = (nodes.world.now_ns(), false);
     loop {
         let census = Census::take(nodes).await;
@@ -331,17 +332,21 @@ fn has_fragment(nodes: &SimCluster, fragment: Fragment) -> Option<bool> {
 
 /// The coded rows and layouts of all primaries, and the fragments of all running nodes.
 #[derive(Default)]
-pub(crate) struct Census {
-    pub(crate) coded: BTreeSet<DataId>,
+pub struct Census {
+    /// The coded bodies that object rows refer to.
+    pub coded: BTreeSet<DataId>,
     /// The number of bodies that are replicated in extents.
-    pub(crate) replicated: usize,
-    pub(crate) layouts: BTreeMap<DataId, Layout>,
+    pub replicated: usize,
+    /// The layout of each coded body.
+    pub layouts: BTreeMap<DataId, Layout>,
     pub(crate) retired: BTreeSet<DataId>,
-    pub(crate) fragments: BTreeMap<Fragment, Row>,
+    /// The rows of the fragments that the nodes hold.
+    pub fragments: BTreeMap<Fragment, Row>,
 }
 
 impl Census {
-    pub(crate) async fn take(nodes: &SimCluster) -> Self {
+    /// Reads the rows of the cluster.
+    pub async fn take(nodes: &SimCluster) -> Self {
         let mut census = Self::default();
         for node in members(nodes) {
             for store in nodes.node(node).stores {

@@ -95,7 +95,7 @@ pub(crate) struct FaultInjector {
 }
 
 impl FaultInjector {
-    pub(crate) fn new(nodes: Rc<SimCluster>, clients: Rc<Clients>, probe_ns_max: u64) -> Rc<Self> {
+    pub fn new(nodes: Rc<SimCluster>, clients: Rc<Clients>, probe_ns_max: u64) -> Rc<Self> {
         let faulty = (0..nodes.count()).map(|_| Cell::new(false)).collect();
         Rc::new(Self { nodes, clients, faulty, heal: Notify::default(), probe_ns_max })
     }

@@ -47,7 +47,7 @@ pub(crate) struct InvariantChecker {
 }
 
 impl InvariantChecker {
-    pub(crate) fn new(nodes: usize, pg_count: u16) -> Self {
+    pub fn new(nodes: usize, pg_count: u16) -> Self {
         let history = || History { nodes: vec![Seen::default(); nodes], committed: 0, active_epoch: 0 };
         Self {
             pgs: (0..pg_count).map(|_| RefCell::new(history())).collect(),

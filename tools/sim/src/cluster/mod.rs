@@ -4,27 +4,15 @@
 //! Raft is replaced by a shared cluster map that reaches each node late, or not at all. The
 //! supervisor and the data plane are the shipped code.
 
-pub(crate) mod clients;
-#[cfg(test)]
-mod consistency_tests;
-#[cfg(test)]
-mod disaster_tests;
+pub mod clients;
 pub mod erasure;
-#[cfg(test)]
-mod erasure_tests;
 mod faults;
 mod invariants;
 pub mod notifications;
-#[cfg(test)]
-mod repair_tests;
 mod replica_counts;
-mod rows;
+pub mod rows;
 mod supervisor;
-#[cfg(test)]
-pub(crate) mod tests;
-mod wal;
-#[cfg(test)]
-mod wal_tests;
+pub mod wal;
 pub mod workload;
 
 use std::{
@@ -101,7 +89,8 @@ pub struct SimCluster {
     /// The store configuration of every node, apart from the number of cores.
     config: StoreConfig,
     machines: Vec<Machine>,
-    map: RefCell<Arc<ClusterMap>>,
+    /// The latest committed cluster map.
+    pub map: RefCell<Arc<ClusterMap>>,
     up: Vec<RefCell<Option<Node>>>,
     /// Number of times that each node was started.
     starts: Vec<Cell<u64>>,

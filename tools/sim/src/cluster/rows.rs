@@ -17,7 +17,7 @@ type Rows = BTreeMap<Vec<u8>, (Hlc, Vec<u8>, Bytes)>;
 ///
 /// # Panics
 /// If two replicas differ.
-pub(crate) async fn compare(nodes: &SimCluster, pg_count: u16) {
+pub async fn compare(nodes: &SimCluster, pg_count: u16) {
     for pg in (0..pg_count).map(PgId) {
         let mut first: Option<(u16, Rows)> = None;
         for node in nodes.acting(pg) {
@@ -42,8 +42,7 @@ pub(crate) async fn compare(nodes: &SimCluster, pg_count: u16) {
 }
 
 /// Corrupts one byte of every body on a node, and returns the number of bodies.
-#[cfg(test)]
-pub(crate) async fn corrupt_bodies(nodes: &SimCluster, node: u16, pg_count: u16) -> u64 {
+pub async fn corrupt_bodies(nodes: &SimCluster, node: u16, pg_count: u16) -> u64 {
     let mut bodies = Vec::new();
     for pg in (0..pg_count).map(PgId) {
         let each = |_: &[u8], row: stria_store::RowView<'_>| {

@@ -12,7 +12,7 @@ use crate::world::SimEnv;
 /// The frame is left alone if recovery would not discard it as a tail, because it is sealed or a
 /// checkpoint covers it. The same holds for a frame of relocated rows, whose loss counts as
 /// corruption in the middle of the log.
-pub(crate) async fn corrupt_last_frame(nodes: &SimCluster, node: u16, pg: PgId) -> bool {
+pub async fn corrupt_last_frame(nodes: &SimCluster, node: u16, pg: PgId) -> bool {
     let env = SimEnv::new(nodes.world.clone(), 0);
     let disk = nodes.disk(node, VolumeId(pg.owner(nodes.cores(node)).0)).reopened();
     let head = read_head(&env, &disk).await.expect("the drive works");

@@ -6,6 +6,7 @@
 use std::{rc::Rc, sync::Arc};
 
 use stria_base::MIB;
+use stria_env::Env;
 use stria_placement::{ErasureSetting, MapChange, NodeId, NodeState};
 use stria_store::{FlushMethod, Store, StoreConfig, SyncPolicy};
 
@@ -21,8 +22,6 @@ use crate::{
     store::Outcome,
     world::{Clock, NetFaults, Rng, SimDisk, SimEnv, World},
 };
-
-use stria_env::Env;
 
 const SECOND_NS: u64 = 1_000_000_000;
 /// Number of initial nodes, and of machines. The spare machine may join.
@@ -40,7 +39,7 @@ const RECORD_BYTES_MAX: u64 = 1 << 20;
 
 /// The initial topology of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Topology {
+pub enum Topology {
     /// Three storage nodes.
     Three,
     /// Two storage nodes and a witness.
@@ -50,15 +49,14 @@ pub(crate) enum Topology {
 }
 
 /// As [`nodes_of`], with large drives.
-#[cfg(test)]
-pub(crate) fn nodes(seed: u64, cores: u16, topology: Topology) -> Rc<SimCluster> {
+pub fn nodes(seed: u64, cores: u16, topology: Topology) -> Rc<SimCluster> {
     nodes_of(seed, cores, topology, [SEGMENTS; MACHINES as usize])
 }
 
 /// Creates a cluster of stopped nodes. Each has `cores` cores and drives, or in some clusters a
 /// random number up to three. `segments` gives the size of each machine's drives, in segments of 2
 /// MiB.
-pub(crate) fn nodes_of(
+pub fn nodes_of(
     seed: u64,
     cores: u16,
     topology: Topology,

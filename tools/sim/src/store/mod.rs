@@ -13,7 +13,7 @@ pub mod faults;
 pub mod interruptions;
 pub mod model;
 pub(crate) mod scrub;
-pub(crate) mod space;
+pub mod space;
 pub mod value;
 
 use std::{
@@ -31,10 +31,12 @@ use crate::{
     node::{self, Machine, Node, Starts},
     oplog,
     plan::{CORES_MAX, Plan},
-    store::clients::Boot,
-    store::interruptions::Interruptions,
-    store::model::{End, Key, Model},
-    store::value::Value,
+    store::{
+        clients::Boot,
+        interruptions::Interruptions,
+        model::{End, Key, Model},
+        value::Value,
+    },
     world::{Faults, SimDisk, World},
 };
 

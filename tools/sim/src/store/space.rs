@@ -49,7 +49,7 @@ pub(crate) fn check(world: &Rc<World>, node: &Node, plan: &Plan) {
 }
 
 /// Bytes of extents taken for bodies.
-pub(crate) fn used_bytes(node: &Node, segment_log2: u32) -> u64 {
+pub fn used_bytes(node: &Node, segment_log2: u32) -> u64 {
     // Space that a core withholds from use may be on another core's volume, so only the sums over
     // all cores are right.
     let (mut taken, mut others) = (0, 0);

@@ -2,12 +2,10 @@
 
 use stria_base::PgId;
 use stria_env::Env;
+use stria_sim::node::{self, Node};
 use stria_store::{Change, NewBody, StoreConfig, StoreError};
 
-use crate::{
-    node::{self, Node},
-    regressions::{checkpoint, config, machine, run},
-};
+use crate::regressions::{checkpoint, config, machine, run};
 
 const PG: PgId = PgId(0);
 

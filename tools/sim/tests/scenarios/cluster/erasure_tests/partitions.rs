@@ -1,7 +1,8 @@
 //! Scenario tests in which a primary is cut off from its replicas.
 
+use stria_sim::cluster::Reachability;
+
 use super::*;
-use crate::cluster::Reachability;
 
 /// Cuts the primary of [`PG`] off from all nodes except `holder`.
 fn isolate_primary(nodes: &SimCluster, holder: u16) {

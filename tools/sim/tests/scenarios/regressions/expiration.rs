@@ -13,12 +13,10 @@ use stria_engine::{
     version_list::VersionQuery,
 };
 use stria_env::{Env, sync::join_all};
+use stria_sim::world::SimEnv;
 use stria_store::NewBody;
 
-use crate::{
-    regressions::{machine, machine_of, run, up},
-    world::SimEnv,
-};
+use crate::regressions::{machine, machine_of, run, up};
 
 const MODES: [Versioning; 3] = [Versioning::Off, Versioning::Enabled, Versioning::Suspended];
 
@@ -76,7 +74,7 @@ impl Key {
     }
 }
 
-fn key(node: &crate::node::Node, mode: Versioning) -> Key {
+fn key(node: &stria_sim::node::Node, mode: Versioning) -> Key {
     let config = EngineConfig { cache_bytes_max: 0, index_bytes_max: 1 << 30 };
     let sink = Box::new(CollectingSink::default());
     Key { engine: Engine::new(node.stores[0].clone(), node.volumes[0].clone(), config, sink), mode }

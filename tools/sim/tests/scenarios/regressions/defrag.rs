@@ -14,14 +14,17 @@ use stria_engine::{
 };
 use stria_env::Env;
 use stria_pg::{BodySink, BodySource};
+use stria_sim::{
+    node::{Machine, Node},
+    store::{
+        space,
+        value::{fill_body, is_body},
+    },
+};
 use stria_store::{BodyRef, Change, NewBody, ScrubConfig, StoreError};
 
-use crate::{
-    node::{Machine, Node},
-    regressions::compaction::change,
-    regressions::{cut, machine, machine_of, put_large, put_large_in, read_back, run, up},
-    store::space,
-    store::value::{fill_body, is_body},
+use crate::regressions::{
+    compaction::change, cut, machine, machine_of, put_large, put_large_in, read_back, run, up,
 };
 
 const PG: PgId = PgId(0);

@@ -4,16 +4,16 @@
 use bytes::Bytes;
 use stria_base::{DataId, MIB, PgId, VolumeId};
 use stria_env::{Disk, Env};
+use stria_sim::{
+    node::{self, Machine, Node},
+    store::value::{fill_body, is_body},
+    world::SimDisk,
+};
 use stria_store::{
     BodyRef, Change, CorruptionKind, InlineRef, NewBody, StoreConfig, StoreError, SyncPolicy, rebuild,
 };
 
-use crate::{
-    node::{self, Machine, Node},
-    regressions::{checkpoint, config, cut, machine, put, run, stop, up},
-    store::value::{fill_body, is_body},
-    world::SimDisk,
-};
+use crate::regressions::{checkpoint, config, cut, machine, put, run, stop, up};
 
 const KEYS: [&[u8]; 4] = [b"a", b"b", b"c", b"meta"];
 const PG: PgId = PgId(0);

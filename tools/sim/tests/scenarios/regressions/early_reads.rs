@@ -2,13 +2,13 @@
 //! reach.
 
 use stria_base::{PgId, VolumeId};
-use stria_store::{Change, NewBody, Store, StoreConfig, StoreError, Volumes, replay_logs};
-
-use crate::{
+use stria_sim::{
     node::{self, Machine, Starts},
-    regressions::{body_of, checkpoint, config, cut, machine, put, run, stop},
     world::SimEnv,
 };
+use stria_store::{Change, NewBody, Store, StoreConfig, StoreError, Volumes, replay_logs};
+
+use crate::regressions::{body_of, checkpoint, config, cut, machine, put, run, stop};
 
 /// Before a start has read its runs, it already shows changes in the log instead of older rows in
 /// runs, rows that compaction has moved, and no deleted keys.

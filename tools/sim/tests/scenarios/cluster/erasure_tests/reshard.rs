@@ -9,9 +9,9 @@ use stria_base::{
 };
 use stria_engine::calls::ObjectLocator;
 use stria_pg::ReshardTask;
+use stria_sim::cluster::clients::{PGS, content};
 
 use super::*;
-use crate::cluster::clients::{PGS, content};
 
 const OBJECTS: u64 = 40;
 const OLD_PGS: u16 = 1;
@@ -27,7 +27,7 @@ fn size(key: u64) -> u64 {
 }
 
 async fn write(router: &Router<SimEnv>, locator: ObjectLocator, key: u64) -> Result<(), EngineError> {
-    let body = crate::cluster::clients::write_body(router, &locator, key, size(key)).await?;
+    let body = stria_sim::cluster::clients::write_body(router, &locator, key, size(key)).await?;
     let (pg, meta, condition) = (locator.pg, ObjectMeta::new(size(key), [0; 16]), WriteCondition::Always);
     router.call(pg, PutObject { locator, meta, body, condition, reservation: None }).await.map(drop)
 }

@@ -1,11 +1,9 @@
 //! A store notices and remembers that it discarded the tail of its WAL.
 
 use stria_base::{MIB, PgId};
+use stria_sim::node::{Machine, Node};
 
-use crate::{
-    node::{Machine, Node},
-    regressions::{cut, machine, put, run, stop, up},
-};
+use crate::regressions::{cut, machine, put, run, stop, up};
 
 /// Writes two frames of PG 1 with two cores, cuts the power, and overwrites a part of the second.
 fn crash_and_overwrite(at: u64, bytes: &[u8]) -> Machine {

@@ -23,14 +23,13 @@ use std::{future::Future, rc::Rc};
 use bytes::Bytes;
 use stria_base::{DataId, MIB, PgId};
 use stria_env::Env;
-use stria_store::{
-    BodyRef, BodyWriter, Change, FlushMethod, NewBody, StoreConfig, StoreError, SyncPolicy, read_extents,
-};
-
-use crate::{
+use stria_sim::{
     node::{self, Machine, Node, Starts},
     store::value::{fill_body, is_body},
     world::{SimDisk, World},
+};
+use stria_store::{
+    BodyRef, BodyWriter, Change, FlushMethod, NewBody, StoreConfig, StoreError, SyncPolicy, read_extents,
 };
 
 pub(crate) fn machine(disk_segments: u64) -> Machine {

@@ -7,15 +7,16 @@ use stria_engine::EngineError;
 use stria_env::{Env, sync::join_all};
 use stria_pg::BodySink;
 use stria_placement::{MapChange, NodeId, NodeState};
-use stria_store::StoreError;
-
-use super::{
-    Reachability, SimCluster, address,
-    clients::{KEYS, PGS, delete, get, pg_of, put},
-    rows,
-    workload::{Topology, nodes, nodes_of},
+use stria_sim::{
+    cluster::{
+        Reachability, SimCluster, address,
+        clients::{KEYS, PGS, delete, get, pg_of, put},
+        rows,
+        workload::{Topology, nodes, nodes_of},
+    },
+    seeds::{OPS_DEFAULT, Workload, run_one},
 };
-use crate::seeds::{OPS_DEFAULT, Workload, run_one};
+use stria_store::StoreError;
 
 const SECOND_NS: u64 = 1_000_000_000;
 

@@ -17,12 +17,10 @@ use stria_env::{
 };
 use stria_node::sync_migration_phase;
 use stria_pg::{DeliveryFailure, Router, RouterMessage};
+use stria_sim::world::{SimEnv, SimPort, World, mesh};
 use stria_store::{NewBody, StoreError};
 
-use crate::{
-    regressions::{cut, machine, machine_of, put, run, up},
-    world::{SimEnv, SimPort, World, mesh},
-};
+use crate::regressions::{cut, machine, machine_of, put, run, up};
 
 const DELAY_NS_MAX: u64 = 50_000;
 /// Number of messages for which a ring has space.

@@ -4,14 +4,14 @@ use bytes::Bytes;
 use stria_base::{DataId, Hlc, PgId};
 use stria_env::Env;
 use stria_placement::NodeState;
-use stria_store::{BodyRef, Change, NewBody, StoreError};
-
-use crate::{
+use stria_sim::{
     cluster::{SimCluster, clients},
     node::{Machine, Node},
-    regressions::{checkpoint, config, cut, machine, put, run, stop, up},
     store::value::{fill_body, is_body},
 };
+use stria_store::{BodyRef, Change, NewBody, StoreError};
+
+use crate::regressions::{checkpoint, config, cut, machine, put, run, stop, up};
 
 const PG: PgId = PgId(0);
 const KEY: &[u8] = b"copied";

@@ -2,13 +2,13 @@
 
 use stria_base::PgId;
 use stria_placement::{MapChange, NodeId, PgSurvivor, Recovery};
-
-use super::{
+use stria_sim::cluster::{
     clients::{KEYS, PGS, get, put},
     rows,
-    tests::on_three,
     workload::{Topology, nodes},
 };
+
+use super::tests::on_three;
 
 const SECOND_NS: u64 = 1_000_000_000;
 

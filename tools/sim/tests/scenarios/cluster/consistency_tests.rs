@@ -11,15 +11,15 @@ use stria_engine::{
 };
 use stria_env::sync::{join_all, race};
 use stria_pg::Levels;
-use stria_store::NewBody;
-
-use super::{
+use stria_sim::cluster::{
     SimCluster,
     clients::{PGS, get, locator, pg_of, put},
     rows,
-    tests::on_three,
     workload::{Topology, nodes},
 };
+use stria_store::NewBody;
+
+use super::tests::on_three;
 
 const KEY: u64 = 0;
 const MS: u64 = 1_000_000;

@@ -20,14 +20,14 @@ use stria_engine::{
     precondition::WriteCondition,
 };
 use stria_outbox::DeliveryErrorKind;
-use stria_store::{NewBody, SpaceLevel, StoreConfig, SyncPolicy};
-
-use super::{config, cut, machine, run};
-use crate::{
+use stria_sim::{
     node::{self, Machine},
     outbox::{SimReceiver, notification_target, rules_of, versions},
     world::SimEnv,
 };
+use stria_store::{NewBody, SpaceLevel, StoreConfig, SyncPolicy};
+
+use super::{config, cut, machine, run};
 
 const BUCKET: BucketId = BucketId(7);
 const PG: PgId = PgId(0);

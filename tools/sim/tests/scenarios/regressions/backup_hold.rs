@@ -5,14 +5,13 @@ use std::{cell::Cell, rc::Rc};
 
 use stria_base::PgId;
 use stria_env::{Disk, Env};
-use stria_store::{BACKUP_HOLD_TTL_NS, BackupHoldError, Change, VolumeImage};
-
-use crate::{
+use stria_sim::{
     node::{Machine, Node},
-    regressions::compaction::change,
-    regressions::{checkpoint, cut, machine, put, put_large, read_back, run, up},
     world::SimDisk,
 };
+use stria_store::{BACKUP_HOLD_TTL_NS, BackupHoldError, Change, VolumeImage};
+
+use crate::regressions::{checkpoint, compaction::change, cut, machine, put, put_large, read_back, run, up};
 
 const BODIES: std::ops::RangeInclusive<u64> = 1..=12;
 const SMALL: [&[u8]; 3] = [b"one", b"two", b"three"];

@@ -4,13 +4,12 @@ use std::rc::Rc;
 
 use stria_base::{MIB, PgId, VolumeId};
 use stria_env::Env;
-use stria_store::{BodyRef, Change, FlushMethod, LogSegment, NewBody, StoreConfig, StoreError, read_extents};
-
-use crate::{
+use stria_sim::{
     node::{self, Machine, Starts},
     store::value::is_body,
     world::SimDisk,
 };
+use stria_store::{BodyRef, Change, FlushMethod, LogSegment, NewBody, StoreConfig, StoreError, read_extents};
 
 use super::{body_of, checkpoint, config, cut, is_there, machine, machine_of, put, put_large, run, stop, up};
 
@@ -312,7 +311,7 @@ fn runs_keep_their_space_while_a_key_is_looked_up() {
         checkpoint(&machine, &node);
     }
     assert!(!node.stores[0].is_resident(PgId(0)), "the PG is paged");
-    machine.disks[0].set_faults(crate::world::Faults { slow_one_in: 4, ..Default::default() });
+    machine.disks[0].set_faults(stria_sim::world::Faults { slow_one_in: 4, ..Default::default() });
     let looked_up: Rc<std::cell::Cell<Result<u32, u32>>> = Rc::new(std::cell::Cell::new(Ok(0)));
     let (store, env, counted) = (node.stores[0].clone(), node.envs[0].clone(), looked_up.clone());
     machine.world.spawn(async move {

@@ -1,7 +1,7 @@
 //! Simulates a few seeds whenever the tests run, and checks that the same seed always gives the
 //! same events.
 
-use crate::{
+use stria_sim::{
     seeds::{Workload, run_many, run_one},
     store::crash::{self, SearchBounds},
 };

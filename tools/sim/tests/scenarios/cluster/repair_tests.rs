@@ -5,16 +5,18 @@ use std::rc::Rc;
 use stria_base::{PgId, VolumeId};
 use stria_env::sync::join_all;
 use stria_pg::RepairStats;
+use stria_sim::{
+    cluster::{
+        Reachability, SimCluster,
+        clients::{PGS, delete, get, pg_of, put, row_key},
+        rows,
+        workload::{Topology, nodes},
+    },
+    world::SimEnv,
+};
 use stria_store::{BodyRef, Change, LogEntry, NewBody, Store, each_frame, read_head};
 
-use super::{
-    Reachability, SimCluster,
-    clients::{PGS, delete, get, pg_of, put, row_key},
-    rows,
-    tests::on_three,
-    workload::{Topology, nodes},
-};
-use crate::world::SimEnv;
+use super::tests::on_three;
 
 const KEY: u64 = 0;
 const OBJECTS: u64 = 24;

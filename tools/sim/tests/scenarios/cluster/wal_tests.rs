@@ -4,14 +4,14 @@ use std::rc::Rc;
 
 use stria_base::PgId;
 use stria_placement::{MapChange, NodeId, NodeState};
-
-use super::{
+use stria_sim::cluster::{
     SimCluster,
     clients::{KEYS, PGS, get, pg_of, put},
-    tests::on_three,
     wal::corrupt_last_frame,
     workload::{Topology, nodes},
 };
+
+use super::tests::on_three;
 
 const KEY: u64 = 0;
 

@@ -1,12 +1,10 @@
 //! Fragments on a holder whose WAL is damaged.
 
+use stria_sim::cluster::clients::PGS;
 use stria_store::local_pg_of;
 
 use super::*;
-use crate::cluster::{
-    clients::PGS,
-    repair_tests::{checkpoint, corrupt_frame, is_damaged},
-};
+use crate::cluster::repair_tests::{checkpoint, corrupt_frame, is_damaged};
 
 /// The lost frame deletes a fragment whose space a later fragment has reused, so two rows claim it.
 #[test]

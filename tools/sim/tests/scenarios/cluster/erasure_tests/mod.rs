@@ -21,14 +21,15 @@ use stria_engine::{
 use stria_env::{Env, sync::race};
 use stria_pg::{BodySink, BodySource, FragmentsRequired, PinGuard, Router};
 use stria_placement::{ErasureSetting, MapChange, NodeId, NodeState, RecoveryPhase};
-use stria_store::{BodyRef, Change, NewBody, retired_key};
-
-use super::{
-    SimCluster, address,
-    clients::{BUCKET, delete, get, locator, pg_of, put},
-    erasure::{self, Census, audit, reencode, sleep, stats, wait_until_consistent, wait_until_repaired},
+use stria_sim::{
+    cluster::{
+        SimCluster, address,
+        clients::{BUCKET, delete, get, locator, pg_of, put},
+        erasure::{self, Census, audit, reencode, sleep, stats, wait_until_consistent, wait_until_repaired},
+    },
+    world::SimEnv,
 };
-use crate::world::SimEnv;
+use stria_store::{BodyRef, Change, NewBody, retired_key};
 
 const SECOND_NS: u64 = 1_000_000_000;
 /// The key that most tests use, and its PG.

@@ -1,0 +1,8 @@
+//! Directed tests of a simulated cluster.
+
+mod consistency_tests;
+mod disaster_tests;
+mod erasure_tests;
+mod repair_tests;
+mod tests;
+mod wal_tests;
