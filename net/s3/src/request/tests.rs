@@ -63,7 +63,7 @@ fn promises_are_refused_not_ignored() {
     assert!(parse("x-amz-meta-a: b\r\n").is_ok());
     for (lines, code) in [
         ("X-Amz-Server-Side-Encryption-Context: e30=\r\n", ErrorCode::InvalidArgument),
-        ("If-None-Match: \"a\"\r\n", ErrorCode::NotImplemented),
+        ("If-None-Match: \"a\", \"b\"\r\n", ErrorCode::NotImplemented),
         ("x-amz-storage-class: FLOPPY\r\n", ErrorCode::InvalidStorageClass),
     ] {
         assert_eq!(parse(lines).map(|_| ()), Err(code), "{lines}");

@@ -338,6 +338,8 @@ fn a_large_body_passes_a_slow_reader(config: CoreConfig) {
 }
 
 fn accepted_connections_are_bounded(config: CoreConfig) {
+    // Both ends of the connections exceed the usual soft limit of 1,024 descriptors.
+    crate::raise_descriptor_limit().expect("the descriptor limit can be raised");
     go(config, async |core| {
         let listener = listen(&core);
         let addr = listener.local_addr().expect("bound");
