@@ -179,6 +179,7 @@ error_codes! {
     PreconditionFailed 412 "At least one of the pre-conditions you specified did not hold"
     QuotaExceeded 403 "The request would exceed a quota."
     RemoteInUse 409 "The remote is in use."
+    ReplicaChangeDenied 403 "The sender may not make this change to the version."
     ReplicationConfigurationNotFoundError 404 "The replication configuration was not found"
     RequestHeaderSectionTooLarge 400 "Your request header section exceeds the maximum allowed size."
     RequestTimeTooSkewed 403 "The difference between the request time and the current time is too large."

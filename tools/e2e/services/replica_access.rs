@@ -424,8 +424,18 @@ fn a_local_rule_needs_the_same_actions() {
     store.drain();
     set_bucket_policy(store, ROOT, deny("s3:PutObjectLegalHold"));
     store.ok(legal_hold("/source/k?legal-hold", "OFF"));
-    wait_for_denial(store, "s3:PutObjectLegalHold");
+    wait_for_failed_change(store, "source --remote :docs", "s3:PutObjectLegalHold");
     assert_eq!(subject.header(HOLD).as_deref(), Some("ON"));
+}
+
+/// Waits until a denied change is in the failed list of `queue`, and blocks it no longer.
+#[track_caller]
+fn wait_for_failed_change(store: &Store, queue: &str, reason: &str) {
+    wait_for("the failed job", || {
+        (store.queued("failed") == 1 && store.queued("pending") == 0).then_some(())
+    });
+    let failed = store.run(&format!("queue failed {queue}"));
+    assert!(failed.contains(reason), "{failed}");
 }
 
 #[track_caller]
@@ -441,6 +451,10 @@ fn replica_modifications_return_tags_but_no_locks_to_the_original() {
     let subject = Subject::start();
     let store = &subject.store;
     subject.create_locked("/copy");
+    // The replica then has a retention that the original lacks.
+    let default = "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled><Rule><DefaultRetention>\
+        <Mode>COMPLIANCE</Mode><Days>1</Days></DefaultRetention></Rule></ObjectLockConfiguration>";
+    store.ok(document("/copy?object-lock", default));
     let settings = format!(
         "{MARKERS}<SourceSelectionCriteria><ReplicaModifications><Status>Enabled</Status>\
          </ReplicaModifications></SourceSelectionCriteria>"
@@ -452,8 +466,9 @@ fn replica_modifications_return_tags_but_no_locks_to_the_original() {
     store.ok(tagging("/copy/k?tagging", "reviewed"));
     store.drain();
     assert_eq!(store.ok(get("/docs/k?tagging")).element("Value").as_deref(), Some("reviewed"));
+    assert_eq!(subject.header("x-amz-object-lock-mode"), None);
     store.ok(legal_hold("/copy/k?legal-hold", "OFF"));
-    wait_for_denial(store, "not a replica from this sender");
+    wait_for_failed_change(store, "copy --remote :docs", "not a replica from this sender");
     assert_eq!(subject.header(HOLD).as_deref(), Some("ON"));
 }
 
@@ -470,4 +485,20 @@ fn the_source_shows_what_the_destination_must_grant() {
     admit_own_account(&destination);
     source.drain();
     destination.ok(get("/docs/k")).expect_body(b"text");
+}
+
+#[test]
+fn a_change_that_another_store_denies_does_not_block_later_versions() {
+    let source = Subject::start().store;
+    let destination = Subject::start();
+    let Key(user, secret) = destination.user;
+    source.run(&format!("remote add peer s3+{} --user {user} --secret {secret}", destination.store.url()));
+    source.ok(rule("docs", "peer::docs", "", MARKERS));
+    source.ok(put("/docs/k", "first"));
+    source.drain();
+    destination.allow_all_but(deny("s3:PutObjectLegalHold"));
+    source.ok(legal_hold("/docs/k?legal-hold", "ON"));
+    source.ok(put("/docs/k", "second"));
+    wait_for_failed_change(&source, "docs --remote peer", "s3:PutObjectLegalHold");
+    destination.store.ok(get("/docs/k")).expect_body(b"second");
 }

@@ -121,7 +121,9 @@ impl<'a> Sender<'a> {
         if could(REPLICATE) || could(REPLICATE_DELETE) || self.check_import(&self.unknown_effect()).is_ok() {
             return Ok(());
         }
-        Err(self.lacks(&format!("s3:ReplicateObject to replicate, or {IMPORT_OBJECT} to migrate,")))
+        Err(self.lacks(&format!(
+            "s3:ReplicateObject in the bucket's policy to replicate, or {IMPORT_OBJECT} to migrate,"
+        )))
     }
 
     /// Checks that the author of a rule is not denied what the rule may do to a bucket of this

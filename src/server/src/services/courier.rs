@@ -85,6 +85,7 @@ impl From<Failure> for JobError {
         let Failure::Error(error) = failure else { return Self::unavailable("the transfer was interrupted") };
         let message = format!("{}: {}", error.code.name(), error.message());
         match error.code {
+            ErrorCode::ReplicaChangeDenied => Self::Permanent(message),
             ErrorCode::QuotaExceeded => Self::unavailable(message),
             code => Self::of_status(code.status(), Some(code.name()), message),
         }

@@ -12,7 +12,8 @@ use stria_engine::{
     lock::Retention,
     object::ObjectMeta,
     replica::{
-        Arrival, MergeApproval, MergeOutcome, MergeReplica, PutReplica, ReplicaUpload, merge::merge_registers,
+        Arrival, MergeApproval, MergeOutcome, MergeReplica, PutReplica, ReplicaUpload,
+        merge::{merge_registers, stamps_of},
     },
 };
 use stria_env::Env;
@@ -24,6 +25,7 @@ use stria_gateway::{
     identity::keyring::BodyEncryption,
 };
 use stria_meta::Bucket;
+use stria_s3::{ErrorCode, S3Error};
 use stria_sse::{Kek, KeyEnvelope, Method};
 use stria_store::NewBody;
 
@@ -64,6 +66,7 @@ impl Receiver<'_> {
     /// one state of the version, and the engine applies it to no other.
     async fn merge_admitted(&self, meta: &ObjectMeta) -> Result<bool, Failure> {
         let mut approval = if self.origin == Origin::Site { MergeApproval::Any } else { MergeApproval::None };
+        let mut meta = meta.clone();
         for _ in 0..MERGE_ATTEMPTS_MAX {
             let merge = MergeReplica { locator: self.locator.clone(), meta: meta.clone(), approval };
             let before = match self.state.router.call(self.locator.pg, merge).await {
@@ -74,9 +77,17 @@ impl Receiver<'_> {
             };
             // An import leaves a version that exists as it is.
             let Some(sender) = self.sender.filter(|_| self.origin == Origin::Rule) else { return Ok(true) };
+            // A replica may have the default retention of its bucket, which is no change to return.
+            let is_original = !before.replication.as_ref().is_some_and(|it| it.is_replica);
+            if is_original && stamps_of(&meta).retention <= stamps_of(&before).retention {
+                meta.lock.retention = before.lock.retention;
+            }
             let mut after = (*before).clone();
-            merge_registers(&mut after, meta);
-            sender.check_change(&before, &after)?;
+            merge_registers(&mut after, &meta);
+            // This code makes the sender give up the job, which would otherwise block its queue.
+            sender
+                .check_change(&before, &after)
+                .map_err(|error| S3Error::new(ErrorCode::ReplicaChangeDenied, error.message().to_owned()))?;
             approval = MergeApproval::Only(before);
         }
         Err(EngineError::ConcurrentUpdate.into())

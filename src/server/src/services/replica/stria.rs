@@ -164,6 +164,9 @@ async fn put_remote(
     match response.status {
         200 => Ok(true),
         404 if bodies.is_none() && response.error_code().as_deref() == Some("NoSuchVersion") => Ok(false),
+        403 if response.error_code().as_deref() == Some("ReplicaChangeDenied") => {
+            Err(JobError::Permanent(describe_denial(&response)))
+        }
         403 => Err(JobError::Retry(DeliveryErrorKind::Rejected, describe_denial(&response))),
         _ => Err(response.into()),
     }
