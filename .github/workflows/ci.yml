@@ -84,7 +84,9 @@ jobs:
           path: ${{ env.STATE }}
           key: nightly-${{ github.run_id }}-${{ github.run_attempt }}
           restore-keys: nightly-
-      - run: cargo xtask nightly --hours 5
+      - name: Run the nightly tier
+        run: |
+          cargo xtask nightly --hours 5 || { [ $? = 77 ] && echo "::warning::Some parts are left for the next night"; }
       - uses: actions/cache/save@v4
         if: always()
         with:

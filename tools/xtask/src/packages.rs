@@ -73,7 +73,7 @@ impl Packages {
             self.all.get(name).map_or_else(Vec::new, |(_, depends)| depends.iter().cloned().collect())
         });
         let folders = all.iter().filter_map(|name| self.all.get(name)).map(|(folder, _)| folder);
-        folders.map(|folder| format!("{folder}/src").trim_start_matches('/').to_owned()).collect()
+        folders.map(|folder| if folder.is_empty() { "src".to_owned() } else { folder.clone() }).collect()
     }
 }
 
@@ -118,7 +118,7 @@ mod tests {
 
     #[test]
     fn sources_are_those_of_all_that_is_linked_in() {
-        assert_eq!(packages().sources(&["store"]), ["base/src", "disk/store/src"]);
-        assert_eq!(packages().sources(&["root"]), ["base/src", "src", "disk/store/src"]);
+        assert_eq!(packages().sources(&["store"]), ["base", "disk/store"]);
+        assert_eq!(packages().sources(&["root"]), ["base", "src", "disk/store"]);
     }
 }

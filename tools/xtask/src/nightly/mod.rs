@@ -59,7 +59,7 @@ pub fn run(arguments: &[String]) -> ExitCode {
     match shell.spawn() {
         Ok(mut shell) => {
             let held = shell.stdin.take();
-            let passed = shell.wait().is_ok_and(|status| status.success());
+            let passed = shell.wait().is_ok_and(stria_harness::skip::inherit);
             drop(held);
             exit(passed)
         }
@@ -186,6 +186,15 @@ fn run_all(until: Instant, results: PathBuf) -> Result<bool, String> {
             run.results_log().write_page(&title(), &summaries)?;
         }
         if tried.len() == before {
+            for (part, units) in &all {
+                let has_run = |unit: &Unit| {
+                    tried.contains(&(part.name, &unit.name))
+                        || run.results_log().has_passed(part.name, &unit.name, &unit.key)
+                };
+                if !units.iter().any(has_run) {
+                    stria_harness::skip::report(part.name, "no time was left; the next run resumes");
+                }
+            }
             return Ok(passed);
         }
     }
@@ -204,9 +213,10 @@ fn title() -> String {
 fn units(part: &Part, packages: &Packages) -> Vec<Unit> {
     let mut paths = packages.sources(part.packages);
     paths.extend(part.folders.iter().map(|folder| (*folder).to_owned()));
-    paths.push("Cargo.lock".to_owned());
+    paths.extend(["Cargo.lock", "Cargo.toml"].map(str::to_owned));
     let mut names = command("git", &["rev-parse"]);
-    let sources = output(names.args(paths.iter().map(|path| format!("HEAD:{path}")))).unwrap_or_default();
+    let sources = output(names.args(paths.iter().map(|path| format!("HEAD:{path}"))))
+        .expect("the folders of every part are committed");
     let own = |name: &str| match part.work {
         Work::Alone(_) => String::new(),
         Work::SimMutants => {
@@ -332,6 +342,11 @@ mod tests {
         let packages = Packages::of_workspace().expect("metadata");
         for part in PARTS {
             assert!(!(part.units)().is_empty(), "{}", part.name);
+            assert!(
+                part.folders.iter().all(|folder| crate::run::top().join(folder).exists()),
+                "{}",
+                part.name
+            );
             let unknown = part.packages.iter().find(|name| packages.sources(&[name]).is_empty());
             assert_eq!(unknown, None, "{}: a package that is not there", part.name);
         }

@@ -258,7 +258,7 @@ pub const PARTS: &[Part] = &[
     Part {
         name: "loom models and mutants",
         packages: &["stria-runtime"],
-        folders: &["tools/loom"],
+        folders: &["tools/loom", "tools/mutants/loom"],
         work: Work::Alone(|_| loom::run(&[]) == ExitCode::SUCCESS),
         ..SERVER
     },
