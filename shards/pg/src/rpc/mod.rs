@@ -27,8 +27,9 @@ pub(crate) use self::{
 };
 use crate::error::PgError;
 
-/// The protocol version with which a connection opens: the oldest one that this binary supports.
-pub const PROTOCOL_VERSION: u16 = stria_placement::VERSION_MIN;
+/// The protocol version with which a connection opens: the oldest one whose binaries can exchange
+/// rows with this one. Version 14 extended the replication state of a row without a feature gate.
+pub const PROTOCOL_VERSION: u16 = 14;
 
 /// A request, paired with the type of its response.
 pub(crate) trait Rpc: Into<Request> {
