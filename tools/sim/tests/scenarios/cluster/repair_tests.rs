@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use stria_base::{PgId, VolumeId};
-use stria_env::sync::join_all;
+use stria_env::sync::{Either, join_all, race};
 use stria_pg::RepairStats;
 use stria_sim::{
     cluster::{
@@ -53,10 +53,19 @@ async fn read_objects(nodes: &SimCluster, node: u16) {
 /// Runs a deep scrub on every core of a node, and leaves time for the repairs.
 async fn scrub(nodes: &SimCluster, node: u16) {
     for store in nodes.node(node).stores {
-        store.expedite_scrub(true);
-        // The first pass may have begun earlier.
-        store.scrub_deep().await.expect("the drives work");
-        store.scrub_deep().await.expect("the drives work");
+        let passes = async {
+            // The first pass may have begun earlier.
+            store.scrub_deep().await.expect("the drives work");
+            store.scrub_deep().await.expect("the drives work");
+        };
+        // The scrub job runs too, and returns to the slow pace whenever it ends a pass.
+        let keep_expedited = async {
+            for _ in 0..600 {
+                store.expedite_scrub(true);
+                sleep_ms(nodes, 1_000).await;
+            }
+        };
+        assert!(matches!(race(keep_expedited, passes).await, Either::Second(())), "the scrub does not end");
     }
     sleep_ms(nodes, 10_000).await;
 }

@@ -311,7 +311,10 @@ fn a_scan_splits_a_key_within_the_queue_limit_and_resumes_oldest_first_after_a_p
     for queue_rows_max in [2, 40, 100_000] {
         let mut rules = replicating(vec![Destination::RemoteBucket(1, "other".into())]);
         rules.replication[0].rules[0].prefix = "none".into();
-        let subject = Subject::new(40, rules.clone(), queue_rows_max);
+        // Only the PGs of the bucket are scanned, and they share the limit.
+        rules.pgs = config(1).pg_count;
+        let total_rows_max = queue_rows_max * u64::from(rules.pgs);
+        let subject = Subject::new(40, rules.clone(), total_rows_max);
         for (key, count) in [(0, 1), (1, 600), (2, 3)] {
             (0..count).for_each(|_| subject.put(key, 0).expect("there is room"));
         }
@@ -319,15 +322,16 @@ fn a_scan_splits_a_key_within_the_queue_limit_and_resumes_oldest_first_after_a_p
         rules.replication[0].rules[0].prefix.clear();
         rules.replication[0].scans.resync = 1;
 
-        let first = Subject::start(subject.machine, config(1), rules.clone(), queue_rows_max);
+        let first = Subject::start(subject.machine, config(1), rules.clone(), total_rows_max);
         assert!(first.machine.world.run_until(|| {
+            assert!(first.machine.world.now_ns() < 3_600_000_000_000, "the scan makes no progress");
             // The check of a key may exceed the limit by one job.
             let pending = first.rows().0;
             assert!(pending <= queue_rows_max.min(300) + 1, "{pending} jobs, limit {queue_rows_max}");
             first.receiver.received.borrow().len() >= 200
         }));
         cut(&first.machine);
-        let second = Subject::start(first.machine, config(1), rules, queue_rows_max);
+        let second = Subject::start(first.machine, config(1), rules, total_rows_max);
         second.wait(2 * BACKOFF_SECONDS);
         let received = [first.receiver.received.take(), second.receiver.received.take()].concat();
         for key in 0..3 {
