@@ -1,8 +1,8 @@
 //! The process's wall clock, corrected by the cluster time.
 //!
-//! `stria_supervisor::clock` explains how the nodes agree on the cluster time. This module stores it
-//! for the whole process. [`now_ms`] compares the local clock with it on every call, so a jump of
-//! the local clock never affects a decision, not even before the next heartbeat. A standalone
+//! `stria_supervisor::clock` explains how the nodes agree on the cluster time. This module stores
+//! it for the whole process. [`now_ms`] compares the local clock with it on every call, so a jump
+//! of the local clock never affects a decision, not even before the next heartbeat. A standalone
 //! server has no cluster time and trusts its own clock.
 
 use std::{

@@ -93,6 +93,7 @@ impl From<ReplicationTask> for StoredReplicationTask {
 
 /// The work of a [`Job`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::large_enum_variant, reason = "a box would cost an allocation for every event")]
 pub enum Task {
     /// Stands for the jobs that a full queue did not take.
     Gap,

@@ -198,8 +198,8 @@ impl<E: Env> Engine<E> {
             Some(((key, _), from)) => reader.read_split_key(key.into(), from).await?,
             None => reader.read(cursor).await?,
         };
-        let conversions = page.plain.iter().cloned().map(async |key| {
-            let locator = ObjectLocator { pg, bucket: queue.bucket, key };
+        let conversions = page.plain.iter().map(async |key| {
+            let locator = ObjectLocator { pg, bucket: queue.bucket, key: key.clone() };
             let _in_flight = self.begin_write(&locator)?;
             let _lock = self.lock_key(&keys::object(queue.bucket, &locator.key)).await;
             self.versioned_current(&locator).await.map(drop)
