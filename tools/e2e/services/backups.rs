@@ -402,12 +402,16 @@ fn objects_that_move_to_a_tier_during_a_backup_keep_their_segments() {
     }
     store.ok(put("/docs/z", "archived").with("x-amz-storage-class", "GLACIER"));
     let repository = store.folder.path().join("repository");
-    let backup =
-        command(store.ports.s3, ROOT, &format!("backup create {} --rate 10M", repository.display())).spawn();
+    let backup = command(store.ports.s3, ROOT, &format!("backup create {} --rate 10M", repository.display()))
+        .spawn()
+        .unwrap();
     wait_for("first pack", || repository.join("packs").exists().then_some(()));
-    store.run("remote resume far");
-    store.run("tier run docs");
-    ended(backup.unwrap().wait_with_output(), 0);
+    // On a busy machine, the backup would otherwise end before the object has moved.
+    stria_harness::signal(backup.id(), "STOP").unwrap();
+    let moved = ["remote resume far", "tier run docs"].map(|line| store.try_run(ROOT, line));
+    stria_harness::signal(backup.id(), "CONT").unwrap();
+    assert!(moved.iter().all(Result::is_ok), "{moved:?}");
+    ended(backup.wait_with_output(), 0);
 
     let restored = start_with_keys_of(&store);
     run(restored.ports.s3, &format!("restore {}", repository.display()));
