@@ -84,7 +84,7 @@ impl Server {
         pids.filter(|pid| status_field(*pid, "PPid") == Some(self.pid().into())).collect()
     }
 
-    /// Returns a memory figure such as `VmRSS` or `VmHWM`, summed over the storage processes.
+    /// Returns a memory size such as `VmRSS` or `VmHWM`, summed over the storage processes.
     pub fn status_kib(&self, name: &str) -> u64 {
         self.storage_pids().into_iter().filter_map(|pid| status_field(pid, name)).sum()
     }

@@ -128,7 +128,7 @@ fn install() -> bool {
     for (package, program) in
         [("chromium", "chromium"), ("iproute2", "ip"), ("nftables", "nft"), ("xz-utils", "xz")]
     {
-        if clients::debian(package, program).is_err() {
+        if clients::programs::debian(package, program).is_err() {
             println!("cannot install {program}\nhint: run `apt-get install {package}` as root");
             passed = false;
         }

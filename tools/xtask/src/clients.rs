@@ -17,7 +17,6 @@ use std::{
     time::Instant,
 };
 
-pub use self::programs::debian;
 use self::{
     programs::{Environment, Places, Program, Source},
     server::Server,

@@ -13,7 +13,7 @@ use crate::{
     simulator, suites,
 };
 
-/// The release build, which is what users get.
+/// The build with the profile `release`. Packages use `dist`.
 const RELEASED: Programs = Programs::built(Profile::Release);
 /// Number of seeds that one unit of work simulates, of [`SEEDS`] in all.
 const SEEDS_PER_UNIT: u64 = 500;

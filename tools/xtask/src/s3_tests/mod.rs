@@ -16,7 +16,7 @@ use std::{
 
 use stria_harness::{Scratch, Setup, Topology};
 
-use self::outcomes::{Expectations, Figures, TestResult};
+use self::outcomes::{Expectations, OutcomeCounts, TestResult};
 use crate::{
     clients::programs::{Environment, Places},
     run::{Profile, Programs, exit, output, succeeds, target, top},
@@ -26,7 +26,7 @@ const USAGE: &str =
     "usage: cargo xtask s3-tests DIR [--binary PATH] [--topology drive|drives|hosts] [--core] [FILTER]";
 /// The commit of the suite that the expectations describe.
 const COMMIT: &str = "8f0ae7b404a3a2fcf7038bf1e6bf29544fe9b6a3";
-/// The pages that publish the figures.
+/// The pages that publish the counts.
 const PAGES: [&str; 4] = [
     "README.md",
     "docs/internals/testing.md",
@@ -83,16 +83,16 @@ fn gate(options: &Options) -> Result<bool, Box<dyn Error>> {
     if results.is_empty() {
         return Err("no test was selected".into());
     }
-    let core = Figures::of(results.iter().filter(|result| result.is_core));
-    let all = Figures::of(results.iter());
+    let core = OutcomeCounts::of(results.iter().filter(|result| result.is_core));
+    let all = OutcomeCounts::of(results.iter());
     let mut problems = expected.mismatches(&results);
     if options.filter.is_none() && !options.core_only {
         problems.extend(expected.stale_entries(&results));
         if problems.is_empty() {
             for page in PAGES {
                 let text = read(&top().join(page))?;
-                let missing = [core, all].into_iter().filter(|figures| !figures.are_published_in(&text));
-                problems.extend(missing.map(|figures| format!("{page} must say \"{}\"", figures.ratio())));
+                let missing = [core, all].into_iter().filter(|counts| !counts.are_published_in(&text));
+                problems.extend(missing.map(|counts| format!("{page} must say \"{}\"", counts.ratio())));
             }
         }
     }
@@ -103,7 +103,7 @@ fn gate(options: &Options) -> Result<bool, Box<dyn Error>> {
     Ok(problems.is_empty())
 }
 
-/// Requires the pinned commit without local changes, because the figures claim that.
+/// Requires the pinned commit without local changes, because the counts claim that.
 fn check_checkout(checkout: &Path) -> Result<(), String> {
     let git = |words: &[&str]| output(Command::new("git").arg("-C").arg(checkout).args(words));
     let is_pinned = git(&["rev-parse", "HEAD"]).is_some_and(|head| head.trim() == COMMIT);

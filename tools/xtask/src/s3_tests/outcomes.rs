@@ -119,22 +119,22 @@ fn heading(line: &str) -> Option<Outcome> {
 
 /// The counts of a selection of tests. Skipped tests are part of the total.
 #[derive(Clone, Copy, Default)]
-pub struct Figures {
+pub struct OutcomeCounts {
     passed: u32,
     skipped: u32,
     total: u32,
 }
 
-impl Figures {
+impl OutcomeCounts {
     /// Counts results.
     pub fn of<'a>(results: impl Iterator<Item = &'a TestResult>) -> Self {
-        let mut figures = Self::default();
+        let mut counts = Self::default();
         for result in results {
-            figures.passed += u32::from(result.outcome == Outcome::Passed);
-            figures.skipped += u32::from(result.outcome == Outcome::Skipped);
-            figures.total += 1;
+            counts.passed += u32::from(result.outcome == Outcome::Passed);
+            counts.skipped += u32::from(result.outcome == Outcome::Skipped);
+            counts.total += 1;
         }
-        figures
+        counts
     }
 
     /// Returns "PASSED of TOTAL".
@@ -151,7 +151,7 @@ impl Figures {
     }
 }
 
-impl fmt::Display for Figures {
+impl fmt::Display for OutcomeCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let percent = 100.0 * f64::from(self.passed) / f64::from(self.total.max(1));
         let failed = self.total - self.passed - self.skipped;

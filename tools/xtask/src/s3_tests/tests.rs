@@ -62,14 +62,14 @@ fn the_committed_list_is_well_formed() {
 }
 
 #[test]
-fn skips_count_against_the_published_figure() {
+fn skips_count_against_the_published_ratio() {
     let outcomes = ["passed", "passed", "failed", "skipped"].repeat(250);
     let results: Vec<_> = outcomes.iter().map(|outcome| result("test", outcome)).collect();
-    let figures = Figures::of(results.iter());
-    assert_eq!(figures.to_string(), "500 of 1000 passed (50.0 %), 250 failed, 250 skipped");
-    assert!(figures.are_published_in("It passes **500 of\n  1,000**."));
+    let counts = OutcomeCounts::of(results.iter());
+    assert_eq!(counts.to_string(), "500 of 1000 passed (50.0 %), 250 failed, 250 skipped");
+    assert!(counts.are_published_in("It passes **500 of\n  1,000**."));
     for page in ["500 of 750", "1,500 of 1,000", "500 of 10,000"] {
-        assert!(!figures.are_published_in(page), "{page}");
+        assert!(!counts.are_published_in(page), "{page}");
     }
 }
 
