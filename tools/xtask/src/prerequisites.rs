@@ -37,6 +37,7 @@ const PROBES: &[(&str, &str)] = &[
     ("needs the program minio", "minio --version"),
     ("needs the program moto_server", "moto_server --help"),
     ("needs the program vault", "vault version"),
+    ("needs the program patch", "patch --version"),
     ("needs the program script", "script --version"),
     ("needs the program xz", "xz --version"),
 ];
