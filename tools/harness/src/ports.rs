@@ -11,7 +11,8 @@ use std::{
 const PORTS: Range<u16> = 12_000..32_000;
 const BLOCK_PORTS: u16 = 100;
 
-/// Returns an address on 127.0.0.1 whose port no other running user of this crate gets.
+/// Returns an address on 127.0.0.1 whose port no other running user of this crate gets. The next
+/// port is reserved with it, because Vault listens there too.
 ///
 /// # Errors
 /// If all ports are taken.
@@ -19,7 +20,8 @@ pub fn free_address() -> io::Result<SocketAddr> {
     static UNUSED: Mutex<Range<u16>> = Mutex::new(0..0);
     let mut unused = UNUSED.lock().expect("no holder panics");
     loop {
-        match unused.find(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok()) {
+        let is_free = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok();
+        match unused.find(|port| port.is_multiple_of(2) && is_free(*port) && is_free(port + 1)) {
             Some(port) => return Ok((Ipv4Addr::LOCALHOST, port).into()),
             None => *unused = reserve_block()?,
         }
