@@ -233,13 +233,10 @@ pub(super) fn nearest(name: &str) -> Option<&'static OptionRow> {
 pub fn check_variables(names: impl Iterator<Item = String>) -> Result<(), ConfigError> {
     for key in names {
         let Some(rest) = key.strip_prefix("STRIA_").filter(|rest| *rest != "CONFIG") else { continue };
-        if RENAMED.iter().any(|(former, _)| variable_of(former) == key) {
-            continue;
-        }
-        let Some(option) = nearest(&rest.to_ascii_lowercase().replace('_', "-")) else { continue };
-        let name = env_name(option);
-        if name != key {
-            let remedy = format!("did you mean '{name}'?");
+        let is_known = OPTIONS.iter().any(|option| env_name(option) == key)
+            || RENAMED.iter().any(|(former, _)| variable_of(former) == key);
+        if !is_known && let Some(option) = nearest(&rest.to_ascii_lowercase().replace('_', "-")) {
+            let remedy = format!("did you mean '{}'?", env_name(option));
             return Err(ConfigError::Unknown { key, place: "the environment".to_owned(), remedy });
         }
     }
