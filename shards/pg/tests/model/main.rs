@@ -17,6 +17,11 @@ mod sets;
 mod step;
 mod symbolic;
 
+use std::{
+    sync::atomic::{AtomicUsize, Ordering},
+    thread,
+};
+
 use explore::{Explored, explore, random_walks};
 use model::Bounds;
 use node::Fault;
@@ -26,6 +31,8 @@ use node::Fault;
 const STATES: usize = 400_000;
 /// Number of random walks per test.
 const WALKS: u64 = 100;
+/// Number of settings that are explored at the same time.
+const WORKERS: usize = 4;
 
 fn states_max() -> usize {
     std::env::var("STRIA_PROTOCOL_STATES").ok().and_then(|text| text.parse().ok()).unwrap_or(STATES)
@@ -90,28 +97,35 @@ const SETTINGS: [(&str, bool, Bounds); 27] = [
 #[test]
 fn no_order_of_events_violates_safety_or_liveness() {
     let wanted = std::env::var("STRIA_PROTOCOL_SETTING").ok();
-    let settings =
-        || SETTINGS.into_iter().filter(|(name, ..)| wanted.as_ref().is_none_or(|wanted| wanted == name));
-    // The explicit search runs first, because it finds the shortest trace to a violation.
-    let mut counted = Vec::new();
-    for (name, _, bounds) in settings() {
-        let Explored { states, is_all, violation } = explore(bounds, states_max(), 1);
-        assert!(violation.is_none(), "{name}: {:#?}", violation.unwrap_or_default());
-        println!("{name}: {states} states by explicit search{}", if is_all { ", exhaustive" } else { "" });
-        counted.push(is_all.then_some(states as u64));
-    }
-    assert!(!counted.is_empty(), "no setting is called {wanted:?}");
-    for ((name, is_exhaustive, bounds), counted) in settings().zip(counted) {
-        if (is_exhaustive || wanted.is_some()) && !bounds.has_messages_in_flight {
-            let states = symbolic::explore(bounds).unwrap_or_else(|violation| {
-                panic!("{name} (raise STRIA_PROTOCOL_STATES to get a trace): {violation:#?}")
-            });
-            println!("{name}: {states} states by symbolic search, exhaustive");
-            assert!(
-                counted.is_none_or(|counted| counted == states),
-                "{name}: both searches find the same states"
-            );
+    let mut settings = SETTINGS.to_vec();
+    settings.retain(|(name, ..)| wanted.as_ref().is_none_or(|wanted| wanted == name));
+    assert!(!settings.is_empty(), "no setting is called {wanted:?}");
+    let next = AtomicUsize::new(0);
+    let work = || {
+        while let Some((name, is_exhaustive, bounds)) = settings.get(next.fetch_add(1, Ordering::Relaxed)) {
+            check_setting(name, *bounds, *is_exhaustive || wanted.is_some());
         }
+    };
+    // A panic names its thread, from which `cargo xtask mutate-sim` learns which test failed.
+    let test = thread::current().name().unwrap_or_default().to_owned();
+    thread::scope(|scope| {
+        for _ in 0..WORKERS {
+            thread::Builder::new().name(test.clone()).spawn_scoped(scope, work).expect("a thread");
+        }
+    });
+}
+
+fn check_setting(name: &str, bounds: Bounds, is_exhaustive: bool) {
+    // The explicit search runs first, because it finds the shortest trace to a violation.
+    let Explored { states: counted, is_all, violation } = explore(bounds, states_max(), 1);
+    assert!(violation.is_none(), "{name}: {:#?}", violation.unwrap_or_default());
+    println!("{name}: {counted} states by explicit search{}", if is_all { ", exhaustive" } else { "" });
+    if is_exhaustive && !bounds.has_messages_in_flight {
+        let states = symbolic::explore(bounds).unwrap_or_else(|violation| {
+            panic!("{name} (raise STRIA_PROTOCOL_STATES to get a trace): {violation:#?}")
+        });
+        println!("{name}: {states} states by symbolic search, exhaustive");
+        assert!(!is_all || counted as u64 == states, "{name}: both searches find the same states");
     }
 }
 

@@ -299,8 +299,12 @@ fn every_flipped_bit_is_detected_or_harmless() {
         (0..flips).map(|nth| random(nth, file_bits / page_bits) * page_bits + random(!nth, 256));
     let in_meta_pages = (0..152 * 8).flat_map(|bit| [bit, page_bits + bit]);
     let (mut detected, mut harmless) = (0, 0);
+    let file = File::create(damaged.path().join(DATA_FILE)).expect("created");
     for bit in anywhere.chain(in_page_headers).chain(in_meta_pages) {
-        let file = File::create(damaged.path().join(DATA_FILE)).expect("created");
+        // Truncation frees the reserved space, which is slow to allocate again.
+        if file.metadata().expect("it exists").len() > bytes.len() as u64 {
+            file.set_len(0).expect("truncated");
+        }
         file.write_all_at(&bytes, 0).expect("written");
         file.write_all_at(&[bytes[bit as usize / 8] ^ 1 << (bit % 8)], bit / 8).expect("written");
         match open(damaged.path()) {
