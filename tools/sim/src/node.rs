@@ -261,6 +261,9 @@ impl Starting {
     }
 }
 
+/// Makes the engine of a core. As a type parameter, it would multiply the code of a node's startup.
+type EngineFactory = Rc<dyn Fn(Store<SimEnv>, Volumes<SimEnv>) -> Engine<SimEnv>>;
+
 fn plain_engine(store: Store<SimEnv>, volumes: Volumes<SimEnv>) -> Engine<SimEnv> {
     let config = EngineConfig { cache_bytes_max: 0, index_bytes_max: usize::MAX };
     Engine::new(store, volumes, config, Box::new(CountingSink::default()))
@@ -277,7 +280,7 @@ pub async fn open(machine: Machine, config: StoreConfig) -> Result<Node, StoreEr
 
 /// Begins to start the node as [`open`] does, on all cores at the same time.
 pub fn begin(machine: &Machine, config: StoreConfig) -> Vec<Starting> {
-    begin_with(machine, config, plain_engine)
+    begin_with(machine, config, Rc::new(plain_engine))
 }
 
 /// Starts the node as [`open`] does; `engine` makes the engine of each core.
@@ -287,11 +290,11 @@ pub fn begin(machine: &Machine, config: StoreConfig) -> Vec<Starting> {
 pub async fn open_with(
     machine: Machine,
     config: StoreConfig,
-    engine: impl Fn(Store<SimEnv>, Volumes<SimEnv>) -> Engine<SimEnv> + Clone + 'static,
+    engine: impl Fn(Store<SimEnv>, Volumes<SimEnv>) -> Engine<SimEnv> + 'static,
 ) -> Result<Node, StoreError> {
     let mut node = Node { traffic: machine.traffic.clone(), ..Node::default() };
     let mut failed = None;
-    for core in begin_with(&machine, config, engine) {
+    for core in begin_with(&machine, config, Rc::new(engine)) {
         match core.end.await.expect("a starting core reports its result") {
             Ok(up) => node.add(up),
             Err(StartError::Store(error)) => failed = Some(error),
@@ -308,11 +311,7 @@ pub async fn open_with(
     }
 }
 
-fn begin_with(
-    machine: &Machine,
-    config: StoreConfig,
-    engine: impl Fn(Store<SimEnv>, Volumes<SimEnv>) -> Engine<SimEnv> + Clone + 'static,
-) -> Vec<Starting> {
+fn begin_with(machine: &Machine, config: StoreConfig, engine: EngineFactory) -> Vec<Starting> {
     let (made, count) = (machine.formatted.get(), machine.formatted.get().max(usize::from(config.cores)));
     let geometry = Geometry::new(machine.segment_log2).expect("a plan names a size in range");
     let volume = |nth| PlannedVolume { id: VolumeId(nth as u16), new: (nth >= made).then_some(geometry) };
@@ -353,7 +352,7 @@ async fn start(
     router: Router<SimEnv>,
     machine: Machine,
     plan: &Plan,
-    engine: impl Fn(Store<SimEnv>, Volumes<SimEnv>) -> Engine<SimEnv>,
+    engine: EngineFactory,
     is_early: bool,
 ) -> Result<Up, StartError> {
     let starts = machine.starts;

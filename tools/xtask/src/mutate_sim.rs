@@ -256,10 +256,8 @@ impl BuildDir {
     /// simulator's own crate: without optimisation that takes seconds instead of minutes, and most
     /// bugs are caught within seconds.
     fn cargo(&self, what: &str) -> Command {
-        let mut cargo = cargo(&[what, "--quiet", "--package", "stria-sim"]);
-        for setting in ["opt-level=0", "debug=0"] {
-            cargo.args(["--config", &format!("profile.dev.package.stria-sim.{setting}")]);
-        }
+        let mut cargo = cargo(&[what, "--quiet", "--package", "stria-sim", "--package", "stria-scenarios"]);
+        cargo.args(["--config", "profile.dev.package.stria-sim.opt-level=0"]);
         cargo.env("RUSTFLAGS", "-Awarnings").env("CARGO_TARGET_DIR", &self.target).current_dir(&self.copy);
         cargo
     }

@@ -23,7 +23,7 @@ use std::{
 };
 
 use stria_base::{PgId, VolumeId};
-use stria_env::{Env, sync::Notify};
+use stria_env::{Env, LocalBoxFuture, sync::Notify};
 use stria_node::{ClusterJoin, Maintenance};
 use stria_pg::{ClusterOptions, ErasureMaintenance, ErasureOptions, Router};
 use stria_placement::{
@@ -231,7 +231,12 @@ impl SimCluster {
     ///
     /// # Panics
     /// When its store does not open.
-    pub async fn start(self: &Rc<Self>, node: u16) {
+    pub fn start<'a>(self: &'a Rc<Self>, node: u16) -> LocalBoxFuture<'a, ()> {
+        // With a boxed future, the tasks of a node are compiled only in this crate.
+        Box::pin(self.start_node(node))
+    }
+
+    async fn start_node(self: &Rc<Self>, node: u16) {
         let nth = usize::from(node) - 1;
         self.until_receives_maps(node).await;
         if self.starts[nth].get() > 0 && !self.has(node) {

@@ -16,11 +16,6 @@ mod record;
 mod rng;
 mod wire;
 
-#[cfg(test)]
-mod net_tests;
-#[cfg(test)]
-mod tests;
-
 pub use clock::Clock;
 pub use disk::{Faults, Injected, PAGE_BYTES, Page, SECTOR_BYTES, SimDisk};
 pub use env::{SimBuf, SimEnv};

@@ -1,7 +1,7 @@
 //! Directed tests on simulated machines, and a few seeds of each workload.
 //!
-//! They link the simulator as a library. As its unit tests, they would compile the whole data core
-//! a second time.
+//! They are a package of their own, so that they compile without optimization. The workloads and
+//! the tasks of a node come optimized from `stria-sim`.
 
 #![allow(
     clippy::disallowed_methods,
@@ -12,3 +12,7 @@
 mod cluster;
 mod regressions;
 mod tests;
+mod world;
+
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

@@ -3,7 +3,7 @@
 
 use stria_env::{Disk, Durability, Env};
 
-use super::{SimBuf, SimDisk, SimEnv, World};
+use stria_sim::world::{SimBuf, SimDisk, SimEnv, World};
 
 fn filled(byte: u8) -> SimBuf {
     let mut buf = SimBuf::new(4096);

@@ -15,7 +15,7 @@ use stria_env::{
 };
 use stria_rpc::frame::{ATTACHED_BYTES_MAX, MESSAGE_BYTES_MAX, WINDOW_BYTES};
 
-use super::{NetFaults, Rng, SimBuf, SimEnv, SimNet, SimNetwork, World};
+use stria_sim::world::{NetFaults, Rng, SimBuf, SimEnv, SimNet, SimNetwork, World};
 
 type Sender = <SimNet as Net>::Sender;
 type Receiver = <SimNet as Net>::Receiver;
