@@ -78,7 +78,7 @@ impl Fixture {
         let files = StoreFiles { identity: (1, PGS), volumes, allow_missing_volumes: false };
         let opened = files.open(&router, options).await.expect("the store opens");
         stria_node::begin(&router, &opened.store, None).await.expect("the store starts");
-        let config = EngineConfig { cache_bytes_max: 0, index_bytes_max: usize::MAX };
+        let config = EngineConfig::new(0, usize::MAX);
         let engine = Engine::new(opened.store, opened.volumes, config, Box::new(CountingSink::default()));
         Self { env, engine, locators: Vec::new(), random: Random::new(1) }
     }

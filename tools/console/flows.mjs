@@ -579,9 +579,10 @@ describe("console", { timeout: 600_000 }, () => {
     const tab = await (await Tab.open(browser, server.url)).signIn(ROOT);
     await tab.see("3 of 3");
     await tab.go("performance");
-    await tab.see("Core 0 of node 1");
+    await tab.see("drive3", tab.card("Drives"));
     await tab.go("nodes");
     await tab.see("drive3", tab.card("Drives"));
+    await tab.see("drive3", tab.card("Nodes"));
     await tab.click("Drain", tab.card("Nodes").getByRole("row").last());
     await tab.submit();
     await tab.see("Drained");

@@ -7,7 +7,7 @@ groups:
   - name: stria-recording
     rules:
       - record: stria:volume_free_ratio
-        expr: min by (job, instance) (stria_volume_free_bytes / stria_volume_bytes)
+        expr: min by (job, instance, drive) (stria_volume_free_bytes / stria_volume_bytes)
       - record: stria:core_utilization
         expr: avg by (job, instance) (rate(stria_core_cpu_seconds_total[5m]))
       - record: stria:phase_seconds:p99
@@ -47,18 +47,18 @@ groups:
   - name: stria-cluster
     rules:
       - alert: StriaNodeDown
-        expr: max by (job, node) (stria_cluster_node_up) == 0
+        expr: max by (job, node, host, drive) (stria_cluster_node_up) == 0
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "Node {{ $labels.node }} is down"
+          summary: "{{ $labels.host }}:{{ $labels.drive }} (node {{ $labels.node }}) is down"
           runbook: docs/how-to/runbook.md#strianodedown
       - alert: StriaDriveDown
         expr: stria_drive_up == 0
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "Drive {{ $labels.path }} of {{ $labels.instance }} is out of service"
+          summary: "Drive {{ $labels.drive }} of {{ $labels.instance }} is out of service"
           runbook: docs/how-to/runbook.md#striadrivedown
       - alert: StriaNoLeader
         expr: max by (job) (stria_cluster_has_leader) == 0
@@ -96,52 +96,52 @@ groups:
           summary: "Erasure-coded objects have no spare fragment (margin {{ $labels.margin }})"
           runbook: docs/how-to/runbook.md#striaerasureatrisk
       - alert: StriaNodeSlow
-        expr: max by (job, node) (stria_cluster_node_slow) == 1
+        expr: max by (job, node, host, drive) (stria_cluster_node_slow) == 1
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "The drives of node {{ $labels.node }} are slow"
+          summary: "{{ $labels.host }}:{{ $labels.drive }} (node {{ $labels.node }}) is slow"
           runbook: docs/how-to/runbook.md#strianodeslow
       - alert: StriaClockWrong
-        expr: max by (job, node) (stria_cluster_node_clock_wrong) == 1
+        expr: max by (job, host) (stria_cluster_node_clock_wrong) == 1
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "The clock of node {{ $labels.node }} is wrong"
+          summary: "The clock of {{ $labels.host }} is wrong"
           runbook: docs/how-to/runbook.md#striaclockwrong
 
   - name: stria-integrity
     rules:
       - alert: StriaCorruption
-        expr: sum by (job, instance) (stria_corruptions + stria_pgs_needing_repair + stria_anti_entropy_inconsistent_pgs) > 0
+        expr: sum by (job, instance, drive) (stria_corruptions + stria_pgs_needing_repair + stria_anti_entropy_inconsistent_pgs) > 0
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} has corrupt data that it cannot repair"
+          summary: "{{ $labels.instance }}{{ with $labels.drive }} ({{ . }}){{ end }} has corrupt data that it cannot repair"
           runbook: docs/how-to/runbook.md#striacorruption
       - alert: StriaWriteErrors
-        expr: sum by (job, instance) (increase(stria_write_errors_total[10m]) + stria_log_failed + stria_volume_missing) > 0
+        expr: sum by (job, instance, drive) (increase(stria_write_errors_total[10m]) + stria_log_failed + stria_volume_missing) > 0
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "A drive of {{ $labels.instance }} is failing"
+          summary: "A drive of {{ $labels.instance }}{{ with $labels.drive }} ({{ . }}){{ end }} is failing"
           runbook: docs/how-to/runbook.md#striawriteerrors
 
   - name: stria-capacity
     rules:
       - alert: StriaVolumeFull
-        expr: sum by (job, instance) (stria_volume_full) > 0
+        expr: sum by (job, instance, drive) (stria_volume_full) > 0
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} rejects new objects for lack of space"
+          summary: "{{ $labels.instance }}{{ with $labels.drive }} ({{ . }}){{ end }} rejects new objects for lack of space"
           runbook: docs/how-to/runbook.md#striavolumefull
       - alert: StriaVolumeNearlyFull
         expr: stria:volume_free_ratio < 0.1
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "A volume of {{ $labels.instance }} has {{ $value | humanizePercentage }} free"
+          summary: "A volume of {{ $labels.instance }}{{ with $labels.drive }} ({{ . }}){{ end }} has {{ $value | humanizePercentage }} free"
           runbook: docs/how-to/runbook.md#striavolumenearlyfull
       - alert: StriaCapacityForecast
         expr: |
@@ -151,7 +151,7 @@ groups:
         for: 2h
         labels: { severity: warning }
         annotations:
-          summary: "A volume of {{ $labels.instance }} will be full within four days"
+          summary: "A volume of {{ $labels.instance }}{{ with $labels.drive }} ({{ . }}){{ end }} will be full within four days"
           runbook: docs/how-to/runbook.md#striacapacityforecast
       - alert: StriaQuotaNearlyFull
         expr: |

@@ -18,7 +18,8 @@ pub const fn store_format_for(protocol_version: u16) -> u32 {
         11 => 2,
         12 => 3,
         13 => 4,
-        14.. => 5,
+        14 => 5,
+        15.. => 6,
     }
 }
 

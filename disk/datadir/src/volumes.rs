@@ -126,8 +126,7 @@ fn store_message(error: &StoreError) -> String {
 }
 
 fn volume_hint(error: &io::Error) -> String {
-    const REPLACE: &str =
-        "if the drive has failed permanently, see `stria replace-volume`; in a cluster, replace the node";
+    const REPLACE: &str = "if the drive has failed permanently, see `stria replace-volume`, or with --drive `stria drive replace`; in a cluster, replace the node";
     match error.kind() {
         _ if error.get_ref().is_some_and(|inner| inner.is::<NvmeError>()) => String::new(),
         io::ErrorKind::NotFound => {
@@ -236,7 +235,8 @@ impl Drives<LinuxDisk> for VolumePaths<'_> {
             let path = self.paths.iter().find(|path| path.id == volume).ok_or(io::ErrorKind::NotFound)?;
             let disk = path.open(self.env).await?;
             if !path.is_new() && path.bytes.is_none() && volume.owner(self.cores) == self.env.core() {
-                let found = std::fs::metadata(&path.path);
+                let file = path.path.clone();
+                let found = self.env.run_blocking(move || std::fs::metadata(file)).await;
                 let holes = found.map_or(0, |found| found.len().saturating_sub(found.blocks() * 512));
                 disk.fill_holes(holes).await;
             }

@@ -71,18 +71,21 @@ pub struct Drive {
 }
 
 impl Drive {
-    /// Attaches this core to a namespace. May block, so call it only at startup.
+    /// Attaches this core to a namespace. Never blocks the core.
     ///
     /// # Errors
     /// If the namespace is not usable, or the core's queue cannot be created.
-    pub fn nvme(core: &Core, namespace: Arc<Namespace>) -> io::Result<Self> {
+    pub async fn nvme(core: &Core, namespace: Arc<Namespace>) -> io::Result<Self> {
         namespace.check_format()?;
         let (queue, control_queue) = match &namespace.driver {
             Driver::Kernel(device) => {
-                device.lock_shared();
+                device.lock_shared()?;
                 (ring::queue(core, namespace.is_polled())?, ring::queue(core, false)?)
             }
-            Driver::Spdk(controller) => (controller.queue(core)?, controller.queue(core)?),
+            Driver::Spdk(controller) => {
+                let queue = controller.queue(core).await?;
+                (queue.clone(), queue)
+            }
         };
         Ok(Self { control_queue, ..Self::new(core, Device::Nvme(namespace), queue) })
     }
@@ -133,6 +136,7 @@ impl Drive {
 
     /// Fills `buf` from byte `offset` on.
     pub async fn read(&self, offset: u64, buf: SlabBuf) -> (io::Result<()>, SlabBuf) {
+        buf.assert_mutable();
         let (result, buf) = self.run(Request::Read { offset }, Some(buf)).await;
         (result.map_err(Into::into), buf.expect("a request returns its buffer"))
     }

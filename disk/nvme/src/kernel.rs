@@ -2,7 +2,7 @@
 //! the drive. The structures and numbers are those of linux/nvme_ioctl.h.
 
 use std::{
-    fs::{File, OpenOptions},
+    fs::{File, OpenOptions, TryLockError},
     io,
     os::fd::{AsRawFd, RawFd},
     path::Path,
@@ -55,9 +55,11 @@ impl CharDevice {
 
     /// Takes a shared `flock`, which outlives a killed process until its last command has
     /// completed. The next process waits for it before it reads the drive.
-    pub(crate) fn lock_shared(&self) {
-        // Without the lock the device is still usable.
-        let _ = self.file.try_lock_shared();
+    pub(crate) fn lock_shared(&self) -> io::Result<()> {
+        self.file.try_lock_shared().map_err(|error| match error {
+            TryLockError::WouldBlock => io::ErrorKind::ResourceBusy.into(),
+            TryLockError::Error(error) => error,
+        })
     }
 
     /// Runs a command that reads into `data`, and blocks until it has completed.

@@ -137,17 +137,23 @@ impl Namespace {
     /// # Errors
     /// An error that wraps an [`NvmeError`], or that of the device.
     pub fn open(path: &Path) -> io::Result<Arc<Self>> {
-        let mut open = OPEN.lock().unwrap_or_else(PoisonError::into_inner);
-        open.retain(|namespace| namespace.strong_count() > 0);
-        if let Some(namespace) = open.iter().filter_map(Weak::upgrade).find(|known| known.path == path) {
+        let lock = || OPEN.lock().unwrap_or_else(PoisonError::into_inner);
+        let find =
+            |open: &[Weak<Self>]| open.iter().filter_map(Weak::upgrade).find(|known| known.path == path);
+        if let Some(namespace) = find(&lock()) {
             return Ok(namespace);
         }
+        // The table is unlocked meanwhile, so that a hung drive delays no other.
         let namespace = Arc::new(match spdk::transport_id(path) {
             Some(id) => Self::open_spdk(path, &id.parse()?)?,
             None => Self::open_kernel(path)?,
         });
-        open.push(Arc::downgrade(&namespace));
-        Ok(namespace)
+        let mut open = lock();
+        open.retain(|namespace| namespace.strong_count() > 0);
+        Ok(find(&open).unwrap_or_else(|| {
+            open.push(Arc::downgrade(&namespace));
+            namespace
+        }))
     }
 
     fn open_kernel(path: &Path) -> io::Result<Self> {

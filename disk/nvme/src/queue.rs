@@ -1,10 +1,11 @@
 //! One core's queue of device requests, independent of how they reach the drive.
 //!
 //! A request is one or more commands that share a buffer. The queue owns the buffer until the last
-//! of them has completed. Used by one core.
+//! of them has completed. A task of the core drives the queue. It outlives the last handle until no
+//! command is in flight, so releasing a hung drive never blocks the core. Used by one core.
 
 use std::{
-    cell::RefCell,
+    cell::{Cell, RefCell},
     future::poll_fn,
     os::fd::{OwnedFd, RawFd},
     rc::Rc,
@@ -17,7 +18,7 @@ use stria_runtime::{Core, Readiness, SlabBuf, mono_ns};
 
 use crate::command::{Command, Failure};
 
-/// How long a dropped queue waits for commands in flight, in nanoseconds.
+/// How long a core that ends waits for commands in flight, in nanoseconds.
 const DRAIN_NS_MAX: u64 = 10_000_000_000;
 
 /// The work of one command.
@@ -135,38 +136,58 @@ impl Drop for QueueState {
     }
 }
 
-/// The requests of one core on one transport.
-pub(crate) struct Queue {
+/// The part of a queue that its task keeps alive.
+struct DrivenQueue {
     state: RefCell<QueueState>,
-    submitted: Notify,
+    /// Notified when a request is submitted, or the queue is closed.
+    changed: Notify,
+    is_closed: Cell<bool>,
 }
 
-impl Queue {
-    /// Creates a queue, and the task that drives it until the core ends. `interrupts` is a
-    /// descriptor that is readable while there are completions; without one the queue is polled.
-    pub(crate) fn start(core: &Core, transport: Box<dyn Transport>, interrupts: Option<OwnedFd>) -> Rc<Self> {
-        let state =
-            QueueState { transport, requests: Slab::new(), commands_in_flight: 0, completions: Vec::new() };
-        let queue = Rc::new(Self { state: RefCell::new(state), submitted: Notify::default() });
-        core.spawn(queue.clone().drive(core.clone(), interrupts.map(|fd| core.watch(fd))));
-        queue
-    }
-
+impl DrivenQueue {
     async fn drive(self: Rc<Self>, core: Core, mut interrupts: Option<Readiness>) {
         loop {
             self.state.borrow_mut().poll();
             let is_idle = self.state.borrow().commands_in_flight == 0;
             match &mut interrupts {
-                _ if is_idle => self.submitted.notified().await,
-                Some(interrupts) => _ = race(self.submitted.notified(), interrupts.readable()).await,
+                _ if is_idle && self.is_closed.get() => return,
+                _ if is_idle => self.changed.notified().await,
+                Some(interrupts) => _ = race(self.changed.notified(), interrupts.readable()).await,
                 None => core.yield_now().await,
             }
         }
     }
+}
+
+/// The requests of one core on one transport. Dropping it releases the transport as soon as no
+/// command is in flight.
+pub(crate) struct Queue(Rc<DrivenQueue>);
+
+impl Drop for Queue {
+    fn drop(&mut self) {
+        self.0.is_closed.set(true);
+        self.0.changed.notify_all();
+    }
+}
+
+impl Queue {
+    /// Creates a queue, and the task that drives it. `interrupts` is a descriptor that is readable
+    /// while there are completions; without one the queue is polled.
+    pub(crate) fn start(core: &Core, transport: Box<dyn Transport>, interrupts: Option<OwnedFd>) -> Rc<Self> {
+        let state =
+            QueueState { transport, requests: Slab::new(), commands_in_flight: 0, completions: Vec::new() };
+        let queue = Rc::new(DrivenQueue {
+            state: RefCell::new(state),
+            changed: Notify::default(),
+            is_closed: Cell::new(false),
+        });
+        core.spawn(queue.clone().drive(core.clone(), interrupts.map(|fd| core.watch(fd))));
+        Rc::new(Self(queue))
+    }
 
     /// See [`Transport::generation`].
     pub(crate) fn generation(&self) -> u64 {
-        self.state.borrow().transport.generation()
+        self.0.state.borrow().transport.generation()
     }
 
     /// Runs the commands of one request concurrently, and returns its buffer when all have
@@ -182,9 +203,9 @@ impl Queue {
         queue_slots: Permit,
     ) -> (Result<(), Failure>, Option<SlabBuf>) {
         let submitted = Submitted { queue: self, tag: self.submit(fd, transfers, buf, queue_slots) };
-        self.submitted.notify_all();
+        self.0.changed.notify_all();
         poll_fn(|context| {
-            let request = &mut self.state.borrow_mut().requests[submitted.tag];
+            let request = &mut self.0.state.borrow_mut().requests[submitted.tag];
             if request.commands_in_flight > 0 {
                 request.waker = Some(context.waker().clone());
                 return Poll::Pending;
@@ -201,7 +222,7 @@ impl Queue {
         buf: Option<SlabBuf>,
         queue_slots: Permit,
     ) -> usize {
-        let state = &mut *self.state.borrow_mut();
+        let state = &mut *self.0.state.borrow_mut();
         let buf_bytes = buf.as_ref().map_or(0, |buf| buf.len());
         let tag = state.requests.insert(Request {
             buf,
@@ -236,7 +257,7 @@ struct Submitted<'q> {
 
 impl Drop for Submitted<'_> {
     fn drop(&mut self) {
-        let requests = &mut self.queue.state.borrow_mut().requests;
+        let requests = &mut self.queue.0.state.borrow_mut().requests;
         if requests[self.tag].commands_in_flight == 0 {
             requests.remove(self.tag);
         } else {
@@ -307,6 +328,25 @@ mod tests {
             drive.complete(Ok(()));
             slots.take(2).await;
             assert_eq!(core.stats().slab_used_bytes, 0);
+        })
+        .expect("the core runs");
+    }
+
+    #[test]
+    fn a_dropped_queue_releases_its_transport_after_its_last_command() {
+        run(CoreConfig::new(CoreId(0)), async |core| {
+            let (drive, slots) = (ManualDrive::default(), Semaphore::new(2));
+            let is_attached = || Rc::strong_count(&drive.submitted) > 1;
+            let queue = Queue::start(&core, Box::new(drive.clone()), None);
+            race(queue.execute(-1, two_reads(), core.buf(8192), slots.take(2).await), async {}).await;
+            drop(queue);
+            for _ in 0..2 {
+                core.sleep(1_000_000).await;
+                assert!(is_attached() && core.stats().slab_used_bytes > 0);
+                drive.complete(Ok(()));
+            }
+            slots.take(2).await;
+            assert!(!is_attached() && core.stats().slab_used_bytes == 0);
         })
         .expect("the core runs");
     }

@@ -23,7 +23,7 @@ pub enum StoreError {
     },
     /// The WAL failed earlier. Writes that were in flight may or may not be durable, and this core
     /// accepts no further writes until a restart.
-    #[error("the WAL of this core has failed; restart the server to recover")]
+    #[error("the WAL of this core has failed; it is recovered when the node restarts")]
     Failed,
     /// The volume is full. The remaining space is reserved for deletions and the log.
     #[error("volume {} is full; delete objects, or free space on its file system", .volume.0)]

@@ -48,7 +48,7 @@ pub use row::{
     block_log2,
 };
 pub use space::backup_hold::{BACKUP_HOLD_TTL_NS, BackupHoldError, VolumeImage};
-pub use space::body::{BodyWriter, read_extents, read_inline, share};
+pub use space::body::{BlockRead, BodyWriter, VolumeRange, read_blocks, read_extents, read_inline, share};
 pub use space::checksums::BlockChecksums;
 pub use space::map::{DeviceMap, Geometry, Segment};
 pub use space::pins::MoveGuard;

@@ -1,12 +1,12 @@
 //! The JSON responses of the `/cluster` routes.
 //!
 //! The server, the CLI, the metrics page and the load generator all use these types. Field names
-//! are part of the public admin API. Nodes are identified by their `--node-id`.
+//! are part of the public admin API. Nodes are identified by their ids.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use stria_placement::{Location, NodeState};
+use stria_placement::{Location, NodeId, NodeName, NodeNames, NodeState};
 
 use crate::{
     erasure::ErasureStatus,
@@ -69,6 +69,12 @@ impl ClusterStatus {
         self.nodes.iter().find(|node| node.node == id)
     }
 
+    /// Returns the names of all nodes.
+    #[must_use]
+    pub fn names(&self) -> NodeNames {
+        NodeNames(self.nodes.iter().map(|node| (NodeId(node.node), node.name.clone())).collect())
+    }
+
     /// Counts the nodes that match `predicate`.
     pub fn count_nodes(&self, predicate: impl Fn(&NodeStatus) -> bool) -> usize {
         self.nodes.iter().filter(|node| predicate(node)).count()
@@ -86,6 +92,9 @@ impl ClusterStatus {
 pub struct NodeStatus {
     /// The node's id.
     pub node: u16,
+    /// The host and the drive of the node.
+    #[serde(flatten)]
+    pub name: NodeName,
     /// The address of its node port.
     pub address: String,
     /// The node's administrative state.
@@ -102,7 +111,7 @@ pub struct NodeStatus {
     pub has_wrong_clock: bool,
     /// How far the node's wall clock is ahead of the cluster time.
     pub clock_offset_seconds: Option<f64>,
-    /// Number of data cores.
+    /// Number of shards.
     pub cores: u16,
     /// Number of times that the node has started.
     pub incarnation: u64,
@@ -130,6 +139,14 @@ pub struct NodeStatus {
     /// The coded objects whose primary is this node, and the fragments that it holds.
     #[serde(default)]
     pub erasure: Option<ErasureStatus>,
+}
+
+impl NodeStatus {
+    /// Returns the node's id and name, for messages.
+    #[must_use]
+    pub fn describe(&self) -> String {
+        self.name.describe(NodeId(self.node))
+    }
 }
 
 /// A node's [`NodeState`] under its public name, which is independent of the name stored on disk.
@@ -224,6 +241,8 @@ pub struct ObjectPlacement {
     pub acting: Vec<u16>,
     /// The nodes that are being backfilled in order to join the acting set.
     pub learners: Vec<u16>,
+    /// The hosts and drives of these nodes.
+    pub names: NodeNames,
 }
 
 /// The state of one PG and of its replicas. Response of `GET /cluster/pgs/ID`.
@@ -256,6 +275,9 @@ pub struct PgDetail {
 pub struct ReplicaDetail {
     /// The node that stores the replica.
     pub node: u16,
+    /// The host and the drive of that node.
+    #[serde(flatten)]
+    pub name: NodeName,
     /// Whether that node is up.
     pub is_up: bool,
     /// The replica's own view; `None` if its node did not respond.

@@ -19,7 +19,7 @@ pub struct DriveStatus {
     pub state: DriveState,
     /// The reason why the drive is not in service.
     pub problem: Option<String>,
-    /// The id of the node's process while it runs.
+    /// The id of the drive's metadata process while it runs.
     pub pid: Option<u32>,
     /// Number of PGs of which the node holds a replica.
     pub pgs: Option<usize>,
@@ -31,14 +31,14 @@ pub struct DriveStatus {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum DriveState {
-    /// The node's process is starting, or waits for a quorum.
+    /// The node is starting, or waits for a quorum.
     #[default]
     Starting,
     /// The node serves requests.
     Up,
-    /// The node's process runs, but does not respond or cannot serve.
+    /// The node runs, but cannot serve.
     Unavailable,
-    /// The node's process has exited, or the drive cannot be used.
+    /// The node has stopped, or the drive cannot be used.
     Failed,
     /// The directory holds no data: the drive is new, or it is not mounted.
     Empty,

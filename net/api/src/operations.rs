@@ -3,7 +3,7 @@
 //! Field names are part of the public admin API.
 
 use serde::{Deserialize, Serialize};
-use stria_placement::{ClusterMap, FailureDomains};
+use stria_placement::{ClusterMap, FailureDomains, NodeName};
 
 /// The cluster-wide storage settings. Response of `GET /cluster/settings`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -86,6 +86,9 @@ pub enum UpgradePhase {
 pub struct NodeVersion {
     /// The node's id.
     pub node: u16,
+    /// The host and the drive of the node.
+    #[serde(flatten)]
+    pub name: NodeName,
     /// The newest version that the node supports; `None` while it is unreachable.
     pub newest_version: Option<u16>,
 }
@@ -114,6 +117,9 @@ pub struct ChangePlan {
 pub struct NodePlan {
     /// The node's id. A planned node gets an unused one.
     pub node: u16,
+    /// The host and the drive of the node; empty for a planned one.
+    #[serde(flatten)]
+    pub name: NodeName,
     /// Number of PGs that the node stores now.
     pub pgs_before: usize,
     /// Number of PGs that the node would store.

@@ -56,6 +56,7 @@ fn node_status(map: &ClusterMap, id: NodeId, node: &Node, stats: Option<&NodeSta
     let learner_pgs = count_pgs(map, |mapping| mapping.learners.contains(&id)) as u64;
     NodeStatus {
         node: id.0,
+        name: node.name.clone(),
         address: node.address.clone(),
         state: node.state.into(),
         is_up: node.is_up,

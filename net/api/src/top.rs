@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use stria_env::phase::Phase;
 
-use crate::histogram::Histogram;
+use crate::{drives::DriveStatus, histogram::Histogram};
 
 /// A snapshot of a server's counters.
 #[derive(Debug, Serialize, Deserialize)]
@@ -14,6 +14,9 @@ pub struct Sample {
     pub cores: Vec<CoreSample>,
     /// The size and I/O of each volume.
     pub volumes: Vec<VolumeSample>,
+    /// The drives of a host with several, including those that are out of service.
+    #[serde(default)]
+    pub drives: Vec<DriveStatus>,
     /// The busiest keys, PGs and tenants.
     pub hot_spots: HotSpotReport,
     /// The upper bounds of the buckets of all histograms, in microseconds.
@@ -24,6 +27,9 @@ pub struct Sample {
 /// A snapshot of one volume's size, and of the I/O of all cores to it.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct VolumeSample {
+    /// The directory of the volume's drive; `None` on a host with one drive.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub drive: Option<String>,
     /// Number of the volume.
     pub volume: u16,
     /// The core that owns it.
@@ -34,10 +40,8 @@ pub struct VolumeSample {
     pub free_bytes: u64,
     /// Number of I/O operations in flight.
     pub queue_depth: u64,
-    /// Number of finished I/O operations.
-    pub operations: u64,
-    /// Sum of their latencies, in nanoseconds.
-    pub io_ns: u64,
+    /// The latencies of the finished I/O operations.
+    pub latencies: Histogram,
 }
 
 /// A snapshot of one core's counters.

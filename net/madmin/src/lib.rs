@@ -32,7 +32,7 @@ pub use self::{
     import::{ARCHIVE_BYTES_MAX, ImportCall},
     request::Request,
     response::{BucketQuota, Plan, Response},
-    stats::{BucketStats, PeerStats, ServerStats, VolumeStats},
+    stats::{BucketStats, DriveStats, PeerStats, ServerStats, ShownName},
 };
 
 /// Where the paths of the admin API begin.

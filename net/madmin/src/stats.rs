@@ -17,35 +17,42 @@ pub struct ServerStats {
     pub commit: String,
     /// Seconds since the start of the server.
     pub uptime_s: u64,
-    /// The volumes that are in place.
-    pub volumes: Vec<VolumeStats>,
-    /// The cores of this server whose volume is missing or has failed.
-    pub offline_cores: Vec<u16>,
-    /// The other nodes of the cluster.
+    /// The drives of this server.
+    pub drives: Vec<DriveStats>,
+    /// The other servers of the cluster.
     pub peers: Vec<PeerStats>,
     /// All buckets.
     pub buckets: Vec<BucketStats>,
 }
 
-/// Another node of the cluster, as the cluster map describes it.
-#[derive(Clone, Debug)]
-pub struct PeerStats {
-    /// Number of the node.
-    pub node: u16,
-    /// Whether the node is up.
-    pub is_up: bool,
-    /// Whether the node is a witness, which has no drives.
-    pub is_witness: bool,
+/// The names of a server or a drive.
+#[derive(Clone, Debug, Default)]
+pub struct ShownName {
+    /// The name that the operator sees.
+    pub real: String,
+    /// The name that tenants see, who must not learn internal host names and paths.
+    pub numbered: String,
 }
 
-/// How full a volume is.
-#[derive(Clone, Copy, Debug)]
-pub struct VolumeStats {
-    /// The core that owns the volume.
-    pub core: u16,
-    /// Number of the volume.
-    pub number: u16,
-    /// Bytes that fit on the volume.
+/// Another server of the cluster, as the cluster map describes it.
+#[derive(Clone, Debug)]
+pub struct PeerStats {
+    /// The server's host name.
+    pub name: ShownName,
+    /// Whether any of its nodes is up.
+    pub is_up: bool,
+    /// Its drives. A witness has none.
+    pub drives: Vec<DriveStats>,
+}
+
+/// A drive, or a volume of a server that has a single data directory.
+#[derive(Clone, Debug, Default)]
+pub struct DriveStats {
+    /// The drive's path.
+    pub name: ShownName,
+    /// Whether the drive is in service.
+    pub is_online: bool,
+    /// Bytes that fit on the drive; 0 if that is unknown.
     pub total_bytes: u64,
     /// Free bytes of these.
     pub free_bytes: u64,
@@ -68,18 +75,28 @@ fn sum<T>(all: &[T], of: fn(&T) -> u64) -> u64 {
     all.iter().map(of).sum()
 }
 
-fn unsized_drive(name: &str, is_online: bool) -> Value {
-    let state = if is_online { "ok" } else { "offline" };
-    json!({ "endpoint": name, "path": name, "state": state, "pool_index": 0, "disk_index": 0 })
-}
-
-/// Lists this node, which has `drives`, and its peers. Peers are named by number, because tenants
-/// may ask too and must not learn internal addresses.
-fn servers(stats: &ServerStats, drives: Vec<Value>) -> Vec<Value> {
-    let name = |peer: &PeerStats| format!("node-{}", peer.node);
+/// Lists this server and its peers.
+fn servers(stats: &ServerStats, is_operator: bool) -> Vec<Value> {
+    let shown = |name: &ShownName| if is_operator { name.real.clone() } else { name.numbered.clone() };
+    let drives = |drives: &[DriveStats], is_local: bool| {
+        let describe = |drive: &DriveStats| {
+            json!({
+                "endpoint": shown(&drive.name),
+                "path": shown(&drive.name),
+                "state": if drive.is_online { "ok" } else { "offline" },
+                "totalspace": drive.total_bytes,
+                "usedspace": drive.total_bytes.saturating_sub(drive.free_bytes),
+                "availspace": drive.free_bytes,
+                "local": is_local,
+                "pool_index": 0,
+                "disk_index": 0,
+            })
+        };
+        Value::from_iter(drives.iter().map(describe))
+    };
     let state = |peer: &PeerStats| if peer.is_up { "online" } else { "offline" };
     let mut network: Map<String, Value> =
-        stats.peers.iter().map(|peer| (name(peer), state(peer).into())).collect();
+        stats.peers.iter().map(|peer| (shown(&peer.name), state(peer).into())).collect();
     network.insert(stats.endpoint.clone(), "online".into());
     let local = json!({
         "state": "online",
@@ -89,11 +106,11 @@ fn servers(stats: &ServerStats, drives: Vec<Value>) -> Vec<Value> {
         "commitID": stats.commit,
         "network": network,
         "poolNumber": 1,
-        "drives": drives,
+        "drives": drives(&stats.drives, true),
     });
     let peers = stats.peers.iter().map(|peer| {
-        let drives = Vec::from_iter((!peer.is_witness).then(|| unsized_drive(&name(peer), peer.is_up)));
-        json!({ "state": state(peer), "endpoint": name(peer), "poolNumber": 1, "drives": drives })
+        let drives = drives(&peer.drives, false);
+        json!({ "state": state(peer), "endpoint": shown(&peer.name), "poolNumber": 1, "drives": drives })
     });
     std::iter::once(local).chain(peers).collect()
 }
@@ -106,28 +123,10 @@ impl ApiCall<'_> {
         self.stats.buckets.iter().filter(is_own).collect()
     }
 
-    /// Describes the cluster as a MinIO deployment in which every drive is a set of its own. The
-    /// volumes of this node are drives; each other node counts as one drive of unknown size.
+    /// Describes the cluster as a MinIO deployment in which every drive is a set of its own.
     pub fn server_info(&self) -> Plan {
         let (stats, buckets) = (self.stats, self.buckets());
-        let drives = stats.volumes.iter().map(|volume| {
-            json!({
-                "endpoint": format!("volume {}", volume.number),
-                "path": format!("volume {}", volume.number),
-                "state": if stats.offline_cores.contains(&volume.core) { "offline" } else { "ok" },
-                "totalspace": volume.total_bytes,
-                "usedspace": volume.total_bytes.saturating_sub(volume.free_bytes),
-                "availspace": volume.free_bytes,
-                "local": true,
-                "pool_index": 0,
-                "disk_index": 0,
-            })
-        });
-        let mut drives: Vec<Value> = drives.collect();
-        let is_unlisted = |core: &&u16| stats.volumes.iter().all(|volume| volume.core != **core);
-        let unlisted = stats.offline_cores.iter().filter(is_unlisted);
-        drives.extend(unlisted.map(|core| unsized_drive(&format!("volume of core {core}"), false)));
-        let mut servers = servers(stats, drives);
+        let mut servers = servers(stats, self.request.signer.principal.is_operator);
         let (mut total, mut online) = (0, 0);
         for drive in servers.iter_mut().filter_map(|server| server["drives"].as_array_mut()).flatten() {
             drive["set_index"] = total.into();
@@ -155,11 +154,11 @@ impl ApiCall<'_> {
     }
 
     pub fn data_usage(&self) -> Plan {
-        let (volumes, buckets) = (&self.stats.volumes, self.buckets());
+        let (drives, buckets) = (&self.stats.drives, self.buckets());
         let usage = |it: &BucketStats| json!({ "size": it.bytes, "objectsCount": it.objects });
         let usages: Map<String, Value> = buckets.iter().map(|it| (it.name.clone(), usage(it))).collect();
         let sizes: Map<String, Value> = buckets.iter().map(|it| (it.name.clone(), it.bytes.into())).collect();
-        let (total, free) = (sum(volumes, |it| it.total_bytes), sum(volumes, |it| it.free_bytes));
+        let (total, free) = (sum(drives, |it| it.total_bytes), sum(drives, |it| it.free_bytes));
         let usage = json!({
             "lastUpdate": time(self.request.now_ms),
             "objectsCount": sum(&buckets, |bucket| bucket.objects),

@@ -11,8 +11,8 @@ use stria_iam::{AccessRequest, Action, Context, Key, Principal};
 use zeroize::Zeroizing;
 
 use crate::{
-    ApiError, BucketStats, Call, Code, DecryptError, Needs, Request, Response, ServerStats, VolumeStats,
-    open, seal,
+    ApiError, BucketStats, Call, Code, DecryptError, DriveStats, Needs, Request, Response, ServerStats, open,
+    seal,
 };
 
 pub const ID: &str = "111122223333";
@@ -85,9 +85,13 @@ impl Service {
         };
         let stats = ServerStats {
             endpoint: "localhost:9000".into(),
-            offline_cores: Vec::new(),
             peers: Vec::new(),
-            volumes: vec![VolumeStats { core: 0, number: 0, total_bytes: 100, free_bytes: 60 }],
+            drives: vec![DriveStats {
+                is_online: true,
+                total_bytes: 100,
+                free_bytes: 60,
+                ..DriveStats::default()
+            }],
             buckets: ["c0", "c1"]
                 .map(|owner| BucketStats {
                     name: format!("of-{owner}"),

@@ -6,16 +6,18 @@
 //! server has no cluster time and trusts its own clock.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     sync::atomic::{AtomicI64, Ordering::Relaxed},
     time::{SystemTime, UNIX_EPOCH},
 };
 
-use stria_placement::{ClusterMap, NodeId};
+use stria_placement::NodeId;
 use stria_supervisor::{
     MonoTime, Peers,
     clock::{ClockOffset, TOLERANCE_MS, majority_clock, node_clocks},
 };
+
+use crate::port::AttachedNodes;
 
 const UNKNOWN: i64 = i64::MIN;
 /// The cluster time as a [`ClockOffset`], or [`UNKNOWN`].
@@ -57,12 +59,43 @@ pub fn is_wrong() -> bool {
     cluster_ms().is_some_and(|cluster| cluster.abs_diff(local_ms()) > TOLERANCE_MS)
 }
 
-/// Updates the cluster time from the latest heartbeats. Returns whether it is known.
-pub fn update(local: NodeId, peers: &Peers, voters: &BTreeSet<NodeId>, map: &ClusterMap) -> bool {
-    let clocks = node_clocks(peers, local, local_ms(), mono_now());
-    let of_running_node = || peers.values().find_map(|peer| peer.cluster_time);
-    let time = majority_clock(&clocks, voters, map).or_else(cluster_offset).or_else(of_running_node);
-    time.inspect(|offset| CLUSTER_TIME.store(offset.0, Relaxed)).is_some()
+/// Whether the cluster time is known.
+#[must_use]
+pub fn is_known() -> bool {
+    cluster_offset().is_some()
+}
+
+/// Keeps the cluster time up to date, and logs when the local clock becomes wrong or right.
+#[derive(Default)]
+pub(crate) struct ClockMonitor {
+    was_wrong: bool,
+}
+
+impl ClockMonitor {
+    /// Updates the cluster time from the heartbeats of the attached node that is best informed.
+    pub fn update(&mut self, nodes: &AttachedNodes) {
+        let informed = nodes
+            .iter()
+            .max_by_key(|(_, node)| (!node.local.cluster_map().nodes.is_empty(), node.reachable_count()));
+        let Some((id, node)) = informed else { return };
+        let (voters, map) = (node.local.raft_status().voters, node.local.cluster_map());
+        let time = node.connections.with_table(|table| {
+            let clocks = node_clocks(&table.peers, *id, local_ms(), mono_now());
+            let of_running_node = || table.peers.values().find_map(|peer| peer.cluster_time);
+            majority_clock(&clocks, &voters, &map).or_else(cluster_offset).or_else(of_running_node)
+        });
+        let Some(time) = time else { return };
+        CLUSTER_TIME.store(time.0, Relaxed);
+        let is_wrong = is_wrong();
+        match (std::mem::replace(&mut self.was_wrong, is_wrong), is_wrong) {
+            (false, true) => tracing::error!(
+                ahead_seconds = (ClockOffset::of(local_ms(), mono_now()).0 - time.0) / 1_000,
+                "this machine's clock is wrong; the node uses the time of the majority and fails its health check until the clock is set"
+            ),
+            (true, false) => tracing::info!("this machine's clock agrees with the cluster again"),
+            _ => {}
+        }
+    }
 }
 
 /// Returns how far the clocks of the local node and its reachable peers are ahead of the cluster

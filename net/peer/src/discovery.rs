@@ -27,15 +27,16 @@ use std::{
 use aws_lc_rs::hmac;
 use socket2::{Domain, Socket, Type};
 use stria_base::Secret;
+use stria_supervisor::reachable_peers;
 use tokio::{
     net::{UdpSocket, lookup_host},
     time::{interval, sleep, timeout},
 };
 
-use crate::{
-    LocalNode, clock::mono_now, connections::DISCOVERED_ADDRESSES_MAX, endpoint::Endpoint, secret::derive_key,
-};
+use crate::{clock::mono_now, endpoint::Endpoint, secret::derive_key};
 
+/// Maximum number of discovered addresses. An attacker can replay a broadcast from many addresses.
+const DISCOVERED_ADDRESSES_MAX: usize = 256;
 const MAGIC: [u8; 8] = *b"stria/b1";
 const MESSAGE_BYTES: usize = 11;
 const DATAGRAM_BYTES: usize = MESSAGE_BYTES + 32;
@@ -89,11 +90,11 @@ impl Discovery {
     }
 }
 
-/// Runs the configured discovery method, if any, for the lifetime of the node.
-pub(crate) async fn run<N: LocalNode>(endpoint: Rc<Endpoint<N>>) {
-    match &endpoint.options.discovery {
+/// Runs the configured discovery method, if any, for the lifetime of the port.
+pub(crate) async fn run(endpoint: Rc<Endpoint>) {
+    match &endpoint.host.options.discovery {
         Some(Discovery::Broadcast) => {
-            match BroadcastSockets::new(endpoint.listen, &endpoint.options.secret) {
+            match BroadcastSockets::new(endpoint.host.listen, &endpoint.credentials.secret) {
                 Ok(beacon) => run_broadcast(&beacon, &endpoint).await,
                 Err(error) => {
                     tracing::error!(%error, "cannot start broadcast discovery; other nodes will not find this one")
@@ -107,18 +108,40 @@ pub(crate) async fn run<N: LocalNode>(endpoint: Rc<Endpoint<N>>) {
     }
 }
 
-/// Whether this node has no cluster, reaches no peer, or cannot reach a node of the cluster map.
-fn is_missing_peers<N: LocalNode>(endpoint: &Endpoint<N>) -> bool {
-    let (map, local, now) = (endpoint.node.cluster_map(), endpoint.options.identity.node, mono_now());
-    !endpoint.node.raft_status().has_cluster()
-        || endpoint.connections.with_table(|table| {
-            table.reachable(now).is_empty() || !table.unreachable(&map, local, now).is_empty()
-        })
+/// Whether an attached node has no cluster, reaches no other host, or cannot reach a node of the
+/// cluster map that is on another host.
+fn is_missing_peers(endpoint: &Endpoint) -> bool {
+    let now = mono_now();
+    endpoint.host.nodes().iter().any(|(id, node)| {
+        let is_missing = node.connections.with_table(|table| {
+            let unreachable = table.unreachable(&node.local.cluster_map(), *id, now);
+            reachable_peers(&table.peers, now).all(|(_, peer)| peer.is_sibling())
+                || unreachable.into_iter().any(|id| !node.connections.is_local(id))
+        });
+        is_missing || !node.local.raft_status().has_cluster()
+    })
 }
 
-async fn run_broadcast<N: LocalNode>(beacon: &BroadcastSockets, endpoint: &Endpoint<N>) {
+/// Records an address that discovery has found.
+fn record_discovered(endpoint: &Endpoint, address: String) {
+    endpoint.update_hosts(|hosts| {
+        if hosts.discovered.len() < DISCOVERED_ADDRESSES_MAX || hosts.discovered.contains_key(&address) {
+            hosts.discovered.insert(address, mono_now());
+        }
+    });
+}
+
+/// Records that a discovery attempt has run, and its error if it failed.
+fn record_attempt(endpoint: &Endpoint, error: Option<String>) {
+    endpoint.update_hosts(|hosts| {
+        hosts.discovery_started_at.get_or_insert_with(mono_now);
+        hosts.discovery_error = error;
+    });
+}
+
+async fn run_broadcast(beacon: &BroadcastSockets, endpoint: &Endpoint) {
     let mut searches = interval(SEARCH_INTERVAL);
-    endpoint.connections.record_discovery_attempt(None);
+    record_attempt(endpoint, None);
     loop {
         tokio::select! {
             _ = searches.tick() => {
@@ -127,29 +150,26 @@ async fn run_broadcast<N: LocalNode>(beacon: &BroadcastSockets, endpoint: &Endpo
                 }
             }
             received = beacon.next_node() => match received {
-                Ok(address) => endpoint.connections.record_discovered(address.to_string()),
+                Ok(address) => record_discovered(endpoint, address.to_string()),
                 Err(_) => sleep(SEARCH_INTERVAL).await,
             }
         }
     }
 }
 
-async fn run_dns<N: LocalNode>(method: &Discovery, name: &str, endpoint: &Endpoint<N>) {
+async fn run_dns(method: &Discovery, name: &str, endpoint: &Endpoint) {
     let mut was_failing = false;
     loop {
         if is_missing_peers(endpoint) {
-            let found = resolve(method, endpoint.listen).await;
-            found
-                .iter()
-                .flatten()
-                .for_each(|address| endpoint.connections.record_discovered(address.clone()));
+            let found = resolve(method, endpoint.host.listen).await;
+            found.iter().flatten().for_each(|address| record_discovered(endpoint, address.clone()));
             if let (Err(error), false) = (&found, was_failing) {
                 tracing::warn!(name, %error, "cannot resolve the DNS name in --seeds; retrying");
             }
             was_failing = found.is_err();
             let error =
                 found.err().map(|error| format!("an address for the name {name} in --seeds ({error})"));
-            endpoint.connections.record_discovery_attempt(error);
+            record_attempt(endpoint, error);
         }
         sleep(SEARCH_INTERVAL).await;
     }

@@ -1,147 +1,159 @@
-//! The local end of all control connections, and the interface to the server behind it.
+//! The state and the main loop of the `peers` thread.
+//!
+//! One timer drives the whole host. Every [`TICK_INTERVAL`] it updates the cluster time and wakes
+//! the tasks of the attached nodes. Every [`HEARTBEAT_INTERVAL`], and whenever a node attaches or
+//! detaches, it also starts a round of heartbeats: in memory among the attached nodes, and on each
+//! outbound connection.
 
-use std::{cell::RefCell, collections::BTreeMap, io, net::SocketAddr, os::fd::OwnedFd, rc::Rc, sync::Arc};
-
-use stria_base::{CoreId, PgId, Secret};
-use stria_placement::{ClusterMap, Node, NodeId, VERSION_MAX, VERSION_MIN};
-use stria_supervisor::{Heartbeat, RaftStatus};
-use tokio::{net::TcpListener, task::spawn_local};
-
-use crate::{
-    Discovery, PeerConnections, clock, connections, discovery, error::PeerError, identity::Identity,
-    join::JoinBundle, listener,
+use std::{
+    cell::RefCell, collections::BTreeSet, net::SocketAddr, os::fd::OwnedFd, rc::Rc, sync::Arc, time::Duration,
 };
 
-/// The parts of the server that control connections need. All methods run on the peer thread, and
-/// must not block.
-pub trait LocalNode: 'static {
-    /// Returns a heartbeat with the node's state: incarnation, store, Raft status and statistics.
-    /// This crate fills in the identity, version, clock, connection and cluster map fields.
-    fn heartbeat(&self) -> Heartbeat;
+use stria_placement::{ClusterMap, NodeId};
+use stria_runtime::Inbox;
+use stria_supervisor::{HEARTBEAT_INTERVAL, Heartbeat, HostTable, MonoTime, Peer};
+use tokio::{
+    net::TcpListener,
+    sync::{mpsc, watch},
+    task::spawn_local,
+    time::{MissedTickBehavior, interval},
+};
 
-    /// Returns the latest cluster map.
-    fn cluster_map(&self) -> Arc<ClusterMap>;
+use crate::{
+    addresses::AddressBook,
+    attached::{AttachedNode, Route},
+    clock::{self, mono_now},
+    connections::Dialer,
+    discovery,
+    heartbeats::{HostHeader, HostHeartbeat, NodeTable},
+    listener,
+    port::{AttachedNodes, Host, HostCredentials, TaskSpawner},
+};
 
-    /// Returns the Raft membership and leader.
-    fn raft_status(&self) -> RaftStatus;
-
-    /// Handles a peer's Raft request. Returns `None` if this node cannot or may not respond.
-    fn handle_raft_request(&self, request: Vec<u8>) -> impl Future<Output = Option<Vec<u8>>>;
-
-    /// Returns the encoded status of the local replica of `pg`, or `None` if it is not available.
-    fn replica_status(&self, pg: PgId) -> impl Future<Output = Option<Vec<u8>>>;
-
-    /// Passes an inbound connection to the data core that its preamble addresses.
-    fn accept_data_connection(&self, core: CoreId, connection: OwnedFd);
-}
-
-/// The settings of the node port.
-pub struct PeerOptions {
-    /// This node's id and TLS configuration.
-    pub identity: Identity,
-    /// The cluster secret, which authenticates discovery datagrams and join tokens.
-    pub secret: Secret,
-    /// The addresses of nodes to connect to, as `HOST:PORT`.
-    pub seeds: Vec<String>,
-    /// The method for finding further nodes, if any.
-    pub discovery: Option<Discovery>,
-    /// A random id of this process.
-    pub process_id: u64,
-    /// The settings and key files that this node hands to joining nodes.
-    pub bundle: JoinBundle,
-}
+/// Time between two ticks of a host's timer.
+pub const TICK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The state that the listener, the outbound connections and discovery share.
-pub(crate) struct Endpoint<N> {
-    pub options: PeerOptions,
-    /// The address to which the node port is bound.
-    pub listen: SocketAddr,
-    pub connections: PeerConnections,
-    pub node: N,
-    /// The nodes of the latest cluster map that a heartbeat has used, and their revision.
-    nodes: RefCell<(Arc<BTreeMap<NodeId, Node>>, u64)>,
+pub(crate) struct Endpoint {
+    pub host: Arc<Host>,
+    pub credentials: HostCredentials,
+    /// For each data core, the inbox that receives its connections from other hosts.
+    pub data_cores: Vec<Inbox<OwnedFd>>,
+    pub addresses: RefCell<AddressBook>,
+    /// Changes when a round of heartbeats starts.
+    pub rounds: watch::Sender<()>,
+    initial_nodes: Arc<BTreeSet<NodeId>>,
+    /// The distinct node tables in the latest heartbeat.
+    node_tables: RefCell<Vec<NodeTable>>,
 }
 
-/// Spawns the tasks that accept connections on `listener`, connect to all peers and run discovery.
-/// Must be called inside a tokio `LocalSet`, with which the tasks end.
-///
-/// # Errors
-/// If the listener's address cannot be read.
-pub fn spawn(
-    options: PeerOptions,
+/// Waits for the cluster secret, and then serves the port. Never returns.
+pub(crate) async fn run(
+    host: Arc<Host>,
     listener: TcpListener,
-    connections: PeerConnections,
-    node: impl LocalNode,
-) -> io::Result<()> {
+    data_cores: Vec<Inbox<OwnedFd>>,
+    mut tasks: mpsc::UnboundedReceiver<TaskSpawner>,
+) {
+    let mut attached = host.attached.subscribe();
+    drop(attached.wait_for(|_| host.credentials.get().is_some()).await);
     let endpoint = Rc::new(Endpoint {
-        options,
-        listen: listener.local_addr()?,
-        connections,
-        node,
-        nodes: RefCell::default(),
+        credentials: host.credentials.get().expect("the wait has ended").clone(),
+        initial_nodes: Arc::new(host.options.initial_nodes.iter().copied().collect()),
+        host,
+        data_cores,
+        addresses: RefCell::default(),
+        rounds: watch::Sender::default(),
+        node_tables: RefCell::default(),
     });
     spawn_local(listener::accept_connections(listener, endpoint.clone()));
     spawn_local(discovery::run(endpoint.clone()));
-    spawn_local(connections::maintain_connections(endpoint));
-    Ok(())
+    let (mut dialer, mut ticks) = (Dialer::default(), interval(TICK_INTERVAL));
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let (mut next_round_at, mut clock) = (MonoTime::default(), clock::ClockMonitor::default());
+    loop {
+        let is_round_due = tokio::select! {
+            _ = ticks.tick() => {
+                // The woken tasks run after the rest of this iteration.
+                endpoint.host.tick.notify_waiters();
+                mono_now() >= next_round_at
+            }
+            _ = attached.changed() => true,
+            Some(spawn) = tasks.recv() => {
+                spawn();
+                false
+            }
+        };
+        let nodes = endpoint.host.nodes();
+        if is_round_due {
+            // Aim between two ticks, so that jitter does not postpone a round.
+            next_round_at = mono_now() + (HEARTBEAT_INTERVAL - TICK_INTERVAL / 2);
+            endpoint.exchange_among_siblings(&nodes);
+            dialer.update(&endpoint, &nodes);
+            endpoint.rounds.send_replace(());
+        }
+        clock.update(&nodes);
+    }
 }
 
-impl<N: LocalNode> Endpoint<N> {
-    /// Builds this node's current heartbeat.
-    pub fn heartbeat(&self) -> Heartbeat {
-        let PeerOptions { identity, bundle, .. } = &self.options;
-        let (reachable, advertised_address) = self.connections.with_table(|table| {
-            (table.reachable(clock::mono_now()), table.own_seed.as_ref().map(|own| own.seed.clone()))
-        });
-        let (map, mut nodes) = (self.node.cluster_map(), self.nodes.borrow_mut());
-        if *nodes.0 != map.nodes {
-            *nodes = (Arc::new(map.nodes.clone()), nodes.1 + 1);
-        }
-        let state = self.node.heartbeat();
-        Heartbeat {
-            stats: self
-                .connections
-                .with_table(|table| state.stats.with_round_trip(&table.peers, clock::mono_now())),
-            node: identity.node,
-            protocol_version: VERSION_MIN,
-            version_max: Some(VERSION_MAX),
-            nodes: nodes.0.clone(),
-            nodes_revision: Some(nodes.1),
-            process_id: self.options.process_id,
-            pg_count: bundle.pg_count,
-            key_ids: bundle.key_ids.clone(),
-            root_credentials_hash: Some(bundle.root_credentials_hash),
+impl Endpoint {
+    /// Builds the current heartbeat of `nodes`.
+    pub fn heartbeat(&self, nodes: &AttachedNodes) -> HostHeartbeat {
+        let options = &self.host.options;
+        let header = HostHeader {
+            process_id: options.process_id,
             clock_ms: Some(clock::local_ms()),
             cluster_time_ms: clock::cluster_ms(),
-            reachable,
-            uses_discovery: self.options.discovery.is_some(),
-            advertised_address,
-            ..state
+            initial_nodes: self.initial_nodes.clone(),
+            uses_discovery: options.discovery.is_some(),
+            advertised_address: self.addresses.borrow().hosts.own_seed.as_ref().map(|own| own.seed.clone()),
+            ..HostHeader::new(options.host)
+        };
+        let heartbeat_of = |(id, node): (&NodeId, &Arc<AttachedNode>)| {
+            let (state, now) = (node.local.heartbeat(), mono_now());
+            let heartbeat = node.connections.with_table(|table| Heartbeat {
+                node: *id,
+                stats: state.stats.with_round_trip(&table.peers, now),
+                reachable: table.reachable(now),
+                nodes: self.node_table(&node.local.cluster_map()),
+                pg_count: node.bundle.pg_count,
+                key_ids: node.bundle.key_ids.clone(),
+                root_credentials_hash: Some(node.bundle.root_credentials_hash),
+                ..state
+            });
+            Arc::new(header.complete(heartbeat))
+        };
+        let nodes: Vec<_> = nodes.iter().map(heartbeat_of).collect();
+        let is_used = |table: &NodeTable| nodes.iter().any(|node| Arc::ptr_eq(&node.nodes, table));
+        self.node_tables.borrow_mut().retain(is_used);
+        HostHeartbeat { header, nodes }
+    }
+
+    /// Returns the nodes of `map`, which are copied only if no sibling has the same.
+    fn node_table(&self, map: &ClusterMap) -> NodeTable {
+        let mut tables = self.node_tables.borrow_mut();
+        tables.iter().find(|table| ***table == map.nodes).cloned().unwrap_or_else(|| {
+            let table = Arc::new(map.nodes.clone());
+            tables.push(table.clone());
+            table
+        })
+    }
+
+    /// Gives each attached node the heartbeats of the others.
+    fn exchange_among_siblings(&self, nodes: &AttachedNodes) {
+        let (heartbeats, now) = (self.heartbeat(nodes).nodes, mono_now());
+        let peers = heartbeats.into_iter().map(|heartbeat| Peer::sibling(heartbeat, now));
+        let responses: Vec<_> = peers.zip(nodes.values().cloned().map(Route::Sibling)).collect();
+        for node in nodes.values() {
+            node.set_hosts(&self.addresses.borrow().hosts);
+            node.record_heartbeats(self.host.options.process_id, &responses, nodes);
         }
     }
 
-    /// Checks that a peer supports the required protocol version and belongs to this cluster.
-    ///
-    /// A matching secret is not enough. The peer may belong to a cluster that was recreated with
-    /// the same secret, whose elections must not affect this one. It may also have lost its data
-    /// directory, and would then vote without the entries that it acknowledged.
-    pub fn check_peer(&self, peer: &Heartbeat) -> Result<(), PeerError> {
-        let map = self.node.cluster_map();
-        if !peer.is_compatible(map.version.required) {
-            return Err(PeerError::IncompatibleRelease);
-        }
-        if peer.has_conflicting_store(&map.nodes) {
-            return Err(PeerError::DifferentCluster(peer.node));
-        }
-        if !stria_supervisor::disaster::admits_generation(&self.node.cluster_map(), peer) {
-            return Err(PeerError::DifferentGeneration(peer.node));
-        }
-        // Different root credentials cause only a warning, because they are rotated one node at a
-        // time.
-        if peer.root_credentials_hash.is_some_and(|hash| hash != self.options.bundle.root_credentials_hash) {
-            tracing::warn!(node = %peer.node, "peer has different root credentials; configure the same ones on all nodes");
-        }
-        Ok(())
+    /// Changes the host table, and publishes it to all attached nodes.
+    pub fn update_hosts(&self, update: impl FnOnce(&mut HostTable)) {
+        let hosts = &mut self.addresses.borrow_mut().hosts;
+        update(Arc::make_mut(hosts));
+        self.host.nodes().values().for_each(|node| node.set_hosts(hosts));
     }
 }
 

@@ -12,6 +12,8 @@ pub(crate) enum PeerError {
     Io(io::Error),
     #[error("invalid message: {0}")]
     InvalidMessage(#[from] serde_json::Error),
+    #[error("invalid message: a heartbeat refers to a node table that was not sent")]
+    UnknownNodeTable,
     #[error("timed out")]
     Timeout,
     #[error("connection lost")]
@@ -24,13 +26,13 @@ pub(crate) enum PeerError {
     DifferentCluster(NodeId),
     #[error("node {0} was left out of a disaster recovery, or was recovered separately")]
     DifferentGeneration(NodeId),
-    #[error("the peer also has --node-id {0}; give each node a unique id")]
+    #[error("the peer also has node {0}; give each host a unique --node-id")]
     SameNodeId(NodeId),
-    #[error("the peer and {other_address} both have --node-id {node}; give each node a unique id")]
+    #[error("the peer and {other_address} both have node {node}; give each host a unique --node-id")]
     DuplicateNodeId { node: NodeId, other_address: String },
     #[error("the connection is forwarded to {0}; behind NAT or a proxy, list the nodes in --seeds")]
     Forwarded(SocketAddr),
-    #[error("the peer claims to be node {0}, but its certificate names another node")]
+    #[error("the peer claims to be node {0}, but its certificate names another host")]
     CertificateMismatch(NodeId),
 }
 

@@ -9,6 +9,7 @@ use std::io;
 
 use bytes::BytesMut;
 use serde::Serialize;
+use stria_placement::NodeId;
 use stria_rpc::frame::{HEAD_BYTES, Head, MESSAGE_BYTES_MAX, decode};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
@@ -49,6 +50,32 @@ pub(crate) struct Message {
     pub request_id: u32,
     pub kind: MessageKind,
     pub body: Vec<u8>,
+}
+
+/// The nodes between which a request on a control connection travels. It follows the body of every
+/// request but a heartbeat, as two u16 little-endian.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Envelope {
+    pub source: NodeId,
+    /// Ignored in a request for the join bundle, to which any node of the host may respond.
+    pub target: NodeId,
+}
+
+impl Envelope {
+    /// Appends the envelope to `body`.
+    pub fn seal(self, mut body: Vec<u8>) -> Vec<u8> {
+        body.extend([self.source, self.target].into_iter().flat_map(|id| id.0.to_le_bytes()));
+        body
+    }
+
+    /// Removes the envelope from `body`. Returns `None` if the body is too short.
+    pub fn open(body: &mut Vec<u8>) -> Option<Self> {
+        let (rest, target) = body.split_last_chunk()?;
+        let (rest, source) = rest.split_last_chunk()?;
+        let [source, target] = [*source, *target].map(u16::from_le_bytes).map(NodeId);
+        body.truncate(rest.len());
+        Some(Self { source, target })
+    }
 }
 
 /// Encodes a message body as JSON.

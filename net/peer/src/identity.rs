@@ -1,9 +1,9 @@
-//! A node's TLS identity, generated at every start from the cluster secret.
+//! A host's TLS identity, generated at every start from the cluster secret.
 //!
 //! The key of the cluster's certificate authority (CA) is derived from the secret and never stored,
-//! so each node issues its own certificate. Connections use mutual TLS: both ends must know the
-//! secret, and each learns the other's node id from its certificate. Anyone who has the secret can
-//! therefore impersonate any node.
+//! so each host issues its own certificate. Connections use mutual TLS: both ends must know the
+//! secret, and each learns the other's host id from its certificate. A certificate covers all nodes
+//! that [belong to](NodeId::belongs_to) its host. Anyone who has the secret can impersonate any.
 //!
 //! A new node that has only a join token has no certificate. It can connect only to the join
 //! channel.
@@ -30,9 +30,9 @@ use zeroize::Zeroizing;
 use crate::secret::derive_key;
 
 /// The ALPN name for control and data connections. It changes when the framing changes.
-const PROTOCOL: &[u8] = b"stria-node/2";
+const PROTOCOL: &[u8] = b"stria-node/3";
 /// The ALPN name for the join channel.
-const JOIN_PROTOCOL: &[u8] = b"stria-join/2";
+const JOIN_PROTOCOL: &[u8] = b"stria-join/3";
 /// Size of an Ed25519 key (private or public), and of every key derived from the cluster secret.
 pub const KEY_BYTES: usize = 32;
 /// Size of the HMAC that follows the preamble of a data connection.
@@ -41,11 +41,11 @@ pub const PREAMBLE_MAC_BYTES: usize = 32;
 const ED25519_PKCS8_PREFIX: [u8; 16] =
     [0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20];
 
-/// A node's id and its TLS configurations for the node port. Cheap to clone.
+/// A host's id and its TLS configurations for the node port. Cheap to clone.
 #[derive(Clone)]
 pub struct Identity {
-    /// The node id in the certificate.
-    pub node: NodeId,
+    /// The host id in the certificate.
+    pub host: NodeId,
     /// The configuration for outbound connections.
     pub client: Arc<ClientConfig>,
     /// The configuration for inbound connections, which requires a client certificate.
@@ -56,10 +56,10 @@ pub struct Identity {
     preamble_key: Arc<hmac::Key>,
 }
 
-/// Returns the TLS server name that only this node's certificate has.
+/// Returns the TLS server name that only this host's certificate has.
 #[must_use]
-pub fn server_name(node: NodeId) -> ServerName<'static> {
-    let name = format!("node-{node}.stria.internal");
+pub fn server_name(host: NodeId) -> ServerName<'static> {
+    let name = format!("node-{host}.stria.internal");
     name.try_into().expect("letters, digits, dots and dashes make a name")
 }
 
@@ -69,14 +69,14 @@ pub fn any_node_server_name() -> ServerName<'static> {
     ServerName::try_from("node.stria.internal").expect("a name")
 }
 
-/// Whether a peer's verified certificate chain belongs to `node`.
+/// Whether a peer's verified certificate chain belongs to `host`.
 #[must_use]
-pub fn is_certificate_of_node(certificates: Option<&[CertificateDer<'_>]>, node: NodeId) -> bool {
+pub fn is_certificate_of_host(certificates: Option<&[CertificateDer<'_>]>, host: NodeId) -> bool {
     let first = certificates.and_then(<[_]>::first).and_then(|first| ParsedCertificate::try_from(first).ok());
-    first.is_some_and(|certificate| verify_server_name(&certificate, &server_name(node)).is_ok())
+    first.is_some_and(|certificate| verify_server_name(&certificate, &server_name(host)).is_ok())
 }
 
-/// Returns the node id in a peer's verified certificate chain, if it has one.
+/// Returns the host id in a peer's verified certificate chain, if it has one.
 #[must_use]
 pub fn certified_node(certificates: &[CertificateDer<'_>]) -> Option<NodeId> {
     let certificate = ParsedCertificate::try_from(certificates.first()?).ok()?;
@@ -85,17 +85,17 @@ pub fn certified_node(certificates: &[CertificateDer<'_>]) -> Option<NodeId> {
 }
 
 impl Identity {
-    /// Generates a key pair and issues a certificate for `node`.
+    /// Generates a key pair and issues a certificate for `host`.
     ///
     /// # Panics
     /// If the kernel provides no random bytes.
     #[must_use]
-    pub fn new(node: NodeId, secret: &Secret) -> Self {
+    pub fn new(host: NodeId, secret: &Secret) -> Self {
         let authority = authority(secret);
         let key = KeyPair::generate_for(&PKCS_ED25519).expect("the kernel has random bytes");
-        let names = [server_name(node), any_node_server_name()].map(|name| name.to_str().into_owned());
+        let names = [server_name(host), any_node_server_name()].map(|name| name.to_str().into_owned());
         let mut params = CertificateParams::new(names).expect("names of ASCII letters");
-        params.distinguished_name.push(DnType::CommonName, format!("stria node {node}"));
+        params.distinguished_name.push(DnType::CommonName, format!("stria host {host}"));
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         let certificate = params.signed_by(&key, &authority).expect("a valid key signs");
@@ -128,7 +128,7 @@ impl Identity {
         let key = derive_key(secret, b"connection to a data core");
         let preamble_key = Arc::new(hmac::Key::new(hmac::HMAC_SHA256, &key[..]));
         let (client, server, join_server) = (Arc::new(client), Arc::new(server), Arc::new(join_server));
-        Self { node, client, server, join_server, preamble_key }
+        Self { host, client, server, join_server, preamble_key }
     }
 
     /// Returns the HMAC that must follow the preamble of a data connection. It keeps
@@ -214,8 +214,8 @@ mod tests {
             deliver(&mut server, &mut client)?;
         }
         Ok((
-            is_certificate_of_node(client.peer_certificates(), NodeId(2)),
-            is_certificate_of_node(server.peer_certificates(), NodeId(1)),
+            is_certificate_of_host(client.peer_certificates(), NodeId(2)),
+            is_certificate_of_host(server.peer_certificates(), NodeId(1)),
         ))
     }
 

@@ -1,7 +1,8 @@
 //! The join protocol, by which a new node obtains the settings and keys of an existing cluster.
 //!
 //! Before a new node creates its store, it needs the cluster's [`JoinBundle`]: the PG count, the
-//! root credentials and the encryption keys. There are two ways to get it:
+//! root credentials and the encryption keys. It takes that of a running sibling
+//! ([`NodePort::sibling_bundle`](crate::NodePort::sibling_bundle)), or else asks another host:
 //!
 //! - A node that knows the cluster secret opens an ordinary control connection to each seed and
 //!   requests the bundle ([`fetch_bundle`]). If no seed has a cluster, the node is one of the
@@ -13,21 +14,22 @@
 //! Keys are thus sent only over TLS, only by a node that knows the secret, and only to a client
 //! that has the secret or a valid token. They never pass through Raft, whose log would retain them.
 
-use std::{collections::BTreeMap, io, time::Duration};
+use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
 use serde::{Deserialize, Serialize};
 use stria_base::Secret;
-use stria_placement::{VERSION_MAX, VERSION_MIN};
+use stria_placement::NodeId;
 use stria_supervisor::Heartbeat;
 use tokio::{io::AsyncWriteExt, net::TcpStream, task::JoinSet, time::timeout};
-use tokio_rustls::TlsAcceptor;
+use tokio_rustls::{TlsAcceptor, client::TlsStream};
 
 use crate::{
-    CONTROL_CHANNEL, JOIN_CHANNEL, LocalNode, clock,
+    CONTROL_CHANNEL, JOIN_CHANNEL, clock,
     connections::connect,
     endpoint::Endpoint,
     error::PeerError,
-    frames::{self, Message, MessageKind, to_json},
+    frames::{self, Envelope, Message, MessageKind, to_json},
+    heartbeats::{HeartbeatCodec, HostHeader, HostHeartbeat},
     identity::{self, Identity},
     token::{self, CREDENTIAL_BYTES, JoinToken, TokenError},
 };
@@ -72,27 +74,32 @@ enum TokenResponse {
     Rejected(TokenError),
 }
 
-/// Requests the join bundle from all `seeds` at once, and returns the first one. Returns `None` if
-/// no seed belongs to a cluster or responds in time.
-pub async fn fetch_bundle(seeds: Vec<String>, identity: &Identity) -> Option<JoinBundle> {
+/// Opens a control connection outside any port, and announces `nodes` on it. Returns the connection
+/// and the peer's heartbeat.
+async fn handshake(
+    address: &str,
+    identity: &Identity,
+    nodes: &[NodeId],
+) -> Result<(TlsStream<TcpStream>, HostHeartbeat), PeerError> {
+    let mut stream = connect(address, CONTROL_CHANNEL, identity.client.clone()).await?;
+    let nodes = nodes.iter().map(|node| Arc::new(Heartbeat { node: *node, ..Heartbeat::default() }));
+    let request = HostHeartbeat { header: HostHeader::new(identity.host), nodes: nodes.collect() };
+    let mut codec = HeartbeatCodec::default();
+    let response = frames::round_trip(&mut stream, MessageKind::Heartbeat, codec.encode(&request)).await?;
+    Ok((stream, codec.decode(&response)?))
+}
+
+/// Requests the join bundle for `node` from all `seeds` at once, and returns the first one. Returns
+/// `None` if no seed belongs to a cluster or responds in time.
+pub async fn fetch_bundle(seeds: Vec<String>, identity: &Identity, node: NodeId) -> Option<JoinBundle> {
     let mut requests = JoinSet::new();
     for seed in seeds {
-        let (tls, heartbeat) = (
-            identity.client.clone(),
-            Heartbeat {
-                node: identity.node,
-                protocol_version: VERSION_MIN,
-                version_max: Some(VERSION_MAX),
-                ..Heartbeat::default()
-            },
-        );
+        let identity = identity.clone();
         requests.spawn(async move {
-            let mut stream = connect(&seed, CONTROL_CHANNEL, tls).await.ok()?;
-            frames::round_trip(&mut stream, MessageKind::Heartbeat, to_json(&heartbeat)).await.ok()?;
-            serde_json::from_slice(
-                &frames::round_trip(&mut stream, MessageKind::Join, Vec::new()).await.ok()?,
-            )
-            .ok()
+            let (mut stream, peer) = handshake(&seed, &identity, &[node]).await.ok()?;
+            let request = Envelope { source: node, target: peer.header.id }.seal(Vec::new());
+            let response = frames::round_trip(&mut stream, MessageKind::Join, request).await.ok()?;
+            serde_json::from_slice(&response).ok()
         });
     }
     let first = async {
@@ -111,15 +118,13 @@ pub async fn fetch_bundle(seeds: Vec<String>, identity: &Identity) -> Option<Joi
 pub async fn fetch_heartbeats(addresses: Vec<String>, identity: &Identity) -> Vec<Heartbeat> {
     let mut requests = JoinSet::new();
     for address in addresses {
-        let (tls, heartbeat) =
-            (identity.client.clone(), Heartbeat { node: identity.node, ..Heartbeat::default() });
+        let identity = identity.clone();
         requests.spawn(timeout(TOKEN_TIMEOUT, async move {
-            let mut stream = connect(&address, CONTROL_CHANNEL, tls).await.ok()?;
-            let response = frames::round_trip(&mut stream, MessageKind::Heartbeat, to_json(&heartbeat)).await;
-            serde_json::from_slice(&response.ok()?).ok()
+            handshake(&address, &identity, &[]).await.map(|(_, peer)| peer.nodes)
         }));
     }
-    requests.join_all().await.into_iter().flatten().flatten().collect()
+    let responses = requests.join_all().await.into_iter().flatten().flatten();
+    responses.flatten().map(Arc::unwrap_or_clone).collect()
 }
 
 /// Presents `token` to all `seeds` at once. Returns the cluster secret and the join bundle from the
@@ -158,19 +163,16 @@ async fn send_join_token(token: &JoinToken, address: &str) -> Result<TokenRespon
 
 /// Serves one request on the join channel and closes the connection. The client is unauthenticated,
 /// so the request may be no larger than a token's credential.
-pub(crate) async fn serve_token<N: LocalNode>(stream: TcpStream, endpoint: &Endpoint<N>) -> io::Result<()> {
-    let (options, client) = (&endpoint.options, stream.peer_addr()?.ip());
-    let mut stream = TlsAcceptor::from(options.identity.join_server.clone()).accept(stream).await?;
+pub(crate) async fn serve_token(stream: TcpStream, endpoint: &Endpoint) -> io::Result<()> {
+    let (credentials, client) = (&endpoint.credentials, stream.peer_addr()?.ip());
+    let mut stream = TlsAcceptor::from(credentials.identity.join_server.clone()).accept(stream).await?;
     let request = frames::read(&mut stream, CREDENTIAL_BYTES).await?;
-    // Decline until this node has joined a cluster, because its own join bundle may still be
-    // replaced.
-    if request.kind != MessageKind::Join || !endpoint.node.heartbeat().has_cluster {
-        return Err(io::ErrorKind::PermissionDenied.into());
-    }
-    let response = match token::verify(&options.secret, &request.body, clock::now_ms() / 1_000) {
+    let member = endpoint.host.cluster_member().filter(|_| request.kind == MessageKind::Join);
+    let member = member.ok_or(io::ErrorKind::PermissionDenied)?;
+    let response = match token::verify(&credentials.secret, &request.body, clock::now_ms() / 1_000) {
         Ok(()) => {
             tracing::info!(%client, "accepted a join token; sending the cluster secret");
-            TokenResponse::Accepted { secret: options.secret.0.clone(), bundle: options.bundle.clone() }
+            TokenResponse::Accepted { secret: credentials.secret.0.clone(), bundle: member.bundle.clone() }
         }
         Err(error) => TokenResponse::Rejected(error),
     };

@@ -9,30 +9,41 @@
 //! | [`CONTROL_CHANNEL`] | certificate | this crate | heartbeats, Raft, status requests |
 //! | [`JOIN_CHANNEL`] | join token | this crate | the cluster secret, for a new node |
 //!
-//! All certificates derive from the cluster secret ([`identity`]). [`spawn`] starts the listener,
-//! the outbound control connections and discovery on a tokio thread that never waits for a drive.
-//! The server plugs in through the [`LocalNode`] trait.
+//! A host has one [`NodePort`], to which its nodes attach and from which they detach at any time.
+//! Its `peers` thread runs the listener, discovery and one outbound control connection to each
+//! other host, and never waits for a drive. A node plugs in through the [`LocalNode`] trait, and
+//! reaches siblings and remote nodes alike through its [`PeerConnections`]. All certificates derive
+//! from the cluster secret ([`identity`]).
 
+mod addresses;
+mod attached;
+mod cancellation;
 pub mod clock;
 mod connections;
 mod discovery;
 mod endpoint;
 mod error;
 mod frames;
+mod heartbeats;
 pub mod identity;
 pub mod join;
 pub mod limiter;
 mod listener;
+mod port;
 pub mod secret;
 mod stats;
+#[cfg(test)]
+mod tests;
 pub mod token;
 
 use stria_base::CoreId;
 
-pub use connections::PeerConnections;
+pub use attached::{Attachment, LocalNode, PeerConnections, PendingResponse};
+pub use cancellation::Cancellation;
 pub use discovery::Discovery;
-pub use endpoint::{LocalNode, PeerOptions, spawn};
+pub use endpoint::TICK_INTERVAL;
 pub use frames::MessageKind;
+pub use port::{AttachError, NodePort, PortOptions, block_on_and_shut_down};
 pub use stats::LocalStats;
 
 /// The core id with which a preamble selects a control connection.

@@ -1,7 +1,7 @@
 //! The listener of the node port, which authenticates inbound connections and serves their
 //! requests.
 //!
-//! Control requests are accepted only from a peer whose certificate matches the node id that it
+//! Control requests are accepted only from a peer whose certificate matches the host id that it
 //! claims. Until a connection is authenticated, it is subject to a timeout and a connection limit,
 //! and can do nothing but redeem a join token.
 //!
@@ -9,9 +9,8 @@
 //! clients cannot make that core spend time on TLS handshakes. An eavesdropper can replay the HMAC,
 //! so the core still authenticates the peer by TLS.
 
-use std::{io, rc::Rc, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, io, net::SocketAddr, rc::Rc, sync::Arc, time::Duration};
 
-use stria_base::PgId;
 use stria_placement::{NodeId, NodeState};
 use stria_rpc::frame::{PREAMBLE_BYTES, parse_preamble};
 use stria_supervisor::Heartbeat;
@@ -19,30 +18,33 @@ use tokio::{
     io::{AsyncReadExt, split},
     net::{TcpListener, TcpStream},
     sync::{Semaphore, mpsc},
-    task::spawn_local,
+    task::{JoinSet, spawn_local},
     time::{sleep, timeout},
 };
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
 
 use crate::{
-    CONTROL_CHANNEL, JOIN_CHANNEL, LocalNode,
+    CONTROL_CHANNEL, JOIN_CHANNEL,
     endpoint::{Endpoint, is_direct_connection},
     error::PeerError,
-    frames::{self, BODY_BYTES_MAX, Message, MessageKind, to_json},
+    frames::{self, BODY_BYTES_MAX, Envelope, Message, MessageKind, to_json},
+    heartbeats::{HeartbeatCodec, HostHeartbeat},
     identity::{self, PREAMBLE_MAC_BYTES},
     join,
     limiter::{ConnectionLimiter, EvictionExemption},
+    port::Host,
 };
 
 /// Time that an inbound connection has to authenticate.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay after a failed `accept`, which means that the process is out of descriptors or memory.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Maximum number of requests in progress on one connection.
-const REQUESTS_MAX: usize = 256;
+/// Maximum number of requests in progress on one connection for one node. Further ones are
+/// declined, because waiting for a hung node would stall the requests for its siblings.
+pub(crate) const REQUESTS_MAX: usize = 256;
 
 /// Accepts connections on the node port. Never returns.
-pub(crate) async fn accept_connections<N: LocalNode>(listener: TcpListener, endpoint: Rc<Endpoint<N>>) {
+pub(crate) async fn accept_connections(listener: TcpListener, endpoint: Rc<Endpoint>) {
     let mut unauthenticated = ConnectionLimiter::default();
     loop {
         let Ok((stream, client)) = listener.accept().await else {
@@ -51,10 +53,10 @@ pub(crate) async fn accept_connections<N: LocalNode>(listener: TcpListener, endp
         };
         let endpoint = endpoint.clone();
         let handshake = spawn_local(async move {
-            if let Ok(Ok(Some((node, stream)))) =
+            if let Ok(Ok(Some((peer, stream)))) =
                 timeout(HANDSHAKE_TIMEOUT, dispatch(stream, &endpoint)).await
             {
-                spawn_local(serve_control_connection(node, stream, endpoint));
+                spawn_local(serve_control_connection(peer, stream, endpoint));
             }
         });
         unauthenticated.add(client.ip(), handshake.abort_handle(), EvictionExemption::default());
@@ -63,10 +65,10 @@ pub(crate) async fn accept_connections<N: LocalNode>(listener: TcpListener, endp
 
 /// Reads the preamble and handles the connection accordingly. Returns the authenticated peer and
 /// the stream for a control connection, and `None` for the other channels.
-async fn dispatch<N: LocalNode>(
+async fn dispatch(
     mut stream: TcpStream,
-    endpoint: &Endpoint<N>,
-) -> Result<Option<(NodeId, TlsStream<TcpStream>)>, PeerError> {
+    endpoint: &Endpoint,
+) -> Result<Option<(InboundPeer, TlsStream<TcpStream>)>, PeerError> {
     stream.set_nodelay(true)?;
     let mut preamble = [0; PREAMBLE_BYTES];
     stream.read_exact(&mut preamble).await?;
@@ -76,107 +78,167 @@ async fn dispatch<N: LocalNode>(
         core => {
             let mut mac = [0; PREAMBLE_MAC_BYTES];
             stream.read_exact(&mut mac).await?;
-            if endpoint.options.identity.verify_preamble(&preamble, &mac) {
-                endpoint.node.accept_data_connection(core, stream.into_std()?.into());
+            let cores = &endpoint.data_cores;
+            if endpoint.credentials.identity.verify_preamble(&preamble, &mac) && !cores.is_empty() {
+                // The connection is closed if the inbox is full.
+                let _ = cores[usize::from(core.0) % cores.len()].try_send(stream.into_std()?.into());
             }
         }
     }
     Ok(None)
 }
 
-/// Authenticates a control connection and exchanges the first heartbeats.
-async fn control_handshake<N: LocalNode>(
-    stream: TcpStream,
-    endpoint: &Endpoint<N>,
-) -> Result<(NodeId, TlsStream<TcpStream>), PeerError> {
-    let mut stream = TlsAcceptor::from(endpoint.options.identity.server.clone()).accept(stream).await?;
-    let request = frames::read(&mut stream, BODY_BYTES_MAX).await?;
-    let mut peer: Heartbeat = serde_json::from_slice(&request.body)?;
-    if !identity::is_certificate_of_node(stream.get_ref().1.peer_certificates(), peer.node) {
-        return Err(PeerError::CertificateMismatch(peer.node));
-    }
-    let accepted = stream.get_ref().0.local_addr()?;
-    let uses_discovery = endpoint.options.discovery.is_some() || peer.uses_discovery;
-    peer.listener_address =
-        peer.listener_address.filter(|dialed| !uses_discovery || is_direct_connection(*dialed, accepted));
-    // Send this node's heartbeat before checking the peer's, so that a rejected peer can make the
-    // same check and report the reason.
-    let body = to_json(&Heartbeat { listener_address: Some(accepted), ..endpoint.heartbeat() });
-    frames::write(&mut stream, &Message { body, ..request }).await?;
-    endpoint.check_peer(&peer)?;
-    if peer.process_id != endpoint.options.process_id {
-        endpoint.connections.record_inbound_peer_address(&peer);
-    }
-    Ok((peer.node, stream))
+/// The host at the other end of an inbound control connection.
+struct InboundPeer {
+    codec: HeartbeatCodec,
+    /// The latest heartbeat on this connection. Only the nodes that it lists may send requests.
+    heartbeat: HostHeartbeat,
+    /// The address that the peer has dialed, unless it may be that of a relay.
+    dialed: Option<SocketAddr>,
 }
 
-/// Serves the requests of `node` concurrently until the connection closes.
-async fn serve_control_connection<N: LocalNode>(
-    node: NodeId,
+impl InboundPeer {
+    /// Records the addresses of both ends, if a node of this host admits one of the peer's. This is
+    /// repeated at every heartbeat, because a host that has just started may not know its address.
+    fn record_addresses(&self, endpoint: &Endpoint) {
+        let (header, attached) = (&self.heartbeat.header, endpoint.host.nodes());
+        let is_admitted = |peer: &&Arc<Heartbeat>| attached.values().any(|node| node.admits(peer));
+        let Some(peer) = self.heartbeat.nodes.iter().find(is_admitted) else { return };
+        if header.process_id == endpoint.host.options.process_id {
+            return;
+        }
+        if let Some(address) = &header.advertised_address {
+            endpoint.addresses.borrow_mut().inbound_peers.insert(peer.node, address.clone());
+        }
+        // Keep the first address that works from elsewhere, so that all nodes register the same.
+        let known = endpoint.addresses.borrow().hosts.external_address;
+        let is_better = |dialed: &SocketAddr| {
+            known.is_none_or(|known| known.ip().is_loopback() && !dialed.ip().is_loopback())
+        };
+        if let Some(dialed) = self.dialed.filter(is_better) {
+            endpoint.update_hosts(|hosts| hosts.external_address = Some(dialed));
+        }
+    }
+
+    /// Handles a heartbeat after the handshake, and returns the response. Rejected and removed
+    /// nodes get one too, from which they learn the reason.
+    fn exchange_heartbeats(&mut self, request: &[u8], endpoint: &Endpoint) -> Result<Vec<u8>, PeerError> {
+        let heartbeat = self.codec.decode(request)?;
+        if heartbeat.header.id != self.heartbeat.header.id {
+            return Err(PeerError::CertificateMismatch(heartbeat.header.id));
+        }
+        self.heartbeat = heartbeat;
+        self.record_addresses(endpoint);
+        Ok(self.codec.encode(&endpoint.heartbeat(&endpoint.host.nodes())))
+    }
+
+    /// Removes the envelope from a request. Returns the heartbeat of its source, and its target.
+    fn open(&self, body: &mut Vec<u8>) -> Option<(Arc<Heartbeat>, NodeId)> {
+        let envelope = Envelope::open(body)?;
+        let source = self.heartbeat.nodes.iter().find(|node| node.node == envelope.source)?;
+        Some((source.clone(), envelope.target))
+    }
+}
+
+/// Authenticates a control connection and exchanges the first heartbeats.
+async fn control_handshake(
+    stream: TcpStream,
+    endpoint: &Endpoint,
+) -> Result<(InboundPeer, TlsStream<TcpStream>), PeerError> {
+    let mut stream = TlsAcceptor::from(endpoint.credentials.identity.server.clone()).accept(stream).await?;
+    let request = frames::read(&mut stream, BODY_BYTES_MAX).await?;
+    let mut codec = HeartbeatCodec::default();
+    let heartbeat = codec.decode(&request.body)?;
+    let header = &heartbeat.header;
+    if !identity::is_certificate_of_host(stream.get_ref().1.peer_certificates(), header.id) {
+        return Err(PeerError::CertificateMismatch(header.id));
+    }
+    let accepted = stream.get_ref().0.local_addr()?;
+    let uses_discovery = endpoint.host.options.discovery.is_some() || header.uses_discovery;
+    let dialed =
+        header.listener_address.filter(|dialed| !uses_discovery || is_direct_connection(*dialed, accepted));
+    let mut response = endpoint.heartbeat(&endpoint.host.nodes());
+    response.header.listener_address = Some(accepted);
+    frames::write(&mut stream, &Message { body: codec.encode(&response), ..request }).await?;
+    let peer = InboundPeer { codec, heartbeat, dialed };
+    peer.record_addresses(endpoint);
+    Ok((peer, stream))
+}
+
+/// Serves the requests of `peer` concurrently until the connection closes. Reading waits only for
+/// the peer to take its responses, and never for a node.
+async fn serve_control_connection(
+    mut peer: InboundPeer,
     stream: TlsStream<TcpStream>,
-    endpoint: Rc<Endpoint<N>>,
+    endpoint: Rc<Endpoint>,
 ) {
     let (mut reader, mut writer) = split(stream);
     let (responses, mut queue) = mpsc::channel::<Message>(REQUESTS_MAX);
-    let permits = Arc::new(Semaphore::new(REQUESTS_MAX));
     let read_requests = async {
-        while let Ok(Message { request_id, kind, body }) = frames::read(&mut reader, BODY_BYTES_MAX).await {
-            let Ok(permit) = permits.clone().acquire_owned().await else { return };
-            let (responses, endpoint) = (responses.clone(), endpoint.clone());
-            spawn_local(async move {
-                // An empty response lets the peer retry at once instead of waiting for a timeout.
-                let body = handle_request(node, kind, body, &endpoint).await.unwrap_or_default();
-                let _ = responses.send(Message { request_id, kind, body }).await;
-                drop(permit);
-            });
+        let (mut permits, mut handlers) = (BTreeMap::new(), JoinSet::new());
+        loop {
+            let Message { request_id, kind, mut body } =
+                frames::read(&mut reader, BODY_BYTES_MAX).await.ok()?;
+            while handlers.try_join_next().is_some() {}
+            // An empty response lets the peer retry at once instead of waiting for a timeout.
+            let mut response = Message { request_id, kind, body: Vec::new() };
+            if kind == MessageKind::Heartbeat {
+                response.body = peer.exchange_heartbeats(&body, &endpoint).ok()?;
+            } else if let Some((source, target)) = peer.open(&mut body)
+                && let limit = permits.entry(target).or_insert_with(|| Arc::new(Semaphore::new(REQUESTS_MAX)))
+                && let Ok(permit) = limit.clone().try_acquire_owned()
+            {
+                let (responses, host) = (responses.clone(), endpoint.host.clone());
+                handlers.spawn_local(async move {
+                    response.body =
+                        handle_request(&host, &source, target, kind, body).await.unwrap_or_default();
+                    let _ = responses.send(response).await;
+                    drop(permit);
+                });
+                continue;
+            }
+            responses.send(response).await.ok()?;
         }
     };
     let write_responses = async {
         while let Some(response) = queue.recv().await {
-            if frames::write(&mut writer, &response).await.is_err() {
-                return;
-            }
+            frames::write(&mut writer, &response).await.ok()?;
         }
+        Some(())
     };
-    tokio::select! { () = read_requests => {}, () = write_responses => {} }
+    let _: Option<()> = tokio::select! { end = read_requests => end, end = write_responses => end };
 }
 
-/// Handles one request from `node`. Returns `None` to decline it.
-async fn handle_request<N: LocalNode>(
-    node: NodeId,
+/// Handles one request from the node `source`. Returns `None` to decline it.
+async fn handle_request(
+    host: &Host,
+    source: &Heartbeat,
+    target: NodeId,
     kind: MessageKind,
     body: Vec<u8>,
-    endpoint: &Endpoint<N>,
 ) -> Option<Vec<u8>> {
-    let state = endpoint.node.cluster_map().nodes.get(&node).map(|node| node.state);
-    match kind {
-        // Removed nodes still get heartbeats, from which they learn of their removal.
-        MessageKind::Heartbeat => {
-            // Record the peer's address again: a node that has just started may not have known it
-            // at the handshake.
-            let peer = serde_json::from_slice::<Heartbeat>(&body).ok();
-            let mut response = endpoint.heartbeat();
-            if peer.as_ref().is_some_and(|peer| peer.nodes_revision == response.nodes_revision) {
-                response.nodes = Arc::default();
-            }
-            if let Some(peer) =
-                peer.filter(|peer| peer.node == node && peer.process_id != endpoint.options.process_id)
-            {
-                endpoint.connections.record_inbound_peer_address(&peer);
-            }
-            Some(to_json(&response))
-        }
-        MessageKind::Join if matches!(state, Some(NodeState::Leaving | NodeState::Removed)) => {
-            tracing::warn!(%node, "denied a removed node's request for the cluster's credentials and encryption keys");
-            None
-        }
-        MessageKind::Join => endpoint.node.heartbeat().has_cluster.then(|| to_json(&endpoint.options.bundle)),
-        // Ignore requests of a removed node, unless it is still the Raft leader and may have to
-        // finish replicating its own removal.
-        _ if state == Some(NodeState::Removed) && endpoint.node.raft_status().leader != Some(node) => None,
-        MessageKind::Raft => endpoint.node.handle_raft_request(body).await,
-        MessageKind::ReplicaStatus => {
-            endpoint.node.replica_status(PgId(u16::from_le_bytes(body.try_into().ok()?))).await
-        }
+    if kind == MessageKind::Join {
+        return serve_bundle(host, source).await;
     }
+    let target = host.nodes().get(&target).filter(|target| target.admits(source))?.clone();
+    target.serve(source.node, kind, body).await
+}
+
+/// Returns the join bundle of any node of this host that belongs to a cluster.
+async fn serve_bundle(host: &Host, source: &Heartbeat) -> Option<Vec<u8>> {
+    let member = loop {
+        // A node that is still starting may turn out to have a cluster.
+        let is_starting = host.options.initial_nodes.iter().any(|id| !host.nodes().contains_key(id));
+        match host.cluster_member() {
+            Some(member) => break member,
+            None if is_starting => host.tick.notified().await,
+            None => return None,
+        }
+    };
+    let state = member.local.cluster_map().nodes.get(&source.node).map(|node| node.state);
+    if matches!(state, Some(NodeState::Leaving | NodeState::Removed)) {
+        tracing::warn!(node = %source.node, "denied a removed node's request for the cluster's credentials and encryption keys");
+        return None;
+    }
+    member.admits(source).then(|| to_json(&member.bundle))
 }

@@ -31,12 +31,20 @@ use crate::{
 };
 
 /// Memory bounds of one core's engine.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone)]
 pub struct EngineConfig {
-    /// The memory limit of the body cache, in bytes.
-    pub cache_bytes_max: usize,
+    /// The body cache, which all engines and the gateway of a core share.
+    pub cache: Rc<RefCell<BodyCache>>,
     /// The largest number of bytes of memory for rows: above it, writes that add rows are refused.
     pub index_bytes_max: usize,
+}
+
+impl EngineConfig {
+    /// Returns the bounds of an engine that has a cache of its own.
+    #[must_use]
+    pub fn new(cache_bytes_max: usize, index_bytes_max: usize) -> Self {
+        Self { cache: Rc::new(RefCell::new(BodyCache::new(cache_bytes_max))), index_bytes_max }
+    }
 }
 
 /// The usage of one bucket on one core.
@@ -91,7 +99,6 @@ impl<E: Env> Clone for Engine<E> {
 pub(crate) struct Inner<E: Env> {
     pub(crate) store: Store<E>,
     pub(crate) volumes: Volumes<E>,
-    pub(crate) cache: RefCell<BodyCache>,
     pub(crate) config: EngineConfig,
     pub(crate) bucket_states: RefCell<Arc<BucketStates>>,
     in_flight: RefCell<FixedMap<BucketId, u32>>,
@@ -137,11 +144,9 @@ impl<E: Env> Engine<E> {
     /// remove rows left by interrupted deletions.
     #[must_use]
     pub fn new(store: Store<E>, volumes: Volumes<E>, config: EngineConfig, sink: Box<dyn EventSink>) -> Self {
-        let cache = BodyCache::new(config.cache_bytes_max);
         let inner = Inner {
             store,
             volumes,
-            cache: RefCell::new(cache),
             config,
             bucket_states: RefCell::default(),
             in_flight: RefCell::default(),
@@ -193,7 +198,7 @@ impl<E: Env> Engine<E> {
     /// This core's cache of bodies.
     #[must_use]
     pub fn cache(&self) -> &RefCell<BodyCache> {
-        &self.0.cache
+        &self.0.config.cache
     }
 
     /// The usage of each bucket on this core, in bucket id order. Buckets without rows are omitted.

@@ -97,9 +97,10 @@ impl FragmentSet {
 pub struct PendingSet {
     /// The new fragments. In a repair, the slots that do not change are empty.
     pub set: FragmentSet,
-    /// The node that writes them.
+    /// The node that writes them, or 0 for the gateway of a host with several drives.
     pub writer: u16,
-    /// The writer's incarnation. After a restart it can no longer finish.
+    /// The node's incarnation, or the id of the gateway's process. After a restart the writer can
+    /// no longer finish.
     pub incarnation: u64,
     /// When the write began, in milliseconds since 1970.
     pub opened_ms: u64,

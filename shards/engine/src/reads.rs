@@ -64,11 +64,25 @@ impl<E: Env> Engine<E> {
         let RowSnapshot { meta, row, hlc, .. } =
             read.map_err(|error| self.unless_moved(&call.locator, error))?;
         if !call.body {
-            return Ok(Found { meta, hlc, body: FoundBody::None, pin: None, pin_node: 0 });
+            return Ok(Found {
+                meta,
+                hlc,
+                body: FoundBody::None,
+                pin: None,
+                pin_node: 0,
+                pin_incarnation: 0,
+            });
         }
         if let Some(parts) = &meta.parts {
             let pin = self.pin_parts(parts.id);
-            return Ok(Found { meta, hlc, body: FoundBody::Parts, pin: Some(pin), pin_node: 0 });
+            return Ok(Found {
+                meta,
+                hlc,
+                body: FoundBody::Parts,
+                pin: Some(pin),
+                pin_node: 0,
+                pin_incarnation: 0,
+            });
         }
         let (body, pin) = match row {
             RowBody::None if meta.pointer().is_some() => (FoundBody::Tiered, None),
@@ -86,7 +100,7 @@ impl<E: Env> Engine<E> {
                 (found, Some(Pin::Data(id)))
             }
         };
-        Ok(Found { meta, hlc, body, pin, pin_node: 0 })
+        Ok(Found { meta, hlc, body, pin, pin_node: 0, pin_incarnation: 0 })
     }
 
     /// Adds the current fragments to a coded body. They stay if the caller pins the body at once.
@@ -191,12 +205,12 @@ impl<E: Env> Engine<E> {
 
     /// The bytes of an inline body, from the cache or from the log.
     pub(crate) async fn inline_body(&self, inline: &InlineRef) -> Result<Bytes, EngineError> {
-        if let Some(body) = self.0.cache.borrow_mut().get(inline.id) {
+        if let Some(body) = self.cache().borrow_mut().get(inline.id) {
             return Ok(body);
         }
         let read = self.0.store.read_inline(inline).await;
         let body = Bytes::copy_from_slice(&read?);
-        let mut cache = self.0.cache.borrow_mut();
+        let mut cache = self.cache().borrow_mut();
         if cache.admits_small(body.len()) {
             cache.put(inline.id, body.clone());
         }

@@ -368,7 +368,7 @@ impl<E: Env> Engine<E> {
         };
         self.retire_replaced(locator, retired.as_ref());
         if let Some((id, bytes)) = cached {
-            self.0.cache.borrow_mut().put(id, bytes);
+            self.cache().borrow_mut().put(id, bytes);
         }
         self.emit_created(locator, &meta, hlc);
         Ok(Written { hlc, modified_ms: meta.modified_ms, version: meta.version })

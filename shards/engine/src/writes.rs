@@ -133,7 +133,7 @@ impl<E: Env> Engine<E> {
         commit.wait().await?;
         self.retire_replaced(locator, newest.meta.as_ref().filter(|meta| meta.version.is_none()));
         if let Some((id, bytes)) = cached {
-            self.0.cache.borrow_mut().put(id, bytes);
+            self.cache().borrow_mut().put(id, bytes);
         }
         self.emit_created(locator, &meta, hlc);
         Ok(Written { hlc, modified_ms: meta.modified_ms, version: None })

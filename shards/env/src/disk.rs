@@ -4,7 +4,7 @@
 use std::{
     future::Future,
     io,
-    ops::{Deref, DerefMut},
+    ops::{Deref, DerefMut, Range},
 };
 
 /// Alignment of offsets, lengths and memory of every disk operation, in bytes.
@@ -13,6 +13,10 @@ pub const BLOCK_BYTES: u64 = 4096;
 /// Aligned memory for I/O. A dropped buffer returns to the pool of the core it came from, also when
 /// another core drops it. `Send`, because a body received on one core is written into the log of
 /// another.
+///
+/// A new buffer is mutable and has one owner. Once it is [frozen](IoBuf::freeze), several drives
+/// and connections can read [slices](IoBuf::slice) of it at once. Writing to a frozen buffer, or
+/// reading from a volume into it, panics.
 pub trait IoBuf: Deref<Target = [u8]> + DerefMut + Send + 'static {
     /// Number of bytes that the buffer can hold: a multiple of [`BLOCK_BYTES`].
     fn capacity(&self) -> usize;
@@ -22,6 +26,19 @@ pub trait IoBuf: Deref<Target = [u8]> + DerefMut + Send + 'static {
     /// # Panics
     /// When `bytes` exceeds the capacity.
     fn set_len(&mut self, bytes: usize);
+
+    /// Makes the buffer immutable. The rest of its last block is zeroed, so that no earlier
+    /// contents reach a volume if the length is rounded up. Does nothing to a frozen buffer.
+    #[must_use]
+    fn freeze(self) -> Self;
+
+    /// Returns a frozen buffer that shares a range of this one's memory. Its capacity is its length
+    /// rounded up to a block. The memory returns to its pool with the last slice.
+    ///
+    /// # Panics
+    /// If this buffer is not frozen, or the range exceeds it or does not start at a block.
+    #[must_use]
+    fn slice(&self, range: Range<usize>) -> Self;
 }
 
 /// How durable the data of a write is when the write completes.

@@ -8,13 +8,14 @@ use std::rc::Rc;
 
 use stria_env::LocalBoxFuture;
 use stria_node::{ClusterJoin, Drives, Maintenance, Opened, Plan, StartError};
-use stria_pg::RouterMessage;
-use stria_runtime::MeshPort;
+use stria_pg::{GatewayOptions, HostMessage, RouterMessage, TransportOptions};
+use stria_runtime::{MeshPort, SlabBuf};
 use stria_store::{ReplayReport, ScrubConfig};
 
 use crate::{
     disk::LinuxDisk,
-    env::{LinuxEnv, Router},
+    env::{Gateway, LinuxEnv, Router, Transport},
+    net::TcpNet,
 };
 
 /// Calls [`stria_pg::Router::start`].
@@ -22,6 +23,25 @@ use crate::{
 #[must_use]
 pub fn start_router(env: LinuxEnv, port: MeshPort<RouterMessage>) -> Router {
     Router::start(env, port)
+}
+
+/// Calls [`stria_pg::Transport::start`].
+#[inline(never)]
+#[must_use]
+pub fn start_transport(
+    env: LinuxEnv,
+    net: TcpNet,
+    port: MeshPort<HostMessage<SlabBuf>>,
+    options: TransportOptions,
+) -> Transport {
+    Transport::start(env, net, port, options)
+}
+
+/// Calls [`stria_pg::Gateway::for_host`].
+#[inline(never)]
+#[must_use]
+pub fn start_gateway(env: LinuxEnv, transport: Transport, options: GatewayOptions) -> Gateway {
+    Gateway::for_host(env, transport, options)
 }
 
 /// Calls [`stria_node::open`].

@@ -1,15 +1,24 @@
 //! Implements `Env` for a data core on Linux. A [`LinuxEnv`] belongs to one core.
 
-use std::future::Future;
+use std::{future::Future, rc::Rc};
 
 use bytes::Bytes;
 use stria_base::CoreId;
 use stria_env::Env;
 use stria_runtime::{Core, MeshPort, SlabBuf};
 
-use crate::{disk::LinuxDisk, net::TcpNet, phases::Stopwatch};
+use crate::{
+    disk::LinuxDisk,
+    drive::{DriveIo, DriveThread, IoLimits},
+    net::TcpNet,
+    phases::Stopwatch,
+};
 
-/// Runs calls on the engines of all cores.
+/// Executes calls, and reads and writes bodies, on whichever node has them.
+pub type Gateway = stria_pg::Gateway<LinuxEnv>;
+/// Delivers the requests of one core to the shards of all nodes.
+pub type Transport = stria_pg::Transport<LinuxEnv>;
+/// Runs calls on the engines of one drive.
 pub type Router = stria_pg::Router<LinuxEnv>;
 /// Keeps the space of an object pinned until it is dropped.
 pub type PinGuard = stria_pg::PinGuard<LinuxEnv>;
@@ -19,13 +28,53 @@ pub type PinGuard = stria_pg::PinGuard<LinuxEnv>;
 pub struct LinuxEnv {
     core: Core,
     stopwatch: Stopwatch,
+    /// The number of the shard within its drive, or else that of the core.
+    id: CoreId,
+    /// Set for a shard of a host with several drives.
+    drive: Option<Rc<DriveIo>>,
 }
 
 impl LinuxEnv {
     /// Creates the environment of `core`.
     #[must_use]
     pub fn new(core: Core) -> Self {
-        Self { stopwatch: Stopwatch::new(core.clone()), core }
+        Self { stopwatch: Stopwatch::new(core.clone()), id: core.id(), core, drive: None }
+    }
+
+    /// Creates the environment of a shard that shares this core with other drives, and that can be
+    /// stopped by itself. `shard` is its number within its drive, and `drive` labels its log
+    /// events.
+    #[must_use]
+    pub fn for_shard(&self, shard: CoreId, drive: &str, thread: DriveThread, limits: IoLimits) -> Self {
+        Self {
+            id: shard,
+            drive: Some(DriveIo::new(self.core.clone(), drive, thread, limits)),
+            ..self.clone()
+        }
+    }
+
+    /// Returns the shard's access to its drive; `None` unless [`Self::for_shard`] has made this.
+    #[must_use]
+    pub fn drive(&self) -> Option<&Rc<DriveIo>> {
+        self.drive.as_ref()
+    }
+
+    /// Stops a shard as a crash would: none of its tasks is polled again, and it submits no more
+    /// I/O.
+    ///
+    /// # Panics
+    /// Unless [`Self::for_shard`] has made this environment.
+    pub fn cancel_tasks(&self) {
+        self.core.cancel(&self.drive.as_ref().expect("only a shard can be stopped").scope);
+    }
+
+    /// Makes a system call that blocks while the drive hangs. With one drive, the core has nothing
+    /// else to serve and makes the call itself.
+    pub async fn run_blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+        match &self.drive {
+            Some(drive) => drive.run_blocking(work).await,
+            None => work(),
+        }
     }
 
     /// Returns the core's runtime, for sockets and counters, which `Env` does not provide.
@@ -48,7 +97,7 @@ impl Env for LinuxEnv {
     type Port<M: Send + 'static> = MeshPort<M>;
 
     fn core(&self) -> CoreId {
-        self.core.id()
+        self.id
     }
 
     fn mono_ns(&self) -> u64 {
@@ -64,7 +113,7 @@ impl Env for LinuxEnv {
     }
 
     fn spawn(&self, task: impl Future<Output = ()> + 'static) {
-        self.core.spawn(task);
+        self.core.spawn_in(self.drive.as_ref().map(|drive| &drive.scope), task);
     }
 
     fn sleep(&self, ns: u64) -> impl Future<Output = ()> + 'static {

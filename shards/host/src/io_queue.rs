@@ -3,8 +3,9 @@
 //! The counters are plain cells of that core. Times come from the clock that the core caches per
 //! task poll, so counting reads no clock.
 
-use std::{cell::Cell, future::Future, rc::Rc};
+use std::{cell::RefCell, future::Future, rc::Rc};
 
+use stria_api::histogram::Histogram;
 use stria_runtime::Core;
 
 /// A kind of I/O operation.
@@ -34,17 +35,15 @@ impl IoKind {
 }
 
 /// A snapshot of an [`IoQueue`]. The arrays are in the order of [`IoKind::ALL`].
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct IoStats {
     /// Number of operations in flight: the queue depth.
     pub in_flight: u64,
-    /// Number of finished operations, including failed ones.
-    pub operations: [u64; IoKind::ALL.len()],
     /// Number of bytes in the finished operations.
     pub bytes: [u64; IoKind::ALL.len()],
-    /// Sum of the latencies of the finished operations, in nanoseconds. By Little's law, its growth
-    /// per unit of time is the average queue depth.
-    pub ns: [u64; IoKind::ALL.len()],
+    /// The latencies of the finished operations, including failed ones. By Little's law, the growth
+    /// of their sum per unit of time is the average queue depth.
+    pub latencies: [Histogram; IoKind::ALL.len()],
 }
 
 impl IoStats {
@@ -52,19 +51,15 @@ impl IoStats {
     pub fn add(&mut self, other: &Self) {
         self.in_flight += other.in_flight;
         for kind in 0..IoKind::ALL.len() {
-            self.operations[kind] += other.operations[kind];
             self.bytes[kind] += other.bytes[kind];
-            self.ns[kind] += other.ns[kind];
+            self.latencies[kind].add(&other.latencies[kind]);
         }
     }
 }
 
 struct Counters {
     core: Core,
-    in_flight: Cell<u64>,
-    operations: [Cell<u64>; IoKind::ALL.len()],
-    bytes: [Cell<u64>; IoKind::ALL.len()],
-    ns: [Cell<u64>; IoKind::ALL.len()],
+    stats: RefCell<IoStats>,
 }
 
 /// The counters of one core's I/O to one volume. Clones share them.
@@ -75,8 +70,7 @@ impl IoQueue {
     /// Creates counters on `core`.
     #[must_use]
     pub fn new(core: Core) -> Self {
-        let (in_flight, operations, bytes, ns) = Default::default();
-        Self(Rc::new(Counters { core, in_flight, operations, bytes, ns }))
+        Self(Rc::new(Counters { core, stats: RefCell::default() }))
     }
 
     /// Counts `operation` as in flight from its first poll until it completes or is dropped.
@@ -88,7 +82,7 @@ impl IoQueue {
     ) -> impl Future<Output = F::Output> + use<F> {
         let counters = self.0.clone();
         async move {
-            counters.in_flight.set(counters.in_flight.get() + 1);
+            counters.stats.borrow_mut().in_flight += 1;
             let _in_flight = InFlight { begun_ns: counters.core.now_ns(), counters, kind, bytes };
             operation.await
         }
@@ -97,9 +91,7 @@ impl IoQueue {
     /// Copies the counters.
     #[must_use]
     pub fn stats(&self) -> IoStats {
-        let Counters { in_flight, operations, bytes, ns, .. } = &*self.0;
-        let [operations, bytes, ns] = [operations, bytes, ns].map(|cells| cells.each_ref().map(Cell::get));
-        IoStats { in_flight: in_flight.get(), operations, bytes, ns }
+        *self.0.stats.borrow()
     }
 }
 
@@ -113,12 +105,10 @@ struct InFlight {
 
 impl Drop for InFlight {
     fn drop(&mut self) {
-        let (counters, kind) = (&self.counters, self.kind as usize);
-        let add = |cell: &Cell<u64>, more| cell.set(cell.get() + more);
-        counters.in_flight.set(counters.in_flight.get() - 1);
-        add(&counters.operations[kind], 1);
-        add(&counters.bytes[kind], self.bytes as u64);
-        add(&counters.ns[kind], counters.core.now_ns().saturating_sub(self.begun_ns));
+        let (mut stats, kind) = (self.counters.stats.borrow_mut(), self.kind as usize);
+        stats.in_flight -= 1;
+        stats.bytes[kind] += self.bytes as u64;
+        stats.latencies[kind].record(self.counters.core.now_ns().saturating_sub(self.begun_ns));
     }
 }
 
@@ -137,7 +127,8 @@ mod tests {
             let endless = queue.count(IoKind::Write, 8_192, std::future::pending::<()>());
             let beside = queue.count(IoKind::Read, 4_096, async { assert_eq!(queue.stats().in_flight, 2) });
             race(endless, beside).await;
-            let IoStats { in_flight, operations, bytes, .. } = queue.stats();
+            let IoStats { in_flight, bytes, latencies } = queue.stats();
+            let operations = latencies.map(|latencies| latencies.count());
             assert_eq!((in_flight, operations, bytes), (0, [1, 1, 0], [4_096, 8_192, 0]));
         })
         .expect("the core runs");

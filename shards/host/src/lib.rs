@@ -5,6 +5,7 @@
 
 pub mod data_plane;
 pub mod disk;
+pub mod drive;
 pub mod env;
 pub mod io_queue;
 pub mod net;

@@ -12,7 +12,9 @@
 use std::{collections::BTreeMap, io, os::unix::fs::MetadataExt, path::Path, sync::MutexGuard};
 
 use stria_env::disk::BLOCK_BYTES;
-use stria_runtime::{Core, File, OpenOptions, SharedFile};
+use stria_runtime::{File, FileHandle, OpenOptions, WeakFileHandle};
+
+use crate::env::LinuxEnv;
 
 /// Whether reads and writes of a volume bypass the page cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,47 +40,57 @@ impl FileId {
 }
 
 /// Locks the table of the files that were opened with direct I/O. It does not keep them open.
-#[expect(clippy::disallowed_types, reason = "cores take this lock only at startup")]
-fn open_files() -> MutexGuard<'static, BTreeMap<FileId, SharedFile>> {
-    static FILES: std::sync::Mutex<BTreeMap<FileId, SharedFile>> = std::sync::Mutex::new(BTreeMap::new());
+#[expect(clippy::disallowed_types, reason = "it is taken only to open a volume, and never during I/O")]
+fn open_files() -> MutexGuard<'static, BTreeMap<FileId, WeakFileHandle>> {
+    static FILES: std::sync::Mutex<BTreeMap<FileId, WeakFileHandle>> = std::sync::Mutex::new(BTreeMap::new());
     FILES.lock().expect("no holder of this lock panics")
 }
 
 /// Returns this core's handle to the file at `path`. The file is opened and probed for direct I/O,
-/// unless a core has it open already. May block, so call it only at startup.
+/// unless a core has it open already.
 ///
 /// # Errors
 /// If the file cannot be opened.
-pub(crate) async fn open(core: &Core, path: &Path, create: bool) -> io::Result<(File, Caching)> {
-    let shared = FileId::of(path).ok().and_then(|id| core.attach_file(open_files().get(&id)?));
-    if let Some(file) = shared {
-        return Ok((file, Caching::Direct));
+pub(crate) async fn open(env: &LinuxEnv, path: &Path, create: bool) -> io::Result<(File, Caching)> {
+    let find = || {
+        let path = path.to_owned();
+        env.run_blocking(move || FileId::of(&path))
+    };
+    let open = async |direct| {
+        let (path, options) = (path.to_owned(), OpenOptions { direct, create, read_only: false });
+        env.run_blocking(move || FileHandle::open(&path, options)).await.map(|handle| attach(env, handle))
+    };
+    if let Some(handle) = find().await.ok().and_then(|id| open_files().get(&id)?.upgrade()) {
+        return Ok((attach(env, handle), Caching::Direct));
     }
-    let open = |direct| core.open_file(path, OpenOptions { direct, create, read_only: false });
-    match open(true) {
-        Ok(file) if direct_read_works(core, &file).await => {
-            Ok((publish(core, FileId::of(path)?, file), Caching::Direct))
+    match open(true).await {
+        Ok(file) if direct_read_works(env, &file).await => {
+            let id = find().await?;
+            // Another core may have opened the same file in the meantime.
+            let mut files = open_files();
+            files.retain(|_, file| file.is_open());
+            let earlier = files.entry(id).or_insert_with(|| file.downgrade()).upgrade();
+            Ok((earlier.map_or(file, |handle| attach(env, handle)), Caching::Direct))
         }
-        Ok(_) => Ok((open(false)?, Caching::Buffered)),
-        Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok((open(false)?, Caching::Buffered)),
+        Ok(_) => Ok((open(false).await?, Caching::Buffered)),
+        Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
+            Ok((open(false).await?, Caching::Buffered))
+        }
         Err(error) => Err(error),
     }
 }
 
-/// Offers `file` to the other cores. If one of them has opened the same file in the meantime,
-/// closes `file` and returns that one.
-fn publish(core: &Core, id: FileId, file: File) -> File {
-    let mut files = open_files();
-    files.get(&id).and_then(|earlier| core.attach_file(earlier)).unwrap_or_else(|| {
-        files.insert(id, file.share());
-        file
-    })
+fn attach(env: &LinuxEnv, handle: FileHandle) -> File {
+    let Some(drive) = env.drive() else { return env.runtime().attach_file(handle) };
+    drive.close_later(handle.clone());
+    // On a hung device, ext4 blocks even a direct write while it updates the file's times.
+    env.runtime().attach_file(handle.offloaded())
 }
 
 /// Tests a read of `file` with `O_DIRECT`. Some file systems accept the flag at open and then
 /// reject the transfer, or require a larger alignment than our buffers have.
-async fn direct_read_works(core: &Core, file: &File) -> bool {
-    let Some(buf) = core.buf(BLOCK_BYTES as usize) else { return true };
+async fn direct_read_works(env: &LinuxEnv, file: &File) -> bool {
+    let Some(buf) = env.runtime().buf(BLOCK_BYTES as usize) else { return true };
     match file.read_at(buf, 0).await.0 {
         Ok(()) => true,
         Err(error) => error.kind() != io::ErrorKind::InvalidInput,

@@ -79,12 +79,12 @@ fn log_write_failures<E: Env>(store: &Store<E>, core: u16, reported: &mut (u64, 
     let now = (store.log_moves(), store.is_failed());
     if now.0 > reported.0 {
         tracing::warn!(
-            "core {core}: a write to the log failed; continuing in another segment. The failed segment is not reused until a restart. Check the drive"
+            "shard {core}: a write to the log failed; continuing in another segment. The failed segment is not reused until the node restarts. Check the drive"
         );
     }
     if now.1 && !reported.1 && store.check_present().is_ok() {
         tracing::error!(
-            "core {core}: the log failed; its placement groups are read-only until a restart. Check the drive before restarting"
+            "shard {core}: the log failed; its placement groups are read-only until the node restarts. Check the drive"
         );
     }
     *reported = now;

@@ -1,15 +1,17 @@
-//! Coordination between the cores of a node: opening the store, and the jobs for compaction,
-//! checkpoints and scrubbing.
+//! Coordination between the cores of a node: opening the store, stopping it, and the jobs for
+//! compaction, checkpoints and scrubbing.
 //!
 //! The server and the simulator both run this code, so it uses only `stria_env::Env` for I/O. It
 //! knows nothing of clients, command-line options or file paths.
 
+mod fence;
 mod housekeeping;
 mod maintenance;
 mod scrub;
 mod start;
 mod stats;
 
+pub use fence::fence;
 pub use housekeeping::release_foreign_extents;
 pub use maintenance::{Maintenance, compact_segment, sync_migration_phase};
 pub use scrub::{Pass, describe, hex};

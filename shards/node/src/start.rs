@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, io, sync::Arc};
 
 use stria_base::VolumeId;
 use stria_env::{Disk, Durability, Env, LocalBoxFuture};
-use stria_pg::{Cluster, ClusterOptions, DeliveryFailure, Router};
+use stria_pg::{Cluster, ClusterOptions, DeliveryFailure, Router, Transport};
 use stria_placement::ClusterMap;
 use stria_store::{
     ExtentsInUse, FlushMethod, Geometry, IndexBudget, LogReplay, PgRows, ReplayReport, Replayed, Store,
@@ -188,8 +188,8 @@ pub async fn open<E: Env>(
 
 /// The inputs that a core needs to replicate its placement groups with other nodes.
 pub struct ClusterJoin<E: Env> {
-    /// The network between the nodes.
-    pub net: E::Net,
+    /// The core's way to the shards of all nodes.
+    pub transport: Transport<E>,
     /// The identity and settings of this node.
     pub me: ClusterOptions,
     /// The last cluster map that this node has stored durably.
@@ -209,16 +209,16 @@ pub async fn begin<E: Env>(
 ) -> Result<ReplayReport, StartError> {
     let report = store.load().await?;
     exchange_extents(router, store).await?;
-    if let Some(ClusterJoin { net, me, map }) = joining {
+    if let Some(ClusterJoin { transport, me, map }) = joining {
         let node = me.node;
         let is_alone = map.nodes.keys().all(|id| *id == node);
         if is_alone && store.pgs().any(|pg| store.is_incomplete(pg)) {
             store.start()?;
             accept_incomplete_pgs(store).await;
-            router.join(Cluster::start(router.engine(), net, me, map));
+            router.join(Cluster::start(router.engine(), transport, me, map));
             return Ok(report);
         }
-        router.join(Cluster::start(router.engine(), net, me, map));
+        router.join(Cluster::start(router.engine(), transport, me, map));
     }
     store.start()?;
     Ok(report)

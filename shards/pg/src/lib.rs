@@ -10,7 +10,7 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | [`peering`] | The replication protocol of one PG, as a pure state machine |
-//! | `rpc` | Typed requests and one-way messages between the cores of different nodes |
+//! | `rpc` | Typed requests and one-way messages to shards, within a host and between hosts |
 //! | `replica` | The in-memory state of one PG on this node |
 //! | `shard` | State shared by a core's components: cluster map, replicas, recent records |
 //! | `backend` | Redundancy of large bodies, which do not travel in records |
@@ -20,7 +20,7 @@
 //! | `fragments` | Storing, reading and deleting the fragments of erasure-coded bodies |
 //! | [`limits`] | Quotas and rate limits that cores and nodes share |
 //! | `cluster` | [`Cluster`], which connects the components and dispatches requests |
-//! | `router` | [`Router`], which delivers calls to the owning core or node |
+//! | `router` | [`Router`] and [`Gateway`], which deliver calls to the owning shard or node |
 //! | `reshard` | [`ReshardTask`], which moves the keys of a bucket to other PGs |
 //! | `body` | [`BodySink`] and [`BodySource`], for the core that serves the client |
 //! | `erasure` | [`ErasureMaintenance`], which repairs, moves and converts coded bodies |
@@ -50,7 +50,6 @@ pub use error::DeliveryFailure;
 pub use fragments::{ErasureOptions, new_data_id};
 pub use replica::{PgBlocker, PgState, PgStatus, ReplicaStatus};
 pub use reshard::ReshardTask;
-pub use router::{Levels, PinGuard, RingStats, Router, RouterMessage};
-pub use rpc::PROTOCOL_VERSION;
-pub use rpc::{ErasureReport, UnreadableObject};
+pub use router::{Gateway, GatewayOptions, Levels, PinGuard, QuotaShard, RingStats, Router, RouterMessage};
+pub use rpc::{ErasureReport, HostMessage, PROTOCOL_VERSION, Transport, TransportOptions, UnreadableObject};
 pub use shard::{ClusterOptions, RepairStats};

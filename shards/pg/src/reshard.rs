@@ -130,7 +130,10 @@ impl<E: Env> ReshardTask<E> {
         let copy_large = async |id, bytes| {
             let source = PinnedBody::open(router, self.pg, row, id).await?;
             source
-                .copy_to(BodySink::for_object(router, locator, Some(bytes), FragmentsRequired::All).await)
+                .copy_to(
+                    BodySink::for_object(&router.gateway(), locator, Some(bytes), FragmentsRequired::All)
+                        .await,
+                )
                 .await
         };
         let body = match body {

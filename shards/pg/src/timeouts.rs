@@ -16,6 +16,10 @@ const fn secs(seconds: u64) -> Duration {
 
 /// Period of the maintenance tick, which retransmits messages and expires leases and pins.
 pub(crate) const TICK: Duration = ms(100);
+/// Period of that tick while all PGs are settled.
+pub(crate) const IDLE_TICK: Duration = ms(500);
+/// Interval at which all PGs are checked for work that no event has announced.
+pub(crate) const FULL_SWEEP: Duration = secs(10);
 /// Longest delay before a PG's progress is reported to the control plane.
 pub(crate) const REPORT_INTERVAL: Duration = ms(200);
 /// Shortest time between two log messages about the same retried operation and peer.
@@ -46,6 +50,9 @@ pub(crate) const LEASE: Duration = secs(2);
 pub(crate) const LEASE_WAIT: Duration = secs(4);
 /// Interval at which a primary renews its leases.
 pub(crate) const LEASE_RENEWAL: Duration = ms(500);
+/// Renewal interval of a core that has had no call for [`LOAD_WINDOW`]. It is well below [`LEASE`],
+/// so the next call finds the leases valid.
+pub(crate) const IDLE_LEASE_RENEWAL: Duration = secs(1);
 /// Renewal interval while a serving PG lacks a quorum of leases.
 pub(crate) const URGENT_LEASE_RENEWAL: Duration = ms(20);
 
@@ -82,8 +89,8 @@ pub(crate) const FULL_BACKFILL_RETRY_MIN: Duration = secs(2);
 pub(crate) const FULL_BACKFILL_RETRY_MAX: Duration = secs(30);
 /// A backfill source stops adding rows to a response after this long, well before [`DATA_RPC`].
 pub(crate) const ROW_BATCH_TIME_MAX: Duration = secs(1);
-/// How long a new primary that is not active yet collects backfill requests, in order to admit the
-/// most stale replica first.
+/// Longest time that a new primary which is not active yet collects backfill requests, in order to
+/// admit the most stale replica first.
 pub(crate) const RESERVATION_WINDOW: Duration = secs(1);
 /// The replica that a new primary has admitted for backfill loses its turn after this long without
 /// a request.
@@ -91,6 +98,8 @@ pub(crate) const RESERVATION_IDLE: Duration = secs(30);
 /// How long the rows of a PG that has moved away are kept, in case a newer cluster map places it
 /// here again. Also the delay after a failed attempt to delete them.
 pub(crate) const STRAY_GRACE: Duration = secs(10);
+/// Interval at which a core checks whether it may delete such rows, while it has any.
+pub(crate) const STRAY_CHECK: Duration = ms(500);
 
 // Repair.
 
@@ -115,6 +124,10 @@ pub(crate) const RESYNC: Duration = secs(10);
 /// How long a node keeps a resource for a peer that may have crashed: a body pin, an unfinished
 /// upload, or a received body that no row references yet.
 pub(crate) const PEER_RESOURCE_TTL: Duration = secs(300);
+/// Interval at which readers renew the pins that they hold on other nodes.
+pub(crate) const PIN_RENEWAL: Duration = secs(60);
+/// How long releases of pins are collected before they are sent.
+pub(crate) const PIN_RELEASE_BATCHING: Duration = ms(5);
 /// A replica stops waiting for a body that the primary streams to it this long after the last
 /// chunk, and copies the body from the primary instead.
 pub(crate) const RELAY_IDLE: Duration = secs(5);
@@ -170,6 +183,13 @@ pub(crate) trait Clock: Env {
 
     fn sleep_for(&self, duration: Duration) -> impl Future<Output = ()> + 'static {
         self.sleep(duration.as_nanos() as u64)
+    }
+
+    /// Sleeps until the next multiple of `period`, so that the periodic tasks of an idle thread
+    /// share their wake-ups. A multiple that is less than a tenth of the period away is skipped.
+    fn next_period(&self, period: Duration) -> impl Future<Output = ()> + 'static {
+        let (now_ns, period_ns) = (self.mono_ns(), period.as_nanos() as u64);
+        self.sleep((now_ns + period_ns / 10).next_multiple_of(period_ns) - now_ns)
     }
 }
 

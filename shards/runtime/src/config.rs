@@ -73,9 +73,12 @@ pub struct CoreConfig {
     /// Longest time in microseconds for which the core looks for new work before it sleeps. The
     /// core adapts the time below this bound. With 0 the core sleeps at once.
     pub spin_us: u32,
-    /// Number of threads for file operations of the epoll back end, `1..=64`. They start at the
-    /// first file operation.
+    /// Largest number of threads for file operations of the epoll back end, at least 1. They start
+    /// when they are needed.
     pub pool_threads: u16,
+    /// Largest number of kernel threads for the file operations that io_uring cannot start without
+    /// blocking. With 0 the kernel chooses, by the number of CPUs.
+    pub uring_workers: u32,
 }
 
 impl CoreConfig {
@@ -91,6 +94,7 @@ impl CoreConfig {
             recv_buffers: RecvBufferConfig { count: 256, bytes: 16 << 10 },
             spin_us: 20,
             pool_threads: 4,
+            uring_workers: 0,
         }
     }
 
@@ -101,7 +105,7 @@ impl CoreConfig {
             && recv.count.is_power_of_two()
             && recv.count <= 32768
             && (64..=1 << 20).contains(&recv.bytes)
-            && (1..=64).contains(&self.pool_threads)
+            && self.pool_threads > 0
             && self.slab.budget_bytes <= 1 << 42
             && self.slab.registered_bytes <= 1 << 42
     }

@@ -7,7 +7,7 @@ use crate::{
     buffer_queue::BufferQueue,
     config::{ActiveBackend, CoreConfig},
     epoll::Epoll,
-    executor::Executor,
+    executor::{Executor, TaskScope},
     ops::{After, OpData, OpSlab, SendVectors},
     random::Random,
     recv_buf::RecvMemory,
@@ -382,9 +382,20 @@ impl Core {
 
     /// Starts a task on this core. The task is dropped unpolled when the core has ended.
     pub fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+        self.spawn_in(None, task);
+    }
+
+    /// Starts a task that belongs to `scope`, if there is one.
+    pub fn spawn_in(&self, scope: Option<&TaskScope>, task: impl Future<Output = ()> + 'static) {
         if !self.0.closing.get() {
-            self.0.executor.spawn(Box::pin(task));
+            self.0.executor.spawn(Box::pin(task), scope.cloned());
         }
+    }
+
+    /// Cancels the tasks of `scope`, including those that are spawned in it later. None of them is
+    /// polled again. They are dropped one by one, between the polls of other tasks.
+    pub fn cancel(&self, scope: &TaskScope) {
+        self.0.executor.cancel(scope);
     }
 
     /// Completes after at least `ns` nanoseconds; dropping the future cancels the wait.

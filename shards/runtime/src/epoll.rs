@@ -34,7 +34,7 @@ pub(crate) struct Epoll {
     event_fd: i32,
     slot: u16,
     pool_threads: u16,
-    pool: Option<Pool>,
+    pool: Option<Box<Pool>>,
     fds: Vec<FdState>,
     deferred: VecDeque<(u64, Sys)>,
     inline_left: u32,
@@ -90,12 +90,9 @@ impl Epoll {
     pub(crate) fn push(&mut self, user_data: u64, sys: &Sys) -> io::Result<Option<Completion>> {
         if matches!(sys, Sys::Read { .. } | Sys::Write { .. } | Sys::Fdatasync { .. } | Sys::Fallocate { .. })
         {
-            if self.pool.is_none() {
-                self.pool = Some(Pool::start(self.slot, self.pool_threads)?);
-            }
-            if let Some(pool) = &mut self.pool {
-                pool.push(user_data, *sys);
-            }
+            self.pool
+                .get_or_insert_with(|| Box::new(Pool::new(self.slot, self.pool_threads)))
+                .push(user_data, *sys)?;
             return Ok(None);
         }
         if self.inline_left == 0 {
@@ -174,7 +171,7 @@ impl Epoll {
     }
 
     pub(crate) fn has_completions(&self) -> bool {
-        !self.deferred.is_empty() || self.pool.as_ref().is_some_and(Pool::has_results)
+        !self.deferred.is_empty() || self.pool.as_deref().is_some_and(Pool::has_results)
     }
 
     pub(crate) fn turn(&mut self, wait: Wait, out: &mut Vec<Completion>) -> io::Result<()> {

@@ -10,7 +10,8 @@ use std::{
     collections::VecDeque,
     future::Future,
     pin::Pin,
-    task::{Context, Poll},
+    rc::Rc,
+    task::Context,
 };
 
 /// The task that is the core's `main`; its future lives on the stack of `run`.
@@ -18,8 +19,39 @@ pub(crate) const MAIN_TASK: u32 = 0;
 
 type TaskFuture = Pin<Box<dyn Future<Output = ()>>>;
 
+/// A set of tasks of one core that can be cancelled together. See [`crate::Core::cancel`].
+#[derive(Clone, Default)]
+pub struct TaskScope {
+    is_cancelled: Rc<Cell<bool>>,
+    label: Option<Rc<str>>,
+}
+
+impl TaskScope {
+    /// Creates a scope whose tasks see `label` in [`Self::current_label`].
+    #[must_use]
+    pub fn labelled(label: &str) -> Self {
+        Self { label: Some(label.into()), ..Self::default() }
+    }
+
+    /// Returns the label of the scope of the task that this thread is polling, for log messages.
+    #[must_use]
+    pub fn current_label() -> Option<Rc<str>> {
+        with_current(|executor| {
+            let tasks = executor.tasks.try_borrow().ok()?;
+            tasks[executor.polled.get() as usize].scope.as_ref()?.label.clone()
+        })?
+    }
+
+    /// Whether the scope has been cancelled.
+    #[must_use]
+    pub fn is_cancelled(&self) -> bool {
+        self.is_cancelled.get()
+    }
+}
+
 struct Task {
     future: Option<TaskFuture>,
+    scope: Option<TaskScope>,
     queued: bool,
     alive: bool,
 }
@@ -30,6 +62,8 @@ pub(crate) struct Executor {
     free: RefCell<Vec<u32>>,
     ready: RefCell<VecDeque<u32>>,
     live: Cell<u64>,
+    /// The task inside [`Self::poll`], and otherwise [`MAIN_TASK`].
+    polled: Cell<u32>,
     pub(crate) wakes_sent: Cell<u64>,
 }
 
@@ -73,13 +107,14 @@ pub(crate) fn count_wake_sent() {
 
 impl Executor {
     pub(crate) fn new(slot: u16) -> Self {
-        let main = Task { future: None, queued: true, alive: true };
+        let main = Task { future: None, scope: None, queued: true, alive: true };
         Self {
             slot,
             tasks: RefCell::new(vec![main]),
             free: RefCell::default(),
             ready: RefCell::new(VecDeque::from([MAIN_TASK])),
             live: Cell::new(1),
+            polled: Cell::new(MAIN_TASK),
             wakes_sent: Cell::new(0),
         }
     }
@@ -94,9 +129,9 @@ impl Executor {
         Entered
     }
 
-    pub(crate) fn spawn(&self, future: TaskFuture) {
+    pub(crate) fn spawn(&self, future: TaskFuture, scope: Option<TaskScope>) {
         let mut tasks = self.tasks.borrow_mut();
-        let task = Task { future: Some(future), queued: true, alive: true };
+        let task = Task { future: Some(future), scope, queued: true, alive: true };
         let index = match self.free.borrow_mut().pop() {
             Some(index) => {
                 tasks[index as usize] = task;
@@ -153,20 +188,37 @@ impl Executor {
         TaskRef::new(self.slot, index)
     }
 
-    /// Polls one task other than `main`.
+    /// Cancels `scope`, and queues its tasks so that they are dropped.
+    pub(crate) fn cancel(&self, scope: &TaskScope) {
+        scope.is_cancelled.set(true);
+        let count = self.tasks.borrow().len();
+        for index in (0..count as u32).filter(|index| self.is_cancelled(*index)) {
+            self.make_ready(index);
+        }
+    }
+
+    fn is_cancelled(&self, index: u32) -> bool {
+        self.tasks.borrow()[index as usize].scope.as_ref().is_some_and(TaskScope::is_cancelled)
+    }
+
+    /// Polls one task other than `main`, or drops it if its scope is cancelled.
     pub(crate) fn poll(&self, index: u32) {
         debug_assert_ne!(index, MAIN_TASK);
         let Some(mut future) = self.tasks.borrow_mut()[index as usize].future.take() else { return };
         let waker = self.task_ref(index).waker();
-        match future.as_mut().poll(&mut Context::from_waker(&waker)) {
-            Poll::Pending => self.tasks.borrow_mut()[index as usize].future = Some(future),
-            Poll::Ready(()) => {
-                drop(future);
-                self.tasks.borrow_mut()[index as usize].alive = false;
-                self.free.borrow_mut().push(index);
-                self.live.set(self.live.get() - 1);
-            }
+        let mut context = Context::from_waker(&waker);
+        self.polled.set(index);
+        let is_pending = !self.is_cancelled(index) && future.as_mut().poll(&mut context).is_pending();
+        self.polled.set(MAIN_TASK);
+        if is_pending {
+            self.tasks.borrow_mut()[index as usize].future = Some(future);
+            return;
         }
+        drop(future);
+        let task = &mut self.tasks.borrow_mut()[index as usize];
+        (task.alive, task.scope) = (false, None);
+        self.free.borrow_mut().push(index);
+        self.live.set(self.live.get() - 1);
     }
 
     /// Drops every task, also tasks that are spawned while others are dropped.
@@ -177,5 +229,27 @@ impl Executor {
             drop(future);
         }
         self.ready.borrow_mut().clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_label_is_visible_only_inside_the_tasks_of_its_scope() {
+        let (executor, seen) = (Executor::new(0), Rc::new(RefCell::new(Vec::new())));
+        let _entered = executor.enter();
+        for label in [Some("a"), None, Some("b")] {
+            let seen = seen.clone();
+            let task = async move {
+                seen.borrow_mut().push(TaskScope::current_label());
+                std::future::pending().await
+            };
+            executor.spawn(Box::pin(task), label.map(TaskScope::labelled));
+        }
+        (1..=3).for_each(|task| executor.poll(task));
+        assert_eq!(*seen.borrow(), [Some("a".into()), None, Some("b".into())]);
+        assert_eq!(TaskScope::current_label(), None);
     }
 }

@@ -44,35 +44,45 @@ struct Shared {
 }
 
 pub(crate) struct Pool {
+    slot: u16,
     shared: Arc<Shared>,
     /// Jobs for which the queue has no space, in order.
     held: VecDeque<Job>,
+    sender: mpsc::Sender<(u64, i32)>,
     results: mpsc::Receiver<(u64, i32)>,
     threads: Vec<JoinHandle<()>>,
+    threads_max: usize,
     in_flight: usize,
 }
 
 impl Pool {
-    pub(crate) fn start(slot: u16, threads: u16) -> io::Result<Self> {
+    pub(crate) fn new(slot: u16, threads_max: u16) -> Self {
         let (sender, results) = mpsc::channel();
         let shared = Arc::new(Shared {
             jobs: Guarded::new((VecDeque::new(), false)),
             work: Condvar::new(),
             results_ready: AtomicBool::new(false),
         });
-        let mut pool = Self { shared, held: VecDeque::new(), results, threads: Vec::new(), in_flight: 0 };
-        for _ in 0..threads {
-            let (shared, sender) = (pool.shared.clone(), sender.clone());
-            let thread = std::thread::Builder::new().name("stria-file".into());
-            pool.threads.push(thread.spawn(move || work(slot, &shared, &sender))?);
-        }
-        Ok(pool)
+        let (held, threads, threads_max) = (VecDeque::new(), Vec::new(), threads_max.into());
+        Self { slot, shared, held, sender, results, threads, threads_max, in_flight: 0 }
     }
 
-    pub(crate) fn push(&mut self, user_data: u64, sys: Sys) {
+    /// Queues an operation, and starts another thread if all are busy. Fails only if the pool has
+    /// no thread and cannot start one.
+    pub(crate) fn push(&mut self, user_data: u64, sys: Sys) -> io::Result<()> {
+        if self.threads.len() < self.threads_max.min(self.in_flight + 1) {
+            let (slot, shared, sender) = (self.slot, self.shared.clone(), self.sender.clone());
+            let thread = std::thread::Builder::new().name("stria-file".into());
+            match thread.spawn(move || work(slot, &shared, &sender)) {
+                Ok(thread) => self.threads.push(thread),
+                Err(error) if self.threads.is_empty() => return Err(error),
+                Err(_) => {}
+            }
+        }
         self.held.push_back(Job { user_data, sys });
         self.in_flight += 1;
         self.feed();
+        Ok(())
     }
 
     fn feed(&mut self) {

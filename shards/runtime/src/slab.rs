@@ -14,8 +14,9 @@ use crate::{
 use std::{
     cell::{Cell, UnsafeCell},
     io,
-    ops::{Deref, DerefMut},
+    ops::{Deref, DerefMut, Range},
     ptr::NonNull,
+    sync::Arc,
 };
 use stria_env::{IoBuf, disk::BLOCK_BYTES};
 
@@ -144,6 +145,7 @@ impl Slab {
             bytes: bytes as u32,
             capacity: CLASS_BYTES[class] as u32,
             registered: owner_state.chunks[(id / SLOTS_PER_CHUNK) as usize].registered,
+            whole: None,
         })
     }
 
@@ -326,9 +328,12 @@ pub struct SlabBuf {
     bytes: u32,
     capacity: u32,
     registered: bool,
+    /// For a frozen buffer: the buffer that owns the memory, and that is never accessed itself.
+    whole: Option<Arc<SlabBuf>>,
 }
 
-// SAFETY: a buffer is the only owner of its memory, and any thread may give it back (see `Drop`).
+// SAFETY: a buffer is either the only owner of its memory or immutable, and any thread may give it
+// back (see `Drop`).
 unsafe impl Send for SlabBuf {}
 // SAFETY: a shared reference only allows reading the memory.
 unsafe impl Sync for SlabBuf {}
@@ -356,10 +361,30 @@ impl SlabBuf {
         self.ptr.as_ptr()
     }
 
+    /// Panics if the buffer is frozen. Call it before the kernel or a device writes to the buffer.
+    #[inline]
+    pub fn assert_mutable(&self) {
+        assert!(self.whole.is_none(), "a frozen buffer is immutable");
+    }
+
+    /// Returns a frozen buffer for `bytes` bytes at `ptr`, which lie within `whole`.
+    fn part_of(whole: Arc<Self>, ptr: NonNull<u8>, bytes: usize) -> Self {
+        Self {
+            ptr,
+            shared: whole.shared,
+            id: whole.id,
+            bytes: bytes as u32,
+            capacity: bytes.next_multiple_of(BLOCK_BYTES as usize) as u32,
+            registered: whole.registered,
+            whole: Some(whole),
+        }
+    }
+
     /// Address of the chunk of [`CHUNK_BYTES`] that contains the buffer, a multiple of 2 MiB.
     #[must_use]
     pub fn chunk(&self) -> *mut u8 {
-        self.ptr().wrapping_sub((self.id % SLOTS_PER_CHUNK * self.capacity) as usize)
+        let whole = self.whole.as_deref().unwrap_or(self);
+        whole.ptr().wrapping_sub((whole.id % SLOTS_PER_CHUNK * whole.capacity) as usize)
     }
 
     /// Keeps the I/O memory that contains this buffer mapped until the process ends, even after its
@@ -387,7 +412,9 @@ impl Deref for SlabBuf {
 
 impl DerefMut for SlabBuf {
     fn deref_mut(&mut self) -> &mut [u8] {
-        // SAFETY: the same holds as in `deref`, and `self` is borrowed exclusively.
+        self.assert_mutable();
+        // SAFETY: the same holds as in `deref`, `self` is borrowed exclusively, and no other buffer
+        // shares its memory.
         unsafe { std::slice::from_raw_parts_mut(self.ptr.as_ptr(), self.bytes as usize) }
     }
 }
@@ -405,10 +432,31 @@ impl IoBuf for SlabBuf {
     fn set_len(&mut self, bytes: usize) {
         Self::set_len(self, bytes);
     }
+
+    fn freeze(mut self) -> Self {
+        if self.whole.is_some() {
+            return self;
+        }
+        let (ptr, bytes) = (self.ptr, self.len());
+        self.set_len(bytes.next_multiple_of(BLOCK_BYTES as usize));
+        self[bytes..].fill(0);
+        Self::part_of(Arc::new(self), ptr, bytes)
+    }
+
+    fn slice(&self, range: Range<usize>) -> Self {
+        let whole = self.whole.clone().expect("only a frozen buffer is sliced");
+        assert!(range.start.is_multiple_of(BLOCK_BYTES as usize), "a slice starts at a block");
+        let bytes = self[range.clone()].len();
+        // SAFETY: the indexing above has checked that the range is within this buffer.
+        Self::part_of(whole, unsafe { self.ptr.add(range.start) }, bytes)
+    }
 }
 
 impl Drop for SlabBuf {
     fn drop(&mut self) {
+        if self.whole.is_some() {
+            return;
+        }
         // SAFETY: the slab outlives its buffers: it is freed only when no buffer is handed out.
         let shared = unsafe { self.shared.as_ref() };
         if std::ptr::eq(OWNER_STATE.get(), self.shared.as_ptr()) {

@@ -291,6 +291,7 @@ impl TcpReceiver {
         to: usize,
         exact: bool,
     ) -> (io::Result<usize>, SlabBuf) {
+        buf.assert_mutable();
         loop {
             let bytes = (to - at).min(TRANSFER_BYTES_MAX) as u32;
             // SAFETY: `at` is less than `to`, which is within the buffer's capacity.

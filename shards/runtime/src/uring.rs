@@ -104,6 +104,11 @@ impl Uring {
         event_fd: i32,
     ) -> io::Result<Self> {
         let (ring, defer_taskrun, coop_taskrun) = build_ring(config.sq_entries.next_power_of_two())?;
+        if config.uring_workers > 0 {
+            // Every kernel with provided buffer rings supports this, and the default limit works
+            // too.
+            let _ = ring.submitter().register_iowq_max_workers(&mut [config.uring_workers, 0]);
+        }
         let buffers = BufferRing::new(&ring, &recv_memory)?;
         let registered_max = chunks.min(REGISTERED_MAX);
         let registers = config.slab.registered_bytes > 0

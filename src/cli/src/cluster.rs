@@ -2,11 +2,11 @@
 
 use std::fmt::Write;
 
-use serde_json::json;
+use serde_json::{Value, json};
 use stria_api::cluster::{
     ClusterStatus, JoinTokenResponse, LockRequestStatus, LockStatus, NodeRole, NodeStatus, PgDetail,
 };
-use stria_placement::{DEFAULT_WEIGHT, REPLICATION_FACTOR};
+use stria_placement::{NodeId, REPLICATION_FACTOR};
 
 use crate::{cluster_operations::render_redundancy, erasure::render_erasure, table::Table};
 
@@ -30,8 +30,8 @@ pub fn render_status(status: &ClusterStatus) -> String {
 
 fn summary_line(status: &ClusterStatus) -> String {
     let up = status.count_nodes(|node| node.is_up);
-    let leader =
-        status.leader.map_or_else(|| "NO LEADER".to_owned(), |leader| format!("node {leader} is the leader"));
+    let describe = |id| status.node(id).map_or_else(|| format!("node {id}"), NodeStatus::describe);
+    let leader = status.leader.map_or_else(|| "NO LEADER".to_owned(), |id| describe(id) + " is the leader");
     let backfilling: u64 = status.nodes.iter().map(|node| node.pgs_backfilling).sum();
     let mut line = format!("{up} of {} nodes are up; {leader}; {} PGs", status.nodes.len(), status.pgs);
     for (count, label) in [
@@ -80,14 +80,14 @@ fn warnings(status: &ClusterStatus) -> String {
         if let Some(offset) = node.clock_offset_seconds.filter(|_| node.has_wrong_clock) {
             let direction = if offset > 0.0 { "ahead of" } else { "behind" };
             warn(
-                &format!("the clock of node {} is {:.0} s {direction} the cluster", node.node, offset.abs()),
+                &format!("the clock of {} is {:.0} s {direction} the cluster", node.describe(), offset.abs()),
                 "synchronize it with NTP",
             );
         }
         if let Some(count @ 1..) = node.corrupt_replicas {
             warn(
-                &format!("node {} has {count} corrupt replicas", node.node),
-                "run `stria scrub` on that node",
+                &format!("{} has {count} corrupt replicas", node.describe()),
+                "run `stria scrub` on that host",
             );
         }
     }
@@ -104,7 +104,10 @@ fn warnings(status: &ClusterStatus) -> String {
             "add a node with a new id to replace it",
         );
     } else if status.nodes.len() < REPLICATION_FACTOR {
-        warn("fewer than 3 nodes, no fault tolerance", "add a node with `stria cluster token`");
+        warn(
+            "fewer than 3 nodes, so any failure stops the service",
+            "add a drive with `stria drive add`, or a host with `stria cluster token`",
+        );
     }
     let pgs: Vec<String> = status.unavailable_pgs.iter().map(ToString::to_string).collect();
     for (label, names) in [("PGs", &pgs), ("buckets", &status.unavailable_buckets)] {
@@ -117,54 +120,64 @@ fn warnings(status: &ClusterStatus) -> String {
     text
 }
 
+/// Returns the table cell for a host or a drive, which a planned node does not have.
+pub(super) fn name_cell(name: &str) -> Value {
+    json!(Some(name).filter(|name| !name.is_empty()))
+}
+
+/// Lists the drives of each host. Only the first row of a host has its name and address.
 fn node_table(nodes: &[NodeStatus]) -> String {
-    const COLUMNS: [&str; 12] = [
+    const COLUMNS: [&str; 13] = [
+        "host",
+        "address",
+        "drive",
         "node",
         "state",
-        "address",
-        "cores",
         "incarnation",
         "pgs",
         "primary",
         "backfilling",
         "used bytes",
         "flush ms",
-        "location",
         "weight",
+        "location",
     ];
-    // Omit the last two columns unless locations or weights are configured.
-    let uses_defaults =
-        nodes.iter().all(|node| location_label(node).is_empty() && node.weight == DEFAULT_WEIGHT);
-    let columns = if uses_defaults { COLUMNS.len() - 2 } else { COLUMNS.len() };
+    // Omit the last columns unless they tell the nodes apart.
+    let has_locations = nodes.iter().any(|node| !location_label(node).is_empty());
+    let has_weights = nodes.iter().any(|node| node.weight != nodes[0].weight);
+    let columns = COLUMNS.len() - usize::from(!has_locations) - usize::from(!has_locations && !has_weights);
     let mut table = Table::new("nodes", &COLUMNS[..columns]);
-    for node in nodes {
-        let row = [
-            json!(node.node),
-            json!(state_label(node)),
-            json!(node.address),
-            json!(node.cores),
-            json!(node.incarnation),
-            json!(node.pgs),
-            json!(node.primary_pgs),
-            json!(node.pgs_backfilling),
-            json!(node.used_bytes),
-            json!(node.flush_ms),
-            json!(location_label(node)),
-            json!(node.weight),
-        ];
-        table.push(row[..columns].to_vec());
+    let mut nodes = Vec::from_iter(nodes);
+    nodes.sort_by_key(|node| (&node.name.host, &node.address, node.node));
+    for of_host in
+        nodes.chunk_by(|one, next| (&one.name.host, &one.address) == (&next.name.host, &next.address))
+    {
+        for (nth, node) in of_host.iter().enumerate() {
+            let once = |text: &str| json!(if nth == 0 { text } else { "" });
+            let row = [
+                once(&node.name.host),
+                once(&node.address),
+                name_cell(&node.name.drive),
+                json!(node.node),
+                json!(state_label(node)),
+                json!(node.incarnation),
+                json!(node.pgs),
+                json!(node.primary_pgs),
+                json!(node.pgs_backfilling),
+                json!(node.used_bytes),
+                json!(node.flush_ms),
+                json!(node.weight),
+                json!(location_label(node)),
+            ];
+            table.push(row[..columns].to_vec());
+        }
     }
     table.to_text()
 }
 
 fn location_label(node: &NodeStatus) -> String {
     let location = &node.location;
-    let levels = [
-        ("region", &location.region),
-        ("zone", &node.zone),
-        ("rack", &location.rack),
-        ("host", &location.host),
-    ];
+    let levels = [("region", &location.region), ("zone", &node.zone), ("rack", &location.rack)];
     let named = levels.iter().filter(|(_, name)| !name.is_empty());
     named.map(|(level, name)| format!("{level}={name}")).collect::<Vec<_>>().join(",")
 }
@@ -190,9 +203,17 @@ pub fn render_pg(pg: &PgDetail) -> String {
         (None, true) => ", degraded",
         (None, false) => "",
     };
+    let describe = |id| {
+        let replica = pg.replicas.iter().find(|replica| replica.node == id);
+        replica.map(|replica| replica.name.clone()).unwrap_or_default().describe(NodeId(id))
+    };
     let mut text = format!(
         "PG {}: {}{health}; epoch {}; primary {}; acting set {:?}",
-        pg.pg, pg.state, pg.epoch, pg.primary, pg.acting
+        pg.pg,
+        pg.state,
+        pg.epoch,
+        describe(pg.primary),
+        pg.acting
     );
     if pg.last_acting != pg.acting {
         let _ = write!(text, "; last acting set {:?}", pg.last_acting);
@@ -201,20 +222,22 @@ pub fn render_pg(pg: &PgDetail) -> String {
         let _ = write!(text, "; learners {:?}", pg.learners);
     }
     if let Some(target) = pg.transfer_target {
-        let _ = write!(text, "; transferring the primary role to node {target}");
+        let _ = write!(text, "; transferring the primary role to {}", describe(target));
     }
     if let Some(blocker) = &pg.blocker {
         let _ = write!(text, "\nblocked: {blocker}");
     }
     let mut table = Table::new(
         "replicas",
-        &["node", "state", "epoch", "last record", "committed", "acknowledged", "caught up"],
+        &["host", "drive", "node", "state", "epoch", "last record", "committed", "acknowledged", "caught up"],
     );
     for replica in &pg.replicas {
         let reported = replica.reported.as_ref();
         let state =
             reported.map_or(if replica.is_up { "no response" } else { "DOWN" }, |reported| &reported.state);
         table.push(vec![
+            name_cell(&replica.name.host),
+            name_cell(&replica.name.drive),
             json!(replica.node),
             json!(state),
             json!(reported.map(|reported| reported.epoch)),
@@ -253,7 +276,7 @@ pub fn render_locks(locks: &[LockStatus]) -> String {
 mod tests {
     use expect_test::expect;
     use stria_api::summary::summarize;
-    use stria_placement::{ClusterMap, MapChange, Node, NodeId, initial_mappings};
+    use stria_placement::{ClusterMap, MapChange, Node, NodeName, initial_mappings};
     use stria_supervisor::NodeStats;
 
     use super::*;
@@ -264,6 +287,7 @@ mod tests {
                 NodeId(id),
                 Node {
                     address: format!("10.0.0.{id}:7000"),
+                    name: NodeName { host: format!("h{id}"), drive: "/srv".into() },
                     cores: 2,
                     incarnation: 1,
                     is_up: true,
@@ -288,7 +312,7 @@ mod tests {
         };
         let stats = [(NodeId(1), of(812, true)), (NodeId(3), of(60_000, false))].into();
         expect![[r#"
-            2 of 3 nodes are up; node 3 is the leader; 60 PGs, 20 UNAVAILABLE, 60 degraded; 60 replicas missing
+            2 of 3 nodes are up; node 3 (h3:/srv) is the leader; 60 PGs, 20 UNAVAILABLE, 60 degraded; 60 replicas missing
             storage: 3 replicas, spread over nodes
             warning: 1 of the nodes are full; new objects are rejected with 507
             hint: delete objects or add a node
@@ -296,10 +320,10 @@ mod tests {
             hint: if this persists, only nodes that are down have their latest writes; start those nodes
             affected PGs: 1, 2, 7, 8, 13, 14, 19, 20, 25, 26, 31, 32, 37, 38, 43, 44, ... (see --json)
             nodes
-              node  state  address        cores  incarnation  pgs  primary  backfilling  used bytes  flush ms
-                 1  FULL   10.0.0.1:7000      2            1   60       20            0       3 GiB       0.8
-                 2  DOWN   10.0.0.2:7000      2            1   60       20            0           -         -
-                 3  slow   10.0.0.3:7000      2            1   60       20            0       3 GiB      60.0
+              host  address        drive  node  state  incarnation  pgs  primary  backfilling  used bytes  flush ms
+              h1    10.0.0.1:7000  /srv      1  FULL             1   60       20            0       3 GiB       0.8
+              h2    10.0.0.2:7000  /srv      2  DOWN             1   60       20            0           -         -
+              h3    10.0.0.3:7000  /srv      3  slow             1   60       20            0       3 GiB      60.0
         "#]].assert_eq(&render_status(&summarize(&map, &stats, Some(NodeId(3)))));
         assert!(render_status(&summarize(&map, &stats, None)).contains("NO LEADER"));
     }
@@ -317,7 +341,10 @@ mod tests {
         let counts = |status: ClusterStatus| (status.replicas_missing, status.pgs_degraded);
         assert!(render_status(&status(&map, 0)).contains("all replicas complete"));
         let text = render_status(&status(&map, 7));
-        assert!(!text.contains("all replicas complete") && text.contains("node 2 has 7 corrupt"), "{text}");
+        assert!(
+            !text.contains("all replicas complete") && text.contains("node 2 (h2:/srv) has 7 corrupt"),
+            "{text}"
+        );
         assert_eq!(counts(status(&map, 7)), (7, 7));
         map.nodes.get_mut(&NodeId(3)).expect("exists").is_up = false;
         assert_eq!(counts(status(&map, 7)), (67, 60));

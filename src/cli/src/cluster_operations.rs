@@ -9,7 +9,7 @@ use stria_api::operations::{ChangePlan, ClusterSettings, FailuresTolerated, Upgr
 use stria_base::units::print_size;
 use stria_http::percent::{Keep, encode};
 
-use super::{switch, table::Table, with_server_options};
+use super::{NODE_HELP, cluster::name_cell, switch, table::Table, with_server_options};
 
 const SETTINGS: &str = "Settings:
   erasure         auto, off, or DATA+PARITY such as 8+4; applies to new objects
@@ -39,12 +39,12 @@ pub(super) fn commands() -> [Command; 4] {
             arg!(--"node-weight" <N> "Weight of each new node [default: that of the last node]")
                 .value_parser(value_parser!(u16)),
         );
-    let remove_node = leaf("remove-node", "Predict the effect of removing nodes")
-        .arg(arg!(<NODE>... "Node ids").value_parser(value_parser!(u16)));
+    let remove_node =
+        leaf("remove-node", "Predict the effect of removing nodes").arg(arg!(<NODE>...).help(NODE_HELP));
     [
         set("Change a storage setting of the whole cluster"),
         leaf("ok-to-stop", "Check that the cluster keeps serving without a host or node. Exit codes: 0 it does; 1 it does not, or the check failed")
-            .arg(arg!(<TARGET> "Host name, or node id")),
+            .arg(arg!(<TARGET> "Host name, HOST:PATH, path or node id")),
         group("plan", "Show what a change would move and which failures the cluster would survive, without making it")
             .subcommands([add_node, remove_node, set("Predict the effect of a setting")].map(|it| it.arg(json()))),
         group("upgrade", "Follow and finalize a rolling upgrade")
@@ -62,15 +62,14 @@ pub(super) fn encoded(flags: &ArgMatches, name: &str) -> String {
     String::from_utf8_lossy(&out).into_owned()
 }
 
-/// Returns the route under `/cluster/` or `/cluster/plan/` for `set`, `ok-to-stop`, and the
-/// subcommands of `plan`.
+/// Returns the route under `/cluster/` or `/cluster/plan/` for `set`, `ok-to-stop` and
+/// `add-node`.
 #[must_use]
 pub fn route(verb: &str, flags: &ArgMatches) -> String {
     let of = |name| encoded(flags, name);
     match verb {
         "set" => format!("settings/{}?value={}", of("SETTING"), of("VALUE")),
         "ok-to-stop" => format!("ok-to-stop?target={}", of("TARGET")),
-        "remove-node" => format!("remove-node?node={}", of("NODE")),
         _ => {
             format!("add-node?count={}&location={}&weight={}", of("count"), of("LOCATION"), of("node-weight"))
         }
@@ -105,9 +104,12 @@ pub(super) fn render_redundancy(settings: &ClusterSettings, tolerated: &[Failure
 /// Renders the output of `stria cluster plan`.
 #[must_use]
 pub fn render_plan(plan: &ChangePlan) -> String {
-    let mut table = Table::new("nodes", &["node", "pgs now", "pgs after", "estimated bytes"]);
+    let mut table =
+        Table::new("nodes", &["host", "drive", "node", "pgs now", "pgs after", "estimated bytes"]);
     for node in &plan.nodes {
         table.push(vec![
+            name_cell(&node.name.host),
+            name_cell(&node.name.drive),
             json!(node.node),
             json!(node.pgs_before),
             json!(node.pgs_after),
@@ -142,8 +144,15 @@ pub fn render_upgrade(status: &UpgradeStatus) -> String {
             format!("finalizing version {newest_version} waits for nodes {waiting_for:?}")
         }
     };
-    let mut table = Table::new("nodes", &["node", "newest version"]);
-    status.nodes.iter().for_each(|node| table.push(vec![json!(node.node), json!(node.newest_version)]));
+    let mut table = Table::new("nodes", &["host", "drive", "node", "newest version"]);
+    for node in &status.nodes {
+        table.push(vec![
+            name_cell(&node.name.host),
+            name_cell(&node.name.drive),
+            json!(node.node),
+            json!(node.newest_version),
+        ]);
+    }
     let hold = if status.is_held { "; ON HOLD" } else { "" };
     format!("protocol version {active_version} is active; {phase}{hold}\n{}", table.to_text())
 }

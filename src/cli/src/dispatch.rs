@@ -2,12 +2,18 @@
 
 use std::{
     io::{IsTerminal, Write},
+    path::PathBuf,
     process::ExitCode,
 };
 
 use clap::ArgMatches;
-use stria_api::{client, cluster::LockStatus, erasure::Damage};
+use stria_api::{
+    client,
+    cluster::{ClusterStatus, LockStatus},
+    erasure::Damage,
+};
 use stria_config::Config;
+use stria_placement::NodeNames;
 
 use crate::{
     backup, bench, cluster, cluster_operations, devices, drive, erasure, fsck, iam, info, inspect,
@@ -18,6 +24,11 @@ use crate::{
 /// Runs the command line of this process, and returns its exit status. The caller provides `serve`,
 /// so that this crate does not depend on the server.
 pub fn run(serve: fn(Config) -> Result<ExitCode, String>) -> ExitCode {
+    // A server runs this once per drive, so it does without the memory of the argument parser.
+    if std::env::args_os().nth(1).is_some_and(|name| name == stria_meta::process::SUBCOMMAND) {
+        let served = stria_meta::process::serve_parent();
+        return exit(served.map(|()| ExitCode::SUCCESS).map_err(|error| error.to_string()));
+    }
     let matches = crate::matches();
     let outcome = match matches.subcommand() {
         Some(("serve", flags)) => return exit(configured(flags).and_then(serve)),
@@ -190,7 +201,18 @@ fn run_fsck(config: &Config, flags: &ArgMatches) -> Result<ExitCode, String> {
     if !options.repairs && !options.accept_loss.is_empty() {
         return Err("--accept-loss requires --repair".to_owned());
     }
-    let found = fsck::fsck(config, options).map_err(|error| error.to_string())?;
+    let drives: Vec<PathBuf> = match (flags.get_many("DIR"), info::named_drives(config)) {
+        (Some(given), _) => given.cloned().collect(),
+        (None, Some(of_server)) => of_server.iter().map(|drive| drive.directory.clone()).collect(),
+        (None, None) => vec![config.data.clone()],
+    };
+    let [data] = &drives[..] else {
+        if !options.accept_loss.is_empty() {
+            return Err("--accept-loss applies to one drive\nhint: name only that drive".to_owned());
+        }
+        return Ok(ExitCode::from(fsck::fsck_drives(&drives, &options, show)));
+    };
+    let found = fsck::fsck(data, options).map_err(|error| error.to_string())?;
     fsck::lines(&found).iter().for_each(|line| show(line));
     Ok(ExitCode::from(found.exit_code()))
 }
@@ -317,7 +339,11 @@ fn operate_cluster(group: &str, flags: &ArgMatches) -> Result<(), String> {
     let config = configured(flags)?;
     let text = match (group, verb) {
         ("plan", _) => {
-            let page = read_page(&config, &format!("/cluster/plan/{}", route(verb, flags)))?;
+            let change = match verb {
+                "remove-node" => format!("remove-node?node={}", node_ids(&config, flags)?.join("%2C")),
+                _ => route(verb, flags),
+            };
+            let page = read_page(&config, &format!("/cluster/plan/{change}"))?;
             return show_response(&page, flags, render_plan);
         }
         ("upgrade", "status") => {
@@ -366,8 +392,22 @@ fn order(config: &Config, method: &str, path: &str) -> Result<String, String> {
     }
 }
 
+/// Returns the ids of the nodes in the argument `NODE`, if the command has it.
+fn node_ids(config: &Config, flags: &ArgMatches) -> Result<Vec<String>, String> {
+    let given: Vec<&String> = flags.try_get_many("NODE").ok().flatten().into_iter().flatten().collect();
+    // A user may be allowed to run a command, but not to read the status.
+    let names = match given.iter().all(|text| text.parse::<u16>().is_ok()) {
+        true => NodeNames::default(),
+        false => read_json::<ClusterStatus>(config, "/cluster/status")?.names(),
+    };
+    given
+        .iter()
+        .map(|text| names.find(text).map(|id| id.to_string()).map_err(|error| error.to_string()))
+        .collect()
+}
+
 fn change_cluster(config: &Config, verb: &str, flags: &ArgMatches) -> Result<(), String> {
-    let node = flags.try_get_one::<u16>("NODE").ok().flatten().copied().unwrap_or_default();
+    let node = node_ids(config, flags)?.pop().unwrap_or_default();
     let (method, path) = match verb {
         "pause" => ("POST", "/cluster/maintenance/enable".to_owned()),
         "resume" => ("POST", "/cluster/maintenance/disable".to_owned()),
@@ -378,7 +418,7 @@ fn change_cluster(config: &Config, verb: &str, flags: &ArgMatches) -> Result<(),
 }
 
 fn run_inspect(flags: &ArgMatches) -> Result<(), String> {
-    let path = flags.get_one::<String>("PATH").map(std::path::PathBuf::from).unwrap_or_default();
+    let path = flags.get_one::<String>("PATH").map(PathBuf::from).unwrap_or_default();
     let words: Vec<&str> =
         flags.get_many::<String>("WHAT").into_iter().flatten().map(String::as_str).collect();
     let what = Structure::parse(&words).ok_or_else(|| {

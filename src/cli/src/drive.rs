@@ -14,7 +14,7 @@ use super::{info, switch, table::Table};
 pub fn command() -> Command {
     let verb =
         |name, about| stria_config::flags_command(Command::new(name).about(about), Some(&["admin-listen"]));
-    let drives = Arg::new("DRIVE").num_args(1..).help("DIR or DIR=DEVICE; several with --drives-per-node");
+    let drive = Arg::new("DRIVE").help("DIR, or DIR=DEVICE");
     let node = |help| arg!(--node <ID>).value_parser(clap::value_parser!(u16)).help(help);
     Command::new("drive")
         .about("List, add, remove and replace the drives of a server that was started with --drive")
@@ -23,16 +23,16 @@ pub fn command() -> Command {
         .subcommand(verb("list", "Show the state of each drive").arg(switch("json", "Print JSON")))
         .subcommand(
             verb("add", "Format an empty drive and move a share of the data to it")
-                .arg(drives.clone().required(true)),
+                .arg(drive.clone().required(true)),
         )
         .subcommand(
             verb("remove", "Move the data of a drive to the others, so that it can be unplugged")
-                .arg(drives.clone().required_unless_present("node"))
+                .arg(drive.clone().required_unless_present("node"))
                 .arg(node("Remove this node, whose drive is missing")),
         )
         .subcommand(
             verb("replace", "Format an empty drive in place of a failed one, and rebuild its data")
-                .arg(drives.required(true))
+                .arg(drive.required(true))
                 .arg(node("The failed node, if the path does not identify it")),
         )
 }
@@ -46,12 +46,9 @@ pub fn run(config: &Config, verb: &str, flags: &ArgMatches) -> Result<String, St
     if verb == "list" {
         return Ok(if flags.get_flag("json") { format!("{:#}", json!(drives)) } else { render(&drives) });
     }
-    let given = flags.get_many::<String>("DRIVE").into_iter().flatten();
-    let specs = given
-        .map(|text| text.parse().map(|spec: DriveSpec| spec.to_string()))
-        .collect::<Result<Vec<_>, _>>()?;
-    let mut path =
-        format!("/drives/{verb}?drives={}", utf8_percent_encode(&specs.join(","), NON_ALPHANUMERIC));
+    let spec = flags.get_one::<String>("DRIVE").map(|text| text.parse::<DriveSpec>()).transpose()?;
+    let spec = spec.map(|spec| spec.to_string()).unwrap_or_default();
+    let mut path = format!("/drives/{verb}?drives={}", utf8_percent_encode(&spec, NON_ALPHANUMERIC));
     if let Ok(Some(node)) = flags.try_get_one::<u16>("node") {
         path += &format!("&node={node}");
     }

@@ -3,9 +3,12 @@
 //! It locks the data directory and writes nothing without `--repair`. Every block that a row
 //! references is read and verified. Runs on a single core.
 
-use std::collections::BTreeMap;
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+};
 
-use stria_config::Config;
+use serde_json::{Value, json};
 use stria_datadir::volumes::{OpenError, VolumePath};
 use stria_engine::{
     keys,
@@ -21,6 +24,7 @@ use crate::{
     error::OfflineError,
     offline,
     offline::{Progress, name_of, on_core, open_disks, write_index},
+    table::Table,
 };
 
 /// Maximum number of corruptions that are listed individually; the rest are only counted.
@@ -106,21 +110,21 @@ struct Store {
     buckets: BTreeMap<u64, String>,
 }
 
-/// Checks the store in the data directory of `config`, and repairs it if `options` allow.
+/// Checks the store in the data directory `data`, and repairs it if `options` allow.
 ///
 /// # Errors
 /// If the store cannot be read at all. Corruption is reported in the findings instead.
-pub fn fsck(config: &Config, options: Options) -> Result<Findings, OfflineError> {
-    let mut opened = offline::hold_volumes(&config.data)?;
-    let (buckets, meta_corruption) = match offline::verified_buckets(&config.data) {
+pub fn fsck(data: &Path, options: Options) -> Result<Findings, OfflineError> {
+    let mut opened = offline::hold_volumes(data)?;
+    let (buckets, meta_corruption) = match offline::verified_buckets(data) {
         Err(OfflineError::Meta(error)) if error.is_corruption() => {
             (BTreeMap::new(), Some(OfflineError::Meta(error)))
         }
         verified => (verified?, None),
     };
     if !options.accept_loss.is_empty() {
-        offline::check_may_discard_data(&config.data)?;
-        offline::freeze_ledgers(&config.data)?;
+        offline::check_may_discard_data(data)?;
+        offline::freeze_ledgers(data)?;
     }
     if options.repairs {
         opened.require_all_volumes()?;
@@ -146,6 +150,34 @@ pub fn fsck(config: &Config, options: Options) -> Result<Findings, OfflineError>
         findings.add(error.to_string().replace('\n', "; "));
     }
     Ok(findings)
+}
+
+/// Checks the drives one after the other, and prints the findings of each and then a summary. A
+/// drive that cannot be checked does not end the command. Returns the most serious exit code.
+pub fn fsck_drives(drives: &[PathBuf], options: &Options, print: impl Fn(&str)) -> u8 {
+    let mut table = Table::new("drives", &["drive", "result", "objects", "verified bytes", "corruptions"]);
+    let mut codes = Vec::new();
+    for drive in drives {
+        print(&format!("drive           {}", drive.display()));
+        let found = fsck(drive, options.clone());
+        let code = found.as_ref().map_or(1, Findings::exit_code);
+        let result = ["clean", "NOT CHECKED", "REPAIRABLE", "CORRUPT"][usize::from(code)];
+        let mut row = vec![json!(drive.display().to_string()), json!(result)];
+        match found {
+            Ok(found) => {
+                lines(&found).iter().for_each(|line| print(line));
+                let corruptions = found.corruption_count + found.repairable.len() as u64;
+                row.extend([found.rows[0], found.bytes, corruptions].map(Value::from));
+            }
+            Err(error) => print(&format!("error: {error}")),
+        }
+        row.resize(table.columns.len(), Value::Null);
+        table.push(row);
+        codes.push(code);
+        print("");
+    }
+    print(table.to_text().trim_end());
+    [3, 1, 2].into_iter().find(|code| codes.contains(code)).unwrap_or(0)
 }
 
 async fn repair(

@@ -4,16 +4,17 @@
 //! The command only reads. While a server is running, it queries the admin port instead of reading
 //! the volumes.
 
-use std::{cell::RefCell, fmt::Write, net::SocketAddr, rc::Rc};
+use std::{cell::RefCell, collections::BTreeMap, fmt::Write, net::SocketAddr, rc::Rc};
 
 use stria_api::{
     client::{self, AdminClient},
-    drives::DriveStatus,
+    drives::{DriveState, DriveStatus},
 };
 use stria_base::{CoreId, Credentials, Secret, units::print_size};
 use stria_config::{BuildInfo, Config, print_duration};
 use stria_datadir::{
     DataDir, DataDirError,
+    drives::DriveSpec,
     layout::load_store,
     open_meta, read_credentials,
     volumes::{VolumePath, open_disk},
@@ -34,8 +35,8 @@ pub fn info(config: &Config) -> Result<String, OfflineError> {
         let _ = writeln!(out, "{name:<15} {value}");
     };
     line("stria", BuildInfo::current().version.to_owned());
-    if config.drives.is_some() && !config.data.join("store.json").exists() {
-        line("drives", "see `stria drive list`, or pass --data with the directory of one drive".to_owned());
+    if let Some(drives) = named_drives(config) {
+        describe_drives(config, drives, &mut line);
         return Ok(out);
     }
     line("data directory", config.data.display().to_string());
@@ -57,6 +58,49 @@ pub fn info(config: &Config) -> Result<String, OfflineError> {
         Err(error) => return Err(error.into()),
     }
     Ok(out)
+}
+
+/// Returns the drives of `--drive`, unless `--data` selects a store. A command can thus share the
+/// server's configuration file, and still be applied to one drive.
+pub fn named_drives(config: &Config) -> Option<&[DriveSpec]> {
+    let selects_store = config.given.contains("data") && config.data.join("store.json").exists();
+    config.drives.as_ref().filter(|_| !selects_store).map(|options| &options.drives[..])
+}
+
+/// Describes the server that runs on `drives`, or else each of them.
+fn describe_drives(config: &Config, drives: &[DriveSpec], line: &mut impl FnMut(&str, String)) {
+    // Asking the server first avoids waiting for a drive that hangs.
+    let is_given = |served: &DriveStatus| drives.iter().any(|it| served.path.as_ref() == Some(&it.directory));
+    if served_drives(config.admin_listen).iter().any(is_given) {
+        return describe_admin_port(config, config.admin_listen, line);
+    }
+    let hold = |drive: &DriveSpec| {
+        drive.directory.join("store.json").exists().then(|| DataDir::hold(&drive.directory))
+    };
+    let held: Vec<_> = drives.iter().map(hold).collect();
+    for directory in &held {
+        if let Some(Err(DataDirError::Held { pid, admin, .. })) = directory {
+            return describe_running_server(config, (*pid, *admin), line);
+        }
+    }
+    options(config, line);
+    for (drive, directory) in drives.iter().zip(held) {
+        line("drive", drive.to_string());
+        let mut line = |name: &str, value| line(&format!("  {name}"), value);
+        let Some(directory) = directory else {
+            line("store", "none; the drive is new or not mounted".to_owned());
+            continue;
+        };
+        if let Err(error) = directory.map_err(OfflineError::from).and_then(|it| offline(&it, &mut line)) {
+            line("ERROR", error.to_string().replace('\n', "; "));
+        }
+    }
+}
+
+/// Returns the drives of the server at `admin`; none if it is unreachable or has no `--drive`.
+fn served_drives(admin: SocketAddr) -> Vec<DriveStatus> {
+    let page = client::call(admin, "GET", "/drives").ok();
+    page.and_then(|page| serde_json::from_str(&page).ok()).unwrap_or_default()
 }
 
 /// Prints the options that the next `stria serve` would use.
@@ -196,8 +240,8 @@ pub fn admin_port(config: &Config) -> Result<SocketAddr, String> {
 /// # Errors
 /// If neither has any.
 pub fn root_credentials(config: &Config) -> Result<Credentials, String> {
-    if let (Some(access_key), Some(secret_key)) = (&config.root_access_key, &config.root_secret_key) {
-        return Ok(Credentials { access_key: access_key.clone(), secret_key: secret_key.clone() });
+    if let Some(given) = config.given_root_credentials() {
+        return Ok(given);
     }
     let kept = read_credentials(&config.data).map_err(|error| error.to_string())?;
     kept.or_else(|| credentials_on_drives(config)).ok_or_else(|| {
@@ -229,13 +273,12 @@ fn credentials_on_drives(config: &Config) -> Option<Credentials> {
     if config.given.contains("data") && config.drives.is_none() {
         return None;
     }
-    let drives: Vec<DriveStatus> =
-        serde_json::from_str(&client::call(config.admin_listen, "GET", "/drives").ok()?).ok()?;
-    let mut running = drives.into_iter().filter(|drive| drive.pid.is_some());
+    let is_running = |drive: &DriveStatus| drive.pid.is_some() || drive.state == DriveState::Starting;
+    let mut running = served_drives(config.admin_listen).into_iter().filter(is_running);
     running.find_map(|drive| read_credentials(&drive.path?).ok()?)
 }
 
-/// Describes a running server by querying its admin port.
+/// Describes the running server that has locked a data directory.
 fn describe_running_server(
     config: &Config,
     holder: (Option<u32>, Option<SocketAddr>),
@@ -243,10 +286,13 @@ fn describe_running_server(
 ) {
     let served = holder.0.map_or_else(|| "by another process".to_owned(), |pid| format!("by process {pid}"));
     line("served", served);
-    let address = match admin_of(config, holder) {
-        Ok(address) => address,
-        Err(other) => return line("state", format!("not known: {other}")),
-    };
+    match admin_of(config, holder) {
+        Ok(address) => describe_admin_port(config, address, line),
+        Err(other) => line("state", format!("not known: {other}")),
+    }
+}
+
+fn describe_admin_port(config: &Config, address: SocketAddr, line: &mut impl FnMut(&str, String)) {
     line("admin port", address.to_string());
     let admin = connect(address, config);
     let get = |path| admin.call("GET", path);
@@ -267,7 +313,11 @@ fn describe_running_server(
     line("durability", format!("sync {}", health["sync"].as_str().unwrap_or("not known")));
     line("cores", health["cores"].to_string());
     match get("/usage") {
-        Ok(usage) => describe_usage(config, &read(&usage), line),
+        Ok(usage) => {
+            let drives =
+                serde_json::from_value::<Vec<DriveStatus>>(read(&get("/drives").unwrap_or_default()));
+            describe_usage(config, &read(&usage), &drives.unwrap_or_default(), line);
+        }
         Err(error) => line("usage", format!("not known: {error}")),
     }
     let read_only = health["pgs_needing_repair"].as_u64().unwrap_or(0);
@@ -277,19 +327,38 @@ fn describe_running_server(
     describe_scrub(&scrub, line);
 }
 
-/// Prints volume and bucket usage from the response of `GET /usage`.
-fn describe_usage(config: &Config, usage: &serde_json::Value, line: &mut impl FnMut(&str, String)) {
+/// Prints the usage of the `drives` or else the volumes, and of the buckets, from the response of
+/// `GET /usage`.
+fn describe_usage(
+    config: &Config,
+    usage: &serde_json::Value,
+    drives: &[DriveStatus],
+    line: &mut impl FnMut(&str, String),
+) {
     let size = |value: &serde_json::Value| value.as_u64().map_or_else(|| "?".to_owned(), print_size);
     let volumes = usage["volumes"].as_array().cloned().unwrap_or_default();
-    let fill_level = |number: u16| {
-        let volume = volumes.iter().find(|volume| volume["volume"] == number)?;
-        let (bytes, free) = (volume["bytes"].as_u64()?, volume["free_bytes"].as_u64()?);
-        let percent = 100 * bytes.saturating_sub(free) / bytes.max(1);
-        Some(format!(": {percent} % full, {} free of {}", print_size(free), print_size(bytes)))
+    let fill_level = |field: &str, value: serde_json::Value| {
+        let matching = volumes.iter().filter(|volume| volume[field] == value);
+        let sum = |name: &str| matching.clone().filter_map(|volume| volume[name].as_u64()).sum::<u64>();
+        let (bytes, free) = (sum("bytes"), sum("free_bytes"));
+        let percent = (100 * bytes.saturating_sub(free)).checked_div(bytes)?;
+        Some(format!("{percent} % full, {} free of {}", print_size(free), print_size(bytes)))
     };
-    for path in offline::open_read_only(&config.data).map(|store| store.paths).unwrap_or_default() {
-        let fill_level = fill_level(path.id.0).unwrap_or_default();
-        line(&format!("  volume {}", path.id.0), format!("{}{fill_level}", path.path.display()));
+    for drive in drives {
+        let path =
+            drive.path.as_ref().map_or_else(|| "unknown".to_owned(), |path| path.display().to_string());
+        let node = drive.node.map(|node| format!("node {node}"));
+        let fill_level = fill_level("drive", path.as_str().into());
+        let facts = [Some(drive.state.to_string()), node, fill_level, drive.problem.clone()];
+        line("drive", format!("{path}: {}", Vec::from_iter(facts.into_iter().flatten()).join(", ")));
+    }
+    let store = drives.is_empty().then(|| offline::open_read_only(&config.data).ok()).flatten();
+    for path in store.map(|store| store.paths).unwrap_or_default() {
+        let fill_level = fill_level("volume", path.id.0.into()).map(|level| format!(": {level}"));
+        line(
+            &format!("  volume {}", path.id.0),
+            format!("{}{}", path.path.display(), fill_level.unwrap_or_default()),
+        );
     }
     let buckets = usage["buckets"].as_array().cloned().unwrap_or_default();
     line("buckets", buckets.len().to_string());
@@ -315,19 +384,24 @@ pub fn scrub_text(scrub: &serde_json::Value) -> String {
 }
 
 fn describe_scrub(scrub: &serde_json::Value, line: &mut impl FnMut(&str, String)) {
-    for core in scrub["cores"].as_array().into_iter().flatten() {
-        let at = |name: &str| core[name].as_u64().unwrap_or(0);
+    // One line for each of several drives, and otherwise for each core.
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    for shard in scrub["cores"].as_array().into_iter().flatten() {
+        let core = shard["core"].as_u64().filter(|_| shard["drive"].is_null());
+        groups.entry((shard["drive"].as_str(), core)).or_default().push(shard);
+    }
+    for ((drive, core), shards) in groups {
+        let values = |name: &'static str| shards.iter().map(move |shard| shard[name].as_u64().unwrap_or(0));
+        let oldest = |name| ago(values(name).min().unwrap_or(0));
         line(
-            &match core["node"].as_u64() {
-                Some(node) => format!("  scrub node {node} core {}", at("core")),
-                None => format!("  scrub core {}", at("core")),
-            },
+            &core.map_or_else(|| "scrub".to_owned(), |core| format!("  scrub core {core}")),
             format!(
-                "last deep {}, last shallow {}; {} verified since startup{}",
-                ago(at("deep_done_ms")),
-                ago(at("shallow_done_ms")),
-                print_size(at("bytes_verified")),
-                if at("deep_begun_ms") > 0 { ", deep scrub in progress" } else { "" }
+                "{}last deep {}, last shallow {}; {} verified since startup{}",
+                drive_prefix(drive),
+                oldest("deep_done_ms"),
+                oldest("shallow_done_ms"),
+                print_size(values("bytes_verified").sum()),
+                if values("deep_begun_ms").any(|ms| ms > 0) { ", deep scrub in progress" } else { "" }
             ),
         );
     }
@@ -342,8 +416,12 @@ fn describe_scrub(scrub: &serde_json::Value, line: &mut impl FnMut(&str, String)
         if corruptions.is_empty() { "none known".into() } else { corruptions.len().to_string() },
     );
     for one in corruptions {
-        line("", one["text"].as_str().unwrap_or_default().to_owned());
+        line("", drive_prefix(one["drive"].as_str()) + one["text"].as_str().unwrap_or_default());
     }
+}
+
+fn drive_prefix(drive: Option<&str>) -> String {
+    drive.map(|path| format!("{path}: ")).unwrap_or_default()
 }
 
 #[expect(clippy::disallowed_methods, reason = "command output; not on a data core")]

@@ -53,6 +53,9 @@ const FOREIGN_FLAGS: [(&str, &str); 8] = [
     ("--dir", "--data DIR"),
 ];
 
+/// The help text of an argument that identifies a node.
+const NODE_HELP: &str = "HOST:PATH, a path or host that only one node has, or a node id";
+
 /// Parses the command line. On an error, prints a suggestion and exits.
 #[must_use]
 pub fn matches() -> ArgMatches {
@@ -175,12 +178,10 @@ fn cluster() -> Command {
     let status = with_server_options(
         Command::new("status")
             .visible_alias("nodes")
-            .about("Show the Raft leader, and the health and PG counts of each node"),
+            .about("Show the Raft leader, and the health and PG counts of each host's drives"),
     );
-    let of_node = |name, about| {
-        with_server_options(Command::new(name).about(about))
-            .arg(arg!(<NODE> "Node id").value_parser(clap::value_parser!(u16)))
-    };
+    let of_node =
+        |name, about| with_server_options(Command::new(name).about(about)).arg(arg!(<NODE>).help(NODE_HELP));
     let drain = "Move primaries off a node before stopping it; undo with `activate`";
     let remove = "Remove a node permanently, after its data has been copied to other nodes; in a three-node cluster, add a fourth node first";
     Command::new("cluster")
@@ -223,7 +224,7 @@ fn cluster() -> Command {
 }
 
 fn top() -> Command {
-    let about = "Show live statistics: operations, latency by phase, cores, queues, volumes and hot spots";
+    let about = "Show live statistics: operations, latency by phase, cores, queues, drives and hot spots";
     with_server_options(Command::new("top").about(about))
         .arg(switch("once", "Print one second of statistics and exit"))
         .arg(switch("json", "Like --once, but print JSON"))
@@ -258,6 +259,10 @@ fn fsck() -> Command {
     let about = "Verify the index, data and checksums of a stopped store. Exit codes: 0 clean; 1 the check failed to run; 2 corruption that --repair can fix; 3 corruption that it cannot fix";
     let accept = "Make this PG (or `all`) writable again although it has lost acknowledged writes; repeat for several PGs";
     with_server_options(Command::new("fsck").about(about))
+        .arg(
+            arg!([DIR]... "Check these drives [default: those of --drive, or else --data]")
+                .value_parser(clap::value_parser!(std::path::PathBuf)),
+        )
         .arg(switch(
             "repair",
             "Rewrite corrupt volume headers and index data where the correct content is known",
@@ -301,7 +306,7 @@ mod tests {
         for (args, wanted) in [
             (&["stria", "serve", "--port", "9000"][..], "'--listen 127.0.0.1:9000'"),
             (&["stria", "serve", "--port"], "'--listen 127.0.0.1:9000'"),
-            (&["stria", "fsck", "/srv/stria"], "'--data /srv/stria'"),
+            (&["stria", "info", "/srv/stria"], "'--data /srv/stria'"),
             (&["stria", "serve", "--lisen", "x"], "'--listen'"),
         ] {
             let text = text(args);

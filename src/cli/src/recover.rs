@@ -9,9 +9,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use clap::{ArgMatches, Command, arg};
+use clap::{ArgMatches, Command, arg, parser::ValuesRef};
 use stria_api::{
     client,
+    cluster::ClusterStatus,
     recovery::{PgLoss, RecoveredPg, RecoveryReport},
 };
 use stria_base::Secret;
@@ -25,11 +26,8 @@ use stria_meta::{
     recovery::{RecoverError, buckets_using, without_lost_nodes},
 };
 use stria_peer::{identity::Identity, join::fetch_heartbeats};
-use stria_placement::{ClusterMap, NodeId, NodeState};
-use stria_supervisor::{
-    Heartbeat,
-    disaster::{SurvivingCopy, has_lost_replica, keeps_quorum},
-};
+use stria_placement::{ClusterMap, NodeId, NodeNames, NodeState};
+use stria_supervisor::{Heartbeat, disaster::pgs_without_quorum};
 
 use super::{info, switch, with_server_options};
 
@@ -42,9 +40,9 @@ type Outcome<T> = Result<T, Box<dyn std::error::Error>>;
 #[must_use]
 pub fn command() -> Command {
     let about = "Give up nodes that are lost for good together with a quorum; without --accept-loss, only show what would be lost";
-    let lost = arg!(--lost <IDS> "The lost nodes, separated by commas [default: all that do not respond]");
+    let lost = arg!(--lost <NODES> "The lost nodes, as HOST:PATH, paths or ids, separated by commas [default: all that do not respond]");
     with_server_options(Command::new("recover").about(about))
-        .arg(lost.value_delimiter(',').value_parser(clap::value_parser!(u16)))
+        .arg(lost.value_delimiter(','))
         .arg(
             switch(
                 "accept-loss",
@@ -78,8 +76,14 @@ pub fn run(config: &Config, flags: &ArgMatches) -> Outcome<String> {
     if flags.get_flag("resume") {
         return request("POST", "/cluster/recover/resume");
     }
-    let lost: Option<Vec<NodeId>> = flags.get_many("lost").map(|ids| ids.copied().map(NodeId).collect());
     let (commits, stopped) = (flags.get_flag("accept-loss"), stopped_nodes(config)?);
+    let names = match stopped.is_empty() {
+        true => serde_json::from_str::<ClusterStatus>(&request("GET", "/cluster/status")?)?.names(),
+        false => stored_names(&stopped),
+    };
+    let find_all =
+        |given: ValuesRef<'_, String>| given.map(|text| names.find(text)).collect::<Result<_, _>>();
+    let lost: Option<Vec<NodeId>> = flags.get_many("lost").map(find_all).transpose()?;
     let report = if stopped.is_empty() {
         let path = format!("/cluster/recover?lost={}", join(lost.iter().flatten(), "%2C"));
         serde_json::from_str(&request(if commits { "POST" } else { "GET" }, &path)?)?
@@ -89,12 +93,19 @@ pub fn run(config: &Config, flags: &ArgMatches) -> Outcome<String> {
     Ok(if flags.get_flag("json") {
         format!("{:#}", serde_json::json!(report))
     } else {
-        render(&report, !stopped.is_empty())
+        render(&report, &names, !stopped.is_empty())
     })
 }
 
 fn join(items: impl IntoIterator<Item = impl ToString>, separator: &str) -> String {
     items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(separator)
+}
+
+/// Returns the names in the newest cluster map that the stopped nodes can read.
+fn stored_names(stopped: &BTreeMap<NodeId, DataDir>) -> NodeNames {
+    let read = |directory: &DataDir| Some(open_meta(&directory.meta_path().ok()?).ok()?.snapshot());
+    let newest = stopped.values().filter_map(read).max_by_key(|snapshot| snapshot.epoch);
+    newest.map(|snapshot| NodeNames::of(&snapshot.cluster)).unwrap_or_default()
 }
 
 /// Locks the data directories that the options name. Returns none if their server is running.
@@ -170,7 +181,7 @@ fn reset_voters(
                 .into(),
         );
     }
-    let pgs = pgs_without_quorum(&map);
+    let pgs = estimate_losses(&map);
     let buckets = buckets_using(&state, pgs.iter().map(|it| it.pg));
     let lost_nodes = lost.iter().map(|id| id.0).collect();
     let report = RecoveryReport { lost_nodes, pgs, buckets, is_committed: commits };
@@ -198,14 +209,10 @@ fn probe(
 }
 
 /// Estimates the affected PGs from the map alone, assuming that all surviving replicas are intact.
-fn pgs_without_quorum(map: &ClusterMap) -> Vec<RecoveredPg> {
-    let intact = SurvivingCopy { last_seq: 1, is_complete: true, is_confirmed: true };
-    let survivors = map.nodes.iter().filter(|(_, node)| node.state != NodeState::Removed);
-    let copies: BTreeMap<NodeId, SurvivingCopy> = survivors.map(|(id, _)| (*id, intact)).collect();
-    let affected =
-        (0..).zip(&map.pgs).filter(|(_, it)| has_lost_replica(map, it) && !keeps_quorum(it, &copies));
-    let estimate = affected.map(|(pg, mapping)| {
-        let has_replica = mapping.last_acting.iter().any(|id| copies.contains_key(id));
+fn estimate_losses(map: &ClusterMap) -> Vec<RecoveredPg> {
+    let survives = |id| map.nodes.get(id).is_some_and(|node| node.state != NodeState::Removed);
+    let estimate = pgs_without_quorum(map).map(|(pg, mapping)| {
+        let has_replica = mapping.last_acting.iter().any(survives);
         RecoveredPg {
             pg,
             survivor: None,
@@ -215,7 +222,7 @@ fn pgs_without_quorum(map: &ClusterMap) -> Vec<RecoveredPg> {
     estimate.collect()
 }
 
-fn render(report: &RecoveryReport, is_offline: bool) -> String {
+fn render(report: &RecoveryReport, names: &NodeNames, is_offline: bool) -> String {
     let list = |items: Vec<String>| {
         let more = if items.len() > LISTED_MAX { ", ... (see --json)" } else { "" };
         join(items.iter().take(LISTED_MAX), ", ") + more
@@ -224,6 +231,9 @@ fn render(report: &RecoveryReport, is_offline: bool) -> String {
         return "all nodes respond, so there is nothing to recover".to_owned();
     }
     let mut text = format!("lost nodes: {}\n", join(&report.lost_nodes, ", "));
+    for (id, name) in names.0.iter().filter(|(id, _)| report.lost_nodes.contains(&id.0)) {
+        let _ = writeln!(text, "  {}", name.describe(*id));
+    }
     if is_offline {
         text +=
             "the Raft voters have no majority: the latest changes of buckets, users and keys may be undone\n";

@@ -61,10 +61,10 @@ impl Table {
         self.rows.iter().map(|row| row.iter().enumerate().map(text).collect()).collect()
     }
 
-    /// Whether a column is aligned to the right. The first row decides.
+    /// Whether a column is aligned to the right. Its first value decides.
     #[must_use]
     pub fn is_number(&self, column: usize) -> bool {
-        self.rows.first().is_some_and(|row| row[column].is_number())
+        self.rows.iter().map(|row| &row[column]).find(|value| !value.is_null()).is_some_and(Value::is_number)
     }
 
     /// The width of each column, in characters, when its texts are `cells`.

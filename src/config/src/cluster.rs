@@ -2,13 +2,21 @@
 //!
 //! Values that would weaken the cluster's guarantees are rejected, with the reason and a hint.
 
-use std::{collections::BTreeSet, net::SocketAddr, path::PathBuf, time::Duration};
+use std::{
+    collections::BTreeSet,
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use stria_base::{
     Secret,
     consistency::{Consistency, ReadConsistency, WriteConsistency},
 };
-use stria_datadir::SECRET_FILE;
+use stria_datadir::{
+    SECRET_FILE,
+    drives::{DrivesConfig, record::DriveRecord},
+};
 use stria_meta::raft::RaftTuning;
 use stria_peer::{Discovery, token::JoinToken};
 use stria_placement::{Location, NodeId};
@@ -20,6 +28,8 @@ use super::{
 
 /// The smallest cluster that tolerates a node failure.
 const NODES_MIN: usize = 3;
+/// The fewest seeds of a host with `--drive`. Such hosts tolerate the failure of a drive.
+const HOSTS_WITH_DRIVES_MIN: usize = 2;
 /// Prefix of the seed `broadcast:N`, which selects discovery by broadcast.
 const BROADCAST: &str = "broadcast";
 /// Prefix of the seed `dns:N:NAME`, which selects discovery by DNS.
@@ -90,37 +100,63 @@ impl ClusterConfig {
     pub fn secret(&self) -> &Secret {
         self.secret.as_ref().expect("startup redeems the token first")
     }
+
+    /// Returns the options of the node on one of several drives. Blocks while the drive hangs.
+    ///
+    /// # Errors
+    /// If the node has no cluster secret, or that in `directory` contradicts the options.
+    pub fn for_drive(&self, drive: &DriveRecord, directory: &Path) -> Result<Self, ConfigError> {
+        // A standalone store that has become a drive is the only initial node of its cluster.
+        let bootstraps =
+            drive.initial_nodes == [drive.node] && self.seeds.is_empty() && self.search.is_none();
+        Self { node: NodeId(drive.node), bootstraps, ..self.clone() }
+            .with_stored_secret(directory.join(SECRET_FILE))
+    }
+
+    /// Takes the secret from the file `kept` in the data directory, unless the options give one.
+    fn with_stored_secret(self, kept: PathBuf) -> Result<Self, ConfigError> {
+        let kept = kept.exists().then_some(kept);
+        let found = kept.as_deref().map(read_secret).transpose()?;
+        let secret_file = self.secret_file.clone().or(kept.filter(|_| self.secret.is_none()));
+        let are_two = self.secret.is_some() && found.is_some() && self.secret != found;
+        let secret = self.secret.clone().or(found);
+        let why = match (&secret, &self.token) {
+            _ if are_two => {
+                "the configured cluster secret differs from the one that this node received when it joined\nhint: remove the cluster-secret option; or, if all nodes get a new secret, delete cluster.secret in the data directory"
+            }
+            (Some(secret), Some(token)) if !token.matches_secret(secret) => {
+                "the join token belongs to another cluster than this node's secret\nhint: remove the token; or, to join that cluster, use an empty data directory and no secret"
+            }
+            (None, None) => {
+                "a cluster needs a secret to keep unauthorized nodes out\nhint: generate one with `openssl rand -hex 32` and pass its file to all nodes with --cluster-secret-file, or join an existing cluster with --cluster-token"
+            }
+            _ => return Ok(Self { secret, secret_file, ..self }),
+        };
+        Err(ConfigError::Cluster(why))
+    }
 }
 
-/// Reads the cluster options; `None` for a standalone server.
+/// Reads the cluster options; `None` for a standalone server. Several `drives` form a cluster
+/// without any further option, and [`ClusterConfig::for_drive`] completes the result for each.
 ///
 /// # Errors
 /// The first missing or invalid value.
-pub(super) fn read(read: &Reader<'_>, sync: Sync) -> Result<Option<ClusterConfig>, ConfigError> {
+pub(super) fn read(
+    read: &Reader<'_>,
+    sync: Sync,
+    drives: Option<&DrivesConfig>,
+) -> Result<Option<ClusterConfig>, ConfigError> {
     let token = token(read)?;
     let search = search(read)?;
-    let seeds = if search.is_some() { Vec::new() } else { seeds(read, token.as_ref())? };
+    let seeds_min = if drives.is_some() { HOSTS_WITH_DRIVES_MIN } else { NODES_MIN };
+    let seeds = if search.is_some() { Vec::new() } else { seeds(read, token.as_ref(), seeds_min)? };
     let kept = PathBuf::from(read.text("data").expect("it has a default").0).join(SECRET_FILE);
     let number = read.text("node-id");
-    if seeds.is_empty() && search.is_none() && token.is_none() && !(number.is_some() && kept.exists()) {
-        let is_given = |name| read.text(name).is_some_and(|(text, _)| !text.is_empty());
-        let is_meant = number.is_some() && (is_given("cluster-secret") || is_given("cluster-secret-file"));
-        // Other software also sets `NODE_ID`, so that variable alone is not an error.
-        return match number.filter(|(_, source)| source != "NODE_ID") {
-            None if is_meant => Err(ConfigError::Cluster(
-                "a cluster secret is set, but no seeds\nhint: set --seeds to the addresses of all nodes, or remove the secret to run standalone",
-            )),
-            None if read.bool("bootstrap")? => Err(ConfigError::Cluster(
-                "--bootstrap is set, but no seeds\nhint: also set --seeds, --node-id and the cluster secret, or remove --bootstrap to run standalone",
-            )),
-            None => Ok(None),
-            Some(given) => {
-                let wanted = "a node id needs a cluster: set --seeds to the addresses of all nodes, or pass a join token with --cluster-token";
-                Reader::wrong("node-id", given, wanted.to_owned())
-            }
-        };
+    let is_alone = seeds.is_empty() && search.is_none() && token.is_none();
+    if is_alone && drives.is_none() && !(number.is_some() && kept.exists()) {
+        return check_standalone(read).map(|()| None);
     }
-    if number.is_none() {
+    if number.is_none() && !(is_alone && drives.is_some()) {
         let why =
             "seeds or a join token are set, but no node id\nhint: give each node a unique id with --node-id";
         return Err(ConfigError::Cluster(why));
@@ -134,16 +170,19 @@ pub(super) fn read(read: &Reader<'_>, sync: Sync) -> Result<Option<ClusterConfig
         let why = "a join token cannot be combined with --bootstrap or with broadcast or DNS seeds\nhint: use only the token to join an existing cluster; remove it to create a new one";
         return Err(ConfigError::Cluster(why));
     }
-    let node = NodeId(read.count("node-id")? as u16);
+    let node = NodeId(match drives {
+        Some(drives) => drives.server_id.unwrap_or(1),
+        None => read.count("node-id")? as u16,
+    });
     // The initial nodes would not wait for a node with a higher id, and would bootstrap a second
     // cluster.
     if bootstraps && search.as_ref().is_some_and(|search| node.0 > search.initial_nodes) {
         let why = "with broadcast or DNS seeds, only nodes 1 to N can bootstrap the cluster\nhint: start the server that has the objects with --node-id 1";
         return Err(ConfigError::Cluster(why));
     }
-    let (secret, secret_file) = secret(read, kept, token.as_ref())?;
+    let (secret, secret_file) = given_secret(read)?;
     let (zone, location) = location(read)?;
-    Ok(Some(ClusterConfig {
+    let config = ClusterConfig {
         node,
         seeds,
         listen: listen(read, search.as_ref(), token.as_ref())?,
@@ -164,7 +203,29 @@ pub(super) fn read(read: &Reader<'_>, sync: Sync) -> Result<Option<ClusterConfig
         secret,
         secret_file,
         token,
-    }))
+    };
+    if drives.is_some() { Ok(Some(config)) } else { config.with_stored_secret(kept).map(Some) }
+}
+
+/// Rejects the options that only a cluster node may have.
+fn check_standalone(read: &Reader<'_>) -> Result<(), ConfigError> {
+    let number = read.text("node-id");
+    let is_given = |name| read.text(name).is_some_and(|(text, _)| !text.is_empty());
+    let is_meant = number.is_some() && (is_given("cluster-secret") || is_given("cluster-secret-file"));
+    // Other software also sets `NODE_ID`, so that variable alone is not an error.
+    match number.filter(|(_, source)| source != "NODE_ID") {
+        None if is_meant => Err(ConfigError::Cluster(
+            "a cluster secret is set, but no seeds\nhint: set --seeds to the addresses of all nodes, or remove the secret to run standalone",
+        )),
+        None if read.bool("bootstrap")? => Err(ConfigError::Cluster(
+            "--bootstrap is set, but no seeds\nhint: also set --seeds, --node-id and the cluster secret, or remove --bootstrap to run standalone",
+        )),
+        None => Ok(()),
+        Some(given) => {
+            let wanted = "a node id needs a cluster: set --seeds to the addresses of all nodes, or pass a join token with --cluster-token";
+            Reader::wrong("node-id", given, wanted.to_owned())
+        }
+    }
 }
 
 fn raft(read: &Reader<'_>) -> Result<RaftTuning, ConfigError> {
@@ -278,8 +339,8 @@ fn parse_search(seed: &str) -> Option<Search> {
     Some(Search { initial_nodes: initial_nodes.parse().ok()?, method })
 }
 
-/// The seeds of the options, and those of a token.
-fn seeds(read: &Reader<'_>, token: Option<&JoinToken>) -> Result<Vec<String>, ConfigError> {
+/// The seeds of the options, and those of a token. Without a token, at least `min` are needed.
+fn seeds(read: &Reader<'_>, token: Option<&JoinToken>, min: usize) -> Result<Vec<String>, ConfigError> {
     const NAME: &str = "seeds";
     let (mut seeds, source) = given_seeds(read);
     let has_port = |seed: &&String| {
@@ -294,54 +355,35 @@ fn seeds(read: &Reader<'_>, token: Option<&JoinToken>) -> Result<Vec<String>, Co
         seeds.extend(token.nodes.iter().filter(|node| !seeds.contains(node)).cloned().collect::<Vec<_>>());
         return Ok(seeds);
     }
-    if !seeds.is_empty() && seeds.iter().collect::<BTreeSet<_>>().len() < seeds.len().max(NODES_MIN) {
+    if !seeds.is_empty() && seeds.iter().collect::<BTreeSet<_>>().len() < seeds.len().max(min) {
         let wanted = format!(
-            "list {NODES_MIN} or more different nodes, including this one, because fewer cannot tolerate a failure; for a DNS name that resolves to all nodes, use {DNS}:{NODES_MIN}:NAME"
+            "list {min} or more different nodes, including this one, because fewer cannot tolerate a failure; for a DNS name that resolves to all nodes, use {DNS}:{NODES_MIN}:NAME"
         );
         return Reader::wrong(NAME, (seeds.join(","), source), wanted);
     }
     Ok(seeds)
 }
 
-/// Returns the cluster secret and its file: from the options, or else from the file `kept` in the
-/// data directory. The secret is `None` while the node has only a join token.
-fn secret(
-    read: &Reader<'_>,
-    kept: PathBuf,
-    token: Option<&JoinToken>,
-) -> Result<(Option<Secret>, Option<PathBuf>), ConfigError> {
-    let of_file = |path: &PathBuf| match std::fs::read_to_string(path) {
-        Ok(text) => checked(text.trim(), "cluster-secret-file", path.display().to_string()),
-        Err(error) => Err(ConfigError::File { path: path.clone(), error }),
-    };
+/// Returns the cluster secret that the options give, and its file.
+fn given_secret(read: &Reader<'_>) -> Result<(Option<Secret>, Option<PathBuf>), ConfigError> {
     let file = read.text("cluster-secret-file").map(|(path, _)| PathBuf::from(path));
-    let given = match (read.text("cluster-secret"), &file) {
+    let secret = match (read.text("cluster-secret"), &file) {
         (Some((text, source)), None) => Some(checked(&text, "cluster-secret", source)?),
-        (None, file) => file.as_ref().map(of_file).transpose()?,
+        (None, file) => file.as_deref().map(read_secret).transpose()?,
         (Some(_), Some(_)) => {
             return Err(ConfigError::Cluster(
                 "both cluster-secret and cluster-secret-file are set\nhint: use only one of them",
             ));
         }
     };
-    let kept = kept.exists().then_some(kept);
-    let found = kept.as_ref().map(of_file).transpose()?;
-    let file = file.or(kept.filter(|_| given.is_none()));
-    let are_two = given.is_some() && found.is_some() && given != found;
-    let secret = given.or(found);
-    let why = match (&secret, token) {
-        _ if are_two => {
-            "the configured cluster secret differs from the one that this node received when it joined\nhint: remove the cluster-secret option; or, if all nodes get a new secret, delete cluster.secret in the data directory"
-        }
-        (Some(secret), Some(token)) if !token.matches_secret(secret) => {
-            "the join token belongs to another cluster than this node's secret\nhint: remove the token; or, to join that cluster, use an empty data directory and no secret"
-        }
-        (None, None) => {
-            "a cluster needs a secret to keep unauthorized nodes out\nhint: generate one with `openssl rand -hex 32` and pass its file to all nodes with --cluster-secret-file, or join an existing cluster with --cluster-token"
-        }
-        _ => return Ok((secret, file)),
-    };
-    Err(ConfigError::Cluster(why))
+    Ok((secret, file))
+}
+
+fn read_secret(path: &Path) -> Result<Secret, ConfigError> {
+    match std::fs::read_to_string(path) {
+        Ok(text) => checked(text.trim(), "cluster-secret-file", path.display().to_string()),
+        Err(error) => Err(ConfigError::File { path: path.to_owned(), error }),
+    }
 }
 
 /// The secret in a text that came from `source`, if it is long enough.

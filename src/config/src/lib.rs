@@ -10,7 +10,7 @@ mod buckets;
 mod build_info;
 mod cluster;
 pub mod console;
-pub mod drives;
+mod drives;
 mod file;
 mod identity;
 pub mod machine;
@@ -36,7 +36,7 @@ pub use markdown::markdown;
 pub use resolve::{ConfigError, check_variables, flags_command, load, resolve};
 pub use select::{SelectConfig, WORKER_COMMAND};
 pub use services::ServicesConfig;
-use stria_base::{Secret, units::print_size};
+use stria_base::{Credentials, Secret, units::print_size};
 use stria_iam::Network;
 pub use telemetry::{AuditLog, Format, Rotation, TelemetryConfig, TraceConfig};
 pub use values::{parse_duration, parse_size, print_duration};
@@ -220,10 +220,19 @@ pub struct Config {
     pub services: ServicesConfig,
     /// The cluster options; `None` for a standalone server.
     pub cluster: Option<ClusterConfig>,
-    /// The options of a server with one node per drive; `None` without `drive`, and in its nodes.
+    /// The options of a server with several drives; `None` without `drive`.
     pub drives: Option<stria_datadir::drives::DrivesConfig>,
-    /// The part of such a server that this process runs; `None` unless a supervisor started it.
-    pub assignment: Option<drives::NodeAssignment>,
+}
+
+impl Config {
+    /// Returns the root credentials if the options give them.
+    #[must_use]
+    pub fn given_root_credentials(&self) -> Option<Credentials> {
+        Some(Credentials {
+            access_key: self.root_access_key.clone()?,
+            secret_key: self.root_secret_key.clone()?,
+        })
+    }
 }
 
 #[cfg(test)]

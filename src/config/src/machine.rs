@@ -14,6 +14,12 @@ use super::Config;
 /// gets half of its memory instead.
 const BUDGET_BYTES_MIN: u64 = 256 * MIB;
 
+/// Returns the machine's host name; empty if it is unknown.
+#[must_use]
+pub fn host_name() -> String {
+    std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned()
+}
+
 /// Memory that this process may use, in bytes: all of the machine, or less when a cgroup around the
 /// process has a lower limit. 0 when neither can be read.
 pub fn memory_bytes() -> u64 {
@@ -39,26 +45,28 @@ pub fn memory_budget(available_bytes: u64) -> u64 {
 }
 
 /// Number of file descriptors that a server needs before any client or other node connects.
-pub fn descriptors_needed(cores: u16, volumes: usize) -> u64 {
+pub fn descriptors_needed(cores: u16, drives: usize, volumes: usize) -> u64 {
     /// For the control thread and its database, the admin port, standard streams and libraries.
     const OTHERS: u64 = 64;
     /// For a core's reactor, listener and waker, and the in-memory file of its cache.
     const OF_CORE: u64 = 4;
     /// For the I/O of all cores to a volume, and for the check that it is still in place.
     const OF_VOLUME: u64 = 2;
-    OTHERS + u64::from(cores) * OF_CORE + volumes as u64 * OF_VOLUME
+    /// For a drive's lock and its metadata.
+    const OF_DRIVE: u64 = 4;
+    OTHERS + u64::from(cores) * OF_CORE + drives as u64 * OF_DRIVE + volumes as u64 * OF_VOLUME
 }
 
 /// Raises the soft limit of file descriptors, 1,024 on many systems, to the hard one, because each
 /// connection needs a descriptor. `connections-max` is lowered to what fits, so that volumes, other
 /// nodes and the admin port find descriptors too.
-pub fn limit_connections(config: &mut Config, volumes: usize) {
+pub fn limit_connections(config: &mut Config, drives: usize, volumes: usize) {
     let Ok(limit) = stria_runtime::raise_descriptor_limit() else { return };
-    let mut others = descriptors_needed(config.cores, volumes);
+    let mut others = descriptors_needed(config.cores, drives, volumes);
     if config.cluster.is_some() {
-        // Each core may connect twice to each core of another node. Reserve enough for two other
-        // nodes in both directions, but leave half of the descriptors to clients.
-        let of_peers = 64 + 8 * u64::from(config.cores).pow(2);
+        // Each core may connect twice to each other host. Reserve enough for 16 of them
+        // in both directions, but leave half of the descriptors to clients.
+        let of_peers = 64 + 16 * 4 * u64::from(config.cores);
         others += of_peers.min(limit.saturating_sub(others) / 2);
     }
     let connections_max = u32::try_from(limit.saturating_sub(others)).unwrap_or(u32::MAX).max(1);

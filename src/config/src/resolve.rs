@@ -13,7 +13,7 @@ use stria_base::{Secret, units::print_size};
 use stria_iam::Network;
 
 use super::{
-    ClusterConfig, Config, FlushMethod, IoBackend, LogLevel, Sync, cluster, drives, file, identity, machine,
+    Config, FlushMethod, IoBackend, LogLevel, Sync, drives, file, identity, machine,
     table::{HEADINGS, Kind, OPTIONS, OptionRow, RENAMED, env_name, env_names, former_name, variable_of},
     telemetry,
     values::{parse_duration, parse_size, print_duration},
@@ -126,9 +126,8 @@ pub fn flags_command(command: Command, shown: Option<&[&str]>) -> Command {
         .long("config")
         .value_name("FILE")
         .help("Read options from a TOML file [env: STRIA_CONFIG]");
-    let assignment = Arg::new(drives::ASSIGNMENT_FLAG).long(drives::ASSIGNMENT_FLAG).hide(true);
     let mut heading = None;
-    OPTIONS.iter().fold(command.arg(config).arg(assignment), |command, option| {
+    OPTIONS.iter().fold(command.arg(config), |command, option| {
         let many = matches!(option.kind, Kind::Paths | Kind::Texts);
         let action = if many { ArgAction::Append } else { ArgAction::Set };
         heading = HEADINGS.iter().find(|(first, _)| *first == option.name).map(|(_, text)| *text).or(heading);
@@ -190,10 +189,8 @@ pub fn resolve(flags: &ArgMatches, env: &dyn Fn(&str) -> Option<String>) -> Resu
         }
     }
     resolve_pod_name(&mut values)?;
-    let assignment = flags.get_one::<String>(drives::ASSIGNMENT_FLAG);
-    let assignment = assignment.map(|json| drives::assign(json, &mut values)).transpose()?;
     let notes = super::variables::read(&mut values, env)?;
-    Ok(Config { identities, notes, file_with_secrets, assignment, ..build(&values)? })
+    Ok(Config { identities, notes, file_with_secrets, ..build(&values)? })
 }
 
 /// Replaces a node id of the form `pod:NAME-N` by `N + 1`. Kubernetes numbers the pods of a
@@ -372,7 +369,8 @@ fn build(values: &Values) -> Result<Config, ConfigError> {
     };
     let memory_bytes =
         read.size("memory")?.unwrap_or_else(|| machine::memory_budget(machine::memory_bytes()));
-    let (drives, cluster) = topology(&read)?;
+    let drives = drives::read(&read, sync(&read)?)?;
+    let cluster = super::cluster::read(&read, sync(&read)?, drives.as_ref())?;
     let index_bytes = default_index_bytes(memory_bytes, cluster.is_some());
     Ok(Config {
         given: values.keys().copied().collect(),
@@ -427,19 +425,7 @@ fn build(values: &Values) -> Result<Config, ConfigError> {
         services: super::services::read(&read)?,
         cluster,
         drives,
-        assignment: None,
     })
-}
-
-/// Reads the options for drives and for the cluster. The nodes of a server with drives form a
-/// cluster without any further option, unless they are to join other servers.
-fn topology(
-    read: &Reader<'_>,
-) -> Result<(Option<stria_datadir::drives::DrivesConfig>, Option<ClusterConfig>), ConfigError> {
-    match drives::read(read, sync(read)?)? {
-        Some(drives) if !drives::joins_other_servers(read) => Ok((Some(drives), None)),
-        drives => Ok((drives, cluster::read(read, sync(read)?)?)),
-    }
 }
 
 fn cores(read: &Reader<'_>) -> Result<u16, ConfigError> {

@@ -30,14 +30,7 @@ pub const OPTIONS: &[OptionRow] = &[
         "DIR[=DEVICE]",
         Kind::Paths,
         "",
-        "Store data redundantly on several drives instead of in --data; repeat for each drive, at least three times. DIR is the drive's mount point. With DEVICE, the objects are on that raw device",
-    ),
-    row(
-        "drives-per-node",
-        "N",
-        Kind::Count { min: 1, max: 64 },
-        "1",
-        "Group this many consecutive drives into one node when formatting them; they then fail as a unit",
+        "Store data redundantly on several drives instead of in --data; repeat for each drive, at least twice. DIR is the drive's mount point, and one may be a former --data directory. With DEVICE, the objects are on that raw device",
     ),
     row(
         "allow-shared-drives",

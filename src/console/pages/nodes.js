@@ -1,4 +1,4 @@
-// Nodes, drives, volumes, and the progress of repair and scrubbing.
+// Hosts, drives, volumes, and the progress of repair and scrubbing.
 
 import { admin, unless } from "../lib/api.js";
 import { h } from "../lib/dom.js";
@@ -24,8 +24,8 @@ const DRIVE_TONES = { up: "good", failed: "bad", missing: "bad", unavailable: "b
 
 const gauge = (label, fraction, options) => h("div.gauge", meter(label, fraction, options), percent(fraction));
 
-/** Names a core or a volume. On a server with several drives, each node numbers its own. */
-export const withNode = (name, node) => (node === undefined ? name : `${name} of node ${node}`);
+/** Returns the name by which operators know a node. */
+export const nodeName = ({ host, drive }) => `${host}:${drive}`;
 
 function nodeState(node) {
   const conditions = [
@@ -42,13 +42,13 @@ function nodeState(node) {
 }
 
 function nodesCard(cluster, reload) {
-  const control = ({ node, state }) => {
+  const control = ({ node, state, ...name }) => {
     const command = (name) => admin("POST", `/cluster/nodes/${node}/${name}`);
     const text =
       "It gives up its primaries, and its replicas are not rebuilt elsewhere while it is down for maintenance.";
     const drain = () =>
       confirmDialog({
-        title: `Drain node ${node}?`,
+        title: `Drain ${nodeName(name)}?`,
         label: "Drain",
         text,
         submit: () => command("drain"),
@@ -58,7 +58,8 @@ function nodesCard(cluster, reload) {
     return ["drained", "out"].includes(state) && button("Activate", () => command("activate").then(reload));
   };
   const columns = [
-    ["Node", (node) => [h("div", `Node ${node.node}`), h("small", node.address)]],
+    ["Host", (node) => node.isFirst && [h("div", node.host), h("small", node.address)]],
+    ["Drive", (node) => [h("div", h("code", node.drive)), h("small", `Node ${node.node}`)]],
     ["State", nodeState],
     ["PGs", (node) => number(node.pgs), "number optional"],
     ["Primary of", (node) => number(node.primary_pgs), "number optional"],
@@ -66,7 +67,9 @@ function nodesCard(cluster, reload) {
     ["Log flush", (node) => duration(node.flush_ms && node.flush_ms / 1000), "number optional"],
     ["", control, "controls"],
   ];
-  return card({ title: "Nodes" }, table(columns, cluster.nodes));
+  const hosts = Map.groupBy(cluster.nodes, ({ host, address }) => `${host} ${address}`);
+  const rows = [...hosts.values()].flatMap((nodes) => nodes.map((node, nth) => ({ ...node, isFirst: nth === 0 })));
+  return card({ title: "Nodes" }, table(columns, rows));
 }
 
 function repairCard(cluster, reload) {
@@ -96,35 +99,55 @@ function repairCard(cluster, reload) {
   );
 }
 
-function drivesCard(drives) {
+/** Returns the columns for the space of the volumes that `isOwn(row, labels)` selects. */
+function spaceColumns(sample, nameOf, isOwn) {
+  const sum = (family) => (row) => sample.sum(family, (labels) => isOwn(row, labels));
+  const [size, free] = [sum("stria_volume_bytes"), sum("stria_volume_free_bytes")];
+  const used = (row) => gauge(`Space used on ${nameOf(row)}`, 1 - free(row) / size(row), { warns: true });
+  const ifKnown = (cell) => (row) => size(row) > 0 && cell(row);
+  return [
+    ["Used", ifKnown(used)],
+    ["Free", ifKnown((row) => bytes(free(row))), "number"],
+    ["Size", ifKnown((row) => bytes(size(row))), "number optional"],
+  ];
+}
+
+function drivesCard(drives, sample) {
+  const nameOf = (drive) => drive.path ?? `Node ${drive.node}`;
   const columns = [
-    ["Drive", (drive) => [h("div", h("code", drive.path ?? "Unknown")), h("small", drive.problem ?? drive.device)]],
+    ["Drive", (drive) => [h("div", h("code", nameOf(drive))), h("small", drive.problem ?? drive.device)]],
     ["State", (drive) => badge(capitalize(drive.state), DRIVE_TONES[drive.state])],
-    ["Node", (drive) => drive.node, "number optional"],
-    ["Used", (drive) => bytes(drive.used_bytes), "number optional"],
+    ...spaceColumns(sample, nameOf, (drive, labels) => labels.drive === drive.path),
   ];
   return card(
-    { title: "Drives", subtitle: "Add, replace and remove drives with the command stria drive." },
+    { title: "Drives", subtitle: "The drives of this server. Add, replace and remove them with stria drive." },
     table(columns, drives),
   );
 }
 
 function volumesCard(sample) {
-  const volumes = sample.series("stria_volume_bytes").map(({ labels, value }) => {
-    const isSame = ({ volume, drive_node }) => volume === labels.volume && drive_node === labels.drive_node;
+  const volumes = sample.series("stria_volume_bytes").map(({ labels }) => labels.volume);
+  const nameOf = (volume) => `Volume ${volume}`;
+  const columns = [["Volume", nameOf], ...spaceColumns(sample, nameOf, (volume, labels) => labels.volume === volume)];
+  return card({ title: "Volumes of this server" }, table(columns, volumes));
+}
+
+/** Combines the progress of the shards of each of several drives. */
+function scrubRows(shards) {
+  const sorted = shards.toSorted((a, b) => a.node - b.node || a.core - b.core);
+  const groups = Map.groupBy(sorted, ({ drive, core }) => drive ?? `Core ${core}`);
+  return Array.from(groups, ([name, group]) => {
+    const isActive = (shard) => shard.deep_begun_ms > shard.deep_done_ms;
+    const sum = (of) => group.reduce((total, shard) => total + of(shard), 0);
+    const done = sum((shard) => (isActive(shard) ? shard.bytes_of_pass : shard.bytes_in_use));
     return {
-      name: withNode(`Volume ${labels.volume}`, labels.drive_node),
-      size: value,
-      free: sample.sum("stria_volume_free_bytes", isSame),
+      name,
+      isActive: group.some(isActive),
+      progress: Math.min(done / sum((shard) => shard.bytes_in_use) || 0, 1),
+      verified: sum((shard) => shard.bytes_verified),
+      doneMs: Math.min(...group.map((shard) => shard.deep_done_ms)),
     };
   });
-  const columns = [
-    ["Volume", (volume) => volume.name],
-    ["Used", (volume) => gauge(`Space used on ${volume.name}`, 1 - volume.free / volume.size, { warns: true })],
-    ["Free", (volume) => bytes(volume.free), "number"],
-    ["Size", (volume) => bytes(volume.size), "number optional"],
-  ];
-  return card({ title: "Volumes of this server" }, table(columns, volumes));
 }
 
 function scrubCard(scrub, reload) {
@@ -134,18 +157,13 @@ function scrubCard(scrub, reload) {
     await reload();
   };
   const columns = [
-    ["Core", (core) => withNode(`Core ${core.core}`, core.node)],
-    [
-      "Deep scrub",
-      (core) =>
-        core.deep_begun_ms > core.deep_done_ms
-          ? gauge("Scrub progress", Math.min(core.bytes_of_pass / core.bytes_in_use || 0, 1))
-          : muted("Idle"),
-    ],
-    ["Verified", (core) => bytes(core.bytes_verified), "number optional"],
-    ["Last completed", (core) => (core.deep_done_ms ? time(core.deep_done_ms) : "Not yet"), "number optional"],
+    scrub.cores[0]?.drive ? ["Drive", ({ name }) => h("code", name)] : ["Core", ({ name }) => name],
+    ["Deep scrub", ({ isActive, progress }) => (isActive ? gauge("Scrub progress", progress) : muted("Idle"))],
+    ["Verified", ({ verified }) => bytes(verified), "number optional"],
+    ["Last completed", ({ doneMs }) => (doneMs ? time(doneMs) : "Not yet"), "number optional"],
   ];
-  const corruption = ({ repaired, text }) => notice(repaired ? "neutral" : "bad", repaired && "Repaired: ", text);
+  const corruption = ({ repaired, drive, text }) =>
+    notice(repaired ? "neutral" : "bad", repaired && "Repaired: ", drive && `${drive}: `, text);
   return card(
     {
       title: "Scrubbing",
@@ -156,7 +174,7 @@ function scrubCard(scrub, reload) {
       ? scrub.corruptions.slice(0, 20).map(corruption)
       : notice("good", "No corruption is known."),
     scrub.corruptions.length > 20 && muted(`The command stria scrub lists all ${number(scrub.corruptions.length)}.`),
-    table(columns, scrub.cores),
+    table(columns, scrubRows(scrub.cores)),
   );
 }
 
@@ -175,8 +193,7 @@ export function nodesPage({ signal }) {
             "neutral",
             "This is a standalone server, which keeps one copy of each object. Several drives or nodes add redundancy.",
           ),
-      drives && drivesCard(drives),
-      volumesCard(sample),
+      drives ? drivesCard(drives, sample) : volumesCard(sample),
       scrubCard(scrub, reload),
     ];
   };

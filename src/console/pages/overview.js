@@ -19,6 +19,7 @@ import {
   table,
   tile,
 } from "../lib/widgets.js";
+import { nodeName } from "./nodes.js";
 
 const INTERVAL_MS = 2000;
 const POINTS_MAX = 120;
@@ -86,10 +87,10 @@ function clusterProblems(cluster) {
     [cluster.pgs_degraded, "warning", `Replicas are missing in ${pgs(cluster.pgs_degraded)}.`],
     [cluster.is_rebalance_paused, "warning", "Rebalancing is paused."],
     ...cluster.nodes.flatMap((node) => [
-      [!node.is_up, "bad", `Node ${node.node} is down.`],
-      [node.is_full, "bad", `Node ${node.node} is full.`],
-      [node.is_slow, "warning", `Node ${node.node} is slow.`],
-      [node.has_wrong_clock, "warning", `The clock of node ${node.node} is wrong.`],
+      [!node.is_up, "bad", `${nodeName(node)} is down.`],
+      [node.is_full, "bad", `${nodeName(node)} is full.`],
+      [node.is_slow, "warning", `${nodeName(node)} is slow.`],
+      [node.has_wrong_clock, "warning", `The clock of ${node.host} is wrong.`],
     ]),
   ];
 }

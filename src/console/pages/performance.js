@@ -1,19 +1,17 @@
-// The load of each core, the latency of each operation, and CPU profiles.
+// The load of each core and drive, the latency of each operation, and CPU profiles.
 
-import { admin, unless } from "../lib/api.js";
+import { admin } from "../lib/api.js";
 import { flameGraph } from "../lib/chart.js";
 import { fill, h, saveFile } from "../lib/dom.js";
 import { field, fieldRow, form } from "../lib/form.js";
-import { duration, number, percent } from "../lib/format.js";
+import { bytes, duration, number, percent } from "../lib/format.js";
 import { sampleMetrics } from "../lib/metrics.js";
 import { actions, button, card, empty, livePanel, meter, pageHeader, table } from "../lib/widgets.js";
-import { withNode } from "./nodes.js";
 
 const INTERVAL_MS = 2000;
 
 async function takeSample() {
-  // A server with several drives has no `/top`, and thus no CPU time per core.
-  const [metrics, top] = await Promise.all([sampleMetrics(), unless([400], admin("GET", "/top"))]);
+  const [metrics, top] = await Promise.all([sampleMetrics(), admin("GET", "/top")]);
   return { metrics, top };
 }
 
@@ -23,16 +21,16 @@ function cpuShare(earlier, { top }, core) {
 }
 
 function coresCard(earlier, sample) {
-  const { metrics, top } = sample;
+  const { metrics } = sample;
   const cores = metrics.series("stria_connections").map(({ labels }) => labels);
-  const of = (core) => (labels) => labels.core === core.core && labels.drive_node === core.drive_node;
+  const of = (core) => (labels) => labels.core === core.core;
   const cpu = ({ core }) => {
     const share = cpuShare(earlier, sample, core);
     return h("div.gauge", meter(`CPU use of core ${core}`, share, { warns: true }), percent(share));
   };
   const columns = [
-    ["Core", (core) => withNode(`Core ${core.core}`, core.drive_node)],
-    top && ["CPU", cpu],
+    ["Core", (core) => `Core ${core.core}`],
+    ["CPU", cpu],
     [
       "Requests/s",
       (core) => number(earlier && metrics.rate(earlier.metrics, "stria_requests_total", of(core))),
@@ -43,6 +41,22 @@ function coresCard(earlier, sample) {
     ["Queued messages", (core) => number(metrics.sum("stria_ring_messages", of(core))), "number optional"],
   ];
   return card({ title: "Cores" }, table(columns, cores));
+}
+
+function drivesCard(earlier, { metrics }) {
+  const drives = metrics.series("stria_drive_up").map(({ labels }) => labels.drive);
+  const of = (drive, kind) => (labels) => labels.drive === drive && (!kind || labels.kind === kind);
+  const rate = (family, drive) => earlier && metrics.rate(earlier.metrics, family, of(drive));
+  const tail = (kind) => (drive) =>
+    duration(earlier && metrics.quantile(earlier.metrics, "stria_drive_io_duration_seconds", 0.99, of(drive, kind)));
+  const columns = [
+    ["Drive", (drive) => h("code", drive)],
+    ["Operations/s", (drive) => number(rate("stria_volume_io_operations_total", drive)), "number"],
+    ["Bytes/s", (drive) => bytes(rate("stria_volume_io_bytes_total", drive)), "number optional"],
+    ["Read p99", tail("read"), "number optional"],
+    ["Write p99", tail("write"), "number"],
+  ];
+  return drives.length > 0 && card({ title: "Drives" }, table(columns, drives));
 }
 
 function operationsCard(first, { metrics }) {
@@ -115,7 +129,7 @@ export function performancePage({ signal }) {
   const load = async () => {
     const sample = await takeSample();
     first ??= sample;
-    const cards = [coresCard(earlier, sample), operationsCard(first, sample)];
+    const cards = [coresCard(earlier, sample), drivesCard(earlier, sample), operationsCard(first, sample)];
     earlier = sample;
     return cards;
   };

@@ -6,8 +6,8 @@
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | `drives` | the supervisor of a server with one node per drive |
-//! | `serve` | startup, shutdown, the data cores and the control thread |
+//! | `drives` | the drives of a host with several: starts, restarts, adds and removes them |
+//! | `serve` | the host, its data cores, and the life cycle of a node |
 //! | `admin` | the admin port: health, metrics and operator commands |
 //! | `services` | lifecycle, tiers, notifications, replication, sites, and their management API |
 

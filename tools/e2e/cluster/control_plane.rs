@@ -353,8 +353,11 @@ fn a_wrong_clock_on_one_node_expires_nothing_and_releases_no_lock() {
     wait_for("other primaries", || (node(3, &one)["primary_pgs"] == 0).then_some(()));
     assert_eq!((&*health(&one), &*health(&three)), ("ok\n", "wrong clock\n"));
     let output = cluster(&one, &["status"]);
-    assert!(output.contains("WRONG CLOCK") && output.contains("the clock of node 3 is 345"), "{output}");
-    assert!(admin(one.ports, "/metrics").text().contains("stria_cluster_node_clock_wrong{node=\"3\"} 1"));
+    assert!(output.contains("WRONG CLOCK") && output.contains("the clock of node 3 ("), "{output}");
+    assert!(output.contains(") is 345"), "{output}");
+    let is_flagged =
+        |line: &str| line.starts_with("stria_cluster_node_clock_wrong{node=\"3\",") && line.ends_with("} 1");
+    assert!(admin(one.ports, "/metrics").text().lines().any(is_flagged));
 
     drop(three);
     let three = clock.start(&nodes, 3);

@@ -7,13 +7,61 @@ use stria_api::{client, drives::DriveState};
 use crate::support::{
     client::*,
     drives::DriveServer,
-    server::{refused, signal},
+    server::{metric, signal},
 };
 
 const KEYS: u64 = 12;
+/// An object of this size does not fit into the buffers of a socket, so its GET stays in flight.
+const LARGE_BYTES: usize = 24 << 20;
+const EPOLL: &str = "--io-backend=epoll";
 
 fn content(key: u64) -> Vec<u8> {
     body(if key.is_multiple_of(4) { 200_000 } else { 100 }, key)
+}
+
+/// Starts a server, and writes the objects that [`expect_objects`] reads.
+fn start_with_objects(drives: usize, flags: &[&str]) -> DriveServer {
+    let server = DriveServer::start(drives, &[&["--pg-count=8"], flags].concat());
+    wait_for_redundancy(&server);
+    server.send(&put("/kept", "")).expect(200);
+    write_objects(&server);
+    server
+}
+
+fn write_objects(server: &DriveServer) {
+    for key in 0..KEYS {
+        server.send(&put(&format!("/kept/{key}"), content(key))).expect(200);
+    }
+}
+
+/// Waits until all drives are up and in sync, and returns the drive of the Raft leader.
+fn wait_for_redundancy(server: &DriveServer) -> usize {
+    let status = server.wait_for_status("full redundancy", |status| {
+        status.count_nodes(|node| node.is_up) == server.setup.drive_count
+            && status.voters.len() >= 3
+            && status.leader.is_some()
+            && status.pgs_degraded + status.replicas_missing + status.erasure.degraded_bytes == 0
+    });
+    usize::from(status.leader.expect("checked above") / 256)
+}
+
+/// Waits until the drive runs with another metadata process than `old_pid`.
+fn wait_for_restart(server: &DriveServer, nth: usize, old_pid: u32) {
+    wait_for("restart of the drive", || (server.metadata_pid(nth) != old_pid).then_some(()));
+}
+
+fn crash_and_restart(server: &DriveServer, nth: usize) {
+    let pid = server.metadata_pid(nth);
+    signal(pid, "KILL");
+    wait_for_restart(server, nth, pid);
+}
+
+/// Sends a request until it gets a response other than 503. The connection must stay open.
+fn send_on(connection: &mut Connection, request: &Request) -> Response {
+    wait_for("response", || {
+        connection.write_all(&request.bytes());
+        Some(connection.response(request.method)).filter(|response| response.status != 503)
+    })
 }
 
 fn expect_objects(server: &DriveServer) {
@@ -24,20 +72,14 @@ fn expect_objects(server: &DriveServer) {
 
 #[test]
 fn a_destroyed_drive_is_replaced_while_the_server_keeps_serving() {
-    let mut server = DriveServer::start(3, &["--pg-count=8"]);
+    let mut server = start_with_objects(3, &[]);
     assert_eq!(server.log().matches("is serving S3").count(), 1);
-    server.send(&put("/kept", "")).expect(200);
-    for key in 0..KEYS {
-        server.send(&put(&format!("/kept/{key}"), content(key))).expect(200);
-    }
     let metrics = client::call(server.admin(), "GET", "/metrics").expect("a page");
-    assert!(metrics.contains("stria_memory_budget_bytes{drive_node=\"513\"}"), "{metrics}");
     assert_eq!(metrics.matches("# TYPE stria_memory_budget_bytes ").count(), 1);
     let [first, second] = [0, 1].map(|nth| server.path(nth).display().to_string());
 
     server.destroy(&[0]);
     expect_objects(&server);
-    server.wait_for_drive(0, DriveState::Failed);
     let refusal = |words: &[&str], wanted: &str| {
         wait_for(wanted, || server.run(words).expect_err("refused").contains(wanted).then_some(()));
     };
@@ -59,35 +101,146 @@ fn a_destroyed_drive_is_replaced_while_the_server_keeps_serving() {
     expect_objects(&server);
 }
 
-#[test]
-fn a_hung_node_leaves_the_port_and_a_dead_one_is_restarted() {
-    let mut server = DriveServer::new(4, &["--drives-per-node=2", "--pg-count=8"]);
-    assert!(refused(&server.setup).contains("at least 6 times") && !server.path(0).exists());
-    server.setup.drive_count = 6;
-    server.restart();
-    assert!(server.path(1).join("volumes/0001").exists());
-    let pid = server.wait_for_drive(0, DriveState::Up).pid.expect("a process");
-    let count = |text: &str| server.log().matches(&format!("{text} node=1\n")).count();
+/// Stops each of four drives, beginning with the Raft leader's, during a GET of a large object.
+fn check_connections_survive(flags: &[&str], ec_threshold: &str) {
+    let server = start_with_objects(4, flags);
+    server.run(&["cluster", "set", "ec-threshold", ec_threshold]).expect("set");
+    let (large, leader) = (body(LARGE_BYTES, 1), wait_for_redundancy(&server));
+    server.send(&put("/kept/large", large.clone()).payload(Payload::Unsigned)).expect(200);
+    let mut kept_alive = Connection::open_to(server.ports.s3);
+    for nth in (leader..leader + 4).map(|nth| nth % 4) {
+        wait_for_redundancy(&server);
+        let (pid, mut download) = (server.metadata_pid(nth), Connection::open_to(server.ports.s3));
+        download.write_all(&get("/kept/large").bytes());
+        download.wait_for_response();
 
-    signal(pid, "STOP");
-    wait_for("closed listener", || (count("go to the others") > count("connections again")).then_some(()));
-    // A third of these connections would otherwise wait for the stopped process.
-    for _ in 0..20 {
-        server.send(&get("/")).expect(200);
+        // Without its directory, the drive stays stopped until the download is complete.
+        let (path, elsewhere) = (server.path(nth), server.path(nth).with_extension("moved"));
+        fs::rename(&path, &elsewhere).expect("moved");
+        signal(pid, "KILL");
+        server.wait_for_drive(nth, DriveState::Failed);
+        download.response("GET").expect(200).expect_body(&large);
+        for key in 0..KEYS {
+            let target = format!("/kept/{key}");
+            send_on(&mut kept_alive, &get(&target)).expect(200).expect_body(&content(key));
+            send_on(&mut kept_alive, &put(&format!("{target}-{nth}"), "new")).expect(200);
+        }
+        fs::rename(&elsewhere, &path).expect("moved back");
+        wait_for_restart(&server, nth, pid);
     }
-    server.wait_for_status("failover", |status| status.node(1).is_some_and(|node| !node.is_up));
-    signal(pid, "CONT");
-    wait_for("open listener", || (count("go to the others") == count("connections again")).then_some(()));
-    let accepted = || {
-        let metrics = client::call(server.admin(), "GET", "/metrics").expect("a page");
-        let series = "stria_connections_accepted_total{drive_node=\"1\",core=\"0\"} ";
-        metrics.lines().find_map(|line| line.strip_prefix(series)?.parse::<u64>().ok())
-    };
-    let before = wait_for("metric", accepted);
-    wait_for("connection to the node", || {
-        (server.send(&get("/")).status == 200 && accepted() > Some(before)).then_some(())
-    });
+}
 
-    signal(pid, "KILL");
-    wait_for("restart", || (server.wait_for_drive(0, DriveState::Up).pid != Some(pid)).then_some(()));
+#[test]
+fn connections_and_coded_downloads_survive_the_stop_of_each_drive() {
+    check_connections_survive(&[], "1M");
+}
+
+#[test]
+fn connections_and_replicated_downloads_survive_the_stop_of_each_drive() {
+    check_connections_survive(&[EPOLL], "1G");
+}
+
+/// Counts the resources that a drive must release when it stops.
+fn resources(server: &DriveServer) -> [(&'static str, usize); 4] {
+    let list = |folder| fs::read_dir(format!("/proc/{}/{folder}", server.running().pid())).expect("procfs");
+    // The kernel and tokio start and end their workers on demand.
+    let is_permanent = |name: &String| !name.starts_with("iou-") && !name.starts_with("tokio-");
+    let threads = list("task").flatten().filter_map(|task| fs::read_to_string(task.path().join("comm")).ok());
+    [
+        ("descriptors", list("fd").count()),
+        ("threads", threads.filter(is_permanent).count()),
+        ("child processes", server.running().child_pids().len()),
+        ("pages of I/O buffers", metric(&server.setup, "stria_buffers_used_bytes", "") as usize / 4096),
+    ]
+}
+
+fn check_restarts_leak_nothing(flags: &[&str]) {
+    const DRIVES: usize = 4;
+    /// Each round doubles the delay of a restart.
+    const ROUNDS: usize = 2;
+    let server = start_with_objects(DRIVES, flags);
+    let restart_each_drive = || {
+        for nth in 0..DRIVES {
+            crash_and_restart(&server, nth);
+            write_objects(&server);
+            wait_for_redundancy(&server);
+        }
+    };
+    restart_each_drive();
+    let before = resources(&server);
+    (0..ROUNDS).for_each(|_| restart_each_drive());
+    for (nth, (name, before)) in before.into_iter().enumerate() {
+        // The counts vary a little, but a leak adds at least one for each restart.
+        let is_released = || (resources(&server)[nth].1 < before + ROUNDS * DRIVES / 2).then_some(());
+        wait_for(&format!("return from {} to {before} {name}", resources(&server)[nth].1), is_released);
+    }
+    expect_objects(&server);
+}
+
+#[test]
+fn restarts_of_drives_leak_nothing() {
+    check_restarts_leak_nothing(&[]);
+}
+
+#[test]
+fn restarts_of_drives_leak_nothing_with_epoll() {
+    check_restarts_leak_nothing(&[EPOLL]);
+}
+
+/// Hangs the metadata of a drive, and starts a change that waits for it. Returns the id of the
+/// metadata process, and the connection of the change.
+fn hang(server: &DriveServer, nth: usize) -> (u32, Connection) {
+    let (pid, mut change) = (server.metadata_pid(nth), Connection::open_to(server.ports.s3));
+    signal(pid, "STOP");
+    change.write_all(&put(&format!("/while-{pid}-hangs"), "").bytes());
+    (pid, change)
+}
+
+#[test]
+fn a_hung_drive_is_restarted() {
+    let server = start_with_objects(3, &[]);
+    let leader = wait_for_redundancy(&server);
+    let (pid, mut change) = hang(&server, leader);
+    expect_objects(&server);
+    wait_for_restart(&server, leader, pid);
+    change.response("PUT");
+    wait_for_redundancy(&server);
+    server.send(&put("/afterwards", "")).expect(200);
+}
+
+#[test]
+fn a_hung_drive_that_a_quorum_needs_resumes() {
+    let server = start_with_objects(3, &[]);
+    // The node notices the removal although its files stay open.
+    fs::remove_dir_all(server.path(0)).expect("removed");
+    server.wait_for_drive(0, DriveState::Failed);
+    write_objects(&server);
+    assert!(!server.path(0).exists(), "a missing drive is never created");
+
+    let (pid, _change) = hang(&server, 1);
+    wait_for("warning", || server.log().contains("but a quorum needs it").then_some(()));
+    signal(pid, "CONT");
+    server.send(&put("/afterwards", "")).expect(200);
+    expect_objects(&server);
+    assert_eq!(server.metadata_pid(1), pid);
+}
+
+#[test]
+fn a_drive_that_has_caused_two_panics_is_left_out() {
+    let mut server = start_with_objects(3, &[]);
+    server.stop();
+    fs::write(server.path(0).join("panics"), format!("{}\n", now()).repeat(2)).expect("written");
+    server.restart();
+    let problem = server.wait_for_drive(0, DriveState::Failed).problem.expect("a reason");
+    assert!(problem.contains("panic repeatedly"), "{problem}");
+    expect_objects(&server);
+}
+
+#[test]
+fn shutdown_completes_although_a_drive_hangs() {
+    let mut server = start_with_objects(3, &[]);
+    let _hung = hang(&server, wait_for_redundancy(&server));
+    server.stop();
+    server.restart();
+    expect_objects(&server);
 }

@@ -139,7 +139,7 @@ fn token_opens_only_the_join_channel_and_expires_after_an_hour() {
     assert!(String::from_utf8_lossy(&granted).contains(SECRET), "what the others do not get");
     let longer = [&good.credential()[..], &[0; 1 << 20]].concat();
     for (kind, body) in [
-        (MessageKind::Heartbeat, &b"{\"node\":4}"[..]),
+        (MessageKind::Heartbeat, &b"{\"host\":{\"id\":4}}"[..]),
         (MessageKind::Raft, good.credential()),
         (MessageKind::Join, &longer),
     ] {
@@ -147,12 +147,13 @@ fn token_opens_only_the_join_channel_and_expires_after_an_hour() {
     }
     // Peer connections need a node certificate, whichever protocol the client speaks.
     let mut link = ClientConfig::clone(&join_config);
-    link.alpn_protocols = vec![b"stria-node/2".to_vec()];
+    link.alpn_protocols = vec![b"stria-node/3".to_vec()];
     for settings in [join_config, Arc::new(link)] {
         for core in [0, u16::MAX] {
-            for (kind, body) in
-                [(MessageKind::Heartbeat, &b"{\"node\":4}"[..]), (MessageKind::Join, good.credential())]
-            {
+            for (kind, body) in [
+                (MessageKind::Heartbeat, &b"{\"host\":{\"id\":4}}"[..]),
+                (MessageKind::Join, good.credential()),
+            ] {
                 assert_eq!(
                     response(port, CoreId(core), &settings, (kind, body)),
                     b"",

@@ -48,10 +48,15 @@ fn peer_port_accepts_only_nodes_under_their_own_id() {
     // Whether the control thread and a data core respond to a peer that claims this node id. The
     // proof sent before TLS is a valid one, as if captured from the network.
     let accepts = |settings: &Arc<ClientConfig>, claimed_id: u16| {
-        let heartbeat =
-            frame(MessageKind::Heartbeat as u16, 0, 0, format!("{{\"node\":{claimed_id}}}").as_bytes());
-        // A handshake, and a lease renewal for an empty set of PGs.
-        let renewal = [frame(1, PROTOCOL_VERSION, claimed_id.into(), b""), frame(2, 0, 1, &[1, 0])].concat();
+        let heartbeat = frame(
+            MessageKind::Heartbeat as u16,
+            0,
+            0,
+            format!("{{\"host\":{{\"id\":{claimed_id}}}}}").as_bytes(),
+        );
+        // A handshake, and a lease renewal for no PGs from that node to shard 0 of node 1.
+        let request = [0, claimed_id as u8, 1, 0, 1, 0];
+        let renewal = [frame(1, PROTOCOL_VERSION, 0, b""), frame(2, 0, 1, &request)].concat();
         let to_core = [&preamble(CoreId(0))[..], &two.sign_preamble(&preamble(CoreId(0)))].concat();
         [(preamble(CoreId(u16::MAX)).to_vec(), heartbeat), (to_core, renewal)]
             .map(|(clear, hidden)| gets_response(port, &clear, Some((settings, &hidden))))

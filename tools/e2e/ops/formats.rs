@@ -5,9 +5,12 @@
 //! `fixtures/format-N.tar.gz` is the data directory, `format-N.txt` lists the writes that were
 //! acknowledged: kind, key or version id, size in bytes, number of the body, ETag.
 
-use std::{fs, os::unix::fs::MetadataExt, path::Path, process::Command, time::UNIX_EPOCH};
+use std::{fs, path::Path, process::Command};
 
-use crate::support::{client::*, server::Server};
+use crate::support::{
+    client::*,
+    server::{Server, refused_with},
+};
 
 /// A body of the fixtures: its number in eight digits and a dash, over and over.
 fn fixture_body(bytes: usize, number: usize) -> Vec<u8> {
@@ -97,8 +100,7 @@ fn format_2_store_opens_and_accepts_writes() {
 
 /// Unpacks the data directories that commit f68fdcd2 wrote, before names in the code were changed.
 ///
-/// `single` is a standalone store, and `1` to `3` are a cluster. Node 3 is drained, a node 4 was
-/// removed, and rebalancing is paused. All were killed with SIGKILL.
+/// `single` is a standalone store, and `1` to `3` are a cluster. All were killed with SIGKILL.
 fn unpack_f68fdcd2(into: &Path) {
     let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("tools/e2e/fixtures/f68fdcd2.tar.xz");
     assert!(
@@ -107,17 +109,7 @@ fn unpack_f68fdcd2(into: &Path) {
     );
 }
 
-/// Makes an unpacked data directory look like the crashed original. A node refuses to start from a
-/// copy, which it recognizes by the inode and creation time recorded in its lock file.
-fn mark_as_original(data: &Path) {
-    let path = data.join("lock");
-    let lock = fs::metadata(&path).expect("the fixture has a lock file");
-    let created = lock.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
-    let identity = format!("{}-{}", lock.ino(), created.unwrap_or_default().as_nanos());
-    fs::write(&path, identity).expect("the lock file is writable");
-}
-
-/// Checks the objects, the versioned bucket and the user that both f68fdcd2 fixtures contain.
+/// Checks the objects, the versioned bucket and the user of the standalone f68fdcd2 fixture.
 fn check_f68fdcd2(port: u16, (access_key, secret_key): (&'static str, &'static str)) {
     for (number, bytes) in (0..24).zip([0, 700, 33_000, 300_000].into_iter().cycle()) {
         let request = get(&format!("/fixture/{number}")).by(access_key, secret_key);
@@ -141,18 +133,13 @@ fn standalone_store_of_f68fdcd2_serves_its_objects_and_users() {
 
 #[test]
 #[ignore = "needs the program xz"]
-fn cluster_of_f68fdcd2_keeps_its_objects_users_and_node_states() {
+fn cluster_node_of_f68fdcd2_is_refused_and_left_unchanged() {
     let nodes = crate::cluster::replication::Nodes::new();
     unpack_f68fdcd2(nodes.folder.path());
-    for node in ["1", "2", "3"] {
-        mark_as_original(&nodes.folder.path().join(node));
-    }
-    let [one, two, _three] = nodes.start_three();
-    wait_for("all PGs to be served", || (get("/fixture").send_to(two.ports.s3).status == 200).then_some(()));
-    check_f68fdcd2(two.ports.s3, ("AKIAAJFW74C7ZXPFD52Q", "56FV34N3S4IIUHCGUJCLAW37QABUEP2CPPM5UZHA"));
-    let states = [1, 2, 3].map(|id| crate::cluster::replication::node(id, &one)["state"].clone());
-    assert_eq!(states, ["active", "active", "drained"]);
-    assert!(crate::cluster::replication::node(4, &one).is_null(), "a removed node stays removed");
-    let status = crate::cluster::replication::cluster(&one, &["status"]);
-    assert!(status.contains("rebalancing PAUSED"), "{status}");
+    let data = nodes.folder.path().join("1");
+    let read_files = || ["node.json", "store.json"].map(|name| fs::read(data.join(name)).expect("readable"));
+    let before = read_files();
+    let refusal = refused_with(&data, &nodes.flags(1));
+    assert!(refusal.contains("cluster node of an incompatible release"), "{refusal}");
+    assert_eq!(read_files(), before);
 }

@@ -8,7 +8,7 @@ use stria_select::{Cell, ColumnType, ParquetWriter};
 use super::{encryption, multipart};
 use crate::support::{
     client::*,
-    server::{Server, topology},
+    server::{Server, Topology, topology},
 };
 
 const CSV: &str = "<CSV/>";
@@ -82,16 +82,11 @@ fn bomb(byte: u8) -> Vec<u8> {
     member.repeat(4096)
 }
 
-/// Counts the server's child processes, including those that it has not reaped.
+/// Counts the server's workers, including those that it has not reaped.
 fn workers(server: &Server) -> usize {
-    let status = |entry: fs::DirEntry| fs::read_to_string(entry.path().join("status")).ok();
-    let parents = server.running.storage_pids();
-    fs::read_dir("/proc")
-        .expect("procfs")
-        .flatten()
-        .filter_map(status)
-        .filter(|it| parents.iter().any(|pid| it.contains(&format!("\nPPid:\t{pid}\n"))))
-        .count()
+    let setup = server.setup();
+    let metadata_processes = if setup.topology == Topology::Drives { setup.drive_count } else { 0 };
+    server.running.child_pids().len() - metadata_processes
 }
 
 #[test]
@@ -226,7 +221,7 @@ fn workers_inherit_no_file_of_the_store() {
     let folder = tempfile::tempdir().unwrap();
     let server = Server::start_in(topology(), folder.path(), &[]);
     let (data, mut checked) = (folder.path().canonicalize().unwrap(), 0);
-    let pid = server.running.storage_pids()[0];
+    let pid = server.pid();
     for entry in fs::read_dir(format!("/proc/{pid}/fd")).unwrap().flatten() {
         let Some(file) = entry.path().read_link().ok().filter(|file| file.starts_with(&data)) else {
             continue;

@@ -56,9 +56,14 @@ impl DriveServer {
         must(self.server.as_mut().expect("started").shut_down());
     }
 
+    /// The process of the last start.
+    pub fn running(&self) -> &Server {
+        self.server.as_ref().expect("started")
+    }
+
     /// Everything that the server has printed and logged since its last start.
     pub fn log(&self) -> String {
-        self.server.as_ref().expect("started").log()
+        self.running().log()
     }
 
     pub fn admin(&self) -> SocketAddr {
@@ -100,17 +105,23 @@ impl DriveServer {
         })
     }
 
+    /// Waits until a drive is up, and returns the id of its metadata process. SIGKILL of that
+    /// process restarts the drive, and SIGSTOP hangs its metadata.
+    #[track_caller]
+    pub fn metadata_pid(&self, nth: usize) -> u32 {
+        self.wait_for_drive(nth, DriveState::Up).pid.expect("a process")
+    }
+
     /// Destroys working drives at the same moment, and leaves their mount points empty.
     pub fn destroy(&self, drives: &[usize]) {
-        let pid = |nth: &usize| self.wait_for_drive(*nth, DriveState::Up).pid.expect("a process");
-        let pids: Vec<u32> = drives.iter().map(pid).collect();
+        let pids: Vec<u32> = drives.iter().map(|nth| self.metadata_pid(*nth)).collect();
         pids.iter().for_each(|pid| server::signal(*pid, "STOP"));
         for nth in drives {
             fs::remove_dir_all(self.path(*nth)).expect("removed");
             fs::create_dir(self.path(*nth)).expect("created");
         }
-        pids.iter().for_each(|pid| server::signal(*pid, "KILL"));
-        let has_ended = |pid: &u32| !std::path::Path::new(&format!("/proc/{pid}")).exists();
-        wait_for("end of the nodes", || pids.iter().all(has_ended).then_some(()));
+        // The server may have noticed the loss and ended the process already.
+        pids.iter().for_each(|pid| drop(stria_harness::signal(*pid, "KILL")));
+        drives.iter().for_each(|nth| drop(self.wait_for_drive(*nth, DriveState::Failed)));
     }
 }

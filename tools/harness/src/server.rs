@@ -1,17 +1,14 @@
 //! A running server in any topology.
-//!
-//! A host with several drives is a supervisor with one child process per drive. Tests that need
-//! these processes get them from [`Server::storage_pids`].
 
 use std::{
     fs,
     io::{self, Read, Write},
     net::{SocketAddr, TcpStream},
     process::ExitStatus,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
-use crate::{Process, Setup, Topology, cleanup::Watchdog, signal};
+use crate::{Process, Setup, cleanup::Watchdog, signal};
 
 /// Part of the banner's last line. A server that has printed it handles requests and signals.
 const READY: &str = "ready after";
@@ -74,19 +71,18 @@ impl Server {
         self.hosts[0].pid()
     }
 
-    /// Returns the ids of the processes that serve requests and hold the drives.
-    pub fn storage_pids(&self) -> Vec<u32> {
-        if self.setup.topology != Topology::Drives {
-            return self.hosts.iter().map(Process::pid).collect();
-        }
+    /// Returns the ids of the hosts' child processes, including those that are not yet reaped. A
+    /// host with several drives has a metadata process for each.
+    pub fn child_pids(&self) -> Vec<u32> {
+        let is_host = |parent| self.hosts.iter().any(|host| u64::from(host.pid()) == parent);
         let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
         let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-        pids.filter(|pid| status_field(*pid, "PPid") == Some(self.pid().into())).collect()
+        pids.filter(|pid| status_field(*pid, "PPid").is_some_and(is_host)).collect()
     }
 
-    /// Returns a memory size such as `VmRSS` or `VmHWM`, summed over the storage processes.
+    /// Returns a memory size such as `VmRSS` or `VmHWM`, summed over the hosts.
     pub fn status_kib(&self, name: &str) -> u64 {
-        self.storage_pids().into_iter().filter_map(|pid| status_field(pid, name)).sum()
+        self.hosts.iter().filter_map(|host| status_field(host.pid(), name)).sum()
     }
 
     /// Returns everything that the hosts have printed since their start.
@@ -123,24 +119,6 @@ impl Server {
     /// Kills the server with SIGKILL. Fails if a host had ended by itself.
     pub fn kill(mut self) -> io::Result<()> {
         self.hosts.iter_mut().try_for_each(Process::ensure_running)
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        let pids = self.storage_pids();
-        self.hosts.clear();
-        // The kernel kills a supervisor's children after it. Each holds its ports and locks until
-        // its last thread has closed the file table.
-        let holds_files =
-            |pid: &u32| status_field(*pid, "Threads") > Some(1) || status_field(*pid, "FDSize") > Some(0);
-        let begun = Instant::now();
-        while self.setup.topology == Topology::Drives
-            && pids.iter().any(holds_files)
-            && begun.elapsed() < self.setup.timeout
-        {
-            std::thread::sleep(Duration::from_millis(1));
-        }
     }
 }
 

@@ -94,7 +94,7 @@ async fn fill(env: LinuxEnv, job: Job, port: MeshPort<RouterMessage>) {
     let opened = store.open(&router, job.config.store_options(index)).await;
     let opened = opened.unwrap_or_else(|error| panic!("{error}"));
     stria_node::begin(&router, &opened.store, None).await.unwrap_or_else(|error| panic!("{error}"));
-    let config = EngineConfig { cache_bytes_max: 0, index_bytes_max: usize::MAX };
+    let config = EngineConfig::new(0, usize::MAX);
     let engine = Engine::new(opened.store, opened.volumes, config, Box::new(CountingSink::default()));
     let (next, left) = (Rc::new(Cell::new(job.objects.start)), Rc::new(Cell::new(WRITERS)));
     for _ in 0..WRITERS {

@@ -1,29 +1,31 @@
-//! `stria-load drives`: a server with four drives, under load. One node hangs for a while, and then
-//! each drive in turn is destroyed and replaced.
+//! `stria-load drives`: a server with four drives, under load. The metadata of one hangs, and
+//! then each drive in turn is destroyed and replaced.
 //!
 //! Invariant: a run passes only if the port kept serving, redundancy returned after each
 //! replacement, and every acknowledged object is readable when no original drive is left. Keys are
 //! written once, so that a later write cannot hide a loss.
 
 pub mod erasure;
+pub mod faults;
+pub mod large_host;
+mod mounted;
 
 use std::{
     fs, io,
     net::SocketAddr,
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
     thread,
     time::{Duration, Instant},
 };
 
-use rustix::process::{Pid, Signal, kill_process};
 use stria_api::{
     client as admin,
     cluster::ClusterStatus,
     drives::{DriveState, DriveStatus},
 };
 use stria_bench::Random;
-use stria_harness::Topology;
+use stria_harness::{Topology, signal};
 
 use crate::{
     client::Client,
@@ -39,8 +41,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Each writer pauses this long between requests, which bounds the size of the store.
 const WRITE_PAUSE: Duration = Duration::from_millis(100);
 const WAIT_MAX: Duration = Duration::from_secs(300);
-/// Number of new connections that must all be served while a node hangs.
-const PROBES: usize = 50;
 
 /// The running server.
 struct Subject {
@@ -77,21 +77,52 @@ fn write(address: SocketAddr, next_key: &AtomicU64, stop: &AtomicBool) -> (Vec<u
     (acknowledged, failures)
 }
 
+/// Creates the folder for the files of a run.
+fn create_home(options: &Options) -> io::Result<PathBuf> {
+    let home = std::path::absolute(options.data.join(format!("drives-{}", std::process::id())))?;
+    fs::create_dir_all(&home).map(|()| home)
+}
+
+/// Describes a server with `count` drives in `home`.
+fn setup(options: &Options, home: &Path, count: usize) -> io::Result<Setup> {
+    let setup = Setup::small(&options.binary, home, Topology::Drives)?;
+    Ok(Setup { drive_count: count, ..setup.with_env("STRIA_PG_COUNT", "64") })
+}
+
 impl Subject {
-    /// Starts a server with `count` drives and a bucket. Also returns the folder of its files.
+    /// Starts a server with `count` drives, a core for each, and a bucket. Also returns the folder
+    /// of its files.
     fn start(options: &Options, count: usize) -> io::Result<(Self, Server, PathBuf)> {
-        let home = std::path::absolute(options.data.join(format!("drives-{}", std::process::id())))?;
-        fs::create_dir_all(&home)?;
-        let mut setup =
-            Setup::small(&options.binary, &home, Topology::Drives)?.with_flags(&["--pg-count=64"]);
-        setup.drive_count = count;
-        let drives = setup.drives();
-        let (server, banner) = launch(&setup, count as u16, &home.join("log"))?;
-        println!("started       in {:.1?}; the log is in {}", banner.ready, home.display());
-        let (subject, address) = (Self { setup: setup.clone(), drives }, setup.listen);
-        let made = Client::new(address).request("PUT", "/drives", b"")?;
-        ensure(made.is_success(), || format!("the bucket was not made: {}", made.status))?;
+        let home = create_home(options)?;
+        let (subject, server) = Self::launch(setup(options, &home, count)?, count as u16)?;
         Ok((subject, server, home))
+    }
+
+    /// Starts a server, and creates the bucket unless it exists.
+    fn launch(setup: Setup, cores: u16) -> io::Result<(Self, Server)> {
+        let (server, banner) = launch(&setup, cores, &setup.data.join("log"))?;
+        println!("started       in {:.1?}; the log is in {}", banner.ready, setup.data.display());
+        let subject = Self { drives: setup.drives(), setup };
+        subject.wait_for_redundancy()?;
+        let made = Client::new(subject.setup.listen).request("PUT", "/drives", b"")?;
+        ensure(made.is_success(), || format!("the bucket was not made: {}", made.status))?;
+        Ok((subject, server))
+    }
+
+    /// Returns the number of `keys` whose objects are missing or wrong.
+    fn count_lost(&self, keys: &[u64]) -> io::Result<usize> {
+        let (mut client, mut lost) = (Client::new(self.setup.listen), 0);
+        for key in keys {
+            let read =
+                || client.request("GET", &format!("/drives/{key}"), b"").ok().filter(|it| it.status != 503);
+            let response = wait_for("response", read)?;
+            lost += usize::from(response.status != 200 || response.body != content(*key));
+        }
+        Ok(lost)
+    }
+
+    fn status(&self, what: &str, condition: impl Fn(&ClusterStatus) -> bool) -> io::Result<ClusterStatus> {
+        wait_for(what, || self.get("/cluster/status").filter(&condition))
     }
 
     fn get<T: serde::de::DeserializeOwned>(&self, path: &str) -> Option<T> {
@@ -106,37 +137,24 @@ impl Subject {
     }
 
     fn wait_for_redundancy(&self) -> io::Result<()> {
+        let count = self.drives.len();
         let is_settled = |status: &ClusterStatus| {
-            (status.nodes.len(), status.count_nodes(|node| node.is_up)) == (DRIVES, DRIVES)
+            (status.nodes.len(), status.count_nodes(|node| node.is_up)) == (count, count)
                 && status.replicas_missing + status.erasure.degraded_bytes == 0
                 && status.pgs_misplaced + status.pgs_unavailable == 0
         };
-        wait_for("full redundancy", || self.get("/cluster/status").filter(is_settled)).map(drop)
+        self.status("full redundancy", is_settled).map(drop)
     }
 
-    /// Stops one node's process, and checks that new connections avoid it.
+    /// Stops the metadata process of a drive, and waits until the server has restarted the drive.
     fn hang(&self) -> io::Result<()> {
-        let pid = self.wait_for_drive(0, DriveState::Up)?.pid.and_then(|pid| Pid::from_raw(pid as i32));
-        let (pid, begun) = (pid.ok_or_else(|| io::Error::other("the drive has no process"))?, Instant::now());
-        kill_process(pid, Signal::STOP)?;
-        self.wait_for_drive(0, DriveState::Unavailable)?;
-        let noticed = begun.elapsed();
-        wait_for("failover", || {
-            self.get("/cluster/status")
-                .filter(|status: &ClusterStatus| status.is_available() && status.pgs_degraded > 0)
-        })?;
-        let probe = |_: &usize| {
-            let response = Client::new(self.setup.listen).within(4 * REQUEST_TIMEOUT).request(
-                "PUT",
-                "/drives/probe",
-                b"x",
-            );
-            response.is_ok_and(|response| response.is_success())
-        };
-        let served = (0..PROBES).take_while(probe).count();
-        kill_process(pid, Signal::CONT)?;
-        println!("hung node     noticed within {noticed:.1?}; {served} of {PROBES} new connections served");
-        ensure(served == PROBES, || "a request failed while one node hung".to_owned())?;
+        let (pid, begun) = (self.wait_for_drive(0, DriveState::Up)?.pid, Instant::now());
+        signal(pid.ok_or_else(|| io::Error::other("the drive has no metadata process"))?, "STOP")?;
+        // Only a change of the metadata accesses it.
+        let mut client = Client::new(self.setup.listen);
+        wait_for("new bucket", || client.request("PUT", "/other", b"").ok().filter(|it| it.is_success()))?;
+        wait_for("restart", || self.wait_for_drive(0, DriveState::Up).ok().filter(|drive| drive.pid != pid))?;
+        println!("hung drive    restarted after {:.1?}", begun.elapsed());
         self.wait_for_redundancy()
     }
 
@@ -178,13 +196,7 @@ pub fn run(options: &Options) -> io::Result<bool> {
     outcome?;
 
     let keys: Vec<u64> = written.iter().flat_map(|(keys, _)| keys).copied().collect();
-    let (mut client, mut lost) = (Client::new(address), 0);
-    for key in &keys {
-        let read =
-            || client.request("GET", &format!("/drives/{key}"), b"").ok().filter(|it| it.status != 503);
-        let response = wait_for("response", read)?;
-        lost += usize::from(response.status != 200 || response.body != content(*key));
-    }
+    let lost = subject.count_lost(&keys)?;
     let failures: u64 = written.iter().map(|(_, failures)| failures).sum();
     println!("completed     {} writes acknowledged, {failures} failed; {lost} lost", keys.len());
     server.stop()?;

@@ -47,6 +47,8 @@ pub enum Fault {
     Short,
     /// The call takes this long, and succeeds.
     Slow(Duration),
+    /// The call waits until the rules are replaced, and succeeds.
+    Hang,
 }
 
 /// A fault and the calls that it applies to.
@@ -241,7 +243,7 @@ impl FaultFs {
         })
     }
 
-    /// Returns the fault to inject into this call, if any. For [`Fault::Slow`], sleeps instead.
+    /// Returns the fault to inject into this call, if any. For a delay, sleeps instead.
     fn inject(&self, nth: usize, on: On, from: u64, to: u64) -> Option<Fault> {
         let injected = {
             let mut state = locked(&self.state);
@@ -260,11 +262,17 @@ impl FaultFs {
             state.injected += u64::from(fault.is_some());
             fault
         };
-        if let Some(Fault::Slow(time)) = injected {
-            thread::sleep(time);
-            return None;
+        let hangs = || locked(&self.state).rules.iter().any(|rule| rule.fault == Fault::Hang);
+        match injected {
+            Some(Fault::Slow(time)) => thread::sleep(time),
+            Some(Fault::Hang) => {
+                while hangs() {
+                    thread::sleep(Duration::from_millis(10));
+                }
+            }
+            other => return other,
         }
-        injected
+        None
     }
 }
 
@@ -423,7 +431,7 @@ impl Filesystem for FaultFs {
         if let Some(Fault::Error(number)) = self.inject(nth, On::Grow, 0, u64::MAX) {
             return reply.error(io::Error::from_raw_os_error(number).into());
         }
-        if mode & libc::FALLOC_FL_PUNCH_HOLE != 0 {
+        if mode & (libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_ZERO_RANGE) != 0 {
             let mut state = locked(&self.state);
             let number = number_of(&state.files[nth].0).unwrap_or_default();
             *state.punched_bytes.entry(number).or_default() += length;

@@ -45,7 +45,11 @@ stria-load COMMAND [--binary PATH] [--data DIR] [--seed S]
                       node, and no read may be stale; --small writes more and smaller objects
   cluster --cost      measure CPU time and latency of a 1 KiB PUT, in a cluster and standalone
   cluster --far       check that a 1 KiB PUT adds one round trip, with up to 10 ms between nodes (needs root)
-  drives              hang one node of a server with four drives, then destroy and replace each drive under load
+  drives              hang one of a server's four drives, then destroy and replace each drive under load
+  drive-faults [--only FAULT]
+                      check that a drive fails alone, on ext4 over FUSE (needs root). FAULT: shutdown, freeze,
+                      suspend, remove, two or kill
+  large-host          serve with 64 cores and 24 drives under a limit of 8,192 descriptors
   erasure             on twelve drives with 8+4: measure space, re-encode, destroy four drives, recover, rebuild
   upgrade --from PATH [--nodes N]
                       under load, upgrade a cluster from that binary, roll it back, upgrade again and finalize
@@ -102,6 +106,8 @@ fn main() -> ExitCode {
         "nvme" => nvme::run(&options),
         "devices" => devices::run(&options),
         "drives" => drives::run(&options),
+        "drive-faults" => drives::faults::run(&options),
+        "large-host" => drives::large_host::run(&options),
         "erasure" => drives::erasure::run(&options),
         "fault-disk" => faults::run(&options),
         other => {

@@ -61,6 +61,11 @@ pub struct Options {
     pub is_behind_nginx: bool,
 }
 
+/// Whether `name` is a part of some command, which `--only` can select.
+fn is_part(name: &str) -> bool {
+    ["guest", "tcp"].contains(&name) || PARTS.contains(&name) || crate::drives::faults::is_scenario(name)
+}
+
 impl Options {
     /// Parses the words that follow the command.
     ///
@@ -117,7 +122,7 @@ impl Options {
                 "--cuts" => options.cuts = number()?,
                 "--seconds" => options.seconds = number()?,
                 "--rate" => options.rate = number()?,
-                "--only" if ["guest", "tcp"].contains(&value.as_str()) || PARTS.contains(&value.as_str()) => {
+                "--only" if is_part(value) => {
                     options.only = Some(value.clone());
                 }
                 "--attack" => options.attack = Some(value.clone()),

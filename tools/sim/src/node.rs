@@ -44,7 +44,7 @@ pub enum Starts {
 /// The simulated machine on which a node runs. It outlives crashes of the node.
 #[derive(Clone)]
 pub struct Machine {
-    /// Number of the node that runs on the machine; 0 where there is only one.
+    /// Number of the process in which the node runs; 0 where there is only one.
     pub node: u16,
     /// Clock, scheduler and random numbers.
     pub world: Rc<World>,
@@ -218,7 +218,7 @@ impl Node {
 }
 
 /// Longest time that a message between two cores takes, in nanoseconds.
-const MESSAGE_NS_MAX: u64 = 50_000;
+pub(crate) const MESSAGE_NS_MAX: u64 = 50_000;
 
 /// Opens the drives of the machine.
 struct SimDrives(Machine);
@@ -265,7 +265,7 @@ impl Starting {
 type EngineFactory = Rc<dyn Fn(Store<SimEnv>, Volumes<SimEnv>) -> Engine<SimEnv>>;
 
 fn plain_engine(store: Store<SimEnv>, volumes: Volumes<SimEnv>) -> Engine<SimEnv> {
-    let config = EngineConfig { cache_bytes_max: 0, index_bytes_max: usize::MAX };
+    let config = EngineConfig::new(0, usize::MAX);
     Engine::new(store, volumes, config, Box::new(CountingSink::default()))
 }
 

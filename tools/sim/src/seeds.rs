@@ -8,7 +8,7 @@ use std::{
 };
 
 use crate::{
-    cluster::{erasure, notifications, workload},
+    cluster::{erasure, multi_drive, notifications, workload},
     engine, oplog, sites,
     store::{self, Outcome},
 };
@@ -30,6 +30,8 @@ pub enum Workload {
     Cluster,
     /// Up to 13 nodes that store erasure-coded objects.
     Erasure,
+    /// One or three hosts with several drives each, which fail alone or together.
+    Hosts,
     /// Three nodes whose writes are notified to an unreliable receiver.
     Outbox,
     /// Three sites that replicate a bucket to each other.
@@ -38,8 +40,8 @@ pub enum Workload {
 
 impl Workload {
     /// All workloads.
-    pub const ALL: [Self; 6] =
-        [Self::Store, Self::Engine, Self::Cluster, Self::Erasure, Self::Outbox, Self::Sites];
+    pub const ALL: [Self; 7] =
+        [Self::Store, Self::Engine, Self::Cluster, Self::Erasure, Self::Hosts, Self::Outbox, Self::Sites];
 
     /// The name of the workload on the command line.
     #[must_use]
@@ -49,6 +51,7 @@ impl Workload {
             Self::Engine => "engine",
             Self::Cluster => "cluster",
             Self::Erasure => "erasure",
+            Self::Hosts => "hosts",
             Self::Outbox => "outbox",
             Self::Sites => "sites",
         }
@@ -71,6 +74,7 @@ pub fn run_one(workload: Workload, seed: u64, ops: u64) -> Outcome {
         Workload::Engine => engine::run(seed, ops),
         Workload::Cluster => workload::run(seed, ops),
         Workload::Erasure => erasure::run(seed, ops),
+        Workload::Hosts => multi_drive::run(seed, ops),
         Workload::Outbox => notifications::run(seed, ops),
         Workload::Sites => sites::run(seed, ops),
     }

@@ -94,6 +94,10 @@ const STEPS: &[Step] = &[
         let arguments = ["--workload", "erasure", "--seeds", "0..32", "--jobs", "2"];
         succeeds(&mut simulator::start(TESTED, &arguments))
     }),
+    computing("simulator, hosts with several drives", 40, || {
+        let arguments = ["--workload", "hosts", "--seeds", "0..48", "--jobs", "2"];
+        succeeds(&mut simulator::start(TESTED, &arguments))
+    }),
     computing("simulator, outbox", 20, || {
         let arguments = ["--workload", "outbox", "--seeds", "0..32", "--jobs", "2"];
         succeeds(&mut simulator::start(TESTED, &arguments))

@@ -68,6 +68,8 @@ A real server under load (all take --binary PATH):
                      slow a disk [--slow] (needs FUSE), add and remove nodes [--grow], or measure
                      writes [--cost | --far]
   drives             Destroy and replace each of four drives under load
+  drive-faults       Freeze, suspend and remove drives under load (needs root)
+  large-host         Serve with 64 cores and 24 drives
   erasure            On twelve drives with 8+4: measure space, re-encode, lose four drives, rebuild
   upgrade            Upgrade a cluster node by node, roll it back, upgrade again and finalize
                      --from BINARY [--nodes N]
@@ -118,7 +120,8 @@ fn dispatch() -> ExitCode {
         "coverage" => coverage::run(rest),
         "conformance" => conformance::run(rest),
         "crash" | "restart" | "index" | "overload" | "limits" | "container" | "devices" | "churn"
-        | "fault-disk" | "nvme" | "upgrade" | "drives" | "erasure" | "services" => load::run(command, rest),
+        | "fault-disk" | "nvme" | "upgrade" | "drives" | "drive-faults" | "large-host" | "erasure"
+        | "services" => load::run(command, rest),
         "help" | "--help" | "-h" => {
             print!("{HELP}");
             ExitCode::SUCCESS

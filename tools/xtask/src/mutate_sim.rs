@@ -195,7 +195,7 @@ impl BuildDir {
                 let seeds = |workload| simulate(&simulator, workload, 0..SEEDS_MAX);
                 let again = known().get(name).and_then(|at| self.again(at));
                 if let Some(workload) =
-                    ["erasure", "outbox", "sites"].into_iter().find(|it| name.starts_with(it))
+                    ["erasure", "hosts", "outbox", "sites"].into_iter().find(|it| name.starts_with(it))
                 {
                     return again.or_else(|| self.tests(Some(workload))).or_else(|| seeds(workload));
                 }

@@ -9,24 +9,29 @@ use crate::{DataDirError, devices::DeviceError};
 pub enum InventoryError {
     /// A new server has too few drives.
     #[error(
-        "{nodes} nodes cannot survive the loss of one\nhint: pass --drive at least {needed} times, or use --data for a single drive without redundancy"
+        "a single drive has no redundancy\nhint: pass --drive at least twice, or use --data for one drive"
     )]
-    TooFew {
-        /// Number of nodes that the drives would form.
-        nodes: usize,
-        /// The smallest number of drives.
-        needed: usize,
-    },
-    /// The drives cannot be divided into nodes.
+    TooFew,
+    /// Two drives each hold the store of a server with `--data`.
     #[error(
-        "{drives} drives do not form nodes of {per_node} drives each\nhint: change the drives or --drives-per-node; either all drives of a node have a raw device, or none"
+        "{} and {} both hold a store, and stores cannot be merged\nhint: list one of them with empty drives, and copy the other with `stria migrate`", .0.display(), .1.display()
     )]
-    Grouping {
-        /// Number of drives.
-        drives: usize,
-        /// The option `drives-per-node`.
-        per_node: usize,
-    },
+    TwoStores(PathBuf, PathBuf),
+    /// A standalone store is to become a drive of a server that joins others.
+    #[error(
+        "{} holds a standalone store, which can found a cluster but not join one\nhint: start it without seeds or a join token; other servers then join it with `stria cluster token`", .0.display()
+    )]
+    StoreCannotJoin(PathBuf),
+    /// The id of a node with `--data` is not a valid id of a server with several drives.
+    #[error(
+        "node {0} cannot get more drives, because its id is above 255\nhint: add a new server with a lower --node-id, and then remove this node"
+    )]
+    NodeIdTooHigh(u16),
+    /// A node with `--data` is to get more drives, and its cluster secret is unknown.
+    #[error(
+        "{} holds a node of a cluster, but not its secret\nhint: keep the cluster options with which the node ran", .0.display()
+    )]
+    NoSecret(PathBuf),
     /// A directory or device is given twice, or one directory is inside another.
     #[error("{} overlaps with another drive\nhint: list each drive once", .0.display())]
     Duplicate(PathBuf),
@@ -40,12 +45,12 @@ pub enum InventoryError {
         "{} belongs to another server or cluster than {}\nhint: remove it from --drive, or erase it and run `stria drive add`", .0.display(), .1.display()
     )]
     Foreign(PathBuf, PathBuf),
-    /// Two drives claim the same place in one node.
+    /// Two drives claim the same node.
     #[error("{} is a copy of {}\nhint: remove the copy from --drive", .0.display(), .1.display())]
     Copied(PathBuf, PathBuf),
     /// The drives disagree about a file that they all hold, and no version has a majority.
     #[error(
-        "the drives have different copies of {0}, and none has a majority\nhint: restore that file on the damaged drives, or attach the missing ones"
+        "the drives have different copies of {0}, and none has a majority\nhint: copy that file from an intact drive, omit the damaged drives from --drive, or attach the missing ones"
     )]
     NoMajority(&'static str),
     /// The option `node-id` contradicts the drives.
@@ -59,9 +64,9 @@ pub enum InventoryError {
         /// The reason why the drive does not count as empty.
         problem: String,
     },
-    /// The server has used up its node ids or ports.
+    /// The server has used up its node ids.
     #[error(
-        "this server has no node id or port left for another drive\nhint: a server can format 256 nodes in its lifetime; move the drives to a server with a new --node-id"
+        "this server has no node id left for another drive\nhint: a server can format 256 nodes in its lifetime; move the drives to a server with a new --node-id"
     )]
     NoSlotLeft,
     /// A raw device cannot be used.

@@ -1,34 +1,39 @@
 //! Sorts the inspected drives into nodes, and formats new ones.
 //!
 //! An unmounted mount point looks like an empty drive. Drives are therefore formatted only when the
-//! whole server is new, or by `stria drive add` and `replace`. All checks precede the first write.
-
-use std::{collections::BTreeMap, net::SocketAddr};
+//! whole server is new, when a `--data` directory becomes one of them, or by `stria drive add` and
+//! `replace`. All checks precede the first write.
+//!
+//! A `--data` directory gets its record after the empty drives. Until then it is unchanged, and the
+//! next start repeats the conversion. It is the server's only initial node, so the other drives
+//! never form a cluster without it.
 
 use stria_api::drives::DriveState;
 use stria_base::Secret;
-use stria_host::net::reachable;
+use stria_placement::NodeId;
 
 use super::{
     InventoryError,
     record::{DriveContents, DriveRecord, InspectedDrive, SHARED_FILES, inspect_all},
 };
 use crate::{
-    devices,
+    DataDir, SECRET_FILE, devices,
     drives::{DriveSpec, DrivesConfig, NODE_ID_STRIDE},
-    random_uuid,
+    random_uuid, read_file,
 };
 
-/// The smallest number of nodes that survives the loss of one.
-pub const NODES_MIN: usize = 3;
+/// The smallest number of drives whose data survives the loss of one.
+const DRIVES_MIN: usize = 2;
+/// The problem of a `--data` directory among the drives of an existing server.
+pub const HAS_OWN_STORE: &str = "it holds the store of a server with --data";
 
-/// The drives of one node, in the order of their positions.
+/// A drive that holds a node.
 #[derive(Clone, Debug)]
-pub struct NodeDrives {
-    /// The record of the first drive.
+pub struct NodeDrive {
+    /// The identity of the drive.
     pub record: DriveRecord,
-    /// The first drive holds the metadata of the node.
-    pub drives: Vec<DriveSpec>,
+    /// The drive as the options name it.
+    pub spec: DriveSpec,
 }
 
 /// A configured drive on which no node runs.
@@ -36,8 +41,6 @@ pub struct NodeDrives {
 pub struct IdleDrive {
     /// The drive as the options name it.
     pub spec: DriveSpec,
-    /// The node that the drive belongs to, if its record is readable.
-    pub node: Option<u16>,
     /// The state that `stria drive list` shows.
     pub state: DriveState,
     /// The reason why the drive is idle, for the operator.
@@ -47,27 +50,10 @@ pub struct IdleDrive {
 /// The drives of a server at its start.
 #[derive(Debug)]
 pub struct Inventory {
-    /// The nodes whose drives are all present.
-    pub nodes: Vec<NodeDrives>,
+    /// The drives that hold a node, in the order of their ids.
+    pub nodes: Vec<NodeDrive>,
     /// All other drives.
     pub idle: Vec<IdleDrive>,
-}
-
-/// Returns the address on which the node in `slot` listens.
-pub fn listen_address(config: &DrivesConfig, slot: u16) -> Result<SocketAddr, InventoryError> {
-    let port = config.node_listen.port().checked_add(slot).filter(|_| slot < NODE_ID_STRIDE);
-    Ok(SocketAddr::new(config.node_listen.ip(), port.ok_or(InventoryError::NoSlotLeft)?))
-}
-
-/// Returns the address at which other nodes reach the node in `slot`.
-pub fn seed_address(config: &DrivesConfig, slot: u16) -> Result<String, InventoryError> {
-    Ok(reachable(listen_address(config, slot)?).to_string())
-}
-
-/// Whether no node has ever started on these drives, so that they may all be formatted. This
-/// includes drives whose formatting was interrupted.
-pub fn is_new_server(drives: &[InspectedDrive]) -> bool {
-    drives.iter().filter_map(InspectedDrive::formatted).all(|drive| !drive.has_started)
 }
 
 /// Checks that `drive` fails independently of the `others`.
@@ -94,95 +80,168 @@ fn check_independent<'a>(
     Ok(())
 }
 
-/// Checks that `drives` may be formatted as nodes.
+/// Checks that `drives` may become the nodes of a server.
 fn check_formattable(config: &DrivesConfig, drives: &[InspectedDrive]) -> Result<(), InventoryError> {
-    let is_uniform = |group: &[InspectedDrive]| {
-        group.len() == config.per_node
-            && group.iter().all(|drive| drive.spec.device.is_some() == group[0].spec.device.is_some())
-    };
-    if !drives.chunks(config.per_node).all(is_uniform) {
-        return Err(InventoryError::Grouping { drives: drives.len(), per_node: config.per_node });
-    }
     for (nth, drive) in drives.iter().enumerate() {
         check_independent(config, drive, &drives[..nth])?;
-        if let DriveContents::Unusable(problem) = &drive.contents {
-            return Err(InventoryError::NotEmpty {
-                path: drive.spec.directory.clone(),
-                problem: problem.clone(),
-            });
-        }
-        // Only one process can attach to an SPDK device, so the node checks such a device itself.
-        let device = drive.spec.device.as_ref();
-        if let Some(device) = device.filter(|device| stria_nvme::spdk::transport_id(device).is_none()) {
-            devices::check_empty(device)?;
+        match &drive.contents {
+            DriveContents::Unusable(problem) => {
+                return Err(InventoryError::NotEmpty {
+                    path: drive.spec.directory.clone(),
+                    problem: problem.clone(),
+                });
+            }
+            DriveContents::Store(_) => {}
+            DriveContents::Empty | DriveContents::Formatted(_) => {
+                drive.spec.device.as_deref().map(devices::check_empty).transpose()?;
+            }
         }
     }
     Ok(())
 }
 
-/// Formats the drives of one node. The first is written last, because it makes the node exist.
-fn format_node(node: &NodeDrives, secret: Option<&Secret>) -> Result<(), InventoryError> {
-    for (position, drive) in node.drives.iter().enumerate().rev() {
-        let record = DriveRecord { position, ..node.record.clone() };
-        record.write(&drive.directory, secret.filter(|_| position == 0))?;
-    }
-    Ok(())
+/// Checks that the drive `spec` is empty, and independent of the `running` drives of `server`.
+pub fn check_addable(
+    config: &DrivesConfig,
+    server: &str,
+    spec: &DriveSpec,
+    running: &[InspectedDrive],
+) -> Result<(), InventoryError> {
+    let inspected = inspect_all(std::slice::from_ref(spec));
+    let problem = match &inspected[0].contents {
+        DriveContents::Formatted(found) if found.record.server == server => {
+            format!("it holds the data of node {}", found.record.node)
+        }
+        DriveContents::Formatted(_) => "it belongs to another server or cluster".to_owned(),
+        DriveContents::Store(_) => HAS_OWN_STORE.to_owned(),
+        DriveContents::Empty | DriveContents::Unusable(_) => {
+            check_independent(config, &inspected[0], running)?;
+            return check_formattable(config, &inspected);
+        }
+    };
+    Err(InventoryError::NotEmpty { path: spec.directory.clone(), problem })
 }
 
-/// Formats empty drives as a new node beside the `running` drives, with their cluster secret.
+/// Formats an empty drive as a new node beside the `running` drives, with their cluster secret.
 pub fn add_node(
     config: &DrivesConfig,
-    node: &NodeDrives,
+    node: &NodeDrive,
     running: &[DriveSpec],
 ) -> Result<(), InventoryError> {
-    let (drives, mut running) = (inspect_all(&node.drives), inspect_all(running));
-    for drive in &drives {
-        if let Some(formatted) = drive.formatted() {
-            let problem = match formatted.record.server == node.record.server {
-                true => format!("it holds the data of node {}", formatted.record.node),
-                false => "it belongs to another server or cluster".to_owned(),
-            };
-            return Err(InventoryError::NotEmpty { path: drive.spec.directory.clone(), problem });
-        }
-        check_independent(config, drive, &running)?;
-    }
-    check_formattable(config, &drives)?;
+    let mut running = inspect_all(running);
+    check_addable(config, &node.record.server, &node.spec, &running)?;
     let [secret, ..] = outvote_damaged_files(&mut running)?;
-    format_node(node, secret.map(|bytes| Secret(String::from_utf8_lossy(&bytes).into_owned())).as_ref())
+    let secret = secret.map(|bytes| Secret(String::from_utf8_lossy(&bytes).into_owned()));
+    Ok(node.record.write(&DataDir::hold(&node.spec.directory)?, secret.as_ref())?)
+}
+
+/// Numbers the `drives` of a new server, of which the first `initial` ones are its initial nodes.
+fn number_drives<'a>(
+    server_id: u16,
+    drives: impl ExactSizeIterator<Item = &'a InspectedDrive>,
+    initial: usize,
+) -> Result<Vec<NodeDrive>, InventoryError> {
+    let ids: Vec<u16> = (server_id..=u16::MAX).step_by(NODE_ID_STRIDE.into()).take(drives.len()).collect();
+    if ids.len() < drives.len() {
+        return Err(InventoryError::NoSlotLeft);
+    }
+    let server = format!("{:032x}", random_uuid());
+    let node = |(node, drive): (&u16, &InspectedDrive)| NodeDrive {
+        record: DriveRecord {
+            server: server.clone(),
+            node: *node,
+            initial_nodes: ids[..initial].to_vec(),
+            replaces: None,
+        },
+        spec: drive.spec.clone(),
+    };
+    Ok(ids.iter().zip(drives).map(node).collect())
+}
+
+fn write_records(nodes: &[NodeDrive], secret: Option<&Secret>) -> Result<(), InventoryError> {
+    let write = |node: &NodeDrive| node.record.write(&DataDir::hold(&node.spec.directory)?, secret);
+    Ok(nodes.iter().try_for_each(write)?)
+}
+
+/// Checks that a server which forms a cluster of its own has enough drives. Returns a random
+/// secret for that cluster, unless the options have one.
+fn found_cluster(config: &DrivesConfig, has_secret: bool) -> Result<Option<Secret>, InventoryError> {
+    if config.drives.len() < DRIVES_MIN {
+        return Err(InventoryError::TooFew);
+    }
+    Ok((!has_secret).then(|| Secret(format!("{:032x}{:032x}", random_uuid(), random_uuid()))))
 }
 
 impl Inventory {
-    /// Formats the drives of a new server. Unless it `joins` other servers, its nodes form a
-    /// cluster of their own. Its secret is random, unless the options have one.
-    pub fn format(
+    /// Inspects the drives of a starting server, and formats them if no node has ever started on
+    /// them. `has_secret` says whether the options give a cluster secret.
+    pub fn prepare(config: &DrivesConfig, has_secret: bool) -> Result<Self, InventoryError> {
+        let drives = inspect_all(&config.drives);
+        let formatted = || drives.iter().filter_map(InspectedDrive::formatted);
+        let store_of = |drive: &InspectedDrive| match drive.contents {
+            DriveContents::Store(node) => Some(node),
+            _ => None,
+        };
+        if formatted().any(|drive| drive.has_started) {
+            return Self::read(config, drives);
+        }
+        let mut stores = drives.iter().enumerate().filter_map(|(at, drive)| Some((at, store_of(drive)?)));
+        match (stores.next(), stores.next()) {
+            (Some((first, _)), Some((second, _))) => {
+                let [first, second] = [first, second].map(|at| drives[at].spec.directory.clone());
+                Err(InventoryError::TwoStores(first, second))
+            }
+            (Some((at, node)), None) => Self::convert(config, drives, at, node, has_secret),
+            _ if formatted().all(|drive| drive.record.initial_nodes.contains(&drive.record.node)) => {
+                Self::format(config, &drives, has_secret)
+            }
+            // The drive that these were formatted to join is missing.
+            _ => Self::read(config, drives),
+        }
+    }
+
+    /// Formats the drives of a new server. Unless it joins other servers, its nodes form a cluster
+    /// of their own.
+    fn format(
         config: &DrivesConfig,
         drives: &[InspectedDrive],
-        joins: bool,
         has_secret: bool,
     ) -> Result<Self, InventoryError> {
-        let count = drives.len() / config.per_node;
-        if !joins && count < NODES_MIN {
-            return Err(InventoryError::TooFew { nodes: count, needed: NODES_MIN * config.per_node });
-        }
+        let secret = if config.joins_other_servers { None } else { found_cluster(config, has_secret)? };
         check_formattable(config, drives)?;
-        let slots = 0..u16::try_from(count).map_err(|_| InventoryError::NoSlotLeft)?;
-        let seeds = slots.clone().map(|slot| seed_address(config, slot)).collect::<Result<Vec<_>, _>>()?;
-        let server = format!("{:032x}", random_uuid());
-        let node = |(slot, group): (u16, &[InspectedDrive])| NodeDrives {
-            record: DriveRecord {
-                server: server.clone(),
-                node: config.server_id.unwrap_or(1) + NODE_ID_STRIDE * slot,
-                position: 0,
-                drives: group.len(),
-                seeds: if joins { Vec::new() } else { seeds.clone() },
-                replaces: None,
+        let nodes = number_drives(config.server_id.unwrap_or(1), drives.iter(), drives.len())?;
+        write_records(&nodes, secret.as_ref())?;
+        Ok(Self { nodes, idle: Vec::new() })
+    }
+
+    /// Makes the `--data` directory `drives[at]` the first drive of a server, and formats the
+    /// others. `node` is its id if it belongs to a cluster.
+    fn convert(
+        config: &DrivesConfig,
+        mut drives: Vec<InspectedDrive>,
+        at: usize,
+        node: Option<NodeId>,
+        has_secret: bool,
+    ) -> Result<Self, InventoryError> {
+        drives[..=at].rotate_right(1);
+        check_formattable(config, &drives)?;
+        let path = drives[0].spec.directory.clone();
+        let directory = DataDir::hold(&path)?;
+        let (server_id, secret) = match node {
+            None if config.joins_other_servers => return Err(InventoryError::StoreCannotJoin(path)),
+            None => (config.server_id.unwrap_or(1), found_cluster(config, has_secret)?),
+            Some(NodeId(id @ NODE_ID_STRIDE..)) => return Err(InventoryError::NodeIdTooHigh(id)),
+            Some(NodeId(id)) if config.server_id.is_some_and(|given| given != id) => {
+                return Err(InventoryError::WrongServerId(id));
+            }
+            Some(NodeId(id)) => match read_file(&path.join(SECRET_FILE))? {
+                None if !has_secret => return Err(InventoryError::NoSecret(path)),
+                stored => (id, stored.map(Secret)),
             },
-            drives: group.iter().map(|drive| drive.spec.clone()).collect(),
         };
-        let nodes: Vec<NodeDrives> = slots.zip(drives.chunks(config.per_node)).map(node).collect();
-        let secret =
-            (!joins && !has_secret).then(|| Secret(format!("{:032x}{:032x}", random_uuid(), random_uuid())));
-        nodes.iter().try_for_each(|node| format_node(node, secret.as_ref()))?;
+        let nodes = number_drives(server_id, drives.iter(), 1)?;
+        write_records(&nodes[1..], secret.as_ref())?;
+        nodes[0].record.write(&directory, secret.as_ref())?;
         Ok(Self { nodes, idle: Vec::new() })
     }
 
@@ -190,35 +249,25 @@ impl Inventory {
     pub fn read(config: &DrivesConfig, mut drives: Vec<InspectedDrive>) -> Result<Self, InventoryError> {
         check_one_server(config, &drives)?;
         outvote_damaged_files(&mut drives)?;
-        let (mut groups, mut idle) = (BTreeMap::<u16, Vec<(DriveRecord, DriveSpec)>>::new(), Vec::new());
+        let (mut nodes, mut idle) = (Vec::new(), Vec::new());
         for InspectedDrive { spec, contents, .. } in drives {
-            let (state, problem) = match contents {
-                DriveContents::Formatted(drive) => {
-                    groups.entry(drive.record.node).or_default().push((drive.record, spec));
-                    continue;
+            match contents {
+                DriveContents::Formatted(drive) => nodes.push(NodeDrive { record: drive.record, spec }),
+                DriveContents::Empty => {
+                    let problem = "it is empty or not mounted".to_owned();
+                    idle.push(IdleDrive { spec, state: DriveState::Empty, problem });
                 }
-                DriveContents::Empty => (DriveState::Empty, "it is empty or not mounted".to_owned()),
-                DriveContents::Unusable(problem) => (DriveState::Failed, problem),
-            };
-            idle.push(IdleDrive { spec, node: None, state, problem });
-        }
-        let mut nodes = Vec::new();
-        for (node, mut group) in groups {
-            group.sort_by_key(|(record, _)| record.position);
-            let (records, drives): (Vec<_>, Vec<_>) = group.into_iter().unzip();
-            if drives.len() == records[0].drives {
-                nodes.push(NodeDrives { record: records[0].clone(), drives });
-                continue;
+                DriveContents::Store(_) => idle.push(IdleDrive {
+                    spec,
+                    state: DriveState::Failed,
+                    problem: HAS_OWN_STORE.to_owned(),
+                }),
+                DriveContents::Unusable(problem) => {
+                    idle.push(IdleDrive { spec, state: DriveState::Failed, problem })
+                }
             }
-            let problem = "another drive of its node is missing".to_owned();
-            let incomplete = |spec| IdleDrive {
-                spec,
-                node: Some(node),
-                state: DriveState::Failed,
-                problem: problem.clone(),
-            };
-            idle.extend(drives.into_iter().map(incomplete));
         }
+        nodes.sort_by_key(|node| node.record.node);
         Ok(Self { nodes, idle })
     }
 }
@@ -238,9 +287,7 @@ fn check_one_server(config: &DrivesConfig, drives: &[InspectedDrive]) -> Result<
             return Err(InventoryError::Foreign(path(), reference.spec.directory.clone()));
         }
         check_independent(config, drive, formatted[..nth].iter().map(|(other, _)| *other))?;
-        let place = |record: &DriveRecord| (record.node, record.position);
-        if let Some((original, _)) = formatted[..nth].iter().find(|(_, other)| place(other) == place(record))
-        {
+        if let Some((original, _)) = formatted[..nth].iter().find(|(_, other)| other.node == record.node) {
             return Err(InventoryError::Copied(path(), original.spec.directory.clone()));
         }
     }
@@ -282,19 +329,18 @@ mod tests {
 
     use super::*;
 
-    fn config(folder: &Path, names: &str, per_node: usize) -> DrivesConfig {
+    fn config(folder: &Path, names: &str) -> DrivesConfig {
         let spec = |name: char| DriveSpec { directory: folder.join(name.to_string()), device: None };
         DrivesConfig {
             drives: names.chars().map(spec).collect(),
-            per_node,
             may_share_file_system: true,
             server_id: None,
-            node_listen: SocketAddr::from(([127, 0, 0, 1], 7000)),
+            joins_other_servers: false,
         }
     }
 
     fn format(config: &DrivesConfig) -> Result<Inventory, InventoryError> {
-        Inventory::format(config, &inspect_all(&config.drives), false, false)
+        Inventory::prepare(config, false)
     }
 
     fn read(config: &DrivesConfig) -> Result<Inventory, InventoryError> {
@@ -308,33 +354,94 @@ mod tests {
     #[test]
     fn impossible_sets_of_drives_are_refused_before_anything_is_written() {
         let folder = tempfile::tempdir().expect("a folder");
-        let of = |names, per_node| config(folder.path(), names, per_node);
-        assert!(matches!(format(&of("ab", 1)), Err(InventoryError::TooFew { .. })));
-        assert!(matches!(format(&of("abca", 1)), Err(InventoryError::Duplicate(_))));
-        assert!(matches!(format(&of("abcdefg", 2)), Err(InventoryError::Grouping { .. })));
-        let strict = DrivesConfig { may_share_file_system: false, ..of("abc", 1) };
+        let of = |names| config(folder.path(), names);
+        assert!(matches!(format(&of("a")), Err(InventoryError::TooFew)));
+        assert!(matches!(format(&of("abca")), Err(InventoryError::Duplicate(_))));
+        let strict = DrivesConfig { may_share_file_system: false, ..of("abc") };
         assert!(matches!(format(&strict), Err(InventoryError::SharedFileSystem(..))));
         fs::write(folder.path().join("c"), "a file").expect("written");
-        assert!(matches!(format(&of("abc", 1)), Err(InventoryError::NotEmpty { .. })));
+        assert!(matches!(format(&of("abc")), Err(InventoryError::NotEmpty { .. })));
         assert_eq!(fs::read_dir(folder.path()).expect("readable").count(), 1);
     }
 
     #[test]
     fn drives_keep_their_nodes_in_any_order_and_foreign_ones_are_refused() {
         let folder = tempfile::tempdir().expect("a folder");
-        let of = |names| config(folder.path(), names, 2);
+        let of = |names| config(folder.path(), names);
         format(&of("abcdef")).expect("formatted");
         format(&of("uvwxyz")).expect("formatted");
         let inventory = read(&of("fedbag")).expect("readable");
-        assert_eq!((node_ids(&inventory), inventory.idle.len()), (vec![1, 513], 2));
-        assert_eq!(inventory.nodes[0].drives, of("ab").drives);
+        assert_eq!((node_ids(&inventory), inventory.idle.len()), (vec![1, 257, 769, 1025, 1281], 1));
+        assert_eq!(inventory.nodes[0].spec, of("a").drives[0]);
         assert!(matches!(read(&of("zabcdef")), Err(InventoryError::Foreign(path, _)) if path.ends_with("z")));
+    }
+
+    fn create_store(directory: &Path) {
+        let record = crate::StoreRecord {
+            format: crate::STORE_FORMAT_INITIAL,
+            uuid: "0".repeat(32),
+            pg_count: 8,
+            volumes: Vec::new(),
+            settled_cores: None,
+            encryption_keys: Vec::new(),
+        };
+        DataDir::hold(directory).and_then(|directory| directory.write_store(&record)).expect("written");
+    }
+
+    #[test]
+    fn an_interrupted_conversion_resumes_but_never_without_its_store() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let of = |names| config(folder.path(), names);
+        create_store(&folder.path().join("s"));
+        format(&of("as")).expect("converted");
+        fs::remove_file(folder.path().join("s/drive.json")).expect("as if the last step were lost");
+        let unmounted = format(&of("au")).expect("readable");
+        assert_eq!((node_ids(&unmounted), unmounted.idle.len()), (vec![257], 1));
+
+        let converted = format(&of("as")).expect("converted");
+        assert_eq!((node_ids(&converted), &converted.nodes[0].spec), (vec![1, 257], &of("s").drives[0]));
+        assert_eq!(converted.nodes[1].record.initial_nodes, [1]);
+        let again = format(&of("sau")).expect("readable");
+        assert_eq!((&again.nodes[0].record, again.idle.len()), (&converted.nodes[0].record, 1));
+        assert!(!folder.path().join("u").exists());
+    }
+
+    #[test]
+    fn a_store_is_never_merged_with_another() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let of = |names| config(folder.path(), names);
+        ["s", "t"].into_iter().for_each(|name| create_store(&folder.path().join(name)));
+        assert!(matches!(format(&of("ast")), Err(InventoryError::TwoStores(..))));
+        let joining = DrivesConfig { joins_other_servers: true, ..of("as") };
+        assert!(matches!(format(&joining), Err(InventoryError::StoreCannotJoin(_))));
+        assert!(!folder.path().join("a").exists());
+
+        let node = NodeDrive {
+            spec: of("t").drives.remove(0),
+            ..format(&of("as")).expect("converted").nodes[1].clone()
+        };
+        assert!(matches!(add_node(&of("as"), &node, &of("as").drives), Err(InventoryError::NotEmpty { .. })));
+        assert_eq!(format(&of("ast")).expect("readable").idle[0].problem, HAS_OWN_STORE);
+    }
+
+    #[test]
+    fn a_cluster_node_keeps_its_id_and_shares_its_secret() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let config = config(folder.path(), "as");
+        create_store(&folder.path().join("s"));
+        fs::write(folder.path().join("s/node.json"), r#"{"node":3}"#).expect("written");
+        assert!(matches!(format(&config), Err(InventoryError::NoSecret(_))));
+        fs::write(folder.path().join("s/cluster.secret"), "kept").expect("written");
+        assert_eq!(node_ids(&format(&config).expect("converted")), [3, 259]);
+        for name in ["a/cluster.secret", "s/cluster.secret"] {
+            assert_eq!(fs::read_to_string(folder.path().join(name)).expect("readable"), "kept");
+        }
     }
 
     #[test]
     fn a_damaged_secret_or_server_id_idles_only_its_drive() {
         let folder = tempfile::tempdir().expect("a folder");
-        let config = config(folder.path(), "abcde", 1);
+        let config = config(folder.path(), "abcde");
         let formatted = format(&config).expect("formatted");
         fs::write(folder.path().join("a/cluster.secret"), "0".repeat(64)).expect("written");
         let record = folder.path().join("b/drive.json");

@@ -4,13 +4,12 @@ mod error;
 pub mod inventory;
 pub mod record;
 
-use std::{fmt, net::SocketAddr, path::PathBuf, str::FromStr};
+use std::{fmt, path::PathBuf, str::FromStr};
 
 pub use self::error::InventoryError;
-use self::inventory::Inventory;
+pub use stria_placement::NODE_ID_STRIDE;
 
-/// The nodes of one server have the ids `server_id + NODE_ID_STRIDE * slot`.
-pub const NODE_ID_STRIDE: u16 = 256;
+use self::inventory::Inventory;
 
 /// One value of the option `drive`: `DIR` or `DIR=DEVICE`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,14 +47,12 @@ impl fmt::Display for DriveSpec {
 pub struct DrivesConfig {
     /// The drives, in the order in which they were given.
     pub drives: Vec<DriveSpec>,
-    /// Number of drives that form one new node.
-    pub per_node: usize,
     /// Whether several drives may be on one file system.
     pub may_share_file_system: bool,
     /// The option `node-id`, from which the ids of the nodes derive; `None` if it is not given.
     pub server_id: Option<u16>,
-    /// The address of the first node's port. The other nodes use the ports after it.
-    pub node_listen: SocketAddr,
+    /// Whether the options name other servers, through seeds or a join token.
+    pub joins_other_servers: bool,
 }
 
 /// Returns the data directories of the nodes that the server would start.
@@ -64,5 +61,5 @@ pub struct DrivesConfig {
 /// If the drives do not belong together.
 pub fn data_directories(drives: &DrivesConfig) -> Result<Vec<PathBuf>, InventoryError> {
     let inventory = Inventory::read(drives, record::inspect_all(&drives.drives))?;
-    Ok(inventory.nodes.iter().map(|node| node.drives[0].directory.clone()).collect())
+    Ok(inventory.nodes.iter().map(|node| node.spec.directory.clone()).collect())
 }

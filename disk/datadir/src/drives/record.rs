@@ -13,13 +13,15 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use stria_base::{Secret, checksum::crc32c};
+use stria_placement::NodeId;
 
 use crate::{
     DataDir, DataDirError, NODE_FILE, SECRET_FILE,
     drives::{DriveSpec, NODE_ID_STRIDE},
 };
 
-const DRIVE_FILE: &str = "drive.json";
+/// The file that makes a data directory one of the drives of a server.
+pub const DRIVE_FILE: &str = "drive.json";
 /// Files that all nodes of a server have in common, so that a damaged copy can be outvoted.
 pub const SHARED_FILES: [&str; 3] = [SECRET_FILE, "credentials.json", "encryption.keys"];
 /// Entries that an empty file system or an interrupted formatting leaves behind.
@@ -35,12 +37,9 @@ pub struct DriveRecord {
     pub server: String,
     /// The node that the drive belongs to.
     pub node: u16,
-    /// The drive's position among the node's drives. The first holds the node's metadata.
-    pub position: usize,
-    /// Number of drives of the node.
-    pub drives: usize,
-    /// The seeds for the node's first start; empty if the server's options provide them.
-    pub seeds: Vec<String>,
+    /// The nodes with which the server was formatted, which form or join its cluster together.
+    /// A server that has grown from a single data directory has only the node of that directory.
+    pub initial_nodes: Vec<u16>,
     /// The node that must be removed once this one has joined.
     pub replaces: Option<u16>,
 }
@@ -58,18 +57,12 @@ impl DriveRecord {
         self.node % NODE_ID_STRIDE
     }
 
-    /// The number of the node within its server, which is also the offset of its port.
-    pub fn slot(&self) -> u16 {
-        self.node / NODE_ID_STRIDE
-    }
-
     fn checksum(&self) -> u32 {
         crc32c(&serde_json::to_vec(self).expect("a record of plain fields encodes"))
     }
 
-    /// Formats a drive. The record is written last, so the drive counts as empty after a crash.
-    pub fn write(&self, directory: &Path, secret: Option<&Secret>) -> Result<(), DataDirError> {
-        let directory = DataDir::hold(directory)?;
+    /// Formats a drive. The record is written last, so the drive is unformatted after a crash.
+    pub fn write(&self, directory: &DataDir, secret: Option<&Secret>) -> Result<(), DataDirError> {
         match secret {
             Some(secret) => directory.write_secret(SECRET_FILE, &secret.0)?,
             None => directory.remove(SECRET_FILE)?,
@@ -83,12 +76,8 @@ impl DriveRecord {
 pub struct FormattedDrive {
     /// The contents of `drive.json`.
     pub record: DriveRecord,
-    /// Whether the node's process has ever started on this drive.
+    /// Whether a node has ever started on this drive, or it has a store from before its formatting.
     pub has_started: bool,
-    /// Whether the node has joined its cluster and created its store.
-    pub has_store: bool,
-    /// The highest number of cores that the store supports, if it is on raw devices.
-    pub cores_max: Option<u16>,
     /// The contents of each of [`SHARED_FILES`] that exists.
     pub shared_files: [Option<Vec<u8>>; SHARED_FILES.len()],
 }
@@ -100,6 +89,9 @@ pub enum DriveContents {
     Empty,
     /// The drive belongs to some server.
     Formatted(FormattedDrive),
+    /// The drive is the data directory of a server with `--data`, and holds this node if that
+    /// server belongs to a cluster.
+    Store(Option<NodeId>),
     /// The drive must be neither used nor formatted, for this reason.
     Unusable(String),
 }
@@ -116,11 +108,11 @@ pub struct InspectedDrive {
 }
 
 impl InspectedDrive {
-    /// Returns `None` if the drive is empty or unusable.
+    /// Returns `None` if the drive has no valid record.
     pub fn formatted(&self) -> Option<&FormattedDrive> {
         match &self.contents {
             DriveContents::Formatted(formatted) => Some(formatted),
-            DriveContents::Empty | DriveContents::Unusable(_) => None,
+            DriveContents::Empty | DriveContents::Store(_) | DriveContents::Unusable(_) => None,
         }
     }
 }
@@ -162,7 +154,11 @@ fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 
 fn read_contents(directory: &Path) -> io::Result<DriveContents> {
     let read = |name: &str| if_exists(fs::read(directory.join(name)));
+    let has_store = crate::read_store(directory).map_err(io::Error::other)?.is_some();
     let Some(bytes) = read(DRIVE_FILE)? else {
+        if has_store {
+            return Ok(DriveContents::Store(crate::read_node_id(directory).map_err(io::Error::other)?));
+        }
         for entry in if_exists(fs::read_dir(directory))?.into_iter().flatten() {
             let name = entry?.file_name();
             if !LEFTOVERS.iter().any(|leftover| name == *leftover) {
@@ -172,18 +168,17 @@ fn read_contents(directory: &Path) -> io::Result<DriveContents> {
         }
         return Ok(DriveContents::Empty);
     };
+    if serde_json::from_slice::<serde_json::Value>(&bytes).is_ok_and(|it| it["drive"]["position"].is_u64()) {
+        return Ok(DriveContents::Unusable("an earlier, incompatible version has formatted it".to_owned()));
+    }
     let file = serde_json::from_slice::<DriveFile>(&bytes).ok();
     let Some(file) = file.filter(|file| file.crc32c == file.drive.checksum()) else {
         return Ok(DriveContents::Unusable(format!("its {DRIVE_FILE} is corrupt")));
     };
-    let store = crate::read_store(directory).map_err(io::Error::other)?;
-    let on_devices = store.as_ref().filter(|store| store.volumes.iter().any(|volume| volume.bytes.is_some()));
     let [secret, credentials, keys] = SHARED_FILES.map(read);
     Ok(DriveContents::Formatted(FormattedDrive {
         record: file.drive,
-        has_started: directory.join(NODE_FILE).try_exists()?,
-        has_store: store.is_some(),
-        cores_max: on_devices.map(|store| store.volumes.len() as u16),
+        has_started: has_store || directory.join(NODE_FILE).try_exists()?,
         shared_files: [secret?, credentials?, keys?],
     }))
 }
@@ -194,7 +189,7 @@ mod tests {
 
     #[test]
     fn drive_json_keeps_its_stored_names() {
-        let json = r#"{"drive":{"server":"ab","node":257,"position":1,"drives":2,"seeds":["h:1"],"replaces":1},"crc32c":7}"#;
+        let json = r#"{"drive":{"server":"ab","node":257,"initial_nodes":[1,257],"replaces":1},"crc32c":7}"#;
         let file: DriveFile = serde_json::from_str(json).expect("decodes");
         assert_eq!(serde_json::to_string(&file).expect("encodes"), json);
     }

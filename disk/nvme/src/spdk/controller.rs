@@ -3,13 +3,16 @@
 //! When a command times out or a queue fails, the admin thread destroys the queue pairs of all
 //! cores. It then resets a PCIe controller, or reconnects to a fabrics target, and gives each core
 //! a new queue pair. A target is used again only if it still has the same contents ([`Label`]). If
-//! recovery fails, the controller stays offline until the process restarts.
+//! recovery fails, the controller is offline for its users, and the next one attaches it anew.
+//!
+//! The admin thread also creates and destroys the cores' queue pairs, because both wait for the
+//! controller. It detaches a controller that has had no user for a while.
 
 use std::{
     cell::RefCell,
     io,
     rc::{self, Rc},
-    sync::{Arc, Mutex, Weak},
+    sync::{Arc, Mutex, Weak, mpsc},
     thread,
     time::{Duration, Instant},
 };
@@ -37,22 +40,30 @@ const ADMIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RECONNECT_DELAY: Duration = Duration::from_secs(2);
 /// How long a fabrics target may be unreachable.
 const RECONNECT_PERIOD: Duration = Duration::from_secs(60);
+/// How long an unused controller stays attached. A start opens each device several times.
+const IDLE_PERIOD: Duration = Duration::from_secs(10);
+/// Pause between two checks whether the admin thread has created a queue pair, in nanoseconds.
+const QUEUE_POLL_NS: u64 = 1_000_000;
 /// The failure of commands on a controller that is permanently offline.
 const OFFLINE: Failure = Failure::Os(libc::ENODEV);
 
-/// The attached controllers. They stay attached until [`detach_all`].
+/// The attached controllers.
 static ATTACHED: Mutex<Vec<Arc<Controller>>> = Mutex::new(Vec::new());
 
 thread_local! {
-    /// This core's queue for each controller, by the controller's address.
-    static QUEUES: RefCell<Vec<(String, rc::Weak<Queue>)>> = const { RefCell::new(Vec::new()) };
+    /// This core's queue for each controller.
+    static QUEUES: RefCell<Vec<(Weak<Controller>, rc::Weak<Queue>)>> = const { RefCell::new(Vec::new()) };
 }
+
+/// A core's request for a queue pair, which takes the admin thread's response.
+type QueueRequest = mpsc::Sender<Result<Arc<Mutex<SharedQueue>>, NvmeError>>;
 
 /// Shuts down the controllers that this process has attached. Call it after all cores have ended.
 pub fn detach_all() {
     for controller in lock(&ATTACHED).drain(..) {
         // A controller that is being recovered would not answer.
         if let Ok(mut state) = controller.state.try_lock() {
+            state.core_queues.clear();
             state.session = None;
         }
     }
@@ -68,8 +79,10 @@ pub(crate) struct Label {
 
 #[derive(Debug, thiserror::Error)]
 enum RecoveryError {
-    #[error("the controller had a fatal error, or did not come back after a reset")]
+    #[error("the controller had a fatal error, or is unusable after a reset")]
     Reset,
+    #[error("the controller did not come back after a reset; only a restart of the server releases it")]
+    Abandoned,
     #[error("the target is unreachable")]
     Unreachable,
     #[error("the target now has other contents, or they cannot be verified")]
@@ -110,7 +123,8 @@ impl Session {
 struct ControllerState {
     /// `None` once the controller is offline.
     session: Option<Session>,
-    core_queues: Vec<Weak<Mutex<SharedQueue>>>,
+    /// The admin thread is the last owner of each.
+    core_queues: Vec<Arc<Mutex<SharedQueue>>>,
     labels: Vec<Label>,
 }
 
@@ -119,6 +133,7 @@ pub(crate) struct Controller {
     api: &'static Api,
     id: TransportId,
     dma: DmaMode,
+    queue_requests: mpsc::Sender<QueueRequest>,
     /// Locked for the whole of a recovery.
     state: Mutex<ControllerState>,
 }
@@ -142,13 +157,14 @@ impl Controller {
         let api = Api::start(id.is_tcp())?;
         let session = Some(Session::new(api.with_errors_printed(|| Connection::open(api, id))?)?);
         let state = Mutex::new(ControllerState { session, core_queues: Vec::new(), labels: Vec::new() });
-        let controller =
-            Arc::new(Self { api, id: id.clone(), dma: DmaMode::detect(api, id.is_tcp()), state });
+        let (queue_requests, requests) = mpsc::channel();
+        let dma = DmaMode::detect(api, id.is_tcp());
+        let controller = Arc::new(Self { api, id: id.clone(), dma, queue_requests, state });
         if controller.dma == DmaMode::Bounce {
             tracing::warn!(controller = address, "no usable IOMMU; SPDK copies all data through huge pages");
         }
         let monitored = controller.clone();
-        thread::Builder::new().name("spdk-admin".to_owned()).spawn(move || monitored.monitor())?;
+        thread::Builder::new().name("spdk-admin".to_owned()).spawn(move || monitored.monitor(&requests))?;
         attached.push(controller.clone());
         Ok(controller)
     }
@@ -173,51 +189,85 @@ impl Controller {
         labels.push(label);
     }
 
-    /// Returns the calling core's queue, and creates its queue pair on first use. May block.
-    pub(crate) fn queue(&self, core: &Core) -> io::Result<Rc<Queue>> {
-        let address = self.id.controller_address();
-        let known = QUEUES.with_borrow(|queues| {
-            queues.iter().filter(|(known, _)| *known == address).find_map(|(_, queue)| queue.upgrade())
+    /// Returns the calling core's queue, and has the admin thread create its queue pair on first
+    /// use.
+    pub(crate) async fn queue(self: &Arc<Self>, core: &Core) -> io::Result<Rc<Queue>> {
+        let (controller, (request, response)) = (Arc::downgrade(self), mpsc::channel());
+        let known = QUEUES.with_borrow_mut(|queues| {
+            queues.retain(|(_, queue)| queue.strong_count() > 0);
+            queues.iter().find(|(known, _)| known.ptr_eq(&controller)).and_then(|(_, queue)| queue.upgrade())
         });
         if let Some(queue) = known {
             return Ok(queue);
         }
-        let mut state = lock(&self.state);
-        let pair = IoQueue::new(&state.session.as_ref().ok_or(OFFLINE)?.connection)?;
-        let shared =
-            Arc::new(Mutex::new(SharedQueue { queue: Ok(pair), generation: 0, completed: Vec::new() }));
-        state.core_queues.push(Arc::downgrade(&shared));
+        self.queue_requests.send(request).map_err(|_| OFFLINE)?;
+        let shared = loop {
+            match response.try_recv() {
+                Ok(shared) => break shared?,
+                Err(mpsc::TryRecvError::Empty) => core.sleep(QUEUE_POLL_NS).await,
+                Err(mpsc::TryRecvError::Disconnected) => return Err(OFFLINE.into()),
+            }
+        };
         let queue = Queue::start(core, Box::new(QueuePair::new(self.api, shared, self.dma)), None);
-        QUEUES.with_borrow_mut(|queues| queues.push((address, Rc::downgrade(&queue))));
+        QUEUES.with_borrow_mut(|queues| queues.push((controller, Rc::downgrade(&queue))));
         Ok(queue)
     }
 
-    /// Runs the admin thread until the controller is offline.
-    fn monitor(&self) {
+    /// Runs the admin thread until the controller is offline or detached.
+    fn monitor(self: &Arc<Self>, requests: &mpsc::Receiver<QueueRequest>) {
+        let mut used_at = Instant::now();
         loop {
-            thread::sleep(ADMIN_POLL_INTERVAL);
+            let request = requests.recv_timeout(ADMIN_POLL_INTERVAL);
             let state = &mut *lock(&self.state);
-            if state.session.as_ref().is_some_and(|session| session.connection.poll_admin()) {
-                continue;
+            let Some(connection) = self.working_connection(state) else { return };
+            state.core_queues.retain(|queue| Arc::strong_count(queue) > 1);
+            if let Ok(request) = request {
+                let shared = IoQueue::new(&connection).map(SharedQueue::new);
+                state.core_queues.extend(shared.iter().cloned());
+                let _ = request.send(shared);
             }
-            let Some(failed) = state.session.take() else { return };
+            drop(connection);
+            if self.has_users() || !state.core_queues.is_empty() {
+                used_at = Instant::now();
+            } else if used_at.elapsed() >= IDLE_PERIOD {
+                // The lock keeps new users away until the controller is detached.
+                let mut attached = lock(&ATTACHED);
+                if !self.has_users() {
+                    state.session = None;
+                    return attached.retain(|known| !Arc::ptr_eq(known, self));
+                }
+            }
+        }
+    }
+
+    /// Whether the controller has owners other than [`ATTACHED`] and the admin thread.
+    fn has_users(self: &Arc<Self>) -> bool {
+        Arc::strong_count(self) > 2
+    }
+
+    /// Polls the controller, and recovers it if it has failed. Returns `None` if it is offline.
+    fn working_connection(self: &Arc<Self>, state: &mut ControllerState) -> Option<Arc<Connection>> {
+        if let Some(failed) = state.session.take_if(|session| !session.connection.poll_admin()) {
             let controller = self.id.controller_address();
             tracing::warn!(
                 controller,
                 "NVMe controller timed out or failed; I/O waits while it is recovered"
             );
-            let queues: Vec<_> = state.core_queues.iter().filter_map(Weak::upgrade).collect();
-            match self.recover(failed, &queues, &state.labels) {
+            match self.recover(failed, &state.core_queues, &state.labels) {
                 Ok(session) => {
                     tracing::info!(controller, "NVMe controller recovered; resubmitting commands");
                     state.session = Some(session);
                 }
                 Err(error) => {
-                    tracing::error!(controller, %error, "NVMe controller is offline until the server restarts");
-                    queues.iter().for_each(|queue| lock(queue).close(OFFLINE));
+                    tracing::error!(controller, %error, "NVMe controller is offline");
+                    state.core_queues.drain(..).for_each(|queue| lock(&queue).close(OFFLINE));
+                    if !matches!(error, RecoveryError::Abandoned) {
+                        lock(&ATTACHED).retain(|known| !Arc::ptr_eq(known, self));
+                    }
                 }
             }
         }
+        state.session.as_ref().map(|session| session.connection.clone())
     }
 
     fn recover(
@@ -228,18 +278,19 @@ impl Controller {
     ) -> Result<Session, RecoveryError> {
         let mut locked: Vec<_> = queues.iter().map(|queue| lock(queue)).collect();
         // A PCIe controller must stop its DMA before the cores get their buffers back.
-        // After a fatal error it may have lost its write cache, so it is not used again.
+        // After a fatal error it may have lost its write cache, so its users must recover first.
         let is_fatal = connection.has_fatal_error();
         // SAFETY: this thread holds all queue pairs of the controller.
-        let was_reset = connection.is_pcie().then(|| unsafe { connection.reset() } && !is_fatal);
+        let was_reset = connection.is_pcie().then(|| unsafe { connection.reset() });
         locked.iter_mut().for_each(|shared| shared.close(Failure::Interrupted));
         drop((locked, queue));
         match was_reset {
+            Some(true) if is_fatal => Err(RecoveryError::Reset),
             Some(true) => {
                 let session = Session::new(connection).map_err(|_| RecoveryError::Reset)?;
                 reopen_queues(session, queues).ok_or(RecoveryError::Reset)
             }
-            Some(false) => Err(RecoveryError::Reset),
+            Some(false) => Err(RecoveryError::Abandoned),
             None => {
                 drop(connection);
                 self.reconnect(queues, labels)

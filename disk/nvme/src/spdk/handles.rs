@@ -112,7 +112,7 @@ impl Connection {
             Arc::new(Self { api, controller, is_pcie, has_failed: false.into(), is_abandoned: false.into() });
         let (flag, timeout_us) = (connection.has_failed.as_ptr().cast(), COMMAND_TIMEOUT.as_micros() as u64);
         // SAFETY: the flag lives until the controller is detached. The second call only marks
-        // descriptors close-on-exec: a re-executed server could not reopen VFIO's otherwise.
+        // descriptors close-on-exec, so that no child process keeps VFIO's open.
         unsafe {
             (api.spdk_nvme_ctrlr_register_timeout_callback)(
                 controller, timeout_us, timeout_us, set_failed, flag,

@@ -33,6 +33,10 @@ pub(super) struct SharedQueue {
 }
 
 impl SharedQueue {
+    pub(super) fn new(pair: IoQueue) -> Arc<Mutex<Self>> {
+        Arc::new(Mutex::new(Self { queue: Ok(pair), generation: 0, completed: Vec::new() }))
+    }
+
     /// Destroys the queue pair, so that its commands are aborted and new ones get `failure`.
     pub(super) fn close(&mut self, failure: Failure) {
         self.queue = Err(failure);

@@ -3,9 +3,10 @@
 //! Invariant: `read_extents` and `read_inline` return only verified bytes. When
 //! `BodyWriter::finish` returns, the body is durable, unless the sync policy defers the flush.
 
-use std::{collections::VecDeque, pin::pin};
+use std::{collections::VecDeque, ops::Range, pin::pin};
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 use stria_base::{DataId, MIB, VolumeId, checksum::block_crc, units::align_up};
 use stria_env::{
     Env, IoBuf,
@@ -20,6 +21,16 @@ use crate::{
     space::{checksums::BlockChecksums, volumes::Volumes},
 };
 
+/// Size of a body's first allocation in bytes. It is a multiple of the largest checksum block.
+const ALLOCATION_BYTES_MIN: u64 = MIB;
+/// Largest allocation for a body of known length, in bytes.
+const ALLOCATION_BYTES_MAX: u64 = 64 * MIB;
+/// Largest allocation for a body of unknown length, in bytes. It is small because the last
+/// allocation may remain mostly unused.
+const OPEN_ENDED_ALLOCATION_BYTES_MAX: u64 = 4 * MIB;
+/// A body's next allocation is this multiple of the space allocated to it so far. A slow client
+/// therefore cannot reserve much more space than it has filled.
+const ALLOCATION_GROWTH: u64 = 3;
 /// A body may always have this many writes in flight. It may have more while the core has few.
 const WRITES_IN_FLIGHT_MIN: usize = 4;
 /// Bodies up to this size cause no background flushes, because their own flush follows soon.
@@ -55,24 +66,84 @@ pub async fn read_extents<E: Env>(
     offset: u64,
     bytes_max: u64,
 ) -> Result<Bytes, StoreError> {
-    assert!(offset < body.bytes && bytes_max > 0, "{offset} of {}", body.bytes);
-    let block = body.block_bytes();
-    let from = offset / block * block;
-    let wanted = align_up((offset + bytes_max).min(body.bytes), block).min(body.bytes) - from;
-    let piece = pieces(&body.extents, from, wanted, wanted).next();
-    let (volume, at, bytes) = piece.expect("decoding checked that the extents cover the body");
-    let to = from + bytes;
-    let buf = volumes.env.buf(align_up(bytes, BLOCK_BYTES) as usize).ok_or(StoreError::NoBuffer)?;
-    let buf = volumes.read(volume, at, buf).await?;
-    let data = &buf[..bytes as usize];
-    for (i, bytes) in data.chunks(block as usize).enumerate() {
-        let index = from / block + i as u64;
-        if body.crcs.get(index as usize) != Some(&block_crc(body.id, index, bytes)) {
-            return Err(StoreError::Corrupt { id: body.id, block: index, volume });
-        }
+    let read = BlockRead::plan(body, offset, bytes_max);
+    read.verify(body, read_blocks(volumes, read.range).await?)
+}
+
+/// A range of a volume. It starts at a multiple of 4 KiB.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct VolumeRange {
+    /// The volume.
+    pub volume: VolumeId,
+    /// The offset in the volume, in bytes.
+    pub offset: u64,
+    /// The length in bytes.
+    pub bytes: u64,
+}
+
+/// Reads a range of a volume without verifying it.
+///
+/// # Errors
+/// `NoBuffer`; device errors.
+pub async fn read_blocks<E: Env>(volumes: &Volumes<E>, range: VolumeRange) -> Result<Bytes, StoreError> {
+    let buf = volumes.env.buf(align_up(range.bytes, BLOCK_BYTES) as usize).ok_or(StoreError::NoBuffer)?;
+    let mut buf = volumes.read(range.volume, range.offset, buf).await?;
+    buf.set_len(range.bytes as usize);
+    Ok(share(buf))
+}
+
+/// The checksum blocks that one read of a body covers. Planning and verifying are separate from
+/// the I/O, so that they can run on another core or host than the drive.
+pub struct BlockRead {
+    /// The location of the blocks.
+    pub range: VolumeRange,
+    /// The offset of the first block in the body.
+    start: u64,
+    /// The bytes that were asked for, relative to `start`.
+    wanted: Range<usize>,
+}
+
+impl BlockRead {
+    /// Plans the read that [`read_extents`] describes.
+    ///
+    /// # Panics
+    /// As [`read_extents`].
+    #[must_use]
+    pub fn plan(body: &ExtentBody, offset: u64, bytes_max: u64) -> Self {
+        assert!(offset < body.bytes && bytes_max > 0, "{offset} of {}", body.bytes);
+        let block = body.block_bytes();
+        let start = offset / block * block;
+        let wanted = align_up((offset + bytes_max).min(body.bytes), block).min(body.bytes) - start;
+        let piece = pieces(&body.extents, start, wanted, wanted).next();
+        let (volume, at, bytes) = piece.expect("decoding checked that the extents cover the body");
+        let end = (offset + bytes_max).min(start + bytes);
+        let wanted = (offset - start) as usize..(end - start) as usize;
+        Self { range: VolumeRange { volume, offset: at, bytes }, start, wanted }
     }
-    let end = (offset + bytes_max).min(to);
-    Ok(share(buf).slice((offset - from) as usize..(end - from) as usize))
+
+    /// Returns the bytes that were asked for from `blocks`, the contents of [`Self::range`].
+    ///
+    /// # Errors
+    /// `Corrupt` if a block fails verification or is missing.
+    pub fn verify(&self, body: &ExtentBody, blocks: Bytes) -> Result<Bytes, StoreError> {
+        let first = self.start / body.block_bytes();
+        let corrupt = |block| StoreError::Corrupt { id: body.id, block, volume: self.range.volume };
+        if blocks.len() as u64 != self.range.bytes {
+            return Err(corrupt(first));
+        }
+        for (index, bytes) in (first..).zip(blocks.chunks(body.block_bytes() as usize)) {
+            if body.crcs.get(index as usize) != Some(&block_crc(body.id, index, bytes)) {
+                return Err(corrupt(index));
+            }
+        }
+        Ok(self.unverified(&blocks))
+    }
+
+    /// Like [`Self::verify`], for a caller that has checksums of its own.
+    #[must_use]
+    pub fn unverified(&self, blocks: &Bytes) -> Bytes {
+        blocks.slice(self.wanted.clone())
+    }
 }
 
 /// Reads an inline body from the log and verifies it.
@@ -97,6 +168,7 @@ pub struct BodyWriter<E: Env> {
     volumes: Volumes<E>,
     id: DataId,
     bytes: u64,
+    bytes_expected: Option<u64>,
     given: Vec<Extent>,
     given_bytes: u64,
     in_flight: VecDeque<Receiver<Result<(), StoreError>>>,
@@ -113,6 +185,7 @@ impl<E: Env> BodyWriter<E> {
             volumes,
             id,
             bytes: 0,
+            bytes_expected,
             given: Vec::new(),
             given_bytes: 0,
             in_flight: VecDeque::new(),
@@ -125,6 +198,21 @@ impl<E: Env> BodyWriter<E> {
     #[must_use]
     pub fn remaining_bytes(&self) -> u64 {
         self.given_bytes - self.bytes
+    }
+
+    /// Returns how much space to allocate for the next [`Self::add_extents`], in bytes. It never
+    /// reaches beyond a known end, because releasing the excess would fragment the free space.
+    ///
+    /// # Panics
+    /// If the writer has space for all the bytes that it expects.
+    #[must_use]
+    pub fn next_allocation_bytes(&self) -> u64 {
+        let bytes_max = match self.bytes_expected {
+            Some(expected) => expected.saturating_sub(self.given_bytes).min(ALLOCATION_BYTES_MAX),
+            None => OPEN_ENDED_ALLOCATION_BYTES_MAX,
+        };
+        assert!(bytes_max > 0, "a body is no longer than was announced");
+        (self.given_bytes * ALLOCATION_GROWTH).max(ALLOCATION_BYTES_MIN).min(bytes_max)
     }
 
     /// The checksums of the bytes pushed so far.
@@ -153,12 +241,12 @@ impl<E: Env> BodyWriter<E> {
     /// the last buffer of the body. Waits while too many writes are in flight.
     ///
     /// # Errors
-    /// The error of an earlier write of this body, or `NoBuffer`.
+    /// The error of an earlier write of this body.
     ///
     /// # Panics
     /// When `buf` is longer than [`BodyWriter::remaining_bytes`], or after a buffer whose length
     /// was no multiple of 4 KiB.
-    pub async fn push(&mut self, mut buf: E::Buf) -> Result<(), StoreError> {
+    pub async fn push(&mut self, buf: E::Buf) -> Result<(), StoreError> {
         assert!(
             buf.len() as u64 <= self.remaining_bytes(),
             "{} bytes do not fit into the remaining {}",
@@ -167,34 +255,20 @@ impl<E: Env> BodyWriter<E> {
         );
         assert!(self.bytes.is_multiple_of(BLOCK_BYTES), "only the last buffer may be unaligned");
         self.checksums.update(&buf);
-        if buf.is_empty() {
-            return Ok(());
+        // Freezing zeroes the old contents after the end of the body, which must not reach the
+        // disk.
+        let (buf, mut written) = (buf.freeze(), 0);
+        while written < buf.len() {
+            let left = (buf.len() - written) as u64;
+            let piece = pieces(&self.given, self.bytes, left, left).next();
+            let (volume, offset, bytes) = piece.expect("the space was checked above");
+            let mut slice = buf.slice(written..written + bytes as usize);
+            slice.set_len(align_up(bytes, BLOCK_BYTES) as usize);
+            self.bytes += bytes;
+            written += bytes as usize;
+            self.submit(volume, offset, slice).await?;
         }
-        loop {
-            let len = buf.len() as u64;
-            let (volume, offset, here) =
-                pieces(&self.given, self.bytes, len, len).next().expect("the space was checked above");
-            let here = here as usize;
-            let rest = if here < buf.len() {
-                let mut rest = self.volumes.env.buf(buf.len() - here).ok_or(StoreError::NoBuffer)?;
-                rest.copy_from_slice(&buf[here..]);
-                buf.set_len(here);
-                Some(rest)
-            } else {
-                None
-            };
-            self.bytes += here as u64;
-            let padded = align_up(here as u64, BLOCK_BYTES) as usize;
-            buf.set_len(padded);
-            // After the end of the body the buffer may have old contents, which must not reach the
-            // disk.
-            buf[here..].fill(0);
-            self.submit(volume, offset, buf).await?;
-            match rest {
-                Some(rest) => buf = rest,
-                None => return Ok(()),
-            }
-        }
+        Ok(())
     }
 
     async fn submit(&mut self, volume: VolumeId, offset: u64, buf: E::Buf) -> Result<(), StoreError> {

@@ -16,7 +16,7 @@ use tokio::{
     time::timeout,
 };
 
-use crate::connections::DISCOVERED_ADDRESSES_MAX;
+use super::DISCOVERED_ADDRESSES_MAX;
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 const DNS_PORT: u16 = 53;

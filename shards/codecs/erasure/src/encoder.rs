@@ -1,20 +1,30 @@
 //! Turns a stream of body bytes into the bytes of its fragments.
 
-use bytes::Bytes;
+use std::ops::{DerefMut, Range};
 
 use crate::{Codec, Striping, striping::CELL_ALIGNMENT};
 
-/// Encodes one body. It passes data on without copying it, and holds only the parity of one stripe.
-pub struct Encoder {
+/// Bytes to append to a fragment. Their length is a multiple of 4 KiB.
+pub enum FragmentPiece<B> {
+    /// A range of the bytes that were just pushed.
+    Data(Range<usize>),
+    /// Parity, or the padded end of the body.
+    Computed(B),
+}
+
+/// Encodes one body. It passes data on without copying it, and holds only the parity of one stripe,
+/// in buffers of the type `B`.
+pub struct Encoder<B> {
     codec: Codec,
     striping: Striping,
     data_cells: usize,
+    parity_cells: usize,
     /// The parity cells of the current stripe, as far as it has been added.
-    parity: Vec<Vec<u8>>,
+    parity: Vec<B>,
     offset: u64,
 }
 
-impl Encoder {
+impl<B: DerefMut<Target = [u8]>> Encoder<B> {
     /// Starts a body of `body_bytes` with `data + parity` fragments and cells of `1 << cell_log2`
     /// bytes.
     ///
@@ -26,7 +36,8 @@ impl Encoder {
             codec: Codec::new(data, parity),
             striping: Striping::new(body_bytes, data, cell_log2),
             data_cells: data.into(),
-            parity: vec![Vec::new(); parity.into()],
+            parity_cells: parity.into(),
+            parity: Vec::new(),
             offset: 0,
         }
     }
@@ -38,11 +49,11 @@ impl Encoder {
     }
 
     /// Encodes the next bytes of the body. Returns the pieces to append to the fragments, each with
-    /// the number of its fragment. Their lengths are multiples of 4 KiB.
+    /// the number of its fragment. `zeroed` allocates a buffer with the given number of zeros.
     ///
     /// # Panics
     /// If `bytes` exceeds the body, or neither ends it nor is a multiple of 4 KiB long.
-    pub fn push(&mut self, mut bytes: Bytes) -> Vec<(usize, Bytes)> {
+    pub fn push(&mut self, bytes: &[u8], zeroed: impl Fn(usize) -> B) -> Vec<(usize, FragmentPiece<B>)> {
         let start = self.offset;
         self.offset += bytes.len() as u64;
         assert!(self.offset <= self.striping.body_bytes(), "the body is longer than announced");
@@ -52,30 +63,36 @@ impl Encoder {
         );
         let end =
             if self.is_complete() && !bytes.is_empty() { self.striping.padded_bytes() } else { self.offset };
-        let mut pieces = Vec::new();
+        let (mut pieces, mut consumed) = (Vec::new(), 0);
         for cell in self.striping.cells(start..end) {
             let (offset, cell_bytes) = (cell.offset as usize, cell.stripe.cell_bytes as usize);
             if (cell.index, offset) == (0, 0) {
-                self.parity.fill_with(|| vec![0; cell_bytes]);
+                self.parity = (0..self.parity_cells).map(|_| zeroed(cell_bytes)).collect();
             }
-            let mut piece = bytes.split_to(bytes.len().min(cell.bytes as usize));
-            if piece.len() < cell.bytes as usize {
-                let mut padded = piece.to_vec();
-                padded.resize(cell.bytes as usize, 0);
-                piece = padded.into();
-            }
-            let end = offset + piece.len();
-            let mut parity: Vec<&mut [u8]> =
-                self.parity.iter_mut().map(|cell| &mut cell[offset..end]).collect();
-            self.codec.add_to_parity(cell.index, &piece, &mut parity);
+            let range = consumed..bytes.len().min(consumed + cell.bytes as usize);
+            consumed = range.end;
+            let piece = if range.len() == cell.bytes as usize {
+                self.add_to_parity(cell.index, offset, &bytes[range.clone()]);
+                FragmentPiece::Data(range)
+            } else {
+                let mut padded = zeroed(cell.bytes as usize);
+                padded[..range.len()].copy_from_slice(&bytes[range]);
+                self.add_to_parity(cell.index, offset, &padded);
+                FragmentPiece::Computed(padded)
+            };
             pieces.push((cell.index, piece));
-            if (cell.index + 1, end) == (self.data_cells, cell_bytes) {
-                pieces.extend(
-                    (self.data_cells..).zip(self.parity.iter_mut().map(|cell| std::mem::take(cell).into())),
-                );
+            if (cell.index + 1, offset + cell.bytes as usize) == (self.data_cells, cell_bytes) {
+                pieces.extend((self.data_cells..).zip(self.parity.drain(..).map(FragmentPiece::Computed)));
             }
         }
         pieces
+    }
+
+    fn add_to_parity(&mut self, index: usize, offset: usize, data: &[u8]) {
+        let range = offset..offset + data.len();
+        let mut parity: Vec<&mut [u8]> =
+            self.parity.iter_mut().map(|cell| &mut cell[range.clone()]).collect();
+        self.codec.add_to_parity(index, data, &mut parity);
     }
 }
 
@@ -91,8 +108,11 @@ mod tests {
                 let body: Vec<u8> = (0..body_bytes).map(|at| (at % 251) as u8).collect();
                 let (mut encoder, mut fragments) = (Encoder::new(body_bytes, 3, 2, 13), vec![Vec::new(); 5]);
                 for chunk in body.chunks(push_bytes) {
-                    for (index, piece) in encoder.push(Bytes::copy_from_slice(chunk)) {
-                        fragments[index].extend_from_slice(&piece);
+                    for (index, piece) in encoder.push(chunk, |bytes| vec![0; bytes]) {
+                        match piece {
+                            FragmentPiece::Data(range) => fragments[index].extend(&chunk[range]),
+                            FragmentPiece::Computed(bytes) => fragments[index].extend(bytes),
+                        }
                     }
                 }
                 let survivors =

@@ -9,5 +9,5 @@ mod encoder;
 mod striping;
 
 pub use codec::{Codec, self_test};
-pub use encoder::Encoder;
+pub use encoder::{Encoder, FragmentPiece};
 pub use striping::{CellRange, Stripe, Striping};

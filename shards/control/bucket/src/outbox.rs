@@ -127,6 +127,12 @@ pub struct BucketRules {
 }
 
 impl BucketRules {
+    /// Whether the bucket's events have a destination.
+    #[must_use]
+    pub fn has_events(&self) -> bool {
+        !self.notifications.is_empty() || self.change_feed.is_some()
+    }
+
     /// Whether the bucket is replicated between sites.
     #[must_use]
     pub fn has_peer_sites(&self) -> bool {

@@ -5,7 +5,7 @@
 
 use std::{future::Future, sync::Arc};
 
-use tokio::sync::watch;
+use tokio::{sync::watch, time::Instant};
 
 use crate::{Command, MetaError, MetaStoreError, Snapshot};
 
@@ -24,6 +24,15 @@ pub enum ControlError {
     /// The command timed out. It may still be committed.
     #[error("the change timed out and may still take effect; check the state before you retry")]
     OutcomeUnknown,
+}
+
+/// A state that may back a metadata lease.
+#[derive(Clone, Debug)]
+pub struct LeaseBasis {
+    /// Includes every command that was committed before `since`.
+    pub state: Arc<Snapshot>,
+    /// The start of the lease, which lasts for [`raft::LEASE`](crate::raft::LEASE).
+    pub since: Instant,
 }
 
 /// Orders, commits and applies commands. A standalone server uses
@@ -49,11 +58,24 @@ pub trait Consensus {
     /// began; `None` if no quorum confirms one in time. See [`raft::LEASE`](crate::raft::LEASE).
     fn confirmed_state(&self) -> impl Future<Output = Option<Arc<Snapshot>>>;
 
+    /// Like [`Self::confirmed_state`], but may reuse a confirmation that a node of this host
+    /// requested up to half a second ago. Nodes that time their next renewal from
+    /// [`LeaseBasis::since`] therefore share one request.
+    fn renew_lease(&self) -> impl Future<Output = Option<LeaseBasis>> {
+        async {
+            let since = Instant::now();
+            Some(LeaseBasis { state: self.confirmed_state().await?, since })
+        }
+    }
+
     /// Waits until no other node can serve a request from a state older than this node's. A request
     /// that finds its change already made must do so before it reports success, because the request
     /// that made the change may still be waiting.
-    fn propagate(&self) -> impl Future<Output = ()> {
-        async {}
+    ///
+    /// # Errors
+    /// `Unavailable` if this node stops first.
+    fn propagate(&self) -> impl Future<Output = Result<(), ControlError>> {
+        async { Ok(()) }
     }
 
     /// Verifies the stored state. A standalone server rewrites corrupt records from memory, and so

@@ -1,45 +1,30 @@
-//! The LMDB environment of the control plane, with checksums and reserved space.
+//! The interface to the tables that hold the control plane's state and Raft's log.
 //!
-//! LMDB has no checksums. Each table therefore has one here: the wrapping sum of the XXH3 hashes of
-//! its records, where a record's hash covers its key and its value. Every transaction updates the
-//! sums of the tables that it changes, at a cost proportional to the change. Verification
-//! recomputes them, which detects a changed, a lost and a duplicated record alike. The sums do not
-//! depend on the order of writes, so nodes with the same records have the same
-//! [`Database::digest`].
-//!
-//! LMDB also trusts its own page structure, and may crash on a corrupt one. [`pages`] checks that
-//! structure before LMDB reads it.
+//! [`LmdbDatabase`] maps the tables into this process. A
+//! [`MetadataProcess`](crate::MetadataProcess) maps them into a child process instead. Each call
+//! is therefore one transaction, and takes and returns owned values.
 //!
 //! Calls block on I/O. They run on the metadata thread or during start-up, never on a data core.
 
-pub(crate) mod pages;
+mod lmdb;
+mod lock;
+mod pages;
 mod reserve;
 
-use std::{
-    fs::File,
-    ops::Bound,
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::{any::Any, ops::Bound, path::Path, pin::Pin};
 
-use heed::{AnyTls, CompactionOption, Env, EnvOpenOptions, RoTxn, RwTxn, types::Bytes};
-use stria_base::GIB;
-use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+use serde::{Deserialize, Serialize};
 
-use self::reserve::SpaceReserve;
+pub(crate) use self::{lmdb::LmdbDatabase, lock::DirectoryLock};
 use crate::MetaStoreError;
 
 /// Name of LMDB's data file in the metadata directory.
 pub const DATA_FILE: &str = "data.mdb";
 /// The longest key that LMDB stores, in bytes.
 pub(crate) const KEY_BYTES_MAX: usize = 511;
-/// Address space reserved for LMDB, enough for hundreds of accounts at their configuration limits.
-const MAP_BYTES: usize = 64 * GIB as usize;
-/// Name of the LMDB database that holds the checksums, and the key of its only record.
-const CHECKSUMS: &str = "checksums";
 
 /// A named database in the environment.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Table {
     Header,
     Buckets,
@@ -70,7 +55,7 @@ impl Table {
 }
 
 /// One change within a transaction.
-#[derive(Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum TableWrite {
     /// Stores a value under a key, or deletes the key if the value is `None`.
     Record(Table, Vec<u8>, Option<Vec<u8>>),
@@ -80,220 +65,85 @@ pub(crate) enum TableWrite {
     Clear(Table),
 }
 
-/// The checksum of each table, indexed by [`Table`].
-type Checksums = [u64; Table::ALL.len()];
-
-fn record_hash(key: &[u8], value: &[u8]) -> u64 {
-    xxh3_64_with_seed(value, xxh3_64(key))
+/// A key and its value.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct TableRecord {
+    pub key: Vec<u8>,
+    pub value: Vec<u8>,
 }
 
-/// Keeps child processes from inheriting LMDB's descriptor of `file`. LMDB opens it without
-/// `O_CLOEXEC`, and heed does not expose it.
-fn close_on_exec(file: &Path) -> std::io::Result<()> {
-    let file = file.canonicalize()?;
-    for entry in std::fs::read_dir("/proc/self/fd").into_iter().flatten().flatten() {
-        if entry.path().read_link().is_ok_and(|target| target == file)
-            && let Ok(number) = entry.file_name().to_string_lossy().parse()
-        {
-            #[expect(unsafe_code, reason = "LMDB owns the descriptor")]
-            // SAFETY: the descriptors of this file belong to the environment that the caller holds.
-            let descriptor = unsafe { std::os::fd::BorrowedFd::borrow_raw(number) };
-            rustix::io::fcntl_setfd(descriptor, rustix::io::FdFlags::CLOEXEC)?;
-        }
-    }
-    Ok(())
+/// A request for consecutive records of a table.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct TableScan {
+    pub table: Table,
+    pub from: Bound<Vec<u8>>,
+    pub to: Bound<Vec<u8>>,
+    pub is_descending: bool,
+    /// The scan ends with the record that takes the total size of the values beyond this.
+    pub stop_after_bytes: usize,
 }
 
-/// The opened environment. Clones share it.
-#[derive(Clone)]
-pub(crate) struct Database {
-    env: Env,
-    tables: [heed::Database<Bytes, Bytes>; Table::ALL.len()],
-    checksums: heed::Database<Bytes, Bytes>,
-    file: PathBuf,
-    reserve: Arc<SpaceReserve>,
+impl TableScan {
+    /// All records of `table`, in ascending order.
+    pub fn all(table: Table) -> Self {
+        let (from, to) = (Bound::Unbounded, Bound::Unbounded);
+        Self { table, from, to, is_descending: false, stop_after_bytes: usize::MAX }
+    }
 }
 
-impl Database {
-    /// Opens or creates the environment in `directory`, without verifying it.
-    pub fn open(directory: &Path) -> Result<Self, MetaStoreError> {
-        std::fs::create_dir_all(directory)?;
-        let mut options = EnvOpenOptions::new();
-        options.map_size(MAP_BYTES).max_dbs(Table::ALL.len() as u32 + 1);
-        #[expect(unsafe_code, reason = "heed marks every open of a memory map unsafe")]
-        // SAFETY: only LMDB writes the mapped file, under its own lock, and nothing truncates it.
-        // Each process opens it once.
-        let env = unsafe { options.open(directory) }?;
-        // A stale reader, left by a killed backup process, would keep LMDB from reusing pages.
-        env.clear_stale_readers()?;
-        let mut txn = env.write_txn()?;
-        let checksums = env.create_database(&mut txn, Some(CHECKSUMS))?;
-        let mut tables = [checksums; Table::ALL.len()];
-        for table in Table::ALL {
-            tables[table as usize] = env.create_database(&mut txn, Some(table.name()))?;
-        }
-        txn.commit()?;
-        // The file's directory entry has to survive a power cut too.
-        File::options().read(true).open(directory)?.sync_all()?;
-        let file = directory.join(DATA_FILE);
-        close_on_exec(&file)?;
-        let reserve = Arc::new(SpaceReserve::open(&file)?);
-        Ok(Self { env, tables, checksums, file, reserve })
-    }
+/// The records of the replicated state, as of one transaction.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct StoredState {
+    /// The records of each table of [`Table::STATE`].
+    pub tables: [Vec<TableRecord>; Table::STATE.len()],
+    /// Whether checksums are stored. A new database has none, nor has one of an earlier release.
+    pub has_checksums: bool,
+}
 
-    /// Begins a read transaction.
-    pub fn read(&self) -> Result<RoTxn<'_, heed::WithTls>, MetaStoreError> {
-        Ok(self.env.read_txn()?)
-    }
+/// An opened database.
+pub(crate) trait Database: Any + Send + Sync {
+    /// Reads the value of `key`.
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, MetaStoreError>;
 
-    /// The LMDB database of a table, for reading. All writes go through [`Self::write`].
-    pub fn table(&self, table: Table) -> heed::Database<Bytes, Bytes> {
-        self.tables[table as usize]
-    }
+    /// Reads consecutive records.
+    fn scan(&self, scan: TableScan) -> Result<Vec<TableRecord>, MetaStoreError>;
+
+    /// Compares all tables with their checksums, and reads the replicated state.
+    ///
+    /// # Errors
+    /// [`MetaStoreError::Corrupt`] if a table does not match its checksum.
+    fn read_state(&self) -> Result<StoredState, MetaStoreError>;
 
     /// Applies `writes` in one transaction and syncs it.
     ///
     /// # Errors
-    /// [`MetaStoreError::Full`] if the file system and the reserve are exhausted. After any error
-    /// nothing has changed.
-    pub fn write<'w>(&self, writes: impl IntoIterator<Item = &'w TableWrite>) -> Result<(), MetaStoreError> {
-        let written = self.commit(writes);
-        let has_space = self.reserve.replenish();
-        match written {
-            // LMDB reports a short write as EIO, so the error code does not identify a full disk.
-            Err(MetaStoreError::Lmdb(heed::Error::Io(_))) if !has_space => Err(MetaStoreError::Full),
-            written => written,
-        }
-    }
+    /// [`MetaStoreError::Full`] if the file system and the reserve are exhausted. After
+    /// [`MetaStoreError::ProcessExited`] the outcome is unknown, and every later call fails. After
+    /// any other error nothing has changed.
+    fn write(&self, writes: &[TableWrite]) -> Result<(), MetaStoreError>;
 
     /// Whether the reserve is complete, so that changes that add state may be accepted.
-    pub fn has_space(&self) -> bool {
-        self.reserve.replenish()
-    }
-
-    fn commit<'w>(&self, writes: impl IntoIterator<Item = &'w TableWrite>) -> Result<(), MetaStoreError> {
-        let mut txn = self.env.write_txn()?;
-        let mut sums = match self.stored_checksums(&txn)? {
-            Some(sums) => sums,
-            None => self.compute_checksums(&txn)?,
-        };
-        for write in writes {
-            self.apply(&mut txn, write, &mut sums)?;
-        }
-        self.checksums.put(&mut txn, CHECKSUMS.as_bytes(), sums.map(u64::to_le_bytes).as_flattened())?;
-        Ok(txn.commit()?)
-    }
-
-    fn apply(
-        &self,
-        txn: &mut RwTxn<'_>,
-        write: &TableWrite,
-        sums: &mut Checksums,
-    ) -> Result<(), MetaStoreError> {
-        let (TableWrite::Record(table, ..) | TableWrite::DeleteRange(table, ..) | TableWrite::Clear(table)) =
-            *write;
-        let (records, sum) = (self.table(table), &mut sums[table as usize]);
-        match write {
-            TableWrite::Record(_, key, value) => {
-                *sum = sum.wrapping_sub(records.get(txn, key)?.map_or(0, |old| record_hash(key, old)));
-                match value {
-                    Some(value) => {
-                        *sum = sum.wrapping_add(record_hash(key, value));
-                        records.put(txn, key, value)?;
-                    }
-                    None => drop(records.delete(txn, key)?),
-                }
-            }
-            TableWrite::DeleteRange(_, from, to) => {
-                let range = (from.as_ref().map(Vec::as_slice), to.as_ref().map(Vec::as_slice));
-                for record in records.range(txn, &range)? {
-                    let (key, value) = record?;
-                    *sum = sum.wrapping_sub(record_hash(key, value));
-                }
-                records.delete_range(txn, &range)?;
-            }
-            TableWrite::Clear(_) => {
-                *sum = 0;
-                records.clear(txn)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// The stored checksums; `None` in a new environment and in one of an earlier release.
-    fn stored_checksums(&self, txn: &RoTxn<'_, AnyTls>) -> Result<Option<Checksums>, MetaStoreError> {
-        let Some(bytes) = self.checksums.get(txn, CHECKSUMS.as_bytes())? else { return Ok(None) };
-        let words = <&[[u8; 8]; Table::ALL.len()]>::try_from(bytes.as_chunks().0);
-        let words = words.map_err(|_| MetaStoreError::Corrupt("the checksum record is truncated".into()))?;
-        Ok(Some(words.map(u64::from_le_bytes)))
-    }
-
-    fn compute_checksums(&self, txn: &RoTxn<'_, AnyTls>) -> Result<Checksums, MetaStoreError> {
-        let mut sums = Checksums::default();
-        for (table, sum) in self.tables.iter().zip(&mut sums) {
-            for record in table.iter(txn)? {
-                let (key, value) = record?;
-                *sum = sum.wrapping_add(record_hash(key, value));
-            }
-        }
-        Ok(sums)
-    }
-
-    /// Compares all records with the checksums. Returns `false` if no checksums are stored.
-    ///
-    /// # Errors
-    /// [`MetaStoreError::Corrupt`] if a table does not match its checksum.
-    pub fn verify_records(&self, txn: &RoTxn<'_, AnyTls>) -> Result<bool, MetaStoreError> {
-        let Some(stored) = self.stored_checksums(txn)? else { return Ok(false) };
-        let computed = self.compute_checksums(txn)?;
-        match Table::ALL.into_iter().find(|table| stored[*table as usize] != computed[*table as usize]) {
-            Some(table) => {
-                Err(MetaStoreError::Corrupt(format!("checksum mismatch in table {}", table.name())))
-            }
-            None => Ok(true),
-        }
-    }
+    fn has_space(&self) -> bool;
 
     /// Verifies the page structure. No other thread or process may write meanwhile.
-    pub fn verify_pages(&self) -> Result<(), MetaStoreError> {
-        pages::verify(&self.file)
-    }
+    fn verify_pages(&self) -> Result<(), MetaStoreError>;
 
     /// Verifies the page structure and all records. No other thread or process may write meanwhile.
     ///
     /// # Errors
     /// [`MetaStoreError::Corrupt`] if either check fails or the checksums are missing.
-    pub fn verify(&self) -> Result<(), MetaStoreError> {
-        self.verify_pages()?;
-        if self.verify_records(&*self.read()?)? { Ok(()) } else { Err(checksums_missing()) }
-    }
+    fn verify(&self) -> Result<(), MetaStoreError>;
 
     /// A digest of the replicated state, equal on all nodes that have applied the same log entries.
-    pub fn digest(&self) -> Result<u64, MetaStoreError> {
-        let sums = self.stored_checksums(&*self.read()?)?.ok_or_else(checksums_missing)?;
-        Ok(xxh3_64(Table::STATE.map(|table| sums[table as usize].to_le_bytes()).as_flattened()))
-    }
+    fn digest(&self) -> Result<u64, MetaStoreError>;
 
-    /// Copies a consistent state of the environment into `directory`, and syncs the copy.
-    pub fn copy_to(&self, directory: &Path) -> Result<(), MetaStoreError> {
-        Ok(self.env.copy_to_path(directory.join(DATA_FILE), CompactionOption::Enabled)?.sync_all()?)
-    }
+    /// Copies a consistent state of the database into `directory`, and syncs the copy.
+    fn copy_to(&self, directory: &Path) -> Result<(), MetaStoreError>;
 
-    /// Changes a record without updating its checksum, as corruption would.
-    #[cfg(test)]
-    pub fn corrupt(&self, table: Table, key: &str, value: Option<&[u8]>) {
-        let mut txn = self.env.write_txn().expect("a transaction");
-        let write = TableWrite::Record(table, key.into(), value.map(Vec::from));
-        self.apply(&mut txn, &write, &mut Checksums::default()).expect("written");
-        txn.commit().expect("committed");
-    }
-
-    /// Removes the checksums, which earlier releases did not write.
-    #[cfg(test)]
-    pub fn remove_checksums(&self) {
-        let mut txn = self.env.write_txn().expect("a transaction");
-        self.checksums.clear(&mut txn).expect("cleared");
-        txn.commit().expect("committed");
+    /// Waits until the process that has the database open exits or is killed, without polling it.
+    /// Needs a tokio runtime with I/O.
+    fn lost(&self) -> Pin<Box<dyn Future<Output = MetaStoreError> + '_>> {
+        Box::pin(std::future::pending())
     }
 }
 

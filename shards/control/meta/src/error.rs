@@ -16,6 +16,17 @@ pub enum MetaStoreError {
     /// The file system of this node, or of another node of the cluster, has no free space.
     #[error("the file system with the metadata store is full")]
     Full,
+    /// Another process has the store open for writing.
+    #[error(
+        "the metadata directory is locked by another process\nhint: a process of an earlier start may be waiting for the drive; check the kernel log"
+    )]
+    Locked,
+    /// LMDB or the file system failed in the metadata process; the text is that of its error.
+    #[error("{0}")]
+    Remote(String),
+    /// The metadata process crashed or was killed. A write in progress may have taken effect.
+    #[error("the metadata process has exited")]
+    ProcessExited,
     /// Stored state failed verification; the text says where.
     #[error("the metadata store is corrupt: {0}")]
     Corrupt(String),
@@ -42,7 +53,12 @@ impl MetaStoreError {
     #[must_use]
     pub fn class(&self) -> ErrorClass {
         match self {
-            Self::Lmdb(_) | Self::Io(_) | Self::Full => ErrorClass::Retry,
+            Self::Lmdb(_)
+            | Self::Io(_)
+            | Self::Full
+            | Self::Locked
+            | Self::Remote(_)
+            | Self::ProcessExited => ErrorClass::Retry,
             Self::Corrupt(_) | Self::Record(_) | Self::Raft(_) => ErrorClass::Corrupt,
             Self::NewerFormat { .. } => ErrorClass::Client,
         }

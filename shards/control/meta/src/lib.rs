@@ -6,13 +6,14 @@
 //! cores only read immutable snapshots, each identified by an epoch.
 //!
 //! A command is durable in LMDB before its snapshot is published. This crate runs on the control
-//! thread and the metadata thread. It stores no object rows and opens no sockets, and object
-//! requests never wait for it.
+//! thread and the metadata thread, and in the metadata [`process`] of each drive. It stores no
+//! object rows and opens no network sockets, and object requests never wait for it.
 
 mod consensus;
 mod database;
 mod deletion;
 mod error;
+pub mod process;
 mod quotas;
 pub mod raft;
 mod records;
@@ -23,9 +24,10 @@ pub mod state;
 pub mod store;
 mod validate;
 
-pub use consensus::{Consensus, ControlError};
+pub use consensus::{Consensus, ControlError, LeaseBasis};
 pub use database::DATA_FILE;
 pub use error::MetaStoreError;
+pub use process::{MetadataProcess, MetadataProcessControl};
 pub use raft::RaftNode;
 pub use single_node::SingleNode;
 pub use state::{Bucket, BucketRecord, CLOSED_CONFIGS, Command, Compile, MetaError, Snapshot};

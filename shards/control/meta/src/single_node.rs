@@ -15,6 +15,7 @@ const QUEUE_CAPACITY: usize = 64;
 /// gets about ten times as much time, so compiling a large configuration does not delay requests.
 const NICENESS: i32 = 10;
 
+#[expect(clippy::large_enum_variant, reason = "most requests are proposals, and few wait at a time")]
 enum StoreRequest {
     Apply(Command, oneshot::Sender<Result<Arc<Snapshot>, ControlError>>),
     Scrub(oneshot::Sender<Result<(), ControlError>>),

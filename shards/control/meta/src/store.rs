@@ -11,14 +11,13 @@ use std::{
 };
 
 use flate2::{Compression, read::GzDecoder, write::GzEncoder};
-use heed::{AnyTls, RoTxn};
 use serde::{Deserialize, Serialize};
 use stria_accounts::SecretDecryptor;
 use stria_placement::Feature;
 
 use crate::{
-    MetaStoreError,
-    database::{self, DATA_FILE, Database, KEY_BYTES_MAX, Table, TableWrite},
+    MetaStoreError, MetadataProcess,
+    database::{self, Database, DirectoryLock, KEY_BYTES_MAX, LmdbDatabase, StoredState, Table, TableWrite},
     records::{self, StateRecords},
     state::{Command, Compile, MetaError, Snapshot},
 };
@@ -51,7 +50,7 @@ pub(crate) struct Transaction {
 /// The opened state of the control plane. While the server runs, the thread of
 /// [`SingleNode`](crate::SingleNode) or [`RaftNode`](crate::RaftNode) owns it.
 pub struct MetaStore {
-    database: Database,
+    database: Arc<dyn Database>,
     current: Arc<Snapshot>,
     compile: Compile,
     opener: SecretDecryptor,
@@ -66,15 +65,42 @@ impl MetaStore {
     /// a canonical id, and `opener` decrypts the secrets of access keys.
     ///
     /// # Errors
-    /// If the store is corrupt or of a newer format, or on an I/O error.
+    /// If the store is corrupt, locked or of a newer format, or on an I/O error.
     pub fn open(
         directory: &Path,
         compile: Compile,
         owner_of: &dyn Fn(&str) -> Option<String>,
         opener: SecretDecryptor,
     ) -> Result<Self, MetaStoreError> {
-        Self::verify_pages(directory)?;
-        let (store, has_checksums) = Self::load(directory, compile, owner_of, opener)?;
+        let database = LmdbDatabase::open(Arc::new(DirectoryLock::acquire(directory)?))?;
+        Self::load_and_upgrade(Arc::new(database), compile, owner_of, opener)
+    }
+
+    /// Like [`Self::open`], but only `process` accesses `directory`. After an error, or once the
+    /// store is dropped, the same process can open the directory again.
+    ///
+    /// # Errors
+    /// As [`Self::open`], or [`MetaStoreError::ProcessExited`].
+    ///
+    /// # Panics
+    /// If a store that was opened in `process` is still in use.
+    pub fn open_in(
+        process: &MetadataProcess,
+        directory: &Path,
+        compile: Compile,
+        owner_of: &dyn Fn(&str) -> Option<String>,
+        opener: SecretDecryptor,
+    ) -> Result<Self, MetaStoreError> {
+        Self::load_and_upgrade(process.open(directory)?, compile, owner_of, opener)
+    }
+
+    fn load_and_upgrade(
+        database: Arc<dyn Database>,
+        compile: Compile,
+        owner_of: &dyn Fn(&str) -> Option<String>,
+        opener: SecretDecryptor,
+    ) -> Result<Self, MetaStoreError> {
+        let (store, has_checksums) = Self::load(database, compile, owner_of, opener)?;
         let state = &store.current;
         // This server may later bootstrap a cluster, so its records must match those that other
         // nodes would write. Early releases identified owners in a way that only this node can
@@ -96,47 +122,45 @@ impl MetaStore {
     /// # Errors
     /// As [`Self::open`].
     pub fn open_to_read(directory: &Path, compile: Compile) -> Result<Self, MetaStoreError> {
-        Ok(Self::load(directory, compile, &|_| None, SecretDecryptor::default())?.0)
+        let database = Arc::new(LmdbDatabase::open_unverified(directory)?);
+        Ok(Self::load(database, compile, &|_| None, SecretDecryptor::default())?.0)
     }
 
-    /// Verifies the page structure of the store in `directory`, if there is one. No process may
-    /// write to it meanwhile.
+    /// Verifies the page structure of the store in `directory`, if there is one.
     ///
     /// # Errors
-    /// [`MetaStoreError::Corrupt`], or an I/O error.
+    /// [`MetaStoreError::Corrupt`], [`MetaStoreError::Locked`] while a server uses the store, or an
+    /// I/O error.
     pub fn verify_pages(directory: &Path) -> Result<(), MetaStoreError> {
-        let file = directory.join(DATA_FILE);
-        let exists = file.metadata().is_ok_and(|found| found.len() > 0);
-        if exists { database::pages::verify(&file) } else { Ok(()) }
+        if !directory.exists() {
+            return Ok(());
+        }
+        LmdbDatabase::verify_pages_in(&DirectoryLock::acquire(directory)?)
     }
 
     /// Loads the state. Also returns whether the store has checksums.
     fn load(
-        directory: &Path,
+        database: Arc<dyn Database>,
         compile: Compile,
         owner_of: &dyn Fn(&str) -> Option<String>,
         opener: SecretDecryptor,
     ) -> Result<(Self, bool), MetaStoreError> {
-        let database = Database::open(directory)?;
-        let txn = database.read()?;
-        let has_checksums = database.verify_records(&txn)?;
-        let records = read_state(&database, &txn)?;
+        let stored = database.read_state()?;
+        let (records, has_checksums) = (state_records(&stored)?, stored.has_checksums);
         if !has_checksums && records::read_header(&records)?.format == records::FORMAT {
             return Err(database::checksums_missing());
         }
         let current = Arc::new(records::load(&records, compile, opener.clone(), owner_of)?);
-        let owner = database.table(Table::Raft).get(&txn, OWNER_KEY.as_bytes())?;
-        let owner = owner.map(serde_json::from_slice).transpose()?;
-        drop(txn);
+        let owner = database.get(Table::Raft, OWNER_KEY.as_bytes())?;
+        let owner = owner.as_deref().map(serde_json::from_slice).transpose()?;
         Ok((Self { database, current, compile, opener, owner }, has_checksums))
     }
 
     fn without_unchanged(&self, writes: Vec<TableWrite>) -> Result<Vec<TableWrite>, MetaStoreError> {
-        let (txn, mut changed) = (self.database.read()?, Vec::new());
+        let mut changed = Vec::new();
         for write in writes {
             match &write {
-                TableWrite::Record(table, key, value)
-                    if self.database.table(*table).get(&txn, key)? == value.as_deref() => {}
+                TableWrite::Record(table, key, value) if self.database.get(*table, key)? == *value => {}
                 _ => changed.push(write),
             }
         }
@@ -168,8 +192,8 @@ impl MetaStore {
         Ok(())
     }
 
-    /// The LMDB environment, which also holds Raft's log.
-    pub(crate) fn database(&self) -> &Database {
+    /// The database, which also holds Raft's log.
+    pub(crate) fn database(&self) -> &Arc<dyn Database> {
         &self.database
     }
 
@@ -295,12 +319,15 @@ impl MetaStore {
     /// # Errors
     /// When the store is corrupt or LMDB fails.
     pub(crate) fn export(&self) -> Result<Vec<u8>, MetaStoreError> {
-        self.database.verify()?;
-        let txn = self.database.read()?;
+        self.database.verify_pages()?;
+        let stored = self.database.read_state()?;
+        if !stored.has_checksums {
+            return Err(database::checksums_missing());
+        }
         let as_text = |table: Vec<(&str, &[u8])>| -> Vec<(String, String)> {
             table.iter().map(|(key, value)| ((*key).into(), String::from_utf8_lossy(value).into())).collect()
         };
-        let json = serde_json::to_vec(&read_state(&self.database, &txn)?.map(as_text))?;
+        let json = serde_json::to_vec(&state_records(&stored)?.map(as_text))?;
         if !self.snapshot().cluster.supports(Feature::CompressedSnapshots) {
             return Ok(json);
         }
@@ -346,17 +373,13 @@ fn check_key(write: &TableWrite) -> Result<(), MetaError> {
     }
 }
 
-fn read_state<'t>(
-    database: &Database,
-    txn: &'t RoTxn<'_, AnyTls>,
-) -> Result<StateRecords<'t>, MetaStoreError> {
+fn state_records(stored: &StoredState) -> Result<StateRecords<'_>, MetaStoreError> {
     let mut records = StateRecords::default();
-    for (table, records) in Table::STATE.into_iter().zip(&mut records) {
-        for record in database.table(table).iter(txn)? {
-            let (key, value) = record?;
-            let key =
-                str::from_utf8(key).map_err(|_| MetaStoreError::Corrupt("a key is not UTF-8".into()))?;
-            records.push((key, value));
+    for (table, records) in stored.tables.iter().zip(&mut records) {
+        for record in table {
+            let key = str::from_utf8(&record.key);
+            let key = key.map_err(|_| MetaStoreError::Corrupt("a key is not UTF-8".into()))?;
+            records.push((key, &record.value));
         }
     }
     Ok(records)

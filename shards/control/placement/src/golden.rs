@@ -7,8 +7,8 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{ClusterVersion, ErasureState, MapChange, Node, NodeState, StoragePolicy};
 
-const NODE: &str = r#"{"address":"h:1","cores":2,"store":"a","incarnation":5,"is_up":true,"is_slow":true,"has_wrong_clock":true,"ends":true,"duty":"removed","zone":"z","weight":7,"lives":[8,9]}"#;
-const MAPPING: &str = r#"{"epoch":3,"primary":1,"incarnation":5,"members":[1,2],"served":[2,3],"learners":[4],"heir":2,"is_blocked":true}"#;
+const NODE: &str = r#"{"address":"h:1","cores":2,"store":"a","incarnation":5,"is_up":true,"is_slow":true,"has_wrong_clock":true,"ends":true,"has_stopped":true,"duty":"removed","zone":"z","weight":7,"lives":[8,9]}"#;
+const MAPPING: &str = r#"{"epoch":3,"primary":1,"incarnation":5,"members":[1,2],"served":[2,3],"learners":[4],"heir":2,"is_blocked":true,"stopped_epoch":2}"#;
 
 fn round_trip<T: Serialize + DeserializeOwned>(json: &str) -> T {
     let value = serde_json::from_str(json).expect(json);
@@ -22,6 +22,7 @@ fn map_changes_keep_their_stored_names() {
         &format!(r#"{{"Greet":[2,{NODE}]}}"#),
         r#"{"Hear":{"node":2,"incarnation":5,"is_up":true}}"#,
         r#"{"End":{"node":2,"incarnation":5}}"#,
+        r#"{"Stopped":{"node":2,"incarnation":5,"active":[[9,3]]}}"#,
         r#"{"Slow":{"node":2,"incarnation":5,"is_slow":true}}"#,
         r#"{"Clock":{"node":2,"incarnation":5,"is_wrong":true}}"#,
         r#"{"Order":["signature",{"Rest":true}]}"#,
@@ -54,6 +55,7 @@ fn version_11_keeps_its_stored_names() {
         round_trip::<MapChange>(json);
     }
     round_trip::<Node>(&NODE.replace('}', r#","location":{"region":"e","rack":"r","host":"h"}}"#));
+    round_trip::<Node>(&NODE.replace('}', r#","name":{"host":"h","drive":"/d"}}"#));
     round_trip::<ClusterVersion>(r#"{"active":10,"required":11,"prepared":[2]}"#);
     round_trip::<ErasureState>(concat!(
         r#"{"buckets":{"1":{"erasure":"auto","threshold":2,"reencode":{"profile":{"data":4,"parity":2},"#,

@@ -12,6 +12,7 @@ mod forecast;
 #[cfg(test)]
 mod golden;
 mod map;
+mod names;
 mod plan;
 mod policy;
 pub mod quorum;
@@ -24,10 +25,12 @@ pub use erasure::{
 };
 pub use forecast::Forecast;
 pub use map::{
-    ClusterMap, DEFAULT_WEIGHT, DELEGATED_PREFIX, MapChange, MapError, Node, NodeId, NodeState, PgMapping,
+    ClusterMap, DEFAULT_WEIGHT, DELEGATED_PREFIX, MapChange, MapError, NODE_ID_STRIDE, Node, NodeId,
+    NodeState, PgMapping, ProcessId,
 };
+pub use names::{NodeName, NodeNameError, NodeNames};
 pub use plan::{
-    PgReport, REPLICATION_FACTOR, RebalanceLimits, TargetSetCache, apply_report, initial_mappings,
+    PgReport, REPLICATION_FACTOR, RebalanceLimits, TargetSetCache, apply_report, initial_mappings, is_mirror,
     min_replicas, misplaced_pgs, plan_changes, should_store, target_replicas,
 };
 pub use policy::{

@@ -3,14 +3,17 @@
 //! Raft stores these types as JSON. The `serde` names are part of the on-disk format and must not
 //! change; `golden.rs` checks them.
 
+mod incarnation;
+
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 use stria_base::PgId;
 
+use self::incarnation::{node_with_incarnation, register_node, running_node, stop_node};
 use crate::{
-    ClusterGeneration, ClusterVersion, ErasureChange, ErasureState, Feature, Location, PolicyChange,
-    PolicyError, Recovery, RecoveryPhase, StoragePolicy, VersionChange, quorum,
+    ClusterGeneration, ClusterVersion, ErasureChange, ErasureState, Feature, Location, NodeName,
+    PolicyChange, PolicyError, Recovery, RecoveryPhase, StoragePolicy, VersionChange, quorum,
 };
 
 /// Placement weight of a node that has no `--weight`.
@@ -20,9 +23,31 @@ pub const DEFAULT_WEIGHT: u16 = 100;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeId(pub u16);
 
+/// The nodes of one host have the ids `host_id + NODE_ID_STRIDE * slot`.
+pub const NODE_ID_STRIDE: u16 = 256;
+
+impl NodeId {
+    /// Whether the host with the id `host` may run this node. A host whose id is not below
+    /// [`NODE_ID_STRIDE`] has only the node with that id.
+    #[must_use]
+    pub fn belongs_to(self, host: Self) -> bool {
+        self == host || self.0 % NODE_ID_STRIDE == host.0
+    }
+}
+
 impl fmt::Display for NodeId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
+    }
+}
+
+/// Identifies one run of a host's server. It is random, and 0 if it is unknown.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct ProcessId(pub u64);
+
+impl ProcessId {
+    fn is_unknown(&self) -> bool {
+        self.0 == 0
     }
 }
 
@@ -54,7 +79,10 @@ pub enum NodeState {
 pub struct Node {
     /// Address on which the node accepts peer connections, as `HOST:PORT`.
     pub address: String,
-    /// Number of data cores.
+    /// The process in which this incarnation runs. All drives of a host share it.
+    #[serde(default, skip_serializing_if = "ProcessId::is_unknown")]
+    pub process_id: ProcessId,
+    /// Number of shards. A host with one drive has a shard on each data core.
     pub cores: u16,
     /// UUID of the node's data directory, as 32 hex digits.
     pub store: String,
@@ -74,6 +102,9 @@ pub struct Node {
     /// client requests to the new primaries.
     #[serde(default, rename = "ends")]
     pub is_stopping: bool,
+    /// Whether [`MapChange::Stopped`] has ended this incarnation. It never comes up again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_stopped: bool,
     /// The administrative state.
     #[serde(default, rename = "duty")]
     pub state: NodeState,
@@ -90,6 +121,9 @@ pub struct Node {
     /// The region, rack and host. Empty until [`ClusterMap::records_locations`].
     #[serde(default, skip_serializing_if = "Location::is_empty")]
     pub location: Location,
+    /// The host and the drive, as operators know them.
+    #[serde(default, skip_serializing_if = "NodeName::is_empty")]
+    pub name: NodeName,
 }
 
 impl Node {
@@ -157,6 +191,14 @@ pub struct PgMapping {
     /// has responded. Cleared by the primary, and with each new epoch.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_blocked: bool,
+    /// The last epoch whose primary was active when its node [stopped](MapChange::Stopped), or 0.
+    /// The epoch directly after it need not wait for leases to expire.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub stopped_epoch: u32,
+}
+
+fn is_zero(epoch: &u32) -> bool {
+    *epoch == 0
 }
 
 impl PgMapping {
@@ -247,6 +289,16 @@ pub enum MapChange {
         node: NodeId,
         /// The incarnation that is shutting down.
         incarnation: u64,
+    },
+    /// Reports that an incarnation can never again serve a request or send a message. It is marked
+    /// down for good, and its PGs fail over in the same change.
+    Stopped {
+        /// The node.
+        node: NodeId,
+        /// The incarnation that has stopped.
+        incarnation: u64,
+        /// The PGs of which it was the active primary at that moment, with their epochs.
+        active: Vec<(PgId, u32)>,
     },
     /// Sets or clears [`Node::is_slow`].
     #[serde(rename = "Slow")]
@@ -392,6 +444,13 @@ impl ClusterMap {
         self.nodes.get(&id).is_some_and(|node| node.is_up || node.is_stopping)
     }
 
+    /// Returns the process of each node that participates.
+    pub fn participating_processes(&self) -> impl Iterator<Item = ProcessId> {
+        let participates =
+            |node: &&Node| (node.is_up || node.is_stopping) && node.state != NodeState::Removed;
+        self.nodes.values().filter(participates).map(|node| node.process_id)
+    }
+
     /// Whether some PG has this node in its acting set and no other replica that is up.
     #[must_use]
     pub fn is_last_replica(&self, id: NodeId) -> bool {
@@ -441,19 +500,7 @@ impl ClusterMap {
     fn with_change(&self, change: &MapChange) -> Result<Self, MapError> {
         let mut next = self.clone();
         match change {
-            MapChange::RegisterNode(id, node) => {
-                let known = self.nodes.get(id);
-                known.map_or(Ok(()), |known| known.check_restart(node))?;
-                let state = match known.map(|known| known.state) {
-                    Some(NodeState::Out) => NodeState::Active,
-                    Some(state) => state,
-                    None => node.state,
-                };
-                // Binaries of version 10 drop the location, and all nodes must store the same.
-                let location =
-                    if self.records_locations() { node.location.clone() } else { Location::default() };
-                next.nodes.insert(*id, Node { state, location, ..node.clone() });
-            }
+            MapChange::RegisterNode(id, node) => register_node(&mut next, *id, node)?,
             MapChange::Admin(signature, _) if has_seen_signature(self, signature) => {
                 return Err(MapError::Replayed);
             }
@@ -463,17 +510,20 @@ impl ClusterMap {
             }
             MapChange::PauseRebalance(rebalance_paused) => next.rebalance_paused = *rebalance_paused,
             MapChange::SetSlow { node, incarnation, is_slow } => {
-                next.node_with_incarnation(*node, *incarnation)?.is_slow = *is_slow;
+                node_with_incarnation(&mut next, *node, *incarnation)?.is_slow = *is_slow;
             }
             MapChange::SetWrongClock { node, incarnation, is_wrong } => {
-                next.node_with_incarnation(*node, *incarnation)?.has_wrong_clock = *is_wrong;
+                node_with_incarnation(&mut next, *node, *incarnation)?.has_wrong_clock = *is_wrong;
             }
             MapChange::Shutdown { node, incarnation } => {
-                let known = next.node_with_incarnation(*node, *incarnation)?;
+                let known = running_node(&mut next, *node, *incarnation)?;
                 (known.is_up, known.is_stopping) = (false, true);
             }
+            MapChange::Stopped { node, incarnation, active } => {
+                stop_node(&mut next, *node, *incarnation, active)?
+            }
             MapChange::SetLiveness { node, incarnation, is_up } => {
-                let known = next.node_with_incarnation(*node, *incarnation)?;
+                let known = running_node(&mut next, *node, *incarnation)?;
                 (known.is_up, known.is_stopping) = (*is_up, false);
                 if *is_up && known.state == NodeState::Out {
                     known.state = NodeState::Active;
@@ -535,17 +585,13 @@ impl ClusterMap {
         Ok(())
     }
 
-    /// Returns the node, unless it has restarted since `incarnation`.
-    fn node_with_incarnation(&mut self, node: NodeId, incarnation: u64) -> Result<&mut Node, MapError> {
-        let known = self.nodes.get_mut(&node).filter(|known| known.incarnation == incarnation);
-        known.ok_or(MapError::NoSuchNode)
-    }
-
     fn set_mapping(&mut self, pg: usize, mapping: &PgMapping) {
         if self.pgs.len() <= pg {
             self.pgs.resize_with(pg + 1, Arc::default);
         }
         let known = &mut self.pgs[pg];
+        // Only `MapChange::Stopped` sets this field, and the proposer may have missed one.
+        let mapping = &PgMapping { stopped_epoch: known.stopped_epoch, ..mapping.clone() };
         if known.epoch.checked_add(1) == Some(mapping.epoch) {
             // Take `last_acting` from the map, not from the proposal. The proposer may have missed
             // that the previous epoch was activated, and would then name replicas that lack the

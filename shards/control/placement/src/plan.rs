@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use stria_base::PgId;
 
-use crate::{ClusterMap, Node, NodeId, NodeState, PgMapping, choose};
+use crate::{ClusterMap, NODE_ID_STRIDE, Node, NodeId, NodeState, PgMapping, choose};
 
 /// The default number of replicas of each PG, and the size of the smallest cluster.
 pub const REPLICATION_FACTOR: usize = 3;
@@ -156,12 +156,13 @@ fn is_up(map: &ClusterMap, id: &NodeId) -> bool {
     map.nodes.get(id).is_some_and(|node| node.is_up)
 }
 
-/// Returns the first mappings of all PGs in a new cluster.
+/// Returns the first mappings of all PGs in a new cluster. They are what [`plan_changes`] converges
+/// to, so nothing moves until a node changes.
 #[must_use]
 pub fn initial_mappings(map: &ClusterMap, pg_count: u16) -> Vec<(u16, PgMapping)> {
     let first = |pg| {
         let acting = target_set(map, pg, &[]);
-        let primary = acting.first().copied().unwrap_or_default();
+        let primary = choose_primary(map, &acting, &acting).or(acting.first().copied()).unwrap_or_default();
         let incarnation = map.nodes.get(&primary).map_or(0, |node| node.incarnation);
         let epoch = map.pgs.get(usize::from(pg)).map_or(0, |known| known.epoch) + 1;
         (
@@ -243,30 +244,11 @@ fn plan_with_targets(
     let (mut changes, mut budget) = (Vec::new(), MoveBudget::new(map, limits, full));
     for (pg, mapping) in least_redundant_first(map) {
         let target_set = complete_target_set(map, pg as u16, &mapping.acting, &staying[pg]);
-        let Some(primary) = choose_primary(map, &mapping.acting, &target_set) else {
-            // The whole acting set is down. If its epoch was never activated, it committed nothing,
-            // and the PG can return to the last acting set.
-            let before = choose_primary(map, &mapping.last_acting, &mapping.last_acting)
-                .filter(|_| mapping.last_acting != mapping.acting);
-            changes.extend(before.map(|primary| {
-                (
-                    pg as u16,
-                    PgMapping { acting: mapping.last_acting.clone(), ..next_epoch(map, mapping, primary) },
-                )
-            }));
-            continue;
-        };
-        if mapping.acting.len() == 2 && !mapping.acting.iter().all(|id| is_up(map, id)) {
-            // With two replicas, both have every committed record and both are needed for a write.
-            // The survivor continues alone; the other is backfilled when it returns.
-            changes
-                .push((pg as u16, PgMapping { acting: vec![primary], ..next_epoch(map, mapping, primary) }));
+        if let Some(next) = fail_over(map, mapping, &target_set) {
+            changes.push((pg as u16, next));
             continue;
         }
-        if !is_up(map, &mapping.primary) || map.nodes[&mapping.primary].incarnation != mapping.incarnation {
-            changes.push((pg as u16, next_epoch(map, mapping, primary)));
-            continue;
-        }
+        let Some(primary) = choose_primary(map, &mapping.acting, &target_set) else { continue };
         if mapping.last_acting != mapping.acting {
             continue;
         }
@@ -298,6 +280,43 @@ fn plan_with_targets(
         }
     }
     changes
+}
+
+/// Returns the next epoch of a PG that cannot continue in its present one, because a node is down
+/// or has restarted. The new primary is the first suitable node of `preference`.
+pub(crate) fn fail_over(map: &ClusterMap, mapping: &PgMapping, preference: &[NodeId]) -> Option<PgMapping> {
+    let Some(primary) = choose_primary(map, &mapping.acting, preference) else {
+        // The whole acting set is down. If its epoch was never activated, it committed nothing, and
+        // the PG can return to the last acting set.
+        let primary = choose_primary(map, &mapping.last_acting, &mapping.last_acting)?;
+        return Some(PgMapping { acting: mapping.last_acting.clone(), ..next_epoch(map, mapping, primary) });
+    };
+    if mapping.acting.len() == 2
+        && !mapping.acting.iter().all(|id| is_up(map, id))
+        && !waits_for_mirror(map, mapping)
+    {
+        // With two replicas, both have every committed record and both are needed for a write. The
+        // survivor continues alone; the other is backfilled when it returns.
+        return Some(PgMapping { acting: vec![primary], ..next_epoch(map, mapping, primary) });
+    }
+    let has_failed =
+        !is_up(map, &mapping.primary) || map.nodes[&mapping.primary].incarnation != mapping.incarnation;
+    has_failed.then(|| next_epoch(map, mapping, primary))
+}
+
+/// Whether the cluster is a *mirror*: two drives of one host, and no other node. Both vote and
+/// both store every PG. Neither continues without the other until the operator gives that up,
+/// so each always has every committed write.
+#[must_use]
+pub fn is_mirror(map: &ClusterMap) -> bool {
+    let members = map.nodes.iter().filter(|(_, node)| node.state != NodeState::Removed);
+    let mut hosts = members.map(|(id, _)| id.0 % NODE_ID_STRIDE);
+    matches!([hosts.next(), hosts.next(), hosts.next()], [Some(one), Some(other), None] if one == other)
+}
+
+/// Whether the PG is on both drives of a mirror, and so must not continue on one of them.
+fn waits_for_mirror(map: &ClusterMap, mapping: &PgMapping) -> bool {
+    is_mirror(map) && mapping.acting.iter().all(|id| map.nodes.get(id).is_some_and(Node::is_storage))
 }
 
 /// Returns the nodes that must catch up before the acting set can become `target_set`.

@@ -5,8 +5,10 @@
 //!
 //! 1. It has a Raft log, so it is a member already and simply rejoins.
 //! 2. It is empty, and so are all other initial nodes. Once all of them have responded, the one
-//!    with the lowest id initializes Raft with all of them as voters. The initial nodes are the
-//!    seed list, or nodes 1 to N if peers are discovered by broadcast or DNS.
+//!    with the lowest id initializes Raft with an odd number of them as voters. The leader adds the
+//!    others as learners, and places the PGs once all have registered. Each *initial host*
+//!    announces its initial nodes. These hosts are the seeds, or hosts 1 to N if peers are
+//!    discovered by broadcast or DNS. A host without seeds is the only one.
 //! 3. It is empty, and the cluster exists. It waits for the leader to add it as a learner.
 //! 4. It was a standalone server with data. It initializes Raft as the only voter, and the other
 //!    nodes join as in case 3.
@@ -19,11 +21,17 @@
 //! The same heartbeats reveal configuration mistakes (PG count, encryption keys), which stop the
 //! node before it writes anything.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    time::Duration,
+};
 
-use stria_placement::{MapError, Node, NodeId, VERSION_MAX};
+use stria_placement::{
+    ClusterMap, Location, MapError, Node, NodeId, NodeState, REPLICATION_FACTOR, VERSION_MAX,
+};
 
-use crate::{Heartbeat, MonoTime, PeerTable};
+use crate::{Heartbeat, MonoTime, PeerTable, RaftStatus, reachable_peers, settled_voters};
 
 /// How long a starting node waits for optional heartbeats before it proceeds without them.
 pub const PEER_WAIT: Duration = Duration::from_secs(2);
@@ -83,10 +91,16 @@ pub struct StartingNode {
     pub id: NodeId,
     /// The entry that the node will register in the cluster map, without its address.
     pub node: Node,
-    /// The configured seed addresses.
+    /// The id of the node's host.
+    pub host: NodeId,
+    /// The initial nodes of that host, which need not include this one.
+    pub host_initial_nodes: BTreeSet<NodeId>,
+    /// The address at which the node's own machine reaches the node port.
+    pub local_address: SocketAddr,
+    /// The configured seed addresses, one for each host.
     pub seeds: Vec<String>,
-    /// With discovery, nodes 1 to this number form the initial cluster. `None` with a seed list.
-    pub initial_nodes: Option<u16>,
+    /// With discovery, hosts 1 to this number form the initial cluster. `None` with a seed list.
+    pub initial_hosts: Option<u16>,
     /// The configured number of PGs.
     pub pg_count: u16,
     /// The ids of the node's root encryption keys.
@@ -109,8 +123,11 @@ impl StartingNode {
             }
             // With discovery, the wait for peers starts at the first search, because no peer can
             // respond before it.
-            let since =
-                if self.initial_nodes.is_some() { table.discovery_started_at } else { Some(self.started_at) };
+            let since = if self.initial_hosts.is_some() {
+                table.hosts.discovery_started_at
+            } else {
+                Some(self.started_at)
+            };
             let is_ready =
                 since.is_some_and(|at| self.have_all_responded(table) || now.duration_since(at) >= PEER_WAIT);
             return Ok(if is_ready {
@@ -122,25 +139,109 @@ impl StartingNode {
         self.check_identity(table)?;
         self.check_configuration(table)?;
         let voters = table.peers.values().find_map(|peer| peer.heartbeat.voters.as_ref());
-        let is_known_non_voter =
-            table.own_seed.is_some() && voters.is_some_and(|voters| !voters.contains(&self.id));
+        let is_host_known = table.hosts.own_seed.is_some()
+            || table.peers.values().any(|peer| peer.is_sibling() && peer.heartbeat.has_cluster);
+        let is_known_non_voter = is_host_known && voters.is_some_and(|voters| !voters.contains(&self.id));
         if !is_known_non_voter && !self.have_all_responded(table) {
             return Ok(BootstrapStep::WaitForPeers);
         }
         Ok(self.initial_voters(table, now).map_or(BootstrapStep::WaitForLeader, BootstrapStep::Initialize))
     }
 
-    /// Returns the number of nodes that must register before a new cluster places its PGs.
+    /// Returns the nodes that must register before a new cluster places its PGs, each with the id
+    /// of its host. Returns `None` unless all initial hosts are reachable and announce different
+    /// nodes.
     #[must_use]
-    pub fn initial_node_count(&self) -> usize {
-        if self.bootstraps_alone { 1 } else { self.initial_nodes.map_or(self.seeds.len(), usize::from) }
+    pub fn initial_nodes(&self, table: &PeerTable, now: MonoTime) -> Option<BTreeMap<NodeId, NodeId>> {
+        if self.bootstraps_alone {
+            return Some([(self.id, self.host)].into());
+        }
+        // Ignore unreachable peers, because they may have restarted under another id.
+        let remote = reachable_peers(&table.peers, now).filter(|(_, peer)| !peer.is_sibling());
+        let processes: BTreeMap<u64, &Heartbeat> =
+            remote.map(|(_, peer)| (peer.heartbeat.process_id, &*peer.heartbeat)).collect();
+        let announced = processes.values().map(|peer| (peer.host, &*peer.initial_nodes));
+        let (mut hosts, mut nodes) = (BTreeSet::new(), BTreeMap::new());
+        for (host, ids) in announced.chain([(self.host, &self.host_initial_nodes)]) {
+            if !self.is_initial_host(host) {
+                continue;
+            }
+            hosts.insert(host);
+            if ids.iter().any(|id| nodes.insert(*id, host).is_some()) {
+                return None;
+            }
+        }
+        let is_complete = hosts.len() >= self.initial_hosts.map_or(self.seeds.len(), usize::from);
+        (is_complete && !nodes.is_empty()).then_some(nodes)
     }
 
-    /// Returns the newest protocol version that all `voters` of a new cluster support. Returns
-    /// `None` unless this node is one of them, and all others report that no node has registered.
+    /// Returns the next initial node that this node, as the leader of a cluster without PG
+    /// mappings, must add as a learner. The supervisor adds none before the mappings exist.
     #[must_use]
-    pub fn initial_version(&self, table: &PeerTable, voters: &BTreeSet<NodeId>) -> Option<u16> {
-        let mut others = voters.iter().filter(|id| **id != self.id);
+    pub fn next_initial_learner(
+        &self,
+        table: &PeerTable,
+        raft: &RaftStatus,
+        now: MonoTime,
+    ) -> Option<NodeId> {
+        let initial = self.initial_nodes(table, now).filter(|_| raft.leader == Some(self.id))?;
+        initial.into_keys().find(|id| !raft.voters.contains(id) && !raft.learners.contains(id))
+    }
+
+    /// Whether this voter should wait for a heartbeat before it responds to Raft requests.
+    ///
+    /// If its data directory was restored from an old copy, its vote could undo committed entries.
+    /// A peer's heartbeat would show that. A sibling may have been restored with it, and so counts
+    /// only if no other host has a voter.
+    #[must_use]
+    pub fn awaits_first_heartbeat(
+        &self,
+        table: &PeerTable,
+        voters: &BTreeSet<NodeId>,
+        now: MonoTime,
+    ) -> bool {
+        let has_heartbeat = table.peers.values().any(|peer| !peer.is_sibling() || self.hosts_all(voters));
+        voters.len() > 1 && !has_heartbeat && now.duration_since(self.started_at) < PEER_WAIT
+    }
+
+    /// Returns the address to register in the cluster map, or `None` while it is unknown.
+    ///
+    /// That is the address at which other hosts have connected. A host with all voters must start
+    /// without them, and the supervisor corrects a loopback address later if needed.
+    #[must_use]
+    pub fn address(
+        &self,
+        table: &PeerTable,
+        map: &ClusterMap,
+        voters: &BTreeSet<NodeId>,
+    ) -> Option<SocketAddr> {
+        let own_seed = table.hosts.own_seed.as_ref().map(|own| own.resolved);
+        let known = table.hosts.external_address.or(own_seed.filter(|_| self.bootstraps_alone));
+        if known.is_some() || !self.hosts_all(voters) {
+            return known;
+        }
+        // Keep the address by which other hosts know this one, or knew it before a disaster.
+        let is_remote =
+            |(id, node): (&NodeId, &Node)| !id.belongs_to(self.host) && node.state != NodeState::Removed;
+        let is_known_to_others = map.generation.number > 0 || map.nodes.iter().any(is_remote);
+        let entry = map.nodes.get(&self.id).filter(|_| is_known_to_others);
+        let previous = entry.and_then(|node| node.address.parse().ok());
+        previous.or(own_seed).or(Some(self.local_address).filter(|_| self.is_seedless()))
+    }
+
+    /// Returns the newest protocol version that all initial nodes of a new cluster support. Returns
+    /// `None` unless this node is one of its `voters`, and all others report that no node has
+    /// registered.
+    #[must_use]
+    pub fn initial_version(
+        &self,
+        table: &PeerTable,
+        voters: &BTreeSet<NodeId>,
+        now: MonoTime,
+    ) -> Option<u16> {
+        let initial = self.initial_nodes(table, now).unwrap_or_default();
+        let responded = initial.keys().filter(|id| table.peers.contains_key(id));
+        let mut others = voters.iter().chain(responded).filter(|id| **id != self.id);
         let version = others.try_fold(VERSION_MAX, |version, id| {
             let peer = table.peers.get(id).filter(|peer| peer.heartbeat.nodes.is_empty())?;
             Some(version.min(peer.heartbeat.newest_version()))
@@ -153,7 +254,7 @@ impl StartingNode {
     /// # Errors
     /// If the data directory is another one or an outdated copy, or has other encryption keys.
     pub fn check_identity(&self, table: &PeerTable) -> Result<(), BootstrapError> {
-        let heartbeats = || table.peers.values().map(|peer| &peer.heartbeat);
+        let heartbeats = || table.peers.values().map(|peer| &*peer.heartbeat);
         if heartbeats().any(|peer| peer.nodes.contains_key(&self.id) && self.has_different_root_keys(peer)) {
             return Err(BootstrapError::KeyMismatch);
         }
@@ -173,7 +274,7 @@ impl StartingNode {
     fn check_configuration(&self, table: &PeerTable) -> Result<(), BootstrapError> {
         let cluster_exists = table.find_cluster_member().is_some();
         for (id, peer) in &table.peers {
-            let peer = &peer.heartbeat;
+            let peer = &*peer.heartbeat;
             if (peer.has_cluster || !cluster_exists) && self.has_different_root_keys(peer) {
                 return Err(BootstrapError::NewNodeKeyMismatch(*id));
             }
@@ -193,114 +294,113 @@ impl StartingNode {
     /// Returns the voters of the new cluster if this node has to initialize it. Returns `None` if
     /// that is another node's job, the cluster exists, or an initial node is unreachable.
     fn initial_voters(&self, table: &PeerTable, now: MonoTime) -> Option<BTreeSet<NodeId>> {
-        // Ignore unreachable peers, because they may have restarted under another id.
-        let mut voters = table.reachable(now);
-        voters.insert(self.id);
-        // With discovery, only nodes 1 to N are initial voters. A fixed set ensures that two sides
-        // of a partition cannot both bootstrap.
-        voters.retain(|id| self.initial_nodes.is_none_or(|last| id.0 <= last));
-        let is_complete = voters.len() >= self.initial_nodes.map_or(self.seeds.len(), usize::from);
-        (table.find_cluster_member().is_none() && is_complete && voters.first() == Some(&self.id))
-            .then_some(voters)
+        let initial = self.initial_nodes(table, now)?;
+        let reachable = table.reachable(now);
+        let is_complete = initial.keys().all(|id| *id == self.id || reachable.contains(id));
+        let is_first = initial.keys().next() == Some(&self.id);
+        (table.find_cluster_member().is_none() && is_complete && is_first).then(|| choose_voters(&initial))
     }
 
-    /// Whether every initial node has responded. With a seed list, one seed must be this node. With
+    /// With discovery, only hosts 1 to N are initial. A fixed set ensures that two sides of a
+    /// partition cannot both bootstrap.
+    fn is_initial_host(&self, host: NodeId) -> bool {
+        self.initial_hosts.is_none_or(|last| host.0 <= last)
+    }
+
+    /// Whether the options name no other host.
+    fn is_seedless(&self) -> bool {
+        self.seeds.is_empty() && self.initial_hosts.is_none()
+    }
+
+    /// Whether there are `voters`, and all belong to this node's host.
+    fn hosts_all(&self, voters: &BTreeSet<NodeId>) -> bool {
+        !voters.is_empty() && voters.iter().all(|id| id.belongs_to(self.host))
+    }
+
+    /// Whether every initial node has responded. With a seed list, one seed must be this host. With
     /// discovery, every discovered address must respond too, because it may have a duplicate node
     /// id.
     fn have_all_responded(&self, table: &PeerTable) -> bool {
-        let is_own = |address: &String| table.own_addresses.contains(address);
-        let has_responded =
-            |address: &String| is_own(address) || table.responsive_addresses.contains(address);
-        match self.initial_nodes {
-            Some(_) => {
-                self.missing_initial_nodes(table).is_empty() && table.discovered.keys().all(has_responded)
-            }
+        let is_own = |address: &String| table.hosts.own_addresses.contains(address);
+        let has_responded = |address: &String| is_own(address) || table.has_responded(address);
+        let have_hosts_responded = match self.initial_hosts {
+            Some(_) => table.hosts.discovered.keys().all(has_responded),
+            None if self.seeds.is_empty() => !self.host_initial_nodes.is_empty(),
             None => self.seeds.iter().any(is_own) && self.seeds.iter().all(has_responded),
-        }
+        };
+        have_hosts_responded && self.missing_initial_nodes(table).is_empty()
     }
 
-    /// Returns the initial nodes that have never responded. Empty with a seed list, where their ids
-    /// are not known in advance.
+    /// Returns the initial nodes that have never responded, as far as their ids are known. With
+    /// discovery, the id of a host stands for its nodes until it has announced them.
     #[must_use]
     pub fn missing_initial_nodes(&self, table: &PeerTable) -> Vec<NodeId> {
-        let initial = (1..=self.initial_nodes.unwrap_or(0)).map(NodeId);
-        initial.filter(|id| *id != self.id && !table.peers.contains_key(id)).collect()
+        let heartbeats = || table.peers.values().map(|peer| &*peer.heartbeat);
+        let is_awaited = |peer: &&Heartbeat| match self.initial_hosts {
+            Some(_) => self.is_initial_host(peer.host),
+            None => self.seeds.iter().any(|seed| table.hosts.processes.get(seed) == Some(&peer.process_id)),
+        };
+        let announced = heartbeats().filter(is_awaited).flat_map(|peer| peer.initial_nodes.iter());
+        let own = self.host_initial_nodes.iter().filter(|_| self.is_initial_host(self.host));
+        let nodes =
+            announced.chain(own).copied().filter(|id| *id != self.id && !table.peers.contains_key(id));
+        let hosts = (1..=self.initial_hosts.unwrap_or(0)).map(NodeId);
+        let hosts = hosts.filter(|host| *host != self.host && heartbeats().all(|peer| peer.host != *host));
+        nodes.chain(hosts).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
     /// Describes for the log what this node is waiting for: the `awaited` nodes, the addresses that
     /// do not respond, or else the most likely misconfiguration.
     #[must_use]
     pub fn describe_wait(&self, table: &PeerTable, awaited: &[NodeId]) -> String {
-        let with_error =
-            |address: &String| Some(format!("{address} ({})", table.connection_errors.get(address)?));
-        let addresses = self.seeds.iter().chain(table.discovered.keys()).filter_map(with_error);
+        let hosts = &table.hosts;
+        let with_error = |address: &String| Some(format!("{address} ({})", table.error_at(address)?));
+        let addresses = self.seeds.iter().chain(hosts.discovered.keys()).filter_map(with_error);
         let nodes = awaited.iter().map(|id| format!("node {id}"));
         let mut missing: Vec<String> =
-            table.discovery_error.iter().cloned().chain(nodes).chain(addresses).collect();
+            hosts.discovery_error.iter().cloned().chain(nodes).chain(addresses).collect();
         if missing.len() > LISTED_MAX {
             let more = missing.drain(LISTED_MAX..).count();
             missing.push(format!("and {more} more"));
         }
-        match &table.own_seed {
+        let remote = table.peers.values().filter(|peer| !peer.is_sibling());
+        let other_hosts = remote.map(|peer| peer.heartbeat.host).collect::<BTreeSet<_>>().len();
+        match &hosts.own_seed {
             _ if !missing.is_empty() => missing.join(", "),
-            None => "this node itself: none of the seeds is its address; check --node-listen".into(),
-            Some(own) if table.external_address.is_none() && !table.peers.is_empty() => {
+            None if !self.is_seedless() => {
+                "this node itself: none of the seeds is its address; check --node-listen".into()
+            }
+            Some(own) if hosts.external_address.is_none() && other_hosts > 0 => {
                 format!(
                     "an inbound connection: no peer reaches this node at {}; check --node-listen",
                     own.seed
                 )
             }
-            Some(_) if table.find_cluster_member().is_some() => {
+            _ if table.find_cluster_member().is_some() => {
                 "a Raft leader: a majority of the voters must be up".into()
             }
-            Some(_) if table.peers.len() + 1 < self.seeds.len() => {
-                "one node per seed: two seeds address the same node, or two nodes have the same --node-id"
+            _ if other_hosts + 1 < self.seeds.len() => {
+                "one host per seed: two seeds address the same host, or two hosts have the same --node-id"
                     .into()
             }
-            Some(_) => "the node with the lowest id, which bootstraps the cluster".into(),
+            _ => "the node with the lowest id, which bootstraps the cluster".into(),
         }
     }
+}
+
+/// Chooses the voters of a new cluster from its initial nodes and their hosts. They include the
+/// lowest id. The supervisor considers zones and racks once the nodes have registered them.
+fn choose_voters(initial: &BTreeMap<NodeId, NodeId>) -> BTreeSet<NodeId> {
+    // Both nodes of a mirror vote, because a single voter could continue alone.
+    if initial.len() < REPLICATION_FACTOR {
+        return initial.keys().copied().collect();
+    }
+    let entry = |(id, host): (&NodeId, &NodeId)| {
+        let location = Location { host: host.to_string(), ..Location::default() };
+        (*id, Node { location, is_up: true, ..Node::default() })
+    };
+    settled_voters(&ClusterMap { nodes: initial.iter().map(entry).collect(), ..ClusterMap::default() })
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::Peer;
-
-    #[test]
-    fn with_discovery_only_node_1_bootstraps_and_only_with_all_initial_nodes() {
-        let now = MonoTime::default();
-        let table = |ids: &[u16]| {
-            let peer = |id: &u16| (NodeId(*id), Peer::for_test(NodeId(*id), BTreeSet::new(), now));
-            PeerTable { peers: ids.iter().map(peer).collect(), ..PeerTable::default() }
-        };
-        let step = |id, table: &PeerTable| {
-            let node = StartingNode {
-                id: NodeId(id),
-                node: Node::default(),
-                seeds: Vec::new(),
-                initial_nodes: Some(3),
-                pg_count: 0,
-                key_ids: Vec::new(),
-                bootstraps_alone: false,
-                started_at: now,
-            };
-            node.next_step(table, now).expect("no conflict")
-        };
-        let initialize = BootstrapStep::Initialize([1, 2, 3].map(NodeId).into());
-        assert_eq!(step(1, &table(&[2, 3])), initialize);
-        assert_eq!(step(1, &table(&[2, 3, 4, 5])), initialize, "nodes 4 and 5 join later");
-        for (id, peers) in [(1, &[2, 4, 5][..]), (2, &[3, 4, 5]), (4, &[2, 3])] {
-            assert_eq!(step(id, &table(peers)), BootstrapStep::WaitForPeers, "node {id} with {peers:?}");
-        }
-        for (id, peers) in [(2, &[1, 3][..]), (4, &[1, 2, 3])] {
-            assert_eq!(step(id, &table(peers)), BootstrapStep::WaitForLeader, "node {id} with {peers:?}");
-        }
-        // A discovered address that has not responded may be a second node 1.
-        let mut table = table(&[2, 3]);
-        table.discovered.insert("10.0.0.9:7000".into(), now);
-        assert_eq!(step(1, &table), BootstrapStep::WaitForPeers);
-        table.responsive_addresses.insert("10.0.0.9:7000".into());
-        assert_eq!(step(1, &table), initialize);
-    }
-}
+mod tests;

@@ -53,6 +53,16 @@ pub fn keeps_quorum(mapping: &PgMapping, copies: &BTreeMap<NodeId, SurvivingCopy
         && mapping.acting.iter().filter(|id| copies.contains_key(id)).count() >= needed
 }
 
+/// Returns the PGs that have no quorum without the removed nodes. This is an estimate from the map
+/// alone, which assumes that all surviving replicas are intact.
+pub fn pgs_without_quorum(map: &ClusterMap) -> impl Iterator<Item = (u16, &PgMapping)> {
+    let intact = SurvivingCopy { last_seq: 1, is_complete: true, is_confirmed: true };
+    let survivors = map.nodes.keys().filter(|id| !is_removed(map, **id));
+    let copies: BTreeMap<NodeId, SurvivingCopy> = survivors.map(|id| (*id, intact)).collect();
+    let mappings = (0..).zip(map.pgs.iter().map(|mapping| &**mapping));
+    mappings.filter(move |(_, mapping)| has_lost_replica(map, mapping) && !keeps_quorum(mapping, &copies))
+}
+
 /// Returns the best copy of a PG: a complete one if there is any, and then the most advanced.
 #[must_use]
 pub fn best_survivor(

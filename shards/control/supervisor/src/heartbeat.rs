@@ -1,19 +1,19 @@
 //! Heartbeats: the message in which a node describes itself to its peers.
 //!
-//! Every node opens a control connection to every other node and sends a [`Heartbeat`] on it each
-//! [`HEARTBEAT_INTERVAL`]. The receiver responds with its own heartbeat. A peer is *reachable*
-//! while it has responded within [`HEARTBEAT_TIMEOUT`]. Reachability is local and directional: it
-//! says that requests from this node to the peer work. Whether a node is *up* is a cluster-wide
-//! fact in the cluster map, which only the Raft leader's supervisor changes.
+//! Every host opens a control connection to every other host, and sends the [`Heartbeat`]s of all
+//! its nodes on it each [`HEARTBEAT_INTERVAL`]. The receiver responds with those of its own nodes.
+//! *Siblings*, the nodes of one process, exchange theirs in memory. A peer is *reachable* while it
+//! has responded within [`HEARTBEAT_TIMEOUT`]. Reachability is local and directional: it says that
+//! requests from this node to the peer work. Whether a node is *up* is a cluster-wide fact in the
+//! cluster map, which only the Raft leader's supervisor changes.
 //!
-//! The first exchange on a connection also serves as the handshake, in which both sides check the
-//! protocol version and that they belong to the same cluster. Later heartbeats carry the inputs of
-//! failure detection, clock checks and metadata integrity checks, so none of these needs a message
-//! of its own. Heartbeats are sent as JSON and are never stored.
+//! A node checks in each heartbeat that the peer has a compatible protocol version and belongs to
+//! the same cluster. Heartbeats also carry the inputs of failure detection, clock checks and
+//! metadata integrity checks, so none of these needs a message of its own. They are sent as JSON
+//! and are never stored.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
     sync::Arc,
     time::Duration,
 };
@@ -28,17 +28,27 @@ pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// A peer that has not responded to a heartbeat for this long is unreachable.
 pub const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A node's description of itself and of its view of the cluster.
+/// A node's description of itself and of its view of the cluster. The fields that serialization
+/// skips are sent once for all nodes of a host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Heartbeat {
-    /// The sender's node id. The receiver checks it against the connection's TLS certificate.
+    /// The sender's node id.
     pub node: NodeId,
+    /// The id of the sender's host, which the connection's TLS certificate proves.
+    #[serde(skip)]
+    pub host: NodeId,
+    /// The nodes with which the sender's host takes part in a bootstrap, even if they are still
+    /// starting.
+    #[serde(skip)]
+    pub initial_nodes: Arc<BTreeSet<NodeId>>,
     /// The oldest cluster protocol version that the sender supports.
+    #[serde(skip)]
     pub protocol_version: u16,
-    /// A random id of the sending process, by which a node recognizes a connection to itself.
+    /// A random id of the sending process, by which a host recognizes a connection to itself.
+    #[serde(skip)]
     pub process_id: u64,
-    /// The sender's incarnation, which increases with every process start.
+    /// The sender's incarnation, which increases with every start of the node.
     pub incarnation: u64,
     /// The unique id of the sender's data directory; empty if it has none yet.
     pub store: String,
@@ -55,29 +65,25 @@ pub struct Heartbeat {
     /// The sender's storage and replication statistics.
     pub stats: NodeStats,
     /// The sender's wall clock, in milliseconds since the Unix epoch.
+    #[serde(skip)]
     pub clock_ms: Option<u64>,
     /// The sender's estimate of the cluster time, in milliseconds since the Unix epoch.
+    #[serde(skip)]
     pub cluster_time_ms: Option<u64>,
     /// Digests of the sender's metadata, for detecting divergence.
     pub digests: StateDigests,
     /// Whether the file system that holds the sender's metadata is full.
     pub is_metadata_full: bool,
     /// The peers that currently respond to the sender's heartbeats.
+    #[serde(skip)]
     pub reachable: BTreeSet<NodeId>,
     /// The Raft voters. Set only if the sender is the leader and has a quorum.
     pub voters: Option<BTreeSet<NodeId>>,
-    /// Whether the sender finds its peers by broadcast or DNS instead of a seed list.
-    pub uses_discovery: bool,
-    /// The address at which peers should connect to the sender, if it knows one.
-    pub advertised_address: Option<String>,
-    /// Set only in the handshake: the listening end of the connection, as the sender sees it.
-    /// Behind NAT, the two sides see different addresses.
-    pub listener_address: Option<SocketAddr>,
-    /// The nodes in the sender's copy of the cluster map. After the handshake, a request omits
-    /// them, and so does a response if they have not changed on that connection.
+    /// The nodes in the sender's copy of the cluster map.
+    #[serde(skip)]
     pub nodes: Arc<BTreeMap<NodeId, Node>>,
-    /// The newest protocol version that the sender supports. Binaries of version 10 omit it.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    /// The newest protocol version that the sender supports; `None` means `protocol_version`.
+    #[serde(skip)]
     pub version_max: Option<u16>,
     /// The sender's generation of the cluster; `None` for the first.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -88,11 +94,6 @@ pub struct Heartbeat {
     /// The protocol version whose automatic finalization the operator has suspended, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub upgrade_hold: Option<u16>,
-    /// In a response, the revision of the responder's `nodes`, which its process counts up. In a
-    /// request, the last revision received. A response with the same revision omits `nodes`.
-    /// Binaries of version 10 ignore it, and so always send and receive all nodes.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub nodes_revision: Option<u64>,
 }
 
 impl Heartbeat {
@@ -127,7 +128,7 @@ pub struct NodeStats {
     /// For how many milliseconds a core has not run; `None` while all cores do.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stalled_ms: Option<u64>,
-    /// The latest heartbeat round trip to the nearest peer, in microseconds; `None` without peers.
+    /// The latest heartbeat round trip to the nearest other host, in microseconds, if there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub round_trip_us: Option<u64>,
     /// Number of this node's PG replicas that are still being backfilled.
@@ -151,11 +152,11 @@ pub struct NodeStats {
 }
 
 impl NodeStats {
-    /// Adds the round trip to the nearest of `peers`. It is long only if this node's own link is
-    /// slow, or those of all its peers.
+    /// Adds the round trip to the nearest of `peers` that is on another host. It is long only if
+    /// this host's own link is slow, or those of all others.
     #[must_use]
     pub fn with_round_trip(self, peers: &Peers, now: MonoTime) -> Self {
-        let nearest = reachable_peers(peers, now).map(|(_, peer)| peer.round_trip).min();
+        let nearest = reachable_peers(peers, now).filter_map(|(_, peer)| peer.round_trip).min();
         Self { round_trip_us: nearest.map(|time| time.as_micros() as u64), ..self }
     }
 
@@ -183,36 +184,58 @@ impl NodeStats {
 #[derive(Clone, Debug)]
 pub struct Peer {
     /// The peer's latest heartbeat.
-    pub heartbeat: Heartbeat,
+    pub heartbeat: Arc<Heartbeat>,
     /// The time at which that heartbeat arrived.
     pub last_seen: MonoTime,
-    /// The time from the request to that response.
-    pub round_trip: Duration,
+    /// The time from the request to that response; `None` for a sibling.
+    pub round_trip: Option<Duration>,
+    /// Whether the peer has stopped, or has been rejected, since that heartbeat.
+    pub is_withdrawn: bool,
     /// The peer's wall clock; `None` if the round trip was too slow for a reliable reading.
     pub clock: Option<ClockOffset>,
     /// The peer's estimate of the cluster time; `None` if it has none or the reading is unreliable.
     pub cluster_time: Option<ClockOffset>,
 }
 
-/// All peers that have responded since this process started, whether or not they still do.
+/// All peers that have responded since this node started, whether or not they still do.
 pub type Peers = BTreeMap<NodeId, Peer>;
 
 impl Peer {
     /// Records the response to a heartbeat that this node sent at `sent_at`.
     #[must_use]
-    pub fn new(heartbeat: Heartbeat, sent_at: MonoTime, now: MonoTime) -> Self {
+    pub fn new(heartbeat: impl Into<Arc<Heartbeat>>, sent_at: MonoTime, now: MonoTime) -> Self {
+        let heartbeat = heartbeat.into();
         // If this process was paused, the clock readings in the response may be arbitrarily old.
         let round_trip = now.duration_since(sent_at);
         let is_fresh = round_trip <= HEARTBEAT_TIMEOUT;
         let offset = |reading: Option<u64>| reading.filter(|_| is_fresh).map(|ms| ClockOffset::of(ms, now));
         let (clock, cluster_time) = (offset(heartbeat.clock_ms), offset(heartbeat.cluster_time_ms));
-        Self { heartbeat, last_seen: now, round_trip, clock, cluster_time }
+        Self {
+            heartbeat,
+            last_seen: now,
+            round_trip: Some(round_trip),
+            is_withdrawn: false,
+            clock,
+            cluster_time,
+        }
     }
 
-    /// Whether the peer has responded within [`HEARTBEAT_TIMEOUT`].
+    /// Records the heartbeat of another node of this process.
+    #[must_use]
+    pub fn sibling(heartbeat: impl Into<Arc<Heartbeat>>, now: MonoTime) -> Self {
+        Self { round_trip: None, ..Self::new(heartbeat, now, now) }
+    }
+
+    /// Whether the peer runs in this process.
+    #[must_use]
+    pub fn is_sibling(&self) -> bool {
+        self.round_trip.is_none()
+    }
+
+    /// Whether the peer has responded within [`HEARTBEAT_TIMEOUT`], and is not withdrawn.
     #[must_use]
     pub fn is_reachable(&self, now: MonoTime) -> bool {
-        now.duration_since(self.last_seen) < HEARTBEAT_TIMEOUT
+        !self.is_withdrawn && now.duration_since(self.last_seen) < HEARTBEAT_TIMEOUT
     }
 
     #[cfg(test)]
@@ -221,7 +244,7 @@ impl Peer {
     }
 }
 
-/// Returns the peers that have responded within [`HEARTBEAT_TIMEOUT`].
+/// Returns the peers that are reachable.
 pub fn reachable_peers(peers: &Peers, now: MonoTime) -> impl Iterator<Item = (NodeId, &Peer)> {
     peers.iter().filter(move |(_, peer)| peer.is_reachable(now)).map(|(id, peer)| (*id, peer))
 }
@@ -276,17 +299,13 @@ mod tests {
     #[test]
     fn heartbeats_keep_their_encoding() {
         let json = concat!(
-            r#"{"node":1,"protocol_version":2,"process_id":3,"incarnation":4,"store":"s","pg_count":8,"#,
+            r#"{"node":1,"incarnation":4,"store":"s","pg_count":8,"#,
             r#""key_ids":["k"],"root_credentials_hash":5,"has_cluster":true,"is_serving":true,"#,
             r#""stats":{"flush_us":1,"pgs_backfilling":2,"lagging_replicas":3,"is_full":true,"#,
-            r#""used_bytes":4,"lag_records":5,"corrupt_replicas":6},"clock_ms":6,"cluster_time_ms":7,"#,
-            r#""digests":[null,{"index":8,"hash":9}],"is_metadata_full":true,"reachable":[2],"voters":[1],"#,
-            r#""uses_discovery":true,"advertised_address":"a:1","listener_address":"127.0.0.1:1","nodes":{}}"#,
+            r#""used_bytes":4,"lag_records":5,"corrupt_replicas":6},"#,
+            r#""digests":[null,{"index":8,"hash":9}],"is_metadata_full":true,"voters":[1],"upgrade_hold":11}"#,
         );
         let heartbeat: Heartbeat = serde_json::from_str(json).expect("decodes");
-        assert_eq!(serde_json::to_string(&heartbeat).expect("encodes"), json);
-        let json = json.replace("{}}", r#"{},"version_max":11,"upgrade_hold":11,"nodes_revision":4}"#);
-        let heartbeat: Heartbeat = serde_json::from_str(&json).expect("decodes");
         assert_eq!(serde_json::to_string(&heartbeat).expect("encodes"), json);
     }
 }

@@ -19,6 +19,7 @@ mod lock_leases;
 mod partial_partition;
 mod peer_table;
 mod phi_accrual;
+mod planner;
 mod raft;
 pub mod redundancy;
 mod slow_nodes;
@@ -32,7 +33,7 @@ pub use heartbeat::{
     HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, Heartbeat, NodeStats, Peer, Peers, node_stats, reachable_peers,
 };
 pub use hot_spots::CallLoad;
-pub use peer_table::{OwnSeedAddress, PeerTable};
+pub use peer_table::{HostTable, OwnSeedAddress, PeerTable};
 pub use raft::{MembershipChange, RaftFailure, RaftStatus, StateDigest, StateDigests, TransportError};
 pub use supervisor::{
     BUCKET_DELETION_TIMEOUT, DownReason, ExitReason, Observations, Supervisor, SupervisorCommand,

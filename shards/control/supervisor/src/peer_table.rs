@@ -3,13 +3,14 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
+    sync::Arc,
 };
 
 use stria_placement::{ClusterMap, NodeId, NodeState};
 
 use crate::{MonoTime, Peers, reachable_peers};
 
-/// The seed address that turned out to be this node's own.
+/// The seed address that turned out to be this host's own.
 #[derive(Clone, Debug)]
 pub struct OwnSeedAddress {
     /// The address as configured, which may contain a host name.
@@ -18,21 +19,30 @@ pub struct OwnSeedAddress {
     pub resolved: SocketAddr,
 }
 
-/// Everything that the control connections have learned about other nodes and their addresses.
+/// Everything that one node has learned about other nodes, on its own host and on others.
 #[derive(Clone, Debug, Default)]
 pub struct PeerTable {
-    /// The latest heartbeat of each peer.
+    /// The latest heartbeat of each peer that this node has admitted.
     pub peers: Peers,
-    /// The seed that addresses this node itself, once a connection has revealed it.
+    /// For each connected process, by its id, the reason why this node rejects one of its nodes.
+    pub rejections: BTreeMap<u64, String>,
+    /// The addresses of the hosts. All nodes of a host share this part.
+    pub hosts: Arc<HostTable>,
+}
+
+/// Everything that a host has learned about its own address and those of other hosts.
+#[derive(Clone, Debug, Default)]
+pub struct HostTable {
+    /// The seed that addresses this host itself, once a connection has revealed it.
     pub own_seed: Option<OwnSeedAddress>,
-    /// All dialed addresses that turned out to be this node's own.
+    /// All dialed addresses that turned out to be this host's own.
     pub own_addresses: BTreeSet<String>,
-    /// The address at which peers have connected to this node. It is more reliable than the address
+    /// The address at which peers have connected to this host. It is more reliable than the address
     /// in [`Self::own_seed`], which comes from resolving a host name locally and may be a loopback
     /// address.
     pub external_address: Option<SocketAddr>,
-    /// The addresses at which a peer has responded.
-    pub responsive_addresses: BTreeSet<String>,
+    /// The id of the process that last responded at each address of another host.
+    pub processes: BTreeMap<String, u64>,
     /// Candidate addresses from broadcast or DNS discovery, with the time each was last reported.
     pub discovered: BTreeMap<String, MonoTime>,
     /// When the first broadcast was sent or the first DNS lookup finished; `None` until then, and
@@ -58,6 +68,22 @@ impl PeerTable {
         let members =
             map.nodes.iter().filter(|(_, node)| node.state != NodeState::Removed).map(|(id, _)| *id);
         members.filter(|id| *id != local && !reachable.contains(id)).collect()
+    }
+
+    /// Whether a node at `address` has responded, and this node rejects none that runs there.
+    #[must_use]
+    pub fn has_responded(&self, address: &str) -> bool {
+        self.hosts.processes.get(address).is_some_and(|process_id| {
+            !self.rejections.contains_key(process_id)
+                && self.peers.values().any(|peer| peer.heartbeat.process_id == *process_id)
+        })
+    }
+
+    /// Returns why `address` is not connected, or why a node that runs there is rejected.
+    #[must_use]
+    pub fn error_at(&self, address: &str) -> Option<&String> {
+        let rejection = || self.rejections.get(self.hosts.processes.get(address)?);
+        self.hosts.connection_errors.get(address).or_else(rejection)
     }
 
     /// Returns a peer that already belongs to a cluster, if there is one.

@@ -17,9 +17,9 @@
 //!    its replicas are rebuilt elsewhere.
 //! 7. Flag a slow node, or clear that flag.
 //!
-//! The supervisor keeps only timers. It derives each command from the current state, so a command
-//! that fails is returned again by a later tick, and a new leader needs no handover. A stale leader
-//! is harmless, because commands take effect only through Raft.
+//! The supervisor keeps only timers and caches. It derives each command from the current state, so
+//! a command that fails is returned again by a later tick, and a new leader needs no handover. A
+//! stale leader is harmless, because commands take effect only through Raft.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,9 +29,7 @@ use std::{
 
 use stria_base::{BucketId, BucketState, BucketStates};
 use stria_locks::{LockChange, Locks};
-use stria_placement::{
-    ClusterMap, MapChange, Node, NodeId, NodeState, RebalanceLimits, TargetSetCache, initial_mappings,
-};
+use stria_placement::{ClusterMap, MapChange, Node, NodeId, NodeState, RebalanceLimits, initial_mappings};
 
 use crate::{
     HEARTBEAT_TIMEOUT, MembershipChange, MonoTime, NodeStats, Peers, RaftFailure, RaftStatus, clock,
@@ -40,8 +38,8 @@ use crate::{
     node_stats,
     partial_partition::{PartialPartitionDetector, connectivity},
     phi_accrual::PhiAccrual,
+    planner::Planner,
     reachable_peers,
-    redundancy::unavailable_pgs,
     slow_nodes::{SlowFlagChange, SlowNodeDetector, hung_node, is_storage_node, write_latencies},
     voters::{next_membership_change, next_removal},
 };
@@ -190,11 +188,11 @@ pub enum DownReason {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ExitReason {
     /// The drive with the Raft log failed.
-    #[error("Raft storage failed: {0}. Shutting down. Repair the metadata drive, then restart the node")]
+    #[error("Raft storage failed: {0}. The node stops; check the drive with its metadata")]
     RaftStorageFailed(String),
     /// The node has been removed from the cluster.
     #[error(
-        "this node was removed from the cluster. Shutting down. Its objects are on other nodes, so its data directory can be deleted"
+        "this node was removed from the cluster, and stops. Its objects are on other nodes, so its data directory can be deleted"
     )]
     Removed,
 }
@@ -236,7 +234,7 @@ pub struct Supervisor {
     unavailable: Vec<u16>,
     /// The heartbeat history of each peer. Followers keep it too, for when they are elected.
     heartbeats: BTreeMap<NodeId, PhiAccrual>,
-    target_sets: TargetSetCache,
+    planner: Planner,
     timers: LeaderTimers,
 }
 
@@ -253,7 +251,7 @@ impl Supervisor {
             full_at: BTreeMap::new(),
             unavailable: Vec::new(),
             heartbeats: BTreeMap::new(),
-            target_sets: TargetSetCache::default(),
+            planner: Planner::default(),
             timers: LeaderTimers::default(),
         }
     }
@@ -358,7 +356,8 @@ impl Supervisor {
             };
             let change = |is_up| MapChange::SetLiveness { node: *id, incarnation: node.incarnation, is_up };
             match liveness {
-                Liveness::Up if !node.is_up => Some((change(true), None)),
+                // The last heartbeat of a stopped node may still look recent.
+                Liveness::Up if !node.is_up && !node.has_stopped => Some((change(true), None)),
                 // The node has completed a graceful shutdown, so peering must stop waiting for it.
                 Liveness::Down(_) if node.is_stopping => Some((change(false), None)),
                 Liveness::Down(reason) if node.is_up => {
@@ -408,8 +407,8 @@ impl Supervisor {
         }
         let may_rebalance = !map.rebalance_paused && self.is_membership_stable(now);
         let limits = if may_rebalance { self.config.rebalance_limits } else { RebalanceLimits::NONE };
-        let mappings = self.target_sets.plan_changes(map, limits, full);
-        (!mappings.is_empty()).then_some(MapChange::SetMappings(mappings))
+        let mappings = self.planner.plan_changes(map, limits, full);
+        (!mappings.is_empty()).then(|| MapChange::SetMappings(mappings.to_vec()))
     }
 
     /// Returns the nodes that are full, or were full within the cooldown.
@@ -459,7 +458,7 @@ impl Supervisor {
     fn availability_change(&mut self, map: &ClusterMap, now: MonoTime) -> Option<SupervisorEvent> {
         let pgs = self
             .is_membership_stable(now)
-            .then(|| unavailable_pgs(map))
+            .then(|| self.planner.unavailable_pgs(map).to_vec())
             .filter(|pgs| *pgs != self.unavailable)?;
         self.unavailable.clone_from(&pgs);
         Some(SupervisorEvent::UnavailablePgs(pgs))

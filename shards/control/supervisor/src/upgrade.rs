@@ -44,6 +44,7 @@ pub fn nodes_to_upgrade(map: &ClusterMap, peers: &Peers, local: NodeId, now: Mon
 /// An action that the caller of [`Finalizer::next_step`] must perform. It is returned again if it
 /// fails.
 #[derive(Debug, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "a step is executed at once, and never stored")]
 pub enum UpgradeStep {
     /// Durably record that this version is on hold.
     Hold(u16),

@@ -3,7 +3,8 @@
 //! A new node is first added as a learner, so that it has the metadata before it registers in the
 //! cluster map. Learners are promoted so that the number of voters is odd, because an even number
 //! tolerates no more failures than the odd number below it. There are at most [`VOTERS_MAX`]
-//! voters, since every metadata change waits for a majority of them.
+//! voters, since every metadata change waits for a majority of them. The exception is a
+//! [mirror](is_mirror), whose two nodes both vote.
 //!
 //! If nodes share zones, voters are chosen so that a majority survives the loss of any one zone.
 //! With an odd number `n` of voters, a zone may have at most `n / 2` of them, and the largest
@@ -18,6 +19,7 @@ use std::collections::BTreeSet;
 
 use stria_placement::{
     ClusterMap, DomainLevel, FailureDomains, MapChange, Node, NodeId, NodeState, REPLICATION_FACTOR,
+    is_mirror,
 };
 
 use crate::{Heartbeat, MembershipChange, MonoTime, Peers, RaftStatus};
@@ -72,13 +74,13 @@ pub(crate) fn next_membership_change(
         return Some(MembershipChange::Remove(*id));
     }
 
-    let to_next_odd = if is_even { 1 } else { 2 };
+    let to_promote = if is_even || is_mirror(map) { 1 } else { 2 };
     if let Some(voters) = voters_across_domains(map, raft) {
         if voters != raft.voters && has_reachable_majority(&voters) {
             return Some(MembershipChange::ReplaceVoters(voters));
         }
-    } else if promotable.len() >= to_next_odd && raft.voters.len() + to_next_odd <= VOTERS_MAX {
-        return Some(MembershipChange::Promote(promotable[..to_next_odd].to_vec()));
+    } else if promotable.len() >= to_promote && raft.voters.len() + to_promote <= VOTERS_MAX {
+        return Some(MembershipChange::Promote(promotable[..to_promote].to_vec()));
     }
 
     let is_member = |id: &NodeId| raft.voters.contains(id) || raft.learners.contains(id);
@@ -270,6 +272,15 @@ mod tests {
             Some(MembershipChange::AddLearner(NodeId(3))),
             "it started again"
         );
+    }
+
+    #[test]
+    fn both_drives_of_a_mirror_vote() {
+        let (voters, learners) = ([NodeId(1)].into(), [NodeId(257)].into());
+        let raft = RaftStatus { voters, learners, ..RaftStatus::default() };
+        let mirror = cluster(&[(1, true), (257, true)]);
+        let change = next_membership_change(&mirror, &raft, &Peers::new(), MonoTime::default());
+        assert_eq!(change, Some(MembershipChange::Promote(vec![NodeId(257)])));
     }
 
     #[test]

@@ -324,6 +324,8 @@ pub struct Found {
     pub pin: Option<Pin>,
     /// The node that holds the pin, or 0 for this node.
     pub pin_node: u16,
+    /// The incarnation of `pin_node`. A restart frees all pins of a node.
+    pub pin_incarnation: u64,
 }
 
 /// A body as returned by its owner core.
@@ -344,7 +346,7 @@ pub enum FoundBody {
 }
 
 /// Keeps a body's space from being reused while it is read.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Pin {
     /// Pins one body.
     Data(DataId),

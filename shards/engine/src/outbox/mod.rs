@@ -134,9 +134,13 @@ impl Outbox {
     /// Whether changes of `bucket` may cause events, so that writes should name their [`Cause`].
     #[must_use]
     pub fn has_listeners(&self, bucket: BucketId) -> bool {
-        let has_events =
-            |rules: &Arc<BucketRules>| !rules.notifications.is_empty() || rules.change_feed.is_some();
-        self.rules.borrow().get(&bucket).is_some_and(has_events) || self.watches.borrow().contains(bucket)
+        self.rules.borrow().get(&bucket).is_some_and(|rules| rules.has_events()) || self.is_watched(bucket)
+    }
+
+    /// Whether a client is watching the events of `bucket` on this shard.
+    #[must_use]
+    pub fn is_watched(&self, bucket: BucketId) -> bool {
+        self.watches.borrow().contains(bucket)
     }
 
     pub(crate) fn is_replicated(&self, bucket: BucketId) -> bool {

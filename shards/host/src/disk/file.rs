@@ -2,17 +2,33 @@
 
 use std::{cell::Cell, io, rc::Rc};
 
-use stria_env::{Durability, disk::BLOCK_BYTES, sync::Semaphore};
-use stria_runtime::{File, SlabBuf};
+use stria_env::{Durability, Env, disk::BLOCK_BYTES, sync::Semaphore};
+use stria_runtime::{File, FileHandle, SlabBuf};
 
 use super::{Caching, DurableMethod};
+use crate::env::LinuxEnv;
 
 /// Percentage of a file system that volumes leave free. A full file system slows every allocation,
 /// and the operator needs free space to recover.
 const RESERVE_PERCENT: u64 = 5;
 
+/// The age at which a shard reads the free space of its file system again, in nanoseconds.
+const SPACE_AGE_NS_MAX: u64 = 1_000_000_000;
+
+/// Returns the number of bytes by which `file` may grow. Blocks.
+fn growable_bytes(file: &FileHandle) -> u64 {
+    // A file system that does not report its free space counts as full.
+    let (free, total) = file.file_system_bytes().unwrap_or((0, 0));
+    free.saturating_sub(total / 100 * RESERVE_PERCENT) / BLOCK_BYTES * BLOCK_BYTES
+}
+
 pub(super) struct FileVolume {
     file: File,
+    env: LinuxEnv,
+    /// The last result of [`growable_bytes`], for a shard that must not block.
+    growable_bytes: Rc<Cell<u64>>,
+    /// When that was requested; `u64::MAX` while a request is pending.
+    measured_at_ns: Rc<Cell<u64>>,
     pub(super) is_device: bool,
     len_bytes: Cell<u64>,
     growing: Rc<Semaphore>,
@@ -21,15 +37,48 @@ pub(super) struct FileVolume {
 }
 
 impl FileVolume {
-    pub(super) fn new(file: File, caching: Caching, durable: DurableMethod) -> io::Result<Self> {
-        Ok(Self {
-            is_device: file.is_device()?,
-            len_bytes: Cell::new(file.len_bytes()? / BLOCK_BYTES * BLOCK_BYTES),
+    pub(super) async fn new(
+        env: &LinuxEnv,
+        file: File,
+        caching: Caching,
+        durable: DurableMethod,
+    ) -> io::Result<Self> {
+        let handle = FileHandle::clone(&file);
+        let (is_device, len_bytes) = env.run_blocking(move || (handle.is_device(), handle.len_bytes())).await;
+        let volume = Self {
             file,
+            env: env.clone(),
+            growable_bytes: Rc::default(),
+            measured_at_ns: Rc::default(),
+            is_device: is_device?,
+            len_bytes: Cell::new(len_bytes? / BLOCK_BYTES * BLOCK_BYTES),
             growing: Semaphore::new(1),
             durable,
             caching,
-        })
+        };
+        volume.measure_space().await;
+        Ok(volume)
+    }
+
+    pub(super) fn into_file(self) -> File {
+        self.file
+    }
+
+    fn run_blocking<T: Send + 'static, W: FnOnce(&FileHandle) -> T + Send + 'static>(
+        &self,
+        work: W,
+    ) -> impl Future<Output = T> + use<T, W> {
+        let (env, file) = (self.env.clone(), FileHandle::clone(&self.file));
+        async move { env.run_blocking(move || work(&file)).await }
+    }
+
+    /// Reads and remembers the number of bytes by which the file may grow.
+    fn measure_space(&self) -> impl Future<Output = u64> + use<> {
+        let (measuring, last) = (self.run_blocking(growable_bytes), self.growable_bytes.clone());
+        async move {
+            last.set(measuring.await);
+            last.get()
+        }
     }
 
     pub(super) fn describe(&self) -> &'static str {
@@ -68,11 +117,21 @@ impl FileVolume {
         self.len_bytes.get()
     }
 
+    /// On a host with several drives, the result may be outdated until a moment after the call.
     pub(super) fn len_bytes_max(&self) -> u64 {
-        // A file system that does not report its free space counts as full.
-        let (free, total) = self.file.file_system_bytes().unwrap_or((0, 0));
-        let max = self.len_bytes() + free.saturating_sub(total / 100 * RESERVE_PERCENT);
-        max - max % BLOCK_BYTES
+        if self.env.drive().is_none() {
+            return self.len_bytes() + growable_bytes(&self.file);
+        }
+        let (now_ns, measured_at_ns) = (self.env.runtime().now_ns(), self.measured_at_ns.clone());
+        if now_ns.saturating_sub(measured_at_ns.get()) >= SPACE_AGE_NS_MAX {
+            measured_at_ns.set(u64::MAX);
+            let measuring = self.measure_space();
+            self.env.spawn(async move {
+                measuring.await;
+                measured_at_ns.set(now_ns);
+            });
+        }
+        self.len_bytes() + self.growable_bytes.get()
     }
 
     pub(super) async fn grow(&self, bytes: u64) -> io::Result<()> {
@@ -81,7 +140,7 @@ impl FileVolume {
         if bytes <= from {
             return Ok(());
         }
-        if bytes > self.len_bytes_max() {
+        if bytes - from > self.measure_space().await {
             return Err(io::ErrorKind::StorageFull.into());
         }
         let bytes = bytes.next_multiple_of(BLOCK_BYTES);
@@ -89,10 +148,11 @@ impl FileVolume {
         if reserved.is_err() {
             // A failed allocation keeps what it got, possibly all remaining space. Truncating
             // releases it.
-            self.file.truncate(from)?;
+            self.run_blocking(move |file| file.truncate(from)).await?;
             return reserved.map_err(as_storage_full);
         }
         self.len_bytes.set(bytes);
+        self.growable_bytes.update(|growable| growable.saturating_sub(bytes - from));
         Ok(())
     }
 
@@ -108,7 +168,7 @@ impl FileVolume {
     }
 
     pub(super) async fn prepare(&self, offset: u64, bytes: u64) -> io::Result<()> {
-        if self.file.is_written(offset, bytes) {
+        if self.run_blocking(move |file| file.is_written(offset, bytes)).await {
             return Ok(());
         }
         self.file.zero_fill(offset, bytes).await?;
@@ -117,7 +177,7 @@ impl FileVolume {
 
     pub(super) async fn fill_holes(&self, bytes: u64) {
         let len = self.len_bytes();
-        if bytes > 0 && self.len_bytes_max().saturating_sub(len) >= bytes {
+        if bytes > 0 && self.measure_space().await >= bytes {
             // File systems without `fallocate` are still usable.
             let _ = self.file.fallocate(0, len).await;
         }

@@ -13,13 +13,15 @@ mod file;
 
 use std::{future::Future, io, path::Path, rc::Rc};
 
+use futures_util::future::Either;
 use stria_env::{Disk, Durability, disk::BLOCK_BYTES};
 use stria_nvme::{Drive, Namespace, WriteCache, is_nvme_path, sysfs::BlockDevice};
-use stria_runtime::{ActiveBackend, Core, SlabBuf};
+use stria_runtime::{ActiveBackend, FileHandle, SlabBuf};
 
 use self::file::FileVolume;
 pub use crate::volume_file::Caching;
 use crate::{
+    drive::DriveIo,
     env::LinuxEnv,
     io_queue::{IoKind, IoQueue, IoStats},
     volume_file,
@@ -50,40 +52,77 @@ enum Backend {
 }
 
 impl Backend {
-    async fn open(core: &Core, path: &Path, options: DiskOptions) -> io::Result<Self> {
+    async fn open(env: &LinuxEnv, path: &Path, options: DiskOptions) -> io::Result<Self> {
+        let (core, owned_path) = (env.runtime(), path.to_owned());
         if is_nvme_path(path) {
-            let namespace = Namespace::open(path)?;
+            let namespace = env.run_blocking(move || Namespace::open(&owned_path)).await?;
             let bytes = namespace.info().bytes / BLOCK_BYTES * BLOCK_BYTES;
-            return Ok(Self::Drive(Drive::nvme(core, namespace)?, bytes));
+            return Ok(Self::Drive(Drive::nvme(core, namespace).await?, bytes));
         }
-        let (file, caching) = volume_file::open(core, path, options.create).await?;
-        // The lock tells the next process that our writes may still be in flight (see the server's
-        // `wait_for_last_writes`). File systems without `flock` do not get this protection.
-        let _ = file.lock_shared();
-        let device = BlockDevice::of(path);
-        // An unknown device gets a flush, which is always safe.
-        let durable = options.durable.unwrap_or(match &device {
-            Some(device) if device.has_durable_writes() => DurableMethod::Dsync,
-            _ => DurableMethod::WriteFlush,
-        });
-        let can_poll = caching == Caching::Direct && core.backend() != ActiveBackend::Epoll;
-        if can_poll
-            && file.is_device()?
-            && let Some(transfer_bytes) = device.and_then(|device| device.polled_transfer_bytes_max())
-        {
-            let bytes = file.len_bytes()? / BLOCK_BYTES * BLOCK_BYTES;
-            return Ok(Self::Drive(
-                Drive::polled_block(core, file, transfer_bytes, durable == DurableMethod::Dsync)?,
-                bytes,
-            ));
-        }
-        Ok(Self::File(FileVolume::new(file, caching, durable)?))
+        let (file, caching) = volume_file::open(env, path, options.create).await?;
+        let handle = FileHandle::clone(&file);
+        let inspect = move || {
+            lock_for_writing(&handle)?;
+            let device = BlockDevice::of(&owned_path);
+            // An unknown device gets a flush, which is always safe.
+            let durable = options.durable.unwrap_or(match &device {
+                Some(device) if device.has_durable_writes() => DurableMethod::Dsync,
+                _ => DurableMethod::WriteFlush,
+            });
+            io::Result::Ok((durable, device.and_then(|device| device.polled_transfer_bytes_max())))
+        };
+        let (durable, polled_transfer_bytes) = env.run_blocking(inspect).await?;
+        let volume = FileVolume::new(env, file, caching, durable).await?;
+        let can_poll =
+            volume.is_device && caching == Caching::Direct && core.backend() != ActiveBackend::Epoll;
+        let Some(transfer_bytes) = polled_transfer_bytes.filter(|_| can_poll) else {
+            return Ok(Self::File(volume));
+        };
+        let (bytes, is_dsync) = (volume.len_bytes(), durable == DurableMethod::Dsync);
+        Ok(Self::Drive(Drive::polled_block(core, volume.into_file(), transfer_bytes, is_dsync)?, bytes))
+    }
+}
+
+/// Takes the lock that tells a later process that our writes may still be in flight (see
+/// `stria_datadir::layout::wait_for_last_writes`). A file system without `flock` has no such
+/// protection.
+fn lock_for_writing(file: &FileHandle) -> io::Result<()> {
+    match file.lock_shared() {
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => Err(io::ErrorKind::ResourceBusy.into()),
+        _ => Ok(()),
     }
 }
 
 struct Volume {
     backend: Backend,
     queue: IoQueue,
+    /// The last field, because the drive's thread must be the last owner of the file.
+    drive: Option<Rc<DriveIo>>,
+}
+
+impl Volume {
+    /// Runs an operation of `bytes` bytes, within the limits of a drive that shares its cores.
+    fn submit<F: Future + 'static>(
+        &self,
+        kind: IoKind,
+        bytes: usize,
+        operation: F,
+    ) -> impl Future<Output = F::Output> + use<F> {
+        match &self.drive {
+            None => Either::Left(operation),
+            Some(drive) => Either::Right(drive.clone().submit(kind, bytes, Box::pin(operation))),
+        }
+    }
+
+    /// Like [`Self::submit`], and counts the operation in the volume's statistics.
+    fn transfer<F: Future + 'static>(
+        &self,
+        kind: IoKind,
+        bytes: usize,
+        operation: F,
+    ) -> impl Future<Output = F::Output> + use<F> {
+        self.queue.count(kind, bytes, self.submit(kind, bytes, operation))
+    }
 }
 
 /// A volume: a file, a device, or a slice of a device.
@@ -126,13 +165,17 @@ fn check_range(offset: u64, bytes: usize) {
 }
 
 impl LinuxDisk {
-    /// Opens a volume and probes what its device supports. May block, so call it only at startup.
+    /// Opens a volume and probes what its device supports.
     ///
     /// # Errors
     /// If the file or device cannot be opened or inspected.
     pub async fn open(env: &LinuxEnv, path: &Path, options: DiskOptions) -> io::Result<Self> {
-        let backend = Backend::open(env.runtime(), path, options).await?;
-        let volume = Rc::new(Volume { backend, queue: IoQueue::new(env.runtime().clone()) });
+        let backend = Backend::open(env, path, options).await?;
+        let volume = Rc::new(Volume {
+            backend,
+            queue: IoQueue::new(env.runtime().clone()),
+            drive: env.drive().cloned(),
+        });
         Ok(Self { volume, slice: Slice::WHOLE })
     }
 
@@ -195,7 +238,7 @@ impl Disk for LinuxDisk {
 
     fn read(&self, offset: u64, buf: SlabBuf) -> impl Future<Output = (io::Result<()>, SlabBuf)> + 'static {
         let (volume, offset) = (self.volume.clone(), self.slice.place(offset, buf.len()));
-        self.volume.queue.count(IoKind::Read, buf.len(), async move {
+        self.volume.transfer(IoKind::Read, buf.len(), async move {
             match &volume.backend {
                 Backend::File(file) => file.read(offset, buf).await,
                 Backend::Drive(drive, _) => drive.read(offset, buf).await,
@@ -210,7 +253,7 @@ impl Disk for LinuxDisk {
         durability: Durability,
     ) -> impl Future<Output = (io::Result<()>, SlabBuf)> + 'static {
         let (volume, offset) = (self.volume.clone(), self.slice.place(offset, buf.len()));
-        self.volume.queue.count(IoKind::Write, buf.len(), async move {
+        self.volume.transfer(IoKind::Write, buf.len(), async move {
             match &volume.backend {
                 Backend::File(file) => file.write(offset, buf, durability).await,
                 Backend::Drive(drive, _) => drive.write(offset, buf, durability).await,
@@ -220,7 +263,7 @@ impl Disk for LinuxDisk {
 
     fn flush(&self) -> impl Future<Output = io::Result<()>> + 'static {
         let volume = self.volume.clone();
-        self.volume.queue.count(IoKind::Flush, 0, async move {
+        self.volume.transfer(IoKind::Flush, 0, async move {
             match &volume.backend {
                 Backend::File(file) => file.flush().await,
                 Backend::Drive(drive, _) => drive.flush().await,
@@ -234,12 +277,12 @@ impl Disk for LinuxDisk {
 
     fn discard(&self, offset: u64, bytes: u64) -> impl Future<Output = io::Result<()>> + 'static {
         let (volume, offset) = (self.volume.clone(), self.slice.place(offset, bytes as usize));
-        async move {
+        self.volume.submit(IoKind::Write, 0, async move {
             match &volume.backend {
                 Backend::File(_) => Ok(()),
                 Backend::Drive(drive, _) => drive.deallocate(offset, bytes).await,
             }
-        }
+        })
     }
 
     fn len_bytes(&self) -> u64 {
@@ -251,23 +294,23 @@ impl Disk for LinuxDisk {
 
     fn grow(&self, bytes: u64) -> impl Future<Output = io::Result<()>> + 'static {
         let disk = self.clone();
-        async move {
+        self.volume.submit(IoKind::Write, 0, async move {
             match disk.growable_file() {
                 Some(file) => file.grow(bytes).await,
                 None if bytes <= disk.len_bytes() => Ok(()),
                 None => Err(io::ErrorKind::StorageFull.into()),
             }
-        }
+        })
     }
 
     fn prepare(&self, offset: u64, bytes: u64) -> impl Future<Output = io::Result<()>> + 'static {
         let (volume, offset) = (self.volume.clone(), self.slice.place(offset, bytes as usize));
-        async move {
+        self.volume.submit(IoKind::Write, 0, async move {
             match &volume.backend {
                 Backend::File(file) if !file.is_device => file.prepare(offset, bytes).await,
                 _ => Ok(()),
             }
-        }
+        })
     }
 
     fn len_bytes_max(&self) -> u64 {

@@ -7,7 +7,6 @@
 
 pub(crate) mod replicated;
 
-use bytes::Bytes;
 use stria_base::{DataId, PgId};
 use stria_store::{ExtentBody, NewBody, StoreError};
 
@@ -61,7 +60,7 @@ pub(crate) struct BodyOwnerRow<'a> {
     pub(crate) key: &'a [u8],
 }
 
-/// Stores large bodies redundantly. All methods except `read` run on the core that owns the PG.
+/// Stores large bodies redundantly. All methods run on the core that owns the PG.
 ///
 /// A method that returns a body has allocated its extents. The caller must release them unless a
 /// row comes to reference them. After an error there is nothing to release.
@@ -113,13 +112,4 @@ pub(crate) trait BodyBackend {
         row: BodyOwnerRow<'_>,
         lost: ExtentBody,
     ) -> Result<NewBody, ReplicationError>;
-
-    /// Reads between 1 and `bytes` bytes at `offset` of a body on `node`, verified by that node.
-    async fn read(
-        &self,
-        node: NodeId,
-        body: &ExtentBody,
-        offset: u64,
-        bytes: u64,
-    ) -> Result<Bytes, ReplicationError>;
 }

@@ -6,7 +6,6 @@
 
 use std::rc::Rc;
 
-use bytes::Bytes;
 use stria_engine::{
     EngineError,
     calls::{LayoutLocator, ObjectLocator, OpenLayout},
@@ -21,11 +20,12 @@ use stria_placement::ErasureProfile;
 use stria_store::{BlockChecksums, NewBody};
 
 use crate::{
-    Router,
+    Gateway,
     fragments::{
         FragmentStreams, new_data_id,
         placement::{choose_holders, is_write_quorum},
     },
+    rpc::Scratch,
     timeouts::{self, Clock},
 };
 
@@ -42,14 +42,14 @@ pub enum FragmentsRequired {
 pub(crate) struct CodedSink<E: Env> {
     guard: WriteGuard<E>,
     length: u64,
-    encoder: Encoder,
+    encoder: Encoder<Scratch<E::Buf>>,
     checksums: BlockChecksums,
     _memory: Permit,
 }
 
 /// Cancels an unfinished write when it is dropped.
 struct WriteGuard<E: Env> {
-    router: Router<E>,
+    gateway: Gateway<E>,
     locator: LayoutLocator,
     streams: Rc<FragmentStreams<E>>,
     /// The outcome of the open. `None` once it has been taken.
@@ -64,19 +64,19 @@ impl<E: Env> Drop for WriteGuard<E> {
             return;
         }
         self.streams.abort();
-        let (router, locator, opened) = (self.router.clone(), self.locator, self.opened.take());
+        let (gateway, locator, opened) = (self.gateway.clone(), self.locator, self.opened.take());
         let was_opened = self.was_opened;
-        self.router.env().spawn(async move {
+        self.gateway.env().spawn(async move {
             // A cancellation that overtook the open would find nothing to cancel.
             let is_open_known = match opened {
                 Some(opened) => !matches!(opened.await, None | Some(Err(EngineError::Unreachable))),
                 None => was_opened,
             };
-            router.cancel_layout(locator, None);
+            gateway.cancel_layout(locator, None);
             if !is_open_known {
                 // The open may still be waiting at the primary, but not for longer than this.
-                router.env().sleep_for(timeouts::call(0)).await;
-                router.cancel_layout(locator, None);
+                gateway.env().sleep_for(timeouts::call(0)).await;
+                gateway.cancel_layout(locator, None);
             }
         });
     }
@@ -86,22 +86,21 @@ impl<E: Env> CodedSink<E> {
     /// Starts a body of `length` bytes for `object`. Returns `None` if too few holders are up, or
     /// if other coded writes keep the core's memory for them busy.
     pub(crate) async fn start(
-        router: &Router<E>,
+        gateway: &Gateway<E>,
         object: &ObjectLocator,
         length: u64,
         profile: ErasureProfile,
         required: FragmentsRequired,
     ) -> Option<Self> {
-        let (plane, env) = (&router.cluster()?.0, router.env());
-        let (client, cell_log2) = (&plane.fragments, plane.fragments.options.get().cell_log2);
+        let (client, env) = (&gateway.client()?.fragments, gateway.env());
+        let cell_log2 = client.options.get().cell_log2;
         let memory = client.write_memory.take(FragmentStreams::<E>::memory_bytes(profile.parity, cell_log2));
         let Either::First(_memory) = race(memory, env.sleep_for(timeouts::CODED_WRITE_MEMORY)).await else {
             return None;
         };
         let locator = LayoutLocator { pg: object.pg, body: new_data_id(env) };
-        let holders = choose_holders(&plane.shard.map(), locator.body, profile, |node| client.is_full(node));
-        let (set, domains) =
-            (client.new_fragments(profile.data, cell_log2, &holders), plane.layouts.domains());
+        let holders = choose_holders(&client.view.map(), locator.body, profile, |node| client.is_full(node));
+        let (set, domains) = (client.new_fragments(profile.data, cell_log2, &holders), client.view.domains());
         let is_enough = move |set: &FragmentSet| {
             is_write_quorum(&domains, set)
                 && (required == FragmentsRequired::Quorum || set.slots.iter().all(Option::is_some))
@@ -116,12 +115,12 @@ impl<E: Env> CodedSink<E> {
             expected: None,
             pending: client.pending(set.clone()),
         };
-        let ((sender, opened), caller) = (oneshot(), router.clone());
+        let ((sender, opened), caller) = (oneshot(), gateway.clone());
         env.spawn(async move { sender.send(caller.call(locator.pg, open).await) });
         let streams = FragmentStreams::new(client, locator, set, length, is_enough);
         Some(Self {
             guard: WriteGuard {
-                router: router.clone(),
+                gateway: gateway.clone(),
                 locator,
                 streams,
                 opened: Some(opened),
@@ -136,9 +135,10 @@ impl<E: Env> CodedSink<E> {
     }
 
     /// Encodes and sends the next bytes. Unless they end the body, they are a multiple of 4 KiB.
-    pub(crate) async fn push(&mut self, bytes: Bytes) -> Result<(), EngineError> {
-        self.checksums.update(&bytes);
-        self.guard.streams.write(self.encoder.push(bytes)).await
+    pub(crate) async fn push(&mut self, buffer: E::Buf) -> Result<(), EngineError> {
+        self.checksums.update(&buffer);
+        let client = self.guard.gateway.client().expect("only a cluster has fragments");
+        self.guard.streams.encode(&mut self.encoder, client.view.peers.attachments().admit(buffer)).await
     }
 
     /// Makes enough fragments durable, so that a row may reference the body.

@@ -13,12 +13,13 @@ use stria_env::Env;
 use stria_store::{CodedBody, StoreError};
 
 use crate::{
-    Router,
+    Gateway,
     fragments::{FragmentClient, FragmentReader},
+    rpc::Verification,
 };
 
 /// Number of times that one read is attempted, with other fragments or a newer layout.
-const ATTEMPTS_MAX: usize = 4;
+const ATTEMPTS_MAX: usize = 5;
 
 /// A coded body, and a reader of its fragments as they were last known.
 pub(super) struct CodedSource<E: Env> {
@@ -35,14 +36,15 @@ impl<E: Env> CodedSource<E> {
         body: Arc<CodedBody>,
         set: FragmentSet,
     ) -> Self {
-        let reader = RefCell::new(Rc::new(FragmentReader::new(client, pg, set, body.bytes)));
+        let reader =
+            RefCell::new(Rc::new(FragmentReader::new(client, pg, set, body.bytes, Verification::Reader)));
         Self { body, client: client.clone(), pg, reader }
     }
 
     /// Reads `bytes` bytes at `offset`, or fewer at the end of the body.
     pub(super) async fn read(
         &self,
-        router: &Router<E>,
+        gateway: &Gateway<E>,
         offset: u64,
         bytes: u64,
     ) -> Result<Bytes, EngineError> {
@@ -52,9 +54,10 @@ impl<E: Env> CodedSource<E> {
         let mut error = EngineError::TooFewFragments;
         for _ in 0..ATTEMPTS_MAX {
             let reader = self.reader.borrow().clone();
+            let verification = reader.verification.get();
             let Ok(mut pieces) = reader.read(blocks.clone()).await else {
                 // The fragments may have moved since the lookup.
-                let set = router
+                let set = gateway
                     .call(self.pg, GetLayout(LayoutLocator { pg: self.pg, body: self.body.id }))
                     .await?;
                 let set = set.filter(|set| *set != reader.set).ok_or(EngineError::TooFewFragments)?;
@@ -63,6 +66,7 @@ impl<E: Env> CodedSource<E> {
                     self.pg,
                     set,
                     self.body.bytes,
+                    reader.verification.get(),
                 )));
                 continue;
             };
@@ -70,15 +74,18 @@ impl<E: Env> CodedSource<E> {
             let Some(corrupt) = self.first_corrupt_block(blocks.start, &whole) else {
                 return Ok(whole.slice((offset - blocks.start) as usize..(end - blocks.start) as usize));
             };
-            // The holders have verified their drives, so the damage happened in transit or in
-            // memory.
             error = StoreError::Corrupt {
                 id: self.body.id,
                 block: corrupt.start / block_bytes,
                 volume: VolumeId(0),
             }
             .into();
-            reader.striping.cells(corrupt).for_each(|cell| reader.avoid(cell.index));
+            // Only the holders can tell which fragment is corrupt, so they verify from now on. If
+            // they have done so already, the damage happened in transit or in memory.
+            if verification == Verification::Holder {
+                reader.striping.cells(corrupt).for_each(|cell| reader.avoid(cell.index));
+            }
+            reader.verification.set(Verification::Holder);
         }
         Err(error)
     }

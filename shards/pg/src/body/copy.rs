@@ -9,7 +9,7 @@ use stria_env::{Env, IoBuf};
 use stria_store::{BodyRef, NewBody};
 
 use super::{BodySink, BodySource, READ_CHUNK_BYTES};
-use crate::{PinGuard, Router, backend::BodyLocation};
+use crate::{PinGuard, Router};
 
 /// The body of a row of this core. It is pinned until this is dropped.
 pub(crate) struct PinnedBody<E: Env> {
@@ -31,15 +31,15 @@ impl<E: Env> PinnedBody<E> {
         let _held = store.resolve(pg, &[key]).await?;
         let source = match (store.row(pg, key, |row| row.map(|row| row.body())), set) {
             (Some(BodyRef::Extents(body)), _) if body.id == id => {
-                BodySource::new(router, body, pg, || vec![key.into()])
+                BodySource::new(&router.gateway(), body, pg, || vec![key.into()])
             }
             (Some(BodyRef::Coded(body)), Some(set)) if body.id == id => {
-                BodySource::coded(router, body, pg, set)
+                BodySource::coded(&router.gateway(), body, pg, set)
             }
             _ => return Err(EngineError::LayoutChanged),
         };
         store.pin(id);
-        let _pin = PinGuard::new(router, pg, BodyLocation::Local, Pin::Data(id));
+        let _pin = PinGuard::local(router, pg, Pin::Data(id));
         Ok(Self { env: router.env().clone(), source, _pin })
     }
 

@@ -1,24 +1,29 @@
 //! Chooses the replica from which a large body is read, and switches to another after an error.
 //!
-//! The local copy is preferred, then the primary's, then any other. Copies on other non-primary
-//! replicas are not pinned. That is safe because block checksums include the body's id, so reused
-//! extents fail verification instead of returning wrong bytes.
+//! A copy on this host is preferred, then the primary's, then any other. Only the primary's copy
+//! and that of the reader's own node are pinned. That is safe because block checksums include the
+//! body's id, so reused extents fail verification instead of returning wrong bytes. The blocks are
+//! verified once, on the reader's core.
 
-use std::{cell::RefCell, collections::BTreeSet, rc::Rc, sync::Arc};
+use std::{cell::RefCell, collections::BTreeSet, rc::Rc, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use stria_base::PgId;
 use stria_engine::calls::{FindCopy, Pin, RequestBodyCheck};
 use stria_env::Env;
-use stria_placement::Feature;
-use stria_store::{ExtentBody, StoreError, read_extents};
+use stria_placement::{Feature, NodeId};
+use stria_store::{BlockRead, ExtentBody, StoreError, read_extents};
 
 use crate::{
-    PinGuard, Router,
-    backend::{BodyBackend, BodyLocation},
-    cluster::DataPlane,
+    Gateway, PinGuard, Router,
+    backend::{
+        BodyLocation,
+        replicated::{CHUNK_BYTES, locate_copy, other_replicas},
+    },
     error::{ReplicationError, RpcError},
-    rpc::CheckBody,
+    rpc::{Attachment, CheckBody, Origin, ReadBlocks},
+    shard::ClusterView,
+    timeouts,
 };
 
 struct SelectedCopy<E: Env> {
@@ -30,7 +35,7 @@ struct SelectedCopy<E: Env> {
 
 /// The copies of one body, and which of them is being read.
 pub(super) struct ReplicaSelector<E: Env> {
-    plane: Rc<DataPlane<E>>,
+    view: Rc<ClusterView<E>>,
     pg: PgId,
     /// The keys of the rows that may reference the body.
     keys: Vec<Box<[u8]>>,
@@ -44,24 +49,25 @@ pub(super) struct ReplicaSelector<E: Env> {
 
 impl<E: Env> ReplicaSelector<E> {
     pub(super) fn new(
-        plane: Rc<DataPlane<E>>,
+        view: Rc<ClusterView<E>>,
         pg: PgId,
         keys: Vec<Box<[u8]>>,
         primary_copy: Arc<ExtentBody>,
     ) -> Self {
-        Self { plane, pg, keys, primary_copy, selected: RefCell::default(), failed: RefCell::default() }
+        Self { view, pg, keys, primary_copy, selected: RefCell::default(), failed: RefCell::default() }
     }
 
     /// Reads up to `bytes` bytes at `offset`. If all copies fail, returns the last one's error.
     pub(super) async fn read(
         &self,
-        router: &Router<E>,
+        gateway: &Gateway<E>,
         offset: u64,
         bytes: u64,
     ) -> Result<Bytes, ReplicationError> {
+        let (mut timeout, mut has_timed_out) = (timeouts::REPLICA_READ, false);
         loop {
-            let body = self.body_on_selected_replica(router).await;
-            let error = match self.read_copy(&body, offset, bytes).await {
+            let body = self.body_on_selected_replica(gateway).await;
+            let error = match self.read_copy(gateway, &body, offset, bytes, timeout).await {
                 Ok(bytes) => {
                     // Forget earlier failures. They may be transient, so those copies are worth
                     // retrying if this one fails later.
@@ -72,123 +78,161 @@ impl<E: Env> ReplicaSelector<E> {
                 Err(error) => error,
             };
             if let ReplicationError::Store(StoreError::Corrupt { .. } | StoreError::Io { .. }) = error {
-                self.request_repair(router, BodyLocation::of(&body));
+                self.request_repair(gateway, BodyLocation::of(&body));
             }
+            has_timed_out |= matches!(error, ReplicationError::Rpc(RpcError::NoResponse));
             self.failed.borrow_mut().insert(BodyLocation::of(&body));
-            let Some(next) = self.select_best_copy(router).await else { return Err(error) };
-            tracing::warn!(
-                pg = self.pg.0,
-                body = format_args!("{:032x}", body.id.0),
-                node = self.node_of(&body),
-                replica = self.node_of(&next.body),
-                %error,
-                "failed to read an object's body; using another replica"
-            );
-            self.selected.replace(Some(next));
+            match Box::pin(self.select_best_copy(gateway)).await {
+                Some(next) => {
+                    tracing::warn!(
+                        pg = self.pg.0,
+                        body = format_args!("{:032x}", body.id.0),
+                        node = self.node_of(&body),
+                        replica = self.node_of(&next.body),
+                        %error,
+                        "failed to read an object's body; using another replica"
+                    );
+                    self.selected.replace(Some(next));
+                }
+                // The drives may merely be overloaded, so every copy gets a last chance.
+                None if has_timed_out && timeout < timeouts::BODY_READ_RPC => {
+                    timeout = timeouts::BODY_READ_RPC;
+                    self.failed.take();
+                    self.selected.take();
+                }
+                None => return Err(error),
+            }
         }
     }
 
-    /// Asks the core that owns an unreadable copy to verify and repair it. If the request is lost,
+    /// Asks the shard that owns an unreadable copy to verify and repair it. If the request is lost,
     /// the next read or scrub repeats it.
-    fn request_repair(&self, router: &Router<E>, location: BodyLocation) {
-        let (router, shard, pg, keys) =
-            (router.clone(), self.plane.shard.clone(), self.pg, self.keys.clone());
-        self.plane.shard.env.spawn(async move {
-            match location {
-                BodyLocation::Local => {
+    fn request_repair(&self, gateway: &Gateway<E>, location: BodyLocation) {
+        let (router, view, pg, keys) =
+            (gateway.router().cloned(), self.view.clone(), self.pg, self.keys.clone());
+        self.view.env.spawn(async move {
+            match (location, router) {
+                (BodyLocation::Local, Some(router)) => {
                     let _ = router.run_on(router.owner(pg), RequestBodyCheck { pg, rows: keys }).await;
                 }
-                BodyLocation::Remote(node) if shard.map().supports(Feature::Repair) => {
-                    drop(shard.call(node, pg, CheckBody { pg, keys }).await);
+                (BodyLocation::Remote(node), _) if view.map().supports(Feature::Repair) => {
+                    drop(view.call(node, pg, CheckBody { pg, keys }).await);
                 }
-                BodyLocation::Remote(_) => {}
+                _ => {}
             }
         });
     }
 
     fn node_of(&self, body: &ExtentBody) -> u16 {
-        if let BodyLocation::Remote(node) = BodyLocation::of(body) {
-            node.0
-        } else {
-            self.plane.shard.node().0
+        match (BodyLocation::of(body), self.view.origin) {
+            (BodyLocation::Local, Origin::Node(own)) => own.0,
+            _ => body.node,
         }
-    }
-
-    fn is_primary_local(&self) -> bool {
-        BodyLocation::of(&self.primary_copy) == BodyLocation::Local
     }
 
     async fn read_copy(
         &self,
+        gateway: &Gateway<E>,
         body: &Arc<ExtentBody>,
         offset: u64,
         bytes: u64,
+        timeout: Duration,
     ) -> Result<Bytes, ReplicationError> {
-        let volumes = self.plane.shard.engine.volumes();
-        match BodyLocation::of(body) {
-            BodyLocation::Remote(node) => self.plane.backend.read(node, body, offset, bytes).await,
-            BodyLocation::Local if self.is_primary_local() => {
-                Ok(read_extents(volumes, body, offset, bytes).await?)
-            }
-            BodyLocation::Local => {
-                // Read with a timeout: if the local drive hangs, the client can be served from the
-                // primary's copy.
-                let (volumes, body) = (volumes.clone(), body.clone());
-                let read = async move { read_extents(&volumes, &body, offset, bytes).await };
-                Ok(self.plane.reads.with_timeout(read).await.ok_or(RpcError::NoResponse)??)
-            }
+        if let BodyLocation::Remote(node) = BodyLocation::of(body) {
+            let read = BlockRead::plan(body, offset, bytes.min(CHUNK_BYTES - offset % CHUNK_BYTES));
+            // The shard that owns the volume knows its current length.
+            let peer = self.view.peer(node, PgId(read.range.volume.0)).ok_or(RpcError::NotSent)?;
+            let request = ReadBlocks(read.range);
+            let ((), blocks) =
+                self.view.peers.call_bulk(peer, request, Attachment::default(), timeout).await?;
+            return Ok(read.verify(body, blocks.into())?);
         }
+        let cluster = gateway.router().and_then(Router::cluster).expect("a local copy has a local shard");
+        let volumes = cluster.0.shard.engine.volumes();
+        if BodyLocation::of(&self.primary_copy) == BodyLocation::Local {
+            return Ok(read_extents(volumes, body, offset, bytes).await?);
+        }
+        // Read with a timeout: if the local drive hangs, the client can be served from the
+        // primary's copy.
+        let (volumes, body) = (volumes.clone(), body.clone());
+        let read = async move { read_extents(&volumes, &body, offset, bytes).await };
+        Ok(cluster.0.reads.with_timeout(read).await.ok_or(RpcError::NoResponse)??)
     }
 
-    async fn body_on_selected_replica(&self, router: &Router<E>) -> Arc<ExtentBody> {
+    async fn body_on_selected_replica(&self, gateway: &Gateway<E>) -> Arc<ExtentBody> {
         if let Some(selected) = &*self.selected.borrow() {
             return selected.body.clone();
         }
-        let first = self.select_best_copy(router).await;
+        // Boxed, so that the search does not enlarge the future of every read.
+        let first =
+            if self.is_primary_near() { None } else { Box::pin(self.select_best_copy(gateway)).await };
         let first = first.unwrap_or_else(|| SelectedCopy { body: self.primary_copy.clone(), _pin: None });
         let body = first.body.clone();
         self.selected.replace(Some(first));
         body
     }
 
-    /// Returns the most preferred copy that has not failed.
-    async fn select_best_copy(&self, router: &Router<E>) -> Option<SelectedCopy<E>> {
-        let has_failed = |location| self.failed.borrow().contains(&location);
-        if !self.is_primary_local()
-            && !has_failed(BodyLocation::Local)
-            && let Some(local) = self.local_copy(router).await
-        {
-            return Some(local);
+    fn is_primary_near(&self) -> bool {
+        match BodyLocation::of(&self.primary_copy) {
+            BodyLocation::Local => true,
+            BodyLocation::Remote(node) => self.view.is_on_this_host(node),
         }
-        if !has_failed(BodyLocation::of(&self.primary_copy)) {
+    }
+
+    fn has_failed(&self, location: BodyLocation) -> bool {
+        self.failed.borrow().contains(&location)
+    }
+
+    /// Returns the most preferred copy that has not failed.
+    async fn select_best_copy(&self, gateway: &Gateway<E>) -> Option<SelectedCopy<E>> {
+        let near = match gateway.router() {
+            _ if self.is_primary_near() => None,
+            Some(router) => self.local_copy(router).await,
+            None => async { self.copy_on(self.view.nearest_replica(self.pg)?.node).await }.await,
+        };
+        if near.is_some() {
+            return near;
+        }
+        if !self.has_failed(BodyLocation::of(&self.primary_copy)) {
             return Some(SelectedCopy { body: self.primary_copy.clone(), _pin: None });
         }
-        let reads = &self.plane.reads;
-        for node in
-            reads.other_replicas(self.pg).into_iter().filter(|node| !has_failed(BodyLocation::Remote(*node)))
-        {
-            if let Some(body) = reads.locate(node, self.pg, &self.keys, self.primary_copy.id).await {
-                return Some(SelectedCopy { body: Arc::new(body), _pin: None });
+        for node in other_replicas(&self.view, self.pg) {
+            if let Some(copy) = self.copy_on(node).await {
+                return Some(copy);
             }
         }
         None
     }
 
-    /// Finds and pins the local copy. Slow local drives are used only after another copy has
-    /// failed.
+    /// Finds the copy on another node, unless it has failed.
+    async fn copy_on(&self, node: NodeId) -> Option<SelectedCopy<E>> {
+        if self.has_failed(BodyLocation::Remote(node)) {
+            return None;
+        }
+        let body = locate_copy(&self.view, node, self.pg, &self.keys, self.primary_copy.id).await?;
+        // The reader has reserved memory only for the block size of the primary's copy, so a copy
+        // with larger checksum blocks is used only after a failure.
+        let is_usable = body.block_log2 <= self.primary_copy.block_log2 || !self.failed.borrow().is_empty();
+        is_usable.then(|| SelectedCopy { body: Arc::new(body), _pin: None })
+    }
+
+    /// Finds and pins the copy on the reader's own node. Slow local drives are used only after
+    /// another copy has failed.
     async fn local_copy(&self, router: &Router<E>) -> Option<SelectedCopy<E>> {
-        if self.failed.borrow().is_empty() && self.plane.reads.are_local_drives_slow() {
+        let reads = &router.cluster()?.0.reads;
+        if self.has_failed(BodyLocation::Local)
+            || self.failed.borrow().is_empty() && reads.are_local_drives_slow()
+        {
             return None;
         }
         let (router, pg, block_log2) = (router.clone(), self.pg, self.primary_copy.block_log2);
         let find = FindCopy { pg, rows: self.keys.clone(), id: self.primary_copy.id };
         let finding = async move {
             let body = router.call_core(router.owner(pg), find).await.ok()??;
-            let pin = PinGuard::new(&router, pg, BodyLocation::Local, Pin::Data(body.id));
-            // Skip a local copy with larger checksum blocks, because the reader has reserved memory
-            // only for the block size of the primary's copy.
+            let pin = PinGuard::local(&router, pg, Pin::Data(body.id));
+            // See `copy_on` for the block size.
             (body.block_log2 <= block_log2).then_some(SelectedCopy { body, _pin: Some(pin) })
         };
-        self.plane.reads.with_timeout(finding).await?
+        reads.with_timeout(finding).await?
     }
 }

@@ -2,8 +2,7 @@
 
 use std::{pin::pin, rc::Rc};
 
-use bytes::Bytes;
-use stria_base::{MIB, PgId};
+use stria_base::PgId;
 use stria_engine::{
     EngineError,
     calls::{Allocate, Release},
@@ -15,51 +14,59 @@ use stria_env::{
 use stria_store::{BlockChecksums, BodyWriter, Extent, ExtentBody};
 
 use crate::{
-    Router,
+    Gateway, Router,
     backend::{
         BodyLocation,
-        replicated::{BodyRelay, CHUNK_BYTES},
+        replicated::{BodyRelay, CHUNK_BYTES, into_buffer},
     },
     error::{ReplicationError, RpcError},
     fragments::new_data_id,
     peering::NodeId,
-    rpc::{AbortBody, BeginUpload, BodyHeader, FinishBody, Rpc},
-    shard::Shard,
+    rpc::{AbortBody, BeginUpload, BodyHeader, FinishBody, Origin, Rpc},
+    shard::ClusterView,
     timeouts::{self, Clock},
 };
 
-/// Size of a body's first allocation in bytes. It is a multiple of the largest checksum block.
-const ALLOCATION_BYTES_MIN: u64 = MIB;
-/// Largest allocation for a body of known length, in bytes.
-const ALLOCATION_BYTES_MAX: u64 = 64 * MIB;
-/// Largest allocation for a body of unknown length, in bytes. It is small because the last
-/// allocation may remain mostly unused.
-const OPEN_ENDED_ALLOCATION_BYTES_MAX: u64 = 4 * MIB;
-/// A body's next allocation is this multiple of the space allocated to it so far. A slow client
-/// therefore cannot reserve much more space than it has filled.
-const ALLOCATION_GROWTH: u64 = 3;
-
 /// A large body that is being written in full to the primary, which passes it on to the replicas.
 pub(super) struct ReplicatedSink<E: Env> {
-    router: Router<E>,
     header: BodyHeader,
     target: SinkTarget<E>,
 }
 
 enum SinkTarget<E: Env> {
-    /// This node is standalone, or the PG's primary.
-    Local {
-        writer: Box<BodyWriter<E>>,
-        relay: Option<BodyRelay<E>>,
-        allocated_bytes: u64,
-    },
+    Local(LocalWrite<E>),
     Remote(RemoteUpload<E>),
+}
+
+/// The write of a body to the gateway's own node, which is standalone or the PG's primary.
+struct LocalWrite<E: Env> {
+    router: Router<E>,
+    writer: Box<BodyWriter<E>>,
+    relay: Option<BodyRelay<E>>,
+}
+
+impl<E: Env> LocalWrite<E> {
+    async fn push(&mut self, pg: PgId, mut buffer: E::Buf) -> Result<(), EngineError> {
+        if let (Some(relay), Some(cluster)) = (&self.relay, self.router.cluster()) {
+            let chunk = cluster.0.shard.peers.attachments().admit(buffer);
+            wait::on(Wait::Replication, pin!(relay.push(&chunk))).await;
+            buffer = into_buffer(self.router.env(), chunk).await;
+        }
+        while self.writer.remaining_bytes() < buffer.len() as u64 {
+            let bytes = self.writer.next_allocation_bytes();
+            let allocation = self.router.call_core(self.router.owner(pg), Allocate { bytes }).await?;
+            self.writer.add_extents(allocation.extents);
+        }
+        Ok(self.writer.push(buffer).await?)
+    }
 }
 
 /// The stream of a body to the primary on another node.
 struct RemoteUpload<E: Env> {
-    shard: Rc<Shard<E>>,
-    primary: NodeId,
+    gateway: Gateway<E>,
+    view: Rc<ClusterView<E>>,
+    /// `None` while the map names no primary.
+    primary: Option<NodeId>,
     has_begun: bool,
     /// The checksums of the bytes sent, with which the primary verifies its copy.
     checksums: Box<BlockChecksums>,
@@ -67,8 +74,7 @@ struct RemoteUpload<E: Env> {
 
 impl<E: Env> RemoteUpload<E> {
     async fn call<R: Rpc>(&self, pg: PgId, request: R) -> Result<R::Response, ReplicationError> {
-        self.check_primary(pg)?;
-        Ok(self.shard.call(self.primary, pg, request).await?)
+        Ok(self.view.call(self.primary(pg)?, pg, request).await?)
     }
 
     async fn push(
@@ -77,40 +83,42 @@ impl<E: Env> RemoteUpload<E> {
         buffer: E::Buf,
     ) -> Result<(), ReplicationError> {
         self.checksums.update(&buffer);
-        let mut rest = Bytes::from(self.shard.peers.attachments.admit(buffer));
-        while !rest.is_empty() {
-            self.check_primary(pg)?;
-            let chunk = rest.split_to(rest.len().min(CHUNK_BYTES as usize));
-            self.shard.send_chunk(self.primary, pg, id, chunk).await?;
+        let whole = self.view.peers.attachments().admit(buffer);
+        for start in (0..whole.len()).step_by(CHUNK_BYTES as usize) {
+            let chunk = whole.slice(start..whole.len().min(start + CHUNK_BYTES as usize));
+            self.view.send_chunk(self.primary(pg)?, pg, id, chunk).await?;
         }
         Ok(())
     }
 
-    fn check_primary(&self, pg: PgId) -> Result<(), RpcError> {
-        if self.shard.should_contact_primary(self.primary, pg) { Ok(()) } else { Err(RpcError::NotSent) }
+    /// Returns the node that receives the body, unless it is down.
+    fn primary(&self, pg: PgId) -> Result<NodeId, RpcError> {
+        self.primary.filter(|node| self.view.should_contact_primary(*node, pg)).ok_or(RpcError::NotSent)
     }
 }
 
 impl<E: Env> ReplicatedSink<E> {
     /// Starts a body in `pg`. `length` is its size in bytes, if that is known.
-    pub(super) fn new(router: &Router<E>, pg: PgId, length: Option<u64>) -> Self {
-        let header = BodyHeader { pg, id: new_data_id(router.env()), length };
-        let plane = router.cluster().map(|cluster| &cluster.0);
-        let remote = plane.and_then(|plane| {
-            let primary = plane.shard.map().mapping(pg)?.primary;
-            (primary != plane.shard.node()).then(|| RemoteUpload {
-                shard: plane.shard.clone(),
+    pub(super) fn new(gateway: &Gateway<E>, pg: PgId, length: Option<u64>) -> Self {
+        let header = BodyHeader { pg, id: new_data_id(gateway.env()), length };
+        let view = gateway.client().map(|client| &client.view);
+        let primary = view.and_then(|view| Some(view.map().mapping(pg)?.primary));
+        let is_remote = view.zip(primary).is_some_and(|(view, primary)| view.origin != Origin::Node(primary));
+        let target = match gateway.router().filter(|_| !is_remote) {
+            Some(router) => SinkTarget::Local(LocalWrite {
+                router: router.clone(),
+                writer: Box::new(BodyWriter::new(router.engine().volumes().clone(), header.id, length)),
+                relay: router.cluster().and_then(|cluster| cluster.0.staging.start_relay(header)),
+            }),
+            None => SinkTarget::Remote(RemoteUpload {
+                gateway: gateway.clone(),
+                view: view.expect("only a cluster has remote nodes").clone(),
                 primary,
                 has_begun: false,
                 checksums: Box::new(BlockChecksums::new(header.id, length)),
-            })
-        });
-        let target = remote.map(SinkTarget::Remote).unwrap_or_else(|| SinkTarget::Local {
-            writer: Box::new(BodyWriter::new(router.engine().volumes().clone(), header.id, length)),
-            relay: plane.and_then(|plane| plane.staging.start_relay(header)),
-            allocated_bytes: 0,
-        });
-        Self { router: router.clone(), header, target }
+            }),
+        };
+        Self { header, target }
     }
 
     /// Writes the next chunk. Returns as soon as few enough writes are in flight, which may be
@@ -120,39 +128,26 @@ impl<E: Env> ReplicatedSink<E> {
     /// If there is no space, a drive fails, or the primary is unreachable.
     pub(super) async fn push(&mut self, buffer: E::Buf) -> Result<(), EngineError> {
         self.begin_remote_upload().await?;
-        let BodyHeader { pg, length, .. } = self.header;
         match &mut self.target {
+            SinkTarget::Local(write) => write.push(self.header.pg, buffer).await,
             SinkTarget::Remote(upload) => Ok(upload.push(self.header, buffer).await?),
-            SinkTarget::Local { writer, relay, allocated_bytes } => {
-                if let Some(relay) = relay {
-                    wait::on(Wait::Replication, pin!(relay.push(&buffer))).await;
-                }
-                let bytes_max =
-                    if length.is_some() { ALLOCATION_BYTES_MAX } else { OPEN_ENDED_ALLOCATION_BYTES_MAX };
-                while writer.remaining_bytes() < buffer.len() as u64 {
-                    let bytes = (*allocated_bytes * ALLOCATION_GROWTH).clamp(ALLOCATION_BYTES_MIN, bytes_max);
-                    let bytes = bytes.min(length.unwrap_or(u64::MAX) - *allocated_bytes);
-                    let allocation = self.router.call_core(self.router.owner(pg), Allocate { bytes }).await?;
-                    *allocated_bytes += bytes;
-                    writer.add_extents(allocation.extents);
-                }
-                Ok(writer.push(buffer).await?)
-            }
         }
     }
 
     /// Opens the upload stream if the primary is another node and the stream is not open yet.
     /// Retries during a failover.
     async fn begin_remote_upload(&mut self) -> Result<(), ReplicationError> {
-        let deadline = self.router.env().now() + timeouts::PRIMARY_WAIT;
+        let mut deadline = None;
         while let SinkTarget::Remote(upload @ RemoteUpload { has_begun: false, .. }) = &mut self.target {
+            let gateway = upload.gateway.clone();
+            let deadline = *deadline.get_or_insert_with(|| gateway.env().now() + timeouts::PRIMARY_WAIT);
             match upload.call(self.header.pg, BeginUpload(self.header)).await {
                 Ok(()) => upload.has_begun = true,
-                Err(ReplicationError::Rpc(_)) if self.router.env().now() < deadline => {
-                    self.router.env().sleep_for(timeouts::CALL_RETRY).await;
+                Err(ReplicationError::Rpc(_)) if gateway.env().now() < deadline => {
+                    gateway.env().sleep_for(timeouts::CALL_RETRY).await;
                     // Start over with a new body id, because the failed request may still reach the
                     // primary.
-                    *self = Self::new(&self.router, self.header.pg, self.header.length);
+                    *self = Self::new(&gateway, self.header.pg, self.header.length);
                 }
                 Err(error) => return Err(error),
             }
@@ -168,10 +163,11 @@ impl<E: Env> ReplicatedSink<E> {
         let BodyHeader { pg, id, .. } = self.header;
         match self.target {
             SinkTarget::Remote(upload) => {
+                let primary = upload.primary(pg).map_err(ReplicationError::from)?;
                 let body = upload.call(pg, FinishBody { id, checksum: upload.checksums.summary() }).await?;
-                Ok(BodyLocation::Remote(upload.primary).applied_to(*body))
+                Ok(BodyLocation::Remote(primary).applied_to(*body))
             }
-            SinkTarget::Local { writer, relay, .. } => {
+            SinkTarget::Local(LocalWrite { router, writer, relay, .. }) => {
                 // The replicas may finish first: if the local write then fails, they free their
                 // copies after a timeout.
                 relay.into_iter().for_each(|relay| relay.finish(writer.checksums()));
@@ -179,7 +175,7 @@ impl<E: Env> ReplicatedSink<E> {
                     Ok((body, unused)) => (Ok(body), unused),
                     Err((error, extents)) => (Err(error.into()), extents),
                 };
-                release(&self.router, pg, unused).await;
+                release(&router, pg, unused).await;
                 finished
             }
         }
@@ -193,7 +189,7 @@ impl<E: Env> ReplicatedSink<E> {
             // timeout.
             SinkTarget::Remote(upload) if upload.has_begun => drop(upload.call(pg, AbortBody { id }).await),
             SinkTarget::Remote(_) => {}
-            SinkTarget::Local { writer, .. } => release(&self.router, pg, writer.abort().await).await,
+            SinkTarget::Local(write) => release(&write.router, pg, write.writer.abort().await).await,
         }
     }
 }

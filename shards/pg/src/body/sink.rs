@@ -10,7 +10,7 @@ use super::{
     coded_sink::{CodedSink, FragmentsRequired},
     replicated_sink::ReplicatedSink,
 };
-use crate::{Router, rpc::AttachmentBudget};
+use crate::Gateway;
 
 /// A large body that is being written.
 ///
@@ -20,57 +20,57 @@ pub struct BodySink<E: Env>(SinkKind<E>);
 
 enum SinkKind<E: Env> {
     Replicated(ReplicatedSink<E>),
-    Coded(Box<CodedSink<E>>, AttachmentBudget),
+    Coded(Box<CodedSink<E>>),
 }
 
 impl<E: Env> BodySink<E> {
     /// Starts a replicated body in `pg`. `length` is its size in bytes, if that is known.
     #[must_use]
-    pub fn new(router: &Router<E>, pg: PgId, length: Option<u64>) -> Self {
-        Self(SinkKind::Replicated(ReplicatedSink::new(router, pg, length)))
+    pub fn new(gateway: &Gateway<E>, pg: PgId, length: Option<u64>) -> Self {
+        Self(SinkKind::Replicated(ReplicatedSink::new(gateway, pg, length)))
     }
 
     /// Starts a body in the form that the bucket of `object` asks for. The body is replicated
     /// instead of coded if its length is unknown or too few nodes are up, and is then converted
     /// later.
     pub async fn for_object(
-        router: &Router<E>,
+        gateway: &Gateway<E>,
         object: &ObjectLocator,
         length: Option<u64>,
         required: FragmentsRequired,
     ) -> Self {
-        if let (Some(cluster), Some(length)) = (router.cluster(), length)
-            && let Some(profile) = { cluster.0.shard.map().erasure_profile_for(object.bucket, length) }
-            && let Some(sink) = Box::pin(Self::coded(router, object, length, profile, required)).await
+        if let (Some(client), Some(length)) = (gateway.client(), length)
+            && let Some(profile) = { client.view.map().erasure_profile_for(object.bucket, length) }
+            && let Some(sink) = Box::pin(Self::coded(gateway, object, length, profile, required)).await
         {
             return sink;
         }
-        Self::new(router, object.pg, length)
+        Self::new(gateway, object.pg, length)
     }
 
     /// Starts a body that is to replace an existing one. It is replicated if `profile` is `None`,
     /// and otherwise needs all its fragments, so that redundancy never falls.
     pub(crate) async fn for_conversion(
-        router: &Router<E>,
+        gateway: &Gateway<E>,
         object: &ObjectLocator,
         length: u64,
         profile: Option<ErasureProfile>,
     ) -> Result<Self, EngineError> {
-        let Some(profile) = profile else { return Ok(Self::new(router, object.pg, Some(length))) };
-        Self::coded(router, object, length, profile, FragmentsRequired::All)
+        let Some(profile) = profile else { return Ok(Self::new(gateway, object.pg, Some(length))) };
+        Self::coded(gateway, object, length, profile, FragmentsRequired::All)
             .await
             .ok_or(EngineError::TooFewFragments)
     }
 
     async fn coded(
-        router: &Router<E>,
+        gateway: &Gateway<E>,
         object: &ObjectLocator,
         length: u64,
         profile: ErasureProfile,
         required: FragmentsRequired,
     ) -> Option<Self> {
-        let sink = CodedSink::start(router, object, length, profile, required).await?;
-        Some(Self(SinkKind::Coded(Box::new(sink), router.cluster()?.0.shard.peers.attachments.clone())))
+        let sink = CodedSink::start(gateway, object, length, profile, required).await?;
+        Some(Self(SinkKind::Coded(Box::new(sink))))
     }
 
     /// Writes the next chunk, which is a multiple of 4 KiB unless it is the last. Returns as soon
@@ -81,7 +81,7 @@ impl<E: Env> BodySink<E> {
     pub async fn push(&mut self, buffer: E::Buf) -> Result<(), EngineError> {
         match &mut self.0 {
             SinkKind::Replicated(sink) => sink.push(buffer).await,
-            SinkKind::Coded(sink, attachments) => sink.push(attachments.admit(buffer).into()).await,
+            SinkKind::Coded(sink) => sink.push(buffer).await,
         }
     }
 
@@ -92,7 +92,7 @@ impl<E: Env> BodySink<E> {
     pub async fn finish(self) -> Result<NewBody, EngineError> {
         match self.0 {
             SinkKind::Replicated(sink) => Ok(NewBody::Extents(Box::new(sink.finish().await?))),
-            SinkKind::Coded(sink, _) => Box::pin(sink.finish()).await,
+            SinkKind::Coded(sink) => Box::pin(sink.finish()).await,
         }
     }
 

@@ -9,7 +9,7 @@ use stria_env::Env;
 use stria_store::{CodedBody, ExtentBody, StoreError, read_extents};
 
 use super::{coded_source::CodedSource, replica_selector::ReplicaSelector};
-use crate::Router;
+use crate::{Gateway, cluster::ClusterClient};
 
 /// Largest body that the reading core may cache, in bytes.
 const CACHED_BYTES_MAX: u64 = 1 << 20;
@@ -20,7 +20,7 @@ pub const READ_CHUNK_BYTES: u64 = 256 << 10;
 /// Reads a large body. The caller must keep the body pinned. It is cheap to clone.
 #[derive(Clone)]
 pub struct BodySource<E: Env> {
-    router: Router<E>,
+    gateway: Gateway<E>,
     kind: SourceKind<E>,
 }
 
@@ -36,15 +36,15 @@ impl<E: Env> BodySource<E> {
     /// under which that row may be stored. Other replicas look the body up by these keys.
     #[must_use]
     pub fn new(
-        router: &Router<E>,
+        gateway: &Gateway<E>,
         body: Arc<ExtentBody>,
         pg: PgId,
         keys: impl FnOnce() -> Vec<Box<[u8]>>,
     ) -> Self {
-        let replicas = router
-            .cluster()
-            .map(|cluster| Rc::new(ReplicaSelector::new(cluster.0.clone(), pg, keys(), body.clone())));
-        Self { router: router.clone(), kind: SourceKind::Extents(body, replicas) }
+        let selector =
+            |client: &ClusterClient<E>| ReplicaSelector::new(client.view.clone(), pg, keys(), body.clone());
+        let replicas = gateway.client().map(selector).map(Rc::new);
+        Self { gateway: gateway.clone(), kind: SourceKind::Extents(body, replicas) }
     }
 
     /// Creates a reader of an erasure-coded `body` of `pg`, whose fragments were last known as
@@ -53,10 +53,10 @@ impl<E: Env> BodySource<E> {
     /// # Panics
     /// On a standalone node, whose lookups never return a coded body.
     #[must_use]
-    pub fn coded(router: &Router<E>, body: Arc<CodedBody>, pg: PgId, set: FragmentSet) -> Self {
-        let client = &router.cluster().expect("only a cluster has fragments").0.fragments;
+    pub fn coded(gateway: &Gateway<E>, body: Arc<CodedBody>, pg: PgId, set: FragmentSet) -> Self {
+        let client = &gateway.client().expect("only a cluster has fragments").fragments;
         Self {
-            router: router.clone(),
+            gateway: gateway.clone(),
             kind: SourceKind::Coded(Rc::new(CodedSource::new(client, pg, body, set))),
         }
     }
@@ -100,14 +100,14 @@ impl<E: Env> BodySource<E> {
     #[must_use]
     pub fn cached(&self) -> Option<Bytes> {
         let is_small = self.bytes() <= CACHED_BYTES_MAX;
-        is_small.then(|| self.router.engine().cache().borrow_mut().get(self.id())).flatten()
+        is_small.then(|| self.gateway.cache().borrow_mut().get(self.id())).flatten()
     }
 
     /// Whether the body is small and popular enough for [`BodySource::read_to_cache`].
     #[must_use]
     pub fn is_worth_caching(&self) -> bool {
         let bytes = self.bytes();
-        let cache = self.router.engine().cache();
+        let cache = self.gateway.cache();
         bytes <= CACHED_BYTES_MAX && cache.borrow_mut().admits(self.id(), bytes as usize)
     }
 
@@ -122,8 +122,8 @@ impl<E: Env> BodySource<E> {
             let offset = body.len() as u64;
             body.extend_from_slice(&self.read(offset, READ_CHUNK_BYTES.min(self.bytes() - offset)).await?);
         }
-        let mut cache = self.router.engine().cache().borrow_mut();
-        let body = match self.router.env().copy_for_sending(&body) {
+        let mut cache = self.gateway.cache().borrow_mut();
+        let body = match self.gateway.env().copy_for_sending(&body) {
             Some(copy) => CachedBody::Foreign(Arc::new(copy)),
             None => CachedBody::Heap(body.into()),
         };
@@ -138,12 +138,13 @@ impl<E: Env> BodySource<E> {
     /// last two are errors only if no other replica can be read either, or too few fragments.
     pub async fn read(&self, offset: u64, bytes: u64) -> Result<Bytes, EngineError> {
         match &self.kind {
-            SourceKind::Extents(_, Some(replicas)) => Ok(replicas.read(&self.router, offset, bytes).await?),
+            SourceKind::Extents(_, Some(replicas)) => Ok(replicas.read(&self.gateway, offset, bytes).await?),
             SourceKind::Extents(body, None) => {
-                Ok(read_extents(self.router.engine().volumes(), body, offset, bytes).await?)
+                let router = self.gateway.router().expect("a standalone server has one drive");
+                Ok(read_extents(router.engine().volumes(), body, offset, bytes).await?)
             }
             // Boxed, so that this path does not enlarge the future of every read.
-            SourceKind::Coded(source) => Box::pin(source.read(&self.router, offset, bytes)).await,
+            SourceKind::Coded(source) => Box::pin(source.read(&self.gateway, offset, bytes)).await,
         }
     }
 

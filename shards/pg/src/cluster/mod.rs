@@ -1,7 +1,8 @@
-//! Connects the components of one core's data plane, and feeds them the cluster map and timer
-//! ticks.
+//! Connects the components of one core's data plane, and feeds them the cluster map.
 
+mod client;
 mod server;
+mod ticks;
 
 use std::{
     cell::RefCell,
@@ -18,27 +19,23 @@ use stria_env::{Env, sync::race};
 use stria_placement::{ClusterMap, Feature, NodeId, PgReport};
 use stria_store::Replicator;
 
+pub(crate) use self::client::ClusterClient;
 use crate::{
     backend::{
         Backend,
-        replicated::{BodyStaging, RemotePins, ReplicaReads},
+        replicated::{BodyStaging, GrantedPins, ReplicaReads},
     },
     fragments::{FragmentClient, FragmentCollector, FragmentHolder, LayoutTracker},
-    limits::ClusterLimits,
+    limits::{self, ClusterLimits},
     peering::{Epoch, PeeringState, PgSeq, Role},
     recovery::{DiscardedTailRecovery, Recovery, RecoverySource, StrayRemover},
     repair::{self, AntiEntropy, BodyRepairer},
     replica::PgStatus,
     replication::{Applier, CallExecutor, LeaseRenewer, Outbox, SpaceTracker},
-    rpc,
-    shard::{ClusterOptions, RepairStats, Shard},
+    rpc::{ShardAddress, Transport},
+    shard::{ClusterOptions, NodeFailure, RepairStats, Shard},
     timeouts::{self, Clock},
 };
-
-/// Number of ticks between probes of replicas that have unacknowledged records.
-const TICKS_PER_PROBE: u32 = 5;
-/// Number of ticks between renewals of the pins held on other nodes.
-const TICKS_PER_PIN_RENEWAL: u32 = 600;
 
 /// How far the replicas of one core's PGs are behind.
 #[derive(Clone, Copy, Debug, Default)]
@@ -58,15 +55,16 @@ pub struct ReplicationLag {
 /// references to the components that it calls.
 pub(crate) struct DataPlane<E: Env> {
     pub(crate) shard: Rc<Shard<E>>,
+    pub(crate) client: ClusterClient<E>,
     pub(crate) staging: Rc<BodyStaging<E>>,
-    pub(crate) backend: Rc<Backend<E>>,
-    pub(crate) pins: Rc<RemotePins<E>>,
+    backend: Rc<Backend<E>>,
+    pins: Rc<GrantedPins<E>>,
     pub(crate) reads: Rc<ReplicaReads<E>>,
     pub(crate) executor: Rc<CallExecutor<E>>,
     pub(crate) fragments: Rc<FragmentClient<E>>,
     pub(crate) collector: Rc<FragmentCollector<E>>,
     pub(crate) layouts: Rc<LayoutTracker<E>>,
-    pub(crate) limits: ClusterLimits<E>,
+    limits: ClusterLimits<E>,
     /// When the calls of the PGs were last counted, and the calls per second of each since the time
     /// before.
     call_rates: RefCell<(Duration, Vec<(u16, u64)>)>,
@@ -86,7 +84,7 @@ impl<E: Env> DataPlane<E> {
     fn new(shard: Rc<Shard<E>>) -> Self {
         let staging = Rc::new(BodyStaging::new(shard.clone()));
         let backend = Rc::new(Backend::new(shard.clone(), staging.clone()));
-        let pins = Rc::new(RemotePins::new(shard.clone()));
+        let pins = Rc::new(GrantedPins::new(shard.clone()));
         let reads = Rc::new(ReplicaReads::new(shard.clone()));
         let outbox = Rc::new(Outbox::new(shard.clone()));
         let space = Rc::new(SpaceTracker::new(shard.clone(), outbox.clone()));
@@ -104,13 +102,15 @@ impl<E: Env> DataPlane<E> {
         let source = RecoverySource::new(shard.clone());
         let strays = Rc::new(StrayRemover::new(shard.clone(), recovery.clone()));
         let tails = Rc::new(DiscardedTailRecovery::new(shard.clone(), outbox.clone(), applier.clone()));
-        let fragments = Rc::new(FragmentClient::new(shard.clone()));
+        let ClusterOptions { incarnation, log_bytes_max, .. } = shard.options;
+        let fragments = Rc::new(FragmentClient::new(shard.view.clone(), incarnation, log_bytes_max));
         let holder = Rc::new(FragmentHolder::new(shard.clone(), backend.clone()));
         Self {
             anti_entropy: Rc::new(AntiEntropy::new(shard.clone(), recovery.clone())),
-            collector: Rc::new(FragmentCollector::new(fragments.clone(), holder.clone())),
+            collector: Rc::new(FragmentCollector::new(shard.clone(), fragments.clone(), holder.clone())),
             layouts: Rc::new(LayoutTracker::new(shard.clone())),
             limits: ClusterLimits::new(shard.clone()),
+            client: ClusterClient::new(fragments.clone()),
             call_rates: RefCell::default(),
             fragments,
             holder,
@@ -131,61 +131,19 @@ impl<E: Env> DataPlane<E> {
         }
     }
 
-    /// Runs the periodic work: expires leases, pins and abandoned bodies, retransmits messages, and
-    /// removes replicas of PGs that have moved away. Never returns.
-    async fn run_ticks(self: Rc<Self>) {
-        for tick in 1_u32.. {
-            self.shard.env.sleep_for(timeouts::TICK).await;
-            let (now, should_probe) = (self.shard.env.now(), tick % TICKS_PER_PROBE == 0);
-            self.pins.expire(now);
-            self.staging.expire(now);
-            if tick % TICKS_PER_PIN_RENEWAL == 0 {
-                self.pins.renew_pins_on_peers();
-            }
-            self.strays.start_next(now);
-            self.recovery.accept_incomplete_survivors();
-            if should_probe {
-                self.tails.check_blocked_peering();
-            }
-            self.outbox.resend_after_reconnects();
-            for (pg, cell) in self.shard.replicas() {
-                let mut guard = cell.borrow_mut();
-                let replica = &mut *guard;
-                if replica.mapping().includes(self.shard.node()) {
-                    replica.last_mapped = Some(now);
-                }
-                let retransmits = replica.sent.retransmit(&replica.peering, should_probe);
-                let writes = replica.expire_granted_lease(now);
-                drop(guard);
-                if retransmits || writes.is_some() {
-                    self.applier.apply(pg, writes.unwrap_or_default());
-                }
-                let replica = cell.borrow();
-                for node in replica.sent.peers_with_stale_commit_point(&replica.peering) {
-                    self.outbox.schedule_for_peer(pg, node);
-                }
-            }
-        }
-    }
-
     /// Cancels waits on the nodes that went down or restarted between the cluster maps `before` and
     /// `map`.
     fn handle_node_failures(&self, before: &ClusterMap, map: &ClusterMap) {
-        for (id, node) in map.nodes.iter().filter(|(id, _)| **id != self.shard.node()) {
-            let Some(old) = before.nodes.get(id) else { continue };
-            let has_restarted = old.incarnation != node.incarnation;
-            let went_down = !node.is_up && (old.is_up || old.is_stopping && !node.is_stopping);
-            if !has_restarted && !went_down {
+        for NodeFailure { node, old, still_responds } in NodeFailure::between(before, map) {
+            if node == self.shard.node() {
                 continue;
             }
-            // Keep the connections to a node that is shutting down gracefully, because it still
-            // responds to the requests in flight.
-            if has_restarted || !node.is_stopping {
-                self.shard.peers.disconnect(*id);
-                self.staging.on_node_down(*id);
+            if !still_responds {
+                self.shard.disconnect(node, old);
+                self.staging.on_node_down(node);
             }
             for (pg, replica) in self.shard.replicas() {
-                let writes = replica.borrow_mut().on_node_down(*id);
+                let writes = replica.borrow_mut().on_node_down(node);
                 self.applier.apply(pg, writes);
             }
         }
@@ -217,22 +175,23 @@ impl<E: Env> Replicator for StoreListener<E> {
 pub struct Cluster<E: Env>(pub(crate) Rc<DataPlane<E>>);
 
 impl<E: Env> Cluster<E> {
-    /// Starts to replicate the PGs of `engine` as `map` places them, and accepts peer connections
-    /// from `net`. Call it before the engine's store is started.
+    /// Starts to replicate the PGs of `engine` as `map` places them, and serves the requests
+    /// that `transport` delivers. Call it before the engine's store is started.
     #[must_use]
-    pub fn start(engine: &Engine<E>, net: E::Net, options: ClusterOptions, map: Arc<ClusterMap>) -> Self {
+    pub fn start(
+        engine: &Engine<E>,
+        transport: Transport<E>,
+        options: ClusterOptions,
+        map: Arc<ClusterMap>,
+    ) -> Self {
         let (env, store) = (engine.env(), engine.store());
-        let plane = Rc::new(DataPlane::new(Rc::new(Shard::new(engine, net.clone(), options))));
+        let plane = Rc::new(DataPlane::new(Rc::new(Shard::new(engine, transport.clone(), options))));
         store.enable_replication(Rc::new(StoreListener(Rc::downgrade(&plane.applier))));
         engine.set_layout_observer(Rc::downgrade(&plane.layouts) as _);
-        env.spawn(rpc::serve_connections(
-            env.clone(),
-            net,
-            plane.clone(),
-            plane.shard.peers.attachments.clone(),
-        ));
+        transport.attach(ShardAddress { node: options.node, shard: env.core() }, plane.clone());
         env.spawn(plane.leases.clone().run());
         env.spawn(plane.recovery.clone().run());
+        env.spawn(plane.strays.clone().run());
         env.spawn(plane.clone().run_ticks());
         if store.has_discarded_tail() {
             env.spawn(plane.tails.clone().run());
@@ -252,16 +211,18 @@ impl<E: Env> Cluster<E> {
     pub fn on_map(&self, map: Arc<ClusterMap>) {
         let shard = &self.0.shard;
         let before = shard.set_map(map.clone());
+        shard.activity.on_roles_changed();
         self.0.handle_node_failures(&before, &map);
         self.0.collector.on_map(&before, &map);
         // The coordinators of quotas do not take back the credit of a node that is down.
         let had_credit = before.supports(Feature::ClusterLimits) && before.is_participating(shard.node());
-        if self.0.limits.are_shared() && !had_credit {
+        if limits::are_shared(shard) && !had_credit {
             shard.engine.reset_quota_credit();
         }
         for (pg, replica) in shard.replicas() {
             let Some(mapping) = map.mapping(pg) else { continue };
             if before.mapping(pg).is_none_or(|old| !Arc::ptr_eq(old, mapping) && old != mapping) {
+                self.0.strays.on_mapping(pg, replica.borrow().mapping(), mapping);
                 let writes = replica.borrow_mut().on_mapping((**mapping).clone());
                 self.0.applier.apply(pg, writes);
             }
@@ -275,16 +236,32 @@ impl<E: Env> Cluster<E> {
         let shard = &self.0.shard;
         loop {
             let report_due = shard.signals.report_due.notified();
-            let reports = shard.replicas().filter_map(|(pg, replica)| {
-                let mut replica = replica.borrow_mut();
+            let reports = shard.activity.unsettled().into_iter().filter_map(|pg| {
+                let mut replica = shard.replica_mut(pg);
                 Some((pg, replica.epoch(), replica.report()?))
             });
             let reports: Vec<_> = reports.collect();
             if !reports.is_empty() {
                 return reports;
             }
-            race(report_due, shard.env.sleep_for(timeouts::REPORT_INTERVAL)).await;
+            let interval = async {
+                shard.activity.until_unsettled().await;
+                shard.env.sleep_for(timeouts::REPORT_INTERVAL).await;
+            };
+            race(report_due, interval).await;
         }
+    }
+
+    /// Returns the PGs of which this core is the active primary, with their epochs, for
+    /// [`stria_placement::MapChange::Stopped`].
+    ///
+    /// Their next primaries will not wait for this core's leases. The result may therefore be
+    /// proposed only once this core can never serve a call or send a message again.
+    #[must_use]
+    pub fn active_pgs(&self) -> Vec<(PgId, Epoch)> {
+        let replicas = self.0.shard.replicas();
+        let active = replicas.filter(|(_, replica)| replica.borrow().peering.role() == Role::Active);
+        active.map(|(pg, replica)| (pg, replica.borrow().epoch())).collect()
     }
 
     /// Returns this node's view of a PG, or `None` if another core owns it.
@@ -311,8 +288,8 @@ impl<E: Env> Cluster<E> {
         let (shard, own) = (&self.0.shard, self.node());
         let mut lag =
             ReplicationLag { log_bytes: shard.log.borrow().bytes() as u64, ..ReplicationLag::default() };
-        for (pg, replica) in shard.replicas() {
-            let replica = replica.borrow();
+        for pg in shard.activity.unsettled() {
+            let replica = shard.replica(pg);
             let (peering, progress) = (&replica.peering, replica.peering.progress());
             let is_recovering = replica.is_recovering() || self.0.recovery.is_backfill_queued(pg);
             let is_unusable = is_recovering || !peering.is_complete() || !peering.is_confirmed();
@@ -343,20 +320,27 @@ impl<E: Env> Cluster<E> {
     /// Returns the ids of the PGs that this core has recently served, with their calls per second.
     #[must_use]
     pub fn call_rates(&self) -> Vec<(u16, u64)> {
-        let (now, (since, rates)) = (self.0.shard.env.now(), &mut *self.0.call_rates.borrow_mut());
+        let (shard, (since, rates)) = (&self.0.shard, &mut *self.0.call_rates.borrow_mut());
+        let now = shard.env.now();
         if now >= *since + timeouts::LOAD_WINDOW {
-            let elapsed_ms = (now - std::mem::replace(since, now)).as_millis() as u64;
-            let calls = self
-                .0
-                .shard
-                .replicas()
-                .map(|(pg, it)| (pg.0, std::mem::take(&mut it.borrow_mut().recent_calls)));
-            *rates = calls
-                .filter(|(_, calls)| *calls > 0)
-                .map(|(pg, calls)| (pg, calls * 1_000 / elapsed_ms))
-                .collect();
+            let elapsed_ms = (now - *since).as_millis() as u64;
+            rates.clear();
+            if shard.activity.last_call_at.get() >= *since {
+                let calls =
+                    shard.replicas().map(|(pg, it)| (pg, std::mem::take(&mut it.borrow_mut().recent_calls)));
+                let calls = calls.filter(|(_, calls)| *calls > 0);
+                rates.extend(calls.map(|(pg, calls)| (pg.0, calls * 1_000 / elapsed_ms)));
+            }
+            *since = now;
         }
         rates.clone()
+    }
+
+    /// Returns how many times this core's scans over its PGs have looked at one. The number hardly
+    /// grows while the core is idle.
+    #[must_use]
+    pub fn pg_visits(&self) -> u64 {
+        self.0.shard.activity.visits()
     }
 
     /// Returns the number of reads at the level `one` that this core has served as a replica.

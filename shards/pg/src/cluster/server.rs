@@ -1,8 +1,12 @@
-//! Dispatches the messages and requests of other nodes to the components of this core.
+//! Dispatches the messages and requests of gateways and other nodes to the components of this
+//! shard.
 
+use std::{rc::Rc, sync::Arc, task::Context};
+
+use bytes::Bytes;
 use stria_base::{PgId, checksum::crc32c};
-use stria_engine::Reply;
-use stria_env::Env;
+use stria_engine::{Reply, calls::FoundBody};
+use stria_env::{Env, sync::Sender};
 
 use super::DataPlane;
 use crate::{
@@ -16,11 +20,12 @@ use crate::{
     rpc::{
         AbortBody, Append, Attachment, BeginRelay, BeginUpload, CheckBody, CheckFragments, CheckLayouts,
         ChunkRead, CompareReplicas, DigestRows, ExecuteCall, FetchLog, FetchRows, FinishBody, FreezeCredit,
-        GetErasureReport, GetLogEnds, GetUsage, GrantCredit, IsClean, ListKeys, PgMessage, ProbeFragments,
-        PullBody, ReadBody, ReadFragment, ReleaseFragments, ReleasePin, RenewLeases, RenewPins,
-        ReportFragmentDamage, Request, RequestLimit, ReserveRebuildRate, Response, Resync, SealFragment,
-        Service, WriteChunk, WriteFragment, reject, respond,
+        GetErasureReport, GetLogEnds, GetUsage, GrantCredit, IsClean, ListKeys, Origin, PgMessage,
+        ProbeFragments, PullBody, ReadBlocks, ReadBody, ReadFragment, ReleaseFragments, ReleasePins,
+        RenewLeases, RenewPins, ReportFragmentDamage, Request, RequestLimit, ReserveRebuildRate, Response,
+        Resync, RunOnShard, SealFragment, Service, Verification, WriteChunk, WriteFragment, reject, respond,
     },
+    shard::ClusterOptions,
 };
 
 impl<E: Env> Service<E::Buf> for DataPlane<E> {
@@ -40,67 +45,138 @@ impl<E: Env> Service<E::Buf> for DataPlane<E> {
         }
     }
 
-    async fn on_request(&self, from: NodeId, request: Request, attachment: Attachment<E::Buf>) -> Response {
-        let message = match request {
-            _ if self.shard.is_removed(from) => reject(PgError::SenderExcluded),
-            // Reject client requests from a node that is marked down: it may have missed metadata
-            // updates, and so authorized its client with stale credentials or policies.
-            Request::ExecuteCall(_) | Request::BeginUpload(_) if !self.shard.is_reachable(from) => {
-                reject(PgError::SenderExcluded)
+    fn on_request(
+        self: Rc<Self>,
+        from: Origin,
+        request: Request,
+        attachment: Attachment<E::Buf>,
+        respond_to: Sender<Response>,
+        context: &mut Context<'_>,
+    ) {
+        let env = self.shard.env.clone();
+        let serves_client = matches!(request, Request::ExecuteCall(_) | Request::BeginUpload(_));
+        let is_removed = matches!(from, Origin::Node(node) if self.shard.is_removed(node));
+        if is_removed || serves_client && !self.shard.is_participating(from) {
+            return respond_to.send(reject(PgError::SenderExcluded));
+        }
+        // Calls have a task of their own, which is much smaller than that of the other requests.
+        match request {
+            Request::ExecuteCall(request) => {
+                let is_read_only = request.call.is_read_only();
+                let mut task = Box::pin(async move {
+                    respond_to.send(respond::<ExecuteCall>(on_execute_call(&self, request).await));
+                });
+                if !is_read_only || task.as_mut().poll(context).is_pending() {
+                    env.spawn(task);
+                }
             }
-            Request::ExecuteCall(request) => respond::<ExecuteCall>(on_execute_call(self, request).await),
-            Request::RenewLeases(request) => {
-                respond::<RenewLeases>(Ok(self.leases.grant_leases(from, &request)))
-            }
-            Request::FetchLog(request) => respond::<FetchLog>(self.source.fetch_log(request)),
-            Request::ListKeys(request) => respond::<ListKeys>(self.source.list_keys(from, request).await),
-            Request::FetchRows(request) => respond::<FetchRows>(self.source.fetch_rows(from, request).await),
-            Request::GetLogEnds(request) => respond::<GetLogEnds>(Ok(self.tails.log_ends(&request))),
-            Request::IsClean(request) => respond::<IsClean>(self.strays.on_is_clean(from, request)),
-            Request::ReadBody(request) => return on_read_body(self, from, request).await,
-            Request::ReleasePin(ReleasePin { pin }) => {
-                self.pins.release_for_peer(pin).await;
-                respond::<ReleasePin>(Ok(()))
-            }
-            Request::RenewPins(RenewPins { pins }) => {
-                self.pins.renew_for_peer(&pins);
-                respond::<RenewPins>(Ok(()))
-            }
-            Request::PullBody(PullBody { body }) => {
-                respond::<PullBody>(self.backend.pull_body_from_primary(from, &body).await)
-            }
-            Request::BeginUpload(BeginUpload(header)) => {
-                respond::<BeginUpload>(self.staging.begin_upload(from, header))
-            }
-            Request::BeginRelay(BeginRelay(header)) => {
-                respond::<BeginRelay>(self.staging.begin_relay(from, header))
-            }
-            Request::WriteChunk(WriteChunk { id }) => {
-                respond::<WriteChunk>(self.staging.write_chunk(id, attachment).await)
-            }
-            Request::FinishBody(FinishBody { id, checksum }) => {
-                respond::<FinishBody>(self.staging.finish_body(id, checksum).await)
-            }
-            Request::AbortBody(AbortBody { id }) => {
-                self.staging.abort_body(id).await;
-                respond::<AbortBody>(Ok(()))
-            }
-            Request::WriteFragment(request) => {
-                respond::<WriteFragment>(self.holder.write(from, request, attachment).await)
-            }
-            Request::ReadFragment(request) => return on_read_fragment(self, request).await,
-            request => on_control_request(self, from, request).await,
-        };
-        message.into()
+            request => env.spawn(async move {
+                respond_to.send(on_body_request(&self, from, request, attachment).await);
+            }),
+        }
     }
 }
 
-/// Handles the requests about repair, fragments and limits that carry no body bytes.
-async fn on_control_request<E: Env>(plane: &DataPlane<E>, from: NodeId, request: Request) -> bytes::Bytes {
+/// Handles the requests with which gateways and nodes read and write bodies for their clients.
+async fn on_body_request<E: Env>(
+    plane: &DataPlane<E>,
+    from: Origin,
+    request: Request,
+    attachment: Attachment<E::Buf>,
+) -> Response {
     match request {
+        Request::ReadBlocks(ReadBlocks(range)) => {
+            plane.staging.record_body_access_by_peer();
+            let read = plane.backend.read_blocks(range).await;
+            read.map_or_else(reject, |blocks| attach(plane, respond::<ReadBlocks>(Ok(())), blocks))
+        }
+        Request::ReadFragment(request) => plane.holder.read(&request).await.map_or_else(reject, |piece| {
+            let crc = (request.verification == Verification::HolderAndTransfer).then(|| crc32c(&piece));
+            attach(plane, respond::<ReadFragment>(Ok(crc)), piece)
+        }),
+        Request::ReleasePins(request) => {
+            plane.pins.release(request).await;
+            respond::<ReleasePins>(Ok(()))
+        }
+        Request::BeginUpload(BeginUpload(header)) => {
+            respond::<BeginUpload>(plane.staging.begin_upload(from, header))
+        }
+        Request::WriteChunk(WriteChunk { id }) => {
+            respond::<WriteChunk>(plane.staging.write_chunk(id, attachment).await)
+        }
+        Request::FinishBody(FinishBody { id, checksum }) => {
+            respond::<FinishBody>(plane.staging.finish_body(id, checksum).await)
+        }
+        Request::WriteFragment(request) => {
+            respond::<WriteFragment>(plane.holder.write(from, request, attachment).await)
+        }
+        Request::SealFragment(request) => respond::<SealFragment>(plane.holder.seal(request).await),
+        // Boxed, so that the rare requests do not enlarge the task of every chunk.
+        request => Box::pin(on_client_request(plane, from, request)).await,
+    }
+}
+
+/// Attaches bytes that were read from a drive. Reads cover whole checksum blocks and buffers have
+/// size classes, so the buffer may be larger than the bytes.
+fn attach<E: Env>(plane: &DataPlane<E>, response: Response, bytes: Bytes) -> Response {
+    let buffer_bytes = (2 * bytes.len()).min(CHUNK_BYTES as usize);
+    response.with_attachment(plane.shard.peers.attachments().admit_shared(bytes, buffer_bytes))
+}
+
+/// Handles the other requests that a gateway may send.
+async fn on_client_request<E: Env>(plane: &DataPlane<E>, from: Origin, request: Request) -> Response {
+    match request {
+        Request::FetchRows(request) => respond::<FetchRows>(plane.source.fetch_rows(from, request).await),
+        Request::RenewPins(RenewPins { pins }) => {
+            plane.pins.renew(&pins);
+            respond::<RenewPins>(Ok(()))
+        }
+        Request::AbortBody(AbortBody { id }) => {
+            plane.staging.abort_body(id).await;
+            respond::<AbortBody>(Ok(()))
+        }
         Request::CheckBody(CheckBody { pg, keys }) => {
             keys.iter().for_each(|key| plane.shard.store().request_body_check(pg, key));
             respond::<CheckBody>(Ok(()))
+        }
+        Request::ReleaseFragments(ReleaseFragments(ids)) => {
+            plane.collector.release(ids);
+            respond::<ReleaseFragments>(Ok(()))
+        }
+        Request::RequestLimit(RequestLimit(request)) => {
+            respond::<RequestLimit>(Ok(plane.limits.coordinate(request).await))
+        }
+        Request::GetUsage(request) => respond::<GetUsage>(Ok(plane.limits.report_usage(request))),
+        Request::RunOnShard(RunOnShard { incarnation, call }) => {
+            let is_own_gateway = from == Origin::Gateway(plane.shard.peers.transport().process());
+            if !is_own_gateway || incarnation != plane.shard.options.incarnation {
+                return reject(PgError::WrongShard);
+            }
+            respond::<RunOnShard>(Ok(Box::new(call.run(&plane.shard.engine).await)))
+        }
+        request => match from {
+            Origin::Node(node) => on_node_request(plane, node, request).await,
+            Origin::Gateway(_) => reject(PgError::SenderExcluded),
+        },
+    }
+}
+
+/// Handles the requests about replication, recovery, repair and limits, which only nodes send.
+async fn on_node_request<E: Env>(plane: &DataPlane<E>, from: NodeId, request: Request) -> Response {
+    match request {
+        Request::RenewLeases(request) => {
+            respond::<RenewLeases>(Ok(plane.leases.grant_leases(from, &request)))
+        }
+        Request::FetchLog(request) => respond::<FetchLog>(plane.source.fetch_log(request)),
+        Request::ListKeys(request) => respond::<ListKeys>(plane.source.list_keys(from, request).await),
+        Request::GetLogEnds(request) => respond::<GetLogEnds>(Ok(plane.tails.log_ends(&request))),
+        Request::IsClean(request) => respond::<IsClean>(plane.strays.on_is_clean(from, request)),
+        Request::ReadBody(request) => on_read_body(plane, from, request).await,
+        Request::PullBody(PullBody { body }) => {
+            respond::<PullBody>(plane.backend.pull_body_from_primary(from, &body).await)
+        }
+        Request::BeginRelay(BeginRelay(header)) => {
+            respond::<BeginRelay>(plane.staging.begin_relay(from, header))
         }
         Request::CompareReplicas(CompareReplicas { pgs }) => {
             plane.anti_entropy.on_request(pgs);
@@ -108,13 +184,8 @@ async fn on_control_request<E: Env>(plane: &DataPlane<E>, from: NodeId, request:
         }
         Request::DigestRows(request) => respond::<DigestRows>(digest_rows(&plane.shard, request).await),
         Request::Resync(request) => respond::<Resync>(plane.anti_entropy.on_resync(from, request)),
-        Request::SealFragment(request) => respond::<SealFragment>(plane.holder.seal(request).await),
         Request::ProbeFragments(ProbeFragments(ids)) => {
             respond::<ProbeFragments>(plane.holder.probe(ids).await)
-        }
-        Request::ReleaseFragments(ReleaseFragments(ids)) => {
-            plane.collector.release(ids);
-            respond::<ReleaseFragments>(Ok(()))
         }
         Request::CheckFragments(request) => {
             respond::<CheckFragments>(check_fragments(&plane.shard, request).await)
@@ -127,50 +198,28 @@ async fn on_control_request<E: Env>(plane: &DataPlane<E>, from: NodeId, request:
         Request::ReserveRebuildRate(request) => {
             respond::<ReserveRebuildRate>(Ok(plane.holder.reserve_rate(request.bytes)))
         }
-        Request::RequestLimit(RequestLimit(request)) => {
-            respond::<RequestLimit>(Ok(Box::pin(plane.limits.coordinate(from, request)).await))
-        }
         Request::FreezeCredit(request) => respond::<FreezeCredit>(Ok(plane.limits.freeze(request).await)),
         Request::GrantCredit(request) => {
             plane.limits.grant(request).await;
             respond::<GrantCredit>(Ok(()))
         }
-        Request::GetUsage(request) => respond::<GetUsage>(Ok(plane.limits.report_usage(request))),
         Request::GetErasureReport(_) => respond::<GetErasureReport>(Ok(plane.layouts.report())),
-        _ => unreachable!("`on_request` handles the other requests"),
+        _ => unreachable!("the callers handle the other requests"),
     }
 }
 
-/// Reads a chunk of a local body for the node `from`.
+/// Reads a chunk of a local body for the node `from`, which copies it.
 async fn on_read_body<E: Env>(plane: &DataPlane<E>, from: NodeId, request: ReadBody) -> Response {
     plane.source.note_body_read(from);
     plane.staging.record_body_access_by_peer();
-    match plane.backend.read_local(&request.body, request.offset, request.bytes).await {
-        Ok(chunk) => Response {
-            message: respond::<ReadBody>(Ok(ChunkRead { crc: crc32c(&chunk) })),
-            attachment: plane.shard.peers.attachments.admit_shared(chunk, CHUNK_BYTES as usize),
-        },
-        Err(error) => reject(error).into(),
-    }
+    let read = plane.backend.read_local(&request.body, request.offset, request.bytes).await;
+    read.map_or_else(reject, |chunk| {
+        attach(plane, respond::<ReadBody>(Ok(ChunkRead { crc: crc32c(&chunk) })), chunk)
+    })
 }
 
-async fn on_read_fragment<E: Env>(plane: &DataPlane<E>, request: ReadFragment) -> Response {
-    match plane.holder.read(&request).await {
-        Ok(piece) => Response {
-            message: respond::<ReadFragment>(Ok(request.with_checksum.then(|| crc32c(&piece)))),
-            // The read covers whole checksum blocks, so its buffer may be larger than the piece.
-            attachment: plane
-                .shard
-                .peers
-                .attachments
-                .admit_shared(piece, 2 * request.bytes.min(CHUNK_BYTES) as usize),
-        },
-        Err(error) => reject(error).into(),
-    }
-}
-
-/// Executes a call that another node has forwarded. A large body of the call was uploaded to this
-/// node beforehand, or is still on a previous primary.
+/// Executes a call that a gateway or another node has forwarded. A large body of the call was
+/// uploaded to this node beforehand, or is still on a previous primary.
 async fn on_execute_call<E: Env>(
     plane: &DataPlane<E>,
     ExecuteCall { pgs, mut call }: ExecuteCall,
@@ -187,8 +236,9 @@ async fn on_execute_call<E: Env>(
         }
     }
     match plane.executor.execute(&pgs, *call).await {
-        Ok(reply) => {
-            reply.pin().into_iter().for_each(|pin| plane.pins.hold_pin_for_peer(pin));
+        Ok(mut reply) => {
+            reply.pin().into_iter().for_each(|pin| plane.pins.grant(pin));
+            mark_reply_as_remote(&plane.shard.options, &mut reply);
             Ok(Box::new(reply))
         }
         Err(DeliveryFailure::WrongShard) => {
@@ -201,12 +251,28 @@ async fn on_execute_call<E: Env>(
     }
 }
 
+/// Marks the body and the pin in a reply as belonging to this node, which is remote to the caller.
+fn mark_reply_as_remote(options: &ClusterOptions, reply: &mut Reply) {
+    let body = match reply {
+        Reply::Lookup(Ok(found)) | Reply::LookupOnReplica(Ok(found)) => {
+            (found.pin_node, found.pin_incarnation) = (options.node.0, options.incarnation);
+            &mut found.body
+        }
+        Reply::FindPart(Ok(found)) => &mut found.body,
+        _ => return,
+    };
+    if let FoundBody::Extents(body) = body {
+        BodyLocation::Remote(options.node).assign_to(Arc::make_mut(body));
+    }
+}
+
 fn on_message<E: Env>(plane: &DataPlane<E>, pg: PgId, from: NodeId, message: PgMessage) {
     let shard = &plane.shard;
     match message {
         PgMessage::Peering(message) => {
-            if matches!(message, PeeringMessage::Fence { .. }) {
+            if matches!(message, PeeringMessage::Fence { epoch, .. } if shard.is_current(pg, epoch)) {
                 // If this `Fence` is a retransmission, our reply was lost, so send the reply again.
+                // Primaries of different epochs would otherwise exchange their `Fence`s endlessly.
                 shard.replica_mut(pg).sent.schedule_reply_resend(from);
             }
             let writes = shard.replica_mut(pg).peering.on_message(from, &message);
@@ -218,6 +284,7 @@ fn on_message<E: Env>(plane: &DataPlane<E>, pg: PgId, from: NodeId, message: PgM
                 .replica_mut(pg)
                 .sent
                 .record_append(from, SentAppend { last: after, committed: 0, needs_probe: true });
+            shard.activity.mark_unsettled(pg);
             plane.outbox.schedule_for_peer(pg, from);
         }
         PgMessage::LogTrimmed { epoch, committed } if shard.is_current(pg, epoch) => {

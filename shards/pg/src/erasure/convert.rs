@@ -46,7 +46,7 @@ impl<E: Env> ErasureMaintenance<E> {
     pub(super) async fn run_conversions(self: Rc<Self>) {
         let throttle = ByteThrottle::new(self.shard.rebalance_rate());
         loop {
-            self.shard.env.sleep_for(timeouts::ERASURE_TICK).await;
+            self.shard.env.next_period(timeouts::ERASURE_TICK).await;
             self.resume_recovered_pgs().await;
             while let Some((pg, pass)) = self.next_pass() {
                 let topology = self.shard.map().topology;
@@ -73,9 +73,14 @@ impl<E: Env> ErasureMaintenance<E> {
     /// Returns the next scan. Work that an operator waits for is counted in all PGs first, so that
     /// its progress can be shown.
     fn next_pass(&self) -> Option<(PgId, Pass)> {
-        let (map, pgs, now) = (self.shard.map(), self.plane.layouts.pgs.borrow(), self.shard.env.now());
+        let (map, now) = (self.shard.map(), self.shard.env.now());
+        let is_awaited = map.is_reencoding_any() || map.erasure.evacuation.is_some();
+        if !is_awaited && now < self.plane.layouts.summary().convert_at {
+            return None;
+        }
+        let pgs = self.plane.layouts.pgs();
         let serving = || pgs.iter().filter(|(pg, _)| self.shard.is_serving(**pg));
-        if (map.is_reencoding_any() || map.erasure.evacuation.is_some())
+        if is_awaited
             && let Some((pg, _)) = serving().find(|(_, state)| state.counted_topology != Some(map.topology))
         {
             return Some((*pg, Pass::Count));
@@ -188,7 +193,8 @@ impl<E: Env> ErasureMaintenance<E> {
         let (env, pg) = (&self.shard.env, body.locator.pg);
         throttle.set_rate(self.shard.rebalance_rate());
         let source = PinnedBody::open(&self.router, pg, &body.row, body.id).await?;
-        let sink = BodySink::for_conversion(&self.router, &body.locator, body.bytes, profile).await?;
+        let sink =
+            BodySink::for_conversion(&self.router.gateway(), &body.locator, body.bytes, profile).await?;
         let (locator, row) = (body.locator.clone(), body.row.clone());
         self.router
             .call(pg, ReplaceBody { locator, row, expected: body.id, body: source.copy_to(sink).await? })

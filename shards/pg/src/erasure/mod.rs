@@ -93,7 +93,7 @@ impl<E: Env> ErasureMaintenance<E> {
     /// repeated until the map reflects it.
     pub async fn next_changes(&self) -> Vec<MapChange> {
         loop {
-            self.shard.env.sleep_for(timeouts::ERASURE_TICK).await;
+            self.shard.env.next_period(timeouts::ERASURE_TICK).await;
             let changes: Vec<MapChange> =
                 self.evacuation_report().into_iter().chain(self.recovery_report()).collect();
             if !changes.is_empty() {
@@ -125,7 +125,7 @@ impl<E: Env> ErasureMaintenance<E> {
                     .is_some_and(|(topology, seq)| topology >= evacuation.topology && has_records(seq))
         };
         let pgs: Vec<u16> =
-            self.plane.layouts.pgs.borrow().iter().filter(is_evacuated).map(|(pg, _)| pg.0).collect();
+            self.plane.layouts.pgs().iter().filter(is_evacuated).map(|(pg, _)| pg.0).collect();
         (!pgs.is_empty())
             .then_some(MapChange::Erasure(ErasureChange::Evacuated { topology: evacuation.topology, pgs }))
     }
@@ -142,11 +142,14 @@ impl<E: Env> ErasureMaintenance<E> {
     }
 
     async fn run_tracking(self: Rc<Self>) {
-        let mut samples = VecDeque::new();
+        let (mut samples, mut tracked_version) = (VecDeque::new(), None);
         loop {
-            self.shard.env.sleep_for(timeouts::ERASURE_TICK).await;
+            self.shard.env.next_period(timeouts::ERASURE_TICK).await;
             self.measure_repair_rate(&mut samples);
-            self.track_primaries();
+            let roles_version = self.shard.activity.roles_version();
+            if tracked_version.replace(roles_version) != Some(roles_version) {
+                self.track_primaries();
+            }
             self.track_nodes();
             self.reap().await;
             self.plane.layouts.send_releases().await;
@@ -157,7 +160,7 @@ impl<E: Env> ErasureMaintenance<E> {
     /// without repairs starts over, so that idle time does not lower the rate.
     fn measure_repair_rate(&self, samples: &mut VecDeque<(Duration, u64)>) {
         let (now, bytes) = (self.shard.env.now(), self.plane.fragments.counters.borrow().repaired_bytes);
-        let is_idle = self.plane.layouts.pgs.borrow().values().all(|state| state.tally.urgency.is_none());
+        let is_idle = !self.plane.layouts.summary().has_repairs;
         samples.retain(|(at, _)| !is_idle && now < *at + timeouts::REPAIR_RATE_WINDOW);
         let rate =
             samples.front().map_or(0.0, |(at, before)| (bytes - before) as f64 / (now - *at).as_secs_f64());
@@ -169,7 +172,7 @@ impl<E: Env> ErasureMaintenance<E> {
     /// lost.
     fn track_primaries(&self) {
         let (now, options) = (self.shard.env.now(), self.plane.fragments.options.get());
-        let mut pgs = self.plane.layouts.pgs.borrow_mut();
+        let mut pgs = self.plane.layouts.pgs_mut();
         pgs.retain(|pg, _| self.shard.replica(*pg).mapping().primary == self.shard.node());
         for (pg, replica) in self.shard.replicas() {
             let (epoch, is_serving) = (replica.borrow().epoch(), replica.borrow().is_serving());
@@ -205,7 +208,7 @@ impl<E: Env> ErasureMaintenance<E> {
         self.down_since
             .replace_with(|since| down.map(|id| (id, since.get(&id).copied().unwrap_or(now))).collect());
         let convert_at = now + self.plane.fragments.options.get().conversion_age;
-        for state in self.plane.layouts.pgs.borrow_mut().values_mut() {
+        for state in self.plane.layouts.pgs_mut().values_mut() {
             (state.is_stale, state.is_surveyed, state.survey_at, state.repair_at) = (true, false, now, now);
             state.convert_at = state.convert_at.min(convert_at);
         }
@@ -215,12 +218,15 @@ impl<E: Env> ErasureMaintenance<E> {
         let (env, mut schedule) = (&self.shard.env, WalkSchedule::default());
         loop {
             let started = env.now();
-            let next = {
-                let pgs = self.plane.layouts.pgs.borrow();
+            let summary = self.plane.layouts.summary();
+            let next = if started < summary.survey_at && !summary.has_repairs {
+                NextWalk::Idle
+            } else {
+                let pgs = self.plane.layouts.pgs();
                 schedule.next(pgs.iter().filter(|(pg, _)| self.shard.is_serving(**pg)), started)
             };
             match next {
-                NextWalk::Idle => env.sleep_for(timeouts::ERASURE_TICK).await,
+                NextWalk::Idle => env.next_period(timeouts::ERASURE_TICK).await,
                 NextWalk::Repair(pg, urgency) => self.walk(pg, Some(urgency)).await,
                 NextWalk::Survey(pgs) => {
                     for pg in pgs {
@@ -244,7 +250,7 @@ impl<E: Env> Cluster<E> {
             fragment_bytes: fragments.body_bytes,
             repair_bytes_per_s: self.0.fragments.repair_rate.get(),
             counters: *self.0.fragments.counters.borrow(),
-            ..self.0.layouts.stats()
+            ..self.0.layouts.summary().stats
         }
     }
 

@@ -26,7 +26,7 @@ impl<E: Env> ErasureMaintenance<E> {
         // A full drive needs the space more urgently than readers need their deleted objects.
         let (now, is_full) = (self.shard.env.now(), store.space_level() < SpaceLevel::All);
         let due: Vec<PgId> = {
-            let pgs = self.plane.layouts.pgs.borrow();
+            let pgs = self.plane.layouts.pgs();
             let due = pgs.iter().filter(|(pg, state)| {
                 self.shard.is_current(**pg, state.epoch) && (state.reap_at <= now || is_full)
             });

@@ -23,7 +23,7 @@ use crate::{
         FragmentReader, FragmentStreams, holder_of,
         placement::{RepairPlan, Urgency},
     },
-    rpc::ReserveRebuildRate,
+    rpc::{Attachment, ReserveRebuildRate, Verification},
     timeouts,
 };
 
@@ -41,7 +41,13 @@ impl<E: Env> ErasureMaintenance<E> {
         if plan.urgency != Urgency::Rebuild(0) {
             self.wait_for_rate(&new, body.fragment_bytes()).await;
         }
-        let reader = FragmentReader::new(client, locator.pg, body.set.clone(), body.layout.bytes);
+        let reader = FragmentReader::new(
+            client,
+            locator.pg,
+            body.set.clone(),
+            body.layout.bytes,
+            Verification::Holder,
+        );
         (0..)
             .zip(&body.set.slots)
             .filter(|(_, slot)| slot.is_some_and(|old| damaged.contains(&old)))
@@ -67,7 +73,7 @@ impl<E: Env> ErasureMaintenance<E> {
         };
         let sealed = written.await.inspect_err(|_: &EngineError| {
             streams.abort();
-            self.router.cancel_layout(locator, Some(new.clone()));
+            self.router.gateway().cancel_layout(locator, Some(new.clone()));
         })?;
         client.counters.borrow_mut().repaired_bytes +=
             sealed.fragments().count() as u64 * body.fragment_bytes();
@@ -96,7 +102,7 @@ async fn rebuild<E: Env>(
     for start in (0..bytes).step_by(stripe_bytes as usize) {
         for piece in reader.read(start..bytes.min(start + stripe_bytes)).await? {
             checksums.update(&piece);
-            streams.write(encoder.push(piece)).await?;
+            streams.encode(&mut encoder, Attachment::Heap(piece)).await?;
         }
     }
     if checksums.into_coded_body(bytes).checksum() != body.layout.checksum {
@@ -121,7 +127,8 @@ async fn copy<E: Env>(
     for start in (0..bytes).step_by(cell_bytes as usize) {
         let slots = (0..new.slots.len()).filter(|index| new.slots[*index].is_some());
         let reads = slots.map(async |index| {
-            Some((index, reader.read_fragment(index, start..bytes.min(start + cell_bytes)).await?))
+            let piece = reader.read_fragment(index, start..bytes.min(start + cell_bytes)).await?;
+            Some((index, Attachment::Heap(piece)))
         });
         let pieces: Option<Vec<_>> = join_all(reads).await.into_iter().collect();
         streams.write(pieces.ok_or(EngineError::TooFewFragments)?).await?;

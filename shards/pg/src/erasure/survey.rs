@@ -205,7 +205,7 @@ impl<E: Env> ErasureMaintenance<E> {
                 walk.tally.names_leaving_node |= names_leaving_node;
                 walk.needs_another_look |= names_leaving_node;
                 if self.is_abandoned(pending, names_leaving_node) {
-                    self.router.cancel_layout(locator, Some(pending.set.clone()));
+                    self.router.gateway().cancel_layout(locator, Some(pending.set.clone()));
                 }
             }
             if let Some(set) = layout.current.clone()
@@ -262,7 +262,7 @@ impl<E: Env> ErasureMaintenance<E> {
         let (now, down_time) = (self.shard.env.now(), self.plane.fragments.options.get().urgent_down_time);
         let planner = RepairPlanner {
             map: &self.shard.map(),
-            domains: &self.plane.layouts.domains(),
+            domains: &self.shard.domains(),
             is_damaged: &|fragment| walk.damaged.contains(&fragment),
             is_long_down: &|node| {
                 self.down_since.borrow().get(&node).is_some_and(|since| now >= *since + down_time)

@@ -50,17 +50,13 @@ pub(crate) struct FragmentCollector<E: Env> {
 }
 
 impl<E: Env> FragmentCollector<E> {
-    pub(crate) fn new(client: Rc<FragmentClient<E>>, holder: Rc<FragmentHolder<E>>) -> Self {
+    pub(crate) fn new(
+        shard: Rc<Shard<E>>,
+        client: Rc<FragmentClient<E>>,
+        holder: Rc<FragmentHolder<E>>,
+    ) -> Self {
         let (released, unscanned_pgs, next_scan_at, next_full_scan_at) = Default::default();
-        Self {
-            shard: client.shard.clone(),
-            client,
-            holder,
-            released,
-            unscanned_pgs,
-            next_scan_at,
-            next_full_scan_at,
-        }
+        Self { shard, client, holder, released, unscanned_pgs, next_scan_at, next_full_scan_at }
     }
 
     /// Handles `ReleaseFragments`.
@@ -94,7 +90,7 @@ impl<E: Env> FragmentCollector<E> {
     /// Checks released fragments, expires unsealed ones and reports damage. Never returns.
     pub(crate) async fn run(self: Rc<Self>) {
         loop {
-            self.shard.env.sleep_for(timeouts::ERASURE_TICK).await;
+            self.shard.env.next_period(timeouts::ERASURE_TICK).await;
             self.holder.expire();
             self.report_damage().await;
             let now = self.shard.env.now();
@@ -111,7 +107,7 @@ impl<E: Env> FragmentCollector<E> {
         let env = &self.shard.env;
         self.repair_local_pgs().await;
         loop {
-            env.sleep_for(timeouts::ERASURE_TICK).await;
+            env.next_period(timeouts::ERASURE_TICK).await;
             let is_full = env.now() >= self.next_full_scan_at.get();
             if env.now() < self.next_scan_at.get() || !is_full && self.unscanned_pgs.borrow().is_empty() {
                 continue;

@@ -15,8 +15,7 @@ use bytes::Bytes;
 use stria_base::{ByteThrottle, DataId, PgId};
 use stria_engine::keys::{self, kind};
 use stria_env::Env;
-use stria_placement::NodeId;
-use stria_store::{BodyRef, BodyWriter, Change, ExtentBody, NewBody, PgState, StoreError};
+use stria_store::{BlockRead, BodyRef, BodyWriter, Change, ExtentBody, NewBody, PgState, StoreError};
 
 use crate::{
     backend::{
@@ -24,7 +23,7 @@ use crate::{
         replicated::{CHUNK_BYTES, finish_writer, write_chunk},
     },
     error::PgError,
-    rpc::{Attachment, ReadFragment, SealFragment, WriteFragment},
+    rpc::{Attachment, Origin, ReadFragment, SealFragment, Verification, WriteFragment},
     shard::Shard,
     timeouts::{self, Clock},
 };
@@ -36,7 +35,7 @@ const CORRUPT_FRAGMENTS_MAX: usize = 10_000;
 struct InboundFragment<E: Env> {
     /// `None` while a piece is being written, or the fragment is being sealed.
     writer: Option<BodyWriter<E>>,
-    sender: NodeId,
+    sender: Origin,
     length: u64,
     written_bytes: u64,
     last_piece_at: Duration,
@@ -78,7 +77,7 @@ impl<E: Env> FragmentHolder<E> {
     /// Handles [`WriteFragment`]. After an error the fragment is discarded.
     pub(crate) async fn write(
         &self,
-        sender: NodeId,
+        sender: Origin,
         request: WriteFragment,
         piece: Attachment<E::Buf>,
     ) -> Result<(), PgError> {
@@ -170,12 +169,21 @@ impl<E: Env> FragmentHolder<E> {
             return Err(PgError::UnknownBody);
         };
         self.shard.store().pin(body.id);
-        let read = self.backend.read_local(&body, request.offset, request.bytes).await;
+        let read = self.read_range(&body, request).await;
         self.shard.store().unpin(body.id);
         if let Err(PgError::Store(StoreError::Corrupt { .. } | StoreError::Io { .. })) = read {
             self.mark_corrupt(request.id, request.pg);
         }
         read
+    }
+
+    async fn read_range(&self, body: &ExtentBody, request: &ReadFragment) -> Result<Bytes, PgError> {
+        let ReadFragment { offset, bytes, verification, .. } = *request;
+        if verification != Verification::Reader || offset >= body.bytes || bytes == 0 {
+            return self.backend.read_local(body, offset, bytes).await;
+        }
+        let read = BlockRead::plan(body, offset, bytes.min(CHUNK_BYTES - offset % CHUNK_BYTES));
+        Ok(read.unverified(&self.backend.read_blocks(read.range).await?))
     }
 
     /// Returns those of `ids` that are missing or known to be corrupt.
@@ -230,7 +238,7 @@ impl<E: Env> FragmentHolder<E> {
     pub(super) fn expire(&self) {
         let now = self.shard.env.now();
         self.inbound.borrow_mut().retain(|_, fragment| {
-            let is_live = self.shard.is_reachable(fragment.sender)
+            let is_live = self.shard.is_participating(fragment.sender)
                 && now < fragment.last_piece_at + timeouts::FRAGMENT_IDLE;
             let abandoned = fragment.writer.take_if(|_| !is_live);
             let is_kept = abandoned.is_none();

@@ -43,8 +43,8 @@ pub(crate) use self::{
     tracker::{LayoutTracker, PgLayouts, Tally},
 };
 use crate::{
-    rpc::PeerShard,
-    shard::Shard,
+    rpc::{Origin, PeerShard},
+    shard::ClusterView,
     timeouts::{self, Clock},
 };
 
@@ -79,9 +79,11 @@ impl Default for ErasureOptions {
     }
 }
 
-/// The state that all readers and writers of fragments on one core share.
+/// The state that all readers and writers of fragments of one shard or gateway share.
 pub(crate) struct FragmentClient<E: Env> {
-    pub(crate) shard: Rc<Shard<E>>,
+    pub(crate) view: Rc<ClusterView<E>>,
+    /// The writer and its incarnation, as a [`PendingSet`] names them.
+    writer: (u16, u64),
     pub(crate) options: Cell<ErasureOptions>,
     /// Bytes for the parity and the queued cells of coded writes.
     pub(crate) write_memory: Rc<Semaphore>,
@@ -93,33 +95,45 @@ pub(crate) struct FragmentClient<E: Env> {
 }
 
 impl<E: Env> FragmentClient<E> {
-    pub(crate) fn new(shard: Rc<Shard<E>>) -> Self {
-        let memory =
-            (4 * shard.options.log_bytes_max as u64).clamp(WRITE_MEMORY_BYTES_MIN, WRITE_MEMORY_BYTES_MAX);
+    /// `incarnation` is that of a shard's node, and `memory_bytes` sizes the memory for writes.
+    pub(crate) fn new(view: Rc<ClusterView<E>>, incarnation: u64, memory_bytes: usize) -> Self {
+        let writer = match view.origin {
+            Origin::Node(node) => (node.0, incarnation),
+            Origin::Gateway(process) => (0, process.0),
+        };
+        let memory = (4 * memory_bytes as u64).clamp(WRITE_MEMORY_BYTES_MIN, WRITE_MEMORY_BYTES_MAX);
         let (options, counters, repair_rate, full_until) = Default::default();
-        Self { shard, options, write_memory: Semaphore::new(memory), counters, repair_rate, full_until }
+        Self {
+            view,
+            writer,
+            options,
+            write_memory: Semaphore::new(memory),
+            counters,
+            repair_rate,
+            full_until,
+        }
     }
 
     /// Whether `node` has recently refused a fragment for lack of space.
     pub(crate) fn is_full(&self, node: NodeId) -> bool {
-        self.full_until.borrow().get(&node).is_some_and(|until| self.shard.env.now() < *until)
+        self.full_until.borrow().get(&node).is_some_and(|until| self.view.env.now() < *until)
     }
 
     fn mark_full(&self, node: NodeId) {
-        self.full_until.borrow_mut().insert(node, self.shard.env.now() + timeouts::FULL_HOLDER);
+        self.full_until.borrow_mut().insert(node, self.view.env.now() + timeouts::FULL_HOLDER);
     }
 
     /// Returns a set that has a fragment with a new id for each of `holders`.
     pub(crate) fn new_fragments(&self, data: u8, cell_log2: u8, holders: &[Option<NodeId>]) -> FragmentSet {
-        let env = &self.shard.env;
+        let env = &self.view.env;
         let fragment = |node: NodeId| Fragment { node: node.0, id: new_data_id(env) };
         FragmentSet { data, cell_log2, slots: holders.iter().map(|holder| holder.map(fragment)).collect() }
     }
 
     /// Returns the entry of a layout row which says that this process is writing `set`.
     pub(crate) fn pending(&self, set: FragmentSet) -> PendingSet {
-        let Shard { env, options, .. } = &*self.shard;
-        PendingSet { set, writer: options.node.0, incarnation: options.incarnation, opened_ms: env.wall_ms() }
+        let (writer, incarnation) = self.writer;
+        PendingSet { set, writer, incarnation, opened_ms: self.view.env.wall_ms() }
     }
 }
 
@@ -129,19 +143,19 @@ pub fn new_data_id<E: Env>(env: &E) -> DataId {
 }
 
 /// Returns the core that holds `fragment`, or `None` if its node is not in the map.
-pub(crate) fn holder_of<E: Env>(shard: &Shard<E>, fragment: Fragment) -> Option<PeerShard> {
-    let pg_count = shard.map().pgs.len() as u16;
-    shard.peer(NodeId(fragment.node), local_pg_of(fragment.id, pg_count.max(1)))
+pub(crate) fn holder_of<E: Env>(view: &ClusterView<E>, fragment: Fragment) -> Option<PeerShard> {
+    let pg_count = view.map().pgs.len() as u16;
+    view.peer(NodeId(fragment.node), local_pg_of(fragment.id, pg_count.max(1)))
 }
 
 /// Groups the ids of `fragments` by the core that holds them.
 pub(crate) fn group_by_holder<E: Env>(
-    shard: &Shard<E>,
+    view: &ClusterView<E>,
     fragments: impl Iterator<Item = Fragment>,
 ) -> BTreeMap<PeerShard, Vec<DataId>> {
     let mut groups: BTreeMap<PeerShard, Vec<DataId>> = BTreeMap::new();
     for fragment in fragments {
-        if let Some(holder) = holder_of(shard, fragment) {
+        if let Some(holder) = holder_of(view, fragment) {
             groups.entry(holder).or_default().push(fragment.id);
         }
     }

@@ -29,8 +29,8 @@ use stria_placement::NodeId;
 use super::{FragmentClient, holder_of};
 use crate::{
     error::RpcError,
-    rpc::ReadFragment,
-    shard::Shard,
+    rpc::{Attachment, ReadFragment, Verification},
+    shard::ClusterView,
     timeouts::{self, Clock},
 };
 
@@ -41,8 +41,7 @@ struct FragmentPiece {
     bytes: Bytes,
 }
 
-/// Reads one body. The holders verify what they read from their drives, and the caller must verify
-/// the result against the body's checksums.
+/// Reads one body. The caller must verify the result against the body's checksums.
 pub(crate) struct FragmentReader<E: Env> {
     client: Rc<FragmentClient<E>>,
     pg: PgId,
@@ -50,13 +49,29 @@ pub(crate) struct FragmentReader<E: Env> {
     pub(crate) striping: Striping,
     /// The slots that have failed, as a bit mask. They are read only if the others are not enough.
     avoided: Cell<u32>,
+    /// Whether the holders verify what they read from their drives too.
+    pub(crate) verification: Cell<Verification>,
     codec: OnceCell<Codec>,
 }
 
 impl<E: Env> FragmentReader<E> {
-    pub(crate) fn new(client: &Rc<FragmentClient<E>>, pg: PgId, set: FragmentSet, body_bytes: u64) -> Self {
+    pub(crate) fn new(
+        client: &Rc<FragmentClient<E>>,
+        pg: PgId,
+        set: FragmentSet,
+        body_bytes: u64,
+        verification: Verification,
+    ) -> Self {
         let striping = Striping::new(body_bytes, set.data, set.cell_log2);
-        Self { client: client.clone(), pg, set, striping, avoided: Cell::new(0), codec: OnceCell::new() }
+        Self {
+            client: client.clone(),
+            pg,
+            set,
+            striping,
+            avoided: Cell::new(0),
+            verification: verification.into(),
+            codec: OnceCell::new(),
+        }
     }
 
     /// Makes later reads decode the cells of slot `index` if they can.
@@ -70,7 +85,7 @@ impl<E: Env> FragmentReader<E> {
     /// `TooFewFragments` if some stripe has fewer than `k` readable cells, or fewer than `k`
     /// holders are up. The latter spares clients a response that is bound to break off.
     pub(crate) async fn read(&self, range: Range<u64>) -> Result<Vec<Bytes>, EngineError> {
-        let live = self.set.fragments().filter(|it| self.client.shard.is_reachable(NodeId(it.node)));
+        let live = self.set.fragments().filter(|it| self.client.view.is_reachable(NodeId(it.node)));
         if live.count() < self.set.data.into() {
             return Err(EngineError::TooFewFragments);
         }
@@ -90,13 +105,14 @@ impl<E: Env> FragmentReader<E> {
 
     /// Reads a range of the fragment of slot `index` as it is, with a checksum for the transfer.
     pub(crate) async fn read_fragment(&self, index: usize, range: Range<u64>) -> Option<Bytes> {
-        read_exactly(self.client.shard.clone(), self.pg, self.set.slots[index]?, range, true).await.ok()
+        let (view, fragment) = (self.client.view.clone(), self.set.slots[index]?);
+        read_exactly(view, self.pg, fragment, range, Verification::HolderAndTransfer).await.ok()
     }
 
     fn is_preferred(&self, index: usize) -> bool {
         self.avoided.get() >> index & 1 == 0
             && self.set.slots[index]
-                .is_some_and(|fragment| self.client.shard.is_healthy(NodeId(fragment.node)))
+                .is_some_and(|fragment| self.client.view.is_healthy(NodeId(fragment.node)))
     }
 
     /// Computes `cell` from other cells of its stripe. It uses those in `fetched`, and adds those
@@ -133,15 +149,21 @@ impl<E: Env> FragmentReader<E> {
 
     /// Reads the range of `cell` from the fragment of slot `index`.
     async fn fetch(&self, index: usize, cell: &CellRange, timeout: Duration) -> Option<FragmentPiece> {
-        let (shard, offset) = (&self.client.shard, cell.fragment_offset());
-        let fragment = self.set.slots[index].filter(|fragment| !shard.is_removed(NodeId(fragment.node)))?;
+        let (view, offset) = (&self.client.view, cell.fragment_offset());
+        let fragment = self.set.slots[index].filter(|fragment| !view.is_removed(NodeId(fragment.node)))?;
         // The request runs in its own task, so that giving up on it does not disturb the
         // connection.
         let (sender, receiver) = oneshot();
-        let read = read_exactly(shard.clone(), self.pg, fragment, offset..offset + cell.bytes, false);
-        shard.env.spawn(async move { sender.send(read.await) });
+        let read = read_exactly(
+            view.clone(),
+            self.pg,
+            fragment,
+            offset..offset + cell.bytes,
+            self.verification.get(),
+        );
+        view.env.spawn(async move { sender.send(read.await) });
         if let Either::First(Some(Ok(bytes))) =
-            wait::on(Wait::Replication, pin!(race(receiver, shard.env.sleep_for(timeout)))).await
+            wait::on(Wait::Replication, pin!(race(receiver, view.env.sleep_for(timeout)))).await
         {
             return Some(FragmentPiece { index, offset, bytes });
         }
@@ -161,19 +183,20 @@ fn find(fetched: &[FragmentPiece], index: usize, cell: &CellRange) -> Option<Byt
 
 /// Reads a range of a fragment. That takes several requests if it spans extents on the holder.
 async fn read_exactly<E: Env>(
-    shard: Rc<Shard<E>>,
+    view: Rc<ClusterView<E>>,
     pg: PgId,
     fragment: Fragment,
     range: Range<u64>,
-    with_checksum: bool,
+    verification: Verification,
 ) -> Result<Bytes, RpcError> {
-    let holder = holder_of(&shard, fragment).ok_or(RpcError::NotSent)?;
+    let holder = holder_of(&view, fragment).ok_or(RpcError::NotSent)?;
     let mut whole = Vec::new();
     while range.start + (whole.len() as u64) < range.end {
         let offset = range.start + whole.len() as u64;
         let bytes = range.end - offset;
-        let request = ReadFragment { id: fragment.id, pg, offset, bytes, with_checksum };
-        let (crc, piece) = shard.peers.call_bulk(holder, request, Bytes::new(), timeouts::DATA_RPC).await?;
+        let request = ReadFragment { id: fragment.id, pg, offset, bytes, verification };
+        let (crc, piece) =
+            view.peers.call_bulk(holder, request, Attachment::default(), timeouts::DATA_RPC).await?;
         if piece.is_empty() || piece.len() as u64 > bytes || crc.is_some_and(|crc| crc != crc32c(&piece)) {
             return Err(RpcError::NoResponse);
         }

@@ -7,41 +7,40 @@ use std::{
     rc::Rc,
 };
 
-use bytes::Bytes;
 use stria_engine::{
     EngineError,
     calls::LayoutLocator,
     layout::{Fragment, FragmentHeader, FragmentSet},
 };
 use stria_env::{
-    Env,
+    Env, IoBuf,
     sync::{Either, Notify, race},
     wait::{self, Wait},
 };
-use stria_erasure::Striping;
+use stria_erasure::{Encoder, FragmentPiece, Striping};
 use stria_placement::NodeId;
 use stria_store::{BlockChecksums, StoreError};
 
 use super::{FragmentClient, group_by_holder, holder_of};
 use crate::{
     error::{PgError, RpcError},
-    rpc::{ReleaseFragments, Rpc, SealFragment, WriteFragment},
+    rpc::{Attachment, ReleaseFragments, Rpc, Scratch, SealFragment, WriteFragment},
     timeouts::{self, Clock},
 };
 
 /// The stream of one fragment. Its pieces are sent one at a time, by a task that runs while there
 /// are any.
-struct FragmentStream {
+struct FragmentStream<B> {
     fragment: Fragment,
     /// The pieces that the holder has not acknowledged. The first is being sent.
-    queue: VecDeque<Bytes>,
+    queue: VecDeque<Attachment<B>>,
     acknowledged_bytes: u64,
     checksums: BlockChecksums,
 }
 
-impl FragmentStream {
+impl<B: IoBuf> FragmentStream<B> {
     fn queued_bytes(&self) -> usize {
-        self.queue.iter().map(Bytes::len).sum()
+        self.queue.iter().map(|piece| piece.len()).sum()
     }
 }
 
@@ -56,7 +55,7 @@ pub(crate) struct FragmentStreams<E: Env> {
     fragment_bytes: u64,
     is_enough: Box<dyn Fn(&FragmentSet) -> bool>,
     /// `None` for a slot that is not written or has failed.
-    streams: RefCell<Vec<Option<FragmentStream>>>,
+    streams: RefCell<Vec<Option<FragmentStream<E::Buf>>>>,
     sealed: Cell<u32>,
     /// Set if a holder has failed for lack of space.
     full: Cell<Option<StoreError>>,
@@ -97,18 +96,39 @@ impl<E: Env> FragmentStreams<E> {
         (2 * u64::from(parity) + 2) << cell_log2
     }
 
+    /// Encodes the next bytes of the body, and [writes](Self::write) the resulting pieces. Data
+    /// pieces share the memory of `bytes`.
+    pub(crate) async fn encode(
+        self: &Rc<Self>,
+        encoder: &mut Encoder<Scratch<E::Buf>>,
+        bytes: Attachment<E::Buf>,
+    ) -> Result<(), EngineError> {
+        let view = &self.client.view;
+        let pieces = encoder.push(&bytes, |length| view.peers.attachments().zeroed(&view.env, length));
+        let pieces = pieces.into_iter().map(|(index, piece)| match piece {
+            FragmentPiece::Data(range) => (index, bytes.slice(range)),
+            FragmentPiece::Computed(scratch) => (index, scratch.into()),
+        });
+        let pieces = pieces.collect();
+        drop(bytes);
+        self.write(pieces).await
+    }
+
     /// Queues each piece for the fragment of its slot, and waits until few enough bytes are queued.
     /// A holder that stalls the write is dropped if the others are enough.
     ///
     /// # Errors
     /// If too few streams remain.
-    pub(crate) async fn write(self: &Rc<Self>, pieces: Vec<(usize, Bytes)>) -> Result<(), EngineError> {
+    pub(crate) async fn write(
+        self: &Rc<Self>,
+        pieces: Vec<(usize, Attachment<E::Buf>)>,
+    ) -> Result<(), EngineError> {
         for (index, piece) in pieces {
             let Some(stream) = &mut self.streams.borrow_mut()[index] else { continue };
             stream.checksums.update(&piece);
             stream.queue.push_back(piece);
             if stream.queue.len() == 1 {
-                self.client.shard.env.spawn(self.clone().send_queued(index));
+                self.client.view.env.spawn(self.clone().send_queued(index));
             }
         }
         let window_bytes = (usize::from(self.set.parity()) + 2) << self.set.cell_log2;
@@ -120,7 +140,7 @@ impl<E: Env> FragmentStreams<E> {
             {
                 return Ok(());
             }
-            let stall = self.client.shard.env.sleep_for(timeouts::FRAGMENT_STALL);
+            let stall = self.client.view.env.sleep_for(timeouts::FRAGMENT_STALL);
             if let Either::Second(()) = wait::on(Wait::Replication, pin!(race(changed, stall))).await {
                 self.drop_slowest();
             }
@@ -135,7 +155,7 @@ impl<E: Env> FragmentStreams<E> {
     /// # Errors
     /// If too few fragments can be sealed.
     pub(crate) async fn seal(self: &Rc<Self>) -> Result<u32, EngineError> {
-        let env = &self.client.shard.env;
+        let env = &self.client.view.env;
         let (started, mut deadline) = (env.now(), None);
         (0..self.set.slots.len()).for_each(|index| env.spawn(self.clone().seal_slot(index)));
         loop {
@@ -158,14 +178,13 @@ impl<E: Env> FragmentStreams<E> {
     pub(crate) fn abort(&self) {
         self.streams.borrow_mut().fill_with(|| None);
         self.changed.notify_all();
-        for (holder, ids) in group_by_holder(&self.client.shard, self.set.fragments()) {
-            let shard = self.client.shard.clone();
+        for (holder, ids) in group_by_holder(&self.client.view, self.set.fragments()) {
+            let view = self.client.view.clone();
             // Errors are ignored, because unsealed fragments also expire.
-            self.client.shard.env.spawn(async move {
+            self.client.view.env.spawn(async move {
                 drop(
-                    shard
-                        .peers
-                        .call_bulk(holder, ReleaseFragments(ids), Bytes::new(), timeouts::DATA_RPC)
+                    view.peers
+                        .call_bulk(holder, ReleaseFragments(ids), Attachment::default(), timeouts::DATA_RPC)
                         .await,
                 );
             });
@@ -207,9 +226,14 @@ impl<E: Env> FragmentStreams<E> {
         }
     }
 
-    async fn call<R: Rpc>(&self, fragment: Fragment, request: R, attachment: Bytes) -> Result<(), RpcError> {
-        let holder = holder_of(&self.client.shard, fragment).ok_or(RpcError::NotSent)?;
-        self.client.shard.peers.call_bulk(holder, request, attachment, timeouts::DATA_RPC).await.map(drop)
+    async fn call<R: Rpc>(
+        &self,
+        fragment: Fragment,
+        request: R,
+        attachment: Attachment<E::Buf>,
+    ) -> Result<(), RpcError> {
+        let holder = holder_of(&self.client.view, fragment).ok_or(RpcError::NotSent)?;
+        self.client.view.peers.call_bulk(holder, request, attachment, timeouts::DATA_RPC).await.map(drop)
     }
 
     async fn send_queued(self: Rc<Self>, index: usize) {
@@ -244,7 +268,10 @@ impl<E: Env> FragmentStreams<E> {
         let LayoutLocator { pg, body } = self.locator;
         let header =
             FragmentHeader { pg, body, index: index as u8, data: self.set.data, parity: self.set.parity() };
-        match self.call(fragment, SealFragment { id: fragment.id, checksum, header }, Bytes::new()).await {
+        match self
+            .call(fragment, SealFragment { id: fragment.id, checksum, header }, Attachment::default())
+            .await
+        {
             Ok(()) => self.sealed.update(|sealed| sealed | 1 << index),
             Err(error) => self.fail(index, error),
         }

@@ -2,7 +2,7 @@
 //! which work is due. All of it is soft state that a new primary rebuilds with a survey.
 
 use std::{
-    cell::RefCell,
+    cell::{Cell, Ref, RefCell, RefMut},
     collections::{BTreeMap, BTreeSet},
     rc::Rc,
     time::Duration,
@@ -14,7 +14,7 @@ use stria_engine::{
     layout::{Fragment, FragmentSet, Layout, PendingSet},
 };
 use stria_env::{Env, sync::join_all};
-use stria_placement::{ErasureStats, FailureDomains, Feature, Node, NodeId, NodeState};
+use stria_placement::{ErasureStats, Feature, Node, NodeId, NodeState, ProcessId};
 
 use super::{
     group_by_holder,
@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     peering::{Epoch, PgSeq},
-    rpc::{ErasureReport, ReleaseFragments, UnreadableObject},
+    rpc::{ErasureReport, Origin, ReleaseFragments, UnreadableObject},
     shard::Shard,
     timeouts,
 };
@@ -78,35 +78,57 @@ pub(crate) struct PgLayouts {
 
 impl PgLayouts {
     pub(crate) fn is_survey_due(&self, now: Duration) -> bool {
-        self.is_stale && now >= self.survey_at || now >= self.audit_at
+        now >= self.next_survey_at()
     }
+
+    fn next_survey_at(&self) -> Duration {
+        if self.is_stale { self.survey_at.min(self.audit_at) } else { self.audit_at }
+    }
+}
+
+/// The findings and deadlines of all PGs of one core, which spare an idle core from visiting each.
+#[derive(Clone, Copy)]
+pub(crate) struct LayoutSummary {
+    pub(crate) stats: ErasureStats,
+    /// The earliest time at which some PG is surveyed.
+    pub(crate) survey_at: Duration,
+    /// The earliest time at which some PG is scanned for bodies to convert.
+    pub(crate) convert_at: Duration,
+    /// Whether some PG needs a repair.
+    pub(crate) has_repairs: bool,
 }
 
 /// Tracks the layouts of one core's PGs.
 pub(crate) struct LayoutTracker<E: Env> {
     shard: Rc<Shard<E>>,
-    pub(crate) pgs: RefCell<BTreeMap<PgId, PgLayouts>>,
+    pgs: RefCell<BTreeMap<PgId, PgLayouts>>,
+    /// The summary of `pgs`, unless they have changed since it was computed.
+    summary: Cell<Option<LayoutSummary>>,
     /// The fragments that have left their layouts, and whose holders do not know that yet.
     released: RefCell<Vec<Fragment>>,
-    /// The failure domains of the last topology for which they were needed.
-    domains: RefCell<Option<(u64, Rc<FailureDomains>)>>,
 }
 
 impl<E: Env> LayoutTracker<E> {
     pub(crate) fn new(shard: Rc<Shard<E>>) -> Self {
-        Self { shard, pgs: RefCell::default(), released: RefCell::default(), domains: RefCell::default() }
+        let (pgs, summary, released) = Default::default();
+        Self { shard, pgs, summary, released }
     }
 
-    /// Returns the failure domains of the current cluster map.
-    pub(crate) fn domains(&self) -> Rc<FailureDomains> {
-        let (map, mut cached) = (self.shard.map(), self.domains.borrow_mut());
-        cached.take_if(|(topology, _)| *topology != map.topology);
-        cached.get_or_insert_with(|| (map.topology, Rc::new(FailureDomains::of(&map)))).1.clone()
+    /// Borrows the states of all tracked PGs, for a scan.
+    pub(crate) fn pgs(&self) -> Ref<'_, BTreeMap<PgId, PgLayouts>> {
+        let pgs = self.pgs.borrow();
+        self.shard.activity.count_visits(pgs.len());
+        pgs
+    }
+
+    pub(crate) fn pgs_mut(&self) -> RefMut<'_, BTreeMap<PgId, PgLayouts>> {
+        self.summary.set(None);
+        self.pgs.borrow_mut()
     }
 
     /// Changes the state of `pg`, if this core tracks it.
     pub(crate) fn update<T>(&self, pg: PgId, change: impl FnOnce(&mut PgLayouts) -> T) -> Option<T> {
-        self.pgs.borrow_mut().get_mut(&pg).map(change)
+        self.pgs_mut().get_mut(&pg).map(change)
     }
 
     /// Handles `ReportFragmentDamage`. A PG that is not tracked yet will probe all holders anyway.
@@ -119,7 +141,7 @@ impl<E: Env> LayoutTracker<E> {
 
     /// Schedules a survey of every PG that probes all holders, and a scan for bodies to convert.
     pub(crate) fn request_audit(&self) {
-        for state in self.pgs.borrow_mut().values_mut() {
+        for state in self.pgs_mut().values_mut() {
             (state.audit_at, state.convert_at, state.is_surveyed) = (Duration::ZERO, Duration::ZERO, false);
         }
     }
@@ -142,14 +164,26 @@ impl<E: Env> LayoutTracker<E> {
         join_all(requests).await;
     }
 
-    /// Returns the sum of the findings in all PGs.
-    pub(crate) fn stats(&self) -> ErasureStats {
-        let mut stats = ErasureStats::default();
-        for state in self.pgs.borrow().values() {
-            stats.merge(&state.tally.stats);
-            stats.unconverted_bytes += state.unconverted_bytes.values().sum::<u64>();
+    /// Returns the summary of all PGs. It takes constant time unless one has changed.
+    pub(crate) fn summary(&self) -> LayoutSummary {
+        if let Some(summary) = self.summary.get() {
+            return summary;
         }
-        stats
+        let mut summary = LayoutSummary {
+            stats: ErasureStats::default(),
+            survey_at: Duration::MAX,
+            convert_at: Duration::MAX,
+            has_repairs: false,
+        };
+        for state in self.pgs().values() {
+            summary.stats.merge(&state.tally.stats);
+            summary.stats.unconverted_bytes += state.unconverted_bytes.values().sum::<u64>();
+            summary.survey_at = summary.survey_at.min(state.next_survey_at());
+            summary.convert_at = summary.convert_at.min(state.convert_at);
+            summary.has_repairs |= state.tally.urgency.is_some();
+        }
+        self.summary.set(Some(summary));
+        summary
     }
 
     /// Handles `GetErasureReport`.
@@ -182,6 +216,9 @@ impl<E: Env> LayoutObserver for LayoutTracker<E> {
 
     fn is_writer_alive(&self, pending: &PendingSet) -> bool {
         let (map, writer) = (self.shard.map(), NodeId(pending.writer));
+        if writer.0 == 0 {
+            return self.shard.is_participating(Origin::Gateway(ProcessId(pending.incarnation)));
+        }
         // A removed node stays marked as up, because the leader no longer watches it.
         let is_same_process =
             |node: &Node| node.incarnation <= pending.incarnation && node.state != NodeState::Removed;
@@ -194,7 +231,7 @@ impl<E: Env> LayoutObserver for LayoutTracker<E> {
     }
 
     fn is_write_quorum(&self, set: &FragmentSet) -> bool {
-        is_write_quorum(&self.domains(), set)
+        is_write_quorum(&self.shard.domains(), set)
     }
 
     fn on_new_layout(&self, pg: PgId, layout: &Layout) {

@@ -30,7 +30,7 @@ use stria_placement::{Feature, NodeId};
 use super::{LimitCoordinator, LimitRequest, LimitResponse, QuotaOutcome, QuotaRequest};
 use crate::{
     rpc::{Ballot, FreezeCredit, GetUsage, GrantCredit, RequestLimit, UsageReport},
-    shard::Shard,
+    shard::{ClusterView, Shard},
     timeouts::{self, Clock},
 };
 
@@ -50,27 +50,10 @@ impl<E: Env> ClusterLimits<E> {
         Self { shard, coordinator, highest_round, ballots }
     }
 
-    /// Whether the cluster's protocol version shares limits. Otherwise each node has its own.
-    pub(crate) fn are_shared(&self) -> bool {
-        self.shard.map().supports(Feature::ClusterLimits)
-    }
-
-    /// Sends a request to the coordinator of its limit. Returns `None` if that does not respond.
-    pub(crate) async fn request(&self, request: LimitRequest) -> Option<LimitResponse> {
-        let name = request.name().as_bytes();
-        let nodes = self.shard.live_cores().into_iter().map(|(node, _)| node);
-        let node = nodes.max_by_key(|node| hash64(node.0.into(), name))?;
-        // Any PG id selects a core, whatever the number of cores on that node.
-        let core = PgId(hash64(0, name) as u16);
-        let timeout =
-            if let LimitRequest::Rate(_) = request { timeouts::FAST_RPC } else { timeouts::DATA_RPC };
-        self.shard.call_within(node, core, RequestLimit(request), timeout).await.ok()
-    }
-
-    /// On the coordinator: handles [`RequestLimit`] from `from`.
-    pub(crate) async fn coordinate(&self, from: NodeId, request: LimitRequest) -> LimitResponse {
+    /// On the coordinator: handles [`RequestLimit`].
+    pub(crate) async fn coordinate(&self, request: LimitRequest) -> LimitResponse {
         let round = async |request| {
-            let outcome = self.redistribute(from, request).await;
+            let outcome = self.redistribute(request).await;
             if outcome.is_none() {
                 // The usual cause is a node that is about to be marked down, so retries can wait.
                 self.shard.env.sleep_for(timeouts::CALL_RETRY).await;
@@ -80,10 +63,10 @@ impl<E: Env> ClusterLimits<E> {
         self.coordinator.handle(self.shard.env.mono_ns(), request, round).await
     }
 
-    async fn redistribute(&self, from: NodeId, request: QuotaRequest) -> Option<QuotaOutcome> {
+    async fn redistribute(&self, request: QuotaRequest) -> Option<QuotaOutcome> {
         let (shard, QuotaShortage { quota, limit, needed }) = (&self.shard, request.shortage);
         let cores = shard.live_cores();
-        let requester = cores.iter().position(|core| *core == (from, request.core))?;
+        let requester = cores.iter().position(|core| *core == (request.node, request.core))?;
         self.highest_round.update(|round| round + 1);
         let ballot = Ballot { round: self.highest_round.get(), node: shard.node() };
         let freezes = cores.iter().map(async |(node, core)| {
@@ -97,7 +80,7 @@ impl<E: Env> ClusterLimits<E> {
             }
         });
         let reserved: Vec<Amount> = join_all(freezes).await.into_iter().collect::<Option<_>>()?;
-        let usage = self.usage_on(&cores, shard.engine.buckets_under(&quota)).await?;
+        let usage = usage_on(shard, &cores, shard.engine.buckets_under(&quota)).await?;
         let used = usage.values().fold(Amount::default(), |sum, one| sum.plus(*one));
         let (credits, is_enough) = divide_quota(limit.minus(used), &reserved, needed, requester);
         let grants = cores.iter().zip(credits).map(|((node, core), credit)| {
@@ -122,7 +105,7 @@ impl<E: Env> ClusterLimits<E> {
             let known = ballots.entry(quota.clone()).or_default();
             std::mem::replace(known, ballot.max(*known))
         };
-        if highest >= ballot || !self.are_shared() {
+        if highest >= ballot || !are_shared(&self.shard) {
             return Err(highest);
         }
         FreezeAllotment { quota, limit }.run(&self.shard.engine).await.ok_or(highest)
@@ -149,27 +132,51 @@ impl<E: Env> ClusterLimits<E> {
         }
         report
     }
+}
 
-    /// Returns the usage of `buckets` in the whole cluster, or `None` if a core does not respond.
-    pub(crate) async fn usage(&self, buckets: Vec<BucketId>) -> Option<Vec<BucketUsage>> {
-        let usage = self.usage_on(&self.shard.live_cores(), buckets).await?.into_iter();
-        Some(
-            usage
-                .map(|(bucket, sum)| BucketUsage { bucket, objects: sum.objects, body_bytes: sum.bytes })
-                .collect(),
-        )
-    }
+/// Whether the cluster's protocol version shares limits. Otherwise each node has its own.
+pub(crate) fn are_shared<E: Env>(view: &ClusterView<E>) -> bool {
+    view.map().supports(Feature::ClusterLimits)
+}
 
-    async fn usage_on(
-        &self,
-        cores: &[(NodeId, CoreId)],
-        buckets: Vec<BucketId>,
-    ) -> Option<BTreeMap<BucketId, Amount>> {
-        let requests = cores.iter().map(|(node, core)| {
-            self.shard.call_within(*node, PgId(core.0), GetUsage(buckets.clone()), timeouts::FAST_RPC)
-        });
-        Some(sum_usage(&join_all(requests).await.into_iter().collect::<Result<Vec<_>, _>>().ok()?))
-    }
+/// Sends a request to the coordinator of its limit among the nodes that `is_eligible`. Returns
+/// `None` if that does not respond.
+pub(crate) async fn request_share<E: Env>(
+    view: &ClusterView<E>,
+    request: LimitRequest,
+    is_eligible: impl Fn(NodeId) -> bool,
+) -> Option<LimitResponse> {
+    let name = request.name().as_bytes();
+    let nodes = view.live_cores().into_iter().map(|(node, _)| node).filter(|node| is_eligible(*node));
+    let node = nodes.max_by_key(|node| hash64(node.0.into(), name))?;
+    // Any PG id selects a shard, whatever the number of shards of that node.
+    let shard = PgId(hash64(0, name) as u16);
+    let timeout = if let LimitRequest::Rate(_) = request { timeouts::FAST_RPC } else { timeouts::DATA_RPC };
+    view.call_within(node, shard, RequestLimit(request), timeout).await.ok()
+}
+
+/// Returns the usage of `buckets` in the whole cluster, or `None` if a shard does not respond.
+pub(crate) async fn cluster_usage<E: Env>(
+    view: &ClusterView<E>,
+    buckets: Vec<BucketId>,
+) -> Option<Vec<BucketUsage>> {
+    let usage = usage_on(view, &view.live_cores(), buckets).await?.into_iter();
+    Some(
+        usage
+            .map(|(bucket, sum)| BucketUsage { bucket, objects: sum.objects, body_bytes: sum.bytes })
+            .collect(),
+    )
+}
+
+async fn usage_on<E: Env>(
+    view: &ClusterView<E>,
+    cores: &[(NodeId, CoreId)],
+    buckets: Vec<BucketId>,
+) -> Option<BTreeMap<BucketId, Amount>> {
+    let requests = cores.iter().map(|(node, core)| {
+        view.call_within(*node, PgId(core.0), GetUsage(buckets.clone()), timeouts::FAST_RPC)
+    });
+    Some(sum_usage(&join_all(requests).await.into_iter().collect::<Result<Vec<_>, _>>().ok()?))
 }
 
 /// Sums the usage of each bucket over its PGs. A PG counts as its primary reports it, or during a

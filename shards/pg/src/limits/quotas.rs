@@ -20,7 +20,9 @@ use stria_env::sync::Semaphore;
 pub struct QuotaRequest {
     /// The quota, and the amount that the core needs.
     pub shortage: QuotaShortage,
-    /// The requesting core.
+    /// The node of the requesting shard; 0 on a standalone server.
+    pub node: stria_placement::NodeId,
+    /// The requesting shard.
     pub core: CoreId,
 }
 

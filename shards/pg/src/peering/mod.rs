@@ -25,7 +25,10 @@
 //! The primary serves reads from its own index. To rule out a stale read, it needs an unexpired
 //! lease from a quorum of the acting set. A replica does not reply to a `Fence` while a lease that
 //! it granted may be valid, so two primaries never serve at the same time. The wait is skipped when
-//! the previous primary itself confirms that it has stopped, which makes a planned transfer fast.
+//! the primary of the previous epoch was active and is known to have stopped. It confirms that
+//! itself in a planned transfer, and its host does so through [`PgMapping::stopped_epoch`] after a
+//! drive has failed. That knowledge holds for one epoch only, because the new primary takes leases
+//! of its own.
 //!
 //! # Incomplete replicas
 //!

@@ -132,6 +132,7 @@ impl<E: Env> Recovery<E> {
     pub(crate) fn request_backfill(self: &Rc<Self>, pg: PgId, primary: NodeId, committed: PgSeq) {
         if !self.shard.replica(pg).is_recovering() {
             self.queued.borrow_mut().insert(pg, QueuedBackfill { primary, committed });
+            self.shard.activity.mark_unsettled(pg);
             self.start_backfills();
         }
     }
@@ -199,8 +200,7 @@ impl<E: Env> Recovery<E> {
     /// primary, which is faster and leaves the local rows intact.
     async fn backfill_primary(&self, pg: PgId, epoch: Epoch, source: NodeId) -> bool {
         if self.shard.is_current(pg, epoch) && self.shard.replica(pg).mapping().acting.contains(&source) {
-            self.shard.replica_mut(pg).step_down(Some(source));
-            self.shard.signals.report_due.notify_all();
+            self.shard.step_down(pg, Some(source));
             return false;
         }
         self.backfiller.run(pg, source).await.is_ok()

@@ -23,7 +23,7 @@ use crate::{
     error::PgError,
     peering::{Epoch, EpochHistory, NodeId, PgSeq, Role, epoch_of, seq_of},
     replica::BackfillRequest,
-    rpc::{FetchLog, FetchRows, FetchedLog, FetchedRows, KeyPage, ListKeys, RemoteBody},
+    rpc::{FetchLog, FetchRows, FetchedLog, FetchedRows, KeyPage, ListKeys, Origin, RemoteBody},
     shard::Shard,
     timeouts::{self, Clock},
 };
@@ -90,13 +90,15 @@ impl<E: Env> RecoverySource<E> {
     /// Handles [`FetchRows`]. The response is limited in size and in time.
     pub(crate) async fn fetch_rows(
         &self,
-        from: NodeId,
+        from: Origin,
         FetchRows { pg, keys }: FetchRows,
     ) -> Result<FetchedRows, PgError> {
         let (replica, env) = (self.shard.find_replica(pg)?, &self.shard.env);
-        replica.borrow_mut().reservation.renew(from, env.now());
+        // A gateway uses only the bodies of the rows, which are immutable.
+        let from = if let Origin::Node(node) = from { Some(node) } else { None };
+        from.inspect(|from| replica.borrow_mut().reservation.renew(*from, env.now()));
         self.check_complete(pg)?;
-        let is_valid = || replica.borrow().is_valid_backfill_source_for(from);
+        let is_valid = || from.is_some_and(|from| replica.borrow().is_valid_backfill_source_for(from));
         let as_of = is_valid().then(|| self.last_visible_seq(pg)).filter(|seq| *seq > 0);
         let deadline = env.now() + timeouts::ROW_BATCH_TIME_MAX;
         let (mut rows, mut bytes) = (Vec::new(), 0);
@@ -140,7 +142,10 @@ impl<E: Env> RecoverySource<E> {
             return Ok(());
         }
         let (last_seq, is_first_page) = (request.last_seq, request.after.is_none());
-        let request = BackfillRequest { node: from, last_seq, is_first_page, now: self.shard.env.now() };
+        let is_live = |node: &&NodeId| **node != self.shard.node() && self.shard.is_reachable(**node);
+        let live_replicas = replica.mapping().acting.iter().filter(is_live).count();
+        let now = self.shard.env.now();
+        let request = BackfillRequest { node: from, last_seq, is_first_page, live_replicas, now };
         let is_admitted = replica.mapping().acting.contains(&from)
             && replica.reservation.admit(request, &self.last_body_read.borrow());
         if is_admitted { Ok(()) } else { Err(PgError::Busy) }

@@ -8,14 +8,15 @@
 //! the PG ever returns. A core removes one stray at a time.
 
 use std::{
-    cell::Cell,
+    cell::RefCell,
+    collections::BTreeMap,
     ops::{Bound, ControlFlow},
     rc::Rc,
     time::Duration,
 };
 
 use stria_base::PgId;
-use stria_env::Env;
+use stria_env::{Env, sync::Notify};
 use stria_placement::{min_replicas, should_store};
 use stria_store::{Change, PgState, StoreError};
 
@@ -23,7 +24,7 @@ use super::{KEYS_PER_PAGE, Recovery};
 use crate::{
     error::PgError,
     peering::{NodeId, PgMapping},
-    replica::{PgReplica, RecoveryTask},
+    replica::RecoveryTask,
     rpc::IsClean,
     shard::{RetriedOperation, Shard},
     timeouts::{self, Clock},
@@ -33,33 +34,48 @@ use crate::{
 pub(crate) struct StrayRemover<E: Env> {
     shard: Rc<Shard<E>>,
     recovery: Rc<Recovery<E>>,
-    is_running: Cell<bool>,
+    /// The PGs that are placed elsewhere and may have local rows, each with the end of its grace
+    /// period.
+    candidates: RefCell<BTreeMap<PgId, Duration>>,
+    candidate_added: Notify,
 }
 
 impl<E: Env> StrayRemover<E> {
     pub(crate) fn new(shard: Rc<Shard<E>>, recovery: Rc<Recovery<E>>) -> Self {
-        Self { shard, recovery, is_running: Cell::new(false) }
+        Self { shard, recovery, candidates: RefCell::default(), candidate_added: Notify::default() }
     }
 
-    /// Starts to remove a stray replica, if there is one and no removal is running.
-    pub(crate) fn start_next(self: &Rc<Self>, now: Duration) {
-        if self.is_running.get() {
-            return;
+    /// Notes that the mapping of `pg` changes from `old` to `new`. After a restart, `old` has epoch
+    /// 0, and any PG may have rows from before.
+    pub(crate) fn on_mapping(&self, pg: PgId, old: &PgMapping, new: &PgMapping) {
+        if new.includes(self.shard.node()) {
+            self.candidates.borrow_mut().remove(&pg);
+        } else if old.epoch == 0 || old.includes(self.shard.node()) {
+            self.start_grace_period(pg);
         }
-        let min_replicas = min_replicas(&self.shard.map());
-        let strays = self
-            .shard
-            .replicas()
-            .filter(|(pg, replica)| self.is_stray(*pg, &replica.borrow(), min_replicas, now));
-        // Pick the replica that has waited longest, so that one which cannot be removed yet does
-        // not block the others.
-        let Some((pg, replica)) = strays.min_by_key(|(_, replica)| replica.borrow().last_mapped) else {
-            return;
-        };
-        self.is_running.set(true);
-        replica.borrow_mut().start_recovery(RecoveryTask::RemoveStray);
-        replica.borrow_mut().log_transition(pg);
-        self.shard.env.spawn(self.clone().run(pg));
+    }
+
+    /// Removes stray replicas as they become due. Never returns.
+    pub(crate) async fn run(self: Rc<Self>) {
+        let env = &self.shard.env;
+        loop {
+            let candidate_added = self.candidate_added.notified();
+            if self.candidates.borrow().is_empty() {
+                candidate_added.await;
+            }
+            env.next_period(timeouts::STRAY_CHECK).await;
+            let candidates: Vec<PgId> = self.candidates.borrow().keys().copied().collect();
+            self.shard.activity.count_visits(candidates.len());
+            for pg in candidates.into_iter().filter(|pg| self.is_stray(*pg)) {
+                self.try_remove(pg).await;
+                env.sleep_for(timeouts::SCAN_YIELD).await;
+            }
+        }
+    }
+
+    fn start_grace_period(&self, pg: PgId) {
+        self.candidates.borrow_mut().insert(pg, self.shard.env.now() + timeouts::STRAY_GRACE);
+        self.candidate_added.notify_all();
     }
 
     /// On the primary: handles [`IsClean`] from the node `stray`.
@@ -73,15 +89,17 @@ impl<E: Env> StrayRemover<E> {
         Ok(!replica.mapping().includes(stray) && replica.mapping().acting.iter().all(is_clean))
     }
 
-    fn is_stray(&self, pg: PgId, replica: &PgReplica, min_replicas: usize, now: Duration) -> bool {
+    fn is_stray(&self, pg: PgId) -> bool {
+        if self.candidates.borrow().get(&pg).is_none_or(|due| self.shard.env.now() < *due) {
+            return false;
+        }
+        let replica = self.shard.replica(pg);
         let mapping = replica.mapping();
         // Keep the rows while the PG is changing its acting set or has too few replicas. It is then
         // likely to return to this node, and the rows would shorten that backfill.
-        let is_settled = mapping.epoch > 0
-            && mapping.last_acting == mapping.acting
-            && mapping.acting.len() >= min_replicas;
-        let is_due = replica.last_mapped.is_some_and(|at| now >= at + timeouts::STRAY_GRACE);
-        if !is_settled || !is_due || replica.is_recovering() || mapping.includes(self.shard.node()) {
+        let is_stable =
+            mapping.last_acting == mapping.acting && mapping.acting.len() >= min_replicas(&self.shard.map());
+        if !is_stable || replica.is_recovering() {
             return false;
         }
         let blocks_compaction = !self.shard.store().is_incomplete(pg) && self.has_uncommitted_records(pg);
@@ -107,8 +125,10 @@ impl<E: Env> StrayRemover<E> {
         self.shard.replica(pg).mapping().includes(self.shard.node())
     }
 
-    async fn run(self: Rc<Self>, pg: PgId) {
-        let shard = &self.shard;
+    async fn try_remove(&self, pg: PgId) {
+        let (shard, due) = (&self.shard, self.candidates.borrow().get(&pg).copied());
+        shard.replica_mut(pg).start_recovery(RecoveryTask::RemoveStray);
+        shard.replica_mut(pg).log_transition(pg);
         let removed = self.remove(pg).await;
         if let Err(error) = &removed {
             if let Some(failures) = shard.failures_to_log(RetriedOperation::StrayRemoval, shard.node()) {
@@ -121,11 +141,13 @@ impl<E: Env> StrayRemover<E> {
             }
             shard.env.sleep_for(timeouts::STRAY_GRACE).await;
         }
-        // If the removal is unfinished, restart its grace period, so that other stray replicas are
-        // tried first.
-        let is_unfinished = !matches!(removed, Ok(true)) || self.will_be_placed_here_again(pg);
-        shard.replica_mut(pg).last_mapped = is_unfinished.then(|| shard.env.now());
-        self.is_running.set(false);
+        // The PG may have returned and left again in the meantime, which has renewed its entry.
+        let is_finished = matches!(removed, Ok(true)) && self.candidates.borrow().get(&pg).copied() == due;
+        if is_finished && !self.will_be_placed_here_again(pg) {
+            self.candidates.borrow_mut().remove(&pg);
+        } else if !self.is_mapped(pg) {
+            self.start_grace_period(pg);
+        }
         self.recovery.finish_task(pg);
     }
 
@@ -133,9 +155,6 @@ impl<E: Env> StrayRemover<E> {
     /// now, for example because the primary has not confirmed that all current replicas are up and
     /// caught up.
     async fn remove(&self, pg: PgId) -> Result<bool, StoreError> {
-        if self.is_mapped(pg) {
-            return Ok(true);
-        }
         let is_empty = self.first_page_of_keys(pg).await?.is_empty();
         let has_uncommitted = self.has_uncommitted_records(pg);
         // A damaged replica may be empty only because it has lost its rows.

@@ -98,13 +98,13 @@ impl<E: Env> DiscardedTailRecovery<E> {
         let is_lost = |node: &Node| !node.is_up && node.state == NodeState::Leaving;
         let map = self.shard.map().clone();
         let (mut awaited, mut blocked, mut released) = (BTreeSet::new(), Vec::new(), Vec::new());
-        for (pg, replica) in self.shard.replicas() {
-            let missing = replica.borrow().peering.fence_responses().awaited_replicas();
+        for pg in self.shard.activity.unsettled() {
+            let missing = self.shard.replica(pg).peering.fence_responses().awaited_replicas();
             if missing.is_empty() {
                 continue;
             }
             if missing.iter().all(|id| map.nodes.get(id).is_some_and(is_lost)) {
-                let writes = replica.borrow_mut().peering.declare_replicas_lost(missing);
+                let writes = self.shard.replica_mut(pg).peering.declare_replicas_lost(missing);
                 self.applier.apply(pg, writes);
                 released.push(pg.0);
             } else {

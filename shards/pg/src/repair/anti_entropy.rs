@@ -212,8 +212,7 @@ impl<E: Env> AntiEntropy<E> {
         tracing::warn!(pg = pg.0, rows_differing, %node, source = %intact, "backfilling an outvoted replica");
         if node == own {
             self.recovery.resync_from(pg, intact);
-            self.shard.replica_mut(pg).step_down(Some(intact));
-            self.shard.signals.report_due.notify_all();
+            self.shard.step_down(pg, Some(intact));
         } else {
             drop(self.shard.call(node, pg, Resync { pg, epoch }).await);
         }

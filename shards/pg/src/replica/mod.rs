@@ -111,9 +111,6 @@ pub(crate) struct PgReplica {
     pub(crate) sent: SendState,
     /// On a new primary that is not active yet: admits replicas to backfill one at a time.
     pub(crate) reservation: BackfillReservation,
-    /// When the cluster map last placed the PG on this node. `None` once the PG has moved away and
-    /// its local rows have been deleted.
-    pub(crate) last_mapped: Option<Duration>,
     node: NodeId,
     queue: VecDeque<QueuedWrite>,
     writer: WriterState,
@@ -138,6 +135,8 @@ pub(crate) struct PgReplica {
     lease_expiry: BTreeMap<NodeId, Duration>,
     /// When this replica last granted a lease. `None` once that lease has certainly expired.
     lease_granted_at: Option<Duration>,
+    /// The role and `is_serving` as of the last call of [`Self::take_role_change`].
+    taken_role: Option<(Role, bool)>,
     /// The epoch and state that were last logged.
     logged: (Epoch, PgState),
 }
@@ -151,7 +150,6 @@ impl PgReplica {
             peering,
             sent: SendState::default(),
             reservation: BackfillReservation::default(),
-            last_mapped: Some(now),
             node,
             queue: VecDeque::new(),
             writer: WriterState::Idle,
@@ -166,6 +164,7 @@ impl PgReplica {
             lease_expiry: BTreeMap::new(),
             // The previous process may have granted a lease just before it stopped.
             lease_granted_at: Some(now),
+            taken_role: None,
             logged: (0, PgState::Unmapped),
         }
     }
@@ -317,6 +316,12 @@ impl PgReplica {
         })
     }
 
+    /// Returns whether the role has changed, or serving has started or ended, since the last call.
+    pub(crate) fn take_role_change(&mut self) -> bool {
+        let role = (self.peering.role(), self.is_serving);
+        self.taken_role.replace(role) != Some(role)
+    }
+
     /// Whether a backfill of `node` from this replica must include uncommitted rows, because
     /// peering cannot finish otherwise. That is the case if `node` is a new primary that has fenced
     /// this replica, or if this node is a new primary that needs `node` for its first quorum.
@@ -431,6 +436,26 @@ impl PgReplica {
             return None;
         }
         (!nodes.is_empty()).then_some(PgReport::CaughtUp(nodes))
+    }
+
+    /// Whether the PG needs neither ticks nor reports until its next event. On the primary, all
+    /// replicas then have every record and the commit point.
+    pub(crate) fn is_settled(&mut self) -> bool {
+        let (peering, mapping, progress) = (&self.peering, self.mapping(), self.peering.progress());
+        let is_intact = peering.is_complete() && peering.is_confirmed() && !self.is_recovering();
+        let is_up_to_date = match peering.role() {
+            Role::Replica if !mapping.includes(self.node) => true,
+            Role::Replica => is_intact && progress.is_following(self.node),
+            Role::Peering | Role::Activating => false,
+            Role::Active => {
+                is_intact
+                    && mapping.learners.is_empty()
+                    && mapping.transfer_target.is_none()
+                    && mapping.acting.iter().all(|node| progress.matched(*node) == peering.history().last())
+                    && self.sent.peers_with_stale_commit_point(peering).is_empty()
+            }
+        };
+        is_up_to_date && self.report().is_none()
     }
 
     /// Logs the PG's state if it or the epoch has changed since the last call.

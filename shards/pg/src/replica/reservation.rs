@@ -22,6 +22,8 @@ pub(crate) struct BackfillRequest {
     /// The replica's last record, or `None` if a backfill has already begun to overwrite its rows.
     pub(crate) last_seq: Option<PgSeq>,
     pub(crate) is_first_page: bool,
+    /// Number of live replicas besides the primary. Once all have asked, no other is awaited.
+    pub(crate) live_replicas: usize,
     pub(crate) now: Duration,
 }
 
@@ -48,7 +50,7 @@ impl BackfillReservation {
         request: BackfillRequest,
         last_body_read: &BTreeMap<NodeId, Duration>,
     ) -> bool {
-        let BackfillRequest { node, last_seq, is_first_page, now } = request;
+        let BackfillRequest { node, last_seq, is_first_page, live_replicas, now } = request;
         self.renew(node, now);
         if let Some(admitted) =
             self.admitted.as_mut().filter(|admitted| admitted.node == node && is_first_page)
@@ -66,7 +68,8 @@ impl BackfillReservation {
         self.candidates.insert(node, last_seq);
         let is_admitted = match &self.admitted {
             None => {
-                now >= first_request_at + timeouts::RESERVATION_WINDOW
+                let have_all_asked = self.candidates.len() >= live_replicas;
+                (have_all_asked || now >= first_request_at + timeouts::RESERVATION_WINDOW)
                     && self.candidates.values().all(|other| last_seq <= *other)
             }
             Some(admitted) => {
@@ -100,7 +103,14 @@ mod tests {
     use super::*;
 
     fn request(node: u16, last_seq: Option<PgSeq>, is_first_page: bool, seconds: u64) -> BackfillRequest {
-        BackfillRequest { node: NodeId(node), last_seq, is_first_page, now: Duration::from_secs(seconds) }
+        let now = Duration::from_secs(seconds);
+        BackfillRequest { node: NodeId(node), last_seq, is_first_page, live_replicas: 4, now }
+    }
+
+    #[test]
+    fn the_only_live_replica_is_admitted_at_once() {
+        let request = BackfillRequest { live_replicas: 1, ..request(2, Some(7), true, 0) };
+        assert!(BackfillReservation::default().admit(request, &BTreeMap::new()));
     }
 
     #[test]

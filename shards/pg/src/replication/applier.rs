@@ -55,6 +55,7 @@ impl<E: Env> Applier<E> {
     pub(crate) fn on_sequenced(&self, pg: PgId, seq: PgSeq, buffers: &[Bytes]) {
         self.shard.log.borrow_mut().push(pg, seq, buffers);
         let role = self.shard.replica(pg).peering.role();
+        self.shard.activity.mark_unsettled(pg);
         if role == Role::Active {
             let expected = self.shard.replica_mut(pg).peering.next_seq();
             assert_eq!(expected, Some(seq), "the store and the protocol assign the same sequence numbers");
@@ -166,6 +167,10 @@ impl<E: Env> Applier<E> {
         if is_active && !replica.is_serving() && replica.writer() == WriterState::Idle {
             replica.set_writer(WriterState::Sweeping);
             shard.env.spawn(self.clone().start_serving(pg));
+        }
+        shard.activity.mark_unsettled(pg);
+        if replica.take_role_change() {
+            shard.activity.on_roles_changed();
         }
         replica.log_transition(pg);
         let commit_point = replica.take_new_commit_point();
@@ -338,15 +343,14 @@ impl<E: Env> Applier<E> {
                 "failed to apply replicated record; retrying"
             );
         }
-        shard.replica_mut(pg).step_down(None);
-        shard.signals.report_due.notify_all();
+        shard.step_down(pg, None);
         shard.env.sleep_for(timeouts::APPLY_RETRY).await;
         // Flush first, because `reset` below treats every record in the WAL as durable.
         while store.flush().await.is_err() {
             shard.env.sleep_for(timeouts::APPLY_RETRY).await;
         }
         // Step down again: this node may have been named primary of a newer epoch during the wait.
-        shard.replica_mut(pg).step_down(None);
+        shard.step_down(pg, None);
         let writes = shard.replica_mut(pg).reset(store.acknowledged(pg), error.is_full(), shard.env.now());
         self.apply(pg, writes);
         self.release_receive_window(pg, PgSeq::MAX);

@@ -23,7 +23,7 @@ use super::SpaceTracker;
 use crate::{
     backend::{
         Backend, BodyBackend, BodyLocation,
-        replicated::{RemotePins, ReplicaReads},
+        replicated::{GrantedPins, ReplicaReads},
     },
     error::{DeliveryFailure, ReplicationError},
     peering::Epoch,
@@ -37,7 +37,7 @@ pub(crate) struct CallExecutor<E: Env> {
     space: Rc<SpaceTracker<E>>,
     backend: Rc<Backend<E>>,
     reads: Rc<ReplicaReads<E>>,
-    pins: Rc<RemotePins<E>>,
+    pins: Rc<GrantedPins<E>>,
     /// Whether a call has had to wait for memory in the PG log since the last call ended.
     has_log_waiter: Cell<bool>,
     early_writes: EarlyWriteTable,
@@ -75,7 +75,7 @@ impl<E: Env> CallExecutor<E> {
         space: Rc<SpaceTracker<E>>,
         backend: Rc<Backend<E>>,
         reads: Rc<ReplicaReads<E>>,
-        pins: Rc<RemotePins<E>>,
+        pins: Rc<GrantedPins<E>>,
     ) -> Self {
         Self {
             shard,
@@ -243,7 +243,9 @@ impl<E: Env> CallExecutor<E> {
         is_read_only: bool,
     ) -> Result<InFlightCall<'a, E>, DeliveryFailure> {
         let shard = &self.shard;
-        let deadline = shard.env.now() + timeouts::PRIMARY_WAIT;
+        let arrived_at = shard.env.now();
+        shard.activity.last_call_at.set(arrived_at);
+        let deadline = arrived_at + timeouts::PRIMARY_WAIT;
         loop {
             let changed = shard.signals.changed.notified();
             if !self.is_primary_in_map(pgs) || shard.env.now() >= deadline {

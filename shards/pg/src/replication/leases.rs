@@ -5,12 +5,14 @@
 //! the lease. Network delay therefore can only shorten the time in which the primary may serve.
 //!
 //! One request covers all PGs that two cores share, and also serves as their heartbeat: without a
-//! response, the connections to the node are closed.
+//! response, the connections to the node are closed. An idle core renews less often, but never lets
+//! its leases lapse.
 
 use std::{
     cell::RefCell,
     collections::{BTreeMap, BTreeSet},
     rc::Rc,
+    time::Duration,
 };
 
 use stria_base::PgId;
@@ -23,6 +25,15 @@ use crate::{
     shard::Shard,
     timeouts::{self, Clock},
 };
+
+/// The leases that one core renews. They are listed again only after a role or the map has changed.
+#[derive(Default)]
+struct NeededLeases {
+    roles_version: u64,
+    /// The PGs of which this core is a primary that has finished peering.
+    primaries: Vec<PgId>,
+    by_peer: BTreeMap<PeerShard, Vec<(PgId, Epoch)>>,
+}
 
 /// Renews the read leases of one core's primaries, and grants leases to primaries on other nodes.
 pub(crate) struct LeaseRenewer<E: Env> {
@@ -54,37 +65,51 @@ impl<E: Env> LeaseRenewer<E> {
     /// Renews the leases of all PGs whose primary is this core. Never returns.
     pub(crate) async fn run(self: Rc<Self>) {
         let shard = &self.shard;
+        let mut needed = self.needed_leases();
         loop {
             let leases_due = shard.signals.leases_due.notified();
-            for (peer, epochs) in self.leases_by_peer() {
-                if self.in_flight.borrow_mut().insert(peer) {
-                    shard.env.spawn(self.clone().renew(peer, epochs));
+            if needed.roles_version != shard.activity.roles_version() {
+                needed = self.needed_leases();
+            }
+            for (peer, epochs) in &needed.by_peer {
+                if self.in_flight.borrow_mut().insert(*peer) {
+                    shard.env.spawn(self.clone().renew(*peer, epochs.clone()));
                 }
             }
-            let is_backfill_needed_for_quorum =
-                shard.replicas().any(|(pg, _)| shard.is_serving(pg) && !shard.may_serve(pg));
-            let interval = if is_backfill_needed_for_quorum {
-                timeouts::URGENT_LEASE_RENEWAL
-            } else {
-                timeouts::LEASE_RENEWAL
-            };
-            race(leases_due, shard.env.sleep_for(interval)).await;
+            race(leases_due, shard.env.next_period(self.renewal_interval(&needed))).await;
         }
     }
 
-    fn leases_by_peer(&self) -> BTreeMap<PeerShard, Vec<(PgId, Epoch)>> {
-        let mut leases: BTreeMap<PeerShard, Vec<(PgId, Epoch)>> = BTreeMap::new();
+    fn renewal_interval(&self, needed: &NeededLeases) -> Duration {
+        let now = self.shard.env.now();
+        let lacks_leases = |pg: &PgId| {
+            let mut replica = self.shard.replica_mut(*pg);
+            replica.is_serving() && !replica.may_serve(now)
+        };
+        if needed.primaries.iter().any(lacks_leases) {
+            timeouts::URGENT_LEASE_RENEWAL
+        } else if now < self.shard.activity.last_call_at.get() + timeouts::LOAD_WINDOW {
+            timeouts::LEASE_RENEWAL
+        } else {
+            timeouts::IDLE_LEASE_RENEWAL
+        }
+    }
+
+    fn needed_leases(&self) -> NeededLeases {
+        let roles_version = self.shard.activity.roles_version();
+        let mut needed = NeededLeases { roles_version, ..NeededLeases::default() };
         for (pg, replica) in self.shard.replicas() {
             let replica = replica.borrow();
             if !replica.peering.role().is_replicating() {
                 continue;
             }
+            needed.primaries.push(pg);
             let others = replica.mapping().acting.iter().filter(|node| **node != self.shard.node());
             for peer in others.filter_map(|node| self.shard.peer(*node, pg)) {
-                leases.entry(peer).or_default().push((pg, replica.epoch()));
+                needed.by_peer.entry(peer).or_default().push((pg, replica.epoch()));
             }
         }
-        leases
+        needed
     }
 
     async fn renew(self: Rc<Self>, peer: PeerShard, epochs: Vec<(PgId, Epoch)>) {
@@ -97,7 +122,7 @@ impl<E: Env> LeaseRenewer<E> {
                     shard.replica_mut(pg).on_lease_granted(peer.node, epoch, sent_at + timeouts::LEASE);
                 }
             }
-            Err(_) => shard.peers.disconnect_unresponsive(peer.node, sent_at),
+            Err(_) => shard.peers.disconnect_unresponsive(peer, sent_at),
         }
         self.in_flight.borrow_mut().remove(&peer);
         shard.signals.changed.notify_all();

@@ -146,11 +146,12 @@ impl<E: Env> Outbox<E> {
             if batch.is_empty() {
                 return;
             }
-            if self.shard.peers.send(peer, &batch).await.is_err() {
+            let awaits_acknowledgement = batch.iter().any(will_be_acknowledged);
+            if self.shard.peers.send(peer, batch).await.is_err() {
                 let pgs = self.reset_send_state(peer);
                 self.shard.env.sleep_for(timeouts::SEND_RETRY).await;
                 self.queues.borrow_mut().entry(peer).or_default().pgs.extend(pgs);
-            } else if batch.iter().any(will_be_acknowledged) {
+            } else if awaits_acknowledgement {
                 race(flushed, self.shard.env.sleep_for(timeouts::APPEND_BATCHING)).await;
             }
         }

@@ -12,41 +12,51 @@ use stria_env::Env;
 use stria_placement::{Feature, min_replicas};
 use stria_store::NewBody;
 
-use super::Router;
+use super::Gateway;
+use crate::{
+    rpc::{ExecuteCall, Origin},
+    timeouts,
+};
 
 /// Executes calls at a chosen consistency level. Where a weak level is not possible, they run at
 /// `quorum`.
-pub struct Levels<'a, E: Env>(pub &'a Router<E>);
+pub struct Levels<'a, E: Env>(pub &'a Gateway<E>);
 
 impl<E: Env> Levels<'_, E> {
-    /// Whether this node is in a cluster whose protocol version has consistency levels.
+    /// Whether this host is in a cluster whose protocol version has consistency levels.
     #[must_use]
     pub fn are_supported(&self) -> bool {
-        self.0.cluster().is_some_and(|cluster| cluster.0.shard.map().supports(Feature::ConsistencyLevels))
+        self.0.client().is_some_and(|client| client.view.map().supports(Feature::ConsistencyLevels))
     }
 
-    /// Looks up the current version of an object on this node's replica. Returns `None` if the
+    /// Looks up the current version of an object on a replica of this host. Returns `None` if the
     /// primary must be asked, which is always so for an object that the replica does not have.
     pub async fn lookup_on_replica(&self, lookup: &Lookup) -> Option<Found> {
-        let (router, pg) = (self.0, lookup.locator.pg);
-        let shard = &router.cluster()?.0.shard;
-        let is_replica = shard
-            .map()
-            .mapping(pg)
-            .is_some_and(|mapping| mapping.primary != shard.node() && mapping.acting.contains(&shard.node()));
-        if !is_replica || lookup.version != VersionSelector::Current || !self.are_supported() {
+        let (view, pg) = (&self.0.client()?.view, lookup.locator.pg);
+        let mapping = view.map().mapping(pg)?.clone();
+        let is_primary_near = view.is_on_this_host(mapping.primary);
+        if is_primary_near || lookup.version != VersionSelector::Current || !self.are_supported() {
             return None;
         }
-        let reply =
-            router.call_primary(router.owner(pg), &[pg], LookupOnReplica(lookup.clone()).into()).await;
-        LookupOnReplica::output(reply.ok()?).ok()
+        let call = LookupOnReplica(lookup.clone()).into();
+        let reply = match (self.0.router(), view.origin) {
+            (Some(router), Origin::Node(own)) if mapping.acting.contains(&own) => {
+                router.call_primary(router.owner(pg), &[pg], call).await.ok()?
+            }
+            (Some(_), _) => return None,
+            (None, _) => {
+                let request = ExecuteCall { pgs: vec![pg], call: Box::new(call) };
+                *view.peers.call(view.nearest_replica(pg)?, request, timeouts::REPLICA_READ).await.ok()?
+            }
+        };
+        LookupOnReplica::output(reply).ok()
     }
 
     /// Puts an object at `level`. Only an unconditional write without an object lock is ever
     /// acknowledged before its commit. For `All`, follow this with [`Self::await_all_replicas`].
     ///
     /// # Errors
-    /// As [`Router::call`].
+    /// As [`Gateway::call`].
     pub async fn put_object(
         &self,
         put: PutObject,
@@ -65,8 +75,8 @@ impl<E: Env> Levels<'_, E> {
     /// Whether the map shows `pg` with its full number of replicas, all of them up.
     #[must_use]
     pub fn are_all_replicas_up(&self, pg: PgId) -> bool {
-        let Some(cluster) = self.0.cluster() else { return true };
-        let map = cluster.0.shard.map();
+        let Some(client) = self.0.client() else { return true };
+        let map = client.view.map();
         map.mapping(pg).is_some_and(|mapping| {
             mapping.acting.len() >= min_replicas(&map)
                 && map.count_up_nodes(&mapping.acting) == mapping.acting.len()

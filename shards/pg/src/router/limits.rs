@@ -1,61 +1,143 @@
 //! Delivers requests for shares of quotas and rate limits to their coordinators.
 
-use stria_base::{Amount, BucketId, CoreId, hash::hash64};
+use stria_base::{Amount, BucketId, CoreId, PgId, hash::hash64};
 use stria_engine::{
-    BucketUsage,
+    BucketUsage, Operation,
     quota::{FreezeAllotment, GetBucketUsage, QuotaShortage, SetAllotment},
 };
 use stria_env::{Env, sync::join_all};
+use stria_placement::NodeId;
 
-use super::Router;
+use super::{Gateway, Router};
 use crate::{
     error::DeliveryFailure,
-    limits::{ClusterLimits, LimitRequest, LimitResponse, QuotaOutcome, QuotaRequest},
+    limits::{self, LimitRequest, LimitResponse, QuotaOutcome, QuotaRequest},
+    rpc::{Origin, RunOnShard, ShardAddress},
+    shard::ClusterView,
+    timeouts,
 };
 
-impl<E: Env> Router<E> {
-    fn cluster_limits(&self) -> Option<&ClusterLimits<E>> {
-        Some(&self.cluster()?.0.limits).filter(|limits| limits.are_shared())
+/// The shard of this host whose share of a quota a write uses.
+#[derive(Clone, Copy, Debug)]
+pub struct QuotaShard {
+    /// The shard's node; 0 on a standalone server.
+    node: NodeId,
+    incarnation: u64,
+    shard: CoreId,
+}
+
+impl QuotaShard {
+    /// Returns the request for a larger share of a quota for this shard.
+    #[must_use]
+    pub fn request(self, shortage: QuotaShortage) -> LimitRequest {
+        LimitRequest::Quota(QuotaRequest { shortage, node: self.node, core: self.shard })
+    }
+}
+
+impl<E: Env> Gateway<E> {
+    /// Returns the view of a cluster whose protocol version shares limits among all nodes.
+    fn shared_limits(&self) -> Option<&ClusterView<E>> {
+        Some(&*self.client()?.view).filter(|view| self.router().is_none() || limits::are_shared(view))
     }
 
-    /// Returns the number of cores that share each limit.
+    /// Returns the number of shards that share each limit.
     #[must_use]
     pub fn cores_sharing_limits(&self) -> u64 {
-        match self.cluster().filter(|_| self.cluster_limits().is_some()) {
-            Some(cluster) => cluster.0.shard.live_cores().len().max(1) as u64,
-            None => self.core_count().into(),
+        match self.shared_limits() {
+            Some(view) => view.live_cores().len().max(1) as u64,
+            None => self.router().map_or(1, |router| router.core_count().into()),
         }
     }
 
-    /// Sends a request to the core that coordinates the quota or rate limit that it names. While a
-    /// cluster's coordinator of a rate does not respond, this node applies the rate by itself.
+    /// Chooses the shard that reserves quota for a write to `pg`; `None` if no drive of this host
+    /// is up. With one drive it is the PG's owner, whose engine ends the reservation with the
+    /// write.
+    #[must_use]
+    pub fn quota_shard(&self, pg: PgId) -> Option<QuotaShard> {
+        if let Some(router) = self.router() {
+            let node = router.cluster().map(crate::Cluster::node).unwrap_or_default();
+            return Some(QuotaShard { node, incarnation: 0, shard: router.owner(pg) });
+        }
+        let view = &self.client()?.view;
+        let transport = view.peers.transport();
+        let is_live = |node| view.is_reachable(node) && !view.is_removed(node);
+        let healthy = transport.nearest_shard(|node| is_live(node) && view.is_healthy(node));
+        let ShardAddress { node, shard } = healthy.or_else(|| transport.nearest_shard(is_live))?;
+        Some(QuotaShard { node, incarnation: view.map().nodes[&node].incarnation, shard })
+    }
+
+    /// Whether the reservations of `shard` still count. Those of a drive that has stopped do not.
+    #[must_use]
+    pub fn has_reservations(&self, shard: QuotaShard) -> bool {
+        let Some(client) = self.client().filter(|it| matches!(it.view.origin, Origin::Gateway(_))) else {
+            return true;
+        };
+        let map = client.view.map();
+        map.is_participating(shard.node) && map.nodes[&shard.node].incarnation == shard.incarnation
+    }
+
+    /// Runs a call about quota reservations on `shard`.
     ///
     /// # Errors
-    /// `Unreachable` if the coordinator is on this node and has stopped.
+    /// `Unreachable` if the shard has stopped.
+    pub async fn run_on<O: Operation>(
+        &self,
+        shard: QuotaShard,
+        operation: O,
+    ) -> Result<O::Output, DeliveryFailure> {
+        if let Some(router) = self.router() {
+            return router.run_on(shard.shard, operation).await;
+        }
+        let view = &self.client().ok_or(DeliveryFailure::Unreachable)?.view;
+        let request = RunOnShard { incarnation: shard.incarnation, call: Box::new(operation.into()) };
+        // Within a host no response is lost, and giving up early would leak a reservation.
+        let reply = view.call_within(shard.node, PgId(shard.shard.0), request, timeouts::call(0)).await;
+        reply.map(|reply| O::output(*reply)).map_err(|_| DeliveryFailure::Unreachable)
+    }
+
+    /// Sends a request to the shard that coordinates the quota or rate limit that it names. While a
+    /// cluster's coordinator of a rate does not respond, this host applies the rate by itself.
+    ///
+    /// # Errors
+    /// `Unreachable` if the coordinator is on this host and has stopped.
     pub async fn request_limit(&self, request: LimitRequest) -> Result<LimitResponse, DeliveryFailure> {
-        if let Some(limits) = self.cluster_limits() {
-            match (Box::pin(limits.request(request.clone())).await, &request) {
+        if let Some(view) = self.shared_limits() {
+            match (Box::pin(limits::request_share(view, request.clone(), |_| true)).await, &request) {
                 (Some(response), _) => return Ok(response),
                 (None, LimitRequest::Quota(_)) => return Ok(LimitResponse::Quota(QuotaOutcome::Unavailable)),
                 (None, LimitRequest::Rate(_)) => {}
             }
         }
+        if let Some(router) = self.router() {
+            return router.request_limit(request).await;
+        }
+        let (view, fallback) = (self.shared_limits(), self.quota_shard(PgId(0)));
+        let (view, fallback) = view.zip(fallback).ok_or(DeliveryFailure::Unreachable)?;
+        let response = Box::pin(limits::request_share(view, request, |node| node == fallback.node)).await;
+        response.ok_or(DeliveryFailure::Unreachable)
+    }
+
+    /// Returns the usage of at least `buckets`, as entries that must be summed. Returns `None` if a
+    /// shard of the cluster does not respond.
+    pub async fn bucket_usage(&self, buckets: Vec<BucketId>) -> Option<Vec<BucketUsage>> {
+        if let Some(view) = self.shared_limits() {
+            return limits::cluster_usage(view, buckets).await;
+        }
+        let router = self.router()?;
+        let used = join_all(router.cores().map(|core| router.run_on(core, GetBucketUsage))).await;
+        Some(used.into_iter().flatten().flatten().collect())
+    }
+}
+
+impl<E: Env> Router<E> {
+    /// Sends a request to the core of this node that coordinates the limit that it names.
+    async fn request_limit(&self, request: LimitRequest) -> Result<LimitResponse, DeliveryFailure> {
         let coordinator =
             CoreId((hash64(0, request.name().as_bytes()) % u64::from(self.core_count())) as u16);
         if coordinator == self.0.env.core() {
             return Ok(self.coordinate_limit(request).await);
         }
         self.0.mesh.request_limit(coordinator, request).await
-    }
-
-    /// Returns the usage of at least `buckets`, as entries that must be summed. Returns `None` if a
-    /// core of the cluster does not respond.
-    pub async fn bucket_usage(&self, buckets: Vec<BucketId>) -> Option<Vec<BucketUsage>> {
-        if let Some(limits) = self.cluster_limits() {
-            return limits.usage(buckets).await;
-        }
-        let used = join_all(self.cores().map(|core| self.run_on(core, GetBucketUsage))).await;
-        Some(used.into_iter().flatten().flatten().collect())
     }
 
     pub(super) async fn coordinate_limit(&self, request: LimitRequest) -> LimitResponse {
@@ -69,7 +151,7 @@ impl<E: Env> Router<E> {
 /// Redistributes a quota among the cores of this node.
 async fn redistribute<E: Env>(
     router: &Router<E>,
-    QuotaRequest { shortage, core: requester }: QuotaRequest,
+    QuotaRequest { shortage, core: requester, .. }: QuotaRequest,
 ) -> QuotaOutcome {
     let QuotaShortage { quota, limit, needed } = shortage;
     let level = |core| router.run_on(core, FreezeAllotment { quota: quota.clone(), limit });

@@ -74,6 +74,13 @@ pub struct RingStats {
     pub full_count: u64,
 }
 
+impl RingStats {
+    pub(crate) fn of<M: Send + 'static>(port: &impl Port<M>) -> Self {
+        let queued = (0..port.cores()).map(|core| port.queued(CoreId(core)) as u16).collect();
+        Self { queued, full_count: port.full_count() }
+    }
+}
+
 /// This core's view of one core of the node, which may be itself.
 #[derive(Default)]
 struct CoreState {
@@ -109,8 +116,7 @@ impl<E: Env> CoreMesh<E> {
     }
 
     pub(super) fn ring_stats(&self) -> RingStats {
-        let queued = (0..self.core_count()).map(|core| self.port.queued(CoreId(core)) as u16).collect();
-        RingStats { queued, full_count: self.port.full_count() }
+        RingStats::of(&self.port)
     }
 
     pub(super) fn last_written_frame(&self, core: CoreId) -> u64 {

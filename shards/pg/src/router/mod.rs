@@ -1,11 +1,12 @@
-//! Delivers calls to the core that owns their PG.
+//! Delivers calls to the shard that owns their PG.
 //!
-//! If that is the calling core, a call is a plain function call. Otherwise it is a message to the
-//! owner and one back ([`mesh`]). In a cluster the owner is on the node that is the PG's primary
-//! ([`forward`]).
+//! A [`Router`] connects the shards of one drive. A call to the calling shard is a plain function
+//! call. Otherwise it is a message to the owner and one back ([`mesh`]). In a cluster the owner is
+//! on the node that is the PG's primary, to which a [`Gateway`] forwards the call ([`forward`]).
 
 mod consistency;
 mod forward;
+mod gateway;
 mod limits;
 mod mesh;
 mod pending;
@@ -13,7 +14,6 @@ mod pin_guard;
 
 use std::{
     cell::{Cell, OnceCell},
-    collections::BTreeMap,
     pin::pin,
     rc::Rc,
 };
@@ -22,25 +22,19 @@ use stria_base::{CoreId, PgId};
 use stria_engine::{Call, Engine, EngineError, Operation, Reply, calls::CallKind};
 use stria_env::{
     Env, OutOfLine,
-    sync::{Notify, join_all},
+    sync::Notify,
     wait::{self, CallTimes},
 };
 
+use self::mesh::CoreMesh;
 pub use self::{
     consistency::Levels,
+    gateway::{Gateway, GatewayOptions},
+    limits::QuotaShard,
     mesh::{RingStats, RouterMessage},
     pin_guard::PinGuard,
 };
-use self::{
-    forward::{CallForwarder, PrimaryLocation},
-    mesh::CoreMesh,
-};
-use crate::{
-    cluster::Cluster,
-    error::DeliveryFailure,
-    limits::LimitCoordinator,
-    timeouts::{self, Clock},
-};
+use crate::{cluster::Cluster, error::DeliveryFailure, limits::LimitCoordinator};
 
 struct RouterState<E: Env> {
     env: E,
@@ -55,8 +49,8 @@ struct RouterState<E: Env> {
     call_counts: [Cell<u64>; CallKind::NAMES.len()],
 }
 
-/// Executes calls on the engine of any core or node. It is cheap to clone and never leaves its
-/// core.
+/// One shard's engine, and its way to the other shards of its drive. It is cheap to clone and never
+/// leaves its core. The methods call a shard a core, which it is on a host with one drive.
 #[derive(Clone)]
 pub struct Router<E: Env>(Rc<RouterState<E>>);
 
@@ -169,45 +163,7 @@ impl<E: Env> Router<E> {
     where
         O: Operation<Output = Result<T, EngineError>>,
     {
-        if let Some(forwarder) = self.forwarder() {
-            let pgs = [pg];
-            return O::output(OutOfLine(pin!(forwarder.call(&pgs, operation.into()))).await?);
-        }
-        self.run(self.owner(pg), Some(pg), operation).await?
-    }
-
-    /// Executes one call on each core that owns some of `pgs`, concurrently, and returns the
-    /// results. `operation` builds the call for one core's PGs. PGs that fail over meanwhile are
-    /// regrouped.
-    ///
-    /// # Errors
-    /// The first error of any call, as for [`Router::call`].
-    pub async fn call_each<T, O>(
-        &self,
-        pgs: impl Iterator<Item = PgId>,
-        operation: impl Fn(Vec<PgId>) -> O,
-    ) -> Result<Vec<T>, EngineError>
-    where
-        O: Operation<Output = Result<T, EngineError>>,
-    {
-        let deadline = self.env().now() + timeouts::PRIMARY_WAIT;
-        let (mut remaining, mut results) = (pgs.collect::<Vec<_>>(), Vec::new());
-        while !remaining.is_empty() {
-            let groups = self.group_by_owner(std::mem::take(&mut remaining));
-            let calls = groups.iter().map(async |pgs| match self.forwarder() {
-                Some(forwarder) => {
-                    O::output(OutOfLine(pin!(forwarder.call(pgs, operation(pgs.clone()).into()))).await?)
-                }
-                None => self.call_core(self.owner(pgs[0]), operation(pgs.clone())).await,
-            });
-            for (pgs, result) in groups.iter().zip(join_all(calls).await) {
-                match result {
-                    Err(EngineError::WrongShard) if self.env().now() < deadline => remaining.extend(pgs),
-                    result => results.push(result?),
-                }
-            }
-        }
-        Ok(results)
+        self.gateway().call(pg, operation).await
     }
 
     /// Executes a fallible call on a core of this node, without replication.
@@ -249,23 +205,6 @@ impl<E: Env> Router<E> {
     /// cores fail with `Unreachable`.
     pub async fn stop(&self) {
         self.0.mesh.stop().await;
-    }
-
-    fn forwarder(&self) -> Option<CallForwarder<'_, E>> {
-        self.cluster().map(|cluster| CallForwarder { router: self, plane: &cluster.0 })
-    }
-
-    /// Groups PGs by the core that serves them. PGs without a reachable primary form one group.
-    fn group_by_owner(&self, pgs: Vec<PgId>) -> Vec<Vec<PgId>> {
-        let mut groups: BTreeMap<Option<PrimaryLocation>, Vec<PgId>> = BTreeMap::new();
-        for pg in pgs {
-            let local = Some(PrimaryLocation::Local(self.owner(pg)));
-            groups
-                .entry(self.forwarder().map_or(local, |forwarder| forwarder.locate(pg)))
-                .or_default()
-                .push(pg);
-        }
-        groups.into_values().collect()
     }
 
     async fn run<O: Operation>(

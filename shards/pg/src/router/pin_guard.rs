@@ -1,43 +1,62 @@
 //! Releases the pin of an object's body when its reader is done.
 
+use std::rc::Rc;
+
 use stria_base::{CoreId, PgId};
 use stria_engine::calls::{Found, Pin, Unpin};
 use stria_env::Env;
 
-use super::Router;
-use crate::backend::BodyLocation;
+use super::{Gateway, Router};
+use crate::backend::{
+    BodyLocation,
+    replicated::{HeldPins, RemotePin},
+};
 
 /// Keeps the extents of an object's body from being reused until it is dropped.
-pub struct PinGuard<E: Env> {
-    router: Router<E>,
-    /// The core that holds the pin, if it is local.
-    owner: CoreId,
-    location: BodyLocation,
-    pin: Pin,
+pub struct PinGuard<E: Env>(HeldPin<E>);
+
+enum HeldPin<E: Env> {
+    /// A pin on the shard `owner` of the reader's own node.
+    Local {
+        router: Router<E>,
+        owner: CoreId,
+        pin: Pin,
+    },
+    Remote(Rc<HeldPins<E>>, RemotePin),
 }
 
 impl<E: Env> PinGuard<E> {
     /// Takes ownership of the body pin in `found`, the result of a lookup in `pg`. Returns `None`
     /// if the lookup pinned nothing.
     #[must_use]
-    pub fn for_lookup(router: &Router<E>, pg: PgId, found: &Found) -> Option<Self> {
-        found.pin.map(|pin| Self::new(router, pg, BodyLocation::from_raw(found.pin_node), pin))
+    pub fn for_lookup(gateway: &Gateway<E>, pg: PgId, found: &Found) -> Option<Self> {
+        let pin = found.pin?;
+        let BodyLocation::Remote(node) = BodyLocation::from_raw(found.pin_node) else {
+            return Some(Self::local(gateway.router()?, pg, pin));
+        };
+        let (pins, pin) =
+            (&gateway.client()?.pins, RemotePin { node, incarnation: found.pin_incarnation, pg, pin });
+        pins.hold(pin);
+        Some(Self(HeldPin::Remote(pins.clone(), pin)))
     }
 
-    pub(crate) fn new(router: &Router<E>, pg: PgId, location: BodyLocation, pin: Pin) -> Self {
-        Self { router: router.clone(), owner: router.owner(pg), location, pin }
+    /// Takes ownership of a pin on the node of `router`.
+    pub(crate) fn local(router: &Router<E>, pg: PgId, pin: Pin) -> Self {
+        Self(HeldPin::Local { router: router.clone(), owner: router.owner(pg), pin })
     }
 }
 
 impl<E: Env> Drop for PinGuard<E> {
     fn drop(&mut self) {
-        let (router, owner, location, pin) = (self.router.clone(), self.owner, self.location, self.pin);
-        self.router.env().spawn(async move {
-            match (router.cluster(), location) {
-                (Some(cluster), BodyLocation::Remote(node)) => cluster.0.pins.release(node, pin).await,
+        match &self.0 {
+            HeldPin::Local { router, owner, pin } => {
+                let (caller, owner, pin) = (router.clone(), *owner, *pin);
                 // This fails only if the core has stopped, and then it holds no pins.
-                _ => drop(router.run_on(owner, Unpin { pin }).await),
+                router.env().spawn(async move {
+                    let _ = caller.run_on(owner, Unpin { pin }).await;
+                });
             }
-        });
+            HeldPin::Remote(pins, pin) => pins.release(*pin),
+        }
     }
 }

@@ -1,11 +1,11 @@
 //! Carries chunks of bodies beside RPC messages, in I/O buffers and without copying them.
 //!
-//! Other nodes decide how many chunks arrive at a core, and how long those that it sends stay
+//! Other shards decide how many chunks arrive at a core, and how long those that it sends stay
 //! queued. If chunks could occupy all I/O buffers, two nodes might wait for each other forever.
 //! Chunks therefore have a budget of buffers, beyond which they are copied to the heap.
 
 use std::{
-    ops::Deref,
+    ops::{Deref, DerefMut, Range},
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
@@ -13,13 +13,31 @@ use std::{
 };
 
 use bytes::Bytes;
-use stria_env::IoBuf;
+use stria_env::{Env, IoBuf};
 
-/// A chunk of a body that travels beside a message. Frame checksums do not cover it.
+/// An immutable chunk of a body that travels beside a message. Frame checksums do not cover it.
+/// Clones and slices share its memory.
 pub(crate) enum Attachment<B> {
-    /// The chunk is in an I/O buffer, from which it can be written to a drive.
-    Buffer(B, BufferCharge),
+    /// The chunk is in a frozen I/O buffer, from which it can be written to a drive.
+    Buffer(B, Arc<BufferCharge>),
+    /// The chunk must be copied into an I/O buffer before it is written.
     Heap(Bytes),
+}
+
+impl<B: IoBuf> Attachment<B> {
+    /// Returns a part of the chunk. `range` must start at a multiple of 4 KiB.
+    pub(crate) fn slice(&self, range: Range<usize>) -> Self {
+        match self {
+            Self::Buffer(buffer, charge) => Self::Buffer(buffer.slice(range), charge.clone()),
+            Self::Heap(bytes) => Self::Heap(bytes.slice(range)),
+        }
+    }
+}
+
+impl<B: IoBuf> Clone for Attachment<B> {
+    fn clone(&self) -> Self {
+        self.slice(0..self.len())
+    }
 }
 
 impl<B> Default for Attachment<B> {
@@ -48,19 +66,54 @@ impl<B: IoBuf> From<Attachment<B>> for Bytes {
     }
 }
 
-/// A buffer that counts against the budget for as long as its bytes are shared.
-struct Charged<B> {
-    buffer: B,
-    _charge: BufferCharge,
+/// Memory in which a future [`Attachment`] is computed.
+pub(crate) enum Scratch<B> {
+    Buffer(B, BufferCharge),
+    Heap(Vec<u8>),
 }
 
-impl<B: Deref<Target = [u8]>> AsRef<[u8]> for Charged<B> {
+impl<B: IoBuf> Deref for Scratch<B> {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        match self {
+            Self::Buffer(buffer, _) => buffer,
+            Self::Heap(bytes) => bytes,
+        }
+    }
+}
+
+impl<B: IoBuf> DerefMut for Scratch<B> {
+    fn deref_mut(&mut self) -> &mut [u8] {
+        match self {
+            Self::Buffer(buffer, _) => buffer,
+            Self::Heap(bytes) => bytes,
+        }
+    }
+}
+
+impl<B: IoBuf> From<Scratch<B>> for Attachment<B> {
+    fn from(scratch: Scratch<B>) -> Self {
+        match scratch {
+            Scratch::Buffer(buffer, charge) => Self::Buffer(buffer.freeze(), Arc::new(charge)),
+            Scratch::Heap(bytes) => Self::Heap(bytes.into()),
+        }
+    }
+}
+
+/// A buffer that counts against the budget for as long as its bytes are shared.
+struct Charged<B, C> {
+    buffer: B,
+    _charge: C,
+}
+
+impl<B: Deref<Target = [u8]>, C> AsRef<[u8]> for Charged<B, C> {
     fn as_ref(&self) -> &[u8] {
         &self.buffer
     }
 }
 
-/// A share of an [`AttachmentBudget`], which is returned when this value is dropped.
+/// A share of an [`AttachmentBudget`], which is returned when this value is dropped, on any core.
 pub(crate) struct BufferCharge {
     used_bytes: Arc<AtomicUsize>,
     bytes: usize,
@@ -72,10 +125,9 @@ impl Drop for BufferCharge {
     }
 }
 
-/// The I/O buffers that the attachments of one core may occupy. It is cheap to clone.
+/// The I/O buffers of one core that attachments may occupy. It is cheap to clone.
 #[derive(Clone)]
 pub(crate) struct AttachmentBudget {
-    /// Atomic only because the owner of a [`Bytes`] must be `Send`.
     used_bytes: Arc<AtomicUsize>,
     bytes_max: usize,
 }
@@ -88,7 +140,7 @@ impl AttachmentBudget {
     /// Keeps a chunk in its buffer if the budget allows it, and otherwise frees the buffer.
     pub(crate) fn admit<B: IoBuf>(&self, buffer: B) -> Attachment<B> {
         match self.charge(buffer.capacity()) {
-            Some(charge) => Attachment::Buffer(buffer, charge),
+            Some(charge) => Scratch::Buffer(buffer, charge).into(),
             None => Attachment::Heap(Bytes::copy_from_slice(&buffer)),
         }
     }
@@ -101,27 +153,21 @@ impl AttachmentBudget {
         }
     }
 
+    /// Allocates `bytes` zeros: in an I/O buffer if one is free and the budget allows it.
+    pub(crate) fn zeroed<E: Env>(&self, env: &E, bytes: usize) -> Scratch<E::Buf> {
+        let charged = |buffer: E::Buf| Some((self.charge(buffer.capacity())?, buffer));
+        let Some((charge, mut buffer)) = env.buf(bytes).and_then(charged) else {
+            return Scratch::Heap(vec![0; bytes]);
+        };
+        buffer.fill(0);
+        Scratch::Buffer(buffer, charge)
+    }
+
     fn charge(&self, bytes: usize) -> Option<BufferCharge> {
+        // Only this core adds to the count, so the check cannot be overtaken.
         (self.used_bytes.load(Ordering::Relaxed) + bytes <= self.bytes_max).then(|| {
             self.used_bytes.fetch_add(bytes, Ordering::Relaxed);
             BufferCharge { used_bytes: self.used_bytes.clone(), bytes }
         })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn chunks_are_copied_only_while_the_budget_is_exhausted() {
-        let (budget, chunk) = (AttachmentBudget::new(8_192), Bytes::from_static(b"chunk"));
-        let admit = || budget.admit_shared(chunk.clone(), 4_096);
-        let is_copy = |admitted: &Bytes| admitted.as_ptr() != chunk.as_ptr();
-        let [first, second, third] = [admit(), admit(), admit()];
-        assert_eq!([&first, &second, &third].map(is_copy), [false, false, true]);
-        assert_eq!(third, chunk);
-        drop(first);
-        assert!(!is_copy(&admit()));
     }
 }

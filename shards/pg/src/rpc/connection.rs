@@ -1,414 +1,365 @@
-//! Connections from one core to the cores of other nodes.
+//! Connections from one core to other hosts.
+//!
+//! A core has at most two connections to each host, whatever the numbers of drives and cores there.
+//! Requests that move chunks of large bodies use the second, so that records and lease renewals
+//! never queue behind them. Each request names its shard, to which the accepting core forwards it.
 //!
 //! A connection carries requests and one-way messages in one direction, and responses in the other;
-//! the peer opens its own connections for its requests. A message arrives completely or not at all,
-//! and the one-way messages of a connection arrive in order. Messages above 1 MiB are split into
-//! several frames.
-//!
-//! Requests that move chunks of large bodies use a second connection, so that records and lease
-//! renewals never queue behind them.
+//! the other host opens its own connections for its requests. A message arrives completely or not
+//! at all, and the one-way messages of a connection arrive in order. Messages above 1 MiB are split
+//! into several frames.
 
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,
-    net::SocketAddr,
-    pin::pin,
     rc::Rc,
     time::Duration,
 };
 
 use bytes::{Bytes, BytesMut};
-use stria_base::{CoreId, PgId};
 use stria_env::{
     Env, IoBuf, Net,
     net::{Frame, LinkReceiver, LinkSender, Received},
     sync::{Either, Notify, Semaphore, Sender, oneshot, race},
-    wait::{self, Wait},
 };
 
-use super::{Attachment, AttachmentBudget, PROTOCOL_VERSION, PgMessage, Request, Rpc, decode, encode};
+use super::{
+    Attachment, AttachmentBudget, Envelope, HostAddress, MessageBatch, Origin, PROTOCOL_VERSION, Transport,
+    decode, encode,
+};
 use crate::{
-    error::{PgError, RpcError},
+    error::RpcError,
     peering::NodeId,
     timeouts::{self, Clock},
 };
 
-/// Frame kind of the handshake that opens a connection. The frame's `number` is the client's node
-/// id, and its `flags` are the client's [`PROTOCOL_VERSION`].
+/// Frame kind of the handshake that opens a connection. The frame's `flags` are the client's
+/// [`PROTOCOL_VERSION`].
 const HELLO: u16 = 1;
 const REQUEST: u16 = 2;
 const RESPONSE: u16 = 3;
 const MESSAGES: u16 = 4;
+/// Sent instead of a response if the shard does not run on this host, and has not seen the request.
+const NOT_DELIVERED: u16 = 5;
+/// Sent instead of a response if the shard has stopped while it handled the request.
+const ABORTED: u16 = 6;
 /// Frame flag: the message continues in another frame.
 const FLAG_MORE_FRAMES: u16 = 1;
 const FRAME_BYTES_MAX: usize = 1 << 20;
 /// Largest message in bytes. It is twice the largest record.
 const MESSAGE_BYTES_MAX: usize = 32 << 20;
 
-/// The address of one core of another node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct PeerShard {
-    pub(crate) node: NodeId,
-    pub(crate) address: SocketAddr,
-    pub(crate) core: CoreId,
-}
-
 /// The kind of traffic that a connection carries.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Traffic {
+pub(super) enum Traffic {
     Messages,
     /// Requests and responses with attachments.
     Bulk,
 }
 
-/// Identifies one of the connections that a core opens.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Route {
-    peer: PeerShard,
-    traffic: Traffic,
-}
-
-/// A response that is about to be sent.
-pub(crate) struct Response {
-    /// The outcome, encoded by [`super::respond`].
-    pub(crate) message: Bytes,
-    /// Up to 1 MiB of a body; empty for most responses.
-    pub(crate) attachment: Bytes,
-}
-
-impl From<Bytes> for Response {
-    fn from(message: Bytes) -> Self {
-        Self { message, attachment: Bytes::new() }
-    }
-}
-
-/// The server side: handles what other nodes send to this core. `B` is the type of I/O buffers.
-pub(crate) trait Service<B>: 'static {
-    fn on_messages(&self, from: NodeId, messages: Vec<(PgId, PgMessage)>);
-    fn on_request(
-        &self,
-        from: NodeId,
-        request: Request,
-        attachment: Attachment<B>,
-    ) -> impl Future<Output = Response>;
-}
-
 type FrameSender<E> = <<E as Env>::Net as Net>::Sender;
 type FrameReceiver<E> = <<E as Env>::Net as Net>::Receiver;
+/// An encoded response and its attachment.
+type EncodedResponse<E> = Result<(Bytes, Attachment<<E as Env>::Buf>), RpcError>;
 
 /// A connection that this core has opened.
-struct Connection<E: Env> {
+pub(super) struct Connection<E: Env> {
+    /// A positive number that no other connection of this core has had.
+    pub(super) id: u64,
     sender: FrameSender<E>,
     /// Callers that wait for a response, by request id.
-    pending: RefCell<BTreeMap<u32, Sender<(Bytes, Attachment<E::Buf>)>>>,
+    pending: RefCell<BTreeMap<u32, Sender<EncodedResponse<E>>>>,
     last_id: Cell<u32>,
     last_used: Cell<Duration>,
-    frames_received: Cell<u64>,
+    /// When the last frame arrived, or else when the connection was opened.
+    last_received: Cell<Duration>,
     is_closed: Cell<bool>,
     /// Notified to stop the task that receives responses, which closes the socket.
     closed: Notify,
 }
 
 impl<E: Env> Connection<E> {
+    /// Sends a request and waits for its response. Dropping the future leaves the connection open.
+    pub(super) async fn call(&self, envelope: &Envelope, attachment: Bytes) -> EncodedResponse<E> {
+        let message = encode(envelope).filter(|_| !self.is_closed.get()).ok_or(RpcError::NotSent)?;
+        let (id, (sender, receiver)) = (self.next_id(), oneshot());
+        self.pending.borrow_mut().insert(id, sender);
+        let _pending = PendingRequest { connection: self, id };
+        self.send_message(REQUEST, id, message, attachment).await?;
+        receiver.await.ok_or(RpcError::NoResponse)?
+    }
+
+    pub(super) async fn send(&self, batch: &MessageBatch) -> Result<(), RpcError> {
+        let message = encode(batch).ok_or(RpcError::NotSent)?;
+        self.send_message(MESSAGES, self.next_id(), message, Bytes::new()).await
+    }
+
+    pub(super) fn is_silent_since(&self, time: Duration) -> bool {
+        self.last_received.get() <= time
+    }
+
+    /// Closes the connection and fails its pending requests.
+    pub(super) fn close(&self) {
+        self.is_closed.set(true);
+        self.closed.notify_all();
+        drop(self.pending.take());
+    }
+
     fn next_id(&self) -> u32 {
         self.last_id.set(self.last_id.get().wrapping_add(1));
         self.last_id.get()
     }
 
-    /// Marks the connection closed and fails its pending requests.
-    fn fail_pending(&self) {
-        self.is_closed.set(true);
-        drop(self.pending.take());
+    async fn send_message(
+        &self,
+        kind: u16,
+        id: u32,
+        message: Bytes,
+        attachment: Bytes,
+    ) -> Result<(), RpcError> {
+        // The receiver would keep the first frames of a message that is abandoned halfway.
+        let mut unfinished = CloseOnDrop(Some(self).filter(|_| message.len() > FRAME_BYTES_MAX));
+        let sent = send_frames(&self.sender, kind, id, message, attachment).await;
+        unfinished.0 = Some(self).filter(|_| sent.is_err());
+        sent
     }
 
-    async fn receive_responses(self: Rc<Self>, mut receiver: FrameReceiver<E>, budget: AttachmentBudget) {
+    async fn receive_responses(&self, env: E, mut receiver: FrameReceiver<E>, budget: AttachmentBudget) {
         let mut reassembly = Reassembly::new(budget);
-        while let Ok(frame) = receiver.recv().await {
-            self.frames_received.update(|count| count + 1);
-            let id = frame.number;
+        while !self.is_closed.get()
+            && let Ok(frame) = receiver.recv().await
+        {
+            self.last_received.set(env.now());
+            let (kind, id) = (frame.kind, frame.number);
             if let Some(response) = reassembly.add(frame)
                 && let Some(caller) = self.pending.borrow_mut().remove(&id)
             {
-                caller.send(response);
+                caller.send(match kind {
+                    RESPONSE => Ok(response),
+                    NOT_DELIVERED => Err(RpcError::NotSent),
+                    _ => Err(RpcError::NoResponse),
+                });
             }
         }
-        self.fail_pending();
+        self.close();
     }
 }
 
-/// The client side: one core's connections to other nodes, which are opened on first use.
-pub(crate) struct PeerClient<E: Env> {
+/// Forgets a request when its caller is done or gives up.
+struct PendingRequest<'a, E: Env> {
+    connection: &'a Connection<E>,
+    id: u32,
+}
+
+impl<E: Env> Drop for PendingRequest<'_, E> {
+    fn drop(&mut self) {
+        self.connection.pending.borrow_mut().remove(&self.id);
+    }
+}
+
+struct CloseOnDrop<'a, E: Env>(Option<&'a Connection<E>>);
+
+impl<E: Env> Drop for CloseOnDrop<'_, E> {
+    fn drop(&mut self) {
+        self.0.inspect(|connection| connection.close());
+    }
+}
+
+/// The connection for one kind of traffic to one host.
+struct ConnectionSlot<E: Env> {
+    connection: RefCell<Option<Rc<Connection<E>>>>,
+    /// A lock that is held while the connection is being opened, so that one handshake serves all
+    /// requests that begin at the same time.
+    opening: Rc<Semaphore>,
+}
+
+impl<E: Env> ConnectionSlot<E> {
+    fn open_connection(&self) -> Option<Rc<Connection<E>>> {
+        self.connection.borrow().clone().filter(|connection| !connection.is_closed.get())
+    }
+}
+
+/// One core's connections to other hosts, which are opened on first use.
+pub(super) struct Connections<E: Env> {
     env: E,
     net: E::Net,
-    node: NodeId,
-    pub(crate) attachments: AttachmentBudget,
-    connections: RefCell<BTreeMap<Route, Rc<Connection<E>>>>,
-    /// For each peer, a lock that is held while its bulk connection is being opened.
-    bulk_connect_locks: RefCell<BTreeMap<PeerShard, Rc<Semaphore>>>,
-    /// The peers to which a connection was opened since the last [`Self::take_reconnected_peers`].
-    reconnected: RefCell<Vec<PeerShard>>,
-    /// When each node was last disconnected.
-    disconnected_at: RefCell<BTreeMap<NodeId, Duration>>,
+    attachments: AttachmentBudget,
+    slots: RefCell<BTreeMap<(HostAddress, Traffic), Rc<ConnectionSlot<E>>>>,
+    last_id: Cell<u64>,
+    /// The task of each open connection holds a reference to this.
+    open_sockets: Rc<()>,
 }
 
-impl<E: Env> PeerClient<E> {
-    pub(crate) fn new(env: E, net: E::Net, node: NodeId, attachments: AttachmentBudget) -> Self {
-        let (connections, bulk_connect_locks, reconnected, disconnected_at) = Default::default();
-        Self { env, net, node, attachments, connections, bulk_connect_locks, reconnected, disconnected_at }
+impl<E: Env> Connections<E> {
+    pub(super) fn new(env: E, net: E::Net, attachments: AttachmentBudget) -> Self {
+        Self {
+            env,
+            net,
+            attachments,
+            slots: RefCell::default(),
+            last_id: Cell::new(0),
+            open_sockets: Rc::default(),
+        }
     }
 
-    /// Sends a batch of one-way messages. `Ok` does not mean that they have arrived.
-    pub(crate) async fn send(&self, peer: PeerShard, messages: &[(PgId, PgMessage)]) -> Result<(), RpcError> {
-        let to = Route { peer, traffic: Traffic::Messages };
-        let connection = self.connection(to).await?;
-        let sent =
-            send_frames(&connection.sender, MESSAGES, connection.next_id(), encode(&messages), Bytes::new())
-                .await;
-        sent.inspect_err(|_| self.close(to, &connection))
+    pub(super) fn count(&self) -> usize {
+        Rc::strong_count(&self.open_sockets) - 1
     }
 
-    /// Sends a request and waits up to `timeout` for its response.
-    pub(crate) async fn call<R: Rpc>(
+    /// Returns the open connection to `host`, or opens one.
+    pub(super) async fn get(
         &self,
-        peer: PeerShard,
-        request: R,
-        timeout: Duration,
-    ) -> Result<R::Response, RpcError> {
-        let to = Route { peer, traffic: Traffic::Messages };
-        let call = pin!(self.call_untyped(to, request.into(), Bytes::new(), timeout));
-        decode_outcome::<R>(&wait::on(Wait::Replication, call).await?.0)
-    }
-
-    /// Like [`Self::call`], for a request or response with an attachment of up to 1 MiB. It may
-    /// overtake, or be overtaken by, calls that are still pending.
-    pub(crate) async fn call_bulk<R: Rpc>(
-        &self,
-        peer: PeerShard,
-        request: R,
-        attachment: Bytes,
-        timeout: Duration,
-    ) -> Result<(R::Response, Attachment<E::Buf>), RpcError> {
-        let to = Route { peer, traffic: Traffic::Bulk };
-        let call = pin!(self.call_untyped(to, request.into(), attachment, timeout));
-        let (response, attachment) = wait::on(Wait::Replication, call).await?;
-        Ok((decode_outcome::<R>(&response)?, attachment))
-    }
-
-    async fn call_untyped(
-        &self,
-        to: Route,
-        request: Request,
-        attachment: Bytes,
-        timeout: Duration,
-    ) -> Result<(Bytes, Attachment<E::Buf>), RpcError> {
-        let connection = self.connection(to).await?;
-        let (id, (sender, receiver)) = (connection.next_id(), oneshot());
-        connection.pending.borrow_mut().insert(id, sender);
-        let received_before = connection.frames_received.get();
-        let exchange = async {
-            send_frames(&connection.sender, REQUEST, id, encode(&request), attachment).await.ok()?;
-            receiver.await
-        };
-        // Lease renewals reveal a dead connection for messages, but nothing probes a bulk one.
-        let is_dead = || to.traffic == Traffic::Bulk && connection.frames_received.get() == received_before;
-        match race(exchange, self.env.sleep_for(timeout)).await {
-            Either::First(Some(response)) => return Ok(response),
-            Either::First(None) => self.close(to, &connection),
-            Either::Second(()) if is_dead() => self.close(to, &connection),
-            Either::Second(()) => drop(connection.pending.borrow_mut().remove(&id)),
-        }
-        Err(RpcError::NoResponse)
-    }
-
-    /// Closes all connections to a node, including those being opened, and fails their requests.
-    pub(crate) fn disconnect(&self, node: NodeId) {
-        self.disconnected_at.borrow_mut().insert(node, self.env.now());
-        let mut open = self.connections.borrow().clone();
-        open.retain(|to, _| to.peer.node == node);
-        for (to, connection) in open {
-            self.close(to, &connection);
-        }
-    }
-
-    /// Disconnects a node that did not respond to a request sent at `sent_at`, unless it has been
-    /// disconnected since then.
-    pub(crate) fn disconnect_unresponsive(&self, node: NodeId, sent_at: Duration) {
-        if !self.was_disconnected_since(node, sent_at) {
-            self.disconnect(node);
-        }
-    }
-
-    /// Returns the peers to which a connection was opened since the last call. Messages sent to
-    /// them on an earlier connection may have been lost.
-    pub(crate) fn take_reconnected_peers(&self) -> Vec<PeerShard> {
-        self.reconnected.take()
-    }
-
-    fn was_disconnected_since(&self, node: NodeId, time: Duration) -> bool {
-        self.disconnected_at.borrow().get(&node).is_some_and(|at| *at >= time)
-    }
-
-    fn close(&self, to: Route, connection: &Rc<Connection<E>>) {
-        connection.closed.notify_all();
-        connection.fail_pending();
-        let mut connections = self.connections.borrow_mut();
-        if connections.get(&to).is_some_and(|current| Rc::ptr_eq(current, connection)) {
-            connections.remove(&to);
-        }
-    }
-
-    fn open_connection(&self, to: Route) -> Option<Rc<Connection<E>>> {
-        self.connections.borrow().get(&to).filter(|connection| !connection.is_closed.get()).cloned()
-    }
-
-    async fn connection(&self, to: Route) -> Result<Rc<Connection<E>>, RpcError> {
-        let now = self.env.now();
-        if let Some(connection) = self.open_connection(to) {
+        host: HostAddress,
+        traffic: Traffic,
+    ) -> Result<Rc<Connection<E>>, RpcError> {
+        let new = || Rc::new(ConnectionSlot { connection: RefCell::default(), opening: Semaphore::new(1) });
+        let (slot, now) =
+            (self.slots.borrow_mut().entry((host, traffic)).or_insert_with(new).clone(), self.env.now());
+        if let Some(connection) = slot.open_connection() {
             let is_fresh = now < connection.last_used.get() + timeouts::CLIENT_IDLE;
             if is_fresh || !connection.pending.borrow().is_empty() {
                 connection.last_used.set(now);
                 return Ok(connection);
             }
-            self.close(to, &connection);
+            connection.close();
         }
         // Boxed, so that this rare path does not enlarge the future of every caller.
-        match to.traffic {
-            Traffic::Messages => Box::pin(self.connect(to, now)).await,
-            Traffic::Bulk => Box::pin(self.connect_bulk(to, now)).await,
+        let opening = Box::pin(self.open(&slot, host));
+        match race(opening, self.env.sleep_for(timeouts::CONNECT)).await {
+            Either::First(opened) => opened.ok_or(RpcError::NotSent),
+            Either::Second(()) => Err(RpcError::NotSent),
         }
     }
 
-    /// Opens a bulk connection with one handshake, however many uploads begin at the same time.
-    async fn connect_bulk(&self, to: Route, started: Duration) -> Result<Rc<Connection<E>>, RpcError> {
-        let lock =
-            self.bulk_connect_locks.borrow_mut().entry(to.peer).or_insert_with(|| Semaphore::new(1)).clone();
-        let _guard = lock.take(1).await;
-        match self.open_connection(to) {
-            Some(connection) => Ok(connection),
-            None if self.env.now() >= started + timeouts::CONNECT => Err(RpcError::NotSent),
-            None => self.connect(to, started).await,
-        }
+    /// Closes the connections to `host` for which `is_dead` is true.
+    pub(super) fn close(&self, host: HostAddress, is_dead: impl Fn(&Connection<E>) -> bool) {
+        self.slots.borrow_mut().retain(|(to, _), slot| {
+            if *to != host {
+                return true;
+            }
+            slot.open_connection().filter(|connection| is_dead(connection)).inspect(|dead| dead.close());
+            // Another task may be about to open a connection in this slot.
+            slot.open_connection().is_some() || Rc::strong_count(slot) > 1
+        });
     }
 
-    async fn connect(&self, to: Route, started: Duration) -> Result<Rc<Connection<E>>, RpcError> {
-        let connecting = self.net.connect(to.peer.address, to.peer.core);
-        let connected = race(connecting, self.env.sleep_for(timeouts::CONNECT)).await;
-        let Either::First(Ok((sender, receiver))) = connected else { return Err(RpcError::NotSent) };
-        if receiver.node().is_some_and(|node| node != to.peer.node.0) {
-            // A different node now listens on this address, which means that the local cluster map
-            // is stale.
-            return Err(RpcError::NotSent);
+    async fn open(&self, slot: &ConnectionSlot<E>, host: HostAddress) -> Option<Rc<Connection<E>>> {
+        let _opening = slot.opening.take(1).await;
+        if let Some(connection) = slot.open_connection() {
+            return Some(connection);
         }
-        let hello =
-            Frame { kind: HELLO, flags: PROTOCOL_VERSION, number: self.node.0.into(), ..Frame::default() };
-        sender.send(hello).await.map_err(|_| RpcError::NotSent)?;
-        if self.was_disconnected_since(to.peer.node, started) {
-            return Err(RpcError::NotSent);
-        }
-        if let Some(connection) = self.open_connection(to) {
-            // Another task connected first, so use its connection. Only one connection per peer is
-            // tracked, and `disconnect` could not close a second one.
-            return Ok(connection);
-        }
+        // Between equal hosts with one drive each, the core of the same number owns the same PGs.
+        let (sender, receiver) = self.net.connect(host.socket, self.env.core()).await.ok()?;
+        sender.send(Frame { kind: HELLO, flags: PROTOCOL_VERSION, ..Frame::default() }).await.ok()?;
+        self.last_id.update(|id| id + 1);
         let connection = Rc::new(Connection {
+            id: self.last_id.get(),
             sender,
             pending: RefCell::default(),
             last_id: Cell::new(0),
             last_used: Cell::new(self.env.now()),
-            frames_received: Cell::new(0),
+            last_received: Cell::new(self.env.now()),
             is_closed: Cell::new(false),
             closed: Notify::default(),
         });
-        let (task, budget) = (connection.clone(), self.attachments.clone());
+        let (task, env, budget) = (connection.clone(), self.env.clone(), self.attachments.clone());
+        let counted = self.open_sockets.clone();
         self.env.spawn(async move {
-            race(task.clone().receive_responses(receiver, budget), task.closed.notified()).await;
+            let _counted = counted;
+            race(task.closed.notified(), task.receive_responses(env, receiver, budget)).await;
         });
-        self.connections.borrow_mut().insert(to, connection.clone());
-        if to.traffic == Traffic::Messages {
-            self.reconnected.borrow_mut().push(to.peer);
-        }
-        Ok(connection)
+        slot.connection.replace(Some(connection.clone()));
+        Some(connection)
     }
 }
 
-/// Accepts connections from other nodes and passes what they carry to `service`. Never returns.
-pub(crate) async fn serve_connections<E: Env, S: Service<E::Buf>>(
-    env: E,
-    net: E::Net,
-    service: Rc<S>,
-    attachments: AttachmentBudget,
-) {
+/// Accepts connections from other hosts and passes what they carry to the shards. Never returns.
+pub(super) async fn serve_connections<E: Env>(transport: Transport<E>, net: E::Net) {
+    let env = transport.0.env.clone();
     loop {
         let (sender, receiver) = net.accept().await;
         let connection = Rc::new(AcceptedConnection {
-            env: env.clone(),
-            service: service.clone(),
+            transport: transport.clone(),
             sender,
             last_used: Cell::new(env.now()),
             requests_in_flight: Cell::new(0),
         });
-        let reassembly = Reassembly::new(attachments.clone());
         env.spawn(async move {
-            race(connection.serve(receiver, reassembly), connection.until_idle()).await;
+            race(connection.serve(receiver), connection.until_idle()).await;
         });
     }
 }
 
-/// A connection that another node has opened.
-struct AcceptedConnection<E: Env, S> {
-    env: E,
-    service: Rc<S>,
+/// A connection that another host has opened.
+struct AcceptedConnection<E: Env> {
+    transport: Transport<E>,
     sender: FrameSender<E>,
     last_used: Cell<Duration>,
     requests_in_flight: Cell<usize>,
 }
 
-impl<E: Env, S: Service<E::Buf>> AcceptedConnection<E, S> {
-    /// Serves the connection until it ends or violates the protocol.
-    async fn serve(
-        self: &Rc<Self>,
-        mut receiver: FrameReceiver<E>,
-        mut reassembly: Reassembly,
-    ) -> Option<()> {
+impl<E: Env> AcceptedConnection<E> {
+    /// Serves the connection until it ends or violates the protocol, which includes naming a sender
+    /// that the certificate of its host does not cover.
+    async fn serve(self: &Rc<Self>, mut receiver: FrameReceiver<E>) -> Option<()> {
+        let env = &self.transport.0.env;
+        let mut reassembly = Reassembly::new(self.transport.0.attachments.clone());
         let hello = receiver.recv().await.ok().filter(|hello| hello.kind == HELLO)?;
-        let from = NodeId(hello.number.try_into().ok()?);
-        // A node with an outdated binary gets no further than its control connections.
-        let is_supported = (PROTOCOL_VERSION..=stria_placement::VERSION_MAX).contains(&hello.flags);
-        if !is_supported || receiver.node().is_some_and(|node| node != from.0) {
+        // A host with an outdated binary gets no further than its control connections.
+        if !(PROTOCOL_VERSION..=stria_placement::VERSION_MAX).contains(&hello.flags) {
             return None;
         }
         drop(hello);
+        let (host, own_process) = (receiver.node().map(NodeId), self.transport.process());
+        let may_send = |sender| match sender {
+            Origin::Node(node) => host.is_none_or(|host| node.belongs_to(host)),
+            // This host's own gateways may do more than others, and use no connection.
+            Origin::Gateway(process) => process != own_process,
+        };
         loop {
             let frame = receiver.recv().await.ok()?;
             let (kind, id) = (frame.kind, frame.number);
-            self.last_used.set(self.env.now());
+            self.last_used.set(env.now());
             let Some((message, attachment)) = reassembly.add(frame) else { continue };
             match kind {
-                MESSAGES => self.service.on_messages(from, decode(&message)?),
+                MESSAGES => {
+                    let batch =
+                        decode(&message).filter(|it: &MessageBatch| may_send(Origin::Node(it.from)))?;
+                    // Messages to a shard that does not run are lost, and the others are
+                    // unaffected.
+                    let _ = self.transport.send(batch).await;
+                }
                 REQUEST => {
-                    let request = decode(&message)?;
-                    self.requests_in_flight.set(self.requests_in_flight.get() + 1);
-                    self.env.spawn(self.clone().handle(from, id, request, attachment));
+                    let envelope = decode(&message).filter(|it: &Envelope| may_send(it.from))?;
+                    self.requests_in_flight.update(|count| count + 1);
+                    env.spawn(self.clone().handle(id, envelope, attachment));
                 }
                 _ => return None,
             }
         }
     }
 
-    async fn handle(self: Rc<Self>, from: NodeId, id: u32, request: Request, attachment: Attachment<E::Buf>) {
-        let response = self.service.on_request(from, request, attachment).await;
+    async fn handle(self: Rc<Self>, id: u32, envelope: Envelope, attachment: Attachment<E::Buf>) {
+        let encoded =
+            self.transport.call(envelope, attachment).await.and_then(|response| {
+                Ok((response.encode().ok_or(RpcError::NoResponse)?, response.attachment))
+            });
+        let (kind, (message, attachment)) = match encoded {
+            Ok(response) => (RESPONSE, response),
+            Err(RpcError::NotSent) => (NOT_DELIVERED, Default::default()),
+            Err(_) => (ABORTED, Default::default()),
+        };
         // A send error needs no handling here: the client sees the connection break and fails the
         // request.
-        let _ = send_frames(&self.sender, RESPONSE, id, response.message, response.attachment).await;
-        self.last_used.set(self.env.now());
-        self.requests_in_flight.set(self.requests_in_flight.get() - 1);
+        let _ = send_frames(&self.sender, kind, id, message, attachment).await;
+        self.last_used.set(self.transport.0.env.now());
+        self.requests_in_flight.update(|count| count - 1);
     }
 
     async fn until_idle(&self) {
-        while self.requests_in_flight.get() > 0
-            || self.env.now() < self.last_used.get() + timeouts::SERVER_IDLE
-        {
-            self.env.sleep_for(timeouts::CLIENT_IDLE).await;
+        let env = &self.transport.0.env;
+        while self.requests_in_flight.get() > 0 || env.now() < self.last_used.get() + timeouts::SERVER_IDLE {
+            env.sleep_for(timeouts::CLIENT_IDLE).await;
         }
     }
 }
@@ -458,9 +409,4 @@ async fn send_frames(
     }
     let attached = if attachment.is_empty() { Vec::new() } else { vec![attachment] };
     sender.send(Frame { kind, flags: 0, number, message, attached }).await.map_err(|_| RpcError::NoResponse)
-}
-
-fn decode_outcome<R: Rpc>(response: &[u8]) -> Result<R::Response, RpcError> {
-    let outcome: Result<R::Response, PgError> = decode(response).ok_or(RpcError::NoResponse)?;
-    outcome.map_err(RpcError::Rejected)
 }

@@ -37,9 +37,19 @@ pub(crate) struct ReadFragment {
     pub(crate) pg: PgId,
     pub(crate) offset: u64,
     pub(crate) bytes: u64,
-    /// Whether to respond with the CRC32C of the attachment. A reader that verifies the body's own
-    /// checksums does not need it.
-    pub(crate) with_checksum: bool,
+    pub(crate) verification: Verification,
+}
+
+/// The party that verifies the bytes of a fragment that is read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Verification {
+    /// Only the reader does, against the checksums of the body.
+    Reader,
+    /// The holder does too, so that it notices and reports a corrupt fragment.
+    Holder,
+    /// The reader has no checksums. The holder verifies the bytes, and responds with the CRC32C of
+    /// the attachment.
+    HolderAndTransfer,
 }
 
 /// Asks a holder which of these fragments it lacks or knows to be corrupt.

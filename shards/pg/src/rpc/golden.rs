@@ -4,9 +4,9 @@ use std::fmt::Write;
 
 use bytes::Bytes;
 use expect_test::expect_file;
-use stria_base::{Amount, BucketId, DataId, Hlc, PgId};
+use stria_base::{Amount, BucketId, DataId, Hlc, PgId, VolumeId};
 use stria_engine::{Call, Reply, calls::Pin, calls::Unpin};
-use stria_store::{ExtentBody, SpaceLevel, StoreError};
+use stria_store::{ExtentBody, SpaceLevel, StoreError, VolumeRange};
 
 use super::*;
 use crate::peering::{EpochHistory, PeeringMessage};
@@ -26,14 +26,17 @@ fn history() -> EpochHistory {
     EpochHistory::ending_with(5)
 }
 
-fn line(text: &mut String, bytes: &[u8]) {
-    bytes.iter().for_each(|byte| write!(text, "{byte:02x}").expect("writes to a string"));
+fn line(text: &mut String, bytes: Option<Bytes>) {
+    bytes
+        .expect("it may leave the host")
+        .iter()
+        .for_each(|byte| write!(text, "{byte:02x}").expect("writes to a string"));
     text.push('\n');
 }
 
 fn rpc<R: Rpc>(text: &mut String, request: R, response: R::Response) {
-    line(text, &encode(&request.into()));
-    line(text, &respond::<R>(Ok(response)));
+    line(text, encode(&request.into()));
+    line(text, respond::<R>(Ok(response)).encode());
 }
 
 fn requests(text: &mut String) {
@@ -53,7 +56,7 @@ fn requests(text: &mut String) {
     rpc(text, GetLogEnds { pgs: vec![PG] }, vec![(PG, 2)]);
     rpc(text, IsClean { pg: PG, epoch: 1 }, true);
     rpc(text, ReadBody { body: body(), offset: 1, bytes: 2 }, ChunkRead { crc: 3 });
-    rpc(text, ReleasePin { pin }, ());
+    rpc(text, ReleasePins { incarnation: 1, pins: vec![pin] }, ());
     rpc(text, RenewPins { pins: vec![pin] }, ());
     rpc(text, PullBody { body: body() }, ());
     let header = BodyHeader { pg: PG, id: ID, length: Some(2) };
@@ -62,6 +65,12 @@ fn requests(text: &mut String) {
     rpc(text, WriteChunk { id: ID }, ());
     rpc(text, FinishBody { id: ID, checksum: 3 }, body());
     rpc(text, AbortBody { id: ID }, ());
+    rpc(text, ReadBlocks(VolumeRange { volume: VolumeId(1), offset: 4096, bytes: 3 }), ());
+    let to = ShardAddress { node: NodeId(3), shard: CoreId(4) };
+    for from in [Origin::Node(NodeId(1)), Origin::Gateway(ProcessId(2))] {
+        line(text, encode(&Envelope { from, to, request: AbortBody { id: ID }.into() }));
+    }
+    line(text, encode(&MessageBatch { from: NodeId(1), to, messages: Vec::new() }));
 }
 
 fn messages(text: &mut String) {
@@ -82,7 +91,7 @@ fn messages(text: &mut String) {
         PgMessage::SpaceLevel(SpaceLevel::Deletions),
         PgMessage::LogTrimmed { epoch: 2, committed: 3 },
     ] {
-        line(text, &encode(&vec![(PG, message)]));
+        line(text, encode(&vec![(PG, message)]));
     }
 }
 
@@ -96,7 +105,7 @@ fn wire_encoding_matches_the_protocol_version() {
     for error in
         errors.into_iter().chain([UnknownBody, OutcomeUnknown, Store(StoreError::Failed), ChecksumMismatch])
     {
-        line(&mut text, &reject(error));
+        line(&mut text, reject(error).encode());
     }
     expect_file!["golden.txt"].assert_eq(&text);
 }
@@ -114,7 +123,7 @@ fn repair_and_consistency_requests_keep_their_encoding() {
         Reply::PutObjectEarly(Ok(stria_engine::calls::WrittenEarly { written, uncommitted: Some(6) }));
     let call = Box::new(Call::AwaitReplicas(stria_engine::calls::AwaitReplicas));
     rpc(&mut text, ExecuteCall { pgs: vec![PG], call }, Box::new(reply));
-    line(&mut text, &encode(&PeeringMessage::Abstain { epoch: 2 }));
+    line(&mut text, encode(&PeeringMessage::Abstain { epoch: 2 }));
     expect_file!["golden_repair.txt"].assert_eq(&text);
 }
 
@@ -125,7 +134,11 @@ fn fragment_requests_keep_their_encoding() {
     let header =
         stria_engine::layout::FragmentHeader { pg: PG, body: DataId(8), index: 1, data: 4, parity: 2 };
     rpc(&mut text, SealFragment { id: ID, checksum: 3, header }, ());
-    rpc(&mut text, ReadFragment { id: ID, pg: PG, offset: 1, bytes: 2, with_checksum: true }, Some(3));
+    rpc(
+        &mut text,
+        ReadFragment { id: ID, pg: PG, offset: 1, bytes: 2, verification: Verification::HolderAndTransfer },
+        Some(3),
+    );
     rpc(&mut text, ProbeFragments(vec![ID]), vec![ID]);
     rpc(&mut text, ReleaseFragments(vec![ID]), ());
     let uses = vec![FragmentUse::Unused, FragmentUse::Undecided, FragmentUse::Current];
@@ -137,7 +150,7 @@ fn fragment_requests_keep_their_encoding() {
     let report =
         ErasureReport { pgs: vec![PG], unreadable_bodies: 1, unreadable, unconverted_bytes: [(4, 5)].into() };
     rpc(&mut text, GetErasureReport, report);
-    layout_calls().into_iter().for_each(|call| line(&mut text, &encode(&call)));
+    layout_calls().into_iter().for_each(|call| line(&mut text, encode(&call)));
     expect_file!["golden_erasure.txt"].assert_eq(&text);
 }
 
@@ -149,7 +162,7 @@ fn limit_requests_keep_their_encoding() {
     let (ballot, amount) =
         (Ballot { round: 3, node: stria_placement::NodeId(4) }, Amount { bytes: 5, objects: 6 });
     let shortage = stria_engine::quota::QuotaShortage { quota: quota.clone(), limit, needed: amount };
-    let request = LimitRequest::Quota(QuotaRequest { shortage, core: stria_base::CoreId(7) });
+    let request = LimitRequest::Quota(QuotaRequest { shortage, node: NodeId(8), core: CoreId(7) });
     rpc(&mut text, RequestLimit(request), LimitResponse::Quota(QuotaOutcome::Exceeded(amount)));
     let tokens = TokenRequest {
         limit: "r".into(),

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use stria_base::{DataId, Hlc, PgId};
 use stria_engine::{Call, Reply, calls::Pin};
-use stria_store::{CodedBody, ExtentBody, SpaceLevel};
+use stria_store::{CodedBody, ExtentBody, SpaceLevel, VolumeRange};
 
 use super::{Rpc, fragments::*, limits::*};
 use crate::peering::{Epoch, EpochHistory, PeeringMessage, PgSeq};
@@ -67,7 +67,7 @@ rpcs! {
     GetLogEnds => Vec<(PgId, PgSeq)>,
     IsClean => bool,
     ReadBody => ChunkRead,
-    ReleasePin => (),
+    ReleasePins => (),
     RenewPins => (),
     PullBody => (),
     BeginUpload => (),
@@ -93,6 +93,8 @@ rpcs! {
     FreezeCredit => Result<stria_base::Amount, Ballot>,
     GrantCredit => (),
     GetUsage => UsageReport,
+    ReadBlocks => (),
+    RunOnShard => Box<Reply>,
 }
 
 /// Executes a client's call on the primary of `pgs`.
@@ -270,10 +272,25 @@ pub(crate) struct ChunkRead {
     pub(crate) crc: u32,
 }
 
-/// Releases the pin that came with the reply to an [`ExecuteCall`].
+/// Reads a range of one of the receiver's volumes, which is attached to the response. The sender
+/// verifies it against the checksums of its body, and sends [`CheckBody`] after a mismatch.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct ReleasePin {
-    pub(crate) pin: Pin,
+pub(crate) struct ReadBlocks(pub(crate) VolumeRange);
+
+/// Runs a call on the engine of a shard of the sender's own host, without replication.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct RunOnShard {
+    /// The incarnation to which the call refers. A later one rejects it.
+    pub(crate) incarnation: u64,
+    pub(crate) call: Box<Call>,
+}
+
+/// Releases pins that came with replies to [`ExecuteCall`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ReleasePins {
+    /// The incarnation that granted the pins. Equal pins of a later one belong to other readers.
+    pub(crate) incarnation: u64,
+    pub(crate) pins: Vec<Pin>,
 }
 
 /// Extends the lifetime of pins whose bodies the sender is still reading.

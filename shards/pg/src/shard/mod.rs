@@ -1,33 +1,38 @@
 //! The state that the replication and recovery components of one core share.
 
+mod activity;
 mod pg_log;
 mod repair_stats;
 mod retry_log;
+mod view;
 
 use std::{
     cell::{Ref, RefCell, RefMut},
     collections::BTreeMap,
-    net::SocketAddr,
-    sync::Arc,
+    ops::Deref,
+    rc::Rc,
     time::Duration,
 };
 
-use bytes::Bytes;
-use stria_base::{DataId, PgId};
+use stria_base::PgId;
 use stria_engine::Engine;
 use stria_env::{Env, sync::Notify};
-use stria_placement::{ClusterMap, Node, NodeState};
 use stria_store::Store;
 
 pub use self::repair_stats::RepairStats;
-use self::retry_log::RetryLog;
-pub(crate) use self::{pg_log::PgLog, repair_stats::RepairCounters, retry_log::RetriedOperation};
+use self::{activity::PgActivity, retry_log::RetryLog};
+pub(crate) use self::{
+    pg_log::PgLog,
+    repair_stats::RepairCounters,
+    retry_log::RetriedOperation,
+    view::{ClusterView, NodeFailure},
+};
 use crate::{
-    error::{PgError, RpcError},
+    error::PgError,
     peering::{Epoch, EpochHistory, NodeId, PeeringState},
     replica::PgReplica,
-    rpc::{AttachmentBudget, PeerClient, PeerShard, Rpc, WriteChunk},
-    timeouts::{self, Clock},
+    rpc::{Origin, Transport},
+    timeouts::Clock,
 };
 
 /// This node's identity in the cluster, and the replication limits of one core.
@@ -35,13 +40,12 @@ use crate::{
 pub struct ClusterOptions {
     /// This node's id.
     pub node: NodeId,
-    /// This process's restart counter, which is higher than at any earlier start.
+    /// The node's restart counter, which is higher than at any earlier start.
     pub incarnation: u64,
     /// Whether the node has never been part of a cluster, and so cannot have granted a lease.
     pub is_new: bool,
     /// Memory for the recent records of the core's PGs, in bytes. A replica that needs older
-    /// records is backfilled. Chunks of bodies in transit may occupy as many bytes of I/O buffers,
-    /// so it must be a small part of those.
+    /// records is backfilled.
     pub log_bytes_max: usize,
     /// Rate at which the core backfills PGs as a learner, in bytes per second. Must be positive.
     pub backfill_bytes_per_s: u64,
@@ -53,7 +57,7 @@ pub struct ClusterOptions {
 #[derive(Default)]
 pub(crate) struct PgSignals {
     /// The map has changed, a PG has started or stopped serving, or a lease has arrived.
-    pub(crate) changed: Notify,
+    pub(crate) changed: Rc<Notify>,
     /// A replica has acknowledged records.
     pub(crate) acknowledged: Notify,
     /// A primary has something to report to the control plane.
@@ -64,26 +68,32 @@ pub(crate) struct PgSignals {
     pub(crate) log_fetch_due: Notify,
 }
 
-/// One core's replicas, with its view of the cluster and its connections to other nodes.
+/// One shard's replicas. It dereferences to the shard's view of the cluster.
 pub(crate) struct Shard<E: Env> {
-    pub(crate) env: E,
+    pub(crate) view: Rc<ClusterView<E>>,
     pub(crate) engine: Engine<E>,
     pub(crate) options: ClusterOptions,
-    pub(crate) peers: PeerClient<E>,
     pub(crate) log: RefCell<PgLog>,
     pub(crate) signals: PgSignals,
+    pub(crate) activity: PgActivity,
     pub(crate) repairs: RepairCounters,
-    map: RefCell<Arc<ClusterMap>>,
-    /// The parsed address and the number of cores of each node in `map`.
-    addresses: RefCell<BTreeMap<NodeId, (SocketAddr, u16)>>,
     /// An entry for every PG that this core owns, whether or not the map places it on this node.
     replicas: BTreeMap<PgId, RefCell<PgReplica>>,
     retry_log: RefCell<RetryLog>,
 }
 
+impl<E: Env> Deref for Shard<E> {
+    type Target = ClusterView<E>;
+
+    fn deref(&self) -> &ClusterView<E> {
+        &self.view
+    }
+}
+
 impl<E: Env> Shard<E> {
-    /// Creates the replicas from the engine's store. The map is empty until [`Self::set_map`].
-    pub(crate) fn new(engine: &Engine<E>, net: E::Net, options: ClusterOptions) -> Self {
+    /// Creates the replicas from the engine's store. The map is empty until
+    /// [`ClusterView::set_map`].
+    pub(crate) fn new(engine: &Engine<E>, transport: Transport<E>, options: ClusterOptions) -> Self {
         let (env, store) = (engine.env().clone(), engine.store());
         let mut log = PgLog::new(options.log_bytes_max);
         let replicas = store.object_pgs().map(|pg| {
@@ -102,22 +112,16 @@ impl<E: Env> Shard<E> {
             }
             (pg, RefCell::new(replica))
         });
+        let view = Rc::new(ClusterView::new(env.clone(), transport, Origin::Node(options.node)));
         Self {
             replicas: replicas.collect(),
-            peers: PeerClient::new(
-                env.clone(),
-                net,
-                options.node,
-                AttachmentBudget::new(options.log_bytes_max),
-            ),
-            env,
             engine: engine.clone(),
             options,
             log: RefCell::new(log),
-            signals: PgSignals::default(),
+            signals: PgSignals { changed: view.changed.clone(), ..PgSignals::default() },
+            view,
+            activity: PgActivity::default(),
             repairs: RepairCounters::default(),
-            map: RefCell::default(),
-            addresses: RefCell::default(),
             retry_log: RefCell::default(),
         }
     }
@@ -140,18 +144,9 @@ impl<E: Env> Shard<E> {
         rate.try_into().unwrap_or(std::num::NonZeroU64::MIN)
     }
 
-    pub(crate) fn map(&self) -> Ref<'_, Arc<ClusterMap>> {
-        self.map.borrow()
-    }
-
-    /// Replaces the cluster map and returns the previous one.
-    pub(crate) fn set_map(&self, map: Arc<ClusterMap>) -> Arc<ClusterMap> {
-        let address = |(id, node): (&NodeId, &Node)| Some((*id, (node.address.parse().ok()?, node.cores)));
-        self.addresses.replace(map.nodes.iter().filter_map(address).collect());
-        self.map.replace(map)
-    }
-
+    /// Returns all replicas. Periodic work visits only [`PgActivity::unsettled`] instead.
     pub(crate) fn replicas(&self) -> impl Iterator<Item = (PgId, &RefCell<PgReplica>)> {
+        self.activity.count_visits(self.replicas.len());
         self.replicas.iter().map(|(pg, replica)| (*pg, replica))
     }
 
@@ -171,6 +166,13 @@ impl<E: Env> Shard<E> {
         self.replicas[&pg].borrow_mut()
     }
 
+    /// Gives up being primary of `pg`, and has that reported. See [`PgReplica::step_down`].
+    pub(crate) fn step_down(&self, pg: PgId, successor: Option<NodeId>) {
+        self.replica_mut(pg).step_down(successor);
+        self.activity.mark_unsettled(pg);
+        self.signals.report_due.notify_all();
+    }
+
     /// Whether `epoch` is the newest epoch of `pg` that this core has seen.
     pub(crate) fn is_current(&self, pg: PgId, epoch: Epoch) -> bool {
         self.replicas.get(&pg).is_some_and(|replica| replica.borrow().epoch() == epoch)
@@ -184,80 +186,6 @@ impl<E: Env> Shard<E> {
     /// Whether this core is the serving primary of `pg` and holds a quorum of leases right now.
     pub(crate) fn may_serve(&self, pg: PgId) -> bool {
         self.replica_mut(pg).may_serve(self.env.now())
-    }
-
-    /// Whether `node` is up or shutting down gracefully, and so should respond to requests.
-    pub(crate) fn is_reachable(&self, node: NodeId) -> bool {
-        self.map().is_participating(node)
-    }
-
-    /// Returns all cores of the nodes that may serve clients. The id of core `n` also selects it in
-    /// [`Shard::call`], because it owns PG `n`.
-    pub(crate) fn live_cores(&self) -> Vec<(NodeId, stria_base::CoreId)> {
-        let map = self.map();
-        let live = map.nodes.iter().filter(|(id, _)| self.is_reachable(**id) && !self.is_removed(**id));
-        live.flat_map(|(id, node)| (0..node.cores).map(|core| (*id, stria_base::CoreId(core)))).collect()
-    }
-
-    /// Whether `node` is up and not marked slow.
-    pub(crate) fn is_healthy(&self, node: NodeId) -> bool {
-        self.map().nodes.get(&node).is_some_and(|node| node.is_up && !node.is_slow)
-    }
-
-    pub(crate) fn is_removed(&self, node: NodeId) -> bool {
-        self.map().nodes.get(&node).is_some_and(|node| node.state == NodeState::Removed)
-    }
-
-    /// Whether to send requests to `primary`, the primary of `pg`.
-    ///
-    /// False if the primary is marked down and a failover is possible: the request would only wait
-    /// for its full timeout. If all replicas are marked down there will be no failover, so the
-    /// request is worth sending in case this node can still reach the primary.
-    pub(crate) fn should_contact_primary(&self, primary: NodeId, pg: PgId) -> bool {
-        let can_fail_over = || {
-            self.map()
-                .mapping(pg)
-                .is_some_and(|mapping| mapping.acting.iter().any(|id| self.is_reachable(*id)))
-        };
-        self.is_reachable(primary) || !can_fail_over()
-    }
-
-    /// Returns the core that owns `pg` on `node`, or `None` if the node is not in the map.
-    pub(crate) fn peer(&self, node: NodeId, pg: PgId) -> Option<PeerShard> {
-        let (address, cores) = *self.addresses.borrow().get(&node)?;
-        Some(PeerShard { node, address, core: pg.owner(cores) })
-    }
-
-    /// Sends a request to the core that owns `pg` on `node`, with the default timeout.
-    pub(crate) async fn call<R: Rpc>(
-        &self,
-        node: NodeId,
-        pg: PgId,
-        request: R,
-    ) -> Result<R::Response, RpcError> {
-        self.call_within(node, pg, request, timeouts::DATA_RPC).await
-    }
-
-    pub(crate) async fn call_within<R: Rpc>(
-        &self,
-        node: NodeId,
-        pg: PgId,
-        request: R,
-        timeout: Duration,
-    ) -> Result<R::Response, RpcError> {
-        self.peers.call(self.peer(node, pg).ok_or(RpcError::NotSent)?, request, timeout).await
-    }
-
-    /// Appends up to 1 MiB to the body `id` that is being streamed to `node`.
-    pub(crate) async fn send_chunk(
-        &self,
-        node: NodeId,
-        pg: PgId,
-        id: DataId,
-        chunk: Bytes,
-    ) -> Result<(), RpcError> {
-        let peer = self.peer(node, pg).ok_or(RpcError::NotSent)?;
-        self.peers.call_bulk(peer, WriteChunk { id }, chunk, timeouts::DATA_RPC).await.map(drop)
     }
 
     /// Counts a failure of a retried operation. If it should be logged, returns the number of

@@ -252,12 +252,13 @@ fn leases(model: &Model, node: u32) -> u8 {
 
 /// Returns the events that this node enables on the node `to`.
 fn offers(model: &Model, node: u32, to: usize) -> impl Iterator<Item = EventId> + use<> {
-    let NodeSummary { envelopes, records, rows, log_end, .. } = model.summary_of(node);
+    let NodeSummary { envelopes, late_fence, records, rows, log_end, .. } = model.summary_of(node);
     let receives = (envelopes[to] != NONE).then_some(EventId::Receive(envelopes[to]));
+    let fences = (*late_fence != NONE).then_some(EventId::Receive(*late_fence));
     let fetches = (records[to] != NONE).then_some(EventId::Fetch(records[to]));
     let copies = (rows[to] != NONE && model.bounds.copies).then_some(EventId::StartBackfill(rows[to]));
     let confirms = log_end.filter(|_| model.bounds.discards_tails).map(EventId::LogEnd);
-    [receives, fetches, copies, confirms].into_iter().flatten()
+    [receives, fences, fetches, copies, confirms].into_iter().flatten()
 }
 
 /// Applies an event to a node. Returns `None` if it is not enabled or changes nothing.

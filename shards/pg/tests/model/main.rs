@@ -47,6 +47,8 @@ const FAILOVER: Bounds = Bounds {
     any_acting_set: false,
     copies: false,
     has_messages_in_flight: false,
+    has_late_fences: false,
+    reports_stops: false,
     discards_tails: false,
     damages_logs: false,
     fault: Fault::None,
@@ -61,10 +63,16 @@ const TAIL: Bounds = Bounds { restarts: 1, discards_tails: true, ..FAILOVER };
 /// A failover and a restart that finds the log damaged.
 const DAMAGE: Bounds = Bounds { copies: true, damages_logs: true, ..TAIL };
 
+/// Two failovers and a stop that the host reports. The leases are checked without any write.
+const STOP: Bounds = Bounds { writes: 0, restarts: 1, reports_stops: true, ..TWO };
+
+/// Two failovers, during which a `Fence` may be overtaken by any other event.
+const LATE_FENCE: Bounds = Bounds { writes: 0, has_late_fences: true, ..TWO };
+
 /// Each setting's name, whether it is explored exhaustively by default, and its bounds.
 /// `STRIA_PROTOCOL_SETTING` selects one setting and explores it exhaustively, unless it has
 /// messages in flight.
-const SETTINGS: [(&str, bool, Bounds); 27] = [
+const SETTINGS: [(&str, bool, Bounds); 31] = [
     ("takeover", true, FAILOVER),
     ("two-takeovers", true, TWO),
     ("restart", true, Bounds { restarts: 1, ..FAILOVER }),
@@ -76,6 +84,10 @@ const SETTINGS: [(&str, bool, Bounds); 27] = [
     ("two-tails", true, Bounds { restarts: 2, ..TAIL }),
     ("tail-members", true, Bounds { any_acting_set: true, ..TAIL }),
     ("damage", true, DAMAGE),
+    ("stop", true, STOP),
+    ("late-fence", true, LATE_FENCE),
+    ("stop-late-fence", false, Bounds { has_late_fences: true, ..STOP }),
+    ("stop-pair", false, Bounds { nodes: 2, any_acting_set: true, has_messages_in_flight: true, ..STOP }),
     ("damage-members", false, Bounds { any_acting_set: true, ..DAMAGE }),
     ("tail-copies", false, Bounds { any_acting_set: true, copies: true, ..TAIL }),
     ("tail-takeovers", false, Bounds { epochs: 3, ..TAIL }),
@@ -141,6 +153,8 @@ fn long_run(any_acting_set: bool, fault: Fault) -> Bounds {
         any_acting_set,
         copies: any_acting_set,
         has_messages_in_flight,
+        has_late_fences: has_messages_in_flight,
+        reports_stops: false,
         discards_tails: false,
         damages_logs: false,
         fault,
@@ -154,6 +168,8 @@ fn random_walks_find_no_violation() {
             random_walks(Bounds { discards_tails, ..long_run(any_acting_set, Fault::None) }, WALKS, 400);
         assert!(violation.is_none(), "{:#?}", violation.unwrap_or_default());
     }
+    let violation = random_walks(Bounds { reports_stops: true, ..long_run(true, Fault::None) }, WALKS, 400);
+    assert!(violation.is_none(), "{:#?}", violation.unwrap_or_default());
     let damage = Bounds { discards_tails: true, damages_logs: true, ..long_run(true, Fault::None) };
     let violation = random_walks(damage, WALKS, 400);
     assert!(violation.is_none(), "{:#?}", violation.unwrap_or_default());
@@ -178,6 +194,18 @@ fn each_rule_for_discarded_tails_is_needed() {
     for (fault, restarts) in [(Fault::TailIgnored, 1), (Fault::ConfirmedEarly, 1), (Fault::TailForgotten, 2)]
     {
         assert!(symbolic::explore(Bounds { restarts, fault, ..TAIL }).is_err(), "{fault:?}");
+    }
+}
+
+#[test]
+fn each_rule_for_skipping_the_lease_wait_is_needed() {
+    for (fault, bounds) in [
+        (Fault::StoppedWhilePeering, STOP),
+        (Fault::StopFlagCopied, STOP),
+        (Fault::FenceCancelsLeases, LATE_FENCE),
+    ] {
+        let violation = symbolic::explore(Bounds { fault, ..bounds }).expect_err("two primaries serve");
+        assert!(violation[0].contains("holds leases"), "{fault:?}: {violation:?}");
     }
 }
 

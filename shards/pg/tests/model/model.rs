@@ -14,9 +14,10 @@
 //!   only do less.
 //! - No leases are granted in the last epoch, where no successor waits for them. Its primary is
 //!   checked as if it held all leases.
-//! - Only the primary reads more of a mapping than the primary's id, so only it receives the rest.
-//!   The exception is discarded tails: an unconfirmed node checks whether it is still in the acting
-//!   set.
+//! - Only the primary reads more of a mapping than the primary's id and the stopped epoch, so only
+//!   it receives the rest. The exception is discarded tails: an unconfirmed node checks whether it
+//!   is still in the acting set.
+//! - A stop is reported at once. A later report could only make the next primary wait longer.
 //! - Replicas receive the commit point only in settings with backfill.
 //! - With backfill, every node outside the acting set is a learner from the start of the epoch. A
 //!   learner that receives nothing behaves like a non-learner. Liveness is also checked with each
@@ -57,6 +58,11 @@ pub struct Bounds {
     /// Whether messages stay in flight while other events happen. Otherwise delivery is instant,
     /// which gives fewer states.
     pub has_messages_in_flight: bool,
+    /// Whether a node's last `Fence` may arrive at any later time, and repeatedly. Unlike
+    /// `has_messages_in_flight`, this permits the symbolic search.
+    pub has_late_fences: bool,
+    /// Whether the host of a restarting node reports its stop to the control plane.
+    pub reports_stops: bool,
     /// Whether a restart may discard the tail of the WAL. Any number of tails may be torn, and one
     /// may have been flushed and corrupted. Every epoch then has two members or more, because no
     /// protocol survives the corruption of the only copy.
@@ -89,6 +95,12 @@ impl Bounds {
             () if self.damages_logs => &[Recovery::Damaged],
             () => &ALL,
         }
+    }
+
+    /// Returns the epoch that the host reports if this node stops now, or 0.
+    pub fn stopped_epoch(self, node: &NodeSummary) -> u8 {
+        let is_reported = node.is_active || node.is_peering && self.fault == Fault::StoppedWhilePeering;
+        if self.reports_stops && is_reported { node.epoch as u8 } else { 0 }
     }
 }
 
@@ -128,6 +140,8 @@ pub struct NodeSummary {
     pub epoch: u32,
     /// The node's current message for each other node.
     pub envelopes: [u32; NODES_MAX],
+    /// The node's last `Fence`, which any other node may still receive.
+    pub late_fence: u32,
     /// The records that each node can fetch from this one, and the rows that each can backfill.
     pub records: [u32; NODES_MAX],
     pub rows: [u32; NODES_MAX],
@@ -161,6 +175,7 @@ pub struct View {
     /// The writes that the node would acknowledge to clients, if it is a primary.
     pub acknowledged: Option<Writes>,
     lacks_rows: bool,
+    is_active: bool,
     has_lease: bool,
 }
 
@@ -257,7 +272,8 @@ impl Model {
     }
 
     pub fn intern_mapping(&mut self, entry: PgMapping) -> u32 {
-        let outline = PgMapping { epoch: entry.epoch, primary: entry.primary, ..PgMapping::default() };
+        let PgMapping { epoch, primary, stopped_epoch, .. } = entry;
+        let outline = PgMapping { epoch, primary, stopped_epoch, ..PgMapping::default() };
         let (number, is_new) = self.entries.intern(entry);
         if is_new {
             self.outlines.push(number);
@@ -297,6 +313,7 @@ impl Model {
             self.summary.push(NodeSummary {
                 epoch,
                 envelopes,
+                late_fence: node.late_fence.clone().map_or(NONE, |fence| self.envelopes.intern(fence).0),
                 records,
                 rows,
                 incarnation: node.incarnation as u8,
@@ -384,13 +401,13 @@ impl Model {
             EventId::LeaseExpired(from) => Event::LeaseExpired(id(from)),
             EventId::Quiesce(_) => unreachable!("several events"),
         };
-        if !node.change(&event, self.bounds.fault) {
+        if !node.change(&event, self.bounds) {
             return NONE;
         }
         if let Event::Receive(Envelope { message, .. }) = event {
             // Messages must be idempotent, or the state space would be infinite.
             let mut again = node.clone();
-            again.change(&event, self.bounds.fault);
+            again.change(&event, self.bounds);
             assert!(again == node, "{message:?} changes {:?} when it comes once more", node.peering);
         }
         self.intern(node)
@@ -423,6 +440,8 @@ impl Model {
                 let acting: Vec<NodeId> = (0..NODES_MAX as u16).filter(is_member).map(NodeId).collect();
                 let is_early = self.bounds.fault == Fault::LastActingEarly;
                 let last_acting = if is_early { &acting } else { &before.last_acting }.clone();
+                let is_flagged = self.bounds.fault == Fault::StopFlagCopied && before.stopped_epoch > 0;
+                let stopped_epoch = if is_flagged { u32::from(epoch) - 1 } else { before.stopped_epoch };
                 let (epoch, primary, incarnation) =
                     (epoch.into(), NodeId(primary.into()), incarnation.into());
                 let learns = |id: &NodeId| self.bounds.copies && !acting.contains(id);
@@ -434,6 +453,7 @@ impl Model {
                     acting,
                     last_acting,
                     learners,
+                    stopped_epoch,
                     ..PgMapping::default()
                 };
                 world.entries.insert(place, self.intern_mapping(entry));
@@ -443,7 +463,9 @@ impl Model {
                 world.entries[newest] = self.intern_mapping(entry);
             }
             WorldChange::Wrote => world.writes += 1,
-            WorldChange::Restarted(recovery) => {
+            WorldChange::Restarted { recovery, stopped_epoch } => {
+                entry.stopped_epoch = entry.stopped_epoch.max(stopped_epoch.into());
+                world.entries[newest] = self.intern_mapping(entry);
                 world.restarts += 1;
                 world.was_corrupted |= matches!(recovery, Recovery::Corrupt(_) | Recovery::Damaged);
             }
@@ -468,11 +490,18 @@ impl Model {
         let has_lease = has_lease || is_active && epoch == self.bounds.epochs;
         // A new primary also acknowledges the writes that were waiting in the previous epoch.
         let acknowledged = (is_active || is_activating || has_lease).then_some(committed);
-        View { epoch, acknowledged, lacks_rows: acknowledged.is_some() && is_incomplete, has_lease }
+        View {
+            epoch,
+            acknowledged,
+            lacks_rows: acknowledged.is_some() && is_incomplete,
+            is_active,
+            has_lease,
+        }
     }
 
     /// Lets clients observe all committed writes, and checks the safety properties.
     pub fn check_safety(&mut self, state: &State) -> Result<State, String> {
+        self.check_leases(state)?;
         let known = self.world(state).seen;
         let mut seen = known;
         for at in 0..self.bounds.nodes {
@@ -500,6 +529,16 @@ impl Model {
                 let state = self.turn(state, WorldChange::Saw(seen));
                 Ok(self.forget(&state))
             }
+        }
+    }
+
+    /// Checks that no primary may serve reads while one of a later epoch accepts writes.
+    fn check_leases(&self, state: &State) -> Result<(), String> {
+        let views = (0..self.bounds.nodes).map(|at| self.view(state.nodes[at]));
+        let newest = views.clone().filter(|view| view.is_active).map(|view| view.epoch).max().unwrap_or(0);
+        match views.enumerate().find(|(_, view)| view.has_lease && view.epoch < newest) {
+            Some((at, _)) => Err(format!("{at} holds leases although epoch {newest} is active")),
+            None => Ok(()),
         }
     }
 

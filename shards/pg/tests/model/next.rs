@@ -88,7 +88,9 @@ impl Model {
             next.extend(after.map(|after| (Step::Node(at, event_id), after)));
         }
         for &recovery in self.bounds.recoveries(world) {
-            let (event_id, turn) = (EventId::Restart(recovery), WorldChange::Restarted(recovery));
+            let event_id = EventId::Restart(recovery);
+            let turn =
+                WorldChange::Restarted { recovery, stopped_epoch: self.bounds.stopped_epoch(&summary) };
             let after = self.at(state, at, event_id).map(|after| self.turn(&after, turn));
             next.extend(after.map(|after| (Step::Node(at, event_id), after)));
         }
@@ -126,6 +128,9 @@ impl Model {
         let mut event_id = |model: &mut Self, event_id| {
             next.extend(model.at(state, at, event_id).map(|after| (Step::Node(at, event_id), after)));
         };
+        if other.late_fence != NONE && self.envelope(other.late_fence).message.epoch() == summary.epoch {
+            event_id(self, EventId::Receive(other.late_fence));
+        }
         if summary.is_peering {
             event_id(self, EventId::Forget(to as u8));
         }

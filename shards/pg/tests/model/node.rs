@@ -10,6 +10,8 @@ use stria_pg::peering::{
     epoch_of, seq_of,
 };
 
+use crate::model::Bounds;
+
 /// A record's sequence number and the id of its client write. An epoch record has id 0.
 pub type Record = (u64, u8);
 
@@ -77,6 +79,12 @@ pub enum Fault {
     DamageIgnored,
     /// A node with a damaged log is backfilled without waiting for a new epoch.
     RepairedInOldEpoch,
+    /// A host reports the epoch of a stopped primary that was not active yet.
+    StoppedWhilePeering,
+    /// The map has a flag in place of the stopped epoch, which each new epoch copies.
+    StopFlagCopied,
+    /// A `Fence` that needs no wait makes a replica forget all leases that it has granted.
+    FenceCancelsLeases,
 }
 
 /// The state in which a restart finds the end of the WAL.
@@ -151,6 +159,8 @@ pub struct Node {
     pub backfill: Option<(EpochHistory, Vec<Record>)>,
     /// On the primary: bit `n` is set while it holds a lease from node `n`.
     pub leases: u8,
+    /// The last `Fence` that this node has sent, which may still be in flight.
+    pub late_fence: Option<Envelope>,
 }
 
 fn apply(log: &mut Vec<Record>, promise: &mut u32, item: &Item) -> Flushed {
@@ -185,6 +195,7 @@ impl Node {
             backfill_base: 0,
             backfill: None,
             leases: 0,
+            late_fence: None,
         }
     }
 
@@ -240,9 +251,13 @@ impl Node {
     }
 
     /// Applies an event and returns whether it was enabled.
-    pub fn change(&mut self, event: &Event<'_>, fault: Fault) -> bool {
+    pub fn change(&mut self, event: &Event<'_>, bounds: Bounds) -> bool {
         let had_begun = self.peering.role().is_replicating();
-        let can = self.apply_event(event, fault);
+        let can = self.apply_event(event, bounds.fault);
+        if bounds.has_late_fences && self.peering.role() == Role::Peering {
+            let fence = (0..bounds.nodes as u16).find_map(|to| self.envelope_for(NodeId(to), false));
+            self.late_fence = fence.or(self.late_fence.take());
+        }
         self.has_discarded_tail &= !self.peering.is_confirmed();
         if !had_begun && self.peering.role().is_replicating() {
             // Merges states that differ only in `previous_primary_stopped`.
@@ -274,7 +289,13 @@ impl Node {
             }
             Event::GrantedLeasesExpired => (self.peering.on_granted_leases_expired(), &[][..]),
             Event::Receive(Envelope { from, message, records }) => {
-                (self.peering.on_message(*from, message), &records[..])
+                let mut writes = self.peering.on_message(*from, message);
+                if fault == Fault::FenceCancelsLeases
+                    && matches!(message, PeeringMessage::Fence { previous_primary_stopped: true, .. })
+                {
+                    writes.extend(self.peering.on_granted_leases_expired());
+                }
+                (writes, &records[..])
             }
             Event::Forget(of) => (self.peering.discard_fence_response(*of), &[][..]),
             Event::Fetch(from) => return self.fetch(from, fault),

@@ -35,7 +35,11 @@ pub enum WorldChange {
     },
     Activated,
     Wrote,
-    Restarted(Recovery),
+    /// A node restarts. Its host reports `stopped_epoch` to the control plane, unless that is 0.
+    Restarted {
+        recovery: Recovery,
+        stopped_epoch: u8,
+    },
     Saw(Writes),
     Sent {
         link: u8,

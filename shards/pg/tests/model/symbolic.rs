@@ -170,8 +170,16 @@ impl SymbolicSearch {
                 turns.push((WorldChange::Wrote, self.at(set, at, |model, node| model.after(node, write))));
             }
             for &recovery in bounds.recoveries(&world) {
-                let restarted = self.at(set, at, |model, node| model.after(node, EventId::Restart(recovery)));
-                turns.push((WorldChange::Restarted(recovery), restarted));
+                for stopped_epoch in 0..=if bounds.reports_stops { bounds.epochs as u8 } else { 0 } {
+                    let restarts = |model: &mut Model, node| {
+                        let is_reported = bounds.stopped_epoch(model.summary_of(node)) == stopped_epoch;
+                        if is_reported { model.after(node, EventId::Restart(recovery)) } else { NONE }
+                    };
+                    turns.push((
+                        WorldChange::Restarted { recovery, stopped_epoch },
+                        self.at(set, at, restarts),
+                    ));
+                }
             }
             if newest.last_acting != newest.acting {
                 let wants = |model: &mut Model, node| {

@@ -89,3 +89,43 @@ fn registered_chunks_are_allocated_first() {
         assert_eq!(known, [Some(2), Some(2), Some(2), Some(2), None]);
     }
 }
+
+#[test]
+fn freezing_zeroes_the_rest_of_the_last_block() {
+    let slab = fresh(4 << 20);
+    let mut buf = slab.take(8192).expect("room");
+    buf.fill(7);
+    buf.set_len(5000);
+    let mut frozen = buf.freeze();
+    assert_eq!((frozen.len(), frozen.capacity()), (5000, 8192));
+    frozen.set_len(8192);
+    assert_eq!((&frozen[..5000], &frozen[5000..]), (&[7; 5000][..], &[0; 3192][..]));
+}
+
+#[test]
+fn slices_share_memory_that_returns_with_the_last_of_them() {
+    let slab = fresh(4 << 20);
+    let _neighbor = slab.take(64 << 10).expect("room");
+    let mut buf = slab.take(64 << 10).expect("room");
+    buf.chunks_mut(4096).zip(0..).for_each(|(block, number)| block.fill(number));
+    let (start, chunk, frozen) = (buf.ptr(), buf.chunk(), buf.freeze());
+    let slice = frozen.slice(4096..16384).slice(4096..8200);
+    assert_eq!((slice.ptr(), slice.chunk()), (start.wrapping_add(8192), chunk));
+    assert_eq!((slice.len(), slice.capacity(), slice[0], slice[4103]), (4104, 8192, 2, 3));
+    drop(frozen);
+    assert_eq!(slab.usage().0, 128 << 10);
+    std::thread::Builder::new().spawn(move || drop(slice)).expect("thread").join().expect("no panic");
+    assert_eq!(slab.usage().0, 64 << 10);
+}
+
+#[test]
+#[should_panic(expected = "a frozen buffer is immutable")]
+fn a_frozen_buffer_cannot_be_written() {
+    fresh(4 << 20).take(4096).expect("room").freeze().fill(1);
+}
+
+#[test]
+#[should_panic(expected = "out of range")]
+fn a_slice_cannot_exceed_its_buffer() {
+    drop(fresh(4 << 20).take(8192).expect("room").freeze().slice(0..4096).slice(0..8192));
+}

@@ -1,9 +1,9 @@
 //! Tests of tasks, timers and wakers.
 
 use super::{MS, go, on_each_backend};
-use crate::{CoreConfig, Elapsed};
+use crate::{Core, CoreConfig, Elapsed, TaskScope};
 use std::{
-    cell::RefCell,
+    cell::{Cell, RefCell},
     pin::pin,
     rc::Rc,
     task::{Context, Poll, Waker},
@@ -20,6 +20,9 @@ on_each_backend!(
     a_waker_outlives_its_core,
     main_ends_while_tasks_wait,
     a_long_poll_is_counted_as_a_stall,
+    a_cancelled_task_is_not_polled_even_if_it_is_ready,
+    a_task_may_cancel_its_own_scope,
+    a_thousand_cancellations_leak_no_task_or_buffer,
 );
 
 fn timers_fire_in_order(config: CoreConfig) {
@@ -169,5 +172,92 @@ fn a_long_poll_is_counted_as_a_stall(config: CoreConfig) {
         while core.mono_ns() < until {}
         core.yield_now().await;
         assert!(core.stats().stalls >= 1 && core.stats().stall_ns_max >= 3 * MS);
+    });
+}
+
+/// Waits until only `count` tasks are alive.
+async fn until_task_count(core: &Core, count: u64) {
+    while core.stats().tasks != count {
+        core.sleep(MS / 100).await;
+    }
+}
+
+fn a_cancelled_task_is_not_polled_even_if_it_is_ready(config: CoreConfig) {
+    go(config, async |core| {
+        let (idle, scopes) = (core.stats().tasks, [TaskScope::default(), TaskScope::default()]);
+        let (wake, finished) = (Rc::new(Notify::default()), Rc::new(RefCell::new(Vec::new())));
+        for (number, scope) in scopes.iter().enumerate() {
+            let (wake, finished, (started, has_started)) = (wake.clone(), finished.clone(), oneshot());
+            core.spawn_in(Some(scope), async move {
+                started.send(());
+                wake.notified().await;
+                finished.borrow_mut().push(number);
+            });
+            has_started.await;
+        }
+        wake.notify_all();
+        core.cancel(&scopes[0]);
+        until_task_count(&core, idle).await;
+        assert_eq!(*finished.borrow(), [1]);
+    });
+}
+
+fn a_task_may_cancel_its_own_scope(config: CoreConfig) {
+    go(config, async |core| {
+        let (scope, (sender, receiver)) = (TaskScope::default(), oneshot());
+        let (inner, own) = (core.clone(), scope.clone());
+        core.spawn_in(Some(&scope), async move {
+            inner.cancel(&own);
+            inner.sleep(MS).await;
+            sender.send(());
+        });
+        assert_eq!(receiver.await, None);
+    });
+}
+
+/// Spawns a task when it is dropped, as the guard of a pin does. That task holds another such
+/// guard.
+struct SpawnsOnDrop {
+    core: Core,
+    scope: TaskScope,
+    generations: u32,
+    has_run: Rc<Cell<bool>>,
+}
+
+impl Drop for SpawnsOnDrop {
+    fn drop(&mut self) {
+        let Some(generations) = self.generations.checked_sub(1) else { return };
+        let (core, scope, has_run) = (self.core.clone(), self.scope.clone(), self.has_run.clone());
+        let held = (self.core.buf(4096), Self { core, scope, generations, has_run });
+        self.core.spawn_in(Some(&self.scope), async move {
+            let (_buffer, guard) = held;
+            guard.has_run.set(true);
+        });
+    }
+}
+
+fn a_thousand_cancellations_leak_no_task_or_buffer(config: CoreConfig) {
+    go(config, async |core| {
+        let (idle, has_run) = (core.stats(), Rc::new(Cell::new(false)));
+        for _ in 0..1_000 {
+            let (scope, (started, has_started)) = (TaskScope::default(), oneshot());
+            let guard = SpawnsOnDrop {
+                core: core.clone(),
+                scope: scope.clone(),
+                generations: 2,
+                has_run: has_run.clone(),
+            };
+            core.spawn_in(Some(&scope), async move {
+                let _buffer = guard.core.buf(64 << 10).expect("none has leaked");
+                started.send(());
+                guard.core.sleep(3_600_000 * MS).await;
+            });
+            has_started.await;
+            core.cancel(&scope);
+            until_task_count(&core, idle.tasks).await;
+        }
+        assert!(!has_run.get(), "a task of a cancelled scope has run");
+        assert_eq!(core.stats().slab_used_bytes, idle.slab_used_bytes);
+        assert_eq!(core.0.timers.borrow().next_ns(), None);
     });
 }

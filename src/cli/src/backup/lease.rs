@@ -16,6 +16,7 @@ use std::{
 
 use stria_api::client::AdminClient;
 use stria_datadir::backup::BackupStarted;
+use stria_placement::NodeId;
 use stria_store::{BACKUP_HOLD_TTL_NS, VolumeImage};
 
 use super::BackupError;
@@ -28,6 +29,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// A lease: until it ends, the server does not reuse space that comes free.
 pub struct Lease {
     admin: AdminClient,
+    node: NodeId,
     id: u64,
     is_lost: Arc<AtomicBool>,
     /// A thread renews the lease for as long as this sender exists.
@@ -36,14 +38,15 @@ pub struct Lease {
 
 impl Lease {
     /// Begins a lease at the server with the admin port `admin`, and waits while this server is
-    /// still starting. Also returns what has to be copied of each volume.
+    /// still starting. `node` selects one of several drives. Also returns what has to be copied of
+    /// each volume.
     ///
     /// # Errors
     /// When the server does not respond, or rejects.
-    pub fn begin(admin: AdminClient) -> Result<(Self, Vec<VolumeImage>), BackupError> {
+    pub fn begin(admin: AdminClient, node: NodeId) -> Result<(Self, Vec<VolumeImage>), BackupError> {
         let mut waits = false;
         let begun = loop {
-            match admin.request("POST", "/backup").map_err(BackupError::Admin)? {
+            match admin.request("POST", &format!("/backup?node={node}")).map_err(BackupError::Admin)? {
                 (200, body) => break body,
                 (503, why) => {
                     if !std::mem::replace(&mut waits, true) {
@@ -76,12 +79,13 @@ impl Lease {
             while ended.recv_timeout(RENEW_PAUSE) == Err(mpsc::RecvTimeoutError::Timeout) {
                 // A failed renewal is retried later. Only the response to [`Lease::end`] tells for
                 // certain whether the lease held.
-                if let Ok((410, _)) = renewing.request("POST", &format!("/backup/renew?id={id}")) {
+                if let Ok((410, _)) = renewing.request("POST", &format!("/backup/renew?id={id}&node={node}"))
+                {
                     lost_flag.store(true, Ordering::Relaxed);
                 }
             }
         });
-        Ok((Self { admin, id, is_lost, _alive: alive }, images))
+        Ok((Self { admin, node, id, is_lost, _alive: alive }, images))
     }
 
     /// Whether the server has ended the lease: then the rest need not be copied, because the backup
@@ -96,7 +100,7 @@ impl Lease {
     /// `Refused` when the server had ended the lease before: the copy may then mix old and new
     /// data, and is no backup.
     pub fn end(self) -> Result<(), BackupError> {
-        let path = format!("/backup/end?id={}", self.id);
+        let path = format!("/backup/end?id={}&node={}", self.id, self.node);
         match self.admin.request("POST", &path).map_err(BackupError::Admin)? {
             (200, _) => Ok(()),
             (_, why) => Err(BackupError::Refused(why)),

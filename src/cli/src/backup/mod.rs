@@ -49,6 +49,11 @@ pub enum BackupError {
     /// The server rejected or aborted the backup; the text is the reason.
     #[error("backup failed: {}", .0.trim_end())]
     Refused(String),
+    /// The options name several drives.
+    #[error(
+        "a backup to a directory copies one drive\nhint: use `stria backup create` for the whole store, or set --data to one drive"
+    )]
+    SeveralDrives,
     /// The destination is not empty.
     #[error("{} is not empty\nhint: use a new directory, or delete its contents", .0.display())]
     NotEmpty(PathBuf),
@@ -166,6 +171,9 @@ impl BackupReport {
 /// See [`BackupError`]. What was copied until then stays, with a note that it is incomplete.
 pub fn backup(config: &Config, target: &Path, rate: Option<u64>) -> Result<BackupReport, BackupError> {
     let (begun, data) = (Instant::now(), &config.data);
+    if info::named_drives(config).is_some() {
+        return Err(BackupError::SeveralDrives);
+    }
     if !data.join("store.json").exists() {
         return Err(DataDirError::NoStore(data.clone()).into());
     }
@@ -190,7 +198,8 @@ pub fn backup(config: &Config, target: &Path, rate: Option<u64>) -> Result<Backu
         }
         Err(DataDirError::Held { .. }) => {
             let admin = info::admin_port(config).map_err(BackupError::Refused)?;
-            let (lease, images) = Lease::begin(info::connect(admin, config))?;
+            let node = read_node_id(data)?.unwrap_or_default();
+            let (lease, images) = Lease::begin(info::connect(admin, config), node)?;
             // Copy the metadata after taking the volume images, so that it has every bucket with
             // rows in the images, unless the bucket has been deleted since.
             let part = copy_meta(&stria_datadir::meta_path(data)?, &target)?;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 use stria_api::{
     histogram::Histogram,
-    top::{CoreSample, HotKey, OperationCount, Phases, Sample},
+    top::{CoreSample, HotKey, OperationCount, Phases, Sample, VolumeSample},
 };
 use stria_host::phases::Phase;
 
@@ -33,7 +33,11 @@ pub fn view(before: &Sample, after: &Sample) -> Vec<Table> {
         operations(before, after, seconds),
         phases(before, after, seconds),
         cores(before, after, seconds),
-        volumes(before, after, seconds),
+        if after.drives.is_empty() {
+            volumes(before, after, seconds)
+        } else {
+            drives(before, after, seconds)
+        },
         hottest(Table::new("hottest keys", &["per_s", "key"]), &then.keys, &now.keys, seconds),
         hottest(Table::new("hottest pgs", &["per_s", "pg"]), &then.pgs, &now.pgs, seconds),
         hottest(Table::new("busiest tenants", &["per_s", "tenant"]), &then.tenants, &now.tenants, seconds),
@@ -148,26 +152,74 @@ fn cores(before: &Sample, after: &Sample, seconds: f64) -> Table {
 }
 
 fn volumes(before: &Sample, after: &Sample, seconds: f64) -> Table {
-    let columns =
-        &["volume", "core", "bytes", "free_bytes", "full_percent", "iops", "io_ms", "queue", "mean_queue"];
+    let columns = &[
+        "volume",
+        "core",
+        "bytes",
+        "free_bytes",
+        "full_percent",
+        "iops",
+        "io_ms",
+        "p99_ms",
+        "queue",
+        "mean_queue",
+    ];
     let mut table = Table::new("volumes", columns);
-    for now in &after.volumes {
-        let then = before.volumes.iter().find(|then| then.volume == now.volume).unwrap_or(now);
-        let operations = now.operations.saturating_sub(then.operations) as f64;
-        let io_s = now.io_ns.saturating_sub(then.io_ns) as f64 / 1e9;
-        table.push(vec![
-            json!(now.volume),
-            json!(now.core),
-            json!(now.bytes),
-            json!(now.free_bytes),
-            rounded(100.0 * (1.0 - now.free_bytes as f64 / now.bytes.max(1) as f64)),
-            rounded(operations / seconds),
-            rounded(1e3 * io_s / operations.max(1.0)),
-            json!(now.queue_depth),
-            rounded(io_s / seconds),
-        ]);
+    for volume in &after.volumes {
+        table.push(
+            [vec![json!(volume.volume), json!(volume.core)], load(before, &[volume], seconds)].concat(),
+        );
     }
     table
+}
+
+fn drives(before: &Sample, after: &Sample, seconds: f64) -> Table {
+    let columns = &[
+        "drive",
+        "state",
+        "bytes",
+        "free_bytes",
+        "full_percent",
+        "iops",
+        "io_ms",
+        "p99_ms",
+        "queue",
+        "mean_queue",
+    ];
+    let mut table = Table::new("drives", columns);
+    for drive in &after.drives {
+        let path = drive.path.as_ref().map(|path| path.display().to_string());
+        let volumes: Vec<_> = after.volumes.iter().filter(|volume| volume.drive == path).collect();
+        let mut row = vec![json!(path), json!(drive.state)];
+        if !volumes.is_empty() {
+            row.extend(load(before, &volumes, seconds));
+        }
+        row.resize(columns.len(), Value::Null);
+        table.push(row);
+    }
+    table
+}
+
+/// Returns the space of `volumes` and their I/O since `before`, in the order of the columns.
+fn load(before: &Sample, volumes: &[&VolumeSample], seconds: f64) -> Vec<Value> {
+    let mut latencies = Histogram::default();
+    for now in volumes {
+        let then = before.volumes.iter().find(|then| (&then.drive, then.volume) == (&now.drive, now.volume));
+        latencies.add(&now.latencies.since(&then.unwrap_or(now).latencies));
+    }
+    let sum = |of: fn(&VolumeSample) -> u64| volumes.iter().map(|volume| of(volume)).sum::<u64>();
+    let (bytes, free_bytes) = (sum(|volume| volume.bytes), sum(|volume| volume.free_bytes));
+    let (operations, io_s) = (latencies.count() as f64, latencies.sum_seconds());
+    vec![
+        json!(bytes),
+        json!(free_bytes),
+        rounded(100.0 * (1.0 - free_bytes as f64 / bytes.max(1) as f64)),
+        rounded(operations / seconds),
+        rounded(1e3 * io_s / operations.max(1.0)),
+        milliseconds(&latencies, 0.99),
+        json!(sum(|volume| volume.queue_depth)),
+        rounded(io_s / seconds),
+    ]
 }
 
 /// Fills `table` with the rates of the busiest entries.

@@ -39,7 +39,7 @@ fn level<L: Ord + Default>(
     default: L,
     (parse, names): (fn(&str) -> Option<L>, &str),
 ) -> Result<L, S3Error> {
-    if request.state.router.cluster().is_none() {
+    if !request.state.gateway.is_in_cluster() {
         return Ok(L::default());
     }
     let Some(value) = request.head.get(HEADER) else { return Ok(default) };

@@ -405,7 +405,7 @@ pub async fn look_up(
     let mut local = None;
     if is_object_read && consistency::read_level(request, bucket)? == ReadConsistency::One {
         let _storage = state.env.stopwatch().during(Phase::Storage);
-        local = Box::pin(stria_pg::Levels(&state.router).lookup_on_replica(&lookup)).await;
+        local = Box::pin(stria_pg::Levels(&state.gateway).lookup_on_replica(&lookup)).await;
     }
     let found = match local {
         Some(found) => Ok(found),
@@ -413,7 +413,7 @@ pub async fn look_up(
     };
     match found {
         Ok(found) => {
-            let pin = stria_pg::PinGuard::for_lookup(&state.router, pg, &found);
+            let pin = stria_pg::PinGuard::for_lookup(&state.gateway, pg, &found);
             target.object = Some(&found.meta);
             check(request, bucket, want, &target)?;
             Ok(Ok((found, pin)))

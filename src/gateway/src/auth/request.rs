@@ -166,7 +166,7 @@ impl<'a> Request<'a> {
 
     /// The cause of this request's changes to `bucket`; `None` if nobody receives their events.
     pub fn cause(&self, bucket: BucketId) -> Option<Box<Cause>> {
-        if !self.state.router.engine().outbox().has_listeners(bucket) {
+        if !self.state.has_listeners(bucket) {
             return None;
         }
         Some(Box::new(Cause {

@@ -93,11 +93,11 @@ async fn count_request(state: &CoreState, key: &str, per_second: NonZeroU64) -> 
 
 /// Returns the number of tokens that this core prefetches at a time.
 fn prefetch(state: &CoreState, per_second: NonZeroU64) -> u64 {
-    (per_second.get() / (PREFETCH_DIVISOR * state.router.cores_sharing_limits())).max(1)
+    (per_second.get() / (PREFETCH_DIVISOR * state.gateway.cores_sharing_limits())).max(1)
 }
 
 async fn request_tokens(state: &CoreState, wanted: TokenRequest) -> TokenGrant {
-    match state.router.request_limit(LimitRequest::Rate(wanted)).await {
+    match state.gateway.request_limit(LimitRequest::Rate(wanted)).await {
         Ok(LimitResponse::Rate(given)) => given,
         // The coordinator core has stopped, so the server is shutting down.
         Err(_) => TokenGrant { count: 0, wait_ns: SECOND_NS },

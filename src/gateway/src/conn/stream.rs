@@ -113,11 +113,11 @@ impl ObjectStream {
             FoundBody::Bytes(bytes) => (Source::Bytes(bytes.clone()), found.meta.size),
             FoundBody::Extents(body) => {
                 let rows = || locator.rows(found.meta.version.map(|version| version.id));
-                let body = BodySource::new(&state.router, body.clone(), locator.pg, rows);
+                let body = BodySource::new(&state.gateway, body.clone(), locator.pg, rows);
                 (Source::Stored(Stored::new(body, keys.as_ref())), found.meta.size)
             }
             FoundBody::Coded(body, set) => {
-                let body = BodySource::coded(&state.router, body.clone(), locator.pg, (**set).clone());
+                let body = BodySource::coded(&state.gateway, body.clone(), locator.pg, (**set).clone());
                 (Source::Stored(Stored::new(body, keys.as_ref())), found.meta.size)
             }
         };
@@ -308,12 +308,12 @@ impl ObjectStream {
             FoundBody::Extents(body) => {
                 let rows = || vec![keys::part(self.locator.bucket, parts.id, part.number)];
                 Source::Stored(Stored::new(
-                    BodySource::new(&self.state.router, body, self.locator.pg, rows),
+                    BodySource::new(&self.state.gateway, body, self.locator.pg, rows),
                     keys.as_ref(),
                 ))
             }
             FoundBody::Coded(body, set) => Source::Stored(Stored::new(
-                BodySource::coded(&self.state.router, body, self.locator.pg, *set),
+                BodySource::coded(&self.state.gateway, body, self.locator.pg, *set),
                 keys.as_ref(),
             )),
             FoundBody::Tiered => {

@@ -71,7 +71,7 @@ impl AccessLogs {
         }
         if before == 0 {
             // A shutdown waits for this count, so the cores still accept the last log objects.
-            state.shared.cores_with_pending_bodies.fetch_add(1, Ordering::Relaxed);
+            state.shared.cores_with_access_logs.fetch_add(1, Ordering::Relaxed);
         }
         let line = line(state, &bucket, entry, tls_version);
         self.bytes.set(before + line.len());
@@ -98,7 +98,7 @@ impl AccessLogs {
     pub fn release(&self, state: &CoreState, bytes: usize) {
         self.bytes.set(self.bytes.get() - bytes);
         if self.bytes.get() == 0 {
-            state.shared.cores_with_pending_bodies.fetch_sub(1, Ordering::Relaxed);
+            state.shared.cores_with_access_logs.fetch_sub(1, Ordering::Relaxed);
         }
     }
 }

@@ -21,8 +21,6 @@ pub const CONTROL_QUEUE: usize = 1024;
 
 /// A request from a data core to the control thread.
 pub enum ControlRequest {
-    /// Stops the process because of a fatal error on a core. The text is the error message.
-    GiveUp(String),
     /// Changes a bucket or an account.
     Change {
         /// The change.

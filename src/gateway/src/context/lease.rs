@@ -14,12 +14,12 @@ use std::{
 };
 
 use stria_meta::{
-    Consensus,
+    Consensus, LeaseBasis,
     raft::{LEASE, may_hold_lease},
 };
 use stria_placement::NodeId;
 use stria_runtime::mono_ns;
-use tokio::time::{sleep, timeout};
+use tokio::time::{sleep, sleep_until, timeout};
 
 /// Pause between two renewals.
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
@@ -92,29 +92,37 @@ impl MetadataLease {
         true
     }
 
+    /// Makes this lease of a host last as long as the longest of the leases of its running `nodes`.
+    /// Each of them guarantees that all cores have every acknowledged change.
+    pub fn follow<'a>(&self, nodes: impl Iterator<Item = &'a Self>) {
+        let valid_until = nodes.map(|node| node.0.valid_until.load(Ordering::Acquire)).max();
+        self.0.valid_until.store(valid_until.unwrap_or(0), Ordering::Release);
+    }
+
     /// Begins the grace period in which requests wait for the first lease.
     pub fn begin_serving(&self) {
         self.0.valid_until.store(mono_ns(), Ordering::Release);
     }
 
-    /// Renews the lease until the process ends.
-    pub async fn keep_renewed(&self, consensus: &impl Consensus) {
+    /// Renews the lease until the node stops, and calls `on_renewed` after each renewal.
+    pub async fn keep_renewed(&self, consensus: &impl Consensus, on_renewed: impl Fn()) {
         let Some(node) = self.0.node else { return };
         let (mut published, mut states) = (consensus.published().subscribe(), consensus.snapshots());
         let mut was_serving = true;
         loop {
-            let requested_ns = mono_ns();
-            match consensus.confirmed_state().await {
-                Some(state) if may_hold_lease(&state.cluster, node) => {
+            match consensus.renew_lease().await {
+                Some(LeaseBasis { state, since }) if may_hold_lease(&state.cluster, node) => {
+                    let requested_ns = mono_ns() - since.elapsed().as_nanos() as u64;
                     self.0.confirmed_at.store(requested_ns, Ordering::Relaxed);
                     if published.wait_for(|epoch| *epoch >= state.epoch).await.is_err() {
                         return;
                     }
                     self.0.valid_until.store(requested_ns + LEASE.as_nanos() as u64, Ordering::Release);
-                    sleep(RENEW_INTERVAL).await;
+                    on_renewed();
+                    sleep_until(since + RENEW_INTERVAL).await;
                 }
                 Some(_) => {
-                    self.0.confirmed_at.store(requested_ns, Ordering::Relaxed);
+                    self.0.confirmed_at.store(mono_ns(), Ordering::Relaxed);
                     let is_up = states.wait_for(|state| may_hold_lease(&state.cluster, node));
                     let _ = timeout(RENEW_INTERVAL, is_up).await;
                 }

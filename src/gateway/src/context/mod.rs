@@ -1,8 +1,8 @@
 //! The per-core state that connections and handlers use, and the channels between data cores and
 //! the control thread.
 //!
-//! [`CoreState`] belongs to one core: its router, metadata snapshot, caches and counters. Cores
-//! share only [`Shared`].
+//! [`CoreState`] belongs to one core: its gateway, shards, metadata snapshot, caches and counters.
+//! Cores share only [`Shared`].
 
 pub mod access_log;
 pub mod control;
@@ -17,6 +17,8 @@ pub mod remotes;
 mod report;
 pub mod select_workers;
 pub mod services;
+mod shard;
+pub mod shards;
 pub mod tier;
 
 use std::{
@@ -30,11 +32,11 @@ use std::{
 
 use rustls::ServerConfig;
 use stria_accounts::Identity;
-use stria_base::PgId;
-use stria_engine::{EngineError, Operation, events::CountingSink};
+use stria_base::{BucketId, PgId};
+use stria_engine::{EngineError, Operation, cache::BodyCache, events::CountingSink};
 use stria_env::{Env, sync::Notify};
 use stria_host::{
-    env::{LinuxEnv, Router},
+    env::{Gateway, LinuxEnv, Transport},
     phases::Phase,
 };
 use stria_http::{Head, date::DateCache};
@@ -42,13 +44,15 @@ use stria_md5lanes::Md5Lanes;
 use stria_meta::{
     Bucket, Command, ControlError, MetaError, MetaStoreError, Snapshot, services::ServiceError,
 };
-use stria_node::Maintenance;
+use stria_placement::NodeId;
 use stria_qos::{ConnBudget, FairShare, WorkClass};
 use stria_runtime::SlabBuf;
 use stria_s3::{ErrorCode, RouteConfig, S3Error};
 use stria_sigv4::KeyCache;
 use tokio::sync::oneshot;
 
+pub use self::shard::ShardState;
+pub use crate::telemetry::DriveName;
 use crate::{
     context::{
         control::{ControlRequest, ControlSender},
@@ -109,11 +113,8 @@ pub struct Shared {
     /// Number of open connections on all cores. It is updated only when a connection opens or
     /// closes.
     pub connections: AtomicU32,
-    /// Number of cores that may still hold request bodies that other nodes need.
-    pub cores_with_pending_bodies: AtomicU32,
-    /// Whether the cores must keep replicating during a shutdown, because the other nodes of this
-    /// server still have requests in flight.
-    pub is_needed_by_siblings: AtomicBool,
+    /// Number of cores that have access logs to write.
+    pub cores_with_access_logs: AtomicU32,
     /// Maximum number of client connections, over all cores.
     pub connections_max: u32,
     /// The queues of the log writer threads.
@@ -131,7 +132,7 @@ pub struct Shared {
     /// Number of data cores.
     pub cores: u16,
     /// Number of cores that accept writes; it grows only while the server starts.
-    pub cores_writable: AtomicU16,
+    pub cores_writable: Arc<AtomicU16>,
     /// Whether a shutdown signal has arrived. The server may keep serving for a few seconds.
     pub is_stopping: Arc<AtomicBool>,
     /// Time of the last health check on the S3 port, in milliseconds since 1970; 0 before the
@@ -144,10 +145,10 @@ pub struct Shared {
 }
 
 impl Shared {
-    /// Whether no core of a stopping process has a client connection or a pending body left.
+    /// Whether no core of a stopping process has a client connection or an access log left.
     #[must_use]
     pub fn is_drained(&self) -> bool {
-        [&self.connections, &self.cores_with_pending_bodies]
+        [&self.connections, &self.cores_with_access_logs]
             .iter()
             .all(|count| count.load(Ordering::Relaxed) == 0)
     }
@@ -168,8 +169,14 @@ pub type Changed = Result<Arc<Snapshot>, ControlError>;
 pub struct CoreState {
     /// Clock, randomness, tasks, buffers and disks of this core.
     pub env: LinuxEnv,
-    /// Runs calls on the engines of all cores.
-    pub router: Router,
+    /// Executes calls, and reads and writes bodies, on whichever node has them.
+    pub gateway: Gateway,
+    /// The core's way to the shards of all nodes; `None` on a standalone server.
+    pub transport: Option<Transport>,
+    /// The cache of bodies, which the gateway and the core's shards share.
+    pub cache: Rc<RefCell<BodyCache>>,
+    /// The shards that run on this core, including those that are still starting.
+    pub shards: RefCell<Vec<Rc<ShardState>>>,
     /// State that all cores share.
     pub shared: Arc<Shared>,
     /// Sends requests to the control thread.
@@ -198,17 +205,13 @@ pub struct CoreState {
     pub endpoints: remotes::Endpoints,
     /// The external keys that this core has decrypted.
     pub kms_cache: kms::KmsCache,
-    /// Counts the changes that this core's engine has committed, by their kind.
+    /// Counts the changes that this core's engines have committed, by their kind.
     pub events: CountingSink,
-    /// Runs the core's maintenance, and accepts scrub requests.
-    pub maintenance: Rc<Maintenance<LinuxEnv>>,
     /// Set when shutdown begins.
     pub stopping: Cell<bool>,
-    /// Set when shutdown must not wait for in-flight requests.
-    pub is_stopping_now: Cell<bool>,
     /// Set when shutdown has stopped waiting for requests. Object copies in progress then abort.
     pub is_over: Cell<bool>,
-    /// Notifies tasks when `stopping` is set, and when a connection ends after that.
+    /// Notifies tasks when `stopping` is set.
     pub stop: Notify,
     /// The rate-limit tokens that this core has prefetched.
     pub rates: RateTokens,
@@ -231,6 +234,23 @@ impl CoreState {
         self.snapshot.borrow().buckets.get(name).cloned()
     }
 
+    /// Returns the open shards of this core. The caller must not keep them across an `await`.
+    #[must_use]
+    pub fn open_shards(&self) -> Vec<Rc<ShardState>> {
+        self.shards.borrow().iter().filter(|shard| shard.is_open.get()).cloned().collect()
+    }
+
+    /// Returns the shard of `node` on this core, if it is open.
+    fn shard(&self, node: NodeId) -> Option<Rc<ShardState>> {
+        self.shards.borrow().iter().find(|shard| shard.node == node && shard.is_open.get()).cloned()
+    }
+
+    /// Whether a quota applies to `bucket`.
+    #[must_use]
+    pub fn has_quota(&self, bucket: BucketId) -> bool {
+        self.snapshot.borrow().quotas.of_bucket.contains_key(&bucket)
+    }
+
     /// Installs a new metadata snapshot for subsequent requests.
     pub fn install_snapshot(&self, snapshot: Arc<Snapshot>) {
         if !Arc::ptr_eq(&snapshot.accounts, &self.snapshot.borrow().accounts) {
@@ -238,16 +258,7 @@ impl CoreState {
             *self.identities.borrow_mut() = Rc::new(identities);
             self.sessions.borrow_mut().clear();
         }
-        let engine = self.router.engine();
-        engine.set_quotas(&snapshot.quotas);
-        for bucket in engine.set_bucket_states(&snapshot.states) {
-            let engine = engine.clone();
-            // If an error or a crash interrupts the purge, the next start drops the remaining rows.
-            self.env.spawn(async move { drop(engine.purge(bucket).await) });
-        }
-        if let Some(cluster) = self.router.cluster() {
-            cluster.on_map(snapshot.cluster.clone());
-        }
+        self.gateway.on_map(&snapshot.cluster);
         let previous = self.snapshot.replace(snapshot);
         self.install_services(&previous);
     }
@@ -421,14 +432,14 @@ impl CoreState {
     /// Runs a call on the owner core of `pg`. A request counts the time as spent in storage.
     ///
     /// # Errors
-    /// As [`stria_pg::Router::call`].
+    /// As [`stria_pg::Gateway::call`].
     pub async fn call<T, O>(&self, pg: PgId, operation: O) -> Result<T, EngineError>
     where
         O: Operation<Output = Result<T, EngineError>>,
     {
         self.counters.hot_spots.note_pg(self.env.runtime().now_ns(), pg);
         let _storage = self.env.stopwatch().during(Phase::Storage);
-        self.router.call(pg, operation).await
+        self.gateway.call(pg, operation).await
     }
 
     /// Current time, milliseconds since 1970.
@@ -454,14 +465,7 @@ impl CoreState {
     /// Begins a graceful shutdown of this core's accept loop and connections.
     pub fn begin_stop(&self) {
         self.stopping.set(true);
-        self.maintenance.end();
-        self.stop.notify_all();
-    }
-
-    /// Makes a shutdown in progress immediate: closes connections and skips the final checkpoint.
-    pub fn stop_now(&self) {
-        self.is_stopping_now.set(true);
-        self.router.engine().store().skip_shutdown_checkpoint();
+        self.shards.borrow().iter().for_each(|shard| shard.maintenance.end());
         self.stop.notify_all();
     }
 }
@@ -474,8 +478,5 @@ impl Drop for ConnectionCount {
         let state = &self.0;
         state.connections.set(state.connections.get() - 1);
         state.shared.connections.fetch_sub(1, Ordering::Relaxed);
-        if state.stopping.get() {
-            state.stop.notify_all();
-        }
     }
 }

@@ -5,12 +5,11 @@ use std::{rc::Rc, time::Duration};
 use stria_env::{Env, sync::race};
 use stria_host::io_queue::IoStats;
 use stria_pg::Cluster;
-use tokio::sync::oneshot;
 
-use super::{CoreState, cores::QueryPermit};
+use super::{CoreState, ShardState, cores::Responder};
 use crate::telemetry::{
     latency::CoreLatencies,
-    metrics::{BucketsReport, CoreReport},
+    metrics::{BucketsReport, CoreReport, CorruptionReport, ShardReport},
 };
 
 impl CoreState {
@@ -18,21 +17,27 @@ impl CoreState {
     #[must_use]
     pub fn report_buckets(&self) -> BucketsReport {
         let snapshot = self.snapshot.borrow().clone();
-        BucketsReport { snapshot, used: self.router.engine().bucket_use() }
+        BucketsReport {
+            snapshot,
+            used: self.open_shards().iter().flat_map(|shard| shard.bucket_usage()).collect(),
+        }
+    }
+
+    /// Returns the known corruptions of this core's shards.
+    pub(super) fn report_corruptions(&self) -> Vec<CorruptionReport> {
+        let of_shard = |shard: Rc<ShardState>| {
+            let corruptions = shard.store().corruptions().into_iter();
+            corruptions.map(move |corruption| CorruptionReport { drive: shard.drive.clone(), corruption })
+        };
+        self.open_shards().into_iter().flat_map(of_shard).collect()
     }
 
     /// Records request latencies for `duration`, and sends them to `reply`. Ends early if nobody
     /// waits for them any more.
-    pub async fn record_latencies(
-        self: Rc<Self>,
-        duration: Duration,
-        mut reply: oneshot::Sender<CoreLatencies>,
-        permit: QueryPermit,
-    ) {
-        let end = race(self.env.sleep(duration.as_nanos() as u64), reply.closed());
+    pub async fn record_latencies(self: Rc<Self>, duration: Duration, mut reply: Responder<CoreLatencies>) {
+        let end = race(self.env.sleep(duration.as_nanos() as u64), reply.sender.closed());
         let latencies = self.counters.latencies.record_until(end).await;
-        drop(permit);
-        let _ = reply.send(latencies);
+        reply.send(latencies);
     }
 
     /// Copies this core's counters.
@@ -40,8 +45,6 @@ impl CoreState {
     pub fn report(&self) -> CoreReport {
         let runtime = self.env.runtime();
         let counters = &self.counters;
-        let io = self.router.engine().volumes().disks().map(|(volume, disk)| (volume.0, disk.io_stats()));
-        let lag_by_node = self.router.cluster().map(Cluster::lag_by_node).unwrap_or_default();
         CoreReport {
             core: runtime.id().0,
             operations: counters
@@ -59,23 +62,39 @@ impl CoreState {
             refused: counters.refused.get(),
             evicted: self.shares.evicted.get(),
             handshakes_failed: counters.handshakes_failed.get(),
-            cache: self.router.engine().cache().borrow().stats(),
-            calls: self.router.call_counts().into(),
+            cache: self.cache.borrow().stats(),
+            calls: self.gateway.call_counts().into(),
             bucket_changes: counters.bucket_changes.get(),
             events: self.events.counts(),
             lifecycle: std::array::from_fn(|action| counters.lifecycle[action].get()),
             runtime: runtime.stats(),
-            store: self.router.engine().store().stats(),
+            shards: self.open_shards().iter().map(|shard| shard.report()).collect(),
+            rings: self.gateway.ring_stats(),
+            outbox: self.report_outbox(),
+            uring: !matches!(runtime.backend(), stria_runtime::ActiveBackend::Epoll),
+        }
+    }
+}
+
+impl ShardState {
+    fn report(&self) -> ShardReport {
+        let io = self.router.engine().volumes().disks().map(|(volume, disk)| (volume.0, disk.io_stats()));
+        let lag_by_node = self.router.cluster().map(Cluster::lag_by_node).unwrap_or_default();
+        ShardReport {
+            core: self.core.env.core().0,
+            drive: self.drive.clone(),
+            pg_count: self.shared.pg_count,
+            store: self.store().stats(),
             lag: self.router.cluster().map(Cluster::lag).unwrap_or_default(),
             lag_by_node: lag_by_node.into_iter().map(|(node, records)| (node.0, records)).collect(),
             replica_reads: self.router.cluster().map_or(0, Cluster::replica_reads),
             repairs: self.router.cluster().map(Cluster::repair_stats).unwrap_or_default(),
-            volumes: self.router.engine().store().volume_usage(),
-            rings: self.router.ring_stats(),
-            io: io.filter(|(_, stats)| *stats != IoStats::default()).collect(),
-            outbox: self.report_outbox(),
-            pg_count: self.shared.pg_count,
-            uring: !matches!(runtime.backend(), stria_runtime::ActiveBackend::Epoll),
+            volumes: self.store().volume_usage(),
+            io: io.filter(|(_, stats)| is_used(stats)).collect(),
         }
     }
+}
+
+fn is_used(stats: &IoStats) -> bool {
+    stats.in_flight > 0 || stats.latencies.iter().any(|latencies| latencies.count() > 0)
 }

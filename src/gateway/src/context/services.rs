@@ -2,17 +2,16 @@
 
 use std::{rc::Rc, sync::Arc};
 
-use stria_base::{PgId, SiteName, hash::hash64, ids::pg_in_bucket};
-use stria_bucket::outbox::{Destination, QueueKind};
+use stria_base::{BucketId, PgId, SiteName, hash::hash64, ids::pg_in_bucket};
+use stria_bucket::outbox::{BucketRules, Destination, QueueKind};
 use stria_engine::{
     EngineError, Operation,
-    outbox::{AttributedWrite, Cause, GetQueues, OutboxConfig, QueueStats},
-    rewrap::KeyFence,
+    outbox::{AttributedWrite, Cause, GetQueues, QueueStats},
 };
 use stria_meta::{Bucket, Snapshot};
 use stria_placement::Feature;
 
-use super::{CoreState, remotes::Remotes};
+use super::{CoreState, ShardState, remotes::Remotes};
 use crate::{
     identity::Identities,
     telemetry::metrics::outbox::{OutboxReport, QueueLabels, QueueMetrics, SiteMetrics},
@@ -32,7 +31,7 @@ pub fn automatic_bucket_pgs(snapshot: &stria_meta::Snapshot, local_cores: u16) -
 impl CoreState {
     /// Applies the services of the snapshot that has just replaced `previous`.
     pub(super) fn install_services(&self, previous: &Arc<Snapshot>) {
-        let (snapshot, outbox) = (self.snapshot.borrow().clone(), self.router.engine().outbox());
+        let snapshot = self.snapshot.borrow().clone();
         let is_first = Arc::ptr_eq(previous, &snapshot);
         if is_first || !Arc::ptr_eq(&previous.services, &snapshot.services) {
             // Stores with the same root key have the same canonical id, but different accounts.
@@ -44,17 +43,6 @@ impl CoreState {
                 self.identities.replace(Rc::new(Identities::new(Arc::new(fixed), snapshot.accounts.clone())));
                 self.sessions.borrow_mut().clear();
             }
-            let config = &self.shared.services.config;
-            let (queue_rows_max, clock_offset_ms) = (config.outbox_limit, config.clock_offset_ms);
-            outbox.configure(OutboxConfig {
-                queue_rows_max,
-                site: self.site_name(),
-                clock_offset_ms,
-                scan_memory_bytes: self.shared.services.scan_memory_bytes,
-            });
-            let old_keys = &snapshot.services.old_keys;
-            let versions = old_keys.versions.keys().map(|id| id.to_be_bytes()).collect();
-            self.router.engine().set_key_fence(KeyFence { epoch: old_keys.epoch, versions });
             self.endpoints.clear();
         }
         if !previous.cluster.nodes.keys().eq(snapshot.cluster.nodes.keys()) {
@@ -66,7 +54,27 @@ impl CoreState {
                 .is_enabled
                 .set(snapshot.buckets.values().any(|it| it.settings.logging.is_some()));
         }
-        outbox.set_rules(&snapshot.outbox);
+    }
+
+    /// Returns the rules for the outbox of `bucket`, if it has any.
+    #[must_use]
+    pub fn outbox_rules(&self, bucket: BucketId) -> Option<Arc<BucketRules>> {
+        self.snapshot.borrow().outbox.get(&bucket).cloned()
+    }
+
+    /// Whether the events of `bucket` have a destination, or a watcher that this core knows of.
+    #[must_use]
+    pub fn has_listeners(&self, bucket: BucketId) -> bool {
+        let is_watched =
+            |shard: &Rc<ShardState>| shard.is_open.get() && shard.router.engine().outbox().is_watched(bucket);
+        self.snapshot.borrow().outbox.get(&bucket).is_some_and(|rules| rules.has_events())
+            || self.shards.borrow().iter().any(is_watched)
+    }
+
+    /// Returns the time on the clock that version ids of this site use, in milliseconds since 1970.
+    #[must_use]
+    pub fn site_clock_ms(&self) -> u64 {
+        self.now_ms().saturating_add_signed(self.shared.services.config.clock_offset_ms)
     }
 
     /// The name of this site: the one it has in its mesh, the configured one, or else one that is
@@ -87,7 +95,7 @@ impl CoreState {
     /// storage nodes, or of a standalone server.
     #[must_use]
     pub fn default_bucket_pgs(&self) -> u16 {
-        let automatic = automatic_bucket_pgs(&self.snapshot.borrow(), self.router.core_count());
+        let automatic = automatic_bucket_pgs(&self.snapshot.borrow(), self.shared.cores);
         self.shared.bucket_pgs.unwrap_or(automatic).min(self.shared.pg_count)
     }
 
@@ -124,14 +132,14 @@ impl CoreState {
             return Ok(Vec::new());
         }
         let parts =
-            self.router.call_each((0..self.shared.pg_count).map(PgId), |pgs| GetQueues { pgs }).await?;
+            self.gateway.call_each((0..self.shared.pg_count).map(PgId), |pgs| GetQueues { pgs }).await?;
         Ok(self.with_idle_queues(parts.into_iter().flatten()))
     }
 
     /// Sums up `parts`, and adds the queues that have a rule and no jobs. Change feeds and delayed
     /// checks are left out, because they are no backlog.
     fn with_idle_queues(&self, parts: impl Iterator<Item = QueueStats>) -> Vec<QueueStats> {
-        let all_rules = self.router.engine().outbox().all_rules();
+        let all_rules = self.snapshot.borrow().outbox.clone();
         let idle = all_rules.iter().flat_map(|(bucket, rules)| {
             rules.destinations().map(|it| QueueStats::empty(it.queue(*bucket), &rules.bucket, &it))
         });
@@ -162,14 +170,18 @@ impl CoreState {
 
     /// Copies this core's part of the services' metrics.
     pub(super) fn report_outbox(&self) -> OutboxReport {
-        let (engine, now_ms, mut report) = (self.router.engine(), self.now_ms(), OutboxReport::default());
+        let (shards, now_ms, mut report) = (self.open_shards(), self.now_ms(), OutboxReport::default());
         let labels = |kind: QueueKind, bucket: &str, destination: &Destination| {
             let kind = Some(kind.name()).filter(|_| kind != QueueKind::Verification)?;
             Some(QueueLabels { kind, bucket: bucket.to_owned(), remote: self.destination_name(destination)? })
         };
-        let pgs =
-            engine.store().object_pgs().filter(|pg| engine.has_outbox_work() && self.router.is_serving(*pg));
-        for stats in self.with_idle_queues(pgs.flat_map(|pg| engine.queue_stats(pg))) {
+        let queues = shards.iter().flat_map(|shard| {
+            let (router, engine) = (&shard.router, shard.router.engine());
+            let pgs =
+                engine.store().object_pgs().filter(|pg| engine.has_outbox_work() && router.is_serving(*pg));
+            pgs.flat_map(|pg| engine.queue_stats(pg))
+        });
+        for stats in self.with_idle_queues(queues) {
             let (pending, failed) = (stats.pending + stats.scans, stats.failed);
             let oldest_ms = stats.oldest_ms.map_or(0, |oldest_ms| now_ms.saturating_sub(oldest_ms));
             let metrics = QueueMetrics { pending, failed, oldest_ms, ..QueueMetrics::default() };
@@ -177,7 +189,7 @@ impl CoreState {
                 .queues
                 .extend(labels(stats.queue.kind, &stats.bucket, &stats.destination).zip(Some(metrics)));
         }
-        for (queue, totals) in engine.queue_totals() {
+        for (queue, totals) in shards.iter().flat_map(|shard| shard.router.engine().queue_totals()) {
             let metrics =
                 QueueMetrics { done: totals.done, dropped: totals.dropped, ..QueueMetrics::default() };
             report.queues.extend(labels(queue.kind, &totals.bucket, &totals.destination).zip(Some(metrics)));

@@ -149,7 +149,7 @@ impl TierReader {
     /// # Errors
     /// `TierUnavailable` or `TierCorrupt`.
     pub async fn read(&mut self, frames: Range<usize>) -> Result<Bytes, EngineError> {
-        let (index, cache) = (frames.start, self.state.router.engine().cache());
+        let (index, cache) = (frames.start, &self.state.cache);
         let id = self.cache_id(index);
         self.fetched.retain(|(of, _)| *of >= index);
         if let Some(content) = cache.borrow_mut().get(id) {

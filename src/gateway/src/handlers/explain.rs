@@ -9,6 +9,8 @@ use std::{collections::BTreeSet, fmt::Display};
 
 use stria_engine::calls::FoundBody;
 use stria_env::Env;
+use stria_http::percent::{Keep, encode};
+use stria_placement::NodeName;
 
 use crate::auth::request::Request;
 
@@ -25,20 +27,25 @@ pub(super) fn begin(request: &Request<'_>) {
 /// Describes the accepting core and, for an object, where its PG is.
 #[cold]
 fn path(request: &Request<'_>) -> String {
-    let (state, router) = (request.state, &request.state.router);
-    let node = router.cluster().map(|cluster| cluster.node());
+    let (state, router) = (request.state, request.state.gateway.router());
+    let node = state.shared.lease.node();
     let mut path = node.map(|node| format!("node={} ", node.0)).unwrap_or_default();
     path += &format!("core={}", state.env.core().0);
     let (Some(bucket), Some(_)) = (request.named_bucket, &request.route.key) else { return path };
     let pg = request.locator(bucket).pg;
     path += &format!(" pg={}", pg.0);
-    if let Some(mapping) = state.snapshot.borrow().cluster.mapping(pg).filter(|_| node.is_some()) {
+    let map = state.snapshot.borrow().cluster.clone();
+    if let Some(mapping) = map.mapping(pg).filter(|_| node.is_some()) {
         path +=
             &format!(" primary={} acting={}", mapping.primary.0, list(mapping.acting.iter().map(|id| id.0)));
+        let name = |id| encoded(&NodeName::of(&map, id));
+        let acting = list(mapping.acting.iter().copied().map(name));
+        path += &format!(" primary_drive={} acting_drives={acting}", name(mapping.primary));
         if node != Some(mapping.primary) {
             return path;
         }
     }
+    let Some(router) = router else { return path };
     let owner = router.owner(pg);
     let volumes = router.engine().volumes().disks().map(|(volume, _)| volume);
     let volumes = volumes.filter(|volume| volume.owner(router.core_count()) == owner);
@@ -51,6 +58,15 @@ pub(super) fn note_body(request: &Request<'_>, body: &FoundBody) {
         let volumes: BTreeSet<_> = body.extents.iter().map(|extent| extent.volume.0).collect();
         *path += &format!(" body_volumes={}", list(volumes.into_iter()));
     }
+}
+
+/// Returns `HOST:PATH` in percent-encoding, which cannot end a field or the header.
+fn encoded(name: &NodeName) -> String {
+    let mut text = Vec::new();
+    encode(name.host.as_bytes(), Keep::Unreserved, &mut text);
+    text.push(b':');
+    encode(name.drive.as_bytes(), Keep::Slash, &mut text);
+    String::from_utf8_lossy(&text).into_owned()
 }
 
 fn list(items: impl Iterator<Item = impl Display>) -> String {

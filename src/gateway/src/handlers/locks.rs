@@ -21,7 +21,6 @@ use crate::{
     context::{
         CoreState,
         control::{ControlRequest, LockRequest},
-        cores::LockAuthorization,
     },
     identity::sessions::token_of,
 };
@@ -128,13 +127,18 @@ pub(super) async fn handle(
     Outcome::Reply(reply, body_of(state, input, head, None).drain().await)
 }
 
-/// Authorizes a lock request from the admin port and sends the decision to the control thread. The
-/// admin port has no authorization logic of its own for locks, so sessions, rate limits and
-/// condition keys work as on the S3 port.
-pub async fn authorize_for_admin_port(state: Rc<CoreState>, request: Box<LockAuthorization>) {
-    let peer = Some(state.shared.proxies.client_of(&request.head, request.peer));
-    let received = Received { head: &request.head, path: &request.path, peer, tls_version: None };
-    let decision = authorize(&state, received, None).await;
-    // The send fails only if the client has disconnected.
-    let _ = request.reply.send(decision);
+/// Authorizes a lock request from the admin port. That port has no authorization logic of its own
+/// for locks, so sessions, rate limits and condition keys work as on the S3 port. `path` is the
+/// part of the path that follows `/locks`.
+///
+/// # Errors
+/// Authentication and authorization errors.
+pub async fn authorize_for_admin_port(
+    state: &Rc<CoreState>,
+    head: &Head,
+    path: &str,
+    peer: IpAddr,
+) -> Result<LockRequest, S3Error> {
+    let peer = Some(state.shared.proxies.client_of(head, peer));
+    authorize(state, Received { head, path, peer, tls_version: None }, None).await
 }

@@ -1,6 +1,6 @@
 //! Quota reservations for writes.
 //!
-//! A write reserves quota before its body is read, on the core that will own its row.
+//! A write reserves quota before its body is read, on a shard of the accepting host.
 //! `stria_engine::quota` does the accounting, and `stria_pg::limits` divides each quota among the
 //! cores. Runs on the accepting core.
 
@@ -8,13 +8,17 @@ use std::rc::Rc;
 
 use stria_base::Amount;
 use stria_engine::{
+    EngineError,
     calls::{Lookup, ObjectLocator},
     object::VersionSelector,
     quota::{QuotaShortage, ReleaseQuota, ReservationId, ReserveOutcome, ReserveQuota},
 };
 use stria_env::Env;
 use stria_host::phases::Phase;
-use stria_pg::limits::{LimitRequest, LimitResponse, QuotaOutcome, QuotaRequest};
+use stria_pg::{
+    QuotaShard,
+    limits::{LimitResponse, QuotaOutcome},
+};
 use stria_s3::{ErrorCode, S3Error};
 
 use crate::{conn::failure::Failure, context::CoreState};
@@ -32,6 +36,7 @@ const WAIT_NS_MAX: u64 = 10_000_000_000;
 pub struct QuotaReservation {
     state: Rc<CoreState>,
     locator: ObjectLocator,
+    shard: QuotaShard,
     id: ReservationId,
     is_spent: bool,
 }
@@ -46,12 +51,13 @@ impl QuotaReservation {
         locator: &ObjectLocator,
         amount: Amount,
     ) -> Result<Option<Self>, Failure> {
-        if !state.router.engine().has_quota(locator.bucket) {
+        if !state.has_quota(locator.bucket) {
             return Ok(None);
         }
         // The rest is boxed, so that writes without quotas do not carry its state.
-        let id = Box::pin(reserve(state, locator, amount, None)).await?;
-        Ok(id.map(|id| Self { state: state.clone(), locator: locator.clone(), id, is_spent: false }))
+        let shard = state.gateway.quota_shard(locator.pg).ok_or(ErrorCode::ServiceUnavailable)?;
+        let id = Box::pin(reserve(state, shard, locator, amount, None)).await?;
+        Ok(id.map(|id| Self { state: state.clone(), locator: locator.clone(), shard, id, is_spent: false }))
     }
 
     /// Extends the reservation by `bytes`.
@@ -60,18 +66,27 @@ impl QuotaReservation {
     /// As [`QuotaReservation::get`].
     pub async fn grow(&self, bytes: u64) -> Result<(), Failure> {
         let more = Amount { bytes, objects: 0 };
-        Box::pin(reserve(&self.state, &self.locator, more, Some(self.id))).await.map(drop)
+        Box::pin(reserve(&self.state, self.shard, &self.locator, more, Some(self.id))).await.map(drop)
     }
 
     /// Returns the id by which the engine call refers to the reservation.
-    pub fn id(&self) -> ReservationId {
-        self.id
+    ///
+    /// # Errors
+    /// `Unreachable` if the drive that made the reservation has stopped, because other writes may
+    /// have been given its share of the quota.
+    pub fn id(&self) -> Result<ReservationId, EngineError> {
+        if self.state.gateway.has_reservations(self.shard) {
+            Ok(self.id)
+        } else {
+            Err(EngineError::Unreachable)
+        }
     }
 
-    /// Consumes the reservation of a committed write. The engine call has already released it.
+    /// Consumes the reservation of a committed write. With one drive, the engine call has already
+    /// released it.
     pub fn spent(room: Option<Self>) {
         if let Some(mut room) = room {
-            room.is_spent = true;
+            room.is_spent = room.state.gateway.router().is_some();
         }
     }
 }
@@ -81,36 +96,32 @@ impl Drop for QuotaReservation {
         if self.is_spent {
             return;
         }
-        let (router, pg, room) = (self.state.router.clone(), self.locator.pg, self.id);
-        let owner = router.owner(pg);
-        // A stopped core holds no reservations, so errors do not matter.
+        let (gateway, shard, reservation) = (self.state.gateway.clone(), self.shard, self.id);
+        // A stopped shard holds no reservations, so errors do not matter.
         self.state.env.spawn(async move {
-            let _ = router.run_on(owner, ReleaseQuota { reservation: room }).await;
+            let _ = gateway.run_on(shard, ReleaseQuota { reservation }).await;
         });
     }
 }
 
 async fn reserve(
     state: &CoreState,
+    shard: QuotaShard,
     locator: &ObjectLocator,
     mut amount: Amount,
     room: Option<ReservationId>,
 ) -> Result<Option<ReservationId>, Failure> {
-    let (router, core) = (&state.router, state.router.owner(locator.pg));
     let give_up_ns = state.env.mono_ns() + WAIT_NS_MAX;
     let mut seems_full = false;
     while state.env.mono_ns() < give_up_ns {
-        let shortage = match router
-            .call_core(core, ReserveQuota { locator: locator.clone(), amount, reservation: room })
-            .await?
-        {
+        let request = ReserveQuota { locator: locator.clone(), amount, reservation: room };
+        let shortage = match state.gateway.run_on(shard, request).await?? {
             ReserveOutcome::Unlimited => return Ok(None),
             ReserveOutcome::Reserved(id) => return Ok(Some(id)),
             ReserveOutcome::Exhausted(shortage) => shortage,
         };
         let _storage = state.env.stopwatch().during(Phase::Storage);
-        let shortfall = QuotaRequest { shortage: shortage.clone(), core };
-        match router.request_limit(LimitRequest::Quota(shortfall)).await? {
+        match state.gateway.request_limit(shard.request(shortage.clone())).await? {
             LimitResponse::Quota(QuotaOutcome::Redistributed) => {}
             LimitResponse::Quota(QuotaOutcome::Exceeded(taken))
                 if amount.objects > 0
@@ -136,7 +147,7 @@ async fn reserve(
 
 async fn exists(state: &CoreState, locator: &ObjectLocator) -> bool {
     let lookup = Lookup { locator: locator.clone(), version: VersionSelector::Current, body: false };
-    state.router.call(locator.pg, lookup).await.is_ok()
+    state.gateway.call(locator.pg, lookup).await.is_ok()
 }
 
 fn exceeded(shortage: &QuotaShortage, taken: Amount) -> S3Error {

@@ -8,6 +8,7 @@
 use std::fmt::{self, Write as _};
 
 use stria_base::{CoreId, consistency::WriteConsistency, ids::pg_of};
+use stria_host::env::Router;
 use stria_s3::Op;
 
 use crate::{auth::request::Request, conn::reply::Reply};
@@ -52,9 +53,9 @@ impl Receipt {
 /// Adds a receipt to the response of a request that wrote; other responses stay as they are.
 pub fn add(request: &Request<'_>, reply: &mut Reply) {
     let state = request.state;
-    let cores = if reply.status < 300 { cores_written(request) } else { return };
-    let Some(cores) = cores else { return };
-    if state.router.cluster().is_some() {
+    // Changes of buckets are durable before the response, whatever `sync` says.
+    let Some(keys) = written_keys(request.route.op()).filter(|_| reply.status < 300) else { return };
+    let Some(router) = state.gateway.router().filter(|router| router.cluster().is_none()) else {
         // In a cluster the write is already durable, possibly on other nodes, so there is no flush
         // to wait for.
         let durable = match reply.durability {
@@ -63,8 +64,9 @@ pub fn add(request: &Request<'_>, reply: &mut Reply) {
             WriteConsistency::All => "all",
         };
         return reply.add_lines(format!("{DURABLE}: {durable}\r\n").as_bytes());
-    }
-    let frames = cores.into_iter().map(|core| (core, state.router.last_written_frame(core))).collect();
+    };
+    let Some(cores) = cores_written(request, router, keys) else { return };
+    let frames = cores.into_iter().map(|core| (core, router.last_written_frame(core))).collect();
     let receipt = Receipt { process_id: state.shared.host_id.clone(), frames };
     let durable = if state.shared.is_sync_always { "local" } else { "none" };
     let mut lines = String::with_capacity(96);
@@ -72,11 +74,9 @@ pub fn add(request: &Request<'_>, reply: &mut Reply) {
     reply.add_lines(lines.as_bytes());
 }
 
-/// The cores whose logs a request wrote to. `None` for reads, and for changes of buckets: these are
-/// durable before the response whatever `sync` says.
-fn cores_written(request: &Request<'_>) -> Option<Vec<CoreId>> {
-    let router = &request.state.router;
-    match written_keys(request.route.op())? {
+/// The cores whose logs a request wrote to.
+fn cores_written(request: &Request<'_>, router: &Router, keys: WrittenKeys) -> Option<Vec<CoreId>> {
+    match keys {
         WrittenKeys::Named => {
             let bucket = request.named_bucket?;
             let (id, key) = (bucket.bucket_id(), request.route.key().as_bytes());

@@ -25,7 +25,7 @@ pub fn begin(request: &Request<'_>) -> Result<Vec<PgId>, S3Error> {
     if write_level(request, bucket)? != WriteConsistency::All {
         return Ok(Vec::new());
     }
-    let (levels, pg_count) = (Levels(&request.state.router), request.state.shared.pg_count);
+    let (levels, pg_count) = (Levels(&request.state.gateway), request.state.shared.pg_count);
     if !levels.are_supported() {
         let message =
             "The consistency level `all` needs a finalized upgrade: run `stria cluster upgrade finalize`.";
@@ -51,7 +51,7 @@ pub fn begin(request: &Request<'_>) -> Result<Vec<PgId>, S3Error> {
 /// `ServiceUnavailable` if one does not catch up. The changes are then committed nevertheless.
 pub async fn finish(request: &Request<'_>, pgs: Vec<PgId>, reply: &mut Reply) -> Result<(), Failure> {
     let _storage = request.state.env.stopwatch().during(Phase::Storage);
-    Levels(&request.state.router).await_all_replicas(pgs.into_iter()).await?;
+    Levels(&request.state.gateway).await_all_replicas(pgs.into_iter()).await?;
     reply.durability = WriteConsistency::All;
     Ok(())
 }

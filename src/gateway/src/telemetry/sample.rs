@@ -1,6 +1,9 @@
 //! Builds the sample that `/top` returns.
 
-use stria_api::top::{CoreSample, HotSpotReport, Sample, VolumeSample};
+use stria_api::{
+    drives::DriveStatus,
+    top::{CoreSample, HotSpotReport, Sample, VolumeSample},
+};
 
 use super::{
     metrics::{CoreReport, Histogram, ring_depths, volume_io, volume_spaces},
@@ -9,18 +12,25 @@ use super::{
 
 /// Makes a sample of what the cores reported.
 #[must_use]
-pub fn sample(uptime_s: f64, reports: &[CoreReport], hot_spots: HotSpotReport) -> Sample {
+pub fn sample(
+    uptime_s: f64,
+    reports: &[CoreReport],
+    drives: Vec<DriveStatus>,
+    hot_spots: HotSpotReport,
+) -> Sample {
     let (cpu_s, ring_depths, io) = (process::cpu_by_thread(), ring_depths(reports), volume_io(reports));
     let volumes = volume_spaces(reports).into_iter().map(|space| {
-        let io = io.get(&space.volume).copied().unwrap_or_default();
+        let io = io.get(&(space.drive.as_deref(), space.volume)).copied().unwrap_or_default();
+        let mut latencies = Histogram::default();
+        io.latencies.iter().for_each(|of_kind| latencies.add(of_kind));
         VolumeSample {
+            drive: space.drive.as_ref().map(ToString::to_string),
             volume: space.volume,
             core: space.core,
             bytes: space.bytes,
             free_bytes: space.free_bytes,
             queue_depth: io.in_flight,
-            operations: io.operations.iter().sum(),
-            io_ns: io.ns.iter().sum(),
+            latencies,
         }
     });
     let cores = reports.iter().map(|report| CoreSample {
@@ -35,5 +45,12 @@ pub fn sample(uptime_s: f64, reports: &[CoreReport], hot_spots: HotSpotReport) -
         operations_in_flight: report.runtime.operations_in_flight,
     });
     let histogram_bounds_us = Histogram::bounds_us().to_vec();
-    Sample { uptime_s, cores: cores.collect(), volumes: volumes.collect(), hot_spots, histogram_bounds_us }
+    Sample {
+        uptime_s,
+        cores: cores.collect(),
+        volumes: volumes.collect(),
+        drives,
+        hot_spots,
+        histogram_bounds_us,
+    }
 }

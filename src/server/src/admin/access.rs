@@ -20,18 +20,27 @@ use axum::{
     extract::{Request, State},
     http::{HeaderMap, HeaderValue, StatusCode, header},
     middleware::Next,
-    response::{IntoResponse, Response},
+    response::Response,
 };
+use std::rc::Rc;
 use stria_api::ADMIN_HEADER;
 use stria_base::{Credentials, Secret};
 use stria_config::console::CONSOLE_HEADER;
-use stria_gateway::{auth::cluster::action_of, context::cores::AdminRequest};
+use stria_env::Env;
+use stria_gateway::{
+    auth::cluster::action_of,
+    context::{
+        CoreState,
+        cores::{AdminRequest, Cores, Responder},
+    },
+};
+use stria_s3::{ErrorCode, S3Error};
 use stria_sigv4::{OneKey, Verified};
 use subtle::ConstantTimeEq;
 use tokio::sync::Mutex;
 
 use super::{
-    AUTHORIZE_ONLY_HEADER, CLIENT_HEADER, CLIENT_TLS_HEADER, Shared, Signature,
+    Shared, Signature,
     cluster::Client,
     signature::{head_of, signer},
     text,
@@ -47,28 +56,21 @@ const SIGNATURE_LIFETIME: Duration = Duration::from_secs(30 * 60);
 pub const UNSIGNED: &str = "this request is not signed with the root credentials of this node, or by a user who may make it\nhint: sign it with SigV4 for the service `stria`, and include x-amz-content-sha256; a user needs stria:ViewCluster or stria:ManageCluster, and no policy allows join tokens, backups, drive commands or recovery\n";
 
 /// The error message for a replayed request.
-pub(crate) const REPLAYED: &str = "this signature was used before\nhint: sign each request separately\n";
+const REPLAYED: &str = "this signature was used before\nhint: sign each request separately\n";
 
 /// Applies the checks that every request must pass, and records its signature for the handlers.
 pub(super) async fn authorize(State(state): Shared, mut request: Request, next: Next) -> Response {
     if let Some(response) = state.info.console.as_ref().and_then(|console| console.respond(&request)) {
         return response;
     }
-    let (mut signed, name) = (state.info.root.verify(&request), state.info.name.as_deref());
+    let (mut signed, name) = (state.info.root.verify(&request), state.settings.name.as_deref());
     let may_be_local = may_be_local(&request, name);
-    let original = request.headers().get(CLIENT_HEADER).filter(|_| state.info.is_supervised);
-    let original = original.and_then(|address| address.to_str().ok()?.parse().ok());
     let client = request.extensions_mut().get_mut::<Client>().expect("`serve` adds the client");
     client.is_local &= may_be_local;
     client.is_delegated = signed.is_none();
-    client.address = original.unwrap_or(client.address);
     let (is_local, peer) = (client.is_local, client.address);
-    if let Some(mut delegated) = signed.is_none().then(|| delegated_request(&request, peer)).flatten() {
-        if state.info.is_supervised {
-            let version = request.headers().get(CLIENT_TLS_HEADER);
-            delegated.tls_version = ["1.2", "1.3"].into_iter().find(|it| version.is_some_and(|v| v == it));
-        }
-        match state.queries.cores.authorize_admin(delegated).await {
+    if let Some(delegated) = signed.is_none().then(|| delegated_request(&request, peer)).flatten() {
+        match authorize_by_policy(&state.queries.cores, delegated).await {
             Ok(verified) => signed = Some(verified),
             Err(_) if is_served_unsigned(&request, is_local) => {}
             Err(error) => {
@@ -80,18 +82,23 @@ pub(super) async fn authorize(State(state): Shared, mut request: Request, next: 
     if let Some(refusal) = refusal(&request, name, is_local || signed.is_some()) {
         return refusal;
     }
-    if state.info.is_supervised && request.headers().contains_key(AUTHORIZE_ONLY_HEADER) {
-        return match signed {
-            Some(signed) => signed.seed_signature.to_vec().into_response(),
-            None => text(StatusCode::FORBIDDEN, UNSIGNED),
-        };
-    }
     request.extensions_mut().insert(Signature(signed));
     next.run(request).await
 }
 
+/// Has a core authorize a request by its signer's policies.
+async fn authorize_by_policy(cores: &Cores, request: AdminRequest) -> Result<Verified, S3Error> {
+    let decide = |core: &Rc<CoreState>, to: Responder<_>| {
+        let state = core.clone();
+        core.env
+            .spawn(async move { to.send(stria_gateway::auth::cluster::authorize(&state, &request).await) });
+    };
+    let text = "This node cannot check policies now, and accepts only the root credentials.";
+    cores.authorize(decide).await.unwrap_or_else(|| Err(S3Error::new(ErrorCode::ServiceUnavailable, text)))
+}
+
 /// Whether a request that a policy could allow is also served without a signature.
-pub(crate) fn is_served_unsigned<B>(request: &Request<B>, is_local: bool) -> bool {
+fn is_served_unsigned<B>(request: &Request<B>, is_local: bool) -> bool {
     let path = request.uri().path();
     let is_cluster_command = path.starts_with(super::cluster::PATH) && !request.method().is_safe();
     is_public(path) || (is_local && !is_cluster_command)
@@ -99,7 +106,7 @@ pub(crate) fn is_served_unsigned<B>(request: &Request<B>, is_local: bool) -> boo
 
 /// Returns a request in the form in which a core authorizes it; `None` if it claims no signature,
 /// or if no policy can allow it.
-pub(crate) fn delegated_request<B>(request: &Request<B>, peer: IpAddr) -> Option<AdminRequest> {
+fn delegated_request<B>(request: &Request<B>, peer: IpAddr) -> Option<AdminRequest> {
     request.headers().get(header::AUTHORIZATION).filter(|value| value.as_bytes().starts_with(b"AWS4-"))?;
     let head = head_of(request)?;
     let tls_version = request.extensions().get::<OverTls>().map(|tls| tls.version);
@@ -108,7 +115,7 @@ pub(crate) fn delegated_request<B>(request: &Request<B>, peer: IpAddr) -> Option
 
 /// Returns the error response for a request that no route may see. `name` is the host in the option
 /// `admin-listen`, and `is_trusted` says whether the client is local or authorized.
-pub(crate) fn refusal<B>(request: &Request<B>, name: Option<&str>, is_trusted: bool) -> Option<Response> {
+fn refusal<B>(request: &Request<B>, name: Option<&str>, is_trusted: bool) -> Option<Response> {
     // A page that has rebound its domain has neither a signature nor our certificate.
     if !is_trusted && request.extensions().get::<OverTls>().is_none() && !has_own_host(request, name) {
         let message = "unexpected Host header\nhint: use HTTPS, an IP address, localhost, or the name in --admin-listen";
@@ -154,7 +161,7 @@ pub(super) async fn require_metrics_token(
     missing_token()
 }
 
-pub(crate) fn missing_token() -> Response {
+fn missing_token() -> Response {
     let message = "missing or wrong metrics token\nhint: send the value of --metrics-token as `Authorization: Bearer TOKEN`";
     let mut response = text(StatusCode::UNAUTHORIZED, message);
     response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
@@ -169,13 +176,13 @@ pub(super) async fn require_admin_header(request: Request, next: Next) -> Respon
     next.run(request).await
 }
 
-pub(crate) fn missing_admin_header() -> Response {
+fn missing_admin_header() -> Response {
     text(StatusCode::FORBIDDEN, &format!("this request needs the header {ADMIN_HEADER}"))
 }
 
 /// Whether a request has the expected bearer token, if there is one. The comparison takes constant
 /// time for a given length.
-pub(crate) fn has_token(headers: &HeaderMap, wanted: Option<&Secret>) -> bool {
+fn has_token(headers: &HeaderMap, wanted: Option<&Secret>) -> bool {
     let Some(Secret(wanted)) = wanted else { return true };
     let given = headers.get("authorization").map(|value| value.as_bytes().split_at_checked("Bearer ".len()));
     given.flatten().is_some_and(|(scheme, token)| {
@@ -202,7 +209,7 @@ fn is_public(path: &str) -> bool {
 }
 
 /// Whether the headers show that a proxy has forwarded the request.
-pub(crate) fn is_forwarded(headers: &HeaderMap) -> bool {
+pub(super) fn is_forwarded(headers: &HeaderMap) -> bool {
     headers
         .keys()
         .map(|name| name.as_str())

@@ -14,10 +14,10 @@ use stria_datadir::{
     backup::{BackupStarted, Image},
     random_uuid,
 };
-use stria_gateway::context::cores::{BackupHoldStep, Cores};
+use stria_gateway::context::shards::{BackupHoldStep, Shards};
 use stria_store::BackupHoldError;
 
-use super::{Shared, json, text};
+use super::{AdminState, Shared, drives::parameter, json, text};
 
 fn refused(why: BackupHoldError) -> Response {
     let status = match why {
@@ -31,35 +31,52 @@ fn refused(why: BackupHoldError) -> Response {
     text(status, &why.to_string())
 }
 
-/// Handles `POST /backup`: begins a backup hold on every core.
-pub(super) async fn begin(State(state): Shared) -> Response {
-    let cores = &state.queries.cores;
+/// Returns the shards of the node that `?node=ID` names. A host with one drive needs no parameter.
+fn shards_of(state: &AdminState, uri: &Uri) -> Result<Shards, Box<Response>> {
+    let (nodes, named) = (state.info.nodes.borrow(), parameter(uri, "node"));
+    let node = nodes
+        .iter()
+        .find(|node| node.drive.as_ref().is_none_or(|drive| Some(drive.node.to_string()) == named));
+    let message = "a backup of a directory copies one running drive\nhint: pass --data with the directory of that drive";
+    node.map(|node| node.shards.clone()).ok_or_else(|| Box::new(text(StatusCode::BAD_REQUEST, message)))
+}
+
+/// Handles `POST /backup`: begins a backup hold on every shard of a node.
+pub(super) async fn begin(State(state): Shared, uri: Uri) -> Response {
+    let shards = match shards_of(&state, &uri) {
+        Ok(shards) => shards,
+        Err(response) => return *response,
+    };
     let id = random_uuid() as u64;
-    if let Err(why) = cores.backup_hold(BackupHoldStep::Begin, id).await {
+    if let Err(why) = shards.backup_hold(BackupHoldStep::Begin, id).await {
         // Roll back. Cores without a hold return an error, which does not matter.
-        let _ = cores.backup_hold(BackupHoldStep::End, id).await;
+        let _ = shards.backup_hold(BackupHoldStep::End, id).await;
         return refused(why);
     }
     tracing::info!("backup started; freed space is not reused until it ends");
-    let volumes = cores.images().await.iter().map(Image::from).collect();
+    // The images are mutually consistent, because every shard has the hold.
+    let images = shards.run(|shard| async move { shard.store().images() }).await;
+    let volumes = images.iter().flatten().flatten().map(Image::from).collect();
     json(StatusCode::OK, &BackupStarted { id, volumes })
 }
 
 /// Handles `POST /backup/renew?id=ID`.
 pub(super) async fn renew(State(state): Shared, uri: Uri) -> Response {
-    update_hold(&state.queries.cores, BackupHoldStep::Renew, &uri).await
+    update_hold(&state, BackupHoldStep::Renew, &uri).await
 }
 
 /// Handles `POST /backup/end?id=ID`.
 pub(super) async fn end(State(state): Shared, uri: Uri) -> Response {
-    update_hold(&state.queries.cores, BackupHoldStep::End, &uri).await
+    update_hold(&state, BackupHoldStep::End, &uri).await
 }
 
-async fn update_hold(cores: &Cores, step: BackupHoldStep, uri: &Uri) -> Response {
-    let Some(id) = uri.query().and_then(|query| query.strip_prefix("id=")?.parse().ok()) else {
+async fn update_hold(state: &AdminState, step: BackupHoldStep, uri: &Uri) -> Response {
+    let Some(id) = parameter(uri, "id").and_then(|id| id.parse().ok()) else {
         return text(StatusCode::BAD_REQUEST, "expected ?id=ID, with the id that POST /backup returned");
     };
-    match cores.backup_hold(step, id).await {
+    // A drive that has stopped has lost its hold.
+    let Ok(shards) = shards_of(state, uri) else { return refused(BackupHoldError::Ended) };
+    match shards.backup_hold(step, id).await {
         Ok(()) => text(StatusCode::OK, "the backup hold was not interrupted"),
         Err(why) => refused(why),
     }

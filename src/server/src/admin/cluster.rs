@@ -6,7 +6,7 @@
 
 mod erasure;
 mod handle;
-mod membership;
+pub mod membership;
 mod pg;
 mod plan;
 pub mod recover;
@@ -28,7 +28,7 @@ use stria_base::{date::parse_basic, ids::pg_of};
 use stria_http::Query;
 use stria_meta::Snapshot;
 use stria_peer::limiter::EvictionExemption;
-use stria_placement::{DELEGATED_PREFIX, MapChange, NodeId, NodeState};
+use stria_placement::{DELEGATED_PREFIX, MapChange, NodeId, NodeNames, NodeState};
 use stria_sigv4::Verified;
 
 pub use self::{handle::ClusterHandle, status::cluster_status, upgrade::UpgradeHold};
@@ -199,9 +199,11 @@ fn placement(state: &Snapshot, query: Query<'_>) -> AdminResponse {
     let pg = pg_of(bucket.bucket_id(), &key, bucket.pgs, pg_count).0;
     let mapping = &state.cluster.pgs[usize::from(pg)];
     let (acting, learners) = (node_ids(&mapping.acting), node_ids(&mapping.learners));
+    let mut names = NodeNames::of(&state.cluster);
+    names.0.retain(|id, _| mapping.acting.contains(id) || mapping.learners.contains(id));
     json_response(
         StatusCode::OK,
-        &ObjectPlacement { pg, epoch: mapping.epoch, primary: mapping.primary.0, acting, learners },
+        &ObjectPlacement { pg, epoch: mapping.epoch, primary: mapping.primary.0, acting, learners, names },
     )
 }
 

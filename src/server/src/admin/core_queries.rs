@@ -8,9 +8,8 @@ use std::{future::Future, sync::Arc, time::Instant};
 
 use stria_gateway::{
     context::cores::Cores,
-    telemetry::metrics::{BucketsReport, CoreReport},
+    telemetry::metrics::{BucketsReport, CoreReport, CorruptionReport},
 };
-use stria_store::Corruption;
 use tokio::sync::Mutex;
 
 /// The last result of one kind of query, and the time at which the query was sent.
@@ -22,7 +21,7 @@ pub struct CoreQueries {
     /// The cores, for operations that are not coalesced.
     pub cores: Cores,
     reports: Last<CoreReport>,
-    corruptions: Last<Corruption>,
+    corruptions: Last<CorruptionReport>,
     buckets: Last<BucketsReport>,
 }
 
@@ -44,7 +43,7 @@ impl CoreQueries {
     }
 
     /// Returns [`Cores::corruptions`].
-    pub async fn corruptions(&self) -> Arc<Vec<Corruption>> {
+    pub async fn corruptions(&self) -> Arc<Vec<CorruptionReport>> {
         share(&self.corruptions, || self.cores.corruptions()).await
     }
 }

@@ -15,12 +15,18 @@
 use std::{net::IpAddr, time::Duration};
 
 use hyper::{Request, StatusCode};
+use std::rc::Rc;
 use stria_api::cluster::{LockRequestStatus, LockStatus};
+use stria_base::CoreId;
+use stria_env::Env;
 use stria_gateway::context::{control::LockRequest, cores::Cores};
+use stria_gateway::{context::CoreState, handlers::locks::authorize_for_admin_port};
+use stria_http::Head;
 use stria_http::Method;
 use stria_locks::{Lock, LockChange, LockKind};
 use stria_meta::{Command, Consensus, ControlError, MetaError};
 use stria_peer::limiter::EvictionExemption;
+use stria_s3::{ErrorCode, S3Error};
 use tokio::time::timeout;
 
 use super::{
@@ -52,13 +58,26 @@ pub(super) async fn handle<B>(
     let Some((head, path)) = head_of(request).zip(path) else {
         return text_response(StatusCode::BAD_REQUEST, "the request is malformed");
     };
-    match cores.authorize_lock(head, path.to_owned(), peer).await {
+    match authorize(cores, head, path.to_owned(), peer).await {
         Ok(request) => execute(&request, cluster, exemption).await,
         Err(error) => text_response(
             StatusCode::from_u16(error.status()).unwrap_or(StatusCode::FORBIDDEN),
             error.message(),
         ),
     }
+}
+
+/// Has the first core authorize a request. `path` is the part of its path that follows `/locks`.
+async fn authorize(cores: &Cores, head: Head, path: String, peer: IpAddr) -> Result<LockRequest, S3Error> {
+    let (reply, decision) = tokio::sync::oneshot::channel();
+    let decide = move |core: &Rc<CoreState>| {
+        let state = core.clone();
+        core.env.spawn(async move {
+            drop(reply.send(authorize_for_admin_port(&state, &head, &path, peer).await))
+        });
+    };
+    cores.send(CoreId(0), decide).await;
+    decision.await.unwrap_or_else(|_| Err(ErrorCode::ServiceUnavailable.into()))
 }
 
 /// Executes a request from the S3 port. It counts as an exempt connection, which bounds the number

@@ -11,16 +11,20 @@ pub mod cluster;
 pub mod console;
 mod core_queries;
 mod debug;
+pub mod drives;
 pub mod locks;
 mod routes;
+mod running_node;
 pub mod signature;
-pub mod startup;
 pub mod transport;
 pub mod volume_watch;
 
 use std::{
     net::IpAddr,
-    sync::{Arc, atomic::AtomicBool},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::{Duration, Instant},
 };
 
@@ -35,43 +39,40 @@ use axum::{
 use hyper::{body::Incoming, service::Service};
 use hyper_util::service::TowerToHyperService;
 use stria_base::Secret;
-use stria_gateway::{context::cores::Cores, telemetry::logs::Writers};
+use stria_config::Config;
+use stria_gateway::{
+    context::{cores::Cores, lease::MetadataLease},
+    telemetry::logs::Writers,
+};
 use stria_peer::limiter::{ConnectionLimiter, EvictionExemption};
 use stria_sigv4::Verified;
+use tokio::sync::watch;
 
-pub use self::cluster::ClusterHandle;
-use self::{access::RootAccess, cluster::Client, core_queries::CoreQueries, volume_watch::WatchedFile};
+use self::{access::RootAccess, cluster::Client, core_queries::CoreQueries, drives::DriveSender};
+pub use self::{cluster::ClusterHandle, running_node::RunningNode};
 
 const TEXT: &str = "text/plain; charset=utf-8";
 /// Time limit for a client to send a request head.
-pub(crate) const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
-/// The header in which the drive supervisor passes a client's IP address to a node.
-pub(crate) const CLIENT_HEADER: &str = "x-stria-client";
-/// The header in which the drive supervisor passes the TLS version of a client's connection.
-pub(crate) const CLIENT_TLS_HEADER: &str = "x-stria-client-tls";
-/// The header with which the drive supervisor asks a node only to authorize a request. The node
-/// responds with the verified signature.
-pub(crate) const AUTHORIZE_ONLY_HEADER: &str = "x-stria-authorize-only";
+const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
+/// Requests wait this long for a host that is starting, so that after a quick start they get a real
+/// response.
+const STARTUP_WAIT: Duration = Duration::from_secs(3);
 
 /// The settings and shared state of the server that the admin port reports on.
 #[derive(Clone)]
 pub struct ServerInfo {
     /// When the process started.
     pub started: Instant,
-    /// The host in the option `admin-listen`. Requests may use it in their `Host` header.
-    pub name: Option<String>,
-    /// The certificate for HTTPS.
-    pub certificate: transport::AdminCertificate,
     /// The web console; `None` if it is off.
     pub console: Option<console::Console>,
     /// The URL of the S3 port for local clients.
     pub s3: String,
     /// The ids of the root keys that the store has used and that the key file lacks.
     pub missing_root_keys: Vec<String>,
-    /// Whether a drive supervisor forwards requests to this port.
-    pub is_supervised: bool,
     /// The random id of this process, with which its write receipts begin.
     pub process_id: String,
+    /// The data cores.
+    pub data_cores: Cores,
     /// Number of data cores.
     pub cores: u16,
     /// A description of the durability policy (option `sync`).
@@ -82,20 +83,18 @@ pub struct ServerInfo {
     pub scrub: ScrubSettings,
     /// Whether a shutdown signal has arrived.
     pub is_stopping: Arc<AtomicBool>,
-    /// Whether the metadata database is corrupt, or was removed or unmounted.
-    pub is_database_lost: Arc<AtomicBool>,
-    /// Starts a verification of the metadata database.
-    pub scrub_metadata: Arc<tokio::sync::Notify>,
+    /// Whether the start is over, which with several drives includes waiting for the slower ones.
+    pub is_ready: Arc<AtomicBool>,
+    /// The lease under which the cores serve.
+    pub lease: MetadataLease,
     /// The bearer token that `/metrics`, `/top` and `/usage` require, if any.
     pub metrics_token: Option<Secret>,
     /// Verifies root's signatures.
     pub root: RootAccess,
-    /// The files of the store.
-    pub watched: Arc<Vec<WatchedFile>>,
     /// The request log and the audit log.
     pub logs: Writers,
-    /// The node's cluster; `None` on a standalone server.
-    pub cluster: Option<ClusterHandle>,
+    /// The nodes that are running.
+    pub nodes: watch::Receiver<Vec<RunningNode>>,
 }
 
 /// The scrub options, as `GET /scrub` reports them.
@@ -115,6 +114,64 @@ pub struct ScrubSettings {
 struct AdminState {
     queries: CoreQueries,
     info: ServerInfo,
+    settings: Arc<PortSettings>,
+}
+
+impl AdminState {
+    fn is_metadata_lost(&self) -> bool {
+        self.info.nodes.borrow().iter().any(|node| node.is_database_lost.load(Ordering::Relaxed))
+    }
+
+    /// Returns the running node that is most likely to respond.
+    fn best_node(&self) -> Option<RunningNode> {
+        self.info.nodes.borrow().iter().max_by_key(|node| node.responsiveness()).cloned()
+    }
+}
+
+/// The settings of the port that are known before any node has started.
+struct PortSettings {
+    /// The host in the option `admin-listen`. Requests may use it in their `Host` header.
+    name: Option<String>,
+    /// Reaches the manager of the drives; `None` on a host with one drive.
+    drives: Option<DriveSender>,
+}
+
+/// The admin port. It responds from the start, because a node may wait hours for its peers.
+pub struct AdminPort {
+    settings: Arc<PortSettings>,
+    router: watch::Sender<Option<Router>>,
+}
+
+impl AdminPort {
+    /// Serves `listener` until the process exits. Until [`Self::open`], it only serves `/drives`.
+    ///
+    /// # Errors
+    /// If the listener cannot be used.
+    pub fn start(
+        listener: std::net::TcpListener,
+        config: &Config,
+        drives: Option<DriveSender>,
+    ) -> std::io::Result<Self> {
+        listener.set_nonblocking(true)?;
+        let settings = Arc::new(PortSettings { name: config.admin_name.clone(), drives });
+        let (listener, router) = (tokio::net::TcpListener::from_std(listener)?, watch::Sender::default());
+        tokio::spawn(serve(
+            listener,
+            transport::AdminCertificate::new(config),
+            settings.clone(),
+            router.subscribe(),
+        ));
+        Ok(Self { settings, router })
+    }
+
+    /// Serves all routes from now on. Only the first call has an effect.
+    pub fn open(&self, info: impl FnOnce() -> ServerInfo) {
+        if self.router.borrow().is_none() {
+            let (info, settings) = (info(), self.settings.clone());
+            let state = AdminState { queries: CoreQueries::new(info.data_cores.clone()), info, settings };
+            self.router.send_replace(Some(router(Arc::new(state))));
+        }
+    }
 }
 
 type Shared = State<Arc<AdminState>>;
@@ -137,6 +194,7 @@ fn router(state: Arc<AdminState>) -> Router {
         .route("/backup", command(post(backup::begin)))
         .route("/backup/renew", command(post(backup::renew)))
         .route("/backup/end", command(post(backup::end)))
+        .route("/drives/{change}", command(post(drives::change)))
         .route("/debug/flame", command(get(debug::flame)))
         .route("/debug/latency", command(get(debug::latency)));
     let statistics = Router::new()
@@ -146,6 +204,7 @@ fn router(state: Arc<AdminState>) -> Router {
         .route("/metrics/prometheus", get(routes::metrics))
         .route_layer(from_fn_with_state(state.clone(), access::require_metrics_token));
     Router::new()
+        .route("/drives", get(drives::list))
         .route("/health", get(routes::health))
         .route("/scrub", get(routes::scrub_status))
         .route("/wait", get(routes::wait))
@@ -155,17 +214,20 @@ fn router(state: Arc<AdminState>) -> Router {
         .fallback(async || {
             text(
                 StatusCode::NOT_FOUND,
-                "unknown route; available: /cluster/status, /debug/flame, /debug/latency, /health, /metrics, /scrub, /wait",
+                "unknown route; available: /cluster/status, /debug/flame, /debug/latency, /drives, /health, /metrics, /scrub, /wait",
             )
         })
         .layer(from_fn_with_state(state.clone(), access::authorize))
         .with_state(state)
 }
 
-/// Serves the admin port until the process exits.
-pub async fn serve(listener: tokio::net::TcpListener, cores: Cores, info: ServerInfo) {
-    let mut certificate = info.certificate.clone();
-    let router = router(Arc::new(AdminState { queries: CoreQueries::new(cores), info }));
+async fn serve(
+    listener: tokio::net::TcpListener,
+    mut certificate: transport::AdminCertificate,
+    settings: Arc<PortSettings>,
+    router: watch::Receiver<Option<Router>>,
+) {
+    let waits_until = tokio::time::Instant::now() + STARTUP_WAIT;
     let mut limiter = ConnectionLimiter::default();
     loop {
         let Ok((stream, peer)) = listener.accept().await else {
@@ -178,17 +240,40 @@ pub async fn serve(listener: tokio::net::TcpListener, cores: Cores, info: Server
         let is_local = address.is_loopback()
             || stream.local_addr().is_ok_and(|local| local.ip().to_canonical() == address);
         let exemption = EvictionExemption::default();
-        let (client, router) = (
-            Client { is_local, is_delegated: false, address, exemption: exemption.clone() },
-            TowerToHyperService::new(router.clone()),
-        );
+        let client = Client { is_local, is_delegated: false, address, exemption: exemption.clone() };
+        let (settings, router) = (settings.clone(), router.clone());
         let respond = move |mut request: Request<Incoming>| {
             request.extensions_mut().insert(client.clone());
-            let response = router.call(request);
-            async move { response.await.into_response() }
+            let (settings, mut router) = (settings.clone(), router.clone());
+            async move {
+                let opened = tokio::time::timeout_at(waits_until, router.wait_for(Option::is_some));
+                let router = opened.await.ok().and_then(|router| router.ok()?.clone());
+                match router {
+                    Some(router) => TowerToHyperService::new(router).call(request).await.into_response(),
+                    None => respond_while_starting(&settings, request.map(drop), is_local).await,
+                }
+            }
         };
         let connection = transport::serve_connection(stream, certificate.current(), respond);
         limiter.add(address, tokio::spawn(connection).abort_handle(), exemption);
+    }
+}
+
+/// Responds before any node serves. Only a local client can then see and change the drives.
+async fn respond_while_starting(settings: &PortSettings, request: Request<()>, is_local: bool) -> Response {
+    let is_trusted = is_local && access::may_be_local(&request, settings.name.as_deref());
+    let message = "the server is still starting; its log shows what it is waiting for";
+    match &settings.drives {
+        Some(drives) if is_trusted && request.uri().path() == "/drives" => {
+            json(StatusCode::OK, &drives.list().await)
+        }
+        Some(drives)
+            if is_trusted && request.method() == "POST" && request.uri().path().starts_with("/drives/") =>
+        {
+            drives::change_while_starting(drives, &request).await
+        }
+        Some(_) => text(StatusCode::SERVICE_UNAVAILABLE, &format!("{message}\n{}", drives::RECOVERY_HINT)),
+        None => text(StatusCode::SERVICE_UNAVAILABLE, message),
     }
 }
 
@@ -199,7 +284,8 @@ async fn cluster_request(
     Extension(Signature(signed)): Extension<Signature>,
     request: Request,
 ) -> Response {
-    let (request, cluster) = (request.map(drop), state.info.cluster.as_ref());
+    let Some(node) = state.best_node() else { return drives::none_running() };
+    let (request, cluster) = (request.map(drop), node.cluster.as_ref());
     let (status, content_type, body) = if request.uri().path().starts_with(locks::PATH) {
         locks::handle(&request, cluster, &state.queries.cores, client.address, &client.exemption).await
     } else {

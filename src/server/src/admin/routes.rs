@@ -1,6 +1,6 @@
 //! The admin routes for health, statistics, scrubbing and write receipts.
 
-use std::sync::atomic::Ordering;
+use std::{collections::BTreeSet, path::PathBuf, sync::atomic::Ordering};
 
 use axum::{
     extract::State,
@@ -8,49 +8,61 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use serde_json::{Value, json};
+use stria_api::drives::{DriveState, DriveStatus};
 use stria_gateway::{
-    context::cores::Flushed,
+    context::{DriveName, shards::Flushed},
     handlers::receipt::Receipt,
     telemetry::{
         metrics,
-        metrics::{CoreReport, Exposition, VolumeSpace, exposition::CONTENT_TYPE},
+        metrics::{CorruptionReport, Exposition, ShardReport, VolumeSpace, exposition::CONTENT_TYPE},
         sample::sample,
     },
 };
 use stria_meta::Bucket;
 use stria_node::{Pass, describe};
-use stria_store::Corruption;
 
-use super::{AdminState, ClusterHandle, Shared, cluster, json, text};
+use super::{AdminState, Shared, cluster, drives, json, text};
 
-/// `GET /health`. Returns 503 during startup and shutdown, and whenever the operator's attention is
-/// needed. Responds within twice the timeout of a core query, even if a core hangs.
+/// `GET /health`. Returns 503 during startup and shutdown, and whenever the host cannot serve or
+/// its only drive needs attention. One of several drives only degrades it. Responds within twice
+/// the timeout of a core query, even if a core hangs.
 pub(super) async fn health(State(state): Shared) -> Response {
     let (info, reports) = (&state.info, state.queries.reports().await);
-    let cores = |test: fn(&CoreReport) -> bool| -> Vec<u16> {
-        reports.iter().filter(|report| test(report)).map(|report| report.core).collect()
+    let cores = |test: fn(&ShardReport) -> bool| -> BTreeSet<u16> {
+        metrics::shards(&reports).filter(|shard| test(shard)).map(|shard| shard.core).collect()
     };
-    let responding = cores(|_| true);
-    let hung: Vec<u16> = (0..info.cores).filter(|core| !responding.contains(core)).collect();
-    let failed = cores(|report| report.store.failed);
-    let missing = cores(|report| report.store.absent);
-    let loading = cores(|report| report.store.is_starting);
-    let full = cores(|report| report.store.full_volumes > 0);
-    let needing_repair: u64 = reports.iter().map(|report| report.store.needs_repair).sum();
-    let is_metadata_lost = info.is_database_lost.load(Ordering::Relaxed);
+    let hung: Vec<u16> =
+        (0..info.cores).filter(|core| reports.iter().all(|report| report.core != *core)).collect();
+    let failed = cores(|shard| shard.store.failed);
+    let missing = cores(|shard| shard.store.absent);
+    let loading = cores(|shard| shard.store.is_starting && shard.drive.is_none());
+    let full = cores(|shard| shard.store.full_volumes > 0);
+    let needing_repair: u64 = metrics::shards(&reports).map(|shard| shard.store.needs_repair).sum();
+    let is_metadata_lost = state.is_metadata_lost();
+    let drives = match &state.settings.drives {
+        Some(drives) => Some(DriveHealth::of(drives.local_status().await)),
+        None => None,
+    };
+    let has_failed = !failed.is_empty() || is_metadata_lost;
+    let is_degraded = has_failed
+        || needing_repair > 0
+        || !missing.is_empty()
+        || drives.as_ref().is_some_and(|it| !it.down.is_empty());
     // The first matching state wins. "stopping" comes first, because load balancers rely on it.
-    let problems = [
+    let outages = [
         ("stopping", info.is_stopping.load(Ordering::Relaxed)),
-        ("partitioned", info.cluster.as_ref().is_some_and(ClusterHandle::is_partitioned)),
+        ("starting", !info.is_ready.load(Ordering::Relaxed)),
+        ("partitioned", !info.lease.is_worth_waiting_for()),
         ("wrong clock", stria_peer::clock::is_wrong()),
-        ("failing", !hung.is_empty() || !failed.is_empty() || is_metadata_lost),
+        ("failing", !hung.is_empty() || has_failed && drives.is_none()),
         ("starting", !loading.is_empty()),
-        ("degraded", needing_repair > 0 || !missing.is_empty()),
-        ("full", !full.is_empty()),
     ];
-    let problem = problems.into_iter().find_map(|(name, applies)| applies.then_some(name));
-    let body = json!({
-        "status": problem.unwrap_or("ok"),
+    let first =
+        |states: &[(&'static str, bool)]| states.iter().find_map(|(name, applies)| applies.then_some(*name));
+    let (outage, problem) =
+        (first(&outages), first(&[("degraded", is_degraded), ("full", !full.is_empty())]));
+    let mut body = json!({
+        "status": outage.or(problem).unwrap_or("ok"),
         "version": env!("CARGO_PKG_VERSION"),
         "pid": std::process::id(),
         "s3": info.s3,
@@ -66,7 +78,25 @@ pub(super) async fn health(State(state): Shared) -> Response {
         "root_keys_missing": info.missing_root_keys,
         "sync": info.sync,
     });
-    json(if problem.is_some() { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::OK }, &body)
+    if let Some(DriveHealth { up, down }) = &drives {
+        (body["drives_up"], body["drives_down"]) = (json!(up), json!(down));
+    }
+    let is_healthy = outage.is_none() && (problem.is_none() || drives.is_some());
+    json(if is_healthy { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }, &body)
+}
+
+/// The drives of a host with several, except for those that have been removed.
+struct DriveHealth {
+    up: usize,
+    down: Vec<PathBuf>,
+}
+
+impl DriveHealth {
+    fn of(drives: Vec<DriveStatus>) -> Self {
+        let drives = drives.into_iter().filter(|drive| drive.state != DriveState::Removed);
+        let (up, down): (Vec<_>, Vec<_>) = drives.partition(|drive| drive.state == DriveState::Up);
+        Self { up: up.len(), down: down.into_iter().filter_map(|drive| drive.path).collect() }
+    }
 }
 
 /// `GET /wait?lsn=RECEIPT`: waits until the write of a receipt is durable.
@@ -85,7 +115,8 @@ pub(super) async fn wait(State(state): Shared, uri: Uri) -> Response {
             "the server has restarted since this write; read the object to see whether it survived",
         );
     }
-    match state.queries.cores.flush_through(&receipt.frames).await {
+    let Some(node) = state.best_node() else { return drives::none_running() };
+    match node.shards.flush_through(&receipt.frames).await {
         Flushed::Durable => text(StatusCode::OK, "durable"),
         Flushed::Failed => {
             text(StatusCode::INTERNAL_SERVER_ERROR, "WAL failure: the write may or may not be durable")
@@ -106,16 +137,19 @@ pub(super) async fn start_deep_scrub(State(state): Shared) -> Response {
 }
 
 async fn start_scrub(state: &AdminState, pass: Pass) -> Response {
-    state.info.scrub_metadata.notify_one();
-    state.queries.cores.scrub(pass).await;
+    let nodes = state.info.nodes.borrow().clone();
+    for node in nodes {
+        node.scrub_metadata.notify_one();
+        node.shards.run(move |shard| async move { shard.maintenance.request_scrub(pass) }).await;
+    }
     text(StatusCode::ACCEPTED, "started; `stria scrub` shows its progress")
 }
 
-/// `GET /scrub`: the scrub options, each core's progress, and the known corruptions.
+/// `GET /scrub`: the scrub options, each shard's progress, and the known corruptions.
 pub(super) async fn scrub_status(State(state): Shared) -> Response {
-    let progress = |report: &CoreReport| {
+    let progress = |report: &ShardReport| {
         let scrub = &report.store.scrub;
-        json!({
+        let fields = json!({
             "core": report.core,
             "bytes_verified": scrub.bytes,
             "bytes_of_pass": scrub.pass_bytes,
@@ -129,17 +163,26 @@ pub(super) async fn scrub_status(State(state): Shared) -> Response {
             "writes_read_back": scrub.read_back,
             "corruptions_unrepaired": scrub.open,
             "read_only": report.store.needs_repair,
-        })
+        });
+        with_drive(fields, report.drive.as_deref())
     };
     let mut body = json!(state.info.scrub);
-    body["cores"] = state.queries.reports().await.iter().map(progress).collect();
+    body["cores"] = metrics::shards(&state.queries.reports().await).map(progress).collect();
     body["corruptions"] = state.queries.corruptions().await.iter().map(corruption_json).collect();
-    body["metadata_lost"] = state.info.is_database_lost.load(Ordering::Relaxed).into();
+    body["metadata_lost"] = state.is_metadata_lost().into();
     json(StatusCode::OK, &body)
 }
 
-fn corruption_json(corruption: &Corruption) -> Value {
-    json!({
+/// Adds the path and the node of one of several drives to a JSON object.
+fn with_drive(mut fields: Value, drive: Option<&DriveName>) -> Value {
+    if let Some(drive) = drive {
+        (fields["drive"], fields["node"]) = (json!(drive.path), json!(drive.node.0));
+    }
+    fields
+}
+
+fn corruption_json(CorruptionReport { drive, corruption }: &CorruptionReport) -> Value {
+    let fields = json!({
         "kind": corruption.kind.name(),
         "volume": corruption.volume.0,
         "offset": corruption.offset,
@@ -148,20 +191,30 @@ fn corruption_json(corruption: &Corruption) -> Value {
         "repaired": corruption.is_repaired,
         "found_ms": corruption.found_ms,
         "text": describe(corruption),
-    })
+    });
+    with_drive(fields, drive.as_deref())
 }
 
 /// `GET /top`: a sample of all counters and hot keys, for `stria top`.
 pub(super) async fn top(State(state): Shared) -> Response {
     let (reports, hot_spots) = (state.queries.reports().await, state.queries.cores.hot_spots().await);
-    json(StatusCode::OK, &sample(state.info.started.elapsed().as_secs_f64(), &reports, hot_spots))
+    let uptime_s = state.info.started.elapsed().as_secs_f64();
+    let drives = match &state.settings.drives {
+        Some(drives) => drives.local_status().await,
+        None => Vec::new(),
+    };
+    json(StatusCode::OK, &sample(uptime_s, &reports, drives, hot_spots))
 }
 
 /// `GET /usage`: the space usage of volumes and buckets.
 pub(super) async fn usage(State(state): Shared) -> Response {
     let (reports, buckets) = (state.queries.reports().await, state.queries.buckets().await);
-    let volume =
-        |it: VolumeSpace| json!({ "volume": it.volume, "bytes": it.bytes, "free_bytes": it.free_bytes });
+    let volume = |it: VolumeSpace| {
+        with_drive(
+            json!({ "volume": it.volume, "bytes": it.bytes, "free_bytes": it.free_bytes }),
+            it.drive.as_deref(),
+        )
+    };
     let bucket = |(bucket, (objects, bytes)): (&Bucket, (u64, u64))| {
         let quota = bucket.quota.unwrap_or_default();
         let quota = json!({ "bytes": quota.bytes, "objects": quota.objects });
@@ -178,18 +231,33 @@ pub(super) async fn usage(State(state): Shared) -> Response {
 pub(super) async fn metrics(State(state): Shared) -> Response {
     let (info, reports, mut out) = (&state.info, state.queries.reports().await, Exposition::default());
     metrics::cores(&mut out, &reports);
+    metrics::storage(&mut out, &reports);
     metrics::queues(&mut out, &reports);
     metrics::traffic(&mut out, &reports);
     metrics::host(&mut out);
     metrics::outbox::write(&mut out, &reports);
-    let file_systems: Vec<_> =
-        info.watched.iter().filter_map(|file| Some((file.path(), file.space()?))).collect();
+    let nodes = info.nodes.borrow().clone();
+    let file_systems = nodes.iter().flat_map(|node| node.file_systems.iter());
+    let file_systems: Vec<_> = file_systems.filter_map(|it| Some((it.path.as_path(), it.bytes()?))).collect();
     metrics::node(&mut out, info.memory_bytes, &file_systems, &info.logs);
-    if let Some(cluster) = &info.cluster {
+    if let Some(drives) = &state.settings.drives {
+        let drives = drives.local_status().await;
+        let family = out.gauge("stria_drive_up", "1 if the drive serves requests.");
+        for drive in drives.into_iter().filter(|drive| drive.state != DriveState::Removed) {
+            let (path, node) = (drive.path.unwrap_or_default(), drive.node.map(|node| node.to_string()));
+            family.add(
+                &[("drive", &path.display()), ("node", &node.unwrap_or_default())],
+                drive.state == DriveState::Up,
+            );
+        }
+    }
+    if let Some(cluster) = &state.best_node().and_then(|node| node.cluster) {
         metrics::cluster(&mut out, &cluster::cluster_status(cluster), cluster.raft.applied());
     }
     // Bucket usage is correct only if every core has responded and has loaded its entire index.
-    if reports.len() == usize::from(info.cores) && !reports.iter().any(|report| report.store.is_starting) {
+    if reports.len() == usize::from(info.cores)
+        && !metrics::shards(&reports).any(|shard| shard.store.is_starting && shard.drive.is_none())
+    {
         metrics::buckets(&mut out, &state.queries.buckets().await);
     }
     ([(header::CONTENT_TYPE, CONTENT_TYPE)], out.into_text()).into_response()

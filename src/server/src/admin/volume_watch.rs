@@ -2,26 +2,30 @@
 //! unmounted or unplugged keeps accepting writes while it is open, but these writes do not survive
 //! a restart.
 //!
-//! A lost file stays lost until a restart. A single failed check is tolerated. Runs on the control
-//! thread and on blocking threads, which may hang on a drive.
+//! A lost file stays lost until its node restarts. A single failed check is tolerated. Runs on the
+//! control thread and on blocking threads, which may hang on a drive.
 
 use std::{
+    convert::Infallible,
     fs::Metadata,
     io,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicU64, Ordering},
     },
     time::Duration,
 };
 
 use stria_base::VolumeId;
 use stria_datadir::{DeviceReader, volumes::VolumePath};
-use stria_gateway::context::cores::Cores;
 
-/// Pause between two checks of the files. A file that is not found by two checks in a row is lost.
+use super::RunningNode;
+
+/// A file is lost once this many checks in a row have failed.
+const FAILURES_MAX: u8 = 2;
+/// Pause between two checks of the files.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// A warning is logged if a check takes longer than this.
 const HANG_TIMEOUT: Duration = Duration::from_secs(20);
@@ -38,8 +42,24 @@ pub struct WatchedFile {
     reader: DeviceReader,
     /// Offsets that are read to see whether the drive still answers.
     probes: Vec<u64>,
-    /// Free and total bytes of the file's file system at the last check; both 0 if unknown.
-    space: [AtomicU64; 2],
+    space: Arc<FileSystemSpace>,
+}
+
+/// The space of the file system that holds a file, as of the last check.
+pub struct FileSystemSpace {
+    /// The path of the file.
+    pub path: PathBuf,
+    /// Free and total bytes; both 0 if unknown.
+    bytes: [AtomicU64; 2],
+}
+
+impl FileSystemSpace {
+    /// Returns the free and total bytes; `None` for a device.
+    #[must_use]
+    pub fn bytes(&self) -> Option<(u64, u64)> {
+        let [free, all] = self.bytes.each_ref().map(|bytes| bytes.load(Ordering::Relaxed));
+        (all > 0).then_some((free, all))
+    }
 }
 
 /// The way in which a volume or the metadata database was lost.
@@ -82,23 +102,16 @@ impl WatchedFile {
         {
             tracing::warn!(device = %path.display(), %error, "cannot read the volume label; I/O will not resume after a lost connection");
         }
-        let watched = Self { volume, path, reader, probes, space: Default::default() };
+        let space = Arc::new(FileSystemSpace { path: path.clone(), bytes: Default::default() });
+        let watched = Self { volume, path, reader, probes, space };
         watched.update_space();
         Some(watched)
     }
 
-    /// Path of the file or device.
+    /// Returns the space of the file's file system, which each check updates.
     #[must_use]
-    pub fn path(&self) -> &Path {
-        &self.path
-    }
-
-    /// Returns the free and total bytes of the file's file system at the last check; `None` for a
-    /// device.
-    #[must_use]
-    pub fn space(&self) -> Option<(u64, u64)> {
-        let [free, all] = self.space.each_ref().map(|bytes| bytes.load(Ordering::Relaxed));
-        (all > 0).then_some((free, all))
+    pub fn file_system(&self) -> Arc<FileSystemSpace> {
+        self.space.clone()
     }
 
     /// Updates the file system statistics. They do not apply to a device.
@@ -107,8 +120,8 @@ impl WatchedFile {
             && file.metadata().is_ok_and(|found| found.is_file())
             && let Ok((free, all)) = stria_runtime::file_system_bytes(file)
         {
-            self.space[0].store(free, Ordering::Relaxed);
-            self.space[1].store(all, Ordering::Relaxed);
+            self.space.bytes[0].store(free, Ordering::Relaxed);
+            self.space.bytes[1].store(all, Ordering::Relaxed);
         }
     }
 
@@ -155,40 +168,49 @@ impl WatchedFile {
     }
 }
 
-/// Checks all files periodically, and reports lost volumes to the cores.
-pub async fn run(watched: Arc<Vec<WatchedFile>>, cores: Cores, is_database_lost: Arc<AtomicBool>) {
-    let mut missed = vec![false; watched.len()];
-    let mut lost = vec![false; watched.len()];
+/// Checks the files of `node` periodically, and reports their loss to it. Calls `on_checked` after
+/// each round.
+pub async fn run(watched: Arc<Vec<WatchedFile>>, node: &RunningNode, on_checked: impl Fn()) -> Infallible {
+    // The number of consecutive checks that each file has failed, up to its loss.
+    let mut failures = vec![0; watched.len()];
     loop {
         tokio::time::sleep(LOOK_INTERVAL).await;
-        for nth in (0..watched.len()).filter(|nth| !lost[*nth]).collect::<Vec<_>>() {
-            let all = watched.clone();
-            let mut check = tokio::task::spawn_blocking(move || all[nth].check());
-            let looked = match tokio::time::timeout(HANG_TIMEOUT, &mut check).await {
-                Ok(looked) => looked,
-                Err(_) => {
-                    tracing::error!(
-                        "{} has not responded for {HANG_TIMEOUT:?}; check its drive",
-                        watched[nth].path.display()
-                    );
-                    check.await
+        let remaining = Vec::from_iter((0..watched.len()).filter(|nth| failures[*nth] < FAILURES_MAX));
+        for (nth, loss) in check_all(&watched, remaining).await {
+            failures[nth] = if loss.is_some() { failures[nth] + 1 } else { 0 };
+            let Some(loss) = loss.filter(|_| failures[nth] == FAILURES_MAX) else { continue };
+            match &node.drive {
+                Some(drive) => {
+                    tracing::error!(%drive, file = %watched[nth].path.display(), %loss, "a file of the drive is lost")
                 }
-            };
-            let Ok(Some(loss)) = looked else {
-                missed[nth] = false;
-                continue;
-            };
-            if !std::mem::replace(&mut missed[nth], true) {
-                continue;
+                None => watched[nth].report(&loss),
             }
-            lost[nth] = true;
-            watched[nth].report(&loss);
             match watched[nth].volume {
-                Some(volume) => cores.lose(volume).await,
-                None => is_database_lost.store(true, Ordering::Relaxed),
+                Some(volume) => {
+                    drop(node.shards.run(move |shard| async move { shard.store().lose(volume) }).await)
+                }
+                None => node.is_database_lost.store(true, Ordering::Relaxed),
             }
         }
+        on_checked();
     }
+}
+
+/// Checks the files with the indexes `selected` on a blocking thread.
+async fn check_all(watched: &Arc<Vec<WatchedFile>>, selected: Vec<usize>) -> Vec<(usize, Option<Loss>)> {
+    let files = watched.clone();
+    let mut check = tokio::task::spawn_blocking(move || {
+        selected.into_iter().map(|nth| (nth, files[nth].check())).collect()
+    });
+    let checked = match tokio::time::timeout(HANG_TIMEOUT, &mut check).await {
+        Ok(checked) => checked,
+        Err(_) => {
+            let paths: Vec<_> = watched.iter().map(|file| &file.path).collect();
+            tracing::error!(?paths, "a file has not responded for {HANG_TIMEOUT:?}; check its drive");
+            check.await
+        }
+    };
+    checked.unwrap_or_default()
 }
 
 #[cfg(test)]

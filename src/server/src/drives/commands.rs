@@ -1,35 +1,43 @@
 //! Lists, adds, removes and replaces drives, and keeps the cluster map in step with the drives.
 //!
 //! A replacement has two steps. The new drive is formatted with a record that names the node it
-//! replaces. Once the new node is up, [`DriveServer::reconcile`] starts the removal of the old one.
-//! A crash between the steps therefore only delays the second.
+//! replaces. Once the new node is up, [`DriveManager::reconcile`] starts the removal of the old
+//! one. A crash between the steps therefore only delays the second.
 
 use std::{rc::Rc, time::Duration};
 
 use stria_api::{
-    client,
     cluster::NodeRole,
     drives::{DriveState, DriveStatus, Member, Membership},
 };
-use stria_datadir::drives::{
-    DriveSpec, InventoryError, NODE_ID_STRIDE, inventory,
-    inventory::{NodeDrives, seed_address},
-    record::DriveRecord,
+use stria_base::Credentials;
+use stria_datadir::{
+    drives::{
+        DriveSpec, InventoryError, NODE_ID_STRIDE,
+        inventory::{self, NodeDrive},
+        record::DriveRecord,
+    },
+    read_credentials,
 };
-use tokio::{
-    task::{spawn_blocking, spawn_local},
-    time::{sleep, timeout},
-};
+use stria_meta::{Command, Consensus};
+use stria_placement::{MapChange, NodeId, NodeState};
+use tokio::{sync::mpsc, task::spawn_local, time::sleep};
 
-use super::{DriveError, DriveServer, client::NodeRequest, node::DriveNode};
-use crate::serve::ports::bind;
+use super::{DriveError, DriveManager, node::DriveNode};
+use crate::{
+    admin::{
+        ClusterHandle,
+        cluster::membership,
+        drives::{DriveChange, DriveRequest},
+    },
+    serve::{blocking, check_budget},
+};
 
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
-const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(5);
-/// A node that has failed this often in a row is marked out without the usual delay.
-const FAILURES_BEFORE_OUT: u32 = 3;
 
-fn refused<T>(message: impl Into<String>) -> Result<T, DriveError> {
+pub(super) const NO_QUORUM: &str = "the cluster has no Raft quorum\nhint: bring back the drives that are down; if they are lost for good, see `stria cluster recover`";
+
+pub(super) fn refused<T>(message: impl Into<String>) -> Result<T, DriveError> {
     Err(DriveError::Refused(message.into()))
 }
 
@@ -50,63 +58,90 @@ fn check_not_needed(member: &Member) -> Result<(), DriveError> {
     ))
 }
 
-impl DriveServer {
-    /// Returns the current membership, from the first node that has a quorum.
-    async fn membership(&self) -> Result<Membership, DriveError> {
-        let request = NodeRequest::get("/cluster/membership");
-        for admin in
-            self.nodes().iter().filter(|node| node.can_serve()).filter_map(|node| node.admin()).take(2)
-        {
-            if let Ok(Ok(response)) = timeout(MEMBERSHIP_TIMEOUT, request.send(admin)).await
-                && let Ok(membership) = serde_json::from_slice(&response.body)
-            {
-                return Ok(membership);
-            }
+impl DriveManager {
+    /// Serves the requests of the admin port. A change finishes even if its client disconnects.
+    pub(super) async fn serve_requests(self: Rc<Self>, mut requests: mpsc::Receiver<DriveRequest>) {
+        while let Some(request) = requests.recv().await {
+            let this = self.clone();
+            spawn_local(async move {
+                match request {
+                    DriveRequest::LocalStatus(reply) => drop(reply.send(this.local_drives())),
+                    DriveRequest::List(reply) => drop(reply.send(this.list().await)),
+                    DriveRequest::RootCredentials(reply) => drop(reply.send(this.root_credentials().await)),
+                    DriveRequest::Change { change, drive, node, reply } => {
+                        drop(
+                            reply.send(
+                                this.change(change, drive, node).await.map_err(|error| error.to_string()),
+                            ),
+                        );
+                    }
+                }
+            });
         }
-        refused(
-            "the cluster has no Raft quorum\nhint: bring back the drives that are down; if they are lost for good, see `stria cluster recover`",
-        )
     }
 
-    /// Executes the admin command `verb` for `node`, as root.
-    async fn change_node(&self, node: u16, verb: &str) -> Result<(), DriveError> {
-        let admin = self.nodes().iter().find(|node| node.can_serve()).and_then(|node| node.admin());
-        let (Some(admin), Some((root, _))) = (admin, self.root.get().cloned()) else {
+    async fn change(
+        &self,
+        change: DriveChange,
+        drive: Option<DriveSpec>,
+        node: Option<u16>,
+    ) -> Result<String, DriveError> {
+        let _changing = self.changing.lock().await;
+        let is_addition = matches!(change, DriveChange::Add);
+        let membership = match self.membership().await {
+            Ok(membership) if is_addition || !self.is_broken_mirror(&membership) => membership,
+            Err(error) if is_addition => return Err(error),
+            _ => return self.change_mirror(change, drive, node).await,
+        };
+        match (change, drive) {
+            (DriveChange::Remove, drive) => self.remove(drive.as_ref(), node, &membership).await,
+            (DriveChange::Add, Some(drive)) => self.add(drive, &membership).await,
+            (DriveChange::Replace, Some(drive)) => self.replace(drive, node, &membership).await,
+            (_, None) => refused("no drive is given\nhint: name its directory"),
+        }
+    }
+
+    pub(super) fn cluster(&self) -> Option<ClusterHandle> {
+        self.host.cluster_without(NodeId::default())
+    }
+
+    /// Returns the current membership, which needs a Raft quorum.
+    pub(super) async fn membership(&self) -> Result<Membership, DriveError> {
+        let confirmed =
+            async { membership::confirmed(&self.cluster()?, |node| self.host.has_stopped(node)).await };
+        confirmed.await.map_or_else(|| refused(NO_QUORUM), Ok)
+    }
+
+    async fn set_state(&self, node: u16, state: NodeState) -> Result<(), DriveError> {
+        let Some(cluster) = self.cluster() else {
             return refused("no drive is serving\nhint: see `stria drive list`");
         };
-        let path = format!("/cluster/nodes/{node}/{verb}");
-        let response = spawn_blocking(move || client::request_signed(admin, "POST", &path, &root)).await;
-        match response.map_err(std::io::Error::from)? {
-            Ok((200..300, _)) => Ok(()),
-            Ok((_, reason)) => refused(reason.trim_end()),
-            Err(error) => refused(error.to_string()),
-        }
+        let proposed = cluster.raft.propose(Command::Cluster(MapChange::SetState(NodeId(node), state))).await;
+        proposed.map(drop).or_else(|error| refused(error.to_string()))
     }
 
-    /// Returns the drives as the supervisor alone knows them.
+    /// Returns the drives as the host alone knows them.
     pub(super) fn local_drives(&self) -> Vec<DriveStatus> {
-        let status = |spec: &DriveSpec, node, (state, problem)| DriveStatus {
+        let status = |spec: &DriveSpec, (state, problem)| DriveStatus {
             path: Some(spec.directory.clone()),
             device: spec.device.clone(),
-            node,
             state,
             problem,
             ..DriveStatus::default()
         };
-        let mut drives = Vec::new();
-        for node in self.nodes() {
-            let pid = node.with_process(|process| process.pid());
-            let of_node = |spec| DriveStatus { pid, ..status(spec, Some(node.id()), node.condition()) };
-            drives.extend(node.drives.drives.iter().map(of_node));
-        }
+        let of_node = |node: &Rc<DriveNode>| DriveStatus {
+            node: Some(node.id()),
+            pid: node.metadata_pid(),
+            ..status(&node.drive.spec, node.condition())
+        };
         let idle = self.idle.borrow();
-        drives.extend(idle.iter().map(|it| status(&it.spec, it.node, (it.state, Some(it.problem.clone())))));
-        drives
+        let idle = idle.iter().map(|it| status(&it.spec, (it.state, Some(it.problem.clone()))));
+        self.nodes().iter().map(of_node).chain(idle).collect()
     }
 
     /// Returns the members that belong to this server and are on none of its drives.
     fn missing_members<'a>(&self, membership: &'a Membership) -> Vec<&'a Member> {
-        let (drives, server_id) = (self.local_drives(), self.nodes()[0].drives.record.server_id());
+        let (drives, server_id) = (self.local_drives(), self.nodes()[0].drive.record.server_id());
         let is_missing = |member: &&Member| {
             member.node % NODE_ID_STRIDE == server_id
                 && member.state != NodeRole::Removed
@@ -116,7 +151,7 @@ impl DriveServer {
     }
 
     /// Returns all drives, with their state in the cluster if it has a quorum.
-    pub(super) async fn list(&self) -> Vec<DriveStatus> {
+    async fn list(&self) -> Vec<DriveStatus> {
         let (membership, mut drives) = (self.membership().await.unwrap_or_default(), self.local_drives());
         let missing = |member: &Member| DriveStatus {
             node: Some(member.node),
@@ -139,49 +174,53 @@ impl DriveServer {
         drives
     }
 
-    /// Returns the nodes that the given directories belong or belonged to.
-    fn nodes_at(&self, specs: &[DriveSpec]) -> Vec<u16> {
-        let is_given =
-            |drive: &DriveStatus| specs.iter().any(|spec| Some(&spec.directory) == drive.path.as_ref());
-        let mut nodes: Vec<u16> =
-            self.local_drives().into_iter().filter(is_given).filter_map(|it| it.node).collect();
-        nodes.dedup();
-        nodes
+    /// Returns the node that a directory belongs or belonged to.
+    pub(super) fn node_at(&self, spec: &DriveSpec) -> Option<u16> {
+        self.nodes().iter().find(|node| node.drive.spec.directory == spec.directory).map(|node| node.id())
     }
 
-    /// Formats empty drives as a new node, and starts it.
-    pub(super) async fn add(self: &Rc<Self>, specs: Vec<DriveSpec>) -> Result<String, DriveError> {
-        let _changing = self.changing.lock().await;
-        let membership = self.membership().await?;
-        let is_member = |node: &u16| membership.node(*node).is_some_and(stays);
-        if let Some(node) = self.nodes_at(&specs).into_iter().find(is_member) {
+    /// Whether a directory is among the server's drives, with or without a node.
+    pub(super) fn is_known(&self, spec: &DriveSpec) -> bool {
+        self.local_drives().iter().any(|it| it.path.as_ref() == Some(&spec.directory))
+    }
+
+    /// Returns the root credentials that the options give, or else those on a starting drive.
+    async fn root_credentials(&self) -> Option<Credentials> {
+        if let Some(given) = self.host.config.given_root_credentials() {
+            return Some(given);
+        }
+        let working = self.nodes().into_iter().filter(|node| node.condition().0 != DriveState::Failed);
+        let paths = Vec::from_iter(working.map(|node| node.drive.spec.directory.clone()));
+        blocking(move || paths.iter().find_map(|path| read_credentials(path).ok()?)).await
+    }
+
+    /// Formats an empty drive as a new node, and starts it.
+    async fn add(&self, spec: DriveSpec, membership: &Membership) -> Result<String, DriveError> {
+        if let Some(node) = self.node_at(&spec).filter(|node| membership.node(*node).is_some_and(stays)) {
             return refused(format!(
                 "this is the drive of node {node}\nhint: if it has failed and was swapped, use `stria drive replace`"
             ));
         }
-        self.start_new_node(specs, &membership, None).await
+        self.start_new_node(spec, membership, None).await
     }
 
-    /// Formats empty drives as a new node that takes the place of a failed one.
-    pub(super) async fn replace(
-        self: &Rc<Self>,
-        specs: Vec<DriveSpec>,
+    /// Formats an empty drive as a new node that takes the place of a failed one.
+    async fn replace(
+        &self,
+        spec: DriveSpec,
         node: Option<u16>,
+        membership: &Membership,
     ) -> Result<String, DriveError> {
-        let _changing = self.changing.lock().await;
-        let membership = self.membership().await?;
-        let mut candidates = node.map_or_else(|| self.nodes_at(&specs), |node| vec![node]);
+        let mut candidates = Vec::from_iter(node.or_else(|| self.node_at(&spec)));
         let is_removed = |id: &u16| membership.node(*id).is_some_and(|old| old.state == NodeRole::Removed);
         if candidates.is_empty() {
-            let is_replaced = |id| self.nodes().iter().any(|node| node.drives.record.replaces == Some(id));
-            let missing = self.missing_members(&membership).into_iter().filter(|member| stays(member));
+            let is_replaced = |id| self.nodes().iter().any(|node| node.drive.record.replaces == Some(id));
+            let missing = self.missing_members(membership).into_iter().filter(|member| stays(member));
             candidates = missing.map(|member| member.node).filter(|id| !is_replaced(*id)).collect();
         }
-        let is_known =
-            |spec: &DriveSpec| self.local_drives().iter().any(|it| it.path.as_ref() == Some(&spec.directory));
-        if candidates.iter().all(is_removed) && specs.iter().all(is_known) {
+        if candidates.iter().all(is_removed) && self.is_known(&spec) {
             // The failed node was removed or given up before its drive was swapped.
-            return self.start_new_node(specs, &membership, None).await;
+            return self.start_new_node(spec, membership, None).await;
         }
         let old = match candidates[..] {
             [node] => membership.node(node).filter(|member| member.state != NodeRole::Removed),
@@ -202,55 +241,37 @@ impl DriveServer {
             ));
         }
         check_not_needed(old)?;
-        let added = self.start_new_node(specs, &membership, Some(old.node)).await?;
+        let added = self.start_new_node(spec, membership, Some(old.node)).await?;
         Ok(format!("replacing node {}: {added}", old.node))
     }
 
-    async fn start_new_node(
-        self: &Rc<Self>,
-        specs: Vec<DriveSpec>,
+    pub(super) async fn start_new_node(
+        &self,
+        spec: DriveSpec,
         membership: &Membership,
         replaces: Option<u16>,
     ) -> Result<String, DriveError> {
-        if specs.len() != self.drives.per_node {
-            return Err(
-                InventoryError::Grouping { drives: specs.len(), per_node: self.drives.per_node }.into()
-            );
-        }
-        let sibling = self.nodes()[0].drives.record.clone();
-        let local = self.local_drives().into_iter().filter_map(|drive| drive.node);
-        let ids = membership.nodes.iter().map(|member| member.node).chain(local);
+        let (nodes, sibling) = (self.nodes(), self.nodes()[0].drive.record.clone());
+        let ids = membership.nodes.iter().map(|member| member.node).chain(nodes.iter().map(|node| node.id()));
         let highest = ids.filter(|id| id % NODE_ID_STRIDE == sibling.server_id()).max().unwrap_or_default();
         let id = highest.checked_add(NODE_ID_STRIDE).ok_or(InventoryError::NoSlotLeft)?;
-        let members = membership.nodes.iter().filter(|member| member.state != NodeRole::Removed);
-        let mut seeds: Vec<String> = members.map(|member| member.address.clone()).collect();
-        seeds.push(seed_address(&self.drives, id / NODE_ID_STRIDE)?);
-        let record = DriveRecord { node: id, drives: specs.len(), seeds, replaces, ..sibling };
-        let new = NodeDrives { record, drives: specs };
-
-        let running = self.nodes().into_iter().filter(|node| node.can_serve());
-        let running: Vec<DriveSpec> = running.flat_map(|node| node.drives.drives.clone()).collect();
-        let (config, to_format) = (self.drives.clone(), new.clone());
-        let format = move || {
-            drop(bind("node-listen", inventory::listen_address(&config, to_format.record.slot())?)?);
-            inventory::add_node(&config, &to_format, &running).map_err(DriveError::from)
-        };
-        spawn_blocking(format).await.map_err(std::io::Error::from)??;
-
-        let is_taken = |spec: &DriveSpec| new.drives.iter().any(|drive| drive.directory == spec.directory);
-        self.idle.borrow_mut().retain(|drive| !is_taken(&drive.spec));
-        let node = DriveNode::new(new.clone());
-        let superseded = self.nodes.borrow().iter().position(|old| old.drives.drives.iter().any(is_taken));
-        match superseded {
-            // The new node takes the old one's position, and with it its CPUs.
-            Some(nth) => std::mem::replace(&mut self.nodes.borrow_mut()[nth], node.clone()).retire(),
-            None => self.nodes.borrow_mut().push(node.clone()),
+        let drive = NodeDrive { record: DriveRecord { node: id, replaces, ..sibling }, spec: spec.clone() };
+        let running = nodes.iter().filter(|node| node.condition().0 == DriveState::Up);
+        let running: Vec<DriveSpec> = running.map(|node| node.drive.spec.clone()).collect();
+        check_budget(&self.host.config, running.len() + 1)?;
+        if running.is_empty() {
+            return refused("no drive is serving\nhint: see `stria drive list`");
         }
-        spawn_local(node.run(self.clone()));
-        tracing::info!(node = id, drive = %new.drives[0], replaces, "formatted a drive");
-        let mut message =
-            format!("{} is now node {id}; follow its progress with `stria drive list`", new.drives[0]);
-        for spec in new.drives.iter().filter(|spec| !self.drives.drives.contains(spec)) {
+        let (config, to_format) = (self.config.clone(), drive.clone());
+        blocking(move || inventory::add_node(&config, &to_format, &running)).await?;
+        self.idle.borrow_mut().retain(|idle| idle.spec.directory != spec.directory);
+        let mut nodes = self.nodes.borrow_mut();
+        nodes.extract_if(.., |old| old.drive.spec.directory == spec.directory).for_each(|old| old.retire());
+        self.host.drive_count.update(|count| count.max(nodes.len() + 1));
+        nodes.push(DriveNode::start(drive, &self.host));
+        tracing::info!(node = id, drive = %spec, replaces, "formatted a drive");
+        let mut message = format!("{spec} is now node {id}; follow its progress with `stria drive list`");
+        if !self.config.drives.contains(&spec) {
             message += &format!(
                 "\nadd `--drive {spec}` to the server's options, or it will be missing after a restart"
             );
@@ -259,13 +280,14 @@ impl DriveServer {
     }
 
     /// Starts moving the data of a node to the other drives.
-    pub(super) async fn remove(&self, specs: &[DriveSpec], node: Option<u16>) -> Result<String, DriveError> {
-        let _changing = self.changing.lock().await;
-        let membership = self.membership().await?;
-        let member = match node.map_or_else(|| self.nodes_at(specs), |node| vec![node])[..] {
-            [node] => membership.node(node).filter(|member| member.state != NodeRole::Removed),
-            _ => None,
-        };
+    async fn remove(
+        &self,
+        spec: Option<&DriveSpec>,
+        node: Option<u16>,
+        membership: &Membership,
+    ) -> Result<String, DriveError> {
+        let member = node.or_else(|| self.node_at(spec?)).and_then(|node| membership.node(node));
+        let member = member.filter(|member| member.state != NodeRole::Removed);
         let Some(member) = member else {
             return refused(
                 "this is not the drive of one node\nhint: see `stria drive list`; use --node for a missing drive",
@@ -282,7 +304,7 @@ impl DriveServer {
                 membership.min_replicas
             ));
         }
-        self.change_node(member.node, "decommission").await?;
+        self.set_state(member.node, NodeState::Leaving).await?;
         Ok(format!(
             "moving the data of node {} to the other drives; unplug it when `stria drive list` shows it as removed",
             member.node
@@ -292,30 +314,32 @@ impl DriveServer {
     /// Periodically applies the consequences of drive failures and replacements to the cluster map.
     /// A command that fails is repeated in the next round.
     pub(super) async fn reconcile(self: Rc<Self>) {
-        while !self.is_stopping.get() {
-            let membership = self.membership().await.unwrap_or_default();
+        while !self.host.is_stopping() {
+            sleep(RECONCILE_INTERVAL).await;
+            let Some(cluster) = self.cluster().filter(|cluster| !cluster.is_partitioned()) else { continue };
+            let map = cluster.state().cluster.clone();
             for node in self.nodes() {
-                let Some(member) = membership.node(node.id()) else { continue };
-                let replaced = node.drives.record.replaces.and_then(|old| membership.node(old));
-                let failures = node.state.borrow().failures;
-                let outcome = match replaced.filter(|old| member.is_up && !old.is_up && stays(old)) {
-                    Some(old) => self.change_node(old.node, "decommission").await,
-                    None if member.state == NodeRole::Active
-                        && !member.is_up
-                        && failures >= FAILURES_BEFORE_OUT =>
-                    {
-                        self.change_node(member.node, "out").await
-                    }
+                let Some(member) = map.nodes.get(&NodeId(node.id())) else { continue };
+                let must_leave = |old: &u16| {
+                    let old = map.nodes.get(&NodeId(*old));
+                    old.is_some_and(|old| {
+                        !old.is_up && !matches!(old.state, NodeState::Leaving | NodeState::Removed)
+                    })
+                };
+                let keeps_failing =
+                    member.state == NodeState::Active && !member.is_up && node.keeps_failing();
+                let outcome = match node.drive.record.replaces.filter(|old| member.is_up && must_leave(old)) {
+                    Some(old) => self.set_state(old, NodeState::Leaving).await,
+                    None if keeps_failing => self.set_state(node.id(), NodeState::Out).await,
                     None => Ok(()),
                 };
                 if let Err(error) = outcome {
                     tracing::warn!(node = node.id(), %error, "cannot update the cluster map; retrying");
                 }
-                if member.state == NodeRole::Removed {
+                if member.state == NodeState::Removed {
                     node.retire();
                 }
             }
-            sleep(RECONCILE_INTERVAL).await;
         }
     }
 }

@@ -1,5 +1,7 @@
 //! Errors of a server with several drives, and of its `drive` commands.
 
+use std::path::PathBuf;
+
 use stria_datadir::{DataDirError, drives::InventoryError};
 
 use crate::serve::ServeError;
@@ -10,32 +12,33 @@ pub enum DriveError {
     /// The drives cannot be used as given.
     #[error(transparent)]
     Inventory(#[from] InventoryError),
-    /// The memory budget is too small for the nodes.
-    #[error(
-        "{0} nodes need at least 256M of memory each\nhint: raise --memory, or group drives with --drives-per-node"
-    )]
-    Memory(usize),
-    /// Seeds by discovery reach only the first node of each server.
-    #[error(
-        "broadcast and DNS seeds cannot be combined with --drive\nhint: list each server's --node-listen address in --seeds, or join with --cluster-token"
-    )]
-    Discovery,
-    /// No node process could start.
+    /// No node could start.
     #[error("no drive could be started\nhint: the log above has the reason for each drive")]
     AllFailed,
-    /// Some node did not stop in order.
-    #[error("stopped, but node {0} did not shut down cleanly\nhint: it recovers at the next start")]
-    UncleanStop(u16),
-    /// A `drive` command cannot be carried out; the text has the reason and a hint.
+    /// The cluster accepts none of the nodes.
+    #[error("the cluster has rejected every drive\nhint: the log above has the reason for each drive")]
+    AllRejected,
+    /// A drive cannot be used as requested; the text has the reason and a hint.
     #[error("{0}")]
     Refused(String),
+    /// The shards of a drive keep panicking; the path is that of the record.
+    #[error("it has made the server panic repeatedly\nhint: replace the drive, or delete {} and restart the server", .0.display())]
+    Panics(PathBuf),
     /// A drive cannot be written.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
-    /// A port or the TLS certificate cannot be used.
+    /// The host or a node cannot start, or has to stop.
     #[error(transparent)]
     Serve(#[from] ServeError),
-    /// The supervisor cannot set up its event loop.
-    #[error("cannot start the drive supervisor: {0}")]
-    Io(#[from] std::io::Error),
+}
+
+impl DriveError {
+    /// Whether a restart would fail in the same way; see [`ServeError::is_permanent`].
+    #[must_use]
+    pub fn is_permanent(&self) -> bool {
+        match self {
+            Self::Serve(error) => error.is_permanent(),
+            other => matches!(other, Self::AllRejected | Self::Panics(_)),
+        }
+    }
 }

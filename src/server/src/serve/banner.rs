@@ -1,52 +1,45 @@
 //! The banner that `stria serve` prints when it is ready: addresses, main options and warnings.
 //!
 //! A WARNING line reports lost or missing data and its remedy. The root secret key is shown only
-//! when it is new. Runs on the main thread.
+//! when it is new.
 
 use std::{
     collections::BTreeSet,
     io::IsTerminal,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
-    path::Path,
-    time::Instant,
 };
 
 use stria_base::{Credentials, units::print_size};
-use stria_config::{Config, machine, table::DAY_SECONDS};
+use stria_config::{Config, IoBackend, machine, table::DAY_SECONDS};
 use stria_host::net::reachable;
 use stria_store::ReplayReport;
 
-use crate::serve::data_core::Ready;
+use super::{Host, ShardReady, node::StoreIdentity};
 
 /// The contents of the startup banner.
 pub struct Banner<'a> {
-    /// The options of the server.
-    pub config: &'a Config,
-    /// The root credentials.
-    pub credentials: &'a Credentials,
-    /// Whether the root credentials were created at this start.
-    pub are_new: bool,
-    /// Path of the data directory.
-    pub data: &'a Path,
-    /// The startup report of each core.
-    pub ready: &'a [Ready],
-    /// Why io_uring is not used; `None` when it is used, or not wanted.
-    pub backend_note: Option<&'a str>,
-    /// Ids of the root keys that may have encrypted something and are missing in the file of
-    /// encryption keys.
-    pub lost_keys: &'a [String],
-    /// When the process started.
-    pub started: Instant,
+    /// The host, which serves.
+    pub host: &'a Host,
+    /// The startup reports of its shards.
+    pub ready: &'a [ShardReady],
 }
 
 impl Banner<'_> {
-    /// Prints the banner, line by line.
+    /// Prints the banner of a host with one data directory, line by line.
     pub fn print(&self, print: &mut dyn FnMut(&str)) {
-        let (config, ready) = (self.config, self.ready);
-        let listen = ready.first().map_or(config.listen, |ready| ready.listen);
-        let endpoint = print_addresses(config, listen, print);
-        let uring = ready.iter().all(|core| core.uring);
-        print(&format!("  data        {}", self.data.display()));
+        self.print_with(
+            &[format!("data        {}", self.host.cores().identity.directory.display())],
+            &[],
+            print,
+        );
+    }
+
+    /// Prints the banner, with these lines about the `drives` and these further `remarks`.
+    pub fn print_with(&self, drives: &[String], remarks: &[String], print: &mut dyn FnMut(&str)) {
+        let (host, config) = (self.host, &self.host.config);
+        let endpoint = print_addresses(config, host.listen_address().unwrap_or(config.listen), print);
+        let uring = config.io_backend != IoBackend::Epoll && host.backend_note.is_none();
+        drives.iter().for_each(|line| print(&format!("  {line}")));
         print(&format!(
             "  cores       {}   memory {}   I/O {}",
             config.cores,
@@ -57,9 +50,10 @@ impl Banner<'_> {
         print(&format!("  sync        {}", config.sync));
         self.recovered(print);
         self.notes(print);
+        remarks.iter().for_each(|line| print(&format!("  {line}")));
         self.warnings(print);
-        print_first_steps(config, (self.credentials, self.are_new), self.data, &endpoint, print);
-        print(&format!("  ready after {} ms; Ctrl-C stops", self.started.elapsed().as_millis()));
+        print_first_steps(config, &host.cores().identity, &endpoint, print);
+        print(&format!("  ready after {} ms; Ctrl-C stops", host.started.elapsed().as_millis()));
     }
 
     /// Prints the back ends of the volumes.
@@ -89,31 +83,31 @@ impl Banner<'_> {
 
     /// Prints notes on options whose effect may surprise the operator.
     fn notes(&self, print: &mut dyn FnMut(&str)) {
-        if self.config.lifecycle_day_s != DAY_SECONDS {
-            let seconds = self.config.lifecycle_day_s;
+        if self.host.config.lifecycle_day_s != DAY_SECONDS {
+            let seconds = self.host.config.lifecycle_day_s;
             print(&format!(
                 "  note        a lifecycle day lasts {seconds} seconds; use this only for testing"
             ));
         }
         let there_is_bytes = machine::memory_bytes();
-        if (1..self.config.memory_bytes).contains(&there_is_bytes) {
+        if (1..self.host.config.memory_bytes).contains(&there_is_bytes) {
             print(&format!(
                 "  note        the memory budget exceeds the {} available to this process, so the kernel may kill it; lower --memory",
                 print_size(there_is_bytes)
             ));
         }
-        if self.config.devices.len() > 1 && self.config.cluster.is_none() {
+        if self.host.config.devices.len() > 1 && self.host.config.cluster.is_none() {
             print(
                 "  note        --device has no redundancy, so one failed device loses data; --drive DIR=DEVICE has",
             );
         }
-        if let Some(note) = self.backend_note {
+        if let Some(note) = &self.host.backend_note {
             print(&format!("  note        io_uring is not used: {note}"));
         }
     }
 
     /// Prints warnings about corrupt or missing data.
-    pub(super) fn warnings(&self, print: &mut dyn FnMut(&str)) {
+    fn warnings(&self, print: &mut dyn FnMut(&str)) {
         for core in self.ready.iter().filter(|core| core.report.corrupt_logs > 0) {
             print(&format!(
                 "  WARNING     {} logs have a corrupt frame with acknowledged writes; their PGs are read-only",
@@ -132,7 +126,7 @@ impl Banner<'_> {
                 "  WARNING     {damaged} parts of the index checkpoint are corrupt; PGs that cannot be recovered from the log are read-only"
             ));
         }
-        for key in self.lost_keys {
+        for key in &self.host.cores().identity.lost_keys {
             print(&format!(
                 "  WARNING     root key {key} is missing from the encryption key file; objects encrypted with it return 500 until you restore it and restart"
             ));
@@ -141,7 +135,7 @@ impl Banner<'_> {
 }
 
 /// Prints the first lines of a banner, and returns the URL of the S3 port.
-pub(crate) fn print_addresses(config: &Config, listen: SocketAddr, print: &mut dyn FnMut(&str)) -> String {
+fn print_addresses(config: &Config, listen: SocketAddr, print: &mut dyn FnMut(&str)) -> String {
     let endpoint = url(config, reachable(listen));
     print(&format!("stria {} is serving S3", env!("CARGO_PKG_VERSION")));
     let all = if listen.ip().is_unspecified() { "   on all addresses of this machine" } else { "" };
@@ -154,15 +148,10 @@ pub(crate) fn print_addresses(config: &Config, listen: SocketAddr, print: &mut d
     endpoint
 }
 
-/// Prints the root credentials, which the directory `data` holds, and a first command to try.
-pub(crate) fn print_first_steps(
-    config: &Config,
-    (credentials, are_new): (&Credentials, bool),
-    data: &Path,
-    endpoint: &str,
-    print: &mut dyn FnMut(&str),
-) {
-    let Credentials { access_key, secret_key } = credentials;
+/// Prints the root credentials, and a first command to try.
+fn print_first_steps(config: &Config, identity: &StoreIdentity, endpoint: &str, print: &mut dyn FnMut(&str)) {
+    let (Credentials { access_key, secret_key }, are_new, data) =
+        (&identity.credentials, identity.are_new, &identity.directory);
     print(&format!("  access key  {access_key}"));
     // Output that is not a terminal often goes to a journal, which would retain the secret.
     let is_shown = are_new && std::io::stdout().is_terminal();

@@ -1,25 +1,40 @@
-//! The background tasks that connect a data core with its cluster's control plane.
+//! The background tasks that connect a shard with its cluster's control plane.
 
-use std::rc::Rc;
+use std::{
+    rc::Rc,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use stria_engine::EngineError;
 use stria_env::Env;
-use stria_gateway::context::{CoreState, control::ControlRequest};
+use stria_gateway::context::{ShardState, control::ControlRequest};
 use stria_meta::Command;
-use stria_peer::LocalStats;
 use stria_pg::{ErasureMaintenance, ErasureOptions, ReshardTask};
 
-/// Starts the tasks of a core that has joined a cluster.
-pub(super) fn start(state: &Rc<CoreState>, stats: LocalStats) {
-    state.env.spawn(publish_stats(state.clone(), stats));
-    state.env.spawn(stop_on_fatal_state(state.clone()));
+use super::{
+    NodeFault,
+    shard::{ShardEvent, ShardPlan},
+};
+
+/// Pause between two checks of a shard's health.
+const MONITOR_INTERVAL: Duration = Duration::from_millis(250);
+/// A drive counts as hung after making no progress for this long.
+pub(super) const HANG_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Starts the tasks of a shard, if it has joined a cluster.
+pub(super) fn start(state: &Rc<ShardState>, plan: Arc<ShardPlan>) {
+    if plan.cluster.is_none() {
+        return;
+    }
+    state.env.spawn(monitor(state.clone(), plan));
     state.env.spawn(report_to_map(state.clone()));
     state.env.spawn(maintain_coded_bodies(state.clone()));
     state.env.spawn(reshard_buckets(state.clone()));
 }
 
-/// Does the work of this core's primaries in the buckets that are being resharded.
-async fn reshard_buckets(state: Rc<CoreState>) {
+/// Does the work of this shard's primaries in the buckets that are being resharded.
+async fn reshard_buckets(state: Rc<ShardState>) {
     const POLL_INTERVAL_NS: u64 = 500_000_000;
     loop {
         state.env.sleep(POLL_INTERVAL_NS).await;
@@ -46,34 +61,37 @@ async fn reshard_buckets(state: Rc<CoreState>) {
     }
 }
 
-/// Stops the process if this core's log has failed, so that the other nodes take over its PGs. Also
-/// stops it if the node has been removed, since it no longer receives cluster updates.
-async fn stop_on_fatal_state(state: Rc<CoreState>) {
-    const POLL_INTERVAL_NS: u64 = 500_000_000;
-    let Some(cluster) = state.router.cluster() else { return };
-    let core = state.env.core().0;
-    let why = loop {
-        if state.router.engine().store().is_failed() {
-            break format!("the log of core {core} has failed; stopping so that the other nodes take over");
+/// Publishes the shard's statistics for the node's heartbeats, and tells the control thread when
+/// the drive hangs. Ends with a fault if the log has failed, so that other nodes take over its PGs,
+/// or if the node has been removed, since it then receives no more cluster updates.
+async fn monitor(state: Rc<ShardState>, plan: Arc<ShardPlan>) {
+    let Some((cluster, handle)) = state.router.cluster().zip(plan.cluster.as_ref()) else { return };
+    let mut was_hung = false;
+    let fault = loop {
+        if state.store().is_failed() {
+            break NodeFault::LogFailed(state.core.env.core());
         }
         if cluster.is_removed() {
-            break "this node has been removed from the cluster; the other nodes have all its objects\nhint: its data directory can be deleted".into();
+            break NodeFault::Removed;
         }
-        state.env.sleep(POLL_INTERVAL_NS).await;
+        state.gateway.report_decoded_bytes(cluster);
+        handle.stats.set(state.env.core(), stria_node::core_stats(state.store(), cluster));
+        let is_hung =
+            state.env.drive().is_some_and(|drive| MONITOR_INTERVAL * drive.observe_stall() >= HANG_TIMEOUT);
+        match (std::mem::replace(&mut was_hung, is_hung), is_hung) {
+            (false, true) => _ = plan.hung.fetch_add(1, Ordering::Relaxed),
+            (true, false) => _ = plan.hung.fetch_sub(1, Ordering::Relaxed),
+            _ => {}
+        }
+        // All shards of a core wake up together.
+        let period_ns = MONITOR_INTERVAL.as_nanos() as u64;
+        state.env.sleep(period_ns - state.env.mono_ns() % period_ns).await;
     };
-    let _ = state.control.send(ControlRequest::GiveUp(why)).await;
+    let _ = plan.events.send(ShardEvent::Failed(fault.into()));
 }
 
-/// Periodically publishes this core's statistics for the node's heartbeats.
-async fn publish_stats(state: Rc<CoreState>, stats: LocalStats) {
-    while let Some(cluster) = state.router.cluster() {
-        stats.set(state.env.core(), stria_node::core_stats(state.router.engine().store(), cluster));
-        state.env.sleep(250_000_000).await;
-    }
-}
-
-/// Reports the progress of this core's PGs in their current epochs to the cluster map.
-async fn report_to_map(state: Rc<CoreState>) {
+/// Reports the progress of this shard's PGs in their current epochs to the cluster map.
+async fn report_to_map(state: Rc<ShardState>) {
     const REST_NS: u64 = 100_000_000;
     let Some(cluster) = state.router.cluster() else { return };
     loop {
@@ -83,8 +101,8 @@ async fn report_to_map(state: Rc<CoreState>) {
     }
 }
 
-/// Runs this core's erasure maintenance, and records its progress in the cluster map.
-async fn maintain_coded_bodies(state: Rc<CoreState>) {
+/// Runs this shard's erasure maintenance, and records its progress in the cluster map.
+async fn maintain_coded_bodies(state: Rc<ShardState>) {
     let Some(maintenance) = ErasureMaintenance::start(&state.router, ErasureOptions::default()) else {
         return;
     };

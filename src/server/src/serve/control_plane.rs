@@ -1,9 +1,9 @@
 //! Starts the control plane: opens the metadata store, starts consensus and creates the first
 //! account.
 //!
-//! All of this completes on the main thread before the data cores start.
+//! All of this completes on a blocking thread before the node's shards start.
 
-use std::{net::TcpListener, os::fd::OwnedFd, path::Path, sync::Arc, time::Duration};
+use std::{path::Path, sync::Arc, time::Duration};
 
 use stria_accounts::{Change, SecretDecryptor};
 use stria_base::Credentials;
@@ -11,24 +11,30 @@ use stria_config::Config;
 use stria_datadir::{DataDir, StoreRecord};
 use stria_gateway::identity::{StaticIdentities, keyring::Keyring, owner_ids};
 use stria_meta::{
-    Command, Consensus, ControlError, MetaStore, MetaStoreError, RaftNode, SingleNode, Snapshot, StoreOwner,
+    Command, Consensus, ControlError, MetaStore, MetaStoreError, MetadataProcess, RaftNode, SingleNode,
+    Snapshot, StoreOwner,
 };
-use stria_peer::{clock, join::JoinBundle};
-use stria_runtime::Inbox;
+use stria_peer::{Cancellation, clock};
 use stria_s3::config::settings::compile;
 use stria_supervisor::bootstrap::BootstrapError;
 
 use super::ServeError;
-use crate::{
-    admin::cluster::UpgradeHold,
-    serve::cluster::{
-        ClusterNode, ControlPlane, JoinError, NodeResources, integrity,
-        node_record::{NodeRecord, record_joined, revert_to_standalone},
-    },
+use crate::serve::cluster::{
+    self, ClusterNode, ControlPlane, JoinError, NodeResources, integrity,
+    node_record::{NodeRecord, record_joined, revert_to_standalone},
 };
 
 /// Delay between checks for the first account, and between attempts to create it.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The store to which a metadata database must belong, and the process that opens it.
+pub(super) struct StoreOwnership<'a> {
+    pub record: &'a StoreRecord,
+    /// `None` on a standalone server.
+    pub node: Option<&'a NodeRecord>,
+    /// `None` for this process.
+    pub process: Option<&'a MetadataProcess>,
+}
 
 /// Loads the identities that may sign requests, and opens the database of buckets and accounts.
 pub(super) fn open(
@@ -36,7 +42,7 @@ pub(super) fn open(
     directory: &DataDir,
     credentials: &Credentials,
     keyring: &Arc<Keyring>,
-    (store, node): (&StoreRecord, Option<&NodeRecord>),
+    StoreOwnership { record: store, node, process }: StoreOwnership<'_>,
 ) -> Result<(StaticIdentities, MetaStore), ServeError> {
     let root_id = owner_ids::keep(directory, credentials, &mut config.identities)?;
     let identities =
@@ -47,7 +53,10 @@ pub(super) fn open(
     let has_served = directory.store()?.is_some();
     // A node that opens an older state than it joined with has forgotten what it promised in Raft.
     let open = |path: &Path, incarnation_min: u64| {
-        let meta = MetaStore::open(path, compile, &owner_of, opener.clone())?;
+        let meta = match process {
+            Some(process) => MetaStore::open_in(process, path, compile, &owner_of, opener.clone())?,
+            None => MetaStore::open(path, compile, &owner_of, opener.clone())?,
+        };
         let problem = match meta.owner().filter(|_| has_served) {
             Some(owner) if owner.uuid != store.uuid => "it belongs to another data directory",
             Some(owner) if owner.incarnation < incarnation_min => "it is an old copy",
@@ -92,38 +101,28 @@ fn open_or_recover(
     Ok(meta)
 }
 
-/// Starts consensus: a [`SingleNode`] on a standalone server, or else Raft, by joining the cluster.
-pub(super) fn start(
+/// Starts Raft, and joins the cluster.
+pub(super) fn join(
     config: &Config,
-    (directory, mut meta): (&DataDir, MetaStore),
-    node: Option<(NodeRecord, TcpListener)>,
-    cores: Vec<Inbox<OwnedFd>>,
-    bundle: JoinBundle,
-) -> Result<ControlPlane, ServeError> {
-    match (&config.cluster, node) {
-        (Some(cluster), Some((node, listener))) => {
-            let resources = NodeResources {
-                meta,
-                meta_path: directory.meta_path()?,
-                upgrade_hold: UpgradeHold::load(directory.path())?,
-                listener,
-                data_cores: cores,
-                bundle,
-            };
-            let joined = ClusterNode::join(cluster, &node, resources);
-            if let Err(ServeError::Join(JoinError::Bootstrap(BootstrapError::ClusterExists(_)))) = &joined {
-                // If this fails, the next start reports that the store belongs to a cluster.
-                let _ = revert_to_standalone(directory);
-            }
-            let member = joined?;
-            record_joined(directory, node)?;
-            Ok(ControlPlane::Cluster(Box::new(member)))
-        }
-        _ => {
-            abort_interrupted_deletions(&mut meta)?;
-            Ok(ControlPlane::Single(SingleNode::start(meta).map_err(ServeError::Reactor)?))
-        }
+    directory: &DataDir,
+    node: NodeRecord,
+    resources: NodeResources,
+) -> Result<ClusterNode, ServeError> {
+    let joined =
+        ClusterNode::join(config.cluster.as_ref().expect("only a cluster node joins"), &node, resources);
+    if let Err(ServeError::Join(JoinError::Bootstrap(BootstrapError::ClusterExists(_)))) = &joined {
+        // If this fails, the next start reports that the store belongs to a cluster.
+        let _ = revert_to_standalone(directory);
     }
+    let member = joined?;
+    record_joined(directory, node)?;
+    Ok(member)
+}
+
+/// Starts the consensus of a standalone server.
+pub(super) fn start_standalone(mut meta: MetaStore) -> Result<ControlPlane, ServeError> {
+    abort_interrupted_deletions(&mut meta)?;
+    Ok(ControlPlane::Single(SingleNode::start(meta).map_err(ServeError::Reactor)?))
 }
 
 /// Reopens buckets whose deletion was interrupted by a restart. The client got no response and can
@@ -146,8 +145,9 @@ pub(super) fn populate(
     consensus: &ControlPlane,
     canonical_id: &str,
     pg_count: u16,
+    cancellation: &Cancellation,
 ) -> Result<String, ServeError> {
-    let account = first_account(consensus, canonical_id)?;
+    let account = cluster::join::block_on(cancellation, first_account(consensus, canonical_id))?;
     super::declared_buckets::create(config, consensus, canonical_id, pg_count)?;
     Ok(account)
 }
@@ -157,28 +157,24 @@ pub(super) fn populate(
 ///
 /// The id is random, because policies in different deployments may refer to each other's accounts.
 /// In a cluster, one node creates the account and the others wait for it.
-fn first_account(consensus: &ControlPlane, canonical_id: &str) -> Result<String, ServeError> {
+async fn first_account(consensus: &ControlPlane, canonical_id: &str) -> Result<String, ServeError> {
     let first = |state: &Snapshot| {
         let first = state.accounts.all().min_by_key(|account| account.record.created_ms);
         first.map(|account| account.record.id.clone())
     };
-    let make = async {
-        loop {
-            if let Some(id) = first(&consensus.snapshots().borrow()) {
-                return Ok(id);
-            }
-            if consensus.creates_first_account() {
-                match consensus.propose(create_account(canonical_id)).await {
-                    Err(ControlError::Store(error)) => return Err(error.into()),
-                    Ok(_) => continue,
-                    Err(_) => {}
-                }
-            }
-            tokio::time::sleep(RETRY_INTERVAL).await;
+    loop {
+        if let Some(id) = first(&consensus.snapshots().borrow()) {
+            return Ok(id);
         }
-    };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
-    runtime.map_err(ServeError::Reactor)?.block_on(make)
+        if consensus.creates_first_account() {
+            match consensus.propose(create_account(canonical_id)).await {
+                Err(ControlError::Store(error)) => return Err(error.into()),
+                Ok(_) => continue,
+                Err(_) => {}
+            }
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
 }
 
 fn create_account(canonical_id: &str) -> Command {

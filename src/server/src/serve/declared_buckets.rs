@@ -1,6 +1,6 @@
 //! Creates the buckets of the option `create-bucket` that do not exist. It never changes a bucket.
 //!
-//! Runs on the main thread before the data cores start, so a ready server has these buckets.
+//! Runs before the node's shards start, so a ready server has these buckets.
 
 use std::time::Duration;
 

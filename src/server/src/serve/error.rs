@@ -13,9 +13,12 @@ use stria_datadir::{
 use stria_gateway::telemetry::logs::LogError;
 use stria_meta::MetaStoreError;
 use stria_peer::join::RedeemError;
-use stria_supervisor::bootstrap::BootstrapError;
+use stria_supervisor::{ExitReason, bootstrap::BootstrapError};
 
-use crate::serve::{cluster::JoinError, ports::ListeningProcess};
+use crate::serve::{
+    cluster::{JoinError, NodeFailure},
+    ports::ListeningProcess,
+};
 
 /// The server cannot start or had to stop. Where a remedy is known, the message ends with a `hint:`
 /// line.
@@ -55,9 +58,12 @@ pub enum ServeError {
     /// The reactor (event loop) or the thread of a core failed.
     #[error("a core could not start: {}{}", .0, resource_hint(.0))]
     Reactor(#[source] std::io::Error),
-    /// A core or the control plane hit a fatal error.
+    /// A node that was serving has to stop.
     #[error(transparent)]
-    GivenUp(std::io::Error),
+    Fault(#[from] NodeFault),
+    /// The options contradict the contents of a drive.
+    #[error(transparent)]
+    Config(#[from] stria_config::ConfigError),
     /// io_uring was required but is unavailable.
     #[error("{0}\nhint: to fall back to epoll instead, use --io-backend auto")]
     Uring(stria_runtime::UringMissing),
@@ -97,13 +103,23 @@ pub enum ServeError {
     NotDurable,
 }
 
-impl ServeError {
-    /// Classifies the error with which the control thread ended: an OS error of its own, or the
-    /// fatal error of a core.
-    #[must_use]
-    pub fn of_end(error: std::io::Error) -> Self {
-        if error.raw_os_error().is_some() { Self::Reactor(error) } else { Self::GivenUp(error) }
-    }
+/// The reason why a node that was serving has to stop.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NodeFault {
+    /// The WAL of the shard on this core cannot be written.
+    #[error("the log of core {} has failed; stopping so that the other nodes take over", .0.0)]
+    LogFailed(CoreId),
+    /// The cluster map shows the node as removed.
+    #[error(
+        "this node has been removed from the cluster; the other nodes have all its objects\nhint: its data directory can be deleted"
+    )]
+    Removed,
+    /// One of several drives makes no progress.
+    #[error("it does not respond")]
+    Hung,
+    /// The metadata database of one of several drives was removed or unmounted, or is corrupt.
+    #[error("its metadata database is lost")]
+    MetadataLost,
 }
 
 impl ServeError {
@@ -117,6 +133,10 @@ impl ServeError {
             matches!(
                 error,
                 JoinError::Token(RedeemError::NoResponse(_))
+                    | JoinError::Cancelled
+                    | JoinError::Failed(
+                        NodeFailure::MetadataCorrupt(_) | NodeFailure::Exit(ExitReason::RaftStorageFailed(_))
+                    )
                     | JoinError::Bootstrap(BootstrapError::NewNodeKeyMismatch(_))
                     | JoinError::Bootstrap(BootstrapError::PgCountMismatch { .. })
             )

@@ -1,7 +1,6 @@
-//! Divides the memory budget of the process among its cores and their consumers.
-//!
-//! The result depends only on the options, and never changes.
+//! Divides the memory budget of the process among its cores, their shards and their consumers.
 
+use stria_config::Config;
 use stria_qos::Budgets;
 use stria_runtime::{CHUNK_BYTES, RecvBufferConfig};
 
@@ -10,6 +9,52 @@ const CODE_BYTES: u64 = 48 << 20;
 
 /// Upper bound on the memory that a core uses for the in-memory PG log, in bytes.
 const PG_LOG_BYTES_MAX: usize = 64 << 20;
+
+/// A shard's PG log gets at least this many bytes, however many drives share its core.
+const PG_LOG_BYTES_MIN: usize = 1 << 20;
+/// The least memory for I/O buffers with which a core can work, in bytes, apart from its shards.
+const SLAB_BYTES_MIN: usize = 4 << 20;
+/// The I/O buffers that each shard of a core needs for its log and for replay, in bytes.
+const SHARD_SLAB_BYTES: usize = 4 << 20;
+
+/// Returns the number of shards of each of `drives` drives. Several drives give each core two to
+/// four shards, so that the load spreads well, and each WAL still has many PGs to commit together.
+#[must_use]
+pub fn shards_per_drive(cores: u16, drives: usize) -> u16 {
+    (2 * usize::from(cores)).div_ceil(drives).next_power_of_two().min(cores.into()) as u16
+}
+
+/// The memory of one shard. Sizes are in bytes.
+#[derive(Clone, Copy, Debug)]
+pub struct ShardShares {
+    /// Memory for rows.
+    pub index: usize,
+    /// Memory for recent records, which are kept for replicas.
+    pub pg_log: usize,
+    /// The number of shards that share a core, rounded up.
+    pub per_core: usize,
+}
+
+impl ShardShares {
+    /// Returns the shares of one of the `shards` shards of all drives together.
+    #[must_use]
+    pub fn of(config: &Config, shards: usize) -> Self {
+        let of_core = MemoryShares::of(config.memory_bytes, config.cores).pg_log;
+        let pg_log =
+            (of_core * usize::from(config.cores) / shards).clamp(PG_LOG_BYTES_MIN.min(of_core), of_core);
+        Self {
+            index: config.index_bytes as usize / shards,
+            pg_log,
+            per_core: shards.div_ceil(config.cores.into()),
+        }
+    }
+
+    /// Returns the store's index memory limit. Index paging starts an eighth below the limit at
+    /// which writes that add rows are rejected.
+    pub(crate) fn store_index_bytes(&self) -> u64 {
+        (self.index - self.index / 8) as u64
+    }
+}
 
 /// How the memory budget is divided on one core, in bytes.
 #[derive(Clone, Copy, Debug)]
@@ -22,25 +67,24 @@ pub struct MemoryShares {
     pub cache: usize,
     /// Memory for request bodies that are buffered in full, in bytes.
     pub bodies: usize,
-    /// Memory for rows, in bytes.
-    pub index: usize,
-    /// Memory for the in-memory PG log of a cluster node, in bytes. It is subtracted from `cache`.
+    /// Memory for the in-memory PG logs of the shards in a cluster, in bytes. It is subtracted from
+    /// `cache`.
     pub pg_log: usize,
 }
 
 impl MemoryShares {
-    /// Returns the store's index memory limit. Index paging starts an eighth below the limit at
-    /// which writes that add rows are rejected.
-    pub(crate) fn store_index_bytes(&self) -> u64 {
-        (self.index - self.index / 8) as u64
+    /// Whether the I/O buffers suffice for a core with this many shards.
+    pub(crate) fn suffices_for(&self, shards: usize) -> bool {
+        self.slab >= SLAB_BYTES_MIN + shards * SHARD_SLAB_BYTES
     }
 
     /// Returns the sizes of the pools that clients share. A quarter of the I/O buffers is reserved
     /// for the log, the index and maintenance. That reserve is at least one slab chunk for each of
-    /// the four other buffer sizes, because a chunk serves only one size.
-    pub(crate) fn budgets(&self) -> Budgets {
+    /// the four other buffer sizes, because a chunk serves only one size, and one more for
+    /// each further one of the core's `shards`.
+    pub(crate) fn budgets(&self, shards: usize) -> Budgets {
         let chunks = (self.slab / CHUNK_BYTES).max(1);
-        let others = (chunks / 4).max(4).min(chunks - 1);
+        let others = (chunks / 4).max(3 + shards).min(chunks - 1);
         Budgets {
             buffers: ((chunks - others) * CHUNK_BYTES) as u64,
             bodies: self.bodies as u64,
@@ -50,10 +94,10 @@ impl MemoryShares {
 
     /// The shares of one core, where `memory_bytes` is the budget of the whole process. 48 MiB, at
     /// most a quarter, and an eighth of the rest are kept for code, stacks, connection state and
-    /// the control thread; the others are for rows (`index_bytes`, half of the budget at most), I/O
+    /// the control thread; the others are for rows (half of the budget at most), I/O
     /// buffers (a quarter), and for cached bodies and those of requests (an eighth).
     #[must_use]
-    pub fn of(memory_bytes: u64, index_bytes: u64, cores: u16) -> Self {
+    pub fn of(memory_bytes: u64, cores: u16) -> Self {
         let per_core = (memory_bytes - CODE_BYTES.min(memory_bytes / 4)) / u64::from(cores.max(1));
         let (eighth, buffer_bytes) = ((per_core / 8) as usize, 16 << 10);
         let count = (eighth / 8 / buffer_bytes).clamp(16, 1024);
@@ -63,7 +107,6 @@ impl MemoryShares {
             receive: RecvBufferConfig { count: count.next_power_of_two() as u16, bytes: buffer_bytes as u32 },
             cache: eighth - eighth / 4,
             bodies: eighth / 4,
-            index: (index_bytes / u64::from(cores.max(1))) as usize,
             pg_log: (slab / 8).min(PG_LOG_BYTES_MAX),
         }
     }

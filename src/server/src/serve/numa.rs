@@ -1,20 +1,36 @@
-//! Chooses a CPU for each core, on the NUMA node of the drive that holds the core's volume.
+//! Keeps each shard on the NUMA node of its drive, by choosing its core's CPU or else its core.
 //!
-//! A core writes its log and its bodies to its own volume, so most of its I/O stays on one node.
+//! A shard writes its log and its bodies to its own volume, so most of its I/O stays on one node.
 //! Its memory follows: the thread is pinned before it allocates anything, and Linux places a page
 //! on the node of the thread that first touches it.
 
-use stria_config::{Config, machine};
+use stria_base::CoreId;
+use stria_config::machine;
 use stria_datadir::volumes::VolumePath;
 use stria_nvme::{Namespace, is_nvme_path, sysfs::BlockDevice};
 
-/// Returns the CPU of each core; empty if the allowed CPUs are unknown. Blocks.
-pub(super) fn place_cores(config: &Config, volumes: &[VolumePath]) -> Vec<usize> {
-    let allowed = config.assignment.as_ref().map_or_else(machine::cpus, |assignment| assignment.cpus.clone());
-    let near_drive =
-        |core| volumes.get(core).and_then(numa_node).map(machine::cpus_of_node).unwrap_or_default();
-    let preferred: Vec<_> = (0..usize::from(config.cores)).map(near_drive).collect();
-    assign(&preferred, &allowed)
+/// Returns the CPUs near each volume, as far as they are known. Blocks while the drive hangs.
+pub(super) fn nearby_cpus(volumes: &[VolumePath]) -> Vec<Vec<usize>> {
+    volumes.iter().map(|volume| numa_node(volume).map(machine::cpus_of_node).unwrap_or_default()).collect()
+}
+
+/// Returns the CPU of each of `cores` cores, of which core `n` prefers `nearby[n]`. The result is
+/// empty if the allowed CPUs are unknown.
+pub(super) fn place_cores(cores: u16, nearby: &[Vec<usize>]) -> Vec<usize> {
+    let preferred = (0..usize::from(cores)).map(|core| nearby.get(core).cloned().unwrap_or_default());
+    assign(&preferred.collect::<Vec<_>>(), &machine::cpus())
+}
+
+/// Returns `count` different cores for the shards of a drive that has the CPUs `nearby`. Core `n`
+/// runs on `cpus[n]` and already has `loads[n]` shards. A remote core counts as one shard busier.
+pub(super) fn place_shards(count: u16, nearby: &[usize], cpus: &[usize], loads: &[usize]) -> Vec<CoreId> {
+    let cost = |core: &usize| {
+        let is_remote = !cpus.get(*core).is_some_and(|cpu| nearby.contains(cpu));
+        (loads[*core] + usize::from(is_remote), is_remote)
+    };
+    let mut cores: Vec<usize> = (0..loads.len()).collect();
+    cores.sort_by_key(cost);
+    cores.into_iter().take(count.into()).map(|core| CoreId(core as u16)).collect()
 }
 
 fn numa_node(volume: &VolumePath) -> Option<u32> {
@@ -38,6 +54,14 @@ fn assign(preferred: &[Vec<usize>], allowed: &[usize]) -> Vec<usize> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn shards_prefer_nearby_cores_unless_those_are_much_busier() {
+        let place = |loads: [usize; 4]| place_shards(2, &[12, 13], &[10, 11, 12, 13], &loads);
+        assert_eq!(place([0, 0, 0, 0]), [CoreId(2), CoreId(3)]);
+        assert_eq!(place([0, 0, 1, 1]), [CoreId(2), CoreId(3)]);
+        assert_eq!(place([0, 1, 2, 1]), [CoreId(3), CoreId(0)]);
+    }
 
     #[test]
     fn cores_run_near_their_drives_while_cpus_are_free() {

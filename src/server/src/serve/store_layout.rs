@@ -61,11 +61,7 @@ pub(super) fn store_record(
         },
     };
     let on_devices = record.volumes.iter().any(|volume| volume.bytes.is_some());
-    // Volume files alternate between the drives of the node.
-    let others = config.assignment.iter().flat_map(|assignment| &assignment.other_directories);
-    let folders: Vec<_> =
-        ["volumes".into()].into_iter().chain(others.map(|other| other.join("volumes"))).collect();
-    while record.volumes.len() < usize::from(config.cores).max(folders.len()) {
+    while record.volumes.len() < usize::from(config.cores) {
         if on_devices && volumes_kept > 0 {
             return Err(DataDirError::FixedOption {
                 option: "the maximum number of cores on raw devices",
@@ -73,13 +69,11 @@ pub(super) fn store_record(
             }
             .into());
         }
-        let path = folders[record.volumes.len() % folders.len()].join(format!("{:04}", record.volumes.len()));
+        let path = Path::new("volumes").join(format!("{:04}", record.volumes.len()));
         record.volumes.push(VolumeRecord { path, base_bytes: 0, bytes: None });
     }
     let folder = directory.path().join("volumes");
-    for path in
-        folders.iter().chain([&stria_datadir::META.into()]).map(|folder| directory.path().join(folder))
-    {
+    for path in [folder.clone(), directory.path().join(stria_datadir::META)] {
         stria_datadir::create_private_dir(&path).map_err(|error| DataDirError::Io {
             doing: "create the directory",
             path,

@@ -81,12 +81,12 @@ impl OpenVersion {
         version: VersionSelector,
     ) -> Result<Self, EngineError> {
         let found =
-            state.router.call(locator.pg, Lookup { locator: locator.clone(), version, body: true }).await?;
-        let (_pin, mut parts) = (PinGuard::for_lookup(&state.router, locator.pg, &found), Vec::new());
+            state.gateway.call(locator.pg, Lookup { locator: locator.clone(), version, body: true }).await?;
+        let (_pin, mut parts) = (PinGuard::for_lookup(&state.gateway, locator.pg, &found), Vec::new());
         if let Some(table) = &found.meta.parts {
             for number in table.numbers() {
                 let find = FindPart { locator: locator.clone(), id: table.id, number };
-                parts.push((number, state.router.call(locator.pg, find).await?.meta));
+                parts.push((number, state.gateway.call(locator.pg, find).await?.meta));
             }
         }
         Ok(Self {
@@ -110,11 +110,11 @@ impl OpenVersion {
 
     /// Starts reading the body at `index` of [`Self::bodies`]. With `kek`, it is decrypted.
     pub(super) async fn read(&self, index: usize, kek: Option<&Kek>) -> Result<BodyReader, EngineError> {
-        let (router, locator) = (&self.state.router, &self.locator);
+        let (gateway, locator) = (&self.state.gateway, &self.locator);
         let (FoundPart { meta, body }, rows) = match self.meta.parts.as_ref().zip(self.parts.get(index)) {
             Some((table, (number, _))) => {
                 let find = FindPart { locator: locator.clone(), id: table.id, number: *number };
-                (router.call(locator.pg, find).await?, vec![keys::part(locator.bucket, table.id, *number)])
+                (gateway.call(locator.pg, find).await?, vec![keys::part(locator.bucket, table.id, *number)])
             }
             None => {
                 let whole = FoundPart { meta: self.meta.clone(), body: self.body.clone() };
@@ -124,9 +124,11 @@ impl OpenVersion {
         let (source, length) = match body {
             FoundBody::None | FoundBody::Parts => (StoredBody::Bytes(Bytes::new()), 0),
             FoundBody::Bytes(bytes) => (StoredBody::Bytes(bytes.clone()), bytes.len() as u64),
-            FoundBody::Extents(body) => StoredBody::large(BodySource::new(router, body, locator.pg, || rows)),
+            FoundBody::Extents(body) => {
+                StoredBody::large(BodySource::new(gateway, body, locator.pg, || rows))
+            }
             FoundBody::Coded(body, set) => {
-                StoredBody::large(BodySource::coded(router, body, locator.pg, *set))
+                StoredBody::large(BodySource::coded(gateway, body, locator.pg, *set))
             }
             FoundBody::Tiered => {
                 let pointer = meta.pointer().ok_or(EngineError::UnreadableRow)?;
@@ -271,7 +273,7 @@ pub(super) async fn write_body(
         return Ok((if length == 0 { NewBody::None } else { body }, reservation));
     }
     let mut sink =
-        BodySink::for_object(&state.router, locator, Some(amount.bytes), FragmentsRequired::Quorum).await;
+        BodySink::for_object(&state.gateway, locator, Some(amount.bytes), FragmentsRequired::Quorum).await;
     match copy_to_sink(state, feed, length, key, &mut sink).await {
         Ok(()) => Ok((sink.finish().await?, reservation)),
         Err(failure) => {

@@ -11,7 +11,7 @@ use stria_engine::{
 use stria_env::sync::{Permit, Semaphore};
 use stria_gateway::{
     conn::failure::Failure,
-    context::{CoreState, remotes::BufferedResponse},
+    context::{ShardState, remotes::BufferedResponse},
 };
 use stria_outbox::{Courier, Delivery, DeliveryError, DeliveryErrorKind, Readiness};
 use stria_remote::{RemoteError, RemoteErrorKind};
@@ -101,14 +101,14 @@ fn transfer_memory_bytes(meta: &ObjectMeta) -> u64 {
 
 /// The [`Courier`] of the server.
 pub(super) struct ServiceCourier {
-    pub(super) state: Rc<CoreState>,
+    pub(super) state: Rc<ShardState>,
     memory: Rc<Semaphore>,
     /// Each endpoint may take only a part of `memory`, so a slow one does not stall the others.
     endpoint_memory: RefCell<BTreeMap<u64, Rc<Semaphore>>>,
 }
 
 impl ServiceCourier {
-    pub(super) fn new(state: Rc<CoreState>) -> Self {
+    pub(super) fn new(state: Rc<ShardState>) -> Self {
         let memory = Semaphore::new(state.shared.services.core_memory_bytes.max(2 * TRANSFER_BYTES_MAX));
         Self { state, memory, endpoint_memory: RefCell::default() }
     }
@@ -135,7 +135,7 @@ impl Courier for ServiceCourier {
     }
 
     fn worker_memory_bytes(&self) -> u64 {
-        self.state.shared.services.worker_memory_bytes
+        self.state.shared.services.worker_memory_bytes / self.state.shards_per_core
     }
 
     fn readiness(&self, queue: QueueId, destination: &Destination) -> Readiness {

@@ -20,7 +20,7 @@ use stria_engine::{
 use stria_env::{Env, sync::join_all};
 use stria_gateway::{
     conn::{failure::Failure, version_id::print_version},
-    context::CoreState,
+    context::{CoreState, ShardState},
     handlers::{
         events::{form_encoded, iso_time},
         object::object_meta::wire_algorithm,
@@ -233,7 +233,7 @@ impl<'a> InventoryRun<'a> {
         );
         match self
             .state
-            .router
+            .gateway
             .call(locator.pg, Lookup { locator, version: VersionSelector::Current, body: false })
             .await
         {
@@ -258,7 +258,7 @@ impl<'a> InventoryRun<'a> {
         if !head.is_delete_marker && self.columns.iter().any(|column| column.needs_meta) {
             let locator = locate(self.state, self.bucket, Bytes::copy_from_slice(&entry.key));
             let version = if head.is_null { VersionSelector::Null } else { VersionSelector::Id(*id) };
-            match self.state.router.call(locator.pg, Lookup { locator, version, body: false }).await {
+            match self.state.gateway.call(locator.pg, Lookup { locator, version, body: false }).await {
                 Err(EngineError::NoSuchVersion | EngineError::IsDeleteMarker { .. }) => return Ok(None),
                 found => listed.meta = Some(found?.meta),
             }
@@ -302,7 +302,7 @@ impl<'a> InventoryRun<'a> {
             let begun_ns = state.env.mono_ns();
             let list = |pgs| ListVersions { bucket: self.bucket.bucket_id(), pgs, query: query.clone() };
             let (entries, more) = version_list::merge(
-                state.router.call_each(state.pgs_of(self.bucket), list).await?,
+                state.gateway.call_each(state.pgs_of(self.bucket), list).await?,
                 PAGE_ENTRIES,
             );
             for (entry, row) in
@@ -368,13 +368,13 @@ impl<'a> InventoryRun<'a> {
 
 /// Writes the scheduled reports of the buckets whose first PG this core serves.
 pub(super) struct InventoryJob {
-    state: Rc<CoreState>,
+    state: Rc<ShardState>,
     /// The time before which each configuration needs no attention, by bucket id and its own id.
     next_ms: BTreeMap<(u64, String), u64>,
 }
 
 impl InventoryJob {
-    pub(super) fn new(state: Rc<CoreState>) -> Self {
+    pub(super) fn new(state: Rc<ShardState>) -> Self {
         Self { state, next_ms: BTreeMap::new() }
     }
 

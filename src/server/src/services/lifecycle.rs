@@ -26,7 +26,7 @@ use stria_engine::{
 };
 use stria_env::{Env, sync::join_all};
 use stria_gateway::{
-    context::CoreState,
+    context::{CoreState, ShardState},
     handlers::{stored_class, wire_class},
     telemetry::metrics::lifecycle::{ActionCounts, LifecycleAction},
 };
@@ -50,7 +50,7 @@ struct LastPass {
 
 /// Applies the lifecycle rules of all buckets to the placement groups of this core.
 pub(super) struct LifecycleJob {
-    state: Rc<CoreState>,
+    state: Rc<ShardState>,
     throttle: Throttle,
     tiering: TierSchedule,
     /// The last pass over each bucket that has rules, by bucket id.
@@ -62,7 +62,7 @@ pub(super) struct LifecycleJob {
 impl LifecycleJob {
     /// Creates the job for the core that `state` belongs to.
     #[must_use]
-    pub(super) fn new(state: Rc<CoreState>, throttle: Throttle, tiering: TierSchedule) -> Self {
+    pub(super) fn new(state: Rc<ShardState>, throttle: Throttle, tiering: TierSchedule) -> Self {
         Self { state, throttle, tiering, last_passes: BTreeMap::new(), idle: None }
     }
 
@@ -288,7 +288,7 @@ impl<'a> Pass<'a> {
                 entries_max: PAGE_ENTRIES,
             };
             let list = ListVersions { bucket: self.bucket.bucket_id(), pgs: vec![pg], query };
-            let (entries, more) = self.state.router.call(pg, list).await?;
+            let (entries, more) = self.state.gateway.call(pg, list).await?;
             let last = entries.last().filter(|_| more);
             after = last.map(|last| (last.key.clone(), last.version.as_ref().map(|(id, _)| *id)));
             let mut listed = Vec::with_capacity(entries.len() + 1);
@@ -331,7 +331,7 @@ impl<'a> Pass<'a> {
         if self.rules.has_tags() && !head.is_delete_marker {
             let found = self
                 .state
-                .router
+                .gateway
                 .call(pg, Lookup { locator: locator.clone(), version: named, body: false })
                 .await?;
             verdict = self.evaluate(listed, Some(&TagSet::decode(&found.meta.tags)));
@@ -352,14 +352,14 @@ impl<'a> Pass<'a> {
                 };
                 let mode = self.state.bucket(&self.bucket.name).map(|bucket| bucket.settings.versioning);
                 let mode = mode.ok_or(EngineError::NoSuchBucket)?;
-                if self.state.router.call(pg, Expire { locator, version, state: standing, mode }).await? {
+                if self.state.gateway.call(pg, Expire { locator, version, state: standing, mode }).await? {
                     self.count(action);
                 }
             }
             Verdict::Transition(class) => {
                 let Ok(class) = stored_class(class) else { return Ok(()) };
                 let change = MetadataChange::Class { of: *id, class };
-                self.state.router.call(pg, UpdateMetadata { locator, version: named, change }).await?;
+                self.state.gateway.call(pg, UpdateMetadata { locator, version: named, change }).await?;
                 self.count(LifecycleAction::Moved);
             }
         }
@@ -377,7 +377,7 @@ impl<'a> Pass<'a> {
                 after: after.take(),
                 uploads_max: PAGE_ENTRIES,
             };
-            let page = self.state.router.call(pg, list).await?;
+            let page = self.state.gateway.call(pg, list).await?;
             let is_due = |key: &[u8], begun_ms| {
                 self.rules
                     .abort(key, begun_ms, self.day_ms)
@@ -390,7 +390,7 @@ impl<'a> Pass<'a> {
             let aborts = due.map(async |upload| {
                 let key = bytes::Bytes::copy_from_slice(&upload.key);
                 let upload = UploadLocator { locator: ObjectLocator { pg, bucket, key }, id: upload.id };
-                self.state.router.call(pg, AbortUpload { upload }).await?;
+                self.state.gateway.call(pg, AbortUpload { upload }).await?;
                 self.count(LifecycleAction::Upload);
                 Ok(())
             });

@@ -21,14 +21,17 @@ use std::rc::Rc;
 
 use stria_base::Throttle;
 use stria_env::Env;
-use stria_gateway::{context::CoreState, handlers::S3Handler};
+use stria_gateway::{
+    context::{CoreState, ShardState},
+    handlers::S3Handler,
+};
 use stria_outbox::Runner;
 
 /// The longest pause between two pages of a lifecycle or tiering pass, in nanoseconds.
 const PAUSE_NS_MAX: u64 = 1_000_000_000;
 
-/// Starts the services of a core that accepts writes. Scans take `share_percent` of its time.
-pub fn start(state: &Rc<CoreState>, share_percent: u32) {
+/// Starts the services of a shard that accepts writes. Scans take `share_percent` of its time.
+pub fn start_on_shard(state: &Rc<ShardState>, share_percent: u32) {
     let (throttle, schedule) =
         (Throttle::time_share(share_percent).with_pause_ns_max(PAUSE_NS_MAX), tier::TierSchedule::default());
     state.maintenance.scheduler().add(lifecycle::LifecycleJob::new(
@@ -38,12 +41,17 @@ pub fn start(state: &Rc<CoreState>, share_percent: u32) {
     ));
     state.maintenance.scheduler().add(tier::TierJob::new(state.clone(), throttle, schedule));
     Runner::start(&state.router, courier::ServiceCourier::new(state.clone()));
-    state.env.spawn(reports::write_access_logs(state.clone()));
     state.maintenance.scheduler().add(inventory::InventoryJob::new(state.clone()));
     state.maintenance.scheduler().add(sites::SiteRowExpiry::new(state.clone()));
+}
+
+/// Runs the services that belong to a core and not to a drive, once writes are accepted.
+pub async fn run_on_core(state: Rc<CoreState>) {
+    state.wait_until_writable(u64::MAX).await;
     if state.env.core().0 == 0 {
         state.env.spawn(sites::poll_peers(state.clone()));
     }
+    reports::write_access_logs(state).await;
 }
 
 /// The handler of the S3 port, with the management API of these services.

@@ -90,14 +90,14 @@ impl<'a> ReportWriter<'a> {
         let (body, room) =
             write_body(state, (&locator, false), &mut meta, encryption.as_ref(), &mut content).await?;
         let (pg, condition, reservation) =
-            (locator.pg, WriteCondition::Always, room.as_ref().map(QuotaReservation::id));
+            (locator.pg, WriteCondition::Always, room.as_ref().map(QuotaReservation::id).transpose()?);
         match destination.settings.versioning {
             Versioning::Off => {
-                state.router.call(pg, PutObject { locator, meta, body, condition, reservation }).await?
+                state.gateway.call(pg, PutObject { locator, meta, body, condition, reservation }).await?
             }
             mode => {
                 state
-                    .router
+                    .gateway
                     .call(pg, PutVersion { locator, meta, body, condition, mode, reservation })
                     .await?
             }

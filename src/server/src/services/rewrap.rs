@@ -167,7 +167,7 @@ async fn rewrap_row(
             return Ok(false);
         }
     };
-    match state.router.call(pg, RewrapRow { row: RowLocator { pg, bucket, row }, expected, seal }).await {
+    match state.gateway.call(pg, RewrapRow { row: RowLocator { pg, bucket, row }, expected, seal }).await {
         Err(EngineError::ConcurrentUpdate | EngineError::NoSuchBucket) => Ok(false),
         result => Ok(result.map(|()| true)?),
     }

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use stria_base::{PgId, SiteName, Throttle};
 use stria_engine::replica::ExpireSiteRows;
 use stria_env::Env;
-use stria_gateway::context::{CoreState, link::SiteLink, peer_health::PeerStatus};
+use stria_gateway::context::{CoreState, ShardState, link::SiteLink, peer_health::PeerStatus};
 use stria_jobs::{Job, JobError, Priority, Schedule};
 use stria_meta::services::SitePosition;
 
@@ -29,12 +29,7 @@ pub(super) struct PollResponse {
     pub(super) behind_ms: u64,
 }
 
-/// The clock that version ids of this site use.
-pub(super) fn site_clock_ms(state: &CoreState) -> u64 {
-    state.router.engine().outbox().site_clock_ms(state.now_ms())
-}
-
-/// Keeps one polling task running for each other site. Runs on the first core of every node.
+/// Keeps one polling task running for each other site. Runs on the first core of every host.
 pub(super) async fn poll_peers(state: Rc<CoreState>) {
     let polled: Rc<RefCell<BTreeSet<SiteName>>> = Rc::default();
     while !state.stopping.get() {
@@ -59,7 +54,7 @@ async fn poll_peer(state: &CoreState, site: SiteName) {
             let (sent_ns, position) = (state.env.mono_ns(), Some(link.position()).filter(|_| !is_first));
             let response: PollResponse = link.call(site, "poll", &position).await?;
             let rtt_us = ((state.env.mono_ns() - sent_ns) / 1000).saturating_sub(response.held_us);
-            let clock_offset_ms = (response.time_ms + rtt_us / 2000) as i64 - site_clock_ms(state) as i64;
+            let clock_offset_ms = (response.time_ms + rtt_us / 2000) as i64 - state.site_clock_ms() as i64;
             let status = PeerStatus {
                 responded_ms: state.now_ms(),
                 rtt_us,
@@ -69,7 +64,9 @@ async fn poll_peer(state: &CoreState, site: SiteName) {
             state.record_peer_status(site, status);
             match response.position > link.position() {
                 // One node of a cluster applies the state for all.
-                true if state.router.is_serving(PgId(0)) => link.sync_with(site).await?,
+                true if state.open_shards().iter().any(|shard| shard.router.is_serving(PgId(0))) => {
+                    link.sync_with(site).await?
+                }
                 true => state.env.sleep(POLL_NS / 10).await,
                 false => {}
             }
@@ -90,13 +87,13 @@ async fn poll_peer(state: &CoreState, site: SiteName) {
     }
 }
 
-/// Removes old tombstones and conflicts from the PGs that this core serves, once a day.
+/// Removes old tombstones and conflicts from the PGs that this shard serves, once a day.
 pub(super) struct SiteRowExpiry {
-    state: Rc<CoreState>,
+    state: Rc<ShardState>,
 }
 
 impl SiteRowExpiry {
-    pub(super) fn new(state: Rc<CoreState>) -> Self {
+    pub(super) fn new(state: Rc<ShardState>) -> Self {
         Self { state }
     }
 }
@@ -140,7 +137,7 @@ impl Job for SiteRowExpiry {
                     let (begun_ns, bucket) = (state.env.mono_ns(), bucket.bucket_id());
                     let expire =
                         ExpireSiteRows { bucket, pg, cursor, conflicts_before_ms, tombstones_before_ms };
-                    next = state.router.call(pg, expire).await?;
+                    next = state.gateway.call(pg, expire).await?;
                     state.env.sleep(self.budget().pause_ns(state.env.mono_ns() - begun_ns)).await;
                 }
             }

@@ -26,7 +26,7 @@ impl<'a> Survey<'a> {
         if self.state.stopping.get() {
             return Err(EngineError::Unreachable);
         }
-        let mut page = self.state.router.call(call.pg, call.clone()).await?;
+        let mut page = self.state.gateway.call(call.pg, call.clone()).await?;
         self.next = page.cursor.take().map(|cursor| SurveyRows { cursor, ..call });
         self.state.env.runtime().yield_now().await;
         Ok(Some(page))

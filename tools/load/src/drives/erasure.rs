@@ -29,10 +29,6 @@ fn large(key: u64) -> (String, Vec<u8>) {
 }
 
 impl Subject {
-    fn status(&self, what: &str, condition: impl Fn(&ClusterStatus) -> bool) -> io::Result<ClusterStatus> {
-        wait_for(what, || self.get("/cluster/status").filter(&condition))
-    }
-
     /// Reads the large objects and those of `keys`, and fails if one is not intact.
     fn verify(&self, step: &str, keys: &[u64]) -> io::Result<()> {
         let (mut client, begun) = (Client::new(self.setup.listen), Instant::now());

@@ -1,12 +1,12 @@
-//! The scenarios in the guest: one server per back end, each on its own drive.
+//! The scenarios in the guest: one server on all drives, and then one server per back end.
 
-use std::{io, path::Path, thread, time::Duration};
+use std::{fs::File, io, path::Path, thread, time::Duration};
 
 use stria_bench::Random;
 use stria_harness::skip;
 
 use super::{
-    ensure,
+    DRIVE_BYTES, ensure,
     guest::{Guest, Machine, pci_address},
     initramfs::{self, shell},
     mount_drives,
@@ -85,6 +85,7 @@ impl Rig {
     fn run_scenarios(&mut self, options: &Options) -> io::Result<()> {
         self.bind_drivers()?;
         self.commands()?;
+        self.several_drives()?;
         self.sizes_and_deallocation()?;
         if !options.is_quick {
             self.resets_and_timeouts()?;
@@ -116,21 +117,75 @@ impl Rig {
     fn start_servers(&mut self) -> io::Result<()> {
         let backends = BACKENDS.iter().take(self.subjects.len()).enumerate();
         for (number, Backend { device, .. }) in backends.clone() {
-            self.guest.run(&format!(
-                "(set -o pipefail; STRIA_ROOT_ACCESS_KEY={ACCESS_KEY} STRIA_ROOT_SECRET_KEY={SECRET_KEY} stria serve \
-                 --data /data/{number} --device {device} --listen 0.0.0.0:900{number} --admin-listen 127.0.0.1:800{number} \
-                 --cores 2 --memory 256M --pg-count 8 > /tmp/{number}.log 2>&1; echo ended >> /tmp/{number}.log) &"
-            ))?;
+            self.start_server(
+                number,
+                &format!("--data /data/{number} --device {device} --cores 2 --memory 256M"),
+            )?;
         }
         for (number, Backend { banner, .. }) in backends {
-            let log = format!("/tmp/{number}.log");
-            wait_for("the server", || {
-                Ok(self.guest.try_run(&format!("grep -qs 'ready after\\|^ended' {log}"))?.0)
-            })?;
+            let log = self.wait_for_server(number)?;
             self.guest
                 .run(&format!("cat {log}; grep -q 'storage  *{banner}' {log} && ! grep -q 'WARNING\\|registered buffers' {log}"))?;
         }
         Ok(())
+    }
+
+    /// Starts a server on the ports of the subject `number`.
+    fn start_server(&mut self, number: usize, flags: &str) -> io::Result<()> {
+        let command = format!(
+            "(set -o pipefail; STRIA_ROOT_ACCESS_KEY={ACCESS_KEY} STRIA_ROOT_SECRET_KEY={SECRET_KEY} stria serve \
+             {flags} --listen 0.0.0.0:900{number} --admin-listen 127.0.0.1:800{number} \
+             --pg-count 8 > /tmp/{number}.log 2>&1; echo ended >> /tmp/{number}.log) &"
+        );
+        self.guest.run(&command).map(drop)
+    }
+
+    /// Waits until a server is ready or has ended, and returns the path of its log.
+    fn wait_for_server(&mut self, number: usize) -> io::Result<String> {
+        let log = format!("/tmp/{number}.log");
+        wait_for("the server", || {
+            Ok(self.guest.try_run(&format!("grep -qs 'ready after\\|^ended' {log}"))?.0)
+        })?;
+        Ok(log)
+    }
+
+    /// Runs one server whose only core has a drive of each back end, and restarts each drive under
+    /// load. A drive can restart only after it has released its queues and locks.
+    fn several_drives(&mut self) -> io::Result<()> {
+        let mut flags = "--allow-shared-drives --cores 1 --memory 1G".to_owned();
+        for (number, Backend { device, .. }) in BACKENDS.iter().take(self.subjects.len()).enumerate() {
+            flags += &format!(" --drive /data/drive-{number}={device}");
+        }
+        self.start_server(0, &flags)?;
+        let log = self.wait_for_server(0)?;
+        let Self { guest, machine, subjects, random, .. } = self;
+        let mut subject = [Subject::new("drives", subjects[0].address, &machine.home, random)?];
+        let pids = guest.run("ps -o pid,args | awk '/[m]etadata-process/ { print \"pid=\" $1 }'")?;
+        let pids = Vec::from_iter(pids.lines().filter_map(|line| line.strip_prefix("pid=")));
+        ensure(pids.len() == subjects.len(), format!("the drives have the metadata processes {pids:?}"))?;
+        subject[0].fill()?;
+        for (restarts, pid) in (1..).zip(pids) {
+            under_load(&mut subject, Errors::Allowed, SECOND, || {
+                guest.run(&format!("kill -9 {pid}"))?;
+                let has_restarted = format!("test $(grep -c 'in service again' {log}) -ge {restarts}");
+                wait_for("the restart of the drive", || Ok(guest.try_run(&has_restarted)?.0))
+            })?;
+        }
+        subject[0].verify_and_delete_sizes()?;
+        audit(&mut subject)?;
+        passed(&subject, "drives of all back ends share a core, and restart alone");
+        self.erase_drives()
+    }
+
+    /// Boots again with empty drives.
+    fn erase_drives(&mut self) -> io::Result<()> {
+        self.guest.cut_power();
+        self.disk.cut_power(&mut self.random)?;
+        for number in 0..self.subjects.len() {
+            File::create(self.machine.home.join(format!("images/{number:04}")))?.set_len(DRIVE_BYTES)?;
+        }
+        self.guest = self.machine.boot()?;
+        self.bind_drivers()
     }
 
     /// Cuts the power unless that has been done, boots again, and audits all servers.
@@ -161,13 +216,16 @@ impl Rig {
     }
 
     fn sizes_and_deallocation(&mut self) -> io::Result<()> {
+        let earlier = [0, 1, 2, 3].map(|drive| self.disk.punched_bytes(drive));
         self.start_servers()?;
         self.subjects.iter().try_for_each(Subject::fill)?;
         self.reboot()?;
         self.subjects.iter().try_for_each(Subject::verify_and_delete_sizes)?;
         let mut nvme_drives = (0..self.subjects.len()).filter(|drive| *drive != BLOCK);
         nvme_drives.try_for_each(|drive| {
-            wait_for("deallocation", || Ok(self.disk.punched_bytes(drive as u16) >= 8 << 20))
+            wait_for("deallocation", || {
+                Ok(self.disk.punched_bytes(drive as u16) >= earlier[drive] + (8 << 20))
+            })
         })?;
         passed(&self.subjects, "all sizes verify after a power cut; space is deallocated");
         Ok(())

@@ -37,7 +37,7 @@ fn roles(nodes: &SimCluster) -> [u16; 3] {
 /// Returns the number of the write that the replica on `node` shows, or `None` if it declines.
 async fn read_one(nodes: &SimCluster, node: u16, key: u64) -> Option<u64> {
     let lookup = Lookup { locator: locator(key), version: VersionSelector::Current, body: false };
-    let found = Levels(nodes.routers(node).first()?).lookup_on_replica(&lookup).await?;
+    let found = Levels(&nodes.routers(node).first()?.gateway()).lookup_on_replica(&lookup).await?;
     Some(found.meta.size >> 32)
 }
 
@@ -51,7 +51,7 @@ async fn put_at(nodes: &SimCluster, node: u16, number: u64, level: WriteConsiste
         condition: WriteCondition::Always,
         reservation: None,
     };
-    let written = Levels(&nodes.routers(node)[0]).put_object(put, level).await;
+    let written = Levels(&nodes.routers(node)[0].gateway()).put_object(put, level).await;
     written.expect("the primary has its leases").uncommitted.is_some()
 }
 
@@ -135,16 +135,19 @@ fn write_all_waits_for_the_slowest_replica_and_read_one_sees_it() {
             let (router, pg) = (nodes.routers(gateway).remove(0), pg_of(KEY));
             for number in 2..20 {
                 put(&router, KEY, number, 100).await.expect("all nodes are up");
-                Levels(&router).await_all_replicas([pg].into_iter()).await.expect("all nodes are up");
+                Levels(&router.gateway())
+                    .await_all_replicas([pg].into_iter())
+                    .await
+                    .expect("all nodes are up");
                 for node in [slow, gateway] {
                     assert!(read_one(&nodes, node, KEY).await.is_none_or(|found| found == number));
                 }
             }
-            assert!(Levels(&router).are_all_replicas_up(pg));
+            assert!(Levels(&router.gateway()).are_all_replicas_up(pg));
             nodes.kill(slow, false);
             put(&router, KEY, 20, 100).await.expect("two nodes are up");
-            assert!(Levels(&router).await_all_replicas([pg].into_iter()).await.is_err());
-            assert!(!Levels(&router).are_all_replicas_up(pg));
+            assert!(Levels(&router.gateway()).await_all_replicas([pg].into_iter()).await.is_err());
+            assert!(!Levels(&router.gateway()).are_all_replicas_up(pg));
         });
     }
 }

@@ -3,6 +3,9 @@
 mod consistency_tests;
 mod disaster_tests;
 mod erasure_tests;
+mod host_tests;
+mod idle_tests;
 mod repair_tests;
+mod stop_tests;
 mod tests;
 mod wal_tests;

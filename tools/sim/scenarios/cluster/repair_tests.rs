@@ -183,7 +183,8 @@ pub(super) async fn checkpoint(nodes: &SimCluster, node: u16) {
 #[test]
 fn damaged_log_is_recovered_from_the_other_replicas() {
     let reuses = Rc::new(std::cell::Cell::new(0));
-    for seed in 1..=6 {
+    // The space is reused with about one seed in eight.
+    for seed in (1..=60).take_while(|seed| *seed <= 6 || reuses.get() == 0) {
         let reuses = reuses.clone();
         on_three(quiet_nodes(seed, 1 + seed as u16 % 2), async move |nodes| {
             let (node, router) = (seed as u16 % 3 + 1, nodes.routers(1).remove(0));

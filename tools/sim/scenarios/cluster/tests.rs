@@ -323,7 +323,7 @@ fn return_while_full(nodes: Rc<SimCluster>, full: u16, bytes: u64) {
         nodes.start(full).await;
         pause(10).await;
         let cluster = nodes.routers(full)[0].cluster().cloned().expect("it joined");
-        assert!(cluster.lag().backfilling_pgs > 0, "the node reports that it is behind");
+        assert!(cluster.lag().backfilling_pgs > 0, "the node reports that it is behind{}", nodes.describe());
         for nth in 0..count {
             delete(&router, key(nth)).await.expect("deletions succeed");
         }
@@ -381,7 +381,7 @@ fn uploads_of_a_crashed_node_expire() {
     on_three(nodes(4, 1, Topology::Three), async |nodes| {
         let router = nodes.routers(1)[0].clone();
         for pg in (0..PGS).map(PgId) {
-            let mut body = BodySink::new(&router, pg, Some(1 << 20));
+            let mut body = BodySink::new(&router.gateway(), pg, Some(1 << 20));
             let piece = router.env().buf(4096).expect("none is refused");
             body.push(piece).await.expect("all nodes are up");
         }

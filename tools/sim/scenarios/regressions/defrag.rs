@@ -193,7 +193,7 @@ fn a_part_can_be_read_to_its_end_while_it_moves() {
     let (body, pin) = run(&machine, async move {
         let created = CreateUpload { locator: locator.clone(), random: 1, meta: ObjectMeta::new(0, [0; 16]) };
         let upload = UploadLocator { id: router.call(PG, created).await?, locator: locator.clone() };
-        let mut fan = BodySink::new(&router, PG, Some(500_000));
+        let mut fan = BodySink::new(&router.gateway(), PG, Some(500_000));
         let mut buf = router.env().buf(500_000).expect("none is refused");
         fill_body(1, 0, &mut buf);
         fan.push(buf).await?;
@@ -210,7 +210,7 @@ fn a_part_can_be_read_to_its_end_while_it_moves() {
         let FoundBody::Extents(body) = part.body else { panic!("it is large") };
         Ok::<_, EngineError>((
             body,
-            stria_pg::PinGuard::for_lookup(&router, PG, &found).expect("it has parts"),
+            stria_pg::PinGuard::for_lookup(&router.gateway(), PG, &found).expect("it has parts"),
         ))
     })
     .expect("no faults");
@@ -218,7 +218,7 @@ fn a_part_can_be_read_to_its_end_while_it_moves() {
     run(&machine, async move { defragmenting.defragment_any(0).await }).expect("no faults");
     assert!(fill(&machine, &node, 1) > 10);
     let there = run(&machine, async move {
-        let there = BodySource::new(&reading, body, PG, Vec::new).read_range(0, 500_000).await;
+        let there = BodySource::new(&reading.gateway(), body, PG, Vec::new).read_range(0, 500_000).await;
         drop(pin);
         there
     });

@@ -75,7 +75,7 @@ impl Key {
 }
 
 fn key(node: &stria_sim::node::Node, mode: Versioning) -> Key {
-    let config = EngineConfig { cache_bytes_max: 0, index_bytes_max: 1 << 30 };
+    let config = EngineConfig::new(0, 1 << 30);
     let sink = Box::new(CollectingSink::default());
     Key { engine: Engine::new(node.stores[0].clone(), node.volumes[0].clone(), config, sink), mode }
 }

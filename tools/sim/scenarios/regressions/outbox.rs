@@ -354,7 +354,7 @@ fn a_scan_splits_a_key_within_the_queue_limit_and_resumes_oldest_first_after_a_p
 fn delete_markers_and_their_jobs_stay_within_the_index_limit() {
     let machine = machine(40);
     let node = super::up(&machine, 1);
-    let config = EngineConfig { cache_bytes_max: 0, index_bytes_max: 1 << 20 };
+    let config = EngineConfig::new(0, 1 << 20);
     let sink = Box::new(CollectingSink::default());
     let engine = Engine::new(node.stores[0].clone(), node.volumes[0].clone(), config, sink);
     let destinations = (0..16).map(|id| Destination::RemoteBucket(id, "other".into()));

@@ -27,7 +27,7 @@ fn outlives(object: Box<[u8]>) -> bool {
             let _held = store.resolve(pg, std::slice::from_ref(&key)).await?;
             store.commit(pg, vec![Change::Put { key, meta, body: NewBody::None }])?.wait().await?;
         }
-        let config = EngineConfig { cache_bytes_max: 0, index_bytes_max: 1 << 30 };
+        let config = EngineConfig::new(0, 1 << 30);
         let sink = Box::new(CollectingSink::default());
         let engine = Engine::new(store.clone(), node.volumes[0].clone(), config, sink);
         engine.sweep().await?;

@@ -248,13 +248,15 @@ fn a_half_open_end_notices_the_reset_when_it_sends() {
 }
 
 #[test]
-fn links_to_a_missing_node_are_refused_and_to_a_missing_core_closed() {
+fn links_to_a_missing_node_are_refused_and_to_a_missing_core_reach_another() {
     let (world, _network, nodes) = two_nodes(5);
     let ended = world.run(async move {
         let refused = nodes[0].connect(address(9), CoreId(0)).await.err();
         assert_eq!(refused, Some(LinkError::Refused(std::io::ErrorKind::ConnectionRefused)));
-        let (_sender, mut receiver) = nodes[0].connect(address(2), CoreId(5)).await.expect("a node");
-        assert_eq!(receiver.recv().await.err(), Some(LinkError::Closed));
+        let (sender, _receiver) = nodes[0].connect(address(2), CoreId(5)).await.expect("a node");
+        let (_sender, mut receiver) = nodes[1].accept().await;
+        sender.send(frame(1)).await.expect("the link is open");
+        assert_is_frame(&receiver.recv().await.expect("the link is open"), 1);
     });
     assert!(ended.is_some(), "the test deadlocked");
 }

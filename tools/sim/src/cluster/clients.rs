@@ -22,7 +22,7 @@ use stria_env::{
     Env,
     sync::{Either, Notify, race},
 };
-use stria_pg::{BodySink, BodySource, FragmentsRequired, Router};
+use stria_pg::{BodySink, BodySource, FragmentsRequired, Gateway, Router};
 use stria_store::NewBody;
 
 use super::SimCluster;
@@ -39,6 +39,27 @@ pub const KEYS: u64 = 12;
 pub const BUCKET: BucketId = BucketId(7);
 /// Longest client timeout, in nanoseconds. Some clients use a small fraction of it.
 const TIMEOUT_NS_MAX: u64 = 20_000_000_000;
+/// Longest time that a call may go on after the last fault has ended, in nanoseconds. It exceeds
+/// the sum of the timeouts that one call can run into.
+const CALL_NS_MAX: u64 = 120_000_000_000;
+
+/// The place at which a client's requests enter the cluster.
+pub trait EntryPoint {
+    /// Returns the gateway that serves the client.
+    fn gateway(&self) -> Gateway<SimEnv>;
+}
+
+impl EntryPoint for Router<SimEnv> {
+    fn gateway(&self) -> Gateway<SimEnv> {
+        Self::gateway(self)
+    }
+}
+
+impl EntryPoint for Gateway<SimEnv> {
+    fn gateway(&self) -> Self {
+        self.clone()
+    }
+}
 
 /// The mix of body sizes in one simulation. Large bodies dominate the run time and few bugs need
 /// them, so they are rare.
@@ -94,20 +115,22 @@ pub fn row_key(key: u64) -> Box<[u8]> {
 
 /// Writes the body of the write `number`.
 pub async fn write_body(
-    router: &Router<SimEnv>,
+    entry: &dyn EntryPoint,
     object: &ObjectLocator,
     number: u64,
     bytes: u64,
 ) -> Result<NewBody, EngineError> {
-    let id = DataId(u128::from(router.env().random()) << 64 | u128::from(number));
+    let gateway = entry.gateway();
+    let id = DataId(u128::from(gateway.env().random()) << 64 | u128::from(number));
     let content = content(number, bytes);
     Ok(match bytes {
         0 => NewBody::None,
         1..=32_768 => NewBody::Inline { id, bytes: Bytes::from(content) },
         _ => {
-            let mut sink = BodySink::for_object(router, object, Some(bytes), FragmentsRequired::Quorum).await;
+            let mut sink =
+                BodySink::for_object(&gateway, object, Some(bytes), FragmentsRequired::Quorum).await;
             for piece in content.chunks(256 << 10) {
-                let mut buf = router.env().buf(piece.len()).expect("none is refused");
+                let mut buf = gateway.env().buf(piece.len()).expect("none is refused");
                 buf.copy_from_slice(piece);
                 if let Err(error) = sink.push(buf).await {
                     sink.abort().await;
@@ -120,61 +143,57 @@ pub async fn write_body(
 }
 
 /// Writes an object whose size and content encode the write's `number`.
-pub async fn put(router: &Router<SimEnv>, key: u64, number: u64, bytes: u64) -> Result<(), EngineError> {
-    let body = write_body(router, &locator(key), number, bytes).await?;
+pub async fn put(entry: &dyn EntryPoint, key: u64, number: u64, bytes: u64) -> Result<(), EngineError> {
+    let gateway = entry.gateway();
+    let body = write_body(entry, &locator(key), number, bytes).await?;
     // The number is also encoded in the size, so that it can be recovered from an empty object.
     let meta = ObjectMeta::new(number << 32 | bytes, [0; 16]);
     let (locator, condition) = (locator(key), WriteCondition::Always);
     if has_versions(key) {
         let put = PutVersion { locator, meta, body, condition, mode: Versioning::Enabled, reservation: None };
-        return router.call(pg_of(key), put).await.map(drop);
+        return gateway.call(pg_of(key), put).await.map(drop);
     }
-    router.call(pg_of(key), PutObject { locator, meta, body, condition, reservation: None }).await.map(drop)
+    gateway.call(pg_of(key), PutObject { locator, meta, body, condition, reservation: None }).await.map(drop)
 }
 
 /// Deletes the object of a key.
-pub async fn delete(router: &Router<SimEnv>, key: u64) -> Result<(), EngineError> {
+pub async fn delete(entry: &dyn EntryPoint, key: u64) -> Result<(), EngineError> {
+    let gateway = entry.gateway();
     let (locator, condition) = (locator(key), WriteCondition::Always);
     if !has_versions(key) {
-        return router.call(pg_of(key), DeleteObject { locator, condition }).await.map(drop);
+        return gateway.call(pg_of(key), DeleteObject { locator, condition }).await.map(drop);
     }
     let (version, mode) = (VersionSelector::Current, Versioning::Enabled);
     let delete = DeleteVersion { locator, condition, version, mode, bypass: false, owner: Box::default() };
-    router.call(pg_of(key), delete).await.map(drop)
+    gateway.call(pg_of(key), delete).await.map(drop)
 }
 
 /// Reads an object, verifies its body, and returns the number of the write that created it, or 0 if
 /// there is none.
-pub async fn get(router: &Router<SimEnv>, key: u64) -> Result<u64, EngineError> {
+pub async fn get(entry: &dyn EntryPoint, key: u64) -> Result<u64, EngineError> {
+    let gateway = entry.gateway();
     let lookup = Lookup { locator: locator(key), version: VersionSelector::Current, body: true };
-    let found = match router.call(pg_of(key), lookup).await {
+    let found = match gateway.call(pg_of(key), lookup).await {
         Ok(found) => found,
         Err(EngineError::NoSuchKey | EngineError::IsDeleteMarker { .. }) => return Ok(0),
         Err(error) => return Err(error),
     };
-    let _pin = stria_pg::PinGuard::for_lookup(router, pg_of(key), &found);
+    let _pin = stria_pg::PinGuard::for_lookup(&gateway, pg_of(key), &found);
     let (number, bytes) = (found.meta.size >> 32, found.meta.size & 0xffff_ffff);
     let body = match found.body {
         FoundBody::None => Bytes::new(),
         FoundBody::Bytes(bytes) => bytes,
         FoundBody::Extents(body) => {
             let rows = || locator(key).rows(found.meta.version.map(|version| version.id));
-            BodySource::new(router, body, pg_of(key), rows).read_range(0, bytes).await?
+            BodySource::new(&gateway, body, pg_of(key), rows).read_range(0, bytes).await?
         }
         FoundBody::Coded(body, set) => {
-            BodySource::coded(router, body, pg_of(key), *set).read_range(0, bytes).await?
+            BodySource::coded(&gateway, body, pg_of(key), *set).read_range(0, bytes).await?
         }
         FoundBody::Parts | FoundBody::Tiered => panic!("only whole, local bodies were put"),
     };
     assert!(body == content(number, bytes), "write {number} of key {key}");
     Ok(number)
-}
-
-/// Runs a call on a node. Returns `None` if the node crashes first.
-async fn unless_it_dies<T: 'static>(env: SimEnv, call: impl Future<Output = T> + 'static) -> Option<T> {
-    let (sender, receiver) = stria_env::sync::oneshot();
-    env.spawn(async move { sender.send(call.await) });
-    receiver.await
 }
 
 /// The simulated clients and the history of their operations.
@@ -188,7 +207,7 @@ pub(crate) struct Clients {
     pub(crate) acked: Cell<u64>,
     /// Notified when a write is acknowledged.
     pub(crate) acknowledged: Notify,
-    pub(crate) are_stopped: Cell<bool>,
+    are_stopped: Cell<bool>,
     /// Each running call holds a reference to this, even after its client has timed out.
     running: Rc<()>,
 }
@@ -207,9 +226,25 @@ impl Clients {
         })
     }
 
-    /// Whether any call is still running on a node.
-    pub(crate) fn are_calling(&self) -> bool {
-        Rc::strong_count(&self.running) > 1
+    /// Stops the clients, and waits for all calls: a write that has timed out may still change
+    /// rows. The caller must hold the only other reference to the clients.
+    ///
+    /// # Panics
+    /// If a call hangs although there are no more faults.
+    pub(crate) async fn stop(self: &Rc<Self>) {
+        self.are_stopped.set(true);
+        let world = &self.nodes.world;
+        let until_ns = world.now_ns() + CALL_NS_MAX;
+        while Rc::strong_count(self) > 1 || Rc::strong_count(&self.running) > 1 {
+            assert!(world.now_ns() < until_ns, "a call hangs{}", self.nodes.describe());
+            world.sleep_until(world.now_ns() + 100_000_000).await;
+        }
+    }
+
+    /// Returns the gateway of some core on the host of `node`, unless the host is down.
+    fn gateway(&self, node: u16) -> Option<Gateway<SimEnv>> {
+        let gateways = self.nodes.gateways(node);
+        (!gateways.is_empty()).then(|| self.nodes.world.rng(|rng| rng.pick(&gateways).clone()))
     }
 
     /// Records the start of an operation, and returns its index in the key's history.
@@ -239,7 +274,7 @@ impl Clients {
             let _running = running;
             call.await
         };
-        match race(unless_it_dies(env, call), self.nodes.world.sleep_until(until_ns)).await {
+        match race(env.run(call), self.nodes.world.sleep_until(until_ns)).await {
             Either::First(Some(Ok(answer))) => Some(answer),
             _ => None,
         }
@@ -247,27 +282,27 @@ impl Clients {
 
     /// Reads a key through a node. Returns whether the read succeeded.
     pub(crate) async fn read(&self, node: u16, key: u64, timeout_ns: u64) -> bool {
-        let Some(router) = self.nodes.routers(node).pop() else { return false };
+        let Some(gateway) = self.gateway(node) else { return false };
         let nth = self.begin(key, Call::Read(0));
-        let env = router.env().clone();
-        let found = self.wait(env, timeout_ns, async move { get(&router, key).await }).await;
+        let env = gateway.env().clone();
+        let found = self.wait(env, timeout_ns, async move { get(&gateway, key).await }).await;
         found.map(|found| self.end(key, nth, Call::Read(found))).is_some()
     }
 
     /// Writes or deletes a key through a node. Returns whether that was acknowledged.
     pub(crate) async fn write(&self, node: u16, key: u64, timeout_ns: u64) -> bool {
-        let Some(router) = self.nodes.routers(node).pop() else { return false };
-        let (world, env) = (&self.nodes.world, router.env().clone());
+        let Some(gateway) = self.gateway(node) else { return false };
+        let (world, env) = (&self.nodes.world, gateway.env().clone());
         let answer = if world.rng(|rng| rng.chance(1, 8)) {
             let nth = self.begin(key, Call::Write(0));
-            let deleted = self.wait(env, timeout_ns, async move { delete(&router, key).await }).await;
+            let deleted = self.wait(env, timeout_ns, async move { delete(&gateway, key).await }).await;
             deleted.map(|()| (nth, 0))
         } else {
             let bytes = world.rng(|rng| self.sizes.pick(rng));
             let number = self.writes.get() + 1;
             self.writes.set(number);
             let nth = self.begin(key, Call::Write(number));
-            let put = async move { put(&router, key, number, bytes).await };
+            let put = async move { put(&gateway, key, number, bytes).await };
             self.wait(env, timeout_ns, put).await.map(|()| (nth, number))
         };
         if let Some((nth, number)) = answer {

@@ -39,7 +39,7 @@ use crate::{
 
 const SECOND_NS: u64 = 1_000_000_000;
 /// The size from which bodies are coded, in bytes. It is just above the size of inline bodies.
-const THRESHOLD_BYTES: u64 = 33_000;
+pub(super) const THRESHOLD_BYTES: u64 = 33_000;
 /// Interval between two checks that current slots have their fragments, in nanoseconds.
 const CHECK_INTERVAL_NS: u64 = SECOND_NS / 20;
 const CLIENTS: u64 = 6;
@@ -119,17 +119,19 @@ async fn run_faults(nodes: Rc<SimCluster>, rounds: u64) -> u64 {
             _ => injector.fail_primary().await,
         }
     }
-    clients.are_stopped.set(true);
-    nodes.network.set_faults(NetFaults::default());
-    nodes.network.heal_all();
     drop(injector);
-    while Rc::strong_count(&clients) > 1 || clients.are_calling() {
-        sleep(&nodes, SECOND_NS / 10).await;
-    }
+    finish(&nodes, clients).await
+}
+
+/// Stops the clients, and checks their history and the final state of the drives. Returns the
+/// number of acknowledged writes.
+pub(super) async fn finish(nodes: &SimCluster, clients: Rc<Clients>) -> u64 {
+    nodes.network.heal_all();
+    clients.stop().await;
     // A release that was lost together with its sender is otherwise noticed only a day later.
-    wait_until_repaired(&nodes).await;
-    audit(&nodes);
-    wait_until_consistent(&nodes).await;
+    wait_until_repaired(nodes).await;
+    audit(nodes);
+    wait_until_consistent(nodes).await;
     for key in 0..KEYS {
         assert!(
             clients.read(nodes.any(), key, 10 * SECOND_NS).await,
@@ -138,7 +140,7 @@ async fn run_faults(nodes: Rc<SimCluster>, rounds: u64) -> u64 {
         );
     }
     clients.check_linearizable();
-    rows::compare(&nodes, PGS).await;
+    rows::compare(nodes, PGS).await;
     clients.acked.get()
 }
 
@@ -166,7 +168,7 @@ async fn operate(nodes: &Rc<SimCluster>) {
     let note = |what, node: u16| oplog::record(nodes.world.now_ns(), what, [u64::from(node), 0, 0, 0]);
     let (storage_nodes, spare) = (nodes.map.borrow().storage_nodes().count(), nodes.count());
     match nodes.world.rng(|rng| rng.below(6)) {
-        0 if nodes.starts[usize::from(spare) - 1].get() == 0 => {
+        0 if nodes.incarnations[usize::from(spare) - 1].borrow().number == 0 => {
             note("node joins", spare);
             nodes.start(spare).await;
         }

@@ -1,10 +1,12 @@
-//! Injects faults into a simulated cluster: crashes, pauses, partitions and slow drives, some at
+//! Injects faults into a simulated cluster: crashes, pauses, partitions and failing drives, some at
 //! the moments when the protocol is most vulnerable.
 //!
-//! Every fault ends, and leaves the node running and connected.
+//! Every fault ends, and leaves its node running and connected. A fault of a host may begin while
+//! some of its drives have faults of their own.
 
 use std::{
     cell::{Cell, RefCell},
+    collections::BTreeSet,
     pin::Pin,
     rc::Rc,
 };
@@ -13,9 +15,10 @@ use stria_base::PgId;
 use stria_env::sync::{Either, Notify, join_all, race};
 
 use super::{
-    Reachability, SimCluster, address,
+    Reachability, SimCluster,
     clients::{Clients, KEYS, PGS, delete, get, pg_of, put},
-    wal::corrupt_last_frame,
+    erasure::wait_until_repaired,
+    fault::Fault,
 };
 use crate::{oplog, world::World};
 
@@ -30,36 +33,14 @@ const FAST_PROBE_NS: u64 = SECOND_NS / 5;
 /// Longest time that a clean cluster may take to accept all writes again after losing a node, in
 /// nanoseconds.
 const SERVICE_NS_MAX: u64 = 10 * SECOND_NS;
+/// Like [`SERVICE_NS_MAX`], after a stop that the host has confirmed. The leases of a primary that
+/// is merely gone delay its successor by at least 2.7 s.
+const SERVICE_AFTER_STOP_NS_MAX: u64 = 2 * SECOND_NS;
 /// Longest time that a read of a PG with a healthy primary may take, in nanoseconds. It allows a
 /// few round trips but no timeout.
 const READ_NS_MAX: u64 = 25_000_000;
 /// Longest time that the cluster may take to become clean, in seconds.
 pub(crate) const CLEAN_SECONDS: u64 = 60;
-
-/// A temporary fault of one node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fault {
-    /// The process is killed.
-    Crash,
-    /// The power is cut.
-    PowerCut,
-    /// The process is killed, and the last frame of this PG's WAL is corrupted.
-    Corruption(PgId),
-    /// The process is suspended and later resumed.
-    Pause,
-    /// The node can reach neither its peers nor the control plane.
-    Isolated,
-    /// The node and the control plane cannot reach each other, but peers can reach the node.
-    NoControlPlane,
-    /// The node receives no new maps, but is considered up.
-    StaleMap,
-    /// The node is wrongly marked down, and learns of it.
-    FalseDown,
-    /// The node cannot reach its peers, but the control plane reaches all of them.
-    NoPeers,
-    /// The node's drives are slow.
-    Slow,
-}
 
 /// The faults to choose from. Repeated entries are chosen more often.
 const FAULTS: [Fault; 14] = [
@@ -79,6 +60,9 @@ const FAULTS: [Fault; 14] = [
     Fault::Slow,
 ];
 
+/// The faults that make up half of those on a host with several drives.
+const DRIVE_FAULTS: [Fault; 3] = [Fault::Stop, Fault::Stop, Fault::Hang];
+
 /// The faults that force a failover.
 const OUTAGES: [Fault; 4] = [Fault::Crash, Fault::PowerCut, Fault::Pause, Fault::Isolated];
 
@@ -86,8 +70,10 @@ const OUTAGES: [Fault; 4] = [Fault::Crash, Fault::PowerCut, Fault::Pause, Fault:
 pub(crate) struct FaultInjector {
     nodes: Rc<SimCluster>,
     clients: Rc<Clients>,
-    /// Whether each node currently has a fault.
-    faulty: Vec<Cell<bool>>,
+    /// The nodes that currently have a fault of their own.
+    faulty_drives: RefCell<BTreeSet<u16>>,
+    /// The nodes whose host currently has a fault.
+    on_faulty_hosts: RefCell<BTreeSet<u16>>,
     /// Notified to end the current faults early.
     heal: Notify,
     /// Longest pause between two probes while nothing has changed recently, in nanoseconds.
@@ -96,8 +82,8 @@ pub(crate) struct FaultInjector {
 
 impl FaultInjector {
     pub fn new(nodes: Rc<SimCluster>, clients: Rc<Clients>, probe_ns_max: u64) -> Rc<Self> {
-        let faulty = (0..nodes.count()).map(|_| Cell::new(false)).collect();
-        Rc::new(Self { nodes, clients, faulty, heal: Notify::default(), probe_ns_max })
+        let (faulty_drives, on_faulty_hosts, heal) = Default::default();
+        Rc::new(Self { nodes, clients, faulty_drives, on_faulty_hosts, heal, probe_ns_max })
     }
 
     fn world(&self) -> &Rc<World> {
@@ -108,57 +94,54 @@ impl FaultInjector {
         self.world().sleep_until(self.world().now_ns() + ns).await;
     }
 
-    /// Injects a fault into a node for `ns` nanoseconds.
+    fn is_faulty(&self, node: u16) -> bool {
+        self.faulty_drives.borrow().contains(&node) || self.on_faulty_hosts.borrow().contains(&node)
+    }
+
+    fn any_fault(&self) -> Fault {
+        let has_several_drives = self.nodes.host(1).has_several_drives();
+        self.world().rng(|rng| {
+            *if has_several_drives && rng.chance(1, 2) { rng.pick(&DRIVE_FAULTS) } else { rng.pick(&FAULTS) }
+        })
+    }
+
+    /// Injects a fault into a node or its host for `ns` nanoseconds.
     async fn inject(&self, node: u16, fault: Fault, ns: u64) {
-        let (nodes, faulty) = (&self.nodes, &self.faulty[usize::from(node) - 1]);
-        if !nodes.serves(node) || faulty.replace(true) {
+        let (nodes, host) = (&self.nodes, self.nodes.host(node));
+        let (affected, faulty) = match fault.hits_one_drive() {
+            true => (node..=node, &self.faulty_drives),
+            false => (host.nodes.clone(), &self.on_faulty_hosts),
+        };
+        let is_possible = if host.has_several_drives() && !fault.hits_one_drive() {
+            !self.on_faulty_hosts.borrow().contains(&node)
+        } else {
+            nodes.serves(node) && !self.is_faulty(node)
+        };
+        if !is_possible {
             return;
         }
-        oplog::record(self.world().now_ns(), name(fault), [u64::from(node), 0, 0, ns]);
-        let is_dead = matches!(fault, Fault::Crash | Fault::PowerCut | Fault::Corruption(_));
-        match fault {
-            Fault::Crash | Fault::PowerCut => nodes.kill(node, fault == Fault::PowerCut),
-            Fault::Corruption(pg) => {
-                nodes.kill(node, false);
-                corrupt_last_frame(nodes, node, pg).await;
-            }
-            Fault::Pause => {
-                // Responses that were in flight arrive when the process resumes.
-                nodes.cut_links(node, true, false);
-                self.sleep(self.world().rng(|rng| rng.below(SECOND_NS / 2))).await;
-                self.world().pause(node);
-                nodes.cut_links(node, false, false);
-            }
-            Fault::Isolated | Fault::NoPeers => nodes.cut_links(node, true, true),
-            Fault::Slow => {
-                nodes.slow_down(node, self.world().rng(|rng| *rng.pick(&[30, 300, 1_000])));
-                if self.world().rng(|rng| rng.chance(2, 3)) {
-                    nodes.mark_slow(node, true);
-                }
-            }
-            Fault::NoControlPlane | Fault::StaleMap | Fault::FalseDown => {}
+        faulty.borrow_mut().extend(affected.clone());
+        oplog::record(self.world().now_ns(), fault.name(), [u64::from(node), 0, 0, ns]);
+        let process = host.starts();
+        fault.begin(nodes, node).await;
+        let times_out_at_once = self.world().rng(|rng| rng.chance(1, 2));
+        for node in affected.clone().filter(|_| fault.reachability() != Reachability::GOOD) {
+            nodes.set_reachability(node, fault.reachability());
         }
-        nodes.set_reachability(node, reachability(fault));
-        if self.world().rng(|rng| rng.chance(1, 2)) {
-            nodes.expire_heartbeat(node);
-        }
+        affected.clone().filter(|_| times_out_at_once).for_each(|node| nodes.expire_heartbeat(node));
         race(self.sleep(ns), self.heal.notified()).await;
+        fault.end(nodes, node, process).await;
+        if !fault.hits_one_drive() || !self.on_faulty_hosts.borrow().contains(&node) {
+            affected.clone().for_each(|node| nodes.set_reachability(node, Reachability::GOOD));
+        }
+        oplog::record(self.world().now_ns(), "node recovers", [u64::from(node), 0, 0, 0]);
         match fault {
-            Fault::Pause => self.world().resume(node),
-            Fault::Isolated | Fault::NoPeers => nodes.cut_links(node, false, true),
-            Fault::Slow => {
-                nodes.slow_down(node, 1);
-                nodes.mark_slow(node, false);
-            }
+            Fault::Crash | Fault::PowerCut | Fault::Corruption(_) => nodes.start_host(node).await,
+            // A new process starts all drives by itself.
+            Fault::Stop | Fault::Hang if host.runs(process) && !nodes.serves(node) => nodes.start(node).await,
             _ => {}
         }
-        nodes.set_reachability(node, Reachability::GOOD);
-        oplog::record(self.world().now_ns(), "node recovers", [u64::from(node), 0, 0, 0]);
-        // The node may have been removed in the meantime.
-        if is_dead && nodes.has(node) {
-            nodes.start(node).await;
-        }
-        faulty.set(false);
+        faulty.borrow_mut().retain(|node| !affected.contains(node));
     }
 
     fn any_pg(&self) -> PgId {
@@ -184,7 +167,7 @@ impl FaultInjector {
         if moved.is_none() && self.world().rng(|rng| rng.chance(1, 2)) {
             race(self.clients.acknowledged.notified(), self.sleep(SECOND_NS)).await;
         }
-        let (fault, ns) = (self.world().rng(|rng| *rng.pick(&FAULTS)), self.duration());
+        let (fault, ns) = (self.any_fault(), self.duration());
         let second = async {
             if self.world().rng(|rng| rng.chance(1, 2)) {
                 self.follow_up(pg, first).await;
@@ -202,7 +185,7 @@ impl FaultInjector {
         let (pg, is_over) = (learnt.unwrap_or_else(|| self.any_pg()), Rc::new(Cell::new(false)));
         self.world().spawn(self.clone().probe(pg, is_over.clone()));
         self.nodes.slow_metadata(self.world().rng(|rng| rng.chance(1, 3)));
-        let ends = [address(self.nodes.any()), address(self.nodes.any())];
+        let ends = [self.nodes.any(), self.nodes.any()].map(|node| self.nodes.address(node));
         let ways = [(ends[0], ends[1]), (ends[1], ends[0])].into_iter().filter(|(from, to)| from != to);
         ways.clone().for_each(|(from, to)| self.nodes.network.cut(from, to));
         let inject = async |nth: u64| {
@@ -217,7 +200,7 @@ impl FaultInjector {
                 turned = node;
             }
             let nodes = [turned, self.nodes.primary(pg), self.nodes.any()];
-            let (node, fault) = self.world().rng(|rng| (*rng.pick(&nodes), *rng.pick(&FAULTS)));
+            let (node, fault) = (self.world().rng(|rng| *rng.pick(&nodes)), self.any_fault());
             if self.world().rng(|rng| rng.chance(1, 3)) {
                 self.heal.notify_all();
             }
@@ -260,7 +243,7 @@ impl FaultInjector {
         let most_ns = self.world().rng(|rng| *rng.pick(&[SECOND_NS / 100, SECOND_NS / 3]));
         self.sleep(self.world().rng(|rng| rng.below(most_ns))).await;
         let second = leader().filter(|_| self.world().rng(|rng| rng.chance(2, 3)));
-        let (fault, ns) = (self.world().rng(|rng| *rng.pick(&FAULTS)), self.duration());
+        let (fault, ns) = (self.any_fault(), self.duration());
         if self.world().rng(|rng| rng.chance(1, 2)) {
             // The first node returns as the second one fails.
             self.heal.notify_all();
@@ -272,7 +255,7 @@ impl FaultInjector {
     /// is set.
     async fn probe(self: Rc<Self>, pg: PgId, is_over: Rc<Cell<bool>>) {
         let key = (0..KEYS).find(|key| pg_of(*key) == pg).expect("each has keys");
-        let is_faulty = |node: u16| self.faulty[usize::from(node) - 1].get();
+        let is_faulty = |node: u16| self.is_faulty(node);
         // Most bugs show right after a node fails, returns or starts to serve.
         let (known, changed_ns) = (RefCell::new(Vec::new()), Cell::new(0));
         let pause = async |close_ns: u64| {
@@ -304,7 +287,8 @@ impl FaultInjector {
             while !is_over.get() {
                 pause(SECOND_NS / 20).await;
                 let node = self.nodes.any();
-                if !is_faulty(node) {
+                // A gateway that is independent of the drives must work while one of them fails.
+                if self.nodes.nodes_on_host(node).any(|node| self.nodes.serves(node) && !is_faulty(node)) {
                     self.clients.write(node, key, 10 * SECOND_NS).await;
                 }
             }
@@ -348,6 +332,29 @@ impl FaultInjector {
             }
         };
         both(self.inject(node, fault, SERVICE_NS_MAX + SECOND_NS), both(writes, reads)).await;
+    }
+
+    /// Stops one drive of a clean cluster. Checks that all PGs serve again without waiting for its
+    /// leases, and that every key can then be written and read through the gateways of its host.
+    pub(crate) async fn stop_in_clean_cluster(&self) {
+        let nodes = &self.nodes;
+        wait_until_repaired(nodes).await;
+        let node = nodes.primary(self.any_pg());
+        oplog::record(self.world().now_ns(), Fault::Stop.name(), [u64::from(node), 0, 0, 0]);
+        nodes.stop(node).await;
+        let until_ns = self.world().now_ns() + SERVICE_AFTER_STOP_NS_MAX;
+        while !(0..PGS).map(PgId).all(|pg| nodes.is_serving(nodes.primary(pg), pg)) {
+            assert!(self.world().now_ns() < until_ns, "failover from node {node} waits{}", nodes.describe());
+            self.sleep(SECOND_NS / 100).await;
+        }
+        // By now the gateways have the map.
+        self.sleep(SECOND_NS / 10).await;
+        for key in 0..KEYS {
+            let is_served = self.clients.read(node, key, SERVICE_NS_MAX).await
+                && self.clients.write(node, key, SERVICE_NS_MAX).await;
+            assert!(is_served, "key {key} is not served without node {node}{}", nodes.describe());
+        }
+        nodes.start(node).await;
     }
 
     /// Corrupts an acknowledged write on one of the two replicas that have it. The other one often
@@ -457,9 +464,9 @@ impl FaultInjector {
             self.write_with_slow_replicas(pg, primary).await;
         }
         let most_ns = self.world().rng(|rng| *rng.pick(&[SECOND_NS / 5, 3 * SECOND_NS]));
-        let faults = (1..=self.nodes.count()).map(|node| {
-            let ns = self.world().rng(|rng| rng.below(most_ns));
-            match spared == Some(node) {
+        let faults = self.nodes.hosts.iter().map(|host| {
+            let (node, ns) = (host.id(), self.world().rng(|rng| rng.below(most_ns)));
+            match spared.is_some_and(|primary| host.nodes.contains(&primary)) {
                 true => self.inject(node, Fault::NoControlPlane, ns + 3 * SECOND_NS),
                 false => self.inject(node, Fault::PowerCut, ns),
             }
@@ -483,33 +490,4 @@ impl FaultInjector {
 async fn both(one: impl Future<Output = ()>, other: impl Future<Output = ()>) {
     let all: [Pin<Box<dyn Future<Output = ()>>>; 2] = [Box::pin(one), Box::pin(other)];
     join_all(all).await;
-}
-
-/// Returns the connectivity to the control plane during a fault.
-fn reachability(fault: Fault) -> Reachability {
-    match fault {
-        Fault::Crash | Fault::PowerCut | Fault::Corruption(_) | Fault::NoPeers | Fault::Slow => {
-            Reachability::GOOD
-        }
-        Fault::Pause | Fault::Isolated | Fault::NoControlPlane => {
-            Reachability { receives_maps: false, sends_heartbeats: false }
-        }
-        Fault::StaleMap => Reachability { receives_maps: false, sends_heartbeats: true },
-        Fault::FalseDown => Reachability { receives_maps: true, sends_heartbeats: false },
-    }
-}
-
-fn name(fault: Fault) -> &'static str {
-    match fault {
-        Fault::Crash => "node crashes",
-        Fault::PowerCut => "node loses power",
-        Fault::Corruption(_) => "node dies with a corrupt last frame",
-        Fault::Pause => "node is paused",
-        Fault::Isolated => "node is isolated",
-        Fault::NoControlPlane => "node loses contact with the control plane",
-        Fault::StaleMap => "node receives no new maps",
-        Fault::FalseDown => "node is wrongly marked down",
-        Fault::NoPeers => "node cannot reach its peers",
-        Fault::Slow => "node has slow drives",
-    }
 }

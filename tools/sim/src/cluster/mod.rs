@@ -1,13 +1,16 @@
-//! A simulated cluster: several nodes on one simulated clock, which can crash, pause, lose contact
-//! with the control plane and return.
+//! A simulated cluster: several hosts on one simulated clock, which can crash, pause, lose contact
+//! with the control plane and return. Each drive of a host is a node.
 //!
 //! Raft is replaced by a shared cluster map that reaches each node late, or not at all. The
 //! supervisor and the data plane are the shipped code.
 
 pub mod clients;
 pub mod erasure;
+mod fault;
 mod faults;
+mod host;
 mod invariants;
+pub mod multi_drive;
 pub mod notifications;
 mod replica_counts;
 pub mod rows;
@@ -23,18 +26,20 @@ use std::{
 };
 
 use stria_base::{PgId, VolumeId};
-use stria_env::{Env, LocalBoxFuture, sync::Notify};
-use stria_node::{ClusterJoin, Maintenance};
-use stria_pg::{ClusterOptions, ErasureMaintenance, ErasureOptions, Router};
+use stria_env::{Env, sync::Notify};
+use stria_pg::{ErasureMaintenance, ErasureOptions, Router};
 use stria_placement::{
-    ClusterMap, MapChange, Node as NodeEntry, NodeId, NodeState, RebalanceLimits, apply_report,
-    initial_mappings, plan_changes,
+    ClusterMap, MapChange, NodeId, NodeState, RebalanceLimits, apply_report, initial_mappings, plan_changes,
 };
-use stria_store::{ScrubConfig, Store, StoreConfig};
+use stria_store::{Store, StoreConfig};
 
-use self::invariants::InvariantChecker;
+pub use self::host::HostLayout;
+use self::{
+    host::{Incarnation, SimHost},
+    invariants::InvariantChecker,
+};
 use crate::{
-    node::{self, Machine, Node},
+    node::{Machine, Node},
     store::Outcome,
     world::{Faults, SimDisk, SimEnv, SimNetwork, World},
 };
@@ -51,8 +56,6 @@ const COMMIT_DELAY_NS_MAX: u64 = 20_000_000;
 const SLOW_COMMIT_DELAY_NS_MAX: u64 = 1_000_000_000;
 /// Delay before a core repeats its PG reports, in nanoseconds.
 const REPORT_NS: u64 = 100_000_000;
-/// Scrub period of nodes that should hardly scrub: one day, in nanoseconds.
-const SCRUB_NS: u64 = 86_400_000_000_000;
 /// Shortest interval between two checks of the protocol's invariants, in nanoseconds.
 const CHECK_INTERVAL_NS: u64 = 200_000;
 /// Limits on concurrent rebalancing.
@@ -88,12 +91,14 @@ pub struct SimCluster {
     pub network: Rc<SimNetwork>,
     /// The store configuration of every node, apart from the number of cores.
     config: StoreConfig,
+    hosts: Vec<SimHost>,
+    /// The volumes of each node.
     machines: Vec<Machine>,
     /// The latest committed cluster map.
     pub map: RefCell<Arc<ClusterMap>>,
     up: Vec<RefCell<Option<Node>>>,
-    /// Number of times that each node was started.
-    starts: Vec<Cell<u64>>,
+    /// The last incarnation of each node. Its number is 0 before the first start.
+    incarnations: Vec<RefCell<Incarnation>>,
     reachability: Vec<Cell<Reachability>>,
     /// Time of each node's last heartbeat, in nanoseconds.
     last_heartbeat_ns: Vec<Cell<u64>>,
@@ -119,27 +124,35 @@ pub struct SimCluster {
     watch: InvariantChecker,
 }
 
-/// Returns the peer address of a node.
+/// Returns the peer address of the host whose first node is `node`.
 #[must_use]
 pub fn address(node: u16) -> SocketAddr {
     ([10, 0, 0, node as u8], 7000).into()
 }
 
-fn new_node(node: u16, cores: u16, state: NodeState) -> NodeEntry {
-    let (address, store) = (address(node).to_string(), node.to_string());
-    NodeEntry { address, cores, store, incarnation: 1, is_up: true, state, ..NodeEntry::default() }
-}
-
 impl SimCluster {
     /// Creates a cluster on the first machines, one per element of `states`, numbered from 1. The
-    /// other machines join when they are started. Each node has one core per drive. No node is
-    /// running yet.
+    /// other machines join when they are started. Each is a host with one drive, and has one core
+    /// per volume. No node is running yet.
     #[must_use]
     pub fn new(machines: Vec<Machine>, config: StoreConfig, states: &[NodeState]) -> Rc<Self> {
-        let world = machines[0].world.clone();
+        let layout = |machine: &Machine| HostLayout { cores: machine.cores(), drives: 1 };
+        let layouts: Vec<_> = machines.iter().map(layout).collect();
+        Self::on_hosts(machines, &layouts, config, states)
+    }
+
+    /// Like [`Self::new`], but consecutive machines are the drives of the hosts in `layouts`.
+    fn on_hosts(
+        machines: Vec<Machine>,
+        layouts: &[HostLayout],
+        config: StoreConfig,
+        states: &[NodeState],
+    ) -> Rc<Self> {
+        let (world, hosts) = (machines[0].world.clone(), SimHost::all(layouts));
         let mut map = ClusterMap::at_newest_version();
-        for ((node, state), machine) in (1..).zip(states).zip(&machines) {
-            let new = new_node(node, machine.cores(), *state);
+        let drives = hosts.iter().flat_map(|host| host.nodes.clone().map(move |node| (host, node)));
+        for ((host, node), state) in drives.zip(states) {
+            let new = host.new_node(node, machines[usize::from(node) - 1].cores(), *state);
             map = map.apply(&MapChange::RegisterNode(NodeId(node), new)).expect("a new node");
         }
         let entries = initial_mappings(&map, config.pg_count);
@@ -157,11 +170,12 @@ impl SimCluster {
             watch: InvariantChecker::new(machines.len(), config.pg_count),
             world,
             up: machines.iter().map(|_| RefCell::default()).collect(),
-            starts: machines.iter().map(|_| Cell::new(0)).collect(),
+            incarnations: machines.iter().map(|_| RefCell::default()).collect(),
             reachability: machines.iter().map(|_| Cell::new(Reachability::GOOD)).collect(),
             last_heartbeat_ns: machines.iter().map(|_| Cell::new(0)).collect(),
             reached_ns: machines.iter().map(|_| Cell::new(0)).collect(),
             reachability_changed: Notify::default(),
+            hosts,
             machines,
             map: RefCell::new(Arc::new(map)),
         });
@@ -198,7 +212,7 @@ impl SimCluster {
         self.machines.len() as u16
     }
 
-    /// Number of cores of a node.
+    /// Number of shards of a node.
     #[must_use]
     pub fn cores(&self, node: u16) -> u16 {
         self.machines[usize::from(node) - 1].cores()
@@ -227,65 +241,6 @@ impl SimCluster {
         self.up[usize::from(node) - 1].borrow().clone().expect("the node is up")
     }
 
-    /// Starts a node.
-    ///
-    /// # Panics
-    /// When its store does not open.
-    pub fn start<'a>(self: &'a Rc<Self>, node: u16) -> LocalBoxFuture<'a, ()> {
-        // With a boxed future, the tasks of a node are compiled only in this crate.
-        Box::pin(self.start_node(node))
-    }
-
-    async fn start_node(self: &Rc<Self>, node: u16) {
-        let nth = usize::from(node) - 1;
-        self.until_receives_maps(node).await;
-        if self.starts[nth].get() > 0 && !self.has(node) {
-            // The node was removed while it waited for the control plane, which would now reject
-            // it.
-            return;
-        }
-        self.last_heartbeat_ns[nth].set(self.world.now_ns());
-        self.starts[nth].set(self.starts[nth].get() + 1);
-        let (incarnation, network) = (self.starts[nth].get(), self.network.clone());
-        let log_bytes_max = self.log_bytes_max.get();
-        let known = self.map.borrow().nodes.get(&NodeId(node)).cloned();
-        if incarnation > 1 || known.is_none() {
-            let known =
-                known.unwrap_or_else(|| new_node(node, self.machines[nth].cores(), NodeState::Active));
-            self.change(&MapChange::RegisterNode(
-                NodeId(node),
-                NodeEntry { incarnation, is_up: true, ..known },
-            ));
-        }
-        let map = self.map.borrow().clone();
-        let joining = move |env: &SimEnv| ClusterJoin {
-            net: network.join(env, address(node)),
-            me: ClusterOptions {
-                node: NodeId(node),
-                incarnation,
-                is_new: incarnation == 1,
-                log_bytes_max,
-                backfill_bytes_per_s: 4 << 20,
-                async_lag_max: std::time::Duration::from_secs(1),
-            },
-            map: map.clone(),
-        };
-        let machine = Machine { node, joining: Some(Rc::new(joining)), ..self.machines[nth].clone() };
-        let config = StoreConfig { cores: machine.cores(), ..self.config };
-        let up = node::open(machine, config).await.expect("the node comes up");
-        let period_ns = if self.scrubs.get() { 0 } else { SCRUB_NS };
-        let scrubbing = ScrubConfig { deep_ns: period_ns, shallow_ns: period_ns, ..ScrubConfig::default() };
-        for router in &up.routers {
-            self.receiver.borrow().iter().for_each(|receiver| receiver.attach(router));
-            Maintenance::new(router.clone()).start(scrubbing);
-            router.env().spawn(self.clone().report(node, router.clone()));
-            let erasure = ErasureMaintenance::start(router, self.erasure.get()).expect("it joined");
-            router.env().spawn(self.clone().report_erasure(node, erasure));
-        }
-        *self.up[nth].borrow_mut() = Some(up);
-        self.deliver_map(node);
-    }
-
     /// Forwards the PG reports of one core to the control plane.
     async fn report(self: Rc<Self>, node: u16, router: Router<SimEnv>) {
         let cluster = router.cluster().expect("it joined");
@@ -312,21 +267,10 @@ impl SimCluster {
         }
     }
 
-    /// Kills the process of a node, or cuts its power.
-    pub fn kill(self: &Rc<Self>, node: u16, is_power_cut: bool) {
-        let nth = usize::from(node) - 1;
-        // The checker must see what is durable on the node before it goes down.
-        self.check();
-        drop(self.up[nth].borrow_mut().take());
-        self.world.kill(node);
-        self.network.leave(address(node));
-        let end = if is_power_cut { SimDisk::power_cut } else { SimDisk::process_kill };
-        self.machines[nth].disks.iter().for_each(end);
-    }
-
-    /// Cuts or heals a node's inbound connections, and with `both_ways` its outbound ones too.
+    /// Cuts or heals the inbound connections of a node's host, and with `both_ways` its outbound
+    /// ones too.
     pub fn cut_links(&self, node: u16, is_cut: bool, both_ways: bool) {
-        let (here, all) = (address(node), (1..=self.count()).map(address));
+        let (here, all) = (self.address(node), self.hosts.iter().map(|host| address(host.id())));
         for there in all.filter(|there| *there != here) {
             let ways = [(there, here), (here, there)];
             for (from, to) in ways.into_iter().take(1 + usize::from(both_ways)) {
@@ -367,29 +311,49 @@ impl SimCluster {
     /// Proposes new PG mappings. Other map changes may be committed first.
     async fn propose(self: &Rc<Self>, entries: Vec<(u16, stria_placement::PgMapping)>) {
         if !entries.is_empty() {
-            let late_ns = self.world.rng(|rng| rng.below(self.commit_delay_ns_max.get()));
-            self.world.sleep_until(self.world.now_ns() + late_ns).await;
-            self.change(&MapChange::SetMappings(entries));
+            self.commit_unless_outdated(&MapChange::SetMappings(entries)).await;
+        }
+    }
+
+    /// Commits a change after a random delay. It is rejected if its node has restarted by then.
+    async fn commit_unless_outdated(self: &Rc<Self>, change: &MapChange) {
+        let late_ns = self.world.rng(|rng| rng.below(self.commit_delay_ns_max.get()));
+        self.world.sleep_until(self.world.now_ns() + late_ns).await;
+        if self.map.borrow().apply(change).is_ok() {
+            self.change(change);
         }
     }
 
     /// Multiplies the latency of a node's drives by `times`.
     pub fn slow_down(&self, node: u16, times: u64) {
         let faults = Faults { slow_times: times, ..Faults::default() };
-        self.machines[usize::from(node) - 1].disks.iter().for_each(|disk| disk.set_faults(faults));
+        self.disks(node).iter().for_each(|disk| disk.set_faults(faults));
+    }
+
+    /// Makes the I/O of a node hang, or lets it complete.
+    pub fn set_hung(&self, node: u16, is_hung: bool) {
+        self.disks(node).iter().for_each(|disk| disk.set_hung(is_hung));
+    }
+
+    fn disks(&self, node: u16) -> &[SimDisk] {
+        &self.machines[usize::from(node) - 1].disks
     }
 
     /// Returns the drive of a node that holds `volume`.
     #[must_use]
     pub fn disk(&self, node: u16, volume: VolumeId) -> &SimDisk {
-        &self.machines[usize::from(node) - 1].disks[usize::from(volume.0)]
+        &self.disks(node)[usize::from(volume.0)]
     }
 
     /// Sets or clears a node's slow flag in the map, which moves its primaries away or back.
     pub fn mark_slow(self: &Rc<Self>, node: u16, is_slow: bool) {
         let node = NodeId(node);
         let incarnation = self.map.borrow().nodes[&node].incarnation;
-        self.change(&MapChange::SetSlow { node, incarnation, is_slow });
+        let change = MapChange::SetSlow { node, incarnation, is_slow };
+        // The change is rejected if the node has stopped.
+        if self.map.borrow().apply(&change).is_ok() {
+            self.change(&change);
+        }
     }
 
     /// Returns the size of the largest in-memory PG log on any running core, in bytes.
@@ -414,7 +378,8 @@ impl SimCluster {
         (1..=self.count()).for_each(|node| self.deliver_map(node));
     }
 
-    /// Delivers the newest map to a node after a random delay.
+    /// Delivers the newest map to a node, and through it to its host's gateways, after a random
+    /// delay.
     fn deliver_map(self: &Rc<Self>, node: u16) {
         let nodes = self.clone();
         self.world.spawn(async move {
@@ -427,8 +392,9 @@ impl SimCluster {
                 }
             }
             let map = nodes.map.borrow().clone();
-            for router in nodes.routers(node) {
+            for router in nodes.routers(node).iter().filter(|it| !it.env().scope().is_cancelled()) {
                 router.cluster().expect("it joined").on_map(map.clone());
+                nodes.host(node).gateways().iter().for_each(|gateway| gateway.on_map(&map));
             }
         });
     }

@@ -132,14 +132,11 @@ async fn run_faults(
             _ => injector.fail_primary().await,
         }
     }
-    clients.are_stopped.set(true);
     receiver.set_down(false);
     receiver.fault_one_in.set(0);
     nodes.network.heal_all();
     drop(injector);
-    while Rc::strong_count(&clients) > 1 || clients.are_calling() {
-        sleep(nodes, SECOND_NS / 10).await;
-    }
+    clients.stop().await;
     sleep(nodes, SECOND_NS).await;
     assert!(nodes.wait_until_clean(CLEAN_SECONDS).await, "the cluster is not clean{}", nodes.describe());
     clients

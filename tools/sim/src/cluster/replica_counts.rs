@@ -86,13 +86,10 @@ async fn change_under_faults(nodes: Rc<SimCluster>, rounds: u64) -> u64 {
             _ => injector.fail_primary().await,
         }
     }
-    clients.are_stopped.set(true);
     nodes.network.heal_all();
     drop(injector);
-    // A write that timed out, or that is still in the network, may yet change rows.
-    while Rc::strong_count(&clients) > 1 || clients.are_calling() {
-        env.sleep(SECOND_NS / 10).await;
-    }
+    clients.stop().await;
+    // A write that is still in the network may yet change rows.
     env.sleep(SECOND_NS).await;
     assert!(nodes.wait_until_clean(CLEAN_SECONDS).await, "the cluster is not clean{}", nodes.describe());
     let has_count = (0..PGS).all(|pg| nodes.acting(PgId(pg)).len() == usize::from(replicas));

@@ -1,5 +1,5 @@
 //! Compares the rows and bodies on the drives of each PG's replicas. The cluster must be clean and
-//! idle.
+//! have no clients.
 
 use std::{collections::BTreeMap, ops::Bound};
 
@@ -7,8 +7,11 @@ use bytes::Bytes;
 use stria_base::{Hlc, PgId};
 use stria_store::{BodyRef, Row, StoreError, read_extents};
 
-use super::SimCluster;
+use super::{COMMIT_POINT_NS_MAX, SimCluster, erasure::sleep};
 use crate::node::Node;
+
+/// Number of comparisons of one PG that background writes may disturb.
+const ATTEMPTS_MAX: u32 = 100;
 
 /// The timestamp, metadata and body of each row of a PG, by key.
 type Rows = BTreeMap<Vec<u8>, (Hlc, Vec<u8>, Bytes)>;
@@ -19,26 +22,38 @@ type Rows = BTreeMap<Vec<u8>, (Hlc, Vec<u8>, Bytes)>;
 /// If two replicas differ.
 pub async fn compare(nodes: &SimCluster, pg_count: u16) {
     for pg in (0..pg_count).map(PgId) {
-        let mut first: Option<(u16, Rows)> = None;
-        for node in nodes.acting(pg) {
-            let rows = rows_of(&nodes.node(node), pg).await.expect("the drives are intact");
-            let Some((other, expected)) = &first else {
-                first = Some((node, rows));
-                continue;
-            };
-            if let Some(key) =
-                expected.keys().chain(rows.keys()).find(|key| expected.get(*key) != rows.get(*key))
-            {
-                let [there, here] = [expected, &rows]
-                    .map(|rows| rows.get(key).map(|(hlc, meta, body)| (hlc, meta, body.len())));
-                panic!(
-                    "placement group {}, key {key:?}: node {other} has {there:?}, node {node} has {here:?}{}",
-                    pg.0,
-                    nodes.describe()
-                );
-            }
+        let last_record = || nodes.node(nodes.primary(pg)).store_of(pg).last_record(pg);
+        let (mut settled_at, mut attempts) = (None, 0);
+        // The conversion of a body may just have changed a row, which replicas show a little later.
+        while let Some(difference) = first_difference(nodes, pg).await {
+            attempts += 1;
+            let is_disturbed = settled_at.replace(last_record()) != settled_at;
+            assert!(is_disturbed && attempts < ATTEMPTS_MAX, "{difference}{}", nodes.describe());
+            sleep(nodes, COMMIT_POINT_NS_MAX).await;
         }
     }
+}
+
+/// Describes the first row in which two replicas of `pg` differ.
+async fn first_difference(nodes: &SimCluster, pg: PgId) -> Option<String> {
+    let mut first: Option<(u16, Rows)> = None;
+    for node in nodes.acting(pg) {
+        let rows = rows_of(&nodes.node(node), pg).await.expect("the drives are intact");
+        let Some((other, expected)) = &first else {
+            first = Some((node, rows));
+            continue;
+        };
+        if let Some(key) = expected.keys().chain(rows.keys()).find(|key| expected.get(*key) != rows.get(*key))
+        {
+            let [there, here] =
+                [expected, &rows].map(|rows| rows.get(key).map(|(hlc, meta, body)| (hlc, meta, body.len())));
+            return Some(format!(
+                "placement group {}, key {key:?}: node {other} has {there:?}, node {node} has {here:?}",
+                pg.0
+            ));
+        }
+    }
+    None
 }
 
 /// Corrupts one byte of every body on a node, and returns the number of bodies.

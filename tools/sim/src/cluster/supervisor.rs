@@ -1,6 +1,6 @@
 //! Runs the shipped supervisor on simulated heartbeats.
 
-use std::{collections::BTreeMap, rc::Rc, time::Duration};
+use std::{collections::BTreeMap, rc::Rc, sync::Arc, time::Duration};
 
 use stria_node::core_stats;
 use stria_pg::Router;
@@ -10,7 +10,7 @@ use stria_supervisor::{
     SupervisorCommand, SupervisorConfig,
 };
 
-use super::{REBALANCE_LIMITS, SimCluster, address};
+use super::{REBALANCE_LIMITS, SimCluster};
 use crate::world::SimEnv;
 
 /// The node id of the Raft leader, which runs the supervisor and stores no PGs.
@@ -54,12 +54,7 @@ impl SimCluster {
             // Raft is not simulated, so only changes of the map are executed.
             for command in supervisor.tick(now(), &observed) {
                 let SupervisorCommand::ChangeMap(change) = command else { continue };
-                let late_ns = self.world.rng(|rng| rng.below(self.commit_delay_ns_max.get()));
-                self.world.sleep_until(self.world.now_ns() + late_ns).await;
-                // The change is rejected if its node has restarted in the meantime.
-                if self.map.borrow().apply(&change).is_ok() {
-                    self.change(&change);
-                }
+                self.commit_unless_outdated(&change).await;
             }
         }
     }
@@ -68,7 +63,7 @@ impl SimCluster {
     /// at which each pair of nodes could last exchange a heartbeat.
     fn receive_heartbeats(&self, peers: &mut Peers, connected_at: &mut BTreeMap<(u16, u16), MonoTime>) {
         let now = MonoTime::from_nanos(self.world.now_ns());
-        let is_cut = |from, to| self.network.is_cut(address(from), address(to));
+        let is_cut = |from, to| self.network.is_cut(self.address(from), self.address(to));
         for (index, node) in (1..=self.count()).enumerate() {
             let reaches = |other: &u16| {
                 let at = connected_at.entry((node, *other)).or_insert(now);
@@ -79,21 +74,22 @@ impl SimCluster {
             };
             let reachable = (1..=self.count()).filter(reaches).map(NodeId).collect();
             let peer = peers.entry(NodeId(node)).or_insert_with(|| Peer::new(Heartbeat::default(), now, now));
-            peer.heartbeat.incarnation = self.starts[index].get();
-            peer.heartbeat.is_serving =
+            let heartbeat = Arc::make_mut(&mut peer.heartbeat);
+            heartbeat.incarnation = self.incarnations[index].borrow().number;
+            heartbeat.is_serving =
                 self.up[index].borrow().is_some() && self.reachability[index].get().sends_heartbeats;
-            if peer.heartbeat.is_serving {
+            if heartbeat.is_serving {
                 self.last_heartbeat_ns[index].set(self.world.now_ns());
                 let of_core =
                     |router: &Router<SimEnv>| Some(core_stats(router.engine().store(), router.cluster()?));
-                peer.heartbeat.stats = self
+                heartbeat.stats = self
                     .routers(node)
                     .iter()
                     .filter_map(of_core)
                     .fold(NodeStats::default(), NodeStats::merge);
             }
-            peer.heartbeat.stats.flush_us.take_if(|_| !self.reports_flush_latency.get());
-            peer.heartbeat.reachable = reachable;
+            heartbeat.stats.flush_us.take_if(|_| !self.reports_flush_latency.get());
+            heartbeat.reachable = reachable;
             peer.last_seen = MonoTime::from_nanos(self.last_heartbeat_ns[index].get());
         }
     }

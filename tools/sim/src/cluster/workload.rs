@@ -251,15 +251,10 @@ async fn run_faults(nodes: Rc<SimCluster>, plan: Plan, rounds: u64) -> u64 {
             injector.corrupt_tail().await;
         }
     }
-    clients.are_stopped.set(true);
     nodes.network.heal_all();
     drop(injector);
-    // Each client holds a reference until it has finished. A write that timed out may still change
-    // rows.
-    while Rc::strong_count(&clients) > 1 || clients.are_calling() {
-        env.sleep(SECOND_NS / 10).await;
-    }
-    // So may a write that is still in the network after its node has crashed.
+    clients.stop().await;
+    // A write that is still in the network after its node has crashed may yet change rows.
     env.sleep(SECOND_NS).await;
     let is_clean = nodes.wait_until_clean(CLEAN_SECONDS).await;
     assert!(is_clean, "the cluster is not clean{}", nodes.describe());

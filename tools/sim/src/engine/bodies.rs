@@ -122,7 +122,7 @@ impl EngineBoot {
         let _writing = self.node.traffic.writing([router.env().core(), router.owner(pg)]);
         // The length is unknown when a client sends its body in chunks.
         let length = self.rng(|rng| rng.chance(3, 4)).then_some(bytes);
-        let mut fan = BodySink::new(&router, pg, length);
+        let mut fan = BodySink::new(&router.gateway(), pg, length);
         self.send(&mut fan, body, bytes, bytes).await;
         fan.finish().await.unwrap_or_else(|error| panic!("writing body {body}: {error}"))
     }
@@ -133,7 +133,7 @@ impl EngineBoot {
         let _writing = self.node.traffic.writing([router.env().core(), router.owner(pg)]);
         let (body, bytes) = (self.next_id(), self.rng(|rng| rng.between(5_001, 150_000)));
         let sent = self.rng(|rng| rng.between(1, bytes));
-        let mut fan = BodySink::new(&router, pg, Some(bytes));
+        let mut fan = BodySink::new(&router.gateway(), pg, Some(bytes));
         self.send(&mut fan, body, sent, bytes).await;
         fan.abort().await;
     }
@@ -167,7 +167,7 @@ impl EngineBoot {
         let (router, _connected) = self.connect().await;
         let lookup = Lookup { locator: locator.clone(), version, body: true };
         let found = self.await_response(router.call(locator.pg, lookup)).await?;
-        let _pin = stria_pg::PinGuard::for_lookup(&router, locator.pg, &found);
+        let _pin = stria_pg::PinGuard::for_lookup(&router.gateway(), locator.pg, &found);
         Ok(Opened { object: object_of(&found.meta), body: found.body, router, locator, _pin })
     }
 
@@ -204,7 +204,7 @@ impl EngineBoot {
                 assert!(there.len() == bytes as usize && is_body(body, 0, &there), "wrong bytes served");
                 return;
             }
-            FoundBody::Extents(extents) => BodySource::new(router, extents, PgId(0), Vec::new),
+            FoundBody::Extents(extents) => BodySource::new(&router.gateway(), extents, PgId(0), Vec::new),
             FoundBody::Parts | FoundBody::Coded(..) | FoundBody::Tiered => {
                 panic!("a single node has returned {found:?}")
             }

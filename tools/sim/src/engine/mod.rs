@@ -151,10 +151,10 @@ pub fn run(seed: u64, ops: u64) -> Outcome {
 fn bring_up(machine: &Machine, plan: &Plan, cores: u16, model: &Rc<RefCell<EngineModel>>) -> Rc<EngineBoot> {
     oplog::record(machine.world.now_ns(), "up", [0, 0, 0, u64::from(cores)]);
     let cache_bytes_max = machine.world.rng(|rng| *rng.pick(&[0, 10_000, 1_000_000]));
-    let config = EngineConfig { cache_bytes_max, index_bytes_max: 1 << 30 };
+    let config = EngineConfig::new(cache_bytes_max, 1 << 30);
     let sink = CollectingSink::default();
     let seen = sink.clone();
-    let engine = move |store, volumes| Engine::new(store, volumes, config, Box::new(seen.clone()));
+    let engine = move |store, volumes| Engine::new(store, volumes, config.clone(), Box::new(seen.clone()));
     let opening = node::open_with(machine.clone(), plan.config(cores), engine);
     let node = machine.world.run(opening).expect("opening ends");
     let node = node.unwrap_or_else(|error| panic!("the node failed to start: {error}"));

@@ -11,7 +11,7 @@ use std::{
     rc::Rc,
 };
 
-use stria_env::{Disk, Durability, disk::BLOCK_BYTES};
+use stria_env::{Disk, Durability, disk::BLOCK_BYTES, sync::Notify};
 
 use super::{
     env::SimBuf,
@@ -79,6 +79,14 @@ pub struct SimDisk {
     /// Number of failed flushes that were reported to this descriptor.
     seen_failed: Rc<Cell<u64>>,
     recorder: Option<Rc<Recorder>>,
+    hang: Rc<Hang>,
+}
+
+/// Holds back the completions of a drive.
+#[derive(Default)]
+struct Hang {
+    is_hung: Cell<bool>,
+    ended: Notify,
 }
 
 /// A volume's content, for the recorder.
@@ -122,7 +130,14 @@ impl SimDisk {
             failed_flushes: 0,
             discard_ns: None,
         };
-        Self { world, id, media: Rc::new(RefCell::new(media)), seen_failed: Rc::default(), recorder: None }
+        Self {
+            world,
+            id,
+            media: Rc::new(RefCell::new(media)),
+            seen_failed: Rc::default(),
+            recorder: None,
+            hang: Rc::default(),
+        }
     }
 
     /// Makes the drive support discards, which take `ns` nanoseconds.
@@ -242,6 +257,19 @@ impl SimDisk {
     /// Sets the fault rates from now on.
     pub fn set_faults(&self, faults: Faults) {
         self.media.borrow_mut().faults = faults;
+    }
+
+    /// Makes reads, writes and flushes hang, including those in flight, or lets them complete.
+    pub fn set_hung(&self, is_hung: bool) {
+        self.hang.is_hung.set(is_hung);
+        self.hang.ended.notify_all();
+    }
+
+    async fn until_complete(&self, at_ns: u64) {
+        self.world.sleep_until(at_ns).await;
+        while self.hang.is_hung.get() {
+            self.hang.ended.notified().await;
+        }
     }
 
     /// From now on writes that touch `bytes` bytes at `offset` fail.
@@ -372,7 +400,7 @@ impl Disk for SimDisk {
         let disk = self.clone();
         let at_ns = disk.world.now_ns() + disk.latency_ns();
         async move {
-            disk.world.sleep_until(at_ns).await;
+            disk.until_complete(at_ns).await;
             if disk.fault_occurs(|faults| faults.read_error_one_in) || disk.read_fails(offset, buf.len()) {
                 return (Err(error()), buf);
             }
@@ -407,7 +435,7 @@ impl Disk for SimDisk {
         disk.world.note(disk.id, offset ^ buf.len() as u64);
         let at_ns = disk.world.now_ns() + disk.latency_ns();
         async move {
-            disk.world.sleep_until(at_ns).await;
+            disk.until_complete(at_ns).await;
             if let Some(fault) = disk.write_fault(offset, buf.len()) {
                 return (disk.complete_with_fault(number, fault), buf);
             }
@@ -444,7 +472,7 @@ impl Disk for SimDisk {
         disk.world.note(disk.id, 0xf1_0511);
         let at_ns = disk.world.now_ns() + disk.latency_ns() * 4;
         async move {
-            disk.world.sleep_until(at_ns).await;
+            disk.until_complete(at_ns).await;
             if disk.fault_occurs(|faults| faults.flush_error_one_in) {
                 disk.failed_flush(&covered);
             }

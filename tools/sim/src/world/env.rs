@@ -4,23 +4,34 @@
 use std::{
     cell::{Cell, RefCell},
     future::Future,
-    ops::{Deref, DerefMut},
+    ops::{Deref, DerefMut, Range},
     rc::Rc,
 };
 
 use stria_base::CoreId;
-use stria_env::{Env, IoBuf, disk::BLOCK_BYTES};
+use stria_env::{
+    Env, IoBuf,
+    disk::BLOCK_BYTES,
+    sync::{Receiver, oneshot},
+};
 
-use super::{clock::Clock, disk::SimDisk, executor::World, net::SimNet, port::SimPort};
+use super::{
+    clock::Clock,
+    disk::SimDisk,
+    executor::{TaskScope, World},
+    net::SimNet,
+    port::SimPort,
+};
 
-/// One simulated core.
+/// One simulated core, or one shard on a core. Its clones share a task scope.
 #[derive(Clone)]
 pub struct SimEnv {
     world: Rc<World>,
-    /// The node of the core; 0 where there is only one.
+    /// The process of the core; 0 where there is only one.
     node: u16,
     core: CoreId,
     clock: Clock,
+    scope: TaskScope,
     /// One in this many requests for a buffer is refused; 0 for none.
     refuse_one_in: Rc<Cell<u64>>,
 }
@@ -31,6 +42,8 @@ pub struct SimEnv {
 pub struct SimBuf {
     bytes: Vec<u8>,
     len: usize,
+    /// A slice of a frozen buffer is a copy here, which no code can tell from shared memory.
+    is_frozen: bool,
 }
 
 /// How many returned buffers of one capacity are kept for the next use.
@@ -39,6 +52,8 @@ const BUFFERS_KEPT_MAX: usize = 16;
 thread_local! {
     /// Returned buffers by the the base-2 logarithm of their capacity.
     static RETURNED: RefCell<[Vec<Vec<u8>>; 64]> = const { RefCell::new([const { Vec::new() }; 64]) };
+    /// Number of buffers that exist.
+    static IN_USE: Cell<usize> = const { Cell::new(0) };
 }
 
 impl SimBuf {
@@ -52,7 +67,14 @@ impl SimBuf {
         // The code under test can see the capacity, so it must follow from `bytes` and not from the
         // buffer that is reused.
         all.resize(capacity, 0);
-        Self { bytes: all, len: bytes }
+        IN_USE.set(IN_USE.get() + 1);
+        Self { bytes: all, len: bytes, is_frozen: false }
+    }
+
+    /// Number of buffers of this thread that have not been dropped.
+    #[must_use]
+    pub fn in_use() -> usize {
+        IN_USE.get()
     }
 
     /// Forgets returned buffers, so that a simulation finds only its own bytes in them and can be
@@ -64,6 +86,7 @@ impl SimBuf {
 
 impl Drop for SimBuf {
     fn drop(&mut self) {
+        IN_USE.set(IN_USE.get() - 1);
         let bytes = std::mem::take(&mut self.bytes);
         let class = bytes.len().next_power_of_two();
         // While the thread ends there is nowhere to return it to.
@@ -85,6 +108,7 @@ impl Deref for SimBuf {
 
 impl DerefMut for SimBuf {
     fn deref_mut(&mut self) -> &mut [u8] {
+        assert!(!self.is_frozen, "a frozen buffer is immutable");
         &mut self.bytes[..self.len]
     }
 }
@@ -103,6 +127,22 @@ impl IoBuf for SimBuf {
         assert!(bytes <= self.bytes.len(), "{bytes} exceeds the capacity {}", self.bytes.len());
         self.len = bytes;
     }
+
+    fn freeze(mut self) -> Self {
+        if !std::mem::replace(&mut self.is_frozen, true) {
+            self.bytes[self.len..].fill(0);
+        }
+        self
+    }
+
+    fn slice(&self, range: Range<usize>) -> Self {
+        assert!(self.is_frozen && range.start.is_multiple_of(BLOCK_BYTES as usize) && range.end <= self.len);
+        let mut slice = Self::new(range.len());
+        let blocks = range.start..range.start + slice.capacity();
+        slice.bytes.copy_from_slice(&self.bytes[blocks]);
+        slice.is_frozen = true;
+        slice
+    }
 }
 
 impl SimEnv {
@@ -116,13 +156,38 @@ impl SimEnv {
     #[must_use]
     pub fn on(world: Rc<World>, node: u16, core: u16) -> Self {
         let clock = world.clock(node);
-        Self { world, node, core: CoreId(core), clock, refuse_one_in: Rc::default() }
+        Self {
+            world,
+            node,
+            core: CoreId(core),
+            clock,
+            scope: TaskScope::default(),
+            refuse_one_in: Rc::default(),
+        }
     }
 
     /// The simulated machine.
     #[must_use]
     pub fn world(&self) -> &Rc<World> {
         &self.world
+    }
+
+    /// The scope of the tasks that this environment spawns.
+    #[must_use]
+    pub fn scope(&self) -> &TaskScope {
+        &self.scope
+    }
+
+    /// Cancels the tasks of this environment.
+    pub fn cancel(&self) {
+        self.world.cancel(&self.scope);
+    }
+
+    /// Runs `task` in this environment. The result is `None` if the task is killed or cancelled.
+    pub fn run<T: 'static>(&self, task: impl Future<Output = T> + 'static) -> Receiver<T> {
+        let (sender, receiver) = oneshot();
+        self.spawn(async move { sender.send(task.await) });
+        receiver
     }
 
     /// From now on one in `n` requests for a buffer is refused; 0 for none.
@@ -150,7 +215,7 @@ impl Env for SimEnv {
         self.world.rng(super::Rng::bits)
     }
     fn spawn(&self, task: impl Future<Output = ()> + 'static) {
-        self.world.spawn_on(self.node, self.core, task);
+        self.world.spawn_on(self.node, self.core, &self.scope, task);
     }
     fn sleep(&self, ns: u64) -> impl Future<Output = ()> + 'static {
         let world = self.world.clone();

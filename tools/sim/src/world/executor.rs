@@ -24,6 +24,8 @@ use super::{clock::Clock, env::SimBuf, rng::Rng};
 
 /// Wall clock at the start of a simulation, in milliseconds since 1970.
 const WALL_START_MS: u64 = 1_800_000_000_000;
+/// Number of steps after which tasks that keep waking each other count as a livelock.
+const STEPS_PER_INSTANT_MAX: u64 = 2_000_000;
 
 type Task = Pin<Box<dyn Future<Output = ()>>>;
 
@@ -52,6 +54,34 @@ struct Slot {
     waker: Arc<TaskWaker>,
     /// The node and the core with which the task ends; `None` for a task of neither.
     owner: Option<(u16, CoreId)>,
+    scope: Option<TaskScope>,
+}
+
+/// The tasks of one shard, which [`World::cancel`] ends together. It models the runtime's type of
+/// the same name.
+#[derive(Clone, Default)]
+pub struct TaskScope {
+    is_cancelled: Rc<Cell<bool>>,
+}
+
+impl TaskScope {
+    /// Whether the scope has been cancelled.
+    #[must_use]
+    pub fn is_cancelled(&self) -> bool {
+        self.is_cancelled.get()
+    }
+
+    /// Whether a task or an environment of this scope still exists.
+    #[must_use]
+    pub fn is_in_use(&self) -> bool {
+        Rc::strong_count(&self.is_cancelled) > 1
+    }
+}
+
+impl Slot {
+    fn is_cancelled(&self) -> bool {
+        self.scope.as_ref().is_some_and(TaskScope::is_cancelled)
+    }
 }
 
 /// A task that sleeps. The timer that is due first is the greatest; of those due at the same time,
@@ -103,6 +133,8 @@ pub struct World {
     next_timer: Cell<u64>,
     trace: Cell<u64>,
     steps: Cell<u64>,
+    /// The value of `steps` when no task was last ready.
+    steps_when_idle: Cell<u64>,
     /// Called whenever no task is ready, before the clock moves.
     watcher: RefCell<Option<Box<dyn Fn()>>>,
 }
@@ -130,6 +162,7 @@ impl World {
             next_timer: Cell::new(0),
             trace: Cell::new(seed),
             steps: Cell::new(0),
+            steps_when_idle: Cell::new(0),
             watcher: RefCell::default(),
         })
     }
@@ -140,6 +173,7 @@ impl World {
         self.kill_all();
         *self.rng.borrow_mut() = Rng::new(seed);
         self.now_ns.set(0);
+        self.steps_when_idle.set(self.steps());
         self.wall_offset_ms.set(WALL_START_MS.saturating_add_signed(wall_ms));
     }
 
@@ -186,24 +220,49 @@ impl World {
 
     /// Starts a task that ends only with the whole simulation: a client, or the network.
     pub fn spawn(&self, task: impl Future<Output = ()> + 'static) {
-        self.start(None, task);
+        self.start(None, None, task);
     }
 
     /// Starts a task of a core of a node. A core that has failed runs nothing.
-    pub fn spawn_on(&self, node: u16, core: CoreId, task: impl Future<Output = ()> + 'static) {
+    pub fn spawn_on(
+        &self,
+        node: u16,
+        core: CoreId,
+        scope: &TaskScope,
+        task: impl Future<Output = ()> + 'static,
+    ) {
         if self.failed.get() != Some(core) {
-            self.start(Some((node, core)), task);
+            self.start(Some((node, core)), Some(scope.clone()), task);
         }
     }
 
-    fn start(&self, owner: Option<(u16, CoreId)>, task: impl Future<Output = ()> + 'static) {
+    /// Cancels the tasks of `scope`, including those that are spawned in it later. None of them is
+    /// polled again. As in the runtime, they are dropped one by one between other tasks.
+    pub fn cancel(&self, scope: &TaskScope) {
+        scope.is_cancelled.set(true);
+        let tasks = self.tasks.borrow();
+        tasks.iter().flatten().filter(|slot| slot.is_cancelled()).for_each(|slot| slot.waker.wake_by_ref());
+    }
+
+    /// Number of tasks that have not ended.
+    #[must_use]
+    pub fn task_count(&self) -> usize {
+        self.tasks.borrow().iter().flatten().count()
+    }
+
+    fn start(
+        &self,
+        owner: Option<(u16, CoreId)>,
+        scope: Option<TaskScope>,
+        task: impl Future<Output = ()> + 'static,
+    ) {
         let mut tasks = self.tasks.borrow_mut();
         let index = self.free_slots.borrow_mut().pop().unwrap_or_else(|| {
             tasks.push(None);
             tasks.len() - 1
         });
         let waker = Arc::new(TaskWaker { index, is_queued: AtomicBool::new(true), ready: self.wake.clone() });
-        tasks[index] = Some(Slot { task: Some(Box::pin(task)), waker, owner });
+        tasks[index] = Some(Slot { task: Some(Box::pin(task)), waker, owner, scope });
         self.ready.borrow_mut().push(index);
     }
 
@@ -361,8 +420,10 @@ impl World {
         ready.extend(self.woken.try_iter());
         if ready.is_empty() {
             drop(ready);
+            self.steps_when_idle.set(self.steps());
             return self.advance();
         }
+        assert!(self.steps() < self.steps_when_idle.get() + STEPS_PER_INSTANT_MAX, "tasks are in a livelock");
         let choice = self.rng(|rng| rng.below(ready.len() as u64)) as usize;
         let index = ready.swap_remove(choice);
         drop(ready);
@@ -389,14 +450,15 @@ impl World {
             let mut tasks = self.tasks.borrow_mut();
             tasks.get_mut(index).and_then(|slot| slot.as_mut()).and_then(|slot| {
                 slot.waker.is_queued.store(false, Ordering::Relaxed);
-                slot.task.take().map(|task| (task, slot.waker.clone()))
+                slot.task.take().map(|task| (task, slot.waker.clone(), slot.is_cancelled()))
             })
         };
-        let Some((mut task, waker)) = taken else { return };
+        let Some((mut task, waker, is_cancelled)) = taken else { return };
         self.steps.set(self.steps.get() + 1);
         self.note(index as u64, self.now_ns());
         self.running.set(index);
-        let done = task.as_mut().poll(&mut Context::from_waker(&Waker::from(waker))).is_ready();
+        let done =
+            is_cancelled || task.as_mut().poll(&mut Context::from_waker(&Waker::from(waker))).is_ready();
         let mut tasks = self.tasks.borrow_mut();
         if done {
             tasks[index] = None;

@@ -19,7 +19,7 @@ mod wire;
 pub use clock::Clock;
 pub use disk::{Faults, Injected, PAGE_BYTES, Page, SECTOR_BYTES, SimDisk};
 pub use env::{SimBuf, SimEnv};
-pub use executor::{Visit, World};
+pub use executor::{TaskScope, Visit, World};
 pub use net::{NetFaults, SimNet, SimNetwork};
 pub use port::{SimPort, mesh};
 pub use record::{DiskImage, Loose, Recorder, Snapshot};

@@ -193,7 +193,9 @@ impl SimNetwork {
     async fn accept_preamble(self: Rc<Self>, node: SocketAddr, (mut reader, writer): WireEnd) {
         let (filled, buf) = reader.fill(SimBuf::new(PREAMBLE_BYTES), 0).await;
         let Some(core) = filled.ok().and_then(|()| parse_preamble(buf[..].try_into().ok()?)) else { return };
-        if let Some(listener) = self.listeners.borrow().get(&(node, core)) {
+        let listeners = self.listeners.borrow();
+        let cores = listeners.keys().filter(|(listening, _)| *listening == node).count().max(1);
+        if let Some(listener) = listeners.get(&(node, CoreId(core.0 % cores as u16))) {
             listener.waiting.borrow_mut().push_back((reader, writer));
             listener.changed.notify_all();
         }

@@ -81,6 +81,12 @@ pub const PARTS: &[Part] = &[
         ..SIMULATOR
     },
     Part {
+        name: "simulator, hosts with several drives",
+        seconds: 300,
+        work: Work::Alone(|unit| simulate("hosts", unit)),
+        ..SIMULATOR
+    },
+    Part {
         name: "simulator, outbox",
         seconds: 300,
         work: Work::Alone(|unit| simulate("outbox", unit)),
@@ -127,6 +133,13 @@ pub const PARTS: &[Part] = &[
         work: Work::Alone(|_| load_test("drives", &[])),
         ..SERVER
     },
+    Part {
+        name: "drives that fail alone",
+        seconds: 400,
+        work: Work::Alone(|_| load_test("drive-faults", &[])),
+        ..SERVER
+    },
+    Part { name: "64 cores and 24 drives", work: Work::Alone(|_| load_test("large-host", &[])), ..SERVER },
     Part {
         name: "erasure coding on twelve drives",
         seconds: 600,

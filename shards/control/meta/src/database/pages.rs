@@ -67,7 +67,7 @@ fn read(file: &File, page: u64, offset: u64, length: usize) -> VerifyResult<Vec<
 ///
 /// # Errors
 /// [`MetaStoreError::Corrupt`] names the first inconsistent page.
-pub(crate) fn verify(path: &Path) -> VerifyResult {
+pub(super) fn verify(path: &Path) -> VerifyResult {
     let file = File::options().read(true).open(path)?;
     let first = MetaPage::read(&file, 0, 0)?;
     let second = MetaPage::read(&file, 1, first.page_bytes)?;

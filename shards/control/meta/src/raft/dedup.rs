@@ -39,10 +39,9 @@ struct AppliedProposals {
 
 impl ProposalDedup {
     /// Loads the table from the store.
-    pub fn read(database: &Database) -> Result<Self, MetaStoreError> {
-        let txn = database.read()?;
-        let record = database.table(Table::Header).get(&txn, KEY.as_bytes())?;
-        Ok(record.map(serde_json::from_slice).transpose()?.unwrap_or_default())
+    pub fn read(database: &dyn Database) -> Result<Self, MetaStoreError> {
+        let record = database.get(Table::Header, KEY.as_bytes())?;
+        Ok(record.as_deref().map(serde_json::from_slice).transpose()?.unwrap_or_default())
     }
 
     /// Returns the write that stores the table.

@@ -6,28 +6,107 @@
 //! state. The lease then lasts for [`LEASE`] from the recorded time. It covers every command that
 //! was committed before that time.
 //!
+//! A read index states a fact about the log, whichever node asked for it. The nodes of one host
+//! have the same clock, so they share it: each waits for that state, and its lease lasts from the
+//! time that the asking node recorded.
+//!
 //! The node that proposed a change acknowledges it once every other node has either confirmed the
 //! new state or must have lost every lease that began before the commit. The leader keeps no lease
 //! table, so elections do not affect the argument.
 //!
 //! Two rules keep a stopped node from delaying every change. A node that is marked down in the
 //! cluster map does not renew its lease, so changes stop waiting for it [`LEASE_EXPIRY`] after it
-//! was marked. A node that shuts down releases its lease explicitly.
+//! was marked. A node that shuts down releases its lease explicitly, and a host
+//! gives up the lease of one of its drives before it reports that drive as stopped.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use stria_placement::{ClusterMap, NodeId, NodeState};
-use tokio::time::Instant;
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout},
+};
+
+use crate::{Consensus, LeaseBasis, Snapshot};
 
 /// How long a node may serve after it requested a read index. It outlasts an election.
 pub const LEASE: Duration = Duration::from_secs(5);
 /// How long other nodes wait for a lease to expire. Clock rates may differ by a fifth.
 pub(super) const LEASE_EXPIRY: Duration = Duration::from_secs(6);
+/// The greatest age at which a node uses a read index that it did not request.
+const SHARED_AGE_MAX: Duration = Duration::from_millis(500);
+/// How long a node waits for another node's request, which may hang with that node's drive.
+const SHARED_REQUEST_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Whether `node` may renew its lease in a state with this map.
 #[must_use]
 pub fn may_hold_lease(map: &ClusterMap, node: NodeId) -> bool {
     map.is_participating(node) && map.nodes[&node].state != NodeState::Removed
+}
+
+/// The epoch of a state that includes every command that was committed before `requested`.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct ReadIndex {
+    requested: Instant,
+    epoch: u64,
+}
+
+#[derive(Default)]
+struct ReadIndexRequests {
+    /// The time of the last request that other nodes wait for.
+    last_requested: Option<Instant>,
+    newest: Option<ReadIndex>,
+}
+
+/// The newest read index that a node of this host has obtained.
+#[derive(Clone, Default)]
+pub(super) struct SharedReadIndex(watch::Sender<ReadIndexRequests>);
+
+impl SharedReadIndex {
+    /// Renews the lease of `node`, with a request of its own only if no recent one is shared.
+    pub async fn renew(&self, node: &impl Consensus) -> Option<LeaseBasis> {
+        if let Some(index) = self.recent().await {
+            let state = state_with_epoch(node.snapshots(), index.epoch).await?;
+            return Some(LeaseBasis { state, since: index.requested });
+        }
+        let requested = Instant::now();
+        let state = node.confirmed_state().await?;
+        let index = ReadIndex { requested, epoch: state.epoch };
+        self.0.send_modify(|requests| requests.newest = requests.newest.max(Some(index)));
+        Some(LeaseBasis { state, since: requested })
+    }
+
+    /// Returns a recent read index, after waiting for a request in progress. `None` obliges the
+    /// caller to request one.
+    async fn recent(&self) -> Option<ReadIndex> {
+        let now = Instant::now();
+        let recent = |requests: &ReadIndexRequests| {
+            requests.newest.filter(|index| now < index.requested + SHARED_AGE_MAX)
+        };
+        let must_request = self.0.send_if_modified(|requests| {
+            let is_in_progress = requests.last_requested.is_some_and(|at| now < at + SHARED_REQUEST_TIMEOUT);
+            let must_request = recent(requests).is_none() && !is_in_progress;
+            if must_request {
+                requests.last_requested = Some(now);
+            }
+            must_request
+        });
+        if must_request {
+            return None;
+        }
+        let mut requests = self.0.subscribe();
+        let answered = timeout(SHARED_REQUEST_TIMEOUT, requests.wait_for(|it| recent(it).is_some())).await;
+        answered.ok()?.ok()?.newest
+    }
+}
+
+/// Waits until a node has applied the state with `epoch`, for as long as a lease could use it.
+pub(super) async fn state_with_epoch(
+    mut states: watch::Receiver<Arc<Snapshot>>,
+    epoch: u64,
+) -> Option<Arc<Snapshot>> {
+    let state = timeout(LEASE, states.wait_for(|state| state.epoch >= epoch)).await;
+    Some(state.ok()?.ok()?.clone())
 }
 
 /// One node's view of the leases of all nodes.
@@ -68,7 +147,7 @@ impl LeaseHolders {
     /// Returns the time by which every lease that `node` acquired before `committed` has expired,
     /// or `None` if it holds no such lease.
     pub fn expiry(&self, node: NodeId, committed: Instant) -> Option<Instant> {
-        let incarnation = self.map.nodes.get(&node)?.incarnation;
+        let incarnation = self.map.nodes.get(&node).filter(|node| !node.has_stopped)?.incarnation;
         let last_renewal = self.ineligible_since.get(&node).map_or(committed, |since| committed.min(*since));
         (self.released.get(&node) != Some(&incarnation)).then(|| last_renewal + LEASE_EXPIRY)
     }

@@ -6,18 +6,17 @@
 //! ```
 //!
 //! Every write is durable when the call returns. LMDB verifies nothing itself, so each record has a
-//! checksum, and a mismatch stops Raft on this node. No transaction is held across an await,
-//! because a second transaction on this thread would deadlock.
+//! checksum, and a mismatch stops Raft on this node.
 
 use std::{
     cell::Cell,
     fmt::Debug,
     ops::{Bound, Range, RangeBounds},
     rc::Rc,
+    sync::Arc,
     time::Duration,
 };
 
-use heed::{byteorder::BigEndian, types::U64};
 use openraft::{
     LogId, LogState, RaftLogReader, StorageError, StorageIOError, Vote,
     storage::{LogFlushed, RaftLogStorage},
@@ -29,7 +28,7 @@ use stria_placement::NodeId;
 use super::{Entry, RaftTypes};
 use crate::{
     MetaStoreError,
-    database::{Database, Table, TableWrite},
+    database::{Database, Table, TableRecord, TableScan, TableWrite},
 };
 
 type StorageResult<T> = Result<T, StorageError<NodeId>>;
@@ -48,7 +47,7 @@ pub(super) const PURGED_KEY: &str = "purged";
 /// openraft's log storage, backed by LMDB.
 #[derive(Clone)]
 pub(crate) struct RaftLog {
-    pub database: Database,
+    pub database: Arc<dyn Database>,
     /// Bytes appended since [`RaftLog::purge_point`] last scanned the log.
     appended: Rc<Cell<usize>>,
 }
@@ -100,8 +99,22 @@ fn key_of(index: u64) -> Vec<u8> {
     index.to_be_bytes().into()
 }
 
+/// The scan of the log entries in `range`, oldest first.
+fn scan_of(range: impl RangeBounds<u64>) -> TableScan {
+    let (from, to) = (range.start_bound().cloned().map(key_of), range.end_bound().cloned().map(key_of));
+    TableScan { from, to, ..TableScan::all(Table::Log) }
+}
+
+fn size_of_entries(records: &[TableRecord]) -> usize {
+    records.iter().map(|record| record.value.len()).sum()
+}
+
+fn decode_entries(records: &[TableRecord]) -> Result<Vec<Entry>, MetaStoreError> {
+    records.iter().map(|record| decode_record(&record.value)).collect()
+}
+
 impl RaftLog {
-    pub fn new(database: Database) -> Self {
+    pub fn new(database: Arc<dyn Database>) -> Self {
         Self { database, appended: Rc::default() }
     }
 
@@ -112,19 +125,14 @@ impl RaftLog {
             return None;
         }
         self.appended.set(0);
-        let (txn, mut kept) = (self.database.read().ok()?, 0);
-        let mut newest_first = self.entries().rev_iter(&txn).ok()?.map_while(Result::ok);
-        let first_dropped = newest_first.find(|(_, entry)| {
-            kept += entry.len();
-            kept > KEPT_BYTES
-        });
-        first_dropped.map(|(index, _)| index)
+        let newest = self.read_newest(KEPT_BYTES).ok()?;
+        let first_dropped = newest.last().filter(|_| size_of_entries(&newest) > KEPT_BYTES)?;
+        Some(u64::from_be_bytes(*first_dropped.key.first_chunk()?))
     }
 
     /// Reads a record from the Raft table, if it exists.
     pub fn record<T: DeserializeOwned>(&self, key: &str) -> Result<Option<T>, MetaStoreError> {
-        let txn = self.database.read()?;
-        self.database.table(Table::Raft).get(&txn, key.as_bytes())?.map(decode_record).transpose()
+        self.database.get(Table::Raft, key.as_bytes())?.as_deref().map(decode_record).transpose()
     }
 
     /// Applies `writes` in one synced transaction.
@@ -132,35 +140,29 @@ impl RaftLog {
         retry_while_full(|| self.database.write(writes)).await
     }
 
-    fn entries(&self) -> heed::Database<U64<BigEndian>, heed::types::Bytes> {
-        self.database.table(Table::Log).remap_key_type()
+    /// Reads entries from the end of the log, until they have more than `bytes`.
+    fn read_newest(&self, bytes: usize) -> Result<Vec<TableRecord>, MetaStoreError> {
+        self.database.scan(TableScan { is_descending: true, stop_after_bytes: bytes, ..scan_of(..) })
     }
 
     pub fn read(&self, range: impl RangeBounds<u64>) -> Result<Vec<Entry>, MetaStoreError> {
-        let txn = self.database.read()?;
-        self.entries().range(&txn, &range)?.map(|entry| decode_record(entry?.1)).collect()
+        decode_entries(&self.database.scan(scan_of(range))?)
     }
 
     /// Reads entries from the start of `range`, up to [`MESSAGE_BYTES`] but at least one.
     fn read_limited(&self, range: Range<u64>) -> Result<Vec<Entry>, MetaStoreError> {
-        let txn = self.database.read()?;
-        let (mut entries, mut bytes) = (Vec::new(), 0);
-        for entry in self.entries().range(&txn, &range)? {
-            let (_, entry) = entry?;
-            bytes += entry.len();
-            if bytes > MESSAGE_BYTES && !entries.is_empty() {
-                break;
-            }
-            entries.push(decode_record(entry)?);
+        let scan = TableScan { stop_after_bytes: MESSAGE_BYTES, ..scan_of(range) };
+        let mut records = self.database.scan(scan)?;
+        if records.len() > 1 && size_of_entries(&records) > MESSAGE_BYTES {
+            records.pop();
         }
-        Ok(entries)
+        decode_entries(&records)
     }
 
     /// Returns the ids of the last purged entry and the last stored entry.
     pub fn log_state(&self) -> Result<LogState<RaftTypes>, MetaStoreError> {
         let purged: Option<LogId<NodeId>> = self.record(PURGED_KEY)?;
-        let txn = self.database.read()?;
-        let last = self.entries().last(&txn)?.map(|(_, entry)| decode_record::<Entry>(entry)).transpose()?;
+        let last = decode_entries(&self.read_newest(0)?)?.pop();
         let last_log_id = last.map(|entry| entry.log_id).or(purged);
         Ok(LogState { last_purged_log_id: purged, last_log_id })
     }

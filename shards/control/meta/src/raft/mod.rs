@@ -5,12 +5,15 @@
 //! user of LMDB and blocks on its syncs. The caller supplies the network as a [`Transport`].
 
 mod dedup;
+mod election;
 mod lease;
+mod local;
 mod log;
 mod network;
 mod node;
 mod recovery;
 mod reset;
+mod runtime;
 mod state_machine;
 mod tuning;
 mod worker;
@@ -22,6 +25,7 @@ use stria_placement::NodeId;
 use crate::Command;
 
 pub use lease::{LEASE, may_hold_lease};
+pub use local::LocalNodes;
 pub use network::Transport;
 pub use node::{RaftNode, RaftThread};
 pub use reset::RaftReset;
@@ -30,7 +34,7 @@ pub use tuning::RaftTuning;
 
 openraft::declare_raft_types!(
     /// The type configuration for openraft.
-    pub RaftTypes: D = Proposal, R = (), NodeId = NodeId, Node = ()
+    pub RaftTypes: D = Proposal, R = (), NodeId = NodeId, Node = (), AsyncRuntime = runtime::RaftRuntime
 );
 
 type Entry = openraft::Entry<RaftTypes>;

@@ -3,7 +3,7 @@
 //! A request without a response may still have been executed. Only [`TransportError::NotSent`]
 //! guarantees that it was not.
 
-use std::{future::Future, time::Duration};
+use std::{cell::Cell, future::Future, rc::Rc, time::Duration};
 
 use openraft::{
     error::{InstallSnapshotError, RPCError, RaftError, RemoteError, Unreachable},
@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use stria_placement::NodeId;
 use stria_supervisor::TransportError;
 
-use super::{Proposal, RaftTypes};
+use super::{LocalNodes, Proposal, RaftTypes};
 
 /// Delivers requests to other nodes, which pass them to
 /// [`RaftNode::handle_request`](crate::RaftNode::handle_request).
@@ -34,6 +34,17 @@ pub trait Transport: Clone + Send + 'static {
 
     /// Whether a reachable node reports that the file system with its metadata is full.
     fn is_any_peer_full(&self) -> bool;
+
+    /// The state that all nodes of this host share; `None` if the host has a single node.
+    fn local_nodes(&self) -> Option<LocalNodes> {
+        None
+    }
+
+    /// Whether `node` belongs to this host, running or not. It must not run in another process.
+    /// While all members of the Raft group are local, they exchange no heartbeats.
+    fn is_local(&self, _node: NodeId) -> bool {
+        false
+    }
 }
 
 /// A request from one node's Raft instance to another's.
@@ -86,19 +97,24 @@ pub(super) async fn call<T: Transport, A: DeserializeOwned>(
 }
 
 /// Creates openraft's per-node clients.
-pub(super) struct RaftClientFactory<T>(pub T);
+pub(super) struct RaftClientFactory<T> {
+    pub transport: T,
+    /// The term for which this node requests no votes; see `election`.
+    pub muted_term: Rc<Cell<u64>>,
+}
 
 /// openraft's client for one other node.
 pub(super) struct RaftClient<T> {
     transport: T,
     node: NodeId,
+    muted_term: Rc<Cell<u64>>,
 }
 
 impl<T: Transport + Sync> RaftNetworkFactory<RaftTypes> for RaftClientFactory<T> {
     type Network = RaftClient<T>;
 
     async fn new_client(&mut self, node: NodeId, (): &()) -> RaftClient<T> {
-        RaftClient { transport: self.0.clone(), node }
+        RaftClient { transport: self.transport.clone(), node, muted_term: self.muted_term.clone() }
     }
 }
 
@@ -141,6 +157,10 @@ impl<T: Transport + Sync> RaftNetwork<RaftTypes> for RaftClient<T> {
         request: VoteRequest<NodeId>,
         _: RPCOption,
     ) -> Result<VoteResponse<NodeId>, RPCError<NodeId, (), RaftError<NodeId>>> {
+        if request.vote.leader_id.term == self.muted_term.get() {
+            // An equal vote that is not granted changes nothing.
+            return Ok(VoteResponse::new(request.vote, None, false));
+        }
         self.call(RaftRequest::Vote(request)).await
     }
 

@@ -11,16 +11,18 @@ use tokio::{
 
 use super::{
     StateDigests,
+    local::{LocalNode, LocalNodes, LocalRole},
     network::Transport,
     recovery::MetadataRecovery,
     worker::{RaftWorker, StatePublishers},
 };
-use crate::{Command, Consensus, ControlError, MetaStore, MetaStoreError, Snapshot};
+use crate::{Command, Consensus, ControlError, LeaseBasis, MetaStore, MetaStoreError, Snapshot};
 
 /// Capacity of the worker's request queue. Senders wait when it is full.
 const QUEUE_CAPACITY: usize = 256;
 
 /// A request from a [`RaftNode`] to its worker thread.
+#[expect(clippy::large_enum_variant, reason = "most requests are proposals, and few wait at a time")]
 pub(super) enum WorkerRequest {
     Propose(Command, oneshot::Sender<Result<Arc<Snapshot>, ControlError>>),
     HandleRpc(Vec<u8>, oneshot::Sender<Vec<u8>>),
@@ -28,10 +30,10 @@ pub(super) enum WorkerRequest {
     ChangeMembership(MembershipChange),
     ConfirmState(oneshot::Sender<Option<Arc<Snapshot>>>),
     Scrub(oneshot::Sender<Result<(), MetaStoreError>>),
-    /// The worker signals completion of this and the following requests by dropping the sender.
+    Propagate(oneshot::Sender<()>),
+    /// The worker signals completion of this and the following request by dropping the sender.
     TransferLeadership(oneshot::Sender<()>),
     ReleaseLease(oneshot::Sender<()>),
-    Propagate(oneshot::Sender<()>),
 }
 
 /// A handle to this node's Raft instance. Clones talk to the same worker thread.
@@ -42,17 +44,22 @@ pub struct RaftNode {
     pub(super) status: watch::Receiver<RaftStatus>,
     pub(super) published: watch::Sender<u64>,
     pub(super) applied: watch::Sender<RaftPosition>,
+    pub(super) local: LocalNodes,
     digests: watch::Receiver<StateDigests>,
 }
 
 /// The worker thread of a [`RaftNode`]. Dropping it stops Raft and joins the thread.
 pub struct RaftThread {
+    local: LocalNodes,
+    proposer: (NodeId, u64),
     stop: Option<oneshot::Sender<()>>,
     thread: Option<thread::JoinHandle<()>>,
 }
 
 impl Drop for RaftThread {
     fn drop(&mut self) {
+        // The other nodes elect a leader without waiting for this thread, which may be blocked.
+        self.local.remove(self.proposer.0, self.proposer.1);
         self.stop = None;
         // A panic in the thread has already aborted the process (or fails the running test).
         let _ = self.thread.take().map(thread::JoinHandle::join);
@@ -80,10 +87,20 @@ impl RaftNode {
         let (started_sender, started) = std::sync::mpsc::sync_channel(1);
         // Cores that are not serving yet cannot expose a stale state, so other nodes need not wait.
         let published = watch::Sender::new(u64::MAX);
-        let node =
-            Self { requests, snapshots, status, published, applied: watch::Sender::default(), digests };
-        let this = node.clone();
+        let applied = watch::Sender::default();
+        let local = transport.local_nodes().unwrap_or_default();
+        let entry = LocalNode {
+            incarnation: proposer.1,
+            role: LocalRole::Abstaining,
+            status: status.clone(),
+            applied: applied.subscribe(),
+        };
+        local.insert(proposer.0, entry);
+        let mut handle = RaftThread { local: local.clone(), proposer, stop: Some(stop), thread: None };
+        let node = Self { requests, snapshots, status, published, applied, local, digests };
+        let (this, span) = (node.clone(), tracing::Span::current());
         let thread = thread::Builder::new().name("metadata".into()).spawn(move || {
+            let _entered = span.enter();
             let run = async move {
                 match RaftWorker::start(store, proposer, transport, publishers, this, tuning).await {
                     Ok(worker) => {
@@ -93,16 +110,16 @@ impl RaftNode {
                     Err(error) => drop(started_sender.send(Err(error))),
                 }
             };
-            match tokio::runtime::Builder::new_current_thread().enable_time().build() {
+            match tokio::runtime::Builder::new_current_thread().enable_all().build() {
                 Ok(runtime) => LocalSet::new().block_on(&runtime, run),
                 // This drops `started_sender`, which reports the failure to the caller.
                 Err(_) => drop(run),
             }
         });
-        let thread = RaftThread { stop: Some(stop), thread: Some(thread.map_err(MetaStoreError::Io)?) };
+        handle.thread = Some(thread?);
         let stopped = || MetaStoreError::Io(io::Error::other("the metadata thread could not start"));
         started.recv().map_err(|_| stopped())??;
-        Ok((node, thread))
+        Ok((node, handle))
     }
 
     /// Marks an empty store as the replacement of a lost one. A node that starts with it recovers
@@ -184,12 +201,20 @@ impl Consensus for RaftNode {
         self.call(WorkerRequest::ConfirmState).await?
     }
 
+    async fn renew_lease(&self) -> Option<LeaseBasis> {
+        // The other nodes do not wait for a recovering node, and a stopped one gets no changes.
+        if self.requests.is_closed() || self.status.borrow().is_recovering {
+            return None;
+        }
+        self.local.read_index.renew(self).await
+    }
+
     async fn scrub(&self) -> Result<(), ControlError> {
         self.call(WorkerRequest::Scrub).await.ok_or(ControlError::Unavailable)?.map_err(ControlError::Store)
     }
 
-    async fn propagate(&self) {
-        self.call(WorkerRequest::Propagate).await;
+    async fn propagate(&self) -> Result<(), ControlError> {
+        self.call(WorkerRequest::Propagate).await.ok_or(ControlError::Unavailable)
     }
 
     async fn release_lease(&self) {

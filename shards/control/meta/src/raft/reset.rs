@@ -54,7 +54,7 @@ impl RaftReset {
             return Ok(None);
         };
         let (mut commands, mut membership) = (Vec::new(), applied.members.membership().clone());
-        let mut dedup = ProposalDedup::read(store.database())?;
+        let mut dedup = ProposalDedup::read(store.database().as_ref())?;
         for entry in log.read(last.index + 1..)? {
             last = entry.log_id;
             match entry.payload {
@@ -77,6 +77,12 @@ impl RaftReset {
     pub fn state(&self) -> Arc<Snapshot> {
         let outcomes = self.store.evaluate(&self.commands).1;
         outcomes.into_iter().flatten().next_back().unwrap_or_else(|| self.store.snapshot())
+    }
+
+    /// Whether `node` is a voter, at least in one half of a joint configuration.
+    #[must_use]
+    pub fn is_voter(&self, node: NodeId) -> bool {
+        self.membership.voter_ids().any(|voter| voter == node)
     }
 
     /// Whether `nodes` could elect a leader without a reset.

@@ -74,7 +74,7 @@ impl StateMachine {
     ) -> Result<Self, MetaStoreError> {
         let applied =
             RefCell::new(RaftLog::new(store.database().clone()).record(APPLIED_KEY)?.unwrap_or_default());
-        let dedup = RefCell::new(ProposalDedup::read(store.database())?);
+        let dedup = RefCell::new(ProposalDedup::read(store.database().as_ref())?);
         let lease_holders = RefCell::new(LeaseHolders::new(&store.snapshot().cluster));
         let (waiting, next_sequence) = (RefCell::default(), Cell::new(0));
         let machine = Self(Rc::new(SharedMachineState {
@@ -245,7 +245,7 @@ impl RaftStateMachine<RaftTypes> for StateMachine {
         let transaction = self.0.store.borrow().import(snapshot.get_ref()).map_err(storage_error)?;
         self.commit(transaction, applied).await?;
         let store = self.0.store.borrow();
-        self.0.dedup.replace(ProposalDedup::read(store.database()).map_err(storage_error)?);
+        self.0.dedup.replace(ProposalDedup::read(store.database().as_ref()).map_err(storage_error)?);
         self.0.lease_holders.replace(LeaseHolders::new(&store.snapshot().cluster));
         Ok(())
     }

@@ -1,5 +1,7 @@
 //! Tests of three Raft nodes in one process, connected by channels that can be partitioned.
 
+mod one_host;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -15,9 +17,12 @@ use tokio::{
 };
 
 use super::{
-    LEASE, MembershipChange, Proposal, RaftNode, RaftThread, Transport, TransportError, network::RaftRequest,
+    LEASE, LocalNodes, MembershipChange, Proposal, RaftNode, RaftThread, RaftTuning, Transport,
+    TransportError, network::RaftRequest,
 };
-use crate::{Command, Consensus, ControlError, MetaError, MetaStore, Snapshot};
+use crate::{
+    Command, Consensus, ControlError, MetaError, MetaStore, MetadataProcessControl, Snapshot, process,
+};
 
 const NODES: [u16; 3] = [1, 2, 3];
 
@@ -28,6 +33,14 @@ struct Net {
     partitioned: Option<NodeId>,
     /// How many of the next forwarded proposals get lost, as in a restart of the leader.
     proposals_to_lose: u32,
+    /// Whether `AppendEntries` requests without entries get lost.
+    loses_heartbeats: bool,
+    /// The nodes that share a host. Each has its store in a metadata process.
+    local: BTreeSet<NodeId>,
+    tuning: RaftTuning,
+    local_nodes: LocalNodes,
+    /// The number of requests that were sent.
+    requests: u64,
 }
 
 /// One node's connections to the test network.
@@ -50,6 +63,11 @@ impl Transport for TestTransport {
             self.net.send_modify(|net| net.proposals_to_lose -= 1);
             return Err(TransportError::NoResponse);
         }
+        self.net.send_modify(|net| net.requests += 1);
+        let is_heartbeat = || matches!(serde_json::from_slice(&request), Ok(RaftRequest::AppendEntries(append)) if append.entries.is_empty());
+        if self.net.borrow().loses_heartbeats && is_heartbeat() {
+            return Err(TransportError::NoResponse);
+        }
         let response = self.reach(node).ok_or(TransportError::NotSent)?.handle_request(request).await;
         response.filter(|_| self.reach(node).is_some()).ok_or(TransportError::NoResponse)
     }
@@ -62,27 +80,45 @@ impl Transport for TestTransport {
     fn is_any_peer_full(&self) -> bool {
         false
     }
+
+    fn local_nodes(&self) -> Option<LocalNodes> {
+        self.is_local(self.from).then(|| self.net.borrow().local_nodes.clone())
+    }
+
+    fn is_local(&self, node: NodeId) -> bool {
+        self.net.borrow().local.is_superset(&[self.from, node].into())
+    }
 }
 
 struct Cluster {
     // Declared before `folders`, so that the threads stop before their directories are removed.
     threads: BTreeMap<u16, RaftThread>,
     folders: BTreeMap<u16, tempfile::TempDir>,
+    processes: BTreeMap<u16, MetadataProcessControl>,
     net: watch::Sender<Net>,
     incarnation: u64,
 }
 
 impl Cluster {
-    /// Bootstraps three nodes and registers them in the cluster map.
+    /// Forms a cluster of three hosts with one node each.
     async fn form() -> Self {
-        let folder = |id| (id, tempfile::tempdir().expect("a temporary directory"));
-        let folders = NODES.into_iter().map(folder).collect();
-        let mut cluster =
-            Self { threads: BTreeMap::new(), folders, net: watch::Sender::default(), incarnation: 0 };
-        NODES.into_iter().for_each(|id| cluster.start(id));
+        Self::form_in(Net::default(), &NODES).await
+    }
+
+    /// Bootstraps the `voters`, which include nodes 1 and 2, and registers them in the cluster map.
+    async fn form_in(net: Net, voters: &[u16]) -> Self {
+        let folder = |id: &u16| (*id, tempfile::tempdir().expect("a temporary directory"));
+        let mut cluster = Self {
+            threads: BTreeMap::new(),
+            folders: voters.iter().map(folder).collect(),
+            processes: BTreeMap::new(),
+            net: watch::Sender::new(net),
+            incarnation: 0,
+        };
+        voters.iter().for_each(|id| cluster.start(*id));
         assert!(!cluster.node(2).status().borrow().has_cluster());
-        cluster.node(1).bootstrap(NODES.map(NodeId).into()).await;
-        for id in NODES {
+        cluster.node(1).bootstrap(voters.iter().copied().map(NodeId).collect()).await;
+        for &id in voters {
             let (address, store) = (String::new(), id.to_string());
             let node = Node { address, cores: 1, store, incarnation: 1, is_up: true, ..Node::default() };
             let register = Command::Cluster(MapChange::RegisterNode(NodeId(id), node));
@@ -93,11 +129,17 @@ impl Cluster {
 
     fn start(&mut self, id: u16) {
         self.incarnation += 1;
-        let store =
-            MetaStore::open(self.folders[&id].path(), |_, _, _, _| {}, &|_| None, SecretDecryptor::default());
+        let path = self.folders[&id].path();
+        let store = if self.net.borrow().local.contains(&NodeId(id)) {
+            let (process, control) = process::tests::spawn();
+            self.processes.insert(id, control);
+            process::tests::open(&process, path)
+        } else {
+            MetaStore::open(path, |_, _, _, _| {}, &|_| None, SecretDecryptor::default())
+        };
         let links = TestTransport { from: NodeId(id), net: self.net.clone() };
-        let started =
-            RaftNode::start(store.expect("opens"), (NodeId(id), self.incarnation), links, Default::default());
+        let tuning = self.net.borrow().tuning;
+        let started = RaftNode::start(store.expect("opens"), (NodeId(id), self.incarnation), links, tuning);
         let (node, thread) = started.expect("starts");
         self.threads.insert(id, thread);
         self.net.send_modify(|net| drop(net.nodes.insert(NodeId(id), node)));
@@ -105,6 +147,7 @@ impl Cluster {
 
     fn stop(&mut self, id: u16) {
         self.net.send_modify(|net| drop(net.nodes.remove(&NodeId(id))));
+        self.processes.remove(&id).inspect(|process| process.kill());
         self.threads.remove(&id);
     }
 
@@ -119,13 +162,12 @@ impl Cluster {
 
     /// Waits until these nodes agree on a leader among them, and returns it.
     async fn leader(&self, of: &[u16]) -> u16 {
-        loop {
+        eventually(async || {
             let known = of.iter().map(|id| self.node(*id).status().borrow().leader.map(|leader| leader.0));
-            match known.reduce(|one, other| one.filter(|_| one == other)).flatten() {
-                Some(leader) if of.contains(&leader) => return leader,
-                _ => sleep(Duration::from_millis(20)).await,
-            }
-        }
+            let agreed = known.reduce(|one, other| one.filter(|_| one == other)).flatten();
+            agreed.filter(|leader| of.contains(leader))
+        })
+        .await
     }
 
     /// Waits until all nodes have this state.

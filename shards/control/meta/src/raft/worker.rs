@@ -12,13 +12,14 @@ use stria_placement::{MapChange, NodeId};
 use tokio::{
     sync::{mpsc, oneshot, watch},
     task::{JoinSet, spawn_local},
-    time::{Instant, sleep, timeout, timeout_at},
+    time::{Instant, sleep, sleep_until, timeout, timeout_at},
 };
 
 use super::{
     MembershipChange, Proposal, RaftFailure, RaftNode, RaftStatus, RaftTuning, RaftTypes, StateDigests,
     TransportError,
-    lease::{LEASE, LEASE_EXPIRY},
+    election::{Elections, Eligibility},
+    lease::{LEASE_EXPIRY, state_with_epoch},
     log::RaftLog,
     network::{self, ProposeResponse, RaftClientFactory, RaftRequest, Transport},
     node::WorkerRequest,
@@ -41,8 +42,12 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 const LOCK_PROPAGATION_TIMEOUT: Duration = Duration::from_millis(250);
 /// Longest wait for the leader's response before a request is sent again.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Wait for a response after which a leader on this host is probed.
+const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// Longest time between two updates of [`RaftStatus`].
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
+/// The same while all members are on this host, where only events change the status.
+const QUIET_STATUS_INTERVAL: Duration = Duration::from_secs(10);
 /// Pause before a request to another node is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Time that the successor of a stopping leader gets for each attempt to win an election.
@@ -79,6 +84,7 @@ pub(super) struct RaftWorker<T> {
     log: RaftLog,
     machine: StateMachine,
     recovery: MetadataRecovery,
+    elections: Elections<T>,
     transport: T,
     /// This node's id and the incarnation of its process.
     proposer: (NodeId, u64),
@@ -106,20 +112,24 @@ impl<T: Transport + Sync> RaftWorker<T> {
         let log = RaftLog::new(store.database().clone());
         let recovery = MetadataRecovery::load(&log)?;
         let machine = StateMachine::new(store, proposer, snapshots, digests)?;
-        let config = Config { enable_elect: recovery.is_done(), ..config(tuning) };
+        // `Elections` enables timed elections when this node may take part in them.
+        let config = Config { enable_elect: false, ..config(tuning) };
         let config = Arc::new(config.validate().map_err(|error| MetaStoreError::Raft(error.to_string()))?);
-        let raft =
-            Raft::new(proposer.0, config, RaftClientFactory(transport.clone()), log.clone(), machine.clone())
-                .await;
+        let muted_term = Rc::<Cell<u64>>::default();
+        let clients = RaftClientFactory { transport: transport.clone(), muted_term: muted_term.clone() };
+        let raft = Raft::new(proposer.0, config, clients, log.clone(), machine.clone()).await;
         let raft = raft.map_err(|error| MetaStoreError::Raft(error.to_string()))?;
         status.send_modify(|status| status.is_recovering = !recovery.is_done());
         node.applied.send_replace(machine.applied());
+        let elections =
+            Elections::new(raft.clone(), transport.clone(), node.local.clone(), proposer, tuning, muted_term);
         let is_transferring = Cell::new(false);
         Ok(Rc::new(Self {
             raft,
             log,
             machine,
             recovery,
+            elections,
             transport,
             proposer,
             node,
@@ -139,7 +149,13 @@ impl<T: Transport + Sync> RaftWorker<T> {
             spawn_local(self.clone().recover());
         }
         let mut metrics = self.raft.metrics();
+        let mut status = self.status.subscribe();
+        let mut local_nodes = self.node.local.running.subscribe();
+        let mut database_lost = self.log.database.lost();
         while self.publish_status() {
+            let is_quiet = self.elections.is_one_host() && !self.status.borrow().is_disk_full;
+            let next_status = Instant::now() + if is_quiet { QUIET_STATUS_INTERVAL } else { STATUS_INTERVAL };
+            let next_update = self.elections.update(self.eligibility()).await.unwrap_or(next_status);
             if let Some(index) = self.log.purge_point() {
                 spawn_local(self.clone().purge_log(index));
             }
@@ -152,12 +168,30 @@ impl<T: Transport + Sync> RaftWorker<T> {
                     self.publish_status();
                     break;
                 },
-                () = sleep(STATUS_INTERVAL) => {}
+                error = &mut database_lost => {
+                    let failure = RaftFailure::Storage(error.to_string());
+                    self.status.send_modify(|status| _ = status.failure.get_or_insert(failure));
+                    break;
+                }
+                _ = local_nodes.changed() => {}
+                _ = status.changed() => {}
+                () = sleep_until(next_update.min(next_status)) => {}
                 _ = &mut stopped => break,
             }
         }
+        self.node.local.remove(self.proposer.0, self.proposer.1);
         // Use a timeout, because Raft may be blocked on a full disk.
         let _ = timeout(SHUTDOWN_TIMEOUT, self.raft.shutdown()).await;
+    }
+
+    fn eligibility(&self) -> Eligibility {
+        if !self.recovery.is_done() {
+            Eligibility::Recovering
+        } else if self.is_transferring.get() {
+            Eligibility::Transferring
+        } else {
+            Eligibility::Eligible
+        }
     }
 
     /// Publishes the state of Raft. Returns `false` if it has failed.
@@ -165,7 +199,6 @@ impl<T: Transport + Sync> RaftWorker<T> {
         self.node.applied.send_replace(self.machine.applied());
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
-        let has_quorum = metrics.millis_since_quorum_ack.is_none_or(|ms| ms <= self.tuning.election_ms_max());
         let members = metrics.membership_config.membership();
         let fatal = metrics.running_state.as_ref().err().map(|fatal| match self.log.database.verify() {
             Err(error) if error.is_corruption() => RaftFailure::Corrupt(error.to_string()),
@@ -175,7 +208,9 @@ impl<T: Transport + Sync> RaftWorker<T> {
             voters: members.voter_ids().collect(),
             learners: members.learner_ids().collect(),
             is_joint: members.get_joint_config().len() > 1,
-            leader: metrics.current_leader.filter(|leader| *leader != self.proposer.0 || has_quorum),
+            leader: metrics
+                .current_leader
+                .filter(|leader| *leader != self.proposer.0 || self.elections.has_quorum()),
             is_recovering: !self.recovery.is_done(),
             is_disk_full: !self.log.database.has_space(),
             failure: self.status.borrow().failure.clone().or(fatal),
@@ -197,9 +232,10 @@ impl<T: Transport + Sync> RaftWorker<T> {
             }
             WorkerRequest::ConfirmState(state) => drop(state.send(self.confirmed_state().await)),
             WorkerRequest::Scrub(done) => drop(done.send(self.scrub())),
-            WorkerRequest::Propagate(_done) => {
+            WorkerRequest::Propagate(done) => {
                 let state = self.node.snapshots.borrow().clone();
                 self.propagate(&state).await;
+                let _ = done.send(());
             }
             WorkerRequest::TransferLeadership(_done) => {
                 self.is_transferring.set(true);
@@ -327,14 +363,23 @@ impl<T: Transport + Sync> RaftWorker<T> {
         if leader == self.proposer.0 {
             return self.propose_locally(proposal.clone()).await;
         }
-        let (request, mut status) = (RaftRequest::Propose(proposal.clone()), self.status.subscribe());
+        let request = RaftRequest::Propose(proposal.clone());
         tokio::select! {
             response = network::call(&self.transport, leader, &request) => match response {
                 Ok(response) => response,
                 Err(TransportError::NotSent) => ProposeResponse::NotLeader,
                 Err(TransportError::NoResponse) => ProposeResponse::Unknown,
             },
-            _ = status.wait_for(|status| status.leader.is_some_and(|other| other != leader)) => ProposeResponse::Unknown,
+            () = self.leader_replaced(leader) => ProposeResponse::Unknown,
+        }
+    }
+
+    /// Waits until another node leads. Meanwhile, `leader` is probed if it is on this host.
+    async fn leader_replaced(&self, leader: NodeId) {
+        let mut status = self.status.subscribe();
+        let is_replaced = |status: &RaftStatus| status.leader.is_some_and(|other| other != leader);
+        while timeout(PROBE_INTERVAL, status.wait_for(is_replaced)).await.is_err() {
+            self.node.local.probe_leader();
         }
     }
 
@@ -370,24 +415,29 @@ impl<T: Transport + Sync> RaftWorker<T> {
 
     /// As leader, returns the epoch of a state that includes every committed command.
     async fn read_index(&self) -> Option<u64> {
+        let (read, _) = self.raft.get_read_log_id().await.ok()?;
         // A leader that restarted within its term does not know its commit index until a quorum has
         // responded, so the end of its log stands in for that index.
-        let last = self.log.log_state().ok()?.last_log_id.map(|last| last.index);
-        self.raft.get_read_log_id().await.ok()?;
+        let last = self.raft.metrics().borrow().last_log_index.max(read.map(|id| id.index));
         self.raft.wait(Some(LEADER_TIMEOUT)).applied_index_at_least(last, "read index").await.ok()?;
         Some(self.node.snapshots.borrow().epoch)
     }
 
+    async fn request_read_index(&self) -> Option<u64> {
+        let leader = self.raft.current_leader().await?;
+        tokio::select! {
+            epoch = self.read_index(), if leader == self.proposer.0 => epoch,
+            epoch = self.call(leader, &RaftRequest::ReadIndex), if leader != self.proposer.0 => epoch?,
+            () = self.leader_replaced(leader) => None,
+        }
+    }
+
     async fn confirmed_state(&self) -> Option<Arc<Snapshot>> {
-        let (leader, mut status) = (self.raft.current_leader().await?, self.status.subscribe());
-        let epoch = tokio::select! {
-            epoch = self.read_index(), if leader == self.proposer.0 => epoch?,
-            epoch = self.call::<Option<u64>>(leader, &RaftRequest::ReadIndex), if leader != self.proposer.0 => epoch??,
-            _ = status.wait_for(|status| status.leader.is_some_and(|other| other != leader)) => return None,
+        let Some(epoch) = self.request_read_index().await else {
+            self.node.local.probe_leader();
+            return None;
         };
-        let mut states = self.node.snapshots.clone();
-        let state = timeout(LEASE, states.wait_for(|state| state.epoch >= epoch)).await;
-        Some(state.ok()?.ok()?.clone())
+        state_with_epoch(self.node.snapshots.clone(), epoch).await
     }
 
     async fn release_lease(self: &Rc<Self>) {
@@ -471,7 +521,6 @@ impl<T: Transport + Sync> RaftWorker<T> {
         self.recovery.set_barrier(barrier);
         if self.raft.wait(None).applied_index_at_least(Some(barrier.index), "recovery").await.is_ok() {
             self.recovery.finish(&self.log).await;
-            self.raft.runtime_config().elect(true);
             self.publish_status();
             tracing::info!(index = barrier.index, "recovered the metadata from the other nodes");
         }

@@ -2,7 +2,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "the tests corrupt files directly")]
 
-use std::{fs::File, ops::Bound, os::unix::fs::FileExt};
+use std::{any::Any, fs::File, ops::Bound, os::unix::fs::FileExt};
 
 use stria_base::{BucketId, BucketState};
 use stria_placement::{ClusterMap, MapChange, Node, NodeId, PgMapping, VersionChange};
@@ -10,7 +10,10 @@ use tempfile::TempDir;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::*;
-use crate::state::{BUCKET_FORMAT, BUCKET_FORMAT_WITH_ACLS, BucketRecord, CLOSED_CONFIGS};
+use crate::{
+    database::{DATA_FILE, TableRecord, TableScan},
+    state::{BUCKET_FORMAT, BUCKET_FORMAT_WITH_ACLS, BucketRecord, CLOSED_CONFIGS},
+};
 
 pub(super) fn open(directory: &Path) -> Result<MetaStore, MetaStoreError> {
     MetaStore::open(directory, |_, _, _, _| {}, &|_| None, SecretDecryptor::default())
@@ -21,6 +24,10 @@ pub(super) fn scratch() -> TempDir {
     let is_large = |found: rustix::fs::StatVfs| found.f_bavail * found.f_frsize > 512 << 20;
     let in_memory = rustix::fs::statvfs("/dev/shm").is_ok_and(is_large);
     if in_memory { tempfile::tempdir_in("/dev/shm") } else { tempfile::tempdir() }.expect("a directory")
+}
+
+fn lmdb(database: &Arc<dyn Database>) -> &LmdbDatabase {
+    (&**database as &dyn Any).downcast_ref().expect("the database is in this process")
 }
 
 fn run(store: &mut MetaStore, command: &Command) -> Arc<Snapshot> {
@@ -37,7 +44,7 @@ fn delete(store: &mut MetaStore, name: &str) {
 fn corrupt_bucket(store: &MetaStore, name: &str, change: impl FnOnce(&mut BucketRecord)) {
     let mut record = store.current.buckets[name].record().clone();
     change(&mut record);
-    store.database.corrupt(Table::Buckets, name, Some(&serde_json::to_vec(&record).expect("encodes")));
+    lmdb(&store.database).corrupt(Table::Buckets, name, Some(&serde_json::to_vec(&record).expect("encodes")));
 }
 
 /// Turns a store into one of the release before checksums.
@@ -48,7 +55,7 @@ fn downgrade(store: MetaStore) {
         .database
         .write(&[records::json(Table::Header, records::HEADER_KEY, Some(&header))])
         .expect("written");
-    store.database.remove_checksums();
+    lmdb(&store.database).remove_checksums();
 }
 
 fn with_buckets(directory: &TempDir, names: &[&str]) -> MetaStore {
@@ -158,9 +165,9 @@ fn a_bucket_from_before_access_control_lists_stays_closed() {
 fn changed_and_lost_records_are_detected() {
     let corruptions: [fn(&MetaStore); 4] = [
         |store| corrupt_bucket(store, "a", |record| record.pgs = 8),
-        |store| store.database.corrupt(Table::Buckets, "a", None),
-        |store| store.database.corrupt(Table::Header, records::HEADER_KEY, None),
-        |store| store.database.remove_checksums(),
+        |store| lmdb(&store.database).corrupt(Table::Buckets, "a", None),
+        |store| lmdb(&store.database).corrupt(Table::Header, records::HEADER_KEY, None),
+        |store| lmdb(&store.database).remove_checksums(),
     ];
     for corrupt in corruptions {
         let directory = scratch();
@@ -189,7 +196,7 @@ fn a_scrub_rewrites_corrupt_records_from_memory() {
 fn an_upgrade_makes_no_tombstone_of_a_missing_record() {
     let directory = scratch();
     let store = with_buckets(&directory, &["a", "b"]);
-    store.database.corrupt(Table::Buckets, "a", None);
+    lmdb(&store.database).corrupt(Table::Buckets, "a", None);
     downgrade(store);
     let store = open(directory.path()).expect("nothing shows the loss");
     assert_eq!(store.snapshot().states.of(BucketId(0)), BucketState::Open);
@@ -266,7 +273,7 @@ fn verification_accepts_every_state_that_lmdb_writes() {
     };
     // While a reader such as a backup is open, the free list grows to several pages.
     let database = churn_and_verify(0..200);
-    let reader = database.read().expect("a transaction");
+    let reader = lmdb(&database).hold_reader();
     std::thread::scope(|scope| drop(scope.spawn(|| churn_and_verify(200..350))));
     drop(reader);
     churn_and_verify(350..700);
@@ -274,10 +281,8 @@ fn verification_accepts_every_state_that_lmdb_writes() {
     assert_eq!(open(copy.path()).expect("the compacted copy opens").snapshot(), store.snapshot());
 }
 
-fn log_of(store: &MetaStore) -> Vec<(Vec<u8>, Vec<u8>)> {
-    let txn = store.database.read().expect("a transaction");
-    let records = store.database.table(Table::Log).iter(&txn).expect("readable");
-    records.map(|record| record.map(|(key, value)| (key.into(), value.into())).expect("readable")).collect()
+fn log_of(store: &MetaStore) -> Vec<TableRecord> {
+    store.database.scan(TableScan::all(Table::Log)).expect("readable")
 }
 
 /// Flips single bits of a store. Each flip must be detected when the store is opened, or else leave

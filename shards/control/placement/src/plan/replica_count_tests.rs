@@ -70,3 +70,18 @@ fn nothing_moves_or_shrinks_to_one_replica_while_rebalancing_is_paused() {
         assert_eq!(plan_changes(&map, RebalanceLimits::NONE, &BTreeSet::new()), []);
     }
 }
+
+#[test]
+fn a_mirror_continues_on_one_drive_only_once_the_other_is_given_up() {
+    let node = |id| (NodeId(id), Node { is_up: true, ..Node::default() });
+    let map = ClusterMap { nodes: [1, 257].map(node).into(), ..ClusterMap::default() };
+    let map = map.apply(&crate::MapChange::SetMappings(initial_mappings(&map, 2))).expect("accepted");
+    let acting_sizes = |map: &ClusterMap| {
+        let changes = plan_changes(map, RebalanceLimits::NONE, &BTreeSet::new());
+        let map = map.apply(&crate::MapChange::SetMappings(changes)).expect("accepted");
+        Vec::from_iter(map.pgs.iter().map(|mapping| mapping.acting.len()))
+    };
+    let down = crate::MapChange::SetLiveness { node: NodeId(1), incarnation: 0, is_up: false };
+    assert_eq!(acting_sizes(&map.apply(&down).expect("accepted")), [2, 2]);
+    assert_eq!(acting_sizes(&map.without_lost_nodes(&[NodeId(1)]).expect("it exists")), [1, 1]);
+}

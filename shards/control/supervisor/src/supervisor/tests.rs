@@ -1,5 +1,7 @@
 //! Tests that drive the supervisor through `tick` against a model of the cluster.
 
+use stria_placement::Location;
+
 use super::*;
 use crate::{Heartbeat, Peer};
 
@@ -20,10 +22,16 @@ struct TestCluster {
 
 impl TestCluster {
     fn new(count: u16) -> Self {
-        let (now, ids) = (MonoTime::default(), (1..=count).map(NodeId).collect::<BTreeSet<_>>());
-        let node = |id: &NodeId| {
-            (*id, Node { cores: 1, store: id.to_string(), incarnation: 1, is_up: true, ..Node::default() })
-        };
+        let mut cluster = Self::unregistered((1..=count).map(NodeId).collect(), 16);
+        cluster.map.nodes = (1..=count).map(NodeId).map(|id| (id, new_node(id))).collect();
+        cluster.run(1);
+        assert_eq!(cluster.map.pgs.len(), 16);
+        cluster
+    }
+
+    /// Creates a cluster whose initial nodes `ids` are running, but are not in the map yet.
+    fn unregistered(ids: BTreeSet<NodeId>, pg_count: u16) -> Self {
+        let now = MonoTime::default();
         let heartbeat = |id: &NodeId| {
             (
                 *id,
@@ -35,18 +43,15 @@ impl TestCluster {
                 },
             )
         };
-        let mut cluster = Self {
-            supervisor: Supervisor::new(SupervisorConfig::new(LEADER, count.into(), 16), now),
+        Self {
+            supervisor: Supervisor::new(SupervisorConfig::new(LEADER, ids.len(), pg_count), now),
             now,
-            map: ClusterMap { nodes: ids.iter().map(node).collect(), ..ClusterMap::default() },
+            map: ClusterMap::default(),
             buckets: BucketStates::default(),
             peers: Peers::new(),
             running: ids.iter().skip(1).map(heartbeat).collect(),
             raft: RaftStatus { voters: ids, leader: Some(LEADER), ..RaftStatus::default() },
-        };
-        cluster.run(1);
-        assert_eq!(cluster.map.pgs.len(), 16);
-        cluster
+        }
     }
 
     /// Ticks for `seconds`, applies the map changes, and returns all commands.
@@ -89,6 +94,10 @@ impl TestCluster {
     }
 }
 
+fn new_node(id: NodeId) -> Node {
+    Node { cores: 1, store: id.to_string(), incarnation: 1, is_up: true, ..Node::default() }
+}
+
 fn marking_down(node: u16, reason: DownReason) -> SupervisorCommand {
     SupervisorCommand::Log(SupervisorEvent::MarkingDown { node: NodeId(node), reason })
 }
@@ -98,6 +107,50 @@ fn pgs_are_mapped_only_after_all_initial_nodes_have_registered() {
     let mut supervisor = Supervisor::new(SupervisorConfig::new(LEADER, 3, 16), MonoTime::default());
     let map = ClusterMap { nodes: [(LEADER, Node::default())].into(), ..ClusterMap::default() };
     assert_eq!(supervisor.mapping_change(&map, &BTreeSet::new(), MonoTime::default()), None);
+}
+
+/// Registers the drives of new hosts one by one, and returns the cluster before its next tick.
+fn new_hosts(hosts: u16, drives: u16) -> TestCluster {
+    let ids = (0..drives).flat_map(|slot| (1..=hosts).map(move |host| NodeId(host + 256 * slot)));
+    let mut cluster = TestCluster::unregistered(ids.clone().collect(), 1_024);
+    cluster.map = ClusterMap::at_newest_version();
+    for id in ids {
+        assert_eq!(cluster.run(1), [], "node {id} has not registered");
+        let location = Location { host: format!("host-{}", id.0 % 256), ..Location::default() };
+        let register = MapChange::RegisterNode(id, Node { location, ..new_node(id) });
+        cluster.map = cluster.map.apply(&register).expect("a new node");
+    }
+    cluster
+}
+
+/// Runs a new cluster beyond the rebalance delay, and checks that the map changes only once.
+fn assert_first_plan_is_final(cluster: &mut TestCluster) {
+    let policy = cluster.map.policy;
+    let commands = cluster.run(120);
+    let changes = commands.iter().filter(|command| matches!(command, SupervisorCommand::ChangeMap(_)));
+    assert_eq!((changes.count(), cluster.map.pgs.len(), cluster.map.policy), (1, 1_024, policy));
+}
+
+#[test]
+fn the_first_plan_of_new_hosts_is_final_and_balanced() {
+    for (hosts, drives, replicas) in [(1, 3, 3), (1, 4, 3), (1, 6, 3), (1, 12, 5), (1, 24, 5), (3, 2, 5)] {
+        let mut cluster = new_hosts(hosts, drives);
+        assert_first_plan_is_final(&mut cluster);
+        let (pgs, mean) = (&cluster.map.pgs, 1_024 * replicas / usize::from(hosts * drives));
+        assert!(pgs.iter().all(|mapping| mapping.acting.len() == replicas), "{hosts} x {drives}");
+        for id in cluster.map.nodes.keys() {
+            let stored = pgs.iter().filter(|mapping| mapping.acting.contains(id)).count();
+            assert!(stored.abs_diff(mean) < mean / 5, "{hosts} x {drives}: node {id} has {stored} PGs");
+        }
+    }
+}
+
+#[test]
+fn the_first_plan_avoids_primaries_that_would_be_moved() {
+    let mut cluster = new_hosts(1, 6);
+    let drain = MapChange::SetState(NodeId(257), NodeState::Drained);
+    cluster.map = cluster.map.apply(&drain).expect("the node exists");
+    assert_first_plan_is_final(&mut cluster);
 }
 
 #[test]
@@ -112,6 +165,14 @@ fn failover_is_immediate_and_rebalancing_waits_for_stable_membership() {
     cluster.heartbeat(2).is_serving = true;
     assert_eq!(cluster.run(9).len(), 1, "the node is marked up, and nothing moves");
     assert!(cluster.node(2).is_up);
+}
+
+#[test]
+fn a_stopped_node_stays_down_despite_its_heartbeats() {
+    let mut cluster = TestCluster::new(3);
+    let stopped = MapChange::Stopped { node: NodeId(2), incarnation: 1, active: Vec::new() };
+    cluster.map = cluster.map.apply(&stopped).expect("accepted");
+    assert_eq!(cluster.run(20), []);
 }
 
 #[test]
@@ -165,7 +226,25 @@ fn a_follower_changes_nothing() {
     let mut cluster = TestCluster::new(3);
     cluster.raft.leader = Some(NodeId(3));
     cluster.running.remove(&NodeId(2));
+    let scans = cluster.supervisor.planner.scans;
     assert_eq!(cluster.run(20), []);
+    assert_eq!(cluster.supervisor.planner.scans, scans);
+}
+
+#[test]
+fn the_leader_scans_the_pgs_only_after_a_change() {
+    let mut cluster = TestCluster::new(4);
+    let scans_in = |cluster: &mut TestCluster, seconds| {
+        let before = cluster.supervisor.planner.scans;
+        cluster.run(seconds);
+        cluster.supervisor.planner.scans - before
+    };
+    assert_eq!(scans_in(&mut cluster, 20), 2, "the end of the rebalance delay changes the limits");
+    assert_eq!(scans_in(&mut cluster, 600), 0);
+    cluster.heartbeat(2).stats.is_full = true;
+    assert_eq!(scans_in(&mut cluster, 60), 1, "a full node changes only the plan");
+    cluster.map = cluster.map.apply(&MapChange::PreferPrimary(999, LEADER)).expect("accepted");
+    assert_eq!(scans_in(&mut cluster, 60), 2);
 }
 
 #[test]

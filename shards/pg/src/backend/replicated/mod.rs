@@ -3,7 +3,7 @@
 //! A replica writes a row only after it has the row's body. The body gets there in the first of
 //! three ways that works:
 //!
-//! 1. **Relay.** The primary forwards the chunks of a body of 1 MiB or more while the client sends
+//! 1. **Relay.** The primary forwards the chunks of a body while the client sends
 //!    them ([`BodyRelay`]). A replica that cannot keep up is dropped from the relay.
 //! 2. **Pull.** Before it creates the record, the primary asks each replica to pull the body, and
 //!    waits for a quorum. For a relayed body this only waits for the relay to finish.
@@ -30,17 +30,18 @@ use std::{
 use bytes::Bytes;
 use stria_base::{DataId, MIB, PgId, VolumeId, checksum::crc32c};
 use stria_env::{
-    Env,
+    Disk, Env,
+    disk::BLOCK_BYTES,
     sync::{Notify, Semaphore},
 };
 use stria_placement::quorum;
-use stria_store::{BodyWriter, ExtentBody, NewBody, StoreError, read_extents};
+use stria_store::{BodyWriter, ExtentBody, NewBody, StoreError, VolumeRange, read_blocks, read_extents};
 
 pub(crate) use self::{
-    pins::RemotePins,
+    pins::{GrantedPins, HeldPins, RemotePin},
     relay::{BodyRelay, RelayBudget},
-    replica_reads::{ReplicaReads, read_row_for_peer},
-    staging::{BodyStaging, finish_writer, write_chunk},
+    replica_reads::{ReplicaReads, locate_copy, other_replicas, read_row_for_peer},
+    staging::{BodyStaging, finish_writer, into_buffer, write_chunk},
 };
 use super::{BodyBackend, BodyLocation, BodyOwnerRow};
 use crate::{
@@ -226,16 +227,6 @@ impl<E: Env> BodyBackend for ReplicatedBackend<E> {
         let extents = self.shard.store().allocate(lost.bytes).await?.extents;
         Ok(new_extent_body(BodyLocation::Local.applied_to(ExtentBody { extents, ..lost })))
     }
-
-    async fn read(
-        &self,
-        node: NodeId,
-        body: &ExtentBody,
-        offset: u64,
-        bytes: u64,
-    ) -> Result<Bytes, ReplicationError> {
-        self.read_chunk(node, body, offset, bytes).await.map(Bytes::from)
-    }
 }
 
 async fn request_pull<E: Env>(
@@ -300,7 +291,26 @@ impl<E: Env> ReplicatedBackend<E> {
         }
     }
 
-    /// Implements [`BodyBackend::read`], and leaves a chunk from another node in its I/O buffer.
+    /// Reads a range of a volume of this shard without verifying it. Handles `ReadBlocks`.
+    pub(crate) async fn read_blocks(&self, range: VolumeRange) -> Result<Bytes, PgError> {
+        let volumes = self.shard.engine.volumes();
+        let is_inside = range.offset.saturating_add(range.bytes) <= volumes.disk(range.volume)?.len_bytes();
+        if !is_inside
+            || !range.offset.is_multiple_of(BLOCK_BYTES)
+            || !(1..=CHUNK_BYTES).contains(&range.bytes)
+        {
+            return Err(PgError::UnknownBody);
+        }
+        loop {
+            let buffer_freed = self.shard.env.buf_returned();
+            match read_blocks(volumes, range).await {
+                Err(StoreError::NoBuffer) => buffer_freed.await,
+                read => return Ok(read?),
+            }
+        }
+    }
+
+    /// Reads between 1 and `bytes` bytes at `offset` of a body on `node`, verified by that node.
     async fn read_chunk(
         &self,
         node: NodeId,
@@ -333,7 +343,7 @@ impl<E: Env> ReplicatedBackend<E> {
         // the reads over the peer's cores.
         let peer = self.shard.peer(node, PgId(first_volume(&request.body).0)).ok_or(RpcError::NotSent)?;
         let (read, chunk) =
-            self.shard.peers.call_bulk(peer, request, Bytes::new(), timeouts::BODY_READ_RPC).await?;
+            self.shard.peers.call_bulk(peer, request, Attachment::default(), timeouts::BODY_READ_RPC).await?;
         if crc32c(&chunk) != read.crc {
             tracing::warn!(
                 node = node.0,

@@ -10,10 +10,8 @@ use std::{
     rc::Rc,
 };
 
-use bytes::Bytes;
-use stria_base::MIB;
 use stria_env::{
-    Env,
+    Env, IoBuf,
     sync::{Notify, race},
 };
 use stria_store::BlockChecksums;
@@ -21,14 +19,11 @@ use stria_store::BlockChecksums;
 use crate::{
     error::RpcError,
     peering::NodeId,
-    rpc::{AbortBody, BeginRelay, BodyHeader, FinishBody},
+    rpc::{AbortBody, Attachment, BeginRelay, BodyHeader, FinishBody},
     shard::Shard,
     timeouts::{self, Clock},
 };
 
-/// Bodies below this size are not streamed to replicas during the upload. Replicas copy them
-/// afterwards, which takes fewer requests.
-const BODY_BYTES_MIN: u64 = MIB;
 /// The upload waits while even the fastest replica has this many chunks queued.
 const FASTEST_REPLICA_QUEUE_MAX: usize = 2;
 /// Streaming to a replica is aborted if it has this many chunks queued when the next chunk arrives.
@@ -50,19 +45,19 @@ impl RelayBudget {
         Self { used_bytes: Rc::default(), bytes_max: bytes.clamp(BUDGET_BYTES_MIN, BUDGET_BYTES_MAX) }
     }
 
-    fn charge(&self, bytes: Bytes) -> QueuedChunk {
+    fn charge<B: IoBuf>(&self, bytes: Attachment<B>) -> QueuedChunk<B> {
         self.used_bytes.set(self.used_bytes.get() + bytes.len());
         QueuedChunk { bytes, used_bytes: self.used_bytes.clone() }
     }
 }
 
 /// A chunk that counts against the [`RelayBudget`] until it is dropped.
-struct QueuedChunk {
-    bytes: Bytes,
+struct QueuedChunk<B: IoBuf> {
+    bytes: Attachment<B>,
     used_bytes: Rc<Cell<usize>>,
 }
 
-impl Drop for QueuedChunk {
+impl<B: IoBuf> Drop for QueuedChunk<B> {
     fn drop(&mut self) {
         self.used_bytes.set(self.used_bytes.get() - self.bytes.len());
     }
@@ -79,15 +74,15 @@ enum StreamState {
 }
 
 /// The stream of chunks to one replica.
-struct PeerStream {
+struct PeerStream<B: IoBuf> {
     /// Unacknowledged chunks, oldest first, including the one being sent.
-    queue: RefCell<VecDeque<Rc<QueuedChunk>>>,
+    queue: RefCell<VecDeque<Rc<QueuedChunk<B>>>>,
     state: Cell<StreamState>,
     /// Shared by all streams of a relay. Notified when a queue or a state changes.
     changed: Rc<Notify>,
 }
 
-impl PeerStream {
+impl<B: IoBuf> PeerStream<B> {
     /// Closes the stream. Only the first call has an effect.
     fn close(&self, state: StreamState) {
         if self.state.get() == StreamState::Open {
@@ -100,7 +95,7 @@ impl PeerStream {
     }
 
     /// Sends the queued chunks to the replica `to` until the stream is closed.
-    async fn send<E: Env>(self: Rc<Self>, shard: Rc<Shard<E>>, to: NodeId, header: BodyHeader) {
+    async fn send<E: Env<Buf = B>>(self: Rc<Self>, shard: Rc<Shard<E>>, to: NodeId, header: BodyHeader) {
         let BodyHeader { pg, id, .. } = header;
         let begun = shard.call(to, pg, BeginRelay(header)).await;
         if let Err(RpcError::Rejected(_)) = begun {
@@ -134,17 +129,16 @@ impl PeerStream {
 /// [`Self::finish`], the replicas discard the partial body.
 pub(crate) struct BodyRelay<E: Env> {
     env: E,
-    streams: Vec<Rc<PeerStream>>,
+    streams: Vec<Rc<PeerStream<E::Buf>>>,
     changed: Rc<Notify>,
     budget: RelayBudget,
 }
 
 impl<E: Env> BodyRelay<E> {
-    /// Starts to relay a body. Returns `None` if this node is not the PG's primary, the body is
-    /// small, half of the budget is in use, or no other replica is healthy.
+    /// Starts to relay a body. Returns `None` if this node is not the PG's primary, half
+    /// of the budget is in use, or no other replica is healthy.
     pub(super) fn start(shard: &Rc<Shard<E>>, budget: &RelayBudget, header: BodyHeader) -> Option<Self> {
-        let is_small = header.length.is_some_and(|bytes| bytes < BODY_BYTES_MIN);
-        if is_small || budget.used_bytes.get() > budget.bytes_max / 2 {
+        if budget.used_bytes.get() > budget.bytes_max / 2 {
             return None;
         }
         let (map, changed) = (shard.map(), Rc::new(Notify::default()));
@@ -166,7 +160,7 @@ impl<E: Env> BodyRelay<E> {
     }
 
     /// Queues the next chunk for all replicas. Waits while even the fastest one is behind.
-    pub(crate) async fn push(&self, bytes: &[u8]) {
+    pub(crate) async fn push(&self, bytes: &Attachment<E::Buf>) {
         let deadline = self.env.now() + timeouts::RELAY_STALL;
         let open = || self.streams.iter().filter(|stream| stream.state.get() == StreamState::Open);
         loop {
@@ -181,7 +175,7 @@ impl<E: Env> BodyRelay<E> {
             race(changed, self.env.sleep_for(deadline.saturating_sub(self.env.now()))).await;
         }
         let fits = self.budget.used_bytes.get() + bytes.len() <= self.budget.bytes_max;
-        let chunk = Rc::new(self.budget.charge(Bytes::copy_from_slice(bytes)));
+        let chunk = Rc::new(self.budget.charge(bytes.clone()));
         for stream in open() {
             if fits && stream.queue.borrow().len() < QUEUE_MAX {
                 stream.queue.borrow_mut().push_back(chunk.clone());

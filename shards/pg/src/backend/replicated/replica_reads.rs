@@ -18,8 +18,8 @@ use stria_store::{BodyRef, ExtentBody, InlineRef, Store, StoreError, block_log2}
 use crate::{
     backend::BodyLocation,
     peering::NodeId,
-    rpc::{FetchRows, RemoteBody, RemoteRow},
-    shard::Shard,
+    rpc::{FetchRows, Origin, RemoteBody, RemoteRow},
+    shard::{ClusterView, Shard},
     timeouts::{self, Clock},
 };
 
@@ -65,29 +65,6 @@ impl<E: Env> ReplicaReads<E> {
         }
     }
 
-    /// Returns the other reachable nodes that may have the bodies of `pg`.
-    pub(crate) fn other_replicas(&self, pg: PgId) -> BTreeSet<NodeId> {
-        let map = self.shard.map();
-        let nodes =
-            map.mapping(pg).into_iter().flat_map(|mapping| mapping.acting.iter().chain(&mapping.last_acting));
-        nodes.copied().filter(|node| *node != self.shard.node() && self.shard.is_reachable(*node)).collect()
-    }
-
-    /// Returns the location of the large body `id` on `node`, if one of the rows `keys` references
-    /// it there and the node responds in time.
-    pub(crate) async fn locate(
-        &self,
-        node: NodeId,
-        pg: PgId,
-        keys: &[Box<[u8]>],
-        id: DataId,
-    ) -> Option<ExtentBody> {
-        self.fetch_rows(node, pg, keys).await.into_iter().find_map(|row| match row.body {
-            RemoteBody::Extents(body) if body.id == id => Some(BodyLocation::Remote(node).applied_to(*body)),
-            _ => None,
-        })
-    }
-
     /// Executes a call on the local engine. If that fails to read a small body, the body is fetched
     /// from another replica and the call is repeated.
     pub(crate) async fn execute_with_fallback(&self, pg: PgId, call: Call) -> Reply {
@@ -128,8 +105,8 @@ impl<E: Env> ReplicaReads<E> {
             });
             let Some(unreadable) = unreadable else { continue };
             store.request_body_check(pg, &key);
-            for node in self.other_replicas(pg) {
-                let rows = self.fetch_rows(node, pg, std::slice::from_ref(&key)).await;
+            for node in other_replicas(&self.shard, pg) {
+                let rows = fetch_rows(&self.shard, node, pg, std::slice::from_ref(&key)).await;
                 if let Some(RemoteBody::Inline(id, bytes)) = rows.into_iter().next().map(|row| row.body)
                     && id == unreadable
                 {
@@ -147,14 +124,41 @@ impl<E: Env> ReplicaReads<E> {
         }
         false
     }
+}
 
-    /// Fetches rows from `node` with a short timeout, because a client is waiting. Returns an empty
-    /// list on any error.
-    async fn fetch_rows(&self, node: NodeId, pg: PgId, keys: &[Box<[u8]>]) -> Vec<RemoteRow> {
-        let request = FetchRows { pg, keys: keys.to_vec() };
-        let fetched = self.shard.call_within(node, pg, request, timeouts::REPLICA_READ).await;
-        fetched.map(|fetched| fetched.rows).unwrap_or_default()
-    }
+/// Returns the reachable nodes, other than the viewer's own, that may have the bodies of `pg`.
+pub(crate) fn other_replicas<E: Env>(view: &ClusterView<E>, pg: PgId) -> BTreeSet<NodeId> {
+    let map = view.map();
+    let nodes = map.mapping(pg).into_iter().flat_map(|it| it.acting.iter().chain(&it.last_acting));
+    nodes.copied().filter(|node| Origin::Node(*node) != view.origin && view.is_reachable(*node)).collect()
+}
+
+/// Returns the location of the large body `id` on `node`, if one of the rows `keys` references it
+/// there and the node responds in time.
+pub(crate) async fn locate_copy<E: Env>(
+    view: &ClusterView<E>,
+    node: NodeId,
+    pg: PgId,
+    keys: &[Box<[u8]>],
+    id: DataId,
+) -> Option<ExtentBody> {
+    fetch_rows(view, node, pg, keys).await.into_iter().find_map(|row| match row.body {
+        RemoteBody::Extents(body) if body.id == id => Some(BodyLocation::Remote(node).applied_to(*body)),
+        _ => None,
+    })
+}
+
+/// Fetches rows from `node` with a short timeout, because a client is waiting. Returns an empty
+/// list on any error.
+async fn fetch_rows<E: Env>(
+    view: &ClusterView<E>,
+    node: NodeId,
+    pg: PgId,
+    keys: &[Box<[u8]>],
+) -> Vec<RemoteRow> {
+    let request = FetchRows { pg, keys: keys.to_vec() };
+    let fetched = view.call_within(node, pg, request, timeouts::REPLICA_READ).await;
+    fetched.map(|fetched| fetched.rows).unwrap_or_default()
 }
 
 /// Reads a local row in the form in which it is sent to other nodes, with its body if that is

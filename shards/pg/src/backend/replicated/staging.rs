@@ -12,16 +12,16 @@ use std::{
 
 use stria_base::DataId;
 use stria_env::{
-    Env, IoBuf,
+    Env,
     sync::{Notify, race},
 };
 use stria_store::{BodyWriter, ExtentBody, StoreError};
 
-use super::{BodyRelay, CHUNK_BYTES, RelayBudget};
+use super::{BodyRelay, RelayBudget};
 use crate::{
     error::PgError,
     peering::NodeId,
-    rpc::{Attachment, BodyHeader},
+    rpc::{Attachment, BodyHeader, Origin},
     shard::Shard,
     timeouts::{self, Clock},
 };
@@ -38,9 +38,9 @@ struct InboundStream<E: Env> {
     writer: BodyWriter<E>,
     /// On the primary: forwards the chunks to the replicas.
     relay: Option<BodyRelay<E>>,
-    /// The node to which the uploading client is connected. `None` on a replica, which receives the
-    /// body from the primary.
-    gateway: Option<NodeId>,
+    /// The gateway to which the uploading client is connected. `None` on a replica, which receives
+    /// the body from the primary.
+    gateway: Option<Origin>,
 }
 
 struct StreamSlot<E: Env> {
@@ -95,8 +95,8 @@ impl<E: Env> BodyStaging<E> {
         BodyRelay::start(&self.shard, &self.relay_budget, header)
     }
 
-    /// On the primary: starts to receive a body that a client sends to the node `gateway`.
-    pub(crate) fn begin_upload(&self, gateway: NodeId, header: BodyHeader) -> Result<(), PgError> {
+    /// On the primary: starts to receive a body that a client sends to `gateway`.
+    pub(crate) fn begin_upload(&self, gateway: Origin, header: BodyHeader) -> Result<(), PgError> {
         if !self.shard.is_serving(header.pg) {
             return Err(PgError::NotPrimary);
         }
@@ -258,8 +258,9 @@ impl<E: Env> BodyStaging<E> {
     /// Whether a client of another node is uploading to this core or reading from it.
     pub(crate) fn is_in_use_by_peers(&self) -> bool {
         let now = self.shard.env.now();
-        let is_upload =
-            |stream: &InboundStream<E>| stream.gateway.is_some_and(|node| self.shard.is_reachable(node));
+        let is_upload = |stream: &InboundStream<E>| {
+            stream.gateway.is_some_and(|origin| self.shard.is_participating(origin))
+        };
         let is_active = |slot: &StreamSlot<E>| {
             slot.stream.as_ref().is_none_or(is_upload)
                 && now < slot.last_chunk_at + timeouts::SHUTDOWN_UPLOAD_IDLE
@@ -286,7 +287,7 @@ impl<E: Env> BodyStaging<E> {
         });
     }
 
-    fn open_stream(&self, header: BodyHeader, relay: Option<BodyRelay<E>>, gateway: Option<NodeId>) {
+    fn open_stream(&self, header: BodyHeader, relay: Option<BodyRelay<E>>, gateway: Option<Origin>) {
         let writer = BodyWriter::new(self.shard.engine.volumes().clone(), header.id, header.length);
         let stream = Some(InboundStream { writer, relay, gateway });
         let slot = StreamSlot { last_chunk_at: self.shard.env.now(), stream };
@@ -329,23 +330,26 @@ pub(crate) async fn write_chunk<E: Env>(
     writer: &mut BodyWriter<E>,
     chunk: Attachment<E::Buf>,
 ) -> Result<(), StoreError> {
-    if writer.remaining_bytes() < chunk.len() as u64 {
-        writer.add_extents(shard.store().allocate(CHUNK_BYTES.max(chunk.len() as u64)).await?.extents);
+    while writer.remaining_bytes() < chunk.len() as u64 {
+        writer.add_extents(shard.store().allocate(writer.next_allocation_bytes()).await?.extents);
     }
+    writer.push(into_buffer(&shard.env, chunk).await).await
+}
+
+/// Returns a chunk in an I/O buffer. It is copied only if it is not in one yet.
+pub(crate) async fn into_buffer<E: Env>(env: &E, chunk: Attachment<E::Buf>) -> E::Buf {
     let chunk = match chunk {
-        Attachment::Buffer(buffer, _charge) => return writer.push(buffer).await,
+        Attachment::Buffer(buffer, _charge) => return buffer,
         Attachment::Heap(chunk) => chunk,
     };
-    let mut buffer = loop {
-        let buffer_freed = shard.env.buf_returned();
-        match shard.env.buf(chunk.len()) {
-            Some(buffer) => break buffer,
-            None => buffer_freed.await,
+    loop {
+        let buffer_freed = env.buf_returned();
+        if let Some(mut buffer) = env.buf(chunk.len()) {
+            buffer.copy_from_slice(&chunk);
+            return buffer;
         }
-    };
-    buffer.set_len(chunk.len());
-    buffer.copy_from_slice(&chunk);
-    writer.push(buffer).await
+        buffer_freed.await;
+    }
 }
 
 /// Makes a body durable and releases the extents that it does not use.

@@ -82,7 +82,8 @@ pub struct PeeringState {
     may_have_granted_lease: bool,
     /// The last epoch in which this process was the active primary, or 0.
     last_active_epoch: Epoch,
-    /// Whether the primary of the previous epoch is known to have stopped serving.
+    /// Whether the primary of the previous epoch is known to have been active and to have stopped
+    /// serving. No lease of an earlier epoch is then in use. It is cleared with each new epoch.
     previous_primary_stopped: bool,
     /// While peering: the replies to our `Fence`, ordered by node.
     responses: Vec<FenceResponse>,
@@ -198,12 +199,14 @@ impl PeeringState {
             self.last_active_epoch = self.mapping.epoch;
         }
         self.mapping = mapping;
+        let epoch = self.mapping.epoch;
+        let follows_stop = self.mapping.stopped_epoch + 1 == epoch;
         if !is_new_epoch {
+            self.previous_primary_stopped |= follows_stop;
             return self.advance();
         }
-        let epoch = self.mapping.epoch;
         self.role = Role::Replica;
-        self.previous_primary_stopped = self.last_active_epoch + 1 == epoch;
+        self.previous_primary_stopped = follows_stop || self.last_active_epoch + 1 == epoch;
         self.responses.clear();
         self.abstaining.clear();
         self.lost.clear();
@@ -231,7 +234,9 @@ impl PeeringState {
             PeeringMessage::Fence { previous_primary_stopped, .. }
                 if from == self.mapping.primary && self.promised <= epoch =>
             {
-                self.may_have_granted_lease &= !previous_primary_stopped;
+                // This must not clear `may_have_granted_lease`. A late `Fence` may arrive after a
+                // lease was granted in its own epoch, and the next epoch has to wait for that.
+                self.previous_primary_stopped |= previous_primary_stopped;
                 let is_first = self.promised < epoch;
                 self.promised = epoch;
                 if is_first { vec![WalWrite::Promise(epoch)] } else { Vec::new() }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use stria_bucket::{Ownership, Settings};
+use stria_engine::events::{EventKind, EventSink};
 use stria_meta::{Bucket, CLOSED_CONFIGS, Command, ControlError, MetaError};
 use stria_s3::{
     ErrorCode, Op, S3Error,
@@ -65,13 +66,7 @@ pub async fn create_bucket(request: &Request<'_>, body: &mut Body<'_>) -> Result
         now_ms: state.now_ms(),
     };
     match state.change(request.caller(), create).await? {
-        Ok(snapshot) => {
-            snapshot
-                .buckets
-                .get(&name)
-                .iter()
-                .for_each(|it| state.router.engine().bucket_created(it.bucket_id()));
-        }
+        Ok(_) => state.events.note(EventKind::BucketCreated),
         // Another request created the bucket meanwhile.
         Err(ControlError::Refused(MetaError::BucketExists { .. })) => {
             let bucket = request.bucket_named(&name)?;

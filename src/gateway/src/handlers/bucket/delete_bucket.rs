@@ -4,6 +4,7 @@ use std::rc::Rc;
 
 use stria_base::{BucketId, PgId};
 use stria_engine::calls::IsEmpty;
+use stria_engine::events::{EventKind, EventSink};
 use stria_env::Env;
 use stria_meta::{Bucket, Command, ControlError, MetaError};
 use stria_s3::{ErrorCode, S3Error, minio};
@@ -35,7 +36,7 @@ pub async fn delete_bucket(request: &Request<'_>) -> Result<Reply, Failure> {
             .with("BucketName", bucket.name.as_bytes())
             .into());
     }
-    state.router.engine().bucket_deleted(bucket.bucket_id());
+    state.events.note(EventKind::BucketDeleted);
     Ok(request.to.empty(204, |_| {}))
 }
 
@@ -82,7 +83,7 @@ pub async fn is_empty_everywhere(
 /// Whether no core has an object of the bucket.
 pub async fn is_empty(state: &CoreState, bucket: BucketId, is_final: bool) -> Result<bool, S3Error> {
     let pgs = (0..state.shared.pg_count).map(PgId);
-    let all = state.router.call_each(pgs, |_| IsEmpty { bucket, is_final }).await;
+    let all = state.gateway.call_each(pgs, |_| IsEmpty { bucket, is_final }).await;
     Ok(all.map_err(s3_error)?.into_iter().all(|is_empty| is_empty))
 }
 

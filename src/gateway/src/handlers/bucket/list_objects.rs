@@ -169,18 +169,18 @@ where
         return Ok((Vec::new(), false));
     }
     let _storage = request.state.env.stopwatch().during(Phase::Storage);
-    let router = &request.state.router;
+    let gateway = &request.state.gateway;
     let share = |pgs: Vec<PgId>| {
         // Keys are hashed to PGs, so four standard deviations above the mean nearly always suffice.
         let mean = entries_max * pgs.len() / usize::from(bucket.pgs);
         call(pgs, entries_max.min(mean + 4 * mean.isqrt() + 4))
     };
-    let (entries, more) = merge(router.call_each(pgs_of(request, bucket), share).await?, entries_max);
+    let (entries, more) = merge(gateway.call_each(pgs_of(request, bucket), share).await?, entries_max);
     let page = if !more || entries.len() == entries_max {
         (entries, more)
     } else {
         drop(entries);
-        merge(router.call_each(pgs_of(request, bucket), |pgs| call(pgs, entries_max)).await?, entries_max)
+        merge(gateway.call_each(pgs_of(request, bucket), |pgs| call(pgs, entries_max)).await?, entries_max)
     };
     check_sharding(request, bucket)?;
     Ok(page)
@@ -213,7 +213,7 @@ async fn entries(
 }
 
 /// The entries of a listing, sorted into objects and common prefixes for the XML. Keys are UTF-8:
-/// the router takes no others.
+/// the gateway takes no others.
 struct Rows<'e> {
     keys: Vec<Contents<'e>>,
     prefixes: Vec<&'e str>,

@@ -106,7 +106,7 @@ pub async fn list_changes(request: &Request<'_>) -> Result<Reply, Failure> {
             // Keys spread evenly, so a few times the fair share of a PG fills the page.
             limit: (4 * limit / pgs.len()).max(16).min(limit),
         };
-        let mut pages = state.router.call_each(pgs.iter().copied(), read).await?.concat();
+        let mut pages = state.gateway.call_each(pgs.iter().copied(), read).await?.concat();
         pages.sort_by_key(|page| pgs.iter().position(|pg| *pg == page.pg));
         let (changes, reached) = merge(bucket, &pages, limit);
         let next: Vec<_> = reached.iter().copied().map(FeedPosition::After).collect();

@@ -42,7 +42,7 @@ impl Watcher {
         bucket: &Bucket,
     ) -> Result<Vec<(u64, ObjectEvent)>, EngineError> {
         let poll = |pgs| PollWatch { bucket: bucket.bucket_id(), pgs, positions: self.positions.clone() };
-        let pages = state.router.call_each(state.pgs_of(bucket), poll).await?;
+        let pages = state.gateway.call_each(state.pgs_of(bucket), poll).await?;
         self.positions = pages.iter().map(|page| page.position).collect();
         for (page, (pg, epoch)) in pages.iter().flat_map(|page| page.epochs.iter().map(move |it| (page, it)))
         {

@@ -15,10 +15,9 @@ use stria_http::{Head, Method, Query};
 use stria_iam::Budget;
 use stria_madmin::{
     ARCHIVE_BYTES_MAX, ApiError, BucketQuota, BucketStats, Call, Code, DecryptError, ImportCall, Needs,
-    PREFIX, PeerStats, Plan, Response, ServerStats, VolumeStats, open, seal,
+    PREFIX, Plan, Response, ServerStats, open, seal,
 };
 use stria_meta::{Command, MetaError};
-use stria_placement::NodeState;
 use stria_qos::WorkClass;
 use stria_s3::{ErrorCode, Op, S3Error};
 use stria_sigv4::{PayloadMode, Verified};
@@ -42,7 +41,7 @@ use crate::{
         refused,
     },
     identity::{Identities, sessions::token_of},
-    telemetry::metrics::{bucket_sums, volume_spaces},
+    telemetry::{metrics::bucket_sums, topology::topology},
 };
 
 /// The reason why a call failed.
@@ -279,37 +278,22 @@ impl AdminRequest<'_> {
         let found =
             self.state.call_control(self.to.holder, WorkClass::Work, ControlRequest::ServerStats).await?;
         let found = found.map_err(|_| S3Error::from(ErrorCode::ServiceUnavailable))?;
-        let volumes = volume_spaces(&found.cores).into_iter().map(|room| VolumeStats {
-            core: room.core,
-            number: room.volume,
-            total_bytes: room.bytes,
-            free_bytes: room.free_bytes,
-        });
         let buckets = bucket_sums(&found.buckets).into_iter().map(|(bucket, (objects, bytes))| BucketStats {
             name: bucket.name.clone(),
             owner: bucket.owner.clone(),
             objects,
             bytes,
         });
-        let offline = found.cores.iter().filter(|report| report.store.absent || report.store.failed);
         let map = self.state.snapshot.borrow().cluster.clone();
-        let local = self.state.router.cluster().map(|cluster| cluster.node());
-        let peers =
-            map.nodes.iter().filter(|(id, node)| Some(**id) != local && node.state != NodeState::Removed);
-        let peers = peers.map(|(id, node)| PeerStats {
-            node: id.0,
-            is_up: node.is_up,
-            is_witness: node.state == NodeState::Witness,
-        });
+        let (drives, peers) = topology(&map, self.state.shared.lease.node(), &found.cores);
         Ok(ServerStats {
-            offline_cores: offline.map(|report| report.core).collect(),
-            peers: peers.collect(),
+            drives,
+            peers,
             endpoint: String::from_utf8_lossy(self.head.host()).into_owned(),
             region: self.state.shared.region.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             commit: BuildInfo::current().commit.to_owned(),
             uptime_s: found.uptime_s,
-            volumes: volumes.collect(),
             buckets: buckets.collect(),
         })
     }

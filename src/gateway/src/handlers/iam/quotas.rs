@@ -68,7 +68,7 @@ async fn quotas(
         return Ok(Vec::new());
     }
     let under = snapshot.quotas.of_bucket.iter().filter(|(_, arns)| arns.iter().any(|arn| is_wanted(arn)));
-    let usage = request.state.router.bucket_usage(under.map(|(bucket, _)| *bucket).collect()).await;
+    let usage = request.state.gateway.bucket_usage(under.map(|(bucket, _)| *bucket).collect()).await;
     let sums = used(snapshot, usage.ok_or(stria_s3::ErrorCode::ServiceUnavailable)?.iter());
     let one = |(arn, limit): (&std::sync::Arc<str>, &stria_base::Amount)| {
         let sum = sums.get(arn).copied().unwrap_or_default();

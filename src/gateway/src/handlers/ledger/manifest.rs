@@ -1,6 +1,6 @@
 //! Closes the expired segments of ledgers, and proposes closed segments for their manifests.
 //!
-//! The core that is a ledger's primary does this once a second. All steps can be repeated, so a
+//! The shard that is a ledger's primary does this once a second. All steps can be repeated, so a
 //! failure or a failover only delays the manifest.
 
 use std::rc::Rc;
@@ -13,12 +13,15 @@ use stria_env::{
 use stria_meta::services::{LedgerUpdate, MANIFEST_SEGMENTS_MAX, ledgers};
 
 use super::LedgerView;
-use crate::{conn::failure::Failure, context::CoreState};
+use crate::{
+    conn::failure::Failure,
+    context::{CoreState, ShardState},
+};
 
 const INTERVAL_NS: u64 = 1_000_000_000;
 
-/// Maintains the manifests of this core's ledgers until the server stops.
-pub async fn maintain(state: Rc<CoreState>) {
+/// Maintains the manifests of this shard's ledgers until the server stops.
+pub async fn maintain(state: Rc<ShardState>) {
     while !state.stopping.get() {
         if let Either::First(()) = race(state.stop.notified(), state.env.sleep(INTERVAL_NS)).await {
             continue;
@@ -44,19 +47,19 @@ async fn update(
     state: &CoreState,
     LedgerView { bucket, ledger, locator }: LedgerView<'_>,
 ) -> Result<(), Failure> {
-    let status = state.router.call(locator.pg, GetLedgerHead(locator)).await?;
+    let status = state.gateway.call(locator.pg, GetLedgerHead(locator)).await?;
     if status.is_frozen {
         tracing::error!(ledger = %bucket.name, "the entries of a ledger contradict its manifest; freezing it");
         return Ok(state.propose(LedgerUpdate::Freeze.of(&bucket.name, ledger)).await.map(drop)?);
     }
     if status.head.has_expired_segment(state.now_ms()) {
-        state.router.call(locator.pg, CloseSegment(locator)).await?;
+        state.gateway.call(locator.pg, CloseSegment(locator)).await?;
     }
     let (closed, page) = (status.head.segments, MANIFEST_SEGMENTS_MAX as u64);
     let next = ledger.segments.last().map_or(closed.saturating_sub(page), |last| last.id + 1);
     if next < closed {
         let segments =
-            state.router.call(locator.pg, ReadSegments(locator, next..closed.min(next + page))).await?;
+            state.gateway.call(locator.pg, ReadSegments(locator, next..closed.min(next + page))).await?;
         let _ = state.propose(LedgerUpdate::AddSegments(segments).of(&bucket.name, ledger)).await?;
     }
     Ok(())

@@ -73,7 +73,7 @@ pub async fn complete_multipart_upload(request: &Request<'_>, body: &mut Body<'_
         meta: assembled.meta,
         condition,
         mode: bucket.settings.versioning,
-        reservation: room.as_ref().map(QuotaReservation::id),
+        reservation: room.as_ref().map(QuotaReservation::id).transpose()?,
     };
     match state.write(pg, request.cause(bucket.bucket_id()), complete).await {
         Ok(written) => {

@@ -200,7 +200,7 @@ async fn uploads(
         after: after.clone(),
         uploads_max: wanted.max_uploads.max(1),
     };
-    for page in request.state.router.call_each(pgs_of(request, bucket), call).await? {
+    for page in request.state.gateway.call_each(pgs_of(request, bucket), call).await? {
         more |= page.more;
         all.extend(page.uploads);
     }

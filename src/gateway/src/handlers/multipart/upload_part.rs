@@ -55,7 +55,7 @@ pub async fn upload_part(request: &Request<'_>, body: &mut Body<'_>) -> Result<R
     meta.checksum = Some(stored_checksum(&stored.digests.checksum, ChecksumType::FullObject));
     meta.crc64nvme = stored.digests.crc64nvme;
     let (etag, checksum) = (meta.etag.to_string(), meta.checksum.as_ref().and_then(wire_checksum));
-    let room = stored.room.as_ref().map(QuotaReservation::id);
+    let room = stored.room.as_ref().map(QuotaReservation::id).transpose()?;
     let put = PutPart { upload, number: wanted.part_number, meta, body: stored.body, reservation: room };
     state.call(pg, put).await?;
     QuotaReservation::spent(stored.room);

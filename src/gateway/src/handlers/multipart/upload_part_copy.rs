@@ -59,7 +59,7 @@ pub async fn upload_part_copy(request: &Request<'_>) -> Result<Reply, Failure> {
     meta.seal = encryption::stored(encryption_key.as_ref());
     meta.checksum = Some(stored_checksum(&stored.digests.checksum, ChecksumType::FullObject));
     let (etag, checksum) = (meta.etag.to_string(), meta.checksum.as_ref().and_then(wire_checksum));
-    let room = stored.room.as_ref().map(QuotaReservation::id);
+    let room = stored.room.as_ref().map(QuotaReservation::id).transpose()?;
     let put = PutPart { upload, number: wanted.part_number, meta, body: stored.body, reservation: room };
     let written = state.call(pg, put).await?;
     QuotaReservation::spent(stored.room);

@@ -46,7 +46,7 @@ pub async fn delete_objects(request: &Request<'_>, body: &mut Body<'_>) -> Resul
     let signer = signer_for_batch(request, &bucket.name, &wanted.entries);
     let request = &Request { signer: signer.as_ref().or(request.signer), ..*request };
     request.budget.begin_batch();
-    let rules = request.state.router.engine().outbox().rules(bucket.bucket_id());
+    let rules = request.state.outbox_rules(bucket.bucket_id());
     let jobs_per_key = rules.map_or(0, |rules| rules.destinations().count() as u64).min(JOBS_IN_FLIGHT_MAX);
     let jobs_in_flight = Semaphore::new(JOBS_IN_FLIGHT_MAX);
     let mut waiting = Vec::with_capacity(wanted.entries.len());

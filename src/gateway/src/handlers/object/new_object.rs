@@ -164,7 +164,8 @@ async fn put_in(
     StoredBody { body, digests, room: reserve }: StoredBody,
     condition: WriteCondition,
 ) -> Result<WrittenEarly, EngineError> {
-    let (state, pg, room) = (request.state, locator.pg, reserve.as_ref().map(QuotaReservation::id));
+    let (state, pg, room) =
+        (request.state, locator.pg, reserve.as_ref().map(QuotaReservation::id).transpose()?);
     // Versioning may have been enabled while the body was arriving. The owning core checks too, but
     // its node may not have the change yet.
     let now = state.bucket(&bucket.name).filter(|now| now.id == bucket.id);
@@ -177,7 +178,7 @@ async fn put_in(
             let put = calls::PutObject { locator, meta, body, condition, reservation: room };
             if level < WriteConsistency::Quorum && request.route.op() == Op::PutObject && cause.is_none() {
                 let _storage = state.env.stopwatch().during(Phase::Storage);
-                Box::pin(Levels(&state.router).put_object(put, level)).await?
+                Box::pin(Levels(&state.gateway).put_object(put, level)).await?
             } else {
                 committed(state.write(pg, cause, put).await?)
             }

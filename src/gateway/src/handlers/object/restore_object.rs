@@ -111,12 +111,12 @@ pub fn count_tiered_read(
     bytes: u64,
 ) {
     // Readers must not use up the quota of the bucket's writers.
-    if meta.storage_class.is_archive() || state.router.engine().has_quota(locator.bucket) {
+    if meta.storage_class.is_archive() || state.has_quota(locator.bucket) {
         return;
     }
-    let (router, version) = (state.router.clone(), VersionSelector::of(meta.version));
+    let (gateway, version) = (state.gateway.clone(), VersionSelector::of(meta.version));
     let call =
         RestoreObject { locator, bucket: bucket.name.clone(), version, trigger: RestoreTrigger::Read(bytes) };
     // The read does not depend on the outcome.
-    state.env.spawn(async move { drop(router.call(call.locator.pg, call).await) });
+    state.env.spawn(async move { drop(gateway.call(call.locator.pg, call).await) });
 }

@@ -401,7 +401,7 @@ impl<'a> Sink<'a> {
         held: MemoryReservation,
     ) -> Self {
         let fan = BodySink::for_object(
-            &state.router,
+            &state.gateway,
             to.locator,
             length.map(|length| to.stored_bytes(length)),
             to.fragments,

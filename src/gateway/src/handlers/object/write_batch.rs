@@ -146,7 +146,7 @@ fn check_bucket(request: &Request<'_>, bucket: &Bucket) -> Result<(), S3Error> {
         ));
     }
     let state = request.state;
-    if state.router.cluster().is_some() && !state.snapshot.borrow().cluster.supports(Feature::AtomicBatches) {
+    if state.gateway.is_in_cluster() && !state.snapshot.borrow().cluster.supports(Feature::AtomicBatches) {
         return Err(invalid("Batches need a finalized upgrade: run `stria cluster upgrade finalize`."));
     }
     Ok(())

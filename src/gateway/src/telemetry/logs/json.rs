@@ -16,20 +16,17 @@ use tracing_subscriber::{
     registry::LookupSpan,
 };
 
-use super::escape::is_unsafe;
+use super::{drive::implied_drive, escape::is_unsafe};
 
 /// The format of `--log-format json`: `time`, `level`, `message` and the fields of the event.
-pub struct JsonFormat {
-    /// The node of a server with several drives that writes the log.
-    pub drive_node: Option<u16>,
-}
+pub struct JsonFormat;
 
 /// The fields of an event, each with a comma before it.
 struct JsonFields(String);
 
 impl JsonFields {
     fn add(&mut self, field: &Field, value: impl Into<Value>) {
-        let prefix = if matches!(field.name(), "time" | "level" | "drive_node") { "event_" } else { "" };
+        let prefix = if matches!(field.name(), "time" | "level") { "event_" } else { "" };
         let _ = write!(self.0, ",\"{prefix}{}\":{}", field.name(), value.into());
     }
 }
@@ -63,13 +60,20 @@ impl Visit for JsonFields {
 impl<S: Subscriber + for<'a> LookupSpan<'a>, N: for<'a> FormatFields<'a> + 'static> FormatEvent<S, N>
     for JsonFormat
 {
-    fn format_event(&self, _: &FmtContext<'_, S, N>, mut out: Writer<'_>, event: &Event<'_>) -> fmt::Result {
+    fn format_event(
+        &self,
+        context: &FmtContext<'_, S, N>,
+        mut out: Writer<'_>,
+        event: &Event<'_>,
+    ) -> fmt::Result {
         out.write_str("{\"time\":\"")?;
         SystemTime.format_time(&mut out)?;
         write!(out, "\",\"level\":\"{}\"", event.metadata().level().as_str().to_lowercase())?;
-        self.drive_node.map_or(Ok(()), |node| write!(out, ",\"drive_node\":{node}"))?;
         let mut fields = JsonFields(String::new());
         event.record(&mut fields);
+        if let Some(drive) = implied_drive(context, event) {
+            write!(fields.0, ",\"drive\":{}", Value::from(drive))?;
+        }
         // JSON allows some characters that a terminal would act on. They occur only in strings.
         for letter in fields.0.chars() {
             if is_unsafe(letter) {

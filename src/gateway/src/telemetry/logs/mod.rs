@@ -4,6 +4,7 @@
 //! log's writer thread. If the queue between them is full, lines are dropped and counted.
 
 mod collector;
+mod drive;
 mod escape;
 mod file;
 mod json;
@@ -23,6 +24,7 @@ use stria_s3::{Op, Route, S3Error, Scope};
 use self::trace::{SpanExporter, TraceParent, write_span};
 pub use self::{
     collector::Collector,
+    drive::{TextFormat, drive_span},
     escape::EscapingWriter,
     file::{LogFile, Output},
     json::JsonFormat,

@@ -153,11 +153,11 @@ pub(super) struct SpanExporter {
 
 impl SpanExporter {
     pub fn new(config: &TraceConfig, node: Option<u16>) -> Self {
-        let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+        let host = stria_config::machine::host_name();
         let texts = [
             ("service.name", "stria"),
             ("service.version", env!("CARGO_PKG_VERSION")),
-            ("host.name", host.trim()),
+            ("host.name", host.as_str()),
         ];
         let mut resource = Vec::new();
         put_message(&mut resource, 1, |out| {

@@ -6,7 +6,15 @@ use stria_api::{
 };
 use stria_placement::RaftPosition;
 
-use super::{Exposition, exposition::Family};
+use super::{
+    Exposition,
+    exposition::{Family, Value},
+};
+
+/// Adds a series that is labelled with a node's id, host and drive.
+fn add_for_node(family: &mut Family, node: &NodeStatus, value: impl Into<Value>) {
+    family.add(&[("node", &node.node), ("host", &node.name.host), ("drive", &node.name.drive)], value);
+}
 
 fn failures_tolerated(out: &mut Exposition, status: &ClusterStatus) {
     let family = out.gauge(
@@ -27,8 +35,8 @@ fn erasure(out: &mut Exposition, status: &ClusterStatus) {
         family.add(&[("margin", margin)], *bytes);
     }
     let per_node = |family: &mut Family, value: fn(&ErasureStatus) -> u64| {
-        for (node, erasure) in status.nodes.iter().filter_map(|it| Some((it.node, it.erasure.as_ref()?))) {
-            family.add(&[("node", &node)], value(erasure));
+        for (node, erasure) in status.nodes.iter().filter_map(|it| Some((it, it.erasure.as_ref()?))) {
+            add_for_node(family, node, value(erasure));
         }
     };
     let help = "Bytes of the fragments that the node holds.";
@@ -85,8 +93,8 @@ pub fn cluster(out: &mut Exposition, status: &ClusterStatus, applied: RaftPositi
     }
     let mut per_node = |name: &str, help: &'static str, value: fn(&NodeStatus) -> Option<f64>| {
         let family = out.gauge(name, help);
-        for (node, value) in status.nodes.iter().filter_map(|node| Some((node.node, value(node)?))) {
-            family.add(&[("node", &node)], value);
+        for (node, value) in status.nodes.iter().filter_map(|node| Some((node, value(node)?))) {
+            add_for_node(family, node, value);
         }
     };
     per_node("stria_cluster_node_up", "1 if the node is up.", |node| Some(node.is_up.into()));

@@ -14,6 +14,7 @@ use prometheus_client::{
 pub use prometheus_client::{encoding::prometheus_text::CONTENT_TYPE, metrics::MetricType};
 
 use super::Histogram;
+use crate::telemetry::DriveName;
 
 /// The metric families of one scrape.
 #[derive(Debug, Default)]
@@ -69,6 +70,17 @@ impl Family {
     pub fn add(&mut self, labels: &[(&'static str, &dyn fmt::Display)], value: impl Into<Value>) {
         let labels = labels.iter().map(|(name, value)| (*name, value.to_string())).collect();
         self.series.push((labels, value.into()));
+    }
+
+    /// Adds a series of a drive, which is labelled with its path on a host with several.
+    pub fn add_for_drive(
+        &mut self,
+        drive: Option<&DriveName>,
+        labels: &[(&'static str, &dyn fmt::Display)],
+        value: impl Into<Value>,
+    ) {
+        let drive = drive.map(|drive| ("drive", drive as &dyn fmt::Display));
+        self.add(&drive.into_iter().chain(labels.iter().copied()).collect::<Vec<_>>(), value);
     }
 }
 

@@ -11,6 +11,7 @@ pub mod lifecycle;
 mod node;
 pub mod outbox;
 mod queues;
+mod shards;
 mod traffic;
 pub mod usage;
 
@@ -30,7 +31,7 @@ use stria_meta::Snapshot;
 use stria_pg::{RepairStats, ReplicationLag, RingStats};
 use stria_runtime::CoreStats;
 use stria_s3::Op;
-use stria_store::{StoreStats, VolumeUsage};
+use stria_store::{Corruption, StoreStats, VolumeUsage};
 
 pub use self::{
     cluster::cluster,
@@ -39,9 +40,11 @@ pub use self::{
     host::host,
     node::{buckets, node},
     queues::{queues, ring_depths, volume_io},
+    shards::storage,
     traffic::{BucketTraffic, TrafficCounters, traffic},
     usage::{VolumeSpace, bucket_sums, volume_spaces},
 };
+use crate::telemetry::DriveName;
 use crate::telemetry::{
     hot_keys::HotSpots,
     latency::LatencyRecorder,
@@ -191,28 +194,53 @@ pub struct CoreReport {
     pub lifecycle: ActionCounts,
     /// Counters of the core's reactor (its event loop).
     pub runtime: CoreStats,
-    /// Counters and sizes of the core's store.
+    /// The core's open shards.
+    pub shards: Vec<ShardReport>,
+    /// The rings from the core to all cores.
+    pub rings: RingStats,
+    /// The queues, remotes and sites as the core sees them.
+    pub outbox: outbox::OutboxReport,
+    /// Whether I/O goes through io_uring.
+    pub uring: bool,
+}
+
+/// A snapshot of one shard's counters.
+#[derive(Clone, Debug, Default)]
+pub struct ShardReport {
+    /// Id of the core on which the shard runs.
+    pub core: u16,
+    /// The shard's drive; `None` on a host with one drive.
+    pub drive: Option<Arc<DriveName>>,
+    /// Counters and sizes of the shard's store.
     pub store: StoreStats,
-    /// Replication lag in the core's PGs.
+    /// Replication lag in the shard's PGs.
     pub lag: ReplicationLag,
     /// The records that each other node lacks, by node id.
     pub lag_by_node: Vec<(u16, u64)>,
-    /// The reads that the core has served as a replica.
+    /// The reads that the shard has served as a replica.
     pub replica_reads: u64,
     /// The repairs from other replicas.
     pub repairs: RepairStats,
-    /// How full each volume of the core is.
+    /// How full each volume of the shard is.
     pub volumes: Vec<VolumeUsage>,
-    /// The rings from the core to all cores.
-    pub rings: RingStats,
-    /// The core's I/O to each volume that it has used.
+    /// The shard's I/O to each volume that it has used.
     pub io: Vec<(u16, IoStats)>,
-    /// The queues, remotes and sites as the core sees them.
-    pub outbox: outbox::OutboxReport,
     /// Number of placement groups of the store.
     pub pg_count: u16,
-    /// Whether I/O goes through io_uring.
-    pub uring: bool,
+}
+
+/// Returns the reports of all shards.
+pub fn shards(reports: &[CoreReport]) -> impl Iterator<Item = &ShardReport> + Clone {
+    reports.iter().flat_map(|report| &report.shards)
+}
+
+/// A corruption that a shard has found.
+#[derive(Clone, Debug)]
+pub struct CorruptionReport {
+    /// The shard's drive; `None` on a host with one drive.
+    pub drive: Option<Arc<DriveName>>,
+    /// The corruption.
+    pub corruption: Corruption,
 }
 
 /// The usage of all buckets on one core.

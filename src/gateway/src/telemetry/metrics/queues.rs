@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 
 use stria_host::io_queue::{IoKind, IoStats};
 
-use super::{CoreReport, Exposition};
+use super::{CoreReport, Exposition, exposition::MetricType, shards};
+use crate::telemetry::DriveName;
 
 /// Returns the number of messages that wait for each core, as their senders report it. It is
 /// therefore known even for a core that does not respond.
@@ -20,12 +21,14 @@ pub fn ring_depths(reports: &[CoreReport]) -> Vec<u64> {
     depths
 }
 
-/// Returns the I/O of all cores to each volume.
+/// Returns the I/O of all shards to each volume, by its drive and number.
 #[must_use]
-pub fn volume_io(reports: &[CoreReport]) -> BTreeMap<u16, IoStats> {
-    let mut volumes = BTreeMap::<u16, IoStats>::new();
-    for (volume, stats) in reports.iter().flat_map(|report| &report.io) {
-        volumes.entry(*volume).or_default().add(stats);
+pub fn volume_io(reports: &[CoreReport]) -> BTreeMap<(Option<&DriveName>, u16), IoStats> {
+    let mut volumes = BTreeMap::<_, IoStats>::new();
+    for shard in shards(reports) {
+        for (volume, stats) in &shard.io {
+            volumes.entry((shard.drive.as_deref(), *volume)).or_default().add(stats);
+        }
     }
     volumes
 }
@@ -44,26 +47,48 @@ pub fn queues(out: &mut Exposition, reports: &[CoreReport]) {
         family.add(&[("core", &report.core)], report.runtime.operations_in_flight);
     }
     let volumes = volume_io(reports);
+    drive_latencies(out, &volumes);
     let family =
         out.gauge("stria_volume_queue_depth", "I/O operations in flight on the volume, from all cores.");
-    volumes.iter().for_each(|(volume, stats)| family.add(&[("volume", volume)], stats.in_flight));
+    for ((drive, volume), stats) in &volumes {
+        family.add_for_drive(*drive, &[("volume", volume)], stats.in_flight);
+    }
     let counters: [(_, _, fn(&IoStats, usize) -> f64); 3] = [
         ("stria_volume_io_operations_total", "I/O operations finished, by kind.", |stats, kind| {
-            stats.operations[kind] as f64
+            stats.latencies[kind].count() as f64
         }),
         ("stria_volume_io_bytes_total", "Bytes read and written.", |stats, kind| stats.bytes[kind] as f64),
         (
             "stria_volume_io_seconds_total",
             "Sum of the latencies of I/O operations. Its rate is the average queue depth.",
-            |stats, kind| stats.ns[kind] as f64 / 1e9,
+            |stats, kind| stats.latencies[kind].sum_seconds(),
         ),
     ];
     for (name, help, value) in counters {
         let family = out.counter(name, help);
-        for (volume, stats) in &volumes {
+        for ((drive, volume), stats) in &volumes {
             for kind in IoKind::ALL {
-                family.add(&[("volume", volume), ("kind", &kind.name())], value(stats, kind as usize));
+                family.add_for_drive(
+                    *drive,
+                    &[("volume", volume), ("kind", &kind.name())],
+                    value(stats, kind as usize),
+                );
             }
+        }
+    }
+}
+
+/// Adds a histogram for each drive. One for each volume would multiply the series by the shards.
+fn drive_latencies(out: &mut Exposition, volumes: &BTreeMap<(Option<&DriveName>, u16), IoStats>) {
+    let mut drives = BTreeMap::<_, IoStats>::new();
+    for ((drive, _), stats) in volumes {
+        drives.entry(*drive).or_default().add(stats);
+    }
+    let help = "Latency of the drive's I/O operations, by kind.";
+    let family = out.family("stria_drive_io_duration_seconds", help, MetricType::Histogram);
+    for (drive, stats) in drives {
+        for (kind, latencies) in IoKind::ALL.iter().zip(&stats.latencies) {
+            family.add_for_drive(drive, &[("kind", &kind.name())], latencies);
         }
     }
 }

@@ -7,10 +7,13 @@ use stria_engine::BucketUsage;
 use stria_meta::{Bucket, Snapshot};
 use stria_store::VolumeUsage;
 
-use super::{BucketsReport, CoreReport};
+use super::{BucketsReport, CoreReport, ShardReport, shards};
+use crate::telemetry::DriveName;
 
 /// The size and free space of a volume.
 pub struct VolumeSpace {
+    /// The drive of the volume; `None` on a host with one drive.
+    pub drive: Option<Arc<DriveName>>,
     /// Id of the core that owns the volume.
     pub core: u16,
     /// Number of the volume.
@@ -21,17 +24,25 @@ pub struct VolumeSpace {
     pub free_bytes: u64,
 }
 
-/// Returns the size and free space of all volumes. File volumes usually share one file system, so
-/// each is credited an equal part of its free space, which keeps the sums correct.
+/// Returns the size and free space of all volumes. The volume files of a drive share one file
+/// system, so each is credited an equal part of its free space, which keeps the sums correct.
 pub fn volume_spaces(reports: &[CoreReport]) -> Vec<VolumeSpace> {
-    let all = || reports.iter().flat_map(|report| report.volumes.iter().map(|volume| (report.core, volume)));
-    let growing = all().filter(|(_, volume)| volume.growable_bytes > 0).count().max(1) as u64;
-    let room = |(core, volume): (u16, &VolumeUsage)| {
-        let share = volume.growable_bytes / growing;
+    let all = || shards(reports).flat_map(|shard| shard.volumes.iter().map(move |volume| (shard, volume)));
+    let space = |(shard, volume): (&ShardReport, &VolumeUsage)| {
+        let growing = all().filter(|(other, volume)| other.drive == shard.drive && volume.growable_bytes > 0);
+        let share = volume.growable_bytes / growing.count().max(1) as u64;
         let (bytes, free_bytes) = (volume.total_bytes + share, volume.free_bytes + share);
-        VolumeSpace { core, volume: volume.volume.0, bytes, free_bytes }
+        VolumeSpace {
+            drive: shard.drive.clone(),
+            core: shard.core,
+            volume: volume.volume.0,
+            bytes,
+            free_bytes,
+        }
     };
-    all().map(room).collect()
+    let mut spaces: Vec<_> = all().map(space).collect();
+    spaces.sort_by(|one, other| one.drive.cmp(&other.drive));
+    spaces
 }
 
 /// Returns each bucket's object count and stored bytes, summed over all cores.

@@ -17,7 +17,7 @@ use super::{AdminResponse, ClusterHandle, json_response, parameter, text_respons
 
 /// Collects the findings of all primaries, and counts the PGs that they do not cover.
 async fn report(cluster: &ClusterHandle) -> Result<(ErasureReport, usize), AdminResponse> {
-    let report = async { cluster.cores.get()?.erasure_report().await }.await;
+    let report = async { cluster.shards.get()?.erasure_report().await }.await;
     let report = report.ok_or_else(|| {
         text_response(StatusCode::SERVICE_UNAVAILABLE, "the node is starting or busy; try again")
     })?;

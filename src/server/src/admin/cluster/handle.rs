@@ -1,17 +1,21 @@
 //! The handle through which the admin API reads the cluster's state and executes admin commands.
 
-use std::sync::{Arc, OnceLock};
+use std::{
+    collections::BTreeSet,
+    net::SocketAddr,
+    sync::{Arc, OnceLock},
+};
 
 use stria_api::cluster::JoinTokenResponse;
 use stria_base::{PgId, Secret};
-use stria_gateway::context::{cores::Cores, lease::MetadataLease};
+use stria_gateway::context::{lease::MetadataLease, shards::Shards};
 use stria_meta::{Command, Consensus, ControlError, MetaError, RaftNode, Snapshot};
 use stria_peer::{
     LocalStats, PeerConnections,
     token::{self, JoinToken},
 };
 use stria_pg::PgStatus;
-use stria_placement::{MapChange, MapError, NodeId, NodeState};
+use stria_placement::{ClusterMap, MapChange, MapError, Node, NodeId, NodeName, NodeState};
 use stria_supervisor::RaftStatus;
 
 /// Gives any thread access to this node's Raft instance and control connections. Cheap to clone.
@@ -29,8 +33,8 @@ pub struct ClusterHandle {
     pub lease: MetadataLease,
     /// The statistics of this node's data cores.
     pub stats: LocalStats,
-    /// This node's data cores. The control thread sets them once they are running.
-    pub cores: Arc<OnceLock<Cores>>,
+    /// This node's shards. The control thread sets them once they are running.
+    pub shards: Arc<OnceLock<Shards>>,
     /// The operator's hold on an upgrade.
     pub upgrade_hold: super::UpgradeHold,
     /// This node's own rebalance rate, which applies unless the cluster has one.
@@ -69,27 +73,44 @@ impl ClusterHandle {
     /// Returns the status of this node's replica of `pg`, or `None` if the cores are not running or
     /// do not respond.
     pub async fn local_replica_status(&self, pg: PgId) -> Option<PgStatus> {
-        self.cores.get()?.pg_status(pg).await
+        self.shards.get()?.pg_status(pg).await
     }
 
     /// Creates a join token that is valid for an hour from `issued_at_s` (seconds since the Unix
     /// epoch).
     pub(super) fn create_token(&self, issued_at_s: u64) -> JoinTokenResponse {
         let (map, valid_until_s) = (self.state().cluster.clone(), issued_at_s + token::LIFETIME_S);
-        let up = map.nodes.values().filter(|node| node.is_up).map(|node| node.address.clone());
-        let token = JoinToken::new(&self.secret, valid_until_s, up.take(token::NODES_MAX).collect())
-            .to_text()
-            .to_string();
-        let free_id = (1..=u16::MAX).find(|id| !map.nodes.contains_key(&NodeId(*id))).unwrap_or(u16::MAX);
+        let token = JoinToken::new(&self.secret, valid_until_s, self.token_addresses(&map));
+        let token = token.to_text().to_string();
+        let is_free = |id: &u16| map.nodes.keys().all(|node| !node.belongs_to(NodeId(*id)));
+        let free_id = (1..=u16::MAX).find(is_free).unwrap_or(u16::MAX);
+        let drives = map.storage_nodes().filter(|(id, _)| self.connections.is_local(*id)).count();
+        let storage = match drives {
+            0 | 1 => "--data /srv/stria".to_owned(),
+            _ => Vec::from_iter((1..=drives).map(|nth| format!("--drive /mnt/d{nth}"))).join(" "),
+        };
         let port = map
             .nodes
             .get(&self.node)
             .and_then(|node| node.address.rsplit_once(':'))
             .map_or("7000", |(_, port)| port);
         let command = format!(
-            "CLUSTER_TOKEN={token} stria serve --data /srv/stria --node-id {free_id} --node-listen 0.0.0.0:{port} --listen 0.0.0.0:9000"
+            "CLUSTER_TOKEN={token} stria serve {storage} --node-id {free_id} --node-listen 0.0.0.0:{port} --listen 0.0.0.0:9000"
         );
         JoinTokenResponse { token, valid_until_s, command }
+    }
+
+    /// Returns the addresses of some hosts that are up. A host that no other has reached yet has
+    /// registered a loopback address, which is of no use to another machine.
+    fn token_addresses(&self, map: &ClusterMap) -> Vec<String> {
+        let address_of = |(id, node): (&NodeId, &Node)| {
+            let is_loopback = node.address.parse().is_ok_and(|it: SocketAddr| it.ip().is_loopback());
+            let needs_guess = is_loopback && self.connections.is_local(*id);
+            let guess = needs_guess.then(|| self.connections.guess_own_address());
+            guess.flatten().unwrap_or_else(|| node.address.clone())
+        };
+        let up: BTreeSet<String> = map.nodes.iter().filter(|(_, node)| node.is_up).map(address_of).collect();
+        up.into_iter().take(token::NODES_MAX).collect()
     }
 
     /// Commits an operator's change together with the request's signature, which prevents a replay.
@@ -143,23 +164,25 @@ impl ClusterHandle {
                 .iter()
                 .any(|(id, node)| id != except && !node.is_up && node.state != NodeState::Removed)
         };
+        let named = |node: &NodeId| NodeName::of(&self.state().cluster, *node).describe(*node);
         match change {
             MapChange::PauseRebalance(true) => {
                 "rebalancing is paused until `stria cluster resume`; failover stays enabled".to_owned()
             }
-            MapChange::SetState(node, NodeState::Active) => format!("node {node} is active again"),
+            MapChange::SetState(node, NodeState::Active) => format!("{} is active again", named(node)),
             MapChange::ResumeRecovery => "the recovered placement groups will free space again".to_owned(),
             MapChange::SetState(node, NodeState::Out) => {
-                format!("node {node} is out; its replicas are rebuilt on the other nodes")
+                format!("{} is out; its replicas are rebuilt on the other nodes", named(node))
             }
             MapChange::SetState(node, NodeState::Drained) if is_another_node_down(node) => {
-                format!("draining node {node}. Do NOT stop it yet: another node is down")
+                format!("draining {}. Do NOT stop it yet: another node is down", named(node))
             }
             MapChange::SetState(node, NodeState::Drained) => {
-                format!("draining node {node}; it can be stopped once it has no primary PGs")
+                format!("draining {}; it can be stopped once it has no primary PGs", named(node))
             }
             MapChange::SetState(node, _) => format!(
-                "removing node {node} once its PGs have been moved; follow the progress with `stria cluster status`. Its machine still has the cluster secret: to lock it out, change the secret (docs/how-to/manage-nodes.md)"
+                "removing {} once its PGs have been moved; follow the progress with `stria cluster status`. Its machine still has the cluster secret: to lock it out, change the secret (docs/how-to/manage-nodes.md)",
+                named(node)
             ),
             MapChange::SetPolicy(_) => super::settings::describe(&self.state().cluster, change),
             MapChange::Erasure(_) => "the bucket's erasure setting is saved".to_owned(),

@@ -1,9 +1,9 @@
 //! `GET /cluster/membership`: all nodes, including removed ones, and the quorums that need each.
 //!
-//! The drive supervisor allocates node ids and refuses removals on the basis of this page. It is
+//! A host allocates node ids and refuses removals on the basis of this page. It is
 //! therefore built from a map that the leader has confirmed, and fails without a Raft quorum.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use hyper::StatusCode;
 use stria_api::drives::{Member, Membership};
@@ -13,14 +13,24 @@ use stria_placement::{ClusterMap, NodeId, min_replicas};
 
 use super::{AdminResponse, ClusterHandle, json_response, text_response};
 
+/// The longest wait for the leader's confirmation.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
+
 pub(super) async fn membership_page(cluster: &ClusterHandle) -> AdminResponse {
-    let Some(state) = cluster.raft.confirmed_state().await else {
-        return text_response(StatusCode::SERVICE_UNAVAILABLE, "the cluster has no Raft quorum");
-    };
+    match confirmed(cluster, |_| false).await {
+        Some(membership) => json_response(StatusCode::OK, &membership),
+        None => text_response(StatusCode::SERVICE_UNAVAILABLE, "the cluster has no Raft quorum"),
+    }
+}
+
+/// Returns the current membership, in which the nodes for which `has_stopped` holds are down.
+/// Returns `None` without a Raft quorum.
+pub async fn confirmed(cluster: &ClusterHandle, has_stopped: impl Fn(NodeId) -> bool) -> Option<Membership> {
+    let state = tokio::time::timeout(CONFIRMATION_TIMEOUT, cluster.raft.confirmed_state()).await.ok()??;
     let (mut map, table) = (ClusterMap::clone(&state.cluster), cluster.connections.table());
     let reachable = table.reachable(clock::mono_now());
     for (id, node) in &mut map.nodes {
-        node.is_up &= *id == cluster.node || reachable.contains(id);
+        node.is_up &= (*id == cluster.node || reachable.contains(id)) && !has_stopped(*id);
     }
     let mut membership = membership(map, &cluster.raft_status().voters);
     let stats =
@@ -28,7 +38,7 @@ pub(super) async fn membership_page(cluster: &ClusterHandle) -> AdminResponse {
     for member in &mut membership.nodes {
         member.used_bytes = stats.get(&NodeId(member.node)).map(|stats| stats.used_bytes);
     }
-    json_response(StatusCode::OK, &membership)
+    Some(membership)
 }
 
 fn membership(mut map: ClusterMap, voters: &BTreeSet<NodeId>) -> Membership {

@@ -14,7 +14,7 @@ use stria_pg::{
     PgStatus,
     peering::{PgSeq, epoch_of, index_of},
 };
-use stria_placement::{ClusterMap, NodeId, PgMapping};
+use stria_placement::{ClusterMap, NodeId, NodeName, PgMapping};
 use tokio::{task::JoinSet, time::timeout};
 
 use super::{AdminResponse, ClusterHandle, json_response, node_ids, status::current_map, text_response};
@@ -85,6 +85,7 @@ fn pg_detail(
         let progress = progress.filter(|_| is_up(node));
         ReplicaDetail {
             node: node.0,
+            name: NodeName::of(map, node),
             is_up: is_up(node),
             reported: statuses.get(&node).map(|status| ReplicaState {
                 state: status.state.to_string(),

@@ -7,7 +7,9 @@ use hyper::StatusCode;
 use stria_api::operations::{ChangePlan, NodePlan};
 use stria_http::Query;
 use stria_peer::clock::mono_now;
-use stria_placement::{ClusterMap, Forecast, Location, MapChange, Node, NodeId, NodeState, min_replicas};
+use stria_placement::{
+    ClusterMap, Forecast, Location, MapChange, Node, NodeId, NodeName, NodeNameError, NodeState, min_replicas,
+};
 use stria_supervisor::{NodeStats, node_stats, settled_voters, tolerance::Quorums};
 use tokio::{sync::Mutex, task::spawn_blocking};
 
@@ -33,13 +35,14 @@ pub(super) fn ok_to_stop(cluster: &ClusterHandle, query: Query<'_>) -> AdminResp
     let (map, target) = (current_map(cluster), parameter(query, "target"));
     let members = map.nodes.iter().filter(|(_, node)| node.state != NodeState::Removed);
     let is_meant = |id: &NodeId, node: &Node| {
-        id.to_string() == target || !target.is_empty() && node.location.host == target
+        id.to_string() == target
+            || node.name.matches(&target)
+            || !target.is_empty() && node.location.host == target
     };
     let stopped: BTreeSet<NodeId> =
         members.filter(|(id, node)| is_meant(id, node)).map(|(id, _)| *id).collect();
     if stopped.is_empty() {
-        let why = format!("no host or node is named '{target}'\nhint: `stria cluster status` lists them");
-        return text_response(StatusCode::NOT_FOUND, why);
+        return text_response(StatusCode::NOT_FOUND, NodeNameError::Unknown(target));
     }
     let checked =
         Quorums::new(&map, &cluster.raft_status().voters, &reported_stats(cluster)).check_stop(&stopped);
@@ -135,7 +138,13 @@ fn predict(map: &ClusterMap, stats: &BTreeMap<NodeId, NodeStats>, local_bytes_pe
     let Forecast { map: settled, backfills } = Forecast::of(map);
     let nodes = settled.nodes.keys().map(|id| {
         let pgs_after = pgs_on(&settled, id);
-        NodePlan { node: id.0, pgs_before: pgs_on(map, id), pgs_after, bytes_after: bytes_of(pgs_after) }
+        NodePlan {
+            node: id.0,
+            name: NodeName::of(map, *id),
+            pgs_before: pgs_on(map, id),
+            pgs_after,
+            bytes_after: bytes_of(pgs_after),
+        }
     });
     let healthy = settled.nodes.keys().map(|id| (*id, NodeStats::default())).collect();
     let rate = map.policy.rebalance_bytes_per_s.unwrap_or(local_bytes_per_s);

@@ -15,7 +15,7 @@ use stria_datadir::{
     upgrade::{read_hold, write_hold},
 };
 use stria_peer::clock::mono_now;
-use stria_placement::{MapChange, VERSION_MAX, VersionChange};
+use stria_placement::{MapChange, NodeName, VERSION_MAX, VersionChange};
 use stria_supervisor::upgrade::{newest_versions, nodes_to_upgrade};
 
 use super::{AdminResponse, ClusterHandle, UNKNOWN_COMMAND, execute_checked, node_ids, text_response};
@@ -79,7 +79,13 @@ pub(super) fn status(cluster: &ClusterHandle) -> UpgradeStatus {
         phase,
         is_held: cluster.upgrade_hold.version() > Some(map.version.required),
         waiting_for: node_ids(&waiting_for),
-        nodes: versions.map(|(id, newest_version)| NodeVersion { node: id.0, newest_version }).collect(),
+        nodes: versions
+            .map(|(id, newest_version)| NodeVersion {
+                node: id.0,
+                name: NodeName::of(&map, id),
+                newest_version,
+            })
+            .collect(),
     }
 }
 

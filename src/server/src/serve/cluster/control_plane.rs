@@ -3,10 +3,10 @@
 use std::{sync::Arc, time::Duration};
 
 use stria_gateway::context::lease::MetadataLease;
-use stria_meta::{Command, Consensus, ControlError, SingleNode, Snapshot};
+use stria_meta::{Command, Consensus, ControlError, LeaseBasis, SingleNode, Snapshot};
 use tokio::{sync::watch, time::timeout};
 
-use super::{ClusterNode, ShardHandle};
+use super::local_node::ServerNode;
 use crate::admin::cluster::ClusterHandle;
 
 /// Longest time that a graceful shutdown waits for other nodes to take over primaries.
@@ -17,7 +17,7 @@ pub enum ControlPlane {
     /// The server is standalone.
     Single(SingleNode),
     /// The server is a node of a cluster.
-    Cluster(Box<ClusterNode>),
+    Cluster(Box<ServerNode>),
 }
 
 impl ControlPlane {
@@ -26,16 +26,7 @@ impl ControlPlane {
     pub fn cluster_handle(&self) -> Option<ClusterHandle> {
         match self {
             Self::Single(_) => None,
-            Self::Cluster(node) => Some(node.local.cluster.clone()),
-        }
-    }
-
-    /// The data cores' view of the cluster; `None` on a standalone server.
-    #[must_use]
-    pub fn shard_handle(&self) -> Option<ShardHandle> {
-        match self {
-            Self::Single(_) => None,
-            Self::Cluster(node) => Some(node.shard_handle.clone()),
+            Self::Cluster(node) => Some(node.cluster.clone()),
         }
     }
 
@@ -44,7 +35,7 @@ impl ControlPlane {
     pub fn lease(&self) -> MetadataLease {
         match self {
             Self::Single(_) => MetadataLease::new(None),
-            Self::Cluster(node) => node.local.cluster.lease.clone(),
+            Self::Cluster(node) => node.cluster.lease.clone(),
         }
     }
 
@@ -55,8 +46,8 @@ impl ControlPlane {
         match self {
             Self::Single(_) => true,
             Self::Cluster(node) => {
-                let map = node.local.cluster.raft.snapshots().borrow().cluster.clone();
-                map.nodes.keys().next() == Some(&node.local.cluster.node)
+                let map = node.cluster.raft.snapshots().borrow().cluster.clone();
+                map.nodes.keys().next() == Some(&node.cluster.node)
             }
         }
     }
@@ -66,54 +57,62 @@ impl Consensus for ControlPlane {
     async fn propose(&self, command: Command) -> Result<Arc<Snapshot>, ControlError> {
         match self {
             Self::Single(node) => node.propose(command).await,
-            Self::Cluster(node) => node.local.cluster.raft.propose(command).await,
+            Self::Cluster(node) => node.cluster.raft.propose(command).await,
         }
     }
 
     fn snapshots(&self) -> watch::Receiver<Arc<Snapshot>> {
         match self {
             Self::Single(node) => node.snapshots(),
-            Self::Cluster(node) => node.local.cluster.raft.snapshots(),
+            Self::Cluster(node) => node.cluster.raft.snapshots(),
         }
     }
 
     fn published(&self) -> watch::Sender<u64> {
         match self {
             Self::Single(node) => node.published(),
-            Self::Cluster(node) => node.local.cluster.raft.published(),
+            Self::Cluster(node) => node.cluster.raft.published(),
         }
     }
 
     async fn confirmed_state(&self) -> Option<Arc<Snapshot>> {
         match self {
             Self::Single(node) => node.confirmed_state().await,
-            Self::Cluster(node) => node.local.cluster.raft.confirmed_state().await,
+            Self::Cluster(node) => node.cluster.raft.confirmed_state().await,
+        }
+    }
+
+    async fn renew_lease(&self) -> Option<LeaseBasis> {
+        match self {
+            Self::Single(node) => node.renew_lease().await,
+            Self::Cluster(node) => node.cluster.raft.renew_lease().await,
         }
     }
 
     async fn scrub(&self) -> Result<(), ControlError> {
         match self {
             Self::Single(node) => node.scrub().await,
-            Self::Cluster(node) => node.local.cluster.raft.scrub().await,
+            Self::Cluster(node) => node.cluster.raft.scrub().await,
         }
     }
 
-    async fn propagate(&self) {
-        if let Self::Cluster(node) = self {
-            node.local.cluster.raft.propagate().await;
+    async fn propagate(&self) -> Result<(), ControlError> {
+        match self {
+            Self::Single(node) => node.propagate().await,
+            Self::Cluster(node) => node.cluster.raft.propagate().await,
         }
     }
 
     async fn release_lease(&self) {
         if let Self::Cluster(node) = self {
-            node.local.cluster.raft.release_lease().await;
+            node.cluster.raft.release_lease().await;
         }
     }
 
     async fn step_down(&self) {
         if let Self::Cluster(node) = self {
             let _ = timeout(HANDOVER_TIMEOUT, node.hand_over_primaries()).await;
-            node.local.cluster.raft.transfer_leadership().await;
+            node.cluster.raft.transfer_leadership().await;
         }
     }
 }

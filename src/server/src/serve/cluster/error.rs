@@ -1,8 +1,24 @@
-//! Errors that keep a node from joining its cluster.
+//! Errors that keep a node from joining its cluster, or from staying in it.
 
-use stria_peer::join::RedeemError;
+use stria_peer::{AttachError, join::RedeemError};
 use stria_placement::NodeId;
-use stria_supervisor::bootstrap::BootstrapError;
+use stria_supervisor::{ExitReason, bootstrap::BootstrapError};
+
+/// The reason why a node that has started must stop.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NodeFailure {
+    /// The node recovers if it is started again after [`set_aside`](super::integrity::set_aside).
+    #[error("this node's metadata is corrupt: {0}")]
+    MetadataCorrupt(String),
+    /// A newer generation of the cluster excludes this node for good.
+    #[error(
+        "the cluster was recovered without this node, or without its latest metadata, so it cannot rejoin. Its data is untouched; to reuse the machine, start it with an empty data directory and a new node id"
+    )]
+    Superseded,
+    /// Raft has stopped after an I/O error, or the node was removed from the cluster.
+    #[error(transparent)]
+    Exit(ExitReason),
+}
 
 /// The reason why a node cannot be part of its cluster. Each message includes the remedy.
 #[derive(Debug, thiserror::Error)]
@@ -12,6 +28,16 @@ pub enum JoinError {
         "this data directory belongs to a standalone server; pass --bootstrap true to start a cluster with its objects, or use an empty --data directory to join one"
     )]
     StandaloneStore,
+    /// The data directory belongs to a node of a release with another cluster protocol.
+    #[error(
+        "this data directory belongs to a cluster node of an incompatible release\nhint: start it with the release that wrote it, and copy its buckets to a new cluster with `stria migrate`"
+    )]
+    IncompatibleNode,
+    /// The data directory is one of several drives, and is given as `--data`.
+    #[error(
+        "this data directory is one of the drives of a server\nhint: pass it with --drive instead of --data, and also the server's other drives"
+    )]
+    DriveOfServer,
     /// The data directory belongs to a cluster node, but no cluster options are set.
     #[error(
         "this data directory belongs to node {0} of a cluster and cannot run standalone; pass --node-id {0}, and --seeds unless the node joined with a token"
@@ -43,4 +69,13 @@ pub enum JoinError {
     /// The node conflicts with its peers or with the cluster map.
     #[error(transparent)]
     Bootstrap(#[from] BootstrapError),
+    /// The node conflicts with its host.
+    #[error(transparent)]
+    Attach(#[from] AttachError),
+    /// The node failed before it had joined.
+    #[error(transparent)]
+    Failed(#[from] NodeFailure),
+    /// The caller cancelled the start.
+    #[error("the node was stopped before it had joined its cluster")]
+    Cancelled,
 }

@@ -2,36 +2,29 @@
 
 use std::time::Duration;
 
-use stria_supervisor::disaster::is_superseded;
-use tokio::time::{Instant, sleep};
+use stria_supervisor::{Peer, disaster::is_superseded};
+use tokio::time::Instant;
 
-use crate::{
-    admin::cluster::{ClusterHandle, recover::RecoveryPlan},
-    serve::EXIT_CONFIG,
-};
+use crate::admin::cluster::{ClusterHandle, recover::RecoveryPlan};
 
-const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Exits the process if a peer belongs to a newer generation that excludes this node. Otherwise the
-/// nodes that were given up could form a quorum and serve outdated data. On the leader, completes a
-/// pending recovery. Never returns.
-pub(super) async fn watch(cluster: ClusterHandle) {
+/// Returns once a peer belongs to a newer generation that excludes this node. The node must then
+/// stop, because the nodes that were given up could form a quorum and serve outdated data. On the
+/// leader, completes a pending recovery.
+pub(super) async fn watch(cluster: &ClusterHandle) {
     let mut logged_at = Instant::now();
     loop {
-        sleep(CHECK_INTERVAL).await;
+        cluster.connections.next_tick().await;
         // Read the position first, so that it is not newer than the generation.
         let (applied, generation) = (cluster.raft.applied(), cluster.state().cluster.generation);
         let excludes_this_node =
-            |peer: &stria_supervisor::Peer| is_superseded(cluster.node, generation, applied, &peer.heartbeat);
+            |peer: &Peer| is_superseded(cluster.node, generation, applied, &peer.heartbeat);
         if cluster.connections.with_table(|table| table.peers.values().any(excludes_this_node)) {
-            tracing::error!(
-                "the cluster was recovered without this node, or without its latest metadata, so it cannot rejoin. Its data is untouched; to reuse the machine, start it with an empty data directory and a new node id"
-            );
-            std::process::exit(EXIT_CONFIG.into());
+            return;
         }
         if generation.is_pending && cluster.raft_status().leader == Some(cluster.node) {
-            let recover = async { RecoveryPlan::new(&cluster, Some(&[])).await?.commit(&cluster).await };
+            let recover = async { RecoveryPlan::new(cluster, Some(&[])).await?.commit(cluster).await };
             match recover.await {
                 Ok(report) => tracing::warn!(pgs = report.pgs.len(), "completed the disaster recovery"),
                 Err(error) if logged_at.elapsed() >= LOG_INTERVAL => {

@@ -1,22 +1,31 @@
 //! Obtains the join bundle for a new node, and maps it to and from files in the data directory.
 //!
-//! `stria_peer::join` describes the protocol. These functions run on the main thread at start-up,
-//! before the store is opened.
+//! `stria_peer::join` describes the protocol. These functions run on the thread of the node's
+//! drive, before the store is opened.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use serde::{Deserialize, Serialize};
 use stria_base::{Credentials, Secret, hash::hash64};
 use stria_config::ClusterConfig;
 use stria_datadir::{DataDir, DataDirError, read_credentials, read_file};
-use stria_peer::{identity::Identity, join::JoinBundle, secret};
+use stria_peer::{
+    Cancellation, NodePort, block_on_and_shut_down, identity::Identity, join::JoinBundle, secret,
+};
 use stria_sse::RootKeys;
-use tokio::runtime::Builder;
+use tokio::{
+    runtime::Builder,
+    time::{Instant, sleep},
+};
 use zeroize::Zeroizing;
 
-use super::{JoinError, block_on_and_shut_down};
+use super::JoinError;
 use crate::serve::ServeError;
 
+/// Pause between two requests of a node that cannot start without a bundle.
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// Time between two log messages about that wait.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
 const CREDENTIALS_FILE: &str = "credentials.json";
 const KEYS_FILE: &str = "encryption.keys";
 const OWNERS_FILE: &str = "owners.json";
@@ -57,38 +66,84 @@ pub fn write_bundle(directory: &DataDir, bundle: &JoinBundle) -> Result<(), Data
     Ok(())
 }
 
-/// Requests the bundle from the seeds and from discovered nodes. Returns `None` if none of them
-/// belongs to a cluster yet.
+/// Obtains the bundle from a running sibling, or else from the seeds and from discovered hosts.
+///
+/// Returns `None` if none of them belongs to a cluster yet, and this is one of the host's initial
+/// nodes. Any other node waits for a bundle, because its siblings may still be starting.
 ///
 /// # Errors
-/// If the runtime cannot be created, or the port for broadcast discovery is in use.
-pub fn fetch_bundle(config: &ClusterConfig) -> Result<Option<JoinBundle>, ServeError> {
-    let runtime = Builder::new_current_thread().enable_all().build().map_err(ServeError::Reactor)?;
-    block_on_and_shut_down(runtime, async {
-        let mut seeds = config.seeds.clone();
-        if let Some(search) = &config.search {
-            let found = search.method.search_once(config.listen, config.secret()).await;
-            seeds.extend(found.map_err(|error| ServeError::Bind {
-                option: "node-listen",
-                address: config.listen,
-                error,
-                holder: None,
-            })?);
+/// If the runtime cannot be created, the port for broadcast discovery is in use, or the wait is
+/// cancelled.
+pub fn fetch_bundle(
+    config: &ClusterConfig,
+    port: &NodePort,
+    cancellation: &Cancellation,
+) -> Result<Option<JoinBundle>, ServeError> {
+    let of_sibling = || port.sibling_bundle().filter(|(secret, _)| secret == config.secret());
+    let identity = Identity::new(port.options().host, config.secret());
+    block_on(cancellation, async {
+        let mut logged_at = Instant::now();
+        loop {
+            if let Some((_, bundle)) = of_sibling() {
+                return Ok(Some(bundle));
+            }
+            let fetched =
+                stria_peer::join::fetch_bundle(find_hosts(config).await?, &identity, config.node).await;
+            let bundle = fetched.or_else(|| of_sibling().map(|(_, bundle)| bundle));
+            if bundle.is_some() || port.options().initial_nodes.contains(&config.node) {
+                return Ok(bundle);
+            }
+            if logged_at.elapsed() >= LOG_INTERVAL {
+                logged_at = Instant::now();
+                tracing::warn!(node = %config.node, "waiting for a running node of the cluster to provide its keys");
+            }
+            sleep(RETRY_INTERVAL).await;
         }
-        Ok(stria_peer::join::fetch_bundle(seeds, &Identity::new(config.node, config.secret())).await)
     })
 }
 
-/// Exchanges the configured join token for the cluster secret and the bundle. Returns `None` if the
-/// node already has the secret.
+/// Returns the seeds, and the addresses that one search discovers.
+async fn find_hosts(config: &ClusterConfig) -> Result<Vec<String>, ServeError> {
+    let mut seeds = config.seeds.clone();
+    if let Some(search) = &config.search {
+        let found = search.method.search_once(config.listen, config.secret()).await;
+        seeds.extend(found.map_err(|error| ServeError::Bind {
+            option: "node-listen",
+            address: config.listen,
+            error,
+            holder: None,
+        })?);
+    }
+    Ok(seeds)
+}
+
+/// Obtains the cluster secret and the bundle from a running sibling, or else in exchange for the
+/// configured join token. Returns `None` if the node already has the secret. A token may be
+/// redeemed any number of times until it expires.
 ///
 /// # Errors
-/// If the token is rejected or no node responds.
-pub fn redeem_token(config: &ClusterConfig) -> Result<Option<(Secret, JoinBundle)>, ServeError> {
+/// If the token is rejected, no node responds, or the wait is cancelled.
+pub fn redeem_token(
+    config: &ClusterConfig,
+    port: &NodePort,
+    cancellation: &Cancellation,
+) -> Result<Option<(Secret, JoinBundle)>, ServeError> {
     let (None, Some(token)) = (&config.secret, &config.token) else { return Ok(None) };
+    if let Some(admitted) = port.sibling_bundle().filter(|(secret, _)| token.matches_secret(secret)) {
+        return Ok(Some(admitted));
+    }
+    block_on(cancellation, async {
+        Ok(Some(stria_peer::join::redeem_token(token, &config.seeds).await.map_err(JoinError::Token)?))
+    })
+}
+
+/// Runs `work` on this thread until it completes or is cancelled.
+pub fn block_on<T>(
+    cancellation: &Cancellation,
+    work: impl Future<Output = Result<T, ServeError>>,
+) -> Result<T, ServeError> {
     let runtime = Builder::new_current_thread().enable_all().build().map_err(ServeError::Reactor)?;
-    let redeemed = block_on_and_shut_down(runtime, stria_peer::join::redeem_token(token, &config.seeds));
-    Ok(Some(redeemed.map_err(JoinError::Token)?))
+    block_on_and_shut_down(runtime, cancellation.run(work)).ok_or(JoinError::Cancelled)?
 }
 
 /// The ids of the keys that derive from a cluster secret. They distinguish files that the node

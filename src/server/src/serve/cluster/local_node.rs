@@ -1,44 +1,70 @@
 //! Adapters between the node port and Raft: inbound requests and heartbeat contents in one
 //! direction, outbound Raft requests in the other.
 
-use std::{
-    os::fd::OwnedFd,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
 };
 
-use stria_base::{CoreId, PgId};
+use stria_base::PgId;
+use stria_meta::{Command, Snapshot, raft::LocalNodes};
 use stria_meta::{Consensus, raft::Transport};
-use stria_peer::{LocalNode, MessageKind, PeerConnections, clock::mono_now};
+use stria_peer::{LocalNode, MessageKind, PeerConnections, PendingResponse, clock::mono_now};
 use stria_placement::{ClusterMap, NodeId};
-use stria_runtime::Inbox;
+use stria_placement::{MapChange, Node, NodeState};
+use stria_supervisor::HEARTBEAT_INTERVAL;
 use stria_supervisor::{Heartbeat, RaftStatus, TransportError, reachable_peers};
+use tokio::time::sleep;
 
 use super::node_record::NodeRecord;
 use crate::admin::cluster::ClusterHandle;
 
-/// This server's implementation of [`LocalNode`]. Clones share their state.
+/// A node's implementation of [`LocalNode`]. Clones share their state.
 #[derive(Clone)]
-pub(super) struct ServerNode {
+pub struct ServerNode {
     pub cluster: ClusterHandle,
     /// Set once the bootstrap checks allow this node to respond to Raft requests.
     pub is_raft_enabled: Arc<AtomicBool>,
     /// Set when a graceful shutdown begins.
     pub is_stopping: Arc<AtomicBool>,
     record: NodeRecord,
-    data_cores: Vec<Inbox<OwnedFd>>,
 }
 
 impl ServerNode {
-    pub fn new(cluster: ClusterHandle, record: NodeRecord, data_cores: Vec<Inbox<OwnedFd>>) -> Self {
-        Self { cluster, is_raft_enabled: Arc::default(), is_stopping: Arc::default(), record, data_cores }
+    pub fn new(cluster: ClusterHandle, record: NodeRecord) -> Self {
+        Self { cluster, is_raft_enabled: Arc::default(), is_stopping: Arc::default(), record }
     }
 
     /// Whether the data cores have started and no shutdown has begun.
     pub fn is_serving(&self) -> bool {
         *self.cluster.raft.published().borrow() != u64::MAX && !self.is_stopping.load(Ordering::Relaxed)
+    }
+
+    /// Hands this node's primaries to other nodes before a graceful shutdown. The new primaries can
+    /// then peer with this node at once, instead of waiting for its leases to expire as after a
+    /// crash.
+    pub async fn hand_over_primaries(&self) {
+        let (raft, node) = (&self.cluster.raft, self.cluster.node);
+        let has_primaries_to_move = |state: &Arc<Snapshot>| {
+            let can_take_over = |(id, other): (&NodeId, &Node)| {
+                *id != node && other.is_up && matches!(other.state, NodeState::Active | NodeState::Drained)
+            };
+            state.cluster.nodes.iter().any(can_take_over)
+                && state.cluster.pgs.iter().any(|mapping| mapping.primary == node)
+        };
+        let mut states = raft.snapshots();
+        if !has_primaries_to_move(&states.borrow()) {
+            return;
+        }
+        self.is_stopping.store(true, Ordering::Relaxed);
+        // Wait until the leader has seen in a heartbeat that this node stopped serving. Otherwise
+        // it would mark the node up again after the shutdown announcement.
+        sleep(HEARTBEAT_INTERVAL * 2).await;
+        let shutdown = MapChange::Shutdown { node, incarnation: self.record.incarnation };
+        let _ = raft.propose(Command::Cluster(shutdown)).await;
+        let _ = states.wait_for(|state| !has_primaries_to_move(state)).await;
+        // Stay up while the new primaries peer with this node.
+        sleep(HEARTBEAT_INTERVAL * 2).await;
     }
 }
 
@@ -70,40 +96,47 @@ impl LocalNode for ServerNode {
         self.cluster.raft_status()
     }
 
-    async fn handle_raft_request(&self, request: Vec<u8>) -> Option<Vec<u8>> {
-        if !self.is_raft_enabled.load(Ordering::Acquire) {
-            return None;
-        }
-        self.cluster.raft.handle_request(request).await
+    fn handle_raft_request(&self, request: Vec<u8>) -> PendingResponse<'_> {
+        Box::pin(async move {
+            if !self.is_raft_enabled.load(Ordering::Acquire) {
+                return None;
+            }
+            self.cluster.raft.handle_request(request).await
+        })
     }
 
-    async fn replica_status(&self, pg: PgId) -> Option<Vec<u8>> {
-        serde_json::to_vec(&self.cluster.local_replica_status(pg).await?).ok()
-    }
-
-    fn accept_data_connection(&self, core: CoreId, connection: OwnedFd) {
-        // The connection is closed if the core does not exist or its inbox is full.
-        if let Some(inbox) = self.data_cores.get(usize::from(core.0)) {
-            let _ = inbox.try_send(connection);
-        }
+    fn replica_status(&self, pg: PgId) -> PendingResponse<'_> {
+        Box::pin(async move { serde_json::to_vec(&self.cluster.local_replica_status(pg).await?).ok() })
     }
 }
 
-/// Carries Raft requests over the control connections.
+/// Carries Raft requests to siblings, and over the control connections.
 #[derive(Clone)]
-pub(super) struct RaftTransport(pub PeerConnections);
+pub(super) struct RaftTransport {
+    pub connections: PeerConnections,
+    /// `None` on a host with one drive.
+    pub local_nodes: Option<LocalNodes>,
+}
 
 impl Transport for RaftTransport {
     async fn call(&self, node: NodeId, request: Vec<u8>) -> Result<Vec<u8>, TransportError> {
-        self.0.call(node, MessageKind::Raft, request).await
+        self.connections.call(node, MessageKind::Raft, request).await
+    }
+
+    fn local_nodes(&self) -> Option<LocalNodes> {
+        self.local_nodes.clone()
+    }
+
+    fn is_local(&self, node: NodeId) -> bool {
+        self.local_nodes.is_some() && self.connections.is_local(node)
     }
 
     fn peers(&self) -> Vec<NodeId> {
-        self.0.with_table(|table| table.reachable(mono_now())).into_iter().collect()
+        self.connections.with_table(|table| table.reachable(mono_now())).into_iter().collect()
     }
 
     fn is_any_peer_full(&self) -> bool {
-        self.0.with_table(|table| {
+        self.connections.with_table(|table| {
             reachable_peers(&table.peers, mono_now()).any(|(_, peer)| peer.heartbeat.is_metadata_full)
         })
     }

@@ -1,15 +1,16 @@
-//! The server as a member of a cluster. This module wires together Raft (`stria-meta`), the node
-//! port (`stria-peer`) and the control plane's decisions (`stria-supervisor`).
+//! A node as a member of a cluster. This module wires together Raft (`stria-meta`), the node port
+//! (`stria-peer`) and the control plane's decisions (`stria-supervisor`).
 //!
 //! ```text
-//! "metadata" thread   Raft and LMDB; may block on the drive
-//! "peers" thread      control connections, heartbeats, supervisor; never waits for a drive
+//! "metadata" thread   one per node: Raft and LMDB; may block on the drive
+//! "peers" thread      one per host: connections, heartbeats, supervisors; never waits for a drive
 //! control thread      metadata changes from the cores, admin port; calls the other two
 //! ```
 //!
-//! Each start of the process is a new *incarnation* of the node. The incarnation number is durable
-//! in the data directory before any peer learns of it, and the node serves requests only after the
-//! cluster map has recorded it.
+//! Each start of a node is a new *incarnation*. The incarnation number is durable in the data
+//! directory before any peer learns of it, and the node serves requests only after the cluster map
+//! has recorded it. A node that must stop detaches itself from the port and reports a
+//! [`NodeFailure`]; it never ends the process.
 
 mod control_plane;
 mod error;
@@ -24,29 +25,28 @@ mod transitions;
 pub mod upgrade;
 
 use std::{
-    io,
-    net::TcpListener,
-    os::fd::OwnedFd,
-    path::PathBuf,
-    sync::{Arc, atomic::Ordering},
-    thread,
+    convert::Infallible,
+    sync::{Arc, mpsc},
 };
 
 use stria_config::ClusterConfig;
 use stria_gateway::context::lease::MetadataLease;
-use stria_meta::{Command, Consensus, MetaStore, RaftNode, Snapshot, raft::RaftThread};
-use stria_peer::{LocalStats, PeerConnections, PeerOptions, clock, identity::Identity, join::JoinBundle};
-use stria_placement::{Location, MapChange, Node, NodeId, NodeState};
-use stria_runtime::Inbox;
-use stria_supervisor::{HEARTBEAT_INTERVAL, SupervisorConfig, bootstrap::StartingNode};
-use tokio::{
-    runtime::{Builder, Runtime},
-    sync::oneshot,
-    task::{LocalSet, spawn_local},
-    time::sleep,
+use stria_meta::{
+    MetaStore, RaftNode,
+    raft::{LocalNodes, RaftThread},
 };
+use stria_peer::{
+    Attachment, Cancellation, LocalStats, NodePort, clock, identity::Identity, join::JoinBundle,
+};
+use stria_placement::{Node, NodeName, NodeState, ProcessId};
+use stria_supervisor::bootstrap::StartingNode;
+use tokio::sync::watch;
+use tracing::{Instrument, Span};
 
-pub use self::{control_plane::ControlPlane, error::JoinError};
+pub use self::{
+    control_plane::ControlPlane,
+    error::{JoinError, NodeFailure},
+};
 use self::{
     local_node::{RaftTransport, ServerNode},
     node_record::NodeRecord,
@@ -59,7 +59,7 @@ use crate::{
 /// The values that a data core needs in order to replicate PGs with other nodes.
 #[derive(Clone)]
 pub struct ShardHandle {
-    /// The node's id and TLS configuration.
+    /// The host's id and TLS configuration.
     pub identity: Identity,
     /// The node's incarnation.
     pub incarnation: u64,
@@ -67,123 +67,193 @@ pub struct ShardHandle {
     pub stats: LocalStats,
 }
 
-/// The resources that a node hands over when it joins its cluster.
-pub struct NodeResources {
-    /// The opened metadata store.
-    pub meta: MetaStore,
-    /// The directory of the metadata store.
-    pub meta_path: PathBuf,
-    /// The operator's hold on an upgrade, as the data directory records it.
-    pub upgrade_hold: UpgradeHold,
-    /// The bound node port.
-    pub listener: TcpListener,
-    /// For each data core, the inbox that receives its connections from other nodes.
-    pub data_cores: Vec<Inbox<OwnedFd>>,
-    /// The settings and key files to give to joining nodes.
-    pub bundle: JoinBundle,
+/// The state that the nodes of one host share. Clones refer to the same state.
+#[derive(Clone, Default)]
+pub struct Siblings {
+    raft: LocalNodes,
+    /// Held by the node that logs the cluster's transitions.
+    logger: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// A running member of a cluster. Dropping it stops the peer thread and then the metadata thread.
+/// The resources that a node hands over when it joins its cluster.
+pub struct NodeResources {
+    /// The name under which the node registers.
+    pub name: NodeName,
+    /// The opened metadata store.
+    pub meta: MetaStore,
+    /// The operator's hold on an upgrade, as the data directory records it.
+    pub upgrade_hold: UpgradeHold,
+    /// The host's node port.
+    pub port: NodePort,
+    /// `None` on a host with one drive.
+    pub siblings: Option<Siblings>,
+    /// The number of the node's shards.
+    pub shards: u16,
+    /// The settings and key files to give to joining nodes.
+    pub bundle: JoinBundle,
+    /// Ends the wait for the cluster. It has no effect once the node has joined.
+    pub cancellation: Cancellation,
+}
+
+/// A running member of a cluster. Dropping it detaches the node and waits until it has stopped
+/// using its drive, which blocks while that drive hangs.
 pub struct ClusterNode {
     shard_handle: ShardHandle,
     local: ServerNode,
-    _peer_thread: PeerThread,
+    attachment: Arc<Attachment>,
+    failure: watch::Sender<Option<NodeFailure>>,
+    /// Disconnects once the upgrade task and all its writes to the data directory have ended.
+    upgrade_writers: mpsc::Receiver<Infallible>,
     _raft_thread: RaftThread,
+    _port: NodePort,
 }
 
 impl ClusterNode {
-    /// Starts Raft and the node port, and blocks until the cluster map has recorded this
-    /// incarnation.
+    /// Starts Raft, attaches the node to its host's port, and blocks until the cluster map has
+    /// recorded this incarnation. The nodes of a host must join concurrently, because each may need
+    /// the others for a quorum.
     ///
     /// # Errors
-    /// If the cluster rejects this node, or a thread cannot be spawned.
+    /// If the host or the cluster rejects this node, it fails, the wait is cancelled, or a thread
+    /// cannot be spawned.
     pub fn join(
         config: &ClusterConfig,
         record: &NodeRecord,
         resources: NodeResources,
     ) -> Result<Self, ServeError> {
-        let NodeResources { meta, meta_path, upgrade_hold, listener, data_cores, bundle } = resources;
-        let (id, cores, connections) = (record.node, data_cores.len() as u16, PeerConnections::default());
-        let (raft, raft_thread) =
-            RaftNode::start(meta, (id, record.incarnation), RaftTransport(connections.clone()), config.raft)?;
-        let (identity, stats) = (Identity::new(id, config.secret()), LocalStats::new(cores));
-        let shard_handle =
-            ShardHandle { identity: identity.clone(), incarnation: record.incarnation, stats: stats.clone() };
-        let lease = MetadataLease::new(Some(id));
+        let (options, cancellation) = (resources.port.options(), resources.cancellation.clone());
+        let starting = StartingNode {
+            id: record.node,
+            node: Node {
+                process_id: ProcessId(options.process_id),
+                name: resources.name.clone(),
+                ..cluster_map_entry(record, config, resources.shards)
+            },
+            host: options.host,
+            host_initial_nodes: options.initial_nodes.iter().copied().collect(),
+            local_address: resources.port.local_address(),
+            seeds: options.seeds.clone(),
+            initial_hosts: config.search.as_ref().map(|search| search.initial_nodes),
+            pg_count: resources.bundle.pg_count,
+            key_ids: resources.bundle.key_ids.clone(),
+            bootstraps_alone: record.bootstraps_alone,
+            started_at: clock::mono_now(),
+        };
+        let node = Self::start(config, record, resources, starting.clone())?;
+        join::block_on(&cancellation, async {
+            tokio::select! {
+                biased;
+                failure = node.failure() => Err(JoinError::Failed(failure).into()),
+                joined = startup::join(&starting, &node.local) => Ok(joined?),
+            }
+        })?;
+        warn_if_witness_flag_is_ignored(&node.local.cluster, config);
+        Ok(node)
+    }
+
+    /// Starts Raft, attaches the node, and spawns its tasks on the `peers` thread.
+    fn start(
+        config: &ClusterConfig,
+        record: &NodeRecord,
+        resources: NodeResources,
+        starting: StartingNode,
+    ) -> Result<Self, ServeError> {
+        let NodeResources { meta, upgrade_hold, port, siblings, shards, bundle, .. } = resources;
+        let local_nodes = siblings.as_ref().map(|siblings| siblings.raft.clone());
+        let identity = port.identity(config.secret()).map_err(JoinError::Attach)?;
+        let (id, connections) = (record.node, port.connections(record.node));
+        let (raft, raft_thread) = RaftNode::start(
+            meta,
+            (id, record.incarnation),
+            RaftTransport { connections: connections.clone(), local_nodes },
+            config.raft,
+        )?;
+        let stats = LocalStats::new(shards);
+        let shard_handle = ShardHandle { identity, incarnation: record.incarnation, stats: stats.clone() };
         let cluster = ClusterHandle {
             node: id,
             secret: config.secret().clone(),
             raft,
-            connections,
-            lease,
+            connections: connections.clone(),
+            lease: MetadataLease::new(Some(id)),
             stats,
-            cores: Arc::default(),
+            shards: Arc::default(),
             upgrade_hold,
             rebalance_bytes_per_s: config.rebalance_bytes_per_s,
         };
-        let local = ServerNode::new(cluster, record.clone(), data_cores);
-        let starting = StartingNode {
-            id,
-            node: cluster_map_entry(record, config, cores),
-            seeds: config.seeds.clone(),
-            initial_nodes: config.search.as_ref().map(|search| search.initial_nodes),
-            pg_count: bundle.pg_count,
-            key_ids: bundle.key_ids.clone(),
-            bootstraps_alone: record.bootstraps_alone,
-            started_at: clock::mono_now(),
-        };
-        let supervisor = SupervisorConfig {
-            phi_threshold: config.phi_threshold,
-            ..SupervisorConfig::new(id, starting.initial_node_count(), bundle.pg_count)
-        };
-        let options = PeerOptions {
-            identity,
-            secret: config.secret().clone(),
-            seeds: config.seeds.clone(),
-            discovery: config.search.as_ref().map(|search| search.method.clone()),
-            process_id: stria_datadir::random_uuid() as u64,
-            bundle,
-        };
-        let peer_thread = PeerThread::spawn(
-            local.clone(),
-            options,
-            listener,
-            supervisor,
-            meta_path,
-            config.location.clone(),
-        )
-        .map_err(ServeError::Reactor)?;
-        let runtime = Builder::new_current_thread().enable_time().build().map_err(ServeError::Reactor)?;
-        runtime.block_on(startup::join(&starting, &local))?;
-        warn_if_witness_flag_is_ignored(&local.cluster, config);
-        Ok(Self { shard_handle, local, _peer_thread: peer_thread, _raft_thread: raft_thread })
+        let local = ServerNode::new(cluster.clone(), record.clone());
+        let attachment = connections.attach(local.clone(), config.secret(), bundle);
+        let attachment = Arc::new(attachment.map_err(JoinError::Attach)?);
+        attachment.spawn(move || transitions::log_transitions(cluster, siblings.unwrap_or_default().logger));
+        let (writer, upgrade_writers) = mpsc::channel();
+        let (upgrading, location, span) = (local.clone(), config.location.clone(), Span::current());
+        attachment.spawn(move || upgrade::run(upgrading, location, writer).instrument(span));
+        let failure = watch::Sender::default();
+        let (supervised, phi_threshold) = (local.clone(), config.phi_threshold);
+        let (to_detach, to_report) = (attachment.clone(), failure.clone());
+        attachment.spawn(move || async move {
+            let failure = supervise(&supervised, &starting, phi_threshold).await;
+            to_detach.detach();
+            to_report.send_replace(Some(failure));
+        });
+        Ok(Self {
+            shard_handle,
+            local,
+            attachment,
+            failure,
+            upgrade_writers,
+            _raft_thread: raft_thread,
+            _port: port,
+        })
     }
 
-    /// Hands this node's primaries to other nodes before a graceful shutdown. The new primaries can
-    /// then peer with this node at once, instead of waiting for its leases to expire as after a
-    /// crash.
-    async fn hand_over_primaries(&self) {
-        let (raft, node) = (&self.local.cluster.raft, self.local.cluster.node);
-        let has_primaries_to_move = |state: &Arc<Snapshot>| {
-            let can_take_over = |(id, other): (&NodeId, &Node)| {
-                *id != node && other.is_up && matches!(other.state, NodeState::Active | NodeState::Drained)
-            };
-            state.cluster.nodes.iter().any(can_take_over)
-                && state.cluster.pgs.iter().any(|mapping| mapping.primary == node)
-        };
-        let mut states = raft.snapshots();
-        if !has_primaries_to_move(&states.borrow()) {
-            return;
+    /// Returns the handle that reads and changes the cluster state through this node.
+    #[must_use]
+    pub fn control_plane(&self) -> ControlPlane {
+        ControlPlane::Cluster(Box::new(self.local.clone()))
+    }
+
+    /// Returns the values that the node's shards need.
+    #[must_use]
+    pub fn shard_handle(&self) -> &ShardHandle {
+        &self.shard_handle
+    }
+
+    /// Detaches the node from the port and ends its tasks, without blocking. Its Raft instance can
+    /// then neither send nor receive, and stops when the node is dropped.
+    pub fn detach(&self) {
+        self.attachment.detach();
+    }
+
+    /// Returns a future that yields the reason why this node must stop, after it has detached
+    /// itself. The future stays pending if the node is detached or dropped without a failure.
+    pub fn failure(&self) -> impl Future<Output = NodeFailure> + Send + use<> {
+        let mut failure = self.failure.subscribe();
+        async move {
+            let reported = failure.wait_for(Option::is_some).await.ok().and_then(|failure| failure.clone());
+            match reported {
+                Some(failure) => failure,
+                None => std::future::pending().await,
+            }
         }
-        self.local.is_stopping.store(true, Ordering::Relaxed);
-        // Wait until the leader has seen in a heartbeat that this node stopped serving. Otherwise
-        // it would mark the node up again after the shutdown announcement.
-        sleep(HEARTBEAT_INTERVAL * 2).await;
-        let shutdown = MapChange::Shutdown { node, incarnation: self.shard_handle.incarnation };
-        let _ = raft.propose(Command::Cluster(shutdown)).await;
-        let _ = states.wait_for(|state| !has_primaries_to_move(state)).await;
-        // Stay up while the new primaries peer with this node.
-        sleep(HEARTBEAT_INTERVAL * 2).await;
+    }
+}
+
+impl Drop for ClusterNode {
+    fn drop(&mut self) {
+        self.detach();
+        // A late write of store.json must not overtake the next incarnation's.
+        let _ = self.upgrade_writers.recv();
+    }
+}
+
+/// Runs the supervisor and the checks of a node until one of them finds that it must stop.
+async fn supervise(local: &ServerNode, starting: &StartingNode, phi_threshold: u8) -> NodeFailure {
+    tokio::select! {
+        biased;
+        () = generation::watch(&local.cluster) => NodeFailure::Superseded,
+        reason = integrity::monitor(&local.cluster) => NodeFailure::MetadataCorrupt(reason),
+        reason = supervisor::run(local, starting, phi_threshold) => NodeFailure::Exit(reason),
     }
 }
 
@@ -217,70 +287,5 @@ fn warn_if_witness_flag_is_ignored(cluster: &ClusterHandle, config: &ClusterConf
     );
 }
 
-/// The thread that runs the node port, the supervisor and the integrity checks. Dropping it stops
-/// them.
-struct PeerThread {
-    stop: Option<oneshot::Sender<()>>,
-    thread: Option<thread::JoinHandle<()>>,
-}
-
-impl PeerThread {
-    fn spawn(
-        local: ServerNode,
-        options: PeerOptions,
-        listener: TcpListener,
-        supervisor: SupervisorConfig,
-        meta_path: PathBuf,
-        location: Location,
-    ) -> io::Result<Self> {
-        listener.set_nonblocking(true)?;
-        let runtime = Builder::new_current_thread().enable_all().build()?;
-        let (stop, stopped) = oneshot::channel::<()>();
-        let run = move || async move {
-            let connections = local.cluster.connections.clone();
-            let listener = tokio::net::TcpListener::from_std(listener);
-            if let Err(error) =
-                listener.and_then(|listener| stria_peer::spawn(options, listener, connections, local.clone()))
-            {
-                return tracing::error!(%error, "cannot serve the node port");
-            }
-            spawn_local(generation::watch(local.cluster.clone()));
-            spawn_local(transitions::log_transitions(local.cluster.clone()));
-            spawn_local(upgrade::run(local.clone(), location));
-            tokio::select! {
-                _ = stopped => {}
-                reason = supervisor::run(&local, supervisor) => {
-                    // Exit when Raft has stopped, because this node's metadata would never be
-                    // updated again.
-                    tracing::error!("{reason}");
-                    std::process::exit(1)
-                }
-                reason = integrity::monitor(&local.cluster) => {
-                    let error = integrity::restart_to_recover(&meta_path, &reason);
-                    tracing::error!(%error, "cannot restart the process; start this node again");
-                    std::process::exit(1)
-                }
-            }
-        };
-        let thread = thread::Builder::new()
-            .name("peers".into())
-            .spawn(move || block_on_and_shut_down(runtime, run()))?;
-        Ok(Self { stop: Some(stop), thread: Some(thread) })
-    }
-}
-
-impl Drop for PeerThread {
-    fn drop(&mut self) {
-        self.stop = None;
-        // A panic in the thread has already aborted the process.
-        let _ = self.thread.take().map(thread::JoinHandle::join);
-    }
-}
-
-/// Runs `work`, then shuts the runtime down without waiting for DNS lookups, which cannot be
-/// cancelled and may take a minute.
-fn block_on_and_shut_down<T>(runtime: Runtime, work: impl Future<Output = T>) -> T {
-    let output = LocalSet::new().block_on(&runtime, work);
-    runtime.shutdown_background();
-    output
-}
+#[cfg(test)]
+mod tests;

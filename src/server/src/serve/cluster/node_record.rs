@@ -7,7 +7,7 @@
 
 use serde::{Deserialize, Serialize};
 use stria_config::ClusterConfig;
-use stria_datadir::{DataDir, DataDirError, NODE_FILE};
+use stria_datadir::{DataDir, DataDirError, NODE_FILE, drives::record::DRIVE_FILE};
 use stria_peer::secret;
 use stria_placement::NodeId;
 
@@ -16,13 +16,18 @@ use crate::serve::ServeError;
 
 /// Maximum number of boot ids that are kept for consecutive starts that never registered.
 const BOOT_IDS_MAX: usize = 1_000;
+/// The format of `node.json`. Nodes without one ran a protocol that this release does not support.
+pub(super) const NODE_FORMAT: u32 = 1;
 
 /// The contents of `node.json`. The serialized names are part of the on-disk format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRecord {
+    /// The format of the file; 0 if it has none.
+    #[serde(default)]
+    pub format: u32,
     /// The node's id.
     pub node: NodeId,
-    /// The number of the latest process start, counting from 1.
+    /// The number of the latest start, counting from 1.
     pub incarnation: u64,
     /// The unique id of this data directory in the cluster, as 32 hex digits. A store that the node
     /// creates uses it as its UUID.
@@ -31,7 +36,7 @@ pub struct NodeRecord {
     /// voter.
     #[serde(default, rename = "founds")]
     pub bootstraps_alone: bool,
-    /// One random id per process start, oldest first. The list begins with the last start that is
+    /// One random id per start, oldest first. The list begins with the last start that is
     /// known to be recorded in the cluster map, and ends with the current one.
     #[serde(default, rename = "lives")]
     pub boot_ids: Vec<u64>,
@@ -63,6 +68,7 @@ impl NodeRecord {
         // node.
         let store = format!("{:032x}", stria_datadir::random_uuid());
         Ok(Self {
+            format: NODE_FORMAT,
             node: config.node,
             incarnation: 1,
             store,
@@ -74,14 +80,22 @@ impl NodeRecord {
 }
 
 /// Durably records a new incarnation and returns it. Returns `None` for a standalone server.
+/// `has_siblings` says that the host has other drives, so that the node needs no seeds.
 ///
 /// # Errors
 /// If the data directory does not match the cluster options, or on an I/O error.
 pub fn start_incarnation(
     directory: &DataDir,
     config: Option<&ClusterConfig>,
+    has_siblings: bool,
 ) -> Result<Option<NodeRecord>, ServeError> {
     let stored: Option<NodeRecord> = stria_datadir::read_json(&directory.path().join(NODE_FILE))?;
+    if stored.as_ref().is_some_and(|stored| stored.format != NODE_FORMAT) {
+        return Err(JoinError::IncompatibleNode.into());
+    }
+    if !has_siblings && directory.path().join(DRIVE_FILE).exists() {
+        return Err(JoinError::DriveOfServer.into());
+    }
     let Some(config) = config else {
         return stored.map_or(Ok(None), |stored| Err(JoinError::MissingClusterOptions(stored.node).into()));
     };
@@ -94,7 +108,7 @@ pub fn start_incarnation(
     // A new node needs seeds or discovery to find its peers. A node that has served before can use
     // the addresses in its cluster map instead.
     let has_addresses = !config.seeds.is_empty() || config.search.is_some();
-    if !has_addresses && (record.bootstraps_alone || directory.store()?.is_none()) {
+    if !has_addresses && !has_siblings && (record.bootstraps_alone || directory.store()?.is_none()) {
         return Err(JoinError::NoPeerAddresses.into());
     }
     if let Some(secret) = &config.secret {
@@ -141,7 +155,7 @@ mod tests {
 
     #[test]
     fn node_json_keeps_its_stored_names() {
-        let json = r#"{"node":2,"incarnation":3,"store":"s","founds":true,"lives":[4,5],"derived":{"access_key":"a","key_id":"k"}}"#;
+        let json = r#"{"format":1,"node":2,"incarnation":3,"store":"s","founds":true,"lives":[4,5],"derived":{"access_key":"a","key_id":"k"}}"#;
         let record: NodeRecord = serde_json::from_str(json).expect("decodes");
         assert_eq!(serde_json::to_string(&record).expect("encodes"), json);
     }

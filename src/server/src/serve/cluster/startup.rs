@@ -4,17 +4,21 @@
 //! 2. If the metadata store was lost, wait until Raft has recovered it from the other nodes.
 //! 3. Register this incarnation and its address in the cluster map.
 //! 4. Wait until the cluster time is known.
-//! 5. Wait until the leader has created the initial PG mappings.
+//! 5. Wait until the leader has created the initial PG mappings. The leader first adds the initial
+//!    nodes that do not vote as learners, so that they can register.
 //!
 //! Each step waits indefinitely for other nodes, and periodically logs what it is waiting for. Runs
-//! on the main thread.
+//! on the thread of the node's drive.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
 use stria_meta::{Command, Consensus, ControlError, MetaError};
 use stria_peer::clock::{self, mono_now};
 use stria_placement::{MapChange, Node, VersionChange};
-use stria_supervisor::bootstrap::{BootstrapError, BootstrapStep, PEER_WAIT, StartingNode};
+use stria_supervisor::{
+    MembershipChange,
+    bootstrap::{BootstrapError, BootstrapStep, StartingNode},
+};
 use tokio::time::{Instant, sleep};
 
 use super::{JoinError, local_node::ServerNode};
@@ -49,12 +53,7 @@ pub(super) async fn join(starting: &StartingNode, local: &ServerNode) -> Result<
         poller.wait(|| tracing::warn!("waiting to recover the metadata: the other nodes must elect a Raft leader, which needs a majority of all voters without this one; if this is the only node, see docs/how-to/recover-from-failures.md")).await;
     }
     register(starting, cluster, &mut poller).await?;
-    while !clock::update(
-        starting.id,
-        &cluster.connections.table().peers,
-        &cluster.raft_status().voters,
-        &cluster.state().cluster,
-    ) {
+    while !clock::is_known() {
         poller
             .wait(|| {
                 tracing::warn!(
@@ -64,6 +63,12 @@ pub(super) async fn join(starting: &StartingNode, local: &ServerNode) -> Result<
             .await;
     }
     while !cluster.state().cluster.has_mappings() {
+        let raft = cluster.raft_status();
+        let learner =
+            cluster.connections.with_table(|table| starting.next_initial_learner(table, &raft, mono_now()));
+        if let Some(learner) = learner {
+            cluster.raft.change_membership(MembershipChange::AddLearner(learner)).await;
+        }
         let registered: Vec<u16> = cluster.state().cluster.nodes.keys().map(|id| id.0).collect();
         poller
             .wait(|| {
@@ -88,13 +93,11 @@ async fn become_raft_member(
     poller: &mut Poller,
 ) -> Result<(), BootstrapError> {
     let cluster = &local.cluster;
-    // If this voter's data directory was restored from an old copy, its vote could undo committed
-    // entries. Wait briefly for a peer's heartbeat, which would show that the directory is
-    // outdated.
-    while cluster.raft_status().voters.len() > 1
-        && cluster.connections.with_table(|table| table.peers.is_empty())
-        && mono_now().duration_since(starting.started_at) < PEER_WAIT
-    {
+    while starting.awaits_first_heartbeat(
+        &cluster.connections.table(),
+        &cluster.raft_status().voters,
+        mono_now(),
+    ) {
         sleep(POLL_INTERVAL).await;
     }
     starting.check_identity(&cluster.connections.table())?;
@@ -110,7 +113,7 @@ async fn become_raft_member(
         poller
             .wait(|| {
                 let missing = starting.describe_wait(&table, &starting.missing_initial_nodes(&table));
-                tracing::warn!(%missing, "waiting for all initial nodes in --seeds to respond");
+                tracing::warn!(%missing, "waiting for all initial nodes to respond");
             })
             .await;
     }
@@ -122,7 +125,7 @@ async fn become_raft_member(
 /// `false` if the attempt must be repeated before this node registers.
 async fn initialize_version(starting: &StartingNode, cluster: &ClusterHandle) -> bool {
     let (map, voters) = (cluster.state().cluster.clone(), cluster.raft_status().voters);
-    match cluster.connections.with_table(|table| starting.initial_version(table, &voters)) {
+    match cluster.connections.with_table(|table| starting.initial_version(table, &voters, mono_now())) {
         Some(version) if map.nodes.is_empty() && version > map.version.active => {
             let change = MapChange::Version(VersionChange::Initialize(version));
             cluster.raft.propose(Command::Cluster(change)).await.is_ok()
@@ -140,15 +143,8 @@ async fn register(
     loop {
         let table = cluster.connections.table();
         starting.check_identity(&table)?;
-        // A node that bootstraps alone has no peer to tell it its address, so it uses its seed
-        // address. The supervisor corrects the address later if needed.
-        let own_seed = table.own_seed.filter(|_| starting.bootstraps_alone).map(|own| own.resolved);
-        // Nor does the last node after a disaster, which keeps its address.
-        let map = cluster.state().cluster.clone();
-        let is_alone = map.generation.number > 0 && cluster.raft_status().voters == [starting.id].into();
-        let previous =
-            map.nodes.get(&starting.id).filter(|_| is_alone).and_then(|node| node.address.parse().ok());
-        if let Some(address) = table.external_address.or(own_seed).or(previous)
+        if let Some(address) =
+            starting.address(&table, &cluster.state().cluster, &cluster.raft_status().voters)
             && initialize_version(starting, cluster).await
         {
             // In an existing cluster, the supervisor marks the node up once its cores serve.

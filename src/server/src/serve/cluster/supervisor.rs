@@ -1,46 +1,59 @@
 //! Runs `stria_supervisor::Supervisor` in the server: collects its observations and executes its
 //! commands.
 
-use std::time::Duration;
-
 use stria_meta::{Command, Consensus, Snapshot};
 use stria_peer::clock;
-use stria_placement::NodeState;
+use stria_placement::{NodeName, NodeState};
 use stria_supervisor::{
     ExitReason, Observations, Supervisor, SupervisorCommand, SupervisorConfig, SupervisorEvent,
+    bootstrap::StartingNode,
 };
-use tokio::{task::spawn_local, time::interval};
+use tokio::task::JoinSet;
 
 use super::local_node::ServerNode;
 
-/// Time between two supervisor ticks.
-const TICK_INTERVAL: Duration = Duration::from_millis(250);
-
-/// Ticks the supervisor until it decides that this node must exit. Failed commands are ignored,
+/// Ticks the supervisor until it decides that this node must stop. Failed commands are ignored,
 /// because a later tick returns them again.
-pub(super) async fn run(local: &ServerNode, config: SupervisorConfig) -> ExitReason {
+pub(super) async fn run(local: &ServerNode, starting: &StartingNode, phi_threshold: u8) -> ExitReason {
     let cluster = &local.cluster;
-    let (mut supervisor, mut ticks) = (Supervisor::new(config, clock::mono_now()), interval(TICK_INTERVAL));
-    let propose_in_background = |command| {
+    // No PG is placed until the initial hosts have announced their nodes.
+    let mut config = SupervisorConfig {
+        phi_threshold,
+        ..SupervisorConfig::new(starting.id, usize::MAX, starting.pg_count)
+    };
+    let mut supervisor = Supervisor::new(config, clock::mono_now());
+    let mut proposals = JoinSet::new();
+    let mut propose_in_background = |command| {
+        while proposals.try_join_next().is_some() {}
         let raft = cluster.raft.clone();
-        spawn_local(async move { drop(raft.propose(command).await) });
+        proposals.spawn_local(async move { drop(raft.propose(command).await) });
     };
     loop {
-        ticks.tick().await;
-        let (now, state, table) = (clock::mono_now(), cluster.state(), cluster.connections.table());
-        let observed = Observations {
-            map: &state.cluster,
-            locks: &state.locks,
-            buckets: &state.states,
-            raft: &cluster.raft_status(),
-            peers: &table.peers,
-            clock_skew_ms: &clock::skew_ms(cluster.node, &table.peers),
-            local_stats: cluster.stats.total(),
-            is_serving: local.is_serving(),
-            has_quorum: cluster.lease.has_quorum(),
-            external_address: table.external_address,
-        };
-        for command in supervisor.tick(now, &observed) {
+        cluster.connections.next_tick().await;
+        let (now, state) = (clock::mono_now(), cluster.state());
+        let commands = cluster.connections.with_table(|table| {
+            if !state.cluster.has_mappings()
+                && let Some(initial) = starting.initial_nodes(table, now)
+                && initial.len() != config.initial_nodes
+            {
+                config.initial_nodes = initial.len();
+                supervisor = Supervisor::new(config, now);
+            }
+            let observed = Observations {
+                map: &state.cluster,
+                locks: &state.locks,
+                buckets: &state.states,
+                raft: &cluster.raft_status(),
+                peers: &table.peers,
+                clock_skew_ms: &clock::skew_ms(cluster.node, &table.peers),
+                local_stats: cluster.stats.total(),
+                is_serving: local.is_serving(),
+                has_quorum: cluster.lease.has_quorum(),
+                external_address: table.hosts.external_address,
+            };
+            supervisor.tick(now, &observed)
+        });
+        for command in commands {
             match command {
                 SupervisorCommand::ChangeMap(change) => {
                     drop(cluster.raft.propose(Command::Cluster(change)).await)
@@ -72,14 +85,16 @@ pub(super) async fn run(local: &ServerNode, config: SupervisorConfig) -> ExitRea
 fn log(event: &SupervisorEvent, state: &Snapshot) {
     match event {
         SupervisorEvent::MarkingDown { node, reason } => {
-            tracing::warn!(%node, reason = reason.to_string(), "marking node down")
+            let NodeName { host, drive } = NodeName::of(&state.cluster, *node);
+            tracing::warn!(%node, reason = reason.to_string(), %host, %drive, "marking node down");
         }
         SupervisorEvent::ChangingSlowFlag { node, is_slow, latency, typical_latency } => {
             let message = match is_slow {
                 true => "the drive or link is much slower than on other nodes; marking the node slow",
                 false => "write latency is back to normal; clearing the node's slow flag",
             };
-            tracing::info!(%node, ?latency, ?typical_latency, "{message}");
+            let NodeName { host, drive } = NodeName::of(&state.cluster, *node);
+            tracing::info!(%node, %host, %drive, ?latency, ?typical_latency, "{message}");
         }
         SupervisorEvent::UnavailablePgs(pgs) if pgs.is_empty() => {
             tracing::info!("all placement groups are available again")
@@ -90,7 +105,7 @@ fn log(event: &SupervisorEvent, state: &Snapshot) {
                 .nodes
                 .iter()
                 .filter(|(_, node)| !node.is_up && node.state != NodeState::Removed);
-            let nodes_down: Vec<u16> = down.map(|(id, _)| id.0).collect();
+            let nodes_down: Vec<String> = down.map(|(id, node)| node.name.describe(*id)).collect();
             tracing::warn!(
                 count = pgs.len(),
                 ?nodes_down,

@@ -1,21 +1,31 @@
 //! Logs every change of a node's state, of the Raft membership and of the Raft leader.
 //!
-//! Each node derives these events from its own copy of the replicated state, so any node's log
+//! Each host derives these events from its own copy of the replicated state, so any host's log
 //! shows the history of the whole cluster. The reason why a node was marked down appears only in
-//! the leader's log. A change that is reverted before this task runs may be missed.
+//! the leader's log. A change that is reverted before this task runs may be missed. The steps of
+//! a cluster's creation are summarized in one line.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
-use stria_api::cluster::NodeRole;
+use stria_api::{cluster::NodeRole, operations::ClusterSettings};
 use stria_meta::Consensus;
-use stria_placement::{ClusterMap, Node, NodeId};
+use stria_placement::{ClusterMap, Node, NodeId, NodeName};
 use stria_supervisor::RaftStatus;
-use tracing::{info, warn};
+use tokio::sync::Mutex;
+use tracing::{Level, field::display, info};
 
 use crate::admin::cluster::ClusterHandle;
 
-/// Logs transitions until Raft stops.
-pub(super) async fn log_transitions(cluster: ClusterHandle) {
+/// Logs an event about a node, with its id, host and drive before any other fields.
+macro_rules! log_node {
+    ($level:ident, $id:expr, $name:expr, $($rest:tt)+) => {
+        tracing::event!(Level::$level, node = $id.0, host = %$name.host, drive = %$name.drive, $($rest)+)
+    };
+}
+
+/// Logs transitions until Raft stops, once no other node of the host holds `logger`.
+pub(super) async fn log_transitions(cluster: ClusterHandle, logger: Arc<Mutex<()>>) {
+    let _logger = logger.lock().await;
     let (mut states, mut statuses) = (cluster.raft.snapshots(), cluster.raft.status());
     let (mut map, mut raft) = (states.borrow().cluster.clone(), statuses.borrow().clone());
     loop {
@@ -27,7 +37,7 @@ pub(super) async fn log_transitions(cluster: ClusterHandle) {
             }
             Ok(()) = statuses.changed() => {
                 let next = statuses.borrow_and_update().clone();
-                log_raft_changes(&raft, &next);
+                log_raft_changes(&map, &raft, &next);
                 raft = next;
             }
             else => return,
@@ -36,11 +46,17 @@ pub(super) async fn log_transitions(cluster: ClusterHandle) {
 }
 
 fn log_map_changes(before: &ClusterMap, after: &ClusterMap) {
+    if !before.has_mappings() {
+        if after.has_mappings() {
+            info!(nodes = after.nodes.len(), pgs = after.pgs.len(), "the cluster is formed");
+        }
+        return;
+    }
     for (id, node) in &after.nodes {
         match before.nodes.get(id) {
             Some(previous) => log_node_changes(*id, previous, node),
             None => {
-                info!(node = %id, address = %node.address, state = %NodeRole::from(node.state), "node added")
+                log_node!(INFO, id, node.name, address = %node.address, state = %NodeRole::from(node.state), "node added")
             }
         }
     }
@@ -52,44 +68,64 @@ fn log_map_changes(before: &ClusterMap, after: &ClusterMap) {
         info!(active, required, "cluster protocol version changed");
     }
     if before.policy != after.policy {
-        info!(policy = ?after.policy, "storage policy changed");
+        let settings = ClusterSettings::from(after);
+        info!(
+            replicas = settings.replicas,
+            erasure = %settings.erasure,
+            erasure_profile = settings.erasure_profile,
+            ec_threshold_bytes = settings.ec_threshold_bytes,
+            rebalance_bytes_per_second = settings.rebalance_bytes_per_second,
+            placement = %settings.placement,
+            "storage policy changed"
+        );
     }
 }
 
 fn log_node_changes(node: NodeId, before: &Node, after: &Node) {
-    let incarnation = after.incarnation;
+    let (incarnation, name) = (after.incarnation, &after.name);
     if before.incarnation != incarnation || before.address != after.address {
-        info!(%node, incarnation, address = %after.address, "node registered");
+        log_node!(INFO, node, name, incarnation, address = %after.address, "node registered");
     }
     match (before.is_up, after.is_up) {
-        (false, true) => info!(%node, incarnation, "node is up"),
-        (true, false) if after.is_stopping => info!(%node, incarnation, "node is shutting down"),
-        (true, false) => warn!(%node, incarnation, "node is down"),
-        (false, false) if before.is_stopping && !after.is_stopping => info!(%node, "node has shut down"),
+        (false, true) => log_node!(INFO, node, name, incarnation, "node is up"),
+        // A node registers as down, and is marked up once it serves.
+        (true, false) if before.incarnation != incarnation => {}
+        (true, false) if after.is_stopping => {
+            log_node!(INFO, node, name, incarnation, "node is shutting down")
+        }
+        (true, false) => log_node!(WARN, node, name, incarnation, "node is down"),
+        (false, false) if before.is_stopping && !after.is_stopping => {
+            log_node!(INFO, node, name, "node has shut down")
+        }
         _ => {}
     }
     if before.state != after.state {
-        info!(%node, from = %NodeRole::from(before.state), to = %NodeRole::from(after.state), "node state changed");
+        log_node!(INFO, node, name, from = %NodeRole::from(before.state), to = %NodeRole::from(after.state), "node state changed");
     }
     match (before.is_slow, after.is_slow) {
-        (false, true) => warn!(%node, "node is slow; moving its primaries"),
-        (true, false) => info!(%node, "node is no longer slow"),
+        (false, true) => log_node!(WARN, node, name, "node is slow; moving its primaries"),
+        (true, false) => log_node!(INFO, node, name, "node is no longer slow"),
         _ => {}
     }
     match (before.has_wrong_clock, after.has_wrong_clock) {
-        (false, true) => warn!(%node, "node has a wrong clock; moving its primaries"),
-        (true, false) => info!(%node, "node has a correct clock again"),
+        (false, true) => log_node!(WARN, node, name, "node has a wrong clock; moving its primaries"),
+        (true, false) => log_node!(INFO, node, name, "node has a correct clock again"),
         _ => {}
     }
 }
 
-fn log_raft_changes(before: &RaftStatus, after: &RaftStatus) {
-    if (&before.voters, &before.learners) != (&after.voters, &after.learners) {
+fn log_raft_changes(map: &ClusterMap, before: &RaftStatus, after: &RaftStatus) {
+    if map.has_mappings() && (&before.voters, &before.learners) != (&after.voters, &after.learners) {
         let ids = |nodes: &BTreeSet<NodeId>| nodes.iter().map(|id| id.0).collect::<Vec<_>>();
         info!(voters = ?ids(&after.voters), learners = ?ids(&after.learners), "Raft membership changed");
     }
     match (before.leader, after.leader) {
-        (previous, Some(leader)) if previous != after.leader => info!(%leader, "Raft leader elected"),
+        (previous, Some(leader)) if previous != after.leader => {
+            let name = Some(NodeName::of(map, leader)).filter(|name| !name.is_empty());
+            let host = name.as_ref().map(|name| display(&name.host));
+            let drive = name.as_ref().map(|name| display(&name.drive));
+            info!(%leader, host, drive, "Raft leader elected");
+        }
         (Some(previous), None) => info!(%previous, "Raft leader lost"),
         _ => {}
     }

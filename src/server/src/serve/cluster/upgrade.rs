@@ -1,6 +1,6 @@
 //! Performs this node's part in finalizing an upgrade, as `stria_supervisor::upgrade` decides it.
 
-use std::time::Duration;
+use std::{convert::Infallible, sync::mpsc, time::Duration};
 
 use stria_datadir::{
     DataDir, DataDirError, StoreRecord,
@@ -14,8 +14,6 @@ use tokio::{task::spawn_blocking, time::sleep};
 
 use super::local_node::ServerNode;
 
-/// Time between two steps.
-const STEP_INTERVAL: Duration = Duration::from_millis(500);
 /// Pause after the data directory could not be written.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -37,13 +35,14 @@ pub fn prepare_store(
     Ok(())
 }
 
-/// Takes the steps of an upgrade as they become due. Runs on the peer thread and never returns.
-pub(super) async fn run(local: ServerNode, location: Location) {
+/// Takes the steps of an upgrade as they become due. Runs on the `peers` thread and never returns.
+/// Each write to the data directory holds a clone of `writer` until it has ended.
+pub(super) async fn run(local: ServerNode, location: Location, writer: mpsc::Sender<Infallible>) {
     let (cluster, hold) = (&local.cluster, &local.cluster.upgrade_hold);
     let mut finalizer = Finalizer::new(cluster.node, location);
     loop {
-        sleep(STEP_INTERVAL).await;
-        // Until the node serves, the main thread may still replace store.json.
+        cluster.connections.next_tick().await;
+        // Until the node serves, its drive's thread may still replace store.json.
         if !local.is_serving() {
             continue;
         }
@@ -61,7 +60,12 @@ pub(super) async fn run(local: ServerNode, location: Location) {
                 }),
             UpgradeStep::Propose(change) => Ok(Some(change)),
         };
-        match spawn_blocking(write).await {
+        let writer = writer.clone();
+        let written = spawn_blocking(move || {
+            let _writer = writer;
+            write()
+        });
+        match written.await {
             // A proposal that fails is due again at the next step.
             Ok(Ok(Some(change))) => drop(cluster.raft.propose(Command::Cluster(change)).await),
             Ok(Err(error)) => {

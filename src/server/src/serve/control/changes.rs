@@ -7,77 +7,144 @@
 use std::{
     cell::Cell,
     rc::Rc,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
 use stria_base::PgId;
-use stria_gateway::context::{cores::Cores, lease::MetadataLease};
+use stria_gateway::context::cores::Cores;
 use stria_meta::{Command, Consensus, ControlError, MetaStoreError, Snapshot};
+use stria_peer::Cancellation;
 use stria_placement::{MapChange, PgReport, apply_report};
 use tokio::{
-    sync::{Notify, watch},
+    sync::{Mutex, watch},
     task::spawn_local,
     time::timeout,
 };
+use tracing::Instrument;
+
+use crate::{admin::RunningNode, serve::cluster::ControlPlane};
 
 /// Longest time between two verifications of the stored state.
 const SCRUB_INTERVAL: Duration = Duration::from_secs(3_600);
 
-/// Proposes metadata changes and tracks which snapshot the cores have installed.
-pub(super) struct MetadataWriter<C> {
-    consensus: Rc<C>,
+/// Gives the gateways of all cores the newest snapshot that any node of the host has applied.
+pub(in crate::serve) struct SnapshotPublisher {
     cores: Cores,
-    /// The latest epoch that all cores have installed.
-    published: watch::Receiver<u64>,
-    /// The newest epoch for which [`Self::propagate`] has returned.
-    propagated: Cell<u64>,
+    /// The epoch that all cores have. It is locked while they receive a newer one.
+    epoch: Mutex<u64>,
 }
 
-impl<C: Consensus + 'static> MetadataWriter<C> {
-    /// Starts publishing snapshots to the cores, beginning with the current one. Other nodes may
-    /// have changed the metadata since the cores started.
-    pub fn start(consensus: C, cores: Cores, lease: MetadataLease) -> Rc<Self> {
-        let reached = consensus.published();
-        reached.send_replace(0);
-        let published = reached.subscribe();
-        tokio::spawn(publish(consensus.snapshots(), cores.clone(), reached));
-        let consensus = Rc::new(consensus);
-        let changes =
-            Rc::new(Self { consensus: consensus.clone(), cores, published, propagated: Cell::new(0) });
-        lease.begin_serving();
-        spawn_local(async move { lease.keep_renewed(&*consensus).await });
-        changes
+impl SnapshotPublisher {
+    /// Creates the publisher for cores that have started with the snapshot of `epoch`.
+    pub fn new(cores: Cores, epoch: u64) -> Self {
+        Self { cores, epoch: Mutex::new(epoch) }
     }
 
-    /// Verifies the stored state every hour, and whenever `requested` is notified. Sets `is_lost`
-    /// if it is corrupt beyond repair.
-    pub async fn scrub_periodically(self: Rc<Self>, requested: Arc<Notify>, is_lost: Arc<AtomicBool>) {
+    /// Returns once all cores have `snapshot` or a newer one.
+    pub async fn publish(&self, snapshot: &Arc<Snapshot>) {
+        let (mut epoch, newest) = (self.epoch.lock().await, snapshot.clone());
+        if snapshot.epoch <= *epoch {
+            return;
+        }
+        let install = self.cores.run(move |core| {
+            // A call that was cancelled may have reached only some cores.
+            if newest.epoch > core.snapshot.borrow().epoch {
+                core.install_snapshot(newest);
+            }
+        });
+        install.await;
+        *epoch = snapshot.epoch;
+    }
+}
+
+/// Proposes metadata changes through one node, and keeps its shards and its lease up to date.
+pub(in crate::serve) struct MetadataWriter {
+    /// The node.
+    pub node: RunningNode,
+    consensus: Rc<ControlPlane>,
+    publisher: Rc<SnapshotPublisher>,
+    /// The latest epoch that all cores and the node's shards have installed.
+    published: watch::Sender<u64>,
+    /// The newest epoch for which [`Self::propagate`] has returned.
+    propagated: Cell<u64>,
+    stopped: Cancellation,
+}
+
+impl MetadataWriter {
+    /// Starts publishing the node's snapshots, beginning with the current one. Other nodes may have
+    /// changed the metadata since the shards started. Calls `on_renewed` when its lease changes.
+    pub fn start(
+        node: RunningNode,
+        consensus: Rc<ControlPlane>,
+        publisher: Rc<SnapshotPublisher>,
+        on_renewed: impl Fn() + 'static,
+    ) -> Rc<Self> {
+        let published = consensus.published();
+        published.send_replace(0);
+        let writer = Rc::new(Self {
+            node,
+            consensus,
+            publisher,
+            published,
+            propagated: Cell::new(0),
+            stopped: Cancellation::default(),
+        });
+        let this = writer.clone();
+        let maintain = async move {
+            let lease = this.consensus.lease();
+            let renew = lease.keep_renewed(&*this.consensus, on_renewed);
+            this.stopped.run(async { tokio::join!(this.publish(), renew, this.scrub_periodically()) }).await;
+        };
+        spawn_local(maintain.in_current_span());
+        writer
+    }
+
+    /// Ends the node's tasks, and fails the calls in progress.
+    pub fn stop(&self) {
+        self.stopped.cancel();
+    }
+
+    /// Sends each new snapshot to the cores. If several arrive meanwhile, only the latest is sent.
+    async fn publish(&self) {
+        let mut snapshots = self.consensus.snapshots();
         loop {
-            let _ = timeout(SCRUB_INTERVAL, requested.notified()).await;
-            if let Err(ControlError::Store(error)) = self.consensus.scrub().await {
-                tracing::error!(%error, "scrubbing the metadata failed");
-                is_lost.fetch_or(error.is_corruption(), Ordering::Relaxed);
+            let snapshot = snapshots.borrow_and_update().clone();
+            let epoch = snapshot.epoch;
+            self.publisher.publish(&snapshot).await;
+            self.node.shards.run(move |shard| async move { shard.install_durable_snapshot(&snapshot) }).await;
+            self.published.send_replace(epoch);
+            if snapshots.changed().await.is_err() {
+                return;
             }
         }
     }
 
-    /// Tells the other nodes that this process serves no more requests.
+    /// Waits until all cores and the node's shards have the state of `epoch`.
+    async fn wait_for_cores(&self, epoch: u64) {
+        let _ = self.published.subscribe().wait_for(|reached| *reached >= epoch).await;
+    }
+
+    /// Verifies the stored state every hour, and whenever the admin port asks for it.
+    async fn scrub_periodically(&self) {
+        loop {
+            let _ = timeout(SCRUB_INTERVAL, self.node.scrub_metadata.notified()).await;
+            if let Err(ControlError::Store(error)) = self.consensus.scrub().await {
+                tracing::error!(%error, "scrubbing the metadata failed");
+                self.node.is_database_lost.fetch_or(error.is_corruption(), Ordering::Relaxed);
+            }
+        }
+    }
+
+    /// Stops renewing the node's lease, and tells the other nodes that it has ended.
     pub async fn release_lease(&self) {
+        self.stop();
         self.consensus.release_lease().await;
     }
 
     /// Hands this node's primaries and Raft leadership to other nodes before a shutdown.
     pub async fn step_down(&self) {
-        self.consensus.step_down().await;
-    }
-
-    /// The data cores.
-    pub fn cores(&self) -> &Cores {
-        &self.cores
+        self.stopped.run(self.consensus.step_down()).await;
     }
 
     /// Commits a change, waits until all cores have seen it, and returns the resulting state.
@@ -85,29 +152,43 @@ impl<C: Consensus + 'static> MetadataWriter<C> {
     /// # Errors
     /// See [`ControlError`].
     pub async fn commit(&self, command: Command) -> Result<Arc<Snapshot>, ControlError> {
-        let outcome = self.consensus.propose(command).await;
-        if let Err(ControlError::Store(error)) = &outcome
-            && !matches!(error, MetaStoreError::Full)
-        {
-            tracing::error!("{error}");
+        // A change would not survive a restart.
+        if self.node.is_database_lost.load(Ordering::Relaxed) {
+            return Err(ControlError::Unavailable);
         }
-        let epoch = match &outcome {
-            Ok(snapshot) => snapshot.epoch,
-            Err(_) => self.consensus.snapshots().borrow().epoch,
+        let commit = async {
+            let outcome = self.consensus.propose(command).await;
+            if let Err(ControlError::Store(error)) = &outcome
+                && !matches!(error, MetaStoreError::Full)
+            {
+                tracing::error!("{error}");
+            }
+            let epoch = match &outcome {
+                Ok(snapshot) => snapshot.epoch,
+                Err(_) => self.consensus.snapshots().borrow().epoch,
+            };
+            self.wait_for_cores(epoch).await;
+            outcome
         };
-        // The wait fails only during shutdown, when the response is no longer needed.
-        let _ = self.published.clone().wait_for(|reached| *reached >= epoch).await;
-        outcome
+        self.stopped.run(commit).await.unwrap_or(Err(ControlError::OutcomeUnknown))
     }
 
-    /// Waits until every core of every node that serves clients has this node's current state.
-    pub async fn propagate(&self) {
-        let epoch = self.consensus.snapshots().borrow().epoch;
-        if epoch > self.propagated.get() {
-            self.consensus.propagate().await;
-            let _ = self.published.clone().wait_for(|reached| *reached >= epoch).await;
-            self.propagated.set(self.propagated.get().max(epoch));
-        }
+    /// Waits until every core of every host that serves clients has the state of this host's cores.
+    ///
+    /// # Errors
+    /// `Unavailable` if the node stops first.
+    pub async fn propagate(&self) -> Result<(), ControlError> {
+        let propagate = async {
+            // The cores may have their state from another drive.
+            let epoch = *self.publisher.epoch.lock().await;
+            if epoch > self.propagated.get() {
+                self.wait_for_cores(epoch).await;
+                self.consensus.propagate().await?;
+                self.propagated.set(self.propagated.get().max(epoch));
+            }
+            Ok(())
+        };
+        self.stopped.run(propagate).await.unwrap_or(Err(ControlError::Unavailable))
     }
 
     /// Applies the primaries' PG reports to the cluster map. Reports from an outdated epoch are
@@ -121,22 +202,13 @@ impl<C: Consensus + 'static> MetadataWriter<C> {
     }
 }
 
-/// Sends each new snapshot to the cores. If several arrive meanwhile, only the latest is sent.
-async fn publish(mut snapshots: watch::Receiver<Arc<Snapshot>>, cores: Cores, reached: watch::Sender<u64>) {
-    loop {
-        let snapshot = snapshots.borrow_and_update().clone();
-        cores.publish(&snapshot).await;
-        reached.send_replace(snapshot.epoch);
-        if snapshots.changed().await.is_err() {
-            return;
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::pin::pin;
+
+    use stria_base::CoreId;
     use stria_datadir::open_meta;
-    use stria_gateway::context::cores::CoreMessage;
+    use stria_gateway::context::shards::Shards;
     use stria_meta::{MetaError, SingleNode};
 
     use super::*;
@@ -148,14 +220,29 @@ mod tests {
 
     async fn check_responses_wait() {
         let folder = tempfile::tempdir().expect("a folder");
-        let node = SingleNode::start(open_meta(folder.path()).expect("opens")).expect("a thread");
-        let (core, messages) = stria_runtime::inbox(4);
-        let changes = MetadataWriter::start(node, Cores::new(vec![core]), MetadataLease::new(None));
-        tokio::task::yield_now().await;
-        let Some(CoreMessage::Snapshot(_, taken)) = messages.try_recv() else {
-            panic!("the core must get the current snapshot")
+        let consensus = SingleNode::start(open_meta(folder.path()).expect("opens")).expect("a thread");
+        let publisher = Rc::new(SnapshotPublisher::new(Cores::new(Vec::new()), 0));
+        let (inbox, shard_tasks) = stria_runtime::inbox(4);
+        let shards = Shards {
+            cores: Cores::new(vec![inbox]),
+            node: Default::default(),
+            placement: [CoreId(0)].into(),
         };
-        taken.send(()).expect("the snapshot is waited for");
+        let node = RunningNode {
+            drive: None,
+            shards,
+            cluster: None,
+            metadata_process: None,
+            file_systems: Arc::default(),
+            is_database_lost: Arc::default(),
+            scrub_metadata: Arc::default(),
+        };
+        let writer =
+            MetadataWriter::start(node, Rc::new(ControlPlane::Single(consensus)), publisher.clone(), || {});
+        tokio::task::yield_now().await;
+        // A shard's task counts as finished once it is dropped.
+        drop(shard_tasks.try_recv().expect("the shard gets the current snapshot"));
+
         let create = Command::CreateBucket {
             name: "a".into(),
             owner: "o".into(),
@@ -165,18 +252,24 @@ mod tests {
             creator: None,
             now_ms: 5,
         };
-        let mut made = Box::pin(changes.commit(create.clone()));
-        let mut refused = Box::pin(changes.commit(create));
-        let soon = async {
-            tokio::select! { biased; _ = &mut made => {}, _ = &mut refused => {} }
+        let (mut made, mut refused) = (pin!(writer.commit(create.clone())), pin!(writer.commit(create)));
+        let mut has_response = async || {
+            let first = async {
+                tokio::select! { biased; _ = &mut made => {}, _ = &mut refused => {} }
+            };
+            timeout(Duration::from_millis(200), first).await.is_ok()
         };
-        let early = tokio::time::timeout(Duration::from_millis(200), soon).await;
-        assert!(early.is_err(), "the core does not know the bucket yet");
-        let Some(CoreMessage::Snapshot(snapshot, taken)) = messages.try_recv() else {
-            panic!("the core gets the snapshot")
+        let cores_are_busy = publisher.epoch.lock().await;
+        assert!(!has_response().await, "the cores do not know the bucket yet");
+        drop(cores_are_busy);
+        let install = loop {
+            assert!(!has_response().await, "the shard does not know the bucket yet");
+            if let Some(task) = shard_tasks.try_recv() {
+                break task;
+            }
         };
-        taken.send(()).expect("the snapshot is waited for");
-        assert!(Arc::ptr_eq(&made.await.expect("the name is free"), &snapshot));
+        drop(install);
+        assert_eq!(made.await.expect("the name is free").epoch, *publisher.epoch.lock().await);
         assert!(matches!(refused.await, Err(ControlError::Refused(MetaError::BucketExists { .. }))));
     }
 }

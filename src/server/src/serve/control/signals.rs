@@ -3,10 +3,8 @@
 use stria_gateway::telemetry::{logs, logs::Writers, process};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::serve::supervisor_link::{NodeCommand, SupervisorCommands};
-
 /// Receives SIGTERM, SIGINT and SIGHUP.
-pub(crate) struct StopSignals {
+pub struct StopSignals {
     terminate: Signal,
     interrupt: Signal,
     hangup: Signal,
@@ -39,29 +37,6 @@ impl StopSignals {
             _ = self.terminate.recv() => {}
             _ = self.interrupt.recv() => {}
             () = terminal_closed => {}
-        }
-    }
-}
-
-/// The source of the requests to stop: signals, or the commands of the drive supervisor.
-pub(super) struct StopRequests {
-    pub signals: StopSignals,
-    pub supervisor: Option<SupervisorCommands>,
-}
-
-impl StopRequests {
-    /// Waits for the next request. A supervised node ignores stop signals, because a service
-    /// manager may send one to all processes, and the supervisor then stops the nodes in order.
-    pub(super) async fn recv(&mut self) -> NodeCommand {
-        let Some(supervisor) = &self.supervisor else {
-            self.signals.recv().await;
-            return NodeCommand::Stop;
-        };
-        loop {
-            tokio::select! {
-                command = supervisor.recv() => return command,
-                () = self.signals.recv() => tracing::info!("ignoring a stop signal; send it to the supervisor"),
-            }
         }
     }
 }

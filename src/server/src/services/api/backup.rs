@@ -97,7 +97,7 @@ pub(super) async fn run(
             let Ok([Message::Scan(cursor)]) = <[_; 1]>::try_from(read_messages(request, body).await?) else {
                 return Err(malformed());
             };
-            Message::Page(state.router.call(pg, ScanRows { pg, cursor }).await?).append_to(&mut response);
+            Message::Page(state.gateway.call(pg, ScanRows { pg, cursor }).await?).append_to(&mut response);
             Ok(request.to.bytes(200, Some("application/octet-stream"), response.into(), |_| {}))
         }
         (Method::Post, ["objects", pg]) => send_objects(request, parse_pg(state, pg)?, body).await,
@@ -163,9 +163,9 @@ impl WantedObject {
     async fn look_up(&self, state: &CoreState) -> Result<Option<PinnedObject>, EngineError> {
         let (pg, lookup) =
             (self.locator.pg, Lookup { locator: self.locator.clone(), version: self.version, body: true });
-        let object = match state.router.call(pg, lookup).await {
+        let object = match state.gateway.call(pg, lookup).await {
             Ok(found) => {
-                let _pin = PinGuard::for_lookup(&state.router, pg, &found);
+                let _pin = PinGuard::for_lookup(&state.gateway, pg, &found);
                 let Found { meta, body, .. } = found;
                 PinnedObject { meta, body, _pin }
             }
@@ -243,7 +243,7 @@ impl ObjectSender<'_> {
         for number in parts.numbers() {
             let find = FindPart { locator: locator.clone(), id: parts.id, number };
             let (part, row) =
-                (self.state.router.call(*pg, find).await?, keys::part(*bucket, parts.id, number));
+                (self.state.gateway.call(*pg, find).await?, keys::part(*bucket, parts.id, number));
             self.send_row(*pg, (row.clone(), &part.meta), part.body, vec![row]).await?;
         }
         Ok(())
@@ -257,11 +257,11 @@ impl ObjectSender<'_> {
         body: FoundBody,
         rows: Vec<Box<[u8]>>,
     ) -> Result<(), Failure> {
-        let (router, row) =
-            (&self.state.router, ScannedRow { key, meta: codec::encode(meta), body_bytes: 0 });
+        let (gateway, row) =
+            (&self.state.gateway, ScannedRow { key, meta: codec::encode(meta), body_bytes: 0 });
         let source = match body {
-            FoundBody::Extents(body) => BodySource::new(router, body, pg, || rows),
-            FoundBody::Coded(body, set) => BodySource::coded(router, body, pg, *set),
+            FoundBody::Extents(body) => BodySource::new(gateway, body, pg, || rows),
+            FoundBody::Coded(body, set) => BodySource::coded(gateway, body, pg, *set),
             FoundBody::Bytes(bytes) if !bytes.is_empty() => {
                 Message::Row(ScannedRow { body_bytes: bytes.len() as u64, ..row })
                     .append_to(&mut self.frames);

@@ -23,7 +23,7 @@ use stria_meta::{
 use stria_s3::{ErrorCode, S3Error};
 
 use super::{SETTINGS_BYTES_MAX, no_such_route, read_json};
-use crate::services::sites::{POLL_NS, PollResponse, site_clock_ms};
+use crate::services::sites::{POLL_NS, PollResponse};
 
 /// The time for which a primary tries to drain its queues before it gives up a handover.
 const DRAIN_MS_MAX: u64 = 25_000;
@@ -87,7 +87,7 @@ async fn poll(
     let oldest_ms = backlog(&state.all_queues().await?, site.name).and_then(|stats| stats.oldest_ms);
     Ok(PollResponse {
         position: link.position(),
-        time_ms: site_clock_ms(state),
+        time_ms: state.site_clock_ms(),
         held_us: (state.env.mono_ns() - begun_ns) / 1000,
         behind_ms: oldest_ms.map_or(0, |oldest_ms| state.now_ms().saturating_sub(oldest_ms)),
     })

@@ -102,7 +102,7 @@ fn describe_failed(FailedJob { job, error }: FailedJob) -> Value {
 
 /// Lists (GET), retries (POST) or purges (DELETE) the failed jobs of a bucket for one destination.
 pub(super) async fn failed(request: &Request<'_>, bucket: &str, name: &str) -> Result<Value, Failure> {
-    let (router, pgs) = (&request.state.router, (0..request.state.shared.pg_count).map(PgId));
+    let (gateway, pgs) = (&request.state.gateway, (0..request.state.shared.pg_count).map(PgId));
     let mut queues = visible_queues(request).await?;
     queues.retain(|(stats, remote)| stats.bucket == bucket && remote == name);
     if queues.is_empty() {
@@ -121,7 +121,7 @@ pub(super) async fn failed(request: &Request<'_>, bucket: &str, name: &str) -> R
             Method::Delete => QueueAction::PurgeFailed,
             _ => {
                 listed.extend(
-                    router
+                    gateway
                         .call_each(pgs.clone(), |pgs| ListFailedJobs { pgs, queue, limit: LISTED_MAX })
                         .await?
                         .concat(),
@@ -133,7 +133,7 @@ pub(super) async fn failed(request: &Request<'_>, bucket: &str, name: &str) -> R
         // Retried jobs may fail again meanwhile, so each PG gets no more turns than it can need.
         for pg in pgs.clone() {
             for _ in 0..failed.div_ceil(stria_engine::outbox::PAGE_JOBS as u64) {
-                let taken = router.call(pg, MaintainQueue { pg, queue, action: action.clone() }).await?;
+                let taken = gateway.call(pg, MaintainQueue { pg, queue, action: action.clone() }).await?;
                 count += taken;
                 if taken < stria_engine::outbox::PAGE_JOBS {
                     break;

@@ -121,7 +121,7 @@ pub(super) async fn put(
         Manifest::Tombstone(..) if origin == Origin::Rule => return Err(ErrorCode::AccessDenied.into()),
         Manifest::Tombstone(version, tombstone) => {
             let locator = receiver.locator;
-            state.router.call(locator.pg, DeleteReplica { locator, version, tombstone }).await?;
+            state.gateway.call(locator.pg, DeleteReplica { locator, version, tombstone }).await?;
         }
         Manifest::Import(_) if origin == Origin::Site => return Err(ErrorCode::AccessDenied.into()),
         Manifest::Import(_) if length > IMPORT_MANIFEST_BYTES_MAX => {

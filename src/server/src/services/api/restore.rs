@@ -132,7 +132,7 @@ async fn receive_rows(
     let commit = async |rows: Vec<RestoredRow>| {
         check_running(request, backup)?;
         if !rows.is_empty() {
-            request.state.router.call(pg, RestoreRows { pg, rows }).await?;
+            request.state.gateway.call(pg, RestoreRows { pg, rows }).await?;
         }
         Ok::<(), Failure>(())
     };

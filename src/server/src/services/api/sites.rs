@@ -313,7 +313,7 @@ async fn place(request: &Request<'_>, bucket: &str, settings: PlacementSettings)
 pub(super) async fn conflicts(request: &Request<'_>, bucket: &str) -> Result<Value, Failure> {
     let (state, bucket) = (request.state, authorized_bucket(request, bucket, Op::ListObjectVersions)?);
     let list = |pgs| ListConflicts { bucket: bucket.bucket_id(), pgs, limit: CONFLICTS_MAX };
-    let mut all = state.router.call_each(state.pgs_of(&bucket), list).await?.concat();
+    let mut all = state.gateway.call_each(state.pgs_of(&bucket), list).await?.concat();
     all.sort_by_key(|conflict| std::cmp::Reverse(conflict.winner));
     let version = |id: VersionId| json!({ "version_id": print_version(Version { id, is_null: false }), "site": id.site().to_string() });
     let conflicts = all.iter().take(CONFLICTS_MAX).map(|conflict| {

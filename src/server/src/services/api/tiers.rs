@@ -153,7 +153,7 @@ async fn remove(request: &Request<'_>, class: StorageClass) -> Result<(), Failur
 /// The usage of each class that has segments, summed over the cluster.
 async fn usage(state: &CoreState) -> Result<BTreeMap<StorageClass, TierUsage>, Failure> {
     let parts =
-        state.router.call_each((0..state.shared.pg_count).map(PgId), |pgs| SumSegments { pgs }).await?;
+        state.gateway.call_each((0..state.shared.pg_count).map(PgId), |pgs| SumSegments { pgs }).await?;
     let mut sums = BTreeMap::<_, TierUsage>::new();
     parts.into_iter().flatten().for_each(|(class, usage)| *sums.entry(class).or_default() += usage);
     Ok(sums)

@@ -88,7 +88,7 @@ pub(super) async fn send(
         state.bucket(&delivery.job.bucket).filter(|bucket| bucket.bucket_id() == delivery.queue.bucket);
     let source = source.ok_or_else(|| JobError::unavailable("the source bucket is unknown"))?;
     let locator = ObjectLocator { pg: delivery.pg, bucket: source.bucket_id(), key: task.key.clone() };
-    let rules = state.router.engine().outbox().rules(locator.bucket);
+    let rules = state.outbox_rules(locator.bucket);
     let transfer = &Transfer { courier, delivery, task, source, rules, locator };
     let version = state.router.engine().version_state(&transfer.locator, task.version).await?;
     let is_check = matches!(delivery.job.task, Task::Verify(_));

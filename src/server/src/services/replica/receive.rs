@@ -69,7 +69,7 @@ impl Receiver<'_> {
         let mut meta = meta.clone();
         for _ in 0..MERGE_ATTEMPTS_MAX {
             let merge = MergeReplica { locator: self.locator.clone(), meta: meta.clone(), approval };
-            let before = match self.state.router.call(self.locator.pg, merge).await {
+            let before = match self.state.gateway.call(self.locator.pg, merge).await {
                 Ok(MergeOutcome::Merged) => return Ok(true),
                 Ok(MergeOutcome::NeedsApproval(before)) => before,
                 Err(EngineError::NoSuchVersion) => return Ok(false),
@@ -116,7 +116,7 @@ impl Receiver<'_> {
             Origin::Rule | Origin::Site => sender.check_new_replica(version)?,
         }
         // A date in the future would exempt the version from lifecycle rules.
-        let clock_ms = self.state.router.engine().outbox().site_clock_ms(now_ms);
+        let clock_ms = self.state.site_clock_ms();
         let ahead_ms = meta.modified_ms.saturating_sub(clock_ms);
         if ahead_ms > HLC_SKEW_MS_MAX {
             return Err(EngineError::ClockSkew { ahead_ms }.into());
@@ -168,8 +168,9 @@ impl Receiver<'_> {
             let arrival = Arrival { time_ms: self.state.now_ms(), sender: sender.id() };
             meta.replication.get_or_insert_default().arrival = Some(arrival);
         }
-        let (locator, reservation) = (self.locator.clone(), room.as_ref().map(QuotaReservation::id));
-        self.state.router.call(locator.pg, PutReplica { locator, meta, body, upload, reservation }).await?;
+        let (locator, reservation) =
+            (self.locator.clone(), room.as_ref().map(QuotaReservation::id).transpose()?);
+        self.state.gateway.call(locator.pg, PutReplica { locator, meta, body, upload, reservation }).await?;
         QuotaReservation::spent(room);
         Ok(())
     }
@@ -182,7 +183,7 @@ impl Receiver<'_> {
         encryption: Option<&(Method, Kek)>,
         feed: &mut impl BodyFeed,
     ) -> Result<Result<(), EngineError>, Failure> {
-        let (router, locator, pg) = (&self.state.router, &self.locator, self.locator.pg);
+        let (gateway, locator, pg) = (&self.state.gateway, &self.locator, self.locator.pg);
         encryption
             .iter()
             .for_each(|(method, kek)| meta.seal = BodyEncryption::new(method.clone(), kek).seal.encode());
@@ -191,20 +192,20 @@ impl Receiver<'_> {
             random: self.state.env.random(),
             meta: ObjectMeta::of_replica_upload(),
         };
-        let upload = UploadLocator { locator: locator.clone(), id: router.call(pg, create).await? };
+        let upload = UploadLocator { locator: locator.clone(), id: gateway.call(pg, create).await? };
         let stored = async {
             for (number, mut part) in parts {
                 let (body, room) =
                     write_body(self.state, (locator, true), &mut part, encryption, feed).await?;
                 feed.fill_in(&mut part);
-                let reservation = room.as_ref().map(QuotaReservation::id);
-                router
+                let reservation = room.as_ref().map(QuotaReservation::id).transpose()?;
+                gateway
                     .call(pg, PutPart { upload: upload.clone(), number, meta: part, body, reservation })
                     .await?;
                 QuotaReservation::spent(room);
             }
             feed.fill_in(&mut meta);
-            let listed = router
+            let listed = gateway
                 .call(pg, ListParts { upload: upload.clone(), after: 0, parts_max: usize::MAX })
                 .await?
                 .parts;
@@ -225,7 +226,7 @@ impl Receiver<'_> {
         };
         let stored = stored.await;
         if !matches!(stored, Ok(Ok(()))) {
-            drop(router.call(pg, AbortUpload { upload }).await);
+            drop(gateway.call(pg, AbortUpload { upload }).await);
         }
         stored
     }

@@ -90,7 +90,7 @@ impl GarbageCollector<'_> {
         loop {
             let after = segments.last().map_or(SegmentKey::first_of(self.bucket_id), |(key, _)| *key);
             let mut page =
-                self.state.router.call(pg, ListSegments { pg, after, limit: PAGE_SEGMENTS }).await?;
+                self.state.gateway.call(pg, ListSegments { pg, after, limit: PAGE_SEGMENTS }).await?;
             page.retain(|(key, _)| key.bucket == self.bucket_id);
             segments.extend(&page);
             if page.len() < PAGE_SEGMENTS {
@@ -113,7 +113,7 @@ impl GarbageCollector<'_> {
     pub(super) async fn sweep(&self, marked: MarkedSegment) -> Result<bool, TierError> {
         let (state, pg, MarkedSegment { key, row, live }) = (self.state, self.pg, &marked);
         let update = async |expected, new| {
-            state.router.call(pg, UpdateSegment { pg, key: *key, expected: Some(expected), new }).await
+            state.gateway.call(pg, UpdateSegment { pg, key: *key, expected: Some(expected), new }).await
         };
         let tier = writable_tier(state, row.class);
         // A row of a removed tier is left by a crash, before anything was uploaded.

@@ -23,7 +23,7 @@ use stria_engine::{
     tier::{ListSegments, PassOutcome, PassRequest, RunTierPass, SegmentKey},
 };
 use stria_env::Env;
-use stria_gateway::context::CoreState;
+use stria_gateway::context::{CoreState, ShardState};
 use stria_jobs::{Job, JobError, Priority, Schedule};
 use stria_meta::{Bucket, services::Tier};
 use stria_remote::RemoteError;
@@ -73,7 +73,7 @@ fn writable_tier(state: &CoreState, class: StorageClass) -> Option<Arc<Tier>> {
 
 /// Makes the passes of one core.
 pub(super) struct TierJob {
-    state: Rc<CoreState>,
+    state: Rc<ShardState>,
     throttle: Throttle,
     schedule: TierSchedule,
     /// The tiers for which `schedule` is valid.
@@ -81,7 +81,7 @@ pub(super) struct TierJob {
 }
 
 impl TierJob {
-    pub(super) fn new(state: Rc<CoreState>, throttle: Throttle, schedule: TierSchedule) -> Self {
+    pub(super) fn new(state: Rc<ShardState>, throttle: Throttle, schedule: TierSchedule) -> Self {
         Self { state, throttle, schedule, tiers: BTreeMap::new() }
     }
 
@@ -220,7 +220,7 @@ pub(super) async fn run_now(state: &CoreState, bucket: &Bucket) -> Result<PassOu
         Vec::from_iter(state.pgs_of(bucket).map(|pg| PassRequest { pg, bucket: bucket.bucket_id(), token }));
     while !waiting.is_empty() {
         for request in std::mem::take(&mut waiting) {
-            let Some(outcome) = state.router.call(request.pg, RunTierPass(request)).await? else {
+            let Some(outcome) = state.gateway.call(request.pg, RunTierPass(request)).await? else {
                 waiting.push(request);
                 continue;
             };

@@ -21,7 +21,7 @@ use stria_engine::{
     tier::{BodyMove, BodyRow, MoveBody, PassOutcome, SegmentId},
 };
 use stria_env::Env;
-use stria_gateway::context::CoreState;
+use stria_gateway::context::{CoreState, ShardState};
 use stria_meta::Bucket;
 
 use super::{
@@ -33,7 +33,7 @@ use super::{
 use crate::services::bodies::OpenVersion;
 
 pub(super) struct TierPass<'a> {
-    state: &'a Rc<CoreState>,
+    state: &'a Rc<ShardState>,
     pg: PgId,
     bucket_id: BucketId,
     /// `None` if the bucket was deleted, or this node does not know it.
@@ -50,7 +50,7 @@ pub(super) struct TierPass<'a> {
 
 impl<'a> TierPass<'a> {
     pub(super) fn new(
-        state: &'a Rc<CoreState>,
+        state: &'a Rc<ShardState>,
         (pg, bucket_id): (PgId, BucketId),
         buckets: &BucketsById,
         throttle: Throttle,
@@ -183,7 +183,7 @@ impl<'a> TierPass<'a> {
                 body.meta.tier.as_ref().is_some_and(|it| it.restore.is_some() || body.local.is_some());
             if has_leftovers && !is_restored {
                 state
-                    .router
+                    .gateway
                     .call(self.pg, MoveBody { row: self.locate(body), change: BodyMove::Evict })
                     .await?;
             }

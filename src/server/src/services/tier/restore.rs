@@ -66,7 +66,7 @@ async fn restore(
         Err(failure) => return Err(failure),
     };
     let row = RowLocator::of_version(&locator, &version.meta);
-    state.router.call(locator.pg, MoveBody { row, change: BodyMove::EndRestore(until_ms) }).await?;
+    state.gateway.call(locator.pg, MoveBody { row, change: BodyMove::EndRestore(until_ms) }).await?;
     Ok(result)
 }
 
@@ -80,7 +80,7 @@ async fn fetch_bodies(courier: &ServiceCourier, version: &OpenVersion) -> Result
             Some((table, (number, _))) => RowLocator::of_part(locator, table.id, *number),
             None => RowLocator::of_version(locator, meta),
         };
-        state.router.call(locator.pg, MoveBody { row, change: BodyMove::Fetch(expected, body) }).await?;
+        state.gateway.call(locator.pg, MoveBody { row, change: BodyMove::Fetch(expected, body) }).await?;
     }
     Ok(())
 }

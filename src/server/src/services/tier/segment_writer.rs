@@ -90,10 +90,10 @@ impl<'a> SegmentWriter<'a> {
             live: SegmentUsage::default(),
             state: SegmentState::Open,
         };
-        state.router.call(pg, UpdateSegment { pg, key, expected: None, new: Some(row) }).await?;
+        state.gateway.call(pg, UpdateSegment { pg, key, expected: None, new: Some(row) }).await?;
         // A removal closes the tier before it looks for rows. Either it sees ours, or we see that.
         let Some(tier) = writable_tier(state, class).filter(|tier| tier.closed_by.is_none()) else {
-            state.router.call(pg, UpdateSegment { pg, key, expected: Some(row), new: None }).await?;
+            state.gateway.call(pg, UpdateSegment { pg, key, expected: Some(row), new: None }).await?;
             return Err(TierError::Remote(class, local_error("it has been paused or removed")));
         };
         let client = TierClient::new(state, tier).await.map_err(|error| TierError::Remote(class, error))?;
@@ -202,15 +202,15 @@ impl<'a> SegmentWriter<'a> {
 
     /// Ends the upload, commits the pointers, and counts them in `outcome`.
     pub(super) async fn finish(mut self, outcome: &mut PassOutcome) -> Result<(), TierError> {
-        let (router, pg, key, expected) = (&self.state.router, self.pg, self.key, Some(self.row));
+        let (gateway, pg, key, expected) = (&self.state.gateway, self.pg, self.key, Some(self.row));
         if self.stored_bytes == 0 {
-            return Ok(router.call(pg, UpdateSegment { pg, key, expected, new: None }).await?);
+            return Ok(gateway.call(pg, UpdateSegment { pg, key, expected, new: None }).await?);
         }
         self.finish_upload().await.map_err(|error| TierError::Remote(self.row.class, error))?;
         let new = Some(Segment { stored_bytes: self.stored_bytes, ..self.row });
-        router.call(pg, UpdateSegment { pg, key, expected, new }).await?;
+        gateway.call(pg, UpdateSegment { pg, key, expected, new }).await?;
         let commit = |(source, pointer): &(SourceBody, TierPointer)| {
-            router.call(
+            gateway.call(
                 pg,
                 MoveBody {
                     row: source.row.clone(),

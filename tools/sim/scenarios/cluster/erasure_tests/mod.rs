@@ -77,7 +77,8 @@ async fn put_coded(nodes: &SimCluster) -> (LayoutLocator, FragmentSet) {
 
 /// Streams a body of zeros for [`KEY`], without sealing it.
 async fn stream(router: &Router<SimEnv>) -> BodySink<SimEnv> {
-    let mut sink = BodySink::for_object(router, &locator(KEY), Some(BYTES), FragmentsRequired::Quorum).await;
+    let mut sink =
+        BodySink::for_object(&router.gateway(), &locator(KEY), Some(BYTES), FragmentsRequired::Quorum).await;
     let mut buffer = router.env().buf(BYTES as usize).expect("none is refused");
     buffer.fill(0);
     sink.push(buffer).await.expect("the holders are up");
@@ -225,12 +226,12 @@ fn a_read_outlives_the_deletion_of_its_object_and_the_move_of_all_fragments() {
             .call(PG, Lookup { locator: locator(KEY), version: VersionSelector::Current, body: true })
             .await
             .expect("found");
-        let pin = PinGuard::for_lookup(&gateway, PG, &found);
+        let pin = PinGuard::for_lookup(&gateway.gateway(), PG, &found);
         let FoundBody::Coded(body, set) = found.body else { panic!("the body is coded") };
         delete(&gateway, KEY).await.expect("all are up");
         sleep(&nodes, 10 * SECOND_NS).await;
         let outdated = slots(&set, &[(0, 1, 1), (1, 2, 2), (2, 3, 3), (3, 4, 4)]);
-        BodySource::coded(&gateway, body, PG, outdated)
+        BodySource::coded(&gateway.gateway(), body, PG, outdated)
             .read_range(0, BYTES)
             .await
             .expect("the layout is reloaded");

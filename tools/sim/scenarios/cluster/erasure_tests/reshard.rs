@@ -35,11 +35,11 @@ async fn write(router: &Router<SimEnv>, locator: ObjectLocator, key: u64) -> Res
 async fn read(router: &Router<SimEnv>, locator: ObjectLocator) -> Result<Bytes, EngineError> {
     let pg = locator.pg;
     let found = router.call(pg, Lookup { locator, version: VersionSelector::Current, body: true }).await?;
-    let _pin = PinGuard::for_lookup(router, pg, &found);
+    let _pin = PinGuard::for_lookup(&router.gateway(), pg, &found);
     let source = match found.body {
         FoundBody::Bytes(bytes) => return Ok(bytes),
-        FoundBody::Extents(body) => BodySource::new(router, body, pg, Vec::new),
-        FoundBody::Coded(body, set) => BodySource::coded(router, body, pg, *set),
+        FoundBody::Extents(body) => BodySource::new(&router.gateway(), body, pg, Vec::new),
+        FoundBody::Coded(body, set) => BodySource::coded(&router.gateway(), body, pg, *set),
         other => panic!("{other:?}"),
     };
     source.read_range(0, source.bytes()).await
@@ -108,7 +108,7 @@ fn resharding_survives_crashes_and_leaves_one_copy_of_each_object() {
             }
             audit(&nodes);
             wait_until_consistent(&nodes).await;
-            let usage = router.bucket_usage(vec![BUCKET]).await.expect("all are up");
+            let usage = router.gateway().bucket_usage(vec![BUCKET]).await.expect("all are up");
             assert_eq!((usage[0].objects, usage[0].body_bytes), (OBJECTS, (0..OBJECTS).map(size).sum()));
         });
     }

@@ -1,0 +1,102 @@
+//! The addresses that a host dials, and what it learns about its own.
+//!
+//! A host dials the seeds, the nodes in the cluster maps of its nodes and of their peers, hosts
+//! that have connected to it, and discovered addresses.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, SocketAddr, UdpSocket},
+    sync::Arc,
+};
+
+use stria_placement::{Node, NodeId, NodeState};
+use stria_supervisor::HostTable;
+
+use crate::{
+    heartbeats::NodeTable,
+    port::{AttachedNodes, Host},
+};
+
+/// The addresses that the `peers` thread has learned.
+#[derive(Default)]
+pub(crate) struct AddressBook {
+    /// The part that the attached nodes see.
+    pub hosts: Arc<HostTable>,
+    /// The advertised addresses of the nodes that have connected to this host.
+    pub inbound_peers: BTreeMap<NodeId, String>,
+    /// This host's own address, inferred from the local end of a connection to a cluster member.
+    pub inferred_address: Option<String>,
+}
+
+impl AddressBook {
+    /// Returns all addresses to which `host` should have a connection.
+    pub fn addresses_to_dial(&self, host: &Host, attached: &AttachedNodes) -> BTreeSet<String> {
+        let maps: Vec<_> = attached.values().map(|node| node.local.cluster_map()).collect();
+        // Also dial the nodes in the peers' cluster maps, because the leader may not be a seed.
+        let mut tables: BTreeMap<_, NodeTable> = BTreeMap::new();
+        for node in attached.values() {
+            node.connections.with_table(|table| {
+                let of_peers = table.peers.values().map(|peer| &peer.heartbeat.nodes);
+                tables.extend(of_peers.map(|nodes| (Arc::as_ptr(nodes), nodes.clone())));
+            });
+        }
+        let local_address = host.local_address().to_string();
+        let is_elsewhere = |(id, node): &(&NodeId, &Node)| {
+            node.state != NodeState::Removed && !attached.contains_key(id) && node.address != local_address
+        };
+        let nodes = maps.iter().flat_map(|map| &map.nodes).chain(tables.values().flat_map(|table| &**table));
+        let members = nodes.filter(is_elsewhere).map(|(_, node)| &node.address);
+        let is_removed = |id| {
+            maps.iter().any(|map| map.nodes.get(id).is_some_and(|node| node.state == NodeState::Removed))
+        };
+        let inbound =
+            self.inbound_peers.iter().filter(|(id, _)| !is_removed(*id)).map(|(_, address)| address);
+        // A host that joined with a token is not among its own seeds, so it learns whether its
+        // inferred address is correct by dialing that address.
+        let own = self.inferred_address.iter().filter(|_| self.hosts.own_seed.is_none());
+        let known = host.options.seeds.iter().chain(members).chain(inbound);
+        let distinct: BTreeSet<&String> = known.chain(self.hosts.discovered.keys()).chain(own).collect();
+        distinct.into_iter().cloned().collect()
+    }
+}
+
+/// Infers the address at which peers can reach a host that listens on `listen` and uses `local_ip`
+/// to connect to them. Returns `None` if it listens only on loopback and the peer is remote.
+pub(crate) fn infer_own_address(listen: SocketAddr, local_ip: IpAddr) -> Option<String> {
+    let address =
+        if listen.ip().is_unspecified() { SocketAddr::new(local_ip, listen.port()) } else { listen };
+    (local_ip.is_loopback() || !address.ip().is_loopback()).then(|| address.to_string())
+}
+
+/// Returns the address at which other machines probably reach a host that listens on `listen`. For
+/// the unspecified address, that is the source address of the default route, if there is one.
+pub(crate) fn guess_own_address(listen: SocketAddr) -> Option<String> {
+    // These addresses are reserved for documentation. Connecting a UDP socket sends nothing.
+    let remote = [IpAddr::from([192, 0, 2, 1]), IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, 1])];
+    let source_for = |remote| {
+        let socket = UdpSocket::bind((listen.ip(), 0)).ok()?;
+        socket.connect((remote, listen.port())).ok()?;
+        Some(socket.local_addr().ok()?.ip().to_canonical())
+    };
+    let source = match listen.ip() {
+        ip if ip.is_unspecified() => remote.into_iter().find_map(source_for)?,
+        ip => ip,
+    };
+    infer_own_address(listen, source).filter(|_| !source.is_loopback())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_host_infers_its_own_address_from_an_outbound_connection() {
+        let infer = |listen: &str, local: &str| {
+            infer_own_address(listen.parse().expect("an address"), local.parse().expect("an address"))
+        };
+        assert_eq!(infer("0.0.0.0:7000", "10.0.0.4").as_deref(), Some("10.0.0.4:7000"));
+        assert_eq!(infer("10.0.0.5:7000", "10.0.0.4").as_deref(), Some("10.0.0.5:7000"));
+        assert_eq!(infer("127.0.0.1:7000", "10.0.0.4"), None, "remote peers cannot reach a loopback address");
+        assert_eq!(infer("127.0.0.1:7004", "127.0.0.1").as_deref(), Some("127.0.0.1:7004"));
+    }
+}

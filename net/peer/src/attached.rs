@@ -1,0 +1,369 @@
+//! A node that is attached to its host's port, and its view of the other nodes.
+//!
+//! Connections belong to hosts, but admission is decided for each pair of nodes: a node records a
+//! peer's heartbeat, sends it requests and serves its requests only while that peer passes
+//! [`check_peer`]. A drive of another cluster therefore cuts off neither its siblings nor its host.
+//!
+//! A request to a sibling is a function call on the caller's thread.
+
+use std::{collections::BTreeMap, pin::Pin, sync::Arc};
+
+use stria_base::{PgId, Secret};
+use stria_placement::{ClusterMap, NodeId, NodeState};
+use stria_supervisor::{
+    Heartbeat, HostTable, Peer, PeerTable, RaftStatus, TransportError, disaster::admits_generation,
+    reachable_peers,
+};
+use tokio::{sync::watch, task::spawn_local};
+
+use crate::{
+    AttachError, Cancellation, MessageKind,
+    clock::mono_now,
+    connections::ConnectionHandle,
+    error::PeerError,
+    frames::Envelope,
+    join::JoinBundle,
+    port::{AttachedNodes, Host},
+};
+
+/// The response of a [`LocalNode`] to a request; `None` declines the request.
+pub type PendingResponse<'a> = Pin<Box<dyn Future<Output = Option<Vec<u8>>> + Send + 'a>>;
+
+/// The parts of a node that the port needs. The methods run on the `peers` thread and on the
+/// threads of siblings, and must not block. The futures may stay pending while a drive hangs.
+pub trait LocalNode: Send + Sync + 'static {
+    /// Returns a heartbeat with the node's state: incarnation, store, Raft status and statistics.
+    /// This crate fills in the identity, version, clock, connection and cluster map fields.
+    fn heartbeat(&self) -> Heartbeat;
+
+    /// Returns the latest cluster map.
+    fn cluster_map(&self) -> Arc<ClusterMap>;
+
+    /// Returns the Raft membership and leader.
+    fn raft_status(&self) -> RaftStatus;
+
+    /// Handles a peer's Raft request, unless this node cannot or may not respond.
+    fn handle_raft_request(&self, request: Vec<u8>) -> PendingResponse<'_>;
+
+    /// Returns the encoded status of the local replica of `pg`, if it is available.
+    fn replica_status(&self, pg: PgId) -> PendingResponse<'_>;
+}
+
+/// The way by which requests reach a peer.
+#[derive(Clone)]
+pub(crate) enum Route {
+    Sibling(Arc<AttachedNode>),
+    Remote(ConnectionHandle),
+}
+
+/// One node's knowledge of its peers.
+#[derive(Default)]
+struct PeerView {
+    /// Readers take a reference, so that they do not hold the lock.
+    table: Arc<PeerTable>,
+    /// The routes to the peers that were admitted in the latest heartbeat of their host.
+    routes: BTreeMap<NodeId, Route>,
+}
+
+impl PeerView {
+    /// Makes a peer unreachable without waiting for the heartbeat timeout.
+    fn withdraw(&mut self, node: NodeId) {
+        self.routes.remove(&node);
+        if let Some(peer) = Arc::make_mut(&mut self.table).peers.get_mut(&node) {
+            peer.is_withdrawn = true;
+        }
+    }
+
+    /// Rejects a second process with the same node id. The peer table has one entry per id, and the
+    /// heartbeat that it would lose might show that this node must not join.
+    fn check_unique(&self, node: NodeId, route: &Route, attached: &AttachedNodes) -> Result<(), PeerError> {
+        let Route::Remote(connection) = route else { return Ok(()) };
+        if attached.contains_key(&node) {
+            return Err(PeerError::SameNodeId(node));
+        }
+        match self.routes.get(&node) {
+            Some(Route::Remote(other)) if other.is_open() && other.address != connection.address => {
+                Err(PeerError::DuplicateNodeId { node, other_address: other.address.to_string() })
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// One node's handle to its peers, on its own host and on others. Clones share their state, and
+/// work on any thread.
+#[derive(Clone)]
+pub struct PeerConnections {
+    host: Arc<Host>,
+    node: NodeId,
+    view: watch::Sender<PeerView>,
+    detached: Cancellation,
+}
+
+impl PeerConnections {
+    pub(crate) fn new(host: Arc<Host>, node: NodeId) -> Self {
+        Self { host, node, view: watch::Sender::default(), detached: Cancellation::default() }
+    }
+
+    /// Attaches the node to the port. `bundle` is what it hands to joining nodes.
+    ///
+    /// # Errors
+    /// See [`AttachError`].
+    ///
+    /// # Panics
+    /// If this handle has been detached. Each incarnation needs a new one.
+    pub fn attach(
+        &self,
+        local: impl LocalNode,
+        secret: &Secret,
+        bundle: JoinBundle,
+    ) -> Result<Attachment, AttachError> {
+        assert!(!self.detached.is_cancelled(), "a handle is attached only once");
+        let (node, host) = (self.node, self.host.options.host);
+        if !node.belongs_to(host) {
+            return Err(AttachError::ForeignNode { node, host });
+        }
+        self.host.identity(secret)?;
+        let attached = Arc::new(AttachedNode { connections: self.clone(), local: Box::new(local), bundle });
+        let is_added = self.host.attached.send_if_modified(|nodes| {
+            !nodes.contains_key(&node) && Arc::make_mut(nodes).insert(node, attached).is_none()
+        });
+        if !is_added {
+            return Err(AttachError::AlreadyAttached(node));
+        }
+        self.host.moved_nodes.send_if_modified(|moved| moved.remove(&node));
+        Ok(Attachment(self.clone()))
+    }
+
+    /// Sends a request to `node` and waits for the response.
+    ///
+    /// # Errors
+    /// [`TransportError::NotSent`] if there is no route to the node. [`TransportError::NoResponse`]
+    /// if it declines the request or is detached, or the connection breaks.
+    pub async fn call(
+        &self,
+        node: NodeId,
+        kind: MessageKind,
+        body: Vec<u8>,
+    ) -> Result<Vec<u8>, TransportError> {
+        let route = self.view.borrow().routes.get(&node).cloned();
+        match route {
+            Some(Route::Sibling(target)) if target.has_route_to(self.node) => {
+                target.serve(self.node, kind, body).await.ok_or(TransportError::NoResponse)
+            }
+            Some(Route::Remote(connection)) => {
+                connection.call(kind, Envelope { source: self.node, target: node }.seal(body)).await
+            }
+            Some(Route::Sibling(_)) | None => Err(TransportError::NotSent),
+        }
+    }
+
+    /// Returns a copy of the peer table.
+    #[must_use]
+    pub fn table(&self) -> PeerTable {
+        self.with_table(PeerTable::clone)
+    }
+
+    /// Reads the peer table without copying or locking it.
+    pub fn with_table<T>(&self, read: impl FnOnce(&PeerTable) -> T) -> T {
+        let table = self.view.borrow().table.clone();
+        read(&table)
+    }
+
+    /// Whether `node` belongs to this host, whether or not it is attached. A node whose drive was
+    /// moved to another process stops being local with that process's first heartbeat.
+    #[must_use]
+    pub fn is_local(&self, node: NodeId) -> bool {
+        node.belongs_to(self.host.options.host) && !self.host.moved_nodes.borrow().contains(&node)
+    }
+
+    /// Returns the address at which other machines probably reach this host, before any has done
+    /// so. Returns `None` if it listens on loopback, or on all addresses without a default route.
+    #[must_use]
+    pub fn guess_own_address(&self) -> Option<String> {
+        crate::addresses::guess_own_address(self.host.listen)
+    }
+
+    /// Waits for the next tick of the host's timer, which fires every
+    /// [`TICK_INTERVAL`](crate::TICK_INTERVAL).
+    pub async fn next_tick(&self) {
+        self.host.tick.notified().await;
+    }
+}
+
+/// The proof that a node is attached. Dropping it detaches the node.
+pub struct Attachment(PeerConnections);
+
+impl Attachment {
+    /// Runs a task on the `peers` thread until the node is detached. The task must not block.
+    pub fn spawn<F: Future<Output = ()> + 'static>(&self, task: impl FnOnce() -> F + Send + 'static) {
+        let detached = self.0.detached.clone();
+        let spawn = move || drop(spawn_local(async move { detached.run(task()).await }));
+        // The queue is closed only after the port has stopped.
+        let _ = self.0.host.tasks.send(Box::new(spawn));
+    }
+
+    /// Detaches the node without blocking. Its tasks end, requests from and to it fail, and its
+    /// siblings see it as unreachable on return. Other hosts do so after their next heartbeat.
+    pub fn detach(&self) {
+        let PeerConnections { host, node, view, detached } = &self.0;
+        // Set the flag first. The `peers` thread checks it under the lock of each view, and so
+        // cannot restore a route that is withdrawn here.
+        if !detached.cancel() {
+            return;
+        }
+        view.send_modify(|view| {
+            let peers: Vec<NodeId> = view.routes.keys().copied().collect();
+            peers.into_iter().for_each(|peer| view.withdraw(peer));
+        });
+        for sibling in host.nodes().values() {
+            sibling.connections.view.send_modify(|view| view.withdraw(*node));
+        }
+        host.attached.send_modify(|nodes| drop(Arc::make_mut(nodes).remove(node)));
+    }
+}
+
+impl Drop for Attachment {
+    fn drop(&mut self) {
+        self.detach();
+    }
+}
+
+/// The port's side of an attached node.
+pub(crate) struct AttachedNode {
+    pub connections: PeerConnections,
+    pub local: Box<dyn LocalNode>,
+    pub bundle: JoinBundle,
+}
+
+impl AttachedNode {
+    fn is_detached(&self) -> bool {
+        self.connections.detached.is_cancelled()
+    }
+
+    fn has_route_to(&self, node: NodeId) -> bool {
+        self.connections.view.borrow().routes.contains_key(&node)
+    }
+
+    /// Returns the number of peers that this node reaches.
+    pub fn reachable_count(&self) -> usize {
+        self.connections.with_table(|table| reachable_peers(&table.peers, mono_now()).count())
+    }
+
+    /// Whether this node serves requests from the sender of `peer`.
+    pub fn admits(&self, peer: &Heartbeat) -> bool {
+        check_peer(&self.local.cluster_map(), peer).is_ok()
+    }
+
+    /// Handles a request from the admitted node `source`. Returns `None` to decline it, and as soon
+    /// as this node is detached.
+    pub async fn serve(&self, source: NodeId, kind: MessageKind, body: Vec<u8>) -> Option<Vec<u8>> {
+        let state = self.local.cluster_map().nodes.get(&source).map(|node| node.state);
+        // Ignore requests of a removed node, unless it is still the Raft leader and may have to
+        // finish replicating its own removal.
+        if state == Some(NodeState::Removed) && self.local.raft_status().leader != Some(source) {
+            return None;
+        }
+        let response = match kind {
+            MessageKind::Raft => self.local.handle_raft_request(body),
+            MessageKind::ReplicaStatus => {
+                self.local.replica_status(PgId(u16::from_le_bytes(body.try_into().ok()?)))
+            }
+            MessageKind::Heartbeat | MessageKind::Join => return None,
+        };
+        self.connections.detached.run(response).await?
+    }
+
+    /// Replaces the part of the peer table that all nodes of this host share.
+    pub fn set_hosts(&self, hosts: &Arc<HostTable>) {
+        self.connections.view.send_modify(|view| Arc::make_mut(&mut view.table).hosts = hosts.clone());
+    }
+
+    /// Records the heartbeats of all nodes that the process `process_id` runs now. Withdraws those
+    /// that it no longer runs, and those that this node rejects.
+    pub fn record_heartbeats(&self, process_id: u64, responses: &[(Peer, Route)], attached: &AttachedNodes) {
+        let (map, mut rejection) = (self.local.cluster_map(), None);
+        self.warn_of_other_credentials(responses);
+        self.connections.view.send_modify(|view| {
+            if self.is_detached() {
+                return;
+            }
+            let is_of_process = |id: &NodeId| view.table.peers[id].heartbeat.process_id == process_id;
+            let previous: Vec<NodeId> = view.routes.keys().copied().filter(is_of_process).collect();
+            previous.into_iter().for_each(|id| view.withdraw(id));
+            for (peer, route) in responses {
+                let id = peer.heartbeat.node;
+                if matches!(route, Route::Sibling(it) if id == self.connections.node || it.is_detached()) {
+                    continue;
+                }
+                match check_peer(&map, &peer.heartbeat).and_then(|()| view.check_unique(id, route, attached))
+                {
+                    Ok(()) => {
+                        Arc::make_mut(&mut view.table).peers.insert(id, peer.clone());
+                        view.routes.insert(id, route.clone());
+                    }
+                    Err(error) => drop(rejection.get_or_insert(error)),
+                }
+            }
+            // Update the rejection under the same lock, so that bootstrap never sees a host's
+            // admitted nodes without it.
+            let rejections = &mut Arc::make_mut(&mut view.table).rejections;
+            let previous = match &rejection {
+                Some(error) => rejections.insert(process_id, error.to_string()),
+                None => rejections.remove(&process_id),
+            };
+            rejection.take_if(|error| previous == Some(error.to_string()));
+        });
+        let node = self.connections.node;
+        match rejection {
+            // This is the only sign that the two nodes serve different sets of objects.
+            Some(error @ PeerError::DifferentCluster(_)) => {
+                tracing::warn!(%node, %error, "peer is not part of this cluster and serves other data; remove it from the load balancer");
+            }
+            Some(error) => tracing::warn!(%node, %error, "rejected a peer"),
+            None => {}
+        }
+    }
+
+    /// Forgets why this node rejected nodes of a process that is no longer connected.
+    pub fn forget_rejection(&self, process_id: u64) {
+        let forget =
+            |view: &mut PeerView| drop(Arc::make_mut(&mut view.table).rejections.remove(&process_id));
+        self.connections.view.send_modify(forget);
+    }
+
+    /// Different root credentials cause only a warning, because they are rotated one host at a
+    /// time.
+    fn warn_of_other_credentials(&self, responses: &[(Peer, Route)]) {
+        for (peer, _) in responses {
+            let Heartbeat { node, root_credentials_hash: hash, .. } = *peer.heartbeat;
+            let is_known = |table: &PeerTable| {
+                table.rejections.contains_key(&peer.heartbeat.process_id)
+                    || table.peers.get(&node).is_some_and(|last| last.heartbeat.root_credentials_hash == hash)
+            };
+            if hash.is_some_and(|hash| hash != self.bundle.root_credentials_hash)
+                && !self.connections.with_table(is_known)
+            {
+                tracing::warn!(%node, "peer has different root credentials; configure the same ones on all nodes");
+            }
+        }
+    }
+}
+
+/// Checks that a peer supports the protocol version that `map` requires and belongs to its cluster.
+///
+/// A matching secret is not enough. The peer may belong to a cluster that was recreated with the
+/// same secret, whose elections must not affect this one. It may also have lost its data directory,
+/// and would then vote without the entries that it acknowledged.
+fn check_peer(map: &ClusterMap, peer: &Heartbeat) -> Result<(), PeerError> {
+    if !peer.is_compatible(map.version.required) {
+        return Err(PeerError::IncompatibleRelease);
+    }
+    if peer.has_conflicting_store(&map.nodes) {
+        return Err(PeerError::DifferentCluster(peer.node));
+    }
+    if !admits_generation(map, peer) {
+        return Err(PeerError::DifferentGeneration(peer.node));
+    }
+    Ok(())
+}

@@ -1,0 +1,202 @@
+//! The encoding of a host's heartbeat, which has an entry for each attached node.
+//!
+//! What the nodes have in common travels once: the [`HostHeader`], the set of reachable peers, and
+//! the node table of the cluster map. Siblings can have different tables, because one may lag or
+//! belong to another cluster, so a heartbeat lists each distinct table. A table that was in the
+//! previous heartbeat in the same direction of the connection is sent as a reference to it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    sync::Arc,
+};
+
+use serde::{Deserialize, Serialize};
+use stria_placement::{Node, NodeId, VERSION_MAX, VERSION_MIN};
+use stria_supervisor::Heartbeat;
+
+use crate::{error::PeerError, frames::to_json};
+
+/// The nodes of a cluster map.
+pub(crate) type NodeTable = Arc<BTreeMap<NodeId, Node>>;
+
+/// The fields of a heartbeat that describe the host. [`Heartbeat`] documents those that it shares.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct HostHeader {
+    /// The receiver checks the id against the connection's TLS certificate.
+    pub id: NodeId,
+    pub process_id: u64,
+    pub protocol_version: u16,
+    pub version_max: Option<u16>,
+    pub clock_ms: Option<u64>,
+    pub cluster_time_ms: Option<u64>,
+    pub initial_nodes: Arc<BTreeSet<NodeId>>,
+    /// Whether the sender finds its peers by broadcast or DNS instead of a seed list.
+    pub uses_discovery: bool,
+    /// The address at which peers should connect to the sender, if it knows one.
+    pub advertised_address: Option<String>,
+    /// Set only in the handshake: the listening end of the connection, as the sender sees it.
+    /// Behind NAT, the two sides see different addresses.
+    pub listener_address: Option<SocketAddr>,
+}
+
+impl HostHeader {
+    /// Returns a header with only the host's id and this binary's protocol versions.
+    pub fn new(id: NodeId) -> Self {
+        Self { id, protocol_version: VERSION_MIN, version_max: Some(VERSION_MAX), ..Self::default() }
+    }
+
+    /// Copies the host's fields into the heartbeat of one of its nodes.
+    pub fn complete(&self, heartbeat: Heartbeat) -> Heartbeat {
+        Heartbeat {
+            host: self.id,
+            process_id: self.process_id,
+            protocol_version: self.protocol_version,
+            version_max: self.version_max,
+            clock_ms: self.clock_ms,
+            cluster_time_ms: self.cluster_time_ms,
+            initial_nodes: self.initial_nodes.clone(),
+            ..heartbeat
+        }
+    }
+}
+
+/// The heartbeats of all attached nodes of a host.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct HostHeartbeat {
+    pub header: HostHeader,
+    pub nodes: Vec<Arc<Heartbeat>>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct EncodedHeartbeat {
+    host: HostHeader,
+    /// The nodes that any node of the host reaches.
+    reachable: BTreeSet<NodeId>,
+    tables: Vec<EncodedTable>,
+    nodes: Vec<EncodedNode>,
+}
+
+#[derive(Serialize, Deserialize)]
+enum EncodedTable {
+    /// The table at this index in the previous heartbeat.
+    Previous(usize),
+    New(NodeTable),
+}
+
+#[derive(Serialize, Deserialize)]
+struct EncodedNode {
+    state: Arc<Heartbeat>,
+    /// The index of the node's table.
+    table: usize,
+    /// The other nodes that a sibling reaches, but this node does not.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    unreachable: Vec<NodeId>,
+}
+
+/// Encodes and decodes the heartbeats of one connection. Each one that it encodes must be sent.
+#[derive(Default)]
+pub(crate) struct HeartbeatCodec {
+    sent_tables: Vec<NodeTable>,
+    received_tables: Vec<NodeTable>,
+}
+
+impl HeartbeatCodec {
+    /// Encodes a heartbeat. Tables count as equal only if they share their allocation.
+    pub fn encode(&mut self, heartbeat: &HostHeartbeat) -> Vec<u8> {
+        let position = |tables: &[NodeTable], table| tables.iter().position(|it| Arc::ptr_eq(it, table));
+        let reachable: BTreeSet<NodeId> =
+            heartbeat.nodes.iter().flat_map(|node| &node.reachable).copied().collect();
+        let (mut tables, mut nodes) = (Vec::new(), Vec::new());
+        for node in &heartbeat.nodes {
+            let table = position(&tables, &node.nodes).unwrap_or_else(|| {
+                tables.push(node.nodes.clone());
+                tables.len() - 1
+            });
+            let unreachable = reachable.difference(&node.reachable).copied().filter(|id| *id != node.node);
+            nodes.push(EncodedNode { state: node.clone(), table, unreachable: unreachable.collect() });
+        }
+        let encoded_tables = tables.iter().map(|table| match position(&self.sent_tables, table) {
+            Some(index) => EncodedTable::Previous(index),
+            None => EncodedTable::New(table.clone()),
+        });
+        let host = heartbeat.header.clone();
+        let encoded = to_json(&EncodedHeartbeat { host, reachable, tables: encoded_tables.collect(), nodes });
+        self.sent_tables = tables;
+        encoded
+    }
+
+    /// Decodes a heartbeat, and checks that all its nodes belong to the host that it names.
+    pub fn decode(&mut self, bytes: &[u8]) -> Result<HostHeartbeat, PeerError> {
+        let EncodedHeartbeat { host, reachable, tables, nodes } = serde_json::from_slice(bytes)?;
+        let tables = tables.into_iter().map(|table| match table {
+            EncodedTable::Previous(index) => self.received_tables.get(index).cloned(),
+            EncodedTable::New(table) => Some(table),
+        });
+        self.received_tables = tables.collect::<Option<_>>().ok_or(PeerError::UnknownNodeTable)?;
+        let decode_node = |EncodedNode { state, table, unreachable }| {
+            let state = Arc::unwrap_or_clone(state);
+            if !state.node.belongs_to(host.id) {
+                return Err(PeerError::CertificateMismatch(state.node));
+            }
+            let nodes = self.received_tables.get(table).ok_or(PeerError::UnknownNodeTable)?.clone();
+            let mut reachable = reachable.clone();
+            for id in unreachable.iter().chain([&state.node]) {
+                reachable.remove(id);
+            }
+            Ok(Arc::new(host.complete(Heartbeat { nodes, reachable, ..state })))
+        };
+        let nodes = nodes.into_iter().map(decode_node).collect::<Result<_, _>>()?;
+        Ok(HostHeartbeat { header: host, nodes })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn table(store: &str) -> NodeTable {
+        Arc::new([(NodeId(1), Node { store: store.into(), ..Node::default() })].into())
+    }
+
+    /// Builds a heartbeat of host 1 from the id, the table and the reachable peers of each node.
+    fn heartbeat(nodes: &[(u16, &NodeTable, &[u16])]) -> HostHeartbeat {
+        let header = HostHeader { process_id: 7, clock_ms: Some(8), ..HostHeader::new(NodeId(1)) };
+        let entry = |(id, table, reachable): &(u16, &NodeTable, &[u16])| {
+            Arc::new(header.complete(Heartbeat {
+                node: NodeId(*id),
+                nodes: NodeTable::clone(table),
+                reachable: reachable.iter().copied().map(NodeId).collect(),
+                ..Heartbeat::default()
+            }))
+        };
+        HostHeartbeat { nodes: nodes.iter().map(entry).collect(), header }
+    }
+
+    #[test]
+    fn a_node_table_is_sent_once_and_each_node_keeps_its_own() {
+        let (old, new) = (table("old-store"), table("new-store"));
+        let (mut sender, mut receiver) = (HeartbeatCodec::default(), HeartbeatCodec::default());
+        for (heartbeat, tables_sent) in [
+            (heartbeat(&[(1, &old, &[2, 257]), (257, &old, &[1])]), 1),
+            (heartbeat(&[(1, &old, &[2, 257]), (257, &old, &[1, 2])]), 0),
+            (heartbeat(&[(1, &new, &[]), (257, &old, &[1, 2])]), 1),
+            (heartbeat(&[(1, &new, &[]), (257, &old, &[1, 2])]), 0),
+        ] {
+            let bytes = sender.encode(&heartbeat);
+            assert_eq!(String::from_utf8_lossy(&bytes).matches("-store").count(), tables_sent);
+            assert_eq!(receiver.decode(&bytes).expect("decodes"), heartbeat);
+        }
+        let bytes = sender.encode(&heartbeat(&[(1, &new, &[])]));
+        assert!(matches!(HeartbeatCodec::default().decode(&bytes), Err(PeerError::UnknownNodeTable)));
+    }
+
+    #[test]
+    fn a_host_cannot_speak_for_the_nodes_of_another() {
+        let bytes = HeartbeatCodec::default().encode(&heartbeat(&[(258, &table(""), &[])]));
+        let decoded = HeartbeatCodec::default().decode(&bytes);
+        assert!(matches!(decoded, Err(PeerError::CertificateMismatch(NodeId(258)))));
+    }
+}

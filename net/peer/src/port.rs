@@ -1,0 +1,228 @@
+//! The node port of a host, and the `peers` thread that serves it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener},
+    os::fd::OwnedFd,
+    sync::{Arc, OnceLock},
+    thread,
+};
+
+use stria_base::Secret;
+use stria_placement::NodeId;
+use stria_runtime::Inbox;
+use tokio::{
+    runtime::{Builder, Runtime},
+    sync::{Notify, mpsc, watch},
+    task::LocalSet,
+};
+
+use crate::{
+    Cancellation, Discovery, PeerConnections, attached::AttachedNode, endpoint, identity::Identity,
+    join::JoinBundle,
+};
+
+/// The settings of a node port.
+#[derive(Clone, Debug)]
+pub struct PortOptions {
+    /// The host's id, which its certificate names.
+    pub host: NodeId,
+    /// The addresses of hosts to connect to, as `HOST:PORT`.
+    pub seeds: Vec<String>,
+    /// The method for finding further hosts, if any.
+    pub discovery: Option<Discovery>,
+    /// A random id of this process.
+    pub process_id: u64,
+    /// The nodes with which this host takes part in creating a cluster, which waits for all of
+    /// them. The list must not change between starts until the cluster exists. Any other node of
+    /// this host only ever joins an existing cluster.
+    pub initial_nodes: Vec<NodeId>,
+}
+
+/// The reason why a node cannot use its host's port. Each message includes the remedy.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum AttachError {
+    /// The node has another cluster secret than the port.
+    #[error(
+        "this drive has another cluster secret than the other drives of this host; remove it from the options, or empty it to add it to this cluster"
+    )]
+    DifferentSecret,
+    /// The host's certificate does not cover the node's id.
+    #[error("node {node} belongs to another host than {host}; return its drive to that host")]
+    ForeignNode {
+        /// The node that was to be attached.
+        node: NodeId,
+        /// The id of this host.
+        host: NodeId,
+    },
+    /// A node with this id is attached.
+    #[error("node {0} is already running on this host; remove the copy of its drive from the options")]
+    AlreadyAttached(NodeId),
+}
+
+/// The cluster secret, and the host's identity that derives from it.
+#[derive(Clone)]
+pub(crate) struct HostCredentials {
+    pub secret: Secret,
+    pub identity: Identity,
+}
+
+/// The nodes that are attached to a port.
+pub(crate) type AttachedNodes = BTreeMap<NodeId, Arc<AttachedNode>>;
+/// A function that spawns a task on the `peers` thread.
+pub(crate) type TaskSpawner = Box<dyn FnOnce() + Send>;
+
+/// The state of a port that all threads share.
+pub(crate) struct Host {
+    pub options: PortOptions,
+    /// The address to which the port is bound.
+    pub listen: SocketAddr,
+    pub credentials: OnceLock<HostCredentials>,
+    /// Subscribers are also notified when `credentials` is set.
+    pub attached: watch::Sender<Arc<AttachedNodes>>,
+    /// The nodes with ids of this host that were last seen in another process.
+    pub moved_nodes: watch::Sender<BTreeSet<NodeId>>,
+    /// Notified at every tick of the host's timer.
+    pub tick: Notify,
+    pub tasks: mpsc::UnboundedSender<TaskSpawner>,
+}
+
+impl Host {
+    /// Returns the nodes that are attached now.
+    pub fn nodes(&self) -> Arc<AttachedNodes> {
+        self.attached.borrow().clone()
+    }
+
+    /// Returns an attached node that belongs to a cluster. The join bundle of any other node may
+    /// still be replaced.
+    pub fn cluster_member(&self) -> Option<Arc<AttachedNode>> {
+        let nodes = self.nodes();
+        let members = nodes.values().filter(|node| node.local.heartbeat().has_cluster);
+        // A stray drive of another cluster reaches none of its siblings.
+        members.max_by_key(|node| node.reachable_count()).cloned()
+    }
+
+    /// Returns the address at which this machine reaches the port.
+    pub fn local_address(&self) -> SocketAddr {
+        match self.listen {
+            address if !address.ip().is_unspecified() => address,
+            SocketAddr::V4(address) => (Ipv4Addr::LOCALHOST, address.port()).into(),
+            SocketAddr::V6(address) => (Ipv6Addr::LOCALHOST, address.port()).into(),
+        }
+    }
+
+    /// Returns the host's identity. The first call decides the cluster secret.
+    pub fn identity(&self, secret: &Secret) -> Result<Identity, AttachError> {
+        let create =
+            || HostCredentials { secret: secret.clone(), identity: Identity::new(self.options.host, secret) };
+        let credentials = self.credentials.get_or_init(create);
+        if credentials.secret != *secret {
+            return Err(AttachError::DifferentSecret);
+        }
+        self.attached.send_modify(|_| {});
+        Ok(credentials.identity.clone())
+    }
+}
+
+/// The node port of a host, to which any number of nodes attach. Clones share the port, and work on
+/// any thread. Dropping the last one closes all connections and joins the `peers` thread.
+#[derive(Clone)]
+pub struct NodePort {
+    host: Arc<Host>,
+    _thread: Arc<PeerThread>,
+}
+
+impl NodePort {
+    /// Starts the `peers` thread. It accepts and opens connections once it knows the cluster
+    /// secret. A data connection for `core` goes to `data_cores[core % data_cores.len()]`.
+    ///
+    /// # Errors
+    /// If the listener cannot be used or the thread cannot be spawned.
+    pub fn start(
+        listener: TcpListener,
+        options: PortOptions,
+        data_cores: Vec<Inbox<OwnedFd>>,
+    ) -> io::Result<Self> {
+        let (tasks, task_queue) = mpsc::unbounded_channel();
+        let host = Arc::new(Host {
+            options,
+            listen: listener.local_addr()?,
+            credentials: OnceLock::new(),
+            attached: watch::Sender::default(),
+            moved_nodes: watch::Sender::default(),
+            tick: Notify::new(),
+            tasks,
+        });
+        listener.set_nonblocking(true)?;
+        let runtime = Builder::new_current_thread().enable_all().build()?;
+        let listener = {
+            let _context = runtime.enter();
+            tokio::net::TcpListener::from_std(listener)?
+        };
+        let stop = Cancellation::default();
+        let (shared, stopped) = (host.clone(), stop.clone());
+        let thread = thread::Builder::new().name("peers".into()).spawn(move || {
+            let serve = endpoint::run(shared, listener, data_cores, task_queue);
+            block_on_and_shut_down(runtime, stopped.run(serve));
+        })?;
+        Ok(Self { host, _thread: Arc::new(PeerThread { stop, thread: Some(thread) }) })
+    }
+
+    /// Returns the settings with which the port was started.
+    #[must_use]
+    pub fn options(&self) -> &PortOptions {
+        &self.host.options
+    }
+
+    /// Returns the address at which this machine reaches the port: the bound address, or loopback
+    /// if the port is bound to all addresses.
+    #[must_use]
+    pub fn local_address(&self) -> SocketAddr {
+        self.host.local_address()
+    }
+
+    /// Returns the host's TLS identity. The first call, or the first node that attaches, decides
+    /// the port's cluster secret.
+    ///
+    /// # Errors
+    /// [`AttachError::DifferentSecret`] if the port has another secret.
+    pub fn identity(&self, secret: &Secret) -> Result<Identity, AttachError> {
+        self.host.identity(secret)
+    }
+
+    /// Creates the handle for one incarnation of `node`. It reaches no peer until it is attached.
+    #[must_use]
+    pub fn connections(&self, node: NodeId) -> PeerConnections {
+        PeerConnections::new(self.host.clone(), node)
+    }
+
+    /// Returns the cluster secret and the join bundle, if an attached node belongs to a cluster.
+    #[must_use]
+    pub fn sibling_bundle(&self) -> Option<(Secret, JoinBundle)> {
+        let member = self.host.cluster_member()?;
+        Some((self.host.credentials.get()?.secret.clone(), member.bundle.clone()))
+    }
+}
+
+/// The `peers` thread. Dropping it stops and joins the thread.
+struct PeerThread {
+    stop: Cancellation,
+    thread: Option<thread::JoinHandle<()>>,
+}
+
+impl Drop for PeerThread {
+    fn drop(&mut self) {
+        self.stop.cancel();
+        // A panic in the thread has already aborted the process.
+        let _ = self.thread.take().map(thread::JoinHandle::join);
+    }
+}
+
+/// Runs `work`, then shuts the runtime down without waiting for DNS lookups, which cannot be
+/// cancelled and may take a minute.
+pub fn block_on_and_shut_down<T>(runtime: Runtime, work: impl Future<Output = T>) -> T {
+    let output = LocalSet::new().block_on(&runtime, work);
+    runtime.shutdown_background();
+    output
+}

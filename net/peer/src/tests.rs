@@ -1,0 +1,324 @@
+//! Tests of hosts with several nodes, over real sockets.
+
+use std::{
+    collections::BTreeSet,
+    net::{SocketAddr, TcpListener},
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::SeqCst},
+    },
+    time::Duration,
+};
+
+use stria_base::{PgId, Secret};
+use stria_placement::{ClusterMap, Node, NodeId, NodeState};
+use stria_supervisor::{Heartbeat, RaftStatus, TransportError};
+use tokio::{
+    io::copy_bidirectional,
+    net::TcpStream,
+    sync::watch,
+    task::JoinSet,
+    time::{sleep, timeout},
+};
+
+use crate::{
+    AttachError, Attachment, LocalNode, MessageKind, NodePort, PeerConnections, PendingResponse, PortOptions,
+    clock::mono_now,
+    identity::Identity,
+    join::{JoinBundle, fetch_bundle, fetch_heartbeats, redeem_token},
+    listener::REQUESTS_MAX,
+    token::JoinToken,
+};
+
+/// Bounds every wait. A test that passes does not come near it.
+const WAIT_MAX: Duration = Duration::from_secs(30);
+/// A request to which a [`FakeNode`] never responds.
+const HANG: &[u8] = b"hang";
+
+fn secret() -> Secret {
+    Secret("0123456789abcdef0123456789abcdef".into())
+}
+
+/// A node that responds to Raft requests with its id.
+#[derive(Clone)]
+struct FakeNode {
+    id: u16,
+    store: &'static str,
+    map: watch::Sender<Arc<ClusterMap>>,
+    hung_requests: Arc<AtomicUsize>,
+}
+
+impl FakeNode {
+    fn new(id: u16, store: &'static str) -> Self {
+        Self { id, store, map: watch::Sender::default(), hung_requests: Arc::default() }
+    }
+
+    /// Adds an entry for the node `id` to this node's cluster map.
+    fn record(&self, id: u16, state: NodeState) {
+        let node = Node { store: "ours".into(), state, ..Node::default() };
+        self.map.send_modify(|map| drop(Arc::make_mut(map).nodes.insert(NodeId(id), node)));
+    }
+}
+
+impl LocalNode for FakeNode {
+    fn heartbeat(&self) -> Heartbeat {
+        Heartbeat { store: self.store.into(), has_cluster: true, ..Heartbeat::default() }
+    }
+
+    fn cluster_map(&self) -> Arc<ClusterMap> {
+        self.map.borrow().clone()
+    }
+
+    fn raft_status(&self) -> RaftStatus {
+        RaftStatus::default()
+    }
+
+    fn handle_raft_request(&self, request: Vec<u8>) -> PendingResponse<'_> {
+        Box::pin(async move {
+            if request == HANG {
+                self.hung_requests.fetch_add(1, SeqCst);
+                std::future::pending::<()>().await;
+            }
+            Some(self.id.to_string().into_bytes())
+        })
+    }
+
+    fn replica_status(&self, pg: PgId) -> PendingResponse<'_> {
+        Box::pin(async move { Some(format!("{}/{}", self.id, pg.0).into_bytes()) })
+    }
+}
+
+/// An attached [`FakeNode`].
+struct Drive {
+    node: FakeNode,
+    connections: PeerConnections,
+    attachment: Attachment,
+}
+
+impl Drive {
+    fn try_attach(port: &NodePort, node: FakeNode, secret: &Secret) -> Result<Self, AttachError> {
+        let connections = port.connections(NodeId(node.id));
+        let bundle =
+            JoinBundle { pg_count: 8, key_ids: Vec::new(), root_credentials_hash: 0, files: [].into() };
+        let attachment = connections.attach(node.clone(), secret, bundle)?;
+        Ok(Self { node, connections, attachment })
+    }
+
+    fn attach(port: &NodePort, id: u16) -> Self {
+        Self::try_attach(port, FakeNode::new(id, "ours"), &secret()).expect("attaches")
+    }
+
+    fn reachable(&self) -> Vec<u16> {
+        self.connections.with_table(|table| table.reachable(mono_now())).iter().map(|id| id.0).collect()
+    }
+
+    async fn wait_to_reach(&self, peers: &[u16]) {
+        wait_until(&format!("{} reaches {peers:?}", self.node.id), || self.reachable() == peers).await;
+    }
+
+    fn call(
+        &self,
+        target: u16,
+        request: &[u8],
+    ) -> impl Future<Output = Result<String, TransportError>> + use<> {
+        let (connections, request) = (self.connections.clone(), request.to_vec());
+        async move {
+            let response = timeout(WAIT_MAX, connections.call(NodeId(target), MessageKind::Raft, request));
+            Ok(String::from_utf8(response.await.expect("the call ends")?).expect("text"))
+        }
+    }
+
+    fn rejections(&self) -> String {
+        self.connections.table().rejections.into_values().collect()
+    }
+}
+
+async fn wait_until(what: &str, condition: impl Fn() -> bool) {
+    let poll = async {
+        while !condition() {
+            sleep(Duration::from_millis(10)).await;
+        }
+    };
+    assert!(timeout(WAIT_MAX, poll).await.is_ok(), "timed out waiting until {what}");
+}
+
+fn start_host(host: u16, seeds: &[SocketAddr]) -> NodePort {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let options = PortOptions {
+        host: NodeId(host),
+        seeds: seeds.iter().map(SocketAddr::to_string).collect(),
+        discovery: None,
+        process_id: listener.local_addr().expect("bound").port().into(),
+        initial_nodes: vec![NodeId(host), NodeId(host + 256)],
+    };
+    NodePort::start(listener, options, Vec::new()).expect("starts")
+}
+
+/// Relays connections to `port`. Returns the relay's address, and the number of its connections.
+async fn counting_relay(port: &NodePort) -> (SocketAddr, Arc<AtomicUsize>) {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let (address, target) = (listener.local_addr().expect("bound"), port.local_address());
+    let count = Arc::new(AtomicUsize::new(0));
+    let accepted = count.clone();
+    tokio::spawn(async move {
+        while let Ok((mut client, _)) = listener.accept().await {
+            accepted.fetch_add(1, SeqCst);
+            let mut server = TcpStream::connect(target).await.expect("connects");
+            tokio::spawn(async move { copy_bidirectional(&mut client, &mut server).await });
+        }
+    });
+    (address, count)
+}
+
+#[tokio::test]
+async fn all_nodes_of_two_hosts_share_one_connection_while_they_attach_and_detach() {
+    let two = start_host(2, &[]);
+    let (relay, connections) = counting_relay(&two).await;
+    let one = start_host(1, &[relay]);
+    let mut targets = Vec::from([2, 258].map(|id| Drive::attach(&two, id)));
+    let first = Drive::attach(&one, 1);
+    first.wait_to_reach(&[2, 258]).await;
+    let second = Drive::attach(&one, 257);
+    targets.push(Drive::attach(&two, 514));
+    second.wait_to_reach(&[1, 2, 258, 514]).await;
+    first.wait_to_reach(&[2, 257, 258, 514]).await;
+    for source in [&first, &second] {
+        for target in [2, 258, 514] {
+            assert_eq!(source.call(target, b"").await, Ok(target.to_string()));
+        }
+    }
+    let status = second.connections.call(NodeId(258), MessageKind::ReplicaStatus, vec![7, 0]).await;
+    assert_eq!(status.as_deref(), Ok(&b"258/7"[..]));
+
+    let in_flight = tokio::spawn(first.call(258, HANG));
+    wait_until("the request has arrived", || targets[1].node.hung_requests.load(SeqCst) == 1).await;
+    drop(targets.remove(1));
+    assert_eq!(in_flight.await.expect("no panic"), Err(TransportError::NoResponse));
+    first.wait_to_reach(&[2, 257, 514]).await;
+    assert_eq!(first.call(258, b"").await, Err(TransportError::NotSent));
+    targets.push(Drive::attach(&two, 258));
+    first.wait_to_reach(&[2, 257, 258, 514]).await;
+    assert_eq!(first.call(258, b"").await.as_deref(), Ok("258"));
+    assert_eq!(connections.load(SeqCst), 1);
+}
+
+#[tokio::test]
+async fn siblings_need_no_connection_and_see_a_detach_at_once() {
+    let port = start_host(1, &[]);
+    let [first, second, third] = [1, 257, 513].map(|id| Drive::attach(&port, id));
+    first.wait_to_reach(&[257, 513]).await;
+    second.wait_to_reach(&[1, 513]).await;
+    assert_eq!(first.call(257, b"").await.as_deref(), Ok("257"));
+    assert_eq!(first.connections.table().hosts.own_addresses, BTreeSet::new());
+
+    let (task_holds, task_ends) = tokio::sync::oneshot::channel::<()>();
+    second.attachment.spawn(move || async move {
+        let _held = task_holds;
+        std::future::pending().await
+    });
+    let in_flight = tokio::spawn(first.call(257, HANG));
+    wait_until("the request has arrived", || second.node.hung_requests.load(SeqCst) == 1).await;
+    second.attachment.detach();
+    assert_eq!((first.reachable(), second.reachable()), (vec![513], vec![]));
+    assert_eq!(first.call(257, b"").await, Err(TransportError::NotSent));
+    assert_eq!(second.call(1, b"").await, Err(TransportError::NotSent));
+    assert_eq!(in_flight.await.expect("no panic"), Err(TransportError::NoResponse));
+    assert!(timeout(WAIT_MAX, task_ends).await.is_ok(), "the node's task has ended");
+    assert!(third.connections.is_local(NodeId(257)) && !third.connections.is_local(NodeId(2)));
+
+    let _next_incarnation = Drive::attach(&port, 257);
+    drop(second);
+    first.wait_to_reach(&[257, 513]).await;
+}
+
+#[tokio::test]
+async fn a_hung_node_delays_no_request_to_its_sibling() {
+    let two = start_host(2, &[]);
+    let (relay, connections) = counting_relay(&two).await;
+    let one = start_host(1, &[relay]);
+    let (hung, _healthy, caller) = (Drive::attach(&two, 2), Drive::attach(&two, 258), Drive::attach(&one, 1));
+    caller.wait_to_reach(&[2, 258]).await;
+    let mut calls: JoinSet<_> = (0..2 * REQUESTS_MAX).map(|_| caller.call(2, HANG)).collect();
+    for _ in 0..REQUESTS_MAX {
+        assert_eq!(calls.join_next().await.expect("a call").expect("ends"), Err(TransportError::NoResponse));
+    }
+    assert_eq!(caller.call(258, b"").await.as_deref(), Ok("258"));
+    let last_seen = || caller.connections.with_table(|table| table.peers[&NodeId(258)].last_seen);
+    let before = last_seen();
+    wait_until("another heartbeat has arrived", || last_seen() > before).await;
+    assert_eq!((hung.node.hung_requests.load(SeqCst), connections.load(SeqCst)), (REQUESTS_MAX, 1));
+}
+
+#[tokio::test]
+async fn a_rejected_drive_does_not_cut_off_its_siblings() {
+    let one = start_host(1, &[]);
+    let two = start_host(2, &[one.local_address()]);
+    let [member, sibling] = [(&one, 1), (&two, 2)].map(|(port, id)| {
+        let node = FakeNode::new(id, "ours");
+        [258, 514].into_iter().for_each(|known| node.record(known, NodeState::Active));
+        node.record(770, NodeState::Removed);
+        Drive::try_attach(port, node, &secret()).expect("attaches")
+    });
+    let foreign = Drive::try_attach(&two, FakeNode::new(258, "theirs"), &secret()).expect("attaches");
+    let [healthy, removed] = [514, 770].map(|id| Drive::attach(&two, id));
+    foreign.wait_to_reach(&[1, 2, 514, 770]).await;
+    removed.wait_to_reach(&[1, 2, 258, 514]).await;
+    healthy.wait_to_reach(&[1, 2, 258, 770]).await;
+    member.wait_to_reach(&[2, 514, 770]).await;
+    assert_eq!(sibling.reachable(), [1, 514, 770]);
+    for node in [&member, &sibling] {
+        let id = node.node.id;
+        assert!(node.rejections().contains("node 258 has lost its data directory"), "node {id}");
+        assert_eq!(node.call(258, b"").await, Err(TransportError::NotSent));
+        assert!(foreign.call(id, b"").await.is_err() && removed.call(id, b"").await.is_err());
+        assert_eq!(healthy.call(id, b"").await, Ok(id.to_string()));
+    }
+}
+
+#[tokio::test]
+async fn a_host_may_be_split_between_two_processes_but_a_node_may_not_run_twice() {
+    let (left, right) = (start_host(1, &[]), start_host(1, &[]));
+    let other = start_host(2, &[left.local_address(), right.local_address()]);
+    let (first, _second, observer) =
+        (Drive::attach(&left, 1), Drive::attach(&right, 257), Drive::attach(&other, 2));
+    observer.wait_to_reach(&[1, 257]).await;
+    let moved = start_host(1, &[left.local_address()]);
+    let third = Drive::attach(&moved, 513);
+    third.wait_to_reach(&[1]).await;
+    first.wait_to_reach(&[2, 513]).await;
+    assert!(!first.connections.is_local(NodeId(513)) && first.connections.is_local(NodeId(769)));
+
+    let _copies = [&right, &moved].map(|port| Drive::attach(port, 1));
+    wait_until("the copy is rejected", || observer.rejections().contains("both have node 1")).await;
+    wait_until("the original is rejected", || third.rejections().contains("also has node 1")).await;
+    assert_eq!(observer.call(257, b"").await.as_deref(), Ok("257"));
+}
+
+#[test]
+fn a_port_refuses_a_node_of_another_host_or_secret_and_a_second_copy() {
+    let port = start_host(1, &[]);
+    let _first = Drive::attach(&port, 1);
+    let error = |id, secret: &Secret| Drive::try_attach(&port, FakeNode::new(id, "ours"), secret).err();
+    assert_eq!(error(1, &secret()), Some(AttachError::AlreadyAttached(NodeId(1))));
+    assert_eq!(error(2, &secret()), Some(AttachError::ForeignNode { node: NodeId(2), host: NodeId(1) }));
+    assert_eq!(error(257, &Secret("another".into())), Some(AttachError::DifferentSecret));
+}
+
+#[tokio::test]
+async fn any_member_hands_out_the_bundle_except_to_a_removed_node() {
+    let port = start_host(1, &[]);
+    assert!(port.sibling_bundle().is_none());
+    let member = Drive::attach(&port, 257);
+    member.node.record(258, NodeState::Removed);
+    assert_eq!(port.sibling_bundle().map(|(_, bundle)| bundle.pg_count), Some(8));
+
+    let (seeds, identity) = (vec![port.local_address().to_string()], Identity::new(NodeId(2), &secret()));
+    let heartbeats = fetch_heartbeats(seeds.clone(), &identity).await;
+    assert_eq!(Vec::from_iter(heartbeats.iter().map(|heartbeat| heartbeat.node.0)), [257]);
+    assert_eq!(*heartbeats[0].initial_nodes, [NodeId(1), NodeId(257)].into(), "node 1 is still starting");
+    assert!(fetch_bundle(seeds.clone(), &identity, NodeId(514)).await.is_some());
+    assert!(fetch_bundle(seeds.clone(), &identity, NodeId(258)).await.is_none());
+    let token = JoinToken::new(&secret(), crate::clock::now_ms() / 1_000 + 600, seeds.clone());
+    let (first, second) = tokio::join!(redeem_token(&token, &seeds), redeem_token(&token, &seeds));
+    assert!([first, second].into_iter().all(|redeemed| redeemed.is_ok_and(|(it, _)| it == secret())));
+}

@@ -1,0 +1,290 @@
+//! The LMDB environment of the control plane, with checksums and reserved space.
+//!
+//! LMDB has no checksums. Each table therefore has one here: the wrapping sum of the XXH3 hashes of
+//! its records, where a record's hash covers its key and its value. Every transaction updates the
+//! sums of the tables that it changes, at a cost proportional to the change. Verification
+//! recomputes them, which detects a changed, a lost and a duplicated record alike. The sums do not
+//! depend on the order of writes, so nodes with the same records have the same
+//! [`Database::digest`].
+//!
+//! LMDB also trusts its own page structure, and may crash on a corrupt one. [`pages`] checks that
+//! structure before LMDB reads it.
+
+use std::{
+    fs::File,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use heed::{AnyTls, CompactionOption, Env, EnvOpenOptions, RoTxn, RwTxn, types::Bytes};
+use stria_base::GIB;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+use super::{
+    DATA_FILE, Database, DirectoryLock, StoredState, Table, TableRecord, TableScan, TableWrite,
+    checksums_missing, pages, reserve::SpaceReserve,
+};
+use crate::MetaStoreError;
+
+/// Address space reserved for LMDB, enough for hundreds of accounts at their configuration limits.
+const MAP_BYTES: usize = 64 * GIB as usize;
+/// Name of the LMDB database that holds the checksums, and the key of its only record.
+const CHECKSUMS: &str = "checksums";
+
+/// The checksum of each table, indexed by [`Table`].
+type Checksums = [u64; Table::ALL.len()];
+
+fn record_hash(key: &[u8], value: &[u8]) -> u64 {
+    xxh3_64_with_seed(value, xxh3_64(key))
+}
+
+/// Keeps child processes from inheriting LMDB's descriptor of `file`. LMDB opens it without
+/// `O_CLOEXEC`, and heed does not expose it.
+fn close_on_exec(file: &Path) -> std::io::Result<()> {
+    let file = file.canonicalize()?;
+    for entry in std::fs::read_dir("/proc/self/fd").into_iter().flatten().flatten() {
+        if entry.path().read_link().is_ok_and(|target| target == file)
+            && let Ok(number) = entry.file_name().to_string_lossy().parse()
+        {
+            #[expect(unsafe_code, reason = "LMDB owns the descriptor")]
+            // SAFETY: the descriptors of this file belong to the environment that the caller holds.
+            let descriptor = unsafe { std::os::fd::BorrowedFd::borrow_raw(number) };
+            rustix::io::fcntl_setfd(descriptor, rustix::io::FdFlags::CLOEXEC)?;
+        }
+    }
+    Ok(())
+}
+
+/// An environment that is mapped into this process.
+pub(crate) struct LmdbDatabase {
+    env: Env,
+    tables: [heed::Database<Bytes, Bytes>; Table::ALL.len()],
+    checksums: heed::Database<Bytes, Bytes>,
+    file: PathBuf,
+    reserve: SpaceReserve,
+    /// Declared last, so that it is released after the environment is closed.
+    _lock: Option<Arc<DirectoryLock>>,
+}
+
+impl LmdbDatabase {
+    /// Opens or creates the environment in the locked directory, after verifying its pages.
+    pub fn open(lock: Arc<DirectoryLock>) -> Result<Self, MetaStoreError> {
+        Self::verify_pages_in(&lock)?;
+        let database = Self::open_unverified(lock.directory())?;
+        Ok(Self { _lock: Some(lock), ..database })
+    }
+
+    /// Verifies the page structure of the environment in the locked directory, if there is one.
+    pub fn verify_pages_in(lock: &DirectoryLock) -> Result<(), MetaStoreError> {
+        let file = lock.directory().join(DATA_FILE);
+        let exists = file.metadata().is_ok_and(|found| found.len() > 0);
+        if exists { pages::verify(&file) } else { Ok(()) }
+    }
+
+    /// Opens or creates the environment in `directory`, which another process may be writing.
+    pub fn open_unverified(directory: &Path) -> Result<Self, MetaStoreError> {
+        std::fs::create_dir_all(directory)?;
+        let mut options = EnvOpenOptions::new();
+        options.map_size(MAP_BYTES).max_dbs(Table::ALL.len() as u32 + 1);
+        #[expect(unsafe_code, reason = "heed marks every open of a memory map unsafe")]
+        // SAFETY: only LMDB writes the mapped file, under its own lock, and nothing truncates it.
+        // Each process opens it once.
+        let env = unsafe { options.open(directory) }?;
+        // A stale reader, left by a killed backup process, would keep LMDB from reusing pages.
+        env.clear_stale_readers()?;
+        let mut txn = env.write_txn()?;
+        let checksums = env.create_database(&mut txn, Some(CHECKSUMS))?;
+        let mut tables = [checksums; Table::ALL.len()];
+        for table in Table::ALL {
+            tables[table as usize] = env.create_database(&mut txn, Some(table.name()))?;
+        }
+        txn.commit()?;
+        // The file's directory entry has to survive a power cut too.
+        File::options().read(true).open(directory)?.sync_all()?;
+        let file = directory.join(DATA_FILE);
+        close_on_exec(&file)?;
+        let reserve = SpaceReserve::open(&file)?;
+        Ok(Self { env, tables, checksums, file, reserve, _lock: None })
+    }
+
+    fn table(&self, table: Table) -> heed::Database<Bytes, Bytes> {
+        self.tables[table as usize]
+    }
+
+    fn records(&self, txn: &RoTxn<'_, AnyTls>, scan: &TableScan) -> Result<Vec<TableRecord>, MetaStoreError> {
+        let range = (scan.from.as_ref().map(Vec::as_slice), scan.to.as_ref().map(Vec::as_slice));
+        let cursor: &mut dyn Iterator<Item = _> = if scan.is_descending {
+            &mut self.table(scan.table).rev_range(txn, &range)?
+        } else {
+            &mut self.table(scan.table).range(txn, &range)?
+        };
+        let (mut records, mut bytes) = (Vec::new(), 0);
+        for record in cursor {
+            let (key, value) = record?;
+            records.push(TableRecord { key: key.into(), value: value.into() });
+            bytes += value.len();
+            if bytes > scan.stop_after_bytes {
+                break;
+            }
+        }
+        Ok(records)
+    }
+
+    fn commit(&self, writes: &[TableWrite]) -> Result<(), MetaStoreError> {
+        let mut txn = self.env.write_txn()?;
+        let mut sums = match self.stored_checksums(&txn)? {
+            Some(sums) => sums,
+            None => self.compute_checksums(&txn)?,
+        };
+        for write in writes {
+            self.apply(&mut txn, write, &mut sums)?;
+        }
+        self.checksums.put(&mut txn, CHECKSUMS.as_bytes(), sums.map(u64::to_le_bytes).as_flattened())?;
+        Ok(txn.commit()?)
+    }
+
+    fn apply(
+        &self,
+        txn: &mut RwTxn<'_>,
+        write: &TableWrite,
+        sums: &mut Checksums,
+    ) -> Result<(), MetaStoreError> {
+        let (TableWrite::Record(table, ..) | TableWrite::DeleteRange(table, ..) | TableWrite::Clear(table)) =
+            *write;
+        let (records, sum) = (self.table(table), &mut sums[table as usize]);
+        match write {
+            TableWrite::Record(_, key, value) => {
+                *sum = sum.wrapping_sub(records.get(txn, key)?.map_or(0, |old| record_hash(key, old)));
+                match value {
+                    Some(value) => {
+                        *sum = sum.wrapping_add(record_hash(key, value));
+                        records.put(txn, key, value)?;
+                    }
+                    None => drop(records.delete(txn, key)?),
+                }
+            }
+            TableWrite::DeleteRange(_, from, to) => {
+                let range = (from.as_ref().map(Vec::as_slice), to.as_ref().map(Vec::as_slice));
+                for record in records.range(txn, &range)? {
+                    let (key, value) = record?;
+                    *sum = sum.wrapping_sub(record_hash(key, value));
+                }
+                records.delete_range(txn, &range)?;
+            }
+            TableWrite::Clear(_) => {
+                *sum = 0;
+                records.clear(txn)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The stored checksums; `None` in a new environment and in one of an earlier release.
+    fn stored_checksums(&self, txn: &RoTxn<'_, AnyTls>) -> Result<Option<Checksums>, MetaStoreError> {
+        let Some(bytes) = self.checksums.get(txn, CHECKSUMS.as_bytes())? else { return Ok(None) };
+        let words = <&[[u8; 8]; Table::ALL.len()]>::try_from(bytes.as_chunks().0);
+        let words = words.map_err(|_| MetaStoreError::Corrupt("the checksum record is truncated".into()))?;
+        Ok(Some(words.map(u64::from_le_bytes)))
+    }
+
+    fn compute_checksums(&self, txn: &RoTxn<'_, AnyTls>) -> Result<Checksums, MetaStoreError> {
+        let mut sums = Checksums::default();
+        for (table, sum) in self.tables.iter().zip(&mut sums) {
+            for record in table.iter(txn)? {
+                let (key, value) = record?;
+                *sum = sum.wrapping_add(record_hash(key, value));
+            }
+        }
+        Ok(sums)
+    }
+
+    /// Compares all records with the checksums. Returns `false` if no checksums are stored.
+    ///
+    /// # Errors
+    /// [`MetaStoreError::Corrupt`] if a table does not match its checksum.
+    fn verify_records(&self, txn: &RoTxn<'_, AnyTls>) -> Result<bool, MetaStoreError> {
+        let Some(stored) = self.stored_checksums(txn)? else { return Ok(false) };
+        let computed = self.compute_checksums(txn)?;
+        match Table::ALL.into_iter().find(|table| stored[*table as usize] != computed[*table as usize]) {
+            Some(table) => {
+                Err(MetaStoreError::Corrupt(format!("checksum mismatch in table {}", table.name())))
+            }
+            None => Ok(true),
+        }
+    }
+}
+
+impl Database for LmdbDatabase {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, MetaStoreError> {
+        let txn = self.env.read_txn()?;
+        Ok(self.table(table).get(&txn, key)?.map(Vec::from))
+    }
+
+    fn scan(&self, scan: TableScan) -> Result<Vec<TableRecord>, MetaStoreError> {
+        self.records(&*self.env.read_txn()?, &scan)
+    }
+
+    fn read_state(&self) -> Result<StoredState, MetaStoreError> {
+        let txn = self.env.read_txn()?;
+        let mut state = StoredState { tables: Default::default(), has_checksums: self.verify_records(&txn)? };
+        for (table, records) in Table::STATE.into_iter().zip(&mut state.tables) {
+            *records = self.records(&txn, &TableScan::all(table))?;
+        }
+        Ok(state)
+    }
+
+    fn write(&self, writes: &[TableWrite]) -> Result<(), MetaStoreError> {
+        let written = self.commit(writes);
+        let has_space = self.reserve.replenish();
+        match written {
+            // LMDB reports a short write as EIO, so the error code does not identify a full disk.
+            Err(MetaStoreError::Lmdb(heed::Error::Io(_))) if !has_space => Err(MetaStoreError::Full),
+            written => written,
+        }
+    }
+
+    fn has_space(&self) -> bool {
+        self.reserve.replenish()
+    }
+
+    fn verify_pages(&self) -> Result<(), MetaStoreError> {
+        pages::verify(&self.file)
+    }
+
+    fn verify(&self) -> Result<(), MetaStoreError> {
+        self.verify_pages()?;
+        if self.verify_records(&*self.env.read_txn()?)? { Ok(()) } else { Err(checksums_missing()) }
+    }
+
+    fn digest(&self) -> Result<u64, MetaStoreError> {
+        let sums = self.stored_checksums(&*self.env.read_txn()?)?.ok_or_else(checksums_missing)?;
+        Ok(xxh3_64(Table::STATE.map(|table| sums[table as usize].to_le_bytes()).as_flattened()))
+    }
+
+    fn copy_to(&self, directory: &Path) -> Result<(), MetaStoreError> {
+        Ok(self.env.copy_to_path(directory.join(DATA_FILE), CompactionOption::Enabled)?.sync_all()?)
+    }
+}
+
+#[cfg(test)]
+impl LmdbDatabase {
+    /// Holds a read transaction open, as a backup does.
+    pub fn hold_reader(&self) -> impl Sized {
+        self.env.read_txn().expect("a transaction")
+    }
+
+    /// Changes a record without updating its checksum, as corruption would.
+    pub fn corrupt(&self, table: Table, key: &str, value: Option<&[u8]>) {
+        let mut txn = self.env.write_txn().expect("a transaction");
+        let write = TableWrite::Record(table, key.into(), value.map(Vec::from));
+        self.apply(&mut txn, &write, &mut Checksums::default()).expect("written");
+        txn.commit().expect("committed");
+    }
+
+    /// Removes the checksums, which earlier releases did not write.
+    pub fn remove_checksums(&self) {
+        let mut txn = self.env.write_txn().expect("a transaction");
+        self.checksums.clear(&mut txn).expect("cleared");
+        txn.commit().expect("committed");
+    }
+}

@@ -1,0 +1,330 @@
+//! Elections without heartbeats, while all members of the Raft group are nodes of one host.
+//!
+//! Such nodes see each other's roles in [`LocalNodes`], so they need no timeouts to find out that
+//! the leader has stopped. openraft's timed elections are off, and its tick is paused. As soon as
+//! a node's membership includes another host, both resume on that node.
+//!
+//! **Campaigns.** If no running node leads and a quorum of voters runs, every voter becomes a
+//! candidate. openraft refuses votes for a while after it has heard from a leader, unless the voter
+//! has campaigned itself. Each candidate therefore first abandons the old leader, with a campaign
+//! whose requests are not sent. Then the candidate with the longest log campaigns uncontested. It
+//! retries with exponential backoff, and the others follow at longer intervals in case it fails.
+//!
+//! **A hung leader.** A node that waits for the leader in vain marks it as suspected. The leader
+//! removes the mark from within openraft's main loop. If one mark stays for three election
+//! timeouts, the voters campaign. Until then it counts as the leader, since it may only be slow.
+//!
+//! **Heartbeats.** The leader sends them while a running member does not follow it or has applied
+//! less than it has. A restarted member thus learns the commit index, and a deposed leader learns
+//! of its successor.
+//!
+//! All of this only decides when to start an election or to send a heartbeat, which Raft allows at
+//! any time. Safety does not depend on it.
+
+use std::{
+    cell::Cell,
+    collections::{BTreeMap, BTreeSet},
+    rc::Rc,
+    time::Duration,
+};
+
+use openraft::{Raft, RaftMetrics, ServerState};
+use stria_placement::NodeId;
+use tokio::time::Instant;
+
+use super::{
+    RaftTuning, RaftTypes, Transport,
+    local::{LocalNode, LocalNodes, LocalRole},
+    runtime,
+};
+
+/// Longest wait for all running voters to become candidates.
+const GATHER_TIMEOUT: Duration = Duration::from_millis(100);
+/// Pause after the first campaign of the voter with the longest log. It doubles with each campaign.
+const FIRST_BACKOFF: Duration = Duration::from_millis(200);
+/// Backoffs that a voter adds for each candidate that is ahead of it. The one ahead can then try
+/// twice: once to learn the highest term, and once to win.
+const BACKOFFS_PER_RANK: u32 = 3;
+/// The election timeouts for which a leader may stall. Timed elections take about as long, and the
+/// metadata lease outlasts it.
+const LEADER_PATIENCE: u32 = 3;
+/// Time between two checks whether the transport reaches a node that has started.
+const REACHABILITY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The part that a node may currently take in elections.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Eligibility {
+    Eligible,
+    /// The node is transferring its leadership, and must not win it back.
+    Transferring,
+    /// The node is recovering its metadata, and may neither vote nor campaign.
+    Recovering,
+}
+
+/// A node's progress towards replacing the leader.
+#[derive(Clone, Copy)]
+enum ElectionStep {
+    /// A leader runs, or this node may not campaign.
+    Idle,
+    /// A newly elected leader has had since this time to publish its role.
+    AwaitingLeader(Instant),
+    /// `last` is the time of the last campaign, or else that at which the leader was abandoned.
+    Campaigning { count: u32, last: Instant },
+}
+
+/// Chooses between openraft's timers and local elections for one node, and runs the latter.
+pub(super) struct Elections<T> {
+    raft: Raft<RaftTypes>,
+    transport: T,
+    local: LocalNodes,
+    id: NodeId,
+    incarnation: u64,
+    tuning: RaftTuning,
+    step: Cell<ElectionStep>,
+    /// Shared with the [`RaftClientFactory`](super::network::RaftClientFactory).
+    muted_term: Rc<Cell<u64>>,
+}
+
+/// One node's view of the Raft group on its host.
+struct HostView<'v> {
+    metrics: &'v RaftMetrics<NodeId, ()>,
+    /// The running nodes that the transport reaches, including the viewer.
+    reachable: BTreeMap<NodeId, &'v LocalNode>,
+    /// Whether all voters and learners belong to this host.
+    is_one_host: bool,
+}
+
+impl HostView<'_> {
+    fn is_voter(&self) -> bool {
+        self.metrics.membership_config.voter_ids().any(|voter| voter == self.metrics.id)
+    }
+
+    fn has_role(&self, role: LocalRole) -> bool {
+        self.reachable.iter().any(|(id, node)| *id != self.metrics.id && node.role == role)
+    }
+
+    /// Returns the time of the newest probe that a leader other than the viewer has not answered.
+    fn suspected_since(&self) -> Option<Instant> {
+        let since = |(id, node): (&NodeId, &&LocalNode)| match node.role {
+            LocalRole::SuspectedLeader(since) if *id != self.metrics.id => Some(since),
+            _ => None,
+        };
+        self.reachable.iter().filter_map(since).max()
+    }
+
+    fn has_quorum(&self) -> bool {
+        let votes =
+            |id: &&NodeId| self.reachable.get(id).is_some_and(|node| node.role != LocalRole::Abstaining);
+        let is_majority = |voters: &BTreeSet<NodeId>| 2 * voters.iter().filter(votes).count() > voters.len();
+        self.metrics.membership_config.membership().get_joint_config().iter().all(is_majority)
+    }
+
+    /// Whether the viewer follows a candidate that has won. Its entries can overtake its new role.
+    fn follows_winner(&self) -> bool {
+        let role = self.metrics.current_leader.and_then(|leader| Some(self.reachable.get(&leader)?.role));
+        matches!(role, Some(LocalRole::Candidate { term, .. }) if term <= self.metrics.current_term)
+    }
+
+    fn are_others_candidates(&self) -> bool {
+        let others = self.metrics.membership_config.voter_ids().filter(|id| *id != self.metrics.id);
+        others
+            .filter_map(|id| self.reachable.get(&id))
+            .all(|node| matches!(node.role, LocalRole::Candidate { .. }))
+    }
+
+    /// The number of candidates that should try before the viewer.
+    fn rank(&self) -> u32 {
+        let own = (self.metrics.last_log_index, self.metrics.id);
+        let is_ahead = |id, role| matches!(role, LocalRole::Candidate { last_log_index, .. } if (last_log_index, id) > own);
+        self.reachable.iter().filter(|(id, node)| is_ahead(**id, node.role)).count() as u32
+    }
+
+    /// Whether the viewer, as leader, must send heartbeats to a running member.
+    fn is_any_member_behind(&self) -> bool {
+        let applied = self.metrics.last_applied.map_or(0, |last| last.index);
+        let others = self.metrics.membership_config.nodes().filter(|(id, _)| **id != self.metrics.id);
+        others.filter_map(|(id, _)| self.reachable.get(id)).any(|node| {
+            node.status.borrow().leader != Some(self.metrics.id) || node.applied.borrow().index < applied
+        })
+    }
+}
+
+impl<T: Transport> Elections<T> {
+    pub fn new(
+        raft: Raft<RaftTypes>,
+        transport: T,
+        local: LocalNodes,
+        proposer: (NodeId, u64),
+        tuning: RaftTuning,
+        muted_term: Rc<Cell<u64>>,
+    ) -> Self {
+        let (id, incarnation) = proposer;
+        Self {
+            raft,
+            transport,
+            local,
+            id,
+            incarnation,
+            tuning,
+            step: Cell::new(ElectionStep::Idle),
+            muted_term,
+        }
+    }
+
+    fn view<R>(&self, read: impl FnOnce(&HostView<'_>) -> R) -> R {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow();
+        let mut members = metrics.membership_config.nodes().peekable();
+        let is_one_host = self.transport.local_nodes().is_some()
+            && members.peek().is_some()
+            && members.all(|(id, _)| self.transport.is_local(*id));
+        let peers = self.transport.peers();
+        let running = self.local.running.borrow();
+        let reachable = running.iter().filter(|(id, _)| **id == self.id || peers.contains(id));
+        let reachable = reachable.map(|(id, node)| (*id, node)).collect();
+        read(&HostView { metrics: &metrics, reachable, is_one_host })
+    }
+
+    /// Whether this node, as leader, can expect a quorum to respond.
+    pub fn has_quorum(&self) -> bool {
+        self.view(|view| {
+            let silence_ms = view.metrics.millis_since_quorum_ack;
+            let was_acknowledged = silence_ms.is_none_or(|ms| ms <= self.tuning.election_ms_max());
+            view.has_quorum() || (was_acknowledged && !view.is_one_host)
+        })
+    }
+
+    /// Whether all members of the Raft group belong to this host.
+    pub fn is_one_host(&self) -> bool {
+        self.view(|view| view.is_one_host)
+    }
+
+    /// Acts on the current state of Raft and of the host's nodes. Must be called when either has
+    /// changed, and at the time that it returns.
+    pub async fn update(&self, eligibility: Eligibility) -> Option<Instant> {
+        self.view(|view| self.set_timers(view, eligibility));
+        let now = Instant::now();
+        let (role, probe_deadline) = self.view(|view| {
+            let deadline = view.suspected_since().map(|since| since + self.patience()).filter(|at| now < *at);
+            (self.role(view, eligibility, deadline.is_some()), deadline)
+        });
+        if !matches!(role, LocalRole::Candidate { .. }) {
+            self.step.set(ElectionStep::Idle);
+            self.publish(role);
+            // The transport does not announce that it reaches a node.
+            let reachable = self.view(|view| view.reachable.len());
+            let is_any_unreachable = reachable < self.local.running.borrow().len();
+            return is_any_unreachable.then_some(now + REACHABILITY_INTERVAL).or(probe_deadline);
+        }
+        if matches!(self.step.get(), ElectionStep::Campaigning { .. })
+            && self.view(|view| view.follows_winner())
+        {
+            self.step.set(ElectionStep::AwaitingLeader(now));
+        }
+        loop {
+            let due = self.view(|view| self.next_step_due(view, now));
+            if now < due {
+                // The other candidates take the role as a sign that this node grants votes.
+                let is_waiting = matches!(self.step.get(), ElectionStep::AwaitingLeader(_))
+                    && !self.view(|view| view.follows_winner());
+                self.publish(if is_waiting { LocalRole::Follower } else { role });
+                return Some(due);
+            }
+            self.take_step(now).await;
+        }
+    }
+
+    fn patience(&self) -> Duration {
+        Duration::from_millis(self.tuning.election_ms) * LEADER_PATIENCE
+    }
+
+    fn next_step_due(&self, view: &HostView<'_>, now: Instant) -> Instant {
+        match self.step.get() {
+            ElectionStep::AwaitingLeader(since) if view.follows_winner() => since + self.patience(),
+            ElectionStep::Idle | ElectionStep::AwaitingLeader(_) => now,
+            ElectionStep::Campaigning { count, last } => {
+                let backoff = FIRST_BACKOFF.saturating_mul(2u32.saturating_pow(count.saturating_sub(1)));
+                let backoff = backoff.min(self.patience());
+                let own_pause = match count {
+                    0 if view.are_others_candidates() => Duration::ZERO,
+                    0 => GATHER_TIMEOUT,
+                    _ => backoff,
+                };
+                last + own_pause + backoff * BACKOFFS_PER_RANK * view.rank()
+            }
+        }
+    }
+
+    /// Errors are ignored, because the worker stops when Raft has failed.
+    async fn take_step(&self, now: Instant) {
+        let next = match self.step.get() {
+            ElectionStep::Idle => ElectionStep::AwaitingLeader(now),
+            ElectionStep::AwaitingLeader(_) => {
+                if let Some(leader) = self.raft.current_leader().await {
+                    tracing::debug!(%leader, "the Raft leader has stopped or hangs; electing another");
+                    self.muted_term.set(self.raft.metrics().borrow().current_term + 1);
+                    let _ = self.raft.trigger().elect().await;
+                }
+                ElectionStep::Campaigning { count: 0, last: now }
+            }
+            ElectionStep::Campaigning { count, .. } => {
+                let _ = self.raft.trigger().elect().await;
+                ElectionStep::Campaigning { count: count.saturating_add(1), last: now }
+            }
+        };
+        self.step.set(next);
+    }
+
+    fn set_timers(&self, view: &HostView<'_>, eligibility: Eligibility) {
+        self.raft.runtime_config().elect(!view.is_one_host && eligibility != Eligibility::Recovering);
+        // A leader that is no longer a voter steps down in a tick.
+        let is_leader = view.metrics.state == ServerState::Leader;
+        let has_work = is_leader && (!view.is_voter() || view.is_any_member_behind());
+        runtime::pause_tick(view.is_one_host && !has_work);
+    }
+
+    fn role(&self, view: &HostView<'_>, eligibility: Eligibility, is_probe_pending: bool) -> LocalRole {
+        if eligibility == Eligibility::Recovering {
+            return LocalRole::Abstaining;
+        }
+        if view.metrics.state == ServerState::Leader {
+            return LocalRole::Leader;
+        }
+        if eligibility == Eligibility::Transferring || !view.is_voter() {
+            return LocalRole::Follower;
+        }
+        if !view.is_one_host {
+            let is_remote =
+                view.metrics.current_leader.is_some_and(|leader| !self.transport.is_local(leader));
+            return if is_remote { LocalRole::RemoteFollower } else { LocalRole::Follower };
+        }
+        // A node that was stopped may not know yet that another host has joined.
+        let has_leader = view.has_role(LocalRole::Leader) || view.has_role(LocalRole::RemoteFollower);
+        if has_leader || is_probe_pending || !view.has_quorum() {
+            LocalRole::Follower
+        } else {
+            LocalRole::Candidate {
+                term: view.metrics.current_term,
+                last_log_index: view.metrics.last_log_index,
+            }
+        }
+    }
+
+    fn publish(&self, role: LocalRole) {
+        let (id, incarnation) = (self.id, self.incarnation);
+        let published = self.local.change_role(id, incarnation, |before| match (before, role) {
+            (LocalRole::SuspectedLeader(_), LocalRole::Leader) => before,
+            _ => role,
+        });
+        if let Some(LocalRole::SuspectedLeader(_)) = published {
+            // openraft's main loop answers, because a full disk blocks that loop but not this task.
+            let local = self.local.clone();
+            self.raft.external_request(move |_| {
+                local.change_role(id, incarnation, |before| match before {
+                    LocalRole::SuspectedLeader(_) => LocalRole::Leader,
+                    _ => before,
+                });
+            });
+        }
+    }
+}

@@ -1,0 +1,85 @@
+//! openraft's tokio runtime, with a tick that can be paused.
+//!
+//! openraft's own switch only discards the ticks, so its timer would still wake every idle metadata
+//! thread several times a second. The tick is the only caller of [`AsyncRuntime::sleep_until`].
+
+use std::{pin::Pin, time::Duration};
+
+use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
+use tokio::sync::watch;
+
+thread_local! {
+    /// Each Raft instance has a thread of its own.
+    static IS_TICK_PAUSED: watch::Sender<bool> = watch::Sender::new(false);
+}
+
+/// Pauses or resumes the tick of the Raft instance on this thread. The tick sends heartbeats and
+/// starts timed elections.
+pub(super) fn pause_tick(is_paused: bool) {
+    IS_TICK_PAUSED
+        .with(|paused| paused.send_if_modified(|was| std::mem::replace(was, is_paused) != is_paused));
+}
+
+/// Forwards to [`TokioRuntime`], except that a paused tick does not fire.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct RaftRuntime;
+
+impl AsyncRuntime for RaftRuntime {
+    type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;
+    type JoinHandle<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
+    type Sleep = Pin<Box<dyn Future<Output = ()>>>;
+    type Instant = <TokioRuntime as AsyncRuntime>::Instant;
+    type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
+    type Timeout<R, T: Future<Output = R> + OptionalSend> = <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
+    type ThreadLocalRng = <TokioRuntime as AsyncRuntime>::ThreadLocalRng;
+    type OneshotSender<T: OptionalSend> = <TokioRuntime as AsyncRuntime>::OneshotSender<T>;
+    type OneshotReceiver<T: OptionalSend> = <TokioRuntime as AsyncRuntime>::OneshotReceiver<T>;
+    type OneshotReceiverError = <TokioRuntime as AsyncRuntime>::OneshotReceiverError;
+
+    fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
+        let mut is_paused = IS_TICK_PAUSED.with(watch::Sender::subscribe);
+        Box::pin(async move {
+            TokioRuntime::sleep_until(deadline).await;
+            // The sender lives as long as the thread.
+            let _ = is_paused.wait_for(|is_paused| !is_paused).await;
+        })
+    }
+
+    fn sleep(duration: Duration) -> Self::Sleep {
+        Box::pin(TokioRuntime::sleep(duration))
+    }
+
+    fn spawn<T>(future: T) -> Self::JoinHandle<T::Output>
+    where
+        T: Future + OptionalSend + 'static,
+        T::Output: OptionalSend + 'static,
+    {
+        TokioRuntime::spawn(future)
+    }
+
+    fn timeout<R, F: Future<Output = R> + OptionalSend>(
+        duration: Duration,
+        future: F,
+    ) -> Self::Timeout<R, F> {
+        TokioRuntime::timeout(duration, future)
+    }
+
+    fn timeout_at<R, F: Future<Output = R> + OptionalSend>(
+        deadline: Self::Instant,
+        future: F,
+    ) -> Self::Timeout<R, F> {
+        TokioRuntime::timeout_at(deadline, future)
+    }
+
+    fn is_panic(error: &Self::JoinError) -> bool {
+        TokioRuntime::is_panic(error)
+    }
+
+    fn thread_rng() -> Self::ThreadLocalRng {
+        TokioRuntime::thread_rng()
+    }
+
+    fn oneshot<T: OptionalSend>() -> (Self::OneshotSender<T>, Self::OneshotReceiver<T>) {
+        TokioRuntime::oneshot()
+    }
+}

@@ -1,0 +1,183 @@
+//! The start and the end of a node's incarnation.
+//!
+//! A new primary normally waits until its predecessor's leases have expired. The host of a stopped
+//! node can spare it that wait, but only for the PGs in which the node was *active*. A primary that
+//! was still peering may itself have a predecessor with a valid lease.
+
+use std::sync::Arc;
+
+use stria_base::PgId;
+
+use super::{ClusterMap, MapError, Node, NodeId, NodeState};
+use crate::{Location, plan::fail_over};
+
+/// Applies [`MapChange::RegisterNode`](super::MapChange::RegisterNode).
+pub(super) fn register_node(map: &mut ClusterMap, id: NodeId, node: &Node) -> Result<(), MapError> {
+    let known = map.nodes.get(&id);
+    known.map_or(Ok(()), |known| known.check_restart(node))?;
+    if known.is_some_and(|known| known.has_stopped && known.incarnation == node.incarnation) {
+        return Err(MapError::Outdated);
+    }
+    let state = match known.map(|known| known.state) {
+        Some(NodeState::Out) => NodeState::Active,
+        Some(state) => state,
+        None => node.state,
+    };
+    // Binaries of version 10 drop the location, and all nodes must store the same.
+    let location = if map.records_locations() { node.location.clone() } else { Location::default() };
+    map.nodes.insert(id, Node { state, location, has_stopped: false, ..node.clone() });
+    Ok(())
+}
+
+/// Returns the node, unless it has restarted since `incarnation`.
+pub(super) fn node_with_incarnation(
+    map: &mut ClusterMap,
+    node: NodeId,
+    incarnation: u64,
+) -> Result<&mut Node, MapError> {
+    let known = map.nodes.get_mut(&node).filter(|known| known.incarnation == incarnation);
+    known.ok_or(MapError::NoSuchNode)
+}
+
+/// Returns the node, unless `incarnation` has stopped or has been superseded.
+pub(super) fn running_node(
+    map: &mut ClusterMap,
+    node: NodeId,
+    incarnation: u64,
+) -> Result<&mut Node, MapError> {
+    let known = node_with_incarnation(map, node, incarnation)?;
+    if known.has_stopped { Err(MapError::Outdated) } else { Ok(known) }
+}
+
+/// Applies [`MapChange::Stopped`](super::MapChange::Stopped). It is idempotent.
+pub(super) fn stop_node(
+    map: &mut ClusterMap,
+    id: NodeId,
+    incarnation: u64,
+    active: &[(PgId, u32)],
+) -> Result<(), MapError> {
+    let node = node_with_incarnation(map, id, incarnation)?;
+    (node.is_up, node.is_stopping, node.has_stopped) = (false, false, true);
+    for &(pg, epoch) in active {
+        let Some(mapping) = map.pgs.get_mut(usize::from(pg.0)) else { continue };
+        let is_current = (mapping.epoch, mapping.primary, mapping.incarnation) == (epoch, id, incarnation);
+        // The supervisor may have noticed the failure first. Its new primary then stops waiting.
+        let is_previous = mapping.epoch.checked_sub(1) == Some(epoch);
+        if is_current || is_previous {
+            let mapping = Arc::make_mut(mapping);
+            mapping.stopped_epoch = mapping.stopped_epoch.max(epoch);
+        }
+    }
+    for pg in 0..map.pgs.len() {
+        let mapping = &map.pgs[pg];
+        // Every Raft replica must compute the same successor, and the ranking of a target set
+        // uses floating point. The acting set was created in the order of that ranking.
+        if mapping.acting.contains(&id)
+            && let Some(next) = fail_over(map, mapping, &mapping.acting)
+        {
+            map.pgs[pg] = Arc::new(next);
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+    use crate::{
+        MapChange, PgMapping, PgReport, RebalanceLimits, apply_report, initial_mappings, plan_changes,
+        topology::tests::hosts,
+    };
+
+    const NODE: NodeId = NodeId(2);
+
+    fn cluster(drives: usize) -> ClusterMap {
+        let map = hosts(1, drives);
+        map.apply(&MapChange::SetMappings(initial_mappings(&map, 64))).expect("accepted")
+    }
+
+    fn primaries(map: &ClusterMap) -> Vec<(PgId, u32)> {
+        let pgs = (0..).map(PgId).zip(&map.pgs).filter(|(_, mapping)| mapping.primary == NODE);
+        pgs.map(|(pg, mapping)| (pg, mapping.epoch)).collect()
+    }
+
+    fn stop(map: &ClusterMap, active: &[(PgId, u32)]) -> ClusterMap {
+        let change = MapChange::Stopped { node: NODE, incarnation: 0, active: active.to_vec() };
+        map.apply(&change).expect("accepted")
+    }
+
+    fn set_liveness(is_up: bool) -> MapChange {
+        MapChange::SetLiveness { node: NODE, incarnation: 0, is_up }
+    }
+
+    fn plan(map: &ClusterMap) -> MapChange {
+        MapChange::SetMappings(plan_changes(map, RebalanceLimits::NONE, &BTreeSet::new()))
+    }
+
+    fn epochs(map: &ClusterMap, pg: PgId) -> (u32, u32) {
+        let mapping = map.mapping(pg).expect("placed");
+        (mapping.stopped_epoch, mapping.epoch)
+    }
+
+    #[test]
+    fn a_stop_fails_over_like_the_planner() {
+        for drives in [2, 3, 6, 12] {
+            let map = cluster(drives);
+            let (stopped, down) = (stop(&map, &[]), map.apply(&set_liveness(false)).expect("accepted"));
+            assert_eq!(primaries(&stopped), []);
+            assert_eq!(stopped.pgs, down.apply(&plan(&down)).expect("accepted").pgs, "{drives} drives");
+            assert_eq!(stop(&stopped, &[]), stopped, "the change may be repeated");
+        }
+    }
+
+    #[test]
+    fn only_epochs_in_which_the_node_was_active_are_recorded() {
+        let map = cluster(3);
+        let [(active, _), (peering, _), (future, _), ..] = primaries(&map)[..] else { panic!("too few PGs") };
+        let foreign = (0..).map(PgId).find(|pg| !primaries(&map).contains(&(*pg, 1))).expect("there is one");
+        let map = stop(&map, &[(active, 1), (future, 2), (foreign, 1), (PgId(999), 1)]);
+        let found = [active, peering, future, foreign].map(|pg| epochs(&map, pg));
+        assert_eq!(found, [(1, 2), (0, 2), (0, 2), (0, 1)]);
+        let next = apply_report(&map, (active, 2, PgReport::SteppedDown(None))).expect("a new epoch");
+        let map = map.apply(&MapChange::SetMappings(vec![next])).expect("accepted");
+        assert_eq!(epochs(&map, active), (1, 3), "epoch 3 must wait for the leases of epoch 2");
+    }
+
+    #[test]
+    fn a_stop_is_recorded_after_the_supervisor_has_failed_over() {
+        let map = cluster(3);
+        let active = primaries(&map);
+        let (pg, _) = active[0];
+        let down = map.apply(&set_liveness(false)).expect("accepted");
+        let failed_over = down.apply(&plan(&down)).expect("accepted");
+        let stopped = stop(&failed_over, &active);
+        assert_eq!(epochs(&stopped, pg), (1, 2));
+
+        let stale = PgMapping { is_blocked: true, ..PgMapping::clone(&failed_over.pgs[usize::from(pg.0)]) };
+        let map = stopped.apply(&MapChange::SetMappings(vec![(pg.0, stale)])).expect("accepted");
+        assert!(map.pgs[usize::from(pg.0)].is_blocked);
+        assert_eq!(epochs(&map, pg), (1, 2), "a proposal from an older map keeps the stop");
+    }
+
+    #[test]
+    fn a_stopped_incarnation_never_participates_again() {
+        let running = cluster(3);
+        let map = stop(&running, &[]);
+        assert!(!map.is_participating(NODE));
+        for late in [
+            set_liveness(true),
+            MapChange::Shutdown { node: NODE, incarnation: 0 },
+            MapChange::RegisterNode(NODE, running.nodes[&NODE].clone()),
+        ] {
+            assert_eq!(map.apply(&late), Err(MapError::Outdated), "{late:?}");
+        }
+        let restart = MapChange::RegisterNode(NODE, Node { incarnation: 1, ..map.nodes[&NODE].clone() });
+        let up = MapChange::SetLiveness { node: NODE, incarnation: 1, is_up: true };
+        let map = map.apply(&restart).and_then(|map| map.apply(&up)).expect("a new incarnation");
+        assert!(map.is_participating(NODE));
+        let late = MapChange::Stopped { node: NODE, incarnation: 0, active: Vec::new() };
+        assert_eq!(map.apply(&late), Err(MapError::NoSuchNode));
+    }
+}

@@ -1,0 +1,79 @@
+//! The periodic work of one core: retransmits messages, and expires leases, pins and abandoned
+//! bodies.
+//!
+//! A tick visits only the PGs that an event has marked as unsettled, and clears the marks of those
+//! that have nothing left to do. While there are none, ticks are rare.
+
+use std::{rc::Rc, time::Duration};
+
+use stria_base::PgId;
+use stria_env::{
+    Env,
+    sync::{Either, race},
+};
+
+use super::DataPlane;
+use crate::timeouts::{self, Clock};
+
+/// Number of ticks between probes of replicas that have unacknowledged records.
+const TICKS_PER_PROBE: u32 = 5;
+
+impl<E: Env> DataPlane<E> {
+    /// Runs the ticks. Never returns.
+    pub(super) async fn run_ticks(self: Rc<Self>) {
+        let (env, activity) = (&self.shard.env, &self.shard.activity);
+        let mut swept_at = env.now();
+        for tick in 1_u32.. {
+            let woken = race(activity.until_unsettled(), env.next_period(timeouts::IDLE_TICK)).await;
+            if let Either::First(()) = woken {
+                env.sleep_for(timeouts::TICK).await;
+            }
+            let (now, should_probe) = (env.now(), tick % TICKS_PER_PROBE == 0);
+            self.pins.expire(now);
+            self.staging.expire(now);
+            if now >= swept_at + timeouts::FULL_SWEEP {
+                swept_at = now;
+                self.mark_overlooked_pgs();
+            }
+            self.recovery.accept_incomplete_survivors();
+            if should_probe {
+                self.tails.check_blocked_peering();
+            }
+            self.outbox.resend_after_reconnects();
+            for pg in activity.unsettled() {
+                self.tick_pg(pg, now, should_probe);
+                if self.is_settled(pg) {
+                    activity.mark_settled(pg);
+                }
+            }
+        }
+    }
+
+    fn tick_pg(&self, pg: PgId, now: Duration, should_probe: bool) {
+        let mut guard = self.shard.replica_mut(pg);
+        let replica = &mut *guard;
+        let retransmits = replica.sent.retransmit(&replica.peering, should_probe);
+        let writes = replica.expire_granted_lease(now);
+        drop(guard);
+        if retransmits || writes.is_some() {
+            self.applier.apply(pg, writes.unwrap_or_default());
+        }
+        let replica = self.shard.replica(pg);
+        for node in replica.sent.peers_with_stale_commit_point(&replica.peering) {
+            self.outbox.schedule_for_peer(pg, node);
+        }
+    }
+
+    fn is_settled(&self, pg: PgId) -> bool {
+        self.shard.replica_mut(pg).is_settled() && !self.recovery.is_backfill_queued(pg)
+    }
+
+    /// Marks every PG that has work. An event that fails to mark its PG is a bug, but thus causes
+    /// only a delay.
+    fn mark_overlooked_pgs(&self) {
+        for (pg, _) in self.shard.replicas().filter(|(pg, _)| !self.is_settled(*pg)) {
+            let was_overlooked = self.shard.activity.mark_unsettled(pg);
+            debug_assert!(!was_overlooked, "PG {} has work, but no event has marked it", pg.0);
+        }
+    }
+}

@@ -1,0 +1,260 @@
+//! The entry point of the core that serves a client: it sends each call to the primary of its PG.
+//!
+//! On a host with one drive, every core has a shard of that drive, and the gateway uses it: calls
+//! to it are direct, and the client's core reads and writes the drive itself. On a host with
+//! several drives, the gateway treats every node as remote. It then holds no reference to a shard,
+//! so it keeps serving when a drive stops.
+
+use std::{cell::RefCell, collections::BTreeMap, pin::pin, rc::Rc, sync::Arc};
+
+use stria_base::PgId;
+use stria_engine::{
+    EngineError, Operation,
+    cache::BodyCache,
+    calls::{CallKind, CancelLayout, LayoutLocator},
+    layout::FragmentSet,
+};
+use stria_env::{Env, OutOfLine, sync::join_all};
+use stria_placement::ClusterMap;
+
+use super::{
+    RingStats, Router,
+    forward::{CallForwarder, PrimaryLocation},
+};
+use crate::{
+    cluster::{Cluster, ClusterClient},
+    fragments::{ErasureOptions, FragmentClient},
+    rpc::{Origin, Transport},
+    shard::ClusterView,
+    timeouts::{self, Clock},
+};
+
+const CANCEL_ATTEMPTS_MAX: u32 = 10;
+
+/// The settings of a gateway that is independent of any shard.
+pub struct GatewayOptions {
+    /// The core's cache of bodies.
+    pub cache: Rc<RefCell<BodyCache>>,
+    /// The memory for chunks of bodies in transit, in bytes.
+    pub transfer_bytes: usize,
+    /// The cell size of new erasure-coded bodies.
+    pub erasure: ErasureOptions,
+}
+
+struct HostGateway<E: Env> {
+    client: ClusterClient<E>,
+    transport: Transport<E>,
+    cache: Rc<RefCell<BodyCache>>,
+    /// Number of calls of each kind, in the order of [`CallKind::NAMES`].
+    call_counts: RefCell<[u64; CallKind::NAMES.len()]>,
+}
+
+#[derive(Clone)]
+enum GatewayKind<E: Env> {
+    Shard(Router<E>),
+    Host(Rc<HostGateway<E>>),
+}
+
+/// Executes calls, and reads and writes bodies, on whichever node has them. It is cheap to clone
+/// and never leaves its core.
+#[derive(Clone)]
+pub struct Gateway<E: Env>(GatewayKind<E>);
+
+impl<E: Env> Router<E> {
+    /// Returns a gateway that acts as this shard. It must not outlive the shard's tasks.
+    #[must_use]
+    pub fn gateway(&self) -> Gateway<E> {
+        Gateway(GatewayKind::Shard(self.clone()))
+    }
+}
+
+impl<E: Env> Gateway<E> {
+    /// Creates the gateway of one core of a host with several drives. It can serve clients once it
+    /// has a map in which a node of its process is up.
+    #[must_use]
+    pub fn for_host(env: E, transport: Transport<E>, options: GatewayOptions) -> Self {
+        let origin = Origin::Gateway(transport.process());
+        let view = Rc::new(ClusterView::new(env, transport.clone(), origin));
+        let fragments = Rc::new(FragmentClient::new(view, 0, options.transfer_bytes));
+        fragments.options.set(options.erasure);
+        let (client, call_counts) = (ClusterClient::new(fragments), RefCell::new([0; _]));
+        Self(GatewayKind::Host(Rc::new(HostGateway { client, transport, cache: options.cache, call_counts })))
+    }
+
+    /// Applies the newest committed cluster map that any node of the host has. A gateway that acts
+    /// as a shard ignores it, and uses the shard's map.
+    pub fn on_map(&self, map: &Arc<ClusterMap>) {
+        if let GatewayKind::Host(host) = &self.0
+            && !Arc::ptr_eq(&host.client.view.map(), map)
+        {
+            host.client.on_map(map.clone());
+        }
+    }
+
+    /// Returns the shard as which this gateway acts; `None` on a host with several drives.
+    #[must_use]
+    pub fn router(&self) -> Option<&Router<E>> {
+        if let GatewayKind::Shard(router) = &self.0 { Some(router) } else { None }
+    }
+
+    /// Whether the server is part of a cluster, which a host with several drives always is.
+    #[must_use]
+    pub fn is_in_cluster(&self) -> bool {
+        self.client().is_some()
+    }
+
+    /// Returns the environment in which the gateway runs its tasks.
+    #[must_use]
+    pub fn env(&self) -> &E {
+        match &self.0 {
+            GatewayKind::Shard(router) => router.env(),
+            GatewayKind::Host(host) => &host.client.view.env,
+        }
+    }
+
+    /// Returns this core's cache of bodies.
+    #[must_use]
+    pub fn cache(&self) -> &RefCell<BodyCache> {
+        match &self.0 {
+            GatewayKind::Shard(router) => router.engine().cache(),
+            GatewayKind::Host(host) => &host.cache,
+        }
+    }
+
+    /// Returns how many calls of each kind were made, in the order of [`CallKind::NAMES`].
+    #[must_use]
+    pub fn call_counts(&self) -> [u64; CallKind::NAMES.len()] {
+        match &self.0 {
+            GatewayKind::Shard(router) => router.call_counts(),
+            GatewayKind::Host(host) => *host.call_counts.borrow(),
+        }
+    }
+
+    /// Returns the state of the rings over which this gateway reaches the other cores.
+    #[must_use]
+    pub fn ring_stats(&self) -> RingStats {
+        match &self.0 {
+            GatewayKind::Shard(router) => router.ring_stats(),
+            GatewayKind::Host(host) => host.transport.ring_stats(),
+        }
+    }
+
+    /// Moves the count of the bytes that this gateway has decoded to a shard of the same core,
+    /// whose node reports it to the cluster.
+    pub fn report_decoded_bytes(&self, shard: &Cluster<E>) {
+        if let GatewayKind::Host(host) = &self.0 {
+            let decoded = std::mem::take(&mut host.client.fragments.counters.borrow_mut().decoded_bytes);
+            shard.0.fragments.counters.borrow_mut().decoded_bytes += decoded;
+        }
+    }
+
+    /// Executes a call on the shard that owns `pg`. In a cluster that shard is on the PG's primary.
+    ///
+    /// # Errors
+    /// Those of the call, and `WrongShard` or `Unreachable` as in [`crate::DeliveryFailure`].
+    pub async fn call<T, O>(&self, pg: PgId, operation: O) -> Result<T, EngineError>
+    where
+        O: Operation<Output = Result<T, EngineError>>,
+    {
+        match self.route() {
+            Route::Standalone(router) => router.run(router.owner(pg), Some(pg), operation).await?,
+            Route::Cluster(forwarder) => {
+                if let GatewayKind::Host(host) = &self.0 {
+                    host.call_counts.borrow_mut()[O::KIND as usize] += 1;
+                }
+                O::output(OutOfLine(pin!(forwarder.call(&[pg], operation.into()))).await?)
+            }
+        }
+    }
+
+    /// Executes one call on each shard that owns some of `pgs`, concurrently, and returns the
+    /// results. `operation` builds the call for one shard's PGs. PGs that fail over meanwhile are
+    /// regrouped.
+    ///
+    /// # Errors
+    /// The first error of any call, as for [`Self::call`].
+    pub async fn call_each<T, O>(
+        &self,
+        pgs: impl Iterator<Item = PgId>,
+        operation: impl Fn(Vec<PgId>) -> O,
+    ) -> Result<Vec<T>, EngineError>
+    where
+        O: Operation<Output = Result<T, EngineError>>,
+    {
+        let deadline = self.env().now() + timeouts::PRIMARY_WAIT;
+        let (mut remaining, mut results) = (pgs.collect::<Vec<_>>(), Vec::new());
+        while !remaining.is_empty() {
+            let groups = self.group_by_owner(std::mem::take(&mut remaining));
+            let calls = groups.iter().map(async |pgs| match self.route() {
+                Route::Standalone(router) => {
+                    router.call_core(router.owner(pgs[0]), operation(pgs.clone())).await
+                }
+                Route::Cluster(forwarder) => {
+                    O::output(OutOfLine(pin!(forwarder.call(pgs, operation(pgs.clone()).into()))).await?)
+                }
+            });
+            for (pgs, result) in groups.iter().zip(join_all(calls).await) {
+                match result {
+                    Err(EngineError::WrongShard) if self.env().now() < deadline => remaining.extend(pgs),
+                    result => results.push(result?),
+                }
+            }
+        }
+        Ok(results)
+    }
+
+    /// Returns the client side of the data plane; `None` on a standalone server.
+    pub(crate) fn client(&self) -> Option<&ClusterClient<E>> {
+        match &self.0 {
+            GatewayKind::Shard(router) => Some(&router.cluster()?.0.client),
+            GatewayKind::Host(host) => Some(&host.client),
+        }
+    }
+
+    /// Cancels the write of a coded body in the background, which releases its fragments.
+    ///
+    /// This is safe even if the write may have committed, because the PG's log lets only one of the
+    /// two win. If no attempt reaches the primary, that cancels the write itself a day later.
+    pub(crate) fn cancel_layout(&self, locator: LayoutLocator, pending: Option<FragmentSet>) {
+        let gateway = self.clone();
+        self.env().spawn(async move {
+            for _ in 0..CANCEL_ATTEMPTS_MAX {
+                if gateway.call(locator.pg, CancelLayout { locator, pending: pending.clone() }).await.is_ok()
+                {
+                    return;
+                }
+                gateway.env().sleep_for(timeouts::REPAIR_RETRY).await;
+            }
+        });
+    }
+
+    fn route(&self) -> Route<'_, E> {
+        let view = match &self.0 {
+            GatewayKind::Shard(router) => match router.cluster() {
+                Some(cluster) => &cluster.0.client.view,
+                None => return Route::Standalone(router),
+            },
+            GatewayKind::Host(host) => &host.client.view,
+        };
+        Route::Cluster(CallForwarder { gateway: self, view })
+    }
+
+    /// Groups PGs by the shard that serves them. PGs without a reachable primary form one group.
+    fn group_by_owner(&self, pgs: Vec<PgId>) -> Vec<Vec<PgId>> {
+        let mut groups: BTreeMap<Option<PrimaryLocation>, Vec<PgId>> = BTreeMap::new();
+        for pg in pgs {
+            let owner = match self.route() {
+                Route::Standalone(router) => Some(PrimaryLocation::Local(router.owner(pg))),
+                Route::Cluster(forwarder) => forwarder.locate(pg),
+            };
+            groups.entry(owner).or_default().push(pg);
+        }
+        groups.into_values().collect()
+    }
+}
+
+/// The way in which calls reach the owner of their PG.
+enum Route<'a, E: Env> {
+    Standalone(&'a Router<E>),
+    Cluster(CallForwarder<'a, E>),
+}

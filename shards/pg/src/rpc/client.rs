@@ -1,0 +1,231 @@
+//! The requests and messages of one shard or gateway to the shards of other nodes.
+//!
+//! Connections belong to the core, and carry the traffic of all its shards. This module keeps what
+//! concerns only one sender and one node: failing the calls to a node that is down, and noticing
+//! that messages to it may have been lost.
+
+use std::{cell::RefCell, collections::BTreeMap, pin::pin, rc::Rc, time::Duration};
+
+use bytes::Bytes;
+use stria_base::PgId;
+use stria_env::{
+    Env,
+    sync::{Either, Notify, race},
+    wait::{self, Wait},
+};
+use stria_placement::NodeId;
+
+use super::{
+    Attachment, AttachmentBudget, Envelope, HostAddress, MessageBatch, Origin, PeerShard, PgMessage, Request,
+    Response, Rpc, Transport,
+    connection::{Connection, Traffic},
+    decode,
+    transport::Locality,
+};
+use crate::{
+    error::{PgError, RpcError},
+    timeouts::Clock,
+};
+
+/// The id of the path to a shard of this host. Connections have other ids.
+const LOCAL_PATH: u64 = 0;
+
+/// A sender's traffic to one node, until the node is disconnected.
+#[derive(Default)]
+struct Link {
+    /// The id of the path that messages to each shard of the node have last taken.
+    paths: RefCell<BTreeMap<PeerShard, u64>>,
+    disconnected: Notify,
+}
+
+/// The answer to a request, as it arrives.
+enum Answer<B> {
+    Local(Response),
+    Encoded(Bytes, Attachment<B>),
+}
+
+/// Sends the requests and messages of one shard or gateway.
+pub(crate) struct PeerClient<E: Env> {
+    env: E,
+    transport: Transport<E>,
+    origin: Origin,
+    links: RefCell<BTreeMap<NodeId, Rc<Link>>>,
+    /// The peers whose path has changed since the last [`Self::take_reconnected_peers`].
+    reconnected: RefCell<Vec<PeerShard>>,
+    /// When each node was last disconnected.
+    disconnected_at: RefCell<BTreeMap<NodeId, Duration>>,
+}
+
+impl<E: Env> PeerClient<E> {
+    pub(crate) fn new(env: E, transport: Transport<E>, origin: Origin) -> Self {
+        let (links, reconnected, disconnected_at) = Default::default();
+        Self { env, transport, origin, links, reconnected, disconnected_at }
+    }
+
+    pub(crate) fn transport(&self) -> &Transport<E> {
+        &self.transport
+    }
+
+    pub(crate) fn attachments(&self) -> &AttachmentBudget {
+        &self.transport.0.attachments
+    }
+
+    /// Whether `peer` is on this host, so that its traffic is passed by reference.
+    pub(crate) fn is_on_this_host(&self, peer: &PeerShard) -> bool {
+        self.transport.locality(peer) == Locality::ThisHost
+    }
+
+    /// Whether `peer` runs on this very core.
+    pub(crate) fn is_on_this_core(&self, peer: &PeerShard) -> bool {
+        self.transport.is_on_this_core(peer.address())
+    }
+
+    /// Sends a batch of one-way messages. `Ok` does not mean that they have arrived.
+    ///
+    /// # Panics
+    /// On a gateway, which takes no part in replication.
+    pub(crate) async fn send(
+        &self,
+        peer: PeerShard,
+        messages: Vec<(PgId, PgMessage)>,
+    ) -> Result<(), RpcError> {
+        let Origin::Node(from) = self.origin else { unreachable!("only shards send messages") };
+        let (batch, link) = (MessageBatch { from, to: peer.address(), messages }, self.link(peer.node));
+        let sending = async {
+            match self.path(&link, peer, Traffic::Messages).await? {
+                None => self.transport.send(batch).await,
+                Some(connection) => connection.send(&batch).await,
+            }
+        };
+        match race(link.disconnected.notified(), sending).await {
+            Either::First(()) => Err(RpcError::NoResponse),
+            Either::Second(sent) => sent,
+        }
+    }
+
+    /// Sends a request and waits up to `timeout` for its response.
+    pub(crate) async fn call<R: Rpc>(
+        &self,
+        peer: PeerShard,
+        request: R,
+        timeout: Duration,
+    ) -> Result<R::Response, RpcError> {
+        let call = self.call_untyped(peer, Traffic::Messages, request.into(), Attachment::default(), timeout);
+        Ok(wait::on(Wait::Replication, pin!(call)).await?.into_typed::<R>()?.0)
+    }
+
+    /// Like [`Self::call`], for a request or response with an attachment of up to 1 MiB. It may
+    /// overtake, or be overtaken by, calls that are still pending.
+    pub(crate) async fn call_bulk<R: Rpc>(
+        &self,
+        peer: PeerShard,
+        request: R,
+        attachment: Attachment<E::Buf>,
+        timeout: Duration,
+    ) -> Result<(R::Response, Attachment<E::Buf>), RpcError> {
+        let call = self.call_untyped(peer, Traffic::Bulk, request.into(), attachment, timeout);
+        wait::on(Wait::Replication, pin!(call)).await?.into_typed::<R>()
+    }
+
+    /// Fails this sender's pending requests and messages to a node.
+    pub(crate) fn disconnect(&self, node: NodeId) {
+        self.disconnected_at.borrow_mut().insert(node, self.env.now());
+        if let Some(link) = self.links.borrow_mut().remove(&node) {
+            link.disconnected.notify_all();
+        }
+    }
+
+    /// Closes the core's connections to a host that is down or has restarted.
+    pub(crate) fn close_connections(&self, host: HostAddress) {
+        self.transport.0.connections.close(host, |_| true);
+    }
+
+    /// Disconnects a node that did not respond to a request sent at `sent_at`, unless it has been
+    /// disconnected since then. Connections to its host are closed only if the host has been silent
+    /// too, since the node may merely have a hung drive.
+    pub(crate) fn disconnect_unresponsive(&self, peer: PeerShard, sent_at: Duration) {
+        if self.disconnected_at.borrow().get(&peer.node).is_none_or(|at| *at < sent_at) {
+            self.transport.0.connections.close(peer.host, |connection| connection.is_silent_since(sent_at));
+            self.disconnect(peer.node);
+        }
+    }
+
+    /// Returns the peers that were reached over a new path since the last call. Messages sent to
+    /// them on an earlier one may have been lost.
+    pub(crate) fn take_reconnected_peers(&self) -> Vec<PeerShard> {
+        self.reconnected.take()
+    }
+
+    fn link(&self, node: NodeId) -> Rc<Link> {
+        self.links.borrow_mut().entry(node).or_default().clone()
+    }
+
+    /// Returns the connection to `peer`, which is opened if necessary; `None` within this host.
+    async fn path(
+        &self,
+        link: &Link,
+        peer: PeerShard,
+        traffic: Traffic,
+    ) -> Result<Option<Rc<Connection<E>>>, RpcError> {
+        let connection = match self.transport.locality(&peer) {
+            Locality::ThisHost => None,
+            Locality::OtherHost => Some(self.transport.0.connections.get(peer.host, traffic).await?),
+        };
+        let path = connection.as_ref().map_or(LOCAL_PATH, |connection| connection.id);
+        let sends_messages = traffic == Traffic::Messages && matches!(self.origin, Origin::Node(_));
+        if sends_messages && link.paths.borrow_mut().insert(peer, path) != Some(path) {
+            self.reconnected.borrow_mut().push(peer);
+        }
+        Ok(connection)
+    }
+
+    async fn call_untyped(
+        &self,
+        peer: PeerShard,
+        traffic: Traffic,
+        request: Request,
+        attachment: Attachment<E::Buf>,
+        timeout: Duration,
+    ) -> Result<Answer<E::Buf>, RpcError> {
+        let link = self.link(peer.node);
+        let mut disconnected = link.disconnected.notified();
+        let connection = match race(&mut disconnected, self.path(&link, peer, traffic)).await {
+            Either::First(()) => return Err(RpcError::NotSent),
+            Either::Second(connection) => connection?,
+        };
+        let envelope = Envelope { from: self.origin, to: peer.address(), request };
+        let exchange = async {
+            let Some(connection) = &connection else {
+                return self.transport.call(envelope, attachment).await.map(Answer::Local);
+            };
+            let (message, attachment) = connection.call(&envelope, attachment.into()).await?;
+            Ok(Answer::Encoded(message, attachment))
+        };
+        let sent_at = self.env.now();
+        match race(exchange, race(disconnected, self.env.sleep_for(timeout))).await {
+            Either::First(answer) => return answer,
+            Either::Second(Either::First(())) => {}
+            // Lease renewals reveal a dead connection for messages, but only those of a shard, and
+            // nothing probes a bulk connection.
+            Either::Second(Either::Second(())) => {
+                let is_probed = traffic == Traffic::Messages && matches!(self.origin, Origin::Node(_));
+                connection.filter(|it| !is_probed && it.is_silent_since(sent_at)).inspect(|it| it.close());
+            }
+        }
+        Err(RpcError::NoResponse)
+    }
+}
+
+impl<B> Answer<B> {
+    fn into_typed<R: Rpc>(self) -> Result<(R::Response, Attachment<B>), RpcError> {
+        match self {
+            Self::Local(response) => {
+                response.into_typed::<R>().map(|(response, bytes)| (response, Attachment::Heap(bytes)))
+            }
+            Self::Encoded(message, attachment) => {
+                let outcome: Result<R::Response, PgError> = decode(&message).ok_or(RpcError::NoResponse)?;
+                Ok((outcome.map_err(RpcError::Rejected)?, attachment))
+            }
+        }
+    }
+}

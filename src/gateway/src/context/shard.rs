@@ -1,0 +1,96 @@
+//! The state of one shard: the part of a drive that runs on one core.
+
+use std::{cell::Cell, ops::Deref, rc::Rc, sync::Arc};
+
+use stria_base::PgId;
+use stria_engine::{BucketUsage, outbox::OutboxConfig, rewrap::KeyFence};
+use stria_env::Env;
+use stria_host::env::{LinuxEnv, Router};
+use stria_meta::Snapshot;
+use stria_node::Maintenance;
+use stria_placement::NodeId;
+use stria_store::Store;
+
+use super::CoreState;
+use crate::telemetry::DriveName;
+
+/// One shard, and the core on which it runs, to which it dereferences.
+///
+/// Only the shard's own tasks may keep a reference to it, so that stopping the drive frees it.
+pub struct ShardState {
+    /// The state of the core.
+    pub core: Rc<CoreState>,
+    /// The environment whose tasks end when the drive stops.
+    pub env: LinuxEnv,
+    /// The shard's engine, and its way to the other shards of its drive.
+    pub router: Router,
+    /// Runs the shard's maintenance, and accepts scrub requests.
+    pub maintenance: Rc<Maintenance<LinuxEnv>>,
+    /// The shard's node; 0 on a standalone server.
+    pub node: NodeId,
+    /// `None` on a host with one drive.
+    pub drive: Option<Arc<DriveName>>,
+    /// The number of shards among which the core's memory for services is divided.
+    pub shards_per_core: u64,
+    /// Whether the router has its engine.
+    pub is_open: Cell<bool>,
+}
+
+impl Deref for ShardState {
+    type Target = Rc<CoreState>;
+
+    fn deref(&self) -> &Rc<CoreState> {
+        &self.core
+    }
+}
+
+impl ShardState {
+    /// Returns the shard's store, which must be open.
+    #[must_use]
+    pub fn store(&self) -> &Store<LinuxEnv> {
+        self.router.engine().store()
+    }
+
+    /// Gives the engine and the replicas a snapshot, which must be durable on this shard's drive.
+    /// The core must already have it, or a newer one.
+    pub fn install_durable_snapshot(&self, snapshot: &Snapshot) {
+        let (engine, services) = (self.router.engine(), &self.shared.services);
+        engine.set_quotas(&snapshot.quotas);
+        for bucket in engine.set_bucket_states(&snapshot.states) {
+            let engine = engine.clone();
+            // If an error or a crash interrupts the purge, the next start drops the remaining rows.
+            self.env.spawn(async move { drop(engine.purge(bucket).await) });
+        }
+        if let Some(cluster) = self.router.cluster() {
+            cluster.on_map(snapshot.cluster.clone());
+        }
+        engine.outbox().configure(OutboxConfig {
+            queue_rows_max: services.config.outbox_limit,
+            site: self.site_name(),
+            clock_offset_ms: services.config.clock_offset_ms,
+            scan_memory_bytes: services.scan_memory_bytes / self.shards_per_core,
+        });
+        let old_keys = &snapshot.services.old_keys;
+        let versions = old_keys.versions.keys().map(|id| id.to_be_bytes()).collect();
+        engine.set_key_fence(KeyFence { epoch: old_keys.epoch, versions });
+        engine.outbox().set_rules(&snapshot.outbox);
+    }
+
+    /// Returns this shard's part of the buckets' usage on the host. Of the drives of one host that
+    /// store a PG, only one counts it.
+    pub(super) fn bucket_usage(&self) -> Vec<BucketUsage> {
+        let (engine, map) = (self.router.engine(), self.snapshot.borrow().cluster.clone());
+        let Some(process) = self.drive.as_ref().and(map.nodes.get(&self.node)).map(|node| node.process_id)
+        else {
+            return engine.bucket_use();
+        };
+        let is_local =
+            |node: &&NodeId| map.is_participating(**node) && map.nodes[*node].process_id == process;
+        let is_counted_here = |pg: &PgId| {
+            let replicas =
+                map.mapping(*pg).into_iter().flat_map(|it| std::iter::once(&it.primary).chain(&it.acting));
+            replicas.into_iter().find(is_local) == Some(&self.node)
+        };
+        self.store().object_pgs().filter(is_counted_here).flat_map(|pg| engine.bucket_use_in(pg)).collect()
+    }
+}

@@ -1,0 +1,173 @@
+//! The handle with which the control thread reaches the shards of one drive.
+
+use std::{rc::Rc, sync::Arc, time::Duration};
+
+use stria_base::{CoreId, PgId};
+use stria_engine::keys::{RESERVED_BUCKET, kind};
+use stria_env::Env;
+use stria_pg::{ErasureReport, PgStatus};
+use stria_placement::NodeId;
+use stria_store::BackupHoldError;
+use tokio::{
+    sync::oneshot,
+    time::{Instant, timeout, timeout_at},
+};
+
+use super::{
+    ShardState,
+    cores::{Cores, QUERY_TIMEOUT, QueryKind},
+};
+
+/// The time limit of a query that waits for drives.
+const SLOW_QUERY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// An operation on a backup hold, which keeps the cores from reusing freed space while a backup
+/// copies their volumes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BackupHoldStep {
+    /// Stops reusing freed space.
+    Begin,
+    /// Extends the hold, which otherwise expires after a few seconds.
+    Renew,
+    /// Allows freed space to be reused again.
+    End,
+}
+
+/// The result of waiting for the write of a receipt to become durable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Flushed {
+    /// The write is durable on all cores involved.
+    Durable,
+    /// A log failed, or its core has ended: it is unknown whether the write is durable.
+    Failed,
+    /// The write is not durable yet, or too many receipts wait already.
+    NotYet,
+    /// The receipt is invalid: its log frame was never written.
+    Never,
+}
+
+/// The shards of one node.
+#[derive(Clone)]
+pub struct Shards {
+    /// All data cores of the host.
+    pub cores: Cores,
+    /// The node; 0 on a standalone server.
+    pub node: NodeId,
+    /// The core of each shard.
+    pub placement: Arc<[CoreId]>,
+}
+
+/// Runs `work` as a task of `shard`, and passes its result to `respond`.
+fn spawn_on<T, F: Future<Output = T> + 'static>(
+    shard: Option<Rc<ShardState>>,
+    work: impl FnOnce(Rc<ShardState>) -> F,
+    respond: impl FnOnce(T) + 'static,
+) {
+    if let Some(shard) = shard {
+        let work = work(shard.clone());
+        shard.env.spawn(async move { respond(work.await) });
+    }
+}
+
+impl Shards {
+    /// Runs `work` on all shards concurrently, and returns the results. A result is `None` if its
+    /// shard is not open, or stops first.
+    pub async fn run<T: Send + 'static, F: Future<Output = T> + 'static>(
+        &self,
+        work: impl FnOnce(Rc<ShardState>) -> F + Clone + Send + 'static,
+    ) -> Vec<Option<T>> {
+        let mut pending = Vec::new();
+        for core in self.placement.iter() {
+            let ((sender, response), work, node) = (oneshot::channel(), work.clone(), self.node);
+            self.cores
+                .send(*core, move |state| spawn_on(state.shard(node), work, |it| drop(sender.send(it))))
+                .await;
+            pending.push(response);
+        }
+        let mut results = Vec::new();
+        for response in pending {
+            results.push(response.await.ok());
+        }
+        results
+    }
+
+    /// Sends a query to one shard without waiting; `None` if too many of its kind are outstanding.
+    fn query<T: Send + 'static, F: Future<Output = T> + 'static>(
+        &self,
+        shard: CoreId,
+        kind: QueryKind,
+        work: impl FnOnce(Rc<ShardState>) -> F + Send + 'static,
+    ) -> Option<oneshot::Receiver<T>> {
+        let (core, node) = (*self.placement.get(usize::from(shard.0))?, self.node);
+        self.cores.query(core, kind, move |state, to| spawn_on(state.shard(node), work, |it| to.send(it)))
+    }
+
+    /// Returns the status of this node's replica of `pg`, or `None` if its shard does not respond.
+    pub async fn pg_status(&self, pg: PgId) -> Option<PgStatus> {
+        let status = move |shard: Rc<ShardState>| async move { shard.router.cluster()?.pg_status(pg) };
+        let response = self.query(pg.owner(self.placement.len() as u16), QueryKind::PgStatus, status)?;
+        timeout(QUERY_TIMEOUT, response).await.ok()?.ok()?
+    }
+
+    /// Returns the findings of erasure maintenance in the whole cluster, or `None` if the first
+    /// shard is busy with such queries or does not respond.
+    pub async fn erasure_report(&self) -> Option<ErasureReport> {
+        let report =
+            |shard: Rc<ShardState>| async move { Some(shard.router.cluster()?.erasure_report().await) };
+        timeout(SLOW_QUERY_TIMEOUT, self.query(CoreId(0), QueryKind::PgStatus, report)?).await.ok()?.ok()?
+    }
+
+    /// Waits until the log of each listed shard is durable through the given frame.
+    pub async fn flush_through(&self, frames: &[(CoreId, u64)]) -> Flushed {
+        let deadline = Instant::now() + SLOW_QUERY_TIMEOUT;
+        let flush = |(shard, frame): &(CoreId, u64)| {
+            let frame = *frame;
+            self.query(*shard, QueryKind::Flush, move |shard| flush_through(shard, frame))
+        };
+        let Some(pending) = frames.iter().map(flush).collect::<Option<Vec<_>>>() else {
+            return Flushed::NotYet;
+        };
+        for response in pending {
+            match timeout_at(deadline, response).await {
+                Ok(Ok(Flushed::Durable)) => {}
+                Ok(Ok(other)) => return other,
+                Ok(Err(_)) => return Flushed::Failed,
+                Err(_) => return Flushed::NotYet,
+            }
+        }
+        Flushed::Durable
+    }
+
+    /// Applies `step` to the backup hold `id` on every shard.
+    ///
+    /// # Errors
+    /// The error of the first shard on which it fails.
+    pub async fn backup_hold(&self, step: BackupHoldStep, id: u64) -> Result<(), BackupHoldError> {
+        let outcomes = self.run(move |shard| hold_for_backup(shard, step, id)).await;
+        // A stopped shard has no hold.
+        outcomes.into_iter().try_for_each(|outcome| outcome.unwrap_or(Err(BackupHoldError::Ended)))
+    }
+}
+
+async fn flush_through(shard: Rc<ShardState>, frame: u64) -> Flushed {
+    if frame > shard.store().last_written_frame() {
+        return Flushed::Never;
+    }
+    shard.store().flush_through(frame).await.map_or(Flushed::Failed, |()| Flushed::Durable)
+}
+
+async fn hold_for_backup(
+    shard: Rc<ShardState>,
+    step: BackupHoldStep,
+    id: u64,
+) -> Result<(), BackupHoldError> {
+    let store = shard.store();
+    match step {
+        BackupHoldStep::Begin if store.usage_of_prefix(RESERVED_BUCKET.0, kind::LAYOUT).rows > 0 => {
+            Err(BackupHoldError::CodedBodies)
+        }
+        BackupHoldStep::Begin => store.begin_backup_hold(id).await,
+        BackupHoldStep::Renew => store.renew_backup_hold(id),
+        BackupHoldStep::End => store.end_backup_hold(id),
+    }
+}

@@ -1,0 +1,141 @@
+//! The `/drives` routes, and the requests with which they reach the manager of the drives.
+
+use axum::{
+    Extension,
+    extract::State,
+    http::{Request, StatusCode, Uri},
+    response::Response,
+};
+use stria_api::drives::DriveStatus;
+use stria_base::Credentials;
+use stria_datadir::drives::DriveSpec;
+use stria_http::Query;
+use tokio::sync::{mpsc, oneshot};
+
+use super::{Shared, Signature, access, json, text};
+
+pub(super) const RECOVERY_HINT: &str = "hint: if one drive of a mirror is lost, run `stria drive replace` or `remove`; if too many drives are lost for good, stop the server and run `stria cluster recover` with its options";
+
+/// A change of the drives of a host.
+#[derive(Clone, Copy, Debug)]
+pub enum DriveChange {
+    /// Formats an empty drive as a new node.
+    Add,
+    /// Moves the data of a node to the other drives.
+    Remove,
+    /// Formats an empty drive as a node that takes the place of a failed one.
+    Replace,
+}
+
+/// A request to the manager of the drives.
+pub enum DriveRequest {
+    /// Asks for the drives as the host alone knows them.
+    LocalStatus(oneshot::Sender<Vec<DriveStatus>>),
+    /// Asks for the drives with their state in the cluster.
+    List(oneshot::Sender<Vec<DriveStatus>>),
+    /// Asks for the root credentials, before any node serves.
+    RootCredentials(oneshot::Sender<Option<Credentials>>),
+    /// Changes the drives.
+    Change {
+        /// The kind of change.
+        change: DriveChange,
+        /// The drive that the operator has named.
+        drive: Option<DriveSpec>,
+        /// The node that the operator has named.
+        node: Option<u16>,
+        /// Receives a description of the outcome, or of the refusal.
+        reply: oneshot::Sender<Result<String, String>>,
+    },
+}
+
+/// Sends requests to the manager of the drives.
+#[derive(Clone)]
+pub struct DriveSender(pub mpsc::Sender<DriveRequest>);
+
+impl DriveSender {
+    /// Returns `None` if the manager has ended.
+    async fn call<T>(&self, request: impl FnOnce(oneshot::Sender<T>) -> DriveRequest) -> Option<T> {
+        let (reply, response) = oneshot::channel();
+        self.0.send(request(reply)).await.ok()?;
+        response.await.ok()
+    }
+
+    pub(super) async fn local_status(&self) -> Vec<DriveStatus> {
+        self.call(DriveRequest::LocalStatus).await.unwrap_or_default()
+    }
+
+    pub(super) async fn list(&self) -> Vec<DriveStatus> {
+        self.call(DriveRequest::List).await.unwrap_or_default()
+    }
+}
+
+/// The response to a request that needs a node while none runs.
+pub(super) fn none_running() -> Response {
+    let message =
+        format!("no drive is serving; the log shows what the server is waiting for\n{RECOVERY_HINT}");
+    text(StatusCode::SERVICE_UNAVAILABLE, &message)
+}
+
+fn has_one_drive() -> Response {
+    text(
+        StatusCode::NOT_FOUND,
+        "this server has a single data directory\nhint: start it with --drive to use several",
+    )
+}
+
+/// Returns a decoded query parameter.
+pub(super) fn parameter(uri: &Uri, name: &str) -> Option<String> {
+    let value = Query::new(uri.query()?.as_bytes()).get(name).ok()??;
+    Some(String::from_utf8_lossy(&value).into_owned())
+}
+
+/// `GET /drives`
+pub(super) async fn list(State(state): Shared) -> Response {
+    let Some(drives) = &state.settings.drives else { return has_one_drive() };
+    json(StatusCode::OK, &drives.list().await)
+}
+
+/// `POST /drives/add|remove|replace?drives=DIR[=DEVICE]&node=ID`
+pub(super) async fn change(
+    State(state): Shared,
+    Extension(Signature(signed)): Extension<Signature>,
+    uri: Uri,
+) -> Response {
+    let Some(drives) = &state.settings.drives else { return has_one_drive() };
+    execute(drives, &uri, signed.is_some()).await
+}
+
+/// Like [`change`], for a local client before any node serves. The survivor of a mirror cannot
+/// start without such a command.
+pub(super) async fn change_while_starting(drives: &DriveSender, request: &Request<()>) -> Response {
+    let root = drives.call(DriveRequest::RootCredentials).await.flatten();
+    let signed = root.and_then(|root| access::RootAccess::new(root).verify(request));
+    execute(drives, request.uri(), signed.is_some()).await
+}
+
+async fn execute(drives: &DriveSender, uri: &Uri, is_signed: bool) -> Response {
+    let change = match uri.path() {
+        "/drives/add" => DriveChange::Add,
+        "/drives/remove" => DriveChange::Remove,
+        "/drives/replace" => DriveChange::Replace,
+        _ => {
+            return text(
+                StatusCode::NOT_FOUND,
+                "unknown command; available under /drives: /add, /remove, /replace",
+            );
+        }
+    };
+    if !is_signed {
+        return text(StatusCode::FORBIDDEN, access::UNSIGNED);
+    }
+    let parse = |spec: String| spec.parse::<DriveSpec>().ok().filter(|_| spec.starts_with('/')).ok_or(());
+    let drive = parameter(uri, "drives").filter(|spec| !spec.is_empty()).map(parse).transpose();
+    let (Ok(drive), Ok(node)) = (drive, parameter(uri, "node").map(|id| id.parse()).transpose()) else {
+        return text(StatusCode::BAD_REQUEST, "expected ?drives=DIR[=DEVICE]&node=ID, with absolute paths");
+    };
+    match drives.call(|reply| DriveRequest::Change { change, drive, node, reply }).await {
+        Some(Ok(message)) => text(StatusCode::ACCEPTED, &message),
+        Some(Err(refusal)) => text(StatusCode::CONFLICT, &refusal),
+        None => none_running(),
+    }
+}

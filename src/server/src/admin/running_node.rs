@@ -1,0 +1,48 @@
+//! The handles through which the control thread uses a node that has started.
+
+use std::{
+    sync::{Arc, atomic::AtomicBool},
+    time::Duration,
+};
+
+use stria_gateway::context::{DriveName, shards::Shards};
+use stria_meta::MetadataProcessControl;
+
+use super::{ClusterHandle, volume_watch::FileSystemSpace};
+
+/// A node whose metadata process has been busy with one call for this long is avoided.
+const STALL_MIN: Duration = Duration::from_millis(500);
+
+/// A node whose shards run. It holds no file of the node's drive, so dropping it never blocks.
+#[derive(Clone)]
+pub struct RunningNode {
+    /// `None` on a host with one drive.
+    pub drive: Option<Arc<DriveName>>,
+    /// The node's shards.
+    pub shards: Shards,
+    /// `None` on a standalone server.
+    pub cluster: Option<ClusterHandle>,
+    /// `None` on a host with one drive.
+    pub metadata_process: Option<MetadataProcessControl>,
+    /// The space of the file system of each of the node's files.
+    pub file_systems: Arc<[Arc<FileSystemSpace>]>,
+    /// Whether the metadata database is corrupt, or was removed or unmounted.
+    pub is_database_lost: Arc<AtomicBool>,
+    /// Starts a verification of the metadata database.
+    pub scrub_metadata: Arc<tokio::sync::Notify>,
+}
+
+impl RunningNode {
+    /// Ranks the nodes of a host by how soon they are likely to commit a change. The greatest is
+    /// the Raft leader, unless its drive is slow or it has no lease.
+    #[must_use]
+    pub fn responsiveness(&self) -> impl Ord + use<> {
+        let is_prompt =
+            self.metadata_process.as_ref().is_none_or(|process| process.stalled_for() < STALL_MIN);
+        let rank = |cluster: &ClusterHandle| {
+            let is_leader = cluster.raft.status().borrow().leader == Some(cluster.node);
+            (cluster.lease.is_valid(), cluster.lease.has_quorum(), is_prompt, is_leader)
+        };
+        self.cluster.as_ref().map(rank)
+    }
+}

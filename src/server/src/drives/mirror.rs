@@ -1,0 +1,183 @@
+//! Gives up one drive of a mirror, on the operator's command, so that the other serves alone.
+//!
+//! Both drives of a mirror vote, so the survivor cannot commit the removal. Its node is stopped
+//! instead, and a [`RaftReset`] makes it the only voter of a new generation. That is one
+//! transaction, so a crash leaves either the mirror or the survivor alone. The new generation does
+//! not admit the other drive, which can therefore return only as an empty one.
+//!
+//! Every committed Raft entry is in the logs of both voters. The survivor's log therefore has all
+//! metadata, and shows whether it has all objects. The command is refused unless nothing is lost.
+
+use std::{path::Path, rc::Rc, time::Duration};
+
+use stria_api::{
+    cluster::NodeRole,
+    drives::{DriveState, Membership},
+};
+use stria_datadir::{
+    DataDir,
+    drives::{DriveSpec, inventory, record::inspect_all},
+    open_meta, random_uuid,
+};
+use stria_meta::{MetaStore, MetaStoreError, raft::RaftReset};
+use stria_placement::{NodeId, NodeState, is_mirror};
+use stria_supervisor::disaster::pgs_without_quorum;
+use tokio::time::{sleep, timeout};
+
+use super::{
+    DriveError, DriveManager, START_POLL_INTERVAL,
+    commands::{NO_QUORUM, refused},
+    node::DriveNode,
+};
+use crate::{
+    admin::drives::DriveChange,
+    serve::{ServeError, blocking},
+};
+
+/// The longest wait for the survivor to stop, and again for it to serve.
+const SURVIVOR_TIMEOUT: Duration = Duration::from_secs(15);
+
+impl DriveManager {
+    /// Whether the cluster is a mirror of this server, and one of its drives is down.
+    pub(super) fn is_broken_mirror(&self, membership: &Membership) -> bool {
+        let host = NodeId(self.nodes()[0].drive.record.server_id());
+        let members = Vec::from_iter(membership.nodes.iter().filter(|it| it.state != NodeRole::Removed));
+        members.len() == 2
+            && members.iter().all(|member| NodeId(member.node).belongs_to(host))
+            && members.iter().any(|member| !member.is_up)
+    }
+
+    /// Removes or replaces the drive of a mirror that `spec` or `node` names, without a quorum.
+    pub(super) async fn change_mirror(
+        &self,
+        change: DriveChange,
+        spec: Option<DriveSpec>,
+        node: Option<u16>,
+    ) -> Result<String, DriveError> {
+        if self.cluster().is_some_and(|cluster| !is_mirror(&cluster.state().cluster)) {
+            return refused(NO_QUORUM);
+        }
+        let named = node.or_else(|| self.node_at(spec.as_ref()?));
+        let survivor = self.survivor(named)?;
+        let replacement = match (change, spec) {
+            (DriveChange::Replace, Some(spec)) => Some(self.check_replacement(spec, &survivor).await?),
+            (DriveChange::Remove, _) if named.is_some() => None,
+            (DriveChange::Remove, Some(spec)) if self.is_known(&spec) => None,
+            (DriveChange::Remove, _) => {
+                return refused("this is not a drive of the server\nhint: see `stria drive list`");
+            }
+            _ => return refused(NO_QUORUM),
+        };
+        let (lost, survivor) = self.continue_alone(&survivor, named).await?;
+        let (path, is_up) = (&survivor.drive.spec, || survivor.condition().0 == DriveState::Up);
+        let serving = async {
+            while !is_up() {
+                sleep(START_POLL_INTERVAL).await;
+            }
+        };
+        let _ = timeout(SURVIVOR_TIMEOUT, serving).await;
+        match replacement {
+            None => Ok(format!(
+                "removed node {lost}; {path} continues WITHOUT REDUNDANCY until you run `stria drive add`"
+            )),
+            Some(_) if !is_up() => refused(format!(
+                "removed node {lost}, but {path} is still starting\nhint: run `stria drive add` once it is up"
+            )),
+            Some(spec) => {
+                let added = self.start_new_node(spec, &self.membership().await?, None).await?;
+                Ok(format!("replacing node {lost}: {added}"))
+            }
+        }
+    }
+
+    /// Returns the only working drive apart from the node `lost`.
+    fn survivor(&self, lost: Option<u16>) -> Result<Rc<DriveNode>, DriveError> {
+        let mut nodes = self.nodes();
+        nodes.retain(|node| {
+            Some(node.id()) != lost && !matches!(node.condition().0, DriveState::Failed | DriveState::Removed)
+        });
+        match &nodes[..] {
+            [survivor] => Ok(survivor.clone()),
+            [] => {
+                refused("no other drive works\nhint: name the drive that has failed; see `stria drive list`")
+            }
+            [_, _] if lost.is_none() => {
+                refused(format!("{NO_QUORUM}; in a mirror, name the failed drive with --node"))
+            }
+            _ => refused(NO_QUORUM),
+        }
+    }
+
+    /// Checks that `spec` can be formatted, before the drive that it replaces is given up.
+    async fn check_replacement(
+        &self,
+        spec: DriveSpec,
+        survivor: &DriveNode,
+    ) -> Result<DriveSpec, DriveError> {
+        let (config, survivor) = (self.config.clone(), survivor.drive.clone());
+        let check = move || {
+            let running = inspect_all(&[survivor.spec]);
+            inventory::check_addable(&config, &survivor.record.server, &spec, &running).map(|()| spec)
+        };
+        Ok(blocking(check).await?)
+    }
+
+    /// Restarts `survivor` without the other node of its mirror, which must be `named` if that is
+    /// given. Returns the id of that node, and the restarted survivor.
+    async fn continue_alone(
+        &self,
+        survivor: &Rc<DriveNode>,
+        named: Option<u16>,
+    ) -> Result<(NodeId, Rc<DriveNode>), DriveError> {
+        let (path, id) = (survivor.drive.spec.directory.clone(), NodeId(survivor.id()));
+        let lost = match timeout(SURVIVOR_TIMEOUT, survivor.stop()).await {
+            Ok(()) => blocking(move || reset_voters(&path, id, named.map(NodeId))).await,
+            // The directory stays locked until the old incarnation has released it.
+            Err(_) => refused(format!("node {id} does not respond\nhint: name the drive that has failed")),
+        };
+        let restarted = DriveNode::start(survivor.drive.clone(), &self.host);
+        for node in self.nodes.borrow_mut().iter_mut() {
+            if Rc::ptr_eq(node, survivor) {
+                *node = restarted.clone();
+            } else if lost.as_ref().is_ok_and(|lost| lost.0 == node.id()) {
+                node.retire();
+            }
+        }
+        let lost = lost?;
+        tracing::warn!(node = %lost, survivor = %id, "gave up a drive of the mirror; there is no redundancy");
+        Ok((lost, restarted))
+    }
+}
+
+/// Makes the stopped node `survivor` in `directory` the only member of its mirror. Returns the node
+/// that it has removed. Blocks on the drive.
+fn reset_voters(directory: &Path, survivor: NodeId, named: Option<NodeId>) -> Result<NodeId, DriveError> {
+    let directory = DataDir::hold(directory)?;
+    let path = directory.meta_path()?;
+    let read = || -> Result<_, MetaStoreError> {
+        MetaStore::verify_pages(&path)?;
+        RaftReset::read(open_meta(&path)?)
+    };
+    let incomplete = |what: String| {
+        refused(format!(
+            "node {survivor} lacks {what}\nhint: bring back the other drive; if it is lost for good, stop the server and run `stria cluster recover` with its options"
+        ))
+    };
+    let Some(log) = read().map_err(ServeError::from)? else { return incomplete("the metadata".into()) };
+    let map = log.state().cluster.clone();
+    let members = map.nodes.iter().filter(|(_, node)| node.state != NodeState::Removed);
+    let lost = match Vec::from_iter(members.map(|(id, _)| *id).filter(|id| *id != survivor))[..] {
+        [lost] if is_mirror(&map) && named.is_none_or(|named| named == lost) => lost,
+        [lost] if is_mirror(&map) => return refused(format!("the other drive of the mirror is node {lost}")),
+        _ => return refused(NO_QUORUM),
+    };
+    if !log.is_voter(survivor) {
+        return incomplete("the metadata".into());
+    }
+    let alone = map.without_lost_nodes(&[lost]).expect("the map has the node");
+    if let pgs @ 1.. = pgs_without_quorum(&alone).count() {
+        return incomplete(format!("a complete copy of {pgs} placement groups"));
+    }
+    log.commit(survivor, &[lost], random_uuid() as u64).map_err(ServeError::from)?;
+    Ok(lost)
+}

@@ -1,0 +1,38 @@
+//! The checks of the options and the machine that precede every write to a drive.
+
+use stria_config::{Config, IoBackend, machine};
+
+use super::{
+    ServeError,
+    memory::{MemoryShares, shards_per_drive},
+};
+
+/// Checks that the memory budget and the open file limit suffice for the cores and `drives`.
+///
+/// # Errors
+/// [`ServeError::Memory`] or [`ServeError::Descriptors`].
+pub fn check_budget(config: &Config, drives: usize) -> Result<(), ServeError> {
+    let shards = |cores| drives * usize::from(shards_per_drive(cores, drives));
+    let fits = |cores| {
+        MemoryShares::of(config.memory_bytes, cores).suffices_for(shards(cores).div_ceil(cores.into()))
+    };
+    if !fits(config.cores) {
+        let cores_max = (1..config.cores).rfind(|cores| fits(*cores)).unwrap_or(0);
+        return Err(ServeError::Memory { cores: config.cores, cores_max });
+    }
+    let needed = machine::descriptors_needed(config.cores, drives, shards(config.cores));
+    match stria_runtime::raise_descriptor_limit() {
+        Ok(limit) if limit < needed => Err(ServeError::Descriptors { cores: config.cores, needed, limit }),
+        _ => Ok(()),
+    }
+}
+
+/// Why io_uring is not used although the option `io-backend` allows it; `None` when it is used, or
+/// not wanted.
+pub(super) fn check_backend(config: &Config) -> Result<Option<String>, ServeError> {
+    match (config.io_backend, stria_runtime::probe()) {
+        (IoBackend::Epoll, _) | (_, Ok(_)) => Ok(None),
+        (IoBackend::Uring, Err(missing)) => Err(ServeError::Uring(missing)),
+        (IoBackend::Auto, Err(missing)) => Ok(Some(missing.to_string())),
+    }
+}

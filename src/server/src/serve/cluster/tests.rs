@@ -1,0 +1,213 @@
+//! Tests of hosts with several nodes, with real Raft, metadata stores and sockets, but no shards.
+
+use std::{
+    collections::BTreeSet,
+    net::TcpListener,
+    path::PathBuf,
+    thread,
+    time::{Duration, Instant},
+};
+
+use stria_accounts::SecretDecryptor;
+use stria_base::Secret;
+use stria_meta::{Command, Consensus};
+use stria_peer::PortOptions;
+use stria_placement::{ClusterMap, Location, NODE_ID_STRIDE};
+use stria_placement::{MapChange, NodeId, Recovery};
+use stria_supervisor::ExitReason;
+use tempfile::TempDir;
+
+use super::*;
+
+/// Bounds every wait. A test that passes does not come near it.
+const WAIT_MAX: Duration = Duration::from_secs(90);
+const PG_COUNT: u16 = 64;
+
+/// A host without a data path.
+struct TestHost {
+    port: NodePort,
+    siblings: Siblings,
+    folder: TempDir,
+    /// Ends all waits for the cluster.
+    cancellation: Cancellation,
+}
+
+impl TestHost {
+    fn start(listener: TcpListener, host: u16, drives: u16, seeds: Vec<String>) -> Self {
+        let options = PortOptions {
+            host: NodeId(host),
+            seeds,
+            discovery: None,
+            process_id: host.into(),
+            initial_nodes: (0..drives).map(|slot| NodeId(host + NODE_ID_STRIDE * slot)).collect(),
+        };
+        let (port, cancellation) =
+            (NodePort::start(listener, options, Vec::new()).expect("starts"), Cancellation::default());
+        let watchdog = cancellation.clone();
+        thread::spawn(move || {
+            thread::sleep(WAIT_MAX);
+            watchdog.cancel();
+        });
+        Self {
+            port,
+            siblings: Siblings::default(),
+            folder: tempfile::tempdir().expect("a folder"),
+            cancellation,
+        }
+    }
+
+    fn config(&self, node: NodeId) -> ClusterConfig {
+        ClusterConfig {
+            node,
+            seeds: self.port.options().seeds.clone(),
+            search: None,
+            listen: self.port.local_address(),
+            is_witness: false,
+            zone: String::new(),
+            location: Location { host: self.port.options().host.to_string(), ..Location::default() },
+            weight: 100,
+            bootstraps: false,
+            rebalance_bytes_per_s: 1,
+            raft: Default::default(),
+            phi_threshold: 8,
+            consistency: Default::default(),
+            async_lag_max: Duration::ZERO,
+            secret: Some(Secret("0123456789abcdef0123456789abcdef".into())),
+            secret_file: None,
+            token: None,
+        }
+    }
+
+    fn directory(&self, node: NodeId) -> PathBuf {
+        let directory = self.folder.path().join(node.to_string());
+        std::fs::create_dir_all(&directory).expect("a folder");
+        directory
+    }
+
+    fn join(&self, node: NodeId, incarnation: u64) -> Result<ClusterNode, ServeError> {
+        let (config, directory) = (self.config(node), self.directory(node));
+        let record = NodeRecord {
+            format: node_record::NODE_FORMAT,
+            node,
+            incarnation,
+            store: format!("{:032x}", node.0),
+            bootstraps_alone: false,
+            boot_ids: (1..=incarnation).collect(),
+            derived: Default::default(),
+        };
+        let (compile, no_keys) = (stria_s3::config::settings::compile, SecretDecryptor::new(|_| None));
+        let bundle = JoinBundle {
+            pg_count: PG_COUNT,
+            key_ids: Vec::new(),
+            root_credentials_hash: 0,
+            files: [].into(),
+        };
+        let resources = NodeResources {
+            name: NodeName::default(),
+            meta: MetaStore::open(&directory, compile, &|_| None, no_keys)?,
+            upgrade_hold: UpgradeHold::load(&directory)?,
+            port: self.port.clone(),
+            siblings: Some(self.siblings.clone()),
+            shards: 1,
+            bundle,
+            cancellation: self.cancellation.clone(),
+        };
+        ClusterNode::join(&config, &record, resources)
+    }
+}
+
+fn bind() -> TcpListener {
+    TcpListener::bind("127.0.0.1:0").expect("a port")
+}
+
+/// Starts all initial nodes of `hosts` concurrently.
+fn join_all(hosts: &[TestHost], incarnation: u64) -> Vec<ClusterNode> {
+    thread::scope(|scope| {
+        let nodes =
+            hosts.iter().flat_map(|host| host.port.options().initial_nodes.iter().map(move |id| (host, id)));
+        let threads: Vec<_> =
+            nodes.map(|(host, id)| scope.spawn(move || host.join(*id, incarnation))).collect();
+        threads.into_iter().map(|thread| thread.join().expect("no panic").expect("joins")).collect()
+    })
+}
+
+fn map_of(node: &ClusterNode) -> Arc<ClusterMap> {
+    node.local.cluster.state().cluster.clone()
+}
+
+/// Returns the number of nodes that store a PG.
+fn placed_nodes(map: &ClusterMap) -> usize {
+    map.pgs.iter().flat_map(|mapping| &mapping.acting).collect::<BTreeSet<_>>().len()
+}
+
+fn addresses(map: &ClusterMap) -> BTreeSet<String> {
+    map.nodes.values().map(|node| node.address.clone()).collect()
+}
+
+fn wait_until(what: &str, condition: impl Fn() -> bool) {
+    let deadline = Instant::now() + WAIT_MAX;
+    while !condition() {
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
+        thread::sleep(Duration::from_millis(20));
+    }
+}
+
+#[test]
+fn a_single_host_bootstraps_restarts_and_adds_and_removes_a_drive() {
+    let hosts = [TestHost::start(bind(), 1, 6, Vec::new())];
+    let (host, nodes) = (&hosts[0], join_all(&hosts, 1));
+    assert_eq!((placed_nodes(&map_of(&nodes[0])), nodes[0].local.cluster.raft_status().voters.len()), (6, 5));
+    assert_eq!(addresses(&map_of(&nodes[0])), [host.port.local_address().to_string()].into());
+    assert!(
+        nodes[0].local.cluster.connections.table().hosts.own_addresses.is_empty(),
+        "it never dials itself"
+    );
+    drop(nodes);
+
+    let mut nodes = join_all(&hosts, 2);
+    drop(nodes.remove(0));
+    let id = NodeId(1 + NODE_ID_STRIDE * 6);
+    let bundle =
+        join::fetch_bundle(&host.config(id), &host.port, &host.cancellation).expect("a sibling runs");
+    assert_eq!(bundle.map(|bundle| bundle.pg_count), Some(PG_COUNT));
+    let added = host.join(id, 1).expect("joins although node 1 is stopped");
+    let restarted = host.join(NodeId(1), 3).expect("rejoins");
+    assert_eq!(map_of(&restarted).nodes.len(), 7);
+
+    // An orderly removal would wait for the reports of shards.
+    let removal = Command::Cluster(MapChange::Recover(Recovery { lost: vec![id], survivors: Vec::new() }));
+    let failure = join::block_on(&host.cancellation, async {
+        restarted.local.cluster.raft.propose(removal).await.expect("commits");
+        Ok(added.failure().await)
+    });
+    assert_eq!(failure.expect("it fails in time"), NodeFailure::Exit(ExitReason::Removed));
+    assert!(!restarted.local.cluster.connections.table().reachable(clock::mono_now()).contains(&id));
+}
+
+#[test]
+fn the_first_mappings_cover_all_drives_of_all_seed_hosts() {
+    let listeners = [bind(), bind(), bind()];
+    let seeds = listeners.each_ref().map(|listener| listener.local_addr().expect("bound").to_string());
+    let start = |(listener, host)| TestHost::start(listener, host, 2, seeds.to_vec());
+    let hosts: Vec<_> = listeners.into_iter().zip(1..).map(start).collect();
+    let nodes = join_all(&hosts, 1);
+    assert_eq!(placed_nodes(&map_of(&nodes[0])), 6);
+    assert_eq!(addresses(&map_of(&nodes[0])), seeds.into());
+}
+
+#[test]
+fn cancellation_ends_the_wait_for_a_missing_drive_and_detaches_the_node() {
+    let host = TestHost::start(bind(), 1, 3, Vec::new());
+    thread::scope(|scope| {
+        let late =
+            scope.spawn(|| join::fetch_bundle(&host.config(NodeId(769)), &host.port, &host.cancellation));
+        let initial = scope.spawn(|| host.join(NodeId(1), 1).map(drop));
+        wait_until("the node has started", || host.directory(NodeId(1)).join(stria_meta::DATA_FILE).exists());
+        host.cancellation.cancel();
+        for outcome in [late.join().expect("no panic").map(drop), initial.join().expect("no panic")] {
+            assert!(matches!(outcome, Err(ServeError::Join(JoinError::Cancelled))), "{outcome:?}");
+        }
+    });
+    let again = host.join(NodeId(1), 2).map(drop);
+    assert!(matches!(again, Err(ServeError::Join(JoinError::Cancelled))), "it attaches again: {again:?}");
+}

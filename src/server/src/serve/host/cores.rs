@@ -1,0 +1,208 @@
+//! Starts the threads of the data cores.
+
+use std::{
+    cell::{Cell, RefCell},
+    os::fd::OwnedFd,
+    rc::Rc,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, AtomicU64},
+    },
+    thread,
+};
+
+use rustls::ServerConfig;
+use stria_base::CoreId;
+use stria_config::{
+    Config, machine,
+    tls::{self, CertificateFiles},
+};
+use stria_datadir::volumes::OpenError;
+use stria_gateway::{
+    context::{
+        Shared,
+        control::{CONTROL_QUEUE, ControlRequest},
+        cores::Cores,
+        lease::MetadataLease,
+        proxies::Proxies,
+    },
+    telemetry::logs::Writers,
+};
+use stria_peer::Cancellation;
+use stria_placement::ProcessId;
+use stria_runtime::{InboxReceiver, inbox, mesh, ring_capacity};
+use stria_s3::RouteConfig;
+use tokio::sync::mpsc;
+
+use super::Host;
+use crate::serve::{
+    ServeError,
+    control::SnapshotPublisher,
+    data_core::{self, CoreNetwork, CoreStart},
+    node::StoreIdentity,
+    numa,
+    shard::ShardPlan,
+};
+
+/// Maximum number of tasks from the control thread that wait at a core.
+const INBOX_CAPACITY: usize = 256;
+
+/// The resources that the host keeps until its cores start.
+pub(super) struct CoreInputs {
+    /// For each core, the connections that other hosts open.
+    pub connections: Vec<InboxReceiver<OwnedFd>>,
+    pub tls: Option<(CertificateFiles, Arc<ServerConfig>)>,
+    pub logs: Writers,
+}
+
+/// The running data cores.
+pub(in crate::serve) struct DataCores {
+    pub handle: Cores,
+    pub shared: Arc<Shared>,
+    pub identity: StoreIdentity,
+    pub publisher: Rc<SnapshotPublisher>,
+    /// The CPU of each core, whether or not it is pinned.
+    pub(super) cpus: Vec<usize>,
+    /// The cores' requests, until the first node serves them.
+    pub(super) requests: Cell<Option<mpsc::Receiver<ControlRequest>>>,
+    pub(super) threads: RefCell<Vec<thread::JoinHandle<()>>>,
+    pub(super) exit: Cancellation,
+}
+
+impl DataCores {
+    /// Starts the cores with the settings of the first node. On a host with one drive, each also
+    /// starts its shard of that node. A core that fails ends [`Host::run`].
+    pub(super) fn start(
+        host: &Host,
+        inputs: CoreInputs,
+        plan: &Arc<ShardPlan>,
+        identity: StoreIdentity,
+        nearby: &[Vec<usize>],
+    ) -> Self {
+        let (count, drives) = (host.config.cores, host.drive_count.get());
+        let mut config = Config { cores: count, ..plan.config.clone() };
+        machine::limit_connections(&mut config, drives, drives * plan.files.volumes.len());
+        let shared = Arc::new(shared(host, &config, plan, &identity, inputs.logs));
+        let (config, exit) = (Arc::new(config), Cancellation::default());
+        let cpus = numa::place_cores(count, if plan.drive.is_some() { &[] } else { nearby });
+        let (control, requests) = mpsc::channel(CONTROL_QUEUE);
+        let (certificate, tls) = inputs.tls.unzip();
+        let mut networks = networks(host, plan, inputs.connections).into_iter();
+        let mut shard_ports =
+            plan.drive.is_none().then(|| mesh(count, ring_capacity(count))).into_iter().flatten();
+        let (mut inboxes, mut threads) = (Vec::new(), Vec::new());
+        for core in (0..count).map(CoreId) {
+            let (sender, inbox) = inbox(INBOX_CAPACITY);
+            inboxes.push(sender);
+            let start = CoreStart {
+                core,
+                pin_cpu: cpus.get(usize::from(core.0)).copied().filter(|_| config.pin),
+                config: config.clone(),
+                shared: shared.clone(),
+                shard_count: plan.shares.per_core,
+                inbox,
+                control: control.clone(),
+                tls: tls.clone(),
+                snapshot: plan.snapshot.clone(),
+                network: networks.next(),
+                sole_shard: shard_ports.next().map(|port| (plan.clone(), port)),
+                exit: exit.clone(),
+            };
+            threads.extend(spawn(start, &host.core_failures));
+        }
+        let handle = Cores::new(inboxes);
+        if let Some(files) = certificate {
+            tokio::spawn(reload_certificate(files, handle.clone()));
+        }
+        let publisher = Rc::new(SnapshotPublisher::new(handle.clone(), plan.snapshot.epoch));
+        Self {
+            handle,
+            shared,
+            identity,
+            publisher,
+            cpus,
+            requests: Cell::new(Some(requests)),
+            threads: RefCell::new(threads),
+            exit,
+        }
+    }
+}
+
+/// Returns the network of each core; none on a standalone server.
+fn networks(host: &Host, plan: &ShardPlan, connections: Vec<InboxReceiver<OwnedFd>>) -> Vec<CoreNetwork> {
+    let Some((port, cluster)) = host.port.as_ref().zip(plan.cluster.as_ref()) else { return Vec::new() };
+    let (process, rings) =
+        (ProcessId(port.options().process_id), mesh(host.config.cores, ring_capacity(host.config.cores)));
+    let network =
+        |(connections, port)| CoreNetwork { identity: cluster.identity.clone(), process, connections, port };
+    connections.into_iter().zip(rings).map(network).collect()
+}
+
+fn spawn(start: CoreStart, failures: &mpsc::UnboundedSender<ServeError>) -> Option<thread::JoinHandle<()>> {
+    let (core, on_thread) = (start.core, failures.clone());
+    let run = move || {
+        if let Err(error) = data_core::run(start) {
+            let _ = on_thread.send(ServeError::Core { core, error: OpenError::Reactor(error) });
+        }
+    };
+    let thread = thread::Builder::new().name(format!("core-{}", core.0)).spawn(run);
+    thread.map_err(|error| failures.send(ServeError::Reactor(error))).ok()
+}
+
+fn shared(host: &Host, config: &Config, plan: &ShardPlan, identity: &StoreIdentity, logs: Writers) -> Shared {
+    Shared {
+        region: config.region.clone(),
+        console: config.console.clone(),
+        route: RouteConfig {
+            base_domains: config.domains.iter().map(|name| name.to_lowercase()).collect(),
+            website_domains: config.website_domains.iter().map(|name| name.to_lowercase()).collect(),
+        },
+        identities: identity.identities.clone(),
+        buckets_closed: config.buckets_closed,
+        keyring: identity.keyring.clone(),
+        is_tls: config.tls.is_some(),
+        refuses_v2: !config.presigned_v2,
+        ssec_over_http: config.ssec_over_http,
+        bearer_over_http: config.bearer_over_http,
+        select_workers: stria_gateway::context::select_workers::SelectWorkers::new(config.select),
+        pg_count: identity.pg_count,
+        bucket_pgs: config.bucket_pgs,
+        connections: AtomicU32::new(0),
+        cores_with_access_logs: AtomicU32::new(0),
+        connections_max: config.connections_max,
+        logs,
+        proxies: Proxies(config.trusted_proxies.clone()),
+        oidc_networks: config.oidc_networks.as_slice().into(),
+        consistency: config.cluster.as_ref().map(|cluster| cluster.consistency).unwrap_or_default(),
+        is_sync_always: config.sync == stria_config::Sync::Always,
+        host_id: format!("{:016x}", stria_datadir::random_uuid() as u64),
+        cores: config.cores,
+        // Several drives accept writes as soon as they serve.
+        cores_writable: if plan.drive.is_some() {
+            Arc::new(config.cores.into())
+        } else {
+            plan.writable.clone()
+        },
+        is_stopping: host.is_stopping.clone(),
+        last_health_check_ms: AtomicU64::new(0),
+        lease: MetadataLease::new(host.port.as_ref().map(|port| port.options().host)),
+        services: stria_gateway::context::remotes::SharedServices::new(config),
+    }
+}
+
+/// Reloads the TLS certificate on all cores whenever its files change.
+async fn reload_certificate(mut files: CertificateFiles, cores: Cores) {
+    loop {
+        tokio::time::sleep(tls::LOOK_INTERVAL).await;
+        match files.reload() {
+            None => {}
+            Some(Ok(settings)) => {
+                cores.run(move |core| drop(core.tls.replace(Some(settings)))).await;
+                tracing::info!("reloaded the TLS certificate of the S3 port");
+            }
+            Some(Err(error)) => {
+                tracing::error!(%error, "cannot reload the TLS certificate; keeping the previous one")
+            }
+        }
+    }
+}

@@ -1,0 +1,376 @@
+//! The host: the ports, logs and data cores of the process, and the nodes that run in it.
+//!
+//! The cores start when the first node has opened, because they need its keys and metadata. They
+//! accept S3 connections once a node serves, and keep them while nodes come and go.
+
+mod cores;
+mod shutdown;
+
+use std::{
+    cell::{Cell, OnceCell, RefCell},
+    net::{SocketAddr, TcpListener},
+    rc::Rc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Instant,
+};
+
+use rustls::ServerConfig;
+use stria_base::CoreId;
+use stria_config::{Config, tls::CertificateFiles};
+use stria_datadir::volumes::OpenError;
+use stria_gateway::{context::shards::Shards, telemetry::logs::Logs};
+use stria_meta::Snapshot;
+use stria_peer::{NodePort, PortOptions, block_on_and_shut_down};
+use stria_placement::NodeId;
+use stria_runtime::inbox;
+use tokio::{
+    sync::{Mutex, mpsc, watch},
+    task::spawn_local,
+};
+
+use self::cores::{CoreInputs, DataCores};
+use super::{
+    ServeError, StopSignals, checks,
+    cluster::{ControlPlane, Siblings},
+    control::{self, MetadataWriter},
+    data_core,
+    node::StoreIdentity,
+    numa,
+    ports::bind,
+    shard::ShardPlan,
+};
+use crate::admin::{self, AdminPort, ClusterHandle, RunningNode, ServerInfo, drives::DriveSender};
+
+/// Maximum number of connections of other hosts that wait for a core.
+const CONNECTIONS_CAPACITY: usize = 256;
+
+/// The ports and settings of a host that has passed all checks that need no drive.
+pub struct Ports {
+    started: Instant,
+    admin: TcpListener,
+    /// `None` on a standalone server.
+    node: Option<TcpListener>,
+    /// `None` for plain HTTP.
+    tls: Option<(CertificateFiles, Arc<ServerConfig>)>,
+    backend_note: Option<String>,
+    drives: usize,
+}
+
+impl Ports {
+    /// Checks the options for a host with this many drives, and binds its ports. A port conflict is
+    /// the most common mistake, so this precedes every write.
+    ///
+    /// # Errors
+    /// See [`ServeError`].
+    pub fn bind(config: &Config, drives: usize) -> Result<Self, ServeError> {
+        let started = Instant::now();
+        checks::check_budget(config, drives)?;
+        let backend_note = checks::check_backend(config)?;
+        let files = config.tls.as_ref().map(|(certificate, key)| CertificateFiles::new(certificate, key));
+        let tls = files.map(|mut files| files.load().map(|settings| (files, settings))).transpose()?;
+        // Each core binds the S3 port later.
+        drop(bind("listen", config.listen)?);
+        let admin = bind("admin-listen", config.admin_listen)?;
+        let node = config.cluster.as_ref().map(|cluster| bind("node-listen", cluster.listen)).transpose()?;
+        Ok(Self { started, admin, node, tls, backend_note, drives })
+    }
+}
+
+/// The drives of a host.
+pub enum HostLayout {
+    /// The host has one data directory, and ends when its node does.
+    OneDirectory,
+    /// The host has several drives, which fail independently.
+    Drives {
+        /// The host's id.
+        id: NodeId,
+        /// The nodes with which the host was formatted.
+        initial_nodes: Vec<NodeId>,
+        /// Receives the admin port's requests about the drives.
+        requests: DriveSender,
+    },
+}
+
+/// The state of the process on its control thread.
+pub struct Host {
+    /// The options of the process.
+    pub config: Config,
+    /// When the process started.
+    pub started: Instant,
+    /// The number of drives among which the memory for indexes is divided.
+    pub drive_count: Cell<usize>,
+    /// Why io_uring is not used although the options allow it.
+    pub backend_note: Option<String>,
+    /// `None` on a standalone server.
+    pub(super) port: Option<NodePort>,
+    /// `None` on a host with one drive.
+    pub(super) siblings: Option<Siblings>,
+    pub(super) admin_address: SocketAddr,
+    /// Held while deciding whether to stop a hung drive.
+    pub(super) stopping_drive: Mutex<()>,
+    logs: Cell<Logs>,
+    core_inputs: Cell<Option<CoreInputs>>,
+    cores: OnceCell<DataCores>,
+    core_failures: mpsc::UnboundedSender<ServeError>,
+    /// The address of the S3 port, once the cores accept connections.
+    listening: tokio::sync::OnceCell<SocketAddr>,
+    /// The shards of the nodes that are starting or running.
+    placed: RefCell<Vec<Shards>>,
+    writers: RefCell<Vec<Rc<MetadataWriter>>>,
+    /// The nodes of `writers`, for the admin port.
+    running: watch::Sender<Vec<RunningNode>>,
+    admin: AdminPort,
+    is_ready: Arc<AtomicBool>,
+    is_stopping: Arc<AtomicBool>,
+}
+
+impl Host {
+    /// Makes this thread the control thread of a new host, and runs `main` on it.
+    ///
+    /// # Errors
+    /// That of `main`, or of a thread that cannot start.
+    pub fn run<E: From<ServeError>>(
+        config: Config,
+        ports: Ports,
+        layout: HostLayout,
+        main: impl AsyncFnOnce(&Rc<Self>, &mut StopSignals) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        // A blocking task may hang on a drive, so the runtime does not wait for those.
+        block_on_and_shut_down(runtime.map_err(ServeError::Reactor)?, async {
+            let (core_failures, mut failures) = mpsc::unbounded_channel();
+            let (host, mut signals) = Self::new(config, ports, layout, core_failures)?;
+            tokio::select! {
+                Some(error) = failures.recv() => Err(error.into()),
+                outcome = main(&host, &mut signals) => outcome,
+            }
+        })
+    }
+
+    fn new(
+        config: Config,
+        ports: Ports,
+        layout: HostLayout,
+        core_failures: mpsc::UnboundedSender<ServeError>,
+    ) -> Result<(Rc<Self>, StopSignals), ServeError> {
+        let own_node = config.cluster.as_ref().map(|cluster| cluster.node);
+        let (id, initial_nodes, drives) = match layout {
+            HostLayout::OneDirectory => (own_node, Vec::from_iter(own_node), None),
+            HostLayout::Drives { id, initial_nodes, requests } => (Some(id), initial_nodes, Some(requests)),
+        };
+        let logs = Logs::start(&config.telemetry, id.map(|id| id.0))?;
+        let signals = StopSignals::install(logs.writers.clone()).map_err(ServeError::Reactor)?;
+        let (senders, connections) = (0..config.cores).map(|_| inbox(CONNECTIONS_CAPACITY)).unzip();
+        let start_port = |listener| {
+            let cluster = config.cluster.as_ref().expect("only a cluster has a node port");
+            let options = PortOptions {
+                host: id.unwrap_or(cluster.node),
+                seeds: cluster.seeds.clone(),
+                discovery: cluster.search.as_ref().map(|search| search.method.clone()),
+                process_id: stria_datadir::random_uuid() as u64,
+                initial_nodes,
+            };
+            NodePort::start(listener, options, senders)
+        };
+        let host = Self {
+            port: ports.node.map(start_port).transpose().map_err(ServeError::Reactor)?,
+            siblings: drives.as_ref().map(|_| Siblings::default()),
+            admin_address: ports.admin.local_addr().unwrap_or(config.admin_listen),
+            admin: AdminPort::start(ports.admin, &config, drives).map_err(ServeError::Reactor)?,
+            core_inputs: Cell::new(Some(CoreInputs {
+                connections,
+                tls: ports.tls,
+                logs: logs.writers.clone(),
+            })),
+            config,
+            started: ports.started,
+            drive_count: Cell::new(ports.drives),
+            backend_note: ports.backend_note,
+            stopping_drive: Mutex::new(()),
+            logs: Cell::new(logs),
+            cores: OnceCell::new(),
+            core_failures,
+            listening: tokio::sync::OnceCell::new(),
+            placed: RefCell::default(),
+            writers: RefCell::default(),
+            running: watch::Sender::default(),
+            is_ready: Arc::default(),
+            is_stopping: Arc::default(),
+        };
+        Ok((Rc::new(host), signals))
+    }
+
+    pub(super) fn cores(&self) -> &DataCores {
+        self.cores.get().expect("the first node starts the cores")
+    }
+
+    /// Returns the address of the S3 port; `None` before a node has served.
+    #[must_use]
+    pub fn listen_address(&self) -> Option<SocketAddr> {
+        self.listening.get().copied()
+    }
+
+    /// Makes health checks report that the start is over.
+    pub fn set_ready(&self) {
+        self.is_ready.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether a stop signal has arrived.
+    #[must_use]
+    pub fn is_stopping(&self) -> bool {
+        self.is_stopping.load(Ordering::Relaxed)
+    }
+
+    /// Returns the nodes that run, whether or not they can serve.
+    #[must_use]
+    pub fn running_nodes(&self) -> Vec<RunningNode> {
+        self.running.borrow().clone()
+    }
+
+    /// Whether `node` is one of the host's drives, and does not run here.
+    #[must_use]
+    pub fn has_stopped(&self, node: NodeId) -> bool {
+        let is_own = self.port.as_ref().is_some_and(|port| node.belongs_to(port.options().host));
+        is_own && self.running.borrow().iter().all(|running| running.shards.node != node)
+    }
+
+    /// Returns the way to the cluster through the most responsive node other than `node`.
+    #[must_use]
+    pub fn cluster_without(&self, node: NodeId) -> Option<ClusterHandle> {
+        let running = self.running.borrow();
+        let others = running.iter().filter(|other| other.shards.node != node);
+        others.max_by_key(|other| other.responsiveness())?.cluster.clone()
+    }
+
+    /// Returns the writer of the most responsive node.
+    pub(super) fn writer(&self) -> Option<Rc<MetadataWriter>> {
+        self.writers.borrow().iter().max_by_key(|writer| writer.node.responsiveness()).cloned()
+    }
+
+    /// Gives all cores a snapshot, unless they have it or a newer one.
+    pub(super) async fn publish(&self, snapshot: &Arc<Snapshot>) {
+        self.cores().publisher.publish(snapshot).await;
+    }
+
+    /// Chooses the cores for the shards of a node, after starting the cores if necessary. `nearby`
+    /// has the CPUs near each of its volumes.
+    pub(super) fn place(
+        &self,
+        plan: &Arc<ShardPlan>,
+        identity: StoreIdentity,
+        nearby: &[Vec<usize>],
+    ) -> Shards {
+        if let Some(inputs) = self.core_inputs.take() {
+            self.cores.get_or_init(|| DataCores::start(self, inputs, plan, identity, nearby));
+        }
+        let DataCores { handle, cpus, .. } = self.cores();
+        let placement: Vec<CoreId> = if plan.drive.is_some() {
+            let placed = self.placed.borrow();
+            let load = |core| placed.iter().filter(|shards| shards.placement.contains(&core)).count();
+            numa::place_shards(
+                plan.config.cores,
+                &nearby[0],
+                cpus,
+                &handle.ids().map(load).collect::<Vec<_>>(),
+            )
+        } else {
+            handle.ids().collect()
+        };
+        let shards = Shards { cores: handle.clone(), node: plan.node, placement: placement.into() };
+        self.placed.borrow_mut().push(shards.clone());
+        shards
+    }
+
+    /// Begins to use a node whose shards are ready, and waits briefly for its metadata lease. The
+    /// first node opens the S3 port and the admin port.
+    pub(super) async fn admit(
+        self: &Rc<Self>,
+        node: RunningNode,
+        consensus: Rc<ControlPlane>,
+    ) -> Result<(), ServeError> {
+        if let Some(cluster) = &node.cluster {
+            cluster.shards.get_or_init(|| node.shards.clone());
+        }
+        let (host, lease) = (Rc::downgrade(self), consensus.lease());
+        lease.begin_serving();
+        let on_renewed = move || host.upgrade().iter().for_each(|host| host.update_lease());
+        let writer = MetadataWriter::start(node, consensus, self.cores().publisher.clone(), on_renewed);
+        self.change_writers(|writers| writers.push(writer));
+        let listen = self.listening.get_or_try_init(|| self.listen()).await?;
+        // A node that reports itself ready should not fail its first health check.
+        lease.wait(tokio::time::sleep).await;
+        self.admin.open(|| self.server_info(*listen));
+        Ok(())
+    }
+
+    /// Stops using a node. Afterwards its lease no longer lets the cores serve.
+    pub(super) fn withdraw(&self, shards: &Shards) {
+        self.placed.borrow_mut().retain(|placed| placed.node != shards.node);
+        self.change_writers(|writers| {
+            writers
+                .extract_if(.., |writer| writer.node.shards.node == shards.node)
+                .for_each(|writer| writer.stop());
+        });
+    }
+
+    fn change_writers(&self, change: impl FnOnce(&mut Vec<Rc<MetadataWriter>>)) {
+        change(&mut self.writers.borrow_mut());
+        self.running.send_replace(self.writers.borrow().iter().map(|writer| writer.node.clone()).collect());
+        self.update_lease();
+    }
+
+    fn update_lease(&self) {
+        let running = self.running.borrow();
+        self.cores()
+            .shared
+            .lease
+            .follow(running.iter().filter_map(|node| Some(&node.cluster.as_ref()?.lease)));
+    }
+
+    async fn listen(self: &Rc<Self>) -> Result<SocketAddr, ServeError> {
+        let (cores, address) = (self.cores(), self.config.listen);
+        if let Some(requests) = cores.requests.take() {
+            spawn_local(control::serve_requests(self.clone(), requests));
+        }
+        let mut bound = Vec::new();
+        for (core, outcome) in
+            cores.handle.ids().zip(cores.handle.run(move |it| data_core::listen(it, address)).await)
+        {
+            bound.push(
+                outcome.map_err(|error| ServeError::Core { core, error: OpenError::Port(address, error) })?,
+            );
+        }
+        Ok(bound[0])
+    }
+
+    fn server_info(&self, listen: SocketAddr) -> ServerInfo {
+        let (config, DataCores { handle, shared, identity, .. }) = (&self.config, self.cores());
+        ServerInfo {
+            started: self.started,
+            s3: super::banner::local_endpoint(config, listen),
+            missing_root_keys: identity.lost_keys.clone(),
+            console: admin::console::Console::new(config, listen.port()),
+            process_id: shared.host_id.clone(),
+            data_cores: handle.clone(),
+            cores: config.cores,
+            sync: config.sync.to_string(),
+            memory_bytes: config.memory_bytes,
+            scrub: admin::ScrubSettings {
+                period_seconds: config.scrub_period_s,
+                shallow_period_seconds: config.scrub_shallow_period_s,
+                share_percent: config.scrub_share,
+                readback_one_in: config.scrub_readback,
+            },
+            is_ready: self.is_ready.clone(),
+            is_stopping: self.is_stopping.clone(),
+            lease: shared.lease.clone(),
+            metrics_token: config.telemetry.metrics_token.clone(),
+            root: admin::access::RootAccess::new(identity.credentials.clone()),
+            logs: shared.logs.clone(),
+            nodes: self.running.subscribe(),
+        }
+    }
+}

@@ -1,0 +1,296 @@
+//! One incarnation of a node: opens its drive, starts its shards, watches it, and stops it.
+//!
+//! On a host with several drives, a node stops while the others keep serving:
+//!
+//! 1. **Withdraw.** The host no longer uses the node's metadata lease or its Raft instance.
+//! 2. **Fence.** Each core cancels its shard between two polls, which equals a crash.
+//! 3. **Announce.** Another node proposes [`MapChange::Stopped`], which moves the primaries.
+//! 4. **Drain.** Submitted I/O completes, and the metadata process exits.
+//!
+//! Only then may the next incarnation start, so no old write follows its recovery.
+
+mod open;
+mod watch;
+
+use std::{pin::Pin, rc::Rc, sync::Arc, time::Duration};
+
+use stria_config::Config;
+use stria_datadir::{
+    DataDir, StoreRecord,
+    volumes::{StoreFiles, VolumePath},
+};
+use stria_gateway::context::{DriveName, shards::Shards};
+use stria_host::drive::DriveThread;
+use stria_meta::{Command, Consensus, MetadataProcess, MetadataProcessControl};
+use stria_peer::Cancellation;
+use stria_placement::{MapChange, NodeId};
+use stria_runtime::{mesh, ring_capacity};
+use tokio::{
+    sync::mpsc,
+    task::spawn_blocking,
+    time::{sleep, timeout},
+};
+
+pub(super) use self::open::StoreIdentity;
+use self::open::{HostAccess, OpenedNode};
+use super::{
+    Host, ServeError,
+    cluster::{ClusterNode, ControlPlane, JoinError},
+    memory::ShardShares,
+    shard::{self, ShardEvent, ShardPlan, ShardReady},
+};
+use crate::admin::{RunningNode, volume_watch::WatchedFile};
+
+/// The longest time for which the host tries to tell the cluster that a node has stopped. Without
+/// that, the usual timeouts cause the failover.
+const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The data directory of a node that is about to start.
+pub struct NodeOptions {
+    /// The node's options, in which `cores` is the number of its shards.
+    pub config: Config,
+    /// The locked directory.
+    pub directory: DataDir,
+    /// `None` on a host with one drive.
+    pub drive: Option<Arc<DriveName>>,
+    /// Ends the wait for the cluster.
+    pub cancellation: Cancellation,
+}
+
+/// The resources whose release blocks while the drive hangs.
+struct NodeFiles {
+    member: Option<ClusterNode>,
+    watched: Arc<Vec<WatchedFile>>,
+    directory: Arc<DataDir>,
+}
+
+/// A node whose control plane runs.
+pub struct Node {
+    plan: Arc<ShardPlan>,
+    record: StoreRecord,
+    files: NodeFiles,
+    consensus: Rc<ControlPlane>,
+    metadata_process: Option<MetadataProcessControl>,
+    events: mpsc::UnboundedReceiver<ShardEvent>,
+    shards: Shards,
+    /// Set once the shards are ready.
+    running: Option<RunningNode>,
+    /// Completes when the shards of one of several drives have no I/O in flight and no open file.
+    drained: Option<Pin<Box<dyn Future<Output = ()>>>>,
+}
+
+/// Runs `work` on a thread that may wait for a drive, in the caller's span.
+pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    let span = tracing::Span::current();
+    spawn_blocking(move || span.in_scope(work)).await.expect("a panic aborts the process")
+}
+
+/// Kills a metadata process, and waits until it has released its drive.
+async fn end_process(process: Option<&MetadataProcessControl>) {
+    process.inspect(|process| process.kill());
+    while process.is_some_and(|process| !process.has_exited()) {
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+impl Node {
+    /// Opens the data directory, joins the cluster, and starts the cores unless they run.
+    ///
+    /// # Errors
+    /// See [`ServeError`]. Nothing of the node is left running.
+    pub async fn open(host: &Rc<Host>, options: NodeOptions) -> Result<Self, ServeError> {
+        let drive = options.drive.clone();
+        let spawn = || MetadataProcess::spawn(MetadataProcess::command());
+        let spawned =
+            if drive.is_some() { Some(blocking(spawn).await.map_err(ServeError::Reactor)?) } else { None };
+        let (metadata_process, control) = spawned.unzip();
+        let access = HostAccess {
+            port: host.port.clone(),
+            admin: host.admin_address,
+            siblings: host.siblings.clone(),
+            metadata_process,
+        };
+        match blocking(move || open::open(options, access)).await {
+            Ok(opened) => Ok(Self::new(host, opened, drive, control)),
+            Err(error) => {
+                end_process(control.as_ref()).await;
+                Err(error)
+            }
+        }
+    }
+
+    fn new(
+        host: &Rc<Host>,
+        opened: OpenedNode,
+        drive: Option<Arc<DriveName>>,
+        metadata_process: Option<MetadataProcessControl>,
+    ) -> Self {
+        let OpenedNode { config, directory, record, volumes, nearby_cpus, identity, consensus, member } =
+            opened;
+        let (sender, events) = mpsc::unbounded_channel();
+        let plan = Arc::new(ShardPlan {
+            node: config.cluster.as_ref().map(|cluster| cluster.node).unwrap_or_default(),
+            drive,
+            files: store_files(&config, &record, volumes),
+            cluster: member.as_ref().map(|member| member.shard_handle().clone()),
+            snapshot: consensus.snapshots().borrow().clone(),
+            shares: ShardShares::of(&host.config, host.drive_count.get() * usize::from(config.cores)),
+            writable: Arc::default(),
+            hung: Arc::default(),
+            events: sender,
+            config,
+        });
+        let shards = host.place(&plan, identity, &nearby_cpus);
+        let files = NodeFiles { member, watched: Arc::default(), directory: Arc::new(directory) };
+        let consensus = Rc::new(consensus);
+        Self {
+            plan,
+            record,
+            files,
+            consensus,
+            metadata_process,
+            events,
+            shards,
+            running: None,
+            drained: None,
+        }
+    }
+
+    /// Returns the id of the metadata process of one of several drives.
+    #[must_use]
+    pub fn metadata_pid(&self) -> Option<u32> {
+        self.metadata_process.as_ref().map(MetadataProcessControl::pid)
+    }
+
+    /// Starts the shards, and makes the node serve. Returns the reports of the shards.
+    ///
+    /// # Errors
+    /// If the node fails meanwhile. One of several drives must then be stopped with [`Self::stop`].
+    pub async fn start(&mut self, host: &Rc<Host>) -> Result<Vec<ShardReady>, ServeError> {
+        if self.plan.drive.is_some() {
+            self.start_isolated_shards(host).await?;
+        }
+        let mut ready = Vec::new();
+        while ready.len() < self.shards.placement.len() {
+            ready.push(self.next_event().await?);
+        }
+        open::note_settled(&ready, &mut self.record, self.plan.config.cores)?;
+        let (directory, record, volumes) =
+            (self.files.directory.clone(), self.record.clone(), self.plan.files.volumes.clone());
+        let watch = move || {
+            directory.write_store(&record)?;
+            directory.meta_path().map(|meta| WatchedFile::all(&volumes, &meta))
+        };
+        self.files.watched = Arc::new(blocking(watch).await?);
+        let running = RunningNode {
+            drive: self.plan.drive.clone(),
+            shards: self.shards.clone(),
+            cluster: self.consensus.cluster_handle(),
+            metadata_process: self.metadata_process.clone(),
+            file_systems: self.files.watched.iter().map(WatchedFile::file_system).collect(),
+            is_database_lost: Arc::default(),
+            scrub_metadata: Arc::default(),
+        };
+        self.running = Some(running.clone());
+        host.admit(running, self.consensus.clone()).await?;
+        Ok(ready)
+    }
+
+    async fn start_isolated_shards(&mut self, host: &Host) -> Result<(), ServeError> {
+        let (thread, drained) = DriveThread::start().map_err(ServeError::Reactor)?;
+        self.drained = Some(Box::pin(drained));
+        host.publish(&self.plan.snapshot).await;
+        let Shards { cores, node, placement } = self.shards.clone();
+        cores.run(move |core| core.transport.iter().for_each(|it| it.place(node, placement.to_vec()))).await;
+        let count = self.plan.config.cores;
+        for (core, port) in self.shards.placement.iter().zip(mesh(count, ring_capacity(count))) {
+            let (plan, thread) = (self.plan.clone(), thread.clone());
+            cores.send(*core, move |core| shard::start_isolated(core, plan, port, thread)).await;
+        }
+        Ok(())
+    }
+
+    /// Waits until a shard is ready, or the node fails.
+    async fn next_event(&mut self) -> Result<ShardReady, ServeError> {
+        next_event(&mut self.events, self.files.member.as_ref()).await
+    }
+
+    /// Stops one of several drives, and returns once it may start again. That takes for ever if
+    /// its I/O never completes.
+    pub async fn stop(self, host: &Host) {
+        let node = self.plan.node;
+        host.withdraw(&self.shards);
+        self.files.member.iter().for_each(ClusterNode::detach);
+        self.metadata_process.iter().for_each(MetadataProcessControl::kill);
+        let active = self.shards.cores.run(move |core| shard::fence(core, node)).await.concat();
+        let incarnation = self.plan.cluster.as_ref().expect("several drives form a cluster").incarnation;
+        let stopped = MapChange::Stopped { node, incarnation, active };
+        let _ = timeout(ANNOUNCEMENT_TIMEOUT, announce(host, node, stopped)).await;
+        if let Some(drained) = self.drained {
+            drained.await;
+        }
+        end_process(self.metadata_process.as_ref()).await;
+        blocking(move || drop(self.files)).await;
+    }
+
+    /// Checks that the volumes are still in place after the logs were sealed, and records a clean
+    /// shutdown.
+    ///
+    /// # Errors
+    /// [`ServeError::NotDurable`] if a file was lost.
+    pub async fn close_after_shutdown(self) -> Result<(), ServeError> {
+        // The cores outlive one of several drives.
+        if let Some(drained) = self.drained {
+            let node = self.plan.node;
+            self.shards.cores.run(move |core| shard::fence(core, node)).await;
+            drained.await;
+        }
+        let NodeFiles { member, watched, directory } = self.files;
+        let close = move || {
+            drop(member);
+            let losses = watched.iter().filter_map(|file| file.check().map(|loss| file.report(&loss)));
+            if losses.count() > 0 {
+                return Err(ServeError::NotDurable);
+            }
+            Arc::into_inner(directory).iter_mut().for_each(DataDir::end_serving);
+            Ok(())
+        };
+        let closed = blocking(close).await;
+        end_process(self.metadata_process.as_ref()).await;
+        closed
+    }
+}
+
+async fn next_event(
+    events: &mut mpsc::UnboundedReceiver<ShardEvent>,
+    member: Option<&ClusterNode>,
+) -> Result<ShardReady, ServeError> {
+    let failure = async { Some(member?.failure().await) };
+    tokio::select! {
+        Some(failure) = failure => Err(JoinError::Failed(failure).into()),
+        event = events.recv() => match event.expect("the node's plan has a sender") {
+            ShardEvent::Ready(ready) => Ok(ready),
+            ShardEvent::Failed(error) => Err(error),
+        },
+    }
+}
+
+/// Commits the news that `node` has stopped, through any other node of the host.
+async fn announce(host: &Host, node: NodeId, stopped: MapChange) {
+    while let Some(cluster) = host.cluster_without(node) {
+        if cluster.raft.propose(Command::Cluster(stopped.clone())).await.is_ok() {
+            return;
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+fn store_files(config: &Config, record: &StoreRecord, volumes: Vec<VolumePath>) -> StoreFiles {
+    StoreFiles {
+        identity: (u128::from_str_radix(&record.uuid, 16).unwrap_or_default(), record.pg_count),
+        volumes,
+        // In a cluster, the PGs of an unreadable volume would report empty logs in peering.
+        allow_missing_volumes: record.settled_cores == Some(config.cores) && config.cluster.is_none(),
+    }
+}

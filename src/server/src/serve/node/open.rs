@@ -1,0 +1,301 @@
+//! Opens a data directory and joins its cluster. Runs on a blocking thread, for as long as the
+//! drive hangs or the cluster has no quorum.
+
+use std::{
+    net::SocketAddr,
+    os::unix::fs::PermissionsExt,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use stria_base::Credentials;
+use stria_config::{ClusterConfig, Config, machine};
+use stria_datadir::{
+    DataDir, DataDirError, DeviceReader, SECRET_FILE, StoreRecord,
+    drives::NODE_ID_STRIDE,
+    volumes::{OpenError, VolumePath},
+};
+use stria_gateway::identity::{StaticIdentities, keyring::Keyring};
+use stria_meta::{Consensus, MetadataProcess};
+use stria_peer::{Cancellation, NodePort};
+use stria_placement::NodeName;
+
+use super::NodeOptions;
+use crate::admin::cluster::UpgradeHold;
+use crate::serve::{
+    ServeError, ShardReady,
+    cluster::{self, ClusterNode, ControlPlane, NodeResources, Siblings, node_record::NodeRecord},
+    control_plane, numa,
+    store_layout::{self, store_record},
+};
+
+/// One of several drives gets one unit of placement weight for each of these.
+const BYTES_PER_WEIGHT: u64 = 10 << 30;
+
+/// The parts of its host that a node uses while it opens.
+pub(super) struct HostAccess {
+    /// `None` on a standalone server.
+    pub port: Option<NodePort>,
+    pub admin: SocketAddr,
+    /// `None` on a host with one drive.
+    pub siblings: Option<Siblings>,
+    /// The process for the metadata of one of several drives.
+    pub metadata_process: Option<MetadataProcess>,
+}
+
+/// The settings that all nodes of a cluster have in common. A host takes them from its first node.
+pub(in crate::serve) struct StoreIdentity {
+    pub credentials: Credentials,
+    /// Whether the root credentials were created at this start.
+    pub are_new: bool,
+    /// The data directory that has them.
+    pub directory: PathBuf,
+    pub identities: Arc<StaticIdentities>,
+    pub keyring: Arc<Keyring>,
+    /// The ids of the root keys that may have encrypted something, and that the key file lacks.
+    pub lost_keys: Vec<String>,
+    pub pg_count: u16,
+}
+
+/// A node whose control plane runs, and whose shards may start.
+pub(super) struct OpenedNode {
+    /// The node's options, in which `cores` is the number of its shards.
+    pub config: Config,
+    pub directory: DataDir,
+    pub record: StoreRecord,
+    pub volumes: Vec<VolumePath>,
+    /// The CPUs near each volume.
+    pub nearby_cpus: Vec<Vec<usize>>,
+    pub identity: StoreIdentity,
+    pub consensus: ControlPlane,
+    /// `None` on a standalone server.
+    pub member: Option<ClusterNode>,
+}
+
+pub(super) fn open(options: NodeOptions, host: HostAccess) -> Result<OpenedNode, ServeError> {
+    let NodeOptions { mut config, mut directory, drive, cancellation } = options;
+    let node = begin_as_node(&mut config, &directory, host.port.as_ref(), &cancellation)?;
+    let (credentials, are_new) = credentials(&config, &directory)?;
+    let (mut record, volumes) = store_record(&config, &directory, node.as_ref())?;
+    let name = node_name(&config);
+    // A cluster node with a missing volume has lost writes that it acknowledged, and must not join.
+    if node.is_some() {
+        check_all_there(&volumes, config.cores)?;
+    }
+    if drive.is_some() {
+        set_placement_defaults(&mut config, &volumes);
+    }
+    let keyring = Arc::new(Keyring::load(&config, &directory, &record.encryption_keys)?);
+    let store = control_plane::StoreOwnership {
+        record: &record,
+        node: node.as_ref(),
+        process: host.metadata_process.as_ref(),
+    };
+    let (mut identities, meta) = control_plane::open(&mut config, &directory, &credentials, &keyring, store)?;
+    store_layout::wait_for_previous_process(&directory, &volumes)?;
+    let bundle = cluster::join::read_bundle(&directory, record.pg_count, keyring.ids(), &credentials)?;
+    let (consensus, member) = match node.zip(host.port) {
+        Some((node, port)) => {
+            let upgrade_hold = UpgradeHold::load(directory.path())?;
+            let resources = NodeResources {
+                name,
+                meta,
+                upgrade_hold,
+                port,
+                siblings: host.siblings,
+                shards: config.cores,
+                bundle,
+                cancellation: cancellation.clone(),
+            };
+            let member = control_plane::join(&config, &directory, node, resources)?;
+            (member.control_plane(), Some(member))
+        }
+        None => (control_plane::start_standalone(meta)?, None),
+    };
+    cluster::upgrade::prepare_store(
+        &directory,
+        &mut record,
+        &consensus.snapshots().borrow().cluster.clone(),
+    )?;
+    let operator = identities.operator().principal.canonical_id.clone();
+    identities.join(&control_plane::populate(
+        &config,
+        &consensus,
+        &operator,
+        record.pg_count,
+        &cancellation,
+    )?);
+    warn_of_open_secrets(&config, directory.path());
+    let lost_keys = keyring.note(&mut record.encryption_keys, &consensus.snapshots().borrow());
+    record_core_count_change(&config, &directory, &mut record, &volumes)?;
+    directory.begin_serving(host.admin)?;
+    let identity = StoreIdentity {
+        credentials,
+        are_new,
+        directory: directory.path().to_owned(),
+        identities: Arc::new(identities),
+        keyring,
+        lost_keys,
+        pg_count: record.pg_count,
+    };
+    let nearby_cpus = numa::nearby_cpus(&volumes);
+    Ok(OpenedNode { config, directory, record, volumes, nearby_cpus, identity, consensus, member })
+}
+
+/// Returns the name by which operators know the node. The machine's host name does not become its
+/// failure domain, because several servers may share one.
+fn node_name(config: &Config) -> NodeName {
+    let given = config.cluster.as_ref().map(|cluster| cluster.location.host.clone());
+    let path = std::path::absolute(&config.data).unwrap_or_else(|_| config.data.clone());
+    NodeName {
+        host: given.filter(|host| !host.is_empty()).unwrap_or_else(machine::host_name),
+        drive: path.display().to_string(),
+    }
+}
+
+/// Sets the defaults for the placement of one of several drives. Its server is its host, and its
+/// weight is proportional to its capacity.
+fn set_placement_defaults(config: &mut Config, volumes: &[VolumePath]) {
+    let Some(cluster) = &mut config.cluster else { return };
+    if cluster.location.host.is_empty() {
+        cluster.location.host = format!("server-{}", cluster.node.0 % NODE_ID_STRIDE);
+    }
+    if config.given.contains("weight") {
+        return;
+    }
+    let of_file_system = || {
+        let folder = std::fs::File::open(volumes[0].path.parent()?).ok()?;
+        stria_runtime::file_system_bytes(&folder).ok().map(|(_, total)| total)
+    };
+    let bytes = match volumes.iter().filter_map(|volume| volume.bytes).sum() {
+        0 => of_file_system().unwrap_or(0),
+        on_devices => on_devices,
+    };
+    cluster.weight = u64::clamp(bytes / BYTES_PER_WEIGHT, 1, 10_000) as u16;
+}
+
+/// Loads or creates the node's identity. A new node fetches the join bundle (the settings that all
+/// nodes share), and redeems its join token for the cluster secret.
+fn begin_as_node(
+    config: &mut Config,
+    directory: &DataDir,
+    port: Option<&NodePort>,
+    cancellation: &Cancellation,
+) -> Result<Option<NodeRecord>, ServeError> {
+    let (Some(cluster), Some(port)) = (&mut config.cluster, port) else {
+        return cluster::node_record::start_incarnation(directory, None, false);
+    };
+    let admitted = cluster::join::redeem_token(cluster, port, cancellation)?;
+    let node = cluster::node_record::start_incarnation(directory, Some(cluster), config.drives.is_some())?;
+    let mut bundle = None;
+    if let Some((secret, of_cluster)) = admitted {
+        directory.write_secret(SECRET_FILE, &secret.0)?;
+        (cluster.secret, bundle) = (Some(secret), Some(of_cluster));
+    }
+    let is_weak = stria_peer::secret::is_weak(cluster.secret());
+    if directory.store()?.is_none() {
+        if bundle.is_none() {
+            bundle = cluster::join::fetch_bundle(cluster, port, cancellation)?;
+        }
+        if bundle.is_none() && is_weak {
+            return Err(cluster::JoinError::WeakSecret.into());
+        }
+        if let Some(bundle) = bundle {
+            cluster::join::write_bundle(directory, &bundle)?;
+            config.pg_count = bundle.pg_count;
+        }
+    }
+    if is_weak {
+        tracing::warn!(
+            "the cluster secret is not 32 random bytes and could be guessed offline; replace it with the output of `openssl rand -hex 32`"
+        );
+    }
+    Ok(node)
+}
+
+fn credentials(config: &Config, directory: &DataDir) -> Result<(Credentials, bool), ServeError> {
+    if let Some(given) = config.given_root_credentials() {
+        return Ok((given, false));
+    }
+    let of_cluster = |cluster: &ClusterConfig| stria_peer::secret::root_credentials(cluster.secret());
+    let first = || config.cluster.as_ref().map_or_else(stria_datadir::random_credentials, of_cluster);
+    let (credentials, are_made) = directory.credentials(first)?;
+    let has_store = directory.store()?.is_some();
+    if are_made && has_store {
+        tracing::warn!(
+            "created new root credentials for an existing store; if they were set by options or variables such as MINIO_ROOT_USER before, set those again"
+        );
+    }
+    // Credentials without a store come from a start that failed before it printed them, so they
+    // count as new.
+    Ok((credentials, are_made || !has_store))
+}
+
+/// Warns of files with secrets that others than their owner may read.
+fn warn_of_open_secrets(config: &Config, data: &Path) {
+    let keys = config.encryption_keys.clone().unwrap_or_else(|| data.join("encryption.keys"));
+    let key = config.tls.as_ref().map(|(_, key)| key.clone());
+    let secret = config.cluster.as_ref().and_then(|cluster| cluster.secret_file.clone());
+    let files = [key, secret, config.file_with_secrets.clone()].into_iter().flatten();
+    for path in [data.join("credentials.json"), keys].into_iter().chain(files) {
+        let mode = std::fs::metadata(&path).map_or(0, |found| found.permissions().mode() & 0o777);
+        if mode & 0o077 != 0 {
+            let path = path.display();
+            tracing::warn!(
+                "{path} contains secrets but is accessible to other users (mode {mode:04o}); run `chmod 600 {path}`"
+            );
+        }
+    }
+}
+
+/// If the core count has changed, records durably that rows may be on any volume.
+fn record_core_count_change(
+    config: &Config,
+    directory: &DataDir,
+    record: &mut StoreRecord,
+    volumes: &[VolumePath],
+) -> Result<(), ServeError> {
+    let is_settled = record.settled_cores.is_none_or(|cores| cores == config.cores);
+    if is_settled {
+        return Ok(());
+    }
+    check_all_there(volumes, config.cores)?;
+    // Record this before any core writes. From then on, a start with the old core count would not
+    // find all rows.
+    record.settled_cores = None;
+    // Volumes that are still to be made are left out of the record: if the process were killed
+    // before it made them, the store would miss them.
+    let there = volumes.iter().filter(|volume| !volume.is_new()).count();
+    let volumes_there = record.volumes[..there].to_vec();
+    Ok(directory.write_store(&StoreRecord { volumes: volumes_there, ..record.clone() })?)
+}
+
+/// Checks that all volumes are in place, because a change of the number of cores moves rows between
+/// them.
+fn check_all_there(volumes: &[VolumePath], cores: u16) -> Result<(), ServeError> {
+    for volume in volumes.iter().filter(|volume| !volume.is_new()) {
+        if let Err(error) = DeviceReader::open(&volume.path) {
+            let error = OpenError::Volume { path: volume.path.clone(), error };
+            return Err(ServeError::Core { core: volume.id.owner(cores), error });
+        }
+    }
+    Ok(())
+}
+
+/// Records in `record` whether every core's rows are on its own volume, because only then a volume
+/// may be missing at the next start. Fails when the volumes of all cores are missing at this start.
+pub(super) fn note_settled(
+    ready: &[ShardReady],
+    record: &mut StoreRecord,
+    cores: u16,
+) -> Result<(), ServeError> {
+    let missing: Vec<&String> = ready.iter().filter_map(|core| core.missing.as_ref()).collect();
+    match missing.first() {
+        Some(first) if missing.len() == ready.len() => {
+            return Err(DataDirError::AllMissing((*first).clone()).into());
+        }
+        Some(_) => {}
+        None => record.settled_cores = ready.iter().all(|core| core.rows_are_local).then_some(cores),
+    }
+    Ok(())
+}

@@ -1,0 +1,83 @@
+//! Detects that a running node has to stop.
+
+use std::{cell::Cell, sync::atomic::Ordering, time::Duration};
+
+use stria_meta::MetadataProcessControl;
+use stria_placement::NodeId;
+use tokio::time::sleep;
+
+use super::{Node, next_event};
+use crate::{
+    admin::{RunningNode, cluster::membership, volume_watch},
+    serve::{Host, NodeFault, ServeError, cluster_tasks::HANG_TIMEOUT},
+};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A drive that still runs after it was hung at this many checks is reported as needed. The first
+/// attempts to stop it may fail only because Raft is electing another leader.
+const CHECKS_BEFORE_WARNING: u32 = 4;
+
+impl Node {
+    /// Watches a node that has started, and returns the reason why it has to stop.
+    pub async fn wait_for_fault(&mut self, host: &Host) -> ServeError {
+        let running = self.running.as_ref().expect("the node has started");
+        let (member, silence) = (self.files.member.as_ref(), Cell::new(Duration::ZERO));
+        let is_hung = || {
+            let metadata =
+                self.metadata_process.as_ref().map_or(Duration::ZERO, MetadataProcessControl::stalled_for);
+            self.plan.hung.load(Ordering::Relaxed) > 0 || silence.get().max(metadata) > HANG_TIMEOUT
+        };
+        let monitor = async {
+            running.drive.as_ref()?;
+            Some(monitor_drive(host, running, &silence, is_hung).await)
+        };
+        tokio::select! {
+            Err(error) = next_event(&mut self.events, member) => error,
+            Some(fault) = monitor => fault.into(),
+            never = volume_watch::run(self.files.watched.clone(), running, || silence.set(Duration::ZERO)) => match never {},
+        }
+    }
+}
+
+/// Returns when one of several drives has lost its metadata, or hangs and is not needed. Adds the
+/// time that passes to `silence`, which each completed check of the drive's files resets.
+async fn monitor_drive(
+    host: &Host,
+    running: &RunningNode,
+    silence: &Cell<Duration>,
+    is_hung: impl Fn() -> bool,
+) -> NodeFault {
+    let drive = running.drive.as_ref().map(tracing::field::display);
+    // The number of consecutive checks at which the drive was hung. One may be due to a pause of
+    // the whole process.
+    let mut hung_checks = 0;
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        silence.update(|silence| silence + CHECK_INTERVAL);
+        if running.is_database_lost.load(Ordering::Relaxed) {
+            return NodeFault::MetadataLost;
+        }
+        hung_checks = if is_hung() { hung_checks + 1 } else { 0 };
+        if hung_checks < 2 {
+            continue;
+        }
+        // Two drives may each be dispensable only while the other runs.
+        let _one_at_a_time = host.stopping_drive.lock().await;
+        if (host.is_stopping() || is_dispensable(host, running.shards.node).await) && is_hung() {
+            host.withdraw(&running.shards);
+            return NodeFault::Hung;
+        }
+        if hung_checks == CHECKS_BEFORE_WARNING {
+            tracing::warn!(drive, "drive does not respond, but a quorum needs it; waiting for it");
+        }
+    }
+}
+
+/// Whether Raft and all PGs of `node` have a quorum without it.
+async fn is_dispensable(host: &Host, node: NodeId) -> bool {
+    let Some(cluster) = host.cluster_without(node) else { return false };
+    // The cluster may not know yet that another drive has just stopped.
+    let membership =
+        membership::confirmed(&cluster, |other| host.has_stopped(other)).await.unwrap_or_default();
+    membership.node(node.0).is_some_and(|member| member.dependent_pgs == 0 && !member.is_needed_for_raft)
+}

@@ -1,0 +1,83 @@
+//! Keeps a drive whose data causes panics from holding its host down.
+//!
+//! A panic aborts the process with all its drives. If it happened in a task of a shard, the panic
+//! hook first appends the time to a file on that shard's drive. The host starts without a drive
+//! that has two recent entries.
+
+use std::{
+    fs::{self, File},
+    io::Write,
+    path::Path,
+    sync::mpsc,
+    thread,
+    time::{Duration, SystemTime},
+};
+
+use stria_runtime::TaskScope;
+
+/// The file in a drive's directory that has one line for each panic: its Unix time in seconds.
+pub const FILE: &str = "panics";
+/// A drive is left out after this many panics within [`PERIOD`].
+const PANICS_MAX: usize = 2;
+const PERIOD: Duration = Duration::from_secs(3_600);
+/// The longest time that the panic hook waits for a drive.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
+
+fn unix_seconds() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
+}
+
+/// Records a panic if this thread is running a task of a shard. Called by the panic hook.
+pub fn record_for_running_shard() {
+    // The label of a shard's tasks is the directory of its drive.
+    let Some(path) = TaskScope::current_label().map(|drive| Path::new(&*drive).join(FILE)) else { return };
+    let (sender, written) = mpsc::channel();
+    // The file is not flushed: after a power cut, the drive merely gets another attempt.
+    let append = move || {
+        let file = File::options().append(true).create(true).open(path);
+        sender.send(file.and_then(|mut file| file.write_all(format!("{}\n", unix_seconds()).as_bytes())))
+    };
+    // The drive may hang, and the process must abort nevertheless.
+    let _ = thread::Builder::new().spawn(append);
+    let _ = written.recv_timeout(WRITE_TIMEOUT);
+}
+
+/// Whether the drive at `directory` has caused too many panics recently. Blocks.
+#[must_use]
+pub fn are_repeated(directory: &Path) -> bool {
+    let record = fs::read_to_string(directory.join(FILE)).unwrap_or_default();
+    let times = record.lines().filter_map(|line| line.parse().ok());
+    times.filter(|time| unix_seconds().abs_diff(*time) < PERIOD.as_secs()).count() >= PANICS_MAX
+}
+
+#[cfg(test)]
+mod tests {
+    use stria_base::CoreId;
+    use stria_runtime::{CoreConfig, run};
+
+    use super::*;
+
+    #[test]
+    fn two_recent_panics_exclude_only_the_drive_of_their_shard() {
+        let folders = [(); 2].map(|()| tempfile::tempdir().expect("a folder"));
+        let [healthy, faulty] = folders.each_ref().map(|folder| folder.path());
+        fs::write(faulty.join(FILE), format!("{}\n", unix_seconds() - PERIOD.as_secs())).expect("written");
+        run(CoreConfig::new(CoreId(0)), async |core| {
+            let [other, scope] = [healthy, faulty].map(|drive| TaskScope::labelled(&drive.to_string_lossy()));
+            core.spawn_in(Some(&other), std::future::pending());
+            for is_excluded in [false, true] {
+                let (sender, recorded) = tokio::sync::oneshot::channel::<()>();
+                core.spawn_in(Some(&scope), async move {
+                    record_for_running_shard();
+                    drop(sender);
+                });
+                let _ = recorded.await;
+                // This task belongs to no shard.
+                record_for_running_shard();
+                assert_eq!(are_repeated(faulty), is_excluded);
+            }
+        })
+        .expect("the core runs");
+        assert!(!healthy.join(FILE).exists());
+    }
+}

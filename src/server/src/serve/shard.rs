@@ -1,0 +1,262 @@
+//! Starts and stops a shard: the volume, WAL and PGs that one drive has on one core.
+//!
+//! The shards of a drive open its store together, and accept writes once all have loaded their
+//! index. Runs on the shard's core.
+
+use std::{
+    cell::Cell,
+    rc::Rc,
+    sync::{
+        Arc,
+        atomic::{AtomicU16, Ordering},
+    },
+};
+
+use stria_base::{PgId, VolumeId};
+use stria_config::Config;
+use stria_datadir::volumes::{OpenError, StoreFiles};
+use stria_engine::{Engine, EngineConfig};
+use stria_env::{
+    Env,
+    sync::{Either, race},
+};
+use stria_gateway::context::{CoreState, DriveName, ShardState, control::ControlRequest};
+use stria_host::{
+    data_plane,
+    disk::LinuxDisk,
+    drive::{DriveThread, IoLimits},
+    env::{LinuxEnv, Router},
+};
+use stria_meta::{Command, Snapshot};
+use stria_node::{ClusterJoin, Maintenance};
+use stria_pg::{ClusterOptions, RouterMessage};
+use stria_placement::NodeId;
+use stria_runtime::{ActiveBackend, MeshPort};
+use stria_store::{ReplayReport, ScrubConfig};
+use tokio::sync::{mpsc, oneshot};
+
+use super::{ServeError, cluster::ShardHandle, cluster_tasks, memory::ShardShares};
+
+/// The most operations that a shard of one of several drives has in flight with io_uring.
+const URING_OPERATIONS_MAX: u64 = 64;
+/// The same limit with epoll, where each operation needs a thread.
+const EPOLL_OPERATIONS_MAX: u64 = 4;
+/// A shard's operations hold at most this fraction of a core's I/O buffers, so that four hung
+/// drives leave half of them.
+const BUFFERS_DIVISOR: u64 = 8;
+/// The longest time that a shard's report waits for its index to load, in nanoseconds.
+const LOAD_WAIT_NS: u64 = 200_000_000;
+/// Pause between two checks whether all shards of the drive accept writes, in nanoseconds.
+const WRITABLE_POLL_NS: u64 = 5_000_000;
+
+/// The settings and channels that all shards of one incarnation of a node share.
+pub(super) struct ShardPlan {
+    /// The options of the node, in which `cores` is the number of its shards.
+    pub config: Config,
+    /// The node; 0 on a standalone server.
+    pub node: NodeId,
+    /// `None` on a host with one drive.
+    pub drive: Option<Arc<DriveName>>,
+    pub files: StoreFiles,
+    /// `None` on a standalone server.
+    pub cluster: Option<ShardHandle>,
+    /// The state that is durable on the drive when the shards start.
+    pub snapshot: Arc<Snapshot>,
+    pub shares: ShardShares,
+    /// Number of shards that accept writes.
+    pub writable: Arc<AtomicU16>,
+    /// Number of shards whose I/O makes no progress.
+    pub hung: Arc<AtomicU16>,
+    pub events: mpsc::UnboundedSender<ShardEvent>,
+}
+
+/// A shard sends at most one event of each kind to the control thread.
+pub(super) enum ShardEvent {
+    Ready(ShardReady),
+    Failed(ServeError),
+}
+
+/// The report of a shard that serves reads.
+#[derive(Debug)]
+pub struct ShardReady {
+    /// How much the replay read, and how long it took.
+    pub report: ReplayReport,
+    /// The back end of the shard's first volume; `None` if the volume is missing.
+    pub disk_backend: Option<String>,
+    /// Whether every shard's rows are on its own volume and nowhere else.
+    pub rows_are_local: bool,
+    /// The volume of this shard that is missing, and why; `None` when none is.
+    pub missing: Option<String>,
+    /// Whether the shard still reads rows from runs, so that writes wait.
+    pub is_reading: bool,
+}
+
+/// Starts a shard of one of several drives. `port` says which shard of the drive it is.
+pub(super) fn start_isolated(
+    core: &Rc<CoreState>,
+    plan: Arc<ShardPlan>,
+    port: MeshPort<RouterMessage>,
+    thread: DriveThread,
+) {
+    let runtime = core.env.runtime();
+    let operations =
+        if runtime.backend() == ActiveBackend::Epoll { EPOLL_OPERATIONS_MAX } else { URING_OPERATIONS_MAX };
+    let limits = IoLimits { operations, bytes: runtime.stats().slab_budget_bytes / BUFFERS_DIVISOR };
+    let drive = plan.config.data.to_string_lossy();
+    let env = core.env.for_shard(port.core(), &drive, thread, limits);
+    start(core, plan, data_plane::start_router(env, port));
+}
+
+/// Starts the shard of `router`.
+pub(super) fn start(core: &Rc<CoreState>, plan: Arc<ShardPlan>, router: Router) {
+    let shard = Rc::new(ShardState {
+        core: core.clone(),
+        env: router.env().clone(),
+        maintenance: Maintenance::new(router.clone()),
+        router,
+        node: plan.node,
+        drive: plan.drive.clone(),
+        shards_per_core: plan.shares.per_core as u64,
+        is_open: Cell::new(false),
+    });
+    core.shards.borrow_mut().push(shard.clone());
+    shard.env.clone().spawn(async move {
+        match open(&shard, &plan).await {
+            Ok(()) => start_background_tasks(&shard, plan).await,
+            Err(error) => {
+                shard.router.stop().await;
+                // All shards fail together; only the one with the original error reports it.
+                if !matches!(error, OpenError::OtherCore) {
+                    let _ = plan
+                        .events
+                        .send(ShardEvent::Failed(ServeError::Core { core: shard.core.env.core(), error }));
+                }
+            }
+        }
+    });
+}
+
+/// Stops this core's shard of `node` as a crash would, within one poll. Returns the PGs of which it
+/// was the active primary, with their epochs.
+pub(super) fn fence(core: &CoreState, node: NodeId) -> Vec<(PgId, u32)> {
+    let shard = core.shards.borrow_mut().extract_if(.., |shard| shard.node == node).next();
+    let transport = core.transport.as_ref().expect("only a cluster node is fenced");
+    let active = stria_node::fence(transport, node, shard.iter().map(|shard| &shard.router));
+    shard.inspect(|shard| shard.env.cancel_tasks());
+    active
+}
+
+/// Opens the store, reports the shard as ready, and returns once it accepts writes.
+async fn open(shard: &ShardState, plan: &ShardPlan) -> Result<(), OpenError> {
+    let opened =
+        plan.files.open(&shard.router, plan.config.store_options(plan.shares.store_index_bytes())).await?;
+    let mut ready = ShardReady {
+        report: opened.report,
+        disk_backend: opened.volumes.disk(VolumeId(shard.env.core().0)).ok().map(LinuxDisk::describe),
+        rows_are_local: opened.rows_are_local,
+        missing: opened.missing.map(|(_, error)| OpenError::of(error, &plan.files.volumes).to_string()),
+        is_reading: false,
+    };
+    let config = EngineConfig { cache: shard.cache.clone(), index_bytes_max: plan.shares.index };
+    shard.router.attach(Engine::new(opened.store, opened.volumes, config, Box::new(shard.events.clone())));
+    shard.install_durable_snapshot(&plan.snapshot);
+    shard.is_open.set(true);
+    let mut loading = std::pin::pin!(begin_writes(shard, plan));
+    let patience = async {
+        if opened.is_early { shard.env.sleep(LOAD_WAIT_NS).await } else { std::future::pending().await }
+    };
+    match race(loading.as_mut(), patience).await {
+        Either::First(report) => ready.report.add_runs(&report?),
+        Either::Second(()) => ready.is_reading = true,
+    }
+    let is_reading = ready.is_reading;
+    let _ = plan.events.send(ShardEvent::Ready(ready));
+    if is_reading {
+        log_index_load(shard, &loading.await?);
+    }
+    Ok(())
+}
+
+/// Reads the runs that are still unread, joins the cluster, and removes the rows of buckets whose
+/// deletion was interrupted.
+async fn begin_writes(shard: &ShardState, plan: &ShardPlan) -> Result<ReplayReport, OpenError> {
+    let engine = shard.router.engine();
+    let report = data_plane::begin(&shard.router, cluster_join(shard, plan)).await;
+    let report = report.map_err(|error| OpenError::of(error, &plan.files.volumes))?;
+    if plan.cluster.is_none() {
+        stria_node::accept_incomplete_pgs(engine.store()).await;
+    }
+    if let Some(last) = engine.sweep().await?.filter(|last| last.0 >= plan.snapshot.next_bucket_id) {
+        tracing::warn!(
+            bucket_id = last.0,
+            "the volumes have objects of a bucket that is newer than the metadata; keeping them"
+        );
+        // With one drive this precedes every CreateBucket, because writes wait for all shards.
+        let (command, reply) = (Command::SkipBucketIds { last }, oneshot::channel().0);
+        let _ = shard.control.send(ControlRequest::Change { command, reply }).await;
+    }
+    plan.writable.fetch_add(1, Ordering::Release);
+    Ok(report)
+}
+
+fn cluster_join(shard: &ShardState, plan: &ShardPlan) -> Option<ClusterJoin<LinuxEnv>> {
+    let (cluster, incarnation) = (plan.config.cluster.as_ref()?, plan.cluster.as_ref()?.incarnation);
+    let me = ClusterOptions {
+        node: plan.node,
+        incarnation,
+        is_new: incarnation == 1,
+        log_bytes_max: plan.shares.pg_log,
+        backfill_bytes_per_s: (cluster.rebalance_bytes_per_s / u64::from(plan.config.cores)).max(1),
+        async_lag_max: cluster.async_lag_max,
+    };
+    Some(ClusterJoin { me, transport: shard.transport.clone()?, map: plan.snapshot.cluster.clone() })
+}
+
+fn log_index_load(state: &CoreState, report: &ReplayReport) {
+    let core = state.env.core().0;
+    if report.corrupt_checkpoints + report.corrupt_logs > 0 {
+        tracing::warn!(
+            "core {core}: {} PGs have a corrupt checkpoint and {} logs have a corrupt frame; PGs that cannot be recovered from the log are read-only",
+            report.corrupt_checkpoints,
+            report.corrupt_logs
+        );
+    }
+    let ms = report.ns / 1_000_000;
+    tracing::info!(core, rows = report.run_rows, ms, "loaded the index");
+    if state.shared.are_all_cores_writable() {
+        tracing::info!("the index is loaded on all cores; accepting writes");
+    }
+}
+
+/// Waits until all shards of the drive accept writes, and starts this one's background tasks.
+async fn start_background_tasks(shard: &Rc<ShardState>, plan: Arc<ShardPlan>) {
+    while plan.writable.load(Ordering::Acquire) < plan.config.cores {
+        shard.env.sleep(WRITABLE_POLL_NS).await;
+    }
+    shard.env.spawn(stria_gateway::handlers::ledger::manifest::maintain(shard.clone()));
+    data_plane::start_maintenance(&shard.maintenance, scrubbing(&plan.config));
+    crate::services::start_on_shard(shard, plan.config.maintenance_share);
+    cluster_tasks::start(shard, plan);
+}
+
+/// The options of scrubbing, in the form that the store takes.
+fn scrubbing(config: &Config) -> ScrubConfig {
+    const NS_PER_S: u64 = 1_000_000_000;
+    ScrubConfig {
+        deep_ns: config.scrub_period_s * NS_PER_S,
+        shallow_ns: config.scrub_shallow_period_s * NS_PER_S,
+        share_percent: config.scrub_share,
+        read_back_one_in: config.scrub_readback,
+    }
+}
+
+/// Flushes and seals the log. Returns whether all acknowledged writes are durable.
+pub(super) async fn seal(shard: Rc<ShardState>) -> bool {
+    let sealed = shard.store().shutdown().await;
+    if let Err(error) = &sealed {
+        let (core, drive) = (shard.core.env.core().0, shard.drive.as_ref().map(tracing::field::display));
+        tracing::warn!(core, drive, %error, "the log could not be sealed; the next start will replay it");
+    }
+    // With `sync = always` acknowledged writes are durable even if the log was not sealed.
+    sealed.is_ok() || shard.shared.is_sync_always
+}

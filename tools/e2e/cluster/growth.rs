@@ -1,0 +1,125 @@
+//! A store grows from one data directory to several drives and hosts, while a client uses it.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    thread,
+    time::Duration,
+};
+
+use stria_api::cluster::ClusterStatus;
+
+use crate::support::{
+    client::*,
+    drives::DriveServer,
+    server::{Setup, Topology, refused},
+};
+
+/// The client's pause between two objects, which keeps its load low.
+const PAUSE: Duration = Duration::from_millis(100);
+const ENCRYPTED: &str = "/kept/encrypted";
+
+/// Some objects are inline, some are replicated, and some are large enough for erasure coding.
+fn content(key: u64) -> Vec<u8> {
+    let bytes = match key % 32 {
+        0 => 1_100_000,
+        1..8 => 40_000,
+        _ => 100,
+    };
+    body(bytes, key)
+}
+
+/// Sends a request until it gets a response other than 503, also across a restart.
+fn send(port: u16, request: &Request) -> Response {
+    wait_for("response", || {
+        let mut connection = Connection::try_open_to(port)?;
+        connection.write(&request.bytes());
+        connection.try_response(request.method).filter(|response| response.status != 503)
+    })
+}
+
+fn expect_object(port: u16, key: u64) {
+    send(port, &get(&format!("/kept/{key}"))).expect(200).expect_body(&content(key));
+}
+
+/// The state of a client that writes the keys 0, 1, ..., and reads an older one after each.
+#[derive(Default)]
+struct Load {
+    acknowledged: AtomicU64,
+    is_over: AtomicBool,
+}
+
+impl Load {
+    fn run(&self, port: u16) {
+        for key in (0..).take_while(|_| !self.is_over.load(Ordering::Relaxed)) {
+            send(port, &put(&format!("/kept/{key}"), content(key))).expect(200);
+            self.acknowledged.store(key + 1, Ordering::Relaxed);
+            expect_object(port, key / 2);
+            thread::sleep(PAUSE);
+        }
+    }
+
+    fn wait_for_writes(&self) {
+        let wanted = self.acknowledged.load(Ordering::Relaxed) + 8;
+        wait_for("writes", || (self.acknowledged.load(Ordering::Relaxed) >= wanted).then_some(()));
+    }
+}
+
+fn is_settled(status: &ClusterStatus, nodes: usize) -> bool {
+    let pending = (status.replicas_missing, status.pgs_misplaced, status.pgs_moving);
+    status.count_nodes(|node| node.is_up) == nodes && pending == (0, 0, 0)
+}
+
+fn join(first: &DriveServer, id: u16) -> DriveServer {
+    let output = first.run(&["cluster", "token"]).expect("a token");
+    assert!(output.contains(&format!("--drive /mnt/d4 --node-id {id} ")), "{output}");
+    let token = output.lines().next().expect("a line");
+    DriveServer::start(2, &[&format!("--cluster-token={token}"), &format!("--node-id={id}")])
+}
+
+#[test]
+fn growth_to_two_drives_four_drives_and_three_hosts_loses_nothing() {
+    let mut server = DriveServer::new(2, &["--pg-count=8"]);
+    let (port, with_drives) = (server.ports.s3, server.setup.clone());
+    let with_data = Setup { topology: Topology::Drive, data: server.path(0), ..with_drives.clone() };
+    server.setup = with_data.clone();
+    server.restart();
+    send(port, &put("/kept", "")).expect(200);
+    send(port, &put(ENCRYPTED, "secret").with("x-amz-server-side-encryption", "AES256")).expect(200);
+    let load = Arc::new(Load::default());
+    let client = thread::spawn({
+        let load = load.clone();
+        move || load.run(port)
+    });
+    load.wait_for_writes();
+
+    server.stop();
+    server.setup = with_drives;
+    server.restart();
+    server.wait_for_status("mirror", |status| is_settled(status, 2) && status.voters.len() == 2);
+    load.wait_for_writes();
+
+    for nth in [2, 3] {
+        server.run(&["drive", "add", &server.path(nth).display().to_string()]).expect("added");
+    }
+    server
+        .wait_for_status("new coded objects", |status| is_settled(status, 4) && status.erasure.fragments > 0);
+    // Without this command, the older objects are converted only after ten minutes.
+    server.run(&["bucket", "reencode", "kept"]).expect("re-encoded");
+    server.wait_for_status("converted objects", |status| status.erasure.converted_bytes > 0);
+
+    let others = [2, 3].map(|id| join(&server, id));
+    server.wait_for_status("three hosts", |status| is_settled(status, 8));
+    load.wait_for_writes();
+    load.is_over.store(true, Ordering::Relaxed);
+    client.join().expect("the client has read what it wrote");
+
+    for key in 0..load.acknowledged.load(Ordering::Relaxed) {
+        expect_object(others[0].ports.s3, key);
+    }
+    others[1].send(&get(ENCRYPTED)).expect(200).expect_body(b"secret");
+    server.stop();
+    assert!(refused(&with_data).contains("pass it with --drive"));
+}

@@ -1,0 +1,80 @@
+//! A server with two drives loses one of them.
+
+use std::fs;
+
+use stria_api::{client, drives::DriveState};
+use stria_harness::Server;
+
+use crate::support::{client::*, drives::DriveServer, server::must};
+
+const KEYS: u64 = 12;
+
+fn content(key: u64) -> Vec<u8> {
+    body(if key.is_multiple_of(4) { 200_000 } else { 100 }, key)
+}
+
+fn start_mirror() -> DriveServer {
+    let server = DriveServer::start(2, &["--pg-count=8"]);
+    server.send(&put("/kept", "")).expect(200);
+    for key in 0..KEYS {
+        server.send(&put(&format!("/kept/{key}"), content(key))).expect(200);
+    }
+    server
+}
+
+fn expect_objects(server: &DriveServer) {
+    for key in 0..KEYS {
+        server.send(&get(&format!("/kept/{key}"))).expect(200).expect_body(&content(key));
+    }
+}
+
+fn change(server: &DriveServer, verb: &str, nth: usize) -> Result<String, String> {
+    server.run(&["drive", verb, &server.path(nth).display().to_string()])
+}
+
+#[test]
+fn either_drive_of_a_running_mirror_is_replaced_with_one_command() {
+    let server = start_mirror();
+    for (lost, survivor) in [(0, 1), (1, 0)] {
+        server.destroy(&[lost]);
+        server.wait_for_drive(lost, DriveState::Failed);
+        server.wait_for_drive(survivor, DriveState::Unavailable);
+        put("/kept/refused", "").send_to(server.ports.s3).expect(503);
+        let refusal = change(&server, "remove", survivor).expect_err("it is the last drive");
+        assert!(refusal.contains("no other drive works"), "{refusal}");
+
+        change(&server, "replace", lost).expect("replaced");
+        expect_objects(&server);
+        server.send(&put(&format!("/made-{lost}"), "")).expect(200);
+        server.wait_for_status("a new mirror", |status| {
+            status.voters.len() == 2 && status.nodes.len() == 2 && status.replicas_missing == 0
+        });
+    }
+    server.send(&head("/made-0")).expect(200);
+}
+
+#[test]
+fn a_mirror_starts_on_one_drive_on_command_and_does_not_readmit_the_other() {
+    let mut server = start_mirror();
+    server.stop();
+    let unplugged = server.path(0).with_extension("unplugged");
+    fs::rename(server.path(0), &unplugged).expect("renamed");
+
+    let alone = must(Server::spawn(&server.setup));
+    wait_for("admin port", || client::call(server.admin(), "GET", "/drives").ok());
+    let mut stranger = server.setup.clone();
+    stranger.secret_key += "-wrong";
+    let refusal = stranger.run(&["drive", "remove", "--node=1"]).expect_err("it is not root");
+    assert!(refusal.to_string().contains("not signed"), "{refusal}");
+    assert!(change(&server, "remove", 0).expect("removed").contains("WITHOUT REDUNDANCY"));
+    expect_objects(&server);
+    server.send(&put("/kept/later", "new")).expect(200);
+    must(alone.kill());
+
+    fs::rename(&unplugged, server.path(0)).expect("renamed");
+    server.restart();
+    server.wait_for_drive(0, DriveState::Removed);
+    server.send(&get("/kept/later")).expect(200).expect_body(b"new");
+    let refusal = change(&server, "add", 0).expect_err("it is not empty");
+    assert!(refusal.contains("holds the data of node 1"), "{refusal}");
+}

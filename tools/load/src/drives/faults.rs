@@ -1,0 +1,244 @@
+//! `stria-load drive-faults`: file systems and devices of a server with six drives fail under load.
+//!
+//! Invariant: a run passes only if no fault closed a connection or blocked a core, writes succeeded
+//! without the drive, the drive rejoined when it was back, and every acknowledged object is intact.
+//! Each fault hits the Raft leader's drive. Without root, FUSE and loop devices, the test is
+//! reported as skipped.
+
+use std::{
+    fs,
+    io::{self, Read, Write},
+    net::{SocketAddr, TcpStream},
+    sync::{
+        Mutex,
+        atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
+    },
+    thread,
+    time::{Duration, Instant},
+};
+
+use stria_api::drives::DriveState;
+use stria_bench::Random;
+use stria_harness::skip;
+
+use super::{
+    SIZES, Subject, WRITE_PAUSE, content, create_home,
+    mounted::{DriveFault, MountedDrive},
+    setup, wait_for,
+};
+use crate::{client::Client, faults::ensure, options::Options, server::Server};
+
+const DRIVES: usize = 6;
+const CORES: u16 = 2;
+const CLIENTS: usize = 4;
+/// The number of connections with health checks. So many reach every core.
+const PROBES: usize = 16;
+/// A core counts as blocked if a health check takes this long. Every hang lasts longer.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+/// A request may wait for the failover from two hung drives, which stop one after the other.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// The name of each scenario, its fault, and the number of drives that it hits.
+const SCENARIOS: [(&str, DriveFault, usize); 5] = [
+    ("shutdown", DriveFault::Shutdown, 1),
+    ("freeze", DriveFault::Freeze, 1),
+    ("suspend", DriveFault::Suspend, 1),
+    ("remove", DriveFault::Remove, 1),
+    ("two", DriveFault::Suspend, 2),
+];
+/// The name of the scenario in which the server is killed during a hang.
+const KILL: &str = "kill";
+
+/// Whether `--only` may select this name.
+pub fn is_scenario(name: &str) -> bool {
+    name == KILL || SCENARIOS.iter().any(|(known, ..)| *known == name)
+}
+
+/// The clients' record of their writes. Each key is written once.
+#[derive(Default)]
+struct Workload {
+    next_key: AtomicU64,
+    acknowledged: Mutex<Vec<u64>>,
+    stop: AtomicBool,
+}
+
+impl Workload {
+    fn keys(&self) -> Vec<u64> {
+        self.acknowledged.lock().expect("no panic").clone()
+    }
+
+    /// Writes new keys and reads old ones over one connection. Only 503 is a tolerated failure.
+    fn write_and_read(&self, address: SocketAddr) -> io::Result<()> {
+        let mut client = Client::new(address).within(REQUEST_TIMEOUT);
+        while !self.stop.load(SeqCst) {
+            let key = self.next_key.fetch_add(1, SeqCst);
+            let mut request = |method, key, body: &[u8]| {
+                let response = client.request(method, &format!("/drives/{key}"), body);
+                response.map_err(|error| io::Error::other(format!("{method} of {key}: {error}")))
+            };
+            match request("PUT", key, &content(key))?.status {
+                200 => self.acknowledged.lock().expect("no panic").push(key),
+                status => ensure(status == 503, || format!("PUT of {key} got {status}"))?,
+            }
+            let keys = self.keys();
+            if let Some(old) = keys.get(Random::new(key).below(keys.len().max(1) as u64) as usize) {
+                let response = request("GET", *old, b"")?;
+                let is_intact = response.status == 200 && response.body == content(*old);
+                ensure(is_intact || response.status == 503, || {
+                    format!("{old} is lost ({})", response.status)
+                })?;
+            }
+            thread::sleep(2 * WRITE_PAUSE);
+        }
+        Ok(())
+    }
+
+    /// Sends health checks over connections that must stay open, and returns the longest wait.
+    fn probe(&self, address: SocketAddr) -> io::Result<Duration> {
+        let mut streams = (0..PROBES).map(|_| TcpStream::connect(address)).collect::<io::Result<Vec<_>>>()?;
+        let mut longest = Duration::ZERO;
+        while !self.stop.load(SeqCst) {
+            for stream in &mut streams {
+                let begun = Instant::now();
+                check_health(stream).map_err(|error| io::Error::other(format!("health check: {error}")))?;
+                longest = longest.max(begun.elapsed());
+            }
+            thread::sleep(2 * WRITE_PAUSE);
+        }
+        Ok(longest)
+    }
+
+    /// Runs `action` under load. Returns its result, and the first failure of a client or else the
+    /// longest wait for a health check.
+    fn during<T>(&self, address: SocketAddr, action: impl FnOnce() -> T) -> (T, io::Result<Duration>) {
+        self.stop.store(false, SeqCst);
+        thread::scope(|scope| {
+            let probe = scope.spawn(|| self.probe(address));
+            let clients = [(); CLIENTS].map(|()| scope.spawn(|| self.write_and_read(address)));
+            let outcome = action();
+            self.stop.store(true, SeqCst);
+            let served = clients.into_iter().try_for_each(|client| client.join().expect("no panic"));
+            (outcome, served.and(probe.join().expect("no panic")))
+        })
+    }
+
+    /// Waits until objects of every size have been written several more times.
+    fn wait_for_writes(&self) -> io::Result<()> {
+        let wanted = self.keys().len() + 4 * SIZES.len();
+        wait_for("acknowledged writes", || (self.keys().len() >= wanted).then_some(()))
+    }
+}
+
+/// Sends a health check, and reads its response, whatever the status is.
+fn check_health(stream: &mut TcpStream) -> io::Result<()> {
+    stream.set_read_timeout(Some(PROBE_TIMEOUT))?;
+    stream.write_all(b"HEAD /minio/health/live HTTP/1.1\r\nHost: localhost\r\n\r\n")?;
+    let (mut response, mut piece) = (Vec::new(), [0; 1024]);
+    while !response.ends_with(b"\r\n\r\n") {
+        let bytes = stream.read(&mut piece)?;
+        ensure(bytes > 0, || "the server closed the connection".to_owned())?;
+        response.extend_from_slice(&piece[..bytes]);
+    }
+    Ok(())
+}
+
+/// The server with its drives and clients.
+struct Rig {
+    subject: Subject,
+    /// Declared before the drives, which cannot be unmounted while it runs.
+    server: Option<Server>,
+    drives: Vec<MountedDrive>,
+    workload: Workload,
+}
+
+impl Drop for Rig {
+    fn drop(&mut self) {
+        self.drives.iter().for_each(MountedDrive::resume);
+    }
+}
+
+impl Rig {
+    /// Makes `count` drives fail, beginning with the Raft leader's. Returns them once the server
+    /// has stopped them, and accepts writes without them.
+    fn fail(&self, fault: DriveFault, count: usize) -> io::Result<Vec<usize>> {
+        self.workload.wait_for_writes()?;
+        let leader = self.subject.status("Raft leader", |status| status.leader.is_some())?.leader;
+        let first = usize::from(leader.unwrap_or_default() / 256);
+        let (failed, begun) =
+            (Vec::from_iter((first..first + count).map(|nth| nth % DRIVES)), Instant::now());
+        failed.iter().try_for_each(|nth| self.drives[*nth].inject(fault))?;
+        for nth in &failed {
+            let problem = self.subject.wait_for_drive(*nth, DriveState::Failed)?.problem.unwrap_or_default();
+            println!("              drive {nth} stopped after {:.1?}: {problem}", begun.elapsed());
+        }
+        self.workload.wait_for_writes()?;
+        Ok(failed)
+    }
+
+    fn fail_and_repair(&self, name: &str, fault: DriveFault, count: usize) -> io::Result<()> {
+        let (outcome, served) = self.workload.during(self.subject.setup.listen, || {
+            for nth in self.fail(fault, count)? {
+                self.drives[nth].repair(fault)?;
+                self.subject.wait_for_drive(nth, DriveState::Up)?;
+            }
+            self.subject.wait_for_redundancy()
+        });
+        let longest = served?;
+        outcome?;
+        println!("{name:<14}the drive has rejoined; the slowest health check took {longest:.1?}");
+        Ok(())
+    }
+
+    /// Kills the server while a drive hangs. Its last writes complete only after the signal.
+    fn kill_during_hang(&mut self) -> io::Result<()> {
+        let (outcome, _closed) = self.workload.during(self.subject.setup.listen, || {
+            self.fail(DriveFault::Suspend, 1)?;
+            self.server.iter().try_for_each(|server| server.signal("KILL"))?;
+            thread::sleep(PROBE_TIMEOUT);
+            self.drives.iter().for_each(MountedDrive::resume);
+            io::Result::Ok(())
+        });
+        outcome?;
+        self.server = None;
+        self.server = Some(Subject::launch(self.subject.setup.clone(), CORES)?.1);
+        println!("kill          all drives have rejoined");
+        Ok(())
+    }
+}
+
+/// Runs the scenarios. Returns whether the server passed.
+///
+/// # Errors
+/// The first violation other than a lost object, or a failure of the test itself.
+pub fn run(options: &Options) -> io::Result<bool> {
+    let home = create_home(options)?;
+    let setup = setup(options, &home, DRIVES)?;
+    let drives = match setup.drives().iter().map(|path| MountedDrive::create(path)).collect() {
+        Ok(drives) => drives,
+        Err(error) => {
+            skip::report("drive faults", format!("needs root, FUSE, loop devices and ext4 ({error})"));
+            return fs::remove_dir_all(&home).map(|()| true);
+        }
+    };
+    let (subject, server) = Subject::launch(setup, CORES)?;
+    // With three replicas, a quorum would need the second hung drive.
+    subject.setup.run(&["cluster", "set", "replicas", "5"])?;
+    subject.wait_for_redundancy()?;
+    let mut rig = Rig { subject, server: Some(server), drives, workload: Workload::default() };
+    let is_selected = |name: &str| options.only.as_deref().is_none_or(|only| only == name);
+    for (name, fault, count) in SCENARIOS.into_iter().filter(|(name, ..)| is_selected(name)) {
+        rig.fail_and_repair(name, fault, count)?;
+    }
+    if is_selected(KILL) {
+        rig.kill_during_hang()?;
+    }
+    let keys = rig.workload.keys();
+    let lost = rig.subject.count_lost(&keys)?;
+    let failures = rig.workload.next_key.load(SeqCst) - keys.len() as u64;
+    println!("completed     {} writes acknowledged, {failures} failed; {lost} lost", keys.len());
+    rig.server.take().map_or(Ok(()), Server::stop)?;
+    drop(rig);
+    if lost == 0 {
+        fs::remove_dir_all(&home)?;
+    }
+    Ok(lost == 0 && !keys.is_empty())
+}

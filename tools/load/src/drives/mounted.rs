@@ -1,0 +1,113 @@
+//! A drive that fails as a real one does: ext4 on a loop device, whose image is on a [`FaultDisk`].
+//!
+//! Invariant: dropping it ends its fault and unmounts it, which also releases the loop device.
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+use super::wait_for;
+use crate::{
+    fault_disk::{Fault, FaultDisk, On, Rule},
+    faults::ensure,
+};
+
+const IMAGE_BYTES: u64 = 4 << 30;
+/// Calls `EXT4_IOC_SHUTDOWN` with `EXT4_GOING_FLAGS_NOLOGFLUSH` on the folder in its argument.
+const SHUT_DOWN: &str =
+    "import fcntl, os, struct, sys; fcntl.ioctl(os.open(sys.argv[1], 0), 0x8004587d, struct.pack('I', 2))";
+
+/// A way in which a drive fails.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DriveFault {
+    /// The file system shuts down without flushing its journal, and fails every call.
+    Shutdown,
+    /// The file system is frozen: writes wait, and reads succeed.
+    Freeze,
+    /// The device completes no request.
+    Suspend,
+    /// The device fails every request.
+    Remove,
+}
+
+/// A mounted drive.
+pub struct MountedDrive {
+    mount_point: PathBuf,
+    image: PathBuf,
+    disk: FaultDisk,
+}
+
+fn execute(program: &str, arguments: &[&str], path: &Path) -> io::Result<()> {
+    let output = Command::new(program).args(arguments).arg(path).output()?;
+    ensure(output.status.success(), || {
+        format!("{program}: {}", String::from_utf8_lossy(&output.stderr).trim())
+    })
+}
+
+impl MountedDrive {
+    /// Creates a file system, and mounts it at `mount_point`. Its image is in a folder next to
+    /// that.
+    ///
+    /// # Errors
+    /// Without FUSE, loop devices, `mkfs.ext4` or the right to mount.
+    pub fn create(mount_point: &Path) -> io::Result<Self> {
+        let [below, above] = ["image", "fuse"].map(|extension| mount_point.with_extension(extension));
+        [mount_point, &below, &above].into_iter().try_for_each(fs::create_dir_all)?;
+        fs::File::create(below.join("0000"))?.set_len(IMAGE_BYTES)?;
+        execute("mkfs.ext4", &["-q", "-b", "4096"], &below.join("0000"))?;
+        let disk = FaultDisk::mount(&below, &above)?;
+        let drive = Self { mount_point: mount_point.to_owned(), image: above.join("0000"), disk };
+        drive.mount()?;
+        Ok(drive)
+    }
+
+    fn mount(&self) -> io::Result<()> {
+        let image = self.image.display().to_string();
+        execute("mount", &["-t", "ext4", "-o", "loop,noinit_itable", &image], &self.mount_point)
+    }
+
+    /// Makes the drive fail.
+    pub fn inject(&self, fault: DriveFault) -> io::Result<()> {
+        match fault {
+            DriveFault::Shutdown => execute("python3", &["-c", SHUT_DOWN], &self.mount_point)?,
+            DriveFault::Freeze => execute("fsfreeze", &["--freeze"], &self.mount_point)?,
+            DriveFault::Suspend => self.disk.set(&[Rule::new(On::Any, Fault::Hang)]),
+            DriveFault::Remove => self.disk.set(&[Rule::new(On::Any, Fault::Error(libc::EIO))]),
+        }
+        Ok(())
+    }
+
+    /// Ends a fault. A file system that has failed is mounted again, which is possible only once
+    /// the server has closed all its files.
+    pub fn repair(&self, fault: DriveFault) -> io::Result<()> {
+        match fault {
+            DriveFault::Freeze => execute("fsfreeze", &["--unfreeze"], &self.mount_point)?,
+            DriveFault::Suspend => self.disk.set(&[]),
+            DriveFault::Shutdown | DriveFault::Remove => {
+                wait_for("release of the file system", || execute("umount", &[], &self.mount_point).ok())?;
+                self.disk.set(&[]);
+                self.mount()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends any hang, without which no process that uses the drive can exit.
+    pub fn resume(&self) {
+        let _ = self.repair(DriveFault::Suspend);
+        // This fails unless the file system is frozen.
+        let _ = self.repair(DriveFault::Freeze);
+    }
+}
+
+impl Drop for MountedDrive {
+    fn drop(&mut self) {
+        self.resume();
+        // The metadata process of a killed server may still be exiting.
+        let is_mounted = || execute("mountpoint", &["-q"], &self.mount_point).is_ok();
+        let unmount = || execute("umount", &[], &self.mount_point).is_ok();
+        let _ = wait_for("unmount", || (!is_mounted() || unmount()).then_some(()));
+    }
+}

@@ -1,0 +1,64 @@
+//! Hosts with several drives: their transport, their gateways, and drives that fail alone.
+
+mod gateways;
+mod stops;
+mod transport;
+
+use std::rc::Rc;
+
+use stria_base::PgId;
+use stria_pg::Gateway;
+use stria_sim::{
+    cluster::{
+        HostLayout, SimCluster,
+        erasure::{self, sleep},
+        multi_drive::{self, ClusterLayout},
+    },
+    world::SimEnv,
+};
+
+const SECOND_NS: u64 = 1_000_000_000;
+/// The key that most tests use, and its PG.
+const KEY: u64 = 0;
+const PG: PgId = PgId(0);
+/// The size of a body that is stored in extents, or coded.
+const LARGE_BYTES: u64 = 100_000;
+
+/// Returns hosts with three cores each, whose bodies are replicated.
+fn replicated(hosts: u16, drives: u16) -> ClusterLayout {
+    ClusterLayout { hosts, host: HostLayout { cores: 3, drives }, shards_max: 2, is_coded: false }
+}
+
+fn coded(hosts: u16, drives: u16) -> ClusterLayout {
+    ClusterLayout { is_coded: true, ..replicated(hosts, drives) }
+}
+
+fn all_layouts() -> [ClusterLayout; 4] {
+    [replicated(1, 4), coded(1, 6), replicated(3, 2), coded(3, 2)]
+}
+
+/// Starts a cluster and runs a test on it.
+fn on_hosts(seed: u64, layout: ClusterLayout, test: impl AsyncFnOnce(Rc<SimCluster>) + 'static) {
+    let nodes = multi_drive::nodes(seed, layout);
+    // With this budget, chunks stay in their I/O buffers.
+    nodes.log_bytes_max.set(4 << 20);
+    let world = nodes.world.clone();
+    let all = async move {
+        erasure::start(&nodes).await;
+        assert!(nodes.wait_until_clean(10).await, "{}", nodes.describe());
+        test(nodes).await;
+    };
+    world.run(all).expect("it ends");
+    world.kill_all();
+}
+
+/// Returns the gateway of the first core on the host of `node`.
+fn gateway(nodes: &SimCluster, node: u16) -> Gateway<SimEnv> {
+    nodes.gateways(node).remove(0)
+}
+
+/// Returns the gateways of all cores of all hosts.
+fn all_gateways(nodes: &SimCluster) -> Vec<Gateway<SimEnv>> {
+    let hosts = (1..=nodes.count()).filter(|node| nodes.nodes_on_host(*node).start() == node);
+    hosts.flat_map(|node| nodes.gateways(node)).collect()
+}

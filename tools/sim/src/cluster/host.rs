@@ -1,0 +1,345 @@
+//! The server process of a simulated host, and the start and the stop of its drives.
+//!
+//! Each core of a process has one `Transport`. On a host with several drives it also has a gateway
+//! that is independent of them. Each drive is a node, whose shards run in task scopes on some of
+//! the cores. A drive stops alone through the shipped [`stria_node::fence`], and starts again in
+//! the same process.
+
+use std::{
+    cell::{Cell, RefCell},
+    net::SocketAddr,
+    ops::RangeInclusive,
+    rc::Rc,
+    time::Duration,
+};
+
+use stria_base::{CoreId, PgId};
+use stria_engine::cache::BodyCache;
+use stria_env::{
+    Env, LocalBoxFuture,
+    sync::{Either, Notify, join_all, race},
+};
+use stria_node::{ClusterJoin, Maintenance};
+use stria_pg::{
+    ClusterOptions, ErasureMaintenance, Gateway, GatewayOptions, Router, Transport, TransportOptions,
+    peering::Epoch,
+};
+use stria_placement::{Location, MapChange, Node as NodeEntry, NodeId, NodeState, ProcessId};
+use stria_store::{ScrubConfig, StoreConfig};
+
+use super::{SimCluster, address};
+use crate::{
+    node::{self, Machine, Node},
+    world::{SimDisk, SimEnv, mesh},
+};
+
+/// Scrub period of nodes that should hardly scrub: one day, in nanoseconds.
+const SCRUB_NS: u64 = 86_400_000_000_000;
+/// Choices for the longest delay until a core fences a drive, in nanoseconds. The longest lets the
+/// supervisor and the other nodes react to a drive that has stopped only in part.
+const FENCE_DELAYS_NS_MAX: [u64; 4] = [10_000, 1_000_000, 1_000_000, 200_000_000];
+
+/// The numbers of cores and drives of a host.
+#[derive(Clone, Copy, Debug)]
+pub struct HostLayout {
+    /// Number of cores.
+    pub cores: u16,
+    /// Number of drives, each of which is a node.
+    pub drives: u16,
+}
+
+/// A host. It outlives its processes.
+pub(super) struct SimHost {
+    /// The host's nodes. The first one also identifies the host in the network and the scheduler.
+    pub(super) nodes: RangeInclusive<u16>,
+    cores: u16,
+    /// Number of processes that have been started.
+    starts: Cell<u64>,
+    process: RefCell<Option<Rc<Process>>>,
+}
+
+/// One run of a host's server.
+struct Process {
+    id: ProcessId,
+    cores: Vec<HostCore>,
+    ended: Notify,
+}
+
+/// The parts of a process that belong to one core and to no drive.
+struct HostCore {
+    env: SimEnv,
+    transport: Transport<SimEnv>,
+    /// `None` on a host with one drive, whose shards are the gateways.
+    gateway: Option<Gateway<SimEnv>>,
+}
+
+/// One incarnation of a node.
+#[derive(Clone, Default)]
+pub(super) struct Incarnation {
+    pub(super) number: u64,
+    /// The core on which each shard runs.
+    placement: Vec<CoreId>,
+}
+
+impl SimHost {
+    /// Creates one host per layout. Their nodes are numbered consecutively from 1.
+    pub(super) fn all(layouts: &[HostLayout]) -> Vec<Self> {
+        let mut last = 0;
+        let host = |layout: &HostLayout| {
+            let nodes = last + 1..=last + layout.drives;
+            last += layout.drives;
+            Self { nodes, cores: layout.cores, starts: Cell::new(0), process: RefCell::default() }
+        };
+        layouts.iter().map(host).collect()
+    }
+
+    pub(super) fn id(&self) -> u16 {
+        *self.nodes.start()
+    }
+
+    pub(super) fn has_several_drives(&self) -> bool {
+        self.nodes.len() > 1
+    }
+
+    /// Returns the map entry with which a node of this host joins.
+    pub(super) fn new_node(&self, node: u16, shards: u16, state: NodeState) -> NodeEntry {
+        let host = if self.has_several_drives() { format!("host-{}", self.id()) } else { String::new() };
+        NodeEntry {
+            address: address(self.id()).to_string(),
+            cores: shards,
+            store: node.to_string(),
+            incarnation: 1,
+            process_id: self.process_id(1),
+            is_up: true,
+            state,
+            location: Location { host, ..Location::default() },
+            ..NodeEntry::default()
+        }
+    }
+
+    /// Returns the number of the current or last process.
+    pub(super) fn starts(&self) -> u64 {
+        self.starts.get()
+    }
+
+    /// Whether the process with this number is running.
+    pub(super) fn runs(&self, process: u64) -> bool {
+        self.starts() == process && self.process.borrow().is_some()
+    }
+
+    fn process_id(&self, start: u64) -> ProcessId {
+        ProcessId(u64::from(self.id()) << 32 | start)
+    }
+
+    fn process(&self) -> Option<Rc<Process>> {
+        self.process.borrow().clone()
+    }
+
+    /// Returns the gateways that are independent of the drives.
+    pub(super) fn gateways(&self) -> Vec<Gateway<SimEnv>> {
+        self.process().iter().flat_map(|it| &it.cores).filter_map(|core| core.gateway.clone()).collect()
+    }
+}
+
+impl SimCluster {
+    pub(super) fn host(&self, node: u16) -> &SimHost {
+        self.hosts.iter().find(|host| host.nodes.contains(&node)).expect("every node has a host")
+    }
+
+    /// Returns all nodes on the host of `node`.
+    #[must_use]
+    pub fn nodes_on_host(&self, node: u16) -> RangeInclusive<u16> {
+        self.host(node).nodes.clone()
+    }
+
+    /// Returns the peer address of the host of `node`.
+    #[must_use]
+    pub fn address(&self, node: u16) -> SocketAddr {
+        address(self.host(node).id())
+    }
+
+    /// Returns the gateways through which clients reach the host of `node`, one per core. There are
+    /// none if the host is down.
+    #[must_use]
+    pub fn gateways(&self, node: u16) -> Vec<Gateway<SimEnv>> {
+        let host = self.host(node);
+        if host.has_several_drives() {
+            return host.gateways();
+        }
+        self.routers(node).iter().map(Router::gateway).collect()
+    }
+
+    /// Returns the transports of the host of `node`, one per core.
+    #[must_use]
+    pub fn transports(&self, node: u16) -> Vec<Transport<SimEnv>> {
+        self.host(node).process().iter().flat_map(|it| &it.cores).map(|it| it.transport.clone()).collect()
+    }
+
+    /// Starts a node, and first the process of its host if that is not running. Returns early if
+    /// the process is killed meanwhile.
+    ///
+    /// # Panics
+    /// When its store does not open.
+    pub fn start<'a>(self: &'a Rc<Self>, node: u16) -> LocalBoxFuture<'a, ()> {
+        // With a boxed future, the tasks of a node are compiled only in this crate.
+        Box::pin(async move {
+            let host = self.host(node);
+            if host.process().is_none() {
+                self.until_receives_maps(node).await;
+            }
+            let process = host.process().unwrap_or_else(|| self.start_process(host));
+            race(process.ended.notified(), self.start_drive(node, &process)).await;
+        })
+    }
+
+    /// Starts the drives on the host of `node` concurrently. A drive that has been removed, or is
+    /// being removed from a host that has others, stays down.
+    pub async fn start_host(self: &Rc<Self>, node: u16) {
+        let host = self.host(node);
+        let is_replaced = |node: u16| {
+            host.has_several_drives() && self.map.borrow().nodes[&NodeId(node)].state == NodeState::Leaving
+        };
+        let drives = host.nodes.clone().filter(|node| self.has(*node) && !is_replaced(*node));
+        join_all(drives.map(|node| self.start(node))).await;
+    }
+
+    fn start_process(&self, host: &SimHost) -> Rc<Process> {
+        host.starts.update(|starts| starts + 1);
+        let (id, memory_bytes) = (host.process_id(host.starts.get()), self.log_bytes_max.get());
+        let core = |(core, port)| {
+            let env = SimEnv::on(self.world.clone(), host.id(), core);
+            let net = self.network.join(&env, address(host.id()));
+            let options = TransportOptions { process: id, attachment_bytes_max: memory_bytes };
+            let transport = Transport::start(env.clone(), net, port, options);
+            let gateway = host.has_several_drives().then(|| {
+                let cache = Rc::new(RefCell::new(BodyCache::new(0)));
+                let options =
+                    GatewayOptions { cache, transfer_bytes: memory_bytes, erasure: self.erasure.get() };
+                Gateway::for_host(env.clone(), transport.clone(), options)
+            });
+            HostCore { env, transport, gateway }
+        };
+        let ports = mesh(&self.world, host.cores, node::MESSAGE_NS_MAX, |_, _, _| {});
+        let cores = (0..).zip(ports).map(core).collect();
+        let process = Rc::new(Process { id, cores, ended: Notify::default() });
+        host.process.replace(Some(process.clone()));
+        process
+    }
+
+    async fn start_drive(self: &Rc<Self>, node: u16, process: &Rc<Process>) {
+        let (nth, host) = (usize::from(node) - 1, self.host(node));
+        self.until_receives_maps(node).await;
+        let incarnation = self.incarnations[nth].borrow().number + 1;
+        if incarnation > 1 && !self.has(node) {
+            // The node was removed while it waited for the control plane, which would now reject
+            // it.
+            return;
+        }
+        let shards = self.cores(node);
+        let first_core =
+            if host.has_several_drives() { self.world.rng(|rng| rng.below(host.cores.into())) } else { 0 };
+        let core_of = |shard| CoreId((first_core as u16 + shard) % host.cores);
+        let placement: Vec<CoreId> = (0..shards).map(core_of).collect();
+        process.cores.iter().for_each(|core| core.transport.place(NodeId(node), placement.clone()));
+        self.incarnations[nth].replace(Incarnation { number: incarnation, placement: placement.clone() });
+        self.last_heartbeat_ns[nth].set(self.world.now_ns());
+        let known = self.map.borrow().nodes.get(&NodeId(node)).cloned();
+        if known.as_ref().is_none_or(|it| (it.incarnation, it.process_id) != (incarnation, process.id)) {
+            let known = known.unwrap_or_else(|| host.new_node(node, shards, NodeState::Active));
+            let entry =
+                NodeEntry { incarnation, process_id: process.id, is_up: true, is_slow: false, ..known };
+            self.change(&MapChange::RegisterNode(NodeId(node), entry));
+        }
+        let me = ClusterOptions {
+            node: NodeId(node),
+            incarnation,
+            is_new: incarnation == 1,
+            log_bytes_max: self.log_bytes_max.get(),
+            backfill_bytes_per_s: 4 << 20,
+            async_lag_max: Duration::from_secs(1),
+        };
+        let (map, process) = (self.map.borrow().clone(), process.clone());
+        let joining = move |env: &SimEnv| {
+            let core = &process.cores[usize::from(placement[usize::from(env.core().0)].0)];
+            ClusterJoin { transport: core.transport.clone(), me, map: map.clone() }
+        };
+        let machine =
+            Machine { node: host.id(), joining: Some(Rc::new(joining)), ..self.machines[nth].clone() };
+        let config = StoreConfig { cores: shards, ..self.config };
+        let up = node::open(machine, config).await.expect("the node comes up");
+        up.routers.iter().for_each(|router| self.start_jobs(node, router));
+        *self.up[nth].borrow_mut() = Some(up);
+        self.deliver_map(node);
+    }
+
+    fn start_jobs(self: &Rc<Self>, node: u16, router: &Router<SimEnv>) {
+        let period_ns = if self.scrubs.get() { 0 } else { SCRUB_NS };
+        let scrubbing = ScrubConfig { deep_ns: period_ns, shallow_ns: period_ns, ..ScrubConfig::default() };
+        self.receiver.borrow().iter().for_each(|receiver| receiver.attach(router));
+        Maintenance::new(router.clone()).start(scrubbing);
+        router.env().spawn(self.clone().report(node, router.clone()));
+        let erasure = ErasureMaintenance::start(router, self.erasure.get()).expect("it joined");
+        router.env().spawn(self.clone().report_erasure(node, erasure));
+    }
+
+    /// Kills the process of the host of `node`, or cuts its power.
+    pub fn kill(self: &Rc<Self>, node: u16, is_power_cut: bool) {
+        let host = self.host(node);
+        // The checker must see what is durable on the nodes before they go down.
+        self.check();
+        host.nodes.clone().for_each(|node| drop(self.up[usize::from(node) - 1].take()));
+        host.process.take().inspect(|process| process.ended.notify_all());
+        self.world.kill(host.id());
+        self.network.leave(address(host.id()));
+        let end = if is_power_cut { SimDisk::power_cut } else { SimDisk::process_kill };
+        host.nodes.clone().flat_map(|node| self.disks(node)).for_each(end);
+    }
+
+    /// Stops a running node as its host does when the drive fails, and proposes the report of that
+    /// stop. The node may be started again at once. Returns `false` if the process was killed
+    /// first.
+    pub async fn stop(self: &Rc<Self>, node: u16) -> bool {
+        let nth = usize::from(node) - 1;
+        let process = self.host(node).process().expect("the node is up");
+        let (shards, incarnation) = (self.node(node), self.incarnations[nth].borrow().clone());
+        let delay_ns_max = self.world.rng(|rng| *rng.pick(&FENCE_DELAYS_NS_MAX));
+        let fences = process.cores.iter().map(|core| core.fence(node, &shards, &incarnation, delay_ns_max));
+        let Either::Second(active) = race(process.ended.notified(), join_all(fences)).await else {
+            return false;
+        };
+        self.check();
+        drop(self.up[nth].take());
+        // The drain: each write that was submitted before the fence has now landed, or never will.
+        self.disks(node).iter().for_each(SimDisk::process_kill);
+        let (nodes, active) = (self.clone(), active.concat());
+        let stopped = MapChange::Stopped { node: NodeId(node), incarnation: incarnation.number, active };
+        self.world.spawn(async move {
+            nodes.until_receives_maps(node).await;
+            nodes.commit_unless_outdated(&stopped).await;
+        });
+        true
+    }
+}
+
+impl HostCore {
+    /// Fences the shards that `node` has on this core, after a random delay.
+    async fn fence(
+        &self,
+        node: u16,
+        shards: &Node,
+        incarnation: &Incarnation,
+        delay_ns_max: u64,
+    ) -> Vec<(PgId, Epoch)> {
+        let placed = shards.routers.iter().zip(&incarnation.placement);
+        let own = placed.filter(|(_, core)| **core == self.env.core());
+        let own: Vec<_> = own.map(|(router, _)| router.clone()).collect();
+        let (env, transport) = (self.env.clone(), self.transport.clone());
+        let fencing = self.env.run(async move {
+            env.sleep(env.random() % delay_ns_max).await;
+            let active = stria_node::fence(&transport, NodeId(node), &own);
+            own.iter().for_each(|router| router.env().cancel());
+            active
+        });
+        fencing.await.unwrap_or_default()
+    }
+}

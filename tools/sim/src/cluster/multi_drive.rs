@@ -1,0 +1,150 @@
+//! The hosts workload: hosts with several drives, whose clients use gateways that are independent
+//! of the drives.
+//!
+//! To the faults and checks of the cluster and erasure workloads it adds drives that stop, hang or
+//! are replaced while their host keeps serving.
+
+use std::{rc::Rc, sync::Arc};
+
+use stria_base::MIB;
+use stria_placement::{ErasureSetting, MapChange, NodeId, NodeState};
+use stria_store::{FlushMethod, StoreConfig, SyncPolicy};
+
+use super::{
+    HostLayout, SimCluster,
+    clients::{Clients, PGS, Sizes},
+    erasure::{self, sleep},
+    faults::FaultInjector,
+};
+use crate::{
+    node::{Machine, Starts},
+    oplog,
+    store::Outcome,
+    world::{Clock, NetFaults, SimDisk, World},
+};
+
+const SECOND_NS: u64 = 1_000_000_000;
+const CLIENTS: u64 = 6;
+/// Number of requested operations per round of faults.
+const OPS_PER_ROUND: u64 = 50;
+
+/// The shape of a cluster of equal hosts.
+#[derive(Clone, Copy, Debug)]
+pub struct ClusterLayout {
+    /// Number of hosts.
+    pub hosts: u16,
+    /// The cores and drives of each host.
+    pub host: HostLayout,
+    /// The largest number of shards of a drive. Each drive has a random number.
+    pub shards_max: u16,
+    /// Whether bodies in extents are erasure coded.
+    pub is_coded: bool,
+}
+
+/// Creates a cluster of stopped nodes. The last host has an additional spare drive, which may join.
+#[must_use]
+pub fn nodes(seed: u64, layout: ClusterLayout) -> Rc<SimCluster> {
+    let world = World::new(seed);
+    let machine = |_| Machine {
+        node: 0,
+        joining: None,
+        world: world.clone(),
+        disks: (0..world.rng(|rng| 1 + rng.below(layout.shards_max.into())))
+            .map(|shard| SimDisk::new(world.clone(), shard, 404 * MIB))
+            .collect(),
+        formatted: Rc::default(),
+        segment_log2: 21,
+        starts: Starts::default(),
+        traffic: Rc::default(),
+    };
+    let config = StoreConfig {
+        cores: 1,
+        pg_count: PGS,
+        sync: SyncPolicy::Always,
+        flush_method: FlushMethod::Durable,
+        index_bytes_max: world.rng(|rng| *rng.pick(&[0, u64::MAX, u64::MAX, u64::MAX])),
+        checkpoint_log_bytes: 100_000,
+        maintenance_share_percent: 100,
+    };
+    let count = layout.hosts * layout.host.drives;
+    let mut hosts = vec![layout.host; layout.hosts.into()];
+    hosts[usize::from(layout.hosts) - 1].drives += 1;
+    let states = vec![NodeState::Active; count.into()];
+    let nodes = SimCluster::on_hosts((0..=count).map(machine).collect(), &hosts, config, &states);
+    {
+        let mut map = nodes.map.borrow_mut();
+        let policy = &mut Arc::make_mut(&mut map).policy;
+        policy.erasure_threshold = erasure::THRESHOLD_BYTES;
+        if !layout.is_coded {
+            policy.erasure = ErasureSetting::Off;
+        }
+    }
+    nodes.erasure.set(erasure::OPTIONS);
+    nodes.scrubs.set(false);
+    nodes
+}
+
+/// Runs one seed, with one round of faults per 50 of `ops`.
+///
+/// # Panics
+/// If a guarantee is violated.
+#[must_use]
+pub fn run(seed: u64, ops: u64) -> Outcome {
+    // Consecutive seeds go through all combinations.
+    let (hosts, drives) = [(1, 4), (1, 6), (3, 2)][seed as usize % 3];
+    let is_coded = seed % 2 == 1;
+    let cores = [2, 3, 1, 4][seed as usize / 6 % 4];
+    let layout = ClusterLayout { hosts, host: HostLayout { cores, drives }, shards_max: 2, is_coded };
+    let nodes = nodes(seed, layout);
+    let (world, rounds) = (nodes.world.clone(), ops.div_ceil(OPS_PER_ROUND));
+    // This is also the budget for chunks in I/O buffers, beyond which they are copied.
+    nodes.log_bytes_max.set(world.rng(|rng| *rng.pick(&[4 << 10, 64 << 10, 4 << 20])));
+    let acked = world.run(run_faults(nodes, layout, rounds)).expect("it ends");
+    super::finish_run(&world, acked, rounds)
+}
+
+async fn run_faults(nodes: Rc<SimCluster>, layout: ClusterLayout, rounds: u64) -> u64 {
+    let world = nodes.world.clone();
+    for host in &nodes.hosts {
+        let faster_permille = world.rng(|rng| *rng.pick(&[0, 0, 100, -100]));
+        world.set_clock(host.id(), Clock { faster_permille, ahead_ms: 0 });
+    }
+    erasure::start(&nodes).await;
+    let is_network_bad = layout.hosts > 1 && world.rng(|rng| rng.chance(1, 3));
+    if is_network_bad {
+        nodes.network.set_faults(NetFaults { stall_one_in: 1_000, reset_one_in: 3_000, cut_one_in: 0 });
+    }
+    let relayed_one_in = if layout.is_coded { 0 } else { world.rng(|rng| *rng.pick(&[0, 0, 0, 100])) };
+    let clients = Clients::new(nodes.clone(), Sizes { extents_one_in: 2, relayed_one_in });
+    let injector = FaultInjector::new(nodes.clone(), clients.clone(), SECOND_NS);
+    for _ in 0..CLIENTS {
+        world.spawn(clients.clone().work(2 * SECOND_NS));
+    }
+    let replacement_round = world.rng(|rng| rng.below(4 * rounds));
+    for round in 0..rounds {
+        sleep(&nodes, world.rng(|rng| rng.below(3 * SECOND_NS))).await;
+        if round == replacement_round {
+            replace_drive(&nodes).await;
+        }
+        match world.rng(|rng| rng.below(10)) {
+            0 => injector.blackout().await,
+            1 | 2 if !is_network_bad => injector.stop_in_clean_cluster().await,
+            3..7 => injector.burst().await,
+            _ => injector.fail_primary().await,
+        }
+    }
+    drop(injector);
+    erasure::finish(&nodes, clients).await
+}
+
+/// Stops a drive of the last host for good, and adds the spare drive to the running process.
+async fn replace_drive(nodes: &Rc<SimCluster>) {
+    erasure::wait_until_repaired(nodes).await;
+    let spare = nodes.count();
+    let first = *nodes.nodes_on_host(spare).start();
+    let failed = first + nodes.world.rng(|rng| rng.below((spare - first).into())) as u16;
+    oplog::record(nodes.world.now_ns(), "drive is replaced", [failed.into(), spare.into(), 0, 0]);
+    nodes.stop(failed).await;
+    nodes.start(spare).await;
+    nodes.change(&MapChange::SetState(NodeId(failed), NodeState::Leaving));
+}
