@@ -1,6 +1,6 @@
 //! The encoding of a host's heartbeat, which has an entry for each attached node.
 //!
-//! What the nodes have in common travels once: the [`HostHeader`], the set of reachable peers, and
+//! Common fields are sent once: the [`HostHeader`], the set of reachable peers, and
 //! the node table of the cluster map. Siblings can have different tables, because one may lag or
 //! belong to another cluster, so a heartbeat lists each distinct table. A table that was in the
 //! previous heartbeat in the same direction of the connection is sent as a reference to it.

@@ -356,19 +356,6 @@ impl<E: Env> Engine<E> {
         self.0.store.commit_later(pg, changes);
     }
 
-    /// Emits the event of a new bucket. Every core learns of the bucket, but only the core that got
-    /// the request calls this.
-    pub fn bucket_created(&self, bucket: BucketId) {
-        let hlc = self.0.store.next_hlc();
-        self.emit(EventKind::BucketCreated, || StorageEvent::BucketCreated { bucket, hlc });
-    }
-
-    /// Emits the event of a deleted bucket. Only the core that got the request calls this.
-    pub fn bucket_deleted(&self, bucket: BucketId) {
-        let hlc = self.0.store.next_hlc();
-        self.emit(EventKind::BucketDeleted, || StorageEvent::BucketDeleted { bucket, hlc });
-    }
-
     pub(crate) fn emit(&self, kind: EventKind, event: impl FnOnce() -> StorageEvent) {
         self.0.sink.note(kind);
         if self.0.sink.wants_events() {

@@ -63,20 +63,6 @@ pub enum StorageEvent {
         /// When the change was sequenced.
         hlc: Hlc,
     },
-    /// A bucket was made.
-    BucketCreated {
-        /// The bucket that was made.
-        bucket: BucketId,
-        /// When the bucket was made.
-        hlc: Hlc,
-    },
-    /// A bucket was deleted.
-    BucketDeleted {
-        /// The bucket that was deleted.
-        bucket: BucketId,
-        /// When the bucket was deleted.
-        hlc: Hlc,
-    },
 }
 
 /// The kind of change that an event is about.
@@ -91,9 +77,9 @@ pub enum EventKind {
     ObjectTagged,
     /// Kind of the event [`StorageEvent::ObjectAclPut`].
     ObjectAclPut,
-    /// Kind of the event [`StorageEvent::BucketCreated`].
+    /// A bucket was created. This is only counted, by the core that served the request.
     BucketCreated,
-    /// Kind of the event [`StorageEvent::BucketDeleted`].
+    /// A bucket was deleted. This is only counted, by the core that served the request.
     BucketDeleted,
 }
 

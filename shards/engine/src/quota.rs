@@ -144,12 +144,6 @@ impl<E: Env> Engine<E> {
         self.0.quota_account.borrow().buckets_under(quota)
     }
 
-    /// Whether writes to the bucket need a quota reservation.
-    #[must_use]
-    pub fn has_quota(&self, bucket: BucketId) -> bool {
-        self.0.quota_account.borrow().has_quota(bucket)
-    }
-
     /// The quota account, updated with the current row counts.
     fn quota_account(&self) -> RefMut<'_, QuotaAccount> {
         let (mut quota_account, store) = (self.0.quota_account.borrow_mut(), &self.0.store);

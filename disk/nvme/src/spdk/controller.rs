@@ -3,7 +3,7 @@
 //! When a command times out or a queue fails, the admin thread destroys the queue pairs of all
 //! cores. It then resets a PCIe controller, or reconnects to a fabrics target, and gives each core
 //! a new queue pair. A target is used again only if it still has the same contents ([`Label`]). If
-//! recovery fails, the controller is offline for its users, and the next one attaches it anew.
+//! recovery fails, the controller is offline for its users, and the next one attaches it again.
 //!
 //! The admin thread also creates and destroys the cores' queue pairs, because both wait for the
 //! controller. It detaches a controller that has had no user for a while.

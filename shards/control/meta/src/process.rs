@@ -1,7 +1,7 @@
 //! The metadata process, which keeps one drive's LMDB environment out of the server process.
 //!
 //! LMDB maps its file into memory. A failing drive therefore raises `SIGBUS`, or blocks a thread in
-//! a page fault for good, and either would take down the other drives of the server. The child
+//! a page fault permanently, and either would take down the other drives of the server. The child
 //! process performs every access to the metadata directory instead. The metadata thread sends it
 //! one request at a time over a socket pair, and blocks only on that socket, which any other thread
 //! can shut down.

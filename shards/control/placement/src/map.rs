@@ -291,7 +291,7 @@ pub enum MapChange {
         incarnation: u64,
     },
     /// Reports that an incarnation can never again serve a request or send a message. It is marked
-    /// down for good, and its PGs fail over in the same change.
+    /// down permanently, and its PGs fail over in the same change.
     Stopped {
         /// The node.
         node: NodeId,

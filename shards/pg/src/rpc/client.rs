@@ -38,8 +38,8 @@ struct Link {
     disconnected: Notify,
 }
 
-/// The answer to a request, as it arrives.
-enum Answer<B> {
+/// The response to a request, as it arrives.
+enum RawResponse<B> {
     Local(Response),
     Encoded(Bytes, Attachment<B>),
 }
@@ -186,7 +186,7 @@ impl<E: Env> PeerClient<E> {
         request: Request,
         attachment: Attachment<E::Buf>,
         timeout: Duration,
-    ) -> Result<Answer<E::Buf>, RpcError> {
+    ) -> Result<RawResponse<E::Buf>, RpcError> {
         let link = self.link(peer.node);
         let mut disconnected = link.disconnected.notified();
         let connection = match race(&mut disconnected, self.path(&link, peer, traffic)).await {
@@ -196,10 +196,10 @@ impl<E: Env> PeerClient<E> {
         let envelope = Envelope { from: self.origin, to: peer.address(), request };
         let exchange = async {
             let Some(connection) = &connection else {
-                return self.transport.call(envelope, attachment).await.map(Answer::Local);
+                return self.transport.call(envelope, attachment).await.map(RawResponse::Local);
             };
             let (message, attachment) = connection.call(&envelope, attachment.into()).await?;
-            Ok(Answer::Encoded(message, attachment))
+            Ok(RawResponse::Encoded(message, attachment))
         };
         let sent_at = self.env.now();
         match race(exchange, race(disconnected, self.env.sleep_for(timeout))).await {
@@ -216,7 +216,7 @@ impl<E: Env> PeerClient<E> {
     }
 }
 
-impl<B> Answer<B> {
+impl<B> RawResponse<B> {
     fn into_typed<R: Rpc>(self) -> Result<(R::Response, Attachment<B>), RpcError> {
         match self {
             Self::Local(response) => {

@@ -36,8 +36,9 @@ use crate::serve::{
 const STABLE_AFTER: Duration = Duration::from_secs(60);
 /// A node that has failed this often in a row is marked out without the usual delay.
 const FAILURES_BEFORE_OUT: u32 = 3;
-/// A drive whose I/O is still in flight this long after it was stopped counts as failed for good.
-const DRAIN_PATIENCE: Duration = Duration::from_secs(60);
+/// A drive whose I/O is still in flight this long after it was stopped counts as failed
+/// permanently.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 const RESTART_DELAY_MIN: Duration = Duration::from_millis(500);
 const RESTART_DELAY_MAX: Duration = Duration::from_secs(30);
 
@@ -45,7 +46,7 @@ const RESTART_DELAY_MAX: Duration = Duration::from_secs(30);
 pub struct DriveNode {
     pub drive: NodeDrive,
     host: Rc<Host>,
-    /// Ends the node for good: it was removed, or the host has shut down.
+    /// Ends the node permanently: it was removed, or the host has shut down.
     ended: Cancellation,
     state: RefCell<NodeStatus>,
 }
@@ -103,7 +104,7 @@ impl DriveNode {
         state.phase == NodePhase::Stopped && state.failures >= FAILURES_BEFORE_OUT
     }
 
-    /// Whether the node has failed for good, as one does that the cluster rejects.
+    /// Whether the node has failed permanently, as one does that the cluster rejects.
     pub fn is_rejected(&self) -> bool {
         self.state.borrow().is_rejected
     }
@@ -212,7 +213,7 @@ impl DriveNode {
         }
         fault.iter().for_each(|error| self.record_failure(error, started));
         let mut stop = std::pin::pin!(node.stop(&self.host));
-        if timeout(DRAIN_PATIENCE, &mut stop).await.is_err() {
+        if timeout(DRAIN_TIMEOUT, &mut stop).await.is_err() {
             tracing::warn!(node = self.id(), drive = %self.drive.spec, "the drive's I/O has not completed; it restarts once that has");
             self.state.borrow_mut().failures = self.failures().max(FAILURES_BEFORE_OUT);
             stop.await;
@@ -250,8 +251,8 @@ impl DriveNode {
     fn record_failure(&self, error: &DriveError, started: Instant) {
         let (mut state, problem) = (self.state.borrow_mut(), error.to_string().replace('\n', "; "));
         state.failures = if started.elapsed() >= STABLE_AFTER { 1 } else { state.failures.saturating_add(1) };
-        let is_news = state.phase == NodePhase::Running || state.problem.as_ref() != Some(&problem);
-        if is_news && !self.ended.is_cancelled() {
+        let is_new_problem = state.phase == NodePhase::Running || state.problem.as_ref() != Some(&problem);
+        if is_new_problem && !self.ended.is_cancelled() {
             tracing::warn!(node = self.id(), drive = %self.drive.spec, problem, "drive is out of service");
         }
         (state.phase, state.problem) = (NodePhase::Stopped, Some(problem));
@@ -283,7 +284,7 @@ fn node_options(
     config.cluster = Some(cluster.for_drive(&drive.record, &path).map_err(ServeError::from)?);
     config.devices = Vec::from_iter(drive.spec.device.clone());
     config.data = path.clone();
-    // Fewer shards would move rows between volumes, and a raw device has no room for more volumes.
+    // Fewer shards would move rows between volumes, and a raw device cannot get more volumes.
     let volumes = directory.store()?.map(|store| store.volumes.len() as u16);
     config.cores = match volumes {
         Some(volumes) if drive.spec.device.is_some() => volumes,

@@ -162,10 +162,10 @@ async fn open(shard: &ShardState, plan: &ShardPlan) -> Result<(), OpenError> {
     shard.install_durable_snapshot(&plan.snapshot);
     shard.is_open.set(true);
     let mut loading = std::pin::pin!(begin_writes(shard, plan));
-    let patience = async {
+    let load_timeout = async {
         if opened.is_early { shard.env.sleep(LOAD_WAIT_NS).await } else { std::future::pending().await }
     };
-    match race(loading.as_mut(), patience).await {
+    match race(loading.as_mut(), load_timeout).await {
         Either::First(report) => ready.report.add_runs(&report?),
         Either::Second(()) => ready.is_reading = true,
     }

@@ -137,7 +137,7 @@ async fn run_faults(nodes: Rc<SimCluster>, layout: ClusterLayout, rounds: u64) -
     erasure::finish(&nodes, clients).await
 }
 
-/// Stops a drive of the last host for good, and adds the spare drive to the running process.
+/// Stops a drive of the last host permanently, and adds the spare drive to the running process.
 async fn replace_drive(nodes: &Rc<SimCluster>) {
     erasure::wait_until_repaired(nodes).await;
     let spare = nodes.count();

@@ -5,17 +5,17 @@
 //! a node's membership includes another host, both resume on that node.
 //!
 //! **Campaigns.** If no running node leads and a quorum of voters runs, every voter becomes a
-//! candidate. openraft refuses votes for a while after it has heard from a leader, unless the voter
+//! candidate. openraft refuses votes for a while after a message from a leader, unless the voter
 //! has campaigned itself. Each candidate therefore first abandons the old leader, with a campaign
 //! whose requests are not sent. Then the candidate with the longest log campaigns uncontested. It
 //! retries with exponential backoff, and the others follow at longer intervals in case it fails.
 //!
-//! **A hung leader.** A node that waits for the leader in vain marks it as suspected. The leader
-//! removes the mark from within openraft's main loop. If one mark stays for three election
+//! **A hung leader.** A node that times out waiting for the leader marks it as suspected. The
+//! leader removes the mark from within openraft's main loop. If one mark stays for three election
 //! timeouts, the voters campaign. Until then it counts as the leader, since it may only be slow.
 //!
 //! **Heartbeats.** The leader sends them while a running member does not follow it or has applied
-//! less than it has. A restarted member thus learns the commit index, and a deposed leader learns
+//! less than it has. A restarted member thus learns the commit index, and a former leader learns
 //! of its successor.
 //!
 //! All of this only decides when to start an election or to send a heartbeat, which Raft allows at
@@ -47,7 +47,7 @@ const FIRST_BACKOFF: Duration = Duration::from_millis(200);
 const BACKOFFS_PER_RANK: u32 = 3;
 /// The election timeouts for which a leader may stall. Timed elections take about as long, and the
 /// metadata lease outlasts it.
-const LEADER_PATIENCE: u32 = 3;
+const LEADER_STALL_TIMEOUTS: u32 = 3;
 /// Time between two checks whether the transport reaches a node that has started.
 const REACHABILITY_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -205,7 +205,8 @@ impl<T: Transport> Elections<T> {
         self.view(|view| self.set_timers(view, eligibility));
         let now = Instant::now();
         let (role, probe_deadline) = self.view(|view| {
-            let deadline = view.suspected_since().map(|since| since + self.patience()).filter(|at| now < *at);
+            let deadline =
+                view.suspected_since().map(|since| since + self.stall_timeout()).filter(|at| now < *at);
             (self.role(view, eligibility, deadline.is_some()), deadline)
         });
         if !matches!(role, LocalRole::Candidate { .. }) {
@@ -234,17 +235,17 @@ impl<T: Transport> Elections<T> {
         }
     }
 
-    fn patience(&self) -> Duration {
-        Duration::from_millis(self.tuning.election_ms) * LEADER_PATIENCE
+    fn stall_timeout(&self) -> Duration {
+        Duration::from_millis(self.tuning.election_ms) * LEADER_STALL_TIMEOUTS
     }
 
     fn next_step_due(&self, view: &HostView<'_>, now: Instant) -> Instant {
         match self.step.get() {
-            ElectionStep::AwaitingLeader(since) if view.follows_winner() => since + self.patience(),
+            ElectionStep::AwaitingLeader(since) if view.follows_winner() => since + self.stall_timeout(),
             ElectionStep::Idle | ElectionStep::AwaitingLeader(_) => now,
             ElectionStep::Campaigning { count, last } => {
                 let backoff = FIRST_BACKOFF.saturating_mul(2u32.saturating_pow(count.saturating_sub(1)));
-                let backoff = backoff.min(self.patience());
+                let backoff = backoff.min(self.stall_timeout());
                 let own_pause = match count {
                     0 if view.are_others_candidates() => Duration::ZERO,
                     0 => GATHER_TIMEOUT,

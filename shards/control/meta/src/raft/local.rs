@@ -33,7 +33,7 @@ pub(super) enum LocalRole {
     Follower,
     /// The node follows a leader on another host, and will time out if that fails.
     RemoteFollower,
-    /// The node campaigns, or has won and not yet said so.
+    /// The node campaigns, or has won and not yet published that.
     Candidate {
         term: u64,
         last_log_index: Option<u64>,

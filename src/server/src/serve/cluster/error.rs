@@ -10,7 +10,7 @@ pub enum NodeFailure {
     /// The node recovers if it is started again after [`set_aside`](super::integrity::set_aside).
     #[error("this node's metadata is corrupt: {0}")]
     MetadataCorrupt(String),
-    /// A newer generation of the cluster excludes this node for good.
+    /// A newer generation of the cluster excludes this node permanently.
     #[error(
         "the cluster was recovered without this node, or without its latest metadata, so it cannot rejoin. Its data is untouched; to reuse the machine, start it with an empty data directory and a new node id"
     )]

@@ -174,7 +174,7 @@ fn a_single_host_bootstraps_restarts_and_adds_and_removes_a_drive() {
     let restarted = host.join(NodeId(1), 3).expect("rejoins");
     assert_eq!(map_of(&restarted).nodes.len(), 7);
 
-    // An orderly removal would wait for the reports of shards.
+    // A graceful removal would wait for the reports of shards.
     let removal = Command::Cluster(MapChange::Recover(Recovery { lost: vec![id], survivors: Vec::new() }));
     let failure = join::block_on(&host.cancellation, async {
         restarted.local.cluster.raft.propose(removal).await.expect("commits");

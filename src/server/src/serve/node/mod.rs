@@ -216,7 +216,7 @@ impl Node {
         next_event(&mut self.events, self.files.member.as_ref()).await
     }
 
-    /// Stops one of several drives, and returns once it may start again. That takes for ever if
+    /// Stops one of several drives, and returns once it may start again. That never happens if
     /// its I/O never completes.
     pub async fn stop(self, host: &Host) {
         let node = self.plan.node;
@@ -276,7 +276,7 @@ async fn next_event(
     }
 }
 
-/// Commits the news that `node` has stopped, through any other node of the host.
+/// Commits the change which reports that `node` has stopped, through any other node of the host.
 async fn announce(host: &Host, node: NodeId, stopped: MapChange) {
     while let Some(cluster) = host.cluster_without(node) {
         if cluster.raft.propose(Command::Cluster(stopped.clone())).await.is_ok() {

@@ -95,7 +95,7 @@ async fn a_cold_start_elects_the_voter_with_the_longest_log() {
     [follower, leader].into_iter().for_each(|id| cluster.stop(id));
     [3, follower].into_iter().for_each(|id| cluster.start(id));
     assert_eq!(cluster.leader(&[3, follower]).await, follower);
-    // The old leader resumes its term, and has to learn that it was deposed.
+    // The old leader resumes its term, and has to learn that it was replaced.
     cluster.start(leader);
     cluster.leader(&NODES).await;
     cluster.wait_for_state(&state).await;
