@@ -246,15 +246,32 @@ pub enum Either<A, B> {
 
 /// Completes with the future that completes first, the first argument when both are ready; drops
 /// the other one.
-pub async fn race<A: Future, B: Future>(a: A, b: B) -> Either<A::Output, B::Output> {
-    let (mut a, mut b) = (std::pin::pin!(a), std::pin::pin!(b));
-    poll_fn(|context| {
-        if let Poll::Ready(value) = a.as_mut().poll(context) {
+pub fn race<A: Future, B: Future>(first: A, second: B) -> Race<A, B> {
+    Race { first, second }
+}
+
+pin_project_lite::pin_project! {
+    /// The future of [`race`]. An `async fn` would hold each argument twice, which doubles the size
+    /// of a future at every level of nesting.
+    #[must_use]
+    pub struct Race<A, B> {
+        #[pin]
+        first: A,
+        #[pin]
+        second: B,
+    }
+}
+
+impl<A: Future, B: Future> Future for Race<A, B> {
+    type Output = Either<A::Output, B::Output>;
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let race = self.project();
+        if let Poll::Ready(value) = race.first.poll(context) {
             return Poll::Ready(Either::First(value));
         }
-        b.as_mut().poll(context).map(Either::Second)
-    })
-    .await
+        race.second.poll(context).map(Either::Second)
+    }
 }
 
 /// Completes when all futures have, with their outputs in the same order. Each wake-up polls all

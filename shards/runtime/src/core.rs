@@ -19,16 +19,18 @@ use crate::{
     uring::{Uring, Wait},
     wake::TaskRef,
 };
+use futures_util::FutureExt;
 use std::{
     cell::{Cell, OnceCell, RefCell},
     collections::VecDeque,
     future::Future,
     io,
-    pin::{Pin, pin},
+    pin::Pin,
     rc::Rc,
     task::{Context, Poll, Waker},
 };
 use stria_base::CoreId;
+use stria_env::sync::{Either, race};
 
 /// The I/O back end of a core.
 pub(crate) enum Driver {
@@ -427,16 +429,11 @@ impl Core {
     ///
     /// # Errors
     /// [`Elapsed`] when the time is over first.
-    pub async fn timeout<F: Future>(&self, ns: u64, future: F) -> Result<F::Output, Elapsed> {
-        let mut future = pin!(future);
-        let mut sleep = self.sleep_until(self.now_ns().saturating_add(ns));
-        std::future::poll_fn(|context| {
-            if let Poll::Ready(output) = future.as_mut().poll(context) {
-                return Poll::Ready(Ok(output));
-            }
-            Pin::new(&mut sleep).poll(context).map(|()| Err(Elapsed))
+    pub fn timeout<F: Future>(&self, ns: u64, future: F) -> impl Future<Output = Result<F::Output, Elapsed>> {
+        race(future, self.sleep_until(self.now_ns().saturating_add(ns))).map(|first| match first {
+            Either::First(output) => Ok(output),
+            Either::Second(()) => Err(Elapsed),
         })
-        .await
     }
 
     /// An aligned I/O buffer with space for `bytes` bytes (`..= 4 MiB`), its length set to `bytes`,
