@@ -88,6 +88,10 @@ impl Slab {
         let pad = map.ptr().align_offset(ALIGN_BYTES);
         // SAFETY: the mapping is ALIGN_BYTES longer than the chunks, and pad < ALIGN_BYTES.
         let base = unsafe { map.ptr().add(pad) };
+        // In a huge page, a buffer is pinned in one step and is one segment for the device.
+        // SAFETY: the range is inside the mapping, and the advice changes no contents. It is
+        // harmless if the kernel refuses it.
+        unsafe { libc::madvise(base.as_ptr().cast(), chunk_count * CHUNK_BYTES, libc::MADV_HUGEPAGE) };
         let chunk = |_| Chunk {
             class: 0,
             registered: false,

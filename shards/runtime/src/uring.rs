@@ -200,9 +200,6 @@ impl Uring {
         if index >= self.registered_max {
             return false;
         }
-        // SAFETY: the chunk belongs to this core's slab, and the advice changes no contents. It is
-        // harmless if the kernel refuses it.
-        unsafe { libc::madvise(ptr.as_ptr().cast(), CHUNK_BYTES, libc::MADV_HUGEPAGE) };
         let vector = libc::iovec { iov_base: ptr.as_ptr().cast(), iov_len: CHUNK_BYTES };
         // SAFETY: the slab outlives the ring, so the chunk stays mapped while it is registered.
         let done = unsafe { self.ring.submitter().register_buffers_update(index, &[vector], None) };
