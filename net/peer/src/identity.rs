@@ -105,7 +105,10 @@ impl Identity {
         let mut roots = RootCertStore::empty();
         roots.add(authority.der().clone()).expect("the certificate was just made");
         let roots = Arc::new(roots);
-        let provider = Arc::new(provider::default_provider());
+        let mut provider = provider::default_provider();
+        // AES-128 has 10 rounds instead of 14, and is as strong as the Ed25519 certificates.
+        provider.cipher_suites = vec![provider::cipher_suite::TLS13_AES_128_GCM_SHA256];
+        let provider = Arc::new(provider);
         const SUPPORTED: &str = "the provider has TLS 1.3 and Ed25519";
         let client = ClientConfig::builder_with_provider(provider.clone()).with_protocol_versions(&[&TLS13]);
         let client = client.expect(SUPPORTED).with_root_certificates(roots.clone());

@@ -5,6 +5,7 @@
 //! authenticated.
 
 mod tls;
+mod tls_session;
 
 use std::{
     cell::RefCell,
@@ -17,14 +18,14 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use rustls::{ClientConnection, ServerConnection};
+use rustls::{client::UnbufferedClientConnection, server::UnbufferedServerConnection};
 use stria_base::CoreId;
 use stria_env::{Net, net::LinkError, sync::Notify};
 use stria_peer::identity::{self, Identity};
 use stria_rpc::{Reader, Receiver, Sender, Writer, frame::preamble};
 use stria_runtime::{InboxReceiver, SlabBuf, TcpReceiver, TcpSender, TcpStream};
 
-use self::tls::secure;
+use self::{tls::secure, tls_session::TlsEndpoint};
 use crate::env::LinuxEnv;
 
 /// Time limit for a peer to authenticate, in nanoseconds.
@@ -82,8 +83,8 @@ impl Shared {
     /// Authenticates the peer of an inbound connection.
     async fn authenticate(&self, stream: TcpStream) -> io::Result<Link> {
         let Some(identity) = &self.identity else { return Ok(plain(&self.env, stream)) };
-        let session = ServerConnection::new(identity.server.clone()).map_err(io::Error::other)?;
-        secure(&self.env, stream, session.into()).await
+        let session = UnbufferedServerConnection::new(identity.server.clone()).map_err(io::Error::other)?;
+        secure(&self.env, stream, TlsEndpoint::Server(session)).await
     }
 
     async fn open(&self, node: SocketAddr, core: CoreId) -> io::Result<Link> {
@@ -94,8 +95,9 @@ impl Shared {
             return Ok(plain(&self.env, stream));
         };
         stream.send_bytes([&preamble[..], &identity.sign_preamble(&preamble)].concat().into()).await?;
-        let session = ClientConnection::new(identity.client.clone(), identity::any_node_server_name());
-        secure(&self.env, stream, session.map_err(io::Error::other)?.into()).await
+        let session =
+            UnbufferedClientConnection::new(identity.client.clone(), identity::any_node_server_name());
+        secure(&self.env, stream, TlsEndpoint::Client(session.map_err(io::Error::other)?)).await
     }
 }
 

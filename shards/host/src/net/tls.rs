@@ -1,184 +1,114 @@
 //! TLS on a data core's connection to another node.
 
-use std::{
-    cell::RefCell,
-    io::{self, BufRead, Read, Write},
-    rc::Rc,
-};
+use std::{cell::RefCell, io, rc::Rc};
 
 use bytes::{Buf, Bytes, BytesMut};
-use rustls::Connection;
+use stria_env::Env;
 use stria_peer::identity;
 use stria_rpc::{Reader, Writer};
 use stria_runtime::{SlabBuf, TcpReceiver, TcpSender, TcpStream};
 
-use super::Link;
+use super::{
+    Link,
+    tls_session::{RECORD_BYTES, TlsEndpoint, TlsSession, sealed_bytes},
+};
 use crate::env::LinuxEnv;
 
-/// Bytes encrypted per step. It is small because no memory budget covers the encrypted copy.
-const SLICE_BYTES: usize = 128 << 10;
-/// The most plaintext that one TLS record holds.
-const RECORD_BYTES: usize = 16 << 10;
+/// The most bytes of an attachment in one send or receive. It is small because no memory budget
+/// covers the encrypted copy.
+const SLICE_BYTES: usize = 256 << 10;
 
 /// Performs the TLS handshake and wraps the connection for RPC.
-pub(super) async fn secure(
-    env: &LinuxEnv,
-    mut stream: TcpStream,
-    mut session: Connection,
-) -> io::Result<Link> {
-    session.set_buffer_limit(None);
-    // The other end may send its first frame together with the end of its handshake.
-    let mut plain = BytesMut::new();
+pub(super) async fn secure(env: &LinuxEnv, mut stream: TcpStream, endpoint: TlsEndpoint) -> io::Result<Link> {
+    let mut session = TlsSession::new(endpoint)?;
     loop {
-        let mut sealed = Vec::new();
-        take_records(&mut session, &mut sealed)?;
-        if !sealed.is_empty() {
-            stream.send_bytes(sealed.into()).await?;
-        }
-        if !session.is_handshaking() {
+        stream.send_bytes(std::mem::take(&mut session.output.sealed).into()).await?;
+        if !session.state().is_handshaking() {
             break;
         }
         let received = stream.recv().await?;
-        if received.is_empty() {
+        if received.is_empty() || session.output.is_closed {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        decrypt(&mut session, &received, &mut plain)?;
+        session.decrypt(&received)?;
     }
-    let node = session.peer_certificates().and_then(identity::certified_node);
+    let node = session.state().peer_certificates().and_then(identity::certified_node);
     let node = node.ok_or(io::ErrorKind::PermissionDenied)?.0;
     let (sender, receiver) = stream.into_halves();
     let session = Rc::new(RefCell::new(session));
-    let reader = TlsReader { receiver, session: session.clone(), plain, is_over: false, node };
+    let reader = TlsReader { env: env.clone(), receiver, session: session.clone(), node };
     Ok(stria_rpc::open(env, reader, TlsWriter { sender, session }))
 }
 
-/// Hands the start of `received` to the session and decrypts the records that it completes. Returns
-/// the number of bytes consumed, and whether the other end has closed the stream.
-fn feed(session: &mut Connection, mut received: &[u8]) -> io::Result<(usize, bool)> {
-    let consumed = session.read_tls(&mut received)?;
-    let state =
-        session.process_new_packets().map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
-    Ok((consumed, consumed == 0 || state.peer_has_closed()))
-}
-
-/// Moves all of the session's decrypted bytes to `plain`.
-fn take_plaintext(session: &mut Connection, plain: &mut BytesMut) {
-    let mut reader = session.reader();
-    // An error only says that there are no bytes, because `feed` has reported any other.
-    while let Ok(chunk @ [_, ..]) = reader.fill_buf() {
-        plain.extend_from_slice(chunk);
-        let bytes = chunk.len();
-        reader.consume(bytes);
-    }
-}
-
-/// Decrypts received bytes into `plain`. Returns whether the other end has closed the stream.
-fn decrypt(session: &mut Connection, mut received: &[u8], plain: &mut BytesMut) -> io::Result<bool> {
-    while !received.is_empty() {
-        let (consumed, is_over) = feed(session, received)?;
-        take_plaintext(session, plain);
-        if is_over {
-            return Ok(true);
-        }
-        received.advance(consumed);
-    }
-    Ok(false)
-}
-
-/// Decrypts the received bytes in `buf`, and overwrites the start of `buf` with their
-/// plaintext. Returns the length of that, and whether the other end has closed the stream.
-///
-/// A record that began in an earlier receive can make the plaintext longer than the bytes consumed.
-/// The excess, which is less than a record, waits in the session so that it overwrites nothing. It
-/// goes to `overflow` at the end.
-fn decrypt_in_place(
-    session: &mut Connection,
-    buf: &mut [u8],
-    overflow: &mut BytesMut,
-) -> io::Result<(usize, bool)> {
-    let (mut read_at, mut write_at, mut is_over) = (0, 0, false);
-    while read_at < buf.len() && !is_over {
-        let consumed;
-        (consumed, is_over) = feed(session, &buf[read_at..])?;
-        read_at += consumed;
-        // An error only says that there are no bytes, because `feed` has reported any other.
-        write_at += session.reader().read(&mut buf[write_at..read_at]).unwrap_or(0);
-    }
-    take_plaintext(session, overflow);
-    Ok((write_at, is_over))
-}
-
-/// Moves the TLS records that are ready to send to `sealed`.
-fn take_records(session: &mut Connection, sealed: &mut Vec<u8>) -> io::Result<()> {
-    while session.wants_write() {
-        session.write_tls(sealed)?;
-    }
-    Ok(())
-}
-
 struct TlsReader {
+    env: LinuxEnv,
     receiver: TcpReceiver,
-    session: Rc<RefCell<Connection>>,
-    /// Decrypted bytes that have not been read yet.
-    plain: BytesMut,
-    /// Whether the other end has closed the stream.
-    is_over: bool,
+    session: Rc<RefCell<TlsSession>>,
     node: u16,
 }
 
 impl TlsReader {
-    /// Receives once into a shared buffer, and appends the plaintext to `plain`. Returns whether
-    /// the other end has closed the stream.
-    async fn receive(
-        receiver: &mut TcpReceiver,
-        session: &RefCell<Connection>,
-        plain: &mut BytesMut,
-    ) -> io::Result<bool> {
-        let received = receiver.recv().await?;
-        Ok(received.is_empty() || decrypt(&mut session.borrow_mut(), &received, plain)?)
+    /// Whether there is no plaintext, but more may come.
+    fn must_receive(&self) -> bool {
+        let output = &self.session.borrow().output;
+        output.plain.is_empty() && !output.is_closed
+    }
+
+    /// Receives once into a shared buffer. The plaintext stays in the session.
+    async fn receive(&mut self) -> io::Result<()> {
+        let received = self.receiver.recv().await?;
+        let mut session = self.session.borrow_mut();
+        session.output.is_closed |= received.is_empty();
+        session.decrypt(&received)
+    }
+
+    /// Receives once, and returns the number of bytes that it has decrypted into `destination`.
+    /// Long attachments pass through an I/O buffer if one is free, which takes fewer receives.
+    async fn receive_into(&mut self, destination: &mut [u8]) -> io::Result<usize> {
+        let start = self.session.borrow().headroom_bytes();
+        let end = sealed_bytes(destination.len()).min(SLICE_BYTES);
+        let Some(records) = (start + RECORD_BYTES < end).then(|| self.env.buf(end)).flatten() else {
+            return self.receive().await.map(|()| 0);
+        };
+        match self.receiver.recv_into(records, start, end, false).await {
+            (Ok(0), _) => Err(io::ErrorKind::UnexpectedEof.into()),
+            (received, mut records) => {
+                self.session.borrow_mut().decrypt_into(&mut records[..start + received?], destination)
+            }
+        }
+    }
+
+    async fn read_exact(&mut self, mut destination: &mut [u8]) -> io::Result<()> {
+        while !destination.is_empty() {
+            let filled = if self.must_receive() {
+                self.receive_into(destination).await?
+            } else {
+                let plain = &mut self.session.borrow_mut().output.plain;
+                if plain.is_empty() {
+                    return Err(io::ErrorKind::UnexpectedEof.into());
+                }
+                let bytes = plain.len().min(destination.len());
+                plain.copy_to_slice(&mut destination[..bytes]);
+                bytes
+            };
+            destination = &mut destination[filled..];
+        }
+        Ok(())
     }
 }
 
 impl Reader<SlabBuf> for TlsReader {
     async fn read(&mut self, to: &mut BytesMut) -> io::Result<usize> {
-        let before = to.len();
-        to.extend_from_slice(&std::mem::take(&mut self.plain));
-        while to.len() == before && !self.is_over {
-            self.is_over = Self::receive(&mut self.receiver, &self.session, to).await?;
+        while self.must_receive() {
+            self.receive().await?;
         }
-        Ok(to.len() - before)
+        let plain = std::mem::take(&mut self.session.borrow_mut().output.plain);
+        to.extend_from_slice(&plain);
+        Ok(plain.len())
     }
 
-    async fn fill(&mut self, mut buf: SlabBuf, mut from: usize) -> (io::Result<()>, SlabBuf) {
-        let to = buf.len();
-        loop {
-            let early = self.plain.len().min(to - from);
-            self.plain.copy_to_slice(&mut buf[from..from + early]);
-            from += early;
-            if from == to {
-                return (Ok(()), buf);
-            }
-            if self.is_over {
-                return (Err(io::ErrorKind::UnexpectedEof.into()), buf);
-            }
-            // Completing a record through a short rest of `buf` could take very many receives.
-            let outcome = if to - from < RECORD_BYTES {
-                Self::receive(&mut self.receiver, &self.session, &mut self.plain)
-                    .await
-                    .map(|is_over| (0, is_over))
-            } else {
-                let received;
-                (received, buf) = self.receiver.recv_into(buf, from, to, false).await;
-                received.and_then(|bytes| match &mut buf[from..from + bytes] {
-                    [] => Ok((0, true)),
-                    received => decrypt_in_place(&mut self.session.borrow_mut(), received, &mut self.plain),
-                })
-            };
-            match outcome {
-                Ok((bytes, is_over)) => (from, self.is_over) = (from + bytes, is_over),
-                Err(error) => return (Err(error), buf),
-            }
-        }
+    async fn fill(&mut self, mut buf: SlabBuf, from: usize) -> (io::Result<()>, SlabBuf) {
+        (self.read_exact(&mut buf[from..]).await, buf)
     }
 
     fn node(&self) -> Option<u16> {
@@ -188,25 +118,28 @@ impl Reader<SlabBuf> for TlsReader {
 
 struct TlsWriter {
     sender: TcpSender,
-    session: Rc<RefCell<Connection>>,
+    session: Rc<RefCell<TlsSession>>,
+}
+
+impl TlsWriter {
+    /// Returns the records of `head` and `body`, after any that the protocol has queued.
+    fn encrypt(&self, head: &[u8], body: &[u8]) -> io::Result<Vec<u8>> {
+        let mut session = self.session.borrow_mut();
+        session.output.sealed.reserve(sealed_bytes(head.len()) + sealed_bytes(body.len()));
+        for record in head.chunks(RECORD_BYTES).chain(body.chunks(RECORD_BYTES)) {
+            session.encrypt(record)?;
+        }
+        Ok(std::mem::take(&mut session.output.sealed))
+    }
 }
 
 impl Writer for TlsWriter {
-    async fn write(&mut self, head: Bytes, body: Bytes) -> io::Result<()> {
-        let mut left = head.len() + body.len();
-        let mut sealed = Vec::new();
-        for record in head.chunks(RECORD_BYTES).chain(body.chunks(RECORD_BYTES)) {
-            if sealed.is_empty() {
-                let bytes = left.min(SLICE_BYTES + RECORD_BYTES);
-                sealed.reserve(bytes + bytes / 256 + 256);
-            }
-            // The session allocates each record. Taking it at once keeps that memory in the cache.
-            self.session.borrow_mut().writer().write_all(record)?;
-            take_records(&mut self.session.borrow_mut(), &mut sealed)?;
-            left -= record.len();
-            if sealed.len() >= SLICE_BYTES || left == 0 {
-                self.sender.send(std::mem::take(&mut sealed), Bytes::new()).await?;
-            }
+    async fn write(&mut self, mut head: Bytes, mut body: Bytes) -> io::Result<()> {
+        while !head.is_empty() || !body.is_empty() {
+            let of_head = head.split_to(head.len().min(SLICE_BYTES));
+            let of_body = body.split_to(if head.is_empty() { body.len().min(SLICE_BYTES) } else { 0 });
+            let records = self.encrypt(&of_head, &of_body)?;
+            self.sender.send(records, Bytes::new()).await?;
         }
         Ok(())
     }
