@@ -24,6 +24,9 @@ use crate::conn::rate_limit::BandwidthLimit;
 const STALL_TIMEOUT_MS: u64 = 30_000;
 /// Extra buffer space for framing while a chunked body is decoded into memory, in bytes.
 const SPARE_BYTES: usize = 4096;
+/// An aws-chunked body is received straight into a buffer that has at least this many bytes left.
+/// With fewer, one chunk header could take many receives.
+const IN_PLACE_BYTES_MIN: usize = 128;
 const CONTINUE: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\n";
 
 enum Frame {
@@ -172,8 +175,9 @@ impl<'c> Body<'c> {
         let _body = self.env.stopwatch().during(Phase::Body);
         self.input.holder.waits(self.env.runtime().now_ns());
         while at < bytes_max && !self.done {
+            let is_in_place = self.aws.is_none() || bytes_max - at >= IN_PLACE_BYTES_MIN;
             match &self.frame {
-                Frame::Length(left) if self.aws.is_none() && self.input.data().is_empty() => {
+                Frame::Length(left) if is_in_place && self.input.data().is_empty() => {
                     let want = usize::try_from(*left).unwrap_or(usize::MAX).min(bytes_max - at);
                     let (got, back) = self.receive_into(buf, at, at + want).await?;
                     buf = back;
@@ -330,6 +334,7 @@ impl<'c> Body<'c> {
         Ok(())
     }
 
+    /// Receives into `buf[from..to]` and decodes there. Returns the number of payload bytes.
     async fn receive_into(
         &mut self,
         buf: SlabBuf,
@@ -339,13 +344,13 @@ impl<'c> Body<'c> {
         let before_ns = self.env.runtime().now_ns();
         match self.input.receive_into(buf, from, to, STALL_TIMEOUT_MS).await {
             Ok((Ok(0), _)) | Ok((Err(_), _)) => Err(Failure::Gone),
-            Ok((Ok(got), buf)) => {
+            Ok((Ok(got), mut buf)) => {
                 if let Frame::Length(left) = &mut self.frame {
                     *left -= got as u64;
                 }
-                self.payload_bytes += got as u64;
                 self.rate.count(self.env.runtime().now_ns() - before_ns, got)?;
-                Ok((got, buf))
+                let payload = self.decode_in_place(&mut buf[from..from + got])?;
+                Ok((payload, buf))
             }
             Err(error) => Err(stalled(&error)),
         }
@@ -365,20 +370,25 @@ impl<'c> Body<'c> {
         let data = self.input.data();
         let window = &data[..data.len().min(out.len())];
         let (taken, piece) = unframe(&mut self.frame, window)?;
-        let copied = match &mut self.aws {
-            Some(decoder) => decode_aws_chunked(decoder, piece, out),
-            None => {
-                out[..piece.len()].copy_from_slice(piece);
-                Ok(piece.len())
-            }
-        };
-        // The bytes are consumed even when decoding failed: `frame` counts them as read, and bytes
+        let out = &mut out[..piece.len()];
+        out.copy_from_slice(piece);
+        // The bytes are consumed even if decoding fails: `frame` counts them as read, and bytes
         // that stay in the input would be taken for the next request.
         self.input.consume(taken);
-        let copied = copied?;
-        self.payload_bytes += copied as u64;
+        let payload = self.decode_in_place(out)?;
         self.rate.count(self.env.runtime().now_ns() - before_ns, taken)?;
-        Ok(copied)
+        Ok(payload)
+    }
+
+    /// Removes any aws-chunked encoding from `bytes`. Returns the length of the payload, which is
+    /// then at their start.
+    fn decode_in_place(&mut self, bytes: &mut [u8]) -> Result<usize, Failure> {
+        let payload = match &mut self.aws {
+            Some(decoder) => decode_aws_chunked(decoder, bytes)?,
+            None => bytes.len(),
+        };
+        self.payload_bytes += payload as u64;
+        Ok(payload)
     }
 
     /// Marks the body done once its framing ended and the aws-chunked decoder, if there is one,
@@ -433,21 +443,18 @@ fn unframe<'w>(frame: &mut Frame, window: &'w [u8]) -> Result<(usize, &'w [u8]),
     }
 }
 
-/// Decodes all of the aws-chunked `piece` into `out`, which is at least as long. Returns the number
-/// of bytes written to `out`.
-fn decode_aws_chunked(
-    decoder: &mut aws_chunked::Decoder,
-    piece: &[u8],
-    out: &mut [u8],
-) -> Result<usize, Failure> {
+/// Moves the payload of the aws-chunked `bytes` to their start, and returns its length.
+fn decode_aws_chunked(decoder: &mut aws_chunked::Decoder, bytes: &mut [u8]) -> Result<usize, Failure> {
     let (mut taken, mut put) = (0, 0);
-    while taken < piece.len() {
-        let (used, event) = decoder.decode(&piece[taken..]).map_err(stream_error)?;
-        if let chunked::Event::Data(payload) = event {
-            out[put..put + payload.len()].copy_from_slice(payload);
-            put += payload.len();
-        }
+    while taken < bytes.len() {
+        let (used, event) = decoder.decode(&bytes[taken..]).map_err(stream_error)?;
         taken += used;
+        if let chunked::Event::Data(payload) = event {
+            // The payload is the end of what the decoder has taken.
+            let length = payload.len();
+            bytes.copy_within(taken - length..taken, put);
+            put += length;
+        }
     }
     Ok(put)
 }

@@ -286,8 +286,7 @@ impl Input {
         let _ = self.core.timeout(LINGER_SILENCE_MS * NS_PER_MS, self.wire.notify_end()).await;
     }
 
-    /// Receives straight into `buf[from..to]`, for bodies whose bytes need no decoding. Allowed
-    /// only when [`Input::data`] is empty.
+    /// Receives straight into `buf[from..to]`. Allowed only when [`Input::data`] is empty.
     pub async fn receive_into(
         &mut self,
         buf: SlabBuf,
