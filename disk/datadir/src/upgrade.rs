@@ -19,7 +19,8 @@ pub const fn store_format_for(protocol_version: u16) -> u32 {
         12 => 3,
         13 => 4,
         14 => 5,
-        15.. => 6,
+        15 => 6,
+        16.. => 7,
     }
 }
 

@@ -49,7 +49,7 @@ pub use row::{
 };
 pub use space::backup_hold::{BACKUP_HOLD_TTL_NS, BackupHoldError, VolumeImage};
 pub use space::body::{BlockRead, BodyWriter, VolumeRange, read_blocks, read_extents, read_inline, share};
-pub use space::checksums::BlockChecksums;
+pub use space::checksums::{BlockChecksums, ChunkCrcs};
 pub use space::map::{DeviceMap, Geometry, Segment};
 pub use space::pins::MoveGuard;
 pub use space::superblock::ManifestRef;

@@ -70,7 +70,7 @@ pub struct ExtentBody {
 
 /// Bodies up to this size use small checksum blocks, and larger bodies use large ones.
 const SMALL_BLOCK_BODY_BYTES_MAX: u64 = 64 * MIB;
-const BLOCK_LOG2_SMALL: u8 = 16;
+pub(crate) const BLOCK_LOG2_SMALL: u8 = 16;
 const BLOCK_LOG2_LARGE: u8 = 20;
 const DESCRIPTION_HEADER_BYTES: usize = 40;
 const EXTENT_BYTES: usize = 16;

@@ -1,11 +1,15 @@
 //! An in-memory cache of verified bodies, keyed by `DataId`. A body never changes under its id, so
-//! entries are never invalidated and simply age out.
+//! entries are never invalidated and simply age out. A large body is cached in *pages* of
+//! [`PAGE_BYTES`], each of which is an entry of its own.
 //!
-//! Eviction uses CLOCK (Corbató 1968), which needs only a reference bit on a hit. Admission uses
-//! TinyLFU (Einziger 2014): a large body is cached only on its second request and, if the cache is
-//! full, only if it is more popular than the victim. A scan, or a uniform load larger than the
-//! cache, therefore does not cost a copy per read. Small bodies are too many for the sketch, so a
-//! full cache admits a sample of those that miss, as in bimodal insertion (Qureshi 2007).
+//! Eviction uses CLOCK (Corbató 1968), which needs only a reference bit on a hit. Admission has two
+//! rules:
+//!
+//! - A page is admitted only once recent misses have read twice its length. The misses are kept in
+//!   a ghost queue, as in 2Q (Johnson and Shasha 1994). A scan thus admits nothing, even if it
+//!   reads in small ranges, and filling a page costs less I/O than its misses already have.
+//! - A full cache admits only a sample of its candidates, as in bimodal insertion (Qureshi 2007). A
+//!   load larger than the cache therefore does not cost a copy per read.
 //!
 //! A body that is being sent is not evicted, because its memory would remain in use without being
 //! counted. Each core has its own cache.
@@ -23,8 +27,25 @@ const FETCHED_MAX: usize = 16;
 /// The search for a victim stops after this many entries that are being sent.
 const IN_USE_PASSED_MAX: usize = 64;
 
-/// A full cache admits one in this many small bodies that were read from a drive.
-const SMALL_ADMISSION_INTERVAL: u32 = 8;
+/// A full cache admits one in this many candidates that were read from a drive.
+const ADMISSION_INTERVAL: u32 = 8;
+
+/// The unit in which large bodies are cached, in bytes. The last page of a body may be shorter.
+pub const PAGE_BYTES: u64 = 1 << 20;
+/// A miss counts as at least this many bytes, because a drive reads no less.
+const MISS_BYTES_MIN: usize = 4 << 10;
+/// A page in the ghost queue counts as at least this many bytes, which bounds the queue's length.
+const GHOST_BYTES_MIN: usize = 32 << 10;
+
+/// Returns the key of the page of body `id` that contains the byte at `offset`. Ids are random, so
+/// two keys are as unlikely to collide as two ids.
+#[inline]
+#[must_use]
+pub fn page_key(id: DataId, offset: u64) -> DataId {
+    /// 2^128 divided by the golden ratio. It is odd, so the pages of one body never collide.
+    const STRIDE: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
+    DataId(id.0.wrapping_add(STRIDE.wrapping_mul((offset / PAGE_BYTES).into())))
+}
 
 /// The memory of a cached body.
 pub enum CachedBody {
@@ -80,46 +101,35 @@ struct Entry {
     referenced: bool,
 }
 
-/// A count-min sketch of recent requests. Each body maps to two counters, and the smaller is its
-/// estimate. All counters are halved periodically, so that old popularity decays.
-struct FrequencySketch {
-    counts: Box<[u8]>,
-    /// Number of requests until all counters are halved again.
-    left: usize,
+/// The pages that have missed recently.
+#[derive(Default)]
+struct GhostQueue {
+    /// The bytes that the misses of each page have read since it was last admitted.
+    missed_bytes: FixedMap<DataId, usize>,
+    /// The pages and their lengths, in the order of their first miss.
+    pages: VecDeque<(DataId, usize)>,
+    /// The sum of those lengths.
+    bytes: usize,
 }
 
-/// Number of counters in each of the two rows of `counts`; a power of two.
-const SKETCH_COUNTERS: usize = 1 << 15;
-/// The number of requests between two halvings. It is large enough to make counts meaningful, and
-/// small enough to keep them below 255.
-const SKETCH_AGING_INTERVAL: usize = 4 * SKETCH_COUNTERS;
-const _: () = assert!(SKETCH_COUNTERS.is_power_of_two());
-
-impl FrequencySketch {
-    fn new() -> Self {
-        Self { counts: vec![0; 2 * SKETCH_COUNTERS].into(), left: SKETCH_AGING_INTERVAL }
-    }
-
-    /// Indexes of a body's two counters. Ids are random, so their own bits are the hash.
-    fn slots(id: DataId) -> [usize; 2] {
-        let (low, high) = (id.0 as usize, (id.0 >> 64) as usize);
-        [low % SKETCH_COUNTERS, SKETCH_COUNTERS + high % SKETCH_COUNTERS]
-    }
-
-    fn note(&mut self, id: DataId) {
-        for slot in Self::slots(id) {
-            self.counts[slot] = self.counts[slot].saturating_add(1);
+impl GhostQueue {
+    /// Adds a miss that reads `read_bytes` of a page, and returns the page's total. The oldest
+    /// pages are forgotten while all together are longer than `bytes_max`.
+    fn add(&mut self, key: DataId, page_bytes: usize, read_bytes: usize, bytes_max: usize) -> usize {
+        while self.bytes > bytes_max
+            && let Some((oldest, bytes)) = self.pages.pop_front()
+        {
+            self.missed_bytes.remove(&oldest);
+            self.bytes -= bytes;
         }
-        self.left -= 1;
-        if self.left == 0 {
-            self.left = SKETCH_AGING_INTERVAL;
-            self.counts.iter_mut().for_each(|count| *count /= 2);
-        }
-    }
-
-    fn count(&self, id: DataId) -> u8 {
-        let [one, other] = Self::slots(id);
-        self.counts[one].min(self.counts[other])
+        let missed = self.missed_bytes.entry(key).or_insert_with(|| {
+            let bytes = page_bytes.max(GHOST_BYTES_MIN);
+            self.pages.push_back((key, bytes));
+            self.bytes += bytes;
+            0
+        });
+        *missed += read_bytes.max(MISS_BYTES_MIN).min(page_bytes);
+        *missed
     }
 }
 
@@ -127,13 +137,13 @@ impl FrequencySketch {
 pub struct BodyCache {
     entries: FixedMap<DataId, Entry>,
     clock: VecDeque<DataId>,
-    frequencies: FrequencySketch,
+    ghosts: GhostQueue,
     bytes: usize,
     bytes_max: usize,
     /// The bodies most recently fetched from another node because the local copy is unreadable.
     fetched: VecDeque<(DataId, Bytes)>,
-    /// The number of small bodies offered to the full cache since it last admitted one.
-    small_offers: u32,
+    /// The number of candidates offered to the full cache since it last admitted one.
+    offers: u32,
     hits: u64,
     misses: u64,
 }
@@ -145,11 +155,11 @@ impl BodyCache {
         Self {
             entries: FixedMap::default(),
             clock: VecDeque::new(),
-            frequencies: FrequencySketch::new(),
+            ghosts: GhostQueue::default(),
             bytes: 0,
             bytes_max,
             fetched: VecDeque::new(),
-            small_offers: 0,
+            offers: 0,
             hits: 0,
             misses: 0,
         }
@@ -158,7 +168,6 @@ impl BodyCache {
     /// The body with this id; `None` when it is not cached. Counts the request either way.
     #[inline]
     pub fn get(&mut self, id: DataId) -> Option<Bytes> {
-        self.frequencies.note(id);
         match self.entries.get_mut(&id) {
             Some(entry) => {
                 entry.referenced = true;
@@ -172,35 +181,35 @@ impl BodyCache {
         }
     }
 
-    /// Whether a body of `bytes` bytes that [`BodyCache::get`] just missed is worth a copy: it was
-    /// requested before, and more often than the body that it would replace.
+    /// Whether the body or page with this key is cached. Counts no request.
+    #[inline]
     #[must_use]
-    pub fn admits(&mut self, id: DataId, bytes: usize) -> bool {
-        let (cost, seen) = (bytes + ENTRY_OVERHEAD_BYTES, self.frequencies.count(id));
-        if cost > self.bytes_max / 8 || seen < 2 {
-            return false;
+    pub fn contains(&self, key: DataId) -> bool {
+        self.entries.contains_key(&key)
+    }
+
+    /// Notes a miss that reads `read_bytes` of a page of `page_bytes`, and returns whether the
+    /// caller should read the whole page and [`put`](Self::put) it.
+    #[must_use]
+    pub fn admits_page(&mut self, key: DataId, page_bytes: usize, read_bytes: usize) -> bool {
+        let is_admitted = self.can_hold(page_bytes)
+            && self.ghosts.add(key, page_bytes, read_bytes, 2 * self.bytes_max) >= 2 * page_bytes
+            && self.admits(page_bytes);
+        if is_admitted {
+            self.ghosts.missed_bytes.insert(key, 0);
         }
-        if self.bytes + cost <= self.bytes_max {
-            return true;
-        }
-        let Some(victim) = self.victim() else { return false };
-        let better = seen > self.frequencies.count(victim);
-        if !better {
-            // Advance the clock, so that the next candidate is compared with a different victim.
-            self.clock.rotate_left(1);
-        }
-        better
+        is_admitted
     }
 
     /// Whether a small body of `bytes` bytes that [`BodyCache::get`] just missed is to be cached. A
     /// popular body misses often, so it is soon admitted even if the cache is full.
     #[must_use]
-    pub fn admits_small(&mut self, bytes: usize) -> bool {
+    pub fn admits(&mut self, bytes: usize) -> bool {
         if self.bytes + bytes + ENTRY_OVERHEAD_BYTES <= self.bytes_max {
             return true;
         }
-        self.small_offers = (self.small_offers + 1) % SMALL_ADMISSION_INTERVAL;
-        self.small_offers == 0
+        self.offers = (self.offers + 1) % ADMISSION_INTERVAL;
+        self.offers == 0
     }
 
     /// Caches `body` and returns whether it was accepted. Bodies larger than an eighth of the cache
@@ -208,7 +217,7 @@ impl BodyCache {
     pub fn put(&mut self, id: DataId, body: impl Into<CachedBody>) -> bool {
         let body = body.into();
         let cost = body.len() + ENTRY_OVERHEAD_BYTES;
-        if cost > self.bytes_max / 8 || self.entries.contains_key(&id) {
+        if !self.can_hold(body.len()) || self.contains(id) {
             return false;
         }
         while self.bytes + cost > self.bytes_max {
@@ -233,6 +242,10 @@ impl BodyCache {
     #[must_use]
     pub fn stats(&self) -> (usize, u64, u64) {
         (self.bytes, self.hits, self.misses)
+    }
+
+    fn can_hold(&self, bytes: usize) -> bool {
+        bytes + ENTRY_OVERHEAD_BYTES <= self.bytes_max / 8
     }
 
     /// Turns the clock to the next entry to evict and returns its id; `None` when the next ones are
@@ -284,29 +297,48 @@ mod tests {
         assert!(cache.get(DataId(1)).is_none());
     }
 
+    const PAGE: usize = 64 << 10;
+
+    fn cache_of_pages(count: usize) -> BodyCache {
+        BodyCache::new(count * (PAGE + ENTRY_OVERHEAD_BYTES))
+    }
+
+    /// Reads `bytes` of a page through the cache, and returns whether that has filled the page.
+    fn read(cache: &mut BodyCache, page: u64, bytes: usize) -> bool {
+        let key = page_key(DataId(7), page * PAGE_BYTES);
+        cache.get(key).is_none()
+            && cache.admits_page(key, PAGE, bytes)
+            && cache.put(key, Bytes::from(vec![0; PAGE]))
+    }
+
     #[test]
-    fn a_large_body_is_admitted_if_more_popular_than_the_victim() {
-        let mut cache = BodyCache::new(10_000);
-        let id = |n: u128| DataId(n << 64 | n);
-        assert!(cache.get(id(1)).is_none());
-        assert!(!cache.admits(id(1), 872), "requested once");
-        assert!(cache.get(id(1)).is_none());
-        assert!(cache.admits(id(1), 872), "requested again, and there is space");
-        for n in 1..=10 {
-            assert!(cache.get(id(n)).is_none());
-            cache.put(id(n), body(n as u8));
+    fn a_page_is_admitted_once_twice_its_length_has_been_read() {
+        let mut cache = cache_of_pages(10);
+        assert_eq!((1..100).find(|_| read(&mut cache, 0, PAGE)), Some(2));
+        assert_eq!((1..100).find(|_| read(&mut cache, 1, PAGE / 4)), Some(8));
+        assert_eq!((1..100).find(|_| read(&mut cache, 2, 1)), Some(2 * PAGE / MISS_BYTES_MIN));
+    }
+
+    #[test]
+    fn a_scan_admits_nothing_and_leaves_a_bounded_history() {
+        for ranges in [1, 16] {
+            let mut cache = cache_of_pages(10);
+            assert!((0..200_000).all(|read_number| !read(
+                &mut cache,
+                read_number / ranges,
+                PAGE / ranges as usize
+            )));
+            assert!(cache.ghosts.missed_bytes.len() <= 21);
         }
-        for _ in 0..2 {
-            assert!((1..=10).all(|n| cache.get(id(n)).is_some()));
+    }
+
+    #[test]
+    fn a_new_working_set_replaces_the_old_one() {
+        let mut cache = cache_of_pages(10);
+        for first in [0, 100] {
+            (0..500).for_each(|read_number| _ = read(&mut cache, first + read_number % 10, PAGE));
+            assert!((first..first + 10).all(|page| cache.contains(page_key(DataId(7), page * PAGE_BYTES))));
         }
-        assert!(cache.get(id(11)).is_none() && cache.get(id(11)).is_none());
-        assert!(!cache.admits(id(11), 872), "all other bodies are requested more often");
-        for _ in 0..3 {
-            assert!(cache.get(id(11)).is_none());
-        }
-        assert!(cache.admits(id(11), 872));
-        cache.put(id(11), body(11));
-        assert_eq!((cache.stats().0, cache.get(id(11)).is_some()), (10_000, true));
     }
 
     #[test]
@@ -337,17 +369,8 @@ mod tests {
     #[test]
     fn a_full_cache_admits_a_sample_of_small_bodies() {
         let mut cache = BodyCache::new(10_000);
-        let admitted = (0..90).filter(|&i| cache.admits_small(872) && cache.put(DataId(i), body(0))).count();
-        assert_eq!(admitted, 10 + 80 / SMALL_ADMISSION_INTERVAL as usize);
-    }
-
-    #[test]
-    fn frequencies_decay() {
-        let mut frequencies = FrequencySketch::new();
-        (0..8).for_each(|_| frequencies.note(DataId(5)));
-        assert_eq!(frequencies.count(DataId(5)), 8);
-        (8..SKETCH_AGING_INTERVAL).for_each(|_| frequencies.note(DataId(7)));
-        assert_eq!(frequencies.count(DataId(5)), 4);
+        let admitted = (0..90).filter(|&i| cache.admits(872) && cache.put(DataId(i), body(0))).count();
+        assert_eq!(admitted, 10 + 80 / ADMISSION_INTERVAL as usize);
     }
 
     #[test]

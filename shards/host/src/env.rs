@@ -128,7 +128,7 @@ impl Env for LinuxEnv {
         self.core.buf_returned()
     }
 
-    fn copy_for_sending(&self, body: &[u8]) -> Option<Bytes> {
-        self.core.copy_for_sending(body)
+    fn copy_for_sending(&self, pieces: &[&[u8]]) -> Option<Bytes> {
+        self.core.copy_for_sending(pieces)
     }
 }

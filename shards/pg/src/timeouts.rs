@@ -134,6 +134,8 @@ pub(crate) const RELAY_IDLE: Duration = secs(5);
 /// Longest time that an upload waits for even the fastest replica to accept a chunk. After that,
 /// the primary stops streaming the body to replicas.
 pub(crate) const RELAY_STALL: Duration = secs(2);
+/// Shortest wait for the replicas or fragment holders that a write could do without.
+pub(crate) const STRAGGLERS: Duration = ms(250);
 /// A graceful shutdown waits this long after a peer last read or uploaded a body, because more
 /// requests may follow.
 pub(crate) const SHUTDOWN_READ_GRACE: Duration = secs(1);
@@ -146,8 +148,6 @@ pub(crate) const SHUTDOWN_UPLOAD_IDLE: Duration = secs(30);
 pub(crate) const CODED_WRITE_MEMORY: Duration = secs(1);
 /// A coded write that has made no progress for this long drops its slowest holder, if it can.
 pub(crate) const FRAGMENT_STALL: Duration = secs(2);
-/// Shortest wait for the remaining fragments once a write quorum of them is sealed.
-pub(crate) const SEAL_STRAGGLERS: Duration = ms(250);
 /// A holder discards an unsealed fragment after this long without a piece. It is long, because a
 /// slow client feeds each fragment only once per stripe.
 pub(crate) const FRAGMENT_IDLE: Duration = secs(1_200);
@@ -161,6 +161,8 @@ pub(crate) const ERASURE_AUDIT: Duration = secs(86_400);
 pub(crate) const FRAGMENT_CHECK_RETRY: Duration = secs(3);
 /// Delay before a failed repair, conversion or cancellation is retried.
 pub(crate) const REPAIR_RETRY: Duration = secs(5);
+/// Shortest delay before a body that could not be decoded from corrupt fragments is tried again.
+pub(crate) const SALVAGE_RETRY: Duration = secs(3_600);
 /// The time over which the rate of repairs is averaged.
 pub(crate) const REPAIR_RATE_WINDOW: Duration = secs(30);
 /// Age at which the primary cancels an unfinished write: in general, and if it keeps a node from

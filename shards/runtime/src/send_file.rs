@@ -103,23 +103,27 @@ impl SendFile {
         Ok(Self { file, freed, unused_from: Cell::new(0) })
     }
 
-    fn insert(&self, bytes: &[u8]) -> Option<Bytes> {
-        assert!(bytes.len() <= SLOT_BYTES);
+    fn insert(&self, pieces: &[&[u8]]) -> Option<Bytes> {
+        let bytes = length_of(pieces);
+        assert!(bytes <= SLOT_BYTES);
         let unused = self.unused_from.get();
         let slot = match self.freed.try_recv() {
             Ok(slot) => slot,
             Err(_) if unused < SLOTS => self.unused_from.replace(unused + 1),
             Err(_) => return None,
         };
-        let (body, address) =
-            (Body { file: self.file.clone(), slot, bytes: bytes.len() }, self.file.address(slot));
+        let (body, address) = (Body { file: self.file.clone(), slot, bytes }, self.file.address(slot));
         // Allocate the pages first, because a page fault that finds no memory would raise SIGBUS.
         // SAFETY: the range is inside the slot, which `body` owns.
-        if unsafe { libc::madvise(address.cast(), bytes.len(), libc::MADV_POPULATE_WRITE) } < 0 {
+        if unsafe { libc::madvise(address.cast(), bytes, libc::MADV_POPULATE_WRITE) } < 0 {
             return None;
         }
-        // SAFETY: the bytes fit into the slot, and nothing refers to its new pages yet.
-        unsafe { std::ptr::copy_nonoverlapping(bytes.as_ptr(), address, bytes.len()) };
+        let mut offset = 0;
+        for piece in pieces {
+            // SAFETY: all pieces fit into the slot, and nothing refers to its new pages yet.
+            unsafe { std::ptr::copy_nonoverlapping(piece.as_ptr(), address.add(offset), piece.len()) };
+            offset += piece.len();
+        }
         Some(Bytes::from_owner(body))
     }
 
@@ -151,6 +155,10 @@ impl SendFile {
     }
 }
 
+fn length_of(pieces: &[&[u8]]) -> usize {
+    pieces.iter().map(|piece| piece.len()).sum()
+}
+
 /// Whether the process has a limit on the size of files, which it would be killed for exceeding.
 fn has_file_size_limit() -> bool {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
@@ -160,16 +168,16 @@ fn has_file_size_limit() -> bool {
 }
 
 impl Core {
-    /// Copies `body` into memory from which this core's sockets send without a further copy.
-    /// Returns `None` if it is shorter than 128 KiB or longer than 2 MiB, or if the kernel does not
-    /// provide the memory. The first use opens one descriptor.
+    /// Joins `pieces` in memory from which this core's sockets send without a further copy.
+    /// Returns `None` if they have less than 128 KiB or more than 2 MiB, or if the kernel does
+    /// not provide the memory. The first use opens one descriptor.
     ///
     /// The process must ignore SIGPIPE, as Rust programs do by default.
     #[must_use]
-    pub fn copy_for_sending(&self, body: &[u8]) -> Option<Bytes> {
-        if !(BODY_BYTES_MIN..=SLOT_BYTES).contains(&body.len()) {
+    pub fn copy_for_sending(&self, pieces: &[&[u8]]) -> Option<Bytes> {
+        if !(BODY_BYTES_MIN..=SLOT_BYTES).contains(&length_of(pieces)) {
             return None;
         }
-        self.0.send_file.get_or_init(|| SendFile::create().ok()).as_ref()?.insert(body)
+        self.0.send_file.get_or_init(|| SendFile::create().ok()).as_ref()?.insert(pieces)
     }
 }

@@ -11,14 +11,17 @@ use stria_base::{DataId, MIB, VolumeId, checksum::block_crc, units::align_up};
 use stria_env::{
     Env, IoBuf,
     disk::BLOCK_BYTES,
-    sync::Receiver,
+    sync::{Permit, Receiver},
     wait::{self, Wait},
 };
 
 use crate::{
     error::StoreError,
     row::{Extent, ExtentBody, InlineRef, pieces},
-    space::{checksums::BlockChecksums, volumes::Volumes},
+    space::{
+        checksums::{BlockChecksums, ChunkCrcs},
+        volumes::Volumes,
+    },
 };
 
 /// Size of a body's first allocation in bytes. It is a multiple of the largest checksum block.
@@ -67,7 +70,7 @@ pub async fn read_extents<E: Env>(
     bytes_max: u64,
 ) -> Result<Bytes, StoreError> {
     let read = BlockRead::plan(body, offset, bytes_max);
-    read.verify(body, read_blocks(volumes, read.range).await?)
+    read.verify(body, read_blocks(volumes, read.range, None).await?)
 }
 
 /// A range of a volume. It starts at a multiple of 4 KiB.
@@ -81,12 +84,21 @@ pub struct VolumeRange {
     pub bytes: u64,
 }
 
-/// Reads a range of a volume without verifying it.
+/// Reads a range of a volume without verifying it, into `buf` or else into a new buffer.
 ///
 /// # Errors
 /// `NoBuffer`; device errors.
-pub async fn read_blocks<E: Env>(volumes: &Volumes<E>, range: VolumeRange) -> Result<Bytes, StoreError> {
-    let buf = volumes.env.buf(align_up(range.bytes, BLOCK_BYTES) as usize).ok_or(StoreError::NoBuffer)?;
+///
+/// # Panics
+/// If the range exceeds the capacity of `buf`.
+pub async fn read_blocks<E: Env>(
+    volumes: &Volumes<E>,
+    range: VolumeRange,
+    buf: Option<E::Buf>,
+) -> Result<Bytes, StoreError> {
+    let bytes = align_up(range.bytes, BLOCK_BYTES) as usize;
+    let mut buf = buf.or_else(|| volumes.env.buf(bytes)).ok_or(StoreError::NoBuffer)?;
+    buf.set_len(bytes);
     let mut buf = volumes.read(range.volume, range.offset, buf).await?;
     buf.set_len(range.bytes as usize);
     Ok(share(buf))
@@ -110,8 +122,20 @@ impl BlockRead {
     /// As [`read_extents`].
     #[must_use]
     pub fn plan(body: &ExtentBody, offset: u64, bytes_max: u64) -> Self {
+        Self::aligned(body, offset, bytes_max, body.block_bytes())
+    }
+
+    /// Plans a read for [`Self::unverified`], which need not cover whole checksum blocks.
+    ///
+    /// # Panics
+    /// As [`read_extents`].
+    #[must_use]
+    pub fn plan_unverified(body: &ExtentBody, offset: u64, bytes_max: u64) -> Self {
+        Self::aligned(body, offset, bytes_max, BLOCK_BYTES)
+    }
+
+    fn aligned(body: &ExtentBody, offset: u64, bytes_max: u64, block: u64) -> Self {
         assert!(offset < body.bytes && bytes_max > 0, "{offset} of {}", body.bytes);
-        let block = body.block_bytes();
         let start = offset / block * block;
         let wanted = align_up((offset + bytes_max).min(body.bytes), block).min(body.bytes) - start;
         let piece = pieces(&body.extents, start, wanted, wanted).next();
@@ -246,7 +270,21 @@ impl<E: Env> BodyWriter<E> {
     /// # Panics
     /// When `buf` is longer than [`BodyWriter::remaining_bytes`], or after a buffer whose length
     /// was no multiple of 4 KiB.
-    pub async fn push(&mut self, buf: E::Buf) -> Result<(), StoreError> {
+    pub fn push(&mut self, buf: E::Buf) -> impl Future<Output = Result<(), StoreError>> {
+        self.push_chunk(buf, ChunkCrcs::default(), None)
+    }
+
+    /// Like [`Self::push`], for a chunk of which `crcs` are known. `permit` is held until the chunk
+    /// has been written, which may be after this returns.
+    ///
+    /// # Errors
+    /// As [`Self::push`].
+    pub async fn push_chunk(
+        &mut self,
+        buf: E::Buf,
+        crcs: ChunkCrcs,
+        mut permit: Option<Permit>,
+    ) -> Result<(), StoreError> {
         assert!(
             buf.len() as u64 <= self.remaining_bytes(),
             "{} bytes do not fit into the remaining {}",
@@ -254,7 +292,7 @@ impl<E: Env> BodyWriter<E> {
             self.remaining_bytes()
         );
         assert!(self.bytes.is_multiple_of(BLOCK_BYTES), "only the last buffer may be unaligned");
-        self.checksums.update(&buf);
+        self.checksums.update_reusing(&buf, crcs);
         // Freezing zeroes the old contents after the end of the body, which must not reach the
         // disk.
         let (buf, mut written) = (buf.freeze(), 0);
@@ -266,14 +304,20 @@ impl<E: Env> BodyWriter<E> {
             slice.set_len(align_up(bytes, BLOCK_BYTES) as usize);
             self.bytes += bytes;
             written += bytes as usize;
-            self.submit(volume, offset, slice).await?;
+            self.submit(volume, offset, slice, permit.take_if(|_| written == buf.len())).await?;
         }
         Ok(())
     }
 
-    async fn submit(&mut self, volume: VolumeId, offset: u64, buf: E::Buf) -> Result<(), StoreError> {
+    async fn submit(
+        &mut self,
+        volume: VolumeId,
+        offset: u64,
+        buf: E::Buf,
+        permit: Option<Permit>,
+    ) -> Result<(), StoreError> {
         let is_long = self.bytes > SHORT_BODY_BYTES_MAX;
-        self.in_flight.push_back(self.volumes.start_body_write(volume, offset, buf, is_long));
+        self.in_flight.push_back(self.volumes.start_body_write(volume, offset, buf, is_long, permit));
         // Collect completed writes too, so that an error ends the upload early.
         while self.in_flight.front().is_some_and(|oldest| !oldest.is_expected())
             || self.in_flight.len() > WRITES_IN_FLIGHT_MIN && self.volumes.has_many_body_writes()

@@ -13,7 +13,7 @@ use stria_base::{MIB, VolumeId};
 use stria_env::{
     Disk, Durability, Env,
     disk::is_flush_failure,
-    sync::{Notify, Receiver, oneshot},
+    sync::{Notify, Permit, Receiver, oneshot},
     wait::{self, Wait},
 };
 
@@ -148,19 +148,22 @@ impl<E: Env> Volumes<E> {
     }
 
     /// Starts to write a part of a body, and returns the receiver of the outcome. If the body
-    /// `is_long`, the write counts towards the next background flush.
+    /// `is_long`, the write counts towards the next background flush. `permit` is held until the
+    /// write has ended.
     pub(crate) fn start_body_write(
         &self,
         id: VolumeId,
         offset: u64,
         buf: E::Buf,
         is_long: bool,
+        permit: Option<Permit>,
     ) -> Receiver<Result<(), StoreError>> {
         let (volumes, bytes, (done, outcome)) = (self.clone(), buf.len() as u64, oneshot());
         self.body_bytes_in_flight.update(|total| total + bytes);
         self.env.spawn(async move {
             let written = volumes.write(id, offset, buf, Durability::Cached).await.map(drop);
             volumes.body_bytes_in_flight.update(|total| total - bytes);
+            drop(permit);
             done.send(written);
             let Some(slot) = volumes.slot(id).ok().filter(|_| is_long) else { return };
             slot.unflushed_body_bytes.update(|total| total + bytes);

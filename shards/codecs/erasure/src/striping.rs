@@ -47,6 +47,12 @@ impl CellRange {
     pub fn fragment_offset(&self) -> u64 {
         self.stripe.fragment_offset + self.offset
     }
+
+    /// Returns the range in its fragment.
+    #[must_use]
+    pub fn fragment_range(&self) -> Range<u64> {
+        self.fragment_offset()..self.fragment_offset() + self.bytes
+    }
 }
 
 impl Striping {
@@ -101,6 +107,23 @@ impl Striping {
             at += bytes;
             Some(CellRange { stripe, index, offset, bytes })
         })
+    }
+
+    /// Returns the number of each data fragment that has a part of `range`, with the range of the
+    /// fragment that holds it. That is contiguous, because a fragment's cells follow each other.
+    ///
+    /// # Panics
+    /// As [`Self::cells`].
+    #[must_use]
+    pub fn fragment_ranges(self, range: Range<u64>) -> Vec<(usize, Range<u64>)> {
+        let mut ranges: Vec<(usize, Range<u64>)> = Vec::new();
+        for cell in self.cells(range) {
+            match ranges.iter_mut().find(|(index, _)| *index == cell.index) {
+                Some((_, range)) => range.end = cell.fragment_range().end,
+                None => ranges.push((cell.index, cell.fragment_range())),
+            }
+        }
+        ranges
     }
 
     fn stripe_at(&self, offset: u64) -> Stripe {

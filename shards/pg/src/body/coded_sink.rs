@@ -129,16 +129,17 @@ impl<E: Env> CodedSink<E> {
             },
             length,
             encoder: Encoder::new(length, profile.data, profile.parity, cell_log2),
-            checksums: BlockChecksums::new(locator.body, Some(length)),
+            checksums: BlockChecksums::for_coded_body(locator.body, length),
             _memory,
         })
     }
 
     /// Encodes and sends the next bytes. Unless they end the body, they are a multiple of 4 KiB.
     pub(crate) async fn push(&mut self, buffer: E::Buf) -> Result<(), EngineError> {
-        self.checksums.update(&buffer);
         let client = self.guard.gateway.client().expect("only a cluster has fragments");
-        self.guard.streams.encode(&mut self.encoder, client.view.peers.attachments().admit(buffer)).await
+        let mut chunk = client.view.peers.attachments().admit(buffer);
+        chunk.add_to(&mut self.checksums);
+        self.guard.streams.encode(&mut self.encoder, chunk).await
     }
 
     /// Makes enough fragments durable, so that a row may reference the body.

@@ -2,8 +2,10 @@
 
 use std::{cell::RefCell, ops::Range, rc::Rc, sync::Arc};
 
-use bytes::Bytes;
-use stria_base::{PgId, VolumeId, checksum::block_crc};
+use stria_base::{
+    PgId, VolumeId,
+    checksum::{Crc32c, block_seed, seed_crc},
+};
 use stria_engine::{
     EngineError,
     calls::{GetLayout, LayoutLocator},
@@ -12,6 +14,7 @@ use stria_engine::{
 use stria_env::Env;
 use stria_store::{CodedBody, StoreError};
 
+use super::pieces::Pieces;
 use crate::{
     Gateway,
     fragments::{FragmentClient, FragmentReader},
@@ -41,21 +44,26 @@ impl<E: Env> CodedSource<E> {
         Self { body, client: client.clone(), pg, reader }
     }
 
-    /// Reads `bytes` bytes at `offset`, or fewer at the end of the body.
-    pub(super) async fn read(
-        &self,
-        gateway: &Gateway<E>,
-        offset: u64,
-        bytes: u64,
-    ) -> Result<Bytes, EngineError> {
-        let (block_bytes, end) = (1 << self.body.block_log2, (offset + bytes).min(self.body.bytes));
-        let blocks =
-            offset / block_bytes * block_bytes..end.next_multiple_of(block_bytes).min(self.body.bytes);
+    pub(super) fn data_fragments(&self) -> u64 {
+        self.reader.borrow().set.data.into()
+    }
+
+    /// Returns the ranges of the data fragments that hold a range of the body.
+    pub(super) fn fragment_ranges(&self, range: Range<u64>) -> impl Iterator<Item = Range<u64>> {
+        self.reader.borrow().striping.fragment_ranges(range).into_iter().map(|(_, range)| range)
+    }
+
+    /// Reads a range that consists of whole checksum blocks.
+    pub(super) async fn read(&self, gateway: &Gateway<E>, blocks: Range<u64>) -> Result<Pieces, EngineError> {
         let mut error = EngineError::TooFewFragments;
         for _ in 0..ATTEMPTS_MAX {
             let reader = self.reader.borrow().clone();
             let verification = reader.verification.get();
-            let Ok(mut pieces) = reader.read(blocks.clone()).await else {
+            let read = reader.read(blocks.clone()).await;
+            if let Err(error @ EngineError::Store(StoreError::NoBuffer)) = read {
+                return Err(error);
+            }
+            let Ok(pieces) = read else {
                 // The fragments may have moved since the lookup.
                 let set = gateway
                     .call(self.pg, GetLayout(LayoutLocator { pg: self.pg, body: self.body.id }))
@@ -70,13 +78,11 @@ impl<E: Env> CodedSource<E> {
                 )));
                 continue;
             };
-            let whole = if pieces.len() == 1 { pieces.swap_remove(0) } else { pieces.concat().into() };
-            let Some(corrupt) = self.first_corrupt_block(blocks.start, &whole) else {
-                return Ok(whole.slice((offset - blocks.start) as usize..(end - blocks.start) as usize));
-            };
+            let pieces = Pieces::new(blocks.start, pieces);
+            let Some(corrupt) = self.first_corrupt_block(&pieces) else { return Ok(pieces) };
             error = StoreError::Corrupt {
                 id: self.body.id,
-                block: corrupt.start / block_bytes,
+                block: corrupt.start >> self.body.block_log2,
                 volume: VolumeId(0),
             }
             .into();
@@ -90,12 +96,15 @@ impl<E: Env> CodedSource<E> {
         Err(error)
     }
 
-    /// Verifies whole blocks that begin at `start`, and returns the range of the first corrupt one.
-    fn first_corrupt_block(&self, start: u64, bytes: &[u8]) -> Option<Range<u64>> {
-        let CodedBody { id, block_log2, crcs, .. } = &*self.body;
-        let mut blocks = (start >> block_log2..).zip(bytes.chunks(1 << block_log2));
-        let (index, block) =
-            blocks.find(|(index, block)| crcs[*index as usize] != block_crc(*id, *index, block))?;
-        Some(index << block_log2..(index << block_log2) + block.len() as u64)
+    /// Verifies whole blocks, and returns the range of the first corrupt one.
+    fn first_corrupt_block(&self, pieces: &Pieces) -> Option<Range<u64>> {
+        let CodedBody { id, block_log2, crcs, bytes } = &*self.body;
+        let starts = pieces.range().step_by(1 << block_log2);
+        starts.map(|start| start..(start + (1 << block_log2)).min(*bytes)).find(|block| {
+            let index = block.start >> block_log2;
+            let mut crc = Crc32c::default();
+            pieces.slices(block.clone()).for_each(|slice| crc.update(slice));
+            crcs[index as usize] != seed_crc(block_seed(*id, index), crc.finish())
+        })
     }
 }

@@ -7,6 +7,7 @@
 mod coded_sink;
 mod coded_source;
 mod copy;
+mod pieces;
 mod replica_selector;
 mod replicated_sink;
 mod sink;
@@ -15,6 +16,7 @@ mod source;
 pub(crate) use self::copy::PinnedBody;
 pub use self::{
     coded_sink::FragmentsRequired,
+    pieces::Pieces,
     sink::BodySink,
-    source::{BodySource, READ_CHUNK_BYTES},
+    source::{BodySource, PlannedRead, READ_CHUNK_BYTES},
 };

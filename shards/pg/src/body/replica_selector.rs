@@ -21,7 +21,7 @@ use crate::{
         replicated::{CHUNK_BYTES, locate_copy, other_replicas},
     },
     error::{ReplicationError, RpcError},
-    rpc::{Attachment, CheckBody, Origin, ReadBlocks},
+    rpc::{CheckBody, Origin, ReadBlocks},
     shard::ClusterView,
     timeouts,
 };
@@ -143,8 +143,8 @@ impl<E: Env> ReplicaSelector<E> {
             // The shard that owns the volume knows its current length.
             let peer = self.view.peer(node, PgId(read.range.volume.0)).ok_or(RpcError::NotSent)?;
             let request = ReadBlocks(read.range);
-            let ((), blocks) =
-                self.view.peers.call_bulk(peer, request, Attachment::default(), timeout).await?;
+            let buffer = self.view.peers.lend_buffer(&peer, read.range.bytes)?;
+            let ((), blocks) = self.view.peers.call_bulk(peer, request, buffer, timeout).await?;
             return Ok(read.verify(body, blocks.into())?);
         }
         let cluster = gateway.router().and_then(Router::cluster).expect("a local copy has a local shard");

@@ -1,21 +1,39 @@
 //! Reads a large body for a client, from the cache, the local drives, another replica or fragments.
 
-use std::{rc::Rc, sync::Arc};
+use std::{ops::Range, rc::Rc, sync::Arc};
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use stria_base::{DataId, PgId, VolumeId};
-use stria_engine::{EngineError, cache::CachedBody, layout::FragmentSet};
+use stria_engine::{
+    EngineError,
+    cache::{CachedBody, PAGE_BYTES, page_key},
+    layout::FragmentSet,
+};
 use stria_env::Env;
 use stria_store::{CodedBody, ExtentBody, StoreError, read_extents};
 
-use super::{coded_source::CodedSource, replica_selector::ReplicaSelector};
-use crate::{Gateway, cluster::ClusterClient};
+use super::{coded_source::CodedSource, pieces::Pieces, replica_selector::ReplicaSelector};
+use crate::{Gateway, backend::replicated::CHUNK_BYTES, cluster::ClusterClient};
 
-/// Largest body that the reading core may cache, in bytes.
-const CACHED_BYTES_MAX: u64 = 1 << 20;
-/// Preferred size of one read, in bytes. A read covers whole checksum blocks, so it is larger for a
-/// body with larger blocks.
+/// Size of a read that needs little memory, in bytes. A read covers whole checksum blocks, so it is
+/// larger for a body with larger blocks.
 pub const READ_CHUNK_BYTES: u64 = 256 << 10;
+
+/// A read of bytes that are not cached. [`BodySource::plan_read`] makes it.
+pub struct PlannedRead {
+    wanted: Range<u64>,
+    /// The range that is read: the wanted one, extended to the pages that the cache has admitted.
+    pub fetched: Range<u64>,
+    admitted_pages: Vec<Range<u64>>,
+}
+
+impl PlannedRead {
+    /// Plans a read that bypasses the cache.
+    #[must_use]
+    pub fn uncached(range: Range<u64>) -> Self {
+        Self { wanted: range.clone(), fetched: range, admitted_pages: Vec::new() }
+    }
+}
 
 /// Reads a large body. The caller must keep the body pinned. It is cheap to clone.
 #[derive(Clone)]
@@ -96,76 +114,137 @@ impl<E: Env> BodySource<E> {
         StoreError::Corrupt { id: self.id(), block, volume }
     }
 
-    /// Returns the entire body if it is in this core's cache.
+    /// Returns the size of the most efficient read in bytes, which asks each drive for 1 MiB. It
+    /// should start at a multiple of that size.
     #[must_use]
-    pub fn cached(&self) -> Option<Bytes> {
-        let is_small = self.bytes() <= CACHED_BYTES_MAX;
-        is_small.then(|| self.gateway.cache().borrow_mut().get(self.id())).flatten()
-    }
-
-    /// Whether the body is small and popular enough for [`BodySource::read_to_cache`].
-    #[must_use]
-    pub fn is_worth_caching(&self) -> bool {
-        let bytes = self.bytes();
-        let cache = self.gateway.cache();
-        bytes <= CACHED_BYTES_MAX && cache.borrow_mut().admits(self.id(), bytes as usize)
-    }
-
-    /// Reads the entire body and offers it to this core's cache. Returns the body, and whether the
-    /// cache has kept it.
-    ///
-    /// # Errors
-    /// As [`BodySource::read`].
-    pub async fn read_to_cache(&self) -> Result<(Bytes, bool), EngineError> {
-        let mut body = Vec::with_capacity(self.bytes() as usize);
-        while (body.len() as u64) < self.bytes() {
-            let offset = body.len() as u64;
-            body.extend_from_slice(&self.read(offset, READ_CHUNK_BYTES.min(self.bytes() - offset)).await?);
+    pub fn read_bytes_max(&self) -> u64 {
+        match &self.kind {
+            SourceKind::Extents(..) => CHUNK_BYTES,
+            SourceKind::Coded(source) => source.data_fragments() * CHUNK_BYTES,
         }
-        let mut cache = self.gateway.cache().borrow_mut();
-        let body = match self.gateway.env().copy_for_sending(&body) {
-            Some(copy) => CachedBody::Foreign(Arc::new(copy)),
-            None => CachedBody::Heap(body.into()),
-        };
-        let (body, is_kept) = (body.share(), cache.put(self.id(), body));
-        Ok((body, is_kept))
     }
 
-    /// Reads up to `bytes` bytes at `offset`. A read stops at the end of an extent.
+    /// Returns the size of the I/O buffers that the result of reading `range` occupies, in bytes.
+    #[must_use]
+    pub fn buffer_bytes(&self, range: Range<u64>) -> u64 {
+        let size_class = |range: Range<u64>| match range.end - range.start {
+            ..=READ_CHUNK_BYTES => READ_CHUNK_BYTES,
+            bytes => bytes.next_multiple_of(CHUNK_BYTES),
+        };
+        let blocks = self.align(range, self.block_bytes());
+        match &self.kind {
+            SourceKind::Extents(..) => size_class(blocks),
+            SourceKind::Coded(source) => source.fragment_ranges(blocks).map(size_class).sum(),
+        }
+    }
+
+    /// Extends `range` to multiples of `unit_bytes`, but not beyond the end of the body.
+    #[must_use]
+    pub fn align(&self, range: Range<u64>, unit_bytes: u64) -> Range<u64> {
+        range.start / unit_bytes * unit_bytes..range.end.next_multiple_of(unit_bytes).min(self.bytes())
+    }
+
+    /// Returns the bytes from `offset` to the end of their page, if this core has cached it.
+    #[must_use]
+    pub fn cached(&self, offset: u64) -> Option<Bytes> {
+        let mut cache = self.gateway.cache().borrow_mut();
+        let key = page_key(self.id(), offset);
+        // A miss is counted when its read is planned.
+        let mut page = cache.contains(key).then(|| cache.get(key))??;
+        page.advance((offset % PAGE_BYTES) as usize);
+        Some(page)
+    }
+
+    /// Returns the part of `range` before its first cached byte.
+    #[must_use]
+    pub fn uncached_prefix(&self, range: Range<u64>) -> Range<u64> {
+        let cache = self.gateway.cache().borrow();
+        let cached = self.pages(range.clone()).find(|page| cache.contains(page_key(self.id(), page.start)));
+        range.start..cached.map_or(range.end, |page| page.start.max(range.start))
+    }
+
+    /// Tells the cache that `range` has missed, and plans to fill the pages that it then admits.
+    #[must_use]
+    pub fn plan_read(&self, range: Range<u64>) -> PlannedRead {
+        let mut cache = self.gateway.cache().borrow_mut();
+        let mut read = PlannedRead::uncached(range.clone());
+        for page in self.pages(range.clone()) {
+            let key = page_key(self.id(), page.start);
+            let read_bytes = range.end.min(page.end) - range.start.max(page.start);
+            if cache.get(key).is_none()
+                && cache.admits_page(key, (page.end - page.start) as usize, read_bytes as usize)
+            {
+                read.fetched = read.fetched.start.min(page.start)..read.fetched.end.max(page.end);
+                read.admitted_pages.push(page);
+            }
+        }
+        read
+    }
+
+    /// Carries out a read, and returns exactly the wanted bytes.
     ///
     /// # Errors
     /// If no I/O buffer is free, a block fails its checksum, or a drive fails. In a cluster, the
     /// last two are errors only if no other replica can be read either, or too few fragments.
-    pub async fn read(&self, offset: u64, bytes: u64) -> Result<Bytes, EngineError> {
-        match &self.kind {
-            SourceKind::Extents(_, Some(replicas)) => Ok(replicas.read(&self.gateway, offset, bytes).await?),
-            SourceKind::Extents(body, None) => {
-                let router = self.gateway.router().expect("a standalone server has one drive");
-                Ok(read_extents(router.engine().volumes(), body, offset, bytes).await?)
-            }
-            // Boxed, so that this path does not enlarge the future of every read.
-            SourceKind::Coded(source) => Box::pin(source.read(&self.gateway, offset, bytes)).await,
+    pub async fn read(&self, read: &PlannedRead) -> Result<Pieces, EngineError> {
+        let mut pieces = Pieces::starting_at(read.fetched.start);
+        while pieces.range().end < read.fetched.end {
+            pieces.append(self.read_some(pieces.range().end..read.fetched.end).await?);
         }
+        for page in &read.admitted_pages {
+            let slices: Vec<_> = pieces.slices(page.clone()).collect();
+            let copy = match self.gateway.env().copy_for_sending(&slices) {
+                Some(copy) => CachedBody::Foreign(Arc::new(copy)),
+                None => CachedBody::Heap(slices.concat().into()),
+            };
+            self.gateway.cache().borrow_mut().put(page_key(self.id(), page.start), copy);
+        }
+        pieces.trim_to(read.wanted.clone());
+        Ok(pieces)
     }
 
-    /// Reads exactly the bytes `start..end`, from the cache if possible.
+    /// Reads exactly the bytes `start..end` from the drives, with few I/O buffers at a time.
     ///
     /// # Errors
     /// As [`BodySource::read`].
     pub async fn read_range(&self, start: u64, end: u64) -> Result<Bytes, EngineError> {
-        if let Some(body) = self.cached() {
-            return Ok(body.slice(start as usize..end as usize));
-        }
-        let first = self.read(start, end - start).await?;
-        if first.len() as u64 == end - start {
-            return Ok(first);
-        }
-        let mut range = Vec::with_capacity((end - start) as usize);
-        range.extend_from_slice(&first);
+        let mut range = Vec::new();
         while (range.len() as u64) < end - start {
-            let offset = start + range.len() as u64;
-            range.extend_from_slice(&self.read(offset, end - offset).await?);
+            let mut pieces = self.read_some(start + range.len() as u64..end).await?;
+            if pieces.range() == (start..end) {
+                return Ok(pieces.take(end - start));
+            }
+            range.reserve_exact((end - start) as usize - range.len());
+            pieces.slices(pieces.range()).for_each(|slice| range.extend_from_slice(slice));
         }
         Ok(range.into())
+    }
+
+    /// Reads the start of `range`. The read may stop at the end of an extent.
+    async fn read_some(&self, range: Range<u64>) -> Result<Pieces, EngineError> {
+        let bytes = range.end - range.start;
+        let piece = match &self.kind {
+            SourceKind::Extents(_, Some(replicas)) => {
+                replicas.read(&self.gateway, range.start, bytes).await?
+            }
+            SourceKind::Extents(body, None) => {
+                let router = self.gateway.router().expect("a standalone server has one drive");
+                read_extents(router.engine().volumes(), body, range.start, bytes).await?
+            }
+            SourceKind::Coded(source) => {
+                let blocks = self.align(range.clone(), self.block_bytes());
+                // Boxed, so that this path does not enlarge the future of every read.
+                let mut pieces = Box::pin(source.read(&self.gateway, blocks)).await?;
+                pieces.trim_to(range);
+                return Ok(pieces);
+            }
+        };
+        Ok(Pieces::new(range.start, vec![piece]))
+    }
+
+    /// Returns the pages that `range` touches.
+    fn pages(&self, range: Range<u64>) -> impl Iterator<Item = Range<u64>> {
+        let starts = self.align(range, PAGE_BYTES).step_by(PAGE_BYTES as usize);
+        starts.map(|start| start..self.bytes().min(start + PAGE_BYTES))
     }
 }

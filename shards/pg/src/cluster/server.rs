@@ -3,14 +3,13 @@
 
 use std::{rc::Rc, sync::Arc, task::Context};
 
-use bytes::Bytes;
 use stria_base::{PgId, checksum::crc32c};
 use stria_engine::{Reply, calls::FoundBody};
 use stria_env::{Env, sync::Sender};
 
 use super::DataPlane;
 use crate::{
-    backend::{BodyLocation, replicated::CHUNK_BYTES},
+    backend::BodyLocation,
     error::{DeliveryFailure, PgError},
     fragments::{check_fragments, check_layouts},
     peering::{NodeId, PeeringMessage},
@@ -23,7 +22,8 @@ use crate::{
         GetErasureReport, GetLogEnds, GetUsage, GrantCredit, IsClean, ListKeys, Origin, PgMessage,
         ProbeFragments, PullBody, ReadBlocks, ReadBody, ReadFragment, ReleaseFragments, ReleasePins,
         RenewLeases, RenewPins, ReportFragmentDamage, Request, RequestLimit, ReserveRebuildRate, Response,
-        Resync, RunOnShard, SealFragment, Service, Verification, WriteChunk, WriteFragment, reject, respond,
+        Resync, RunOnShard, SealFragment, Service, UploadBody, Verification, WriteChunk, WriteFragment,
+        reject, respond,
     },
     shard::ClusterOptions,
 };
@@ -54,7 +54,8 @@ impl<E: Env> Service<E::Buf> for DataPlane<E> {
         context: &mut Context<'_>,
     ) {
         let env = self.shard.env.clone();
-        let serves_client = matches!(request, Request::ExecuteCall(_) | Request::BeginUpload(_));
+        let serves_client =
+            matches!(request, Request::ExecuteCall(_) | Request::BeginUpload(_) | Request::UploadBody(_));
         let is_removed = matches!(from, Origin::Node(node) if self.shard.is_removed(node));
         if is_removed || serves_client && !self.shard.is_participating(from) {
             return respond_to.send(reject(PgError::SenderExcluded));
@@ -87,13 +88,15 @@ async fn on_body_request<E: Env>(
     match request {
         Request::ReadBlocks(ReadBlocks(range)) => {
             plane.staging.record_body_access_by_peer();
-            let read = plane.backend.read_blocks(range).await;
-            read.map_or_else(reject, |blocks| attach(plane, respond::<ReadBlocks>(Ok(())), blocks))
+            let read = plane.backend.read_blocks(range, attachment.into_lent_buffer()).await;
+            read.map_or_else(reject, |blocks| respond::<ReadBlocks>(Ok(())).with_attachment(blocks))
         }
-        Request::ReadFragment(request) => plane.holder.read(&request).await.map_or_else(reject, |piece| {
-            let crc = (request.verification == Verification::HolderAndTransfer).then(|| crc32c(&piece));
-            attach(plane, respond::<ReadFragment>(Ok(crc)), piece)
-        }),
+        Request::ReadFragment(request) => {
+            plane.holder.read(&request, attachment.into_lent_buffer()).await.map_or_else(reject, |piece| {
+                let crc = (request.verification == Verification::HolderAndTransfer).then(|| crc32c(&piece));
+                respond::<ReadFragment>(Ok(crc)).with_attachment(piece)
+            })
+        }
         Request::ReleasePins(request) => {
             plane.pins.release(request).await;
             respond::<ReleasePins>(Ok(()))
@@ -101,11 +104,17 @@ async fn on_body_request<E: Env>(
         Request::BeginUpload(BeginUpload(header)) => {
             respond::<BeginUpload>(plane.staging.begin_upload(from, header))
         }
+        Request::UploadBody(request) => {
+            respond::<UploadBody>(plane.staging.upload(from, request, attachment).await)
+        }
+        Request::BeginRelay(BeginRelay(header)) => {
+            respond::<BeginRelay>(plane.staging.begin_relay(from, header))
+        }
         Request::WriteChunk(WriteChunk { id }) => {
             respond::<WriteChunk>(plane.staging.write_chunk(id, attachment).await)
         }
         Request::FinishBody(FinishBody { id, checksum }) => {
-            respond::<FinishBody>(plane.staging.finish_body(id, checksum).await)
+            respond::<FinishBody>(plane.staging.finish_body(id, attachment, checksum).await)
         }
         Request::WriteFragment(request) => {
             respond::<WriteFragment>(plane.holder.write(from, request, attachment).await)
@@ -114,13 +123,6 @@ async fn on_body_request<E: Env>(
         // Boxed, so that the rare requests do not enlarge the task of every chunk.
         request => Box::pin(on_client_request(plane, from, request)).await,
     }
-}
-
-/// Attaches bytes that were read from a drive. Reads cover whole checksum blocks and buffers have
-/// size classes, so the buffer may be larger than the bytes.
-fn attach<E: Env>(plane: &DataPlane<E>, response: Response, bytes: Bytes) -> Response {
-    let buffer_bytes = (2 * bytes.len()).min(CHUNK_BYTES as usize);
-    response.with_attachment(plane.shard.peers.attachments().admit_shared(bytes, buffer_bytes))
 }
 
 /// Handles the other requests that a gateway may send.
@@ -175,9 +177,6 @@ async fn on_node_request<E: Env>(plane: &DataPlane<E>, from: NodeId, request: Re
         Request::PullBody(PullBody { body }) => {
             respond::<PullBody>(plane.backend.pull_body_from_primary(from, &body).await)
         }
-        Request::BeginRelay(BeginRelay(header)) => {
-            respond::<BeginRelay>(plane.staging.begin_relay(from, header))
-        }
         Request::CompareReplicas(CompareReplicas { pgs }) => {
             plane.anti_entropy.on_request(pgs);
             respond::<CompareReplicas>(Ok(()))
@@ -214,7 +213,8 @@ async fn on_read_body<E: Env>(plane: &DataPlane<E>, from: NodeId, request: ReadB
     plane.staging.record_body_access_by_peer();
     let read = plane.backend.read_local(&request.body, request.offset, request.bytes).await;
     read.map_or_else(reject, |chunk| {
-        attach(plane, respond::<ReadBody>(Ok(ChunkRead { crc: crc32c(&chunk) })), chunk)
+        let response = respond::<ReadBody>(Ok(ChunkRead { crc: crc32c(&chunk) }));
+        response.with_attachment(plane.shard.peers.attachments().admit_read(chunk))
     })
 }
 

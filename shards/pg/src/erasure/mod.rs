@@ -27,7 +27,7 @@ use std::{
     time::Duration,
 };
 
-use stria_base::PgId;
+use stria_base::{DataId, PgId};
 use stria_engine::keys::{RESERVED_BUCKET, kind};
 use stria_env::{Env, sync::join_all};
 use stria_placement::{
@@ -56,6 +56,8 @@ pub struct ErasureMaintenance<E: Env> {
     node_changes: Cell<u64>,
     /// Since when this core has seen each node down.
     down_since: RefCell<BTreeMap<NodeId, Duration>>,
+    /// The bodies that could not be decoded from their corrupt fragments, and when to try again.
+    failed_salvages: RefCell<BTreeMap<DataId, Duration>>,
     /// The recovered PGs whose retired rows this primary has recomputed, with the epoch of that.
     recomputed: RefCell<BTreeMap<PgId, Epoch>>,
 }
@@ -78,6 +80,7 @@ impl<E: Env> ErasureMaintenance<E> {
             map,
             node_changes,
             down_since,
+            failed_salvages: RefCell::default(),
             recomputed,
         });
         let env = router.env();
@@ -204,6 +207,7 @@ impl<E: Env> ErasureMaintenance<E> {
             return;
         }
         self.node_changes.update(|count| count + 1);
+        self.failed_salvages.take();
         let down = map.nodes.iter().filter(|(_, node)| !node.is_up).map(|(id, _)| *id);
         self.down_since
             .replace_with(|since| down.map(|id| (id, since.get(&id).copied().unwrap_or(now))).collect());

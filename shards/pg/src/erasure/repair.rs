@@ -5,7 +5,7 @@
 //! whole body, which is verified against the layout's checksum before anything is sealed. An old
 //! fragment stays in its slot until its replacement is durable.
 
-use std::{collections::BTreeSet, rc::Rc};
+use std::{collections::BTreeMap, rc::Rc};
 
 use stria_base::VolumeId;
 use stria_engine::{
@@ -23,7 +23,7 @@ use crate::{
         FragmentReader, FragmentStreams, holder_of,
         placement::{RepairPlan, Urgency},
     },
-    rpc::{Attachment, ReserveRebuildRate, Verification},
+    rpc::{Attachment, FragmentDamage, ReserveRebuildRate, Verification},
     timeouts,
 };
 
@@ -34,7 +34,7 @@ impl<E: Env> ErasureMaintenance<E> {
         &self,
         body: &mut CodedLayout,
         plan: &RepairPlan,
-        damaged: &BTreeSet<Fragment>,
+        damaged: &BTreeMap<Fragment, FragmentDamage>,
     ) -> Result<(), EngineError> {
         let (client, locator) = (&self.plane.fragments, body.locator);
         let new = client.new_fragments(body.set.data, body.set.cell_log2, &plan.holders);
@@ -50,7 +50,7 @@ impl<E: Env> ErasureMaintenance<E> {
         );
         (0..)
             .zip(&body.set.slots)
-            .filter(|(_, slot)| slot.is_some_and(|old| damaged.contains(&old)))
+            .filter(|(_, slot)| slot.is_some_and(|old| damaged.contains_key(&old)))
             .for_each(|(index, _)| reader.avoid(index));
         let streams = FragmentStreams::new(client, locator, new.clone(), body.layout.bytes, |set| {
             set.fragments().next().is_some()
@@ -98,11 +98,12 @@ async fn rebuild<E: Env>(
 ) -> Result<(), EngineError> {
     let (id, bytes, stripe_bytes) = (body.locator.body, body.layout.bytes, reader.striping.stripe_bytes());
     let mut encoder = Encoder::new(bytes, body.set.data, body.set.parity(), body.set.cell_log2);
-    let mut checksums = BlockChecksums::new(id, Some(bytes));
+    let mut checksums = BlockChecksums::for_coded_body(id, bytes);
     for start in (0..bytes).step_by(stripe_bytes as usize) {
         for piece in reader.read(start..bytes.min(start + stripe_bytes)).await? {
-            checksums.update(&piece);
-            streams.encode(&mut encoder, Attachment::Heap(piece)).await?;
+            let mut piece = Attachment::from(piece);
+            piece.add_to(&mut checksums);
+            streams.encode(&mut encoder, piece).await?;
         }
     }
     if checksums.into_coded_body(bytes).checksum() != body.layout.checksum {
@@ -128,7 +129,7 @@ async fn copy<E: Env>(
         let slots = (0..new.slots.len()).filter(|index| new.slots[*index].is_some());
         let reads = slots.map(async |index| {
             let piece = reader.read_fragment(index, start..bytes.min(start + cell_bytes)).await?;
-            Some((index, Attachment::Heap(piece)))
+            Some((index, Attachment::from(piece)))
         });
         let pieces: Option<Vec<_>> = join_all(reads).await.into_iter().collect();
         streams.write(pieces.ok_or(EngineError::TooFewFragments)?).await?;

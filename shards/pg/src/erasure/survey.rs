@@ -24,7 +24,7 @@ use crate::{
         placement::{Assessment, RepairPlanner, Urgency},
     },
     peering::Epoch,
-    rpc::{ErasureReport, ProbeFragments, UnreadableObject},
+    rpc::{ErasureReport, FragmentDamage, ProbeFragments, UnreadableObject},
     timeouts::{self, Clock},
 };
 
@@ -43,7 +43,7 @@ struct Walk {
     verified: BTreeMap<NodeId, u64>,
     /// The holders that lack fragments or did not respond to a probe.
     doubtful: BTreeSet<NodeId>,
-    damaged: BTreeSet<Fragment>,
+    damaged: BTreeMap<Fragment, FragmentDamage>,
     tally: Tally,
     has_failed_repair: bool,
     /// Whether the findings may change although nothing happens in the cluster.
@@ -254,7 +254,9 @@ impl<E: Env> ErasureMaintenance<E> {
         for (node, damaged) in join_all(probes).await {
             walk.needs_another_look |= damaged.is_err();
             walk.doubtful.extend((!damaged.as_ref().is_ok_and(Vec::is_empty)).then_some(node));
-            walk.damaged.extend(damaged.into_iter().flatten().map(|id| Fragment { node: node.0, id }));
+            walk.damaged.extend(
+                damaged.into_iter().flatten().map(|(id, damage)| (Fragment { node: node.0, id }, damage)),
+            );
         }
     }
 
@@ -263,13 +265,22 @@ impl<E: Env> ErasureMaintenance<E> {
         let planner = RepairPlanner {
             map: &self.shard.map(),
             domains: &self.shard.domains(),
-            is_damaged: &|fragment| walk.damaged.contains(&fragment),
+            is_damaged: &|fragment| walk.damaged.contains_key(&fragment),
             is_long_down: &|node| {
                 self.down_since.borrow().get(&node).is_some_and(|since| now >= *since + down_time)
             },
             is_full: &|node| self.plane.fragments.is_full(node),
         };
-        planner.assess(body.locator.body, &body.set)
+        let id = body.locator.body;
+        let mut assessment = planner.assess(id, &body.set);
+        let is_corrupt = |fragment: &Fragment| walk.damaged.get(fragment) == Some(&FragmentDamage::Corrupt);
+        if assessment.margin < 0
+            && assessment.margin + body.set.fragments().filter(is_corrupt).count() as i8 >= 0
+            && self.failed_salvages.borrow().get(&id).is_none_or(|retry_at| now >= *retry_at)
+        {
+            assessment.plan = planner.plan_salvage(id, &body.set);
+        }
+        assessment
     }
 
     async fn assess_and_repair(
@@ -292,6 +303,11 @@ impl<E: Env> ErasureMaintenance<E> {
                 let repaired = self.repair(body, plan, &walk.damaged).await;
                 if let Err(error) = &repaired {
                     tracing::debug!(pg = walk.pg.0, body = format_args!("{:032x}", body.locator.body.0), %error, "failed to repair a coded body");
+                }
+                // Retrying at once would keep the less urgent repairs of the PG from running.
+                if assessment.margin < 0 && repaired.is_err() {
+                    let retry_at = self.shard.env.now() + timeouts::SALVAGE_RETRY;
+                    self.failed_salvages.borrow_mut().insert(body.locator.body, retry_at);
                 }
                 let done = if repaired.is_ok() { body.repair_bytes(&assessment) } else { 0 };
                 self.plane.layouts.update(walk.pg, |state| state.tally.stats.repair_bytes = state.tally.stats.repair_bytes.saturating_sub(done));

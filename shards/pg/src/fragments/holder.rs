@@ -20,10 +20,10 @@ use stria_store::{BlockRead, BodyRef, BodyWriter, Change, ExtentBody, NewBody, P
 use crate::{
     backend::{
         Backend,
-        replicated::{CHUNK_BYTES, finish_writer, write_chunk},
+        replicated::{CHUNK_BYTES, finish_writer, reserve_write, write_chunk},
     },
     error::PgError,
-    rpc::{Attachment, Origin, ReadFragment, SealFragment, Verification, WriteFragment},
+    rpc::{Attachment, FragmentDamage, Origin, ReadFragment, SealFragment, Verification, WriteFragment},
     shard::Shard,
     timeouts::{self, Clock},
 };
@@ -107,11 +107,12 @@ impl<E: Env> FragmentHolder<E> {
             writer
         };
         let written = async {
+            let permit = reserve_write(&self.shard, &piece).await?;
             while writer.remaining_bytes() < end - offset {
                 let unallocated = length - offset - writer.remaining_bytes();
                 writer.add_extents(self.shard.store().allocate(unallocated.min(CHUNK_BYTES)).await?.extents);
             }
-            write_chunk(&self.shard, &mut writer, piece).await
+            write_chunk(&self.shard, &mut writer, piece, Some(permit)).await
         };
         let written = written.await;
         // The entry is gone if the fragment was released during the write.
@@ -161,15 +162,15 @@ impl<E: Env> FragmentHolder<E> {
         Ok(committed?)
     }
 
-    /// Handles [`ReadFragment`].
-    pub(crate) async fn read(&self, request: &ReadFragment) -> Result<Bytes, PgError> {
+    /// Handles [`ReadFragment`], if possible in the buffer that the reader has `lent`.
+    pub(crate) async fn read(&self, request: &ReadFragment, lent: Option<E::Buf>) -> Result<Bytes, PgError> {
         self.last_read_at.set(Some(self.shard.env.now()));
         let Some(body) = self.find(request.id).await? else {
             self.unreported_pgs.borrow_mut().insert(request.pg);
             return Err(PgError::UnknownBody);
         };
         self.shard.store().pin(body.id);
-        let read = self.read_range(&body, request).await;
+        let read = self.read_range(&body, request, lent).await;
         self.shard.store().unpin(body.id);
         if let Err(PgError::Store(StoreError::Corrupt { .. } | StoreError::Io { .. })) = read {
             self.mark_corrupt(request.id, request.pg);
@@ -177,23 +178,31 @@ impl<E: Env> FragmentHolder<E> {
         read
     }
 
-    async fn read_range(&self, body: &ExtentBody, request: &ReadFragment) -> Result<Bytes, PgError> {
+    async fn read_range(
+        &self,
+        body: &ExtentBody,
+        request: &ReadFragment,
+        lent: Option<E::Buf>,
+    ) -> Result<Bytes, PgError> {
         let ReadFragment { offset, bytes, verification, .. } = *request;
         if verification != Verification::Reader || offset >= body.bytes || bytes == 0 {
-            return self.backend.read_local(body, offset, bytes).await;
+            let verified = self.backend.read_local(body, offset, bytes).await?;
+            return Ok(self.shard.peers.attachments().admit_read(verified));
         }
-        let read = BlockRead::plan(body, offset, bytes.min(CHUNK_BYTES - offset % CHUNK_BYTES));
-        Ok(read.unverified(&self.backend.read_blocks(read.range).await?))
+        let read = BlockRead::plan_unverified(body, offset, bytes.min(CHUNK_BYTES - offset % CHUNK_BYTES));
+        Ok(read.unverified(&self.backend.read_blocks(read.range, lent).await?))
     }
 
     /// Returns those of `ids` that are missing or known to be corrupt.
-    pub(crate) async fn probe(&self, ids: Vec<DataId>) -> Result<Vec<DataId>, PgError> {
+    pub(crate) async fn probe(&self, ids: Vec<DataId>) -> Result<Vec<(DataId, FragmentDamage)>, PgError> {
         let mut damaged = Vec::new();
         for id in ids {
             let (pg, key) = (self.local_pg(id)?, fragment_key(id));
             let _held = self.shard.store().resolve(pg, &[&key]).await?;
-            if self.shard.store().row(pg, &key, |row| row.is_none()) || self.corrupt.borrow().contains(&id) {
-                damaged.push(id);
+            if self.shard.store().row(pg, &key, |row| row.is_none()) {
+                damaged.push((id, FragmentDamage::Missing));
+            } else if self.corrupt.borrow().contains(&id) {
+                damaged.push((id, FragmentDamage::Corrupt));
             }
         }
         Ok(damaged)

@@ -99,10 +99,13 @@ pub(crate) struct RepairPlanner<'a> {
     pub(crate) is_full: &'a dyn Fn(NodeId) -> bool,
 }
 
+fn holders_of(set: &FragmentSet) -> Vec<Option<NodeId>> {
+    set.slots.iter().map(|slot| slot.map(|of| NodeId(of.node))).collect()
+}
+
 impl RepairPlanner<'_> {
     pub(crate) fn assess(&self, body: DataId, set: &FragmentSet) -> Assessment {
-        let holders: Vec<Option<NodeId>> =
-            set.slots.iter().map(|slot| slot.map(|of| NodeId(of.node))).collect();
+        let holders = holders_of(set);
         let mut health: Vec<SlotHealth> = set.slots.iter().map(|slot| self.health(*slot)).collect();
         let is_readable =
             |index: &usize| matches!(health[*index], SlotHealth::Readable | SlotHealth::Leaving);
@@ -141,6 +144,15 @@ impl RepairPlanner<'_> {
         let plan =
             (new.iter().any(Option::is_some) && !is_paused).then_some(RepairPlan { urgency, holders: new });
         Assessment { margin, domain_margin, unplaced, plan }
+    }
+
+    /// Plans to rebuild the lost fragments of a body that has fewer than `k` intact ones. That
+    /// succeeds if enough of them are merely corrupt, and in different stripes.
+    pub(crate) fn plan_salvage(&self, body: DataId, set: &FragmentSet) -> Option<RepairPlan> {
+        let is_lost = |index: &usize| self.health(set.slots[*index]) == SlotHealth::Lost;
+        let lost: Vec<usize> = (0..set.slots.len()).filter(is_lost).collect();
+        let holders = self.replace(body, &holders_of(set), &lost, set.parity().into(), 0);
+        holders.iter().any(Option::is_some).then_some(RepairPlan { urgency: Urgency::Rebuild(0), holders })
     }
 
     fn health(&self, slot: Option<Fragment>) -> SlotHealth {

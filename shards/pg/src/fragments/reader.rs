@@ -1,8 +1,9 @@
 //! Reads ranges of an erasure-coded body from its fragments.
 //!
-//! A healthy read touches only the data cells of the range. A cell that cannot be read is decoded
-//! from the same range of any `k` other cells of its stripe. This is decided per stripe, so a body
-//! survives scattered corruption in more than `m` of its fragments.
+//! A healthy read touches only the data cells of the range. It sends one request to each of their
+//! holders, all in parallel. A cell that cannot be read is decoded from the same range of any `k`
+//! other cells of its stripe. This is decided per stripe, so a body survives scattered corruption
+//! in more than `m` of its fragments.
 
 use std::{
     cell::{Cell, OnceCell},
@@ -25,10 +26,11 @@ use stria_env::{
 };
 use stria_erasure::{CellRange, Codec, Striping};
 use stria_placement::NodeId;
+use stria_store::StoreError;
 
 use super::{FragmentClient, holder_of};
 use crate::{
-    error::RpcError,
+    error::{PgError, RpcError},
     rpc::{Attachment, ReadFragment, Verification},
     shard::ClusterView,
     timeouts::{self, Clock},
@@ -84,15 +86,16 @@ impl<E: Env> FragmentReader<E> {
     /// # Errors
     /// `TooFewFragments` if some stripe has fewer than `k` readable cells, or fewer than `k`
     /// holders are up. The latter spares clients a response that is bound to break off.
+    /// `NoBuffer` if this core has none to read into.
     pub(crate) async fn read(&self, range: Range<u64>) -> Result<Vec<Bytes>, EngineError> {
         let live = self.set.fragments().filter(|it| self.client.view.is_reachable(NodeId(it.node)));
         if live.count() < self.set.data.into() {
             return Err(EngineError::TooFewFragments);
         }
-        let cells: Vec<CellRange> = self.striping.cells(range).collect();
-        let direct = cells.iter().filter(|cell| self.is_preferred(cell.index));
-        let direct = join_all(direct.map(|cell| self.fetch(cell.index, cell, timeouts::REPLICA_READ))).await;
-        let mut fetched: Vec<FragmentPiece> = direct.into_iter().flatten().collect();
+        let cells: Vec<CellRange> = self.striping.cells(range.clone()).collect();
+        let requests = self.first_requests(range).into_iter();
+        let fetches = requests.map(|(index, range)| self.fetch(index, range, timeouts::REPLICA_READ));
+        let mut fetched = join_all(fetches).await.into_iter().flatten().collect::<Result<Vec<_>, _>>()?;
         let mut pieces = Vec::with_capacity(cells.len());
         for cell in &cells {
             pieces.push(match find(&fetched, cell.index, cell) {
@@ -107,6 +110,20 @@ impl<E: Env> FragmentReader<E> {
     pub(crate) async fn read_fragment(&self, index: usize, range: Range<u64>) -> Option<Bytes> {
         let (view, fragment) = (self.client.view.clone(), self.set.slots[index]?);
         read_exactly(view, self.pg, fragment, range, Verification::HolderAndTransfer).await.ok()
+    }
+
+    /// Returns the slots to read first for a range of the body, and the range of each fragment.
+    /// Parity takes the place of the data fragments that are known to be unavailable.
+    fn first_requests(&self, range: Range<u64>) -> Vec<(usize, Range<u64>)> {
+        let mut requests = self.striping.fragment_ranges(range);
+        let missing: Vec<_> = requests.extract_if(.., |(index, _)| !self.is_preferred(*index)).collect();
+        let ranges = missing.iter().map(|(_, range)| range.clone());
+        if let Some(hull) = ranges.reduce(|hull, next| hull.start.min(next.start)..hull.end.max(next.end)) {
+            let parity =
+                (self.set.data.into()..self.set.slots.len()).filter(|index| self.is_preferred(*index));
+            requests.extend(parity.take(missing.len()).map(|index| (index, hull.clone())));
+        }
+        requests
     }
 
     fn is_preferred(&self, index: usize) -> bool {
@@ -142,33 +159,38 @@ impl<E: Env> FragmentReader<E> {
                 return Err(EngineError::TooFewFragments);
             }
             let round = attempts.drain(..needed.min(attempts.len()));
-            let read = join_all(round.map(|(index, timeout)| self.fetch(index, cell, timeout))).await;
-            fetched.extend(read.into_iter().flatten());
+            let read =
+                join_all(round.map(|(index, timeout)| self.fetch(index, cell.fragment_range(), timeout)))
+                    .await;
+            fetched.extend(read.into_iter().flatten().collect::<Result<Vec<_>, _>>()?);
         }
     }
 
-    /// Reads the range of `cell` from the fragment of slot `index`.
-    async fn fetch(&self, index: usize, cell: &CellRange, timeout: Duration) -> Option<FragmentPiece> {
-        let (view, offset) = (&self.client.view, cell.fragment_offset());
+    /// Reads a range of the fragment of slot `index`. Returns `None` if its holder fails.
+    async fn fetch(
+        &self,
+        index: usize,
+        range: Range<u64>,
+        timeout: Duration,
+    ) -> Option<Result<FragmentPiece, StoreError>> {
+        let (view, offset) = (&self.client.view, range.start);
         let fragment = self.set.slots[index].filter(|fragment| !view.is_removed(NodeId(fragment.node)))?;
         // The request runs in its own task, so that giving up on it does not disturb the
         // connection.
         let (sender, receiver) = oneshot();
-        let read = read_exactly(
-            view.clone(),
-            self.pg,
-            fragment,
-            offset..offset + cell.bytes,
-            self.verification.get(),
-        );
+        let read = read_exactly(view.clone(), self.pg, fragment, range, self.verification.get());
         view.env.spawn(async move { sender.send(read.await) });
-        if let Either::First(Some(Ok(bytes))) =
-            wait::on(Wait::Replication, pin!(race(receiver, view.env.sleep_for(timeout)))).await
-        {
-            return Some(FragmentPiece { index, offset, bytes });
+        let cause = if view.is_on_this_host(NodeId(fragment.node)) { Wait::Disk } else { Wait::Replication };
+        match wait::on(cause, pin!(race(receiver, view.env.sleep_for(timeout)))).await {
+            Either::First(Some(Ok(bytes))) => Some(Ok(FragmentPiece { index, offset, bytes })),
+            Either::First(Some(Err(RpcError::Rejected(PgError::Store(error @ StoreError::NoBuffer))))) => {
+                Some(Err(error))
+            }
+            _ => {
+                self.avoid(index);
+                None
+            }
         }
-        self.avoid(index);
-        None
     }
 }
 
@@ -195,8 +217,12 @@ async fn read_exactly<E: Env>(
         let offset = range.start + whole.len() as u64;
         let bytes = range.end - offset;
         let request = ReadFragment { id: fragment.id, pg, offset, bytes, verification };
-        let (crc, piece) =
-            view.peers.call_bulk(holder, request, Attachment::default(), timeouts::DATA_RPC).await?;
+        // Rebuilds, whose holders verify, have reserved no buffers to lend.
+        let buffer = match verification {
+            Verification::Reader => view.peers.lend_buffer(&holder, bytes)?,
+            Verification::Holder | Verification::HolderAndTransfer => Attachment::default(),
+        };
+        let (crc, piece) = view.peers.call_bulk(holder, request, buffer, timeouts::DATA_RPC).await?;
         if piece.is_empty() || piece.len() as u64 > bytes || crc.is_some_and(|crc| crc != crc32c(&piece)) {
             return Err(RpcError::NoResponse);
         }

@@ -123,9 +123,9 @@ impl<E: Env> FragmentStreams<E> {
         self: &Rc<Self>,
         pieces: Vec<(usize, Attachment<E::Buf>)>,
     ) -> Result<(), EngineError> {
-        for (index, piece) in pieces {
+        for (index, mut piece) in pieces {
             let Some(stream) = &mut self.streams.borrow_mut()[index] else { continue };
-            stream.checksums.update(&piece);
+            piece.add_to(&mut stream.checksums);
             stream.queue.push_back(piece);
             if stream.queue.len() == 1 {
                 self.client.view.env.spawn(self.clone().send_queued(index));
@@ -163,7 +163,7 @@ impl<E: Env> FragmentStreams<E> {
             self.check_enough()?;
             let (sealed, now) = (self.sealed.get(), env.now());
             if deadline.is_none() && (self.is_enough)(&self.set.masked(sealed)) {
-                deadline = Some(now + timeouts::SEAL_STRAGGLERS.max(now - started));
+                deadline = Some(now + timeouts::STRAGGLERS.max(now - started));
             }
             if sealed == self.live_slots() || deadline.is_some_and(|deadline| now >= deadline) {
                 return Ok(sealed);

@@ -109,8 +109,9 @@ impl<E: Env> CallExecutor<E> {
             }
             _ => {}
         }
-        let timeout =
-            self.shard.env.sleep_for(timeouts::call(call.extent_body_mut().map_or(0, |body| body.bytes)));
+        let timeout = timeouts::call(call.extent_body_mut().map_or(0, |body| body.bytes));
+        // Most reads complete at once, and then the timer never reads the clock.
+        let timeout = async { self.shard.env.sleep_for(timeout).await };
         if call.is_read_only() {
             return match race(Box::pin(self.execute_local(pgs, call)), timeout).await {
                 Either::First(outcome) => outcome,

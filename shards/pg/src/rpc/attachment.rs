@@ -5,7 +5,9 @@
 //! Chunks therefore have a budget of buffers, beyond which they are copied to the heap.
 
 use std::{
+    cell::Cell,
     ops::{Deref, DerefMut, Range},
+    rc::Rc,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
@@ -13,24 +15,80 @@ use std::{
 };
 
 use bytes::Bytes;
+use stria_base::MIB;
 use stria_env::{Env, IoBuf};
+use stria_store::{BlockChecksums, ChunkCrcs};
 
 /// An immutable chunk of a body that travels beside a message. Frame checksums do not cover it.
 /// Clones and slices share its memory.
-pub(crate) enum Attachment<B> {
+pub(crate) struct Attachment<B> {
+    memory: ChunkMemory<B>,
+    /// The CRCs that this host has computed so far. They never leave it, so the receiver on another
+    /// host computes its own, and thereby verifies the transfer.
+    crcs: ChunkCrcs,
+}
+
+enum ChunkMemory<B> {
     /// The chunk is in a frozen I/O buffer, from which it can be written to a drive.
     Buffer(B, Arc<BufferCharge>),
     /// The chunk must be copied into an I/O buffer before it is written.
     Heap(Bytes),
+    /// The chunk is empty. The receiver may read its response into this buffer.
+    Lent(B),
+}
+
+impl<B> Attachment<B> {
+    fn new(memory: ChunkMemory<B>) -> Self {
+        Self { memory, crcs: ChunkCrcs::default() }
+    }
 }
 
 impl<B: IoBuf> Attachment<B> {
+    pub(super) fn lending(buffer: B) -> Self {
+        Self::new(ChunkMemory::Lent(buffer))
+    }
+
+    /// Returns the buffer that the sender of a read has lent, if any.
+    pub(crate) fn into_lent_buffer(self) -> Option<B> {
+        if let ChunkMemory::Lent(buffer) = self.memory { Some(buffer) } else { None }
+    }
+
     /// Returns a part of the chunk. `range` must start at a multiple of 4 KiB.
     pub(crate) fn slice(&self, range: Range<usize>) -> Self {
-        match self {
-            Self::Buffer(buffer, charge) => Self::Buffer(buffer.slice(range), charge.clone()),
-            Self::Heap(bytes) => Self::Heap(bytes.slice(range)),
+        let crcs = self.crcs.slice(range.clone());
+        let memory = match &self.memory {
+            ChunkMemory::Buffer(buffer, charge) => ChunkMemory::Buffer(buffer.slice(range), charge.clone()),
+            ChunkMemory::Heap(bytes) => ChunkMemory::Heap(bytes.slice(range)),
+            ChunkMemory::Lent(_) => ChunkMemory::Heap(Bytes::new()),
+        };
+        Self { memory, crcs }
+    }
+
+    /// Adds the chunk to `checksums`, and keeps the CRCs of its blocks for later ones.
+    pub(crate) fn add_to(&mut self, checksums: &mut BlockChecksums) {
+        let crcs = std::mem::take(&mut self.crcs);
+        self.crcs = checksums.update_reusing(self, crcs);
+    }
+
+    /// Returns the chunk in an I/O buffer, and its CRCs. It is copied only if it is not in one yet.
+    pub(crate) async fn into_buffer(self, env: &impl Env<Buf = B>) -> (B, ChunkCrcs) {
+        if let ChunkMemory::Buffer(buffer, _charge) = self.memory {
+            return (buffer, self.crcs);
         }
+        loop {
+            let buffer_freed = env.buf_returned();
+            if let Some(mut buffer) = env.buf(self.len()) {
+                buffer.copy_from_slice(&self);
+                return (buffer, self.crcs);
+            }
+            buffer_freed.await;
+        }
+    }
+}
+
+impl<B> From<Bytes> for Attachment<B> {
+    fn from(bytes: Bytes) -> Self {
+        Self::new(ChunkMemory::Heap(bytes))
     }
 }
 
@@ -42,7 +100,7 @@ impl<B: IoBuf> Clone for Attachment<B> {
 
 impl<B> Default for Attachment<B> {
     fn default() -> Self {
-        Self::Heap(Bytes::new())
+        Bytes::new().into()
     }
 }
 
@@ -50,18 +108,20 @@ impl<B: IoBuf> Deref for Attachment<B> {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        match self {
-            Self::Buffer(buffer, _) => buffer,
-            Self::Heap(bytes) => bytes,
+        match &self.memory {
+            ChunkMemory::Buffer(buffer, _) => buffer,
+            ChunkMemory::Heap(bytes) => bytes,
+            ChunkMemory::Lent(_) => &[],
         }
     }
 }
 
 impl<B: IoBuf> From<Attachment<B>> for Bytes {
     fn from(attachment: Attachment<B>) -> Self {
-        match attachment {
-            Attachment::Buffer(buffer, _charge) => Self::from_owner(Charged { buffer, _charge }),
-            Attachment::Heap(bytes) => bytes,
+        match attachment.memory {
+            ChunkMemory::Buffer(buffer, _charge) => Self::from_owner(Charged { buffer, _charge }),
+            ChunkMemory::Heap(bytes) => bytes,
+            ChunkMemory::Lent(_) => Self::new(),
         }
     }
 }
@@ -95,8 +155,10 @@ impl<B: IoBuf> DerefMut for Scratch<B> {
 impl<B: IoBuf> From<Scratch<B>> for Attachment<B> {
     fn from(scratch: Scratch<B>) -> Self {
         match scratch {
-            Scratch::Buffer(buffer, charge) => Self::Buffer(buffer.freeze(), Arc::new(charge)),
-            Scratch::Heap(bytes) => Self::Heap(bytes.into()),
+            Scratch::Buffer(buffer, charge) => {
+                Self::new(ChunkMemory::Buffer(buffer.freeze(), Arc::new(charge)))
+            }
+            Scratch::Heap(bytes) => Bytes::from(bytes).into(),
         }
     }
 }
@@ -129,25 +191,28 @@ impl Drop for BufferCharge {
 #[derive(Clone)]
 pub(crate) struct AttachmentBudget {
     used_bytes: Arc<AtomicUsize>,
-    bytes_max: usize,
+    pub(crate) bytes_max: usize,
+    /// The bytes of the chunks that relays have queued, in buffers or on the heap.
+    pub(crate) relayed_bytes: Rc<Cell<usize>>,
 }
 
 impl AttachmentBudget {
     pub(crate) fn new(bytes_max: usize) -> Self {
-        Self { used_bytes: Arc::default(), bytes_max }
+        Self { used_bytes: Arc::default(), bytes_max, relayed_bytes: Rc::default() }
     }
 
     /// Keeps a chunk in its buffer if the budget allows it, and otherwise frees the buffer.
     pub(crate) fn admit<B: IoBuf>(&self, buffer: B) -> Attachment<B> {
         match self.charge(buffer.capacity()) {
             Some(charge) => Scratch::Buffer(buffer, charge).into(),
-            None => Attachment::Heap(Bytes::copy_from_slice(&buffer)),
+            None => Bytes::copy_from_slice(&buffer).into(),
         }
     }
 
-    /// Like [`Self::admit`], for a chunk that is part of a buffer of at most `buffer_bytes`.
-    pub(crate) fn admit_shared(&self, chunk: Bytes, buffer_bytes: usize) -> Bytes {
-        match self.charge(buffer_bytes) {
+    /// Like [`Self::admit`], for bytes that were read from a drive. Reads cover whole blocks and
+    /// buffers have size classes, so the buffer may be larger than the bytes.
+    pub(crate) fn admit_read(&self, chunk: Bytes) -> Bytes {
+        match self.charge((2 * chunk.len()).min(MIB as usize)) {
             Some(_charge) => Bytes::from_owner(Charged { buffer: chunk, _charge }),
             None => Bytes::copy_from_slice(&chunk),
         }

@@ -7,13 +7,14 @@
 use std::{cell::RefCell, collections::BTreeMap, pin::pin, rc::Rc, time::Duration};
 
 use bytes::Bytes;
-use stria_base::PgId;
+use stria_base::{MIB, PgId};
 use stria_env::{
     Env,
     sync::{Either, Notify, race},
     wait::{self, Wait},
 };
 use stria_placement::NodeId;
+use stria_store::StoreError;
 
 use super::{
     Attachment, AttachmentBudget, Envelope, HostAddress, MessageBatch, Origin, PeerShard, PgMessage, Request,
@@ -80,6 +81,19 @@ impl<E: Env> PeerClient<E> {
         self.transport.is_on_this_core(peer.address())
     }
 
+    /// Returns the attachment of a request that reads `bytes` from `peer`. A shard of this host
+    /// gets a buffer of this core to read into, because that is where the reader is charged for it.
+    ///
+    /// # Errors
+    /// `NoBuffer`, so that the reader waits. Unlike the shard, it can evict stalled clients.
+    pub(crate) fn lend_buffer(&self, peer: &PeerShard, bytes: u64) -> Result<Attachment<E::Buf>, RpcError> {
+        if !self.is_on_this_host(peer) {
+            return Ok(Attachment::default());
+        }
+        let buffer = self.env.buf(bytes.min(MIB) as usize);
+        buffer.map(Attachment::lending).ok_or(RpcError::Rejected(StoreError::NoBuffer.into()))
+    }
+
     /// Sends a batch of one-way messages. `Ok` does not mean that they have arrived.
     ///
     /// # Panics
@@ -110,8 +124,16 @@ impl<E: Env> PeerClient<E> {
         request: R,
         timeout: Duration,
     ) -> Result<R::Response, RpcError> {
-        let call = self.call_untyped(peer, Traffic::Messages, request.into(), Attachment::default(), timeout);
-        Ok(wait::on(Wait::Replication, pin!(call)).await?.into_typed::<R>()?.0)
+        let request = request.into();
+        let is_read = matches!(&request, Request::ExecuteCall(execute) if execute.call.is_read_only());
+        let cause = match is_read && self.is_on_this_host(&peer) {
+            // A read on this core suspends only for its drive.
+            true if self.is_on_this_core(&peer) => Wait::Disk,
+            true => Wait::Ring,
+            false => Wait::Replication,
+        };
+        let call = self.call_untyped(peer, Traffic::Messages, request, Attachment::default(), timeout);
+        Ok(wait::on(cause, pin!(call)).await?.into_typed::<R>()?.0)
     }
 
     /// Like [`Self::call`], for a request or response with an attachment of up to 1 MiB. It may
@@ -124,7 +146,8 @@ impl<E: Env> PeerClient<E> {
         timeout: Duration,
     ) -> Result<(R::Response, Attachment<E::Buf>), RpcError> {
         let call = self.call_untyped(peer, Traffic::Bulk, request.into(), attachment, timeout);
-        wait::on(Wait::Replication, pin!(call)).await?.into_typed::<R>()
+        let cause = if self.is_on_this_host(&peer) { Wait::Disk } else { Wait::Replication };
+        wait::on(cause, pin!(call)).await?.into_typed::<R>()
     }
 
     /// Fails this sender's pending requests and messages to a node.
@@ -220,7 +243,7 @@ impl<B> RawResponse<B> {
     fn into_typed<R: Rpc>(self) -> Result<(R::Response, Attachment<B>), RpcError> {
         match self {
             Self::Local(response) => {
-                response.into_typed::<R>().map(|(response, bytes)| (response, Attachment::Heap(bytes)))
+                response.into_typed::<R>().map(|(response, bytes)| (response, bytes.into()))
             }
             Self::Encoded(message, attachment) => {
                 let outcome: Result<R::Response, PgError> = decode(&message).ok_or(RpcError::NoResponse)?;

@@ -56,6 +56,14 @@ pub(crate) enum Verification {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ProbeFragments(pub(crate) Vec<DataId>);
 
+/// The reason why a fragment must be rebuilt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum FragmentDamage {
+    Missing,
+    /// Some of its blocks have failed verification. The others can still be read.
+    Corrupt,
+}
+
 /// Tells a holder that these fragments are probably not needed any more. The holder discards those
 /// that are unsealed, and sends [`CheckFragments`] for the others.
 #[derive(Debug, Serialize, Deserialize)]

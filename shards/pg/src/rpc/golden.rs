@@ -59,11 +59,12 @@ fn requests(text: &mut String) {
     rpc(text, ReleasePins { incarnation: 1, pins: vec![pin] }, ());
     rpc(text, RenewPins { pins: vec![pin] }, ());
     rpc(text, PullBody { body: body() }, ());
-    let header = BodyHeader { pg: PG, id: ID, length: Some(2) };
+    let header = BodyHeader { pg: PG, id: ID, length: Some(2), fed_by_gateway: Some(NodeId(3)) };
     rpc(text, BeginUpload(header), ());
     rpc(text, BeginRelay(header), ());
     rpc(text, WriteChunk { id: ID }, ());
     rpc(text, FinishBody { id: ID, checksum: 3 }, body());
+    rpc(text, UploadBody { header, checksum: 3 }, body());
     rpc(text, AbortBody { id: ID }, ());
     rpc(text, ReadBlocks(VolumeRange { volume: VolumeId(1), offset: 4096, bytes: 3 }), ());
     let to = ShardAddress { node: NodeId(3), shard: CoreId(4) };
@@ -139,7 +140,7 @@ fn fragment_requests_keep_their_encoding() {
         ReadFragment { id: ID, pg: PG, offset: 1, bytes: 2, verification: Verification::HolderAndTransfer },
         Some(3),
     );
-    rpc(&mut text, ProbeFragments(vec![ID]), vec![ID]);
+    rpc(&mut text, ProbeFragments(vec![ID]), vec![(ID, FragmentDamage::Corrupt)]);
     rpc(&mut text, ReleaseFragments(vec![ID]), ());
     let uses = vec![FragmentUse::Unused, FragmentUse::Undecided, FragmentUse::Current];
     rpc(&mut text, CheckFragments { pg: PG, fragments: fragments.clone() }, uses.clone());

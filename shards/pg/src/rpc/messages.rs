@@ -7,7 +7,7 @@ use stria_engine::{Call, Reply, calls::Pin};
 use stria_store::{CodedBody, ExtentBody, SpaceLevel, VolumeRange};
 
 use super::{Rpc, fragments::*, limits::*};
-use crate::peering::{Epoch, EpochHistory, PeeringMessage, PgSeq};
+use crate::peering::{Epoch, EpochHistory, NodeId, PeeringMessage, PgSeq};
 
 /// A one-way message about a PG. Messages of many PGs travel in one batch.
 #[derive(Debug, Serialize, Deserialize)]
@@ -82,7 +82,7 @@ rpcs! {
     WriteFragment => (),
     SealFragment => (),
     ReadFragment => Option<u32>,
-    ProbeFragments => Vec<DataId>,
+    ProbeFragments => Vec<(DataId, FragmentDamage)>,
     ReleaseFragments => (),
     CheckFragments => Vec<FragmentUse>,
     CheckLayouts => Vec<FragmentUse>,
@@ -95,6 +95,7 @@ rpcs! {
     GetUsage => UsageReport,
     ReadBlocks => (),
     RunOnShard => Box<Reply>,
+    UploadBody => Box<ExtentBody>,
 }
 
 /// Executes a client's call on the primary of `pgs`.
@@ -313,13 +314,15 @@ pub(crate) struct BodyHeader {
     pub(crate) id: DataId,
     /// The length in bytes, if it is known in advance.
     pub(crate) length: Option<u64>,
+    /// The replica on the host of the client's gateway, if the gateway relays the body to it.
+    pub(crate) fed_by_gateway: Option<NodeId>,
 }
 
 /// Starts to stream a client's body from the node that received it to the primary.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct BeginUpload(pub(crate) BodyHeader);
 
-/// Starts to stream a body from the primary to a replica while the client is still sending it.
+/// Starts to stream a body to a replica while the client is still sending it.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct BeginRelay(pub(crate) BodyHeader);
 
@@ -329,7 +332,15 @@ pub(crate) struct WriteChunk {
     pub(crate) id: DataId,
 }
 
-/// Makes a streamed body durable on the receiver, which holds it until a record references it.
+/// Does the work of [`BeginUpload`] and [`FinishBody`] for a body that fits the attachment.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct UploadBody {
+    pub(crate) header: BodyHeader,
+    pub(crate) checksum: u32,
+}
+
+/// Appends the request's attachment, if any, to a streamed body and makes that durable. The
+/// receiver holds the body until a record references it.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct FinishBody {
     pub(crate) id: DataId,

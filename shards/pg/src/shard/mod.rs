@@ -4,17 +4,17 @@ mod activity;
 mod pg_log;
 mod repair_stats;
 mod retry_log;
+mod transfer_budget;
 mod view;
 
 use std::{
     cell::{Ref, RefCell, RefMut},
-    collections::BTreeMap,
     ops::Deref,
     rc::Rc,
     time::Duration,
 };
 
-use stria_base::PgId;
+use stria_base::{FixedMap, PgId};
 use stria_engine::Engine;
 use stria_env::{Env, sync::Notify};
 use stria_store::Store;
@@ -25,6 +25,7 @@ pub(crate) use self::{
     pg_log::PgLog,
     repair_stats::RepairCounters,
     retry_log::RetriedOperation,
+    transfer_budget::TransferBudget,
     view::{ClusterView, NodeFailure},
 };
 use crate::{
@@ -34,6 +35,9 @@ use crate::{
     rpc::{Origin, Transport},
     timeouts::Clock,
 };
+
+/// The least budget of a shard for reads, and for writes, in bytes: two chunks of the largest size.
+const TRANSFER_BYTES_MIN: usize = 2 << 20;
 
 /// This node's identity in the cluster, and the replication limits of one core.
 #[derive(Clone, Copy, Debug)]
@@ -77,8 +81,14 @@ pub(crate) struct Shard<E: Env> {
     pub(crate) signals: PgSignals,
     pub(crate) activity: PgActivity,
     pub(crate) repairs: RepairCounters,
+    /// The chunks of bodies that the drive is reading and writing for other shards and gateways.
+    /// The budgets are separate, because a frozen file system still serves reads.
+    pub(crate) read_budget: TransferBudget,
+    pub(crate) write_budget: TransferBudget,
     /// An entry for every PG that this core owns, whether or not the map places it on this node.
-    replicas: BTreeMap<PgId, RefCell<PgReplica>>,
+    replicas: Vec<(PgId, RefCell<PgReplica>)>,
+    /// The position of each PG in `replicas`.
+    positions: FixedMap<PgId, usize>,
     retry_log: RefCell<RetryLog>,
 }
 
@@ -112,9 +122,15 @@ impl<E: Env> Shard<E> {
             }
             (pg, RefCell::new(replica))
         });
+        let mut replicas: Vec<_> = replicas.collect();
+        replicas.sort_by_key(|(pg, _)| *pg);
         let view = Rc::new(ClusterView::new(env.clone(), transport, Origin::Node(options.node)));
+        let transfer_bytes = options.log_bytes_max.max(TRANSFER_BYTES_MIN) as u64;
         Self {
-            replicas: replicas.collect(),
+            read_budget: TransferBudget::new(transfer_bytes),
+            write_budget: TransferBudget::new(transfer_bytes),
+            positions: replicas.iter().map(|(pg, _)| *pg).zip(0..).collect(),
+            replicas,
             engine: engine.clone(),
             options,
             log: RefCell::new(log),
@@ -153,17 +169,17 @@ impl<E: Env> Shard<E> {
     /// Returns the replica of `pg`, or `WrongShard` if this core does not own that PG. Use it for
     /// PG ids received from peers.
     pub(crate) fn find_replica(&self, pg: PgId) -> Result<&RefCell<PgReplica>, PgError> {
-        self.replicas.get(&pg).ok_or(PgError::WrongShard)
+        self.positions.get(&pg).map(|position| &self.replicas[*position].1).ok_or(PgError::WrongShard)
     }
 
     /// Borrows a PG that this core owns.
     pub(crate) fn replica(&self, pg: PgId) -> Ref<'_, PgReplica> {
-        self.replicas[&pg].borrow()
+        self.replicas[self.positions[&pg]].1.borrow()
     }
 
     /// Mutably borrows a PG that this core owns.
     pub(crate) fn replica_mut(&self, pg: PgId) -> RefMut<'_, PgReplica> {
-        self.replicas[&pg].borrow_mut()
+        self.replicas[self.positions[&pg]].1.borrow_mut()
     }
 
     /// Gives up being primary of `pg`, and has that reported. See [`PgReplica::step_down`].
@@ -175,12 +191,12 @@ impl<E: Env> Shard<E> {
 
     /// Whether `epoch` is the newest epoch of `pg` that this core has seen.
     pub(crate) fn is_current(&self, pg: PgId, epoch: Epoch) -> bool {
-        self.replicas.get(&pg).is_some_and(|replica| replica.borrow().epoch() == epoch)
+        self.find_replica(pg).is_ok_and(|replica| replica.borrow().epoch() == epoch)
     }
 
     /// Whether this core is the serving primary of `pg`. It may still lack leases.
     pub(crate) fn is_serving(&self, pg: PgId) -> bool {
-        self.replicas.get(&pg).is_some_and(|replica| replica.borrow().is_serving())
+        self.find_replica(pg).is_ok_and(|replica| replica.borrow().is_serving())
     }
 
     /// Whether this core is the serving primary of `pg` and holds a quorum of leases right now.

@@ -8,13 +8,13 @@ use std::{
     time::Duration,
 };
 
-use stria_base::{CoreId, DataId, PgId};
+use stria_base::{CoreId, PgId};
 use stria_env::{Env, sync::Notify};
 use stria_placement::{ClusterMap, FailureDomains, Node, NodeId, NodeState, ProcessId};
 
 use crate::{
     error::RpcError,
-    rpc::{Attachment, HostAddress, Origin, PeerClient, PeerShard, Rpc, Transport, WriteChunk},
+    rpc::{Attachment, HostAddress, Origin, PeerClient, PeerShard, Rpc, Transport},
     timeouts,
 };
 
@@ -159,16 +159,16 @@ impl<E: Env> ClusterView<E> {
         self.peers.call(self.peer(node, pg).ok_or(RpcError::NotSent)?, request, timeout).await
     }
 
-    /// Appends up to 1 MiB to the body `id` that is being streamed to `node`.
-    pub(crate) async fn send_chunk(
+    /// Like [`Self::call`], for a request that carries up to 1 MiB of a body.
+    pub(crate) async fn send_chunk<R: Rpc>(
         &self,
         node: NodeId,
         pg: PgId,
-        id: DataId,
+        request: R,
         chunk: Attachment<E::Buf>,
-    ) -> Result<(), RpcError> {
+    ) -> Result<R::Response, RpcError> {
         let peer = self.peer(node, pg).ok_or(RpcError::NotSent)?;
-        self.peers.call_bulk(peer, WriteChunk { id }, chunk, timeouts::DATA_RPC).await.map(drop)
+        Ok(self.peers.call_bulk(peer, request, chunk, timeouts::DATA_RPC).await?.0)
     }
 }
 

@@ -453,13 +453,15 @@ fn bodies_sent_without_a_copy_survive_the_reuse_of_their_memory(config: CoreConf
         const BODIES: usize = 24;
         const BODY_BYTES: usize = 700_001;
         let body = |number: usize| pattern(BODY_BYTES + number).slice(number..);
-        assert!(core.copy_for_sending(&body(0)).is_some(), "cannot send from an in-memory file");
+        assert!(core.copy_for_sending(&[&body(0)]).is_some(), "cannot send from an in-memory file");
         let (mut client, mut server) = pair(&core).await;
         let sender = core.clone();
         core.spawn(async move {
             // Each body takes the slot of the previous one, whose end is still in the socket.
             for number in 0..BODIES {
-                let copy = sender.copy_for_sending(&body(number)).expect("a free slot");
+                let copy = sender
+                    .copy_for_sending(&body(number).chunks(100_000).collect::<Vec<_>>())
+                    .expect("a free slot");
                 server.send(&b"head"[..], copy.slice(3..)).await.expect("sent");
             }
         });

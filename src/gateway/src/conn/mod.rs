@@ -5,6 +5,7 @@
 //! task on the accepting core.
 
 pub mod body;
+mod body_reader;
 pub mod body_stream;
 pub mod error_map;
 pub mod failure;
@@ -33,6 +34,7 @@ use stria_env::{
 };
 use stria_host::phases::{Phase, Timing};
 use stria_http::{Head, HeadError, Method};
+use stria_pg::READ_CHUNK_BYTES;
 use stria_runtime::TcpStream;
 use stria_s3::{
     ErrorCode, Op, S3Error,
@@ -54,7 +56,7 @@ use crate::{
     },
 };
 
-/// Time limit for a client to receive one chunk of a response, in nanoseconds.
+/// Time limit for a client to receive [`READ_CHUNK_BYTES`] of a response, in nanoseconds.
 const SEND_TIMEOUT_NS: u64 = 60_000_000_000;
 
 /// Average delay of the response to a client that has too many requests queued, in nanoseconds.
@@ -419,7 +421,8 @@ async fn send_piece(
         (is_small && !is_counted).then(|| state.shares.charge(&holder, piece.len(), runtime.now_ns()));
     holder.waits(runtime.now_ns());
     let bytes = (head.len() + piece.len()) as u64;
-    let sent = runtime.timeout(SEND_TIMEOUT_NS, input.wire.send(head, piece)).await;
+    let timeout_ns = SEND_TIMEOUT_NS * (bytes / READ_CHUNK_BYTES).max(1);
+    let sent = runtime.timeout(timeout_ns, input.wire.send(head, piece)).await;
     holder.works();
     let is_sent = matches!(sent, Ok(Ok(())));
     input.sent_bytes += if is_sent { bytes } else { 0 };

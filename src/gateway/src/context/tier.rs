@@ -161,13 +161,13 @@ impl TierReader {
         }
         let (_, content) = self.fetched.pop_front().ok_or(EngineError::UnreadableRow)?;
         let mut cache = cache.borrow_mut();
-        if cache.admits(id, content.len()) {
+        if cache.admits_page(id, content.len(), content.len()) {
             cache.put(id, content.clone());
         }
         Ok(content)
     }
 
-    /// The id of a frame in the body cache, whose sketch needs both halves to be random.
+    /// The id of a frame in the body cache.
     fn cache_id(&self, index: usize) -> DataId {
         let hash = u128::from(hash64(self.pointer.offset, &index.to_le_bytes()));
         DataId(self.pointer.segment.0 ^ (hash << 64 | hash))

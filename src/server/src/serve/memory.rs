@@ -65,6 +65,8 @@ pub struct MemoryShares {
     pub receive: RecvBufferConfig,
     /// Memory for the cache of bodies, in bytes.
     pub cache: usize,
+    /// Memory for small responses and partial requests that wait for their clients, in bytes.
+    pub retained: usize,
     /// Memory for request bodies that are buffered in full, in bytes.
     pub bodies: usize,
     /// Memory for the in-memory PG logs of the shards in a cluster, in bytes. It is subtracted from
@@ -88,7 +90,7 @@ impl MemoryShares {
         Budgets {
             buffers: ((chunks - others) * CHUNK_BYTES) as u64,
             bodies: self.bodies as u64,
-            retained: self.cache as u64,
+            retained: self.retained as u64,
         }
     }
 
@@ -105,7 +107,9 @@ impl MemoryShares {
         Self {
             slab,
             receive: RecvBufferConfig { count: count.next_power_of_two() as u16, bytes: buffer_bytes as u32 },
-            cache: eighth - eighth / 4,
+            // The cache also gets the part of their share that the I/O buffers cannot use.
+            cache: eighth - eighth / 4 + (2 * eighth - slab),
+            retained: eighth - eighth / 4,
             bodies: eighth / 4,
             pg_log: (slab / 8).min(PG_LOG_BYTES_MAX),
         }

@@ -218,10 +218,12 @@ impl EngineBoot {
             let most = (u64::from(bytes) - at).min(self.rng(|rng| rng.between(1, 100_000)));
             let there = match self.rng(|rng| rng.below(4)) {
                 0 => source.read_range(at, at + most).await,
-                1 if source.is_worth_caching() => {
-                    source.read_to_cache().await.map(|(whole, _)| whole.slice(at as usize..))
-                }
-                _ => source.read(at, most).await,
+                _ => match source.cached(at) {
+                    Some(cached) => Ok(cached),
+                    None => {
+                        source.read(&source.plan_read(at..at + most)).await.map(|mut read| read.take(most))
+                    }
+                },
             };
             let there = there.unwrap_or_else(|error| panic!("reading body {body}: {error}"));
             assert!(!there.is_empty() && is_body(body, at, &there), "wrong bytes served");

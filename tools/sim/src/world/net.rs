@@ -57,6 +57,7 @@ pub struct SimNetwork {
     distance_ns: Cell<u64>,
     /// The number of attachments that arrive intact before one is corrupted; `None` if all do.
     intact_attachments: Cell<Option<u32>>,
+    attachment_count: Cell<u64>,
     /// The partitioned directions, as (from, to).
     cuts: RefCell<BTreeSet<(SocketAddr, SocketAddr)>>,
     changed: Notify,
@@ -73,6 +74,7 @@ impl SimNetwork {
             faults: Cell::default(),
             distance_ns: Cell::default(),
             intact_attachments: Cell::default(),
+            attachment_count: Cell::default(),
             cuts: RefCell::default(),
             changed: Notify::default(),
             listeners: RefCell::default(),
@@ -116,8 +118,15 @@ impl SimNetwork {
         self.intact_attachments.set(Some(intact));
     }
 
+    /// Returns the number of attachments that have arrived.
+    #[must_use]
+    pub fn attachment_count(&self) -> u64 {
+        self.attachment_count.get()
+    }
+
     /// Counts an arriving attachment, and returns whether it is to be corrupted.
     pub(super) fn corrupts_attachment(&self) -> bool {
+        self.attachment_count.update(|count| count + 1);
         let intact = self.intact_attachments.get();
         self.intact_attachments.set(intact.and_then(|intact| intact.checked_sub(1)));
         intact == Some(0)

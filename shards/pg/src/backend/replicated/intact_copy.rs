@@ -76,7 +76,7 @@ impl<E: Env> ReplicatedBackend<E> {
     /// single checksum block is tried.
     async fn read_any(&self, copies: &Copies, offset: u64) -> Option<Attachment<E::Buf>> {
         if let Some(bytes) = &copies.inline {
-            return Some(Attachment::Heap(bytes.slice(offset as usize..)));
+            return Some(Attachment::from(bytes.slice(offset as usize..)));
         }
         for is_single_block in [false, true] {
             for (node, body) in &copies.extents {
@@ -98,7 +98,7 @@ impl<E: Env> ReplicatedBackend<E> {
                 let chunk = self.read_any(copies, offset).await;
                 let chunk = chunk.ok_or_else(|| corruption_error(local.id, first_volume(local)))?;
                 offset += chunk.len() as u64;
-                staging::write_chunk(&self.shard, &mut writer, chunk).await?;
+                staging::write_chunk(&self.shard, &mut writer, chunk, None).await?;
             }
             Ok(())
         }

@@ -24,24 +24,25 @@ mod staging;
 use std::{
     cell::{Cell, RefCell},
     collections::{BTreeMap, BTreeSet},
+    pin::pin,
     rc::Rc,
 };
 
 use bytes::Bytes;
 use stria_base::{DataId, MIB, PgId, VolumeId, checksum::crc32c};
 use stria_env::{
-    Disk, Env,
+    Disk, Env, IoBuf,
     disk::BLOCK_BYTES,
-    sync::{Notify, Semaphore},
+    sync::{Either, Notify, Permit, race},
 };
 use stria_placement::quorum;
 use stria_store::{BodyWriter, ExtentBody, NewBody, StoreError, VolumeRange, read_blocks, read_extents};
 
 pub(crate) use self::{
     pins::{GrantedPins, HeldPins, RemotePin},
-    relay::{BodyRelay, RelayBudget},
+    relay::BodyRelay,
     replica_reads::{ReplicaReads, locate_copy, other_replicas, read_row_for_peer},
-    staging::{BodyStaging, finish_writer, into_buffer, write_chunk},
+    staging::{BodyStaging, finish_writer, reserve_write, write_chunk},
 };
 use super::{BodyBackend, BodyLocation, BodyOwnerRow};
 use crate::{
@@ -49,24 +50,17 @@ use crate::{
     peering::NodeId,
     replica::ConsecutiveFailures,
     rpc::{AbortBody, Attachment, FetchRows, PullBody, ReadBody, RemoteBody},
-    shard::Shard,
-    timeouts,
+    shard::{Shard, TransferBudget},
+    timeouts::{self, Clock},
 };
 
 /// Largest part of a body in one request or response, in bytes.
 pub(crate) const CHUNK_BYTES: u64 = MIB;
-/// Memory for the chunks of each [`CopyMemoryBudget`], in bytes.
+/// Memory for the chunks of concurrent copies of bodies, in bytes.
 const COPY_BUDGET_BYTES: u64 = 4 * CHUNK_BYTES;
 /// Number of failed attempts to read a node's copy of a body after which that copy is treated as
 /// lost.
 const READ_ATTEMPTS_MAX: u32 = 5;
-
-/// Limits the memory of concurrent body copies, so that a slow drive exerts backpressure.
-struct CopyMemoryBudget {
-    /// A lock that is held while waiting for `memory`, so that copies get memory in arrival order.
-    queue: Rc<Semaphore>,
-    memory: Rc<Semaphore>,
-}
 
 /// Counts the responses to the primary's requests that the replicas copy (pull) one body.
 #[derive(Default)]
@@ -86,7 +80,7 @@ pub(crate) struct ReplicatedBackend<E: Env> {
     staging: Rc<BodyStaging<E>>,
     /// One budget for bodies below [`CHUNK_BYTES`] and one for the rest, so that small bodies do
     /// not wait behind long copies.
-    copy_budgets: [CopyMemoryBudget; 2],
+    copy_budgets: [TransferBudget; 2],
     /// For each PG: how often the body of the next record to apply was unreadable on the node that
     /// sent the record.
     unreadable: RefCell<BTreeMap<PgId, ConsecutiveFailures>>,
@@ -252,8 +246,7 @@ async fn request_pull<E: Env>(
 
 impl<E: Env> ReplicatedBackend<E> {
     pub(crate) fn new(shard: Rc<Shard<E>>, staging: Rc<BodyStaging<E>>) -> Self {
-        let budget =
-            |_| CopyMemoryBudget { queue: Semaphore::new(1), memory: Semaphore::new(COPY_BUDGET_BYTES) };
+        let budget = |_| TransferBudget::new(COPY_BUDGET_BYTES);
         Self { shard, staging, copy_budgets: std::array::from_fn(budget), unreadable: RefCell::default() }
     }
 
@@ -282,6 +275,7 @@ impl<E: Env> ReplicatedBackend<E> {
         if offset >= body.bytes || bytes == 0 {
             return Err(PgError::UnknownBody);
         }
+        let _permit = self.reserve_read(bytes.min(body.bytes).min(CHUNK_BYTES), &mut None).await?;
         loop {
             let buffer_freed = self.shard.env.buf_returned();
             match read_extents(self.shard.engine.volumes(), body, offset, bytes.min(CHUNK_BYTES)).await {
@@ -291,8 +285,13 @@ impl<E: Env> ReplicatedBackend<E> {
         }
     }
 
-    /// Reads a range of a volume of this shard without verifying it. Handles `ReadBlocks`.
-    pub(crate) async fn read_blocks(&self, range: VolumeRange) -> Result<Bytes, PgError> {
+    /// Reads a range of a volume of this shard without verifying it, if possible into the buffer
+    /// that the reader has `lent`. Handles `ReadBlocks`.
+    pub(crate) async fn read_blocks(
+        &self,
+        range: VolumeRange,
+        mut lent: Option<E::Buf>,
+    ) -> Result<Bytes, PgError> {
         let volumes = self.shard.engine.volumes();
         let is_inside = range.offset.saturating_add(range.bytes) <= volumes.disk(range.volume)?.len_bytes();
         if !is_inside
@@ -301,13 +300,32 @@ impl<E: Env> ReplicatedBackend<E> {
         {
             return Err(PgError::UnknownBody);
         }
+        let _permit = self.reserve_read(range.bytes, &mut lent).await?;
+        if let Some(buffer) = lent.filter(|buffer| buffer.capacity() as u64 >= range.bytes) {
+            return Ok(read_blocks(volumes, range, Some(buffer)).await?);
+        }
         loop {
             let buffer_freed = self.shard.env.buf_returned();
-            match read_blocks(volumes, range).await {
+            match read_blocks(volumes, range, None).await {
                 Err(StoreError::NoBuffer) => buffer_freed.await,
-                read => return Ok(read?),
+                read => return Ok(self.shard.peers.attachments().admit_read(read?)),
             }
         }
+    }
+
+    /// Waits until the drive may read `bytes` more, but no longer than any reader does. The `lent`
+    /// buffer is freed once its reader may have turned to another drive.
+    async fn reserve_read(&self, bytes: u64, lent: &mut Option<E::Buf>) -> Result<Permit, PgError> {
+        let env = &self.shard.env;
+        let mut taking = pin!(self.shard.read_budget.take_within(env, bytes, timeouts::BODY_READ_RPC));
+        let permit = match race(&mut taking, async { env.sleep_for(timeouts::REPLICA_READ).await }).await {
+            Either::First(permit) => permit,
+            Either::Second(()) => {
+                *lent = None;
+                taking.await
+            }
+        };
+        permit.ok_or(PgError::Busy)
     }
 
     /// Reads between 1 and `bytes` bytes at `offset` of a body on `node`, verified by that node.
@@ -322,7 +340,7 @@ impl<E: Env> ReplicatedBackend<E> {
             // Copy the bytes to release the I/O buffer. A caller that writes them needs a second
             // buffer, and could deadlock if it waited for that while holding the first.
             let read = self.read_local(body, offset, bytes).await;
-            read.map(|bytes| Attachment::Heap(Bytes::copy_from_slice(&bytes))).map_err(RpcError::Rejected)
+            read.map(|bytes| Attachment::from(Bytes::copy_from_slice(&bytes))).map_err(RpcError::Rejected)
         } else {
             let body = Box::new(BodyLocation::Local.applied_to(body.clone()));
             self.read_remote(node, ReadBody { body, offset, bytes }).await
@@ -394,16 +412,14 @@ impl<E: Env> ReplicatedBackend<E> {
     /// Copies a body from `from`, which may be this node, into newly allocated extents.
     async fn copy(&self, from: NodeId, body: &ExtentBody) -> Result<ExtentBody, ReplicationError> {
         let budget = &self.copy_budgets[usize::from(body.bytes >= CHUNK_BYTES)];
-        let turn = budget.queue.take(1).await;
-        let _memory = budget.memory.take(body.bytes.min(CHUNK_BYTES)).await;
-        drop(turn);
+        let _memory = budget.take(body.bytes.min(CHUNK_BYTES)).await;
         let mut writer = BodyWriter::new(self.shard.engine.volumes().clone(), body.id, Some(body.bytes));
         let written: Result<(), ReplicationError> = async {
             let mut offset = 0;
             while offset < body.bytes {
                 let chunk = self.read_chunk(from, body, offset, CHUNK_BYTES).await?;
                 offset += chunk.len() as u64;
-                staging::write_chunk(&self.shard, &mut writer, chunk).await?;
+                staging::write_chunk(&self.shard, &mut writer, chunk, None).await?;
             }
             Ok(())
         }

@@ -1,13 +1,17 @@
-//! Forwards a large body from the primary to its replicas while the client is still sending it.
+//! Forwards a large body to the replicas of its PG while the client is still sending it.
 //!
-//! The client is slowed down only to the pace of the fastest replica. A replica that falls further
-//! behind is dropped from the relay and pulls the body afterwards. Runs on the core that receives
-//! the body.
+//! The primary relays the body. If the client's gateway is on another host that has a replica, the
+//! gateway feeds that replica itself, so that the body does not cross the network twice.
+//!
+//! The client is slowed down to the pace of the primary's fastest replica. It waits for the others
+//! only briefly. A replica that stays behind is dropped from the relay and pulls the body
+//! afterwards, which costs a second transfer. Runs on the core that receives the body.
 
 use std::{
     cell::{Cell, RefCell},
     collections::VecDeque,
     rc::Rc,
+    time::Duration,
 };
 
 use stria_env::{
@@ -19,30 +23,34 @@ use stria_store::BlockChecksums;
 use crate::{
     error::RpcError,
     peering::NodeId,
-    rpc::{AbortBody, Attachment, BeginRelay, BodyHeader, FinishBody},
-    shard::Shard,
+    rpc::{AbortBody, Attachment, AttachmentBudget, BeginRelay, BodyHeader, FinishBody, WriteChunk},
+    shard::ClusterView,
     timeouts::{self, Clock},
 };
 
 /// The upload waits while even the fastest replica has this many chunks queued.
 const FASTEST_REPLICA_QUEUE_MAX: usize = 2;
-/// Streaming to a replica is aborted if it has this many chunks queued when the next chunk arrives.
+/// A replica that has this many chunks queued is a straggler.
 const QUEUE_MAX: usize = 8;
 /// Bounds of a core's memory for queued chunks, in bytes.
 const BUDGET_BYTES_MIN: usize = 4 << 20;
-const BUDGET_BYTES_MAX: usize = 16 << 20;
+const BUDGET_BYTES_MAX: usize = 32 << 20;
 
 /// The memory that all relays of a core share for their queued chunks.
-#[derive(Clone)]
-pub(crate) struct RelayBudget {
+struct RelayBudget {
     used_bytes: Rc<Cell<usize>>,
     bytes_max: usize,
 }
 
 impl RelayBudget {
-    /// Creates a budget of `bytes`, clamped to [`BUDGET_BYTES_MIN`] and [`BUDGET_BYTES_MAX`].
-    pub(super) fn new(bytes: usize) -> Self {
-        Self { used_bytes: Rc::default(), bytes_max: bytes.clamp(BUDGET_BYTES_MIN, BUDGET_BYTES_MAX) }
+    /// Returns the budget of the core, which is that of its attachments, within bounds.
+    fn of(attachments: &AttachmentBudget) -> Self {
+        let bytes_max = attachments.bytes_max.clamp(BUDGET_BYTES_MIN, BUDGET_BYTES_MAX);
+        Self { used_bytes: attachments.relayed_bytes.clone(), bytes_max }
+    }
+
+    fn fits(&self, bytes: usize) -> bool {
+        self.used_bytes.get() + bytes <= self.bytes_max
     }
 
     fn charge<B: IoBuf>(&self, bytes: Attachment<B>) -> QueuedChunk<B> {
@@ -95,9 +103,9 @@ impl<B: IoBuf> PeerStream<B> {
     }
 
     /// Sends the queued chunks to the replica `to` until the stream is closed.
-    async fn send<E: Env<Buf = B>>(self: Rc<Self>, shard: Rc<Shard<E>>, to: NodeId, header: BodyHeader) {
+    async fn send<E: Env<Buf = B>>(self: Rc<Self>, view: Rc<ClusterView<E>>, to: NodeId, header: BodyHeader) {
         let BodyHeader { pg, id, .. } = header;
-        let begun = shard.call(to, pg, BeginRelay(header)).await;
+        let begun = view.call(to, pg, BeginRelay(header)).await;
         if let Err(RpcError::Rejected(_)) = begun {
             return self.close(StreamState::Aborted);
         }
@@ -106,83 +114,108 @@ impl<B: IoBuf> PeerStream<B> {
             let changed = self.changed.notified();
             let next = self.queue.borrow().front().cloned();
             match (next, self.state.get()) {
-                (Some(chunk), _) => {
-                    is_healthy = shard.send_chunk(to, pg, id, chunk.bytes.clone()).await.is_ok();
-                    self.queue.borrow_mut().pop_front();
-                    self.changed.notify_all();
-                }
-                (None, StreamState::Finished { checksum }) => {
+                (last, StreamState::Finished { checksum }) if self.queue.borrow().len() <= 1 => {
+                    let last = last.map(|chunk| chunk.bytes.clone()).unwrap_or_default();
                     // Errors are ignored: if this request is lost, the replica copies the body from
                     // the primary later.
-                    return drop(shard.call(to, pg, FinishBody { id, checksum }).await);
+                    return drop(view.send_chunk(to, pg, FinishBody { id, checksum }, last).await);
+                }
+                (Some(chunk), _) => {
+                    is_healthy =
+                        view.send_chunk(to, pg, WriteChunk { id }, chunk.bytes.clone()).await.is_ok();
+                    self.queue.borrow_mut().pop_front();
+                    self.changed.notify_all();
                 }
                 (None, _) => changed.await,
             }
         }
         self.close(StreamState::Aborted);
         self.queue.borrow_mut().clear();
-        drop(shard.call(to, pg, AbortBody { id }).await);
+        drop(view.call(to, pg, AbortBody { id }).await);
     }
 }
 
-/// Streams one body from the primary to the replicas during its upload. If it is dropped before
+/// Streams one body to replicas during its upload. If it is dropped before
 /// [`Self::finish`], the replicas discard the partial body.
 pub(crate) struct BodyRelay<E: Env> {
     env: E,
     streams: Vec<Rc<PeerStream<E::Buf>>>,
     changed: Rc<Notify>,
     budget: RelayBudget,
+    /// Whether the write needs one of these replicas for its quorum.
+    is_needed: bool,
+    started_at: Duration,
+    /// The time for which the upload has waited for stragglers or for the budget.
+    delay: Cell<Duration>,
 }
 
 impl<E: Env> BodyRelay<E> {
-    /// Starts to relay a body. Returns `None` if this node is not the PG's primary, half
-    /// of the budget is in use, or no other replica is healthy.
-    pub(super) fn start(shard: &Rc<Shard<E>>, budget: &RelayBudget, header: BodyHeader) -> Option<Self> {
-        if budget.used_bytes.get() > budget.bytes_max / 2 {
+    /// Starts to relay a body to `targets`. Returns `None` if there are none, or if half of the
+    /// budget is in use.
+    pub(crate) fn start(
+        view: &Rc<ClusterView<E>>,
+        header: BodyHeader,
+        targets: Vec<NodeId>,
+        is_needed: bool,
+    ) -> Option<Self> {
+        let budget = RelayBudget::of(view.peers.attachments());
+        if targets.is_empty() || !budget.fits(budget.bytes_max / 2) {
             return None;
         }
-        let (map, changed) = (shard.map(), Rc::new(Notify::default()));
-        let mapping = map.mapping(header.pg).filter(|mapping| mapping.primary == shard.node())?;
-        let targets = mapping.acting.iter().filter(|node| **node != shard.node() && shard.is_healthy(**node));
-        let open = |node: &NodeId| {
+        let changed = Rc::new(Notify::default());
+        let open = |node| {
             let (queue, state) = (RefCell::default(), Cell::new(StreamState::Open));
             let stream = Rc::new(PeerStream { queue, state, changed: changed.clone() });
-            shard.env.spawn(stream.clone().send(shard.clone(), *node, header));
+            view.env.spawn(stream.clone().send(view.clone(), node, header));
             stream
         };
-        let streams: Vec<_> = targets.map(open).collect();
-        (!streams.is_empty()).then(|| Self {
-            env: shard.env.clone(),
-            streams,
+        Some(Self {
+            env: view.env.clone(),
+            streams: targets.into_iter().map(open).collect(),
             changed,
-            budget: budget.clone(),
+            budget,
+            is_needed,
+            started_at: view.env.now(),
+            delay: Cell::default(),
         })
     }
 
-    /// Queues the next chunk for all replicas. Waits while even the fastest one is behind.
+    /// Queues the next chunk for all replicas that keep up.
     pub(crate) async fn push(&self, bytes: &Attachment<E::Buf>) {
-        let deadline = self.env.now() + timeouts::RELAY_STALL;
-        let open = || self.streams.iter().filter(|stream| stream.state.get() == StreamState::Open);
-        loop {
-            let changed = self.changed.notified();
-            let Some(shortest) = open().map(|stream| stream.queue.borrow().len()).min() else { return };
-            if shortest < FASTEST_REPLICA_QUEUE_MAX {
-                break;
-            }
-            if self.env.now() >= deadline {
-                return open().for_each(|stream| stream.close(StreamState::Aborted));
-            }
-            race(changed, self.env.sleep_for(deadline.saturating_sub(self.env.now()))).await;
+        let queue_lengths = || self.open_streams().map(|stream| stream.queue.borrow().len());
+        let are_all_behind = || self.is_needed && queue_lengths().min() >= Some(FASTEST_REPLICA_QUEUE_MAX);
+        self.wait_while(timeouts::RELAY_STALL, are_all_behind).await;
+        if are_all_behind() {
+            return self.open_streams().for_each(|stream| stream.close(StreamState::Aborted));
         }
-        let fits = self.budget.used_bytes.get() + bytes.len() <= self.budget.bytes_max;
+        // Stragglers may delay the upload by a fixed time, and by as long as it takes without them.
+        let arrived_at = self.env.now();
+        let patience =
+            (timeouts::STRAGGLERS + (arrived_at - self.started_at)).saturating_sub(2 * self.delay.get());
+        let is_full = |length| length >= QUEUE_MAX || length > 0 && !self.budget.fits(bytes.len());
+        self.wait_while(patience.min(timeouts::RELAY_STALL), || queue_lengths().any(is_full)).await;
+        self.delay.update(|delay| delay + (self.env.now() - arrived_at));
+
+        let fits = self.budget.fits(bytes.len());
         let chunk = Rc::new(self.budget.charge(bytes.clone()));
-        for stream in open() {
+        for stream in self.open_streams() {
             if fits && stream.queue.borrow().len() < QUEUE_MAX {
                 stream.queue.borrow_mut().push_back(chunk.clone());
                 self.changed.notify_all();
             } else {
                 stream.close(StreamState::Aborted);
             }
+        }
+    }
+
+    fn open_streams(&self) -> impl Iterator<Item = &Rc<PeerStream<E::Buf>>> {
+        self.streams.iter().filter(|stream| stream.state.get() == StreamState::Open)
+    }
+
+    async fn wait_while(&self, timeout: Duration, condition: impl Fn() -> bool) {
+        let deadline = self.env.now() + timeout;
+        while condition() && self.env.now() < deadline {
+            race(self.changed.notified(), self.env.sleep_for(deadline.saturating_sub(self.env.now()))).await;
         }
     }
 

@@ -5,7 +5,7 @@
 
 use std::{
     cell::{Cell, RefCell},
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     rc::Rc,
     time::Duration,
 };
@@ -13,15 +13,16 @@ use std::{
 use stria_base::DataId;
 use stria_env::{
     Env,
-    sync::{Notify, race},
+    sync::{Notify, Permit, race},
 };
+use stria_placement::quorum;
 use stria_store::{BodyWriter, ExtentBody, StoreError};
 
-use super::{BodyRelay, RelayBudget};
+use super::BodyRelay;
 use crate::{
     error::PgError,
     peering::NodeId,
-    rpc::{Attachment, BodyHeader, Origin},
+    rpc::{Attachment, BodyHeader, Origin, UploadBody},
     shard::Shard,
     timeouts::{self, Clock},
 };
@@ -64,11 +65,13 @@ struct InboundRelay {
 /// The bodies that one core holds on behalf of other nodes.
 pub(crate) struct BodyStaging<E: Env> {
     shard: Rc<Shard<E>>,
-    relay_budget: RelayBudget,
     streams: RefCell<BTreeMap<DataId, StreamSlot<E>>>,
     relays: RefCell<BTreeMap<DataId, InboundRelay>>,
     pulls: RefCell<BTreeSet<DataId>>,
     staged: RefCell<BTreeMap<DataId, StagedBody>>,
+    /// The last [`PULLS_MAX`] bodies whose records have arrived. A record can overtake the request
+    /// to pull its body, which would then copy the body again and keep that until it expires.
+    recorded: RefCell<VecDeque<DataId>>,
     /// Notified when a relay or a pull ends, successfully or not.
     transfer_ended: Notify,
     /// A graceful shutdown waits until this time, because a peer that recently read or uploaded a
@@ -79,20 +82,28 @@ pub(crate) struct BodyStaging<E: Env> {
 impl<E: Env> BodyStaging<E> {
     pub(crate) fn new(shard: Rc<Shard<E>>) -> Self {
         Self {
-            relay_budget: RelayBudget::new(shard.options.log_bytes_max),
             shard,
             streams: RefCell::default(),
             relays: RefCell::default(),
             pulls: RefCell::default(),
             staged: RefCell::default(),
+            recorded: RefCell::default(),
             transfer_ended: Notify::default(),
             in_use_until: Cell::default(),
         }
     }
 
-    /// On the primary: starts to relay a body to the replicas. See [`BodyRelay::start`].
+    /// On the primary: starts to relay a body to the healthy replicas that its gateway does not
+    /// feed. See [`BodyRelay::start`].
     pub(crate) fn start_relay(&self, header: BodyHeader) -> Option<BodyRelay<E>> {
-        BodyRelay::start(&self.shard, &self.relay_budget, header)
+        let shard = &self.shard;
+        let mut targets =
+            shard.map().mapping(header.pg).filter(|it| it.primary == shard.node())?.acting.clone();
+        let is_needed = quorum::write(targets.len()) > 1 + usize::from(header.fed_by_gateway.is_some());
+        targets.retain(|node| {
+            *node != shard.node() && Some(*node) != header.fed_by_gateway && shard.is_healthy(*node)
+        });
+        BodyRelay::start(&shard.view, header, targets, is_needed)
     }
 
     /// On the primary: starts to receive a body that a client sends to `gateway`.
@@ -104,11 +115,23 @@ impl<E: Env> BodyStaging<E> {
         Ok(())
     }
 
-    /// On a replica: starts to receive a body that `primary` relays. A replica that is being
-    /// backfilled rejects it, because the backfill copies the body.
-    pub(crate) fn begin_relay(&self, primary: NodeId, header: BodyHeader) -> Result<(), PgError> {
+    /// On the primary: stores a body that consists of one chunk.
+    pub(crate) async fn upload(
+        &self,
+        gateway: Origin,
+        request: UploadBody,
+        chunk: Attachment<E::Buf>,
+    ) -> Result<Box<ExtentBody>, PgError> {
+        self.begin_upload(gateway, request.header)?;
+        self.finish_body(request.header.id, chunk, request.checksum).await
+    }
+
+    /// On a replica: starts to receive a body that the primary or a gateway relays. A replica that
+    /// is being backfilled rejects it, because the backfill copies the body.
+    pub(crate) fn begin_relay(&self, sender: Origin, header: BodyHeader) -> Result<(), PgError> {
         let replica = self.shard.find_replica(header.pg)?.borrow();
-        if replica.mapping().primary != primary {
+        let primary = replica.mapping().primary;
+        if sender != Origin::Node(primary) && header.fed_by_gateway != Some(self.shard.node()) {
             return Err(PgError::EpochMismatch);
         }
         if !replica.peering.is_complete() || replica.is_recovering() {
@@ -133,7 +156,10 @@ impl<E: Env> BodyStaging<E> {
         if let Some(relay) = &stream.relay {
             relay.push(&chunk).await;
         }
-        let written = write_chunk(&self.shard, &mut stream.writer, chunk).await;
+        let written = match reserve_write(&self.shard, &chunk).await {
+            Ok(permit) => write_chunk(&self.shard, &mut stream.writer, chunk, Some(permit)).await,
+            Err(error) => Err(error),
+        };
         let mut streams = self.streams.borrow_mut();
         // During the write, the body may have been aborted (its slot is gone) or restarted (its
         // slot holds a new stream). In both cases this stream is discarded below.
@@ -149,9 +175,17 @@ impl<E: Env> BodyStaging<E> {
         Err(written.err().map_or(PgError::UnknownBody, PgError::Store))
     }
 
-    /// Makes a fully received body durable, and holds it until a record references it. A body that
-    /// does not match the sender's `checksum` is discarded.
-    pub(crate) async fn finish_body(&self, id: DataId, checksum: u32) -> Result<Box<ExtentBody>, PgError> {
+    /// Appends the `last` chunk unless it is empty, makes the body durable, and holds it until a
+    /// record references it. A body that does not match the sender's `checksum` is discarded.
+    pub(crate) async fn finish_body(
+        &self,
+        id: DataId,
+        last: Attachment<E::Buf>,
+        checksum: u32,
+    ) -> Result<Box<ExtentBody>, PgError> {
+        if !last.is_empty() {
+            self.write_chunk(id, last).await.inspect_err(|_| self.end_relay(id))?;
+        }
         let stream = self.streams.borrow_mut().remove(&id).and_then(|slot| slot.stream);
         if !self.relays.borrow().contains_key(&id) {
             self.record_body_access_by_peer();
@@ -209,6 +243,8 @@ impl<E: Env> BodyStaging<E> {
 
     /// Like [`Self::claim`], but first waits for any transfer of the body to this node to end.
     pub(super) async fn wait_for_staged_body(&self, body: &ExtentBody) -> Option<ExtentBody> {
+        self.recorded.borrow_mut().truncate(PULLS_MAX - 1);
+        self.recorded.borrow_mut().push_front(body.id);
         loop {
             let transfer_ended = self.transfer_ended.notified();
             let (claimed, relay_time) = (self.claim(body), self.relay_time_left(body.id));
@@ -228,7 +264,7 @@ impl<E: Env> BodyStaging<E> {
             let Some(relay_time) = self.relay_time_left(body.id) else { break };
             race(transfer_ended, self.shard.env.sleep_for(relay_time)).await;
         }
-        if self.is_staged(body) {
+        if self.is_staged(body) || self.recorded.borrow().contains(&body.id) {
             return Ok(false);
         }
         let mut pulls = self.pulls.borrow_mut();
@@ -324,32 +360,24 @@ impl<E: Env> BodyStaging<E> {
     }
 }
 
-/// Appends a chunk to a body, allocating extents as needed.
+/// Waits until the drive may write a chunk that has been sent to it, but no longer than its sender.
+pub(crate) async fn reserve_write<E: Env>(shard: &Shard<E>, chunk: &[u8]) -> Result<Permit, StoreError> {
+    let permit = shard.write_budget.take_within(&shard.env, chunk.len() as u64, timeouts::DATA_RPC).await;
+    permit.ok_or(StoreError::NoBuffer)
+}
+
+/// Appends a chunk to a body, allocating extents as needed. `permit` lasts as long as the write.
 pub(crate) async fn write_chunk<E: Env>(
     shard: &Shard<E>,
     writer: &mut BodyWriter<E>,
     chunk: Attachment<E::Buf>,
+    permit: Option<Permit>,
 ) -> Result<(), StoreError> {
     while writer.remaining_bytes() < chunk.len() as u64 {
         writer.add_extents(shard.store().allocate(writer.next_allocation_bytes()).await?.extents);
     }
-    writer.push(into_buffer(&shard.env, chunk).await).await
-}
-
-/// Returns a chunk in an I/O buffer. It is copied only if it is not in one yet.
-pub(crate) async fn into_buffer<E: Env>(env: &E, chunk: Attachment<E::Buf>) -> E::Buf {
-    let chunk = match chunk {
-        Attachment::Buffer(buffer, _charge) => return buffer,
-        Attachment::Heap(chunk) => chunk,
-    };
-    loop {
-        let buffer_freed = env.buf_returned();
-        if let Some(mut buffer) = env.buf(chunk.len()) {
-            buffer.copy_from_slice(&chunk);
-            return buffer;
-        }
-        buffer_freed.await;
-    }
+    let (buffer, crcs) = chunk.into_buffer(&shard.env).await;
+    writer.push_chunk(buffer, crcs, permit).await
 }
 
 /// Makes a body durable and releases the extents that it does not use.

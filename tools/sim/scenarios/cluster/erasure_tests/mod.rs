@@ -178,7 +178,7 @@ fn scattered_corruption_in_all_fragments_is_decoded_and_repaired() {
             .keys()
             .filter(|fragment| !before.contains_key(fragment))
             .count();
-        assert!(replaced >= 2, "the read found both data fragments corrupt, but {replaced} were replaced");
+        assert!(replaced > 2, "the read found more than `m` fragments corrupt, but {replaced} were replaced");
     });
 }
 

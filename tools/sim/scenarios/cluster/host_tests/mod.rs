@@ -2,6 +2,7 @@
 
 mod gateways;
 mod stops;
+mod transfers;
 mod transport;
 
 use std::rc::Rc;

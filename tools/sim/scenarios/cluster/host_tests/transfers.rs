@@ -1,0 +1,119 @@
+//! What the transfer of large bodies costs: attachments between hosts, and buffers at a hung drive.
+
+use stria_engine::EngineError;
+use stria_env::sync::join_all;
+use stria_sim::{
+    cluster::clients::{KEYS, get, pg_of, put},
+    world::SimBuf,
+};
+use stria_store::StoreError;
+
+use super::*;
+
+const CHUNK_BYTES: u64 = 256 << 10;
+
+/// Returns the number of attachments that `work` sends between hosts.
+async fn attachments_of(nodes: &SimCluster, work: impl Future) -> u64 {
+    let before = nodes.network.attachment_count();
+    work.await;
+    sleep(nodes, SECOND_NS).await;
+    nodes.network.attachment_count() - before
+}
+
+/// The simulator runs requests that arrive together in any order. With a slow primary, a relay has
+/// begun before the request to pull its body arrives, as it has on a real core.
+fn slow_down_primary(nodes: &SimCluster) {
+    nodes.reports_flush_latency.set(false);
+    nodes.slow_down(nodes.primary(PG), 100);
+}
+
+#[test]
+fn a_replicated_body_crosses_the_network_once_for_each_other_host() {
+    on_hosts(1, replicated(3, 1), async |nodes| {
+        slow_down_primary(&nodes);
+        for (node, chunks) in [(1, 1), (2, 1), (3, 1), (1, 12), (2, 12), (3, 12)] {
+            let write = async {
+                put(&gateway(&nodes, node), KEY, 1, chunks * CHUNK_BYTES).await.expect("all are up")
+            };
+            assert_eq!(attachments_of(&nodes, write).await, 2 * chunks, "through node {node}");
+        }
+    });
+}
+
+/// The request to pull a body and its record both wait for the end of the relay to a slow replica.
+#[test]
+fn a_replica_does_not_pull_a_body_that_its_record_has_claimed() {
+    on_hosts(1, replicated(3, 1), async |nodes| {
+        slow_down_primary(&nodes);
+        let primary = nodes.primary(PG);
+        let slow = nodes.acting(PG).into_iter().find(|node| *node != primary).expect("three replicas");
+        for _ in 0..10 {
+            let write = async {
+                nodes.set_hung(slow, true);
+                put(&gateway(&nodes, primary), KEY, 1, CHUNK_BYTES).await.expect("two replicas work");
+                sleep(&nodes, SECOND_NS / 20).await;
+                nodes.set_hung(slow, false);
+            };
+            assert_eq!(attachments_of(&nodes, write).await, 2);
+        }
+    });
+}
+
+#[test]
+fn a_coded_read_asks_each_holder_once_even_if_a_drive_is_down() {
+    on_hosts(1, coded(3, 2), async |nodes| {
+        put(&gateway(&nodes, 1), KEY, 1, 1_100_001).await.expect("all nodes are up");
+        for stopped in [None, Some(3), Some(4)] {
+            if let Some(node) = stopped {
+                nodes.stop(node).await;
+                sleep(&nodes, 2 * SECOND_NS).await;
+            }
+            let read =
+                async { assert_eq!(get(&gateway(&nodes, 1), KEY).await.expect("two hosts are up"), 1) };
+            // The cells of the last stripe differ in length, so decoding it may take another round.
+            let attachments = attachments_of(&nodes, read).await;
+            assert!((1..=6).contains(&attachments), "{attachments} attachments");
+        }
+    });
+}
+
+#[test]
+fn a_hung_drive_keeps_few_of_the_buffers_that_are_sent_to_it() {
+    const REQUESTS: u64 = 80;
+    for is_reading in [false, true] {
+        // With this seed the index stays in memory, so lookups do not need the drive.
+        on_hosts(2, replicated(1, 3), async move |nodes| {
+            nodes.reports_flush_latency.set(false);
+            let gateway = gateway(&nodes, 1);
+            let key = (0..KEYS).find(|key| nodes.primary(pg_of(*key)) == 1).expect("each node has primaries");
+            // The volume grows now, so that later writes get as far as the drive.
+            put(&gateway, key, 1, REQUESTS * CHUNK_BYTES).await.expect("all nodes are up");
+            put(&gateway, key, 1, CHUNK_BYTES).await.expect("all nodes are up");
+            sleep(&nodes, SECOND_NS).await;
+            let before = SimBuf::in_use();
+            nodes.set_hung(1, true);
+            let request = async |_| match is_reading {
+                true => assert_eq!(get(&gateway, key).await.expect("another replica serves"), 1),
+                false => assert!(put(&gateway, key, 2, CHUNK_BYTES).await.is_err()),
+            };
+            join_all((0..REQUESTS).map(request)).await;
+            sleep(&nodes, 40 * SECOND_NS).await;
+            // The budget of 4 MiB has room for 16 chunks.
+            let kept = SimBuf::in_use() - before;
+            assert!((16..32).contains(&kept), "{kept} buffers");
+        });
+    }
+}
+
+/// Only the gateway can evict the stalled clients that hold the buffers.
+#[test]
+fn a_reader_learns_that_its_core_has_no_buffer() {
+    for layout in [replicated(1, 4), coded(1, 6)] {
+        on_hosts(1, layout, async |nodes| {
+            let gateway = gateway(&nodes, 1);
+            put(&gateway, KEY, 1, LARGE_BYTES).await.expect("all nodes are up");
+            gateway.env().refuse_buffers(1);
+            assert!(matches!(get(&gateway, KEY).await, Err(EngineError::Store(StoreError::NoBuffer))));
+        });
+    }
+}
