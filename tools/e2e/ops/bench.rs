@@ -51,6 +51,7 @@ fn every_benchmark_runs_and_deletes_only_its_own_objects() {
     for (arguments, last_operation) in [
         ("put --size 1K --payload signed --threads 2 --duration 0.5", "put"),
         ("get --size 5M --objects 2 --duration 0.5", "get"),
+        ("get --size 5M --range 100K --objects 2 --duration 0.5", "get"),
         ("get --missing --objects 2 --duration 0.5", "get"),
         ("head --objects 20 --rate 100 --duration 0.5", "head"),
         ("list --objects 30 --page-size 7 --duration 0.5", "list"),
@@ -68,6 +69,16 @@ fn every_benchmark_runs_and_deletes_only_its_own_objects() {
     let (_, errors) = check(benchmark("put --bucket bench-all --prefix 0").output(), 2);
     assert!(errors.contains("already has objects with the prefix"), "{errors}");
     get("/bench-all/000000000001").expect(200).expect_body(b"mine");
+}
+
+#[test]
+fn a_single_pass_visits_each_object_once() {
+    let place = "--bucket bench-once --prefix p/ --size 1K --objects 7 --once --duration 1h";
+    for operation in ["put --keep", "get --reuse"] {
+        let (result, _) = check(benchmark(&format!("{operation} {place}")).output(), 0);
+        assert_eq!(result["total"]["count"], 7, "{operation}");
+        assert_eq!(keys("bench-once").len(), 7);
+    }
 }
 
 #[test]

@@ -155,15 +155,34 @@ impl Client {
 
     /// Reads an object and compares every byte.
     pub async fn get(&mut self, object: u64) -> Result<(), RequestError> {
-        let (key, mut expected) = self.address_object(object, "");
+        let (key, expected) = self.address_object(object, "");
+        self.read(&key, None, expected).await
+    }
+
+    /// Reads a range of an object and compares every byte. The range must not be empty.
+    pub async fn get_range(&mut self, object: u64, offset: u64, bytes: u64) -> Result<(), RequestError> {
+        let (key, mut content) = self.address_object(object, "");
+        let _skipped = content.split_to(offset);
+        let range = format!("bytes={offset}-{}", offset + bytes - 1);
+        self.read(&key, Some(&range), content.split_to(bytes)).await
+    }
+
+    async fn read(
+        &mut self,
+        key: &str,
+        range: Option<&str>,
+        mut expected: Content,
+    ) -> Result<(), RequestError> {
+        let expected_bytes = expected.remaining();
         let (mut is_equal, mut received) = (true, 0);
         let mut verify = |data: &[u8]| {
             is_equal &= expected.verify(data);
             received += data.len() as u64;
         };
-        let request = Request { method: "GET", target: &self.target, ..Request::default() };
+        let header = range.map(|range| ("range", range));
+        let request = Request { method: "GET", target: &self.target, header, ..Request::default() };
         success(self.connection.send(&request, Some(&mut verify)).await?)?;
-        self.check_size(&key, Some(received))?;
+        Self::check_size(key, Some(received), expected_bytes)?;
         if is_equal { Ok(()) } else { Err(RequestError::Wrong(format!("wrong bytes in {key}"))) }
     }
 
@@ -178,11 +197,10 @@ impl Client {
         let (key, _) = self.address_object(object, "");
         let response = success(self.send("HEAD", &[]).await?)?;
         let size = response.header("content-length").and_then(|size| size.parse().ok());
-        self.check_size(&key, size)
+        Self::check_size(&key, size, self.benchmark.workload.object_bytes)
     }
 
-    fn check_size(&self, key: &str, size: Option<u64>) -> Result<(), RequestError> {
-        let expected = self.benchmark.workload.object_bytes;
+    fn check_size(key: &str, size: Option<u64>, expected: u64) -> Result<(), RequestError> {
         match size {
             Some(size) if size == expected => Ok(()),
             Some(size) => Err(RequestError::Wrong(format!("{key} has {size} bytes instead of {expected}"))),

@@ -46,7 +46,7 @@ impl RequestKind {
     fn of(operation: Operation) -> &'static [Self] {
         match operation {
             Operation::Put => &[Self::Put],
-            Operation::Get | Operation::GetMissing => &[Self::Get],
+            Operation::Get | Operation::GetRange { .. } | Operation::GetMissing => &[Self::Get],
             Operation::Head => &[Self::Head],
             Operation::Delete => &[Self::Delete],
             Operation::List { .. } => &[Self::List],
@@ -93,8 +93,8 @@ struct ThreadState {
     recorder: RefCell<Recorder>,
     /// The schedule of an open loop. Idle connections queue for it, so they take turns.
     pacer: Option<Mutex<Pacer>>,
-    /// The next object of the delete benchmark, shared by all threads.
-    next_to_delete: Arc<AtomicU64>,
+    /// The next object of a workload that visits each once, shared by all threads.
+    next_in_pass: Arc<AtomicU64>,
 }
 
 /// Generates the load of one connection.
@@ -150,10 +150,25 @@ impl Worker {
                 Box::pin(self.upload(started, part_bytes)).await;
                 return true;
             }
-            (Operation::Delete, _) => match self.thread.next_to_delete.fetch_add(1, Ordering::Relaxed) {
-                object if object < objects => self.client.delete(object).await.map(|()| 0),
-                _ => return false,
-            },
+            (Operation::Delete, _) => {
+                let Some(object) = self.next_in_pass() else { return false };
+                self.client.delete(object).await.map(|()| 0)
+            }
+            (Operation::Get, _) if workload.is_single_pass => {
+                let Some(object) = self.next_in_pass() else { return false };
+                self.client.get(object).await.map(|()| size)
+            }
+            (Operation::Put, _) if workload.is_single_pass => {
+                let Some(object) = self.next_in_pass() else { return false };
+                // Reading kept objects back would bring them into the cache before a later pass.
+                let to_read_back = (!workload.keeps_objects).then_some(object);
+                self.client.put(object).await.inspect(|()| self.last_written = to_read_back).map(|()| size)
+            }
+            (Operation::GetRange { range_bytes }, _) => {
+                let object = self.random.below(objects);
+                let offset = self.random.below(size / range_bytes) * range_bytes;
+                self.client.get_range(object, offset, range_bytes).await.map(|()| range_bytes)
+            }
             (Operation::List { page_keys }, _) => {
                 let first = self.random.below(objects - page_keys + 1);
                 self.client.list_objects(first, page_keys).await.map(|()| 0)
@@ -176,6 +191,12 @@ impl Worker {
         };
         self.record(kind, started, outcome).await;
         true
+    }
+
+    /// Claims the next object that no connection has visited, if one is left.
+    fn next_in_pass(&self) -> Option<u64> {
+        let object = self.thread.next_in_pass.fetch_add(1, Ordering::Relaxed);
+        (object < self.thread.benchmark.workload.objects?).then_some(object)
     }
 
     /// Returns the `nth` new object of this connection. New objects follow the prepared ones.
@@ -248,18 +269,14 @@ async fn run_thread(
     benchmark: Arc<Benchmark>,
     index: usize,
     recorder: Recorder,
-    next_to_delete: Arc<AtomicU64>,
+    next_in_pass: Arc<AtomicU64>,
 ) -> Result<Vec<RequestError>, BenchError> {
     let workload = &benchmark.workload;
     let pacer =
         workload.rate.map(|rate| Pacer::new(recorder.window().clone(), rate, index, workload.threads));
     let pacer = pacer.transpose().map_err(BenchError::Thread)?.map(Mutex::new);
-    let state = Rc::new(ThreadState {
-        benchmark: benchmark.clone(),
-        recorder: recorder.into(),
-        pacer,
-        next_to_delete,
-    });
+    let state =
+        Rc::new(ThreadState { benchmark: benchmark.clone(), recorder: recorder.into(), pacer, next_in_pass });
     let work = |connection| Worker::new(state.clone(), connection).run();
     let written = threads::for_each_connection(&benchmark, index, work).await;
 
@@ -288,13 +305,13 @@ async fn run_thread(
 pub(super) fn measure(benchmark: &Arc<Benchmark>) -> Result<Measurement, BenchError> {
     let Benchmark { target, workload, plan } = &**benchmark;
     let names: Vec<&str> = RequestKind::of(workload.operation).iter().map(|kind| kind.name()).collect();
-    let next_to_delete = Arc::new(AtomicU64::new(0));
+    let next_in_pass = Arc::new(AtomicU64::new(0));
     let (run, recorders) = Run::start(plan, &names, workload.threads);
     let mut started = Vec::new();
     for (index, recorder) in recorders.into_iter().enumerate() {
-        let (window, benchmark, next_to_delete) =
-            (recorder.window().clone(), benchmark.clone(), next_to_delete.clone());
-        let thread = threads::spawn(move || run_thread(benchmark, index, recorder, next_to_delete));
+        let (window, benchmark, next_in_pass) =
+            (recorder.window().clone(), benchmark.clone(), next_in_pass.clone());
+        let thread = threads::spawn(move || run_thread(benchmark, index, recorder, next_in_pass));
         started.push(thread.inspect_err(|_| window.close()));
     }
     let endpoints: Vec<String> = target.endpoints.iter().map(ToString::to_string).collect();

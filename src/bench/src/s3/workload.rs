@@ -56,6 +56,11 @@ pub enum Operation {
     Put,
     /// Reads random objects.
     Get,
+    /// Reads a range at a random offset of a random object.
+    GetRange {
+        /// The length of the range. Its offset is a multiple of it.
+        range_bytes: u64,
+    },
     /// Reads random keys that lie between the objects and do not exist.
     GetMissing,
     /// Reads the metadata of random objects.
@@ -105,6 +110,8 @@ pub struct S3Workload {
     pub reuses_objects: bool,
     /// Whether the objects stay after the run.
     pub keeps_objects: bool,
+    /// Whether GETs and PUTs visit each object once, in order. The run ends after the last one.
+    pub is_single_pass: bool,
 }
 
 impl S3Workload {
@@ -121,6 +128,7 @@ impl S3Workload {
             payload: Payload::Unsigned,
             reuses_objects: false,
             keeps_objects: false,
+            is_single_pass: false,
         }
     }
 
@@ -131,6 +139,10 @@ impl S3Workload {
         let (name, subject, parameter) = match self.operation {
             Operation::Put => ("put", format!("PUT {size}"), None),
             Operation::Get => ("get", format!("GET {size}"), None),
+            Operation::GetRange { range_bytes } => {
+                let subject = format!("GET {} of {size}", print_size(range_bytes));
+                ("get", subject, Some(("range", range_bytes.to_string())))
+            }
             Operation::GetMissing => {
                 ("get", "GET of a missing key".to_owned(), Some(("missing", true.to_string())))
             }
@@ -152,6 +164,7 @@ impl S3Workload {
         title.extend((self.payload == Payload::Signed).then_some(", signed payload"));
         let optional = [
             ("objects", self.objects.map(|it| it.to_string())),
+            ("once", self.is_single_pass.then(|| true.to_string())),
             ("rate", self.rate.map(|it| it.to_string())),
         ];
         let present = optional.into_iter().filter_map(|(name, value)| Some((name, value?))).chain(parameter);
@@ -207,6 +220,10 @@ impl S3Workload {
                 Err("S3 allows at most 5 GiB in one PUT\nhint: lower --size, or use `stria bench multipart`"
                     .to_owned())
             }
+            Operation::GetRange { range_bytes } => require(
+                (1..=self.object_bytes).contains(&range_bytes),
+                "invalid --range\nhint: use at least one byte, and no more than --size",
+            ),
             Operation::List { page_keys } => require(
                 (1..=LIST_KEYS_MAX as u64).contains(&page_keys) && Some(page_keys) <= self.objects,
                 "invalid --page-size\nhint: use 1 to 1000 keys, and no more than --objects",

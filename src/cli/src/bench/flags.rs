@@ -19,8 +19,13 @@ pub(super) fn path(name: &'static str, value: &'static str, help: &'static str) 
 
 /// Returns a flag whose value is a `u64` of bytes.
 pub(super) fn size(name: &'static str, default: &'static str, help: &'static str) -> Arg {
+    optional_size(name, help).default_value(default)
+}
+
+/// Like [`size`], without a default.
+pub(super) fn optional_size(name: &'static str, help: &'static str) -> Arg {
     let parse = |text: &str| stria_config::parse_size(text).ok_or("use a size such as 4096, 64K or 1M");
-    option(name, "SIZE", help).default_value(default).value_parser(parse)
+    option(name, "SIZE", help).value_parser(parse)
 }
 
 /// Returns a flag whose value is a `Duration` of at least `minimum`.

@@ -11,7 +11,7 @@ use stria_bench::{
 };
 
 use super::{
-    flags::{duration, option, size, value},
+    flags::{duration, option, optional_size, size, value},
     session::{self, Session},
 };
 use crate::{
@@ -35,7 +35,13 @@ pub(super) fn commands() -> [Command; 7] {
         switch("reuse", "Use the objects that a run with --keep left under --prefix, and keep them")
             .requires("prefix")
     };
-    let missing = switch("missing", "Read keys that do not exist");
+    let missing = switch("missing", "Read keys that do not exist").conflicts_with("once");
+    let range = optional_size("range", "Read ranges of this size, at random multiples of it")
+        .conflicts_with_all(["missing", "once"]);
+    let once = || {
+        switch("once", "Visit each of --objects once, without a warm-up, and end after the last")
+            .requires("objects")
+    };
     let page_size =
         option("page-size", "N", "List this many keys per request").value_parser(value_parser!(u64));
     let mix = option("mix", "WEIGHTS", "Choose requests with these weights").value_parser(value_parser!(Mix));
@@ -44,8 +50,13 @@ pub(super) fn commands() -> [Command; 7] {
         objects("Prepare this many objects; the run ends when all are deleted").default_value("20000");
     let part_size = size("part-size", "8M", "Upload parts of this size");
     [
-        command("put", "Write objects", "64K", [overwritten(), reuse()]),
-        command("get", "Read random objects and verify their bytes", "64K", [prepared(), reuse(), missing]),
+        command("put", "Write objects", "64K", [overwritten(), reuse(), once()]),
+        command(
+            "get",
+            "Read random objects and verify their bytes",
+            "64K",
+            [prepared(), reuse(), once(), range, missing],
+        ),
         command("head", "Read the metadata of random objects", "1K", [prepared(), reuse()]),
         command("delete", "Delete objects", "1K", [deleted])
             .mut_arg("warmup", |flag| flag.default_value("0s")),
@@ -125,7 +136,10 @@ fn workload(name: &str, flags: &ArgMatches) -> S3Workload {
     let operation = match name {
         "put" => Operation::Put,
         "get" if flags.get_flag("missing") => Operation::GetMissing,
-        "get" => Operation::Get,
+        "get" => match flags.get_one("range") {
+            Some(&range_bytes) => Operation::GetRange { range_bytes },
+            None => Operation::Get,
+        },
         "head" => Operation::Head,
         "delete" => Operation::Delete,
         "list" => Operation::List { page_keys: value(flags, "page-size") },
@@ -153,6 +167,7 @@ fn workload(name: &str, flags: &ArgMatches) -> S3Workload {
         },
         reuses_objects: matches!(flags.try_get_one("reuse"), Ok(Some(true))),
         keeps_objects: flags.get_flag("keep"),
+        is_single_pass: matches!(flags.try_get_one("once"), Ok(Some(true))),
     }
 }
 
@@ -187,7 +202,10 @@ fn target(flags: &ArgMatches) -> Result<Target, String> {
 /// Runs the benchmark `name`, and returns the exit status.
 pub(super) fn run(name: &str, flags: &ArgMatches) -> Result<u8, String> {
     let (workload, target) = (workload(name, flags), target(flags)?);
-    let session = Session::new(flags, &workload.describe())?;
+    let mut session = Session::new(flags, &workload.describe())?;
+    if workload.is_single_pass {
+        session.plan.warmup = Duration::ZERO;
+    }
     // If this fails, connections above the limit fail and are reported as errors.
     let _ = stria_runtime::raise_descriptor_limit();
     let outcome = s3::run(&target, &workload, &session.plan);
