@@ -31,6 +31,13 @@ impl Workload {
         Self { title, parameters: BTreeMap::new() }.with("benchmark", benchmark)
     }
 
+    /// Adds the state of the server, such as `cached` or `degraded`, to the title and parameters.
+    #[must_use]
+    pub fn with_condition(mut self, condition: &str) -> Self {
+        self.title = format!("{}, {condition}", self.title);
+        self.with("condition", condition)
+    }
+
     /// Adds a parameter.
     #[must_use]
     pub fn with(mut self, name: &str, value: impl ToString) -> Self {
@@ -92,6 +99,7 @@ impl Latency {
 
 /// Throughput and latency of one kind of operation, or of all together.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Statistics {
     /// The name of the operation, or `total`.
     pub name: String,
@@ -132,11 +140,15 @@ impl Statistics {
 
 /// The result of one run.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Measurement {
     /// The version of this format.
     pub format: u32,
     /// The name of the measured system in reports. Runs with the same label are repetitions.
     pub label: String,
+    /// The drives and hosts of the system. Reports compare only systems with the same layout.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub layout: String,
     /// The endpoints or the device.
     pub target: String,
     /// The work that was performed.
@@ -158,6 +170,12 @@ pub struct Measurement {
     /// CPU time of each of [`Plan::server_pids`](crate::Plan::server_pids) during the measured
     /// time; empty if one of them ended.
     pub server_cpu_seconds: Vec<f64>,
+    /// The bytes that those processes read from block devices during the measured time.
+    pub server_read_bytes: Option<u64>,
+    /// Set if the run is the rebuild of a drive, whose operations are the repaired objects: the time
+    /// from the replacement of the drive to the first repair, at which the measured time starts.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rebuild_delay_seconds: Option<f64>,
     /// All operations together.
     pub total: Statistics,
     /// Each kind of operation.
@@ -183,6 +201,13 @@ impl Measurement {
     pub fn server_cpu_us(&self) -> Option<f64> {
         let is_known = !self.server_cpu_seconds.is_empty() && self.total.count > 0;
         is_known.then(|| self.server_cpu_seconds.iter().sum::<f64>() * 1e6 / self.total.count as f64)
+    }
+
+    /// The bytes that the servers read from drives per payload byte, if that was measured.
+    #[must_use]
+    pub fn drive_read_ratio(&self) -> Option<f64> {
+        let read_bytes = self.server_read_bytes.filter(|_| self.total.bytes > 0)?;
+        Some(read_bytes as f64 / self.total.bytes as f64)
     }
 
     /// Writes the latencies of each interval in the log format of HdrHistogram.

@@ -13,12 +13,12 @@ use std::{
 use indicatif::ProgressBar;
 
 use crate::{
-    Environment, Interrupt, IntervalLog, Measurement, Recorder, Statistics, Workload, cpu_time,
+    Environment, Interrupt, IntervalLog, Measurement, Recorder, Statistics, Workload,
     measurement::FORMAT,
     progress,
     recorder::{Batch, Tally, Window, count_error},
     report::format,
-    system::describe_machine,
+    system::{ProcessUsage, describe_machine},
 };
 
 /// The longest pause between two checks for an interrupt.
@@ -55,22 +55,26 @@ pub struct Run {
     timelines: Vec<Vec<u64>>,
     errors: BTreeMap<String, u64>,
     log: IntervalLog,
-    cpu_at_origin: CpuSample,
+    usage_at_origin: UsageSample,
 }
 
-/// CPU time of this process and then of each server; `None` for a process that has ended.
-#[derive(Clone, Debug)]
-struct CpuSample(Vec<Option<Duration>>);
+/// The resource usage of this process and of the servers.
+#[derive(Clone, Debug, Default)]
+struct UsageSample {
+    client: ProcessUsage,
+    servers: ProcessUsage,
+}
 
-impl CpuSample {
+impl UsageSample {
     fn take(server_pids: &[u32]) -> Self {
-        Self([std::process::id()].iter().chain(server_pids).map(|pid| cpu_time(*pid).ok()).collect())
+        Self {
+            client: ProcessUsage::sample(&[std::process::id()]),
+            servers: ProcessUsage::sample(server_pids),
+        }
     }
 
-    /// Returns the CPU seconds since `earlier`; `None` if a process has ended.
-    fn since(&self, earlier: &Self) -> Option<Vec<f64>> {
-        let pairs = self.0.iter().zip(&earlier.0);
-        pairs.map(|(now, then)| Some((*now)?.checked_sub((*then)?)?.as_secs_f64())).collect()
+    fn since(&self, earlier: &Self) -> Self {
+        Self { client: self.client.since(&earlier.client), servers: self.servers.since(&earlier.servers) }
     }
 }
 
@@ -81,7 +85,7 @@ impl Run {
     pub fn start(plan: &Plan, operations: &[&'static str], threads: usize) -> (Self, Vec<Recorder>) {
         let tenths = (plan.duration.as_secs() / 3).clamp(1, 10);
         let interval = Duration::from_millis(100 * tenths).max(plan.duration / INTERVALS_MAX);
-        let cpu_at_origin = CpuSample::take(&plan.server_pids);
+        let usage_at_origin = UsageSample::take(&plan.server_pids);
         let window = Arc::new(Window::new(plan.warmup, plan.duration, interval));
         let (sender, batches) = mpsc::channel();
         let recorder = |_| Recorder::new(window.clone(), operations.len(), sender.clone());
@@ -97,7 +101,7 @@ impl Run {
             timelines: vec![Vec::new(); operations.len()],
             errors: BTreeMap::new(),
             log: IntervalLog::default(),
-            cpu_at_origin,
+            usage_at_origin,
         };
         (run, recorders)
     }
@@ -108,8 +112,8 @@ impl Run {
     pub fn wait(mut self, workload: Workload, target: String) -> Measurement {
         let steps = (self.plan.warmup + self.plan.duration).as_millis() as u64;
         let bar = progress::bar(self.plan.shows_progress, "Warming up", steps);
-        let mut cpu_at_start = self.plan.warmup.is_zero().then(|| self.cpu_at_origin.clone());
-        let mut cpu_at_end = None;
+        let mut usage_at_start = self.plan.warmup.is_zero().then(|| self.usage_at_origin.clone());
+        let mut usage_at_end = None;
         let mut has_recorders = true;
         while has_recorders {
             let now = Instant::now();
@@ -122,16 +126,17 @@ impl Run {
             if !has_recorders || self.plan.interrupt.is_set() {
                 self.window.close();
             }
-            for (sample, at) in [(&mut cpu_at_start, self.window.start), (&mut cpu_at_end, self.window.end())]
+            for (sample, at) in
+                [(&mut usage_at_start, self.window.start), (&mut usage_at_end, self.window.end())]
             {
                 if sample.is_none() && Instant::now() >= at {
-                    *sample = Some(CpuSample::take(&self.plan.server_pids));
+                    *sample = Some(UsageSample::take(&self.plan.server_pids));
                 }
             }
             self.draw(&bar);
         }
-        let cpu = cpu_at_start.zip(cpu_at_end).and_then(|(start, end)| end.since(&start));
-        self.into_measurement(workload, target, cpu.unwrap_or_default())
+        let usage = usage_at_start.zip(usage_at_end).map(|(start, end)| end.since(&start));
+        self.into_measurement(workload, target, &usage.unwrap_or_default())
     }
 
     fn add(&mut self, batch: Batch) {
@@ -167,8 +172,7 @@ impl Run {
         ));
     }
 
-    /// `cpu_seconds` is ordered as in [`CpuSample`], or empty.
-    fn into_measurement(self, workload: Workload, target: String, cpu_seconds: Vec<f64>) -> Measurement {
+    fn into_measurement(self, workload: Workload, target: String, usage: &UsageSample) -> Measurement {
         let (elapsed, interval) = (self.window.end() - self.window.start, self.window.interval);
         let whole_intervals = (elapsed.as_nanos() / interval.as_nanos()) as usize;
         let (mut total, mut total_timeline) = (Tally::default(), vec![0; whole_intervals]);
@@ -193,13 +197,14 @@ impl Run {
             interval_seconds: interval.as_secs_f64(),
             interrupted: self.plan.interrupt.is_set(),
             threads: self.threads,
-            client_cpu_seconds: cpu_seconds.first().copied(),
-            server_cpu_seconds: cpu_seconds.into_iter().skip(1).collect(),
+            client_cpu_seconds: usage.client.cpu_seconds().first().copied(),
+            server_cpu_seconds: usage.servers.cpu_seconds(),
+            server_read_bytes: usage.servers.read_bytes,
             total: Statistics::new("total", &total, elapsed, total_timeline),
             operations,
             errors: self.errors,
-            warnings: Vec::new(),
             log: self.log,
+            ..Measurement::default()
         };
         if total.unsent * 100 > total.count {
             measurement.warnings.push(format!(

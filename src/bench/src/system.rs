@@ -1,4 +1,4 @@
-//! CPU time of processes and a description of the machine, from /proc.
+//! CPU time and drive reads of processes, and a description of the machine, from /proc.
 
 use std::{fs, io, time::Duration};
 
@@ -17,6 +17,43 @@ pub fn cpu_time(pid: u32) -> io::Result<Duration> {
     let ticks: u64 =
         fields.map(|field| field.parse::<u64>().map_err(io::Error::other)).sum::<io::Result<_>>()?;
     Ok(TICK.mul_f64(ticks as f64))
+}
+
+/// The resources that some processes have used.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct ProcessUsage {
+    /// The CPU time of each process; empty if one of them has ended.
+    pub cpu: Vec<Duration>,
+    /// The bytes that all have read from block devices, which excludes hits in the page cache.
+    /// `None` if the kernel does not tell, as for the processes of another user.
+    pub read_bytes: Option<u64>,
+}
+
+impl ProcessUsage {
+    /// Returns the usage of `pids` since they started.
+    pub fn sample(pids: &[u32]) -> Self {
+        let read_bytes = |pid: &u32| {
+            let counters = fs::read_to_string(format!("/proc/{pid}/io")).ok()?;
+            counters.lines().find_map(|line| line.strip_prefix("read_bytes: ")?.parse::<u64>().ok())
+        };
+        Self {
+            cpu: pids.iter().map(|pid| cpu_time(*pid)).collect::<io::Result<_>>().unwrap_or_default(),
+            read_bytes: if pids.is_empty() { None } else { pids.iter().map(read_bytes).sum() },
+        }
+    }
+
+    /// Returns the usage since an earlier sample of the same processes.
+    pub fn since(&self, earlier: &Self) -> Self {
+        let cpu = self.cpu.iter().zip(&earlier.cpu).map(|(now, then)| now.checked_sub(*then));
+        Self {
+            cpu: cpu.collect::<Option<_>>().unwrap_or_default(),
+            read_bytes: self.read_bytes.zip(earlier.read_bytes).and_then(|(now, then)| now.checked_sub(then)),
+        }
+    }
+
+    pub fn cpu_seconds(&self) -> Vec<f64> {
+        self.cpu.iter().map(Duration::as_secs_f64).collect()
+    }
 }
 
 /// Describes this machine, such as `2 × AMD EPYC, Linux 6.18.4`.

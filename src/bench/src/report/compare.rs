@@ -53,6 +53,10 @@ impl Metric {
         if self == Self::Throughput { format::number(value) } else { format::time(value) }
     }
 
+    pub fn is_worse(self, value: f64, other: f64) -> bool {
+        if self == Self::Throughput { value < other } else { value > other }
+    }
+
     fn is_regression(self, change_percent: f64, tolerance: Tolerance) -> bool {
         match self {
             Self::Throughput => -change_percent > tolerance.percent,

@@ -34,6 +34,11 @@ pub fn mebibytes(bytes: f64) -> String {
     number(bytes / MIB as f64)
 }
 
+/// Formats a ratio as a whole percentage: `150%`.
+pub(super) fn percent(ratio: f64) -> String {
+    format!("{:.0}%", 100.0 * ratio)
+}
+
 /// Formats a time given in microseconds: `19.3 µs`, `1.25 ms`, `2.00 s`.
 #[must_use]
 pub fn time(microseconds: f64) -> String {

@@ -1,4 +1,5 @@
-//! Summarizes many runs by workload and system. Every number is the median of the repetitions.
+//! Summarizes the runs of one layout by workload and system. Every number is the median of the
+//! repetitions.
 
 use super::{
     Baseline, Comparison, ReportError, Tolerance,
@@ -13,22 +14,23 @@ use crate::{Measurement, Workload, median};
 #[derive(Clone, Debug)]
 pub struct Plot {
     /// A file name for the chart.
-    pub file_name: &'static str,
-    /// The metric that it shows.
-    pub title: &'static str,
+    pub file_name: String,
+    /// The layout and the metric that it shows.
+    pub title: String,
     /// The image.
     pub svg: String,
 }
 
 /// Runs, grouped by workload and label. Both keep the order of their first appearance.
 #[derive(Debug)]
-pub struct Matrix<'a> {
-    runs: &'a [Measurement],
-    workloads: Vec<&'a Workload>,
-    labels: Vec<&'a str>,
+pub(super) struct Matrix<'a> {
+    pub layout: &'a str,
+    runs: Vec<&'a Measurement>,
+    pub workloads: Vec<&'a Workload>,
+    pub labels: Vec<&'a str>,
 }
 
-fn distinct<T: PartialEq>(values: impl Iterator<Item = T>) -> Vec<T> {
+pub(super) fn distinct<T: PartialEq>(values: impl Iterator<Item = T>) -> Vec<T> {
     let mut distinct = Vec::new();
     for value in values {
         if !distinct.contains(&value) {
@@ -42,20 +44,31 @@ fn cell(metric: Metric, runs: &[&Measurement]) -> String {
     metric.median(runs).map_or_else(|| "–".to_owned(), |value| metric.format(value))
 }
 
+/// Returns the median of [`Measurement::drive_read_ratio`].
+pub(super) fn drive_read_ratio(runs: &[&Measurement]) -> Option<f64> {
+    median(runs.iter().filter_map(|run| run.drive_read_ratio()))
+}
+
 impl<'a> Matrix<'a> {
-    /// Groups `runs`.
-    #[must_use]
-    pub fn new(runs: &'a [Measurement]) -> Self {
+    /// Groups those of `runs` that have `layout`.
+    pub fn new(runs: &'a [Measurement], layout: &'a str) -> Self {
+        let runs: Vec<_> = runs.iter().filter(|run| run.layout == layout).collect();
         let workloads = distinct(runs.iter().map(|run| &run.workload));
-        Self { runs, workloads, labels: distinct(runs.iter().map(|run| run.label.as_str())) }
+        let labels = distinct(runs.iter().map(|run| run.label.as_str()));
+        Self { layout, runs, workloads, labels }
     }
 
-    fn repetitions(&self, workload: &Workload, label: &str) -> Vec<&'a Measurement> {
-        self.runs.iter().filter(|run| run.workload == *workload && run.label == label).collect()
+    /// Prefixes `text` with the name of the layout, if it has one.
+    pub fn qualify(&self, text: &str) -> String {
+        if self.layout.is_empty() { text.to_owned() } else { format!("{}: {text}", self.layout) }
+    }
+
+    pub fn repetitions(&self, workload: &Workload, label: &str) -> Vec<&'a Measurement> {
+        self.runs.iter().copied().filter(|run| run.workload == *workload && run.label == label).collect()
     }
 
     /// Returns every combination of a workload and a label that was measured, with its runs.
-    fn cells(&self) -> impl Iterator<Item = (&'a Workload, &'a str, Vec<&'a Measurement>)> {
+    pub fn cells(&self) -> impl Iterator<Item = (&'a Workload, &'a str, Vec<&'a Measurement>)> {
         let pairs = self
             .workloads
             .iter()
@@ -86,13 +99,25 @@ impl<'a> Matrix<'a> {
             });
             table.push([workload.title.clone()].into_iter().chain(cells));
         }
-        format!("{}\n{}\n", table.markdown(), self.caption())
+        table.markdown()
     }
 
     /// Returns a Markdown table with a row for each workload and system.
     #[must_use]
     pub fn details(&self) -> String {
-        let header = ["Workload", "System", "Op/s", "Range", "MiB/s", "p50", "p99", "CPU/op", "Errors"];
+        let header = [
+            "Workload",
+            "System",
+            "Runs",
+            "Op/s",
+            "Range",
+            "MiB/s",
+            "p50",
+            "p99",
+            "CPU/op",
+            "Drive reads",
+            "Errors",
+        ];
         let mut table = Table::new(2, header);
         for (workload, label, runs) in self.cells() {
             let rates = || runs.iter().map(|run| run.total.per_second);
@@ -102,54 +127,43 @@ impl<'a> Matrix<'a> {
             table.push([
                 workload.title.clone(),
                 label.to_owned(),
+                runs.len().to_string(),
                 cell(Metric::Throughput, &runs),
                 format!("{}–{}", format::number(low), format::number(high)),
                 bandwidth.map_or_else(|| "–".to_owned(), format::mebibytes),
                 cell(Metric::P50, &runs),
                 cell(Metric::P99, &runs),
                 cell(Metric::ServerCpu, &runs),
+                drive_read_ratio(&runs).map_or_else(|| "–".to_owned(), format::percent),
                 format::count(runs.iter().map(|run| run.error_count()).sum()),
             ]);
         }
-        format!("{}\n{}\n", table.markdown(), self.caption())
+        table.markdown()
     }
 
-    /// Says how the numbers were obtained.
-    fn caption(&self) -> String {
-        let repetitions = self.cells().map(|(.., runs)| runs.len()).min().unwrap_or(0);
-        let seconds = median(self.runs.iter().map(|run| run.seconds)).unwrap_or(0.0);
-        let environments = distinct(self.runs.iter().map(|run| &run.environment));
-        let describe = |it: &&crate::Environment| format!("`stria bench` {} on {}", it.version, it.machine);
-        format!(
-            "Medians of {} of {} s, measured with {}.",
-            format::plural(repetitions as u64, "run"),
-            (seconds * 10.0).round() / 10.0,
-            environments.iter().map(describe).collect::<Vec<_>>().join(" and with "),
-        )
-    }
-
-    /// Returns a bar chart for each metric that was measured.
+    /// Returns a bar chart for each metric that was measured. `suffix` ends the files' stems.
     #[must_use]
-    pub fn plots(&self) -> Vec<Plot> {
-        let all: Vec<&Measurement> = self.runs.iter().collect();
-        let plot = |(metric, file_name): (Metric, &'static str)| {
-            metric.median(&all)?;
+    pub fn plots(&self, suffix: &str) -> Vec<Plot> {
+        let plot = |(metric, stem): (Metric, &str)| {
+            metric.median(&self.runs)?;
             let group = |workload: &&'a Workload| {
                 let values =
                     self.labels.iter().map(|label| metric.median(&self.repetitions(workload, label)));
                 let bars = values.map(|value| value.map(|value| (value, metric.format(value)))).collect();
                 BarGroup { name: &workload.title, bars }
             };
-            let groups: Vec<_> = self.workloads.iter().map(group).collect();
+            let groups: Vec<_> = self
+                .workloads
+                .iter()
+                .map(group)
+                .filter(|group| group.bars.iter().any(Option::is_some))
+                .collect();
             let better = if metric == Metric::Throughput { "higher" } else { "lower" };
-            let svg = plot::bars(&format!("{} ({better} is better)", metric.name()), &self.labels, &groups);
-            Some(Plot { file_name, title: metric.name(), svg })
+            let title = self.qualify(metric.name());
+            let svg = plot::bars(&format!("{title} ({better} is better)"), &self.labels, &groups);
+            Some(Plot { file_name: format!("{stem}{suffix}.svg"), title, svg })
         };
-        let charts = [
-            (Metric::Throughput, "throughput.svg"),
-            (Metric::ServerCpu, "cpu.svg"),
-            (Metric::P99, "p99.svg"),
-        ];
+        let charts = [(Metric::Throughput, "throughput"), (Metric::ServerCpu, "cpu"), (Metric::P99, "p99")];
         charts.into_iter().filter_map(plot).collect()
     }
 
@@ -164,13 +178,13 @@ impl<'a> Matrix<'a> {
         tolerance: Tolerance,
     ) -> Result<Vec<(String, Comparison)>, ReportError> {
         let reference: Vec<Measurement> =
-            self.runs.iter().filter(|run| run.label == baseline).cloned().collect();
+            self.runs.iter().copied().filter(|run| run.label == baseline).cloned().collect();
         if reference.is_empty() || self.labels.len() < 2 {
             return Err(ReportError::NothingToCompare { label: baseline.to_owned() });
         }
         let compare = |(workload, label, runs): (&Workload, &str, Vec<&Measurement>)| {
             let comparison = Baseline::select(&reference, workload, None)?.compare(&runs, tolerance);
-            Ok((format!("{}: {label} against {baseline}", workload.title), comparison))
+            Ok((format!("{}: {label} against {baseline}", self.qualify(&workload.title)), comparison))
         };
         self.cells().filter(|(_, label, _)| *label != baseline).map(compare).collect()
     }

@@ -5,6 +5,7 @@ mod compare;
 pub mod format;
 mod html;
 mod matrix;
+mod overview;
 mod plot;
 mod table;
 mod text;
@@ -17,7 +18,8 @@ use std::{
 pub use self::{
     compare::{Baseline, Comparison, Tolerance},
     html::html,
-    matrix::{Matrix, Plot},
+    matrix::Plot,
+    overview::Overview,
     text::text,
 };
 use crate::{Measurement, measurement::FORMAT};

@@ -124,7 +124,7 @@ pub(super) fn bars(title: &str, series: &[&str], groups: &[BarGroup<'_>]) -> Str
     let (top, group_height) = (2 * LEGEND_HEIGHT, series.len() as i32 * BAR + GAP);
     svg((top + groups.len() as i32 * group_height) as u32, |canvas| {
         let bold = ("sans-serif", 18, FontStyle::Bold).into_font().color(&TEXT);
-        canvas.draw_text(title, &bold, (LEFT, 10))?;
+        canvas.draw_text(title, &bold, (GAP, 10))?;
         legend(canvas, series.iter().copied(), (LEFT, top - LEGEND_HEIGHT / 2 - 2))?;
         for (group, y) in groups.iter().zip((top..).step_by(group_height as usize)) {
             label(canvas, group.name, HPos::Right, (LEFT - 12, y + (group_height - GAP) / 2))?;

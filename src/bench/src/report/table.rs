@@ -22,6 +22,10 @@ impl Table {
         self.rows.push(row.into_iter().collect());
     }
 
+    pub fn has_rows(&self) -> bool {
+        self.rows.len() > 1
+    }
+
     pub fn text(&self) -> String {
         let width =
             |column: usize| self.rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);

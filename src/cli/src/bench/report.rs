@@ -6,7 +6,7 @@ use std::{
 };
 
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
-use stria_bench::report::{self, Matrix};
+use stria_bench::report::{self, Overview};
 
 use super::{
     EXIT_ERRORS, EXIT_REGRESSION, cannot_write,
@@ -17,7 +17,7 @@ use super::{
 pub(super) fn command() -> Command {
     let files = Arg::new("FILE").help("Results of --save or --json").required(true).num_args(1..);
     Command::new("report")
-        .about("Summarize saved results by workload and label, with the medians of repeated runs")
+        .about("Summarize saved results by layout, workload and label, with the medians of repeated runs")
         .arg(files.value_parser(value_parser!(PathBuf)))
         .arg(path("plots", "DIR", "Write SVG charts into this directory"))
         .arg(
@@ -41,21 +41,22 @@ pub(super) fn run(flags: &ArgMatches) -> Result<u8, String> {
     let paths = |name| flags.get_many::<PathBuf>(name).into_iter().flatten();
     let runs = paths("FILE").map(|path| report::read(path)).collect::<Result<Vec<_>, _>>();
     let runs = runs.map_err(|error| error.to_string())?.concat();
-    let matrix = Matrix::new(&runs);
-    show(&matrix.details());
+    let overview = Overview::new(&runs);
+    show(&overview.details());
     let charts = match flags.get_one::<PathBuf>("plots") {
-        Some(directory) => write_plots(&matrix, directory)?,
+        Some(directory) => write_plots(&overview, directory)?,
         None => Vec::new(),
     };
     for page in paths("update") {
-        update(page, &matrix, &charts)?;
+        update(page, &overview, &charts)?;
     }
     if runs.iter().any(|run| run.error_count() > 0) {
         eprintln!("error: some runs had failed operations; see `errors` in their results");
         return Ok(EXIT_ERRORS);
     }
     let Some(baseline) = flags.get_one::<String>("baseline") else { return Ok(0) };
-    let comparisons = matrix.compare(baseline, flags::tolerance(flags)).map_err(|error| error.to_string())?;
+    let comparisons =
+        overview.compare(baseline, flags::tolerance(flags)).map_err(|error| error.to_string())?;
     for (heading, comparison) in &comparisons {
         show(&format!("\n{heading}\n{}", comparison.text()));
     }
@@ -67,7 +68,7 @@ pub(super) fn run(flags: &ArgMatches) -> Result<u8, String> {
 }
 
 /// Returns the title and the absolute path of each chart.
-fn write_plots(matrix: &Matrix<'_>, directory: &Path) -> Result<Vec<(&'static str, PathBuf)>, String> {
+fn write_plots(overview: &Overview<'_>, directory: &Path) -> Result<Vec<(String, PathBuf)>, String> {
     let created = fs::create_dir_all(directory).and_then(|()| directory.canonicalize());
     let directory = created.map_err(|error| cannot_write(directory, error))?;
     let write = |plot: report::Plot| {
@@ -75,21 +76,21 @@ fn write_plots(matrix: &Matrix<'_>, directory: &Path) -> Result<Vec<(&'static st
         fs::write(&path, plot.svg).map_err(|error| cannot_write(&path, error))?;
         Ok((plot.title, path))
     };
-    matrix.plots().into_iter().map(write).collect()
+    overview.plots().into_iter().map(write).collect()
 }
 
 /// Replaces the sections `summary`, `details`, `chart` (the first chart) and `charts` of a page.
 /// Without charts, their sections stay as they are.
-fn update(page: &Path, matrix: &Matrix<'_>, charts: &[(&str, PathBuf)]) -> Result<(), String> {
+fn update(page: &Path, overview: &Overview<'_>, charts: &[(String, PathBuf)]) -> Result<(), String> {
     let failed =
         |error| format!("cannot update {}: {error}\nhint: pass a writable Markdown file", page.display());
     let (mut text, absolute) =
         (fs::read_to_string(page).map_err(failed)?, page.canonicalize().map_err(failed)?);
-    let image = |(title, path): &(&str, PathBuf)| {
+    let image = |(title, path): &(String, PathBuf)| {
         format!("![{title}]({})\n", relative_link(&absolute, path).display())
     };
     let images: Vec<String> = charts.iter().map(image).collect();
-    let mut sections = vec![("summary", matrix.summary()), ("details", matrix.details())];
+    let mut sections = vec![("summary", overview.summary()), ("details", overview.details())];
     if let Some(first) = images.first() {
         sections.extend([("chart", first.clone()), ("charts", images.join("\n"))]);
     }

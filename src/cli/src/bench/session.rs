@@ -36,6 +36,8 @@ pub(super) fn flags() -> Vec<Arg> {
         path("html", "FILE", "Write a report with throughput and latency plots"),
         path("hdr-log", "FILE", "Write the latencies of each interval as an HdrHistogram log"),
         option("label", "NAME", "Name the measured system in reports [default: the target]"),
+        option("layout", "NAME", "Name the system's drives and hosts; reports have a table for each layout"),
+        option("condition", "NAME", "Name the state of the server, such as cached, uncached or degraded"),
         path("compare", "FILE", "Exit with 1 if the result is worse than the same workload in this file"),
     ];
     let output = output.into_iter().chain(flags::tolerances("compare"));
@@ -61,6 +63,7 @@ pub(super) struct Session<'a> {
 impl<'a> Session<'a> {
     /// Checks the flags and the baseline, and installs the signal handlers.
     pub fn new(flags: &'a ArgMatches, workload: &Workload) -> Result<Self, String> {
+        let workload = &with_condition(flags, workload.clone());
         let label = flags.get_one::<String>("label").map(String::as_str);
         let select = |path: &PathBuf| Baseline::select(&report::read(path)?, workload, label);
         let baseline = flags.get_one("compare").map(select).transpose().map_err(|error| error.to_string())?;
@@ -91,6 +94,8 @@ impl<'a> Session<'a> {
         if let Some(label) = self.flags.get_one::<String>("label") {
             measurement.label.clone_from(label);
         }
+        measurement.layout = self.flags.get_one("layout").cloned().unwrap_or_default();
+        measurement.workload = with_condition(self.flags, measurement.workload);
         let baseline = self.baseline.as_ref().filter(|_| !measurement.interrupted);
         let comparison =
             baseline.map(|baseline| baseline.compare(&[&measurement], flags::tolerance(self.flags)));
@@ -142,6 +147,13 @@ impl<'a> Session<'a> {
             measurement.write_hdr_log(&mut log)?;
             fs::write(path, log)
         })
+    }
+}
+
+fn with_condition(flags: &ArgMatches, workload: Workload) -> Workload {
+    match flags.get_one::<String>("condition") {
+        Some(condition) => workload.with_condition(condition),
+        None => workload,
     }
 }
 
