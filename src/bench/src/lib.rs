@@ -3,7 +3,7 @@
 //! Measuring and reporting are independent of S3. A benchmark describes its [`Workload`], starts a
 //! [`Run`], and hands one [`Recorder`] to each of its threads. [`Run::wait`] returns a
 //! [`Measurement`], which [`report`] prints, plots and compares. [`s3`] is such a benchmark, built
-//! on the client in [`http`].
+//! on the client in [`http`]. [`warp`] takes its measurement from an external program.
 //!
 //! Invariant: an operation that fails or returns wrong bytes counts as an error, never as
 //! throughput. This crate links no storage or request-handling code, and never runs on a data core
@@ -24,6 +24,7 @@ pub mod report;
 mod run;
 pub mod s3;
 mod system;
+pub mod warp;
 
 pub use content::Content;
 pub use histogram::{IntervalLog, LatencyHistogram};

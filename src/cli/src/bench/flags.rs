@@ -71,3 +71,11 @@ pub(super) fn tolerance(flags: &ArgMatches) -> Tolerance {
 pub(super) fn value<T: Clone + Send + Sync + 'static>(flags: &ArgMatches, name: &str) -> T {
     flags.get_one::<T>(name).expect("the flag has a default").clone()
 }
+
+/// Returns the value of a flag that the command may not have.
+pub(super) fn optional<'a, T: Clone + Send + Sync + 'static>(
+    flags: &'a ArgMatches,
+    name: &str,
+) -> Option<&'a T> {
+    flags.try_get_one(name).ok().flatten()
+}

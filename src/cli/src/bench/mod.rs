@@ -5,6 +5,7 @@ mod flags;
 mod report;
 mod s3;
 mod session;
+mod warp;
 
 use std::{io::Write, process::ExitCode};
 
@@ -32,6 +33,7 @@ pub fn command() -> Command {
         .arg_required_else_help(true)
         .subcommands(s3::commands())
         .subcommand(drive::command())
+        .subcommand(warp::command())
         .subcommand(report::command())
 }
 
@@ -40,6 +42,7 @@ pub fn command() -> Command {
 pub fn run(flags: &ArgMatches) -> ExitCode {
     let outcome = match flags.subcommand().expect("clap demands a subcommand") {
         ("drive", flags) => drive::run(flags),
+        ("warp", flags) => warp::run(flags),
         ("report", flags) => report::run(flags),
         (name, flags) => s3::run(name, flags),
     };

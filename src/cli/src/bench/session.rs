@@ -19,7 +19,7 @@ use stria_config::BuildInfo;
 
 use super::{
     EXIT_ERRORS, EXIT_REGRESSION, cannot_write,
-    flags::{self, duration, option, path, value},
+    flags::{self, duration, option, optional, path, value},
     show,
 };
 use crate::switch;
@@ -67,7 +67,8 @@ impl<'a> Session<'a> {
         let label = flags.get_one::<String>("label").map(String::as_str);
         let select = |path: &PathBuf| Baseline::select(&report::read(path)?, workload, label);
         let baseline = flags.get_one("compare").map(select).transpose().map_err(|error| error.to_string())?;
-        for path in ["save", "html", "hdr-log"].into_iter().filter_map(|name| flags.get_one::<PathBuf>(name))
+        for path in
+            ["save", "html", "hdr-log"].into_iter().filter_map(|name| optional::<PathBuf>(flags, name))
         {
             check_writable(path).map_err(|error| cannot_write(path, error))?;
         }
@@ -130,7 +131,8 @@ impl<'a> Session<'a> {
 
     fn write_files(&self, measurement: &Measurement, comparison: Option<&Comparison>) -> Result<(), String> {
         let write =
-            |flag: &str, write: &dyn Fn(&Path) -> io::Result<()>| match self.flags.get_one::<PathBuf>(flag) {
+            |flag: &str, write: &dyn Fn(&Path) -> io::Result<()>| match optional::<PathBuf>(self.flags, flag)
+            {
                 Some(path) => write(path).map_err(|error| cannot_write(path, error)),
                 None => Ok(()),
             };
