@@ -25,6 +25,7 @@ use stria_peer::identity::{self, Identity};
 use stria_rpc::{Reader, Receiver, Sender, Writer, frame::preamble};
 use stria_runtime::{InboxReceiver, SlabBuf, TcpReceiver, TcpSender, TcpStream};
 
+pub use self::tls_session::RECORD_BYTES;
 use self::{tls::secure, tls_session::TlsEndpoint};
 use crate::env::LinuxEnv;
 

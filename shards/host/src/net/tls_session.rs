@@ -14,7 +14,7 @@ use rustls::{
 /// The plaintext of one record, in bytes. It is a little below the limit of 16 KiB, so that few
 /// records of a chunk start at a page boundary. rustls copies each to 5 bytes after such a
 /// boundary, and at that distance `rep movsb` is about ten times slower on AMD's Zen processors.
-pub(super) const RECORD_BYTES: usize = (16 << 10) - 64;
+pub const RECORD_BYTES: usize = (16 << 10) - 64;
 /// The bytes that TLS 1.3 adds to a record: header, content type and tag (RFC 8446, section 5.2).
 const RECORD_OVERHEAD_BYTES: usize = 5 + 1 + 16;
 

@@ -4,7 +4,7 @@
 //! accepting core.
 
 use std::{
-    io::{self, Read, Write},
+    io::{self, BufRead, Write},
     net::SocketAddr,
     sync::Arc,
 };
@@ -12,6 +12,7 @@ use std::{
 use bytes::Bytes;
 use rustls::{ServerConfig, ServerConnection};
 use stria_config::tls::version_name;
+use stria_host::net::RECORD_BYTES;
 use stria_http::response;
 use stria_runtime::{RecvBuf, SlabBuf, TcpStream};
 
@@ -19,9 +20,8 @@ use stria_runtime::{RecvBuf, SlabBuf, TcpStream};
 const HANDSHAKE: u8 = 22;
 /// Maximum number of bytes that TLS adds to a record of 16 KiB.
 const RECORD_OVERHEAD_BYTES: usize = 32;
-const RECORD_BYTES: usize = 16 << 10;
 /// Number of body bytes that are encrypted and sent at once.
-const SLICE_BYTES: usize = 8 * RECORD_BYTES;
+const SLICE_BYTES: usize = 128 << 10;
 /// The response to a plain HTTP request on an HTTPS port.
 const SPEAK_TLS: &str = "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n<Error><Code>InvalidRequest</Code><Message>This port speaks HTTPS: use https:// in the endpoint.</Message></Error>";
 
@@ -85,21 +85,10 @@ impl Wire {
     }
 
     /// Receives into `buf[from..to]` whatever bytes arrive first, as [`TcpStream::recv_into`] does.
-    pub async fn recv_into(
-        &mut self,
-        mut buf: SlabBuf,
-        from: usize,
-        to: usize,
-    ) -> (io::Result<usize>, SlabBuf) {
+    pub async fn recv_into(&mut self, buf: SlabBuf, from: usize, to: usize) -> (io::Result<usize>, SlabBuf) {
         match self {
             Self::Plain(stream) => stream.recv_into(buf, from, to, false).await,
-            Self::Tls(session) => {
-                let filled = session.fill().await;
-                let take = session.plain.len().min(to - from);
-                buf[from..from + take].copy_from_slice(&session.plain[..take]);
-                session.plain.drain(..take);
-                (filled.map(|()| take), buf)
-            }
+            Self::Tls(session) => session.recv_into(buf, from, to).await,
         }
     }
 
@@ -112,13 +101,11 @@ impl Wire {
             Self::Plain(stream) => stream.send(head, body).await,
             Self::Tls(session) => {
                 session.tls.writer().write_all(&head)?;
-                let mut head_bytes = head.len();
                 // Send the body in slices, because no memory budget covers the encrypted copy.
                 for slice in body.chunks(SLICE_BYTES) {
-                    session.tls.writer().write_all(slice)?;
-                    session.flush(std::mem::take(&mut head_bytes) + slice.len()).await?;
+                    session.flush(head.len(), slice).await?;
                 }
-                if head_bytes > 0 { session.flush(head_bytes).await } else { Ok(()) }
+                if body.is_empty() { session.flush(head.len(), &[]).await } else { Ok(()) }
             }
         }
     }
@@ -131,7 +118,7 @@ impl Wire {
     pub async fn notify_end(&mut self) -> io::Result<()> {
         let Self::Tls(session) = self else { return Ok(()) };
         session.tls.send_close_notify();
-        session.flush(0).await
+        session.flush(0, &[]).await
     }
 
     /// Tells the client that nothing more will be sent.
@@ -177,7 +164,7 @@ impl Session {
             let taken = session.take(&received);
             drop(received);
             // Flush even after an error, because the TLS alert tells the client the reason.
-            session.flush(0).await?;
+            session.flush(0, &[]).await?;
             taken?;
         }
         Ok(session)
@@ -193,6 +180,23 @@ impl Session {
         Ok(())
     }
 
+    async fn recv_into(&mut self, mut buf: SlabBuf, from: usize, to: usize) -> (io::Result<usize>, SlabBuf) {
+        // Long runs of records pass through `buf`, which takes far fewer receives than the shared
+        // buffers would. Their plaintext exceeds them by less than a record.
+        if self.plain.is_empty() && !self.is_ended && to - from > RECORD_BYTES {
+            let received;
+            (received, buf) = self.stream.recv_into(buf, from, to, false).await;
+            if let Err(error) = received.and_then(|bytes| self.take(&buf[from..from + bytes])) {
+                return (Err(error), buf);
+            }
+        }
+        let filled = self.fill().await;
+        let take = self.plain.len().min(to - from);
+        buf[from..from + take].copy_from_slice(&self.plain[..take]);
+        self.plain = self.plain[take..].to_vec();
+        (filled.map(|()| take), buf)
+    }
+
     /// Decrypts received bytes into `plain`.
     fn take(&mut self, mut received: &[u8]) -> io::Result<()> {
         while !received.is_empty() {
@@ -205,20 +209,30 @@ impl Session {
                 .tls
                 .process_new_packets()
                 .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
-            let (from, more) = (self.plain.len(), state.plaintext_bytes_to_read());
-            self.plain.resize(from + more, 0);
-            self.tls.reader().read_exact(&mut self.plain[from..])?;
+            let mut reader = self.tls.reader();
+            // An error only says that there are no bytes, because any other was reported above.
+            while let Ok(record @ [_, ..]) = reader.fill_buf() {
+                let bytes = record.len();
+                if self.plain.is_empty() && !received.is_empty() {
+                    self.plain.reserve(bytes + received.len() + RECORD_BYTES);
+                }
+                self.plain.extend_from_slice(record);
+                reader.consume(bytes);
+            }
             self.is_ended |= state.peer_has_closed();
         }
         Ok(())
     }
 
-    /// Sends the pending TLS records. `plain_bytes` is a capacity hint.
-    async fn flush(&mut self, plain_bytes: usize) -> io::Result<()> {
-        let records = plain_bytes / RECORD_BYTES + 2;
-        let mut sealed = Vec::with_capacity(plain_bytes + records * RECORD_OVERHEAD_BYTES);
-        while self.tls.wants_write() {
-            self.tls.write_tls(&mut sealed)?;
+    /// Sends the pending TLS records and then `plain`. `pending_bytes` is a capacity hint.
+    async fn flush(&mut self, pending_bytes: usize, plain: &[u8]) -> io::Result<()> {
+        let bytes = pending_bytes + plain.len();
+        let mut sealed = Vec::with_capacity(bytes + (bytes / RECORD_BYTES + 2) * RECORD_OVERHEAD_BYTES);
+        while self.tls.write_tls(&mut sealed)? > 0 {}
+        for record in plain.chunks(RECORD_BYTES) {
+            // The session allocates each record. Taking it at once keeps that memory in the cache.
+            self.tls.writer().write_all(record)?;
+            while self.tls.write_tls(&mut sealed)? > 0 {}
         }
         if sealed.is_empty() {
             return Ok(());
