@@ -48,23 +48,7 @@ pub fn run(serve: fn(Config) -> Result<ExitCode, String>) -> ExitCode {
         Some(("backup", flags)) => return exit(run_backup(flags)),
         Some(("restore", flags)) => return exit(use_repository("restore", flags)),
         Some(("scrub", flags)) => configured(flags).and_then(|config| scrub(&config, flags)),
-        Some(("cluster", flags)) => match flags.subcommand() {
-            Some((verb @ ("set" | "ok-to-stop" | "plan" | "upgrade"), flags)) => operate_cluster(verb, flags),
-            Some(("status", flags)) => configured(flags).and_then(|config| cluster_status(&config, flags)),
-            Some(("pg", flags)) => configured(flags).and_then(|config| cluster_pg(&config, flags)),
-            Some(("locks", flags)) => configured(flags).and_then(|config| cluster_locks(&config, flags)),
-            Some(("damage", flags)) => {
-                return exit(configured(flags).and_then(|config| cluster_damage(&config, flags)));
-            }
-            Some(("recover", flags)) => configured(flags).and_then(|config| {
-                recover::run(&config, flags)
-                    .map(|text| show(text.trim_end()))
-                    .map_err(|error| error.to_string())
-            }),
-            Some(("token", flags)) => configured(flags).and_then(|config| cluster_token(&config, flags)),
-            Some((verb, flags)) => configured(flags).and_then(|config| change_cluster(&config, verb, flags)),
-            _ => Err("missing subcommand\nhint: `stria cluster --help` lists them".to_owned()),
-        },
+        Some(("cluster", flags)) => return exit(run_cluster(flags)),
         Some(("bucket", flags)) => {
             let (verb, flags) = flags.subcommand().expect("clap demands it");
             configured(flags).and_then(|config| bucket(&config, verb, flags))
@@ -98,6 +82,26 @@ pub fn run(serve: fn(Config) -> Result<ExitCode, String>) -> ExitCode {
         _ => Err("missing subcommand\nhint: `stria --help` lists them".to_owned()),
     };
     exit(outcome.map(|()| ExitCode::SUCCESS))
+}
+
+/// Runs a subcommand of `stria cluster`.
+fn run_cluster(flags: &ArgMatches) -> Result<ExitCode, String> {
+    let outcome = match flags.subcommand() {
+        Some((verb @ ("set" | "ok-to-stop" | "plan" | "upgrade"), flags)) => operate_cluster(verb, flags),
+        Some(("status", flags)) => configured(flags).and_then(|config| cluster_status(&config, flags)),
+        Some(("pg", flags)) => configured(flags).and_then(|config| cluster_pg(&config, flags)),
+        Some(("locks", flags)) => configured(flags).and_then(|config| cluster_locks(&config, flags)),
+        Some(("damage", flags)) => {
+            return cluster_damage(&configured(flags)?, flags);
+        }
+        Some(("recover", flags)) => configured(flags).and_then(|config| {
+            recover::run(&config, flags).map(|text| show(text.trim_end())).map_err(|error| error.to_string())
+        }),
+        Some(("token", flags)) => configured(flags).and_then(|config| cluster_token(&config, flags)),
+        Some((verb, flags)) => configured(flags).and_then(|config| change_cluster(&config, verb, flags)),
+        _ => Err("missing subcommand\nhint: `stria cluster --help` lists them".to_owned()),
+    };
+    outcome.map(|()| ExitCode::SUCCESS)
 }
 
 fn exit(outcome: Result<ExitCode, String>) -> ExitCode {

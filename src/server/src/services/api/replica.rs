@@ -83,25 +83,7 @@ pub(super) async fn put(
     let (state, bucket) = (request.state, &*request.bucket_named(bucket)?);
     let sender = site.is_none().then(|| Sender::of_request(request, bucket, key)).transpose()?;
     sender.iter().try_for_each(Sender::check_could_send)?;
-    let (origin, transport) = match site {
-        Some(_)
-            if !bucket.services.is_replicated_between_sites()
-                || number(request, BUCKET_CREATED) != Some(bucket.created_ms) =>
-        {
-            return Err(
-                S3Error::new(ErrorCode::SiteConflict, "This site does not replicate that bucket.").into()
-            );
-        }
-        Some(site) => (Origin::Site, site.transport),
-        None => {
-            auth::check_owner_and_payer(request, bucket, "x-amz-expected-bucket-owner")?;
-            check_stored_here(state, bucket)?;
-            if state.snapshot.borrow().services.sites.as_ref().is_some_and(|sites| sites.is_read_only()) {
-                return Err(ErrorCode::SiteReadOnly.into());
-            }
-            (Origin::Rule, TransportKey::of_secret(&request.signer()?.secret_key))
-        }
-    };
+    let (origin, transport) = check_origin(request, bucket, site)?;
     stria_s3::route::check_key(Some(key))?;
     let length = number(request, MANIFEST_LENGTH)
         .filter(|length| *length <= MANIFEST_BYTES_MAX as u64 && !key.is_empty());
@@ -152,4 +134,33 @@ pub(super) async fn put(
         }
     }
     Ok(json!({}))
+}
+
+/// Checks that `bucket` accepts replicas from `site`, or else from a replication rule. Returns
+/// their origin, and the key that protects their data keys in transit.
+fn check_origin(
+    request: &Request<'_>,
+    bucket: &stria_meta::Bucket,
+    site: Option<PeerSite>,
+) -> Result<(Origin, TransportKey), Failure> {
+    let state = request.state;
+    Ok(match site {
+        Some(_)
+            if !bucket.services.is_replicated_between_sites()
+                || number(request, BUCKET_CREATED) != Some(bucket.created_ms) =>
+        {
+            return Err(
+                S3Error::new(ErrorCode::SiteConflict, "This site does not replicate that bucket.").into()
+            );
+        }
+        Some(site) => (Origin::Site, site.transport),
+        None => {
+            auth::check_owner_and_payer(request, bucket, "x-amz-expected-bucket-owner")?;
+            check_stored_here(state, bucket)?;
+            if state.snapshot.borrow().services.sites.as_ref().is_some_and(|sites| sites.is_read_only()) {
+                return Err(ErrorCode::SiteReadOnly.into());
+            }
+            (Origin::Rule, TransportKey::of_secret(&request.signer()?.secret_key))
+        }
+    })
 }

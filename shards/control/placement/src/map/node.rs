@@ -1,0 +1,154 @@
+//! A node's identity, and its entry in the cluster map.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::MapError;
+use crate::{Location, NodeName};
+
+/// Placement weight of a node that has no `--weight`.
+pub const DEFAULT_WEIGHT: u16 = 100;
+
+/// Identifies a node within its cluster. Ids start at 1 and are never reused.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct NodeId(pub u16);
+
+/// The nodes of one host have the ids `host_id + NODE_ID_STRIDE * slot`.
+pub const NODE_ID_STRIDE: u16 = 256;
+
+impl NodeId {
+    /// Whether the host with the id `host` may run this node. A host whose id is not below
+    /// [`NODE_ID_STRIDE`] has only the node with that id.
+    #[must_use]
+    pub fn belongs_to(self, host: Self) -> bool {
+        self == host || self.0 % NODE_ID_STRIDE == host.0
+    }
+}
+
+impl fmt::Display for NodeId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// Identifies one run of a host's server. It is random, and 0 if it is unknown.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct ProcessId(pub u64);
+
+impl ProcessId {
+    fn is_unknown(&self) -> bool {
+        self.0 == 0
+    }
+}
+
+/// The administrative state of a node. It is independent of whether the node is up.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum NodeState {
+    /// The node stores PGs and can be their primary.
+    #[default]
+    Active,
+    /// The node keeps its PGs, but is primary only if no other replica is up. It can be stopped
+    /// without a failover.
+    Drained,
+    /// The node votes in Raft and stores no PGs. It breaks ties in a cluster with two storage
+    /// nodes.
+    Witness,
+    /// The node has been down for so long that its PGs are backfilled to other nodes, if there are
+    /// enough. It becomes active again when it comes back up.
+    #[serde(rename = "absent")]
+    Out,
+    /// The node is being decommissioned: its PGs are moving to other nodes.
+    Leaving,
+    /// The node has left the cluster permanently and stores nothing.
+    Removed,
+}
+
+/// A node's entry in the cluster map.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Node {
+    /// Address on which the node accepts peer connections, as `HOST:PORT`.
+    pub address: String,
+    /// The process in which this incarnation runs. All drives of a host share it.
+    #[serde(default, skip_serializing_if = "ProcessId::is_unknown")]
+    pub process_id: ProcessId,
+    /// Number of shards. A host with one drive has a shard on each data core.
+    pub cores: u16,
+    /// UUID of the node's data directory, as 32 hex digits.
+    pub store: String,
+    /// Restart counter of the node's process.
+    pub incarnation: u64,
+    /// Whether the supervisor receives the node's heartbeats.
+    pub is_up: bool,
+    /// Whether the node's drives are much slower than those of its peers. A slow node keeps its
+    /// PGs, but is primary only if no other replica is up. A restart clears the flag.
+    #[serde(default)]
+    pub is_slow: bool,
+    /// Whether the node's wall clock is far from that of the majority. Such a node is treated like
+    /// a slow one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_wrong_clock: bool,
+    /// Whether the node is shutting down gracefully. Its PGs fail over, and it keeps forwarding
+    /// client requests to the new primaries.
+    #[serde(default, rename = "ends")]
+    pub is_stopping: bool,
+    /// Whether [`Stopped`](super::MapChange::Stopped) has ended this incarnation for good.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_stopped: bool,
+    /// The administrative state.
+    #[serde(default, rename = "duty")]
+    pub state: NodeState,
+    /// The zone, between the region and the rack of `location`. Empty if none was configured.
+    #[serde(default)]
+    pub zone: String,
+    /// Relative share of PGs that the node stores. 0 means [`DEFAULT_WEIGHT`].
+    #[serde(default)]
+    pub weight: u16,
+    /// Random ids of the node's recent boots, oldest first. They reveal a data directory that was
+    /// restored from an old copy: it lacks the last boot id that the cluster has seen.
+    #[serde(default, rename = "lives")]
+    pub boot_ids: Vec<u64>,
+    /// The region, rack and host. Empty until [`super::ClusterMap::records_locations`].
+    #[serde(default, skip_serializing_if = "Location::is_empty")]
+    pub location: Location,
+    /// The host and the drive, as operators know them.
+    #[serde(default, skip_serializing_if = "NodeName::is_empty")]
+    pub name: NodeName,
+}
+
+impl Node {
+    /// Whether the operator intends the node to store data. It may be down or out.
+    #[must_use]
+    pub fn is_storage(&self) -> bool {
+        matches!(self.state, NodeState::Active | NodeState::Drained | NodeState::Out)
+    }
+
+    /// Whether placement treats both entries alike.
+    pub(crate) fn is_placed_like(&self, other: &Self) -> bool {
+        (self.state, self.weight, self.cores, &self.zone, &self.location)
+            == (other.state, other.weight, other.cores, &other.zone, &other.location)
+    }
+
+    /// Whether the node is a preferred primary, provided that it is up.
+    #[must_use]
+    pub fn is_preferred_primary(&self) -> bool {
+        self.state == NodeState::Active && !self.is_slow && !self.has_wrong_clock
+    }
+
+    /// Checks that `next` is a restart of this node with the same, current data directory.
+    ///
+    /// # Errors
+    /// [`MapError::DifferentStore`], [`MapError::Removed`] or [`MapError::StaleIncarnation`].
+    pub fn check_restart(&self, next: &Self) -> Result<(), MapError> {
+        let is_known = |boot_id: &u64| next.boot_ids.contains(boot_id);
+        match () {
+            () if self.store != next.store => Err(MapError::DifferentStore),
+            () if self.state == NodeState::Removed => Err(MapError::Removed),
+            () if self.incarnation > next.incarnation || !self.boot_ids.last().is_none_or(is_known) => {
+                Err(MapError::StaleIncarnation)
+            }
+            () => Ok(()),
+        }
+    }
+}
