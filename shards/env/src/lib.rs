@@ -56,6 +56,10 @@ pub trait Env: Clone + 'static {
     /// Completes when buffers of this core may have been freed, so that [`Env::buf`] is worth
     /// retrying. All tasks wait for buffers here, and are woken in FIFO order.
     fn buf_returned(&self) -> impl Future<Output = ()> + 'static;
+    /// Drops `values`, whose memory takes long to free. Other tasks may run between two of them.
+    fn drop_in_steps<T: 'static>(&self, values: Vec<T>) {
+        drop(values);
+    }
     /// Joins a body that will be sent many times in memory from which this core's sockets send
     /// without a further copy. Returns `None` if there is no such memory for a body of this size.
     fn copy_for_sending(&self, _pieces: &[&[u8]]) -> Option<Bytes> {

@@ -128,6 +128,19 @@ impl Env for LinuxEnv {
         self.core.buf_returned()
     }
 
+    fn drop_in_steps<T: 'static>(&self, values: Vec<T>) {
+        // Only the shards of several drives end before their core. The task must outlive them.
+        if self.drive.is_some() {
+            let core = self.core.clone();
+            self.core.spawn(async move {
+                for value in values {
+                    drop(value);
+                    core.yield_now().await;
+                }
+            });
+        }
+    }
+
     fn copy_for_sending(&self, pieces: &[&[u8]]) -> Option<Bytes> {
         self.core.copy_for_sending(pieces)
     }

@@ -138,6 +138,12 @@ pub(crate) struct Inner<E: Env> {
     pub(crate) replicator: OnceCell<Rc<dyn Replicator>>,
 }
 
+impl<E: Env> Drop for Inner<E> {
+    fn drop(&mut self) {
+        self.env.drop_in_steps(self.pgs.drain(..).flatten().collect());
+    }
+}
+
 impl<E: Env> Store<E> {
     pub(crate) fn pg(&self, pg: PgId) -> &PgCell {
         self.0
