@@ -5,7 +5,7 @@
 //! ordered as they were checked.
 
 use std::{
-    cell::{OnceCell, RefCell},
+    cell::{Cell, OnceCell, RefCell},
     collections::BTreeSet,
     rc::{Rc, Weak},
     sync::Arc,
@@ -99,7 +99,9 @@ impl<E: Env> Clone for Engine<E> {
 pub(crate) struct Inner<E: Env> {
     pub(crate) store: Store<E>,
     pub(crate) volumes: Volumes<E>,
-    pub(crate) config: EngineConfig,
+    cache: Rc<RefCell<BodyCache>>,
+    /// The current value of [`EngineConfig::index_bytes_max`].
+    pub(crate) index_bytes_max: Cell<usize>,
     pub(crate) bucket_states: RefCell<Arc<BucketStates>>,
     in_flight: RefCell<FixedMap<BucketId, u32>>,
     part_writes: RefCell<FixedMap<UploadId, u32>>,
@@ -147,7 +149,8 @@ impl<E: Env> Engine<E> {
         let inner = Inner {
             store,
             volumes,
-            config,
+            cache: config.cache,
+            index_bytes_max: Cell::new(config.index_bytes_max),
             bucket_states: RefCell::default(),
             in_flight: RefCell::default(),
             part_writes: RefCell::default(),
@@ -198,7 +201,12 @@ impl<E: Env> Engine<E> {
     /// This core's cache of bodies.
     #[must_use]
     pub fn cache(&self) -> &RefCell<BodyCache> {
-        &self.0.config.cache
+        &self.0.cache
+    }
+
+    /// Changes [`EngineConfig::index_bytes_max`].
+    pub fn set_index_bytes_max(&self, bytes: usize) {
+        self.0.index_bytes_max.set(bytes);
     }
 
     /// The usage of each bucket on this core, in bucket id order. Buckets without rows are omitted.
@@ -262,7 +270,7 @@ impl<E: Env> Engine<E> {
 
     /// Refuses writes that add rows when the rows fill their share of the memory budget.
     pub(crate) fn admit_row(&self) -> Result<(), EngineError> {
-        if self.0.store.index_bytes() as usize > self.0.config.index_bytes_max {
+        if self.0.store.index_bytes() as usize > self.0.index_bytes_max.get() {
             return Err(EngineError::OverBudget);
         }
         Ok(())

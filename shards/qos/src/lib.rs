@@ -79,7 +79,7 @@ pub struct Budgets {
 }
 
 struct PoolUse {
-    budget_bytes: u64,
+    budget_bytes: Cell<u64>,
     used_bytes: Cell<u64>,
     waiting: RefCell<VecDeque<Waiting>>,
     /// Time of the last eviction scan, in nanoseconds.
@@ -213,7 +213,7 @@ impl FairShare {
     #[must_use]
     pub fn new(budgets: Budgets) -> Rc<Self> {
         let pool = |budget_bytes| PoolUse {
-            budget_bytes,
+            budget_bytes: Cell::new(budget_bytes),
             used_bytes: Cell::new(0),
             waiting: RefCell::default(),
             last_scan_ns: Cell::new(0),
@@ -226,6 +226,11 @@ impl FairShare {
             evicted: Cell::new(0),
             lingering: Rc::default(),
         })
+    }
+
+    /// Changes the size of `pool`. Reservations beyond the new size last until they are released.
+    pub fn resize(&self, pool: Pool, budget_bytes: u64) {
+        self.pools[pool as usize].budget_bytes.set(budget_bytes);
     }
 
     /// Registers a connection from `address`. It starts out as waiting for the client since
@@ -298,7 +303,7 @@ impl FairShare {
         let PoolUse { budget_bytes, used_bytes, .. } = &self.pools[pool as usize];
         // An unused pool grants any amount. Otherwise a request for more than the fair share would
         // never be granted.
-        let Some(free) = budget_bytes.checked_sub(used_bytes.get() + bytes) else {
+        let Some(free) = budget_bytes.get().checked_sub(used_bytes.get() + bytes) else {
             return used_bytes.get() == 0;
         };
         holder.client.borrow().1.held_bytes[pool as usize].get() + bytes <= SHARE * free
@@ -326,7 +331,7 @@ impl FairShare {
         bytes: u64,
     ) -> Option<MemoryReservation> {
         let PoolUse { budget_bytes, used_bytes, .. } = &self.pools[pool as usize];
-        (2 * (used_bytes.get() + bytes) <= *budget_bytes).then(|| self.hold(holder, pool, bytes))
+        (2 * (used_bytes.get() + bytes) <= budget_bytes.get()).then(|| self.hold(holder, pool, bytes))
     }
 
     /// Reserves memory in a pool, waiting for it if necessary. Returns `None` after 30 seconds, or
@@ -376,7 +381,7 @@ impl FairShare {
     pub fn charge(self: &Rc<Self>, holder: &Rc<ConnBudget>, bytes: usize, now_ns: u64) -> MemoryReservation {
         let hold = self.hold(holder, Pool::Retained, bytes as u64);
         let PoolUse { budget_bytes, used_bytes, .. } = &self.pools[Pool::Retained as usize];
-        if let Some(excess) = used_bytes.get().checked_sub(*budget_bytes) {
+        if let Some(excess) = used_bytes.get().checked_sub(budget_bytes.get()) {
             self.evict_stalled(Pool::Retained, excess, now_ns);
         }
         hold

@@ -146,6 +146,8 @@ pub struct Config {
     pub memory_bytes: u64,
     /// Part of `memory_bytes` that the index of all cores may use, in bytes.
     pub index_bytes: u64,
+    /// The part of `memory_bytes` that the drives' metadata processes leave to the server process.
+    pub process_memory_bytes: u64,
     /// The durability policy for acknowledged writes.
     pub sync: Sync,
     /// The kernel interface through which I/O goes.

@@ -357,21 +357,31 @@ fn default_index_bytes(memory_bytes: u64, is_in_cluster: bool) -> u64 {
     if is_in_cluster { (memory_bytes - (64 << 20).min(memory_bytes / 4)) / 3 } else { memory_bytes / 2 }
 }
 
+/// The private memory of the metadata process of one drive, in bytes.
+const METADATA_PROCESS_BYTES: u64 = 5 << 20;
+
 const LOG_LEVELS: [LogLevel; 4] = [LogLevel::Error, LogLevel::Warn, LogLevel::Info, LogLevel::Debug];
+
+/// Returns the paths of the S3 port's certificate and key.
+fn tls_files(read: &Reader<'_>) -> Result<Option<(PathBuf, PathBuf)>, ConfigError> {
+    match ["tls-cert", "tls-key"].map(|name| read.text(name).map(|(path, _)| PathBuf::from(path))) {
+        [Some(_), None] | [None, Some(_)] => Err(ConfigError::HalfCertificate),
+        [certificate, key] => Ok(certificate.zip(key)),
+    }
+}
 
 fn build(values: &Values) -> Result<Config, ConfigError> {
     let read = Reader(values);
     let (root_access_key, root_secret_key) = root_keys(&read)?;
     let path = |name| read.text(name).map(|(path, _)| PathBuf::from(path));
-    let tls = match (path("tls-cert"), path("tls-key")) {
-        (Some(_), None) | (None, Some(_)) => return Err(ConfigError::HalfCertificate),
-        (certificate, key) => certificate.zip(key),
-    };
+    let tls = tls_files(&read)?;
     let memory_bytes =
         read.size("memory")?.unwrap_or_else(|| machine::memory_budget(machine::memory_bytes()));
     let drives = drives::read(&read, sync(&read)?)?;
     let cluster = super::cluster::read(&read, sync(&read)?, drives.as_ref())?;
-    let index_bytes = default_index_bytes(memory_bytes, cluster.is_some());
+    let metadata_bytes = drives.as_ref().map_or(0, |it| it.drives.len() as u64 * METADATA_PROCESS_BYTES);
+    let process_memory_bytes = memory_bytes.saturating_sub(metadata_bytes);
+    let index_bytes = default_index_bytes(process_memory_bytes, cluster.is_some());
     Ok(Config {
         given: values.keys().copied().collect(),
         notes: Vec::new(),
@@ -385,7 +395,8 @@ fn build(values: &Values) -> Result<Config, ConfigError> {
         cores: cores(&read)?,
         pin: read.bool("pin")?,
         memory_bytes,
-        index_bytes: read.size("index-memory")?.unwrap_or(index_bytes).min(memory_bytes / 2),
+        index_bytes: read.size("index-memory")?.unwrap_or(index_bytes).min(process_memory_bytes / 2),
+        process_memory_bytes,
         sync: sync(&read)?,
         io_backend: [IoBackend::Auto, IoBackend::Uring, IoBackend::Epoll]
             [read.choice("io-backend")?.unwrap_or(0)],

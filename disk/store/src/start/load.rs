@@ -46,7 +46,7 @@ impl<E: Env> Store<E> {
         let volume = &self.0.own_volumes[0];
         let disk = self.0.volumes.disk(volume.id)?.clone();
         let budget =
-            IndexBudget { cores: self.0.config.cores, index_bytes_max: self.0.config.index_bytes_max };
+            IndexBudget { cores: self.0.config.cores, index_bytes_max: self.0.index_bytes_max.get() };
         let mut reader = CheckpointReader::new((&self.0.env, &disk), volume.info(), budget);
         let mut corrupt = Vec::new();
         for entry in &manifest.entries {

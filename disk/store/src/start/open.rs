@@ -218,6 +218,7 @@ impl<E: Env> Store<E> {
             checkpoints: Checkpoints::new(checkpointed, rows_are_local, opened_ns),
             maintenance: Cell::default(),
             scrub: ScrubState::new(own_volumes[0].info.scrub, opened_ns),
+            index_bytes_max: Cell::new(config.index_bytes_max),
             env,
             config,
             volumes,

@@ -98,6 +98,8 @@ pub(crate) struct Inner<E: Env> {
     pub(crate) pgs: Vec<Option<PgCell>>,
     /// The memory used by all PGs of this core, in bytes.
     pub(crate) pg_bytes: Rc<Cell<u64>>,
+    /// The current budget of the index, which starts as [`StoreConfig::index_bytes_max`].
+    pub(crate) index_bytes_max: Cell<u64>,
     pub(crate) log: RefCell<Log>,
     pub(crate) log_work: Notify,
     pub(crate) writer_gone: Notify,

@@ -242,13 +242,20 @@ impl<E: Env> Store<E> {
 
     /// The memory used by the block cache may, in bytes: a quarter of the index's budget.
     fn cache_bytes_max(&self) -> u64 {
-        self.0.config.index_bytes_max / 4
+        self.0.index_bytes_max.get() / 4
+    }
+
+    /// Changes the budget of the index, and pages PGs out if they exceed it.
+    pub fn set_index_bytes_max(&self, bytes: u64) {
+        if self.0.index_bytes_max.replace(bytes) > bytes && self.is_started() {
+            self.trim();
+        }
     }
 
     /// Pages PGs out while the index exceeds its budget. Requests a checkpoint if much of the index
     /// consists of changed rows, which can be evicted only once they are in runs.
     pub(crate) fn trim(&self) {
-        let most = self.0.config.index_bytes_max;
+        let most = self.0.index_bytes_max.get();
         if self.index_bytes() <= most {
             return;
         }
@@ -304,7 +311,7 @@ impl<E: Env> Store<E> {
             self.pgs().filter_map(|id| Some((self.pg(id).borrow().paged_bytes()?, id))).min()?;
         // Exclude the block cache, because it can be evicted.
         let taken = self.index_bytes() - self.0.block_cache.borrow().bytes();
-        (taken.saturating_add(row_bytes) <= self.0.config.index_bytes_max / 2).then_some(id)
+        (taken.saturating_add(row_bytes) <= self.0.index_bytes_max.get() / 2).then_some(id)
     }
 
     /// Loads all rows of a paged PG back into memory. Returns whether the PG was paged in.

@@ -11,6 +11,8 @@ pub struct StoreStats {
     pub rows: u64,
     /// The memory used by the index, in bytes.
     pub index_bytes: u64,
+    /// The memory above which the index is paged, in bytes.
+    pub index_bytes_max: u64,
     /// Log frames written since startup.
     pub frames: u64,
     /// Bytes of log written since startup.

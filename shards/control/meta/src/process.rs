@@ -79,6 +79,8 @@ impl MetadataProcess {
         command.arg0("stria").arg(SUBCOMMAND).env_clear();
         // By default, mimalloc maps 1 GiB before `main`.
         command.env("MIMALLOC_ARENA_RESERVE", "32MiB");
+        // Huge pages would multiply the memory of so small a process.
+        command.env("MIMALLOC_ALLOW_THP", "0");
         command
     }
 

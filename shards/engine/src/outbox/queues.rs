@@ -218,7 +218,7 @@ impl<E: Env> Engine<E> {
     /// refused. Replication jobs can wait for a scan instead of taking the remaining room.
     fn is_index_nearly_full(&self) -> bool {
         // This must be above the seven eighths at which paging begins, or the queue stays full.
-        self.0.store.index_bytes() > self.0.config.index_bytes_max as u64 / 16 * 15
+        self.0.store.index_bytes() > self.0.index_bytes_max.get() as u64 / 16 * 15
     }
 
     pub(super) fn admission(&self, pg: PgId, queue: QueueId) -> Admission {

@@ -265,10 +265,10 @@ impl DriveManager {
         let (config, to_format) = (self.config.clone(), drive.clone());
         blocking(move || inventory::add_node(&config, &to_format, &running)).await?;
         self.idle.borrow_mut().retain(|idle| idle.spec.directory != spec.directory);
-        let mut nodes = self.nodes.borrow_mut();
-        nodes.extract_if(.., |old| old.drive.spec.directory == spec.directory).for_each(|old| old.retire());
-        self.host.drive_count.update(|count| count.max(nodes.len() + 1));
-        nodes.push(DriveNode::start(drive, &self.host));
+        let is_swapped = |old: &mut Rc<DriveNode>| old.drive.spec.directory == spec.directory;
+        self.nodes.borrow_mut().extract_if(.., is_swapped).for_each(|old| old.retire());
+        self.nodes.borrow_mut().push(DriveNode::start(drive, &self.host));
+        self.update_drive_count().await;
         tracing::info!(node = id, drive = %spec, replaces, "formatted a drive");
         let mut message = format!("{spec} is now node {id}; follow its progress with `stria drive list`");
         if !self.config.drives.contains(&spec) {
@@ -277,6 +277,15 @@ impl DriveManager {
             );
         }
         Ok(message)
+    }
+
+    /// Divides the memory anew if a drive has been added or removed.
+    async fn update_drive_count(&self) {
+        let nodes = self.nodes.borrow().iter().filter(|node| !node.is_removed()).count();
+        let count = (nodes + self.idle.borrow().len()).max(1);
+        if self.host.drive_count.replace(count) != count {
+            self.host.divide_memory().await;
+        }
     }
 
     /// Starts moving the data of a node to the other drives.
@@ -340,6 +349,7 @@ impl DriveManager {
                     node.retire();
                 }
             }
+            self.update_drive_count().await;
         }
     }
 }

@@ -109,6 +109,11 @@ impl DriveNode {
         self.state.borrow().is_rejected
     }
 
+    /// Whether the node has left the cluster.
+    pub fn is_removed(&self) -> bool {
+        self.state.borrow().is_removed
+    }
+
     /// Returns the id of the process that has the node's metadata open.
     pub fn metadata_pid(&self) -> Option<u32> {
         self.state.borrow().metadata_pid
@@ -236,6 +241,8 @@ impl DriveNode {
             Ok(ready) => self.record_start(ready),
             Err(error) => return error,
         }
+        // The number of drives may have changed while the shards were opening.
+        self.host.divide_memory().await;
         node.wait_for_fault(&self.host).await
     }
 

@@ -14,7 +14,8 @@ use super::{
 pub fn check_budget(config: &Config, drives: usize) -> Result<(), ServeError> {
     let shards = |cores| drives * usize::from(shards_per_drive(cores, drives));
     let fits = |cores| {
-        MemoryShares::of(config.memory_bytes, cores).suffices_for(shards(cores).div_ceil(cores.into()))
+        MemoryShares::of(config.process_memory_bytes, cores)
+            .suffices_for(shards(cores).div_ceil(cores.into()))
     };
     if !fits(config.cores) {
         let cores_max = (1..config.cores).rfind(|cores| fits(*cores)).unwrap_or(0);

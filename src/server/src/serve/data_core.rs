@@ -89,7 +89,7 @@ pub(super) struct CoreNetwork {
 /// # Errors
 /// When the reactor fails.
 pub(super) fn run(start: CoreStart) -> io::Result<()> {
-    let mut shares = MemoryShares::of(start.config.memory_bytes, start.config.cores);
+    let mut shares = MemoryShares::of(start.config.process_memory_bytes, start.config.cores);
     shares.cache -= if start.network.is_some() { shares.pg_log } else { 0 };
     let mut config = CoreConfig {
         pin_cpu: start.pin_cpu,

@@ -1,7 +1,8 @@
 //! Divides the memory budget of the process among its cores, their shards and their consumers.
 
 use stria_config::Config;
-use stria_qos::Budgets;
+use stria_gateway::context::CoreState;
+use stria_qos::{Budgets, Pool};
 use stria_runtime::{CHUNK_BYTES, RecvBufferConfig};
 
 /// Memory that an idle server needs, in bytes: code, tables and empty caches.
@@ -24,6 +25,21 @@ pub fn shards_per_drive(cores: u16, drives: usize) -> u16 {
     (2 * usize::from(cores)).div_ceil(drives).next_power_of_two().min(cores.into()) as u16
 }
 
+/// Adapts the index shares of the open shards of `core`, and the I/O buffers that it withholds from
+/// clients, to a host with the options `config` and `drives` drives. Runs on that core.
+pub(super) fn divide_among_drives(core: &CoreState, config: &Config, drives: usize) {
+    let shards = core.shards.borrow().clone();
+    for shard in shards.iter().filter(|shard| shard.is_open.get()) {
+        let shares = ShardShares::of(config, drives * usize::from(shard.router.core_count()));
+        shard.store().set_index_bytes_max(shares.store_index_bytes());
+        shard.router.engine().set_index_bytes_max(shares.index);
+    }
+    // Older drives may have more shards than a new one gets.
+    let planned = ShardShares::of(config, drives * usize::from(shards_per_drive(config.cores, drives)));
+    let shares = MemoryShares::of(config.process_memory_bytes, config.cores);
+    core.shares.resize(Pool::Buffers, shares.budgets(planned.per_core.max(shards.len())).buffers);
+}
+
 /// The memory of one shard. Sizes are in bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct ShardShares {
@@ -39,7 +55,7 @@ impl ShardShares {
     /// Returns the shares of one of the `shards` shards of all drives together.
     #[must_use]
     pub fn of(config: &Config, shards: usize) -> Self {
-        let of_core = MemoryShares::of(config.memory_bytes, config.cores).pg_log;
+        let of_core = MemoryShares::of(config.process_memory_bytes, config.cores).pg_log;
         let pg_log =
             (of_core * usize::from(config.cores) / shards).clamp(PG_LOG_BYTES_MIN.min(of_core), of_core);
         Self {

@@ -86,6 +86,9 @@ const METRICS: &[Metric] = &[
     ),
     ("stria_rows", "Rows in the object index.", Gauge, |r| r.store.rows as f64),
     ("stria_index_bytes", "Memory used by the object index.", Gauge, |r| r.store.index_bytes as f64),
+    ("stria_index_budget_bytes", "Memory above which the object index is paged.", Gauge, |r| {
+        r.store.index_bytes_max as f64
+    }),
     ("stria_rows_in_memory", "Index rows held in memory.", Gauge, |r| r.store.paged.rows_in_memory as f64),
     ("stria_pgs_paged", "PGs whose index is paged out and read from disk on demand.", Gauge, |r| {
         r.store.paged.pgs as f64

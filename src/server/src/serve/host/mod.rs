@@ -36,7 +36,7 @@ use super::{
     ServeError, StopSignals, checks,
     cluster::{ControlPlane, Siblings},
     control::{self, MetadataWriter},
-    data_core,
+    data_core, memory,
     node::StoreIdentity,
     numa,
     ports::bind,
@@ -253,6 +253,12 @@ impl Host {
     /// Gives all cores a snapshot, unless they have it or a newer one.
     pub(super) async fn publish(&self, snapshot: &Arc<Snapshot>) {
         self.cores().publisher.publish(snapshot).await;
+    }
+
+    /// Divides the memory of the running cores among [`Self::drive_count`] drives.
+    pub async fn divide_memory(&self) {
+        let (config, drives) = (Arc::new(self.config.clone()), self.drive_count.get());
+        self.cores().handle.run(move |core| memory::divide_among_drives(core, &config, drives)).await;
     }
 
     /// Chooses the cores for the shards of a node, after starting the cores if necessary. `nearby`
