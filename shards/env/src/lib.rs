@@ -49,6 +49,11 @@ pub trait Env: Clone + 'static {
     fn spawn(&self, task: impl Future<Output = ()> + 'static);
     /// Completes after at least `ns` nanoseconds.
     fn sleep(&self, ns: u64) -> impl Future<Output = ()> + 'static;
+    /// Pauses a periodic task for about `period_ns` nanoseconds. The pause may be shorter, so that
+    /// the tasks of an idle core can share their wake-ups.
+    fn next_poll(&self, period_ns: u64) -> impl Future<Output = ()> + 'static {
+        self.sleep(period_ns)
+    }
     /// Allocates an aligned buffer of length `bytes`, with initialized but unspecified contents.
     /// Returns `None` if this core's buffer budget is exhausted. The caller must then respond with
     /// 503 SlowDown or wait for a buffer, and must not allocate elsewhere.

@@ -23,6 +23,9 @@ pub type Router = stria_pg::Router<LinuxEnv>;
 /// Keeps the space of an object pinned until it is dropped.
 pub type PinGuard = stria_pg::PinGuard<LinuxEnv>;
 
+/// Periodic tasks wake up at multiples of this time or of their shorter period, in nanoseconds.
+const POLL_GRID_NS: u64 = 250_000_000;
+
 /// One core's clock, randomness, tasks, buffers and disks.
 #[derive(Clone)]
 pub struct LinuxEnv {
@@ -118,6 +121,12 @@ impl Env for LinuxEnv {
 
     fn sleep(&self, ns: u64) -> impl Future<Output = ()> + 'static {
         self.core.sleep(ns)
+    }
+
+    fn next_poll(&self, period_ns: u64) -> impl Future<Output = ()> + 'static {
+        let (latest_ns, grid_ns) =
+            (self.mono_ns().saturating_add(period_ns), period_ns.clamp(1, POLL_GRID_NS));
+        self.core.sleep_until(latest_ns - latest_ns % grid_ns)
     }
 
     fn buf(&self, bytes: usize) -> Option<SlabBuf> {

@@ -91,7 +91,7 @@ impl<E: Env> Scheduler<E> {
         let (schedule, priority) = (job.schedule(), job.priority());
         let mut delay_ns = schedule.initial_delay_ns;
         while !self.is_stopped.get() {
-            race(self.env.sleep(delay_ns), slot.wake.notified()).await;
+            race(self.env.next_poll(delay_ns), slot.wake.notified()).await;
             delay_ns = schedule.interval_ns;
             if !job.is_due() {
                 continue;

@@ -14,7 +14,7 @@ use stria_engine::{
 };
 use stria_env::{
     Env,
-    sync::{Notify, Semaphore, race},
+    sync::{Either, Notify, Semaphore, race},
 };
 use stria_pg::Router;
 
@@ -61,11 +61,13 @@ impl<E: Env, C: Courier> Runner<E, C> {
 
     async fn run(self: Rc<Self>) {
         let (env, engine) = (self.router.env(), self.router.engine());
-        let (mut survey_ns, mut surveyed_rules) = (0, engine.outbox().all_rules());
+        let (mut is_due, mut surveyed_rules) = (true, engine.outbox().all_rules());
+        let mut next_survey = std::pin::pin!(env.next_poll(SURVEY_INTERVAL_NS));
         while !engine.store().is_stopping() {
             let (changed, rules) = (engine.outbox().changed(), engine.outbox().all_rules());
-            if env.mono_ns() >= survey_ns || !std::sync::Arc::ptr_eq(&rules, &surveyed_rules) {
-                (survey_ns, surveyed_rules) = (env.mono_ns() + SURVEY_INTERVAL_NS, rules);
+            if is_due || !std::sync::Arc::ptr_eq(&rules, &surveyed_rules) {
+                next_survey.set(env.next_poll(SURVEY_INTERVAL_NS));
+                surveyed_rules = rules;
                 self.survey().await;
             }
             for (pg, queue) in engine.outbox().take_ready() {
@@ -74,7 +76,7 @@ impl<E: Env, C: Courier> Runner<E, C> {
                     self.wake(pg, queue, false);
                 }
             }
-            race(changed, env.sleep(survey_ns.saturating_sub(env.mono_ns()))).await;
+            is_due = matches!(race(next_survey.as_mut(), changed).await, Either::First(()));
         }
     }
 

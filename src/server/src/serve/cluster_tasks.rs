@@ -37,7 +37,7 @@ pub(super) fn start(state: &Rc<ShardState>, plan: Arc<ShardPlan>) {
 async fn reshard_buckets(state: Rc<ShardState>) {
     const POLL_INTERVAL_NS: u64 = 500_000_000;
     loop {
-        state.env.sleep(POLL_INTERVAL_NS).await;
+        state.env.next_poll(POLL_INTERVAL_NS).await;
         let tasks = ReshardTask::pending(&state.router);
         // No row may be deleted while some node still routes requests by the old number of PGs.
         if tasks.is_empty() || state.confirm_unchanged().await.is_err() {
@@ -83,9 +83,7 @@ async fn monitor(state: Rc<ShardState>, plan: Arc<ShardPlan>) {
             (true, false) => _ = plan.hung.fetch_sub(1, Ordering::Relaxed),
             _ => {}
         }
-        // All shards of a core wake up together.
-        let period_ns = MONITOR_INTERVAL.as_nanos() as u64;
-        state.env.sleep(period_ns - state.env.mono_ns() % period_ns).await;
+        state.env.next_poll(MONITOR_INTERVAL.as_nanos() as u64).await;
     };
     let _ = plan.events.send(ShardEvent::Failed(fault.into()));
 }

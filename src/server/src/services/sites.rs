@@ -42,7 +42,7 @@ pub(super) async fn poll_peers(state: Rc<CoreState>) {
                 });
             }
         }
-        state.env.sleep(POLL_NS / 4).await;
+        state.env.next_poll(POLL_NS / 4).await;
     }
 }
 

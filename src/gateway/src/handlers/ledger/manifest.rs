@@ -23,7 +23,7 @@ const INTERVAL_NS: u64 = 1_000_000_000;
 /// Maintains the manifests of this shard's ledgers until the server stops.
 pub async fn maintain(state: Rc<ShardState>) {
     while !state.stopping.get() {
-        if let Either::First(()) = race(state.stop.notified(), state.env.sleep(INTERVAL_NS)).await {
+        if let Either::First(()) = race(state.stop.notified(), state.env.next_poll(INTERVAL_NS)).await {
             continue;
         }
         let snapshot = state.snapshot.borrow().clone();
