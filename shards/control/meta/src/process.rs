@@ -63,6 +63,9 @@ struct ChildConnection {
     socket: UnixStream,
     /// The time at which the call in progress began.
     waiting_since: Mutex<Option<Instant>>,
+    /// The time that a test adds to each write.
+    #[cfg(test)]
+    write_delay: Mutex<Duration>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -93,7 +96,13 @@ impl MetadataProcess {
         let (socket, theirs) = UnixStream::pair()?;
         command.stdin(OwnedFd::from(theirs)).stdout(Stdio::null()).stderr(Stdio::null());
         let child = Mutex::new(command.current_dir("/").process_group(0).spawn()?);
-        let connection = ChildConnection { child, socket, waiting_since: Mutex::default() };
+        let connection = ChildConnection {
+            child,
+            socket,
+            waiting_since: Mutex::default(),
+            #[cfg(test)]
+            write_delay: Mutex::default(),
+        };
         let control = MetadataProcessControl(Arc::new(connection));
         let database = RemoteDatabase {
             control: control.clone(),
@@ -199,6 +208,8 @@ impl Database for RemoteDatabase {
 
     fn write(&self, writes: &[TableWrite]) -> Result<(), MetaStoreError> {
         self.is_reserve_complete.store(false, Relaxed);
+        #[cfg(test)]
+        tests::delay_write(&self.control);
         self.call(&DatabaseRequest::Write(Cow::Borrowed(writes)))
     }
 

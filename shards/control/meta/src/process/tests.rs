@@ -32,6 +32,16 @@ pub(crate) fn signal(control: &MetadataProcessControl, signal: Signal) {
     kill_process(pid(control), signal).expect("the process exists");
 }
 
+/// Makes each later write take `delay` longer, as on a slow drive.
+pub(crate) fn slow_down(control: &MetadataProcessControl, delay: Duration) {
+    *lock(&control.0.write_delay) = delay;
+}
+
+pub(super) fn delay_write(control: &MetadataProcessControl) {
+    let delay = *lock(&control.0.write_delay);
+    thread::sleep(delay);
+}
+
 /// A process that is stopped, as if its drive hung. Dropping this kills it.
 pub(crate) struct StoppedProcess(MetadataProcessControl);
 

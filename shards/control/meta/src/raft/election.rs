@@ -10,9 +10,12 @@
 //! whose requests are not sent. Then the candidate with the longest log campaigns uncontested. It
 //! retries with exponential backoff, and the others follow at longer intervals in case it fails.
 //!
+//! A vote takes as long as the drives need to store it, and a new campaign would void it. So no
+//! node campaigns while a campaign can still win, for up to [`LOCAL_RPC_TIMEOUT`].
+//!
 //! **A hung leader.** A node that times out waiting for the leader marks it as suspected. The
-//! leader removes the mark from within openraft's main loop. If one mark stays for three election
-//! timeouts, the voters campaign. Until then it counts as the leader, since it may only be slow.
+//! leader removes the mark from within openraft's main loop, and after each write. If one mark
+//! stays for three election timeouts, the voters campaign. Until then it counts as the leader.
 //!
 //! **Heartbeats.** The leader sends them while a running member does not follow it or has applied
 //! less than it has. A restarted member thus learns the commit index, and a former leader learns
@@ -24,18 +27,17 @@
 use std::{
     cell::Cell,
     collections::{BTreeMap, BTreeSet},
-    rc::Rc,
     time::Duration,
 };
 
 use openraft::{Raft, RaftMetrics, ServerState};
 use stria_placement::NodeId;
-use tokio::time::Instant;
+use tokio::{sync::watch, time::Instant};
 
 use super::{
     RaftTuning, RaftTypes, Transport,
     local::{LocalNode, LocalNodes, LocalRole},
-    runtime,
+    runtime::{self, LOCAL_RPC_TIMEOUT},
 };
 
 /// Longest wait for all running voters to become candidates.
@@ -68,8 +70,19 @@ enum ElectionStep {
     Idle,
     /// A newly elected leader has had since this time to publish its role.
     AwaitingLeader(Instant),
-    /// `last` is the time of the last campaign, or else that at which the leader was abandoned.
+    /// `last` is the end of the last campaign, or else the time at which the leader was abandoned.
     Campaigning { count: u32, last: Instant },
+    /// This node's campaign number `count`, in `term` or a later one, can still win.
+    AwaitingVotes { count: u32, term: u64, deadline: Instant },
+}
+
+/// The state of a node's vote requests.
+#[derive(Default)]
+pub(super) struct VoteRequests {
+    /// The term for which the node sends none.
+    pub muted_term: u64,
+    /// The last term in which each voter has refused its vote, or could not be asked.
+    pub refused_terms: BTreeMap<NodeId, u64>,
 }
 
 /// Chooses between openraft's timers and local elections for one node, and runs the latter.
@@ -82,7 +95,7 @@ pub(super) struct Elections<T> {
     tuning: RaftTuning,
     step: Cell<ElectionStep>,
     /// Shared with the [`RaftClientFactory`](super::network::RaftClientFactory).
-    muted_term: Rc<Cell<u64>>,
+    pub votes: watch::Sender<VoteRequests>,
 }
 
 /// One node's view of the Raft group on its host.
@@ -113,8 +126,25 @@ impl HostView<'_> {
     }
 
     fn has_quorum(&self) -> bool {
-        let votes =
-            |id: &&NodeId| self.reachable.get(id).is_some_and(|node| node.role != LocalRole::Abstaining);
+        self.has_quorum_of(|_, _| true)
+    }
+
+    /// Whether the viewer's campaign in `term` can win without the vote of a hung leader.
+    fn can_win(&self, term: u64, votes: &VoteRequests) -> bool {
+        let is_outbid = self.metrics.current_term >= term && self.metrics.state != ServerState::Candidate;
+        let may_grant = |id, role| {
+            votes.refused_terms.get(&id) < Some(&term) && !matches!(role, LocalRole::SuspectedLeader(_))
+        };
+        !is_outbid && self.has_quorum_of(may_grant)
+    }
+
+    /// Whether the running voters for which `counts` holds are a quorum.
+    fn has_quorum_of(&self, counts: impl Fn(NodeId, LocalRole) -> bool) -> bool {
+        let votes = |id: &&NodeId| {
+            self.reachable
+                .get(id)
+                .is_some_and(|node| node.role != LocalRole::Abstaining && counts(**id, node.role))
+        };
         let is_majority = |voters: &BTreeSet<NodeId>| 2 * voters.iter().filter(votes).count() > voters.len();
         self.metrics.membership_config.membership().get_joint_config().iter().all(is_majority)
     }
@@ -156,19 +186,12 @@ impl<T: Transport> Elections<T> {
         local: LocalNodes,
         proposer: (NodeId, u64),
         tuning: RaftTuning,
-        muted_term: Rc<Cell<u64>>,
+        votes: watch::Sender<VoteRequests>,
     ) -> Self {
         let (id, incarnation) = proposer;
-        Self {
-            raft,
-            transport,
-            local,
-            id,
-            incarnation,
-            tuning,
-            step: Cell::new(ElectionStep::Idle),
-            muted_term,
-        }
+        let nodes = local.clone();
+        runtime::observe_writes(move || nodes.answer_probe(id, incarnation));
+        Self { raft, transport, local, id, incarnation, tuning, step: Cell::new(ElectionStep::Idle), votes }
     }
 
     fn view<R>(&self, read: impl FnOnce(&HostView<'_>) -> R) -> R {
@@ -212,18 +235,23 @@ impl<T: Transport> Elections<T> {
         if !matches!(role, LocalRole::Candidate { .. }) {
             self.step.set(ElectionStep::Idle);
             self.publish(role);
+            self.local.end_campaign(self.id);
             // The transport does not announce that it reaches a node.
             let reachable = self.view(|view| view.reachable.len());
             let is_any_unreachable = reachable < self.local.running.borrow().len();
             return is_any_unreachable.then_some(now + REACHABILITY_INTERVAL).or(probe_deadline);
         }
-        if matches!(self.step.get(), ElectionStep::Campaigning { .. })
-            && self.view(|view| view.follows_winner())
-        {
-            self.step.set(ElectionStep::AwaitingLeader(now));
-        }
         loop {
-            let due = self.view(|view| self.next_step_due(view, now));
+            if matches!(self.step.get(), ElectionStep::Campaigning { .. })
+                && self.view(|view| view.follows_winner() && self.has_abandoned_leader(view))
+            {
+                self.step.set(ElectionStep::AwaitingLeader(now));
+            }
+            let mut due = self.view(|view| self.next_step_due(view, now));
+            if matches!(self.step.get(), ElectionStep::Campaigning { .. }) {
+                let nodes = self.local.running.borrow();
+                due = nodes.values().filter_map(|node| node.campaign_deadline).fold(due, Instant::max);
+            }
             if now < due {
                 // The other candidates take the role as a sign that this node grants votes.
                 let is_waiting = matches!(self.step.get(), ElectionStep::AwaitingLeader(_))
@@ -235,6 +263,11 @@ impl<T: Transport> Elections<T> {
         }
     }
 
+    /// Whether the campaign whose requests are not sent has been stored.
+    fn has_abandoned_leader(&self, view: &HostView<'_>) -> bool {
+        view.metrics.current_term >= self.votes.borrow().muted_term
+    }
+
     fn stall_timeout(&self) -> Duration {
         Duration::from_millis(self.tuning.election_ms) * LEADER_STALL_TIMEOUTS
     }
@@ -243,6 +276,13 @@ impl<T: Transport> Elections<T> {
         match self.step.get() {
             ElectionStep::AwaitingLeader(since) if view.follows_winner() => since + self.stall_timeout(),
             ElectionStep::Idle | ElectionStep::AwaitingLeader(_) => now,
+            ElectionStep::AwaitingVotes { term, deadline, .. } => {
+                if view.can_win(term, &self.votes.borrow()) { deadline } else { now }
+            }
+            // A node whose own drive hangs must not keep the others from campaigning.
+            ElectionStep::Campaigning { last, .. } if !self.has_abandoned_leader(view) => {
+                last + LOCAL_RPC_TIMEOUT
+            }
             ElectionStep::Campaigning { count, last } => {
                 let backoff = FIRST_BACKOFF.saturating_mul(2u32.saturating_pow(count.saturating_sub(1)));
                 let backoff = backoff.min(self.stall_timeout());
@@ -258,19 +298,28 @@ impl<T: Transport> Elections<T> {
 
     /// Errors are ignored, because the worker stops when Raft has failed.
     async fn take_step(&self, now: Instant) {
+        let term = self.raft.metrics().borrow().current_term + 1;
         let next = match self.step.get() {
             ElectionStep::Idle => ElectionStep::AwaitingLeader(now),
             ElectionStep::AwaitingLeader(_) => {
                 if let Some(leader) = self.raft.current_leader().await {
                     tracing::debug!(%leader, "the Raft leader has stopped or hangs; electing another");
-                    self.muted_term.set(self.raft.metrics().borrow().current_term + 1);
+                    self.votes.send_modify(|votes| votes.muted_term = term);
                     let _ = self.raft.trigger().elect().await;
                 }
                 ElectionStep::Campaigning { count: 0, last: now }
             }
             ElectionStep::Campaigning { count, .. } => {
+                let deadline = now + LOCAL_RPC_TIMEOUT;
+                if !self.local.begin_campaign(self.id, now, deadline) {
+                    return;
+                }
                 let _ = self.raft.trigger().elect().await;
-                ElectionStep::Campaigning { count: count.saturating_add(1), last: now }
+                ElectionStep::AwaitingVotes { count: count.saturating_add(1), term, deadline }
+            }
+            ElectionStep::AwaitingVotes { count, .. } => {
+                self.local.end_campaign(self.id);
+                ElectionStep::Campaigning { count, last: now }
             }
         };
         self.step.set(next);
@@ -281,6 +330,7 @@ impl<T: Transport> Elections<T> {
         // A leader that is no longer a voter steps down in a tick.
         let is_leader = view.metrics.state == ServerState::Leader;
         let has_work = is_leader && (!view.is_voter() || view.is_any_member_behind());
+        runtime::use_local_timeouts(view.is_one_host);
         runtime::pause_tick(view.is_one_host && !has_work);
     }
 
@@ -320,12 +370,7 @@ impl<T: Transport> Elections<T> {
         if let Some(LocalRole::SuspectedLeader(_)) = published {
             // openraft's main loop answers, because a full disk blocks that loop but not this task.
             let local = self.local.clone();
-            self.raft.external_request(move |_| {
-                local.change_role(id, incarnation, |before| match before {
-                    LocalRole::SuspectedLeader(_) => LocalRole::Leader,
-                    _ => before,
-                });
-            });
+            self.raft.external_request(move |_| local.answer_probe(id, incarnation));
         }
     }
 }

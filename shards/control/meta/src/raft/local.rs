@@ -20,6 +20,8 @@ pub struct LocalNodes {
 pub(super) struct LocalNode {
     pub incarnation: u64,
     pub role: LocalRole,
+    /// Set while the node awaits votes. No other node campaigns before this time.
+    pub campaign_deadline: Option<Instant>,
     pub status: watch::Receiver<RaftStatus>,
     pub applied: watch::Receiver<RaftPosition>,
 }
@@ -71,6 +73,33 @@ impl LocalNodes {
             node.role != before
         });
         role
+    }
+
+    /// Reserves the host's elections for a node until `deadline`. Returns `false` if another node
+    /// has reserved them beyond `now`.
+    pub(super) fn begin_campaign(&self, id: NodeId, now: Instant, deadline: Instant) -> bool {
+        self.running.send_if_modified(|nodes| {
+            let is_free = nodes.values().all(|node| node.campaign_deadline <= Some(now));
+            if let Some(node) = nodes.get_mut(&id).filter(|_| is_free) {
+                node.campaign_deadline = Some(deadline);
+            }
+            is_free
+        })
+    }
+
+    /// Ends the reservation of [`Self::begin_campaign`], if the node has one.
+    pub(super) fn end_campaign(&self, id: NodeId) {
+        self.running.send_if_modified(|nodes| {
+            nodes.get_mut(&id).and_then(|node| node.campaign_deadline.take()).is_some()
+        });
+    }
+
+    /// Records that a node works, in case it is a suspected leader.
+    pub(super) fn answer_probe(&self, id: NodeId, incarnation: u64) {
+        self.change_role(id, incarnation, |before| match before {
+            LocalRole::SuspectedLeader(_) => LocalRole::Leader,
+            _ => before,
+        });
     }
 
     /// Asks the leader, if it is on this host, to show that it still works.

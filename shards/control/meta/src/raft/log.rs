@@ -87,6 +87,7 @@ pub(super) async fn retry_while_full(
         tokio::time::sleep(FULL_DISK_RETRY).await;
         written = write();
     }
+    super::runtime::report_write();
     written.map_err(storage_error)
 }
 

@@ -3,7 +3,7 @@
 //! A request without a response may still have been executed. Only [`TransportError::NotSent`]
 //! guarantees that it was not.
 
-use std::{cell::Cell, future::Future, rc::Rc, time::Duration};
+use std::{future::Future, time::Duration};
 
 use openraft::{
     error::{InstallSnapshotError, RPCError, RaftError, RemoteError, Unreachable},
@@ -16,8 +16,9 @@ use openraft::{
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use stria_placement::NodeId;
 use stria_supervisor::TransportError;
+use tokio::sync::watch;
 
-use super::{LocalNodes, Proposal, RaftTypes};
+use super::{LocalNodes, Proposal, RaftTypes, election::VoteRequests};
 
 /// Delivers requests to other nodes, which pass them to
 /// [`RaftNode::handle_request`](crate::RaftNode::handle_request).
@@ -99,22 +100,21 @@ pub(super) async fn call<T: Transport, A: DeserializeOwned>(
 /// Creates openraft's per-node clients.
 pub(super) struct RaftClientFactory<T> {
     pub transport: T,
-    /// The term for which this node requests no votes; see `election`.
-    pub muted_term: Rc<Cell<u64>>,
+    pub votes: watch::Sender<VoteRequests>,
 }
 
 /// openraft's client for one other node.
 pub(super) struct RaftClient<T> {
     transport: T,
     node: NodeId,
-    muted_term: Rc<Cell<u64>>,
+    votes: watch::Sender<VoteRequests>,
 }
 
 impl<T: Transport + Sync> RaftNetworkFactory<RaftTypes> for RaftClientFactory<T> {
     type Network = RaftClient<T>;
 
     async fn new_client(&mut self, node: NodeId, (): &()) -> RaftClient<T> {
-        RaftClient { transport: self.transport.clone(), node, muted_term: self.muted_term.clone() }
+        RaftClient { transport: self.transport.clone(), node, votes: self.votes.clone() }
     }
 }
 
@@ -157,11 +157,16 @@ impl<T: Transport + Sync> RaftNetwork<RaftTypes> for RaftClient<T> {
         request: VoteRequest<NodeId>,
         _: RPCOption,
     ) -> Result<VoteResponse<NodeId>, RPCError<NodeId, (), RaftError<NodeId>>> {
-        if request.vote.leader_id.term == self.muted_term.get() {
+        let term = request.vote.leader_id.term;
+        if term == self.votes.borrow().muted_term {
             // An equal vote that is not granted changes nothing.
             return Ok(VoteResponse::new(request.vote, None, false));
         }
-        self.call(RaftRequest::Vote(request)).await
+        let response = self.call::<VoteResponse<NodeId>, _>(RaftRequest::Vote(request)).await;
+        if !response.as_ref().is_ok_and(|response| response.vote_granted) {
+            self.votes.send_modify(|votes| _ = votes.refused_terms.insert(self.node, term));
+        }
+        response
     }
 
     fn backoff(&self) -> openraft::network::Backoff {

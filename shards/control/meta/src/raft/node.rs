@@ -92,6 +92,7 @@ impl RaftNode {
         let entry = LocalNode {
             incarnation: proposer.1,
             role: LocalRole::Abstaining,
+            campaign_deadline: None,
             status: status.clone(),
             applied: applied.subscribe(),
         };

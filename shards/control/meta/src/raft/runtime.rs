@@ -1,16 +1,45 @@
-//! openraft's tokio runtime, with a tick that can be paused.
+//! openraft's tokio runtime, adapted to Raft groups whose members share a process.
 //!
 //! openraft's own switch only discards the ticks, so its timer would still wake every idle metadata
 //! thread several times a second. The tick is the only caller of [`AsyncRuntime::sleep_until`].
+//!
+//! openraft also discards a vote that takes longer than an election timeout, and the confirmation
+//! of a read index that takes longer than a heartbeat interval. Both wait for the peer's drive.
+//! Within a process no message is lost, so these timeouts are raised to [`LOCAL_RPC_TIMEOUT`].
 
-use std::{pin::Pin, time::Duration};
+use std::{
+    cell::{Cell, OnceCell},
+    pin::Pin,
+    time::Duration,
+};
 
 use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
 use tokio::sync::watch;
 
+/// The shortest timeout of a request within a host. A drive that takes longer counts as hung.
+pub(super) const LOCAL_RPC_TIMEOUT: Duration = Duration::from_secs(10);
+
 thread_local! {
     /// Each Raft instance has a thread of its own.
     static IS_TICK_PAUSED: watch::Sender<bool> = watch::Sender::new(false);
+    static TIMEOUT_MIN: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+    static WRITE_OBSERVER: OnceCell<Box<dyn Fn()>> = const { OnceCell::new() };
+}
+
+/// Sets whether all requests of the Raft instance on this thread stay within its host.
+pub(super) fn use_local_timeouts(is_one_host: bool) {
+    TIMEOUT_MIN.set(if is_one_host { LOCAL_RPC_TIMEOUT } else { Duration::ZERO });
+}
+
+/// Has `observer` called after each write of the Raft instance on this thread. Writes block the
+/// thread, so no task could observe them in time.
+pub(super) fn observe_writes(observer: impl Fn() + 'static) {
+    WRITE_OBSERVER.with(|cell| assert!(cell.set(Box::new(observer)).is_ok(), "one instance per thread"));
+}
+
+/// Calls the observer of [`observe_writes`], if there is one.
+pub(super) fn report_write() {
+    WRITE_OBSERVER.with(|cell| cell.get().into_iter().for_each(|observer| observer()));
 }
 
 /// Pauses or resumes the tick of the Raft instance on this thread. The tick sends heartbeats and
@@ -20,7 +49,7 @@ pub(super) fn pause_tick(is_paused: bool) {
         .with(|paused| paused.send_if_modified(|was| std::mem::replace(was, is_paused) != is_paused));
 }
 
-/// Forwards to [`TokioRuntime`], except that a paused tick does not fire.
+/// Forwards to [`TokioRuntime`], except for the paused tick and the local timeouts.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct RaftRuntime;
 
@@ -61,7 +90,7 @@ impl AsyncRuntime for RaftRuntime {
         duration: Duration,
         future: F,
     ) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout(duration, future)
+        TokioRuntime::timeout(duration.max(TIMEOUT_MIN.get()), future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(

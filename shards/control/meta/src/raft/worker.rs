@@ -115,14 +115,14 @@ impl<T: Transport + Sync> RaftWorker<T> {
         // `Elections` enables timed elections when this node may take part in them.
         let config = Config { enable_elect: false, ..config(tuning) };
         let config = Arc::new(config.validate().map_err(|error| MetaStoreError::Raft(error.to_string()))?);
-        let muted_term = Rc::<Cell<u64>>::default();
-        let clients = RaftClientFactory { transport: transport.clone(), muted_term: muted_term.clone() };
+        let votes = watch::Sender::default();
+        let clients = RaftClientFactory { transport: transport.clone(), votes: votes.clone() };
         let raft = Raft::new(proposer.0, config, clients, log.clone(), machine.clone()).await;
         let raft = raft.map_err(|error| MetaStoreError::Raft(error.to_string()))?;
         status.send_modify(|status| status.is_recovering = !recovery.is_done());
         node.applied.send_replace(machine.applied());
         let elections =
-            Elections::new(raft.clone(), transport.clone(), node.local.clone(), proposer, tuning, muted_term);
+            Elections::new(raft.clone(), transport.clone(), node.local.clone(), proposer, tuning, votes);
         let is_transferring = Cell::new(false);
         Ok(Rc::new(Self {
             raft,
@@ -151,6 +151,7 @@ impl<T: Transport + Sync> RaftWorker<T> {
         let mut metrics = self.raft.metrics();
         let mut status = self.status.subscribe();
         let mut local_nodes = self.node.local.running.subscribe();
+        let mut votes = self.elections.votes.subscribe();
         let mut database_lost = self.log.database.lost();
         while self.publish_status() {
             let is_quiet = self.elections.is_one_host() && !self.status.borrow().is_disk_full;
@@ -174,6 +175,7 @@ impl<T: Transport + Sync> RaftWorker<T> {
                     break;
                 }
                 _ = local_nodes.changed() => {}
+                _ = votes.changed() => {}
                 _ = status.changed() => {}
                 () = sleep_until(next_update.min(next_status)) => {}
                 _ = &mut stopped => break,

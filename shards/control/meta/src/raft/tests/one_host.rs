@@ -135,6 +135,50 @@ async fn a_hung_leader_is_replaced_and_follows_when_it_resumes() {
     cluster.wait_for_state(&state).await;
 }
 
+/// Makes each write of these nodes outlast an election timeout.
+fn slow_down(cluster: &Cluster, nodes: &[u16]) {
+    let delay = Duration::from_millis(RaftTuning::default().election_ms * 2);
+    nodes.iter().for_each(|id| process::tests::slow_down(&cluster.processes[id], delay));
+}
+
+#[tokio::test]
+async fn slow_drives_elect_a_leader() {
+    let mut cluster = form_tuned_host(&FIVE, RaftTuning::default()).await;
+    let old = cluster.leader(&FIVE).await;
+    let others = without(&FIVE, old);
+    slow_down(&cluster, &others);
+    cluster.stop(old);
+    let new = cluster.node(cluster.leader(&others).await);
+    eventually(async || new.propose(mark_down(old)).await.ok()).await;
+}
+
+#[tokio::test]
+async fn a_leader_that_writes_slowly_is_not_replaced() {
+    let cluster = form_tuned_host(&NODES, RaftTuning::default()).await;
+    let leader = cluster.leader(&NODES).await;
+    let follower = cluster.node(leader % 3 + 1);
+    let term = cluster.node(leader).applied().term;
+    slow_down(&cluster, &[leader]);
+    // Overlapping proposals keep the leader's thread in one write after another.
+    let propose = async |delay_s| {
+        sleep(Duration::from_secs(delay_s)).await;
+        eventually(async || follower.propose(mark_down(leader)).await.ok()).await;
+    };
+    tokio::join!(propose(0), propose(1), propose(2), propose(4));
+    assert_eq!(follower.applied().term, term);
+}
+
+#[tokio::test]
+async fn a_hung_candidate_does_not_prevent_an_election() {
+    let mut cluster = form_host(&FIVE).await;
+    let old = cluster.leader(&FIVE).await;
+    let mut others = without(&FIVE, old);
+    // The highest id campaigns first.
+    let _stopped = StoppedProcess::stop(&cluster.processes[&others.pop().expect("four remain")]);
+    cluster.stop(old);
+    cluster.leader(&others).await;
+}
+
 #[tokio::test]
 async fn a_working_leader_answers_a_probe() {
     let cluster = form_host(&NODES).await;
