@@ -61,6 +61,9 @@ pub struct IoLimits {
     pub bytes: u64,
 }
 
+/// The index of the progress of the calls on the drive's thread.
+const BLOCKING_CALLS: usize = IoKind::ALL.len();
+
 /// The progress of one kind of operation.
 #[derive(Default)]
 struct Progress {
@@ -77,7 +80,8 @@ pub struct DriveIo {
     limits: IoLimits,
     /// Counts bytes. A small operation takes its share of [`IoLimits::operations`] instead.
     permits: Rc<Semaphore>,
-    progress: [Progress; IoKind::ALL.len()],
+    /// Indexed by [`IoKind`], or [`BLOCKING_CALLS`].
+    progress: [Progress; BLOCKING_CALLS + 1],
     thread: DriveThread,
 }
 
@@ -100,9 +104,10 @@ impl DriveIo {
 
     /// Runs `work` on the drive's thread.
     pub(crate) async fn run_blocking<T: Send + 'static>(
-        &self,
+        self: &Rc<Self>,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> T {
+        let _in_flight = InFlight::new(self.clone(), BLOCKING_CALLS, None);
         self.thread.run(work).await
     }
 
@@ -123,8 +128,7 @@ impl DriveIo {
         if self.scope.is_cancelled() {
             return std::future::pending().await;
         }
-        self.progress[kind as usize].in_flight.update(|count| count + 1);
-        let mut submitted = Submitted(Some((operation, InFlight { io: self, kind, _permit: permit })));
+        let mut submitted = Submitted(Some((operation, InFlight::new(self, kind as usize, Some(permit)))));
         let output =
             poll_fn(|context| submitted.0.as_mut().expect("set above").0.as_mut().poll(context)).await;
         submitted.0 = None;
@@ -135,13 +139,21 @@ impl DriveIo {
 /// Counts an operation, and keeps the drive's thread alive for it.
 struct InFlight {
     io: Rc<DriveIo>,
-    kind: IoKind,
-    _permit: Permit,
+    /// The index into [`DriveIo::progress`].
+    kind: usize,
+    _permit: Option<Permit>,
+}
+
+impl InFlight {
+    fn new(io: Rc<DriveIo>, kind: usize, permit: Option<Permit>) -> Self {
+        io.progress[kind].in_flight.update(|count| count + 1);
+        Self { io, kind, _permit: permit }
+    }
 }
 
 impl Drop for InFlight {
     fn drop(&mut self) {
-        let progress = &self.io.progress[self.kind as usize];
+        let progress = &self.io.progress[self.kind];
         progress.in_flight.update(|count| count - 1);
         progress.stalled_observations.set(0);
     }
@@ -251,6 +263,19 @@ mod tests {
             started.take();
             drained.await;
             assert!(started.borrow().is_empty());
+        });
+    }
+
+    #[test]
+    fn a_blocking_call_that_does_not_return_is_a_stall() {
+        with_drive(async |drive, _| {
+            let (release, released) = mpsc::channel::<()>();
+            let mut call = Box::pin(drive.io.run_blocking(move || released.into_iter().count()));
+            assert!(call.as_mut().now_or_never().is_none());
+            assert_eq!(drive.io.observe_stall(), 1);
+            drop(release);
+            call.await;
+            assert_eq!(drive.io.observe_stall(), 0);
         });
     }
 

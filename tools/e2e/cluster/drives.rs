@@ -1,6 +1,6 @@
 //! A server with one node per drive.
 
-use std::fs;
+use std::{fs, path::Path, process::Command};
 
 use stria_api::{client, drives::DriveState};
 
@@ -254,4 +254,27 @@ fn an_added_drive_gets_its_index_memory_from_the_others() {
     server.run(&["drive", "add", &server.path(3).display().to_string()]).expect("added");
     server.wait_for_drive(3, DriveState::Up);
     assert_eq!(budget(), before);
+}
+
+/// Creates a file whose readers block, as on a hung drive.
+fn create_fifo(path: &Path) {
+    assert!(Command::new("mkfifo").arg(path).status().expect("mkfifo runs").success());
+}
+
+#[test]
+fn a_drive_that_hangs_while_it_starts_is_left_out_until_it_responds() {
+    let mut server = start_with_objects(3, &[]);
+    server.stop();
+    let (file, saved) = (server.path(0).join("node.json"), server.path(0).with_extension("saved"));
+    fs::rename(&file, &saved).expect("moved");
+    create_fifo(&file);
+    server.restart();
+    let problem = server.wait_for_drive(0, DriveState::Failed).problem;
+    assert_eq!(problem.as_deref(), Some("it does not respond"));
+    expect_objects(&server);
+
+    let writer = fs::File::options().write(true).open(&file).expect("the server is reading");
+    fs::rename(&saved, &file).expect("moved back");
+    drop(writer);
+    server.wait_for_drive(0, DriveState::Up);
 }

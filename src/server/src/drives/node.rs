@@ -27,7 +27,7 @@ use tracing::Instrument;
 
 use super::DriveError;
 use crate::serve::{
-    Host, Node, NodeFault, NodeOptions, ServeError, ShardReady, blocking,
+    Host, Node, NodeFault, NodeOptions, ServeError, ShardReady, StartWatch, blocking,
     cluster::{JoinError, NodeFailure, integrity},
     panics, shards_per_drive,
 };
@@ -39,6 +39,9 @@ const FAILURES_BEFORE_OUT: u32 = 3;
 /// A drive whose I/O is still in flight this long after it was stopped counts as failed
 /// permanently.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
+/// A start is aborted once its drive has shown no progress for this long. The time doubles with
+/// each such start in a row, so that a drive that is only slow starts eventually.
+const START_HANG_TIMEOUT: Duration = Duration::from_secs(20);
 const RESTART_DELAY_MIN: Duration = Duration::from_millis(500);
 const RESTART_DELAY_MAX: Duration = Duration::from_secs(30);
 
@@ -56,6 +59,8 @@ struct NodeStatus {
     phase: NodePhase,
     /// Number of consecutive attempts to run the node that have failed.
     failures: u32,
+    /// Number of starts that have hung since the node last ran.
+    hung_starts: u32,
     /// The reason for the last failure.
     problem: Option<String>,
     is_removed: bool,
@@ -205,9 +210,22 @@ impl DriveNode {
     /// Runs one incarnation, and returns once it has released the drive.
     async fn run_once(&self) -> Result<(), DriveError> {
         let started = Instant::now();
-        let mut node = self.open().await.inspect_err(|error| self.record_failure(error, started))?;
+        let watch = Arc::<StartWatch>::default();
+        let mut opening = std::pin::pin!(self.open(&watch));
+        let mut node = tokio::select! {
+            opened = &mut opening => opened.inspect_err(|error| self.record_failure(error, started))?,
+            hang = self.ended.run(self.wait_for_hung_start(&watch)) => {
+                watch.abort();
+                let stop = async {
+                    if let Ok(node) = opening.await {
+                        node.stop(&self.host).await;
+                    }
+                };
+                return self.release(hang.map(DriveError::Serve), started, stop).await;
+            }
+        };
         self.state.borrow_mut().metadata_pid = node.metadata_pid();
-        let fault = self.ended.run(self.serve(&mut node)).await.map(DriveError::Serve);
+        let fault = self.ended.run(self.serve(&mut node, &watch)).await.map(DriveError::Serve);
         if fault.is_none()
             && !self.state.borrow().is_removed
             && self.state.borrow().phase == NodePhase::Running
@@ -216,8 +234,18 @@ impl DriveNode {
             let _ = node.close_after_shutdown().await;
             return Ok(());
         }
+        self.release(fault, started, node.stop(&self.host)).await
+    }
+
+    /// Records the `fault` of an incarnation, and returns it once `stop` has released the drive.
+    async fn release(
+        &self,
+        fault: Option<DriveError>,
+        started: Instant,
+        stop: impl Future<Output = ()>,
+    ) -> Result<(), DriveError> {
         fault.iter().for_each(|error| self.record_failure(error, started));
-        let mut stop = std::pin::pin!(node.stop(&self.host));
+        let mut stop = std::pin::pin!(stop);
         if timeout(DRAIN_TIMEOUT, &mut stop).await.is_err() {
             tracing::warn!(node = self.id(), drive = %self.drive.spec, "the drive's I/O has not completed; it restarts once that has");
             self.state.borrow_mut().failures = self.failures().max(FAILURES_BEFORE_OUT);
@@ -227,17 +255,32 @@ impl DriveNode {
         fault.map_or(Ok(()), Err)
     }
 
-    async fn open(&self) -> Result<Node, DriveError> {
+    async fn wait_for_hung_start(&self, watch: &StartWatch) -> ServeError {
+        let hung_starts = self.state.borrow().hung_starts;
+        watch.wait_for_hang(START_HANG_TIMEOUT * (1 << hung_starts.min(8))).await;
+        self.state.borrow_mut().hung_starts += 1;
+        NodeFault::Hung.into()
+    }
+
+    async fn open(&self, watch: &Arc<StartWatch>) -> Result<Node, DriveError> {
         let (drive, config, drives) =
             (self.drive.clone(), self.host.config.clone(), self.host.drive_count.get());
-        let cancellation = self.ended.clone();
-        let options = blocking(move || node_options(&drive, config, drives, cancellation)).await?;
+        let watch = watch.clone();
+        let options = blocking(move || node_options(&drive, config, drives, watch)).await?;
+        if options.watch.is_aborted() {
+            blocking(move || drop(options)).await;
+            return Err(ServeError::from(NodeFault::Hung).into());
+        }
         self.state.borrow_mut().phase = NodePhase::Starting;
         Ok(Node::open(&self.host, options).await?)
     }
 
-    async fn serve(&self, node: &mut Node) -> ServeError {
-        match node.start(&self.host).await {
+    async fn serve(&self, node: &mut Node, watch: &StartWatch) -> ServeError {
+        let started = tokio::select! {
+            started = node.start(&self.host) => started,
+            hang = self.wait_for_hung_start(watch) => Err(hang),
+        };
+        match started {
             Ok(ready) => self.record_start(ready),
             Err(error) => return error,
         }
@@ -249,6 +292,7 @@ impl DriveNode {
     fn record_start(&self, ready: Vec<ShardReady>) {
         let mut state = self.state.borrow_mut();
         (state.phase, state.ready) = (NodePhase::Running, ready);
+        state.hung_starts = 0;
         if state.failures > 0 {
             tracing::info!(node = self.id(), drive = %self.drive.spec, "drive is in service again");
         }
@@ -272,7 +316,7 @@ fn node_options(
     drive: &NodeDrive,
     mut config: Config,
     drives: usize,
-    cancellation: Cancellation,
+    watch: Arc<StartWatch>,
 ) -> Result<NodeOptions, DriveError> {
     // A node that started on an empty mount point would create a new data directory there.
     match record::inspect(drive.spec.clone()).contents {
@@ -298,5 +342,5 @@ fn node_options(
         volumes => shards_per_drive(config.cores, drives).max(volumes.unwrap_or(0)),
     }
     .min(config.cores);
-    Ok(NodeOptions { config, directory, drive: Some(Arc::new(DriveName { node, path })), cancellation })
+    Ok(NodeOptions { config, directory, drive: Some(Arc::new(DriveName { node, path })), watch })
 }

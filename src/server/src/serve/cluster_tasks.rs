@@ -1,10 +1,6 @@
 //! The background tasks that connect a shard with its cluster's control plane.
 
-use std::{
-    rc::Rc,
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
+use std::{rc::Rc, sync::Arc, time::Duration};
 
 use stria_engine::EngineError;
 use stria_env::Env;
@@ -19,8 +15,6 @@ use super::{
 
 /// Pause between two checks of a shard's health.
 const MONITOR_INTERVAL: Duration = Duration::from_millis(250);
-/// A drive counts as hung after making no progress for this long.
-pub(super) const HANG_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Starts the tasks of a shard, if it has joined a cluster.
 pub(super) fn start(state: &Rc<ShardState>, plan: Arc<ShardPlan>) {
@@ -61,12 +55,11 @@ async fn reshard_buckets(state: Rc<ShardState>) {
     }
 }
 
-/// Publishes the shard's statistics for the node's heartbeats, and tells the control thread when
-/// the drive hangs. Ends with a fault if the log has failed, so that other nodes take over its PGs,
-/// or if the node has been removed, since it then receives no more cluster updates.
+/// Publishes the shard's statistics for the node's heartbeats. Ends with a fault if the log has
+/// failed, so that other nodes take over its PGs, or if the node has been removed, since it then
+/// receives no more cluster updates.
 async fn monitor(state: Rc<ShardState>, plan: Arc<ShardPlan>) {
     let Some((cluster, handle)) = state.router.cluster().zip(plan.cluster.as_ref()) else { return };
-    let mut was_hung = false;
     let fault = loop {
         if state.store().is_failed() {
             break NodeFault::LogFailed(state.core.env.core());
@@ -76,13 +69,6 @@ async fn monitor(state: Rc<ShardState>, plan: Arc<ShardPlan>) {
         }
         state.gateway.report_decoded_bytes(cluster);
         handle.stats.set(state.env.core(), stria_node::core_stats(state.store(), cluster));
-        let is_hung =
-            state.env.drive().is_some_and(|drive| MONITOR_INTERVAL * drive.observe_stall() >= HANG_TIMEOUT);
-        match (std::mem::replace(&mut was_hung, is_hung), is_hung) {
-            (false, true) => _ = plan.hung.fetch_add(1, Ordering::Relaxed),
-            (true, false) => _ = plan.hung.fetch_sub(1, Ordering::Relaxed),
-            _ => {}
-        }
         state.env.next_poll(MONITOR_INTERVAL.as_nanos() as u64).await;
     };
     let _ = plan.events.send(ShardEvent::Failed(fault.into()));

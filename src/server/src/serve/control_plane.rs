@@ -21,7 +21,7 @@ use stria_supervisor::bootstrap::BootstrapError;
 use super::ServeError;
 use crate::serve::cluster::{
     self, ClusterNode, ControlPlane, JoinError, NodeResources, integrity,
-    node_record::{NodeRecord, record_joined, revert_to_standalone},
+    node_record::{NodeRecord, revert_to_standalone},
 };
 
 /// Delay between checks for the first account, and between attempts to create it.
@@ -105,18 +105,16 @@ fn open_or_recover(
 pub(super) fn join(
     config: &Config,
     directory: &DataDir,
-    node: NodeRecord,
+    node: &NodeRecord,
     resources: NodeResources,
 ) -> Result<ClusterNode, ServeError> {
     let joined =
-        ClusterNode::join(config.cluster.as_ref().expect("only a cluster node joins"), &node, resources);
+        ClusterNode::join(config.cluster.as_ref().expect("only a cluster node joins"), node, resources);
     if let Err(ServeError::Join(JoinError::Bootstrap(BootstrapError::ClusterExists(_)))) = &joined {
         // If this fails, the next start reports that the store belongs to a cluster.
         let _ = revert_to_standalone(directory);
     }
-    let member = joined?;
-    record_joined(directory, node)?;
-    Ok(member)
+    joined
 }
 
 /// Starts the consensus of a standalone server.

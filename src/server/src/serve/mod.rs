@@ -35,7 +35,7 @@ pub use self::{
     error::{NodeFault, ServeError},
     host::{Host, HostLayout, Ports},
     memory::shards_per_drive,
-    node::{Node, NodeOptions, blocking},
+    node::{Node, NodeOptions, StartWatch, blocking},
     process::EXIT_CONFIG,
     shard::ShardReady,
 };
@@ -65,7 +65,7 @@ async fn serve_directory(
     print: &mut dyn FnMut(&str),
 ) -> Result<(), ServeError> {
     let options =
-        NodeOptions { config: host.config.clone(), directory, drive: None, cancellation: Default::default() };
+        NodeOptions { config: host.config.clone(), directory, drive: None, watch: Default::default() };
     let node = tokio::select! {
         opened = Node::open(host, options) => opened?,
         () = signals.recv() => return Ok(()),

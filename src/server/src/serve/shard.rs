@@ -8,8 +8,9 @@ use std::{
     rc::Rc,
     sync::{
         Arc,
-        atomic::{AtomicU16, Ordering},
+        atomic::{AtomicU16, AtomicU32, Ordering},
     },
+    time::Duration,
 };
 
 use stria_base::{PgId, VolumeId};
@@ -48,6 +49,8 @@ const BUFFERS_DIVISOR: u64 = 8;
 const LOAD_WAIT_NS: u64 = 200_000_000;
 /// Pause between two checks whether all shards of the drive accept writes, in nanoseconds.
 const WRITABLE_POLL_NS: u64 = 5_000_000;
+/// Pause between two checks of the progress of a shard's I/O.
+const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The settings and channels that all shards of one incarnation of a node share.
 pub(super) struct ShardPlan {
@@ -65,9 +68,17 @@ pub(super) struct ShardPlan {
     pub shares: ShardShares,
     /// Number of shards that accept writes.
     pub writable: Arc<AtomicU16>,
-    /// Number of shards whose I/O makes no progress.
-    pub hung: Arc<AtomicU16>,
+    /// For each shard, the number of consecutive checks at which its I/O has made no progress.
+    pub stalls: Box<[AtomicU32]>,
     pub events: mpsc::UnboundedSender<ShardEvent>,
+}
+
+impl ShardPlan {
+    /// Returns the longest time for which the I/O of a shard has certainly made no progress.
+    pub fn stalled_for(&self) -> Duration {
+        let checks = self.stalls.iter().map(|checks| checks.load(Ordering::Relaxed)).max();
+        STALL_CHECK_INTERVAL * checks.unwrap_or(0).saturating_sub(1)
+    }
 }
 
 /// A shard sends at most one event of each kind to the control thread.
@@ -104,7 +115,16 @@ pub(super) fn start_isolated(
     let limits = IoLimits { operations, bytes: runtime.stats().slab_budget_bytes / BUFFERS_DIVISOR };
     let drive = plan.config.data.to_string_lossy();
     let env = core.env.for_shard(port.core(), &drive, thread, limits);
+    env.spawn(report_stalls(env.clone(), plan.clone()));
     start(core, plan, data_plane::start_router(env, port));
+}
+
+async fn report_stalls(env: LinuxEnv, plan: Arc<ShardPlan>) {
+    let drive = env.drive().expect("the shard is isolated");
+    loop {
+        env.next_poll(STALL_CHECK_INTERVAL.as_nanos() as u64).await;
+        plan.stalls[usize::from(env.core().0)].store(drive.observe_stall(), Ordering::Relaxed);
+    }
 }
 
 /// Starts the shard of `router`.

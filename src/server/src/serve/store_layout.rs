@@ -6,7 +6,7 @@ use stria_base::CoreId;
 use stria_config::Config;
 use stria_datadir::{
     DataDir, DataDirError, STORE_FORMAT_INITIAL, StoreRecord, VolumeRecord, devices,
-    layout::{existing_geometry, volume_paths, wait_for_last_writes},
+    layout::{existing_geometry, volume_paths},
     volumes::VolumePath,
 };
 use stria_store::Geometry;
@@ -22,18 +22,13 @@ fn geometry_for_new(paths: &[VolumePath], folder: &Path) -> Geometry {
     paths[0].bytes.or_else(of_file_system).map_or_else(Geometry::default, Geometry::for_room)
 }
 
-/// Waits until no write of a crashed process can still reach the volumes, neither through the
-/// kernel nor through an NVMe over Fabrics target.
-pub(super) fn wait_for_previous_process(
-    directory: &DataDir,
-    volumes: &[VolumePath],
-) -> Result<(), ServeError> {
+/// Waits until no NVMe over Fabrics target can still execute a write of a crashed process.
+pub(super) fn wait_for_nvme_targets(directory: &DataDir, volumes: &[VolumePath]) {
     let delay = volumes.iter().map(|volume| stria_nvme::spdk::fence_delay(&volume.path)).max();
     if let Some(delay) = delay.filter(|delay| !delay.is_zero() && directory.was_left_unclean()) {
         tracing::info!(?delay, "waiting for the NVMe target to drop the connections of the previous process");
         std::thread::sleep(delay);
     }
-    Ok(wait_for_last_writes(volumes)?)
 }
 
 /// The record of the store, with volumes added for cores that have none, and how every volume is

@@ -10,9 +10,15 @@
 //! Only then may the next incarnation start, so no old write follows its recovery.
 
 mod open;
+mod start_watch;
 mod watch;
 
-use std::{pin::Pin, rc::Rc, sync::Arc, time::Duration};
+use std::{
+    pin::Pin,
+    rc::Rc,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use stria_config::Config;
 use stria_datadir::{
@@ -22,7 +28,6 @@ use stria_datadir::{
 use stria_gateway::context::{DriveName, shards::Shards};
 use stria_host::drive::DriveThread;
 use stria_meta::{Command, Consensus, MetadataProcess, MetadataProcessControl};
-use stria_peer::Cancellation;
 use stria_placement::{MapChange, NodeId};
 use stria_runtime::{mesh, ring_capacity};
 use tokio::{
@@ -33,6 +38,7 @@ use tokio::{
 
 pub(super) use self::open::StoreIdentity;
 use self::open::{HostAccess, OpenedNode};
+pub use self::start_watch::StartWatch;
 use super::{
     Host, ServeError,
     cluster::{ClusterNode, ControlPlane, JoinError},
@@ -54,8 +60,8 @@ pub struct NodeOptions {
     pub directory: DataDir,
     /// `None` on a host with one drive.
     pub drive: Option<Arc<DriveName>>,
-    /// Ends the wait for the cluster.
-    pub cancellation: Cancellation,
+    /// Observes the start, and can abort it.
+    pub watch: Arc<StartWatch>,
 }
 
 /// The resources whose release blocks while the drive hangs.
@@ -68,6 +74,7 @@ struct NodeFiles {
 /// A node whose control plane runs.
 pub struct Node {
     plan: Arc<ShardPlan>,
+    start_watch: Arc<StartWatch>,
     record: StoreRecord,
     files: NodeFiles,
     consensus: Rc<ControlPlane>,
@@ -100,11 +107,14 @@ impl Node {
     /// # Errors
     /// See [`ServeError`]. Nothing of the node is left running.
     pub async fn open(host: &Rc<Host>, options: NodeOptions) -> Result<Self, ServeError> {
-        let drive = options.drive.clone();
+        let (drive, watch) = (options.drive.clone(), options.watch.clone());
         let spawn = || MetadataProcess::spawn(MetadataProcess::command());
         let spawned =
             if drive.is_some() { Some(blocking(spawn).await.map_err(ServeError::Reactor)?) } else { None };
         let (metadata_process, control) = spawned.unzip();
+        if let Some(control) = &control {
+            watch.metadata_process.get_or_init(|| control.clone());
+        }
         let access = HostAccess {
             port: host.port.clone(),
             admin: host.admin_address,
@@ -112,7 +122,7 @@ impl Node {
             metadata_process,
         };
         match blocking(move || open::open(options, access)).await {
-            Ok(opened) => Ok(Self::new(host, opened, drive, control)),
+            Ok(opened) => Ok(Self::new(host, opened, drive, watch)),
             Err(error) => {
                 end_process(control.as_ref()).await;
                 Err(error)
@@ -124,7 +134,7 @@ impl Node {
         host: &Rc<Host>,
         opened: OpenedNode,
         drive: Option<Arc<DriveName>>,
-        metadata_process: Option<MetadataProcessControl>,
+        start_watch: Arc<StartWatch>,
     ) -> Self {
         let OpenedNode { config, directory, record, volumes, nearby_cpus, identity, consensus, member } =
             opened;
@@ -137,10 +147,11 @@ impl Node {
             snapshot: consensus.snapshots().borrow().clone(),
             shares: ShardShares::of(&host.config, host.drive_count.get() * usize::from(config.cores)),
             writable: Arc::default(),
-            hung: Arc::default(),
+            stalls: (0..config.cores).map(|_| 0.into()).collect(),
             events: sender,
             config,
         });
+        start_watch.plan.get_or_init(|| plan.clone());
         let shards = host.place(&plan, identity, &nearby_cpus);
         let files = NodeFiles { member, watched: Arc::default(), directory: Arc::new(directory) };
         let consensus = Rc::new(consensus);
@@ -149,7 +160,8 @@ impl Node {
             record,
             files,
             consensus,
-            metadata_process,
+            metadata_process: start_watch.metadata_process.get().cloned(),
+            start_watch,
             events,
             shards,
             running: None,
@@ -168,6 +180,7 @@ impl Node {
     /// # Errors
     /// If the node fails meanwhile. One of several drives must then be stopped with [`Self::stop`].
     pub async fn start(&mut self, host: &Rc<Host>) -> Result<Vec<ShardReady>, ServeError> {
+        self.start_watch.is_waiting.store(true, Ordering::Relaxed);
         if self.plan.drive.is_some() {
             self.start_isolated_shards(host).await?;
         }
@@ -182,7 +195,9 @@ impl Node {
             directory.write_store(&record)?;
             directory.meta_path().map(|meta| WatchedFile::all(&volumes, &meta))
         };
+        self.start_watch.is_waiting.store(false, Ordering::Relaxed);
         self.files.watched = Arc::new(blocking(watch).await?);
+        self.start_watch.is_waiting.store(true, Ordering::Relaxed);
         let running = RunningNode {
             drive: self.plan.drive.clone(),
             shards: self.shards.clone(),

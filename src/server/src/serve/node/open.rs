@@ -13,14 +13,15 @@ use stria_config::{ClusterConfig, Config, machine};
 use stria_datadir::{
     DataDir, DataDirError, DeviceReader, SECRET_FILE, StoreRecord,
     drives::NODE_ID_STRIDE,
+    layout::wait_for_last_writes,
     volumes::{OpenError, VolumePath},
 };
 use stria_gateway::identity::{StaticIdentities, keyring::Keyring};
 use stria_meta::{Consensus, MetadataProcess};
-use stria_peer::{Cancellation, NodePort};
+use stria_peer::NodePort;
 use stria_placement::NodeName;
 
-use super::NodeOptions;
+use super::{NodeOptions, StartWatch};
 use crate::admin::cluster::UpgradeHold;
 use crate::serve::{
     ServeError, ShardReady,
@@ -73,8 +74,8 @@ pub(super) struct OpenedNode {
 }
 
 pub(super) fn open(options: NodeOptions, host: HostAccess) -> Result<OpenedNode, ServeError> {
-    let NodeOptions { mut config, mut directory, drive, cancellation } = options;
-    let node = begin_as_node(&mut config, &directory, host.port.as_ref(), &cancellation)?;
+    let NodeOptions { mut config, mut directory, drive, watch } = options;
+    let node = begin_as_node(&mut config, &directory, host.port.as_ref(), &watch)?;
     let (credentials, are_new) = credentials(&config, &directory)?;
     let (mut record, volumes) = store_record(&config, &directory, node.as_ref())?;
     let name = node_name(&config);
@@ -92,7 +93,8 @@ pub(super) fn open(options: NodeOptions, host: HostAccess) -> Result<OpenedNode,
         process: host.metadata_process.as_ref(),
     };
     let (mut identities, meta) = control_plane::open(&mut config, &directory, &credentials, &keyring, store)?;
-    store_layout::wait_for_previous_process(&directory, &volumes)?;
+    watch.waiting(|_| store_layout::wait_for_nvme_targets(&directory, &volumes));
+    wait_for_last_writes(&volumes)?;
     let bundle = cluster::join::read_bundle(&directory, record.pg_count, keyring.ids(), &credentials)?;
     let (consensus, member) = match node.zip(host.port) {
         Some((node, port)) => {
@@ -105,9 +107,10 @@ pub(super) fn open(options: NodeOptions, host: HostAccess) -> Result<OpenedNode,
                 siblings: host.siblings,
                 shards: config.cores,
                 bundle,
-                cancellation: cancellation.clone(),
+                cancellation: watch.cancellation.clone(),
             };
-            let member = control_plane::join(&config, &directory, node, resources)?;
+            let member = watch.waiting(|_| control_plane::join(&config, &directory, &node, resources))?;
+            cluster::node_record::record_joined(&directory, node)?;
             (member.control_plane(), Some(member))
         }
         None => (control_plane::start_standalone(meta)?, None),
@@ -118,13 +121,9 @@ pub(super) fn open(options: NodeOptions, host: HostAccess) -> Result<OpenedNode,
         &consensus.snapshots().borrow().cluster.clone(),
     )?;
     let operator = identities.operator().principal.canonical_id.clone();
-    identities.join(&control_plane::populate(
-        &config,
-        &consensus,
-        &operator,
-        record.pg_count,
-        &cancellation,
-    )?);
+    identities.join(&watch.waiting(|cancellation| {
+        control_plane::populate(&config, &consensus, &operator, record.pg_count, cancellation)
+    })?);
     warn_of_open_secrets(&config, directory.path());
     let lost_keys = keyring.note(&mut record.encryption_keys, &consensus.snapshots().borrow());
     record_core_count_change(&config, &directory, &mut record, &volumes)?;
@@ -180,12 +179,12 @@ fn begin_as_node(
     config: &mut Config,
     directory: &DataDir,
     port: Option<&NodePort>,
-    cancellation: &Cancellation,
+    watch: &StartWatch,
 ) -> Result<Option<NodeRecord>, ServeError> {
     let (Some(cluster), Some(port)) = (&mut config.cluster, port) else {
         return cluster::node_record::start_incarnation(directory, None, false);
     };
-    let admitted = cluster::join::redeem_token(cluster, port, cancellation)?;
+    let admitted = watch.waiting(|cancellation| cluster::join::redeem_token(cluster, port, cancellation))?;
     let node = cluster::node_record::start_incarnation(directory, Some(cluster), config.drives.is_some())?;
     let mut bundle = None;
     if let Some((secret, of_cluster)) = admitted {
@@ -195,7 +194,8 @@ fn begin_as_node(
     let is_weak = stria_peer::secret::is_weak(cluster.secret());
     if directory.store()?.is_none() {
         if bundle.is_none() {
-            bundle = cluster::join::fetch_bundle(cluster, port, cancellation)?;
+            bundle =
+                watch.waiting(|cancellation| cluster::join::fetch_bundle(cluster, port, cancellation))?;
         }
         if bundle.is_none() && is_weak {
             return Err(cluster::JoinError::WeakSecret.into());

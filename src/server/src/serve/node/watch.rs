@@ -9,10 +9,12 @@ use tokio::time::sleep;
 use super::{Node, next_event};
 use crate::{
     admin::{RunningNode, cluster::membership, volume_watch},
-    serve::{Host, NodeFault, ServeError, cluster_tasks::HANG_TIMEOUT},
+    serve::{Host, NodeFault, ServeError},
 };
 
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A drive counts as hung after making no progress for this long.
+const HANG_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A drive that still runs after it was hung at this many checks is reported as needed. The first
 /// attempts to stop it may fail only because Raft is electing another leader.
 const CHECKS_BEFORE_WARNING: u32 = 4;
@@ -25,7 +27,7 @@ impl Node {
         let is_hung = || {
             let metadata =
                 self.metadata_process.as_ref().map_or(Duration::ZERO, MetadataProcessControl::stalled_for);
-            self.plan.hung.load(Ordering::Relaxed) > 0 || silence.get().max(metadata) > HANG_TIMEOUT
+            self.plan.stalled_for().max(silence.get()).max(metadata) > HANG_TIMEOUT
         };
         let monitor = async {
             running.drive.as_ref()?;
