@@ -278,3 +278,18 @@ fn a_drive_that_hangs_while_it_starts_is_left_out_until_it_responds() {
     drop(writer);
     server.wait_for_drive(0, DriveState::Up);
 }
+
+#[test]
+fn a_new_drive_that_hangs_does_not_block_later_commands() {
+    let server = start_with_objects(3, &[]);
+    let add = |nth| server.run(&["drive", "add", &server.path(nth).display().to_string()]);
+    fs::create_dir(server.path(3)).expect("created");
+    create_fifo(&server.path(3).join("lock"));
+    for expected in ["is added only if", "still being formatted"] {
+        let refusal = add(3).expect_err("it hangs");
+        assert!(refusal.contains(expected), "{refusal}");
+    }
+    add(4).expect("added");
+    // The hung drive may yet store the id 769.
+    assert_eq!(server.wait_for_drive(4, DriveState::Up).node, Some(1025));
+}

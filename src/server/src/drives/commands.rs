@@ -21,7 +21,11 @@ use stria_datadir::{
 };
 use stria_meta::{Command, Consensus};
 use stria_placement::{MapChange, NodeId, NodeState};
-use tokio::{sync::mpsc, task::spawn_local, time::sleep};
+use tokio::{
+    sync::mpsc,
+    task::spawn_local,
+    time::{sleep, timeout},
+};
 
 use super::{DriveError, DriveManager, node::DriveNode};
 use crate::{
@@ -34,6 +38,8 @@ use crate::{
 };
 
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
+/// The longest time for which a command, and thus every later one, waits for a new drive.
+const FORMAT_WAIT: Duration = Duration::from_secs(25);
 
 pub(super) const NO_QUORUM: &str = "the cluster has no Raft quorum\nhint: bring back the drives that are down; if they are lost for good, see `stria cluster recover`";
 
@@ -81,7 +87,7 @@ impl DriveManager {
     }
 
     async fn change(
-        &self,
+        self: &Rc<Self>,
         change: DriveChange,
         drive: Option<DriveSpec>,
         node: Option<u16>,
@@ -136,7 +142,15 @@ impl DriveManager {
         };
         let idle = self.idle.borrow();
         let idle = idle.iter().map(|it| status(&it.spec, (it.state, Some(it.problem.clone()))));
-        self.nodes().iter().map(of_node).chain(idle).collect()
+        let mut drives = Vec::from_iter(self.nodes().iter().map(of_node).chain(idle));
+        for NodeDrive { spec, .. } in self.formatting.borrow().iter() {
+            let problem = Some("it is being formatted".to_owned());
+            match drives.iter_mut().find(|drive| drive.path.as_ref() == Some(&spec.directory)) {
+                Some(drive) => drive.problem = problem,
+                None => drives.push(status(spec, (DriveState::Empty, problem))),
+            }
+        }
+        drives
     }
 
     /// Returns the members that belong to this server and are on none of its drives.
@@ -195,7 +209,7 @@ impl DriveManager {
     }
 
     /// Formats an empty drive as a new node, and starts it.
-    async fn add(&self, spec: DriveSpec, membership: &Membership) -> Result<String, DriveError> {
+    async fn add(self: &Rc<Self>, spec: DriveSpec, membership: &Membership) -> Result<String, DriveError> {
         if let Some(node) = self.node_at(&spec).filter(|node| membership.node(*node).is_some_and(stays)) {
             return refused(format!(
                 "this is the drive of node {node}\nhint: if it has failed and was swapped, use `stria drive replace`"
@@ -206,7 +220,7 @@ impl DriveManager {
 
     /// Formats an empty drive as a new node that takes the place of a failed one.
     async fn replace(
-        &self,
+        self: &Rc<Self>,
         spec: DriveSpec,
         node: Option<u16>,
         membership: &Membership,
@@ -246,13 +260,18 @@ impl DriveManager {
     }
 
     pub(super) async fn start_new_node(
-        &self,
+        self: &Rc<Self>,
         spec: DriveSpec,
         membership: &Membership,
         replaces: Option<u16>,
     ) -> Result<String, DriveError> {
+        let formatting = self.formatting.borrow().clone();
+        if formatting.iter().any(|drive| drive.spec.directory == spec.directory) {
+            return refused(format!("{spec} is still being formatted\nhint: check the drive"));
+        }
         let (nodes, sibling) = (self.nodes(), self.nodes()[0].drive.record.clone());
         let ids = membership.nodes.iter().map(|member| member.node).chain(nodes.iter().map(|node| node.id()));
+        let ids = ids.chain(formatting.iter().map(|drive| drive.record.node));
         let highest = ids.filter(|id| id % NODE_ID_STRIDE == sibling.server_id()).max().unwrap_or_default();
         let id = highest.checked_add(NODE_ID_STRIDE).ok_or(InventoryError::NoSlotLeft)?;
         let drive = NodeDrive { record: DriveRecord { node: id, replaces, ..sibling }, spec: spec.clone() };
@@ -262,14 +281,14 @@ impl DriveManager {
         if running.is_empty() {
             return refused("no drive is serving\nhint: see `stria drive list`");
         }
-        let (config, to_format) = (self.config.clone(), drive.clone());
-        blocking(move || inventory::add_node(&config, &to_format, &running)).await?;
-        self.idle.borrow_mut().retain(|idle| idle.spec.directory != spec.directory);
-        let is_swapped = |old: &mut Rc<DriveNode>| old.drive.spec.directory == spec.directory;
-        self.nodes.borrow_mut().extract_if(.., is_swapped).for_each(|old| old.retire());
-        self.nodes.borrow_mut().push(DriveNode::start(drive, &self.host));
-        self.update_drive_count().await;
-        tracing::info!(node = id, drive = %spec, replaces, "formatted a drive");
+        self.formatting.borrow_mut().push(drive.clone());
+        let Ok(formatted) = timeout(FORMAT_WAIT, spawn_local(self.clone().format(drive, running))).await
+        else {
+            return refused(format!(
+                "{spec} does not respond, and is added only if it does later\nhint: see `stria drive list`"
+            ));
+        };
+        formatted.expect("a panic aborts the process")?;
         let mut message = format!("{spec} is now node {id}; follow its progress with `stria drive list`");
         if !self.config.drives.contains(&spec) {
             message += &format!(
@@ -277,6 +296,23 @@ impl DriveManager {
             );
         }
         Ok(message)
+    }
+
+    /// Formats `drive` beside the `running` ones and starts its node, however long that takes.
+    async fn format(self: Rc<Self>, drive: NodeDrive, running: Vec<DriveSpec>) -> Result<(), DriveError> {
+        let spec = drive.spec.clone();
+        let DriveRecord { node: id, replaces, .. } = drive.record;
+        let (config, to_format) = (self.config.clone(), drive.clone());
+        let formatted = blocking(move || inventory::add_node(&config, &to_format, &running)).await;
+        self.formatting.borrow_mut().retain(|other| other.record.node != id);
+        formatted.inspect_err(|error| tracing::info!(drive = %spec, %error, "did not format a drive"))?;
+        self.idle.borrow_mut().retain(|idle| idle.spec.directory != spec.directory);
+        let is_swapped = |old: &mut Rc<DriveNode>| old.drive.spec.directory == spec.directory;
+        self.nodes.borrow_mut().extract_if(.., is_swapped).for_each(|old| old.retire());
+        self.nodes.borrow_mut().push(DriveNode::start(drive, &self.host));
+        self.update_drive_count().await;
+        tracing::info!(node = id, drive = %spec, replaces, "formatted a drive");
+        Ok(())
     }
 
     /// Divides the memory anew if a drive has been added or removed.

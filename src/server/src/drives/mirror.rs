@@ -49,7 +49,7 @@ impl DriveManager {
 
     /// Removes or replaces the drive of a mirror that `spec` or `node` names, without a quorum.
     pub(super) async fn change_mirror(
-        &self,
+        self: &Rc<Self>,
         change: DriveChange,
         spec: Option<DriveSpec>,
         node: Option<u16>,

@@ -26,7 +26,7 @@ use stria_api::drives::DriveState;
 use stria_config::Config;
 use stria_datadir::drives::{
     DrivesConfig,
-    inventory::{IdleDrive, Inventory},
+    inventory::{IdleDrive, Inventory, NodeDrive},
 };
 use stria_placement::NodeId;
 use tokio::{
@@ -58,6 +58,8 @@ struct DriveManager {
     config: DrivesConfig,
     nodes: RefCell<Vec<Rc<DriveNode>>>,
     idle: RefCell<Vec<IdleDrive>>,
+    /// The new drives whose formatting has not ended. Their node ids are taken.
+    formatting: RefCell<Vec<NodeDrive>>,
     /// Held during a change of the drives.
     changing: Mutex<()>,
 }
@@ -86,6 +88,7 @@ pub fn serve(config: Config, drives: DrivesConfig, print: &mut dyn FnMut(&str)) 
             config: drives,
             nodes: RefCell::new(nodes.into_iter().map(|drive| DriveNode::start(drive, host)).collect()),
             idle: RefCell::new(idle),
+            formatting: RefCell::default(),
             changing: Mutex::new(()),
         });
         spawn_local(manager.clone().serve_requests(requests));
