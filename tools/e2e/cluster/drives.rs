@@ -226,7 +226,7 @@ fn a_hung_drive_that_a_quorum_needs_resumes() {
 }
 
 #[test]
-fn a_drive_that_has_caused_two_panics_is_left_out() {
+fn a_drive_that_has_caused_two_panics_is_left_out_until_a_quorum_needs_it() {
     let mut server = start_with_objects(3, &[]);
     server.stop();
     fs::write(server.path(0).join("panics"), format!("{}\n", now()).repeat(2)).expect("written");
@@ -234,6 +234,22 @@ fn a_drive_that_has_caused_two_panics_is_left_out() {
     let problem = server.wait_for_drive(0, DriveState::Failed).problem.expect("a reason");
     assert!(problem.contains("panic repeatedly"), "{problem}");
     expect_objects(&server);
+
+    server.destroy(&[1]);
+    server.wait_for_drive(0, DriveState::Up);
+    expect_objects(&server);
+}
+
+#[test]
+fn panics_on_several_drives_exclude_none() {
+    let mut server = start_with_objects(4, &[]);
+    server.stop();
+    for nth in [0, 1] {
+        fs::write(server.path(nth).join("panics"), format!("{}\n", now()).repeat(2)).expect("written");
+    }
+    server.restart();
+    wait_for_redundancy(&server);
+    assert_eq!(server.log().matches("another drive has them too").count(), 2);
 }
 
 #[test]

@@ -38,7 +38,7 @@ impl DriveError {
     pub fn is_permanent(&self) -> bool {
         match self {
             Self::Serve(error) => error.is_permanent(),
-            other => matches!(other, Self::AllRejected | Self::Panics(_)),
+            other => matches!(other, Self::AllRejected),
         }
     }
 }

@@ -66,6 +66,8 @@ struct NodeStatus {
     is_removed: bool,
     /// Whether the node is not restarted, because its failure is permanent.
     is_rejected: bool,
+    /// Whether the node starts although its shards have panicked repeatedly.
+    ignores_panics: bool,
     metadata_pid: Option<u32>,
     /// The reports of the shards' last start.
     ready: Vec<ShardReady>,
@@ -190,6 +192,10 @@ impl DriveNode {
             if matches!(error, DriveError::Serve(ServeError::Fault(NodeFault::Removed))) {
                 return self.retire();
             }
+            if matches!(error, DriveError::Panics(_)) {
+                self.ended.run(panics::leave_out(&self.host, NodeId(self.id()))).await;
+                self.state.borrow_mut().ignores_panics = true;
+            }
             if error.is_permanent() {
                 self.state.borrow_mut().is_rejected = true;
                 return;
@@ -263,6 +269,10 @@ impl DriveNode {
     }
 
     async fn open(&self, watch: &Arc<StartWatch>) -> Result<Node, DriveError> {
+        let path = self.drive.spec.directory.clone();
+        if !self.state.borrow().ignores_panics && blocking(move || panics::are_repeated(&path)).await {
+            return Err(DriveError::Panics(self.drive.spec.directory.join(panics::FILE)));
+        }
         let (drive, config, drives) =
             (self.drive.clone(), self.host.config.clone(), self.host.drive_count.get());
         let watch = watch.clone();
@@ -327,9 +337,6 @@ fn node_options(
         DriveContents::Unusable(problem) => Err(DriveError::Refused(problem)),
     }?;
     let (node, path) = (NodeId(drive.record.node), drive.spec.directory.clone());
-    if panics::are_repeated(&path) {
-        return Err(DriveError::Panics(path.join(panics::FILE)));
-    }
     let directory = DataDir::hold(&path)?;
     let cluster = config.cluster.as_ref().expect("several drives form a cluster");
     config.cluster = Some(cluster.for_drive(&drive.record, &path).map_err(ServeError::from)?);

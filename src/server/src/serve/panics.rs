@@ -3,6 +3,9 @@
 //! A panic aborts the process with all its drives. If it happened in a task of a shard, the panic
 //! hook first appends the time to a file on that shard's drive. The host starts without a drive
 //! that has two recent entries.
+//!
+//! The cause may as well be a client's request, which then follows its PG to the next drive. A
+//! drive is therefore left out only while it is the only such drive, and no quorum needs it.
 
 use std::{
     fs::{self, File},
@@ -13,7 +16,10 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use stria_placement::NodeId;
 use stria_runtime::TaskScope;
+
+use super::Host;
 
 /// The file in a drive's directory that has one line for each panic: its Unix time in seconds.
 pub const FILE: &str = "panics";
@@ -22,6 +28,9 @@ const PANICS_MAX: usize = 2;
 const PERIOD: Duration = Duration::from_secs(3_600);
 /// The longest time that the panic hook waits for a drive.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A drive starts once it was needed at this many checks in a row, which outlast an election.
+const CHECKS_BEFORE_START: u32 = 10;
 
 fn unix_seconds() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
@@ -48,6 +57,21 @@ pub fn are_repeated(directory: &Path) -> bool {
     let record = fs::read_to_string(directory.join(FILE)).unwrap_or_default();
     let times = record.lines().filter_map(|line| line.parse().ok());
     times.filter(|time| unix_seconds().abs_diff(*time) < PERIOD.as_secs()).count() >= PANICS_MAX
+}
+
+/// Waits for as long as `node`, whose panics [are repeated](are_repeated), has to be left out.
+pub async fn leave_out(host: &Host, node: NodeId) {
+    host.panicked_nodes.borrow_mut().insert(node);
+    let mut needed_checks = 0;
+    while host.panicked_nodes.borrow().len() == 1 {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let is_needed = !host.is_replaying() && !host.is_dispensable(node).await;
+        needed_checks = if is_needed { needed_checks + 1 } else { 0 };
+        if needed_checks == CHECKS_BEFORE_START {
+            return tracing::warn!(%node, "starting the drive despite its panics, because a quorum needs it");
+        }
+    }
+    tracing::warn!(%node, "starting the drive despite its panics, because another drive has them too");
 }
 
 #[cfg(test)]

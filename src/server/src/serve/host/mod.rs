@@ -8,6 +8,7 @@ mod shutdown;
 
 use std::{
     cell::{Cell, OnceCell, RefCell},
+    collections::BTreeSet,
     net::{SocketAddr, TcpListener},
     rc::Rc,
     sync::{
@@ -111,6 +112,8 @@ pub struct Host {
     pub(super) admin_address: SocketAddr,
     /// Held while deciding whether to stop a hung drive.
     pub(super) stopping_drive: Mutex<()>,
+    /// The nodes that had panicked repeatedly when they were to start.
+    pub(super) panicked_nodes: RefCell<BTreeSet<NodeId>>,
     logs: Cell<Logs>,
     core_inputs: Cell<Option<CoreInputs>>,
     cores: OnceCell<DataCores>,
@@ -190,6 +193,7 @@ impl Host {
             drive_count: Cell::new(ports.drives),
             backend_note: ports.backend_note,
             stopping_drive: Mutex::new(()),
+            panicked_nodes: RefCell::default(),
             logs: Cell::new(logs),
             cores: OnceCell::new(),
             core_failures,
@@ -243,6 +247,21 @@ impl Host {
         let running = self.running.borrow();
         let others = running.iter().filter(|other| other.shards.node != node);
         others.max_by_key(|other| other.responsiveness())?.cluster.clone()
+    }
+
+    /// Whether Raft and all PGs of `node` have a quorum without it.
+    pub async fn is_dispensable(&self, node: NodeId) -> bool {
+        let Some(cluster) = self.cluster_without(node) else { return false };
+        // The cluster may not know yet that another drive has just stopped.
+        let membership = admin::cluster::membership::confirmed(&cluster, |other| self.has_stopped(other))
+            .await
+            .unwrap_or_default();
+        membership.node(node.0).is_some_and(|member| member.dependent_pgs == 0 && !member.is_needed_for_raft)
+    }
+
+    /// Whether the shards of some node are still opening their store.
+    pub(super) fn is_replaying(&self) -> bool {
+        self.placed.borrow().len() > self.running.borrow().len()
     }
 
     /// Returns the writer of the most responsive node.

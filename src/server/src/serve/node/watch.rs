@@ -3,12 +3,11 @@
 use std::{cell::Cell, sync::atomic::Ordering, time::Duration};
 
 use stria_meta::MetadataProcessControl;
-use stria_placement::NodeId;
 use tokio::time::sleep;
 
 use super::{Node, next_event};
 use crate::{
-    admin::{RunningNode, cluster::membership, volume_watch},
+    admin::{RunningNode, volume_watch},
     serve::{Host, NodeFault, ServeError},
 };
 
@@ -65,7 +64,7 @@ async fn monitor_drive(
         }
         // Two drives may each be dispensable only while the other runs.
         let _one_at_a_time = host.stopping_drive.lock().await;
-        if (host.is_stopping() || is_dispensable(host, running.shards.node).await) && is_hung() {
+        if (host.is_stopping() || host.is_dispensable(running.shards.node).await) && is_hung() {
             host.withdraw(&running.shards);
             return NodeFault::Hung;
         }
@@ -73,13 +72,4 @@ async fn monitor_drive(
             tracing::warn!(drive, "drive does not respond, but a quorum needs it; waiting for it");
         }
     }
-}
-
-/// Whether Raft and all PGs of `node` have a quorum without it.
-async fn is_dispensable(host: &Host, node: NodeId) -> bool {
-    let Some(cluster) = host.cluster_without(node) else { return false };
-    // The cluster may not know yet that another drive has just stopped.
-    let membership =
-        membership::confirmed(&cluster, |other| host.has_stopped(other)).await.unwrap_or_default();
-    membership.node(node.0).is_some_and(|member| member.dependent_pgs == 0 && !member.is_needed_for_raft)
 }
