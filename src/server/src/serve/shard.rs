@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use stria_base::{PgId, VolumeId};
+use stria_base::{BucketId, PgId, VolumeId};
 use stria_config::Config;
 use stria_datadir::volumes::{OpenError, StoreFiles};
 use stria_engine::{Engine, EngineConfig};
@@ -214,9 +214,23 @@ async fn begin_writes(shard: &ShardState, plan: &ShardPlan) -> Result<ReplayRepo
         // With one drive this precedes every CreateBucket, because writes wait for all shards.
         let (command, reply) = (Command::SkipBucketIds { last }, oneshot::channel().0);
         let _ = shard.control.send(ControlRequest::Change { command, reply }).await;
+        shard.env.spawn(retry_skipping_bucket_ids(shard.core.clone(), last));
     }
     plan.writable.fetch_add(1, Ordering::Release);
     Ok(report)
+}
+
+/// Proposes to skip the bucket ids up to `last` until that has happened. A proposal fails while no
+/// drive runs, or without a quorum.
+async fn retry_skipping_bucket_ids(core: Rc<CoreState>, last: BucketId) {
+    const RETRY_INTERVAL_NS: u64 = 100_000_000;
+    loop {
+        core.env.sleep(RETRY_INTERVAL_NS).await;
+        if core.snapshot.borrow().next_bucket_id > last.0 {
+            return;
+        }
+        drop(core.propose(Command::SkipBucketIds { last }).await);
+    }
 }
 
 fn cluster_join(shard: &ShardState, plan: &ShardPlan) -> Option<ClusterJoin<LinuxEnv>> {
