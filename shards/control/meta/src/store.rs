@@ -126,6 +126,18 @@ impl MetaStore {
         Ok(Self::load(database, compile, &|_| None, SecretDecryptor::default())?.0)
     }
 
+    /// Like [`Self::open_to_read`], but `process` locks, verifies and opens the database.
+    ///
+    /// # Errors
+    /// Those of [`Self::open_in`].
+    pub fn open_to_read_in(
+        process: &MetadataProcess,
+        directory: &Path,
+        compile: Compile,
+    ) -> Result<Self, MetaStoreError> {
+        Ok(Self::load(process.open(directory)?, compile, &|_| None, SecretDecryptor::default())?.0)
+    }
+
     /// Verifies the page structure of the store in `directory`, if there is one.
     ///
     /// # Errors

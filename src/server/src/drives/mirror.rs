@@ -8,7 +8,11 @@
 //! Every committed Raft entry is in the logs of both voters. The survivor's log therefore has all
 //! metadata, and shows whether it has all objects. The command is refused unless nothing is lost.
 
-use std::{path::Path, rc::Rc, time::Duration};
+use std::{
+    path::{Path, PathBuf},
+    rc::Rc,
+    time::Duration,
+};
 
 use stria_api::{
     cluster::NodeRole,
@@ -17,10 +21,11 @@ use stria_api::{
 use stria_datadir::{
     DataDir,
     drives::{DriveSpec, inventory, record::inspect_all},
-    open_meta, random_uuid,
+    random_uuid,
 };
-use stria_meta::{MetaStore, MetaStoreError, raft::RaftReset};
+use stria_meta::{MetaStore, MetadataProcess, raft::RaftReset};
 use stria_placement::{NodeId, NodeState, is_mirror};
+use stria_s3::config::settings::compile;
 use stria_supervisor::disaster::pgs_without_quorum;
 use tokio::time::{sleep, timeout};
 
@@ -31,10 +36,10 @@ use super::{
 };
 use crate::{
     admin::drives::DriveChange,
-    serve::{ServeError, blocking},
+    serve::{ServeError, blocking, end_process},
 };
 
-/// The longest wait for the survivor to stop, and again for it to serve.
+/// The longest wait for the survivor to stop, for its reset, and for it to serve.
 const SURVIVOR_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl DriveManager {
@@ -131,7 +136,7 @@ impl DriveManager {
     ) -> Result<(NodeId, Rc<DriveNode>), DriveError> {
         let (path, id) = (survivor.drive.spec.directory.clone(), NodeId(survivor.id()));
         let lost = match timeout(SURVIVOR_TIMEOUT, survivor.stop()).await {
-            Ok(()) => blocking(move || reset_voters(&path, id, named.map(NodeId))).await,
+            Ok(()) => reset_in_child(path, id, named.map(NodeId)).await,
             // The directory stays locked until the old incarnation has released it.
             Err(_) => refused(format!("node {id} does not respond\nhint: name the drive that has failed")),
         };
@@ -149,15 +154,37 @@ impl DriveManager {
     }
 }
 
+/// Runs [`reset_voters`] with a metadata process, so that a failing survivor can neither crash the
+/// server nor block later commands.
+async fn reset_in_child(
+    directory: PathBuf,
+    survivor: NodeId,
+    named: Option<NodeId>,
+) -> Result<NodeId, DriveError> {
+    let spawned = blocking(|| MetadataProcess::spawn(MetadataProcess::command())).await;
+    let (process, control) = spawned.map_err(ServeError::Reactor)?;
+    let reset = blocking(move || reset_voters(&process, &directory, survivor, named));
+    let outcome = timeout(SURVIVOR_TIMEOUT, reset).await;
+    // The survivor's next metadata process waits for the lock of this one.
+    tokio::task::spawn_local(async move { end_process(Some(&control)).await });
+    outcome.unwrap_or_else(|_| {
+        refused(
+            "the remaining drive does not respond, so the outcome is unknown\nhint: see `stria drive list`",
+        )
+    })
+}
+
 /// Makes the stopped node `survivor` in `directory` the only member of its mirror. Returns the node
 /// that it has removed. Blocks on the drive.
-fn reset_voters(directory: &Path, survivor: NodeId, named: Option<NodeId>) -> Result<NodeId, DriveError> {
+fn reset_voters(
+    process: &MetadataProcess,
+    directory: &Path,
+    survivor: NodeId,
+    named: Option<NodeId>,
+) -> Result<NodeId, DriveError> {
     let directory = DataDir::hold(directory)?;
     let path = directory.meta_path()?;
-    let read = || -> Result<_, MetaStoreError> {
-        MetaStore::verify_pages(&path)?;
-        RaftReset::read(open_meta(&path)?)
-    };
+    let read = || RaftReset::read(MetaStore::open_to_read_in(process, &path, compile)?);
     let incomplete = |what: String| {
         refused(format!(
             "node {survivor} lacks {what}\nhint: bring back the other drive; if it is lost for good, stop the server and run `stria cluster recover` with its options"

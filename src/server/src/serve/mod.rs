@@ -35,7 +35,7 @@ pub use self::{
     error::{NodeFault, ServeError},
     host::{Host, HostLayout, Ports},
     memory::shards_per_drive,
-    node::{Node, NodeOptions, StartWatch, blocking},
+    node::{Node, NodeOptions, StartWatch, blocking, end_process},
     process::EXIT_CONFIG,
     shard::ShardReady,
 };

@@ -94,7 +94,7 @@ pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
 }
 
 /// Kills a metadata process, and waits until it has released its drive.
-async fn end_process(process: Option<&MetadataProcessControl>) {
+pub async fn end_process(process: Option<&MetadataProcessControl>) {
     process.inspect(|process| process.kill());
     while process.is_some_and(|process| !process.has_exited()) {
         sleep(RETRY_INTERVAL).await;
