@@ -3,6 +3,7 @@
 use std::{fmt, path::PathBuf};
 
 use serde::{Deserialize, Serialize};
+use stria_placement::{NodeId, NodeName};
 
 use crate::cluster::NodeRole;
 
@@ -79,6 +80,9 @@ impl Membership {
 pub struct Member {
     /// The node's id.
     pub node: u16,
+    /// The host and the drive of the node.
+    #[serde(flatten)]
+    pub name: NodeName,
     /// The address of its node port.
     pub address: String,
     /// The node's administrative state.
@@ -93,4 +97,12 @@ pub struct Member {
     pub dependent_pgs: usize,
     /// Whether the Raft voters that are up have no majority without this node.
     pub is_needed_for_raft: bool,
+}
+
+impl Member {
+    /// Returns the form in which messages refer to the node.
+    #[must_use]
+    pub fn describe(&self) -> String {
+        self.name.describe(NodeId(self.node))
+    }
 }

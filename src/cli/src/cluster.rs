@@ -16,8 +16,11 @@ const LISTED_MAX: usize = 16;
 /// Renders the output of `stria cluster status`.
 #[must_use]
 pub fn render_status(status: &ClusterStatus) -> String {
-    let redundancy =
-        status.settings.as_ref().map(|settings| render_redundancy(settings, &status.failures_tolerated));
+    let drives = status.count_nodes(|node| !matches!(node.state, NodeRole::Witness | NodeRole::Removed));
+    let redundancy = status
+        .settings
+        .as_ref()
+        .map(|settings| render_redundancy(settings, drives, &status.failures_tolerated));
     format!(
         "{}\n{}{}{}{}",
         summary_line(status),

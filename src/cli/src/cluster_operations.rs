@@ -76,10 +76,19 @@ pub fn route(verb: &str, flags: &ArgMatches) -> String {
     }
 }
 
-/// Renders the settings and the fault tolerance, one line each.
-pub(super) fn render_redundancy(settings: &ClusterSettings, tolerated: &[FailuresTolerated]) -> String {
-    let mut text =
-        format!("storage: {} replicas, spread over {}s", settings.replicas, settings.failure_domain);
+/// Renders the settings and the fault tolerance, one line each. `drives` store data.
+pub(super) fn render_redundancy(
+    settings: &ClusterSettings,
+    drives: usize,
+    tolerated: &[FailuresTolerated],
+) -> String {
+    let replicas = match settings.replicas {
+        wanted if drives >= wanted => format!("{wanted} replicas"),
+        wanted => {
+            format!("{drives} replica{} ({wanted} with more drives)", if drives == 1 { "" } else { "s" })
+        }
+    };
+    let mut text = format!("storage: {replicas}, spread over {}s", settings.failure_domain);
     if let Some(profile) = &settings.erasure_profile {
         let _ = write!(text, "; erasure coding {profile} from {}", print_size(settings.ec_threshold_bytes));
     }
@@ -122,7 +131,11 @@ pub fn render_plan(plan: &ChangePlan) -> String {
         plan.replicas_total,
         print_size(plan.copied_bytes),
         humantime::format_duration(Duration::from_secs(plan.seconds_min)),
-        render_redundancy(&plan.settings, &plan.failures_tolerated),
+        render_redundancy(
+            &plan.settings,
+            plan.nodes.iter().filter(|node| node.pgs_after > 0).count(),
+            &plan.failures_tolerated
+        ),
         table.to_text()
     )
 }

@@ -83,7 +83,7 @@ fn a_destroyed_drive_is_replaced_while_the_server_keeps_serving() {
     let refusal = |words: &[&str], wanted: &str| {
         wait_for(wanted, || server.run(words).expect_err("refused").contains(wanted).then_some(()));
     };
-    refusal(&["drive", "remove", &second], "no quorum without node 257");
+    refusal(&["drive", "remove", &second], "no quorum without node 257 (");
     refusal(&["drive", "add", &first], "stria drive replace");
     wait_for("replacement", || server.run(&["drive", "replace", &first]).ok());
     assert_eq!(server.wait_for_drive(0, DriveState::Up).node, Some(769));

@@ -35,6 +35,8 @@ fn change(server: &DriveServer, verb: &str, nth: usize) -> Result<String, String
 #[test]
 fn either_drive_of_a_running_mirror_is_replaced_with_one_command() {
     let server = start_mirror();
+    let status = server.run(&["cluster", "status"]).expect("a status");
+    assert!(status.contains("storage: 2 replicas"), "{status}");
     for (lost, survivor) in [(0, 1), (1, 0)] {
         server.destroy(&[lost]);
         server.wait_for_drive(lost, DriveState::Failed);

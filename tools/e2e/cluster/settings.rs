@@ -42,7 +42,8 @@ fn a_new_cluster_has_the_newest_version_and_changes_its_replica_count() {
     assert!(
         metrics.contains("\nstria_cluster_raft_applied_index ") && !metrics.contains("_applied_index 0\n")
     );
-    wait_for_output(&one, &["ok-to-stop", "h2"], "nodes [2] can be stopped");
+    wait_for_output(&one, &["ok-to-stop", "h2"], ") can be stopped");
+    expect_output(&one, &["ok-to-stop", "h2"], "node 2 (h2:/");
     expect_output(&one, &["ok-to-stop", "h4"], "no host or node is named 'h4'");
     expect_output(&one, &["plan", "add-node", "rack=r,host=h4", "--count", "2"], "of 192 replicas");
     expect_output(&one, &["plan", "remove-node", "3"], "2 storage nodes would remain");

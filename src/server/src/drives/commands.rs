@@ -59,8 +59,8 @@ fn check_not_needed(member: &Member) -> Result<(), DriveError> {
         pgs => format!("{pgs} placement groups have"),
     };
     refused(format!(
-        "{needed_by} no quorum without node {}\nhint: bring back the drives that are down; if they are lost for good, see `stria cluster recover`",
-        member.node
+        "{needed_by} no quorum without {}\nhint: bring back the drives that are down; if they are lost for good, see `stria cluster recover`",
+        member.describe()
     ))
 }
 
@@ -240,7 +240,9 @@ impl DriveManager {
             [node] => membership.node(node).filter(|member| member.state != NodeRole::Removed),
             [] => None,
             _ => {
-                return refused(format!("nodes {candidates:?} could be meant\nhint: choose one with --node"));
+                let names = candidates.iter().filter_map(|id| membership.node(*id)).map(Member::describe);
+                let names = Vec::from_iter(names).join(" or ");
+                return refused(format!("{names} could be meant\nhint: choose one with --node"));
             }
         };
         let Some(old) = old else {
@@ -250,13 +252,13 @@ impl DriveManager {
         };
         if old.is_up {
             return refused(format!(
-                "node {} is up\nhint: if its drive has just failed, retry in a few seconds; to swap a working drive, use `stria drive add` and `stria drive remove`",
-                old.node
+                "{} is up\nhint: if its drive has just failed, retry in a few seconds; to swap a working drive, use `stria drive add` and `stria drive remove`",
+                old.describe()
             ));
         }
         check_not_needed(old)?;
         let added = self.start_new_node(spec, membership, Some(old.node)).await?;
-        Ok(format!("replacing node {}: {added}", old.node))
+        Ok(format!("replacing {}: {added}", old.describe()))
     }
 
     pub(super) async fn start_new_node(
@@ -351,8 +353,8 @@ impl DriveManager {
         }
         self.set_state(member.node, NodeState::Leaving).await?;
         Ok(format!(
-            "moving the data of node {} to the other drives; unplug it when `stria drive list` shows it as removed",
-            member.node
+            "moving the data of {} to the other drives; unplug it when `stria drive list` shows it as removed",
+            member.describe()
         ))
     }
 

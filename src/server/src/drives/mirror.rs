@@ -138,7 +138,9 @@ impl DriveManager {
         let lost = match timeout(SURVIVOR_TIMEOUT, survivor.stop()).await {
             Ok(()) => reset_in_child(path, id, named.map(NodeId)).await,
             // The directory stays locked until the old incarnation has released it.
-            Err(_) => refused(format!("node {id} does not respond\nhint: name the drive that has failed")),
+            Err(_) => {
+                refused(format!("{} does not respond\nhint: name the drive that has failed", path.display()))
+            }
         };
         let restarted = DriveNode::start(survivor.drive.clone(), &self.host);
         for node in self.nodes.borrow_mut().iter_mut() {
@@ -187,7 +189,8 @@ fn reset_voters(
     let read = || RaftReset::read(MetaStore::open_to_read_in(process, &path, compile)?);
     let incomplete = |what: String| {
         refused(format!(
-            "node {survivor} lacks {what}\nhint: bring back the other drive; if it is lost for good, stop the server and run `stria cluster recover` with its options"
+            "{} lacks {what}\nhint: bring back the other drive; if it is lost for good, stop the server and run `stria cluster recover` with its options",
+            directory.path().display()
         ))
     };
     let Some(log) = read().map_err(ServeError::from)? else { return incomplete("the metadata".into()) };
@@ -195,7 +198,12 @@ fn reset_voters(
     let members = map.nodes.iter().filter(|(_, node)| node.state != NodeState::Removed);
     let lost = match Vec::from_iter(members.map(|(id, _)| *id).filter(|id| *id != survivor))[..] {
         [lost] if is_mirror(&map) && named.is_none_or(|named| named == lost) => lost,
-        [lost] if is_mirror(&map) => return refused(format!("the other drive of the mirror is node {lost}")),
+        [lost] if is_mirror(&map) => {
+            return refused(format!(
+                "the other drive of the mirror is {}",
+                map.nodes[&lost].name.describe(lost)
+            ));
+        }
         _ => return refused(NO_QUORUM),
     };
     if !log.is_voter(survivor) {

@@ -48,6 +48,7 @@ fn membership(mut map: ClusterMap, voters: &BTreeSet<NodeId>) -> Membership {
         let mappings = || map.pgs.iter().filter(|mapping| mapping.includes(id));
         nodes.push(Member {
             node: id.0,
+            name: node.name.clone(),
             address: node.address.clone(),
             state: node.state.into(),
             is_up: node.is_up,

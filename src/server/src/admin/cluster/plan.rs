@@ -14,7 +14,7 @@ use stria_supervisor::{NodeStats, node_stats, settled_voters, tolerance::Quorums
 use tokio::{sync::Mutex, task::spawn_blocking};
 
 use super::{
-    AdminResponse, ClusterHandle, UNKNOWN_PAGE, json_response, node_ids, parameter, settings,
+    AdminResponse, ClusterHandle, UNKNOWN_PAGE, json_response, parameter, settings,
     status::{current_map, failures_tolerated},
     text_response,
 };
@@ -46,16 +46,15 @@ pub(super) fn ok_to_stop(cluster: &ClusterHandle, query: Query<'_>) -> AdminResp
     }
     let checked =
         Quorums::new(&map, &cluster.raft_status().voters, &reported_stats(cluster)).check_stop(&stopped);
-    let nodes = node_ids(&Vec::from_iter(stopped));
+    let nodes = Vec::from_iter(stopped.iter().map(|id| map.nodes[id].name.describe(*id))).join(", ");
     let why = match checked {
         Ok(()) if cluster.lease.has_quorum() => {
-            return text_response(StatusCode::OK, format!("nodes {nodes:?} can be stopped"));
+            return text_response(StatusCode::OK, format!("{nodes} can be stopped"));
         }
         Ok(()) => "this node has no contact with a Raft quorum".to_owned(),
         Err(error) => error.to_string(),
     };
-    let message =
-        format!("nodes {nodes:?} cannot be stopped safely: {why}\nhint: see `stria cluster status`");
+    let message = format!("{nodes} cannot be stopped safely: {why}\nhint: see `stria cluster status`");
     text_response(StatusCode::PRECONDITION_FAILED, message)
 }
 

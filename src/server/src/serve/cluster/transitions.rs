@@ -116,8 +116,10 @@ fn log_node_changes(node: NodeId, before: &Node, after: &Node) {
 
 fn log_raft_changes(map: &ClusterMap, before: &RaftStatus, after: &RaftStatus) {
     if map.has_mappings() && (&before.voters, &before.learners) != (&after.voters, &after.learners) {
-        let ids = |nodes: &BTreeSet<NodeId>| nodes.iter().map(|id| id.0).collect::<Vec<_>>();
-        info!(voters = ?ids(&after.voters), learners = ?ids(&after.learners), "Raft membership changed");
+        let names = |nodes: &BTreeSet<NodeId>| {
+            Vec::from_iter(nodes.iter().map(|id| NodeName::of(map, *id).describe(*id)))
+        };
+        info!(voters = ?names(&after.voters), learners = ?names(&after.learners), "Raft membership changed");
     }
     match (before.leader, after.leader) {
         (previous, Some(leader)) if previous != after.leader => {
