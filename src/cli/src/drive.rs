@@ -12,8 +12,9 @@ use super::{info, switch, table::Table};
 /// Returns the definition of the subcommand.
 #[must_use]
 pub fn command() -> Command {
-    let verb =
-        |name, about| stria_config::flags_command(Command::new(name).about(about), Some(&["admin-listen"]));
+    let verb = |name, about| {
+        stria_config::flags_command(Command::new(name).about(about), Some(&["admin-listen", "data"]))
+    };
     let drive = Arg::new("DRIVE").help("DIR, or DIR=DEVICE");
     let node = |help| arg!(--node <ID>).value_parser(clap::value_parser!(u16)).help(help);
     Command::new("drive")
@@ -42,6 +43,10 @@ pub fn command() -> Command {
 /// # Errors
 /// If the server is unreachable or refuses the change.
 pub fn run(config: &Config, verb: &str, flags: &ArgMatches) -> Result<String, String> {
+    // The configured drives are not consulted, because any of them may have failed.
+    let is_named = config.given.contains("data") && config.drives.is_none();
+    let admin_listen = if is_named { info::admin_port(config)? } else { config.admin_listen };
+    let config = &Config { admin_listen, ..config.clone() };
     let drives = list(config)?;
     if verb == "list" {
         return Ok(if flags.get_flag("json") { format!("{:#}", json!(drives)) } else { render(&drives) });

@@ -7,7 +7,7 @@ use stria_api::{client, drives::DriveState};
 use crate::support::{
     client::*,
     drives::DriveServer,
-    server::{metric, signal},
+    server::{metric, signal, stria_command},
 };
 
 const KEYS: u64 = 12;
@@ -308,4 +308,13 @@ fn a_new_drive_that_hangs_does_not_block_later_commands() {
     add(4).expect("added");
     // The hung drive may yet store the id 769.
     assert_eq!(server.wait_for_drive(4, DriveState::Up).node, Some(1025));
+}
+
+#[test]
+fn drive_commands_find_the_server_of_a_directory() {
+    let server = DriveServer::start(2, &["--pg-count=8"]);
+    let output =
+        stria_command().args(["drive", "list", "--data"]).arg(server.path(0)).output().expect("runs");
+    let listed = String::from_utf8_lossy(&output.stdout);
+    assert!(listed.contains(&server.path(1).display().to_string()), "{output:?}");
 }
