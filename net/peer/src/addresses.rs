@@ -69,8 +69,9 @@ pub(crate) fn infer_own_address(listen: SocketAddr, local_ip: IpAddr) -> Option<
 }
 
 /// Returns the address at which other machines probably reach a host that listens on `listen`. For
-/// the unspecified address, that is the source address of the default route, if there is one.
-pub(crate) fn guess_own_address(listen: SocketAddr) -> Option<String> {
+/// the unspecified address, that is the source address of the default route, or else loopback.
+#[must_use]
+pub fn reachable_address(listen: SocketAddr) -> SocketAddr {
     // These addresses are reserved for documentation. Connecting a UDP socket sends nothing.
     let remote = [IpAddr::from([192, 0, 2, 1]), IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, 1])];
     let source_for = |remote| {
@@ -79,10 +80,10 @@ pub(crate) fn guess_own_address(listen: SocketAddr) -> Option<String> {
         Some(socket.local_addr().ok()?.ip().to_canonical())
     };
     let source = match listen.ip() {
-        ip if ip.is_unspecified() => remote.into_iter().find_map(source_for)?,
+        ip if ip.is_unspecified() => remote.into_iter().find_map(source_for).unwrap_or([127, 0, 0, 1].into()),
         ip => ip,
     };
-    infer_own_address(listen, source).filter(|_| !source.is_loopback())
+    SocketAddr::new(source, listen.port())
 }
 
 #[cfg(test)]

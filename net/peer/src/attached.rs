@@ -181,7 +181,8 @@ impl PeerConnections {
     /// so. Returns `None` if it listens on loopback, or on all addresses without a default route.
     #[must_use]
     pub fn guess_own_address(&self) -> Option<String> {
-        crate::addresses::guess_own_address(self.host.listen)
+        let address = crate::reachable_address(self.host.listen);
+        (!address.ip().is_loopback()).then(|| address.to_string())
     }
 
     /// Waits for the next tick of the host's timer, which fires every

@@ -38,6 +38,7 @@ pub mod token;
 
 use stria_base::CoreId;
 
+pub use addresses::reachable_address;
 pub use attached::{Attachment, LocalNode, PeerConnections, PendingResponse};
 pub use cancellation::Cancellation;
 pub use discovery::Discovery;

@@ -8,13 +8,7 @@ mod tls;
 mod tls_session;
 
 use std::{
-    cell::RefCell,
-    collections::VecDeque,
-    future::Future,
-    io,
-    net::{Ipv4Addr, SocketAddr, UdpSocket},
-    os::fd::OwnedFd,
-    rc::Rc,
+    cell::RefCell, collections::VecDeque, future::Future, io, net::SocketAddr, os::fd::OwnedFd, rc::Rc,
 };
 
 use bytes::{Bytes, BytesMut};
@@ -160,24 +154,6 @@ impl Writer for TcpWriter {
     async fn write(&mut self, head: Bytes, body: Bytes) -> io::Result<()> {
         self.0.send(head, body).await
     }
-}
-
-/// An address at which clients reach a server that listens on `listen`. For the unspecified address
-/// (0.0.0.0) this is the machine's address towards other networks, or the loopback address when it
-/// has none.
-#[must_use]
-pub fn reachable(listen: SocketAddr) -> SocketAddr {
-    if !listen.ip().is_unspecified() {
-        return listen;
-    }
-    // Connecting a UDP socket sends nothing, but selects a route and thus a local address. The
-    // target address is reserved for documentation.
-    let own = UdpSocket::bind("0.0.0.0:0").and_then(|socket| {
-        socket.connect("192.0.2.1:9")?;
-        socket.local_addr()
-    });
-    let ip = own.map_or(Ipv4Addr::LOCALHOST.into(), |own| own.ip());
-    SocketAddr::new(ip, listen.port())
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use std::{
 
 use stria_base::{Credentials, units::print_size};
 use stria_config::{Config, IoBackend, machine, table::DAY_SECONDS};
-use stria_host::net::reachable;
+use stria_peer::reachable_address;
 use stria_store::ReplayReport;
 
 use super::{Host, ShardReady, node::StoreIdentity};
@@ -136,12 +136,13 @@ impl Banner<'_> {
 
 /// Prints the first lines of a banner, and returns the URL of the S3 port.
 fn print_addresses(config: &Config, listen: SocketAddr, print: &mut dyn FnMut(&str)) -> String {
-    let endpoint = url(config, reachable(listen));
+    let endpoint = url(config, reachable_address(listen));
     print(&format!("stria {} is serving S3", env!("CARGO_PKG_VERSION")));
     let all = if listen.ip().is_unspecified() { "   on all addresses of this machine" } else { "" };
     print(&format!("  endpoint    {endpoint}   region {}{all}", config.region));
     if let Some(console) = &config.console {
-        let origin = console.origin.clone().unwrap_or_else(|| url(config, reachable(config.admin_listen)));
+        let origin =
+            console.origin.clone().unwrap_or_else(|| url(config, reachable_address(config.admin_listen)));
         print(&format!("  console     {origin}{}", crate::admin::console::PATH));
     }
     print(&format!("  admin       http://{}   /health /metrics /scrub", config.admin_listen));
