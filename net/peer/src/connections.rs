@@ -281,9 +281,9 @@ impl OutboundConnection {
         let send_heartbeats = async {
             let mut rounds = endpoint.rounds.subscribe();
             while rounds.changed().await.is_ok() {
-                let (senders, sent_at) = (endpoint.host.nodes(), mono_now());
-                let call =
-                    connection.call(MessageKind::Heartbeat, codec.encode(&endpoint.heartbeat(&senders)));
+                let round = rounds.borrow_and_update().clone();
+                let (senders, sent_at) = (round.senders.clone(), mono_now());
+                let call = connection.call(MessageKind::Heartbeat, codec.encode(&round.request));
                 let Ok(Ok(response)) = timeout(HEARTBEAT_TIMEOUT, call).await else { return };
                 let Ok(response) = codec.decode(&response) else { return };
                 if (response.header.id, response.header.process_id) != (host, process_id) {

@@ -33,6 +33,15 @@ use crate::{
 /// Time between two ticks of a host's timer.
 pub const TICK_INTERVAL: Duration = Duration::from_millis(250);
 
+/// The request that all outbound connections send in one round. Responses are built on demand,
+/// because their receiver reads the clock from them.
+#[derive(Default)]
+pub(crate) struct HeartbeatRound {
+    /// The nodes that were attached.
+    pub senders: Arc<AttachedNodes>,
+    pub request: HostHeartbeat,
+}
+
 /// The state that the listener, the outbound connections and discovery share.
 pub(crate) struct Endpoint {
     pub host: Arc<Host>,
@@ -41,7 +50,7 @@ pub(crate) struct Endpoint {
     pub data_cores: Vec<Inbox<OwnedFd>>,
     pub addresses: RefCell<AddressBook>,
     /// Changes when a round of heartbeats starts.
-    pub rounds: watch::Sender<()>,
+    pub rounds: watch::Sender<Rc<HeartbeatRound>>,
     initial_nodes: Arc<BTreeSet<NodeId>>,
     /// The distinct node tables in the latest heartbeat.
     node_tables: RefCell<Vec<NodeTable>>,
@@ -87,9 +96,10 @@ pub(crate) async fn run(
         if is_round_due {
             // Aim between two ticks, so that jitter does not postpone a round.
             next_round_at = mono_now() + (HEARTBEAT_INTERVAL - TICK_INTERVAL / 2);
-            endpoint.exchange_among_siblings(&nodes);
+            let request = endpoint.heartbeat(&nodes);
+            endpoint.exchange_among_siblings(&nodes, &request);
             dialer.update(&endpoint, &nodes);
-            endpoint.rounds.send_replace(());
+            endpoint.rounds.send_replace(Rc::new(HeartbeatRound { senders: nodes.clone(), request }));
         }
         clock.update(&nodes);
     }
@@ -139,9 +149,9 @@ impl Endpoint {
     }
 
     /// Gives each attached node the heartbeats of the others.
-    fn exchange_among_siblings(&self, nodes: &AttachedNodes) {
-        let (heartbeats, now) = (self.heartbeat(nodes).nodes, mono_now());
-        let peers = heartbeats.into_iter().map(|heartbeat| Peer::sibling(heartbeat, now));
+    fn exchange_among_siblings(&self, nodes: &AttachedNodes, heartbeat: &HostHeartbeat) {
+        let now = mono_now();
+        let peers = heartbeat.nodes.iter().map(|heartbeat| Peer::sibling(heartbeat.clone(), now));
         let responses: Vec<_> = peers.zip(nodes.values().cloned().map(Route::Sibling)).collect();
         for node in nodes.values() {
             node.set_hosts(&self.addresses.borrow().hosts);
