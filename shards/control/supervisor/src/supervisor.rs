@@ -32,7 +32,7 @@ use stria_locks::{LockChange, Locks};
 use stria_placement::{ClusterMap, MapChange, Node, NodeId, NodeState, RebalanceLimits, initial_mappings};
 
 use crate::{
-    HEARTBEAT_TIMEOUT, MembershipChange, MonoTime, NodeStats, Peers, RaftFailure, RaftStatus, clock,
+    HEARTBEAT_TIMEOUT, MembershipChange, MonoTime, NodeStats, Peer, Peers, RaftFailure, RaftStatus, clock,
     hot_spots::HotSpotDetector,
     lock_leases::LockLeaseTable,
     node_stats,
@@ -282,7 +282,9 @@ impl Supervisor {
             (self.timers, self.reached_at) = (LeaderTimers::default(), now);
             return commands;
         }
-        if raft.voters.len() == 1 || is_reached_by_a_peer(peers, local, now) {
+        // Other hosts could not serve without one that has a majority of the voters.
+        let own_voters = raft.voters.iter().filter(|id| is_on_host(peers, local, **id)).count();
+        if 2 * own_voters > raft.voters.len() || is_reached_by_a_peer(peers, local, now) {
             self.reached_at = now;
         }
         commands.extend(self.timers.lock_leases.expire(observed.locks, now));
@@ -370,12 +372,15 @@ impl Supervisor {
 
     /// Determines a node's liveness from heartbeats alone.
     fn liveness(&self, observed: &Observations<'_>, id: NodeId, node: &Node, now: MonoTime) -> Liveness {
+        // Mark the leader and its siblings down if no other host can connect to them. Requests
+        // cannot be forwarded to their primaries then, so these must fail over.
+        if now.duration_since(self.reached_at) >= HEARTBEAT_TIMEOUT
+            && is_on_host(observed.peers, self.config.node, id)
+            && !observed.map.is_last_replica(id)
+        {
+            return Liveness::Down(DownReason::NoInboundConnections);
+        }
         let is_serving = if id == self.config.node {
-            // Mark the leader itself down if no peer can connect to it. Peers cannot forward
-            // requests to its primaries then, so these must fail over.
-            if now.duration_since(self.reached_at) >= HEARTBEAT_TIMEOUT && !observed.map.is_last_replica(id) {
-                return Liveness::Down(DownReason::NoInboundConnections);
-            }
             observed.is_serving
         } else {
             let peer = observed.peers.get(&id).filter(|peer| peer.heartbeat.incarnation == node.incarnation);
@@ -484,9 +489,15 @@ fn address_correction(map: &ClusterMap, local: NodeId, external: Option<SocketAd
     is_better.then(|| MapChange::RegisterNode(local, Node { address: external.to_string(), ..node.clone() }))
 }
 
-/// Whether a reachable peer reports that it can reach `local`.
+/// Whether a reachable node of another host reports that it can reach `local`.
 fn is_reached_by_a_peer(peers: &Peers, local: NodeId, now: MonoTime) -> bool {
-    reachable_peers(peers, now).any(|(_, peer)| peer.heartbeat.reachable.contains(&local))
+    reachable_peers(peers, now)
+        .any(|(_, peer)| !peer.is_sibling() && peer.heartbeat.reachable.contains(&local))
+}
+
+/// Whether `node` runs in the process of `local`.
+fn is_on_host(peers: &Peers, local: NodeId, node: NodeId) -> bool {
+    node == local || peers.get(&node).is_some_and(Peer::is_sibling)
 }
 
 #[cfg(test)]

@@ -60,9 +60,14 @@ impl TestCluster {
         for _ in 0..seconds * 4 {
             self.now = self.now + TICK;
             let now = self.now;
-            self.peers.extend(
-                self.running.iter().map(|(id, heartbeat)| (*id, Peer::new(heartbeat.clone(), now, now))),
-            );
+            for (id, heartbeat) in self.running.clone() {
+                let peer = if id.belongs_to(LEADER) {
+                    Peer::sibling(heartbeat, now)
+                } else {
+                    Peer::new(heartbeat, now, now)
+                };
+                self.peers.insert(id, peer);
+            }
             let observed = Observations {
                 map: &self.map,
                 locks: &Locks::default(),
@@ -219,6 +224,20 @@ fn nodes_that_respond_but_cannot_work_are_marked_down() {
     cluster.map.nodes.get_mut(&LEADER).expect("exists").state = NodeState::Witness;
     cluster.running.values_mut().for_each(|heartbeat| heartbeat.reachable.retain(|id| *id != LEADER));
     assert!(cluster.run(5).contains(&marking_down(1, DownReason::NoInboundConnections)));
+}
+
+#[test]
+fn all_drives_of_a_leader_that_no_other_host_reaches_are_marked_down() {
+    for (hosts, expected) in [(3, vec![1, 257, 513]), (1, vec![])] {
+        let mut cluster = new_hosts(hosts, 3);
+        cluster.run(1);
+        for (_, heartbeat) in cluster.running.iter_mut().filter(|(id, _)| !id.belongs_to(LEADER)) {
+            heartbeat.reachable.retain(|id| !id.belongs_to(LEADER));
+        }
+        cluster.run(8);
+        let down = cluster.map.nodes.iter().filter(|(_, node)| !node.is_up);
+        assert_eq!(Vec::from_iter(down.map(|(id, _)| id.0)), expected);
+    }
 }
 
 #[test]
