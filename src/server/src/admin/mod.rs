@@ -13,6 +13,7 @@ mod core_queries;
 mod debug;
 pub mod drives;
 pub mod locks;
+pub mod period;
 mod routes;
 mod running_node;
 pub mod signature;

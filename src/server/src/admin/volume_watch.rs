@@ -21,7 +21,7 @@ use std::{
 use stria_base::VolumeId;
 use stria_datadir::{DeviceReader, volumes::VolumePath};
 
-use super::RunningNode;
+use super::{RunningNode, period::next_period};
 
 /// A file is lost once this many checks in a row have failed.
 const FAILURES_MAX: u8 = 2;
@@ -30,8 +30,8 @@ const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// A warning is logged if a check takes longer than this.
 const HANG_TIMEOUT: Duration = Duration::from_secs(20);
 const BLOCK_BYTES: usize = 4096;
-/// Offsets of the first and last superblock copies. Both are read, because one bad sector does not
-/// mean a lost drive.
+/// Offsets of the first and last superblock copies. The last is read if the first fails, because
+/// one bad sector does not mean a lost drive.
 const PROBES: [u64; 2] = [0, (4 << 20) - BLOCK_BYTES as u64];
 
 /// A volume or the metadata database, as opened at startup.
@@ -133,9 +133,8 @@ impl WatchedFile {
         }
         self.update_space();
         let read = |at: &u64| self.reader.read_at(*at, BLOCK_BYTES);
-        let errors: Vec<io::Error> = self.probes.iter().filter_map(|at| read(at).err()).collect();
-        let is_dead = !errors.is_empty() && errors.len() == self.probes.len();
-        errors.into_iter().next().filter(|_| is_dead).map(Loss::Unreadable)
+        let errors: Vec<io::Error> = self.probes.iter().map(|at| read(at).err()).collect::<Option<_>>()?;
+        errors.into_iter().next().map(Loss::Unreadable)
     }
 
     /// Checks that the path still leads to the open file. An NVMe namespace that has vanished fails
@@ -174,7 +173,7 @@ pub async fn run(watched: Arc<Vec<WatchedFile>>, node: &RunningNode, on_checked:
     // The number of consecutive checks that each file has failed, up to its loss.
     let mut failures = vec![0; watched.len()];
     loop {
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        next_period(LOOK_INTERVAL).await;
         let remaining = Vec::from_iter((0..watched.len()).filter(|nth| failures[*nth] < FAILURES_MAX));
         for (nth, loss) in check_all(&watched, remaining).await {
             failures[nth] = if loss.is_some() { failures[nth] + 1 } else { 0 };

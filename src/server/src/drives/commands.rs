@@ -21,11 +21,7 @@ use stria_datadir::{
 };
 use stria_meta::{Command, Consensus};
 use stria_placement::{MapChange, NodeId, NodeState};
-use tokio::{
-    sync::mpsc,
-    task::spawn_local,
-    time::{sleep, timeout},
-};
+use tokio::{sync::mpsc, task::spawn_local, time::timeout};
 
 use super::{DriveError, DriveManager, node::DriveNode};
 use crate::{
@@ -33,6 +29,7 @@ use crate::{
         ClusterHandle,
         cluster::membership,
         drives::{DriveChange, DriveRequest},
+        period::next_period,
     },
     serve::{blocking, check_budget},
 };
@@ -362,7 +359,7 @@ impl DriveManager {
     /// A command that fails is repeated in the next round.
     pub(super) async fn reconcile(self: Rc<Self>) {
         while !self.host.is_stopping() {
-            sleep(RECONCILE_INTERVAL).await;
+            next_period(RECONCILE_INTERVAL).await;
             let Some(cluster) = self.cluster().filter(|cluster| !cluster.is_partitioned()) else { continue };
             let map = cluster.state().cluster.clone();
             for node in self.nodes() {

@@ -3,11 +3,10 @@
 use std::{cell::Cell, sync::atomic::Ordering, time::Duration};
 
 use stria_meta::MetadataProcessControl;
-use tokio::time::sleep;
 
 use super::{Node, next_event};
 use crate::{
-    admin::{RunningNode, volume_watch},
+    admin::{RunningNode, period::next_period, volume_watch},
     serve::{Host, NodeFault, ServeError},
 };
 
@@ -53,7 +52,7 @@ async fn monitor_drive(
     // the whole process.
     let mut hung_checks = 0;
     loop {
-        sleep(CHECK_INTERVAL).await;
+        next_period(CHECK_INTERVAL).await;
         silence.update(|silence| silence + CHECK_INTERVAL);
         if running.is_database_lost.load(Ordering::Relaxed) {
             return NodeFault::MetadataLost;
