@@ -140,9 +140,17 @@ async fn register(
     cluster: &ClusterHandle,
     poller: &mut Poller,
 ) -> Result<(), BootstrapError> {
+    let is_this_start = |node: &Node| {
+        (node.process_id, node.incarnation) == (starting.node.process_id, starting.node.incarnation)
+            && node.boot_ids == starting.node.boot_ids
+    };
     loop {
         let table = cluster.connections.table();
         starting.check_identity(&table)?;
+        // An attempt that timed out may have committed. Another would mark an initial node down.
+        if cluster.state().cluster.nodes.get(&starting.id).is_some_and(is_this_start) {
+            return Ok(());
+        }
         if let Some(address) =
             starting.address(&table, &cluster.state().cluster, &cluster.raft_status().voters)
             && initialize_version(starting, cluster).await
@@ -153,7 +161,7 @@ async fn register(
             match cluster.raft.propose(Command::Cluster(MapChange::RegisterNode(starting.id, node))).await {
                 Ok(_) => return Ok(()),
                 Err(ControlError::Refused(MetaError::Cluster(error))) => return Err(error.into()),
-                // There is no quorum yet, or the outcome is unknown. Registering is idempotent.
+                // There is no quorum yet, or the outcome is unknown.
                 Err(_) => {}
             }
         }
