@@ -25,7 +25,9 @@ pub fn run(options: &Options) -> io::Result<bool> {
     for key in &keys {
         let mut client = Client::new(subject.setup.listen);
         let response = client.request("PUT", &format!("/drives/{key}"), &content(*key))?;
-        ensure(response.is_success(), || format!("a write got {}", response.status))?;
+        ensure(response.is_success(), || {
+            format!("write {key} got {}: {}", response.status, String::from_utf8_lossy(&response.body))
+        })?;
     }
     let lost = subject.count_lost(&keys)?;
     println!(

@@ -5,6 +5,7 @@
 //! waits for a drive, and talks to the data cores through bounded queues.
 
 mod changes;
+mod pg_reports;
 pub(super) mod signals;
 
 use std::rc::Rc;
@@ -20,6 +21,7 @@ use tokio::{
 };
 
 pub(super) use self::changes::{MetadataWriter, SnapshotPublisher};
+use self::pg_reports::PendingReports;
 use super::Host;
 use crate::admin::locks::execute_for_core;
 
@@ -33,18 +35,30 @@ static BLOCKING_TASK_LOCK: Semaphore = Semaphore::const_new(1);
 /// Serves the cores' requests until the process ends.
 pub(super) async fn serve_requests(host: Rc<Host>, mut requests: mpsc::Receiver<ControlRequest>) {
     let (verifier, mut in_flight) = (Verifier::default(), JoinSet::new());
+    let reports = PendingReports::default();
+    let mut proposing = std::pin::pin!(reports.run(async |batch| {
+        if let Some(writer) = host.writer() {
+            writer.apply_pg_reports(batch).await;
+        }
+    }));
     loop {
         tokio::select! {
-            Some(request) = requests.recv(), if in_flight.len() < CHANGES_MAX => dispatch(&host, &mut in_flight, &verifier, request),
+            Some(request) = requests.recv(), if in_flight.len() < CHANGES_MAX => dispatch(&host, &mut in_flight, &verifier, &reports, request),
             Some(_) = in_flight.join_next() => {}
-            else => return,
+            never = &mut proposing => match never {},
         }
     }
 }
 
 /// Starts handling a request from a core. One that needs a node while none runs is dropped, which
 /// yields a 503.
-fn dispatch(host: &Host, in_flight: &mut JoinSet<()>, verifier: &Verifier, request: ControlRequest) {
+fn dispatch(
+    host: &Host,
+    in_flight: &mut JoinSet<()>,
+    verifier: &Verifier,
+    reports: &PendingReports,
+    request: ControlRequest,
+) {
     match request {
         ControlRequest::Change { command, reply } => {
             let Some(writer) = host.writer() else { return };
@@ -54,10 +68,7 @@ fn dispatch(host: &Host, in_flight: &mut JoinSet<()>, verifier: &Verifier, reque
             let Some(writer) = host.writer() else { return };
             in_flight.spawn_local(async move { drop(reply.send(writer.propagate().await)) });
         }
-        ControlRequest::Progress(pgs) => {
-            let Some(writer) = host.writer() else { return };
-            in_flight.spawn_local(async move { writer.apply_pg_reports(pgs).await });
-        }
+        ControlRequest::Progress(pgs) => reports.add(pgs),
         ControlRequest::Verify { provider, reachable, token, reply } => {
             let verifier = verifier.clone();
             tokio::spawn(async move {
