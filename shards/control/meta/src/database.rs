@@ -58,7 +58,7 @@ impl Table {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum TableWrite {
     /// Stores a value under a key, or deletes the key if the value is `None`.
-    Record(Table, Vec<u8>, Option<Vec<u8>>),
+    Record(Table, #[serde(with = "serde_bytes")] Vec<u8>, #[serde(with = "serde_bytes")] Option<Vec<u8>>),
     /// Deletes a range of keys.
     DeleteRange(Table, Bound<Vec<u8>>, Bound<Vec<u8>>),
     /// Deletes all records of a table without reading them.
@@ -68,7 +68,9 @@ pub(crate) enum TableWrite {
 /// A key and its value.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TableRecord {
+    #[serde(with = "serde_bytes")]
     pub key: Vec<u8>,
+    #[serde(with = "serde_bytes")]
     pub value: Vec<u8>,
 }
 

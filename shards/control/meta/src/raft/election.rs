@@ -195,12 +195,9 @@ impl<T: Transport> Elections<T> {
     }
 
     fn view<R>(&self, read: impl FnOnce(&HostView<'_>) -> R) -> R {
+        let is_one_host = self.is_one_host();
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
-        let mut members = metrics.membership_config.nodes().peekable();
-        let is_one_host = self.transport.local_nodes().is_some()
-            && members.peek().is_some()
-            && members.all(|(id, _)| self.transport.is_local(*id));
         let peers = self.transport.peers();
         let running = self.local.running.borrow();
         let reachable = running.iter().filter(|(id, _)| **id == self.id || peers.contains(id));
@@ -219,25 +216,29 @@ impl<T: Transport> Elections<T> {
 
     /// Whether all members of the Raft group belong to this host.
     pub fn is_one_host(&self) -> bool {
-        self.view(|view| view.is_one_host)
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow();
+        let mut members = metrics.membership_config.nodes().peekable();
+        self.transport.local_nodes().is_some()
+            && members.peek().is_some()
+            && members.all(|(id, _)| self.transport.is_local(*id))
     }
 
     /// Acts on the current state of Raft and of the host's nodes. Must be called when either has
     /// changed, and at the time that it returns.
     pub async fn update(&self, eligibility: Eligibility) -> Option<Instant> {
-        self.view(|view| self.set_timers(view, eligibility));
         let now = Instant::now();
-        let (role, probe_deadline) = self.view(|view| {
+        let (role, probe_deadline, reachable) = self.view(|view| {
+            self.set_timers(view, eligibility);
             let deadline =
                 view.suspected_since().map(|since| since + self.stall_timeout()).filter(|at| now < *at);
-            (self.role(view, eligibility, deadline.is_some()), deadline)
+            (self.role(view, eligibility, deadline.is_some()), deadline, view.reachable.len())
         });
         if !matches!(role, LocalRole::Candidate { .. }) {
             self.step.set(ElectionStep::Idle);
             self.publish(role);
             self.local.end_campaign(self.id);
             // The transport does not announce that it reaches a node.
-            let reachable = self.view(|view| view.reachable.len());
             let is_any_unreachable = reachable < self.local.running.borrow().len();
             return is_any_unreachable.then_some(now + REACHABILITY_INTERVAL).or(probe_deadline);
         }

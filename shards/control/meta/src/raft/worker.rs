@@ -161,7 +161,7 @@ impl<T: Transport + Sync> RaftWorker<T> {
                 spawn_local(self.clone().purge_log(index));
             }
             tokio::select! {
-                request = queue.recv() => match request {
+                request = self.serve_rpcs(&mut queue) => match request {
                     Some(request) => drop(spawn_local(self.clone().execute(request))),
                     None => break,
                 },
@@ -184,6 +184,17 @@ impl<T: Transport + Sync> RaftWorker<T> {
         self.node.local.remove(self.proposer.0, self.proposer.1);
         // Use a timeout, because Raft may be blocked on a full disk.
         let _ = timeout(SHUTDOWN_TIMEOUT, self.raft.shutdown()).await;
+    }
+
+    /// Serves the requests of other nodes until any other request arrives, and returns that. Their
+    /// effects show in Raft's metrics, so they need no update of the status themselves.
+    async fn serve_rpcs(self: &Rc<Self>, queue: &mut mpsc::Receiver<WorkerRequest>) -> Option<WorkerRequest> {
+        loop {
+            match queue.recv().await? {
+                rpc @ WorkerRequest::HandleRpc(..) => drop(spawn_local(self.clone().execute(rpc))),
+                other => return Some(other),
+            }
+        }
     }
 
     fn eligibility(&self) -> Eligibility {
