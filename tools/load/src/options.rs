@@ -63,7 +63,7 @@ pub struct Options {
 
 /// Whether `name` is a part of some command, which `--only` can select.
 fn is_part(name: &str) -> bool {
-    ["guest", "tcp"].contains(&name) || PARTS.contains(&name) || crate::drives::faults::is_scenario(name)
+    crate::nvme::is_part(name) || PARTS.contains(&name) || crate::drives::faults::is_scenario(name)
 }
 
 impl Options {

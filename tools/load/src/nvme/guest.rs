@@ -6,14 +6,20 @@ use std::{
     fs::OpenOptions,
     io::{self, BufRead, BufReader, Write},
     net::SocketAddr,
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::{Child, ChildStdin, Command, Stdio},
     sync::mpsc::{self, Receiver},
     thread,
     time::Duration,
 };
 
-use super::ensure;
+use stria_harness::skip;
+
+use super::{
+    ensure,
+    initramfs::{self, shell},
+    subject::wait_for,
+};
 
 /// The longest silence on the serial port while a command runs.
 const SILENCE_MAX: Duration = Duration::from_secs(300);
@@ -27,14 +33,28 @@ pub fn pci_address(drive: usize) -> String {
     format!("0000:00:{:02x}.0", FIRST_SLOT + drive)
 }
 
+/// The driver of a drive in the guest.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Driver {
+    /// The kernel's driver without poll queues.
+    Interrupts,
+    /// The kernel's driver with a poll queue.
+    Polled,
+    /// VFIO, or UIO in a guest without an IOMMU.
+    Spdk,
+}
+
 /// The configuration of a guest.
 pub struct Machine {
     /// The directory with `initramfs`, `data.img` and `drives/`.
-    pub home: PathBuf,
-    pub kernel_release: String,
+    home: PathBuf,
+    kernel_release: String,
     pub has_iommu: bool,
-    /// For each drive, its block size and the host address that reaches port `9000 + number`.
-    pub drives: Vec<(u32, SocketAddr)>,
+    pub has_spdk: bool,
+    /// The block size of each drive.
+    pub block_bytes: Vec<u32>,
+    /// The host addresses that reach the guest's ports 9000, 9001 and so on.
+    pub ports: Vec<SocketAddr>,
 }
 
 /// A running guest. Dropping it cuts its power.
@@ -42,9 +62,37 @@ pub struct Guest {
     qemu: Child,
     input: ChildStdin,
     lines: Receiver<String>,
+    has_iommu: bool,
 }
 
 impl Machine {
+    /// Builds the file systems of a guest that has no drives or ports yet. Reports missing
+    /// prerequisites as skips, and returns `None` if no guest can run.
+    pub fn prepare(home: &Path, binary: &Path) -> io::Result<Option<Self>> {
+        let has_tools = shell("which qemu-system-x86_64 cpio mkfs.ext4 strip && ! ldd /bin/busybox").is_ok();
+        let Some(kernel_release) = initramfs::kernel_release().filter(|_| has_tools) else {
+            skip::report(
+                "NVMe guest",
+                "needs qemu-system-x86, busybox-static, cpio and a kernel 6.5 or later",
+            );
+            return Ok(None);
+        };
+        let has_spdk = initramfs::spdk_libraries().is_some();
+        if !has_spdk {
+            skip::report("SPDK on PCIe", "needs SPDK");
+        }
+        initramfs::build(home, binary, &kernel_release)?;
+        shell(&format!("mkfs.ext4 -q '{}' 1G", home.join("data.img").display()))?;
+        Ok(Some(Self {
+            home: home.to_owned(),
+            kernel_release,
+            has_iommu: true,
+            has_spdk,
+            block_bytes: Vec::new(),
+            ports: Vec::new(),
+        }))
+    }
+
     fn command(&self) -> Command {
         let mut qemu = Command::new("qemu-system-x86_64");
         qemu.current_dir(&self.home).args(
@@ -59,8 +107,10 @@ impl Machine {
             qemu.args(["-device", "intel-iommu,intremap=on,aw-bits=48"]);
         }
         let mut network = "user,model=virtio-net-pci,restrict=on".to_owned();
-        for (number, (block_bytes, address)) in self.drives.iter().enumerate() {
+        for (number, address) in self.ports.iter().enumerate() {
             network += &format!(",hostfwd=tcp:{address}-10.0.2.15:{}", 9000 + number);
+        }
+        for (number, block_bytes) in self.block_bytes.iter().enumerate() {
             qemu.arg("-drive")
                 .arg(format!("file=drives/{number:04},id=d{number},if=none,format=raw,discard=unmap"));
             qemu.arg("-device").arg(format!(
@@ -86,7 +136,7 @@ impl Machine {
                 let _ = sender.send(line);
             }
         });
-        let guest = Guest { qemu, input, lines };
+        let guest = Guest { qemu, input, lines, has_iommu: self.has_iommu };
         while !guest.line()?.ends_with("guest is up") {}
         Ok(guest)
     }
@@ -117,6 +167,46 @@ impl Guest {
         let (succeeded, output) = self.try_run(command)?;
         ensure(succeeded, format!("`{command}` failed in the guest:\n{output}"))?;
         Ok(output)
+    }
+
+    /// Binds a drive to its driver. The kernel must already have all drives with lower numbers.
+    pub fn bind(&mut self, drive: usize, driver: Driver) -> io::Result<()> {
+        let address = pci_address(drive);
+        let module = match driver {
+            Driver::Interrupts | Driver::Polled => "nvme",
+            Driver::Spdk if self.has_iommu => "vfio-pci",
+            Driver::Spdk => "uio_pci_generic",
+        };
+        let command =
+            format!("echo {module} > devices/{address}/driver_override; echo {address} > drivers_probe");
+        self.probe(drive, driver, &command)
+    }
+
+    /// Gives an unplugged drive back to the kernel's driver.
+    pub fn replug(&mut self, drive: usize, driver: Driver) -> io::Result<()> {
+        self.probe(drive, driver, "echo 1 > rescan")
+    }
+
+    /// Runs a command in `/sys/bus/pci` that makes `driver` probe a drive, and waits for its device.
+    fn probe(&mut self, drive: usize, driver: Driver, command: &str) -> io::Result<()> {
+        let poll_queues = u8::from(driver != Driver::Interrupts);
+        self.run(&format!("echo {poll_queues} > /sys/module/nvme/parameters/poll_queues"))?;
+        self.run(&format!("cd /sys/bus/pci; {command}"))?;
+        if driver != Driver::Spdk {
+            wait_for("the drive", || Ok(self.try_run(&format!("test -c /dev/ng{drive}n1"))?.0))?;
+        }
+        Ok(())
+    }
+
+    /// Removes a drive from the bus.
+    pub fn unplug(&mut self, drive: usize, driver: Driver) -> io::Result<()> {
+        // The kernel does not remove a device that VFIO has handed out, so that one is cut off by
+        // clearing its PCI command register.
+        let unplug = match driver {
+            Driver::Spdk => "dd if=/dev/zero of=config bs=1 seek=4 count=1",
+            Driver::Interrupts | Driver::Polled => "echo 1 > remove",
+        };
+        self.run(&format!("cd /sys/bus/pci/devices/{}; {unplug}; cd /", pci_address(drive))).map(drop)
     }
 
     /// Stops the guest at once.

@@ -43,7 +43,7 @@ for module in $(cat /modules/order); do insmod /modules/$module; done
 ifconfig lo up; ifconfig eth0 10.0.2.15
 mount /dev/vda /data
 stty -echo
-export LD_LIBRARY_PATH=/spdk OPENSSL_CONF=/dev/null
+export LD_LIBRARY_PATH=/lib OPENSSL_CONF=/dev/null
 ulimit -l unlimited
 echo guest is up
 while read -r line; do eval \"$line\" < /dev/null; echo exit status $?; done
@@ -82,7 +82,7 @@ pub fn spdk_libraries() -> Option<Vec<PathBuf>> {
 fn copy_libraries(program: &Path, root: &Path) -> io::Result<()> {
     for line in shell(&format!("ldd '{}'", program.display()))?.lines() {
         let (target, source) = match line.split_whitespace().collect::<Vec<_>>()[..] {
-            [name, "=>", path, _] => (root.join("spdk").join(name), path),
+            [name, "=>", path, _] => (root.join("lib").join(name), path),
             [path, _] if path.starts_with('/') => (root.join(&path[1..]), path),
             _ => continue,
         };
@@ -96,7 +96,7 @@ fn copy_libraries(program: &Path, root: &Path) -> io::Result<()> {
 pub fn build(home: &Path, binary: &Path, kernel_release: &str) -> io::Result<()> {
     let root = home.join("root");
     for directory in
-        ["bin", "data", "dev", "huge", "modules", "proc", "spdk", "sys", "tmp", "var/run", "var/tmp"]
+        ["bin", "data", "dev", "huge", "lib", "modules", "proc", "sys", "tmp", "var/run", "var/tmp"]
     {
         fs::create_dir_all(root.join(directory))?;
     }
@@ -104,7 +104,7 @@ pub fn build(home: &Path, binary: &Path, kernel_release: &str) -> io::Result<()>
     copy_libraries(binary, &root)?;
     for library in spdk_libraries().unwrap_or_default() {
         copy_libraries(&library, &root)?;
-        fs::copy(&library, root.join("spdk").join(library.file_name().unwrap_or_default()))?;
+        fs::copy(&library, root.join("lib").join(library.file_name().unwrap_or_default()))?;
     }
     let mut order = Vec::new();
     let listed = shell(&format!("modprobe -S {kernel_release} -a --show-depends {}", MODULES.join(" ")))?;

@@ -5,6 +5,7 @@
 //! unflushed writes. Clients keep a journal, and every scenario ends with an audit of all keys.
 
 mod guest;
+mod host;
 mod initramfs;
 mod pcie;
 mod subject;
@@ -17,15 +18,30 @@ use crate::{fault_disk::FaultDisk, options::Options};
 /// Size of each drive, in bytes.
 const DRIVE_BYTES: u64 = 2 << 30;
 
-/// The command `nvme [--kills N] [--only guest|tcp]`. Returns whether the tests passed.
+/// Runs one part of the tests in a directory.
+type Part = fn(&Options, &Path) -> io::Result<()>;
+
+/// The parts, by the names that `--only` takes.
+const PARTS: [(&str, Part); 4] = [
+    ("tcp", target::run),
+    ("tcp-host", host::fabrics::run),
+    ("guest", pcie::run),
+    ("guest-host", host::pcie::run),
+];
+
+/// Whether `--only` may select this name.
+pub fn is_part(name: &str) -> bool {
+    PARTS.iter().any(|(known, _)| *known == name)
+}
+
+/// The command `nvme [--kills N] [--only PART]`. Returns whether the tests passed.
 ///
 /// # Errors
 /// The first violation, or a failure of the test itself.
 pub fn run(options: &Options) -> io::Result<bool> {
     let home = options.data.join(format!("nvme-{}", options.seed));
     println!("nvme: seed {}, {} power cuts, logs in {}", options.seed, options.kills, home.display());
-    let tests: [(_, fn(&Options, &Path) -> io::Result<()>); 2] = [("tcp", target::run), ("guest", pcie::run)];
-    for (name, test) in tests {
+    for (name, test) in PARTS {
         if options.only.as_deref().is_none_or(|only| only == name) {
             fs::create_dir_all(home.join(name))?;
             test(options, &home.join(name))?;

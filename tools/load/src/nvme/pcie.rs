@@ -1,14 +1,12 @@
-//! The scenarios in the guest: one server on all drives, and then one server per back end.
+//! The scenarios in the guest: one server with one drive for each back end.
 
-use std::{fs::File, io, path::Path, thread, time::Duration};
+use std::{io, path::Path, thread, time::Duration};
 
 use stria_bench::Random;
-use stria_harness::skip;
 
 use super::{
-    DRIVE_BYTES, ensure,
-    guest::{Guest, Machine, pci_address},
-    initramfs::{self, shell},
+    ensure,
+    guest::{Driver, Guest, Machine},
     mount_drives,
     subject::{Errors, Subject, audit, inject_errors, passed, under_load, wait_for},
 };
@@ -24,6 +22,7 @@ const SECOND: Duration = Duration::from_secs(1);
 struct Backend {
     name: &'static str,
     device: &'static str,
+    driver: Driver,
     block_bytes: u32,
     /// How the banner must name the back end.
     banner: &'static str,
@@ -35,12 +34,31 @@ const BACKENDS: [Backend; 4] = [
     Backend {
         name: "passthrough",
         device: "/dev/ng0n1",
+        driver: Driver::Interrupts,
         block_bytes: 512,
         banner: "NVMe passthrough, interrupts",
     },
-    Backend { name: "polled", device: "/dev/ng1n1", block_bytes: 4096, banner: "NVMe passthrough, polled" },
-    Backend { name: "block", device: "/dev/nvme2n1", block_bytes: 512, banner: "block device, polled" },
-    Backend { name: "spdk", device: "spdk:0000:00:13.0", block_bytes: 4096, banner: "SPDK, PCIe, polled" },
+    Backend {
+        name: "polled",
+        device: "/dev/ng1n1",
+        driver: Driver::Polled,
+        block_bytes: 4096,
+        banner: "NVMe passthrough, polled",
+    },
+    Backend {
+        name: "block",
+        device: "/dev/nvme2n1",
+        driver: Driver::Polled,
+        block_bytes: 512,
+        banner: "block device, polled",
+    },
+    Backend {
+        name: "spdk",
+        device: "spdk:0000:00:13.0",
+        driver: Driver::Spdk,
+        block_bytes: 4096,
+        banner: "SPDK, PCIe, polled",
+    },
 ];
 
 struct Rig {
@@ -54,26 +72,14 @@ struct Rig {
 
 /// Runs all scenarios, or reports why they are skipped.
 pub fn run(options: &Options, home: &Path) -> io::Result<()> {
-    let has_tools = shell("which qemu-system-x86_64 cpio mkfs.ext4 strip && ! ldd /bin/busybox").is_ok();
-    let Some(kernel_release) = initramfs::kernel_release().filter(|_| has_tools) else {
-        skip::report("NVMe guest", "needs qemu-system-x86, busybox-static, cpio and a kernel 6.5 or later");
-        return Ok(());
-    };
-    let has_spdk = initramfs::spdk_libraries().is_some();
-    if !has_spdk {
-        skip::report("SPDK on PCIe", "needs SPDK");
-    }
-    let backends = &BACKENDS[..if has_spdk { BACKENDS.len() } else { SPDK }];
-    initramfs::build(home, &options.binary, &kernel_release)?;
-    shell(&format!("mkfs.ext4 -q '{}' 1G", home.join("data.img").display()))?;
+    let Some(mut machine) = Machine::prepare(home, &options.binary)? else { return Ok(()) };
+    let backends = &BACKENDS[..if machine.has_spdk { BACKENDS.len() } else { SPDK }];
     let (disk, mut random) = (mount_drives(home, backends.len())?, Random::new(options.seed));
-    let addresses = backends.iter().map(|_| stria_harness::free_address()).collect::<io::Result<Vec<_>>>()?;
-    let ports = backends.iter().zip(addresses);
-    let subjects =
-        ports.clone().map(|(backend, address)| Subject::new(backend.name, address, home, &mut random));
+    machine.ports = backends.iter().map(|_| stria_harness::free_address()).collect::<io::Result<Vec<_>>>()?;
+    let ports = backends.iter().zip(&machine.ports);
+    let subjects = ports.map(|(backend, address)| Subject::new(backend.name, *address, home, &mut random));
     let subjects = subjects.collect::<io::Result<_>>()?;
-    let drives = ports.map(|(backend, address)| (backend.block_bytes, address)).collect();
-    let machine = Machine { home: home.to_owned(), kernel_release, has_iommu: true, drives };
+    machine.block_bytes = backends.iter().map(|backend| backend.block_bytes).collect();
     let mut rig = Rig { guest: machine.boot()?, machine, disk, subjects, random, torn_writes: 0 };
     rig.run_scenarios(options).inspect_err(|_| {
         // The console is in the log directory. The guest may be gone already.
@@ -85,7 +91,6 @@ impl Rig {
     fn run_scenarios(&mut self, options: &Options) -> io::Result<()> {
         self.bind_drivers()?;
         self.commands()?;
-        self.several_drives()?;
         self.sizes_and_deallocation()?;
         if !options.is_quick {
             self.resets_and_timeouts()?;
@@ -95,23 +100,9 @@ impl Rig {
         self.power_cuts(options.kills)
     }
 
-    /// Binds each drive to its driver. Only the first one gets no poll queues.
     fn bind_drivers(&mut self) -> io::Result<()> {
         self.guest.run("echo 5 > /sys/module/nvme_core/parameters/io_timeout")?;
-        for drive in 0..self.subjects.len() {
-            let (address, user_space) =
-                (pci_address(drive), if self.machine.has_iommu { "vfio-pci" } else { "uio_pci_generic" });
-            let driver = if drive == SPDK { user_space } else { "nvme" };
-            self.guest.run(&format!(
-                "echo {} > /sys/module/nvme/parameters/poll_queues; cd /sys/bus/pci; \
-                 echo {driver} > devices/{address}/driver_override; echo {address} > drivers_probe",
-                drive.min(1)
-            ))?;
-            if drive != SPDK {
-                wait_for("the drive", || Ok(self.guest.try_run(&format!("test -c /dev/ng{drive}n1"))?.0))?;
-            }
-        }
-        Ok(())
+        (0..self.subjects.len()).try_for_each(|drive| self.guest.bind(drive, BACKENDS[drive].driver))
     }
 
     fn start_servers(&mut self) -> io::Result<()> {
@@ -147,45 +138,6 @@ impl Rig {
             Ok(self.guest.try_run(&format!("grep -qs 'ready after\\|^ended' {log}"))?.0)
         })?;
         Ok(log)
-    }
-
-    /// Runs one server whose only core has a drive of each back end, and restarts each drive under
-    /// load. A drive can restart only after it has released its queues and locks.
-    fn several_drives(&mut self) -> io::Result<()> {
-        let mut flags = "--allow-shared-drives --cores 1 --memory 1G".to_owned();
-        for (number, Backend { device, .. }) in BACKENDS.iter().take(self.subjects.len()).enumerate() {
-            flags += &format!(" --drive /data/drive-{number}={device}");
-        }
-        self.start_server(0, &flags)?;
-        let log = self.wait_for_server(0)?;
-        let Self { guest, machine, subjects, random, .. } = self;
-        let mut subject = [Subject::new("drives", subjects[0].address, &machine.home, random)?];
-        let pids = guest.run("ps -o pid,args | awk '/[m]etadata-process/ { print \"pid=\" $1 }'")?;
-        let pids = Vec::from_iter(pids.lines().filter_map(|line| line.strip_prefix("pid=")));
-        ensure(pids.len() == subjects.len(), format!("the drives have the metadata processes {pids:?}"))?;
-        subject[0].fill()?;
-        for (restarts, pid) in (1..).zip(pids) {
-            under_load(&mut subject, Errors::Allowed, SECOND, || {
-                guest.run(&format!("kill -9 {pid}"))?;
-                let has_restarted = format!("test $(grep -c 'in service again' {log}) -ge {restarts}");
-                wait_for("the restart of the drive", || Ok(guest.try_run(&has_restarted)?.0))
-            })?;
-        }
-        subject[0].verify_and_delete_sizes()?;
-        audit(&mut subject)?;
-        passed(&subject, "drives of all back ends share a core, and restart alone");
-        self.erase_drives()
-    }
-
-    /// Boots again with empty drives.
-    fn erase_drives(&mut self) -> io::Result<()> {
-        self.guest.cut_power();
-        self.disk.cut_power(&mut self.random)?;
-        for number in 0..self.subjects.len() {
-            File::create(self.machine.home.join(format!("images/{number:04}")))?.set_len(DRIVE_BYTES)?;
-        }
-        self.guest = self.machine.boot()?;
-        self.bind_drivers()
     }
 
     /// Cuts the power unless that has been done, boots again, and audits all servers.
@@ -279,16 +231,7 @@ impl Rig {
         let Self { guest, subjects, .. } = self;
         let count = subjects.len();
         under_load(subjects, Errors::Allowed, 2 * SECOND, || {
-            for drive in 0..count {
-                // The kernel does not remove a device that VFIO has handed out, so that one is cut
-                // off the bus by clearing its PCI command register.
-                let unplug = if drive == SPDK {
-                    "dd if=/dev/zero of=config bs=1 seek=4 count=1"
-                } else {
-                    "echo 1 > remove"
-                };
-                guest.run(&format!("cd /sys/bus/pci/devices/{}; {unplug}; cd /", pci_address(drive)))?;
-            }
+            (0..count).try_for_each(|drive| guest.unplug(drive, BACKENDS[drive].driver))?;
             let is_lost = |drive| format!("grep -q 'volume 1 .* is lost' /tmp/{drive}.log");
             (0..count).try_for_each(|drive| {
                 wait_for("the loss to be noticed", || Ok(guest.try_run(&is_lost(drive))?.0))

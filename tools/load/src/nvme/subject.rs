@@ -31,6 +31,8 @@ const SIZES: [usize; 10] =
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Errors {
     Forbidden,
+    /// Requests may get 503, but connections stay open.
+    Retryable,
     Allowed,
 }
 
@@ -81,21 +83,31 @@ impl Subject {
     pub fn fill(&self) -> io::Result<()> {
         self.expect("PUT", &format!("/{BUCKET}"), b"")?;
         self.expect("PUT", "/sizes", b"")?;
+        self.write_sizes()
+    }
+
+    /// Writes one object of each size.
+    pub fn write_sizes(&self) -> io::Result<()> {
         let put = |size| self.expect("PUT", &format!("/sizes/{size}"), &Random::new(size as u64).bytes(size));
         SIZES.into_iter().try_for_each(|size| put(size).map(drop))
     }
 
-    /// Verifies and deletes the objects of [`Subject::fill`].
-    pub fn verify_and_delete_sizes(&self) -> io::Result<()> {
+    /// Verifies the objects of [`Subject::write_sizes`].
+    pub fn verify_sizes(&self) -> io::Result<()> {
         for size in SIZES {
             let body = self.expect("GET", &format!("/sizes/{size}"), b"")?;
             ensure(
                 body == Random::new(size as u64).bytes(size),
                 format!("{}: wrong bytes at size {size}", self.name),
             )?;
-            self.expect("DELETE", &format!("/sizes/{size}"), b"")?;
         }
         Ok(())
+    }
+
+    /// Verifies and deletes the objects of [`Subject::write_sizes`].
+    pub fn verify_and_delete_sizes(&self) -> io::Result<()> {
+        self.verify_sizes()?;
+        SIZES.into_iter().try_for_each(|size| self.expect("DELETE", &format!("/sizes/{size}"), b"").map(drop))
     }
 
     /// Whether a write of a small and of a large object succeeds. A broken connection is an error.
@@ -106,11 +118,12 @@ impl Subject {
 
     fn check(&self, findings: &Findings, errors: Errors) -> io::Result<()> {
         let is_intact = findings.lost == 0 && findings.torn == 0;
-        let has_errors = !findings.wrong.is_empty() || findings.slow_downs > 0;
-        ensure(
-            is_intact && (!has_errors || errors == Errors::Allowed),
-            format!("{}: {findings:?}", self.name),
-        )
+        let is_tolerated = match errors {
+            Errors::Forbidden => findings.wrong.is_empty() && findings.slow_downs == 0,
+            Errors::Retryable => findings.wrong.is_empty(),
+            Errors::Allowed => true,
+        };
+        ensure(is_intact && is_tolerated, format!("{}: {findings:?}", self.name))
     }
 }
 

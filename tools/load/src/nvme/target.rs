@@ -30,8 +30,17 @@ const NQN: &str = "nqn.2026-12.example.stria:test";
 const HOST_NQN: &str = "nqn.2026-12.example.stria:host";
 const SECOND: Duration = Duration::from_secs(1);
 
-/// The target and its drives. Drive 0 holds the store, and drive 1 stays empty.
-struct Target {
+/// Returns whether SPDK and its target are installed, and reports a skip otherwise.
+pub fn check_installed() -> bool {
+    let is_installed = spdk_libraries().is_some() && shell("which nvmf_tgt").is_ok();
+    if !is_installed {
+        skip::report("SPDK over NVMe/TCP", "needs SPDK and its nvmf_tgt");
+    }
+    is_installed
+}
+
+/// A target with one subsystem, and its drives.
+pub struct Target {
     home: PathBuf,
     address: SocketAddr,
     process: Option<Child>,
@@ -41,24 +50,60 @@ struct Target {
 }
 
 impl Target {
-    fn start(&mut self, drive: u16) -> io::Result<()> {
+    /// Creates a target with `drives` empty drives, and does not start it.
+    pub fn new(home: &Path, drives: usize, seed: u64) -> io::Result<Self> {
+        Ok(Self {
+            home: home.to_owned(),
+            address: stria_harness::free_address()?,
+            process: None,
+            disk: mount_drives(home, drives)?,
+            random: Random::new(seed),
+            torn_writes: 0,
+        })
+    }
+
+    /// Returns the name of the subsystem, which differs from that of any other target.
+    fn nqn(&self) -> String {
+        format!("{NQN}-{}", self.address.port())
+    }
+
+    /// Returns the value of `--device` for the first namespace.
+    pub fn device(&self) -> String {
+        format!(
+            "spdk:trtype:TCP traddr:{} trsvcid:{} subnqn:{} hostnqn:{HOST_NQN}",
+            self.address.ip(),
+            self.address.port(),
+            self.nqn()
+        )
+    }
+
+    /// Starts the target with `drives` as its namespaces 1, 2 and so on.
+    pub fn start(&mut self, drives: &[u16]) -> io::Result<()> {
         let call = |method, params| json!({ "method": method, "params": params });
         let listener = json!({
             "trtype": "TCP", "adrfam": "IPv4",
             "traddr": self.address.ip().to_string(), "trsvcid": self.address.port().to_string(),
         });
-        let image = self.home.join(format!("drives/{drive:04}"));
+        let nqn = self.nqn();
+        let mut bdev = Vec::new();
+        let mut nvmf = vec![
+            call("nvmf_create_transport", json!({ "trtype": "TCP" })),
+            call("nvmf_create_subsystem", json!({ "nqn": nqn })),
+            call("nvmf_subsystem_add_host", json!({ "nqn": nqn, "host": HOST_NQN })),
+        ];
+        for drive in drives {
+            let name = format!("{drive:04}");
+            let image = self.home.join("drives").join(&name);
+            bdev.push(call("bdev_aio_create", json!({ "name": name, "filename": image, "block_size": 512 })));
+            nvmf.push(call(
+                "nvmf_subsystem_add_ns",
+                json!({ "nqn": nqn, "namespace": { "bdev_name": name } }),
+            ));
+        }
+        nvmf.push(call("nvmf_subsystem_add_listener", json!({ "nqn": nqn, "listen_address": listener })));
         let config = json!({ "subsystems": [
-            { "subsystem": "bdev", "config": [
-                call("bdev_aio_create", json!({ "name": "drive", "filename": image, "block_size": 512 })),
-            ] },
-            { "subsystem": "nvmf", "config": [
-                call("nvmf_create_transport", json!({ "trtype": "TCP" })),
-                call("nvmf_create_subsystem", json!({ "nqn": NQN })),
-                call("nvmf_subsystem_add_host", json!({ "nqn": NQN, "host": HOST_NQN })),
-                call("nvmf_subsystem_add_ns", json!({ "nqn": NQN, "namespace": { "bdev_name": "drive" } })),
-                call("nvmf_subsystem_add_listener", json!({ "nqn": NQN, "listen_address": listener })),
-            ] },
+            { "subsystem": "bdev", "config": bdev },
+            { "subsystem": "nvmf", "config": nvmf },
         ] });
         fs::write(self.home.join("target.json"), config.to_string())?;
         let log = OpenOptions::new().create(true).append(true).open(self.home.join("target.log"))?;
@@ -76,7 +121,7 @@ impl Target {
     }
 
     /// Kills the target, and loses a random part of its write cache.
-    fn cut_power(&mut self) -> io::Result<()> {
+    pub fn cut_power(&mut self) -> io::Result<()> {
         if let Some(mut process) = self.process.take() {
             process.kill()?;
             process.wait()?;
@@ -85,7 +130,8 @@ impl Target {
         Ok(())
     }
 
-    fn signal(&self, name: &str) -> io::Result<()> {
+    /// Sends a signal to the target.
+    pub fn signal(&self, name: &str) -> io::Result<()> {
         self.process.iter().try_for_each(|process| shell(&format!("kill -{name} {}", process.id())).map(drop))
     }
 }
@@ -106,22 +152,16 @@ struct Rig {
 
 /// Runs all scenarios, or reports why they are skipped.
 pub fn run(options: &Options, home: &Path) -> io::Result<()> {
-    if spdk_libraries().is_none() || shell("which nvmf_tgt").is_err() {
-        skip::report("SPDK over NVMe/TCP", "needs SPDK and its nvmf_tgt");
+    if !check_installed() {
         return Ok(());
     }
-    let address = stria_harness::free_address()?;
     let mut random = Random::new(options.seed);
     let mut setup = Setup::new(&options.binary, &home.join("data"))?;
-    let device = format!(
-        "spdk:trtype:TCP traddr:{} trsvcid:{} subnqn:{NQN} hostnqn:{HOST_NQN}",
-        address.ip(),
-        address.port()
-    );
+    // Drive 0 holds the store, and drive 1 stays empty.
+    let target = Target::new(home, 2, random.next_u64())?;
+    let device = target.device();
     setup.flags = ["--device", &device, "--memory", "256M", "--pg-count", "8"].map(str::to_owned).to_vec();
     let subjects = vec![Subject::new("tcp", setup.listen, home, &mut random)?];
-    let disk = mount_drives(home, 2)?;
-    let target = Target { home: home.to_owned(), address, process: None, disk, random, torn_writes: 0 };
     let mut rig = Rig { server: None, setup, log: home.join("server.log"), target, subjects };
     rig.restart_both()?;
     rig.subjects[0].fill()?;
@@ -146,7 +186,7 @@ impl Rig {
     fn restart_both(&mut self) -> io::Result<()> {
         self.server.take().map_or(Ok(()), Server::kill)?;
         self.target.cut_power()?;
-        self.target.start(0)?;
+        self.target.start(&[0])?;
         let (server, banner) = launch(&self.setup, 2, &self.log)?;
         self.server = Some(server);
         ensure(banner.warnings.is_empty(), banner.warnings.join("\n"))
@@ -179,7 +219,7 @@ impl Rig {
         for _ in 0..5 {
             self.expect_log(Errors::Forbidden, "controller recovered", |target| {
                 target.cut_power()?;
-                target.start(0)
+                target.start(&[0])
             })?;
         }
         ensure(self.subjects[0].accepts_writes()?, "the server rejects writes after a target restart")?;
@@ -203,7 +243,7 @@ impl Rig {
     fn target_is_lost(&mut self, returns_with: Option<u16>, scenario: &str) -> io::Result<()> {
         self.expect_log(Errors::Allowed, "controller is offline", |target| {
             target.cut_power()?;
-            returns_with.map_or(Ok(()), |drive| target.start(drive))
+            returns_with.map_or(Ok(()), |drive| target.start(&[drive]))
         })?;
         ensure(!self.subjects[0].accepts_writes()?, "the server accepts writes without its drive")?;
         ensure(self.target.disk.last_write(1) == 0, "the server wrote to the other drive")?;
