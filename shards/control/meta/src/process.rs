@@ -80,6 +80,8 @@ impl MetadataProcess {
         // both sides always speak the same protocol.
         let mut command = Command::new("/proc/self/exe");
         command.arg0("stria").arg(SUBCOMMAND).env_clear();
+        // The dynamic linker may find this binary's libraries only through this variable.
+        command.envs(std::env::vars_os().filter(|(name, _)| name == "LD_LIBRARY_PATH"));
         // By default, mimalloc maps 1 GiB before `main`.
         command.env("MIMALLOC_ARENA_RESERVE", "32MiB");
         // Huge pages would multiply the memory of so small a process.
