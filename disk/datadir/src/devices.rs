@@ -176,7 +176,8 @@ pub fn divide(devices: &[PathBuf], cores: u16) -> Result<Vec<VolumeRecord>, Devi
     Ok((0..per_device).flat_map(|nth| slices.iter().map(volume(nth))).collect())
 }
 
-/// Whether two paths name the same device, through any back end.
+/// Whether two paths name the same device, through any back end. Equal paths do even while the
+/// device is unplugged.
 #[must_use]
 pub fn same_device(a: &Path, b: &Path) -> bool {
     if let (Some(a), Some(b)) = (spdk::transport_id(a), spdk::transport_id(b)) {
@@ -186,7 +187,7 @@ pub fn same_device(a: &Path, b: &Path) -> bool {
         true => BlockDevice::of(path).map_or_else(|| path.to_owned(), |device| device.path()),
         false => path.to_owned(),
     };
-    same_file(&block_device(a), &block_device(b)).unwrap_or(false)
+    a == b || same_file(&block_device(a), &block_device(b)).unwrap_or(false)
 }
 
 /// A device that may be overwritten.
@@ -319,6 +320,13 @@ mod tests {
         assert_eq!(with(1 << 20, &[((1 << 20) - (64 << 10), b"\xfc\x4e\x2b\xa9")]), raid);
         let zfs = with(1 << 20, &[((128 << 10) + 7 * 1024, &ZFS_UBERBLOCK)]);
         assert_eq!(zfs, Some(Contents::Foreign("a member of a ZFS pool")));
+    }
+
+    #[test]
+    fn an_unplugged_device_equals_only_itself() {
+        let unplugged = Path::new("/dev/unplugged");
+        assert!(same_device(unplugged, unplugged));
+        assert!(!same_device(unplugged, Path::new("/dev/other")));
     }
 
     #[test]
