@@ -39,6 +39,10 @@ const INSTALL: &str = "installation";
 const S3_TESTS: &str = "ceph/s3-tests";
 const TESTS: &str = "workspace tests";
 
+/// The conformance areas that run on several drives. Most cases of the others only change accounts
+/// and buckets, which takes minutes with unoptimized Raft. The nightly tier runs all areas.
+const DATA_PATH_AREAS: &str = "checksums,conditionals,copy,delete-many,encryption,list2,lock,multipart,objects,parts,post,ranges,select,versions";
+
 /// The share of the CPU that a step gets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Priority {
@@ -113,7 +117,10 @@ const STEPS: &[Step] = &[
     computing("single faults", 10, || simulator::faults_match(TESTED, false)),
     step("conformance", 50, || has_no_failure(&mut conformance::start(TESTED, &[]))),
     step("conformance, several drives", 100, || {
-        has_no_failure(&mut conformance::start(TESTED, &["--topology", "drives"]))
+        has_no_failure(&mut conformance::start(
+            TESTED,
+            &["--topology", "drives", "--filter", DATA_PATH_AREAS],
+        ))
     }),
     step(S3_TESTS, 0, ceph_suite),
     after_install("disk faults", 60, || has_no_failure(&mut load::start(TESTED, "fault-disk", &[]))),

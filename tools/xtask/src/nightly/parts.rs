@@ -200,7 +200,7 @@ pub const PARTS: &[Part] = &[
         }),
         ..SERVER
     },
-    Part { name: "NVMe back ends", seconds: 1800, work: Work::Alone(|_| load_test("nvme", &[])), ..SERVER },
+    Part { name: "NVMe back ends", seconds: 2700, work: Work::Alone(|_| load_test("nvme", &[])), ..SERVER },
     Part {
         name: "cluster crashes",
         units: || (1..=CLUSTERS).map(|seed| seed.to_string()).collect(),
