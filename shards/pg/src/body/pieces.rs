@@ -1,4 +1,4 @@
-//! A range of a body that lies in several buffers, such as the cells of some stripes.
+//! A range of a body that spans several buffers, such as the cells of some stripes.
 
 use std::{collections::VecDeque, ops::Range};
 

@@ -143,7 +143,7 @@ impl<E: Env> ReplicaSelector<E> {
             // The shard that owns the volume knows its current length.
             let peer = self.view.peer(node, PgId(read.range.volume.0)).ok_or(RpcError::NotSent)?;
             let request = ReadBlocks(read.range);
-            let buffer = self.view.peers.lend_buffer(&peer, read.range.bytes)?;
+            let buffer = self.view.peers.read_destination(&peer, read.range.bytes)?;
             let ((), blocks) = self.view.peers.call_bulk(peer, request, buffer, timeout).await?;
             return Ok(read.verify(body, blocks.into())?);
         }

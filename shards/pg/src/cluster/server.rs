@@ -88,11 +88,11 @@ async fn on_body_request<E: Env>(
     match request {
         Request::ReadBlocks(ReadBlocks(range)) => {
             plane.staging.record_body_access_by_peer();
-            let read = plane.backend.read_blocks(range, attachment.into_lent_buffer()).await;
+            let read = plane.backend.read_blocks(range, attachment.into_destination()).await;
             read.map_or_else(reject, |blocks| respond::<ReadBlocks>(Ok(())).with_attachment(blocks))
         }
         Request::ReadFragment(request) => {
-            plane.holder.read(&request, attachment.into_lent_buffer()).await.map_or_else(reject, |piece| {
+            plane.holder.read(&request, attachment.into_destination()).await.map_or_else(reject, |piece| {
                 let crc = (request.verification == Verification::HolderAndTransfer).then(|| crc32c(&piece));
                 respond::<ReadFragment>(Ok(crc)).with_attachment(piece)
             })

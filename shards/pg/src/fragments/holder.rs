@@ -162,15 +162,19 @@ impl<E: Env> FragmentHolder<E> {
         Ok(committed?)
     }
 
-    /// Handles [`ReadFragment`], if possible in the buffer that the reader has `lent`.
-    pub(crate) async fn read(&self, request: &ReadFragment, lent: Option<E::Buf>) -> Result<Bytes, PgError> {
+    /// Handles [`ReadFragment`], if possible in the reader's `destination`.
+    pub(crate) async fn read(
+        &self,
+        request: &ReadFragment,
+        destination: Option<E::Buf>,
+    ) -> Result<Bytes, PgError> {
         self.last_read_at.set(Some(self.shard.env.now()));
         let Some(body) = self.find(request.id).await? else {
             self.unreported_pgs.borrow_mut().insert(request.pg);
             return Err(PgError::UnknownBody);
         };
         self.shard.store().pin(body.id);
-        let read = self.read_range(&body, request, lent).await;
+        let read = self.read_range(&body, request, destination).await;
         self.shard.store().unpin(body.id);
         if let Err(PgError::Store(StoreError::Corrupt { .. } | StoreError::Io { .. })) = read {
             self.mark_corrupt(request.id, request.pg);
@@ -182,7 +186,7 @@ impl<E: Env> FragmentHolder<E> {
         &self,
         body: &ExtentBody,
         request: &ReadFragment,
-        lent: Option<E::Buf>,
+        destination: Option<E::Buf>,
     ) -> Result<Bytes, PgError> {
         let ReadFragment { offset, bytes, verification, .. } = *request;
         if verification != Verification::Reader || offset >= body.bytes || bytes == 0 {
@@ -190,7 +194,7 @@ impl<E: Env> FragmentHolder<E> {
             return Ok(self.shard.peers.attachments().admit_read(verified));
         }
         let read = BlockRead::plan_unverified(body, offset, bytes.min(CHUNK_BYTES - offset % CHUNK_BYTES));
-        Ok(read.unverified(&self.backend.read_blocks(read.range, lent).await?))
+        Ok(read.unverified(&self.backend.read_blocks(read.range, destination).await?))
     }
 
     /// Returns those of `ids` that are missing or known to be corrupt.

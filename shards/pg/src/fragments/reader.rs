@@ -217,9 +217,9 @@ async fn read_exactly<E: Env>(
         let offset = range.start + whole.len() as u64;
         let bytes = range.end - offset;
         let request = ReadFragment { id: fragment.id, pg, offset, bytes, verification };
-        // Rebuilds, whose holders verify, have reserved no buffers to lend.
+        // Rebuilds, whose holders verify, have reserved no buffers to read into.
         let buffer = match verification {
-            Verification::Reader => view.peers.lend_buffer(&holder, bytes)?,
+            Verification::Reader => view.peers.read_destination(&holder, bytes)?,
             Verification::Holder | Verification::HolderAndTransfer => Attachment::default(),
         };
         let (crc, piece) = view.peers.call_bulk(holder, request, buffer, timeouts::DATA_RPC).await?;

@@ -34,7 +34,7 @@ enum ChunkMemory<B> {
     /// The chunk must be copied into an I/O buffer before it is written.
     Heap(Bytes),
     /// The chunk is empty. The receiver may read its response into this buffer.
-    Lent(B),
+    Destination(B),
 }
 
 impl<B> Attachment<B> {
@@ -44,13 +44,13 @@ impl<B> Attachment<B> {
 }
 
 impl<B: IoBuf> Attachment<B> {
-    pub(super) fn lending(buffer: B) -> Self {
-        Self::new(ChunkMemory::Lent(buffer))
+    pub(super) fn with_destination(buffer: B) -> Self {
+        Self::new(ChunkMemory::Destination(buffer))
     }
 
-    /// Returns the buffer that the sender of a read has lent, if any.
-    pub(crate) fn into_lent_buffer(self) -> Option<B> {
-        if let ChunkMemory::Lent(buffer) = self.memory { Some(buffer) } else { None }
+    /// Returns the buffer that the sender of a read has provided, if any.
+    pub(crate) fn into_destination(self) -> Option<B> {
+        if let ChunkMemory::Destination(buffer) = self.memory { Some(buffer) } else { None }
     }
 
     /// Returns a part of the chunk. `range` must start at a multiple of 4 KiB.
@@ -59,7 +59,7 @@ impl<B: IoBuf> Attachment<B> {
         let memory = match &self.memory {
             ChunkMemory::Buffer(buffer, charge) => ChunkMemory::Buffer(buffer.slice(range), charge.clone()),
             ChunkMemory::Heap(bytes) => ChunkMemory::Heap(bytes.slice(range)),
-            ChunkMemory::Lent(_) => ChunkMemory::Heap(Bytes::new()),
+            ChunkMemory::Destination(_) => ChunkMemory::Heap(Bytes::new()),
         };
         Self { memory, crcs }
     }
@@ -111,7 +111,7 @@ impl<B: IoBuf> Deref for Attachment<B> {
         match &self.memory {
             ChunkMemory::Buffer(buffer, _) => buffer,
             ChunkMemory::Heap(bytes) => bytes,
-            ChunkMemory::Lent(_) => &[],
+            ChunkMemory::Destination(_) => &[],
         }
     }
 }
@@ -121,7 +121,7 @@ impl<B: IoBuf> From<Attachment<B>> for Bytes {
         match attachment.memory {
             ChunkMemory::Buffer(buffer, _charge) => Self::from_owner(Charged { buffer, _charge }),
             ChunkMemory::Heap(bytes) => bytes,
-            ChunkMemory::Lent(_) => Self::new(),
+            ChunkMemory::Destination(_) => Self::new(),
         }
     }
 }

@@ -86,12 +86,16 @@ impl<E: Env> PeerClient<E> {
     ///
     /// # Errors
     /// `NoBuffer`, so that the reader waits. Unlike the shard, it can evict stalled clients.
-    pub(crate) fn lend_buffer(&self, peer: &PeerShard, bytes: u64) -> Result<Attachment<E::Buf>, RpcError> {
+    pub(crate) fn read_destination(
+        &self,
+        peer: &PeerShard,
+        bytes: u64,
+    ) -> Result<Attachment<E::Buf>, RpcError> {
         if !self.is_on_this_host(peer) {
             return Ok(Attachment::default());
         }
         let buffer = self.env.buf(bytes.min(MIB) as usize);
-        buffer.map(Attachment::lending).ok_or(RpcError::Rejected(StoreError::NoBuffer.into()))
+        buffer.map(Attachment::with_destination).ok_or(RpcError::Rejected(StoreError::NoBuffer.into()))
     }
 
     /// Sends a batch of one-way messages. `Ok` does not mean that they have arrived.

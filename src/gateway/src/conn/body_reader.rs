@@ -199,7 +199,7 @@ impl BodyReader {
         let (sender, receiver) = oneshot();
         let state = consumer.state.clone();
         let body = self.body.clone();
-        // The task owns the reservation, because the read goes on if the client disconnects.
+        // The task owns the reservation, because the read continues if the client disconnects.
         consumer
             .state
             .env

@@ -314,7 +314,7 @@ impl DriveManager {
         Ok(())
     }
 
-    /// Divides the memory anew if a drive has been added or removed.
+    /// Divides the memory again if a drive has been added or removed.
     async fn update_drive_count(&self) {
         let nodes = self.nodes.borrow().iter().filter(|node| !node.is_removed()).count();
         let count = (nodes + self.idle.borrow().len()).max(1);

@@ -286,11 +286,11 @@ impl<E: Env> ReplicatedBackend<E> {
     }
 
     /// Reads a range of a volume of this shard without verifying it, if possible into the buffer
-    /// that the reader has `lent`. Handles `ReadBlocks`.
+    /// `destination` of the reader. Handles `ReadBlocks`.
     pub(crate) async fn read_blocks(
         &self,
         range: VolumeRange,
-        mut lent: Option<E::Buf>,
+        mut destination: Option<E::Buf>,
     ) -> Result<Bytes, PgError> {
         let volumes = self.shard.engine.volumes();
         let is_inside = range.offset.saturating_add(range.bytes) <= volumes.disk(range.volume)?.len_bytes();
@@ -300,8 +300,8 @@ impl<E: Env> ReplicatedBackend<E> {
         {
             return Err(PgError::UnknownBody);
         }
-        let _permit = self.reserve_read(range.bytes, &mut lent).await?;
-        if let Some(buffer) = lent.filter(|buffer| buffer.capacity() as u64 >= range.bytes) {
+        let _permit = self.reserve_read(range.bytes, &mut destination).await?;
+        if let Some(buffer) = destination.filter(|buffer| buffer.capacity() as u64 >= range.bytes) {
             return Ok(read_blocks(volumes, range, Some(buffer)).await?);
         }
         loop {
@@ -313,15 +313,15 @@ impl<E: Env> ReplicatedBackend<E> {
         }
     }
 
-    /// Waits until the drive may read `bytes` more, but no longer than any reader does. The `lent`
-    /// buffer is freed once its reader may have turned to another drive.
-    async fn reserve_read(&self, bytes: u64, lent: &mut Option<E::Buf>) -> Result<Permit, PgError> {
+    /// Waits until the drive may read `bytes` more, but no longer than any reader does. The reader's
+    /// `destination` is freed once the reader may have turned to another drive.
+    async fn reserve_read(&self, bytes: u64, destination: &mut Option<E::Buf>) -> Result<Permit, PgError> {
         let env = &self.shard.env;
         let mut taking = pin!(self.shard.read_budget.take_within(env, bytes, timeouts::BODY_READ_RPC));
         let permit = match race(&mut taking, async { env.sleep_for(timeouts::REPLICA_READ).await }).await {
             Either::First(permit) => permit,
             Either::Second(()) => {
-                *lent = None;
+                *destination = None;
                 taking.await
             }
         };

@@ -190,10 +190,10 @@ impl<E: Env> BodyRelay<E> {
         }
         // Stragglers may delay the upload by a fixed time, and by as long as it takes without them.
         let arrived_at = self.env.now();
-        let patience =
+        let timeout =
             (timeouts::STRAGGLERS + (arrived_at - self.started_at)).saturating_sub(2 * self.delay.get());
         let is_full = |length| length >= QUEUE_MAX || length > 0 && !self.budget.fits(bytes.len());
-        self.wait_while(patience.min(timeouts::RELAY_STALL), || queue_lengths().any(is_full)).await;
+        self.wait_while(timeout.min(timeouts::RELAY_STALL), || queue_lengths().any(is_full)).await;
         self.delay.update(|delay| delay + (self.env.now() - arrived_at));
 
         let fits = self.budget.fits(bytes.len());

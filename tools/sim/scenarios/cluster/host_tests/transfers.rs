@@ -1,4 +1,4 @@
-//! What the transfer of large bodies costs: attachments between hosts, and buffers at a hung drive.
+//! The costs of moving large bodies: attachments between hosts, and buffers at a hung drive.
 
 use stria_engine::EngineError;
 use stria_env::sync::join_all;
@@ -98,7 +98,7 @@ fn a_hung_drive_keeps_few_of_the_buffers_that_are_sent_to_it() {
             };
             join_all((0..REQUESTS).map(request)).await;
             sleep(&nodes, 40 * SECOND_NS).await;
-            // The budget of 4 MiB has room for 16 chunks.
+            // The budget of 4 MiB holds 16 chunks.
             let kept = SimBuf::in_use() - before;
             assert!((16..32).contains(&kept), "{kept} buffers");
         });
