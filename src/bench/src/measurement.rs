@@ -172,7 +172,7 @@ pub struct Measurement {
     pub server_cpu_seconds: Vec<f64>,
     /// The bytes that those processes read from block devices during the measured time.
     pub server_read_bytes: Option<u64>,
-    /// Set if the run is the rebuild of a drive, whose operations are the repaired objects: the time
+    /// Set for the rebuild of a drive, whose operations are the repaired objects: the time
     /// from the replacement of the drive to the first repair, at which the measured time starts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rebuild_delay_seconds: Option<f64>,

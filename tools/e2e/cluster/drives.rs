@@ -264,7 +264,7 @@ fn shutdown_completes_although_a_drive_hangs() {
 #[test]
 fn an_added_drive_gets_its_index_memory_from_the_others() {
     let server = start_with_objects(3, &["--index-memory=24M"]);
-    let budget = || metric(&server.setup, "stria_index_budget_bytes", "") as u64;
+    let budget = || metric(&server.setup, "stria_index_budget_bytes", "");
     let before = budget();
     assert!(before > 0);
     server.run(&["drive", "add", &server.path(3).display().to_string()]).expect("added");

@@ -187,7 +187,7 @@ impl Guest {
         self.probe(drive, driver, "echo 1 > rescan")
     }
 
-    /// Runs a command in `/sys/bus/pci` that makes `driver` probe a drive, and waits for its device.
+    /// Runs a command in `/sys/bus/pci` that makes `driver` probe a drive, and awaits its device.
     fn probe(&mut self, drive: usize, driver: Driver, command: &str) -> io::Result<()> {
         let poll_queues = u8::from(driver != Driver::Interrupts);
         self.run(&format!("echo {poll_queues} > /sys/module/nvme/parameters/poll_queues"))?;

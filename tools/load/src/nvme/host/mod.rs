@@ -1,7 +1,7 @@
 //! The scenarios for one server with several drives and cores.
 //!
-//! Each drive has shards on only some of the cores, so its queues also transfer the buffers of other
-//! cores. While a drive has failed, objects of all sizes must be readable and writable, no
+//! Each drive has shards on only some of the cores, so its queues also transfer the buffers of
+//! other cores. While a drive has failed, objects of all sizes must be readable and writable, no
 //! connection may break, and the only tolerated error is 503.
 
 pub mod fabrics;
