@@ -313,7 +313,7 @@ impl<E: Env> ReplicatedBackend<E> {
         }
     }
 
-    /// Waits until the drive may read `bytes` more, but no longer than any reader does. The reader's
+    /// Waits until the drive may read `bytes` more, but no longer than any reader does. The
     /// `destination` is freed once the reader may have turned to another drive.
     async fn reserve_read(&self, bytes: u64, destination: &mut Option<E::Buf>) -> Result<Permit, PgError> {
         let env = &self.shard.env;
