@@ -17,9 +17,7 @@ const EXHAUSTED: &str = "exceeds the work limit of one request";
 
 /// Fails if the server's resident memory has ever exceeded its budget.
 fn assert_within_memory_budget(server: &Server) {
-    let status = std::fs::read_to_string(format!("/proc/{}/status", server.pid())).expect("the process runs");
-    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("a line");
-    let peak_mib = line.trim().trim_end_matches(" kB").parse::<u64>().expect("a number") >> 10;
+    let peak_mib = server.running.status_kib("VmHWM") >> 10;
     println!("peak resident memory: {peak_mib} MiB");
     assert!(peak_mib < 256, "{peak_mib} MiB");
 }

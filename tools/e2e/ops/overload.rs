@@ -67,9 +67,7 @@ fn metric(server: &Server, name: &str) -> f64 {
 }
 
 fn rss_mib(server: &Server) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{}/status", server.pid())).expect("it runs");
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("a line");
-    line.trim().trim_end_matches(" kB").parse::<u64>().expect("a number") >> 10
+    server.running.status_kib("VmRSS") >> 10
 }
 
 #[test]
@@ -233,6 +231,25 @@ fn bodies_read_into_memory_count_against_the_budget() {
             .with("content-md5", &Hasher::of(Algorithm::Md5, listed.as_bytes()).to_base64()),
     )
     .expect(200);
+}
+
+#[test]
+fn deletions_of_concurrent_batches_count_against_the_budget() {
+    let (_folder, server) = start(&[]);
+    let versioning = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
+    put("/hub?versioning", versioning).send_to(server.ports.s3).expect(200);
+    let entries: String = (0..1000).map(|key| format!("<Object><Key>{key}</Key></Object>")).collect();
+    let batch = format!("<Delete><Quiet>true</Quiet>{entries}</Delete>");
+    let digest = Hasher::of(Algorithm::Md5, batch.as_bytes()).to_base64();
+    let request = post("/hub?delete", batch).with("content-md5", &digest);
+    let before = rss_mib(&server);
+    let mut connections = Vec::from_iter((0..20).map(|_| Connection::open_to(server.ports.s3)));
+    connections.iter_mut().for_each(|connection| connection.write(&request.bytes()));
+    for mut connection in connections {
+        assert!(!connection.response("POST").expect(200).text().contains("<Error>"));
+    }
+    let grown = (server.running.status_kib("VmHWM") >> 10).saturating_sub(before);
+    assert!(grown < 64, "{grown} MiB for 20,000 deletions with a budget of 256");
 }
 
 #[test]

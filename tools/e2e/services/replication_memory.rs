@@ -67,9 +67,7 @@ impl Subject {
                 self.ok(&get(&format!("/copy-{nth}?versions&max-keys=1"))).element("Key")
             });
         }
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.server.pid())).expect("it runs");
-        let peak = status.split_whitespace().skip_while(|word| *word != "VmHWM:").nth(1);
-        let peak_kib: u64 = peak.expect("a peak").parse().expect("a number");
+        let peak_kib = self.server.running.status_kib("VmHWM");
         assert!(peak_kib < BUDGET_KIB, "the server took {peak_kib} KiB");
     }
 }

@@ -54,8 +54,8 @@ pub struct Body<'c> {
     /// The memory reservation of a body that [`Body::read_all`] has buffered. It lasts until the
     /// request ends.
     held: Option<MemoryReservation>,
-    /// Whether the reservation also covers the parsed body and the response.
-    reserves_working_memory: bool,
+    /// Returns the bytes that the reservation covers in addition to a body of the given length.
+    working_bytes: fn(u64) -> u64,
     done: bool,
 }
 
@@ -115,7 +115,7 @@ impl<'c> Body<'c> {
             is_expected: !matches!(head.method(), Method::Get | Method::Head | Method::Delete),
             version: head.version(),
             held: None,
-            reserves_working_memory: false,
+            working_bytes: |_| 0,
             done,
         }
     }
@@ -271,19 +271,17 @@ impl<'c> Body<'c> {
         Ok(all)
     }
 
-    /// Makes [`Body::read_all`] also reserve twice the body's size, up to 1 MiB, for a handler that
-    /// keeps the parsed body and its results while it waits.
-    pub fn reserve_working_memory(&mut self) {
-        self.reserves_working_memory = true;
+    /// Makes [`Body::read_all`] also reserve `working_bytes` of the body's length for the handler.
+    /// Requests that each held their body while they waited for more memory could deadlock.
+    pub fn reserve_working_memory(&mut self, working_bytes: fn(u64) -> u64) {
+        self.working_bytes = working_bytes;
     }
 
-    async fn reserve_memory(&mut self, mut bytes: u64) -> Result<(), Failure> {
-        if bytes == 0 {
+    async fn reserve_memory(&mut self, body_bytes: u64) -> Result<(), Failure> {
+        if body_bytes == 0 {
             return Ok(());
         }
-        if self.reserves_working_memory {
-            bytes += (2 * bytes).min(1 << 20);
-        }
+        let bytes = body_bytes + (self.working_bytes)(body_bytes);
         let (shares, holder) = (self.input.shares.clone(), self.input.holder.clone());
         self.held = match shares.try_take(&holder, Pool::Bodies, bytes) {
             None => {

@@ -1,11 +1,13 @@
 //! The S3 operation DeleteObjects.
 
 use stria_accounts::Identity;
+use stria_base::limits::DELETE_KEYS_MAX;
 use stria_engine::{calls::Deleted, object::VersionSelector, precondition::WriteCondition};
 use stria_env::{
     Env,
     sync::{Semaphore, oneshot},
 };
+use stria_qos::{MemoryReservation, Pool};
 use stria_s3::{
     ErrorCode, S3Error,
     request::{DeleteEntry, DeleteObjects},
@@ -33,11 +35,20 @@ use crate::{
 const TURN_NS_MAX: u64 = 200_000;
 /// The number of outbox jobs that the uncommitted deletions of one request may hold in memory.
 const JOBS_IN_FLIGHT_MAX: u64 = 1000;
+/// The memory of one uncommitted deletion: its tasks, its call, and its record on each replica of
+/// this host. About 8 KiB were measured on one drive, and 12 KiB on four.
+const DELETION_BYTES: u64 = 16 << 10;
+/// The number of concurrent deletions whose memory is reserved together with the body.
+const CONCURRENCY_MIN: u64 = 16;
+/// The memory for one key apart from its text: the parsed entry and its outcome, in bytes.
+const ENTRY_BYTES: u64 = 512;
+/// The length of the shortest entry of the document.
+const ENTRY_XML_BYTES_MIN: u64 = "<Object><Key>k</Key></Object>".len() as u64;
 
-/// Removes up to 1,000 keys at once; each key has its own outcome. The deletions share frames of
-/// the log, so a thousand deletions cost a few flushes, not a thousand.
+/// Removes up to 1,000 keys at once; each key has its own outcome. Concurrent deletions share
+/// frames of the log, so a thousand deletions cost a few flushes unless memory is scarce.
 pub async fn delete_objects(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failure> {
-    body.reserve_working_memory();
+    body.reserve_working_memory(working_bytes);
     let xml = read_xml(request, body, DeleteObjects::BODY_BYTES_MAX).await?;
     let has_trailer = request.payload.has_trailer();
     let wanted = DeleteObjects::parse(request.head, &xml, has_trailer, &|name| body.trailer(name))?;
@@ -49,6 +60,8 @@ pub async fn delete_objects(request: &Request<'_>, body: &mut Body<'_>) -> Resul
     let rules = request.state.outbox_rules(bucket.bucket_id());
     let jobs_per_key = rules.map_or(0, |rules| rules.destinations().count() as u64).min(JOBS_IN_FLIGHT_MAX);
     let jobs_in_flight = Semaphore::new(JOBS_IN_FLIGHT_MAX);
+    let (concurrency, _memory) = reserve_concurrency(request, wanted.entries.len() as u64);
+    let deletions_in_flight = Semaphore::new(concurrency);
     let mut waiting = Vec::with_capacity(wanted.entries.len());
     let mut since_ns = request.state.env.mono_ns();
     for entry in &wanted.entries {
@@ -60,7 +73,7 @@ pub async fn delete_objects(request: &Request<'_>, body: &mut Body<'_>) -> Resul
             request.state.shares.step(runtime, request.to.holder).await;
             since_ns = request.state.env.mono_ns();
         }
-        let jobs = jobs_in_flight.take(jobs_per_key).await;
+        let permits = (deletions_in_flight.take(1).await, jobs_in_flight.take(jobs_per_key).await);
         let checked = checked(entry).and_then(|(version, condition)| {
             let if_match = entry.conditions.if_match.as_ref();
             let target = Target { key: Some(&entry.key), version, if_match, ..Target::BUCKET };
@@ -74,7 +87,7 @@ pub async fn delete_objects(request: &Request<'_>, body: &mut Body<'_>) -> Resul
             let state = request.state.clone();
             request.state.env.spawn(async move {
                 sender.send(call.run(&state).await.map_err(s3_error));
-                drop(jobs);
+                drop(permits);
             });
             receiver
         }));
@@ -104,6 +117,27 @@ pub async fn delete_objects(request: &Request<'_>, body: &mut Body<'_>) -> Resul
     let mut out = Vec::with_capacity(64 * results.len() + 256);
     write_outcomes(&mut out, outcomes, wanted.quiet);
     Ok(request.to.xml(200, out))
+}
+
+/// Returns the memory that a request with a document of `xml_bytes` needs in any case: for the
+/// keys, the response, and [`CONCURRENCY_MIN`] deletions.
+fn working_bytes(xml_bytes: u64) -> u64 {
+    let keys = (xml_bytes / ENTRY_XML_BYTES_MIN).min(DELETE_KEYS_MAX as u64);
+    (2 * xml_bytes).min(1 << 20) + keys * ENTRY_BYTES + keys.min(CONCURRENCY_MIN) * DELETION_BYTES
+}
+
+/// Returns how many of `keys` deletions may run at once, and the spare memory that covers those
+/// beyond [`CONCURRENCY_MIN`].
+fn reserve_concurrency(request: &Request<'_>, keys: u64) -> (u64, Option<MemoryReservation>) {
+    let mut extra = keys.saturating_sub(CONCURRENCY_MIN);
+    while extra > 0 {
+        let memory = request.state.shares.take_spare(request.to.holder, Pool::Bodies, extra * DELETION_BYTES);
+        if memory.is_some() {
+            return (CONCURRENCY_MIN + extra, memory);
+        }
+        extra /= 2;
+    }
+    (CONCURRENCY_MIN, None)
 }
 
 /// Returns the signer without the policies that cannot apply to any key of the batch, because all
