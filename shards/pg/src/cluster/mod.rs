@@ -282,6 +282,13 @@ impl<E: Env> Cluster<E> {
         check(&self.0.shard.replica(pg).peering)
     }
 
+    /// Changes the memory for the recent records of this core's PGs, which starts as
+    /// [`ClusterOptions::log_bytes_max`].
+    pub fn set_log_bytes_max(&self, bytes: usize) {
+        self.0.shard.log.borrow_mut().set_bytes_max(bytes);
+        self.0.shard.signals.changed.notify_all();
+    }
+
     /// Returns how far the replicas of this core's PGs are behind.
     #[must_use]
     pub fn lag(&self) -> ReplicationLag {

@@ -49,6 +49,12 @@ impl PgLog {
         self.bytes
     }
 
+    /// Changes the memory limit, and trims the records that exceed it.
+    pub(crate) fn set_bytes_max(&mut self, bytes_max: usize) {
+        self.bytes_max = bytes_max;
+        self.trim();
+    }
+
     /// Drops all in-memory records of `pg`, and continues its log after the record `last`.
     pub(crate) fn reset(&mut self, pg: PgId, last: PgSeq) {
         self.truncate(pg, 0);
@@ -156,6 +162,15 @@ mod tests {
         assert_eq!(seqs_after(&log, 6), Some(vec![1 << 40]));
         log.reset(PG, 1 << 41);
         assert_eq!((log.bytes, log.arrival_order.len(), seqs_after(&log, 1 << 40)), (0, 0, None));
+    }
+
+    #[test]
+    fn a_lower_limit_trims_only_committed_records() {
+        let mut log = PgLog::new(4 * RECORD_OVERHEAD_BYTES);
+        (1..=4).for_each(|seq| log.push(PG, seq, &[Bytes::new()]));
+        log.commit(PG, 2);
+        log.set_bytes_max(RECORD_OVERHEAD_BYTES);
+        assert_eq!((seqs_after(&log, 1), seqs_after(&log, 2)), (None, Some(vec![3, 4])));
     }
 
     #[test]

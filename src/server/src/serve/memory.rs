@@ -25,7 +25,7 @@ pub fn shards_per_drive(cores: u16, drives: usize) -> u16 {
     (2 * usize::from(cores)).div_ceil(drives).next_power_of_two().min(cores.into()) as u16
 }
 
-/// Adapts the index shares of the open shards of `core`, and the I/O buffers that it withholds from
+/// Adapts the shares of the open shards of `core`, and the I/O buffers that it withholds from
 /// clients, to a host with the options `config` and `drives` drives. Runs on that core.
 pub(super) fn divide_among_drives(core: &CoreState, config: &Config, drives: usize) {
     let shards = core.shards.borrow().clone();
@@ -33,6 +33,9 @@ pub(super) fn divide_among_drives(core: &CoreState, config: &Config, drives: usi
         let shares = ShardShares::of(config, drives * usize::from(shard.router.core_count()));
         shard.store().set_index_bytes_max(shares.store_index_bytes());
         shard.router.engine().set_index_bytes_max(shares.index);
+        if let Some(cluster) = shard.router.cluster() {
+            cluster.set_log_bytes_max(shares.pg_log);
+        }
     }
     // Older drives may have more shards than a new one gets.
     let planned = ShardShares::of(config, drives * usize::from(shards_per_drive(config.cores, drives)));
