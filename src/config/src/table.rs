@@ -37,7 +37,7 @@ pub const OPTIONS: &[OptionRow] = &[
         "BOOL",
         Kind::Bool,
         "false",
-        "Allow several --drive directories on one file system, for testing",
+        "Allow --drive directories on one file system or on the root file system, for testing",
     ),
     row("listen", "ADDR", Kind::Address, "127.0.0.1:9000", "Address of the S3 port"),
     row(

@@ -40,6 +40,11 @@ pub enum InventoryError {
         "{} and {} are on the same file system, so they would fail together\nhint: check that each drive is mounted; for a test, pass --allow-shared-drives true", .0.display(), .1.display()
     )]
     SharedFileSystem(PathBuf, PathBuf),
+    /// An empty drive is a directory of the root file system.
+    #[error(
+        "{} is on the root file system, not on a drive of its own\nhint: check the path, and that the drive is mounted; to use it anyway, start the server with --allow-shared-drives true", .0.display()
+    )]
+    RootFileSystem(PathBuf),
     /// A drive has the valid record of another server.
     #[error(
         "{} belongs to another server or cluster than {}\nhint: remove it from --drive, or erase it and run `stria drive add`", .0.display(), .1.display()

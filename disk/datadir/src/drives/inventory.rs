@@ -8,6 +8,8 @@
 //! next start repeats the conversion. It is the server's only initial node, so the other drives
 //! never form a cluster without it.
 
+use std::{fs, os::unix::fs::MetadataExt};
+
 use stria_api::drives::DriveState;
 use stria_base::Secret;
 use stria_placement::NodeId;
@@ -80,10 +82,19 @@ fn check_independent<'a>(
     Ok(())
 }
 
+/// Whether the objects of `drive` would be on the root file system, as they are after a mistyped
+/// path or a forgotten mount.
+fn is_on_root_file_system(drive: &InspectedDrive) -> bool {
+    let is_same = |root: fs::Metadata| drive.file_system == Some(root.dev());
+    drive.spec.device.is_none() && fs::metadata("/").is_ok_and(is_same)
+}
+
 /// Checks that `drives` may become the nodes of a server.
 fn check_formattable(config: &DrivesConfig, drives: &[InspectedDrive]) -> Result<(), InventoryError> {
     for (nth, drive) in drives.iter().enumerate() {
         check_independent(config, drive, &drives[..nth])?;
+    }
+    for drive in drives {
         match &drive.contents {
             DriveContents::Unusable(problem) => {
                 return Err(InventoryError::NotEmpty {
@@ -92,6 +103,9 @@ fn check_formattable(config: &DrivesConfig, drives: &[InspectedDrive]) -> Result
                 });
             }
             DriveContents::Store(_) => {}
+            DriveContents::Empty if is_on_root_file_system(drive) && !config.may_share_file_system => {
+                return Err(InventoryError::RootFileSystem(drive.spec.directory.clone()));
+            }
             DriveContents::Empty | DriveContents::Formatted(_) => {
                 drive.spec.device.as_deref().map(devices::check_empty).transpose()?;
             }
@@ -325,7 +339,7 @@ fn outvote_damaged_files(
 
 #[cfg(test)]
 mod tests {
-    use std::{fs, path::Path};
+    use std::path::Path;
 
     use super::*;
 
@@ -362,6 +376,13 @@ mod tests {
         fs::write(folder.path().join("c"), "a file").expect("written");
         assert!(matches!(format(&of("abc")), Err(InventoryError::NotEmpty { .. })));
         assert_eq!(fs::read_dir(folder.path()).expect("readable").count(), 1);
+    }
+
+    #[test]
+    fn a_directory_of_the_root_file_system_is_not_formatted() {
+        let strict = DrivesConfig { may_share_file_system: false, ..config(Path::new("/not-mounted"), "a") };
+        let added = check_addable(&strict, "server", &strict.drives[0], &[]);
+        assert!(matches!(added, Err(InventoryError::RootFileSystem(_))), "{added:?}");
     }
 
     #[test]
