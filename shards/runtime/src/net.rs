@@ -15,7 +15,7 @@ use std::{
     future::poll_fn,
     io,
     net::SocketAddr,
-    os::fd::{BorrowedFd, IntoRawFd},
+    os::fd::IntoRawFd,
     rc::Rc,
     task::{Context, Poll, ready},
 };
@@ -162,15 +162,6 @@ impl TcpListener {
     #[cfg(test)]
     pub(crate) fn accepted_unseen(&self) -> usize {
         self.queue.results.borrow().len()
-    }
-
-    /// Returns another descriptor of the listening socket, for passing it to another process.
-    ///
-    /// # Errors
-    /// When the process lacks descriptors.
-    pub fn duplicate(&self) -> io::Result<std::os::fd::OwnedFd> {
-        // SAFETY: the listener keeps the descriptor open during the call.
-        unsafe { BorrowedFd::borrow_raw(self.fd.fd) }.try_clone_to_owned()
     }
 
     /// The address to which the listener is bound; it has the port that the kernel chose when 0 was

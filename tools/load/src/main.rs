@@ -48,7 +48,7 @@ stria-load COMMAND [--binary PATH] [--data DIR] [--seed S]
   drives              hang one of a server's four drives, then destroy and replace each drive under load
   drive-faults [--only FAULT]
                       check that a drive fails alone, on ext4 over FUSE (needs root). FAULT: shutdown, freeze,
-                      suspend, remove, two or kill
+                      suspend, remove, two, restart or kill
   large-host          serve with 64 cores and 24 drives under a limit of 8,192 descriptors
   erasure             on twelve drives with 8+4: measure space, re-encode, destroy four drives, recover, rebuild
   upgrade --from PATH [--nodes N]

@@ -26,7 +26,12 @@ use super::{
     mounted::{DriveFault, MountedDrive},
     setup, wait_for,
 };
-use crate::{client::Client, faults::ensure, options::Options, server::Server};
+use crate::{
+    client::Client,
+    faults::ensure,
+    options::Options,
+    server::{Server, launch},
+};
 
 const DRIVES: usize = 6;
 const CORES: u16 = 2;
@@ -47,10 +52,12 @@ const SCENARIOS: [(&str, DriveFault, usize); 5] = [
 ];
 /// The name of the scenario in which the server is killed during a hang.
 const KILL: &str = "kill";
+/// The name of the scenario in which the server is stopped and started during a hang.
+const RESTART: &str = "restart";
 
 /// Whether `--only` may select this name.
 pub fn is_scenario(name: &str) -> bool {
-    name == KILL || SCENARIOS.iter().any(|(known, ..)| *known == name)
+    [KILL, RESTART].contains(&name) || SCENARIOS.iter().any(|(known, ..)| *known == name)
 }
 
 /// The clients' record of their writes. Each key is written once.
@@ -188,6 +195,26 @@ impl Rig {
         Ok(())
     }
 
+    /// Stops the server while a drive hangs, and starts another before the old process can exit.
+    fn restart_during_hang(&mut self) -> io::Result<()> {
+        let (setup, workload) = (&self.subject.setup, &self.workload);
+        let (failed, served) = workload.during(setup.listen, || self.fail(DriveFault::Suspend, 1));
+        let hung = served.and(failed)?[0];
+        let old = self.server.as_ref().expect("the server runs");
+        old.signal("TERM")?;
+        let is_free = |address| TcpStream::connect(address).is_err();
+        wait_for("free ports", || (is_free(setup.listen) && is_free(setup.admin)).then_some(()))?;
+        let old = self.server.replace(launch(setup, CORES, &setup.data.join("log"))?.0);
+        let (written, served) = workload.during(setup.listen, || workload.wait_for_writes());
+        self.drives[hung].resume();
+        drop(old);
+        served.and(written)?;
+        println!("restart       the new server has served while the drive hung");
+        self.server.take().map_or(Ok(()), Server::stop)?;
+        self.server = Some(Subject::launch(self.subject.setup.clone(), CORES)?.1);
+        Ok(())
+    }
+
     /// Kills the server while a drive hangs. Its last writes complete only after the signal.
     fn kill_during_hang(&mut self) -> io::Result<()> {
         let (outcome, _closed) = self.workload.during(self.subject.setup.listen, || {
@@ -227,6 +254,9 @@ pub fn run(options: &Options) -> io::Result<bool> {
     let is_selected = |name: &str| options.only.as_deref().is_none_or(|only| only == name);
     for (name, fault, count) in SCENARIOS.into_iter().filter(|(name, ..)| is_selected(name)) {
         rig.fail_and_repair(name, fault, count)?;
+    }
+    if is_selected(RESTART) {
+        rig.restart_during_hang()?;
     }
     if is_selected(KILL) {
         rig.kill_during_hang()?;

@@ -9,7 +9,9 @@ mod shutdown;
 use std::{
     cell::{Cell, OnceCell, RefCell},
     collections::BTreeSet,
-    net::{SocketAddr, TcpListener},
+    io,
+    net::{Shutdown, SocketAddr, TcpListener, TcpStream},
+    os::fd::OwnedFd,
     rc::Rc,
     sync::{
         Arc,
@@ -78,6 +80,23 @@ impl Ports {
         let node = config.cluster.as_ref().map(|cluster| bind("node-listen", cluster.listen)).transpose()?;
         Ok(Self { started, admin, node, tls, backend_note, drives })
     }
+
+    fn release_on_drop(&self) -> io::Result<PortRelease> {
+        let listeners = std::iter::once(&self.admin).chain(&self.node);
+        let sockets = listeners.map(|listener| Ok(OwnedFd::from(listener.try_clone()?).into()));
+        sockets.collect::<io::Result<_>>().map(PortRelease)
+    }
+}
+
+/// Frees the admin port and the node port when it is dropped. The exit of the process would not: it
+/// closes no descriptor while a thread waits for a hung drive, so the next server could not start.
+struct PortRelease(Vec<TcpStream>);
+
+impl Drop for PortRelease {
+    fn drop(&mut self) {
+        // `shutdown` makes a socket stop listening, however many descriptors refer to it.
+        self.0.iter().for_each(|socket| drop(socket.shutdown(Shutdown::Both)));
+    }
 }
 
 /// The drives of a host.
@@ -144,6 +163,7 @@ impl Host {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         // A blocking task may hang on a drive, so the runtime does not wait for those.
         block_on_and_shut_down(runtime.map_err(ServeError::Reactor)?, async {
+            let _ports = ports.release_on_drop().map_err(ServeError::Reactor)?;
             let (core_failures, mut failures) = mpsc::unbounded_channel();
             let (host, mut signals) = Self::new(config, ports, layout, core_failures)?;
             tokio::select! {
