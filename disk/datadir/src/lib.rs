@@ -223,6 +223,16 @@ impl DataDir {
         Ok(Self { path, lock, unclean_lock_id, this })
     }
 
+    /// Records the server's admin address in the lock file, where commands look for it.
+    ///
+    /// # Errors
+    /// If the lock file cannot be written.
+    pub fn record_admin_address(&self, admin: SocketAddr) -> Result<(), DataDirError> {
+        let unclean_lock_id = self.unclean_lock_id.as_deref().unwrap_or_default();
+        let holder = format!("{}\n{unclean_lock_id}\n{ADMIN}{admin}", std::process::id());
+        write_lock(&self.lock, &holder).map_err(failed("write", &self.path.join("lock")))
+    }
+
     /// Records in the lock file that a server is now writing to this directory, and its admin
     /// address. Warns if the directory was copied while a server was running or after it had
     /// crashed, because the files of such a copy may be inconsistent.
@@ -231,9 +241,8 @@ impl DataDir {
     /// If the lock file cannot be written.
     pub fn begin_serving(&mut self, admin: SocketAddr) -> Result<(), DataDirError> {
         let is_copy = self.is_copy();
-        let unclean_lock_id = self.unclean_lock_id.get_or_insert_with(|| self.this.clone());
-        let holder = format!("{}\n{unclean_lock_id}\n{ADMIN}{admin}", std::process::id());
-        write_lock(&self.lock, &holder).map_err(failed("write", &self.path.join("lock")))?;
+        self.unclean_lock_id.get_or_insert_with(|| self.this.clone());
+        self.record_admin_address(admin)?;
         if is_copy {
             tracing::warn!(
                 "{} was copied while its server was running or after a crash, so objects may be unreadable; check it with `stria fsck`, and use `stria backup` for consistent copies",

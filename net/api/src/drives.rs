@@ -10,7 +10,8 @@ use crate::cluster::NodeRole;
 /// One drive of a server. `GET /drives` returns a list of these.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DriveStatus {
-    /// The drive's directory; `None` for a node of this server that no `--drive` option leads to.
+    /// The drive's directory. For a missing drive it is the last one that the cluster has recorded,
+    /// or `None` if another drive is at that path now.
     pub path: Option<PathBuf>,
     /// The raw device that holds the objects, if any.
     pub device: Option<PathBuf>,
@@ -37,9 +38,9 @@ pub enum DriveState {
     Starting,
     /// The node serves requests.
     Up,
-    /// The node runs, but cannot serve.
+    /// The drive works, but its node reaches no Raft quorum and cannot serve.
     Unavailable,
-    /// The node has stopped, or the drive cannot be used.
+    /// The node has stopped, or the drive hangs or cannot be used.
     Failed,
     /// The directory holds no data: the drive is new, or it is not mounted.
     Empty,
@@ -49,6 +50,14 @@ pub enum DriveState {
     Leaving,
     /// The node has left the cluster, and the drive can be unplugged.
     Removed,
+}
+
+impl DriveState {
+    /// Whether the drive itself works. It may be unable to serve because others have failed.
+    #[must_use]
+    pub fn is_working(self) -> bool {
+        matches!(self, Self::Up | Self::Unavailable)
+    }
 }
 
 impl fmt::Display for DriveState {

@@ -3,7 +3,10 @@
 use clap::{Arg, ArgMatches, Command, arg};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::json;
-use stria_api::{client, drives::DriveStatus};
+use stria_api::{
+    client,
+    drives::{DriveState, DriveStatus},
+};
 use stria_config::Config;
 use stria_datadir::drives::DriveSpec;
 
@@ -94,5 +97,8 @@ fn render(drives: &[DriveStatus]) -> String {
             json!(problem),
         ]);
     }
-    table.to_text()
+    let is_lost = |drive: &DriveStatus| matches!(drive.state, DriveState::Failed | DriveState::Empty);
+    let hint =
+        "\nhint: if a drive is lost, mount an empty one in its place and run `stria drive replace DIR`";
+    table.to_text().trim_end().to_owned() + if drives.iter().any(is_lost) { hint } else { "" }
 }

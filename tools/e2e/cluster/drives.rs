@@ -219,6 +219,7 @@ fn a_hung_drive_that_a_quorum_needs_resumes() {
 
     let (pid, _change) = hang(&server, 1);
     wait_for("warning", || server.log().contains("but a quorum needs it").then_some(()));
+    server.wait_for_drive(1, DriveState::Failed);
     signal(pid, "CONT");
     server.send(&put("/afterwards", "")).expect(200);
     expect_objects(&server);
@@ -308,6 +309,19 @@ fn a_new_drive_that_hangs_does_not_block_later_commands() {
     add(4).expect("added");
     // The hung drive may yet store the id 769.
     assert_eq!(server.wait_for_drive(4, DriveState::Up).node, Some(1025));
+}
+
+#[test]
+fn a_drive_that_the_options_omit_is_reported_as_down() {
+    let mut server = DriveServer::start(3, &["--pg-count=8"]);
+    wait_for_redundancy(&server);
+    server.stop();
+    server.setup.drive_count = 2;
+    server.restart();
+    let path = server.path(2).display().to_string();
+    assert!(server.log().contains(&format!("WARNING     {path} is not in use")), "{}", server.log());
+    assert_eq!(server.wait_for_drive(2, DriveState::Missing).node, Some(513));
+    assert_eq!(server.drives_down(), [server.path(2)]);
 }
 
 #[test]

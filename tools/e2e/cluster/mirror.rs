@@ -5,7 +5,11 @@ use std::fs;
 use stria_api::{client, drives::DriveState};
 use stria_harness::Server;
 
-use crate::support::{client::*, drives::DriveServer, server::must};
+use crate::support::{
+    client::*,
+    drives::DriveServer,
+    server::{must, stria_command},
+};
 
 const KEYS: u64 = 12;
 
@@ -41,6 +45,7 @@ fn either_drive_of_a_running_mirror_is_replaced_with_one_command() {
         server.destroy(&[lost]);
         server.wait_for_drive(lost, DriveState::Failed);
         server.wait_for_drive(survivor, DriveState::Unavailable);
+        assert_eq!(server.drives_down(), [server.path(lost)]);
         put("/kept/refused", "").send_to(server.ports.s3).expect(503);
         let refusal = change(&server, "remove", survivor).expect_err("it is the last drive");
         assert!(refusal.contains("no other drive works"), "{refusal}");
@@ -64,6 +69,10 @@ fn a_mirror_starts_on_one_drive_on_command_and_does_not_readmit_the_other() {
 
     let alone = must(Server::spawn(&server.setup));
     wait_for("admin port", || client::call(server.admin(), "GET", "/drives").ok());
+    wait_for("drive list", || {
+        let listed = stria_command().args(["drive", "list", "--data"]).arg(server.path(1)).output();
+        listed.expect("it runs").status.success().then_some(())
+    });
     let mut stranger = server.setup.clone();
     stranger.secret_key += "-wrong";
     let refusal = stranger.run(&["drive", "remove", "--node=1"]).expect_err("it is not root");

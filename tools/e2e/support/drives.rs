@@ -105,6 +105,13 @@ impl DriveServer {
         })
     }
 
+    /// Returns the drives that `/health` reports as down, whatever its status is.
+    pub fn drives_down(&self) -> Vec<PathBuf> {
+        let (_, health) = client::request(self.admin(), "GET", "/health").expect("a response");
+        let mut health: serde_json::Value = serde_json::from_str(&health).expect("JSON");
+        serde_json::from_value(health["drives_down"].take()).expect("a list of paths")
+    }
+
     /// Waits until a drive is up, and returns the id of its metadata process. SIGKILL of that
     /// process restarts the drive, and SIGSTOP hangs its metadata.
     #[track_caller]

@@ -187,7 +187,7 @@ fn drives(before: &Sample, after: &Sample, seconds: f64) -> Table {
         "mean_queue",
     ];
     let mut table = Table::new("drives", columns);
-    for drive in &after.drives {
+    for drive in after.drives.iter().filter(|drive| drive.path.is_some()) {
         let path = drive.path.as_ref().map(|path| path.display().to_string());
         let volumes: Vec<_> = after.volumes.iter().filter(|volume| volume.drive == path).collect();
         let mut row = vec![json!(path), json!(drive.state)];

@@ -94,7 +94,7 @@ struct DriveHealth {
 impl DriveHealth {
     fn of(drives: Vec<DriveStatus>) -> Self {
         let drives = drives.into_iter().filter(|drive| drive.state != DriveState::Removed);
-        let (up, down): (Vec<_>, Vec<_>) = drives.partition(|drive| drive.state == DriveState::Up);
+        let (up, down): (Vec<_>, Vec<_>) = drives.partition(|drive| drive.state.is_working());
         Self { up: up.len(), down: down.into_iter().filter_map(|drive| drive.path).collect() }
     }
 }
@@ -242,12 +242,12 @@ pub(super) async fn metrics(State(state): Shared) -> Response {
     metrics::node(&mut out, info.memory_bytes, &file_systems, &info.logs);
     if let Some(drives) = &state.settings.drives {
         let drives = drives.local_status().await;
-        let family = out.gauge("stria_drive_up", "1 if the drive serves requests.");
+        let family = out.gauge("stria_drive_up", "1 if the drive works, even if the server lacks a quorum.");
         for drive in drives.into_iter().filter(|drive| drive.state != DriveState::Removed) {
-            let (path, node) = (drive.path.unwrap_or_default(), drive.node.map(|node| node.to_string()));
+            let (Some(path), node) = (drive.path, drive.node.map(|node| node.to_string())) else { continue };
             family.add(
                 &[("drive", &path.display()), ("node", &node.unwrap_or_default())],
-                drive.state == DriveState::Up,
+                drive.state.is_working(),
             );
         }
     }

@@ -4,7 +4,7 @@
 //! replaces. Once the new node is up, [`DriveManager::reconcile`] starts the removal of the old
 //! one. A crash between the steps therefore only delays the second.
 
-use std::{rc::Rc, time::Duration};
+use std::{path::PathBuf, rc::Rc, time::Duration};
 
 use stria_api::{
     cluster::NodeRole,
@@ -68,7 +68,7 @@ impl DriveManager {
             let this = self.clone();
             spawn_local(async move {
                 match request {
-                    DriveRequest::LocalStatus(reply) => drop(reply.send(this.local_drives())),
+                    DriveRequest::LocalStatus(reply) => drop(reply.send(this.expected_drives())),
                     DriveRequest::List(reply) => drop(reply.send(this.list().await)),
                     DriveRequest::RootCredentials(reply) => drop(reply.send(this.root_credentials().await)),
                     DriveRequest::Change { change, drive, node, reply } => {
@@ -150,6 +150,27 @@ impl DriveManager {
         drives
     }
 
+    /// Returns the drives of the options, and those that only the host's latest cluster map has.
+    pub(super) fn expected_drives(&self) -> Vec<DriveStatus> {
+        let mut drives = self.local_drives();
+        let Some(map) = self.cluster().map(|cluster| cluster.state().cluster.clone()) else { return drives };
+        let host = NodeId(self.nodes()[0].drive.record.server_id());
+        for (id, node) in map.nodes.iter().filter(|(id, _)| id.belongs_to(host)) {
+            if node.state == NodeState::Removed || drives.iter().any(|drive| drive.node == Some(id.0)) {
+                continue;
+            }
+            let path = PathBuf::from(&node.name.drive);
+            let (path, problem) = if drives.iter().any(|drive| drive.path.as_ref() == Some(&path)) {
+                (None, format!("it was at {}", path.display()))
+            } else {
+                (Some(path), "no --drive option names it".to_owned())
+            };
+            let (node, state) = (Some(id.0), DriveState::Missing);
+            drives.push(DriveStatus { path, node, state, problem: Some(problem), ..DriveStatus::default() });
+        }
+        drives
+    }
+
     /// Returns the members that belong to this server and are on none of its drives.
     fn missing_members<'a>(&self, membership: &'a Membership) -> Vec<&'a Member> {
         let (drives, server_id) = (self.local_drives(), self.nodes()[0].drive.record.server_id());
@@ -163,16 +184,7 @@ impl DriveManager {
 
     /// Returns all drives, with their state in the cluster if it has a quorum.
     async fn list(&self) -> Vec<DriveStatus> {
-        let (membership, mut drives) = (self.membership().await.unwrap_or_default(), self.local_drives());
-        let missing = |member: &Member| DriveStatus {
-            node: Some(member.node),
-            state: DriveState::Missing,
-            problem: Some("none of the drives holds this node".to_owned()),
-            ..DriveStatus::default()
-        };
-        if !membership.nodes.is_empty() {
-            drives.extend(self.missing_members(&membership).into_iter().map(missing));
-        }
+        let (membership, mut drives) = (self.membership().await.unwrap_or_default(), self.expected_drives());
         for drive in &mut drives {
             let Some(member) = drive.node.and_then(|node| membership.node(node)) else { continue };
             (drive.pgs, drive.used_bytes) = (Some(member.pgs), member.used_bytes);

@@ -161,7 +161,7 @@ impl DriveManager {
         if self.config.may_share_file_system {
             remarks.push("note        drives may share a file system; use this only for testing".to_owned());
         }
-        for drive in self.local_drives() {
+        for drive in self.expected_drives() {
             if let Some((path, problem)) = drive.path.zip(drive.problem) {
                 remarks.push(format!(
                     "WARNING     {} is not in use: {problem}; see `stria drive list`",

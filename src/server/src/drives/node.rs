@@ -3,7 +3,7 @@
 use std::{
     cell::RefCell,
     rc::Rc,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
     time::{Duration, Instant},
 };
 
@@ -133,18 +133,17 @@ impl DriveNode {
     /// Returns the state of the drive as the host alone knows it, and its problem.
     pub fn condition(&self) -> (DriveState, Option<String>) {
         let state = self.state.borrow();
-        let is_partitioned = || {
-            let nodes = self.host.running_nodes();
-            nodes
-                .iter()
-                .filter_map(|node| node.cluster.as_ref())
-                .any(|it| it.node.0 == self.id() && it.is_partitioned())
-        };
+        let running = self.host.running_nodes().into_iter().find(|node| node.shards.node.0 == self.id());
+        let is_hung = running.as_ref().is_some_and(|node| node.is_hung.load(Ordering::Relaxed));
+        let is_partitioned = running.and_then(|node| node.cluster).is_some_and(|it| it.is_partitioned());
         match state.phase {
             _ if state.is_removed => (DriveState::Removed, None),
             NodePhase::Starting => (DriveState::Starting, None),
-            NodePhase::Running if is_partitioned() => {
-                (DriveState::Unavailable, Some("its node is partitioned".to_owned()))
+            NodePhase::Running if is_hung => {
+                (DriveState::Failed, Some("it does not respond, but a quorum needs it".to_owned()))
+            }
+            NodePhase::Running if is_partitioned => {
+                (DriveState::Unavailable, Some("it works, but reaches no Raft quorum".to_owned()))
             }
             NodePhase::Running => (DriveState::Up, None),
             NodePhase::Stopped => (DriveState::Failed, state.problem.clone()),

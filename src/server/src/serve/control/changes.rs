@@ -235,6 +235,7 @@ mod tests {
             metadata_process: None,
             file_systems: Arc::default(),
             is_database_lost: Arc::default(),
+            is_hung: Arc::default(),
             scrub_metadata: Arc::default(),
         };
         let writer =

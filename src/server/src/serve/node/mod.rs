@@ -14,6 +14,7 @@ mod start_watch;
 mod watch;
 
 use std::{
+    mem::ManuallyDrop,
     pin::Pin,
     rc::Rc,
     sync::{Arc, atomic::Ordering},
@@ -205,6 +206,7 @@ impl Node {
             metadata_process: self.metadata_process.clone(),
             file_systems: self.files.watched.iter().map(WatchedFile::file_system).collect(),
             is_database_lost: Arc::default(),
+            is_hung: Arc::default(),
             scrub_metadata: Arc::default(),
         };
         self.running = Some(running.clone());
@@ -235,8 +237,10 @@ impl Node {
     /// its I/O never completes.
     pub async fn stop(self, host: &Host) {
         let node = self.plan.node;
+        // If the process ends first, the control thread must not wait for the drive to close them.
+        let files = ManuallyDrop::new(self.files);
         host.withdraw(&self.shards);
-        self.files.member.iter().for_each(ClusterNode::detach);
+        files.member.iter().for_each(ClusterNode::detach);
         self.metadata_process.iter().for_each(MetadataProcessControl::kill);
         let active = self.shards.cores.run(move |core| shard::fence(core, node)).await.concat();
         let incarnation = self.plan.cluster.as_ref().expect("several drives form a cluster").incarnation;
@@ -246,7 +250,7 @@ impl Node {
             drained.await;
         }
         end_process(self.metadata_process.as_ref()).await;
-        blocking(move || drop(self.files)).await;
+        blocking(move || drop(ManuallyDrop::into_inner(files))).await;
     }
 
     /// Checks that the volumes are still in place after the logs were sealed, and records a clean

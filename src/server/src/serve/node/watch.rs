@@ -58,6 +58,7 @@ async fn monitor_drive(
             return NodeFault::MetadataLost;
         }
         hung_checks = if is_hung() { hung_checks + 1 } else { 0 };
+        running.is_hung.store(hung_checks >= CHECKS_BEFORE_WARNING, Ordering::Relaxed);
         if hung_checks < 2 {
             continue;
         }
