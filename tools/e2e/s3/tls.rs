@@ -93,6 +93,28 @@ fn responses_are_the_same_under_tls() {
 }
 
 #[test]
+fn encrypted_copies_for_stalled_readers_count_against_the_budget() {
+    let (_folder, server) = start();
+    ask(&mut connect(server.ports.s3), &put("/hot", "")).expect(200);
+    ask(&mut connect(server.ports.s3), &put("/hot/k", body(1 << 20, 1))).expect(200);
+    // Once every core has cached the body, its readers hold no I/O buffer.
+    for _ in 0..32 {
+        ask(&mut connect(server.ports.s3), &get("/hot/k")).expect(200);
+    }
+    let stall = |_| {
+        let mut connection = connect(server.ports.s3);
+        // The responses exceed the buffers of the sockets.
+        connection.write(&get("/hot/k").bytes().repeat(8));
+        connection
+    };
+    let _stalled = Vec::from_iter((0..200).map(stall));
+    wait_for("eviction", || {
+        ask(&mut connect(server.ports.s3), &head("/hot/k")).expect(200);
+        (server::metric(server.running.setup(), "stria_connections_evicted_total", "") > 0).then_some(())
+    });
+}
+
+#[test]
 fn policies_see_the_tls_version() {
     let (_folder, server) = start();
     let mut connection = connect(server.ports.s3);

@@ -68,6 +68,9 @@ const REFUSAL_NS: u64 = 1_000_000_000;
 /// this response alone.
 const SMALL_PIECE_BYTES_MAX: usize = 64 << 10;
 
+/// The approximate size of the futures and headers of a request whose response is being sent.
+const REQUEST_STATE_BYTES: usize = 24 << 10;
+
 /// How a request ended.
 pub enum Outcome {
     /// The request has a response. The flag says whether the connection can carry another request:
@@ -417,8 +420,9 @@ async fn send_piece(
     let (runtime, holder) = (state.env.runtime(), input.holder.clone());
     // A larger chunk that has no reservation is in the body cache, which accounts for it.
     let is_small = (1..=SMALL_PIECE_BYTES_MAX).contains(&piece.len());
-    let _retained =
-        (is_small && !is_counted).then(|| state.shares.charge(&holder, piece.len(), runtime.now_ns()));
+    let piece_bytes = if is_small && !is_counted { piece.len() } else { 0 };
+    let retained_bytes = REQUEST_STATE_BYTES + piece_bytes + input.wire.copy_bytes(piece.len());
+    let _retained = state.shares.charge(&holder, retained_bytes, runtime.now_ns());
     holder.waits(runtime.now_ns());
     let bytes = (head.len() + piece.len()) as u64;
     let timeout_ns = SEND_TIMEOUT_NS * (bytes / READ_CHUNK_BYTES).max(1);

@@ -92,6 +92,11 @@ impl Wire {
         }
     }
 
+    /// Returns the size of the encrypted copy that [`Self::send`] holds for a body of `bytes`.
+    pub fn copy_bytes(&self, bytes: usize) -> usize {
+        if matches!(self, Self::Tls(_)) { bytes.min(SLICE_BYTES) } else { 0 }
+    }
+
     /// Sends `head` and then `body`, as [`TcpStream::send`] does.
     ///
     /// # Errors
@@ -101,7 +106,7 @@ impl Wire {
             Self::Plain(stream) => stream.send(head, body).await,
             Self::Tls(session) => {
                 session.tls.writer().write_all(&head)?;
-                // Send the body in slices, because no memory budget covers the encrypted copy.
+                // Send the body in slices, so that the encrypted copy stays small.
                 for slice in body.chunks(SLICE_BYTES) {
                     session.flush(head.len(), slice).await?;
                 }
