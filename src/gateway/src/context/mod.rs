@@ -34,7 +34,10 @@ use rustls::ServerConfig;
 use stria_accounts::Identity;
 use stria_base::{BucketId, PgId};
 use stria_engine::{EngineError, Operation, cache::BodyCache, events::CountingSink};
-use stria_env::{Env, sync::Notify};
+use stria_env::{
+    Env,
+    sync::{Notify, Semaphore},
+};
 use stria_host::{
     env::{Gateway, LinuxEnv, Transport},
     phases::Phase,
@@ -203,6 +206,8 @@ pub struct CoreState {
     pub access_logs: access_log::AccessLogs,
     /// The clients of remotes and sites that this core has used.
     pub endpoints: remotes::Endpoints,
+    /// Lets one of the core's shards at a time write segments to tiers, which takes about 20 MiB.
+    pub tier_writer: Rc<Semaphore>,
     /// The external keys that this core has decrypted.
     pub kms_cache: kms::KmsCache,
     /// Counts the changes that this core's engines have committed, by their kind.

@@ -16,7 +16,10 @@ use rustls::ServerConfig;
 use stria_base::CoreId;
 use stria_config::{Config, IoBackend};
 use stria_engine::{cache::BodyCache, events::CountingSink};
-use stria_env::{Env, sync::Notify};
+use stria_env::{
+    Env,
+    sync::{Notify, Semaphore},
+};
 use stria_gateway::{
     context::{
         ConnectionCount, CoreState, Shared, control::ControlSender, cores::CoreTask, rate_tokens::RateTokens,
@@ -139,6 +142,7 @@ async fn live(core: Core, start: CoreStart, shares: MemoryShares) {
         sessions: RefCell::default(),
         access_logs: Default::default(),
         endpoints: Default::default(),
+        tier_writer: Semaphore::new(1),
         kms_cache: Default::default(),
         keys: RefCell::new(KeyCache::new()),
         tls: RefCell::new(tls),

@@ -99,6 +99,11 @@ fn transfer_memory_bytes(meta: &ObjectMeta) -> u64 {
     chunks_bytes + parts_memory_bytes(meta.etag.part_count.into(), meta.seal.len())
 }
 
+/// Returns a shard's part of its core's memory for bodies in transit.
+fn shard_memory_bytes(state: &ShardState) -> u64 {
+    state.shared.services.core_memory_bytes / state.shards_per_core
+}
+
 /// The [`Courier`] of the server.
 pub(super) struct ServiceCourier {
     pub(super) state: Rc<ShardState>,
@@ -109,14 +114,14 @@ pub(super) struct ServiceCourier {
 
 impl ServiceCourier {
     pub(super) fn new(state: Rc<ShardState>) -> Self {
-        let memory = Semaphore::new(state.shared.services.core_memory_bytes.max(2 * TRANSFER_BYTES_MAX));
+        let memory = Semaphore::new(shard_memory_bytes(&state).max(2 * TRANSFER_BYTES_MAX));
         Self { state, memory, endpoint_memory: RefCell::default() }
     }
 
     /// Waits for the memory to transfer a version to `destination`. A version with so many parts
     /// that it exceeds the endpoint's share takes all of that share.
     pub(super) async fn reserve_transfer(&self, destination: &Destination, meta: &ObjectMeta) -> [Permit; 2] {
-        let share_bytes = (self.state.shared.services.core_memory_bytes / 4).max(TRANSFER_BYTES_MAX);
+        let share_bytes = (shard_memory_bytes(&self.state) / 4).max(TRANSFER_BYTES_MAX);
         let endpoint =
             if let Destination::RemoteBucket(id, _) = destination { *id } else { destination.id() };
         let share = {

@@ -20,7 +20,7 @@ use stria_engine::{
     rewrite::RowLocator,
     tier::{BodyMove, BodyRow, MoveBody, PassOutcome, SegmentId},
 };
-use stria_env::Env;
+use stria_env::{Env, sync::Permit};
 use stria_gateway::context::{CoreState, ShardState};
 use stria_meta::Bucket;
 
@@ -45,6 +45,8 @@ pub(super) struct TierPass<'a> {
     sparse: BTreeSet<SegmentId>,
     /// The segment that is being written to each tier.
     writers: BTreeMap<StorageClass, SegmentWriter<'a>>,
+    /// Held from the first body that the pass reads until it ends.
+    writer_permit: Option<Permit>,
     outcome: PassOutcome,
 }
 
@@ -57,8 +59,8 @@ impl<'a> TierPass<'a> {
         failed_tiers: &'a RefCell<BTreeSet<StorageClass>>,
     ) -> Self {
         let bucket = buckets.get(&bucket_id).cloned();
-        let (sparse, writers, outcome) = Default::default();
-        Self { state, pg, bucket_id, bucket, throttle, failed_tiers, sparse, writers, outcome }
+        let (sparse, writers, writer_permit, outcome) = Default::default();
+        Self { state, pg, bucket_id, bucket, throttle, failed_tiers, sparse, writers, writer_permit, outcome }
     }
 
     pub(super) async fn run(mut self) -> PassOutcome {
@@ -191,6 +193,9 @@ impl<'a> TierPass<'a> {
             else {
                 continue;
             };
+            if self.writer_permit.is_none() {
+                self.writer_permit = Some(state.tier_writer.take(1).await);
+            }
             let open = match &opened {
                 Some(open) => open,
                 None => &*opened.insert(
