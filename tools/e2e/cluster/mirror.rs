@@ -88,4 +88,12 @@ fn a_mirror_starts_on_one_drive_on_command_and_does_not_readmit_the_other() {
     server.send(&get("/kept/later")).expect(200).expect_body(b"new");
     let refusal = change(&server, "add", 0).expect_err("it is not empty");
     assert!(refusal.contains("holds the data of node 1"), "{refusal}");
+
+    wait_for("marker", || server.path(0).join("removed").exists().then_some(()));
+    server.stop();
+    fs::rename(server.path(1), &unplugged).expect("renamed");
+    let _stale = must(Server::spawn(&server.setup));
+    wait_for("admin port", || client::call(server.admin(), "GET", "/drives").ok());
+    let refusal = change(&server, "remove", 1).expect_err("it would lose the later write");
+    assert!(refusal.contains("was given up earlier"), "{refusal}");
 }

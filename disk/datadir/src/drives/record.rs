@@ -22,6 +22,8 @@ use crate::{
 
 /// The file that makes a data directory one of the drives of a server.
 pub const DRIVE_FILE: &str = "drive.json";
+/// An empty file on a drive whose node is known to have left the cluster.
+pub const REMOVED_FILE: &str = "removed";
 /// Files that all nodes of a server have in common, so that a damaged copy can be outvoted.
 pub const SHARED_FILES: [&str; 3] = [SECRET_FILE, "credentials.json", "encryption.keys"];
 /// Entries that an empty file system or an interrupted formatting leaves behind.
@@ -69,6 +71,19 @@ impl DriveRecord {
         }
         directory.write_json(DRIVE_FILE, &DriveFile { drive: self.clone(), crc32c: self.checksum() })
     }
+}
+
+/// Durably marks the drive `spec` as removed, if it still has the record `expected`.
+///
+/// # Errors
+/// If the drive cannot be written.
+pub fn mark_removed(spec: DriveSpec, expected: &DriveRecord) -> io::Result<()> {
+    let drive = inspect(spec);
+    if drive.formatted().is_none_or(|found| found.record != *expected) {
+        return Ok(());
+    }
+    fs::File::create(drive.spec.directory.join(REMOVED_FILE))?;
+    fs::File::open(&drive.spec.directory)?.sync_all()
 }
 
 /// A drive with a valid record.

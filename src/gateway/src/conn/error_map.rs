@@ -102,7 +102,7 @@ pub fn store_error(error: &StoreError) -> S3Error {
         .with("Volume", volume.0.to_string().as_bytes()),
         StoreError::Failed => S3Error::new(
             ErrorCode::ServiceUnavailable,
-            "A drive of this server failed; it accepts no writes until it is restarted.",
+            "A drive of this server has failed. Retry the request; a server with only one drive needs a restart.",
         ),
         StoreError::ReadOnly { .. } => S3Error::new(
             ErrorCode::ServiceUnavailable,

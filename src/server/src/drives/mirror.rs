@@ -20,7 +20,10 @@ use stria_api::{
 };
 use stria_datadir::{
     DataDir,
-    drives::{DriveSpec, inventory, record::inspect_all},
+    drives::{
+        DriveSpec, inventory,
+        record::{REMOVED_FILE, inspect_all},
+    },
     random_uuid,
 };
 use stria_meta::{MetaStore, MetadataProcess, raft::RaftReset};
@@ -43,13 +46,15 @@ use crate::{
 const SURVIVOR_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl DriveManager {
-    /// Whether the cluster is a mirror of this server, and one of its drives is down.
+    /// Whether the cluster is a mirror of this server, and one of its drives is down or hangs.
     pub(super) fn is_broken_mirror(&self, membership: &Membership) -> bool {
         let host = NodeId(self.nodes()[0].drive.record.server_id());
         let members = Vec::from_iter(membership.nodes.iter().filter(|it| it.state != NodeRole::Removed));
+        let has_failed =
+            |id| self.nodes().iter().any(|node| node.id() == id && node.condition().0 == DriveState::Failed);
         members.len() == 2
             && members.iter().all(|member| NodeId(member.node).belongs_to(host))
-            && members.iter().any(|member| !member.is_up)
+            && members.iter().any(|member| !member.is_up || has_failed(member.node))
     }
 
     /// Removes or replaces the drive of a mirror that `spec` or `node` names, without a quorum.
@@ -185,6 +190,12 @@ fn reset_voters(
     named: Option<NodeId>,
 ) -> Result<NodeId, DriveError> {
     let directory = DataDir::hold(directory)?;
+    if directory.path().join(REMOVED_FILE).exists() {
+        return refused(format!(
+            "{} was given up earlier, and lacks all later writes\nhint: bring back the drive that has continued without it",
+            directory.path().display()
+        ));
+    }
     let path = directory.meta_path()?;
     let read = || RaftReset::read(MetaStore::open_to_read_in(process, &path, compile)?);
     let incomplete = |what: String| {

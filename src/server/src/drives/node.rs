@@ -20,7 +20,7 @@ use stria_gateway::{context::DriveName, telemetry::logs::drive_span};
 use stria_peer::Cancellation;
 use stria_placement::NodeId;
 use tokio::{
-    task::{JoinHandle, spawn_local},
+    task::{JoinHandle, spawn_blocking, spawn_local},
     time::{sleep, timeout},
 };
 use tracing::Instrument;
@@ -152,8 +152,12 @@ impl DriveNode {
 
     /// Ends the node for good, because it holds nothing that the cluster needs.
     pub fn retire(&self) {
-        self.state.borrow_mut().is_removed = true;
         self.ended.cancel();
+        if !std::mem::replace(&mut self.state.borrow_mut().is_removed, true) {
+            // The drive's own metadata may never learn of this. A dead drive cannot be marked.
+            let NodeDrive { spec, record } = self.drive.clone();
+            spawn_blocking(move || record::mark_removed(spec, &record));
+        }
     }
 
     /// Stops the node unless it is running, so that it does not start during a shutdown.
