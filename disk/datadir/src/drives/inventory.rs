@@ -261,6 +261,7 @@ impl Inventory {
 
     /// Sorts the drives of an existing server. A drive that is empty or damaged stays idle.
     pub fn read(config: &DrivesConfig, mut drives: Vec<InspectedDrive>) -> Result<Self, InventoryError> {
+        set_aside_unfinished_additions(&mut drives);
         check_one_server(config, &drives)?;
         outvote_damaged_files(&mut drives)?;
         let (mut nodes, mut idle) = (Vec::new(), Vec::new());
@@ -283,6 +284,20 @@ impl Inventory {
         }
         nodes.sort_by_key(|node| node.record.node);
         Ok(Self { nodes, idle })
+    }
+}
+
+/// Marks a drive as unusable if no node has ever started on it, and another drive runs under its
+/// node id. The id of an addition that a crash has interrupted is given to the next one.
+fn set_aside_unfinished_additions(drives: &mut [InspectedDrive]) {
+    let started = drives.iter().filter_map(InspectedDrive::formatted).filter(|drive| drive.has_started);
+    let started = Vec::from_iter(started.map(|drive| (drive.record.server.clone(), drive.record.node)));
+    for drive in drives {
+        let unstarted = drive.formatted().filter(|drive| !drive.has_started).map(|drive| &drive.record);
+        if unstarted.is_some_and(|record| started.contains(&(record.server.clone(), record.node))) {
+            let problem = "its addition was interrupted; erase it, and run `stria drive add`";
+            drive.contents = DriveContents::Unusable(problem.to_owned());
+        }
     }
 }
 
@@ -407,6 +422,18 @@ mod tests {
             encryption_keys: Vec::new(),
         };
         DataDir::hold(directory).and_then(|directory| directory.write_store(&record)).expect("written");
+    }
+
+    #[test]
+    fn an_interrupted_addition_does_not_displace_the_drive_that_got_its_id() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let of = |names| config(folder.path(), names);
+        let formatted = format(&of("ab")).expect("formatted");
+        let interrupted = NodeDrive { spec: of("c").drives.remove(0), ..formatted.nodes[1].clone() };
+        write_records(&[interrupted], None).expect("written");
+        fs::write(folder.path().join("b").join(crate::NODE_FILE), "").expect("as if it had started");
+        let inventory = read(&of("acb")).expect("readable");
+        assert_eq!((&inventory.nodes[1].spec, inventory.idle.len()), (&of("b").drives[0], 1));
     }
 
     #[test]

@@ -88,7 +88,7 @@ impl DriveManager {
         let _ = timeout(SURVIVOR_TIMEOUT, serving).await;
         match replacement {
             None => Ok(format!(
-                "removed node {lost}; {path} continues WITHOUT REDUNDANCY until you run `stria drive add`"
+                "removed node {lost}; {path} continues WITHOUT REDUNDANCY until you run `stria drive add`\ntake the old drive out of the server's options, or erase it"
             )),
             Some(_) if !is_up() => refused(format!(
                 "removed node {lost}, but {path} is still starting\nhint: run `stria drive add` once it is up"
