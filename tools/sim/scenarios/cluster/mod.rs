@@ -5,6 +5,7 @@ mod disaster_tests;
 mod erasure_tests;
 mod host_tests;
 mod idle_tests;
+mod peering_tests;
 mod repair_tests;
 mod stop_tests;
 mod tests;

@@ -305,6 +305,29 @@ fn a_change_for_one_destination_leaves_no_other_pending() {
     }
 }
 
+/// Other sites would apply the tombstone to a version that reuses its id.
+#[test]
+fn a_new_version_id_is_above_the_tombstones_of_its_key_after_the_clock_goes_back() {
+    let site = Destination::Site(SiteName::parse("b").expect("valid"));
+    let subject = Subject::new(20, replicating(vec![site]), 100);
+    let put_version = || {
+        subject.put_all(0..1);
+        subject.versions(0)[0].version.expect("it is a version").id
+    };
+    let deleted = put_version();
+    let delete = DeleteVersion {
+        locator: locator(0),
+        condition: WriteCondition::Always,
+        version: VersionSelector::Id(deleted),
+        mode: Versioning::Enabled,
+        bypass: false,
+        owner: Box::default(),
+    };
+    assert!(subject.call(delete).expect("it is not locked").existed);
+    subject.machine.world.shift_wall_ms(-60_000);
+    assert!(put_version() > deleted, "the new id is not above the tombstone");
+}
+
 /// A page used to take all versions of its last key, whatever the limit of the queue.
 #[test]
 fn a_scan_splits_a_key_within_the_queue_limit_and_resumes_oldest_first_after_a_power_cut() {

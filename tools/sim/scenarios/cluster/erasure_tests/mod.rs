@@ -145,17 +145,22 @@ fn overwrites_and_deletions_free_all_fragments_without_a_scan() {
 
 #[test]
 fn an_acknowledged_body_survives_a_power_cut_of_all_nodes() {
-    on_nodes(4, async |nodes| {
-        (1..=4).filter(|node| !nodes.acting(PG).contains(node)).for_each(|node| nodes.slow_down(node, 200));
-        put(&primary(&nodes), KEY, 1, BYTES).await.expect("all are up");
-        (1..=4).for_each(|node| nodes.kill(node, true));
-        for node in 1..=4 {
-            nodes.start(node).await;
-        }
-        assert_eq!(fragment_count(&nodes).await, 4);
-        wait_until_repaired(&nodes).await;
-        assert_eq!(get(&primary(&nodes), KEY).await.expect("all are up"), 1);
-    });
+    // A power cut may spare the unflushed writes, so one seed proves little.
+    for seed in 1..=8 {
+        on_seed(seed, 4, async |nodes| {
+            (1..=4)
+                .filter(|node| !nodes.acting(PG).contains(node))
+                .for_each(|node| nodes.slow_down(node, 200));
+            put(&primary(&nodes), KEY, 1, BYTES).await.expect("all are up");
+            (1..=4).for_each(|node| nodes.kill(node, true));
+            for node in 1..=4 {
+                nodes.start(node).await;
+            }
+            assert_eq!(fragment_count(&nodes).await, 4);
+            wait_until_repaired(&nodes).await;
+            assert_eq!(get(&primary(&nodes), KEY).await.expect("all are up"), 1);
+        });
+    }
 }
 
 #[test]

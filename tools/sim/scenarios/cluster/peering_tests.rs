@@ -1,0 +1,68 @@
+//! Peering while the nodes have maps of different epochs.
+
+use std::rc::Rc;
+
+use stria_base::PgId;
+use stria_pg::PgState;
+use stria_placement::{MapChange, NodeId, PgMapping};
+use stria_sim::cluster::{
+    Reachability, SimCluster,
+    erasure::sleep,
+    workload::{Topology, nodes},
+};
+
+use super::tests::on_three;
+
+const SECOND_NS: u64 = 1_000_000_000;
+const PG: PgId = PgId(0);
+
+fn is_peering(nodes: &SimCluster, node: u16) -> bool {
+    let status = nodes.routers(node).iter().find_map(|router| router.cluster()?.pg_status(PG));
+    status.is_some_and(|status| status.state == PgState::Peering)
+}
+
+/// Starts a new epoch of [`PG`], of which only its `primary` learns.
+async fn start_epoch_on(nodes: &Rc<SimCluster>, primary: u16) {
+    for node in 1..=3 {
+        nodes.set_reachability(node, Reachability { receives_maps: node == primary, sends_heartbeats: true });
+    }
+    let map = nodes.map.borrow().clone();
+    let known = map.mapping(PG).expect("all have one");
+    let mapping = PgMapping {
+        epoch: known.epoch + 1,
+        primary: NodeId(primary),
+        incarnation: map.nodes[&NodeId(primary)].incarnation,
+        transfer_target: None,
+        ..PgMapping::clone(known)
+    };
+    nodes.change(&MapChange::SetMappings(vec![(PG.0, mapping)]));
+    sleep(nodes, 2 * SECOND_NS).await;
+    assert!(is_peering(nodes, primary), "no replica knows the epoch{}", nodes.describe());
+}
+
+/// Returns the number of times that the scheduler polls a task during the next second.
+async fn steps_per_second(nodes: &SimCluster) -> u64 {
+    let before = nodes.world.steps();
+    sleep(nodes, SECOND_NS).await;
+    nodes.world.steps() - before
+}
+
+#[test]
+fn primaries_of_different_epochs_do_not_answer_each_others_fences() {
+    let cluster = nodes(1, 1, Topology::Three);
+    cluster.scrubs.set(false);
+    on_three(cluster, async |nodes| {
+        assert!(nodes.wait_until_clean(10).await);
+        let first = nodes.primary(PG);
+        start_epoch_on(&nodes, first).await;
+        let alone = steps_per_second(&nodes).await;
+
+        start_epoch_on(&nodes, first % 3 + 1).await;
+        let together = steps_per_second(&nodes).await;
+        assert!(is_peering(&nodes, first), "the first primary keeps its old map");
+        assert!(together < 2 * alone, "{together} steps with two primaries, {alone} with one");
+
+        (1..=3).for_each(|node| nodes.set_reachability(node, Reachability::GOOD));
+        assert!(nodes.wait_until_clean(30).await, "the PG recovers{}", nodes.describe());
+    });
+}
