@@ -69,6 +69,11 @@ fn version_11_keeps_its_stored_names() {
 }
 
 #[test]
+fn version_16_keeps_its_stored_names() {
+    round_trip::<MapChange>(r#"{"SetLivenessOfNodes":[{"node":2,"incarnation":5,"is_up":true}]}"#);
+}
+
+#[test]
 fn node_states_keep_their_stored_names() {
     for (name, state) in [
         ("active", NodeState::Active),

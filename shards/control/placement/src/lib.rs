@@ -26,7 +26,7 @@ pub use erasure::{
 pub use forecast::Forecast;
 pub use map::{
     ClusterMap, DEFAULT_WEIGHT, DELEGATED_PREFIX, MapChange, MapError, NODE_ID_STRIDE, Node, NodeId,
-    NodeState, PgMapping, ProcessId,
+    NodeLiveness, NodeState, PgMapping, ProcessId,
 };
 pub use names::{NodeName, NodeNameError, NodeNames};
 pub use plan::{

@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use serde::{Deserialize, Serialize};
 use stria_base::PgId;
 
-use self::incarnation::{node_with_incarnation, register_node, running_node, stop_node};
+use self::incarnation::{node_with_incarnation, register_node, running_node, set_liveness, stop_node};
 pub use self::node::{DEFAULT_WEIGHT, NODE_ID_STRIDE, Node, NodeId, NodeState, ProcessId};
 use crate::{
     ClusterGeneration, ClusterVersion, ErasureChange, ErasureState, Feature, Location, PolicyChange,
@@ -121,6 +121,17 @@ fn record_signature(map: &mut ClusterMap, signature: &str) {
     cache.push(signature.to_owned());
 }
 
+/// The supervisor's verdict on one node, in a [`MapChange::SetLivenessOfNodes`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeLiveness {
+    /// The node.
+    pub node: NodeId,
+    /// The incarnation that was observed.
+    pub incarnation: u64,
+    /// Whether the node is up.
+    pub is_up: bool,
+}
+
 /// A change of the cluster map, replicated as a Raft command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MapChange {
@@ -208,6 +219,9 @@ pub enum MapChange {
     Erasure(ErasureChange),
     /// Prefers a node as the primary of a PG. It needs [`Feature::LoadBalancing`].
     PreferPrimary(u16, NodeId),
+    /// Marks several nodes up or down at once, such as the drives of one host. A node that has
+    /// stopped or restarted since it was observed is skipped, so that it does not delay the others.
+    SetLivenessOfNodes(Vec<NodeLiveness>),
 }
 
 /// The reason why a [`MapChange`] was rejected. The map is unchanged.
@@ -379,10 +393,13 @@ impl ClusterMap {
                 stop_node(&mut next, *node, *incarnation, active)?
             }
             MapChange::SetLiveness { node, incarnation, is_up } => {
-                let known = running_node(&mut next, *node, *incarnation)?;
-                (known.is_up, known.is_stopping) = (*is_up, false);
-                if *is_up && known.state == NodeState::Out {
-                    known.state = NodeState::Active;
+                set_liveness(running_node(&mut next, *node, *incarnation)?, *is_up);
+            }
+            MapChange::SetLivenessOfNodes(nodes) => {
+                for liveness in nodes {
+                    if let Ok(node) = running_node(&mut next, liveness.node, liveness.incarnation) {
+                        set_liveness(node, liveness.is_up);
+                    }
                 }
             }
             MapChange::SetState(id, state) => next.set_state(*id, *state)?,

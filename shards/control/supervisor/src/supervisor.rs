@@ -8,8 +8,8 @@
 //!
 //! 1. Flag a node whose wall clock is wrong, or clear that flag.
 //! 2. Create the initial PG mappings, once all initial nodes have registered.
-//! 3. Mark a node down or up. A node is down if it misses heartbeats, its drive is hung, or it was
-//!    chosen to resolve a partial partition.
+//! 3. Mark nodes down or up, all in one change. A node is down if it misses heartbeats, its drive
+//!    is hung, or it was chosen to resolve a partial partition.
 //! 4. Remap PGs. Failover happens at once. Rebalancing waits until the set of nodes that are up has
 //!    been stable for [`SupervisorConfig::rebalance_delay`].
 //! 5. Mark a leaving node as removed, once it stores nothing and does not vote.
@@ -22,6 +22,7 @@
 //! stale leader is harmless, because commands take effect only through Raft.
 
 use std::{
+    borrow::Cow,
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     time::Duration,
@@ -29,7 +30,9 @@ use std::{
 
 use stria_base::{BucketId, BucketState, BucketStates};
 use stria_locks::{LockChange, Locks};
-use stria_placement::{ClusterMap, MapChange, Node, NodeId, NodeState, RebalanceLimits, initial_mappings};
+use stria_placement::{
+    ClusterMap, MapChange, Node, NodeId, NodeLiveness, NodeState, RebalanceLimits, initial_mappings,
+};
 
 use crate::{
     HEARTBEAT_TIMEOUT, MembershipChange, MonoTime, NodeStats, Peer, Peers, RaftFailure, RaftStatus, clock,
@@ -206,6 +209,19 @@ enum Liveness {
     Unknown,
 }
 
+impl Liveness {
+    /// Whether the node's entry in the map must change to reflect this verdict.
+    fn contradicts(self, node: &Node) -> bool {
+        match self {
+            // The last heartbeat of a stopped node may still look recent.
+            Self::Up => !node.is_up && !node.has_stopped,
+            // If the node has completed a graceful shutdown, peering must stop waiting for it.
+            Self::Down(_) => node.is_up || node.is_stopping,
+            Self::Unknown => false,
+        }
+    }
+}
+
 /// Timers that are meaningful only during one period of leadership.
 #[derive(Default)]
 struct LeaderTimers {
@@ -294,19 +310,19 @@ impl Supervisor {
         commands
             .extend(next_membership_change(map, raft, peers, now).map(SupervisorCommand::ChangeMembership));
         commands.extend(self.availability_change(map, now).map(SupervisorCommand::Log));
-        if let Some((change, event)) = self.next_map_change(observed, now) {
-            commands.extend(event.map(SupervisorCommand::Log));
+        if let Some((change, events)) = self.next_map_change(observed, now) {
+            commands.extend(events.into_iter().map(SupervisorCommand::Log));
             commands.push(SupervisorCommand::ChangeMap(change));
         }
         commands
     }
 
-    /// Runs all failure detectors, and returns the most urgent map change with its log event.
+    /// Runs all failure detectors, and returns the most urgent map change with its log events.
     fn next_map_change(
         &mut self,
         observed: &Observations<'_>,
         now: MonoTime,
-    ) -> Option<(MapChange, Option<SupervisorEvent>)> {
+    ) -> Option<(MapChange, Vec<SupervisorEvent>)> {
         let map = observed.map;
         let stats = node_stats(observed.peers, self.config.node, observed.local_stats, now);
         let full = self.recently_full_nodes(&stats, now);
@@ -317,7 +333,7 @@ impl Supervisor {
             Some((id, DownReason::PartialPartition))
         });
         let relief = self.timers.hot_spots.detect(map, &stats, now);
-        let without_event = |change| (change, None);
+        let without_event = |change| (change, Vec::new());
         clock::wrong_clock_flag_change(map, observed.clock_skew_ms)
             .map(without_event)
             .or_else(|| self.liveness_change(observed, impaired, now))
@@ -335,39 +351,63 @@ impl Supervisor {
                 };
                 Some((
                     MapChange::SetSlow { node, incarnation: map.nodes[&node].incarnation, is_slow },
-                    Some(event),
+                    vec![event],
                 ))
             })
     }
 
-    /// Returns the change for the first node whose liveness in the map is outdated. `impaired` is a
-    /// node that must be down although it responds to heartbeats.
+    /// Returns one change for all nodes whose liveness in the map is outdated.
     fn liveness_change(
         &self,
         observed: &Observations<'_>,
         impaired: Option<(NodeId, DownReason)>,
         now: MonoTime,
-    ) -> Option<(MapChange, Option<SupervisorEvent>)> {
+    ) -> Option<(MapChange, Vec<SupervisorEvent>)> {
         if !observed.map.has_mappings() {
             return None;
         }
-        observed.map.nodes.iter().find_map(|(id, node)| {
-            let liveness = match impaired {
-                Some((impaired, reason)) if impaired == *id => Liveness::Down(reason),
-                _ => self.liveness(observed, *id, node, now),
-            };
-            let change = |is_up| MapChange::SetLiveness { node: *id, incarnation: node.incarnation, is_up };
-            match liveness {
-                // The last heartbeat of a stopped node may still look recent.
-                Liveness::Up if !node.is_up && !node.has_stopped => Some((change(true), None)),
-                // The node has completed a graceful shutdown, so peering must stop waiting for it.
-                Liveness::Down(_) if node.is_stopping => Some((change(false), None)),
-                Liveness::Down(reason) if node.is_up => {
-                    Some((change(false), Some(SupervisorEvent::MarkingDown { node: *id, reason })))
-                }
-                _ => None,
+        let (mut nodes, mut events) = (Vec::new(), Vec::new());
+        for (id, liveness) in self.new_verdicts(observed, impaired, now) {
+            let Node { incarnation, is_stopping, .. } = observed.map.nodes[&id];
+            nodes.push(NodeLiveness { node: id, incarnation, is_up: liveness == Liveness::Up });
+            if let Liveness::Down(reason) = liveness
+                && !is_stopping
+            {
+                events.push(SupervisorEvent::MarkingDown { node: id, reason });
             }
-        })
+        }
+        (!nodes.is_empty()).then_some((MapChange::SetLivenessOfNodes(nodes), events))
+    }
+
+    /// Returns the verdicts that contradict the map. `impaired` is a node that must be down
+    /// although it responds to heartbeats.
+    fn new_verdicts(
+        &self,
+        observed: &Observations<'_>,
+        impaired: Option<(NodeId, DownReason)>,
+        now: MonoTime,
+    ) -> BTreeMap<NodeId, Liveness> {
+        // Each verdict takes the earlier ones into account. Otherwise two replicas of a PG could
+        // both be marked down because neither is the last one.
+        let mut map = Cow::Borrowed(observed.map);
+        let mut verdicts = BTreeMap::new();
+        let is_impaired = |id: NodeId| impaired.is_some_and(|(impaired, _)| impaired == id);
+        for (id, node) in observed.map.nodes.iter().filter(|(id, _)| !is_impaired(**id)) {
+            let liveness = self.liveness(&Observations { map: &map, ..*observed }, *id, node, now);
+            if liveness.contradicts(node) {
+                map.to_mut().nodes.entry(*id).and_modify(|node| node.is_up = liveness == Liveness::Up);
+                verdicts.insert(*id, liveness);
+            }
+        }
+        // The impaired node was chosen on the premise that the others stay as they are in the map.
+        // If they do not, the next tick decides again.
+        if let Some((id, reason)) = impaired
+            && verdicts.is_empty()
+            && Liveness::Down(reason).contradicts(&observed.map.nodes[&id])
+        {
+            verdicts.insert(id, Liveness::Down(reason));
+        }
+        verdicts
     }
 
     /// Determines a node's liveness from heartbeats alone.

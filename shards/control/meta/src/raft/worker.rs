@@ -352,7 +352,10 @@ impl<T: Transport + Sync> RaftWorker<T> {
     /// caller waits for it to be applied. Sets `may_be_logged` once a leader may have received it.
     async fn submit(&self, proposal: &Proposal, may_be_logged: &mut bool) {
         // A liveness change is not retried, because it may be outdated by then.
-        let is_repeatable = !matches!(proposal.command, Command::Cluster(MapChange::SetLiveness { .. }));
+        let is_repeatable = !matches!(
+            proposal.command,
+            Command::Cluster(MapChange::SetLiveness { .. } | MapChange::SetLivenessOfNodes(_))
+        );
         loop {
             let was_logged = *may_be_logged;
             let response = match self.raft.current_leader().await {

@@ -49,6 +49,14 @@ pub(super) fn running_node(
     if known.has_stopped { Err(MapError::Outdated) } else { Ok(known) }
 }
 
+/// Marks a running node up or down. A node that was out becomes active when it is up again.
+pub(super) fn set_liveness(node: &mut Node, is_up: bool) {
+    (node.is_up, node.is_stopping) = (is_up, false);
+    if is_up && node.state == NodeState::Out {
+        node.state = NodeState::Active;
+    }
+}
+
 /// Applies [`MapChange::Stopped`](super::MapChange::Stopped). It is idempotent.
 pub(super) fn stop_node(
     map: &mut ClusterMap,

@@ -186,3 +186,19 @@ fn changes_survive_a_round_trip() {
         assert_eq!(serde_json::from_str::<MapChange>(&text).expect("decodes"), change);
     }
 }
+
+#[test]
+fn a_liveness_change_of_several_nodes_skips_those_that_have_restarted_or_stopped() {
+    let down = Node { is_up: false, ..node("a", 5) };
+    let nodes = [
+        Node { incarnation: 6, ..down.clone() },
+        Node { has_stopped: true, ..down.clone() },
+        Node { state: NodeState::Out, ..down.clone() },
+        down,
+    ];
+    let map = ClusterMap { nodes: (1..).map(NodeId).zip(nodes).collect(), ..ClusterMap::default() };
+    let up = (1..=5).map(|id| NodeLiveness { node: NodeId(id), incarnation: 5, is_up: true });
+    let map = map.apply(&MapChange::SetLivenessOfNodes(up.collect())).expect("never rejected");
+    assert_eq!(Vec::from_iter(map.nodes.values().map(|node| node.is_up)), [false, false, true, true]);
+    assert_eq!(map.nodes[&NodeId(3)].state, NodeState::Active);
+}

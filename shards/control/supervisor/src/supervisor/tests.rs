@@ -1,6 +1,8 @@
 //! Tests that drive the supervisor through `tick` against a model of the cluster.
 
-use stria_placement::Location;
+use std::sync::Arc;
+
+use stria_placement::{Location, PgMapping};
 
 use super::*;
 use crate::{Heartbeat, Peer};
@@ -94,6 +96,10 @@ impl TestCluster {
         self.running.get_mut(&NodeId(id)).expect("the node is running")
     }
 
+    fn down_nodes(&self) -> Vec<u16> {
+        self.map.nodes.iter().filter(|(_, node)| !node.is_up).map(|(id, _)| id.0).collect()
+    }
+
     fn node(&self, id: u16) -> &Node {
         &self.map.nodes[&NodeId(id)]
     }
@@ -105,6 +111,10 @@ fn new_node(id: NodeId) -> Node {
 
 fn marking_down(node: u16, reason: DownReason) -> SupervisorCommand {
     SupervisorCommand::Log(SupervisorEvent::MarkingDown { node: NodeId(node), reason })
+}
+
+fn count_map_changes(commands: &[SupervisorCommand]) -> usize {
+    commands.iter().filter(|command| matches!(command, SupervisorCommand::ChangeMap(_))).count()
 }
 
 #[test]
@@ -132,8 +142,7 @@ fn new_hosts(hosts: u16, drives: u16) -> TestCluster {
 fn assert_first_plan_is_final(cluster: &mut TestCluster) {
     let policy = cluster.map.policy;
     let commands = cluster.run(120);
-    let changes = commands.iter().filter(|command| matches!(command, SupervisorCommand::ChangeMap(_)));
-    assert_eq!((changes.count(), cluster.map.pgs.len(), cluster.map.policy), (1, 1_024, policy));
+    assert_eq!((count_map_changes(&commands), cluster.map.pgs.len(), cluster.map.policy), (1, 1_024, policy));
 }
 
 #[test]
@@ -235,9 +244,52 @@ fn all_drives_of_a_leader_that_no_other_host_reaches_are_marked_down() {
             heartbeat.reachable.retain(|id| !id.belongs_to(LEADER));
         }
         cluster.run(8);
-        let down = cluster.map.nodes.iter().filter(|(_, node)| !node.is_up);
-        assert_eq!(Vec::from_iter(down.map(|(id, _)| id.0)), expected);
+        assert_eq!(cluster.down_nodes(), expected);
     }
+}
+
+/// With one change per drive, the PGs of a host with 24 drives would fail over 24 ticks late.
+#[test]
+fn all_drives_of_a_host_are_marked_down_and_up_in_one_change() {
+    let mut cluster = new_hosts(3, 24);
+    cluster.run(1);
+    let all = cluster.running.clone();
+    cluster.running.retain(|id, _| !id.belongs_to(NodeId(2)));
+    let commands = cluster.run(3);
+    let drives = Vec::from_iter((0..24).map(|slot| 2 + 256 * slot));
+    assert_eq!(cluster.down_nodes(), drives);
+    assert!(drives.iter().all(|id| commands.contains(&marking_down(*id, DownReason::HeartbeatTimeout))));
+    assert_eq!(count_map_changes(&commands), 2, "the second change is the failover");
+    assert!(cluster.map.pgs.iter().all(|mapping| !mapping.primary.belongs_to(NodeId(2))));
+
+    cluster.running = all;
+    assert_eq!(count_map_changes(&cluster.run(1)), 1);
+    assert!(cluster.down_nodes().is_empty());
+}
+
+#[test]
+fn a_leader_that_no_other_host_reaches_keeps_the_last_replica_of_a_pg_up() {
+    let mut cluster = new_hosts(3, 3);
+    cluster.run(1);
+    let acting = vec![LEADER, NodeId(257)];
+    let mapping = PgMapping { epoch: 1, primary: LEADER, incarnation: 1, acting, ..PgMapping::default() };
+    cluster.map.pgs[0] = Arc::new(PgMapping { last_acting: mapping.acting.clone(), ..mapping });
+    for (_, heartbeat) in cluster.running.iter_mut().filter(|(id, _)| !id.belongs_to(LEADER)) {
+        heartbeat.reachable.retain(|id| !id.belongs_to(LEADER));
+    }
+    let commands = cluster.run(4);
+    assert_eq!(cluster.down_nodes(), [1, 513]);
+    assert!(!commands.contains(&marking_down(257, DownReason::NoInboundConnections)));
+}
+
+#[test]
+fn a_hung_node_is_not_marked_down_together_with_a_failed_one() {
+    let mut cluster = TestCluster::new(4);
+    cluster.running.remove(&NodeId(3));
+    cluster.now = cluster.now + Duration::from_secs(10);
+    cluster.heartbeat(2).stats.flush_us = Some(12_000_000);
+    assert!(!cluster.run(1).contains(&marking_down(2, DownReason::HungDrive)));
+    assert_eq!(cluster.down_nodes(), [3]);
 }
 
 #[test]
