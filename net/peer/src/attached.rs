@@ -6,7 +6,11 @@
 //!
 //! A request to a sibling is a function call on the caller's thread.
 
-use std::{collections::BTreeMap, pin::Pin, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    pin::Pin,
+    sync::Arc,
+};
 
 use stria_base::{PgId, Secret};
 use stria_placement::{ClusterMap, NodeId, NodeState};
@@ -22,7 +26,9 @@ use crate::{
     connections::ConnectionHandle,
     error::PeerError,
     frames::Envelope,
+    heartbeats::HostHeader,
     join::JoinBundle,
+    node_tables::NodeTableCache,
     port::{AttachedNodes, Host},
 };
 
@@ -36,7 +42,8 @@ pub trait LocalNode: Send + Sync + 'static {
     /// This crate fills in the identity, version, clock, connection and cluster map fields.
     fn heartbeat(&self) -> Heartbeat;
 
-    /// Returns the latest cluster map.
+    /// Returns the latest cluster map. The port scans each new allocation, so an unchanged map
+    /// should keep its own.
     fn cluster_map(&self) -> Arc<ClusterMap>;
 
     /// Returns the Raft membership and leader.
@@ -63,6 +70,8 @@ struct PeerView {
     table: Arc<PeerTable>,
     /// The routes to the peers that were admitted in the latest heartbeat of their host.
     routes: BTreeMap<NodeId, Route>,
+    /// The peers in `table`, by the id of their host.
+    peers_by_host: BTreeMap<NodeId, BTreeSet<NodeId>>,
 }
 
 impl PeerView {
@@ -72,6 +81,22 @@ impl PeerView {
         if let Some(peer) = Arc::make_mut(&mut self.table).peers.get_mut(&node) {
             peer.is_withdrawn = true;
         }
+    }
+
+    /// Withdraws the peers whose latest heartbeat came from the process of `sender`.
+    fn withdraw_process(&mut self, sender: &HostHeader) {
+        let of_host = self.peers_by_host.get(&sender.id).into_iter().flatten().copied();
+        let is_of_process = |id: &NodeId| self.table.peers[id].heartbeat.process_id == sender.process_id;
+        let of_process: Vec<NodeId> = of_host.filter(is_of_process).collect();
+        of_process.into_iter().for_each(|id| self.withdraw(id));
+    }
+
+    /// Records the heartbeat of an admitted peer, and the route to it.
+    fn admit(&mut self, peer: &Peer, route: &Route) {
+        let Heartbeat { node, host, .. } = *peer.heartbeat;
+        Arc::make_mut(&mut self.table).peers.insert(node, peer.clone());
+        self.routes.insert(node, route.clone());
+        self.peers_by_host.entry(host).or_default().insert(node);
     }
 
     /// Rejects a second process with the same node id. The peer table has one entry per id, and the
@@ -252,8 +277,8 @@ impl AttachedNode {
     }
 
     /// Whether this node serves requests from the sender of `peer`.
-    pub fn admits(&self, peer: &Heartbeat) -> bool {
-        check_peer(&self.local.cluster_map(), peer).is_ok()
+    pub fn admits(&self, peer: &Heartbeat, tables: &NodeTableCache) -> bool {
+        check_peer(&self.local.cluster_map(), peer, tables).is_ok()
     }
 
     /// Handles a request from the admitted node `source`. Returns `None` to decline it, and as soon
@@ -280,29 +305,31 @@ impl AttachedNode {
         self.connections.view.send_modify(|view| Arc::make_mut(&mut view.table).hosts = hosts.clone());
     }
 
-    /// Records the heartbeats of all nodes that the process `process_id` runs now. Withdraws those
+    /// Records the heartbeats of all nodes that the process of `sender` runs now. Withdraws those
     /// that it no longer runs, and those that this node rejects.
-    pub fn record_heartbeats(&self, process_id: u64, responses: &[(Peer, Route)], attached: &AttachedNodes) {
+    pub fn record_heartbeats(
+        &self,
+        sender: &HostHeader,
+        responses: &[(Peer, Route)],
+        attached: &AttachedNodes,
+        tables: &NodeTableCache,
+    ) {
         let (map, mut rejection) = (self.local.cluster_map(), None);
         self.warn_of_other_credentials(responses);
         self.connections.view.send_modify(|view| {
             if self.is_detached() {
                 return;
             }
-            let is_of_process = |id: &NodeId| view.table.peers[id].heartbeat.process_id == process_id;
-            let previous: Vec<NodeId> = view.routes.keys().copied().filter(is_of_process).collect();
-            previous.into_iter().for_each(|id| view.withdraw(id));
+            view.withdraw_process(sender);
             for (peer, route) in responses {
                 let id = peer.heartbeat.node;
                 if matches!(route, Route::Sibling(it) if id == self.connections.node || it.is_detached()) {
                     continue;
                 }
-                match check_peer(&map, &peer.heartbeat).and_then(|()| view.check_unique(id, route, attached))
+                match check_peer(&map, &peer.heartbeat, tables)
+                    .and_then(|()| view.check_unique(id, route, attached))
                 {
-                    Ok(()) => {
-                        Arc::make_mut(&mut view.table).peers.insert(id, peer.clone());
-                        view.routes.insert(id, route.clone());
-                    }
+                    Ok(()) => view.admit(peer, route),
                     Err(error) => drop(rejection.get_or_insert(error)),
                 }
             }
@@ -310,8 +337,8 @@ impl AttachedNode {
             // admitted nodes without it.
             let rejections = &mut Arc::make_mut(&mut view.table).rejections;
             let previous = match &rejection {
-                Some(error) => rejections.insert(process_id, error.to_string()),
-                None => rejections.remove(&process_id),
+                Some(error) => rejections.insert(sender.process_id, error.to_string()),
+                None => rejections.remove(&sender.process_id),
             };
             rejection.take_if(|error| previous == Some(error.to_string()));
         });
@@ -356,11 +383,11 @@ impl AttachedNode {
 /// A matching secret is not enough. The peer may belong to a cluster that was recreated with the
 /// same secret, whose elections must not affect this one. It may also have lost its data directory,
 /// and would then vote without the entries that it acknowledged.
-fn check_peer(map: &ClusterMap, peer: &Heartbeat) -> Result<(), PeerError> {
+fn check_peer(map: &Arc<ClusterMap>, peer: &Heartbeat, tables: &NodeTableCache) -> Result<(), PeerError> {
     if !peer.is_compatible(map.version.required) {
         return Err(PeerError::IncompatibleRelease);
     }
-    if peer.has_conflicting_store(&map.nodes) {
+    if peer.has_conflicting_store(&map.nodes) || tables.have_conflict(&tables.table_of(map), &peer.nodes) {
         return Err(PeerError::DifferentCluster(peer.node));
     }
     if !admits_generation(map, peer) {

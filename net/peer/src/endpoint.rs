@@ -9,7 +9,7 @@ use std::{
     cell::RefCell, collections::BTreeSet, net::SocketAddr, os::fd::OwnedFd, rc::Rc, sync::Arc, time::Duration,
 };
 
-use stria_placement::{ClusterMap, NodeId};
+use stria_placement::NodeId;
 use stria_runtime::Inbox;
 use stria_supervisor::{HEARTBEAT_INTERVAL, Heartbeat, HostTable, MonoTime, Peer};
 use tokio::{
@@ -25,8 +25,9 @@ use crate::{
     clock::{self, mono_now},
     connections::Dialer,
     discovery,
-    heartbeats::{HostHeader, HostHeartbeat, NodeTable},
+    heartbeats::{HostHeader, HostHeartbeat},
     listener,
+    node_tables::NodeTableCache,
     port::{AttachedNodes, Host, HostCredentials, TaskSpawner},
 };
 
@@ -51,9 +52,8 @@ pub(crate) struct Endpoint {
     pub addresses: RefCell<AddressBook>,
     /// Changes when a round of heartbeats starts.
     pub rounds: watch::Sender<Rc<HeartbeatRound>>,
+    pub node_tables: NodeTableCache,
     initial_nodes: Arc<BTreeSet<NodeId>>,
-    /// The distinct node tables in the latest heartbeat.
-    node_tables: RefCell<Vec<NodeTable>>,
 }
 
 /// Waits for the cluster secret, and then serves the port. Never returns.
@@ -72,7 +72,7 @@ pub(crate) async fn run(
         data_cores,
         addresses: RefCell::default(),
         rounds: watch::Sender::default(),
-        node_tables: RefCell::default(),
+        node_tables: NodeTableCache::default(),
     });
     spawn_local(listener::accept_connections(listener, endpoint.clone()));
     spawn_local(discovery::run(endpoint.clone()));
@@ -124,7 +124,7 @@ impl Endpoint {
                 node: *id,
                 stats: state.stats.with_round_trip(&table.peers, now),
                 reachable: table.reachable(now),
-                nodes: self.node_table(&node.local.cluster_map()),
+                nodes: self.node_tables.table_of(&node.local.cluster_map()),
                 pg_count: node.bundle.pg_count,
                 key_ids: node.bundle.key_ids.clone(),
                 root_credentials_hash: Some(node.bundle.root_credentials_hash),
@@ -132,20 +132,8 @@ impl Endpoint {
             });
             Arc::new(header.complete(heartbeat))
         };
-        let nodes: Vec<_> = nodes.iter().map(heartbeat_of).collect();
-        let is_used = |table: &NodeTable| nodes.iter().any(|node| Arc::ptr_eq(&node.nodes, table));
-        self.node_tables.borrow_mut().retain(is_used);
+        let nodes = nodes.iter().map(heartbeat_of).collect();
         HostHeartbeat { header, nodes }
-    }
-
-    /// Returns the nodes of `map`, which are copied only if no sibling has the same.
-    fn node_table(&self, map: &ClusterMap) -> NodeTable {
-        let mut tables = self.node_tables.borrow_mut();
-        tables.iter().find(|table| ***table == map.nodes).cloned().unwrap_or_else(|| {
-            let table = Arc::new(map.nodes.clone());
-            tables.push(table.clone());
-            table
-        })
     }
 
     /// Gives each attached node the heartbeats of the others.
@@ -155,7 +143,7 @@ impl Endpoint {
         let responses: Vec<_> = peers.zip(nodes.values().cloned().map(Route::Sibling)).collect();
         for node in nodes.values() {
             node.set_hosts(&self.addresses.borrow().hosts);
-            node.record_heartbeats(self.host.options.process_id, &responses, nodes);
+            node.record_heartbeats(&heartbeat.header, &responses, nodes, &self.node_tables);
         }
     }
 

@@ -29,6 +29,7 @@ pub mod identity;
 pub mod join;
 pub mod limiter;
 mod listener;
+mod node_tables;
 mod port;
 pub mod secret;
 mod stats;

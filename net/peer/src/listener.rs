@@ -32,7 +32,6 @@ use crate::{
     identity::{self, PREAMBLE_MAC_BYTES},
     join,
     limiter::{ConnectionLimiter, EvictionExemption},
-    port::Host,
 };
 
 /// Time that an inbound connection has to authenticate.
@@ -102,7 +101,8 @@ impl InboundPeer {
     /// repeated at every heartbeat, because a host that has just started may not know its address.
     fn record_addresses(&self, endpoint: &Endpoint) {
         let (header, attached) = (&self.heartbeat.header, endpoint.host.nodes());
-        let is_admitted = |peer: &&Arc<Heartbeat>| attached.values().any(|node| node.admits(peer));
+        let is_admitted =
+            |peer: &&Arc<Heartbeat>| attached.values().any(|node| node.admits(peer, &endpoint.node_tables));
         let Some(peer) = self.heartbeat.nodes.iter().find(is_admitted) else { return };
         if header.process_id == endpoint.host.options.process_id {
             return;
@@ -188,10 +188,10 @@ async fn serve_control_connection(
                 && let limit = permits.entry(target).or_insert_with(|| Arc::new(Semaphore::new(REQUESTS_MAX)))
                 && let Ok(permit) = limit.clone().try_acquire_owned()
             {
-                let (responses, host) = (responses.clone(), endpoint.host.clone());
+                let (responses, endpoint) = (responses.clone(), endpoint.clone());
                 handlers.spawn_local(async move {
                     response.body =
-                        handle_request(&host, &source, target, kind, body).await.unwrap_or_default();
+                        handle_request(&endpoint, &source, target, kind, body).await.unwrap_or_default();
                     let _ = responses.send(response).await;
                     drop(permit);
                 });
@@ -211,21 +211,25 @@ async fn serve_control_connection(
 
 /// Handles one request from the node `source`. Returns `None` to decline it.
 async fn handle_request(
-    host: &Host,
+    endpoint: &Endpoint,
     source: &Heartbeat,
     target: NodeId,
     kind: MessageKind,
     body: Vec<u8>,
 ) -> Option<Vec<u8>> {
     if kind == MessageKind::Join {
-        return serve_bundle(host, source).await;
+        return serve_bundle(endpoint, source).await;
     }
-    let target = host.nodes().get(&target).filter(|target| target.admits(source))?.clone();
+    let target = endpoint.host.nodes().get(&target)?.clone();
+    if !target.admits(source, &endpoint.node_tables) {
+        return None;
+    }
     target.serve(source.node, kind, body).await
 }
 
 /// Returns the join bundle of any node of this host that belongs to a cluster.
-async fn serve_bundle(host: &Host, source: &Heartbeat) -> Option<Vec<u8>> {
+async fn serve_bundle(endpoint: &Endpoint, source: &Heartbeat) -> Option<Vec<u8>> {
+    let host = &endpoint.host;
     let member = loop {
         // A node that is still starting may turn out to have a cluster.
         let is_starting = host.options.initial_nodes.iter().any(|id| !host.nodes().contains_key(id));
@@ -240,5 +244,5 @@ async fn serve_bundle(host: &Host, source: &Heartbeat) -> Option<Vec<u8>> {
         tracing::warn!(node = %source.node, "denied a removed node's request for the cluster's credentials and encryption keys");
         return None;
     }
-    member.admits(source).then(|| to_json(&member.bundle))
+    member.admits(source, &endpoint.node_tables).then(|| to_json(&member.bundle))
 }

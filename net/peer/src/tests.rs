@@ -1,6 +1,7 @@
 //! Tests of hosts with several nodes, over real sockets.
 
 use std::{
+    cell::Cell,
     collections::BTreeSet,
     net::{SocketAddr, TcpListener},
     sync::{
@@ -34,6 +35,15 @@ use crate::{
 const WAIT_MAX: Duration = Duration::from_secs(30);
 /// A request to which a [`FakeNode`] never responds.
 const HANG: &[u8] = b"hang";
+
+thread_local! {
+    /// The number of times that this thread has scanned a whole node table.
+    static SCANS: Cell<usize> = const { Cell::new(0) };
+}
+
+pub(crate) fn count_scan() {
+    SCANS.set(SCANS.get() + 1);
+}
 
 fn secret() -> Secret {
     Secret("0123456789abcdef0123456789abcdef".into())
@@ -126,6 +136,23 @@ impl Drive {
             let response = timeout(WAIT_MAX, connections.call(NodeId(target), MessageKind::Raft, request));
             Ok(String::from_utf8(response.await.expect("the call ends")?).expect("text"))
         }
+    }
+
+    /// Waits until two more heartbeats of `peer` have been recorded. The second was thus requested
+    /// after this call.
+    async fn wait_for_heartbeats(&self, peer: u16) {
+        let last_seen = || self.connections.with_table(|table| table.peers[&NodeId(peer)].last_seen);
+        for _ in 0..2 {
+            let before = last_seen();
+            wait_until("another heartbeat has arrived", || last_seen() > before).await;
+        }
+    }
+
+    /// Returns [`SCANS`] of the `peers` thread of this drive's host.
+    async fn scans(&self) -> usize {
+        let (sender, receiver) = tokio::sync::oneshot::channel();
+        self.attachment.spawn(move || async move { sender.send(SCANS.get()).expect("the test waits") });
+        receiver.await.expect("the task runs")
     }
 
     fn rejections(&self) -> String {
@@ -273,6 +300,52 @@ async fn a_rejected_drive_does_not_cut_off_its_siblings() {
         assert!(foreign.call(id, b"").await.is_err() && removed.call(id, b"").await.is_err());
         assert_eq!(healthy.call(id, b"").await, Ok(id.to_string()));
     }
+}
+
+/// Comparing the tables for each pair of nodes in each heartbeat takes cubic time.
+#[tokio::test]
+async fn node_tables_are_compared_once_per_change_and_pair_of_hosts() {
+    let one = start_host(1, &[]);
+    let two = start_host(2, &[one.local_address()]);
+    let attach = |port, id| {
+        let node = FakeNode::new(id, "ours");
+        node.record(9, NodeState::Removed);
+        Drive::try_attach(port, node, &secret()).expect("attaches")
+    };
+    let ours = [1, 257, 513].map(|id| attach(&one, id));
+    let theirs = [2, 258, 514].map(|id| attach(&two, id));
+    let observer = &theirs[0];
+    observer.wait_to_reach(&[1, 257, 258, 513, 514]).await;
+    ours[0].wait_to_reach(&[2, 257, 258, 513, 514]).await;
+    let exchange = async || tokio::join!(observer.wait_for_heartbeats(1), ours[0].wait_for_heartbeats(2));
+    exchange().await;
+    let before = observer.scans().await;
+    exchange().await;
+    assert_eq!(observer.scans().await, before, "no table has changed");
+
+    for drive in &ours {
+        drive.node.record(10, NodeState::Removed);
+    }
+    exchange().await;
+    assert_eq!(observer.scans().await, before + 2, "the table arrives on the connection of each host");
+}
+
+#[tokio::test]
+async fn admission_follows_a_change_of_either_node_table() {
+    let one = start_host(1, &[]);
+    let two = start_host(2, &[one.local_address()]);
+    let (peer, observer) = (Drive::attach(&one, 1), Drive::attach(&two, 2));
+    let set_store = |drive: &Drive, store: &str| {
+        let node = Node { store: store.into(), state: NodeState::Removed, ..Node::default() };
+        drive.node.map.send_modify(|map| drop(Arc::make_mut(map).nodes.insert(NodeId(9), node)));
+    };
+    set_store(&observer, "old");
+    observer.wait_to_reach(&[1]).await;
+    set_store(&peer, "new");
+    wait_until("the peer is rejected", || !observer.rejections().is_empty()).await;
+    assert_eq!(observer.call(1, b"").await, Err(TransportError::NotSent));
+    set_store(&observer, "new");
+    observer.wait_to_reach(&[1]).await;
 }
 
 #[tokio::test]

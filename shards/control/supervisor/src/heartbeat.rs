@@ -109,13 +109,11 @@ impl Heartbeat {
         self.protocol_version <= VERSION_MAX && self.newest_version() >= required
     }
 
-    /// Whether the sender associates a node id (including its own) with another data directory than
-    /// `nodes` does. If so, it belongs to another cluster, or a node has lost its data directory.
+    /// Whether `nodes` associates the sender's id with another data directory than the sender's.
+    /// If so, the sender belongs to another cluster, or has lost its data directory.
     #[must_use]
     pub fn has_conflicting_store(&self, nodes: &BTreeMap<NodeId, Node>) -> bool {
-        let own = Some((&self.node, &self.store)).filter(|_| !self.store.is_empty());
-        let mut stores = self.nodes.iter().map(|(id, node)| (id, &node.store)).chain(own);
-        stores.any(|(id, store)| nodes.get(id).is_some_and(|node| node.store != *store))
+        !self.store.is_empty() && nodes.get(&self.node).is_some_and(|node| node.store != self.store)
     }
 }
 
