@@ -267,7 +267,8 @@ impl AttachedNode {
         self.connections.detached.is_cancelled()
     }
 
-    fn has_route_to(&self, node: NodeId) -> bool {
+    /// Whether this node admitted `node` in the latest heartbeat of its host.
+    pub fn has_route_to(&self, node: NodeId) -> bool {
         self.connections.view.borrow().routes.contains_key(&node)
     }
 

@@ -234,9 +234,7 @@ impl HeartbeatExchange {
             }
             responses.push((Peer::new(heartbeat, self.sent_at, now), Route::Remote(connection.clone())));
         }
-        for node in self.senders.values() {
-            node.record_heartbeats(&self.response.header, &responses, &attached, &endpoint.node_tables);
-        }
+        endpoint.record_heartbeats(&self.senders, &self.response.header, &responses, &attached);
     }
 }
 

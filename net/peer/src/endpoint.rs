@@ -11,7 +11,7 @@ use std::{
 
 use stria_placement::NodeId;
 use stria_runtime::Inbox;
-use stria_supervisor::{HEARTBEAT_INTERVAL, Heartbeat, HostTable, MonoTime, Peer};
+use stria_supervisor::{HEARTBEAT_INTERVAL, Heartbeat, HostTable, MonoTime, NodeStats, Peer};
 use tokio::{
     net::TcpListener,
     sync::{mpsc, watch},
@@ -29,6 +29,7 @@ use crate::{
     listener,
     node_tables::NodeTableCache,
     port::{AttachedNodes, Host, HostCredentials, TaskSpawner},
+    reachability::ReachabilityCache,
 };
 
 /// Time between two ticks of a host's timer.
@@ -53,6 +54,7 @@ pub(crate) struct Endpoint {
     /// Changes when a round of heartbeats starts.
     pub rounds: watch::Sender<Rc<HeartbeatRound>>,
     pub node_tables: NodeTableCache,
+    reachability: RefCell<ReachabilityCache>,
     initial_nodes: Arc<BTreeSet<NodeId>>,
 }
 
@@ -73,6 +75,7 @@ pub(crate) async fn run(
         addresses: RefCell::default(),
         rounds: watch::Sender::default(),
         node_tables: NodeTableCache::default(),
+        reachability: RefCell::default(),
     });
     spawn_local(listener::accept_connections(listener, endpoint.clone()));
     spawn_local(discovery::run(endpoint.clone()));
@@ -96,6 +99,7 @@ pub(crate) async fn run(
         if is_round_due {
             // Aim between two ticks, so that jitter does not postpone a round.
             next_round_at = mono_now() + (HEARTBEAT_INTERVAL - TICK_INTERVAL / 2);
+            endpoint.reachability.borrow_mut().start_round();
             let request = endpoint.heartbeat(&nodes);
             endpoint.exchange_among_siblings(&nodes, &request);
             dialer.update(&endpoint, &nodes);
@@ -120,16 +124,18 @@ impl Endpoint {
         };
         let heartbeat_of = |(id, node): (&NodeId, &Arc<AttachedNode>)| {
             let (state, now) = (node.local.heartbeat(), mono_now());
-            let heartbeat = node.connections.with_table(|table| Heartbeat {
+            let reachability =
+                node.connections.with_table(|table| self.reachability.borrow_mut().summary(*id, table, now));
+            let heartbeat = Heartbeat {
                 node: *id,
-                stats: state.stats.with_round_trip(&table.peers, now),
-                reachable: table.reachable(now),
+                stats: NodeStats { round_trip_us: reachability.round_trip_us, ..state.stats },
+                reachable: reachability.nodes,
                 nodes: self.node_tables.table_of(&node.local.cluster_map()),
                 pg_count: node.bundle.pg_count,
                 key_ids: node.bundle.key_ids.clone(),
                 root_credentials_hash: Some(node.bundle.root_credentials_hash),
                 ..state
-            });
+            };
             Arc::new(header.complete(heartbeat))
         };
         let nodes = nodes.iter().map(heartbeat_of).collect();
@@ -143,7 +149,24 @@ impl Endpoint {
         let responses: Vec<_> = peers.zip(nodes.values().cloned().map(Route::Sibling)).collect();
         for node in nodes.values() {
             node.set_hosts(&self.addresses.borrow().hosts);
-            node.record_heartbeats(&heartbeat.header, &responses, nodes, &self.node_tables);
+        }
+        self.record_heartbeats(nodes, &heartbeat.header, &responses, nodes);
+    }
+
+    /// Records the `responses` of the process of `sender` in the peer tables of `receivers`.
+    pub fn record_heartbeats(
+        &self,
+        receivers: &AttachedNodes,
+        sender: &HostHeader,
+        responses: &[(Peer, Route)],
+        attached: &AttachedNodes,
+    ) {
+        for (id, node) in receivers {
+            node.record_heartbeats(sender, responses, attached, &self.node_tables);
+            let responders = responses.iter().map(|(peer, _)| peer.heartbeat.node);
+            self.reachability
+                .borrow_mut()
+                .on_reached(*id, responders.filter(|peer| node.has_route_to(*peer)));
         }
     }
 

@@ -73,8 +73,8 @@ pub(crate) struct HostHeartbeat {
 #[serde(default)]
 struct EncodedHeartbeat {
     host: HostHeader,
-    /// The nodes that any node of the host reaches.
-    reachable: BTreeSet<NodeId>,
+    /// The union of [`Heartbeat::reachable`] of all nodes of the host.
+    reachable: Arc<BTreeSet<NodeId>>,
     tables: Vec<EncodedTable>,
     nodes: Vec<EncodedNode>,
 }
@@ -91,7 +91,7 @@ struct EncodedNode {
     state: Arc<Heartbeat>,
     /// The index of the node's table.
     table: usize,
-    /// The other nodes that a sibling reaches, but this node does not.
+    /// The nodes that a sibling reaches, but this node does not.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     unreachable: Vec<NodeId>,
 }
@@ -107,16 +107,20 @@ impl HeartbeatCodec {
     /// Encodes a heartbeat. Tables count as equal only if they share their allocation.
     pub fn encode(&mut self, heartbeat: &HostHeartbeat) -> Vec<u8> {
         let position = |tables: &[NodeTable], table| tables.iter().position(|it| Arc::ptr_eq(it, table));
-        let reachable: BTreeSet<NodeId> =
-            heartbeat.nodes.iter().flat_map(|node| &node.reachable).copied().collect();
+        let mut sets = Vec::from_iter(heartbeat.nodes.iter().map(|node| &node.reachable));
+        sets.dedup_by(|one, other| Arc::ptr_eq(one, other));
+        let reachable = Arc::new(BTreeSet::from_iter(sets.into_iter().flat_map(|set| set.iter().copied())));
         let (mut tables, mut nodes) = (Vec::new(), Vec::new());
         for node in &heartbeat.nodes {
             let table = position(&tables, &node.nodes).unwrap_or_else(|| {
                 tables.push(node.nodes.clone());
                 tables.len() - 1
             });
-            let unreachable = reachable.difference(&node.reachable).copied().filter(|id| *id != node.node);
-            nodes.push(EncodedNode { state: node.clone(), table, unreachable: unreachable.collect() });
+            let mut unreachable = Vec::new();
+            if node.reachable.len() < reachable.len() {
+                unreachable.extend(reachable.difference(&node.reachable));
+            }
+            nodes.push(EncodedNode { state: node.clone(), table, unreachable });
         }
         let encoded_tables = tables.iter().map(|table| match position(&self.sent_tables, table) {
             Some(index) => EncodedTable::Previous(index),
@@ -143,8 +147,8 @@ impl HeartbeatCodec {
             }
             let nodes = self.received_tables.get(table).ok_or(PeerError::UnknownNodeTable)?.clone();
             let mut reachable = reachable.clone();
-            for id in unreachable.iter().chain([&state.node]) {
-                reachable.remove(id);
+            for id in &unreachable {
+                Arc::make_mut(&mut reachable).remove(id);
             }
             Ok(Arc::new(host.complete(Heartbeat { nodes, reachable, ..state })))
         };
@@ -168,7 +172,7 @@ mod tests {
             Arc::new(header.complete(Heartbeat {
                 node: NodeId(*id),
                 nodes: NodeTable::clone(table),
-                reachable: reachable.iter().copied().map(NodeId).collect(),
+                reachable: Arc::new(reachable.iter().chain([id]).copied().map(NodeId).collect()),
                 ..Heartbeat::default()
             }))
         };
@@ -191,6 +195,16 @@ mod tests {
         }
         let bytes = sender.encode(&heartbeat(&[(1, &new, &[])]));
         assert!(matches!(HeartbeatCodec::default().decode(&bytes), Err(PeerError::UnknownNodeTable)));
+    }
+
+    /// A copy for each drive would make decoding proportional to drives × nodes.
+    #[test]
+    fn decoded_siblings_share_their_set_of_reachable_nodes() {
+        let table = table("");
+        let sent = heartbeat(&[(1, &table, &[2, 257]), (257, &table, &[1, 2])]);
+        let bytes = HeartbeatCodec::default().encode(&sent);
+        let nodes = HeartbeatCodec::default().decode(&bytes).expect("decodes").nodes;
+        assert!(Arc::ptr_eq(&nodes[0].reachable, &nodes[1].reachable));
     }
 
     #[test]

@@ -31,6 +31,7 @@ pub mod limiter;
 mod listener;
 mod node_tables;
 mod port;
+mod reachability;
 pub mod secret;
 mod stats;
 #[cfg(test)]

@@ -331,6 +331,23 @@ async fn node_tables_are_compared_once_per_change_and_pair_of_hosts() {
 }
 
 #[tokio::test]
+async fn heartbeats_report_new_and_lost_peers() {
+    let one = start_host(1, &[]);
+    let two = start_host(2, &[one.local_address()]);
+    let (reporter, observer) = (Drive::attach(&one, 1), Drive::attach(&two, 2));
+    reporter.wait_to_reach(&[2]).await;
+    observer.wait_to_reach(&[1]).await;
+    let is_reported = || {
+        let heartbeat = observer.connections.with_table(|table| table.peers[&NodeId(1)].heartbeat.clone());
+        heartbeat.reachable.contains(&NodeId(257))
+    };
+    let sibling = Drive::attach(&one, 257);
+    wait_until("the new peer is reported", is_reported).await;
+    drop(sibling);
+    wait_until("its loss is reported", || !is_reported()).await;
+}
+
+#[tokio::test]
 async fn admission_follows_a_change_of_either_node_table() {
     let one = start_host(1, &[]);
     let two = start_host(2, &[one.local_address()]);

@@ -74,9 +74,9 @@ pub struct Heartbeat {
     pub digests: StateDigests,
     /// Whether the file system that holds the sender's metadata is full.
     pub is_metadata_full: bool,
-    /// The peers that currently respond to the sender's heartbeats.
+    /// The sender and the peers that respond to its heartbeats. Siblings usually share the set.
     #[serde(skip)]
-    pub reachable: BTreeSet<NodeId>,
+    pub reachable: Arc<BTreeSet<NodeId>>,
     /// The Raft voters. Set only if the sender is the leader and has a quorum.
     pub voters: Option<BTreeSet<NodeId>>,
     /// The nodes in the sender's copy of the cluster map.
@@ -238,7 +238,11 @@ impl Peer {
 
     #[cfg(test)]
     pub(crate) fn for_test(node: NodeId, reachable: BTreeSet<NodeId>, last_seen: MonoTime) -> Self {
-        Self::new(Heartbeat { node, reachable, ..Heartbeat::default() }, last_seen, last_seen)
+        Self::new(
+            Heartbeat { node, reachable: Arc::new(reachable), ..Heartbeat::default() },
+            last_seen,
+            last_seen,
+        )
     }
 }
 

@@ -11,7 +11,10 @@
 //! fail over. It marks at most one node, and only while all other storage nodes are up. That node
 //! stays down until it reaches the others again.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use stria_placement::{ClusterMap, NodeId};
 
@@ -59,14 +62,14 @@ impl PartialPartitionDetector {
 }
 
 /// For the leader and each node that it reaches, the set of peers which that node reaches.
-pub(crate) type Connectivity = BTreeMap<NodeId, BTreeSet<NodeId>>;
+pub(crate) type Connectivity = BTreeMap<NodeId, Arc<BTreeSet<NodeId>>>;
 
 /// Builds the connectivity matrix from the heartbeats that `leader` has received.
 pub(crate) fn connectivity(peers: &Peers, leader: NodeId, now: MonoTime) -> Connectivity {
     let own = reachable_peers(peers, now).map(|(id, _)| id).collect();
     reachable_peers(peers, now)
         .map(|(id, peer)| (id, peer.heartbeat.reachable.clone()))
-        .chain([(leader, own)])
+        .chain([(leader, Arc::new(own))])
         .collect()
 }
 
@@ -102,7 +105,7 @@ mod tests {
     /// Returns the node that is marked down when nodes 1, 2 and so on reach these peers.
     fn marked_down(map: &ClusterMap, reachable: &[&[u16]]) -> Option<u16> {
         let (now, mut detector) = (MonoTime::default(), PartialPartitionDetector::default());
-        let sets = reachable.iter().map(|ids| ids.iter().copied().map(NodeId).collect());
+        let sets = reachable.iter().map(|ids| Arc::new(ids.iter().copied().map(NodeId).collect()));
         let connectivity = (1..).map(NodeId).zip(sets).collect();
         let mut detect = |at| detector.detect(map, &connectivity, &BTreeMap::new(), at);
         assert!(detect(now).is_none_or(|id| !map.nodes[&id].is_up), "a node may have just started");

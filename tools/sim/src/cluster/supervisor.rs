@@ -89,7 +89,7 @@ impl SimCluster {
                     .fold(NodeStats::default(), NodeStats::merge);
             }
             heartbeat.stats.flush_us.take_if(|_| !self.reports_flush_latency.get());
-            heartbeat.reachable = reachable;
+            heartbeat.reachable = Arc::new(reachable);
             peer.last_seen = MonoTime::from_nanos(self.last_heartbeat_ns[index].get());
         }
     }

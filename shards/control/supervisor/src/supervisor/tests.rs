@@ -40,7 +40,7 @@ impl TestCluster {
                 Heartbeat {
                     incarnation: 1,
                     is_serving: true,
-                    reachable: ids.clone(),
+                    reachable: Arc::new(ids.clone()),
                     ..Heartbeat::default()
                 },
             )
@@ -224,14 +224,17 @@ fn nodes_that_respond_but_cannot_work_are_marked_down() {
     assert!(cluster.run(1).contains(&marking_down(3, DownReason::HungDrive)));
 
     let mut cluster = TestCluster::new(3);
-    cluster.heartbeat(2).reachable.remove(&NodeId(3));
+    Arc::make_mut(&mut cluster.heartbeat(2).reachable).remove(&NodeId(3));
     assert!(cluster.run(3).contains(&marking_down(3, DownReason::PartialPartition)));
 
     let mut cluster = TestCluster::new(3);
     // The leader is a witness here. As a storage node, it would be reported as partially
     // partitioned.
     cluster.map.nodes.get_mut(&LEADER).expect("exists").state = NodeState::Witness;
-    cluster.running.values_mut().for_each(|heartbeat| heartbeat.reachable.retain(|id| *id != LEADER));
+    cluster
+        .running
+        .values_mut()
+        .for_each(|heartbeat| Arc::make_mut(&mut heartbeat.reachable).retain(|id| *id != LEADER));
     assert!(cluster.run(5).contains(&marking_down(1, DownReason::NoInboundConnections)));
 }
 
@@ -241,7 +244,7 @@ fn all_drives_of_a_leader_that_no_other_host_reaches_are_marked_down() {
         let mut cluster = new_hosts(hosts, 3);
         cluster.run(1);
         for (_, heartbeat) in cluster.running.iter_mut().filter(|(id, _)| !id.belongs_to(LEADER)) {
-            heartbeat.reachable.retain(|id| !id.belongs_to(LEADER));
+            Arc::make_mut(&mut heartbeat.reachable).retain(|id| !id.belongs_to(LEADER));
         }
         cluster.run(8);
         assert_eq!(cluster.down_nodes(), expected);
@@ -275,7 +278,7 @@ fn a_leader_that_no_other_host_reaches_keeps_the_last_replica_of_a_pg_up() {
     let mapping = PgMapping { epoch: 1, primary: LEADER, incarnation: 1, acting, ..PgMapping::default() };
     cluster.map.pgs[0] = Arc::new(PgMapping { last_acting: mapping.acting.clone(), ..mapping });
     for (_, heartbeat) in cluster.running.iter_mut().filter(|(id, _)| !id.belongs_to(LEADER)) {
-        heartbeat.reachable.retain(|id| !id.belongs_to(LEADER));
+        Arc::make_mut(&mut heartbeat.reachable).retain(|id| !id.belongs_to(LEADER));
     }
     let commands = cluster.run(4);
     assert_eq!(cluster.down_nodes(), [1, 513]);
