@@ -77,10 +77,25 @@ pub(crate) fn connectivity(peers: &Peers, leader: NodeId, now: MonoTime) -> Conn
 /// failure in either direction counts, because each node sends its requests over connections that
 /// it opened.
 fn broken_connections(map: &ClusterMap, connectivity: &Connectivity) -> BTreeMap<NodeId, usize> {
-    let nodes = || connectivity.keys().filter(|id| map.nodes.get(id).is_some_and(is_storage_node));
-    let are_connected = |one, other| connectivity[one].contains(other) && connectivity[other].contains(one);
-    let count = |id| nodes().filter(|other| *other != id && !are_connected(id, *other)).count();
-    nodes().map(|id| (*id, count(id))).filter(|(_, count)| *count > 0).collect()
+    let is_storage = |id: &NodeId| map.nodes.get(id).is_some_and(is_storage_node);
+    let nodes: BTreeSet<NodeId> = connectivity.keys().copied().filter(is_storage).collect();
+    // Siblings share their set, so it is scanned once for each host instead of each drive.
+    let mut unreachable_by_set = BTreeMap::new();
+    let mut broken = BTreeMap::new();
+    for id in &nodes {
+        let reachable = &connectivity[id];
+        let unreachable = unreachable_by_set
+            .entry(Arc::as_ptr(reachable))
+            .or_insert_with(|| Vec::from_iter(nodes.difference(reachable).copied()));
+        for other in unreachable.iter().filter(|other| *other != id) {
+            *broken.entry(*id).or_default() += 1;
+            // If both directions are broken, the other node counts the connection itself.
+            if connectivity[other].contains(id) {
+                *broken.entry(*other).or_default() += 1;
+            }
+        }
+    }
+    broken
 }
 
 #[cfg(test)]
@@ -128,6 +143,22 @@ mod tests {
         };
         let single = two.apply(&MapChange::SetMappings(vec![(0, mapping)])).expect("accepted");
         assert_eq!(marked_down(&single, &[&[3], &[3]]), Some(1), "node 2 has the last replica");
+    }
+
+    #[test]
+    fn a_connection_counts_once_for_both_ends_whichever_directions_are_broken() {
+        let (three, ids) = (map(&[NodeState::Active; 3]), [1, 2, 3].map(NodeId));
+        for matrix in 0..1_u16 << 9 {
+            let reaches = |from: NodeId, to: NodeId| matrix & (1 << (3 * (from.0 - 1) + to.0 - 1)) != 0;
+            let set_of = |from| Arc::new(ids.into_iter().filter(|to| reaches(from, *to)).collect());
+            let broken = broken_connections(&three, &ids.map(|id| (id, set_of(id))).into());
+            for id in ids {
+                let is_broken =
+                    |other: &NodeId| *other != id && !(reaches(id, *other) && reaches(*other, id));
+                let expected = ids.into_iter().filter(is_broken).count();
+                assert_eq!(broken.get(&id).copied(), (expected > 0).then_some(expected), "{matrix:09b}");
+            }
+        }
     }
 
     #[test]

@@ -146,7 +146,10 @@ fn sole_slow_node(map: &ClusterMap, latencies: &WriteLatencies) -> Option<NodeId
     let is_slow = |id: &NodeId| {
         LatencyComparison::of(latencies, *id).is_some_and(|latency| latency.own > latency.threshold())
     };
-    let mut slow = storage_nodes(map).map(|(id, _)| id).filter(is_slow);
+    // If a node is slow, so is each one with a higher latency. The two highest therefore decide.
+    let mut by_latency = Vec::from_iter(storage_nodes(map).map(|(id, _)| id));
+    by_latency.sort_by_cached_key(|id| latencies.get(id));
+    let mut slow = by_latency.into_iter().rev().take(2).filter(is_slow);
     slow.next().filter(|_| slow.next().is_none() && storage_nodes(map).all(|(_, node)| node.is_up))
 }
 

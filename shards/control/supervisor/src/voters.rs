@@ -15,7 +15,7 @@
 //! A voter that is being removed keeps its vote until it stores no PG, and until the remaining
 //! voters have a reachable majority. The leader makes one membership change at a time.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use stria_placement::{
     ClusterMap, DomainLevel, FailureDomains, MapChange, Node, NodeId, NodeState, REPLICATION_FACTOR,
@@ -138,10 +138,13 @@ fn voters_across_domains(map: &ClusterMap, raft: &RaftStatus) -> Option<BTreeSet
 /// Chooses voters from `candidates`, which are in the order of preference.
 fn spread(map: &ClusterMap, candidates: &[NodeId], domains: &FailureDomains) -> Option<BTreeSet<NodeId>> {
     // A candidate's rank is the number of preferred candidates in the same domain.
-    let ranked = candidates.iter().enumerate().map(|(at, id)| {
-        (*id, candidates[..at].iter().filter(|other| domains.domain(**other) == domains.domain(*id)).count())
-    });
-    let mut ranked: Vec<(NodeId, usize)> = ranked.collect();
+    let mut candidates_by_domain: BTreeMap<usize, usize> = BTreeMap::new();
+    let mut ranked: Vec<(NodeId, usize)> = Vec::new();
+    for id in candidates {
+        let preferred = candidates_by_domain.entry(domains.domain(*id)).or_default();
+        ranked.push((*id, *preferred));
+        *preferred += 1;
+    }
     if ranked.iter().all(|(_, rank)| *rank == 0) {
         return None;
     }
