@@ -18,6 +18,7 @@ mod protocol;
 
 use std::{
     borrow::Cow,
+    ffi::OsString,
     io,
     net::Shutdown,
     os::{
@@ -76,12 +77,17 @@ impl MetadataProcess {
     /// The command that runs this binary's [`SUBCOMMAND`].
     #[must_use]
     pub fn command() -> Command {
+        Self::command_in(std::env::vars_os())
+    }
+
+    /// As [`Self::command`], for a parent that has these environment variables.
+    fn command_in(environment: impl Iterator<Item = (OsString, OsString)>) -> Command {
         // This path names the running executable even after an upgrade has replaced the file, so
         // both sides always speak the same protocol.
         let mut command = Command::new("/proc/self/exe");
         command.arg0("stria").arg(SUBCOMMAND).env_clear();
         // The dynamic linker may find this binary's libraries only through this variable.
-        command.envs(std::env::vars_os().filter(|(name, _)| name == "LD_LIBRARY_PATH"));
+        command.envs(environment.filter(|(name, _)| name == "LD_LIBRARY_PATH"));
         // By default, mimalloc maps 1 GiB before `main`.
         command.env("MIMALLOC_ARENA_RESERVE", "32MiB");
         // Huge pages would multiply the memory of so small a process.

@@ -220,3 +220,14 @@ fn the_process_is_detached_from_the_servers_signals_and_descriptors() {
     assert!(files.iter().any(|file| file.ends_with(DATA_FILE)));
     assert!(!files.iter().any(|file| file.file_name() == leaked.path().file_name()), "{files:?}");
 }
+
+/// A binary whose libraries are outside the default search path cannot start without the variable.
+#[test]
+fn the_process_inherits_only_the_library_path() {
+    let environment = [("LD_LIBRARY_PATH", "/opt/spdk/lib"), ("STRIA_SECRET_KEY", "secret")];
+    let command =
+        MetadataProcess::command_in(environment.into_iter().map(|(name, value)| (name.into(), value.into())));
+    let value_of = |name: &str| command.get_envs().find(|(known, _)| *known == name)?.1?.to_str();
+    assert_eq!(value_of("LD_LIBRARY_PATH"), Some("/opt/spdk/lib"));
+    assert_eq!(value_of("STRIA_SECRET_KEY"), None);
+}
