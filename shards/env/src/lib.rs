@@ -71,3 +71,10 @@ pub trait Env: Clone + 'static {
         None
     }
 }
+
+/// Returns the first multiple of `grid_ns` that is at least `pause_min_ns` after `now_ns`, or
+/// `u64::MAX` if there is none. Periodic tasks that sleep until such times share their wake-ups.
+#[must_use]
+pub fn aligned_wake_ns(now_ns: u64, pause_min_ns: u64, grid_ns: u64) -> u64 {
+    now_ns.saturating_add(pause_min_ns).checked_next_multiple_of(grid_ns).unwrap_or(u64::MAX)
+}

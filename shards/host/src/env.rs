@@ -4,7 +4,7 @@ use std::{future::Future, rc::Rc};
 
 use bytes::Bytes;
 use stria_base::CoreId;
-use stria_env::Env;
+use stria_env::{Env, aligned_wake_ns};
 use stria_runtime::{Core, MeshPort, SlabBuf};
 
 use crate::{
@@ -124,9 +124,9 @@ impl Env for LinuxEnv {
     }
 
     fn next_poll(&self, period_ns: u64) -> impl Future<Output = ()> + 'static {
-        let (latest_ns, grid_ns) =
-            (self.mono_ns().saturating_add(period_ns), period_ns.clamp(1, POLL_GRID_NS));
-        self.core.sleep_until(latest_ns - latest_ns % grid_ns)
+        // This is the last multiple of the grid that is at most one period away.
+        let grid_ns = period_ns.clamp(1, POLL_GRID_NS);
+        self.core.sleep_until(aligned_wake_ns(self.mono_ns(), period_ns.saturating_sub(grid_ns - 1), grid_ns))
     }
 
     fn buf(&self, bytes: usize) -> Option<SlabBuf> {

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use stria_env::Env;
+use stria_env::{Env, aligned_wake_ns};
 
 const fn ms(milliseconds: u64) -> Duration {
     Duration::from_millis(milliseconds)
@@ -191,7 +191,7 @@ pub(crate) trait Clock: Env {
     /// share their wake-ups. A multiple that is less than a tenth of the period away is skipped.
     fn next_period(&self, period: Duration) -> impl Future<Output = ()> + 'static {
         let (now_ns, period_ns) = (self.mono_ns(), period.as_nanos() as u64);
-        self.sleep((now_ns + period_ns / 10).next_multiple_of(period_ns) - now_ns)
+        self.sleep(aligned_wake_ns(now_ns, period_ns / 10, period_ns) - now_ns)
     }
 }
 
