@@ -57,6 +57,7 @@ pub struct ErasureMaintenance<E: Env> {
     /// Since when this core has seen each node down.
     down_since: RefCell<BTreeMap<NodeId, Duration>>,
     /// The bodies that could not be decoded from their corrupt fragments, and when to try again.
+    /// An entry is dropped at that time, because its body may have been deleted.
     failed_salvages: RefCell<BTreeMap<DataId, Duration>>,
     /// The recovered PGs whose retired rows this primary has recomputed, with the epoch of that.
     recomputed: RefCell<BTreeMap<PgId, Epoch>>,
@@ -154,6 +155,8 @@ impl<E: Env> ErasureMaintenance<E> {
                 self.track_primaries();
             }
             self.track_nodes();
+            let now = self.shard.env.now();
+            self.failed_salvages.borrow_mut().retain(|_, retry_at| now < *retry_at);
             self.reap().await;
             self.plane.layouts.send_releases().await;
         }
