@@ -71,7 +71,12 @@ impl ServerNode {
 impl LocalNode for ServerNode {
     fn heartbeat(&self) -> Heartbeat {
         // Read the position first, so that it is not newer than the generation.
-        let (applied, raft) = (self.cluster.raft.applied(), self.raft_status());
+        let (applied, status) = (self.cluster.raft.applied(), self.cluster.raft.status());
+        // Almost every drive of the cluster is a learner, so that set is not copied.
+        let raft = {
+            let raft = status.borrow();
+            RaftStatus { voters: raft.voters.clone(), learners: [].into(), failure: None, ..*raft }
+        };
         Heartbeat {
             applied: Some(applied).filter(|_| raft.has_cluster() && !raft.is_recovering),
             generation: Some(self.cluster_map().generation).filter(|generation| generation.number > 0),
