@@ -35,6 +35,8 @@ pub use slots::WorkClass;
 
 mod scheduler;
 mod slots;
+#[cfg(test)]
+mod tests;
 
 /// A client may hold this many bytes of a pool for each byte that remains free.
 const SHARE: u64 = 8;
@@ -461,119 +463,5 @@ impl FairShare {
         idle[..count].iter().for_each(|holder| holder.cut());
         self.evicted.set(self.evicted.get() + count as u64);
         true
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use std::{
-        future::Future,
-        pin::pin,
-        task::{Context, Poll, Waker},
-    };
-    use stria_host::env::LinuxEnv;
-
-    use stria_base::CoreId;
-    use stria_runtime::{CoreConfig, run};
-
-    const BUDGET: u64 = 900;
-
-    pub(super) fn shares() -> Rc<FairShare> {
-        FairShare::new(Budgets { buffers: BUDGET, bodies: BUDGET, retained: BUDGET })
-    }
-
-    pub(super) fn enter(shares: &Rc<FairShare>, address: &str, now_ns: u64) -> ConnSlot {
-        shares.enter(Some(address.parse().expect("an address")), AbortHandle::default(), now_ns)
-    }
-
-    fn take_all(shares: &Rc<FairShare>, slot: &ConnSlot, bytes: u64) -> Vec<MemoryReservation> {
-        std::iter::from_fn(|| shares.try_take(&slot.holder, Pool::Buffers, bytes)).collect()
-    }
-
-    fn is_cut(slot: &ConnSlot) -> bool {
-        slot.holder.waits_since_ns.get() == NEVER
-    }
-
-    pub(super) fn on_core(test: impl AsyncFnOnce(LinuxEnv)) {
-        run(CoreConfig::new(CoreId(0)), async |core| test(LinuxEnv::new(core)).await).expect("the core runs");
-    }
-
-    #[test]
-    fn one_client_gets_nearly_all_and_another_still_some() {
-        let shares = shares();
-        let (first, other) = (enter(&shares, "192.0.2.1", 0), enter(&shares, "192.0.2.2", 0));
-        let same = enter(&shares, "::ffff:192.0.2.1", 0);
-        let held = take_all(&shares, &first, 10);
-        assert_eq!(held.len(), 80, "eight ninths");
-        assert!(shares.try_take(&same.holder, Pool::Buffers, 10).is_none(), "the same client");
-        let others = take_all(&shares, &other, 10);
-        assert!((5..10).contains(&others.len()), "{}", others.len());
-        drop((held, others));
-        assert!(shares.try_take(&first.holder, Pool::Buffers, 5 * BUDGET).is_some(), "alone even that");
-        assert_eq!(shares.pools[Pool::Buffers as usize].used_bytes.get(), 0);
-    }
-
-    #[test]
-    fn released_memory_goes_to_waiters_within_their_share() {
-        let shares = shares();
-        let (heavy, light) = (enter(&shares, "2001:db8::1", 0), enter(&shares, "2001:db8:0:1::1", 0));
-        let mut held = take_all(&shares, &heavy, 10);
-        let wait = |slot: &ConnSlot, bytes| {
-            let (sender, receiver) = oneshot();
-            let waiting = Waiting { holder: slot.holder.clone(), bytes, sender };
-            shares.pools[Pool::Buffers as usize].waiting.borrow_mut().push_back(waiting);
-            receiver
-        };
-        let (mut first, mut second) = (pin!(wait(&heavy, 10)), pin!(wait(&light, 100)));
-        let mut context = Context::from_waker(Waker::noop());
-        held.truncate(78);
-        let Poll::Ready(Some(given)) = first.as_mut().poll(&mut context) else { panic!("it came first") };
-        assert!(second.as_mut().poll(&mut context).is_pending());
-        held.truncate(70);
-        let Poll::Ready(Some(hold)) = second.as_mut().poll(&mut context) else { panic!("enough is free") };
-        drop((given, hold, held));
-    }
-
-    #[test]
-    fn slowest_connection_of_largest_holder_is_evicted() {
-        let shares = shares();
-        let light = enter(&shares, "192.0.2.2", 3);
-        let heavy = [3, 1, 2].map(|since_ns| enter(&shares, "192.0.2.1", since_ns));
-        let _held = [&light, &heavy[0], &heavy[1], &heavy[2]]
-            .map(|slot| shares.try_take(&slot.holder, Pool::Buffers, 100).expect("room"));
-        shares.evict_stalled(Pool::Buffers, 100, STALE_NS);
-        assert!(!heavy.iter().any(is_cut), "none has waited long enough");
-        shares.evict_stalled(Pool::Buffers, 100, 2 * STALE_NS);
-        assert_eq!([&light, &heavy[0], &heavy[1], &heavy[2]].map(is_cut), [false, false, true, false]);
-        let many = ["192.0.2.3", "192.0.2.4"].map(|address| enter(&shares, address, 2 * STALE_NS));
-        let _each =
-            many.each_ref().map(|slot| shares.try_take(&slot.holder, Pool::Buffers, 100).expect("room"));
-        heavy.iter().for_each(|slot| slot.holder.works());
-        shares.evict_stalled(Pool::Buffers, 300, 4 * STALE_NS);
-        assert!(
-            many.iter().all(is_cut) && is_cut(&light),
-            "clients that hold little each, when no other one waits"
-        );
-        heavy[0].holder.waits(0);
-        light.holder.waits(0);
-        // The largest client has three connections. One was evicted above and one is busy, so the
-        // third is evicted.
-        heavy[2].holder.works();
-        assert!(shares.shed());
-        assert_eq!([&light, &heavy[0]].map(is_cut), [false, true]);
-    }
-
-    #[test]
-    fn stalled_connection_is_evicted_when_buffers_run_out() {
-        on_core(async |env| {
-            let shares = shares();
-            let slow = enter(&shares, "192.0.2.1", 0);
-            // The pool has free memory; only a buffer of the right size is missing.
-            let _held = shares.try_take(&slow.holder, Pool::Buffers, 1).expect("room");
-            let mut waits = pin!(shares.buf_returned(&env, 1));
-            assert!(waits.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
-            assert!(is_cut(&slow));
-        });
     }
 }
