@@ -6,6 +6,7 @@
 //! - **Memory.** A client may hold at most `SHARE` times the memory that it leaves free in a pool.
 //!   A single client thus gets nearly the entire pool, while a client that holds little can always
 //!   get some. When memory runs out, stalled connections of the largest holder are evicted.
+//!   Optional work gets less; see [`FairShare::take_spare`].
 //! - **Connections.** At the connection limit, the client with the most connections loses its
 //!   idlest ones.
 //! - **CPU time.** Active clients take turns in the event loop; see [`FairShare::step`].
@@ -40,6 +41,9 @@ mod tests;
 
 /// A client may hold this many bytes of a pool for each byte that remains free.
 const SHARE: u64 = 8;
+/// Once half of a pool is in use, a client gets spare memory only while this many bytes remain free
+/// for each byte that it holds.
+const FREE_PER_SPARE: u64 = 4;
 /// A connection that has not transferred a full chunk for this long, in nanoseconds, may be evicted
 /// while others wait for memory.
 const STALE_NS: u64 = 2_000_000_000;
@@ -323,17 +327,31 @@ impl FairShare {
         self.may_take(holder, pool, bytes).then(|| self.hold(holder, pool, bytes))
     }
 
-    /// Reserves memory for optional work, such as reading ahead; `None` unless at least half of the
-    /// pool stays free.
+    /// Reserves memory for optional work, such as reading ahead, without waiting.
+    ///
+    /// The first half of the pool is open to everyone. The rest serves only clients that hold
+    /// little, so that those who have filled the first half do not turn off the read-ahead of the
+    /// others. Stalled connections are evicted only if the pool is nearly exhausted, because
+    /// optional work is no reason to disconnect a slow client.
     #[must_use]
     pub fn take_spare(
         self: &Rc<Self>,
         holder: &Rc<ConnBudget>,
         pool: Pool,
         bytes: u64,
+        now_ns: u64,
     ) -> Option<MemoryReservation> {
         let PoolUse { budget_bytes, used_bytes, .. } = &self.pools[pool as usize];
-        (2 * (used_bytes.get() + bytes) <= budget_bytes.get()).then(|| self.hold(holder, pool, bytes))
+        let free = budget_bytes.get().saturating_sub(used_bytes.get());
+        let held = holder.client.borrow().1.held_bytes[pool as usize].get();
+        let must_stay_free = (budget_bytes.get() / 2).min(FREE_PER_SPARE * (held + bytes));
+        if bytes + must_stay_free <= free {
+            return Some(self.hold(holder, pool, bytes));
+        }
+        if SHARE * free < budget_bytes.get() {
+            self.evict_stalled(pool, bytes, now_ns);
+        }
+        None
     }
 
     /// Reserves memory in a pool, waiting for it if necessary. Returns `None` after 30 seconds, or

@@ -109,3 +109,29 @@ fn stalled_connection_is_evicted_when_buffers_run_out() {
         assert!(is_cut(&slow));
     });
 }
+
+/// Regression: a few connections that stopped reading kept the spare half of the pool, which turned
+/// off read-ahead and cache fills for all clients of the core.
+#[test]
+fn stalled_client_leaves_spare_memory_to_others() {
+    let shares = shares();
+    let (stalled, other) = (enter(&shares, "192.0.2.1", 0), enter(&shares, "192.0.2.2", 0));
+    let take_all_spare = |slot: &ConnSlot| -> Vec<_> {
+        std::iter::from_fn(|| shares.take_spare(&slot.holder, Pool::Buffers, 10, 2 * STALE_NS)).collect()
+    };
+    let held = take_all_spare(&stalled);
+    assert_eq!(held.len(), 45, "half of the pool");
+    assert_eq!(take_all_spare(&other).len(), 9, "a fifth of the rest");
+    assert!(!is_cut(&stalled), "memory is not short");
+}
+
+/// Stalled clients may fill the pool to just below the point at which required memory is refused.
+#[test]
+fn stalled_connection_is_evicted_when_no_client_gets_spare_memory() {
+    let shares = shares();
+    let stalled = ["192.0.2.1", "192.0.2.2"].map(|address| enter(&shares, address, 0));
+    let _held = stalled.each_ref().map(|slot| take_all(&shares, slot, 10));
+    let other = enter(&shares, "192.0.2.3", 2 * STALE_NS);
+    assert!(shares.take_spare(&other.holder, Pool::Buffers, 10, 2 * STALE_NS).is_none());
+    assert_eq!(stalled.each_ref().map(is_cut), [true, false]);
+}

@@ -48,7 +48,7 @@ impl Consumer {
     }
 
     fn take_spare(&self, bytes: u64) -> Option<MemoryReservation> {
-        self.state.shares.take_spare(&self.client, Pool::Buffers, bytes)
+        self.state.shares.take_spare(&self.client, Pool::Buffers, bytes, self.state.env.runtime().now_ns())
     }
 }
 

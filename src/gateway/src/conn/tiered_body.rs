@@ -81,7 +81,8 @@ impl TieredBody {
         // A frame exists twice while it is decoded.
         let (frames, frame_cost) =
             (wanted.min(READ_AHEAD_FRAMES), 2 * self.reader.pointer().bytes.min(FRAME_BYTES));
-        let window = match state.shares.take_spare(client, Pool::Bodies, frames as u64 * frame_cost) {
+        let now_ns = state.env.runtime().now_ns();
+        let window = match state.shares.take_spare(client, Pool::Bodies, frames as u64 * frame_cost, now_ns) {
             Some(memory) => (frames, memory),
             None => (
                 1,
