@@ -19,6 +19,10 @@ use stria_base::MIB;
 use stria_env::{Env, IoBuf};
 use stria_store::{BlockChecksums, ChunkCrcs};
 
+/// Bounds of a core's memory for the chunks that relays have queued, in bytes.
+const QUEUED_BYTES_MIN: usize = 4 << 20;
+const QUEUED_BYTES_MAX: usize = 32 << 20;
+
 /// An immutable chunk of a body that travels beside a message. Frame checksums do not cover it.
 /// Clones and slices share its memory.
 pub(crate) struct Attachment<B> {
@@ -187,18 +191,30 @@ impl Drop for BufferCharge {
     }
 }
 
+/// A chunk in the queue of a relay. It counts against the budget until it is dropped.
+pub(crate) struct QueuedChunk<B: IoBuf> {
+    pub(crate) bytes: Attachment<B>,
+    queued_bytes: Rc<Cell<usize>>,
+}
+
+impl<B: IoBuf> Drop for QueuedChunk<B> {
+    fn drop(&mut self) {
+        self.queued_bytes.update(|bytes| bytes - self.bytes.len());
+    }
+}
+
 /// The I/O buffers of one core that attachments may occupy. It is cheap to clone.
 #[derive(Clone)]
 pub(crate) struct AttachmentBudget {
     used_bytes: Arc<AtomicUsize>,
-    pub(crate) bytes_max: usize,
+    bytes_max: usize,
     /// The bytes of the chunks that relays have queued, in buffers or on the heap.
-    pub(crate) relayed_bytes: Rc<Cell<usize>>,
+    queued_bytes: Rc<Cell<usize>>,
 }
 
 impl AttachmentBudget {
     pub(crate) fn new(bytes_max: usize) -> Self {
-        Self { used_bytes: Arc::default(), bytes_max, relayed_bytes: Rc::default() }
+        Self { used_bytes: Arc::default(), bytes_max, queued_bytes: Rc::default() }
     }
 
     /// Keeps a chunk in its buffer if the budget allows it, and otherwise frees the buffer.
@@ -226,6 +242,20 @@ impl AttachmentBudget {
         };
         buffer.fill(0);
         Scratch::Buffer(buffer, charge)
+    }
+
+    /// Returns the bytes that all relays of the core may queue together.
+    pub(crate) fn queued_bytes_max(&self) -> usize {
+        self.bytes_max.clamp(QUEUED_BYTES_MIN, QUEUED_BYTES_MAX)
+    }
+
+    pub(crate) fn can_queue(&self, bytes: usize) -> bool {
+        self.queued_bytes.get() + bytes <= self.queued_bytes_max()
+    }
+
+    pub(crate) fn queue<B: IoBuf>(&self, chunk: Attachment<B>) -> QueuedChunk<B> {
+        self.queued_bytes.update(|bytes| bytes + chunk.len());
+        QueuedChunk { bytes: chunk, queued_bytes: self.queued_bytes.clone() }
     }
 
     fn charge(&self, bytes: usize) -> Option<BufferCharge> {

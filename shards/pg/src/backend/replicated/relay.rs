@@ -23,7 +23,9 @@ use stria_store::BlockChecksums;
 use crate::{
     error::RpcError,
     peering::NodeId,
-    rpc::{AbortBody, Attachment, AttachmentBudget, BeginRelay, BodyHeader, FinishBody, WriteChunk},
+    rpc::{
+        AbortBody, Attachment, AttachmentBudget, BeginRelay, BodyHeader, FinishBody, QueuedChunk, WriteChunk,
+    },
     shard::ClusterView,
     timeouts::{self, Clock},
 };
@@ -32,44 +34,6 @@ use crate::{
 const FASTEST_REPLICA_QUEUE_MAX: usize = 2;
 /// A replica that has this many chunks queued is a straggler.
 const QUEUE_MAX: usize = 8;
-/// Bounds of a core's memory for queued chunks, in bytes.
-const BUDGET_BYTES_MIN: usize = 4 << 20;
-const BUDGET_BYTES_MAX: usize = 32 << 20;
-
-/// The memory that all relays of a core share for their queued chunks.
-struct RelayBudget {
-    used_bytes: Rc<Cell<usize>>,
-    bytes_max: usize,
-}
-
-impl RelayBudget {
-    /// Returns the budget of the core, which is that of its attachments, within bounds.
-    fn of(attachments: &AttachmentBudget) -> Self {
-        let bytes_max = attachments.bytes_max.clamp(BUDGET_BYTES_MIN, BUDGET_BYTES_MAX);
-        Self { used_bytes: attachments.relayed_bytes.clone(), bytes_max }
-    }
-
-    fn fits(&self, bytes: usize) -> bool {
-        self.used_bytes.get() + bytes <= self.bytes_max
-    }
-
-    fn charge<B: IoBuf>(&self, bytes: Attachment<B>) -> QueuedChunk<B> {
-        self.used_bytes.set(self.used_bytes.get() + bytes.len());
-        QueuedChunk { bytes, used_bytes: self.used_bytes.clone() }
-    }
-}
-
-/// A chunk that counts against the [`RelayBudget`] until it is dropped.
-struct QueuedChunk<B: IoBuf> {
-    bytes: Attachment<B>,
-    used_bytes: Rc<Cell<usize>>,
-}
-
-impl<B: IoBuf> Drop for QueuedChunk<B> {
-    fn drop(&mut self) {
-        self.used_bytes.set(self.used_bytes.get() - self.bytes.len());
-    }
-}
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum StreamState {
@@ -141,7 +105,7 @@ pub(crate) struct BodyRelay<E: Env> {
     env: E,
     streams: Vec<Rc<PeerStream<E::Buf>>>,
     changed: Rc<Notify>,
-    budget: RelayBudget,
+    budget: AttachmentBudget,
     /// Whether the write needs one of these replicas for its quorum.
     is_needed: bool,
     started_at: Duration,
@@ -158,8 +122,8 @@ impl<E: Env> BodyRelay<E> {
         targets: Vec<NodeId>,
         is_needed: bool,
     ) -> Option<Self> {
-        let budget = RelayBudget::of(view.peers.attachments());
-        if targets.is_empty() || !budget.fits(budget.bytes_max / 2) {
+        let budget = view.peers.attachments();
+        if targets.is_empty() || !budget.can_queue(budget.queued_bytes_max() / 2) {
             return None;
         }
         let changed = Rc::new(Notify::default());
@@ -173,7 +137,7 @@ impl<E: Env> BodyRelay<E> {
             env: view.env.clone(),
             streams: targets.into_iter().map(open).collect(),
             changed,
-            budget,
+            budget: budget.clone(),
             is_needed,
             started_at: view.env.now(),
             delay: Cell::default(),
@@ -192,12 +156,12 @@ impl<E: Env> BodyRelay<E> {
         let arrived_at = self.env.now();
         let timeout =
             (timeouts::STRAGGLERS + (arrived_at - self.started_at)).saturating_sub(2 * self.delay.get());
-        let is_full = |length| length >= QUEUE_MAX || length > 0 && !self.budget.fits(bytes.len());
+        let is_full = |length| length >= QUEUE_MAX || length > 0 && !self.budget.can_queue(bytes.len());
         self.wait_while(timeout.min(timeouts::RELAY_STALL), || queue_lengths().any(is_full)).await;
         self.delay.update(|delay| delay + (self.env.now() - arrived_at));
 
-        let fits = self.budget.fits(bytes.len());
-        let chunk = Rc::new(self.budget.charge(bytes.clone()));
+        let fits = self.budget.can_queue(bytes.len());
+        let chunk = Rc::new(self.budget.queue(bytes.clone()));
         for stream in self.open_streams() {
             if fits && stream.queue.borrow().len() < QUEUE_MAX {
                 stream.queue.borrow_mut().push_back(chunk.clone());
