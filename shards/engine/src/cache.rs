@@ -168,17 +168,19 @@ impl BodyCache {
     /// The body with this id; `None` when it is not cached. Counts the request either way.
     #[inline]
     pub fn get(&mut self, id: DataId) -> Option<Bytes> {
-        match self.entries.get_mut(&id) {
-            Some(entry) => {
-                entry.referenced = true;
-                self.hits += 1;
-                Some(entry.body.share())
-            }
-            None => {
-                self.misses += 1;
-                self.fetched.iter().find(|(fetched, _)| *fetched == id).map(|(_, body)| body.clone())
-            }
-        }
+        self.hit(id).or_else(|| {
+            self.misses += 1;
+            self.fetched.iter().find(|(fetched, _)| *fetched == id).map(|(_, body)| body.clone())
+        })
+    }
+
+    /// Returns the body or page with this key if it is cached. Counts a hit, but no miss.
+    #[inline]
+    pub fn hit(&mut self, key: DataId) -> Option<Bytes> {
+        let entry = self.entries.get_mut(&key)?;
+        entry.referenced = true;
+        self.hits += 1;
+        Some(entry.body.share())
     }
 
     /// Whether the body or page with this key is cached. Counts no request.

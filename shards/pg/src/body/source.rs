@@ -147,10 +147,8 @@ impl<E: Env> BodySource<E> {
     /// Returns the bytes from `offset` to the end of their page, if this core has cached it.
     #[must_use]
     pub fn cached(&self, offset: u64) -> Option<Bytes> {
-        let mut cache = self.gateway.cache().borrow_mut();
-        let key = page_key(self.id(), offset);
         // A miss is counted when its read is planned.
-        let mut page = cache.contains(key).then(|| cache.get(key))??;
+        let mut page = self.gateway.cache().borrow_mut().hit(page_key(self.id(), offset))?;
         page.advance((offset % PAGE_BYTES) as usize);
         Some(page)
     }
