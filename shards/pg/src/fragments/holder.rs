@@ -23,7 +23,10 @@ use crate::{
         replicated::{CHUNK_BYTES, finish_writer, reserve_write, write_chunk},
     },
     error::PgError,
-    rpc::{Attachment, FragmentDamage, Origin, ReadFragment, SealFragment, Verification, WriteFragment},
+    rpc::{
+        Attachment, FragmentDamage, Origin, ReadDestination, ReadFragment, SealFragment, Verification,
+        WriteFragment,
+    },
     shard::Shard,
     timeouts::{self, Clock},
 };
@@ -166,7 +169,7 @@ impl<E: Env> FragmentHolder<E> {
     pub(crate) async fn read(
         &self,
         request: &ReadFragment,
-        destination: Option<E::Buf>,
+        destination: Option<ReadDestination<E::Buf>>,
     ) -> Result<Bytes, PgError> {
         self.last_read_at.set(Some(self.shard.env.now()));
         let Some(body) = self.find(request.id).await? else {
@@ -186,7 +189,7 @@ impl<E: Env> FragmentHolder<E> {
         &self,
         body: &ExtentBody,
         request: &ReadFragment,
-        destination: Option<E::Buf>,
+        destination: Option<ReadDestination<E::Buf>>,
     ) -> Result<Bytes, PgError> {
         let ReadFragment { offset, bytes, verification, .. } = *request;
         if verification != Verification::Reader || offset >= body.bytes || bytes == 0 {

@@ -5,7 +5,8 @@
 //! Chunks therefore have a budget of buffers, beyond which they are copied to the heap.
 
 use std::{
-    cell::Cell,
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
     ops::{Deref, DerefMut, Range},
     rc::Rc,
     sync::{
@@ -17,6 +18,7 @@ use std::{
 use bytes::Bytes;
 use stria_base::MIB;
 use stria_env::{Env, IoBuf};
+use stria_placement::NodeId;
 use stria_store::{BlockChecksums, ChunkCrcs};
 
 /// Bounds of a core's memory for the chunks that relays have queued, in bytes.
@@ -38,7 +40,14 @@ enum ChunkMemory<B> {
     /// The chunk must be copied into an I/O buffer before it is written.
     Heap(Bytes),
     /// The chunk is empty. The receiver may read its response into this buffer.
-    Destination(B),
+    Destination(ReadDestination<B>),
+}
+
+/// A buffer that a reader lends to a drive of its host.
+pub(crate) struct ReadDestination<B> {
+    pub(crate) buffer: B,
+    /// Must be kept until the drive has filled the buffer.
+    pub(crate) charge: BufferCharge,
 }
 
 impl<B> Attachment<B> {
@@ -48,13 +57,9 @@ impl<B> Attachment<B> {
 }
 
 impl<B: IoBuf> Attachment<B> {
-    pub(super) fn with_destination(buffer: B) -> Self {
-        Self::new(ChunkMemory::Destination(buffer))
-    }
-
     /// Returns the buffer that the sender of a read has provided, if any.
-    pub(crate) fn into_destination(self) -> Option<B> {
-        if let ChunkMemory::Destination(buffer) = self.memory { Some(buffer) } else { None }
+    pub(crate) fn into_destination(self) -> Option<ReadDestination<B>> {
+        if let ChunkMemory::Destination(destination) = self.memory { Some(destination) } else { None }
     }
 
     /// Returns a part of the chunk. `range` must start at a multiple of 4 KiB.
@@ -185,6 +190,17 @@ pub(crate) struct BufferCharge {
     bytes: usize,
 }
 
+impl BufferCharge {
+    /// Adds `bytes` to `used_bytes`, unless the sum would exceed `bytes_max`.
+    fn within(used_bytes: &Arc<AtomicUsize>, bytes: usize, bytes_max: usize) -> Option<Self> {
+        // Only the budget's core adds to the count, so the check cannot be overtaken.
+        (used_bytes.load(Ordering::Relaxed) + bytes <= bytes_max).then(|| {
+            used_bytes.fetch_add(bytes, Ordering::Relaxed);
+            Self { used_bytes: used_bytes.clone(), bytes }
+        })
+    }
+}
+
 impl Drop for BufferCharge {
     fn drop(&mut self) {
         self.used_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
@@ -210,11 +226,13 @@ pub(crate) struct AttachmentBudget {
     bytes_max: usize,
     /// The bytes of the chunks that relays have queued, in buffers or on the heap.
     queued_bytes: Rc<Cell<usize>>,
+    /// The bytes that are lent to each drive of this host. Each may have `bytes_max`.
+    lent_bytes: Rc<RefCell<BTreeMap<NodeId, Arc<AtomicUsize>>>>,
 }
 
 impl AttachmentBudget {
     pub(crate) fn new(bytes_max: usize) -> Self {
-        Self { used_bytes: Arc::default(), bytes_max, queued_bytes: Rc::default() }
+        Self { used_bytes: Arc::default(), bytes_max, queued_bytes: Rc::default(), lent_bytes: Rc::default() }
     }
 
     /// Keeps a chunk in its buffer if the budget allows it, and otherwise frees the buffer.
@@ -244,6 +262,19 @@ impl AttachmentBudget {
         Scratch::Buffer(buffer, charge)
     }
 
+    /// Returns an attachment that lends `buffer` to `node` for a read. It is empty if that node has
+    /// too many already, in which case the shard reads into a buffer of its own.
+    ///
+    /// A hung drive never returns its buffers. The limits of its shards do not protect this core,
+    /// because all of them could be filled from here.
+    pub(super) fn lend<B: IoBuf>(&self, node: NodeId, buffer: B) -> Attachment<B> {
+        let mut lent_bytes = self.lent_bytes.borrow_mut();
+        match BufferCharge::within(lent_bytes.entry(node).or_default(), buffer.capacity(), self.bytes_max) {
+            Some(charge) => Attachment::new(ChunkMemory::Destination(ReadDestination { buffer, charge })),
+            None => Attachment::default(),
+        }
+    }
+
     /// Returns the bytes that all relays of the core may queue together.
     pub(crate) fn queued_bytes_max(&self) -> usize {
         self.bytes_max.clamp(QUEUED_BYTES_MIN, QUEUED_BYTES_MAX)
@@ -259,10 +290,6 @@ impl AttachmentBudget {
     }
 
     fn charge(&self, bytes: usize) -> Option<BufferCharge> {
-        // Only this core adds to the count, so the check cannot be overtaken.
-        (self.used_bytes.load(Ordering::Relaxed) + bytes <= self.bytes_max).then(|| {
-            self.used_bytes.fetch_add(bytes, Ordering::Relaxed);
-            BufferCharge { used_bytes: self.used_bytes.clone(), bytes }
-        })
+        BufferCharge::within(&self.used_bytes, bytes, self.bytes_max)
     }
 }

@@ -95,7 +95,8 @@ impl<E: Env> PeerClient<E> {
             return Ok(Attachment::default());
         }
         let buffer = self.env.buf(bytes.min(MIB) as usize);
-        buffer.map(Attachment::with_destination).ok_or(RpcError::Rejected(StoreError::NoBuffer.into()))
+        let buffer = buffer.ok_or(RpcError::Rejected(StoreError::NoBuffer.into()))?;
+        Ok(self.attachments().lend(peer.node, buffer))
     }
 
     /// Sends a batch of one-way messages. `Ok` does not mean that they have arrived.

@@ -35,7 +35,7 @@ use stria_env::sync::Sender;
 use stria_placement::{NodeId, ProcessId};
 
 pub(crate) use self::{
-    attachment::{Attachment, AttachmentBudget, QueuedChunk, Scratch},
+    attachment::{Attachment, AttachmentBudget, QueuedChunk, ReadDestination, Scratch},
     client::PeerClient,
     fragments::*,
     limits::*,

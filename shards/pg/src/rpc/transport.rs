@@ -45,8 +45,8 @@ enum RingMessage<B> {
 pub struct TransportOptions {
     /// The id of this process, as its nodes register it in the cluster map.
     pub process: ProcessId,
-    /// The bytes of I/O buffers that chunks of bodies in transit may occupy. It must be a small
-    /// part of the core's buffers.
+    /// The bytes of I/O buffers that chunks of bodies in transit may occupy, and that the core
+    /// lends to each drive for reads. It must be a small part of the core's buffers.
     pub attachment_bytes_max: usize,
 }
 

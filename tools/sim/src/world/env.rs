@@ -6,6 +6,7 @@ use std::{
     future::Future,
     ops::{Deref, DerefMut, Range},
     rc::Rc,
+    sync::{Arc, Weak},
 };
 
 use stria_base::CoreId;
@@ -34,6 +35,8 @@ pub struct SimEnv {
     scope: TaskScope,
     /// One in this many requests for a buffer is refused; 0 for none.
     refuse_one_in: Rc<Cell<u64>>,
+    /// Each buffer from [`Env::buf`] has a weak reference, so the weak count gives their number.
+    buffers: Arc<()>,
 }
 
 /// A buffer in ordinary memory, because nothing needs alignment here. As in the product, it still
@@ -44,6 +47,7 @@ pub struct SimBuf {
     len: usize,
     /// A slice of a frozen buffer is a copy here, which no code can tell from shared memory.
     is_frozen: bool,
+    _owner: Weak<()>,
 }
 
 /// How many returned buffers of one capacity are kept for the next use.
@@ -68,7 +72,7 @@ impl SimBuf {
         // buffer that is reused.
         all.resize(capacity, 0);
         IN_USE.set(IN_USE.get() + 1);
-        Self { bytes: all, len: bytes, is_frozen: false }
+        Self { bytes: all, len: bytes, is_frozen: false, _owner: Weak::new() }
     }
 
     /// Number of buffers of this thread that have not been dropped.
@@ -163,6 +167,7 @@ impl SimEnv {
             clock,
             scope: TaskScope::default(),
             refuse_one_in: Rc::default(),
+            buffers: Arc::default(),
         }
     }
 
@@ -193,6 +198,12 @@ impl SimEnv {
     /// From now on one in `n` requests for a buffer is refused; 0 for none.
     pub fn refuse_buffers(&self, n: u64) {
         self.refuse_one_in.set(n);
+    }
+
+    /// Returns the number of buffers that this environment has allocated and that still exist.
+    #[must_use]
+    pub fn buffers_in_use(&self) -> usize {
+        Arc::weak_count(&self.buffers)
     }
 }
 
@@ -227,7 +238,9 @@ impl Env for SimEnv {
         if one_in > 0 && self.world.rng(|rng| rng.chance(1, one_in)) {
             return None;
         }
-        Some(SimBuf::new(bytes))
+        let mut buffer = SimBuf::new(bytes);
+        buffer._owner = Arc::downgrade(&self.buffers);
+        Some(buffer)
     }
     fn buf_returned(&self) -> impl Future<Output = ()> + 'static {
         // Buffers are refused at random here, and not because all are in use, so the next request

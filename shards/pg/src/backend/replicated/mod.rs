@@ -49,7 +49,7 @@ use crate::{
     error::{PgError, ReplicationError, RpcError},
     peering::NodeId,
     replica::ConsecutiveFailures,
-    rpc::{AbortBody, Attachment, FetchRows, PullBody, ReadBody, RemoteBody},
+    rpc::{AbortBody, Attachment, FetchRows, PullBody, ReadBody, ReadDestination, RemoteBody},
     shard::{Shard, TransferBudget},
     timeouts::{self, Clock},
 };
@@ -290,7 +290,7 @@ impl<E: Env> ReplicatedBackend<E> {
     pub(crate) async fn read_blocks(
         &self,
         range: VolumeRange,
-        mut destination: Option<E::Buf>,
+        mut destination: Option<ReadDestination<E::Buf>>,
     ) -> Result<Bytes, PgError> {
         let volumes = self.shard.engine.volumes();
         let is_inside = range.offset.saturating_add(range.bytes) <= volumes.disk(range.volume)?.len_bytes();
@@ -301,7 +301,8 @@ impl<E: Env> ReplicatedBackend<E> {
             return Err(PgError::UnknownBody);
         }
         let _permit = self.reserve_read(range.bytes, &mut destination).await?;
-        if let Some(buffer) = destination.filter(|buffer| buffer.capacity() as u64 >= range.bytes) {
+        let destination = destination.filter(|it| it.buffer.capacity() as u64 >= range.bytes);
+        if let Some(ReadDestination { buffer, charge: _charge }) = destination {
             return Ok(read_blocks(volumes, range, Some(buffer)).await?);
         }
         loop {
@@ -315,7 +316,11 @@ impl<E: Env> ReplicatedBackend<E> {
 
     /// Waits until the drive may read `bytes` more, but no longer than any reader does. The
     /// `destination` is freed once the reader may have turned to another drive.
-    async fn reserve_read(&self, bytes: u64, destination: &mut Option<E::Buf>) -> Result<Permit, PgError> {
+    async fn reserve_read(
+        &self,
+        bytes: u64,
+        destination: &mut Option<ReadDestination<E::Buf>>,
+    ) -> Result<Permit, PgError> {
         let env = &self.shard.env;
         let mut taking = pin!(self.shard.read_budget.take_within(env, bytes, timeouts::BODY_READ_RPC));
         let permit = match race(&mut taking, async { env.sleep_for(timeouts::REPLICA_READ).await }).await {

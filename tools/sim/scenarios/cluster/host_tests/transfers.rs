@@ -105,6 +105,33 @@ fn a_hung_drive_keeps_few_of_the_buffers_that_are_sent_to_it() {
     }
 }
 
+/// Regression: each shard of the drive filled its own budget with the buffers of one gateway.
+#[test]
+fn all_shards_of_a_hung_drive_together_keep_few_buffers_of_one_gateway() {
+    // With this seed the index stays in memory, so lookups do not need the drive.
+    on_hosts(2, replicated(1, 3), async |nodes| {
+        nodes.reports_flush_latency.set(false);
+        let gateway = gateway(&nodes, 1);
+        let key_on = |node, shard| {
+            let is_there = |pg: PgId| nodes.primary(pg) == node && pg.owner(nodes.cores(node)).0 == shard;
+            (0..KEYS).find(|key| is_there(pg_of(*key)))
+        };
+        let hung = (1..=3).find_map(|node| Some((node, [key_on(node, 0)?, key_on(node, 1)?])));
+        let (hung, keys) = hung.expect("some node has primaries on two shards");
+        for key in keys {
+            put(&gateway, key, 1, CHUNK_BYTES).await.expect("all nodes are up");
+        }
+        sleep(&nodes, SECOND_NS).await;
+        nodes.set_hung(hung, true);
+        let read = async |key| assert_eq!(get(&gateway, key).await.expect("another replica serves"), 1);
+        join_all(keys.repeat(20).into_iter().map(read)).await;
+        sleep(&nodes, 40 * SECOND_NS).await;
+        // The budget of 4 MiB holds 16 chunks.
+        let kept = gateway.env().buffers_in_use();
+        assert!((1..=16).contains(&kept), "{kept} buffers");
+    });
+}
+
 /// Only the gateway can evict the stalled clients that hold the buffers.
 #[test]
 fn a_reader_learns_that_its_core_has_no_buffer() {
