@@ -9,11 +9,16 @@ use stria_engine::{
     cache::{CachedBody, PAGE_BYTES, page_key},
     layout::FragmentSet,
 };
-use stria_env::Env;
+use stria_env::{Env, sync::race};
 use stria_store::{CodedBody, ExtentBody, StoreError, read_extents};
 
 use super::{coded_source::CodedSource, pieces::Pieces, replica_selector::ReplicaSelector};
-use crate::{Gateway, backend::replicated::CHUNK_BYTES, cluster::ClusterClient};
+use crate::{
+    Gateway,
+    backend::replicated::CHUNK_BYTES,
+    cluster::ClusterClient,
+    timeouts::{self, Clock},
+};
 
 /// Size of a read that needs little memory, in bytes. A read covers whole checksum blocks, so it is
 /// larger for a body with larger blocks.
@@ -201,14 +206,23 @@ impl<E: Env> BodySource<E> {
         Ok(pieces)
     }
 
-    /// Reads exactly the bytes `start..end` from the drives, with few I/O buffers at a time.
+    /// Reads exactly the bytes `start..end` from the drives, with few I/O buffers at a time. It
+    /// is meant for background work, and waits while no buffer is free.
     ///
     /// # Errors
-    /// As [`BodySource::read`].
+    /// As [`BodySource::read`], except for the lack of a buffer.
     pub async fn read_range(&self, start: u64, end: u64) -> Result<Bytes, EngineError> {
         let mut range = Vec::new();
         while (range.len() as u64) < end - start {
-            let mut pieces = self.read_some(start + range.len() as u64..end).await?;
+            let mut pieces = match self.read_some(start + range.len() as u64..end).await {
+                Err(EngineError::Store(StoreError::NoBuffer)) => {
+                    // The buffer may have been missing on another core, or be free again already.
+                    let env = self.gateway.env();
+                    race(env.buf_returned(), env.sleep_for(timeouts::CALL_RETRY)).await;
+                    continue;
+                }
+                read => read?,
+            };
             if pieces.range() == (start..end) {
                 return Ok(pieces.take(end - start));
             }

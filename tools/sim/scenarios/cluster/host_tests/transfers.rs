@@ -1,9 +1,14 @@
 //! The costs of moving large bodies: attachments between hosts, and buffers at a hung drive.
 
-use stria_engine::EngineError;
+use stria_engine::{
+    EngineError,
+    calls::{FoundBody, Lookup},
+    object::VersionSelector,
+};
 use stria_env::sync::join_all;
+use stria_pg::{BodySource, PlannedRead};
 use stria_sim::{
-    cluster::clients::{KEYS, get, pg_of, put},
+    cluster::clients::{KEYS, get, locator, pg_of, put},
     world::SimBuf,
 };
 use stria_store::StoreError;
@@ -18,6 +23,16 @@ async fn attachments_of(nodes: &SimCluster, work: impl Future) -> u64 {
     work.await;
     sleep(nodes, SECOND_NS).await;
     nodes.network.attachment_count() - before
+}
+
+/// Returns a reader of the large body of [`KEY`].
+async fn source_of_key(gateway: &Gateway<SimEnv>) -> BodySource<SimEnv> {
+    let lookup = Lookup { locator: locator(KEY), version: VersionSelector::Current, body: true };
+    match gateway.call(PG, lookup).await.expect("the key exists").body {
+        FoundBody::Extents(body) => BodySource::new(gateway, body, PG, Vec::new),
+        FoundBody::Coded(body, set) => BodySource::coded(gateway, body, PG, *set),
+        other => panic!("{other:?} is not a large body"),
+    }
 }
 
 /// The simulator runs requests that arrive together in any order. With a slow primary, a relay has
@@ -139,8 +154,29 @@ fn a_reader_learns_that_its_core_has_no_buffer() {
         on_hosts(1, layout, async |nodes| {
             let gateway = gateway(&nodes, 1);
             put(&gateway, KEY, 1, LARGE_BYTES).await.expect("all nodes are up");
+            let source = source_of_key(&gateway).await;
             gateway.env().refuse_buffers(1);
-            assert!(matches!(get(&gateway, KEY).await, Err(EngineError::Store(StoreError::NoBuffer))));
+            let read = source.read(&PlannedRead::uncached(0..LARGE_BYTES)).await;
+            assert!(matches!(read, Err(EngineError::Store(StoreError::NoBuffer))));
+        });
+    }
+}
+
+/// Regression: a moment without a free buffer failed a whole backup, or the transfer of an object
+/// to a tier or another site.
+#[test]
+fn a_background_reader_waits_for_a_buffer() {
+    for layout in [replicated(1, 4), coded(1, 6)] {
+        on_hosts(1, layout, async |nodes| {
+            let gateway = gateway(&nodes, 1);
+            put(&gateway, KEY, 1, LARGE_BYTES).await.expect("all nodes are up");
+            let source = source_of_key(&gateway).await;
+            gateway.env().refuse_buffers(1);
+            let read = gateway.env().run(async move { source.read_range(0, LARGE_BYTES).await });
+            sleep(&nodes, SECOND_NS / 10).await;
+            gateway.env().refuse_buffers(0);
+            let body = read.await.expect("the task runs").expect("buffers are free again");
+            assert_eq!(body.len() as u64, LARGE_BYTES);
         });
     }
 }
