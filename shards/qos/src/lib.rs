@@ -300,7 +300,10 @@ impl FairShare {
         }
     }
 
-    fn hold(self: &Rc<Self>, holder: &Rc<ConnBudget>, pool: Pool, bytes: u64) -> MemoryReservation {
+    /// Reserves memory even beyond the client's share and the size of the pool. It is for a
+    /// transfer that has been admitted and turns out to need more, but could deadlock if it waited.
+    #[must_use]
+    pub fn hold(self: &Rc<Self>, holder: &Rc<ConnBudget>, pool: Pool, bytes: u64) -> MemoryReservation {
         self.add(holder, pool, bytes);
         MemoryReservation { shares: self.clone(), holder: holder.clone(), pool, bytes }
     }

@@ -48,9 +48,8 @@ impl<E: Env> CodedSource<E> {
         self.reader.borrow().set.data.into()
     }
 
-    /// Returns the ranges of the data fragments that hold a range of the body.
-    pub(super) fn fragment_ranges(&self, range: Range<u64>) -> impl Iterator<Item = Range<u64>> {
-        self.reader.borrow().striping.fragment_ranges(range).into_iter().map(|(_, range)| range)
+    pub(super) fn buffer_bytes(&self, blocks: Range<u64>, capacity_of: fn(u64) -> u64) -> u64 {
+        self.reader.borrow().buffer_bytes(blocks, capacity_of)
     }
 
     /// Reads a range that consists of whole checksum blocks.

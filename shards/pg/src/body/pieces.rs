@@ -121,4 +121,14 @@ mod tests {
             }
         }
     }
+
+    /// A client that is charged for one buffer must not keep those of all cells of a last stripe.
+    #[test]
+    fn joined_cells_keep_none_of_their_buffers() {
+        let cells = [0..3, 3..6, 6..8_u8].map(Bytes::from_iter);
+        let mut pieces = Pieces::new(0, cells.to_vec());
+        let joined = pieces.take(8);
+        assert!(cells.iter().all(Bytes::is_unique));
+        assert!(joined.into_iter().eq(0..8));
+    }
 }

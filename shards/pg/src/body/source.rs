@@ -129,17 +129,15 @@ impl<E: Env> BodySource<E> {
         }
     }
 
-    /// Returns the size of the I/O buffers that the result of reading `range` occupies, in bytes.
+    /// Returns the memory that a read of `range` needs at once, in bytes. It includes decoding for
+    /// the fragments that are known to be unavailable. `capacity_of` returns the size of the buffer
+    /// for a given length.
     #[must_use]
-    pub fn buffer_bytes(&self, range: Range<u64>) -> u64 {
-        let size_class = |range: Range<u64>| match range.end - range.start {
-            ..=READ_CHUNK_BYTES => READ_CHUNK_BYTES,
-            bytes => bytes.next_multiple_of(CHUNK_BYTES),
-        };
+    pub fn buffer_bytes(&self, range: Range<u64>, capacity_of: fn(u64) -> u64) -> u64 {
         let blocks = self.align(range, self.block_bytes());
         match &self.kind {
-            SourceKind::Extents(..) => size_class(blocks),
-            SourceKind::Coded(source) => source.fragment_ranges(blocks).map(size_class).sum(),
+            SourceKind::Extents(..) => capacity_of(blocks.end - blocks.start),
+            SourceKind::Coded(source) => source.buffer_bytes(blocks, capacity_of),
         }
     }
 

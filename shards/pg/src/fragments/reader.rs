@@ -106,6 +106,21 @@ impl<E: Env> FragmentReader<E> {
         Ok(pieces)
     }
 
+    /// Returns the memory that [`Self::read`] needs for `range` unless a further holder fails.
+    /// `capacity_of` returns the size of the buffer for a given length.
+    pub(crate) fn buffer_bytes(&self, range: Range<u64>, capacity_of: fn(u64) -> u64) -> u64 {
+        let requests = self.first_requests(range.clone());
+        let decoding_bytes = |cell: CellRange| {
+            let Range { start, end } = cell.fragment_range();
+            let requested = requests.iter().filter(|(_, it)| it.start <= start && end <= it.end).count();
+            // Decoding reads the rest of `k` cells, and adds the one that it computes.
+            (u64::from(self.set.data).saturating_sub(requested as u64) + 1) * capacity_of(cell.bytes)
+        };
+        let is_missing = |cell: &CellRange| requests.iter().all(|(index, _)| *index != cell.index);
+        let requested_bytes: u64 = requests.iter().map(|(_, it)| capacity_of(it.end - it.start)).sum();
+        requested_bytes + self.striping.cells(range).filter(is_missing).map(decoding_bytes).sum::<u64>()
+    }
+
     /// Reads a range of the fragment of slot `index` as it is, with a checksum for the transfer.
     pub(crate) async fn read_fragment(&self, index: usize, range: Range<u64>) -> Option<Bytes> {
         let (view, fragment) = (self.client.view.clone(), self.set.slots[index]?);

@@ -17,6 +17,7 @@ use stria_env::{
 use stria_host::env::LinuxEnv;
 use stria_pg::{BodySource, Pieces, PlannedRead, READ_CHUNK_BYTES};
 use stria_qos::{ConnBudget, MemoryReservation, Pool};
+use stria_runtime::CLASS_BYTES;
 use stria_sse::{CHUNK_BYTES, CorruptChunk, Decryptor, PLAIN_BYTES, TAG_BYTES};
 use stria_store::{StoreError, share};
 
@@ -33,8 +34,8 @@ pub(super) struct Consumer {
     pub(super) state: Rc<CoreState>,
     /// The connection that requested the read or the copy. Buffers are charged to it.
     pub(super) client: Rc<ConnBudget>,
-    /// Whether the consumer has itself reserved the memory of one chunk.
-    pub(super) is_covered: bool,
+    /// The bytes that the consumer has itself reserved for reading chunks.
+    pub(super) covered_bytes: u64,
     /// The bytes that have been returned to the consumer.
     pub(super) consumed_bytes: u64,
     pub(super) started_ns: u64,
@@ -55,13 +56,13 @@ impl Consumer {
 /// Bytes of the stored body that have been read.
 struct Span {
     pieces: Pieces,
-    /// `None` if the bytes are cached, or are charged to [`BodyReader::chunk_memory`].
-    spare_memory: Option<MemoryReservation>,
+    /// The memory that the span needs beyond [`BodyReader::chunk_memory`], if any.
+    memory: Option<MemoryReservation>,
 }
 
 impl Span {
     fn empty_at(offset: u64) -> Self {
-        Self { pieces: Pieces::starting_at(offset), spare_memory: None }
+        Self { pieces: Pieces::starting_at(offset), memory: None }
     }
 }
 
@@ -74,7 +75,7 @@ pub(super) struct BodyReader {
     end: u64,
     current: Span,
     ahead: Option<Receiver<Result<Span, EngineError>>>,
-    /// The memory for one chunk, and for its plaintext if it is encrypted.
+    /// The memory to read one chunk, and for its plaintext if it is encrypted.
     chunk_memory: Option<MemoryReservation>,
 }
 
@@ -99,7 +100,18 @@ impl BodyReader {
 
     /// Whether the last chunk is charged to the client.
     pub(super) fn is_counted(&self) -> bool {
-        self.chunk_memory.is_some() || self.current.spare_memory.is_some()
+        self.chunk_memory.is_some() || self.current.memory.is_some()
+    }
+
+    /// Returns the most memory that one of the next chunks needs, in bytes. They reach every drive
+    /// of the body.
+    pub(super) fn memory_bytes(&self) -> u64 {
+        let start = self.current.pieces.range().end;
+        let next =
+            self.body.align(start..self.end.min(start + self.body.read_bytes_max()), self.chunk_bytes());
+        let starts = next.step_by(self.chunk_bytes() as usize);
+        let reads = starts.map(|start| self.buffer_bytes(start..start + self.chunk_bytes()));
+        self.chunk_memory_bytes(reads.max().unwrap_or(0))
     }
 
     /// Returns the next chunk, which has been verified. The range must not have ended.
@@ -160,7 +172,7 @@ impl BodyReader {
     /// bytes from the cache, unless they are being read already.
     fn take_cached(&mut self, bytes_max: u64) -> Option<Bytes> {
         let offset = self.current.pieces.range().end;
-        self.current.spare_memory = None;
+        self.current.memory = None;
         let mut cached = self.ahead.is_none().then(|| self.body.cached(offset))??;
         cached.truncate(bytes_max.min(self.end - offset) as usize);
         self.current = Span::empty_at(offset + cached.len() as u64);
@@ -174,17 +186,28 @@ impl BodyReader {
         } else if let Some((read, memory)) = self.plan_span(consumer, PAGE_BYTES) {
             read_span(&consumer.state, &self.body, read, Some(memory)).await?
         } else {
-            self.reserve_chunk(consumer).await?;
-            let range = self.next_range(self.chunk_bytes());
-            let mut span =
-                read_span(&consumer.state, &self.body, PlannedRead::uncached(range.clone()), None).await?;
-            if self.body.buffer_bytes(range.clone()) > self.chunk_bytes() {
-                // The short cells of a last stripe have a buffer each. One copy frees them all.
-                span.pieces = Pieces::new(range.start, vec![span.pieces.take(range.end - range.start)]);
-            }
-            span
+            self.read_chunk(consumer).await?
         };
         Ok(())
+    }
+
+    /// Reads the shortest span, without spare memory.
+    async fn read_chunk(&mut self, consumer: &Consumer) -> Result<Span, EngineError> {
+        self.reserve_chunk(consumer).await?;
+        let Consumer { state, client, covered_bytes, .. } = consumer;
+        let range = self.next_range(self.chunk_bytes());
+        let buffer_bytes = self.buffer_bytes(range.clone());
+        // A last stripe, a drive that has just failed, or a copy's next part may need more than is
+        // reserved. Readers that each kept a reservation while they wait for more could deadlock.
+        let reserved_bytes = self.chunk_memory.as_ref().map_or(*covered_bytes, MemoryReservation::bytes);
+        let excess_bytes = self.chunk_memory_bytes(buffer_bytes).saturating_sub(reserved_bytes);
+        let excess = (excess_bytes > 0).then(|| state.shares.hold(client, Pool::Buffers, excess_bytes));
+        let mut span = read_span(state, &self.body, PlannedRead::uncached(range.clone()), excess).await?;
+        if buffer_bytes > self.chunk_bytes() {
+            // The short cells of a last stripe have a buffer each. One copy frees them all.
+            span.pieces = Pieces::new(range.start, vec![span.pieces.take(range.end - range.start)]);
+        }
+        Ok(span)
     }
 
     /// Starts to read the next span, unless it is cached or buffers are scarce.
@@ -216,10 +239,10 @@ impl BodyReader {
             .map(|bytes| self.body.uncached_prefix(self.next_range(bytes)));
         // The cache may extend the read to whole pages.
         let range = ranges.take_while(|range| !range.is_empty()).find(|range| {
-            consumer.take_spare(self.body.buffer_bytes(self.body.align(range.clone(), PAGE_BYTES))).is_some()
+            consumer.take_spare(self.buffer_bytes(self.body.align(range.clone(), PAGE_BYTES))).is_some()
         })?;
         let read = self.body.plan_read(range);
-        let memory = consumer.take_spare(self.body.buffer_bytes(read.fetched.clone()))?;
+        let memory = consumer.take_spare(self.buffer_bytes(read.fetched.clone()))?;
         Some((read, memory))
     }
 
@@ -235,15 +258,27 @@ impl BodyReader {
         READ_CHUNK_BYTES.max(self.body.block_bytes())
     }
 
+    /// Returns the memory that a read of `range` needs at once, in bytes.
+    fn buffer_bytes(&self, range: Range<u64>) -> u64 {
+        self.body.buffer_bytes(range, |bytes| {
+            CLASS_BYTES.into_iter().map(|class| class as u64).find(|class| *class >= bytes).unwrap_or(bytes)
+        })
+    }
+
+    /// Returns the memory for one chunk whose read needs `buffer_bytes`.
+    fn chunk_memory_bytes(&self, buffer_bytes: u64) -> u64 {
+        // Plaintext replaces its span, unless that lasts for several chunks.
+        let is_span_kept = self.decryption.is_some() && self.chunk_bytes() > READ_CHUNK_BYTES;
+        buffer_bytes.max(self.chunk_bytes() + if is_span_kept { READ_CHUNK_BYTES } else { 0 })
+    }
+
     /// Reserves the memory of one chunk. If the pool is exhausted, a new response is rejected,
     /// while one in progress waits.
     async fn reserve_chunk(&mut self, consumer: &Consumer) -> Result<(), EngineError> {
-        if self.chunk_memory.is_some() || consumer.is_covered {
+        if self.chunk_memory.is_some() || consumer.covered_bytes > 0 {
             return Ok(());
         }
-        // Plaintext replaces its span, unless that lasts for several chunks.
-        let is_span_kept = self.decryption.is_some() && self.chunk_bytes() > READ_CHUNK_BYTES;
-        let bytes = self.chunk_bytes() + if is_span_kept { READ_CHUNK_BYTES } else { 0 };
+        let bytes = self.memory_bytes();
         let Consumer { state, client, consumed_bytes, .. } = consumer;
         let memory = state.shares.take(&state.env, client, Pool::Buffers, bytes, *consumed_bytes == 0).await;
         self.chunk_memory = Some(memory.ok_or(StoreError::NoBuffer)?);
@@ -255,11 +290,11 @@ async fn read_span(
     state: &CoreState,
     body: &BodySource<LinuxEnv>,
     read: PlannedRead,
-    spare_memory: Option<MemoryReservation>,
+    memory: Option<MemoryReservation>,
 ) -> Result<Span, EngineError> {
     let bytes = read.fetched.end - read.fetched.start;
     let pieces = with_buffers(state, bytes, async || body.read(&read).await).await?;
-    Ok(Span { pieces, spare_memory })
+    Ok(Span { pieces, memory })
 }
 
 /// Repeats `attempt` while it finds no free buffer for its `bytes`, because no error response can

@@ -95,7 +95,7 @@ impl ObjectStream {
             consumer: Consumer {
                 state: state.clone(),
                 client: client.clone(),
-                is_covered: false,
+                covered_bytes: 0,
                 consumed_bytes: 0,
                 started_ns: state.env.runtime().now_ns(),
             },
@@ -111,9 +111,21 @@ impl ObjectStream {
         }
     }
 
-    /// Tells the stream that memory for its pieces is reserved already.
-    pub fn cover(&mut self) {
-        self.consumer.is_covered = true;
+    /// Returns the bytes of I/O buffers that the stream needs for one chunk. The caller must
+    /// reserve them before it reads, because the stream no longer does.
+    ///
+    /// # Errors
+    /// If the first part of a multipart object, or the first frame in a tier, cannot be read.
+    pub async fn delegate_reservation(&mut self) -> Result<u64, EngineError> {
+        if (self.source_end..self.end).contains(&self.at) {
+            let _storage = self.consumer.state.env.stopwatch().during(Phase::Storage);
+            Box::pin(self.next_source()).await?;
+        }
+        self.consumer.covered_bytes = match &self.source {
+            Source::Stored(reader) => reader.memory_bytes(),
+            Source::Bytes(_) => READ_CHUNK_BYTES,
+        };
+        Ok(self.consumer.covered_bytes)
     }
 
     /// The connection that the bytes are for.

@@ -109,7 +109,7 @@ pub struct SimCluster {
     /// Size of each core's in-memory PG log in bytes, for nodes that start from now on.
     pub log_bytes_max: Cell<usize>,
     /// The erasure options of nodes that start from now on.
-    erasure: Cell<ErasureOptions>,
+    pub erasure: Cell<ErasureOptions>,
     /// Whether nodes that start from now on scrub continuously.
     pub scrubs: Cell<bool>,
     /// A node whose WAL a test has corrupted, so that it may have lost fragments.

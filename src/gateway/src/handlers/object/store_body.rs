@@ -329,9 +329,9 @@ pub async fn from_object(
     }
     // Reserve memory for both the read and the write buffer at once. Copies that each held only one
     // could deadlock.
-    let held = hold(state, source.client(), 2 * PIECE_BYTES).await?;
+    let read_bytes = source.delegate_reservation().await? as usize;
+    let held = hold(state, source.client(), read_bytes + PIECE_BYTES).await?;
     let mut sink = Sink::new(state, to, Some(length), held).await;
-    source.cover();
     let stored = async {
         let mut left = length;
         let mut piece = Bytes::new();

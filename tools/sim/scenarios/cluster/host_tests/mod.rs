@@ -40,7 +40,11 @@ fn all_layouts() -> [ClusterLayout; 4] {
 
 /// Starts a cluster and runs a test on it.
 fn on_hosts(seed: u64, layout: ClusterLayout, test: impl AsyncFnOnce(Rc<SimCluster>) + 'static) {
-    let nodes = multi_drive::nodes(seed, layout);
+    on_cluster(multi_drive::nodes(seed, layout), test);
+}
+
+/// Like [`on_hosts`], for a cluster whose options the caller has changed.
+fn on_cluster(nodes: Rc<SimCluster>, test: impl AsyncFnOnce(Rc<SimCluster>) + 'static) {
     // With this budget, chunks stay in their I/O buffers.
     nodes.log_bytes_max.set(4 << 20);
     let world = nodes.world.clone();

@@ -1,12 +1,14 @@
 //! The costs of moving large bodies: attachments between hosts, and buffers at a hung drive.
 
+use std::{future::poll_fn, pin::pin};
+
 use stria_engine::{
     EngineError,
     calls::{FoundBody, Lookup},
     object::VersionSelector,
 };
 use stria_env::sync::join_all;
-use stria_pg::{BodySource, PlannedRead};
+use stria_pg::{BodySource, ErasureOptions, PlannedRead};
 use stria_sim::{
     cluster::clients::{KEYS, get, locator, pg_of, put},
     world::SimBuf,
@@ -88,6 +90,41 @@ fn a_coded_read_asks_each_holder_once_even_if_a_drive_is_down() {
             // The cells of the last stripe differ in length, so decoding it may take another round.
             let attachments = attachments_of(&nodes, read).await;
             assert!((1..=6).contains(&attachments), "{attachments} attachments");
+        }
+    });
+}
+
+/// Regression: a client was charged for one cell while the gateway read `k` to decode it. The last
+/// stripe has short cells, so even a healthy read of its one block takes several buffers.
+#[test]
+fn a_coded_read_takes_no_more_buffers_than_it_announces() {
+    const CELL_BYTES: u64 = 64 << 10;
+    const BODY_BYTES: u64 = 4 * CELL_BYTES + 40_000;
+    let nodes = multi_drive::nodes(1, coded(1, 6));
+    nodes.erasure.update(|options| ErasureOptions { cell_log2: CELL_BYTES.ilog2() as u8, ..options });
+    on_cluster(nodes, async |nodes| {
+        let gateway = gateway(&nodes, 1);
+        put(&gateway, KEY, 1, BODY_BYTES).await.expect("all nodes are up");
+        let source = source_of_key(&gateway).await;
+        for stopped in [None, Some(2), Some(3)] {
+            if let Some(node) = stopped {
+                nodes.stop(node).await;
+            }
+            sleep(&nodes, 2 * SECOND_NS).await;
+            for start in (0..BODY_BYTES).step_by(CELL_BYTES as usize) {
+                let range = start..BODY_BYTES.min(start + CELL_BYTES);
+                let announced = source.buffer_bytes(range.clone(), |_| 1);
+                let plan = PlannedRead::uncached(range);
+                let mut read = pin!(source.read(&plan));
+                let mut peak = 0;
+                let observed = poll_fn(|context| {
+                    peak = peak.max(gateway.env().buffers_in_use() as u64);
+                    read.as_mut().poll(context)
+                });
+                observed.await.expect("four fragments are left");
+                assert!((1..=announced).contains(&peak), "{peak} of {announced} buffers at {start}");
+                assert!(stopped.is_some() || peak == announced, "a healthy read is charged exactly");
+            }
         }
     });
 }
