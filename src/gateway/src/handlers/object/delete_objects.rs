@@ -129,9 +129,10 @@ fn working_bytes(xml_bytes: u64) -> u64 {
 /// Returns how many of `keys` deletions may run at once, and the spare memory that covers those
 /// beyond [`CONCURRENCY_MIN`].
 fn reserve_concurrency(request: &Request<'_>, keys: u64) -> (u64, Option<MemoryReservation>) {
+    let (shares, now_ns) = (&request.state.shares, request.state.env.runtime().now_ns());
     let mut extra = keys.saturating_sub(CONCURRENCY_MIN);
     while extra > 0 {
-        let memory = request.state.shares.take_spare(request.to.holder, Pool::Bodies, extra * DELETION_BYTES);
+        let memory = shares.take_spare(request.to.holder, Pool::Bodies, extra * DELETION_BYTES, now_ns);
         if memory.is_some() {
             return (CONCURRENCY_MIN + extra, memory);
         }
