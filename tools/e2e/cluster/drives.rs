@@ -50,7 +50,7 @@ fn wait_for_restart(server: &DriveServer, nth: usize, old_pid: u32) {
     wait_for("restart of the drive", || (server.metadata_pid(nth) != old_pid).then_some(()));
 }
 
-fn crash_and_restart(server: &DriveServer, nth: usize) {
+pub(super) fn crash_and_restart(server: &DriveServer, nth: usize) {
     let pid = server.metadata_pid(nth);
     signal(pid, "KILL");
     wait_for_restart(server, nth, pid);

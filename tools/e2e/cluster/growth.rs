@@ -11,6 +11,7 @@ use std::{
 
 use stria_api::cluster::ClusterStatus;
 
+use super::drives::crash_and_restart;
 use crate::support::{
     client::*,
     drives::DriveServer,
@@ -99,6 +100,11 @@ fn growth_to_two_drives_four_drives_and_three_hosts_loses_nothing() {
     server.setup = with_drives;
     server.restart();
     server.wait_for_status("mirror", |status| is_settled(status, 2) && status.voters.len() == 2);
+    load.wait_for_writes();
+    // The founder restarts as a member, although its sibling already belongs to a cluster.
+    for _ in 0..3 {
+        crash_and_restart(&server, 0);
+    }
     load.wait_for_writes();
 
     for nth in [2, 3] {

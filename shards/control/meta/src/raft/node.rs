@@ -68,7 +68,8 @@ impl Drop for RaftThread {
 
 impl RaftNode {
     /// Starts the worker thread, which takes ownership of `store`. `proposer` is this node's id and
-    /// its incarnation, which must increase with every process start.
+    /// its incarnation, which must increase with every process start. The status has the stored
+    /// membership when this returns, so no voters mean that the node belongs to no cluster.
     ///
     /// # Errors
     /// If the thread cannot be spawned or the log is unreadable.

@@ -226,7 +226,14 @@ async fn the_cluster_survives_a_leader_failure_and_the_old_leader_catches_up() {
     }
     let before = cluster.create(1, "last").await.expect("made");
     NODES.into_iter().for_each(|id| cluster.stop(id));
-    NODES.into_iter().for_each(|id| cluster.start(id));
+    for id in NODES {
+        cluster.start(id);
+        assert_eq!(
+            cluster.node(id).status().borrow().voters.len(),
+            3,
+            "it knows at once that it is a member"
+        );
+    }
     cluster.wait_for_state(&before).await;
     cluster.create(2, "after").await.expect("a leader is found again");
 }

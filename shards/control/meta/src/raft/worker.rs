@@ -119,12 +119,13 @@ impl<T: Transport + Sync> RaftWorker<T> {
         let clients = RaftClientFactory { transport: transport.clone(), votes: votes.clone() };
         let raft = Raft::new(proposer.0, config, clients, log.clone(), machine.clone()).await;
         let raft = raft.map_err(|error| MetaStoreError::Raft(error.to_string()))?;
-        status.send_modify(|status| status.is_recovering = !recovery.is_done());
-        node.applied.send_replace(machine.applied());
+        // Raft's metrics lack the stored membership until its task serves requests. A failure shows
+        // in the status.
+        let _ = raft.with_raft_state(|_| ()).await;
         let elections =
             Elections::new(raft.clone(), transport.clone(), node.local.clone(), proposer, tuning, votes);
         let is_transferring = Cell::new(false);
-        Ok(Rc::new(Self {
+        let worker = Rc::new(Self {
             raft,
             log,
             machine,
@@ -136,7 +137,9 @@ impl<T: Transport + Sync> RaftWorker<T> {
             status,
             is_transferring,
             tuning,
-        }))
+        });
+        worker.publish_status();
+        Ok(worker)
     }
 
     /// Handles requests until `stopped` fires or Raft fails.

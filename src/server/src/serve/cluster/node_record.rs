@@ -32,8 +32,8 @@ pub struct NodeRecord {
     /// The unique id of this data directory in the cluster, as 32 hex digits. A store that the node
     /// creates uses it as its UUID.
     pub store: String,
-    /// Whether this was a standalone server with data, which bootstraps its cluster as the only
-    /// voter.
+    /// Whether this was a standalone server with data, which has yet to bootstrap its cluster as
+    /// the only voter.
     #[serde(default, rename = "founds")]
     pub bootstraps_alone: bool,
     /// One random id per start, oldest first. The list begins with the last start that is
@@ -132,11 +132,13 @@ pub fn start_incarnation(
 }
 
 /// Drops all boot ids but the current one. Called once the cluster map has recorded this start,
-/// because the earlier ids are then no longer needed to prove that the directory is current.
+/// because the earlier ids are then no longer needed to prove that the directory is current. From
+/// now on, the node neither bootstraps a cluster nor reverts to a standalone server.
 ///
 /// # Errors
 /// If the file cannot be written.
 pub fn record_joined(directory: &DataDir, mut record: NodeRecord) -> Result<(), DataDirError> {
+    record.bootstraps_alone = false;
     record.boot_ids.drain(..record.boot_ids.len() - 1);
     directory.write_json(NODE_FILE, &record)
 }
