@@ -52,7 +52,7 @@ pub use space::body::{BlockRead, BodyWriter, VolumeRange, read_blocks, read_exte
 pub use space::checksums::{BlockChecksums, ChunkCrcs};
 pub use space::map::{DeviceMap, Geometry, Segment};
 pub use space::pins::MoveGuard;
-pub use space::superblock::ManifestRef;
+pub use space::superblock::{COPY_OFFSETS as SUPERBLOCK_OFFSETS, ManifestRef};
 pub use space::superblock::{Position, VOLUME_LABEL_BYTES, VolumeIdentity, VolumeInfo, Writers, geometry_of};
 pub use space::superblock::{ScrubProgress, ScrubStep};
 pub use space::volumes::Volumes;

@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use stria_base::PgId;
+use stria_base::{PgId, VolumeId};
 use stria_engine::EngineError;
 use stria_env::{Env, sync::join_all};
 use stria_pg::BodySink;
@@ -15,6 +15,7 @@ use stria_sim::{
         workload::{Topology, nodes, nodes_of},
     },
     seeds::{OPS_DEFAULT, Workload, run_one},
+    world::Faults,
 };
 use stria_store::StoreError;
 
@@ -221,6 +222,28 @@ fn bodies_that_one_node_cannot_read_come_from_another() {
                 assert_eq!(found.expect("two nodes have it"), key + 1, "key {key} at node {node}");
             }
         }
+    });
+}
+
+/// Regression: a replica stored placeholders for the bodies of a drive that failed for a moment,
+/// and then counted as complete.
+#[test]
+fn a_passing_failure_of_the_sources_leaves_no_placeholder() {
+    on_three(nodes(3, 1, Topology::Three), async |nodes| {
+        nodes.kill(3, true);
+        while (0..PGS).any(|pg| nodes.primary(PgId(pg)) == 3) {
+            nodes.world.sleep_until(nodes.world.now_ns() + SECOND_NS).await;
+        }
+        for key in 0..12 {
+            put(&nodes.routers(1)[0], key, key + 1, 300_000).await.expect("two nodes are up");
+        }
+        let set_faults = |faults| [1, 2].map(|node| nodes.disk(node, VolumeId(0)).set_faults(faults));
+        set_faults(Faults { read_error_one_in: 1, ..Faults::default() });
+        nodes.start(3).await;
+        assert!(!nodes.wait_until_clean(20).await, "node 3 can copy no body");
+        set_faults(Faults::default());
+        assert!(nodes.wait_until_clean(20).await, "the cluster becomes clean");
+        rows::compare(&nodes, PGS).await;
     });
 }
 

@@ -36,7 +36,9 @@ use stria_env::{
     sync::{Either, Notify, Permit, race},
 };
 use stria_placement::quorum;
-use stria_store::{BodyWriter, ExtentBody, NewBody, StoreError, VolumeRange, read_blocks, read_extents};
+use stria_store::{
+    BodyWriter, ExtentBody, NewBody, SUPERBLOCK_OFFSETS, StoreError, VolumeRange, read_blocks, read_extents,
+};
 
 pub(crate) use self::{
     pins::{GrantedPins, HeldPins, RemotePin},
@@ -49,7 +51,7 @@ use crate::{
     error::{PgError, ReplicationError, RpcError},
     peering::NodeId,
     replica::ConsecutiveFailures,
-    rpc::{AbortBody, Attachment, FetchRows, PullBody, ReadBody, ReadDestination, RemoteBody},
+    rpc::{AbortBody, Attachment, FetchRows, PullBody, ReadBlocks, ReadBody, ReadDestination, RemoteBody},
     shard::{Shard, TransferBudget},
     timeouts::{self, Clock},
 };
@@ -194,24 +196,21 @@ impl<E: Env> BodyBackend for ReplicatedBackend<E> {
         };
         others.retain(|node| *node != row.node && *node != self.shard.node());
         for node in others {
-            let Ok(fetched) = self.shard.call(node, pg, FetchRows { pg, keys: vec![key.into()] }).await
-            else {
-                continue;
-            };
-            match fetched.rows.into_iter().next().map(|row| row.body) {
-                Some(RemoteBody::Inline(id, bytes)) if id == lost.id => {
-                    return Ok(NewBody::Inline { id, bytes });
+            match self.copy_current_body(BodyOwnerRow { node, ..row }, lost.id).await {
+                Ok(Some(body)) => return Ok(body),
+                Err(error @ ReplicationError::Store(StoreError::Full { .. } | StoreError::NoBuffer)) => {
+                    return Err(error);
                 }
-                Some(RemoteBody::Extents(body)) if body.id == lost.id => match self.copy(node, &body).await {
-                    Ok(body) => return Ok(new_extent_body(body)),
-                    Err(error @ ReplicationError::Store(StoreError::Full { .. } | StoreError::NoBuffer)) => {
-                        return Err(error);
-                    }
-                    Err(_) => {}
-                },
-                _ => {}
+                Ok(None) | Err(_) => {}
             }
         }
+        // A placeholder counts as a replica. A drive that fails as a whole may come back intact, so
+        // the body is lost only if it is unreadable between two reads that succeed.
+        self.check_drive(row.node, first_volume(&lost)).await?;
+        if let Some(body) = self.copy_current_body(row, lost.id).await? {
+            return Ok(body);
+        }
+        self.check_drive(row.node, first_volume(&lost)).await?;
         let key = String::from_utf8_lossy(key);
         tracing::warn!(
             pg = pg.0,
@@ -412,6 +411,38 @@ impl<E: Env> ReplicatedBackend<E> {
                 _ => return Ok(None),
             }
         }
+    }
+
+    /// Copies the body `id` from wherever `row.node` has it now. Returns `None` if its row has
+    /// another body there, or if the body is unreadable.
+    async fn copy_current_body(
+        &self,
+        row: BodyOwnerRow<'_>,
+        id: DataId,
+    ) -> Result<Option<NewBody>, ReplicationError> {
+        let request = FetchRows { pg: row.pg, keys: vec![row.key.into()] };
+        let fetched = self.shard.call(row.node, row.pg, request).await?;
+        match fetched.rows.into_iter().next().map(|row| row.body) {
+            Some(RemoteBody::Inline(found, bytes)) if found == id => Ok(Some(NewBody::Inline { id, bytes })),
+            Some(RemoteBody::Extents(body)) if body.id == id => match self.copy(row.node, &body).await {
+                Err(error) if error.is_corrupt() => Ok(None),
+                copied => Ok(Some(new_extent_body(copied?))),
+            },
+            _ => Ok(None),
+        }
+    }
+
+    /// Fails unless `node` can read some copy of the superblock of `volume`.
+    async fn check_drive(&self, node: NodeId, volume: VolumeId) -> Result<(), RpcError> {
+        let peer = self.shard.peer(node, PgId(volume.0)).ok_or(RpcError::NotSent)?;
+        for offset in SUPERBLOCK_OFFSETS {
+            let request = ReadBlocks(VolumeRange { volume, offset, bytes: BLOCK_BYTES });
+            match self.shard.peers.call_bulk(peer, request, Attachment::default(), timeouts::DATA_RPC).await {
+                Err(RpcError::Rejected(_)) => {}
+                read => return read.map(drop),
+            }
+        }
+        Err(RpcError::Rejected(PgError::Busy))
     }
 
     /// Copies a body from `from`, which may be this node, into newly allocated extents.
