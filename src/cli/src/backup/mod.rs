@@ -20,6 +20,7 @@ use stria_base::units::print_size;
 use stria_config::Config;
 use stria_datadir::{
     DataDir, DataDirError, INCOMPLETE, NODE_FILE, SECRET_FILE, StoreRecord, VolumeRecord,
+    drives::record::{DRIVE_FILE, REMOVED_FILE},
     layout::{load_store, wait_for_last_writes},
     open_meta, read_node_id,
     volumes::VolumePath,
@@ -36,7 +37,7 @@ use crate::{
 
 /// Files that are not copied verbatim. The lock belongs to the running server, the backup gets its
 /// own store.json, and a backup is not a cluster node.
-const NOT_COPIED: [&str; 4] = ["lock", "store.json", NODE_FILE, SECRET_FILE];
+const NOT_COPIED: [&str; 6] = ["lock", "store.json", NODE_FILE, SECRET_FILE, DRIVE_FILE, REMOVED_FILE];
 /// A backup failed. Where a remedy is known, the message ends with a `hint:` line.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
