@@ -76,7 +76,7 @@ fn list(config: &Config) -> Result<Vec<DriveStatus>, String> {
     {
         (200, body) => serde_json::from_str(&body).map_err(|error| error.to_string()),
         (404, _) => {
-            Err("this server was not started with --drive\nhint: manage its nodes with `stria cluster`"
+            Err("this server was not started with --drive\nhint: to give it more drives, restart it with --drive DIR for its data directory and for each new drive; see docs/how-to/grow.md"
                 .into())
         }
         (_, reason) => Err(reason.trim_end().to_owned()),

@@ -59,7 +59,9 @@ pub enum InventoryError {
     )]
     NoMajority(&'static str),
     /// The option `node-id` contradicts the drives.
-    #[error("these drives belong to the server with --node-id {0}\nhint: pass that id, or omit the option")]
+    #[error(
+        "these drives belong to the server with --node-id {0}\nhint: pass that id, or omit the option; to change the id of a server that has never joined, erase its drives"
+    )]
     WrongServerId(u16),
     /// A drive that must be empty is not.
     #[error("cannot format {}: {problem}\nhint: use an empty directory on a working drive", path.display())]

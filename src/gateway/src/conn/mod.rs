@@ -204,7 +204,12 @@ async fn respond<H: Handler>(
         }
         Ok(_) if is_late => S3Error::new(ErrorCode::ServiceUnavailable, "The server is stopping."),
         Ok(_) => {
-            let text = "This node is partitioned from its cluster. Try another node.";
+            let text = match state.gateway.router() {
+                Some(_) => "This node is partitioned from its cluster. Try another node.",
+                None => {
+                    "This server reaches too few drives for a quorum. The operator should run `stria drive list`."
+                }
+            };
             S3Error::new(ErrorCode::ServiceUnavailable, text)
         }
         Err(HeadReadError::Closed) => return Next::Close,

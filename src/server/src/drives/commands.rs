@@ -4,7 +4,11 @@
 //! replaces. Once the new node is up, [`DriveManager::reconcile`] starts the removal of the old
 //! one. A crash between the steps therefore only delays the second.
 
-use std::{path::PathBuf, rc::Rc, time::Duration};
+use std::{
+    path::{Path, PathBuf},
+    rc::Rc,
+    time::Duration,
+};
 
 use stria_api::{
     cluster::NodeRole,
@@ -239,7 +243,12 @@ impl DriveManager {
         if candidates.is_empty() {
             let is_replaced = |id| self.nodes().iter().any(|node| node.drive.record.replaces == Some(id));
             let missing = self.missing_members(membership).into_iter().filter(|member| stays(member));
-            candidates = missing.map(|member| member.node).filter(|id| !is_replaced(*id)).collect();
+            let mut missing = Vec::from_iter(missing.filter(|member| !is_replaced(member.node)));
+            let was_here = |member: &&Member| spec.directory == Path::new(&member.name.drive);
+            if missing.iter().any(was_here) {
+                missing.retain(was_here);
+            }
+            candidates = missing.iter().map(|member| member.node).collect();
         }
         if candidates.iter().all(is_removed) && self.is_known(&spec) {
             // The failed node was removed or given up before its drive was swapped.
@@ -260,8 +269,13 @@ impl DriveManager {
             );
         };
         if old.is_up {
+            // A third drive would end the mirror for good.
+            let swap = match membership.nodes.iter().filter(|member| stays(member)).count() {
+                2 => "restart the server without it, and repeat this command",
+                _ => "use `stria drive add` and `stria drive remove`",
+            };
             return refused(format!(
-                "{} is up\nhint: if its drive has just failed, retry in a few seconds; to swap a working drive, use `stria drive add` and `stria drive remove`",
+                "{} is up\nhint: if its drive has just failed, retry in a few seconds; to swap a working drive, {swap}",
                 old.describe()
             ));
         }
