@@ -106,8 +106,8 @@ pub(crate) trait BodyBackend {
     /// unreadable.
     ///
     /// If no node can read the body, the result is a placeholder that fails its checksums. Reads of
-    /// the object then fail, but replication or backfill can continue. If the whole drive of
-    /// `row.node` fails, the result is an error instead.
+    /// the object then fail, but replication or backfill can continue. If the drive of
+    /// `row.node` is failing, the result is an error instead.
     async fn copy_body_from_any_replica(
         &self,
         row: BodyOwnerRow<'_>,

@@ -241,6 +241,8 @@ fn a_passing_failure_of_the_sources_leaves_no_placeholder() {
         set_faults(Faults { read_error_one_in: 1, ..Faults::default() });
         nodes.start(3).await;
         assert!(!nodes.wait_until_clean(20).await, "node 3 can copy no body");
+        set_faults(Faults { read_error_one_in: 2, ..Faults::default() });
+        nodes.wait_until_clean(20).await;
         set_faults(Faults::default());
         assert!(nodes.wait_until_clean(20).await, "the cluster becomes clean");
         rows::compare(&nodes, PGS).await;

@@ -63,6 +63,10 @@ const COPY_BUDGET_BYTES: u64 = 4 * CHUNK_BYTES;
 /// Number of failed attempts to read a node's copy of a body after which that copy is treated as
 /// lost.
 const READ_ATTEMPTS_MAX: u32 = 5;
+/// The number of times that the check of a drive reads each copy of its superblock.
+const DRIVE_CHECK_READS: usize = 8;
+/// The number of times that a new placeholder is queued for repair. The first may precede its row.
+const PLACEHOLDER_CHECKS: u32 = 5;
 
 /// Counts the responses to the primary's requests that the replicas copy (pull) one body.
 #[derive(Default)]
@@ -204,13 +208,14 @@ impl<E: Env> BodyBackend for ReplicatedBackend<E> {
                 Ok(None) | Err(_) => {}
             }
         }
-        // A placeholder counts as a replica. A drive that fails as a whole may come back intact, so
-        // the body is lost only if it is unreadable between two reads that succeed.
+        // A placeholder counts as a replica. A drive that is failing may come back intact, so the
+        // body is lost only if it is unreadable between two checks that the drive passes.
         self.check_drive(row.node, first_volume(&lost)).await?;
         if let Some(body) = self.copy_current_body(row, lost.id).await? {
             return Ok(body);
         }
         self.check_drive(row.node, first_volume(&lost)).await?;
+        self.shard.env.spawn(repair_placeholder(self.shard.clone(), pg, key.into()));
         let key = String::from_utf8_lossy(key);
         tracing::warn!(
             pg = pg.0,
@@ -219,6 +224,14 @@ impl<E: Env> BodyBackend for ReplicatedBackend<E> {
         );
         let extents = self.shard.store().allocate(lost.bytes).await?.extents;
         Ok(new_extent_body(BodyLocation::Local.applied_to(ExtentBody { extents, ..lost })))
+    }
+}
+
+/// Has the placeholder of a row repaired, in case its source or an unreachable replica recovers.
+async fn repair_placeholder<E: Env>(shard: Rc<Shard<E>>, pg: PgId, key: Box<[u8]>) {
+    for check in 0..PLACEHOLDER_CHECKS {
+        shard.env.sleep_for(timeouts::BODY_REPAIR_RETRY * 4_u32.pow(check)).await;
+        shard.store().request_body_check(pg, &key);
     }
 }
 
@@ -275,10 +288,13 @@ impl<E: Env> ReplicatedBackend<E> {
             return Err(PgError::UnknownBody);
         }
         let _permit = self.reserve_read(bytes.min(body.bytes).min(CHUNK_BYTES), &mut None).await?;
+        let mut attempts = 1;
         loop {
             let buffer_freed = self.shard.env.buf_returned();
             match read_extents(self.shard.engine.volumes(), body, offset, bytes.min(CHUNK_BYTES)).await {
                 Err(StoreError::NoBuffer) => buffer_freed.await,
+                // Even rare errors would make every copy of a large body fail.
+                Err(StoreError::Io { .. }) if attempts < READ_ATTEMPTS_MAX => attempts += 1,
                 read => return Ok(read?),
             }
         }
@@ -432,17 +448,26 @@ impl<E: Env> ReplicatedBackend<E> {
         }
     }
 
-    /// Fails unless `node` can read some copy of the superblock of `volume`.
+    /// Fails unless the drive of `volume` on `node` is reliable. Bad sectors may make some copies of
+    /// its superblock unreadable, but not all of them, and none only at times.
     async fn check_drive(&self, node: NodeId, volume: VolumeId) -> Result<(), RpcError> {
         let peer = self.shard.peer(node, PgId(volume.0)).ok_or(RpcError::NotSent)?;
-        for offset in SUPERBLOCK_OFFSETS {
-            let request = ReadBlocks(VolumeRange { volume, offset, bytes: BLOCK_BYTES });
-            match self.shard.peers.call_bulk(peer, request, Attachment::default(), timeouts::DATA_RPC).await {
-                Err(RpcError::Rejected(_)) => {}
-                read => return read.map(drop),
+        let mut successes = [0; SUPERBLOCK_OFFSETS.len()];
+        for (offset, count) in SUPERBLOCK_OFFSETS.into_iter().zip(&mut successes) {
+            for _ in 0..DRIVE_CHECK_READS {
+                let request = ReadBlocks(VolumeRange { volume, offset, bytes: BLOCK_BYTES });
+                let read =
+                    self.shard.peers.call_bulk(peer, request, Attachment::default(), timeouts::DATA_RPC);
+                match read.await {
+                    Ok(_) => *count += 1,
+                    Err(RpcError::Rejected(PgError::Store(StoreError::Io { .. }))) => {}
+                    Err(error) => return Err(error),
+                }
             }
         }
-        Err(RpcError::Rejected(PgError::Busy))
+        let is_consistent = successes.iter().all(|count| [0, DRIVE_CHECK_READS].contains(count));
+        let is_reliable = is_consistent && successes.contains(&DRIVE_CHECK_READS);
+        if is_reliable { Ok(()) } else { Err(RpcError::Rejected(PgError::Busy)) }
     }
 
     /// Copies a body from `from`, which may be this node, into newly allocated extents.
