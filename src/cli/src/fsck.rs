@@ -289,13 +289,13 @@ fn note_lost(pgs: &[RecoveredPg], options: &Options, findings: &mut Findings) {
             findings.repairable.push(line);
         } else {
             findings.add(format!(
-                "{line}; accept the loss with `stria fsck --repair --accept-loss {number}` (in a cluster, start the node instead: it recovers from its peers)"
+                "{line}; accept the loss with `stria fsck --repair --accept-loss {number}` (if the PG has other replicas, start the node instead: it recovers from them)"
             ));
         }
     }
     if !perhaps.is_empty() {
         findings.add(format!(
-            "PGs {} are read-only because their latest writes may be lost; accept the loss with `stria fsck --repair --accept-loss PG` (in a cluster, start the node instead: it recovers from its peers)",
+            "PGs {} are read-only because their latest writes may be lost; accept the loss with `stria fsck --repair --accept-loss PG` (if the PG has other replicas, start the node instead: it recovers from them)",
             perhaps.join(", ")
         ));
     }

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use stria_base::{ByteThrottle, DataId, PgId};
 use stria_engine::keys::{self, kind};
 use stria_env::Env;
-use stria_store::{BlockRead, BodyRef, BodyWriter, Change, ExtentBody, NewBody, PgState, StoreError};
+use stria_store::{BlockRead, BodyRef, BodyWriter, Change, ExtentBody, NewBody, StoreError};
 
 use crate::{
     backend::{
@@ -278,11 +278,7 @@ impl<E: Env> FragmentHolder<E> {
         self.shard.store().check_present()?;
         let pg = self.shard.store().own_local_pg_of(id).ok_or(PgError::WrongShard)?;
         // After damage to the log, it is not known yet which fragments are lost.
-        if self.shard.store().pg_state(pg) == PgState::NeedsRepair {
-            Err(PgError::Incomplete)
-        } else {
-            Ok(pg)
-        }
+        if self.shard.needs_repair(pg) { Err(PgError::Incomplete) } else { Ok(pg) }
     }
 
     async fn find(&self, id: DataId) -> Result<Option<Arc<ExtentBody>>, PgError> {

@@ -18,7 +18,7 @@ use std::{
 
 use stria_base::{ByteThrottle, PgId};
 use stria_env::Env;
-use stria_store::{Change, NewBody, PgState};
+use stria_store::{Change, NewBody};
 
 use super::{KEYS_PER_PAGE, row_fingerprint};
 use crate::{
@@ -71,7 +71,7 @@ impl<E: Env> Backfiller<E> {
         if DamagedLog::of(&self.shard.replica(pg).peering).is_some_and(|log| !log.is_repaired_by(run.base)) {
             return Err(ReplicationError::SourceBehind);
         }
-        let needs_repair = store.pg_state(pg) == PgState::NeedsRepair;
+        let needs_repair = self.shard.needs_repair(pg);
         self.applier.pause(pg).await;
         // The backfill would discard the local records after `run.base`, and their commit may
         // depend on this replica's copy. Fail until the source has applied them too.

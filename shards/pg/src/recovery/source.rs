@@ -62,6 +62,9 @@ impl<E: Env> RecoverySource<E> {
     pub(crate) async fn list_keys(&self, from: NodeId, request: ListKeys) -> Result<KeyPage, PgError> {
         let pg = request.pg;
         self.check_epoch(pg, request.epoch)?;
+        if self.shard.needs_repair(pg) {
+            return Err(PgError::Incomplete);
+        }
         self.admit_backfill(from, &request)?;
         if self.shard.replica(pg).must_send_uncommitted_rows_to(from) {
             let last = self.shard.replica_mut(pg).mark_uncommitted_rows_visible();

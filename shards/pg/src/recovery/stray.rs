@@ -18,7 +18,7 @@ use std::{
 use stria_base::PgId;
 use stria_env::{Env, sync::Notify};
 use stria_placement::{min_replicas, should_store};
-use stria_store::{Change, PgState, StoreError};
+use stria_store::{Change, StoreError};
 
 use super::{KEYS_PER_PAGE, Recovery};
 use crate::{
@@ -158,7 +158,7 @@ impl<E: Env> StrayRemover<E> {
         let is_empty = self.first_page_of_keys(pg).await?.is_empty();
         let has_uncommitted = self.has_uncommitted_records(pg);
         // A damaged replica may be empty only because it has lost its rows.
-        let needs_repair = self.shard.store().pg_state(pg) == PgState::NeedsRepair;
+        let needs_repair = self.shard.needs_repair(pg);
         if is_empty && !has_uncommitted && !needs_repair {
             return Ok(true);
         }

@@ -24,15 +24,25 @@ use crate::{
 };
 
 /// Marks the replicas that crash recovery found damaged, so that they are backfilled. `map` is the
-/// last one that the node stored. A PG of which this node has the only replica stays read-only.
+/// last one that the node stored. A PG of which this node has the only replica stays read-only,
+/// and gets no further replica.
 pub(crate) fn mark_damaged_replicas<E: Env>(shard: &Rc<Shard<E>>, map: &ClusterMap) {
-    let mut damaged = Vec::new();
+    let (mut damaged, mut sole_replicas) = (Vec::new(), Vec::new());
     for pg in shard.store().corrupt_pgs() {
         let (Ok(replica), Some(mapping)) = (shard.find_replica(pg), map.mapping(pg)) else { continue };
         if mapping.last_acting.iter().any(|node| *node != shard.node()) {
             DamagedLog::mark(&mut replica.borrow_mut().peering, mapping.epoch);
             damaged.push(pg);
+        } else if mapping.last_acting.contains(&shard.node()) {
+            sole_replicas.push(pg.0);
         }
+    }
+    if !sole_replicas.is_empty() {
+        tracing::error!(
+            pgs = ?sole_replicas,
+            "the only replica of these placement groups is damaged, so they are read-only and are \
+             not copied; restart if the drive works again, or stop the server and run `stria fsck`"
+        );
     }
     if !damaged.is_empty() {
         tracing::warn!(
@@ -48,10 +58,9 @@ pub(crate) fn mark_damaged_replicas<E: Env>(shard: &Rc<Shard<E>>, map: &ClusterM
 /// Logs when the `damaged` PGs are repaired. A PG that is placed on other nodes is not backfilled,
 /// and counts as repaired once its stray rows are deleted.
 async fn await_repair<E: Env>(shard: Rc<Shard<E>>, mut damaged: Vec<PgId>) {
-    let store = shard.store();
     while !damaged.is_empty() {
         shard.env.sleep_for(timeouts::DAMAGE_CHECK).await;
-        damaged.retain(|pg| store.pg_state(*pg) == stria_store::PgState::NeedsRepair);
+        damaged.retain(|pg| shard.needs_repair(*pg));
     }
     tracing::info!(core = shard.env.core().0, "all damaged placement groups have been recovered");
 }

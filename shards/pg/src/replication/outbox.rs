@@ -200,6 +200,9 @@ impl<E: Env> Outbox<E> {
             let is_new = replica.sent.record_message(to, &message);
             return (is_new && is_understood).then_some(PgMessage::Peering(message));
         };
+        if replica.mapping().learners.contains(&to) && self.shard.needs_repair(pg) {
+            return None;
+        }
         let (last, matched) = (history.last(), replica.peering.progress().matched(to));
         let previous = replica.sent.last_append(to);
         let is_matched = matched > 0 && history.contains(matched);

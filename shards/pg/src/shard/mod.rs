@@ -150,6 +150,12 @@ impl<E: Env> Shard<E> {
         self.engine.store()
     }
 
+    /// Whether crash recovery could not read all rows of `pg`. Such a replica must not be copied:
+    /// the copy would count as complete, and later replace an original that is readable again.
+    pub(crate) fn needs_repair(&self, pg: PgId) -> bool {
+        self.store().pg_state(pg) == stria_store::PgState::NeedsRepair
+    }
+
     /// Returns this core's share of the rebalance rate in bytes per second: of the cluster's rate
     /// if the operator has set one, or else of this node's.
     pub(crate) fn rebalance_rate(&self) -> std::num::NonZeroU64 {

@@ -252,6 +252,37 @@ fn damaged_replicas_do_not_answer_the_fence() {
     });
 }
 
+/// Regression: a new replica copied the damaged one and counted as complete. The next start then
+/// replaced the original with it, even if that had only been unreadable for a moment.
+#[test]
+fn a_damaged_only_replica_is_not_copied() {
+    // Without a checkpoint no row is left, and the new replica needs no backfill.
+    for has_checkpoint in [false, true] {
+        let nodes = nodes(1, 1, Topology::Alone);
+        nodes.scrubs.set(false);
+        let test = async move |nodes: Rc<SimCluster>| {
+            nodes.start(1).await;
+            if has_checkpoint {
+                put(&nodes.routers(1)[0], KEY + 12, 1, 2_000).await.expect("the node is up");
+                checkpoint(&nodes, 1).await;
+            }
+            for (key, value) in [(KEY, 1), (KEY + 1, 2)] {
+                put(&nodes.routers(1)[0], key, value, 2_000).await.expect("the node is up");
+            }
+            sleep_ms(&nodes, 1_000).await;
+            nodes.kill(1, false);
+            corrupt_frame(&nodes, 1, pg_of(KEY), 0).await;
+            for node in 1..=3 {
+                nodes.start(node).await;
+            }
+            assert!(nodes.node(1).needs_repair(pg_of(KEY)));
+            sleep_ms(&nodes, 60_000).await;
+            assert_eq!(nodes.acting(pg_of(KEY)), [1], "{}", nodes.describe());
+        };
+        nodes.world.clone().run(test(nodes)).expect("it ends");
+    }
+}
+
 #[test]
 fn damaged_replica_is_not_backfilled_in_its_old_epoch() {
     on_three(quiet_nodes(1, 1), async |nodes| {
