@@ -140,7 +140,7 @@ pub(crate) struct Controller {
 
 impl Controller {
     /// Attaches a controller, or returns it if it is already attached. Controllers are attached one
-    /// at a time, as `spdk_nvme_connect` requires. The I/O of running drives does not wait for that.
+    /// at a time, as `spdk_nvme_connect` requires. Running drives do not wait for that.
     pub(crate) fn attach(id: &TransportId) -> io::Result<Arc<Self>> {
         let (mut attached, address) = (lock(&ATTACHED), id.controller_address());
         if let Some(known) = attached.iter().find(|known| known.id.controller_address() == address) {

@@ -260,7 +260,8 @@ fn a_damaged_only_replica_is_not_copied() {
     for has_checkpoint in [false, true] {
         let nodes = nodes(1, 1, Topology::Alone);
         nodes.scrubs.set(false);
-        let test = async move |nodes: Rc<SimCluster>| {
+        let world = nodes.world.clone();
+        let test = async move {
             nodes.start(1).await;
             if has_checkpoint {
                 put(&nodes.routers(1)[0], KEY + 12, 1, 2_000).await.expect("the node is up");
@@ -279,7 +280,7 @@ fn a_damaged_only_replica_is_not_copied() {
             sleep_ms(&nodes, 60_000).await;
             assert_eq!(nodes.acting(pg_of(KEY)), [1], "{}", nodes.describe());
         };
-        nodes.world.clone().run(test(nodes)).expect("it ends");
+        world.run(test).expect("it ends");
     }
 }
 

@@ -448,8 +448,8 @@ impl<E: Env> ReplicatedBackend<E> {
         }
     }
 
-    /// Fails unless the drive of `volume` on `node` is reliable. Bad sectors may make some copies of
-    /// its superblock unreadable, but not all of them, and none only at times.
+    /// Fails unless the drive of `volume` on `node` is reliable. Bad sectors may make some copies
+    /// of its superblock unreadable, but not all of them, and none only at times.
     async fn check_drive(&self, node: NodeId, volume: VolumeId) -> Result<(), RpcError> {
         let peer = self.shard.peer(node, PgId(volume.0)).ok_or(RpcError::NotSent)?;
         let mut successes = [0; SUPERBLOCK_OFFSETS.len()];

@@ -1,5 +1,7 @@
 //! The S3 operation DeleteObjects.
 
+use std::rc::Rc;
+
 use stria_accounts::Identity;
 use stria_base::limits::DELETE_KEYS_MAX;
 use stria_engine::{calls::Deleted, object::VersionSelector, precondition::WriteCondition};
@@ -60,8 +62,7 @@ pub async fn delete_objects(request: &Request<'_>, body: &mut Body<'_>) -> Resul
     let rules = request.state.outbox_rules(bucket.bucket_id());
     let jobs_per_key = rules.map_or(0, |rules| rules.destinations().count() as u64).min(JOBS_IN_FLIGHT_MAX);
     let jobs_in_flight = Semaphore::new(JOBS_IN_FLIGHT_MAX);
-    let (concurrency, _memory) = reserve_concurrency(request, wanted.entries.len() as u64);
-    let deletions_in_flight = Semaphore::new(concurrency);
+    let (deletions_in_flight, _memory) = reserve_concurrency(request, wanted.entries.len() as u64);
     let mut waiting = Vec::with_capacity(wanted.entries.len());
     let mut since_ns = request.state.env.mono_ns();
     for entry in &wanted.entries {
@@ -126,19 +127,19 @@ fn working_bytes(xml_bytes: u64) -> u64 {
     (2 * xml_bytes).min(1 << 20) + keys * ENTRY_BYTES + keys.min(CONCURRENCY_MIN) * DELETION_BYTES
 }
 
-/// Returns how many of `keys` deletions may run at once, and the spare memory that covers those
-/// beyond [`CONCURRENCY_MIN`].
-fn reserve_concurrency(request: &Request<'_>, keys: u64) -> (u64, Option<MemoryReservation>) {
+/// Returns a permit for each of `keys` deletions that may run at once, and the spare memory that
+/// covers those beyond [`CONCURRENCY_MIN`].
+fn reserve_concurrency(request: &Request<'_>, keys: u64) -> (Rc<Semaphore>, Option<MemoryReservation>) {
     let (shares, now_ns) = (&request.state.shares, request.state.env.runtime().now_ns());
     let mut extra = keys.saturating_sub(CONCURRENCY_MIN);
     while extra > 0 {
         let memory = shares.take_spare(request.to.holder, Pool::Bodies, extra * DELETION_BYTES, now_ns);
         if memory.is_some() {
-            return (CONCURRENCY_MIN + extra, memory);
+            return (Semaphore::new(CONCURRENCY_MIN + extra), memory);
         }
         extra /= 2;
     }
-    (CONCURRENCY_MIN, None)
+    (Semaphore::new(CONCURRENCY_MIN), None)
 }
 
 /// Returns the signer without the policies that cannot apply to any key of the batch, because all

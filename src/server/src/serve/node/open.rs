@@ -75,10 +75,8 @@ pub(super) struct OpenedNode {
 
 pub(super) fn open(options: NodeOptions, host: HostAccess) -> Result<OpenedNode, ServeError> {
     let NodeOptions { mut config, mut directory, drive, watch } = options;
-    if drive.is_some() {
-        // The survivor of a mirror waits below for a command on that port.
-        directory.record_admin_address(host.admin)?;
-    }
+    // The survivor of a mirror waits below for a command on that port.
+    drive.iter().try_for_each(|_| directory.record_admin_address(host.admin))?;
     let node = begin_as_node(&mut config, &directory, host.port.as_ref(), &watch)?;
     let (credentials, are_new) = credentials(&config, &directory)?;
     let (mut record, volumes) = store_record(&config, &directory, node.as_ref())?;
