@@ -41,7 +41,7 @@ pub(crate) fn mark_damaged_replicas<E: Env>(shard: &Rc<Shard<E>>, map: &ClusterM
         tracing::error!(
             pgs = ?sole_replicas,
             "the only replica of these placement groups is damaged, so they are read-only and are \
-             not copied; restart if the drive works again, or stop the server and run `stria fsck`"
+             not copied; restart once the drive works, and run `stria fsck` if they remain so"
         );
     }
     if !damaged.is_empty() {

@@ -271,6 +271,7 @@ fn a_damaged_only_replica_is_not_copied() {
                 put(&nodes.routers(1)[0], key, value, 2_000).await.expect("the node is up");
             }
             sleep_ms(&nodes, 1_000).await;
+            nodes.checks_invariants.set(false);
             nodes.kill(1, false);
             corrupt_frame(&nodes, 1, pg_of(KEY), 0).await;
             for node in 1..=3 {

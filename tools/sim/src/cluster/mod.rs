@@ -112,6 +112,8 @@ pub struct SimCluster {
     pub erasure: Cell<ErasureOptions>,
     /// Whether nodes that start from now on scrub continuously.
     pub scrubs: Cell<bool>,
+    /// Whether the invariants are checked. They do not hold once a record's only copy is destroyed.
+    pub checks_invariants: Cell<bool>,
     /// A node whose WAL a test has corrupted, so that it may have lost fragments.
     pub corrupted_node: Cell<Option<u16>>,
     /// Whether heartbeats include the WAL flush latency, from which the supervisor detects slow and
@@ -164,6 +166,7 @@ impl SimCluster {
             erasure: Cell::default(),
             receiver: RefCell::default(),
             scrubs: Cell::new(true),
+            checks_invariants: Cell::new(true),
             corrupted_node: Cell::new(None),
             reports_flush_latency: Cell::new(true),
             commit_delay_ns_max: Cell::new(COMMIT_DELAY_NS_MAX),
@@ -193,7 +196,9 @@ impl SimCluster {
     /// Checks the invariants of the protocol.
     fn check(&self) {
         let looked = self.watch.check(&self.map.borrow(), &self.up);
-        looked.unwrap_or_else(|broken| panic!("{broken}{}", self.describe()));
+        if let Err(broken) = looked {
+            assert!(!self.checks_invariants.get(), "{broken}{}", self.describe());
+        }
     }
 
     /// Waits until some node enters another protocol phase in `pg`, and returns that node.
