@@ -114,7 +114,7 @@ struct Store {
 ///
 /// # Errors
 /// If the store cannot be read at all. Corruption is reported in the findings instead.
-pub fn fsck(data: &Path, options: Options) -> Result<Findings, OfflineError> {
+pub fn fsck(data: &Path, mut options: Options) -> Result<Findings, OfflineError> {
     let mut opened = offline::hold_volumes(data)?;
     let (buckets, meta_corruption) = match offline::verified_buckets(data) {
         Err(OfflineError::Meta(error)) if error.is_corruption() => {
@@ -123,7 +123,7 @@ pub fn fsck(data: &Path, options: Options) -> Result<Findings, OfflineError> {
         verified => (verified?, None),
     };
     if !options.accept_loss.is_empty() {
-        offline::check_may_discard_data(data)?;
+        options.accept_loss = offline::select_pgs_to_give_up(data, &options.accept_loss)?;
         offline::freeze_ledgers(data)?;
     }
     if options.repairs {

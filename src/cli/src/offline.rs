@@ -13,7 +13,7 @@ use std::{
     time::Instant,
 };
 
-use stria_base::{BucketId, CoreId, VolumeId};
+use stria_base::{BucketId, CoreId, PgId, VolumeId};
 use stria_datadir::{
     DataDir, DataDirError, INCOMPLETE, StoreRecord,
     layout::load_store,
@@ -335,6 +335,23 @@ impl Progress {
             let _ = writeln!(std::io::stderr());
         }
     }
+}
+
+/// Returns those of the PGs `wanted` whose lost writes may be given up. On a cluster node, these
+/// are the PGs of which it has the only replica.
+///
+/// # Errors
+/// If there is none, or if the cluster has a ledger, which one node cannot freeze.
+pub fn select_pgs_to_give_up(directory: &Path, wanted: &[u16]) -> Result<Vec<u16>, OfflineError> {
+    let Some(node) = read_node_id(directory)? else { return Ok(wanted.to_vec()) };
+    let state = open_meta(&stria_datadir::meta_path(directory)?)?.snapshot();
+    let is_only_replica = |pg: &u16| {
+        let mapping = state.cluster.mapping(PgId(*pg));
+        mapping.is_some_and(|mapping| mapping.acting == [node] && mapping.last_acting == [node])
+    };
+    let pgs = Vec::from_iter(wanted.iter().copied().filter(is_only_replica));
+    let has_ledger = state.buckets.values().any(|bucket| bucket.services.ledger.is_some());
+    if pgs.is_empty() || has_ledger { Err(OfflineError::WouldLoseAcknowledgedData(node)) } else { Ok(pgs) }
 }
 
 /// Checks that an offline repair may discard data from this data directory.

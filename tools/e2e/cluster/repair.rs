@@ -8,7 +8,8 @@ use crate::{
     s3::edge_cases::admin,
     support::{
         client::*,
-        server::{Server, stria_command},
+        drives::DriveServer,
+        server::{Server, Setup, Topology, stria_command},
     },
 };
 
@@ -104,6 +105,37 @@ fn corrupt_bodies_rows_and_wal_are_repaired_from_other_replicas() {
     });
     all.iter().for_each(read_all);
     stop_and_check(all);
+}
+
+#[test]
+fn a_damaged_store_is_mirrored_only_after_its_loss_is_accepted() {
+    let mut server = DriveServer::new(2, &["--pg-count=8"]);
+    let (data, with_drives) = (server.path(0), server.setup.clone());
+    server.setup = Setup { topology: Topology::Drive, data: data.clone(), ..with_drives.clone() };
+    server.restart();
+    server.send(&put("/healed", "")).expect(200);
+    for name in ["loses-its-row", "sound"] {
+        server.send(&put(&format!("/healed/{name}"), name)).expect(200);
+    }
+    server.stop();
+    corrupt(&data, b"loses-its-row");
+
+    server.setup = with_drives;
+    server.restart();
+    wait_for("warning", || server.log().contains("the only replica of these").then_some(()));
+    server.wait_for_status("missing replicas", |status| {
+        status.voters.len() == 2 && status.replicas_missing > 0
+    });
+    server.stop();
+    let (is_clean, output) = fsck(&data, &["--repair", "--accept-loss", "all"]);
+    assert!(is_clean && output.contains("is writable again"), "{output}");
+    server.restart();
+    server.wait_for_status("a mirror", |status| status.nodes.len() == 2 && status.replicas_missing == 0);
+    server.send(&get("/healed/sound")).expect(200).expect_body(b"sound");
+    server.send(&put("/healed/loses-its-row", "again")).expect(200);
+    server.stop();
+    let (is_clean, output) = fsck(&data, &["--repair", "--accept-loss", "all"]);
+    assert!(!is_clean && output.contains("must not rejoin"), "{output}");
 }
 
 /// Stops the nodes, and checks that each has all objects and no corruption.
