@@ -256,7 +256,6 @@ fn damaged_replicas_do_not_answer_the_fence() {
 /// replaced the original with it, even if that had only been unreadable for a moment.
 #[test]
 fn a_damaged_only_replica_is_not_copied() {
-    // Without a checkpoint no row is left, and the new replica needs no backfill.
     for has_checkpoint in [false, true] {
         let nodes = nodes(1, 1, Topology::Alone);
         nodes.scrubs.set(false);
