@@ -72,9 +72,10 @@ fn site_targets(services: &Services, bucket: &Bucket) -> Vec<ReplicationTarget> 
     else {
         return Vec::new();
     };
-    // A bucket that is newer than the last resync has nothing to catch up on.
-    let resync = Some(sites.resync_epoch).filter(|epoch| *epoch > bucket.services.created_epoch).unwrap_or(0);
-    let scans = ScanGenerations { existing: 0, resync: resync.max(bucket.services.replicated_epoch) };
+    // A new bucket is scanned too. A gateway may learn of it before the shard that commits a write
+    // has its rules, and such a write gets no job.
+    let began_epoch = bucket.services.created_epoch.max(bucket.services.replicated_epoch);
+    let scans = ScanGenerations { existing: 0, resync: sites.resync_epoch.max(began_epoch) };
     let target = |name| ReplicationTarget { destination: Destination::Site(name), rules: Vec::new(), scans };
     sites.peers().map(|(name, _)| target(name)).collect()
 }
@@ -140,5 +141,39 @@ impl Snapshot {
             services.scans =
                 ScanGenerations { existing: if has_existing { self.epoch } else { 0 }, resync: 0 };
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use stria_base::SiteName;
+
+    use super::*;
+    use crate::{
+        Command,
+        services::{ServiceChange, Site, SiteChange, SiteMesh, SitePosition},
+    };
+
+    /// Regression: a write that was committed before its shard had the rules was never replicated.
+    #[test]
+    fn a_new_bucket_of_a_site_is_scanned() {
+        let site: Site =
+            serde_json::from_str(r#"{"url":"https://s","ca_pem":"p","is_read_only":false,"sealed":"s"}"#)
+                .expect("a site");
+        let [east, west] = ["east", "west"].map(|name| SiteName::parse(name).expect("a valid name"));
+        let mesh = SiteMesh {
+            position: SitePosition { term: 1, primary: east, version: 0 },
+            members: [(east, site.clone()), (west, site)].into(),
+            resyncs: 0,
+            operator_account: String::new(),
+            operator_id: String::new(),
+        };
+        let found = Command::Service(Box::new(ServiceChange::Sites(SiteChange::Found(mesh))));
+        let mut state = Snapshot::default();
+        for command in [found, Command::create("a", "o")] {
+            state = state.apply(&command, |_, _, _, _| {}).expect("a valid command");
+        }
+        let rules = &state.outbox[&state.buckets["a"].bucket_id()];
+        assert_eq!(rules.replication[0].scans.resync, state.epoch);
     }
 }
