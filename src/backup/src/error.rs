@@ -52,7 +52,7 @@ impl BackupError {
     }
 }
 
-/// Runs `attempt` until it succeeds, fails for good, or has failed too often.
+/// Runs `attempt` until it succeeds, fails permanently, or has failed too often.
 pub(crate) fn retry<T>(mut attempt: impl FnMut() -> Result<T, BackupError>) -> Result<T, BackupError> {
     for failures in 0..ATTEMPTS_MAX - 1 {
         match attempt() {

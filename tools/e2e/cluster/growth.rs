@@ -101,7 +101,7 @@ fn growth_to_two_drives_four_drives_and_three_hosts_loses_nothing() {
     server.restart();
     server.wait_for_status("mirror", |status| is_settled(status, 2) && status.voters.len() == 2);
     load.wait_for_writes();
-    // The founder restarts as a member, although its sibling already belongs to a cluster.
+    // The first node restarts as a member, although its sibling already belongs to a cluster.
     for _ in 0..3 {
         crash_and_restart(&server, 0);
     }

@@ -65,7 +65,7 @@ pub struct SimReceiver {
     config: OutboxConfig,
     /// The deliveries that have taken effect, each with its time in nanoseconds.
     pub received: RefCell<Vec<(u64, Delivery)>>,
-    /// The jobs that were refused for good at least once.
+    /// The jobs that were refused permanently at least once.
     pub(crate) refused: RefCell<BTreeSet<(PgId, JobOrder)>>,
     /// One in this many attempts fails in a random way. 0 means none.
     pub(crate) fault_one_in: Cell<u64>,

@@ -393,7 +393,7 @@ mod tests {
     }
 
     /// The replacement joins before the dead node is removed. Counting both gave the bodies of that
-    /// moment more fragments than there are drives, and raised the replica count for good.
+    /// moment more fragments than there are drives, and raised the replica count permanently.
     #[test]
     fn replacing_a_dead_drive_never_changes_the_automatic_settings() {
         for drives in [3, 4, 5, 8, 11] {

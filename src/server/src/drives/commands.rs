@@ -269,7 +269,7 @@ impl DriveManager {
             );
         };
         if old.is_up {
-            // A third drive would end the mirror for good.
+            // A third drive would end the mirror permanently.
             let swap = match membership.nodes.iter().filter(|member| stays(member)).count() {
                 2 => "restart the server without it, and repeat this command",
                 _ => "use `stria drive add` and `stria drive remove`",

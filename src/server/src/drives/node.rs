@@ -150,7 +150,7 @@ impl DriveNode {
         }
     }
 
-    /// Ends the node for good, because it holds nothing that the cluster needs.
+    /// Ends the node permanently, because it holds nothing that the cluster needs.
     pub fn retire(&self) {
         self.ended.cancel();
         if !std::mem::replace(&mut self.state.borrow_mut().is_removed, true) {

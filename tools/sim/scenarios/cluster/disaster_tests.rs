@@ -1,4 +1,4 @@
-//! Recovery of PGs that have lost their quorum for good.
+//! Recovery of PGs that have permanently lost their quorum.
 
 use stria_base::PgId;
 use stria_placement::{MapChange, NodeId, PgSurvivor, Recovery};

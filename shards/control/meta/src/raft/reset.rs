@@ -1,4 +1,4 @@
-//! The offline reset of the Raft voters, for a cluster that has lost its majority for good.
+//! The offline reset of the Raft voters, for a cluster that has permanently lost its majority.
 //!
 //! One survivor applies its whole log, because any entry may have been committed. It then becomes
 //! the only voter of a new generation, at a log position far beyond any that the old one reached,

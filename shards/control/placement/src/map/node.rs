@@ -93,7 +93,7 @@ pub struct Node {
     /// client requests to the new primaries.
     #[serde(default, rename = "ends")]
     pub is_stopping: bool,
-    /// Whether [`Stopped`](super::MapChange::Stopped) has ended this incarnation for good.
+    /// Whether [`Stopped`](super::MapChange::Stopped) has permanently ended this incarnation.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_stopped: bool,
     /// The administrative state.

@@ -1,4 +1,4 @@
-//! The duties of a running node after an offline reset of the Raft voters.
+//! The tasks of a running node after an offline reset of the Raft voters.
 
 use std::time::Duration;
 

@@ -34,7 +34,7 @@ fn a_body_written_during_a_replacement_fits_the_remaining_nodes() {
 }
 
 /// The body has an empty slot instead of a fragment on the node that leaves. Only bodies that named
-/// a leaving node used to be converted, so this one stayed degraded for good.
+/// a leaving node used to be converted, so this one stayed degraded permanently.
 #[test]
 fn a_too_wide_body_is_converted_although_it_names_no_leaving_node() {
     on_nodes(5, async |nodes| {

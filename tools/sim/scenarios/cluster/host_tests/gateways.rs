@@ -1,4 +1,4 @@
-//! The duties of a gateway that is independent of the drives.
+//! The tasks of a gateway that is independent of the drives.
 
 use std::sync::Arc;
 
