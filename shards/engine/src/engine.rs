@@ -17,7 +17,7 @@ use stria_store::{Change, GROUP_BYTES, PrefixUsage, Store, StoreError, Volumes};
 
 use crate::{
     cache::BodyCache,
-    calls::{ObjectLocator, Pin},
+    calls::ObjectLocator,
     error::EngineError,
     events::{EventKind, EventSink, StorageEvent},
     keys::{self, UploadId},
@@ -314,9 +314,8 @@ impl<E: Env> Engine<E> {
         }
     }
 
-    pub(crate) fn pin_parts(&self, id: UploadId) -> Pin {
+    pub(crate) fn pin_parts(&self, id: UploadId) {
         self.0.part_readers.borrow_mut().entry(id).or_default().count += 1;
-        Pin::Parts(id)
     }
 
     /// Keeps the space of a part's body in use until the last reader of the upload's parts is gone.
@@ -362,6 +361,18 @@ impl<E: Env> Engine<E> {
             return;
         }
         self.0.store.commit_later(pg, changes);
+    }
+
+    /// Leaves the deletion of an orphaned part's `row` to the last reader of the upload `id`.
+    /// `next_epoch` is that of the PG when the part was known to have no owner. Returns false if
+    /// the upload has no reader.
+    pub(crate) fn defer_part_deletion(&self, pg: PgId, next_epoch: u64, id: UploadId, row: &[u8]) -> bool {
+        let mut readers = self.0.part_readers.borrow_mut();
+        let Some(PartReaders { dropped, .. }) = readers.get_mut(&id) else { return false };
+        dropped.take_if(|(_, earlier, _)| *earlier != next_epoch);
+        let (.., changes) = dropped.get_or_insert((pg, next_epoch, Vec::new()));
+        changes.push(Change::Delete { key: row.into() });
+        true
     }
 
     pub(crate) fn emit(&self, kind: EventKind, event: impl FnOnce() -> StorageEvent) {

@@ -74,7 +74,8 @@ impl<E: Env> Engine<E> {
             });
         }
         if let Some(parts) = &meta.parts {
-            let pin = self.pin_parts(parts.id);
+            self.pin_parts(parts.id);
+            let pin = Pin::Parts(parts.id);
             return Ok(Found {
                 meta,
                 hlc,
@@ -239,8 +240,8 @@ impl<E: Env> Engine<E> {
         Ok(FoundPart { meta: seen.meta, body })
     }
 
-    /// Finds and pins a body that a local row references. The row may not be visible yet, but its
-    /// body is durable.
+    /// Finds and pins a body that a local row references, or that only a pin still retains. The row
+    /// may not be visible yet, but its body is durable.
     pub(crate) async fn find_copy(&self, call: FindCopy) -> Result<Option<Arc<ExtentBody>>, EngineError> {
         let store = &self.0.store;
         let wanted = |row: Option<RowView<'_>>| match row?.body() {
@@ -255,7 +256,15 @@ impl<E: Env> Engine<E> {
                 return Ok(Some(body));
             }
         }
-        Ok(None)
+        Ok(store.retained_body(call.id).inspect(|body| store.pin(body.id)))
+    }
+
+    /// Takes a pin without a lookup. [`Unpin`] releases it.
+    pub fn pin(&self, pin: Pin) {
+        match pin {
+            Pin::Data(id) => self.0.store.pin(id),
+            Pin::Parts(id) => self.pin_parts(id),
+        }
     }
 
     pub(crate) async fn request_body_check(&self, call: RequestBodyCheck) {

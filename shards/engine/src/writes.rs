@@ -369,6 +369,7 @@ impl<E: Env> Engine<E> {
         let mut owners = std::collections::BTreeSet::new();
         let mut are_known = true;
         let mut parts: Vec<(keys::UploadId, Box<[u8]>)> = Vec::new();
+        let next_epoch = self.0.store.next_epoch(pg);
         let first = bucket.0.to_be_bytes();
         let scan = self.0.store.scan_rows(pg, Bound::Included(&first), |row_key, row| {
             match keys::bucket_and_kind(row_key) {
@@ -391,7 +392,11 @@ impl<E: Env> Engine<E> {
         });
         scan.await?;
         if are_known {
-            dead.extend(parts.into_iter().filter(|(id, _)| !owners.contains(id)).map(|(_, row)| row));
+            for (id, row) in parts {
+                if !owners.contains(&id) && !self.defer_part_deletion(pg, next_epoch, id, &row) {
+                    dead.push(row);
+                }
+            }
         }
         Ok(())
     }

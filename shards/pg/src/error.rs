@@ -75,6 +75,9 @@ pub(crate) enum ReplicationError {
     Store(#[from] StoreError),
     #[error(transparent)]
     Rpc(RpcError),
+    /// The drive from which a body is copied has returned an I/O error.
+    #[error("cannot read the source of the copy: {0}")]
+    UnreadableSource(StoreError),
     #[error("the placement group entered a new epoch during the operation")]
     EpochChanged,
     #[error("the node to backfill from has not yet applied all records of the local log")]
@@ -90,8 +93,9 @@ impl ReplicationError {
         matches!(self, Self::Store(StoreError::Full { .. }))
     }
 
+    /// Whether the source of a copy is corrupt or unreadable, so that another one should be tried.
     pub(crate) fn is_corrupt(&self) -> bool {
-        matches!(self, Self::Store(StoreError::Corrupt { .. }))
+        matches!(self, Self::Store(StoreError::Corrupt { .. }) | Self::UnreadableSource(_))
     }
 
     /// Whether writing to the WAL failed. The outcome of the write is then unknown: its record may
@@ -112,12 +116,18 @@ impl From<RpcError> for ReplicationError {
 
 impl From<ReplicationError> for PgError {
     fn from(error: ReplicationError) -> Self {
-        if let ReplicationError::Store(error) = error { Self::Store(error) } else { Self::OutcomeUnknown }
+        match error {
+            ReplicationError::Store(error) | ReplicationError::UnreadableSource(error) => Self::Store(error),
+            _ => Self::OutcomeUnknown,
+        }
     }
 }
 
 impl From<ReplicationError> for EngineError {
     fn from(error: ReplicationError) -> Self {
-        if let ReplicationError::Store(error) = error { Self::Store(error) } else { Self::Unreachable }
+        match error {
+            ReplicationError::Store(error) | ReplicationError::UnreadableSource(error) => Self::Store(error),
+            _ => Self::Unreachable,
+        }
     }
 }

@@ -8,12 +8,13 @@ use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,
     rc::Rc,
+    sync::Arc,
 };
 
 use stria_base::DataId;
 use stria_env::sync::Notify;
 
-use crate::row::Extent;
+use crate::row::{Extent, ExtentBody};
 
 #[derive(Default)]
 struct Pinned {
@@ -21,6 +22,8 @@ struct Pinned {
     /// Extents of the body that are no longer referenced. They are freed when the last reader
     /// finishes.
     dropped: Vec<Extent>,
+    /// The body as the last row that has given up some of these extents described it.
+    retained: Option<Arc<ExtentBody>>,
 }
 
 /// The bodies that must not be moved, with the number of [`MoveGuard`]s for each.
@@ -102,6 +105,18 @@ impl Pins {
             return Vec::new();
         }
         bodies.remove(&id).map(|pinned| pinned.dropped).unwrap_or_default()
+    }
+
+    /// Remembers the location of `body` for its readers, if any, because its row is being replaced.
+    pub fn retain(&self, body: &Arc<ExtentBody>) {
+        if let Some(pinned) = self.bodies.borrow_mut().get_mut(&body.id) {
+            pinned.retained = Some(body.clone());
+        }
+    }
+
+    /// Returns the location that [`Self::retain`] has remembered, while the body is still pinned.
+    pub fn retained(&self, id: DataId) -> Option<Arc<ExtentBody>> {
+        self.bodies.borrow().get(&id)?.retained.clone()
     }
 
     /// Records that `extents` of body `id` are no longer referenced. Returns the extents that can

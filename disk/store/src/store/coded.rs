@@ -76,6 +76,12 @@ impl<E: Env> Store<E> {
         self.0.pins.is_pinned(id)
     }
 
+    /// Returns a pinned body in extents whose row was overwritten or deleted under the pin.
+    #[must_use]
+    pub fn retained_body(&self, id: DataId) -> Option<std::sync::Arc<crate::ExtentBody>> {
+        self.0.pins.retained(id)
+    }
+
     /// Adds a retired row for each coded body that `changes` remove from one row without putting it
     /// into another.
     pub(super) fn add_retired_rows(&self, pg: PgId, changes: &mut Vec<Change>) {

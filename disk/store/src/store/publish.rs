@@ -258,6 +258,7 @@ impl<E: Env> Store<E> {
         if let Some((.., Some(BodyRef::Extents(body)))) = old
             && !released_extents.is_empty()
         {
+            self.0.pins.retain(&body);
             self.0.dropped.borrow_mut().push_back((frame, body.id, released_extents));
         }
         pg.release_if_unused(&change.key);

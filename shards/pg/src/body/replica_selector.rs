@@ -1,9 +1,9 @@
 //! Chooses the replica from which a large body is read, and switches to another after an error.
 //!
-//! A copy on this host is preferred, then the primary's, then any other. Only the primary's copy
-//! and that of the reader's own node are pinned. That is safe because block checksums include the
-//! body's id, so reused extents fail verification instead of returning wrong bytes. The blocks are
-//! verified once, on the reader's core.
+//! A copy on this host is preferred, then the primary's, then any other. The reader pins
+//! only the primary's copy and that of its own node. That is safe because block checksums include
+//! the body's id, so reused extents fail verification instead of returning wrong bytes. The blocks
+//! are verified once, on the reader's core.
 
 use std::{cell::RefCell, collections::BTreeSet, rc::Rc, sync::Arc, time::Duration};
 

@@ -31,6 +31,7 @@ impl<E: Env> ClusterClient<E> {
         for failure in NodeFailure::between(&before, &map).filter(|failure| !failure.still_responds) {
             self.view.disconnect(failure.node, failure.old);
         }
+        self.pins.hold_standby_pins();
         self.view.changed.notify_all();
     }
 }

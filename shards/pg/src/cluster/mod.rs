@@ -84,12 +84,12 @@ impl<E: Env> DataPlane<E> {
     fn new(shard: Rc<Shard<E>>) -> Self {
         let staging = Rc::new(BodyStaging::new(shard.clone()));
         let backend = Rc::new(Backend::new(shard.clone(), staging.clone()));
-        let pins = Rc::new(GrantedPins::new(shard.clone()));
         let reads = Rc::new(ReplicaReads::new(shard.clone()));
         let outbox = Rc::new(Outbox::new(shard.clone()));
+        let pins = Rc::new(GrantedPins::new(shard.clone(), outbox.clone()));
         let space = Rc::new(SpaceTracker::new(shard.clone(), outbox.clone()));
         let leases = Rc::new(LeaseRenewer::new(shard.clone(), space.clone()));
-        let applier = Rc::new(Applier::new(shard.clone(), outbox.clone(), backend.clone()));
+        let applier = Rc::new(Applier::new(shard.clone(), outbox.clone(), backend.clone(), pins.clone()));
         let executor = Rc::new(CallExecutor::new(
             shard.clone(),
             space.clone(),
@@ -213,6 +213,7 @@ impl<E: Env> Cluster<E> {
         let before = shard.set_map(map.clone());
         shard.activity.on_roles_changed();
         self.0.handle_node_failures(&before, &map);
+        self.0.client.pins.hold_standby_pins();
         self.0.collector.on_map(&before, &map);
         // The coordinators of quotas do not take back the credit of a node that is down.
         let had_credit = before.supports(Feature::ClusterLimits) && before.is_participating(shard.node());

@@ -19,11 +19,11 @@ use crate::{
     rpc::{
         AbortBody, Append, Attachment, BeginRelay, BeginUpload, CheckBody, CheckFragments, CheckLayouts,
         ChunkRead, CompareReplicas, DigestRows, ExecuteCall, FetchLog, FetchRows, FinishBody, FreezeCredit,
-        GetErasureReport, GetLogEnds, GetUsage, GrantCredit, IsClean, ListKeys, Origin, PgMessage,
-        ProbeFragments, PullBody, ReadBlocks, ReadBody, ReadFragment, ReleaseFragments, ReleasePins,
-        RenewLeases, RenewPins, ReportFragmentDamage, Request, RequestLimit, ReserveRebuildRate, Response,
-        Resync, RunOnShard, SealFragment, Service, UploadBody, Verification, WriteChunk, WriteFragment,
-        reject, respond,
+        GetErasureReport, GetLogEnds, GetUsage, GrantCredit, HoldStandbyPins, IsClean, ListKeys, LocateBody,
+        Origin, PgMessage, ProbeFragments, PullBody, ReadBlocks, ReadBody, ReadFragment, ReleaseFragments,
+        ReleasePins, RenewLeases, RenewPins, ReportFragmentDamage, Request, RequestLimit, ReserveRebuildRate,
+        Response, Resync, RunOnShard, SealFragment, Service, UploadBody, Verification, WriteChunk,
+        WriteFragment, reject, respond,
     },
     shard::ClusterOptions,
 };
@@ -129,6 +129,11 @@ async fn on_body_request<E: Env>(
 async fn on_client_request<E: Env>(plane: &DataPlane<E>, from: Origin, request: Request) -> Response {
     match request {
         Request::FetchRows(request) => respond::<FetchRows>(plane.source.fetch_rows(from, request).await),
+        Request::LocateBody(request) => respond::<LocateBody>(plane.reads.locate_body(request).await),
+        Request::HoldStandbyPins(HoldStandbyPins { pins }) => {
+            pins.into_iter().for_each(|pin| plane.pins.hold_standby(pin));
+            respond::<HoldStandbyPins>(Ok(()))
+        }
         Request::RenewPins(RenewPins { pins }) => {
             plane.pins.renew(&pins);
             respond::<RenewPins>(Ok(()))
@@ -237,7 +242,7 @@ async fn on_execute_call<E: Env>(
     }
     match plane.executor.execute(&pgs, *call).await {
         Ok(mut reply) => {
-            reply.pin().into_iter().for_each(|pin| plane.pins.grant(pin));
+            reply.pin().into_iter().for_each(|pin| plane.pins.grant(pgs[0], pin));
             mark_reply_as_remote(&plane.shard.options, &mut reply);
             Ok(Box::new(reply))
         }
@@ -293,6 +298,8 @@ fn on_message<E: Env>(plane: &DataPlane<E>, pg: PgId, from: NodeId, message: PgM
         PgMessage::SpaceLevel(level) => {
             shard.peer(from, pg).into_iter().for_each(|peer| plane.space.on_peer_space_level(peer, level))
         }
+        PgMessage::HoldStandbyPin(pin) => plane.pins.hold_standby(pin),
+        PgMessage::ReleaseStandbyPin(pin) => plane.pins.release_standby(pin),
         PgMessage::AppendReject { .. } | PgMessage::LogTrimmed { .. } => {}
     }
 }

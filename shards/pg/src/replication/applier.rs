@@ -21,7 +21,7 @@ use super::{
     receive_window::{DroppedAppend, ReceiveWindow},
 };
 use crate::{
-    backend::{Backend, BodyBackend, BodyOwnerRow},
+    backend::{Backend, BodyBackend, BodyOwnerRow, replicated::GrantedPins},
     error::ReplicationError,
     peering::{Epoch, Flushed, NodeId, PgSeq, Role, WalWrite, seq_of},
     replica::{QueuedWrite, WriterState},
@@ -40,15 +40,21 @@ pub(crate) struct Applier<E: Env> {
     shard: Rc<Shard<E>>,
     outbox: Rc<Outbox<E>>,
     backend: Rc<Backend<E>>,
+    pins: Rc<GrantedPins<E>>,
     window: RefCell<ReceiveWindow>,
     /// Notified when some PG has finished its queued writes.
     writer_idle: Notify,
 }
 
 impl<E: Env> Applier<E> {
-    pub(crate) fn new(shard: Rc<Shard<E>>, outbox: Rc<Outbox<E>>, backend: Rc<Backend<E>>) -> Self {
+    pub(crate) fn new(
+        shard: Rc<Shard<E>>,
+        outbox: Rc<Outbox<E>>,
+        backend: Rc<Backend<E>>,
+        pins: Rc<GrantedPins<E>>,
+    ) -> Self {
         let window = RefCell::new(ReceiveWindow::new(RECEIVE_WINDOW_FACTOR * shard.options.log_bytes_max));
-        Self { shard, outbox, backend, window, writer_idle: Notify::default() }
+        Self { shard, outbox, backend, pins, window, writer_idle: Notify::default() }
     }
 
     /// Called by the store when it has sequenced a record, whether created here or replicated.
@@ -176,6 +182,9 @@ impl<E: Env> Applier<E> {
         let commit_point = replica.take_new_commit_point();
         drop(replica);
         if let Some(committed) = commit_point {
+            if is_active {
+                self.pins.share(pg);
+            }
             shard.log.borrow_mut().commit(pg, committed);
             shard.store().advance(pg, committed);
         }

@@ -58,6 +58,8 @@ fn requests(text: &mut String) {
     rpc(text, ReadBody { body: body(), offset: 1, bytes: 2 }, ChunkRead { crc: 3 });
     rpc(text, ReleasePins { incarnation: 1, pins: vec![pin] }, ());
     rpc(text, RenewPins { pins: vec![pin] }, ());
+    rpc(text, HoldStandbyPins { pins: vec![pin] }, ());
+    rpc(text, LocateBody { pg: PG, keys: vec![key()], id: ID }, Some(body()));
     rpc(text, PullBody { body: body() }, ());
     let header = BodyHeader { pg: PG, id: ID, length: Some(2), fed_by_gateway: Some(NodeId(3)) };
     rpc(text, BeginUpload(header), ());
@@ -91,6 +93,8 @@ fn messages(text: &mut String) {
         PgMessage::AppendReject { epoch: 2, after: 4 },
         PgMessage::SpaceLevel(SpaceLevel::Deletions),
         PgMessage::LogTrimmed { epoch: 2, committed: 3 },
+        PgMessage::HoldStandbyPin(Pin::Data(ID)),
+        PgMessage::ReleaseStandbyPin(Pin::Data(ID)),
     ] {
         line(text, encode(&vec![(PG, message)]));
     }

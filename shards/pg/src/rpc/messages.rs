@@ -28,6 +28,11 @@ pub(crate) enum PgMessage {
         epoch: Epoch,
         committed: PgSeq,
     },
+    /// Sent by the primary: the replica should keep what this pin covers, even if a record deletes
+    /// it, because a reader may have to continue there.
+    HoldStandbyPin(Pin),
+    /// Sent by the primary when the last reader has released that pin.
+    ReleaseStandbyPin(Pin),
 }
 
 /// Records from the primary, like Raft's `AppendEntries`. Without records it is a probe, or
@@ -96,6 +101,8 @@ rpcs! {
     ReadBlocks => (),
     RunOnShard => Box<Reply>,
     UploadBody => Box<ExtentBody>,
+    HoldStandbyPins => (),
+    LocateBody => Option<Box<ExtentBody>>,
 }
 
 /// Executes a client's call on the primary of `pgs`.
@@ -298,6 +305,21 @@ pub(crate) struct ReleasePins {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct RenewPins {
     pub(crate) pins: Vec<Pin>,
+}
+
+/// Takes or renews standby pins for a reader whose own pins are on a former primary.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct HoldStandbyPins {
+    pub(crate) pins: Vec<Pin>,
+}
+
+/// Requests the location of the large body `id` on the receiver's drives.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct LocateBody {
+    pub(crate) pg: PgId,
+    /// The keys of the rows that may reference the body.
+    pub(crate) keys: Vec<Box<[u8]>>,
+    pub(crate) id: DataId,
 }
 
 /// Asks a replica to copy a body from the sender, and to hold it until the record that references

@@ -48,8 +48,8 @@ pub use self::{
 use crate::error::{PgError, RpcError};
 
 /// The protocol version with which a connection opens: the oldest one whose binaries can exchange
-/// rows with this one. Version 16 changes the transfer of bodies, without a feature gate.
-pub const PROTOCOL_VERSION: u16 = 16;
+/// rows with this one. Version 17 adds standby pins, without a feature gate.
+pub const PROTOCOL_VERSION: u16 = 17;
 
 /// The sender of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

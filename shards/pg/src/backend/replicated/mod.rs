@@ -205,6 +205,12 @@ impl<E: Env> BodyBackend for ReplicatedBackend<E> {
                 Err(error @ ReplicationError::Store(StoreError::Full { .. } | StoreError::NoBuffer)) => {
                     return Err(error);
                 }
+                // A replica that is up may well have the body, although it has not responded.
+                Err(
+                    error @ ReplicationError::Rpc(
+                        RpcError::NotSent | RpcError::NoResponse | RpcError::Rejected(PgError::Busy),
+                    ),
+                ) if self.shard.is_reachable(node) => return Err(error),
                 Ok(None) | Err(_) => {}
             }
         }
@@ -367,10 +373,8 @@ impl<E: Env> ReplicatedBackend<E> {
         };
         match read {
             Ok(chunk) if chunk.is_empty() => Err(RpcError::NoResponse.into()),
-            // Report a drive error as corruption, so that the caller tries another copy in both
-            // cases.
-            Err(RpcError::Rejected(PgError::Store(StoreError::Io { volume, .. }))) => {
-                Err(corruption_error(body.id, volume))
+            Err(RpcError::Rejected(PgError::Store(error @ StoreError::Io { .. }))) => {
+                Err(ReplicationError::UnreadableSource(error))
             }
             read => Ok(read?),
         }

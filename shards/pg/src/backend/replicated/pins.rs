@@ -3,27 +3,37 @@
 //!
 //! The reader may crash and never release its pin, so such a pin expires unless the reader renews
 //! it.
+//!
+//! A pin is on the primary, which may fail after the object has been overwritten or deleted. The
+//! other replicas then need the old body too, and keep it under a *standby pin*. Most reads cause
+//! none. The primary shares a pin only before it announces a commit in the pin's PG, and a reader
+//! takes standby pins only once the node of its pin is no longer the primary.
 
 use std::{
     cell::RefCell,
-    collections::{BTreeMap, btree_map::Entry},
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
     rc::Rc,
     time::Duration,
 };
 
-use stria_base::PgId;
-use stria_engine::calls::{Operation, Pin, Unpin};
+use stria_base::{DataId, PgId};
+use stria_engine::{
+    calls::{Operation, Pin, Unpin},
+    keys::UploadId,
+};
 use stria_env::Env;
 
 use crate::{
     peering::NodeId,
-    rpc::{PeerShard, ReleasePins, RenewPins},
+    replication::Outbox,
+    rpc::{HoldStandbyPins, PeerShard, PgMessage, ReleasePins, RenewPins},
     shard::{ClusterView, Shard},
     timeouts::{self, Clock},
 };
 
 /// The grants of one pin. They expire together, because a release does not say whose it is.
 struct Grants {
+    pg: PgId,
     count: usize,
     expires_at: Duration,
 }
@@ -31,21 +41,69 @@ struct Grants {
 /// The pins that one shard holds for readers elsewhere.
 pub(crate) struct GrantedPins<E: Env> {
     shard: Rc<Shard<E>>,
+    outbox: Rc<Outbox<E>>,
     granted: RefCell<BTreeMap<Pin, Grants>>,
+    /// The granted pins of which the other replicas have not been told.
+    unshared: RefCell<BTreeSet<(PgId, Pin)>>,
+    /// The standby pins, with the times at which they expire.
+    standby: RefCell<BTreeMap<Pin, Duration>>,
 }
 
 impl<E: Env> GrantedPins<E> {
-    pub(crate) fn new(shard: Rc<Shard<E>>) -> Self {
-        Self { shard, granted: RefCell::default() }
+    pub(crate) fn new(shard: Rc<Shard<E>>, outbox: Rc<Outbox<E>>) -> Self {
+        let (granted, unshared, standby) = Default::default();
+        Self { shard, outbox, granted, unshared, standby }
     }
 
     /// Registers a local pin that a reply hands to a reader elsewhere. The pin expires unless that
     /// reader renews it.
-    pub(crate) fn grant(&self, pin: Pin) {
+    pub(crate) fn grant(&self, pg: PgId, pin: Pin) {
         let expires_at = self.shard.env.now() + timeouts::PEER_RESOURCE_TTL;
         let mut granted = self.granted.borrow_mut();
-        let count = granted.get(&pin).map_or(0, |grants| grants.count) + 1;
-        granted.insert(pin, Grants { count, expires_at });
+        let grants = granted.entry(pin).or_insert_with(|| {
+            self.unshared.borrow_mut().insert((pg, pin));
+            Grants { pg, count: 0, expires_at }
+        });
+        grants.count += 1;
+        grants.expires_at = expires_at;
+    }
+
+    /// Has the other replicas of `pg` take standby pins. Call it before they can learn of a commit.
+    pub(crate) fn share(&self, pg: PgId) {
+        let pins = (pg, Pin::Data(DataId(0)))..=(pg, Pin::Parts(UploadId(u128::MAX)));
+        for (_, pin) in self.unshared.borrow_mut().extract_if(pins, |_| true) {
+            self.send_to_replicas(pg, || PgMessage::HoldStandbyPin(pin));
+        }
+    }
+
+    fn send_to_replicas(&self, pg: PgId, message: impl Fn() -> PgMessage) {
+        let acting = self.shard.replica(pg).mapping().acting.clone();
+        for node in acting {
+            if node != self.shard.node() && self.shard.is_reachable(node) {
+                self.outbox.send(pg, node, message());
+            }
+        }
+    }
+
+    /// Withdraws a pin that has no grant left from the other replicas.
+    fn unshare(&self, pg: PgId, pin: Pin) {
+        if !self.unshared.borrow_mut().remove(&(pg, pin)) {
+            self.send_to_replicas(pg, || PgMessage::ReleaseStandbyPin(pin));
+        }
+    }
+
+    /// Takes or renews a standby pin.
+    pub(crate) fn hold_standby(&self, pin: Pin) {
+        let expires_at = self.shard.env.now() + timeouts::PEER_RESOURCE_TTL;
+        if self.standby.borrow_mut().insert(pin, expires_at).is_none() {
+            self.shard.engine.pin(pin);
+        }
+    }
+
+    pub(crate) fn release_standby(&self, pin: Pin) {
+        if self.standby.borrow_mut().remove(&pin).is_some() {
+            self.unpin_in_background(pin);
+        }
     }
 
     /// Handles [`ReleasePins`]. A pin that has expired is ignored, and so is one of an earlier
@@ -65,7 +123,7 @@ impl<E: Env> GrantedPins<E> {
     fn take_grant(&self, pin: Pin) -> bool {
         match self.granted.borrow_mut().entry(pin) {
             Entry::Vacant(_) => return false,
-            Entry::Occupied(grants) if grants.get().count == 1 => drop(grants.remove()),
+            Entry::Occupied(grants) if grants.get().count == 1 => self.unshare(grants.remove().pg, pin),
             Entry::Occupied(mut grants) => grants.get_mut().count -= 1,
         }
         true
@@ -74,8 +132,13 @@ impl<E: Env> GrantedPins<E> {
     /// Handles [`RenewPins`].
     pub(crate) fn renew(&self, pins: &[Pin]) {
         let expires_at = self.shard.env.now() + timeouts::PEER_RESOURCE_TTL;
+        let mut granted = self.granted.borrow_mut();
         for pin in pins {
-            self.granted.borrow_mut().entry(*pin).and_modify(|grants| grants.expires_at = expires_at);
+            let Some(grants) = granted.get_mut(pin) else { continue };
+            grants.expires_at = expires_at;
+            if !self.unshared.borrow().contains(&(grants.pg, *pin)) {
+                self.send_to_replicas(grants.pg, || PgMessage::HoldStandbyPin(*pin));
+            }
         }
     }
 
@@ -83,6 +146,10 @@ impl<E: Env> GrantedPins<E> {
     pub(crate) fn expire(&self, now: Duration) {
         for (pin, grants) in self.granted.borrow_mut().extract_if(.., |_, grants| grants.expires_at <= now) {
             (0..grants.count).for_each(|_| self.unpin_in_background(pin));
+            self.unshare(grants.pg, pin);
+        }
+        for (pin, _) in self.standby.borrow_mut().extract_if(.., |_, expires_at| *expires_at <= now) {
+            self.unpin_in_background(pin);
         }
     }
 
@@ -160,6 +227,31 @@ impl<E: Env> HeldPins<E> {
             let view = self.view.clone();
             self.view.env.spawn(async move {
                 drop(view.peers.call(peer, RenewPins { pins }, timeouts::BODY_READ_RPC).await);
+            });
+        }
+        self.hold_standby_pins();
+    }
+
+    /// Takes or renews standby pins for the pins that are not on their PG's current primary. Call
+    /// it after every change of the cluster map.
+    pub(crate) fn hold_standby_pins(&self) {
+        let map = self.view.map();
+        let mut groups: BTreeMap<PeerShard, Vec<Pin>> = BTreeMap::new();
+        for RemotePin { node, incarnation, pg, pin } in self.held.borrow().keys() {
+            let Some(mapping) = map.mapping(*pg) else { continue };
+            let is_intact = map.nodes.get(node).is_some_and(|it| it.is_up && it.incarnation == *incarnation);
+            if is_intact && mapping.primary == *node {
+                continue;
+            }
+            let replicas = mapping.acting.iter().filter(|node| self.view.is_reachable(**node));
+            for peer in replicas.filter_map(|node| self.view.peer(*node, *pg)) {
+                groups.entry(peer).or_default().push(*pin);
+            }
+        }
+        for (peer, pins) in groups {
+            let view = self.view.clone();
+            self.view.env.spawn(async move {
+                drop(view.peers.call(peer, HoldStandbyPins { pins }, timeouts::BODY_READ_RPC).await);
             });
         }
     }

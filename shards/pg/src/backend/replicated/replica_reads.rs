@@ -3,11 +3,15 @@
 //! A body is immutable and its checksums include its id, so every replica's copy is equally valid.
 //! The read stays consistent because the body's id always comes from the primary's row.
 
-use std::{cell::Cell, collections::BTreeSet, pin::pin, rc::Rc};
+use std::{cell::Cell, collections::BTreeSet, pin::pin, rc::Rc, sync::Arc};
 
 use bytes::Bytes;
 use stria_base::{DataId, PgId};
-use stria_engine::{Call, EngineError, Operation, Reply, calls::Lookup, keys};
+use stria_engine::{
+    Call, EngineError, Operation, Reply,
+    calls::{FindCopy, Lookup},
+    keys,
+};
 use stria_env::{
     Env,
     sync::{Either, oneshot, race},
@@ -17,8 +21,9 @@ use stria_store::{BodyRef, ExtentBody, InlineRef, Store, StoreError, block_log2}
 
 use crate::{
     backend::BodyLocation,
+    error::PgError,
     peering::NodeId,
-    rpc::{FetchRows, Origin, RemoteBody, RemoteRow},
+    rpc::{FetchRows, LocateBody, Origin, RemoteBody, RemoteRow},
     shard::{ClusterView, Shard},
     timeouts::{self, Clock},
 };
@@ -63,6 +68,16 @@ impl<E: Env> ReplicaReads<E> {
                 None
             }
         }
+    }
+
+    /// Handles [`LocateBody`]. The copy is not pinned for the reader, which verifies what it reads.
+    pub(crate) async fn locate_body(&self, request: LocateBody) -> Result<Option<Box<ExtentBody>>, PgError> {
+        let LocateBody { pg, keys, id } = request;
+        self.shard.find_replica(pg)?;
+        let found = FindCopy { pg, rows: keys, id }.run(&self.shard.engine).await;
+        let Some(body) = found.map_err(|_| PgError::UnknownBody)? else { return Ok(None) };
+        self.shard.store().unpin(id);
+        Ok(Some(Box::new(Arc::unwrap_or_clone(body))))
     }
 
     /// Executes a call on the local engine. If that fails to read a small body, the body is fetched
@@ -133,8 +148,8 @@ pub(crate) fn other_replicas<E: Env>(view: &ClusterView<E>, pg: PgId) -> BTreeSe
     nodes.copied().filter(|node| Origin::Node(*node) != view.origin && view.is_reachable(*node)).collect()
 }
 
-/// Returns the location of the large body `id` on `node`, if one of the rows `keys` references it
-/// there and the node responds in time.
+/// Returns the location of the large body `id` on `node`, if one of the rows `keys` or a standby
+/// pin keeps it there, and the node responds in time.
 pub(crate) async fn locate_copy<E: Env>(
     view: &ClusterView<E>,
     node: NodeId,
@@ -142,10 +157,9 @@ pub(crate) async fn locate_copy<E: Env>(
     keys: &[Box<[u8]>],
     id: DataId,
 ) -> Option<ExtentBody> {
-    fetch_rows(view, node, pg, keys).await.into_iter().find_map(|row| match row.body {
-        RemoteBody::Extents(body) if body.id == id => Some(BodyLocation::Remote(node).applied_to(*body)),
-        _ => None,
-    })
+    let request = LocateBody { pg, keys: keys.to_vec(), id };
+    let body = view.call_within(node, pg, request, timeouts::REPLICA_READ).await.ok()??;
+    Some(BodyLocation::Remote(node).applied_to(*body))
 }
 
 /// Fetches rows from `node` with a short timeout, because a client is waiting. Returns an empty

@@ -1,5 +1,6 @@
 //! Hosts with several drives: their transport, their gateways, and drives that fail alone.
 
+mod downloads;
 mod gateways;
 mod stops;
 mod transfers;

@@ -55,11 +55,13 @@ fn a_late_release_does_not_free_the_pin_of_a_later_incarnation() {
         nodes.start(primary).await;
         assert!(nodes.wait_until_clean(60).await, "{}", nodes.describe());
         let (later, body) = pin().await;
-        for (guard, is_pinned) in [(earlier, true), (later, false)] {
-            drop(guard);
-            sleep(&nodes, SECOND_NS).await;
-            assert_eq!(nodes.node(primary).store_of(PG).is_pinned(body), is_pinned);
-        }
+        drop(earlier);
+        // The standby pins of the earlier reader expire meanwhile.
+        sleep(&nodes, 400 * SECOND_NS).await;
+        assert!(nodes.node(primary).store_of(PG).is_pinned(body));
+        drop(later);
+        sleep(&nodes, SECOND_NS).await;
+        assert!(!nodes.node(primary).store_of(PG).is_pinned(body));
     });
 }
 

@@ -1,0 +1,116 @@
+//! Downloads that outlive both their object and the primary that has pinned it.
+
+use stria_engine::{
+    EngineError, ObjectMeta,
+    calls::{
+        CompleteUpload, CreateUpload, FindPart, Found, FoundBody, ListParts, Lookup, PickedPart, PutPart,
+        UploadLocator,
+    },
+    keys,
+    object::{VersionSelector, Versioning},
+    precondition::WriteCondition,
+};
+use stria_pg::{BodySource, PinGuard};
+use stria_sim::cluster::clients::{content, locator, put, write_body};
+
+use super::*;
+
+/// Writes [`KEY`] as an object of one part, with the content of write 1.
+async fn put_multipart(gateway: &Gateway<SimEnv>) -> Result<(), EngineError> {
+    let created = CreateUpload { locator: locator(KEY), random: 1, meta: ObjectMeta::new(0, [0; 16]) };
+    let upload = UploadLocator { id: gateway.call(PG, created).await?, locator: locator(KEY) };
+    let body = write_body(gateway, &locator(KEY), 1, LARGE_BYTES).await?;
+    let meta = ObjectMeta::new(LARGE_BYTES, [0; 16]);
+    let part = PutPart { upload: upload.clone(), number: 1, meta: meta.clone(), body, reservation: None };
+    gateway.call(PG, part).await?;
+    let listed = gateway.call(PG, ListParts { upload: upload.clone(), after: 0, parts_max: 1 }).await?;
+    let parts = vec![PickedPart { number: 1, hlc: listed.parts[0].hlc, bytes: LARGE_BYTES }];
+    let (condition, mode) = (WriteCondition::Always, Versioning::Off);
+    let complete = CompleteUpload { upload, parts, meta, condition, mode, reservation: None };
+    gateway.call(PG, complete).await.map(drop)
+}
+
+/// Returns a reader of the object that an earlier lookup has found, or of its only part.
+async fn source_of(gateway: &Gateway<SimEnv>, found: &Found) -> Result<BodySource<SimEnv>, EngineError> {
+    let (body, rows) = match &found.meta.parts {
+        Some(parts) => {
+            let part = gateway.call(PG, FindPart { locator: locator(KEY), id: parts.id, number: 1 }).await?;
+            (part.body, vec![keys::part(locator(KEY).bucket, parts.id, 1)])
+        }
+        None => (found.body.clone(), locator(KEY).rows(None)),
+    };
+    Ok(match body {
+        FoundBody::Extents(body) => BodySource::new(gateway, body, PG, || rows),
+        FoundBody::Coded(body, set) => BodySource::coded(gateway, body, PG, *set),
+        other => panic!("{other:?} is not a large body"),
+    })
+}
+
+async fn look_up(gateway: &Gateway<SimEnv>) -> (Found, PinGuard<SimEnv>) {
+    let lookup = Lookup { locator: locator(KEY), version: VersionSelector::Current, body: true };
+    let found = gateway.call(PG, lookup).await.expect("the object exists");
+    let pin = PinGuard::for_lookup(gateway, PG, &found).expect("the object is large");
+    (found, pin)
+}
+
+fn is_pinned_anywhere(nodes: &SimCluster, source: &BodySource<SimEnv>) -> bool {
+    (1..=nodes.count()).any(|node| nodes.serves(node) && nodes.node(node).store_of(PG).is_pinned(source.id()))
+}
+
+fn download_across_failover(is_overwritten_first: bool) {
+    for (layout, is_multipart) in all_layouts().into_iter().flat_map(|it| [(it, false), (it, true)]) {
+        on_hosts(1, layout, async move |nodes| {
+            let primary = nodes.primary(PG);
+            let gateway = gateway(&nodes, primary);
+            let written = match is_multipart {
+                true => put_multipart(&gateway).await,
+                false => put(&gateway, KEY, 1, LARGE_BYTES).await,
+            };
+            written.expect("all nodes are up");
+            let (found, pin) = look_up(&gateway).await;
+            for is_first_step in [true, false] {
+                match is_first_step == is_overwritten_first {
+                    true => put(&gateway, KEY, 2, 100).await.expect("the PG has a quorum"),
+                    false => assert!(nodes.stop(primary).await),
+                }
+                // Longer than any pin lasts without a renewal.
+                sleep(&nodes, 400 * SECOND_NS).await;
+            }
+            let case = format!("{layout:?}, multipart: {is_multipart}");
+            let source = source_of(&gateway, &found).await.expect(&case);
+            assert!(source.read_range(0, LARGE_BYTES).await.expect(&case) == content(1, LARGE_BYTES));
+            drop(pin);
+            nodes.start(primary).await;
+            sleep(&nodes, 400 * SECOND_NS).await;
+            assert!(!is_pinned_anywhere(&nodes, &source), "{case}");
+            assert!(!is_multipart || source_of(&gateway, &found).await.is_err(), "the part stays: {case}");
+        });
+    }
+}
+
+#[test]
+fn a_download_of_an_overwritten_object_survives_a_failover() {
+    download_across_failover(true);
+}
+
+#[test]
+fn a_download_survives_an_overwrite_after_a_failover() {
+    download_across_failover(false);
+}
+
+#[test]
+fn standby_pins_end_with_the_download() {
+    on_hosts(1, replicated(1, 4), async |nodes| {
+        let gateway = gateway(&nodes, 1);
+        put(&gateway, KEY, 1, LARGE_BYTES).await.expect("all nodes are up");
+        let (found, pin) = look_up(&gateway).await;
+        let source = source_of(&gateway, &found).await.expect("the body is large");
+        put(&gateway, KEY, 2, 100).await.expect("all nodes are up");
+        sleep(&nodes, SECOND_NS).await;
+        let holders = (1..=4).filter(|node| nodes.node(*node).store_of(PG).is_pinned(source.id()));
+        assert_eq!(holders.count(), 3);
+        drop(pin);
+        sleep(&nodes, SECOND_NS).await;
+        assert!(!is_pinned_anywhere(&nodes, &source));
+    });
+}
