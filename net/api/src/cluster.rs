@@ -6,7 +6,7 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use stria_placement::{Location, NodeId, NodeName, NodeNames, NodeState};
+use stria_placement::{Location, NodeId, NodeName, NodeNames, NodeState, SyncState};
 
 use crate::{
     erasure::ErasureStatus,
@@ -34,13 +34,16 @@ pub struct ClusterStatus {
     pub pgs_misplaced: usize,
     /// Number of PGs with too few usable replicas.
     pub pgs_degraded: u64,
-    /// Number of PGs whose primary is down or that have no quorum.
+    /// Number of PGs whose primary is down, that have no quorum, or that fail to become active.
     pub pgs_unavailable: usize,
     /// Number of PGs that were restarted from a single survivor, and wait for `recover --resume`.
     #[serde(default)]
     pub pgs_frozen: usize,
-    /// Number of replicas that are down, incomplete or corrupt.
+    /// Number of replicas that are down, out of sync, incomplete or corrupt.
     pub replicas_missing: u64,
+    /// A lower bound of the log records that nodes which are not in sync lack.
+    #[serde(default)]
+    pub records_at_risk: u64,
     /// Number of replicas with known corruption.
     pub replicas_corrupt: u64,
     /// The ids of the unavailable PGs.
@@ -101,6 +104,9 @@ pub struct NodeStatus {
     pub state: NodeRole,
     /// Whether the node is up.
     pub is_up: bool,
+    /// Whether the node has every acknowledged write that it should have.
+    #[serde(default)]
+    pub sync: SyncState,
     /// Whether the node is the Raft leader.
     pub is_leader: bool,
     /// Whether the node's drives are so slow that its primaries were moved.

@@ -20,6 +20,8 @@ pub fn summarize(
     leader: Option<NodeId>,
 ) -> ClusterStatus {
     let members = map.nodes.iter().filter(|(_, node)| node.state != NodeState::Removed);
+    let are_all_in_sync = members.clone().all(|(id, _)| map.sync.is_in_sync(*id));
+    let lag_records = stats.values().map(|stats| stats.lag_records).sum();
     let nodes = members.map(|(id, node)| NodeStatus {
         is_leader: leader == Some(*id),
         ..node_status(map, *id, node, stats.get(id))
@@ -42,6 +44,7 @@ pub fn summarize(
             .filter(|phase| **phase == stria_placement::RecoveryPhase::Frozen)
             .count(),
         replicas_missing: redundancy.missing_replicas,
+        records_at_risk: if are_all_in_sync { 0 } else { lag_records },
         replicas_corrupt: redundancy.corrupt_replicas,
         unavailable_pgs,
         nodes: nodes.collect(),
@@ -60,6 +63,7 @@ fn node_status(map: &ClusterMap, id: NodeId, node: &Node, stats: Option<&NodeSta
         address: node.address.clone(),
         state: node.state.into(),
         is_up: node.is_up,
+        sync: map.sync.state(id),
         is_slow: node.is_slow,
         is_full: stats.is_some_and(|stats| stats.is_full) && node.state != NodeState::Witness,
         has_wrong_clock: node.has_wrong_clock,

@@ -102,6 +102,16 @@ impl Call {
         if let NewBody::Coded { body, .. } = self.body_mut()? { Some(body.id) } else { None }
     }
 
+    /// Returns the id of the new coded body that the call attaches to a row, and its sealed slots
+    /// as a bit mask.
+    pub fn sealed_fragments(&mut self) -> Option<(DataId, u32)> {
+        if let NewBody::Coded { body, sealed } = self.body_mut()? {
+            Some((body.id, (*sealed)?))
+        } else {
+            None
+        }
+    }
+
     /// Removes the call's quota reservation and returns it, if it has one.
     pub fn take_reservation(&mut self) -> Option<ReservationId> {
         match self {

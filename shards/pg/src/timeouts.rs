@@ -73,8 +73,24 @@ pub(crate) fn call(body_bytes: u64) -> Duration {
     secs(30) + ms(body_bytes * 1_000 / (8 << 20))
 }
 
+// Replicas that are in sync.
+
+/// How long a write that enough nodes have waits for another, before it reports that as lagging.
+pub(crate) const IN_SYNC_LAG: Duration = secs(1);
+/// How long it waits in all. That includes replacing a Raft leader whose drive hangs.
+pub(crate) const IN_SYNC_WAIT: Duration = secs(20);
+/// The time within which heartbeats carry a shard's statistics to the other nodes.
+pub(crate) const STATUS_DELAY: Duration = secs(2);
+
 // Replication and recovery.
 
+/// How long peering that needs more than a quorum waits for replicas that are down: if a quorum of
+/// the others is in sync, and if not. The latter is for a host that is still booting.
+pub(crate) const DOWN_REPLICA_WAIT: Duration = secs(10);
+pub(crate) const DOWN_REPLICA_WAIT_DEGRADED: Duration = secs(60);
+/// A primary reports its PG as stalled if that is not active after this long. It is well above
+/// [`LEASE_WAIT`].
+pub(crate) const PEERING_STALL: Duration = secs(8);
 /// Longest time that new records are batched while the previous batch is unacknowledged.
 pub(crate) const APPEND_BATCHING: Duration = ms(10);
 /// Delay before messages are sent again after a connection failed.
@@ -134,7 +150,7 @@ pub(crate) const RELAY_IDLE: Duration = secs(5);
 /// Longest time that an upload waits for even the fastest replica to accept a chunk. After that,
 /// the primary stops streaming the body to replicas.
 pub(crate) const RELAY_STALL: Duration = secs(2);
-/// Shortest wait for the replicas or fragment holders that a write could do without.
+/// Shortest wait for a straggler of a relay, or for a fragment holder that is out of sync.
 pub(crate) const STRAGGLERS: Duration = ms(250);
 /// A graceful shutdown waits this long after a peer last read or uploaded a body, because more
 /// requests may follow.

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use stria_api::cluster::{
     ClusterStatus, JoinTokenResponse, LockRequestStatus, LockStatus, NodeRole, NodeStatus, PgDetail,
 };
-use stria_placement::{NodeId, REPLICATION_FACTOR};
+use stria_placement::{NodeId, REPLICATION_FACTOR, SyncState};
 
 use crate::{cluster_operations::render_redundancy, erasure::render_erasure, table::Table};
 
@@ -22,10 +22,11 @@ pub fn render_status(status: &ClusterStatus) -> String {
         .as_ref()
         .map(|settings| render_redundancy(settings, drives, &status.failures_tolerated));
     format!(
-        "{}\n{}{}{}{}",
+        "{}\n{}{}{}{}{}",
         summary_line(status),
         redundancy.unwrap_or_default(),
         render_erasure(&status.erasure, status.pgs_unevacuated),
+        sync_warning(status).unwrap_or_default(),
         warnings(status),
         node_table(&status.nodes)
     )
@@ -55,6 +56,19 @@ fn summary_line(status: &ClusterStatus) -> String {
         line.push_str("; rebalancing PAUSED");
     }
     line
+}
+
+/// Names the nodes that lack acknowledged writes, and says how much they lack.
+fn sync_warning(status: &ClusterStatus) -> Option<String> {
+    let nodes = status.nodes.iter().filter(|node| node.sync != SyncState::InSync);
+    let names = Vec::from_iter(nodes.map(NodeStatus::describe)).join(", ");
+    (status.records_at_risk > 0).then(|| {
+        format!(
+            "warning: at least {} log records have less redundancy than configured; out of sync: {names}\n\
+             hint: a drive catches up by itself once it is up and as fast as the others\n",
+            status.records_at_risk
+        )
+    })
 }
 
 /// Lists the problems that need an operator's attention, each with a hint.
@@ -101,6 +115,8 @@ fn warnings(status: &ClusterStatus) -> String {
             "some PGs are unavailable",
             "if this persists, only nodes that are down have their latest writes; start those nodes",
         );
+    } else if status.pgs_unavailable > 0 {
+        warn("some PGs are unavailable although all nodes are up", "`stria cluster pg ID` shows the reason");
     } else if is_node_leaving && storage_nodes < status.min_replicas {
         warn(
             "a node cannot finish leaving, because too few storage nodes would remain",
@@ -190,6 +206,8 @@ fn state_label(node: &NodeStatus) -> String {
         (true, _) if node.has_wrong_clock => "WRONG CLOCK".to_owned(),
         (true, NodeRole::Active) if node.is_full => "FULL".to_owned(),
         (true, NodeRole::Active) if node.is_slow => "slow".to_owned(),
+        (true, NodeRole::Active) if node.sync == SyncState::OutOfSync => "out of sync".to_owned(),
+        (true, NodeRole::Active) if node.sync == SyncState::Rejoining => "rejoining".to_owned(),
         (true, NodeRole::Active) => "up".to_owned(),
         (true, state) => state.to_string(),
         (false, NodeRole::Active) => "DOWN".to_owned(),

@@ -31,6 +31,8 @@ function nodeState(node) {
   const conditions = [
     [node.state !== "active", capitalize(node.state), "neutral"],
     [node.is_leader, "Leader", "neutral"],
+    [node.is_up && node.sync === "out_of_sync", "Out of sync", "warning"],
+    [node.sync === "rejoining", "Rejoining", "neutral"],
     [node.is_slow, "Slow", "warning"],
     [node.is_full, "Full", "bad"],
     [node.has_wrong_clock, "Wrong clock", "warning"],

@@ -89,6 +89,7 @@ function clusterProblems(cluster) {
     ...cluster.nodes.flatMap((node) => [
       [!node.is_up, "bad", `${nodeName(node)} is down.`],
       [node.is_full, "bad", `${nodeName(node)} is full.`],
+      [node.is_up && node.sync === "out_of_sync", "warning", `${nodeName(node)} is out of sync.`],
       [node.is_slow, "warning", `${nodeName(node)} is slow.`],
       [node.has_wrong_clock, "warning", `The clock of ${node.host} is wrong.`],
     ]),

@@ -34,6 +34,11 @@ impl FlushTime {
         self.mean_ns = (self.mean_ns as f64 * (1.0 - weight) + took_ns as f64 * weight).round() as u64;
     }
 
+    /// Ends a frame whose time says nothing about the latency of writes, unless it hangs.
+    pub(crate) fn end_unmeasured(&mut self) {
+        self.begun_ns = None;
+    }
+
     /// The current latency estimate in nanoseconds, or `None` if no frame was written recently. It
     /// is at least the age of the frame in flight, because a hung drive never completes one.
     pub(crate) fn now(&self, now_ns: u64) -> Option<u64> {

@@ -114,7 +114,10 @@ impl<E: Env> Store<E> {
         // like corruption.
         let durable =
             self.0.config.sync == SyncPolicy::Always && self.0.config.flush_method == FlushMethod::Durable;
-        match self.write_frame(0, &[], buf, durable).await {
+        self.0.log.borrow_mut().flush_time.begin(self.0.env.mono_ns());
+        let written = self.write_frame(0, &[], buf, durable).await;
+        self.0.log.borrow_mut().flush_time.end_unmeasured();
+        match written {
             Ok((_, buf)) => Some(buf),
             Err(_) => {
                 self.fail_log();

@@ -216,6 +216,10 @@ fn cluster_map(before: &ClusterMap, next: &ClusterMap) -> Vec<TableWrite> {
     if before.preferred_primaries != next.preferred_primaries {
         writes.push(json(Table::Cluster, "primaries/0", Some(&next.preferred_primaries)));
     }
+    if before.sync != next.sync {
+        let sync = Some(&next.sync).filter(|sync| **sync != stria_placement::SyncTable::default());
+        writes.push(json(Table::Cluster, "sync/0", sync));
+    }
     writes
 }
 
@@ -285,6 +289,7 @@ fn load_cluster(records: &[(&str, &[u8])]) -> Result<(ClusterMap, Locks), MetaSt
             Some(("version", _)) => map.version = serde_json::from_slice(value)?,
             Some(("policy", _)) => map.policy = serde_json::from_slice(value)?,
             Some(("primaries", _)) => map.preferred_primaries = serde_json::from_slice(value)?,
+            Some(("sync", _)) => map.sync = serde_json::from_slice(value)?,
             Some(("erasure", _)) => map.erasure = serde_json::from_slice(value)?,
             Some(("topology", _)) => map.topology = serde_json::from_slice(value)?,
             Some(("recovered", _)) => map.recovered = serde_json::from_slice(value)?,

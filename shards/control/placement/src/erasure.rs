@@ -239,16 +239,20 @@ impl ErasureStats {
         sum
     }
 
-    /// Returns the margins of a body that is written with the cluster's profile while all nodes are
-    /// up. They are `None` if the cluster has no profile.
+    /// Returns the least margins with which a body of the cluster's profile may be acknowledged
+    /// now. They are `None` if the cluster has no profile.
     #[must_use]
     pub fn of_new_body(map: &ClusterMap) -> Self {
         let (mut stats, domains) = (Self::default(), FailureDomains::of(map));
         if let Some(profile) = map.erasure_profile() {
             let fits = |per_domain: &usize| domains.capacity(*per_domain) >= profile.fragments();
             let per_domain = (1..profile.fragments()).find(fits).unwrap_or(profile.fragments());
-            stats.add_body(profile.parity as i8, 1);
-            stats.domain_margin = Some(profile.parity / per_domain as u8);
+            let up = || map.storage_nodes().filter(|(_, node)| node.is_up);
+            let lagging = up().filter(|(id, _)| !map.sync.is_in_sync(*id)).count();
+            let absent = lagging + profile.fragments().saturating_sub(up().count());
+            let margin = usize::from(profile.parity).saturating_sub(absent);
+            stats.add_body(margin as i8, 1);
+            stats.domain_margin = Some((margin / per_domain) as u8);
         }
         stats
     }

@@ -17,6 +17,7 @@ mod plan;
 mod policy;
 pub mod quorum;
 mod recovery;
+mod sync;
 mod topology;
 mod version;
 
@@ -38,5 +39,6 @@ pub use policy::{
     PolicyError, StoragePolicy,
 };
 pub use recovery::{ClusterGeneration, PgSurvivor, RaftPosition, Recovery, RecoveryPhase};
+pub use sync::{Rejoin, RejoinConfirmation, SyncReport, SyncState, SyncTable};
 pub use topology::{DomainLevel, FailureDomains, InvalidLocation, Location, choose};
 pub use version::{ClusterVersion, Feature, VERSION_MAX, VERSION_MIN, VersionChange};

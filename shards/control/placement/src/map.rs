@@ -15,7 +15,7 @@ use self::incarnation::{node_with_incarnation, register_node, running_node, set_
 pub use self::node::{DEFAULT_WEIGHT, NODE_ID_STRIDE, Node, NodeId, NodeState, ProcessId};
 use crate::{
     ClusterGeneration, ClusterVersion, ErasureChange, ErasureState, Feature, Location, PolicyChange,
-    PolicyError, Recovery, RecoveryPhase, StoragePolicy, VersionChange, quorum,
+    PolicyError, Recovery, RecoveryPhase, StoragePolicy, SyncReport, SyncTable, VersionChange, quorum,
 };
 
 /// The nodes that store a PG in one epoch.
@@ -47,6 +47,10 @@ pub struct PgMapping {
     /// has responded. Cleared by the primary, and with each new epoch.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_blocked: bool,
+    /// Whether a primary has reported that the PG has not become active for several seconds. It
+    /// lasts until one is active, and only informs operators.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_stalled: bool,
     /// The last epoch whose primary was active when its node [stopped](MapChange::Stopped), or 0.
     /// The epoch directly after it need not wait for leases to expire.
     #[serde(default, skip_serializing_if = "is_zero")]
@@ -94,6 +98,8 @@ pub struct ClusterMap {
     /// The primaries that load balancing has chosen, by PG id. Each applies for as long as its node
     /// is in the PG's target set.
     pub preferred_primaries: BTreeMap<u16, NodeId>,
+    /// The nodes that may lack acknowledged writes.
+    pub sync: SyncTable,
 }
 
 /// Number of admin request signatures that the map keeps for replay protection. It exceeds the
@@ -222,6 +228,10 @@ pub enum MapChange {
     /// Marks several nodes up or down at once, such as the drives of one host. A node that has
     /// stopped or restarted since it was observed is skipped, so that it does not delay the others.
     SetLivenessOfNodes(Vec<NodeLiveness>),
+    /// Lets those of these nodes rejoin that are up and out of sync.
+    StartRejoin(Vec<NodeId>),
+    /// Takes nodes out of sync, and records the progress of those that are rejoining.
+    ReportSync(SyncReport),
 }
 
 /// The reason why a [`MapChange`] was rejected. The map is unchanged.
@@ -344,6 +354,12 @@ impl ClusterMap {
         can_peer && self.count_up_nodes(&mapping.acting) >= quorum::write(mapping.acting.len())
     }
 
+    /// Whether a PG serves requests, as far as the map knows.
+    #[must_use]
+    pub fn is_available(&self, mapping: &PgMapping) -> bool {
+        self.count_up_nodes(&[mapping.primary]) == 1 && self.has_quorum(mapping) && !mapping.is_stalled
+    }
+
     /// Returns the map that results from `change`.
     ///
     /// # Errors
@@ -381,6 +397,9 @@ impl ClusterMap {
             MapChange::PauseRebalance(rebalance_paused) => next.rebalance_paused = *rebalance_paused,
             MapChange::SetSlow { node, incarnation, is_slow } => {
                 node_with_incarnation(&mut next, *node, *incarnation)?.is_slow = *is_slow;
+                if *is_slow {
+                    next.sync.mark_out_of_sync(*node);
+                }
             }
             MapChange::SetWrongClock { node, incarnation, is_wrong } => {
                 node_with_incarnation(&mut next, *node, *incarnation)?.has_wrong_clock = *is_wrong;
@@ -388,20 +407,22 @@ impl ClusterMap {
             MapChange::Shutdown { node, incarnation } => {
                 let known = running_node(&mut next, *node, *incarnation)?;
                 (known.is_up, known.is_stopping) = (false, true);
+                next.sync.mark_out_of_sync(*node);
             }
             MapChange::Stopped { node, incarnation, active } => {
                 stop_node(&mut next, *node, *incarnation, active)?
             }
             MapChange::SetLiveness { node, incarnation, is_up } => {
-                set_liveness(running_node(&mut next, *node, *incarnation)?, *is_up);
+                set_liveness(
+                    &mut next,
+                    NodeLiveness { node: *node, incarnation: *incarnation, is_up: *is_up },
+                )?;
             }
             MapChange::SetLivenessOfNodes(nodes) => {
-                for liveness in nodes {
-                    if let Ok(node) = running_node(&mut next, liveness.node, liveness.incarnation) {
-                        set_liveness(node, liveness.is_up);
-                    }
-                }
+                nodes.iter().for_each(|liveness| set_liveness(&mut next, *liveness).unwrap_or_default());
             }
+            MapChange::StartRejoin(nodes) => next.start_rejoin(nodes),
+            MapChange::ReportSync(report) => next.apply_sync_report(report),
             MapChange::SetState(id, state) => next.set_state(*id, *state)?,
             MapChange::SetLocation(id, location) => {
                 next.nodes.get_mut(id).ok_or(MapError::NoSuchNode)?.location = location.clone();
@@ -474,9 +495,16 @@ impl ClusterMap {
             *known = Arc::new(PgMapping { last_acting: last_acting.clone(), ..mapping.clone() });
             return;
         }
-        let PgMapping { last_acting, learners, transfer_target, is_blocked, .. } = mapping.clone();
-        let next =
-            PgMapping { last_acting, learners, transfer_target, is_blocked, ..PgMapping::clone(known) };
+        let PgMapping { last_acting, learners, transfer_target, is_blocked, is_stalled, .. } =
+            mapping.clone();
+        let next = PgMapping {
+            last_acting,
+            learners,
+            transfer_target,
+            is_blocked,
+            is_stalled,
+            ..PgMapping::clone(known)
+        };
         if *mapping == next
             && (mapping.last_acting == known.last_acting || mapping.last_acting == known.acting)
         {

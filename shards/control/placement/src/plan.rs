@@ -301,7 +301,13 @@ pub(crate) fn fail_over(map: &ClusterMap, mapping: &PgMapping, preference: &[Nod
     }
     let has_failed =
         !is_up(map, &mapping.primary) || map.nodes[&mapping.primary].incarnation != mapping.incarnation;
-    has_failed.then(|| next_epoch(map, mapping, primary))
+    has_failed.then(|| {
+        // A replica that is out of sync may have to fetch records first, or step down again.
+        let in_sync = Vec::from_iter(mapping.acting.iter().copied().filter(|id| map.sync.is_in_sync(*id)));
+        let preferred =
+            choose_primary(map, &in_sync, preference).filter(|id| map.nodes[id].is_preferred_primary());
+        next_epoch(map, mapping, preferred.unwrap_or(primary))
+    })
 }
 
 /// Whether the cluster is a *mirror*: two drives of one host, and no other node. Both vote and
@@ -384,6 +390,8 @@ pub enum PgReport {
     SteppedDown(Option<NodeId>),
     /// Whether peering is blocked although a quorum has responded.
     Blocked(bool),
+    /// Whether the PG has not become active in time, for whatever reason.
+    Stalled(bool),
     /// Sent by a replica, not by the primary: its WAL is damaged, so the acknowledgements that it
     /// sent in this epoch are void.
     NeedsNewEpoch,
@@ -402,6 +410,8 @@ pub fn apply_report(
         PgReport::Activated => PgMapping { last_acting: mapping.acting.clone(), ..PgMapping::clone(mapping) },
         PgReport::Blocked(is_blocked) if mapping.is_blocked == is_blocked => return None,
         PgReport::Blocked(is_blocked) => PgMapping { is_blocked, ..PgMapping::clone(mapping) },
+        PgReport::Stalled(is_stalled) if mapping.is_stalled == is_stalled => return None,
+        PgReport::Stalled(is_stalled) => PgMapping { is_stalled, ..PgMapping::clone(mapping) },
         // A primary that is down is replaced anyway.
         PgReport::NeedsNewEpoch if !is_up(map, &mapping.primary) => return None,
         PgReport::NeedsNewEpoch => next_epoch(map, mapping, mapping.primary),

@@ -22,6 +22,7 @@ mod phi_accrual;
 mod planner;
 mod raft;
 pub mod redundancy;
+mod rejoin;
 mod slow_nodes;
 mod supervisor;
 mod time;

@@ -1,19 +1,19 @@
 //! Counts of missing replicas and of degraded and unavailable PGs, for status, metrics and the log.
 //!
-//! A replica is usable if its node is up, it has caught up, and it has no known corruption. The
-//! cluster map gives the first condition for each PG. Heartbeats carry the other two as totals per
-//! node.
+//! A replica is usable if its node is up and in sync, it has caught up, and it has no known
+//! corruption. The cluster map gives the first condition for each PG. Heartbeats carry the other
+//! two as totals per node.
 
 use std::collections::BTreeMap;
 
-use stria_placement::{ClusterMap, NodeId, NodeState, PgMapping, min_replicas, target_replicas};
+use stria_placement::{ClusterMap, NodeId, NodeState, min_replicas, target_replicas};
 
 use crate::NodeStats;
 
 /// A summary of how far the cluster is from full redundancy.
 #[derive(Debug, PartialEq, Eq)]
 pub struct RedundancySummary {
-    /// Number of replicas that are down, incomplete or corrupt.
+    /// Number of replicas that are down, out of sync, incomplete or corrupt.
     pub missing_replicas: u64,
     /// Number of replicas with known corruption. They are included in `missing_replicas`.
     pub corrupt_replicas: u64,
@@ -30,10 +30,9 @@ impl RedundancySummary {
         let storage_nodes =
             map.nodes.values().filter(|node| !matches!(node.state, NodeState::Witness | NodeState::Removed));
         let target = target_replicas(map).max(min_replicas(map).min(storage_nodes.count()));
-        let shortfalls = map
-            .pgs
-            .iter()
-            .map(|mapping| target.saturating_sub(map.count_up_nodes(&mapping.last_acting)) as u64);
+        let usable = |nodes: &[NodeId]| nodes.iter().filter(|id| map.is_up_and_in_sync(**id)).count();
+        let shortfalls =
+            map.pgs.iter().map(|mapping| target.saturating_sub(usable(&mapping.last_acting)) as u64);
         // Count only nodes that are up. The replicas of the others were already counted as missing
         // from their acting sets.
         let up = stats.iter().filter(|(id, _)| map.count_up_nodes(&[**id]) == 1).map(|(_, stats)| stats);
@@ -52,10 +51,8 @@ impl RedundancySummary {
     }
 }
 
-/// Returns the PGs whose primary is down or that have no quorum, in ascending order.
+/// Returns the PGs that do not serve requests, in ascending order.
 #[must_use]
 pub fn unavailable_pgs(map: &ClusterMap) -> Vec<u16> {
-    let is_available =
-        |mapping: &PgMapping| map.count_up_nodes(&[mapping.primary]) == 1 && map.has_quorum(mapping);
-    (0..).zip(&map.pgs).filter(|(_, mapping)| !is_available(mapping)).map(|(pg, _)| pg).collect()
+    (0..).zip(&map.pgs).filter(|(_, mapping)| !map.is_available(mapping)).map(|(pg, _)| pg).collect()
 }

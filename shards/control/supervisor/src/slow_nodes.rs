@@ -1,22 +1,22 @@
 //! Detection of nodes that respond to heartbeats, but are slow or hung (gray failures).
 //!
-//! A write needs only a quorum of replicas, but it always needs the primary. A node with a slow
-//! drive or link therefore delays every PG of which it is primary. If its writes stay far slower
-//! than those of the other nodes, the leader flags it as slow, which moves its primaries elsewhere.
+//! A write waits for its primary, and for every replica that is in sync. If a node's writes stay
+//! far slower than those of the other nodes, the leader flags it as slow. That takes it out of sync
+//! and moves its primaries elsewhere.
 //! Clearing the flag takes longer and uses a lower threshold, so that primaries do not move back
 //! and forth.
 //!
 //! A node with a hung drive or core cannot even hand over its primaries, because that requires
-//! both. The leader marks such a node down instead.
+//! both. The leader marks such a node down instead, as long as every PG keeps its quorums.
 //!
-//! Both measures shift load to the other nodes. They apply to at most one node, and only while all
-//! other storage nodes are up.
+//! At most one node is flagged as slow, and only while all other storage nodes are up. Further slow
+//! nodes go out of sync once they delay a write by a second.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use stria_placement::{ClusterMap, Node, NodeId, NodeState};
 
-use crate::{MonoTime, NodeStats, supervisor::DownReason};
+use crate::{MonoTime, NodeStats, supervisor::DownReason, tolerance::pg_quorums};
 
 /// A node is slow if its write latency exceeds both this minimum and [`SLOW_FACTOR`] times the
 /// typical latency.
@@ -53,7 +53,7 @@ pub(crate) struct SlowFlagChange {
 }
 
 /// One node's write latency, and the median latency of the other nodes.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 pub(crate) struct LatencyComparison {
     pub own: Duration,
     pub typical: Duration,
@@ -96,10 +96,11 @@ impl SlowNodeDetector {
     ) -> Option<SlowFlagChange> {
         let flagged = storage_nodes(map).find(|(_, node)| node.is_slow).map(|(id, _)| id);
         let (candidate, delay) = match flagged {
-            // An idle node reports no latency, which leaves the timer as it is.
+            // An idle node counts as fast, or it would stay out of sync until the next writes.
             Some(id) => {
-                let latency = LatencyComparison::of(latencies, id)?;
-                ((latency.own * 2 <= latency.threshold()).then_some(id), CLEAR_SLOW_FLAG_DELAY)
+                let is_fast =
+                    LatencyComparison::of(latencies, id).is_none_or(|it| it.own * 2 <= it.threshold());
+                (is_fast.then_some(id), CLEAR_SLOW_FLAG_DELAY)
             }
             None => (sole_slow_node(map, latencies), SET_SLOW_FLAG_DELAY),
         };
@@ -109,26 +110,32 @@ impl SlowNodeDetector {
         Some(SlowFlagChange {
             node,
             is_slow: flagged.is_none(),
-            latency: LatencyComparison::of(latencies, node)?,
+            latency: LatencyComparison::of(latencies, node).unwrap_or_default(),
         })
     }
 }
 
-/// Returns the node to mark down because it is hung. Returns `None` if several are hung, another
-/// storage node is down, or the node holds the last replica of a PG.
-pub(crate) fn hung_node(
+/// Returns the hung nodes that must be down: those that are down already, and one more that no
+/// quorum of a PG needs.
+pub(crate) fn hung_nodes(
     map: &ClusterMap,
     stats: &BTreeMap<NodeId, NodeStats>,
-) -> Option<(NodeId, DownReason)> {
+) -> BTreeMap<NodeId, DownReason> {
     let reason = |stats: &NodeStats| {
         let is_hung = |time: Option<Duration>| time.is_some_and(|time| time >= HUNG_TIMEOUT);
         let drive = is_hung(stats.flush_us.map(Duration::from_micros)).then_some(DownReason::HungDrive);
         drive.or(is_hung(stats.stalled_ms.map(Duration::from_millis)).then_some(DownReason::HungCore))
     };
-    let mut hung = storage_nodes(map).filter_map(|(id, _)| Some((id, reason(stats.get(&id)?)?)));
-    let (id, reason) = hung.next().filter(|_| hung.next().is_none())?;
-    let are_others_up = storage_nodes(map).all(|(other, node)| other == id || node.is_up);
-    (are_others_up && !map.is_last_replica(id)).then_some((id, reason))
+    let is_dispensable = |id: NodeId| {
+        let mut quorums = map.pgs.iter().flat_map(|mapping| pg_quorums(mapping));
+        quorums.all(|(nodes, needed)| !nodes.contains(&id) || map.count_up_nodes(nodes) > needed)
+    };
+    let members =
+        map.nodes.iter().filter(|(_, node)| !matches!(node.state, NodeState::Witness | NodeState::Removed));
+    let hung = members.filter_map(|(id, _)| Some((*id, reason(stats.get(id)?)?)));
+    let (up, mut down): (BTreeMap<_, _>, BTreeMap<_, _>) = hung.partition(|(id, _)| map.nodes[id].is_up);
+    down.extend(up.into_iter().find(|(id, _)| is_dispensable(*id)));
+    down
 }
 
 /// Whether the node is meant to store PGs, as opposed to a witness or a node that is out or
@@ -155,7 +162,7 @@ fn sole_slow_node(map: &ClusterMap, latencies: &WriteLatencies) -> Option<NodeId
 
 #[cfg(test)]
 mod tests {
-    use stria_placement::MapChange;
+    use stria_placement::{MapChange, initial_mappings};
 
     use super::*;
 
@@ -207,25 +214,30 @@ mod tests {
         assert_eq!(run(&slow, &[60, 2, 2], 5).1, None, "only one node is flagged at a time");
         let (normal, after) = run(&slow, &[1, 2, 2], 20);
         assert!(after.is_some() && normal.nodes.values().all(|node| !node.is_slow));
+        let (slow, _) = run(&normal, &[1, 60, 2], 20);
+        assert_eq!(run(&slow, &[0, 0, 0], 70).1, Some(60), "the flag of an idle node expires");
     }
 
     #[test]
-    fn a_hung_node_is_marked_down_only_if_the_others_can_serve() {
-        let detected = |map: &ClusterMap, seconds: &[u64]| {
+    fn hung_nodes_are_marked_down_and_stay_down_while_the_others_can_serve() {
+        let down_after = |replicas, seconds: &[u64]| {
+            let mut map = cluster(seconds.len() as u16);
+            map.policy.replicas = replicas;
+            map = map.apply(&MapChange::SetMappings(initial_mappings(&map, 16))).expect("accepted");
             let flushing =
                 |seconds: &u64| NodeStats { flush_us: Some(seconds * 1_000_000), ..NodeStats::default() };
-            hung_node(map, &(1..).map(NodeId).zip(seconds.iter().map(flushing)).collect()).map(|(id, _)| id.0)
+            let stats = (1..).map(NodeId).zip(seconds.iter().map(flushing)).collect();
+            for _ in seconds {
+                let down = hung_nodes(&map, &stats);
+                map.nodes.iter_mut().for_each(|(id, node)| node.is_up = !down.contains_key(id));
+            }
+            Vec::from_iter(map.nodes.iter().filter(|(_, node)| !node.is_up).map(|(id, _)| id.0))
         };
-        let two = cluster(2);
-        assert_eq!(detected(&two, &[0, 12]), Some(2));
-        assert_eq!(detected(&two, &[0, 8]), None);
-        assert_eq!(detected(&two, &[12, 12]), None);
-        let down = |node| {
-            two.apply(&MapChange::SetLiveness { node: NodeId(node), incarnation: 4, is_up: false })
-                .expect("known")
-        };
-        assert_eq!(detected(&down(2), &[0, 12]), Some(2), "it stays down");
-        assert_eq!(detected(&down(1), &[0, 12]), None, "the other one is down");
+        assert_eq!(down_after(3, &[0, 12]), [2]);
+        assert_eq!(down_after(3, &[0, 8, 0]), [0; 0]);
+        assert_eq!(down_after(3, &[0, 12, 12]), [2], "the quorum needs the other");
+        assert_eq!(down_after(5, &[12, 0, 12, 0, 0]), [1, 3]);
+        assert_eq!(down_after(5, &[12, 0, 12, 0, 12]), [1, 3]);
     }
 
     #[test]

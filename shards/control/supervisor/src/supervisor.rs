@@ -12,10 +12,11 @@
 //!    is hung, or it was chosen to resolve a partial partition.
 //! 4. Remap PGs. Failover happens at once. Rebalancing waits until the set of nodes that are up has
 //!    been stable for [`SupervisorConfig::rebalance_delay`].
-//! 5. Mark a leaving node as removed, once it stores nothing and does not vote.
-//! 6. Mark a node out after it has been down for [`SupervisorConfig::down_out_interval`], so that
+//! 5. Let nodes that are out of sync rejoin.
+//! 6. Mark a leaving node as removed, once it stores nothing and does not vote.
+//! 7. Mark a node out after it has been down for [`SupervisorConfig::down_out_interval`], so that
 //!    its replicas are rebuilt elsewhere.
-//! 7. Flag a slow node, or clear that flag.
+//! 8. Flag a slow node, or clear that flag.
 //!
 //! The supervisor keeps only timers and caches. It derives each command from the current state, so
 //! a command that fails is returned again by a later tick, and a new leader needs no handover. A
@@ -43,7 +44,8 @@ use crate::{
     phi_accrual::PhiAccrual,
     planner::Planner,
     reachable_peers,
-    slow_nodes::{SlowFlagChange, SlowNodeDetector, hung_node, is_storage_node, write_latencies},
+    rejoin::RejoinScheduler,
+    slow_nodes::{SlowFlagChange, SlowNodeDetector, hung_nodes, is_storage_node, write_latencies},
     voters::{next_membership_change, next_removal},
 };
 
@@ -228,6 +230,7 @@ struct LeaderTimers {
     lock_leases: LockLeaseTable,
     slow_nodes: SlowNodeDetector,
     hot_spots: HotSpotDetector,
+    rejoins: RejoinScheduler,
     partial_partitions: PartialPartitionDetector,
     /// When the leader first saw each bucket deletion, or last tried to abort it.
     deletions: BTreeMap<BucketId, MonoTime>,
@@ -326,19 +329,22 @@ impl Supervisor {
         let map = observed.map;
         let stats = node_stats(observed.peers, self.config.node, observed.local_stats, now);
         let full = self.recently_full_nodes(&stats, now);
-        let slow = self.timers.slow_nodes.detect(map, &write_latencies(&stats), now);
-        let impaired = hung_node(map, &stats).or_else(|| {
+        let latencies = write_latencies(&stats);
+        let slow = self.timers.slow_nodes.detect(map, &latencies, now);
+        let mut impaired = hung_nodes(map, &stats);
+        if impaired.is_empty() {
             let connectivity = connectivity(observed.peers, self.config.node, now);
-            let id = self.timers.partial_partitions.detect(map, &connectivity, &stats, now)?;
-            Some((id, DownReason::PartialPartition))
-        });
+            let cut_off = self.timers.partial_partitions.detect(map, &connectivity, &stats, now);
+            impaired.extend(cut_off.map(|id| (id, DownReason::PartialPartition)));
+        }
         let relief = self.timers.hot_spots.detect(map, &stats, now);
+        let rejoin = self.timers.rejoins.due_change(map, &latencies, now);
         let without_event = |change| (change, Vec::new());
         clock::wrong_clock_flag_change(map, observed.clock_skew_ms)
             .map(without_event)
-            .or_else(|| self.liveness_change(observed, impaired, now))
+            .or_else(|| self.liveness_change(observed, &impaired, now))
             .or_else(|| self.mapping_change(map, &full, now).map(without_event))
-            .or_else(|| relief.map(without_event))
+            .or_else(|| rejoin.or(relief).map(without_event))
             .or_else(|| next_removal(map, observed.raft).map(without_event))
             .or_else(|| self.node_to_mark_out(map, now).map(without_event))
             .or_else(|| {
@@ -360,7 +366,7 @@ impl Supervisor {
     fn liveness_change(
         &self,
         observed: &Observations<'_>,
-        impaired: Option<(NodeId, DownReason)>,
+        impaired: &BTreeMap<NodeId, DownReason>,
         now: MonoTime,
     ) -> Option<(MapChange, Vec<SupervisorEvent>)> {
         if !observed.map.has_mappings() {
@@ -379,20 +385,19 @@ impl Supervisor {
         (!nodes.is_empty()).then_some((MapChange::SetLivenessOfNodes(nodes), events))
     }
 
-    /// Returns the verdicts that contradict the map. `impaired` is a node that must be down
-    /// although it responds to heartbeats.
+    /// Returns the verdicts that contradict the map. `impaired` has the nodes that must be down
+    /// although they respond to heartbeats. At most one of them is still up.
     fn new_verdicts(
         &self,
         observed: &Observations<'_>,
-        impaired: Option<(NodeId, DownReason)>,
+        impaired: &BTreeMap<NodeId, DownReason>,
         now: MonoTime,
     ) -> BTreeMap<NodeId, Liveness> {
         // Each verdict takes the earlier ones into account. Otherwise two replicas of a PG could
         // both be marked down because neither is the last one.
         let mut map = Cow::Borrowed(observed.map);
         let mut verdicts = BTreeMap::new();
-        let is_impaired = |id: NodeId| impaired.is_some_and(|(impaired, _)| impaired == id);
-        for (id, node) in observed.map.nodes.iter().filter(|(id, _)| !is_impaired(**id)) {
+        for (id, node) in observed.map.nodes.iter().filter(|(id, _)| !impaired.contains_key(id)) {
             let liveness = self.liveness(&Observations { map: &map, ..*observed }, *id, node, now);
             if liveness.contradicts(node) {
                 map.to_mut().nodes.entry(*id).and_modify(|node| node.is_up = liveness == Liveness::Up);
@@ -401,11 +406,9 @@ impl Supervisor {
         }
         // The impaired node was chosen on the premise that the others stay as they are in the map.
         // If they do not, the next tick decides again.
-        if let Some((id, reason)) = impaired
-            && verdicts.is_empty()
-            && Liveness::Down(reason).contradicts(&observed.map.nodes[&id])
-        {
-            verdicts.insert(id, Liveness::Down(reason));
+        if verdicts.is_empty() {
+            let down = impaired.iter().map(|(id, reason)| (*id, Liveness::Down(*reason)));
+            verdicts.extend(down.filter(|(id, liveness)| liveness.contradicts(&observed.map.nodes[id])));
         }
         verdicts
     }

@@ -2,8 +2,8 @@
 //!
 //! Both are worst cases over all PGs. *Service* continues while every PG and Raft keep a quorum.
 //! *Data* survives while every PG keeps one replica, although without a quorum the PG stays
-//! unavailable until it is recovered, and may have lost its last writes. Both also require that
-//! every erasure-coded body keeps enough fragments.
+//! unavailable until it is recovered. Both also require that every erasure-coded body keeps enough
+//! fragments. Only nodes that are in sync count, so the figures cover every acknowledged write.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -46,11 +46,11 @@ pub enum StopError {
 pub struct Quorums<'a> {
     map: &'a ClusterMap,
     voters: &'a BTreeSet<NodeId>,
-    /// The nodes that are up and have no corrupt or incomplete replica. Heartbeats do not say which
-    /// replicas those are, so none of such a node's replicas counts.
+    /// The nodes that are up, in sync, and have no corrupt or incomplete replica. Heartbeats do not
+    /// say which replicas those are, so none of such a node's replicas counts.
     usable: BTreeSet<NodeId>,
     lagging_replicas: u64,
-    /// The margins of the coded bodies, or of the next one if there are none yet.
+    /// The margins of the coded bodies, including the next one.
     erasure: ErasureStats,
 }
 
@@ -69,10 +69,13 @@ impl<'a> Quorums<'a> {
                     && (stats.pgs_backfilling == 0 || stats.pgs_backfilling <= as_learner())
             })
         };
-        let usable = map.nodes.iter().filter(|(id, node)| node.is_up && is_intact(id)).map(|(id, _)| *id);
+        let usable = map.nodes.keys().copied().filter(|id| map.is_up_and_in_sync(*id) && is_intact(id));
         let lagging_replicas = stats.values().map(|stats| stats.lagging_replicas).sum();
-        let stored = ErasureStats::sum(stats.values().map(|stats| &stats.erasure));
-        let erasure = if stored.margin().is_some() { stored } else { ErasureStats::of_new_body(map) };
+        let mut erasure = ErasureStats::sum(stats.values().map(|stats| &stats.erasure));
+        // A body that lacks a fragment reaches the statistics only with the next heartbeat.
+        if erasure.margin().is_none() || map.storage_nodes().any(|(id, _)| !map.sync.is_in_sync(id)) {
+            erasure.merge(&ErasureStats::of_new_body(map));
+        }
         Self { map, voters, usable: usable.collect(), lagging_replicas, erasure }
     }
 
@@ -128,7 +131,7 @@ impl<'a> Quorums<'a> {
 }
 
 /// Returns the sets of nodes that a PG needs in order to serve, each with its quorum.
-fn pg_quorums(mapping: &PgMapping) -> [(&[NodeId], usize); 2] {
+pub(crate) fn pg_quorums(mapping: &PgMapping) -> [(&[NodeId], usize); 2] {
     // Of two replicas, the survivor continues alone.
     let to_write = if mapping.acting.len() == 2 { 1 } else { quorum::write(mapping.acting.len()) };
     [(&mapping.acting, to_write), (&mapping.last_acting, quorum::peering(mapping.last_acting.len()))]
@@ -204,6 +207,17 @@ mod tests {
         }
         map.nodes.get_mut(&NodeId(1)).expect("exists").is_up = false;
         assert_eq!(tolerated(&map, &healthy(&map)), [(0, 0); 2], "its PGs have not failed over");
+    }
+
+    #[test]
+    fn a_slow_drive_lowers_each_figure_by_at_most_one() {
+        for (hosts, expected) in
+            [("aaaa", [(0, 1), (0, 0)]), ("aaaaaaaaaaaa", [(1, 3), (0, 0)]), ("aabbcc", [(1, 2), (0, 1)])]
+        {
+            let slow = MapChange::SetSlow { node: NodeId(2), incarnation: 0, is_slow: true };
+            let map = cluster(hosts).apply(&slow).expect("known");
+            assert_eq!(tolerated(&map, &healthy(&map)), expected, "{hosts}");
+        }
     }
 
     #[test]

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use stria_base::PgId;
 use stria_engine::Engine;
 use stria_env::{Env, sync::race};
-use stria_placement::{ClusterMap, Feature, NodeId, PgReport};
+use stria_placement::{ClusterMap, Feature, NodeId, PgReport, SyncReport};
 use stria_store::Replicator;
 
 pub(crate) use self::client::ClusterClient;
@@ -31,7 +31,7 @@ use crate::{
     recovery::{DiscardedTailRecovery, Recovery, RecoverySource, StrayRemover},
     repair::{self, AntiEntropy, BodyRepairer},
     replica::PgStatus,
-    replication::{Applier, CallExecutor, LeaseRenewer, Outbox, SpaceTracker},
+    replication::{Applier, CallExecutor, InSyncTracker, LeaseRenewer, Outbox, SpaceTracker},
     rpc::{ShardAddress, Transport},
     shard::{ClusterOptions, NodeFailure, RepairStats, Shard},
     timeouts::{self, Clock},
@@ -71,6 +71,7 @@ pub(crate) struct DataPlane<E: Env> {
     holder: Rc<FragmentHolder<E>>,
     outbox: Rc<Outbox<E>>,
     space: Rc<SpaceTracker<E>>,
+    in_sync: Rc<InSyncTracker<E>>,
     leases: Rc<LeaseRenewer<E>>,
     applier: Rc<Applier<E>>,
     recovery: Rc<Recovery<E>>,
@@ -89,13 +90,21 @@ impl<E: Env> DataPlane<E> {
         let pins = Rc::new(GrantedPins::new(shard.clone(), outbox.clone()));
         let space = Rc::new(SpaceTracker::new(shard.clone(), outbox.clone()));
         let leases = Rc::new(LeaseRenewer::new(shard.clone(), space.clone()));
-        let applier = Rc::new(Applier::new(shard.clone(), outbox.clone(), backend.clone(), pins.clone()));
+        let in_sync = Rc::new(InSyncTracker::new(shard.clone()));
+        let applier = Rc::new(Applier::new(
+            shard.clone(),
+            outbox.clone(),
+            backend.clone(),
+            pins.clone(),
+            in_sync.clone(),
+        ));
         let executor = Rc::new(CallExecutor::new(
             shard.clone(),
             space.clone(),
             backend.clone(),
             reads.clone(),
             pins.clone(),
+            in_sync.clone(),
         ));
         let recovery =
             Rc::new(Recovery::new(shard.clone(), outbox.clone(), applier.clone(), backend.clone()));
@@ -122,6 +131,7 @@ impl<E: Env> DataPlane<E> {
             executor,
             outbox,
             space,
+            in_sync,
             leases,
             applier,
             recovery,
@@ -190,6 +200,7 @@ impl<E: Env> Cluster<E> {
         engine.set_layout_observer(Rc::downgrade(&plane.layouts) as _);
         transport.attach(ShardAddress { node: options.node, shard: env.core() }, plane.clone());
         env.spawn(plane.leases.clone().run());
+        env.spawn(plane.in_sync.clone().run());
         env.spawn(plane.recovery.clone().run());
         env.spawn(plane.strays.clone().run());
         env.spawn(plane.clone().run_ticks());
@@ -228,7 +239,14 @@ impl<E: Env> Cluster<E> {
                 self.0.applier.apply(pg, writes);
             }
         }
+        self.0.in_sync.on_map();
         shard.signals.changed.notify_all();
+    }
+
+    /// Waits until this core's primaries have found nodes that lag or have caught up. The caller
+    /// proposes the result as [`stria_placement::MapChange::ReportSync`].
+    pub async fn next_sync_report(&self) -> SyncReport {
+        self.0.in_sync.next_report().await
     }
 
     /// Waits until primaries on this core have reports for [`stria_placement::apply_report`], and
@@ -238,8 +256,10 @@ impl<E: Env> Cluster<E> {
         loop {
             let report_due = shard.signals.report_due.notified();
             let reports = shard.activity.unsettled().into_iter().filter_map(|pg| {
-                let mut replica = shard.replica_mut(pg);
-                Some((pg, replica.epoch(), replica.report()?))
+                let report = shard.replica_mut(pg).report()?;
+                let epoch = shard.replica(pg).epoch();
+                let is_due = report != PgReport::Activated || self.0.in_sync.may_report_activation(pg, epoch);
+                is_due.then_some((pg, epoch, report))
             });
             let reports: Vec<_> = reports.collect();
             if !reports.is_empty() {
@@ -387,10 +407,12 @@ impl<E: Env> Cluster<E> {
         self.0.shard.is_serving(pg)
     }
 
-    /// Whether clients of other nodes are uploading bodies to this core or reading bodies from it.
-    /// A graceful shutdown waits for them.
+    /// Whether clients of other nodes are uploading bodies to this core, reading bodies from it, or
+    /// waiting for the response to a write. A graceful shutdown waits for them.
     #[must_use]
     pub fn has_peer_transfers(&self) -> bool {
-        self.0.staging.is_in_use_by_peers() || self.0.holder.is_in_use_by_peers()
+        self.0.staging.is_in_use_by_peers()
+            || self.0.holder.is_in_use_by_peers()
+            || self.0.in_sync.has_waiting_writes()
     }
 }

@@ -17,13 +17,13 @@ use crate::{
     repair::digest_rows,
     replica::SentAppend,
     rpc::{
-        AbortBody, Append, Attachment, BeginRelay, BeginUpload, CheckBody, CheckFragments, CheckLayouts,
-        ChunkRead, CompareReplicas, DigestRows, ExecuteCall, FetchLog, FetchRows, FinishBody, FreezeCredit,
-        GetErasureReport, GetLogEnds, GetUsage, GrantCredit, HoldStandbyPins, IsClean, ListKeys, LocateBody,
-        Origin, PgMessage, ProbeFragments, PullBody, ReadBlocks, ReadBody, ReadFragment, ReleaseFragments,
-        ReleasePins, RenewLeases, RenewPins, ReportFragmentDamage, Request, RequestLimit, ReserveRebuildRate,
-        Response, Resync, RunOnShard, SealFragment, Service, UploadBody, Verification, WriteChunk,
-        WriteFragment, reject, respond,
+        AbortBody, Append, Attachment, AwaitInSync, BeginRelay, BeginUpload, CheckBody, CheckFragments,
+        CheckLayouts, ChunkRead, CompareReplicas, DigestRows, ExecuteCall, FetchLog, FetchRows, FinishBody,
+        FreezeCredit, GetErasureReport, GetLogEnds, GetUsage, GrantCredit, HoldStandbyPins, IsClean,
+        ListKeys, LocateBody, Origin, PgMessage, ProbeFragments, PullBody, ReadBlocks, ReadBody,
+        ReadFragment, ReleaseFragments, ReleasePins, RenewLeases, RenewPins, ReportFragmentDamage, Request,
+        RequestLimit, ReserveRebuildRate, Response, Resync, RunOnShard, SealFragment, Service, UploadBody,
+        Verification, WriteChunk, WriteFragment, reject, respond,
     },
     shard::ClusterOptions,
 };
@@ -174,6 +174,9 @@ async fn on_node_request<E: Env>(plane: &DataPlane<E>, from: NodeId, request: Re
         Request::RenewLeases(request) => {
             respond::<RenewLeases>(Ok(plane.leases.grant_leases(from, &request)))
         }
+        Request::AwaitInSync(request) => {
+            respond::<AwaitInSync>(plane.in_sync.wait_for_earlier_primary(request).await)
+        }
         Request::FetchLog(request) => respond::<FetchLog>(plane.source.fetch_log(request)),
         Request::ListKeys(request) => respond::<ListKeys>(plane.source.list_keys(from, request).await),
         Request::GetLogEnds(request) => respond::<GetLogEnds>(Ok(plane.tails.log_ends(&request))),
@@ -192,7 +195,7 @@ async fn on_node_request<E: Env>(plane: &DataPlane<E>, from: NodeId, request: Re
             respond::<ProbeFragments>(plane.holder.probe(ids).await)
         }
         Request::CheckFragments(request) => {
-            respond::<CheckFragments>(check_fragments(&plane.shard, request).await)
+            respond::<CheckFragments>(check_fragments(&plane.shard, &plane.in_sync, request).await)
         }
         Request::CheckLayouts(request) => respond::<CheckLayouts>(check_layouts(&plane.shard, request).await),
         Request::ReportFragmentDamage(request) => {

@@ -52,6 +52,7 @@ impl<E: Env> DataPlane<E> {
     fn tick_pg(&self, pg: PgId, now: Duration, should_probe: bool) {
         let mut guard = self.shard.replica_mut(pg);
         let replica = &mut *guard;
+        replica.track_inactivity(now);
         let retransmits = replica.sent.retransmit(&replica.peering, should_probe);
         let writes = replica.expire_granted_lease(now);
         drop(guard);

@@ -3,19 +3,21 @@
 //! A fragment id that has left its layout row never returns, and a fragment is sealed only after a
 //! committed row names it. A sealed fragment that the committed row does not name is therefore
 //! unused for good. Deleting is irreversible, though, so the primary does not trust its own rows
-//! alone. Every replica and learner must have the primary's committed records, and must confirm
-//! from its own rows that the fragment is unused. Otherwise one lost row, or a disaster recovery
-//! from a lagging replica, could destroy an object. No space is freed while a replica of the PG is
-//! down.
+//! alone. A write quorum that includes every replica for which writes wait must have the primary's
+//! committed records, and must confirm from its own rows that the fragment is unused. Otherwise one
+//! lost row, or a disaster recovery from a replica that is in sync, could destroy an object. A
+//! recovery from a replica that is out of sync may find layouts without fragments.
 
-use stria_base::PgId;
+use stria_base::{DataId, PgId};
 use stria_engine::{decode_layout, keys, layout::Layout};
 use stria_env::{Env, sync::join_all};
-use stria_placement::NodeId;
-use stria_store::{PgState, RowView};
+use stria_placement::{NodeId, quorum};
+use stria_store::{PgState, RowView, StoreError};
 
+use super::placement::is_storage_node;
 use crate::{
     error::PgError,
+    replication::InSyncTracker,
     rpc::{CheckFragments, CheckLayouts, FragmentOfBody, FragmentUse},
     shard::Shard,
 };
@@ -23,6 +25,7 @@ use crate::{
 /// On the primary: handles [`CheckFragments`].
 pub(crate) async fn check_fragments<E: Env>(
     shard: &Shard<E>,
+    in_sync: &InSyncTracker<E>,
     request: CheckFragments,
 ) -> Result<Vec<FragmentUse>, PgError> {
     let CheckFragments { pg, fragments } = request;
@@ -39,14 +42,7 @@ pub(crate) async fn check_fragments<E: Env>(
         return Ok(uses);
     }
     let seq = shard.store().published_seq(pg);
-    let others: Vec<NodeId> = {
-        let replica = shard.replica(pg);
-        let members = replica.mapping().acting.iter().chain(&replica.mapping().learners);
-        members.copied().filter(|node| *node != shard.node()).collect()
-    };
-    if !others.iter().all(|node| shard.is_reachable(*node)) {
-        return Err(PgError::Busy);
-    }
+    let others = confirming_replicas(shard, in_sync, pg).ok_or(PgError::Busy)?;
     let requests = others
         .iter()
         .map(|node| shard.call(*node, pg, CheckLayouts { pg, epoch, seq, fragments: unused.clone() }));
@@ -60,7 +56,47 @@ pub(crate) async fn check_fragments<E: Env>(
     if is_authoritative() { Ok(uses) } else { Err(PgError::NotPrimary) }
 }
 
-/// On a replica or learner: handles [`CheckLayouts`].
+/// Returns the other replicas that must confirm a deletion, or `None` if some of them are down.
+fn confirming_replicas<E: Env>(
+    shard: &Shard<E>,
+    in_sync: &InSyncTracker<E>,
+    pg: PgId,
+) -> Option<Vec<NodeId>> {
+    let replica = shard.replica(pg);
+    let (acting, progress) = (&replica.mapping().acting, replica.peering.progress());
+    let mut others = Vec::from_iter(acting.iter().copied().filter(|node| *node != shard.node()));
+    let awaited = others.iter().filter(|node| in_sync.is_awaited(pg, **node)).count();
+    others.sort_by_key(|node| {
+        (!in_sync.is_awaited(pg, *node), !shard.is_reachable(*node), progress.lag(*node))
+    });
+    others.truncate(awaited.max(quorum::write(acting.len()) - 1));
+    others.iter().all(|node| shard.is_reachable(*node)).then_some(others)
+}
+
+/// On the primary: returns the nodes that should hold a fragment of the new `body`, but are not
+/// among its `sealed` slots. A slot is empty from the start only if the writer has passed over all
+/// nodes that have no other.
+pub(crate) async fn absent_holders<E: Env>(
+    shard: &Shard<E>,
+    pg: PgId,
+    body: DataId,
+    sealed: u32,
+) -> Result<Vec<NodeId>, StoreError> {
+    let (store, key) = (shard.store(), keys::layout(body));
+    let _held = store.resolve(pg, &[&key]).await?;
+    // Without a pending layout, the write fails.
+    let pending = store.newest(pg, &key, |row, _| decode_layout(row).ok().flatten()?.pending);
+    let Some(set) = pending.map(|pending| pending.set) else { return Ok(Vec::new()) };
+    let mut absent = Vec::from_iter(set.masked(!sealed).fragments().map(|fragment| NodeId(fragment.node)));
+    if set.slots.contains(&None) {
+        let map = shard.map();
+        let candidates = map.nodes.iter().filter(|(_, node)| is_storage_node(node)).map(|(id, _)| *id);
+        absent.extend(candidates.filter(|id| set.fragments().all(|fragment| fragment.node != id.0)));
+    }
+    Ok(absent)
+}
+
+/// On a replica: handles [`CheckLayouts`].
 pub(crate) async fn check_layouts<E: Env>(
     shard: &Shard<E>,
     request: CheckLayouts,

@@ -21,6 +21,13 @@ fn count_by_domain(domains: &FailureDomains, holders: impl Iterator<Item = NodeI
     counts
 }
 
+/// Returns how many failure domains may fail, whichever they are, such that `data` of `holders`
+/// remain.
+pub(crate) fn domain_margin(domains: &FailureDomains, holders: impl Iterator<Item = NodeId>, data: u8) -> u8 {
+    let counts = count_by_domain(domains, holders);
+    (1..counts.len()).filter(|lost| counts[*lost..].iter().sum::<usize>() >= data.into()).count() as u8
+}
+
 /// Whether the write of a new body may be acknowledged with the fragments of `set`: there are at
 /// least `k + ceil(m / 2)`, and `k` remain if any one failure domain is lost.
 pub(crate) fn is_write_quorum(domains: &FailureDomains, set: &FragmentSet) -> bool {
@@ -109,16 +116,9 @@ impl RepairPlanner<'_> {
         let mut health: Vec<SlotHealth> = set.slots.iter().map(|slot| self.health(*slot)).collect();
         let is_readable =
             |index: &usize| matches!(health[*index], SlotHealth::Readable | SlotHealth::Leaving);
-        let counts = count_by_domain(
-            self.domains,
-            (0..health.len()).filter(is_readable).filter_map(|index| holders[index]),
-        );
-        let margin = counts.iter().sum::<usize>() as i8 - set.data as i8;
-        let lost_after = counts.iter().scan(0, |lost, count| {
-            *lost += *count as i8;
-            Some(*lost)
-        });
-        let domain_margin = lost_after.take_while(|lost| *lost <= margin).count() as u8;
+        let readable = (0..health.len()).filter(is_readable).filter_map(|index| holders[index]);
+        let margin = readable.clone().count() as i8 - set.data as i8;
+        let domain_margin = domain_margin(self.domains, readable, set.data);
         if margin < 0 {
             return Assessment { margin, domain_margin, unplaced: 0, plan: None };
         }

@@ -18,7 +18,7 @@ use stria_env::{
     wait::{self, Wait},
 };
 use stria_erasure::{Encoder, FragmentPiece, Striping};
-use stria_placement::NodeId;
+use stria_placement::{NodeId, SyncState};
 use stria_store::{BlockChecksums, StoreError};
 
 use super::{FragmentClient, group_by_holder, holder_of};
@@ -148,7 +148,8 @@ impl<E: Env> FragmentStreams<E> {
     }
 
     /// Makes the fragments durable, and returns the slots for which that has succeeded. Once these
-    /// are enough, the others are awaited only briefly.
+    /// are enough, the others are awaited only briefly. The primary then has their holders taken out
+    /// of sync before it acknowledges the body.
     ///
     /// The layout row must name the fragments before this is called.
     ///
@@ -163,7 +164,15 @@ impl<E: Env> FragmentStreams<E> {
             self.check_enough()?;
             let (sealed, now) = (self.sealed.get(), env.now());
             if deadline.is_none() && (self.is_enough)(&self.set.masked(sealed)) {
-                deadline = Some(now + timeouts::STRAGGLERS.max(now - started));
+                let stragglers = self.set.masked(self.live_slots() & !sealed);
+                let map = self.client.view.map();
+                let is_out = |it: Fragment| map.sync.state(NodeId(it.node)) == SyncState::OutOfSync;
+                let wait = if stragglers.fragments().all(is_out) {
+                    timeouts::STRAGGLERS
+                } else {
+                    timeouts::IN_SYNC_LAG
+                };
+                deadline = Some(now + wait.max(now - started));
             }
             if sealed == self.live_slots() || deadline.is_some_and(|deadline| now >= deadline) {
                 return Ok(sealed);

@@ -18,7 +18,7 @@ use stria_placement::{ErasureStats, Feature, Node, NodeId, NodeState, ProcessId}
 
 use super::{
     group_by_holder,
-    placement::{Urgency, is_storage_node, is_write_quorum},
+    placement::{Urgency, domain_margin, is_storage_node, is_write_quorum},
 };
 use crate::{
     peering::{Epoch, PgSeq},
@@ -241,6 +241,13 @@ impl<E: Env> LayoutObserver for LayoutTracker<E> {
             // The first body of a PG is surveyed too, in order to learn its margin in domains.
             state.is_stale |= margin < set.parity() as i8 || state.tally.stats.margin().is_none();
             state.tally.stats.add_body(margin, layout.bytes);
+            if margin < set.parity() as i8 {
+                let holders = set.fragments().map(|fragment| NodeId(fragment.node));
+                let reachable = holders.filter(|node| self.shard.is_reachable(*node));
+                let of_body = domain_margin(&self.shard.domains(), reachable, set.data);
+                let of_pg = &mut state.tally.stats.domain_margin;
+                *of_pg = Some(of_pg.map_or(of_body, |least| least.min(of_body)));
+            }
         });
     }
 

@@ -52,6 +52,10 @@
 //! its copies were corrupted. Even if a power cut tears every WAL, the PG therefore becomes active
 //! once all its replicas are back.
 //!
+//! The primary stops waiting for replicas that stay down, since a power cut may also kill a drive.
+//! An *acknowledged* record was stored on every replica that is in sync, so the longest of the
+//! remaining logs contains it unless more copies have failed than the stated tolerance allows.
+//!
 //! To become *confirmed* again, the restarted replica asks the primary for the last record of the
 //! primary's log. The replica is confirmed once its own log is durable up to that record. It then
 //! has every record that was committed before its restart. It also has every record that the

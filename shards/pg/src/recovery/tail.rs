@@ -10,14 +10,15 @@ use std::{
     cell::RefCell,
     collections::{BTreeMap, BTreeSet},
     rc::Rc,
+    time::Duration,
 };
 
 use stria_base::PgId;
 use stria_env::{Env, sync::join_all};
-use stria_placement::{Node, NodeState};
+use stria_placement::{NodeState, quorum};
 
 use crate::{
-    peering::{NodeId, PgSeq},
+    peering::{Epoch, NodeId, PgSeq},
     replication::{Applier, Outbox},
     rpc::{GetLogEnds, PeerShard},
     shard::Shard,
@@ -33,11 +34,13 @@ pub(crate) struct DiscardedTailRecovery<E: Env> {
     /// The nodes that peering waited for at the last check. A warning is logged only when a node is
     /// added.
     awaited: RefCell<BTreeSet<NodeId>>,
+    /// The epochs whose peering waits only for nodes that are down, and since when.
+    waiting_since: RefCell<BTreeMap<(PgId, Epoch), Duration>>,
 }
 
 impl<E: Env> DiscardedTailRecovery<E> {
     pub(crate) fn new(shard: Rc<Shard<E>>, outbox: Rc<Outbox<E>>, applier: Rc<Applier<E>>) -> Self {
-        Self { shard, outbox, applier, awaited: RefCell::default() }
+        Self { shard, outbox, applier, awaited: RefCell::default(), waiting_since: RefCell::default() }
     }
 
     /// After a discarded WAL tail: asks the primaries where their logs end, and returns once every
@@ -92,18 +95,21 @@ impl<E: Env> DiscardedTailRecovery<E> {
     }
 
     /// A replica that discarded its WAL tail may lack committed records, so peering waits for the
-    /// nodes that may still have them. This logs those nodes. If all of them are down and being
-    /// removed by the operator, it lets peering continue without them.
+    /// nodes that may still have them. This logs those nodes. If all of them stay down, it lets
+    /// peering continue without them.
     pub(crate) fn check_blocked_peering(&self) {
-        let is_lost = |node: &Node| !node.is_up && node.state == NodeState::Leaving;
-        let map = self.shard.map().clone();
+        let (now, waiting_since) = (self.shard.env.now(), self.waiting_since.take());
         let (mut awaited, mut blocked, mut released) = (BTreeSet::new(), Vec::new(), Vec::new());
         for pg in self.shard.activity.unsettled() {
             let missing = self.shard.replica(pg).peering.fence_responses().awaited_replicas();
             if missing.is_empty() {
                 continue;
             }
-            if missing.iter().all(|id| map.nodes.get(id).is_some_and(is_lost)) {
+            let (epoch, wait) =
+                ((pg, self.shard.replica(pg).epoch()), self.wait_for_down_replicas(pg, &missing));
+            let since = waiting_since.get(&epoch).copied().unwrap_or(now);
+            self.waiting_since.borrow_mut().extend(wait.map(|_| (epoch, since)));
+            if wait.is_some_and(|wait| now >= since + wait) {
                 let writes = self.shard.replica_mut(pg).peering.declare_replicas_lost(missing);
                 self.applier.apply(pg, writes);
                 released.push(pg.0);
@@ -115,19 +121,40 @@ impl<E: Env> DiscardedTailRecovery<E> {
         if !released.is_empty() {
             tracing::warn!(
                 pgs = ?released,
-                "peering continues without a down node that is being removed; acknowledged writes \
-                 that another replica discarded with its corrupt WAL tail may be lost"
+                "peering continues without replicas that are down, although others discarded a WAL \
+                 tail; a write is lost only if it was corrupt on every replica that is left"
             );
         }
         if !awaited.is_subset(&self.awaited.borrow()) {
             tracing::warn!(
                 nodes = ?awaited.iter().map(|id| id.0).collect::<Vec<_>>(),
                 pgs = ?blocked,
-                "placement groups are unavailable until these nodes respond, because another replica \
-                 discarded a corrupt WAL tail and may lack acknowledged writes; start the nodes, or \
-                 remove them if they are lost"
+                "placement groups wait for these nodes, because another replica discarded a corrupt \
+                 WAL tail and may lack acknowledged writes; they wait at most a minute for a node \
+                 that is down"
             );
         }
         self.awaited.replace(awaited);
+    }
+
+    /// Returns how long the peering of `pg` waits for the replicas `missing`, or `None` unless all
+    /// of them are down.
+    ///
+    /// Every replica that is in sync had every acknowledged write. One is therefore lost only if
+    /// all of those are down or have corrupted it, which exceeds the stated tolerance.
+    fn wait_for_down_replicas(&self, pg: PgId, missing: &[NodeId]) -> Option<Duration> {
+        let (map, replica) = (self.shard.map(), self.shard.replica(pg));
+        if missing.iter().any(|id| map.is_participating(*id)) {
+            return None;
+        }
+        let last_acting = &replica.mapping().last_acting;
+        let in_sync = last_acting.iter().filter(|id| !missing.contains(id) && map.sync.is_in_sync(**id));
+        Some(if missing.iter().all(|id| map.nodes.get(id).is_some_and(|it| it.state == NodeState::Leaving)) {
+            Duration::ZERO
+        } else if in_sync.count() >= quorum::peering(last_acting.len()) {
+            timeouts::DOWN_REPLICA_WAIT
+        } else {
+            timeouts::DOWN_REPLICA_WAIT_DEGRADED
+        })
     }
 }

@@ -122,6 +122,8 @@ pub(crate) struct PgReplica {
     /// Number of calls that have begun since the load was last measured.
     pub(crate) recent_calls: u64,
     step_down: Option<StepDown>,
+    /// On a primary that is not active: when a tick first saw that, and for how long it has lasted.
+    inactivity: Option<(Duration, Duration)>,
     /// Failures to apply the next record for lack of space.
     full: ConsecutiveFailures,
     /// On the primary: the record that learners must reach before they are reported as caught up.
@@ -158,6 +160,7 @@ impl PgReplica {
             calls_in_flight: 0,
             recent_calls: 0,
             step_down: None,
+            inactivity: None,
             full: ConsecutiveFailures::default(),
             catch_up_goal: None,
             published: 0,
@@ -397,6 +400,24 @@ impl PgReplica {
         Some(self.peering.on_granted_leases_expired())
     }
 
+    /// Measures for how long this node has been the primary without becoming active.
+    pub(crate) fn track_inactivity(&mut self, now: Duration) {
+        let since = self.inactivity.map_or(now, |(since, _)| since);
+        let is_inactive = matches!(self.peering.role(), Role::Peering | Role::Activating);
+        self.inactivity = is_inactive.then(|| (since, now - since));
+    }
+
+    /// Returns the report that corrects [`PgMapping::is_stalled`], if that is wrong.
+    fn stall_report(&self) -> Option<PgReport> {
+        let is_stalled = match self.peering.role() {
+            Role::Active => false,
+            Role::Replica => return None,
+            _ if self.inactivity?.1 < timeouts::PEERING_STALL => return None,
+            Role::Peering | Role::Activating => true,
+        };
+        (is_stalled != self.mapping().is_stalled).then_some(PgReport::Stalled(is_stalled))
+    }
+
     /// Skips the wait for leases granted before this start to expire. Valid only on a node that has
     /// never been part of a cluster, and so has granted none.
     pub(crate) fn skip_lease_expiry_wait(&mut self) {
@@ -406,8 +427,8 @@ impl PgReplica {
     }
 
     /// Returns the report that this primary must send to the control plane, if any: it has stepped
-    /// down, activated, become blocked or unblocked, or has replicas that caught up. A damaged
-    /// replica reports too, to get a new epoch.
+    /// down, activated, become blocked or stalled or ceased to be, or has replicas that caught up.
+    /// A damaged replica reports too, to get a new epoch.
     pub(crate) fn report(&mut self) -> Option<PgReport> {
         if let Some(step_down) = self.current_step_down() {
             return Some(PgReport::SteppedDown(step_down.successor));
@@ -425,6 +446,9 @@ impl PgReplica {
         if self.peering.role() != Role::Replica && responses.is_blocked() != self.peering.mapping().is_blocked
         {
             return Some(PgReport::Blocked(responses.is_blocked()));
+        }
+        if let Some(report) = self.stall_report() {
+            return Some(report);
         }
         // A learner that is only a few records behind may still be stuck for lack of space. Report
         // it as caught up only after it has reached the record that ended the log when it first

@@ -17,7 +17,7 @@ use stria_env::{Env, sync::Notify};
 use stria_store::{BodyRef, Change, Extent, ExtentBody, MoveGuard, NewBody, ReplicatedRecord, Store};
 
 use super::{
-    Outbox,
+    InSyncTracker, Outbox,
     receive_window::{DroppedAppend, ReceiveWindow},
 };
 use crate::{
@@ -41,6 +41,7 @@ pub(crate) struct Applier<E: Env> {
     outbox: Rc<Outbox<E>>,
     backend: Rc<Backend<E>>,
     pins: Rc<GrantedPins<E>>,
+    in_sync: Rc<InSyncTracker<E>>,
     window: RefCell<ReceiveWindow>,
     /// Notified when some PG has finished its queued writes.
     writer_idle: Notify,
@@ -52,9 +53,10 @@ impl<E: Env> Applier<E> {
         outbox: Rc<Outbox<E>>,
         backend: Rc<Backend<E>>,
         pins: Rc<GrantedPins<E>>,
+        in_sync: Rc<InSyncTracker<E>>,
     ) -> Self {
         let window = RefCell::new(ReceiveWindow::new(RECEIVE_WINDOW_FACTOR * shard.options.log_bytes_max));
-        Self { shard, outbox, backend, pins, window, writer_idle: Notify::default() }
+        Self { shard, outbox, backend, pins, in_sync, window, writer_idle: Notify::default() }
     }
 
     /// Called by the store when it has sequenced a record, whether created here or replicated.
@@ -188,6 +190,7 @@ impl<E: Env> Applier<E> {
             shard.log.borrow_mut().commit(pg, committed);
             shard.store().advance(pg, committed);
         }
+        self.in_sync.on_progress(pg);
         self.outbox.schedule_for_all_peers(pg);
     }
 

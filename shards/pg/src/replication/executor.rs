@@ -19,13 +19,14 @@ use stria_env::{
 use stria_store::StoreError;
 
 use self::consistency::EarlyWriteTable;
-use super::SpaceTracker;
+use super::{InSyncTracker, SpaceTracker};
 use crate::{
     backend::{
         Backend, BodyBackend, BodyLocation,
         replicated::{GrantedPins, ReplicaReads},
     },
     error::{DeliveryFailure, ReplicationError},
+    fragments::absent_holders,
     peering::Epoch,
     shard::Shard,
     timeouts::{self, Clock},
@@ -38,6 +39,7 @@ pub(crate) struct CallExecutor<E: Env> {
     backend: Rc<Backend<E>>,
     reads: Rc<ReplicaReads<E>>,
     pins: Rc<GrantedPins<E>>,
+    in_sync: Rc<InSyncTracker<E>>,
     /// Whether a call has had to wait for memory in the PG log since the last call ended.
     has_log_waiter: Cell<bool>,
     early_writes: EarlyWriteTable,
@@ -76,6 +78,7 @@ impl<E: Env> CallExecutor<E> {
         backend: Rc<Backend<E>>,
         reads: Rc<ReplicaReads<E>>,
         pins: Rc<GrantedPins<E>>,
+        in_sync: Rc<InSyncTracker<E>>,
     ) -> Self {
         Self {
             shard,
@@ -83,6 +86,7 @@ impl<E: Env> CallExecutor<E> {
             backend,
             reads,
             pins,
+            in_sync,
             has_log_waiter: Cell::new(false),
             early_writes: EarlyWriteTable::default(),
             replica_reads: Cell::new(0),
@@ -149,7 +153,7 @@ impl<E: Env> CallExecutor<E> {
     async fn import_body_and_execute(&self, pgs: &[PgId], mut call: Call) -> Result<Reply, DeliveryFailure> {
         let body = call.extent_body_mut().map(|body| (BodyLocation::of(body), body));
         let Some((BodyLocation::Remote(source), body)) = body else {
-            return self.execute_local(pgs, call).await;
+            return self.execute_write(pgs, call).await;
         };
         if !self.is_primary_in_map(pgs) {
             return Err(DeliveryFailure::WrongShard);
@@ -165,10 +169,38 @@ impl<E: Env> CallExecutor<E> {
             Err(_) => return Err(DeliveryFailure::Unreachable),
         };
         body.clone_from(&copy);
-        let outcome = self.execute_local(pgs, call).await;
+        let outcome = self.execute_write(pgs, call).await;
         if let Err(DeliveryFailure::WrongShard) = outcome {
             self.shard.store().release(copy.extents);
         }
+        outcome
+    }
+
+    /// Executes a write whose large body, if it has one, is on the local drives. Then waits until
+    /// every node that is in sync has it.
+    async fn execute_write(&self, pgs: &[PgId], mut call: Call) -> Result<Reply, DeliveryFailure> {
+        // The first has a weaker level. The second is covered by the wait of the layout's commit.
+        let is_exempt = matches!(call, Call::PutObjectEarly(_) | Call::OpenLayout(_));
+        let mut absent = Vec::new();
+        if let Some((body, sealed)) = call.sealed_fragments() {
+            match Box::pin(absent_holders(&self.shard, pgs[0], body, sealed)).await {
+                Ok(holders) => absent = holders,
+                Err(error) => return self.reject(call, error).await,
+            }
+        }
+        // A replica can then fetch the body even if a later write has replaced it.
+        let (store, body) = (self.shard.store(), call.extent_body_mut().map(|body| body.id));
+        body.inspect(|body| store.pin(*body));
+        let mut outcome = self.execute_local(pgs, call).await;
+        for pg in pgs {
+            if !is_exempt
+                && outcome.as_ref().is_ok_and(|reply| reply.error().is_none())
+                && let Err(failure) = self.in_sync.wait(*pg, std::mem::take(&mut absent)).await
+            {
+                outcome = Err(failure);
+            }
+        }
+        body.inspect(|body| store.unpin(*body));
         outcome
     }
 

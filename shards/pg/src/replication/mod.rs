@@ -8,17 +8,20 @@
 //! 3. Each replica's [`Applier`] appends the record to its WAL, and its outbox acknowledges it once
 //!    it is durable.
 //! 4. When a quorum that includes the primary has the record, the primary's applier advances the
-//!    store's commit point. The row becomes visible and the call returns.
+//!    store's commit point. The row becomes visible.
+//! 5. [`InSyncTracker`] lets the call return once every replica that is in sync has the record.
 //!
 //! [`LeaseRenewer`] runs beside this, and [`SpaceTracker`] keeps replicas from filling up.
 
 mod applier;
 mod executor;
+mod in_sync;
 mod leases;
 mod outbox;
 mod receive_window;
 mod space;
 
 pub(crate) use self::{
-    applier::Applier, executor::CallExecutor, leases::LeaseRenewer, outbox::Outbox, space::SpaceTracker,
+    applier::Applier, executor::CallExecutor, in_sync::InSyncTracker, leases::LeaseRenewer, outbox::Outbox,
+    space::SpaceTracker,
 };

@@ -60,6 +60,7 @@ fn requests(text: &mut String) {
     rpc(text, RenewPins { pins: vec![pin] }, ());
     rpc(text, HoldStandbyPins { pins: vec![pin] }, ());
     rpc(text, LocateBody { pg: PG, keys: vec![key()], id: ID }, Some(body()));
+    rpc(text, AwaitInSync { pg: PG, epoch: 1, absent_holders: vec![NodeId(3)] }, ());
     rpc(text, PullBody { body: body() }, ());
     let header = BodyHeader { pg: PG, id: ID, length: Some(2), fed_by_gateway: Some(NodeId(3)) };
     rpc(text, BeginUpload(header), ());

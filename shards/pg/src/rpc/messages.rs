@@ -103,6 +103,7 @@ rpcs! {
     UploadBody => Box<ExtentBody>,
     HoldStandbyPins => (),
     LocateBody => Option<Box<ExtentBody>>,
+    AwaitInSync => (),
 }
 
 /// Executes a client's call on the primary of `pgs`.
@@ -110,6 +111,16 @@ rpcs! {
 pub(crate) struct ExecuteCall {
     pub(crate) pgs: Vec<PgId>,
     pub(crate) call: Box<Call>,
+}
+
+/// Asks the primary of `epoch` or a later one to finish the wait of a write that an earlier primary
+/// has committed. It responds once every node that is in sync has all committed records.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct AwaitInSync {
+    pub(crate) pg: PgId,
+    pub(crate) epoch: Epoch,
+    /// The nodes that lack a fragment of the write's body, and so must go out of sync.
+    pub(crate) absent_holders: Vec<NodeId>,
 }
 
 /// Requests read leases for all PGs whose primary is the sender and that have a replica on the

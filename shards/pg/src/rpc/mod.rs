@@ -48,7 +48,7 @@ pub use self::{
 use crate::error::{PgError, RpcError};
 
 /// The protocol version with which a connection opens: the oldest one whose binaries can exchange
-/// rows with this one. Version 17 adds standby pins, without a feature gate.
+/// rows with this one. Version 17 adds standby pins and in-sync replicas, without a gate.
 pub const PROTOCOL_VERSION: u16 = 17;
 
 /// The sender of a request.

@@ -8,7 +8,7 @@ use stria_base::PgId;
 use stria_http::Method;
 use stria_iam_api::Claims;
 use stria_meta::{Command, ControlError, Snapshot};
-use stria_placement::PgReport;
+use stria_placement::{PgReport, SyncReport};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::{
@@ -32,6 +32,8 @@ pub enum ControlRequest {
     Propagate(oneshot::Sender<Result<(), ControlError>>),
     /// Reports the progress of these PGs in these epochs to the cluster map.
     Progress(Vec<(PgId, u32, PgReport)>),
+    /// Reports nodes that lag or have caught up to the cluster map.
+    ReportSync(SyncReport),
     /// Verifies a token from an OIDC provider.
     Verify {
         /// The provider that must have signed the token.

@@ -61,8 +61,10 @@ pub(super) async fn health(State(state): Shared) -> Response {
         |states: &[(&'static str, bool)]| states.iter().find_map(|(name, applies)| applies.then_some(*name));
     let (outage, problem) =
         (first(&outages), first(&[("degraded", is_degraded), ("full", !full.is_empty())]));
+    // These concern the whole cluster, so they do not make this host fail the check.
+    let unavailable_pgs = count_unavailable_pgs(&state);
     let mut body = json!({
-        "status": outage.or(problem).unwrap_or("ok"),
+        "status": outage.or(problem).unwrap_or(if unavailable_pgs > 0 { "degraded" } else { "ok" }),
         "version": env!("CARGO_PKG_VERSION"),
         "pid": std::process::id(),
         "s3": info.s3,
@@ -75,6 +77,7 @@ pub(super) async fn health(State(state): Shared) -> Response {
         "cores_with_full_volume": full,
         "metadata_lost": is_metadata_lost,
         "pgs_needing_repair": needing_repair,
+        "pgs_unavailable": unavailable_pgs,
         "root_keys_missing": info.missing_root_keys,
         "sync": info.sync,
     });
@@ -83,6 +86,14 @@ pub(super) async fn health(State(state): Shared) -> Response {
     }
     let is_healthy = outage.is_none() && (problem.is_none() || drives.is_some());
     json(if is_healthy { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }, &body)
+}
+
+/// Counts the PGs that do not serve, by the newest cluster map that a node of this host has.
+fn count_unavailable_pgs(state: &AdminState) -> usize {
+    let nodes = state.info.nodes.borrow();
+    let snapshots = nodes.iter().filter_map(|node| Some(node.cluster.as_ref()?.state()));
+    let newest = snapshots.max_by_key(|snapshot| snapshot.epoch);
+    newest.map_or(0, |snapshot| stria_supervisor::redundancy::unavailable_pgs(&snapshot.cluster).len())
 }
 
 /// The drives of a host with several, except for those that have been removed.

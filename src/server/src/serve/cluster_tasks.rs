@@ -23,6 +23,7 @@ pub(super) fn start(state: &Rc<ShardState>, plan: Arc<ShardPlan>) {
     }
     state.env.spawn(monitor(state.clone(), plan));
     state.env.spawn(report_to_map(state.clone()));
+    state.env.spawn(report_sync(state.clone()));
     state.env.spawn(maintain_coded_bodies(state.clone()));
     state.env.spawn(reshard_buckets(state.clone()));
 }
@@ -82,6 +83,14 @@ async fn report_to_map(state: Rc<ShardState>) {
         let due = cluster.next_reports().await;
         let _ = state.control.send(ControlRequest::Progress(due)).await;
         state.env.sleep(REST_NS).await;
+    }
+}
+
+/// Reports the nodes that this shard's primaries find lagging or caught up to the cluster map.
+async fn report_sync(state: Rc<ShardState>) {
+    let Some(cluster) = state.router.cluster() else { return };
+    loop {
+        let _ = state.control.send(ControlRequest::ReportSync(cluster.next_sync_report().await)).await;
     }
 }
 

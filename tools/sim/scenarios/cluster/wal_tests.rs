@@ -104,8 +104,12 @@ fn removing_the_lost_replica_unblocks_peering() {
         assert!(corrupt_last_frame(&nodes, 1, pg_of(KEY)).await);
         nodes.start(1).await;
         nodes.start(3).await;
-        assert_eq!(read(&nodes, 3).await, None);
+        let is_serving = || nodes.is_serving(nodes.primary(pg_of(KEY)), pg_of(KEY));
+        sleep(&nodes, 8).await;
+        assert!(!is_serving());
         nodes.change(&MapChange::SetState(NodeId(2), NodeState::Leaving));
+        sleep(&nodes, 2).await;
+        assert!(is_serving());
         assert_eq!(read(&nodes, 3).await, Some(1));
     });
 }

@@ -303,7 +303,11 @@ impl Clients {
             self.writes.set(number);
             let nth = self.begin(key, Call::Write(number));
             let put = async move { put(&gateway, key, number, bytes).await };
-            self.wait(env, timeout_ns, put).await.map(|()| (nth, number))
+            let record = self.nodes.watch.next_record(pg_of(key));
+            self.wait(env, timeout_ns, put).await.map(|()| {
+                self.nodes.watch.on_acknowledged(pg_of(key), record);
+                (nth, number)
+            })
         };
         if let Some((nth, number)) = answer {
             self.end(key, nth, Call::Write(number));

@@ -278,6 +278,7 @@ impl SimCluster {
         self.receiver.borrow().iter().for_each(|receiver| receiver.attach(router));
         Maintenance::new(router.clone()).start(scrubbing);
         router.env().spawn(self.clone().report(node, router.clone()));
+        router.env().spawn(self.clone().report_sync(node, router.clone()));
         let erasure = ErasureMaintenance::start(router, self.erasure.get()).expect("it joined");
         router.env().spawn(self.clone().report_erasure(node, erasure));
     }

@@ -35,6 +35,8 @@ struct History {
     nodes: Vec<Seen>,
     /// The highest commit point seen on any node.
     committed: u64,
+    /// A lower bound of the last record whose write was acknowledged.
+    acknowledged: u64,
     /// The latest epoch that had an active primary.
     active_epoch: u32,
 }
@@ -48,7 +50,12 @@ pub(crate) struct InvariantChecker {
 
 impl InvariantChecker {
     pub fn new(nodes: usize, pg_count: u16) -> Self {
-        let history = || History { nodes: vec![Seen::default(); nodes], committed: 0, active_epoch: 0 };
+        let history = || History {
+            nodes: vec![Seen::default(); nodes],
+            committed: 0,
+            acknowledged: 0,
+            active_epoch: 0,
+        };
         Self {
             pgs: (0..pg_count).map(|_| RefCell::new(history())).collect(),
             turns: (0..pg_count).map(|_| Default::default()).collect(),
@@ -61,6 +68,17 @@ impl InvariantChecker {
         let (turned, node) = &self.turns[usize::from(pg.0)];
         turned.notified().await;
         node.get()
+    }
+
+    /// Returns a lower bound of the record of a write to `pg` that begins now.
+    pub(crate) fn next_record(&self, pg: PgId) -> u64 {
+        self.pgs[usize::from(pg.0)].borrow().committed + 1
+    }
+
+    /// Records that a write with `record` or a later one was acknowledged.
+    pub(crate) fn on_acknowledged(&self, pg: PgId, record: u64) {
+        let mut history = self.pgs[usize::from(pg.0)].borrow_mut();
+        history.acknowledged = history.acknowledged.max(record);
     }
 
     /// Checks the running nodes, of which the first is node 1.
@@ -82,6 +100,7 @@ impl InvariantChecker {
                 }
             }
             history.is_found_by_next_primary(map.mapping(pg).expect("all have one")).map_err(broken)?;
+            history.is_on_replicas_in_sync(map, pg).map_err(broken)?;
         }
         Ok(())
     }
@@ -125,6 +144,16 @@ impl History {
         let acknowledged = if group.is_confirmed() { 0 } else { self.nodes[usize::from(node) - 1].flushed };
         let seen = Seen { phase, flushed: group.progress().matched(id).max(acknowledged) };
         Ok(std::mem::replace(&mut self.nodes[usize::from(node) - 1], seen).phase != phase)
+    }
+
+    /// Checks that every acknowledged write is durable on each replica that the tolerance counts.
+    fn is_on_replicas_in_sync(&self, map: &ClusterMap, pg: PgId) -> Result<(), String> {
+        let replicas = &map.mapping(pg).expect("all have one").last_acting;
+        let lacks = |id: &&NodeId| self.nodes[usize::from(id.0) - 1].flushed < self.acknowledged;
+        match replicas.iter().filter(lacks).find(|id| map.sync.is_in_sync(**id)) {
+            Some(id) => Err(format!("node {id} is in sync without record {:x}", self.acknowledged)),
+            None => Ok(()),
+        }
     }
 
     /// Checks that every committed record is durable on a majority of the replicas that the next

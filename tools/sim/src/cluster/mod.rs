@@ -263,6 +263,16 @@ impl SimCluster {
         }
     }
 
+    /// Forwards one core's reports about lagging and rejoining nodes to the control plane.
+    async fn report_sync(self: Rc<Self>, node: u16, router: Router<SimEnv>) {
+        let cluster = router.cluster().expect("it joined");
+        loop {
+            let change = MapChange::ReportSync(cluster.next_sync_report().await);
+            self.until_receives_maps(node).await;
+            self.commit_unless_outdated(&change).await;
+        }
+    }
+
     /// Forwards the progress of one core's erasure maintenance to the control plane.
     async fn report_erasure(self: Rc<Self>, node: u16, erasure: Rc<ErasureMaintenance<SimEnv>>) {
         loop {
@@ -467,6 +477,12 @@ impl SimCluster {
         {
             return false;
         }
+        let must_rejoin = |(id, node): (&NodeId, &stria_placement::Node)| {
+            node.is_up && !node.is_slow && self.serves(id.0) && !map.sync.is_in_sync(*id)
+        };
+        if map.nodes.iter().any(must_rejoin) {
+            return false;
+        }
         let is_unconfirmed =
             |node: u16| self.serves(node) && self.node(node).stores.iter().any(Store::has_discarded_tail);
         if (1..=self.count()).any(is_unconfirmed) {
@@ -488,7 +504,7 @@ impl SimCluster {
     /// Describes the state of every PG on every node, for failure messages.
     #[must_use]
     pub fn describe(&self) -> String {
-        let mut text = String::new();
+        let mut text = format!("\n{:?}", self.map.borrow().sync);
         for (node, up) in (1..).zip(&self.up) {
             let stores = up.borrow().as_ref().map(|up| up.stores.clone()).unwrap_or_default();
             for (core, store) in stores.iter().enumerate() {

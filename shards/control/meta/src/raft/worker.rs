@@ -4,11 +4,11 @@
 //! A proposal is resent to the current leader until one reports its commit, because a leader may
 //! lose it in a restart or an election. It still takes effect only once; see `dedup`.
 
-use std::{cell::Cell, rc::Rc, sync::Arc, time::Duration};
+use std::{cell::Cell, collections::BTreeSet, rc::Rc, sync::Arc, time::Duration};
 
 use openraft::{ChangeMembers, Config, LogId, Raft, RaftMetrics, SnapshotPolicy};
 use serde::de::DeserializeOwned;
-use stria_placement::{MapChange, NodeId};
+use stria_placement::{MapChange, NodeId, NodeState, SyncReport, SyncState};
 use tokio::{
     sync::{mpsc, oneshot, watch},
     task::{JoinSet, spawn_local},
@@ -250,8 +250,9 @@ impl<T: Transport + Sync> RaftWorker<T> {
             WorkerRequest::Scrub(done) => drop(done.send(self.scrub())),
             WorkerRequest::Propagate(done) => {
                 let state = self.node.snapshots.borrow().clone();
-                self.propagate(&state).await;
-                let _ = done.send(());
+                if self.propagate_to_nodes_in_sync(&state).await.is_ok() {
+                    let _ = done.send(());
+                }
             }
             WorkerRequest::TransferLeadership(_done) => {
                 self.is_transferring.set(true);
@@ -324,12 +325,12 @@ impl<T: Transport + Sync> RaftWorker<T> {
         }
         let (deadline, mut may_be_logged) = (Instant::now() + COMMIT_TIMEOUT, false);
         let propagation_wait = match &command {
-            Command::Cluster(MapChange::Admin(..)) => LEASE_EXPIRY,
+            Command::Cluster(MapChange::Admin(..)) => Some(LEASE_EXPIRY),
             // No client waits for the changes that nodes make to the map, and a failover must not
             // wait for the failed node.
-            Command::Cluster(_) => Duration::ZERO,
-            Command::Lock { .. } => LOCK_PROPAGATION_TIMEOUT,
-            _ => LEASE_EXPIRY,
+            Command::Cluster(_) => Some(Duration::ZERO),
+            Command::Lock { .. } => Some(LOCK_PROPAGATION_TIMEOUT),
+            _ => None,
         };
         let (sequence, outcome) = self.machine.register_proposal();
         let proposal = Proposal { proposer: self.proposer, sequence, command };
@@ -343,10 +344,12 @@ impl<T: Transport + Sync> RaftWorker<T> {
         let Ok(Some(outcome)) = timeout_at(deadline, applied).await else {
             return Err(if may_be_logged { ControlError::OutcomeUnknown } else { ControlError::Unavailable });
         };
-        if !propagation_wait.is_zero() {
-            // A rejection depends on the latest state, so other nodes must see that state too.
-            let state = outcome.as_ref().map_or_else(|_| self.node.snapshots.borrow().clone(), Arc::clone);
-            let _ = timeout(propagation_wait, self.propagate(&state)).await;
+        // A rejection depends on the latest state, so other nodes must see that state too.
+        let state = outcome.as_ref().map_or_else(|_| self.node.snapshots.borrow().clone(), Arc::clone);
+        match propagation_wait {
+            Some(Duration::ZERO) => {}
+            Some(wait) => drop(timeout(wait, self.propagate(&state)).await),
+            None => self.propagate_to_nodes_in_sync(&state).await?,
         }
         outcome.map_err(ControlError::Refused)
     }
@@ -413,8 +416,24 @@ impl<T: Transport + Sync> RaftWorker<T> {
         }
     }
 
+    /// Like [`Self::propagate`], and takes the nodes that have not stored `state` out of sync.
+    async fn propagate_to_nodes_in_sync(self: &Rc<Self>, state: &Snapshot) -> Result<(), ControlError> {
+        let mut lagging = self.propagate(state).await;
+        let map = self.node.snapshots.borrow().cluster.clone();
+        lagging.retain(|node| {
+            map.sync.state(*node) != SyncState::OutOfSync && map.nodes[node].state != NodeState::Removed
+        });
+        if lagging.is_empty() {
+            return Ok(());
+        }
+        let change = MapChange::ReportSync(SyncReport { lagging, ..SyncReport::default() });
+        let proposed = Box::pin(self.propose(Command::Cluster(change))).await;
+        proposed.map(drop).map_err(|_| ControlError::OutcomeUnknown)
+    }
+
     /// Waits until no other node can serve a request from a state older than `state`; see `lease`.
-    async fn propagate(self: &Rc<Self>, state: &Snapshot) {
+    /// Returns the nodes that have not confirmed it.
+    async fn propagate(self: &Rc<Self>, state: &Snapshot) -> BTreeSet<NodeId> {
         let (committed, request) = (Instant::now(), Rc::new(RaftRequest::AwaitEpoch(state.epoch)));
         let mut waits = JoinSet::new();
         for node in state.cluster.nodes.keys().copied().filter(|node| *node != self.proposer.0) {
@@ -424,12 +443,14 @@ impl<T: Transport + Sync> RaftWorker<T> {
                 while let Some(expiry) = expiry().filter(|expiry| Instant::now() < *expiry) {
                     match timeout_at(expiry, network::call(&this.transport, node, &request)).await {
                         Ok(Err(_)) => sleep(RETRY_INTERVAL).await,
-                        Ok(Ok(())) | Err(_) => return,
+                        Ok(Ok(())) => return None,
+                        Err(_) => break,
                     }
                 }
+                Some(node)
             });
         }
-        waits.join_all().await;
+        waits.join_all().await.into_iter().flatten().collect()
     }
 
     /// As leader, returns the epoch of a state that includes every committed command.

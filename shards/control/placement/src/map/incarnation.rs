@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use stria_base::PgId;
 
-use super::{ClusterMap, MapError, Node, NodeId, NodeState};
+use super::{ClusterMap, MapError, Node, NodeId, NodeLiveness, NodeState};
 use crate::{Location, plan::fail_over};
 
 /// Applies [`MapChange::RegisterNode`](super::MapChange::RegisterNode).
@@ -50,11 +50,15 @@ pub(super) fn running_node(
 }
 
 /// Marks a running node up or down. A node that was out becomes active when it is up again.
-pub(super) fn set_liveness(node: &mut Node, is_up: bool) {
-    (node.is_up, node.is_stopping) = (is_up, false);
-    if is_up && node.state == NodeState::Out {
+pub(super) fn set_liveness(map: &mut ClusterMap, liveness: NodeLiveness) -> Result<(), MapError> {
+    let node = running_node(map, liveness.node, liveness.incarnation)?;
+    (node.is_up, node.is_stopping) = (liveness.is_up, false);
+    if !liveness.is_up {
+        map.sync.mark_out_of_sync(liveness.node);
+    } else if node.state == NodeState::Out {
         node.state = NodeState::Active;
     }
+    Ok(())
 }
 
 /// Applies [`MapChange::Stopped`](super::MapChange::Stopped). It is idempotent.
@@ -66,6 +70,7 @@ pub(super) fn stop_node(
 ) -> Result<(), MapError> {
     let node = node_with_incarnation(map, id, incarnation)?;
     (node.is_up, node.is_stopping, node.has_stopped) = (false, false, true);
+    map.sync.mark_out_of_sync(id);
     for &(pg, epoch) in active {
         let Some(mapping) = map.pgs.get_mut(usize::from(pg.0)) else { continue };
         let is_current = (mapping.epoch, mapping.primary, mapping.incarnation) == (epoch, id, incarnation);

@@ -177,7 +177,7 @@ fn failover_is_immediate_and_rebalancing_waits_for_stable_membership() {
     cluster.running.insert(NodeId(2), Heartbeat { is_serving: false, ..heartbeat });
     assert_eq!(cluster.run(20), [], "the node is reachable but not serving yet");
     cluster.heartbeat(2).is_serving = true;
-    assert_eq!(cluster.run(9).len(), 1, "the node is marked up, and nothing moves");
+    assert_eq!(cluster.run(9).len(), 2, "the node is marked up and rejoins, and nothing moves");
     assert!(cluster.node(2).is_up);
 }
 
@@ -266,7 +266,7 @@ fn all_drives_of_a_host_are_marked_down_and_up_in_one_change() {
     assert!(cluster.map.pgs.iter().all(|mapping| !mapping.primary.belongs_to(NodeId(2))));
 
     cluster.running = all;
-    assert_eq!(count_map_changes(&cluster.run(1)), 1);
+    assert_eq!(count_map_changes(&cluster.run(1)), 2, "the second change starts their rejoin");
     assert!(cluster.down_nodes().is_empty());
 }
 

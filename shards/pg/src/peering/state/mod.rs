@@ -87,7 +87,7 @@ pub struct PeeringState {
     previous_primary_stopped: bool,
     /// While peering: the replies to our `Fence`, ordered by node.
     responses: Vec<FenceResponse>,
-    /// While peering: the replicas that the operator has declared lost.
+    /// While peering: the replicas that are no longer awaited, because they stay down.
     lost: Vec<NodeId>,
     /// While peering: the replicas that have replied that their logs are damaged, in order.
     abstaining: Vec<NodeId>,
@@ -368,8 +368,7 @@ impl PeeringState {
         self.advance()
     }
 
-    /// Stops waiting for replicas that the operator has declared lost. Peering still needs an
-    /// ordinary quorum.
+    /// Stops waiting for replicas that stay down. Peering still needs an ordinary quorum.
     #[must_use]
     pub fn declare_replicas_lost(&mut self, lost: Vec<NodeId>) -> Vec<WalWrite> {
         self.lost = lost;

@@ -13,18 +13,21 @@ pub fn is_cluster_check(path: &[u8]) -> bool {
 /// Returns the status and reason with which a cluster check fails on a healthy node, if it does.
 ///
 /// With `maintenance=true` the check asks whether this host can be stopped, and fails with 412 as
-/// in MinIO. That is safe only if no other node is down, no PG lacks a replica, and the drives of
-/// the host of `local` are not needed for a quorum.
+/// in MinIO. That is safe only if all nodes are up and in sync, no PG lacks a replica, and the
+/// drives of the host of `local` are not needed for a quorum.
 pub fn cluster_failure(map: &ClusterMap, local: Option<NodeId>, head: &Head) -> Option<(u16, &'static str)> {
     if !is_cluster_check(head.path()) {
         return None;
     }
-    if !map.pgs.iter().all(|pg| map.count_up_nodes(&[pg.primary]) == 1 && map.has_quorum(pg)) {
+    if !map.pgs.iter().all(|pg| map.is_available(pg)) {
         return Some((503, "placement groups unavailable"));
     }
     let can_stop = || {
         !map.nodes.is_empty()
-            && map.nodes.values().all(|node| node.is_up || node.state == NodeState::Removed)
+            && map
+                .nodes
+                .iter()
+                .all(|(id, node)| map.is_up_and_in_sync(*id) || node.state == NodeState::Removed)
             && map.pgs.iter().all(|pg| pg.last_acting.len() >= min_replicas(map).max(2))
             && !local.is_some_and(|node| host_holds_a_quorum(map, node))
     };

@@ -62,8 +62,12 @@ pub fn of_request(state: &CoreState, head: &Head, to: &ReplyTo<'_>) -> Option<Re
         () if store.absent => (503, "degraded"),
         () if !state.shared.are_all_cores_writable() => (503, "starting"),
         () if is_lagging(state, head) => (503, "lagging"),
-        () => minio::cluster_failure(&state.snapshot.borrow().cluster, state.shared.lease.node(), head)
-            .unwrap_or((200, "ok")),
+        () => {
+            let map = &state.snapshot.borrow().cluster;
+            // Every node would fail alike, and a load balancer would cut off the other PGs too.
+            let word = if map.pgs.iter().all(|pg| map.is_available(pg)) { "ok" } else { "degraded" };
+            minio::cluster_failure(map, state.shared.lease.node(), head).unwrap_or((200, word))
+        }
     };
     Some(to.bytes(status, Some("text/plain; charset=utf-8"), format!("{word}\n").into_bytes().into(), |_| {}))
 }

@@ -75,7 +75,7 @@ pub fn cluster(out: &mut Exposition, status: &ClusterStatus, applied: RaftPositi
         ),
         (
             "stria_cluster_pgs_unavailable",
-            "Placement groups whose primary is down or that have no quorum.",
+            "Placement groups whose primary is down, that have no quorum, or that fail to become active.",
             status.pgs_unavailable as u64,
         ),
         (
@@ -85,8 +85,13 @@ pub fn cluster(out: &mut Exposition, status: &ClusterStatus, applied: RaftPositi
         ),
         (
             "stria_cluster_replicas_missing",
-            "Replicas that are down, incomplete or corrupt.",
+            "Replicas that are down, out of sync, incomplete or corrupt.",
             status.replicas_missing,
+        ),
+        (
+            "stria_cluster_records_at_risk",
+            "A lower bound of the log records that nodes which are not in sync lack.",
+            status.records_at_risk,
         ),
     ] {
         out.gauge(name, help).add(&[], value);
@@ -98,6 +103,9 @@ pub fn cluster(out: &mut Exposition, status: &ClusterStatus, applied: RaftPositi
         }
     };
     per_node("stria_cluster_node_up", "1 if the node is up.", |node| Some(node.is_up.into()));
+    per_node("stria_cluster_node_in_sync", "1 if the node has every acknowledged write.", |node| {
+        Some((node.sync == stria_placement::SyncState::InSync).into())
+    });
     per_node(
         "stria_cluster_node_slow",
         "1 if the node's drives are so slow that its primaries were moved.",

@@ -9,7 +9,7 @@ use hyper::StatusCode;
 use stria_api::drives::{Member, Membership};
 use stria_meta::Consensus;
 use stria_peer::clock;
-use stria_placement::{ClusterMap, NodeId, min_replicas};
+use stria_placement::{ClusterMap, NodeId, PgMapping, min_replicas};
 
 use super::{AdminResponse, ClusterHandle, json_response, text_response};
 
@@ -54,7 +54,14 @@ fn membership(mut map: ClusterMap, voters: &BTreeSet<NodeId>) -> Membership {
             is_up: node.is_up,
             pgs: mappings().filter(|mapping| mapping.last_acting.contains(&id)).count(),
             used_bytes: None,
-            dependent_pgs: mappings().filter(|mapping| !map.has_quorum(mapping)).count(),
+            // Giving up a node that is down ends the wait of the PGs that are blocked on it.
+            dependent_pgs: mappings()
+                .map(|mapping| PgMapping {
+                    is_blocked: mapping.is_blocked && node.is_up,
+                    ..PgMapping::clone(mapping)
+                })
+                .filter(|mapping| !map.has_quorum(mapping))
+                .count(),
             is_needed_for_raft: voters.contains(&id) && 2 * map.count_up_nodes(&voters) <= voters.len(),
         });
         map.nodes.insert(id, node);

@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use stria_api::{cluster::NodeRole, operations::ClusterSettings};
 use stria_meta::Consensus;
-use stria_placement::{ClusterMap, Node, NodeId, NodeName};
+use stria_placement::{ClusterMap, Node, NodeId, NodeName, SyncState};
 use stria_supervisor::RaftStatus;
 use tokio::sync::Mutex;
 use tracing::{Level, field::display, info};
@@ -57,6 +57,16 @@ fn log_map_changes(before: &ClusterMap, after: &ClusterMap) {
             Some(previous) => log_node_changes(*id, previous, node),
             None => {
                 log_node!(INFO, id, node.name, address = %node.address, state = %NodeRole::from(node.state), "node added")
+            }
+        }
+        match after.sync.state(*id) {
+            state if state == before.sync.state(*id) => {}
+            SyncState::InSync => log_node!(INFO, id, node.name, "node is in sync"),
+            SyncState::Rejoining => log_node!(INFO, id, node.name, "node is rejoining"),
+            // The failure of a node that is down has been logged already.
+            SyncState::OutOfSync if !node.is_up => {}
+            SyncState::OutOfSync => {
+                log_node!(WARN, id, node.name, "node is out of sync; writes no longer wait for it")
             }
         }
     }

@@ -15,7 +15,7 @@ use stria_base::PgId;
 use stria_gateway::context::cores::Cores;
 use stria_meta::{Command, Consensus, ControlError, MetaStoreError, Snapshot};
 use stria_peer::Cancellation;
-use stria_placement::{MapChange, PgReport, apply_report};
+use stria_placement::{MapChange, PgReport, SyncReport, apply_report};
 use tokio::{
     sync::{Mutex, watch},
     task::spawn_local,
@@ -198,6 +198,18 @@ impl MetadataWriter {
         let entries: Vec<_> = pgs.into_iter().filter_map(|report| apply_report(&map, report)).collect();
         if !entries.is_empty() {
             let _ = self.commit(Command::Cluster(MapChange::SetMappings(entries))).await;
+        }
+    }
+
+    /// Proposes the primaries' report about lagging and rejoining nodes, unless the map reflects it.
+    pub async fn apply_sync_report(&self, report: SyncReport) {
+        if report.is_empty() {
+            return;
+        }
+        let (map, change) =
+            (self.consensus.snapshots().borrow().cluster.clone(), MapChange::ReportSync(report));
+        if map.apply(&change).is_ok_and(|next| next.sync != map.sync) {
+            let _ = self.commit(Command::Cluster(change)).await;
         }
     }
 }

@@ -36,9 +36,9 @@ static BLOCKING_TASK_LOCK: Semaphore = Semaphore::const_new(1);
 pub(super) async fn serve_requests(host: Rc<Host>, mut requests: mpsc::Receiver<ControlRequest>) {
     let (verifier, mut in_flight) = (Verifier::default(), JoinSet::new());
     let reports = PendingReports::default();
-    let mut proposing = std::pin::pin!(reports.run(async |batch| {
+    let mut proposing = std::pin::pin!(reports.run(async |batch, sync| {
         if let Some(writer) = host.writer() {
-            writer.apply_pg_reports(batch).await;
+            tokio::join!(writer.apply_pg_reports(batch), writer.apply_sync_report(sync));
         }
     }));
     loop {
@@ -69,6 +69,7 @@ fn dispatch(
             in_flight.spawn_local(async move { drop(reply.send(writer.propagate().await)) });
         }
         ControlRequest::Progress(pgs) => reports.add(pgs),
+        ControlRequest::ReportSync(report) => reports.add_sync_report(report),
         ControlRequest::Verify { provider, reachable, token, reply } => {
             let verifier = verifier.clone();
             tokio::spawn(async move {

@@ -6,7 +6,7 @@
 use std::{cell::RefCell, collections::BTreeMap, convert::Infallible, time::Duration};
 
 use stria_base::PgId;
-use stria_placement::PgReport;
+use stria_placement::{PgReport, SyncReport};
 use tokio::{sync::Notify, time::timeout};
 
 /// The longest time that a proposal delays the next, because its node's drive may hang.
@@ -17,6 +17,7 @@ const PROPOSAL_WAIT: Duration = Duration::from_secs(2);
 pub(super) struct PendingReports {
     /// The latest report of each PG and epoch.
     reports: RefCell<BTreeMap<(PgId, u32), PgReport>>,
+    sync: RefCell<SyncReport>,
     added: Notify,
 }
 
@@ -28,12 +29,17 @@ impl PendingReports {
         self.added.notify_one();
     }
 
+    pub fn add_sync_report(&self, report: SyncReport) {
+        self.sync.borrow_mut().merge(report);
+        self.added.notify_one();
+    }
+
     /// Passes the reports to `propose` in batches.
-    pub async fn run(&self, propose: impl AsyncFn(Vec<(PgId, u32, PgReport)>)) -> Infallible {
+    pub async fn run(&self, propose: impl AsyncFn(Vec<(PgId, u32, PgReport)>, SyncReport)) -> Infallible {
         loop {
             self.added.notified().await;
             let batch = self.reports.take().into_iter().map(|((pg, epoch), report)| (pg, epoch, report));
-            let _ = timeout(PROPOSAL_WAIT, propose(batch.collect())).await;
+            let _ = timeout(PROPOSAL_WAIT, propose(batch.collect(), self.sync.take())).await;
         }
     }
 }
@@ -48,7 +54,7 @@ mod tests {
     async fn reports_during_a_hung_proposal_become_one_batch_without_duplicates() {
         let (pending, (sender, mut batch_sizes)) = (PendingReports::default(), mpsc::unbounded_channel());
         let report = |pg| pending.add(vec![(PgId(pg), 1, PgReport::Activated)]);
-        let proposing = pending.run(async |batch| {
+        let proposing = pending.run(async |batch, _| {
             sender.send(batch.len()).expect("the test receives");
             std::future::pending().await
         });

@@ -187,39 +187,38 @@ fn scattered_corruption_in_all_fragments_is_decoded_and_repaired() {
     });
 }
 
-#[test]
-fn no_fragment_is_deleted_while_a_replica_is_down() {
-    on_nodes(4, async |nodes| {
-        put_coded(&nodes).await;
-        let replica =
-            nodes.acting(PG).into_iter().find(|node| *node != nodes.primary(PG)).expect("there are three");
-        nodes.kill(replica, false);
-        delete(&primary(&nodes), KEY).await.expect("a quorum is up");
-        sleep(&nodes, 15 * SECOND_NS).await;
-        let census = Census::take(&nodes).await;
-        assert_eq!((census.layouts.len(), census.fragments.len()), (0, 3));
-        nodes.start(replica).await;
-        wait_until_consistent(&nodes).await;
+/// Deletes the layout row from these replicas of the acting set, whose first is the primary.
+/// Checks that the fragments stay.
+fn assert_fragments_outlive_lost_layouts(replicas: &'static [usize]) {
+    on_nodes(4, async move |nodes| {
+        let (LayoutLocator { body, .. }, _) = put_coded(&nodes).await;
+        sleep(&nodes, SECOND_NS).await;
+        assert_eq!(nodes.acting(PG)[0], nodes.primary(PG));
+        for replica in replicas {
+            let store = nodes.node(nodes.acting(PG)[*replica]).store_of(PG).clone();
+            let (last, hlc) = (store.last_record(PG), store.next_hlc());
+            store.set_incomplete(PG, None).await.expect("the drives work");
+            store
+                .backfill_rows(PG, last, vec![(Change::Delete { key: keys::layout(body) }, hlc)])
+                .await
+                .expect("the drives work");
+            store.set_incomplete(PG, Some(last)).await.expect("the drives work");
+        }
+        audit(&nodes);
+        sleep(&nodes, 10 * SECOND_NS).await;
+        assert_eq!(fragment_count(&nodes).await, 4);
     });
 }
 
 #[test]
 fn no_fragment_is_deleted_if_only_the_primary_has_lost_the_layout() {
-    on_nodes(4, async |nodes| {
-        let (LayoutLocator { body, .. }, _) = put_coded(&nodes).await;
-        let store = nodes.node(nodes.primary(PG)).store_of(PG).clone();
-        sleep(&nodes, SECOND_NS).await;
-        let (last, hlc) = (store.last_record(PG), store.next_hlc());
-        store.set_incomplete(PG, None).await.expect("the drives work");
-        store
-            .backfill_rows(PG, last, vec![(Change::Delete { key: keys::layout(body) }, hlc)])
-            .await
-            .expect("the drives work");
-        store.set_incomplete(PG, Some(last)).await.expect("the drives work");
-        audit(&nodes);
-        sleep(&nodes, 10 * SECOND_NS).await;
-        assert_eq!(fragment_count(&nodes).await, 4);
-    });
+    assert_fragments_outlive_lost_layouts(&[0]);
+}
+
+#[test]
+fn no_fragment_is_deleted_while_a_replica_in_sync_has_its_layout() {
+    assert_fragments_outlive_lost_layouts(&[0, 1]);
+    assert_fragments_outlive_lost_layouts(&[0, 2]);
 }
 
 #[test]

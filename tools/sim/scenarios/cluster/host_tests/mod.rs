@@ -2,6 +2,7 @@
 
 mod downloads;
 mod gateways;
+mod in_sync;
 mod stops;
 mod transfers;
 mod transport;

@@ -1,0 +1,227 @@
+//! The nodes that writes wait for, like the in-sync replicas of Kafka.
+//!
+//! Invariant: an acknowledged write is durable on each of its replicas and fragment holders that is
+//! in sync. The stated tolerance counts only those nodes.
+//!
+//! ```text
+//! in sync     -> out of sync   the node is down or slow, or a write has waited too long for it
+//! out of sync -> rejoining     the supervisor lets the node try again
+//! rejoining   -> in sync       the node has stored that map, and every PG has confirmed the node
+//! rejoining   -> out of sync   as from in sync
+//! ```
+//!
+//! A response omits a node only after the map says that it is out of sync. A primary confirms a
+//! rejoining node once it has made its writes wait for the node, and the node has all earlier ones.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use stria_base::PgId;
+
+use crate::{ClusterMap, NodeId, NodeState};
+
+/// Whether a node has every acknowledged write that it should have.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SyncState {
+    /// Writes wait for the node, and the tolerance counts it.
+    #[default]
+    InSync,
+    /// Writes do not wait for the node. It still receives them while it is up.
+    OutOfSync,
+    /// The node is catching up. The writes of a PG wait for it once it is nearly there.
+    Rejoining,
+}
+
+/// The progress of a node that is [rejoining](SyncState::Rejoining).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rejoin {
+    /// Identifies this attempt, so that confirmations of an earlier one do not count.
+    pub attempt: u64,
+    /// Whether the node has stored a map with this attempt, and thus all earlier metadata.
+    pub has_metadata: bool,
+    /// The PGs that have confirmed the node. Every later primary of them waits for it.
+    pub pgs: BTreeSet<u16>,
+}
+
+/// The nodes that are not in sync.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SyncTable {
+    /// The number of times that nodes have begun to rejoin.
+    attempts: u64,
+    /// `None` for a node that is out of sync.
+    nodes: BTreeMap<NodeId, Option<Rejoin>>,
+}
+
+impl SyncTable {
+    /// Returns the state of a node. A new node is in sync, because it should have nothing yet.
+    #[must_use]
+    pub fn state(&self, node: NodeId) -> SyncState {
+        match self.nodes.get(&node) {
+            None => SyncState::InSync,
+            Some(None) => SyncState::OutOfSync,
+            Some(Some(_)) => SyncState::Rejoining,
+        }
+    }
+
+    /// Whether a node is [in sync](SyncState::InSync).
+    #[must_use]
+    pub fn is_in_sync(&self, node: NodeId) -> bool {
+        !self.nodes.contains_key(&node)
+    }
+
+    /// Returns the progress of a node, if it is rejoining.
+    #[must_use]
+    pub fn rejoin(&self, node: NodeId) -> Option<&Rejoin> {
+        self.nodes.get(&node)?.as_ref()
+    }
+
+    /// Returns all nodes that are rejoining.
+    pub fn rejoins(&self) -> impl Iterator<Item = (NodeId, &Rejoin)> {
+        self.nodes.iter().filter_map(|(node, rejoin)| Some((*node, rejoin.as_ref()?)))
+    }
+
+    pub(crate) fn mark_out_of_sync(&mut self, node: NodeId) {
+        self.nodes.insert(node, None);
+    }
+}
+
+/// One step of the [`Rejoin`] of a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct RejoinConfirmation {
+    /// The rejoining node.
+    pub node: NodeId,
+    /// The [`Rejoin::attempt`] that the sender has seen.
+    pub attempt: u64,
+    /// The PG and the epoch whose primary confirms the node. `None` is sent by the node itself, and
+    /// sets [`Rejoin::has_metadata`].
+    pub pg: Option<(PgId, u32)>,
+}
+
+/// The findings of some primaries. They repeat each one until the map reflects it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SyncReport {
+    /// The nodes for which a write has waited too long. They go out of sync.
+    pub lagging: BTreeSet<NodeId>,
+    /// The progress of rejoining nodes. An outdated confirmation is ignored.
+    pub confirmations: BTreeSet<RejoinConfirmation>,
+}
+
+impl SyncReport {
+    /// Whether there is nothing to report.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.lagging.is_empty() && self.confirmations.is_empty()
+    }
+
+    /// Adds the findings of other primaries.
+    pub fn merge(&mut self, mut other: Self) {
+        self.lagging.append(&mut other.lagging);
+        self.confirmations.append(&mut other.confirmations);
+    }
+}
+
+impl ClusterMap {
+    /// Whether a node is up and in sync, which the stated tolerance requires of it.
+    #[must_use]
+    pub fn is_up_and_in_sync(&self, id: NodeId) -> bool {
+        self.sync.is_in_sync(id) && self.nodes.get(&id).is_some_and(|node| node.is_up)
+    }
+
+    /// Applies [`MapChange::StartRejoin`](crate::MapChange::StartRejoin).
+    pub(crate) fn start_rejoin(&mut self, nodes: &[NodeId]) {
+        self.sync.attempts += 1;
+        for id in nodes.iter().filter(|id| self.nodes.get(id).is_some_and(|node| node.is_up)) {
+            if let Some(rejoin @ None) = self.sync.nodes.get_mut(id) {
+                *rejoin = Some(Rejoin { attempt: self.sync.attempts, ..Rejoin::default() });
+            }
+        }
+    }
+
+    /// Applies [`MapChange::ReportSync`](crate::MapChange::ReportSync).
+    pub(crate) fn apply_sync_report(&mut self, report: &SyncReport) {
+        for node in &report.lagging {
+            if self.nodes.get(node).is_some_and(|node| node.state != NodeState::Removed) {
+                self.sync.mark_out_of_sync(*node);
+            }
+        }
+        for RejoinConfirmation { node, attempt, pg } in &report.confirmations {
+            // The primary of a later epoch may have found the PG unconfirmed, and not waited.
+            if pg.is_some_and(|(pg, epoch)| self.mapping(pg).is_none_or(|it| it.epoch != epoch)) {
+                continue;
+            }
+            let rejoin = self.sync.nodes.get_mut(node).and_then(Option::as_mut);
+            let Some(rejoin) = rejoin.filter(|rejoin| rejoin.attempt == *attempt) else { continue };
+            match pg {
+                Some((pg, _)) => drop(rejoin.pgs.insert(pg.0)),
+                None => rejoin.has_metadata = true,
+            }
+        }
+        let placed = self.pgs.iter().filter(|mapping| !mapping.acting.is_empty()).count();
+        let is_complete = |rejoin: &Rejoin| rejoin.has_metadata && rejoin.pgs.len() >= placed;
+        self.sync.nodes.retain(|_, rejoin| !rejoin.as_ref().is_some_and(is_complete));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{MapChange, PgReport, apply_report, initial_mappings, topology::tests::hosts};
+
+    const NODE: NodeId = NodeId(2);
+
+    fn apply(map: &ClusterMap, change: MapChange) -> ClusterMap {
+        map.apply(&change).expect("accepted")
+    }
+
+    fn cluster() -> ClusterMap {
+        let map = hosts(1, 3);
+        apply(&map, MapChange::SetMappings(initial_mappings(&map, 2)))
+    }
+
+    fn lag_and_rejoin(map: &ClusterMap) -> ClusterMap {
+        let report = SyncReport { lagging: [NODE].into(), ..SyncReport::default() };
+        apply(&apply(map, MapChange::ReportSync(report)), MapChange::StartRejoin(vec![NODE]))
+    }
+
+    fn confirm(map: &ClusterMap, attempt: u64, steps: &[Option<(u16, u32)>]) -> ClusterMap {
+        let steps = steps.iter().map(|step| step.map(|(pg, epoch)| (PgId(pg), epoch)));
+        let confirmations = steps.map(|pg| RejoinConfirmation { node: NODE, attempt, pg }).collect();
+        apply(map, MapChange::ReportSync(SyncReport { confirmations, ..SyncReport::default() }))
+    }
+
+    #[test]
+    fn a_node_that_is_down_or_slow_is_out_of_sync_until_it_has_rejoined() {
+        for change in [
+            MapChange::SetLiveness { node: NODE, incarnation: 0, is_up: false },
+            MapChange::Shutdown { node: NODE, incarnation: 0 },
+            MapChange::Stopped { node: NODE, incarnation: 0, active: Vec::new() },
+            MapChange::SetSlow { node: NODE, incarnation: 0, is_slow: true },
+        ] {
+            let map = apply(&cluster(), change.clone());
+            let restarted = crate::Node { incarnation: 1, is_up: true, ..map.nodes[&NODE].clone() };
+            let map = apply(&map, MapChange::RegisterNode(NODE, restarted));
+            assert_eq!(map.sync.state(NODE), SyncState::OutOfSync, "{change:?}");
+        }
+    }
+
+    #[test]
+    fn a_node_is_in_sync_once_it_and_every_pg_have_confirmed_its_attempt() {
+        let (map, all) = (lag_and_rejoin(&cluster()), [None, Some((0, 1)), Some((1, 1))]);
+        for omitted in 0..all.len() {
+            let partial = confirm(&map, 1, &[&all[..omitted], &all[omitted + 1..]].concat());
+            assert_eq!(partial.sync.state(NODE), SyncState::Rejoining);
+            assert_eq!(confirm(&partial, 1, &[all[omitted]]).sync.state(NODE), SyncState::InSync);
+        }
+        let again = lag_and_rejoin(&map);
+        assert_eq!(confirm(&again, 1, &all), again, "they confirm the earlier attempt");
+    }
+
+    #[test]
+    fn a_confirmation_from_an_earlier_epoch_is_ignored() {
+        let map = lag_and_rejoin(&cluster());
+        let next = apply_report(&map, (PgId(0), 1, PgReport::SteppedDown(None))).expect("a new epoch");
+        let map = apply(&map, MapChange::SetMappings(vec![next]));
+        assert_eq!(confirm(&map, 1, &[Some((0, 1))]), map);
+    }
+}

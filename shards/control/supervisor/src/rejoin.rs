@@ -1,0 +1,94 @@
+//! Decides when a node that is out of sync may try to rejoin.
+//!
+//! A node that rejoins and still cannot keep up stalls writes until it is out of sync again. The
+//! delay between its attempts therefore grows while they keep failing.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use stria_placement::{ClusterMap, MapChange, NodeId, NodeState, SyncState};
+
+use crate::{MonoTime, slow_nodes::WriteLatencies};
+
+/// The delay before the second of consecutive attempts. Each further one doubles it.
+const DELAY_MIN: Duration = Duration::from_secs(1);
+const DELAY_MAX: Duration = Duration::from_secs(32);
+/// An attempt counts as successful if the node does not go out of sync again for this long.
+const STABLE_TIME: Duration = Duration::from_secs(30);
+/// A node does not try while its writes take this long, as they do while its drive hangs.
+const LATENCY_MAX: Duration = Duration::from_millis(500);
+
+/// The last attempt of one incarnation of a node.
+struct RejoinAttempt {
+    incarnation: u64,
+    /// The delay that has preceded it.
+    delay: Duration,
+    due_at: MonoTime,
+    /// Whether the map has shown it, so that the node needs a new one if it is out of sync.
+    has_begun: bool,
+}
+
+/// Schedules the attempts of all nodes.
+#[derive(Default)]
+pub(crate) struct RejoinScheduler {
+    attempts: BTreeMap<NodeId, RejoinAttempt>,
+}
+
+impl RejoinScheduler {
+    /// Returns the change that starts the attempts which are due.
+    pub fn due_change(
+        &mut self,
+        map: &ClusterMap,
+        latencies: &WriteLatencies,
+        now: MonoTime,
+    ) -> Option<MapChange> {
+        let mut due = Vec::new();
+        for (id, node) in &map.nodes {
+            if map.sync.state(*id) != SyncState::OutOfSync {
+                self.attempts.entry(*id).and_modify(|attempt| attempt.has_begun = true);
+                continue;
+            }
+            let is_slow = node.is_slow || latencies.get(id).is_some_and(|latency| *latency >= LATENCY_MAX);
+            if !node.is_up || is_slow || node.state == NodeState::Removed {
+                continue;
+            }
+            let last = self.attempts.get(id).filter(|last| last.incarnation == node.incarnation);
+            if last.is_none_or(|last| last.has_begun) {
+                let failed = last.filter(|last| now.duration_since(last.due_at) < STABLE_TIME);
+                let delay = failed.map_or(Duration::ZERO, |it| (2 * it.delay).clamp(DELAY_MIN, DELAY_MAX));
+                let (incarnation, due_at) = (node.incarnation, now + delay);
+                self.attempts.insert(*id, RejoinAttempt { incarnation, delay, due_at, has_begun: false });
+            }
+            due.extend((now >= self.attempts[id].due_at).then_some(*id));
+        }
+        (!due.is_empty()).then_some(MapChange::StartRejoin(due))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use stria_placement::{Node, SyncReport};
+
+    use super::*;
+
+    #[test]
+    fn the_delay_grows_while_attempts_fail_and_ends_after_one_that_lasts() {
+        let node = Node { is_up: true, ..Node::default() };
+        let mut map = ClusterMap::default().apply(&MapChange::RegisterNode(NodeId(1), node)).expect("new");
+        let lag = MapChange::ReportSync(SyncReport { lagging: [NodeId(1)].into(), ..SyncReport::default() });
+        let (mut scheduler, mut now) = (RejoinScheduler::default(), MonoTime::default());
+        let delay_after = |seconds_in_sync| {
+            now = now + Duration::from_secs(seconds_in_sync);
+            map = map.apply(&lag).expect("accepted");
+            let since = now;
+            while map.sync.state(NodeId(1)) == SyncState::OutOfSync {
+                match scheduler.due_change(&map, &WriteLatencies::new(), now) {
+                    Some(change) => map = map.apply(&change).expect("accepted"),
+                    None => now = now + Duration::from_secs(1),
+                }
+            }
+            assert_eq!(scheduler.due_change(&map, &WriteLatencies::new(), now), None);
+            now.duration_since(since).as_secs()
+        };
+        assert_eq!([0, 2, 2, 2, 2, 2, 2, 2, 60].map(delay_after), [0, 1, 2, 4, 8, 16, 32, 32, 0]);
+    }
+}

@@ -1,0 +1,310 @@
+//! Delays the response to a write until every node that is in sync has its part of it.
+//!
+//! A record still commits at a majority. The write then waits for the other replicas, and for the
+//! holders whose fragments its body lacks. A node that delays it for [`timeouts::IN_SYNC_LAG`] is
+//! reported, and the write continues once the cluster map says that the node is out of sync. See
+//! [`stria_placement::SyncState`] for the invariant, and for how a node rejoins.
+//!
+//! # Catching up in two passes
+//!
+//! A replica stores a deletion in place of a body that a later record has already replaced on the
+//! primary. It may therefore have acknowledged a record and still lack the object. A write that
+//! waits for a replica pins its body, which rules that out. For other records, the replica must
+//! first reach the end of the log, and then the end that the log had at that moment. The second
+//! pass includes every record that made it store such a deletion in the first.
+
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
+    rc::Rc,
+    time::Duration,
+};
+
+use stria_base::{CoreId, PgId};
+use stria_env::{
+    Env,
+    sync::{Notify, Sender, oneshot},
+};
+use stria_placement::{NodeId, RejoinConfirmation, SyncReport};
+
+use crate::{
+    error::{DeliveryFailure, PgError},
+    peering::{Epoch, PgSeq, seq_of},
+    rpc::AwaitInSync,
+    shard::Shard,
+    timeouts::{self, Clock},
+};
+
+/// The number of times that a replica must reach the end of the log in order to catch up.
+const CATCH_UP_PASSES: u8 = 2;
+
+/// A write that is committed, and waits for its response.
+struct WaitingWrite {
+    epoch: Epoch,
+    /// The record that the replicas must have.
+    seq: PgSeq,
+    /// The nodes that should hold a fragment of the write's body, but do not.
+    absent_holders: Vec<NodeId>,
+    since: Duration,
+    /// It is dropped if the wait fails.
+    done: Sender<()>,
+}
+
+/// A rejoining node for which the writes of one PG have begun to wait.
+#[derive(Clone, Copy)]
+struct CatchUp {
+    attempt: u64,
+    epoch: Epoch,
+    /// The record that ends the current pass.
+    target: PgSeq,
+    passes_left: u8,
+}
+
+/// Makes the writes of one shard wait for the nodes that are in sync, and confirms rejoining ones.
+pub(crate) struct InSyncTracker<E: Env> {
+    shard: Rc<Shard<E>>,
+    writes: RefCell<BTreeMap<PgId, Vec<WaitingWrite>>>,
+    /// The number of writes that are waiting for a later primary.
+    forwarded: Cell<usize>,
+    /// The epochs whose activation is waiting, and since when.
+    activations: RefCell<BTreeMap<PgId, (Epoch, Duration)>>,
+    catch_ups: RefCell<BTreeMap<(NodeId, PgId), CatchUp>>,
+    /// No node is confirmed before this time, by which the heartbeats have told the status about
+    /// the last body that lacked a fragment.
+    confirms_from: Cell<Duration>,
+    work_added: Notify,
+    report: RefCell<SyncReport>,
+    report_added: Notify,
+}
+
+impl<E: Env> InSyncTracker<E> {
+    pub(crate) fn new(shard: Rc<Shard<E>>) -> Self {
+        let (writes, forwarded, activations, catch_ups, confirms_from) = Default::default();
+        let (work_added, report, report_added) = Default::default();
+        Self {
+            shard,
+            writes,
+            forwarded,
+            activations,
+            catch_ups,
+            confirms_from,
+            work_added,
+            report,
+            report_added,
+        }
+    }
+
+    /// Whether the writes of `pg` wait for `node`.
+    pub(crate) fn is_awaited(&self, pg: PgId, node: NodeId) -> bool {
+        let map = self.shard.map();
+        let Some(rejoin) = map.sync.rejoin(node) else {
+            return map.sync.is_in_sync(node) && !self.shard.is_removed(node);
+        };
+        rejoin.pgs.contains(&pg.0)
+            || self.catch_ups.borrow().get(&(node, pg)).is_some_and(|it| it.attempt == rejoin.attempt)
+    }
+
+    /// Returns the awaited nodes that lack the record `seq`, or are among `absent_holders`.
+    fn lagging_nodes(&self, pg: PgId, seq: PgSeq, absent_holders: &[NodeId]) -> impl Iterator<Item = NodeId> {
+        let replica = self.shard.replica(pg);
+        let replicas = (0..replica.mapping().acting.len()).filter_map(move |index| {
+            let node = replica.mapping().acting[index];
+            (replica.peering.progress().matched(node) < seq).then_some(node)
+        });
+        replicas.chain(absent_holders.iter().copied()).filter(move |node| self.is_awaited(pg, *node))
+    }
+
+    /// Waits until a write that has just committed in `pg` may be acknowledged. The caller must
+    /// have pinned its body, if that is replicated, since before its record.
+    ///
+    /// # Errors
+    /// `Unreachable` if some node neither catches up nor goes out of sync in time.
+    pub(crate) async fn wait(&self, pg: PgId, absent_holders: Vec<NodeId>) -> Result<(), DeliveryFailure> {
+        let (shard, deadline) = (&self.shard, self.shard.env.now() + timeouts::IN_SYNC_WAIT);
+        if self.wait_as_primary(pg, &absent_holders).await {
+            return Ok(());
+        }
+        // Replicas acknowledge only to the current primary, whose log contains the write.
+        self.forwarded.update(|count| count + 1);
+        let mut outcome = Err(DeliveryFailure::Unreachable);
+        while outcome.is_err() && shard.env.now() < deadline {
+            let (primary, epoch) = (shard.replica(pg).mapping().primary, shard.replica(pg).epoch());
+            let request = AwaitInSync { pg, epoch, absent_holders: absent_holders.clone() };
+            match Box::pin(shard.call(primary, pg, request)).await {
+                Ok(()) => outcome = Ok(()),
+                Err(_) => shard.env.sleep_for(timeouts::CALL_RETRY).await,
+            }
+        }
+        self.forwarded.update(|count| count - 1);
+        outcome
+    }
+
+    /// Handles [`AwaitInSync`].
+    pub(crate) async fn wait_for_earlier_primary(&self, request: AwaitInSync) -> Result<(), PgError> {
+        let AwaitInSync { pg, epoch, absent_holders } = request;
+        if self.shard.find_replica(pg)?.borrow().epoch() < epoch {
+            return Err(PgError::EpochMismatch);
+        }
+        for _ in 0..CATCH_UP_PASSES {
+            if !self.wait_as_primary(pg, &absent_holders).await {
+                return Err(PgError::NotPrimary);
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits for the records that are visible now. Returns false if this node stops serving first,
+    /// or after [`timeouts::IN_SYNC_WAIT`].
+    async fn wait_as_primary(&self, pg: PgId, absent_holders: &[NodeId]) -> bool {
+        let (shard, seq) = (&self.shard, self.shard.store().published_seq(pg));
+        if !shard.is_serving(pg) {
+            return false;
+        }
+        if !absent_holders.is_empty() {
+            self.confirms_from.set(shard.env.now() + timeouts::STATUS_DELAY);
+        }
+        if self.lagging_nodes(pg, seq, absent_holders).next().is_none() {
+            return true;
+        }
+        let ((done, outcome), epoch) = (oneshot(), shard.replica(pg).epoch());
+        let (absent_holders, since) = (absent_holders.to_vec(), shard.env.now());
+        let write = WaitingWrite { epoch, seq, absent_holders, since, done };
+        self.writes.borrow_mut().entry(pg).or_default().push(write);
+        self.work_added.notify_all();
+        outcome.await.is_some()
+    }
+
+    /// Whether some write is waiting.
+    pub(crate) fn has_waiting_writes(&self) -> bool {
+        !self.writes.borrow().is_empty() || self.forwarded.get() > 0
+    }
+
+    /// Ends the waits that the new state of `pg` decides.
+    pub(crate) fn on_progress(&self, pg: PgId) {
+        let mut all_writes = self.writes.borrow_mut();
+        let Some(writes) = all_writes.get_mut(&pg) else { return };
+        writes.retain(|write| self.shard.is_current(pg, write.epoch) && self.shard.is_serving(pg));
+        let is_done = |write: &mut WaitingWrite| {
+            self.lagging_nodes(pg, write.seq, &write.absent_holders).next().is_none()
+        };
+        writes.extract_if(.., is_done).for_each(|write| write.done.send(()));
+        if writes.is_empty() {
+            all_writes.remove(&pg);
+        }
+    }
+
+    /// Acts on a new cluster map.
+    pub(crate) fn on_map(&self) {
+        let pgs = Vec::from_iter(self.writes.borrow().keys().copied());
+        pgs.into_iter().for_each(|pg| self.on_progress(pg));
+        self.work_added.notify_all();
+    }
+
+    /// Whether the map may record the new acting set of `pg`. The tolerance then counts its new
+    /// members, so those that are in sync need the whole log first.
+    pub(crate) fn may_report_activation(&self, pg: PgId, epoch: Epoch) -> bool {
+        let mut activations = self.activations.borrow_mut();
+        if self.lagging_nodes(pg, seq_of(epoch, 0), &[]).next().is_none() {
+            activations.remove(&pg);
+            return true;
+        }
+        if activations.get(&pg).is_none_or(|(waiting, _)| *waiting != epoch) {
+            activations.insert(pg, (epoch, self.shard.env.now()));
+            self.work_added.notify_all();
+        }
+        false
+    }
+
+    /// Waits until there is something to propose as [`stria_placement::MapChange::ReportSync`].
+    pub(crate) async fn next_report(&self) -> SyncReport {
+        loop {
+            let added = self.report_added.notified();
+            if !self.report.borrow().is_empty() {
+                return self.report.take();
+            }
+            added.await;
+        }
+    }
+
+    /// Finds the nodes that lag or have caught up. Never returns.
+    pub(crate) async fn run(self: Rc<Self>) {
+        loop {
+            let (work_added, mut report) = (self.work_added.notified(), SyncReport::default());
+            self.find_lagging_nodes(&mut report);
+            self.confirm_rejoining_nodes(&mut report);
+            self.report.replace(report);
+            self.report_added.notify_all();
+            let is_idle = self.writes.borrow().is_empty()
+                && self.activations.borrow().is_empty()
+                && self.shard.map().sync.rejoins().next().is_none();
+            if is_idle {
+                work_added.await;
+            }
+            self.shard.env.sleep_for(timeouts::TICK).await;
+        }
+    }
+
+    fn find_lagging_nodes(&self, report: &mut SyncReport) {
+        let now = self.shard.env.now();
+        self.writes.borrow_mut().retain(|pg, writes| {
+            for write in writes.iter().filter(|write| now >= write.since + timeouts::IN_SYNC_LAG) {
+                report.lagging.extend(self.lagging_nodes(*pg, write.seq, &write.absent_holders));
+            }
+            // Waiting does not help a holder, because nothing more is sent to it.
+            let holders = writes.iter().flat_map(|write| &write.absent_holders);
+            report.lagging.extend(holders.filter(|node| self.is_awaited(*pg, **node)));
+            writes.retain(|write| now < write.since + timeouts::IN_SYNC_WAIT);
+            !writes.is_empty()
+        });
+        self.activations.borrow_mut().retain(|pg, (epoch, since)| {
+            let is_waiting = self.shard.is_current(*pg, *epoch)
+                && self.shard.replica(*pg).peering.needs_activation_report();
+            if is_waiting && now >= *since + timeouts::IN_SYNC_LAG {
+                report.lagging.extend(self.lagging_nodes(*pg, seq_of(*epoch, 0), &[]));
+            }
+            is_waiting
+        });
+    }
+
+    fn confirm_rejoining_nodes(&self, report: &mut SyncReport) {
+        let (shard, map) = (&self.shard, self.shard.map().clone());
+        let is_current = |node, attempt| map.sync.rejoin(node).is_some_and(|it| it.attempt == attempt);
+        self.catch_ups.borrow_mut().retain(|(node, _), catch_up| is_current(*node, catch_up.attempt));
+        for (node, rejoin) in map.sync.rejoins() {
+            let mut confirm =
+                |pg| report.confirmations.insert(RejoinConfirmation { node, attempt: rejoin.attempt, pg });
+            // A shard gets only the maps that are durable on its own drive.
+            if node == shard.node() && shard.env.core() == CoreId(0) && !rejoin.has_metadata {
+                confirm(None);
+            }
+            for (pg, replica) in shard.replicas().filter(|(pg, _)| !rejoin.pgs.contains(&pg.0)) {
+                if replica.borrow().is_serving()
+                    && self.advance_catch_up(pg, node, rejoin.attempt)
+                    && shard.env.now() >= self.confirms_from.get()
+                {
+                    confirm(Some((pg, replica.borrow().epoch())));
+                }
+            }
+        }
+    }
+
+    /// Makes the writes of `pg` wait for a rejoining node once it is nearly caught up. Returns
+    /// whether it also has all writes that did not wait for it.
+    fn advance_catch_up(&self, pg: PgId, node: NodeId, attempt: u64) -> bool {
+        let (replica, mut catch_ups) = (self.shard.replica(pg), self.catch_ups.borrow_mut());
+        let (epoch, last) = (replica.epoch(), replica.peering.history().last());
+        let (progress, is_replica) = (replica.peering.progress(), replica.mapping().acting.contains(&node));
+        let begun = catch_ups.get(&(node, pg)).copied().filter(|catch_up| catch_up.epoch == epoch);
+        if begun.is_none() && is_replica && !progress.is_caught_up(node) {
+            return false;
+        }
+        let mut catch_up =
+            begun.unwrap_or(CatchUp { attempt, epoch, target: last, passes_left: CATCH_UP_PASSES });
+        while catch_up.passes_left > 0 && (!is_replica || progress.matched(node) >= catch_up.target) {
+            catch_up.passes_left -= 1;
+            catch_up.target = last;
+        }
+        catch_ups.insert((node, pg), catch_up);
+        catch_up.passes_left == 0
+    }
+}
