@@ -20,7 +20,8 @@ pub const fn store_format_for(protocol_version: u16) -> u32 {
         13 => 4,
         14 => 5,
         15 => 6,
-        16.. => 7,
+        16 => 7,
+        17.. => 8,
     }
 }
 

@@ -369,6 +369,9 @@ impl<E: Env> Engine<E> {
     pub(crate) fn defer_part_deletion(&self, pg: PgId, next_epoch: u64, id: UploadId, row: &[u8]) -> bool {
         let mut readers = self.0.part_readers.borrow_mut();
         let Some(PartReaders { dropped, .. }) = readers.get_mut(&id) else { return false };
+        if next_epoch != self.0.store.next_epoch(pg) {
+            return true;
+        }
         dropped.take_if(|(_, earlier, _)| *earlier != next_epoch);
         let (.., changes) = dropped.get_or_insert((pg, next_epoch, Vec::new()));
         changes.push(Change::Delete { key: row.into() });

@@ -330,6 +330,8 @@ impl<E: Env> Engine<E> {
     async fn garbage(&self, pg: PgId) -> Result<(Vec<Box<[u8]>>, Option<BucketId>), StoreError> {
         let exists = |bucket| self.bucket_state(bucket) != BucketState::Gone;
         let (mut dead, mut last_bucket) = (Vec::new(), None);
+        // Read it once: in a later epoch, parts that look orphaned to this scan may have an owner.
+        let next_epoch = self.0.store.next_epoch(pg);
         let mut from = Some(0u64);
         while let Some(first) = from {
             let row = self.row_from(pg, &first.to_be_bytes()).await?;
@@ -339,7 +341,7 @@ impl<E: Env> Engine<E> {
             }
             let part = self.row_from(pg, &keys::part(bucket, keys::UploadId(0), 0)).await?;
             if !exists(bucket) || part.is_some_and(|row| keys::part_of(bucket, &row).is_some()) {
-                self.garbage_of(pg, bucket, exists(bucket), &mut dead).await?;
+                self.garbage_of(pg, next_epoch, bucket, exists(bucket), &mut dead).await?;
             }
             (last_bucket, from) = (Some(bucket), bucket.0.checked_add(1));
         }
@@ -362,6 +364,7 @@ impl<E: Env> Engine<E> {
     async fn garbage_of(
         &self,
         pg: PgId,
+        next_epoch: u64,
         bucket: BucketId,
         exists: bool,
         dead: &mut Vec<Box<[u8]>>,
@@ -369,7 +372,6 @@ impl<E: Env> Engine<E> {
         let mut owners = std::collections::BTreeSet::new();
         let mut are_known = true;
         let mut parts: Vec<(keys::UploadId, Box<[u8]>)> = Vec::new();
-        let next_epoch = self.0.store.next_epoch(pg);
         let first = bucket.0.to_be_bytes();
         let scan = self.0.store.scan_rows(pg, Bound::Included(&first), |row_key, row| {
             match keys::bucket_and_kind(row_key) {

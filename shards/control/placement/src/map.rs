@@ -432,6 +432,8 @@ impl ClusterMap {
             MapChange::Recover(recovery) => next.recover(recovery)?,
             MapChange::StartGeneration(generation, lost) => {
                 next = Self { generation: *generation, ..self.without_lost_nodes(lost)? };
+                // The survivor may have missed that some of the others went out of sync.
+                self.nodes.keys().for_each(|id| next.sync.mark_out_of_sync(*id));
             }
             MapChange::ResumeRecovery => next.resume_recovered_pgs(),
             MapChange::FinishRecovery(pgs) => next.finish_recovery(pgs),
@@ -474,6 +476,9 @@ impl ClusterMap {
         };
         if is_outdated {
             return Err(MapError::Outdated);
+        }
+        if state == NodeState::Removed {
+            self.sync.mark_out_of_sync(id);
         }
         self.nodes.entry(id).and_modify(|node| node.state = state);
         Ok(())

@@ -89,6 +89,7 @@ impl ClusterMap {
         for id in lost {
             let node = next.nodes.get_mut(id).ok_or(MapError::NoSuchNode)?;
             (node.state, node.is_up, node.is_stopping) = (NodeState::Removed, false, false);
+            next.sync.mark_out_of_sync(*id);
         }
         Ok(next)
     }

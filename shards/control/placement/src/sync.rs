@@ -4,7 +4,7 @@
 //! in sync. The stated tolerance counts only those nodes.
 //!
 //! ```text
-//! in sync     -> out of sync   the node is down or slow, or a write has waited too long for it
+//! in sync     -> out of sync   the node is down, slow or removed, or has delayed a write
 //! out of sync -> rejoining     the supervisor lets the node try again
 //! rejoining   -> in sync       the node has stored that map, and every PG has confirmed the node
 //! rejoining   -> out of sync   as from in sync
@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use stria_base::PgId;
 
-use crate::{ClusterMap, NodeId, NodeState};
+use crate::{ClusterMap, Node, NodeId, NodeState};
 
 /// Whether a node has every acknowledged write that it should have.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -131,7 +131,8 @@ impl ClusterMap {
     /// Applies [`MapChange::StartRejoin`](crate::MapChange::StartRejoin).
     pub(crate) fn start_rejoin(&mut self, nodes: &[NodeId]) {
         self.sync.attempts += 1;
-        for id in nodes.iter().filter(|id| self.nodes.get(id).is_some_and(|node| node.is_up)) {
+        let may_rejoin = |node: &Node| node.is_up && node.state != NodeState::Removed;
+        for id in nodes.iter().filter(|id| self.nodes.get(id).is_some_and(may_rejoin)) {
             if let Some(rejoin @ None) = self.sync.nodes.get_mut(id) {
                 *rejoin = Some(Rejoin { attempt: self.sync.attempts, ..Rejoin::default() });
             }
@@ -141,7 +142,7 @@ impl ClusterMap {
     /// Applies [`MapChange::ReportSync`](crate::MapChange::ReportSync).
     pub(crate) fn apply_sync_report(&mut self, report: &SyncReport) {
         for node in &report.lagging {
-            if self.nodes.get(node).is_some_and(|node| node.state != NodeState::Removed) {
+            if self.nodes.contains_key(node) {
                 self.sync.mark_out_of_sync(*node);
             }
         }
@@ -199,7 +200,7 @@ mod tests {
             MapChange::SetSlow { node: NODE, incarnation: 0, is_slow: true },
         ] {
             let map = apply(&cluster(), change.clone());
-            let restarted = crate::Node { incarnation: 1, is_up: true, ..map.nodes[&NODE].clone() };
+            let restarted = Node { incarnation: 1, is_up: true, ..map.nodes[&NODE].clone() };
             let map = apply(&map, MapChange::RegisterNode(NODE, restarted));
             assert_eq!(map.sync.state(NODE), SyncState::OutOfSync, "{change:?}");
         }
@@ -215,6 +216,19 @@ mod tests {
         }
         let again = lag_and_rejoin(&map);
         assert_eq!(confirm(&again, 1, &all), again, "they confirm the earlier attempt");
+    }
+
+    #[test]
+    fn a_restart_or_a_disaster_ends_an_attempt() {
+        let map = lag_and_rejoin(&cluster());
+        let restarted = Node { incarnation: 1, ..map.nodes[&NODE].clone() };
+        for change in [
+            MapChange::RegisterNode(NODE, restarted),
+            MapChange::StartGeneration(map.generation, vec![NODE]),
+            MapChange::StartGeneration(map.generation, vec![NodeId(1)]),
+        ] {
+            assert_eq!(apply(&map, change.clone()).sync.state(NODE), SyncState::OutOfSync, "{change:?}");
+        }
     }
 
     #[test]

@@ -94,7 +94,8 @@ impl SlowNodeDetector {
         latencies: &WriteLatencies,
         now: MonoTime,
     ) -> Option<SlowFlagChange> {
-        let flagged = storage_nodes(map).find(|(_, node)| node.is_slow).map(|(id, _)| id);
+        let is_flagged = |node: &Node| node.is_slow && node.state != NodeState::Removed;
+        let flagged = map.nodes.iter().find(|(_, node)| is_flagged(node)).map(|(id, _)| *id);
         let (candidate, delay) = match flagged {
             // An idle node counts as fast, or it would stay out of sync until the next writes.
             Some(id) => {

@@ -23,7 +23,7 @@ use std::{
 use stria_base::{CoreId, PgId};
 use stria_env::{
     Env,
-    sync::{Notify, Sender, oneshot},
+    sync::{Notify, Sender, oneshot, race},
 };
 use stria_placement::{NodeId, RejoinConfirmation, SyncReport};
 
@@ -69,9 +69,9 @@ pub(crate) struct InSyncTracker<E: Env> {
     /// The epochs whose activation is waiting, and since when.
     activations: RefCell<BTreeMap<PgId, (Epoch, Duration)>>,
     catch_ups: RefCell<BTreeMap<(NodeId, PgId), CatchUp>>,
-    /// No node is confirmed before this time, by which the heartbeats have told the status about
-    /// the last body that lacked a fragment.
-    confirms_from: Cell<Duration>,
+    /// The time before which each node is not confirmed. By then, the heartbeats have told the
+    /// status about the last body that lacked a fragment on it.
+    confirms_from: RefCell<BTreeMap<NodeId, Duration>>,
     work_added: Notify,
     report: RefCell<SyncReport>,
     report_added: Notify,
@@ -97,9 +97,7 @@ impl<E: Env> InSyncTracker<E> {
     /// Whether the writes of `pg` wait for `node`.
     pub(crate) fn is_awaited(&self, pg: PgId, node: NodeId) -> bool {
         let map = self.shard.map();
-        let Some(rejoin) = map.sync.rejoin(node) else {
-            return map.sync.is_in_sync(node) && !self.shard.is_removed(node);
-        };
+        let Some(rejoin) = map.sync.rejoin(node) else { return map.sync.is_in_sync(node) };
         rejoin.pgs.contains(&pg.0)
             || self.catch_ups.borrow().get(&(node, pg)).is_some_and(|it| it.attempt == rejoin.attempt)
     }
@@ -160,8 +158,8 @@ impl<E: Env> InSyncTracker<E> {
         if !shard.is_serving(pg) {
             return false;
         }
-        if !absent_holders.is_empty() {
-            self.confirms_from.set(shard.env.now() + timeouts::STATUS_DELAY);
+        for node in absent_holders {
+            self.confirms_from.borrow_mut().insert(*node, shard.env.now() + timeouts::STATUS_DELAY);
         }
         if self.lagging_nodes(pg, seq, absent_holders).next().is_none() {
             return true;
@@ -232,12 +230,14 @@ impl<E: Env> InSyncTracker<E> {
             let (work_added, mut report) = (self.work_added.notified(), SyncReport::default());
             self.find_lagging_nodes(&mut report);
             self.confirm_rejoining_nodes(&mut report);
+            let is_idle =
+                report.is_empty() && self.writes.borrow().is_empty() && self.activations.borrow().is_empty();
             self.report.replace(report);
             self.report_added.notify_all();
-            let is_idle = self.writes.borrow().is_empty()
-                && self.activations.borrow().is_empty()
-                && self.shard.map().sync.rejoins().next().is_none();
-            if is_idle {
+            if is_idle && self.shard.map().sync.rejoins().next().is_some() {
+                // A rejoin lasts as long as a backfill, or as the outage of any PG.
+                race(work_added, self.shard.env.next_period(timeouts::IDLE_TICK)).await;
+            } else if is_idle {
                 work_added.await;
             }
             self.shard.env.sleep_for(timeouts::TICK).await;
@@ -280,7 +280,7 @@ impl<E: Env> InSyncTracker<E> {
             for (pg, replica) in shard.replicas().filter(|(pg, _)| !rejoin.pgs.contains(&pg.0)) {
                 if replica.borrow().is_serving()
                     && self.advance_catch_up(pg, node, rejoin.attempt)
-                    && shard.env.now() >= self.confirms_from.get()
+                    && self.confirms_from.borrow().get(&node).is_none_or(|from| shard.env.now() >= *from)
                 {
                     confirm(Some((pg, replica.borrow().epoch())));
                 }

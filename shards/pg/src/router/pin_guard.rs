@@ -34,10 +34,11 @@ impl<E: Env> PinGuard<E> {
         let BodyLocation::Remote(node) = BodyLocation::from_raw(found.pin_node) else {
             return Some(Self::local(gateway.router()?, pg, pin));
         };
-        let (pins, pin) =
-            (&gateway.client()?.pins, RemotePin { node, incarnation: found.pin_incarnation, pg, pin });
-        pins.hold(pin);
-        Some(Self(HeldPin::Remote(pins.clone(), pin)))
+        let client = gateway.client()?;
+        let is_from_primary = client.view.map().mapping(pg).is_some_and(|mapping| mapping.primary == node);
+        let pin = RemotePin { node, incarnation: found.pin_incarnation, pg, pin, is_from_primary };
+        client.pins.hold(pin);
+        Some(Self(HeldPin::Remote(client.pins.clone(), pin)))
     }
 
     /// Takes ownership of a pin on the node of `router`.

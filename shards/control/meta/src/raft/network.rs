@@ -59,7 +59,8 @@ pub(super) enum RaftRequest {
     InstallSnapshot(InstallSnapshotRequest<RaftTypes>),
     /// Forwards a proposal to the leader. The response is a [`ProposeResponse`].
     Propose(Proposal),
-    /// Waits until the receiving node and all its cores have the state with this epoch.
+    /// Waits until the receiving node and all its cores have the state with this epoch. The
+    /// response is false if it lacks the state but serves no clients.
     AwaitEpoch(u64),
     /// Asks the leader for the epoch of a state that includes every committed command. The response
     /// is `None` if the node does not lead or no quorum confirms it.

@@ -8,7 +8,7 @@ use std::{cell::Cell, collections::BTreeSet, rc::Rc, sync::Arc, time::Duration};
 
 use openraft::{ChangeMembers, Config, LogId, Raft, RaftMetrics, SnapshotPolicy};
 use serde::de::DeserializeOwned;
-use stria_placement::{MapChange, NodeId, NodeState, SyncReport, SyncState};
+use stria_placement::{MapChange, NodeId, SyncReport, SyncState};
 use tokio::{
     sync::{mpsc, oneshot, watch},
     task::{JoinSet, spawn_local},
@@ -420,9 +420,7 @@ impl<T: Transport + Sync> RaftWorker<T> {
     async fn propagate_to_nodes_in_sync(self: &Rc<Self>, state: &Snapshot) -> Result<(), ControlError> {
         let mut lagging = self.propagate(state).await;
         let map = self.node.snapshots.borrow().cluster.clone();
-        lagging.retain(|node| {
-            map.sync.state(*node) != SyncState::OutOfSync && map.nodes[node].state != NodeState::Removed
-        });
+        lagging.retain(|node| map.sync.state(*node) != SyncState::OutOfSync);
         if lagging.is_empty() {
             return Ok(());
         }
@@ -443,8 +441,8 @@ impl<T: Transport + Sync> RaftWorker<T> {
                 while let Some(expiry) = expiry().filter(|expiry| Instant::now() < *expiry) {
                     match timeout_at(expiry, network::call(&this.transport, node, &request)).await {
                         Ok(Err(_)) => sleep(RETRY_INTERVAL).await,
-                        Ok(Ok(())) => return None,
-                        Err(_) => break,
+                        Ok(Ok(true)) => return None,
+                        Ok(Ok(false)) | Err(_) => break,
                     }
                 }
                 Some(node)
@@ -575,8 +573,8 @@ impl<T: Transport + Sync> RaftWorker<T> {
             RaftRequest::InstallSnapshot(request) if self.recovery.may_follow(&request.vote) => {
                 serde_json::to_vec(&self.raft.install_snapshot(request).await)
             }
-            // A recovering node serves no clients.
-            RaftRequest::AwaitEpoch(_) if !self.recovery.is_done() => serde_json::to_vec(&()),
+            // A recovering node serves no clients, but has not stored the state either.
+            RaftRequest::AwaitEpoch(_) if !self.recovery.is_done() => serde_json::to_vec(&false),
             RaftRequest::AppendEntries(_) | RaftRequest::InstallSnapshot(_) => return None,
             _ if !self.recovery.is_done() => return None,
             RaftRequest::Vote(request) => serde_json::to_vec(&self.raft.vote(request).await),
@@ -589,7 +587,7 @@ impl<T: Transport + Sync> RaftWorker<T> {
                     (self.node.snapshots.clone(), self.node.published.subscribe());
                 let reached = async {
                     snapshots.wait_for(|state| state.epoch >= epoch).await.ok()?;
-                    published.wait_for(|reached| *reached >= epoch).await.ok().map(|_| ())
+                    published.wait_for(|reached| *reached >= epoch).await.ok().map(|_| true)
                 };
                 serde_json::to_vec(&timeout(LEASE_EXPIRY, reached).await.ok()??)
             }

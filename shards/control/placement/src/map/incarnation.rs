@@ -23,6 +23,10 @@ pub(super) fn register_node(map: &mut ClusterMap, id: NodeId, node: &Node) -> Re
         Some(state) => state,
         None => node.state,
     };
+    // A node that is in sync stays so, because writes have waited for it across its restart.
+    if map.sync.rejoin(id).is_some() && known.is_some_and(|known| known.incarnation != node.incarnation) {
+        map.sync.mark_out_of_sync(id);
+    }
     // Binaries of version 10 drop the location, and all nodes must store the same.
     let location = if map.records_locations() { node.location.clone() } else { Location::default() };
     map.nodes.insert(id, Node { state, location, has_stopped: false, ..node.clone() });

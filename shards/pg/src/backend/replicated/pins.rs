@@ -85,9 +85,10 @@ impl<E: Env> GrantedPins<E> {
         }
     }
 
-    /// Withdraws a pin that has no grant left from the other replicas.
+    /// Withdraws a pin that has no grant left from the other replicas. A former primary lets it
+    /// expire, because its successor may have shared the same pin.
     fn unshare(&self, pg: PgId, pin: Pin) {
-        if !self.unshared.borrow_mut().remove(&(pg, pin)) {
+        if !self.unshared.borrow_mut().remove(&(pg, pin)) && self.shard.is_serving(pg) {
             self.send_to_replicas(pg, || PgMessage::ReleaseStandbyPin(pin));
         }
     }
@@ -167,6 +168,8 @@ pub(crate) struct RemotePin {
     pub(crate) incarnation: u64,
     pub(crate) pg: PgId,
     pub(crate) pin: Pin,
+    /// False if a replica has served the lookup, at the level `one`. That gets no standby pins.
+    pub(crate) is_from_primary: bool,
 }
 
 /// The pins that the readers of one shard or gateway hold on other nodes.
@@ -237,8 +240,8 @@ impl<E: Env> HeldPins<E> {
     pub(crate) fn hold_standby_pins(&self) {
         let map = self.view.map();
         let mut groups: BTreeMap<PeerShard, Vec<Pin>> = BTreeMap::new();
-        for RemotePin { node, incarnation, pg, pin } in self.held.borrow().keys() {
-            let Some(mapping) = map.mapping(*pg) else { continue };
+        for RemotePin { node, incarnation, pg, pin, is_from_primary } in self.held.borrow().keys() {
+            let Some(mapping) = map.mapping(*pg).filter(|_| *is_from_primary) else { continue };
             let is_intact = map.nodes.get(node).is_some_and(|it| it.is_up && it.incarnation == *incarnation);
             if is_intact && mapping.primary == *node {
                 continue;
@@ -259,7 +262,7 @@ impl<E: Env> HeldPins<E> {
     /// Groups pins by the shard and the incarnation that granted them.
     fn group<'a>(&self, pins: impl Iterator<Item = &'a RemotePin>) -> BTreeMap<(PeerShard, u64), Vec<Pin>> {
         let mut groups: BTreeMap<_, Vec<Pin>> = BTreeMap::new();
-        for RemotePin { node, incarnation, pg, pin } in pins {
+        for RemotePin { node, incarnation, pg, pin, .. } in pins {
             if let Some(peer) = self.view.peer(*node, *pg) {
                 groups.entry((peer, *incarnation)).or_default().push(*pin);
             }

@@ -17,7 +17,7 @@ use crate::serve::ServeError;
 /// Maximum number of boot ids that are kept for consecutive starts that never registered.
 const BOOT_IDS_MAX: usize = 1_000;
 /// The format of `node.json`. Nodes with another ran a protocol that this release does not support.
-pub(super) const NODE_FORMAT: u32 = 2;
+pub(super) const NODE_FORMAT: u32 = 3;
 
 /// The contents of `node.json`. The serialized names are part of the on-disk format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -157,7 +157,7 @@ mod tests {
 
     #[test]
     fn node_json_keeps_its_stored_names() {
-        let json = r#"{"format":2,"node":2,"incarnation":3,"store":"s","founds":true,"lives":[4,5],"derived":{"access_key":"a","key_id":"k"}}"#;
+        let json = r#"{"format":3,"node":2,"incarnation":3,"store":"s","founds":true,"lives":[4,5],"derived":{"access_key":"a","key_id":"k"}}"#;
         let record: NodeRecord = serde_json::from_str(json).expect("decodes");
         assert_eq!(serde_json::to_string(&record).expect("encodes"), json);
     }
