@@ -8,6 +8,7 @@
 pub mod erasure;
 pub mod faults;
 pub mod large_host;
+pub mod matrix;
 mod mounted;
 
 use std::{

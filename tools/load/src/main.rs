@@ -49,6 +49,9 @@ stria-load COMMAND [--binary PATH] [--data DIR] [--seed S]
   drive-faults [--only FAULT]
                       check that a drive fails alone, on ext4 over FUSE (needs root). FAULT: shutdown, freeze,
                       suspend, remove, two, restart or kill
+  fault-matrix [--only FAULT]
+                      check the stated tolerance on 4, 6 and 12 drives (needs root); resumes where it stopped.
+                      FAULT: dead, hung, power or slow
   large-host          serve with 64 cores and 24 drives under a limit of 8,192 descriptors
   erasure             on twelve drives with 8+4: measure space, re-encode, destroy four drives, recover, rebuild
   upgrade --from PATH [--nodes N]
@@ -107,6 +110,7 @@ fn main() -> ExitCode {
         "devices" => devices::run(&options),
         "drives" => drives::run(&options),
         "drive-faults" => drives::faults::run(&options),
+        "fault-matrix" => drives::matrix::run(&options),
         "large-host" => drives::large_host::run(&options),
         "erasure" => drives::erasure::run(&options),
         "fault-disk" => faults::run(&options),

@@ -63,7 +63,10 @@ pub struct Options {
 
 /// Whether `name` is a part of some command, which `--only` can select.
 fn is_part(name: &str) -> bool {
-    crate::nvme::is_part(name) || PARTS.contains(&name) || crate::drives::faults::is_scenario(name)
+    crate::nvme::is_part(name)
+        || PARTS.contains(&name)
+        || crate::drives::faults::is_scenario(name)
+        || crate::drives::matrix::is_fault(name)
 }
 
 impl Options {

@@ -34,7 +34,7 @@ use crate::{
 };
 
 const DRIVES: usize = 6;
-const CORES: u16 = 2;
+pub(super) const CORES: u16 = 2;
 const CLIENTS: usize = 4;
 /// The number of connections with health checks. So many reach every core.
 const PROBES: usize = 16;
@@ -62,15 +62,21 @@ pub fn is_scenario(name: &str) -> bool {
 
 /// The clients' record of their writes. Each key is written once.
 #[derive(Default)]
-struct Workload {
+pub(super) struct Workload {
     next_key: AtomicU64,
     acknowledged: Mutex<Vec<u64>>,
+    longest_request_us: AtomicU64,
     stop: AtomicBool,
 }
 
 impl Workload {
-    fn keys(&self) -> Vec<u64> {
+    pub(super) fn keys(&self) -> Vec<u64> {
         self.acknowledged.lock().expect("no panic").clone()
+    }
+
+    /// Returns the time of the longest request since the last fault was injected.
+    pub(super) fn longest_request(&self) -> Duration {
+        Duration::from_micros(self.longest_request_us.load(SeqCst))
     }
 
     /// Writes new keys and reads old ones over one connection. Only 503 is a tolerated failure.
@@ -79,7 +85,9 @@ impl Workload {
         while !self.stop.load(SeqCst) {
             let key = self.next_key.fetch_add(1, SeqCst);
             let mut request = |method, key, body: &[u8]| {
+                let begun = Instant::now();
                 let response = client.request(method, &format!("/drives/{key}"), body);
+                self.longest_request_us.fetch_max(begun.elapsed().as_micros() as u64, SeqCst);
                 response.map_err(|error| io::Error::other(format!("{method} of {key}: {error}")))
             };
             match request("PUT", key, &content(key))?.status {
@@ -116,7 +124,11 @@ impl Workload {
 
     /// Runs `action` under load. Returns its result, and the first failure of a client or else the
     /// longest wait for a health check.
-    fn during<T>(&self, address: SocketAddr, action: impl FnOnce() -> T) -> (T, io::Result<Duration>) {
+    pub(super) fn during<T>(
+        &self,
+        address: SocketAddr,
+        action: impl FnOnce() -> T,
+    ) -> (T, io::Result<Duration>) {
         self.stop.store(false, SeqCst);
         thread::scope(|scope| {
             let probe = scope.spawn(|| self.probe(address));
@@ -129,7 +141,7 @@ impl Workload {
     }
 
     /// Waits until objects of every size have been written several more times.
-    fn wait_for_writes(&self) -> io::Result<()> {
+    pub(super) fn wait_for_writes(&self) -> io::Result<()> {
         let wanted = self.keys().len() + 4 * SIZES.len();
         wait_for("acknowledged writes", || (self.keys().len() >= wanted).then_some(()))
     }
@@ -149,12 +161,12 @@ fn check_health(stream: &mut TcpStream) -> io::Result<()> {
 }
 
 /// The server with its drives and clients.
-struct Rig {
-    subject: Subject,
+pub(super) struct Rig {
+    pub(super) subject: Subject,
     /// Declared before the drives, which cannot be unmounted while it runs.
-    server: Option<Server>,
-    drives: Vec<MountedDrive>,
-    workload: Workload,
+    pub(super) server: Option<Server>,
+    pub(super) drives: Vec<MountedDrive>,
+    pub(super) workload: Workload,
 }
 
 impl Drop for Rig {
@@ -166,12 +178,13 @@ impl Drop for Rig {
 impl Rig {
     /// Makes `count` drives fail, beginning with the Raft leader's. Returns them once the server
     /// has stopped them, and accepts writes without them.
-    fn fail(&self, fault: DriveFault, count: usize) -> io::Result<Vec<usize>> {
+    pub(super) fn fail(&self, fault: DriveFault, count: usize) -> io::Result<Vec<usize>> {
         self.workload.wait_for_writes()?;
         let leader = self.subject.status("Raft leader", |status| status.leader.is_some())?.leader;
         let first = usize::from(leader.unwrap_or_default() / 256);
         let (failed, begun) =
-            (Vec::from_iter((first..first + count).map(|nth| nth % DRIVES)), Instant::now());
+            (Vec::from_iter((first..first + count).map(|nth| nth % self.drives.len())), Instant::now());
+        self.workload.longest_request_us.store(0, SeqCst);
         failed.iter().try_for_each(|nth| self.drives[*nth].inject(fault))?;
         for nth in &failed {
             let problem = self.subject.wait_for_drive(*nth, DriveState::Failed)?.problem.unwrap_or_default();

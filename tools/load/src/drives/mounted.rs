@@ -6,7 +6,10 @@ use std::{
     fs, io,
     path::{Path, PathBuf},
     process::Command,
+    time::Duration,
 };
+
+use stria_bench::Random;
 
 use super::wait_for;
 use crate::{
@@ -15,6 +18,8 @@ use crate::{
 };
 
 const IMAGE_BYTES: u64 = 4 << 30;
+/// The time that a slow device takes for each request.
+const SLOW_REQUEST: Duration = Duration::from_millis(100);
 /// Calls `EXT4_IOC_SHUTDOWN` with `EXT4_GOING_FLAGS_NOLOGFLUSH` on the folder in its argument.
 const SHUT_DOWN: &str =
     "import fcntl, os, struct, sys; fcntl.ioctl(os.open(sys.argv[1], 0), 0x8004587d, struct.pack('I', 2))";
@@ -30,6 +35,8 @@ pub enum DriveFault {
     Suspend,
     /// The device fails every request.
     Remove,
+    /// The device takes [`SLOW_REQUEST`] for every request.
+    Slow,
 }
 
 /// A mounted drive.
@@ -63,7 +70,8 @@ impl MountedDrive {
         Ok(drive)
     }
 
-    fn mount(&self) -> io::Result<()> {
+    /// Mounts the file system.
+    pub fn mount(&self) -> io::Result<()> {
         let image = self.image.display().to_string();
         execute("mount", &["-t", "ext4", "-o", "loop,noinit_itable", &image], &self.mount_point)
     }
@@ -75,6 +83,7 @@ impl MountedDrive {
             DriveFault::Freeze => execute("fsfreeze", &["--freeze"], &self.mount_point)?,
             DriveFault::Suspend => self.disk.set(&[Rule::new(On::Any, Fault::Hang)]),
             DriveFault::Remove => self.disk.set(&[Rule::new(On::Any, Fault::Error(libc::EIO))]),
+            DriveFault::Slow => self.disk.set(&[Rule::new(On::Any, Fault::Slow(SLOW_REQUEST))]),
         }
         Ok(())
     }
@@ -84,7 +93,7 @@ impl MountedDrive {
     pub fn repair(&self, fault: DriveFault) -> io::Result<()> {
         match fault {
             DriveFault::Freeze => execute("fsfreeze", &["--unfreeze"], &self.mount_point)?,
-            DriveFault::Suspend => self.disk.set(&[]),
+            DriveFault::Suspend | DriveFault::Slow => self.disk.set(&[]),
             DriveFault::Shutdown | DriveFault::Remove => {
                 wait_for("release of the file system", || execute("umount", &[], &self.mount_point).ok())?;
                 self.disk.set(&[]);
@@ -92,6 +101,20 @@ impl MountedDrive {
             }
         }
         Ok(())
+    }
+
+    /// Makes the device's writes volatile until it is flushed.
+    pub fn enable_volatile_cache(&self) {
+        self.disk.enable_volatile_cache();
+    }
+
+    /// Unmounts a drive whose device was removed, and undoes about half of its unflushed blocks, as
+    /// a power cut would. Returns the number of unflushed writes.
+    pub fn lose_unflushed_writes(&self, random: &mut Random) -> io::Result<u64> {
+        wait_for("release of the file system", || execute("umount", &[], &self.mount_point).ok())?;
+        let writes = self.disk.cut_power(random)?;
+        self.disk.set(&[]);
+        Ok(writes)
     }
 
     /// Ends any hang, without which no process that uses the drive can exit.

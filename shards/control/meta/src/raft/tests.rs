@@ -337,8 +337,10 @@ async fn a_partitioned_leader_acknowledges_nothing() {
         None,
         "the old leader knows that it has no quorum"
     );
+    let latest = cluster.node(others[0]).snapshots().borrow().clone();
+    assert!(latest.epoch > made.epoch && !latest.cluster.sync.is_in_sync(NodeId(old)), "it lacks the bucket");
     cluster.net.send_modify(|net| net.partitioned = None);
-    cluster.wait_for_state(&made).await;
+    cluster.wait_for_state(&latest).await;
     let exists = MetaError::BucketExists { owner: others[0].to_string() };
     match alone.await {
         Err(ControlError::Refused(why)) => assert_eq!(why, exists),
