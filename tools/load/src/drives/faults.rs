@@ -36,6 +36,7 @@ use crate::{
 const DRIVES: usize = 6;
 pub(super) const CORES: u16 = 2;
 const CLIENTS: usize = 4;
+const CLIENTS_HEAVY: usize = 24;
 /// The number of connections with health checks. So many reach every core.
 const PROBES: usize = 16;
 /// A core counts as blocked if a health check takes this long. Every hang lasts longer.
@@ -63,6 +64,8 @@ pub fn is_scenario(name: &str) -> bool {
 /// The clients' record of their writes. Each key is written once.
 #[derive(Default)]
 pub(super) struct Workload {
+    /// Whether many clients write without pauses, so that every drive always has writes in flight.
+    pub(super) is_heavy: bool,
     next_key: AtomicU64,
     acknowledged: Mutex<Vec<u64>>,
     longest_request_us: AtomicU64,
@@ -102,7 +105,9 @@ impl Workload {
                     format!("{old} is lost ({})", response.status)
                 })?;
             }
-            thread::sleep(2 * WRITE_PAUSE);
+            if !self.is_heavy {
+                thread::sleep(2 * WRITE_PAUSE);
+            }
         }
         Ok(())
     }
@@ -132,7 +137,8 @@ impl Workload {
         self.stop.store(false, SeqCst);
         thread::scope(|scope| {
             let probe = scope.spawn(|| self.probe(address));
-            let clients = [(); CLIENTS].map(|()| scope.spawn(|| self.write_and_read(address)));
+            let count = if self.is_heavy { CLIENTS_HEAVY } else { CLIENTS };
+            let clients = Vec::from_iter((0..count).map(|_| scope.spawn(|| self.write_and_read(address))));
             let outcome = action();
             self.stop.store(true, SeqCst);
             let served = clients.into_iter().try_for_each(|client| client.join().expect("no panic"));

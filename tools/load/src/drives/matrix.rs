@@ -30,6 +30,8 @@ const RESULTS_FILE: &str = "fault-matrix.md";
 /// The longest request while one drive dies, and while the tolerated number hang.
 const FAILOVER_MAX: Duration = Duration::from_secs(1);
 const HANG_OUTAGE_MAX: Duration = Duration::from_secs(15);
+/// The time before a power cut in which no flush succeeds.
+const UNFLUSHED_TIME: Duration = Duration::from_millis(100);
 /// The time for which clients write while a drive is slow.
 const SLOW_TIME: Duration = Duration::from_secs(15);
 
@@ -73,32 +75,38 @@ fn drives_hang(rig: &mut Rig) -> io::Result<String> {
     Ok(format!("{count} hung; the longest request took {longest:.1?}"))
 }
 
-/// Tears the unflushed writes of all drives, and starts the server without the first.
+/// Tears the unflushed writes of all drives, and starts the server without the first drive.
 fn power_cut(rig: &mut Rig) -> io::Result<String> {
+    rig.workload.is_heavy = true;
     rig.drives.iter().for_each(MountedDrive::enable_volatile_cache);
     let (cut, _closed) = rig.workload.during(rig.subject.setup.listen, || {
-        rig.workload.wait_for_writes()?;
+        (0..10).try_for_each(|_| rig.workload.wait_for_writes())?;
+        // A cut at a random moment would rarely find a frame between its write and its flush.
+        rig.drives.iter().try_for_each(|drive| drive.inject(DriveFault::NoFlush))?;
+        thread::sleep(UNFLUSHED_TIME);
         rig.drives.iter().try_for_each(|drive| drive.inject(DriveFault::Remove))?;
         rig.server.iter().try_for_each(|server| server.signal("KILL"))
     });
     cut?;
     rig.server = None;
-    let (mut random, mut torn) = (Random::new(std::process::id().into()), 0);
+    let mut random = Random::new(std::process::id().into());
     for (nth, drive) in rig.drives.iter().enumerate() {
-        torn += drive.lose_unflushed_writes(&mut random)?;
+        drive.lose_unflushed_writes(&mut random)?;
         if nth > 0 {
             drive.mount()?;
         }
     }
-    let (setup, begun) = (&rig.subject.setup, Instant::now());
-    rig.server = Some(launch(setup, CORES, &setup.data.join("log"))?.0);
+    let (log, begun) = (rig.subject.setup.data.join("log-after-cut"), Instant::now());
+    rig.server = Some(launch(&rig.subject.setup, CORES, &log)?.0);
     rig.subject.count_lost(&rig.workload.keys())?;
-    Ok(format!("{torn} unflushed writes; all keys were served {:.1?} after the start", begun.elapsed()))
+    let torn = fs::read_to_string(&log)?.matches("a corrupt WAL tail was discarded").count();
+    Ok(format!("{torn} torn WALs; all keys were served {:.1?} after the start", begun.elapsed()))
 }
 
 /// Slows the last drive down, and then destroys as many others as the status says data survives.
 fn drives_die_beside_a_slow_one(rig: &mut Rig) -> io::Result<String> {
-    let healthy = tolerated_drives(&rig.subject)?.data;
+    rig.workload.is_heavy = true;
+    let healthy = tolerated_drives(&rig.subject)?;
     rig.drives[rig.drives.len() - 1].inject(DriveFault::Slow)?;
     let (dead, _failed) = rig.workload.during(rig.subject.setup.listen, || {
         thread::sleep(SLOW_TIME);
@@ -107,19 +115,15 @@ fn drives_die_beside_a_slow_one(rig: &mut Rig) -> io::Result<String> {
         io::Result::Ok(count)
     });
     let dead = dead?;
-    ensure(dead + 1 >= healthy, || format!("one slow drive lowered the figure from {healthy} to {dead}"))?;
+    let normal = healthy.data;
+    ensure(dead + 1 >= normal, || format!("one slow drive lowered the figure from {normal} to {dead}"))?;
     rig.drives[rig.drives.len() - 1].repair(DriveFault::Slow)?;
-    let is_recovered = dead > tolerated_by_quorums(rig.drives.len());
+    let is_recovered = dead > healthy.service;
     if is_recovered {
         give_up_first_drives(rig, dead)?;
     }
     let remedy = if is_recovered { ", after `stria cluster recover`" } else { "" };
-    Ok(format!("the data survives {dead} of normally {healthy}{remedy}"))
-}
-
-/// Returns the number of dead drives with which a layout keeps its quorums.
-fn tolerated_by_quorums(drives: usize) -> usize {
-    if drives < 12 { 1 } else { 2 }
+    Ok(format!("the data survives {dead} of normally {normal}{remedy}"))
 }
 
 /// Runs the disaster recovery, with the server stopped if Raft has lost its quorum.

@@ -37,6 +37,8 @@ pub enum DriveFault {
     Remove,
     /// The device takes [`SLOW_REQUEST`] for every request.
     Slow,
+    /// The device accepts writes into its cache, and fails every flush.
+    NoFlush,
 }
 
 /// A mounted drive.
@@ -84,6 +86,7 @@ impl MountedDrive {
             DriveFault::Suspend => self.disk.set(&[Rule::new(On::Any, Fault::Hang)]),
             DriveFault::Remove => self.disk.set(&[Rule::new(On::Any, Fault::Error(libc::EIO))]),
             DriveFault::Slow => self.disk.set(&[Rule::new(On::Any, Fault::Slow(SLOW_REQUEST))]),
+            DriveFault::NoFlush => self.disk.set(&[Rule::new(On::Flush, Fault::Error(libc::EIO))]),
         }
         Ok(())
     }
@@ -94,7 +97,7 @@ impl MountedDrive {
         match fault {
             DriveFault::Freeze => execute("fsfreeze", &["--unfreeze"], &self.mount_point)?,
             DriveFault::Suspend | DriveFault::Slow => self.disk.set(&[]),
-            DriveFault::Shutdown | DriveFault::Remove => {
+            DriveFault::Shutdown | DriveFault::Remove | DriveFault::NoFlush => {
                 wait_for("release of the file system", || execute("umount", &[], &self.mount_point).ok())?;
                 self.disk.set(&[]);
                 self.mount()?;
@@ -109,12 +112,12 @@ impl MountedDrive {
     }
 
     /// Unmounts a drive whose device was removed, and undoes about half of its unflushed blocks, as
-    /// a power cut would. Returns the number of unflushed writes.
-    pub fn lose_unflushed_writes(&self, random: &mut Random) -> io::Result<u64> {
+    /// a power cut would.
+    pub fn lose_unflushed_writes(&self, random: &mut Random) -> io::Result<()> {
         wait_for("release of the file system", || execute("umount", &[], &self.mount_point).ok())?;
-        let writes = self.disk.cut_power(random)?;
+        self.disk.cut_power(random)?;
         self.disk.set(&[]);
-        Ok(writes)
+        Ok(())
     }
 
     /// Ends any hang, without which no process that uses the drive can exit.
