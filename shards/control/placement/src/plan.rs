@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use stria_base::PgId;
 
-use crate::{ClusterMap, NODE_ID_STRIDE, Node, NodeId, NodeState, PgMapping, choose};
+use crate::{ClusterMap, NODE_ID_STRIDE, Node, NodeId, NodeState, PgMapping, choose, quorum};
 
 /// The default number of replicas of each PG, and the size of the smallest cluster.
 pub const REPLICATION_FACTOR: usize = 3;
@@ -257,6 +257,10 @@ fn plan_with_targets(
             changes.extend((idle != *mapping).then_some((pg as u16, idle)));
             continue;
         }
+        if replaces_slow_primary(map, mapping, primary) {
+            changes.push((pg as u16, next_epoch(map, mapping, primary)));
+            continue;
+        }
         if target_set == [mapping.primary] && mapping.acting.len() > 1 {
             // The PG shrinks to its primary, so no replica has to catch up first.
             let alone = PgMapping {
@@ -280,6 +284,16 @@ fn plan_with_targets(
         }
     }
     changes
+}
+
+/// Whether `successor` takes over from a slow primary at once. A transfer would wait for the slow
+/// drive to store the map, and a replica that is in sync has nothing to catch up on.
+fn replaces_slow_primary(map: &ClusterMap, mapping: &PgMapping, successor: NodeId) -> bool {
+    map.nodes[&mapping.primary].is_slow
+        && map.nodes[&successor].is_preferred_primary()
+        && map.sync.is_in_sync(successor)
+        && map.count_up_nodes(&mapping.acting) > quorum::write(mapping.acting.len())
+        && !map.rebalance_paused
 }
 
 /// Returns the next epoch of a PG that cannot continue in its present one, because a node is down

@@ -254,3 +254,15 @@ fn a_drive_that_hangs_in_a_marker_frame_is_marked_down() {
         assert!(!nodes.map.borrow().nodes[&NodeId(hung)].is_up);
     });
 }
+
+/// A transfer used to wait until the slow drive had stored the map.
+#[test]
+fn a_slow_primary_is_replaced_without_its_help() {
+    on_hosts(1, replicated(1, 4), async |nodes| {
+        let slow = nodes.primary(PG);
+        nodes.set_reachability(slow, Reachability { receives_maps: false, ..Reachability::GOOD });
+        nodes.mark_slow(slow, true);
+        sleep(&nodes, 6 * SECOND_NS).await;
+        assert!(nodes.primary(PG) != slow && nodes.is_serving(nodes.primary(PG), PG));
+    });
+}
