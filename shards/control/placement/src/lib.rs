@@ -39,6 +39,6 @@ pub use policy::{
     PolicyError, StoragePolicy,
 };
 pub use recovery::{ClusterGeneration, PgSurvivor, RaftPosition, Recovery, RecoveryPhase};
-pub use sync::{Rejoin, RejoinConfirmation, SyncReport, SyncState, SyncTable};
+pub use sync::{Rejoin, RejoinConfirmation, SyncReport, SyncState, SyncTable, is_up_and_in_sync};
 pub use topology::{DomainLevel, FailureDomains, InvalidLocation, Location, choose};
 pub use version::{ClusterVersion, Feature, VERSION_MAX, VERSION_MIN, VersionChange};

@@ -15,7 +15,7 @@ use self::incarnation::{node_with_incarnation, register_node, running_node, set_
 pub use self::node::{DEFAULT_WEIGHT, NODE_ID_STRIDE, Node, NodeId, NodeState, ProcessId};
 use crate::{
     ClusterGeneration, ClusterVersion, ErasureChange, ErasureState, Feature, Location, PolicyChange,
-    PolicyError, Recovery, RecoveryPhase, StoragePolicy, SyncReport, SyncTable, VersionChange, quorum,
+    PolicyError, Recovery, RecoveryPhase, StoragePolicy, SyncReport, SyncTable, VersionChange, quorum, sync,
 };
 
 /// The nodes that store a PG in one epoch.
@@ -66,6 +66,12 @@ impl PgMapping {
     #[must_use]
     pub fn includes(&self, node: NodeId) -> bool {
         [&self.acting, &self.last_acting, &self.learners].iter().any(|nodes| nodes.contains(&node))
+    }
+
+    /// Whether the PG serves requests, as far as `map` knows.
+    #[must_use]
+    pub fn is_available(&self, map: &ClusterMap) -> bool {
+        map.count_up_nodes(&[self.primary]) == 1 && map.has_quorum(self) && !self.is_stalled
     }
 }
 
@@ -354,12 +360,6 @@ impl ClusterMap {
         can_peer && self.count_up_nodes(&mapping.acting) >= quorum::write(mapping.acting.len())
     }
 
-    /// Whether a PG serves requests, as far as the map knows.
-    #[must_use]
-    pub fn is_available(&self, mapping: &PgMapping) -> bool {
-        self.count_up_nodes(&[mapping.primary]) == 1 && self.has_quorum(mapping) && !mapping.is_stalled
-    }
-
     /// Returns the map that results from `change`.
     ///
     /// # Errors
@@ -421,8 +421,8 @@ impl ClusterMap {
             MapChange::SetLivenessOfNodes(nodes) => {
                 nodes.iter().for_each(|liveness| set_liveness(&mut next, *liveness).unwrap_or_default());
             }
-            MapChange::StartRejoin(nodes) => next.start_rejoin(nodes),
-            MapChange::ReportSync(report) => next.apply_sync_report(report),
+            MapChange::StartRejoin(nodes) => sync::start_rejoin(&mut next, nodes),
+            MapChange::ReportSync(report) => sync::apply_sync_report(&mut next, report),
             MapChange::SetState(id, state) => next.set_state(*id, *state)?,
             MapChange::SetLocation(id, location) => {
                 next.nodes.get_mut(id).ok_or(MapError::NoSuchNode)?.location = location.clone();

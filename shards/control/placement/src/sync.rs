@@ -121,47 +121,45 @@ impl SyncReport {
     }
 }
 
-impl ClusterMap {
-    /// Whether a node is up and in sync, which the stated tolerance requires of it.
-    #[must_use]
-    pub fn is_up_and_in_sync(&self, id: NodeId) -> bool {
-        self.sync.is_in_sync(id) && self.nodes.get(&id).is_some_and(|node| node.is_up)
-    }
+/// Whether a node is up and in sync, which the stated tolerance requires of it.
+#[must_use]
+pub fn is_up_and_in_sync(map: &ClusterMap, id: NodeId) -> bool {
+    map.sync.is_in_sync(id) && map.nodes.get(&id).is_some_and(|node| node.is_up)
+}
 
-    /// Applies [`MapChange::StartRejoin`](crate::MapChange::StartRejoin).
-    pub(crate) fn start_rejoin(&mut self, nodes: &[NodeId]) {
-        self.sync.attempts += 1;
-        let may_rejoin = |node: &Node| node.is_up && node.state != NodeState::Removed;
-        for id in nodes.iter().filter(|id| self.nodes.get(id).is_some_and(may_rejoin)) {
-            if let Some(rejoin @ None) = self.sync.nodes.get_mut(id) {
-                *rejoin = Some(Rejoin { attempt: self.sync.attempts, ..Rejoin::default() });
-            }
+/// Applies [`MapChange::StartRejoin`](crate::MapChange::StartRejoin).
+pub(crate) fn start_rejoin(map: &mut ClusterMap, nodes: &[NodeId]) {
+    map.sync.attempts += 1;
+    let may_rejoin = |node: &Node| node.is_up && node.state != NodeState::Removed;
+    for id in nodes.iter().filter(|id| map.nodes.get(id).is_some_and(may_rejoin)) {
+        if let Some(rejoin @ None) = map.sync.nodes.get_mut(id) {
+            *rejoin = Some(Rejoin { attempt: map.sync.attempts, ..Rejoin::default() });
         }
     }
+}
 
-    /// Applies [`MapChange::ReportSync`](crate::MapChange::ReportSync).
-    pub(crate) fn apply_sync_report(&mut self, report: &SyncReport) {
-        for node in &report.lagging {
-            if self.nodes.contains_key(node) {
-                self.sync.mark_out_of_sync(*node);
-            }
+/// Applies [`MapChange::ReportSync`](crate::MapChange::ReportSync).
+pub(crate) fn apply_sync_report(map: &mut ClusterMap, report: &SyncReport) {
+    for node in &report.lagging {
+        if map.nodes.contains_key(node) {
+            map.sync.mark_out_of_sync(*node);
         }
-        for RejoinConfirmation { node, attempt, pg } in &report.confirmations {
-            // The primary of a later epoch may have found the PG unconfirmed, and not waited.
-            if pg.is_some_and(|(pg, epoch)| self.mapping(pg).is_none_or(|it| it.epoch != epoch)) {
-                continue;
-            }
-            let rejoin = self.sync.nodes.get_mut(node).and_then(Option::as_mut);
-            let Some(rejoin) = rejoin.filter(|rejoin| rejoin.attempt == *attempt) else { continue };
-            match pg {
-                Some((pg, _)) => drop(rejoin.pgs.insert(pg.0)),
-                None => rejoin.has_metadata = true,
-            }
-        }
-        let placed = self.pgs.iter().filter(|mapping| !mapping.acting.is_empty()).count();
-        let is_complete = |rejoin: &Rejoin| rejoin.has_metadata && rejoin.pgs.len() >= placed;
-        self.sync.nodes.retain(|_, rejoin| !rejoin.as_ref().is_some_and(is_complete));
     }
+    for RejoinConfirmation { node, attempt, pg } in &report.confirmations {
+        // The primary of a later epoch may have found the PG unconfirmed, and not waited.
+        if pg.is_some_and(|(pg, epoch)| map.mapping(pg).is_none_or(|it| it.epoch != epoch)) {
+            continue;
+        }
+        let rejoin = map.sync.nodes.get_mut(node).and_then(Option::as_mut);
+        let Some(rejoin) = rejoin.filter(|rejoin| rejoin.attempt == *attempt) else { continue };
+        match pg {
+            Some((pg, _)) => drop(rejoin.pgs.insert(pg.0)),
+            None => rejoin.has_metadata = true,
+        }
+    }
+    let placed = map.pgs.iter().filter(|mapping| !mapping.acting.is_empty()).count();
+    let is_complete = |rejoin: &Rejoin| rejoin.has_metadata && rejoin.pgs.len() >= placed;
+    map.sync.nodes.retain(|_, rejoin| !rejoin.as_ref().is_some_and(is_complete));
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use stria_placement::{ClusterMap, NodeId, NodeState, min_replicas, target_replicas};
+use stria_placement::{ClusterMap, NodeId, NodeState, is_up_and_in_sync, min_replicas, target_replicas};
 
 use crate::NodeStats;
 
@@ -30,7 +30,7 @@ impl RedundancySummary {
         let storage_nodes =
             map.nodes.values().filter(|node| !matches!(node.state, NodeState::Witness | NodeState::Removed));
         let target = target_replicas(map).max(min_replicas(map).min(storage_nodes.count()));
-        let usable = |nodes: &[NodeId]| nodes.iter().filter(|id| map.is_up_and_in_sync(**id)).count();
+        let usable = |nodes: &[NodeId]| nodes.iter().filter(|id| is_up_and_in_sync(map, **id)).count();
         let shortfalls =
             map.pgs.iter().map(|mapping| target.saturating_sub(usable(&mapping.last_acting)) as u64);
         // Count only nodes that are up. The replicas of the others were already counted as missing
@@ -54,5 +54,5 @@ impl RedundancySummary {
 /// Returns the PGs that do not serve requests, in ascending order.
 #[must_use]
 pub fn unavailable_pgs(map: &ClusterMap) -> Vec<u16> {
-    (0..).zip(&map.pgs).filter(|(_, mapping)| !map.is_available(mapping)).map(|(pg, _)| pg).collect()
+    (0..).zip(&map.pgs).filter(|(_, mapping)| !mapping.is_available(map)).map(|(pg, _)| pg).collect()
 }

@@ -7,7 +7,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use stria_placement::{ClusterMap, ErasureStats, FailureDomains, NodeId, PgMapping, quorum};
+use stria_placement::{
+    ClusterMap, ErasureStats, FailureDomains, NodeId, PgMapping, is_up_and_in_sync, quorum,
+};
 
 use crate::{NodeStats, redundancy::unavailable_pgs};
 
@@ -69,7 +71,7 @@ impl<'a> Quorums<'a> {
                     && (stats.pgs_backfilling == 0 || stats.pgs_backfilling <= as_learner())
             })
         };
-        let usable = map.nodes.keys().copied().filter(|id| map.is_up_and_in_sync(*id) && is_intact(id));
+        let usable = map.nodes.keys().copied().filter(|id| is_up_and_in_sync(map, *id) && is_intact(id));
         let lagging_replicas = stats.values().map(|stats| stats.lagging_replicas).sum();
         let mut erasure = ErasureStats::sum(stats.values().map(|stats| &stats.erasure));
         // A body that lacks a fragment reaches the statistics only with the next heartbeat.

@@ -23,7 +23,7 @@ pub(crate) use self::client::ClusterClient;
 use crate::{
     backend::{
         Backend,
-        replicated::{BodyStaging, GrantedPins, ReplicaReads},
+        replicated::{BodyStaging, ReplicaReads},
     },
     fragments::{FragmentClient, FragmentCollector, FragmentHolder, LayoutTracker},
     limits::{self, ClusterLimits},
@@ -31,7 +31,7 @@ use crate::{
     recovery::{DiscardedTailRecovery, Recovery, RecoverySource, StrayRemover},
     repair::{self, AntiEntropy, BodyRepairer},
     replica::PgStatus,
-    replication::{Applier, CallExecutor, InSyncTracker, LeaseRenewer, Outbox, SpaceTracker},
+    replication::{Applier, CallExecutor, GrantedPins, InSyncTracker, LeaseRenewer, Outbox, SpaceTracker},
     rpc::{ShardAddress, Transport},
     shard::{ClusterOptions, NodeFailure, RepairStats, Shard},
     timeouts::{self, Clock},

@@ -8,13 +8,12 @@
 //! lost row, or a disaster recovery from a replica that is in sync, could destroy an object. A
 //! recovery from a replica that is out of sync may find layouts without fragments.
 
-use stria_base::{DataId, PgId};
+use stria_base::PgId;
 use stria_engine::{decode_layout, keys, layout::Layout};
 use stria_env::{Env, sync::join_all};
 use stria_placement::{NodeId, quorum};
-use stria_store::{PgState, RowView, StoreError};
+use stria_store::{PgState, RowView};
 
-use super::placement::is_storage_node;
 use crate::{
     error::PgError,
     replication::InSyncTracker,
@@ -71,29 +70,6 @@ fn confirming_replicas<E: Env>(
     });
     others.truncate(awaited.max(quorum::write(acting.len()) - 1));
     others.iter().all(|node| shard.is_reachable(*node)).then_some(others)
-}
-
-/// On the primary: returns the nodes that should hold a fragment of the new `body`, but are not
-/// among its `sealed` slots. A slot is empty from the start only if the writer has passed over all
-/// nodes that have no other.
-pub(crate) async fn absent_holders<E: Env>(
-    shard: &Shard<E>,
-    pg: PgId,
-    body: DataId,
-    sealed: u32,
-) -> Result<Vec<NodeId>, StoreError> {
-    let (store, key) = (shard.store(), keys::layout(body));
-    let _held = store.resolve(pg, &[&key]).await?;
-    // Without a pending layout, the write fails.
-    let pending = store.newest(pg, &key, |row, _| decode_layout(row).ok().flatten()?.pending);
-    let Some(set) = pending.map(|pending| pending.set) else { return Ok(Vec::new()) };
-    let mut absent = Vec::from_iter(set.masked(!sealed).fragments().map(|fragment| NodeId(fragment.node)));
-    if set.slots.contains(&None) {
-        let map = shard.map();
-        let candidates = map.nodes.iter().filter(|(_, node)| is_storage_node(node)).map(|(id, _)| *id);
-        absent.extend(candidates.filter(|id| set.fragments().all(|fragment| fragment.node != id.0)));
-    }
-    Ok(absent)
 }
 
 /// On a replica: handles [`CheckLayouts`].

@@ -35,7 +35,7 @@ use stria_placement::{ErasureCounters, NodeId};
 use stria_store::local_pg_of;
 
 pub(crate) use self::{
-    check::{absent_holders, check_fragments, check_layouts},
+    check::{check_fragments, check_layouts},
     collector::FragmentCollector,
     holder::FragmentHolder,
     reader::FragmentReader,

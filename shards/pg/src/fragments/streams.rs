@@ -148,8 +148,8 @@ impl<E: Env> FragmentStreams<E> {
     }
 
     /// Makes the fragments durable, and returns the slots for which that has succeeded. Once these
-    /// are enough, the others are awaited only briefly. The primary then has their holders taken out
-    /// of sync before it acknowledges the body.
+    /// are enough, the others are awaited only briefly. The primary then has their holders taken
+    /// out of sync before it acknowledges the body.
     ///
     /// The layout row must name the fragments before this is called.
     ///

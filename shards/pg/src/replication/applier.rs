@@ -17,11 +17,11 @@ use stria_env::{Env, sync::Notify};
 use stria_store::{BodyRef, Change, Extent, ExtentBody, MoveGuard, NewBody, ReplicatedRecord, Store};
 
 use super::{
-    InSyncTracker, Outbox,
+    GrantedPins, InSyncTracker, Outbox,
     receive_window::{DroppedAppend, ReceiveWindow},
 };
 use crate::{
-    backend::{Backend, BodyBackend, BodyOwnerRow, replicated::GrantedPins},
+    backend::{Backend, BodyBackend, BodyOwnerRow},
     error::ReplicationError,
     peering::{Epoch, Flushed, NodeId, PgSeq, Role, WalWrite, seq_of},
     replica::{QueuedWrite, WriterState},

@@ -19,14 +19,10 @@ use stria_env::{
 use stria_store::StoreError;
 
 use self::consistency::EarlyWriteTable;
-use super::{InSyncTracker, SpaceTracker};
+use super::{GrantedPins, InSyncTracker, SpaceTracker};
 use crate::{
-    backend::{
-        Backend, BodyBackend, BodyLocation,
-        replicated::{GrantedPins, ReplicaReads},
-    },
+    backend::{Backend, BodyBackend, BodyLocation, replicated::ReplicaReads},
     error::{DeliveryFailure, ReplicationError},
-    fragments::absent_holders,
     peering::Epoch,
     shard::Shard,
     timeouts::{self, Clock},
@@ -183,7 +179,7 @@ impl<E: Env> CallExecutor<E> {
         let is_exempt = matches!(call, Call::PutObjectEarly(_) | Call::OpenLayout(_));
         let mut absent = Vec::new();
         if let Some((body, sealed)) = call.sealed_fragments() {
-            match Box::pin(absent_holders(&self.shard, pgs[0], body, sealed)).await {
+            match Box::pin(self.in_sync.absent_holders(pgs[0], body, sealed)).await {
                 Ok(holders) => absent = holders,
                 Err(error) => return self.reject(call, error).await,
             }

@@ -20,12 +20,14 @@ use std::{
     time::Duration,
 };
 
-use stria_base::{CoreId, PgId};
+use stria_base::{CoreId, DataId, PgId};
+use stria_engine::{decode_layout, keys};
 use stria_env::{
     Env,
     sync::{Notify, Sender, oneshot, race},
 };
 use stria_placement::{NodeId, RejoinConfirmation, SyncReport};
+use stria_store::StoreError;
 
 use crate::{
     error::{DeliveryFailure, PgError},
@@ -110,6 +112,29 @@ impl<E: Env> InSyncTracker<E> {
             (replica.peering.progress().matched(node) < seq).then_some(node)
         });
         replicas.chain(absent_holders.iter().copied()).filter(move |node| self.is_awaited(pg, *node))
+    }
+
+    /// Returns the nodes that should hold a fragment of the new `body`, but are not among its
+    /// `sealed` slots. A slot is empty from the start only if the writer has passed over all nodes
+    /// that have no other.
+    pub(crate) async fn absent_holders(
+        &self,
+        pg: PgId,
+        body: DataId,
+        sealed: u32,
+    ) -> Result<Vec<NodeId>, StoreError> {
+        let (store, key) = (self.shard.store(), keys::layout(body));
+        let _held = store.resolve(pg, &[&key]).await?;
+        // Without a pending layout, the write fails.
+        let pending = store.newest(pg, &key, |row, _| decode_layout(row).ok().flatten()?.pending);
+        let Some(set) = pending.map(|pending| pending.set) else { return Ok(Vec::new()) };
+        let mut absent =
+            Vec::from_iter(set.masked(!sealed).fragments().map(|fragment| NodeId(fragment.node)));
+        if set.slots.contains(&None) {
+            let holds_none = |id: &NodeId| set.fragments().all(|fragment| fragment.node != id.0);
+            absent.extend(self.shard.map().storage_nodes().map(|(id, _)| id).filter(holds_none));
+        }
+        Ok(absent)
     }
 
     /// Waits until a write that has just committed in `pg` may be acknowledged. The caller must

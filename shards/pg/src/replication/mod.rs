@@ -15,6 +15,7 @@
 
 mod applier;
 mod executor;
+mod granted_pins;
 mod in_sync;
 mod leases;
 mod outbox;
@@ -22,6 +23,6 @@ mod receive_window;
 mod space;
 
 pub(crate) use self::{
-    applier::Applier, executor::CallExecutor, in_sync::InSyncTracker, leases::LeaseRenewer, outbox::Outbox,
-    space::SpaceTracker,
+    applier::Applier, executor::CallExecutor, granted_pins::GrantedPins, in_sync::InSyncTracker,
+    leases::LeaseRenewer, outbox::Outbox, space::SpaceTracker,
 };

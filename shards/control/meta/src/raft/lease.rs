@@ -21,13 +21,13 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use stria_placement::{ClusterMap, NodeId, NodeState};
+use stria_placement::{ClusterMap, MapChange, NodeId, NodeState};
 use tokio::{
     sync::watch,
     time::{Instant, timeout},
 };
 
-use crate::{Consensus, LeaseBasis, Snapshot};
+use crate::{Command, Consensus, LeaseBasis, Snapshot};
 
 /// How long a node may serve after it requested a read index. It outlasts an election.
 pub const LEASE: Duration = Duration::from_secs(5);
@@ -37,6 +37,22 @@ pub(super) const LEASE_EXPIRY: Duration = Duration::from_secs(6);
 const SHARED_AGE_MAX: Duration = Duration::from_millis(500);
 /// How long a node waits for another node's request, which may hang with that node's drive.
 const SHARED_REQUEST_TIMEOUT: Duration = Duration::from_millis(100);
+/// Longest wait for other nodes to see a change to a client lock. It is short because the lock's
+/// lease is already running.
+const LOCK_PROPAGATION_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// Returns for how long the proposer of `command` waits until the other nodes have it. `None` means
+/// until each has it, or has lost its lease and is out of sync.
+pub(super) fn propagation_wait(command: &Command) -> Option<Duration> {
+    match command {
+        Command::Cluster(MapChange::Admin(..)) => Some(LEASE_EXPIRY),
+        // No client waits for the changes that nodes make to the map, and a failover must not wait
+        // for the failed node.
+        Command::Cluster(_) => Some(Duration::ZERO),
+        Command::Lock { .. } => Some(LOCK_PROPAGATION_TIMEOUT),
+        _ => None,
+    }
+}
 
 /// Whether `node` may renew its lease in a state with this map.
 #[must_use]

@@ -19,7 +19,7 @@ use super::{
     MembershipChange, Proposal, RaftFailure, RaftNode, RaftStatus, RaftTuning, RaftTypes, StateDigests,
     TransportError,
     election::{Elections, Eligibility},
-    lease::{LEASE_EXPIRY, state_with_epoch},
+    lease::{LEASE_EXPIRY, propagation_wait, state_with_epoch},
     log::RaftLog,
     network::{self, ProposeResponse, RaftClientFactory, RaftRequest, Transport},
     node::WorkerRequest,
@@ -37,9 +37,6 @@ const ENTRIES_UNTIL_SNAPSHOT: u64 = if cfg!(test) { 40 } else { 1_000 };
 const ENTRIES_KEPT: u64 = if cfg!(test) { 5 } else { 200 };
 /// Timeout for committing a command; longer than an election.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longest wait for other nodes to see a change to a client lock. It is short because the lock's
-/// lease is already running.
-const LOCK_PROPAGATION_TIMEOUT: Duration = Duration::from_millis(250);
 /// Longest wait for the leader's response before a request is sent again.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Wait for a response after which a leader on this host is probed.
@@ -324,14 +321,7 @@ impl<T: Transport + Sync> RaftWorker<T> {
             return Err(ControlError::Store(MetaStoreError::Full));
         }
         let (deadline, mut may_be_logged) = (Instant::now() + COMMIT_TIMEOUT, false);
-        let propagation_wait = match &command {
-            Command::Cluster(MapChange::Admin(..)) => Some(LEASE_EXPIRY),
-            // No client waits for the changes that nodes make to the map, and a failover must not
-            // wait for the failed node.
-            Command::Cluster(_) => Some(Duration::ZERO),
-            Command::Lock { .. } => Some(LOCK_PROPAGATION_TIMEOUT),
-            _ => None,
-        };
+        let propagation_wait = propagation_wait(&command);
         let (sequence, outcome) = self.machine.register_proposal();
         let proposal = Proposal { proposer: self.proposer, sequence, command };
         let applied = async {

@@ -41,7 +41,7 @@ use stria_store::{
 };
 
 pub(crate) use self::{
-    pins::{GrantedPins, HeldPins, RemotePin},
+    pins::{HeldPins, RemotePin},
     relay::BodyRelay,
     replica_reads::{ReplicaReads, locate_copy, other_replicas, read_row_for_peer},
     staging::{BodyStaging, finish_writer, reserve_write, write_chunk},

@@ -3,7 +3,7 @@
 //! They add the state of the cluster map to the node's own health. Runs on the accepting core.
 
 use stria_http::{Head, Query};
-use stria_placement::{ClusterMap, NodeId, NodeState, min_replicas, quorum};
+use stria_placement::{ClusterMap, NodeId, NodeState, is_up_and_in_sync, min_replicas, quorum};
 
 /// Returns whether `path` asks about the whole cluster. Reads and writes need the same quorum here.
 pub fn is_cluster_check(path: &[u8]) -> bool {
@@ -19,7 +19,7 @@ pub fn cluster_failure(map: &ClusterMap, local: Option<NodeId>, head: &Head) -> 
     if !is_cluster_check(head.path()) {
         return None;
     }
-    if !map.pgs.iter().all(|pg| map.is_available(pg)) {
+    if !map.pgs.iter().all(|pg| pg.is_available(map)) {
         return Some((503, "placement groups unavailable"));
     }
     let can_stop = || {
@@ -27,7 +27,7 @@ pub fn cluster_failure(map: &ClusterMap, local: Option<NodeId>, head: &Head) -> 
             && map
                 .nodes
                 .iter()
-                .all(|(id, node)| map.is_up_and_in_sync(*id) || node.state == NodeState::Removed)
+                .all(|(id, node)| is_up_and_in_sync(map, *id) || node.state == NodeState::Removed)
             && map.pgs.iter().all(|pg| pg.last_acting.len() >= min_replicas(map).max(2))
             && !local.is_some_and(|node| host_holds_a_quorum(map, node))
     };

@@ -65,7 +65,7 @@ pub fn of_request(state: &CoreState, head: &Head, to: &ReplyTo<'_>) -> Option<Re
         () => {
             let map = &state.snapshot.borrow().cluster;
             // Every node would fail alike, and a load balancer would cut off the other PGs too.
-            let word = if map.pgs.iter().all(|pg| map.is_available(pg)) { "ok" } else { "degraded" };
+            let word = if map.pgs.iter().all(|pg| pg.is_available(map)) { "ok" } else { "degraded" };
             minio::cluster_failure(map, state.shared.lease.node(), head).unwrap_or((200, word))
         }
     };

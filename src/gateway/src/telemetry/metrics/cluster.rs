@@ -96,6 +96,10 @@ pub fn cluster(out: &mut Exposition, status: &ClusterStatus, applied: RaftPositi
     ] {
         out.gauge(name, help).add(&[], value);
     }
+    nodes(out, status);
+}
+
+fn nodes(out: &mut Exposition, status: &ClusterStatus) {
     let mut per_node = |name: &str, help: &'static str, value: fn(&NodeStatus) -> Option<f64>| {
         let family = out.gauge(name, help);
         for (node, value) in status.nodes.iter().filter_map(|node| Some((node, value(node)?))) {

@@ -201,7 +201,7 @@ impl MetadataWriter {
         }
     }
 
-    /// Proposes the primaries' report about lagging and rejoining nodes, unless the map reflects it.
+    /// Proposes a report about lagging and rejoining nodes, unless the map reflects it already.
     pub async fn apply_sync_report(&self, report: SyncReport) {
         if report.is_empty() {
             return;

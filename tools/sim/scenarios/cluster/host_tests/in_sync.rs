@@ -219,7 +219,7 @@ fn a_power_cut_that_tears_the_wals_and_kills_a_drive_needs_no_operator() {
             has_blocked.update(|has| has || nodes.map.borrow().pgs.iter().any(|mapping| mapping.is_blocked));
             sleep(&nodes, 10 * SECOND_NS).await;
             let map = nodes.map.borrow().clone();
-            assert!(map.pgs.iter().all(|mapping| map.is_available(mapping)), "{}", nodes.describe());
+            assert!(map.pgs.iter().all(|mapping| mapping.is_available(&map)), "{}", nodes.describe());
             for key in 0..KEYS {
                 assert_eq!(get(&gateway(&nodes, 2), key).await.expect("the PG has peered"), 1);
             }
@@ -231,7 +231,7 @@ fn a_power_cut_that_tears_the_wals_and_kills_a_drive_needs_no_operator() {
 #[test]
 fn a_pg_that_does_not_become_active_is_unavailable_in_the_map() {
     on_hosts(1, replicated(1, 3), async |nodes| {
-        let is_available = || nodes.map.borrow().is_available(&nodes.map.borrow().pgs[0]);
+        let is_available = || nodes.map.borrow().pgs[0].is_available(&nodes.map.borrow());
         nodes.reports_flush_latency.set(false);
         (1..=3).for_each(|node| nodes.set_hung(node, true));
         start_next_epoch(&nodes);
