@@ -3,7 +3,7 @@
 //! Both are worst cases over all PGs. *Service* continues while every PG and Raft keep a quorum.
 //! *Data* survives while every PG keeps one replica, although without a quorum the PG stays
 //! unavailable until it is recovered. Both also require that every erasure-coded body keeps enough
-//! fragments. Only nodes that are in sync count, so the figures cover every acknowledged write.
+//! fragments. Only nodes that are in sync count, so the numbers cover every acknowledged write.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_drive_lowers_each_figure_by_at_most_one() {
+    fn a_slow_drive_lowers_each_tolerance_by_at_most_one() {
         for (hosts, expected) in
             [("aaaa", [(0, 1), (0, 0)]), ("aaaaaaaaaaaa", [(1, 3), (0, 0)]), ("aabbcc", [(1, 2), (0, 1)])]
         {

@@ -39,7 +39,7 @@ pub(crate) struct GrantedPins<E: Env> {
     shard: Rc<Shard<E>>,
     outbox: Rc<Outbox<E>>,
     granted: RefCell<BTreeMap<Pin, Grants>>,
-    /// The granted pins of which the other replicas have not been told.
+    /// The granted pins that have not been shared with the other replicas.
     unshared: RefCell<BTreeSet<(PgId, Pin)>>,
     /// The standby pins, with the times at which they expire.
     standby: RefCell<BTreeMap<Pin, Duration>>,

@@ -71,8 +71,8 @@ pub(crate) struct InSyncTracker<E: Env> {
     /// The epochs whose activation is waiting, and since when.
     activations: RefCell<BTreeMap<PgId, (Epoch, Duration)>>,
     catch_ups: RefCell<BTreeMap<(NodeId, PgId), CatchUp>>,
-    /// The time before which each node is not confirmed. By then, the heartbeats have told the
-    /// status about the last body that lacked a fragment on it.
+    /// The time before which each node is not confirmed. By then, the status includes the last
+    /// body that lacked a fragment on it.
     confirms_from: RefCell<BTreeMap<NodeId, Duration>>,
     work_added: Notify,
     report: RefCell<SyncReport>,

@@ -116,7 +116,7 @@ fn drives_die_beside_a_slow_one(rig: &mut Rig) -> io::Result<String> {
     });
     let dead = dead?;
     let normal = healthy.data;
-    ensure(dead + 1 >= normal, || format!("one slow drive lowered the figure from {normal} to {dead}"))?;
+    ensure(dead + 1 >= normal, || format!("one slow drive lowered the tolerance from {normal} to {dead}"))?;
     rig.drives[rig.drives.len() - 1].repair(DriveFault::Slow)?;
     let is_recovered = dead > healthy.service;
     if is_recovered {
