@@ -177,23 +177,36 @@ fn corrupt_parquet_ends_only_the_worker() {
     still_serves();
 }
 
+fn assert_exceeds(server: &Server, query: Request, limit: &str) {
+    let response = query.send_to(server.ports.s3);
+    assert_eq!(outcome(&response), Err("InvalidRequest".to_owned()));
+    assert!(response.text().contains(limit), "{}", response.text());
+}
+
 #[test]
-fn limits_of_memory_and_cpu_end_only_the_worker() {
+fn the_limit_of_memory_ends_only_the_worker() {
     let folder = tempfile::tempdir().unwrap();
-    let server = Server::start_in(topology(), folder.path(), &["--select-cpu=1s", "--select-memory=64M"]);
+    let server = Server::start_in(topology(), folder.path(), &["--select-memory=64M"]);
     let send = |request: Request| request.send_to(server.ports.s3);
-    let failure = |request: Request| {
-        let response = send(request);
-        assert_eq!(outcome(&response), Err("InvalidRequest".to_owned()));
-        response.text()
-    };
     send(put("/bkt", "")).expect(200);
     send(put("/bkt/wide", vec![b'a'; 1 << 20])).expect(200);
     let repeated = |times| format!("SELECT CHAR_LENGTH(''{}) FROM S3Object", " || _1".repeat(times));
-    assert!(failure(select("/bkt/wide", &repeated(100), CSV)).contains("limit of memory"));
+    assert_exceeds(&server, select("/bkt/wide", &repeated(100), CSV), "limit of memory");
+    let response = send(select("/bkt/wide", &repeated(4), CSV));
+    assert_eq!(outcome(&response).as_deref(), Ok("4194304\n"), "{}", response.text());
+    wait_for("reaping of the workers", || (workers(&server) == 0).then_some(()));
+}
+
+#[test]
+fn the_limit_of_cpu_time_ends_only_the_worker() {
+    let folder = tempfile::tempdir().unwrap();
+    let server = Server::start_in(topology(), folder.path(), &["--select-cpu=1s"]);
+    let send = |request: Request| request.send_to(server.ports.s3);
+    send(put("/bkt", "")).expect(200);
     send(put("/bkt/bomb", bomb(b'\n')).payload(Payload::Unsigned)).expect(200);
-    assert!(failure(select("/bkt/bomb", "SELECT * FROM S3Object", GZIP)).contains("limit of CPU time"));
-    assert_eq!(outcome(&send(select("/bkt/wide", &repeated(4), CSV))).as_deref(), Ok("4194304\n"));
+    send(put("/bkt/small", "a\n")).expect(200);
+    assert_exceeds(&server, select("/bkt/bomb", "SELECT * FROM S3Object", GZIP), "limit of CPU time");
+    assert_eq!(outcome(&send(select("/bkt/small", "SELECT * FROM S3Object", CSV))).as_deref(), Ok("a\n"));
     wait_for("reaping of the workers", || (workers(&server) == 0).then_some(()));
 }
 
