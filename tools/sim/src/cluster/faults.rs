@@ -309,7 +309,9 @@ impl FaultInjector {
         let write = async |key| {
             while self.world().now_ns() < until_ns {
                 let at = self.nodes.any();
-                if at != node && self.clients.write(at, key, until_ns - self.world().now_ns()).await {
+                // The gateway of a node that is removed during the call gets no further map.
+                let is_usable = at != node && !self.nodes.is_leaving(at);
+                if is_usable && self.clients.write(at, key, until_ns - self.world().now_ns()).await {
                     return;
                 }
                 self.sleep(SECOND_NS / 100).await;

@@ -433,6 +433,12 @@ impl SimCluster {
         self.has(node) && self.up[usize::from(node) - 1].borrow().is_some()
     }
 
+    /// Whether the removal of a node has begun and not ended.
+    #[must_use]
+    pub fn is_leaving(&self, node: u16) -> bool {
+        self.map.borrow().nodes.get(&NodeId(node)).is_some_and(|node| node.state == NodeState::Leaving)
+    }
+
     /// Whether the map marks every node as up.
     #[must_use]
     pub fn are_all_up(&self) -> bool {
