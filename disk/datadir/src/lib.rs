@@ -59,8 +59,8 @@ const RESERVE_BYTES: usize = 64 << 10;
 /// Prefix of the lock file line that holds the admin address.
 const ADMIN: &str = "admin ";
 /// The newest format of store.json that this release can read. All formats have the same fields.
-/// Formats 2 to 8 mark a cluster node that may hold data of protocol versions 11 to 17.
-pub const STORE_FORMAT: u32 = 8;
+/// Formats 2 to 9 mark a cluster node that may hold data of protocol versions 11 to 18.
+pub const STORE_FORMAT: u32 = 9;
 /// The format of a new store. It is raised only when the store needs a newer one.
 pub const STORE_FORMAT_INITIAL: u32 = 1;
 

@@ -21,7 +21,8 @@ pub const fn store_format_for(protocol_version: u16) -> u32 {
         14 => 5,
         15 => 6,
         16 => 7,
-        17.. => 8,
+        17 => 8,
+        18.. => 9,
     }
 }
 

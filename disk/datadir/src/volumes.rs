@@ -1,9 +1,9 @@
 //! Locates the volumes of a store, and opens them on a core.
 
-use std::{io, os::unix::fs::MetadataExt, path::PathBuf};
+use std::{io, path::PathBuf};
 
 use stria_base::{MIB, VolumeId};
-use stria_env::{Env, LocalBoxFuture};
+use stria_env::LocalBoxFuture;
 use stria_host::{
     data_plane,
     disk::{DiskOptions, LinuxDisk},
@@ -196,7 +196,7 @@ impl StoreFiles {
     /// # Errors
     /// See [`OpenError`].
     pub async fn open(&self, router: &Router, options: StoreOptions) -> Result<Opened<LinuxEnv>, OpenError> {
-        let drives = VolumePaths { env: router.env(), cores: options.cores, paths: &self.volumes };
+        let drives = VolumePaths { env: router.env(), paths: &self.volumes };
         let opened = data_plane::open(router, &self.plan(options), &drives, options.allow_early_reads).await;
         opened.map_err(|error| OpenError::of(error, &self.volumes))
     }
@@ -225,7 +225,6 @@ impl StoreFiles {
 /// Opens the volumes of the store on one core.
 struct VolumePaths<'a> {
     env: &'a LinuxEnv,
-    cores: u16,
     paths: &'a [VolumePath],
 }
 
@@ -233,14 +232,7 @@ impl Drives<LinuxDisk> for VolumePaths<'_> {
     fn open(&self, volume: VolumeId) -> LocalBoxFuture<'_, io::Result<LinuxDisk>> {
         Box::pin(async move {
             let path = self.paths.iter().find(|path| path.id == volume).ok_or(io::ErrorKind::NotFound)?;
-            let disk = path.open(self.env).await?;
-            if !path.is_new() && path.bytes.is_none() && volume.owner(self.cores) == self.env.core() {
-                let file = path.path.clone();
-                let found = self.env.run_blocking(move || std::fs::metadata(file)).await;
-                let holes = found.map_or(0, |found| found.len().saturating_sub(found.blocks() * 512));
-                disk.fill_holes(holes).await;
-            }
-            Ok(disk)
+            path.open(self.env).await
         })
     }
 }

@@ -33,7 +33,7 @@ impl Seed {
 }
 
 /// The header of a log frame: its position in the log, and the length and checksum of its records.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FrameHeader {
     /// The number of records in the frame; 0 for a marker, which only proves that earlier frames
     /// are durable.
@@ -50,13 +50,15 @@ pub struct FrameHeader {
     pub payload_bytes: u32,
     /// The unseeded checksum of the frame's records, see [`FrameHeader::of_payload`].
     pub payload_crc: u32,
+    /// Bytes of the predecessor's [outline](crate::OutlineBuilder), which follows the records.
+    pub outline_bytes: u32,
 }
 
 impl FrameHeader {
     /// The size of the frame in its segment, with header and padding.
     #[must_use]
     pub fn frame_bytes(&self) -> u64 {
-        frame_bytes(u64::from(self.payload_bytes))
+        frame_bytes(u64::from(self.payload_bytes) + u64::from(self.outline_bytes))
     }
 
     /// Sets length and checksum of the frame's records, which are given in pieces.
@@ -82,6 +84,7 @@ impl FrameHeader {
         out[32..40].copy_from_slice(&self.durable_upto.to_le_bytes());
         out[40..44].copy_from_slice(&self.payload_bytes.to_le_bytes());
         out[44..48].copy_from_slice(&seed_crc(seed.0, self.payload_crc).to_le_bytes());
+        out[48..52].copy_from_slice(&self.outline_bytes.to_le_bytes());
         let crc = crc32c_seeded(seed.0, &out[..CRC_AT]);
         out[CRC_AT..].copy_from_slice(&crc.to_le_bytes());
         out
@@ -105,6 +108,7 @@ impl FrameHeader {
             durable_upto: u64_at(32),
             payload_bytes: u32_at(40),
             payload_crc: seed_crc(seed.0, u32_at(44)),
+            outline_bytes: u32_at(48),
         })
     }
 
@@ -168,8 +172,7 @@ mod tests {
             seq: 77,
             prev_hash: 1,
             durable_upto: 76,
-            payload_bytes: 0,
-            payload_crc: 0,
+            ..FrameHeader::default()
         };
         header.of_payload([&payload[..100], &payload[100..]].into_iter());
         let seed = Seed::new(42, 3, 8192);

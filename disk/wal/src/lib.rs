@@ -8,10 +8,12 @@
 //! Format: docs/internals/format/wal.md.
 
 mod frame;
+mod outline;
 mod record;
 mod tail;
 
 pub use frame::{FRAME_ALIGN, FRAME_HEADER_BYTES, Frame, FrameHeader, Seed, decode_frame, frame_bytes};
+pub use outline::{OutlineBuilder, logged_bytes, restore_frame};
 pub use record::{
     BodyKind, Change, INLINE_HEADER_BYTES, InlineHeader, RECORD_HEADER_BYTES, Record, RecordBuilder,
     RecordKind, begins_epoch, change_bytes, next_epoch, number_of, records, rolls_back,
@@ -26,6 +28,7 @@ pub fn fuzz_decode(bytes: &[u8]) {
             let _ = record.map(|record| record.changes().count());
         }
     }
+    let _ = restore_frame(bytes, seed);
     for record in records(bytes) {
         let _ = record.map(|record| record.changes().count());
     }

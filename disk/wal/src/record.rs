@@ -5,7 +5,7 @@ use stria_base::{DataId, Hlc, PgId, checksum};
 
 /// Bytes of the header of a record, before its changes.
 pub const RECORD_HEADER_BYTES: usize = 40;
-const CHANGE_HEADER_BYTES: usize = 32;
+pub(crate) const CHANGE_HEADER_BYTES: usize = 32;
 /// The size of the header that precedes an inline body in a record, in bytes.
 pub const INLINE_HEADER_BYTES: usize = 20;
 
@@ -124,6 +124,14 @@ pub struct Change<'a> {
     pub bytes: usize,
 }
 
+impl Change<'_> {
+    /// The length of the inline body's data, or 0 if the change has none.
+    #[must_use]
+    pub fn inline_bytes(&self) -> usize {
+        if self.body_kind == BodyKind::Inline { self.body.len() - INLINE_HEADER_BYTES } else { 0 }
+    }
+}
+
 /// A record decoded from the payload of a log frame.
 #[derive(Clone, Copy, Debug)]
 pub struct Record<'a> {
@@ -169,11 +177,11 @@ pub fn records(payload: &[u8]) -> impl Iterator<Item = Result<Record<'_>, BadRec
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BadRecord;
 
-fn u32_at(bytes: &[u8], at: usize) -> u32 {
+pub(crate) fn u32_at(bytes: &[u8], at: usize) -> u32 {
     u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]])
 }
 
-fn u64_at(bytes: &[u8], at: usize) -> u64 {
+pub(crate) fn u64_at(bytes: &[u8], at: usize) -> u64 {
     u64::from(u32_at(bytes, at)) | u64::from(u32_at(bytes, at + 4)) << 32
 }
 
@@ -411,7 +419,8 @@ impl RecordBuilder {
         self.bytes
     }
 
-    /// Ends the record and returns its bytes, as pieces in order.
+    /// Ends the record and returns its bytes, as pieces in order. Every second piece is the data of
+    /// an inline body.
     #[must_use]
     pub fn finish(mut self) -> Vec<Bytes> {
         let record_bytes = u32::try_from(self.bytes).expect("a record is bounded far below 4 GiB");

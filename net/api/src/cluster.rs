@@ -6,7 +6,7 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use stria_placement::{Location, NodeId, NodeName, NodeNames, NodeState, SyncState};
+use stria_placement::{Fullness, Location, NodeId, NodeName, NodeNames, NodeState, SyncState};
 
 use crate::{
     erasure::ErasureStatus,
@@ -63,6 +63,15 @@ pub struct ClusterStatus {
     /// Number of PGs that may still have fragments on nodes that are being removed.
     #[serde(default)]
     pub pgs_unevacuated: usize,
+    /// The bytes of large objects that still fit, after redundancy.
+    #[serde(default)]
+    pub usable_bytes: u64,
+    /// Whether the reporting host serves only reads, because it lacks a quorum.
+    #[serde(default)]
+    pub is_read_only: bool,
+    /// Whether the operator lets the reporting host serve reads that may be stale.
+    #[serde(default)]
+    pub serves_stale_reads: bool,
 }
 
 impl ClusterStatus {
@@ -113,6 +122,21 @@ pub struct NodeStatus {
     pub is_slow: bool,
     /// Whether the node is out of space.
     pub is_full: bool,
+    /// The highest threshold that the node's usage has reached.
+    #[serde(default)]
+    pub fullness: Fullness,
+    /// Whether writes continue without the node, because it is full and most others are not.
+    #[serde(default)]
+    pub is_bypassed: bool,
+    /// The percentage by which the node's weight is lowered, because it is short of space.
+    #[serde(default)]
+    pub weight_cut_percent: u8,
+    /// How full the node's fullest shard is. New data is refused at 95.
+    #[serde(default)]
+    pub used_percent: Option<u8>,
+    /// The bytes that new data can still take on the node.
+    #[serde(default)]
+    pub available_bytes: Option<u64>,
     /// Whether the node's wall clock is far from the cluster time.
     pub has_wrong_clock: bool,
     /// How far the node's wall clock is ahead of the cluster time.

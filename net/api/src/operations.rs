@@ -124,8 +124,11 @@ pub struct NodePlan {
     pub pgs_before: usize,
     /// Number of PGs that the node would store.
     pub pgs_after: usize,
-    /// The estimated size of those.
+    /// The estimated bytes of those and of its fragments.
     pub bytes_after: u64,
+    /// How full the node would be, in percent; `None` if it does not report its space.
+    #[serde(default)]
+    pub used_percent_after: Option<u8>,
 }
 
 /// The PGs of a bucket, and the progress of changing them. Response of `GET /cluster/reshard/NAME`.

@@ -1,6 +1,11 @@
 //! The JSON response of `/cluster/recover`.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use serde::{Deserialize, Serialize};
+use stria_placement::{ClusterMap, NodeId};
+
+use crate::erasure::Damage;
 
 /// The consequences of giving up some nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -11,8 +16,41 @@ pub struct RecoveryReport {
     pub pgs: Vec<RecoveredPg>,
     /// The buckets that use one of these PGs, up to 1,000 of them.
     pub buckets: Vec<String>,
+    /// The survivors that may be out of sync, each with a time up to which it has all acknowledged
+    /// writes, in milliseconds since the Unix epoch. `None` if no such time is known.
+    pub outdated_survivors: BTreeMap<u16, Option<u64>>,
+    /// The erasure profiles in use that have fewer parity fragments than nodes are lost, as `K+M`.
+    pub exceeded_profiles: Vec<String>,
+    /// The coded objects that are unreadable now, as far as their PGs have a quorum. `None` if
+    /// that is unknown.
+    pub damage: Option<Damage>,
     /// Whether the recovery was carried out, and not just planned.
     pub is_committed: bool,
+}
+
+impl RecoveryReport {
+    /// Describes a plan that gives up the nodes `lost`, and restarts `pgs`. `before` is the map
+    /// that still has those nodes. The caller adds the buckets and the damage.
+    #[must_use]
+    pub fn new(before: &ClusterMap, lost: &[NodeId], pgs: Vec<RecoveredPg>) -> Self {
+        let outdated = pgs.iter().filter(|pg| pg.loss == PgLoss::LatestWrites).flat_map(|pg| {
+            let replicas = before.pgs[usize::from(pg.pg)].last_acting.iter().copied();
+            replicas.filter(|id| !lost.contains(id) && pg.survivor.is_none_or(|survivor| survivor == id.0))
+        });
+        let in_sync_ms = |id| Some(before.nodes.get(&id)?.position.in_sync_ms).filter(|ms| *ms > 0);
+        let settings = before.erasure.buckets.values().filter_map(|bucket| bucket.erasure);
+        let profiles =
+            settings.filter_map(|setting| before.resolve_erasure(setting)).chain(before.erasure_profile());
+        let exceeded = profiles.filter(|profile| usize::from(profile.parity) < lost.len());
+        let exceeded = BTreeSet::from_iter(exceeded.map(|profile| profile.to_string()));
+        Self {
+            lost_nodes: lost.iter().map(|id| id.0).collect(),
+            outdated_survivors: outdated.map(|id| (id.0, in_sync_ms(id))).collect(),
+            exceeded_profiles: exceeded.into_iter().collect(),
+            pgs,
+            ..Self::default()
+        }
+    }
 }
 
 /// A PG that restarts from a single node.
@@ -30,6 +68,9 @@ pub struct RecoveredPg {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PgLoss {
+    /// A replica that was in sync survives. It has every write that was acknowledged at the default
+    /// consistency level.
+    Nothing,
     /// A replica survives. It lacks only the writes that had not reached it.
     LatestWrites,
     /// Only the copy on a former replica survives. It lacks all writes since the PG moved away.

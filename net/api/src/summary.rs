@@ -51,6 +51,7 @@ pub fn summarize(
         settings: Some(map.into()),
         erasure: (&ErasureStats::sum(stats.values().map(|stats| &stats.erasure))).into(),
         pgs_unevacuated: map.unevacuated_pgs(),
+        usable_bytes: stria_supervisor::space::usable_bytes(map, stats),
         ..ClusterStatus::default()
     }
 }
@@ -66,6 +67,11 @@ fn node_status(map: &ClusterMap, id: NodeId, node: &Node, stats: Option<&NodeSta
         sync: map.sync.state(id),
         is_slow: node.is_slow,
         is_full: stats.is_some_and(|stats| stats.is_full) && node.state != NodeState::Witness,
+        fullness: node.space.fullness,
+        is_bypassed: node.space.is_bypassed,
+        weight_cut_percent: node.space.weight_cut_percent,
+        used_percent: stats.filter(|stats| stats.space.is_some()).map(|stats| stats.used_percent),
+        available_bytes: stats.and_then(|stats| stats.space).map(|space| space.available_bytes),
         has_wrong_clock: node.has_wrong_clock,
         cores: node.cores,
         incarnation: node.incarnation,

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use stria_accounts::Document;
 use stria_http::Query;
 
+use stria_accounts::{TAGS_MAX, is_same_tag};
+
 use crate::error::{ApiError, Code};
 
 /// Most items of a page when the request names no number.
@@ -13,8 +15,6 @@ const ITEMS_USUAL: u32 = 100;
 const ITEMS_MAX: u32 = 1_000;
 /// Most members of a list in a request.
 const MEMBERS_MAX: usize = 100;
-/// Most tags of a resource.
-pub const TAGS_MAX: usize = 50;
 
 /// The parameters of a request.
 #[derive(Clone, Copy)]
@@ -162,11 +162,6 @@ impl Form<'_> {
     pub fn items_max(&self) -> Result<usize, ApiError> {
         Ok(self.number("MaxItems", 1..=ITEMS_MAX, ITEMS_USUAL)? as usize)
     }
-}
-
-/// Whether two tag keys are equal. IAM preserves case but ignores it in comparisons.
-pub fn is_same_tag(one: &str, other: &str) -> bool {
-    one.to_lowercase() == other.to_lowercase()
 }
 
 /// Checks the name of a user, group or policy.

@@ -2,12 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use stria_accounts::{Change, Kind, Provider};
+use stria_accounts::{Change, Kind, TAGS_MAX, TagChanges};
 
 use crate::{
     ApiCall, Plan,
     error::{ApiError, Code},
-    form::{TAGS_MAX, is_same_tag},
     page::page,
     response::{self, Response},
 };
@@ -26,29 +25,21 @@ pub enum Tagged {
 impl ApiCall<'_> {
     /// Adds tags to a resource. A tag replaces one whose key differs only in case.
     pub fn tag(&self, resource: Tagged) -> Result<Plan, ApiError> {
-        self.edit_tags(resource, |tags| {
+        self.edit_tags(resource, || {
             self.form.require_list("Tags")?;
-            let new = self.form.tags()?;
-            tags.retain(|key, _| !new.keys().any(|other| is_same_tag(key, other)));
-            tags.extend(new);
-            if tags.len() > TAGS_MAX {
-                let text = format!("Cannot exceed quota for tags: {TAGS_MAX}");
-                return Err(ApiError::new(Code::LimitExceeded, text));
-            }
-            Ok(())
+            Ok(self.form.tags()?.into_iter().map(|(key, value)| (key, Some(value))).collect())
         })
     }
 
     pub fn untag(&self, resource: Tagged) -> Result<Plan, ApiError> {
-        self.edit_tags(resource, |tags| {
+        self.edit_tags(resource, || {
             self.form.require_list("TagKeys")?;
             let removed = self.form.members("TagKeys")?;
             if removed.len() > TAGS_MAX {
                 let text = format!("TagKeys has more than {TAGS_MAX} members.");
                 return Err(ApiError::new(Code::ValidationError, text));
             }
-            tags.retain(|key, _| !removed.iter().any(|other| is_same_tag(key, other)));
-            Ok(())
+            Ok(removed.into_iter().map(|key| (key, None)).collect())
         })
     }
 
@@ -68,29 +59,19 @@ impl ApiCall<'_> {
         policy.or_else(|| self.provider_by_arn(arn).map(|provider| &provider.tags))
     }
 
-    /// Authorizes the operation and plans the change that `edit` makes to the resource's tags.
+    /// Authorizes the operation, and plans the changes that `parse` then reads from the request.
     fn edit_tags(
         &self,
         resource: Tagged,
-        edit: impl FnOnce(&mut Tags) -> Result<(), ApiError>,
+        parse: impl FnOnce() -> Result<TagChanges, ApiError>,
     ) -> Result<Plan, ApiError> {
-        let edited = |tags: &Tags| {
-            let mut tags = tags.clone();
-            edit(&mut tags).map(|()| tags)
-        };
         let change = match resource {
             Tagged::Entity(kind) => {
-                let entity = self.named(kind)?;
-                Change::SetTags { kind, name: entity.name.clone(), tags: edited(&entity.tags)? }
+                Change::SetTags { kind, name: self.named(kind)?.name.clone(), tags: parse()? }
             }
-            Tagged::Policy => {
-                let policy = self.own_policy()?;
-                Change::SetPolicyTags { tags: edited(&self.account.policies[&policy].tags)?, policy }
-            }
+            Tagged::Policy => Change::SetPolicyTags { policy: self.own_policy()?, tags: parse()? },
             Tagged::Provider => {
-                let known = self.provider()?;
-                let provider = Provider { tags: edited(&known.tags)?, ..Provider::clone(known) };
-                Change::SetProvider { provider, is_new: false }
+                Change::SetProviderTags { provider: self.provider()?.name().to_owned(), tags: parse()? }
             }
         };
         Ok(self.changes(change, Response::EMPTY))

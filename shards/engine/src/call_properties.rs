@@ -63,6 +63,14 @@ impl Call {
         })
     }
 
+    /// Whether the call only serves an S3 read, so that nothing irreversible rests on its result.
+    #[must_use]
+    pub fn is_client_read(&self) -> bool {
+        use Call::*;
+        matches!(self, Lookup(_) | FindPart(_) | FindUpload(_) | GetLayout(_))
+            || matches!(self, List(_) | ListVersions(_) | ListParts(_) | ListUploads(_))
+    }
+
     /// Whether the call changes nothing, and so may be cancelled or repeated at any point.
     #[must_use]
     pub fn is_read_only(&self) -> bool {
@@ -133,6 +141,14 @@ impl Reply {
     #[must_use]
     pub fn pin(&self) -> Option<Pin> {
         if let Self::Lookup(Ok(found)) | Self::LookupOnReplica(Ok(found)) = self { found.pin } else { None }
+    }
+
+    /// Whether the reply tells a client that some rows do not exist, as every listing does.
+    #[must_use]
+    pub fn reports_absence(&self) -> bool {
+        use crate::EngineError::{NoSuchKey, NoSuchUpload, NoSuchVersion};
+        matches!(self, Self::List(_) | Self::ListVersions(_) | Self::ListParts(_) | Self::ListUploads(_))
+            || matches!(self.error(), Some(NoSuchKey | NoSuchVersion | NoSuchUpload))
     }
 
     /// Whether the reply reports that the call has changed rows.

@@ -40,6 +40,8 @@ pub struct LargeBody {
     pub is_coded: bool,
     /// The object's Last-Modified time, in milliseconds since 1970.
     pub modified_ms: u64,
+    /// Whether the body is a part of an unfinished upload.
+    pub is_unfinished: bool,
 }
 
 impl LargeBody {
@@ -53,19 +55,18 @@ impl LargeBody {
     }
 }
 
-/// Returns the bucket and the object key of an object or version row.
+/// Returns the bucket and the object key of an object, version or upload row.
 fn object_of(row: &[u8]) -> Option<(BucketId, Vec<u8>)> {
     match keys::bucket_and_kind(row)? {
         (bucket, kind::OBJECT) => Some((bucket, keys::object_key(bucket, row)?.to_vec())),
         (bucket, kind::VERSION) => Some((bucket, keys::version_of(bucket, row)?.0)),
-        _ => None,
+        (bucket, _) => Some((bucket, keys::upload_parts_of(bucket, row)?.0)),
     }
 }
 
 impl<E: Env> Engine<E> {
     /// Returns the large bodies of the next objects after the row key `cursor`, and advances it. An
-    /// empty cursor starts the scan, and `None` ends it. The parts of unfinished uploads are left
-    /// out, because a change of their rows would fail the completion.
+    /// empty cursor starts the scan, and `None` ends it.
     ///
     /// # Errors
     /// If a run cannot be read.
@@ -83,6 +84,7 @@ impl<E: Env> Engine<E> {
             let (Some((bucket, key)), Ok(meta)) = (object_of(row_key), decode_row(row)) else {
                 return ControlFlow::Continue(());
             };
+            let upload = keys::upload_parts_of(bucket, row_key).map(|(_, id)| id);
             let object = LargeBody {
                 locator: ObjectLocator { pg, bucket, key: key.into() },
                 version: meta.version,
@@ -91,11 +93,13 @@ impl<E: Env> Engine<E> {
                 bytes: 0,
                 is_coded: false,
                 modified_ms: meta.modified_ms,
+                is_unfinished: upload.is_some(),
             };
             // The object row of a versioned key only repeats the metadata of its newest version.
             let is_repetition = meta.version.is_some() && keys::object_key(bucket, row_key).is_some();
             bodies.extend(object.with_body_of(row_key, row));
-            multipart = meta.parts.filter(|_| !is_repetition).map(|parts| (object, parts.id));
+            let parts = meta.parts.filter(|_| !is_repetition).map(|parts| parts.id);
+            multipart = upload.or(parts).map(|id| (object, id));
             ControlFlow::Continue(())
         });
         scan.await?;

@@ -3,7 +3,7 @@
 
 use std::ops::{Bound, ControlFlow};
 
-use stria_base::limits::PART_COUNT_MAX;
+use stria_base::{hash::hash64, limits::PART_COUNT_MAX};
 use stria_env::{Env, sync::join_all};
 use stria_store::{Change, NewBody};
 
@@ -111,7 +111,9 @@ impl<E: Env> Engine<E> {
                             return ControlFlow::Break(());
                         }
                         match decode_row(row) {
-                            Ok(meta) => page.parts.push(PartEntry { number, hlc: row.hlc, meta }),
+                            Ok(meta) => {
+                                page.parts.push(PartEntry { number, meta_hash: hash64(0, row.meta), meta })
+                            }
                             Err(_) => unreadable = true,
                         }
                         ControlFlow::Continue(())
@@ -257,7 +259,7 @@ impl<E: Env> Engine<E> {
             };
             match next.peek() {
                 Some(part) if part.number == number => {
-                    if part.hlc != row.hlc {
+                    if part.meta_hash != hash64(0, row.meta) {
                         stale = Some(number);
                     }
                     next.next();

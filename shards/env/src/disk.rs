@@ -102,6 +102,21 @@ pub trait Disk: Clone + 'static {
     /// it. This acts like a write of arbitrary bytes: the range must not be written again before
     /// the call has completed.
     fn discard(&self, offset: u64, bytes: u64) -> impl Future<Output = io::Result<()>> + 'static;
+    /// Whether the volume is a file, which may be able to [punch holes](Disk::punch_hole).
+    fn supports_holes(&self) -> bool;
+    /// Returns the storage of `offset..offset + bytes` to the file system. The range must not be
+    /// written until [`Disk::fill_hole`] has succeeded.
+    ///
+    /// # Errors
+    /// If the file system does not support this. The range then stays writable.
+    fn punch_hole(&self, offset: u64, bytes: u64) -> impl Future<Output = io::Result<()>> + 'static;
+    /// Durably reserves storage for the holes in `offset..offset + bytes`.
+    ///
+    /// # Errors
+    /// `StorageFull` when there is no space.
+    fn fill_hole(&self, offset: u64, bytes: u64) -> impl Future<Output = io::Result<()>> + 'static;
+    /// Bytes of the volume that have no storage.
+    fn hole_bytes(&self) -> impl Future<Output = u64> + 'static;
     /// Current length of the volume in bytes.
     fn len_bytes(&self) -> u64;
     /// Makes the volume at least `bytes` long, the new range reading as zeros. Storage is reserved:

@@ -59,7 +59,7 @@ pub(crate) fn start<E: Env>(maintenance: &Rc<Maintenance<E>>, config: ScrubConfi
     for pass in [Pass::Deep, Pass::Shallow] {
         maintenance.scheduler().add(ScrubJob { maintenance: maintenance.clone(), config, pass });
     }
-    maintenance.scheduler().add(ReadBackJob(store.clone()));
+    maintenance.scheduler().add(ReadBackJob { store: store.clone(), has_loaded_findings: false });
 }
 
 /// Performs one scrub pass per run.
@@ -138,9 +138,12 @@ async fn shallow_pass<E: Env>(maintenance: &Maintenance<E>) -> Result<(), Engine
     Ok(store.end_scrub_shallow().await?)
 }
 
-/// Reads back a sample of recent writes, and logs the findings of a scrub pass that is still
-/// running.
-struct ReadBackJob<E: Env>(Store<E>);
+/// Reads back a sample of recent writes. It also logs new findings, and keeps the open ones across
+/// restarts.
+struct ReadBackJob<E: Env> {
+    store: Store<E>,
+    has_loaded_findings: bool,
+}
 
 impl<E: Env> Job for ReadBackJob<E> {
     fn name(&self) -> &'static str {
@@ -161,9 +164,12 @@ impl<E: Env> Job for ReadBackJob<E> {
     }
 
     async fn run(&mut self) -> Result<(), JobError> {
-        let result = self.0.read_back().await;
-        report(&self.0);
-        Ok(result?)
+        if !std::mem::replace(&mut self.has_loaded_findings, true) {
+            self.store.load_findings().await;
+        }
+        let result = self.store.read_back().await;
+        report(&self.store);
+        Ok(self.store.save_findings().await.and(result)?)
     }
 }
 
@@ -191,7 +197,7 @@ pub fn describe(corruption: &Corruption) -> String {
         CorruptionKind::SpaceLeaked => "allocated space is not referenced by any index row",
     };
     let remedy = match (corruption.kind, corruption.is_repaired) {
-        (CorruptionKind::Run, true) => "the next checkpoint rewrites it from memory",
+        (CorruptionKind::Run, true) => "the next checkpoint rewrites it",
         (_, true) => "repaired from a good copy",
         (CorruptionKind::Log, _) => {
             "its rows are in memory and the next checkpoint saves them; corrupt objects in it are reported separately"

@@ -205,9 +205,14 @@ pub struct ClusterJoin<E: Env> {
 pub async fn begin<E: Env>(
     router: &Router<E>,
     store: &Store<E>,
-    joining: Option<ClusterJoin<E>>,
+    mut joining: Option<ClusterJoin<E>>,
 ) -> Result<ReplayReport, StartError> {
     let report = store.load().await?;
+    if let Some(ClusterJoin { me, map, .. }) = &mut joining {
+        let recorded = map.nodes.get(&me.node).map_or(0, |node| node.position.last.frames);
+        me.frames_at_start = check_rollback(router, store, recorded).await?;
+    }
+    // No core reports its new position before all have passed this exchange.
     exchange_extents(router, store).await?;
     if let Some(ClusterJoin { transport, me, map }) = joining {
         let node = me.node;
@@ -222,6 +227,27 @@ pub async fn begin<E: Env>(
     }
     store.start()?;
     Ok(report)
+}
+
+/// Makes the replicas catch up before they count towards a quorum if the node's WALs have fewer
+/// frames than the cluster has `recorded`. Returns their number.
+async fn check_rollback<E: Env>(
+    router: &Router<E>,
+    store: &Store<E>,
+    recorded: u64,
+) -> Result<u64, StartError> {
+    let own = vec![store.durable_frames(); usize::from(router.core_count())];
+    let frames: u64 = router.exchange(own).await?.into_iter().sum();
+    if frames < recorded {
+        tracing::warn!(
+            frames,
+            recorded,
+            "the WAL has lost writes that were flushed: the drive was rolled back, or ignores \
+             flushes; catching up from the other replicas"
+        );
+        store.mark_tail_discarded().await?;
+    }
+    Ok(frames)
 }
 
 /// Marks all incomplete PGs as complete. A backup of a cluster node may contain PGs that were being

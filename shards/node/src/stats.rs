@@ -2,23 +2,29 @@
 
 use stria_env::Env;
 use stria_pg::Cluster;
+use stria_placement::DurablePosition;
 use stria_store::{SpaceLevel, Store};
 use stria_supervisor::{CallLoad, NodeStats};
 
 /// Returns the current statistics of the core that owns `store` and `cluster`.
 #[must_use]
 pub fn core_stats<E: Env>(store: &Store<E>, cluster: &Cluster<E>) -> NodeStats {
-    let lag = cluster.lag();
+    let (lag, space) = (cluster.lag(), store.space_usage());
+    // The position of an earlier incarnation must stay recorded until it has been compared.
+    let frames = if cluster.is_registered() { store.durable_frames() } else { 0 };
     NodeStats {
         flush_us: store.flush_ns().map(|ns| ns / 1_000),
         pgs_backfilling: lag.backfilling_pgs,
         lagging_replicas: lag.lagging_replicas,
         is_full: store.space_level() != SpaceLevel::All,
         used_bytes: store.bytes_in_use(),
+        space: Some(space),
+        used_percent: space.percent(),
         lag_records: lag.records,
         corrupt_replicas: store.corrupt_pg_count(),
         erasure: cluster.erasure_stats(),
         load: CallLoad::of_core(cluster.call_rates().into_iter()),
+        position: DurablePosition { frames, ..DurablePosition::default() },
         ..NodeStats::default()
     }
 }

@@ -52,4 +52,4 @@ pub use replica::{PgBlocker, PgState, PgStatus, ReplicaStatus};
 pub use reshard::ReshardTask;
 pub use router::{Gateway, GatewayOptions, Levels, PinGuard, QuotaShard, RingStats, Router, RouterMessage};
 pub use rpc::{ErasureReport, HostMessage, PROTOCOL_VERSION, Transport, TransportOptions, UnreadableObject};
-pub use shard::{ClusterOptions, RepairStats};
+pub use shard::{ClusterOptions, DegradedReads, RepairStats};

@@ -20,6 +20,8 @@ pub(crate) const TICK: Duration = ms(100);
 pub(crate) const IDLE_TICK: Duration = ms(500);
 /// Interval at which all PGs are checked for work that no event has announced.
 pub(crate) const FULL_SWEEP: Duration = secs(10);
+/// For this long, a PG without a quorum may keep its core's WAL from being compacted.
+pub(crate) const STUCK_RECORDS: Duration = secs(30);
 /// Longest delay before a PG's progress is reported to the control plane.
 pub(crate) const REPORT_INTERVAL: Duration = ms(200);
 /// Shortest time between two log messages about the same retried operation and peer.
@@ -72,6 +74,9 @@ pub(crate) const REPLICA_READ: Duration = secs(3);
 pub(crate) fn call(body_bytes: u64) -> Duration {
     secs(30) + ms(body_bytes * 1_000 / (8 << 20))
 }
+
+/// How long a write waits for the cluster map to say what becomes of a replica that is full.
+pub(crate) const FULL_VERDICT: Duration = secs(4);
 
 // Replicas that are in sync.
 

@@ -111,6 +111,26 @@ impl FileHandle {
         hole < 0 || hole as u64 >= offset + bytes
     }
 
+    /// Frees the storage of `offset..offset + bytes`, which then reads as zeros. Blocks.
+    ///
+    /// # Errors
+    /// The error that the kernel returns.
+    pub fn punch_hole(&self, offset: u64, bytes: u64) -> io::Result<()> {
+        let mode = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
+        // SAFETY: the call takes no pointers.
+        let rc = unsafe { libc::fallocate(self.fd.as_raw_fd(), mode, offset as i64, bytes as i64) };
+        if rc < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+    }
+
+    /// The bytes of a file that have no storage.
+    ///
+    /// # Errors
+    /// The error that the kernel returns.
+    pub fn hole_bytes(&self) -> io::Result<u64> {
+        let stat = self.stat()?;
+        Ok((stat.st_size as u64).saturating_sub(stat.st_blocks as u64 * 512))
+    }
+
     /// Shortens the file to `bytes`. Blocks for as long as the file system takes: for recovery from
     /// a failed growth.
     ///

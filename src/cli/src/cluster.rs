@@ -1,12 +1,14 @@
 //! Renders the responses of the `/cluster` routes as text for `stria cluster`.
 
-use std::fmt::Write;
+use std::{collections::BTreeMap, fmt::Write};
 
 use serde_json::{Value, json};
 use stria_api::cluster::{
     ClusterStatus, JoinTokenResponse, LockRequestStatus, LockStatus, NodeRole, NodeStatus, PgDetail,
 };
-use stria_placement::{NodeId, REPLICATION_FACTOR, SyncState};
+use stria_base::space::{BACKFILL_FULL_PERCENT, NEAR_FULL_PERCENT};
+use stria_base::units::print_size;
+use stria_placement::{Fullness, NodeId, REPLICATION_FACTOR, SyncState};
 
 use crate::{cluster_operations::render_redundancy, erasure::render_erasure, table::Table};
 
@@ -22,10 +24,11 @@ pub fn render_status(status: &ClusterStatus) -> String {
         .as_ref()
         .map(|settings| render_redundancy(settings, drives, &status.failures_tolerated));
     format!(
-        "{}\n{}{}{}{}{}",
+        "{}\n{}{}{}{}{}{}",
         summary_line(status),
         redundancy.unwrap_or_default(),
         render_erasure(&status.erasure, status.pgs_unevacuated),
+        render_space(status),
         sync_warning(status).unwrap_or_default(),
         warnings(status),
         node_table(&status.nodes)
@@ -58,6 +61,34 @@ fn summary_line(status: &ClusterStatus) -> String {
     line
 }
 
+/// Renders the usable capacity, and a warning for each threshold that some nodes have reached.
+fn render_space(status: &ClusterStatus) -> String {
+    let mut text = String::new();
+    if status.nodes.iter().any(|node| node.available_bytes.is_some()) {
+        let _ = writeln!(text, "space: {} usable after redundancy", print_size(status.usable_bytes));
+    }
+    let problem = |node: &NodeStatus| match node.fullness {
+        _ if !node.is_up => None,
+        _ if node.is_bypassed => Some("full; writes continue without them, with less redundancy".to_owned()),
+        _ if node.is_full || node.fullness == Fullness::Full => {
+            Some("full; new objects are rejected with 507".to_owned())
+        }
+        Fullness::BackfillFull => {
+            Some(format!("{BACKFILL_FULL_PERCENT} % full; rebuilds and moves to them wait"))
+        }
+        Fullness::NearFull => Some(format!("{NEAR_FULL_PERCENT} % full")),
+        Fullness::Normal | Fullness::Full => None,
+    };
+    let mut nodes = BTreeMap::<String, Vec<String>>::new();
+    for (node, problem) in status.nodes.iter().filter_map(|node| Some((node, problem(node)?))) {
+        nodes.entry(problem).or_default().push(node.describe());
+    }
+    for (problem, names) in &nodes {
+        let _ = writeln!(text, "warning: these drives are {problem}: {}", names.join(", "));
+    }
+    text + if nodes.is_empty() { "" } else { "hint: delete objects or add a drive\n" }
+}
+
 /// Names the nodes that lack acknowledged writes, and says how much they lack.
 fn sync_warning(status: &ClusterStatus) -> Option<String> {
     let nodes = status.nodes.iter().filter(|node| node.sync != SyncState::InSync);
@@ -75,22 +106,21 @@ fn sync_warning(status: &ClusterStatus) -> Option<String> {
 fn warnings(status: &ClusterStatus) -> String {
     let mut text = String::new();
     let mut warn = |problem: &str, hint: &str| text.push_str(&format!("warning: {problem}\nhint: {hint}\n"));
-    if status.leader.is_none() {
+    if status.is_read_only {
+        warn("no Raft quorum, so this host is read-only", "start or reconnect a majority of the nodes");
+    } else if status.leader.is_none() {
         warn(
             "no Raft quorum, so buckets and accounts cannot be changed",
-            "start or reconnect a majority of the nodes",
+            "start or reconnect a majority of the nodes; `stria cluster read-only on` serves reads meanwhile",
         );
+    }
+    if status.serves_stale_reads {
+        warn("this host serves reads that may be stale", "`stria cluster read-only off` ends that");
     }
     if status.pgs_frozen > 0 {
         warn(
             &format!("{} PGs were recovered after a disaster, and free no fragments", status.pgs_frozen),
             "check your data, then run `stria cluster recover --resume`",
-        );
-    }
-    if let full @ 1.. = status.count_nodes(|node| node.is_full) {
-        warn(
-            &format!("{full} of the nodes are full; new objects are rejected with 507"),
-            "delete objects or add a node",
         );
     }
     for node in &status.nodes {
@@ -146,7 +176,7 @@ pub(super) fn name_cell(name: &str) -> Value {
 
 /// Lists the drives of each host. Only the first row of a host has its name and address.
 fn node_table(nodes: &[NodeStatus]) -> String {
-    const COLUMNS: [&str; 13] = [
+    const COLUMNS: [&str; 14] = [
         "host",
         "address",
         "drive",
@@ -157,6 +187,7 @@ fn node_table(nodes: &[NodeStatus]) -> String {
         "primary",
         "backfilling",
         "used bytes",
+        "% full",
         "flush ms",
         "weight",
         "location",
@@ -184,6 +215,7 @@ fn node_table(nodes: &[NodeStatus]) -> String {
                 json!(node.primary_pgs),
                 json!(node.pgs_backfilling),
                 json!(node.used_bytes),
+                json!(node.used_percent),
                 json!(node.flush_ms),
                 json!(node.weight),
                 json!(location_label(node)),
@@ -204,7 +236,7 @@ fn location_label(node: &NodeStatus) -> String {
 fn state_label(node: &NodeStatus) -> String {
     match (node.is_up, node.state) {
         (true, _) if node.has_wrong_clock => "WRONG CLOCK".to_owned(),
-        (true, NodeRole::Active) if node.is_full => "FULL".to_owned(),
+        (true, NodeRole::Active) if node.is_full || node.is_bypassed => "FULL".to_owned(),
         (true, NodeRole::Active) if node.is_slow => "slow".to_owned(),
         (true, NodeRole::Active) if node.sync == SyncState::OutOfSync => "out of sync".to_owned(),
         (true, NodeRole::Active) if node.sync == SyncState::Rejoining => "rejoining".to_owned(),
@@ -335,16 +367,16 @@ mod tests {
         expect![[r#"
             2 of 3 nodes are up; node 3 (h3:/srv) is the leader; 60 PGs, 20 UNAVAILABLE, 60 degraded; 60 replicas missing
             storage: 3 replicas, spread over nodes
-            warning: 1 of the nodes are full; new objects are rejected with 507
-            hint: delete objects or add a node
+            warning: these drives are full; new objects are rejected with 507: node 1 (h1:/srv)
+            hint: delete objects or add a drive
             warning: some PGs are unavailable
             hint: if this persists, only nodes that are down have their latest writes; start those nodes
             affected PGs: 1, 2, 7, 8, 13, 14, 19, 20, 25, 26, 31, 32, 37, 38, 43, 44, ... (see --json)
             nodes
-              host  address        drive  node  state  incarnation  pgs  primary  backfilling  used bytes  flush ms
-              h1    10.0.0.1:7000  /srv      1  FULL             1   60       20            0       3 GiB       0.8
-              h2    10.0.0.2:7000  /srv      2  DOWN             1   60       20            0           -         -
-              h3    10.0.0.3:7000  /srv      3  slow             1   60       20            0       3 GiB      60.0
+              host  address        drive  node  state  incarnation  pgs  primary  backfilling  used bytes  % full  flush ms
+              h1    10.0.0.1:7000  /srv      1  FULL             1   60       20            0       3 GiB  -            0.8
+              h2    10.0.0.2:7000  /srv      2  DOWN             1   60       20            0           -  -              -
+              h3    10.0.0.3:7000  /srv      3  slow             1   60       20            0       3 GiB  -           60.0
         "#]].assert_eq(&render_status(&summarize(&map, &stats, Some(NodeId(3)))));
         assert!(render_status(&summarize(&map, &stats, None)).contains("NO LEADER"));
     }

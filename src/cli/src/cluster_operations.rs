@@ -114,7 +114,7 @@ pub(super) fn render_redundancy(
 #[must_use]
 pub fn render_plan(plan: &ChangePlan) -> String {
     let mut table =
-        Table::new("nodes", &["host", "drive", "node", "pgs now", "pgs after", "estimated bytes"]);
+        Table::new("nodes", &["host", "drive", "node", "pgs now", "pgs after", "estimated bytes", "% full"]);
     for node in &plan.nodes {
         table.push(vec![
             name_cell(&node.name.host),
@@ -123,6 +123,7 @@ pub fn render_plan(plan: &ChangePlan) -> String {
             json!(node.pgs_before),
             json!(node.pgs_after),
             json!(node.bytes_after),
+            json!(node.used_percent_after),
         ]);
     }
     format!(

@@ -94,6 +94,11 @@ fn run_cluster(flags: &ArgMatches) -> Result<ExitCode, String> {
         Some(("damage", flags)) => {
             return cluster_damage(&configured(flags)?, flags);
         }
+        Some(("read-only", flags)) => configured(flags).and_then(|config| {
+            recover::set_read_only(&config, flags)
+                .map(|text| show(text.trim_end()))
+                .map_err(|error| error.to_string())
+        }),
         Some(("recover", flags)) => configured(flags).and_then(|config| {
             recover::run(&config, flags).map(|text| show(text.trim_end())).map_err(|error| error.to_string())
         }),

@@ -237,6 +237,12 @@ async fn check(env: &LinuxEnv, store: &Store, options: &Options) -> Result<Findi
         let line = format!("the index checkpoints of {runs} PGs are corrupt, but the log has their rows");
         findings.repairable.push(line);
     }
+    let ReplayReport { restored_frames, restored_checkpoints, .. } = findings.report;
+    if restored_frames + restored_checkpoints > 0 {
+        findings.add(format!(
+            "{restored_frames} WAL frames and the index checkpoints of {restored_checkpoints} PGs are corrupt, but no row is lost; start the server and run `stria scrub --deep`"
+        ));
+    }
     check_space(&mut space, &bodies, &mut findings);
     read_bodies(&volumes, &bodies, &mut findings).await;
     Ok(findings)

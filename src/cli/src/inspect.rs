@@ -207,6 +207,7 @@ fn maps(heads: &[VolumeHead], paths: &[VolumePath]) -> Table {
             let offset = json!(info.geometry.offset(number as u32));
             let (what, generation, end) = match segment {
                 Segment::Free => ("free", Value::Null, Value::Null),
+                Segment::Released => ("released", Value::Null, Value::Null),
                 Segment::Extents => ("extents", Value::Null, Value::Null),
                 Segment::Log { generation, end: None } => ("log, open", json!(generation), Value::Null),
                 Segment::Log { generation, end: Some(end) } => ("log", json!(generation), json!(end)),

@@ -205,6 +205,7 @@ fn cluster() -> Command {
         )
         .subcommand(erasure::damage_command())
         .subcommand(recover::command())
+        .subcommand(recover::read_only_command())
         .subcommand(of_node("drain", drain))
         .subcommand(of_node("activate", "Return a drained node to service, or cancel its removal"))
         .subcommand(of_node("remove-node", remove))

@@ -1,4 +1,5 @@
-//! `stria cluster recover`: gives up nodes that are lost together with a quorum.
+//! `stria cluster recover` gives up nodes that are lost together with a quorum, and
+//! `stria cluster read-only` serves reads until then.
 //!
 //! If the server runs, the command goes to its admin port. If it is stopped, the command resets the
 //! Raft voters in its data directory, and the leader recovers the PGs after the next start.
@@ -15,7 +16,7 @@ use stria_api::{
     cluster::ClusterStatus,
     recovery::{PgLoss, RecoveredPg, RecoveryReport},
 };
-use stria_base::Secret;
+use stria_base::{Secret, date::format_iso_ms};
 use stria_config::Config;
 use stria_datadir::{
     DataDir, DataDirError, SECRET_FILE, drives, open_meta, random_uuid, read_file, read_node_id,
@@ -57,22 +58,36 @@ pub fn command() -> Command {
         .arg(switch("json", "Print JSON"))
 }
 
+/// Returns the definition of `stria cluster read-only`.
+#[must_use]
+pub fn read_only_command() -> Command {
+    let about = "Serve reads on this host without a quorum; objects and credentials may be stale";
+    with_server_options(Command::new("read-only").about(about))
+        .arg(arg!(<MODE> "Whether to serve them").value_parser(["on", "off"]))
+}
+
+/// Runs `stria cluster read-only`, and returns its output.
+///
+/// # Errors
+/// If the server is unreachable or has its quorums.
+pub fn set_read_only(config: &Config, flags: &ArgMatches) -> Outcome<String> {
+    let mode = flags.get_one::<String>("MODE").expect("it is required");
+    request(config, "POST", &format!("/read-only/{mode}"))
+}
+
+fn request(config: &Config, method: &str, path: &str) -> Outcome<String> {
+    match client::request_signed(info::admin_port(config)?, method, path, &info::root_credentials(config)?)? {
+        (200..300, body) => Ok(body),
+        (_, reason) => Err(reason.trim_end().into()),
+    }
+}
+
 /// Runs the subcommand, and returns its output.
 ///
 /// # Errors
 /// If the recovery is refused or fails.
 pub fn run(config: &Config, flags: &ArgMatches) -> Outcome<String> {
-    let request = |method, path: &str| -> Outcome<String> {
-        match client::request_signed(
-            info::admin_port(config)?,
-            method,
-            path,
-            &info::root_credentials(config)?,
-        )? {
-            (200..300, body) => Ok(body),
-            (_, reason) => Err(reason.trim_end().into()),
-        }
-    };
+    let request = |method, path: &str| request(config, method, path);
     if flags.get_flag("resume") {
         return request("POST", "/cluster/recover/resume");
     }
@@ -183,8 +198,8 @@ fn reset_voters(
     }
     let pgs = estimate_losses(&map);
     let buckets = buckets_using(&state, pgs.iter().map(|it| it.pg));
-    let lost_nodes = lost.iter().map(|id| id.0).collect();
-    let report = RecoveryReport { lost_nodes, pgs, buckets, is_committed: commits };
+    let report =
+        RecoveryReport { buckets, is_committed: commits, ..RecoveryReport::new(&state.cluster, &lost, pgs) };
     if commits {
         newest.commit(local, &lost, random_uuid() as u64)?;
     }
@@ -222,11 +237,36 @@ fn estimate_losses(map: &ClusterMap) -> Vec<RecoveredPg> {
     estimate.collect()
 }
 
+fn list(items: Vec<String>) -> String {
+    let more = if items.len() > LISTED_MAX { ", ... (see --json)" } else { "" };
+    join(items.iter().take(LISTED_MAX), ", ") + more
+}
+
+fn render_coded_losses(report: &RecoveryReport) -> String {
+    let mut text = String::new();
+    if !report.exceeded_profiles.is_empty() {
+        let _ = writeln!(
+            text,
+            "more nodes are lost than the erasure profile {} has parity: objects with too many fragments on them are LOST",
+            join(&report.exceeded_profiles, " and ")
+        );
+    }
+    if let Some(damage) = report.damage.as_ref().filter(|damage| damage.unreadable_bodies > 0) {
+        let keys = damage.objects.iter().map(|object| format!("{}/{}", object.bucket, object.key));
+        let _ = writeln!(
+            text,
+            "{} erasure-coded objects and parts are known to be LOST: {}",
+            damage.unreadable_bodies,
+            list(keys.collect())
+        );
+    }
+    if !report.pgs.is_empty() {
+        text += "coded objects in these PGs are checked after the recovery, by `stria cluster damage`; until then, `stria cluster read-only on` shows what is readable\n";
+    }
+    text
+}
+
 fn render(report: &RecoveryReport, names: &NodeNames, is_offline: bool) -> String {
-    let list = |items: Vec<String>| {
-        let more = if items.len() > LISTED_MAX { ", ... (see --json)" } else { "" };
-        join(items.iter().take(LISTED_MAX), ", ") + more
-    };
     if report.lost_nodes.is_empty() {
         return "all nodes respond, so there is nothing to recover".to_owned();
     }
@@ -239,6 +279,10 @@ fn render(report: &RecoveryReport, names: &NodeNames, is_offline: bool) -> Strin
             "the Raft voters have no majority: the latest changes of buckets, users and keys may be undone\n";
     }
     for (loss, consequence) in [
+        (
+            PgLoss::Nothing,
+            "restart from a replica that is in sync, and lose no acknowledged write of the default consistency level",
+        ),
         (PgLoss::LatestWrites, "may lose their latest writes"),
         (PgLoss::WritesSinceMove, "return to an outdated copy"),
         (PgLoss::SomeObjects, "have only an incomplete copy, and may lose ANY object"),
@@ -250,13 +294,22 @@ fn render(report: &RecoveryReport, names: &NodeNames, is_offline: bool) -> Strin
             let _ = writeln!(text, "{} PGs {consequence}: {}", pgs.len(), list(pgs));
         }
     }
+    for (id, in_sync_ms) in &report.outdated_survivors {
+        let since = in_sync_ms.map_or_else(
+            || "at an unknown time".to_owned(),
+            |ms| format!("after {}", String::from_utf8_lossy(&format_iso_ms(ms))),
+        );
+        let name = names.0.get(&NodeId(*id)).cloned().unwrap_or_default().describe(NodeId(*id));
+        let _ = writeln!(
+            text,
+            "{name} may have gone out of sync {since}: later writes are lost, and later deletions undone"
+        );
+    }
     text += &match report.pgs.is_empty() {
         true => "every PG keeps its quorum\n".to_owned(),
         false => format!("affected buckets: {}\n", list(report.buckets.clone())),
     };
-    if report.lost_nodes.len() > 1 {
-        text += "erasure-coded objects are checked separately, by `stria cluster damage`\n";
-    }
+    text += &render_coded_losses(report);
     text + &match (report.is_committed, is_offline) {
         (false, _) => format!(
             "nothing was changed; if these nodes are lost for good, run the command again with --lost {} --accept-loss",

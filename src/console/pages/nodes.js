@@ -27,6 +27,8 @@ const gauge = (label, fraction, options) => h("div.gauge", meter(label, fraction
 /** Returns the name by which operators know a node. */
 export const nodeName = ({ host, drive }) => `${host}:${drive}`;
 
+export const isNearlyFull = (node) => !node.is_full && node.fullness !== "normal";
+
 function nodeState(node) {
   const conditions = [
     [node.state !== "active", capitalize(node.state), "neutral"],
@@ -35,6 +37,7 @@ function nodeState(node) {
     [node.sync === "rejoining", "Rejoining", "neutral"],
     [node.is_slow, "Slow", "warning"],
     [node.is_full, "Full", "bad"],
+    [isNearlyFull(node), "Nearly full", "warning"],
     [node.has_wrong_clock, "Wrong clock", "warning"],
     [node.corrupt_replicas, "Corruption", "bad"],
     [node.pgs_backfilling, "Backfilling", "neutral"],
@@ -96,6 +99,7 @@ function repairCard(cluster, reload) {
       ["Yet to move", count(cluster.pgs_misplaced, "PG")],
       ["Missing replicas", number(cluster.replicas_missing)],
       ["Fragments to rebuild", rebuilding || "None"],
+      ["Usable space", bytes(cluster.usable_bytes)],
       ["Can still lose", tolerated || "Nothing"],
     ]),
   );

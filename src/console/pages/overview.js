@@ -19,7 +19,7 @@ import {
   table,
   tile,
 } from "../lib/widgets.js";
-import { nodeName } from "./nodes.js";
+import { isNearlyFull, nodeName } from "./nodes.js";
 
 const INTERVAL_MS = 2000;
 const POINTS_MAX = 120;
@@ -82,6 +82,8 @@ function clusterProblems(cluster) {
   const unreadable = cluster.erasure?.unreadable_bodies;
   return [
     [cluster.leader === null, "bad", "The cluster has no leader, so buckets and users cannot be changed."],
+    [cluster.is_read_only, "bad", "This host serves only reads, because it has no quorum."],
+    [cluster.serves_stale_reads, "warning", "Reads may be outdated until `stria cluster read-only off`."],
     [cluster.pgs_unavailable, "bad", `${pgs(cluster.pgs_unavailable)} cannot serve requests.`],
     [unreadable, "bad", `${count(unreadable, "erasure-coded object")} cannot be read.`],
     [cluster.pgs_degraded, "warning", `Replicas are missing in ${pgs(cluster.pgs_degraded)}.`],
@@ -89,6 +91,7 @@ function clusterProblems(cluster) {
     ...cluster.nodes.flatMap((node) => [
       [!node.is_up, "bad", `${nodeName(node)} is down.`],
       [node.is_full, "bad", `${nodeName(node)} is full.`],
+      [isNearlyFull(node), "warning", `${nodeName(node)} is ${node.used_percent} % full.`],
       [node.is_up && node.sync === "out_of_sync", "warning", `${nodeName(node)} is out of sync.`],
       [node.is_slow, "warning", `${nodeName(node)} is slow.`],
       [node.has_wrong_clock, "warning", `The clock of ${node.host} is wrong.`],

@@ -121,7 +121,13 @@ fn a_node_whose_state_differs_from_the_majority_recovers() {
     let mut meta = stria_datadir::open_meta(&data.join("meta")).expect("opens");
     let id = meta.snapshot().buckets["photos"].bucket_id();
     let value = Some("<TagSet><Tag><Key>k</Key><Value>v</Value></Tag></TagSet>".to_owned());
-    let tag = stria_meta::Command::SetConfig { bucket: "photos".into(), id, config: "tagging".into(), value };
+    let tag = stria_meta::Command::SetConfig {
+        expected: None,
+        bucket: "photos".into(),
+        id,
+        config: "tagging".into(),
+        value,
+    };
     meta.apply(&tag).expect("durable").expect("accepted");
     drop(meta);
     let one = nodes.start(1);

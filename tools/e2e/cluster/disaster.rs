@@ -42,7 +42,7 @@ fn objects_with_a_surviving_replica_are_readable_after_recovery() {
     // Two of five voters are lost, and with them the quorum of some PGs.
     server.destroy(&[0, 1]);
     let recovered = server.run(&["cluster", "recover", "--lost=1,257", "--accept-loss"]).expect("recovered");
-    assert!(recovered.contains("may lose their latest writes") && recovered.contains("kept"), "{recovered}");
+    assert!(recovered.contains("lose no acknowledged write") && recovered.contains("kept"), "{recovered}");
     server.wait_for_status("three voters", |status| status.voters.len() == 3 && status.pgs_frozen > 0);
     expect_objects(&server, &|_| true);
 

@@ -20,7 +20,7 @@ fn content(key: u64) -> Vec<u8> {
 }
 
 /// Starts a server, and writes the objects that [`expect_objects`] reads.
-fn start_with_objects(drives: usize, flags: &[&str]) -> DriveServer {
+pub(super) fn start_with_objects(drives: usize, flags: &[&str]) -> DriveServer {
     let server = DriveServer::start(drives, &[&["--pg-count=8"], flags].concat());
     wait_for_redundancy(&server);
     server.send(&put("/kept", "")).expect(200);
@@ -28,14 +28,14 @@ fn start_with_objects(drives: usize, flags: &[&str]) -> DriveServer {
     server
 }
 
-fn write_objects(server: &DriveServer) {
+pub(super) fn write_objects(server: &DriveServer) {
     for key in 0..KEYS {
         server.send(&put(&format!("/kept/{key}"), content(key))).expect(200);
     }
 }
 
 /// Waits until all drives are up and in sync, and returns the drive of the Raft leader.
-fn wait_for_redundancy(server: &DriveServer) -> usize {
+pub(super) fn wait_for_redundancy(server: &DriveServer) -> usize {
     let status = server.wait_for_status("full redundancy", |status| {
         status.count_nodes(|node| node.is_up) == server.setup.drive_count
             && status.voters.len() >= 3
@@ -64,7 +64,7 @@ fn send_on(connection: &mut Connection, request: &Request) -> Response {
     })
 }
 
-fn expect_objects(server: &DriveServer) {
+pub(super) fn expect_objects(server: &DriveServer) {
     for key in 0..KEYS {
         server.send(&get(&format!("/kept/{key}"))).expect(200).expect_body(&content(key));
     }

@@ -13,6 +13,7 @@ const SIZES: [usize; 3] = [MIB, 3 * MIB + 4_097, MIB - 1];
 const PART_SIZES: [usize; 2] = [5 * MIB, MIB + 1];
 
 fn put_objects(server: &DriveServer) {
+    wait_for("new threshold", || server.run(&["cluster", "set", "ec-threshold", "1M"]).ok());
     server.send(&put("/coded", "")).expect(200);
     for (key, bytes) in SIZES.into_iter().enumerate() {
         let request = put(&format!("/coded/{key}"), body(bytes, key as u64));

@@ -333,7 +333,7 @@ fn store_cannot_switch_between_cluster_and_standalone() {
     let data = folder.path().join("node");
     std::fs::create_dir(&data).expect("made");
     std::fs::write(data.join("lock"), "").expect("written");
-    std::fs::write(data.join("node.json"), r#"{"format": 3, "node": 2, "incarnation": 3, "store": "0a"}"#)
+    std::fs::write(data.join("node.json"), r#"{"format": 4, "node": 2, "incarnation": 3, "store": "0a"}"#)
         .expect("written");
     assert!(refused_with(&data, &[]).contains("--seeds"));
     assert!(refused_with(&data, &flags).contains("--node-id 2"));

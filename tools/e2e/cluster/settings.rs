@@ -33,7 +33,7 @@ fn a_new_cluster_has_the_newest_version_and_changes_its_replica_count() {
     expect_output(&one, &["upgrade", "hold"], "can no longer be held");
     let store: Value =
         serde_json::from_slice(&fs::read(two.data().join("store.json")).expect("exists")).expect("JSON");
-    assert_eq!(store["format"], 8, "older releases must refuse the directory");
+    assert_eq!(store["format"], 9, "older releases must refuse the directory");
 
     wait_for_output(&one, &["status"], "service 1 drive or 1 host; data 2 drives or 2 hosts");
     expect_output(&one, &["status"], "rack=r\n  h3 ");

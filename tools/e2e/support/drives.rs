@@ -51,6 +51,11 @@ impl DriveServer {
         must(self.server.insert(must(Server::spawn(&self.setup))).wait_for_banner());
     }
 
+    /// Starts the stopped server, and does not wait for it.
+    pub fn spawn(&mut self) {
+        self.server = Some(must(Server::spawn(&self.setup)));
+    }
+
     /// Stops the server with SIGTERM, as an operator does.
     pub fn stop(&mut self) {
         must(self.server.as_mut().expect("started").shut_down());

@@ -102,8 +102,7 @@ fn repair(bytes: &mut [u8]) {
             seq: u64_at(head, 16),
             prev_hash: u64_at(head, 24),
             durable_upto: u64_at(head, 32),
-            payload_bytes: 0,
-            payload_crc: 0,
+            ..FrameHeader::default()
         };
         header.of_payload(std::iter::once(&*payload));
         head.copy_from_slice(&header.encode(seed(at)));

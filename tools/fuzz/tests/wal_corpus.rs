@@ -47,8 +47,7 @@ impl Segment {
             seq: self.seq,
             prev_hash: self.prev_hash,
             durable_upto,
-            payload_bytes: 0,
-            payload_crc: 0,
+            ..FrameHeader::default()
         };
         header.of_payload(std::iter::once(payload));
         let start = self.bytes.len();

@@ -75,7 +75,7 @@ impl Manifest {
 
     /// Bytes of all runs that the manifest references.
     pub fn run_bytes(&self) -> u64 {
-        self.runs().map(|run| run.bytes).sum()
+        self.runs().map(Run::stored_bytes).sum()
     }
 
     /// The bytes of the manifest as stored on `volume`, padded to a multiple of 4 KiB.
@@ -159,8 +159,9 @@ fn decode_run(left: &mut Remaining<'_>) -> Option<Run> {
             offset: u64_at(extent, 8),
         });
     }
-    let held: u64 = run.extents.iter().map(|extent| u64::from(extent.bytes)).sum();
-    let fits = held == run.bytes && run.bytes >= u64::from(run.index_bytes);
+    let parity = run.stored_bytes().checked_sub(run.bytes)?;
+    let fits = [0, super::parity::parity_bytes(run.bytes)].contains(&parity)
+        && run.bytes >= u64::from(run.index_bytes);
     let aligned = |extent: &Extent| {
         (extent.offset | u64::from(extent.bytes)).is_multiple_of(BLOCK_BYTES) && extent.bytes > 0
     };

@@ -9,6 +9,7 @@ pub(crate) mod leaf;
 pub(crate) mod manifest;
 pub(crate) mod memory;
 pub(crate) mod packed;
+pub(crate) mod parity;
 pub(crate) mod pg;
 pub(crate) mod pg_cell;
 pub(crate) mod recovered;

@@ -234,6 +234,8 @@ pub(crate) struct CheckpointRows {
     pub(crate) needs_repair: bool,
     /// Whether rows are missing because a block of a run fails verification.
     pub(crate) is_corrupt: bool,
+    /// Whether a corrupt page of a run was restored from parity.
+    pub(crate) is_restored: bool,
     /// Whether the runs are ignored, because the PG was rebuilt from the log.
     pub(crate) is_replaced: bool,
     /// The rows of the PG. Empty if the PG is paged.
@@ -270,6 +272,7 @@ impl CheckpointRows {
             pg_seq: 0,
             needs_repair: false,
             is_corrupt: false,
+            is_restored: false,
             is_replaced: false,
             index: MemoryIndex::default(),
             tombstones: Changed::default(),

@@ -69,11 +69,21 @@ pub struct Run {
     pub index_bytes: u32,
     /// The hash of the run's index.
     pub index_hash: u64,
-    /// The extents that hold the run, in order.
+    /// The extents that hold the run, in order, and then its parity pages if it has any.
     pub extents: Vec<Extent>,
 }
 
 impl Run {
+    /// Bytes of all extents of the run.
+    pub(crate) fn stored_bytes(&self) -> u64 {
+        self.extents.iter().map(|extent| u64::from(extent.bytes)).sum()
+    }
+
+    /// Whether parity pages follow the index.
+    pub(crate) fn has_parity(&self) -> bool {
+        self.stored_bytes() > self.bytes
+    }
+
     /// Byte offset in the run at which its index begins; `None` when the index claims more bytes
     /// than the run has.
     pub(crate) fn index_at(&self) -> Option<u64> {

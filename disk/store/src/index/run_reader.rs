@@ -5,7 +5,7 @@
 //! that fails to read three times is treated as zeros, which fail verification. Runs on the core
 //! that owns the volume.
 
-use std::{collections::VecDeque, rc::Rc};
+use std::{collections::VecDeque, ops::Range, rc::Rc};
 
 use stria_env::{
     Env,
@@ -16,6 +16,7 @@ use crate::{
     error::StoreError,
     index::{
         manifest::Entry,
+        parity::{restore_blocks, restore_index},
         run::Run,
         run_cursor::RunCursor,
         view::{RunRowView, RunView},
@@ -69,16 +70,25 @@ pub(crate) struct MergedRuns<'a, E: Env> {
     runs: Vec<RunReader<'a, E>>,
     /// Whether an index or a block of these runs did not verify.
     pub(crate) is_corrupt: bool,
+    /// Whether one was restored from parity instead.
+    pub(crate) is_restored: bool,
 }
 
 impl<'a, E: Env> MergedRuns<'a, E> {
     /// Opens the runs of a manifest entry, positioned before their first row.
     pub(crate) async fn open(medium: Medium<'a, E>, uuid: u128, entry: &Entry) -> Result<Self, StoreError> {
         let indexes: Vec<_> = entry.runs.iter().map(|run| read_index(medium, run)).collect();
-        let mut merged = Self { runs: Vec::new(), is_corrupt: false };
+        let mut merged = Self { runs: Vec::new(), is_corrupt: false, is_restored: false };
         for (run, index) in entry.runs.iter().zip(indexes) {
             let index = index.await.ok_or(StoreError::Failed)?;
-            match RunView::parse(uuid, entry.pg, run, &index) {
+            let parse = |index: &[u8]| RunView::parse(uuid, entry.pg, run, index);
+            let mut view = parse(&index);
+            if view.is_none() {
+                let restored = restore_index(medium, run, |index| parse(index).is_some()).await;
+                view = restored.as_deref().and_then(parse);
+                merged.is_restored |= view.is_some();
+            }
+            match view {
                 Some(view) => merged.runs.push(RunReader::new(medium, view)),
                 None => merged.is_corrupt = true,
             }
@@ -91,6 +101,7 @@ impl<'a, E: Env> MergedRuns<'a, E> {
         let mut has_row = false;
         for run in &mut self.runs {
             self.is_corrupt |= !run.read_more().await?;
+            self.is_restored |= run.is_restored;
             has_row |= run.cursor.key().is_some();
         }
         Ok(has_row)
@@ -139,8 +150,9 @@ fn pass(cursor: &mut RunCursor) -> bool {
 struct RunReader<'a, E: Env> {
     medium: Medium<'a, E>,
     cursor: RunCursor,
-    /// The reads in flight, each with the number of the first block after it.
-    in_flight: VecDeque<(usize, Receiver<Vec<u8>>)>,
+    /// The reads in flight, each with the numbers of its blocks.
+    in_flight: VecDeque<(Range<usize>, Receiver<Vec<u8>>)>,
+    is_restored: bool,
     /// The first block that has not been requested yet.
     next_block: usize,
 }
@@ -148,7 +160,7 @@ struct RunReader<'a, E: Env> {
 impl<'a, E: Env> RunReader<'a, E> {
     fn new(medium: Medium<'a, E>, view: RunView) -> Self {
         let cursor = RunCursor::new(Rc::new(view), 0);
-        let mut run = Self { medium, cursor, in_flight: VecDeque::new(), next_block: 0 };
+        let mut run = Self { medium, cursor, in_flight: VecDeque::new(), is_restored: false, next_block: 0 };
         (0..READS_IN_FLIGHT).for_each(|_| run.begin_read(Vec::new()));
         run
     }
@@ -168,7 +180,7 @@ impl<'a, E: Env> RunReader<'a, E> {
         let last = more.last().unwrap_or(first);
         let read = read_part(self.medium, &view.run, (view.block(first).at, bytes_to(last)), into);
         self.next_block = last + 1;
-        self.in_flight.push_back((self.next_block, read));
+        self.in_flight.push_back((first..self.next_block, read));
     }
 
     /// Moves the cursor of the run to the next row, or to the end. Returns false when it skipped a
@@ -176,9 +188,11 @@ impl<'a, E: Env> RunReader<'a, E> {
     async fn read_more(&mut self) -> Result<bool, StoreError> {
         let mut is_intact = true;
         while self.cursor.unread(1).is_some()
-            && let Some((end, read)) = self.in_flight.pop_front()
+            && let Some((numbers, read)) = self.in_flight.pop_front()
         {
-            let bytes = read.await.ok_or(StoreError::Failed)?;
+            let (end, mut bytes) = (numbers.end, read.await.ok_or(StoreError::Failed)?);
+            self.is_restored |=
+                restore_blocks(self.medium, &self.cursor.view, numbers, &mut bytes).await.is_some();
             let spent = self.cursor.push_blocks(end, Rc::new(bytes));
             self.begin_read(Rc::into_inner(spent).unwrap_or_default());
             is_intact &= pass(&mut self.cursor);

@@ -21,7 +21,7 @@ use stria_env::{
     sync::Notify,
     wait::{self, Wait},
 };
-use stria_wal::rolls_back;
+use stria_wal::{OutlineBuilder, rolls_back};
 
 use crate::{
     error::StoreError,
@@ -312,12 +312,20 @@ pub(crate) struct OpenFrame {
     pub(crate) records: Vec<PendingRecord>,
     pub(crate) pieces: Vec<Bytes>,
     pub(crate) bytes: u64,
+    /// Empty unless the log has outlines.
+    pub(crate) outline: OutlineBuilder,
     pub(crate) completion: Rc<FrameCompletion>,
 }
 
 impl OpenFrame {
     fn new() -> Self {
-        Self { records: Vec::new(), pieces: Vec::new(), bytes: 0, completion: FrameCompletion::pending() }
+        let (records, pieces, outline) = Default::default();
+        Self { records, pieces, bytes: 0, outline, completion: FrameCompletion::pending() }
+    }
+
+    /// Bytes of the records, and of their outline in the next frame.
+    fn logged_bytes(&self) -> u64 {
+        self.bytes + self.outline.bytes()
     }
 }
 
@@ -331,6 +339,8 @@ pub(crate) struct LogEnd {
     pub(crate) next_seq: u64,
     /// Hash of the last frame's header.
     pub(crate) prev_hash: u64,
+    /// The outline of the last frame; empty if replay has read none.
+    pub(crate) outline: Bytes,
     /// Bytes of each segment of the volume.
     pub(crate) segment_bytes: u64,
 }
@@ -355,6 +365,13 @@ pub(crate) struct Log {
     pub(crate) unsealed: Vec<(u32, u32)>,
     pub(crate) next_seq: u64,
     pub(crate) prev_hash: u64,
+    /// The outline of the last frame, which the next one carries. `None` unless the store is
+    /// replicated.
+    pub(crate) outline: Option<Bytes>,
+    /// The outline of the last frame that was replayed, until replication is enabled.
+    replayed_outline: Bytes,
+    /// Whether the next frame must begin a new segment, because this one has a corrupt frame.
+    pub(crate) must_roll: bool,
     /// Number of the last frame that was written to the device.
     pub(crate) written_seq: u64,
     /// Number of the last frame that is durable.
@@ -380,7 +397,7 @@ pub(crate) struct Log {
 impl Log {
     /// Creates the log state at startup. The log resumes with the first frame that is written.
     pub(crate) fn new(end: LogEnd) -> Self {
-        let LogEnd { unsealed, resume_at, next_seq, prev_hash, segment_bytes } = end;
+        let LogEnd { unsealed, resume_at, next_seq, prev_hash, outline, segment_bytes } = end;
         // After a crash, nothing proves that the last frame was durable. A marker (an empty frame)
         // in the new segment will.
         let proven_seq = if unsealed.iter().any(|(_, end)| *end > 0) { 0 } else { next_seq - 1 };
@@ -396,6 +413,9 @@ impl Log {
             unsealed,
             next_seq,
             prev_hash,
+            outline: None,
+            replayed_outline: outline,
+            must_roll: false,
             written_seq: next_seq - 1,
             flushed_seq: next_seq - 1,
             proven_seq,
@@ -410,6 +430,16 @@ impl Log {
             flush_time: FlushTime::default(),
             moves: 0,
         }
+    }
+
+    /// Makes every frame from now on carry the outline of its predecessor.
+    pub(crate) fn enable_outlines(&mut self) {
+        self.outline = Some(std::mem::take(&mut self.replayed_outline));
+    }
+
+    /// Bytes of the outline that the next frame carries.
+    pub(crate) fn outline_bytes(&self) -> u64 {
+        self.outline.as_ref().map_or(0, |outline| outline.len() as u64)
     }
 
     /// The segments to seal when the log moves to a new segment, with the length of the log in
@@ -428,15 +458,16 @@ impl Log {
 
     /// Bytes of the records that are not written to the device yet.
     pub(crate) fn waiting_bytes(&self) -> u64 {
-        self.writing_bytes + self.open.bytes + self.closed.iter().map(|frame| frame.bytes).sum::<u64>()
+        let queued: u64 = self.closed.iter().chain([&self.open]).map(OpenFrame::logged_bytes).sum();
+        self.writing_bytes + self.outline_bytes() + queued
     }
 
     /// The maximum size of the records in the open frame, in bytes.
     fn frame_bytes_max(&self) -> u64 {
         let target = FRAME_BYTES_TARGET.min(self.segment_bytes / 2);
-        let closed = self.closed.iter().map(|frame| frame.bytes + FRAME_OVERHEAD_BYTES).sum::<u64>();
-        let room =
-            self.segment_bytes_left().saturating_sub(self.writing_bytes + closed + FRAME_OVERHEAD_BYTES);
+        let closed = self.closed.iter().map(|frame| frame.logged_bytes() + FRAME_OVERHEAD_BYTES).sum::<u64>();
+        let earlier = self.writing_bytes + self.outline_bytes() + closed;
+        let room = self.segment_bytes_left().saturating_sub(earlier + FRAME_OVERHEAD_BYTES);
         if room < TAIL_BYTES_MIN { target } else { target.min(room) }
     }
 
@@ -458,6 +489,9 @@ impl Log {
         }
         record.at = self.open.bytes;
         self.open.records.push(record);
+        if self.outline.is_some() {
+            self.open.outline.add_record(&pieces);
+        }
         self.open.pieces.extend(pieces);
         self.open.bytes += bytes;
         self.open.completion.clone()
@@ -471,7 +505,7 @@ impl Log {
             None => return None,
         };
         self.current = frame.completion.clone();
-        self.writing_bytes = frame.bytes + FRAME_OVERHEAD_BYTES;
+        self.writing_bytes = frame.logged_bytes() + FRAME_OVERHEAD_BYTES;
         Some(frame)
     }
 

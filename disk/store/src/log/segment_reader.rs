@@ -42,6 +42,11 @@ impl SegmentId {
     pub(crate) fn offset(self) -> u64 {
         self.geometry.offset(self.segment)
     }
+
+    /// The seed of the frame at byte `at` of the segment.
+    pub(crate) fn seed(self, at: u64) -> Seed {
+        Seed::new(self.uuid, self.volume.0, self.offset() + at)
+    }
 }
 
 /// Fills a buffer from byte `offset` of a disk; with zeros when that fails [`BLOCK_READS_MAX`]
@@ -118,8 +123,13 @@ impl<'a, E: Env> SegmentReader<'a, E> {
         &self.data()[FRAME_HEADER_BYTES..][..header.payload_bytes as usize]
     }
 
+    /// The outline of its predecessor that the next frame carries, unverified.
+    pub(crate) fn outline(&self, header: &FrameHeader) -> &[u8] {
+        &self.data()[FRAME_HEADER_BYTES + header.payload_bytes as usize..][..header.outline_bytes as usize]
+    }
+
     fn seed(&self) -> Seed {
-        Seed::new(self.segment_id.uuid, self.segment_id.volume.0, self.segment_id.offset() + self.at)
+        self.segment_id.seed(self.at)
     }
 
     /// Returns the header of the next frame without advancing, or `None` if there is no valid

@@ -32,8 +32,8 @@ impl LogUsage {
     }
 
     /// Adds the bytes of a deletion that was written to the log segment that holds it.
-    pub(crate) fn add_deletion(&mut self, volume: VolumeId, segment: u32, key: &[u8]) {
-        *entry(&mut self.deletions, volume, segment) += stria_wal::change_bytes(key.len(), 0, 0) as u64;
+    pub(crate) fn add_deletion(&mut self, volume: VolumeId, segment: u32, bytes: u32) {
+        *entry(&mut self.deletions, volume, segment) += u64::from(bytes);
     }
 
     /// Forgets the bytes of deletions in a log segment that was freed.

@@ -240,6 +240,7 @@ impl<E: Env> Store<E> {
         begin.position != self.0.own_volumes[0].info().position
             || self.0.checkpoints.progress.get() < next
             || self.0.pgs.iter().flatten().any(changed)
+            || self.0.checkpoints.held.borrow()[0].manifest.entries.iter().any(|it| self.has_corrupt_run(it))
     }
 
     /// Writes the runs and the manifest, and flushes every log frame that their rows come from. The

@@ -88,9 +88,11 @@ impl<E: Env> Store<E> {
     }
 
     async fn relocate_current(&self, segment: LogSegment) -> Result<(), StoreError> {
-        let room = self.log_free_bytes();
-        if room < 2 * self.0.own_volumes[0].geometry.segment_bytes()
-            && room < self.rewrite_bytes_needed(segment).await?
+        let (room, segment_bytes) = (self.log_free_bytes(), self.0.own_volumes[0].geometry.segment_bytes());
+        // Rows from before the store joined a cluster grow by their outlines, so rewriting them may
+        // take more space than it frees.
+        if room < 2 * segment_bytes
+            && self.rewrite_bytes_needed(segment).await? > room.min(segment_bytes / 8 * 9)
         {
             return Err(self.full());
         }
@@ -191,11 +193,11 @@ impl<E: Env> Store<E> {
             let Some(Some(pg)) = self.0.pgs.get(usize::from(record.pg.0)) else { continue };
             let pg = pg.borrow();
             let counting = record.changes().filter(|change| must_rewrite(&pg, change, segment));
-            let of_record: usize = counting.map(|change| change.bytes).sum();
+            let of_record: u32 = counting.map(|it| self.logged_bytes(it.bytes, it.inline_bytes())).sum();
             let is_carried = of_record > 0 || record.kind == RecordKind::Epoch;
-            bytes += if is_carried { of_record + RECORD_HEADER_BYTES } else { 0 };
+            bytes += if is_carried { of_record + self.logged_bytes(RECORD_HEADER_BYTES, 0) } else { 0 };
         }
-        bytes as u64
+        bytes.into()
     }
 
     /// Waits until a batch of rewritten rows is durable. Compaction writes one batch at a time, so
@@ -279,7 +281,8 @@ impl<E: Env> Store<E> {
                 }
                 BodyKind::None => builder.put(change.key, change.meta, None, change.seq, change.hlc),
             }
-            let location = LogLocation { volume, segment: 0, bytes: (builder.bytes() - before) as u32 };
+            let bytes = self.logged_bytes(builder.bytes() - before, change.inline_bytes());
+            let location = LogLocation { volume, segment: 0, bytes };
             let mut row = if change.delete { None } else { row_of(change, location, 0) };
             if let Some(BodyRef::Inline(inline)) = row.as_mut().map(|row| &mut row.body) {
                 inline.offset = inline_at as u64;

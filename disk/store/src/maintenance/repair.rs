@@ -61,6 +61,16 @@ impl<E: Env> Store<E> {
     /// # Errors
     /// The errors of [`Store::resolve`].
     pub async fn find_corrupt_body(&self, pg: PgId, key: &[u8]) -> Result<Option<BodyRef>, StoreError> {
+        let corrupt = self.check_body(pg, key).await?;
+        if corrupt.is_none() {
+            // The row may have been overwritten or deleted since an earlier finding.
+            let is_outdated = |it: &Corruption| is_body_of(it, pg, key) && !it.is_repaired;
+            self.0.scrub.known.borrow_mut().retain(|known| !is_outdated(&known.corruption));
+        }
+        Ok(corrupt)
+    }
+
+    async fn check_body(&self, pg: PgId, key: &[u8]) -> Result<Option<BodyRef>, StoreError> {
         let _held = self.resolve(pg, &[key]).await?;
         let current = || self.row(pg, key, |row| row.map(|row| row.body()));
         let Some(body) = current() else { return Ok(None) };
@@ -159,8 +169,7 @@ impl<E: Env> Store<E> {
     fn mark_body_repaired(&self, pg: PgId, key: &[u8]) {
         let mut known = self.0.scrub.known.borrow_mut();
         for corruption in known.iter_mut().map(|known| &mut known.corruption) {
-            corruption.is_repaired |= (corruption.kind, corruption.pg, &corruption.key[..])
-                == (CorruptionKind::Body, Some(pg), key);
+            corruption.is_repaired |= is_body_of(corruption, pg, key);
         }
         self.0.scrub.update(|stats| stats.repaired[CorruptionKind::Body as usize] += 1);
     }
@@ -246,6 +255,10 @@ impl<E: Env> Store<E> {
             known.corruption.is_repaired |= is_open_in(&known.corruption, volume, segment);
         }
     }
+}
+
+fn is_body_of(corruption: &Corruption, pg: PgId, key: &[u8]) -> bool {
+    (corruption.kind, corruption.pg, &corruption.key[..]) == (CorruptionKind::Body, Some(pg), key)
 }
 
 fn is_open_in<E: Env>(corruption: &Corruption, volume: &Volume<E>, segment: &LogSegment) -> bool {

@@ -1,4 +1,4 @@
-//! Deep scrub: verifies every frame of the sealed log segments, every block of the runs, and the
+//! Deep scrub: verifies every frame of the log, every block of the runs, and the
 //! body of every row.
 //!
 //! Only one read is in flight at a time, and no borrow outlives a step of `ROWS_PER_STEP` rows. A
@@ -16,7 +16,7 @@ use crate::{
     index::{run::Run, view::RunView},
     log::segment_reader::{BLOCK_READS_MAX, SegmentId, SegmentReader},
     row::{BodyRef, Extent, ExtentBody, pieces},
-    space::{body::read_extents, io::wait_for_buf, superblock::ScrubStep},
+    space::{body::read_extents, io::wait_for_buf, superblock::ScrubStep, volume::Volume},
     store::{
         Store,
         scrub_state::{Corruption, CorruptionKind},
@@ -72,10 +72,14 @@ impl<E: Env> Store<E> {
         let Some(volume) = self.0.own_volumes.get(usize::from(nth)) else {
             return Ok(Some(ScrubStep::Runs(PgId(0))));
         };
-        let sealed = volume.log_segments().into_iter().find_map(|(segment, found, end)| {
-            (found >= generation).then_some(()).and(end).map(|end| (segment, found, end))
+        // A cluster repairs a corrupt frame, so it also checks the frames of the open segment.
+        let is_open_checked = nth == 0 && self.0.replicator.get().is_some();
+        let open = if is_open_checked { self.0.log.borrow().ends() } else { Vec::new() };
+        let next = volume.log_segments().into_iter().find_map(|(segment, found, end)| {
+            let written = || open.iter().find(|(open, _)| *open == segment).map(|(_, end)| *end);
+            Some((segment, found, end.or_else(written).filter(|_| found >= generation)?))
         });
-        let Some((segment, generation, end)) = sealed else {
+        let Some((segment, generation, end)) = next else {
             return Ok(Some(ScrubStep::Log { nth: nth + 1, generation: 0 }));
         };
         let (uuid, id, geometry) = (volume.uuid, volume.id, volume.geometry);
@@ -86,13 +90,23 @@ impl<E: Env> Store<E> {
                 // changes. They are still in memory, so a checkpoint saves them.
                 let is_replayed = !volume.is_below_position(generation, end);
                 self.0.checkpoints.wanted.set(self.0.checkpoints.wanted.get() || is_replayed);
-                self.record_corruption(self.corruption_at(CorruptionKind::Log, id, place.offset() + at));
+                self.record_corrupt_frame(volume, place.offset() + at);
             }
         }
         Ok(Some(ScrubStep::Log { nth, generation: generation + 1 }))
     }
 
-    /// Byte offsets in a sealed log segment at which frames fail verification.
+    /// Records that the frame at byte `offset` of a volume is corrupt. In a cluster, compaction
+    /// then frees its segment.
+    pub(crate) fn record_corrupt_frame(&self, volume: &Volume<E>, offset: u64) {
+        self.record_corruption(self.corruption_at(CorruptionKind::Log, volume.id, offset));
+        let is_replicated = !self.is_started() || self.0.replicator.get().is_some();
+        if is_replicated && volume.id == self.0.own_volumes[0].id {
+            self.seal_soon(volume.geometry.segment_of(offset));
+        }
+    }
+
+    /// Byte offsets in a log segment at which frames fail verification.
     async fn scrub_segment(&self, place: SegmentId, end: u64) -> Result<Vec<u64>, StoreError> {
         let disk = self.0.volumes.disk(place.volume)?.clone();
         let mut window = SegmentReader::new(&self.0.env, &disk, place, end).one_read_at_a_time();
@@ -146,12 +160,29 @@ impl<E: Env> Store<E> {
             self.check_running()?;
             let Some((volume, offset)) = self.verify_run(pg, run, is_deep).await? else { continue };
             if self.holds_run(run.id) {
-                let is_repaired = self.replace_runs(pg);
+                let is_repaired = self.replace_runs(pg) || self.restore_paged_run(pg, run).await;
                 let corruption = self.corruption_at(CorruptionKind::Run, volume, offset);
                 self.record_corruption(Corruption { pg: Some(pg), is_repaired, ..corruption });
             }
         }
         Ok(())
+    }
+
+    /// Has a run of a paged PG rewritten if all its blocks can be restored, and returns whether so.
+    async fn restore_paged_run(&self, pg: PgId, run: &Run) -> bool {
+        let Some(Some(state)) = self.0.pgs.get(usize::from(pg.0)).filter(|_| run.has_parity()) else {
+            return false;
+        };
+        let view = state.borrow().pages.views.iter().find(|view| view.run.id == run.id).cloned();
+        let (Some(view), _reading) = (view, self.0.pins.runs.begin()) else { return false };
+        for number in 0..view.blocks() {
+            let block = self.retry_on_no_buffer(|| self.read_blocks(&view, number..number + 1)).await;
+            if !block.is_ok_and(|block| view.verifies(number, &block)) {
+                return false;
+            }
+        }
+        self.rewrite_run(run.id);
+        true
     }
 
     /// The volume and offset at which a run fails verification; `None` when all of the run

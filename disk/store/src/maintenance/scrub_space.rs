@@ -46,7 +46,7 @@ impl<E: Env> Store<E> {
     pub fn space_windows(&self) -> Vec<SpaceWindow> {
         let mut windows = Vec::new();
         for volume in &self.0.own_volumes {
-            let end = HEADER_BYTES + volume.total_bytes();
+            let end = volume.geometry.offset(volume.segment_count());
             let firsts = (HEADER_BYTES..end).step_by(WINDOW_BYTES as usize);
             windows.extend(firsts.map(|first| SpaceWindow {
                 volume: volume.id,

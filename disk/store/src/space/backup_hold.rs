@@ -84,7 +84,7 @@ impl VolumeImage {
         for (number, segment) in map.segments.iter().enumerate() {
             let at = geometry.offset(number as u32);
             let bytes = match segment {
-                Segment::Free => 0,
+                Segment::Free | Segment::Released => 0,
                 Segment::Log { end: Some(end), .. } => u64::from(*end),
                 Segment::Extents | Segment::Log { end: None, .. } => geometry.segment_bytes(),
             };

@@ -24,29 +24,34 @@ const LEFT_SEGMENTS_PER_ADDED: u64 = 16;
 impl<E: Env> Volume<E> {
     /// Returns the number of segments that [`Volume::add_headroom`] would add now.
     pub(crate) fn missing_headroom(&self) -> u64 {
+        let batch = self.headroom_segments();
+        if self.alloc.borrow().free_bytes() < batch * self.geometry.segment_bytes() { batch } else { 0 }
+    }
+
+    /// Returns the number of free extent segments that the volume tries to keep.
+    pub(crate) fn headroom_segments(&self) -> u64 {
         let segment_bytes = self.geometry.segment_bytes();
-        let free_bytes = self.alloc.borrow().free_bytes();
         let used = (self.total_bytes() - self.free_bytes()) / segment_bytes;
         let left = self.segments_left().saturating_sub(self.reserved_segments());
-        let batch = (BATCH_BYTES_MAX / segment_bytes)
+        (BATCH_BYTES_MAX / segment_bytes)
             .max(1)
             .min(used / USED_SEGMENTS_PER_ADDED)
-            .min(left / LEFT_SEGMENTS_PER_ADDED);
-        if free_bytes < batch * segment_bytes { batch } else { 0 }
+            .min(left / LEFT_SEGMENTS_PER_ADDED)
     }
 
     /// Assigns the missing segments to extents, with one update of the device map.
     ///
     /// # Errors
     /// If the file system cannot provide them, or the device fails.
-    pub(crate) async fn add_headroom(&self, _map_writer: &Permit) -> Result<(), StoreError> {
+    pub(crate) async fn add_headroom(&self, map_writer: &Permit) -> Result<(), StoreError> {
         let count = self.missing_headroom();
         if count == 0 {
             return Ok(());
         }
-        let mut next = self.map();
         // Grow by the reserve too, so that the log still finds its segments allocated.
-        let missing = (count + self.reserved_segments()).saturating_sub(self.free_count());
+        let mut missing = (count + self.reserved_segments()).saturating_sub(self.free_count());
+        missing -= self.refill(missing, map_writer).await?;
+        let mut next = self.map();
         // A failure must not set `cannot_grow`, because a smaller step may still succeed.
         let bytes = self.geometry.offset((next.segments.len() as u64 + missing) as u32);
         self.volumes.disk(self.id)?.grow(bytes).await.map_err(StoreError::io("grow", self.id))?;

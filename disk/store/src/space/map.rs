@@ -52,6 +52,8 @@ pub enum Segment {
     },
     /// The segment holds extents.
     Extents,
+    /// The segment is a hole in the file, whose storage has been returned to the file system.
+    Released,
 }
 
 /// The device map, which records the use of each segment of a volume.
@@ -148,6 +150,11 @@ impl DeviceMap {
         found
     }
 
+    /// The number of segments of one `kind`.
+    pub(crate) fn count(&self, kind: Segment) -> u64 {
+        self.segments.iter().filter(|segment| **segment == kind).count() as u64
+    }
+
     /// The highest generation that was ever given to a log segment.
     pub fn generation_high(&self) -> u64 {
         let generations = self.segments.iter().map(|segment| match segment {
@@ -170,6 +177,7 @@ impl DeviceMap {
                 Segment::Free => (0, 0, 0),
                 Segment::Log { generation, end } => (1, end.map_or(u32::MAX, |end| end), *generation),
                 Segment::Extents => (2, 0, 0),
+                Segment::Released => (3, 0, 0),
             };
             out.extend_from_slice(&kind.to_le_bytes());
             out.extend_from_slice(&end.to_le_bytes());
@@ -209,6 +217,7 @@ impl DeviceMap {
                     end: Some(u32_at(at + 4)).filter(|end| *end != u32::MAX),
                 }),
                 2 => Some(Segment::Extents),
+                3 => Some(Segment::Released),
                 _ => None,
             }
         });

@@ -11,6 +11,7 @@ pub(crate) mod contested;
 pub(crate) mod defrag;
 pub(crate) mod discard;
 pub(crate) mod headroom;
+pub(crate) mod holes;
 pub(crate) mod io;
 pub(crate) mod map;
 pub(crate) mod pins;

@@ -24,6 +24,7 @@ use crate::{
         contested::ContestedSpace,
         defrag::DefragState,
         discard::PendingDiscards,
+        holes::SpareSegments,
         io::{wait_for_buf, write_padded, write_superblock},
         map::{DeviceMap, Geometry, OpenSegment, RESERVED_LOG_SEGMENTS, SEGMENTS_MAX, SLOT_OFFSETS, Segment},
         superblock::{HEADER_BYTES, VolumeInfo},
@@ -62,6 +63,9 @@ pub struct Volume<E: Env> {
     map_writer: Rc<Semaphore>,
     /// The number of free segments; `None` after a change, until it is counted again.
     free_count: Cell<Option<u64>>,
+    /// The number of released segments.
+    released_count: Cell<u64>,
+    pub(crate) spare: Cell<SpareSegments>,
     /// The numbers of the segments in which a write of the log failed.
     withdrawn: RefCell<BTreeSet<u32>>,
     /// The segments being defragmented, and their free space, which is withheld from allocation.
@@ -102,6 +106,8 @@ impl<E: Env> Volume<E> {
             geometry,
             info: Cell::new(info),
             volumes,
+            released_count: Cell::new(map.count(Segment::Released)),
+            spare: Cell::default(),
             map: RefCell::new(map),
             alloc: RefCell::new(alloc),
             good_slot: Cell::new(good_slot),
@@ -204,8 +210,7 @@ impl<E: Env> Volume<E> {
 
     /// The number of free segments and of segments that the volume could still grow by.
     pub(crate) fn segments_left(&self) -> u64 {
-        let count = self.map.borrow().segments.len() as u64;
-        self.free_count() + self.growable_segments(count)
+        self.free_count() + self.growable_segments()
     }
 
     /// The number of usable free segments. It is cached, because every write checks it and a large
@@ -217,9 +222,23 @@ impl<E: Env> Volume<E> {
         known
     }
 
-    fn change_map<R>(&self, change: impl FnOnce(&mut DeviceMap) -> R) -> R {
+    pub(super) fn change_map(&self, change: impl FnOnce(&mut DeviceMap)) {
+        let mut map = self.map.borrow_mut();
+        change(&mut map);
         self.free_count.set(None);
-        change(&mut self.map.borrow_mut())
+        let released = map.count(Segment::Released);
+        if self.released_count.replace(released) != released {
+            self.len_max.take();
+        }
+    }
+
+    /// The number of segments in the device map, including the released ones.
+    pub(crate) fn segment_count(&self) -> u32 {
+        self.map.borrow().segments.len() as u32
+    }
+
+    pub(crate) fn released_count(&self) -> u64 {
+        self.released_count.get()
     }
 
     /// The numbers of the segments that are free and may be used.
@@ -242,7 +261,8 @@ impl<E: Env> Volume<E> {
         self.free_count.set(None);
     }
 
-    fn growable_segments(&self, have: u64) -> u64 {
+    /// The number of segments that the volume could add or refill.
+    fn growable_segments(&self) -> u64 {
         let Ok(disk) = self.volumes.disk(self.id) else { return 0 };
         let now = self.volumes.env.mono_ns();
         let (mut until, mut bytes_max) = self.len_max.get();
@@ -252,7 +272,7 @@ impl<E: Env> Volume<E> {
         }
         let bytes_max = if self.cannot_grow.get() { disk.len_bytes() } else { bytes_max };
         let could = bytes_max.saturating_sub(HEADER_BYTES) / self.geometry.segment_bytes();
-        could.min(SEGMENTS_MAX as u64).saturating_sub(have)
+        could.min(SEGMENTS_MAX as u64 + self.released_count()).saturating_sub(self.segment_count().into())
     }
 
     /// The number of segments still available to the log. Counting may stop at `enough`.
@@ -264,9 +284,9 @@ impl<E: Env> Volume<E> {
         left + self.alloc.borrow().whole_segments(HEADER_BYTES, self.geometry.segment_bytes())
     }
 
-    /// Bytes of all segments of the volume.
+    /// Bytes of all segments of the volume that are not released.
     pub(crate) fn total_bytes(&self) -> u64 {
-        self.map.borrow().segments.len() as u64 * self.geometry.segment_bytes()
+        (u64::from(self.segment_count()) - self.released_count()) * self.geometry.segment_bytes()
     }
 
     /// Bytes of the volume that neither log nor extents use, not counting growth.
@@ -278,7 +298,7 @@ impl<E: Env> Volume<E> {
 
     /// Bytes this volume could still grow by.
     pub(crate) fn growable_bytes(&self) -> u64 {
-        self.growable_segments(self.map.borrow().segments.len() as u64) * self.geometry.segment_bytes()
+        self.growable_segments() * self.geometry.segment_bytes()
     }
 
     /// Allocates `bytes` for a body, in extents of at most `piece_max` bytes. All but the last are
@@ -391,15 +411,15 @@ impl<E: Env> Volume<E> {
 
     async fn add_extent_segment(&self, reserved: u64) -> Result<(), StoreError> {
         let before = self.alloc.borrow().free_bytes();
-        let _writer = self.map_writer.take(1).await;
+        let writer = self.map_writer.take(1).await;
         if self.alloc.borrow().free_bytes() > before {
             return Ok(());
         }
         if self.segments_left() <= reserved {
             return Err(self.full());
         }
-        self.preallocate(reserved + 1).await?;
-        let segment = self.free_segment().await?;
+        self.preallocate(reserved + 1, &writer).await?;
+        let segment = self.free_segment(&writer).await?;
         let mut next = self.map.borrow().clone();
         next.segments[segment as usize] = Segment::Extents;
         self.write_map(next).await?;
@@ -407,15 +427,16 @@ impl<E: Env> Volume<E> {
         Ok(())
     }
 
-    /// The number of a segment that can be used: a free one, else one that the volume grows by,
-    /// else one whose extents are all free.
-    async fn free_segment(&self) -> Result<u32, StoreError> {
+    /// The number of a segment that can be used: a free one, else one that the volume refills or
+    /// grows by, else one whose extents are all free.
+    async fn free_segment(&self, map_writer: &Permit) -> Result<u32, StoreError> {
+        self.refill(u64::from(self.free_count() == 0), map_writer).await?;
         let there = self.free_segments(&self.map.borrow()).next();
         if let Some(segment) = there {
             return Ok(segment);
         }
-        let count = self.map.borrow().segments.len() as u32;
-        if self.growable_segments(u64::from(count)) > 0 {
+        let count = self.segment_count();
+        if self.growable_segments() > 0 && (count as usize) < SEGMENTS_MAX {
             match self.grow(count + 1).await {
                 Ok(()) => {
                     self.change_map(|map| map.segments.push(Segment::Free));
@@ -439,8 +460,8 @@ impl<E: Env> Volume<E> {
     /// and its bytes of log. Returns number and generation of the new segment when the map is
     /// durable.
     pub(crate) async fn roll_log(&self, ends: &[(u32, u32)]) -> Result<(u32, u64), StoreError> {
-        let _writer = self.map_writer.take(1).await;
-        let segment = self.free_segment().await?;
+        let writer = self.map_writer.take(1).await;
+        let segment = self.free_segment(&writer).await?;
         let (offset, bytes) = (self.geometry.offset(segment), self.geometry.segment_bytes());
         let prepared = self.volumes.disk(self.id)?.prepare(offset, bytes).await;
         prepared.map_err(StoreError::io("write to", self.id))?;

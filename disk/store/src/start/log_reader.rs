@@ -1,14 +1,18 @@
 //! Replays the log of one volume, frame by frame, up to its end or to a missing frame.
 //!
 //! Invariant: a frame is applied only if it verifies and chains to its predecessor. The frames
-//! after a bad frame determine whether it is a torn tail or corruption. Used only at startup, by
-//! the core that owns the volume.
+//! after a bad frame determine whether it is a torn tail or corruption. A corrupt frame is restored
+//! if its successor has its outline. Used only at startup, by the core that owns the volume.
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use stria_base::PgId;
 use stria_env::Env;
-use stria_wal::{Chain, End, FRAME_HEADER_BYTES, FrameHeader, Record, RecordKind, find_end, records};
+use stria_wal::{
+    Chain, End, FRAME_HEADER_BYTES, FrameHeader, OutlineBuilder, Record, RecordKind, find_end, logged_bytes,
+    records, restore_frame,
+};
 
 use crate::{
     error::StoreError,
@@ -43,7 +47,8 @@ pub(crate) async fn read_log<E: Env>(
 ) -> Result<LogRead, StoreError> {
     let (map, map_slot) = read_map(env, disk, info).await?;
     let (mut rows, mut report) = (BTreeMap::new(), ReplayReport::default());
-    let reader = LogReader { env, disk, info, rows: &mut rows, report: &mut report, rescue };
+    let reader =
+        LogReader { env, disk, info, rows: &mut rows, report: &mut report, rescue, last_frame: None };
     let (volume, rescue) = reader.read_all(map, map_slot).await?;
     Ok(LogRead { volume, rows, rescue, report })
 }
@@ -78,6 +83,17 @@ struct LogReader<'a, E: Env> {
     report: &'a mut ReplayReport,
     /// The PGs that are replayed from the start of the log, because their runs are corrupt or lost.
     rescue: BTreeMap<PgId, FullReplayRows>,
+    last_frame: Option<FramePlace>,
+}
+
+/// A place in a log segment at which a frame may begin.
+#[derive(Clone, Copy)]
+struct FramePlace {
+    segment_id: SegmentId,
+    /// The byte offset in the segment.
+    at: u64,
+    /// The bytes of the segment that may hold frames.
+    end: u64,
 }
 
 /// Where reading one log segment ended.
@@ -89,7 +105,17 @@ struct SegmentEnd {
     is_corrupt: bool,
 }
 
-impl<E: Env> LogReader<'_, E> {
+/// Whether `header` is that of the next frame of a segment. If so, the log ends after it.
+fn accept(chain: &mut Option<Chain>, header: &FrameHeader, volume: &mut VolumeReplay) -> bool {
+    let chain = chain.get_or_insert(Chain { next_seq: header.seq, prev_hash: header.prev_hash });
+    let is_next = header.seq >= volume.next_seq && chain.accept(header);
+    if is_next {
+        (volume.next_seq, volume.prev_hash) = (chain.next_seq, chain.prev_hash);
+    }
+    is_next
+}
+
+impl<'a, E: Env> LogReader<'a, E> {
     async fn read_all(
         mut self,
         map: DeviceMap,
@@ -111,6 +137,8 @@ impl<E: Env> LogReader<'_, E> {
             prev_hash: follows.map_or(0, |start| start.prev_hash),
             is_corrupt: false,
             is_torn: false,
+            restored_frames: Vec::new(),
+            outline: Bytes::new(),
             manifest: None,
             end: start,
             has_content: false,
@@ -119,9 +147,11 @@ impl<E: Env> LogReader<'_, E> {
             is_absent: false,
         };
         let (frames_before, bytes_before) = (self.report.frames, self.report.bytes);
-        for (segment, generation, end) in segments {
+        for (nth, &(segment, generation, end)) in segments.iter().enumerate() {
             let from = follows.filter(|start| start.generation == generation).map_or(0, |start| start.offset);
-            let found = self.read_segment((segment, generation, end), from, &mut volume).await?;
+            let first = FramePlace { at: from, ..self.start_of((segment, generation, end)) };
+            let next = segments[nth + 1..].iter().map(|next| self.start_of(*next)).find(|next| next.end > 0);
+            let found = self.read_segment(first, end.is_some(), next, &mut volume).await?;
             volume.is_corrupt |= found.is_corrupt;
             if end.is_none() {
                 volume.open_ends.push((segment, found.bytes as u32));
@@ -138,77 +168,126 @@ impl<E: Env> LogReader<'_, E> {
         for (id, pg) in self.rows.iter_mut() {
             pg.settle(self.rescue.get_mut(id).map(|rescued| &mut rescued.rows));
         }
+        volume.outline = self.outline_of_last_frame(&volume).await?;
+        self.report.restored_frames += volume.restored_frames.len() as u64;
         volume.has_content = self.report.frames > frames_before || volume.is_corrupt;
         volume.replayed_bytes = self.report.bytes - bytes_before;
         self.report.corrupt_logs += u64::from(volume.is_corrupt);
         Ok((volume, self.rescue))
     }
 
-    /// Reads the frames of one log segment from byte `from` on, up to the segment's sealed end or,
-    /// in an open segment, up to the first place without a valid frame.
+    fn start_of(&self, (segment, generation, end): (u32, u64, Option<u32>)) -> FramePlace {
+        let (geometry, identity) = (self.info.geometry, self.info.identity);
+        let segment_id =
+            SegmentId { uuid: identity.store_uuid, volume: identity.volume, geometry, segment, generation };
+        FramePlace { segment_id, at: 0, end: end.map_or(geometry.segment_bytes(), u64::from) }
+    }
+
+    fn reader_at(&self, place: FramePlace) -> SegmentReader<'a, E> {
+        let mut window = SegmentReader::new(self.env, self.disk, place.segment_id, place.end);
+        window.skip_to(place.at.min(place.end));
+        window
+    }
+
+    /// Reads the frames of one log segment from `first` on, up to the segment's sealed end or, in
+    /// an open segment, up to the first place without a valid frame. The log goes on at `next`.
     async fn read_segment(
         &mut self,
-        (segment, generation, end): (u32, u64, Option<u32>),
-        from: u64,
+        first: FramePlace,
+        is_sealed: bool,
+        next: Option<FramePlace>,
         volume: &mut VolumeReplay,
     ) -> Result<SegmentEnd, StoreError> {
-        let geometry = self.info.geometry;
-        let uuid = self.info.identity.store_uuid;
-        let segment_id = SegmentId { uuid, volume: volume.volume(), geometry, segment, generation };
-        let end_bytes = end.map_or(geometry.segment_bytes(), u64::from);
-        let mut window = SegmentReader::new(self.env, self.disk, segment_id, end_bytes);
-        window.skip_to(from.min(end_bytes));
         // No frame may be missing after a replay position. Without one, the log starts at the first
         // frame found, because older segments may have been compacted. From there on, no frame of
         // the segment may be missing.
         let follows = self.info.position.is_some() && self.rescue.is_empty();
         let mut chain = follows.then_some(Chain { next_seq: volume.next_seq, prev_hash: volume.prev_hash });
-        while let Some(header) = window.frame().await? {
-            let chain = chain.get_or_insert(Chain { next_seq: header.seq, prev_hash: header.prev_hash });
-            if header.seq < volume.next_seq || !chain.accept(&header) {
-                break;
+        let mut window = self.reader_at(first);
+        loop {
+            while let Some(header) = window.frame().await?
+                && accept(&mut chain, &header, volume)
+            {
+                let place = FramePlace { at: window.at, ..first };
+                self.apply(place, &header, window.payload(&header));
+                self.report.bytes += header.frame_bytes();
+                window.advance(header.frame_bytes());
             }
-            self.apply(&window, &header);
-            volume.next_seq = header.seq + 1;
-            volume.prev_hash = header.hash();
-            window.advance(header.frame_bytes());
+            let bad = FramePlace { at: window.at, ..first };
+            if bad.at == bad.end {
+                return Ok(SegmentEnd { bytes: bad.at, is_corrupt: false });
+            }
+            let expected = Chain { next_seq: volume.next_seq, prev_hash: volume.prev_hash };
+            let behind = window.frames_after_end(expected).await?;
+            let is_proven = is_sealed
+                || find_end(volume.next_seq, behind.iter().map(|(_, header)| *header)) == End::Corrupt;
+            let successor = behind.first().map(|(at, _)| FramePlace { at: *at, ..first });
+            // The bodies of a torn frame may never have been written. A marker has none.
+            if let Some((header, payload)) =
+                self.restore(bad, successor.or(next.filter(|_| is_sealed))).await?
+                && (is_proven || header.count == 0)
+                && accept(&mut chain, &header, volume)
+            {
+                self.apply(bad, &header, &payload);
+                volume.restored_frames.push(bad.segment_id.offset() + bad.at);
+                window = self.reader_at(FramePlace { at: bad.at + header.frame_bytes(), ..first });
+                continue;
+            }
+            // Without proof of corruption the log ends here, possibly in a torn tail. An unreadable
+            // block could contain anything, so it is treated as corruption.
+            if !is_proven && !window.unreadable {
+                self.report.torn += u64::from(window.tail_was_written);
+                volume.is_torn |= window.tail_was_written;
+                return Ok(SegmentEnd { bytes: bad.at, is_corrupt: false });
+            }
+            let kept_end = self.apply_frames_after_gap(first, behind, volume).await?;
+            let bytes = if is_sealed { first.end } else { kept_end.max(bad.at) };
+            return Ok(SegmentEnd { bytes, is_corrupt: true });
         }
-        self.report.bytes += window.at - from.min(end_bytes);
-        let log_bytes = window.at;
-        if log_bytes == end_bytes {
-            return Ok(SegmentEnd { bytes: log_bytes, is_corrupt: false });
-        }
-        let next = Chain { next_seq: volume.next_seq, prev_hash: volume.prev_hash };
-        let behind = window.frames_after_end(next).await?;
-        let proven = find_end(volume.next_seq, behind.iter().map(|(_, header)| *header)) == End::Corrupt;
-        // Without proof of corruption the log ends here, possibly in a torn tail. An unreadable
-        // block could contain anything, so it is treated as corruption.
-        if end.is_none() && !proven && !window.unreadable {
-            self.report.torn += u64::from(window.tail_was_written);
-            volume.is_torn |= window.tail_was_written;
-            return Ok(SegmentEnd { bytes: log_bytes, is_corrupt: false });
-        }
-        let kept_end = self.apply_frames_after_gap(segment_id, end_bytes, behind, volume).await?;
-        Ok(SegmentEnd { bytes: end.map_or(kept_end.max(log_bytes), u64::from), is_corrupt: true })
+    }
+
+    /// Returns the header and the payload of the frame at `bad`, if the frame at `successor` has
+    /// its outline.
+    async fn restore(
+        &self,
+        bad: FramePlace,
+        successor: Option<FramePlace>,
+    ) -> Result<Option<(FrameHeader, Vec<u8>)>, StoreError> {
+        let Some(successor) = successor else { return Ok(None) };
+        let mut window = self.reader_at(successor).one_read_at_a_time();
+        let Some(carrier) = window.frame().await? else { return Ok(None) };
+        let restored = restore_frame(window.outline(&carrier), bad.segment_id.seed(bad.at));
+        Ok(restored.filter(|(header, _)| header.generation == bad.segment_id.generation))
+    }
+
+    /// Returns the outline that the first new frame must carry, or none if the log had no outlines.
+    async fn outline_of_last_frame(&self, volume: &VolumeReplay) -> Result<Bytes, StoreError> {
+        let Some(place) = self.last_frame else { return Ok(Bytes::new()) };
+        let mut window = self.reader_at(place).one_read_at_a_time();
+        let last = window.frame().await?.filter(|header| header.hash() == volume.prev_hash);
+        let outline = |header| {
+            OutlineBuilder::of_payload(window.payload(&header))
+                .finish(&header, place.segment_id.seed(place.at))
+        };
+        Ok(last.map(outline).unwrap_or_default())
     }
 
     /// Applies the valid frames that follow an unreadable part of a segment. Returns the offset in
     /// the segment at which the last of them ends.
     async fn apply_frames_after_gap(
         &mut self,
-        segment_id: SegmentId,
-        end_bytes: u64,
+        segment: FramePlace,
         behind: Vec<(u64, FrameHeader)>,
         volume: &mut VolumeReplay,
     ) -> Result<u64, StoreError> {
         let mut last_end = 0;
         for (at, header) in behind {
-            let mut window = SegmentReader::new(self.env, self.disk, segment_id, end_bytes);
-            window.skip_to(at);
+            let place = FramePlace { at, ..segment };
+            let mut window = self.reader_at(place);
             // The frame was valid a moment ago. If it no longer is, the drive is failing and more
             // of the log is lost.
             if window.frame().await?.is_some_and(|again| again == header) {
-                self.apply(&window, &header);
+                self.apply(place, &header, window.payload(&header));
                 last_end = at + header.frame_bytes();
                 if header.seq >= volume.next_seq {
                     volume.next_seq = header.seq + 1;
@@ -219,11 +298,11 @@ impl<E: Env> LogReader<'_, E> {
         Ok(last_end)
     }
 
-    /// Applies the changes of the reader's current frame.
-    fn apply(&mut self, window: &SegmentReader<'_, E>, header: &FrameHeader) {
-        let payload = window.payload(header);
-        let segment_id = window.segment_id;
-        let payload_at = segment_id.offset() + window.at + FRAME_HEADER_BYTES as u64;
+    /// Applies the changes of the frame at `place`.
+    fn apply(&mut self, place: FramePlace, header: &FrameHeader, payload: &[u8]) {
+        let (segment_id, has_outlines) = (place.segment_id, header.outline_bytes > 0);
+        let payload_at = segment_id.offset() + place.at + FRAME_HEADER_BYTES as u64;
+        self.last_frame = has_outlines.then_some(place);
         self.report.frames += 1;
         let is_before = self.info.position.is_some_and(|start| header.seq < start.next_seq);
         // Skipping undecodable records is safe: only a newer release could put one into a valid
@@ -262,7 +341,7 @@ impl<E: Env> LogReader<'_, E> {
                 let location = LogLocation {
                     volume: segment_id.volume,
                     segment: segment_id.segment,
-                    bytes: change.bytes as u32,
+                    bytes: logged_bytes(change.bytes, change.inline_bytes(), has_outlines),
                 };
                 let row = if change.delete { None } else { row_of(&change, location, payload_at) };
                 let slot = ReplayedChange { seq: change.seq, hlc: change.hlc, row };

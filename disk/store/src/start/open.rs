@@ -214,7 +214,7 @@ impl<E: Env> Store<E> {
         });
         let (pgs, opened_ns, checkpointed) =
             (pgs.collect(), env.mono_ns(), own_volumes.iter().map(VolumeReplay::checkpointed));
-        Ok(Self(Rc::new(Inner {
+        let store = Self(Rc::new(Inner {
             checkpoints: Checkpoints::new(checkpointed, rows_are_local, opened_ns),
             maintenance: Cell::default(),
             scrub: ScrubState::new(own_volumes[0].info.scrub, opened_ns),
@@ -241,12 +241,23 @@ impl<E: Env> Store<E> {
             moved_bytes: Cell::new(0),
             retry_defrag: Cell::default(),
             absent: own_volumes.iter().find(|volume| volume.is_absent).map(VolumeReplay::volume),
+            inactive_frames: own_volumes[1..].iter().map(|volume| volume.next_seq - 1).sum(),
             block_cache: RefCell::default(),
             paged_stats: Cell::default(),
             paged_out_ns: Cell::new(opened_ns),
             is_started: Cell::new(false),
             replicator: OnceCell::new(),
-        })))
+        }));
+        store.prepare_volumes(&own_volumes).await;
+        Ok(store)
+    }
+
+    /// Fills the holes of copied files, and records the corrupt frames that replay has restored.
+    async fn prepare_volumes(&self, replayed: &[VolumeReplay]) {
+        for (volume, replayed) in self.0.own_volumes.iter().zip(replayed).filter(|(_, it)| !it.is_absent) {
+            volume.reconcile_holes().await;
+            replayed.restored_frames.iter().for_each(|offset| self.record_corrupt_frame(volume, *offset));
+        }
     }
 
     /// The extents that this core's rows reference, by volume. At startup, the cores that own the

@@ -85,6 +85,7 @@ impl<'a, E: Env> CheckpointReader<'a, E> {
         let kept = base.index.bytes() + base.views.iter().map(RunView::bytes).sum::<u64>();
         budget.index_bytes_max = budget.index_bytes_max.saturating_sub(kept);
         report.corrupt_checkpoints += u64::from(base.is_corrupt);
+        report.restored_checkpoints += u64::from(base.is_restored);
         Ok(base)
     }
 }
@@ -155,7 +156,7 @@ async fn base_of<E: Env>(
         });
         yield_now().await;
     }
-    base.is_corrupt = merged.is_corrupt;
+    (base.is_corrupt, base.is_restored) = (merged.is_corrupt, merged.is_restored);
     base.index = rows.finish();
     base.views = merged.into_views();
     base.is_paged = paged.is_some();

@@ -2,6 +2,7 @@
 //!
 //! Everything here is `Send`, because PGs may now belong to other cores.
 
+use bytes::Bytes;
 use stria_base::VolumeId;
 
 use crate::{
@@ -29,6 +30,10 @@ pub struct VolumeReplay {
     pub(crate) is_corrupt: bool,
     /// Whether this replay discarded a non-empty tail of the log.
     pub(crate) is_torn: bool,
+    /// The byte offsets in the volume of the corrupt frames that were restored from outlines.
+    pub(crate) restored_frames: Vec<u64>,
+    /// The outline of the last frame, if the log has outlines.
+    pub(crate) outline: Bytes,
     /// The manifest of the volume; `None` when there is none, or when it is lost.
     pub(crate) manifest: Option<Manifest>,
     /// Where the log of the volume ends; `None` when the volume never had a log.
@@ -59,6 +64,8 @@ impl VolumeReplay {
             prev_hash: 0,
             is_corrupt: false,
             is_torn: false,
+            restored_frames: Vec::new(),
+            outline: Bytes::new(),
             manifest: None,
             end: None,
             has_content: false,
@@ -106,6 +113,7 @@ impl VolumeReplay {
             resume_at: self.resume_at(),
             next_seq: self.next_seq,
             prev_hash: self.prev_hash,
+            outline: self.outline.clone(),
             segment_bytes: self.info.geometry.segment_bytes(),
         }
     }
@@ -145,6 +153,10 @@ pub struct ReplayReport {
     pub torn: u64,
     /// The number of logs in which an acknowledged frame cannot be read.
     pub corrupt_logs: u64,
+    /// The number of corrupt frames whose rows were restored from their successors.
+    pub restored_frames: u64,
+    /// The number of PGs whose runs had corrupt pages that were restored from parity.
+    pub restored_checkpoints: u64,
     /// The number of volumes that were shut down cleanly.
     pub clean: u64,
     /// Rows read from runs, tombstones included.
@@ -163,6 +175,7 @@ impl ReplayReport {
         self.run_bytes += runs.run_bytes;
         self.corrupt_checkpoints += runs.corrupt_checkpoints;
         self.corrupt_logs += runs.corrupt_logs;
+        self.restored_checkpoints += runs.restored_checkpoints;
         self.ns += runs.ns;
     }
 
@@ -173,6 +186,7 @@ impl ReplayReport {
         self.bytes += log.bytes;
         self.torn += log.torn;
         self.corrupt_logs += log.corrupt_logs;
+        self.restored_frames += log.restored_frames;
     }
 }
 

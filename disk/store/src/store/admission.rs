@@ -8,7 +8,7 @@ use std::io::ErrorKind;
 
 use serde::{Deserialize, Serialize};
 use stria_base::{PgId, VolumeId};
-use stria_env::{Disk, Env};
+use stria_env::{Disk, Env, sync::Permit};
 
 use crate::{
     error::StoreError,
@@ -72,10 +72,11 @@ impl<E: Env> Volume<E> {
     /// # Errors
     /// `Full` if the file system cannot provide all of them. Those that it could provide stay
     /// allocated.
-    pub(crate) async fn preallocate(&self, segments: u64) -> Result<(), StoreError> {
+    pub(crate) async fn preallocate(&self, segments: u64, map_writer: &Permit) -> Result<(), StoreError> {
         let whole = self.alloc.borrow().whole_segments(HEADER_BYTES, self.geometry.segment_bytes());
-        let missing = segments.saturating_sub(self.free_count() + whole);
-        let count = self.total_bytes() / self.geometry.segment_bytes();
+        let mut missing = segments.saturating_sub(self.free_count() + whole);
+        missing -= self.refill(missing, map_writer).await?;
+        let count = u64::from(self.segment_count());
         let disk = self.volumes.disk(self.id)?;
         for count in count + 1..=(count + missing).min(SEGMENTS_MAX as u64) {
             if disk.len_bytes() < self.geometry.offset(count as u32) {
@@ -83,6 +84,13 @@ impl<E: Env> Volume<E> {
             }
         }
         Ok(())
+    }
+
+    /// Preallocates the reserve and `extra` further segments, as far as that is possible. Those
+    /// that the file system cannot provide do not count as free, so new data is rejected in time.
+    pub(crate) async fn preallocate_reserve(&self, extra: u64) {
+        let map_writer = self.take_map_writer().await;
+        let _ = self.preallocate(self.reserved_segments() + extra, &map_writer).await;
     }
 
     /// Makes the volume `segments` segments long.
@@ -145,8 +153,7 @@ impl<E: Env> Store<E> {
     /// Does nothing for other volumes.
     pub async fn retry_growth(&self) {
         for volume in self.0.own_volumes.iter().filter(|volume| volume.cannot_grow.get()) {
-            // An error says that the volume still cannot grow, which is known already.
-            let _ = volume.preallocate(volume.reserved_segments() + 1).await;
+            volume.preallocate_reserve(1).await;
         }
     }
 

@@ -72,6 +72,8 @@ pub(crate) struct Checkpoints {
     /// Whether a checkpoint is needed because the index exceeds its memory budget. Changed rows can
     /// be evicted only once they are in runs.
     pub(crate) wanted_for_memory: Cell<bool>,
+    /// The ids of the runs that have a corrupt page, and that the next checkpoint replaces.
+    pub(crate) corrupt_runs: RefCell<std::collections::BTreeSet<u64>>,
     /// Whether the last checkpoint ran out of space. If so, the next one writes only changed rows
     /// and merges no runs.
     pub(crate) is_low_on_space: Cell<bool>,
@@ -109,6 +111,7 @@ impl Checkpoints {
             log_bytes_at: Cell::new(0),
             wanted: Cell::new(needs_full_replay),
             wanted_for_memory: Cell::new(false),
+            corrupt_runs: RefCell::default(),
             is_low_on_space: Cell::new(false),
             retry_at_ns: Cell::new(0),
             begun_ns: Cell::new(now_ns),

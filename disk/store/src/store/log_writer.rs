@@ -12,11 +12,11 @@ use stria_env::{
     Durability, Env, IoBuf,
     sync::{Either, race},
 };
-use stria_wal::{FRAME_HEADER_BYTES, FrameHeader, Seed, frame_bytes};
+use stria_wal::{FRAME_HEADER_BYTES, FrameHeader, OutlineBuilder, Seed, frame_bytes};
 
 use crate::{
     error::StoreError,
-    log::frames::{FlushMethod, FrameState, OpenFrame, SyncPolicy},
+    log::frames::{FRAME_OVERHEAD_BYTES, FlushMethod, FrameState, OpenFrame, RECORD_BYTES_MAX, SyncPolicy},
     space::{io::wait_for_buf, map::OpenSegment, superblock::Position},
     store::Store,
 };
@@ -40,10 +40,7 @@ pub(crate) struct WrittenFrame {
 impl<E: Env> Store<E> {
     /// The writer task: runs until the store is shut down or the log fails.
     pub(crate) async fn run_log(self, buf: E::Buf) {
-        let volume = &self.0.own_volumes[0];
-        // The error can be ignored. Segments that the file system cannot provide are not counted as
-        // free, so new data is rejected in time.
-        let _ = volume.preallocate(volume.reserved_segments()).await;
+        self.0.own_volumes[0].preallocate_reserve(0).await;
         self.write_until_stopped(buf).await;
         self.0.log.borrow_mut().writer_gone = true;
         self.0.writer_gone.notify_all();
@@ -55,7 +52,7 @@ impl<E: Env> Store<E> {
             let frame = self.0.log.borrow_mut().take_frame();
             let back = match frame {
                 Some(frame) => self.write_records(frame, buf).await,
-                None if self.0.log.borrow().stopping => return,
+                None if self.0.log.borrow().stopping => return self.write_last_outline(buf).await,
                 None => match race(work, self.idle_delay()).await {
                     Either::First(()) => Some(buf),
                     Either::Second(()) => self.write_marker(buf).await,
@@ -68,6 +65,26 @@ impl<E: Env> Store<E> {
         }
     }
 
+    /// Writes a marker with the outline of the last frame, unless that is a marker itself.
+    async fn write_last_outline(&self, buf: E::Buf) {
+        let is_needed = {
+            let log = self.0.log.borrow();
+            let fits = frame_bytes(log.outline_bytes()) <= log.segment_bytes_left();
+            log.outline.is_some() && log.proven_seq < log.written_seq && fits && !log.failed
+        };
+        if is_needed {
+            self.write_marker(buf).await;
+        }
+    }
+
+    /// Makes the log continue in a new segment if it is in `segment`, so that this can be freed.
+    pub(crate) fn seal_soon(&self, segment: u32) {
+        let mut log = self.0.log.borrow_mut();
+        let is_current = log.open_segment.or(log.resume_at).is_some_and(|open| open.segment == segment);
+        log.must_roll |= is_current || log.ends().iter().any(|(open, _)| *open == segment);
+        self.0.log_work.notify_all();
+    }
+
     /// Completes when an idle log should write a marker, a frame without records that proves the
     /// frame before it durable. Never completes when the log needs no marker.
     async fn idle_delay(&self) {
@@ -75,8 +92,8 @@ impl<E: Env> Store<E> {
             let log = self.0.log.borrow();
             // A marker (a frame without records) alone is not worth one of the last free segments.
             let volume = &self.0.own_volumes[0];
-            let is_dear = log.segment_bytes_left() == 0 && volume.is_low();
-            log.proven_seq >= log.flushed_seq || is_dear
+            let needs_segment = log.must_roll || log.segment_bytes_left() < frame_bytes(log.outline_bytes());
+            log.proven_seq >= log.flushed_seq && !log.must_roll || needs_segment && volume.is_low()
         };
         if proven {
             std::future::pending::<()>().await;
@@ -85,11 +102,20 @@ impl<E: Env> Store<E> {
     }
 
     /// Writes a frame and publishes its records. Returns the buffer, or `None` when the log failed.
-    async fn write_records(&self, frame: OpenFrame, buf: E::Buf) -> Option<E::Buf> {
-        let OpenFrame { records, pieces, completion, .. } = frame;
+    async fn write_records(&self, frame: OpenFrame, mut buf: E::Buf) -> Option<E::Buf> {
+        let OpenFrame { records, pieces, bytes, outline, completion } = frame;
+        let bytes_max =
+            RECORD_BYTES_MAX.min(self.0.own_volumes[0].geometry.segment_bytes() - FRAME_OVERHEAD_BYTES);
+        if bytes + self.0.log.borrow().outline_bytes() > bytes_max {
+            let Some(back) = self.write_marker(buf).await else {
+                completion.decide(FrameState::Failed);
+                return None;
+            };
+            buf = back;
+        }
         let durable = self.0.config.sync == SyncPolicy::Always;
         self.0.log.borrow_mut().flush_time.begin(self.0.env.mono_ns());
-        let written = self.write_frame(records.len() as u32, &pieces, buf, durable).await;
+        let written = self.write_frame(records.len() as u32, &pieces, outline, buf, durable).await;
         self.0.log.borrow_mut().flush_time.end(self.0.env.mono_ns());
         match written {
             Ok((written_frame, buf)) => {
@@ -115,7 +141,7 @@ impl<E: Env> Store<E> {
         let durable =
             self.0.config.sync == SyncPolicy::Always && self.0.config.flush_method == FlushMethod::Durable;
         self.0.log.borrow_mut().flush_time.begin(self.0.env.mono_ns());
-        let written = self.write_frame(0, &[], buf, durable).await;
+        let written = self.write_frame(0, &[], OutlineBuilder::default(), buf, durable).await;
         self.0.log.borrow_mut().flush_time.end_unmeasured();
         match written {
             Ok((_, buf)) => Some(buf),
@@ -131,15 +157,20 @@ impl<E: Env> Store<E> {
         &self,
         count: u32,
         pieces: &[Bytes],
+        outline: OutlineBuilder,
         buf: E::Buf,
         durable: bool,
     ) -> Result<(WrittenFrame, E::Buf), StoreError> {
         let payload_bytes: u64 = pieces.iter().map(|piece| piece.len() as u64).sum();
-        let bytes = frame_bytes(payload_bytes);
+        let bytes = frame_bytes(payload_bytes + self.0.log.borrow().outline_bytes());
         let volume = &self.0.own_volumes[0];
         let method = if durable { self.0.config.flush_method } else { FlushMethod::Flush };
         let open = self.0.log.borrow().open_segment;
         let mut open_segment = match open {
+            _ if self.0.log.borrow().must_roll && !volume.is_low() => {
+                self.0.log.borrow_mut().resume_at = None;
+                self.roll().await?
+            }
             Some(open_segment) if open_segment.end + bytes <= volume.geometry.segment_bytes() => open_segment,
             _ => match self.resume_last_segment(bytes).await? {
                 Some(open_segment) => open_segment,
@@ -159,6 +190,9 @@ impl<E: Env> Store<E> {
             self.0.volumes.flush(volume.id).await?;
         }
         self.frame_written(&header, bytes, durable);
+        if let Some(last) = &mut self.0.log.borrow_mut().outline {
+            *last = outline.finish(&header, Seed::new(volume.uuid, volume.id.0, offset));
+        }
         let payload_at = offset + FRAME_HEADER_BYTES as u64;
         let begin = Position {
             generation: open_segment.generation,
@@ -183,7 +217,10 @@ impl<E: Env> Store<E> {
         let (header, offset) = self.next_header(count, pieces, open_segment);
         let head = header.encode(Seed::new(volume.uuid, volume.id.0, offset));
         let bytes = header.frame_bytes();
-        let buf = self.write_pieces((volume.id, offset), bytes, &head, pieces, buf, method).await?;
+        let outline = self.0.log.borrow().outline.clone();
+        let pieces = pieces.iter().chain(&outline).map(|piece| &piece[..]);
+        let pieces = std::iter::once(&head[..]).chain(pieces);
+        let buf = self.write_pieces((volume.id, offset), bytes, pieces, buf, method).await?;
         Ok((header, offset, buf))
     }
 
@@ -205,8 +242,8 @@ impl<E: Env> Store<E> {
             seq: log.next_seq,
             prev_hash: log.prev_hash,
             durable_upto: log.flushed_seq,
-            payload_bytes: 0,
-            payload_crc: 0,
+            outline_bytes: log.outline_bytes() as u32,
+            ..FrameHeader::default()
         };
         header.of_payload(pieces.iter().map(|piece| &piece[..]));
         (header, self.0.own_volumes[0].geometry.offset(open_segment.segment) + open_segment.end)
@@ -234,14 +271,13 @@ impl<E: Env> Store<E> {
         }
     }
 
-    /// Writes a frame of `bytes` bytes: its header `head`, the pieces of its payload, then zeros.
-    /// Everything goes through `buf`, which is written each time it is full.
+    /// Writes a frame of `bytes` bytes: its `pieces`, then zeros. Everything goes through `buf`,
+    /// which is written each time it is full.
     async fn write_pieces(
         &self,
         (volume, mut offset): (VolumeId, u64),
         bytes: u64,
-        head: &[u8],
-        pieces: &[Bytes],
+        pieces: impl Iterator<Item = &[u8]>,
         mut buf: E::Buf,
         method: FlushMethod,
     ) -> Result<E::Buf, StoreError> {
@@ -251,7 +287,7 @@ impl<E: Env> Store<E> {
         };
         let (mut left, mut at) = (bytes, 0);
         buf.set_len(left.min(FRAME_BUFFER_BYTES as u64) as usize);
-        for mut piece in std::iter::once(head).chain(pieces.iter().map(|piece| &piece[..])) {
+        for mut piece in pieces {
             while !piece.is_empty() {
                 if at == buf.len() {
                     buf = self.0.volumes.write(volume, offset, buf, durability).await?;
@@ -308,11 +344,9 @@ impl<E: Env> Store<E> {
         let ends = self.0.log.borrow().ends();
         let volume = &self.0.own_volumes[0];
         let (segment, generation) = volume.roll_log(&ends).await?;
-        // The error can be ignored. Segments that the file system cannot provide are not counted as
-        // free, so new data is rejected in time.
-        let _ = volume.preallocate(volume.reserved_segments()).await;
-        let open_segment = OpenSegment { segment, generation, end: 0 };
-        self.0.log.borrow_mut().open_segment = Some(open_segment);
+        volume.preallocate_reserve(0).await;
+        let (open_segment, mut log) = (OpenSegment { segment, generation, end: 0 }, self.0.log.borrow_mut());
+        (log.open_segment, log.must_roll) = (Some(open_segment), false);
         Ok(open_segment)
     }
 

@@ -21,6 +21,17 @@ use crate::{
 const RUNS_MAX: usize = 6;
 
 impl<E: Env> Store<E> {
+    /// Requests a checkpoint that replaces a run whose corrupt page can be restored from parity.
+    pub(crate) fn rewrite_run(&self, id: u64) {
+        self.0.checkpoints.corrupt_runs.borrow_mut().insert(id);
+        self.0.checkpoints.wanted.set(true);
+    }
+
+    /// Whether a run of `entry` waits to be replaced.
+    pub(crate) fn has_corrupt_run(&self, entry: &Entry) -> bool {
+        entry.runs.iter().any(|run| self.0.checkpoints.corrupt_runs.borrow().contains(&run.id))
+    }
+
     /// For each PG that merges runs, the number of newest runs to merge.
     pub(crate) fn merges(&self, manifest: &Manifest) -> BTreeMap<PgId, usize> {
         if self.0.checkpoints.is_low_on_space.get() {
@@ -45,7 +56,7 @@ impl<E: Env> Store<E> {
             // part of it, every checkpoint would merge the PG again to no effect.
             let newer_bytes = entry.runs.split_last().map_or(0, |(_, newer)| stored_bytes(newer));
             let is_long = entry.stored_bytes() > share && 4 * newer_bytes > entry.stored_bytes();
-            let count = if is_in_the_way || is_long {
+            let count = if is_in_the_way || is_long || self.has_corrupt_run(entry) {
                 entry.runs.len()
             } else if is_paged {
                 count_of_paged(&entry.runs)

@@ -129,6 +129,8 @@ pub(crate) struct Inner<E: Env> {
     /// Set if a volume of this core was missing at startup. The store then has no rows and accepts
     /// no writes.
     pub(crate) absent: Option<VolumeId>,
+    /// The number of frames on the volumes after the first, whose logs get no more.
+    pub(crate) inactive_frames: u64,
     pub(crate) scrub: ScrubState,
     pub(crate) block_cache: RefCell<BlockCache>,
     pub(crate) paged_stats: Cell<PagedStats>,
@@ -360,10 +362,18 @@ impl<E: Env> Store<E> {
                         BodyRef::Coded(Arc::from(body))
                     }
                 };
-                let location = LogLocation { volume, segment, bytes: (builder.bytes() - before) as u32 };
+                let inline_bytes =
+                    if let BodyRef::Inline(inline) = &body { inline.bytes as usize } else { 0 };
+                let bytes = self.logged_bytes(builder.bytes() - before, inline_bytes);
+                let location = LogLocation { volume, segment, bytes };
                 PendingChange { key, row: Some(Row { seq, hlc, meta, body, location }), seq, hlc }
             }
         }
+    }
+
+    /// The space that a change takes in this store's log. See [`stria_wal::logged_bytes`].
+    pub(crate) fn logged_bytes(&self, change_bytes: usize, inline_bytes: usize) -> u32 {
+        stria_wal::logged_bytes(change_bytes, inline_bytes, self.0.replicator.get().is_some())
     }
 
     /// Frees the extents released by flushed log frames, unless they are being read.

@@ -19,6 +19,7 @@ use crate::{
     index::{
         memory::{IndexBuilder, MetaIndex},
         packed::RowView,
+        parity::restore_blocks,
         pg::{Pg, PgState},
         run::Run,
         run_cursor::corrupt,
@@ -207,9 +208,29 @@ impl<E: Env> Store<E> {
         Ok(block)
     }
 
-    /// Reads consecutive blocks of a run without verifying them. The caller must keep the run's
-    /// space from being freed.
+    /// Reads consecutive blocks of a run, which the caller must verify. Corrupt ones are restored
+    /// from parity if possible. The caller must keep the run's space from being freed.
     pub(crate) async fn read_blocks(
+        &self,
+        view: &RunView,
+        numbers: std::ops::Range<usize>,
+    ) -> Result<Vec<u8>, StoreError> {
+        let read = self.read_stored_blocks(view, numbers.clone()).await;
+        if !view.run.has_parity() || matches!(read, Err(StoreError::NoBuffer)) {
+            return read;
+        }
+        let blocks_bytes = numbers.clone().map(|number| view.block(number).bytes as usize).sum();
+        let disk = self.0.volumes.disk(view.run.extents[0].volume)?;
+        let (mut bytes, error) =
+            read.map_or_else(|error| (vec![0; blocks_bytes], Some(error)), |bytes| (bytes, None));
+        match Box::pin(restore_blocks((&self.0.env, disk), view, numbers, &mut bytes)).await {
+            Some(_) => self.rewrite_run(view.run.id),
+            None => error.map_or(Ok(()), Err)?,
+        }
+        Ok(bytes)
+    }
+
+    async fn read_stored_blocks(
         &self,
         view: &RunView,
         numbers: std::ops::Range<usize>,

@@ -200,7 +200,8 @@ impl<E: Env> Store<E> {
         let moved = moved_extents(&changes);
         for change in changes {
             if change.row.is_none() {
-                self.0.log_usage.borrow_mut().add_deletion(self.0.own_volumes[0].id, segment, &change.key);
+                let bytes = self.logged_bytes(stria_wal::change_bytes(change.key.len(), 0, 0), 0);
+                self.0.log_usage.borrow_mut().add_deletion(self.0.own_volumes[0].id, segment, bytes);
             }
             if pg.pending.get(&change.key).is_some_and(|pending| pending.is(&change)) {
                 pg.pending.remove(&change.key);

@@ -108,6 +108,7 @@ impl<E: Env> Store<E> {
     /// If replication is already enabled.
     pub fn enable_replication(&self, replicator: Rc<dyn Replicator>) {
         assert!(self.0.replicator.set(replicator).is_ok(), "replication is already enabled");
+        self.0.log.borrow_mut().enable_outlines();
         for pg in self.object_pgs() {
             let mut pg = self.pg(pg).borrow_mut();
             (pg.is_replica, pg.may_commit) = (true, pg.seq);
@@ -149,6 +150,29 @@ impl<E: Env> Store<E> {
     #[must_use]
     pub fn has_discarded_tail(&self) -> bool {
         self.0.own_volumes.iter().any(|volume| volume.info().discarded_tail != Writers::None)
+    }
+
+    /// The number of flushed frames in the logs of this core's volumes. It decreases only if a
+    /// drive loses flushed writes.
+    #[must_use]
+    pub fn durable_frames(&self) -> u64 {
+        self.0.log.borrow().flushed_seq + self.0.inactive_frames
+    }
+
+    /// Durably records that any PG of this core may lack its last records, as if this start had
+    /// discarded a tail.
+    ///
+    /// # Errors
+    /// Device errors; the log has failed then.
+    pub async fn mark_tail_discarded(&self) -> Result<(), StoreError> {
+        self.check_present()?;
+        let _turn = self.0.checkpoints.lock_checkpoints().await;
+        let volume = &self.0.own_volumes[0];
+        let discarded_tail = volume.info().discarded_tail.joined_by(self.0.config.cores);
+        volume
+            .write_superblock(VolumeInfo { discarded_tail, ..volume.info() })
+            .await
+            .inspect_err(|_| self.fail_log())
     }
 
     /// Durably records that no PG of this core is missing any record of a discarded tail.

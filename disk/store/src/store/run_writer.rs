@@ -15,6 +15,7 @@ use crate::{
     error::StoreError,
     index::{
         memory::MetaIndex,
+        parity::ParityBuilder,
         pg::Pg,
         run::{Run, RunBuilder},
         view::{RunRowView, RunView},
@@ -69,6 +70,7 @@ impl<E: Env> Store<E> {
             Rows::All | Rows::Changed => None,
         };
         let (mut last, mut timer): (Option<Box<[u8]>>, _) = (None, self.step_timer());
+        let mut parity = self.0.replicator.get().map(|_| ParityBuilder::default());
         loop {
             let from = last.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
             let next = match (&mut cursor, rows) {
@@ -87,6 +89,7 @@ impl<E: Env> Store<E> {
             if builder.block_bytes() >= WRITE_BYTES {
                 let blocks = builder.take_blocks();
                 run.bytes += blocks.len() as u64;
+                parity.iter_mut().for_each(|parity| parity.add(&blocks));
                 join(&mut run.extents, self.write_extents(&blocks, false, extents).await?);
                 self.throttle_maintenance(&mut timer).await;
             }
@@ -98,11 +101,16 @@ impl<E: Env> Store<E> {
         if run.rows == 0 {
             return Ok(None);
         }
-        let (rest, index_bytes, index_hash) = builder.finish();
+        let (mut rest, index_bytes, index_hash) = builder.finish();
+        let index = rest.len() - index_bytes as usize..rest.len();
         run.bytes += rest.len() as u64;
+        if let Some(mut parity) = parity {
+            parity.add(&rest);
+            rest.extend(parity.finish());
+        }
         join(&mut run.extents, self.write_extents(&rest, false, extents).await?);
         let run = Run { index_bytes, index_hash, ..run };
-        let view = RunView::parse(uuid, pg, &run, &rest[rest.len() - index_bytes as usize..]);
+        let view = RunView::parse(uuid, pg, &run, &rest[index]);
         Ok(Some(Written { view: view.expect("the index of a run was just built"), run }))
     }
 

@@ -7,6 +7,7 @@ use std::{
     collections::{BTreeSet, VecDeque},
 };
 
+use serde::{Deserialize, Serialize};
 use stria_base::{PgId, Throttle, VolumeId};
 use stria_env::sync::Notify;
 
@@ -44,8 +45,8 @@ impl Default for ScrubConfig {
     }
 }
 
-/// The kinds of corruption that scrubbing finds.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+/// The kinds of corruption that scrubbing finds. Their order is stored on disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum CorruptionKind {
     /// A copy of the superblock has wrong bytes.
     Superblock,
@@ -53,7 +54,7 @@ pub enum CorruptionKind {
     Map,
     /// A copy of a manifest has wrong bytes.
     Manifest,
-    /// A frame of a sealed log segment fails verification.
+    /// A frame of the log fails verification.
     Log,
     /// A block of a run, or the run's index, fails verification.
     Run,
@@ -118,7 +119,7 @@ impl CorruptionKind {
 }
 
 /// One instance of corruption, and its location.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Corruption {
     /// The kind of corruption.
     pub kind: CorruptionKind,
@@ -188,6 +189,8 @@ pub(crate) struct ScrubState {
     pub(crate) mark: Cell<ScrubProgress>,
     pub(crate) stats: Cell<ScrubStats>,
     pub(crate) known: RefCell<Vec<KnownCorruption>>,
+    /// The findings as they are stored on the volume.
+    pub(crate) saved: RefCell<Vec<Corruption>>,
     /// Corruption that was found and not reported yet.
     pub(crate) new: RefCell<Vec<Corruption>>,
     /// The rows whose bodies wait to be verified and repaired from another replica.

@@ -1,8 +1,10 @@
 //! Statistics of one core's store, computed on demand.
 
+use stria_base::SpaceUsage;
 use stria_env::{Disk, Env};
 
 use crate::{
+    error::StoreError,
     index::{
         key_usage::{GROUP_BYTES, PrefixUsage},
         memory::MetaIndex,
@@ -61,6 +63,32 @@ impl<E: Env> Store<E> {
         stats.scrub = self.scrub_stats();
         stats.maintenance = self.0.maintenance.get();
         stats
+    }
+
+    /// Returns the bytes of this core's live data, and those that new data could still take. The
+    /// latter include the garbage in the log, and exclude the reserves.
+    #[must_use]
+    pub fn space_usage(&self) -> SpaceUsage {
+        let (mut capacity_bytes, mut used_bytes) = (0, self.0.log_usage.borrow().live_bytes());
+        for (volume, usage) in self.0.own_volumes.iter().zip(self.volume_usage()) {
+            let segment_bytes = volume.geometry.segment_bytes();
+            // The log needs the segment that it is filling, besides the reserve.
+            let reserved_bytes = (volume.reserved_segments() + 1) * segment_bytes;
+            // The volumes of all cores usually grow in the same file system.
+            let growable_bytes = usage.growable_bytes / u64::from(self.0.config.cores);
+            capacity_bytes += (usage.total_bytes + growable_bytes).saturating_sub(reserved_bytes);
+            let log_bytes = volume.log_segments().len() as u64 * segment_bytes;
+            used_bytes += (usage.total_bytes - usage.free_bytes).saturating_sub(log_bytes);
+        }
+        SpaceUsage { used_bytes, available_bytes: capacity_bytes.saturating_sub(used_bytes) }
+    }
+
+    /// Checks that a backfill or a rebuild may add `bytes`, and leave space for clients.
+    ///
+    /// # Errors
+    /// `Full`.
+    pub fn check_backfill_space(&self, bytes: u64) -> Result<(), StoreError> {
+        if self.space_usage().admits_backfill(bytes) { Ok(()) } else { Err(self.full()) }
     }
 
     /// How full each volume of this core is.

@@ -13,6 +13,7 @@ use crate::{
         AccessKey, AccountRecord, Document, Entity, Kind, ManagedPolicy, PolicyVersion, Provider, Quota,
     },
     state::{Account, Accounts},
+    tags::{TagChanges, change_tags},
 };
 
 /// Most users of an account.
@@ -134,7 +135,9 @@ impl Account {
                 self.check_boundary(arn.as_ref())?;
                 self.entity_mut(*kind, name)?.boundary.clone_from(arn);
             }
-            Change::SetTags { kind, name, tags } => self.entity_mut(*kind, name)?.tags.clone_from(tags),
+            Change::SetTags { kind, name, tags } => {
+                change_tags(&mut self.entity_mut(*kind, name)?.tags, tags)?
+            }
             Change::SetTerms { role, terms } => {
                 self.entity_mut(Kind::Role, role)?.role = Some(terms.clone());
             }
@@ -150,8 +153,9 @@ impl Account {
             Change::DeletePolicy(name) => self.delete_policy(name)?,
             Change::SetPolicyTags { policy, tags } => {
                 let known = self.policies.get_mut(policy).ok_or_else(|| missing("policy", policy))?;
-                changed(known).tags.clone_from(tags);
+                change_tags(&mut changed(known).tags, tags)?;
             }
+            Change::SetProviderTags { provider, tags } => self.set_provider_tags(provider, tags)?,
             Change::AddVersion { policy, document, is_default, now_ms } => {
                 self.add_version(policy, document, *is_default, *now_ms)?;
             }
@@ -206,11 +210,17 @@ impl Account {
             (false, false) => return Err(missing("OpenIDConnect provider", &name)),
             _ => {}
         }
-        self.providers.insert(name, Arc::new(provider.clone()));
+        let tags = self.providers.get(&name).map_or(&provider.tags, |known| &known.tags).clone();
+        self.providers.insert(name, Arc::new(Provider { tags, ..provider.clone() }));
         if self.providers.len() > PROVIDERS_MAX {
             return Err(limit("OpenIdConnectProvidersPerAccount", PROVIDERS_MAX));
         }
         Ok(())
+    }
+
+    fn set_provider_tags(&mut self, name: &str, changes: &TagChanges) -> Result<(), AccountError> {
+        let known = self.providers.get_mut(name).ok_or_else(|| missing("OpenIDConnect provider", name))?;
+        change_tags(&mut Arc::make_mut(known).tags, changes)
     }
 
     /// Adds a user to a group or removes it; to add a member again, or to remove one that is none,

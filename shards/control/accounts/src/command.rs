@@ -1,7 +1,5 @@
 //! Commands that change accounts, and why they are refused.
 
-use std::collections::BTreeMap;
-
 use serde::{Deserialize, Serialize};
 
 use crate::record::{AccessKey, Document, Entity, Kind, ManagedPolicy, Provider, Quota, Rate, RoleSettings};
@@ -80,14 +78,14 @@ pub enum Change {
         /// ARN of the managed policy that is the boundary; `None` removes it.
         arn: Option<String>,
     },
-    /// Sets all tags of a user or role.
+    /// Changes tags of a user or role.
     SetTags {
         /// Kind of the entity.
         kind: Kind,
         /// Name of the entity.
         name: String,
-        /// The tags that the entity has from now on.
-        tags: BTreeMap<String, String>,
+        /// The tags to change.
+        tags: crate::TagChanges,
     },
     /// Adds a user to a group, or removes the user from it.
     SetMember {
@@ -128,12 +126,19 @@ pub enum Change {
     CreatePolicy(ManagedPolicy),
     /// Removes a managed policy that is attached to nothing.
     DeletePolicy(String),
-    /// Replaces all tags of a managed policy.
+    /// Changes tags of a managed policy.
     SetPolicyTags {
         /// Name of the policy.
         policy: String,
-        /// The new tags.
-        tags: BTreeMap<String, String>,
+        /// The tags to change.
+        tags: crate::TagChanges,
+    },
+    /// Changes tags of an OIDC provider.
+    SetProviderTags {
+        /// Name of the provider.
+        provider: String,
+        /// The tags to change.
+        tags: crate::TagChanges,
     },
     /// Adds a version to a managed policy.
     AddVersion {

@@ -15,6 +15,7 @@ mod quota;
 mod record;
 mod session;
 mod state;
+mod tags;
 #[cfg(test)]
 mod tests;
 
@@ -33,4 +34,5 @@ pub use self::{
     },
     session::{SessionKind, TemporaryKey},
     state::{Account, Accounts, Grant, Record, SecretDecryptor},
+    tags::{TAGS_MAX, TagChanges, is_same_tag},
 };

@@ -1,5 +1,7 @@
 //! The metadata state machine. Applying a command yields a new immutable snapshot or an error.
 
+mod error;
+
 use std::{collections::BTreeMap, ops::Deref, sync::Arc};
 
 use rpds::RedBlackTreeMapSync;
@@ -14,9 +16,10 @@ use stria_bucket::{BucketView, Settings, outbox::OutboxRules, settings::Conflict
 use stria_locks::Locks;
 use stria_placement::ClusterMap;
 
+pub use self::error::MetaError;
 use crate::{
     quotas,
-    services::{BucketServices, ServiceChange, ServiceError, Services},
+    services::{BucketServices, ServiceChange, Services},
 };
 
 /// The format version of stored bucket records.
@@ -50,6 +53,12 @@ pub struct Bucket {
 }
 
 impl Bucket {
+    /// Returns a hash of the stored configuration with this name, which may be absent.
+    #[must_use]
+    pub fn config_hash(&self, config: &str) -> u64 {
+        self.configs.get(config).map_or(0, |text| stria_base::hash::hash64(0, text.as_bytes()))
+    }
+
     /// Creates a bucket from its record and compiles its configurations.
     #[must_use]
     pub fn new(record: BucketRecord, compile: Compile) -> Self {
@@ -215,6 +224,10 @@ pub enum Command {
         config: String,
         /// The new content of the configuration; `None` removes the configuration.
         value: Option<String>,
+        /// The [`Bucket::config_hash`] from which `value` was derived, if any. The command fails
+        /// with [`MetaError::ConfigChanged`] unless that is still current.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        expected: Option<u64>,
     },
     /// Sets or removes a bucket's quota.
     SetQuota {
@@ -256,55 +269,6 @@ pub enum Command {
     },
     /// Changes a remote, a change feed or the sites. It needs `Feature::Services`.
     Service(Box<ServiceChange>),
-}
-
-/// The reason why the state machine rejected a command. Nothing changed.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum MetaError {
-    /// A bucket with this name exists.
-    #[error("the bucket already exists")]
-    BucketExists {
-        /// The owner of the existing bucket.
-        owner: String,
-    },
-    /// The bucket does not exist, or was recreated with another id.
-    #[error("no such bucket")]
-    NoSuchBucket,
-    /// The bucket is being deleted already.
-    #[error("the bucket is being deleted")]
-    BeingDeleted,
-    /// The bucket is not being deleted, so its deletion cannot end.
-    #[error("the bucket is not being deleted")]
-    NotBeingDeleted,
-    /// The account has reached its bucket limit.
-    #[error("the account has reached its limit of {BUCKETS_MAX} buckets")]
-    TooManyBuckets,
-    /// The number or size of configurations exceeds the limit of the bucket or of its account.
-    #[error(
-        "configuration limit exceeded: a bucket may have {CONFIGS_MAX} configurations with a total of {BUCKET_CONFIG_BYTES_MAX} bytes"
-    )]
-    TooManyConfigs,
-    /// The change conflicts with another setting of the bucket.
-    #[error("the change conflicts with another setting of the bucket: {0:?}")]
-    Conflict(Conflict),
-    /// An account change was rejected.
-    #[error(transparent)]
-    Account(AccountError),
-    /// A cluster map change was rejected.
-    #[error(transparent)]
-    Cluster(stria_placement::MapError),
-    /// A client lock change was rejected.
-    #[error(transparent)]
-    Lock(stria_locks::LockError),
-    /// The bucket's resharding does not allow the change; the text says why.
-    #[error("{0}")]
-    Reshard(&'static str),
-    /// A change of a remote, a change feed or the sites was rejected.
-    #[error(transparent)]
-    Service(#[from] ServiceError),
-    /// The command cannot be stored or applied in any state; the text says why.
-    #[error("{0}")]
-    Invalid(&'static str),
 }
 
 /// All buckets by name. A change copies only the path to one entry, however many buckets exist.
@@ -420,7 +384,11 @@ impl Snapshot {
                 );
                 next.compile_quotas();
             }
-            Command::SetConfig { bucket, id, config, value } => {
+            Command::SetConfig { bucket, id, config, value, expected } => {
+                let current = self.bucket(bucket, *id)?;
+                if expected.is_some_and(|expected| expected != current.config_hash(config)) {
+                    return Err(MetaError::ConfigChanged);
+                }
                 next.set_config((bucket, *id), config, value, compile)?;
             }
         }

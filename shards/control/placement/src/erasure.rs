@@ -111,10 +111,12 @@ impl ClusterMap {
             .unwrap_or(self.policy.erasure_threshold)
     }
 
-    /// Whether any bucket may code its new bodies.
+    /// Whether any bucket may code a new body of `bytes`.
     #[must_use]
-    pub fn codes_any_bucket(&self) -> bool {
-        self.erasure_profile().is_some() || !self.erasure.buckets.is_empty()
+    pub fn may_code(&self, bytes: u64) -> bool {
+        let threshold = self.policy.erasure_threshold;
+        self.erasure_profile().is_some() && bytes >= threshold
+            || self.erasure.buckets.values().any(|own| bytes >= own.threshold.unwrap_or(threshold))
     }
 
     /// Whether the existing bodies of `bucket` are to be rewritten in the form of new ones.

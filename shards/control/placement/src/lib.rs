@@ -15,8 +15,10 @@ mod map;
 mod names;
 mod plan;
 mod policy;
+mod position;
 pub mod quorum;
 mod recovery;
+mod space;
 mod sync;
 mod topology;
 mod version;
@@ -38,7 +40,9 @@ pub use policy::{
     ERASURE_THRESHOLD_MIN, ErasureProfile, ErasureSetting, FRAGMENTS_MAX, PlacementAlgorithm, PolicyChange,
     PolicyError, StoragePolicy,
 };
+pub use position::{DurablePosition, RecordedPosition};
 pub use recovery::{ClusterGeneration, PgSurvivor, RaftPosition, Recovery, RecoveryPhase};
+pub use space::{Fullness, NodeSpace, space_of};
 pub use sync::{Rejoin, RejoinConfirmation, SyncReport, SyncState, SyncTable, is_up_and_in_sync};
 pub use topology::{DomainLevel, FailureDomains, InvalidLocation, Location, choose};
 pub use version::{ClusterVersion, Feature, VERSION_MAX, VERSION_MIN, VersionChange};

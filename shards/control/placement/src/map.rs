@@ -11,11 +11,14 @@ use std::{collections::BTreeMap, sync::Arc};
 use serde::{Deserialize, Serialize};
 use stria_base::PgId;
 
-use self::incarnation::{node_with_incarnation, register_node, running_node, set_liveness, stop_node};
+use self::incarnation::{
+    node_with_incarnation, register_node, replace_node, running_node, set_liveness, stop_node,
+};
 pub use self::node::{DEFAULT_WEIGHT, NODE_ID_STRIDE, Node, NodeId, NodeState, ProcessId};
 use crate::{
-    ClusterGeneration, ClusterVersion, ErasureChange, ErasureState, Feature, Location, PolicyChange,
-    PolicyError, Recovery, RecoveryPhase, StoragePolicy, SyncReport, SyncTable, VersionChange, quorum, sync,
+    ClusterGeneration, ClusterVersion, ErasureChange, ErasureState, Feature, Location, NodeSpace,
+    PolicyChange, PolicyError, Recovery, RecoveryPhase, StoragePolicy, SyncReport, SyncTable, VersionChange,
+    quorum, sync,
 };
 
 /// The nodes that store a PG in one epoch.
@@ -146,6 +149,7 @@ pub struct NodeLiveness {
 
 /// A change of the cluster map, replicated as a Raft command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::large_enum_variant, reason = "changes are rare and short-lived")]
 pub enum MapChange {
     /// Adds a node, or records its restart.
     #[serde(rename = "Greet")]
@@ -238,6 +242,17 @@ pub enum MapChange {
     StartRejoin(Vec<NodeId>),
     /// Takes nodes out of sync, and records the progress of those that are rejoining.
     ReportSync(SyncReport),
+    /// Sets [`Node::space`] of these nodes. One that is bypassed goes out of sync.
+    SetSpace(Vec<(NodeId, NodeSpace)>),
+    /// Updates [`Node::position`] of these nodes.
+    RecordPositions(Vec<(NodeId, crate::DurablePosition)>),
+    /// Starts the removal of a node, and gives its share of the data to another.
+    Replace {
+        /// The node that has failed.
+        old: NodeId,
+        /// The node that takes its place.
+        new: NodeId,
+    },
 }
 
 /// The reason why a [`MapChange`] was rejected. The map is unchanged.
@@ -423,6 +438,9 @@ impl ClusterMap {
             }
             MapChange::StartRejoin(nodes) => sync::start_rejoin(&mut next, nodes),
             MapChange::ReportSync(report) => sync::apply_sync_report(&mut next, report),
+            MapChange::RecordPositions(positions) => crate::position::record_positions(&mut next, positions),
+            MapChange::SetSpace(changes) => crate::space::set_space(&mut next, changes),
+            MapChange::Replace { old, new } => replace_node(&mut next, *old, *new)?,
             MapChange::SetState(id, state) => next.set_state(*id, *state)?,
             MapChange::SetLocation(id, location) => {
                 next.nodes.get_mut(id).ok_or(MapError::NoSuchNode)?.location = location.clone();
@@ -434,6 +452,7 @@ impl ClusterMap {
                 next = Self { generation: *generation, ..self.without_lost_nodes(lost)? };
                 // The survivor may have missed that some of the others went out of sync.
                 self.nodes.keys().for_each(|id| next.sync.mark_out_of_sync(*id));
+                next.nodes.values_mut().for_each(|node| node.position.last.applied = Default::default());
             }
             MapChange::ResumeRecovery => next.resume_recovered_pgs(),
             MapChange::FinishRecovery(pgs) => next.finish_recovery(pgs),

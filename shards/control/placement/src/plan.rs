@@ -13,11 +13,13 @@
 //! Only the supervisor on the Raft leader calls [`plan_changes`]. A plan made from an outdated map
 //! is harmless, because the map accepts only the next epoch of each PG.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use stria_base::PgId;
 
-use crate::{ClusterMap, NODE_ID_STRIDE, Node, NodeId, NodeState, PgMapping, choose, quorum};
+use crate::{
+    ClusterMap, Fullness, NODE_ID_STRIDE, Node, NodeId, NodeState, PgMapping, choose, quorum, space_of,
+};
 
 /// The default number of replicas of each PG, and the size of the smallest cluster.
 pub const REPLICATION_FACTOR: usize = 3;
@@ -94,14 +96,9 @@ impl TargetSetCache {
 
     /// As [`plan_changes`], without ranking the nodes again.
     #[must_use]
-    pub fn plan_changes(
-        &mut self,
-        map: &ClusterMap,
-        limits: RebalanceLimits,
-        full: &BTreeSet<NodeId>,
-    ) -> Vec<(u16, PgMapping)> {
+    pub fn plan_changes(&mut self, map: &ClusterMap, limits: RebalanceLimits) -> Vec<(u16, PgMapping)> {
         self.refresh(map);
-        plan_with_targets(map, limits, full, &self.staying)
+        plan_with_targets(map, limits, &self.staying)
     }
 }
 
@@ -156,6 +153,10 @@ fn is_up(map: &ClusterMap, id: &NodeId) -> bool {
     map.nodes.get(id).is_some_and(|node| node.is_up)
 }
 
+fn is_full(map: &ClusterMap, id: &NodeId) -> bool {
+    space_of(map, *id).fullness >= Fullness::BackfillFull
+}
+
 /// Returns the first mappings of all PGs in a new cluster. They are what [`plan_changes`] converges
 /// to, so nothing moves until a node changes.
 #[must_use]
@@ -184,15 +185,11 @@ pub fn initial_mappings(map: &ClusterMap, pg_count: u16) -> Vec<(u16, PgMapping)
 ///
 /// A PG whose primary is down or has restarted fails over at once. Primary transfers and backfills
 /// start only within `limits`, the least redundant PGs first. A PG without a quorum cannot move and
-/// uses none of the limits. No backfill starts towards a node in `full`, and backfills that wait
-/// for such a node do not count against the limits.
+/// uses none of the limits. No backfill starts towards a [`Fullness::BackfillFull`] node, and
+/// backfills that wait for such a node do not count against the limits.
 #[must_use]
-pub fn plan_changes(
-    map: &ClusterMap,
-    limits: RebalanceLimits,
-    full: &BTreeSet<NodeId>,
-) -> Vec<(u16, PgMapping)> {
-    TargetSetCache::default().plan_changes(map, limits, full)
+pub fn plan_changes(map: &ClusterMap, limits: RebalanceLimits) -> Vec<(u16, PgMapping)> {
+    TargetSetCache::default().plan_changes(map, limits)
 }
 
 /// The moves that are in flight, counted against their limits.
@@ -204,14 +201,14 @@ struct MoveBudget {
 }
 
 impl MoveBudget {
-    fn new(map: &ClusterMap, limits: RebalanceLimits, full: &BTreeSet<NodeId>) -> Self {
+    fn new(map: &ClusterMap, limits: RebalanceLimits) -> Self {
         let mut budget = Self { limits, transfers: 0, backfills: BTreeMap::new() };
         let is_moving =
             |mapping: &PgMapping| mapping.transfer_target.is_some() || !mapping.learners.is_empty();
         for mapping in map.pgs.iter().filter(|mapping| is_moving(mapping) && map.has_quorum(mapping)) {
             budget.transfers += usize::from(mapping.transfer_target.is_some());
             // Urgent backfills start even towards a full node, so they must stay limited.
-            let counts = |id: &&NodeId| !full.contains(id) || mapping.acting.len() == 1;
+            let counts = |id: &&NodeId| !is_full(map, id) || mapping.acting.len() == 1;
             mapping
                 .learners
                 .iter()
@@ -238,10 +235,9 @@ impl MoveBudget {
 fn plan_with_targets(
     map: &ClusterMap,
     limits: RebalanceLimits,
-    full: &BTreeSet<NodeId>,
     staying: &[Vec<NodeId>],
 ) -> Vec<(u16, PgMapping)> {
-    let (mut changes, mut budget) = (Vec::new(), MoveBudget::new(map, limits, full));
+    let (mut changes, mut budget) = (Vec::new(), MoveBudget::new(map, limits));
     for (pg, mapping) in least_redundant_first(map) {
         let target_set = complete_target_set(map, pg as u16, &mapping.acting, &staying[pg]);
         if let Some(next) = fail_over(map, mapping, &target_set) {
@@ -249,6 +245,10 @@ fn plan_with_targets(
             continue;
         }
         let Some(primary) = choose_primary(map, &mapping.acting, &target_set) else { continue };
+        if let Some(next) = without_bypassed_replicas(map, mapping) {
+            changes.push((pg as u16, next));
+            continue;
+        }
         if mapping.last_acting != mapping.acting {
             continue;
         }
@@ -273,7 +273,7 @@ fn plan_with_targets(
         }
         let transfer_target = transfer_target(map, mapping, &target_set, primary)
             .filter(|_| mapping.transfer_target.is_some() || budget.try_start_transfer());
-        let mut learners = choose_learners(map, mapping, target_set, full);
+        let mut learners = choose_learners(map, mapping, target_set);
         let is_urgent = mapping.acting.len() == 1 && map.replicas() > 1;
         if mapping.learners.is_empty() && !budget.try_start_backfill(&learners, is_urgent) {
             learners.clear();
@@ -286,10 +286,24 @@ fn plan_with_targets(
     changes
 }
 
-/// Whether `successor` takes over from a slow primary at once. A transfer would wait for the slow
-/// drive to store the map, and a replica that is in sync has nothing to catch up on.
+/// Returns the next epoch of a PG whose write quorum needs a bypassed replica, because others are
+/// down. That replica cannot catch up, so the PG could not even commit the deletions that would
+/// give it the space. The PG continues with the other replicas, and backfills the rest.
+fn without_bypassed_replicas(map: &ClusterMap, mapping: &PgMapping) -> Option<PgMapping> {
+    let is_usable = |id: &NodeId| is_up(map, id) && !space_of(map, *id).is_bypassed;
+    let usable = mapping.acting.iter().copied().filter(is_usable);
+    let is_stuck = usable.clone().count() < quorum::write(mapping.acting.len())
+        && map.count_up_nodes(&mapping.acting) < mapping.acting.len()
+        && map.has_quorum(mapping);
+    let acting = Vec::from_iter(is_stuck.then_some(usable)?);
+    let primary = acting.iter().copied().find(|id| map.sync.is_in_sync(*id))?;
+    Some(PgMapping { acting, learners: Vec::new(), ..next_epoch(map, mapping, primary) })
+}
+
+/// Whether `successor` takes over from a slow or bypassed primary at once. A transfer would wait
+/// for that drive to store the map, and a replica that is in sync has nothing to catch up on.
 fn replaces_slow_primary(map: &ClusterMap, mapping: &PgMapping, successor: NodeId) -> bool {
-    map.nodes[&mapping.primary].is_slow
+    (map.nodes[&mapping.primary].is_slow || space_of(map, mapping.primary).is_bypassed)
         && map.nodes[&successor].is_preferred_primary()
         && map.sync.is_in_sync(successor)
         && map.count_up_nodes(&mapping.acting) > quorum::write(mapping.acting.len())
@@ -340,12 +354,7 @@ fn waits_for_mirror(map: &ClusterMap, mapping: &PgMapping) -> bool {
 }
 
 /// Returns the nodes that must catch up before the acting set can become `target_set`.
-fn choose_learners(
-    map: &ClusterMap,
-    mapping: &PgMapping,
-    target_set: Vec<NodeId>,
-    full: &BTreeSet<NodeId>,
-) -> Vec<NodeId> {
+fn choose_learners(map: &ClusterMap, mapping: &PgMapping, target_set: Vec<NodeId>) -> Vec<NodeId> {
     // When the acting set shrinks, the replicas that stay are listed as learners. The others
     // are dropped only after the primary reports that these have caught up.
     let shrinks = mapping.acting.len() > target_set.len()
@@ -354,15 +363,16 @@ fn choose_learners(
         |id: &NodeId| if shrinks { *id != mapping.primary } else { !mapping.acting.contains(id) };
     // A learner that is out of space is kept only if all learners are, because it would delay the
     // others.
-    let waits = mapping.learners.iter().all(|id| full.contains(id));
+    let waits = mapping.learners.iter().all(|id| is_full(map, id));
     let has_space = |id: &NodeId| {
-        !full.contains(id) || mapping.acting.contains(id) || waits && mapping.learners.contains(id)
+        !is_full(map, id) || mapping.acting.contains(id) || waits && mapping.learners.contains(id)
     };
+    let lacks_replicas = mapping.acting.len() < target_set.len();
     let candidates: Vec<NodeId> =
         target_set.into_iter().filter(|id| is_candidate(id) && is_up(map, id)).collect();
     let mut learners: Vec<NodeId> = candidates.iter().copied().filter(has_space).collect();
-    if learners.is_empty() && mapping.acting.len() == 1 && map.replicas() > 1 {
-        // If only one replica is left, try to backfill even to a node that is out of space.
+    if learners.is_empty() && (lacks_replicas || mapping.acting.len() == 1 && map.replicas() > 1) {
+        // A full node may be full of this PG's outdated rows, which only a backfill deletes.
         learners = candidates;
     }
     learners
@@ -406,8 +416,8 @@ pub enum PgReport {
     Blocked(bool),
     /// Whether the PG has not become active in time, for whatever reason.
     Stalled(bool),
-    /// Sent by a replica, not by the primary: its WAL is damaged, so the acknowledgements that it
-    /// sent in this epoch are void.
+    /// A replica's WAL is damaged, so the acknowledgements that it sent in this epoch are void. Or
+    /// the primary has been unable to commit for long.
     NeedsNewEpoch,
 }
 

@@ -157,7 +157,7 @@ impl Default for StoragePolicy {
             are_replicas_fixed: false,
             erasure: ErasureSetting::Auto,
             auto_profile: None,
-            erasure_threshold: MIB,
+            erasure_threshold: 256 << 10,
             rebalance_bytes_per_s: None,
             placement: PlacementAlgorithm::Straw2,
         }

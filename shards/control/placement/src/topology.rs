@@ -242,8 +242,10 @@ enum Ranking<'a> {
     Modulo { first: NodeId },
 }
 
+/// Returns a node's weight in hundredths, after any cut for its lack of space.
 fn weight(node: &Node) -> u32 {
-    u32::from(if node.weight == 0 { DEFAULT_WEIGHT } else { node.weight })
+    let configured = if node.weight == 0 { DEFAULT_WEIGHT } else { node.weight };
+    u32::from(configured) * (100 - u32::from(node.space.weight_cut_percent.min(99)))
 }
 
 impl<'a> Ranking<'a> {
@@ -262,16 +264,17 @@ impl<'a> Ranking<'a> {
     }
 
     fn score(&self, id: NodeId, node: &Node) -> f64 {
+        let hashed = u64::from(node.placement_id.unwrap_or(id).0);
         match *self {
             // This is CRUSH's straw2 (Weil, 2006): a node with twice the weight wins twice as
             // often. 53 bits of the hash give a fraction in the open interval (0, 1).
             Self::Straw2 { seed } => {
-                let hash = hash64(u64::from(id.0), seed);
+                let hash = hash64(hashed, seed);
                 (((hash >> 11) as f64 + 0.5) / (1_u64 << 53) as f64).ln() / f64::from(weight(node))
             }
             Self::Ring { position, weight_max } => {
                 let points = (weight(node) * RING_POINTS_MAX).div_ceil(weight_max).min(RING_POINTS_MAX);
-                let distance = |point: u32| hash64(id.0.into(), &point.to_le_bytes()).wrapping_sub(position);
+                let distance = |point: u32| hash64(hashed, &point.to_le_bytes()).wrapping_sub(position);
                 -((0..points).map(distance).min().unwrap_or(u64::MAX) as f64)
             }
             Self::Modulo { first } => -f64::from(id.0.wrapping_sub(first.0)),

@@ -20,7 +20,7 @@ use crate::{ClusterMap, MapError, NodeId, NodeState};
 /// The oldest cluster protocol version that this binary supports.
 pub const VERSION_MIN: u16 = 10;
 /// The newest cluster protocol version that this binary supports.
-pub const VERSION_MAX: u16 = 17;
+pub const VERSION_MAX: u16 = 18;
 
 /// A behavior that needs messages or stored formats that some supported version lacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

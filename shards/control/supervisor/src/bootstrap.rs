@@ -28,7 +28,8 @@ use std::{
 };
 
 use stria_placement::{
-    ClusterMap, Location, MapError, Node, NodeId, NodeState, REPLICATION_FACTOR, VERSION_MAX,
+    ClusterGeneration, ClusterMap, Location, MapError, Node, NodeId, NodeState, REPLICATION_FACTOR,
+    RaftPosition, VERSION_MAX,
 };
 
 use crate::{Heartbeat, MonoTime, PeerTable, RaftStatus, reachable_peers, settled_voters};
@@ -268,6 +269,24 @@ impl StartingNode {
             }
         }
         Ok(())
+    }
+
+    /// Whether a peer of the same `generation` has recorded that this node applied more than
+    /// `applied`. Its metadata has then been rolled back, and may lack votes and entries.
+    #[must_use]
+    pub fn is_rolled_back(
+        &self,
+        table: &PeerTable,
+        generation: ClusterGeneration,
+        applied: RaftPosition,
+    ) -> bool {
+        let peers = table.peers.values().map(|peer| &peer.heartbeat);
+        let mut entries = peers
+            .filter(|peer| peer.generation.unwrap_or_default() == generation)
+            .filter_map(|peer| peer.nodes.get(&self.id));
+        let is_earlier =
+            |entry: &Node| entry.store == self.node.store && entry.incarnation < self.node.incarnation;
+        entries.any(|entry| is_earlier(entry) && entry.position.last.applied > applied)
     }
 
     /// Checks that this empty node has the same encryption keys and PG count as its peers.

@@ -14,12 +14,16 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ops::Add,
     sync::Arc,
     time::Duration,
 };
 
 use serde::{Deserialize, Serialize};
-use stria_placement::{ClusterGeneration, ErasureStats, Node, NodeId, RaftPosition, VERSION_MAX};
+use stria_base::SpaceUsage;
+use stria_placement::{
+    ClusterGeneration, DurablePosition, ErasureStats, Node, NodeId, RaftPosition, VERSION_MAX,
+};
 
 use crate::{CallLoad, MonoTime, StateDigests, clock::ClockOffset};
 
@@ -137,6 +141,11 @@ pub struct NodeStats {
     pub is_full: bool,
     /// Bytes in use on the node's volumes.
     pub used_bytes: u64,
+    /// The live data and the free space of all cores; `None` until one has reported them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub space: Option<SpaceUsage>,
+    /// The [`SpaceUsage::percent`] of the fullest core.
+    pub used_percent: u8,
     /// Number of log records that primaries on this node have yet to replicate.
     pub lag_records: u64,
     /// Number of this node's replicas with corruption that scrubbing could not repair.
@@ -147,6 +156,8 @@ pub struct NodeStats {
     /// The calls that this node's primaries have recently executed.
     #[serde(skip_serializing_if = "CallLoad::is_idle")]
     pub load: CallLoad,
+    /// How far the drive has durably got. A core reports only its frames.
+    pub position: DurablePosition,
 }
 
 impl NodeStats {
@@ -165,6 +176,10 @@ impl NodeStats {
         Self {
             erasure: self.erasure,
             load: self.load.merge(other.load),
+            position: DurablePosition {
+                frames: self.position.frames + other.position.frames,
+                ..self.position
+            },
             flush_us: self.flush_us.max(other.flush_us),
             stalled_ms: self.stalled_ms.max(other.stalled_ms),
             round_trip_us: self.round_trip_us.max(other.round_trip_us),
@@ -172,6 +187,8 @@ impl NodeStats {
             lagging_replicas: self.lagging_replicas + other.lagging_replicas,
             is_full: self.is_full || other.is_full,
             used_bytes: self.used_bytes + other.used_bytes,
+            space: self.space.into_iter().chain(other.space).reduce(SpaceUsage::add),
+            used_percent: self.used_percent.max(other.used_percent),
             lag_records: self.lag_records + other.lag_records,
             corrupt_replicas: self.corrupt_replicas + other.corrupt_replicas,
         }
@@ -304,7 +321,8 @@ mod tests {
             r#"{"node":1,"incarnation":4,"store":"s","pg_count":8,"#,
             r#""key_ids":["k"],"root_credentials_hash":5,"has_cluster":true,"is_serving":true,"#,
             r#""stats":{"flush_us":1,"pgs_backfilling":2,"lagging_replicas":3,"is_full":true,"#,
-            r#""used_bytes":4,"lag_records":5,"corrupt_replicas":6},"#,
+            r#""used_bytes":4,"used_percent":7,"lag_records":5,"corrupt_replicas":6,"#,
+            r#""position":{"frames":1,"applied":{"term":2,"index":3},"time_ms":4}},"#,
             r#""digests":[null,{"index":8,"hash":9}],"is_metadata_full":true,"voters":[1],"upgrade_hold":11}"#,
         );
         let heartbeat: Heartbeat = serde_json::from_str(json).expect("decodes");

@@ -103,8 +103,6 @@ fn relieve(map: &ClusterMap, stats: &BTreeMap<NodeId, NodeStats>, hot: NodeId) -
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
     use stria_placement::{Node, RebalanceLimits, initial_mappings, plan_changes};
 
     use super::*;
@@ -141,7 +139,7 @@ mod tests {
         let MapChange::PreferPrimary(pg, node) = change else { panic!("{change:?}") };
         assert_eq!((second, node), (60, NodeId(3)));
         let limits = RebalanceLimits { primaries: 8, backfills: 8 };
-        let planned = plan_changes(&map.apply(&change).expect("accepted"), limits, &BTreeSet::new());
+        let planned = plan_changes(&map.apply(&change).expect("accepted"), limits);
         let transfers = planned.iter().map(|(pg, mapping)| (*pg, mapping.transfer_target));
         assert_eq!(Vec::from_iter(transfers), [(pg, Some(node))]);
     }

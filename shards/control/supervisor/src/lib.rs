@@ -20,10 +20,12 @@ mod partial_partition;
 mod peer_table;
 mod phi_accrual;
 mod planner;
+mod positions;
 mod raft;
 pub mod redundancy;
 mod rejoin;
 mod slow_nodes;
+pub mod space;
 mod supervisor;
 mod time;
 pub mod tolerance;
@@ -36,6 +38,7 @@ pub use heartbeat::{
 pub use hot_spots::CallLoad;
 pub use peer_table::{HostTable, OwnSeedAddress, PeerTable};
 pub use raft::{MembershipChange, RaftFailure, RaftStatus, StateDigest, StateDigests, TransportError};
+pub use slow_nodes::HUNG_TIMEOUT;
 pub use supervisor::{
     BUCKET_DELETION_TIMEOUT, DownReason, ExitReason, Observations, Supervisor, SupervisorCommand,
     SupervisorConfig, SupervisorEvent,

@@ -1,16 +1,13 @@
 //! The leader's scans over all PGs. Each result is kept until one of its inputs changes, so an idle
 //! cluster costs a comparison of the map per tick.
 
-use std::collections::BTreeSet;
-
-use stria_placement::{ClusterMap, NodeId, PgMapping, RebalanceLimits, TargetSetCache};
+use stria_placement::{ClusterMap, PgMapping, RebalanceLimits, TargetSetCache};
 
 use crate::redundancy::unavailable_pgs;
 
-/// The planned mappings, with their inputs apart from the map.
+/// The planned mappings, with the limits under which they were planned.
 struct Plan {
     limits: RebalanceLimits,
-    full: BTreeSet<NodeId>,
     mappings: Vec<(u16, PgMapping)>,
 }
 
@@ -28,17 +25,12 @@ pub(crate) struct Planner {
 
 impl Planner {
     /// As [`stria_placement::plan_changes`].
-    pub(crate) fn plan_changes(
-        &mut self,
-        map: &ClusterMap,
-        limits: RebalanceLimits,
-        full: &BTreeSet<NodeId>,
-    ) -> &[(u16, PgMapping)] {
+    pub(crate) fn plan_changes(&mut self, map: &ClusterMap, limits: RebalanceLimits) -> &[(u16, PgMapping)] {
         self.set_map(map);
-        self.plan.take_if(|plan| plan.limits != limits || plan.full != *full);
+        self.plan.take_if(|plan| plan.limits != limits);
         let plan = self.plan.get_or_insert_with(|| {
             self.scans += 1;
-            Plan { limits, full: full.clone(), mappings: self.target_sets.plan_changes(map, limits, full) }
+            Plan { limits, mappings: self.target_sets.plan_changes(map, limits) }
         });
         &plan.mappings
     }

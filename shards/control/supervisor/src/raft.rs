@@ -30,6 +30,8 @@ pub struct RaftStatus {
     pub is_recovering: bool,
     /// Whether the file system is so full that the metadata store is using its space reserve.
     pub is_disk_full: bool,
+    /// Whether that reserve is used up too, so that Raft cannot write until space is freed.
+    pub is_stalled: bool,
     /// The reason why Raft has stopped on this node; `None` while it runs.
     pub failure: Option<RaftFailure>,
 }

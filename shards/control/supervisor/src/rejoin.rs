@@ -48,7 +48,7 @@ impl RejoinScheduler {
                 continue;
             }
             let is_slow = node.is_slow || latencies.get(id).is_some_and(|latency| *latency >= LATENCY_MAX);
-            if !node.is_up || is_slow || node.state == NodeState::Removed {
+            if !node.is_up || is_slow || node.space.is_bypassed || node.state == NodeState::Removed {
                 continue;
             }
             let last = self.attempts.get(id).filter(|last| last.incarnation == node.incarnation);

@@ -9,8 +9,8 @@
 //! A node with a hung drive or core cannot even hand over its primaries, because that requires
 //! both. The leader marks such a node down instead, as long as every PG keeps its quorums.
 //!
-//! At most one node is flagged as slow, and only while all other storage nodes are up. Further slow
-//! nodes go out of sync once they delay a write by a second.
+//! Each node is compared with the median of the others, so at most half of them are flagged.
+//! Further slow nodes go out of sync once they delay a write by a second.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -30,7 +30,7 @@ const CLEAR_SLOW_FLAG_DELAY: Duration = Duration::from_secs(60);
 /// primaries.
 const SLOW_ROUND_TRIP_MIN: Duration = Duration::from_millis(50);
 /// A node is considered hung if a flush takes this long, or a core does not run for this long.
-const HUNG_TIMEOUT: Duration = Duration::from_secs(10);
+pub const HUNG_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The time that a write takes at least on each node that has recently flushed.
 pub(crate) type WriteLatencies = BTreeMap<NodeId, Duration>;
@@ -60,17 +60,12 @@ pub(crate) struct LatencyComparison {
 }
 
 impl LatencyComparison {
-    /// Compares the latency of `id` with the median of the other nodes. Returns `None` unless `id`
-    /// and at least two others report one. The upper median is used, so that if two of three nodes
-    /// are slow, neither is compared with the fast one.
-    fn of(latencies: &WriteLatencies, id: NodeId) -> Option<Self> {
-        let mut others: Vec<Duration> =
-            latencies.iter().filter(|(other, _)| **other != id).map(|(_, latency)| *latency).collect();
-        others.sort_unstable();
-        Some(Self {
-            own: *latencies.get(&id)?,
-            typical: *others.get(others.len() / 2).filter(|_| others.len() > 1)?,
-        })
+    /// Compares `own` with the median of the other `sorted` latencies, which include it. Returns
+    /// `None` unless there are at least two others. The upper median is used, so that if two of
+    /// three nodes are slow, neither is compared with the fast one.
+    fn of(own: Duration, sorted: &[Duration]) -> Option<Self> {
+        let middle = Some(sorted.len().saturating_sub(1) / 2).filter(|_| sorted.len() > 2)?;
+        Some(Self { own, typical: if own > sorted[middle] { sorted[middle] } else { sorted[middle + 1] } })
     }
 
     fn threshold(self) -> Duration {
@@ -81,9 +76,9 @@ impl LatencyComparison {
 /// Decides when to set and clear the slow flag of a node in the cluster map.
 #[derive(Default)]
 pub(crate) struct SlowNodeDetector {
-    /// The node whose slow flag should change according to its latency, and since when that has
-    /// been the case.
-    pending: Option<(NodeId, MonoTime)>,
+    /// The nodes whose slow flag should change according to their latency, with the new value and
+    /// since when that has been the case.
+    pending: BTreeMap<NodeId, (bool, MonoTime)>,
 }
 
 impl SlowNodeDetector {
@@ -94,25 +89,28 @@ impl SlowNodeDetector {
         latencies: &WriteLatencies,
         now: MonoTime,
     ) -> Option<SlowFlagChange> {
-        let is_flagged = |node: &Node| node.is_slow && node.state != NodeState::Removed;
-        let flagged = map.nodes.iter().find(|(_, node)| is_flagged(node)).map(|(id, _)| *id);
-        let (candidate, delay) = match flagged {
+        let mut sorted = Vec::from_iter(latencies.values().copied());
+        sorted.sort_unstable();
+        let (before, mut due) = (std::mem::take(&mut self.pending), None);
+        for (id, node) in map.nodes.iter().filter(|(_, node)| node.state != NodeState::Removed) {
+            let latency = latencies.get(id).and_then(|own| LatencyComparison::of(*own, &sorted));
             // An idle node counts as fast, or it would stay out of sync until the next writes.
-            Some(id) => {
-                let is_fast =
-                    LatencyComparison::of(latencies, id).is_none_or(|it| it.own * 2 <= it.threshold());
-                (is_fast.then_some(id), CLEAR_SLOW_FLAG_DELAY)
+            let is_slow = latency.is_some_and(|it| match node.is_slow {
+                true => it.own * 2 > it.threshold(),
+                false => it.own > it.threshold() && node.is_up && is_storage_node(node),
+            });
+            if is_slow == node.is_slow {
+                continue;
             }
-            None => (sole_slow_node(map, latencies), SET_SLOW_FLAG_DELAY),
-        };
-        let since = self.pending.filter(|(id, _)| candidate == Some(*id)).map_or(now, |(_, since)| since);
-        self.pending = candidate.map(|id| (id, since));
-        let node = candidate.filter(|_| now.duration_since(since) >= delay)?;
-        Some(SlowFlagChange {
-            node,
-            is_slow: flagged.is_none(),
-            latency: LatencyComparison::of(latencies, node).unwrap_or_default(),
-        })
+            let since =
+                before.get(id).filter(|(wanted, _)| *wanted == is_slow).map_or(now, |(_, since)| *since);
+            self.pending.insert(*id, (is_slow, since));
+            if now.duration_since(since) >= if is_slow { SET_SLOW_FLAG_DELAY } else { CLEAR_SLOW_FLAG_DELAY }
+            {
+                due = Some(SlowFlagChange { node: *id, is_slow, latency: latency.unwrap_or_default() });
+            }
+        }
+        due
     }
 }
 
@@ -145,22 +143,6 @@ pub(crate) fn is_storage_node(node: &Node) -> bool {
     matches!(node.state, NodeState::Active | NodeState::Drained)
 }
 
-fn storage_nodes(map: &ClusterMap) -> impl Iterator<Item = (NodeId, &Node)> {
-    map.nodes.iter().filter(|(_, node)| is_storage_node(node)).map(|(id, node)| (*id, node))
-}
-
-/// Returns the slow storage node, provided that it is the only one and all storage nodes are up.
-fn sole_slow_node(map: &ClusterMap, latencies: &WriteLatencies) -> Option<NodeId> {
-    let is_slow = |id: &NodeId| {
-        LatencyComparison::of(latencies, *id).is_some_and(|latency| latency.own > latency.threshold())
-    };
-    // If a node is slow, so is each one with a higher latency. The two highest therefore decide.
-    let mut by_latency = Vec::from_iter(storage_nodes(map).map(|(id, _)| id));
-    by_latency.sort_by_cached_key(|id| latencies.get(id));
-    let mut slow = by_latency.into_iter().rev().take(2).filter(is_slow);
-    slow.next().filter(|_| slow.next().is_none() && storage_nodes(map).all(|(_, node)| node.is_up))
-}
-
 #[cfg(test)]
 mod tests {
     use stria_placement::{MapChange, initial_mappings};
@@ -175,7 +157,7 @@ mod tests {
     }
 
     /// Runs the detector for `seconds`, with flush latencies `ms` on nodes 1, 2 and so on (0 means
-    /// idle). Returns the resulting map, and after how many seconds it changed.
+    /// idle). Returns the resulting map, and after how many seconds it first changed.
     fn run(
         detector: &mut SlowNodeDetector,
         at: &mut MonoTime,
@@ -191,11 +173,7 @@ mod tests {
             if let Some(SlowFlagChange { node, is_slow, .. }) = detector.detect(&map, &latencies, *at) {
                 let change = MapChange::SetSlow { node, incarnation: map.nodes[&node].incarnation, is_slow };
                 map = map.apply(&change).expect("it fits the map");
-                assert_eq!(
-                    changed.replace(at.duration_since(start).as_secs()),
-                    None,
-                    "the flag changed twice"
-                );
+                changed.get_or_insert(at.duration_since(start).as_secs());
             }
         }
         (map, changed)
@@ -212,7 +190,6 @@ mod tests {
         assert_eq!(run(&slow, &[1, 2, 2], 50).1, None);
         assert_eq!(run(&slow, &[1, 9, 2], 1).1, None, "nearly slow is not normal");
         assert_eq!(run(&slow, &[1, 2, 2], 50).1, None);
-        assert_eq!(run(&slow, &[60, 2, 2], 5).1, None, "only one node is flagged at a time");
         let (normal, after) = run(&slow, &[1, 2, 2], 20);
         assert!(after.is_some() && normal.nodes.values().all(|node| !node.is_slow));
         let (slow, _) = run(&normal, &[1, 60, 2], 20);
@@ -250,7 +227,9 @@ mod tests {
                 ..NodeStats::default()
             };
             let latencies = write_latencies(&(1..).map(NodeId).zip(round_trips_ms.map(stats)).collect());
-            sole_slow_node(&cluster(3), &latencies).map(|id| id.0)
+            let (mut detector, map) = (SlowNodeDetector::default(), cluster(3));
+            detector.detect(&map, &latencies, MonoTime::default());
+            detector.detect(&map, &latencies, MonoTime::default() + SET_SLOW_FLAG_DELAY).map(|it| it.node.0)
         };
         assert_eq!(detected([0, 80, 0]), Some(2));
         assert_eq!(detected([0, 30, 0]), None);
@@ -260,21 +239,21 @@ mod tests {
     #[test]
     fn a_node_is_slow_only_in_comparison_with_healthy_nodes() {
         let detected = |map: &ClusterMap, ms: &[u64]| {
-            let (map, after) = run(&mut SlowNodeDetector::default(), &mut MonoTime::default(), map, ms, 20);
-            let slow = map.nodes.iter().find(|(_, node)| node.is_slow && is_storage_node(node));
-            after.and_then(|_| slow.map(|(id, _)| id.0))
+            let (map, _) = run(&mut SlowNodeDetector::default(), &mut MonoTime::default(), map, ms, 20);
+            let slow = map.nodes.iter().filter(|(_, node)| node.is_slow && is_storage_node(node));
+            Vec::from_iter(slow.map(|(id, _)| id.0))
         };
         let three = cluster(3);
-        assert_eq!(detected(&three, &[60, 1, 1]), Some(1));
-        assert_eq!(detected(&three, &[60, 60, 1]), None, "two are slow");
-        assert_eq!(detected(&three, &[60, 1, 0]), None, "one has nothing to flush");
-        assert_eq!(detected(&three, &[40, 10, 10]), None, "all are slow drives");
-        assert_eq!(detected(&three, &[9, 1, 1]), None, "below the minimum latency");
-        assert_eq!(detected(&cluster(5), &[60, 60, 1, 1, 1]), None, "two are slow");
+        assert_eq!(detected(&three, &[60, 1, 1]), [1]);
+        assert_eq!(detected(&three, &[60, 60, 1]), [0; 0], "two are slow");
+        assert_eq!(detected(&three, &[60, 1, 0]), [0; 0], "one has nothing to flush");
+        assert_eq!(detected(&three, &[40, 10, 10]), [0; 0], "all are slow drives");
+        assert_eq!(detected(&three, &[9, 1, 1]), [0; 0], "below the minimum latency");
+        assert_eq!(detected(&cluster(5), &[60, 60, 1, 1, 1]), [1, 2], "most are fast");
         let mark_down = MapChange::SetLiveness { node: NodeId(2), incarnation: 4, is_up: false };
         assert_eq!(
             detected(&cluster(4).apply(&mark_down).expect("known"), &[60, 0, 1, 1]),
-            None,
+            [1],
             "one is down"
         );
         let gone = three
@@ -287,6 +266,6 @@ mod tests {
         let four = gone
             .apply(&MapChange::RegisterNode(NodeId(4), Node { is_up: true, ..Node::default() }))
             .expect("new");
-        assert_eq!(detected(&four, &[1, 60, 0, 1]), Some(2), "a slow node that was removed is ignored");
+        assert_eq!(detected(&four, &[1, 60, 0, 1]), [2], "a slow node that was removed is ignored");
     }
 }

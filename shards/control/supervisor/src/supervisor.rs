@@ -10,13 +10,15 @@
 //! 2. Create the initial PG mappings, once all initial nodes have registered.
 //! 3. Mark nodes down or up, all in one change. A node is down if it misses heartbeats, its drive
 //!    is hung, or it was chosen to resolve a partial partition.
-//! 4. Remap PGs. Failover happens at once. Rebalancing waits until the set of nodes that are up has
+//! 4. Record how full the nodes are.
+//! 5. Remap PGs. Failover happens at once. Rebalancing waits until the set of nodes that are up has
 //!    been stable for [`SupervisorConfig::rebalance_delay`].
-//! 5. Let nodes that are out of sync rejoin.
-//! 6. Mark a leaving node as removed, once it stores nothing and does not vote.
-//! 7. Mark a node out after it has been down for [`SupervisorConfig::down_out_interval`], so that
+//! 6. Let nodes that are out of sync rejoin.
+//! 7. Mark a leaving node as removed, once it stores nothing and does not vote.
+//! 8. Mark a node out after it has been down for [`SupervisorConfig::down_out_interval`], so that
 //!    its replicas are rebuilt elsewhere.
-//! 8. Flag a slow node, or clear that flag.
+//! 9. Flag a slow node, or clear that flag.
+//! 10. Record the positions of the nodes' drives.
 //!
 //! The supervisor keeps only timers and caches. It derives each command from the current state, so
 //! a command that fails is returned again by a later tick, and a new leader needs no handover. A
@@ -43,9 +45,11 @@ use crate::{
     partial_partition::{PartialPartitionDetector, connectivity},
     phi_accrual::PhiAccrual,
     planner::Planner,
+    positions::PositionRecorder,
     reachable_peers,
     rejoin::RejoinScheduler,
     slow_nodes::{SlowFlagChange, SlowNodeDetector, hung_nodes, is_storage_node, write_latencies},
+    space::SpaceMonitor,
     voters::{next_membership_change, next_removal},
 };
 
@@ -55,6 +59,9 @@ use crate::{
 /// A live node must give up well before then. Otherwise its outdated emptiness check could complete
 /// a later deletion of the same bucket, and objects written in between would be lost.
 pub const BUCKET_DELETION_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The shortest time between two attempts of a slow or full leader to hand over.
+const RESIGNATION_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The settings of a [`Supervisor`].
 #[derive(Clone, Copy, Debug)]
@@ -72,9 +79,6 @@ pub struct SupervisorConfig {
     pub rebalance_limits: RebalanceLimits,
     /// A node that stays down for this long is marked out, and its replicas are rebuilt elsewhere.
     pub down_out_interval: Duration,
-    /// A node receives no new PGs for this long after it was last full, because it would soon fill
-    /// up again. Zero ignores whether nodes are full.
-    pub full_node_cooldown: Duration,
     /// The suspicion level of the phi accrual detector at which a silent node is marked down.
     pub phi_threshold: u8,
 }
@@ -90,7 +94,6 @@ impl SupervisorConfig {
             rebalance_delay: Duration::from_secs(10),
             rebalance_limits: RebalanceLimits { primaries: 64, backfills: 16 },
             down_out_interval: Duration::from_secs(1_800),
-            full_node_cooldown: Duration::from_secs(600),
             phi_threshold: 8,
         }
     }
@@ -123,6 +126,7 @@ pub struct Observations<'a> {
 
 /// An action that the caller of [`Supervisor::tick`] must perform. Failures may be ignored.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "a tick returns a few commands at most")]
 pub enum SupervisorCommand {
     /// Propose a change to the cluster map, and wait for the result before the next tick.
     ChangeMap(MapChange),
@@ -137,6 +141,8 @@ pub enum SupervisorCommand {
     },
     /// Propose to reopen a bucket whose deletion has timed out.
     AbortBucketDeletion(BucketId),
+    /// Hand the Raft leadership to another voter.
+    TransferLeadership,
     /// Log an event.
     Log(SupervisorEvent),
     /// Exit the process.
@@ -231,6 +237,8 @@ struct LeaderTimers {
     slow_nodes: SlowNodeDetector,
     hot_spots: HotSpotDetector,
     rejoins: RejoinScheduler,
+    space: SpaceMonitor,
+    positions: PositionRecorder,
     partial_partitions: PartialPartitionDetector,
     /// When the leader first saw each bucket deletion, or last tried to abort it.
     deletions: BTreeMap<BucketId, MonoTime>,
@@ -247,8 +255,8 @@ pub struct Supervisor {
     up_changed_at: MonoTime,
     /// When a peer last reported that it reaches this node. Advances on every tick on a follower.
     reached_at: MonoTime,
-    /// When each node last reported that it was full.
-    full_at: BTreeMap<NodeId, MonoTime>,
+    /// When this node last tried to hand over its leadership.
+    resigned_at: Option<MonoTime>,
     /// The unavailable PGs as last logged.
     unavailable: Vec<u16>,
     /// The heartbeat history of each peer. Followers keep it too, for when they are elected.
@@ -267,7 +275,7 @@ impl Supervisor {
             up: BTreeSet::new(),
             up_changed_at: now,
             reached_at: now,
-            full_at: BTreeMap::new(),
+            resigned_at: None,
             unavailable: Vec::new(),
             heartbeats: BTreeMap::new(),
             planner: Planner::default(),
@@ -316,6 +324,8 @@ impl Supervisor {
         if let Some((change, events)) = self.next_map_change(observed, now) {
             commands.extend(events.into_iter().map(SupervisorCommand::Log));
             commands.push(SupervisorCommand::ChangeMap(change));
+        } else if self.should_resign(observed, now) {
+            commands.push(SupervisorCommand::TransferLeadership);
         }
         commands
     }
@@ -328,7 +338,7 @@ impl Supervisor {
     ) -> Option<(MapChange, Vec<SupervisorEvent>)> {
         let map = observed.map;
         let stats = node_stats(observed.peers, self.config.node, observed.local_stats, now);
-        let full = self.recently_full_nodes(&stats, now);
+        let space = self.timers.space.due_change(map, &stats, now);
         let latencies = write_latencies(&stats);
         let slow = self.timers.slow_nodes.detect(map, &latencies, now);
         let mut impaired = hung_nodes(map, &stats);
@@ -343,7 +353,8 @@ impl Supervisor {
         clock::wrong_clock_flag_change(map, observed.clock_skew_ms)
             .map(without_event)
             .or_else(|| self.liveness_change(observed, &impaired, now))
-            .or_else(|| self.mapping_change(map, &full, now).map(without_event))
+            .or_else(|| space.map(without_event))
+            .or_else(|| self.mapping_change(map, now).map(without_event))
             .or_else(|| rejoin.or(relief).map(without_event))
             .or_else(|| next_removal(map, observed.raft).map(without_event))
             .or_else(|| self.node_to_mark_out(map, now).map(without_event))
@@ -360,6 +371,7 @@ impl Supervisor {
                     vec![event],
                 ))
             })
+            .or_else(|| self.timers.positions.due_change(map, &stats, now).map(without_event))
     }
 
     /// Returns one change for all nodes whose liveness in the map is outdated.
@@ -443,31 +455,29 @@ impl Supervisor {
     }
 
     /// Returns the initial PG mappings, or the remappings for failover and rebalancing.
-    fn mapping_change(
-        &mut self,
-        map: &ClusterMap,
-        full: &BTreeSet<NodeId>,
-        now: MonoTime,
-    ) -> Option<MapChange> {
+    fn mapping_change(&mut self, map: &ClusterMap, now: MonoTime) -> Option<MapChange> {
         if !map.has_mappings() {
             let is_complete = map.nodes.len() >= self.config.initial_nodes;
             return is_complete.then(|| MapChange::SetMappings(initial_mappings(map, self.config.pg_count)));
         }
         let may_rebalance = !map.rebalance_paused && self.is_membership_stable(now);
         let limits = if may_rebalance { self.config.rebalance_limits } else { RebalanceLimits::NONE };
-        let mappings = self.planner.plan_changes(map, limits, full);
+        let mappings = self.planner.plan_changes(map, limits);
         (!mappings.is_empty()).then(|| MapChange::SetMappings(mappings.to_vec()))
     }
 
-    /// Returns the nodes that are full, or were full within the cooldown.
-    fn recently_full_nodes(
-        &mut self,
-        stats: &BTreeMap<NodeId, NodeStats>,
-        now: MonoTime,
-    ) -> BTreeSet<NodeId> {
-        self.full_at.extend(stats.iter().filter(|(_, stats)| stats.is_full).map(|(id, _)| (*id, now)));
-        self.full_at.retain(|_, at| now.duration_since(*at) < self.config.full_node_cooldown);
-        self.full_at.keys().copied().collect()
+    /// Whether this leader should hand over to another voter, because its own drive is slow or full
+    /// and so delays every change of the map.
+    fn should_resign(&mut self, observed: &Observations<'_>, now: MonoTime) -> bool {
+        let node = |id: &NodeId| observed.map.nodes.get(id);
+        let is_impaired = |node: &Node| node.is_slow || node.space.is_bypassed;
+        let is_due = node(&self.config.node).is_some_and(is_impaired)
+            && observed.raft.voters.iter().filter_map(node).any(|other| other.is_up && !is_impaired(other))
+            && self.resigned_at.is_none_or(|at| now.duration_since(at) >= RESIGNATION_INTERVAL);
+        if is_due {
+            self.resigned_at = Some(now);
+        }
+        is_due
     }
 
     /// Returns the change that marks a node out after the down-out interval, provided that enough

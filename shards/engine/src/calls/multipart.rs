@@ -1,7 +1,7 @@
 //! The calls for multipart uploads, and their results.
 
 use serde::{Deserialize, Serialize};
-use stria_base::{BucketId, Hlc, PgId};
+use stria_base::{BucketId, PgId};
 use stria_store::NewBody;
 
 use crate::{
@@ -62,9 +62,9 @@ pub struct ListParts {
 pub struct PartEntry {
     /// Number of the part.
     pub number: u16,
-    /// The timestamp of the part's row. It is the same on all nodes, and changes if the part is
-    /// uploaded again.
-    pub hlc: Hlc,
+    /// A hash of the stored metadata. It changes if the part is uploaded again, but not if only its
+    /// body is rewritten in another form.
+    pub meta_hash: u64,
     /// Size, ETag, time and checksum of the part.
     pub meta: ObjectMeta,
 }
@@ -85,8 +85,8 @@ pub struct PartsPage {
 pub struct PickedPart {
     /// Number of the part.
     pub number: u16,
-    /// The timestamp that the part's row had when it was listed.
-    pub hlc: Hlc,
+    /// The [`PartEntry::meta_hash`] with which the part was listed.
+    pub meta_hash: u64,
     /// Size of the part in bytes.
     pub bytes: u64,
 }

@@ -175,12 +175,21 @@ impl FileVolume {
         self.file.fdatasync().await
     }
 
-    pub(super) async fn fill_holes(&self, bytes: u64) {
-        let len = self.len_bytes();
-        if bytes > 0 && self.measure_space().await >= bytes {
-            // File systems without `fallocate` are still usable.
-            let _ = self.file.fallocate(0, len).await;
-        }
+    pub(super) async fn punch_hole(&self, offset: u64, bytes: u64) -> io::Result<()> {
+        self.run_blocking(move |file| file.punch_hole(offset, bytes)).await?;
+        self.measure_space().await;
+        Ok(())
+    }
+
+    pub(super) async fn fill_hole(&self, offset: u64, bytes: u64) -> io::Result<()> {
+        let filled = self.file.fallocate(offset, bytes).await;
+        self.measure_space().await;
+        filled.map_err(as_storage_full)?;
+        self.file.fdatasync().await
+    }
+
+    pub(super) async fn hole_bytes(&self) -> u64 {
+        self.run_blocking(|file| file.hole_bytes().unwrap_or(0)).await
     }
 }
 

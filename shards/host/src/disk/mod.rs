@@ -194,15 +194,6 @@ impl LinuxDisk {
         }
     }
 
-    /// Allocates storage for the holes in this volume's file, which total `bytes` bytes. Copied
-    /// files often have holes, and the log needs its free segments to be writable even if other
-    /// programs fill the file system. Does nothing if there is not enough space for all holes.
-    pub async fn fill_holes(&self, bytes: u64) {
-        if let Some(file) = self.growable_file() {
-            file.fill_holes(bytes).await;
-        }
-    }
-
     /// Describes the back end for an operator, for example "NVMe passthrough, polled, FUA".
     #[must_use]
     pub fn describe(&self) -> String {
@@ -283,6 +274,32 @@ impl Disk for LinuxDisk {
                 Backend::Drive(drive, _) => drive.deallocate(offset, bytes).await,
             }
         })
+    }
+
+    fn supports_holes(&self) -> bool {
+        self.growable_file().is_some()
+    }
+
+    fn punch_hole(&self, offset: u64, bytes: u64) -> impl Future<Output = io::Result<()>> + 'static {
+        let disk = self.clone();
+        self.volume.submit(IoKind::Write, 0, async move {
+            disk.growable_file().ok_or(io::ErrorKind::Unsupported)?.punch_hole(offset, bytes).await
+        })
+    }
+
+    fn fill_hole(&self, offset: u64, bytes: u64) -> impl Future<Output = io::Result<()>> + 'static {
+        let disk = self.clone();
+        self.volume.submit(IoKind::Write, 0, async move {
+            disk.growable_file().ok_or(io::ErrorKind::Unsupported)?.fill_hole(offset, bytes).await
+        })
+    }
+
+    fn hole_bytes(&self) -> impl Future<Output = u64> + 'static {
+        let disk = self.clone();
+        async move {
+            let Some(file) = disk.growable_file() else { return 0 };
+            file.hole_bytes().await
+        }
     }
 
     fn len_bytes(&self) -> u64 {

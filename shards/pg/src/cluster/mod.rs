@@ -204,9 +204,6 @@ impl<E: Env> Cluster<E> {
         env.spawn(plane.recovery.clone().run());
         env.spawn(plane.strays.clone().run());
         env.spawn(plane.clone().run_ticks());
-        if store.has_discarded_tail() {
-            env.spawn(plane.tails.clone().run());
-        }
         env.spawn(plane.anti_entropy.clone().run());
         env.spawn(BodyRepairer::new(plane.shard.clone(), plane.backend.clone()).run());
         repair::mark_damaged_replicas(&plane.shard, &map);
@@ -222,6 +219,10 @@ impl<E: Env> Cluster<E> {
     pub fn on_map(&self, map: Arc<ClusterMap>) {
         let shard = &self.0.shard;
         let before = shard.set_map(map.clone());
+        let has_just_registered = shard.detect_registration();
+        if has_just_registered {
+            self.0.tails.begin(&map);
+        }
         shard.activity.on_roles_changed();
         self.0.handle_node_failures(&before, &map);
         self.0.client.pins.hold_standby_pins();
@@ -231,9 +232,11 @@ impl<E: Env> Cluster<E> {
         if limits::are_shared(shard) && !had_credit {
             shard.engine.reset_quota_credit();
         }
-        for (pg, replica) in shard.replicas() {
+        for (pg, replica) in shard.replicas().filter(|_| shard.is_registered()) {
             let Some(mapping) = map.mapping(pg) else { continue };
-            if before.mapping(pg).is_none_or(|old| !Arc::ptr_eq(old, mapping) && old != mapping) {
+            if has_just_registered
+                || before.mapping(pg).is_none_or(|old| !Arc::ptr_eq(old, mapping) && old != mapping)
+            {
                 self.0.strays.on_mapping(pg, replica.borrow().mapping(), mapping);
                 let writes = replica.borrow_mut().on_mapping((**mapping).clone());
                 self.0.applier.apply(pg, writes);
@@ -241,6 +244,12 @@ impl<E: Env> Cluster<E> {
         }
         self.0.in_sync.on_map();
         shard.signals.changed.notify_all();
+    }
+
+    /// Whether the map has recorded this incarnation, so that the core takes part in replication.
+    #[must_use]
+    pub fn is_registered(&self) -> bool {
+        self.0.shard.is_registered()
     }
 
     /// Waits until this core's primaries have found nodes that lag or have caught up. The caller

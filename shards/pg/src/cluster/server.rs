@@ -21,9 +21,9 @@ use crate::{
         CheckLayouts, ChunkRead, CompareReplicas, DigestRows, ExecuteCall, FetchLog, FetchRows, FinishBody,
         FreezeCredit, GetErasureReport, GetLogEnds, GetUsage, GrantCredit, HoldStandbyPins, IsClean,
         ListKeys, LocateBody, Origin, PgMessage, ProbeFragments, PullBody, ReadBlocks, ReadBody,
-        ReadFragment, ReleaseFragments, ReleasePins, RenewLeases, RenewPins, ReportFragmentDamage, Request,
-        RequestLimit, ReserveRebuildRate, Response, Resync, RunOnShard, SealFragment, Service, UploadBody,
-        Verification, WriteChunk, WriteFragment, reject, respond,
+        ReadFragment, ReadWithoutQuorum, ReleaseFragments, ReleasePins, RenewLeases, RenewPins,
+        ReportFragmentDamage, Request, RequestLimit, ReserveRebuildRate, Response, Resync, RunOnShard,
+        SealFragment, Service, UploadBody, Verification, WriteChunk, WriteFragment, reject, respond,
     },
     shard::ClusterOptions,
 };
@@ -34,8 +34,9 @@ impl<E: Env> Service<E::Buf> for DataPlane<E> {
             matches!(message, PgMessage::Peering(PeeringMessage::Appended { .. }))
         };
         let acknowledged = messages.iter().find(is_ack).map(|(pg, _)| *pg);
+        let is_registered = self.shard.is_registered();
         for (pg, message) in messages {
-            if self.shard.find_replica(pg).is_ok() {
+            if self.shard.find_replica(pg).is_ok() && is_registered {
                 on_message(self, pg, from, message);
             }
         }
@@ -129,6 +130,11 @@ async fn on_body_request<E: Env>(
 async fn on_client_request<E: Env>(plane: &DataPlane<E>, from: Origin, request: Request) -> Response {
     match request {
         Request::FetchRows(request) => respond::<FetchRows>(plane.source.fetch_rows(from, request).await),
+        Request::ReadWithoutQuorum(request) => {
+            let pg = request.pg;
+            let reply = plane.executor.read_without_quorum(request).await;
+            respond::<ReadWithoutQuorum>(reply.map(|reply| prepare_reply(plane, pg, reply)))
+        }
         Request::LocateBody(request) => respond::<LocateBody>(plane.reads.locate_body(request).await),
         Request::HoldStandbyPins(HoldStandbyPins { pins }) => {
             pins.into_iter().for_each(|pin| plane.pins.hold_standby(pin));
@@ -162,7 +168,8 @@ async fn on_client_request<E: Env>(plane: &DataPlane<E>, from: Origin, request: 
             respond::<RunOnShard>(Ok(Box::new(call.run(&plane.shard.engine).await)))
         }
         request => match from {
-            Origin::Node(node) => on_node_request(plane, node, request).await,
+            Origin::Node(node) if plane.shard.is_registered() => on_node_request(plane, node, request).await,
+            Origin::Node(_) => reject(PgError::Busy),
             Origin::Gateway(_) => reject(PgError::SenderExcluded),
         },
     }
@@ -203,7 +210,7 @@ async fn on_node_request<E: Env>(plane: &DataPlane<E>, from: NodeId, request: Re
             respond::<ReportFragmentDamage>(Ok(()))
         }
         Request::ReserveRebuildRate(request) => {
-            respond::<ReserveRebuildRate>(Ok(plane.holder.reserve_rate(request.bytes)))
+            respond::<ReserveRebuildRate>(plane.holder.reserve_rate(&request))
         }
         Request::FreezeCredit(request) => respond::<FreezeCredit>(Ok(plane.limits.freeze(request).await)),
         Request::GrantCredit(request) => {
@@ -244,11 +251,7 @@ async fn on_execute_call<E: Env>(
         }
     }
     match plane.executor.execute(&pgs, *call).await {
-        Ok(mut reply) => {
-            reply.pin().into_iter().for_each(|pin| plane.pins.grant(pgs[0], pin));
-            mark_reply_as_remote(&plane.shard.options, &mut reply);
-            Ok(Box::new(reply))
-        }
+        Ok(reply) => Ok(prepare_reply(plane, pgs[0], reply)),
         Err(DeliveryFailure::WrongShard) => {
             // This node is not the primary any more. Keep the uploaded body, because the new
             // primary copies it from here when the call is retried.
@@ -257,6 +260,13 @@ async fn on_execute_call<E: Env>(
         }
         Err(DeliveryFailure::Unreachable) => Err(PgError::OutcomeUnknown),
     }
+}
+
+/// Prepares a reply for a caller outside this shard, which is granted its pin.
+fn prepare_reply<E: Env>(plane: &DataPlane<E>, pg: PgId, mut reply: Reply) -> Box<Reply> {
+    reply.pin().into_iter().for_each(|pin| plane.pins.grant(pg, pin));
+    mark_reply_as_remote(&plane.shard.options, &mut reply);
+    Box::new(reply)
 }
 
 /// Marks the body and the pin in a reply as belonging to this node, which is remote to the caller.

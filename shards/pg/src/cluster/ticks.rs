@@ -4,7 +4,7 @@
 //! A tick visits only the PGs that an event has marked as unsettled, and clears the marks of those
 //! that have nothing left to do. While there are none, ticks are rare.
 
-use std::{rc::Rc, time::Duration};
+use std::{collections::BTreeMap, rc::Rc, time::Duration};
 
 use stria_base::PgId;
 use stria_env::{
@@ -13,7 +13,10 @@ use stria_env::{
 };
 
 use super::DataPlane;
-use crate::timeouts::{self, Clock};
+use crate::{
+    peering::Role,
+    timeouts::{self, Clock},
+};
 
 /// Number of ticks between probes of replicas that have unacknowledged records.
 const TICKS_PER_PROBE: u32 = 5;
@@ -22,7 +25,7 @@ impl<E: Env> DataPlane<E> {
     /// Runs the ticks. Never returns.
     pub(super) async fn run_ticks(self: Rc<Self>) {
         let (env, activity) = (&self.shard.env, &self.shard.activity);
-        let mut swept_at = env.now();
+        let (mut swept_at, mut stuck_since) = (env.now(), BTreeMap::new());
         for tick in 1_u32.. {
             let woken = race(activity.until_unsettled(), env.next_period(timeouts::IDLE_TICK)).await;
             if let Either::First(()) = woken {
@@ -33,7 +36,7 @@ impl<E: Env> DataPlane<E> {
             self.staging.expire(now);
             if now >= swept_at + timeouts::FULL_SWEEP {
                 swept_at = now;
-                self.mark_overlooked_pgs();
+                self.sweep(&mut stuck_since, now);
             }
             self.recovery.accept_incomplete_survivors();
             if should_probe {
@@ -69,12 +72,36 @@ impl<E: Env> DataPlane<E> {
         self.shard.replica_mut(pg).is_settled() && !self.recovery.is_backfill_queued(pg)
     }
 
+    /// Applies the uncommitted records of a PG that has been without a quorum for long, as a
+    /// restart would. They keep the WAL, which all PGs of the core share, from being compacted.
+    fn release_stuck_records(&self, pg: PgId) {
+        let shard = &self.shard;
+        if shard.replica(pg).peering.role() == Role::Active {
+            // The visible rows of an active primary must be committed.
+            shard.replica_mut(pg).abandon_epoch();
+            shard.activity.mark_unsettled(pg);
+        } else if shard.replica(pg).peering.is_flushed() && !shard.replica(pg).is_recovering() {
+            shard.expose_uncommitted_rows(pg);
+        }
+    }
+
     /// Marks every PG that has work. An event that fails to mark its PG is a bug, but thus causes
-    /// only a delay.
-    fn mark_overlooked_pgs(&self) {
-        for (pg, _) in self.shard.replicas().filter(|(pg, _)| !self.is_settled(*pg)) {
-            let was_overlooked = self.shard.activity.mark_unsettled(pg);
-            debug_assert!(!was_overlooked, "PG {} has work, but no event has marked it", pg.0);
+    /// only a delay. Also tracks since when PGs have been unable to commit their records.
+    fn sweep(&self, stuck_since: &mut BTreeMap<PgId, Duration>, now: Duration) {
+        let (map, before) = (self.shard.map().clone(), std::mem::take(stuck_since));
+        for (pg, _) in self.shard.replicas() {
+            if !self.is_settled(pg) {
+                let was_overlooked = self.shard.activity.mark_unsettled(pg);
+                debug_assert!(!was_overlooked, "PG {} has work, but no event has marked it", pg.0);
+            }
+            if self.shard.has_uncommitted_records(pg) && map.mapping(pg).is_some_and(|it| !map.has_quorum(it))
+            {
+                let since = before.get(&pg).copied().unwrap_or(now);
+                stuck_since.insert(pg, since);
+                if now >= since + timeouts::STUCK_RECORDS {
+                    self.release_stuck_records(pg);
+                }
+            }
         }
     }
 }

@@ -5,9 +5,9 @@
 //! cluster will have nodes. The body is read, written as a new body with a new id, and swapped into
 //! its row if that still has the old one. The record of the swap frees or retires the old body.
 
-use std::{collections::BTreeMap, rc::Rc};
+use std::{collections::BTreeMap, rc::Rc, time::Duration};
 
-use stria_base::{ByteThrottle, PgId};
+use stria_base::{ByteThrottle, PgId, VolumeId};
 use stria_engine::{
     EngineError,
     calls::{GetLayout, LayoutLocator, Operation, ReplaceBody},
@@ -15,7 +15,8 @@ use stria_engine::{
     layout::FragmentSet,
 };
 use stria_env::Env;
-use stria_placement::ErasureProfile;
+use stria_placement::{ErasureProfile, Fullness, NodeId, space_of};
+use stria_store::StoreError;
 
 use super::ErasureMaintenance;
 use crate::{
@@ -50,6 +51,8 @@ impl<E: Env> ErasureMaintenance<E> {
             self.resume_recovered_pgs().await;
             while let Some((pg, pass)) = self.next_pass() {
                 let topology = self.shard.map().topology;
+                // A body that is written during the scan may ask for an earlier one than this.
+                self.plane.layouts.update(pg, |state| state.convert_at = Duration::MAX);
                 let remaining = self.scan(pg, pass, &throttle).await;
                 self.record_pass(pg, pass, topology, remaining);
             }
@@ -107,11 +110,12 @@ impl<E: Env> ErasureMaintenance<E> {
             self.plane.fragments.options.get().conversion_age
         };
         self.plane.layouts.update(pg, |state| {
-            state.convert_at = match &remaining {
+            let next = match &remaining {
                 Ok(bytes) if bytes.is_empty() => now + timeouts::ERASURE_AUDIT,
                 Ok(_) if pass == Pass::Count => now,
                 _ => now + retry,
             };
+            state.convert_at = state.convert_at.min(next);
             state.counted_topology = Some(topology);
             if let Ok(bytes) = remaining {
                 state.unconverted_bytes = bytes;
@@ -129,7 +133,7 @@ impl<E: Env> ErasureMaintenance<E> {
         let (env, mut cursor, mut remaining) = (&self.shard.env, Box::default(), BTreeMap::new());
         let has_coded_bodies =
             self.plane.layouts.update(pg, |state| state.tally.stats.margin().is_some() || state.is_stale);
-        if has_coded_bodies == Some(false) && !self.shard.map().codes_any_bucket() {
+        if has_coded_bodies == Some(false) && !self.shard.map().may_code(u64::MAX) {
             return Ok(remaining);
         }
         while let Some(page) = self.shard.engine.next_large_bodies(pg, &mut cursor).await? {
@@ -191,6 +195,11 @@ impl<E: Env> ErasureMaintenance<E> {
         throttle: &ByteThrottle,
     ) -> Result<(), EngineError> {
         let (env, pg) = (&self.shard.env, body.locator.pg);
+        // Replicas take more space than fragments, so this is a background move like a backfill.
+        let is_full = |node: &NodeId| space_of(&self.shard.map(), *node).fullness >= Fullness::BackfillFull;
+        if profile.is_none() && self.shard.replica(pg).mapping().acting.iter().any(is_full) {
+            return Err(StoreError::Full { volume: VolumeId(0) }.into());
+        }
         throttle.set_rate(self.shard.rebalance_rate());
         let source = PinnedBody::open(&self.router, pg, &body.row, body.id).await?;
         let sink =

@@ -156,6 +156,11 @@ impl<E: Env> ErasureMaintenance<E> {
             }
             self.track_nodes();
             let now = self.shard.env.now();
+            // A writer replicates a body if it cannot code it at the time.
+            let convert_at = now + self.plane.fragments.options.get().conversion_age;
+            for pg in self.plane.executor.uncoded_pgs.take() {
+                self.plane.layouts.update(pg, |state| state.convert_at = state.convert_at.min(convert_at));
+            }
             self.failed_salvages.borrow_mut().retain(|_, retry_at| now < *retry_at);
             self.reap().await;
             self.plane.layouts.send_releases().await;
@@ -203,7 +208,7 @@ impl<E: Env> ErasureMaintenance<E> {
     fn track_nodes(&self) {
         let (map, now) = (self.shard.map().clone(), self.shard.env.now());
         let before = self.map.replace(map.clone());
-        let condition = |(id, node): (&NodeId, &Node)| (*id, node.is_up, node.incarnation);
+        let condition = |(id, node): (&NodeId, &Node)| (*id, node.is_up, node.incarnation, node.space);
         if (before.topology, before.rebalance_paused) == (map.topology, map.rebalance_paused)
             && before.nodes.iter().map(condition).eq(map.nodes.iter().map(condition))
         {

@@ -7,6 +7,7 @@ use stria_engine::{
     keys::{RESERVED_BUCKET, kind},
 };
 use stria_env::{Env, sync::join_all};
+use stria_placement::Fullness;
 use stria_store::SpaceLevel;
 
 use super::ErasureMaintenance;
@@ -24,7 +25,10 @@ impl<E: Env> ErasureMaintenance<E> {
             return;
         }
         // A full drive needs the space more urgently than readers need their deleted objects.
-        let (now, is_full) = (self.shard.env.now(), store.space_level() < SpaceLevel::All);
+        let is_any_near_full =
+            self.shard.map().nodes.values().any(|it| it.is_storage() && it.space.fullness > Fullness::Normal);
+        let (now, is_full) =
+            (self.shard.env.now(), is_any_near_full || store.space_level() < SpaceLevel::All);
         let due: Vec<PgId> = {
             let pgs = self.plane.layouts.pgs();
             let due = pgs.iter().filter(|(pg, state)| {

@@ -19,6 +19,7 @@ use stria_store::{BlockChecksums, StoreError};
 
 use super::{ErasureMaintenance, survey::CodedLayout};
 use crate::{
+    error::{PgError, RpcError},
     fragments::{
         FragmentReader, FragmentStreams, holder_of,
         placement::{RepairPlan, Urgency},
@@ -39,7 +40,7 @@ impl<E: Env> ErasureMaintenance<E> {
         let (client, locator) = (&self.plane.fragments, body.locator);
         let new = client.new_fragments(body.set.data, body.set.cell_log2, &plan.holders);
         if plan.urgency != Urgency::Rebuild(0) {
-            self.wait_for_rate(&new, body.fragment_bytes()).await;
+            self.wait_for_holders(body, &new).await?;
         }
         let reader = FragmentReader::new(
             client,
@@ -81,12 +82,26 @@ impl<E: Env> ErasureMaintenance<E> {
         if sealed == new { Ok(()) } else { Err(EngineError::TooFewFragments) }
     }
 
-    /// Waits until the holders of `new` may each receive `bytes` within their rebalance rates.
-    async fn wait_for_rate(&self, new: &FragmentSet, bytes: u64) {
+    /// Waits until the holders of `new` may each receive a fragment within their rebalance rates.
+    ///
+    /// # Errors
+    /// `Full` if a fragment would take the space that one of them keeps for clients.
+    async fn wait_for_holders(&self, body: &CodedLayout, new: &FragmentSet) -> Result<(), StoreError> {
         let holders = new.fragments().filter_map(|fragment| holder_of(&self.shard, fragment));
-        let requests = holders
-            .map(|holder| self.shard.peers.call(holder, ReserveRebuildRate { bytes }, timeouts::FAST_RPC));
-        self.shard.env.sleep(join_all(requests).await.into_iter().flatten().max().unwrap_or(0)).await;
+        let requests = holders.map(|holder| {
+            let is_replacement = body.set.fragments().any(|old| old.node == holder.node.0);
+            let request = ReserveRebuildRate { bytes: body.fragment_bytes(), is_replacement };
+            self.shard.peers.call(holder, request, timeouts::FAST_RPC)
+        });
+        let mut pause_ns = 0;
+        for response in join_all(requests).await {
+            match response {
+                Err(RpcError::Rejected(PgError::Store(error))) => return Err(error),
+                response => pause_ns = pause_ns.max(response.unwrap_or(0)),
+            }
+        }
+        self.shard.env.sleep(pause_ns).await;
+        Ok(())
     }
 }
 

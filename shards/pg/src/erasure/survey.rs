@@ -353,13 +353,15 @@ impl<E: Env> ErasureMaintenance<E> {
         while !bodies.is_empty()
             && let Some(page) = self.shard.engine.next_large_bodies(pg, &mut cursor).await?
         {
-            objects.extend(page.into_iter().filter(|body| bodies.contains(&body.id)).map(|body| {
-                UnreadableObject {
-                    bucket: body.locator.bucket.0,
-                    key: body.locator.key.into(),
-                    version: body.version.filter(|version| !version.is_null).map(|version| version.id.0),
-                }
-            }));
+            objects.extend(
+                page.into_iter().filter(|body| bodies.contains(&body.id) && !body.is_unfinished).map(
+                    |body| UnreadableObject {
+                        bucket: body.locator.bucket.0,
+                        key: body.locator.key.into(),
+                        version: body.version.filter(|version| !version.is_null).map(|version| version.id.0),
+                    },
+                ),
+            );
             self.shard.env.sleep_for(timeouts::SCAN_YIELD).await;
         }
         Ok(objects.into_iter().collect())

@@ -231,10 +231,14 @@ impl<E: Env> FragmentCollector<E> {
         for found in
             self.shard.store().corruptions().into_iter().filter(|found| found.kind == CorruptionKind::Body)
         {
-            if let Some(id) = keys::reserved_id(kind::FRAGMENT, &found.key)
-                && let Ok(Some(header)) = self.header(id).await
-            {
-                self.holder.mark_corrupt(id, header.pg);
+            let Some((id, pg)) = keys::reserved_id(kind::FRAGMENT, &found.key).zip(found.pg) else {
+                continue;
+            };
+            match self.header(id).await {
+                Ok(Some(header)) => self.holder.mark_corrupt(id, header.pg),
+                // The fragment has been rebuilt and deleted, so this check closes the finding.
+                Ok(None) => drop(self.shard.store().find_corrupt_body(pg, &found.key).await),
+                Err(_) => {}
             }
         }
         let reports = self.holder.unreported_pgs.take().into_iter().map(async |pg| {

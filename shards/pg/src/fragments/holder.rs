@@ -24,8 +24,8 @@ use crate::{
     },
     error::PgError,
     rpc::{
-        Attachment, FragmentDamage, Origin, ReadDestination, ReadFragment, SealFragment, Verification,
-        WriteFragment,
+        Attachment, FragmentDamage, Origin, ReadDestination, ReadFragment, ReserveRebuildRate, SealFragment,
+        Verification, WriteFragment,
     },
     shard::Shard,
     timeouts::{self, Clock},
@@ -215,11 +215,15 @@ impl<E: Env> FragmentHolder<E> {
         Ok(damaged)
     }
 
-    /// Charges `bytes` to the rebalance rate, and returns how many nanoseconds the sender must
-    /// wait.
-    pub(crate) fn reserve_rate(&self, bytes: u64) -> u64 {
+    /// Charges a fragment to the rebalance rate, and returns how many nanoseconds the sender must
+    /// wait. Fails if the fragment would take the space that is kept for clients.
+    pub(crate) fn reserve_rate(&self, request: &ReserveRebuildRate) -> Result<u64, PgError> {
+        let bytes = request.bytes;
+        if !request.is_replacement {
+            self.shard.store().check_backfill_space(bytes)?;
+        }
         self.rebuild_throttle.set_rate(self.shard.rebalance_rate());
-        self.rebuild_throttle.pause_ns(self.shard.env.mono_ns(), bytes)
+        Ok(self.rebuild_throttle.pause_ns(self.shard.env.mono_ns(), bytes))
     }
 
     /// Remembers that a fragment of a body of `pg` has failed verification.

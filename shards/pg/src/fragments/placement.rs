@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 
 use stria_base::DataId;
 use stria_engine::layout::{Fragment, FragmentSet};
-use stria_placement::{ClusterMap, ErasureProfile, FailureDomains, Node, NodeId, NodeState, choose};
+use stria_placement::{
+    ClusterMap, ErasureProfile, FailureDomains, Fullness, Node, NodeId, NodeState, choose,
+};
 
 /// Whether new fragments may be placed on a node, provided that it is up.
 pub(crate) fn is_storage_node(node: &Node) -> bool {
@@ -45,7 +47,8 @@ pub(crate) fn choose_holders(
     is_full: impl Fn(NodeId) -> bool,
 ) -> Vec<Option<NodeId>> {
     let (seed, width) = (body.0.to_le_bytes(), usize::from(profile.data + profile.parity));
-    let is_usable = |id, node: &Node| node.is_up && is_storage_node(node) && !is_full(id);
+    let is_usable =
+        |id, node: &Node| node.is_up && is_storage_node(node) && !node.space.is_bypassed && !is_full(id);
     let fast = choose(map, &seed, width, &[], |id, node| is_usable(id, node) && !node.is_slow);
     let holders = choose(map, &seed, width, &fast, is_usable);
     (0..width).map(|index| holders.get(index).copied()).collect()
@@ -168,8 +171,11 @@ impl RepairPlanner<'_> {
         }
     }
 
-    fn is_usable(&self, id: NodeId, node: &Node) -> bool {
-        node.is_up && is_storage_node(node) && !(self.is_full)(id)
+    /// Whether a node may get a fragment. Only an urgent one may use the space that is kept for
+    /// clients.
+    fn is_usable(&self, id: NodeId, node: &Node, is_urgent: bool) -> bool {
+        let limit = if is_urgent { Fullness::Full } else { Fullness::BackfillFull };
+        node.is_up && is_storage_node(node) && node.space.fullness < limit && !(self.is_full)(id)
     }
 
     /// Finds new holders for the slots `replaced`, as far as there are nodes for them.
@@ -186,7 +192,8 @@ impl RepairPlanner<'_> {
             .filter_map(|index| holders[index])
             .collect();
         let chosen = choose(self.map, &body.0.to_le_bytes(), holders.len(), &kept, |id, node| {
-            self.is_usable(id, node)
+            // The replacement of a corrupt fragment frees as much space as it takes.
+            self.is_usable(id, node, margin == 0 || holders.contains(&Some(id)))
         });
         // A domain with more than `m` fragments is a single point of failure. That is accepted only
         // for a body without redundancy, or if the cluster will never offer anything better.
@@ -226,7 +233,7 @@ impl RepairPlanner<'_> {
         // placement that lacks a node which is out.
         let largest_domain = |nodes: &[NodeId]| count_by_domain(self.domains, nodes.iter().copied())[0];
         let current: Vec<NodeId> = holders.iter().flatten().copied().collect();
-        if !missing.iter().all(|id| self.is_usable(*id, &self.map.nodes[id]))
+        if !missing.iter().all(|id| self.is_usable(*id, &self.map.nodes[id], false))
             || largest_domain(&wanted) > largest_domain(&current)
         {
             return Vec::new();

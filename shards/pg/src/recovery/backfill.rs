@@ -7,6 +7,8 @@
 //! record that the source had applied when it listed the first page. Log replication resumes after
 //! the base, and replaying a change that was already copied is harmless.
 //!
+//! A deletion cannot be undone, so a third replica is asked first if one is up.
+//!
 //! The replica is durably marked incomplete before its first row changes. After a crash it
 //! therefore starts another backfill, instead of treating a mix of old and new rows as valid.
 
@@ -18,13 +20,14 @@ use std::{
 
 use stria_base::{ByteThrottle, PgId};
 use stria_env::Env;
-use stria_store::{Change, NewBody};
+use stria_placement::is_up_and_in_sync;
+use stria_store::{Change, NewBody, StoreError};
 
-use super::{KEYS_PER_PAGE, row_fingerprint};
+use super::{BACKFILLS_MAX, KEYS_PER_PAGE, row_fingerprint};
 use crate::{
     backend::{Backend, BodyBackend, BodyOwnerRow},
     error::ReplicationError,
-    peering::{DamagedLog, Epoch, NodeId, PgSeq},
+    peering::{DamagedLog, Epoch, NodeId, PgSeq, epoch_of},
     replication::Applier,
     rpc::{FetchRows, KeyPage, ListKeys, RemoteBody, RemoteRow},
     shard::Shard,
@@ -160,12 +163,52 @@ impl<E: Env> Backfiller<E> {
         scan.await?;
         let differs = |(key, remote): &&(Box<[u8]>, u64)| local.remove(key) != Some(*remote);
         let differing = page.keys.iter().filter(differs).map(|(key, _)| key.clone()).collect();
+        if !local.is_empty() {
+            self.spare_confirmed_rows(run, after, page, &mut local).await;
+        }
         let hlc = store.next_hlc();
         let mut deletions = local.into_keys().map(|key| (Change::Delete { key }, hlc)).peekable();
         while deletions.peek().is_some() {
             store.backfill_rows(run.pg, run.base, deletions.by_ref().take(KEYS_PER_PAGE).collect()).await?;
         }
         Ok(differing)
+    }
+
+    /// Removes the rows from `obsolete` that a third replica has too, although it has applied all
+    /// records that the source's `page` reflects. The source's index has then lost them, and
+    /// anti-entropy can repair it only while a majority has them.
+    async fn spare_confirmed_rows(
+        &self,
+        run: BackfillRun,
+        after: Option<&[u8]>,
+        page: &KeyPage,
+        obsolete: &mut BTreeMap<Box<[u8]>, u64>,
+    ) {
+        let (BackfillRun { pg, epoch, source, .. }, shard) = (run, &self.shard);
+        let mapping = shard.replica(pg).mapping().clone();
+        let is_third = |node: &&NodeId| {
+            ![source, shard.node()].contains(node)
+                && is_up_and_in_sync(&shard.map(), **node)
+                && shard.is_reachable(**node)
+        };
+        // While a PG is peering, its replicas may show rows that are not committed.
+        let is_active = source == mapping.primary && epoch_of(page.history.last()) == epoch;
+        let Some(third) = mapping.acting.iter().find(is_third).filter(|_| is_active) else { return };
+        let request = ListKeys { pg, epoch, after: after.map(Box::from), last_seq: None };
+        let Ok(listed) = shard.call(*third, pg, request).await else { return };
+        if listed.history.last() < page.history.last() {
+            return;
+        }
+        let before = obsolete.len();
+        for (key, fingerprint) in &listed.keys {
+            if obsolete.get(key) == Some(fingerprint) {
+                obsolete.remove(key);
+            }
+        }
+        if obsolete.len() < before {
+            let rows = before - obsolete.len();
+            tracing::warn!(pg = pg.0, %source, rows, "a backfill keeps rows that only its source lacks; `stria scrub` repairs the source if it has lost them");
+        }
     }
 
     /// Fetches the rows of `keys` from `run.source` and writes them to the local store.
@@ -191,12 +234,29 @@ impl<E: Env> Backfiller<E> {
                     bytes >= BATCH_BYTES
                 };
                 let len = rows.iter().position(fills_batch).map_or(rows.len(), |at| at + 1);
+                let len = self.rows_within_space(pg, &rows[..len])?;
+                let bytes = rows[..len].iter().map(|row| row.bytes().max(ROW_BYTES_MIN)).sum();
                 self.write_rows(run, rows.drain(..len)).await?;
                 self.throttle(pg, bytes).await;
             }
             keys.retain(|key| *key > last_key);
         }
         Ok(())
+    }
+
+    /// Returns how many of `rows` to write next: all, or only the first if space is short.
+    ///
+    /// # Errors
+    /// `Full` if a learner would take the space that is kept for clients. It may if the PG has a
+    /// single replica.
+    fn rows_within_space(&self, pg: PgId, rows: &[RemoteRow]) -> Result<usize, StoreError> {
+        let (store, mapping) = (self.shard.store(), self.shard.replica(pg).mapping().clone());
+        let is_limited = !mapping.acting.contains(&self.shard.node()) && mapping.acting.len() > 1;
+        let in_flight = rows.iter().map(RemoteRow::bytes).sum::<u64>() * BACKFILLS_MAX as u64;
+        if !is_limited || store.check_backfill_space(in_flight).is_ok() {
+            return Ok(rows.len());
+        }
+        store.check_backfill_space(rows[0].bytes()).map(|()| 1)
     }
 
     /// Copies the bodies of `rows` and writes the rows as one record. On error the copied bodies

@@ -67,9 +67,7 @@ impl<E: Env> RecoverySource<E> {
         }
         self.admit_backfill(from, &request)?;
         if self.shard.replica(pg).must_send_uncommitted_rows_to(from) {
-            let last = self.shard.replica_mut(pg).mark_uncommitted_rows_visible();
-            self.shard.log.borrow_mut().commit(pg, last);
-            self.shard.store().advance(pg, last);
+            self.shard.expose_uncommitted_rows(pg);
         }
         self.check_complete(pg)?;
         let history = self.history_up_to(pg, self.last_visible_seq(pg)).ok_or(PgError::Busy)?;

@@ -2,7 +2,8 @@
 //!
 //! The local cluster map may be stale, so it only selects candidates. Rows are deleted after the
 //! PG's primary has confirmed that the PG is *clean*: the primary holds leases in the same epoch,
-//! its mapping does not include this node, and all replicas of the acting set are up and caught up.
+//! its mapping does not include this node, and a write quorum of the acting set has caught up,
+//! including every replica that is in sync.
 //!
 //! The replica is durably marked incomplete before its first row is deleted, so it is backfilled if
 //! the PG ever returns. A core removes one stray at a time.
@@ -17,7 +18,7 @@ use std::{
 
 use stria_base::PgId;
 use stria_env::{Env, sync::Notify};
-use stria_placement::{min_replicas, should_store};
+use stria_placement::{Fullness, min_replicas, quorum, should_store, space_of};
 use stria_store::{Change, StoreError};
 
 use super::{KEYS_PER_PAGE, Recovery};
@@ -86,7 +87,14 @@ impl<E: Env> StrayRemover<E> {
         let replica = self.shard.replica(pg);
         let is_clean =
             |node: &NodeId| self.shard.is_reachable(*node) && replica.peering.progress().is_caught_up(*node);
-        Ok(!replica.mapping().includes(stray) && replica.mapping().acting.iter().all(is_clean))
+        Ok(!replica.mapping().includes(stray) && self.is_enough(replica.mapping(), is_clean))
+    }
+
+    /// Whether the replicas that pass `test` are a write quorum, and include all that are in sync.
+    fn is_enough(&self, mapping: &PgMapping, test: impl Fn(&NodeId) -> bool) -> bool {
+        let (acting, map) = (&mapping.acting, self.shard.map());
+        acting.iter().filter(|node| test(node)).count() >= quorum::write(acting.len())
+            && acting.iter().all(|node| test(node) || !map.sync.is_in_sync(*node))
     }
 
     fn is_stray(&self, pg: PgId) -> bool {
@@ -102,23 +110,23 @@ impl<E: Env> StrayRemover<E> {
         if !is_stable || replica.is_recovering() {
             return false;
         }
-        let blocks_compaction = !self.shard.store().is_incomplete(pg) && self.has_uncommitted_records(pg);
+        // This node never receives the commit of records that were pending when the PG moved away.
+        // They block WAL compaction until the replica is marked incomplete.
+        let blocks_compaction =
+            !self.shard.store().is_incomplete(pg) && self.shard.has_uncommitted_records(pg);
         blocks_compaction
-            || mapping.acting.iter().all(|node| self.shard.is_reachable(*node))
+            || self.is_enough(mapping, |node| self.shard.is_reachable(*node))
                 && !self.will_be_placed_here_again(pg)
     }
 
-    /// Whether the local log has records that were not committed when the PG moved away. This node
-    /// never receives their commit, so they block WAL compaction until the replica is marked
-    /// incomplete.
-    fn has_uncommitted_records(&self, pg: PgId) -> bool {
-        self.shard.store().last_record(pg) > self.shard.store().commit_limit(pg)
-    }
-
-    /// Whether placement is going to move the PG back to this node.
+    /// Whether placement is going to move the PG back to this node. That does not happen while the
+    /// node is short of space, which the outdated rows may well be taking.
     fn will_be_placed_here_again(&self, pg: PgId) -> bool {
         let map = self.shard.map();
-        map.mapping(pg).is_some_and(|mapping| should_store(&map, pg, &mapping.acting, self.shard.node()))
+        space_of(&map, self.shard.node()).fullness < Fullness::BackfillFull
+            && map
+                .mapping(pg)
+                .is_some_and(|mapping| should_store(&map, pg, &mapping.acting, self.shard.node()))
     }
 
     fn is_mapped(&self, pg: PgId) -> bool {
@@ -152,11 +160,10 @@ impl<E: Env> StrayRemover<E> {
     }
 
     /// Deletes the local rows of a PG that has moved away. Returns false if the rows are kept for
-    /// now, for example because the primary has not confirmed that all current replicas are up and
-    /// caught up.
+    /// now, for example because the primary has not confirmed that the PG is clean.
     async fn remove(&self, pg: PgId) -> Result<bool, StoreError> {
         let is_empty = self.first_page_of_keys(pg).await?.is_empty();
-        let has_uncommitted = self.has_uncommitted_records(pg);
+        let has_uncommitted = self.shard.has_uncommitted_records(pg);
         // A damaged replica may be empty only because it has lost its rows.
         let needs_repair = self.shard.needs_repair(pg);
         if is_empty && !has_uncommitted && !needs_repair {

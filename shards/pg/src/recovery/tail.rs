@@ -15,10 +15,10 @@ use std::{
 
 use stria_base::PgId;
 use stria_env::{Env, sync::join_all};
-use stria_placement::{NodeState, quorum};
+use stria_placement::{ClusterMap, NodeState, quorum};
 
 use crate::{
-    peering::{Epoch, NodeId, PgSeq},
+    peering::{DamagedLog, Epoch, NodeId, PgSeq},
     replication::{Applier, Outbox},
     rpc::{GetLogEnds, PeerShard},
     shard::Shard,
@@ -43,9 +43,31 @@ impl<E: Env> DiscardedTailRecovery<E> {
         Self { shard, outbox, applier, awaited: RefCell::default(), waiting_since: RefCell::default() }
     }
 
+    /// Starts the catch-up if the WAL may lack records. `map` is the first that has recorded this
+    /// incarnation. After a start without a quorum, only that map can reveal a rollback.
+    pub(crate) fn begin(self: &Rc<Self>, map: &ClusterMap) {
+        let (shard, this) = (&self.shard, self.clone());
+        let recorded = map.nodes.get(&shard.node()).map_or(0, |node| node.position.last.frames);
+        if shard.store().has_discarded_tail() {
+            shard.env.spawn(this.run());
+        } else if recorded > shard.options.frames_at_start {
+            tracing::warn!(recorded, "the drive was rolled back; catching up from the other replicas");
+            for (_, replica) in
+                shard.replicas().filter(|(_, it)| DamagedLog::of(&it.borrow().peering).is_none())
+            {
+                replica.borrow_mut().peering.mark_wal_tail_discarded();
+            }
+            shard.env.spawn(async move {
+                // If the drive fails this write, the node stops.
+                let _ = this.shard.store().mark_tail_discarded().await;
+                this.run().await;
+            });
+        }
+    }
+
     /// After a discarded WAL tail: asks the primaries where their logs end, and returns once every
     /// replica on this core has caught up to that point.
-    pub(crate) async fn run(self: Rc<Self>) {
+    async fn run(self: Rc<Self>) {
         let (shard, core) = (&self.shard, self.shard.env.core().0);
         tracing::info!(
             core,

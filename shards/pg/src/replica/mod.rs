@@ -131,6 +131,8 @@ pub(crate) struct PgReplica {
     /// The last record whose rows were made visible without waiting for its commit, either by a
     /// restart or for another node's backfill.
     exposed: PgSeq,
+    /// The last epoch that this primary has asked to end, because it had no quorum.
+    abandoned_epoch: Option<Epoch>,
     /// The last commit point that was passed to the store.
     published: PgSeq,
     /// On the primary: when the lease from each replica expires.
@@ -148,6 +150,7 @@ impl PgReplica {
     pub(crate) fn new(node: NodeId, peering: PeeringState, now: Duration) -> Self {
         Self {
             // After a restart the rows of all records in the WAL are visible.
+            abandoned_epoch: None,
             exposed: peering.history().last(),
             peering,
             sent: SendState::default(),
@@ -407,6 +410,11 @@ impl PgReplica {
         self.inactivity = is_inactive.then(|| (since, now - since));
     }
 
+    /// Makes this primary ask for a new epoch.
+    pub(crate) fn abandon_epoch(&mut self) {
+        self.abandoned_epoch = Some(self.epoch());
+    }
+
     /// Returns the report that corrects [`PgMapping::is_stalled`], if that is wrong.
     fn stall_report(&self) -> Option<PgReport> {
         let is_stalled = match self.peering.role() {
@@ -433,7 +441,9 @@ impl PgReplica {
         if let Some(step_down) = self.current_step_down() {
             return Some(PgReport::SteppedDown(step_down.successor));
         }
-        if DamagedLog::of(&self.peering).is_some_and(DamagedLog::needs_new_epoch) {
+        if self.abandoned_epoch == Some(self.epoch())
+            || DamagedLog::of(&self.peering).is_some_and(DamagedLog::needs_new_epoch)
+        {
             return Some(PgReport::NeedsNewEpoch);
         }
         let (responses, progress) = (self.peering.fence_responses(), self.peering.progress());

@@ -7,7 +7,12 @@
 
 mod consistency;
 
-use std::{cell::Cell, pin::pin, rc::Rc};
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeSet,
+    pin::pin,
+    rc::Rc,
+};
 
 use stria_base::{PgId, VolumeId};
 use stria_engine::{Call, EngineError, Operation, Reply, quota::ReleaseQuota};
@@ -36,6 +41,8 @@ pub(crate) struct CallExecutor<E: Env> {
     reads: Rc<ReplicaReads<E>>,
     pins: Rc<GrantedPins<E>>,
     in_sync: Rc<InSyncTracker<E>>,
+    /// The PGs that have got a replicated body which may have to be coded.
+    pub(crate) uncoded_pgs: RefCell<BTreeSet<PgId>>,
     /// Whether a call has had to wait for memory in the PG log since the last call ended.
     has_log_waiter: Cell<bool>,
     early_writes: EarlyWriteTable,
@@ -83,6 +90,7 @@ impl<E: Env> CallExecutor<E> {
             reads,
             pins,
             in_sync,
+            uncoded_pgs: RefCell::default(),
             has_log_waiter: Cell::new(false),
             early_writes: EarlyWriteTable::default(),
             replica_reads: Cell::new(0),
@@ -187,6 +195,7 @@ impl<E: Env> CallExecutor<E> {
         // A replica can then fetch the body even if a later write has replaced it.
         let (store, body) = (self.shard.store(), call.extent_body_mut().map(|body| body.id));
         body.inspect(|body| store.pin(*body));
+        let replicated_bytes = call.extent_body_mut().map(|body| body.bytes);
         let mut outcome = self.execute_local(pgs, call).await;
         for pg in pgs {
             if !is_exempt
@@ -197,16 +206,18 @@ impl<E: Env> CallExecutor<E> {
             }
         }
         body.inspect(|body| store.unpin(*body));
+        if replicated_bytes.is_some_and(|bytes| self.shard.map().may_code(bytes)) {
+            self.uncoded_pgs.borrow_mut().insert(pgs[0]);
+        }
         outcome
     }
 
     /// Executes a call whose large body, if it has one, is on the local drives.
     async fn execute_local(&self, pgs: &[PgId], mut call: Call) -> Result<Reply, DeliveryFailure> {
         let (shard, body) = (&self.shard, call.extent_body_mut().cloned());
+        let is_full = self.space.must_refuse(pgs[0], call.required_space()).await;
         let stored = match &body {
-            _ if self.space.is_any_replica_full(pgs[0], call.required_space()) => {
-                Err(StoreError::Full { volume: VolumeId(0) })
-            }
+            _ if is_full => Err(StoreError::Full { volume: VolumeId(0) }),
             Some(body) => self.backend.write(pgs[0], body).await,
             None => Ok(()),
         };
@@ -215,7 +226,11 @@ impl<E: Env> CallExecutor<E> {
             return self.reject(call, error).await;
         }
         let in_flight = self.admit(pgs, call.is_read_only()).await?;
+        let damaged = pgs.iter().find(|pg| call.is_client_read() && shard.needs_repair(**pg));
+        let refusal = damaged.and_then(|pg| call.error_reply(StoreError::ReadOnly { pg: *pg }));
         let reply = self.reads.execute_with_fallback(pgs[0], call).await;
+        // A damaged replica serves only if it has no peers. It may have lost any row.
+        let reply = refusal.filter(|_| reply.reports_absence()).unwrap_or(reply);
         if let (Some(body), Some(error)) = (&body, reply.error())
             && !matches!(error, EngineError::Store(_))
         {

@@ -3,11 +3,15 @@
 //! A quorum could commit a write even if one replica is out of space. But that replica could then
 //! never catch up, because it must apply the record that does not fit before any later deletion
 //! that would free space. One more failure would then make the PG unavailable.
+//!
+//! The exception is a replica that the map marks as bypassed, because it is full while most nodes
+//! have space. The planner drops it from the acting set if the quorum comes to depend on it.
 
 use std::{cell::RefCell, collections::BTreeMap, rc::Rc};
 
 use stria_base::PgId;
 use stria_env::Env;
+use stria_placement::{Fullness, quorum, space_of};
 use stria_store::SpaceLevel;
 
 use super::Outbox;
@@ -15,6 +19,7 @@ use crate::{
     peering::NodeId,
     rpc::{PeerShard, PgMessage},
     shard::Shard,
+    timeouts::{self, Clock},
 };
 
 /// The free-space levels that one core has received from its peers and sent to them.
@@ -57,17 +62,52 @@ impl<E: Env> SpaceTracker<E> {
         self.shard.store().space_level()
     }
 
-    /// Whether this core serves `pg` and one of its live replicas lacks the space for a write that
-    /// needs `needed`. Deletions are always allowed.
-    pub(super) fn is_any_replica_full(&self, pg: PgId, needed: SpaceLevel) -> bool {
+    /// Whether a write that needs `needed` must be refused, because this core serves `pg` and a
+    /// replica lacks the space. Deletions are always allowed.
+    ///
+    /// If the map does not show that replica as full yet, the write first waits a moment: the
+    /// replica may be bypassed, or may be about to free the garbage in its log.
+    pub(super) async fn must_refuse(&self, pg: PgId, needed: SpaceLevel) -> bool {
+        let mut deadline = None;
+        while let Some(node) = self.full_replica(pg, needed) {
+            let (env, now) = (&self.shard.env, self.shard.env.now());
+            if space_of(&self.shard.map(), node).fullness == Fullness::Full
+                && (node != self.shard.node() || !space_of(&self.shard.map(), node).is_bypassed)
+                || now >= *deadline.get_or_insert(now + timeouts::FULL_VERDICT)
+            {
+                // The local store decides for itself, because a body may fit into freed space.
+                return node != self.shard.node();
+            }
+            Box::pin(env.sleep_for(timeouts::CALL_RETRY)).await;
+        }
+        false
+    }
+
+    /// Returns a replica without which a write to `pg` cannot go on, and that lacks the space for
+    /// it. The local one comes last.
+    fn full_replica(&self, pg: PgId, needed: SpaceLevel) -> Option<NodeId> {
         if needed == SpaceLevel::Deletions || !self.shard.is_serving(pg) {
-            return false;
+            return None;
         }
         let (replica, levels, map) = (self.shard.replica(pg), self.peer_levels.borrow(), self.shard.map());
-        let is_full = |node: &NodeId| {
-            self.shard.peer(*node, pg).and_then(|peer| levels.get(&peer)).is_some_and(|level| *level < needed)
+        let (acting, own) = (&replica.mapping().acting, self.shard.node());
+        let is_bypassed = |node: &NodeId| space_of(&map, *node).is_bypassed;
+        let live = || acting.iter().copied().filter(|node| *node != own && map.count_up_nodes(&[*node]) == 1);
+        if acting.len() == 1 && map.replicas() > 1 {
+            // The PG has dropped a bypassed replica. New data must not have a single copy.
+            if let Some(bypassed) =
+                map.nodes.iter().find(|(id, node)| **id != own && node.is_up && is_bypassed(id))
+            {
+                return Some(*bypassed.0);
+            }
+        }
+        let may_bypass = 1 + live().filter(|node| !is_bypassed(node)).count() >= quorum::write(acting.len());
+        let is_full = |node: &NodeId| match is_bypassed(node) {
+            true => !may_bypass,
+            false => {
+                self.shard.peer(*node, pg).and_then(|peer| levels.get(&peer)).is_some_and(|it| *it < needed)
+            }
         };
-        let is_up = |node: &NodeId| map.nodes.get(node).is_some_and(|node| node.is_up);
-        replica.mapping().acting.iter().any(|node| is_full(node) && is_up(node))
+        live().find(is_full).or_else(|| (self.shard.store().space_level() < needed).then_some(own))
     }
 }

@@ -9,7 +9,7 @@ use stria_engine::{
 };
 use stria_env::{Env, sync::race};
 
-use super::Gateway;
+use super::{Gateway, degraded};
 use crate::{
     backend::BodyLocation,
     error::{DeliveryFailure, PgError, RpcError},
@@ -57,6 +57,13 @@ impl<E: Env> CallForwarder<'_, E> {
             call.extent_body_mut().is_some_and(|body| BodyLocation::of(body) == BodyLocation::Local);
         loop {
             let changed = view.changed.notified();
+            if call.is_client_read() && pgs.iter().any(|pg| degraded::is_degraded(view, *pg)) {
+                // Several PGs are regrouped, because each may need another replica.
+                let [pg] = pgs else { return Err(DeliveryFailure::WrongShard) };
+                return Box::pin(degraded::read(view, *pg, &call))
+                    .await
+                    .or(Err(DeliveryFailure::Unreachable));
+            }
             let primary = self.locate(pgs[0]);
             if pgs[1..].iter().any(|pg| self.locate(*pg) != primary) {
                 return Err(DeliveryFailure::WrongShard);

@@ -22,6 +22,7 @@ use super::{
     forward::{CallForwarder, PrimaryLocation},
 };
 use crate::{
+    DegradedReads,
     cluster::{Cluster, ClusterClient},
     fragments::{ErasureOptions, FragmentClient},
     rpc::{Origin, Transport},
@@ -89,6 +90,12 @@ impl<E: Env> Gateway<E> {
         {
             host.client.on_map(map.clone());
         }
+    }
+
+    /// Makes the gateway ask `current` which reads it may serve without a quorum. Only the first
+    /// call has an effect.
+    pub fn set_degraded_reads(&self, current: impl Fn() -> DegradedReads + 'static) {
+        self.client().inspect(|client| drop(client.view.degraded_reads.set(Box::new(current))));
     }
 
     /// Returns the shard as which this gateway acts; `None` on a host with several drives.
@@ -239,17 +246,23 @@ impl<E: Env> Gateway<E> {
         Route::Cluster(CallForwarder { gateway: self, view })
     }
 
-    /// Groups PGs by the shard that serves them. PGs without a reachable primary form one group.
+    /// Groups PGs by the shard that serves them. PGs without a reachable primary form one group,
+    /// and each that is read without a quorum forms its own.
     fn group_by_owner(&self, pgs: Vec<PgId>) -> Vec<Vec<PgId>> {
         let mut groups: BTreeMap<Option<PrimaryLocation>, Vec<PgId>> = BTreeMap::new();
+        let mut degraded = Vec::new();
         for pg in pgs {
             let owner = match self.route() {
+                Route::Cluster(forwarder) if super::degraded::is_degraded(forwarder.view, pg) => {
+                    degraded.push(vec![pg]);
+                    continue;
+                }
                 Route::Standalone(router) => Some(PrimaryLocation::Local(router.owner(pg))),
                 Route::Cluster(forwarder) => forwarder.locate(pg),
             };
             groups.entry(owner).or_default().push(pg);
         }
-        groups.into_values().collect()
+        groups.into_values().chain(degraded).collect()
     }
 }
 

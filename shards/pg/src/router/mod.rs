@@ -5,6 +5,7 @@
 //! on the node that is the PG's primary, to which a [`Gateway`] forwards the call ([`forward`]).
 
 mod consistency;
+mod degraded;
 mod forward;
 mod gateway;
 mod limits;

@@ -115,6 +115,8 @@ pub(crate) struct ReportFragmentDamage {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ReserveRebuildRate {
     pub(crate) bytes: u64,
+    /// Whether the fragment replaces one on the same holder, and so needs no further space.
+    pub(crate) is_replacement: bool,
 }
 
 /// Requests the [`ErasureReport`] for the PGs whose primary is the receiving core.

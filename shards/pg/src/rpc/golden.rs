@@ -151,7 +151,7 @@ fn fragment_requests_keep_their_encoding() {
     rpc(&mut text, CheckFragments { pg: PG, fragments: fragments.clone() }, uses.clone());
     rpc(&mut text, CheckLayouts { pg: PG, epoch: 1, seq: 2, fragments }, uses);
     rpc(&mut text, ReportFragmentDamage { pg: PG }, ());
-    rpc(&mut text, ReserveRebuildRate { bytes: 1 }, 2);
+    rpc(&mut text, ReserveRebuildRate { bytes: 1, is_replacement: true }, 2);
     let unreadable = vec![UnreadableObject { bucket: 2, key: key().into(), version: Some(3) }];
     let report =
         ErasureReport { pgs: vec![PG], unreadable_bodies: 1, unreadable, unconverted_bytes: [(4, 5)].into() };

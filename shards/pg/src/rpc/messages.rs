@@ -104,6 +104,7 @@ rpcs! {
     HoldStandbyPins => (),
     LocateBody => Option<Box<ExtentBody>>,
     AwaitInSync => (),
+    ReadWithoutQuorum => Box<Reply>,
 }
 
 /// Executes a client's call on the primary of `pgs`.
@@ -111,6 +112,15 @@ rpcs! {
 pub(crate) struct ExecuteCall {
     pub(crate) pgs: Vec<PgId>,
     pub(crate) call: Box<Call>,
+}
+
+/// Executes a client's read on a complete replica, without peering or leases.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ReadWithoutQuorum {
+    pub(crate) pg: PgId,
+    pub(crate) call: Box<Call>,
+    /// Whether the replica may be out of sync.
+    pub(crate) may_be_stale: bool,
 }
 
 /// Asks the primary of `epoch` or a later one to finish the wait of a write that an earlier primary

@@ -20,6 +20,7 @@ use stria_env::{Env, sync::Notify};
 use stria_store::Store;
 
 pub use self::repair_stats::RepairStats;
+pub use self::view::DegradedReads;
 use self::{activity::PgActivity, retry_log::RetryLog};
 pub(crate) use self::{
     pg_log::PgLog,
@@ -48,6 +49,8 @@ pub struct ClusterOptions {
     pub incarnation: u64,
     /// Whether the node has never been part of a cluster, and so cannot have granted a lease.
     pub is_new: bool,
+    /// The flushed WAL frames of the whole node at this start. `stria_node::begin` sets it.
+    pub frames_at_start: u64,
     /// Memory for the recent records of the core's PGs, in bytes. A replica that needs older
     /// records is backfilled.
     pub log_bytes_max: usize,
@@ -85,6 +88,7 @@ pub(crate) struct Shard<E: Env> {
     /// The budgets are separate, because a frozen file system still serves reads.
     pub(crate) read_budget: TransferBudget,
     pub(crate) write_budget: TransferBudget,
+    is_registered: std::cell::Cell<bool>,
     /// An entry for every PG that this core owns, whether or not the map places it on this node.
     replicas: Vec<(PgId, RefCell<PgReplica>)>,
     /// The position of each PG in `replicas`.
@@ -139,6 +143,7 @@ impl<E: Env> Shard<E> {
             activity: PgActivity::default(),
             repairs: RepairCounters::default(),
             retry_log: RefCell::default(),
+            is_registered: false.into(),
         }
     }
 
@@ -154,6 +159,37 @@ impl<E: Env> Shard<E> {
     /// the copy would count as complete, and later replace an original that is readable again.
     pub(crate) fn needs_repair(&self, pg: PgId) -> bool {
         self.store().pg_state(pg) == stria_store::PgState::NeedsRepair
+    }
+
+    /// Whether the rows of some records of `pg` are not visible yet.
+    pub(crate) fn has_uncommitted_records(&self, pg: PgId) -> bool {
+        self.store().last_record(pg) > self.store().commit_limit(pg)
+    }
+
+    /// Makes the rows of all records of `pg` visible, as a restart does. If some of them are rolled
+    /// back later, the replica needs a backfill. None of its writes may be pending.
+    pub(crate) fn expose_uncommitted_rows(&self, pg: PgId) {
+        let last = self.replica_mut(pg).mark_uncommitted_rows_visible();
+        self.log.borrow_mut().commit(pg, last);
+        self.store().advance(pg, last);
+    }
+
+    /// Whether the map has recorded this incarnation. Until then the shard only serves reads
+    /// without a quorum: its directory may be an old copy, which must take no part in replication.
+    pub(crate) fn is_registered(&self) -> bool {
+        self.is_registered.get()
+    }
+
+    /// Notes whether the current map has recorded this incarnation, and returns whether it is the
+    /// first to do so.
+    pub(crate) fn detect_registration(&self) -> bool {
+        let this_start = (self.options.incarnation, self.peers.transport().process());
+        let is_recorded = self
+            .map()
+            .nodes
+            .get(&self.node())
+            .is_none_or(|node| (node.incarnation, node.process_id) == this_start);
+        is_recorded && !self.is_registered.replace(true)
     }
 
     /// Returns this core's share of the rebalance rate in bytes per second: of the cluster's rate

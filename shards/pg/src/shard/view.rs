@@ -1,7 +1,7 @@
 //! The cluster as one shard or gateway sees it: the map, and the way to each node.
 
 use std::{
-    cell::{Ref, RefCell},
+    cell::{OnceCell, Ref, RefCell},
     collections::{BTreeMap, BTreeSet},
     rc::Rc,
     sync::Arc,
@@ -18,6 +18,17 @@ use crate::{
     timeouts,
 };
 
+/// The reads that a host serves from PGs without a quorum.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DegradedReads {
+    /// Whether they are allowed. The host's map must be current, unless `may_be_stale` is set.
+    pub are_allowed: bool,
+    /// Whether replicas that are out of sync serve them, if no other does.
+    pub may_be_stale: bool,
+    /// Whether Raft has no quorum. The map then does not say which PGs have one.
+    pub is_map_frozen: bool,
+}
+
 /// The cluster map of one shard or gateway, and its requests to the nodes in that map.
 pub(crate) struct ClusterView<E: Env> {
     pub(crate) env: E,
@@ -25,6 +36,8 @@ pub(crate) struct ClusterView<E: Env> {
     pub(crate) peers: PeerClient<E>,
     /// Notified when a call that found no primary is worth retrying.
     pub(crate) changed: Rc<Notify>,
+    /// Says which reads the host serves without a quorum. It serves none if this is not set.
+    pub(crate) degraded_reads: OnceCell<Box<dyn Fn() -> DegradedReads>>,
     map: RefCell<Arc<ClusterMap>>,
     /// The host and the number of shards of each node in `map`.
     addresses: RefCell<BTreeMap<NodeId, (HostAddress, u16)>>,
@@ -43,11 +56,25 @@ impl<E: Env> ClusterView<E> {
     pub(crate) fn new(env: E, transport: Transport<E>, origin: Origin) -> Self {
         let (changed, map, addresses, processes, domains) = Default::default();
         let peers = PeerClient::new(env.clone(), transport, origin);
-        Self { env, origin, peers, changed, map, addresses, processes, domains }
+        Self {
+            env,
+            origin,
+            peers,
+            changed,
+            degraded_reads: OnceCell::new(),
+            map,
+            addresses,
+            processes,
+            domains,
+        }
     }
 
     pub(crate) fn map(&self) -> Ref<'_, Arc<ClusterMap>> {
         self.map.borrow()
+    }
+
+    pub(crate) fn degraded_reads(&self) -> DegradedReads {
+        self.degraded_reads.get().map(|current| current()).unwrap_or_default()
     }
 
     /// Replaces the cluster map and returns the previous one.

@@ -208,7 +208,7 @@ impl FailureFreeRun<'_> {
         let progress = progress.or(self.live_nodes().any(needs_new_epoch).then_some(PgReport::NeedsNewEpoch));
         let reported = progress.and_then(|progress| apply_report(&map, (PgId(0), newest.epoch, progress)));
         let pace = RebalanceLimits { primaries: 1, backfills: 1 };
-        reported.or_else(|| plan_changes(&map, pace, &Default::default()).pop()).map(|(_, entry)| entry)
+        reported.or_else(|| plan_changes(&map, pace).pop()).map(|(_, entry)| entry)
     }
 
     fn map(&self, state: &State) -> ClusterMap {

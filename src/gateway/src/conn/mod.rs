@@ -199,12 +199,13 @@ async fn respond<H: Handler>(
     is_late: bool,
 ) -> Next {
     let error = match head {
-        Ok(head) if H::is_health_check(state, head) || !is_late && state.has_lease().await => {
+        Ok(head) if H::is_health_check(state, head) || !is_late && may_serve(state, head).await => {
             return serve_request(handler, state, input, head).await;
         }
         Ok(_) if is_late => S3Error::new(ErrorCode::ServiceUnavailable, "The server is stopping."),
         Ok(_) => {
             let text = match state.gateway.router() {
+                _ if state.shared.lease.is_read_only() => "This server has no quorum, and is read-only.",
                 Some(_) => "This node is partitioned from its cluster. Try another node.",
                 None => {
                     "This server reaches too few drives for a quorum. The operator should run `stria drive list`."
@@ -217,6 +218,19 @@ async fn respond<H: Handler>(
         Err(HeadReadError::Malformed(error)) => head_error(error),
     };
     refuse(state, input, &error).await
+}
+
+/// Whether the core's metadata is recent enough for a request. A host without a quorum may still
+/// serve reads.
+async fn may_serve(state: &CoreState, head: &Head) -> bool {
+    let lease = &state.shared.lease;
+    if lease.allows_writes() {
+        return true;
+    }
+    let is_read = matches!(head.method(), Method::Get | Method::Head | Method::Options);
+    is_read && lease.is_read_only()
+        || state.has_lease().await && lease.allows_writes()
+        || is_read && lease.is_read_only()
 }
 
 /// The S3 error for a malformed head.

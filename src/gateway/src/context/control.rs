@@ -20,6 +20,7 @@ use crate::{
 pub const CONTROL_QUEUE: usize = 1024;
 
 /// A request from a data core to the control thread.
+#[expect(clippy::large_enum_variant, reason = "most requests are changes")]
 pub enum ControlRequest {
     /// Changes a bucket or an account.
     Change {

@@ -17,9 +17,12 @@ use stria_meta::{
     Consensus, LeaseBasis,
     raft::{LEASE, may_hold_lease},
 };
+use stria_pg::DegradedReads;
 use stria_placement::NodeId;
 use stria_runtime::mono_ns;
 use tokio::time::{sleep, sleep_until, timeout};
+
+use super::read_only::ReadOnlySwitch;
 
 /// Pause between two renewals.
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
@@ -40,14 +43,20 @@ struct LeaseTimes {
     valid_until: AtomicU64,
     /// When a quorum last confirmed this node's state, even if the node was down and got no lease.
     confirmed_at: AtomicU64,
+    read_only: ReadOnlySwitch,
 }
 
 impl MetadataLease {
     /// An expired lease for a node of a cluster, or a permanent one for a standalone server.
     #[must_use]
-    pub fn new(node: Option<NodeId>) -> Self {
+    pub fn new(node: Option<NodeId>, read_only: ReadOnlySwitch) -> Self {
         let now_ns = mono_ns();
-        Self(Arc::new(LeaseTimes { node, valid_until: now_ns.into(), confirmed_at: now_ns.into() }))
+        Self(Arc::new(LeaseTimes {
+            node,
+            valid_until: now_ns.into(),
+            confirmed_at: now_ns.into(),
+            read_only,
+        }))
     }
 
     /// The node that holds the lease; `None` on a standalone server.
@@ -68,6 +77,13 @@ impl MetadataLease {
         self.lasts(Duration::ZERO)
     }
 
+    /// Whether requests and jobs may write. They may not while the operator allows stale reads,
+    /// because a copy or a report would make such a read permanent.
+    #[must_use]
+    pub fn allows_writes(&self) -> bool {
+        self.is_valid() && !self.0.read_only.is_on()
+    }
+
     /// Whether the lease is valid, or ended so recently that a request should wait for its renewal.
     #[must_use]
     pub fn is_worth_waiting_for(&self) -> bool {
@@ -78,6 +94,28 @@ impl MetadataLease {
     #[must_use]
     pub fn has_quorum(&self) -> bool {
         mono_ns() < self.0.confirmed_at.load(Ordering::Relaxed) + (LEASE + GRACE).as_nanos() as u64
+    }
+
+    /// The host's switch for reads without a quorum.
+    #[must_use]
+    pub fn read_only(&self) -> &ReadOnlySwitch {
+        &self.0.read_only
+    }
+
+    /// The reads that the host serves now from PGs without a quorum.
+    #[must_use]
+    pub fn degraded_reads(&self) -> DegradedReads {
+        let switch = &self.0.read_only;
+        let are_allowed = switch.allows_reads();
+        let is_map_frozen = are_allowed && (switch.lacks_voters() || !self.is_worth_waiting_for());
+        DegradedReads { are_allowed, may_be_stale: switch.is_on(), is_map_frozen }
+    }
+
+    /// Whether the host serves reads, but no writes, because Raft has no quorum or because the
+    /// operator allows stale reads.
+    #[must_use]
+    pub fn is_read_only(&self) -> bool {
+        self.0.read_only.is_on() || self.degraded_reads().is_map_frozen
     }
 
     /// Waits for the lease while that is worthwhile, calling `pause` between checks. Returns
@@ -132,7 +170,10 @@ impl MetadataLease {
             match (std::mem::replace(&mut was_serving, is_serving), is_serving) {
                 (false, true) => tracing::info!("renewed the metadata lease; serving clients again"),
                 (true, false) => {
-                    tracing::warn!("the metadata lease has expired; clients get 503 until it is renewed")
+                    tracing::warn!(
+                        "the metadata lease has expired; {} get 503 until it is renewed",
+                        if self.is_read_only() { "writes" } else { "clients" }
+                    )
                 }
                 _ => {}
             }

@@ -13,6 +13,7 @@ pub mod link;
 pub mod peer_health;
 pub mod proxies;
 pub mod rate_tokens;
+pub mod read_only;
 pub mod remotes;
 mod report;
 pub mod select_workers;

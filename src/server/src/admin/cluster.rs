@@ -8,7 +8,7 @@ mod erasure;
 mod handle;
 pub mod membership;
 mod pg;
-mod plan;
+pub mod plan;
 pub mod recover;
 mod reshard;
 mod settings;
@@ -151,6 +151,13 @@ async fn execute_checked(
     signature: String,
     checked: Result<MapChange, AdminResponse>,
 ) -> AdminResponse {
+    let checked = match checked {
+        Ok(change @ (MapChange::SetState(_, NodeState::Leaving) | MapChange::SetPolicy(_))) => {
+            let fits = plan::check_fits(cluster, change.clone()).await;
+            fits.map(|()| change).map_err(|why| text_response(StatusCode::CONFLICT, why))
+        }
+        other => other,
+    };
     match checked {
         Ok(change) => match cluster.execute(signature, change).await {
             Ok(description) => text_response(StatusCode::ACCEPTED, description),
@@ -258,10 +265,9 @@ fn replication_page(status: &ClusterStatus) -> serde_json::Value {
 }
 
 fn storage_page(status: &ClusterStatus) -> serde_json::Value {
-    let of_node =
-        |node: &NodeStatus| select_fields!(node => node, pgs, used_bytes, is_full, is_slow, flush_ms);
+    let of_node = |node: &NodeStatus| select_fields!(node => node, pgs, used_bytes, used_percent, is_full, is_slow, flush_ms);
     let used_bytes: u64 = status.nodes.iter().filter_map(|node| node.used_bytes).sum();
-    json!({ "used_bytes": used_bytes, "nodes": status.nodes.iter().map(of_node).collect::<Vec<_>>() })
+    json!({ "used_bytes": used_bytes, "usable_bytes": status.usable_bytes, "nodes": status.nodes.iter().map(of_node).collect::<Vec<_>>() })
 }
 
 /// Parses an admin command. Commands name their target node explicitly, because a signature does

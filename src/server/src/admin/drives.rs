@@ -14,7 +14,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::{Shared, Signature, access, json, text};
 
-pub(super) const RECOVERY_HINT: &str = "hint: if one drive of a mirror is lost, run `stria drive replace` or `remove`; if too many drives are lost for good, stop the server and run `stria cluster recover` with its options";
+pub(super) const RECOVERY_HINT: &str = "hint: `stria cluster read-only on` serves reads meanwhile; if one drive of a mirror is lost, run `stria drive replace` or `remove`; if too many drives are lost for good, stop the server and run `stria cluster recover` with its options";
 
 /// A change of the drives of a host.
 #[derive(Clone, Copy, Debug)]
@@ -64,6 +64,10 @@ impl DriveSender {
         self.call(DriveRequest::LocalStatus).await.unwrap_or_default()
     }
 
+    pub(super) async fn root_credentials(&self) -> Option<Credentials> {
+        self.call(DriveRequest::RootCredentials).await.flatten()
+    }
+
     pub(super) async fn list(&self) -> Vec<DriveStatus> {
         self.call(DriveRequest::List).await.unwrap_or_default()
     }
@@ -108,7 +112,7 @@ pub(super) async fn change(
 /// Like [`change`], for a local client before any node serves. The survivor of a mirror cannot
 /// start without such a command.
 pub(super) async fn change_while_starting(drives: &DriveSender, request: &Request<()>) -> Response {
-    let root = drives.call(DriveRequest::RootCredentials).await.flatten();
+    let root = drives.root_credentials().await;
     let signed = root.and_then(|root| access::RootAccess::new(root).verify(request));
     execute(drives, request.uri(), signed.is_some()).await
 }

@@ -7,6 +7,7 @@
 
 pub mod access;
 pub mod backup;
+pub mod blocking;
 pub mod cluster;
 pub mod console;
 mod core_queries;
@@ -14,6 +15,7 @@ mod debug;
 pub mod drives;
 pub mod locks;
 pub mod period;
+mod read_only;
 mod routes;
 mod running_node;
 pub mod signature;
@@ -42,7 +44,7 @@ use hyper_util::service::TowerToHyperService;
 use stria_base::Secret;
 use stria_config::Config;
 use stria_gateway::{
-    context::{cores::Cores, lease::MetadataLease},
+    context::{cores::Cores, lease::MetadataLease, read_only::ReadOnlySwitch},
     telemetry::logs::Writers,
 };
 use stria_peer::limiter::{ConnectionLimiter, EvictionExemption};
@@ -135,6 +137,10 @@ struct PortSettings {
     name: Option<String>,
     /// Reaches the manager of the drives; `None` on a host with one drive.
     drives: Option<DriveSender>,
+    read_only: ReadOnlySwitch,
+    /// The root credentials of the options, and the data directory that has them otherwise.
+    given_root: Option<stria_base::Credentials>,
+    data: std::path::PathBuf,
 }
 
 /// The admin port. It responds from the start, because a node may wait hours for its peers.
@@ -144,7 +150,8 @@ pub struct AdminPort {
 }
 
 impl AdminPort {
-    /// Serves `listener` until the process exits. Until [`Self::open`], it only serves `/drives`.
+    /// Serves `listener` until the process exits. Until [`Self::open`], it only serves `/drives`
+    /// and `/read-only`.
     ///
     /// # Errors
     /// If the listener cannot be used.
@@ -152,9 +159,12 @@ impl AdminPort {
         listener: std::net::TcpListener,
         config: &Config,
         drives: Option<DriveSender>,
+        read_only: ReadOnlySwitch,
     ) -> std::io::Result<Self> {
         listener.set_nonblocking(true)?;
-        let settings = Arc::new(PortSettings { name: config.admin_name.clone(), drives });
+        let (given_root, data) = (config.given_root_credentials(), config.data.clone());
+        let settings =
+            Arc::new(PortSettings { name: config.admin_name.clone(), drives, read_only, given_root, data });
         let (listener, router) = (tokio::net::TcpListener::from_std(listener)?, watch::Sender::default());
         tokio::spawn(serve(
             listener,
@@ -247,6 +257,9 @@ async fn serve(
             request.extensions_mut().insert(client.clone());
             let (settings, mut router) = (settings.clone(), router.clone());
             async move {
+                if request.uri().path().starts_with(read_only::PATH) {
+                    return read_only::handle(&settings, request.map(drop), is_local).await;
+                }
                 let opened = tokio::time::timeout_at(waits_until, router.wait_for(Option::is_some));
                 let router = opened.await.ok().and_then(|router| router.ok()?.clone());
                 match router {

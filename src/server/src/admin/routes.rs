@@ -52,6 +52,7 @@ pub(super) async fn health(State(state): Shared) -> Response {
     let outages = [
         ("stopping", info.is_stopping.load(Ordering::Relaxed)),
         ("starting", !info.is_ready.load(Ordering::Relaxed)),
+        ("read-only", info.lease.is_read_only()),
         ("partitioned", !info.lease.is_worth_waiting_for()),
         ("wrong clock", stria_peer::clock::is_wrong()),
         ("failing", !hung.is_empty() || has_failed && drives.is_none()),

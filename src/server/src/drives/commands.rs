@@ -31,7 +31,7 @@ use super::{DriveError, DriveManager, node::DriveNode};
 use crate::{
     admin::{
         ClusterHandle,
-        cluster::membership,
+        cluster::{membership, plan},
         drives::{DriveChange, DriveRequest},
         period::next_period,
     },
@@ -120,10 +120,14 @@ impl DriveManager {
     }
 
     async fn set_state(&self, node: u16, state: NodeState) -> Result<(), DriveError> {
+        self.change_map(MapChange::SetState(NodeId(node), state)).await
+    }
+
+    async fn change_map(&self, change: MapChange) -> Result<(), DriveError> {
         let Some(cluster) = self.cluster() else {
             return refused("no drive is serving\nhint: see `stria drive list`");
         };
-        let proposed = cluster.raft.propose(Command::Cluster(MapChange::SetState(NodeId(node), state))).await;
+        let proposed = cluster.raft.propose(Command::Cluster(change)).await;
         proposed.map(drop).or_else(|error| refused(error.to_string()))
     }
 
@@ -374,6 +378,11 @@ impl DriveManager {
                 membership.min_replicas
             ));
         }
+        if let Some(cluster) = self.cluster() {
+            plan::check_fits(&cluster, MapChange::SetState(NodeId(member.node), NodeState::Leaving))
+                .await
+                .or_else(refused)?;
+        }
         self.set_state(member.node, NodeState::Leaving).await?;
         Ok(format!(
             "moving the data of {} to the other drives; unplug it when `stria drive list` shows it as removed",
@@ -399,7 +408,9 @@ impl DriveManager {
                 let keeps_failing =
                     member.state == NodeState::Active && !member.is_up && node.keeps_failing();
                 let outcome = match node.drive.record.replaces.filter(|old| member.is_up && must_leave(old)) {
-                    Some(old) => self.set_state(old, NodeState::Leaving).await,
+                    Some(old) => {
+                        self.change_map(MapChange::Replace { old: NodeId(old), new: NodeId(node.id()) }).await
+                    }
                     None if keeps_failing => self.set_state(node.id(), NodeState::Out).await,
                     None => Ok(()),
                 };

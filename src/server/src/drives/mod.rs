@@ -6,6 +6,7 @@
 //!
 //! - It starts a node on each formatted drive, and restarts those that stop (`node`). A node that
 //!   keeps failing is marked out, so that its data is rebuilt at once.
+//! - It starts the node of a drive that returns after it was missing at the start (`idle`).
 //! - It lists, adds, removes and replaces drives (`commands`).
 //! - It lets one drive of a mirror continue without the other, on command (`mirror`).
 //!
@@ -13,6 +14,7 @@
 
 mod commands;
 mod error;
+mod idle;
 mod mirror;
 mod node;
 
@@ -93,6 +95,9 @@ pub fn serve(config: Config, drives: DrivesConfig, print: &mut dyn FnMut(&str)) 
         });
         spawn_local(manager.clone().serve_requests(requests));
         spawn_local(manager.clone().reconcile());
+        for drive in manager.idle.borrow().iter() {
+            spawn_local(manager.clone().await_return(drive.spec.clone()));
+        }
         manager.run(signals, print).await
     })
 }
@@ -132,8 +137,10 @@ impl DriveManager {
         loop {
             let nodes = self.nodes();
             let count = |state| nodes.iter().filter(|node| node.condition().0 == state).count();
-            let (up, failed) =
-                (count(DriveState::Up), nodes.iter().filter(|node| node.failures() > 0).count());
+            let (up, failed) = (
+                count(DriveState::Up) + count(DriveState::Unavailable),
+                nodes.iter().filter(|node| node.failures() > 0).count(),
+            );
             if nodes.iter().all(|node| node.is_rejected()) {
                 return Err(DriveError::AllRejected);
             }

@@ -192,6 +192,8 @@ async fn run_tasks(state: &Rc<CoreState>, inbox: InboxReceiver<CoreTask>) {
 /// # Errors
 /// If the port cannot be bound.
 pub(super) fn listen(state: &Rc<CoreState>, address: SocketAddr) -> io::Result<SocketAddr> {
+    let lease = state.shared.lease.clone();
+    state.gateway.set_degraded_reads(move || lease.degraded_reads());
     let listener = state.env.runtime().listen(address)?;
     let address = listener.local_addr().unwrap_or(address);
     state.env.spawn(accept(state.clone(), listener));

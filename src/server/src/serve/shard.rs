@@ -239,6 +239,7 @@ fn cluster_join(shard: &ShardState, plan: &ShardPlan) -> Option<ClusterJoin<Linu
         node: plan.node,
         incarnation,
         is_new: incarnation == 1,
+        frames_at_start: 0,
         log_bytes_max: plan.shares.pg_log,
         backfill_bytes_per_s: (cluster.rebalance_bytes_per_s / u64::from(plan.config.cores)).max(1),
         async_lag_max: cluster.async_lag_max,
@@ -253,6 +254,13 @@ fn log_index_load(state: &CoreState, report: &ReplayReport) {
             "core {core}: {} PGs have a corrupt checkpoint and {} logs have a corrupt frame; PGs that cannot be recovered from the log are read-only",
             report.corrupt_checkpoints,
             report.corrupt_logs
+        );
+    }
+    if report.restored_checkpoints > 0 {
+        tracing::warn!(
+            core,
+            pgs = report.restored_checkpoints,
+            "restored corrupt pages of the index from parity; check the drive"
         );
     }
     let ms = report.ns / 1_000_000;

@@ -146,7 +146,7 @@ impl Courier for ServiceCourier {
     fn readiness(&self, queue: QueueId, destination: &Destination) -> Readiness {
         let snapshot = self.state.snapshot.borrow();
         // Without the lease, the snapshot may lack a remote that exists or have one that does not.
-        if !self.state.shared.lease.is_valid() || self.state.stopping.get() {
+        if !self.state.shared.lease.allows_writes() || self.state.stopping.get() {
             return Readiness::Paused;
         }
         if queue.kind != QueueKind::Event && snapshot.states.of(queue.bucket) == BucketState::Gone {

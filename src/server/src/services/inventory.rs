@@ -414,7 +414,7 @@ impl Job for InventoryJob {
     }
 
     fn is_due(&self) -> bool {
-        self.state.shared.lease.is_valid()
+        self.state.shared.lease.allows_writes()
             && self.state.snapshot.borrow().buckets.values().any(|it| !it.settings.inventories.is_empty())
     }
 

@@ -145,7 +145,7 @@ impl Job for LifecycleJob {
 /// Whether this node may act on lifecycle rules. Without its metadata lease the rules may have been
 /// removed, and a node with a wrong clock leaves expiry to the others.
 fn may_expire(state: &CoreState) -> bool {
-    state.shared.lease.is_valid() && !clock::is_wrong()
+    state.shared.lease.allows_writes() && !clock::is_wrong()
 }
 
 /// A version of a key, and whether it is current, noncurrent or a delete marker without older

@@ -1,12 +1,14 @@
 //! Directed tests of a simulated cluster.
 
 mod consistency_tests;
+mod correlated_tests;
 mod disaster_tests;
 mod erasure_tests;
 mod host_tests;
 mod idle_tests;
 mod peering_tests;
 mod repair_tests;
+mod space_tests;
 mod stop_tests;
 mod tests;
 mod wal_tests;

@@ -9,12 +9,13 @@ use stria_sim::{
     cluster::{
         Reachability, SimCluster,
         clients::{PGS, delete, get, pg_of, put, row_key},
-        rows,
+        rows, wal,
         workload::{Topology, nodes},
     },
     world::SimEnv,
 };
-use stria_store::{BodyRef, Change, LogEntry, NewBody, Store, each_frame, read_head};
+use stria_store::{BodyRef, Change, LogEntry, NewBody, Store};
+use stria_wal::FRAME_HEADER_BYTES;
 
 use super::tests::on_three;
 
@@ -22,13 +23,13 @@ const KEY: u64 = 0;
 const OBJECTS: u64 = 24;
 
 /// Returns a cluster that scrubs only when it is asked to.
-fn quiet_nodes(seed: u64, cores: u16) -> Rc<SimCluster> {
+pub(super) fn quiet_nodes(seed: u64, cores: u16) -> Rc<SimCluster> {
     let nodes = nodes(seed, cores, Topology::Three);
     nodes.scrubs.set(false);
     nodes
 }
 
-async fn sleep_ms(nodes: &SimCluster, ms: u64) {
+pub(super) async fn sleep_ms(nodes: &SimCluster, ms: u64) {
     nodes.world.sleep_until(nodes.world.now_ns() + ms * 1_000_000).await;
 }
 
@@ -36,7 +37,7 @@ fn total(nodes: &SimCluster, node: u16, of: fn(RepairStats) -> u64) -> u64 {
     nodes.routers(node).iter().filter_map(|router| Some(of(router.cluster()?.repair_stats()))).sum()
 }
 
-async fn put_objects(nodes: &SimCluster) {
+pub(super) async fn put_objects(nodes: &SimCluster) {
     for key in 0..OBJECTS {
         let bytes = [100, 30_000, 300_000, 1_500_000, 100][key as usize % 5];
         put(&nodes.routers(1)[0], key, key + 1, bytes).await.expect("all nodes are up");
@@ -44,14 +45,14 @@ async fn put_objects(nodes: &SimCluster) {
     assert!(nodes.wait_until_clean(10).await);
 }
 
-async fn read_objects(nodes: &SimCluster, node: u16) {
+pub(super) async fn read_objects(nodes: &SimCluster, node: u16) {
     for key in 0..OBJECTS {
         assert_eq!(get(&nodes.routers(node)[0], key).await.ok(), Some(key + 1), "key {key} at node {node}");
     }
 }
 
 /// Runs a deep scrub on every core of a node, and leaves time for the repairs.
-async fn scrub(nodes: &SimCluster, node: u16) {
+pub(super) async fn scrub(nodes: &SimCluster, node: u16) {
     for store in nodes.node(node).stores {
         let passes = async {
             // The first pass may have begun earlier.
@@ -76,7 +77,7 @@ async fn body_of(nodes: &SimCluster, node: u16, key: u64) -> BodyRef {
     store.row(pg_of(key), &row_key, |row| row.expect("the object exists").body())
 }
 
-fn flip(nodes: &SimCluster, node: u16, volume: VolumeId, offset: u64) {
+pub(super) fn flip(nodes: &SimCluster, node: u16, volume: VolumeId, offset: u64) {
     let disk = nodes.disk(node, volume);
     disk.poke(offset, &[disk.peek(offset, 1)[0] ^ 1]);
 }
@@ -155,18 +156,27 @@ fn repair_races_with_overwrites() {
 }
 
 /// Flips a bit in the frame that is `nth` from the end among those with changes of `pg`, on a node
-/// that is down.
+/// that is down. Returns the volume, and the frame that follows.
+pub(super) async fn flip_frame(
+    nodes: &SimCluster,
+    node: u16,
+    pg: PgId,
+    nth: usize,
+) -> (VolumeId, Option<LogEntry>) {
+    let (volume, frames) = wal::frames(nodes, node, pg.owner(nodes.cores(node)).0).await;
+    let has_changes = |at: &usize| frames[*at].records.iter().any(|it| it.pg == pg && it.pg_seq & 0xffff > 0);
+    let at = (0..frames.len()).rev().filter(has_changes).nth(nth).expect("the frame exists");
+    flip(nodes, node, volume, frames[at].offset + 70);
+    (volume, frames.into_iter().nth(at + 1))
+}
+
+/// Like [`flip_frame`], but also corrupts the outline from which replay would restore the frame.
 pub(super) async fn corrupt_frame(nodes: &SimCluster, node: u16, pg: PgId, nth: usize) {
-    let volume = VolumeId(pg.owner(nodes.cores(node)).0);
-    let (env, disk) = (SimEnv::new(nodes.world.clone(), 0), nodes.disk(node, volume).reopened());
-    let (head, mut offsets) = (read_head(&env, &disk).await.expect("the drive works"), Vec::new());
-    let collect = |entry: LogEntry| {
-        let has_changes = entry.records.iter().any(|record| record.pg == pg && record.pg_seq & 0xffff > 0);
-        offsets.extend(has_changes.then_some(entry.offset));
-    };
-    each_frame(&env, &disk, &head, collect).await.expect("the drive works");
     nodes.corrupted_node.set(Some(node));
-    flip(nodes, node, volume, offsets[offsets.len() - 1 - nth] + 70);
+    if let (volume, Some(LogEntry { offset, frame: Some(next), .. })) = flip_frame(nodes, node, pg, nth).await
+    {
+        flip(nodes, node, volume, offset + FRAME_HEADER_BYTES as u64 + u64::from(next.payload_bytes));
+    }
 }
 
 pub(super) fn is_damaged(nodes: &SimCluster, node: u16) -> bool {
@@ -279,6 +289,7 @@ fn a_damaged_only_replica_is_not_copied() {
             assert!(nodes.node(1).needs_repair(pg_of(KEY)));
             sleep_ms(&nodes, 60_000).await;
             assert_eq!(nodes.acting(pg_of(KEY)), [1], "{}", nodes.describe());
+            assert!(get(&nodes.routers(1)[0], KEY).await.is_err(), "a lost key is not reported as absent");
         };
         world.run(test).expect("it ends");
     }
@@ -313,12 +324,12 @@ async fn tamper(store: &Store<SimEnv>, pg: PgId, changes: Vec<Change>) {
     store.set_incomplete(pg, Some(last)).await.expect("the drives work");
 }
 
-async fn remove_row(nodes: &SimCluster, node: u16, key: u64) {
+pub(super) async fn remove_row(nodes: &SimCluster, node: u16, key: u64) {
     tamper(nodes.node(node).store_of(pg_of(key)), pg_of(key), vec![Change::Delete { key: row_key(key) }])
         .await;
 }
 
-fn compare_replicas(nodes: &SimCluster, node: u16) {
+pub(super) fn compare_replicas(nodes: &SimCluster, node: u16) {
     nodes.routers(node).iter().for_each(|router| router.cluster().expect("it joined").compare_replicas());
 }
 

@@ -337,7 +337,8 @@ fn return_while_full(nodes: Rc<SimCluster>, full: u16, bytes: u64) {
         let (key, router) = (|nth: u64| 12 * nth, nodes.routers(1).remove(0));
         let pause = async |seconds| nodes.world.sleep_until(nodes.world.now_ns() + seconds * SECOND_NS).await;
         let mut count = 0;
-        while put(&router, key(count), 1, bytes).await.is_ok() {
+        let has_space = || nodes.node(full).stores[0].space_level() == stria_store::SpaceLevel::All;
+        while has_space() && put(&router, key(count), 1, bytes).await.is_ok() {
             count += 1;
         }
         nodes.kill(full, false);

@@ -201,7 +201,7 @@ fn a_part_can_be_read_to_its_end_while_it_moves() {
         let part = PutPart { upload: upload.clone(), number: 1, meta: meta.clone(), body, reservation: None };
         router.call(PG, part).await?;
         let listed = router.call(PG, ListParts { upload: upload.clone(), after: 0, parts_max: 9 }).await?;
-        let parts = vec![PickedPart { number: 1, hlc: listed.parts[0].hlc, bytes: 500_000 }];
+        let parts = vec![PickedPart { number: 1, meta_hash: listed.parts[0].meta_hash, bytes: 500_000 }];
         let (condition, mode, id) = (WriteCondition::Always, Versioning::Off, upload.id);
         router.call(PG, CompleteUpload { upload, parts, meta, condition, mode, reservation: None }).await?;
         let version = VersionSelector::Current;

@@ -29,3 +29,34 @@ fn bodies_written_during_a_slow_discard_are_intact() {
         assert!(read_back(&machine, &node, PgId(0), number), "body {number}");
     }
 }
+
+#[test]
+fn freed_segments_return_to_the_file_system_and_are_allocated_again() {
+    let machine = machine(100);
+    machine.disks[0].enable_holes();
+    let node = up(&machine, 1);
+    (0..200).for_each(|number| put_large(&machine, &node, number).expect("there is room"));
+    for number in 10u64..200 {
+        let (store, delete) = (node.stores[0].clone(), Change::Delete { key: number.to_be_bytes().into() });
+        run(&machine, async move { store.commit(PgId(0), vec![delete])?.wait().await }).expect("no faults");
+    }
+    let (store, env) = (node.stores[0].clone(), node.envs[0].clone());
+    run(&machine, async move {
+        for _ in 0..20 {
+            store.discard_free_space().await.expect("no faults");
+            env.sleep(10_000_000_000).await;
+        }
+    });
+    let holes = || run(&machine, stria_env::Disk::hole_bytes(&machine.disks[0].reopened()));
+    let released = holes();
+    assert!(released >= 70 << 20, "only {released} bytes were released");
+    cut(&machine);
+    let node = up(&machine, 1);
+    assert_eq!(holes(), released, "a start does not take them back");
+    (200..400).for_each(|number| put_large(&machine, &node, number).expect("there is room"));
+    cut(&machine);
+    let node = up(&machine, 1);
+    for number in (0..10).chain(200..400) {
+        assert!(read_back(&machine, &node, PgId(0), number), "body {number}");
+    }
+}

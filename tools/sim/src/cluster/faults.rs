@@ -13,12 +13,14 @@ use std::{
 
 use stria_base::PgId;
 use stria_env::sync::{Either, Notify, join_all, race};
+use stria_store::SpaceLevel;
 
 use super::{
     Reachability, SimCluster,
     clients::{Clients, KEYS, PGS, delete, get, pg_of, put},
     erasure::wait_until_repaired,
     fault::Fault,
+    wal,
 };
 use crate::{oplog, world::World};
 
@@ -36,6 +38,8 @@ const SERVICE_NS_MAX: u64 = 10 * SECOND_NS;
 /// Like [`SERVICE_NS_MAX`], after a stop that the host has confirmed. The leases of a primary that
 /// is merely gone delay its successor by at least 2.7 s.
 const SERVICE_AFTER_STOP_NS_MAX: u64 = 2 * SECOND_NS;
+/// Like [`SERVICE_NS_MAX`], after a power cut. Peering may wait ten seconds for a dead drive.
+const SERVICE_AFTER_POWER_CUT_NS_MAX: u64 = 25 * SECOND_NS;
 /// Longest time that a read of a PG with a healthy primary may take, in nanoseconds. It allows a
 /// few round trips but no timeout.
 const READ_NS_MAX: u64 = 25_000_000;
@@ -306,19 +310,7 @@ impl FaultInjector {
         );
         let (node, fault) = (self.nodes.any(), self.world().rng(|rng| *rng.pick(&OUTAGES)));
         let until_ns = self.world().now_ns() + SERVICE_NS_MAX;
-        let write = async |key| {
-            while self.world().now_ns() < until_ns {
-                let at = self.nodes.any();
-                // The gateway of a node that is removed during the call gets no further map.
-                let is_usable = at != node && !self.nodes.is_leaving(at);
-                if is_usable && self.clients.write(at, key, until_ns - self.world().now_ns()).await {
-                    return;
-                }
-                self.sleep(SECOND_NS / 100).await;
-            }
-            panic!("key {key} cannot be written without node {node}{}", self.nodes.describe());
-        };
-        let writes = async { drop(join_all((0..u64::from(PGS)).map(write)).await) };
+        let writes = self.expect_writes_without(node, until_ns);
         // With two replicas, the primary needs the other one's lease.
         let is_spared =
             |key: &u64| self.nodes.primary(pg_of(*key)) != node && self.nodes.acting(pg_of(*key)).len() > 2;
@@ -334,6 +326,45 @@ impl FaultInjector {
             }
         };
         both(self.inject(node, fault, SERVICE_NS_MAX + SECOND_NS), both(writes, reads)).await;
+    }
+
+    /// Checks that every PG accepts a write before `until_ns`, although `node` is down.
+    async fn expect_writes_without(&self, node: u16, until_ns: u64) {
+        let write = async |key| {
+            while self.world().now_ns() < until_ns {
+                let at = self.nodes.any();
+                // The gateway of a node that is removed during the call gets no further map.
+                let is_usable = at != node && !self.nodes.is_leaving(at);
+                if is_usable && self.clients.write(at, key, until_ns - self.world().now_ns()).await {
+                    return;
+                }
+                self.sleep(SECOND_NS / 100).await;
+            }
+            panic!("key {key} cannot be written without node {node}{}", self.nodes.describe());
+        };
+        join_all((0..u64::from(PGS)).map(write)).await;
+    }
+
+    /// Cuts the power of all hosts of a clean cluster, and checks that they serve without one of
+    /// the drives. If `corrupts` is set, the WALs of all drives come back with a flipped bit.
+    pub(crate) async fn power_cut_with_dead_drive(self: &Rc<Self>, corrupts: bool) {
+        let nodes = &self.nodes;
+        wait_until_repaired(nodes).await;
+        let running = Vec::from_iter((1..=nodes.count()).filter(|node| nodes.serves(*node)));
+        let (dead, is_over) = (self.world().rng(|rng| *rng.pick(&running)), Rc::new(Cell::new(false)));
+        self.world().spawn(self.clone().probe(self.any_pg(), is_over.clone()));
+        self.sleep(self.world().rng(|rng| rng.below(SECOND_NS))).await;
+        oplog::record(self.world().now_ns(), "power cut kills a drive", [dead.into(), corrupts.into(), 0, 0]);
+        nodes.hosts.iter().for_each(|host| nodes.kill(host.id(), true));
+        for node in running.iter().filter(|_| corrupts) {
+            wal::corrupt_recent_frames(nodes, *node).await;
+        }
+        for node in running.iter().filter(|node| **node != dead) {
+            nodes.start(*node).await;
+        }
+        self.expect_writes_without(dead, self.world().now_ns() + SERVICE_AFTER_POWER_CUT_NS_MAX).await;
+        nodes.start(dead).await;
+        is_over.set(true);
     }
 
     /// Stops one drive of a clean cluster. Checks that all PGs serve again without waiting for its
@@ -427,7 +458,16 @@ impl FaultInjector {
             }
             count
         };
-        let count = fill(self.nodes.any(), 0, u64::MAX).await;
+        let is_full = |node: u16| {
+            self.nodes.serves(node)
+                && self.nodes.node(node).stores.iter().any(|store| store.space_level() != SpaceLevel::All)
+        };
+        let (at, mut count) = (self.nodes.any(), 0);
+        while !(1..=self.nodes.count()).any(is_full) && fill(at, count, count + 1).await > count {
+            count += 1;
+        }
+        // The other drives have space, so writes go on without the full one.
+        let count = fill(at, count, count + self.world().rng(|rng| rng.below(count / 2 + 1))).await;
         let (node, fault) = (self.nodes.any(), self.world().rng(|rng| *rng.pick(&OUTAGES)));
         let other = if node == 1 { 2 } else { 1 };
         let empty = async {

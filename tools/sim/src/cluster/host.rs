@@ -254,6 +254,7 @@ impl SimCluster {
             node: NodeId(node),
             incarnation,
             is_new: incarnation == 1,
+            frames_at_start: 0,
             log_bytes_max: self.log_bytes_max.get(),
             backfill_bytes_per_s: 4 << 20,
             async_lag_max: Duration::from_secs(1),

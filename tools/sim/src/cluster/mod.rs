@@ -478,9 +478,7 @@ impl SimCluster {
         let moves = |entry: &stria_placement::PgMapping| {
             entry.transfer_target.is_some() || !entry.learners.is_empty() || entry.last_acting != entry.acting
         };
-        if map.pgs.iter().any(|entry| moves(entry))
-            || !plan_changes(&map, REBALANCE_LIMITS, &Default::default()).is_empty()
-        {
+        if map.pgs.iter().any(|entry| moves(entry)) || !plan_changes(&map, REBALANCE_LIMITS).is_empty() {
             return false;
         }
         let must_rejoin = |(id, node): (&NodeId, &stria_placement::Node)| {

@@ -2,7 +2,8 @@
 //! of the drives.
 //!
 //! To the faults and checks of the cluster and erasure workloads it adds drives that stop, hang or
-//! are replaced while their host keeps serving.
+//! are replaced while their host keeps serving, and power cuts that kill one drive and corrupt the
+//! WALs of all.
 
 use std::{rc::Rc, sync::Arc};
 
@@ -121,6 +122,7 @@ async fn run_faults(nodes: Rc<SimCluster>, layout: ClusterLayout, rounds: u64) -
         world.spawn(clients.clone().work(2 * SECOND_NS));
     }
     let replacement_round = world.rng(|rng| rng.below(4 * rounds));
+    let mut corrupts = world.rng(|rng| rng.chance(2, 3));
     for round in 0..rounds {
         sleep(&nodes, world.rng(|rng| rng.below(3 * SECOND_NS))).await;
         if round == replacement_round {
@@ -129,6 +131,8 @@ async fn run_faults(nodes: Rc<SimCluster>, layout: ClusterLayout, rounds: u64) -
         match world.rng(|rng| rng.below(10)) {
             0 => injector.blackout().await,
             1 | 2 if !is_network_bad => injector.stop_in_clean_cluster().await,
+            // A second flip could hit the outline of the frame that the first has hit.
+            3 if !is_network_bad => injector.power_cut_with_dead_drive(std::mem::take(&mut corrupts)).await,
             3..7 => injector.burst().await,
             _ => injector.fail_primary().await,
         }

@@ -243,7 +243,10 @@ impl<'a> Oracle<'a> {
         let (mut committed, feed) = (Vec::new(), Destination::ChangeFeed(FEED.id));
         for pg in (0..PGS).map(PgId) {
             let jobs = stored_jobs(self.nodes, pg, &feed).await;
-            let counted = owner(self.nodes, pg).engine().pending_jobs(pg, feed.queue(BUCKET));
+            // A primary may have moved just now, back to a node that is no longer slow.
+            let router = owner(self.nodes, pg);
+            router.engine().load_queues(pg).await.expect("the cluster is clean");
+            let counted = router.engine().pending_jobs(pg, feed.queue(BUCKET));
             assert_eq!(counted, jobs.len() as u64, "the count of {pg:?} is wrong");
             for (order, job) in jobs {
                 let Task::Event { event, .. } = job.task else { panic!("the feed has a gap") };

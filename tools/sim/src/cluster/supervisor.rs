@@ -24,10 +24,9 @@ impl SimCluster {
     pub(super) async fn supervise(self: Rc<Self>) {
         let now = || MonoTime::from_nanos(self.world.now_ns());
         // Scenarios last only seconds and have few PGs, so rebalancing starts at once and in small
-        // steps. It also targets full nodes, which exercises backfill without space.
+        // steps.
         let config = SupervisorConfig {
             rebalance_delay: Duration::ZERO,
-            full_node_cooldown: Duration::ZERO,
             rebalance_limits: REBALANCE_LIMITS,
             ..SupervisorConfig::new(RAFT_LEADER, 0, self.config.pg_count)
         };

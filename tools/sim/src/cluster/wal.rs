@@ -7,6 +7,36 @@ use stria_wal::FRAME_HEADER_BYTES;
 use super::SimCluster;
 use crate::world::SimEnv;
 
+/// Returns the volume of a shard, and the frames of its WAL.
+pub async fn frames(nodes: &SimCluster, node: u16, shard: u16) -> (VolumeId, Vec<LogEntry>) {
+    let (env, volume, mut frames) = (SimEnv::new(nodes.world.clone(), 0), VolumeId(shard), Vec::new());
+    let disk = nodes.disk(node, volume).reopened();
+    let head = read_head(&env, &disk).await.expect("the drive works");
+    let collect = |entry: LogEntry| frames.extend(entry.frame.is_some().then_some(entry));
+    each_frame(&env, &disk, &head, collect).await.expect("the drive works");
+    (volume, frames)
+}
+
+/// Flips a bit in the headers of one of the last frames of each WAL of a node. That frame has a
+/// successor, and so an outline.
+pub(super) async fn corrupt_recent_frames(nodes: &SimCluster, node: u16) {
+    for shard in 0..nodes.cores(node) {
+        let (volume, frames) = frames(nodes, node, shard).await;
+        let is_outlined = |pair: &&[LogEntry]| {
+            !pair[0].records.is_empty() && pair[0].offset + pair[0].bytes == pair[1].offset
+        };
+        let recent = Vec::from_iter(frames.windows(2).rev().filter(is_outlined).take(8));
+        if recent.is_empty() {
+            continue;
+        }
+        let (byte, bit) = nodes.world.rng(|rng| {
+            (rng.pick(&recent)[0].offset + rng.below(FRAME_HEADER_BYTES as u64 + 16), rng.below(8))
+        });
+        let disk = nodes.disk(node, volume);
+        disk.poke(byte, &[disk.peek(byte, 1)[0] ^ 1 << bit]);
+    }
+}
+
 /// Flips a bit in the last frame of the WAL that holds the records of `pg`. Returns whether it did.
 ///
 /// The frame is left alone if recovery would not discard it as a tail, because it is sealed or a

@@ -281,7 +281,10 @@ impl EngineBoot {
         let mut listed: Vec<(PickedPart, u64)> = Vec::new();
         for part in &page.parts {
             let body = u128::from_le_bytes(part.meta.etag.md5) as u64;
-            listed.push((PickedPart { number: part.number, hlc: part.hlc, bytes: part.meta.size }, body));
+            listed.push((
+                PickedPart { number: part.number, meta_hash: part.meta_hash, bytes: part.meta.size },
+                body,
+            ));
         }
         assert!(
             parts.keys().all(|number| listed.iter().any(|(p, _)| p.number == *number)),

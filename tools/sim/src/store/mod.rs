@@ -96,6 +96,8 @@ pub fn run(seed: u64, ops: u64) -> Outcome {
     };
     if seed.is_multiple_of(2) {
         machine.disks.iter().for_each(|disk| disk.enable_discard(0));
+    } else if seed % 4 == 1 {
+        machine.disks.iter().for_each(SimDisk::enable_holes);
     }
     let mut run = Run { machine, plan, model: Rc::default(), outcome: Outcome::default() };
     run.model.borrow_mut().is_held_back = run.plan.holds_commits;

@@ -129,6 +129,7 @@ impl SimDisk {
             flushes: 0,
             failed_flushes: 0,
             discard_ns: None,
+            holes: None,
         };
         Self {
             world,
@@ -143,6 +144,16 @@ impl SimDisk {
     /// Makes the drive support discards, which take `ns` nanoseconds.
     pub fn enable_discard(&self, ns: u64) {
         self.media.borrow_mut().discard_ns = Some(ns);
+    }
+
+    /// Makes the volume behave like a file in which holes can be punched.
+    pub fn enable_holes(&self) {
+        self.media.borrow_mut().holes.get_or_insert_default();
+    }
+
+    /// Lets other programs take or free space, so that the volume can have `bytes` of storage.
+    pub fn set_capacity(&self, bytes: u64) {
+        self.media.borrow_mut().len_bytes_max = bytes;
     }
 
     /// A volume with content, watched by `recorder` if there is one.
@@ -423,6 +434,7 @@ impl Disk for SimDisk {
         let number = {
             let mut media = disk.media.borrow_mut();
             assert!(offset + buf.len() as u64 <= media.len_bytes, "write behind the end at {offset}");
+            assert!(!media.has_hole(offset, buf.len() as u64), "write into a hole at {offset}");
             media.writes += 1;
             media.header_writes += u64::from(offset < HEADER_BYTES);
             media.superblock_writes += u64::from(offset < FIRST_COPIES_BYTES);
@@ -504,6 +516,30 @@ impl Disk for SimDisk {
         }
     }
 
+    fn supports_holes(&self) -> bool {
+        self.media.borrow().holes.is_some()
+    }
+
+    fn punch_hole(&self, offset: u64, bytes: u64) -> impl Future<Output = io::Result<()>> + 'static {
+        let mut media = self.media.borrow_mut();
+        media.discard(offset, bytes);
+        media.holes.as_mut().expect("the volume supports holes").insert(offset, bytes);
+        std::future::ready(Ok(()))
+    }
+
+    fn fill_hole(&self, offset: u64, bytes: u64) -> impl Future<Output = io::Result<()>> + 'static {
+        let mut media = self.media.borrow_mut();
+        media
+            .holes
+            .iter_mut()
+            .for_each(|holes| holes.retain(|start, _| !(offset..offset + bytes).contains(start)));
+        std::future::ready(Ok(()))
+    }
+
+    fn hole_bytes(&self) -> impl Future<Output = u64> + 'static {
+        std::future::ready(self.media.borrow().hole_bytes())
+    }
+
     fn len_bytes(&self) -> u64 {
         self.media.borrow().len_bytes
     }
@@ -511,8 +547,8 @@ impl Disk for SimDisk {
     fn grow(&self, bytes: u64) -> impl Future<Output = io::Result<()>> + 'static {
         let disk = self.clone();
         async move {
-            let mut media = disk.media.borrow_mut();
-            if bytes > media.len_bytes_max {
+            let (bytes_max, mut media) = (disk.len_bytes_max(), disk.media.borrow_mut());
+            if bytes > bytes_max {
                 return Err(io::Error::from(io::ErrorKind::StorageFull));
             }
             media.len_bytes = media.len_bytes.max(bytes);
@@ -525,6 +561,7 @@ impl Disk for SimDisk {
     }
 
     fn len_bytes_max(&self) -> u64 {
-        self.media.borrow().len_bytes_max
+        let media = self.media.borrow();
+        media.len_bytes.max(media.len_bytes_max + media.hole_bytes())
     }
 }

@@ -42,6 +42,8 @@ pub struct Media {
     pub failed_flushes: u64,
     /// How long a discard takes, in nanoseconds; `None` if the drive does not support discards.
     pub discard_ns: Option<u64>,
+    /// The holes of a file, as start and length in bytes; `None` if the volume cannot have any.
+    pub holes: Option<std::collections::BTreeMap<u64, u64>>,
 }
 
 impl Media {
@@ -58,6 +60,16 @@ impl Media {
         let page = Rc::new([0xdd; PAGE_BYTES]);
         let garbage = vec![page; page_of(bytes)];
         self.put_durable(self.next_number, offset, &garbage);
+    }
+
+    pub fn hole_bytes(&self) -> u64 {
+        self.holes.iter().flat_map(|holes| holes.values()).sum()
+    }
+
+    /// Whether a range overlaps a hole.
+    pub fn has_hole(&self, offset: u64, bytes: u64) -> bool {
+        let before = self.holes.as_ref().and_then(|holes| holes.range(..offset + bytes).next_back());
+        before.is_some_and(|(start, length)| offset < start + length)
     }
 
     fn reach(&mut self, pages: usize) {

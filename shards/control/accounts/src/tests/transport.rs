@@ -5,7 +5,7 @@ use super::*;
 use crate::Provider;
 
 /// Number of kinds of changes.
-const KINDS: usize = 26;
+const KINDS: usize = 27;
 
 /// A number for each kind of change, below [`KINDS`].
 fn kind_of(change: &Change) -> usize {
@@ -28,6 +28,7 @@ fn kind_of(change: &Change) -> usize {
         Change::DeletePolicy(_) => 15,
         Change::AddVersion { .. } => 16,
         Change::SetPolicyTags { .. } => 25,
+        Change::SetProviderTags { .. } => 26,
         Change::DeleteVersion { .. } => 17,
         Change::SetDefaultVersion { .. } => 18,
         Change::CreateKey(_) => 19,
@@ -44,7 +45,7 @@ fn changes_of_entities() -> Vec<Change> {
     let (kind, name, arn) = (Kind::User, "ann".to_owned(), "arn:aws:iam::aws:policy/ReadOnly".to_owned());
     let read = document("s3:GetObject", "*");
     let terms = role("reader").role.expect("a role has terms");
-    let tags = BTreeMap::from([("team".into(), "ü \"a\"\n".into())]);
+    let tags = BTreeMap::from([("team".into(), Some("ü \"a\"\n".into()))]);
     vec![
         Change::Create(Kind::Role, role("reader")),
         Change::Delete(kind, name.clone()),
@@ -85,7 +86,8 @@ fn changes_of_policies_and_keys() -> Vec<Change> {
     vec![
         Change::CreatePolicy(policy("read", read.clone())),
         Change::DeletePolicy("read".into()),
-        Change::SetPolicyTags { policy: "read".into(), tags: [("a".into(), "b".into())].into() },
+        Change::SetPolicyTags { policy: "read".into(), tags: [("a".into(), Some("b".into()))].into() },
+        Change::SetProviderTags { provider: "id.example".into(), tags: [("a".into(), None)].into() },
         Change::AddVersion { policy: "read".into(), document: read, is_default: true, now_ms: 2 },
         Change::DeleteVersion { policy: "read".into(), version: 1 },
         Change::SetDefaultVersion { policy: "read".into(), version: 2 },

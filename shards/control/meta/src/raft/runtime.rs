@@ -23,6 +23,8 @@ thread_local! {
     /// Each Raft instance has a thread of its own.
     static IS_TICK_PAUSED: watch::Sender<bool> = watch::Sender::new(false);
     static TIMEOUT_MIN: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+    /// Whether a write of the Raft instance waits for free space.
+    pub(super) static IS_STALLED: Cell<bool> = const { Cell::new(false) };
     static WRITE_OBSERVER: OnceCell<Box<dyn Fn()>> = const { OnceCell::new() };
 }
 

@@ -226,6 +226,7 @@ impl<T: Transport + Sync> RaftWorker<T> {
                 .filter(|leader| *leader != self.proposer.0 || self.elections.has_quorum()),
             is_recovering: !self.recovery.is_done(),
             is_disk_full: !self.log.database.has_space(),
+            is_stalled: super::runtime::IS_STALLED.get(),
             failure: self.status.borrow().failure.clone().or(fatal),
         };
         let is_running = status.failure.is_none();
@@ -501,7 +502,7 @@ impl<T: Transport + Sync> RaftWorker<T> {
             let replaced =
                 status.wait_for(|status| status.leader.is_some_and(|leader| leader != self.proposer.0));
             if timeout(CAMPAIGN_TIMEOUT, replaced).await.is_ok() {
-                return tracing::info!("transferred Raft leadership before shutting down");
+                return tracing::info!("transferred Raft leadership");
             }
         }
     }

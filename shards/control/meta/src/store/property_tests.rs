@@ -65,7 +65,7 @@ fn account_change_of(variant: u8, arguments: Arguments) -> Change {
         3 => Change::SetInline { kind, name, policy: other, document: flag.then_some(document) },
         4 => Change::SetAttached { kind, name, arn, is_attached: flag },
         5 => Change::SetBoundary { kind, name, arn: flag.then_some(arn) },
-        6 => Change::SetTags { kind, name, tags: [(other.clone(), other)].into() },
+        6 => Change::SetTags { kind, name, tags: [(other.clone(), Some(other))].into() },
         7 => Change::SetMember { group: name, user: other, is_member: flag },
         8 => Change::SetDisabled { kind, name, is_disabled: flag },
         9 => Change::SetProvider { provider: serde_json::from_value(provider).expect("valid"), is_new: flag },
@@ -147,9 +147,13 @@ fn bucket_command() -> impl Strategy<Value = Command> {
         match variant {
             0..3 => Command::BeginDeletion { name, id },
             3..6 => Command::EndDeletion { name, id, is_empty: flag },
-            6..8 => {
-                Command::SetConfig { bucket: name, id, config: other.clone(), value: flag.then_some(other) }
-            }
+            6..8 => Command::SetConfig {
+                expected: None,
+                bucket: name,
+                id,
+                config: other.clone(),
+                value: flag.then_some(other),
+            },
             8..10 => Command::SetQuota { bucket: name, id, quota: quota(number) },
             10 => Command::SkipBucketIds { last: id },
             _ => {

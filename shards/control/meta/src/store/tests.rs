@@ -83,6 +83,7 @@ fn commands_survive_reopening() {
         let end = Command::EndDeletion { name: "a".into(), id: BucketId(0), is_empty: true };
         store.apply(&end).expect("durable").expect("accepted");
         let set = Command::SetConfig {
+            expected: None,
             bucket: "b".into(),
             id: BucketId(1),
             config: "cors".into(),
@@ -247,7 +248,10 @@ fn churn(store: &mut MetaStore, step: u64) {
         Some(id) => {
             let bytes = random(!step, if step.is_multiple_of(7) { 9_000 } else { 300 });
             let value = Some("x".repeat(bytes as usize));
-            run(store, &Command::SetConfig { bucket: name, id, config: "cors".into(), value });
+            run(
+                store,
+                &Command::SetConfig { expected: None, bucket: name, id, config: "cors".into(), value },
+            );
         }
     }
     let key = |index: u64| index.to_be_bytes().to_vec();

@@ -29,8 +29,17 @@ pub(super) fn register_node(map: &mut ClusterMap, id: NodeId, node: &Node) -> Re
     }
     // Binaries of version 10 drop the location, and all nodes must store the same.
     let location = if map.records_locations() { node.location.clone() } else { Location::default() };
-    map.nodes.insert(id, Node { state, location, has_stopped: false, ..node.clone() });
+    let Node { placement_id, space, position, .. } = map.nodes.remove(&id).unwrap_or_default();
+    let entry = Node { state, location, placement_id, space, position, has_stopped: false, ..node.clone() };
+    map.nodes.insert(id, entry);
     Ok(())
+}
+
+/// Applies [`MapChange::Replace`](super::MapChange::Replace).
+pub(super) fn replace_node(map: &mut ClusterMap, old: NodeId, new: NodeId) -> Result<(), MapError> {
+    let placement_id = map.nodes.get(&old).ok_or(MapError::NoSuchNode)?.placement_id.unwrap_or(old);
+    map.nodes.get_mut(&new).ok_or(MapError::NoSuchNode)?.placement_id = Some(placement_id);
+    map.set_state(old, NodeState::Leaving)
 }
 
 /// Returns the node, unless it has restarted since `incarnation`.
@@ -100,8 +109,6 @@ pub(super) fn stop_node(
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
     use super::*;
     use crate::{
         MapChange, PgMapping, PgReport, RebalanceLimits, apply_report, initial_mappings, plan_changes,
@@ -130,7 +137,7 @@ mod tests {
     }
 
     fn plan(map: &ClusterMap) -> MapChange {
-        MapChange::SetMappings(plan_changes(map, RebalanceLimits::NONE, &BTreeSet::new()))
+        MapChange::SetMappings(plan_changes(map, RebalanceLimits::NONE))
     }
 
     fn epochs(map: &ClusterMap, pg: PgId) -> (u32, u32) {
@@ -146,6 +153,22 @@ mod tests {
             assert_eq!(primaries(&stopped), []);
             assert_eq!(stopped.pgs, down.apply(&plan(&down)).expect("accepted").pgs, "{drives} drives");
             assert_eq!(stop(&stopped, &[]), stopped, "the change may be repeated");
+        }
+    }
+
+    #[test]
+    fn a_replacement_gets_exactly_the_pgs_of_its_predecessor() {
+        let original = cluster(7);
+        let (mut map, mut old) = (original.clone(), NODE);
+        for new in [NodeId(98), NodeId(99)] {
+            let register = MapChange::RegisterNode(new, original.nodes[&NODE].clone());
+            for change in [register.clone(), MapChange::Replace { old, new }, register] {
+                map = map.apply(&change).expect("accepted");
+            }
+            let forecast = crate::Forecast::of(&map);
+            let stored = original.pgs.iter().filter(|mapping| mapping.acting.contains(&NODE)).count();
+            assert_eq!(forecast.backfills, [(new, stored)].into());
+            (map, old) = (forecast.map, new);
         }
     }
 

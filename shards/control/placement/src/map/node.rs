@@ -5,7 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::MapError;
-use crate::{Location, NodeName};
+use crate::{Location, NodeName, NodeSpace, RecordedPosition};
 
 /// Placement weight of a node that has no `--weight`.
 pub const DEFAULT_WEIGHT: u16 = 100;
@@ -105,6 +105,15 @@ pub struct Node {
     /// Relative share of PGs that the node stores. 0 means [`DEFAULT_WEIGHT`].
     #[serde(default)]
     pub weight: u16,
+    /// The node whose place in every ranking this one has inherited by replacing it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub placement_id: Option<NodeId>,
+    /// The supervisor's decisions about the node's free space. They outlast restarts.
+    #[serde(default, skip_serializing_if = "NodeSpace::is_default")]
+    pub space: NodeSpace,
+    /// How far the node's drive is known to have got.
+    #[serde(default, skip_serializing_if = "RecordedPosition::is_default")]
+    pub position: RecordedPosition,
     /// Random ids of the node's recent boots, oldest first. They reveal a data directory that was
     /// restored from an old copy: it lacks the last boot id that the cluster has seen.
     #[serde(default, rename = "lives")]
@@ -128,12 +137,14 @@ impl Node {
     pub(crate) fn is_placed_like(&self, other: &Self) -> bool {
         (self.state, self.weight, self.cores, &self.zone, &self.location)
             == (other.state, other.weight, other.cores, &other.zone, &other.location)
+            && (self.placement_id, self.space.weight_cut_percent)
+                == (other.placement_id, other.space.weight_cut_percent)
     }
 
     /// Whether the node is a preferred primary, provided that it is up.
     #[must_use]
     pub fn is_preferred_primary(&self) -> bool {
-        self.state == NodeState::Active && !self.is_slow && !self.has_wrong_clock
+        self.state == NodeState::Active && !self.is_slow && !self.has_wrong_clock && !self.space.is_bypassed
     }
 
     /// Checks that `next` is a restart of this node with the same, current data directory.

@@ -1,5 +1,7 @@
 //! Tests of changes of the replica count, and of the limits and forecasts of rebalancing.
 
+use std::collections::BTreeSet;
+
 use super::*;
 use crate::{FailureDomains, Forecast, MapChange, PolicyChange, topology::tests::hosts};
 
@@ -18,9 +20,7 @@ fn with_replicas(map: &ClusterMap, count: u8) -> ClusterMap {
 fn settle(mut map: ClusterMap, cache: &mut TargetSetCache) -> ClusterMap {
     for _ in 0..1_000 {
         let before = map.clone();
-        map = map
-            .apply(&MapChange::SetMappings(cache.plan_changes(&map, LIMITS, &BTreeSet::new())))
-            .expect("accepted");
+        map = map.apply(&MapChange::SetMappings(cache.plan_changes(&map, LIMITS))).expect("accepted");
         for report in [PgReport::CaughtUp(map.nodes.keys().copied().collect()), PgReport::Activated] {
             let pgs = (0..).map(PgId).zip(&map.pgs);
             let mappings =
@@ -56,7 +56,7 @@ fn every_change_of_the_replica_count_ends_as_forecast() {
 #[test]
 fn backfills_are_limited_for_each_receiving_node() {
     let map = with_replicas(&placed(6, 1, 2), 3);
-    let planned = plan_changes(&map, LIMITS, &BTreeSet::new());
+    let planned = plan_changes(&map, LIMITS);
     for id in map.nodes.keys() {
         assert_eq!(planned.iter().filter(|(_, mapping)| mapping.learners.contains(id)).count(), 4);
     }
@@ -67,7 +67,7 @@ fn nothing_moves_or_shrinks_to_one_replica_while_rebalancing_is_paused() {
     let leaving =
         placed(3, 1, 1).apply(&MapChange::SetState(NodeId(1), NodeState::Leaving)).expect("accepted");
     for map in [leaving, with_replicas(&placed(3, 1, 3), 1)] {
-        assert_eq!(plan_changes(&map, RebalanceLimits::NONE, &BTreeSet::new()), []);
+        assert_eq!(plan_changes(&map, RebalanceLimits::NONE), []);
     }
 }
 
@@ -77,7 +77,7 @@ fn a_mirror_continues_on_one_drive_only_once_the_other_is_given_up() {
     let map = ClusterMap { nodes: [1, 257].map(node).into(), ..ClusterMap::default() };
     let map = map.apply(&crate::MapChange::SetMappings(initial_mappings(&map, 2))).expect("accepted");
     let acting_sizes = |map: &ClusterMap| {
-        let changes = plan_changes(map, RebalanceLimits::NONE, &BTreeSet::new());
+        let changes = plan_changes(map, RebalanceLimits::NONE);
         let map = map.apply(&crate::MapChange::SetMappings(changes)).expect("accepted");
         Vec::from_iter(map.pgs.iter().map(|mapping| mapping.acting.len()))
     };

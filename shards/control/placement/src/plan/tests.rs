@@ -8,7 +8,7 @@ use crate::{MapChange, Node};
 const ALL: RebalanceLimits = RebalanceLimits { primaries: usize::MAX, backfills: usize::MAX };
 
 fn plan(map: &ClusterMap, limits: RebalanceLimits) -> Vec<(u16, PgMapping)> {
-    plan_changes(map, limits, &BTreeSet::new())
+    plan_changes(map, limits)
 }
 
 fn with_node(map: &ClusterMap, id: u16, cores: u16) -> ClusterMap {
@@ -62,9 +62,36 @@ fn stored_by(map: &ClusterMap, node: u16) -> usize {
     map.pgs.iter().filter(|mapping| mapping.acting.contains(&NodeId(node))).count()
 }
 
+fn with_full_nodes(map: &ClusterMap, nodes: &[u16], is_bypassed: bool) -> ClusterMap {
+    let space = crate::NodeSpace { fullness: Fullness::Full, is_bypassed, weight_cut_percent: 0 };
+    map.apply(&MapChange::SetSpace(nodes.iter().map(|id| (NodeId(*id), space)).collect())).expect("accepted")
+}
+
+#[test]
+fn a_bypassed_replica_loses_its_primaries_and_is_dropped_when_the_quorum_would_need_it() {
+    let bypassed = with_full_nodes(&cluster(3, 1), &[2], true);
+    let map = set(&bypassed, plan(&bypassed, RebalanceLimits::NONE));
+    assert!(map.pgs.iter().all(|mapping| mapping.primary != NodeId(2) && mapping.acting.len() == 3));
+    let mut map = with_liveness(&map, 3, false);
+    for _ in 0..2 {
+        map = set(&map, plan(&map, RebalanceLimits::NONE));
+    }
+    assert!(map.pgs.iter().all(|mapping| mapping.acting == [NodeId(1)]));
+
+    let back = |(pg, mapping): (u16, &std::sync::Arc<PgMapping>)| {
+        let acting = vec![NodeId(1), NodeId(3)];
+        let mapping =
+            PgMapping { epoch: mapping.epoch + 1, learners: Vec::new(), ..PgMapping::clone(mapping) };
+        (pg, PgMapping { last_acting: acting.clone(), acting, ..mapping })
+    };
+    let map = set(&with_liveness(&map, 3, true), (0..).zip(&map.pgs).map(back).collect());
+    let map = set(&map, plan(&map, ALL));
+    assert!(map.pgs.iter().all(|it| it.learners == [NodeId(2)]), "a backfill deletes its outdated rows");
+}
+
 #[test]
 fn backfill_to_a_full_node_does_not_block_others() {
-    let (limits, full) = (RebalanceLimits { primaries: 0, backfills: 4 }, BTreeSet::from([NodeId(4)]));
+    let limits = RebalanceLimits { primaries: 0, backfills: 4 };
     let mut map = with_node(&with_node(&cluster(3, 1), 4, 1), 5, 1);
     let backfilling = |map: &ClusterMap, node: u16| {
         map.pgs.iter().filter(|mapping| mapping.learners.contains(&NodeId(node))).count()
@@ -74,6 +101,7 @@ fn backfill_to_a_full_node_does_not_block_others() {
     }
     assert!(backfilling(&map, 4) > 0 && backfilling(&map, 4) + backfilling(&map, 5) >= 4);
     let waiting = backfilling(&map, 4);
+    map = with_full_nodes(&map, &[4], false);
     for _ in 0..3_000 {
         // Node 4 never catches up.
         let followed = (0..map.pgs.len() as u16).filter_map(|pg| {
@@ -84,7 +112,7 @@ fn backfill_to_a_full_node_does_not_block_others() {
         });
         let followed = followed.collect();
         map = set(&map, followed);
-        map = set(&map, plan_changes(&map, limits, &full));
+        map = set(&map, plan_changes(&map, limits));
     }
     assert!(backfilling(&map, 4) <= waiting, "nothing more moves there");
     assert!(stored_by(&map, 5) > 300, "{} placement groups have moved to node 5", stored_by(&map, 5));
@@ -96,7 +124,7 @@ fn a_full_node_gets_its_copies_back_where_there_is_no_other() {
     let down = with_liveness(&map, 2, false);
     let alone = with_liveness(&set(&down, plan(&down, ALL)), 2, true);
     let begun = (0..1024).filter_map(|pg| apply_report(&alone, (PgId(pg), 2, PgReport::Activated))).collect();
-    let mappings = plan_changes(&set(&alone, begun), ALL, &[NodeId(2)].into());
+    let mappings = plan(&with_full_nodes(&set(&alone, begun), &[2], false), ALL);
     assert!(mappings.len() == 1024 && mappings.iter().all(|(_, mapping)| mapping.learners == [NodeId(2)]));
 }
 
@@ -105,8 +133,7 @@ fn full_nodes_may_stay_members_when_another_leaves() {
     let witness = Node { store: "4".into(), is_up: true, state: NodeState::Witness, ..Node::default() };
     let map = cluster(3, 1).apply(&MapChange::RegisterNode(NodeId(4), witness)).expect("new");
     let leaves = map.apply(&MapChange::SetState(NodeId(3), NodeState::Leaving)).expect("known");
-    let full = (1..=3).map(NodeId).collect();
-    let mappings = plan_changes(&leaves, ALL, &full);
+    let mappings = plan(&with_full_nodes(&leaves, &[1, 2, 3], false), ALL);
     assert_eq!(mappings.len(), 1024, "the two that stay only have to say that they follow");
     assert!(mappings.iter().all(|(_, mapping)| !mapping.learners.contains(&NodeId(3))));
 }

@@ -121,7 +121,7 @@ fn count_map_changes(commands: &[SupervisorCommand]) -> usize {
 fn pgs_are_mapped_only_after_all_initial_nodes_have_registered() {
     let mut supervisor = Supervisor::new(SupervisorConfig::new(LEADER, 3, 16), MonoTime::default());
     let map = ClusterMap { nodes: [(LEADER, Node::default())].into(), ..ClusterMap::default() };
-    assert_eq!(supervisor.mapping_change(&map, &BTreeSet::new(), MonoTime::default()), None);
+    assert_eq!(supervisor.mapping_change(&map, MonoTime::default()), None);
 }
 
 /// Registers the drives of new hosts one by one, and returns the cluster before its next tick.
@@ -315,8 +315,6 @@ fn the_leader_scans_the_pgs_only_after_a_change() {
     };
     assert_eq!(scans_in(&mut cluster, 20), 2, "the end of the rebalance delay changes the limits");
     assert_eq!(scans_in(&mut cluster, 600), 0);
-    cluster.heartbeat(2).stats.is_full = true;
-    assert_eq!(scans_in(&mut cluster, 60), 1, "a full node changes only the plan");
     cluster.map = cluster.map.apply(&MapChange::PreferPrimary(999, LEADER)).expect("accepted");
     assert_eq!(scans_in(&mut cluster, 60), 2);
 }

@@ -14,7 +14,7 @@ use std::{cell::RefCell, collections::BTreeMap, time::Duration};
 
 use stria_base::{PgId, consistency::WriteConsistency};
 use stria_engine::{
-    Operation, Reply,
+    EngineError, Operation, Reply,
     calls::{Found, FoundBody, LookupOnReplica, WrittenEarly},
 };
 use stria_env::{Env, sync::race};
@@ -22,8 +22,9 @@ use stria_placement::min_replicas;
 
 use super::CallExecutor;
 use crate::{
-    error::DeliveryFailure,
+    error::{DeliveryFailure, PgError},
     peering::{PgSeq, epoch_of},
+    rpc::ReadWithoutQuorum,
     timeouts::{self, Clock},
 };
 
@@ -131,6 +132,35 @@ impl<E: Env> CallExecutor<E> {
             }
             race(acknowledged, env.sleep_for(timeouts::CALL_RETRY)).await;
         }
+    }
+
+    /// Handles [`ReadWithoutQuorum`].
+    pub(crate) async fn read_without_quorum(&self, request: ReadWithoutQuorum) -> Result<Reply, PgError> {
+        let (ReadWithoutQuorum { pg, call, may_be_stale }, shard) = (request, &self.shard);
+        let replica = shard.find_replica(pg)?;
+        let is_readable = || {
+            let (replica, map) = (replica.borrow(), shard.map());
+            map.mapping(pg).is_some_and(|mapping| mapping.last_acting.contains(&shard.node()))
+                && replica.peering.is_complete()
+                && !shard.needs_repair(pg)
+                && (may_be_stale || map.sync.is_in_sync(shard.node()) && replica.peering.is_confirmed())
+        };
+        if !call.is_client_read() || !is_readable() {
+            return Err(PgError::Incomplete);
+        }
+        // Only a serving primary knows that its visible rows include every acknowledged write.
+        if !shard.is_serving(pg) && shard.has_uncommitted_records(pg) {
+            if !replica.borrow().peering.is_flushed() {
+                return Err(PgError::Busy);
+            }
+            shard.expose_uncommitted_rows(pg);
+        }
+        let reply = self.reads.execute_with_fallback(pg, *call).await;
+        if is_readable() && !matches!(reply.error(), Some(EngineError::Store(_))) {
+            return Ok(reply);
+        }
+        self.release_reply_pin(&reply);
+        Err(PgError::Incomplete)
     }
 
     /// Looks an object up on this replica. Fails with `WrongShard` if the primary must be asked.

@@ -163,12 +163,26 @@ pub async fn set(
     config: String,
     value: Option<String>,
 ) -> Result<(), S3Error> {
+    set_if_unchanged(request, bucket, config, value, None).await
+}
+
+/// Like [`set`], but fails with `OperationAborted` unless the configuration still has the
+/// [`Bucket::config_hash`] `expected`.
+pub(super) async fn set_if_unchanged(
+    request: &Request<'_>,
+    bucket: &Bucket,
+    config: String,
+    value: Option<String>,
+    expected: Option<u64>,
+) -> Result<(), S3Error> {
     if value.is_none() && !bucket.configs.contains_key(&config) {
         return request.state.confirm_unchanged().await;
     }
-    let command = Command::SetConfig { bucket: bucket.name.clone(), id: bucket.bucket_id(), config, value };
+    let command =
+        Command::SetConfig { bucket: bucket.name.clone(), id: bucket.bucket_id(), config, value, expected };
     request.state.change(request.caller(), command).await?.map(drop).map_err(|error| match error {
         ControlError::Refused(MetaError::TooManyConfigs) => ErrorCode::TooManyConfigurations.into(),
+        ControlError::Refused(MetaError::ConfigChanged) => ErrorCode::OperationAborted.into(),
         ControlError::Refused(MetaError::Conflict(conflict)) => conflict_error(conflict),
         ControlError::Refused(_) => {
             S3Error::from(ErrorCode::NoSuchBucket).with("BucketName", bucket.name.as_bytes())

@@ -21,6 +21,8 @@ use crate::{
 
 /// The name of the bucket configuration that holds the tags.
 const CONFIG: &str = "tagging";
+/// A change is attempted this often while other requests change the same bucket's tags.
+const ATTEMPTS_MAX: usize = 16;
 
 /// Lists, adds or removes tags of a bucket.
 pub async fn resource_tags(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failure> {
@@ -37,16 +39,26 @@ pub async fn resource_tags(request: &Request<'_>, body: &mut Body<'_>) -> Result
     };
     // A policy may have conditions on the tags, which are known only now.
     check(&Request { tags: Some(&named), ..*request }, bucket, required_access::of(op), &Target::BUCKET)?;
-    // The tags may have changed while the body arrived.
-    let mut pairs = stored_tags(&*request.bucket_named(&bucket.name)?)?.pairs().to_vec();
+    for _ in 0..ATTEMPTS_MAX {
+        match change_tags(request, bucket, &named).await {
+            Err(error) if error.code == ErrorCode::OperationAborted => {}
+            outcome => return Ok(outcome.map(|()| request.to.empty(204, |_| {}))?),
+        }
+    }
+    Err(ErrorCode::OperationAborted.into())
+}
+
+/// Adds or removes the tags `named`, unless another request changes the bucket's tags meanwhile.
+async fn change_tags(request: &Request<'_>, bucket: &Bucket, named: &TagSet) -> Result<(), S3Error> {
+    let current = request.bucket_named(&bucket.name)?;
+    let mut pairs = stored_tags(&current)?.pairs().to_vec();
     pairs.retain(|(key, _)| named.pairs().iter().all(|(other, _)| other != key));
-    if op == Op::TagResource {
+    if request.route.op() == Op::TagResource {
         pairs.extend_from_slice(named.pairs());
     }
     let tags = tags::checked(pairs, BUCKET_TAGS_MAX)?;
-    let stored = (!tags.is_empty()).then(|| stored_tagging(&tags));
-    bucket_config::set(request, bucket, CONFIG.to_owned(), stored).await?;
-    Ok(request.to.empty(204, |_| {}))
+    let (stored, expected) = ((!tags.is_empty()).then(|| stored_tagging(&tags)), current.config_hash(CONFIG));
+    bucket_config::set_if_unchanged(request, bucket, CONFIG.to_owned(), stored, Some(expected)).await
 }
 
 fn stored_tags(bucket: &Bucket) -> Result<TagSet, S3Error> {

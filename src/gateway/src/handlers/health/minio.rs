@@ -5,7 +5,7 @@
 use stria_http::{Head, Query};
 use stria_placement::{ClusterMap, NodeId, NodeState, is_up_and_in_sync, min_replicas, quorum};
 
-/// Returns whether `path` asks about the whole cluster. Reads and writes need the same quorum here.
+/// Returns whether `path` asks about the whole cluster.
 pub fn is_cluster_check(path: &[u8]) -> bool {
     matches!(path, b"/minio/health/cluster" | b"/minio/health/cluster/read")
 }

@@ -56,6 +56,9 @@ pub fn of_request(state: &CoreState, head: &Head, to: &ReplyTo<'_>) -> Option<Re
     let (status, word) = match () {
         () if is_live => (200, "ok"),
         () if is_stopping => (503, "stopping"),
+        () if state.shared.lease.is_read_only() => {
+            (if head.path() == b"/minio/health/cluster" { 503 } else { 200 }, "read-only")
+        }
         () if !state.shared.lease.is_worth_waiting_for() => (503, "partitioned"),
         () if clock::is_wrong() => (503, "wrong clock"),
         () if store.failed => (503, "failing"),

@@ -158,7 +158,7 @@ fn assemble(
     meta.checksum = checksum.map(|(checksum, kind)| stored_checksum(&checksum, kind));
     let picked = parts
         .iter()
-        .map(|part| PickedPart { number: part.number, hlc: part.hlc, bytes: part.meta.size })
+        .map(|part| PickedPart { number: part.number, meta_hash: part.meta_hash, bytes: part.meta.size })
         .collect();
     Ok(Assembled { picked, meta })
 }

@@ -93,6 +93,16 @@ pub fn cluster(out: &mut Exposition, status: &ClusterStatus, applied: RaftPositi
             "A lower bound of the log records that nodes which are not in sync lack.",
             status.records_at_risk,
         ),
+        (
+            "stria_cluster_usable_bytes",
+            "Bytes of large objects that still fit, after redundancy.",
+            status.usable_bytes,
+        ),
+        (
+            "stria_cluster_read_only",
+            "1 if this host serves only reads, because it lacks a quorum.",
+            status.is_read_only.into(),
+        ),
     ] {
         out.gauge(name, help).add(&[], value);
     }
@@ -107,6 +117,9 @@ fn nodes(out: &mut Exposition, status: &ClusterStatus) {
         }
     };
     per_node("stria_cluster_node_up", "1 if the node is up.", |node| Some(node.is_up.into()));
+    per_node("stria_cluster_node_used_ratio", "How full the node is; it refuses new data at 0.95.", |node| {
+        Some(f64::from(node.used_percent?) / 100.0)
+    });
     per_node("stria_cluster_node_in_sync", "1 if the node has every acknowledged write.", |node| {
         Some((node.sync == stria_placement::SyncState::InSync).into())
     });

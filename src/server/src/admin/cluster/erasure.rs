@@ -33,6 +33,11 @@ fn check_supported(state: &Snapshot) -> Result<(), AdminResponse> {
 
 /// Handles `GET /cluster/damage`.
 pub(super) async fn damage_page(cluster: &ClusterHandle) -> Result<AdminResponse, AdminResponse> {
+    Ok(json_response(StatusCode::OK, &damage(cluster).await?))
+}
+
+/// Returns the coded objects that are unreadable now.
+pub(super) async fn damage(cluster: &ClusterHandle) -> Result<Damage, AdminResponse> {
     check_supported(&cluster.state())?;
     let ((report, pgs_unchecked), state) = (report(cluster).await?, cluster.state());
     let names: BTreeMap<u64, &str> =
@@ -46,10 +51,7 @@ pub(super) async fn damage_page(cluster: &ClusterHandle) -> Result<AdminResponse
         })
     };
     let objects = Vec::from_iter(report.unreadable.iter().filter_map(named).collect::<BTreeSet<_>>());
-    Ok(json_response(
-        StatusCode::OK,
-        &Damage { pgs_unchecked, unreadable_bodies: report.unreadable_bodies, objects },
-    ))
+    Ok(Damage { pgs_unchecked, unreadable_bodies: report.unreadable_bodies, objects })
 }
 
 pub(super) fn no_such_bucket(name: &str) -> AdminResponse {

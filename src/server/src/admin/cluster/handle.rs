@@ -51,6 +51,19 @@ pub(super) enum AdminCommandError {
 }
 
 impl ClusterHandle {
+    /// Returns the statistics that this node reports to the supervisor.
+    #[must_use]
+    pub fn local_stats(&self) -> stria_supervisor::NodeStats {
+        let mut stats = self.stats.total();
+        if self.raft.status().borrow().is_stalled {
+            // The node can neither follow the map nor renew its lease, as if its drive hung.
+            stats.flush_us = Some(stria_supervisor::HUNG_TIMEOUT.as_micros() as u64);
+        }
+        stats.position.applied = self.raft.applied();
+        stats.position.time_ms = stria_peer::clock::now_ms();
+        stats
+    }
+
     /// Returns the latest metadata that this node has applied.
     #[must_use]
     pub fn state(&self) -> Arc<Snapshot> {

@@ -5,19 +5,22 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use hyper::StatusCode;
 use stria_api::operations::{ChangePlan, NodePlan};
+use stria_base::space::BACKFILL_FULL_PERCENT;
+use stria_base::units::print_size;
 use stria_http::Query;
 use stria_peer::clock::mono_now;
 use stria_placement::{
     ClusterMap, Forecast, Location, MapChange, Node, NodeId, NodeName, NodeNameError, NodeState, min_replicas,
 };
-use stria_supervisor::{NodeStats, node_stats, settled_voters, tolerance::Quorums};
-use tokio::{sync::Mutex, task::spawn_blocking};
+use stria_supervisor::{NodeStats, node_stats, settled_voters, space, tolerance::Quorums};
+use tokio::sync::Mutex;
 
 use super::{
     AdminResponse, ClusterHandle, UNKNOWN_PAGE, json_response, parameter, settings,
     status::{current_map, failures_tolerated},
     text_response,
 };
+use crate::admin::blocking::blocking;
 
 /// Maximum number of nodes that one plan adds.
 const ADDED_NODES_MAX: u16 = 128;
@@ -77,18 +80,61 @@ pub(super) async fn plan_page(cluster: &ClusterHandle, change: &str, query: Quer
         Ok(changes) => changes,
         Err(response) => return response,
     };
-    // A large plan takes seconds, for which the control thread must not stop running Raft.
-    let turn = PLANNER.lock().await;
-    let (stats, bytes_per_s) = (reported_stats(cluster), cluster.rebalance_bytes_per_s);
-    let plan = spawn_blocking(move || {
-        let _turn = turn;
-        apply(&map, &changes).map(|changed| predict(&changed, &stats, bytes_per_s))
-    });
-    match plan.await {
-        Ok(Ok(plan)) => json_response(StatusCode::OK, &plan),
-        Ok(Err(why)) => text_response(StatusCode::CONFLICT, why),
-        Err(error) => text_response(StatusCode::INTERNAL_SERVER_ERROR, error),
+    let plan = move |map: &ClusterMap, stats: &_, bytes_per_s| {
+        let changed = apply(map, &changes)?;
+        check_space(map, &changed, stats).map(|()| predict(&changed, stats, bytes_per_s))
+    };
+    match compute(cluster, plan).await {
+        Ok(plan) => json_response(StatusCode::OK, &plan),
+        Err(why) => text_response(StatusCode::CONFLICT, why),
     }
+}
+
+/// Calls `plan` with the map, the nodes' statistics and the local rebalance rate. A large plan
+/// takes seconds, for which the control thread must not stop running Raft.
+async fn compute<T: Send + 'static>(
+    cluster: &ClusterHandle,
+    plan: impl FnOnce(&ClusterMap, &BTreeMap<NodeId, NodeStats>, u64) -> T + Send + 'static,
+) -> T {
+    let turn = PLANNER.lock().await;
+    let (map, stats) = (cluster.state().cluster.clone(), reported_stats(cluster));
+    let bytes_per_s = cluster.rebalance_bytes_per_s;
+    blocking(move || {
+        let _turn = turn;
+        plan(&map, &stats, bytes_per_s)
+    })
+    .await
+}
+
+/// Checks that the nodes have space for the data that `change` would move.
+///
+/// # Errors
+/// A message with a hint, if they do not.
+pub async fn check_fits(cluster: &ClusterHandle, change: MapChange) -> Result<(), String> {
+    let check = move |map: &ClusterMap, stats: &_, _| {
+        map.apply(&change).map_or(Ok(()), |changed| check_space(map, &changed, stats))
+    };
+    compute(cluster, check).await
+}
+
+/// Refuses to add replicas or to remove working nodes if the data would not fit. Nothing is gained
+/// by keeping a node that is down.
+fn check_space(
+    map: &ClusterMap,
+    changed: &ClusterMap,
+    stats: &BTreeMap<NodeId, NodeStats>,
+) -> Result<(), String> {
+    let keeps_nodes = map.storage_nodes().all(|(id, node)| !node.is_up || changed.nodes[&id].is_storage());
+    if keeps_nodes && changed.replicas() <= map.replicas() {
+        return Ok(());
+    }
+    let predicted = space::predicted_bytes(changed, &Forecast::of(changed), stats);
+    let Some((node, usage)) = space::overfilled_node(&predicted, stats) else { return Ok(()) };
+    Err(format!(
+        "this change could not finish: {} would have to store about {}, and be over {BACKFILL_FULL_PERCENT} % full\nhint: delete objects or add a drive first",
+        NodeName::of(map, node).describe(node),
+        print_size(usage.used_bytes)
+    ))
 }
 
 /// Returns the registrations of `count` nodes, with the ids that join tokens would suggest.
@@ -117,7 +163,7 @@ fn apply(map: &ClusterMap, changes: &[MapChange]) -> Result<ClusterMap, String> 
     let (remaining, needed) = (changed.storage_nodes().count(), min_replicas(&changed));
     if remaining < needed.min(map.storage_nodes().count()) {
         return Err(format!(
-            "the removal could not finish: {remaining} storage nodes would remain for {needed} replicas\nhint: add a node first, or lower the replica count"
+            "this change could not finish: {remaining} storage nodes would remain for {needed} replicas\nhint: add a node first, or lower the replica count"
         ));
     }
     Ok(changed)
@@ -127,14 +173,16 @@ fn apply(map: &ClusterMap, changes: &[MapChange]) -> Result<ClusterMap, String> 
 fn predict(map: &ClusterMap, stats: &BTreeMap<NodeId, NodeStats>, local_bytes_per_s: u64) -> ChangePlan {
     let pgs_on =
         |map: &ClusterMap, id: &NodeId| map.pgs.iter().filter(|mapping| mapping.acting.contains(id)).count();
-    let measured = stats
-        .iter()
-        .map(|(id, stats)| (pgs_on(map, id) as u64, stats.used_bytes))
-        .filter(|(pgs, _)| *pgs > 0);
-    let (replicas, bytes) =
-        measured.fold((0, 0), |(replicas, bytes), node| (replicas + node.0, bytes + node.1));
-    let bytes_of = |count: usize| bytes / replicas.max(1) * count as u64;
-    let Forecast { map: settled, backfills } = Forecast::of(map);
+    let forecast = Forecast::of(map);
+    let predicted = space::predicted_bytes(map, &forecast, stats);
+    let Forecast { map: settled, backfills } = forecast;
+    let space_of = |id| stats.get(id).and_then(|stats| stats.space);
+    // A node receives what it gains, and at least its new PGs at its mean size.
+    let received = |(id, after): (&NodeId, &u64)| {
+        let by_pgs =
+            after / pgs_on(&settled, id).max(1) as u64 * backfills.get(id).map_or(0, |pgs| *pgs as u64);
+        by_pgs.max(after.saturating_sub(stats.get(id).and_then(|it| it.space).map_or(0, |it| it.used_bytes)))
+    };
     let nodes = settled.nodes.keys().map(|id| {
         let pgs_after = pgs_on(&settled, id);
         NodePlan {
@@ -142,7 +190,8 @@ fn predict(map: &ClusterMap, stats: &BTreeMap<NodeId, NodeStats>, local_bytes_pe
             name: NodeName::of(map, *id),
             pgs_before: pgs_on(map, id),
             pgs_after,
-            bytes_after: bytes_of(pgs_after),
+            bytes_after: predicted[id],
+            used_percent_after: space_of(id).map(|space| space.with_used(predicted[id]).percent()),
         }
     });
     let healthy = settled.nodes.keys().map(|id| (*id, NodeStats::default())).collect();
@@ -151,8 +200,8 @@ fn predict(map: &ClusterMap, stats: &BTreeMap<NodeId, NodeStats>, local_bytes_pe
     ChangePlan {
         replicas_copied,
         replicas_total: settled.pgs.iter().map(|mapping| mapping.acting.len()).sum(),
-        copied_bytes: bytes_of(replicas_copied),
-        seconds_min: bytes_of(backfills.values().copied().max().unwrap_or(0)).div_ceil(rate),
+        copied_bytes: predicted.iter().map(received).sum(),
+        seconds_min: predicted.iter().map(received).max().unwrap_or(0).div_ceil(rate),
         settings: (&settled).into(),
         failures_tolerated: failures_tolerated(&settled, &settled_voters(&settled), &healthy),
         nodes: nodes.filter(|node| node.pgs_before + node.pgs_after > 0).collect(),
@@ -172,7 +221,8 @@ mod tests {
         };
         let three = add(&ClusterMap::at_newest_version(), "count=3");
         let three = three.apply(&MapChange::SetMappings(initial_mappings(&three, 1_000))).expect("accepted");
-        let full = NodeStats { used_bytes: 1_000_000, ..NodeStats::default() };
+        let space = Some(stria_base::SpaceUsage { used_bytes: 1_000_000, available_bytes: 0 });
+        let full = NodeStats { space, ..NodeStats::default() };
         let plan = predict(&add(&three, ""), &three.nodes.keys().map(|id| (*id, full)).collect(), 1_000);
         assert!((700..800).contains(&plan.replicas_copied), "{plan:?}");
         let copied = plan.replicas_copied;

@@ -4,7 +4,10 @@
 //! A plan is made only from a map that the leader has confirmed, and only if every node that is not
 //! declared lost has reported its replicas. The map rejects the plan if a PG's epoch has changed.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use hyper::{Method, Request, StatusCode};
 use stria_api::recovery::{PgLoss, RecoveredPg, RecoveryReport};
@@ -48,9 +51,9 @@ pub(super) async fn handle<B>(
     let query = Query::new(request.uri().query().unwrap_or_default().as_bytes());
     let signature = signed.map(|signed| String::from_utf8_lossy(&signed.seed_signature).into_owned());
     match (request.method(), &request.uri().path()[PATH.len()..], signature) {
-        (&Method::GET, "", _) => recover(cluster, query, None).await,
+        (&Method::GET, "", signature) => recover(cluster, query, None, signature.is_some()).await,
         (&Method::POST, _, None) => (StatusCode::FORBIDDEN, TEXT, UNSIGNED.to_owned()),
-        (&Method::POST, "", signature) => recover(cluster, query, signature).await,
+        (&Method::POST, "", signature) => recover(cluster, query, signature, true).await,
         (&Method::POST, "/resume", Some(signature)) if cluster.state().cluster.recovered.is_empty() => {
             let _ = cluster.consume_signature(signature).await;
             text_response(StatusCode::CONFLICT, "no placement group was recovered, or all have been resumed")
@@ -68,8 +71,14 @@ pub(super) async fn handle<B>(
     }
 }
 
-/// Plans a recovery, and commits it if the request has a `signature`.
-async fn recover(cluster: &ClusterHandle, query: Query<'_>, signature: Option<String>) -> AdminResponse {
+/// Plans a recovery, and commits it if the request has a `signature`. `shows_keys` must be false
+/// for an unsigned request, because other users of this machine must not see object keys.
+async fn recover(
+    cluster: &ClusterHandle,
+    query: Query<'_>,
+    signature: Option<String>,
+    shows_keys: bool,
+) -> AdminResponse {
     let ids = String::from_utf8_lossy(&query.get("lost").ok().flatten().unwrap_or_default()).into_owned();
     let lost = ids.split(',').filter(|id| !id.is_empty()).map(|id| id.parse().map(NodeId));
     let lost = match lost.collect::<Result<Vec<_>, _>>() {
@@ -93,7 +102,10 @@ async fn recover(cluster: &ClusterHandle, query: Query<'_>, signature: Option<St
             planned => planned.map(|plan| plan.report),
         };
         match outcome {
-            Ok(report) => return json_response(StatusCode::OK, &report),
+            Ok(mut report) => {
+                report.damage.iter_mut().filter(|_| !shows_keys).for_each(|damage| damage.objects.clear());
+                return json_response(StatusCode::OK, &report);
+            }
             Err(RecoverError::NoQuorum | RecoverError::Alive(_) | RecoverError::Unreachable(_))
             | Err(RecoverError::Control(ControlError::Refused(_)))
                 if Instant::now() < deadline => {}
@@ -127,6 +139,7 @@ impl RecoveryPlan {
         let storage: Vec<NodeId> =
             survivors().filter(|(_, node)| node.state != NodeState::Witness).map(|(id, _)| *id).collect();
         let (mut change, mut pgs) = (Recovery { lost: lost.clone(), survivors: Vec::new() }, Vec::new());
+        let mut unconfirmed = BTreeSet::new();
         for (pg, mapping) in (0..).zip(&map.pgs).filter(|(_, mapping)| has_lost_replica(&map, mapping)) {
             let members = storage.iter().filter(|id| mapping.includes(**id));
             if keeps_quorum(mapping, &copies(cluster, PgId(pg), members).await?) {
@@ -135,18 +148,29 @@ impl RecoveryPlan {
             // A former replica may still have a copy.
             let all = copies(cluster, PgId(pg), storage.iter()).await?;
             let (node, quality) = best_survivor(mapping, &all).ok_or(RecoverError::NoSurvivor)?;
+            let is_current = map.sync.is_in_sync(node) && mapping.last_acting.contains(&node);
             let loss = match quality {
+                CopyQuality::Complete if is_current && all[&node].is_confirmed => PgLoss::Nothing,
                 CopyQuality::Complete if mapping.includes(node) => PgLoss::LatestWrites,
                 CopyQuality::Complete => PgLoss::WritesSinceMove,
                 CopyQuality::Partial => PgLoss::SomeObjects,
                 CopyQuality::Empty => PgLoss::AllObjects,
             };
+            unconfirmed.extend((!all[&node].is_confirmed).then_some(node.0));
             change.survivors.push(PgSurvivor { pg, epoch: mapping.epoch, node });
             pgs.push(RecoveredPg { pg, survivor: Some(node.0), loss });
         }
         let buckets = buckets_using(&state, pgs.iter().map(|it| it.pg));
-        let lost_nodes = lost.iter().map(|id| id.0).collect();
-        Ok(Self { change, report: RecoveryReport { lost_nodes, pgs, buckets, is_committed: false } })
+        let damage = super::erasure::damage(cluster).await.ok();
+        let mut report =
+            RecoveryReport { buckets, damage, ..RecoveryReport::new(&state.cluster, &lost, pgs) };
+        // Such a node may have lost writes from a time at which it was in sync.
+        report
+            .outdated_survivors
+            .iter_mut()
+            .filter(|(id, _)| unconfirmed.contains(id))
+            .for_each(|(_, time)| *time = None);
+        Ok(Self { change, report })
     }
 
     /// Commits the plan, and logs what it gives up.

@@ -46,6 +46,8 @@ pub fn cluster_status(cluster: &ClusterHandle) -> ClusterStatus {
         voters: raft.voters.iter().map(|id| id.0).collect(),
         unavailable_buckets: buckets_using(&cluster.state(), status.unavailable_pgs.iter().copied()),
         failures_tolerated: failures_tolerated(&map, &raft.voters, &stats),
+        is_read_only: cluster.lease.is_read_only(),
+        serves_stale_reads: cluster.lease.read_only().is_on(),
         ..status
     }
 }

@@ -34,7 +34,7 @@ impl ControlPlane {
     #[must_use]
     pub fn lease(&self) -> MetadataLease {
         match self {
-            Self::Single(_) => MetadataLease::new(None),
+            Self::Single(_) => MetadataLease::new(None, Default::default()),
             Self::Cluster(node) => node.cluster.lease.clone(),
         }
     }

@@ -15,6 +15,9 @@ pub enum NodeFailure {
         "the cluster was recovered without this node, or without its latest metadata, so it cannot rejoin. Its data is untouched; to reuse the machine, start it with an empty data directory and a new node id"
     )]
     Superseded,
+    /// The cluster has rejected a node that had started without a quorum.
+    #[error("{0}")]
+    Rejected(String),
     /// Raft has stopped after an I/O error, or the node was removed from the cluster.
     #[error(transparent)]
     Exit(ExitReason),

@@ -13,7 +13,7 @@ use stria_peer::{LocalNode, MessageKind, PeerConnections, PendingResponse, clock
 use stria_placement::{ClusterMap, NodeId};
 use stria_placement::{MapChange, Node, NodeState};
 use stria_supervisor::HEARTBEAT_INTERVAL;
-use stria_supervisor::{Heartbeat, RaftStatus, TransportError, reachable_peers};
+use stria_supervisor::{Heartbeat, Peer, RaftStatus, TransportError, reachable_peers};
 use tokio::time::sleep;
 
 use super::node_record::NodeRecord;
@@ -84,7 +84,7 @@ impl LocalNode for ServerNode {
             store: self.record.store.clone(),
             has_cluster: raft.has_cluster() || self.record.bootstraps_alone,
             is_serving: self.is_serving(),
-            stats: self.cluster.stats.total(),
+            stats: self.cluster.local_stats(),
             digests: self.cluster.raft.digests(),
             is_metadata_full: raft.is_disk_full,
             voters: (raft.leader == Some(self.record.node)).then_some(raft.voters),
@@ -142,7 +142,11 @@ impl Transport for RaftTransport {
 
     fn is_any_peer_full(&self) -> bool {
         self.connections.with_table(|table| {
-            reachable_peers(&table.peers, mono_now()).any(|(_, peer)| peer.heartbeat.is_metadata_full)
+            // The cluster goes on without a bypassed node, which catches up once it has space.
+            let is_bypassed =
+                |id, peer: &Peer| peer.heartbeat.nodes.get(&id).is_some_and(|it| it.space.is_bypassed);
+            reachable_peers(&table.peers, mono_now())
+                .any(|(id, peer)| peer.heartbeat.is_metadata_full && !is_bypassed(id, peer))
         })
     }
 }

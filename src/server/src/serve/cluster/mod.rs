@@ -93,6 +93,8 @@ pub struct NodeResources {
     pub bundle: JoinBundle,
     /// Ends the wait for the cluster. It has no effect once the node has joined.
     pub cancellation: Cancellation,
+    /// Lets a node that has served before start without a quorum.
+    pub read_only: stria_gateway::context::read_only::ReadOnlySwitch,
 }
 
 /// A running member of a cluster. Dropping it detaches the node and waits until it has stopped
@@ -110,8 +112,8 @@ pub struct ClusterNode {
 
 impl ClusterNode {
     /// Starts Raft, attaches the node to its host's port, and blocks until the cluster map has
-    /// recorded this incarnation. The nodes of a host must join concurrently, because each may need
-    /// the others for a quorum.
+    /// recorded this incarnation or the operator enables reads without a quorum. The nodes of a
+    /// host must join concurrently, because each may need the others for a quorum.
     ///
     /// # Errors
     /// If the host or the cluster rejects this node, it fails, the wait is cancelled, or a thread
@@ -140,15 +142,39 @@ impl ClusterNode {
             started_at: clock::mono_now(),
         };
         let node = Self::start(config, record, resources, starting.clone())?;
-        join::block_on(&cancellation, async {
+        let is_registered = join::block_on(&cancellation, async {
             tokio::select! {
                 biased;
                 failure = node.failure() => Err(JoinError::Failed(failure).into()),
-                joined = startup::join(&starting, &node.local) => Ok(joined?),
+                joined = startup::join(&starting, &node.local) => Ok(joined.map(|()| true)?),
+                () = startup::wait_for_read_only_mode(&node.local.cluster) => Ok(false),
             }
         })?;
+        if !is_registered {
+            node.register_in_background(starting);
+        }
         warn_if_witness_flag_is_ignored(&node.local.cluster, config);
         Ok(node)
+    }
+
+    /// Completes the start of a node that serves reads meanwhile.
+    fn register_in_background(&self, starting: StartingNode) {
+        let (local, failure) = (self.local.clone(), self.failure.clone());
+        self.attachment.spawn(move || async move {
+            if let Err(error) = startup::join(&starting, &local).await {
+                failure.send_replace(Some(match error {
+                    JoinError::Failed(failure) => failure,
+                    error => NodeFailure::Rejected(error.to_string()),
+                }));
+            }
+        });
+    }
+
+    /// Whether the cluster map has recorded this incarnation.
+    #[must_use]
+    pub fn is_registered(&self) -> bool {
+        let (cluster, incarnation) = (&self.local.cluster, self.shard_handle.incarnation);
+        cluster.state().cluster.nodes.get(&cluster.node).is_some_and(|node| node.incarnation == incarnation)
     }
 
     /// Starts Raft, attaches the node, and spawns its tasks on the `peers` thread.
@@ -158,7 +184,7 @@ impl ClusterNode {
         resources: NodeResources,
         starting: StartingNode,
     ) -> Result<Self, ServeError> {
-        let NodeResources { meta, upgrade_hold, port, siblings, shards, bundle, .. } = resources;
+        let NodeResources { meta, upgrade_hold, port, siblings, shards, bundle, read_only, .. } = resources;
         let local_nodes = siblings.as_ref().map(|siblings| siblings.raft.clone());
         let identity = port.identity(config.secret()).map_err(JoinError::Attach)?;
         let (id, connections) = (record.node, port.connections(record.node));
@@ -175,7 +201,7 @@ impl ClusterNode {
             secret: config.secret().clone(),
             raft,
             connections: connections.clone(),
-            lease: MetadataLease::new(Some(id)),
+            lease: MetadataLease::new(Some(id), read_only),
             stats,
             shards: Arc::default(),
             upgrade_hold,

@@ -17,7 +17,7 @@ use crate::serve::ServeError;
 /// Maximum number of boot ids that are kept for consecutive starts that never registered.
 const BOOT_IDS_MAX: usize = 1_000;
 /// The format of `node.json`. Nodes with another ran a protocol that this release does not support.
-pub(super) const NODE_FORMAT: u32 = 3;
+pub(super) const NODE_FORMAT: u32 = 4;
 
 /// The contents of `node.json`. The serialized names are part of the on-disk format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -14,14 +14,14 @@ use std::{sync::atomic::Ordering, time::Duration};
 
 use stria_meta::{Command, Consensus, ControlError, MetaError};
 use stria_peer::clock::{self, mono_now};
-use stria_placement::{MapChange, Node, VersionChange};
+use stria_placement::{ClusterGeneration, MapChange, Node, RaftPosition, VersionChange};
 use stria_supervisor::{
     MembershipChange,
     bootstrap::{BootstrapError, BootstrapStep, StartingNode},
 };
 use tokio::time::{Instant, sleep};
 
-use super::{JoinError, local_node::ServerNode};
+use super::{JoinError, NodeFailure, local_node::ServerNode};
 use crate::admin::cluster::ClusterHandle;
 
 /// Time between two checks of a condition that the node is waiting for.
@@ -45,14 +45,41 @@ impl Poller {
     }
 }
 
+/// The metadata with which a node has started.
+#[derive(Clone, Copy)]
+struct StoredMetadata {
+    generation: ClusterGeneration,
+    applied: RaftPosition,
+}
+
+/// Checks the node's data directory against what its peers have recorded about it.
+fn check_peers(
+    starting: &StartingNode,
+    cluster: &ClusterHandle,
+    stored: Option<StoredMetadata>,
+) -> Result<(), JoinError> {
+    let table = cluster.connections.table();
+    starting.check_identity(&table)?;
+    if stored.is_some_and(|stored| starting.is_rolled_back(&table, stored.generation, stored.applied)) {
+        let reason = "it is older than the cluster has recorded, so the drive was rolled back";
+        return Err(JoinError::Failed(NodeFailure::MetadataCorrupt(reason.to_owned())));
+    }
+    Ok(())
+}
+
 /// Performs all steps, and returns when the node may start its data cores.
 pub(super) async fn join(starting: &StartingNode, local: &ServerNode) -> Result<(), JoinError> {
     let (cluster, mut poller) = (&local.cluster, Poller { logged_at: Instant::now() });
-    become_raft_member(starting, local, &mut poller).await?;
+    let raft = cluster.raft_status();
+    let stored = (raft.has_cluster() && !raft.is_recovering).then(|| StoredMetadata {
+        generation: cluster.state().cluster.generation,
+        applied: cluster.raft.applied(),
+    });
+    become_raft_member(starting, local, stored, &mut poller).await?;
     while cluster.raft_status().is_recovering {
         poller.wait(|| tracing::warn!("waiting to recover the metadata: the other nodes must elect a Raft leader, which needs a majority of all voters without this one; if this is the only node, see docs/how-to/recover-from-failures.md")).await;
     }
-    register(starting, cluster, &mut poller).await?;
+    register(starting, cluster, stored, &mut poller).await?;
     while !clock::is_known() {
         poller
             .wait(|| {
@@ -87,11 +114,24 @@ pub(super) async fn join(starting: &StartingNode, local: &ServerNode) -> Result<
     }
 }
 
+/// Returns once the operator has enabled reads without a quorum, if the node has stored a map in
+/// which it has served.
+pub(super) async fn wait_for_read_only_mode(cluster: &ClusterHandle) {
+    let has_served = || {
+        let map = cluster.state().cluster.clone();
+        map.has_mappings() && map.nodes.contains_key(&cluster.node) && !cluster.raft_status().is_recovering
+    };
+    while !(cluster.lease.read_only().is_on() && has_served()) {
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
 async fn become_raft_member(
     starting: &StartingNode,
     local: &ServerNode,
+    stored: Option<StoredMetadata>,
     poller: &mut Poller,
-) -> Result<(), BootstrapError> {
+) -> Result<(), JoinError> {
     let cluster = &local.cluster;
     while starting.awaits_first_heartbeat(
         &cluster.connections.table(),
@@ -100,7 +140,7 @@ async fn become_raft_member(
     ) {
         sleep(POLL_INTERVAL).await;
     }
-    starting.check_identity(&cluster.connections.table())?;
+    check_peers(starting, cluster, stored)?;
     while !cluster.raft_status().has_cluster() {
         let table = cluster.connections.table();
         let step = starting.next_step(&table, mono_now())?;
@@ -138,15 +178,17 @@ async fn initialize_version(starting: &StartingNode, cluster: &ClusterHandle) ->
 async fn register(
     starting: &StartingNode,
     cluster: &ClusterHandle,
+    stored: Option<StoredMetadata>,
     poller: &mut Poller,
-) -> Result<(), BootstrapError> {
+) -> Result<(), JoinError> {
     let is_this_start = |node: &Node| {
         (node.process_id, node.incarnation) == (starting.node.process_id, starting.node.incarnation)
             && node.boot_ids == starting.node.boot_ids
     };
     loop {
+        // A peer may have started only now.
+        check_peers(starting, cluster, stored)?;
         let table = cluster.connections.table();
-        starting.check_identity(&table)?;
         // An attempt that timed out may have committed. Another would mark an initial node down.
         if cluster.state().cluster.nodes.get(&starting.id).is_some_and(is_this_start) {
             return Ok(());
@@ -160,7 +202,9 @@ async fn register(
             let node = Node { address: address.to_string(), is_up, ..starting.node.clone() };
             match cluster.raft.propose(Command::Cluster(MapChange::RegisterNode(starting.id, node))).await {
                 Ok(_) => return Ok(()),
-                Err(ControlError::Refused(MetaError::Cluster(error))) => return Err(error.into()),
+                Err(ControlError::Refused(MetaError::Cluster(error))) => {
+                    return Err(BootstrapError::from(error).into());
+                }
                 // There is no quorum yet, or the outcome is unknown.
                 Err(_) => {}
             }
@@ -170,7 +214,7 @@ async fn register(
                 let table = cluster.connections.table();
                 let unreachable = table.unreachable(&cluster.state().cluster, starting.id, mono_now());
                 let missing = starting.describe_wait(&table, &unreachable);
-                tracing::warn!(%missing, "waiting for a majority of the cluster to respond");
+                tracing::warn!(%missing, "waiting for a majority of the cluster to respond; `stria cluster read-only on` serves reads meanwhile");
             })
             .await;
     }

@@ -46,7 +46,7 @@ pub(super) async fn run(local: &ServerNode, starting: &StartingNode, phi_thresho
                 raft: &cluster.raft_status(),
                 peers: &table.peers,
                 clock_skew_ms: &clock::skew_ms(cluster.node, &table.peers),
-                local_stats: cluster.stats.total(),
+                local_stats: cluster.local_stats(),
                 is_serving: local.is_serving(),
                 has_quorum: cluster.lease.has_quorum(),
                 external_address: table.hosts.external_address,
@@ -75,6 +75,7 @@ pub(super) async fn run(local: &ServerNode, starting: &StartingNode, phi_thresho
                         });
                     }
                 }
+                SupervisorCommand::TransferLeadership => cluster.raft.transfer_leadership().await,
                 SupervisorCommand::Log(event) => log(&event, &state),
                 SupervisorCommand::Exit(reason) => return reason,
             }

@@ -103,6 +103,7 @@ impl TestHost {
             files: [].into(),
         };
         let resources = NodeResources {
+            read_only: Default::default(),
             name: NodeName::default(),
             meta: MetaStore::open(&directory, compile, &|_| None, no_keys)?,
             upgrade_hold: UpgradeHold::load(&directory)?,

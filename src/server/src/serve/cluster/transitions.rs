@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use stria_api::{cluster::NodeRole, operations::ClusterSettings};
 use stria_meta::Consensus;
-use stria_placement::{ClusterMap, Node, NodeId, NodeName, SyncState};
+use stria_placement::{ClusterMap, Node, NodeId, NodeName, NodeSpace, SyncState};
 use stria_supervisor::RaftStatus;
 use tokio::sync::Mutex;
 use tracing::{Level, field::display, info};
@@ -116,6 +116,20 @@ fn log_node_changes(node: NodeId, before: &Node, after: &Node) {
         (false, true) => log_node!(WARN, node, name, "node is slow; moving its primaries"),
         (true, false) => log_node!(INFO, node, name, "node is no longer slow"),
         _ => {}
+    }
+    let NodeSpace { fullness, is_bypassed, weight_cut_percent } = after.space;
+    if fullness > before.space.fullness || is_bypassed && !before.space.is_bypassed {
+        log_node!(
+            WARN,
+            node,
+            name,
+            ?fullness,
+            is_bypassed,
+            weight_cut_percent,
+            "node is running out of space"
+        );
+    } else if before.space != after.space {
+        log_node!(INFO, node, name, ?fullness, is_bypassed, weight_cut_percent, "node's space state changed");
     }
     match (before.has_wrong_clock, after.has_wrong_clock) {
         (false, true) => log_node!(WARN, node, name, "node has a wrong clock; moving its primaries"),

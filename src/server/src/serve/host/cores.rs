@@ -185,7 +185,7 @@ fn shared(host: &Host, config: &Config, plan: &ShardPlan, identity: &StoreIdenti
         },
         is_stopping: host.is_stopping.clone(),
         last_health_check_ms: AtomicU64::new(0),
-        lease: MetadataLease::new(host.port.as_ref().map(|port| port.options().host)),
+        lease: MetadataLease::new(host.port.as_ref().map(|port| port.options().host), host.read_only.clone()),
         services: stria_gateway::context::remotes::SharedServices::new(config),
     }
 }

@@ -12,22 +12,28 @@ use std::{
     io,
     net::{Shutdown, SocketAddr, TcpListener, TcpStream},
     os::fd::OwnedFd,
-    rc::Rc,
+    rc::{Rc, Weak},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use rustls::ServerConfig;
 use stria_base::CoreId;
 use stria_config::{Config, tls::CertificateFiles};
 use stria_datadir::volumes::OpenError;
-use stria_gateway::{context::shards::Shards, telemetry::logs::Logs};
+use stria_gateway::{
+    context::{
+        read_only::{QuorumStatus, ReadOnlySwitch},
+        shards::Shards,
+    },
+    telemetry::logs::Logs,
+};
 use stria_meta::Snapshot;
 use stria_peer::{NodePort, PortOptions, block_on_and_shut_down};
-use stria_placement::NodeId;
+use stria_placement::{NodeId, NodeState, quorum};
 use stria_runtime::inbox;
 use tokio::{
     sync::{Mutex, mpsc, watch},
@@ -49,6 +55,7 @@ use crate::admin::{self, AdminPort, ClusterHandle, RunningNode, ServerInfo, driv
 
 /// Maximum number of connections of other hosts that wait for a core.
 const CONNECTIONS_CAPACITY: usize = 256;
+const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The ports and settings of a host that has passed all checks that need no drive.
 pub struct Ports {
@@ -129,6 +136,7 @@ pub struct Host {
     /// `None` on a host with one drive.
     pub(super) siblings: Option<Siblings>,
     pub(super) admin_address: SocketAddr,
+    pub(super) read_only: ReadOnlySwitch,
     /// Held while deciding whether to stop a hung drive.
     pub(super) stopping_drive: Mutex<()>,
     /// The nodes that had panicked repeatedly when they were to start.
@@ -198,11 +206,21 @@ impl Host {
             };
             NodePort::start(listener, options, senders)
         };
+        let read_only = ReadOnlySwitch::default();
+        if id.is_none() {
+            read_only.update(QuorumStatus {
+                has_lease: true,
+                have_pgs_quorums: true,
+                ..QuorumStatus::default()
+            });
+        }
         let host = Self {
             port: ports.node.map(start_port).transpose().map_err(ServeError::Reactor)?,
             siblings: drives.as_ref().map(|_| Siblings::default()),
             admin_address: ports.admin.local_addr().unwrap_or(config.admin_listen),
-            admin: AdminPort::start(ports.admin, &config, drives).map_err(ServeError::Reactor)?,
+            admin: AdminPort::start(ports.admin, &config, drives, read_only.clone())
+                .map_err(ServeError::Reactor)?,
+            read_only,
             core_inputs: Cell::new(Some(CoreInputs {
                 connections,
                 tls: ports.tls,
@@ -224,7 +242,43 @@ impl Host {
             is_ready: Arc::default(),
             is_stopping: Arc::default(),
         };
-        Ok((Rc::new(host), signals))
+        let host = Rc::new(host);
+        if id.is_some() {
+            spawn_local(Self::watch_quorums(Rc::downgrade(&host)));
+        }
+        Ok((host, signals))
+    }
+
+    /// Keeps the read-only switch up to date, also while no lease is renewed.
+    async fn watch_quorums(host: Weak<Self>) {
+        while host.upgrade().inspect(|host| host.update_read_only()).is_some() {
+            admin::period::next_period(QUORUM_CHECK_INTERVAL).await;
+        }
+    }
+
+    fn update_read_only(&self) {
+        let running = self.running.borrow();
+        let clusters = running.iter().filter_map(|node| node.cluster.as_ref());
+        let newest = clusters.clone().max_by_key(|cluster| cluster.state().epoch);
+        let (Some(newest), Some(port)) = (newest, &self.port) else { return };
+        let (map, voters) = (newest.state().cluster.clone(), newest.raft_status().voters);
+        let members = map.nodes.iter().filter(|(_, node)| node.state != NodeState::Removed).map(|(id, _)| id);
+        let is_only_host = members.chain(&voters).all(|id| id.belongs_to(port.options().host));
+        let running_voters = clusters.clone().filter(|cluster| voters.contains(&cluster.node)).count();
+        let has_lease = clusters.clone().any(|cluster| cluster.lease.is_valid());
+        self.read_only.update(QuorumStatus {
+            has_lease,
+            have_pgs_quorums: map.pgs.iter().all(|mapping| map.has_quorum(mapping)),
+            is_only_host,
+            // A node that is still starting votes too.
+            lacks_voters: is_only_host
+                && running_voters + self.starting_nodes() < quorum::write(voters.len())
+                && self.is_ready.load(Ordering::Relaxed),
+        });
+    }
+
+    fn starting_nodes(&self) -> usize {
+        self.placed.borrow().len().saturating_sub(self.running.borrow().len())
     }
 
     pub(super) fn cores(&self) -> &DataCores {
@@ -281,7 +335,7 @@ impl Host {
 
     /// Whether the shards of some node are still opening their store.
     pub(super) fn is_replaying(&self) -> bool {
-        self.placed.borrow().len() > self.running.borrow().len()
+        self.starting_nodes() > 0
     }
 
     /// Returns the writer of the most responsive node.
@@ -365,6 +419,7 @@ impl Host {
         change(&mut self.writers.borrow_mut());
         self.running.send_replace(self.writers.borrow().iter().map(|writer| writer.node.clone()).collect());
         self.update_lease();
+        self.update_read_only();
     }
 
     fn update_lease(&self) {

@@ -33,7 +33,6 @@ use stria_placement::{MapChange, NodeId};
 use stria_runtime::{mesh, ring_capacity};
 use tokio::{
     sync::mpsc,
-    task::spawn_blocking,
     time::{sleep, timeout},
 };
 
@@ -46,6 +45,7 @@ use super::{
     memory::ShardShares,
     shard::{self, ShardEvent, ShardPlan, ShardReady},
 };
+pub use crate::admin::blocking::blocking;
 use crate::admin::{RunningNode, volume_watch::WatchedFile};
 
 /// The longest time for which the host tries to tell the cluster that a node has stopped. Without
@@ -88,12 +88,6 @@ pub struct Node {
     drained: Option<Pin<Box<dyn Future<Output = ()>>>>,
 }
 
-/// Runs `work` on a thread that may wait for a drive, in the caller's span.
-pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    let span = tracing::Span::current();
-    spawn_blocking(move || span.in_scope(work)).await.expect("a panic aborts the process")
-}
-
 /// Kills a metadata process, and waits until it has released its drive.
 pub async fn end_process(process: Option<&MetadataProcessControl>) {
     process.inspect(|process| process.kill());
@@ -119,6 +113,7 @@ impl Node {
         let access = HostAccess {
             port: host.port.clone(),
             admin: host.admin_address,
+            read_only: host.read_only.clone(),
             siblings: host.siblings.clone(),
             metadata_process,
         };

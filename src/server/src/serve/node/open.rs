@@ -38,6 +38,7 @@ pub(super) struct HostAccess {
     /// `None` on a standalone server.
     pub port: Option<NodePort>,
     pub admin: SocketAddr,
+    pub read_only: stria_gateway::context::read_only::ReadOnlySwitch,
     /// `None` on a host with one drive.
     pub siblings: Option<Siblings>,
     /// The process for the metadata of one of several drives.
@@ -110,18 +111,18 @@ pub(super) fn open(options: NodeOptions, host: HostAccess) -> Result<OpenedNode,
                 shards: config.cores,
                 bundle,
                 cancellation: watch.cancellation.clone(),
+                read_only: host.read_only,
             };
             let member = watch.waiting(|_| control_plane::join(&config, &directory, &node, resources))?;
-            cluster::node_record::record_joined(&directory, node)?;
+            if member.is_registered() {
+                cluster::node_record::record_joined(&directory, node)?;
+            }
             (member.control_plane(), Some(member))
         }
         None => (control_plane::start_standalone(meta)?, None),
     };
-    cluster::upgrade::prepare_store(
-        &directory,
-        &mut record,
-        &consensus.snapshots().borrow().cluster.clone(),
-    )?;
+    let map = consensus.snapshots().borrow().cluster.clone();
+    cluster::upgrade::prepare_store(&directory, &mut record, &map)?;
     let operator = identities.operator().principal.canonical_id.clone();
     identities.join(&watch.waiting(|cancellation| {
         control_plane::populate(&config, &consensus, &operator, record.pg_count, cancellation)

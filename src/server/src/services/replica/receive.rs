@@ -217,7 +217,7 @@ impl Receiver<'_> {
             }
             let parts = listed
                 .iter()
-                .map(|it| PickedPart { number: it.number, hlc: it.hlc, bytes: it.meta.size })
+                .map(|it| PickedPart { number: it.number, meta_hash: it.meta_hash, bytes: it.meta.size })
                 .collect();
             let room =
                 QuotaReservation::get(self.state, locator, stria_base::Amount { bytes: 0, objects: 1 })

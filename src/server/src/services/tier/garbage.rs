@@ -70,7 +70,7 @@ impl GarbageCollector<'_> {
             }
         }
         let snapshot = state.snapshot.borrow();
-        if !state.shared.lease.is_valid() {
+        if !state.shared.lease.allows_writes() {
             return Err(EngineError::Unreachable);
         } else if !self.bucket.as_ref().is_none_or(|bucket| has_kept_its_pgs(bucket, &snapshot)) {
             return Err(EngineError::Resharding);

@@ -68,7 +68,7 @@ fn writable_tier(state: &CoreState, class: StorageClass) -> Option<Arc<Tier>> {
     let is_active = |tier: &Arc<Tier>| {
         state.snapshot.borrow().services.remote_by_id(tier.remote).is_some_and(|it| !it.is_paused)
     };
-    state.tier(class).filter(|tier| is_active(tier) && state.shared.lease.is_valid())
+    state.tier(class).filter(|tier| is_active(tier) && state.shared.lease.allows_writes())
 }
 
 /// Makes the passes of one core.

@@ -24,7 +24,7 @@ async fn put_multipart(gateway: &Gateway<SimEnv>) -> Result<(), EngineError> {
     let part = PutPart { upload: upload.clone(), number: 1, meta: meta.clone(), body, reservation: None };
     gateway.call(PG, part).await?;
     let listed = gateway.call(PG, ListParts { upload: upload.clone(), after: 0, parts_max: 1 }).await?;
-    let parts = vec![PickedPart { number: 1, hlc: listed.parts[0].hlc, bytes: LARGE_BYTES }];
+    let parts = vec![PickedPart { number: 1, meta_hash: listed.parts[0].meta_hash, bytes: LARGE_BYTES }];
     let (condition, mode) = (WriteCondition::Always, Versioning::Off);
     let complete = CompleteUpload { upload, parts, meta, condition, mode, reservation: None };
     gateway.call(PG, complete).await.map(drop)

@@ -161,6 +161,8 @@ fn a_new_replica_counts_only_once_it_has_every_acknowledged_write() {
                 }
                 number += 1;
                 drop(put(&gateway, key, number, 100).await);
+                // The slow drive must be able to stay close enough to be promoted.
+                sleep(&nodes, SECOND_NS / 4_000).await;
             }
             true
         };
@@ -182,7 +184,7 @@ fn a_new_replica_counts_only_once_it_has_every_acknowledged_write() {
             is_over.set(true);
         };
         let have_moved = during(join_all((0..4).map(write)), check).await;
-        assert!(have_moved.contains(&true));
+        assert!(have_moved.contains(&true), "{}", nodes.describe());
     });
 }
 

@@ -1,0 +1,71 @@
+//! The part of a node's entry in the cluster map that concerns its free space.
+
+use serde::{Deserialize, Serialize};
+use stria_base::space::{BACKFILL_FULL_PERCENT, FULL_PERCENT, NEAR_FULL_PERCENT};
+
+use crate::{ClusterMap, NodeId};
+
+/// The highest threshold that a node's usage has reached.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Fullness {
+    /// The node is below all thresholds.
+    #[default]
+    Normal,
+    /// The status warns about the node.
+    NearFull,
+    /// The node receives no further PGs and rebuilt fragments.
+    BackfillFull,
+    /// The node refuses new data.
+    Full,
+}
+
+impl Fullness {
+    /// Returns the fullness of a node that is `percent` full.
+    #[must_use]
+    pub fn of_percent(percent: u8) -> Self {
+        match percent {
+            FULL_PERCENT.. => Self::Full,
+            BACKFILL_FULL_PERCENT.. => Self::BackfillFull,
+            NEAR_FULL_PERCENT.. => Self::NearFull,
+            _ => Self::Normal,
+        }
+    }
+}
+
+/// The supervisor's decisions about the space of one node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeSpace {
+    /// The node's fullness.
+    pub fullness: Fullness,
+    /// Whether writes continue without the node, because it became full while most others had
+    /// space. Such a node is out of sync, and is primary only if no other replica is up.
+    pub is_bypassed: bool,
+    /// The percentage by which placement lowers the node's weight, so that data moves away. It is
+    /// below 100.
+    pub weight_cut_percent: u8,
+}
+
+impl NodeSpace {
+    pub(crate) fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// Returns the decisions about the space of a node. An unknown node has the defaults.
+#[must_use]
+pub fn space_of(map: &ClusterMap, node: NodeId) -> NodeSpace {
+    map.nodes.get(&node).map(|node| node.space).unwrap_or_default()
+}
+
+/// Applies [`MapChange::SetSpace`](crate::MapChange::SetSpace).
+pub(crate) fn set_space(map: &mut ClusterMap, changes: &[(NodeId, NodeSpace)]) {
+    for (id, space) in changes {
+        let Some(node) = map.nodes.get_mut(id) else { continue };
+        node.space = NodeSpace { weight_cut_percent: space.weight_cut_percent.min(99), ..*space };
+        if space.is_bypassed {
+            map.sync.mark_out_of_sync(*id);
+        }
+    }
+}

@@ -1,0 +1,44 @@
+//! Routes the reads of a PG that has no quorum, or whose primary cannot be replaced without Raft.
+//!
+//! Such a read bypasses peering and leases. It goes to a complete replica of the last acting set,
+//! which serves all its durable records. A replica that is in sync has every acknowledged write. It
+//! may also have a write that was never acknowledged, and that vanishes later.
+//!
+//! Invariant: a read without a suitable replica fails, and never reports that a key is absent.
+
+use stria_base::PgId;
+use stria_engine::{Call, Reply};
+use stria_env::Env;
+use stria_placement::NodeId;
+
+use crate::{error::DeliveryFailure, rpc::ReadWithoutQuorum, shard::ClusterView, timeouts};
+
+/// Whether the reads of `pg` bypass its primary.
+pub(super) fn is_degraded<E: Env>(view: &ClusterView<E>, pg: PgId) -> bool {
+    let (reads, map) = (view.degraded_reads(), view.map());
+    reads.are_allowed && (reads.is_map_frozen || map.mapping(pg).is_some_and(|it| !map.has_quorum(it)))
+}
+
+/// Executes `call` on the first replica of `pg` that accepts it.
+///
+/// # Errors
+/// `WrongShard` if none does.
+pub(super) async fn read<E: Env>(
+    view: &ClusterView<E>,
+    pg: PgId,
+    call: &Call,
+) -> Result<Reply, DeliveryFailure> {
+    let (map, may_be_stale) = (view.map().clone(), view.degraded_reads().may_be_stale);
+    let mapping = map.mapping(pg).ok_or(DeliveryFailure::WrongShard)?;
+    let mut replicas: Vec<NodeId> = mapping.last_acting.clone();
+    replicas.retain(|node| may_be_stale || map.sync.is_in_sync(*node));
+    // All gateways use this order, so that consecutive reads see the same records.
+    replicas.sort_by_key(|node| (!map.sync.is_in_sync(*node), *node != mapping.primary));
+    for node in replicas {
+        let request = ReadWithoutQuorum { pg, call: Box::new(call.clone()), may_be_stale };
+        if let Ok(reply) = view.call_within(node, pg, request, timeouts::REPLICA_READ).await {
+            return Ok(*reply);
+        }
+    }
+    Err(DeliveryFailure::WrongShard)
+}

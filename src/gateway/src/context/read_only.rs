@@ -1,0 +1,78 @@
+//! The conditions under which a host serves reads although it has no quorum.
+//!
+//! A host that runs all nodes of its cluster, and has had a quorum since it started, knows that its
+//! metadata is current. It serves reads from the replicas that are in sync without being asked. Any
+//! other host may have missed deletions and revoked keys, so its operator must turn the mode on.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering::Relaxed},
+};
+
+/// The control thread's findings about the quorums of its host.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct QuorumStatus {
+    /// Whether the host has a valid metadata lease.
+    pub has_lease: bool,
+    /// Whether all PGs have a quorum.
+    pub have_pgs_quorums: bool,
+    /// Whether all nodes of the cluster belong to this host.
+    pub is_only_host: bool,
+    /// Whether so many of the host's drives have stopped that Raft cannot have a quorum.
+    pub lacks_voters: bool,
+}
+
+#[derive(Default)]
+struct ReadOnlyFlags {
+    is_on: AtomicBool,
+    is_unneeded: AtomicBool,
+    is_metadata_current: AtomicBool,
+    lacks_voters: AtomicBool,
+}
+
+/// The read-only mode of one host. Clones share it.
+#[derive(Clone, Default)]
+pub struct ReadOnlySwitch(Arc<ReadOnlyFlags>);
+
+impl ReadOnlySwitch {
+    /// Whether the operator has turned the mode on.
+    #[must_use]
+    pub fn is_on(&self) -> bool {
+        self.0.is_on.load(Relaxed)
+    }
+
+    /// Turns the mode on until the host has all its quorums. Returns false if it has them now.
+    #[must_use]
+    pub fn turn_on(&self) -> bool {
+        let is_needed = !self.0.is_unneeded.load(Relaxed);
+        self.0.is_on.store(is_needed, Relaxed);
+        is_needed
+    }
+
+    /// Ends the mode that the operator has turned on.
+    pub fn turn_off(&self) {
+        self.0.is_on.store(false, Relaxed);
+    }
+
+    /// Records the host's quorums. It is called at least once a second.
+    pub fn update(&self, status: QuorumStatus) {
+        let is_unneeded = status.has_lease && status.have_pgs_quorums && !status.lacks_voters;
+        self.0.is_unneeded.store(is_unneeded, Relaxed);
+        self.0.lacks_voters.store(status.lacks_voters, Relaxed);
+        if status.has_lease || !status.is_only_host {
+            self.0.is_metadata_current.store(status.is_only_host, Relaxed);
+        }
+        if is_unneeded && self.0.is_on.swap(false, Relaxed) {
+            tracing::info!("all quorums are back; reads are no longer served without one");
+        }
+    }
+
+    /// Whether the host serves reads without a quorum, with or without the operator.
+    pub(super) fn allows_reads(&self) -> bool {
+        self.is_on() || self.0.is_metadata_current.load(Relaxed)
+    }
+
+    pub(super) fn lacks_voters(&self) -> bool {
+        self.0.lacks_voters.load(Relaxed)
+    }
+}

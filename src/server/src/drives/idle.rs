@@ -1,0 +1,72 @@
+//! Starts the nodes of drives that were missing at the start, and have returned since.
+
+use std::{rc::Rc, time::Duration};
+
+use stria_api::drives::DriveState;
+use stria_datadir::drives::{
+    DriveSpec,
+    inventory::{IdleDrive, Inventory},
+    record::{inspect, inspect_all},
+};
+
+use super::{DriveManager, node::DriveNode};
+use crate::{admin::period::next_period, serve::blocking};
+
+/// The time between two inspections of an idle drive.
+const INSPECTION_INTERVAL: Duration = Duration::from_secs(2);
+
+impl DriveManager {
+    fn is_idle(&self, spec: &DriveSpec) -> bool {
+        !self.host.is_stopping() && self.idle.borrow().iter().any(|idle| idle.spec == *spec)
+    }
+
+    /// Inspects an idle drive until a node runs on it. A drive that hangs occupies one thread.
+    pub(super) async fn await_return(self: Rc<Self>, spec: DriveSpec) {
+        while self.is_idle(&spec) {
+            next_period(INSPECTION_INTERVAL).await;
+            let to_inspect = spec.clone();
+            if blocking(move || inspect(to_inspect).formatted().is_some()).await {
+                self.admit(&spec).await;
+            }
+        }
+    }
+
+    /// Starts the node of a formatted drive if it passes the checks of a start.
+    async fn admit(&self, spec: &DriveSpec) {
+        let running = self.nodes().into_iter().filter(|node| node.condition().0 == DriveState::Up);
+        let mut specs = Vec::from_iter(running.map(|node| node.drive.spec.clone()));
+        specs.push(spec.clone());
+        let config = self.config.clone();
+        let inventory = blocking(move || Inventory::read(&config, inspect_all(&specs))).await;
+        let _changing = self.changing.lock().await;
+        if !self.is_idle(spec) {
+            return;
+        }
+        let Inventory { nodes, idle } = match inventory {
+            Ok(inventory) => inventory,
+            Err(error) => return self.set_problem(spec, error.to_string().replace('\n', "; ")),
+        };
+        let Some(drive) = nodes.into_iter().find(|drive| drive.spec == *spec) else {
+            let found = idle.into_iter().find(|idle| idle.spec == *spec);
+            return found.into_iter().for_each(|idle| self.set_problem(spec, idle.problem));
+        };
+        let conflicts = |node: &Rc<DriveNode>| {
+            node.id() == drive.record.node || node.drive.record.server != drive.record.server
+        };
+        if let Some(other) = self.nodes().into_iter().find(conflicts) {
+            let problem = format!("it is a copy of {}, or belongs to another server", other.drive.spec);
+            return self.set_problem(spec, problem);
+        }
+        tracing::info!(node = drive.record.node, drive = %spec, "a missing drive has returned");
+        self.idle.borrow_mut().retain(|idle| idle.spec != *spec);
+        self.nodes.borrow_mut().push(DriveNode::start(drive, &self.host));
+    }
+
+    fn set_problem(&self, spec: &DriveSpec, problem: String) {
+        let mut idle = self.idle.borrow_mut();
+        if let Some(idle) = idle.iter_mut().find(|idle| idle.spec == *spec && idle.problem != problem) {
+            tracing::warn!(drive = %spec, problem, "cannot use a drive that has returned");
+            *idle = IdleDrive { spec: spec.clone(), state: DriveState::Failed, problem };
+        }
+    }
+}
