@@ -29,7 +29,7 @@ pub enum Topology {
     Drive,
     /// One host with [`Setup::drive_count`] drives and erasure coding.
     Drives,
-    /// A cluster of [`Setup::host_count`] hosts with one drive each.
+    /// A cluster of [`Setup::host_count`] hosts with [`Setup::drives_per_host`] drives each.
     Hosts,
 }
 
@@ -57,6 +57,10 @@ pub struct Setup {
     pub drive_count: usize,
     /// The number of hosts in [`Topology::Hosts`]; three by default.
     pub host_count: u8,
+    /// The number of drives of each of those hosts; one by default.
+    pub drives_per_host: usize,
+    /// The numbers of the drives of one such host. [`Setup::hosts`] sets them.
+    pub own_drives: Option<Vec<usize>>,
     /// The data directory, or the parent of those of several drives or hosts.
     pub data: PathBuf,
     /// Whether to remove `data` if this program ends while the server runs.
@@ -93,6 +97,8 @@ impl Setup {
             topology: Topology::Drive,
             drive_count: 4,
             host_count: 3,
+            drives_per_host: 1,
+            own_drives: None,
             data: std::path::absolute(data)?,
             is_temporary: false,
             listen: free_address()?,
@@ -131,24 +137,30 @@ impl Setup {
         self
     }
 
-    /// Returns the directory of a drive, counting from 0 across all hosts.
+    /// Returns the directory of a drive, counting from 0. The hosts of a cluster take turns.
     pub fn drive(&self, nth: usize) -> PathBuf {
         if self.topology == Topology::Drive { self.data.clone() } else { self.data.join(format!("d{nth}")) }
     }
 
     /// Returns the directories of all drives.
     pub fn drives(&self) -> Vec<PathBuf> {
-        let count = if self.topology == Topology::Drives { self.drive_count } else { self.hosts().len() };
-        (0..count).map(|nth| self.drive(nth)).collect()
+        let count = match self.topology {
+            Topology::Drive => 1,
+            Topology::Drives => self.drive_count,
+            Topology::Hosts => usize::from(self.host_count) * self.drives_per_host,
+        };
+        let numbers = self.own_drives.clone().unwrap_or_else(|| (0..count).collect());
+        numbers.into_iter().map(|nth| self.drive(nth)).collect()
     }
 
     /// Returns the `--data` or `--drive` flags of the first host.
     pub fn drive_flags(&self) -> Vec<String> {
-        let flag = |name, nth| format!("--{name}={}", self.drive(nth).display());
-        match self.topology {
-            Topology::Drives => (0..self.drive_count).map(|nth| flag("drive", nth)).collect(),
-            Topology::Drive | Topology::Hosts => vec![flag("data", 0)],
-        }
+        let name = match self.topology {
+            Topology::Drive => "data",
+            Topology::Drives => "drive",
+            Topology::Hosts => return self.hosts()[0].drive_flags(),
+        };
+        self.drives().iter().map(|path| format!("--{name}={}", path.display())).collect()
     }
 
     /// Returns one setup per host. Several hosts use the same ports, on 127.0.0.1, .2 and so on.
@@ -162,9 +174,12 @@ impl Setup {
         let secret = format!("{store:016x}{}", &CLUSTER_SECRET[16..]);
         let host = |id: u8| {
             let ip = Ipv4Addr::new(127, 0, 0, id);
+            let (first, has_several) = (usize::from(id) - 1, self.drives_per_host > 1);
+            let own_drives = (first..).step_by(self.host_count.into()).take(self.drives_per_host);
             let host = Self {
-                topology: Topology::Drive,
-                data: self.drive(usize::from(id) - 1),
+                topology: if has_several { Topology::Drives } else { Topology::Drive },
+                data: if has_several { self.data.clone() } else { self.drive(first) },
+                own_drives: has_several.then(|| own_drives.collect()),
                 listen: (ip, self.listen.port()).into(),
                 admin: (ip, self.admin.port()).into(),
                 log: self.log.as_ref().map(|log| log.with_extension(format!("{id}.log"))),

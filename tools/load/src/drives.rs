@@ -47,19 +47,29 @@ const WAIT_MAX: Duration = Duration::from_secs(300);
 struct Subject {
     setup: Setup,
     drives: Vec<PathBuf>,
+    /// The id of the first node of each drive.
+    nodes: Vec<u16>,
 }
 
 fn content(key: u64) -> Vec<u8> {
     Random::new(key).bytes(SIZES[key as usize % SIZES.len()])
 }
 
-fn wait_for<T>(what: &str, mut found: impl FnMut() -> Option<T>) -> io::Result<T> {
+fn volume_files(drive: &Path) -> io::Result<Vec<PathBuf>> {
+    fs::read_dir(drive.join("volumes"))?.map(|entry| Ok(entry?.path())).collect()
+}
+
+fn wait_for<T>(what: &str, found: impl FnMut() -> Option<T>) -> io::Result<T> {
+    wait_until(what, WAIT_MAX, found)
+}
+
+fn wait_until<T>(what: &str, timeout: Duration, mut found: impl FnMut() -> Option<T>) -> io::Result<T> {
     let begun = Instant::now();
     loop {
         if let Some(found) = found() {
             return Ok(found);
         }
-        ensure(begun.elapsed() < WAIT_MAX, || format!("no {what} after {WAIT_MAX:?}"))?;
+        ensure(begun.elapsed() < timeout, || format!("no {what} after {timeout:?}"))?;
         thread::sleep(Duration::from_millis(200));
     }
 }
@@ -76,6 +86,11 @@ fn write(address: SocketAddr, next_key: &AtomicU64, stop: &AtomicBool) -> (Vec<u
         thread::sleep(WRITE_PAUSE);
     }
     (acknowledged, failures)
+}
+
+/// Reads a page of the admin port of `host`.
+fn get<T: serde::de::DeserializeOwned>(host: &Setup, path: &str) -> Option<T> {
+    serde_json::from_str(&admin::call(host.admin, "GET", path).ok()?).ok()
 }
 
 /// Creates the folder for the files of a run.
@@ -103,8 +118,11 @@ impl Subject {
     fn launch(setup: Setup, cores: u16) -> io::Result<(Self, Server)> {
         let (server, banner) = launch(&setup, cores, &setup.data.join("log"))?;
         println!("started       in {:.1?}; the log is in {}", banner.ready, setup.data.display());
-        let subject = Self { drives: setup.drives(), setup };
+        let mut subject = Self { drives: setup.drives(), setup, nodes: Vec::new() };
         subject.wait_for_redundancy()?;
+        let nodes = subject.status("status", |_| true)?.nodes;
+        let node_of = |drive: &PathBuf| nodes.iter().find(|node| Path::new(&node.name.drive) == drive);
+        subject.nodes = subject.drives.iter().filter_map(node_of).map(|node| node.node).collect();
         let made = Client::new(subject.setup.listen).request("PUT", "/drives", b"")?;
         ensure(made.is_success(), || format!("the bucket was not made: {}", made.status))?;
         Ok((subject, server))
@@ -123,17 +141,15 @@ impl Subject {
     }
 
     fn status(&self, what: &str, condition: impl Fn(&ClusterStatus) -> bool) -> io::Result<ClusterStatus> {
-        wait_for(what, || self.get("/cluster/status").filter(&condition))
-    }
-
-    fn get<T: serde::de::DeserializeOwned>(&self, path: &str) -> Option<T> {
-        serde_json::from_str(&admin::call(self.setup.admin, "GET", path).ok()?).ok()
+        wait_for(what, || get(&self.setup, "/cluster/status").filter(&condition))
     }
 
     fn wait_for_drive(&self, nth: usize, state: DriveState) -> io::Result<DriveStatus> {
         let is_wanted =
             |drive: &DriveStatus| drive.path.as_ref() == Some(&self.drives[nth]) && drive.state == state;
-        let find = || self.get::<Vec<DriveStatus>>("/drives")?.into_iter().find(is_wanted);
+        let hosts = self.setup.hosts();
+        let find =
+            || get::<Vec<DriveStatus>>(&hosts[nth % hosts.len()], "/drives")?.into_iter().find(is_wanted);
         wait_for(&format!("drive {nth} that is {state}"), find)
     }
 

@@ -50,8 +50,9 @@ stria-load COMMAND [--binary PATH] [--data DIR] [--seed S]
                       check that a drive fails alone, on ext4 over FUSE (needs root). FAULT: shutdown, freeze,
                       suspend, remove, two, restart or kill
   fault-matrix [--only FAULT]
-                      check the stated tolerance on 4, 6 and 12 drives (needs root); resumes where it stopped.
-                      FAULT: dead, hung, power or slow
+                      check the stated tolerance on 4, 6 and 12 drives and on three hosts (needs root); resumes
+                      where it stopped. FAULT: dead, power, slow, flips, rollback, one-full, all-full, footprint
+                      or hung
   large-host          serve with 64 cores and 24 drives under a limit of 8,192 descriptors
   erasure             on twelve drives with 8+4: measure space, re-encode, destroy four drives, recover, rebuild
   upgrade --from PATH [--nodes N]

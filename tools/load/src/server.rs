@@ -101,9 +101,14 @@ impl Metrics {
     /// Returns a metric, summed over the cores.
     #[must_use]
     pub fn sum(&self, name: &str) -> f64 {
-        let of = |line: &&str| line.strip_prefix(name).is_some_and(|rest| rest.starts_with(['{', ' ']));
+        self.values(name).sum()
+    }
+
+    /// Returns the value of each series of a metric.
+    pub fn values(&self, name: &str) -> impl Iterator<Item = f64> {
+        let of = move |line: &&str| line.strip_prefix(name).is_some_and(|rest| rest.starts_with(['{', ' ']));
         let value = |line: &str| line.rsplit(' ').next().and_then(|value| value.parse::<f64>().ok());
-        self.0.lines().filter(of).filter_map(value).sum()
+        self.0.lines().filter(of).filter_map(value)
     }
 }
 

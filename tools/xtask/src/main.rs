@@ -69,7 +69,7 @@ A real server under load (all take --binary PATH):
                      writes [--cost | --far]
   drives             Destroy and replace each of four drives under load
   drive-faults       Freeze, suspend and remove drives under load (needs root)
-  fault-matrix       Check the stated tolerance on 4, 6 and 12 drives (needs root)
+  fault-matrix       Check the stated tolerance on several layouts of drives (needs root)
   large-host         Serve with 64 cores and 24 drives
   erasure            On twelve drives with 8+4: measure space, re-encode, lose four drives, rebuild
   upgrade            Upgrade a cluster node by node, roll it back, upgrade again and finalize

@@ -27,7 +27,7 @@ use super::{
     setup, wait_for,
 };
 use crate::{
-    client::Client,
+    client::{Client, Response},
     faults::ensure,
     options::Options,
     server::{Server, launch},
@@ -69,6 +69,8 @@ pub(super) struct Workload {
     next_key: AtomicU64,
     acknowledged: Mutex<Vec<u64>>,
     longest_request_us: AtomicU64,
+    longest_outage_us: AtomicU64,
+    most_refusals_in_a_row: AtomicU64,
     stop: AtomicBool,
 }
 
@@ -82,17 +84,41 @@ impl Workload {
         Duration::from_micros(self.longest_request_us.load(SeqCst))
     }
 
+    /// Returns the longest time since then for which a client got no response other than 503.
+    pub(super) fn longest_outage(&self) -> Duration {
+        Duration::from_micros(self.longest_outage_us.load(SeqCst))
+    }
+
+    /// Returns the most consecutive requests of one client that got 503.
+    pub(super) fn most_refusals_in_a_row(&self) -> u64 {
+        self.most_refusals_in_a_row.load(SeqCst)
+    }
+
+    /// Sends a request, and repeats it after a 503 until the workload stops.
+    fn request(&self, client: &mut Client, method: &str, key: u64, body: &[u8]) -> io::Result<Response> {
+        let (first_sent, mut refusals) = (Instant::now(), 0);
+        loop {
+            let sent = Instant::now();
+            let response = client.request(method, &format!("/drives/{key}"), body);
+            self.longest_request_us.fetch_max(sent.elapsed().as_micros() as u64, SeqCst);
+            self.longest_outage_us.fetch_max(first_sent.elapsed().as_micros() as u64, SeqCst);
+            let response =
+                response.map_err(|error| io::Error::other(format!("{method} of {key}: {error}")))?;
+            refusals += u64::from(response.status == 503);
+            self.most_refusals_in_a_row.fetch_max(refusals, SeqCst);
+            if response.status != 503 || self.stop.load(SeqCst) {
+                return Ok(response);
+            }
+            thread::sleep(WRITE_PAUSE);
+        }
+    }
+
     /// Writes new keys and reads old ones over one connection. Only 503 is a tolerated failure.
     fn write_and_read(&self, address: SocketAddr) -> io::Result<()> {
         let mut client = Client::new(address).within(REQUEST_TIMEOUT);
         while !self.stop.load(SeqCst) {
             let key = self.next_key.fetch_add(1, SeqCst);
-            let mut request = |method, key, body: &[u8]| {
-                let begun = Instant::now();
-                let response = client.request(method, &format!("/drives/{key}"), body);
-                self.longest_request_us.fetch_max(begun.elapsed().as_micros() as u64, SeqCst);
-                response.map_err(|error| io::Error::other(format!("{method} of {key}: {error}")))
-            };
+            let mut request = |method, key, body: &[u8]| self.request(&mut client, method, key, body);
             match request("PUT", key, &content(key))?.status {
                 200 => self.acknowledged.lock().expect("no panic").push(key),
                 status => ensure(status == 503, || format!("PUT of {key} got {status}"))?,
@@ -182,15 +208,35 @@ impl Drop for Rig {
 }
 
 impl Rig {
+    /// Starts the server, which must not be running.
+    pub(super) fn start(&mut self) -> io::Result<()> {
+        let setup = &self.subject.setup;
+        self.server = Some(launch(setup, CORES, &setup.data.join("log"))?.0);
+        Ok(())
+    }
+
+    /// Returns the output of the server since its last start.
+    pub(super) fn log(&self) -> String {
+        self.server.iter().map(Server::log).collect()
+    }
+
+    /// Runs the workload until it has written objects of every size, `rounds` times over.
+    pub(super) fn write(&self, rounds: usize) -> io::Result<()> {
+        let write = || (0..rounds).try_for_each(|_| self.workload.wait_for_writes());
+        let (written, served) = self.workload.during(self.subject.setup.listen, write);
+        served.and(written)
+    }
+
     /// Makes `count` drives fail, beginning with the Raft leader's. Returns them once the server
     /// has stopped them, and accepts writes without them.
     pub(super) fn fail(&self, fault: DriveFault, count: usize) -> io::Result<Vec<usize>> {
         self.workload.wait_for_writes()?;
         let leader = self.subject.status("Raft leader", |status| status.leader.is_some())?.leader;
-        let first = usize::from(leader.unwrap_or_default() / 256);
+        let first = self.subject.nodes.iter().position(|node| Some(*node) == leader).unwrap_or_default();
         let (failed, begun) =
             (Vec::from_iter((first..first + count).map(|nth| nth % self.drives.len())), Instant::now());
         self.workload.longest_request_us.store(0, SeqCst);
+        self.workload.longest_outage_us.store(0, SeqCst);
         failed.iter().try_for_each(|nth| self.drives[*nth].inject(fault))?;
         for nth in &failed {
             let problem = self.subject.wait_for_drive(*nth, DriveState::Failed)?.problem.unwrap_or_default();
@@ -258,13 +304,14 @@ impl Rig {
 pub fn run(options: &Options) -> io::Result<bool> {
     let home = create_home(options)?;
     let setup = setup(options, &home, DRIVES)?;
-    let drives = match setup.drives().iter().map(|path| MountedDrive::create(path)).collect() {
-        Ok(drives) => drives,
-        Err(error) => {
-            skip::report("drive faults", format!("needs root, FUSE, loop devices and ext4 ({error})"));
-            return fs::remove_dir_all(&home).map(|()| true);
-        }
-    };
+    let drives =
+        match setup.drives().iter().map(|path| MountedDrive::create(path, 4 * stria_base::GIB)).collect() {
+            Ok(drives) => drives,
+            Err(error) => {
+                skip::report("drive faults", format!("needs root, FUSE, loop devices and ext4 ({error})"));
+                return fs::remove_dir_all(&home).map(|()| true);
+            }
+        };
     let (subject, server) = Subject::launch(setup, CORES)?;
     // With three replicas, a quorum would need the second hung drive.
     subject.setup.run(&["cluster", "set", "replicas", "5"])?;

@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use rustix::fs::{FallocateFlags, fallocate};
 use stria_bench::Random;
 
 use super::wait_for;
@@ -17,7 +18,8 @@ use crate::{
     faults::ensure,
 };
 
-const IMAGE_BYTES: u64 = 4 << 30;
+/// The file that takes the free space of a drive.
+const FILLER_FILE: &str = "filler";
 /// The time that a slow device takes for each request.
 const SLOW_REQUEST: Duration = Duration::from_millis(100);
 /// Calls `EXT4_IOC_SHUTDOWN` with `EXT4_GOING_FLAGS_NOLOGFLUSH` on the folder in its argument.
@@ -39,12 +41,16 @@ pub enum DriveFault {
     Slow,
     /// The device accepts writes into its cache, and fails every flush.
     NoFlush,
+    /// Another program takes all free space of the file system.
+    Fill,
 }
 
 /// A mounted drive.
 pub struct MountedDrive {
     mount_point: PathBuf,
     image: PathBuf,
+    /// The image without the faults of `disk`.
+    backing_file: PathBuf,
     disk: FaultDisk,
 }
 
@@ -55,19 +61,25 @@ fn execute(program: &str, arguments: &[&str], path: &Path) -> io::Result<()> {
     })
 }
 
+fn copy_sparse(from: &Path, to: &Path) -> io::Result<()> {
+    execute("cp", &["--sparse=always", &from.display().to_string()], to)
+}
+
 impl MountedDrive {
-    /// Creates a file system, and mounts it at `mount_point`. Its image is in a folder next to
-    /// that.
+    /// Creates a file system of `bytes` bytes, and mounts it at `mount_point`. Its image is in a
+    /// folder next to that.
     ///
     /// # Errors
     /// Without FUSE, loop devices, `mkfs.ext4` or the right to mount.
-    pub fn create(mount_point: &Path) -> io::Result<Self> {
+    pub fn create(mount_point: &Path, bytes: u64) -> io::Result<Self> {
         let [below, above] = ["image", "fuse"].map(|extension| mount_point.with_extension(extension));
         [mount_point, &below, &above].into_iter().try_for_each(fs::create_dir_all)?;
-        fs::File::create(below.join("0000"))?.set_len(IMAGE_BYTES)?;
-        execute("mkfs.ext4", &["-q", "-b", "4096"], &below.join("0000"))?;
+        let backing_file = below.join("0000");
+        fs::File::create(&backing_file)?.set_len(bytes)?;
+        execute("mkfs.ext4", &["-q", "-b", "4096", "-m", "0"], &backing_file)?;
         let disk = FaultDisk::mount(&below, &above)?;
-        let drive = Self { mount_point: mount_point.to_owned(), image: above.join("0000"), disk };
+        let drive =
+            Self { mount_point: mount_point.to_owned(), image: above.join("0000"), backing_file, disk };
         drive.mount()?;
         Ok(drive)
     }
@@ -87,8 +99,34 @@ impl MountedDrive {
             DriveFault::Remove => self.disk.set(&[Rule::new(On::Any, Fault::Error(libc::EIO))]),
             DriveFault::Slow => self.disk.set(&[Rule::new(On::Any, Fault::Slow(SLOW_REQUEST))]),
             DriveFault::NoFlush => self.disk.set(&[Rule::new(On::Flush, Fault::Error(libc::EIO))]),
+            DriveFault::Fill => {
+                let (filler, mut length) = (fs::File::create(self.mount_point.join(FILLER_FILE))?, 0);
+                for step in [1 << 20, 4096] {
+                    while fallocate(&filler, FallocateFlags::empty(), length, step).is_ok() {
+                        length += step;
+                    }
+                }
+            }
         }
         Ok(())
+    }
+
+    /// Copies the device while its file system is frozen.
+    pub fn take_snapshot(&self) -> io::Result<()> {
+        self.inject(DriveFault::Freeze)?;
+        let copied = copy_sparse(&self.backing_file, &self.mount_point.with_extension("snapshot"));
+        self.repair(DriveFault::Freeze).and(copied)
+    }
+
+    /// Returns the device to its snapshot. The server must have stopped.
+    pub fn restore_snapshot(&self) -> io::Result<()> {
+        self.unmount()?;
+        copy_sparse(&self.mount_point.with_extension("snapshot"), &self.backing_file)?;
+        self.mount()
+    }
+
+    fn unmount(&self) -> io::Result<()> {
+        wait_for("release of the file system", || execute("umount", &[], &self.mount_point).ok())
     }
 
     /// Ends a fault. A file system that has failed is mounted again, which is possible only once
@@ -96,9 +134,10 @@ impl MountedDrive {
     pub fn repair(&self, fault: DriveFault) -> io::Result<()> {
         match fault {
             DriveFault::Freeze => execute("fsfreeze", &["--unfreeze"], &self.mount_point)?,
+            DriveFault::Fill => fs::remove_file(self.mount_point.join(FILLER_FILE))?,
             DriveFault::Suspend | DriveFault::Slow => self.disk.set(&[]),
             DriveFault::Shutdown | DriveFault::Remove | DriveFault::NoFlush => {
-                wait_for("release of the file system", || execute("umount", &[], &self.mount_point).ok())?;
+                self.unmount()?;
                 self.disk.set(&[]);
                 self.mount()?;
             }
@@ -114,7 +153,7 @@ impl MountedDrive {
     /// Unmounts a drive whose device was removed, and undoes about half of its unflushed blocks, as
     /// a power cut would.
     pub fn lose_unflushed_writes(&self, random: &mut Random) -> io::Result<()> {
-        wait_for("release of the file system", || execute("umount", &[], &self.mount_point).ok())?;
+        self.unmount()?;
         self.disk.cut_power(random)?;
         self.disk.set(&[]);
         Ok(())

@@ -24,6 +24,9 @@ const KILLS: u64 = 5_000;
 /// Number of units of work that kill nodes of a cluster, and of those that cut its network.
 const CLUSTERS: u64 = 40;
 const CRASH_PARTS: u64 = 20;
+/// The rows of `stria-load fault-matrix`.
+const MATRIX_FAULTS: [&str; 9] =
+    ["dead", "power", "slow", "flips", "rollback", "one-full", "all-full", "footprint", "hung"];
 /// Number of mutations of each seed of the fuzz corpora; 2,000 in CI.
 const FUZZ_ROUNDS: &str = "100000";
 
@@ -137,6 +140,13 @@ pub const PARTS: &[Part] = &[
         name: "drives that fail alone",
         seconds: 400,
         work: Work::Alone(|_| load_test("drive-faults", &[])),
+        ..SERVER
+    },
+    Part {
+        name: "the matrix of drive faults",
+        units: || MATRIX_FAULTS.map(str::to_owned).into(),
+        seconds: 900,
+        work: Work::Alone(|fault| load_test("fault-matrix", &["--only", fault])),
         ..SERVER
     },
     Part { name: "64 cores and 24 drives", work: Work::Alone(|_| load_test("large-host", &[])), ..SERVER },
