@@ -311,6 +311,15 @@ fn a_new_drive_that_hangs_does_not_block_later_commands() {
     assert_eq!(server.wait_for_drive(4, DriveState::Up).node, Some(1025));
 }
 
+/// Regression: an epoch record that arrived while the log wrote its last marker was never written,
+/// and the shutdown waited for it. About one start in four met that race.
+#[test]
+fn a_server_stops_while_its_pgs_are_still_peering() {
+    for _ in 0..6 {
+        DriveServer::start(3, &["--pg-count=8"]).stop();
+    }
+}
+
 #[test]
 fn a_drive_that_the_options_omit_is_reported_as_down() {
     let mut server = DriveServer::start(3, &["--pg-count=8"]);

@@ -52,7 +52,9 @@ impl<E: Env> Store<E> {
             let frame = self.0.log.borrow_mut().take_frame();
             let back = match frame {
                 Some(frame) => self.write_records(frame, buf).await,
-                None if self.0.log.borrow().stopping => return self.write_last_outline(buf).await,
+                // Records may arrive while the marker is written, so the loop must check again.
+                None if self.needs_last_outline() => self.write_marker(buf).await,
+                None if self.0.log.borrow().stopping => return,
                 None => match race(work, self.idle_delay()).await {
                     Either::First(()) => Some(buf),
                     Either::Second(()) => self.write_marker(buf).await,
@@ -65,16 +67,11 @@ impl<E: Env> Store<E> {
         }
     }
 
-    /// Writes a marker with the outline of the last frame, unless that is a marker itself.
-    async fn write_last_outline(&self, buf: E::Buf) {
-        let is_needed = {
-            let log = self.0.log.borrow();
-            let fits = frame_bytes(log.outline_bytes()) <= log.segment_bytes_left();
-            log.outline.is_some() && log.proven_seq < log.written_seq && fits && !log.failed
-        };
-        if is_needed {
-            self.write_marker(buf).await;
-        }
+    /// Whether a log that is stopping must write a marker with the outline of its last frame.
+    fn needs_last_outline(&self) -> bool {
+        let log = self.0.log.borrow();
+        let fits = frame_bytes(log.outline_bytes()) <= log.segment_bytes_left();
+        log.stopping && log.outline.is_some() && log.proven_seq < log.written_seq && fits && !log.failed
     }
 
     /// Makes the log continue in a new segment if it is in `segment`, so that this can be freed.
