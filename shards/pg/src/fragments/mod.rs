@@ -31,7 +31,7 @@ use std::{
 use stria_base::{DataId, MIB};
 use stria_engine::layout::{Fragment, FragmentSet, PendingSet};
 use stria_env::{Env, sync::Semaphore};
-use stria_placement::{ErasureCounters, NodeId};
+use stria_placement::{ErasureCounters, Fullness, NodeId, space_of};
 use stria_store::local_pg_of;
 
 pub(crate) use self::{
@@ -90,8 +90,8 @@ pub(crate) struct FragmentClient<E: Env> {
     pub(crate) counters: RefCell<ErasureCounters>,
     /// The recent rate of this core's repairs, in bytes per second.
     pub(crate) repair_rate: Cell<u64>,
-    /// The holders that have refused a fragment for lack of space, and until when they are avoided.
-    full_until: RefCell<BTreeMap<NodeId, Duration>>,
+    /// The holders that have refused a fragment for lack of space, and when they last did.
+    refused_at: RefCell<BTreeMap<NodeId, Duration>>,
 }
 
 impl<E: Env> FragmentClient<E> {
@@ -102,7 +102,7 @@ impl<E: Env> FragmentClient<E> {
             Origin::Gateway(process) => (0, process.0),
         };
         let memory = (4 * memory_bytes as u64).clamp(WRITE_MEMORY_BYTES_MIN, WRITE_MEMORY_BYTES_MAX);
-        let (options, counters, repair_rate, full_until) = Default::default();
+        let (options, counters, repair_rate, refused_at) = Default::default();
         Self {
             view,
             writer,
@@ -110,17 +110,22 @@ impl<E: Env> FragmentClient<E> {
             write_memory: Semaphore::new(memory),
             counters,
             repair_rate,
-            full_until,
+            refused_at,
         }
     }
 
     /// Whether `node` has recently refused a fragment for lack of space.
     pub(crate) fn is_full(&self, node: NodeId) -> bool {
-        self.full_until.borrow().get(&node).is_some_and(|until| self.view.env.now() < *until)
+        let Some(refused_at) = self.refused_at.borrow().get(&node).copied() else { return false };
+        // Replicas take more space than fragments, so a holder is used again as soon as the map,
+        // having had time to learn of the refusal, says that it has space.
+        let has_space = space_of(&self.view.map(), node).fullness == Fullness::Normal;
+        self.view.env.now()
+            < refused_at + if has_space { timeouts::FULL_VERDICT } else { timeouts::FULL_HOLDER }
     }
 
     fn mark_full(&self, node: NodeId) {
-        self.full_until.borrow_mut().insert(node, self.view.env.now() + timeouts::FULL_HOLDER);
+        self.refused_at.borrow_mut().insert(node, self.view.env.now());
     }
 
     /// Returns a set that has a fragment with a new id for each of `holders`.
