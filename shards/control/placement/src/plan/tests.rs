@@ -84,7 +84,9 @@ fn a_bypassed_replica_loses_its_primaries_and_is_dropped_when_the_quorum_would_n
             PgMapping { epoch: mapping.epoch + 1, learners: Vec::new(), ..PgMapping::clone(mapping) };
         (pg, PgMapping { last_acting: acting.clone(), acting, ..mapping })
     };
-    let map = set(&with_liveness(&map, 3, true), (0..).zip(&map.pgs).map(back).collect());
+    let mappings = Vec::from_iter((0..).zip(&map.pgs).map(back));
+    // The first change begins the epochs, and the second activates them.
+    let map = set(&set(&with_liveness(&map, 3, true), mappings.clone()), mappings);
     let map = set(&map, plan(&map, ALL));
     assert!(map.pgs.iter().all(|it| it.learners == [NodeId(2)]), "a backfill deletes its outdated rows");
 }
