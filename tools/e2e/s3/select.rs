@@ -170,8 +170,10 @@ fn corrupt_parquet_ends_only_the_worker() {
         let mut corrupt = file.clone();
         corrupt[at] ^= 0x0d;
         put(target, corrupt).expect(200);
-        failures +=
-            usize::from(outcome(&select(target, "SELECT * FROM S3Object", "<Parquet/>").send()).is_err());
+        // Other tests share the server, and may keep all its workers busy for a while.
+        let query = select(target, "SELECT * FROM S3Object", "<Parquet/>");
+        let response = wait_for("free worker", || Some(query.send()).filter(|it| it.status != 503));
+        failures += usize::from(outcome(&response).is_err());
     }
     assert!(failures > 10, "{failures} failures");
     still_serves();
