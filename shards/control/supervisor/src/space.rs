@@ -267,7 +267,8 @@ mod tests {
         ];
         assert_eq!(states(&steps), expected);
         assert_eq!(states(&[&[95, 9], &[95, 9]]), [(Full, false, 0); 2], "a mirror needs both drives");
-        assert_eq!(states(&[&[95, 88, 88, 9]]), [(Full, false, 25)], "the others are nearly full too");
+        let found = states(&[&[95, 88, 88, 9], &[95, 88, 88, 9]]);
+        assert_eq!(found, [(Full, false, 0), (Full, false, 25)], "the others are nearly full too");
     }
 
     #[test]
