@@ -111,9 +111,14 @@ impl<E: Env> Store<E> {
             buf = back;
         }
         let durable = self.0.config.sync == SyncPolicy::Always;
+        let is_first = self.0.log.borrow().open_segment.is_none();
         self.0.log.borrow_mut().flush_time.begin(self.0.env.mono_ns());
         let written = self.write_frame(records.len() as u32, &pieces, outline, buf, durable).await;
-        self.0.log.borrow_mut().flush_time.end(self.0.env.mono_ns());
+        // The first frame also prepares a segment, which would make a new drive look slow.
+        match is_first {
+            true => self.0.log.borrow_mut().flush_time.end_unmeasured(),
+            false => self.0.log.borrow_mut().flush_time.end(self.0.env.mono_ns()),
+        }
         match written {
             Ok((written_frame, buf)) => {
                 let frame = written_frame.seq;

@@ -9,7 +9,7 @@
 //! A node with a hung drive or core cannot even hand over its primaries, because that requires
 //! both. The leader marks such a node down instead, as long as every PG keeps its quorums.
 //!
-//! Each node is compared with the median of the others, so at most half of them are flagged.
+//! Each node is compared with the median of the others, and only a minority of them is flagged.
 //! Further slow nodes go out of sync once they delay a write by a second.
 
 use std::{collections::BTreeMap, time::Duration};
@@ -91,13 +91,16 @@ impl SlowNodeDetector {
     ) -> Option<SlowFlagChange> {
         let mut sorted = Vec::from_iter(latencies.values().copied());
         sorted.sort_unstable();
+        let is_outlier =
+            |own: &&Duration| LatencyComparison::of(**own, &sorted).is_some_and(|it| it.own > it.threshold());
+        let are_few = 2 * sorted.iter().filter(is_outlier).count() < sorted.len();
         let (before, mut due) = (std::mem::take(&mut self.pending), None);
         for (id, node) in map.nodes.iter().filter(|(_, node)| node.state != NodeState::Removed) {
             let latency = latencies.get(id).and_then(|own| LatencyComparison::of(*own, &sorted));
             // An idle node counts as fast, or it would stay out of sync until the next writes.
             let is_slow = latency.is_some_and(|it| match node.is_slow {
                 true => it.own * 2 > it.threshold(),
-                false => it.own > it.threshold() && node.is_up && is_storage_node(node),
+                false => are_few && it.own > it.threshold() && node.is_up && is_storage_node(node),
             });
             if is_slow == node.is_slow {
                 continue;
