@@ -123,7 +123,7 @@ impl<E: Env> Job for CompactionJob<E> {
     }
 }
 
-/// Frees whole extent segments when the log runs short of them and compaction has nothing to do.
+/// Frees whole extent segments, for the log or the file system, while compaction has nothing to do.
 struct DefragJob<E: Env>(Rc<Maintenance<E>>);
 
 impl<E: Env> Job for DefragJob<E> {

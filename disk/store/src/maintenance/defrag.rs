@@ -1,5 +1,5 @@
-//! Defragmentation: moves bodies out of sparsely used extent segments, because the log can use only
-//! completely free segments.
+//! Defragmentation: moves bodies out of sparsely used extent segments, because only completely free
+//! segments can be used by the log or returned to a file system.
 //!
 //! Invariant: a body is written and flushed at its new location before a row references it there.
 //! Its old extents are freed only once that row is durable and no read is in progress. The body
@@ -25,17 +25,35 @@ use crate::{
     store::{Store, paged::Resolved},
 };
 
-/// The maximum number of segments defragmented together, in one scan of all rows.
-const SEGMENTS_MAX: usize = 4;
-/// A segment is defragmented only if at least one in this many of its bytes is free. This bounds
-/// the write amplification.
-const GAIN_SHARE: u64 = 8;
+/// The log needs a segment soon, so a few are freed even if most of their bytes must be moved.
+const FOR_LOG: DefragLimits = DefragLimits { segments_max: 4, free_eighths_min: 1 };
+/// Returning space to a file system is not urgent, so it must be cheap.
+const FOR_RELEASE: DefragLimits = DefragLimits { segments_max: 1024, free_eighths_min: 6 };
+/// Segments are freed for release only if they amount to one in this many of the bytes in use, or
+/// to the limit above. This pays for the scan of all rows.
+const RELEASE_SHARE: u64 = 8;
 /// When defragmentation freed no segment, the next attempt waits this many nanoseconds, and twice
 /// as long each time, up to `RETRY_NS_MAX`.
 const RETRY_NS: u64 = 30_000_000_000;
 const RETRY_NS_MAX: u64 = 3_600_000_000_000;
 /// At most this many bytes of a body are read at once while the body is moved.
 const READ_BYTES: u64 = 1 << 20;
+
+/// Bounds the work of one defragmentation, which scans all rows once.
+#[derive(Clone, Copy)]
+struct DefragLimits {
+    segments_max: usize,
+    /// The share of a segment that must be free. This bounds the write amplification.
+    free_eighths_min: u64,
+}
+
+/// Delays the next defragmentation after one that freed nothing.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct DefragBackoff {
+    /// The earliest time of the next attempt, in monotonic nanoseconds.
+    next_ns: u64,
+    delay_ns: u64,
+}
 
 /// A body that has been copied, but whose row still references the old extents.
 struct Moved {
@@ -49,7 +67,7 @@ struct Moved {
 impl<E: Env> Volume<E> {
     /// The extent segments worth defragmenting: the emptiest ones whose bodies fit into the free
     /// space of other segments.
-    pub(crate) fn defrag_candidates(&self) -> BTreeSet<u32> {
+    fn defrag_candidates(&self, limits: DefragLimits) -> BTreeSet<u32> {
         let (segment_bytes, mut free) = (self.geometry.segment_bytes(), BTreeMap::<u32, u64>::new());
         self.alloc.borrow().each_free(|start, bytes| {
             for (segment, _, bytes) in self.geometry.by_segment(start, bytes) {
@@ -61,17 +79,28 @@ impl<E: Env> Volume<E> {
         let mut emptiest: Vec<(u64, u32)> = free.into_iter().map(|(segment, free)| (free, segment)).collect();
         emptiest.sort_unstable_by(|one, other| other.cmp(one));
         let mut chosen = BTreeSet::new();
-        for (free, segment) in emptiest.into_iter().take(SEGMENTS_MAX) {
+        for (free, segment) in emptiest.into_iter().take(limits.segments_max) {
             // In other segments the bodies need a quarter more than their own bytes, because free
             // pieces are never filled to the last byte.
             let needed = (segment_bytes - free) / 4 * 5 + free;
-            if free < segment_bytes / GAIN_SHARE || needed > room {
+            if free < segment_bytes / 8 * limits.free_eighths_min || needed > room {
                 break;
             }
             room -= needed;
             chosen.insert(segment);
         }
         chosen
+    }
+
+    /// The nearly empty segments of a volume file, if there are enough to be worth a scan.
+    fn release_candidates(&self) -> BTreeSet<u32> {
+        let count = self.defrag_candidates(FOR_RELEASE).len();
+        let used = (self.total_bytes() - self.free_bytes()) / self.geometry.segment_bytes();
+        if (count as u64) < (used / RELEASE_SHARE).min(FOR_RELEASE.segments_max as u64) {
+            return BTreeSet::new();
+        }
+        // Their free space is withheld meanwhile, so half of them stay available to clients.
+        self.defrag_candidates(DefragLimits { segments_max: count.div_ceil(2), ..FOR_RELEASE })
     }
 }
 
@@ -82,27 +111,34 @@ impl<E: Env> Store<E> {
         self.0.own_volumes[0].has_defrag_in_progress()
     }
 
-    /// Defragments the emptiest extent segments if free segments are running short. Returns whether
-    /// any segment was freed.
+    /// Defragments the emptiest extent segments if free segments are running short, or if that lets
+    /// a volume file shrink considerably. Returns whether any segment was freed.
     ///
     /// # Errors
     /// `Full` when other segments have no space for the bodies after all; device errors; `Failed`
     /// when the log fails.
     pub async fn defragment(&self) -> Result<bool, StoreError> {
         let (volume, now_ns) = (&self.0.own_volumes[0], self.0.env.mono_ns());
-        let (at_ns, waits_ns) = self.0.retry_defrag.get();
-        if self.is_failed() || !volume.is_low() || now_ns < at_ns || volume.has_backup_hold() {
+        let is_low = volume.is_low();
+        let backoff = if is_low { &self.0.log_defrag_backoff } else { &self.0.release_defrag_backoff };
+        if self.is_failed() || now_ns < backoff.get().next_ns || volume.has_backup_hold() {
             return Ok(false);
         }
-        let segments = volume.defrag_candidates();
+        let segments = if is_low {
+            volume.defrag_candidates(FOR_LOG)
+        } else {
+            // The search walks all free pieces, so it is not repeated at every poll.
+            backoff.update(|it| DefragBackoff { next_ns: now_ns + RETRY_NS, ..it });
+            if volume.can_release() { volume.release_candidates() } else { BTreeSet::new() }
+        };
         if segments.is_empty() {
             return Ok(false);
         }
-        let waits_ns = (2 * waits_ns).clamp(RETRY_NS, RETRY_NS_MAX);
-        self.0.retry_defrag.set((now_ns + waits_ns, waits_ns));
+        let delay_ns = (2 * backoff.get().delay_ns).clamp(RETRY_NS, RETRY_NS_MAX);
+        backoff.set(DefragBackoff { next_ns: now_ns + delay_ns, delay_ns });
         let is_gained = self.defragment_segments(&segments).await?;
         if is_gained {
-            self.0.retry_defrag.set((0, 0));
+            backoff.take();
         }
         Ok(is_gained)
     }

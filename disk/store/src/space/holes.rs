@@ -47,13 +47,20 @@ impl SpareSegments {
 }
 
 impl<E: Env> Volume<E> {
+    /// Whether free segments can be returned to a file system.
+    pub(crate) fn can_release(&self) -> bool {
+        self.volumes.disk(self.id).is_ok_and(Disk::supports_holes)
+            && !self.spare.get().is_unsupported
+            && !self.volumes.is_failed(self.id)
+            && !self.has_backup_hold()
+    }
+
     /// Returns the number of segments that are due for release.
     fn segments_to_release(&self) -> u64 {
-        let mut state = self.spare.get();
-        let can_release = self.volumes.disk(self.id).is_ok_and(Disk::supports_holes);
-        if !can_release || state.is_unsupported || self.volumes.is_failed(self.id) || self.has_backup_hold() {
+        if !self.can_release() {
             return 0;
         }
+        let mut state = self.spare.get();
         let whole = self.alloc.borrow().whole_segments(HEADER_BYTES, self.geometry.segment_bytes());
         let kept = self.reserved_segments() + 1 + self.headroom_segments();
         let due = state.observe((self.free_count() + whole).saturating_sub(kept), self.volumes.env.mono_ns());

@@ -44,6 +44,7 @@ use crate::{
         },
         usage::LogUsage,
     },
+    maintenance::defrag::DefragBackoff,
     row::{Allocation, BodyRef, Change, Extent, InlineRef, LogLocation, NewBody, Row, block_log2},
     space::{
         body::read_inline,
@@ -123,9 +124,8 @@ pub(crate) struct Inner<E: Env> {
     /// The time spent on maintenance since startup.
     pub(crate) maintenance: Cell<MaintenanceStats>,
     pub(crate) moved_bytes: Cell<u64>,
-    /// The backoff after a defragmentation that freed nothing: the time of the next attempt and the
-    /// current delay, in nanoseconds.
-    pub(crate) retry_defrag: Cell<(u64, u64)>,
+    pub(crate) log_defrag_backoff: Cell<DefragBackoff>,
+    pub(crate) release_defrag_backoff: Cell<DefragBackoff>,
     /// Set if a volume of this core was missing at startup. The store then has no rows and accepts
     /// no writes.
     pub(crate) absent: Option<VolumeId>,

@@ -60,3 +60,31 @@ fn freed_segments_return_to_the_file_system_and_are_allocated_again() {
         assert!(read_back(&machine, &node, PgId(0), number), "body {number}");
     }
 }
+
+#[test]
+fn a_few_scattered_bodies_do_not_keep_their_segments_allocated() {
+    let machine = machine(100);
+    machine.disks[0].enable_holes();
+    let node = up(&machine, 1);
+    (0..200).for_each(|number| put_large(&machine, &node, number).expect("there is room"));
+    let (kept, deleted): (Vec<u64>, Vec<u64>) = (0..200).partition(|number| number % 9 == 0);
+    for number in deleted {
+        let (store, delete) = (node.stores[0].clone(), Change::Delete { key: number.to_be_bytes().into() });
+        run(&machine, async move { store.commit(PgId(0), vec![delete])?.wait().await }).expect("no faults");
+    }
+    let (store, env) = (node.stores[0].clone(), node.envs[0].clone());
+    run(&machine, async move {
+        for _ in 0..30 {
+            store.defragment().await.expect("no faults");
+            store.discard_free_space().await.expect("no faults");
+            env.sleep(10_000_000_000).await;
+        }
+    });
+    let released = run(&machine, stria_env::Disk::hole_bytes(&machine.disks[0].reopened()));
+    assert!(released >= 60 << 20, "only {released} bytes were released");
+    cut(&machine);
+    let node = up(&machine, 1);
+    for number in kept {
+        assert!(read_back(&machine, &node, PgId(0), number), "body {number}");
+    }
+}
