@@ -104,6 +104,7 @@ function serverProblems(health, sample, usedFraction) {
   const cores = (field, text) => [health[field]?.length, "bad", `${text} (core ${health[field]?.join(", ")}).`];
   return [
     [health.status !== "ok", "warning", `The server reports the state “${health.status}”.`],
+    [health.drive_not_responding, "bad", "A drive that the server needs does not respond."],
     [health.metadata_lost, "bad", "The metadata database is corrupt or missing."],
     [health.root_keys_missing?.length, "bad", "A root key is missing from the key file; its objects cannot be read."],
     cores("cores_not_responding", "A core does not respond"),

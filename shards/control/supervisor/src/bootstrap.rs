@@ -193,7 +193,8 @@ impl StartingNode {
     ///
     /// If its data directory was restored from an old copy, its vote could undo committed entries.
     /// A peer's heartbeat would show that. A sibling may have been restored with it, and so counts
-    /// only if no other host has a voter.
+    /// only if it leads, or if no other host has a voter. Waiting costs nothing while there can be
+    /// no quorum without such a peer. Otherwise it ends after [`PEER_WAIT`].
     #[must_use]
     pub fn awaits_first_heartbeat(
         &self,
@@ -201,8 +202,15 @@ impl StartingNode {
         voters: &BTreeSet<NodeId>,
         now: MonoTime,
     ) -> bool {
-        let has_heartbeat = table.peers.values().any(|peer| !peer.is_sibling() || self.hosts_all(voters));
-        voters.len() > 1 && !has_heartbeat && now.duration_since(self.started_at) < PEER_WAIT
+        let hosts_all = self.hosts_all(voters);
+        let leads = |heartbeat: &Heartbeat| heartbeat.is_serving && heartbeat.voters.is_some();
+        let has_heartbeat =
+            table.peers.values().any(|peer| hosts_all || !peer.is_sibling() || leads(&peer.heartbeat));
+        let local_voters = voters.iter().filter(|id| id.belongs_to(self.host)).count();
+        let quorum_needs_peer = hosts_all || 2 * local_voters <= voters.len();
+        voters.len() > 1
+            && !has_heartbeat
+            && (quorum_needs_peer || now.duration_since(self.started_at) < PEER_WAIT)
     }
 
     /// Returns the address to register in the cluster map, or `None` while it is unknown.

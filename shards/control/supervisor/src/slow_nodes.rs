@@ -247,6 +247,7 @@ mod tests {
             Vec::from_iter(slow.map(|(id, _)| id.0))
         };
         let three = cluster(3);
+        assert_eq!(detected(&cluster(4), &[60, 60, 1, 1]), [0; 0], "half are slow");
         assert_eq!(detected(&three, &[60, 1, 1]), [1]);
         assert_eq!(detected(&three, &[60, 60, 1]), [0; 0], "two are slow");
         assert_eq!(detected(&three, &[60, 1, 0]), [0; 0], "one has nothing to flush");

@@ -43,7 +43,8 @@ pub(super) async fn health(State(state): Shared) -> Response {
         Some(drives) => Some(DriveHealth::of(drives.local_status().await)),
         None => None,
     };
-    let has_failed = !failed.is_empty() || is_metadata_lost;
+    let is_drive_hung = info.nodes.borrow().iter().any(|node| node.is_hung.load(Ordering::Relaxed));
+    let has_failed = !failed.is_empty() || is_metadata_lost || is_drive_hung;
     let is_degraded = has_failed
         || needing_repair > 0
         || !missing.is_empty()
@@ -76,6 +77,7 @@ pub(super) async fn health(State(state): Shared) -> Response {
         "cores_with_failed_log": failed,
         "cores_with_missing_volume": missing,
         "cores_with_full_volume": full,
+        "drive_not_responding": is_drive_hung,
         "metadata_lost": is_metadata_lost,
         "pgs_needing_repair": needing_repair,
         "pgs_unavailable": unavailable_pgs,

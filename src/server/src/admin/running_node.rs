@@ -28,7 +28,7 @@ pub struct RunningNode {
     pub file_systems: Arc<[Arc<FileSystemSpace>]>,
     /// Whether the metadata database is corrupt, or was removed or unmounted.
     pub is_database_lost: Arc<AtomicBool>,
-    /// Whether the drive hangs, and still runs only because a quorum needs it.
+    /// Whether the drive hangs, and still runs only because the host or a quorum needs it.
     pub is_hung: Arc<AtomicBool>,
     /// Starts a verification of the metadata database.
     pub scrub_metadata: Arc<tokio::sync::Notify>,

@@ -127,6 +127,16 @@ async fn report_stalls(env: LinuxEnv, plan: Arc<ShardPlan>) {
     }
 }
 
+/// Reports the stalls of a host's only drive. Its I/O is not tracked, so the WAL stands for it.
+async fn report_log_stalls(shard: Rc<ShardState>, plan: Arc<ShardPlan>) {
+    let interval_ns = STALL_CHECK_INTERVAL.as_nanos() as u64;
+    loop {
+        shard.env.next_poll(interval_ns).await;
+        let checks = shard.router.engine().store().flush_ns().unwrap_or(0) / interval_ns;
+        plan.stalls[usize::from(shard.env.core().0)].store(checks as u32, Ordering::Relaxed);
+    }
+}
+
 /// Starts the shard of `router`.
 pub(super) fn start(core: &Rc<CoreState>, plan: Arc<ShardPlan>, router: Router) {
     let shard = Rc::new(ShardState {
@@ -142,7 +152,12 @@ pub(super) fn start(core: &Rc<CoreState>, plan: Arc<ShardPlan>, router: Router) 
     core.shards.borrow_mut().push(shard.clone());
     shard.env.clone().spawn(async move {
         match open(&shard, &plan).await {
-            Ok(()) => start_background_tasks(&shard, plan).await,
+            Ok(()) => {
+                if shard.env.drive().is_none() {
+                    shard.env.spawn(report_log_stalls(shard.clone(), plan.clone()));
+                }
+                start_background_tasks(&shard, plan).await;
+            }
             Err(error) => {
                 shard.router.stop().await;
                 // All shards fail together; only the one with the original error reports it.

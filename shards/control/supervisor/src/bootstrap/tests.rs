@@ -184,6 +184,14 @@ fn a_sibling_does_not_vouch_for_a_voter_if_other_hosts_vote() {
 }
 
 #[test]
+fn a_voter_stops_waiting_for_other_hosts_only_if_its_own_has_a_majority() {
+    let voter = Scenario::new(1, 3, 0);
+    let waits = |voters| voter.node.awaits_first_heartbeat(&voter.table(&[]), &ids(voters), NOW + PEER_WAIT);
+    assert!(waits(&[1, 2, 3]) && waits(&[1, 257, 2, 258]) && waits(&[1, 257, 513]));
+    assert!(!waits(&[1]) && !waits(&[1, 257, 2]));
+}
+
+#[test]
 fn only_a_host_that_is_alone_registers_its_local_address() {
     let alone = Scenario::new(1, 3, 0);
     let (mut table, mut map) = (alone.table(&[257, 513]), ClusterMap::default());

@@ -138,7 +138,7 @@ async fn become_raft_member(
         &cluster.raft_status().voters,
         mono_now(),
     ) {
-        sleep(POLL_INTERVAL).await;
+        poller.wait(|| log_missing_quorum(starting, cluster)).await;
     }
     check_peers(starting, cluster, stored)?;
     while !cluster.raft_status().has_cluster() {
@@ -209,13 +209,13 @@ async fn register(
                 Err(_) => {}
             }
         }
-        poller
-            .wait(|| {
-                let table = cluster.connections.table();
-                let unreachable = table.unreachable(&cluster.state().cluster, starting.id, mono_now());
-                let missing = starting.describe_wait(&table, &unreachable);
-                tracing::warn!(%missing, "waiting for a majority of the cluster to respond; `stria cluster read-only on` serves reads meanwhile");
-            })
-            .await;
+        poller.wait(|| log_missing_quorum(starting, cluster)).await;
     }
+}
+
+fn log_missing_quorum(starting: &StartingNode, cluster: &ClusterHandle) {
+    let table = cluster.connections.table();
+    let unreachable = table.unreachable(&cluster.state().cluster, starting.id, mono_now());
+    let missing = starting.describe_wait(&table, &unreachable);
+    tracing::warn!(%missing, "waiting for a majority of the cluster to respond; `stria cluster read-only on` serves reads meanwhile");
 }

@@ -27,20 +27,17 @@ impl Node {
                 self.metadata_process.as_ref().map_or(Duration::ZERO, MetadataProcessControl::stalled_for);
             self.plan.stalled_for().max(silence.get()).max(metadata) > HANG_TIMEOUT
         };
-        let monitor = async {
-            running.drive.as_ref()?;
-            Some(monitor_drive(host, running, &silence, is_hung).await)
-        };
         tokio::select! {
             Err(error) = next_event(&mut self.events, member) => error,
-            Some(fault) = monitor => fault.into(),
+            fault = monitor_drive(host, running, &silence, is_hung) => fault.into(),
             never = volume_watch::run(self.files.watched.clone(), running, || silence.set(Duration::ZERO)) => match never {},
         }
     }
 }
 
-/// Returns when one of several drives has lost its metadata, or hangs and is not needed. Adds the
-/// time that passes to `silence`, which each completed check of the drive's files resets.
+/// Returns when one of several drives has lost its metadata, or hangs and is not needed. The only
+/// drive of a host is just reported as hung. Adds the time that passes to `silence`, which each
+/// completed check of the drive's files resets.
 async fn monitor_drive(
     host: &Host,
     running: &RunningNode,
@@ -54,7 +51,7 @@ async fn monitor_drive(
     loop {
         next_period(CHECK_INTERVAL).await;
         silence.update(|silence| silence + CHECK_INTERVAL);
-        if running.is_database_lost.load(Ordering::Relaxed) {
+        if drive.is_some() && running.is_database_lost.load(Ordering::Relaxed) {
             return NodeFault::MetadataLost;
         }
         hung_checks = if is_hung() { hung_checks + 1 } else { 0 };
@@ -64,12 +61,16 @@ async fn monitor_drive(
         }
         // Two drives may each be dispensable only while the other runs.
         let _one_at_a_time = host.stopping_drive.lock().await;
-        if (host.is_stopping() || host.is_dispensable(running.shards.node).await) && is_hung() {
+        if drive.is_some()
+            && (host.is_stopping() || host.is_dispensable(running.shards.node).await)
+            && is_hung()
+        {
             host.withdraw(&running.shards);
             return NodeFault::Hung;
         }
         if hung_checks == CHECKS_BEFORE_WARNING {
-            tracing::warn!(drive, "drive does not respond, but a quorum needs it; waiting for it");
+            let reason = if drive.is_some() { "a quorum needs it" } else { "there is no other" };
+            tracing::warn!(drive, "drive does not respond, but {reason}; waiting for it");
         }
     }
 }
