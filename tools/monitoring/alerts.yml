@@ -137,7 +137,7 @@ groups:
           summary: "{{ $labels.instance }}{{ with $labels.drive }} ({{ . }}){{ end }} rejects new objects for lack of space"
           runbook: docs/how-to/runbook.md#striavolumefull
       - alert: StriaVolumeNearlyFull
-        expr: stria:volume_free_ratio < 0.1
+        expr: stria:volume_free_ratio < 0.15
         for: 10m
         labels: { severity: warning }
         annotations:

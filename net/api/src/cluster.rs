@@ -172,6 +172,18 @@ pub struct NodeStatus {
 }
 
 impl NodeStatus {
+    /// Returns the reason why the node does not take its share of new writes, if there is one.
+    #[must_use]
+    pub fn problem(&self) -> Option<&'static str> {
+        let problems = [
+            (!self.is_up, "the cluster has marked it down"),
+            (self.is_full || self.is_bypassed, "it is full"),
+            (self.is_slow, "it is much slower than the others"),
+            (self.sync != SyncState::InSync, "it is out of sync"),
+        ];
+        problems.into_iter().find_map(|(applies, problem)| applies.then_some(problem))
+    }
+
     /// Returns the node's id and name, for messages.
     #[must_use]
     pub fn describe(&self) -> String {
@@ -244,8 +256,14 @@ pub struct ClusterHealth {
 
 impl From<&ClusterStatus> for ClusterHealth {
     fn from(status: &ClusterStatus) -> Self {
+        let is_degraded = status.pgs_degraded > 0 || status.erasure.degraded_bytes > 0;
+        let summary = match (status.is_available(), is_degraded) {
+            (false, _) => "failing",
+            (true, true) => "degraded",
+            (true, false) => "ok",
+        };
         Self {
-            status: if status.is_available() { "ok" } else { "failing" }.to_owned(),
+            status: summary.to_owned(),
             has_leader: status.leader.is_some(),
             nodes: status.nodes.len(),
             nodes_up: status.count_nodes(|node| node.is_up),

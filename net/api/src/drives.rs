@@ -19,7 +19,7 @@ pub struct DriveStatus {
     pub node: Option<u16>,
     /// The drive's condition.
     pub state: DriveState,
-    /// The reason why the drive is not in service.
+    /// The reason why the drive is not in service, or does not keep up with the others.
     pub problem: Option<String>,
     /// The id of the drive's metadata process while it runs.
     pub pid: Option<u32>,
@@ -27,6 +27,10 @@ pub struct DriveStatus {
     pub pgs: Option<usize>,
     /// Bytes in use on the node's volumes.
     pub used_bytes: Option<u64>,
+    /// How full the drive is. It refuses new data at 95.
+    pub used_percent: Option<u8>,
+    /// Bytes that new data can still take on it.
+    pub available_bytes: Option<u64>,
 }
 
 /// The condition of a drive.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use stria_base::space::FULL_PERCENT;
 use stria_placement::{
     ClusterMap, DEFAULT_WEIGHT, ErasureStats, Node, NodeId, NodeState, PgMapping, min_replicas, misplaced_pgs,
 };
@@ -58,6 +59,9 @@ pub fn summarize(
 
 fn node_status(map: &ClusterMap, id: NodeId, node: &Node, stats: Option<&NodeStats>) -> NodeStatus {
     let learner_pgs = count_pgs(map, |mapping| mapping.learners.contains(&id)) as u64;
+    let is_full = stats.is_some_and(|stats| stats.is_full) && node.state != NodeState::Witness;
+    // The fullest shard decides, and it may refuse data although pieces of its segments are free.
+    let percent_min = if is_full { FULL_PERCENT } else { 0 };
     NodeStatus {
         node: id.0,
         name: node.name.clone(),
@@ -66,11 +70,13 @@ fn node_status(map: &ClusterMap, id: NodeId, node: &Node, stats: Option<&NodeSta
         is_up: node.is_up,
         sync: map.sync.state(id),
         is_slow: node.is_slow,
-        is_full: stats.is_some_and(|stats| stats.is_full) && node.state != NodeState::Witness,
+        is_full,
         fullness: node.space.fullness,
         is_bypassed: node.space.is_bypassed,
         weight_cut_percent: node.space.weight_cut_percent,
-        used_percent: stats.filter(|stats| stats.space.is_some()).map(|stats| stats.used_percent),
+        used_percent: stats
+            .filter(|stats| stats.space.is_some())
+            .map(|stats| stats.used_percent.max(percent_min)),
         available_bytes: stats.and_then(|stats| stats.space).map(|space| space.available_bytes),
         has_wrong_clock: node.has_wrong_clock,
         cores: node.cores,

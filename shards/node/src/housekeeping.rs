@@ -84,7 +84,7 @@ fn log_write_failures<E: Env>(store: &Store<E>, core: u16, reported: &mut (u64, 
     }
     if now.1 && !reported.1 && store.check_present().is_ok() {
         tracing::error!(
-            "shard {core}: the log failed; its placement groups are read-only until the node restarts. Check the drive"
+            "shard {core}: the log failed; it accepts no writes until the node restarts. Check the drive"
         );
     }
     *reported = now;

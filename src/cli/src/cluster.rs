@@ -53,6 +53,7 @@ fn summary_line(status: &ClusterStatus) -> String {
     match status.replicas_missing.max(backfilling) {
         0 if up == status.nodes.len() => line.push_str("; all replicas complete"),
         0 => {}
+        1 => line.push_str("; 1 replica missing"),
         missing => line.push_str(&format!("; {missing} replicas missing")),
     }
     if status.is_rebalance_paused {
@@ -86,7 +87,8 @@ fn render_space(status: &ClusterStatus) -> String {
     for (problem, names) in &nodes {
         let _ = writeln!(text, "warning: these drives are {problem}: {}", names.join(", "));
     }
-    text + if nodes.is_empty() { "" } else { "hint: delete objects or add a drive\n" }
+    let hint = "hint: free space on their file systems, delete objects and their versions, or run `stria drive add`\n";
+    text + if nodes.is_empty() { "" } else { hint }
 }
 
 /// Names the nodes that lack acknowledged writes, and says how much they lack.
@@ -368,7 +370,7 @@ mod tests {
             2 of 3 nodes are up; node 3 (h3:/srv) is the leader; 60 PGs, 20 UNAVAILABLE, 60 degraded; 60 replicas missing
             storage: 3 replicas, spread over nodes
             warning: these drives are full; new objects are rejected with 507: node 1 (h1:/srv)
-            hint: delete objects or add a drive
+            hint: free space on their file systems, delete objects and their versions, or run `stria drive add`
             warning: some PGs are unavailable
             hint: if this persists, only nodes that are down have their latest writes; start those nodes
             affected PGs: 1, 2, 7, 8, 13, 14, 19, 20, 25, 26, 31, 32, 37, 38, 43, 44, ... (see --json)

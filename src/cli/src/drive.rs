@@ -85,8 +85,8 @@ fn list(config: &Config) -> Result<Vec<DriveStatus>, String> {
 
 fn render(drives: &[DriveStatus]) -> String {
     let mut table =
-        Table::new("drives", &["path", "device", "node", "state", "pgs", "used bytes", "problem"]);
-    for DriveStatus { path, device, node, state, problem, pgs, used_bytes, .. } in drives {
+        Table::new("drives", &["path", "device", "node", "state", "pgs", "used bytes", "% full", "problem"]);
+    for DriveStatus { path, device, node, state, problem, pgs, used_bytes, used_percent, .. } in drives {
         table.push(vec![
             json!(path),
             json!(device),
@@ -94,6 +94,7 @@ fn render(drives: &[DriveStatus]) -> String {
             json!(state),
             json!(pgs),
             json!(used_bytes),
+            json!(used_percent),
             json!(problem),
         ]);
     }

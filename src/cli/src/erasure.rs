@@ -166,8 +166,9 @@ pub(super) fn render_erasure(status: &ErasureStatus, pgs_unevacuated: usize) -> 
     }
     if status.unplaced_bytes > 0 && status.unconverted_bytes == 0 {
         let problem = format!("no drive can take {} of missing fragments", print_size(status.unplaced_bytes));
-        let _ =
-            writeln!(text, "warning: {problem}\nhint: bring back or replace the failed drives, or add one");
+        let hint =
+            "they wait for a drive that is up, in sync and has space; see `stria drive replace` and `add`";
+        let _ = writeln!(text, "warning: {problem}\nhint: {hint}");
     }
     text
 }
@@ -195,7 +196,7 @@ mod tests {
             repair: 900 MiB of fragments to rebuild or move, at 10 MiB/s; about 1m 30s left
             removal: 5 PGs may still have fragments on the leaving nodes
             warning: no drive can take 100 MiB of missing fragments
-            hint: bring back or replace the failed drives, or add one
+            hint: they wait for a drive that is up, in sync and has space; see `stria drive replace` and `add`
         "#]]
         .assert_eq(&render_erasure(&ErasureStatus::from(&stats), 5));
     }

@@ -306,8 +306,12 @@ fn describe_admin_port(config: &Config, address: SocketAddr, line: &mut impl FnM
     for (name, value) in health.as_object().into_iter().flatten() {
         // In the `/health` response, a problem is a field that is `true` or a non-empty list of
         // cores.
-        if *value == true || value.as_array().is_some_and(|cores| !cores.is_empty()) {
-            line("  because", format!("{}: {value}", name.replace('_', " ")));
+        let plain = |item: &serde_json::Value| item.as_str().map_or_else(|| item.to_string(), str::to_owned);
+        let items = Vec::from_iter(value.as_array().into_iter().flatten().map(plain));
+        if *value == true {
+            line("  because", name.replace('_', " "));
+        } else if !items.is_empty() {
+            line("  because", format!("{}: {}", name.replace('_', " "), items.join(", ")));
         }
     }
     line("durability", format!("sync {}", health["sync"].as_str().unwrap_or("not known")));
@@ -337,8 +341,8 @@ fn describe_usage(
 ) {
     let size = |value: &serde_json::Value| value.as_u64().map_or_else(|| "?".to_owned(), print_size);
     let volumes = usage["volumes"].as_array().cloned().unwrap_or_default();
-    let fill_level = |field: &str, value: serde_json::Value| {
-        let matching = volumes.iter().filter(|volume| volume[field] == value);
+    let fill_level = |id: serde_json::Value| {
+        let matching = volumes.iter().filter(|volume| volume["volume"] == id);
         let sum = |name: &str| matching.clone().filter_map(|volume| volume[name].as_u64()).sum::<u64>();
         let (bytes, free) = (sum("bytes"), sum("free_bytes"));
         let percent = (100 * bytes.saturating_sub(free)).checked_div(bytes)?;
@@ -348,13 +352,15 @@ fn describe_usage(
         let path =
             drive.path.as_ref().map_or_else(|| "unknown".to_owned(), |path| path.display().to_string());
         let node = drive.node.map(|node| format!("node {node}"));
-        let fill_level = fill_level("drive", path.as_str().into());
+        let space = drive.used_percent.zip(drive.available_bytes);
+        let fill_level =
+            space.map(|(percent, bytes)| format!("{percent} % full, {} free", print_size(bytes)));
         let facts = [Some(drive.state.to_string()), node, fill_level, drive.problem.clone()];
         line("drive", format!("{path}: {}", Vec::from_iter(facts.into_iter().flatten()).join(", ")));
     }
     let store = drives.is_empty().then(|| offline::open_read_only(&config.data).ok()).flatten();
     for path in store.map(|store| store.paths).unwrap_or_default() {
-        let fill_level = fill_level("volume", path.id.0.into()).map(|level| format!(": {level}"));
+        let fill_level = fill_level(path.id.0.into()).map(|level| format!(": {level}"));
         line(
             &format!("  volume {}", path.id.0),
             format!("{}{}", path.path.display(), fill_level.unwrap_or_default()),

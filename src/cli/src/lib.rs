@@ -106,7 +106,7 @@ pub fn command() -> Command {
         ))
         .subcommand(with_server_options(
             Command::new("health")
-                .about("Exit with 0 if the running server is healthy, and otherwise with 1"),
+                .about("Exit with 0 if the running server passes its health check, and otherwise with 1"),
         ))
         .subcommand(with_server_options(
             Command::new("credentials").about("Print the root credentials as shell variables for S3 clients"),

@@ -164,6 +164,7 @@ fn reset_voters(
         }
     }
     let mut able_to_vote: BTreeSet<NodeId> = logs.iter().map(|(id, _)| *id).collect();
+    let positions = BTreeMap::from_iter(logs.iter().map(|(id, log)| (*id, log.position())));
     let (local, newest) = logs
         .into_iter()
         .max_by_key(|(_, log)| log.position())
@@ -198,8 +199,15 @@ fn reset_voters(
     }
     let pgs = estimate_losses(&map);
     let buckets = buckets_using(&state, pgs.iter().map(|it| it.pg));
-    let report =
+    let mut report =
         RecoveryReport { buckets, is_committed: commits, ..RecoveryReport::new(&state.cluster, &lost, pgs) };
+    for (id, in_sync_ms) in &mut report.outdated_survivors {
+        // A survivor that has lost its metadata, or is behind its record, may have been rolled back.
+        let (id, recorded) = (NodeId(*id), state.cluster.nodes[&NodeId(*id)].position.last.applied);
+        if !able_to_vote.contains(&id) || positions.get(&id).is_some_and(|position| *position < recorded) {
+            *in_sync_ms = None;
+        }
+    }
     if commits {
         newest.commit(local, &lost, random_uuid() as u64)?;
     }
@@ -311,6 +319,11 @@ fn render(report: &RecoveryReport, names: &NodeNames, is_offline: bool) -> Strin
     };
     text += &render_coded_losses(report);
     text + &match (report.is_committed, is_offline) {
+        (false, false) if report.pgs.is_empty() && report.damage.as_ref().is_none_or(|it| it.unreadable_bodies == 0) => {
+            "no recovery is needed, and nothing was changed\n\
+             hint: give up a failed drive with `stria drive replace`, or a host with `stria cluster remove-node`"
+                .to_owned()
+        }
         (false, _) => format!(
             "nothing was changed; if these nodes are lost for good, run the command again with --lost {} --accept-loss",
             join(&report.lost_nodes, ",")

@@ -60,7 +60,7 @@ function nodesCard(cluster, reload) {
         then: reload,
       });
     if (state === "active") return button("Drain", drain);
-    return ["drained", "out"].includes(state) && button("Activate", () => command("activate").then(reload));
+    return name.is_up && ["drained", "out"].includes(state) && button("Activate", () => command("activate").then(reload));
   };
   const columns = [
     ["Host", (node) => node.isFirst && [h("div", node.host), h("small", node.address)]],
@@ -85,6 +85,7 @@ function repairCard(cluster, reload) {
     bytes(erasure.repair_bytes),
     eta && `, about ${duration(eta)} at ${bytes(erasure.repair_bytes_per_second)}/s`,
   ];
+  const waiting = erasure?.unplaced_bytes > 0 && `${bytes(erasure.unplaced_bytes)}, waiting for a drive`;
   const tolerated = cluster.failures_tolerated
     .filter(({ service }) => service > 0)
     .map(({ domain, service }) => count(service, domain))
@@ -98,32 +99,24 @@ function repairCard(cluster, reload) {
       ["Moving now", count(cluster.pgs_moving, "PG")],
       ["Yet to move", count(cluster.pgs_misplaced, "PG")],
       ["Missing replicas", number(cluster.replicas_missing)],
-      ["Fragments to rebuild", rebuilding || "None"],
+      ["Fragments to rebuild", rebuilding || waiting || "None"],
+      ["Coded objects that lack fragments", erasure?.degraded_bytes ? bytes(erasure.degraded_bytes) : "None"],
       ["Usable space", bytes(cluster.usable_bytes)],
       ["Can still lose", tolerated || "Nothing"],
     ]),
   );
 }
 
-/** Returns the columns for the space of the volumes that `isOwn(row, labels)` selects. */
-function spaceColumns(sample, nameOf, isOwn) {
-  const sum = (family) => (row) => sample.sum(family, (labels) => isOwn(row, labels));
-  const [size, free] = [sum("stria_volume_bytes"), sum("stria_volume_free_bytes")];
-  const used = (row) => gauge(`Space used on ${nameOf(row)}`, 1 - free(row) / size(row), { warns: true });
-  const ifKnown = (cell) => (row) => size(row) > 0 && cell(row);
-  return [
-    ["Used", ifKnown(used)],
-    ["Free", ifKnown((row) => bytes(free(row))), "number"],
-    ["Size", ifKnown((row) => bytes(size(row))), "number optional"],
-  ];
-}
-
-function drivesCard(drives, sample) {
+function drivesCard(drives) {
   const nameOf = (drive) => drive.path ?? `Node ${drive.node}`;
+  const toneOf = ({ state, problem }) => (state === "up" && problem ? "warning" : DRIVE_TONES[state]);
+  const ifKnown = (cell) => (drive) => drive.used_percent !== null && cell(drive);
+  const used = (drive) => gauge(`Space used on ${nameOf(drive)}`, drive.used_percent / 100, { warns: true });
   const columns = [
     ["Drive", (drive) => [h("div", h("code", nameOf(drive))), h("small", drive.problem ?? drive.device)]],
-    ["State", (drive) => badge(capitalize(drive.state), DRIVE_TONES[drive.state])],
-    ...spaceColumns(sample, nameOf, (drive, labels) => labels.drive === drive.path),
+    ["State", (drive) => badge(capitalize(drive.state), toneOf(drive))],
+    ["Used", ifKnown(used)],
+    ["Free", ifKnown((drive) => bytes(drive.available_bytes)), "number"],
   ];
   return card(
     { title: "Drives", subtitle: "The drives of this server. Add, replace and remove them with stria drive." },
@@ -133,8 +126,16 @@ function drivesCard(drives, sample) {
 
 function volumesCard(sample) {
   const volumes = sample.series("stria_volume_bytes").map(({ labels }) => labels.volume);
-  const nameOf = (volume) => `Volume ${volume}`;
-  const columns = [["Volume", nameOf], ...spaceColumns(sample, nameOf, (volume, labels) => labels.volume === volume)];
+  const sum = (family) => (volume) => sample.sum(family, (labels) => labels.volume === volume);
+  const [size, free] = [sum("stria_volume_bytes"), sum("stria_volume_free_bytes")];
+  const used = (volume) => gauge(`Space used on volume ${volume}`, 1 - free(volume) / size(volume), { warns: true });
+  const ifKnown = (cell) => (volume) => size(volume) > 0 && cell(volume);
+  const columns = [
+    ["Volume", (volume) => `Volume ${volume}`],
+    ["Used", ifKnown(used)],
+    ["Free", ifKnown((volume) => bytes(free(volume))), "number"],
+    ["Size", ifKnown((volume) => bytes(size(volume))), "number optional"],
+  ];
   return card({ title: "Volumes of this server" }, table(columns, volumes));
 }
 
@@ -199,7 +200,7 @@ export function nodesPage({ signal }) {
             "neutral",
             "This is a standalone server, which keeps one copy of each object. Several drives or nodes add redundancy.",
           ),
-      drives ? drivesCard(drives, sample) : volumesCard(sample),
+      drives ? drivesCard(drives) : volumesCard(sample),
       scrubCard(scrub, reload),
     ];
   };

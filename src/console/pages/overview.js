@@ -79,7 +79,8 @@ function record(earlier, sample) {
 /** Returns `[applies, tone, text]` for each problem of the cluster. */
 function clusterProblems(cluster) {
   const pgs = (value) => count(value, "placement group");
-  const unreadable = cluster.erasure?.unreadable_bodies;
+  const { unreadable_bodies: unreadable, degraded_bytes: degraded } = cluster.erasure ?? {};
+  const fullEffect = (node) => (node.is_bypassed ? "writes continue with less redundancy" : "uploads are rejected");
   return [
     [cluster.leader === null, "bad", "The cluster has no leader, so buckets and users cannot be changed."],
     [cluster.is_read_only, "bad", "This host serves only reads, because it has no quorum."],
@@ -87,10 +88,11 @@ function clusterProblems(cluster) {
     [cluster.pgs_unavailable, "bad", `${pgs(cluster.pgs_unavailable)} cannot serve requests.`],
     [unreadable, "bad", `${count(unreadable, "erasure-coded object")} cannot be read.`],
     [cluster.pgs_degraded, "warning", `Replicas are missing in ${pgs(cluster.pgs_degraded)}.`],
+    [degraded, "warning", `${bytes(degraded)} of erasure-coded objects lack fragments.`],
     [cluster.is_rebalance_paused, "warning", "Rebalancing is paused."],
     ...cluster.nodes.flatMap((node) => [
       [!node.is_up, "bad", `${nodeName(node)} is down.`],
-      [node.is_full, "bad", `${nodeName(node)} is full.`],
+      [node.is_full, "bad", `${nodeName(node)} is full, so ${fullEffect(node)}. Free space or add a drive.`],
       [isNearlyFull(node), "warning", `${nodeName(node)} is ${node.used_percent} % full.`],
       [node.is_up && node.sync === "out_of_sync", "warning", `${nodeName(node)} is out of sync.`],
       [node.is_slow, "warning", `${nodeName(node)} is slow.`],
@@ -99,22 +101,42 @@ function clusterProblems(cluster) {
   ];
 }
 
-function serverProblems(health, sample, usedFraction) {
+/** Returns the problems of this server, except for those of its space, which a cluster reports by node. */
+function serverProblems(health, sample) {
   const corruptions = sample.sum("stria_corruptions");
+  const replaceHint = "If it is lost, mount an empty one and run `stria drive replace`.";
   const cores = (field, text) => [health[field]?.length, "bad", `${text} (core ${health[field]?.join(", ")}).`];
   return [
-    [health.status !== "ok", "warning", `The server reports the state “${health.status}”.`],
+    [!["ok", "degraded", "full"].includes(health.status), "warning", `The server reports the state “${health.status}”.`],
     [health.drive_not_responding, "bad", "A drive that the server needs does not respond."],
     [health.metadata_lost, "bad", "The metadata database is corrupt or missing."],
     [health.root_keys_missing?.length, "bad", "A root key is missing from the key file; its objects cannot be read."],
     cores("cores_not_responding", "A core does not respond"),
     cores("cores_with_failed_log", "A write-ahead log has failed"),
     cores("cores_with_missing_volume", "A volume is missing"),
-    cores("cores_with_full_volume", "A volume is full"),
-    ...(health.drives_down ?? []).map((path) => [true, "bad", `The drive ${path} is not in service.`]),
+    [health.pgs_needing_repair, "bad", `${count(health.pgs_needing_repair, "placement group")} need repair.`],
+    ...(health.drives_down ?? []).map((path) => [true, "bad", `The drive ${path} is not in service. ${replaceHint}`]),
     [corruptions, "bad", `Scrubbing has found ${count(corruptions, "unrepaired corruption")}.`],
-    [usedFraction >= FULL_WARNING, "warning", `Storage is ${percent(usedFraction)} full.`],
   ];
+}
+
+function standaloneProblems(health, usedFraction) {
+  const isFull = health.cores_with_full_volume.length > 0;
+  return [
+    [isFull, "bad", "A volume is full, so uploads are rejected. Free space or add a drive."],
+    [!isFull && usedFraction >= FULL_WARNING, "warning", `Storage is ${percent(usedFraction)} full.`],
+  ];
+}
+
+/** Shows the space that new objects can take in a cluster, and the usage of its fullest drive. */
+function usableSpaceTile({ nodes, usable_bytes: usable }) {
+  const fullest = Math.max(...nodes.map((node) => node.used_percent ?? 0)) / 100;
+  return tile(
+    "Usable space",
+    bytes(usable),
+    meter("Space in use on the fullest drive", fullest, { warns: true }),
+    muted(`after redundancy; fullest drive ${percent(fullest)}`),
+  );
 }
 
 function queueProblems(sample) {
@@ -201,17 +223,22 @@ function overview(health, cluster, sample) {
         h(`span.status.${isHealthy ? "good" : "warning"}`, status),
         muted(`up for ${duration(health.uptime_seconds)}`),
       ),
-      tile(
-        cluster ? "Free on this server" : "Free space",
-        bytes(freeBytes),
-        meter("Space in use", usedFraction, { warns: true }),
-        muted(`of ${bytes(totalBytes)}${cluster ? ", before redundancy" : ""}`),
-      ),
+      cluster
+        ? usableSpaceTile(cluster)
+        : tile(
+            "Free space",
+            bytes(freeBytes),
+            meter("Space in use", usedFraction, { warns: true }),
+            muted(`of ${bytes(totalBytes)}`),
+          ),
       // Each node counts only its own part of a bucket, so a cluster has no totals here.
       cluster ? clusterTiles(cluster) : standaloneTiles(sample),
     ),
     attention({
-      nodes: [...serverProblems(health, sample, usedFraction), ...(cluster ? clusterProblems(cluster) : [])],
+      nodes: [
+        ...serverProblems(health, sample),
+        ...(cluster ? clusterProblems(cluster) : standaloneProblems(health, usedFraction)),
+      ],
       replication: queueProblems(sample),
     }),
     h(

@@ -155,8 +155,8 @@ pub fn inspect_all(drives: &[DriveSpec]) -> Vec<InspectedDrive> {
 /// Inspects one drive, without writing to it.
 pub fn inspect(spec: DriveSpec) -> InspectedDrive {
     let existing = spec.directory.ancestors().find_map(|path| fs::metadata(path).ok());
-    let contents = read_contents(&spec.directory)
-        .unwrap_or_else(|error| DriveContents::Unusable(format!("cannot read it: {error}")));
+    let contents =
+        read_contents(&spec.directory).unwrap_or_else(|error| DriveContents::Unusable(error.to_string()));
     InspectedDrive { spec, file_system: existing.map(|found| found.dev()), contents }
 }
 

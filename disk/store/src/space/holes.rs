@@ -62,7 +62,11 @@ impl<E: Env> Volume<E> {
         }
         let mut state = self.spare.get();
         let whole = self.alloc.borrow().whole_segments(HEADER_BYTES, self.geometry.segment_bytes());
-        let kept = self.reserved_segments() + 1 + self.headroom_segments();
+        // The file may extend beyond the device map, and that space is part of the reserve.
+        let len_bytes = self.volumes.disk(self.id).map_or(0, Disk::len_bytes);
+        let tail_bytes = len_bytes.saturating_sub(self.geometry.offset(self.segment_count()));
+        let wanted = self.reserved_segments() + 1 + self.headroom_segments();
+        let kept = wanted.saturating_sub(tail_bytes / self.geometry.segment_bytes());
         let due = state.observe((self.free_count() + whole).saturating_sub(kept), self.volumes.env.mono_ns());
         self.spare.set(state);
         due

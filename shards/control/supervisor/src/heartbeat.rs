@@ -161,6 +161,12 @@ pub struct NodeStats {
 }
 
 impl NodeStats {
+    /// Whether the node's drive has made no progress for [`HUNG_TIMEOUT`](crate::HUNG_TIMEOUT).
+    #[must_use]
+    pub fn is_drive_hung(&self) -> bool {
+        self.flush_us.is_some_and(|us| Duration::from_micros(us) >= crate::HUNG_TIMEOUT)
+    }
+
     /// Adds the round trip to the nearest of `peers` that is on another host. It is long only if
     /// this host's own link is slow, or those of all others.
     #[must_use]

@@ -124,9 +124,11 @@ pub(crate) fn hung_nodes(
     stats: &BTreeMap<NodeId, NodeStats>,
 ) -> BTreeMap<NodeId, DownReason> {
     let reason = |stats: &NodeStats| {
-        let is_hung = |time: Option<Duration>| time.is_some_and(|time| time >= HUNG_TIMEOUT);
-        let drive = is_hung(stats.flush_us.map(Duration::from_micros)).then_some(DownReason::HungDrive);
-        drive.or(is_hung(stats.stalled_ms.map(Duration::from_millis)).then_some(DownReason::HungCore))
+        let is_core_hung = stats.stalled_ms.is_some_and(|ms| Duration::from_millis(ms) >= HUNG_TIMEOUT);
+        stats
+            .is_drive_hung()
+            .then_some(DownReason::HungDrive)
+            .or(is_core_hung.then_some(DownReason::HungCore))
     };
     let is_dispensable = |id: NodeId| {
         let mut quorums = map.pgs.iter().flat_map(|mapping| pg_quorums(mapping));

@@ -47,9 +47,10 @@ pub(crate) fn next_membership_change(
         |id: &NodeId| raft.leader == Some(*id) || peers.get(id).is_some_and(|peer| peer.is_reachable(now));
     let has_reachable_majority =
         |voters: &BTreeSet<NodeId>| 2 * voters.iter().filter(|id| is_reachable(id)).count() > voters.len();
-    let is_promotable =
-        |id: &NodeId| map.nodes.get(id).is_some_and(|node| node.is_up && node.state != NodeState::Leaving);
-    let promotable: Vec<NodeId> = raft.learners.iter().copied().filter(is_promotable).collect();
+    let promotable = Vec::from_iter(raft.learners.iter().copied().filter(|id| {
+        let heartbeat = peers.get(id).filter(|peer| peer.is_reachable(now)).map(|peer| &peer.heartbeat);
+        map.nodes.get(id).zip(heartbeat).is_some_and(|(node, heartbeat)| is_promotable(node, heartbeat))
+    }));
 
     if let Some(leaving) = raft.voters.iter().find(|id| is_evacuated(map, **id)) {
         let mut voters = &raft.voters - &[*leaving].into();
@@ -75,7 +76,8 @@ pub(crate) fn next_membership_change(
     }
 
     let to_promote = if is_even || is_mirror(map) { 1 } else { 2 };
-    if let Some(voters) = voters_across_domains(map, raft) {
+    let candidates = RaftStatus { learners: promotable.iter().copied().collect(), ..raft.clone() };
+    if let Some(voters) = voters_across_domains(map, &candidates) {
         if voters != raft.voters && has_reachable_majority(&voters) {
             return Some(MembershipChange::ReplaceVoters(voters));
         }
@@ -88,6 +90,14 @@ pub(crate) fn next_membership_change(
         .iter()
         .find(|(id, peer)| !is_member(id) && is_reachable(id) && may_join(map, **id, &peer.heartbeat));
     joining.map(|(id, _)| MembershipChange::AddLearner(*id))
+}
+
+/// Whether a learner would vote at once. The map alone cannot tell, because it may describe an
+/// earlier incarnation. A node that recovers its metadata needs a leader for that, so a quorum that
+/// depends on it would never form again.
+fn is_promotable(node: &Node, heartbeat: &Heartbeat) -> bool {
+    let can_vote = heartbeat.incarnation == node.incarnation && heartbeat.applied.is_some();
+    can_vote && node.is_up && node.state != NodeState::Leaving
 }
 
 /// Whether a peer may become a learner: it must not be removed or belong to another cluster.
@@ -242,13 +252,21 @@ mod tests {
         map.apply(&MapChange::SetMappings(initial_mappings(&map, 8))).expect("never refused")
     }
 
+    /// Returns a reachable peer that has registered in `map`.
+    fn registered(map: &ClusterMap, node: NodeId) -> (NodeId, Peer) {
+        let (incarnation, now) = (map.nodes[&node].incarnation, MonoTime::default());
+        let heartbeat =
+            Heartbeat { node, incarnation, applied: Some(Default::default()), ..Heartbeat::default() };
+        (node, Peer::new(heartbeat, now, now))
+    }
+
     #[test]
     fn the_number_of_voters_is_kept_odd() {
         let now = MonoTime::default();
         let ids = |ids: &[u16]| ids.iter().copied().map(NodeId).collect::<BTreeSet<_>>();
         let next = |map: &ClusterMap, voters: &[u16], learners: &[u16], reachable: &[u16]| {
             let raft = RaftStatus { voters: ids(voters), learners: ids(learners), ..RaftStatus::default() };
-            let peer = |id: &NodeId| (*id, Peer::for_test(*id, BTreeSet::new(), now));
+            let peer = |id: &NodeId| registered(map, *id);
             next_membership_change(map, &raft, &ids(reachable).iter().map(peer).collect(), now)
         };
         let all = cluster(&[(1, true), (2, true), (3, true)]);
@@ -282,8 +300,20 @@ mod tests {
         let (voters, learners) = ([NodeId(1)].into(), [NodeId(257)].into());
         let raft = RaftStatus { voters, learners, ..RaftStatus::default() };
         let mirror = cluster(&[(1, true), (257, true)]);
-        let change = next_membership_change(&mirror, &raft, &Peers::new(), MonoTime::default());
-        assert_eq!(change, Some(MembershipChange::Promote(vec![NodeId(257)])));
+        let change = |heartbeat: Option<Heartbeat>| {
+            let now = MonoTime::default();
+            let peers = Peers::from_iter(heartbeat.map(|it| (it.node, Peer::new(it, now, now))));
+            next_membership_change(&mirror, &raft, &peers, now)
+        };
+        let ready = Heartbeat::clone(&registered(&mirror, NodeId(257)).1.heartbeat);
+        assert_eq!(change(Some(ready.clone())), Some(MembershipChange::Promote(vec![NodeId(257)])));
+        assert_eq!(change(None), None, "it does not respond");
+        assert_eq!(
+            change(Some(Heartbeat { applied: None, ..ready.clone() })),
+            None,
+            "it has lost its metadata"
+        );
+        assert_eq!(change(Some(Heartbeat { incarnation: 2, ..ready })), None, "it has not registered yet");
     }
 
     #[test]
@@ -295,12 +325,11 @@ mod tests {
             learners: ids(learners),
             ..RaftStatus::default()
         };
-        let reachable =
-            |all| ids(all).into_iter().map(|id| (id, Peer::for_test(id, BTreeSet::new(), now))).collect();
         let mut map = cluster(&[(1, true), (2, false)]);
         for (id, state) in [(3, NodeState::Leaving), (4, NodeState::Active)] {
             map.nodes.insert(NodeId(id), Node { is_up: true, state, ..Node::default() });
         }
+        let reachable = |all| ids(all).into_iter().map(|id| registered(&map, id)).collect();
         let before = raft(&[1, 2, 3], &[4]);
         assert_eq!(next_removal(&map, &before), None, "without it there would be no majority");
         let replaced = Some(MembershipChange::ReplaceVoters(ids(&[1, 2, 4])));

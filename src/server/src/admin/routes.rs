@@ -91,12 +91,10 @@ pub(super) async fn health(State(state): Shared) -> Response {
     json(if is_healthy { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }, &body)
 }
 
-/// Counts the PGs that do not serve, by the newest cluster map that a node of this host has.
+/// Counts the PGs that do not serve, as the cluster status does.
 fn count_unavailable_pgs(state: &AdminState) -> usize {
-    let nodes = state.info.nodes.borrow();
-    let snapshots = nodes.iter().filter_map(|node| Some(node.cluster.as_ref()?.state()));
-    let newest = snapshots.max_by_key(|snapshot| snapshot.epoch);
-    newest.map_or(0, |snapshot| stria_supervisor::redundancy::unavailable_pgs(&snapshot.cluster).len())
+    let map = state.best_node().and_then(|node| node.cluster).map(|it| cluster::status::current_map(&it));
+    map.map_or(0, |map| stria_supervisor::redundancy::unavailable_pgs(&map).len())
 }
 
 /// The drives of a host with several, except for those that have been removed.

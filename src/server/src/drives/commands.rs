@@ -29,6 +29,7 @@ use tokio::{sync::mpsc, task::spawn_local, time::timeout};
 
 use super::{DriveError, DriveManager, node::DriveNode};
 use crate::{
+    admin::cluster::cluster_status,
     admin::{
         ClusterHandle,
         cluster::{membership, plan},
@@ -193,7 +194,13 @@ impl DriveManager {
     /// Returns all drives, with their state in the cluster if it has a quorum.
     async fn list(&self) -> Vec<DriveStatus> {
         let (membership, mut drives) = (self.membership().await.unwrap_or_default(), self.expected_drives());
+        let status = self.cluster().map(|cluster| cluster_status(&cluster)).unwrap_or_default();
         for drive in &mut drives {
+            if let Some(node) = drive.node.and_then(|node| status.node(node)) {
+                (drive.used_percent, drive.available_bytes) = (node.used_percent, node.available_bytes);
+                let problem = node.problem().filter(|_| drive.state == DriveState::Up);
+                drive.problem = drive.problem.take().or(problem.map(str::to_owned));
+            }
             let Some(member) = drive.node.and_then(|node| membership.node(node)) else { continue };
             (drive.pgs, drive.used_bytes) = (Some(member.pgs), member.used_bytes);
             match member.state {
@@ -318,7 +325,7 @@ impl DriveManager {
             ));
         };
         formatted.expect("a panic aborts the process")?;
-        let mut message = format!("{spec} is now node {id}; follow its progress with `stria drive list`");
+        let mut message = format!("{spec} is now node {id}; follow its progress with `stria cluster status`");
         if !self.config.drives.contains(&spec) {
             message += &format!(
                 "\nadd `--drive {spec}` to the server's options, or it will be missing after a restart"

@@ -14,13 +14,15 @@ use stria_supervisor::{NodeStats, node_stats, tolerance::Quorums};
 use super::ClusterHandle;
 
 /// Returns the cluster map with the best available liveness information. Without a quorum the map
-/// is not updated, so peers that this node cannot reach are shown as down.
-pub(super) fn current_map(cluster: &ClusterHandle) -> Arc<ClusterMap> {
+/// is not updated, so peers that this node cannot reach and hung drives are shown as down.
+pub(crate) fn current_map(cluster: &ClusterHandle) -> Arc<ClusterMap> {
     let mut map = cluster.state().cluster.clone();
     if !cluster.lease.has_quorum() {
-        let reachable = cluster.connections.with_table(|table| table.reachable(clock::mono_now()));
+        let peers = cluster.connections.table().peers;
+        let stats = node_stats(&peers, cluster.node, cluster.local_stats(), clock::mono_now());
         for (id, node) in &mut Arc::make_mut(&mut map).nodes {
-            node.is_up = *id == cluster.node || (node.is_up && reachable.contains(id));
+            let works = stats.get(id).is_some_and(|stats| !stats.is_drive_hung());
+            node.is_up = works && (node.is_up || *id == cluster.node);
         }
     }
     map
