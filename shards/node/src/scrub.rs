@@ -7,6 +7,7 @@
 use std::rc::Rc;
 
 use stria_base::{PgId, Throttle};
+use stria_engine::keys::{RESERVED_BUCKET, kind};
 use stria_engine::{EngineError, calls::GetReferencedSpace};
 use stria_env::Env;
 use stria_jobs::{Job, JobError, Priority, Schedule};
@@ -184,6 +185,14 @@ fn report<E: Env>(store: &Store<E>) {
 /// Describes a finding in one line: the kind of corruption, its location, and the remedy.
 #[must_use]
 pub fn describe(corruption: &Corruption) -> String {
+    let (volume, offset) = (corruption.volume.0, corruption.offset);
+    let fragment_prefix = [&RESERVED_BUCKET.0.to_be_bytes()[..], &[kind::FRAGMENT]].concat();
+    if corruption.kind == CorruptionKind::Body && corruption.key.starts_with(&fragment_prefix) {
+        return format!(
+            "scrub: a fragment of an erasure-coded object is corrupt (volume {volume}, offset {offset}); \
+             it is rebuilt from the others, or else `stria cluster damage` names the object"
+        );
+    }
     let what = match corruption.kind {
         CorruptionKind::Superblock => "a copy of the superblock is corrupt",
         CorruptionKind::Map => "a copy of the device map is corrupt",
@@ -214,7 +223,7 @@ pub fn describe(corruption: &Corruption) -> String {
         (CorruptionKind::SpaceLeaked, _) => "nothing is lost; a restart reclaims the space",
         _ => "stop the server and run `stria fsck`, which lists the affected objects",
     };
-    let mut line = format!("scrub: {what} (volume {}, offset {}", corruption.volume.0, corruption.offset);
+    let mut line = format!("scrub: {what} (volume {volume}, offset {offset}");
     if let Some(PgId(pg)) = corruption.pg {
         line.push_str(&format!(", placement group {pg}"));
     }

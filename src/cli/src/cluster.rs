@@ -109,7 +109,10 @@ fn warnings(status: &ClusterStatus) -> String {
     let mut text = String::new();
     let mut warn = |problem: &str, hint: &str| text.push_str(&format!("warning: {problem}\nhint: {hint}\n"));
     if status.is_read_only {
-        warn("no Raft quorum, so this host is read-only", "start or reconnect a majority of the nodes");
+        warn(
+            "no Raft quorum, so this host is read-only; a restart stops its reads too",
+            "bring back the drives or hosts that are down; if they are lost for good, see `stria cluster recover`",
+        );
     } else if status.leader.is_none() {
         warn(
             "no Raft quorum, so buckets and accounts cannot be changed",
@@ -144,8 +147,8 @@ fn warnings(status: &ClusterStatus) -> String {
     let is_node_leaving = status.count_nodes(|node| node.state == NodeRole::Leaving && node.pgs > 0) > 0;
     if status.pgs_unavailable > 0 && status.count_nodes(|node| !node.is_up) > 0 {
         warn(
-            "some PGs are unavailable",
-            "if this persists, only nodes that are down have their latest writes; start those nodes",
+            "some PGs accept no writes, and may serve no reads; their objects are missing from the figures above",
+            "if this persists, start the nodes that are down; `stria cluster recover` says what their loss would cost",
         );
     } else if status.pgs_unavailable > 0 {
         warn("some PGs are unavailable although all nodes are up", "`stria cluster pg ID` shows the reason");
@@ -371,8 +374,8 @@ mod tests {
             storage: 3 replicas, spread over nodes
             warning: these drives are full; new objects are rejected with 507: node 1 (h1:/srv)
             hint: free space on their file systems, delete objects and their versions, or run `stria drive add`
-            warning: some PGs are unavailable
-            hint: if this persists, only nodes that are down have their latest writes; start those nodes
+            warning: some PGs accept no writes, and may serve no reads; their objects are missing from the figures above
+            hint: if this persists, start the nodes that are down; `stria cluster recover` says what their loss would cost
             affected PGs: 1, 2, 7, 8, 13, 14, 19, 20, 25, 26, 31, 32, 37, 38, 43, 44, ... (see --json)
             nodes
               host  address        drive  node  state  incarnation  pgs  primary  backfilling  used bytes  % full  flush ms

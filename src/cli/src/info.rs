@@ -398,11 +398,15 @@ fn describe_scrub(scrub: &serde_json::Value, line: &mut impl FnMut(&str, String)
     }
     for ((drive, core), shards) in groups {
         let values = |name: &'static str| shards.iter().map(move |shard| shard[name].as_u64().unwrap_or(0));
+        let found = match values("corruptions_found").sum::<u64>() {
+            0 => String::new(),
+            count => format!(", corruptions found: {count}"),
+        };
         let oldest = |name| ago(values(name).min().unwrap_or(0));
         line(
             &core.map_or_else(|| "scrub".to_owned(), |core| format!("  scrub core {core}")),
             format!(
-                "{}last deep {}, last shallow {}; {} verified since startup{}",
+                "{}last deep {}, last shallow {}; {} verified since startup{found}{}",
                 drive_prefix(drive),
                 oldest("deep_done_ms"),
                 oldest("shallow_done_ms"),

@@ -119,7 +119,7 @@ fn nothing(what: &Structure) -> Option<String> {
             Some(format!("no log has the frame {number}: it has been compacted, or is not written yet"))
         }
         Structure::Key(bucket, key) => Some(format!(
-            "bucket {bucket} has no object {}, and neither versions nor uploads of it",
+            "this data directory has no object {} of bucket {bucket}, and neither versions nor uploads of it",
             String::from_utf8_lossy(key)
         )),
         _ => None,

@@ -258,6 +258,8 @@ fn render_coded_losses(report: &RecoveryReport) -> String {
             "more nodes are lost than the erasure profile {} has parity: objects with too many fragments on them are LOST",
             join(&report.exceeded_profiles, " and ")
         );
+    } else if !report.pgs.is_empty() {
+        text += "erasure-coded objects that had all their fragments survive the loss of this many nodes\n";
     }
     if let Some(damage) = report.damage.as_ref().filter(|damage| damage.unreadable_bodies > 0) {
         let keys = damage.objects.iter().map(|object| format!("{}/{}", object.bucket, object.key));
@@ -269,7 +271,7 @@ fn render_coded_losses(report: &RecoveryReport) -> String {
         );
     }
     if !report.pgs.is_empty() {
-        text += "coded objects in these PGs are checked after the recovery, by `stria cluster damage`; until then, `stria cluster read-only on` shows what is readable\n";
+        text += "coded objects in these PGs are checked after the recovery, by `stria cluster damage`; until then, a running server serves what is readable after `stria cluster read-only on`\n";
     }
     text
 }
@@ -310,7 +312,7 @@ fn render(report: &RecoveryReport, names: &NodeNames, is_offline: bool) -> Strin
         let name = names.0.get(&NodeId(*id)).cloned().unwrap_or_default().describe(NodeId(*id));
         let _ = writeln!(
             text,
-            "{name} may have gone out of sync {since}: later writes are lost, and later deletions undone"
+            "{name} may have gone out of sync {since}; if so, later writes are lost and later deletions undone"
         );
     }
     text += &match report.pgs.is_empty() {
@@ -325,7 +327,7 @@ fn render(report: &RecoveryReport, names: &NodeNames, is_offline: bool) -> Strin
                 .to_owned()
         }
         (false, _) => format!(
-            "nothing was changed; if these nodes are lost for good, run the command again with --lost {} --accept-loss",
+            "nothing was changed; if these nodes are lost for good, run the command again with --lost {} --accept-loss, which cannot be undone",
             join(&report.lost_nodes, ",")
         ),
         (true, true) => "the voters are reset; start the server, check your data, and then run `stria cluster recover --resume`".to_owned(),

@@ -18,6 +18,13 @@ function explain(error) {
   );
 }
 
+async function isReadOnly(signer) {
+  const health = await admin("GET", "/health", { accept: [503], signer });
+  if (health.status !== "read-only") return false;
+  await admin("GET", "/cluster/status", { signer });
+  return true;
+}
+
 async function identify(signer) {
   try {
     const { Arn: arn } = await sts("GetCallerIdentity", {}, signer);
@@ -27,6 +34,8 @@ async function identify(signer) {
     if (error.code === "AccessDenied" && error.message.includes("configuration file")) {
       return { arn: "", name: signer.accessKey };
     }
+    // STS needs a quorum, but the admin port checks the credentials too.
+    if (error.status === 0 && (await isReadOnly(signer))) return { arn: "", name: signer.accessKey };
     throw explain(error);
   }
 }

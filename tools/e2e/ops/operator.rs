@@ -230,7 +230,7 @@ fn inspect_shows_parts_and_reports_missing_objects() {
     assert!(code == 0 && output.contains("in its parts") && !output.contains("no body"), "{output}");
     assert!(output.contains("part 1 of upload") && output.contains("part 2 of upload"), "{output}");
     let (code, output) = stria(&["inspect", data, "key", "looked/for"]);
-    assert!(code == 1 && output.contains("bucket looked has no object for"), "{output}");
+    assert!(code == 1 && output.contains("has no object for of bucket looked"), "{output}");
     let text = folder.path().join("text");
     fs::write(&text, vec![b'x'; 5 << 20]).expect("written");
     for nothing in [text.to_str().expect("UTF-8"), "/nowhere"] {

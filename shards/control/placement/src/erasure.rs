@@ -270,6 +270,19 @@ impl ErasureStats {
         *sum = sum.saturating_sub(bytes);
     }
 
+    /// Assumes that every body has a fragment on each of `nodes` further nodes that have failed.
+    /// That is only an upper bound, so no body becomes unreadable by it.
+    pub fn assume_failures(&mut self, nodes: usize) {
+        if nodes == 0 {
+            return;
+        }
+        let before = std::mem::take(&mut self.bytes_by_margin);
+        for (margin, bytes) in MARGINS.zip(before) {
+            self.add_body((margin - nodes.min(i8::MAX as usize) as i8).max(margin.min(0)), bytes);
+        }
+        self.degraded_bytes = before.iter().sum();
+    }
+
     fn bytes_with_margin(&mut self, margin: i8) -> &mut u64 {
         &mut self.bytes_by_margin[(margin.clamp(*MARGINS.start(), *MARGINS.end()) - MARGINS.start()) as usize]
     }

@@ -208,9 +208,10 @@ impl<E: Env> ErasureMaintenance<E> {
                     self.router.gateway().cancel_layout(locator, Some(pending.set.clone()));
                 }
             }
-            if let Some(set) = layout.current.clone()
-                && !(trusts_retired && store.row(pg, retired, |row| row.is_some()))
-            {
+            let Some(set) = layout.current.clone() else { continue };
+            if trusts_retired && store.row(pg, retired, |row| row.is_some()) {
+                walk.tally.retired_bytes += layout.bytes;
+            } else {
                 bodies.push(CodedLayout { locator, layout, set });
             }
         }
@@ -324,7 +325,7 @@ impl<E: Env> ErasureMaintenance<E> {
     }
 
     fn count(&self, walk: &mut Walk, body: &CodedLayout, assessment: &Assessment) {
-        let Tally { stats, urgency, unreadable, names_leaving_node, has_too_wide_body } = &mut walk.tally;
+        let Tally { stats, urgency, unreadable, names_leaving_node, has_too_wide_body, .. } = &mut walk.tally;
         stats.add_body(assessment.margin, body.layout.bytes);
         stats.domain_margin = stats.domain_margin.into_iter().chain([assessment.domain_margin]).min();
         stats.degraded_bytes +=

@@ -35,6 +35,8 @@ const RELEASED_MAX: usize = 100_000;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Tally {
     pub(crate) stats: ErasureStats,
+    /// The bytes of the retired bodies, which `stats` omits although their layouts still exist.
+    pub(crate) retired_bytes: u64,
     /// The most urgent repair that remains.
     pub(crate) urgency: Option<Urgency>,
     /// The first bodies with fewer than `k` readable fragments.
@@ -255,7 +257,9 @@ impl<E: Env> LayoutObserver for LayoutTracker<E> {
         if let Some(Layout { current: Some(set), bytes, .. }) = removed {
             let margin = self.margin(set);
             self.update(pg, |state| {
-                state.tally.stats.remove_body(margin, *bytes);
+                let omitted_bytes = state.tally.retired_bytes.min(*bytes);
+                state.tally.retired_bytes -= omitted_bytes;
+                state.tally.stats.remove_body(margin, bytes - omitted_bytes);
                 state.is_stale |= state.tally.stats.degraded_bytes > 0;
             });
         }

@@ -61,7 +61,7 @@ pub fn s3_error(error: EngineError) -> S3Error {
             ErrorCode::ServiceUnavailable.into()
         }
         EngineError::TooFewFragments => {
-            unavailable("Too few of the drives that store this object are available. Try again later.")
+            unavailable("Too few fragments of this object are available and intact. Try again later.")
         }
         EngineError::UnreadableRow => {
             tracing::error!(

@@ -46,6 +46,10 @@ pub(super) async fn handle(settings: &PortSettings, request: Request<()>, is_loc
         ("POST", "on") => {
             text(StatusCode::CONFLICT, "this server has all its quorums, and serves reads and writes")
         }
+        ("POST", "off") if !switch.is_on() => text(
+            StatusCode::OK,
+            "the mode was not on; a host that has lost its quorum while running serves current reads without it",
+        ),
         ("POST", "off") => {
             switch.turn_off();
             text(StatusCode::OK, "this host no longer serves reads that may be stale")

@@ -173,6 +173,7 @@ pub(super) async fn scrub_status(State(state): Shared) -> Response {
             "deep_done_ms": scrub.mark.deep_done_ms,
             "shallow_done_ms": scrub.mark.shallow_done_ms,
             "writes_read_back": scrub.read_back,
+            "corruptions_found": scrub.found.iter().sum::<u64>(),
             "corruptions_unrepaired": scrub.open,
             "read_only": report.store.needs_repair,
         });

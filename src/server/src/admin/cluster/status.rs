@@ -8,16 +8,25 @@ use std::{
 use stria_api::{cluster::ClusterStatus, operations::FailuresTolerated, summary::summarize};
 use stria_meta::recovery::buckets_using;
 use stria_peer::clock;
-use stria_placement::{ClusterMap, DomainLevel, FailureDomains, NodeId};
+use stria_placement::{ClusterMap, DomainLevel, FailureDomains, NODE_ID_STRIDE, NodeId, NodeState};
 use stria_supervisor::{NodeStats, node_stats, tolerance::Quorums};
 
 use super::ClusterHandle;
 
-/// Returns the cluster map with the best available liveness information. Without a quorum the map
-/// is not updated, so peers that this node cannot reach and hung drives are shown as down.
+/// Returns the cluster map with the best available liveness information. A drive of this host that
+/// does not run is down before the leader says so. Without a quorum the map is not updated, so
+/// peers that this node cannot reach and hung drives are shown as down too.
 pub(crate) fn current_map(cluster: &ClusterHandle) -> Arc<ClusterMap> {
     let mut map = cluster.state().cluster.clone();
-    if !cluster.lease.has_quorum() {
+    if cluster.lease.has_quorum() {
+        let reachable = cluster.connections.with_table(|table| table.reachable(clock::mono_now()));
+        let host = NodeId(cluster.node.0 % NODE_ID_STRIDE);
+        let is_absent = |id: &NodeId| id.belongs_to(host) && *id != cluster.node && !reachable.contains(id);
+        let up = map.nodes.iter().filter(|(_, node)| node.is_up && node.state != NodeState::Removed);
+        for id in Vec::from_iter(up.map(|(id, _)| *id).filter(is_absent)) {
+            Arc::make_mut(&mut map).nodes.entry(id).and_modify(|node| node.is_up = false);
+        }
+    } else {
         let peers = cluster.connections.table().peers;
         let stats = node_stats(&peers, cluster.node, cluster.local_stats(), clock::mono_now());
         for (id, node) in &mut Arc::make_mut(&mut map).nodes {
@@ -35,7 +44,11 @@ pub fn cluster_status(cluster: &ClusterHandle) -> ClusterStatus {
     // A partitioned node may still know a former leader.
     let leader = raft.leader.filter(|_| cluster.lease.has_quorum());
     let mut stats = node_stats(&peers, cluster.node, cluster.stats.total(), clock::mono_now());
+    // Without a quorum, the primaries do not learn of failures.
+    let count_up = |map: &ClusterMap| map.storage_nodes().filter(|(_, node)| node.is_up).count();
+    let unnoticed = count_up(&cluster.state().cluster).saturating_sub(count_up(&map));
     for (id, stats) in &mut stats {
+        stats.erasure.assume_failures(if leader.is_none() { unnoticed } else { 0 });
         stats.is_full |= peers.get(id).map_or(raft.is_disk_full, |peer| peer.heartbeat.is_metadata_full);
     }
     let mut status = summarize(&map, &stats, leader);
@@ -48,6 +61,7 @@ pub fn cluster_status(cluster: &ClusterHandle) -> ClusterStatus {
         voters: raft.voters.iter().map(|id| id.0).collect(),
         unavailable_buckets: buckets_using(&cluster.state(), status.unavailable_pgs.iter().copied()),
         failures_tolerated: failures_tolerated(&map, &raft.voters, &stats),
+        usable_bytes: if cluster.lease.is_read_only() { 0 } else { status.usable_bytes },
         is_read_only: cluster.lease.is_read_only(),
         serves_stale_reads: cluster.lease.read_only().is_on(),
         ..status

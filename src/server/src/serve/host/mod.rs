@@ -260,7 +260,9 @@ impl Host {
         let running = self.running.borrow();
         let clusters = running.iter().filter_map(|node| node.cluster.as_ref());
         let newest = clusters.clone().max_by_key(|cluster| cluster.state().epoch);
-        let (Some(newest), Some(port)) = (newest, &self.port) else { return };
+        let Some(port) = &self.port else { return };
+        // Without any node there is nothing to read from.
+        let Some(newest) = newest else { return self.read_only.update(QuorumStatus::default()) };
         let (map, voters) = (newest.state().cluster.clone(), newest.raft_status().voters);
         let members = map.nodes.iter().filter(|(_, node)| node.state != NodeState::Removed).map(|(id, _)| id);
         let is_only_host = members.chain(&voters).all(|id| id.belongs_to(port.options().host));

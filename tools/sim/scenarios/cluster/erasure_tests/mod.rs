@@ -143,6 +143,26 @@ fn overwrites_and_deletions_free_all_fragments_without_a_scan() {
     });
 }
 
+/// Regression: a survey omitted a retired body, and its removal was then subtracted again.
+#[test]
+fn a_body_that_is_deleted_before_a_survey_leaves_the_statistics_once() {
+    on_nodes(6, async |nodes| {
+        for key in [0, 12] {
+            put(&primary(&nodes), key, 1, BYTES).await.expect("all are up");
+        }
+        // A new primary keeps retired bodies for a while.
+        let first = nodes.primary(PG);
+        nodes.change(&MapChange::SetState(NodeId(first), NodeState::Drained));
+        while nodes.primary(PG) == first {
+            sleep(&nodes, SECOND_NS / 10).await;
+        }
+        delete(&primary(&nodes), 12).await.expect("all are up");
+        sleep(&nodes, 10 * SECOND_NS).await;
+        assert_eq!(fragment_count(&nodes).await, 6);
+        assert_eq!(stats(&nodes).bytes_by_margin.iter().sum::<u64>(), BYTES);
+    });
+}
+
 #[test]
 fn an_acknowledged_body_survives_a_power_cut_of_all_nodes() {
     // A power cut may spare the unflushed writes, so one seed proves little.
