@@ -330,7 +330,7 @@ fn render(report: &RecoveryReport, names: &NodeNames, is_offline: bool) -> Strin
             "nothing was changed; if these nodes are lost for good, run the command again with --lost {} --accept-loss, which cannot be undone",
             join(&report.lost_nodes, ",")
         ),
-        (true, true) => "the voters are reset; start the server, check your data, and then run `stria cluster recover --resume`".to_owned(),
+        (true, true) => "the voters are reset; start the server, check your data, replace the lost drives, and then run `stria cluster recover --resume`".to_owned(),
         (true, false) => "recovered; check your data, and then run `stria cluster recover --resume`".to_owned(),
     }
 }

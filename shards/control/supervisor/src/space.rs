@@ -7,7 +7,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use stria_base::SpaceUsage;
+use stria_base::{SpaceUsage, space::NEAR_FULL_PERCENT};
 use stria_placement::{
     ClusterMap, DEFAULT_WEIGHT, FailureDomains, Forecast, Fullness, MapChange, Node, NodeId, NodeSpace,
     choose, space_of, target_replicas,
@@ -185,13 +185,14 @@ pub fn predicted_bytes(map: &ClusterMap, forecast: &Forecast, stats: &Stats) -> 
     bytes
 }
 
-/// Returns a node that would have to grow to the `predicted` bytes but lacks the space, with its
-/// usage afterwards.
+/// Returns a node that would have to grow to the `predicted` bytes and would then be nearly full,
+/// with its usage afterwards. The distance to the threshold at which moves stop is for the errors of
+/// the estimate, and for data that is stored twice while it moves.
 #[must_use]
 pub fn overfilled_node(predicted: &BTreeMap<NodeId, u64>, stats: &Stats) -> Option<(NodeId, SpaceUsage)> {
     stats.iter().find_map(|(id, stats)| {
         let (space, bytes) = (stats.space?, *predicted.get(id)?);
-        let is_overfilled = bytes > space.used_bytes && !space.admits_backfill(bytes - space.used_bytes);
+        let is_overfilled = bytes > space.used_bytes && space.with_used(bytes).percent() >= NEAR_FULL_PERCENT;
         is_overfilled.then_some((*id, space.with_used(bytes)))
     })
 }
@@ -294,6 +295,6 @@ mod tests {
             overfilled_node(&predicted_bytes(&map, &Forecast::of(&map), &stats), &stats)
                 .map(|(_, it)| it.percent())
         };
-        assert_eq!([44, 46].map(overfilled), [None, Some(92)], "each drive gets all objects");
+        assert_eq!([42, 43].map(overfilled), [None, Some(86)], "each drive gets all objects");
     }
 }

@@ -197,8 +197,12 @@ impl<E: Env> ErasureMaintenance<E> {
         let (env, pg) = (&self.shard.env, body.locator.pg);
         // Replicas take more space than fragments, so this is a background move like a backfill.
         let is_full = |node: &NodeId| space_of(&self.shard.map(), *node).fullness >= Fullness::BackfillFull;
-        if profile.is_none() && self.shard.replica(pg).mapping().acting.iter().any(is_full) {
-            return Err(StoreError::Full { volume: VolumeId(0) }.into());
+        if profile.is_none() {
+            if self.shard.replica(pg).mapping().acting.iter().any(is_full) {
+                return Err(StoreError::Full { volume: VolumeId(0) }.into());
+            }
+            // The map lags by seconds, in which conversions can fill a small drive.
+            self.shard.store().check_backfill_space(body.bytes)?;
         }
         throttle.set_rate(self.shard.rebalance_rate());
         let source = PinnedBody::open(&self.router, pg, &body.row, body.id).await?;

@@ -252,17 +252,18 @@ pub async fn wait_until_repaired(nodes: &SimCluster) {
             .nodes
             .values()
             .all(|node| node.state == NodeState::Removed || node.is_up && node.is_storage());
-        is_settled
-            && stats.repair_bytes == 0
-            && stats.margin().is_none_or(|margin| margin > 0)
-            && nodes.is_clean()
+        is_settled && stats.repair_bytes == 0 && stats.margin().is_none_or(|margin| margin > 0)
     };
-    // The statistics follow a change within a few seconds.
+    // The statistics follow a change within a few seconds. Clients may still be writing, so the
+    // replicas are equal only now and then.
     let mut since_ns = nodes.world.now_ns();
-    while nodes.world.now_ns() < since_ns + 3 * SECOND_NS {
+    let (mut is_clean, mut was_clean) = (false, false);
+    while nodes.world.now_ns() < since_ns + 3 * SECOND_NS || !is_clean {
         assert!(nodes.world.now_ns() < until_ns, "repairs do not end: {}", describe(nodes));
         sleep(nodes, SECOND_NS / 4).await;
-        if !is_repaired() {
+        is_clean = nodes.is_clean();
+        was_clean = is_repaired() && (was_clean || is_clean);
+        if !was_clean {
             since_ns = nodes.world.now_ns();
         }
     }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use hyper::StatusCode;
 use stria_api::operations::{ChangePlan, NodePlan};
-use stria_base::space::BACKFILL_FULL_PERCENT;
+use stria_base::space::NEAR_FULL_PERCENT;
 use stria_base::units::print_size;
 use stria_http::Query;
 use stria_peer::clock::mono_now;
@@ -131,7 +131,7 @@ fn check_space(
     let predicted = space::predicted_bytes(changed, &Forecast::of(changed), stats);
     let Some((node, usage)) = space::overfilled_node(&predicted, stats) else { return Ok(()) };
     Err(format!(
-        "this change could not finish: {} would have to store about {}, and be over {BACKFILL_FULL_PERCENT} % full\nhint: delete objects or add a drive first",
+        "this change could not finish: {} would have to store about {}, and be at least {NEAR_FULL_PERCENT} % full\nhint: delete objects or add a drive first",
         NodeName::of(map, node).describe(node),
         print_size(usage.used_bytes)
     ))
