@@ -60,7 +60,7 @@ pub(crate) fn start<E: Env>(maintenance: &Rc<Maintenance<E>>, config: ScrubConfi
     for pass in [Pass::Deep, Pass::Shallow] {
         maintenance.scheduler().add(ScrubJob { maintenance: maintenance.clone(), config, pass });
     }
-    maintenance.scheduler().add(ReadBackJob { store: store.clone(), has_loaded_findings: false });
+    maintenance.scheduler().add(ReadBackJob { maintenance: maintenance.clone(), has_loaded_findings: false });
 }
 
 /// Performs one scrub pass per run.
@@ -142,7 +142,7 @@ async fn shallow_pass<E: Env>(maintenance: &Maintenance<E>) -> Result<(), Engine
 /// Reads back a sample of recent writes. It also logs new findings, and keeps the open ones across
 /// restarts.
 struct ReadBackJob<E: Env> {
-    store: Store<E>,
+    maintenance: Rc<Maintenance<E>>,
     has_loaded_findings: bool,
 }
 
@@ -165,12 +165,13 @@ impl<E: Env> Job for ReadBackJob<E> {
     }
 
     async fn run(&mut self) -> Result<(), JobError> {
-        if !std::mem::replace(&mut self.has_loaded_findings, true) {
-            self.store.load_findings().await;
+        let store = self.maintenance.store();
+        if !std::mem::replace(&mut self.has_loaded_findings, true) && store.load_findings().await {
+            self.maintenance.is_shallow_scrub_requested.set(true);
         }
-        let result = self.store.read_back().await;
-        report(&self.store);
-        Ok(self.store.save_findings().await.and(result)?)
+        let result = store.read_back().await;
+        report(store);
+        Ok(store.save_findings().await.and(result)?)
     }
 }
 

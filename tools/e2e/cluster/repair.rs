@@ -126,6 +126,8 @@ fn a_damaged_store_is_mirrored_only_after_its_loss_is_accepted() {
     server.wait_for_status("missing replicas", |status| {
         status.voters.len() == 2 && status.replicas_missing > 0
     });
+    // The finding is saved, and must not outlive the repair.
+    wait_for("finding", || server.log().contains("scrub: a block of an index").then_some(()));
     server.stop();
     let (is_clean, output) = fsck(&data, &["--repair", "--accept-loss", "all"]);
     assert!(is_clean && output.contains("is writable again"), "{output}");

@@ -13,7 +13,10 @@ use crate::{
         io::{read_padded, write_padded},
         map::SLOT_OFFSETS,
     },
-    store::{Store, scrub_state::Corruption},
+    store::{
+        Store,
+        scrub_state::{Corruption, CorruptionKind},
+    },
 };
 
 /// The byte offset of the findings in the volume, and the space for them.
@@ -58,10 +61,26 @@ impl<E: Env> Store<E> {
     }
 
     /// Restores the findings of the previous run. Corrupt bodies are queued for repair again.
-    pub async fn load_findings(&self) {
+    ///
+    /// An offline repair may have replaced the structures that a shallow pass checks. Findings in
+    /// those are not restored. Returns whether there were any, so that such a pass must run now.
+    pub async fn load_findings(&self) -> bool {
         let findings = self.read_findings().await.unwrap_or_default();
-        findings.iter().cloned().for_each(|finding| self.record_corruption(finding));
+        let is_in_log = |finding: &Corruption| {
+            let volume = self.0.own_volumes.iter().find(|volume| volume.id == finding.volume);
+            volume.is_some_and(|volume| {
+                let number = volume.geometry.segment_of(finding.offset);
+                volume.log_segments().iter().any(|(segment, ..)| *segment == number)
+            })
+        };
+        for finding in findings.iter().filter(|finding| !finding.kind.is_shallow()) {
+            if finding.kind != CorruptionKind::Log || is_in_log(finding) {
+                self.record_corruption(finding.clone());
+            }
+        }
+        let needs_shallow_pass = findings.iter().any(|finding| finding.kind.is_shallow());
         self.0.scrub.saved.replace(findings);
+        needs_shallow_pass
     }
 
     async fn read_findings(&self) -> Option<Vec<Corruption>> {

@@ -51,6 +51,8 @@ pub struct Volumes<E: Env> {
     slots: Rc<Vec<VolumeHandle<E>>>,
     /// The bytes of the writes of bodies that are in flight, on all volumes.
     body_bytes_in_flight: Rc<Cell<u64>>,
+    /// Notified when a volume or the log of this core fails.
+    pub(crate) failure: Rc<Notify>,
     flushes: bool,
 }
 
@@ -60,6 +62,7 @@ impl<E: Env> Clone for Volumes<E> {
             env: self.env.clone(),
             slots: self.slots.clone(),
             body_bytes_in_flight: self.body_bytes_in_flight.clone(),
+            failure: self.failure.clone(),
             flushes: self.flushes,
         }
     }
@@ -87,6 +90,7 @@ impl<E: Env> Volumes<E> {
             env,
             slots: Rc::new(disks.into_iter().map(slot).collect()),
             body_bytes_in_flight: Rc::default(),
+            failure: Rc::default(),
             flushes: flush_bodies,
         }
     }
@@ -112,8 +116,13 @@ impl<E: Env> Volumes<E> {
     /// Marks a volume as failed, because data written to it from now on could not be read back.
     pub(crate) fn lose(&self, id: VolumeId) {
         if let Ok(slot) = self.slot(id) {
-            slot.failed.set(true);
+            self.fail(slot);
         }
+    }
+
+    fn fail(&self, slot: &VolumeHandle<E>) {
+        slot.failed.set(true);
+        self.failure.notify_all();
     }
 
     /// Whether a flush of the volume failed, or the volume was marked as failed.
@@ -140,7 +149,7 @@ impl<E: Env> Volumes<E> {
         if let Err(error) = &result {
             slot.bad.borrow_mut().push((offset, offset + bytes));
             if is_flush_failure(error) {
-                slot.failed.set(true);
+                self.fail(slot);
             }
         }
         result.map_err(StoreError::io("write to", id))?;
@@ -164,7 +173,12 @@ impl<E: Env> Volumes<E> {
             let written = volumes.write(id, offset, buf, Durability::Cached).await.map(drop);
             volumes.body_bytes_in_flight.update(|total| total - bytes);
             drop(permit);
+            let has_failed = written.is_err();
             done.send(written);
+            if has_failed {
+                // A flush tells a dead drive from a bad sector, and then marks the volume as failed.
+                let _ = volumes.flush(id).await;
+            }
             let Some(slot) = volumes.slot(id).ok().filter(|_| is_long) else { return };
             slot.unflushed_body_bytes.update(|total| total + bytes);
             if slot.unflushed_body_bytes.get() >= BACKGROUND_FLUSH_BYTES && !slot.running.get() {
@@ -253,7 +267,7 @@ impl<E: Env> Volumes<E> {
             let result = wait::on(Wait::Disk, pin!(slot.disk.flush())).await;
             match &result {
                 Ok(()) => slot.ended.set(number),
-                Err(_) => slot.failed.set(true),
+                Err(_) => self.fail(slot),
             }
             drop(guard);
             result.map_err(StoreError::io("flush", id))?;

@@ -458,6 +458,12 @@ impl<E: Env> Store<E> {
         for frame in frames {
             frame.completion.decide(FrameState::Failed);
         }
+        self.0.volumes.failure.notify_all();
+    }
+
+    /// Completes when the log or a volume fails after this call.
+    pub fn next_failure(&self) -> impl Future<Output = ()> + '_ {
+        self.0.volumes.failure.notified()
     }
 
     /// Waits until all records that were appended to the log so far are written.

@@ -3,7 +3,7 @@
 use std::{rc::Rc, sync::Arc, time::Duration};
 
 use stria_engine::EngineError;
-use stria_env::Env;
+use stria_env::{Env, sync::race};
 use stria_gateway::context::{ShardState, control::ControlRequest};
 use stria_meta::Command;
 use stria_pg::{ErasureMaintenance, ErasureOptions, ReshardTask};
@@ -70,7 +70,8 @@ async fn monitor(state: Rc<ShardState>, plan: Arc<ShardPlan>) {
         }
         state.gateway.report_decoded_bytes(cluster);
         handle.stats.set(state.env.core(), stria_node::core_stats(state.store(), cluster));
-        state.env.next_poll(MONITOR_INTERVAL.as_nanos() as u64).await;
+        // Clients get 503 until the node has stopped, and SDKs try only three times.
+        race(state.store().next_failure(), state.env.next_poll(MONITOR_INTERVAL.as_nanos() as u64)).await;
     };
     let _ = plan.events.send(ShardEvent::Failed(fault.into()));
 }
