@@ -111,7 +111,7 @@ fn warnings(status: &ClusterStatus) -> String {
     if status.is_read_only {
         warn(
             "no Raft quorum, so this host is read-only; a restart stops its reads too",
-            "bring back the drives or hosts that are down; if they are lost for good, see `stria cluster recover`",
+            "bring back the drives or hosts that are down; if they are lost, see `stria cluster recover`",
         );
     } else if status.leader.is_none() {
         warn(

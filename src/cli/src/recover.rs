@@ -202,7 +202,7 @@ fn reset_voters(
     let mut report =
         RecoveryReport { buckets, is_committed: commits, ..RecoveryReport::new(&state.cluster, &lost, pgs) };
     for (id, in_sync_ms) in &mut report.outdated_survivors {
-        // A survivor that has lost its metadata, or is behind its record, may have been rolled back.
+        // A survivor without metadata, or behind its record, may have been rolled back.
         let (id, recorded) = (NodeId(*id), state.cluster.nodes[&NodeId(*id)].position.last.applied);
         if !able_to_vote.contains(&id) || positions.get(&id).is_some_and(|position| *position < recorded) {
             *in_sync_ms = None;

@@ -21,7 +21,7 @@ use crate::{
     log::frames::FrameCompletion,
     maintenance::compaction_salvage::change_of,
     row::{BodyRef, Extent, ExtentBody, block_log2, pieces},
-    space::{body::read_extents, io::wait_for_buf, volume::Volume},
+    space::{body::read_extents, defrag::DefragBackoff, io::wait_for_buf, volume::Volume},
     store::{Store, paged::Resolved},
 };
 
@@ -45,14 +45,6 @@ struct DefragLimits {
     segments_max: usize,
     /// The share of a segment that must be free. This bounds the write amplification.
     free_eighths_min: u64,
-}
-
-/// Delays the next defragmentation after one that freed nothing.
-#[derive(Clone, Copy, Default)]
-pub(crate) struct DefragBackoff {
-    /// The earliest time of the next attempt, in monotonic nanoseconds.
-    next_ns: u64,
-    delay_ns: u64,
 }
 
 /// A body that has been copied, but whose row still references the old extents.
@@ -120,7 +112,8 @@ impl<E: Env> Store<E> {
     pub async fn defragment(&self) -> Result<bool, StoreError> {
         let (volume, now_ns) = (&self.0.own_volumes[0], self.0.env.mono_ns());
         let is_low = volume.is_low();
-        let backoff = if is_low { &self.0.log_defrag_backoff } else { &self.0.release_defrag_backoff };
+        let backoff =
+            if is_low { &self.0.defrag_backoffs.for_log } else { &self.0.defrag_backoffs.for_release };
         if self.is_failed() || now_ns < backoff.get().next_ns || volume.has_backup_hold() {
             return Ok(false);
         }

@@ -3,7 +3,7 @@
 //! Invariant: free space in such a segment is held here, and returns to the allocator when
 //! defragmentation ends. Owned by the volume's core.
 
-use std::collections::BTreeSet;
+use std::{cell::Cell, collections::BTreeSet};
 
 use stria_env::Env;
 
@@ -15,6 +15,21 @@ use crate::{
         volume::Volume,
     },
 };
+
+/// Delays the next defragmentation after one that freed nothing.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct DefragBackoff {
+    /// The earliest time of the next attempt, in monotonic nanoseconds.
+    pub(crate) next_ns: u64,
+    pub(crate) delay_ns: u64,
+}
+
+/// A backoff for each purpose, so that the optional one never delays the urgent one.
+#[derive(Default)]
+pub(crate) struct DefragBackoffs {
+    pub(crate) for_log: Cell<DefragBackoff>,
+    pub(crate) for_release: Cell<DefragBackoff>,
+}
 
 /// The segments that are being defragmented, and the free space in them.
 #[derive(Default)]

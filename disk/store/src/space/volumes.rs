@@ -176,7 +176,7 @@ impl<E: Env> Volumes<E> {
             let has_failed = written.is_err();
             done.send(written);
             if has_failed {
-                // A flush tells a dead drive from a bad sector, and then marks the volume as failed.
+                // Unlike a bad sector, a dead drive fails a flush too, which fails the volume.
                 let _ = volumes.flush(id).await;
             }
             let Some(slot) = volumes.slot(id).ok().filter(|_| is_long) else { return };

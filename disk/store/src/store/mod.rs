@@ -44,10 +44,10 @@ use crate::{
         },
         usage::LogUsage,
     },
-    maintenance::defrag::DefragBackoff,
     row::{Allocation, BodyRef, Change, Extent, InlineRef, LogLocation, NewBody, Row, block_log2},
     space::{
         body::read_inline,
+        defrag::DefragBackoffs,
         pins::{MoveGuard, Pins},
         volume::Volume,
         volumes::Volumes,
@@ -124,8 +124,7 @@ pub(crate) struct Inner<E: Env> {
     /// The time spent on maintenance since startup.
     pub(crate) maintenance: Cell<MaintenanceStats>,
     pub(crate) moved_bytes: Cell<u64>,
-    pub(crate) log_defrag_backoff: Cell<DefragBackoff>,
-    pub(crate) release_defrag_backoff: Cell<DefragBackoff>,
+    pub(crate) defrag_backoffs: DefragBackoffs,
     /// Set if a volume of this core was missing at startup. The store then has no rows and accepts
     /// no writes.
     pub(crate) absent: Option<VolumeId>,

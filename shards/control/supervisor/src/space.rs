@@ -186,8 +186,8 @@ pub fn predicted_bytes(map: &ClusterMap, forecast: &Forecast, stats: &Stats) -> 
 }
 
 /// Returns a node that would have to grow to the `predicted` bytes and would then be nearly full,
-/// with its usage afterwards. The distance to the threshold at which moves stop is for the errors of
-/// the estimate, and for data that is stored twice while it moves.
+/// with its usage afterwards. The distance to the threshold at which moves stop is for the errors
+/// of the estimate, and for data that is stored twice while it moves.
 #[must_use]
 pub fn overfilled_node(predicted: &BTreeMap<NodeId, u64>, stats: &Stats) -> Option<(NodeId, SpaceUsage)> {
     stats.iter().find_map(|(id, stats)| {
