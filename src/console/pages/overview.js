@@ -24,6 +24,8 @@ import { isNearlyFull, nodeName } from "./nodes.js";
 const INTERVAL_MS = 2000;
 const POINTS_MAX = 120;
 const FULL_WARNING = 0.85;
+/** The states of the server whose causes have notices of their own. */
+const EXPLAINED_STATES = ["ok", "degraded", "full", "read-only"];
 const QUEUE_AGE_WARNING_SECONDS = 300;
 
 const perSecond = (format) => (value) => (value === undefined ? format(value) : `${format(value)}/s`);
@@ -85,7 +87,7 @@ function clusterProblems(cluster) {
     [cluster.leader === null, "bad", "The cluster has no leader, so buckets and users cannot be changed."],
     [cluster.is_read_only, "bad", "This host serves only reads, because it has no quorum."],
     [cluster.serves_stale_reads, "warning", "Reads may be outdated until `stria cluster read-only off`."],
-    [cluster.pgs_unavailable, "bad", `${pgs(cluster.pgs_unavailable)} cannot serve requests.`],
+    [cluster.pgs_unavailable, "bad", `${pgs(cluster.pgs_unavailable)} cannot serve writes, and perhaps reads.`],
     [unreadable, "bad", `${count(unreadable, "erasure-coded object")} cannot be read.`],
     [cluster.pgs_degraded, "warning", `Replicas are missing in ${pgs(cluster.pgs_degraded)}.`],
     [degraded, "warning", `${bytes(degraded)} of erasure-coded objects lack fragments.`],
@@ -104,10 +106,10 @@ function clusterProblems(cluster) {
 /** Returns the problems of this server, except for those of its space, which a cluster reports by node. */
 function serverProblems(health, sample) {
   const corruptions = sample.sum("stria_corruptions");
-  const replaceHint = "If it is lost, mount an empty one and run `stria drive replace`.";
+  const command = health.pgs_unavailable > 0 ? "stria cluster recover" : "stria drive replace";
   const cores = (field, text) => [health[field]?.length, "bad", `${text} (core ${health[field]?.join(", ")}).`];
   return [
-    [!["ok", "degraded", "full"].includes(health.status), "warning", `The server reports the state “${health.status}”.`],
+    [!EXPLAINED_STATES.includes(health.status), "warning", `The server reports the state “${health.status}”.`],
     [health.drive_not_responding, "bad", "A drive that the server needs does not respond."],
     [health.metadata_lost, "bad", "The metadata database is corrupt or missing."],
     [health.root_keys_missing?.length, "bad", "A root key is missing from the key file; its objects cannot be read."],
@@ -115,7 +117,7 @@ function serverProblems(health, sample) {
     cores("cores_with_failed_log", "A write-ahead log has failed"),
     cores("cores_with_missing_volume", "A volume is missing"),
     [health.pgs_needing_repair, "bad", `${count(health.pgs_needing_repair, "placement group")} need repair.`],
-    ...(health.drives_down ?? []).map((path) => [true, "bad", `The drive ${path} is not in service. ${replaceHint}`]),
+    ...(health.drives_down ?? []).map((path) => [true, "bad", `The drive ${path} is not in service. If it is lost, see ${command}.`]),
     [corruptions, "bad", `Scrubbing has found ${count(corruptions, "unrepaired corruption")}.`],
   ];
 }

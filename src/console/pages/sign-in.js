@@ -25,6 +25,7 @@ async function isReadOnly(signer) {
   return true;
 }
 
+/** Returns the owner of the credentials, or null if root signs in to a host that is read-only. */
 async function identify(signer) {
   try {
     const { Arn: arn } = await sts("GetCallerIdentity", {}, signer);
@@ -35,7 +36,7 @@ async function identify(signer) {
       return { arn: "", name: signer.accessKey };
     }
     // STS needs a quorum, but the admin port checks the credentials too.
-    if (error.status === 0 && (await isReadOnly(signer))) return { arn: "", name: signer.accessKey };
+    if (error.status === 0 && (await isReadOnly(signer))) return null;
     throw explain(error);
   }
 }
@@ -44,6 +45,10 @@ async function identify(signer) {
 async function startSession(credentials) {
   const signer = createSigner(credentials);
   const identity = await identify(signer);
+  if (!identity) {
+    const access = { operator: true, iam: false, remotes: false, keys: false };
+    return saveSession({ ...signer, arn: "", name: signer.accessKey, access });
+  }
   const isAllowed = (request) =>
     request.then(
       () => true,
