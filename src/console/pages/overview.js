@@ -107,6 +107,7 @@ function clusterProblems(cluster) {
 function serverProblems(health, sample) {
   const corruptions = sample.sum("stria_corruptions");
   const command = health.pgs_unavailable > 0 ? "stria cluster recover" : "stria drive replace";
+  const describeDrive = (path) => `The drive ${path} is not in service. If it is lost, see ${command}.`;
   const cores = (field, text) => [health[field]?.length, "bad", `${text} (core ${health[field]?.join(", ")}).`];
   return [
     [!EXPLAINED_STATES.includes(health.status), "warning", `The server reports the state “${health.status}”.`],
@@ -117,7 +118,7 @@ function serverProblems(health, sample) {
     cores("cores_with_failed_log", "A write-ahead log has failed"),
     cores("cores_with_missing_volume", "A volume is missing"),
     [health.pgs_needing_repair, "bad", `${count(health.pgs_needing_repair, "placement group")} need repair.`],
-    ...(health.drives_down ?? []).map((path) => [true, "bad", `The drive ${path} is not in service. If it is lost, see ${command}.`]),
+    ...(health.drives_down ?? []).map((path) => [true, "bad", describeDrive(path)]),
     [corruptions, "bad", `Scrubbing has found ${count(corruptions, "unrepaired corruption")}.`],
   ];
 }
