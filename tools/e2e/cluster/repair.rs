@@ -127,6 +127,7 @@ fn a_damaged_store_is_mirrored_only_after_its_loss_is_accepted() {
         status.voters.len() == 2 && status.replicas_missing > 0
     });
     // The finding is saved, and must not outlive the repair.
+    server.run(&["scrub", "--shallow"]).expect("started");
     wait_for("finding", || server.log().contains("scrub: a block of an index").then_some(()));
     server.stop();
     let (is_clean, output) = fsck(&data, &["--repair", "--accept-loss", "all"]);
