@@ -411,14 +411,17 @@ impl FairShare {
     }
 
     fn serve_waiting(self: &Rc<Self>, pool: Pool) {
-        let waiting = &self.pools[pool as usize].waiting;
+        let PoolUse { waiting, budget_bytes, .. } = &self.pools[pool as usize];
         while !waiting.borrow().is_empty() {
             let served = |waiting: &Waiting| {
                 !waiting.sender.is_awaited() || self.may_take(&waiting.holder, pool, waiting.bytes)
             };
             // Serve the newest request that fits (LIFO). Under overload, the clients of the oldest
-            // requests have given up, or never meant to read the response.
-            let nth = waiting.borrow().iter().rposition(served);
+            // requests have given up, or never meant to read the response. A request for more than
+            // the entire pool goes last, because it keeps all others waiting.
+            let fits = |waiting: &Waiting| waiting.bytes < budget_bytes.get() && served(waiting);
+            let nth = waiting.borrow().iter().rposition(fits);
+            let nth = nth.or_else(|| waiting.borrow().iter().rposition(served));
             let Some(next) = nth.and_then(|nth| waiting.borrow_mut().remove(nth)) else { return };
             if next.sender.is_awaited() {
                 next.sender.send(self.hold(&next.holder, pool, next.bytes));

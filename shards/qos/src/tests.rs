@@ -70,6 +70,26 @@ fn released_memory_goes_to_waiters_within_their_share() {
 }
 
 #[test]
+fn a_small_request_does_not_wait_for_newer_ones_that_exceed_the_pool() {
+    let shares = shares();
+    let (heavy, light) = (enter(&shares, "192.0.2.1", 0), enter(&shares, "192.0.2.2", 0));
+    let held = shares.try_take(&heavy.holder, Pool::Bodies, 2 * BUDGET).expect("the pool is unused");
+    let wait = |slot: &ConnSlot, bytes| {
+        let (sender, receiver) = oneshot();
+        let waiting = Waiting { holder: slot.holder.clone(), bytes, sender };
+        shares.pools[Pool::Bodies as usize].waiting.borrow_mut().push_back(waiting);
+        receiver
+    };
+    let (mut small, mut large) = (pin!(wait(&light, 1)), pin!(wait(&heavy, 2 * BUDGET)));
+    let mut context = Context::from_waker(Waker::noop());
+    drop(held);
+    let Poll::Ready(Some(given)) = small.as_mut().poll(&mut context) else { panic!("it fits") };
+    assert!(large.as_mut().poll(&mut context).is_pending());
+    drop(given);
+    assert!(large.as_mut().poll(&mut context).is_ready());
+}
+
+#[test]
 fn slowest_connection_of_largest_holder_is_evicted() {
     let shares = shares();
     let light = enter(&shares, "192.0.2.2", 3);
