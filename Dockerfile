@@ -14,10 +14,10 @@ RUN cargo build --profile dist --locked --bin stria && tools/packaging/build.sh 
 
 FROM scratch
 COPY --from=build /stria/target/package/rootfs/ /
-# A host directory that is mounted at /data must be owned by this UID.
-COPY --from=build --chown=9000:9000 /stria/target/package/data/ /data/
+COPY --from=build --chown=9000:0 /stria/target/package/data/ /
 
-USER 9000:9000
+# `stria` starts as root to take over a new host directory, and then continues as this user.
+ENV STRIA_CONTAINER_UID=9000
 WORKDIR /data
 VOLUME /data
 ENV STRIA_DATA=/data STRIA_LISTEN=0.0.0.0:9000 STRIA_ADMIN_LISTEN=0.0.0.0:8080 STRIA_NODE_LISTEN=0.0.0.0:7000

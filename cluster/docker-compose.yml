@@ -12,6 +12,7 @@ x-node: &node
   stop_grace_period: 60s
   # Allow io_uring, which recent versions of Docker block.
   security_opt: ["seccomp=seccomp.json", "no-new-privileges=true"]
+  user: "9000:9000"
   cap_drop: [ALL]
 
 x-options: &options

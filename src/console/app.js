@@ -15,6 +15,7 @@ import { bucketRulesPage } from "./pages/bucket-rules.js";
 import { bucketSettingsPage } from "./pages/bucket-settings.js";
 import { bucketsPage } from "./pages/buckets.js";
 import { identityPage } from "./pages/identities.js";
+import { jobsPage } from "./pages/jobs.js";
 import { keysPage } from "./pages/keys.js";
 import { ledgersPage } from "./pages/ledgers.js";
 import { nodesPage } from "./pages/nodes.js";
@@ -40,7 +41,10 @@ function bucketRouter(route) {
   return (bucket ? (BUCKET_PAGES.get(section) ?? notFoundPage) : bucketsPage)(route);
 }
 
-/** Each page is `[name in the URL, label, icon, page, key of session.access that reveals it]`. */
+/**
+ * Each page is `[name in the URL, label, icon, page, key of session.access that reveals it]`.
+ * @type {{ heading?: string, pages: any[][] }[]}
+ */
 const MENU = [
   {
     pages: [
@@ -65,6 +69,7 @@ const MENU = [
     heading: "System",
     pages: [
       ["nodes", "Nodes and drives", "nodes", nodesPage, "operator"],
+      ["jobs", "Background jobs", "replication", jobsPage, "operator"],
       ["performance", "Performance", "activity", performancePage, "operator"],
     ],
   },
@@ -106,7 +111,7 @@ function render(hash, signal) {
   const [first, ...path] = pathText.split("/").map(decodeURIComponent);
   const name = first || (session.access.operator ? "overview" : "buckets");
   for (const entry of document.querySelectorAll("[data-page]")) {
-    entry.ariaCurrent = entry.dataset.page === name ? "page" : null;
+    entry.ariaCurrent = entry.getAttribute("data-page") === name ? "page" : null;
   }
   const [, label, , page = notFoundPage, access] =
     MENU.flatMap(({ pages }) => pages).find(([known]) => known === name) ?? [];

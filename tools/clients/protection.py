@@ -28,10 +28,11 @@ def customer(letter):
 
 
 def server_keys():
+    key_arn = "arn:aws:kms:us-east-1:000000000000:key/clients"
     s3.create_bucket(Bucket=PLAIN)
     for size in (0, 1, 4096, 32 * KIB + 1, MIB, 20 * MIB + 3):
         data = body(size)
-        for kind in ({"ServerSideEncryption": "AES256"}, {"ServerSideEncryption": "aws:kms", "SSEKMSKeyId": "clients"}):
+        for kind in ({"ServerSideEncryption": "AES256"}, {"ServerSideEncryption": "aws:kms", "SSEKMSKeyId": key_arn}):
             put = s3.put_object(Bucket=PLAIN, Key="k", Body=data, **kind)
             check("encryption of the answer", {name: put[name] for name in kind}, kind)
             got = s3.get_object(Bucket=PLAIN, Key="k")

@@ -4,11 +4,13 @@
 // and run in order.
 
 import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
 import { createHash, createHmac, randomBytes } from "node:crypto";
 import { readFileSync, rmSync, writeFileSync } from "node:fs";
 import { get } from "node:http";
 import { join } from "node:path";
 import { after, afterEach, before, describe, it } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 
 import { LAN_HOST, ROOT, TLS_FIXTURES, Tab, launchBrowser, scratch, startServer } from "./harness.mjs";
 import { CLIENT_ID, startProvider } from "./provider.mjs";
@@ -162,6 +164,50 @@ describe("console", { timeout: 600_000 }, () => {
     await root.click("Undelete");
     await root.see("Restored salaries.txt");
     assert.equal(await read("salaries.txt"), "secret");
+  });
+
+  it("rolls a folder back to an earlier time", async () => {
+    const put = (name, Body) => server.s3.putObject({ Bucket, Key: `site/${name}`, Body });
+    await Promise.all(["changed", "deleted", "kept"].map((name) => put(name, "good")));
+    const to = await root.page.evaluate(() => new Date().toLocaleString("sv").replace(" ", "T").replace(/:00$/, ""));
+    // Times are compared in whole seconds.
+    await sleep(1100);
+    await Promise.all([put("changed", "bad"), put("added", "bad")]);
+    await server.s3.deleteObject({ Bucket, Key: "site/deleted" });
+    await root.go(`buckets/${Bucket}?prefix=site/`);
+    await root.click("Undo changes");
+    await root.submit({ "Roll back to": to });
+    await root.see("This restores 2 objects and deletes 1 object.");
+    assert.equal(await read("site/changed"), "bad");
+    await root.submit();
+    assert.deepEqual(await keys("site/"), ["site/changed", "site/deleted", "site/kept"]);
+    assert.deepEqual(await Promise.all((await keys("site/")).map(read)), ["good", "good", "good"]);
+  });
+
+  it("moves a folder without overwriting, and downloads it as an archive", async () => {
+    const long = `sub/${"ü".repeat(100)}.txt`;
+    await server.s3.putObject({ Bucket, Key: `old/${long}`, Body: "long", ServerSideEncryption: "AES256" });
+    await server.s3.putObject({ Bucket, Key: "old/kept", Body: "packed", ContentEncoding: "gzip" });
+    await root.go(`buckets/${Bucket}?prefix=ol`);
+    await root.click("Move old");
+    await root.submit({ "New path": "site" }, { error: /site\/kept exists already/ });
+    assert.equal(await read("site/kept"), "good");
+    await root.click("Move old");
+    await root.submit({ "New path": "new" });
+    assert.deepEqual([await keys("old/"), await keys("new/")], [[], ["new/kept", `new/${long}`]]);
+    assert.equal((await server.s3.headObject({ Bucket, Key: `new/${long}` })).ServerSideEncryption, "AES256");
+
+    await root.page.evaluate(async (bucket) => {
+      const { s3 } = await import("/console/lib/api.js");
+      await s3("PUT", { bucket, key: "new/../escape" }, { body: "dots" });
+    }, Bucket);
+    await root.go(`buckets/${Bucket}?prefix=ne`);
+    await root.click("Download new");
+    const [download] = await Promise.all([root.page.waitForEvent("download"), root.submit()]);
+    const cwd = scratch("unpacked");
+    execFileSync("tar", ["xf", await download.path()], { cwd });
+    const contents = [long, "kept", "%2e./escape"].map((name) => readFileSync(join(cwd, "new", name), "utf8"));
+    assert.deepEqual(contents, ["long", "packed", "dots"]);
   });
 
   it("never runs the content or the name of an object", async () => {
@@ -480,7 +526,7 @@ describe("console", { timeout: 600_000 }, () => {
     assert.equal(await allowedOrigin("http://127.0.0.1.evil.example", "authorization,x-stria-console"), null);
     const rebound = (path) =>
       new Promise((resolve) => get(server.admin + path, { headers: { host: "evil.example" } }, resolve));
-    assert.equal((await rebound("/scrub")).resume().statusCode, 421);
+    assert.equal((await rebound("/metrics")).resume().statusCode, 421);
   });
 
   it("works on a phone, over plain HTTP without WebCrypto", async () => {
@@ -533,8 +579,8 @@ describe("console", { timeout: 600_000 }, () => {
 
     await server.stop();
     const oidc = [
-      `--console-oidc-issuer=${issuer}`,
-      `--console-oidc-client=${CLIENT_ID}`,
+      `--oidc-issuer=${issuer}`,
+      `--oidc-client=${CLIENT_ID}`,
       `--console-oidc-role=${Role.Arn}`,
     ];
     const tls = [`--tls-cert=${TLS_FIXTURES}first.pem`, `--tls-key=${TLS_FIXTURES}first.key`];
@@ -578,6 +624,13 @@ describe("console", { timeout: 600_000 }, () => {
     server = await startServer({ name: "drives", drives: 3 });
     const tab = await (await Tab.open(browser, server.url)).signIn(ROOT);
     await tab.see("3 of 3");
+    await server.s3.createBucket({ Bucket });
+    for (let i = 0; i < 37; i++) await server.s3.putObject({ Bucket, Key: `key${i}`, Body: "1234567890" });
+    await tab.see("370 B", tab.card("Largest buckets"));
+    await tab.go("buckets");
+    await tab.page.getByRole("row", { name: `${Bucket} 37 370 B` }).waitFor();
+    await tab.go("jobs");
+    await tab.see("deep-scrub");
     await tab.go("performance");
     await tab.see("drive3", tab.card("Drives"));
     await tab.go("nodes");

@@ -37,7 +37,7 @@ export function scratch(name) {
   return path;
 }
 
-async function freePorts(count) {
+export async function freePorts(count) {
   const listeners = Array.from({ length: count }, () => createServer().listen(0, "127.0.0.1"));
   await Promise.all(listeners.map((listener) => once(listener, "listening")));
   const ports = listeners.map((listener) => listener.address().port);
@@ -46,7 +46,7 @@ async function freePorts(count) {
 }
 
 /** Starts a server with one store, or with `drives` nodes. `directory` keeps an earlier store. */
-export async function startServer({ name, directory = scratch(name), drives = 0, options = () => [] }) {
+export async function startServer({ name, directory = scratch(name), drives = 0, options = () => [], env = {} }) {
   const [s3Port, adminPort] = await freePorts(2);
   const drivePaths = Array.from({ length: drives }, (_, i) => join(directory, `drive${i + 1}`));
   drivePaths.forEach((path) => mkdirSync(path, { recursive: true }));
@@ -56,11 +56,11 @@ export async function startServer({ name, directory = scratch(name), drives = 0,
       : [`--data=${directory}`];
   const addresses = [`--listen=127.0.0.1:${s3Port}`, `--admin-listen=127.0.0.1:${adminPort}`];
   const resources = ["--cores=2", "--memory=1G", "--pin=false", "--pg-count=16"];
-  const env = { STRIA_ROOT_ACCESS_KEY: ROOT.accessKey, STRIA_ROOT_SECRET_KEY: ROOT.secretKey };
+  const rootKey = { STRIA_ROOT_ACCESS_KEY: ROOT.accessKey, STRIA_ROOT_SECRET_KEY: ROOT.secretKey };
   const child = spawn(
     STRIA_BINARY,
     ["serve", ...storage, ...addresses, ...resources, ...options({ s3Port, adminPort })],
-    { env },
+    { env: { ...rootKey, ...env } },
   );
   process.on("exit", () => child.kill("SIGKILL"));
   const closed = once(child, "close");

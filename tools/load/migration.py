@@ -3,7 +3,7 @@
     python3 migration.py STRIA CACHE [OBJECTS]
 
 Three interruptions kill `stria migrate`, one kills Stria and one kills MinIO. The comparison uses
-no code of Stria. MinIO and mc are installed into CACHE if they are missing, which needs micromamba.
+no code of Stria. Missing programs are installed into CACHE, which needs micromamba.
 """
 
 import base64
@@ -28,6 +28,7 @@ from urllib.parse import quote, unquote_plus
 from servers import MINIO, run
 
 OLD_ROOT, NEW_ROOT = ("minio-root", "secret-of-minio"), ("stria-root", "secret-of-stria")
+ANONYMOUS = ("anonymous", "")
 USERS = 20
 COMPARED_HEADERS = ("etag", "content-", "cache-control", "x-amz-meta-", "x-amz-object-lock-", "x-amz-tagging-count")
 STATEMENT = {"Effect": "Allow", "Action": ["s3:GetObject"], "Resource": ["arn:aws:s3:::plain/*"]}
@@ -76,9 +77,10 @@ class Store:
         signature = f"AWS4{secret}".encode()
         for text in [*scope.split("/"), f"AWS4-HMAC-SHA256\n{stamp}\n{scope}\n{canonical}"]:
             signature = hmac.digest(signature, text.encode(), "sha256")
-        headers["authorization"] = (
-            f"AWS4-HMAC-SHA256 Credential={name}/{scope}, SignedHeaders={names}, Signature={signature.hex()}"
-        )
+        if key is not ANONYMOUS:
+            headers["authorization"] = (
+                f"AWS4-HMAC-SHA256 Credential={name}/{scope}, SignedHeaders={names}, Signature={signature.hex()}"
+            )
         # The server may close a connection when it is idle, and after an error.
         if time.monotonic() > getattr(self.local, "valid_until", 0):
             self.local.connection = http.client.HTTPConnection(self.address, timeout=120)
@@ -235,9 +237,7 @@ def compare(old, new, bucket):
     assert len(originals) == len(copies), (bucket, len(originals), len(copies))
 
     def check(original, copy):
-        # Only versioned buckets keep modification times.
-        end = -1 if bucket == "plain" else None
-        assert (original[0], original[2][:end]) == (copy[0], copy[2][:end]), (original, copy)
+        assert (original[0], original[2]) == (copy[0], copy[2]), (original, copy)
         if original[2][0] == "Version":
             expected, found = old.describe(bucket, *original[:2]), new.describe(bucket, *copy[:2])
             assert expected == found, (original, expected, found)
@@ -260,12 +260,17 @@ def check_settings(new, mc):
     assert json.loads(mc("quota", "info", "--json", "new/plain"))["quota"] == 1 << 40
 
 
-def main(stria, cache, objects="20000"):
+def install(cache):
+    """Puts MinIO, mc and nginx on the path."""
     programs = Path(cache, "migration/bin")
     os.environ["PATH"] += f":{programs}"
-    if not (shutil.which("minio") and shutil.which("mc")):
-        packages = [f"minio-server={MINIO}", "minio-client"]
+    if not all(map(shutil.which, ["minio", "mc", "nginx"])):
+        packages = [f"minio-server={MINIO}", "minio-client", "nginx"]
         run("micromamba", "create", "-y", "-p", programs.parent, "-c", "conda-forge", *packages)
+
+
+def main(stria, cache, objects="20000"):
+    install(cache)
     home, stores = Path(tempfile.mkdtemp()), []
 
     def start_stria(name):

@@ -191,6 +191,12 @@ groups:
         annotations:
           summary: "Requests to remote {{ $labels.remote }} fail"
           runbook: docs/how-to/runbook.md#striaremotedown
+      - alert: StriaTierSegmentMissing
+        expr: sum by (job) (increase(stria_tier_missing_segments_total[2h])) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "A cold tier has lost segments, and their objects are unreadable"
+          runbook: docs/how-to/runbook.md#striatiersegmentmissing
       - alert: StriaQueueLag
         expr: max by (job, kind, bucket, remote) (stria_outbox_oldest_seconds) > 15 * 60
         for: 5m

@@ -281,6 +281,21 @@ def services(scenario):
     scenario.expect("remote is back")
 
 
+def tiers(scenario):
+    one, cold = Server(scenario, "--lifecycle-day-seconds=24"), Server(scenario)
+    scenario.begin()
+    cold.s3.create_bucket(Bucket="cold")
+    one.run(f"remote add far s3+{cold.url} --user {KEY} --secret {SECRET}")
+    one.run("tier set GLACIER_IR --remote far --bucket cold")
+    one.s3.put_object(Bucket="docs", Key="key", Body=b"x", StorageClass="GLACIER_IR")
+    one.run("tier run docs")
+    scenario.expect_healthy()
+    for entry in cold.s3.list_objects_v2(Bucket="cold")["Contents"]:
+        if entry["Key"].endswith(".seg"):
+            cold.s3.delete_object(Bucket="cold", Key=entry["Key"])
+    scenario.expect("segment is lost", "TierSegmentMissing")
+
+
 def sites(scenario):
     hosts = [f"127.0.62.{next(HOSTS)}" for _ in range(2)]
     east, west = (Server(scenario, f"--site={name}", f"--site-url=http://{host}:19600", host=host)
@@ -410,7 +425,7 @@ def start_prometheus(folder):
     return subprocess.Popen(["prometheus", *flags], stderr=open(folder / "prometheus.log", "wb"))
 
 
-SCENARIOS = [server, capacity, services, sites, cluster, drives, traces]
+SCENARIOS = [server, capacity, services, tiers, sites, cluster, drives, traces]
 
 
 def main():

@@ -145,7 +145,8 @@ build_rootfs() {
     echo 'hosts: files dns' >"$root/etc/nsswitch.conf"
     echo 'stria:x:9000:9000::/data:/nonexistent' >"$root/etc/passwd"
     echo 'stria:x:9000:' >"$root/etc/group"
-    mkdir -p "$1/data"
+    # The group root may write, for a container in which root has no capabilities.
+    install -d -m 775 "$1/data/data"
 }
 
 build_image() {

@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
 # Builds packages from a binary, and tests them.
 #
-#   tools/packaging/test.sh BINARY [binary|deb|image|chart|toolchain]...
+#   tools/packaging/test.sh BINARY [binary|deb|image|compose|chart|toolchain]...
 #
-# deb and image need root. They run in their own namespaces, and leave the machine's packages, network and
-# Docker daemon alone. Missing tools are installed with apt-get, micromamba and pip.
+# deb, image and compose need root. They run in their own namespaces, and leave the machine's packages, network
+# and Docker daemon alone. Missing tools are installed with apt-get, micromamba and pip.
 set -euo pipefail
 binary=$(realpath "$1")
 cd "$(dirname "$0")/../.."
@@ -82,14 +82,19 @@ test_deb() {
     umount --lazy "$work"
 }
 
-test_image() {
+start_docker() {
     export DOCKER_HOST=unix://$work/docker.sock
     dockerd --host "$DOCKER_HOST" --data-root "$work/docker" --exec-root "$work/run" --pidfile "$work/pid" \
         --iptables=false --ip-masq=false >"$work/docker.log" 2>&1 &
     eventually docker info
     build image >/dev/null
+}
+
+test_image() {
+    start_docker
     docker run --detach --name stria --publish 127.0.0.1:9000:9000 stria
     eventually sh -c 'docker inspect --format "{{.State.Health.Status}}" stria | grep -x healthy'
+    [ "$(ps -o uid= -p "$(docker inspect --format '{{.State.Pid}}' stria)")" -eq 9000 ]
     eval "$(docker exec stria stria credentials)"
     write_object
     docker restart stria
@@ -104,6 +109,24 @@ test_image() {
     [ "$(docker inspect --format '{{.State.ExitCode}}' stria)" = 0 ]
 }
 
+test_compose() {
+    start_docker
+    export PATH=$target/tools/compose/bin:$PATH MC_CONFIG_DIR=$work/mc no_proxy='*'
+    echo '127.0.0.1 localhost minio warehouse.minio' >"$work/hosts"
+    mount --bind "$work/hosts" /etc/hosts
+    cp tools/packaging/compose.yaml "$work"
+    compose() { docker-compose --project-name test --file "$work/compose.yaml" "$@"; }
+    for application in milvus loki langfuse iceberg; do
+        for step in write read; do
+            compose up --wait "$application" || { compose logs "$application" && return 1; }
+            python3 tools/packaging/applications.py "$application" "$step"
+            compose exec -T "$application" stria bucket list
+            compose stop "$application"
+        done
+    done
+    compose down --volumes
+}
+
 test_chart() {
     command -v helm >/dev/null || micromamba create -q -y -p "$target/tools/helm" -c conda-forge kubernetes-helm
     if ! command -v kubernetes-validate >/dev/null; then
@@ -112,6 +135,7 @@ test_chart() {
     fi
     local chart values all='replicas=5,tlsSecret=tls,existingSecret=own,antiAffinity=preferred,buckets={abc,def:locked}'
     all+=',image.pullSecrets={a},persistence.storageClass=b,options.domain={c,d},env[0].name=E,env[0].value=f'
+    all+=',setupSecret=g,setup.bucket[0].name=hij,setup.bucket[0].versioning=true'
     chart=$(build chart)
     for values in replicas=1 replicas=3 "$all"; do
         helm lint --strict "$chart" --set "$values"
@@ -132,7 +156,7 @@ test_toolchain() {
     "$work/tests"
 }
 
-if [ $# = 1 ]; then set -- "$1" binary deb image chart toolchain; fi
+if [ $# = 1 ]; then set -- "$1" binary deb image compose chart toolchain; fi
 if [ -n "${IS_ISOLATED:-}" ]; then
     if [ "$IS_ISOLATED" = network ]; then ip link set lo up; fi
     "test_$2"
@@ -140,9 +164,12 @@ if [ -n "${IS_ISOLATED:-}" ]; then
 fi
 for kind in "${@:2}"; do
     case $kind in
-    deb | image)
+    deb | image | compose)
         command -v ip >/dev/null || apt-get install -y --no-install-recommends iproute2
-        if [ "$kind" = image ] && ! command -v dockerd >/dev/null; then apt-get install -y --no-install-recommends docker.io; fi
+        if [ "$kind" != deb ] && ! command -v dockerd >/dev/null; then apt-get install -y --no-install-recommends docker.io; fi
+        if [ "$kind" = compose ] && [ ! -e "$target/tools/compose/bin/docker-compose" ]; then
+            micromamba create -q -y -p "$target/tools/compose" -c conda-forge docker-compose minio-client boto3
+        fi
         # Cargo lists the licenses, and has no network in the namespace.
         cargo fetch --locked --quiet
         IS_ISOLATED=network unshare --mount --net tools/packaging/test.sh "$binary" "$kind"

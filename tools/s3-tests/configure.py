@@ -52,6 +52,9 @@ def main(folder, endpoint, access_key, secret_key, day_seconds):
     for identity in tomllib.loads(Path(__file__).with_name("identities.toml").read_text())["identity"]:
         config[SECTIONS[identity["name"]]] = {**identity, "user_id": identity["canonical_id"]}
     config["s3 main"].update(api_name="eu-west-1", lc_debug_interval=day_seconds)
+    # The suite expects a key to be returned as it was named, and S3 returns its ARN.
+    key_arn = "arn:aws:kms:us-east-1:000000000000:key/testkey-"
+    config["s3 main"].update(kms_keyid=key_arn + "1", kms_keyid2=key_arn + "2")
 
     # The suite uses the first `user_id` as an account id, and the second as a canonical id.
     operator = Credentials(access_key, secret_key)

@@ -66,7 +66,7 @@ s3 --request PUT --data-binary 'written in west' $west/demo/two
 printf '\neast reads demo/two: '
 await s3 $east/demo/two
 printf '\n\n'
-"$stria" site status --endpoint $east
+"$stria" site list --endpoint $east
 [ "${1:-}" = --once ] && exit
 
 cat <<END

@@ -84,6 +84,12 @@ pub enum DataDirError {
         /// Path of the data directory.
         path: PathBuf,
     },
+    /// The data directory is a drive of MinIO.
+    #[error("{} holds MinIO's data, which Stria cannot read in place\nhint: use an empty directory, and copy the buckets and users from the running MinIO with `stria migrate`", path.display())]
+    OfMinio {
+        /// Path of the directory.
+        path: PathBuf,
+    },
     /// The data directory holds no store.
     #[error("{} holds no store\nhint: set --data to a store's data directory, or create one with `stria serve`", .0.display())]
     NoStore(PathBuf),
@@ -117,12 +123,10 @@ fn remedy(error: &io::Error) -> &'static str {
             "\nhint: under systemd, add the path to ReadWritePaths=; otherwise remount the file system read-write (a failing drive can make it read-only)"
         }
         Some(libc::EACCES | libc::EPERM) => {
-            "\nhint: set --data to a directory that this user can write, or change its owner"
+            "\nhint: use a directory that this user can write, or change its owner"
         }
-        Some(libc::ENOSPC | libc::EDQUOT) => {
-            "\nhint: free some space, or set --data to a directory on another disk"
-        }
-        Some(libc::ENOTDIR | libc::EEXIST) => "\nhint: part of the path is a file; set --data to a directory",
+        Some(libc::ENOSPC | libc::EDQUOT) => "\nhint: free some space, or use a directory on another disk",
+        Some(libc::ENOTDIR | libc::EEXIST) => "\nhint: part of the path is a file; use a directory",
         Some(libc::EMFILE | libc::ENFILE) => "\nhint: raise the open file limit (`ulimit -n`, LimitNOFILE)",
         _ => "",
     }

@@ -166,6 +166,12 @@ pub fn create_private_dir(path: &Path) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
+/// Entries that file systems and version control put into directories that are meant to be empty.
+pub const PLACEHOLDERS: [&str; 6] =
+    ["lost+found", ".DS_Store", ".gitignore", ".gitkeep", ".keep", ".snapshot"];
+/// The entry that every drive of MinIO has.
+const MINIO_DIRECTORY: &str = ".minio.sys";
+
 fn failed<'a>(doing: &'static str, path: &'a Path) -> impl FnOnce(io::Error) -> DataDirError + 'a {
     move |error| DataDirError::Io { doing, path: path.to_owned(), error }
 }
@@ -182,15 +188,17 @@ impl DataDir {
         if path.join(INCOMPLETE).exists() {
             return Err(DataDirError::Incomplete { path });
         }
-        let foreign = !path.join("store.json").exists()
-            && fs::read_dir(&path).map_err(failed("read the data directory", &path))?.flatten().any(
-                |entry| {
-                    !["lock", "lost+found", "credentials.json", "encryption.keys", SECRET_FILE]
-                        .contains(&&*entry.file_name().to_string_lossy())
-                },
-            );
-        if foreign && !path.join("lock").exists() {
-            return Err(DataDirError::NotAStore { path });
+        if !path.join("store.json").exists() && !path.join("lock").exists() {
+            if path.join(MINIO_DIRECTORY).exists() {
+                return Err(DataDirError::OfMinio { path });
+            }
+            let known =
+                [&PLACEHOLDERS[..], &["lock", "credentials.json", "encryption.keys", SECRET_FILE]].concat();
+            let mut entries =
+                fs::read_dir(&path).map_err(failed("read the data directory", &path))?.flatten();
+            if entries.any(|entry| !known.iter().any(|name| entry.file_name() == *name)) {
+                return Err(DataDirError::NotAStore { path });
+            }
         }
         let lock_path = path.join("lock");
         let mut lock = OpenOptions::new()
@@ -357,6 +365,14 @@ impl DataDir {
     /// When the file cannot be written.
     pub fn write_secret(&self, name: &str, text: &str) -> Result<(), DataDirError> {
         self.replace(name, text.as_bytes())
+    }
+
+    /// Writes the cluster secret as whole lines, so that an operator can append another.
+    ///
+    /// # Errors
+    /// When the file cannot be written.
+    pub fn write_cluster_secret(&self, secret: &stria_base::Secret) -> Result<(), DataDirError> {
+        self.write_secret(SECRET_FILE, &format!("{}\n", secret.0.trim_end()))
     }
 
     /// Writes the JSON file `name` of the data directory, durably.

@@ -117,7 +117,7 @@ fn store_message(error: &StoreError) -> String {
         }
         StoreError::Io { error: cause, .. } if cause.kind() == io::ErrorKind::StorageFull => {
             format!(
-                "{error}\nhint: Stria leaves 5% of the file system free; free some space, or set --data to a \
+                "{error}\nhint: Stria leaves 5% of the file system free, up to 2 GiB; free some space, or use a \
                  directory on another disk"
             )
         }

@@ -15,6 +15,7 @@ use crate::{
 
 /// The state of the cluster as one node sees it. Response of `GET /cluster/status`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ClusterStatus {
     /// The node that produced this response.
     pub reported_by: u16,
@@ -101,11 +102,13 @@ impl ClusterStatus {
 
 /// The state of one node. Optional statistics are `None` while the node is unreachable.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct NodeStatus {
     /// The node's id.
     pub node: u16,
     /// The host and the drive of the node.
     #[serde(flatten)]
+    #[cfg_attr(test, schemars(with = "crate::openapi::NodeName"))]
     pub name: NodeName,
     /// The address of its node port.
     pub address: String,
@@ -115,6 +118,7 @@ pub struct NodeStatus {
     pub is_up: bool,
     /// Whether the node has every acknowledged write that it should have.
     #[serde(default)]
+    #[cfg_attr(test, schemars(with = "String"))]
     pub sync: SyncState,
     /// Whether the node is the Raft leader.
     pub is_leader: bool,
@@ -124,6 +128,7 @@ pub struct NodeStatus {
     pub is_full: bool,
     /// The highest threshold that the node's usage has reached.
     #[serde(default)]
+    #[cfg_attr(test, schemars(with = "String"))]
     pub fullness: Fullness,
     /// Whether writes continue without the node, because it is full and most others are not.
     #[serde(default)]
@@ -149,6 +154,7 @@ pub struct NodeStatus {
     pub zone: String,
     /// The node's region, rack and host.
     #[serde(default)]
+    #[cfg_attr(test, schemars(with = "crate::openapi::Location"))]
     pub location: Location,
     /// The node's share of the data, relative to the weights of the other nodes.
     pub weight: u16,
@@ -193,6 +199,7 @@ impl NodeStatus {
 
 /// A node's [`NodeState`] under its public name, which is independent of the name stored on disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum NodeRole {
     /// The node stores PGs and can be a primary.
@@ -231,6 +238,7 @@ impl fmt::Display for NodeRole {
 
 /// Response of `GET /cluster/health`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ClusterHealth {
     /// `ok` if the cluster has a leader and all PGs are available, otherwise `failing`.
     pub status: String,
@@ -278,6 +286,7 @@ impl From<&ClusterStatus> for ClusterHealth {
 
 /// The PG of an object key and the nodes that store it. Response of `GET /cluster/placement`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ObjectPlacement {
     /// The PG's id.
     pub pg: u16,
@@ -290,11 +299,13 @@ pub struct ObjectPlacement {
     /// The nodes that are being backfilled in order to join the acting set.
     pub learners: Vec<u16>,
     /// The hosts and drives of these nodes.
+    #[cfg_attr(test, schemars(with = "std::collections::BTreeMap<u16, crate::openapi::NodeName>"))]
     pub names: NodeNames,
 }
 
 /// The state of one PG and of its replicas. Response of `GET /cluster/pgs/ID`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct PgDetail {
     /// The PG's id.
     pub pg: u16,
@@ -320,11 +331,13 @@ pub struct PgDetail {
 
 /// The progress of one replica of a PG.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ReplicaDetail {
     /// The node that stores the replica.
     pub node: u16,
     /// The host and the drive of that node.
     #[serde(flatten)]
+    #[cfg_attr(test, schemars(with = "crate::openapi::NodeName"))]
     pub name: NodeName,
     /// Whether that node is up.
     pub is_up: bool,
@@ -339,6 +352,7 @@ pub struct ReplicaDetail {
 
 /// The state that a replica reports about itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ReplicaState {
     /// The replica's state, such as `active`, `replica` or `backfilling`.
     pub state: String,
@@ -354,6 +368,7 @@ pub struct ReplicaState {
 
 /// A position in a PG's log. Displayed as `epoch.index`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct LogPosition {
     /// The epoch in which the record was written.
     pub epoch: u32,
@@ -369,6 +384,7 @@ impl fmt::Display for LogPosition {
 
 /// Response of `POST /cluster/token`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct JoinTokenResponse {
     /// The join token.
     pub token: String,
@@ -381,6 +397,7 @@ pub struct JoinTokenResponse {
 /// A client lock with its holders and waiters. Response of `GET /cluster/locks/NAME`, and an
 /// element of the response of `GET /cluster/locks`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct LockStatus {
     /// The account that owns the lock. Present only in listings.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -401,6 +418,7 @@ pub struct LockStatus {
 
 /// One client's request for a lock. Response of acquiring or renewing it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct LockRequestStatus {
     /// The id with which the client renews or releases the request.
     pub ticket: u64,

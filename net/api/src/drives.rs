@@ -9,6 +9,7 @@ use crate::cluster::NodeRole;
 
 /// One drive of a server. `GET /drives` returns a list of these.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct DriveStatus {
     /// The drive's directory. For a missing drive it is the last one that the cluster has recorded,
     /// or `None` if another drive is at that path now.
@@ -35,6 +36,7 @@ pub struct DriveStatus {
 
 /// The condition of a drive.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum DriveState {
     /// The node is starting, or waits for a quorum.
@@ -73,6 +75,7 @@ impl fmt::Display for DriveState {
 /// Every node that the cluster has ever had, from a map that the Raft leader has confirmed to be
 /// current. Response of `GET /cluster/membership`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Membership {
     /// Number of replicas that each PG must keep when a node is removed.
     pub min_replicas: usize,
@@ -90,11 +93,13 @@ impl Membership {
 
 /// A node, and the quorums that depend on it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Member {
     /// The node's id.
     pub node: u16,
     /// The host and the drive of the node.
     #[serde(flatten)]
+    #[cfg_attr(test, schemars(with = "crate::openapi::NodeName"))]
     pub name: NodeName,
     /// The address of its node port.
     pub address: String,

@@ -8,6 +8,7 @@ use stria_placement::{ErasureStats, MARGINS};
 /// The state of the erasure-coded objects: of the whole cluster, or of those whose primary is one
 /// node. The *margin* of an object is the number of further fragments that it can lose.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default)]
 pub struct ErasureStatus {
     /// The lowest margin of any object; `None` if there are no coded objects.
@@ -69,6 +70,7 @@ impl From<&ErasureStats> for ErasureStatus {
 
 /// The response of `GET /cluster/damage`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Damage {
     /// The number of PGs that have no primary, or whose primary has not finished its survey.
     pub pgs_unchecked: usize,
@@ -80,6 +82,7 @@ pub struct Damage {
 
 /// An object that cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct DamagedObject {
     /// The name of the bucket.
     pub bucket: String,
@@ -91,6 +94,7 @@ pub struct DamagedObject {
 
 /// The erasure settings of a bucket. Response of `GET /cluster/buckets/NAME`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct BucketErasureStatus {
     /// The name of the bucket.
     pub bucket: String,
@@ -106,6 +110,7 @@ pub struct BucketErasureStatus {
 
 /// The work that remains in a re-encoding.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ReencodeProgress {
     /// The number of PGs that have not counted their objects yet.
     pub pgs_unchecked: usize,

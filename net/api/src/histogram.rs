@@ -18,6 +18,7 @@ static BOUNDS_US: OnceLock<Vec<u64>> = OnceLock::new();
 
 /// The number of durations in each bucket, and their sum.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Histogram {
     counts: [u64; HISTOGRAM_BOUNDS_MAX + 1],
     sum_ns: u64,

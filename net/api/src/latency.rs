@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 /// The percentiles of one phase of one operation. Durations are in microseconds.
 #[derive(Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct LatencyRow {
     /// The core that accepted the requests; `None` for the sum of several cores.
     pub core: Option<u16>,
@@ -27,4 +28,16 @@ pub struct LatencyRow {
     pub p999_us: f64,
     /// The maximum.
     pub max_us: f64,
+}
+
+/// The latencies of the requests that have finished during a recording.
+#[derive(Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct LatencyReport {
+    /// The length of the recording.
+    pub seconds: u64,
+    /// The cores that are missing from it.
+    pub cores_not_responding: Vec<u16>,
+    /// A row for each operation and phase.
+    pub latencies: Vec<LatencyRow>,
 }

@@ -1,4 +1,8 @@
-//! The admin API as clients see it: a blocking client, and the types of requests and responses.
+//! The management APIs of both ports: their [`routes`], the types of requests and responses, and a
+//! blocking client of the admin port.
+//!
+//! The server, the commands and the tests use these types, and docs/reference/openapi.json is
+//! generated from them.
 
 pub mod client;
 pub mod cluster;
@@ -6,15 +10,20 @@ pub mod drives;
 pub mod erasure;
 pub mod histogram;
 pub mod latency;
+mod local_socket;
+#[cfg(test)]
+mod openapi;
 pub mod operations;
 pub mod recovery;
+pub mod remotes;
+pub mod routes;
+pub mod server;
+pub mod sites;
 pub mod summary;
+pub mod tiers;
 pub mod top;
 
-/// The header that a request needs to start a scrub, a backup or a profile, or to read key names. A
-/// web page cannot send a custom header to another origin, so this prevents cross-site request
-/// forgery.
-pub const ADMIN_HEADER: &str = "x-stria-admin";
+pub use local_socket::{only_local_port, socket_names};
 
 /// The SigV4 service name of the admin API. It differs from S3's, so that a signed S3 request
 /// cannot be replayed on the admin port.

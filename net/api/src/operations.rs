@@ -7,6 +7,7 @@ use stria_placement::{ClusterMap, FailureDomains, NodeName};
 
 /// The cluster-wide storage settings. Response of `GET /cluster/settings`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ClusterSettings {
     /// Number of replicas of each PG.
     pub replicas: usize,
@@ -40,6 +41,7 @@ impl From<&ClusterMap> for ClusterSettings {
 
 /// How many failures of one kind the cluster survives at the same time, in the worst case.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct FailuresTolerated {
     /// The kind: `drive`, `host`, and the cluster's failure domain if that is larger. The failure
     /// of a drive counts as that of its node.
@@ -52,6 +54,7 @@ pub struct FailuresTolerated {
 
 /// The progress of a rolling upgrade. Response of `GET /cluster/upgrade`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct UpgradeStatus {
     /// The protocol version that is in use.
     pub active_version: u16,
@@ -69,6 +72,7 @@ pub struct UpgradeStatus {
 
 /// A phase of a rolling upgrade.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum UpgradePhase {
     /// Some nodes run an older release or are unreachable.
@@ -83,11 +87,13 @@ pub enum UpgradePhase {
 
 /// The protocol version of one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct NodeVersion {
     /// The node's id.
     pub node: u16,
     /// The host and the drive of the node.
     #[serde(flatten)]
+    #[cfg_attr(test, schemars(with = "crate::openapi::NodeName"))]
     pub name: NodeName,
     /// The newest version that the node supports; `None` while it is unreachable.
     pub newest_version: Option<u16>,
@@ -95,6 +101,7 @@ pub struct NodeVersion {
 
 /// The predicted effect of a change. Response of the routes under `GET /cluster/plan/`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ChangePlan {
     /// Number of PG replicas that would be copied.
     pub replicas_copied: usize,
@@ -114,11 +121,13 @@ pub struct ChangePlan {
 
 /// The predicted effect of a change on one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct NodePlan {
     /// The node's id. A planned node gets an unused one.
     pub node: u16,
     /// The host and the drive of the node; empty for a planned one.
     #[serde(flatten)]
+    #[cfg_attr(test, schemars(with = "crate::openapi::NodeName"))]
     pub name: NodeName,
     /// Number of PGs that the node stores now.
     pub pgs_before: usize,
@@ -133,15 +142,25 @@ pub struct NodePlan {
 
 /// The PGs of a bucket, and the progress of changing them. Response of `GET /cluster/reshard/NAME`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct BucketSharding {
     /// The name of the bucket.
     pub bucket: String,
     /// The number of PGs that serve the bucket now.
     pub pgs: u16,
     /// The phase of the resharding: `idle`, `copying` or `cleaning`.
+    #[cfg_attr(test, schemars(with = "String"))]
     pub phase: stria_base::reshard::ReshardPhase,
     /// The number of PGs that was asked for; `None` while idle.
     pub target_pgs: Option<u16>,
     /// The number of PGs that have work left in this phase.
     pub pgs_pending: usize,
+}
+
+/// The state of rebalancing.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct MaintenanceStatus {
+    /// Whether it is paused.
+    pub is_enabled: bool,
 }

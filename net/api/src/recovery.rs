@@ -9,6 +9,7 @@ use crate::erasure::Damage;
 
 /// The consequences of giving up some nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct RecoveryReport {
     /// The nodes that are given up.
     pub lost_nodes: Vec<u16>,
@@ -55,6 +56,7 @@ impl RecoveryReport {
 
 /// A PG that restarts from a single node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct RecoveredPg {
     /// The PG's id.
     pub pg: u16,
@@ -66,6 +68,7 @@ pub struct RecoveredPg {
 
 /// The data that a recovered PG loses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum PgLoss {
     /// A replica that was in sync survives. It has every write that was acknowledged at the default

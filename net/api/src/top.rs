@@ -7,6 +7,7 @@ use crate::{drives::DriveStatus, histogram::Histogram};
 
 /// A snapshot of a server's counters.
 #[derive(Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Sample {
     /// How long the server had run, in seconds.
     pub uptime_s: f64,
@@ -26,6 +27,7 @@ pub struct Sample {
 
 /// A snapshot of one volume's size, and of the I/O of all cores to it.
 #[derive(Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct VolumeSample {
     /// The directory of the volume's drive; `None` on a host with one drive.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -46,6 +48,7 @@ pub struct VolumeSample {
 
 /// A snapshot of one core's counters.
 #[derive(Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct CoreSample {
     /// Id of the core.
     pub core: u16,
@@ -72,6 +75,7 @@ pub type Phases = [Histogram; Phase::ALL.len()];
 
 /// Request counts by outcome, bytes and latencies of one S3 operation.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct OperationCount {
     /// Number of responses with a status below 400.
     pub ok: u64,
@@ -113,6 +117,7 @@ impl OperationCount {
 
 /// A frequently requested key, PG or tenant.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct HotKey {
     /// Bucket and key with a slash between them, the number of a PG, or the name of a tenant.
     pub name: String,
@@ -124,6 +129,7 @@ pub struct HotKey {
 
 /// The busiest keys, PGs and tenants. Each may appear once per core.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct HotSpotReport {
     /// Requests by object.
     pub keys: Vec<HotKey>,

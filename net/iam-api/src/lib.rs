@@ -10,6 +10,7 @@ mod entities;
 mod error;
 mod form;
 mod keys;
+mod login;
 mod page;
 mod parameters;
 mod policies;
@@ -32,10 +33,11 @@ use stria_iam::{Call, Context, ImplicitGrant, Key, Principal, PrincipalPattern, 
 
 pub use self::{
     error::{ApiError, Code, write_error},
+    login::UserLogin,
     quotas::{QuotaTask, QuotaUse},
     response::{Response, write_response},
     simulate::{Buckets, KnownBucket},
-    web_identity::{Claims, WebIdentityLogin, is_web_identity},
+    web_identity::{Claims, WebIdentityLogin, identity_of, is_web_identity},
 };
 use self::{form::Form, tags::Tagged};
 

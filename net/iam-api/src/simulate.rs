@@ -159,6 +159,7 @@ fn caller(kind: Kind, entity: &Entity) -> Principal {
         parent: "".into(),
         role_session: Some("simulation".into()),
         web_identity: None,
+        external_user: None,
     };
     if kind == Kind::Group {
         return Principal::default();
@@ -462,6 +463,7 @@ impl ApiCall<'_> {
             return Err(invalid("ResourcePolicy needs a caller: give CallerArn.".to_owned()));
         }
         let permissions = Permissions {
+            claims: None,
             granted: policies.granted.iter().map(|source| source.policy.clone()).collect(),
             boundary: policies.boundary.as_ref().map(|source| source.policy.clone()),
             limits: policies.of_key.iter().map(|source| vec![source.policy.clone()]).collect(),

@@ -84,6 +84,7 @@ impl Request<'_> {
             expires_ms: parent_end.map_or(end_ms, |end| end.min(end_ms)),
             limits,
             web_identity,
+            external_user: self.principal.external_user(),
         };
         let token = (self.seal_session)(&key).ok_or_else(no_root_key)?;
         if token.len() > TOKEN_BYTES_MAX {

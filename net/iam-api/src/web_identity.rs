@@ -25,11 +25,14 @@ const ACTION: &str = "AssumeRoleWithWebIdentity";
 /// Shortest time for which a role is assumed, and the time when the request names none, in seconds.
 const SESSION_S: [u32; 2] = [900, 3_600];
 
+/// The longest path of a claim whose nested claims count. Every one of them repeats it.
+const CLAIM_PATH_BYTES_MAX: usize = 128;
+
 /// The claims of a verified token.
 pub type Claims = Map<String, Value>;
 
-/// Returns whether a form is a login with an external credential, which has no signature. Of these
-/// operations only `AssumeRoleWithWebIdentity` is implemented.
+/// Returns whether a form is a login with an external credential, which has no signature. See
+/// [`WebIdentityLogin`] and [`crate::UserLogin`].
 #[must_use]
 pub fn is_web_identity(form: &[u8]) -> bool {
     Form(Query::new(form))
@@ -82,7 +85,9 @@ impl<'a> WebIdentityLogin<'a> {
     pub fn read(form: &'a [u8], accounts: &'a Accounts) -> Result<Self, ApiError> {
         let form = Form(Query::new(form));
         if form.needed("Action")? != ACTION {
-            let text = format!("Of the logins with external credentials, only {ACTION} is implemented.");
+            let text = format!(
+                "Of the logins with external credentials, this server offers {ACTION}, and with --ldap-url AssumeRoleWithLDAPIdentity."
+            );
             return Err(ApiError::new(Code::NotImplemented, text));
         }
         parameters::validate(ACTION, form)?;
@@ -111,7 +116,7 @@ impl<'a> WebIdentityLogin<'a> {
     /// `AccessDenied` if the role does not trust the token, or a validation error.
     pub fn admit(&self, request: &Request<'_>, claims: &Claims) -> Result<Response, ApiError> {
         let (provider, session) = (self.account.provider_arn(self.provider), session_name(&self.form)?);
-        let identity = self.identity(claims)?;
+        let identity = identity_of(self.provider, claims)?;
         let (_, role) = find_role(request.accounts, &self.arn).ok_or_else(denied)?;
         let terms = role.role.as_ref().expect("every role has terms");
         let more = BTreeMap::from([("sts:rolesessionname".to_owned(), vec![session.clone()])]);
@@ -136,29 +141,41 @@ impl<'a> WebIdentityLogin<'a> {
         shown.extend(request.temporary(&self.form, wanted)?);
         Ok(Response::with(shown).of(ACTION))
     }
+}
 
-    /// Checks that the token was issued for a client of the provider, and converts its claims.
-    ///
-    /// The client ID is in `aud` or, as in Keycloak's access tokens, in `azp`. In the second case
-    /// the condition key `aud` has the value of `azp`, as in AWS. `oaud` is always the claim `aud`.
-    fn identity(&self, claims: &Claims) -> Result<WebIdentity, ApiError> {
-        let mut values = BTreeMap::new();
-        for (name, value) in claims {
-            // Condition keys ignore case, but a custom claim `SUB` must not stand in for `sub`.
-            let lower = name.to_ascii_lowercase();
-            if lower == *name || !claims.contains_key(&lower) {
-                values.insert(lower, texts(value));
-            }
-        }
-        let claim = |name| claims.get(name).map(texts).unwrap_or_default();
-        let has_client = |ids: &Vec<String>| ids.iter().any(|id| self.provider.client_ids.contains(id));
-        let audience = [claim("aud"), claim("azp")].into_iter().find(has_client);
-        let audience = audience.ok_or_else(|| {
-            ApiError::new(Code::InvalidIdentityToken, "Incorrect token audience".to_owned())
-        })?;
-        values.extend([("aud".to_owned(), audience), ("oaud".to_owned(), claim("aud"))]);
-        values.retain(|_, values| !values.is_empty());
-        Ok(WebIdentity { provider: self.provider.name().to_owned(), claims: values })
+/// Checks that a verified token was issued for a client of `provider`, and converts its claims.
+/// A nested claim is named by its path, as in `realm_access.roles`.
+///
+/// The client ID is in `aud` or, as in Keycloak's access tokens, in `azp`. In the second case the
+/// condition key `aud` has the value of `azp`, as in AWS. `oaud` is always the claim `aud`.
+///
+/// # Errors
+/// `InvalidIdentityToken` if the token is meant for another client.
+pub fn identity_of(provider: &Provider, claims: &Claims) -> Result<WebIdentity, ApiError> {
+    let mut values = BTreeMap::new();
+    flatten("", claims, &mut values);
+    let claim = |name| claims.get(name).map(texts).unwrap_or_default();
+    let has_client = |ids: &Vec<String>| ids.iter().any(|id| provider.client_ids.contains(id));
+    let audience = [claim("aud"), claim("azp")].into_iter().find(has_client);
+    let audience = audience
+        .ok_or_else(|| ApiError::new(Code::InvalidIdentityToken, "Incorrect token audience".to_owned()))?;
+    values.extend([("aud".to_owned(), audience), ("oaud".to_owned(), claim("aud"))]);
+    values.retain(|_, values| !values.is_empty());
+    Ok(WebIdentity { provider: provider.name().to_owned(), claims: values })
+}
+
+/// Adds the values of `claims` under their names in lower case, after `prefix`. A claim whose own
+/// name has a dot does not stand in for a nested one.
+fn flatten(prefix: &str, claims: &Claims, values: &mut BTreeMap<String, Vec<String>>) {
+    // Condition keys ignore case, but a custom claim `SUB` must not stand in for `sub`.
+    let named = claims.iter().filter_map(|(name, value)| {
+        let lower = name.to_ascii_lowercase();
+        (lower == *name || !claims.contains_key(&lower)).then(|| (format!("{prefix}{lower}"), value))
+    });
+    let (nested, plain): (Vec<_>, Vec<_>) = named.partition(|(_, value)| value.is_object());
+    values.extend(plain.into_iter().map(|(name, value)| (name, texts(value))));
+    for (name, value) in nested.into_iter().filter(|(name, _)| name.len() < CLAIM_PATH_BYTES_MAX) {
+        value.as_object().inspect(|inner| flatten(&format!("{name}."), inner, values));
     }
 }
 

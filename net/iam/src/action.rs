@@ -99,6 +99,33 @@ impl Action {
     }
 }
 
+/// Parts of the names of AWS's and MinIO's actions for features that this server lacks.
+const FOREIGN_ACTIONS: [&str; 15] = [
+    "accessgrant",
+    "accesspoint",
+    "accountpublicaccessblock",
+    "bucketmetadata",
+    "bucketqos",
+    "createsession",
+    "deletebucketcors",
+    "fanout",
+    "forcedeletebucket",
+    "headbucket",
+    "job",
+    "listennotification",
+    "pausereplication",
+    "resetbucketreplicationstate",
+    "storagelens",
+];
+
+/// Whether `name` starts with `s3:`, but matches no action of this server, of AWS or of MinIO.
+pub(crate) fn is_misspelled(name: &str) -> bool {
+    let lower = name.to_ascii_lowercase();
+    lower.starts_with(PREFIX)
+        && ActionSet::named(name).is_empty()
+        && !FOREIGN_ACTIONS.iter().any(|part| lower.contains(part))
+}
+
 /// Number of places in the longest action name, plus one for its end.
 const PLACES: usize = 48;
 

@@ -25,7 +25,7 @@ impl Principal {
     /// Of STS they can call only `AssumeRole` and `GetCallerIdentity`.
     #[must_use]
     pub fn credentials_permit(&self, action: &str) -> bool {
-        let is_session_token = self.session.is_some() && self.role_session().is_none();
+        let is_session_token = self.session.is_some() && self.role_session().is_none() && !self.is_login();
         let is_restricted = (action.starts_with("iam:") || action.starts_with("sts:"))
             && !matches!(action, "sts:AssumeRole" | "sts:GetCallerIdentity");
         !(is_session_token && is_restricted)

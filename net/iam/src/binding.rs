@@ -11,6 +11,15 @@ pub type PrincipalIds = BTreeMap<String, String>;
 /// Separates a stored bucket policy from its bindings. A JSON document cannot contain it.
 const SEPARATOR: char = '\0';
 
+/// Takes the place of the bindings in a policy of MinIO, which names no users or roles.
+pub(crate) const MINIO_MARK: &str = "minio";
+
+/// Returns the stored form of a bucket policy that has the semantics of MinIO.
+#[must_use]
+pub fn mark_as_minio(document: &str) -> String {
+    format!("{document}{SEPARATOR}{MINIO_MARK}")
+}
+
 /// Returns the stored form of a bucket policy: the document, followed by its bindings if it has
 /// any.
 #[must_use]

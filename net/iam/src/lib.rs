@@ -29,7 +29,7 @@ mod web_identity;
 pub use self::{
     action::Action,
     authorize::ImplicitGrant,
-    binding::{PrincipalIds, join_bindings, split_bindings},
+    binding::{PrincipalIds, join_bindings, mark_as_minio, split_bindings},
     budget::{Budget, STEPS_MAX},
     call::IMPORT_OBJECT,
     condition::Network,
@@ -39,6 +39,6 @@ pub use self::{
     key::{Key, kms_key_name},
     permissions::Permissions,
     policy::{AccessRequest, Call, Dialect, POLICY_BYTES_MAX, Policy, Verdict},
-    principal::{Principal, PrincipalPattern, Session, Trustee},
-    web_identity::WebIdentity,
+    principal::{ExternalUserId, Principal, PrincipalPattern, Session, Trustee},
+    web_identity::{LDAP_PROVIDER, WebIdentity},
 };

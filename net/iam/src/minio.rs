@@ -18,7 +18,6 @@ const ELEMENTS: [&str; 8] =
 const COVERS: &[(Action, &[Action])] = &[
     (GetObject, &[GetObjectVersion]),
     (GetObjectVersion, &[GetObject]),
-    (ListBucket, &[ListBucketVersions]),
     (GetBucketTagging, &[ListTagsForResource]),
     (PutBucketTagging, &[TagResource, UntagResource]),
     (GetBucketPolicy, &[GetBucketAcl, GetObjectAcl, GetObjectVersionAcl, GetBucketWebsite, GetBucketLogging]),
@@ -37,6 +36,65 @@ const REPLACES: [(Action, Action); 4] = [
     (PutObjectTagging, PutObjectVersionTagging),
     (DeleteObjectTagging, DeleteObjectVersionTagging),
 ];
+
+/// Returns the action that MinIO tries after it has refused `action`, even by an explicit denial.
+pub(crate) fn fallback(action: Action) -> Option<Action> {
+    (action == ListBucketVersions).then_some(ListBucket)
+}
+
+/// Actions that change or show who has access to a bucket, or that start work which needs an
+/// author. MinIO can allow them to anonymous callers; Stria never does.
+pub(crate) const MANAGEMENT: [Action; 5] = [
+    GetBucketPolicy,
+    PutBucketPolicy,
+    DeleteBucketPolicy,
+    PutBucketNotification,
+    PutReplicationConfiguration,
+];
+
+/// Actions for which MinIO has no name of its own, so that no wildcard on objects allows them.
+const ACL_ACTIONS: [Action; 4] = [GetObjectAcl, GetObjectVersionAcl, PutObjectAcl, PutObjectVersionAcl];
+
+/// Returns whether a bucket policy of MinIO can allow `action` here.
+pub(crate) fn is_for_anonymous(action: Action) -> bool {
+    let opens_bucket = [PutBucketAcl, PutBucketPublicAccessBlock, PutBucketOwnershipControls];
+    ![&MANAGEMENT[..], &ACL_ACTIONS, &opens_bucket].iter().any(|actions| actions.contains(&action))
+}
+
+/// Removes the statements of a bucket policy that name particular principals. MinIO consults a
+/// bucket policy only for anonymous callers, so those statements have no effect.
+///
+/// # Errors
+/// [`PolicyError::Missing`] if a statement has no principal.
+pub(crate) fn anonymous_statements(document: Json) -> Result<Json, PolicyError> {
+    let Json::Object(mut fields) = document else { return Ok(document) };
+    let field = |object: &'_ Json, wanted: &str| {
+        object.fields().ok()?.iter().position(|(name, _)| name.eq_ignore_ascii_case(wanted))
+    };
+    let is_for_all_principals = |statement: &Json| {
+        let at = field(statement, "Principal").ok_or(PolicyError::Missing("Principal"))?;
+        let mut principals = &statement.fields()?[at].1;
+        if let Some(at) = field(principals, "AWS") {
+            principals = &principals.fields()?[at].1;
+        }
+        let is_wildcard = |name: &&str| !name.is_empty() && name.bytes().all(|byte| byte == b'*');
+        Ok::<_, PolicyError>(principals.texts()?.iter().any(is_wildcard))
+    };
+    for (_, value) in fields.iter_mut().filter(|(name, _)| name.eq_ignore_ascii_case("Statement")) {
+        let statements = match std::mem::replace(value, Json::Null) {
+            Json::List(statements) => statements,
+            statement => vec![statement],
+        };
+        let mut kept = Vec::new();
+        for statement in statements {
+            if is_for_all_principals(&statement)? {
+                kept.push(statement);
+            }
+        }
+        *value = Json::List(kept);
+    }
+    Ok(Json::Object(fields))
+}
 
 /// Returns the actions that a MinIO statement is about, given those that it names.
 /// `is_restriction` says that naming an action takes it away: `Deny` with `Action`, or `Allow` with

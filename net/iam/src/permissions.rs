@@ -6,7 +6,9 @@
 
 use std::sync::Arc;
 
-use crate::{Action, Budget, ImplicitGrant, Policy, Verdict, principal::Principal};
+use crate::{
+    AccessRequest, Action, Budget, Dialect, ImplicitGrant, Policy, Verdict, minio, principal::Principal,
+};
 
 /// The policies of one identity, compiled. Shared by all cores.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -24,6 +26,8 @@ pub struct Permissions {
     pub is_of_role: bool,
     /// Names of the user's groups, for the condition key `aws:groups`.
     pub groups: Vec<Box<str>>,
+    /// The claims of a user who has come from a provider or a directory.
+    pub claims: Option<Arc<crate::WebIdentity>>,
 }
 
 impl Permissions {
@@ -66,6 +70,19 @@ impl Permissions {
         passes(&self.granted, needs_identity)
             && self.boundary.iter().all(|policy| passes(std::slice::from_ref(policy), needs_boundary))
             && self.limits.iter().all(|policies| passes(policies, needs_limits))
+    }
+
+    /// Returns whether the policies permit a request of S3.
+    #[must_use]
+    pub fn permit_request(&self, grant: ImplicitGrant, request: &AccessRequest<'_>) -> bool {
+        let as_minio = |action| {
+            self.permit_with(grant, &|policy| match policy.dialect() {
+                Dialect::Minio => policy.evaluate(&AccessRequest { action, ..*request }),
+                Dialect::Aws => policy.evaluate(request),
+            })
+        };
+        self.permit_with(grant, &|policy| policy.evaluate(request))
+            || minio::fallback(request.action).is_some_and(as_minio)
     }
 
     /// Returns permissions that decide the same for all resources that begin with `prefix`, without

@@ -8,6 +8,7 @@ use std::{borrow::Cow, collections::BTreeSet};
 use crate::{
     Budget, Context, PrincipalIds,
     action::{Action, ActionSet},
+    binding::MINIO_MARK,
     call::{CallAction, OtherServices},
     condition::{Network, exact},
     document::Json,
@@ -96,6 +97,8 @@ pub struct Policy {
     statements: Vec<Statement>,
     index: ResourceIndex,
     dialect: Dialect,
+    /// Whether this is a bucket policy of MinIO, which does not apply to signed requests.
+    is_for_anonymous: bool,
     memory_bytes: usize,
     is_public: bool,
     references_object_keys: bool,
@@ -111,12 +114,23 @@ impl Policy {
         Self::parse_kind(document, Kind::Bucket(bucket), Dialect::Aws)
     }
 
+    /// Compiles the policy document of a bucket with the semantics of MinIO.
+    ///
+    /// # Errors
+    /// The first error in the document.
+    pub fn parse_minio(document: &[u8]) -> Result<Self, PolicyError> {
+        Ok(Self { is_for_anonymous: true, ..Self::parse_kind(document, Kind::MinioBucket, Dialect::Minio)? })
+    }
+
     /// Compiles a bucket policy from its stored form (see [`crate::join_bindings`]).
     ///
     /// # Errors
     /// As [`Policy::parse`].
     pub fn parse_stored(stored: &str, bucket: &str) -> Result<Self, PolicyError> {
         let (document, ids) = split_bindings(stored);
+        if ids == MINIO_MARK {
+            return Self::parse_minio(document.as_bytes());
+        }
         let ids = serde_json::from_str(ids).map_err(|_| PolicyError::NoJson)?;
         Ok(Self::parse(document.as_bytes(), bucket)?.bound_to(&ids))
     }
@@ -133,8 +147,8 @@ impl Policy {
     ///
     /// # Errors
     /// The first error in the document. Actions and condition keys of any service are taken,
-    /// because such policies are shared between services; only condition keys of S3 have to be
-    /// known.
+    /// because such policies are shared between services; only the condition keys of S3, and the
+    /// actions of S3 that a statement takes away, have to be known.
     pub fn parse_identity(document: &[u8]) -> Result<Self, PolicyError> {
         Self::parse_kind(document, Kind::Identity, Dialect::Aws)
     }
@@ -160,7 +174,10 @@ impl Policy {
             return Err(PolicyError::TooLong);
         }
         let is_minio = dialect == Dialect::Minio;
-        let document = Json::parse(document)?;
+        let mut document = Json::parse(document)?;
+        if kind == Kind::MinioBucket {
+            document = minio::anonymous_statements(document)?;
+        }
         let document = if is_minio { minio::normalize(document)? } else { document };
         let (mut version, mut statements) = (VERSION_OLD, None);
         for (name, value) in document.fields()? {
@@ -191,6 +208,7 @@ impl Policy {
         Self {
             index: ResourceIndex::new(&statements),
             dialect,
+            is_for_anonymous: false,
             memory_bytes: 128 + statements.iter().map(Statement::memory_bytes).sum::<usize>(),
             is_public: statements.iter().any(Statement::is_public)
                 || Network::cover_all_addresses(statements.iter().flat_map(Statement::networks)),
@@ -236,6 +254,23 @@ impl Policy {
     /// The policy's verdict on a request. It is a denial if the request's budget is exhausted.
     #[must_use]
     pub fn evaluate(&self, access_request: &AccessRequest<'_>) -> Verdict {
+        if !self.is_for_anonymous {
+            return self.evaluate_statements(access_request);
+        }
+        let AccessRequest { action, principal, context, .. } = *access_request;
+        if principal.is_some() || !minio::is_for_anonymous(context.enclosing_action(action).unwrap_or(action))
+        {
+            return Verdict::NotApplicable;
+        }
+        match (self.evaluate_statements(access_request), minio::fallback(action)) {
+            (verdict, Some(action)) if !verdict.allows() => {
+                self.evaluate_statements(&AccessRequest { action, ..*access_request })
+            }
+            (verdict, _) => verdict,
+        }
+    }
+
+    fn evaluate_statements(&self, access_request: &AccessRequest<'_>) -> Verdict {
         let resource = self.resource(access_request);
         let access_request = &AccessRequest { resource: &resource, ..*access_request };
         let candidates = self.index.candidates(&self.statements, &resource, access_request.context.budget());
@@ -251,7 +286,8 @@ impl Policy {
         let admits = |statement: &Statement, ()| {
             statement.admits_replicas && statement.applies_to(access_request, &statement.resources.of)
         };
-        verdict(access_request.principal, access_request.context, self.all(), admits).allows()
+        !self.is_for_anonymous
+            && verdict(access_request.principal, access_request.context, self.all(), admits).allows()
     }
 
     /// Returns whether the policy may apply to an object whose resource begins with `prefix`.
@@ -259,10 +295,11 @@ impl Policy {
         self.index.may_match_below(&self.statements, prefix, budget)
     }
 
-    /// Returns the resource of a request as this policy's dialect names it. MinIO ends the name of
-    /// a bucket with a slash, so `bucket/*` also covers the bucket itself.
+    /// Returns the resource of a request as this policy's dialect names it. For identities, MinIO
+    /// ends the name of a bucket with a slash, so `bucket/*` also covers the bucket itself.
     fn resource<'q>(&self, access_request: &AccessRequest<'q>) -> Cow<'q, str> {
-        if self.dialect == Dialect::Minio && !access_request.resource.contains('/') {
+        if self.dialect == Dialect::Minio && !self.is_for_anonymous && !access_request.resource.contains('/')
+        {
             access_request.context.budget().spend(POLICY_STEPS);
             return [access_request.resource, "/"].concat().into();
         }
@@ -312,6 +349,9 @@ impl Policy {
     /// result of [`Policy::evaluate`], as far as the request's budget allows.
     #[must_use]
     pub fn matching_statements(&self, access_request: &AccessRequest<'_>, allows: bool) -> Vec<usize> {
+        if self.is_for_anonymous && access_request.principal.is_some() {
+            return Vec::new();
+        }
         let resource = self.resource(access_request);
         let access_request = &AccessRequest { resource: &resource, ..*access_request };
         self.numbers(allows, access_request.context, |statement| {
@@ -364,9 +404,42 @@ impl Policy {
     pub fn could_allow(&self, action: Action, principal: Option<&Principal>) -> bool {
         self.statements.iter().any(|statement| {
             statement.allows
+                && !(self.is_for_anonymous && principal.is_some())
                 && (statement.actions.contains(action) || statement.actions.contains(action.on_version()))
                 && statement.names(principal, &Budget::default())
         })
+    }
+
+    /// Returns, for each resource that the policy names, whether `resource` matches it. Keys with
+    /// the same result differ only in what conditions test.
+    #[must_use]
+    pub fn resource_matches(&self, resource: &str) -> Vec<bool> {
+        let patterns = self.statements.iter().flat_map(|statement| &statement.resources.of);
+        patterns.map(|pattern| pattern.is_match(resource)).collect()
+    }
+
+    /// Returns whether a bucket policy of MinIO lets anonymous callers manage the access to
+    /// `bucket` there, which it does not here.
+    #[must_use]
+    pub fn opens_management(&self, bucket: &str) -> bool {
+        self.is_for_anonymous
+            && self.statements.iter().any(|Statement { allows, actions, resources, .. }| {
+                *allows
+                    && minio::MANAGEMENT.iter().any(|action| actions.contains(*action))
+                    && resources.of.iter().any(|pattern| pattern.is_match(bucket)) != resources.inverted
+            })
+    }
+
+    /// Returns whether the policy has a denial that `other` lacks.
+    #[must_use]
+    pub fn adds_denial_to(&self, other: &Self) -> bool {
+        self.statements.iter().any(|statement| !statement.allows && !other.statements.contains(statement))
+    }
+
+    /// Returns the number of statements that can apply.
+    #[must_use]
+    pub fn statement_count(&self) -> usize {
+        self.statements.len()
     }
 
     /// All principals that the policy names.

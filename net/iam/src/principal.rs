@@ -55,6 +55,17 @@ pub struct Session {
     pub role_session: Option<Box<str>>,
     /// The claims of the OIDC token that started the session; `None` for other sessions.
     pub web_identity: Option<Arc<crate::WebIdentity>>,
+    /// The user of a company login that has obtained these credentials, also through other roles.
+    pub external_user: Option<ExternalUserId>,
+}
+
+/// Identifies a user from an OpenID Connect provider or a directory.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct ExternalUserId {
+    /// The id of its account.
+    pub account: Box<str>,
+    /// Its unique id.
+    pub id: Box<str>,
 }
 
 impl Principal {
@@ -85,10 +96,28 @@ impl Principal {
         self.session.as_ref()?.role_session.as_deref()
     }
 
-    /// The OIDC claims of the principal's session, if a token started it.
+    /// Whether a company login has issued these credentials to a user.
+    #[must_use]
+    pub fn is_login(&self) -> bool {
+        self.session.as_ref().is_some_and(|it| it.parent.is_empty() && it.role_session.is_none())
+            && self.permissions.as_ref().is_some_and(|permissions| permissions.claims.is_some())
+    }
+
+    /// Returns the user of a company login that the principal is or acts for. Whatever the
+    /// principal starts must end with that user's access.
+    #[must_use]
+    pub fn external_user(&self) -> Option<ExternalUserId> {
+        if self.permissions.as_ref().is_some_and(|permissions| permissions.claims.is_some()) {
+            return Some(ExternalUserId { account: self.arn_account().into(), id: self.id.clone() });
+        }
+        self.session.as_ref()?.external_user.clone()
+    }
+
+    /// The claims of the token that started the principal's session, or else those of its user.
     #[must_use]
     pub fn web_identity(&self) -> Option<&crate::WebIdentity> {
-        self.session.as_ref()?.web_identity.as_deref()
+        let of_session = self.session.as_ref().and_then(|session| session.web_identity.as_deref());
+        of_session.or_else(|| self.permissions.as_ref()?.claims.as_deref())
     }
 
     /// The ARN of the user, of the account's root user, or of the role that the principal has

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use crate::{
     Budget, Dialect,
-    action::ActionSet,
+    action::{self, ActionSet},
     call::OtherServices,
     condition::{Condition, Network, exact},
     document::{Json, shape},
@@ -26,6 +26,8 @@ const PRINCIPAL_STEPS: usize = 12;
 pub(crate) enum Kind<'a> {
     /// The bucket with this name: statements name principals, and resources in this bucket only.
     Bucket(&'a str),
+    /// A bucket of MinIO, after [`minio::anonymous_statements`]. It is parsed like an identity.
+    MinioBucket,
     /// A user, group or role: statements name no principals, and resources of any service.
     Identity,
     /// A role's trust policy. Its statements have principals and no resources.
@@ -133,11 +135,11 @@ impl Statement {
                     (parse_actions(&actions, possible)?, OtherServices::default());
                 Ok(compiled(actions, principals, resources, other_services))
             }
-            Kind::Identity => {
+            Kind::Identity | Kind::MinioBucket => {
                 let principals = Except { of: vec![PrincipalPattern::Wildcard], inverted: false };
                 let resources =
                     needed("Resource", resources.or_else(|| implied_resource(&actions, dialect)))?;
-                let (actions, actions_elsewhere) = parse_any_actions(&actions, dialect, allows)?;
+                let (actions, actions_elsewhere) = parse_any_actions(&actions, kind, dialect, allows)?;
                 let (resources, resources_elsewhere) = parse_any_resources(&resources, syntax)?;
                 let other_services =
                     OtherServices { actions: actions_elsewhere, resources: resources_elsewhere };
@@ -149,7 +151,7 @@ impl Statement {
                     return Err(PolicyError::Action((*other).into()));
                 }
                 let other_services = OtherServices {
-                    actions: parse_any_actions(&actions, dialect, allows)?.1,
+                    actions: parse_any_actions(&actions, kind, dialect, allows)?.1,
                     ..OtherServices::everything()
                 };
                 let (actions, resources) = (ActionSet::default(), Except::default());
@@ -397,6 +399,7 @@ fn is_of_sts(name: &str) -> bool {
 /// others. Services that this server does not know may have any action.
 fn parse_any_actions(
     names: &Except<Vec<&str>>,
+    kind: Kind<'_>,
     dialect: Dialect,
     allows: bool,
 ) -> Result<(ActionSet, Except<Vec<Pattern>>), PolicyError> {
@@ -407,13 +410,18 @@ fn parse_any_actions(
         {
             return Err(PolicyError::Action((*name).into()));
         }
+        // Naming an action takes it away here, so a misspelled one would silently stay allowed.
+        if allows == names.inverted && action::is_misspelled(name) {
+            return Err(PolicyError::Action((*name).into()));
+        }
         actions = actions.union(ActionSet::named(name));
         let name = name.to_ascii_lowercase();
         other_services.extend((!name.starts_with("s3:")).then(|| Pattern::wildcards(&name)));
     }
     let (inverted, other_services) = (names.inverted, exact(other_services.into_iter().map(Ok))?);
     if dialect == Dialect::Minio {
-        actions = minio::covered_actions(actions, &names.of, allows == inverted);
+        // MinIO looks for denials of the actions on versions only in the policies of identities.
+        actions = minio::covered_actions(actions, &names.of, allows == inverted && kind == Kind::Identity);
     }
     let actions = if inverted { actions.complement() } else { actions };
     Ok((actions, Except { of: other_services, inverted }))

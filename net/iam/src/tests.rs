@@ -135,6 +135,7 @@ fn exempting_a_user_from_a_denial_does_not_exempt_its_account() {
         account: Some("111122223333".into()),
         session: Some(Box::new(Session {
             web_identity: None,
+            external_user: None,
             issued_ms: 0,
             parent: "".into(),
             role_session: Some(session.into()),
@@ -398,6 +399,7 @@ fn a_role_is_known_by_itself_and_by_its_sessions() {
         issued_ms: 1,
         parent: "AK".into(),
         role_session: Some("tuesday".into()),
+        external_user: None,
         web_identity: None,
     };
     let role = Principal { session: Some(Box::new(session)), ..ALICE.clone() };

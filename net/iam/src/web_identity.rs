@@ -11,6 +11,9 @@ use serde::{Deserialize, Serialize};
 /// MinIO's prefix for claims. It matches every provider.
 const ANY_PROVIDER: &str = "jwt:";
 
+/// The provider of a user from a directory, whose claims are `user`, `username` and `groups`.
+pub const LDAP_PROVIDER: &str = "ldap";
+
 /// The verified claims with which a session was started.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WebIdentity {
@@ -31,7 +34,7 @@ impl WebIdentity {
             let claim = rest.trim_start_matches('/').strip_prefix(':')?;
             prefix.eq_ignore_ascii_case(provider).then_some(claim)
         };
-        let claim = key.strip_prefix(ANY_PROVIDER).or_else(of_provider);
+        let claim = key.strip_prefix(ANY_PROVIDER).filter(|_| provider != LDAP_PROVIDER).or_else(of_provider);
         claim.and_then(|claim| self.claims.get(claim)).map_or(&[], Vec::as_slice)
     }
 
@@ -44,14 +47,14 @@ impl WebIdentity {
     }
 }
 
-/// Returns whether the condition key `key`, in lower case, names a claim. Its prefix is then `jwt`
-/// or a URL, which a dot, a path or a port distinguishes from the name of a service.
+/// Returns whether the condition key `key`, in lower case, names a claim. Its prefix is then `jwt`,
+/// `ldap` or a URL, which a dot, a path or a port distinguishes from the name of a service.
 pub(crate) fn is_claim(key: &str) -> bool {
     let Some((prefix, rest)) = key.split_once(':').filter(|(_, rest)| !rest.is_empty()) else {
         return false;
     };
     let has_port = rest.starts_with(|first: char| first.is_ascii_digit()) && rest.contains(':');
-    key.starts_with(ANY_PROVIDER) || prefix.contains(['.', '/', '[']) || has_port
+    key.starts_with(ANY_PROVIDER) || prefix == LDAP_PROVIDER || prefix.contains(['.', '/', '[']) || has_port
 }
 
 #[cfg(test)]
@@ -72,10 +75,12 @@ mod tests {
 
     #[test]
     fn keys_of_services_are_not_claims() {
-        for key in ["jwt:sub", "id.example:sub", "dex/realm:sub", "localhost:8080:sub", "[::1]:80:sub"] {
+        for key in
+            ["jwt:sub", "ldap:user", "id.example:sub", "dex/realm:sub", "localhost:8080:sub", "[::1]:80:sub"]
+        {
             assert!(is_claim(key), "{key}");
         }
-        for key in ["jwt:", "ldap:user", "sts:externalid", "s3:existingobjecttag/a.b:1:c"] {
+        for key in ["jwt:", "sts:externalid", "s3:existingobjecttag/a.b:1:c"] {
             assert!(!is_claim(key), "{key}");
         }
     }

@@ -68,7 +68,11 @@ impl ApiCall<'_> {
         let ms = key.expires_ms.map_or(u64::MAX, |end| end.saturating_sub(self.request.now_ms));
         let values = BTreeMap::from([("svc:durationseconds".to_owned(), vec![(ms / 1000).to_string()])]);
         let target = Target::owner(key.user.as_deref());
-        self.decide((admin_action, "iam:CreateAccessKey"), target, self.self_service(target), values)
+        // Only the key that a user is named after does so without a permission, and removing it
+        // removes the user with all its keys. A thief of another key would outlive its deletion.
+        let is_users_own = key.user.as_deref() == Some(&*self.request.signer.principal.access_key);
+        let grant = if is_users_own { self.self_service(target) } else { ImplicitGrant::None };
+        self.decide((admin_action, "iam:CreateAccessKey"), target, grant, values)
     }
 
     /// Authorizes each of `changes` as the IAM operation that makes it.

@@ -116,6 +116,7 @@ static OPERATIONS: &[Operation] = {
             |call| call.attach_policies(false)),
         simple(Get, "idp/builtin/policy-entities", |call| call.policy_entities()),
         op(Put, "add-service-account", SealedBody, |call| call.precheck_add_key(), |call| call.add_key()),
+        op(Put, "idp/ldap/add-service-account", SealedBody, |call| call.precheck_add_key(), |call| call.add_key()),
         simple(Get, "info-service-account", |call| call.key_info()),
         simple(Get, "temporary-account-info", |call| call.temporary_key_info()),
         simple(Get, "list-service-accounts", |call| call.list_keys()),

@@ -17,6 +17,8 @@ pub struct ServerStats {
     pub commit: String,
     /// Seconds since the start of the server.
     pub uptime_s: u64,
+    /// The number of drives whose loss large objects survive.
+    pub parity: usize,
     /// The drives of this server.
     pub drives: Vec<DriveStats>,
     /// The other servers of the cluster.
@@ -89,7 +91,7 @@ fn servers(stats: &ServerStats, is_operator: bool) -> Vec<Value> {
                 "availspace": drive.free_bytes,
                 "local": is_local,
                 "pool_index": 0,
-                "disk_index": 0,
+                "set_index": 0,
             })
         };
         Value::from_iter(drives.iter().map(describe))
@@ -123,13 +125,13 @@ impl ApiCall<'_> {
         self.stats.buckets.iter().filter(is_own).collect()
     }
 
-    /// Describes the cluster as a MinIO deployment in which every drive is a set of its own.
+    /// Describes the cluster as a MinIO deployment with one erasure set.
     pub fn server_info(&self) -> Plan {
         let (stats, buckets) = (self.stats, self.buckets());
         let mut servers = servers(stats, self.request.signer.principal.is_operator);
         let (mut total, mut online) = (0, 0);
         for drive in servers.iter_mut().filter_map(|server| server["drives"].as_array_mut()).flatten() {
-            drive["set_index"] = total.into();
+            drive["disk_index"] = total.into();
             online += u32::from(drive["state"] == "ok");
             total += 1_u32;
         }
@@ -143,10 +145,10 @@ impl ApiCall<'_> {
                 "backendType": "Erasure",
                 "onlineDisks": online,
                 "offlineDisks": total - online,
-                "standardSCParity": 0,
-                "rrSCParity": 0,
-                "totalSets": [total],
-                "totalDrivesPerSet": [1],
+                "standardSCParity": stats.parity,
+                "rrSCParity": stats.parity,
+                "totalSets": [1],
+                "totalDrivesPerSet": [total],
             },
             "servers": servers,
         });

@@ -341,6 +341,16 @@ fn users_manage_their_own_keys() {
     assert!(service.accounts.identity(NARROW).is_none() && service.accounts.identity("roots").is_some());
 }
 
+#[test]
+fn only_the_key_that_a_user_is_named_after_creates_keys_without_a_permission() {
+    let mut service = Service::new();
+    service.add_user("ann");
+    let created = service.ask_as("ann", Method::Put, "add-service-account", json!({})).expect("its own");
+    let key = created["credentials"]["accessKey"].as_str().expect("a key");
+    let refused = service.ask_as(key, Method::Put, "add-service-account", json!({})).expect_err("a thief");
+    assert_eq!(refused.code, Code::AccessDenied);
+}
+
 /// Permission to create users, policies or service accounts must not allow privilege escalation.
 #[test]
 fn no_call_allows_privilege_escalation() {

@@ -28,8 +28,10 @@ use crate::{
     frames::Envelope,
     heartbeats::HostHeader,
     join::JoinBundle,
+    node_key::{NodeKey, NodeProof},
     node_tables::NodeTableCache,
     port::{AttachedNodes, Host},
+    trust::Distrust,
 };
 
 /// The response of a [`LocalNode`] to a request; `None` declines the request.
@@ -45,6 +47,9 @@ pub trait LocalNode: Send + Sync + 'static {
     /// Returns the latest cluster map. The port scans each new allocation, so an unchanged map
     /// should keep its own.
     fn cluster_map(&self) -> Arc<ClusterMap>;
+
+    /// Returns the node's key.
+    fn key(&self) -> &NodeKey;
 
     /// Returns the Raft membership and leader.
     fn raft_status(&self) -> RaftStatus;
@@ -148,8 +153,9 @@ impl PeerConnections {
         if !node.belongs_to(host) {
             return Err(AttachError::ForeignNode { node, host });
         }
-        self.host.identity(secret)?;
-        let attached = Arc::new(AttachedNode { connections: self.clone(), local: Box::new(local), bundle });
+        let proof = Arc::new(local.key().prove(node, self.host.identity(secret)?.certificate));
+        let attached =
+            Arc::new(AttachedNode { connections: self.clone(), local: Box::new(local), bundle, proof });
         let is_added = self.host.attached.send_if_modified(|nodes| {
             !nodes.contains_key(&node) && Arc::make_mut(nodes).insert(node, attached).is_none()
         });
@@ -260,6 +266,7 @@ pub(crate) struct AttachedNode {
     pub connections: PeerConnections,
     pub local: Box<dyn LocalNode>,
     pub bundle: JoinBundle,
+    pub proof: Arc<NodeProof>,
 }
 
 impl AttachedNode {
@@ -307,10 +314,12 @@ impl AttachedNode {
     }
 
     /// Records the heartbeats of all nodes that the process of `sender` runs now. Withdraws those
-    /// that it no longer runs, and those that this node rejects.
+    /// that it no longer runs, and those that this node rejects. A process without `trust`
+    /// withdraws nothing, because it may claim to be another one.
     pub fn record_heartbeats(
         &self,
         sender: &HostHeader,
+        trust: Result<(), Distrust>,
         responses: &[(Peer, Route)],
         attached: &AttachedNodes,
         tables: &NodeTableCache,
@@ -321,7 +330,9 @@ impl AttachedNode {
             if self.is_detached() {
                 return;
             }
-            view.withdraw_process(sender);
+            if trust.is_ok() {
+                view.withdraw_process(sender);
+            }
             for (peer, route) in responses {
                 let id = peer.heartbeat.node;
                 if matches!(route, Route::Sibling(it) if id == self.connections.node || it.is_detached()) {
@@ -329,6 +340,7 @@ impl AttachedNode {
                 }
                 match check_peer(&map, &peer.heartbeat, tables)
                     .and_then(|()| view.check_unique(id, route, attached))
+                    .and_then(|()| Ok(trust?))
                 {
                     Ok(()) => view.admit(peer, route),
                     Err(error) => drop(rejection.get_or_insert(error)),

@@ -35,6 +35,7 @@ use crate::{
     heartbeats::{HeartbeatCodec, HostHeartbeat},
     identity,
     port::AttachedNodes,
+    trust::{CertificateId, PeerProcess},
 };
 
 /// Delay before an address is dialed again.
@@ -72,8 +73,8 @@ impl ConnectionHandle {
     }
 }
 
-/// The outbound connections, by the id of the process at the other end.
-type OpenConnections = Rc<RefCell<BTreeMap<u64, ConnectionHandle>>>;
+/// The outbound connections, by the certificate of the process at the other end.
+type OpenConnections = Rc<RefCell<BTreeMap<CertificateId, ConnectionHandle>>>;
 
 /// Keeps one connection task running for each known address.
 #[derive(Default)]
@@ -122,20 +123,21 @@ async fn maintain_connection(address: String, endpoint: Rc<Endpoint>, connection
             Ok(Some(connection)) => {
                 let header = &connection.handshake.response.header;
                 let (host, process_id) = (header.id, header.process_id);
+                let certificate = connection.process.certificate;
                 endpoint.update_hosts(|hosts| {
                     hosts.processes.insert(address.clone(), process_id);
                     hosts.connection_errors.remove(&address);
                 });
                 // A host can have several addresses. Only one connection to it is kept open.
                 let is_connected =
-                    || connections.borrow().get(&process_id).is_some_and(ConnectionHandle::is_open);
+                    || connections.borrow().get(&certificate).is_some_and(ConnectionHandle::is_open);
                 if is_connected() {
                     drop(connection);
                 } else {
                     tracing::debug!(%host, %address, "control connection established");
                     connection.run(&address, &endpoint, &connections).await;
                     tracing::debug!(%host, %address, "control connection lost");
-                    connections.borrow_mut().remove(&process_id);
+                    connections.borrow_mut().remove(&certificate);
                     endpoint.host.nodes().values().for_each(|node| node.forget_rejection(process_id));
                 }
                 while is_connected() {
@@ -184,15 +186,17 @@ async fn dial(address: &str, endpoint: &Endpoint) -> Result<Option<OutboundConne
     {
         return Err(PeerError::Forwarded(accepted));
     }
-    if !identity::is_certificate_of_host(stream.get_ref().1.peer_certificates(), peer.id) {
-        return Err(PeerError::CertificateMismatch(peer.id));
-    }
-    if peer.process_id == options.process_id {
+    let certificate = identity::certificate_of_host(stream.get_ref().1.peer_certificates(), peer.id);
+    let certificate = certificate.ok_or(PeerError::CertificateMismatch(peer.id))?;
+    if certificate == endpoint.credentials.identity.certificate {
         record_own_address(endpoint, address, dialed);
         return Ok(None);
     }
+    let process = endpoint.processes.get(peer.id, certificate);
+    process.add_proofs(&response.proofs)?;
     Ok(Some(OutboundConnection {
         stream,
+        process,
         codec,
         handshake: HeartbeatExchange { senders, sent_at, response },
     }))
@@ -220,12 +224,18 @@ struct HeartbeatExchange {
 
 impl HeartbeatExchange {
     /// Records the response in the peer tables of the senders.
-    fn record(self, endpoint: &Endpoint, connection: &ConnectionHandle, own_address: Option<&String>) {
-        let (host, now) = (&endpoint.host, mono_now());
+    fn record(
+        self,
+        endpoint: &Endpoint,
+        process: &PeerProcess,
+        connection: &ConnectionHandle,
+        own_address: Option<&String>,
+    ) {
+        let (host, now, trust) = (&endpoint.host, mono_now(), endpoint.check_trust(process));
         let (attached, mut responses) = (host.nodes(), Vec::new());
         for heartbeat in self.response.nodes {
             let node = heartbeat.node;
-            if node.belongs_to(host.options.host) && !attached.contains_key(&node) {
+            if trust.is_ok() && node.belongs_to(host.options.host) && !attached.contains_key(&node) {
                 host.moved_nodes.send_if_modified(|moved| moved.insert(node));
             }
             let inferred = &mut endpoint.addresses.borrow_mut().inferred_address;
@@ -234,13 +244,14 @@ impl HeartbeatExchange {
             }
             responses.push((Peer::new(heartbeat, self.sent_at, now), Route::Remote(connection.clone())));
         }
-        endpoint.record_heartbeats(&self.senders, &self.response.header, &responses, &attached);
+        endpoint.record_heartbeats(&self.senders, &self.response.header, trust, &responses, &attached);
     }
 }
 
 /// A control connection that has completed its handshake.
 struct OutboundConnection {
     stream: TlsStream<TcpStream>,
+    process: Rc<PeerProcess>,
     codec: HeartbeatCodec,
     handshake: HeartbeatExchange,
 }
@@ -248,14 +259,14 @@ struct OutboundConnection {
 impl OutboundConnection {
     /// Carries requests and heartbeats until the connection fails.
     async fn run(self, address: &str, endpoint: &Endpoint, connections: &OpenConnections) {
-        let Self { stream, mut codec, handshake } = self;
+        let Self { stream, process, mut codec, handshake } = self;
         let (requests, mut queue) = mpsc::channel(QUEUE_CAPACITY);
         let connection = ConnectionHandle { address: address.into(), requests };
         let (host, process_id) = (handshake.response.header.id, handshake.response.header.process_id);
-        connections.borrow_mut().insert(process_id, connection.clone());
+        connections.borrow_mut().insert(process.certificate, connection.clone());
         let local = stream.get_ref().0.local_addr().ok();
         let own_address = local.and_then(|local| infer_own_address(endpoint.host.listen, local.ip()));
-        handshake.record(endpoint, &connection, own_address.as_ref());
+        handshake.record(endpoint, &process, &connection, own_address.as_ref());
         let (mut reader, mut writer) = split(stream);
         let pending = RefCell::new(BTreeMap::new());
         let write_requests = async {
@@ -284,11 +295,13 @@ impl OutboundConnection {
                 let call = connection.call(MessageKind::Heartbeat, codec.encode(&round.request));
                 let Ok(Ok(response)) = timeout(HEARTBEAT_TIMEOUT, call).await else { return };
                 let Ok(response) = codec.decode(&response) else { return };
-                if (response.header.id, response.header.process_id) != (host, process_id) {
+                if (response.header.id, response.header.process_id) != (host, process_id)
+                    || process.add_proofs(&response.proofs).is_err()
+                {
                     return;
                 }
                 let exchange = HeartbeatExchange { senders, sent_at, response };
-                exchange.record(endpoint, &connection, own_address.as_ref());
+                exchange.record(endpoint, &process, &connection, own_address.as_ref());
             }
         };
         // Returning drops `pending`, which fails all outstanding requests.

@@ -30,6 +30,8 @@ use crate::{
     node_tables::NodeTableCache,
     port::{AttachedNodes, Host, HostCredentials, TaskSpawner},
     reachability::ReachabilityCache,
+    secret,
+    trust::{Distrust, PeerProcess, PeerProcesses},
 };
 
 /// Time between two ticks of a host's timer.
@@ -54,6 +56,9 @@ pub(crate) struct Endpoint {
     /// Changes when a round of heartbeats starts.
     pub rounds: watch::Sender<Rc<HeartbeatRound>>,
     pub node_tables: NodeTableCache,
+    pub processes: PeerProcesses,
+    /// The node whose cluster map decides on trust, as of the last round.
+    member: RefCell<Option<Arc<AttachedNode>>>,
     reachability: RefCell<ReachabilityCache>,
     initial_nodes: Arc<BTreeSet<NodeId>>,
 }
@@ -67,8 +72,11 @@ pub(crate) async fn run(
 ) {
     let mut attached = host.attached.subscribe();
     drop(attached.wait_for(|_| host.credentials.get().is_some()).await);
+    let credentials = host.credentials.get().expect("the wait has ended").clone();
     let endpoint = Rc::new(Endpoint {
-        credentials: host.credentials.get().expect("the wait has ended").clone(),
+        processes: PeerProcesses::new(secret::ids(&credentials.secret), credentials.identity.trusted.clone()),
+        member: RefCell::default(),
+        credentials,
         initial_nodes: Arc::new(host.options.initial_nodes.iter().copied().collect()),
         host,
         data_cores,
@@ -100,6 +108,8 @@ pub(crate) async fn run(
             // Aim between two ticks, so that jitter does not postpone a round.
             next_round_at = mono_now() + (HEARTBEAT_INTERVAL - TICK_INTERVAL / 2);
             endpoint.reachability.borrow_mut().start_round();
+            endpoint.member.replace(endpoint.host.cluster_member());
+            endpoint.processes.check_all(endpoint.member.borrow().as_deref());
             let request = endpoint.heartbeat(&nodes);
             endpoint.exchange_among_siblings(&nodes, &request);
             dialer.update(&endpoint, &nodes);
@@ -110,6 +120,12 @@ pub(crate) async fn run(
 }
 
 impl Endpoint {
+    /// Decides whether `process` is trusted now.
+    pub fn check_trust(&self, process: &PeerProcess) -> Result<(), Distrust> {
+        let member = self.member.borrow().clone().or_else(|| self.host.cluster_member());
+        self.processes.check(process, member.as_deref())
+    }
+
     /// Builds the current heartbeat of `nodes`.
     pub fn heartbeat(&self, nodes: &AttachedNodes) -> HostHeartbeat {
         let options = &self.host.options;
@@ -138,8 +154,9 @@ impl Endpoint {
             };
             Arc::new(header.complete(heartbeat))
         };
+        let proofs = nodes.values().map(|node| node.proof.clone()).collect();
         let nodes = nodes.iter().map(heartbeat_of).collect();
-        HostHeartbeat { header, nodes }
+        HostHeartbeat { header, nodes, proofs }
     }
 
     /// Gives each attached node the heartbeats of the others.
@@ -150,7 +167,7 @@ impl Endpoint {
         for node in nodes.values() {
             node.set_hosts(&self.addresses.borrow().hosts);
         }
-        self.record_heartbeats(nodes, &heartbeat.header, &responses, nodes);
+        self.record_heartbeats(nodes, &heartbeat.header, Ok(()), &responses, nodes);
     }
 
     /// Records the `responses` of the process of `sender` in the peer tables of `receivers`.
@@ -158,12 +175,13 @@ impl Endpoint {
         &self,
         receivers: &AttachedNodes,
         sender: &HostHeader,
+        trust: Result<(), Distrust>,
         responses: &[(Peer, Route)],
         attached: &AttachedNodes,
     ) {
         for (id, node) in receivers {
-            node.record_heartbeats(sender, responses, attached, &self.node_tables);
-            let responders = responses.iter().map(|(peer, _)| peer.heartbeat.node);
+            node.record_heartbeats(sender, trust, responses, attached, &self.node_tables);
+            let responders = responses.iter().map(|(peer, _)| peer.heartbeat.node).filter(|_| trust.is_ok());
             self.reachability
                 .borrow_mut()
                 .on_reached(*id, responders.filter(|peer| node.has_route_to(*peer)));

@@ -5,6 +5,8 @@ use std::{io, net::SocketAddr};
 use rustls::{AlertDescription, CertificateError};
 use stria_placement::NodeId;
 
+use crate::trust::Distrust;
+
 /// The reason why a connection to a peer could not be established or was closed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PeerError {
@@ -34,6 +36,12 @@ pub(crate) enum PeerError {
     Forwarded(SocketAddr),
     #[error("the peer claims to be node {0}, but its certificate names another host")]
     CertificateMismatch(NodeId),
+    #[error("it is none of the members that the token names")]
+    NotInToken,
+    #[error("the signature of node {0} is invalid")]
+    InvalidProof(NodeId),
+    #[error(transparent)]
+    Distrust(#[from] Distrust),
 }
 
 impl From<io::Error> for PeerError {

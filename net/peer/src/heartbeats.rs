@@ -3,7 +3,8 @@
 //! Common fields are sent once: the [`HostHeader`], the set of reachable peers, and
 //! the node table of the cluster map. Siblings can have different tables, because one may lag or
 //! belong to another cluster, so a heartbeat lists each distinct table. A table that was in the
-//! previous heartbeat in the same direction of the connection is sent as a reference to it.
+//! previous heartbeat in the same direction of the connection is sent as a reference to it. The
+//! proof of a node is sent once on each connection.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use stria_placement::{Node, NodeId, VERSION_MAX, VERSION_MIN};
 use stria_supervisor::Heartbeat;
 
-use crate::{error::PeerError, frames::to_json};
+use crate::{error::PeerError, frames::to_json, node_key::NodeProof};
 
 /// The nodes of a cluster map.
 pub(crate) type NodeTable = Arc<BTreeMap<NodeId, Node>>;
@@ -67,6 +68,8 @@ impl HostHeader {
 pub(crate) struct HostHeartbeat {
     pub header: HostHeader,
     pub nodes: Vec<Arc<Heartbeat>>,
+    /// The proofs of the nodes. A decoded heartbeat has only those that are new on its connection.
+    pub proofs: Vec<Arc<NodeProof>>,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -77,6 +80,8 @@ struct EncodedHeartbeat {
     reachable: Arc<BTreeSet<NodeId>>,
     tables: Vec<EncodedTable>,
     nodes: Vec<EncodedNode>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    proofs: Vec<Arc<NodeProof>>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -101,6 +106,7 @@ struct EncodedNode {
 pub(crate) struct HeartbeatCodec {
     sent_tables: Vec<NodeTable>,
     received_tables: Vec<NodeTable>,
+    sent_proofs: BTreeMap<NodeId, Arc<NodeProof>>,
 }
 
 impl HeartbeatCodec {
@@ -127,14 +133,17 @@ impl HeartbeatCodec {
             None => EncodedTable::New(table.clone()),
         });
         let host = heartbeat.header.clone();
-        let encoded = to_json(&EncodedHeartbeat { host, reachable, tables: encoded_tables.collect(), nodes });
+        let mut proofs = heartbeat.proofs.clone();
+        proofs.retain(|proof| self.sent_proofs.insert(proof.node, proof.clone()).as_ref() != Some(proof));
+        let encoded =
+            to_json(&EncodedHeartbeat { host, reachable, tables: encoded_tables.collect(), nodes, proofs });
         self.sent_tables = tables;
         encoded
     }
 
     /// Decodes a heartbeat, and checks that all its nodes belong to the host that it names.
     pub fn decode(&mut self, bytes: &[u8]) -> Result<HostHeartbeat, PeerError> {
-        let EncodedHeartbeat { host, reachable, tables, nodes } = serde_json::from_slice(bytes)?;
+        let EncodedHeartbeat { host, reachable, tables, nodes, proofs } = serde_json::from_slice(bytes)?;
         let tables = tables.into_iter().map(|table| match table {
             EncodedTable::Previous(index) => self.received_tables.get(index).cloned(),
             EncodedTable::New(table) => Some(table),
@@ -153,7 +162,7 @@ impl HeartbeatCodec {
             Ok(Arc::new(host.complete(Heartbeat { nodes, reachable, ..state })))
         };
         let nodes = nodes.into_iter().map(decode_node).collect::<Result<_, _>>()?;
-        Ok(HostHeartbeat { header: host, nodes })
+        Ok(HostHeartbeat { header: host, nodes, proofs })
     }
 }
 
@@ -176,7 +185,7 @@ mod tests {
                 ..Heartbeat::default()
             }))
         };
-        HostHeartbeat { nodes: nodes.iter().map(entry).collect(), header }
+        HostHeartbeat { nodes: nodes.iter().map(entry).collect(), header, proofs: Vec::new() }
     }
 
     #[test]

@@ -3,7 +3,12 @@
 //! The key of the cluster's certificate authority (CA) is derived from the secret and never stored,
 //! so each host issues its own certificate. Connections use mutual TLS: both ends must know the
 //! secret, and each learns the other's host id from its certificate. A certificate covers all nodes
-//! that [belong to](NodeId::belongs_to) its host. Anyone who has the secret can impersonate any.
+//! that [belong to](NodeId::belongs_to) its host. Anyone who has the secret can get a certificate
+//! for any host, so it only opens the exchange of heartbeats. All else needs the key of a node
+//! ([`trust`](crate::trust)).
+//!
+//! An intermediate CA of the host signs its certificate, and the CA of each of its secrets signs
+//! that intermediate. Two hosts therefore connect whenever they have one secret in common.
 //!
 //! A new node that has only a join token has no certificate. It can connect only to the join
 //! channel.
@@ -12,8 +17,8 @@ use std::sync::Arc;
 
 use aws_lc_rs::hmac;
 use rcgen::{
-    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair,
-    KeyUsagePurpose, PKCS_ED25519,
+    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
+    KeyPair, KeyUsagePurpose, PKCS_ED25519,
 };
 use rustls::{
     ClientConfig, RootCertStore, ServerConfig,
@@ -25,18 +30,24 @@ use rustls::{
 };
 use stria_base::Secret;
 use stria_placement::NodeId;
+use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
 
-use crate::secret::derive_key;
+use crate::{
+    secret::{self, SECRETS_MAX, derive_key},
+    trust::{CertificateId, TrustedHosts},
+};
 
 /// The ALPN name for control and data connections. It changes when the framing changes.
-const PROTOCOL: &[u8] = b"stria-node/3";
+const PROTOCOL: &[u8] = b"stria-node/4";
 /// The ALPN name for the join channel.
-const JOIN_PROTOCOL: &[u8] = b"stria-join/3";
+const JOIN_PROTOCOL: &[u8] = b"stria-join/4";
 /// Size of an Ed25519 key (private or public), and of every key derived from the cluster secret.
 pub const KEY_BYTES: usize = 32;
 /// Size of the HMAC that follows the preamble of a data connection.
-pub const PREAMBLE_MAC_BYTES: usize = 32;
+pub const PREAMBLE_MAC_BYTES: usize = SECRETS_MAX * PREAMBLE_TAG_BYTES;
+/// Size of the part of that HMAC that belongs to one secret.
+const PREAMBLE_TAG_BYTES: usize = 16;
 /// The PKCS #8 prefix of a 32-byte Ed25519 private key (RFC 8410).
 const ED25519_PKCS8_PREFIX: [u8; 16] =
     [0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20];
@@ -52,8 +63,12 @@ pub struct Identity {
     pub server: Arc<ServerConfig>,
     /// The configuration for the join channel, which requires no client certificate.
     pub join_server: Arc<ServerConfig>,
-    /// The key that authenticates the preambles of data connections.
-    preamble_key: Arc<hmac::Key>,
+    /// The id of the host's certificate.
+    pub certificate: CertificateId,
+    /// The hosts with which data cores may talk. It starts with this one, and the port updates it.
+    pub trusted: TrustedHosts,
+    /// For each secret, the key that authenticates the preambles of data connections.
+    preamble_keys: Arc<[hmac::Key]>,
 }
 
 /// Returns the TLS server name that only this host's certificate has.
@@ -69,11 +84,14 @@ pub fn any_node_server_name() -> ServerName<'static> {
     ServerName::try_from("node.stria.internal").expect("a name")
 }
 
-/// Whether a peer's verified certificate chain belongs to `host`.
-#[must_use]
-pub fn is_certificate_of_host(certificates: Option<&[CertificateDer<'_>]>, host: NodeId) -> bool {
-    let first = certificates.and_then(<[_]>::first).and_then(|first| ParsedCertificate::try_from(first).ok());
-    first.is_some_and(|certificate| verify_server_name(&certificate, &server_name(host)).is_ok())
+/// Returns the id of a peer's verified certificate, if it belongs to `host`.
+pub(crate) fn certificate_of_host(
+    certificates: Option<&[CertificateDer<'_>]>,
+    host: NodeId,
+) -> Option<CertificateId> {
+    let first = ParsedCertificate::try_from(certificates?.first()?).ok()?;
+    verify_server_name(&first, &server_name(host)).ok()?;
+    CertificateId::of(certificates)
 }
 
 /// Returns the host id in a peer's verified certificate chain, if it has one.
@@ -91,19 +109,15 @@ impl Identity {
     /// If the kernel provides no random bytes.
     #[must_use]
     pub fn new(host: NodeId, secret: &Secret) -> Self {
-        let authority = authority(secret);
-        let key = KeyPair::generate_for(&PKCS_ED25519).expect("the kernel has random bytes");
-        let names = [server_name(host), any_node_server_name()].map(|name| name.to_str().into_owned());
-        let mut params = CertificateParams::new(names).expect("names of ASCII letters");
-        params.distinguished_name.push(DnType::CommonName, format!("stria host {host}"));
-        params.extended_key_usages =
-            vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        let certificate = params.signed_by(&key, &authority).expect("a valid key signs");
-        let chain = vec![certificate.der().clone()];
+        let authorities = Vec::from_iter(secret::each(secret).map(|secret| authority(&secret)));
+        let (key, chain) = issue_certificate(host, &authorities);
         let key = || PrivateKeyDer::from(PrivatePkcs8KeyDer::from(key.serialize_der()));
+        let certificate = CertificateId::of(Some(&chain)).expect("the chain is not empty");
 
         let mut roots = RootCertStore::empty();
-        roots.add(authority.der().clone()).expect("the certificate was just made");
+        for authority in &authorities {
+            roots.add(authority.der().clone()).expect("the certificate was just made");
+        }
         let roots = Arc::new(roots);
         let mut provider = provider::default_provider();
         // AES-128 has 10 rounds instead of 14, and is as strong as the Ed25519 certificates.
@@ -128,10 +142,20 @@ impl Identity {
         let mut join_server =
             settings().with_no_client_auth().with_single_cert(chain, key()).expect(SUPPORTED);
         join_server.alpn_protocols = vec![JOIN_PROTOCOL.to_vec()];
-        let key = derive_key(secret, b"connection to a data core");
-        let preamble_key = Arc::new(hmac::Key::new(hmac::HMAC_SHA256, &key[..]));
+        let preamble_key = |secret| {
+            hmac::Key::new(hmac::HMAC_SHA256, &derive_key(&secret, b"connection to a data core")[..])
+        };
+        let preamble_keys = secret::each(secret).map(preamble_key).collect();
         let (client, server, join_server) = (Arc::new(client), Arc::new(server), Arc::new(join_server));
-        Self { host, client, server, join_server, preamble_key }
+        Self {
+            host,
+            client,
+            server,
+            join_server,
+            certificate,
+            trusted: TrustedHosts::new(certificate),
+            preamble_keys,
+        }
     }
 
     /// Returns the HMAC that must follow the preamble of a data connection. It keeps
@@ -139,14 +163,49 @@ impl Identity {
     /// peer; TLS does that.
     #[must_use]
     pub fn sign_preamble(&self, preamble: &[u8]) -> [u8; PREAMBLE_MAC_BYTES] {
-        hmac::sign(&self.preamble_key, preamble).as_ref().try_into().expect("SHA-256 has 32 bytes")
+        let mut mac = [0; PREAMBLE_MAC_BYTES];
+        for (tag, key) in mac.chunks_mut(PREAMBLE_TAG_BYTES).zip(self.preamble_keys.iter().cycle()) {
+            tag.copy_from_slice(&hmac::sign(key, preamble).as_ref()[..PREAMBLE_TAG_BYTES]);
+        }
+        mac
     }
 
     /// Whether `mac` is the valid HMAC of `preamble`.
     #[must_use]
     pub fn verify_preamble(&self, preamble: &[u8], mac: &[u8; PREAMBLE_MAC_BYTES]) -> bool {
-        hmac::verify(&self.preamble_key, preamble, mac).is_ok()
+        let is_present = |own: &[u8]| mac.chunks(PREAMBLE_TAG_BYTES).any(|tag| tag.ct_eq(own).into());
+        self.sign_preamble(preamble).chunks(PREAMBLE_TAG_BYTES).any(is_present)
     }
+}
+
+/// Generates a key for `host`. Returns it with its certificate, which is followed by a certificate
+/// of the host's intermediate CA from each of `authorities`.
+fn issue_certificate(
+    host: NodeId,
+    authorities: &[CertifiedIssuer<'static, KeyPair>],
+) -> (KeyPair, Vec<CertificateDer<'static>>) {
+    const SIGNS: &str = "a valid key signs";
+    let generate = || KeyPair::generate_for(&PKCS_ED25519).expect("the kernel has random bytes");
+    let (key, issuer_key) = (generate(), generate());
+    let issuer = authority_params("stria host", 0);
+    let names = [server_name(host), any_node_server_name()].map(|name| name.to_str().into_owned());
+    let mut params = CertificateParams::new(names).expect("names of ASCII letters");
+    params.distinguished_name.push(DnType::CommonName, format!("stria host {host}"));
+    params.extended_key_usages =
+        vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+    let leaf = params.signed_by(&key, &Issuer::from_params(&issuer, &issuer_key)).expect(SIGNS);
+    let intermediates =
+        authorities.iter().map(|authority| issuer.signed_by(&issuer_key, authority).expect(SIGNS));
+    (key, [leaf].into_iter().chain(intermediates).map(|certificate| certificate.der().clone()).collect())
+}
+
+/// Describes a CA that may have `depth` levels of CAs below it.
+fn authority_params(name: &str, depth: u8) -> CertificateParams {
+    let mut params = CertificateParams::default();
+    params.distinguished_name.push(DnType::CommonName, name);
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(depth));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+    params
 }
 
 /// Returns the client configuration for the join channel. It trusts only the CA with this public
@@ -178,11 +237,7 @@ fn authority(secret: &Secret) -> CertifiedIssuer<'static, KeyPair> {
     let key = Zeroizing::new([&ED25519_PKCS8_PREFIX[..], &seed[..]].concat());
     let key = PrivatePkcs8KeyDer::from(&key[..]);
     let key = KeyPair::from_pkcs8_der_and_sign_algo(&key, &PKCS_ED25519).expect("any 32 bytes are a key");
-    let mut params = CertificateParams::default();
-    params.distinguished_name.push(DnType::CommonName, "stria cluster");
-    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-    params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-    CertifiedIssuer::self_signed(params, key).expect("a valid key signs")
+    CertifiedIssuer::self_signed(authority_params("stria cluster", 1), key).expect("a valid key signs")
 }
 
 #[cfg(test)]
@@ -217,8 +272,8 @@ mod tests {
             deliver(&mut server, &mut client)?;
         }
         Ok((
-            is_certificate_of_host(client.peer_certificates(), NodeId(2)),
-            is_certificate_of_host(server.peer_certificates(), NodeId(1)),
+            certificate_of_host(client.peer_certificates(), NodeId(2)).is_some(),
+            certificate_of_host(server.peer_certificates(), NodeId(1)).is_some(),
         ))
     }
 
@@ -262,6 +317,18 @@ mod tests {
             handshake(Arc::new(unknown), &two, any_node_server_name()).is_err(),
             "a client without certificate"
         );
+    }
+
+    #[test]
+    fn hosts_connect_if_they_have_one_secret_in_common() {
+        let secrets = ["old", "old\nnew", "new\nold", "new"];
+        for (ours, theirs) in secrets.iter().flat_map(|ours| secrets.map(|theirs| (*ours, theirs))) {
+            let (one, two) = (identity(1, ours), identity(2, theirs));
+            let expected = ours.lines().any(|secret| theirs.contains(secret));
+            let connected = handshake(one.client.clone(), &two, any_node_server_name()).is_ok();
+            let verified = two.verify_preamble(b"preamble", &one.sign_preamble(b"preamble"));
+            assert_eq!((connected, verified), (expected, expected), "{ours:?} to {theirs:?}");
+        }
     }
 
     #[test]

@@ -8,11 +8,13 @@
 //!   requests the bundle ([`fetch_bundle`]). If no seed has a cluster, the node is one of the
 //!   initial nodes, and derives its keys from the secret.
 //! - A node that has only a join token has no certificate. It connects to the join channel,
-//!   verifies the server against the certificate authority in the token, and presents the token. It
-//!   receives the bundle and the cluster secret ([`redeem_token`]).
+//!   and presents its invitation with a proof of its key. It receives the bundle and the cluster
+//!   secret, with proofs of the server's nodes, one of which the token must name
+//!   ([`redeem_token`]).
 //!
 //! Keys are thus sent only over TLS, only by a node that knows the secret, and only to a client
-//! that has the secret or a valid token. They never pass through Raft, whose log would retain them.
+//! that has a valid token or is [trusted](crate::trust). Each release is logged. They never pass
+//! through Raft, whose log would retain them.
 
 use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
@@ -31,7 +33,9 @@ use crate::{
     frames::{self, Envelope, Message, MessageKind, to_json},
     heartbeats::{HeartbeatCodec, HostHeader, HostHeartbeat},
     identity::{self, Identity},
-    token::{self, CREDENTIAL_BYTES, JoinToken, TokenError},
+    node_key::{NodeKey, NodeProof},
+    token::{JoinToken, TokenError},
+    trust::{CertificateId, Distrust},
 };
 
 /// Time to wait for a bundle from the seeds. The bootstrap of a new cluster is delayed by up to
@@ -39,6 +43,8 @@ use crate::{
 const BUNDLE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Time to wait for a node's response to a join token.
 const TOKEN_TIMEOUT: Duration = Duration::from_secs(5);
+/// The largest request on the join channel, whose client is not authenticated.
+const TOKEN_REQUEST_BYTES_MAX: usize = 1024;
 
 /// The settings and key files that must be identical on all nodes, and that are not stored in Raft.
 #[derive(Clone, Serialize, Deserialize)]
@@ -70,20 +76,23 @@ pub enum RedeemError {
 /// The response to a join token.
 #[derive(Serialize, Deserialize)]
 enum TokenResponse {
-    Accepted { secret: String, bundle: JoinBundle },
+    Accepted { secret: String, bundle: JoinBundle, proofs: Vec<Arc<NodeProof>> },
     Rejected(TokenError),
 }
 
-/// Opens a control connection outside any port, and announces `nodes` on it. Returns the connection
+/// Opens a control connection outside any port, and announces `node` on it. Returns the connection
 /// and the peer's heartbeat.
 async fn handshake(
     address: &str,
     identity: &Identity,
-    nodes: &[NodeId],
+    node: Option<(NodeId, &NodeKey)>,
 ) -> Result<(TlsStream<TcpStream>, HostHeartbeat), PeerError> {
     let mut stream = connect(address, CONTROL_CHANNEL, identity.client.clone()).await?;
-    let nodes = nodes.iter().map(|node| Arc::new(Heartbeat { node: *node, ..Heartbeat::default() }));
-    let request = HostHeartbeat { header: HostHeader::new(identity.host), nodes: nodes.collect() };
+    let request = HostHeartbeat {
+        header: HostHeader::new(identity.host),
+        nodes: Vec::from_iter(node.map(|(node, _)| Arc::new(Heartbeat { node, ..Heartbeat::default() }))),
+        proofs: Vec::from_iter(node.map(|(node, key)| Arc::new(key.prove(node, identity.certificate)))),
+    };
     let mut codec = HeartbeatCodec::default();
     let response = frames::round_trip(&mut stream, MessageKind::Heartbeat, codec.encode(&request)).await?;
     Ok((stream, codec.decode(&response)?))
@@ -91,26 +100,41 @@ async fn handshake(
 
 /// Requests the join bundle for `node` from all `seeds` at once, and returns the first one. Returns
 /// `None` if no seed belongs to a cluster or responds in time.
-pub async fn fetch_bundle(seeds: Vec<String>, identity: &Identity, node: NodeId) -> Option<JoinBundle> {
+///
+/// # Errors
+/// If no seed sends a bundle, and one refuses to.
+pub async fn fetch_bundle(
+    seeds: Vec<String>,
+    identity: &Identity,
+    node: NodeId,
+    key: &NodeKey,
+) -> Result<Option<JoinBundle>, Distrust> {
     let mut requests = JoinSet::new();
     for seed in seeds {
-        let identity = identity.clone();
+        let (identity, key) = (identity.clone(), key.clone());
         requests.spawn(async move {
-            let (mut stream, peer) = handshake(&seed, &identity, &[node]).await.ok()?;
+            let (mut stream, peer) = handshake(&seed, &identity, Some((node, &key))).await.ok()?;
             let request = Envelope { source: node, target: peer.header.id }.seal(Vec::new());
             let response = frames::round_trip(&mut stream, MessageKind::Join, request).await.ok()?;
             serde_json::from_slice(&response).ok()
         });
     }
+    let mut outcome = Ok(None);
     let first = async {
-        loop {
-            if let Ok(Some(bundle)) = requests.join_next().await? {
-                return Some(bundle);
+        while let Some(response) = requests.join_next().await {
+            match response {
+                Ok(Some(Ok(bundle))) => {
+                    outcome = Ok(Some(bundle));
+                    break;
+                }
+                Ok(Some(Err(refusal))) => outcome = Err(refusal),
+                _ => {}
             }
         }
     };
     // A timeout is not an error, because the seeds may be starting at the same time.
-    timeout(BUNDLE_TIMEOUT, first).await.unwrap_or(None)
+    let _ = timeout(BUNDLE_TIMEOUT, first).await;
+    outcome
 }
 
 /// Returns the heartbeats of the nodes that respond at `addresses`. The caller need not be running
@@ -120,26 +144,34 @@ pub async fn fetch_heartbeats(addresses: Vec<String>, identity: &Identity) -> Ve
     for address in addresses {
         let identity = identity.clone();
         requests.spawn(timeout(TOKEN_TIMEOUT, async move {
-            handshake(&address, &identity, &[]).await.map(|(_, peer)| peer.nodes)
+            handshake(&address, &identity, None).await.map(|(_, peer)| peer.nodes)
         }));
     }
     let responses = requests.join_all().await.into_iter().flatten().flatten();
     responses.flatten().map(Arc::unwrap_or_clone).collect()
 }
 
-/// Presents `token` to all `seeds` at once. Returns the cluster secret and the join bundle from the
-/// first node that accepts it.
+/// Presents `token` for `node` to all `seeds` at once. Returns the cluster secret and the join
+/// bundle from the first member that accepts it.
 ///
 /// # Errors
-/// If the token is rejected or no node responds.
-pub async fn redeem_token(token: &JoinToken, seeds: &[String]) -> Result<(Secret, JoinBundle), RedeemError> {
-    let mut requests = JoinSet::new();
+/// If the token is rejected or no member responds.
+pub async fn redeem_token(
+    token: &JoinToken,
+    seeds: &[String],
+    node: NodeId,
+    key: &NodeKey,
+) -> Result<(Secret, JoinBundle), RedeemError> {
+    let (mut requests, mut key) = (JoinSet::new(), key.clone());
+    key.invitation = Some(token.invite(node, &key));
     for seed in seeds {
-        let (token, seed) = (token.clone(), seed.clone());
+        let (token, key, seed) = (token.clone(), key.clone(), seed.clone());
         requests.spawn(async move {
-            let response = timeout(TOKEN_TIMEOUT, send_join_token(&token, &seed)).await;
+            let response = timeout(TOKEN_TIMEOUT, send_join_token(&token, (node, &key), &seed)).await;
             response.unwrap_or(Err(PeerError::Timeout)).map_err(|error| match error {
-                PeerError::DifferentSecret => format!("{seed} (the token is for another cluster)"),
+                PeerError::DifferentSecret => {
+                    format!("{seed} (the token is for another cluster, or the secret has changed)")
+                }
                 error => format!("{seed} ({error})"),
             })
         });
@@ -147,7 +179,7 @@ pub async fn redeem_token(token: &JoinToken, seeds: &[String]) -> Result<(Secret
     let (mut rejection, mut errors) = (None, Vec::new());
     while let Some(response) = requests.join_next().await {
         match response.expect("the task does not panic") {
-            Ok(TokenResponse::Accepted { secret, bundle }) => return Ok((Secret(secret), bundle)),
+            Ok(TokenResponse::Accepted { secret, bundle, .. }) => return Ok((Secret(secret), bundle)),
             Ok(TokenResponse::Rejected(error)) => rejection = Some(error),
             Err(error) => errors.push(error),
         }
@@ -155,24 +187,41 @@ pub async fn redeem_token(token: &JoinToken, seeds: &[String]) -> Result<(Secret
     Err(rejection.map_or_else(|| RedeemError::NoResponse(errors.join(", ")), RedeemError::Rejected))
 }
 
-async fn send_join_token(token: &JoinToken, address: &str) -> Result<TokenResponse, PeerError> {
+async fn send_join_token(
+    token: &JoinToken,
+    (node, key): (NodeId, &NodeKey),
+    address: &str,
+) -> Result<TokenResponse, PeerError> {
     let mut stream = connect(address, JOIN_CHANNEL, identity::join_client_config(&token.authority)).await?;
-    let response = frames::round_trip(&mut stream, MessageKind::Join, token.credential().to_vec()).await?;
-    Ok(serde_json::from_slice(&response)?)
+    let proof = key.prove(node, CertificateId::of_session(stream.get_ref().1)?);
+    let server = CertificateId::of(stream.get_ref().1.peer_certificates()).ok_or(PeerError::NotInToken)?;
+    let is_member = |proof: &Arc<NodeProof>| token.names_member(&proof.key) && proof.is_valid_for(server);
+    match serde_json::from_slice(&frames::round_trip(&mut stream, MessageKind::Join, to_json(&proof)).await?)?
+    {
+        TokenResponse::Accepted { proofs, .. } if !proofs.iter().any(is_member) => Err(PeerError::NotInToken),
+        response => Ok(response),
+    }
 }
 
-/// Serves one request on the join channel and closes the connection. The client is unauthenticated,
-/// so the request may be no larger than a token's credential.
+/// Serves one request on the join channel and closes the connection.
 pub(crate) async fn serve_token(stream: TcpStream, endpoint: &Endpoint) -> io::Result<()> {
     let (credentials, client) = (&endpoint.credentials, stream.peer_addr()?.ip());
     let mut stream = TlsAcceptor::from(credentials.identity.join_server.clone()).accept(stream).await?;
-    let request = frames::read(&mut stream, CREDENTIAL_BYTES).await?;
+    let request = frames::read(&mut stream, TOKEN_REQUEST_BYTES_MAX).await?;
     let member = endpoint.host.cluster_member().filter(|_| request.kind == MessageKind::Join);
     let member = member.ok_or(io::ErrorKind::PermissionDenied)?;
-    let response = match token::verify(&credentials.secret, &request.body, clock::now_ms() / 1_000) {
+    let proof: NodeProof = serde_json::from_slice(&request.body)?;
+    let (session, map) = (CertificateId::of_session(stream.get_ref().1)?, member.local.cluster_map());
+    let invitation =
+        proof.invitation.as_ref().filter(|_| proof.is_valid_for(session)).ok_or(TokenError::Invalid);
+    let response = match invitation.and_then(|it| it.check(map.nodes.values(), clock::now_ms() / 1_000)) {
         Ok(()) => {
-            tracing::info!(%client, "accepted a join token; sending the cluster secret");
-            TokenResponse::Accepted { secret: credentials.secret.0.clone(), bundle: member.bundle.clone() }
+            tracing::info!(node = %proof.node, %client, "accepted a join token; sending the cluster secret");
+            TokenResponse::Accepted {
+                secret: credentials.secret.0.clone(),
+                bundle: member.bundle.clone(),
+                proofs: endpoint.host.nodes().values().map(|node| node.proof.clone()).collect(),
+            }
         }
         Err(error) => TokenResponse::Rejected(error),
     };
@@ -188,7 +237,7 @@ mod tests {
     #[test]
     fn token_responses_keep_their_encoding() {
         for json in [
-            r#"{"Accepted":{"secret":"s","bundle":{"pg_count":8,"key_ids":["k"],"files":{"owners.json":"{}"}}}}"#,
+            r#"{"Accepted":{"secret":"s","bundle":{"pg_count":8,"key_ids":["k"],"files":{"owners.json":"{}"}},"proofs":[]}}"#,
             r#"{"Rejected":"Expired"}"#,
             r#"{"Rejected":"Invalid"}"#,
         ] {

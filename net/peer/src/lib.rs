@@ -13,7 +13,8 @@
 //! Its `peers` thread runs the listener, discovery and one outbound control connection to each
 //! other host, and never waits for a drive. A node plugs in through the [`LocalNode`] trait, and
 //! reaches siblings and remote nodes alike through its [`PeerConnections`]. All certificates derive
-//! from the cluster secret ([`identity`]).
+//! from the cluster secret ([`identity`]), and each node proves its membership with a key of its
+//! own ([`trust`]).
 
 mod addresses;
 mod attached;
@@ -29,6 +30,7 @@ pub mod identity;
 pub mod join;
 pub mod limiter;
 mod listener;
+pub mod node_key;
 mod node_tables;
 mod port;
 mod reachability;
@@ -37,6 +39,7 @@ mod stats;
 #[cfg(test)]
 mod tests;
 pub mod token;
+pub mod trust;
 
 use stria_base::CoreId;
 

@@ -19,7 +19,6 @@ use stria_base::client_of;
 
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
-    net::TcpStream,
     task::AbortHandle,
     time::{Sleep, sleep},
 };
@@ -108,16 +107,16 @@ impl ConnectionLimiter {
 }
 
 /// A TCP stream whose writes fail if they make no progress for ten seconds.
-pub struct WriteTimeoutStream {
-    stream: TcpStream,
+pub struct WriteTimeoutStream<S> {
+    stream: S,
     /// The timer of the currently blocked write, if there is one.
     deadline: Option<Pin<Box<Sleep>>>,
 }
 
-impl WriteTimeoutStream {
+impl<S> WriteTimeoutStream<S> {
     /// Wraps a stream.
     #[must_use]
-    pub fn new(stream: TcpStream) -> Self {
+    pub fn new(stream: S) -> Self {
         Self { stream, deadline: None }
     }
 
@@ -136,7 +135,7 @@ impl WriteTimeoutStream {
     }
 }
 
-impl AsyncRead for WriteTimeoutStream {
+impl<S: AsyncRead + Unpin> AsyncRead for WriteTimeoutStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -146,7 +145,7 @@ impl AsyncRead for WriteTimeoutStream {
     }
 }
 
-impl AsyncWrite for WriteTimeoutStream {
+impl<S: AsyncWrite + Unpin> AsyncWrite for WriteTimeoutStream<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

@@ -1,9 +1,9 @@
 //! The listener of the node port, which authenticates inbound connections and serves their
 //! requests.
 //!
-//! Control requests are accepted only from a peer whose certificate matches the host id that it
-//! claims. Until a connection is authenticated, it is subject to a timeout and a connection limit,
-//! and can do nothing but redeem a join token.
+//! Control requests are accepted only from a [trusted](crate::trust) peer whose certificate matches
+//! the host id that it claims. Until a connection is authenticated, it is subject to a timeout and
+//! a connection limit, and can do nothing but redeem a join token.
 //!
 //! A connection for a data core must start with an HMAC of its preamble, so that unauthenticated
 //! clients cannot make that core spend time on TLS handshakes. An eavesdropper can replay the HMAC,
@@ -30,8 +30,9 @@ use crate::{
     frames::{self, BODY_BYTES_MAX, Envelope, Message, MessageKind, to_json},
     heartbeats::{HeartbeatCodec, HostHeartbeat},
     identity::{self, PREAMBLE_MAC_BYTES},
-    join,
+    join::{self, JoinBundle},
     limiter::{ConnectionLimiter, EvictionExemption},
+    trust::{Distrust, PeerProcess},
 };
 
 /// Time that an inbound connection has to authenticate.
@@ -89,6 +90,8 @@ async fn dispatch(
 
 /// The host at the other end of an inbound control connection.
 struct InboundPeer {
+    process: Rc<PeerProcess>,
+    address: SocketAddr,
     codec: HeartbeatCodec,
     /// The latest heartbeat on this connection. Only the nodes that it lists may send requests.
     heartbeat: HostHeartbeat,
@@ -103,10 +106,11 @@ impl InboundPeer {
         let (header, attached) = (&self.heartbeat.header, endpoint.host.nodes());
         let is_admitted =
             |peer: &&Arc<Heartbeat>| attached.values().any(|node| node.admits(peer, &endpoint.node_tables));
-        let Some(peer) = self.heartbeat.nodes.iter().find(is_admitted) else { return };
-        if header.process_id == endpoint.host.options.process_id {
+        let is_own = self.process.certificate == endpoint.credentials.identity.certificate;
+        if is_own || endpoint.check_trust(&self.process).is_err() {
             return;
         }
+        let Some(peer) = self.heartbeat.nodes.iter().find(is_admitted) else { return };
         if let Some(address) = &header.advertised_address {
             endpoint.addresses.borrow_mut().inbound_peers.insert(peer.node, address.clone());
         }
@@ -127,6 +131,7 @@ impl InboundPeer {
         if heartbeat.header.id != self.heartbeat.header.id {
             return Err(PeerError::CertificateMismatch(heartbeat.header.id));
         }
+        self.process.add_proofs(&heartbeat.proofs)?;
         self.heartbeat = heartbeat;
         self.record_addresses(endpoint);
         Ok(self.codec.encode(&endpoint.heartbeat(&endpoint.host.nodes())))
@@ -150,9 +155,10 @@ async fn control_handshake(
     let mut codec = HeartbeatCodec::default();
     let heartbeat = codec.decode(&request.body)?;
     let header = &heartbeat.header;
-    if !identity::is_certificate_of_host(stream.get_ref().1.peer_certificates(), header.id) {
-        return Err(PeerError::CertificateMismatch(header.id));
-    }
+    let certificate = identity::certificate_of_host(stream.get_ref().1.peer_certificates(), header.id);
+    let process =
+        endpoint.processes.get(header.id, certificate.ok_or(PeerError::CertificateMismatch(header.id))?);
+    process.add_proofs(&heartbeat.proofs)?;
     let accepted = stream.get_ref().0.local_addr()?;
     let uses_discovery = endpoint.host.options.discovery.is_some() || header.uses_discovery;
     let dialed =
@@ -160,7 +166,7 @@ async fn control_handshake(
     let mut response = endpoint.heartbeat(&endpoint.host.nodes());
     response.header.listener_address = Some(accepted);
     frames::write(&mut stream, &Message { body: codec.encode(&response), ..request }).await?;
-    let peer = InboundPeer { codec, heartbeat, dialed };
+    let peer = InboundPeer { process, address: stream.get_ref().0.peer_addr()?, codec, heartbeat, dialed };
     peer.record_addresses(endpoint);
     Ok((peer, stream))
 }
@@ -189,6 +195,8 @@ async fn serve_control_connection(
                 && let Ok(permit) = limit.clone().try_acquire_owned()
             {
                 let (responses, endpoint) = (responses.clone(), endpoint.clone());
+                let source =
+                    RequestSource { node: source, process: peer.process.clone(), address: peer.address };
                 handlers.spawn_local(async move {
                     response.body =
                         handle_request(&endpoint, &source, target, kind, body).await.unwrap_or_default();
@@ -209,26 +217,34 @@ async fn serve_control_connection(
     let _: Option<()> = tokio::select! { end = read_requests => end, end = write_responses => end };
 }
 
-/// Handles one request from the node `source`. Returns `None` to decline it.
+/// The sender of a control request.
+struct RequestSource {
+    node: Arc<Heartbeat>,
+    process: Rc<PeerProcess>,
+    address: SocketAddr,
+}
+
+/// Handles one request from `source`. Returns `None` to decline it.
 async fn handle_request(
     endpoint: &Endpoint,
-    source: &Heartbeat,
+    source: &RequestSource,
     target: NodeId,
     kind: MessageKind,
     body: Vec<u8>,
 ) -> Option<Vec<u8>> {
     if kind == MessageKind::Join {
-        return serve_bundle(endpoint, source).await;
+        return serve_bundle(endpoint, source).await.as_ref().map(to_json);
     }
+    endpoint.check_trust(&source.process).ok()?;
     let target = endpoint.host.nodes().get(&target)?.clone();
-    if !target.admits(source, &endpoint.node_tables) {
+    if !target.admits(&source.node, &endpoint.node_tables) {
         return None;
     }
-    target.serve(source.node, kind, body).await
+    target.serve(source.node.node, kind, body).await
 }
 
 /// Returns the join bundle of any node of this host that belongs to a cluster.
-async fn serve_bundle(endpoint: &Endpoint, source: &Heartbeat) -> Option<Vec<u8>> {
+async fn serve_bundle(endpoint: &Endpoint, source: &RequestSource) -> Option<Result<JoinBundle, Distrust>> {
     let host = &endpoint.host;
     let member = loop {
         // A node that is still starting may turn out to have a cluster.
@@ -239,10 +255,16 @@ async fn serve_bundle(endpoint: &Endpoint, source: &Heartbeat) -> Option<Vec<u8>
             None => return None,
         }
     };
-    let state = member.local.cluster_map().nodes.get(&source.node).map(|node| node.state);
-    if matches!(state, Some(NodeState::Leaving | NodeState::Removed)) {
-        tracing::warn!(node = %source.node, "denied a removed node's request for the cluster's credentials and encryption keys");
-        return None;
+    let (node, address) = (source.node.node, source.address);
+    let is_leaving =
+        member.local.cluster_map().nodes.get(&node).is_some_and(|it| it.state == NodeState::Leaving);
+    let trust = if is_leaving { Err(Distrust::Removed(node)) } else { endpoint.check_trust(&source.process) };
+    if let Err(reason) = trust {
+        tracing::warn!(%node, %address, ?reason, "denied a request for the cluster's credentials and encryption keys");
+        return Some(Err(reason));
     }
-    member.admits(source, &endpoint.node_tables).then(|| to_json(&member.bundle))
+    member.admits(&source.node, &endpoint.node_tables).then(|| {
+        tracing::info!(%node, %address, "sending the cluster's credentials and encryption keys to a new node");
+        Ok(member.bundle.clone())
+    })
 }

@@ -98,9 +98,12 @@ impl Host {
     /// still be replaced.
     pub fn cluster_member(&self) -> Option<Arc<AttachedNode>> {
         let nodes = self.nodes();
-        let members = nodes.values().filter(|node| node.local.heartbeat().has_cluster);
-        // A stray drive of another cluster reaches none of its siblings.
-        members.max_by_key(|node| node.reachable_count()).cloned()
+        let members =
+            nodes.values().map(|node| (node, node.local.heartbeat())).filter(|(_, it)| it.has_cluster);
+        // A stray drive of another cluster reaches none of its siblings, and a hung one lags.
+        members
+            .max_by_key(|(node, heartbeat)| (node.reachable_count(), heartbeat.applied))
+            .map(|(node, _)| node.clone())
     }
 
     /// Returns the address at which this machine reaches the port.

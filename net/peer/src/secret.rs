@@ -3,6 +3,9 @@
 //! Keys are derived without stretching, and any client that reaches the node port can test guesses
 //! offline. The secret must therefore be a random key, not a password. The purpose strings passed
 //! to [`derive_key`] must never change, because existing clusters depend on the resulting keys.
+//!
+//! During a rotation, the text of the secret has two lines. A host then authenticates itself with
+//! both secrets and accepts either, and all other keys derive from the first.
 
 use std::collections::BTreeSet;
 
@@ -16,13 +19,28 @@ use crate::identity::KEY_BYTES;
 const HEX_LENGTH: usize = 64;
 const BASE64_LENGTH: usize = 43;
 
-/// Derives a 32-byte key from the cluster secret with HKDF. Each `purpose` yields an independent
-/// key.
+/// The most secrets that a host has at once.
+pub const SECRETS_MAX: usize = 2;
+
+/// Returns the secrets in the text of `secret`, which has one on each line.
+pub fn each(secret: &Secret) -> impl DoubleEndedIterator<Item = Secret> {
+    secret.0.split('\n').map(|line| Secret(line.to_owned()))
+}
+
+/// Returns a public id for each secret in `secret`.
+#[must_use]
+pub fn ids(secret: &Secret) -> Vec<u32> {
+    let id = |secret| u32::from_le_bytes(*derive_key(&secret, b"id").first_chunk().expect("32 bytes"));
+    each(secret).map(id).collect()
+}
+
+/// Derives a 32-byte key from the first cluster secret with HKDF. Each `purpose` yields an
+/// independent key.
 #[must_use]
 pub fn derive_key(secret: &Secret, purpose: &[u8]) -> Zeroizing<[u8; KEY_BYTES]> {
     let mut key = Zeroizing::new([0; KEY_BYTES]);
     let salt = hkdf::Salt::new(hkdf::HKDF_SHA256, b"stria cluster");
-    let secret = salt.extract(secret.0.as_bytes());
+    let secret = salt.extract(secret.0.lines().next().unwrap_or_default().as_bytes());
     let derived = secret.expand(&[purpose], hkdf::HKDF_SHA256).and_then(|derived| derived.fill(&mut *key));
     derived.expect("one block of HKDF has 32 bytes");
     key
@@ -43,17 +61,22 @@ pub fn derive_root_encryption_key(secret: &Secret) -> Zeroizing<String> {
     Zeroizing::new(const_hex::encode(&derive_key(secret, b"encryption at rest")[..]))
 }
 
-/// Derives the key that encrypts session tokens, as a line of a key file. It is never stored, so it
-/// changes with the secret.
+/// Derives the keys of session tokens, as the lines of a key file. The last line belongs to the
+/// first secret. They are never stored, so they change with the secrets.
 #[must_use]
-pub fn session_key(secret: &Secret) -> Zeroizing<String> {
-    Zeroizing::new(const_hex::encode(&derive_key(secret, b"session tokens")[..]))
+pub fn session_keys(secret: &Secret) -> Zeroizing<String> {
+    let line = |secret| const_hex::encode(&derive_key(&secret, b"session tokens")[..]);
+    Zeroizing::new(Zeroizing::new(Vec::from_iter(each(secret).rev().map(line))).join("\n"))
 }
 
 /// Whether `secret` does not look like 32 or more random bytes in hex or base64. No test can prove
 /// randomness; this one catches passphrases, repetition and counting.
 #[must_use]
 pub fn is_weak(secret: &Secret) -> bool {
+    each(secret).any(|secret| is_guessable(&secret))
+}
+
+fn is_guessable(secret: &Secret) -> bool {
     let text = secret.0.trim_end_matches('=').as_bytes();
     let is_base64 = text.iter().all(|byte| byte.is_ascii_alphanumeric() || b"+/-_".contains(byte))
         && text.iter().any(u8::is_ascii_lowercase)
@@ -86,7 +109,10 @@ mod tests {
             *derive_root_encryption_key(&secret),
             "267120c743cbb226681cb7a9fd99bf9fc1e7dfeba924eb1a56cb73bbf11ee6eb"
         );
-        assert_eq!(*session_key(&secret), "b08769f3ff4a8ec7ae0c90b5c7df766d3001f3ae2bd3532fcb0f7f49948a4268");
+        assert_eq!(
+            *session_keys(&secret),
+            "b08769f3ff4a8ec7ae0c90b5c7df766d3001f3ae2bd3532fcb0f7f49948a4268"
+        );
     }
 
     #[test]

@@ -12,7 +12,7 @@ use std::{
 };
 
 use stria_base::{PgId, Secret};
-use stria_placement::{ClusterMap, Node, NodeId, NodeState};
+use stria_placement::{ClusterMap, Node, NodeId, NodeKeys, NodeState};
 use stria_supervisor::{Heartbeat, RaftStatus, TransportError};
 use tokio::{
     io::copy_bidirectional,
@@ -28,7 +28,9 @@ use crate::{
     identity::Identity,
     join::{JoinBundle, fetch_bundle, fetch_heartbeats, redeem_token},
     listener::REQUESTS_MAX,
+    node_key::NodeKey,
     token::JoinToken,
+    trust::Distrust,
 };
 
 /// Bounds every wait. A test that passes does not come near it.
@@ -49,23 +51,33 @@ fn secret() -> Secret {
     Secret("0123456789abcdef0123456789abcdef".into())
 }
 
+fn key_of(id: u16) -> NodeKey {
+    NodeKey::from_seed(id.to_string())
+}
+
 /// A node that responds to Raft requests with its id.
 #[derive(Clone)]
 struct FakeNode {
     id: u16,
     store: &'static str,
+    key: NodeKey,
     map: watch::Sender<Arc<ClusterMap>>,
     hung_requests: Arc<AtomicUsize>,
 }
 
 impl FakeNode {
     fn new(id: u16, store: &'static str) -> Self {
-        Self { id, store, map: watch::Sender::default(), hung_requests: Arc::default() }
+        Self { id, store, key: key_of(id), map: watch::Sender::default(), hung_requests: Arc::default() }
     }
 
     /// Adds an entry for the node `id` to this node's cluster map.
     fn record(&self, id: u16, state: NodeState) {
-        let node = Node { store: "ours".into(), state, ..Node::default() };
+        let keys = NodeKeys {
+            public: key_of(id).public(),
+            secrets: crate::secret::ids(&secret()),
+            roots: Vec::new(),
+        };
+        let node = Node { store: "ours".into(), state, keys, ..Node::default() };
         self.map.send_modify(|map| drop(Arc::make_mut(map).nodes.insert(NodeId(id), node)));
     }
 }
@@ -77,6 +89,10 @@ impl LocalNode for FakeNode {
 
     fn cluster_map(&self) -> Arc<ClusterMap> {
         self.map.borrow().clone()
+    }
+
+    fn key(&self) -> &NodeKey {
+        &self.key
     }
 
     fn raft_status(&self) -> RaftStatus {
@@ -309,7 +325,7 @@ async fn node_tables_are_compared_once_per_change_and_pair_of_hosts() {
     let two = start_host(2, &[one.local_address()]);
     let attach = |port, id| {
         let node = FakeNode::new(id, "ours");
-        node.record(9, NodeState::Removed);
+        node.record(9, NodeState::Out);
         Drive::try_attach(port, node, &secret()).expect("attaches")
     };
     let ours = [1, 257, 513].map(|id| attach(&one, id));
@@ -324,7 +340,7 @@ async fn node_tables_are_compared_once_per_change_and_pair_of_hosts() {
     assert_eq!(observer.scans().await, before, "no table has changed");
 
     for drive in &ours {
-        drive.node.record(10, NodeState::Removed);
+        drive.node.record(10, NodeState::Out);
     }
     exchange().await;
     assert_eq!(observer.scans().await, before + 2, "the table arrives on the connection of each host");
@@ -395,20 +411,88 @@ fn a_port_refuses_a_node_of_another_host_or_secret_and_a_second_copy() {
 }
 
 #[tokio::test]
-async fn any_member_hands_out_the_bundle_except_to_a_removed_node() {
+async fn the_secret_obtains_the_bundle_only_until_a_node_is_removed() {
     let port = start_host(1, &[]);
     assert!(port.sibling_bundle().is_none());
     let member = Drive::attach(&port, 257);
-    member.node.record(258, NodeState::Removed);
+    member.node.record(257, NodeState::Active);
+    member.node.record(258, NodeState::Active);
     assert_eq!(port.sibling_bundle().map(|(_, bundle)| bundle.pg_count), Some(8));
 
     let (seeds, identity) = (vec![port.local_address().to_string()], Identity::new(NodeId(2), &secret()));
     let heartbeats = fetch_heartbeats(seeds.clone(), &identity).await;
     assert_eq!(Vec::from_iter(heartbeats.iter().map(|heartbeat| heartbeat.node.0)), [257]);
     assert_eq!(*heartbeats[0].initial_nodes, [NodeId(1), NodeId(257)].into(), "node 1 is still starting");
-    assert!(fetch_bundle(seeds.clone(), &identity, NodeId(514)).await.is_some());
-    assert!(fetch_bundle(seeds.clone(), &identity, NodeId(258)).await.is_none());
-    let token = JoinToken::new(&secret(), crate::clock::now_ms() / 1_000 + 600, seeds.clone());
-    let (first, second) = tokio::join!(redeem_token(&token, &seeds), redeem_token(&token, &seeds));
-    assert!([first, second].into_iter().all(|redeemed| redeemed.is_ok_and(|(it, _)| it == secret())));
+    let fetch = async |id, key: &NodeKey| {
+        let identity = Identity::new(NodeId(2), &secret());
+        fetch_bundle(seeds.clone(), &identity, NodeId(id), key).await.map(|bundle| bundle.is_some())
+    };
+    let mut new = NodeKey::random();
+    assert_eq!(fetch(514, &new).await, Ok(true));
+    assert_eq!(fetch(258, &new).await, Err(Distrust::DifferentKey(NodeId(258))));
+    member.node.record(258, NodeState::Removed);
+    assert_eq!(fetch(258, &key_of(258)).await, Err(Distrust::Removed(NodeId(258))));
+    assert_eq!(fetch(514, &new).await, Err(Distrust::NeedsToken(NodeId(514))));
+
+    let until_s = crate::clock::now_ms() / 1_000 + 600;
+    let token = |issuer, until_s| {
+        JoinToken::new(&secret(), &key_of(issuer), until_s, Vec::new(), &[key_of(257).public()])
+    };
+    for (token, is_valid) in
+        [(token(258, until_s), false), (token(257, 1), false), (token(257, until_s), true)]
+    {
+        let redeemed = redeem_token(&token, &seeds, NodeId(514), &new).await;
+        assert_eq!(redeemed.ok().map(|(secret, _)| secret), is_valid.then(secret));
+        new.invitation = Some(token.invite(NodeId(514), &new));
+        assert_eq!(fetch(514, &new).await, is_valid.then_some(true).ok_or(Distrust::NeedsToken(NodeId(514))));
+    }
+}
+
+#[tokio::test]
+async fn a_new_node_takes_no_keys_from_a_host_that_has_only_the_secret() {
+    let port = start_host(3, &[]);
+    let removed = Drive::attach(&port, 3);
+    removed.node.record(1, NodeState::Active);
+    let token = JoinToken::new(&secret(), &key_of(1), u64::MAX, Vec::new(), &[key_of(2).public()]);
+    let refusal =
+        redeem_token(&token, &[port.local_address().to_string()], NodeId(4), &NodeKey::random()).await;
+    assert!(refusal.is_err_and(|error| error.to_string().contains("none of the members")));
+}
+
+#[tokio::test]
+async fn a_removal_ends_the_trust_in_a_host_that_is_connected() {
+    let left = start_host(1, &[]);
+    let right = start_host(2, &[left.local_address()]);
+    let (one, two) = (Drive::attach(&left, 1), Drive::attach(&right, 2));
+    one.node.record(2, NodeState::Active);
+    two.wait_to_reach(&[1]).await;
+    let [trusted, certificate] =
+        [&left, &right].map(|port| port.identity(&secret()).expect("the same secret"));
+    let grant = trusted.trusted.grant_of(certificate.certificate).expect("a member is trusted");
+    assert_eq!(two.call(1, b"").await.as_deref(), Ok("1"));
+
+    one.node.record(2, NodeState::Removed);
+    wait_until("the data connections lose their grant", || !grant.is_valid()).await;
+    // A new node id does not help the host either.
+    let disguised = Drive::attach(&right, 258);
+    disguised.wait_to_reach(&[1, 2]).await;
+    assert_eq!(disguised.call(1, b"").await, Err(TransportError::NoResponse));
+    assert!(trusted.trusted.grant_of(certificate.certificate).is_none());
+}
+
+#[tokio::test]
+async fn a_host_that_missed_a_join_trusts_the_new_node_on_the_word_of_a_member() {
+    let first = start_host(1, &[]);
+    let [second, third] = [2, 3].map(|id| start_host(id, &[first.local_address()]));
+    let (stale, new) = (Drive::attach(&first, 1), FakeNode::new(3, "ours"));
+    stale.node.record(2, NodeState::Active);
+    stale.node.record(9, NodeState::Removed);
+    let (member, new) =
+        (Drive::attach(&second, 2), Drive::try_attach(&third, new, &secret()).expect("attaches"));
+    new.node.record(3, NodeState::Active);
+    wait_until("it is connected", || new.reachable().contains(&1)).await;
+    assert_eq!(new.call(1, b"").await, Err(TransportError::NoResponse), "its own word does not count");
+    member.node.record(3, NodeState::Active);
+    stale.wait_to_reach(&[2, 3]).await;
+    assert_eq!(new.call(1, b"").await.as_deref(), Ok("1"));
 }

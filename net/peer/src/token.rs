@@ -5,25 +5,31 @@
 //! stria1-   prefix; the rest is base64url without padding
 //! 0   CRC32C of the following bytes u32
 //! 4   expiry time in seconds since the Unix epoch u64
-//! 12  MAC of the expiry time, derived from the cluster secret
-//! 44  public key of the cluster's certificate authority (CA)
-//! 76  node addresses, separated by commas
+//! 12  public key of the node that issued it
+//! 44  that node's signature of the expiry time and of the token's public key
+//! 108 seed of the token's own private key
+//! 140 public key of the cluster's certificate authority (CA)
+//! 172 number of members u8, and the first 16 bytes of the public key of each
+//!     node addresses, separated by commas
 //! ```
 //!
-//! Nodes keep no record of tokens. The MAC requires the cluster secret, so a token cannot be forged
-//! or extended. The CA key lets the new node authenticate the cluster before it reveals the MAC.
+//! Nodes keep no record of tokens. Only a member can sign or extend one, and its removal revokes
+//! them. The token's key never leaves the new node: it signs that node's key, which makes an
+//! [`Invitation`]. A removed host still has the CA, so the new node believes only a server that has
+//! the key of one of the listed members.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use stria_base::{Secret, checksum::crc32c};
 use stria_http::base64;
-use subtle::ConstantTimeEq;
+use stria_placement::NodeId;
 use zeroize::Zeroizing;
 
 use crate::{
     identity::{self, KEY_BYTES},
-    secret::derive_key,
+    node_key::{Invitation, NodeKey, SIGNATURE_BYTES, token_message},
+    secret,
 };
 
 /// How long a token is valid, in seconds.
@@ -33,13 +39,17 @@ pub const NODES_MAX: usize = 5;
 /// The prefix of every token, including the format version.
 const PREFIX: &str = "stria1-";
 const CRC_BYTES: usize = 4;
-/// Size of the part of a token that a new node presents: the expiry time and the MAC.
-pub const CREDENTIAL_BYTES: usize = 8 + KEY_BYTES;
+/// Size of the start of a member's public key by which a token names it.
+const MEMBER_BYTES: usize = 16;
 
 /// A join token. Until it expires, its bearer can exchange it for the cluster secret.
 #[derive(Clone)]
 pub struct JoinToken {
-    credential: Zeroizing<[u8; CREDENTIAL_BYTES]>,
+    until_s: u64,
+    issuer: [u8; KEY_BYTES],
+    signature: [u8; SIGNATURE_BYTES],
+    seed: Zeroizing<[u8; KEY_BYTES]>,
+    members: Vec<[u8; MEMBER_BYTES]>,
     /// Public key of the cluster's certificate authority.
     pub authority: [u8; KEY_BYTES],
     /// The node port addresses of some cluster members, as `HOST:PORT`.
@@ -58,30 +68,53 @@ pub enum TokenError {
     /// The token's expiry time has passed.
     #[error("it has expired")]
     Expired,
-    /// The token was not issued by this cluster, or has been modified.
-    #[error("it was modified, or belongs to another cluster")]
+    /// The token was not issued by a member, or has been modified.
+    #[error("it was modified, or the node that issued it is no member")]
     Invalid,
 }
 
-fn mac(secret: &Secret, until_s: u64) -> Zeroizing<[u8; KEY_BYTES]> {
-    derive_key(secret, &[&b"token until "[..], &until_s.to_le_bytes()].concat())
-}
-
 impl JoinToken {
-    /// Issues a token that expires at `until_s`, in seconds since the Unix epoch.
+    /// Issues a token that expires at `until_s`, in seconds since the Unix epoch. `members` are the
+    /// public keys of nodes that may answer it besides the issuer, as the cluster map has them.
     #[must_use]
-    pub fn new(secret: &Secret, until_s: u64, nodes: Vec<String>) -> Self {
-        let mut credential = Zeroizing::new([0; CREDENTIAL_BYTES]);
-        credential[..8].copy_from_slice(&until_s.to_le_bytes());
-        credential[8..].copy_from_slice(&mac(secret, until_s)[..]);
-        Self { credential, authority: identity::authority_key(secret), nodes }
+    pub fn new(
+        secret: &Secret,
+        issuer: &NodeKey,
+        until_s: u64,
+        nodes: Vec<String>,
+        members: &[String],
+    ) -> Self {
+        let seed = issuer.token_seed(until_s);
+        let signature = issuer.sign(&token_message(until_s, &Self::key_of(&seed).public()));
+        let prefix = |key: &String| base64::decode(key.as_bytes())?.first_chunk().copied();
+        let members = members.iter().take(NODES_MAX).filter_map(prefix).collect();
+        let authority = identity::authority_key(secret);
+        Self { until_s, issuer: issuer.public_bytes(), signature, seed, members, authority, nodes }
+    }
+
+    fn key_of(seed: &[u8; KEY_BYTES]) -> NodeKey {
+        NodeKey::from_seed(const_hex::encode(seed))
+    }
+
+    /// Returns the invitation for `node`, which has `key`.
+    #[must_use]
+    pub fn invite(&self, node: NodeId, key: &NodeKey) -> Invitation {
+        Invitation::new(&Self::key_of(&self.seed), self.until_s, (&self.issuer, &self.signature), (node, key))
+    }
+
+    /// Whether the node with the public key `key` was a member when the token was issued.
+    pub(crate) fn names_member(&self, key: &str) -> bool {
+        let key = base64::decode(key.as_bytes()).unwrap_or_default();
+        key == self.issuer || self.members.iter().any(|member| key.starts_with(member))
     }
 
     /// Encodes the token as text that an operator can copy.
     #[must_use]
     pub fn to_text(&self) -> Zeroizing<String> {
-        let rest =
-            Zeroizing::new([&self.credential[..], &self.authority, self.nodes.join(",").as_bytes()].concat());
+        let (until, nodes) = (self.until_s.to_le_bytes(), self.nodes.join(","));
+        let keys = [&self.issuer[..], &self.signature, &self.seed[..], &self.authority];
+        let lists = [&[self.members.len() as u8][..], self.members.as_flattened(), nodes.as_bytes()];
+        let rest = Zeroizing::new([&[&until[..]][..], &keys, &lists].concat().concat());
         let bytes = Zeroizing::new([&crc32c(&rest).to_le_bytes()[..], &rest].concat());
         let text = Zeroizing::new(base64::encode(&bytes));
         Zeroizing::new(format!("{PREFIX}{}", text.trim_end_matches('=').replace('+', "-").replace('/', "_")))
@@ -104,43 +137,40 @@ impl JoinToken {
         if crc32c(rest) != u32::from_le_bytes(*crc) {
             return Err(TRUNCATED);
         }
-        let (credential, rest) = rest.split_first_chunk().ok_or(TRUNCATED)?;
-        let (authority, nodes) = rest.split_first_chunk().ok_or(TRUNCATED)?;
-        let nodes = str::from_utf8(nodes).map_err(|_| TRUNCATED)?.split(',').filter(|node| !node.is_empty());
-        let nodes = nodes.map(str::to_owned).collect();
-        Ok(Self { credential: Zeroizing::new(*credential), authority: *authority, nodes })
+        Self::decode(rest).ok_or(TRUNCATED)
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let (until, rest) = bytes.split_first_chunk()?;
+        let (issuer, rest) = rest.split_first_chunk()?;
+        let (signature, rest) = rest.split_first_chunk()?;
+        let (seed, rest) = rest.split_first_chunk()?;
+        let (authority, rest) = rest.split_first_chunk()?;
+        let (count, rest) = rest.split_first()?;
+        let (members, nodes) = rest.split_at_checked(usize::from(*count) * MEMBER_BYTES)?;
+        let nodes = str::from_utf8(nodes).ok()?.split(',').filter(|node| !node.is_empty());
+        Some(Self {
+            until_s: u64::from_le_bytes(*until),
+            issuer: *issuer,
+            signature: *signature,
+            seed: Zeroizing::new(*seed),
+            members: members.as_chunks().0.to_vec(),
+            authority: *authority,
+            nodes: nodes.map(str::to_owned).collect(),
+        })
     }
 
     /// Whether the token was issued by the cluster that has this secret.
     #[must_use]
     pub fn matches_secret(&self, secret: &Secret) -> bool {
-        self.authority == identity::authority_key(secret)
+        secret::each(secret).any(|secret| self.authority == identity::authority_key(&secret))
     }
-
-    /// Returns the bytes that a new node presents to the cluster, which checks them with
-    /// [`verify`].
-    #[must_use]
-    pub fn credential(&self) -> &[u8; CREDENTIAL_BYTES] {
-        &self.credential
-    }
-}
-
-/// Verifies the credential that a new node has presented. `now_s` is in seconds since the Unix
-/// epoch.
-///
-/// # Errors
-/// If the token has expired or was not issued with this secret.
-pub fn verify(secret: &Secret, credential: &[u8], now_s: u64) -> Result<(), TokenError> {
-    let (until, credential) = credential.split_first_chunk().ok_or(TokenError::Invalid)?;
-    let until_s = u64::from_le_bytes(*until);
-    if !bool::from(mac(secret, until_s)[..].ct_eq(credential)) {
-        return Err(TokenError::Invalid);
-    }
-    if now_s < until_s { Ok(()) } else { Err(TokenError::Expired) }
 }
 
 #[cfg(test)]
 mod tests {
+    use stria_placement::{Node, NodeKeys, NodeState};
+
     use super::*;
 
     const NOW_S: u64 = 1_800_000_000;
@@ -151,16 +181,24 @@ mod tests {
 
     fn token() -> JoinToken {
         let nodes = ["10.0.0.1:7000", "10.0.0.2:7000"].map(str::to_owned).to_vec();
-        JoinToken::new(&secret("ours"), NOW_S + LIFETIME_S, nodes)
+        JoinToken::new(
+            &secret("ours"),
+            &NodeKey::from_seed("issuer".into()),
+            NOW_S + LIFETIME_S,
+            nodes,
+            &[NodeKey::from_seed("other".into()).public()],
+        )
+    }
+
+    fn node(seed: &str, state: NodeState) -> Node {
+        let keys = NodeKeys { public: NodeKey::from_seed(seed.into()).public(), ..NodeKeys::default() };
+        Node { keys, state, ..Node::default() }
     }
 
     #[test]
     fn tokens_keep_their_encoding() {
-        let expected = concat!(
-            "stria1-QufMoxDgSWsAAAAAaqwGAJHkLzW-aSbF_vTAuupxpm1mKxnHErf9YW1ZV4y9Ohokxtfa",
-            "N0EjyKOtrPKUhJAl4iEm_PMMNZTyu9hi9DEwLjAuMC4xOjcwMDAsMTAuMC4wLjI6NzAwMA"
-        );
-        assert_eq!(*token().to_text(), expected);
+        let text = token().to_text();
+        assert_eq!((text.len(), crc32c(text.as_bytes())), (295, 2_819_465_780));
     }
 
     #[test]
@@ -168,7 +206,9 @@ mod tests {
         let (token, text) = (token(), token().to_text());
         assert!(text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte)), "{}", *text);
         let read = JoinToken::parse(&format!(" {}\n", *text)).expect("complete");
-        assert_eq!((read.credential(), &read.nodes), (token.credential(), &token.nodes));
+        assert_eq!((read.to_text(), &read.nodes), (token.to_text(), &token.nodes));
+        let names = |seed: &str| read.names_member(&NodeKey::from_seed(seed.into()).public());
+        assert!(names("issuer") && names("other") && !names("stranger"));
         assert!(read.matches_secret(&secret("ours")) && !read.matches_secret(&secret("theirs")));
         for bytes in 0..text.len() {
             assert!(JoinToken::parse(&text[..bytes]).is_err(), "{bytes} bytes");
@@ -183,17 +223,17 @@ mod tests {
     }
 
     #[test]
-    fn a_token_expires_and_cannot_be_extended() {
-        let token = token();
-        let check = |credential: &[u8], now_s| verify(&secret("ours"), credential, now_s);
-        assert_eq!(check(token.credential(), NOW_S + LIFETIME_S - 1), Ok(()));
-        assert_eq!(check(token.credential(), NOW_S + LIFETIME_S), Err(TokenError::Expired));
-        let mut longer = *token.credential();
-        longer[..8].copy_from_slice(&(NOW_S + 2 * LIFETIME_S).to_le_bytes());
-        assert_eq!(check(&longer, NOW_S), Err(TokenError::Invalid));
-        assert_eq!(verify(&secret("theirs"), token.credential(), NOW_S), Err(TokenError::Invalid));
-        for bytes in 0..CREDENTIAL_BYTES {
-            assert_eq!(check(&token.credential()[..bytes], NOW_S), Err(TokenError::Invalid), "{bytes} bytes");
-        }
+    fn an_invitation_ends_with_its_token_or_its_issuer_and_cannot_be_extended() {
+        let (token, new) = (token(), NodeKey::random());
+        let invitation = token.invite(NodeId(4), &new);
+        let check = |state, now_s| {
+            invitation.check([node("other", NodeState::Active), node("issuer", state)].iter(), now_s)
+        };
+        assert_eq!(check(NodeState::Active, NOW_S + LIFETIME_S - 1), Ok(()));
+        assert_eq!(check(NodeState::Active, NOW_S + LIFETIME_S), Err(TokenError::Expired));
+        assert_eq!(check(NodeState::Removed, NOW_S), Err(TokenError::Invalid));
+        assert!(invitation.is_signed_for(NodeId(4), &new.public()));
+        let longer = JoinToken { until_s: NOW_S + 2 * LIFETIME_S, ..token };
+        assert!(!longer.invite(NodeId(4), &new).is_signed_for(NodeId(4), &new.public()));
     }
 }

@@ -7,8 +7,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use zeroize::Zeroizing;
 
 use crate::{
-    Egress, HttpRequest, HttpResponse, RemoteConfig, RemoteError, RemoteErrorKind, RemoteKind,
-    broker::BrokerClient, config::Endpoint, http::HttpClient,
+    Egress, HttpRequest, HttpResponse, RemoteConfig, RemoteError, RemoteErrorKind, RemoteKind, TokenLease,
+    broker::process::BrokerProcess, config::Endpoint, http::HttpClient,
 };
 
 /// Maximum number of requests in flight to one remote.
@@ -43,7 +43,7 @@ pub struct Client {
 #[derive(Clone)]
 enum Protocol {
     Http(Arc<HttpClient>),
-    Broker(Arc<BrokerClient>),
+    Broker(Arc<BrokerProcess>),
 }
 
 impl Client {
@@ -58,7 +58,7 @@ impl Client {
         let protocol = if !kind.is_broker() {
             Protocol::Http(Arc::new(HttpClient::new(config, &endpoint)?))
         } else if config.egress == Egress::Unrestricted {
-            Protocol::Broker(Arc::new(BrokerClient::new(config, &endpoint)?))
+            Protocol::Broker(Arc::new(BrokerProcess::new(config, &endpoint)?))
         } else {
             let message = format!("only the operator may add a remote of kind {}", kind.name());
             return Err(RemoteError::new(RemoteErrorKind::AddressNotAllowed, message));
@@ -123,7 +123,13 @@ impl Client {
     /// # Errors
     /// `Refused` if the service denies the use of the key. A request times out after 10 s.
     pub async fn encrypt(&self, key: &str, plaintext: &[u8]) -> Result<String, RemoteError> {
-        self.key_service()?.encrypt(key, plaintext, self.slot().await).await
+        let service = self.key_service()?;
+        match service.encrypt(key, plaintext, self.slot().await).await {
+            Err(error) if may_be_stale(service, &error).await => {
+                service.encrypt(key, plaintext, self.slot().await).await
+            }
+            outcome => outcome,
+        }
     }
 
     /// Has a key service decrypt the output of [`Client::encrypt`].
@@ -131,7 +137,27 @@ impl Client {
     /// # Errors
     /// Those of [`Client::encrypt`].
     pub async fn decrypt(&self, key: &str, ciphertext: &str) -> Result<Zeroizing<Vec<u8>>, RemoteError> {
-        self.key_service()?.decrypt(key, ciphertext, self.slot().await).await
+        let service = self.key_service()?;
+        match service.decrypt(key, ciphertext, self.slot().await).await {
+            Err(error) if may_be_stale(service, &error).await => {
+                service.decrypt(key, ciphertext, self.slot().await).await
+            }
+            outcome => outcome,
+        }
+    }
+
+    /// Extends the life of a Vault token as far as Vault allows, and returns its lease. Returns
+    /// `None` if the credentials never expire.
+    ///
+    /// # Errors
+    /// `Refused` if the token has expired or was revoked, and `InvalidConfig` for a remote that is
+    /// not a key service.
+    pub async fn renew_token(&self) -> Result<Option<TokenLease>, RemoteError> {
+        let service = self.key_service()?;
+        match service.look_up_token(self.slot().await).await? {
+            Some(lease) if !lease.is_final => service.renew_token(self.slot().await).await.map(Some),
+            lease => Ok(lease),
+        }
     }
 
     fn key_service(&self) -> Result<&HttpClient, RemoteError> {
@@ -151,4 +177,9 @@ impl Client {
     async fn slot(&self) -> OwnedSemaphorePermit {
         self.slots.clone().acquire_owned().await.expect("the semaphore is never closed")
     }
+}
+
+/// Whether a key service may have refused only the credentials, which a new login then replaces.
+async fn may_be_stale(service: &HttpClient, error: &RemoteError) -> bool {
+    error.kind == RemoteErrorKind::Refused && service.distrust_credentials().await
 }

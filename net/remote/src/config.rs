@@ -4,6 +4,7 @@
 
 use std::{fmt, net::IpAddr};
 
+use stria_client::Login;
 use stria_http::percent::{Plus, decode};
 use url::{Host, Url};
 use zeroize::Zeroizing;
@@ -138,6 +139,8 @@ pub struct RemoteConfig {
     pub tls: bool,
     /// Certificates to trust in addition to the system's.
     pub ca_pem: Option<String>,
+    /// The source of credentials that expire; `None` if `user` and `secret` are used as they are.
+    pub login: Option<Login>,
     /// The addresses that may be connected to.
     pub egress: Egress,
 }

@@ -2,8 +2,10 @@
 
 use std::fmt::Display;
 
+use serde::{Deserialize, Serialize};
+
 /// A remote is misconfigured, or an exchange with it failed.
-#[derive(Clone, Debug, thiserror::Error)]
+#[derive(Clone, Debug, Serialize, Deserialize, thiserror::Error)]
 #[error("{message}")]
 pub struct RemoteError {
     /// The class of the failure.
@@ -13,7 +15,7 @@ pub struct RemoteError {
 }
 
 /// The class of a [`RemoteError`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RemoteErrorKind {
     /// The URL or another setting is invalid.
     InvalidConfig,

@@ -16,9 +16,10 @@ mod error;
 mod http;
 mod service_thread;
 
+pub use broker::process::{BROKER_COMMAND, serve_parent};
 pub use client::{Client, Message};
 pub use config::{RemoteConfig, RemoteKind};
 pub use egress::{Egress, embedded_ipv4};
 pub use error::{RemoteError, RemoteErrorKind};
-pub use http::{HttpRequest, HttpResponse, RequestBody, ResponseBody};
+pub use http::{HttpRequest, HttpResponse, RequestBody, ResponseBody, kms::TokenLease};
 pub use service_thread::{ServiceTask, ServiceThread};

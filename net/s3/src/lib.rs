@@ -17,6 +17,7 @@ pub mod error;
 pub mod lock;
 pub mod minio;
 pub mod ops;
+pub mod parameters;
 pub mod post;
 pub mod presigned;
 pub mod range;

@@ -11,7 +11,7 @@ use stria_http::{
 use crate::{
     code::ErrorCode,
     config::{
-        schema::{Content, maybe, one},
+        schema::{Content, maybe, one, refused},
         tree::Element,
     },
     error::S3Error,
@@ -127,6 +127,8 @@ pub fn parse_retention(body: &[u8], now_ms: u64) -> Result<Option<Retention>, S3
     const RETENTION: Content = Content::Of(&[
         maybe("Mode", Content::OneOf(&["GOVERNANCE", "COMPLIANCE"])),
         maybe("RetainUntilDate", Content::Date),
+        refused("EventHold"),
+        refused("EventHoldDuration"),
     ]);
     let document = document(body, "Retention", RETENTION)?;
     let mode = document.text_of("Mode").and_then(|mode| LockMode::from_name(mode.as_bytes()));

@@ -114,6 +114,7 @@ sub_resources! {
     Batch "batch"
     Changes "changes"
     Cors "cors"
+    DefaultStorageClass "default-storage-class"
     Delete "delete"
     Encryption "encryption"
     Events "events"
@@ -135,6 +136,7 @@ sub_resources! {
     Notification "notification"
     ObjectLock "object-lock"
     OwnershipControls "ownershipControls"
+    Part "part"
     PartNumber "partNumber"
     Policy "policy"
     PolicyStatus "policyStatus"
@@ -312,6 +314,8 @@ operations! {
     GetBucketCors Get Bucket [Cors] [] None unset(ErrorCode::NoSuchCORSConfiguration);
     PutBucketCors Put Bucket [Cors] [] None IMPLEMENTED;
     DeleteBucketCors Delete Bucket [Cors] [] None IMPLEMENTED;
+    GetBucketDefaultStorageClass Get Bucket [DefaultStorageClass] [] None NOT_YET;
+    PutBucketDefaultStorageClass Put Bucket [DefaultStorageClass] [] None NOT_YET;
     GetBucketEncryption Get Bucket [Encryption] [] None unset(ErrorCode::ServerSideEncryptionConfigurationNotFoundError);
     PutBucketEncryption Put Bucket [Encryption] [] None IMPLEMENTED;
     DeleteBucketEncryption Delete Bucket [Encryption] [] None IMPLEMENTED;
@@ -383,6 +387,7 @@ operations! {
     CompleteMultipartUpload Post Object [UploadId] [] None IMPLEMENTED;
     AbortMultipartUpload Delete Object [UploadId] [] None IMPLEMENTED;
     ListParts Get Object [UploadId] [] None IMPLEMENTED;
+    GetPart Get Object [Part UploadId PartNumber] [] None NOT_YET;
     // Operations on sub-resources of objects.
     GetObjectAcl Get Object [Acl] [] None IMPLEMENTED;
     PutObjectAcl Put Object [Acl] [] None IMPLEMENTED;

@@ -2,7 +2,8 @@
 //!
 //! Invariant: a parameter that selects an operation is never ignored. Either the chosen row of the
 //! table names it, or the request is refused, so `?acl` cannot become GetObject nor `?partNumber` a
-//! whole PUT. Runs on the accepting core, borrows from the head.
+//! whole PUT. [`crate::parameters`] refuses the parameters that no row names. Runs on the accepting
+//! core, borrows from the head.
 
 use std::borrow::Cow;
 

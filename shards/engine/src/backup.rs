@@ -26,8 +26,8 @@ use stria_tlog::TILE_WIDTH;
 use crate::{
     calls::ObjectLocator,
     codec::{self, decode_value},
-    engine::Engine,
     error::EngineError,
+    facets::Backup,
     keys::{self, RESERVED_BUCKET, kind},
     ledger::LedgerHead,
     object::{PartTable, VersionId},
@@ -244,17 +244,17 @@ impl PageBuilder {
     }
 }
 
-impl<E: Env> Engine<E> {
-    pub(crate) async fn scan_for_backup(&self, call: ScanRows) -> Result<RowsPage, EngineError> {
+impl<E: Env> Backup<'_, E> {
+    pub(crate) async fn scan_for_backup(self, call: ScanRows) -> Result<RowsPage, EngineError> {
         // Boxed, so that the future of every other call does not grow.
         Box::pin(self.next_backup_page(call)).await
     }
 
-    async fn next_backup_page(&self, ScanRows { pg, cursor }: ScanRows) -> Result<RowsPage, EngineError> {
+    async fn next_backup_page(self, ScanRows { pg, cursor }: ScanRows) -> Result<RowsPage, EngineError> {
         let mut page = PageBuilder { cursor, ..PageBuilder::default() };
         loop {
             let (after, mut stop) = (page.cursor.after.clone(), None);
-            let scan = self.0.store.scan_rows(pg, Bound::Excluded(&after), |key, row| {
+            let scan = self.engine.0.store.scan_rows(pg, Bound::Excluded(&after), |key, row| {
                 stop = page.examine(key, row);
                 if stop.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             });
@@ -273,15 +273,16 @@ impl<E: Env> Engine<E> {
 
     /// Moves the scan to a bucket that has rows. If it is a ledger, it therefore has a head.
     async fn enter_bucket(
-        &self,
+        self,
         pg: PgId,
         bucket: BucketId,
         page: &mut PageBuilder,
     ) -> Result<(), EngineError> {
         let key = keys::ledger(bucket, kind::LEDGER_HEAD, 0, 0);
-        let _held = self.0.store.resolve(pg, &[&key]).await?;
+        let _held = self.engine.0.store.resolve(pg, &[&key]).await?;
         (page.cursor.bucket, page.cursor.ledger) = (Some(bucket), None);
-        if let Some(row) = self.0.store.row(pg, &key, |row| row.map(|row| ScannedRow::new(&key, row))) {
+        if let Some(row) = self.engine.0.store.row(pg, &key, |row| row.map(|row| ScannedRow::new(&key, row)))
+        {
             let head: LedgerHead = decode_value(&row.meta).ok_or(EngineError::UnreadableRow)?;
             page.cursor.ledger = Some(LedgerCut { entries: head.tree.size(), segments: head.segments });
             page.push(row);
@@ -290,7 +291,7 @@ impl<E: Env> Engine<E> {
     }
 
     async fn add_parts(
-        &self,
+        self,
         pg: PgId,
         bucket: BucketId,
         parts: &PartTable,
@@ -298,7 +299,7 @@ impl<E: Env> Engine<E> {
     ) -> Result<(), EngineError> {
         let (group, first) =
             (page.groups.last_mut().expect("the object's row"), keys::part(bucket, parts.id, 0));
-        let scan = self.0.store.scan_rows(pg, Bound::Included(&first), |key, row| {
+        let scan = self.engine.0.store.scan_rows(pg, Bound::Included(&first), |key, row| {
             if keys::part_of(bucket, key).is_none_or(|(id, _)| id != parts.id) {
                 return ControlFlow::Break(());
             }
@@ -311,29 +312,29 @@ impl<E: Env> Engine<E> {
         Ok(())
     }
 
-    pub(crate) async fn restore_rows(&self, call: RestoreRows) -> Result<(), EngineError> {
+    pub(crate) async fn restore_rows(self, call: RestoreRows) -> Result<(), EngineError> {
         let unused: Vec<_> = call.rows.iter().flat_map(|row| row.body.extents()).cloned().collect();
         let restored = Box::pin(self.commit_restored_rows(call)).await;
-        if restored.is_err() && !self.0.store.is_failed() {
-            self.0.store.release(unused);
+        if restored.is_err() && !self.engine.0.store.is_failed() {
+            self.engine.0.store.release(unused);
         }
         restored
     }
 
     async fn commit_restored_rows(
-        &self,
+        self,
         RestoreRows { pg, mut rows }: RestoreRows,
     ) -> Result<(), EngineError> {
-        self.admit_row()?;
+        self.engine.admit_row()?;
         rows.iter_mut().for_each(RestoredRow::cancel_ongoing_restore);
         let _layout_held =
-            self.hold_layout_of(pg, rows.first().map_or(&NewBody::None, |row| &row.body)).await?;
+            self.engine.hold_layout_of(pg, rows.first().map_or(&NewBody::None, |row| &row.body)).await?;
         let current_rows = self.current_rows(pg, &rows).await?;
         let puts = rows.into_iter().map(|RestoredRow { key, meta, body }| Change::Put { key, meta, body });
         // A later change of a key replaces an earlier one.
         let changes: BTreeMap<Box<[u8]>, Change> =
             puts.chain(current_rows).map(|change| (change.key().into(), change)).collect();
-        let _held = self.0.store.resolve(pg, &Vec::from_iter(changes.keys())).await?;
+        let _held = self.engine.0.store.resolve(pg, &Vec::from_iter(changes.keys())).await?;
         if let Some(commit) = self.commit_with_restored_queues(pg, changes.into_values())? {
             commit.wait().await?;
         }
@@ -341,7 +342,7 @@ impl<E: Env> Engine<E> {
     }
 
     /// Returns the changes that make the newest version of each key in `rows` its current one.
-    async fn current_rows(&self, pg: PgId, rows: &[RestoredRow]) -> Result<Vec<Change>, EngineError> {
+    async fn current_rows(self, pg: PgId, rows: &[RestoredRow]) -> Result<Vec<Change>, EngineError> {
         let mut newest: BTreeMap<(BucketId, Vec<u8>), (VersionId, &[u8])> = BTreeMap::new();
         for row in rows {
             if let Some((bucket, _)) = keys::bucket_and_kind(&row.key)
@@ -354,7 +355,7 @@ impl<E: Env> Engine<E> {
         let mut changes = Vec::new();
         for ((bucket, key), (id, meta)) in newest {
             let locator = ObjectLocator { pg, bucket, key: key.into() };
-            if self.newest_version(&locator, None).await?.is_some_and(|(stored, _)| stored > id) {
+            if self.engine.newest_version(&locator, None).await?.is_some_and(|(stored, _)| stored > id) {
                 continue;
             }
             let key = keys::object(bucket, &locator.key);

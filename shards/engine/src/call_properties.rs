@@ -20,7 +20,8 @@ impl Call {
         Some(match self {
             Lookup(_) | LookupOnReplica(_) | FindPart(_) | FindUpload(_) | GetLayout(_) => return None,
             List(_) | ListVersions(_) | ListParts(_) | ListUploads(_) | IsEmpty(_) => return None,
-            GetQueues(_) | ListFailedJobs(_) | ReadChanges(_) | PollWatch(_) | ListConflicts(_) => {
+            GetQueues(_) | ListFailedJobs(_) | ListPendingJobs(_) | ReadChanges(_) | PollWatch(_)
+            | ListConflicts(_) => {
                 return None;
             }
             GetLedgerHead(_) | ReadEntries(_) | ReadHashes(_) | ReadSegments(_) => return None,
@@ -36,7 +37,7 @@ impl Call {
 
             CreateUpload(_) | UpdateMetadata(_) | MergeReplica(_) | CloseSegment(_) => SpaceLevel::Rows,
             MoveBody(_) | RestoreObject(_) | UpdateSegment(_) | RewrapRow(_) => SpaceLevel::Rows,
-            OpenLayout(_) | CommitLayout(_) => SpaceLevel::Rows,
+            OpenLayout(_) | CommitLayout(_) | ReportRead(_) => SpaceLevel::Rows,
             // These two add a delete marker.
             DeleteVersion(call) if call.version == VersionSelector::Current => SpaceLevel::Rows,
             Expire(call) if call.state == VersionState::Current && call.mode != Versioning::Off => {

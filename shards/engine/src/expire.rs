@@ -10,8 +10,8 @@ use stria_store::Change;
 
 use crate::{
     calls::ObjectLocator,
-    engine::Engine,
     error::EngineError,
+    facets::Expiration,
     keys,
     object::{Version, VersionSelector, Versioning},
     outbox::{Cause, ChangeKind, ObjectChange},
@@ -45,22 +45,22 @@ pub enum VersionState {
     LoneDeleteMarker,
 }
 
-impl<E: Env> Engine<E> {
-    pub(crate) async fn expire(&self, call: Expire) -> Result<bool, EngineError> {
-        self.on_behalf_of(Cause::lifecycle()).expire_version(call).await
+impl<E: Env> Expiration<'_, E> {
+    pub(crate) async fn expire(self, call: Expire) -> Result<bool, EngineError> {
+        self.engine.on_behalf_of(Cause::lifecycle()).expiration().expire_version(call).await
     }
 
-    async fn expire_version(&self, call: Expire) -> Result<bool, EngineError> {
+    async fn expire_version(self, call: Expire) -> Result<bool, EngineError> {
         let Expire { locator, version, state, mode } = call;
-        let mode = self.versioning(locator.bucket, mode);
-        let _in_flight = self.begin_write(&locator)?;
+        let mode = self.engine.versioning(locator.bucket, mode);
+        let _in_flight = self.engine.begin_write(&locator)?;
         let row_key = keys::object(locator.bucket, &locator.key);
-        let _lock = self.lock_key(&row_key).await;
-        if !self.replication_allows_expiration(&locator, version.id).await? {
+        let _lock = self.engine.lock_key(&row_key).await;
+        if !self.engine.replication().allows_expiration(&locator, version.id).await? {
             return Ok(false);
         }
         loop {
-            let mut current = self.current_of(&locator, mode).await?;
+            let mut current = self.engine.current_of(&locator, mode).await?;
             if !self.has_state(&locator, current.as_ref(), version, state).await? {
                 return Ok(false);
             }
@@ -69,13 +69,16 @@ impl<E: Env> Engine<E> {
                     self.remove_plain(&locator, current.as_ref()).await?
                 }
                 VersionState::Current => {
-                    self.put_marker(&locator, &[], current.as_mut(), mode).await?.is_some()
+                    self.engine.put_marker(&locator, &[], current.as_mut(), mode).await?.is_some()
                 }
                 VersionState::Noncurrent | VersionState::LoneDeleteMarker => {
                     let named =
                         if version.is_null { VersionSelector::Null } else { VersionSelector::Id(version.id) };
                     let always = WriteCondition::Always;
-                    self.remove_version(&locator, current.as_ref(), named, always, false).await?.is_some()
+                    self.engine
+                        .remove_version(&locator, current.as_ref(), named, always, false)
+                        .await?
+                        .is_some()
                 }
             };
             if is_gone {
@@ -86,24 +89,24 @@ impl<E: Env> Engine<E> {
 
     /// Whether the version is still in the state that the lifecycle rule saw.
     async fn has_state(
-        &self,
+        self,
         locator: &ObjectLocator,
         current: Option<&StableRow>,
         version: Version,
         state: VersionState,
     ) -> Result<bool, EngineError> {
-        let newest = self.newest_version(locator, None).await?.map(|(id, _)| id);
+        let newest = self.engine.newest_version(locator, None).await?.map(|(id, _)| id);
         let is_newest = newest.max(current.map(StableRow::id)) == Some(version.id);
         Ok(match state {
             VersionState::Current => is_newest && current.is_some(),
             VersionState::LoneDeleteMarker => {
-                let below = self.newest_version(locator, Some(version.id)).await?;
+                let below = self.engine.newest_version(locator, Some(version.id)).await?;
                 is_newest && current.is_none() && below.is_none()
             }
             // A key has at most one null version; a newer write may have replaced the one that the
             // rule saw.
             VersionState::Noncurrent if version.is_null => {
-                !is_newest && self.null_version(locator).await? == Some(version.id)
+                !is_newest && self.engine.null_version(locator).await? == Some(version.id)
             }
             VersionState::Noncurrent => !is_newest,
         })
@@ -111,19 +114,21 @@ impl<E: Env> Engine<E> {
 
     /// Removes the object of a key without versions; false when a write intervened.
     async fn remove_plain(
-        &self,
+        self,
         locator: &ObjectLocator,
         current: Option<&StableRow>,
     ) -> Result<bool, EngineError> {
         let Some(row) = current else { return Ok(false) };
-        self.check_removal(Some(&row.meta))?;
+        self.engine.check_removal(Some(&row.meta))?;
         let removal = Change::Delete { key: keys::object(locator.bucket, &locator.key) };
-        let hlc = self.0.store.next_hlc();
+        let hlc = self.engine.0.store.next_hlc();
         let change = ObjectChange::new(locator, &row.meta, ChangeKind::Removed(None));
-        let Some(commit) = self.commit_on(change, current, vec![removal]).await? else { return Ok(false) };
+        let Some(commit) = self.engine.commit_on(change, current, vec![removal]).await? else {
+            return Ok(false);
+        };
         commit.wait().await?;
-        self.retire_replaced(locator, Some(&row.meta));
-        self.emit_deleted(locator, None, hlc, false);
+        self.engine.retire_replaced(locator, Some(&row.meta));
+        self.engine.emit_deleted(locator, None, hlc, false);
         Ok(true)
     }
 }

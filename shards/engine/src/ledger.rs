@@ -21,8 +21,8 @@ use stria_tlog::{Frontier, Hash, Leaf, TILE_WIDTH, leaf_hash};
 use crate::{
     calls::{PutVersion, Written},
     codec::{self, decode_value, encode_value},
-    engine::Engine,
     error::EngineError,
+    facets::Ledgers,
     keys::{self, kind},
     object::{Version, VersionId},
     outbox::{ChangeKind, ObjectChange},
@@ -179,16 +179,16 @@ fn decode<T: for<'de> Deserialize<'de>>(row: Option<RowView<'_>>) -> Result<Opti
     row.map(|row| decode_value(row.meta).ok_or(EngineError::UnreadableRow)).transpose()
 }
 
-impl<E: Env> Engine<E> {
+impl<E: Env> Ledgers<'_, E> {
     /// Rejects a change that would add or remove a version of a ledger without an entry.
     pub(crate) fn check_ledger_change(
-        &self,
+        self,
         change: &ObjectChange<'_>,
         rows: &[Change],
     ) -> Result<(), EngineError> {
         use ChangeKind::{Created, Removed, ReplicaCreated, ReplicaRemoved};
         let bucket = change.locator.bucket;
-        let is_forbidden = self.0.bucket_states.borrow().ledger(bucket).is_some()
+        let is_forbidden = self.engine.0.bucket_states.borrow().ledger(bucket).is_some()
             && matches!(change.kind, Created | Removed(_) | ReplicaCreated | ReplicaRemoved(_))
             && rows
                 .last()
@@ -196,19 +196,19 @@ impl<E: Env> Engine<E> {
         if is_forbidden { Err(EngineError::LedgerImmutable) } else { Ok(()) }
     }
 
-    fn ledger_rules(&self, ledger: LedgerLocator) -> Result<LedgerRules, EngineError> {
-        let rules = self.0.bucket_states.borrow().ledger(ledger.bucket).copied();
+    fn ledger_rules(self, ledger: LedgerLocator) -> Result<LedgerRules, EngineError> {
+        let rules = self.engine.0.bucket_states.borrow().ledger(ledger.bucket).copied();
         // One of the two cores has yet to learn that the ledger was created, resumed or deleted.
         rules.filter(|rules| rules.generation == ledger.generation).ok_or(EngineError::WrongShard)
     }
 
     /// Whether the ledger is frozen, or its rows lack the newest segment of its manifest. In that
     /// case they cannot grow either, so the contradiction lasts until the ledger is resumed.
-    async fn is_ledger_frozen(&self, ledger: LedgerLocator) -> Result<bool, EngineError> {
+    async fn is_ledger_frozen(self, ledger: LedgerLocator) -> Result<bool, EngineError> {
         if let Some(anchor) = self.ledger_rules(ledger)?.anchor {
             let key = segment_key(ledger.bucket, anchor.id);
-            let _held = self.0.store.resolve(ledger.pg, &[&key]).await?;
-            if self.0.store.row(ledger.pg, &key, decode)? != Some(anchor) {
+            let _held = self.engine.0.store.resolve(ledger.pg, &[&key]).await?;
+            if self.engine.0.store.row(ledger.pg, &key, decode)? != Some(anchor) {
                 return Ok(true);
             }
         }
@@ -216,26 +216,26 @@ impl<E: Env> Engine<E> {
     }
 
     /// Returns the rules and the newest sequenced head, which the caller must hold.
-    fn head_for_write(&self, ledger: LedgerLocator) -> Result<(LedgerRules, LedgerHead), EngineError> {
+    fn head_for_write(self, ledger: LedgerLocator) -> Result<(LedgerRules, LedgerHead), EngineError> {
         let rules = self.ledger_rules(ledger)?;
-        let head = self.0.store.newest(ledger.pg, &head_key(ledger.bucket), |row, _| decode(row))?;
+        let head = self.engine.0.store.newest(ledger.pg, &head_key(ledger.bucket), |row, _| decode(row))?;
         if rules.is_frozen { Err(EngineError::LedgerFrozen) } else { Ok((rules, head.unwrap_or_default())) }
     }
 
-    async fn flush_ledger(&self, ledger: LedgerLocator) -> Result<(), EngineError> {
+    async fn flush_ledger(self, ledger: LedgerLocator) -> Result<(), EngineError> {
         if ledger.needs_flush {
-            self.0.store.flush_through(self.0.store.last_written_frame()).await?;
+            self.engine.0.store.flush_through(self.engine.0.store.last_written_frame()).await?;
         }
         Ok(())
     }
 
-    pub(crate) async fn append_entry(&self, mut call: AppendEntry) -> Result<Written, EngineError> {
+    pub(crate) async fn append_entry(self, mut call: AppendEntry) -> Result<Written, EngineError> {
         let (ledger, unused) = (call.ledger, call.put.body.extents().to_vec());
-        let reservation = self.begin_reserved_write(call.put.reservation.take());
+        let reservation = self.engine.begin_reserved_write(call.put.reservation.take());
         // Boxed, so that the future of every other call does not grow.
         let written = Box::pin(self.append_reserved(call, &reservation)).await;
-        if written.is_err() && !self.0.store.is_failed() {
-            self.0.store.release(unused);
+        if written.is_err() && !self.engine.0.store.is_failed() {
+            self.engine.0.store.release(unused);
         }
         let written = written?;
         self.flush_ledger(ledger).await?;
@@ -243,23 +243,23 @@ impl<E: Env> Engine<E> {
     }
 
     async fn append_reserved(
-        &self,
+        self,
         call: AppendEntry,
         reservation: &ReservationGuard<'_, E>,
     ) -> Result<Written, EngineError> {
         let AppendEntry { ledger, put: PutVersion { locator, mut meta, body, condition, .. }, sha256 } = call;
-        let (store, LedgerLocator { pg, bucket, .. }) = (&self.0.store, ledger);
-        let _in_flight = self.begin_write(&locator)?;
-        self.admit_row()?;
+        let (store, LedgerLocator { pg, bucket, .. }) = (&self.engine.0.store, ledger);
+        let _in_flight = self.engine.begin_write(&locator)?;
+        self.engine.admit_row()?;
         let current_key = keys::object(bucket, &locator.key);
-        let _lock = self.lock_key(&current_key).await;
-        let _layout_held = self.hold_layout_of(pg, &body).await?;
+        let _lock = self.engine.lock_key(&current_key).await;
+        let _layout_held = self.engine.hold_layout_of(pg, &body).await?;
         let _held = store.resolve(pg, &[&current_key, &head_key(bucket)]).await?;
         if self.is_ledger_frozen(ledger).await? {
             return Err(EngineError::LedgerFrozen);
         }
-        let current = self.stable_row(pg, &current_key).await?;
-        condition.evaluate(current.as_ref().map(|row| row.meta.etag))?;
+        let current = self.engine.stable_row(pg, &current_key).await?;
+        condition.evaluate(current.as_ref().map(|row| &row.meta))?;
         if !meta.is_delete_marker {
             reservation.claim(current.is_none())?;
         }
@@ -268,7 +268,8 @@ impl<E: Env> Engine<E> {
         let hlc = store.next_hlc();
         head.hlc = head.hlc.max(hlc);
         let id = VersionId(u128::from(head.hlc.0) << 64 | u128::from(head.tree.size()));
-        (meta.version, meta.modified_ms) = (Some(Version { id, is_null: false }), self.modified_ms(hlc));
+        (meta.version, meta.modified_ms) =
+            (Some(Version { id, is_null: false }), self.engine.modified_ms(hlc));
         let (is_delete, key) = (meta.is_delete_marker, locator.key.to_vec());
         let leaf = Leaf { is_delete, key, size: meta.size, sha256, time_ms: meta.modified_ms };
         let entry = LedgerEntry { version: id, leaf: leaf.to_string() };
@@ -287,18 +288,18 @@ impl<E: Env> Engine<E> {
             changes.push(Change::Delete { key: current_key });
         }
         changes.push(put(head_key(bucket), &head));
-        let commit = self.commit_change(changes, &[ObjectChange::created(&locator, &meta)])?;
+        let commit = self.engine.commit_change(changes, &[ObjectChange::created(&locator, &meta)])?;
         drop(new_rows);
         commit.wait().await?;
         match is_delete {
-            true => self.emit_deleted(&locator, meta.version, hlc, true),
-            false => self.emit_created(&locator, &meta, hlc),
+            true => self.engine.emit_deleted(&locator, meta.version, hlc, true),
+            false => self.engine.emit_created(&locator, &meta, hlc),
         }
         Ok(Written { hlc, modified_ms: meta.modified_ms, version: meta.version })
     }
 
-    pub(crate) async fn close_segment(&self, CloseSegment(ledger): CloseSegment) -> Result<(), EngineError> {
-        let (store, LedgerLocator { pg, bucket, .. }) = (&self.0.store, ledger);
+    pub(crate) async fn close_segment(self, CloseSegment(ledger): CloseSegment) -> Result<(), EngineError> {
+        let (store, LedgerLocator { pg, bucket, .. }) = (&self.engine.0.store, ledger);
         let _held = store.resolve(pg, &[head_key(bucket)]).await?;
         if self.is_ledger_frozen(ledger).await? {
             return Err(EngineError::LedgerFrozen);
@@ -314,25 +315,25 @@ impl<E: Env> Engine<E> {
     }
 
     pub(crate) async fn get_ledger_head(
-        &self,
+        self,
         GetLedgerHead(ledger): GetLedgerHead,
     ) -> Result<LedgerStatus, EngineError> {
         let key = head_key(ledger.bucket);
-        let _held = self.0.store.resolve(ledger.pg, &[&key]).await?;
-        let head = self.0.store.row(ledger.pg, &key, decode)?.unwrap_or_default();
+        let _held = self.engine.0.store.resolve(ledger.pg, &[&key]).await?;
+        let head = self.engine.0.store.row(ledger.pg, &key, decode)?.unwrap_or_default();
         self.flush_ledger(ledger).await?;
         Ok(LedgerStatus { head, is_frozen: self.is_ledger_frozen(ledger).await? })
     }
 
     pub(crate) async fn read_entries(
-        &self,
+        self,
         ReadEntries(ledger, range): ReadEntries,
     ) -> Result<Vec<LedgerEntry>, EngineError> {
         self.read_ledger_rows(ledger, kind::LEDGER_ENTRY, 0, range).await
     }
 
     pub(crate) async fn read_hashes(
-        &self,
+        self,
         ReadHashes(ledger, level, range): ReadHashes,
     ) -> Result<Vec<Hash>, EngineError> {
         if level > 0 {
@@ -343,7 +344,7 @@ impl<E: Env> Engine<E> {
     }
 
     pub(crate) async fn read_segments(
-        &self,
+        self,
         ReadSegments(ledger, range): ReadSegments,
     ) -> Result<Vec<LedgerSegment>, EngineError> {
         self.read_ledger_rows(ledger, kind::LEDGER_SEGMENT, 0, range).await
@@ -351,7 +352,7 @@ impl<E: Env> Engine<E> {
 
     /// Reads consecutive rows. A missing one means that the PG has lost a write.
     async fn read_ledger_rows<T: for<'de> Deserialize<'de>>(
-        &self,
+        self,
         ledger: LedgerLocator,
         kind: u8,
         level: u8,
@@ -360,7 +361,7 @@ impl<E: Env> Engine<E> {
         let [first, end] =
             [range.start, range.end].map(|number| keys::ledger(ledger.bucket, kind, level, number));
         let mut rows = Vec::new();
-        let scan = self.0.store.scan_rows(ledger.pg, Bound::Included(&first), |key, row| {
+        let scan = self.engine.0.store.scan_rows(ledger.pg, Bound::Included(&first), |key, row| {
             if *key >= *end {
                 return ControlFlow::Break(());
             }

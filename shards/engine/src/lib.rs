@@ -14,6 +14,7 @@ pub mod codec;
 pub mod error;
 pub mod events;
 pub mod expire;
+pub mod facets;
 pub mod keys;
 pub mod large_bodies;
 pub mod layout;

@@ -36,7 +36,7 @@ impl<E: Env> Engine<E> {
         let object_key = keys::object(locator.bucket, &locator.key);
         let _held = self.0.store.resolve(locator.pg, &[&key, &object_key]).await?;
         let replaced = self.newest(locator.pg, &object_key)?.meta;
-        self.check_key_fence(&meta.seal)?;
+        self.rewrapping().check_key_fence(&meta.seal)?;
         meta.replaces_ms = Some(replaced.map_or(0, |meta| meta.modified_ms));
         let put = Change::Put { key, meta: codec::encode(&meta), body: NewBody::None };
         self.0.store.commit(locator.pg, vec![put])?.wait().await?;
@@ -87,7 +87,7 @@ impl<E: Env> Engine<E> {
         }
         let hlc = self.0.store.next_hlc();
         meta.modified_ms = self.modified_ms(hlc);
-        self.check_key_fence(&meta.seal)?;
+        self.rewrapping().check_key_fence(&meta.seal)?;
         let put = Change::Put { key, meta: codec::encode(&meta), body };
         self.commit_with_layout(upload.locator.pg, vec![put])?.wait().await?;
         Ok(Written { hlc, modified_ms: meta.modified_ms, version: None })
@@ -141,7 +141,7 @@ impl<E: Env> Engine<E> {
         let _upload_lock = self.lock_key(&upload_key).await;
         self.drain_part_writes(id).await;
         // Checked before the parts, because a rewrap changes them through no fault of the client.
-        self.check_key_fence(&meta.seal)?;
+        self.rewrapping().check_key_fence(&meta.seal)?;
         let mode = self.versioning(locator.bucket, mode);
         if mode != Versioning::Off {
             return self.complete_version(&locator, id, parts, meta, (condition, mode), &reservation).await;
@@ -160,7 +160,7 @@ impl<E: Env> Engine<E> {
         self.check_removal(newest.meta.as_ref())?;
         reservation.claim(newest.meta.is_none())?;
         let hlc = self.0.store.next_hlc();
-        meta.modified_ms = self.modified_ms(hlc);
+        self.date_object(&mut meta, hlc);
         meta.parts = Some(PartTable::new(id, parts.iter().map(|part| (part.number, part.bytes))));
         let object = Change::Put { key: object_key, meta: codec::encode(&meta), body: NewBody::None };
         let mut changes = vec![object, Change::Delete { key: upload_key }];

@@ -6,8 +6,15 @@
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 pub use stria_base::Versioning;
 use stria_base::{Hlc, SiteName};
+use stria_bucket::replication::VersionKind;
+use stria_sse::{KeyEnvelope, Method};
 
-use crate::{keys::UploadId, lock::Lock, replica::ReplicationMeta, tier::TierState};
+use crate::{
+    keys::UploadId,
+    lock::Lock,
+    replica::{ReplicationMeta, SenderId},
+    tier::TierState,
+};
 
 /// An S3 ETag: the MD5 of the body, or of the part MD5s with their count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -451,17 +458,34 @@ impl<'de> Deserialize<'de> for ObjectMeta {
 }
 
 impl ObjectMeta {
-    /// Returns the row of an upload that collects the parts of a replica or an import.
+    /// Returns the row of an upload that collects the parts of a replica or an import, which
+    /// will have the ETag of `object`.
     #[must_use]
-    pub fn of_replica_upload() -> Self {
+    pub fn of_replica_upload(object: &Self) -> Self {
         let replication = ReplicationMeta { is_replica: true, ..ReplicationMeta::default() };
-        Self { replication: Some(Box::new(replication)), ..Self::new(0, [0; 16]) }
+        Self { replication: Some(Box::new(replication)), ..Self::new(0, object.etag.md5) }
+    }
+
+    /// Returns the original of a version that a migration has imported; `None` for any other row.
+    #[must_use]
+    pub fn import_source(&self) -> Option<SenderId> {
+        Some(self.replication.as_ref().filter(|it| !it.is_replica)?.arrival?.sender)
     }
 
     /// Whether the row of an upload comes from [`Self::of_replica_upload`].
     #[must_use]
     pub fn is_replica_upload(&self) -> bool {
         self.replication.is_some()
+    }
+
+    /// The kind of this version, as replication rules distinguish it.
+    #[must_use]
+    pub fn version_kind(&self) -> VersionKind {
+        match KeyEnvelope::decode(&self.seal).map(|seal| seal.method) {
+            _ if self.is_delete_marker => VersionKind::DeleteMarker,
+            Some(Method::Named { .. }) => VersionKind::KmsObject,
+            _ => VersionKind::Object,
+        }
     }
 
     /// Makes metadata that has no more than size and MD5 of a body.

@@ -10,8 +10,8 @@ use stria_env::Env;
 use stria_sse::KeyEnvelope;
 
 use crate::{
-    engine::Engine,
     error::EngineError,
+    facets::Rewrapping,
     object::ObjectMeta,
     rewrite::{RowEdit, RowLocator},
 };
@@ -39,22 +39,24 @@ pub struct RewrapRow {
     pub seal: Box<[u8]>,
 }
 
-impl<E: Env> Engine<E> {
+impl<E: Env> Rewrapping<'_, E> {
     /// Applies the key fence of a new metadata snapshot to all later commits.
-    pub fn set_key_fence(&self, fence: KeyFence) {
-        self.0.key_fence.replace(Rc::new(fence));
+    pub fn set_key_fence(self, fence: KeyFence) {
+        self.engine.0.key_fence.replace(Rc::new(fence));
     }
 
     /// Refuses a new row with this key envelope. No await may follow before the commit.
-    pub(crate) fn check_key_fence(&self, seal: &[u8]) -> Result<(), EngineError> {
+    pub(crate) fn check_key_fence(self, seal: &[u8]) -> Result<(), EngineError> {
         match KeyEnvelope::key_id(seal) {
-            Some(id) if self.0.key_fence.borrow().versions.contains(&id.0) => Err(EngineError::KeyFenced),
+            Some(id) if self.engine.0.key_fence.borrow().versions.contains(&id.0) => {
+                Err(EngineError::KeyFenced)
+            }
             _ => Ok(()),
         }
     }
 
     pub(crate) async fn rewrap_row(
-        &self,
+        self,
         RewrapRow { row, expected, seal }: RewrapRow,
     ) -> Result<(), EngineError> {
         let edit = |meta: &mut ObjectMeta, _| {
@@ -65,6 +67,6 @@ impl<E: Env> Engine<E> {
             meta.seal = seal;
             Ok(RowEdit::default())
         };
-        self.rewrite_row(&row, edit).await
+        self.engine.rewrite_row(&row, edit).await
     }
 }

@@ -80,7 +80,9 @@ impl<E: Env> Engine<E> {
                 let (modified_ms, named) = (meta.modified_ms, asked != VersionSelector::Current);
                 return Err(EngineError::IsDeleteMarker { version, modified_ms, named });
             }
-            if is_stale {
+            // The replica would arrive in the colder class, which its destination may not have.
+            let is_transition = matches!(change, MetadataChange::Class { .. });
+            if is_stale || is_transition && self.replication().awaits_replication(&locator, &meta).await? {
                 return Err(EngineError::ConcurrentUpdate);
             }
             let body = self.body_for_rewrite(&body).await?;

@@ -240,7 +240,7 @@ impl<E: Env> Engine<E> {
         let newest =
             self.newest_version(locator, None).await?.map(|(id, _)| id).max(current.map(StableRow::id));
         if self.0.outbox.is_replicated(locator.bucket) {
-            let id = Box::pin(self.next_replicated_id(locator, newest)).await?;
+            let id = Box::pin(self.replication().next_replicated_id(locator, newest)).await?;
             meta.replication = Some(Box::new(ReplicationMeta { parent: newest, ..Default::default() }));
             // The id of an expiration's delete marker is older than the expiration.
             return Ok((if self.is_lifecycle() { hlc } else { id.hlc() }, id));
@@ -355,7 +355,7 @@ impl<E: Env> Engine<E> {
         };
         let (hlc, retired) = loop {
             let mut current = self.current_of(locator, mode).await?;
-            condition.evaluate(current.as_ref().map(|row| row.meta.etag))?;
+            condition.evaluate(current.as_ref().map(|row| &row.meta))?;
             reservation.claim(current.is_none())?;
             let changes = self.version_changes(locator, &mut meta, body.clone(), current.as_mut(), mode);
             let (hlc, changes, retired) = changes.await?;
@@ -386,7 +386,7 @@ impl<E: Env> Engine<E> {
                 let is_marker = current.is_none()
                     && condition != WriteCondition::Always
                     && matches!(self.no_current_error(&locator).await?, EngineError::IsDeleteMarker { .. });
-                condition.check_delete(current.as_ref().map(|row| row.meta.etag), is_marker)?;
+                condition.check_delete(current.as_ref().map(|row| &row.meta), is_marker)?;
                 if let Some(deleted) = self.put_marker(&locator, &owner, current.as_mut(), mode).await? {
                     return Ok(deleted);
                 }
@@ -485,7 +485,7 @@ impl<E: Env> Engine<E> {
             condition.evaluate(None)?;
             return Ok(Some(Deleted { existed: false, version: None, is_delete_marker: false }));
         };
-        condition.check_delete(Some(meta.etag).filter(|_| !meta.is_delete_marker), meta.is_delete_marker)?;
+        condition.check_delete(Some(&meta).filter(|_| !meta.is_delete_marker), meta.is_delete_marker)?;
         self.check_lock(&meta, bypass)?;
         let mut changes = vec![Change::Delete { key }];
         let was_current = match current {

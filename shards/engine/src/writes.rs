@@ -47,9 +47,16 @@ impl<E: Env> Engine<E> {
         if hlc.wall_ms() <= now_ms + AHEAD_MS_MAX { hlc.wall_ms() } else { now_ms }
     }
 
+    /// Dates a new object of a bucket without versions. An import keeps the time of its original.
+    pub(crate) fn date_object(&self, meta: &mut ObjectMeta, hlc: Hlc) {
+        if meta.import_source().is_none() {
+            meta.modified_ms = self.modified_ms(hlc);
+        }
+    }
+
     /// Evaluates `condition` against the newest state of a key.
     pub(crate) async fn evaluate(newest: &mut Newest, condition: WriteCondition) -> Result<(), EngineError> {
-        let verdict = condition.evaluate(newest.meta.as_ref().map(|meta| meta.etag));
+        let verdict = condition.evaluate(newest.meta.as_ref());
         Self::durable(newest, verdict).await
     }
 
@@ -118,7 +125,7 @@ impl<E: Env> Engine<E> {
         self.check_removal(newest.meta.as_ref())?;
         reservation.claim(newest.meta.is_none())?;
         let hlc = self.0.store.next_hlc();
-        meta.modified_ms = self.modified_ms(hlc);
+        self.date_object(&mut meta, hlc);
         let cached = match &body {
             NewBody::Inline { id, bytes } => Some((*id, bytes.clone())),
             _ => None,
@@ -179,6 +186,9 @@ impl<E: Env> Engine<E> {
         Self::evaluate(&mut newest, condition).await?;
         self.check_removal(newest.meta.as_ref())?;
         let Some(meta) = newest.meta else {
+            if let Some(commit) = self.commit_missing_deletion(&locator)? {
+                commit.wait().await?;
+            }
             // The result "no object" must still hold after a crash, so wait until the preceding
             // deletion is durable.
             if let Some(ticket) = newest.pending {

@@ -73,6 +73,17 @@ pub enum JobState {
     Running,
 }
 
+/// The progress of one run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Progress {
+    /// The work that is finished.
+    pub done: u64,
+    /// The whole work.
+    pub total: u64,
+    /// The unit of both, in the plural.
+    pub unit: &'static str,
+}
+
 /// A snapshot of one job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JobStatus {
@@ -84,6 +95,8 @@ pub struct JobStatus {
     pub budget: Throttle,
     /// The current activity.
     pub state: JobState,
+    /// The progress of the present run, if the job reports it.
+    pub progress: Option<Progress>,
     /// Number of finished runs since startup, including failed ones.
     pub runs: u64,
     /// Number of failed runs since startup.

@@ -20,5 +20,5 @@
 mod job;
 mod scheduler;
 
-pub use job::{Job, JobError, JobState, JobStatus, Priority, Schedule};
+pub use job::{Job, JobError, JobState, JobStatus, Priority, Progress, Schedule};
 pub use scheduler::{DEFERRAL_NS_MAX, Scheduler};

@@ -10,7 +10,7 @@ use stria_env::{
     sync::{Notify, Permit, Semaphore, race},
 };
 
-use crate::{Job, JobError, JobState, JobStatus, Priority};
+use crate::{Job, JobError, JobState, JobStatus, Priority, Progress};
 
 /// Longest time for which reclaim jobs delay the start of a background job, in nanoseconds.
 pub const DEFERRAL_NS_MAX: u64 = 1_000_000_000;
@@ -55,6 +55,7 @@ impl<E: Env> Scheduler<E> {
             priority: job.priority(),
             budget: job.budget(),
             state: JobState::Idle,
+            progress: None,
             runs: 0,
             failures: 0,
             last_error: None,
@@ -68,6 +69,13 @@ impl<E: Env> Scheduler<E> {
     pub fn wake(&self, name: &str) {
         if let Some(slot) = self.slot(name) {
             slot.wake.notify_all();
+        }
+    }
+
+    /// Records the progress of the named job's present run.
+    pub fn report(&self, name: &str, progress: Progress) {
+        if let Some(slot) = self.slot(name) {
+            slot.status.borrow_mut().progress = Some(progress);
         }
     }
 
@@ -149,6 +157,7 @@ impl<E: Env> Scheduler<E> {
             tracing::warn!(core, job = status.name, %error, "background job failed; retrying");
         }
         status.state = JobState::Idle;
+        status.progress = None;
         status.runs += 1;
         status.failures += u64::from(result.is_err());
         status.last_error = last_error;

@@ -31,7 +31,9 @@ pub enum Pass {
 }
 
 impl Pass {
-    pub(crate) fn job_name(self) -> &'static str {
+    /// Returns the name of its job.
+    #[must_use]
+    pub fn job_name(self) -> &'static str {
         match self {
             Self::Shallow => "shallow-scrub",
             Self::Deep => "deep-scrub",

@@ -7,6 +7,7 @@
 //! Invariant: the jobs of one key in one queue run one at a time, in commit order, and only on the
 //! PG's serving primary.
 
+mod overtaking;
 mod runner;
 mod worker;
 
@@ -61,6 +62,8 @@ pub enum DeliveryErrorKind {
     /// The destination answered with an error. A job that keeps getting these while others
     /// succeed moves to the failed list.
     Rejected,
+    /// Like `Rejected`, but the job is never given up.
+    Deferred,
 }
 
 /// Carries out jobs. All methods are called on the core of the [`Runner`].

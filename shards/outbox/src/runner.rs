@@ -1,8 +1,12 @@
 //! Starts and wakes the workers of one core.
+//!
+//! Each queue has a worker in each PG where it has jobs, up to [`WORKERS_MAX`] in all. Further ones
+//! wait in line. While any does, a worker ends as soon as it is blocked or has had its time slice,
+//! so dead destinations cannot keep the others waiting.
 
 use std::{
     cell::{Cell, RefCell},
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet, VecDeque},
     rc::Rc,
 };
 
@@ -23,6 +27,9 @@ use crate::{Courier, Readiness, worker::Worker};
 /// The time between two surveys of all PGs, which find the work that no commit has announced.
 pub(crate) const SURVEY_INTERVAL_NS: u64 = 1_000_000_000;
 
+/// The number of workers that may exist at a time. Each holds a few jobs.
+const WORKERS_MAX: usize = 256;
+
 /// The state that the workers of one queue share across the PGs of a core.
 #[derive(Default)]
 pub(crate) struct QueueHealth {
@@ -30,18 +37,28 @@ pub(crate) struct QueueHealth {
     pub(crate) successes: Cell<u64>,
     /// The error of the last attempt, unless a later one has succeeded.
     pub(crate) last_error: RefCell<Option<String>>,
+    /// The time before which no worker is started, because a blocked one has made room.
+    pub(crate) rests_until_ns: Cell<u64>,
+}
+
+/// The workers that wait for their turn.
+#[derive(Default)]
+struct WaitingWorkers {
+    line: VecDeque<(PgId, QueueId)>,
+    members: BTreeSet<(PgId, QueueId)>,
 }
 
 /// Runs the outbox of one core.
 pub struct Runner<E: Env, C> {
     pub(crate) router: Router<E>,
     pub(crate) courier: C,
-    /// The memory for the full windows of replication workers.
+    /// The memory for the full windows of workers.
     pub(crate) window_memory: Rc<Semaphore>,
     /// The memory for the attempts that replication workers run beside their first.
     pub(crate) attempt_memory: Rc<Semaphore>,
     /// The signal that wakes each running worker.
     workers: RefCell<BTreeMap<(PgId, QueueId), Rc<Notify>>>,
+    waiting: RefCell<WaitingWorkers>,
     health: RefCell<BTreeMap<QueueId, Rc<QueueHealth>>>,
 }
 
@@ -54,6 +71,7 @@ impl<E: Env, C: Courier> Runner<E, C> {
             attempt_memory: Semaphore::new(courier.worker_memory_bytes() / 2),
             courier,
             workers: RefCell::default(),
+            waiting: RefCell::default(),
             health: RefCell::default(),
         };
         router.env().spawn(Rc::new(runner).run());
@@ -83,13 +101,13 @@ impl<E: Env, C: Courier> Runner<E, C> {
     async fn survey(self: &Rc<Self>) {
         let (engine, mut all) = (self.router.engine(), Vec::new());
         let pgs = engine.store().object_pgs().filter(|pg| self.router.is_serving(*pg));
-        let has_work = engine.has_outbox_work() && !self.courier.is_restoring();
+        let has_work = engine.queues().has_outbox_work() && !self.courier.is_restoring();
         for pg in if has_work { pgs.collect() } else { Vec::new() } {
-            if let Err(error) = engine.load_queues(pg).await {
+            if let Err(error) = engine.queues().load_queues(pg).await {
                 tracing::warn!(pg = pg.0, %error, "cannot read the outbox; retrying");
                 continue;
             }
-            for stats in engine.queue_stats(pg) {
+            for stats in engine.queues().queue_stats(pg) {
                 let is_removed =
                     self.courier.readiness(stats.queue, &stats.destination) == Readiness::Removed;
                 if stats.pending + stats.scans > 0 || is_removed {
@@ -97,11 +115,12 @@ impl<E: Env, C: Courier> Runner<E, C> {
                 }
                 all.push(stats);
             }
-            engine.obsolete_scans(pg).into_iter().for_each(|queue| self.wake(pg, queue, false));
+            engine.queues().obsolete_scans(pg).into_iter().for_each(|queue| self.wake(pg, queue, false));
         }
         let all = QueueStats::sum(all);
-        self.health.borrow_mut().retain(|_, health| Rc::strong_count(health) > 1);
-        engine.enforce_outbox_bounds(&all);
+        let now_ns = self.router.env().mono_ns();
+        self.health.borrow_mut().retain(|_, it| Rc::strong_count(it) > 1 || it.rests_until_ns.get() > now_ns);
+        engine.queues().enforce_outbox_bounds(&all);
     }
 
     /// Wakes the worker of a queue in `pg`, or starts one.
@@ -109,8 +128,18 @@ impl<E: Env, C: Courier> Runner<E, C> {
         if let Some(wake) = self.workers.borrow().get(&(pg, queue)) {
             return wake.notify_all();
         }
-        let (runner, wake) = (self.clone(), Rc::<Notify>::default());
         let health = self.health.borrow_mut().entry(queue).or_default().clone();
+        if self.router.env().mono_ns() < health.rests_until_ns.get() && !is_removed {
+            return;
+        }
+        if self.workers.borrow().len() >= WORKERS_MAX {
+            let mut waiting = self.waiting.borrow_mut();
+            if waiting.members.insert((pg, queue)) {
+                waiting.line.push_back((pg, queue));
+            }
+            return;
+        }
+        let (runner, wake) = (self.clone(), Rc::<Notify>::default());
         self.workers.borrow_mut().insert((pg, queue), wake.clone());
         self.router.env().spawn(async move {
             let result = match queue.kind {
@@ -119,6 +148,7 @@ impl<E: Env, C: Courier> Runner<E, C> {
                 _ => Worker::new(&runner, (pg, queue), health, wake).run().await,
             };
             runner.workers.borrow_mut().remove(&(pg, queue));
+            runner.start_waiting();
             // The next survey starts a new worker. Errors of a failover or shutdown are expected.
             if let Err(error) = result
                 && runner.router.is_serving(pg)
@@ -127,6 +157,24 @@ impl<E: Env, C: Courier> Runner<E, C> {
                 tracing::debug!(pg = pg.0, bucket = queue.bucket.0, %error, "an outbox worker failed; retrying");
             }
         });
+    }
+
+    fn start_waiting(self: &Rc<Self>) {
+        while self.workers.borrow().len() < WORKERS_MAX {
+            let Some((pg, queue)) = self.waiting.borrow_mut().line.pop_front() else { return };
+            self.waiting.borrow_mut().members.remove(&(pg, queue));
+            if self.router.is_serving(pg) && !self.router.engine().store().is_stopping() {
+                let stats =
+                    self.router.engine().queues().queue_stats(pg).into_iter().find(|it| it.queue == queue);
+                let readiness = stats.map(|stats| self.courier.readiness(queue, &stats.destination));
+                self.wake(pg, queue, readiness == Some(Readiness::Removed));
+            }
+        }
+    }
+
+    /// Whether a worker waits for another one to end.
+    pub(crate) fn is_contended(&self) -> bool {
+        !self.waiting.borrow().line.is_empty()
     }
 
     /// Changes a queue through the PG's primary. Returns the number of jobs affected.

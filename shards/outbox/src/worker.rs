@@ -7,6 +7,9 @@
 //! any worker of the queue ends that. If other jobs succeed between a job's failures, the fault is
 //! probably the job's: only it backs off then, and after ten such failures it is given up.
 //!
+//! A rejection shows that the destination is up, so it does not delay the first attempts of other
+//! jobs. If the whole window is rejected, later jobs overtake it (see [`crate::overtaking`]).
+//!
 //! One replication configuration can give every PG a backlog for every destination. A replication
 //! worker therefore has a small window and runs one job at a time, unless it gets memory for more.
 
@@ -29,6 +32,7 @@ use stria_env::{
 
 use crate::{
     Courier, Delivery, DeliveryError, DeliveryErrorKind, Readiness,
+    overtaking::OvertakingPass,
     runner::{QueueHealth, Runner, SURVEY_INTERVAL_NS},
 };
 
@@ -44,6 +48,9 @@ const ATTEMPT_BYTES: u64 = 32 << 10;
 const COMPLETION_BATCH: usize = 64;
 /// The number of rejections, each after a success of another job, at which a job is given up.
 const REJECTIONS_MAX: u32 = 10;
+/// The time for which a worker starts jobs while others wait for their turn, and for which a queue
+/// rests after a blocked worker has made room.
+const TIME_SLICE_NS: u64 = 5_000_000_000;
 const BACKOFF_NS_MIN: u64 = 1_000_000_000;
 const BACKOFF_NS_MAX: u64 = 60_000_000_000;
 /// The time for which a request that timed out is assumed to be able to land.
@@ -62,9 +69,28 @@ struct WindowEntry {
     state: JobState,
     is_uncertain: bool,
     attempts: u32,
+    /// Whether the destination has rejected any attempt.
+    is_rejected: bool,
+    has_timed_out: bool,
     rejections: u32,
     /// The queue's count of successes when this job last failed.
     successes_seen: Option<u64>,
+}
+
+impl WindowEntry {
+    fn new(job: Job, is_uncertain: bool) -> Self {
+        let state = JobState::Waiting { not_before_ns: 0 };
+        Self {
+            job,
+            state,
+            is_uncertain,
+            attempts: 0,
+            is_rejected: false,
+            has_timed_out: false,
+            rejections: 0,
+            successes_seen: None,
+        }
+    }
 }
 
 /// The pause of a worker whose last attempt failed.
@@ -73,6 +99,8 @@ struct Backoff {
     until_ns: u64,
     /// The queue's count of successes at that failure.
     successes_seen: u64,
+    /// Whether the last failure was no rejection, so that first attempts wait too.
+    is_outage: bool,
 }
 
 type Attempts = Rc<RefCell<Vec<(JobOrder, Result<JobResult, DeliveryError>)>>>;
@@ -86,8 +114,9 @@ pub(crate) struct Worker<'a, E: Env, C> {
     window: BTreeMap<JobOrder, WindowEntry>,
     /// Held while the window may exceed [`PROBING_WINDOW`].
     window_memory: Option<Permit>,
-    /// The last job that was read into the window.
+    /// The end of the *head*: all jobs up to this one are in the window. Later ones overtake.
     read_through: JobOrder,
+    overtaking: Option<OvertakingPass>,
     /// The number of jobs still to be read that an earlier primary may have started.
     inherited: usize,
     running: usize,
@@ -112,6 +141,7 @@ impl<'a, E: Env, C: Courier> Worker<'a, E, C> {
             window: BTreeMap::new(),
             window_memory: None,
             read_through: JobOrder::default(),
+            overtaking: None,
             inherited: PAGE_JOBS,
             running: 0,
             ended: Attempts::default(),
@@ -132,26 +162,44 @@ impl<'a, E: Env, C: Courier> Worker<'a, E, C> {
     async fn work(&mut self) -> Result<(), EngineError> {
         let (router, wake, pg) = (&self.runner.router, self.wake.clone(), self.pg);
         let (engine, epoch) = (router.engine(), router.engine().store().next_epoch(pg));
-        let horizon = engine.load_queues(pg).await?;
+        let horizon = engine.queues().load_queues(pg).await?;
         let is_primary = || router.is_serving(pg) && engine.store().next_epoch(pg) == epoch;
-        let mut may_scan = true;
+        let (mut may_scan, slice_end_ns) = (true, router.env().mono_ns() + TIME_SLICE_NS);
+        let skips = engine.queues().queue_skips(self.queue);
         while is_primary() && !engine.store().is_stopping() {
+            if engine.queues().queue_skips(self.queue) != skips {
+                // The successor reads the jobs that remain, and doubts their earlier attempts.
+                self.health.rests_until_ns.set(router.env().mono_ns() + 1);
+                break;
+            }
             let woken = wake.notified();
             self.record_attempts();
             self.fill_window(horizon).await?;
+            self.overtake(horizon).await?;
             let destination = self.window.values().next().map(|entry| &entry.job.destination);
             let readiness =
                 destination.map_or(Readiness::Ready, |it| self.runner.courier.readiness(self.queue, it));
+            let is_blocked =
+                readiness == Readiness::Paused || self.backoff.as_ref().is_some_and(|it| it.is_outage);
+            let yields = self.runner.is_contended() && (is_blocked || router.env().mono_ns() >= slice_end_ns);
             match readiness {
                 Readiness::Removed => break,
-                Readiness::Ready if is_primary() => self.start_jobs(),
+                Readiness::Ready if is_primary() && !yields => self.start_jobs(),
                 _ => {}
             }
             let oldest_ms = self.window.values().next().map(|entry| entry.job.created_ms);
-            engine.report_queue(pg, self.queue, oldest_ms, self.health.last_error.borrow().as_deref());
+            engine.queues().report_queue(
+                pg,
+                self.queue,
+                oldest_ms,
+                self.health.last_error.borrow().as_deref(),
+            );
             let step = match self.commit_results().await {
                 Ok(false)
-                    if may_scan && engine.has_scan(pg, self.queue) && self.window.len() < PROBING_WINDOW =>
+                    if may_scan
+                        && !yields
+                        && engine.queues().has_scan(pg, self.queue)
+                        && self.needs_jobs() =>
                 {
                     let scanned = self.runner.maintain(pg, self.queue, QueueAction::AdvanceScan).await;
                     may_scan = !matches!(scanned, Ok(0));
@@ -162,11 +210,16 @@ impl<'a, E: Env, C: Courier> Worker<'a, E, C> {
             if let Err(error) = &step {
                 // The results are kept. A new worker would send the same versions again and again,
                 // for as long as a full volume has no room for their status.
-                engine.report_queue(pg, self.queue, oldest_ms, Some(&error.to_string()));
+                engine.queues().report_queue(pg, self.queue, oldest_ms, Some(&error.to_string()));
                 router.env().sleep(SURVEY_INTERVAL_NS).await;
             } else if matches!(step, Ok(true)) {
                 continue;
-            } else if engine.pending_jobs(pg, self.queue) == 0 && self.window.is_empty() {
+            } else if engine.queues().pending_jobs(pg, self.queue) == 0 && self.window.is_empty() {
+                break;
+            } else if yields && self.running == 0 {
+                if is_blocked {
+                    self.health.rests_until_ns.set(router.env().mono_ns() + TIME_SLICE_NS);
+                }
                 break;
             } else {
                 race(woken, router.env().sleep(self.idle_ns())).await;
@@ -191,27 +244,85 @@ impl<'a, E: Env, C: Courier> Worker<'a, E, C> {
     async fn fill_window(&mut self, horizon: u64) -> Result<(), EngineError> {
         let has_succeeded = self.backoff.is_none() && self.health.successes.get() > 0;
         let engine = self.runner.router.engine();
-        let pending = engine.pending_jobs(self.pg, self.queue);
-        if self.window.len() <= PROBING_WINDOW {
+        let pending = engine.queues().pending_jobs(self.pg, self.queue);
+        let head_len = self.head().count();
+        if head_len <= PROBING_WINDOW {
             self.window_memory = None;
             if has_succeeded && pending > PROBING_WINDOW as u64 {
-                self.window_memory = self.try_reserve(&self.runner.window_memory, WINDOW_BYTES);
+                self.window_memory = self.runner.window_memory.try_take(WINDOW_BYTES);
             }
         }
         let size = if has_succeeded && self.window_memory.is_some() { PAGE_JOBS } else { PROBING_WINDOW };
-        let room = size.saturating_sub(self.window.len());
-        if room == 0 || pending <= self.window.len() as u64 {
+        let room = size.saturating_sub(head_len);
+        if room == 0 || pending <= head_len as u64 {
             return Ok(());
         }
-        for (order, job) in engine.read_jobs((self.pg, self.queue), self.read_through, room).await? {
-            let is_uncertain = order.pg_seq <= horizon && self.inherited > 0;
+        for (order, job) in engine.queues().read_jobs((self.pg, self.queue), self.read_through, room).await? {
+            // A worker that has made room may have left an attempt whose outcome it did not learn.
+            let has_rested = self.health.rests_until_ns.get() > 0;
+            let is_uncertain = (order.pg_seq <= horizon || has_rested) && self.inherited > 0;
             (self.read_through, self.inherited) = (order, self.inherited.saturating_sub(1));
-            let state = JobState::Waiting { not_before_ns: 0 };
-            let entry =
-                WindowEntry { job, state, is_uncertain, attempts: 0, rejections: 0, successes_seen: None };
-            self.window.insert(order, entry);
+            self.window.entry(order).or_insert_with(|| WindowEntry::new(job, is_uncertain));
         }
+        self.overtaking.take_if(|pass| pass.read_through <= self.read_through);
         Ok(())
+    }
+
+    fn head(&self) -> impl Iterator<Item = &WindowEntry> {
+        self.window.range(..=self.read_through).map(|(_, entry)| entry)
+    }
+
+    fn count_overtaking(&self) -> usize {
+        self.window.len() - self.head().count()
+    }
+
+    /// Whether the head is full, and the first job of each of its keys was rejected.
+    fn is_head_rejected(&self) -> bool {
+        let mut keys = BTreeSet::new();
+        self.head().all(|entry| !keys.insert(entry.job.key()) || entry.is_rejected)
+            && self.head().count() >= PROBING_WINDOW
+    }
+
+    /// Whether the worker is about to run out of jobs that it can try.
+    fn needs_jobs(&self) -> bool {
+        self.window.len() < PROBING_WINDOW
+            || self.overtaking.as_ref().is_some_and(|pass| pass.is_at_end) && self.count_overtaking() == 0
+    }
+
+    /// Adds jobs from behind a rejected head to the window.
+    async fn overtake(&mut self, horizon: u64) -> Result<(), EngineError> {
+        if !self.is_head_rejected() {
+            return Ok(());
+        }
+        let (engine, now_ns) = (self.runner.router.engine(), self.runner.router.env().mono_ns());
+        let is_idle = self.count_overtaking() == 0;
+        let unfinished = self.overtaking.take().filter(|pass| !(is_idle && pass.is_over(now_ns)));
+        let mut pass = unfinished.unwrap_or_else(|| OvertakingPass::new(self.read_through, now_ns));
+        self.head().for_each(|entry| pass.skip(&entry.job));
+        while let room @ 1.. = PROBING_WINDOW.saturating_sub(self.count_overtaking()) {
+            let jobs = engine.queues().read_jobs((self.pg, self.queue), pass.read_through, room).await?;
+            pass.is_at_end = jobs.is_empty();
+            if pass.is_at_end {
+                break;
+            }
+            for (order, job) in jobs {
+                pass.read_through = order;
+                // A gap stands for jobs of any key, so it keeps its place.
+                if job.task != Task::Gap && !pass.is_skipped(&job) {
+                    self.window.insert(order, WindowEntry::new(job, order.pg_seq <= horizon));
+                }
+            }
+        }
+        self.overtaking = Some(pass);
+        Ok(())
+    }
+
+    /// Leaves an overtaking job that was rejected, and the later jobs of its key, to the head.
+    fn stop_overtaking(&mut self, order: JobOrder) {
+        let Some(pass) = self.overtaking.as_mut().filter(|_| order > self.read_through) else { return };
+        let job = self.window[&order].job.clone();
+        pass.skip(&job);
+        self.window.retain(|other, entry| *other < order || entry.job.key() != job.key());
     }
 
     /// Returns the jobs that may start now: the first unfinished job of each key.
@@ -238,14 +349,18 @@ impl<'a, E: Env, C: Courier> Worker<'a, E, C> {
 
     fn start_jobs(&mut self) {
         self.backoff.take_if(|backoff| backoff.successes_seen != self.health.successes.get());
-        let limit = match &self.backoff {
-            Some(backoff) => usize::from(self.runner.router.env().mono_ns() >= backoff.until_ns),
-            None => RUNNING_MAX,
+        let now_ns = self.runner.router.env().mono_ns();
+        let pause = self.backoff.as_ref().filter(|backoff| now_ns < backoff.until_ns);
+        let limit = match pause {
+            Some(backoff) if backoff.is_outage => 0,
+            _ if self.backoff.is_some() => 1,
+            _ => RUNNING_MAX,
         };
         if self.running >= limit {
             return;
         }
         let mut orders = self.startable();
+        orders.retain(|order| pause.is_none() || self.window[order].attempts == 0);
         if self.backoff.is_some() {
             // Probe with a different job each time, in case the destination rejects only some.
             orders.sort_by_key(|order| self.window[order].attempts);
@@ -261,7 +376,7 @@ impl<'a, E: Env, C: Courier> Worker<'a, E, C> {
         let (pg, queue) = (self.pg, self.queue);
         let entry = self.window.get_mut(&order).expect("only jobs of the window start");
         if entry.job.task == Task::Gap {
-            self.runner.router.engine().close_gap(pg, queue);
+            self.runner.router.engine().queues().close_gap(pg, queue);
             if queue.kind != QueueKind::Event {
                 // Completing the gap starts a scan.
                 entry.state = JobState::Finished(JobResult::Done);
@@ -297,7 +412,12 @@ impl<'a, E: Env, C: Courier> Worker<'a, E, C> {
             if let JobState::Finished(JobResult::Failed(error)) = &state {
                 tracing::warn!(bucket = %entry.job.bucket, %error, "moving a job to the failed list");
             }
+            let is_left = entry.is_rejected && matches!(state, JobState::Waiting { .. });
             entry.state = state;
+            // The head would not know that an attempt has timed out.
+            if is_left && !entry.has_timed_out {
+                self.stop_overtaking(order);
+            }
         }
     }
 
@@ -309,24 +429,30 @@ impl<'a, E: Env, C: Courier> Worker<'a, E, C> {
             env.mono_ns() + pause_ns - env.random() % (pause_ns / 4)
         };
         let entry = self.window.get_mut(&order).expect("a running job stays in the window");
-        entry.is_uncertain |= error.kind == DeliveryErrorKind::TimedOut;
+        entry.has_timed_out |= error.kind == DeliveryErrorKind::TimedOut;
+        entry.is_uncertain |= entry.has_timed_out;
         let is_suspect = entry.successes_seen.replace(successes).is_some_and(|seen| seen != successes);
         if self.health.last_error.replace(Some(error.message.clone())).is_none() && !is_suspect {
             tracing::warn!(bucket = %entry.job.bucket, error = %error.message, "a delivery failed; retrying");
         }
-        if is_suspect && error.kind == DeliveryErrorKind::Rejected {
-            entry.rejections += 1;
+        let is_outage = matches!(error.kind, DeliveryErrorKind::Unavailable | DeliveryErrorKind::TimedOut);
+        entry.is_rejected |= !is_outage;
+        if is_suspect && !is_outage {
+            entry.rejections = entry.rejections.saturating_add(1);
             return match entry.rejections {
-                REJECTIONS_MAX.. => JobState::Finished(JobResult::Failed(error.message)),
+                REJECTIONS_MAX.. if error.kind == DeliveryErrorKind::Rejected => {
+                    JobState::Finished(JobResult::Failed(error.message))
+                }
                 rejections => JobState::Waiting { not_before_ns: after_failures(rejections) },
             };
         }
         // Attempts that were already running when the pause began do not lengthen it.
         if self.backoff.as_ref().is_none_or(|backoff| env.mono_ns() >= backoff.until_ns) {
             let failures = self.backoff.as_ref().map_or(0, |backoff| backoff.failures) + 1;
-            self.backoff =
-                Some(Backoff { failures, until_ns: after_failures(failures), successes_seen: successes });
+            let until_ns = after_failures(failures);
+            self.backoff = Some(Backoff { failures, until_ns, successes_seen: successes, is_outage });
         }
+        self.backoff.iter_mut().for_each(|backoff| backoff.is_outage = is_outage);
         JobState::Waiting { not_before_ns: after_failures(1) }
     }
 

@@ -1,7 +1,8 @@
 //! Fair sharing of one core's memory, connections and CPU time among its clients.
 //!
 //! A client is an IPv4 address or an IPv6 /64 network, because a host that has one address of such
-//! a network usually has all of them.
+//! a network usually has all of them. A connection on which a tenant has authenticated belongs to
+//! that tenant's account instead, so tenants neither share a limit nor multiply theirs.
 //!
 //! - **Memory.** A client may hold at most `SHARE` times the memory that it leaves free in a pool.
 //!   A single client thus gets nearly the entire pool, while a client that holds little can always
@@ -98,6 +99,12 @@ struct Waiting {
     sender: Sender<MemoryReservation>,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum ClientId {
+    Address(IpAddr),
+    Tenant(u64),
+}
+
 /// The memory that one client holds, and its connections.
 #[derive(Default)]
 struct Client {
@@ -121,7 +128,9 @@ struct Client {
 
 /// The memory accounting of one connection, and the handle that evicts it.
 pub struct ConnBudget {
-    client: RefCell<(IpAddr, Rc<Client>)>,
+    client: RefCell<(ClientId, Rc<Client>)>,
+    /// The network of the peer, or behind a proxy that of the last request.
+    address: Cell<IpAddr>,
     /// Index of the connection in `Client::holders`.
     nth: Cell<usize>,
     held_bytes: [Cell<u64>; POOLS],
@@ -168,9 +177,9 @@ impl ConnBudget {
 /// Tracks and limits the memory, connections and CPU time that each client uses on one core.
 pub struct FairShare {
     pools: [PoolUse; POOLS],
-    clients: RefCell<BTreeMap<IpAddr, Rc<Client>>>,
+    clients: RefCell<BTreeMap<ClientId, Rc<Client>>>,
     /// The client that took the last step (see [`FairShare::step`]).
-    latest: Cell<Option<IpAddr>>,
+    latest: Cell<Option<ClientId>>,
     /// Until this time, in nanoseconds, several clients count as active and must take turns.
     mixed_until_ns: Cell<u64>,
     /// Number of connections evicted to free memory or connection slots.
@@ -243,11 +252,13 @@ impl FairShare {
     /// `now_ns`.
     #[must_use]
     pub fn enter(self: &Rc<Self>, address: Option<IpAddr>, breaker: AbortHandle, now_ns: u64) -> ConnSlot {
-        let key = client_of(address);
+        let address = client_of(address);
+        let key = ClientId::Address(address);
         let client = self.clients.borrow_mut().entry(key).or_default().clone();
         let holder = Rc::new(ConnBudget {
             nth: Cell::new(client.holders.borrow().len()),
             client: RefCell::new((key, client.clone())),
+            address: Cell::new(address),
             held_bytes: Default::default(),
             waits_since_ns: Cell::new(now_ns),
             is_refused: Cell::new(false),
@@ -272,7 +283,13 @@ impl FairShare {
     /// Reassigns a connection to the client at `address`. Behind a proxy, each request can come
     /// from a different client.
     pub fn reassign(&self, holder: &Rc<ConnBudget>, address: Option<IpAddr>) {
-        let key = client_of(address);
+        holder.address.set(client_of(address));
+        self.assign_to_tenant(holder, None);
+    }
+
+    /// Assigns a connection to the tenant with this id, or with `None` back to its address.
+    pub fn assign_to_tenant(&self, holder: &Rc<ConnBudget>, tenant: Option<u64>) {
+        let key = tenant.map_or(ClientId::Address(holder.address.get()), ClientId::Tenant);
         if holder.client.borrow().0 == key {
             return;
         }

@@ -49,6 +49,21 @@ fn one_client_gets_nearly_all_and_another_still_some() {
 }
 
 #[test]
+fn a_tenant_has_one_share_at_all_addresses_and_none_of_its_neighbors() {
+    let shares = shares();
+    let [here, there, neighbor] =
+        ["192.0.2.1", "192.0.2.2", "192.0.2.1"].map(|address| enter(&shares, address, 0));
+    for slot in [&here, &there] {
+        shares.assign_to_tenant(&slot.holder, Some(7));
+    }
+    let _held = take_all(&shares, &here, 10);
+    let may_take = |slot: &ConnSlot| shares.try_take(&slot.holder, Pool::Buffers, 10).is_some();
+    assert!(!may_take(&there) && may_take(&neighbor));
+    shares.assign_to_tenant(&there.holder, None);
+    assert!(may_take(&there));
+}
+
+#[test]
 fn released_memory_goes_to_waiters_within_their_share() {
     let shares = shares();
     let (heavy, light) = (enter(&shares, "2001:db8::1", 0), enter(&shares, "2001:db8:0:1::1", 0));

@@ -22,6 +22,9 @@ use std::{
 
 /// The largest number of connections that the kernel holds for a listener before `accept`.
 const BACKLOG: i32 = 4096;
+/// The kernel accepts no more data for a connection while this much has not been sent. Otherwise a
+/// client that does not read would hold megabytes outside the memory budget with each connection.
+const UNSENT_BYTES_MAX: libc::c_int = 128 << 10;
 /// The largest number of accepted connections that wait for a call of `accept`; the kernel's
 /// backlog holds further ones.
 const ACCEPTED_MAX: usize = 256;
@@ -92,8 +95,9 @@ impl Core {
         let fd = new_socket(&self.0, &addr)?;
         sys::set_option(fd.fd, libc::SOL_SOCKET, libc::SO_REUSEADDR, 1)?;
         sys::set_option(fd.fd, libc::SOL_SOCKET, libc::SO_REUSEPORT, 1)?;
-        // Accepted sockets inherit this option, which saves a call per connection.
+        // Accepted sockets inherit these options, which saves calls for each connection.
         sys::set_option(fd.fd, libc::IPPROTO_TCP, libc::TCP_NODELAY, 1)?;
+        sys::set_option(fd.fd, libc::IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)?;
         // SAFETY: the length is that of the address.
         let bound = unsafe { libc::bind(fd.fd, addr.as_ptr(), addr.bytes) };
         // SAFETY: the call takes no pointers.

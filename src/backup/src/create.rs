@@ -4,27 +4,29 @@
 //! sends the rows again with their bodies, as they are at that moment, and those are kept.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     io::{BufReader, Read},
     sync::atomic::Ordering::Relaxed,
     time::{Duration, SystemTime},
 };
 
-use serde::Serialize;
 use serde_json::Value;
 use stria_base::hash::hash64;
+use stria_client::retry::retry;
 use stria_engine::{
     backup::{RowGroup, RowsPage, ScanCursor, ScannedRow},
-    codec,
+    tier::SegmentKey,
 };
 
 use crate::{
-    BackupError, Endpoint, Manifest, Outcome, Repository, Totals, TransferOptions,
-    endpoint::Call,
-    error::retry,
-    pack::{CHUNK_BYTES, Chunk, PackId, PackReader, PackSequence, PackWriter, sha256},
+    BackupError, Endpoint, KeyHolder, Manifest, Outcome, Repository, Totals, TransferOptions,
+    checkpoint::{self, CheckpointWriter},
+    endpoint::sized_request,
+    pack::{CHUNK_BYTES, Chunk, PackId, PackReader, PackSequence, PackWriter, encode},
+    previous::PreviousPg,
     protocol::{ExportedMetadata, Frame, Message, StoreInfo, unexpected_frame},
     repository::{Contents, FORMAT, StoredObject, StoredRow, describe, print_time},
+    tiers::{ReferencedSegments, make_local},
     transfer::Transfer,
 };
 
@@ -39,18 +41,10 @@ const REREAD_PAUSES_S: [u64; 3] = [1, 3, 9];
 pub struct CreateOptions {
     /// Whether everything is copied again, so that the backup shares nothing with earlier ones.
     pub is_full: bool,
+    /// Whether the backup has only the pointers of tiered bodies, and so depends on the tiers.
+    pub keeps_tier_pointers: bool,
     /// The pace and the output.
     pub transfer: TransferOptions,
-}
-
-/// Identifies the stored bytes of a row's body. Changes of tags, locks and location leave it alone.
-fn fingerprint(key: &[u8], meta: &[u8]) -> Option<[u8; 32]> {
-    let meta = codec::decode(meta)?;
-    Some(sha256(&encode(&(key, meta.size, meta.modified_ms, meta.etag, meta.seal))))
-}
-
-fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("the types have no unsized maps")
 }
 
 fn now_ms() -> u64 {
@@ -61,70 +55,73 @@ fn now_ms() -> u64 {
 ///
 /// # Errors
 /// If the store or the repository stays unavailable, the repository belongs to another store, or a
-/// bucket is resharded. The packs of a failed backup stay until a later one is pruned.
+/// bucket is resharded. The next backup reuses most of the bodies that a failed one has copied.
 pub fn create(
     server: &Endpoint,
     repository: &Repository,
     options: CreateOptions,
 ) -> Result<Outcome, BackupError> {
-    let store: StoreInfo = server.json("GET", "backup", &Value::Null)?;
+    let (store, storage, keys) = (server.store_info()?, &repository.0, KeyHolder::Server(server));
     check_stable(&store, &store)?;
-    let (previous_ms, previous) = previous_backup(repository, &store, options.is_full)?;
-    let sequence = PackSequence { started_ms: now_ms().max(previous_ms + 1), ..PackSequence::default() };
-    let (transfer, existing) =
-        (Transfer::new("backup", store.pg_count, options.transfer), repository.packs()?);
+    let (previous_ms, previous) = previous_backup(repository, (&store, keys), options.is_full)?;
+    let (checkpointed, existing) = (checkpoint::load(storage, keys, previous_ms)?, repository.packs()?);
+    // A clock that was set back must not lead to the name of an existing pack.
+    let latest_ms = existing.last().map_or(0, |pack| pack.started_ms).max(previous_ms);
+    let sequence = PackSequence { started_ms: now_ms().max(latest_ms + 1), ..PackSequence::default() };
+    let transfer = Transfer::new("backup", (store.pg_count.into(), "PGs"), options.transfer);
     let new_copier = || Copier {
         server,
         store: &store,
         transfer: &transfer,
-        existing: &existing,
-        reader: PackReader::new(&repository.0),
-        writer: PackWriter::new(&repository.0, &sequence),
-        known_bodies: BTreeMap::new(),
-        known_chunks: BTreeMap::new(),
+        keeps_tier_pointers: options.keeps_tier_pointers,
+        writer: PackWriter::new(storage, &sequence),
+        checkpoints: CheckpointWriter::new(storage, keys),
+        previous: PreviousPg::default(),
         referenced: BTreeSet::new(),
+        segments: ReferencedSegments::default(),
     };
     let copied = transfer.run(|pgs| {
-        let (mut copier, mut indexes) = (new_copier(), Vec::new());
+        let (mut copier, mut reader, mut indexes) = (new_copier(), PackReader::new(storage), Vec::new());
         for pg in pgs {
-            copier.load_previous(previous.pgs.get(pg).copied().flatten())?;
+            let resumed = checkpointed.get(&pg).map_or(&[][..], Vec::as_slice);
+            copier.previous = PreviousPg::load(&mut reader, &existing, previous.index(pg), resumed)?;
             indexes.push((pg, copier.copy_pg(pg)?));
         }
         copier.writer.flush()?;
-        Ok((indexes, copier.referenced))
+        Ok((indexes, copier.referenced, copier.segments))
     })?;
 
     // The metadata comes last, so that it has every bucket, key and tier that a row refers to.
     let metadata: ExportedMetadata = server.json("GET", "backup/metadata", &Value::Null)?;
     check_stable(&store, &metadata.store)?;
-    let (mut copier, mut pgs) = (new_copier(), vec![None; store.pg_count.into()]);
-    for (indexes, referenced) in copied {
-        indexes.into_iter().for_each(|(pg, index)| pgs[pg] = index);
+    let mut copier = new_copier();
+    let mut contents = Contents { pgs: vec![None; store.pg_count.into()], ..Contents::default() };
+    for (indexes, referenced, segments) in copied {
+        indexes.into_iter().for_each(|(pg, index)| contents.pgs[pg] = index);
         copier.referenced.extend(referenced);
+        contents.segments.merge(segments);
     }
-    let text = serde_json::to_vec(&metadata).expect("the keys are numbers and strings");
-    let pieces = text.chunks(CHUNK_BYTES).map(|piece| copier.store_chunk(piece)).collect::<Result<_, _>>()?;
-    let contents = Contents { metadata: pieces, pgs, packs: copier.referenced };
-    let root = copier.writer.add(&encode(&contents))?;
-    copier.writer.flush()?;
-    if let Some(missing) = contents.packs.difference(&repository.packs()?).next() {
-        return Err(BackupError::Damaged(missing.file()));
-    }
-    let manifest = Manifest {
+    let (root, packs) = copier.finish(repository, &metadata, &mut contents)?;
+    let mut manifest = Manifest {
         format: FORMAT,
         id: print_time(sequence.started_ms).replace(['-', ':'], ""),
         started_ms: sequence.started_ms,
         finished_ms: now_ms(),
-        store: metadata.store.operator_account,
+        store: metadata.store.operator_account.clone(),
         pg_count: store.pg_count,
-        root_keys: metadata.store.root_keys,
+        root_keys: metadata.store.root_keys.clone(),
         totals: transfer.totals(),
         written_bytes: sequence.written_bytes.load(Relaxed),
         unreadable: transfer.problems(),
-        contents: root,
+        tier_pointers: contents.segments.bodies(),
+        packs,
+        contents: String::new(),
     };
+    manifest.contents = keys.seal(&manifest.context(), &root)?;
     repository.commit(&manifest)?;
-    Ok(transfer.outcome(manifest))
+    // If the repository forbids this, pruning deletes them.
+    let _ = checkpoint::delete_up_to(storage, manifest.started_ms);
+    Ok(transfer.outcome(manifest, &metadata.store))
 }
 
 /// Fails if rows may have moved between PGs during the scan, belong to no bucket yet, or were
@@ -157,27 +154,29 @@ fn check_stable(before: &StoreInfo, after: &StoreInfo) -> Result<(), BackupError
 /// Returns the start time and the reusable contents of the newest readable backup, if there is one.
 fn previous_backup(
     repository: &Repository,
-    store: &StoreInfo,
+    (store, keys): (&StoreInfo, KeyHolder<'_>),
     is_full: bool,
 ) -> Result<(u64, Contents), BackupError> {
     for id in repository.ids()?.iter().rev() {
-        let Some(manifest) = unless_damaged(repository.manifest(id))? else { continue };
+        let Some(manifest) = BackupError::unless_unusable(repository.manifest(id))? else { continue };
         if manifest.store != store.operator_account {
             let hint = "use a separate directory or prefix for each store";
             return Err(BackupError::Invalid(format!(
                 "the repository has backups of another store\nhint: {hint}"
             )));
         }
-        let contents =
-            (!is_full).then(|| unless_damaged(PackReader::new(&repository.0).decode(&manifest.contents)));
-        return Ok((manifest.started_ms, contents.transpose()?.flatten().unwrap_or_default()));
+        if is_full {
+            return Ok((manifest.started_ms, Contents::default()));
+        }
+        let contents = repository.contents(&manifest, keys);
+        if let Err(BackupError::Forged(_) | BackupError::MissingKey(_)) = &contents {
+            eprintln!(
+                "warning: backup {id} cannot be authenticated with the store's keys; copying everything"
+            );
+        }
+        return Ok((manifest.started_ms, BackupError::unless_unusable(contents)?.unwrap_or_default()));
     }
     Ok(Default::default())
-}
-
-/// A damaged part of an earlier backup only means that its objects are copied again.
-fn unless_damaged<T>(result: Result<T, BackupError>) -> Result<Option<T>, BackupError> {
-    if let Err(BackupError::Damaged(_)) = result { Ok(None) } else { result.map(Some) }
 }
 
 /// One thread of a backup.
@@ -185,42 +184,41 @@ struct Copier<'a> {
     server: &'a Endpoint,
     store: &'a StoreInfo,
     transfer: &'a Transfer,
-    /// The packs that the repository had at the start.
-    existing: &'a BTreeSet<PackId>,
-    reader: PackReader<'a>,
+    keeps_tier_pointers: bool,
     writer: PackWriter<'a>,
-    /// The bodies of the current PG in the previous backup, by [`fingerprint`].
-    known_bodies: BTreeMap<[u8; 32], Vec<Chunk>>,
-    /// Its other chunks, by SHA-256.
-    known_chunks: BTreeMap<[u8; 32], Chunk>,
+    checkpoints: CheckpointWriter<'a>,
+    /// The data of the current PG that the repository has already.
+    previous: PreviousPg,
     referenced: BTreeSet<PackId>,
+    segments: ReferencedSegments,
 }
 
 impl Copier<'_> {
-    fn load_previous(&mut self, index: Option<Chunk>) -> Result<(), BackupError> {
-        (self.known_bodies, self.known_chunks) = Default::default();
-        let Some(index) = index else { return Ok(()) };
-        let Some(chunks) = unless_damaged(self.reader.decode::<Vec<Chunk>>(&index))? else { return Ok(()) };
-        self.known_chunks.insert(index.sha256, index);
-        for chunk in chunks {
-            let Some(objects) = unless_damaged(self.reader.decode::<Vec<StoredObject>>(&chunk))? else {
-                continue;
-            };
-            self.known_chunks.insert(chunk.sha256, chunk);
-            for row in objects.into_iter().flatten().filter(|row| !row.body.is_empty()) {
-                if row.body.iter().all(|chunk| self.existing.contains(&chunk.pack)) {
-                    self.known_bodies.extend(fingerprint(&row.key, &row.meta).zip(Some(row.body)));
-                }
-            }
-        }
-        Ok(())
-    }
-
     fn store_chunk(&mut self, bytes: &[u8]) -> Result<Chunk, BackupError> {
-        let chunk =
-            self.known_chunks.get(&sha256(bytes)).copied().map_or_else(|| self.writer.add(bytes), Ok)?;
+        let chunk = self.previous.list(bytes).map_or_else(|| self.writer.add(bytes), Ok)?;
         self.referenced.insert(chunk.pack);
         Ok(chunk)
+    }
+
+    /// Writes the metadata, the contents and the set of all packs. Returns the references to the
+    /// last two.
+    fn finish(
+        mut self,
+        repository: &Repository,
+        metadata: &ExportedMetadata,
+        contents: &mut Contents,
+    ) -> Result<(Chunk, Chunk), BackupError> {
+        let text = serde_json::to_vec(metadata).expect("the keys are numbers and strings");
+        for piece in text.chunks(CHUNK_BYTES) {
+            contents.metadata.push(self.store_chunk(piece)?);
+        }
+        let root = self.store_chunk(&encode(contents))?;
+        let packs = self.writer.add(&encode(&self.referenced))?;
+        self.writer.flush()?;
+        match self.referenced.difference(&repository.packs()?).next() {
+            Some(missing) => Err(BackupError::Damaged(missing.file())),
+            None => Ok((root, packs)),
+        }
     }
 
     /// Copies a PG, and returns its index unless it has no rows.
@@ -232,6 +230,9 @@ impl Copier<'_> {
             cursor = page.next;
             for object in self.copy_objects(pg, &page.groups)? {
                 self.referenced.extend(object.iter().flat_map(|row| &row.body).map(|chunk| chunk.pack));
+                if self.keeps_tier_pointers {
+                    object.iter().for_each(|row| self.segments.add(row));
+                }
                 let bytes = |row: &StoredRow| row.key.len() + row.meta.len() + size_of_val(&*row.body);
                 open_bytes += object.iter().map(bytes).sum::<usize>();
                 let is_last =
@@ -250,33 +251,19 @@ impl Copier<'_> {
     }
 
     fn scan(&self, pg: usize, cursor: ScanCursor) -> Result<RowsPage, BackupError> {
-        let (mut request, target) = (Vec::new(), &format!("/-/v1/backup/rows/{pg}"));
-        Message::Scan(cursor).append_to(&mut request);
-        retry(|| {
-            let response = self.server.open(&Call { method: "POST", target, ..Call::default() }, &request)?;
-            match Frame::read(&mut &self.server.read(response)?[..]) {
-                Ok(Frame::Message(Message::Page(page))) => Ok(page),
-                other => Err(self.server.failed(other.err().unwrap_or_else(unexpected_frame))),
-            }
-        })
-    }
-
-    /// Returns the object with the bodies of the previous backup, if that has all of them.
-    fn reuse(&self, group: &RowGroup) -> Option<StoredObject> {
-        let reuse = |ScannedRow { key, meta, body_bytes }: &ScannedRow| {
-            let body = if *body_bytes == 0 {
-                Vec::new()
-            } else {
-                self.known_bodies.get(&fingerprint(key, meta)?)?.clone()
-            };
-            Some(StoredRow { key: key.clone(), meta: meta.clone(), body })
-        };
-        group.rows.iter().map(reuse).collect::<Option<_>>().filter(|_| !group.is_stale)
+        let mut page = self.server.scan(pg, cursor)?;
+        if !self.keeps_tier_pointers {
+            // Without these rows, a restored store never deletes the segments of its original.
+            page.groups.retain(|group| SegmentKey::of_row(&group.rows[0].key).is_none());
+            page.groups.iter_mut().flat_map(|group| &mut group.rows).for_each(make_local);
+        }
+        Ok(page)
     }
 
     /// Returns the objects of a page in their order, without those that are gone or unreadable.
     fn copy_objects(&mut self, pg: usize, groups: &[RowGroup]) -> Result<Vec<StoredObject>, BackupError> {
-        let mut objects: Vec<_> = groups.iter().map(|group| self.reuse(group)).collect();
+        self.previous.follow_rewraps(self.server, groups)?;
+        let mut objects: Vec<_> = groups.iter().map(|group| self.previous.reuse(group)).collect();
         objects.iter().flatten().for_each(|object| self.transfer.count(Totals::of(object)));
         let (mut failures, mut pauses) = (Vec::new(), REREAD_PAUSES_S.into_iter());
         while objects.iter().any(Option::is_none) {
@@ -302,10 +289,11 @@ impl Copier<'_> {
         let (mut request, mut failures) = (Vec::new(), Vec::new());
         missing.iter().for_each(|(group, _)| Message::Row(group.rows[0].clone()).append_to(&mut request));
         let bytes = missing.iter().flat_map(|(group, _)| &group.rows).map(|row| row.body_bytes).sum();
-        let call = Call { method: "POST", target: &format!("/-/v1/backup/objects/{pg}"), range: None, bytes };
-        let mut stream = BufReader::with_capacity(64 << 10, self.server.open(&call, &request)?.into_reader());
+        let target = &format!("/-/v1/backup/objects/{pg}?pointers={}", self.keeps_tier_pointers);
+        let response = self.server.0.open(&sized_request("POST", target, bytes).body(request))?;
+        let mut stream = BufReader::with_capacity(64 << 10, response.into_body().into_reader());
         for (group, object) in missing {
-            match self.receive(&mut stream)? {
+            match self.receive(pg, &mut stream)? {
                 Ok(received) => self.transfer.count(Totals::of(object.insert(received))),
                 Err(reason) => failures.push((&group.rows[0], reason)),
             }
@@ -316,13 +304,20 @@ impl Copier<'_> {
     }
 
     /// Receives one object. The inner error is the store's reason for not sending it.
-    fn receive(&mut self, stream: &mut dyn Read) -> Result<Result<StoredObject, String>, BackupError> {
+    fn receive(
+        &mut self,
+        pg: usize,
+        stream: &mut dyn Read,
+    ) -> Result<Result<StoredObject, String>, BackupError> {
         let (mut object, mut pending, mut left) = (StoredObject::new(), Vec::new(), 0);
         loop {
             match (Frame::read(stream).map_err(|error| self.server.failed(error))?, object.last_mut()) {
-                (Frame::Message(Message::Row(ScannedRow { key, meta, body_bytes })), _) if left == 0 => {
-                    left = body_bytes;
-                    object.push(StoredRow { key, meta, body: Vec::new() });
+                (Frame::Message(Message::Row(mut row)), _) if left == 0 => {
+                    if !self.keeps_tier_pointers {
+                        make_local(&mut row);
+                    }
+                    left = row.body_bytes;
+                    object.push(StoredRow { key: row.key, meta: row.meta, body: Vec::new() });
                 }
                 (Frame::Data(bytes), Some(row)) if (1..=left).contains(&(bytes.len() as u64)) => {
                     left -= bytes.len() as u64;
@@ -331,6 +326,9 @@ impl Copier<'_> {
                     if left == 0 || pending.len() >= CHUNK_BYTES {
                         row.body.push(self.writer.add(&pending)?);
                         pending.clear();
+                    }
+                    if left == 0 {
+                        self.checkpoints.add(&mut self.writer, pg, row)?;
                     }
                 }
                 (Frame::Message(Message::ObjectEnd), _) if left == 0 => return Ok(Ok(object)),

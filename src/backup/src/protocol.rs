@@ -10,8 +10,14 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use stria_base::checksum::crc32c_seeded;
-use stria_engine::backup::{RowsPage, ScanCursor, ScannedRow};
+use stria_base::{BucketId, checksum::crc32c_seeded};
+use stria_engine::{
+    backup::{RowsPage, ScanCursor, ScannedRow},
+    object::StorageClass,
+};
+use stria_meta::BucketRecord;
+
+pub use crate::keys::SealRequest;
 
 /// The length of a frame's header.
 pub const HEADER_BYTES: usize = 9;
@@ -19,6 +25,10 @@ pub const HEADER_BYTES: usize = 9;
 pub const REQUEST_FRAME_BYTES_MAX: usize = 1 << 20;
 /// The largest payload that a client accepts.
 const RESPONSE_FRAME_BYTES_MAX: usize = 64 << 20;
+/// The largest number of [`EnvelopePair`]s in a request.
+pub const ENVELOPE_PAIRS_MAX: usize = 32;
+/// The largest number of [`SegmentProbe`]s in a request.
+pub const SEGMENT_PROBES_MAX: usize = 16;
 const KIND_DATA: u8 = 0;
 const KIND_MESSAGE: u8 = 1;
 
@@ -43,6 +53,12 @@ pub struct StoreInfo {
     pub restoring: Option<String>,
 }
 
+impl StoreInfo {
+    pub(crate) fn bucket_name(&self, id: BucketId) -> &str {
+        self.buckets.get(&id.0).map_or("(deleted bucket)", |bucket| &bucket.name)
+    }
+}
+
 /// A bucket of a [`StoreInfo`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BucketInfo {
@@ -52,6 +68,9 @@ pub struct BucketInfo {
     pub reshardings: u32,
     /// Whether one is running.
     pub is_resharding: bool,
+    /// The other site that alone has the bucket's objects, if there is one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub only_at: Option<String>,
 }
 
 /// The response to `GET backup/metadata`.
@@ -61,6 +80,64 @@ pub struct ExportedMetadata {
     pub store: StoreInfo,
     /// The buckets, accounts and services, in a form that only the server reads.
     pub records: String,
+}
+
+/// Asks whether two key envelopes of a row have the same data key.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct EnvelopePair {
+    /// The id of the row's bucket.
+    pub bucket: u64,
+    /// The envelope in an earlier backup.
+    pub old: Box<[u8]>,
+    /// The present envelope.
+    pub new: Box<[u8]>,
+}
+
+/// Asks whether a tier has a segment.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SegmentProbe {
+    /// The storage class of the tier.
+    pub class: StorageClass,
+    /// The id of the segment's bucket.
+    pub bucket: u64,
+    /// The id of the segment, in hex digits.
+    pub segment: String,
+    /// The smallest length that the segment must have.
+    pub bytes: u64,
+}
+
+/// Asks for the bucket into which objects are restored. It is created if it does not exist.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct PrepareBucket {
+    /// The bucket of the objects in the backup.
+    pub original: BucketRecord,
+}
+
+/// The response to [`PrepareBucket`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct DestinationBucket {
+    /// The id of the bucket.
+    pub id: u64,
+    /// Whether it has the name and the owner of the original, so that objects keep their ACLs.
+    pub is_original: bool,
+    /// Whether the request has created it.
+    pub is_created: bool,
+    /// The configurations of the original that a created bucket did not get.
+    pub omitted_configs: Vec<String>,
+}
+
+/// Compares an object of a backup with its key in the destination bucket.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ObjectVerdict {
+    /// The key has no current object.
+    Missing,
+    /// Its object has the same ETag.
+    Unchanged,
+    /// Its object has another ETag.
+    Differs,
+    /// The bucket cannot take the object; the text says why.
+    Refused(String),
 }
 
 /// A frame other than the bytes of a body.

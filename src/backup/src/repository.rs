@@ -1,7 +1,8 @@
 //! The backups of a repository: their manifests, and the tree of chunks below each.
 //!
 //! ```text
-//! manifest ─► Contents ─► index of a PG ─► objects with their rows ─► chunks of the bodies
+//! manifest ─(sealed)─► Contents ─► index of a PG ─► objects with their rows ─► chunks of the
+//! bodies
 //! ```
 //!
 //! Every backup is complete by itself, although it shares chunks with earlier ones. The types in
@@ -11,19 +12,21 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use stria_engine::{
+    backup::ScannedRow,
     codec,
     keys::{self, kind},
 };
 
 use crate::{
-    BackupError, Storage,
-    pack::{Chunk, PACKS, PackId, PackReader, sha256},
+    BackupError, KeyHolder, Storage, checkpoint,
+    pack::{Chunk, PACKS, PackId, PackReader, encode, sha256},
     protocol::{ExportedMetadata, StoreInfo},
+    tiers::ReferencedSegments,
 };
 
 const BACKUPS: &str = "backups";
 /// The version of the repository's format.
-pub(crate) const FORMAT: u32 = 1;
+pub(crate) const FORMAT: u32 = 2;
 const MANIFEST_BYTES_MAX: u64 = 64 << 10;
 
 /// The size of a backup or of a part of it.
@@ -31,7 +34,7 @@ const MANIFEST_BYTES_MAX: u64 = 64 << 10;
 pub struct Totals {
     /// The number of objects, versions and delete markers.
     pub objects: u64,
-    /// The length of their local bodies as they are stored.
+    /// The length of their bodies in the backup, as they are stored.
     pub bytes: u64,
 }
 
@@ -47,7 +50,8 @@ impl Totals {
     }
 }
 
-/// The description of one finished backup.
+/// The description of one finished backup. It can be read without keys, but is authenticated only
+/// when its contents are opened.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Manifest {
     pub(crate) format: u32,
@@ -69,7 +73,20 @@ pub struct Manifest {
     pub written_bytes: u64,
     /// The number of objects that are missing because the store could not read them.
     pub unreadable: u64,
-    pub(crate) contents: Chunk,
+    /// The number of objects and parts of which the backup has only the pointer into a tier.
+    pub tier_pointers: u64,
+    /// The set of all other packs that the backup needs. Its key is public, so that pruning needs
+    /// no root key.
+    pub(crate) packs: Chunk,
+    /// The sealed reference to the [`Contents`].
+    pub(crate) contents: String,
+}
+
+impl Manifest {
+    /// The context under which the reference to the contents is sealed: all other fields.
+    pub(crate) fn context(&self) -> Vec<u8> {
+        encode(&Self { contents: String::new(), ..self.clone() })
+    }
 }
 
 /// The root of a backup's tree.
@@ -79,19 +96,18 @@ pub(crate) struct Contents {
     pub metadata: Vec<Chunk>,
     /// For each PG that has rows, the chunk with the list of its chunks of objects.
     pub pgs: Vec<Option<Chunk>>,
-    /// The packs with all chunks below this one.
-    pub packs: BTreeSet<PackId>,
+    /// The tier segments on which the backup depends.
+    pub segments: ReferencedSegments,
 }
 
 impl Contents {
-    pub fn read_metadata(&self, reader: &mut PackReader<'_>) -> Result<ExportedMetadata, BackupError> {
-        let pieces: Result<Vec<_>, _> = self.metadata.iter().map(|chunk| reader.read(chunk)).collect();
-        serde_json::from_slice(&pieces?.concat()).map_err(|_| BackupError::Damaged("the metadata".into()))
+    pub fn index(&self, pg: usize) -> Option<Chunk> {
+        self.pgs.get(pg).copied().flatten()
     }
 }
 
 /// A row, and the chunks of its body.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct StoredRow {
     pub key: Box<[u8]>,
     pub meta: Box<[u8]>,
@@ -105,12 +121,16 @@ impl StoredRow {
     pub fn body_bytes(&self) -> u64 {
         self.body.iter().map(|chunk| u64::from(chunk.bytes)).sum()
     }
+
+    pub fn scanned(&self) -> ScannedRow {
+        ScannedRow { key: self.key.clone(), meta: self.meta.clone(), body_bytes: self.body_bytes() }
+    }
 }
 
 /// Names the object of a row for an operator.
 pub(crate) fn describe(store: &StoreInfo, key: &[u8], meta: &[u8]) -> String {
     let Some((bucket, _)) = keys::bucket_and_kind(key) else { return const_hex::encode(key) };
-    let name = store.buckets.get(&bucket.0).map_or("(deleted bucket)", |bucket| &bucket.name);
+    let name = store.bucket_name(bucket);
     let object =
         keys::object_key(bucket, key).map(<[u8]>::to_vec).or_else(|| Some(keys::version_of(bucket, key)?.0));
     let object = String::from_utf8_lossy(&object.unwrap_or_default()).replace(char::is_control, "\u{fffd}");
@@ -131,6 +151,8 @@ pub struct Pruned {
     pub backups: Vec<String>,
     /// The number of deleted packs.
     pub packs: usize,
+    /// The ids of the remaining backups that did not count, because they lack objects or packs.
+    pub incomplete: Vec<String>,
 }
 
 /// The backups of one store.
@@ -151,7 +173,7 @@ impl Repository {
     /// Returns the backup `id`, or else the newest.
     ///
     /// # Errors
-    /// If there is none, or its manifest is corrupt or of a newer format.
+    /// If there is none, or its manifest is corrupt or of another format.
     pub fn find(&self, id: Option<&str>) -> Result<Manifest, BackupError> {
         let found = self.ids()?.into_iter().rfind(|known| id.is_none_or(|id| id == known));
         self.manifest(&found.ok_or_else(|| {
@@ -169,7 +191,7 @@ impl Repository {
     /// Reads the manifest of a backup that [`Self::ids`] has returned.
     ///
     /// # Errors
-    /// If it is corrupt or of a newer format.
+    /// If it is corrupt or of another format.
     pub fn manifest(&self, id: &str) -> Result<Manifest, BackupError> {
         let name = format!("{BACKUPS}/{id}");
         let (file, damaged) =
@@ -178,11 +200,40 @@ impl Repository {
         let json = serde_json::from_slice::<serde_json::Value>(text).ok();
         let json = json.filter(|_| const_hex::encode(sha256(text)).as_bytes() == sum).ok_or_else(damaged)?;
         if json["format"] != FORMAT {
+            let (found, hint) =
+                (&json["format"], "use the release that wrote it, and a new repository for this one");
             return Err(BackupError::Invalid(format!(
-                "backup {id} has a newer format\nhint: use a newer release"
+                "backup {id} has format {found}, and this release needs format {FORMAT}\nhint: {hint}"
             )));
         }
-        serde_json::from_value(json).map_err(|_| damaged())
+        // A renamed manifest would pass an old backup off as a new one.
+        serde_json::from_value::<Manifest>(json).ok().filter(|manifest| manifest.id == id).ok_or_else(damaged)
+    }
+
+    /// Authenticates a manifest, and reads the root of its tree.
+    pub(crate) fn contents(&self, manifest: &Manifest, keys: KeyHolder<'_>) -> Result<Contents, BackupError> {
+        let root =
+            keys.open(&format!("{BACKUPS}/{}", manifest.id), &manifest.context(), &manifest.contents)?;
+        PackReader::new(&self.0).decode(&root)
+    }
+
+    /// Like [`Self::contents`], and also reads the metadata.
+    pub(crate) fn open(
+        &self,
+        manifest: &Manifest,
+        keys: KeyHolder<'_>,
+    ) -> Result<(Contents, ExportedMetadata), BackupError> {
+        let (contents, mut reader) = (self.contents(manifest, keys)?, PackReader::new(&self.0));
+        let pieces: Result<Vec<_>, _> = contents.metadata.iter().map(|chunk| reader.read(chunk)).collect();
+        let metadata = serde_json::from_slice(&pieces?.concat());
+        Ok((contents, metadata.map_err(|_| BackupError::Damaged("the metadata".into()))?))
+    }
+
+    /// Returns the packs that a backup needs.
+    pub(crate) fn packs_of(&self, manifest: &Manifest) -> Result<BTreeSet<PackId>, BackupError> {
+        let mut packs: BTreeSet<PackId> = PackReader::new(&self.0).decode(&manifest.packs)?;
+        packs.insert(manifest.packs.pack);
+        Ok(packs)
     }
 
     /// Writes a manifest, which finishes its backup.
@@ -196,25 +247,33 @@ impl Repository {
         Ok(self.0.list(PACKS)?.iter().filter_map(|name| PackId::parse(name)).collect())
     }
 
-    /// Deletes all but the newest `keep` backups (at least one), and the packs that no remaining
-    /// backup references. Packs that are newer than all backups stay, because their backup may
-    /// still be running.
+    /// Deletes the backups that are older than the newest `keep` complete ones, and the packs that
+    /// no remaining backup references. A backup is complete if it has all its packs and, unless
+    /// `counts_incomplete` is set, lacks no object. Packs that are newer than all backups stay,
+    /// because their backup may still be running or be resumed.
     ///
     /// # Errors
     /// If a remaining backup is unreadable, in which case nothing is deleted.
-    pub fn prune(&self, keep: usize) -> Result<Pruned, BackupError> {
+    pub fn prune(&self, keep: usize, counts_incomplete: bool) -> Result<Pruned, BackupError> {
         let mut backups = self.ids()?;
-        let kept = backups.split_off(backups.len().saturating_sub(keep.max(1)));
-        let (mut unused, mut newest_ms) = (self.packs()?, 0);
-        for id in kept {
+        let existing = self.packs()?;
+        let mut unused = existing.clone();
+        let (mut complete, mut incomplete, mut newest_ms) = (0, Vec::new(), 0);
+        while let Some(id) = backups.pop_if(|_| complete < keep.max(1)) {
             let manifest = self.manifest(&id)?;
-            let contents: Contents = PackReader::new(&self.0).decode(&manifest.contents)?;
-            unused.retain(|pack| *pack != manifest.contents.pack && !contents.packs.contains(pack));
-            newest_ms = manifest.started_ms;
+            let needed = self.packs_of(&manifest)?;
+            unused.retain(|pack| !needed.contains(pack));
+            newest_ms = manifest.started_ms.max(newest_ms);
+            if needed.is_subset(&existing) && (manifest.unreadable == 0 || counts_incomplete) {
+                complete += 1;
+            } else {
+                incomplete.push(id);
+            }
         }
         unused.retain(|pack| pack.started_ms <= newest_ms);
         backups.iter().try_for_each(|id| self.0.delete(&format!("{BACKUPS}/{id}")))?;
+        checkpoint::delete_up_to(&self.0, newest_ms)?;
         unused.iter().try_for_each(|pack| self.0.delete(&pack.file()))?;
-        Ok(Pruned { backups, packs: unused.len() })
+        Ok(Pruned { backups, packs: unused.len(), incomplete })
     }
 }

@@ -1,20 +1,24 @@
 //! Restores a backup into a store that has never been used.
 //!
 //! Each row goes to the PG that it came from. The last step installs the metadata, so that all
-//! buckets appear at once. An interrupted restore can be run again.
+//! buckets appear at once. An interrupted restore can be run again, and then skips the bodies that
+//! the store has.
 
-use std::io::{self, Cursor, Read};
+use std::{
+    collections::BTreeSet,
+    io::{self, Cursor, Read},
+};
 
 use serde_json::{Value, json};
-use stria_engine::backup::ScannedRow;
+use stria_client::{RequestError, Response, retry::retry};
+use stria_engine::backup::ScanCursor;
 
 use crate::{
-    BackupError, Endpoint, Manifest, Outcome, Repository, TransferOptions,
-    endpoint::Call,
-    error::retry,
-    pack::{CHUNK_BYTES, Chunk, PackReader},
+    BackupError, Endpoint, KeyHolder, Manifest, Outcome, Repository, Totals, TransferOptions,
+    endpoint::sized_request,
+    pack::{CHUNK_BYTES, Chunk, PackReader, sha256},
     protocol::{Message, StoreInfo, append_data},
-    repository::{Contents, StoredObject, StoredRow},
+    repository::StoredRow,
     transfer::Transfer,
     verify::ObjectReader,
 };
@@ -25,7 +29,7 @@ const FRAME_BYTES: usize = 256 << 10;
 const REQUEST_BYTES: u64 = 64 << 20;
 
 /// Restores a backup through `server`, which may be any node of a cluster. With `accepts_loss`,
-/// damaged objects are left out, and root encryption keys may be missing.
+/// damaged objects are left out, and root encryption keys other than the newest may be missing.
 ///
 /// # Errors
 /// If the store is not new or does not fit the backup, the backup is damaged, or the store or the
@@ -37,14 +41,13 @@ pub fn restore(
     accepts_loss: bool,
     options: TransferOptions,
 ) -> Result<Outcome, BackupError> {
-    let mut packs = PackReader::new(&repository.0);
-    let contents: Contents = packs.decode(&manifest.contents)?;
-    let metadata = contents.read_metadata(&mut packs)?;
+    let target = server.store_info()?;
+    check_fits(&manifest, &target, accepts_loss)?;
+    let (contents, metadata) = repository.open(&manifest, KeyHolder::Server(server))?;
     let (store, route) = (&metadata.store, &format!("restore/{}", manifest.id));
-    check_fits(store, &server.json("GET", "backup", &Value::Null)?, accepts_loss)?;
     let operator = json!({ "operator_account": store.operator_account, "operator_id": store.operator_id });
     server.json::<Value>("PUT", route, &operator).map_err(|error| match error {
-        BackupError::Refused { status: 400, message, .. } => BackupError::Invalid(format!(
+        BackupError::Request(RequestError::Refused { status: 400, message, .. }) => BackupError::Invalid(format!(
             "{message}\nhint: a restore never overwrites data; start the store with empty data directories"
         )),
         error => error,
@@ -57,24 +60,46 @@ pub fn restore(
         server.json::<Value>("PUT", &format!("{route}/metadata/{index}"), &piece.into())?;
         index += 1;
     }
-    let transfer = &Transfer::new("restore", manifest.pg_count, options);
+    let is_resumed = target.restoring.is_some();
+    let transfer = &Transfer::new("restore", (manifest.pg_count.into(), "PGs"), options);
     transfer.run(|pgs| {
         let packs = PackReader::new(&repository.0);
         let mut reader = ObjectReader { packs, store, transfer, skips_damage: accepts_loss };
         for pg in pgs {
-            let target = &format!("/-/v1/{route}/rows/{pg}");
-            let index = contents.pgs.get(pg).copied().flatten();
-            reader.walk((pg, index), |packs, objects| {
-                send_objects((server, target), packs, objects, transfer)
+            let (target, index) = (&format!("/-/v1/{route}/rows/{pg}"), contents.index(pg));
+            let stored =
+                if is_resumed && index.is_some() { stored_bodies(server, pg)? } else { BTreeSet::new() };
+            reader.walk((pg, index), |reader, objects| {
+                let objects = reader.without_damaged(objects)?;
+                let is_missing = |row: &&StoredRow| stored.is_empty() || !stored.contains(&sha256(&row.key));
+                let rows = Vec::from_iter(objects.iter().flatten().filter(is_missing));
+                send_in_batches((server, target), &mut reader.packs, &rows, transfer)?;
+                objects.iter().for_each(|object| transfer.count(Totals::of(object)));
+                Ok(())
             })?;
         }
         Ok(())
     })?;
     server.json::<Value>("POST", &format!("{route}/finish"), &Value::Null)?;
-    Ok(transfer.outcome(manifest))
+    contents.segments.check(server, store, transfer).unwrap_or_else(|error| {
+        transfer.problem(&format!("cannot check the tiers, which alone have some of the objects: {error}"));
+    });
+    Ok(transfer.outcome(manifest, store))
 }
 
-fn check_fits(original: &StoreInfo, target: &StoreInfo, accepts_loss: bool) -> Result<(), BackupError> {
+/// Returns the SHA-256 of the key of each row that an earlier attempt has stored with a body.
+fn stored_bodies(server: &Endpoint, pg: usize) -> Result<BTreeSet<[u8; 32]>, BackupError> {
+    let (mut cursor, mut stored) = (Some(ScanCursor::default()), BTreeSet::new());
+    while let Some(position) = cursor {
+        let page = server.scan(pg, position)?;
+        let rows = page.groups.iter().flat_map(|group| &group.rows).filter(|row| row.body_bytes > 0);
+        stored.extend(rows.map(|row| sha256(&row.key)));
+        cursor = page.next;
+    }
+    Ok(stored)
+}
+
+fn check_fits(original: &Manifest, target: &StoreInfo, accepts_loss: bool) -> Result<(), BackupError> {
     if original.pg_count != target.pg_count {
         return Err(BackupError::Invalid(format!(
             "the backup has {0} placement groups, and the store has {1}\nhint: create the store with --pg-count {0}",
@@ -83,41 +108,43 @@ fn check_fits(original: &StoreInfo, target: &StoreInfo, accepts_loss: bool) -> R
     }
     match original.root_keys.iter().find(|id| !target.root_keys.contains(id)) {
         Some(id) if !accepts_loss => Err(BackupError::Invalid(format!(
-            "the store lacks the root encryption key {id}, which the backup's secrets and encrypted objects need\n\
+            "the store lacks the root encryption key {id}, which the backup needs\n\
              hint: start it in an empty data directory with the original's encryption.keys; \
-             --accept-loss restores without the key"
+             --accept-loss restores without keys other than the newest"
         ))),
         _ => Ok(()),
     }
 }
 
-fn send_objects(
-    (server, target): (&Endpoint, &str),
+fn send_in_batches(
+    to: (&Endpoint, &str),
     packs: &mut PackReader<'_>,
-    objects: &[StoredObject],
+    rows: &[&StoredRow],
     transfer: &Transfer,
 ) -> Result<(), BackupError> {
-    let (rows, mut bytes) = (Vec::from_iter(objects.iter().flatten()), 0);
+    let mut bytes = 0;
     let is_last = |row: &&StoredRow| {
         bytes = if bytes >= REQUEST_BYTES { 0 } else { bytes } + row.body_bytes();
         bytes >= REQUEST_BYTES
     };
-    for rows in Vec::from_iter(rows.split_inclusive(is_last)) {
-        let bytes = rows.iter().map(|row| row.body_bytes()).sum();
-        retry(|| {
-            let mut frames = RowFrames {
-                rows: Some(rows),
-                body: &[],
-                buffer: Cursor::default(),
-                packs,
-                transfer,
-                error: None,
-            };
-            let sent = server.upload(&Call { method: "POST", target, range: None, bytes }, &mut frames);
-            frames.error.map_or(sent, Err)
-        })?;
+    for batch in Vec::from_iter(rows.split_inclusive(is_last)) {
+        retry(|| send_rows(to, packs, batch, transfer))?;
     }
     Ok(())
+}
+
+/// Posts rows with their bodies once, and returns the response.
+pub(crate) fn send_rows(
+    (server, target): (&Endpoint, &str),
+    packs: &mut PackReader<'_>,
+    rows: &[&StoredRow],
+    transfer: &Transfer,
+) -> Result<Response, BackupError> {
+    let bytes = rows.iter().map(|row| row.body_bytes()).sum();
+    let mut frames =
+        RowFrames { rows: Some(rows), body: &[], buffer: Cursor::default(), packs, transfer, error: None };
+    let sent = server.0.upload(&sized_request("POST", target, bytes), &mut frames).map_err(BackupError::from);
+    frames.error.map_or(sent, Err)
 }
 
 /// The body of a request with rows. It reads their bodies from the repository as it is sent.
@@ -142,8 +169,7 @@ impl RowFrames<'_, '_> {
                 self.transfer.pace(chunk.bytes as usize);
             } else if let Some((row, rest)) = rows.split_first() {
                 (self.rows, self.body) = (Some(rest), &row.body);
-                let (key, meta) = (row.key.clone(), row.meta.clone());
-                Message::Row(ScannedRow { key, meta, body_bytes: row.body_bytes() }).append_to(&mut out);
+                Message::Row(row.scanned()).append_to(&mut out);
             } else {
                 self.rows = None;
                 Message::End.append_to(&mut out);

@@ -10,12 +10,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use stria_http::percent::{Keep, encode};
+use stria_client::{Request, RequestError, S3Client, escape};
+use stria_http::percent::Keep;
 
-use crate::{
-    BackupError, Endpoint,
-    endpoint::{Call, elements},
-};
+use crate::{BackupError, endpoint::sized_request};
+
+/// No file of a repository is longer.
+const FILE_BYTES_MAX: u64 = 256 << 20;
 
 /// The place of a repository.
 pub enum Storage {
@@ -24,18 +25,12 @@ pub enum Storage {
     /// A part of an existing bucket, which is addressed in path style.
     S3 {
         /// The service.
-        endpoint: Box<Endpoint>,
+        endpoint: Box<S3Client>,
         /// The name of the bucket.
         bucket: String,
         /// The start of all keys: empty, or ending with a slash.
         prefix: String,
     },
-}
-
-fn escape(text: &str, keep: Keep) -> String {
-    let mut escaped = Vec::new();
-    encode(text.as_bytes(), keep, &mut escaped);
-    String::from_utf8(escaped).expect("escapes are ASCII")
 }
 
 fn write_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
@@ -72,9 +67,7 @@ impl Storage {
             }
             Self::S3 { endpoint, bucket, prefix } => {
                 let target = &Self::target(bucket, prefix, name);
-                endpoint
-                    .send(&Call { method: "PUT", target, range: None, bytes: bytes.len() as u64 }, bytes)
-                    .map(drop)
+                Ok(endpoint.fetch(&sized_request("PUT", target, bytes.len() as u64).body(bytes)).map(drop)?)
             }
         }
     }
@@ -92,14 +85,18 @@ impl Storage {
             }),
             Self::S3 { endpoint, bucket, prefix } => {
                 let (target, bytes) = (&Self::target(bucket, prefix, name), range.end - range.start);
-                let range = Some(format!("bytes={}-{}", range.start, range.end - 1));
-                endpoint.send(&Call { method: "GET", target, range, bytes }, &[]).map_err(|error| match error
-                {
-                    BackupError::Refused { status: 404 | 416, .. } => damaged(),
-                    error => error,
-                })
+                let range = format!("bytes={}-{}", range.start, range.end - 1);
+                match endpoint.fetch(&sized_request("GET", target, bytes).header("range", range)) {
+                    Err(RequestError::Refused { status: 404 | 416, .. }) => Err(damaged()),
+                    response => Ok(response?.body),
+                }
             }
         }
+    }
+
+    /// Reads a whole file that is not empty.
+    pub(crate) fn get_all(&self, name: &str) -> Result<Vec<u8>, BackupError> {
+        self.get(name, 0..FILE_BYTES_MAX)
     }
 
     /// Returns the names in a folder, without the folder's.
@@ -115,18 +112,16 @@ impl Storage {
                 };
             }
         };
-        let (mut names, mut token) = (Vec::new(), String::new());
-        let [bucket, prefix] = [bucket, &prefix].map(|text| escape(text, Keep::Unreserved));
+        let list = Request::new("GET", &format!("/{bucket}")).query("delimiter", "/").query("list-type", "2");
+        let (list, mut names, mut token) = (list.query("prefix", &prefix), Vec::new(), None::<String>);
         loop {
-            let target = &format!("/{bucket}?{token}delimiter=%2F&list-type=2&prefix={prefix}");
-            let page = endpoint.send(&Call { method: "GET", target, ..Call::default() }, &[])?;
-            let page = String::from_utf8_lossy(&page);
-            names.extend(
-                elements(&page, "Key").iter().filter_map(|key| Some(key.rsplit_once('/')?.1.to_owned())),
-            );
-            match elements(&page, "NextContinuationToken").first().filter(|next| !next.is_empty()) {
-                Some(next) => token = format!("continuation-token={}&", escape(next, Keep::Unreserved)),
-                None => return Ok(names),
+            let page =
+                endpoint.fetch(&list.clone().query_if("continuation-token", token.as_deref()))?.xml()?;
+            let keys = page.all("Contents").filter_map(|object| object.text_of("Key"));
+            names.extend(keys.filter_map(|key| Some(key.rsplit_once('/')?.1.to_owned())));
+            token = page.text_of("NextContinuationToken").filter(|next| !next.is_empty()).map(str::to_owned);
+            if token.is_none() {
+                return Ok(names);
             }
         }
     }
@@ -141,7 +136,7 @@ impl Storage {
             }
             Self::S3 { endpoint, bucket, prefix } => {
                 let target = &Self::target(bucket, prefix, name);
-                endpoint.send(&Call { method: "DELETE", target, ..Call::default() }, &[]).map(drop)
+                Ok(endpoint.fetch(&Request::encoded("DELETE", target)).map(drop)?)
             }
         }
     }

@@ -1,6 +1,7 @@
 //! The threads, progress and pacing that creating, verifying and restoring a backup share.
 
 use std::{
+    collections::BTreeMap,
     io::IsTerminal,
     sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed},
     thread,
@@ -10,7 +11,7 @@ use std::{
 use indicatif::{ProgressBar, ProgressStyle};
 use stria_base::units::print_size;
 
-use crate::{BackupError, Manifest, Totals};
+use crate::{BackupError, Manifest, Totals, protocol::StoreInfo};
 
 /// The time between two lines of progress when standard error is not a terminal.
 const LINE_INTERVAL_S: u64 = 10;
@@ -36,10 +37,13 @@ pub struct Outcome {
     /// The number of objects, or of lists of objects, that were not. Each was named on standard
     /// error.
     pub problems: u64,
+    /// The buckets whose objects are only at another site, each with the name of that site.
+    pub buckets_elsewhere: BTreeMap<String, String>,
 }
 
 pub(crate) struct Transfer {
     options: TransferOptions,
+    unit: &'static str,
     started: Instant,
     bar: ProgressBar,
     objects: AtomicU64,
@@ -51,12 +55,15 @@ pub(crate) struct Transfer {
 }
 
 impl Transfer {
-    pub fn new(phase: &'static str, pg_count: u16, options: TransferOptions) -> Self {
-        let style = ProgressStyle::with_template("{prefix:.bold} [{bar:32}] {pos}/{len} PGs  {wide_msg}");
+    /// Starts a transfer of `count` items, such as PGs, which `unit` names.
+    pub fn new(phase: &'static str, (count, unit): (usize, &'static str), options: TransferOptions) -> Self {
+        let template = ["{prefix:.bold} [{bar:32}] {pos}/{len} ", unit, "  {wide_msg}"].concat();
+        let style = ProgressStyle::with_template(&template);
         let bar = if options.shows_progress { ProgressBar::no_length() } else { ProgressBar::hidden() };
-        bar.set_length(pg_count.into());
+        bar.set_length(count as u64);
         Self {
             options,
+            unit,
             started: Instant::now(),
             bar: bar
                 .with_style(style.expect("the template is valid").progress_chars("=> "))
@@ -70,20 +77,20 @@ impl Transfer {
         }
     }
 
-    /// Runs `work` on each thread, with an iterator that hands out the PGs. A failure ends that
-    /// iterator on all threads.
+    /// Runs `work` on each thread, with an iterator that hands out the indexes of the items. A
+    /// failure ends that iterator on all threads.
     pub fn run<T: Send>(
         &self,
         work: impl Fn(&mut dyn Iterator<Item = usize>) -> Result<T, BackupError> + Sync,
     ) -> Result<Vec<T>, BackupError> {
-        let (next, pg_count) = (AtomicUsize::new(0), self.bar.length().unwrap_or(0) as usize);
+        let (next, count) = (AtomicUsize::new(0), self.bar.length().unwrap_or(0) as usize);
         let run_thread = || {
             let mut is_first = true;
-            let mut pgs = std::iter::from_fn(|| {
+            let mut indexes = std::iter::from_fn(|| {
                 self.bar.inc(u64::from(!std::mem::take(&mut is_first)));
-                Some(next.fetch_add(1, Relaxed)).filter(|pg| *pg < pg_count && !self.has_failed.load(Relaxed))
+                Some(next.fetch_add(1, Relaxed)).filter(|at| *at < count && !self.has_failed.load(Relaxed))
             });
-            work(&mut pgs).inspect_err(|_| self.has_failed.store(true, Relaxed))
+            work(&mut indexes).inspect_err(|_| self.has_failed.store(true, Relaxed))
         };
         let results: Vec<_> = thread::scope(|scope| {
             let threads: Vec<_> = (0..self.options.jobs.max(1)).map(|_| scope.spawn(run_thread)).collect();
@@ -125,8 +132,14 @@ impl Transfer {
         self.problems.load(Relaxed)
     }
 
-    pub fn outcome(&self, manifest: Manifest) -> Outcome {
-        Outcome { manifest, totals: self.totals(), problems: self.problems() }
+    pub fn outcome(&self, manifest: Manifest, store: &StoreInfo) -> Outcome {
+        let elsewhere = store.buckets.values().filter_map(|it| Some((it.name.clone(), it.only_at.clone()?)));
+        Outcome {
+            manifest,
+            totals: self.totals(),
+            problems: self.problems(),
+            buckets_elsewhere: elsewhere.collect(),
+        }
     }
 
     fn show(&self) {
@@ -143,7 +156,7 @@ impl Transfer {
             && !std::io::stderr().is_terminal()
         {
             let (done, all) = (self.bar.position(), self.bar.length().unwrap_or(0));
-            eprintln!("{}: {done}/{all} PGs, {}", self.bar.prefix(), text());
+            eprintln!("{}: {done}/{all} {}, {}", self.bar.prefix(), self.unit, text());
         }
     }
 }

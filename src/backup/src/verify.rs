@@ -1,10 +1,10 @@
-//! Walks the objects of a backup, and verifies a backup without a server.
+//! Walks the objects of a backup, and verifies a backup.
 
 use crate::{
-    BackupError, Manifest, Outcome, Repository, Totals, TransferOptions,
+    BackupError, KeyHolder, Manifest, Outcome, Repository, Totals, TransferOptions,
     pack::{Chunk, PackReader},
     protocol::StoreInfo,
-    repository::{Contents, StoredObject, describe},
+    repository::{StoredObject, describe},
     transfer::Transfer,
 };
 
@@ -13,33 +13,39 @@ pub(crate) struct ObjectReader<'a> {
     pub packs: PackReader<'a>,
     pub store: &'a StoreInfo,
     pub transfer: &'a Transfer,
-    /// Whether every body is read in advance, and damaged objects are reported and left out.
+    /// Whether damaged objects are reported and left out, instead of ending the walk.
     pub skips_damage: bool,
 }
 
 impl ObjectReader<'_> {
-    /// Calls `each` with the objects of one chunk after the other.
+    /// Calls `each` with the objects of one chunk after the other, in the order of their rows.
     pub fn walk(
         &mut self,
         (pg, index): (usize, Option<Chunk>),
-        mut each: impl FnMut(&mut PackReader<'_>, &[StoredObject]) -> Result<(), BackupError>,
+        mut each: impl FnMut(&mut Self, Vec<StoredObject>) -> Result<(), BackupError>,
     ) -> Result<(), BackupError> {
         let Some(index) = index else { return Ok(()) };
         let chunks = self.packs.decode::<Vec<Chunk>>(&index);
         for chunk in self.tolerate(chunks, || format!("all objects of PG {pg}"))?.unwrap_or_default() {
-            let (objects, mut intact) = (self.packs.decode::<Vec<StoredObject>>(&chunk), Vec::new());
-            for object in self.tolerate(objects, || format!("some objects of PG {pg}"))?.unwrap_or_default() {
-                let mut chunks = object.iter().flat_map(|row| &row.body).filter(|_| self.skips_damage);
-                let read = chunks
-                    .try_for_each(|chunk| self.packs.read(chunk).map(|it| self.transfer.pace(it.len())));
-                if self.tolerate(read, || describe(self.store, &object[0].key, &object[0].meta))?.is_some() {
-                    intact.push(object);
-                }
-            }
-            each(&mut self.packs, &intact)?;
-            intact.iter().for_each(|object| self.transfer.count(Totals::of(object)));
+            let objects = self.packs.decode::<Vec<StoredObject>>(&chunk);
+            let objects = self.tolerate(objects, || format!("some objects of PG {pg}"))?;
+            each(self, objects.into_iter().flatten().filter(|object| !object.is_empty()).collect())?;
         }
         Ok(())
+    }
+
+    /// If damage is skipped, reads all bodies in advance, and returns the intact objects.
+    pub fn without_damaged(&mut self, objects: Vec<StoredObject>) -> Result<Vec<StoredObject>, BackupError> {
+        let mut intact = Vec::new();
+        for object in objects {
+            let mut chunks = object.iter().flat_map(|row| &row.body).filter(|_| self.skips_damage);
+            let read =
+                chunks.try_for_each(|chunk| self.packs.read(chunk).map(|it| self.transfer.pace(it.len())));
+            if self.tolerate(read, || describe(self.store, &object[0].key, &object[0].meta))?.is_some() {
+                intact.push(object);
+            }
+        }
+        Ok(intact)
     }
 
     fn tolerate<T>(
@@ -57,26 +63,68 @@ impl ObjectReader<'_> {
     }
 }
 
-/// Reads every chunk of a backup, and checks it against its SHA-256.
+/// Authenticates and decrypts every chunk of a backup. A server that holds the keys also checks the
+/// tier segments on which the backup depends.
 ///
 /// # Errors
-/// If the repository stays unavailable, or the root or the metadata of the backup is damaged.
+/// If the repository stays unavailable, the root key is missing, or the manifest, the root or the
+/// metadata of the backup is damaged or not authentic.
 pub fn verify(
     repository: &Repository,
     manifest: Manifest,
+    keys: KeyHolder<'_>,
     options: TransferOptions,
 ) -> Result<Outcome, BackupError> {
-    let mut packs = PackReader::new(&repository.0);
-    let contents: Contents = packs.decode(&manifest.contents)?;
-    let store = &contents.read_metadata(&mut packs)?.store;
-    let transfer = &Transfer::new("verify", manifest.pg_count, options);
+    let (contents, metadata) = repository.open(&manifest, keys)?;
+    let store = &metadata.store;
+    let transfer = &Transfer::new("verify", (manifest.pg_count.into(), "PGs"), options);
     transfer.run(|pgs| {
         let mut reader =
             ObjectReader { packs: PackReader::new(&repository.0), store, transfer, skips_damage: true };
         for pg in pgs {
-            reader.walk((pg, contents.pgs.get(pg).copied().flatten()), |_, _| Ok(()))?;
+            reader.walk((pg, contents.index(pg)), |reader, objects| {
+                reader.without_damaged(objects)?.iter().for_each(|it| transfer.count(Totals::of(it)));
+                Ok(())
+            })?;
         }
         Ok(())
     })?;
-    Ok(transfer.outcome(manifest))
+    match keys {
+        KeyHolder::Server(server) => contents.segments.check(server, store, transfer)?,
+        KeyHolder::Local(_) => report_unchecked_tiers(&manifest, transfer),
+    }
+    Ok(transfer.outcome(manifest, store))
+}
+
+/// Verifies the checksums of all packs of a backup. This needs no key, and so finds corruption but
+/// no forgery.
+///
+/// # Errors
+/// If the repository stays unavailable, or the list of packs is damaged.
+pub fn verify_checksums(
+    repository: &Repository,
+    manifest: Manifest,
+    options: TransferOptions,
+) -> Result<Outcome, BackupError> {
+    let packs = Vec::from_iter(repository.packs_of(&manifest)?);
+    let transfer = &Transfer::new("verify", (packs.len(), "packs"), options);
+    transfer.run(|indexes| {
+        for index in indexes {
+            match packs[index].check(&repository.0) {
+                Err(error @ BackupError::Damaged(_)) => transfer.problem(&error.to_string()),
+                checked => transfer.pace(checked?),
+            }
+        }
+        Ok(())
+    })?;
+    report_unchecked_tiers(&manifest, transfer);
+    let totals = manifest.totals;
+    Ok(Outcome { totals, ..transfer.outcome(manifest, &StoreInfo::default()) })
+}
+
+fn report_unchecked_tiers(manifest: &Manifest, transfer: &Transfer) {
+    if manifest.tier_pointers > 0 {
+        let count = manifest.tier_pointers;
+        transfer.problem(&format!("{count} objects or parts are only in tiers, which --online would check"));
+    }
 }

@@ -10,6 +10,7 @@ use stria_base::space::{BACKFILL_FULL_PERCENT, NEAR_FULL_PERCENT};
 use stria_base::units::print_size;
 use stria_placement::{Fullness, NodeId, REPLICATION_FACTOR, SyncState};
 
+use crate::status::Problem;
 use crate::{cluster_operations::render_redundancy, erasure::render_erasure, table::Table};
 
 /// Maximum number of unavailable PGs and buckets that are listed in text output.
@@ -18,21 +19,32 @@ const LISTED_MAX: usize = 16;
 /// Renders the output of `stria cluster status`.
 #[must_use]
 pub fn render_status(status: &ClusterStatus) -> String {
-    let drives = status.count_nodes(|node| !matches!(node.state, NodeRole::Witness | NodeRole::Removed));
-    let redundancy = status
-        .settings
-        .as_ref()
-        .map(|settings| render_redundancy(settings, drives, &status.failures_tolerated));
+    let usable =
+        status.nodes.iter().any(|node| node.available_bytes.is_some()).then_some(status.usable_bytes);
     format!(
         "{}\n{}{}{}{}{}{}",
         summary_line(status),
-        redundancy.unwrap_or_default(),
+        redundancy(status),
         render_erasure(&status.erasure, status.pgs_unevacuated),
-        render_space(status),
-        sync_warning(status).unwrap_or_default(),
-        warnings(status),
+        usable
+            .map(|bytes| format!("space: {} usable after redundancy\n", print_size(bytes)))
+            .unwrap_or_default(),
+        String::from_iter(problems(status).iter().map(Problem::to_string)),
+        affected(status),
         node_table(&status.nodes)
     )
+}
+
+/// Renders how objects are stored, and which failures they survive.
+pub(super) fn redundancy(status: &ClusterStatus) -> String {
+    let drives = status.count_nodes(|node| !matches!(node.state, NodeRole::Witness | NodeRole::Removed));
+    let render = |settings| render_redundancy(settings, drives, &status.failures_tolerated);
+    status.settings.as_ref().map(render).unwrap_or_default()
+}
+
+/// Returns the problems of the cluster that need an operator.
+pub(super) fn problems(status: &ClusterStatus) -> Vec<Problem> {
+    space_problems(status).into_iter().chain(sync_problem(status)).chain(other_problems(status)).collect()
 }
 
 fn summary_line(status: &ClusterStatus) -> String {
@@ -62,12 +74,8 @@ fn summary_line(status: &ClusterStatus) -> String {
     line
 }
 
-/// Renders the usable capacity, and a warning for each threshold that some nodes have reached.
-fn render_space(status: &ClusterStatus) -> String {
-    let mut text = String::new();
-    if status.nodes.iter().any(|node| node.available_bytes.is_some()) {
-        let _ = writeln!(text, "space: {} usable after redundancy", print_size(status.usable_bytes));
-    }
+/// Returns a problem for each threshold that some nodes have reached.
+fn space_problems(status: &ClusterStatus) -> Vec<Problem> {
     let problem = |node: &NodeStatus| match node.fullness {
         _ if !node.is_up => None,
         _ if node.is_bypassed => Some("full; writes continue without them, with less redundancy".to_owned()),
@@ -84,30 +92,31 @@ fn render_space(status: &ClusterStatus) -> String {
     for (node, problem) in status.nodes.iter().filter_map(|node| Some((node, problem(node)?))) {
         nodes.entry(problem).or_default().push(node.describe());
     }
-    for (problem, names) in &nodes {
-        let _ = writeln!(text, "warning: these drives are {problem}: {}", names.join(", "));
-    }
-    let hint = "hint: free space on their file systems, delete objects and their versions, or run `stria drive add`\n";
-    text + if nodes.is_empty() { "" } else { hint }
+    let remedy =
+        "free space on their file systems, delete objects and their versions, or run `stria drive add`";
+    let describe =
+        |(problem, names): (String, Vec<String>)| format!("these drives are {problem}: {}", names.join(", "));
+    nodes.into_iter().map(|nodes| Problem::new(describe(nodes), remedy)).collect()
 }
 
 /// Names the nodes that lack acknowledged writes, and says how much they lack.
-fn sync_warning(status: &ClusterStatus) -> Option<String> {
+fn sync_problem(status: &ClusterStatus) -> Option<Problem> {
     let nodes = status.nodes.iter().filter(|node| node.sync != SyncState::InSync);
     let names = Vec::from_iter(nodes.map(NodeStatus::describe)).join(", ");
     (status.records_at_risk > 0).then(|| {
-        format!(
-            "warning: at least {} log records have less redundancy than configured; out of sync: {names}\n\
-             hint: a drive catches up by itself once it is up and as fast as the others\n",
-            status.records_at_risk
+        let count = status.records_at_risk;
+        Problem::new(
+            format!(
+                "at least {count} log records have less redundancy than configured; out of sync: {names}"
+            ),
+            "a drive catches up by itself once it is up and as fast as the others",
         )
     })
 }
 
-/// Lists the problems that need an operator's attention, each with a hint.
-fn warnings(status: &ClusterStatus) -> String {
-    let mut text = String::new();
-    let mut warn = |problem: &str, hint: &str| text.push_str(&format!("warning: {problem}\nhint: {hint}\n"));
+fn other_problems(status: &ClusterStatus) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    let mut warn = |problem: &str, remedy: &str| problems.push(Problem::new(problem, remedy));
     if status.is_read_only {
         warn(
             "no Raft quorum, so this host is read-only; a restart stops its reads too",
@@ -163,6 +172,12 @@ fn warnings(status: &ClusterStatus) -> String {
             "add a drive with `stria drive add`, or a host with `stria cluster token`",
         );
     }
+    problems
+}
+
+/// Lists the PGs and buckets that are unavailable.
+fn affected(status: &ClusterStatus) -> String {
+    let mut text = String::new();
     let pgs: Vec<String> = status.unavailable_pgs.iter().map(ToString::to_string).collect();
     for (label, names) in [("PGs", &pgs), ("buckets", &status.unavailable_buckets)] {
         if !names.is_empty() {

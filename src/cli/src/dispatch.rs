@@ -8,17 +8,19 @@ use std::{
 
 use clap::ArgMatches;
 use stria_api::{
-    client,
     cluster::{ClusterStatus, LockStatus},
     erasure::Damage,
+    routes::admin::GetScrub,
 };
-use stria_config::Config;
 use stria_placement::NodeNames;
 
+use stria_config::Config;
+
+use crate::{apply, container, overview, status, target::Target, undo};
 use crate::{
     backup, bench, cluster, cluster_operations, devices, drive, erasure, fsck, iam, info, inspect,
-    inspect::Structure, ledger, manual, migrate, profile, rebuild_index, recover, replace_volume, reshard,
-    select_worker, services, top, top::Form,
+    inspect::Structure, jobs, ledger, manual, migrate, profile, rebuild_index, recover, replace_volume,
+    reshard, select_worker, services, top, top::Form,
 };
 
 /// Runs the command line of this process, and returns its exit status. The caller provides `serve`,
@@ -29,9 +31,33 @@ pub fn run(serve: fn(Config) -> Result<ExitCode, String>) -> ExitCode {
         let served = stria_meta::process::serve_parent();
         return exit(served.map(|()| ExitCode::SUCCESS).map_err(|error| error.to_string()));
     }
+    if std::env::args_os().nth(1).is_some_and(|name| name == stria_remote::BROKER_COMMAND) {
+        return exit(
+            stria_remote::serve_parent().map(|()| ExitCode::SUCCESS).map_err(|error| error.to_string()),
+        );
+    }
     let matches = crate::matches();
-    let outcome = match matches.subcommand() {
-        Some(("serve", flags)) => return exit(configured(flags).and_then(serve)),
+    let nested = matches
+        .subcommand()
+        .and_then(|(parent, flags)| flags.subcommand().filter(|(name, _)| overview::is_nested(parent, name)));
+    if !matches!(matches.subcommand_name(), Some("serve" | "server" | "minio")) {
+        container::give_up_root(None);
+    }
+    let outcome = match nested.or(matches.subcommand()) {
+        Some(("serve" | "server" | "minio", flags)) => {
+            let config = stria_config::load_server(flags.subcommand().map_or(flags, |(_, flags)| flags));
+            return exit(config.map_err(|error| error.to_string()).and_then(|mut config| {
+                container::give_up_root(Some(&config));
+                config.setup.applier = Some(apply::at_start);
+                serve(config)
+            }));
+        }
+        Some(("status", flags)) => {
+            let outcome = configured(flags).and_then(|target| status::run(&target, flags));
+            return exit(outcome.inspect(|(text, _)| show(text.trim_end())).map(|(_, code)| code));
+        }
+        Some(("apply", flags)) => return exit(apply::run(flags)),
+        Some(("undo", flags)) => return exit(undo::run(flags)),
         Some(("info", flags)) => configured(flags).and_then(|config| {
             show(info::info(&config).map_err(|error| error.to_string())?.trim_end());
             Ok(())
@@ -39,15 +65,18 @@ pub fn run(serve: fn(Config) -> Result<ExitCode, String>) -> ExitCode {
         Some(("health", flags)) => configured(flags)
             .and_then(|config| read_page(&config, "/health"))
             .map(|page| show(page.trim_end())),
-        Some(("credentials", flags)) => configured(flags).and_then(|config| credentials(&config)),
+        Some(("credentials", flags)) => configured(flags).and_then(|config| credentials(&config.local())),
         Some(("migrate", flags)) => return exit(migrate::run(flags)),
         Some((name @ ("completions" | "manual"), flags)) => manual::run(name, flags),
         Some(("top", flags)) => configured(flags).and_then(|config| run_top(&config, flags)),
+        Some(("jobs", flags)) => {
+            configured(flags).and_then(|config| jobs::run(&config, flags)).map(|text| show(text.trim_end()))
+        }
         Some(("bench", flags)) => return bench::run(flags),
         Some(("profile", flags)) => profile(flags),
         Some(("backup", flags)) => return exit(run_backup(flags)),
         Some(("restore", flags)) => return exit(use_repository("restore", flags)),
-        Some(("scrub", flags)) => configured(flags).and_then(|config| scrub(&config, flags)),
+        Some(("scrub", flags)) => return exit(configured(flags).and_then(|config| scrub(&config, flags))),
         Some(("cluster", flags)) => return exit(run_cluster(flags)),
         Some(("bucket", flags)) => {
             let (verb, flags) = flags.subcommand().expect("clap demands it");
@@ -126,12 +155,12 @@ fn show_result(result: Result<String, impl std::error::Error>) -> Result<(), Str
     result.map(|text| show(text.trim_end())).map_err(|error| error.to_string())
 }
 
-fn configured(flags: &ArgMatches) -> Result<Config, String> {
-    stria_config::load(flags).map_err(|error| error.to_string())
+fn configured(flags: &ArgMatches) -> Result<Target, String> {
+    Target::with_options(flags)
 }
 
-fn credentials(config: &Config) -> Result<(), String> {
-    let root = info::root_credentials(config)?;
+fn credentials(config: &Target) -> Result<(), String> {
+    let root = config.root_credentials()?;
     for (name, value) in
         [("AWS_ACCESS_KEY_ID", &root.access_key), ("AWS_SECRET_ACCESS_KEY", &root.secret_key.0)]
     {
@@ -168,13 +197,19 @@ fn run_backup(flags: &ArgMatches) -> Result<ExitCode, String> {
     if let Some((verb, flags)) = flags.subcommand() {
         return use_repository(verb, flags);
     }
-    let config = &configured(flags)?;
+    let config = &configured(flags)?.local();
     let folder = flags.get_one::<String>("FOLDER").expect("clap demands it");
     // A mistyped subcommand must not copy the store and its keys into the working directory.
     if !folder.contains('/') {
         return Err(format!(
             "unknown subcommand '{folder}'\n\
              hint: use create, list, verify or prune; to copy the store to a directory, write ./{folder}"
+        ));
+    }
+    if folder.contains("://") {
+        return Err(format!(
+            "'{folder}' is a URL, but this form of the command copies to a local directory\n\
+             hint: use `stria backup create`"
         ));
     }
     let rate = flags.get_one::<String>("rate").map(|text| {
@@ -193,7 +228,7 @@ fn run_backup(flags: &ArgMatches) -> Result<ExitCode, String> {
     Ok(ExitCode::from(if done.is_complete() { 0 } else { 3 }))
 }
 
-fn run_fsck(config: &Config, flags: &ArgMatches) -> Result<ExitCode, String> {
+fn run_fsck(config: &Target, flags: &ArgMatches) -> Result<ExitCode, String> {
     let mut accept_loss: Vec<u16> = Vec::new();
     for given in flags.get_many::<String>("accept-loss").into_iter().flatten() {
         match (given.as_str(), given.parse()) {
@@ -226,7 +261,7 @@ fn run_fsck(config: &Config, flags: &ArgMatches) -> Result<ExitCode, String> {
     Ok(ExitCode::from(found.exit_code()))
 }
 
-fn rebuild(config: &Config, flags: &ArgMatches) -> Result<ExitCode, String> {
+fn rebuild(config: &Target, flags: &ArgMatches) -> Result<ExitCode, String> {
     let options = rebuild_index::Options {
         trusts_runs: !flags.get_flag("from-log"),
         is_dry: flags.get_flag("dry-run"),
@@ -239,7 +274,7 @@ fn rebuild(config: &Config, flags: &ArgMatches) -> Result<ExitCode, String> {
     Ok(ExitCode::from(if report.incomplete.is_empty() { 0 } else { 3 }))
 }
 
-fn replace(config: &Config, flags: &ArgMatches) -> Result<ExitCode, String> {
+fn replace(config: &Target, flags: &ArgMatches) -> Result<ExitCode, String> {
     let number = *flags.get_one::<u16>("NUMBER").expect("clap demands it");
     let loss = replace_volume::replace_volume(config, number, flags.get_flag("accept-loss"));
     let Some(loss) = loss.map_err(|error| error.to_string())? else {
@@ -250,7 +285,7 @@ fn replace(config: &Config, flags: &ArgMatches) -> Result<ExitCode, String> {
     Ok(ExitCode::from(if loss.replaced_by.is_some() { 0 } else { 3 }))
 }
 
-fn run_top(config: &Config, flags: &ArgMatches) -> Result<(), String> {
+fn run_top(config: &Target, flags: &ArgMatches) -> Result<(), String> {
     let form = match (flags.get_flag("json"), flags.get_flag("once") || !std::io::stdout().is_terminal()) {
         (true, _) => Form::Json,
         (false, true) => Form::Text,
@@ -268,50 +303,51 @@ fn profile(flags: &ArgMatches) -> Result<(), String> {
     outcome.map_err(|error| error.to_string())
 }
 
-fn scrub(config: &Config, flags: &ArgMatches) -> Result<(), String> {
-    let admin = info::connect(info::admin_port(config)?, config);
+fn scrub(config: &Target, flags: &ArgMatches) -> Result<ExitCode, String> {
+    let admin = config.admin()?;
     for pass in ["shallow", "deep"] {
         if flags.get_flag(pass) {
-            let text = admin.call("POST", &format!("/scrub/{pass}"));
+            let text = admin.download("POST", &format!("/scrub/{pass}"), std::time::Duration::ZERO);
             let text = text.map_err(|error| error.to_string())?;
-            eprintln!("{pass} scrub {}", text.trim_end());
+            eprintln!("{pass} scrub {}", String::from_utf8_lossy(&text).trim_end());
         }
     }
-    let text = admin.call("GET", "/scrub").map_err(|error| error.to_string())?;
-    let page: serde_json::Value = serde_json::from_str(&text).map_err(|error| error.to_string())?;
+    let status = admin.call::<GetScrub>(&[]).map_err(|error| error.to_string())?;
     match flags.get_flag("json") {
-        true => show(&format!("{page:#}")),
-        false => show(info::scrub_text(&page).trim_end()),
+        true => show(&format!("{:#}", serde_json::json!(status))),
+        false => show(info::scrub_text(&status).trim_end()),
     }
-    Ok(())
+    let is_corrupt = status.metadata_lost || status.corruptions.iter().any(|found| !found.repaired);
+    let has_started = flags.get_flag("shallow") || flags.get_flag("deep");
+    Ok(ExitCode::from(if is_corrupt && !has_started { 3 } else { 0 }))
 }
 
-fn cluster_status(config: &Config, flags: &ArgMatches) -> Result<(), String> {
+fn cluster_status(config: &Target, flags: &ArgMatches) -> Result<(), String> {
     show_response(&read_page(config, "/cluster/status")?, flags, cluster::render_status)
 }
 
-fn cluster_pg(config: &Config, flags: &ArgMatches) -> Result<(), String> {
+fn cluster_pg(config: &Target, flags: &ArgMatches) -> Result<(), String> {
     let id = flags.get_one::<u16>("ID").copied().unwrap_or_default();
     show_response(&read_page(config, &format!("/cluster/pgs/{id}"))?, flags, cluster::render_pg)
 }
 
-fn cluster_locks(config: &Config, flags: &ArgMatches) -> Result<(), String> {
+fn cluster_locks(config: &Target, flags: &ArgMatches) -> Result<(), String> {
     let render = |locks: &Vec<LockStatus>| cluster::render_locks(locks);
     show_response(&order(config, "GET", "/cluster/locks")?, flags, render)
 }
 
-fn cluster_token(config: &Config, flags: &ArgMatches) -> Result<(), String> {
+fn cluster_token(config: &Target, flags: &ArgMatches) -> Result<(), String> {
     show_response(&order(config, "POST", "/cluster/token")?, flags, cluster::render_token)
 }
 
-fn cluster_damage(config: &Config, flags: &ArgMatches) -> Result<ExitCode, String> {
+fn cluster_damage(config: &Target, flags: &ArgMatches) -> Result<ExitCode, String> {
     let page = order(config, "GET", "/cluster/damage")?;
     show_response(&page, flags, erasure::render_damage)?;
     let damage: Damage = serde_json::from_str(&page).map_err(|error| error.to_string())?;
     Ok(ExitCode::from(if damage.unreadable_bodies > 0 { 3 } else { u8::from(damage.pgs_unchecked > 0) }))
 }
 
-fn reshard_bucket(config: &Config, flags: &ArgMatches) -> Result<(), String> {
+fn reshard_bucket(config: &Target, flags: &ArgMatches) -> Result<(), String> {
     let (route, change) = reshard::route(flags);
     if let Some(query) = change {
         order(config, "POST", &format!("{route}?{query}"))?;
@@ -322,12 +358,15 @@ fn reshard_bucket(config: &Config, flags: &ArgMatches) -> Result<(), String> {
     show_response(&read_page(config, &route)?, flags, reshard::render)
 }
 
-fn read_json<T: serde::de::DeserializeOwned>(config: &Config, path: &str) -> Result<T, String> {
+fn read_json<T: serde::de::DeserializeOwned>(config: &Target, path: &str) -> Result<T, String> {
     serde_json::from_str(&read_page(config, path)?).map_err(|error| error.to_string())
 }
 
 /// Runs a subcommand of `stria bucket`.
-fn bucket(config: &Config, verb: &str, flags: &ArgMatches) -> Result<(), String> {
+fn bucket(config: &Target, verb: &str, flags: &ArgMatches) -> Result<(), String> {
+    if verb == "list" {
+        return status::list_buckets(config, flags).map(|text| show(text.trim_end()));
+    }
     if verb == "reshard" {
         return reshard_bucket(config, flags);
     }
@@ -383,18 +422,18 @@ fn show_response<T: serde::de::DeserializeOwned>(
 
 /// Reads a page of the admin port. Signs the request only if the node requires it, as it does for
 /// clients on other machines.
-fn read_page(config: &Config, path: &str) -> Result<String, String> {
-    match client::request(info::admin_port(config)?, "GET", path).map_err(|error| error.to_string())? {
+fn read_page(config: &Target, path: &str) -> Result<String, String> {
+    match config.admin()?.request("GET", path).map_err(|error| error.to_string())? {
         (200, body) => Ok(body),
-        (403, _) => order(config, "GET", path),
+        (403, message) => Err(config.credentials().err().unwrap_or(message)),
         (_, message) => Err(message.trim_end().to_owned()),
     }
 }
 
 /// Sends a signed request to the admin port, and returns the body of the response or of the error.
-fn order(config: &Config, method: &str, path: &str) -> Result<String, String> {
-    let credentials = info::admin_credentials(config)?;
-    let answer = client::request_signed(info::admin_port(config)?, method, path, &credentials);
+fn order(config: &Target, method: &str, path: &str) -> Result<String, String> {
+    let credentials = config.credentials()?.credentials;
+    let answer = config.admin()?.request_signed(method, path, &credentials);
     match answer.map_err(|error| error.to_string())? {
         (200..300, text) => Ok(text),
         (_, why) => Err(why.trim_end().to_owned()),
@@ -402,7 +441,7 @@ fn order(config: &Config, method: &str, path: &str) -> Result<String, String> {
 }
 
 /// Returns the ids of the nodes in the argument `NODE`, if the command has it.
-fn node_ids(config: &Config, flags: &ArgMatches) -> Result<Vec<String>, String> {
+fn node_ids(config: &Target, flags: &ArgMatches) -> Result<Vec<String>, String> {
     let given: Vec<&String> = flags.try_get_many("NODE").ok().flatten().into_iter().flatten().collect();
     // A user may be allowed to run a command, but not to read the status.
     let names = match given.iter().all(|text| text.parse::<u16>().is_ok()) {
@@ -415,7 +454,7 @@ fn node_ids(config: &Config, flags: &ArgMatches) -> Result<Vec<String>, String> 
         .collect()
 }
 
-fn change_cluster(config: &Config, verb: &str, flags: &ArgMatches) -> Result<(), String> {
+fn change_cluster(config: &Target, verb: &str, flags: &ArgMatches) -> Result<(), String> {
     let node = node_ids(config, flags)?.pop().unwrap_or_default();
     let (method, path) = match verb {
         "pause" => ("POST", "/cluster/maintenance/enable".to_owned()),

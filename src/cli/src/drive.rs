@@ -3,21 +3,16 @@
 use clap::{Arg, ArgMatches, Command, arg};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::json;
-use stria_api::{
-    client,
-    drives::{DriveState, DriveStatus},
-};
-use stria_config::Config;
+use stria_api::drives::{DriveState, DriveStatus};
 use stria_datadir::drives::DriveSpec;
 
-use super::{info, switch, table::Table};
+use super::{switch, table::Table, with_server_options};
+use crate::target::Target;
 
 /// Returns the definition of the subcommand.
 #[must_use]
 pub fn command() -> Command {
-    let verb = |name, about| {
-        stria_config::flags_command(Command::new(name).about(about), Some(&["admin-listen", "data"]))
-    };
+    let verb = |name, about| with_server_options(Command::new(name).about(about));
     let drive = Arg::new("DRIVE").help("DIR, or DIR=DEVICE");
     let node = |help| arg!(--node <ID>).value_parser(clap::value_parser!(u16)).help(help);
     Command::new("drive")
@@ -45,11 +40,7 @@ pub fn command() -> Command {
 ///
 /// # Errors
 /// If the server is unreachable or refuses the change.
-pub fn run(config: &Config, verb: &str, flags: &ArgMatches) -> Result<String, String> {
-    // The configured drives are not consulted, because any of them may have failed.
-    let is_named = config.given.contains("data") && config.drives.is_none();
-    let admin_listen = if is_named { info::admin_port(config)? } else { config.admin_listen };
-    let config = &Config { admin_listen, ..config.clone() };
+pub fn run(config: &Target, verb: &str, flags: &ArgMatches) -> Result<String, String> {
     let drives = list(config)?;
     if verb == "list" {
         return Ok(if flags.get_flag("json") { format!("{:#}", json!(drives)) } else { render(&drives) });
@@ -60,17 +51,15 @@ pub fn run(config: &Config, verb: &str, flags: &ArgMatches) -> Result<String, St
     if let Ok(Some(node)) = flags.try_get_one::<u16>("node") {
         path += &format!("&node={node}");
     }
-    let root = info::root_credentials(config)?;
-    match client::request_signed(config.admin_listen, "POST", &path, &root)
-        .map_err(|error| error.to_string())?
-    {
+    let root = config.credentials()?.credentials;
+    match config.admin()?.request_signed("POST", &path, &root).map_err(|error| error.to_string())? {
         (200..300, message) => Ok(message),
         (_, reason) => Err(reason.trim_end().to_owned()),
     }
 }
 
-fn list(config: &Config) -> Result<Vec<DriveStatus>, String> {
-    match info::connect(config.admin_listen, config)
+fn list(config: &Target) -> Result<Vec<DriveStatus>, String> {
+    match config.admin()?
         .request("GET", "/drives")
         .map_err(|error| error.to_string())?
     {

@@ -23,7 +23,7 @@ pub(super) fn bucket_command() -> Command {
             .arg(switch("json", "Print JSON"))
     };
     Command::new("bucket")
-        .about("Choose how a bucket's objects are stored in a cluster")
+        .about("List buckets, and manage their storage and background work")
         .subcommand_required(true)
         .arg_required_else_help(true)
         .subcommand(of_bucket("erasure", "Show or change the erasure coding of the bucket's new objects"))

@@ -11,7 +11,8 @@ use std::{
 use aws_lc_rs::digest::{Context, SHA256};
 use clap::{Arg, ArgMatches, Command, arg};
 use serde_json::Value;
-use stria_config::{parse_duration, parse_size, tls};
+use stria_client::Request;
+use stria_config::{parse_duration, parse_size};
 use stria_tlog::{
     Checkpoint, Frontier, InclusionProof, Leaf, TILE_WIDTH, Tile, VerifierKey, VerifyError, decode_bundle,
     leaf_hash,
@@ -19,7 +20,9 @@ use stria_tlog::{
 
 use super::{
     iam::{IamError, client::Client, confirm, given, required},
-    s3_access, switch,
+    switch,
+    table::Table,
+    target,
 };
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -63,7 +66,7 @@ fn vkey_flag() -> Arg {
 
 pub(super) fn commands() -> [Command; 2] {
     let on_server = |name, about| {
-        let flags = s3_access::flags().map(|flag| flag.help_heading("Server"));
+        let flags = target::flags().map(|flag| flag.help_heading("Server"));
         Command::new(name).about(about).arg(arg!(<NAME> "Name of the ledger and of its bucket")).args(flags)
     };
     let create = on_server("create", "Create a ledger, and print its URL and verifier key")
@@ -79,17 +82,20 @@ pub(super) fn commands() -> [Command; 2] {
         .arg(arg!(--after <TIME> "Age at which values are archived [default: 30d]").requires("archive"));
     let resume = on_server("resume", "Continue a frozen ledger under a new origin and verifier key")
         .arg(switch("yes", "Do not ask for confirmation"));
+    let delete = on_server("delete", "Destroy a ledger with all its entries (operator only)")
+        .arg(switch("yes", "Do not ask for confirmation"));
     let audit = Command::new("audit")
         .about("Replay all entries, and check that the ledger has only grown since the last audit")
         .arg(arg!(<URL> "URL of the ledger"))
         .arg(vkey_flag())
         .arg(arg!(--state <FILE> "File that keeps the last audited checkpoint").required(true))
         .arg(arg!(--token <TOKEN> "Bearer token, unless the ledger is public [env: LEDGER_TOKEN]"));
+    let list = target::with_flags(Command::new("list").about("List the ledgers of the account"));
     let ledger = Command::new("ledger")
         .about("Manage and audit verifiable, append-only ledgers")
         .subcommand_required(true)
         .arg_required_else_help(true)
-        .subcommands([create, resume, audit]);
+        .subcommands([create, list, resume, delete, audit]);
     let verify = Command::new("verify")
         .about("Verify a ledger's proof of inclusion offline. Exit codes: 0 valid; 1 invalid")
         .arg(vkey_flag())
@@ -107,9 +113,23 @@ pub fn run(matches: &ArgMatches) -> Result<String> {
     if verb == "audit" {
         return audit(flags);
     }
-    let (name, client) = (required(flags, "NAME"), Client::new(flags, &|name| std::env::var(name).ok())?);
+    if verb == "list" {
+        let table = list(&Client::new(flags)?)?;
+        let text = if flags.get_flag("json") { format!("{:#}", table.to_json()) } else { table.to_text() };
+        return Ok(text.trim_end().to_owned());
+    }
+    let (name, client) = (required(flags, "NAME"), Client::new(flags)?);
     if !stria_s3::bucket_name::is_valid(name) {
         return Err(IamError::Usage(format!("'{name}' is not a valid bucket name")).into());
+    }
+    if verb == "delete" {
+        let metrics: Value = client.json(Request::encoded("GET", &format!("/-/ledger/{name}/metrics")))?;
+        confirm(
+            flags,
+            &format!("This destroys {name} with all its entries ({}), and cannot be undone", metrics["size"]),
+        )?;
+        client.send(Request::encoded("DELETE", &format!("/{name}?x-stria-delete-ledger")), Duration::ZERO)?;
+        return Ok(format!("Deleted ledger {name}."));
     }
     let (method, query) = if verb == "resume" {
         confirm(
@@ -120,7 +140,25 @@ pub fn run(matches: &ArgMatches) -> Result<String> {
     } else {
         ("PUT", creation_query(flags)?)
     };
-    Ok(format!("{:#}", client.json(method, &format!("/-/ledger/{name}?{query}"), &Value::Null)?))
+    Ok(format!("{:#}", client.json::<Value>(Request::encoded(method, &format!("/-/ledger/{name}?{query}")))?))
+}
+
+/// No API lists ledgers, so each bucket is asked whether it is one.
+fn list(client: &Client) -> std::result::Result<Table, IamError> {
+    let mut table = Table::new("ledgers", &["name", "entries", "bytes", "frozen"]);
+    let buckets = client.send(Request::new("GET", "/"), Duration::ZERO)?.xml();
+    let buckets = buckets.map_err(|error| format!("cannot read the list of buckets: {error}"))?;
+    for name in buckets.all("Buckets").flat_map(|it| it.all("Bucket")).filter_map(|it| it.text_of("Name")) {
+        match client.json::<Value>(Request::encoded("GET", &format!("/-/ledger/{name}/metrics"))) {
+            Ok(metrics) => {
+                let values = ["size", "bytes", "frozen"].map(|field| metrics[field].clone());
+                table.push([name.into()].into_iter().chain(values).collect());
+            }
+            Err(error) if error.is("NoSuchBucket") => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(table)
 }
 
 fn creation_query(flags: &ArgMatches) -> Result<String> {
@@ -135,7 +173,7 @@ fn creation_query(flags: &ArgMatches) -> Result<String> {
         query += &format!("&segment-size={}", parse_size(text).ok_or_else(invalid)?);
     }
     if let Some(class) = given(flags, "archive") {
-        query += &format!("&archive={}", super::services::escape(class));
+        query += &format!("&archive={}", stria_client::escape(class, stria_http::percent::Keep::Unreserved));
     }
     if let Some(text) = given(flags, "after") {
         let invalid =
@@ -229,8 +267,8 @@ impl LedgerReader {
 fn audit(flags: &ArgMatches) -> Result<String> {
     let (key, path) = (VerifierKey::parse(required(flags, "vkey"))?, required(flags, "state"));
     let reader = LedgerReader {
-        agent: tls::client(REQUEST_TIMEOUT),
-        url: s3_access::normalize_url(required(flags, "URL")),
+        agent: stria_client::agent::agent(REQUEST_TIMEOUT, 1),
+        url: target::normalize_url(required(flags, "URL")),
         token: given(flags, "token").map(str::to_owned).or_else(|| std::env::var("LEDGER_TOKEN").ok()),
     };
     let old = match fs::read_to_string(path) {

@@ -5,10 +5,12 @@
 
 #![expect(clippy::disallowed_methods, reason = "commands may block, spawn threads and read files")]
 
+mod apply;
 mod backup;
 mod bench;
 mod cluster;
 mod cluster_operations;
+mod container;
 mod devices;
 mod dispatch;
 mod drive;
@@ -18,20 +20,24 @@ mod fsck;
 mod iam;
 mod info;
 mod inspect;
+mod jobs;
 mod ledger;
 mod manual;
 mod migrate;
 mod offline;
+mod overview;
 mod profile;
 mod rebuild_index;
 mod recover;
 mod replace_volume;
 mod reshard;
-mod s3_access;
 mod select_worker;
 mod services;
+mod status;
 mod table;
+mod target;
 mod top;
+mod undo;
 
 use clap::{
     Arg, ArgAction, ArgMatches, Command, arg,
@@ -76,7 +82,8 @@ fn advise(mut error: clap::Error, name: &str) -> clap::Error {
     // An argument without an option is probably the path of the data directory, except for commands
     // that take other arguments.
     let takes_others = [
-        "bench", "bucket", "devices", "drive", "inspect", "ledger", "options", "profile", "restore", "verify",
+        "undo", "tools", "bench", "bucket", "devices", "drive", "inspect", "ledger", "options", "profile",
+        "restore", "verify",
     ]
     .contains(&name)
         || iam::flags::NOUNS.contains(&name)
@@ -94,12 +101,20 @@ fn advise(mut error: clap::Error, name: &str) -> clap::Error {
 /// The command line of `stria` with all its commands.
 #[must_use]
 pub fn command() -> Command {
-    Command::new("stria")
+    let root = Command::new("stria")
         .about("S3-compatible object store")
         .version(BuildInfo::current().version)
         .subcommand_required(true)
         .arg_required_else_help(true)
         .subcommand(serve())
+        .subcommand(stria_config::server_command().hide(true))
+        // Compose files often repeat the program's name in their command.
+        .subcommand(
+            Command::new("minio")
+                .hide(true)
+                .subcommand_required(true)
+                .subcommand(stria_config::server_command()),
+        )
         .subcommand(with_server_options(
             Command::new("info")
                 .about("Show the effective options, and the contents and health of the store"),
@@ -108,11 +123,13 @@ pub fn command() -> Command {
             Command::new("health")
                 .about("Exit with 0 if the running server passes its health check, and otherwise with 1"),
         ))
-        .subcommand(with_server_options(
+        .subcommand(with_store_options(
             Command::new("credentials").about("Print the root credentials as shell variables for S3 clients"),
         ))
+        .subcommands([status::command(), apply::command(), undo::command()])
         .subcommand(devices::command())
         .subcommand(top())
+        .subcommand(jobs::command())
         .subcommand(bench::command())
         .subcommand(profile::command())
         .subcommand(backup())
@@ -121,7 +138,9 @@ pub fn command() -> Command {
         .subcommand(scrub())
         .subcommand(drive::command())
         .subcommand(cluster())
-        .subcommand(erasure::bucket_command().subcommand(reshard::command()))
+        .subcommand(
+            erasure::bucket_command().subcommands([reshard::command(), status::list_buckets_command()]),
+        )
         .subcommand(inspect())
         .subcommand(fsck())
         .subcommand(select_worker::command())
@@ -135,7 +154,8 @@ pub fn command() -> Command {
             Command::new("options")
                 .about("List all server options")
                 .arg(switch("markdown", "Print the configuration reference as Markdown")),
-        )
+        );
+    overview::arrange(root)
 }
 
 fn serve() -> Command {
@@ -149,9 +169,14 @@ fn serve() -> Command {
     stria_config::flags_command(Command::new("serve").about(about).after_help(examples), None)
 }
 
+/// Makes a command that talks to a running server; see [`target`].
+fn with_server_options(command: Command) -> Command {
+    with_store_options(command).args(target::client_flags())
+}
+
 /// Makes a command that works on the same store as `serve`: it takes all options of `serve`, and
 /// its help shows only `--data` and `--admin-listen`.
-fn with_server_options(command: Command) -> Command {
+fn with_store_options(command: Command) -> Command {
     let note = "Accepts all options of `stria serve`, so both can share a configuration file or environment.";
     stria_config::flags_command(command.after_help(note), Some(&["data", "admin-listen"]))
 }
@@ -233,7 +258,7 @@ fn top() -> Command {
 
 fn backup() -> Command {
     let about = "Back up a whole store or cluster incrementally with the subcommands. Without one, copy a running or stopped node to a directory that `stria serve --data` can start from. A backup includes every object acknowledged before it began. Exit codes: 0 complete; 1 failed; 3 incomplete, because of read errors or because this cluster node stores only part of the data";
-    with_server_options(Command::new("backup").about(about))
+    with_store_options(Command::new("backup").about(about))
         .subcommands(backup::repository::commands())
         .subcommand_negates_reqs(true)
         .args_conflicts_with_subcommands(true)
@@ -259,7 +284,7 @@ fn inspect() -> Command {
 fn fsck() -> Command {
     let about = "Verify the index, data and checksums of a stopped store. Exit codes: 0 clean; 1 the check failed to run; 2 corruption that --repair can fix; 3 corruption that it cannot fix";
     let accept = "Make this PG (or `all`) writable again although it has lost acknowledged writes; repeat for several PGs";
-    with_server_options(Command::new("fsck").about(about))
+    with_store_options(Command::new("fsck").about(about))
         .arg(
             arg!([DIR]... "Check these drives [default: those of --drive, or else --data]")
                 .value_parser(clap::value_parser!(std::path::PathBuf)),
@@ -279,7 +304,7 @@ fn fsck() -> Command {
 
 fn replace_volume() -> Command {
     let about = "Report the data lost with a failed volume of a stopped store, and optionally replace the volume. Exit codes: 0 replaced, or nothing lost; 1 failed; 3 data is lost and nothing was changed";
-    with_server_options(Command::new("replace-volume").about(about))
+    with_store_options(Command::new("replace-volume").about(about))
         .arg(
             arg!(<NUMBER> "Volume number, as shown in error messages and in the file name")
                 .value_parser(clap::value_parser!(u16)),
@@ -289,7 +314,7 @@ fn replace_volume() -> Command {
 
 fn rebuild_index() -> Command {
     let about = "Rebuild the index of a stopped store from valid checkpoints and the log. Exit codes: 0 complete; 1 failed; 3 objects may be missing";
-    with_server_options(Command::new("rebuild-index").about(about))
+    with_store_options(Command::new("rebuild-index").about(about))
         .arg(switch("from-log", "Ignore checkpoints and use only the log"))
         .arg(switch("dry-run", "Report the result without writing anything"))
 }

@@ -4,20 +4,19 @@ use std::{
     io::{IsTerminal, Write},
     num::{NonZeroU64, NonZeroUsize},
     process::ExitCode,
-    time::Duration,
 };
 
 use clap::{Arg, ArgAction, ArgMatches, Command, arg, value_parser};
 use stria_base::{Credentials, Secret};
-use stria_config::{parse_size, tls};
-use stria_migrate::{Options, Store, Verification};
+use stria_client::{REQUEST_TIMEOUT, S3Client, agent::agent};
+use stria_config::parse_size;
+use stria_migrate::{Options, Verification};
 
 use super::{
-    s3_access::{self, S3Access, normalize_url},
     switch,
+    target::{self, Target, normalize_url},
 };
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const LEVELS: [(&str, Verification); 3] = [
     ("listing", Verification::Listing),
     ("metadata", Verification::Metadata),
@@ -48,9 +47,10 @@ pub fn command() -> Command {
         .arg(valued("from-secret-key", "SECRET", "Its secret key [env: MIGRATE_SECRET_KEY]"))
         .arg(valued("from-region", "NAME", "Its region").default_value("us-east-1"))
         .next_help_heading("Destination")
-        .args(s3_access::flags())
+        .args(target::flags())
         .next_help_heading(None)
-        .arg(switch("no-users", "Do not copy users, keys, groups and policies"))
+        .arg(switch("users", "Copy users, keys, groups and policies, although buckets are named"))
+        .arg(switch("no-users", "Do not copy users, keys, groups and policies").conflicts_with("users"))
         .arg(switch(
             "delete",
             "Delete or replace objects and versions at the destination that the source does not have",
@@ -60,7 +60,7 @@ pub fn command() -> Command {
                 .value_parser(LEVELS.map(|(name, _)| name))
                 .default_value("metadata"),
         )
-        .arg(switch("verify-only", "Compare the objects, and write nothing").conflicts_with("delete"))
+        .arg(switch("verify-only", "Compare objects and access, and write nothing").conflicts_with("delete"))
         .arg(
             valued("rate", "SIZE", "Maximum bytes read from the source per second, such as 100M")
                 .value_parser(rate),
@@ -85,7 +85,8 @@ pub fn run(flags: &ArgMatches) -> Result<ExitCode, String> {
     let concurrency = usize::from(*flags.get_one::<u16>("concurrency").expect("it has a default"));
     let options = Options {
         buckets: flags.get_many("BUCKET").into_iter().flatten().cloned().collect(),
-        copies_users: !flags.get_flag("no-users"),
+        // The users of a third party's store would get access to all buckets here.
+        copies_users: flags.get_flag("users") || !(flags.get_flag("no-users") || flags.contains_id("BUCKET")),
         deletes: flags.get_flag("delete"),
         is_read_only: flags.get_flag("verify-only"),
         verification: LEVELS
@@ -97,34 +98,20 @@ pub fn run(flags: &ArgMatches) -> Result<ExitCode, String> {
         bytes_per_second: flags.get_one("rate").copied(),
         shows_progress: std::io::stderr().is_terminal(),
     };
-    let agent = || {
-        let config = tls::client_config(CONNECT_TIMEOUT).timeout_connect(Some(CONNECT_TIMEOUT));
-        config
-            .max_idle_connections(2 * concurrency + 2)
-            .max_idle_connections_per_host(2 * concurrency + 2)
-            .build()
-            .into()
-    };
-    let access = S3Access::new(flags, &|name| std::env::var(name).ok());
-    let given = |flag, variable| text(flag).or_else(|| access.variable(variable));
+    let connections = 2 * concurrency + 2;
+    let access = Target::new(flags)?;
+    let given = |flag, variable| text(flag).or_else(|| target::variable(variable));
     let (access_key, secret_key) = given("from-access-key", "MIGRATE_ACCESS_KEY")
         .zip(given("from-secret-key", "MIGRATE_SECRET_KEY"))
         .ok_or("no credentials for the source\nhint: set MIGRATE_ACCESS_KEY and MIGRATE_SECRET_KEY")?;
-    let source = Store {
-        agent: agent(),
+    let source = S3Client {
+        agent: agent(REQUEST_TIMEOUT, connections),
         endpoint: normalize_url(&text("from").expect("clap demands it")),
         region: text("from-region").expect("it has a default"),
         credentials: Credentials { access_key, secret_key: Secret(secret_key) },
-        session_token: access.variable("MIGRATE_SESSION_TOKEN"),
+        session_token: target::variable("MIGRATE_SESSION_TOKEN"),
     };
-    let signing = access.credentials()?;
-    let destination = Store {
-        agent: agent(),
-        endpoint: access.endpoint(),
-        region: "us-east-1".to_owned(),
-        credentials: Credentials { access_key: signing.access_key, secret_key: signing.secret_key },
-        session_token: signing.session_token,
-    };
+    let destination = access.s3(connections)?;
     eprintln!(
         "{} {} to {}",
         if options.is_read_only { "comparing" } else { "migrating" },

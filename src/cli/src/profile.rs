@@ -10,9 +10,9 @@ use std::{
 
 use clap::{Arg, ArgMatches, Command, arg, value_parser};
 use stria_api::{PROFILE_SECONDS_MAX, client::AdminError};
-use stria_config::Config;
 
-use super::{info, with_server_options};
+use super::with_server_options;
+use crate::target::Target;
 
 /// `stria profile` failed.
 #[derive(Debug, thiserror::Error)]
@@ -92,17 +92,17 @@ fn parse_core(text: &str) -> Result<String, &'static str> {
 ///
 /// # Errors
 /// See [`ProfileError`].
-pub fn record(config: &Config, kind: &str, flags: &ArgMatches) -> Result<(), ProfileError> {
+pub fn record(config: &Target, kind: &str, flags: &ArgMatches) -> Result<(), ProfileError> {
     let text = |name| flags.get_one::<String>(name).expect("it has a default");
     let seconds = *flags.get_one::<u64>("secs").expect("it has a default");
     let (core, format) = (text("core"), text("format"));
-    let client = info::connect(info::admin_port(config).map_err(ProfileError::NoServer)?, config);
+    let client = config.admin().map_err(ProfileError::NoServer)?;
     let route = if kind == "cpu" { "flame" } else { "latency" };
     if io::stderr().is_terminal() {
         eprintln!("recording for {seconds} s");
     }
     let path = format!("/debug/{route}?core={core}&format={format}&secs={seconds}");
-    let body = client.download(&path, Duration::from_secs(seconds))?;
+    let body = client.download("GET", &path, Duration::from_secs(seconds))?;
     write(&body, flags, (kind == "cpu").then(|| format!("stria-cpu.{format}").into()))
 }
 

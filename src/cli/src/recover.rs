@@ -12,12 +12,10 @@ use std::{
 
 use clap::{ArgMatches, Command, arg, parser::ValuesRef};
 use stria_api::{
-    client,
     cluster::ClusterStatus,
     recovery::{PgLoss, RecoveredPg, RecoveryReport},
 };
 use stria_base::{Secret, date::format_iso_ms};
-use stria_config::Config;
 use stria_datadir::{
     DataDir, DataDirError, SECRET_FILE, drives, open_meta, random_uuid, read_file, read_node_id,
 };
@@ -30,7 +28,8 @@ use stria_peer::{identity::Identity, join::fetch_heartbeats};
 use stria_placement::{ClusterMap, NodeId, NodeNames, NodeState};
 use stria_supervisor::{Heartbeat, disaster::pgs_without_quorum};
 
-use super::{info, switch, with_server_options};
+use super::{switch, with_server_options};
+use crate::target::Target;
 
 /// Maximum number of PGs and buckets that are listed in text output.
 const LISTED_MAX: usize = 32;
@@ -70,13 +69,13 @@ pub fn read_only_command() -> Command {
 ///
 /// # Errors
 /// If the server is unreachable or has its quorums.
-pub fn set_read_only(config: &Config, flags: &ArgMatches) -> Outcome<String> {
+pub fn set_read_only(config: &Target, flags: &ArgMatches) -> Outcome<String> {
     let mode = flags.get_one::<String>("MODE").expect("it is required");
     request(config, "POST", &format!("/read-only/{mode}"))
 }
 
-fn request(config: &Config, method: &str, path: &str) -> Outcome<String> {
-    match client::request_signed(info::admin_port(config)?, method, path, &info::root_credentials(config)?)? {
+fn request(config: &Target, method: &str, path: &str) -> Outcome<String> {
+    match config.admin()?.request_signed(method, path, &config.credentials()?.credentials)? {
         (200..300, body) => Ok(body),
         (_, reason) => Err(reason.trim_end().into()),
     }
@@ -86,7 +85,7 @@ fn request(config: &Config, method: &str, path: &str) -> Outcome<String> {
 ///
 /// # Errors
 /// If the recovery is refused or fails.
-pub fn run(config: &Config, flags: &ArgMatches) -> Outcome<String> {
+pub fn run(config: &Target, flags: &ArgMatches) -> Outcome<String> {
     let request = |method, path: &str| request(config, method, path);
     if flags.get_flag("resume") {
         return request("POST", "/cluster/recover/resume");
@@ -124,7 +123,7 @@ fn stored_names(stopped: &BTreeMap<NodeId, DataDir>) -> NodeNames {
 }
 
 /// Locks the data directories that the options name. Returns none if their server is running.
-fn stopped_nodes(config: &Config) -> Outcome<BTreeMap<NodeId, DataDir>> {
+fn stopped_nodes(config: &Target) -> Outcome<BTreeMap<NodeId, DataDir>> {
     let directories: Vec<PathBuf> = match &config.drives {
         Some(options) => drives::data_directories(options)?,
         None => config.given.contains("data").then(|| config.data.clone()).into_iter().collect(),
@@ -148,7 +147,7 @@ fn read_log(directory: &DataDir) -> Outcome<Option<RaftReset>> {
 
 /// Plans a reset of the voters on the stopped node with the newest log, and commits it if asked to.
 fn reset_voters(
-    config: &Config,
+    config: &Target,
     stopped: &BTreeMap<NodeId, DataDir>,
     lost: Option<Vec<NodeId>>,
     commits: bool,
@@ -216,11 +215,12 @@ fn reset_voters(
 
 /// Returns the heartbeats of the nodes that respond at `addresses`.
 fn probe(
-    config: &Config,
+    config: &Target,
     (local, data): (NodeId, &Path),
     addresses: Vec<String>,
 ) -> Outcome<BTreeMap<NodeId, Heartbeat>> {
-    let stored = read_file(&data.join(SECRET_FILE))?.map(|text| Secret(text.trim().to_owned()));
+    let stored = read_file(&data.join(SECRET_FILE))?
+        .map(|text| Secret(Vec::from_iter(text.split_ascii_whitespace()).join("\n")));
     let secret = stored.or_else(|| config.cluster.as_ref()?.secret.clone());
     let secret = secret.ok_or(
         "the cluster secret is needed to ask the other nodes\nhint: pass the options of `stria serve`",

@@ -18,7 +18,7 @@ use stria_datadir::{
     drives::{DrivesConfig, record::DriveRecord},
 };
 use stria_meta::raft::RaftTuning;
-use stria_peer::{Discovery, token::JoinToken};
+use stria_peer::{Discovery, secret::SECRETS_MAX, token::JoinToken};
 use stria_placement::{Location, NodeId};
 
 use super::{
@@ -87,7 +87,7 @@ pub struct ClusterConfig {
     pub secret: Option<Secret>,
     /// The file from which the secret was read; `None` if it was passed directly.
     pub secret_file: Option<PathBuf>,
-    /// The join token. It is ignored once the secret is known.
+    /// The join token. It has no effect once the node has joined.
     pub token: Option<JoinToken>,
 }
 
@@ -386,11 +386,15 @@ fn read_secret(path: &Path) -> Result<Secret, ConfigError> {
     }
 }
 
-/// The secret in a text that came from `source`, if it is long enough.
+/// Returns the secrets in a text that came from `source`, one on each line, if they are valid.
 fn checked(text: &str, name: &'static str, source: String) -> Result<Secret, ConfigError> {
-    if text.len() >= SECRET_BYTES_MIN && text.bytes().all(|byte| byte.is_ascii_graphic()) {
-        return Ok(Secret(text.to_owned()));
+    let secrets = Vec::from_iter(text.split_ascii_whitespace());
+    let is_valid = |secret: &&str| {
+        secret.len() >= SECRET_BYTES_MIN && secret.bytes().all(|byte| byte.is_ascii_graphic())
+    };
+    if (1..=SECRETS_MAX).contains(&secrets.len()) && secrets.iter().all(is_valid) {
+        return Ok(Secret(secrets.join("\n")));
     }
-    let wanted = "use 32 random bytes, such as the output of `openssl rand -hex 32`".to_owned();
+    let wanted = "use 32 random bytes, such as the output of `openssl rand -hex 32`; during a rotation, give two of them".to_owned();
     Reader::wrong(name, ("...".to_owned(), source), wanted)
 }

@@ -2,29 +2,13 @@
 
 use super::resolve::{ConfigError, Reader};
 
-/// The addresses of the web console, and its single sign-on.
+/// The addresses of the web console.
 #[derive(Clone, Debug)]
 pub struct ConsoleConfig {
     /// The origin at which browsers reach the console, if it is not on the S3 port's host.
     pub origin: Option<String>,
     /// The origin at which browsers reach the S3 port; `None` derives it from the console's host.
     pub s3_origin: Option<String>,
-    /// The OpenID Connect provider that the sign-in page offers.
-    pub oidc: Option<ConsoleOidc>,
-}
-
-/// The console's registration at an OpenID Connect provider, as a public client.
-#[derive(Clone, Debug, serde::Serialize)]
-pub struct ConsoleOidc {
-    /// The issuer URL, without a trailing slash.
-    pub issuer: String,
-    /// The origin of `issuer`.
-    #[serde(skip)]
-    pub origin: String,
-    /// The client ID.
-    pub client: String,
-    /// The ARNs of the roles that users may choose; at least one.
-    pub roles: Vec<String>,
 }
 
 /// The header that marks the console's requests to the S3 port and to the admin API.
@@ -45,36 +29,13 @@ pub(super) fn read(read: &Reader<'_>) -> Result<Option<ConsoleConfig>, ConfigErr
             _ => Reader::wrong(name, given, "use a URL without a path, such as https://example.com".into()),
         },
     };
-    let config = ConsoleConfig {
-        origin: origin("console-url")?,
-        s3_origin: origin("console-s3-url")?,
-        oidc: oidc(read)?,
-    };
+    let config = ConsoleConfig { origin: origin("console-url")?, s3_origin: origin("console-s3-url")? };
     Ok(read.bool("console")?.then_some(config))
-}
-
-fn oidc(read: &Reader<'_>) -> Result<Option<ConsoleOidc>, ConfigError> {
-    const NAMES: [&str; 3] = ["console-oidc-issuer", "console-oidc-client", "console-oidc-role"];
-    let [Some(issuer), Some(client), Some(_)] = NAMES.map(|name| read.text(name)) else {
-        let Some((name, given)) = NAMES.into_iter().find_map(|name| Some((name, read.text(name)?))) else {
-            return Ok(None);
-        };
-        return Reader::wrong(name, given, format!("set all of --{}", NAMES.join(", --")));
-    };
-    let Some((origin, path)) = split_url(&issuer.0) else {
-        return Reader::wrong(NAMES[0], issuer, "use a URL such as https://id.example.com/main".into());
-    };
-    Ok(Some(ConsoleOidc {
-        issuer: format!("{origin}{path}"),
-        origin,
-        client: client.0,
-        roles: read.many(NAMES[2]),
-    }))
 }
 
 /// Splits an HTTP or HTTPS URL into its origin, as browsers write it (RFC 6454), and its path. The
 /// origin contains nothing that could end a directive of a content security policy.
-fn split_url(url: &str) -> Option<(String, &str)> {
+pub(super) fn split_url(url: &str) -> Option<(String, &str)> {
     let (scheme, rest) = url.trim_end_matches('/').split_once("://")?;
     let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
     let default_port = match scheme {

@@ -1,5 +1,7 @@
 //! The options of a server with several drives.
 
+use std::path::PathBuf;
+
 use stria_datadir::drives::{DriveSpec, DrivesConfig, NODE_ID_STRIDE};
 
 use super::{
@@ -7,13 +9,65 @@ use super::{
     resolve::{ConfigError, Reader},
 };
 
+/// The largest number of paths that one pattern may stand for.
+const PATHS_MAX: usize = 1024;
+
+/// Refuses a URL, which the file system would take for a relative path.
+fn check_local(option: &'static str, text: &str, source: &str) -> Result<(), ConfigError> {
+    if !text.contains("://") {
+        return Ok(());
+    }
+    let wanted = "use a local path, not a URL; the hosts of a cluster find each other with --seeds";
+    Reader::wrong(option, (text.to_owned(), source.to_owned()), wanted.to_owned())
+}
+
+/// Returns the paths that a value of `option` stands for. As in MinIO, each range such as `{1...4}`
+/// or `{01...12}` multiplies them.
+pub(super) fn expand(option: &'static str, pattern: &str, source: &str) -> Result<Vec<String>, ConfigError> {
+    check_local(option, pattern, source)?;
+    let wrong = |wanted: &str| Reader::wrong(option, (pattern.to_owned(), source.to_owned()), wanted.into());
+    let (mut paths, mut rest) = (vec![String::new()], pattern);
+    while let Some((before, after)) = rest.split_once('{').filter(|(_, after)| after.contains("..")) {
+        let Some((range, tail)) = after.split_once('}') else { break };
+        let bounds = range
+            .split_once("...")
+            .and_then(|(first, last)| Some((first.parse::<u16>().ok()?..=last.parse().ok()?, first.len())));
+        let Some((numbers, width)) = bounds.filter(|(numbers, _)| !numbers.is_empty()) else {
+            return wrong("write a range with rising numbers and three dots, as in /mnt/d{1...4}");
+        };
+        if paths.len() * numbers.len() > PATHS_MAX {
+            return wrong(&format!("use at most {PATHS_MAX} paths"));
+        }
+        let extend =
+            |path: String| numbers.clone().map(move |number| format!("{path}{before}{number:0width$}"));
+        (paths, rest) = (paths.into_iter().flat_map(extend).collect(), tail);
+    }
+    Ok(paths.into_iter().map(|path| path + rest).collect())
+}
+
+/// Returns the expanded values of `option`.
+pub(super) fn paths(read: &Reader<'_>, option: &'static str) -> Result<Vec<String>, ConfigError> {
+    let Some((_, source)) = read.text(option) else { return Ok(Vec::new()) };
+    let expanded: Result<Vec<_>, _> =
+        read.many(option).iter().map(|it| expand(option, it, &source)).collect();
+    Ok(expanded?.concat())
+}
+
+pub(super) fn data_directory(read: &Reader<'_>) -> Result<PathBuf, ConfigError> {
+    let (text, source) = read.text("data").expect("it has a default");
+    if expand("data", &text, &source)? != [text.as_str()] {
+        return Reader::wrong("data", (text, source), "use --drive for several directories".to_owned());
+    }
+    Ok(text.into())
+}
+
 /// Reads these options; `None` without `drive`.
 pub(super) fn read(read: &Reader<'_>, sync: Sync) -> Result<Option<DrivesConfig>, ConfigError> {
     let Some((_, source)) = read.text("drive") else { return Ok(None) };
     let parse = |text: String| {
         text.parse().or_else(|wanted: &str| Reader::wrong("drive", (text, source.clone()), wanted.into()))
     };
-    let drives = read.many("drive").into_iter().map(parse).collect::<Result<Vec<DriveSpec>, _>>()?;
+    let drives = paths(read, "drive")?.into_iter().map(parse).collect::<Result<Vec<DriveSpec>, _>>()?;
     let is_flag = |name| read.text(name).is_some_and(|(_, source)| source.starts_with("--"));
     let conflicts = [
         (

@@ -1,20 +1,29 @@
-//! Reads the configuration file: one key per option, and one table per identity.
+//! Reads the configuration file: one key per option, and tables for identities and declarations.
 //!
 //! Errors give the line number and, where possible, the correct spelling.
 
 use std::path::PathBuf;
 
 use super::{
-    IdentityConfig, identity,
+    IdentityConfig, environment, identity,
     resolve::{ConfigError, Raw, Reader, Values, nearest},
-    table::{Kind, OPTIONS, former_name},
+    setup::{self, Setup},
+    table::{Kind, OPTIONS, OptionRow, former_name},
 };
 
-/// The values of options and the identities that the configuration file gives.
+/// The content of the configuration file.
+#[derive(Default)]
+pub(super) struct FileContent {
+    pub values: Values,
+    pub identities: Vec<IdentityConfig>,
+    pub setup: Setup,
+}
+
+/// Reads the configuration file.
 ///
 /// # Errors
 /// When the file cannot be read, is no TOML, or has an unknown key.
-pub(super) fn read(path: PathBuf) -> Result<(Values, Vec<IdentityConfig>), ConfigError> {
+pub(super) fn read(path: PathBuf) -> Result<FileContent, ConfigError> {
     let text = match std::fs::read_to_string(&path) {
         Ok(text) => text,
         Err(error) => return Err(ConfigError::File { path, error }),
@@ -29,13 +38,27 @@ pub(super) fn read(path: PathBuf) -> Result<(Values, Vec<IdentityConfig>), Confi
         }
     };
     let (mut values, mut identities) = (Values::new(), Vec::new());
-    for (key, value) in flattened(table) {
+    let (declared, options): (toml::Table, toml::Table) =
+        table.into_iter().partition(|(key, value)| value.is_array() && setup::TABLES.contains(&&**key));
+    let setup = declared.try_into().map_err(|error: toml::de::Error| {
+        ConfigError::Setup(format!("{}: {}", path.display(), error.to_string().trim().replace('\n', " ")))
+    })?;
+    for (key, value) in flattened(options) {
         if key == "identity" {
             identities = identity::parse(&path, &text, value)?;
             continue;
         }
         let (name, line) = (option_name(&key), line_of(&text, &key));
         let source = format!("{}, line {line}", path.display());
+        let of_secret =
+            |it: &&OptionRow| environment::is_credential(it) && name.strip_suffix("-file") == Some(it.name);
+        if let Some(option) =
+            OPTIONS.iter().find(of_secret).filter(|_| OPTIONS.iter().all(|it| it.name != name))
+        {
+            let secret = environment::read_secret(&source, plain(&value).into())?;
+            values.insert(option.name, Raw { values: vec![secret], source });
+            continue;
+        }
         let Some(option) =
             OPTIONS.iter().find(|option| option.name == name || former_name(option) == Some(&name))
         else {
@@ -51,7 +74,7 @@ pub(super) fn read(path: PathBuf) -> Result<(Values, Vec<IdentityConfig>), Confi
         }
         values.insert(option.name, Raw { values: texts, source });
     }
-    Ok((values, identities))
+    Ok(FileContent { values, identities, setup })
 }
 
 /// Advice for a line that is not valid TOML only because its value has no quotes; `None` for any
@@ -67,7 +90,7 @@ fn quoted(line: &str) -> Option<String> {
 fn remedy(key: &str, value: &toml::Value) -> String {
     let is_tables = value.as_array().is_some_and(|all| all.iter().any(toml::Value::is_table));
     if is_tables || key.starts_with("identit") {
-        return "write one [[identity]] table per identity".to_owned();
+        return format!("the tables are [[identity]], [[{}]]", setup::TABLES.join("]], [["));
     }
     if let Some(option) = nearest(&option_name(key)) {
         return format!("did you mean '{}'?", option.name);

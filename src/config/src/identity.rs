@@ -62,7 +62,9 @@ pub struct IdentityConfig {
 struct Table {
     name: String,
     access_key: String,
+    #[serde(default)]
     secret_key: String,
+    secret_key_file: Option<std::path::PathBuf>,
     canonical_id: Option<String>,
     display_name: Option<String>,
     email: Option<String>,
@@ -103,9 +105,12 @@ pub(super) fn parse(path: &Path, text: &str, value: toml::Value) -> Result<Vec<I
     let mut all: Vec<IdentityConfig> = Vec::new();
     let mut taken = BTreeSet::new();
     for (nth, value) in tables.into_iter().enumerate() {
-        let table: Table = value.try_into().map_err(|error: toml::de::Error| {
+        let mut table: Table = value.try_into().map_err(|error: toml::de::Error| {
             wrong(nth, &format!("identity {}", nth + 1), error.message().trim().to_owned())
         })?;
+        if let Some(file) = table.secret_key_file.take().filter(|_| table.secret_key.is_empty()) {
+            table.secret_key = super::environment::read_secret("secret_key_file", file)?;
+        }
         let identity = complete(table).map_err(|(name, why)| wrong(nth, &name, why))?;
         let ids = [
             Some(format!("access_key {}", identity.access_key)),
@@ -131,8 +136,9 @@ pub(super) fn parse(path: &Path, text: &str, value: toml::Value) -> Result<Vec<I
 }
 
 fn complete(table: Table) -> Result<IdentityConfig, (String, String)> {
-    let Table { name, access_key, secret_key, canonical_id, display_name, email, account, tenant, root } =
-        table;
+    let Table {
+        name, access_key, secret_key, canonical_id, display_name, email, account, tenant, root, ..
+    } = table;
     // An empty text counts as no value. Otherwise two identities with an empty account would share
     // that account.
     let [canonical_id, email, account, tenant] = [canonical_id, email, account, tenant]

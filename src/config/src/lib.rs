@@ -11,14 +11,18 @@ mod build_info;
 mod cluster;
 pub mod console;
 mod drives;
+mod environment;
 mod file;
 mod identity;
+pub mod logins;
 pub mod machine;
 mod markdown;
+mod minio;
 mod option_row;
 mod resolve;
 mod select;
 mod services;
+pub mod setup;
 mod store;
 pub mod table;
 mod telemetry;
@@ -28,12 +32,14 @@ mod variables;
 
 use std::{collections::BTreeSet, net::SocketAddr, path::PathBuf};
 
-pub use buckets::BucketFeatures;
+pub use buckets::{BucketFeature, public_policy};
 pub use build_info::BuildInfo;
 pub use cluster::{ClusterConfig, Search};
+pub use environment::Environment;
 pub use identity::{IdentityConfig, canonical_id_of};
 pub use markdown::markdown;
-pub use resolve::{ConfigError, check_variables, flags_command, load, resolve};
+pub use minio::server_command;
+pub use resolve::{ConfigError, flags_command, load, load_selected, load_server, resolve};
 pub use select::{SelectConfig, WORKER_COMMAND};
 pub use services::ServicesConfig;
 use stria_base::{Credentials, Secret, units::print_size};
@@ -136,6 +142,8 @@ pub struct Config {
     pub admin_listen: SocketAddr,
     /// Host in the option `admin-listen`, as the operator wrote it.
     pub admin_name: Option<String>,
+    /// Whether the admin port requires TLS, and commands use it.
+    pub admin_tls: bool,
     /// The options of the web console; `None` if it is off.
     pub console: Option<console::ConsoleConfig>,
     /// Number of data cores.
@@ -173,8 +181,14 @@ pub struct Config {
     pub region: String,
     /// Whether new buckets have no access control lists and block public access.
     pub buckets_closed: bool,
+    /// The origins whose pages may use the buckets that have no CORS rules.
+    pub cors_origins: Vec<String>,
+    /// The company logins.
+    pub logins: logins::LoginConfig,
+    /// The declared buckets, identities and remotes.
+    pub setup: setup::Setup,
     /// The buckets that are created at the start if they do not exist.
-    pub declared_buckets: Vec<(String, BucketFeatures)>,
+    pub declared_buckets: Vec<(String, Vec<BucketFeature>)>,
     /// Whether responses include the display names of owners.
     pub owner_display_name: bool,
     /// Whether clients may send encryption keys of their own (SSE-C) over plain HTTP.

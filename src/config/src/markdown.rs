@@ -1,6 +1,7 @@
 //! Generates the configuration reference from the option table.
 
 use super::{
+    minio,
     table::{Kind, OPTIONS, Scope, env_name},
     variables::{Effect, VARIABLES},
 };
@@ -17,6 +18,7 @@ pub fn markdown() -> String {
          Sizes take the binary units K, M, G or T; durations take s, m, h or d. Options of scope *store* are fixed when the store is created; all others\n\
          are read at each start. In the file, `_` may replace `-`, S3 options may be in an `[s3]` table (`s3.region`), and\n\
          `[lifecycle]` `day_seconds` is `lifecycle-day-seconds`.\n\n\
+         To read a secret or the root access key from a file, append `_FILE` to its variable, as in `STRIA_ROOT_SECRET_KEY_FILE`.\n\n\
          | option | environment | value | default | scope | meaning |\n|---|---|---|---|---|---|\n",
     );
     for option in OPTIONS {
@@ -49,7 +51,34 @@ pub fn markdown() -> String {
             option.help
         ));
     }
-    page + &variables() + IDENTITIES
+    page + &minio_variables() + &variables() + IDENTITIES
+}
+
+fn minio_variables() -> String {
+    let mut text = String::from(
+        "\n## MinIO's variables\n\n\
+         Flags take precedence over these variables. Except for addresses and volumes, so do `STRIA_` variables and the file.\n\
+         The server logs a warning for each other `MINIO_` variable. Turning an unsupported feature off is accepted.\n\n\
+         | variable | |\n|---|---|\n",
+    );
+    for (name, effect) in minio::HONORED {
+        let effect = match effect {
+            minio::Effect::Fills(option) | minio::Effect::Overrides(option) => format!("`--{option}`"),
+            minio::Effect::OverridesPort(option) => format!("the port of `--{option}`"),
+            minio::Effect::Volumes => "`--data` for one directory, `--drive` for several".to_owned(),
+            minio::Effect::Buckets => {
+                "adds to `--create-bucket`; the policies are `none`, `download`, `upload` and `public`"
+                    .to_owned()
+            }
+        };
+        text.push_str(&format!("| `{name}` | {effect} |\n"));
+    }
+    for group in minio::UNSUPPORTED {
+        let effect = if group.is_protection { "stops the server" } else { "no effect" };
+        let more = if group.prefix.ends_with('_') { "*" } else { "" };
+        text.push_str(&format!("| `{}{more}` | {effect}: {} |\n", group.prefix, group.remedy));
+    }
+    text
 }
 
 fn variables() -> String {

@@ -81,6 +81,19 @@ pub(super) const fn row(
     OptionRow { name, value, kind, default, scope: Scope::Node, help, alias: "" }
 }
 
+/// Joins tables that have `N` rows in total.
+pub(super) const fn concat<const N: usize>(tables: &[&[OptionRow]]) -> [OptionRow; N] {
+    let mut rows = [tables[0][0]; N];
+    let (mut table, mut start) = (0, 0);
+    while table < tables.len() {
+        let (_, rest) = rows.split_at_mut(start);
+        rest.split_at_mut(tables[table].len()).0.copy_from_slice(tables[table]);
+        start += tables[table].len();
+        table += 1;
+    }
+    rows
+}
+
 /// Lists the environment variables that set an option, for `--help`.
 #[must_use]
 pub fn env_names(option: &OptionRow) -> String {
@@ -98,7 +111,9 @@ pub fn env_name(option: &OptionRow) -> String {
 
 /// Renamed options, as former name and current name. The former flag, environment variable and file
 /// key still work, but are not documented.
-pub const RENAMED: [(&str, &str); 3] = [
+pub const RENAMED: [(&str, &str); 5] = [
+    ("console-oidc-client", "oidc-client"),
+    ("console-oidc-issuer", "oidc-issuer"),
     ("drain", "shutdown-timeout"),
     ("scrub-light-period", "scrub-shallow-period"),
     ("upkeep-share", "maintenance-share"),
@@ -126,6 +141,7 @@ pub const HEADINGS: &[(&str, &str)] = &[
     ("encryption-keys", "Encryption at rest"),
     ("tls-cert", "HTTPS"),
     ("console", "Web console"),
+    ("oidc-issuer", "Company logins"),
     ("region", "S3"),
     ("outbox-limit", "Notifications, replication and sites"),
     ("select-workers", "S3 Select"),

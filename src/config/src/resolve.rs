@@ -13,8 +13,10 @@ use stria_base::{Secret, units::print_size};
 use stria_iam::Network;
 
 use super::{
-    Config, FlushMethod, IoBackend, LogLevel, Sync, drives, file, identity, machine,
-    table::{HEADINGS, Kind, OPTIONS, OptionRow, RENAMED, env_name, env_names, former_name, variable_of},
+    Config, FlushMethod, IoBackend, LogLevel, Sync, drives,
+    environment::{self, Environment},
+    file, identity, machine, minio,
+    table::{HEADINGS, Kind, OPTIONS, OptionRow, env_names, former_name},
     telemetry,
     values::{parse_duration, parse_size, print_duration},
 };
@@ -44,12 +46,12 @@ pub enum ConfigError {
         /// A `hint:` line with the correct syntax; may be empty.
         remedy: String,
     },
-    /// The configuration file or the environment names an unknown option.
+    /// The configuration file names an unknown option.
     #[error("unknown option '{key}' in {place}\nhint: {remedy}")]
     Unknown {
         /// The unknown name.
         key: String,
-        /// The location of the name: the environment, or a file and line.
+        /// The file and the line.
         place: String,
         /// The hint.
         remedy: String,
@@ -77,6 +79,31 @@ pub enum ConfigError {
         /// The reason, followed by a `hint:` line.
         wanted: String,
     },
+    /// The file with a secret cannot be read.
+    #[error("cannot read {} (from {variable}): {error}", path.display())]
+    SecretFile {
+        /// The variable that names the file.
+        variable: String,
+        /// Path of the file.
+        path: PathBuf,
+        /// The reason.
+        #[source]
+        error: io::Error,
+    },
+    /// A secret is given both in a variable and in a file.
+    #[error("both {variable} and {variable}_FILE are set\nhint: remove one of them")]
+    SecretTwice {
+        /// The variable with the value.
+        variable: String,
+    },
+    /// MinIO's variables ask for a protection that the server would not give.
+    #[error("cannot give the protection that is requested by {names}\nhint: {remedy}; then unset {names}")]
+    Protection {
+        /// The names of the variables.
+        names: String,
+        /// The way to get the protection.
+        remedy: &'static str,
+    },
     /// An identity of the configuration file is incomplete, or has an access key, canonical id or
     /// e-mail address that belongs to another identity.
     #[error("{}, line {line}: {which}: {why}", path.display())]
@@ -95,6 +122,9 @@ pub enum ConfigError {
         "only one of root-access-key and root-secret-key is set\nhint: set both, or neither to use the credentials in the data directory"
     )]
     HalfCredentials,
+    /// A declaration is wrong. The text names it.
+    #[error("{0}")]
+    Setup(String),
     /// Only one of `tls-cert` and `tls-key` is given.
     #[error("only one of tls-cert and tls-key is set\nhint: set both, or neither for plain HTTP")]
     HalfCertificate,
@@ -156,41 +186,46 @@ fn help_line(option: &OptionRow) -> String {
     format!("{}{words}{default} [env: {}]", option.help, env_names(option))
 }
 
-/// The configuration from the flags, the environment (`env` gives the value of a variable) and the
-/// configuration file.
+/// Returns the configuration from the flags, the environment and the configuration file.
 ///
 /// # Errors
 /// The first value that is wrong, and where it came from.
-pub fn resolve(flags: &ArgMatches, env: &dyn Fn(&str) -> Option<String>) -> Result<Config, ConfigError> {
-    let file = flags.get_one::<String>("config").cloned().or_else(|| env("STRIA_CONFIG"));
-    let (mut values, identities) = match &file {
+pub fn resolve(flags: &ArgMatches, env: &Environment) -> Result<Config, ConfigError> {
+    resolve_selected(flags, env, &|_| true)
+}
+
+/// Like [`resolve`], but reads the flags only of the options for which `has_flag` holds.
+fn resolve_selected(
+    flags: &ArgMatches,
+    env: &Environment,
+    has_flag: &dyn Fn(&str) -> bool,
+) -> Result<Config, ConfigError> {
+    let file = flags.get_one::<String>("config").or_else(|| env.get("STRIA_CONFIG"));
+    let file::FileContent { mut values, identities, mut setup } = match &file {
         Some(path) => file::read(PathBuf::from(path))?,
-        None => (Values::new(), Vec::new()),
+        None => file::FileContent::default(),
     };
     let is_secret = |option: &OptionRow| option.kind == Kind::Secret && values.contains_key(option.name);
-    let has_secrets = !identities.is_empty() || OPTIONS.iter().any(is_secret);
+    let has_secrets = setup.has_secrets() || !identities.is_empty() || OPTIONS.iter().any(is_secret);
     let file_with_secrets = file.filter(|_| has_secrets).map(PathBuf::from);
     for option in OPTIONS {
-        let name = env_name(option);
-        // Treat an empty variable as unset, because Compose files often leave them empty. Empty
-        // credentials are an error.
-        let is_credential = option.name.starts_with("root-") || option.kind == Kind::Secret;
-        let given = |text: &String| !text.is_empty() || is_credential;
-        let former = former_name(option).map(variable_of).unwrap_or_default();
-        let names = [name, former, option.alias.to_owned()].into_iter().filter(|name| !name.is_empty());
-        if let Some((text, source)) =
-            names.filter_map(|name| Some((env(&name)?, name))).find(|(text, _)| given(text))
-        {
-            values.insert(option.name, Raw { values: split(option, &text), source });
+        for variable in environment::variables_of(option) {
+            if let Some((text, source)) = environment::value_for(option, &variable, env)? {
+                values.insert(option.name, Raw { values: split(option, &text), source });
+                break;
+            }
         }
-        if let Some(given) = flags.get_many::<String>(option.name) {
+        if let Some(given) = has_flag(option.name).then(|| flags.get_many::<String>(option.name)).flatten() {
             let raw = Raw { values: given.cloned().collect(), source: format!("--{}", option.name) };
             values.insert(option.name, raw);
         }
     }
     resolve_pod_name(&mut values)?;
-    let notes = super::variables::read(&mut values, env)?;
-    Ok(Config { identities, notes, file_with_secrets, ..build(&values)? })
+    let mut notes = environment::misspellings(env);
+    notes.extend(minio::read(&mut values, flags, env)?);
+    notes.extend(super::variables::read(&mut values, env)?);
+    setup.remote.extend(minio::webhooks(env));
+    Ok(Config { identities, setup, notes, file_with_secrets, ..build(&values)? })
 }
 
 /// Replaces a node id of the form `pod:NAME-N` by `N + 1`. Kubernetes numbers the pods of a
@@ -208,7 +243,7 @@ fn resolve_pod_name(values: &mut Values) -> Result<(), ConfigError> {
     Ok(())
 }
 
-fn split(option: &OptionRow, text: &str) -> Vec<String> {
+pub(super) fn split(option: &OptionRow, text: &str) -> Vec<String> {
     match option.kind {
         Kind::Paths | Kind::Texts => text.split(',').filter(|s| !s.is_empty()).map(str::to_owned).collect(),
         _ => vec![text.to_owned()],
@@ -222,29 +257,11 @@ pub(super) fn nearest(name: &str) -> Option<&'static OptionRow> {
     (likeness(best) >= LIKENESS_MIN).then_some(best)
 }
 
-/// Rejects environment variables whose names are misspelt options. Other variables that begin with
-/// `STRIA_` are left alone, because tools and containers set variables named after a service.
-///
-/// # Errors
-/// `ConfigError::Unknown`, for the first misspelt variable.
-pub fn check_variables(names: impl Iterator<Item = String>) -> Result<(), ConfigError> {
-    for key in names {
-        let Some(rest) = key.strip_prefix("STRIA_").filter(|rest| *rest != "CONFIG") else { continue };
-        let is_known = OPTIONS.iter().any(|option| env_name(option) == key)
-            || RENAMED.iter().any(|(former, _)| variable_of(former) == key);
-        if !is_known && let Some(option) = nearest(&rest.to_ascii_lowercase().replace('_', "-")) {
-            let remedy = format!("did you mean '{}'?", env_name(option));
-            return Err(ConfigError::Unknown { key, place: "the environment".to_owned(), remedy });
-        }
-    }
-    Ok(())
-}
-
 /// Reads the raw values of options as the type that each option has.
 pub(super) struct Reader<'a>(&'a Values);
 
 impl Reader<'_> {
-    fn row(name: &'static str) -> &'static OptionRow {
+    pub(super) fn row(name: &str) -> &'static OptionRow {
         OPTIONS.iter().find(|option| option.name == name).expect("only names of the table are read")
     }
 
@@ -386,8 +403,8 @@ fn build(values: &Values) -> Result<Config, ConfigError> {
         given: values.keys().copied().collect(),
         notes: Vec::new(),
         file_with_secrets: None,
-        data: PathBuf::from(read.text("data").expect("it has a default").0),
-        devices: read.many("device").into_iter().map(PathBuf::from).collect(),
+        data: drives::data_directory(&read)?,
+        devices: drives::paths(&read, "device")?.into_iter().map(PathBuf::from).collect(),
         listen: read.address("listen")?,
         admin_listen: admin_address(&read, read.address("listen")?)?,
         admin_name: read.text("admin-listen").and_then(|(text, _)| Some(text.rsplit_once(':')?.0.to_owned())),
@@ -410,10 +427,14 @@ fn build(values: &Values) -> Result<Config, ConfigError> {
         trusted_proxies: networks(&read, "trusted-proxies")?,
         oidc_networks: networks(&read, "oidc-networks")?,
         region: host_name(&read, "region")?.pop().expect("it has a default"),
+        cors_origins: read.many("cors-origins"),
+        setup: Default::default(),
+        logins: super::logins::read(&read)?,
         buckets_closed: read.choice("bucket-defaults")? != Some(1),
         declared_buckets: super::buckets::read(&read)?,
         owner_display_name: read.bool("owner-display-name")?,
         ssec_over_http: read.bool("ssec-over-http")?,
+        admin_tls: read.bool("admin-tls")?,
         bearer_over_http: read.bool("bearer-over-http")?,
         presigned_v2: read.bool("presigned-v2")?,
         tls,
@@ -545,8 +566,28 @@ fn sync(read: &Reader<'_>) -> Result<Sync, ConfigError> {
 /// Resolves the options from `flags`, the environment of this process and the configuration file.
 ///
 /// # Errors
-/// If a variable is unknown, or a value is invalid.
+/// If a value is invalid.
 pub fn load(flags: &ArgMatches) -> Result<Config, ConfigError> {
-    check_variables(std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()))?;
-    resolve(flags, &|name| std::env::var(name).ok())
+    resolve(flags, &environment::of_process())
+}
+
+/// Like [`load`], for a command that has `--config` and the flags of only these `options`.
+///
+/// # Errors
+/// If a value is invalid.
+pub fn load_selected(flags: &ArgMatches, options: &[&str]) -> Result<Config, ConfigError> {
+    resolve_selected(flags, &environment::of_process(), &|name| options.contains(&name))
+}
+
+/// Like [`load`], for a process that is about to serve.
+///
+/// # Errors
+/// Also if a declaration is wrong, or a variable of MinIO asks for a protection that the server
+/// would not give.
+pub fn load_server(flags: &ArgMatches) -> Result<Config, ConfigError> {
+    let env = environment::of_process();
+    minio::check_protection(&env)?;
+    let mut config = resolve(flags, &env)?;
+    config.setup.load().map_err(ConfigError::Setup)?;
+    Ok(config)
 }

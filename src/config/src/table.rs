@@ -1,9 +1,12 @@
 //! The option table. Adding a row here adds the flag, the environment variable, the file key, its
 //! line of `--help` and of docs/reference/configuration.md.
 
-use super::option_row::row;
 pub use super::option_row::{
     HEADINGS, Kind, OptionRow, RENAMED, Scope, env_name, env_names, former_name, variable_of,
+};
+use super::{
+    logins::LOGIN_OPTIONS,
+    option_row::{concat, row},
 };
 
 /// Length of a real day, in seconds.
@@ -13,7 +16,12 @@ const MIB: u64 = stria_base::MIB;
 const DAY_S: u64 = 86_400;
 
 /// Every option, in the order of `--help`.
-pub const OPTIONS: &[OptionRow] = &[
+pub const OPTIONS: &[OptionRow] = &{
+    const PARTS: [&[OptionRow]; 3] = [SERVER_OPTIONS, LOGIN_OPTIONS, SERVICE_OPTIONS];
+    concat::<{ PARTS[0].len() + PARTS[1].len() + PARTS[2].len() }>(&PARTS)
+};
+
+const SERVER_OPTIONS: &[OptionRow] = &[
     row("data", "DIR", Kind::Path, "stria-data", "Data directory; created if it does not exist"),
     OptionRow {
         scope: Scope::Store,
@@ -30,7 +38,7 @@ pub const OPTIONS: &[OptionRow] = &[
         "DIR[=DEVICE]",
         Kind::Paths,
         "",
-        "Store data redundantly on several drives instead of in --data; repeat for each drive, at least twice. DIR is the drive's mount point, and one may be a former --data directory. With DEVICE, the objects are on that raw device",
+        "Store data redundantly on several drives instead of in --data; repeat for each drive, at least twice, or give a range such as /mnt/d{1...4}. DIR is the drive's mount point, and one may be a former --data directory. With DEVICE, the objects are on that raw device",
     ),
     row(
         "allow-shared-drives",
@@ -45,7 +53,14 @@ pub const OPTIONS: &[OptionRow] = &[
         "ADDR",
         Kind::Address,
         "127.0.0.1:8080",
-        "Address of the admin port and the web console. Remote API requests other than /health and /metrics must be signed by root",
+        "Address of the admin port and the web console. API requests other than /health and /metrics must be signed, or come from the server's own user through its Unix socket",
+    ),
+    row(
+        "admin-tls",
+        "BOOL",
+        Kind::Bool,
+        "false",
+        "Require HTTPS on the admin port, except for health checks; commands with this option use it",
     ),
     row(
         "metrics-token",
@@ -217,24 +232,9 @@ pub const OPTIONS: &[OptionRow] = &[
         "PEM certificate chain, reloaded when the file changes. --listen then serves only HTTPS, and --admin-listen both HTTPS and HTTP",
     ),
     row("tls-key", "FILE", Kind::Path, "", "PEM private key for --tls-cert"),
-    row("console", "BOOL", Kind::Bool, "true", "Serve the web console on the admin port"),
-    row(
-        "console-url",
-        "URL",
-        Kind::Text,
-        "",
-        "URL at which browsers reach the admin port, if its host name differs from that of the S3 port",
-    ),
-    row(
-        "console-s3-url",
-        "URL",
-        Kind::Text,
-        "",
-        "URL at which browsers reach the S3 port; by default the console's host with the port of --listen",
-    ),
-    row("console-oidc-issuer", "URL", Kind::Text, "", "Offer sign-in through this OpenID Connect provider"),
-    row("console-oidc-client", "ID", Kind::Text, "", "Client ID of the console at that provider"),
-    row("console-oidc-role", "ARN", Kind::Texts, "", "Role that its users may choose; repeat for each role"),
+];
+
+const SERVICE_OPTIONS: &[OptionRow] = &[
     row(
         "region",
         "NAME",
@@ -250,11 +250,18 @@ pub const OPTIONS: &[OptionRow] = &[
         "Defaults for new buckets. current: ACLs disabled and public access blocked, as in S3 since April 2023. classic: ACLs enabled, writers own their objects, nothing blocked",
     ),
     row(
+        "cors-origins",
+        "ORIGIN",
+        Kind::Texts,
+        "",
+        "Let pages of these origins, or of all with *, use the buckets that have no CORS rules",
+    ),
+    row(
         "create-bucket",
         "NAME",
         Kind::Texts,
         "",
-        "Create this bucket at startup unless it exists; repeat for several. NAME:versioned enables versioning, and NAME:locked also Object Lock",
+        "Create this bucket at startup unless it exists; repeat for several. Follow the name with any of :versioned, :locked (Object Lock), :encrypted (SSE-S3), :public-read (anyone lists and reads) and :public-write (anyone writes and deletes)",
     ),
     row(
         "owner-display-name",

@@ -5,10 +5,14 @@ use stria_peer::token::JoinToken;
 
 use super::*;
 
-fn from(flags: &[&str], env: &[(&str, &str)]) -> Result<Config, ConfigError> {
+pub(super) fn environment(variables: &[(&str, &str)]) -> Environment {
+    variables.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
+}
+
+pub(super) fn from(flags: &[&str], env: &[(&str, &str)]) -> Result<Config, ConfigError> {
     let command = flags_command(clap::Command::new("stria").no_binary_name(true), None);
     let matches = command.try_get_matches_from(flags).expect("the flags parse");
-    resolve(&matches, &|name| env.iter().find(|(key, _)| *key == name).map(|(_, value)| (*value).to_owned()))
+    resolve(&matches, &environment(env))
 }
 
 #[test]
@@ -122,11 +126,22 @@ fn inconsistent_options_are_rejected() {
     assert!(message(&flags).contains("line 2"), "{}", message(&flags));
     std::fs::write(&file, "zebra = 1\n").expect("writes");
     assert!(message(&flags).contains("`stria options`"));
-    let check =
-        |name: &str| check_variables(std::iter::once(name.to_owned())).map_err(|error| error.to_string());
-    assert!(check("STRIA_LISTN").expect_err("invalid").contains("did you mean 'STRIA_LISTEN'"));
-    for other in ["STRIA_LISTEN", "STRIA_CONFIG", "STRIA_SERVICE_HOST", "STRIA_PORT_9000_TCP", "LISTN"] {
-        assert_eq!(check(other), Ok(()), "{other}");
+}
+
+#[test]
+fn ranges_in_paths_are_expanded() {
+    let devices = from(&["--device", "/dev/nvme{0...1}n{9...10}"], &[]).expect("resolves").devices;
+    assert_eq!(
+        devices,
+        ["/dev/nvme0n9", "/dev/nvme0n10", "/dev/nvme1n9", "/dev/nvme1n10"].map(PathBuf::from)
+    );
+    for flags in [
+        ["--drive", "/d{1..4}"],
+        ["--drive", "/d{4...1}"],
+        ["--drive", "/d{1...40}/{1...40}"],
+        ["--data", "/d{1...4}"],
+    ] {
+        assert!(matches!(from(&flags, &[]), Err(ConfigError::Value { .. })), "{flags:?}");
     }
 }
 
@@ -256,7 +271,9 @@ fn join_token_is_replaced_by_the_stored_secret() {
     let (ours, theirs) =
         ("0123456789abcdef0123456789abcdef", "another secret of a good length.".replace(' ', "-"));
     let token = |secret: &str, node: &str| {
-        JoinToken::new(&Secret(secret.into()), 1, vec![node.into()]).to_text().to_string()
+        JoinToken::new(&Secret(secret.into()), &Default::default(), 1, vec![node.into()], &[])
+            .to_text()
+            .to_string()
     };
     let (near, far) = (token(ours, "127.0.0.1:7001"), token(ours, "10.0.0.1:7000"));
     let with = |flags: &[&str], token: &str| {
@@ -301,7 +318,7 @@ fn former_option_names_still_work() {
     ] {
         assert_eq!(values(config.expect("valid")), (7, 3_600, 9));
     }
-    check_variables(variables.iter().map(|(name, _)| (*name).to_owned())).expect("they are not misspellings");
+    assert!(from(&[], &variables).expect("valid").notes.is_empty(), "they are not misspellings");
     let both = from(&[], &[("STRIA_DRAIN", "7s"), ("STRIA_SHUTDOWN_TIMEOUT", "8s")]).expect("valid");
     assert_eq!(both.shutdown_timeout_s, 8);
 }

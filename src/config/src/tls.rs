@@ -1,4 +1,4 @@
-//! TLS settings: the server's certificate, and the HTTP client for outbound requests.
+//! The server's certificate.
 //!
 //! Cores only receive a certificate that was read completely and matches its key. If new files do
 //! not match, the old certificate stays in use. Runs on the main and control threads; cores receive
@@ -18,32 +18,9 @@ use rustls::{
     pki_types::{CertificateDer, PrivateKeyDer, pem, pem::PemObject},
     server::NoServerSessionStorage,
 };
-use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
 /// Pause between two checks whether the files of the certificate were changed.
 pub const LOOK_INTERVAL: Duration = Duration::from_secs(10);
-
-/// Returns a blocking HTTP client with the timeout `wait`. It verifies certificates against the
-/// system's current trust store.
-#[must_use]
-pub fn client(wait: Duration) -> ureq::Agent {
-    client_config(wait).build().new_agent()
-}
-
-/// The settings of [`client`]. It follows no redirects, which could lead to plain HTTP or to a host
-/// that was never validated.
-pub fn client_config(wait: Duration) -> ureq::config::ConfigBuilder<ureq::typestate::AgentScope> {
-    let trusted = rustls_native_certs::load_native_certs().certs;
-    let trusted = trusted.iter().map(|certificate| Certificate::from_der(certificate).to_owned());
-    let tls = TlsConfig::builder()
-        .root_certs(RootCerts::from(trusted))
-        .unversioned_rustls_crypto_provider(Arc::new(aws_lc_rs::default_provider()));
-    ureq::Agent::config_builder()
-        .max_redirects(0)
-        .timeout_global(Some(wait))
-        .http_status_as_error(false)
-        .tls_config(tls.build())
-}
 
 /// A certificate cannot be used. Each message ends with a `hint:` line.
 #[derive(Debug, thiserror::Error)]

@@ -10,6 +10,7 @@ use std::path::Path;
 use stria_datadir::SECRET_FILE;
 
 use super::{
+    environment::Environment,
     resolve::{ConfigError, Raw, Values},
     table::OPTIONS,
 };
@@ -89,11 +90,8 @@ pub(super) const VARIABLES: &[(&str, Effect)] = &[
 ///
 /// # Errors
 /// The first variable that requests unsupported behavior.
-pub(super) fn read(
-    values: &mut Values,
-    env: &dyn Fn(&str) -> Option<String>,
-) -> Result<Vec<String>, ConfigError> {
-    let env = |name: &str| env(name).filter(|text| !text.is_empty());
+pub(super) fn read(values: &mut Values, env: &Environment) -> Result<Vec<String>, ConfigError> {
+    let env = |name: &str| env.get(name).filter(|text| !text.is_empty()).cloned();
     let is =
         |name: &str, words: &[&str]| env(name).is_some_and(|text| words.contains(&&*text.to_lowercase()));
     let has_secret = |data: &str| Path::new(data).join(SECRET_FILE).exists();
@@ -147,7 +145,7 @@ pub(super) fn read(
 }
 
 /// The value that an option has so far.
-fn value_of<'a>(values: &'a Values, option: &str) -> &'a str {
+pub(super) fn value_of<'a>(values: &'a Values, option: &str) -> &'a str {
     let default = || OPTIONS.iter().find(|row| row.name == option).map(|row| row.default);
     values
         .get(option)

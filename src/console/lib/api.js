@@ -80,13 +80,22 @@ async function send(options) {
   throw error;
 }
 
-/** Resolves to `fallback` if a request fails with one of these statuses. */
+/**
+ * Resolves to `fallback` if a request fails with one of these statuses.
+ * @type {<T>(statuses: number[], promise: Promise<T>, fallback?: any) => Promise<T>}
+ */
 export function unless(statuses, promise, fallback = null) {
   return promise.catch((error) => {
     if (statuses.includes(error.status)) return fallback;
     throw error;
   });
 }
+
+/**
+ * Stands in for a list that the user may not read.
+ * @returns {never[]}
+ */
+export const noneIfRefused = () => [];
 
 /** Encodes a key. Browsers remove `.` and `..` segments, so such a key becomes one segment. */
 export function encodeKey(key) {
@@ -110,7 +119,7 @@ export async function s3Request(method, target, options = {}) {
 }
 
 /** Sends an S3 request and returns its XML. `xml` is the body, as `[root element, content]`. */
-export async function s3(method, target, { xml, ...options } = {}) {
+export async function s3(method, target, /** @type {Options} */ { xml, ...options } = {}) {
   if (xml) options = { hasChecksum: true, ...options, body: toXml(...xml) };
   const root = xmlOf(await s3Request(method, target, options));
   return (root && fromXml(root)) || {};
@@ -168,10 +177,14 @@ function bodyOf(xhr) {
   return isJson ? JSON.parse(xhr.responseText) : xhr.responseText;
 }
 
-/** Calls the services API. `route` is a list of path segments. */
-export async function services(method, route, { json, ...options } = {}) {
-  const path = `/-/v1/${route.map(encode).join("/")}`;
-  return bodyOf(await send({ ...options, method, path, body: json && JSON.stringify(json) }));
+const fillIn = (path, params) => path.replace(/{(\w+)}/g, (_, name) => encode(String(params[name])));
+
+/**
+ * Calls the services API.
+ * @type {ManagementApi}
+ */
+export async function services(method, route, { json, params, ...options } = {}) {
+  return bodyOf(await send({ ...options, method, path: fillIn(route, params), body: json && JSON.stringify(json) }));
 }
 
 /** Calls the ledger API, and returns the response. */
@@ -181,8 +194,11 @@ export function ledgerRequest(method, name, route, options = {}) {
 
 export const ledger = async (...request) => bodyOf(await ledgerRequest(...request));
 
-/** Calls the admin API, which accepts only signed requests from the console, and each command only once. */
-export async function admin(method, path, options = {}) {
-  const headers = { "x-stria-admin": "1", "x-stria-nonce": randomHex(8) };
+/**
+ * Calls the admin API, which accepts only signed requests from the console, and each command only once.
+ * @type {ManagementApi}
+ */
+export async function admin(method, route, { params, ...options } = {}) {
+  const [path, headers] = [fillIn(route, params), { "x-stria-nonce": randomHex(8) }];
   return bodyOf(await send({ ...options, method, origin: location.origin, service: "stria", path, headers }));
 }

@@ -6,7 +6,7 @@ import { button, iconButton, notice, toast } from "./widgets.js";
 let lastId = 0;
 const newId = () => `control-${++lastId}`;
 
-function controlOf({ type = "text", value = "", options, suggestions, ...attributes }) {
+function controlOf(/** @type {Options} */ { type = "text", value = "", options, suggestions, ...attributes }) {
   if (options) {
     const option = (entry) => {
       const [key, text] = Array.isArray(entry) ? entry : [entry, entry];
@@ -31,7 +31,7 @@ function controlOf({ type = "text", value = "", options, suggestions, ...attribu
  * Creates a labeled control. `options` makes it a select, of values or `[value, text]` pairs.
  * Unknown settings become attributes.
  */
-export function field(name, label, { hint, ...settings } = {}) {
+export function field(name, label, /** @type {Options} */ { hint, ...settings } = {}) {
   const id = newId();
   const control = controlOf({ id, name, "aria-describedby": hint && `${id}-hint`, ...settings });
   const text = [h("label.label", { for: id }, label), hint && h("small", { id: `${id}-hint` }, hint)];
@@ -54,7 +54,7 @@ function valuesOf(element) {
 }
 
 /** Creates a form that calls `submit(values)`, and shows its error or the message `done`. */
-export function form({ label = "Save", kind, done, submit, buttons }, ...fields) {
+export function form(/** @type {Options} */ { label = "Save", kind, done, submit, buttons }, ...fields) {
   const problem = h("div.problem");
   const submitButton = h("button.button", { type: "submit", class: kind }, label);
   const onsubmit = async (event) => {
@@ -86,7 +86,7 @@ export function openDialog(title, build) {
 }
 
 /** Opens a form in a dialog. After `submit` succeeds, it closes and calls `then(result)`. */
-export function formDialog({ title, kind = "primary", submit, then, ...settings }, ...fields) {
+export function formDialog(/** @type {Options} */ { title, kind = "primary", submit, then, ...settings }, ...fields) {
   openDialog(title, (close) => {
     const submitAndClose = async (values) => {
       const result = await submit(values);
@@ -98,7 +98,7 @@ export function formDialog({ title, kind = "primary", submit, then, ...settings 
 }
 
 /** Asks before a destructive action. */
-export function confirmDialog({ text, label = "Delete", ...settings }, ...fields) {
+export function confirmDialog(/** @type {Options} */ { text, label = "Delete", ...settings }, ...fields) {
   formDialog({ kind: "danger", label, ...settings }, h("p", text), fields);
 }
 

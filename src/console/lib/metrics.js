@@ -23,7 +23,7 @@ class MetricsSample {
     return all;
   }
 
-  sum(name, filter = () => true) {
+  sum(name, filter = (_labels) => true) {
     return this.series(name).reduce((sum, { labels, value }) => sum + (filter(labels) ? value : 0), 0);
   }
 
@@ -33,7 +33,7 @@ class MetricsSample {
   }
 
   /** Estimates a quantile of the observations since `earlier`; null if there are none. */
-  quantile(earlier, name, fraction, filter = () => true) {
+  quantile(earlier, name, fraction, filter = (_labels) => true) {
     const family = `${name}_bucket`;
     const atMost = (le) => this.rate(earlier, family, (labels) => labels.le === le && filter(labels));
     const rank = fraction * atMost("+Inf");

@@ -1,9 +1,9 @@
-// Sign-in with OpenID Connect: the authorization code flow with PKCE (RFC 7636), as a public client.
+// Sign-in with OpenID Connect: the authorization code flow with PKCE (RFC 7636).
 //
-// The ID token is exchanged for the credentials of a role and then dropped. The server verifies
+// The ID token is exchanged for temporary credentials and then dropped. The server verifies
 // it; this module only checks that the response belongs to the sign-in that this tab has started.
 
-import { sts } from "./api.js";
+import { services, sts } from "./api.js";
 import { server } from "./session.js";
 import { fromBase64, randomHex, sha256, toBase64 } from "./sha256.js";
 
@@ -33,7 +33,7 @@ export async function beginOidc(role) {
     response_type: "code",
     client_id: server.oidc.client,
     redirect_uri: redirectUri(),
-    scope: "openid profile email",
+    scope: server.oidc.scopes,
     state,
     nonce,
     code_challenge: toBase64Url(sha256(verifier)),
@@ -48,6 +48,24 @@ function claimsOf(token) {
   return JSON.parse(new TextDecoder().decode(fromBase64(payload)));
 }
 
+/** Exchanges a code for tokens. Only the server knows the secret of a confidential client. */
+function redeem(grant, tokenUrl) {
+  if (server.oidc.hasSecret) return services("POST", "/-/v1/oidc/token", { json: grant, signer: null });
+  const body = new URLSearchParams({ ...grant, grant_type: "authorization_code", client_id: server.oidc.client });
+  return askProvider(tokenUrl, { method: "POST", body });
+}
+
+/** Calls an STS action that needs no signature, and returns its credentials. */
+export async function logIn(action, parameters) {
+  const { Credentials } = await sts(action, parameters, null);
+  return {
+    accessKey: Credentials.AccessKeyId,
+    secretKey: Credentials.SecretAccessKey,
+    token: Credentials.SessionToken,
+    expiresMs: Date.parse(Credentials.Expiration),
+  };
+}
+
 /** Returns temporary credentials if the provider has just redirected here, and otherwise null. */
 export async function finishOidc() {
   const response = new URLSearchParams(location.search);
@@ -58,14 +76,8 @@ export async function finishOidc() {
   if (pending?.state !== response.get("state")) throw new Error("This sign-in was not started in this tab.");
   if (response.has("error")) throw new Error(response.get("error_description") ?? response.get("error"));
 
-  const body = new URLSearchParams({
-    grant_type: "authorization_code",
-    code: response.get("code"),
-    client_id: server.oidc.client,
-    redirect_uri: redirectUri(),
-    code_verifier: pending.verifier,
-  });
-  const { id_token: token } = await askProvider(pending.tokenUrl, { method: "POST", body });
+  const grant = { code: response.get("code"), redirect_uri: redirectUri(), code_verifier: pending.verifier };
+  const { id_token: token } = await redeem(grant, pending.tokenUrl);
   if (!token) throw new Error("The provider has not returned an ID token.");
   const claims = claimsOf(token);
   if (claims.nonce !== pending.nonce) throw new Error("The ID token belongs to another sign-in.");
@@ -79,11 +91,5 @@ export async function finishOidc() {
       .padEnd(2, "-"),
     WebIdentityToken: token,
   };
-  const { Credentials } = await sts("AssumeRoleWithWebIdentity", parameters, null);
-  return {
-    accessKey: Credentials.AccessKeyId,
-    secretKey: Credentials.SecretAccessKey,
-    token: Credentials.SessionToken,
-    expiresMs: Date.parse(Credentials.Expiration),
-  };
+  return logIn("AssumeRoleWithWebIdentity", parameters);
 }

@@ -29,7 +29,7 @@ const LEVELS = {
 };
 
 /** Creates the fields `level` and `place`, which `policyOf` reads. */
-export function permissionFields(buckets, { hint, required } = {}) {
+export function permissionFields(buckets, /** @type {Options} */ { hint, required } = {}) {
   const options = Object.entries(LEVELS).map(([name, { label }]) => [name, label]);
   const suggestions = buckets.map((bucket) => bucket.Name);
   const pattern = "[a-z0-9.*?\\-]+(/.*)?";

@@ -10,7 +10,7 @@ const SESSION_MS_MAX = 12 * 3_600_000;
 /** The server's clock may be corrected by this much between two page loads. */
 const CLOCK_SLACK_MS = 900_000;
 
-/** The contents of `config.json`: `s3`, `region` and `oidc`. */
+/** The contents of `config.json`: `s3`, `region`, `oidc` and `hasLdap`. */
 export const server = {};
 
 /** The session, or null: a signer with `expiresMs`, `name`, `arn` and `access`. */

@@ -15,7 +15,7 @@ export function toast(message, tone = "good") {
 }
 
 /** Creates a button. It ignores clicks while `action` runs, and reports its failure. */
-export function button(label, action, { kind, icon: name, isLabelHidden, ...attributes } = {}) {
+export function button(label, action, /** @type {Options} */ { kind, icon: name, isLabelHidden, ...attributes } = {}) {
   const onclick = async () => {
     if (element.ariaBusy) return;
     element.ariaBusy = "true";
@@ -48,13 +48,13 @@ export function namedLink(iconName, text, path, query) {
 }
 
 /** Creates the heading of a page. `trail` holds links to the pages above it. */
-export function pageHeader({ title, subtitle, trail = [], buttons = [] }) {
+export function pageHeader(/** @type {Options} */ { title, subtitle, trail = [], buttons = [] }) {
   const breadcrumbs = trail.length > 0 && h("nav.trail", { "aria-label": "Breadcrumbs" }, trail);
   const text = h("div", breadcrumbs, h("h1", { tabindex: -1 }, title), subtitle && h("p.muted", subtitle));
   return h("header.page-header", text, actions(buttons));
 }
 
-export function card({ title, subtitle, buttons = [] }, ...content) {
+export function card(/** @type {Options} */ { title, subtitle, buttons = [] }, ...content) {
   const text = h("div", h("h2", title), subtitle && h("p.muted", subtitle));
   return h("section.card", { "aria-label": title }, title && h("header", text, actions(buttons)), content);
 }

@@ -3,7 +3,7 @@
 // S3 replaces a configuration as a whole. A form therefore edits a copy of the stored rule, and
 // keeps the elements that it has no fields for.
 
-import { getConfig, putConfig, services } from "../lib/api.js";
+import { getConfig, noneIfRefused, putConfig, services } from "../lib/api.js";
 import { h } from "../lib/dom.js";
 import { checkbox, confirmDialog, field, fieldRow, formDialog } from "../lib/form.js";
 import { count } from "../lib/format.js";
@@ -28,11 +28,10 @@ const nameCell = (rule) =>
 const daysField = (name, label, value, min = 1) =>
   field(name, label, { type: "number", min, value, placeholder: "Never" });
 const words = (text) => text.split(/[\s,]+/).filter(Boolean);
-const optionalServices = (name) =>
-  services("GET", [name]).then(
-    (response) => response[name],
-    () => [],
-  );
+/** @returns {Promise<Schemas["TierList"]["tiers"]>} */
+const loadTiers = () => services("GET", "/-/v1/tiers").then(({ tiers }) => tiers, noneIfRefused);
+/** @returns {Promise<Schemas["RemoteList"]["remotes"]>} */
+const loadRemotes = () => services("GET", "/-/v1/remotes").then(({ remotes }) => remotes, noneIfRefused);
 
 const prefixOf = (rule) => rule.Prefix ?? rule.Filter?.And?.Prefix ?? rule.Filter?.Prefix ?? "";
 const prefixField = (rule) => field("prefix", "Prefix", { value: prefixOf(rule), placeholder: "All objects" });
@@ -108,7 +107,7 @@ const LIFECYCLE = {
     ["Actions", lifecycleActions],
   ],
   async fields(rule) {
-    const tiers = await optionalServices("tiers");
+    const tiers = await loadTiers();
     const options = STORAGE_CLASSES.map((name) => {
       const tier = tiers.find((tier) => tier.class === name);
       return [name, tier ? `${name} (tier on ${tier.remote})` : name];
@@ -171,7 +170,7 @@ const REPLICATION = {
   ],
   async fields(rule) {
     const { remote, bucket } = destinationOf(rule);
-    const suggestions = (await optionalServices("remotes")).filter(({ kind }) => kind === "s3").map(({ name }) => name);
+    const suggestions = (await loadRemotes()).filter(({ kind }) => kind === "s3").map(({ name }) => name);
     return [
       fieldRow(nameField(rule.ID), prefixField(rule)),
       fieldRow(
@@ -223,7 +222,7 @@ const NOTIFICATIONS = {
     ["Remote", (rule) => targetOf(rule).split(":").at(-1)],
   ],
   async fields(rule) {
-    const remotes = (await optionalServices("remotes")).filter(({ kind }) => !["s3", "vault", "kms"].includes(kind));
+    const remotes = (await loadRemotes()).filter(({ kind }) => !["s3", "vault", "kms"].includes(kind));
     const arns = new Set([targetOf(rule), ...remotes.map(({ arn }) => arn)].filter(Boolean));
     const options = [...arns].map((arn) => [arn, arn.split(":").at(-1)]);
     const hint = arns.size === 0 && "First add a remote under Replication and events.";

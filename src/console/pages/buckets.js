@@ -48,14 +48,9 @@ function createBucket() {
   );
 }
 
-/** Returns the usage by bucket name; null unless this server knows the totals and tells the user. */
+/** Returns the usage by bucket name; null unless the server tells the user. */
 async function loadUsage() {
-  if (!session.access.operator) return null;
-  const isStandalone = await admin("GET", "/cluster/leader").then(
-    () => false,
-    (error) => error.status === 404,
-  );
-  const usage = isStandalone && (await admin("GET", "/usage").catch(() => null));
+  const usage = session.access.operator ? await admin("GET", "/usage").catch(() => null) : null;
   return usage && new Map(usage.buckets.map((bucket) => [bucket.name, bucket]));
 }
 

@@ -43,7 +43,9 @@ export async function listNames(kind) {
 
 class Identity {
   constructor(kind, name) {
-    Object.assign(this, { kind, name, noun: kind.toLowerCase() });
+    this.kind = kind;
+    this.name = name;
+    this.noun = kind.toLowerCase();
   }
 
   /** Calls an operation on this identity. `*` in its name stands for the kind. */

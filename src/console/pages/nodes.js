@@ -24,11 +24,16 @@ const DRIVE_TONES = { up: "good", failed: "bad", missing: "bad", unavailable: "b
 
 const gauge = (label, fraction, options) => h("div.gauge", meter(label, fraction, options), percent(fraction));
 
-/** Returns the name by which operators know a node. */
+/**
+ * Returns the name by which operators know a node.
+ * @param {{ host: string, drive: string }} node
+ */
 export const nodeName = ({ host, drive }) => `${host}:${drive}`;
 
+/** @param {Schemas["NodeStatus"]} node */
 export const isNearlyFull = (node) => !node.is_full && node.fullness !== "normal";
 
+/** @param {Schemas["NodeStatus"]} node */
 function nodeState(node) {
   const conditions = [
     [node.state !== "active", capitalize(node.state), "neutral"],
@@ -46,9 +51,12 @@ function nodeState(node) {
   return h("div.inline", node.is_up ? badge("Up", "good") : badge("Down", "bad"), present);
 }
 
+/** @param {Schemas["ClusterStatus"]} cluster */
 function nodesCard(cluster, reload) {
+  /** @param {Schemas["NodeStatus"]} status */
   const control = ({ node, state, ...name }) => {
-    const command = (name) => admin("POST", `/cluster/nodes/${node}/${name}`);
+    /** @param {"drain" | "activate"} name */
+    const command = (name) => admin("POST", `/cluster/nodes/{node}/${name}`, { params: { node } });
     const text =
       "It gives up its primaries, and its replicas are not rebuilt elsewhere while it is down for maintenance.";
     const drain = () =>
@@ -62,6 +70,7 @@ function nodesCard(cluster, reload) {
     if (state === "active") return button("Drain", drain);
     return name.is_up && ["drained", "out"].includes(state) && button("Activate", () => command("activate").then(reload));
   };
+  /** @type {Columns<Schemas["NodeStatus"] & { isFirst: boolean }>} */
   const columns = [
     ["Host", (node) => node.isFirst && [h("div", node.host), h("small", node.address)]],
     ["Drive", (node) => [h("div", h("code", node.drive)), h("small", `Node ${node.node}`)]],
@@ -77,6 +86,7 @@ function nodesCard(cluster, reload) {
   return card({ title: "Nodes" }, table(columns, rows));
 }
 
+/** @param {Schemas["ClusterStatus"]} cluster */
 function repairCard(cluster, reload) {
   const { pgs, pgs_degraded: degraded, erasure, is_rebalance_paused: isPaused } = cluster;
   const toggle = () => admin("POST", `/cluster/maintenance/${isPaused ? "disable" : "enable"}`).then(reload);
@@ -107,11 +117,13 @@ function repairCard(cluster, reload) {
   );
 }
 
+/** @param {Schemas["DriveStatus"][]} drives */
 function drivesCard(drives) {
   const nameOf = (drive) => drive.path ?? `Node ${drive.node}`;
   const toneOf = ({ state, problem }) => (state === "up" && problem ? "warning" : DRIVE_TONES[state]);
   const ifKnown = (cell) => (drive) => drive.used_percent !== null && cell(drive);
   const used = (drive) => gauge(`Space used on ${nameOf(drive)}`, drive.used_percent / 100, { warns: true });
+  /** @type {Columns<Schemas["DriveStatus"]>} */
   const columns = [
     ["Drive", (drive) => [h("div", h("code", nameOf(drive))), h("small", drive.problem ?? drive.device)]],
     ["State", (drive) => badge(capitalize(drive.state), toneOf(drive))],
@@ -139,7 +151,10 @@ function volumesCard(sample) {
   return card({ title: "Volumes of this server" }, table(columns, volumes));
 }
 
-/** Combines the progress of the shards of each of several drives. */
+/**
+ * Combines the progress of the shards of each of several drives.
+ * @param {Schemas["ScrubStatus"]["cores"]} shards
+ */
 function scrubRows(shards) {
   const sorted = shards.toSorted((a, b) => a.node - b.node || a.core - b.core);
   const groups = Map.groupBy(sorted, ({ drive, core }) => drive ?? `Core ${core}`);
@@ -157,7 +172,9 @@ function scrubRows(shards) {
   });
 }
 
+/** @param {Schemas["ScrubStatus"]} scrub */
 function scrubCard(scrub, reload) {
+  /** @param {"shallow" | "deep"} depth */
   const start = (depth) => async () => {
     await admin("POST", `/scrub/${depth}`);
     toast(`Started a ${depth} scrub`);
@@ -169,6 +186,7 @@ function scrubCard(scrub, reload) {
     ["Verified", ({ verified }) => bytes(verified), "number optional"],
     ["Last completed", ({ doneMs }) => (doneMs ? time(doneMs) : "Not yet"), "number optional"],
   ];
+  /** @param {Schemas["KnownCorruption"]} known */
   const corruption = ({ repaired, drive, text }) =>
     notice(repaired ? "neutral" : "bad", repaired && "Repaired: ", drive && `${drive}: `, text);
   return card(

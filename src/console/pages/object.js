@@ -44,7 +44,7 @@ const IMAGE_PREVIEW_BYTES_MAX = 64 << 20;
 const PREVIEW_SECONDS = 3600;
 const RESTORE_POLL_MS = 2000;
 const ARCHIVE_CLASSES = ["GLACIER", "DEEP_ARCHIVE"];
-const ENCRYPTION_HEADERS = ["x-amz-server-side-encryption", "x-amz-server-side-encryption-aws-kms-key-id"];
+export const ENCRYPTION_HEADERS = ["x-amz-server-side-encryption", "x-amz-server-side-encryption-aws-kms-key-id"];
 const LINK_LIFETIMES = [
   [900, "15 minutes"],
   [3600, "1 hour"],
@@ -58,7 +58,7 @@ const MEDIA_EXTENSIONS = {
 };
 
 /** Returns the object's headers. Browsers decode them as Latin-1, but metadata is usually UTF-8. */
-async function head(target) {
+export async function head(target) {
   const lines = (await s3Request("HEAD", target)).getAllResponseHeaders();
   const text = new TextDecoder().decode(Uint8Array.from(lines, (letter) => letter.charCodeAt(0)));
   return Object.fromEntries(Array.from(text.matchAll(/^([^:\r\n]+): ?(.*)$/gm), ([, name, value]) => [name, value]));

@@ -1,6 +1,6 @@
 // The object browser: listing, prefix search, uploads, deletion and undeletion.
 
-import { presignedUrl, s3 } from "../lib/api.js";
+import { presignedUrl, s3, s3Request } from "../lib/api.js";
 import { fill, h, href, navigate } from "../lib/dom.js";
 import { confirmDialog, field, formDialog } from "../lib/form.js";
 import { bytes, count, time } from "../lib/format.js";
@@ -20,18 +20,22 @@ import {
   table,
   toast,
 } from "../lib/widgets.js";
-import { list } from "../lib/xml.js";
+import { fromXml, list } from "../lib/xml.js";
 import { bucketHeader } from "./buckets.js";
+import { downloadFolderDialog, moveFolderDialog } from "./folders.js";
+import { undoDialog } from "./undo.js";
 
 const PAGE_KEYS = 200;
 const BATCH_KEYS_MAX = 1000;
 const DOWNLOAD_SECONDS = 300;
+const ENTRY_ELEMENTS = ["Contents", "Version", "DeleteMarker"];
 
 const decodeKey = (text) => decodeURIComponent(text.replaceAll("+", " "));
 const folderOf = (key) => key.slice(0, key.lastIndexOf("/") + 1);
 export const fileName = (key) => key.split("/").findLast(Boolean) ?? key;
 
-function entryOf(element, isDeleteMarker = false) {
+function entryOf(node) {
+  const [element, isDeleteMarker] = [fromXml(node), node.localName === "DeleteMarker"];
   return {
     key: decodeKey(element.Key),
     versionId: element.VersionId,
@@ -46,18 +50,31 @@ function entryOf(element, isDeleteMarker = false) {
 /** Lists one page of objects or versions. `next` holds the parameters of the following page. */
 export async function listPage(bucket, withVersions, parameters) {
   const kind = withVersions ? { versions: "" } : { "list-type": 2 };
-  const page = await s3("GET", { bucket }, { query: { ...kind, "encoding-type": "url", ...parameters } });
+  const response = await s3Request("GET", { bucket }, { query: { ...kind, "encoding-type": "url", ...parameters } });
+  const root = response.responseXML.documentElement;
+  const page = fromXml(root);
   const next = withVersions
     ? { "key-marker": decodeKey(page.NextKeyMarker ?? ""), "version-id-marker": page.NextVersionIdMarker || undefined }
     : { "continuation-token": page.NextContinuationToken };
   return {
     folders: list(page.CommonPrefixes).map(({ Prefix }) => ({ key: decodeKey(Prefix), isFolder: true })),
-    entries: [
-      ...list(page.Contents ?? page.Version).map((element) => entryOf(element)),
-      ...list(page.DeleteMarker).map((element) => entryOf(element, true)),
-    ],
+    entries: [...root.children].filter((node) => ENTRY_ELEMENTS.includes(node.localName)).map(entryOf),
     next: page.IsTruncated === "true" ? next : null,
   };
+}
+
+/** Yields the versions of each key below a prefix, newest first. */
+export async function* listVersions(bucket, prefix) {
+  const versions = [];
+  for (let next = {}; next;) {
+    const page = await listPage(bucket, true, { prefix, ...next });
+    for (const entry of page.entries) {
+      if (versions.length > 0 && versions[0].key !== entry.key) yield versions.splice(0);
+      versions.push(entry);
+    }
+    next = page.next;
+  }
+  if (versions.length > 0) yield versions;
 }
 
 /** Deletes `{ key, versionId }` entries, and throws if any remains. */
@@ -119,7 +136,10 @@ class ObjectBrowser {
   selected = new Set();
 
   constructor(bucket, { prefix = "", deleted }) {
-    Object.assign(this, { bucket, prefix, folder: folderOf(prefix), showsDeleted: Boolean(deleted) });
+    this.bucket = bucket;
+    this.prefix = prefix;
+    this.folder = folderOf(prefix);
+    this.showsDeleted = Boolean(deleted);
     this.deleteButton = button("Delete", () => this.confirmDeletion(), { icon: "trash", hidden: true });
     this.listing = panel(() => this.loadFirstPage());
   }
@@ -182,7 +202,11 @@ class ObjectBrowser {
   }
 
   controlsCell({ key, isFolder, isDeleteMarker }) {
-    if (isFolder) return null;
+    if (isFolder)
+      return actions(
+        iconButton(`Move ${fileName(key)}`, "edit", () => moveFolderDialog(this.bucket, key, this.listing.reload)),
+        iconButton(`Download ${fileName(key)}`, "download", () => downloadFolderDialog(this.bucket, key)),
+      );
     if (!isDeleteMarker)
       return iconButton(`Download ${fileName(key)}`, "download", () => download({ bucket: this.bucket, key }));
     return button("Undelete", async () => {
@@ -331,6 +355,7 @@ export function objectsPage({ path: [bucket], query, signal }) {
   acceptDrops(content, browser, signal);
   uploadEvents.addEventListener("idle", browser.listing.reload, { signal });
   const buttons = [
+    button("Undo changes", () => undoDialog(bucket, browser.folder, browser.listing.reload)),
     button("Create folder", () => browser.createFolder(), { icon: "folder" }),
     button("Upload", () => picker.click(), { kind: "primary", icon: "upload" }),
   ];

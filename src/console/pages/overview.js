@@ -78,7 +78,10 @@ function record(earlier, sample) {
   if (points.length > POINTS_MAX) points.shift();
 }
 
-/** Returns `[applies, tone, text]` for each problem of the cluster. */
+/**
+ * Returns `[applies, tone, text]` for each problem of the cluster.
+ * @param {Schemas["ClusterStatus"]} cluster
+ */
 function clusterProblems(cluster) {
   const pgs = (value) => count(value, "placement group");
   const { unreadable_bodies: unreadable, degraded_bytes: degraded } = cluster.erasure ?? {};
@@ -103,7 +106,10 @@ function clusterProblems(cluster) {
   ];
 }
 
-/** Returns the problems of this server, except for those of its space, which a cluster reports by node. */
+/**
+ * Returns the problems of this server, except for those of its space, which a cluster reports by node.
+ * @param {Schemas["Health"]} health
+ */
 function serverProblems(health, sample) {
   const corruptions = sample.sum("stria_corruptions");
   const command = health.pgs_unavailable > 0 ? "stria cluster recover" : "stria drive replace";
@@ -123,6 +129,7 @@ function serverProblems(health, sample) {
   ];
 }
 
+/** @param {Schemas["Health"]} health */
 function standaloneProblems(health, usedFraction) {
   const isFull = health.cores_with_full_volume.length > 0;
   return [
@@ -131,7 +138,10 @@ function standaloneProblems(health, usedFraction) {
   ];
 }
 
-/** Shows the space that new objects can take in a cluster, and the usage of its fullest drive. */
+/**
+ * Shows the space that new objects can take in a cluster, and the usage of its fullest drive.
+ * @param {Schemas["ClusterStatus"]} cluster
+ */
 function usableSpaceTile({ nodes, usable_bytes: usable }) {
   const fullest = Math.max(...nodes.map((node) => node.used_percent ?? 0)) / 100;
   return tile(
@@ -165,6 +175,7 @@ function attention(byPage) {
   return card({ title: "Needs attention" }, notices.length > 0 ? notices : notice("good", "Nothing needs attention."));
 }
 
+/** @param {Schemas["ClusterStatus"]} cluster */
 function clusterTiles({ nodes, failures_tolerated: tolerated }) {
   const hosts = tolerated.find(({ domain }) => domain === "host");
   const drives = tolerated.find(({ domain }) => domain === "drive");
@@ -183,7 +194,7 @@ function clusterTiles({ nodes, failures_tolerated: tolerated }) {
   ];
 }
 
-function standaloneTiles(sample) {
+function contentTiles(sample) {
   const buckets = sample.series("stria_bucket_objects").length;
   return [
     tile("Objects", number(sample.sum("stria_bucket_objects")), muted(`in ${count(buckets, "bucket")}`)),
@@ -204,6 +215,10 @@ function largestBuckets(sample) {
   return card({ title: "Largest buckets" }, table(columns, buckets, none));
 }
 
+/**
+ * @param {Schemas["Health"]} health
+ * @param {Schemas["ClusterStatus"]} cluster
+ */
 function overview(health, cluster, sample) {
   const totalBytes = sample.sum("stria_volume_bytes");
   const freeBytes = sample.sum("stria_volume_free_bytes");
@@ -234,8 +249,8 @@ function overview(health, cluster, sample) {
             meter("Space in use", usedFraction, { warns: true }),
             muted(`of ${bytes(totalBytes)}`),
           ),
-      // Each node counts only its own part of a bucket, so a cluster has no totals here.
-      cluster ? clusterTiles(cluster) : standaloneTiles(sample),
+      cluster && clusterTiles(cluster),
+      contentTiles(sample),
     ),
     attention({
       nodes: [
@@ -248,7 +263,7 @@ function overview(health, cluster, sample) {
       "div.columns.three",
       CHARTS.map((chart) => lineChart(chart, points)),
     ),
-    h("div.columns", card({ title: "This server" }, details), !cluster && largestBuckets(sample)),
+    h("div.columns", card({ title: "This server" }, details), largestBuckets(sample)),
   ];
 }
 

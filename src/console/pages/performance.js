@@ -15,7 +15,12 @@ async function takeSample() {
   return { metrics, top };
 }
 
+/**
+ * @param {{ top: Schemas["Sample"] }} earlier
+ * @param {{ top: Schemas["Sample"] }} sample
+ */
 function cpuShare(earlier, { top }, core) {
+  /** @param {Schemas["Sample"]} sample */
   const seconds = (sample) => sample?.cores.find((entry) => entry.core === Number(core))?.cpu_s ?? NaN;
   return Math.min((seconds(top) - seconds(earlier?.top)) / (top.uptime_s - earlier?.top.uptime_s), 1);
 }

@@ -51,7 +51,7 @@ function listPage() {
     const policies = await iamList("ListPolicies", "Policies");
     return table(
       columns,
-      policies.sort((a, b) => isBuiltIn(a.Arn) - isBuiltIn(b.Arn)),
+      policies.sort((a, b) => Number(isBuiltIn(a.Arn)) - Number(isBuiltIn(b.Arn))),
     );
   };
   const buttons = button("Create policy", createPolicy, { kind: "primary", icon: "plus" });

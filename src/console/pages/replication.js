@@ -1,6 +1,6 @@
 // The queues of events and replicas, their remotes, linked sites and cold tiers.
 
-import { services } from "../lib/api.js";
+import { noneIfRefused, services } from "../lib/api.js";
 import { h } from "../lib/dom.js";
 import { checkbox, confirmDialog, field, fieldRow, formDialog, openDialog } from "../lib/form.js";
 import { bytes, capitalize, count, duration, number } from "../lib/format.js";
@@ -10,14 +10,20 @@ import { actions, badge, button, card, iconButton, link, livePanel, pageHeader, 
 const INTERVAL_MS = 3000;
 const STATE_TONES = { up: "good", down: "bad", paused: "warning" };
 
-const stateBadge = ({ state }) => badge(capitalize(state), STATE_TONES[state]);
+const stateBadge = (/** @type {{ state?: string }} */ { state }) => badge(capitalize(state), STATE_TONES[state]);
 
 async function showFailures({ bucket, remote }, reload) {
-  const route = ["queues", bucket, remote, "failed"];
-  const { failed } = await services("GET", route);
+  const route = "/-/v1/queues/{bucket}/{remote}/failed";
+  const params = { bucket, remote };
+  const { failed } = await services("GET", route, { params });
+  /** @type {Columns<(typeof failed)[0]>} */
+  const columns = [
+    ["Key", (job) => h("code", job.key)],
+    ["Error", (job) => job.error],
+  ];
   openDialog(`Failed deliveries to ${remote}`, (close) => {
-    const finish = (method, verb) => async () => {
-      const result = await services(method, route);
+    const finish = (/** @type {"POST" | "DELETE"} */ method, verb) => async () => {
+      const result = await services(method, route, { params });
       close();
       toast(`${verb} ${count(result.count, "delivery", "deliveries")}`);
       await reload();
@@ -30,22 +36,17 @@ async function showFailures({ bucket, remote }, reload) {
         submit: finish("DELETE", "Discarded"),
       });
     return [
-      table(
-        [
-          ["Key", (job) => h("code", job.key)],
-          ["Error", (job) => job.error],
-        ],
-        failed,
-      ),
+      table(columns, failed),
       actions(button("Discard all", discard), button("Retry all", finish("POST", "Queued"), { kind: "primary" })),
     ];
   });
 }
 
 async function queuesTable(reload) {
-  const { queues } = await services("GET", ["queues"]);
+  const { queues } = await services("GET", "/-/v1/queues");
   const failures = (queue) =>
     queue.failed > 0 ? button(`${number(queue.failed)} failed`, () => showFailures(queue, reload)) : "0";
+  /** @type {Columns<(typeof queues)[0]>} */
   const columns = [
     ["Bucket", (queue) => link(queue.bucket, ["buckets", queue.bucket, "rules"])],
     ["Destination", (queue) => [h("div", queue.remote), h("small", queue.last_error)]],
@@ -57,14 +58,18 @@ async function queuesTable(reload) {
   return table(columns, queues, "No queues. Add a replication or notification rule to a bucket.");
 }
 
+/** @param {Schemas["RemoteStatus"]} remote */
 function remoteControls({ name, state }, reload) {
+  const params = { remote: name };
   const test = async () => {
-    const { ok, error } = await services("POST", ["remotes", name, "test"]);
+    const { ok, error } = await services("POST", "/-/v1/remotes/{remote}/test", { params });
     toast(ok ? `${name} works` : `${name} has failed: ${error}`, ok ? "good" : "bad");
     await reload();
   };
-  const toggle = () => services("POST", ["remotes", name, state === "paused" ? "resume" : "pause"]).then(reload);
-  const submit = ({ force }) => services("DELETE", ["remotes", name], { query: force ? { force: "" } : {} });
+  const toggle = () =>
+    services("POST", `/-/v1/remotes/{remote}/${state === "paused" ? "resume" : "pause"}`, { params }).then(reload);
+  const submit = ({ force }) =>
+    services("DELETE", "/-/v1/remotes/{remote}", { params, query: force ? { force: "" } : {} });
   const remove = () =>
     confirmDialog(
       { title: `Delete ${name}?`, text: "Its address and credentials will be removed.", submit, then: reload },
@@ -78,7 +83,8 @@ function remoteControls({ name, state }, reload) {
 }
 
 async function remotesTable(reload) {
-  const { remotes } = await services("GET", ["remotes"]);
+  const { remotes } = await services("GET", "/-/v1/remotes");
+  /** @type {Columns<(typeof remotes)[0]>} */
   const columns = [
     ["Name", (remote) => h("div.inline", remote.name, stateBadge(remote), remote.shared && badge("Shared"))],
     ["Address", (remote) => [h("div", h("code", remote.url)), h("small", remote.last_error)], "optional"],
@@ -89,9 +95,10 @@ async function remotesTable(reload) {
 
 function addRemote(reload) {
   const submit = async ({ name, ...settings }) => {
-    const { remotes } = await services("GET", ["remotes"]);
+    const { remotes } = await services("GET", "/-/v1/remotes");
     if (remotes.some((remote) => remote.name === name)) throw new Error(`A remote named ${name} exists already.`);
-    await services("PUT", ["remotes", name], {
+    await services("PUT", "/-/v1/remotes/{remote}", {
+      params: { remote: name },
       json: Object.fromEntries(Object.entries(settings).filter(([, value]) => value)),
     });
   };
@@ -114,12 +121,11 @@ function addRemote(reload) {
 
 /** Returns the cards of the features that few stores use; none for a feature that is not set up. */
 async function operatorCards() {
-  const load = (name) =>
-    services("GET", [name]).then(
-      (response) => response[name] ?? [],
-      () => [],
-    );
-  const [sites, tiers] = await Promise.all([load("sites"), load("tiers")]);
+  const [sites, tiers] = await Promise.all([
+    services("GET", "/-/v1/sites").then(({ sites }) => sites, noneIfRefused),
+    services("GET", "/-/v1/tiers").then(({ tiers }) => tiers, noneIfRefused),
+  ]);
+  /** @type {Columns<(typeof sites)[0]>} */
   const siteColumns = [
     [
       "Site",
@@ -130,6 +136,7 @@ async function operatorCards() {
     ["Failed", (site) => number(site.failed), "number optional"],
     ["Lag", (site) => duration(site.lag_seconds), "number"],
   ];
+  /** @type {Columns<(typeof tiers)[0]>} */
   const tierColumns = [
     ["Storage class", (tier) => tier.class],
     ["Remote", (tier) => tier.remote],

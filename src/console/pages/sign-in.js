@@ -3,7 +3,7 @@
 import { admin, iam, services, sts } from "../lib/api.js";
 import { fill, h } from "../lib/dom.js";
 import { field, form } from "../lib/form.js";
-import { beginOidc, finishOidc } from "../lib/oidc.js";
+import { beginOidc, finishOidc, logIn } from "../lib/oidc.js";
 import { createSigner, saveSession, server, takeSignOutReason } from "../lib/session.js";
 import { notice } from "../lib/widgets.js";
 
@@ -57,9 +57,9 @@ async function startSession(credentials) {
   const [operator, users, remotes] = await Promise.all([
     isAllowed(admin("GET", "/cluster/leader", { signer })),
     isAllowed(iam("ListUsers", { MaxItems: 1 }, signer)),
-    isAllowed(services("GET", ["remotes"], { signer })),
+    isAllowed(services("GET", "/-/v1/remotes", { signer })),
   ]);
-  const keys = Boolean(identity.arn) && !signer.token;
+  const keys = Boolean(identity.arn) && (!signer.token || identity.arn.includes(":user/external/"));
   saveSession({ ...signer, ...identity, access: { operator, iam: users, remotes, keys } });
 }
 
@@ -72,6 +72,18 @@ function keyForm(onSignedIn) {
     { label: "Sign in", kind: "primary", submit },
     field("accessKey", "Access key", { required: true, autocomplete: "username", pattern: "[ -~]+" }),
     field("secretKey", "Secret key", { required: true, autocomplete: "current-password", type: "password" }),
+  );
+}
+
+function directoryForm(onSignedIn) {
+  const submit = async ({ LDAPUsername, LDAPPassword }) => {
+    await startSession(await logIn("AssumeRoleWithLDAPIdentity", { LDAPUsername, LDAPPassword }));
+    onSignedIn();
+  };
+  return form(
+    { label: "Sign in with your company account", submit },
+    field("LDAPUsername", "User name", { required: true, autocomplete: "username" }),
+    field("LDAPPassword", "Password", { required: true, autocomplete: "current-password", type: "password" }),
   );
 }
 
@@ -101,6 +113,7 @@ export async function signIn(root) {
       h("img", { src: "icon.svg", alt: "" }),
       h("h1", "Sign in to Stria"),
       problem,
+      server.hasLdap && [directoryForm(resolve), h("p.divider", "or")],
       keyForm(resolve),
       server.oidc && [h("p.divider", "or"), oidcForm(server.oidc)],
       !isSecureContext && notice("warning", unencrypted),

@@ -5,26 +5,18 @@
 
 use std::sync::{Mutex, OnceLock};
 
-use stria_s3::config::tree::Element;
+use stria_iam::Policy;
 
 use crate::{
     BucketReport, Migration, MigrationError,
+    access::Samples,
     client::{Request, RequestError},
     failed_to,
     listing::{Bucket, ListedVersion, NULL},
     lock,
+    settings::{BucketSettings, public_access_block},
 };
 
-/// The settings that are copied as they are, after the objects.
-const COPIED: [&str; 7] =
-    ["ownershipControls", "publicAccessBlock", "tagging", "cors", "website", "lifecycle", "policy"];
-/// The settings that name resources of the old store, each with the element that shows its use.
-const NOT_COPIED: [(&str, &str); 4] = [
-    ("notification", "Configuration"),
-    ("replication", "Rule"),
-    ("logging", "LoggingEnabled"),
-    ("inventory", "InventoryConfiguration"),
-];
 const SSE_S3: &str = "<ServerSideEncryptionConfiguration><Rule><ApplyServerSideEncryptionByDefault>\
     <SSEAlgorithm>AES256</SSEAlgorithm></ApplyServerSideEncryptionByDefault></Rule></ServerSideEncryptionConfiguration>";
 
@@ -33,57 +25,14 @@ pub(crate) struct BucketMigration<'a> {
     pub migration: &'a Migration<'a>,
     pub source: Bucket<'a>,
     pub destination: Bucket<'a>,
-    /// Whether the destination encrypts with SSE-KMS by default.
-    pub uses_kms: bool,
     /// Whether objects of the source can have ACLs.
     pub has_object_acls: bool,
     /// Whether versions of the source can be locked.
     pub has_object_lock: bool,
+    pub samples: Samples,
     pub counts: Mutex<BucketReport>,
     /// The length of the progress bar, once it is known.
     pub weight: OnceLock<u64>,
-}
-
-impl Bucket<'_> {
-    /// Returns a setting; `None` if it is not set or the store lacks the feature.
-    fn setting(&self, resource: &str) -> Result<Option<Vec<u8>>, RequestError> {
-        let response = self.store.fetch_optional(&self.request("GET", resource))?;
-        // A store that does not know the subresource may respond with a listing.
-        let is_listing = |body: &[u8]| Element::read(body).is_ok_and(|root| root.name == "ListBucketResult");
-        Ok(response.map(|response| response.body).filter(|body| !body.is_empty() && !is_listing(body)))
-    }
-
-    fn setting_xml(&self, resource: &str) -> Result<Element, RequestError> {
-        let read = |body: Vec<u8>| {
-            Element::read(&body).map_err(|_| RequestError::Unexpected("the setting is not XML"))
-        };
-        self.setting(resource)?.map_or(Ok(Element::default()), read)
-    }
-
-    /// Whether a setting contains a text.
-    fn mentions(&self, resource: &str, text: &str) -> Result<bool, RequestError> {
-        Ok(self.setting(resource)?.is_some_and(|body| String::from_utf8_lossy(&body).contains(text)))
-    }
-
-    fn set(&self, resource: &str, document: impl Into<Vec<u8>>) -> Result<(), RequestError> {
-        self.store.fetch(&self.request("PUT", resource).body(document)).map(drop)
-    }
-
-    fn set_versioning(&self, status: &str) -> Result<(), RequestError> {
-        self.set(
-            "versioning",
-            format!("<VersioningConfiguration><Status>{status}</Status></VersioningConfiguration>"),
-        )
-    }
-
-    /// Returns `Enabled` or `Suspended`; `None` if the bucket never had versioning.
-    fn versioning(&self) -> Result<Option<String>, RequestError> {
-        Ok(self.setting_xml("versioning")?.text_of("Status").filter(|it| !it.is_empty()).map(str::to_owned))
-    }
-
-    fn exists(&self) -> Result<bool, RequestError> {
-        Ok(self.store.fetch_optional(&Request::new("HEAD", &format!("/{}", self.name)))?.is_some())
-    }
 }
 
 impl<'a> BucketMigration<'a> {
@@ -91,11 +40,16 @@ impl<'a> BucketMigration<'a> {
     pub fn run(migration: &'a Migration<'a>, name: &'a str) -> Result<Option<BucketReport>, MigrationError> {
         let mut bucket = Self {
             migration,
-            source: Bucket { store: migration.source, name, is_versioned: false },
-            destination: Bucket { store: migration.destination, name, is_versioned: false },
-            uses_kms: false,
+            source: Bucket { store: migration.source, name, is_versioned: false, owner: None },
+            destination: Bucket {
+                store: migration.destination,
+                name,
+                is_versioned: false,
+                owner: Some(&migration.owner),
+            },
             has_object_acls: false,
             has_object_lock: false,
+            samples: Samples::default(),
             counts: Mutex::new(BucketReport { name: name.to_owned(), ..BucketReport::default() }),
             weight: OnceLock::new(),
         };
@@ -107,6 +61,10 @@ impl<'a> BucketMigration<'a> {
         if writes {
             bucket.pass("Copying", |state| bucket.copy_key(state))?;
         }
+        // The uploads of failed copies stay for the next run.
+        if migration.options.deletes && lock(&migration.report).problems.is_empty() {
+            migration.tolerate(format!("{name} (uploads)"), bucket.abort_uploads(None))?;
+        }
         if writes && versioning.as_deref() == Some("Suspended") {
             bucket
                 .destination
@@ -117,12 +75,11 @@ impl<'a> BucketMigration<'a> {
         if writes {
             bucket.copy_settings()?;
         }
+        bucket.compare_settings()?;
         let counts = lock(&bucket.counts).clone();
-        if !bucket.destination.is_versioned && writes && counts.verified > 0 {
-            migration.note(
-                name,
-                "has no versioning, so its objects have the time of their copy as modification time",
-            );
+        if let count @ 1.. = counts.changed_etags {
+            let text = "have their old content but a new ETag, because the old one is not an MD5";
+            migration.note(name, format!("{count} versions {text}"));
         }
         Ok(Some(counts))
     }
@@ -145,14 +102,30 @@ impl<'a> BucketMigration<'a> {
             let ownership = if has_acls { "ObjectWriter" } else { "BucketOwnerEnforced" };
             let create = Request::new("PUT", &format!("/{}", destination.name));
             destination.store.fetch(&create.header("x-amz-object-ownership", ownership))?;
+            if self.migration.is_from_minio() {
+                destination.set("publicAccessBlock", public_access_block(false))?;
+            }
         }
+        if let Err(RequestError::Refused { status: 403, .. }) =
+            destination.store.fetch(&destination.bucket_request("HEAD"))
+        {
+            let text = "belongs to another account at the destination, or may not be listed there";
+            return Err(RequestError::Unexpected(text));
+        }
+        // The destination reports a policy that cannot be parsed.
+        let policy = source.policy().ok().flatten().and_then(|(document, is_of_minio)| {
+            match is_of_minio || self.migration.is_from_minio() {
+                true => Policy::parse_minio(&document).ok(),
+                false => Policy::parse(&document, source.name).ok(),
+            }
+        });
+        self.samples = Samples::new(source.name, policy);
         let present = destination.versioning()?;
         self.source.is_versioned = status.is_some();
         self.destination.is_versioned = status.is_some() || present.is_some();
-        self.has_object_acls = has_acls && !self.migration.is_from_minio;
+        self.has_object_acls = has_acls && !self.migration.is_from_minio();
         let object_lock = source.setting("object-lock")?;
         self.has_object_lock = object_lock.is_some();
-        self.uses_kms = destination.mentions("encryption", "aws:kms")?;
         if !writes {
             return Ok(None);
         }
@@ -162,7 +135,7 @@ impl<'a> BucketMigration<'a> {
         if let Some(document) = object_lock {
             destination.set("object-lock", document)?;
         }
-        if !self.uses_kms && source.mentions("encryption", "SSEAlgorithm")? {
+        if !destination.mentions("encryption", "aws:kms")? && source.mentions("encryption", "SSEAlgorithm")? {
             destination.set("encryption", SSE_S3)?;
             if source.mentions("encryption", "aws:kms")? {
                 self.migration
@@ -170,94 +143,6 @@ impl<'a> BucketMigration<'a> {
             }
         }
         Ok(status.or(present))
-    }
-
-    fn copy_settings(&self) -> Result<(), MigrationError> {
-        let (migration, source) = (self.migration, self.source);
-        let subject = |setting: &str| format!("{} ({setting})", source.name);
-        let refuse = |is_used: Result<bool, RequestError>, text| {
-            if is_used? { Err(RequestError::Unexpected(text)) } else { Ok(()) }
-        };
-        for resource in COPIED {
-            migration.tolerate(subject(resource), self.copy_setting(resource))?;
-        }
-        for (resource, element) in NOT_COPIED {
-            let is_used = source
-                .setting_xml(resource)
-                .map(|xml| xml.children.iter().any(|it| it.name.ends_with(element)));
-            migration.tolerate(
-                subject(resource),
-                refuse(is_used, "names resources of the old store; set it up again"),
-            )?;
-        }
-        let has_grants = self.has_grants(&source.request("GET", "acl"));
-        migration.tolerate(
-            subject("acl"),
-            refuse(has_grants, "is not copied; grant the access in a bucket policy"),
-        )?;
-        if migration.is_from_minio {
-            let excludes = source.setting_xml("versioning").map(|xml| {
-                xml.child("ExcludedPrefixes").is_some() || xml.text_of("ExcludeFolders") == Some("true")
-            });
-            migration.tolerate(
-                subject("versioning"),
-                refuse(excludes, "excludes keys, but now covers all of them"),
-            )?;
-            migration.tolerate(subject("quota"), self.copy_quota())?;
-        }
-        Ok(())
-    }
-
-    fn copy_setting(&self, resource: &str) -> Result<(), RequestError> {
-        let (source, destination) = (self.source, self.destination);
-        let Some(document) = source.setting(resource)? else { return Ok(()) };
-        if resource == "tagging" && !String::from_utf8_lossy(&document).contains("<Tag>") {
-            return Ok(());
-        }
-        let mut outcome = destination.set(resource, document.clone());
-        // New buckets block public policies, which a source without that setting allows.
-        if resource == "policy"
-            && outcome.as_ref().is_err_and(|error| error.to_string().contains("BlockPublicPolicy"))
-            && source.setting("publicAccessBlock")?.is_none()
-        {
-            destination.store.fetch(&destination.request("DELETE", "publicAccessBlock"))?;
-            outcome = destination.set(resource, document);
-        }
-        outcome?;
-        if resource == "policy" && destination.mentions("policyStatus", ">true<")? {
-            self.migration.note(format!("{} (policy)", source.name), "allows public access");
-        }
-        Ok(())
-    }
-
-    fn copy_quota(&self) -> Result<(), RequestError> {
-        let call = |method, name| {
-            Request::new(method, &format!("/minio/admin/v3/{name}")).query("bucket", self.source.name)
-        };
-        let Some(quota) = self.source.store.fetch_optional(&call("GET", "get-bucket-quota"))? else {
-            return Ok(());
-        };
-        match ["quota", "size"].map(|name| quota.json()[name].as_u64().unwrap_or(0)).into_iter().max() {
-            Some(bytes @ 1..) => self
-                .destination
-                .store
-                .fetch(&call("PUT", "set-bucket-quota").body(format!("{{\"size\":{bytes}}}")))
-                .map(drop),
-            _ => Ok(()),
-        }
-    }
-
-    /// Whether the ACL that `request` reads from the source names anybody but the owner.
-    pub fn has_grants(&self, request: &Request) -> Result<bool, RequestError> {
-        let Some(response) = self.source.store.fetch_optional(request)? else { return Ok(false) };
-        let acl = response.xml()?;
-        let id_of = |party: &Element| party.text_of("ID").unwrap_or_default().to_owned();
-        let owner = acl.child("Owner").map(id_of).unwrap_or_default();
-        let mut grantees = acl
-            .all("AccessControlList")
-            .flat_map(|list| list.all("Grant"))
-            .flat_map(|grant| grant.all("Grantee"));
-        Ok(grantees.any(|grantee| grantee.child("URI").is_some() || id_of(grantee) != owner))
     }
 
     /// Returns the name of a version in the report.

@@ -1,9 +1,12 @@
-//! The message that adds a version from another store to a versioned bucket.
+//! The message that adds a version from another store to a bucket.
 //!
 //! It is a replica message (`PUT /-/v1/replica/BUCKET/KEY`) whose manifest is
 //! `{"import": ImportedVersion}`. Content headers, user metadata, tags and the storage class are
 //! headers of the request, as in PutObject. Each body is followed by its CRC-64/NVME. The receiver
-//! computes the ETag, and ignores a version whose id it has already.
+//! computes the ETag, and ignores a version whose id it has already. In a bucket without versions,
+//! the `null` version replaces the object.
+//!
+//! The manifest `{"progress": ImportedVersion}` has no bodies, and gets an [`ImportProgress`].
 
 use serde::{Deserialize, Serialize};
 
@@ -30,6 +33,9 @@ pub struct ImportedVersion {
     pub size: u64,
     /// The size of each part; empty for an object that was put in one piece.
     pub part_sizes: Vec<u64>,
+    /// The number of leading parts whose bodies an earlier message has carried.
+    #[serde(default)]
+    pub omitted_parts: u16,
     /// The ETag that the content must have, without quotes. A mismatch gets `BadDigest`.
     pub etag: Option<String>,
     /// The retention, which may have ended.
@@ -42,6 +48,15 @@ pub struct ImportedVersion {
     pub is_held: bool,
     /// Whether to encrypt the version even if its bucket has no default encryption.
     pub is_encrypted: bool,
+}
+
+/// The state of an import at the receiver.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub struct ImportProgress {
+    /// Whether the key's `null` version is the copy. Listings show the ids of all other copies.
+    pub is_null_version: bool,
+    /// The number of leading parts that interrupted messages have stored.
+    pub stored_parts: u16,
 }
 
 /// The retention of a version.

@@ -14,15 +14,16 @@
     reason = "a command-line client has its own threads, locks and clocks"
 )]
 
+mod access;
 mod bucket;
 mod client;
 mod copy;
 pub mod import;
-mod listing;
 mod object;
 mod pairing;
 mod pass;
 mod report;
+mod settings;
 mod users;
 mod verify;
 
@@ -33,11 +34,15 @@ use std::{
 };
 
 use stria_base::ByteThrottle;
+use stria_client::listing;
 
-use self::{bucket::BucketMigration, client::Request};
+use self::{
+    bucket::BucketMigration,
+    client::{Product, Request, RequestError, S3Client, Transient},
+};
 pub use self::{
-    client::{RequestError, Store},
     report::{BucketReport, Report},
+    settings::public_access_block,
 };
 
 /// The depth to which the copies are compared with their sources. Each level includes the previous.
@@ -76,7 +81,7 @@ pub struct Options {
 #[derive(Debug, thiserror::Error)]
 pub enum MigrationError {
     /// A request failed that the migration cannot do without.
-    #[error("cannot {action}: {error}\nhint: {}", error.hint())]
+    #[error("cannot {action}: {error}\nhint: {}", client::hint(error))]
     Request {
         /// The purpose of the request.
         action: String,
@@ -106,10 +111,12 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// The state that all threads of a migration share.
 struct Migration<'a> {
-    source: &'a Store,
-    destination: &'a Store,
+    source: &'a S3Client,
+    destination: &'a S3Client,
     options: &'a Options,
-    is_from_minio: bool,
+    source_product: Product,
+    /// The canonical id of the caller's account at the destination.
+    owner: String,
     throttle: Option<Mutex<ByteThrottle>>,
     started: Instant,
     report: Mutex<Report>,
@@ -121,19 +128,18 @@ struct Migration<'a> {
 /// If a store is unreachable or cannot be listed. Failures that concern one object, setting or user
 /// are in the report instead.
 pub fn migrate(
-    source: &Store,
-    destination: &Store,
+    source: &S3Client,
+    destination: &S3Client,
     options: &Options,
     on_bucket: &mut dyn FnMut(&BucketReport),
 ) -> Result<Report, MigrationError> {
     if source.endpoint == destination.endpoint {
         return Err(MigrationError::SameStore(source.endpoint.clone()));
     }
-    match destination.fetch(&Request::new("GET", "/-/v1/hello")) {
-        Ok(hello) if hello.json()["product"] == "stria" => {}
-        Err(error) if error.is_transient() => return Err(failed_to("reach the destination")(error)),
-        _ => return Err(MigrationError::NotStria(destination.endpoint.clone())),
+    if client::identify(destination).map_err(failed_to("reach the destination"))? != Product::Stria {
+        return Err(MigrationError::NotStria(destination.endpoint.clone()));
     }
+    let owner = own_account(destination).map_err(failed_to("list the buckets of the destination"))?;
     let buckets = match options.buckets.is_empty() {
         true => listing::buckets(source).map_err(failed_to("list the buckets of the source"))?,
         false => options.buckets.clone(),
@@ -142,7 +148,8 @@ pub fn migrate(
         source,
         destination,
         options,
-        is_from_minio: source.is_minio().map_err(failed_to("reach the source"))?,
+        source_product: client::identify(source).map_err(failed_to("reach the source"))?,
+        owner,
         throttle: options.bytes_per_second.map(|rate| Mutex::new(ByteThrottle::new(rate))),
         started: Instant::now(),
         report: Mutex::default(),
@@ -157,10 +164,25 @@ pub fn migrate(
             lock(&migration.report).buckets.push(done);
         }
     }
+    if migration.is_from_minio() {
+        let text = "does not list a key such as p/q while the object p exists; copy such keys by name";
+        migration.note("MinIO", text);
+    }
     Ok(migration.report.into_inner().unwrap_or_else(PoisonError::into_inner))
 }
 
+/// Returns the canonical id of the caller's account.
+fn own_account(store: &S3Client) -> Result<String, RequestError> {
+    let listing = store.fetch(&Request::new("GET", "/").query("max-buckets", "1"))?.xml()?;
+    let id = listing.child("Owner").and_then(|owner| owner.text_of("ID"));
+    id.map(str::to_owned).ok_or(RequestError::Unexpected("the response names no owner"))
+}
+
 impl Migration<'_> {
+    fn is_from_minio(&self) -> bool {
+        self.source_product == Product::Minio
+    }
+
     /// Reports something that the destination does not have as the source has it.
     fn problem(&self, subject: impl Into<String>, text: impl ToString) {
         lock(&self.report).add_problem(subject.into(), text.to_string());
@@ -174,8 +196,7 @@ impl Migration<'_> {
     /// Reports the failure of one item, unless it is due to an outage, which ends the migration.
     fn tolerate(&self, subject: String, outcome: Result<(), RequestError>) -> Result<(), MigrationError> {
         let Err(error) = outcome else { return Ok(()) };
-        let is_down = |store: &Store| store.is_minio().is_err();
-        if error.is_transient() && (is_down(self.source) || is_down(self.destination)) {
+        if error.is_transient() && (client::is_down(self.source) || client::is_down(self.destination)) {
             return Err(failed_to(format!("migrate {}", subject.escape_debug()))(error));
         }
         self.problem(subject, error);

@@ -114,6 +114,12 @@ impl Metadata {
         Ok(())
     }
 
+    /// Drops the name of a tier of MinIO. It reads from every tier, whereas an archive class of
+    /// that name would make the copy unreadable.
+    pub fn leave_minio_tier(&mut self) {
+        self.storage_class.take_if(|class| class != "REDUCED_REDUNDANCY");
+    }
+
     /// Returns the headers that give a new object this metadata, except for locks and encryption.
     pub fn request_headers(&self) -> Headers {
         let mut headers: Headers = self.headers.clone().into_iter().collect();
@@ -169,25 +175,29 @@ impl Migration<'_> {
         REQUEST_TIMEOUT + Duration::from_secs((bytes / rate).min(u32::MAX.into()))
     }
 
-    /// Starts reading a version. Fails if it has changed since it was listed.
+    /// Starts reading a version at `offset`. Fails if it has changed since it was listed.
     pub(crate) fn open<'a>(
         &'a self,
         bucket: Bucket<'_>,
         (key, version): (&str, &ListedVersion),
+        offset: u64,
         on_bytes: &'a dyn Fn(u64),
     ) -> Result<(Metadata, Content<'a>), RequestError> {
         let mut request = bucket.version_request("GET", key, version);
-        request.timeout = self.transfer_timeout(version.size);
+        let unread_bytes = version.size - offset;
+        if offset > 0 {
+            request = request.header("range", format!("bytes={offset}-"));
+        }
+        request.timeout = self.transfer_timeout(unread_bytes);
         let (head, body) = bucket.store.open(&request)?.into_parts();
         let etag = header(&head.headers, "etag").unwrap_or_default().trim_matches('"');
         let size = header(&head.headers, "content-length").and_then(|size| size.parse().ok());
-        if etag != version.etag || size.is_some_and(|size: u64| size != version.size) {
+        if etag != version.etag || size.is_some_and(|size: u64| size != unread_bytes) {
             return Err(RequestError::Unexpected("has changed since it was listed; run the migration again"));
         }
         let is_throttled = self.throttle.is_some() && std::ptr::eq(bucket.store, self.source);
         let throttled_by = is_throttled.then_some(self);
-        let content =
-            Content { body: body.into_reader(), unread_bytes: version.size, throttled_by, on_bytes };
+        let content = Content { body: body.into_reader(), unread_bytes, throttled_by, on_bytes };
         Ok((Metadata::of(&head.headers, bucket, key, version)?, content))
     }
 }

@@ -29,6 +29,8 @@ pub struct BucketReport {
     pub deleted: u64,
     /// The versions whose copies compare equal.
     pub verified: u64,
+    /// The copies among them that have another ETag than their originals.
+    pub changed_etags: u64,
 }
 
 /// The result of a migration that ran to its end.

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::{
     Migration, MigrationError,
-    client::{Request, RequestError},
+    client::{Product, Request, RequestError, S3Client},
     lock,
 };
 
@@ -22,11 +22,26 @@ const KINDS: [(&str, &str); 7] = [
 ];
 
 pub(crate) fn copy(migration: &Migration<'_>) -> Result<(), MigrationError> {
-    if !migration.is_from_minio {
-        migration.note("users", "are not copied, because only MinIO exports their secrets");
-        return Ok(());
+    if migration.is_from_minio() {
+        return migration.tolerate("users".to_owned(), transfer(migration));
     }
-    migration.tolerate("users".to_owned(), transfer(migration))
+    if migration.source_product != Product::Stria || may_have_users(migration.source) {
+        let text = "are not copied, because only MinIO's admin API exports their secrets; if this is MinIO, \
+            let its proxy pass /minio/admin/; otherwise create them again and add --no-users";
+        migration.problem("users", text);
+    }
+    Ok(())
+}
+
+/// Asks a Stria server for the users of the caller's account.
+fn may_have_users(store: &S3Client) -> bool {
+    let mut request = Request::new("POST", "/")
+        .header("content-type", "application/x-www-form-urlencoded")
+        .body("Action=ListUsers&Version=2010-05-08&MaxItems=1");
+    request.service = "iam";
+    let Ok(response) = store.fetch(&request).and_then(|response| response.xml()) else { return true };
+    let users = response.child("ListUsersResult").and_then(|result| result.child("Users"));
+    users.is_none_or(|users| !users.children.is_empty())
 }
 
 fn transfer(migration: &Migration<'_>) -> Result<(), RequestError> {

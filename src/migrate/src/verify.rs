@@ -2,10 +2,10 @@
 //!
 //! Tags and locks can change without a trace in listings, so this is also where they are updated.
 
-use std::{io::Read, time::SystemTime};
+use std::time::SystemTime;
 
 use stria_s3::{
-    checksum::{Algorithm, Checksum, Hasher},
+    checksum::{Algorithm, Checksum},
     xml::Writer,
 };
 
@@ -13,10 +13,11 @@ use crate::{
     MigrationError, Verification,
     bucket::BucketMigration,
     client::{RequestError, retry},
+    copy::digest,
     listing::{Bucket, ListedVersion},
     lock,
     object::Metadata,
-    pairing::pair,
+    pairing::{Pair, pair},
     pass::KeyState,
 };
 
@@ -29,8 +30,7 @@ impl BucketMigration<'_> {
         let (migration, key) = (self.migration, &*state.key);
         let pairing = pair(&state.originals, &state.copies, self.destination.is_versioned);
         for extra in &pairing.extra {
-            migration
-                .problem(self.subject(key, extra), "exists only at the destination; --delete removes it");
+            migration.tolerate(self.subject(key, extra), self.verify_extra(state, extra))?;
         }
         if !pairing.is_ordered {
             migration.problem(format!("{}/{key}", self.source.name), "the versions are in another order");
@@ -38,47 +38,53 @@ impl BucketMigration<'_> {
         for pair in &pairing.pairs {
             let progress = state.progress.of_version(pair.original.size);
             let outcome = match pair.copy {
-                Some(copy) => self.verify_version(key, pair.original, copy, &|bytes| progress.advance(bytes)),
+                Some(copy) => self.verify_version(key, pair, copy, &|bytes| progress.advance(bytes)),
                 None => Err(RequestError::Unexpected("is missing at the destination")),
             };
             let mut counts = lock(&self.counts);
             counts.versions += 1;
             counts.bytes += pair.original.size;
             counts.verified += u64::from(outcome.is_ok());
+            if let Some(copy) = pair.copy.filter(|_| outcome.is_ok()) {
+                counts.changed_etags += u64::from(copy.etag != pair.original.etag);
+                self.samples.offer(key, pair.original, copy);
+            }
             drop(counts);
             migration.tolerate(self.subject(key, pair.original), outcome)?;
         }
         Ok(())
     }
 
+    /// Checks a version that the listing of the source does not show.
+    fn verify_extra(&self, state: &KeyState, extra: &ListedVersion) -> Result<(), RequestError> {
+        let etag = self.find_hidden(state)?;
+        require(etag.is_some(), "exists only at the destination; --delete removes it")?;
+        require(
+            !extra.is_latest || etag.as_ref() == Some(&extra.etag),
+            "is hidden from the listings of the source, and has another ETag there; copy it by name",
+        )
+    }
+
     fn verify_version(
         &self,
         key: &str,
-        original: &ListedVersion,
+        pair: &Pair<'_>,
         copy: &ListedVersion,
         on_bytes: &dyn Fn(u64),
     ) -> Result<(), RequestError> {
         const OTHER_CONTENT: &str = "has other content at the destination";
-        let level = self.migration.options.verification;
+        let (level, original) = (self.migration.options.verification, pair.original);
         require(
             (original.size, original.is_delete_marker) == (copy.size, copy.is_delete_marker),
             OTHER_CONTENT,
         )?;
-        require(
-            !self.destination.is_versioned || original.modified_s() == copy.modified_s(),
-            "has another modification time",
-        )?;
+        require(original.modified_s() == copy.modified_s(), "has another modification time")?;
         if original.is_delete_marker {
             return Ok(());
         }
-        if level == Verification::Content || original.etag != copy.etag {
+        if level == Verification::Content || !self.is_copy(key, pair, copy)? {
             let expected = self.digest(self.source, (key, original), on_bytes)?;
             require(self.digest(self.destination, (key, copy), &|_| {})? == expected, OTHER_CONTENT)?;
-        }
-        if original.etag != copy.etag {
-            let text =
-                "has the same content but a new ETag, because the old one is not the MD5 of known parts";
-            self.migration.note(self.subject(key, original), text);
         }
         if level >= Verification::Metadata {
             self.verify_metadata(key, original, copy)?;
@@ -93,15 +99,9 @@ impl BucketMigration<'_> {
         on_bytes: &dyn Fn(u64),
     ) -> Result<Checksum, RequestError> {
         retry(|| {
-            let (_, mut content) = self.migration.open(bucket, version, on_bytes)?;
-            let mut hasher = Hasher::new(Algorithm::Sha256);
-            let mut buffer = vec![0; version.1.size.clamp(1, 256 << 10) as usize];
-            loop {
-                match content.read(&mut buffer).map_err(|error| bucket.store.connection_error(error))? {
-                    0 => return Ok(hasher.finish()),
-                    read => hasher.update(&buffer[..read]),
-                }
-            }
+            let (_, mut content) = self.migration.open(bucket, version, 0, on_bytes)?;
+            digest(Algorithm::Sha256, &mut content, version.1.size)
+                .map_err(|error| bucket.store.connection_error(error))
         })
     }
 
@@ -139,7 +139,7 @@ impl BucketMigration<'_> {
     ) -> Result<(), RequestError> {
         let mut expected = Metadata::fetch(self.source, key, original)?;
         // Not every store counts the tags in its response to HEAD.
-        if !self.migration.is_from_minio && expected.tags.is_empty() {
+        if !self.migration.is_from_minio() && expected.tags.is_empty() {
             expected.fetch_tags(self.source, key, original)?;
         }
         if self.has_object_lock {

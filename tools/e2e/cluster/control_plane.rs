@@ -58,10 +58,7 @@ fn stria(words: &[&str], data: &Path) -> (Option<i32>, String) {
 }
 
 fn start_scrub(server: &Server) {
-    let mut connection = Connection::open_to(server.ports.admin);
-    connection
-        .write(b"POST /scrub/shallow HTTP/1.1\r\nhost: x\r\nx-stria-admin: 1\r\ncontent-length: 0\r\n\r\n");
-    connection.response("POST").expect(202);
+    post("/scrub/shallow", "").for_admin().send_to(server.ports.admin).expect(202);
 }
 
 fn wait_for_primaries(id: usize, asked: &Server) {
@@ -122,6 +119,7 @@ fn a_node_whose_state_differs_from_the_majority_recovers() {
     let id = meta.snapshot().buckets["photos"].bucket_id();
     let value = Some("<TagSet><Tag><Key>k</Key><Value>v</Value></Tag></TagSet>".to_owned());
     let tag = stria_meta::Command::SetConfig {
+        author: None,
         expected: None,
         bucket: "photos".into(),
         id,

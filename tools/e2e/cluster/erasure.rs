@@ -111,7 +111,11 @@ fn objects_with_too_few_fragments_are_listed_and_deleted_ones_free_their_space()
     assert!(server.run(&["cluster", "ok-to-stop", "1"]).is_ok());
     assert!(wait_for("survey", || server.run(&["cluster", "damage"]).ok()).contains("no unreadable"));
     for (method, route) in [("GET", "/cluster/damage"), ("POST", "/cluster/buckets/coded?profile=off")] {
-        assert_eq!(client::request(server.admin(), method, route).expect("a response").0, 403, "unsigned");
+        assert_eq!(
+            client::AdminClient::unsigned(server.admin()).request(method, route).expect("a response").0,
+            403,
+            "unsigned"
+        );
     }
 
     // The two drives that are no replicas of the object's PG still hold two of its fragments.

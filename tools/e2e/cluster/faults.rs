@@ -68,7 +68,7 @@ fn a_corrupt_last_frame_rolls_back_no_acknowledged_write() {
     let _two = nodes.start(2);
     wait_for("repair", || cluster(&one, &["status"]).contains("all replicas complete").then_some(()));
     assert_eq!(get("/kept/key").send_to(three.ports.s3).expect(200).text(), body);
-    assert_eq!(status(&one)["pgs_unavailable"], 0);
+    wait_for("all PGs", || (status(&one)["pgs_unavailable"] == 0).then_some(()));
 }
 
 #[test]

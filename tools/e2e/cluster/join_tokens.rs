@@ -15,6 +15,7 @@ use stria_http::base64;
 use stria_peer::{
     JOIN_CHANNEL, MessageKind,
     identity::{any_node_server_name, join_client_config},
+    node_key::NodeKey,
     token::JoinToken,
 };
 use stria_rpc::frame::{Head, preamble};
@@ -73,7 +74,8 @@ fn a_new_node_joins_with_a_token_alone_and_needs_none_afterwards() {
     put("/joined", "").send_to(one.ports.s3).expect(200);
     put("/joined/before", "written before").send_to(two.ports.s3).expect(200);
     let address = ([127, 0, 0, 1], one.ports.admin).into();
-    let unsigned = client::request(address, "POST", "/cluster/token").expect("an answer");
+    let unsigned =
+        client::AdminClient::unsigned(address).request("POST", "/cluster/token").expect("an answer");
     assert!(unsigned.0 == 403 && unsigned.1.contains("root credentials"), "{unsigned:?}");
     let made: serde_json::Value = serde_json::from_str(&cluster(&one, &["token", "--json"])).expect("JSON");
     let token = made["token"].as_str().expect("a token");
@@ -91,7 +93,7 @@ fn a_new_node_joins_with_a_token_alone_and_needs_none_afterwards() {
     put("/joined/after", "written at the new node").send_to(four.ports.s3).expect(200);
     wait_for("its part", || (node(4, &one)["pgs"].as_u64() > Some(0)).then_some(()));
     let kept = data.join("cluster.secret");
-    assert_eq!(std::fs::read_to_string(&kept).expect("kept"), SECRET);
+    assert_eq!(std::fs::read_to_string(&kept).expect("kept"), format!("{SECRET}\n"));
     assert_eq!(std::fs::metadata(&kept).expect("kept").permissions().mode() & 0o777, 0o600);
     four.stop();
 
@@ -112,7 +114,12 @@ fn token_opens_only_the_join_channel_and_expires_after_an_hour() {
     let nodes = Nodes::new();
     let _servers = nodes.start_three();
     let (port, secret) = (nodes.links[0], Secret(SECRET.into()));
-    let token = |secret: &Secret, until_s| JoinToken::new(secret, until_s, vec![format!("127.0.0.1:{port}")]);
+    let record = std::fs::read(nodes.folder.path().join("1/node.json")).expect("a node");
+    let mut record: serde_json::Value = serde_json::from_slice(&record).expect("JSON");
+    let issuer: NodeKey = serde_json::from_value(record["key"].take()).expect("a key");
+    let token = |secret: &Secret, until_s| {
+        JoinToken::new(secret, &issuer, until_s, vec![format!("127.0.0.1:{port}")], &[])
+    };
     let good = token(&secret, now_s() + 600);
 
     let refused = |text: &str| {
@@ -125,6 +132,8 @@ fn token_opens_only_the_join_channel_and_expires_after_an_hour() {
     let over = refused(&token(&secret, now_s() - 1).to_text());
     assert!(over.contains("it has expired") && over.contains("stria cluster token"), "{over}");
     assert!(refused(&prolonged(&good.to_text())).contains("it was modified"));
+    let forged = JoinToken::new(&secret, &NodeKey::random(), now_s() + 600, good.nodes.clone(), &[]);
+    assert!(refused(&forged.to_text()).contains("is no member"), "the secret alone issues no token");
     let foreign = token(&Secret("the secret of some other cluster".replace(' ', "-")), now_s() + 600);
     let output = refused(&foreign.to_text());
     assert!(
@@ -135,25 +144,30 @@ fn token_opens_only_the_join_channel_and_expires_after_an_hour() {
 
     let join_config = join_client_config(&good.authority);
     let answered = |kind, body: &[u8]| response(port, JOIN_CHANNEL, &join_config, (kind, body));
-    let granted = answered(MessageKind::Join, good.credential());
-    assert!(String::from_utf8_lossy(&granted).contains(SECRET), "what the others do not get");
-    let longer = [&good.credential()[..], &[0; 1 << 20]].concat();
+    // The key of this proof has signed nothing, as if the proof came from another session.
+    let (key, node) = (NodeKey::random(), stria_placement::NodeId(4));
+    let proof = serde_json::json!({"node": 4, "key": key.public(), "signature": "", "invitation": good.invite(node, &key)});
+    let request = proof.to_string().into_bytes();
+    assert!(
+        String::from_utf8_lossy(&answered(MessageKind::Join, &request))
+            .ends_with(r#"{"Rejected":"Invalid"}"#)
+    );
+    let longer = [&request[..], &[0; 1 << 20]].concat();
     for (kind, body) in [
         (MessageKind::Heartbeat, &b"{\"host\":{\"id\":4}}"[..]),
-        (MessageKind::Raft, good.credential()),
+        (MessageKind::Raft, &request),
         (MessageKind::Join, &longer),
     ] {
         assert_eq!(answered(kind, body), b"", "{kind:?}, {} bytes", body.len());
     }
     // Peer connections need a node certificate, whichever protocol the client speaks.
     let mut link = ClientConfig::clone(&join_config);
-    link.alpn_protocols = vec![b"stria-node/3".to_vec()];
+    link.alpn_protocols = vec![b"stria-node/4".to_vec()];
     for settings in [join_config, Arc::new(link)] {
         for core in [0, u16::MAX] {
-            for (kind, body) in [
-                (MessageKind::Heartbeat, &b"{\"host\":{\"id\":4}}"[..]),
-                (MessageKind::Join, good.credential()),
-            ] {
+            for (kind, body) in
+                [(MessageKind::Heartbeat, &b"{\"host\":{\"id\":4}}"[..]), (MessageKind::Join, &request)]
+            {
                 assert_eq!(
                     response(port, CoreId(core), &settings, (kind, body)),
                     b"",

@@ -40,7 +40,7 @@ fn frame(kind: u16, flags: u16, number: u32, message: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn peer_port_accepts_only_nodes_under_their_own_id() {
+fn the_secret_opens_only_heartbeats_and_only_under_the_id_of_the_certificate() {
     let nodes = Nodes::new();
     let _servers = nodes.start_three();
     let (port, secret) = (nodes.links[0], Secret(SECRET.into()));
@@ -61,7 +61,7 @@ fn peer_port_accepts_only_nodes_under_their_own_id() {
         [(preamble(CoreId(u16::MAX)).to_vec(), heartbeat), (to_core, renewal)]
             .map(|(clear, hidden)| gets_response(port, &clear, Some((settings, &hidden))))
     };
-    assert_eq!(accepts(&two.client, 2), [true; 2], "node 2");
+    assert_eq!(accepts(&two.client, 2), [true, false], "without the key of node 2, only heartbeats");
     assert_eq!(accepts(&two.client, 3), [false; 2], "node 3 with the certificate of node 2");
     // These trust the node, so that it is the node that refuses.
     let with_certificate_of = |other: &ClientConfig| {

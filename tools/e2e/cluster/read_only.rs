@@ -33,6 +33,8 @@ fn expect_only_reads(server: &DriveServer) {
     server.send(&get("/kept/absent")).expect(404);
     assert_eq!(server.send(&get("/kept?list-type=2")).expect(200).element("KeyCount").as_deref(), Some("12"));
     server.wait_for_status("read-only server", |status| status.is_read_only);
+    let health = server.run(&["health"]).expect("an orchestrator must not restart it");
+    assert!(health.contains(r#""status":"read-only""#), "{health}");
     for write in [put("/kept/new", "refused"), delete("/kept/0"), put("/other", "")] {
         write.send_to(server.ports.s3).expect(503);
     }
@@ -58,6 +60,10 @@ fn a_server_that_starts_without_a_quorum_serves_reads_on_command() {
         fs::rename(&path, path.with_extension("moved")).expect("moved");
     }
     server.spawn();
+    wait_for("report of the missing drives", || {
+        let health = server.run(&["health"]).err()?.to_string();
+        (health.contains(r#""status":"starting""#) && health.contains(r#""drives_down":[""#)).then_some(())
+    });
     let warning = wait_for("read-only mode", || server.run(&["cluster", "read-only", "on"]).ok());
     assert!(warning.contains("may be outdated"), "{warning}");
     expect_only_reads(&server);

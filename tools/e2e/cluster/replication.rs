@@ -246,7 +246,8 @@ fn a_store_with_objects_becomes_a_cluster() {
 pub fn ask(node: &Server, method: &str, path: &str) -> (u16, serde_json::Value) {
     let root = Credentials { access_key: ACCESS_KEY.into(), secret_key: Secret(SECRET_KEY.into()) };
     let address = ([127, 0, 0, 1], node.ports.admin).into();
-    let (status, text) = client::request_signed(address, method, path, &root).expect("an answer");
+    let (status, text) =
+        client::AdminClient::unsigned(address).request_signed(method, path, &root).expect("an answer");
     (status, serde_json::from_str(&text).unwrap_or_else(|_| text.into()))
 }
 
@@ -333,7 +334,7 @@ fn store_cannot_switch_between_cluster_and_standalone() {
     let data = folder.path().join("node");
     std::fs::create_dir(&data).expect("made");
     std::fs::write(data.join("lock"), "").expect("written");
-    std::fs::write(data.join("node.json"), r#"{"format": 4, "node": 2, "incarnation": 3, "store": "0a"}"#)
+    std::fs::write(data.join("node.json"), r#"{"format": 5, "node": 2, "incarnation": 3, "store": "0a"}"#)
         .expect("written");
     assert!(refused_with(&data, &[]).contains("--seeds"));
     assert!(refused_with(&data, &flags).contains("--node-id 2"));

@@ -1,6 +1,8 @@
-//! Validation of the cluster secret, and revocation after a new secret or the removal of a node.
+//! Validation and rotation of the cluster secret, and revocation after the removal of a node.
 
 use std::{fs, thread};
+
+use stria_meta::services::ROOT_KEY_NAME;
 
 use crate::{
     cluster::replication::{Nodes, SECRET, cluster, node},
@@ -71,12 +73,95 @@ fn a_removed_node_gets_no_keys() {
     assert!(
         fs::read_to_string(four.data().join("credentials.json")).expect("a member's").contains("rotated")
     );
-    assert!(cluster(&one, &["remove-node", "4"]).contains("still has the cluster secret"));
+    assert!(cluster(&one, &["remove-node", "4"]).contains("Its key is then revoked"));
     wait_for("the removal", || {
         [&one, &two, &three].iter().all(|asked| node(4, asked).is_null()).then_some(())
     });
     drop(four);
-    let again = nodes.folder.path().join("again");
-    refused_with(&again, &nodes.flags(4));
-    assert!(!again.join("credentials.json").exists());
+    // The removed host tries its own id, that of a member, and a new one.
+    let flags_as =
+        |id: u16| nodes.flags(4).map(|flag| flag.replace("--node-id=4", &format!("--node-id={id}")));
+    for (id, expected) in [(4, "removed"), (2, "data directory"), (5, "needs a join token")] {
+        let again = nodes.folder.path().join(format!("again-{id}"));
+        let refusal = refused_with(&again, &flags_as(id));
+        assert!(refusal.contains(expected), "{refusal}");
+        assert!(!again.join("credentials.json").exists());
+    }
+
+    let token: serde_json::Value = serde_json::from_str(&cluster(&one, &["token", "--json"])).expect("JSON");
+    let token = format!("--cluster-token={}", token["token"].as_str().expect("a token"));
+    let flags = [&flags_as(5)[..], &[token]].concat();
+    Server::start_with(
+        &nodes.folder.path().join("again-5"),
+        &Vec::from_iter(flags.iter().map(String::as_str)),
+    );
+    assert!(!node(5, &one).is_null());
+}
+
+#[test]
+fn the_secret_and_the_root_key_rotate_while_the_cluster_serves() {
+    let nodes = Nodes::new();
+    let mut servers = Vec::from(nodes.start_three());
+    let write = |server: &Server, key: &str| {
+        let request = put(&format!("/vault/{key}"), key).with("x-amz-server-side-encryption", "AES256");
+        wait_for("a write", || (request.send_to(server.ports.s3).status == 200).then_some(()));
+    };
+    put("/vault", "").send_to(servers[0].ports.s3).expect(200);
+    let mut keys = vec!["first".to_owned()];
+    write(&servers[0], &keys[0]);
+    // Restarts a node with other keys. Every node must then read what it writes, and all before.
+    let mut restart =
+        |servers: &mut Vec<Server>, id: usize, secret: &str, edit: &dyn Fn(String) -> String| {
+            servers.remove(id - 1).stop();
+            let data = nodes.folder.path().join(id.to_string());
+            let file = data.join("encryption.keys");
+            fs::write(&file, edit(fs::read_to_string(&file).expect("keys"))).expect("written");
+            servers.insert(
+                id - 1,
+                Server::start_with(&data, &flags_with(&nodes, id, secret).each_ref().map(String::as_str)),
+            );
+            keys.push(format!("object-{}", keys.len()));
+            write(&servers[id - 1], keys.last().expect("pushed"));
+            for (server, key) in servers.iter().flat_map(|server| keys.iter().map(move |key| (server, key))) {
+                let read = || {
+                    Some(get(&format!("/vault/{key}")).send_to(server.ports.s3)).filter(|it| it.status != 503)
+                };
+                assert_eq!(wait_for("a read", read).expect(200).text(), *key);
+            }
+        };
+    let kms = |server: &Server, method: &'static str, path: &str| {
+        request(method, &format!("/-/v1/kms{path}")).send_to(server.ports.s3)
+    };
+    let versions = |server: &Server| {
+        let status: serde_json::Value =
+            serde_json::from_str(&kms(server, "GET", "").expect(200).text()).expect("JSON");
+        Vec::from_iter(
+            status["keys"][0]["versions"]
+                .as_array()
+                .expect("a list")
+                .iter()
+                .map(|it| it["id"].as_str().expect("an id").to_owned()),
+        )
+    };
+
+    let (both, new_key) = (format!("{SECRET} {OTHER_SECRET}"), "5a".repeat(32));
+    for id in 1..=3 {
+        if id == 3 {
+            let refusal = kms(&servers[0], "POST", "/rewrap").expect(400).text();
+            assert!(refusal.contains("have not started with it: 3 ("), "{refusal}");
+        }
+        restart(&mut servers, id, &both, &|keys| format!("{keys}\n{new_key}\n"));
+    }
+    let old = wait_for("the new key is in use", || Some(versions(&servers[0])).filter(|ids| ids.len() == 2))
+        .remove(0);
+    wait_for("the rewrap", || (kms(&servers[0], "POST", "/rewrap").status == 200).then_some(()));
+    kms(&servers[0], "DELETE", &format!("/{ROOT_KEY_NAME}/versions/{old}")).expect(200);
+    for id in 1..=3 {
+        restart(&mut servers, id, OTHER_SECRET, &|_| new_key.clone());
+    }
+
+    servers.remove(2).stop();
+    let data = nodes.folder.path().join("3");
+    fs::write(data.join("encryption.keys"), "6b".repeat(32)).expect("written");
+    assert!(refused_with(&data, &flags_with(&nodes, 3, OTHER_SECRET)).contains("lacks the encryption key"));
 }

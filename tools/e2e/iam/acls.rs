@@ -160,7 +160,7 @@ fn writes_accept_acl_headers() {
     change(&new, "private");
     assert_eq!((read(&old), read(&new), unsigned(port, &get("/bkt/v")).status), (200, 403, 403));
     bob(delete(&format!("/bkt/v?versionId={old}"))).send_to(port).expect_error(403, "AccessDenied");
-    bob(delete("/bkt/v")).send_to(port).expect(204);
+    bob(delete("/bkt/v")).send_to(port).expect_error(403, "AccessDenied");
 }
 
 #[test]

@@ -7,7 +7,7 @@ use crate::{
 };
 
 /// Creates a user whose policy allows `actions`, through `send`.
-fn user(send: &dyn Fn(Request) -> Response, name: &str, actions: &str) -> Key {
+pub fn user(send: &dyn Fn(Request) -> Response, name: &str, actions: &str) -> Key {
     let policy = allowing(actions, r#"["*"]"#);
     let call = |action: &str| send(iam(&format!("Action={action}&UserName={name}"))).expect(200);
     call("CreateUser");
@@ -15,17 +15,13 @@ fn user(send: &dyn Fn(Request) -> Response, name: &str, actions: &str) -> Key {
     key_in(&call("CreateAccessKey"))
 }
 
-fn key_in(response: &Response) -> Key {
+pub fn key_in(response: &Response) -> Key {
     let part = |name| &*response.element(name).expect("the response has it").leak();
     Key(part("AccessKeyId"), part("SecretAccessKey"))
 }
 
-/// A signed request that counts as remote.
 fn remote(key: Key, method: &'static str, path: &str) -> Request {
-    let request = request(method, path).by(key.0, key.1).with("x-stria-admin", "1");
-    let mut request = request.unsigned("x-forwarded-for", "192.0.2.1");
-    request.signer.service = stria_api::SERVICE;
-    request
+    request(method, path).by(key.0, key.1).for_admin()
 }
 
 /// Sends the same bytes twice, and returns both statuses.

@@ -104,6 +104,7 @@ impl Case {
         let action = if self.version { action.replacen("Object", "ObjectVersion", 1) } else { action };
         match action.strip_suffix("Attributes") {
             Some(read) => format!(r#"["s3:{read}", "s3:{action}"]"#),
+            None if action == "ListenBucketNotification" => format!(r#"["s3:ListBucket", "s3:{action}"]"#),
             None => format!(r#""s3:{action}""#),
         }
     }

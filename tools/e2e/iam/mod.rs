@@ -12,5 +12,6 @@ pub mod policies;
 pub mod policy_budget;
 pub mod quotas;
 pub mod roles;
+pub mod routes;
 pub mod user_commands;
 pub mod users;

@@ -208,3 +208,40 @@ fn a_provider_has_at_most_100_client_ids() {
     add("client-7").send_to(port).expect(200);
     add("client-101").send_to(port).expect_error(409, "LimitExceeded");
 }
+
+#[test]
+fn a_token_without_a_role_yields_a_user_whose_keys_follow_its_claims() {
+    let (folder, url) = (tempfile::tempdir().expect("a directory"), start_provider("realm"));
+    let flags = ["--oidc-issuer", &url, "--oidc-client=app", "--oidc-policy-claim=realm_access.roles"];
+    let flags = [&flags[..], &["--create-bucket=docs", "--login-lifetime=1h"]].concat();
+    let server = Server::start_in(crate::support::server::topology(), folder.path(), &flags);
+    let port = server.ports.s3;
+    let login = Login { port, url, role_arn: String::new() };
+    let sign_in = |subject: &str, role: &str| {
+        login.send(&json!({ "sub": subject, "preferred_username": "ann", "realm_access": { "roles": ["other", role] } }))
+    };
+    let users = || elements(&iam("Action=ListUsers").send_to(port).text(), "UserName");
+    sign_in("1", "unknown").expect(403);
+    login.send(&json!({ "aud": "another", "realm_access": { "roles": "readwrite" } })).expect(400);
+    assert!(users().is_empty());
+
+    let session = TemporaryKey::of(&sign_in("1", "readwrite").expect(200));
+    put("/docs/key", "").by_session(&session).send_to(port).expect(200);
+    let created = iam("Action=CreateAccessKey").by_session(&session).send_to(port).expect(200);
+    let [id, secret] = ["AccessKeyId", "SecretAccessKey"].map(|it| &*created.element(it).expect(it).leak());
+    let write = || put("/docs/key", "").by(id, secret).send_to(port).status;
+    assert_eq!(write(), 200);
+
+    let namesake = TemporaryKey::of(&sign_in("2", "readonly").expect(200));
+    assert!(users().len() == 2 && users().contains(&"ann@sso".to_owned()));
+    iam("Action=CreateAccessKey&UserName=ann%40sso").by_session(&namesake).send_to(port).expect(403);
+    assert_eq!(write(), 200);
+    sign_in("1", "readonly").expect(200);
+    assert_eq!(write(), 403);
+    get("/docs/key").by(id, secret).send_to(port).expect(200);
+
+    iam("Action=DisableUser&UserName=ann%40sso").send_to(port).expect(200);
+    sign_in("1", "readonly").expect(403);
+    assert_ne!(get("/docs/key").by_session(&session).send_to(port).status, 200);
+    get("/docs/key").by(id, secret).send_to(port).expect(403);
+}

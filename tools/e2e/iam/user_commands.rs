@@ -172,7 +172,7 @@ fn keys_can_expire_and_have_fewer_permissions() {
     shell.send(narrow, get("/docs/k")).expect_error(403, "InvalidAccessKeyId");
     shell.run(&["key", "enable", narrow.0]);
     shell.send(narrow, get("/docs/k")).expect(200);
-    shell.run(&["key", "remove", narrow.0]);
+    shell.run(&["key", "remove", narrow.0, "--yes"]);
     shell.send(narrow, get("/docs/k")).expect_error(403, "InvalidAccessKeyId");
 }
 

@@ -75,6 +75,43 @@ fn token_works_for_the_other_apis_of_the_s3_port() {
 }
 
 #[test]
+fn a_denial_closes_a_public_ledger_and_resuming_has_its_own_action() {
+    let (port, name) = (shared(), "ledger-denied");
+    let ledger = Ledger::create(port, name, &["--public"]);
+    let (_, token) = token_for(port, "ledger-owner", &format!("all:{name}"));
+    let policy = crate::iam::users::allowing(r#""s3:*""#, r#""*""#);
+    let attach = format!("Action=PutUserPolicy&UserName=ledger-owner&PolicyName=s3&PolicyDocument={policy}");
+    crate::iam::users::do_all(port, &[&attach]);
+    let resume = post(&format!("{}?resume", ledger.path), "").with("x-api-key", &token);
+    assert!(unsigned(port, resume).expect(403).text().contains("stria:ResumeLedger"));
+
+    let checkpoint = || unsigned(port, get(&format!("{}/checkpoint", ledger.path)));
+    checkpoint().expect(200);
+    let denial = serde_json::json!({"Effect": "Deny", "Principal": "*", "Action": "s3:List*", "Resource": format!("arn:aws:s3:::{name}")});
+    let policy = serde_json::json!({"Version": "2012-10-17", "Statement": [denial]});
+    put(&format!("/{name}?policy"), policy.to_string()).send_to(port).expect(204);
+    checkpoint().expect(401);
+}
+
+#[test]
+fn only_the_operator_deletes_a_ledger_that_has_entries() {
+    let (port, name) = (shared(), "ledger-deleted");
+    Ledger::create(port, name, &[]);
+    put(&format!("/{name}/k"), body(200_000, 1)).send_to(port).expect(200);
+    let key = crate::iam::cluster_access::user(
+        &|request: Request| request.send_to(port),
+        "ledger-deleter",
+        r#"["s3:*"]"#,
+    );
+    let forced = delete(&format!("/{name}?x-stria-delete-ledger")).by(key.0, key.1);
+    assert!(forced.send_to(port).expect(403).text().contains("Only the operator"));
+    delete(&format!("/{name}")).send_to(port).expect_error(403, "LedgerImmutable");
+    assert!(stria(port, &["ledger", "delete", name]).expect_err("unconfirmed").contains("its entries (1)"));
+    stria(port, &["ledger", "delete", name, "--yes"]).expect("deleted");
+    head(&format!("/{name}")).send_to(port).expect(404);
+}
+
+#[test]
 fn public_ledger_reveals_everything_but_values() {
     for (name, flags, status) in [("ledger-public", &["--public"][..], 200), ("ledger-private", &[], 401)] {
         let ledger = Ledger::create(shared(), name, flags);

@@ -1,8 +1,10 @@
-//! Access to the admin port from other machines, which a local proxy stands in for.
+//! Access to the admin port over TCP, TLS and its Unix socket.
 
 use std::{
     io::{BufRead, BufReader, Write, copy},
     net::{TcpListener, TcpStream},
+    os::unix::process::CommandExt,
+    process::Command,
     sync::mpsc,
     thread,
 };
@@ -12,9 +14,10 @@ use stria_base::{Credentials, Secret};
 
 use crate::{
     cluster::replication::Nodes,
+    services::store::{ROOT, Store},
     support::{
         client::*,
-        server::{ACCESS_KEY, SECRET_KEY, Server, stria_command},
+        server::{ACCESS_KEY, SECRET_KEY, Server, refused_with, stria_command},
     },
 };
 
@@ -44,29 +47,77 @@ fn send(port: u16, request: &str) -> u16 {
 
 fn command_as_root(port: u16, path: &str) -> u16 {
     let root = Credentials { access_key: ACCESS_KEY.into(), secret_key: Secret(SECRET_KEY.into()) };
-    client::request_signed(([127, 0, 0, 1], port).into(), "POST", path, &root).expect("a response").0
+    client::AdminClient::unsigned(([127, 0, 0, 1], port).into())
+        .request_signed("POST", path, &root)
+        .expect("a response")
+        .0
+}
+
+/// Sends a request through the port's Unix socket as the user `uid`, and returns the status.
+fn send_locally(server: &Server, uid: Option<u32>, request: &str) -> String {
+    const CLIENT: &str = "import socket, sys; s = socket.socket(socket.AF_UNIX); s.connect('\\0' + sys.argv[1]); \
+        s.sendall(sys.argv[2].encode()); print(s.recv(12)[9:].decode())";
+    let mut python = Command::new("/usr/bin/python3");
+    python.args(["-c", CLIENT, &stria_api::socket_names(server.setup().admin)[0], request]).current_dir("/");
+    uid.map(|uid| python.uid(uid));
+    String::from_utf8_lossy(&python.output().expect("it runs").stdout).trim().to_owned()
 }
 
 #[test]
-fn other_machines_need_a_signature_for_all_but_health_and_metrics() {
+#[ignore = "needs root and python3"]
+fn only_the_servers_user_is_trusted_on_the_socket() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start(&folder.path().join("data"));
-    let status = |line: &str, header: &str| {
-        let head = format!("{line} HTTP/1.1\r\nhost: x\r\nx-stria-admin: 1\r\n{header}\r\n\r\n");
-        send(server.ports.admin, &head)
-    };
+    let request = |path: &str, header: &str| format!("GET {path} HTTP/1.1\r\nhost: x\r\n{header}\r\n");
+    assert_eq!(send_locally(&server, None, &request("/top", "")), "200");
+    assert_eq!(send_locally(&server, Some(65534), &request("/top", "")), "403");
+    assert_eq!(send_locally(&server, Some(65534), &request("/health", "")), "200");
     for header in
         ["x-forwarded-for: 192.0.2.7", "forwarded: for=192.0.2.7", "x-real-ip: 192.0.2.7", "via: 1.1 p"]
     {
-        assert_eq!([status("GET /health", header), status("GET /metrics", header)], [200, 200]);
-        let reads = ["GET /top", "GET /usage", "GET /scrub", "GET /wait?lsn=1", "GET /cluster/status"];
-        let orders = ["POST /backup", "POST /backup/renew?id=1", "POST /backup/end?id=1", "POST /scrub/deep"];
-        let profiles = ["GET /debug/flame?secs=1", "GET /debug/latency?secs=1"];
-        for line in reads.into_iter().chain(orders).chain(profiles) {
-            assert_eq!(status(line, header), 403, "{line} with {header}");
-        }
+        assert_eq!(
+            send_locally(&server, None, &request("/top", &format!("{header}\r\n"))),
+            "403",
+            "{header}"
+        );
     }
-    assert_eq!(status("GET /top", "accept: */*"), 200, "from this machine");
+}
+
+#[test]
+fn a_port_that_requires_tls_refuses_plain_requests_and_commands_use_it() {
+    let file = |suffix| format!("{}/first.{suffix}", crate::s3::tls::FIXTURES);
+    let store = Store::start(&["--admin-tls=true", "--tls-cert", &file("pem"), "--tls-key", &file("key")]);
+    let port = store.ports.admin;
+    get("/health").send_to(port).expect(200);
+    get("/metrics").send_to(port).expect(426);
+    get("/scrub").for_admin().send_to(port).expect(426);
+    store.run(&format!("scrub --admin-listen=127.0.0.1:{port}"));
+
+    // A port forward has no socket, as a server on another machine has none.
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let line = format!("scrub --shallow --admin-listen={}", listener.local_addr().expect("bound"));
+    thread::spawn(move || {
+        for mut client in listener.incoming().flatten().take(32) {
+            let mut server = TcpStream::connect(("127.0.0.1", port)).expect("the server listens");
+            let (mut from, mut to) =
+                (client.try_clone().expect("a socket"), server.try_clone().expect("a socket"));
+            thread::spawn(move || copy(&mut from, &mut to));
+            let _ = copy(&mut server, &mut client);
+        }
+    });
+    assert!(store.try_run(ROOT, &line).expect_err("it is plain").contains("--admin-tls"));
+    store.run(&format!("{line} --admin-tls=true"));
+
+    let folder = tempfile::tempdir().expect("a directory");
+    assert!(refused_with(folder.path(), &["--admin-tls=true".into()]).contains("needs a certificate"));
+}
+
+#[test]
+fn tcp_clients_need_a_signature_for_all_but_health_and_metrics() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let server = Server::start(&folder.path().join("data"));
+    let status = |line: &str| send(server.ports.admin, &format!("{line} HTTP/1.1\r\nhost: x\r\n\r\n"));
+    assert_eq!(["GET /health", "GET /metrics", "GET /top", "POST /backup"].map(status), [200, 200, 403, 403]);
 
     let (remote, requests) = proxy(server.ports.admin, "x-forwarded-for: 192.0.2.7\r\n");
     assert_eq!(command_as_root(remote, "/scrub/light"), 202);
@@ -93,13 +144,9 @@ fn other_machines_need_a_signature_for_all_but_health_and_metrics() {
 }
 
 #[test]
-fn join_token_request_cannot_be_replayed() {
+fn join_tokens_do_not_cross_the_network() {
     let nodes = Nodes::new();
-    let [one, two, _three] = nodes.start_three();
-    for (header, first) in [("", 200), ("x-forwarded-for: 192.0.2.7\r\n", 403)] {
-        let (port, requests) = proxy(one.ports.admin, header);
-        assert_eq!(command_as_root(port, "/cluster/token"), first);
-        let overheard = requests.recv().expect("overheard");
-        assert_eq!([&one, &two].map(|node| send(node.ports.admin, &overheard)), [409, 409]);
-    }
+    let [one, _two, _three] = nodes.start_three();
+    assert_eq!(command_as_root(proxy(one.ports.admin, "").0, "/cluster/token"), 403);
+    assert_eq!(command_as_root(one.ports.admin, "/cluster/token"), 200);
 }

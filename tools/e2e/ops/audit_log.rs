@@ -48,6 +48,38 @@ fn audit_log_records_only_denials_and_changes() {
     assert_eq!(all[2]["access_key"], "AKUNKNOWN");
 }
 
+#[test]
+fn audit_log_records_privileges_and_the_admin_port_in_bounded_lines() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let log = folder.path().join("audit");
+    let server =
+        Server::start_with(&folder.path().join("data"), &["--audit-log", log.to_str().expect("UTF-8")]);
+    let send = |request: Request| request.send_to(server.ports.s3);
+    send(put("/locked", "").with("x-amz-bucket-object-lock-enabled", "true")).expect(200);
+    send(delete("/locked/k?versionId=null").with("x-amz-bypass-governance-retention", "true")).expect(204);
+    send(get("/-/v1/backup/metadata")).expect(200);
+    send(get("/locked/k").by("AKUNKNOWN", "wrong").unsigned("user-agent", &"x".repeat(9000))).expect(403);
+    stria_api::client::call(server.setup().admin, "POST", "/scrub/shallow").expect("a scrub");
+    stria_api::client::call(server.setup().admin, "GET", "/scrub").expect("its status");
+    let mut remote = Connection::open_to(server.ports.admin);
+    remote.write(b"GET /scrub HTTP/1.1\r\nhost: x\r\nvia: 1.1 proxy\r\n\r\n");
+    remote.response("GET").expect(403);
+
+    let written = lines(&log, 6);
+    assert!(written.iter().all(|line| line.len() < 1000));
+    let mut found = names(&read(&written));
+    found.sort();
+    let wanted = [
+        ("AdminPort", 202),
+        ("AdminPort", 403),
+        ("CreateBucket", 200),
+        ("DeleteObject", 204),
+        ("GetObject", 403),
+        ("QueryApi", 200),
+    ];
+    assert_eq!(found, wanted.map(|(name, status)| (name.to_owned(), status)));
+}
+
 /// Accepts one POST and responds with this status. Returns the request body.
 fn take(listener: &TcpListener, status: u16) -> String {
     listener.set_nonblocking(true).expect("a socket");

@@ -1,5 +1,5 @@
 //! `stria migrate` between two servers, and the options that ease a switch from MinIO.
-//! `tools/load/migration.py` migrates from a real MinIO.
+//! `tools/load/migration.py` and `migration_access.py` migrate from a real MinIO.
 
 use std::process::{Command, Stdio};
 
@@ -9,7 +9,7 @@ use stria_s3::checksum::{Algorithm, Hasher};
 
 use crate::support::{
     client::*,
-    server::{ACCESS_KEY, SECRET_KEY, Server, stria_command},
+    server::{ACCESS_KEY, SECRET_KEY, Server, metric, stria_command},
 };
 
 const HOLD: &str = "<LegalHold><Status>ON</Status></LegalHold>";
@@ -192,6 +192,7 @@ fn differences_are_reported_and_removed_only_on_request() {
     stores.migrate(&[], 0);
     stores.write(put("/plain/changed", "other"));
     stores.write(delete("/plain/gone"));
+    stores.assert_same("/plain/parts", &["last-modified", "etag"]);
     put("/plain/edited", "newer").send_to(stores.new.ports.s3).expect(200);
 
     let report = stores.migrate(&[], 3);
@@ -201,7 +202,126 @@ fn differences_are_reported_and_removed_only_on_request() {
         get(&format!("/plain/{key}")).send_to(stores.new.ports.s3).expect_body(text.as_bytes());
     }
     stores.migrate(&["--delete"], 0);
-    stores.assert_same("/plain?list-type=2", &["Key", "ETag"]);
+    stores.assert_same("/plain?list-type=2", &["Key", "ETag", "LastModified"]);
+    assert_eq!(stores.migrate(&["--delete"], 0)["buckets"][0]["copied"], 0);
+}
+
+#[test]
+fn large_object_resumes_after_its_last_stored_part() {
+    for bucket in ["big", "big:versioned:encrypted"] {
+        let stores = Stores::start(&[bucket]);
+        let id = stores.write(post("/big/key?uploads", "")).element("UploadId").expect("an id");
+        let part = |number: u64| {
+            let sent = put(&format!("/big/key?partNumber={number}&uploadId={id}"), body(5 << 20, number));
+            format!(
+                "<Part><PartNumber>{number}</PartNumber><ETag>{}</ETag></Part>",
+                stores.write(sent).must("etag")
+            )
+        };
+        let parts: String = (1..=6).map(part).collect();
+        let document = format!("<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>");
+        stores.write(post(&format!("/big/key?uploadId={id}"), document));
+
+        let mut killed = stores.command(&["--rate", "4M"]).stdout(Stdio::null()).spawn().expect("it runs");
+        let at_destination = |target: &str| get(target).send_to(stores.new.ports.s3);
+        wait_for("two parts", || {
+            let id = at_destination("/big?uploads").element("UploadId")?;
+            let parts = elements(&at_destination(&format!("/big/key?uploadId={id}")).text(), "PartNumber");
+            (parts.len() >= 2).then_some(())
+        });
+        killed.kill().and_then(|()| killed.wait()).expect("it runs until it is killed");
+
+        let sent_bytes = || metric(stores.old.setup(), "stria_sent_bytes_total", "");
+        let before = sent_bytes();
+        assert_eq!(stores.migrate(&[], 0)["buckets"][0]["copied"], 1);
+        assert!((5 << 20..25 << 20).contains(&(sent_bytes() - before)), "{}", sent_bytes() - before);
+        stores.assert_same("/big/key", &["etag", "last-modified"]);
+        let checksum = |server: &Server| {
+            let head = head("/big/key").with("x-amz-checksum-mode", "ENABLED").send_to(server.ports.s3);
+            head.must("x-amz-checksum-crc64nvme").to_owned()
+        };
+        assert_eq!(checksum(&stores.old), checksum(&stores.new));
+        stores.migrate(&["--verify-only", "--verify", "content"], 0);
+        assert_eq!(at_destination("/big?uploads").element("UploadId"), None);
+    }
+}
+
+#[test]
+fn policy_of_minio_keeps_its_semantics_and_refuses_denials_that_would_not_bind() {
+    let stores = Stores::start(&["site"]);
+    let statement = |effect, action, path| {
+        let resource = format!("arn:aws:s3:::site/{path}");
+        json!({"Effect": effect, "Principal": "*", "Action": action, "Resource": resource})
+    };
+    let mut statements =
+        vec![statement("Allow", "s3:*", "*"), statement("Deny", "s3:GetObject", "private/*")];
+    let policy = |statements: &[Value]| put("/site?policy", json!({ "Statement": statements }).to_string());
+    stores.write(delete("/site?publicAccessBlock"));
+    stores.write(policy(&statements).with("x-stria-policy-dialect", "minio"));
+    for key in ["open", "private/a"] {
+        stores.write(put(&format!("/site/{key}"), "text"));
+    }
+    stores.migrate(&[], 0);
+    let port = stores.new.ports.s3;
+    let check = || {
+        get("/site/private/a").send_to(port).expect(200);
+        for (target, status) in
+            [("/site/open", 200), ("/site/private/a?versionId=null", 403), ("/site/open?acl", 403)]
+        {
+            get(target).send_anonymously_to(port).expect(status);
+        }
+    };
+    check();
+    statements.push(statement("Allow", "s3:GetObject", "more/*"));
+    policy(&statements).send_to(port).expect(204);
+    check();
+    statements.push(statement("Deny", "s3:DeleteObject", "*"));
+    assert!(policy(&statements).send_to(port).expect(400).text().contains("came from MinIO"));
+}
+
+#[test]
+fn access_that_only_the_destination_gives_is_reported() {
+    let stores = Stores::start(&["site:public-read"]);
+    stores.write(put("/site/key", "text"));
+    let block = "<PublicAccessBlockConfiguration><RestrictPublicBuckets>true</RestrictPublicBuckets>\
+        </PublicAccessBlockConfiguration>";
+    stores.migrate(&[], 0);
+    get("/site/key").send_anonymously_to(stores.new.ports.s3).expect(200);
+    stores.write(put("/site?publicAccessBlock", block));
+    let report = stores.migrate(&["--verify-only"], 3);
+    assert!(report["problems"].get("site (access to read key)").is_some(), "{report}");
+
+    stores.write(delete("/site?policy"));
+    assert_eq!(
+        stores.migrate(&[], 3)["problems"],
+        json!({"site (policy)": "exists only at the destination"})
+    );
+}
+
+#[test]
+fn buckets_of_other_accounts_are_left_alone_and_missing_users_are_reported() {
+    let stores = Stores::start(&["payroll"]);
+    stores.write(put("/payroll/key", "text"));
+    let added = |server: &Server, words: &[&str]| {
+        let mut command = stria_command();
+        command.args(words).args(["--json", "--access-key", ACCESS_KEY, "--secret-key", SECRET_KEY]);
+        let out = command
+            .args(["--endpoint", &format!("127.0.0.1:{}", server.ports.s3)])
+            .output()
+            .expect("it runs");
+        serde_json::from_slice::<Value>(&out.stdout).expect("JSON")
+    };
+    added(&stores.old, &["user", "add", "alice"]);
+    let tenant = added(&stores.new, &["account", "add", "tenant"]);
+    let text = |name: &str| &*tenant[name].as_str().expect("a key").to_owned().leak();
+    put("/payroll", "").by(text("access_key"), text("secret_key")).send_to(stores.new.ports.s3).expect(200);
+
+    let subjects = |flags| {
+        stores.migrate(flags, 3)["problems"].as_object().expect("a map").keys().cloned().collect::<Vec<_>>()
+    };
+    assert_eq!(subjects(&[]), ["payroll", "users"]);
+    assert_eq!(subjects(&["payroll"]), ["payroll"]);
+    get("/payroll/key").send_to(stores.new.ports.s3).expect(404);
 }
 
 #[test]

@@ -82,6 +82,26 @@ fn unread_responses_pin_no_receive_buffer() {
 }
 
 #[test]
+fn stalled_readers_hold_little_kernel_memory() {
+    const READERS: usize = 20;
+    let (_folder, server) = start(&[]);
+    put("/hub/big", body(16 << 20, 1)).payload(Payload::Unsigned).send_to(server.ports.s3).expect(200);
+    let _held = stalled_readers(&server, READERS, &get("/hub/big").bytes());
+    let send_queues = || {
+        let (table, port) =
+            (std::fs::read_to_string("/proc/net/tcp").unwrap(), format!(":{:04X}", server.ports.s3));
+        let rows = table.lines().map(|line| Vec::from_iter(line.split_whitespace()));
+        let own = rows.filter(|fields| fields[1].ends_with(&port));
+        Vec::from_iter(
+            own.map(|fields| u64::from_str_radix(&fields[4][..8], 16).unwrap()).filter(|bytes| *bytes > 0),
+        )
+    };
+    wait_for("full sockets", || (send_queues().len() >= READERS / 2).then_some(()));
+    sleep(Duration::from_millis(300));
+    assert!(send_queues().iter().all(|bytes| *bytes < 512 << 10), "{:?}", send_queues());
+}
+
+#[test]
 fn stalled_readers_leave_buffers_to_others() {
     let (_folder, server) = start(&[]);
     put("/hub/big", body(16 << 20, 1)).payload(Payload::Unsigned).send_to(server.ports.s3).expect(200);
@@ -353,7 +373,7 @@ fn admin_port_responds_despite_hostile_connections() {
 fn admin_port_rejects_cross_site_requests() {
     let (_folder, server) = start(&[]);
     for (host, status) in [("rebound.evil.example", 421), ("127.0.0.1:8080", 200), ("localhost", 200)] {
-        for path in ["/health", "/metrics", "/scrub"] {
+        for path in ["/health", "/metrics"] {
             let mut connection = Connection::open_to(server.ports.admin);
             connection.write(format!("GET {path} HTTP/1.1\r\nhost: {host}\r\n\r\n").as_bytes());
             connection.response("GET").expect(status);

@@ -12,7 +12,6 @@ use stria_api::latency::LatencyRow;
 
 use crate::{
     ops::admin_access::proxy,
-    s3::edge_cases::admin,
     support::{
         client::*,
         server::{ACCESS_KEY, Ports, SECRET_KEY, Server, stria_command},
@@ -22,8 +21,7 @@ use crate::{
 /// Sends a request to a debug route without waiting for the response.
 fn begin(ports: Ports, target: &str) -> Connection {
     let mut connection = Connection::open_to(ports.admin);
-    connection
-        .write(format!("GET /debug/{target} HTTP/1.1\r\nhost: x\r\nx-stria-admin: 1\r\n\r\n").as_bytes());
+    connection.write(&get(&format!("/debug/{target}")).for_admin().bytes());
     connection
 }
 
@@ -183,7 +181,7 @@ fn invalid_profiling_requests_get_a_hint() {
             let message = debug(server.ports, &format!("{route}?{query}")).expect(400).text();
             assert!(message.contains(query) && message.contains("\nhint: "), "{message}");
         }
-        // A web page cannot add the admin header, so it cannot start a recording.
-        admin(server.ports, &format!("/debug/{route}?secs=1")).expect(403);
+        // A web page cannot sign, so it cannot start a recording.
+        get(&format!("/debug/{route}?secs=1")).send_anonymously_to(server.ports.admin).expect(403);
     }
 }

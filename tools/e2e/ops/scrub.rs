@@ -66,7 +66,7 @@ fn stria(args: &[&str]) -> String {
 fn wait_for(server: &Server, wanted: impl Fn(&str) -> bool) -> String {
     let deadline = Instant::now() + Duration::from_secs(FOUND_SECONDS_MAX);
     loop {
-        let output = get("/scrub").send_to(server.ports.admin).expect(200).text();
+        let output = get("/scrub").for_admin().send_to(server.ports.admin).expect(200).text();
         if wanted(&output) {
             return output;
         }
@@ -107,6 +107,11 @@ fn corrupt_bodies_are_reported_and_never_served() {
     let data = folder.path().to_str().expect("UTF-8");
     let output = stria(&["info", "--data", data, "--admin-listen", &admin]);
     assert!(output.contains("object data is corrupt") && output.contains("placement group"), "{output}");
+    let scrub_status =
+        || stria_command().args(["scrub", "--data", data]).output().expect("runs").status.code();
+    assert_eq!(scrub_status(), Some(3));
+    let health = get("/health").send_to(server.ports.admin).expect(200).text();
+    assert!(health.contains(r#""status":"degraded""#) && health.contains(r#"unrepaired":2"#), "{health}");
     let metrics = get("/metrics").send_to(server.ports.admin).expect(200).text();
     let found: f64 = metrics
         .lines()
@@ -119,6 +124,7 @@ fn corrupt_bodies_are_reported_and_never_served() {
         delete(&format!("/scrubbed/{name}")).send_to(port).expect(204);
     }
     wait_for(&server, |output| output.contains("\"corruptions\":[]"));
+    assert_eq!(scrub_status(), Some(0));
 }
 
 #[test]
@@ -168,7 +174,7 @@ fn lost_write_is_detected_within_a_minute() {
         let (volume, at) = places(folder.path(), &body(3_000, i)[100..200]).swap_remove(0);
         flip_at(&volume, at);
         std::thread::sleep(Duration::from_secs(15));
-        let output = get("/scrub").send_to(server.ports.admin).expect(200).text();
+        let output = get("/scrub").for_admin().send_to(server.ports.admin).expect(200).text();
         if has(&output, "fresh-write", false) {
             return;
         }
@@ -180,7 +186,7 @@ fn lost_write_is_detected_within_a_minute() {
 fn only_trusted_requests_start_a_scrub() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start(folder.path());
-    post("/scrub/deep", "").send_to(server.ports.admin).expect(403);
+    post("/scrub/deep", "").send_anonymously_to(server.ports.admin).expect(403);
     get("/scrub/deep").send_to(server.ports.admin).expect(405);
-    post("/scrub/deep", "").with("x-stria-admin", "1").send_to(server.ports.admin).expect(202);
+    post("/scrub/deep", "").for_admin().send_to(server.ports.admin).expect(202);
 }

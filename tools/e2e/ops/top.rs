@@ -7,12 +7,9 @@ use std::{
 
 use serde_json::Value;
 
-use crate::{
-    s3::edge_cases::admin,
-    support::{
-        client::*,
-        server::{ACCESS_KEY, SECRET_KEY, Server, stria_command},
-    },
+use crate::support::{
+    client::*,
+    server::{Server, stria_command},
 };
 
 fn top(args: &[&str]) -> (bool, String) {
@@ -62,10 +59,7 @@ fn top_reports_the_hottest_key_and_rates() {
     assert!(found["cores"][0]["ring"].is_number() && found["volumes"][1]["mean_queue"].is_number(), "{json}");
     assert!(found["cores"].as_array().is_some_and(|cores| cores.len() == 2), "{json}");
     assert!(text.contains("hottest keys") && text.contains("busy/hot") && text.contains("storage"), "{text}");
-    let (succeeds, output) = top(&["--once", "--data", data, "--metrics-token", "wrong-token"]);
-    assert!(!succeeds && output.contains("--metrics-token"), "{output}");
-    let root = ["--root-access-key", ACCESS_KEY, "--root-secret-key", SECRET_KEY];
-    let (succeeds, output) = top(&[&["--once", "--data", data][..], &root].concat());
-    assert!(succeeds, "root's signature replaces the token: {output}");
-    admin(server.ports, "/top").expect(401);
+    let (succeeds, output) = top(&["--once", "--data", data]);
+    assert!(succeeds, "the local socket needs no token: {output}");
+    request("GET", "/top").send_anonymously_to(server.ports.admin).expect(403);
 }

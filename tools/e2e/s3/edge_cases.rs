@@ -97,9 +97,7 @@ fn pipelined_requests_after_an_error_are_served_or_dropped() {
 }
 
 pub fn admin(ports: Ports, path: &str) -> Response {
-    let mut connection = Connection::open_to(ports.admin);
-    connection.write(format!("GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").as_bytes());
-    connection.response("GET")
+    get(path).for_admin().send_to(ports.admin)
 }
 
 /// A Python program that stops one thread of another process, as a debugger does, until its own

@@ -210,7 +210,12 @@ fn bucket_default_encryption_applies() {
     let kms = "<SSEAlgorithm>aws:kms</SSEAlgorithm><KMSMasterKeyID>e2e</KMSMasterKeyID>";
     configure(&bucket, &(by_default(kms) + "<BucketKeyEnabled>true</BucketKeyEnabled>")).expect(200);
     let stored = put(&target, "text").expect(200);
-    assert_eq!((stored.must(SSE), stored.must(KMS_KEY)), ("aws:kms", "e2e"));
+    assert_eq!(stored.must(SSE), "aws:kms");
+    let arn = Vec::from_iter(stored.must(KMS_KEY).split(':'));
+    assert!(
+        matches!(arn[..], ["arn", "aws", "kms", _, account, "key/e2e"] if account.len() == 12),
+        "{arn:?}"
+    );
     assert_eq!(stored.must("x-amz-server-side-encryption-bucket-key-enabled"), "true");
     let asked = put(&target, "text").with(SSE, "AES256").expect(200);
     assert_eq!(asked.must(SSE), "AES256", "the request overrides the default");

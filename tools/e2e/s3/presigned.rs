@@ -109,7 +109,7 @@ fn headers_do_not_replace_signed_conditions() {
 
 /// A presigned URL of signature version 2. `headers` are signed, too, and become parameters of the
 /// URL.
-fn presign_v2(method: &str, target: &str, headers: &[(&str, &str)]) -> String {
+pub fn presign_v2(method: &str, target: &str, headers: &[(&str, &str)]) -> String {
     let sha1 = |start: u8, text: &[u8]| {
         let mut block = [start; 64];
         SECRET_KEY.bytes().zip(&mut block).for_each(|(byte, pad)| *pad ^= byte);

@@ -6,7 +6,7 @@ use crate::support::{
 };
 
 fn wait(server: &Server, query: &str) -> Response {
-    get(&format!("/wait{query}")).send_to(server.ports.admin)
+    get(&format!("/wait{query}")).for_admin().send_to(server.ports.admin)
 }
 
 /// Bytes that are in the logs of all cores and not flushed yet.

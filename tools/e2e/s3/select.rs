@@ -213,7 +213,7 @@ fn the_limit_of_cpu_time_ends_only_the_worker() {
 }
 
 #[test]
-fn worker_is_killed_when_its_client_leaves() {
+fn worker_is_confined_and_is_killed_when_its_client_leaves() {
     let folder = tempfile::tempdir().unwrap();
     let server = Server::start_in(topology(), folder.path(), &["--select-workers=1", "--select-cpu=1h"]);
     let port = server.ports.s3;
@@ -223,6 +223,11 @@ fn worker_is_killed_when_its_client_leaves() {
     let (mut leaving, mut waiting) = (Connection::open_to(port), Connection::open_to(port));
     leaving.write(&select("/bkt/bomb", "SELECT * FROM S3Object", GZIP).bytes());
     wait_for("worker", || (workers(&server) == 1).then_some(()));
+    let is_confined = |pid: &u32| {
+        let read = |file| fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();
+        read("cmdline").contains("select-worker") && read("status").contains("NoNewPrivs:\t1\nSeccomp:\t2")
+    };
+    wait_for("seccomp filter", || server.running.child_pids().iter().any(is_confined).then_some(()));
     waiting.write(&select("/bkt/small", "SELECT * FROM S3Object", CSV).bytes());
     get("/bkt/small").send_to(port).expect(200);
     drop(leaving);

@@ -195,6 +195,14 @@ fn custom_error_document_is_served() {
 }
 
 #[test]
+fn an_error_document_can_redirect() {
+    let site = site("site-error-moved", &format!("{INDEX}<ErrorDocument><Key>oops</Key></ErrorDocument>"));
+    let document = put(&format!("{site}/oops"), "").with("x-amz-acl", "public-read");
+    document.with("x-amz-website-redirect-location", "/help").expect(200);
+    expect_redirect(visit(&site, "/none"), 301, "/help");
+}
+
+#[test]
 fn objects_can_redirect() {
     let site = site("site-moved", INDEX);
     let location = "https://elsewhere.example/?a=b";

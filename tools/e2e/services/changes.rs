@@ -6,10 +6,16 @@ use std::{
     time::Duration,
 };
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::store::{ROOT, Store, json_of};
-use crate::{iam::authorization::encoded, support::client::*};
+use crate::{
+    iam::{
+        authorization::{document, encoded, statement},
+        users::iam,
+    },
+    support::client::*,
+};
 
 /// Returns the name and the key of an event record.
 fn summary(record: &Value) -> String {
@@ -117,4 +123,27 @@ fn a_cursor_behind_dropped_changes_expires() {
             .filter(|response| response.status != 200)
     });
     assert!(expired.expect(410).text().contains("CursorExpired"));
+}
+
+/// `s3:List*` includes `s3:ListenBucketNotification`, which showed the keys that a policy hid.
+#[test]
+fn events_are_shown_only_for_a_prefix_that_the_caller_may_list() {
+    let store = Store::start(&[]);
+    store.ok(put("/docs", ""));
+    store.run("changes enable docs");
+    let ann = store.new_key("user add ann");
+    let mut denial = statement("Deny", "s3:ListBucket*", "*");
+    denial["Condition"] = json!({ "StringNotLike": { "s3:prefix": "ann/*" } });
+    let policy = encoded(&document(json!([statement("Allow", "s3:List*", "*"), denial])));
+    store.ok(iam(&format!("Action=PutUserPolicy&UserName=ann&PolicyName=p&PolicyDocument={policy}")));
+    store.ok(put("/docs/ann/a", ""));
+    store.ok(put("/docs/bob/b", ""));
+    for query in ["changes", "changes&prefix=bob%2F", "changes&prefix=", "events=s3%3AObjectCreated%3A%2A"] {
+        store.send(get(&format!("/docs?{query}")).by(ann.0, ann.1)).expect_error(403, "AccessDenied");
+    }
+    let page = json_of(&store.ok(get("/docs?changes&prefix=ann%2F").by(ann.0, ann.1)));
+    assert_eq!(
+        Vec::from_iter(page["changes"].as_array().unwrap().iter().map(summary)),
+        ["ObjectCreated:Put ann/a"]
+    );
 }

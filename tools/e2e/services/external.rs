@@ -1,10 +1,13 @@
 //! Third-party servers, for the tests that `tools/scripts/test-external-services.sh` runs.
 
-use std::process::Command;
+use std::{path::Path, process::Command};
 
 use stria_harness::{Process, free_address};
 
-use crate::support::{client::*, server::must};
+use crate::support::{
+    client::*,
+    server::{ACCESS_KEY, SECRET_KEY, must},
+};
 
 /// A server that is killed on drop.
 pub struct ExternalServer {
@@ -24,15 +27,28 @@ impl ExternalServer {
         Self { process, port }
     }
 
+    /// Starts a MinIO in `folder` that has the credentials of the tests and the bucket `cold`.
+    pub fn minio(folder: &Path) -> Self {
+        let minio = Self::start(&format!(
+            "env MINIO_ROOT_USER={ACCESS_KEY} MINIO_ROOT_PASSWORD={SECRET_KEY} MINIO_BROWSER=off MINIO_UPDATE=off \
+             minio server --address 127.0.0.1:PORT {}",
+            folder.display()
+        ));
+        wait_for("MinIO", || (put("/cold", "").send_to(minio.port).status == 200).then_some(()));
+        minio
+    }
+
     /// Sends an unsigned POST, and repeats it until the service is ready to accept it.
     pub fn post(&self, path: &str, headers: &[(&str, &str)], body: &str) -> Response {
         let request =
             headers.iter().fold(post(path, body), |request, (name, value)| request.with(name, value));
         wait_for("the server's consent", || {
-            let (head, body) = request.unsigned_parts();
-            let mut connection = Connection::open_to(self.port);
-            connection.write(&[head, body].concat());
-            Some(connection.response("POST")).filter(|response| response.status < 300)
+            Some(self.send(&request)).filter(|response| response.status < 300)
         })
+    }
+
+    /// Sends a POST once, without a signature.
+    pub fn send(&self, request: &Request) -> Response {
+        request.send_anonymously_to(self.port)
     }
 }

@@ -16,14 +16,14 @@ use crate::{
     cluster::replication::{Nodes, node},
     support::{
         client::*,
-        server::{read_root_keys, signal, write_root_keys},
+        server::{metric, read_root_keys, signal, write_root_keys},
     },
 };
 
 const CONTEXT: &str = "x-amz-server-side-encryption-context";
 const KEY_ID: &str = "x-amz-server-side-encryption-aws-kms-key-id";
 
-fn under(key: &str, request: Request) -> Request {
+pub(super) fn under(key: &str, request: Request) -> Request {
     request.with("x-amz-server-side-encryption", "aws:kms").with(KEY_ID, key)
 }
 
@@ -56,11 +56,11 @@ fn a_key_needs_a_key_service_that_responds() {
 }
 
 /// Starts a Vault, and a store with the key `finance` in it.
-fn store_with_vault() -> (ExternalServer, Store) {
+pub(super) fn store_with_vault() -> (ExternalServer, Store) {
     with_vault(Store::start(&["--kms-cache", "1s"]))
 }
 
-fn with_vault(store: Store) -> (ExternalServer, Store) {
+pub(super) fn with_vault(store: Store) -> (ExternalServer, Store) {
     let vault = ExternalServer::start(
         "vault server -dev -dev-no-store-token -dev-root-token-id=token -dev-listen-address=127.0.0.1:PORT",
     );
@@ -68,10 +68,58 @@ fn with_vault(store: Store) -> (ExternalServer, Store) {
         |path: &str, body: &str| vault.post(&format!("/v1/{path}"), &[("x-vault-token", "token")], body);
     call("sys/mounts/transit", r#"{"type": "transit"}"#);
     call("transit/keys/master", "{}");
+    add_finance_key(&store, &vault);
+    (vault, store)
+}
+
+pub(super) fn add_finance_key(store: &Store, vault: &ExternalServer) {
     store.run(&format!("remote add vault vault+http://127.0.0.1:{}/transit --secret token", vault.port));
     store.run("remote test vault");
     store.run("kms add finance --remote vault --key master");
-    (vault, store)
+}
+
+#[test]
+#[ignore = "needs the program vault"]
+fn an_account_uses_an_external_key_only_while_it_is_given_to_it() {
+    let (_vault, store) = store_with_vault();
+    let tenant = store.new_key("account add tenant");
+    let send = |request: Request| store.send(request.by(tenant.0, tenant.1));
+    send(put("/theirs", "")).expect(200);
+    send(under("finance", put("/theirs/k", "text"))).expect_error(403, "AccessDenied");
+    store.run("kms add finance --remote vault --key master --account tenant");
+    assert!(store.run("kms status").contains("tenant"));
+    send(under("finance", put("/theirs/k", "text"))).expect(200);
+    store.new_key("account add other");
+    let granted = store.run("kms add finance --remote vault --key master --account other");
+    assert!(granted.contains("tenant") && granted.contains("other"), "{granted}");
+    store.run("kms add finance --remote vault --key master --revoke tenant");
+    send(under("alias/finance", put("/theirs/k", "other"))).expect_error(403, "AccessDenied");
+    send(get("/theirs/k")).expect(200).expect_body(b"text");
+}
+
+#[test]
+#[ignore = "needs the program vault"]
+fn an_idle_store_keeps_its_vault_token_alive() {
+    let (vault, store) = store_with_vault();
+    let call =
+        |path: &str, body: &str| vault.post(&format!("/v1/{path}"), &[("x-vault-token", "token")], body);
+    call("sys/policy/stria", r#"{"policy": "path \"transit/*\" { capabilities = [\"update\"] }"}"#);
+    let create = |period: &str| {
+        let request = format!(r#"{{"policies": ["stria"], "period": "{period}"}}"#);
+        json_of(&call("auth/token/create", &request))["auth"]["client_token"].as_str().unwrap().to_owned()
+    };
+    store.ok(put("/docs", ""));
+    store.ok(under("finance", put("/docs/k", "text")));
+    // Without renewals, the first token would expire before the second.
+    let (renewed, neglected) = (create("10s"), create("12s"));
+    store.run(&format!("remote add vault vault+http://127.0.0.1:{}/transit --secret {renewed}", vault.port));
+    let body = format!(r#"{{"token": "{neglected}"}}"#);
+    wait_for("the token's expiry", || {
+        let lookup = post("/v1/auth/token/lookup", body.as_str()).with("x-vault-token", "token");
+        (vault.send(&lookup).status == 403).then_some(())
+    });
+    store.ok(get("/docs/k")).expect_body(b"text");
+    assert!((1..=10).contains(&metric(&store.setup, "stria_remote_token_ttl_seconds", "vault")));
 }
 
 #[test]
@@ -80,8 +128,8 @@ fn vault_decides_whether_objects_are_readable() {
     let (vault, mut store) = store_with_vault();
     let call =
         |path: &str, body: &str| vault.post(&format!("/v1/{path}"), &[("x-vault-token", "token")], body);
-    assert!(store.try_run(ROOT, "kms add finance --remote vault --key master").is_err());
-    assert!(store.try_run(ROOT, "remote remove vault --force").is_err());
+    assert!(store.try_run(ROOT, "kms add finance --remote vault --key other").is_err());
+    assert!(store.try_run(ROOT, "remote remove vault --force --yes").is_err());
 
     ["source", "copy"].into_iter().for_each(|bucket| store.create_versioned(bucket));
     let rule = "<ReplicationConfiguration><Role>arn:aws:iam::111122223333:role/r</Role><Rule><Status>Enabled</Status><Prefix></Prefix>\
@@ -97,7 +145,13 @@ fn vault_decides_whether_objects_are_readable() {
     store.drain();
     store.restart();
     for bucket in ["source", "copy"] {
-        assert_eq!(store.ok(get(&format!("/{bucket}/old"))).expect_body(b"old").must(KEY_ID), "finance");
+        assert!(
+            store
+                .ok(get(&format!("/{bucket}/old")))
+                .expect_body(b"old")
+                .must(KEY_ID)
+                .ends_with(":key/finance")
+        );
         store.ok(get(&format!("/{bucket}/parts"))).expect_body(&parts);
     }
 
@@ -165,6 +219,8 @@ fn old_root_key_can_be_removed_after_a_rewrap() {
     store.run("user add ann");
     store.run("remote add hook http://127.0.0.1:1/ --secret s");
     store.run("ledger create books");
+    let ledgers: serde_json::Value = serde_json::from_str(&store.run("ledger list --json")).expect("JSON");
+    assert_eq!(ledgers, serde_json::json!([{"name": "books", "entries": 0, "bytes": 0, "frozen": false}]));
     let key = store.new_key("key add --user ann");
     let objects =
         [("/plain/small", body(100, 1)), ("/plain/large", body(200_000, 2)), ("/versioned/k", body(100, 3))];
@@ -186,11 +242,18 @@ fn old_root_key_can_be_removed_after_a_rewrap() {
     store.run("kms rotate --root");
     let listed = store.ok(get(&format!("/plain/early?uploadId={early}"))).element("ETag").expect("an ETag");
     store.ok(crate::s3::multipart::complete("/plain/early", &early, &[(1, &listed)]));
-    assert!(error(&store, &format!("kms retire root {old}")).contains("rewrap"));
+    assert!(error(&store, &format!("kms retire root {old} --yes")).contains("rewrap"));
     assert_eq!(store.json("kms rewrap")["rows"], 10);
     assert_eq!(versions(&store, "root"), [(old.clone(), 0), (new.clone(), 14)]);
-    assert!(error(&store, &format!("kms retire root {new}")).contains("active"));
-    store.run(&format!("kms retire root {old}"));
+    assert!(error(&store, &format!("kms retire root {new} --yes")).contains("active"));
+    store.run(&format!("kms retire root {old} --yes"));
+
+    // An operator puts the retired key back at the end, to read an old backup.
+    let old_lines = read_root_keys(&store.setup).replace(&new_line, "");
+    write_root_keys(&store.setup, &format!("{new_line}{old_lines}"));
+    store.restart();
+    store.ok(sse_s3(put("/plain/later", "")));
+    assert!(error(&store, "kms rotate --root").contains("no new root key"));
 
     write_root_keys(&store.setup, &new_line);
     store.restart();
@@ -225,8 +288,8 @@ fn a_revoked_key_holds_up_only_its_own_rewrap() {
     let [revoked, other] = ["finance", "staff"].map(|name| versions(&store, name).remove(0).0);
     let error = store.try_run(ROOT, "kms rewrap").expect_err("one version fails");
     assert!(error.contains(&format!("{revoked} in the bucket finance")), "{error}");
-    assert!(store.try_run(ROOT, &format!("kms retire finance {revoked}")).is_err());
-    store.run(&format!("kms retire staff {other}"));
+    assert!(store.try_run(ROOT, &format!("kms retire finance {revoked} --yes")).is_err());
+    store.run(&format!("kms retire staff {other} --yes"));
     store.ok(get("/staff/k")).expect_body(b"staff");
 }
 
@@ -247,7 +310,7 @@ fn update_object_encryption_changes_only_the_key() {
     update("/books/plain", "finance").expect_error(400, "InvalidRequest");
     update("/books/parts", "unknown").expect_error(400, "KMS.NotFoundException");
     update("/books/parts", "finance").expect(200);
-    assert_eq!(store.ok(get("/books/parts")).expect_body(&data).must(KEY_ID), "finance");
+    assert!(store.ok(get("/books/parts")).expect_body(&data).must(KEY_ID).ends_with(":key/finance"));
     assert_eq!(store.versions("books"), before);
 }
 
@@ -259,11 +322,12 @@ fn rotation_under_load_leaves_every_object_readable() {
     let content = |number: u64| body(1 + number as usize * 7919 % 60_000, number);
     // A write that began under the first version, and ends after that is retired.
     let (head, slow_body) =
-        under("finance", put("/books/slow", body(100_000, 1))).with("expect", "100-continue").parts();
+        under("finance", put("/books/slow", body(3_000_000, 1))).with("expect", "100-continue").parts();
     let mut slow = Connection::open_to(store.ports.s3);
     slow.write(&head);
     slow.response("PUT").expect(100);
-    slow.write(&slow_body[..50_000]);
+    let mut sent = 50_000;
+    slow.write(&slow_body[..sent]);
     let (is_over, port) = (AtomicBool::new(false), store.ports.s3);
     let write = |first: u64| {
         let is_acknowledged = |number: &u64| {
@@ -278,17 +342,28 @@ fn rotation_under_load_leaves_every_object_readable() {
     };
     let written = thread::scope(|scope| {
         let writers = [0, 1, 2, 3].map(|first| scope.spawn(move || write(first)));
+        // The slow client stays above the lowest rate that the server accepts, however long this
+        // takes.
+        scope.spawn(|| {
+            for piece in
+                slow_body[sent..slow_body.len() - 1].chunks(100).take_while(|_| !is_over.load(SeqCst))
+            {
+                slow.write(piece);
+                sent += piece.len();
+                thread::sleep(std::time::Duration::from_millis(20));
+            }
+        });
         for _ in 0..5 {
             let old =
                 wait_for("rows", || versions(&store, "finance").pop().filter(|(_, rows)| *rows > 100)).0;
             store.run("kms rotate finance");
             store.run("kms rewrap");
-            store.run(&format!("kms retire finance {old}"));
+            store.run(&format!("kms retire finance {old} --yes"));
         }
         is_over.store(true, SeqCst);
         writers.map(|writer| writer.join().expect("it ends")).concat()
     });
-    slow.write(&slow_body[50_000..]);
+    slow.write(&slow_body[sent..]);
     slow.response("PUT").expect_error(503, "SlowDown");
     store.restart();
     assert_eq!(versions(&store, "finance").len(), 1);
@@ -328,7 +403,7 @@ fn replica_that_missed_a_rewrap_serves_every_object_after_the_retirement() {
             // The node is killed between the rotation and the second rewrap.
             drop(three.take_if(|_| round == 1));
             retry("kms rewrap");
-            retry(&format!("kms retire finance {old}"));
+            retry(&format!("kms retire finance {old} --yes"));
         }
         is_over.store(true, SeqCst);
         written.extend(writer.join().expect("it ends"));

@@ -4,10 +4,9 @@
 use std::collections::BTreeSet;
 
 use aws_lc_rs::hmac;
-use stria_s3::checksum::{Algorithm, Hasher};
 
 use super::{
-    store::{Store, json_of, tagging},
+    store::{Store, delete_keys, json_of, tagging},
     webhook::{ALL_WRITES, Delivery, SILENT, Webhook, notification},
 };
 use crate::{
@@ -47,6 +46,7 @@ fn an_event_describes_its_write_and_is_signed() {
         assert_eq!(event.field(path), expected, "{path} of {}", event.record());
     }
     assert_eq!(event.record()["s3"]["object"]["size"], 5);
+    assert_ne!(event.field("/responseElements/x-amz-id-2"), "");
     assert!(event.head.contains(&"authorization: token".to_owned()), "{:?}", event.head);
     let signature = event.head.iter().find_map(|line| line.strip_prefix("x-stria-signature: t=")).unwrap();
     let (time, tag) = signature.split_once(",v1=").unwrap();
@@ -65,15 +65,25 @@ fn each_operation_has_its_event_and_a_failed_one_has_none() {
     store.ok(tagging("/docs/k?tagging", "new"));
     store.ok(delete("/docs/k?tagging"));
     store.ok(delete(&format!("/docs/k?versionId={first}")));
-    let list = "<Delete><Object><Key>k</Key></Object></Delete>";
-    store.ok(post("/docs?delete", list)
-        .with("content-md5", &Hasher::of(Algorithm::Md5, list.as_bytes()).to_base64()));
+    store.ok(delete_keys("docs", &["k"]));
     store.drain();
     let events = hook.accepted();
     let expected = "ObjectCreated:Put ObjectCreated:Copy ObjectCreated:CompleteMultipartUpload ObjectTagging:Put \
         ObjectTagging:Delete ObjectRemoved:Delete ObjectRemoved:DeleteMarkerCreated";
     assert_eq!(Vec::from_iter(events.iter().map(|event| event.field("/eventName"))).join(" "), expected);
     assert!(events.iter().map(|event| event.field("/s3/object/sequencer")).is_sorted_by(|a, b| a < b));
+}
+
+#[test]
+fn a_batch_delete_reports_missing_keys_to_rules_but_not_to_the_feed() {
+    let (store, hook) = start(&[], "");
+    store.ok(put("/plain", ""));
+    store.ok(notification("plain", &[("hook", ALL_WRITES)]));
+    store.run("changes enable plain");
+    store.ok(delete("/plain/single"));
+    store.ok(delete_keys("plain", &["missing"]));
+    assert_eq!(hook.next().summary(), "ObjectRemoved:Delete missing");
+    assert_eq!(json_of(&store.ok(get("/plain?changes")))["changes"], serde_json::json!([]));
 }
 
 #[test]
@@ -94,6 +104,39 @@ fn rules_select_by_event_prefix_and_suffix() {
     store.drain();
     assert_eq!(summaries(&images), ["ObjectCreated:Put in/a.jpg"]);
     assert_eq!(summaries(&removals), ["ObjectRemoved:DeleteMarkerCreated in/a.jpg"]);
+}
+
+#[test]
+fn a_rule_has_the_semantics_of_the_system_that_its_arn_names() {
+    let ((store, aws), minio) = (start(&["--lifecycle-day-seconds=1"], ""), Webhook::start());
+    store.run(&format!("remote add minio {}", minio.url));
+    let rule = |arn: &str, name: &str, value: &str| {
+        let filter = format!("<FilterRule><Name>{name}</Name><Value>{value}</Value></FilterRule>");
+        let selection = format!("{ALL_WRITES}<Filter><S3Key>{filter}</S3Key></Filter>");
+        format!("<QueueConfiguration><Queue>{arn}</Queue>{selection}</QueueConfiguration>")
+    };
+    let configure = |suffix: &str| {
+        let rules = rule("arn:aws:sqs:us-east-1:000000000000:hook", "prefix", "day%3D1/")
+            + &rule("arn:minio:sqs::minio:webhook", "suffix", suffix);
+        crate::services::store::document(
+            "/plain?notification",
+            &format!("<NotificationConfiguration>{rules}</NotificationConfiguration>"),
+        )
+    };
+    store.ok(put("/plain", ""));
+    store.send(configure("a*.csv")).expect_error(501, "NotImplemented");
+    store.ok(configure("*.csv"));
+    store.ok(put("/plain/day=1/a.csv", ""));
+    store.ok(put("/plain/other", ""));
+    let expiry = "<Rule><Filter/><Status>Enabled</Status><Expiration><Days>1</Days></Expiration></Rule>";
+    store.ok(crate::services::store::document(
+        "/plain?lifecycle",
+        &format!("<LifecycleConfiguration>{expiry}</LifecycleConfiguration>"),
+    ));
+    let names = [(); 2].map(|()| minio.next().field("/eventName").to_owned());
+    assert_eq!(names, ["s3:ObjectCreated:Put", "s3:ObjectRemoved:Delete"]);
+    store.drain();
+    assert_eq!(summaries(&aws), ["ObjectCreated:Put day%3D1/a.csv"]);
 }
 
 #[test]
@@ -131,7 +174,7 @@ fn refused_events_wait_in_the_failed_list() {
     assert_eq!(store.json("queue retry docs --remote hook")["count"], 1);
     assert_eq!(hook.next().summary(), "ObjectCreated:Put retried");
     refuse("purged");
-    assert_eq!(store.json("queue purge docs --remote hook")["count"], 1);
+    assert_eq!(store.json("queue purge docs --remote hook --yes")["count"], 1);
     assert_eq!((store.queued("pending"), store.queued("failed")), (0, 0));
     assert!(hook.accepted().is_empty());
 }
@@ -193,6 +236,37 @@ fn a_full_queue_can_block_writes_but_never_deletes() {
     store.drain();
     assert_eq!(summaries(&hook).iter().filter(|event| *event == "ObjectCreated:Put k").count(), accepted);
     store.ok(put("/docs/k", ""));
+}
+
+#[test]
+fn reads_are_reported_to_rules_but_not_to_the_feed() {
+    let (store, hook) = start(&[], "");
+    let version = store.version_of(put("/docs/k", "hello"));
+    hook.next();
+    store.ok(notification("docs", &[("hook", "<Event>s3:ObjectAccessed:*</Event>")]));
+    store.run("changes enable docs");
+    store.send(get("/docs/missing")).expect(404);
+    store.send(get("/docs/k").with("if-match", "\"other\"")).expect(412);
+    let read = store.ok(get("/docs/k"));
+    store.ok(head("/docs/k"));
+    let event = hook.next();
+    assert_eq!(event.summary(), "ObjectAccessed:Get k");
+    assert_eq!(event.field("/s3/object/versionId"), version);
+    assert_eq!(event.field("/responseElements/x-amz-request-id"), read.must("x-amz-request-id"));
+    assert_eq!(event.record()["s3"]["object"]["size"], 5);
+    assert_eq!(hook.next().summary(), "ObjectAccessed:Head k");
+    assert_eq!(json_of(&store.ok(get("/docs?changes")))["changes"], serde_json::json!([]));
+}
+
+#[test]
+fn readers_cannot_fill_a_queue() {
+    let (store, _hook) = start(&["--outbox-limit", "1000"], "--on-full block");
+    store.ok(notification("docs", &[("hook", &format!("{ALL_WRITES}<Event>s3:ObjectAccessed:*</Event>"))]));
+    store.run("remote pause hook");
+    store.ok(put("/docs/k", ""));
+    (0..1000).for_each(|_| drop(store.ok(get("/docs/k"))));
+    store.ok(put("/docs/k", ""));
+    assert!(store.queued("pending") > 2 && store.queued("gaps") == 0, "{}", store.run("queue list"));
 }
 
 #[test]

@@ -40,7 +40,7 @@ fn remotes_are_added_tested_and_removed() {
 
     store.run("remote pause hook");
     store.ok(put("/docs/dropped", ""));
-    store.run("remote remove hook --force");
+    store.run("remote remove hook --force --yes");
     store.drain();
     store.ok(put("/docs/k", ""));
     assert_eq!((store.json("remote list"), store.queued("pending")), (json!({"remotes": []}), 0));
@@ -115,14 +115,14 @@ fn remotes_and_queues_belong_to_their_account() {
         "remote test private",
         "remote resume private",
         "remote pause open",
-        "remote remove open --force",
+        "remote remove open --force --yes",
         "remote add mine https://example.com --shared",
         "queue failed docs --remote private",
         "queue purge docs --remote private",
         "changes enable docs",
         "replication resync docs",
         "site status",
-        "site promote --force",
+        "site promote --force --yes",
     ] {
         assert!(store.try_run(tenant, line).is_err(), "a tenant may run `{line}`");
         assert!(store.try_run(ann, line).is_err(), "a user without permissions may run `{line}`");

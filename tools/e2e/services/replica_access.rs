@@ -121,7 +121,7 @@ fn message_with_bodies(manifest: &str, empty_bodies: usize) -> Request {
 }
 
 /// An import that is dated 1970, with `fields` in place of the defaults.
-fn import(id: VersionId, fields: &Value) -> Request {
+pub fn import(id: VersionId, fields: &Value) -> Request {
     let mut version = json!({"id": "ID", "is_null": false, "is_delete_marker": false, "modified_ms": 1000,
         "size": 0, "part_sizes": [], "is_held": false, "is_encrypted": false});
     fields.as_object().expect("a map").iter().for_each(|(name, value)| version[name] = value.clone());
@@ -153,7 +153,7 @@ fn new_replica(meta: &ObjectMeta) -> Request {
 }
 
 /// An id or stamp above all that the store has made so far.
-fn present() -> VersionId {
+pub fn present() -> VersionId {
     let since_1970 = std::time::UNIX_EPOCH.elapsed().expect("the clock is set");
     VersionId(
         VersionId::of_plain(Hlc::new(since_1970.as_millis() as u64 + 1, 0)).0
@@ -276,6 +276,21 @@ fn clients_can_only_abort_the_upload_of_an_import() {
 }
 
 #[test]
+fn a_repeated_import_removes_the_parts_that_a_crash_has_left() {
+    let Subject { mut store, .. } = Subject::start();
+    let message = import(present(), &json!({"part_sizes": [0, 0]})).payload(Payload::Unsigned);
+    let (bytes, mut stalled) = (message.bytes(), Connection::open_to(store.ports.s3));
+    stalled.write(&bytes[..bytes.len() - 1]);
+    wait_for("the upload", || store.ok(get("/docs?uploads")).element("UploadId"));
+    let of_client = store.ok(post("/docs/k?uploads", "")).element("UploadId").expect("an id");
+    store.kill();
+    store.restart();
+    store.ok(message);
+    let uploads = store.ok(get("/docs?uploads")).text();
+    assert!(uploads.matches("<UploadId>").count() == 1 && uploads.contains(&of_client), "{uploads}");
+}
+
+#[test]
 fn a_new_version_needs_the_actions_of_the_equivalent_request() {
     let subject = Subject::start();
     let id = present();
@@ -312,6 +327,10 @@ fn versions_that_no_request_could_create_are_refused() {
         .send(new_replica(&ObjectMeta { is_delete_marker: true, lock: HELD, ..plain.clone() }))
         .expect(400);
     subject.send(new_replica(&tagged(plain.clone(), &["first", "second"]))).expect(400);
+    for value in [&[b'"'; 3000][..], b"a\r\nset-cookie: b"] {
+        let user = vec![(b"name"[..].into(), value.into())];
+        subject.send(new_replica(&ObjectMeta { user, ..plain.clone() })).expect(400);
+    }
     subject.send(new_replica(&ObjectMeta { modified_ms: YEAR_2100_MS, ..plain })).expect(409);
     subject.store.send(import(present(), &json!({"modified_ms": YEAR_2100_MS}))).expect(409);
     subject.store.send(import(VersionId(u128::MAX), &json!({}))).expect(409);

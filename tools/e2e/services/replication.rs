@@ -4,7 +4,10 @@ use super::{
     replica_access::admit_own_account,
     store::{ROOT, Store, authority, document, enable_versioning, legal_hold, tagging},
 };
-use crate::{s3::encryption::with_key, support::client::*};
+use crate::{
+    s3::encryption::with_key,
+    support::{client::*, server::Topology},
+};
 
 const STATUS: &str = "x-amz-replication-status";
 pub const MARKERS: &str = "<DeleteMarkerReplication><Status>Enabled</Status></DeleteMarkerReplication>";
@@ -195,6 +198,53 @@ fn rules_in_both_directions_converge_and_fall_silent() {
 }
 
 #[test]
+fn user_metadata_suppresses_only_a_true_echo() {
+    let (source, destination) = linked_pair(&["--site", "east"]);
+    let first = source.version_of(put("/docs/k", "one"));
+    let claiming = |path: &str, text: &str, version: &str| {
+        source.ok(put(path, text).with("x-amz-meta-stria-source", &format!("east/{version}")));
+    };
+    claiming("/docs/k", "one", &first);
+    claiming("/docs/k", "two", &first);
+    claiming("/docs/other", "one", &first);
+    claiming("/docs/unknown", "one", "0");
+    source.drain();
+    assert_eq!((source.versions("docs").len(), destination.versions("docs").len()), (5, 4));
+    destination.ok(get("/docs/k")).expect_body(b"two");
+}
+
+#[test]
+fn a_replica_fails_if_its_destination_lacks_the_key_of_its_rule() {
+    let store = Store::start(&[]);
+    ["docs", "copy"].into_iter().for_each(|bucket| store.create_versioned(bucket));
+    let xml = "<ReplicationConfiguration><Role>arn:aws:iam::000000000000:role/unused</Role><Rule>\
+        <Status>Enabled</Status><Prefix></Prefix><SourceSelectionCriteria><SseKmsEncryptedObjects>\
+        <Status>Enabled</Status></SseKmsEncryptedObjects></SourceSelectionCriteria><Destination>\
+        <Bucket>arn:aws:s3:::copy</Bucket><EncryptionConfiguration><ReplicaKmsKeyID>absent</ReplicaKmsKeyID>\
+        </EncryptionConfiguration></Destination></Rule></ReplicationConfiguration>";
+    store.ok(document("/docs?replication", xml));
+    store.ok(put("/docs/k", "secret").with("x-amz-server-side-encryption", "aws:kms"));
+    store.drain();
+    assert!(store.run("queue failed docs --remote :copy").contains("no key absent"));
+    assert!(store.versions("copy").is_empty());
+}
+
+#[test]
+fn a_backlog_is_replicated_after_its_bucket_was_resharded() {
+    let source = Store::start_in(Topology::Drives, &["--bucket-pgs", "1"]);
+    let destination = Store::start(&[]);
+    [&source, &destination].into_iter().for_each(|store| store.create_versioned("docs"));
+    link(&source, &destination);
+    source.run("remote pause peer");
+    (0..40).for_each(|key| drop(source.ok(put(&format!("/docs/{key}"), ""))));
+    source.ok(delete("/docs?replication"));
+    source.run(&format!("bucket reshard docs --pgs 4 --admin-listen 127.0.0.1:{}", source.ports.admin));
+    source.ok(rule("docs", "peer::docs", "", MARKERS));
+    source.run("remote resume peer");
+    wait_for("all versions", || (destination.versions("docs").len() == 40).then_some(()));
+}
+
+#[test]
 fn replication_needs_permission_at_the_destination() {
     let (source, destination) = linked_pair(&[]);
     let tenant = source.new_key("account add tenant");
@@ -235,4 +285,34 @@ fn a_local_destination_is_pinned_to_its_bucket_not_its_name() {
         (queue["last_error"].is_string() || queue["failed"] == 1).then_some(())
     });
     store.send(get("/copy/secret").by(tenant.0, tenant.1)).expect(404);
+}
+
+#[test]
+fn the_rule_with_the_highest_priority_can_leave_out_kms_objects_and_delete_markers() {
+    let store = Store::start(&[]);
+    store.create_versioned("docs");
+    store.create_versioned("copy");
+    let account = store.account();
+    let rule = |priority: u8, prefix: &str, settings: &str| {
+        format!(
+            "<Rule><Priority>{priority}</Priority><Status>Enabled</Status><Filter><Prefix>{prefix}</Prefix>\
+             </Filter>{settings}<Destination><Bucket>arn:aws:s3:::copy</Bucket><Account>{account}</Account>\
+             </Destination></Rule>"
+        )
+    };
+    let no_kms = "<SourceSelectionCriteria><SseKmsEncryptedObjects><Status>Disabled</Status>\
+                  </SseKmsEncryptedObjects></SourceSelectionCriteria>";
+    let rules = rule(1, "", MARKERS) + &rule(2, "some/", &format!("{NO_MARKERS}{no_kms}"));
+    let xml = format!(
+        "<ReplicationConfiguration><Role>arn:aws:iam::1:role/r</Role>{rules}</ReplicationConfiguration>"
+    );
+    store.ok(document("/docs?replication", &xml));
+    for (key, method) in [("kms", "aws:kms"), ("some/kms", "aws:kms"), ("some/s3", "AES256")] {
+        store.ok(put(&format!("/docs/{key}"), "x").with("x-amz-server-side-encryption", method));
+    }
+    store.ok(delete("/docs/some/s3"));
+    store.run("replication resync docs");
+    store.drain();
+    assert_eq!(elements(&store.ok(get("/copy?list-type=2")).text(), "Key"), ["kms", "some/s3"]);
+    assert_eq!(store.ok(head("/docs/some/kms")).header("x-amz-replication-status"), None);
 }

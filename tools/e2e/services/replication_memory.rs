@@ -101,5 +101,5 @@ fn a_replica_gets_the_class_and_key_of_its_rule_without_the_padding() {
         Some(get("/copy-0/k").send_to(subject.server.ports.s3)).filter(|it| it.status == 200)
     });
     assert_eq!(copy.must("x-amz-storage-class"), "STANDARD_IA");
-    assert_eq!(copy.expect_body(b"text").must("x-amz-server-side-encryption-aws-kms-key-id"), "e2e");
+    assert!(copy.expect_body(b"text").must("x-amz-server-side-encryption-aws-kms-key-id").ends_with("/e2e"));
 }

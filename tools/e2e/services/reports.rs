@@ -1,7 +1,7 @@
 //! Server access logs and inventory reports.
 
-use super::store::{Store, document, json_of};
-use crate::support::client::*;
+use super::store::{ROOT, Store, delete_keys, document, json_of};
+use crate::{s3::presigned::presign_v2, support::client::*};
 
 fn logging(bucket: &str, target: &str) -> Request {
     let enabled = format!("<TargetBucket>{target}</TargetBucket><TargetPrefix>log/</TargetPrefix>");
@@ -44,6 +44,91 @@ fn requests_appear_in_the_access_log() {
     assert_eq!([upload[1], upload[4], upload[6]], ["docs", "127.0.0.1", written.must("x-amz-request-id")]);
     assert_eq!(miss[8..14], ["missing", "\"GET", "/docs/missing", "HTTP/1.1\"", "404", "NoSuchKey"]);
     assert!(!text.contains("unlogged") && !text.contains("quote\" here"), "{text}");
+}
+
+/// Waits for the first line that has `words`. Returns its fields, of which the time is two, and the
+/// request line one or three.
+#[track_caller]
+fn line_with(store: &Store, words: &str) -> Vec<String> {
+    let line = wait_for(words, || logged(store).lines().find(|line| line.contains(words)).map(str::to_owned));
+    line.split(' ').map(str::to_owned).collect()
+}
+
+/// Sends a GET without a signature in its headers.
+fn fetch(store: &Store, target: &str) -> Response {
+    let mut connection = Connection::open_to(store.ports.s3);
+    connection.write(format!("GET {target} HTTP/1.1\r\nHost: h\r\n\r\n").as_bytes());
+    connection.response("GET")
+}
+
+#[test]
+fn objects_that_no_url_names_appear_in_the_access_log() {
+    let store = Store::start(&["--access-log-interval", "1s"]);
+    for request in [put("/docs", ""), put("/logs", ""), put("/other", ""), logging("docs", "logs")] {
+        store.ok(request);
+    }
+    for key in ["a", "b", "old/c"] {
+        store.ok(put(&format!("/docs/{key}"), "hello"));
+    }
+    let copied = store.ok(put("/other/hidden", "").with("x-amz-copy-source", "docs/a"));
+    let id = store.ok(post("/other/hidden?uploads", "")).element("UploadId").unwrap();
+    store.ok(put(&format!("/other/hidden?partNumber=1&uploadId={id}"), "").with("x-amz-copy-source", "docs/b"));
+    store.ok(delete_keys("docs", &["a", "b"]));
+    let expiration = "<Expiration><Date>2020-01-01T00:00:00Z</Date></Expiration>";
+    let rule = format!("<Rule><Prefix>old/</Prefix><Status>Enabled</Status>{expiration}</Rule>");
+    store
+        .ok(document("/docs?lifecycle", &format!("<LifecycleConfiguration>{rule}</LifecycleConfiguration>")));
+
+    let source = line_with(&store, "REST.COPY.OBJECT_GET a ");
+    assert_eq!([&*source[1], &source[6]], ["docs", copied.must("x-amz-request-id")]);
+    assert_eq!(source[10..14], ["200", "-", "-", "5"]);
+    line_with(&store, "REST.COPY.PART_GET b ");
+    for key in ["a", "b"] {
+        assert_eq!(line_with(&store, &format!("BATCH.DELETE.OBJECT {key} "))[10], "204");
+    }
+    let expired = line_with(&store, "S3.EXPIRE.OBJECT old/c ");
+    assert_eq!((&*expired[5], expired.len()), ("AmazonS3", source.len()));
+    assert!(!logged(&store).contains("hidden"));
+}
+
+#[test]
+fn the_access_log_tells_how_a_request_was_authorized() {
+    let store = Store::start(&["--access-log-interval", "1s"]);
+    store.ok(put("/docs", "").with("x-amz-object-ownership", "ObjectWriter"));
+    for request in [delete("/docs?publicAccessBlock"), put("/logs", ""), logging("docs", "logs")] {
+        store.ok(request);
+    }
+    store.ok(put("/docs/public", "").with("x-amz-acl", "public-read"));
+    store.ok(put("/docs/private", ""));
+    fetch(&store, "/docs/public").expect(200);
+    fetch(&store, &presign_v2("GET", "/docs/private", &[])).expect(200);
+    for (words, acl_required) in [
+        ("REST.PUT.OBJECT public", "Yes"),
+        ("REST.GET.OBJECT public", "Yes"),
+        ("REST.PUT.OBJECT private", "-"),
+        ("REST.GET.OBJECT private", "-"),
+    ] {
+        assert_eq!(line_with(&store, words).last().unwrap(), acl_required, "{words}");
+    }
+    assert!(line_with(&store, "REST.GET.OBJECT private").join(" ").contains(" SigV2 - QueryString "));
+}
+
+#[test]
+fn an_inventory_is_written_only_to_a_bucket_of_its_account() {
+    let store = Store::start(&[]);
+    store.ok(put("/docs", ""));
+    store.ok(put("/reports", ""));
+    let configure = |account: &str| {
+        let xml = String::from_utf8(inventory("docs", "reports", "CSV").body).unwrap();
+        let xml = xml.replace("<Bucket>", &format!("<AccountId>{account}</AccountId><Bucket>"));
+        store.ok(document("/docs?inventory&id=all", &xml));
+    };
+    configure("999999999999");
+    let error = store.try_run(ROOT, "inventory run docs all").unwrap_err();
+    assert!(error.contains("AccountId"), "{error}");
+    assert!(store.ok(get("/reports?list-type=2")).element("Key").is_none());
+    configure(&store.account());
+    store.run("inventory run docs all");
 }
 
 #[test]

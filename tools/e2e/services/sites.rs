@@ -2,18 +2,34 @@
 
 use stria_s3::checksum::Algorithm;
 
-use super::store::{ROOT, Store, legal_hold, tagging};
-use crate::support::{client::*, server::topology};
+use super::{
+    replication::{MARKERS, rule},
+    store::{ROOT, Store, document, legal_hold, tagging},
+    webhook::{ALL_WRITES, Webhook, notification},
+};
+use crate::support::{
+    client::*,
+    server::{Topology, topology},
+};
 
-fn site(name: &str, flags: &[&str]) -> Store {
-    let mut site = Store::new(topology(), flags);
+pub(super) fn site(name: &str, flags: &[&str]) -> Store {
+    site_in(topology(), name, flags)
+}
+
+pub(super) fn site_in(topology: Topology, name: &str, flags: &[&str]) -> Store {
+    let mut site = Store::new(topology, flags);
     site.setup.flags.extend([format!("--site={name}"), format!("--site-url={}", site.url())]);
     site.restart();
     site
 }
 
-fn add_west(west: &Store) -> String {
+pub(super) fn add_west(west: &Store) -> String {
     format!("site add west {} --user {} --secret {}", west.url(), ROOT.0, ROOT.1)
+}
+
+/// Adds the site `new` to the sites of `primary`.
+pub(super) fn link(primary: &Store, name: &str, new: &Store) {
+    primary.run(&format!("site add {name} {} --user {} --secret {}", new.url(), ROOT.0, ROOT.1));
 }
 
 /// Starts the primary `east` and the site `west`, which share the bucket `docs`.
@@ -27,7 +43,7 @@ fn pair(west_flags: &[&str]) -> (Store, Store) {
 
 /// Repeats `request` until the response has `status`.
 #[track_caller]
-fn until(store: &Store, request: Request, status: u16) -> Response {
+pub(super) fn until(store: &Store, request: Request, status: u16) -> Response {
     wait_for(&format!("{status} for {}", request.path), || {
         Some(store.send(request.clone())).filter(|response| response.status == status)
     })
@@ -72,6 +88,19 @@ fn a_new_site_receives_existing_buckets_objects_and_users() {
     until(&west, read, 403);
     let status = west.run("site status");
     assert!(status.contains("This is site west. The primary is east"), "{status}");
+}
+
+#[test]
+fn sites_with_several_drives_or_hosts_receive_the_shared_state() {
+    let east = site("east", &[]);
+    east.ok(put("/docs", ""));
+    east.ok(put("/docs/k", "east"));
+    for (name, topology) in [("west", Topology::Drives), ("north", Topology::Hosts)] {
+        let other = site_in(topology, name, &["--pg-count=8"]);
+        link(&east, name, &other);
+        until(&other, get("/docs/k"), 200).expect_body(b"east");
+        east.run(&format!("site remove {name} --force --yes"));
+    }
 }
 
 #[test]
@@ -189,10 +218,14 @@ fn a_read_only_site_serves_replicas_and_refuses_writes() {
 #[test]
 fn writes_from_a_clock_that_is_ahead_stay_pending() {
     let (east, west) = pair(&["--clock-offset-ms", "300000"]);
-    west.ok(put("/docs/k", "from the future"));
     wait_for("the skew", || west.run("site status").contains("skewed").then_some(()));
-    wait_for("a refusal", || west.json("queue list")["queues"][0]["last_error"].is_string().then_some(()));
-    assert_eq!((west.queued("failed"), east.versions("docs").len()), (0, 0));
+    // A core uses the site's clock only once it knows that the new bucket is shared.
+    let refused = wait_for("a refusal", || {
+        let version = west.version_of(put("/docs/k", "from the future"));
+        west.json("queue list")["queues"][0]["last_error"].is_string().then_some(version)
+    });
+    assert_eq!(west.queued("failed"), 0);
+    east.send(head(&format!("/docs/k?versionId={refused}"))).expect(404);
 }
 
 #[test]
@@ -212,6 +245,36 @@ fn a_planned_failover_moves_the_home_of_buckets_without_loss() {
 }
 
 #[test]
+fn a_presigned_write_keeps_its_parameters_on_the_way_to_the_home_site() {
+    let (east, west) = pair(&[]);
+    set_mode(&east, &west, "docs", "home");
+    for status in [200, 412] {
+        let (head, body) = put("/docs/k?If-None-Match=%2A", "x").presigned().unsigned_parts();
+        let mut connection = Connection::open_to(west.ports.s3);
+        connection.write(&[head, body].concat());
+        connection.response("PUT").expect(status);
+    }
+}
+
+/// The sequencer was the number of a PG's record, and a site that only receives has fewer records.
+#[test]
+fn the_sequencer_of_a_key_rises_across_a_promotion() {
+    let ((east, west), hook) = (pair(&[]), Webhook::start());
+    east.run(&format!("remote add hook {}", hook.url));
+    east.ok(notification("docs", &[("hook", ALL_WRITES)]));
+    set_mode(&east, &west, "docs", "home");
+    (0..20).for_each(|_| drop(east.ok(put("/docs/k", ""))));
+    east.drain();
+    let before = hook.accepted().pop().unwrap();
+    west.run(&format!("remote add hook {}", hook.url));
+    west.run("site promote");
+    let version = west.version_of(put("/docs/k", ""));
+    let after =
+        wait_for("its event", || Some(hook.next()).filter(|it| it.field("/s3/object/versionId") == version));
+    assert!(after.field("/s3/object/sequencer") > before.field("/s3/object/sequencer"));
+}
+
+#[test]
 fn after_a_forced_failover_the_old_primary_steps_down_and_merges() {
     let (mut east, mut west) = pair(&[]);
     west.kill();
@@ -221,7 +284,7 @@ fn after_a_forced_failover_the_old_primary_steps_down_and_merges() {
     east.kill();
     west.restart();
     west.try_run(ROOT, "site promote").unwrap_err();
-    west.run("site promote --force");
+    west.run("site promote --force --yes");
     west.ok(put("/created-later", ""));
     west.ok(put("/docs/later", ""));
     east.restart();
@@ -232,19 +295,152 @@ fn after_a_forced_failover_the_old_primary_steps_down_and_merges() {
 }
 
 #[test]
-fn a_removed_site_can_no_longer_write() {
+fn a_lost_site_is_removed_only_by_force_and_refuses_writes_when_it_returns() {
     let (mut east, mut west) = pair(&[]);
     east.kill();
     west.ok(put("/docs/unsent", ""));
     west.kill();
     east.restart();
-    east.run("site remove west");
+    assert!(east.try_run(ROOT, "site remove west --force").unwrap_err().contains("pass --yes"));
+    let refusal = east.try_run(ROOT, "site remove west --yes").unwrap_err();
+    assert!(refusal.contains("unsent writes"), "{refusal}");
+    east.run("site remove west --force --yes");
     west.restart();
-    wait_for("a refusal or an empty queue", || {
-        let queue = west.json("queue list")["queues"][0].take();
-        (queue["last_error"].is_string() || queue["pending"].as_u64().unwrap_or(0) == 0).then_some(())
-    });
+    assert_eq!(until(&west, get("/-/health"), 503).text(), "removed\n");
+    west.send(put("/docs/later", "")).expect_error(403, "SiteReadOnly");
     assert!(east.versions("docs").is_empty());
     east.ok(put("/docs/k", ""));
     assert_eq!(east.queued("pending"), 0);
+
+    west.run("site promote --force --yes");
+    west.ok(put("/docs/alone", ""));
+    west.ok(get("/docs/unsent"));
+    east.ok(get("/-/health"));
+}
+
+#[test]
+fn a_removal_first_drains_the_site_and_names_its_local_buckets() {
+    let (mut east, west) = pair(&[]);
+    west.ok(put("/resident", ""));
+    set_mode(&east, &west, "resident", "local");
+    west.ok(put("/resident/k", ""));
+    let refusal = east.try_run(ROOT, "site remove west --yes").unwrap_err();
+    assert!(refusal.contains("Only site west has the objects of resident"), "{refusal}");
+    let listed = west.ok(get("/resident?versions")).element("VersionId").expect("a version");
+    until(&west, delete(&format!("/resident/k?versionId={listed}")), 204);
+
+    east.kill();
+    (0..100).for_each(|key| drop(west.ok(put(&format!("/docs/{key}"), ""))));
+    east.restart();
+    east.run("site remove west --yes");
+    assert_eq!(east.versions("docs").len(), 100);
+    west.send(put("/docs/later", "")).expect_error(403, "SiteReadOnly");
+    west.send(get("/-/health")).expect(503);
+}
+
+#[test]
+fn a_local_bucket_stays_local_before_the_first_link_and_after_the_last() {
+    let mut east = site("east", &[]);
+    for path in ["/payroll", "/payroll/k", "/docs", "/docs/k"] {
+        east.ok(put(path, ""));
+    }
+    east.run("site bucket payroll --mode local");
+    assert!(east.run("site bucket payroll").contains("in local mode, and its home is east"));
+    for is_replacement in [false, true] {
+        if is_replacement {
+            east.restart();
+            east.run("site remove west --force --yes");
+        }
+        let west = site("west", &[]);
+        east.run(&add_west(&west));
+        until(&west, get("/docs/k"), 200);
+        east.drain();
+        assert_eq!(west.ok(get("/payroll/k")).must("x-stria-served-by"), "east");
+        let backup = west.run(&format!("backup create {}", west.folder.path().join("backups").display()));
+        assert!(backup.contains("bucket payroll, which only site east has"), "{backup}");
+        east.kill();
+        west.send(get("/payroll/k")).expect(503);
+    }
+}
+
+#[test]
+fn a_third_site_reaches_both_others_and_outlives_the_removal_of_one() {
+    let (east, west) = pair(&[]);
+    let south = site("south", &[]);
+    east.run(&add_west(&south).replace("west", "south"));
+    south.ok(put("/docs/k", "south"));
+    until(&west, get("/docs/k"), 200);
+    south.run("site remove west --yes");
+    east.ok(put("/docs/later", ""));
+    until(&south, get("/docs/later"), 200);
+    west.send(get("/docs/later")).expect(404);
+}
+
+#[test]
+fn a_site_that_lacks_the_remote_of_a_rule_becomes_its_home_only_by_force() {
+    let (east, west) = pair(&[]);
+    let add_remote = format!("remote add peer s3+{} --user {} --secret {}", east.url(), ROOT.0, ROOT.1);
+    east.ok(put("/copy", "").with("x-amz-bucket-object-lock-enabled", "true"));
+    east.run(&add_remote);
+    east.ok(rule("docs", "peer::copy", "", MARKERS));
+    until(&west, get("/docs?replication"), 200);
+    for (store, command) in [(&west, "site promote"), (&east, "site bucket docs --mode active --home west")] {
+        let refusal = store.try_run(ROOT, command).unwrap_err();
+        assert!(refusal.contains("site west lacks: peer"), "{refusal}");
+    }
+    let warnings = west.json("site promote --force --yes")["warnings"].to_string();
+    assert!(warnings.contains("no remote peer"), "{warnings}");
+    assert!(west.run("queue list").contains("the remote does not exist"));
+    west.run(&add_remote);
+    assert!(!west.run("queue list").contains("the remote does not exist"));
+}
+
+#[test]
+fn an_expiry_loses_against_a_site_where_the_version_is_current() {
+    let mut east = site("east", &["--lifecycle-day-seconds=1"]);
+    let mut west = site("west", &[]);
+    east.run(&add_west(&west));
+    east.ok(put("/docs", ""));
+    until(&west, head("/docs"), 200);
+    east.ok(put("/docs/k", "good"));
+    let bad = east.version_of(put("/docs/k", "bad"));
+    converge(&east, &west, 2);
+    east.drain();
+    west.kill();
+    let rule = "<Filter/><Status>Enabled</Status><NoncurrentVersionExpiration><NoncurrentDays>1</NoncurrentDays></NoncurrentVersionExpiration>";
+    east.ok(document(
+        "/docs?lifecycle",
+        &format!("<LifecycleConfiguration><Rule>{rule}</Rule></LifecycleConfiguration>"),
+    ));
+    wait_for("the expiry", || (east.versions("docs").len() == 1).then_some(()));
+    east.kill();
+    west.restart();
+    west.ok(delete(&format!("/docs/k?versionId={bad}")));
+    east.restart();
+    for store in [&east, &west] {
+        wait_for("the rollback", || (store.send(get("/docs/k")).body == b"good").then_some(()));
+    }
+    east.drain();
+    converge(&east, &west, 1);
+}
+
+#[test]
+fn an_account_that_fills_the_shared_state_stops_no_revocation_and_no_other_account() {
+    let (east, west) = pair(&[]);
+    let (ann, hog) = (east.new_key("user add ann --can read:docs"), east.new_key("account add hog"));
+    until(&west, get("/docs").by(ann.0, ann.1), 200);
+    // Each quotation mark takes two bytes in a message between sites.
+    let origins = format!("<AllowedOrigin>{}</AllowedOrigin>", "\"".repeat(4000)).repeat(15);
+    let cors = format!(
+        "<CORSConfiguration><CORSRule><AllowedMethod>GET</AllowedMethod>{origins}</CORSRule></CORSConfiguration>"
+    );
+    let refusal = (0..80).find_map(|nth| {
+        let created = east.send(put(&format!("/hog-{nth}"), "").by(hog.0, hog.1));
+        let configured = || east.send(document(&format!("/hog-{nth}?cors"), &cors).by(hog.0, hog.1));
+        Some(if created.status == 200 { configured() } else { created }).filter(|it| it.status != 200)
+    });
+    refusal.expect("a refusal").expect_error(400, "TooManyConfigurations");
+    east.ok(document("/docs?cors", &cors));
+    east.run("user disable ann");
+    until(&west, get("/docs").by(ann.0, ann.1), 403);
 }

@@ -7,7 +7,7 @@ use stria_s3::checksum::{Algorithm, Hasher};
 use tempfile::TempDir;
 
 use crate::{
-    iam::users::Key,
+    iam::users::{Key, iam},
     s3::{
         multipart::{PART_BYTES, complete},
         tls,
@@ -155,6 +155,11 @@ impl Store {
         Key(part("access_key"), part("secret_key"))
     }
 
+    /// Returns the id of the operator's account.
+    pub fn account(&self) -> String {
+        self.ok(iam("Action=GetCallerIdentity")).element("Account").expect("an account")
+    }
+
     /// Returns the sum of a field over all queues.
     pub fn queued(&self, field: &str) -> u64 {
         let listed = json_of(&self.ok(get("/-/v1/queues")));
@@ -185,6 +190,13 @@ pub fn json_of(response: &Response) -> Value {
 /// Returns a PUT of an XML document with its `Content-MD5`.
 pub fn document(target: &str, xml: &str) -> Request {
     put(target, xml).with("content-md5", &Hasher::of(Algorithm::Md5, xml.as_bytes()).to_base64())
+}
+
+/// Returns a DeleteObjects request.
+pub fn delete_keys(bucket: &str, keys: &[&str]) -> Request {
+    let objects = String::from_iter(keys.iter().map(|key| format!("<Object><Key>{key}</Key></Object>")));
+    let request = document(&format!("/{bucket}?delete"), &format!("<Delete>{objects}</Delete>"));
+    Request { method: "POST", ..request }
 }
 
 pub fn enable_versioning(bucket: &str) -> Request {

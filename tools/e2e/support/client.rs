@@ -201,6 +201,14 @@ impl Request {
         (out, body)
     }
 
+    /// Sends the request without a signature.
+    pub fn send_anonymously_to(&self, port: u16) -> Response {
+        let (head, body) = self.unsigned_parts();
+        let mut connection = Connection::open_to(port);
+        connection.write(&[head, body].concat());
+        connection.response(self.method)
+    }
+
     /// Head and body of the request without a signature, separately.
     pub fn unsigned_parts(&self) -> (Vec<u8>, Vec<u8>) {
         let mut out = start_line(self);
@@ -250,6 +258,13 @@ impl Request {
     /// Sends the request to the shared server over a new connection.
     pub fn send(&self) -> Response {
         self.send_to(server::shared())
+    }
+
+    /// Signs the request for the admin port, which accepts each command's signature only once.
+    pub fn for_admin(mut self) -> Self {
+        self.signer.service = stria_api::SERVICE;
+        let now = std::time::SystemTime::UNIX_EPOCH.elapsed().expect("the clock is set");
+        self.with("x-stria-nonce", &now.as_nanos().to_string())
     }
 
     /// Sends the request to the server on this port over a new connection.

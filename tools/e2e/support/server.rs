@@ -181,8 +181,9 @@ pub fn refused_with(data: &Path, flags: &[String]) -> String {
 pub fn metric(setup: &Setup, name: &str, label: &str) -> u64 {
     let page = |host: &Setup| stria_api::client::call(host.admin, "GET", "/metrics").expect("metrics");
     let pages: String = setup.hosts().iter().map(page).collect();
-    let series =
-        pages.lines().filter_map(|line| line.strip_prefix(name)?.strip_prefix('{')?.rsplit_once(' '));
+    let series = pages
+        .lines()
+        .filter_map(|line| line.strip_prefix(name).filter(|it| it.starts_with(['{', ' ']))?.rsplit_once(' '));
     series
         .filter(|(labels, _)| labels.contains(label))
         .map(|(_, value)| value.parse::<u64>().expect("a number"))

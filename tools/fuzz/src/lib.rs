@@ -10,6 +10,8 @@ mod iam;
 mod post;
 mod rpc;
 mod s3;
+mod select;
+mod services;
 mod sigv4;
 mod wal;
 
@@ -19,6 +21,8 @@ pub use iam::bucket_policy;
 pub use post::{post_form, post_policy};
 pub use rpc::link_frame;
 pub use s3::{route, xml_complete, xml_create_bucket, xml_delete};
+pub use select::{select_csv, select_json, select_sql};
+pub use services::{backup_pack, replica_rows, tier_segment};
 pub use sigv4::{aws_chunked, sigv4_canonical};
 pub use wal::{WAL_GENERATION, WAL_STORE, segment, wal_frame};
 
@@ -41,4 +45,10 @@ pub const TARGETS: &[Target] = &[
     ("post_policy", post_policy),
     ("bucket_policy", bucket_policy),
     ("link_frame", link_frame),
+    ("select_sql", select_sql),
+    ("select_csv", select_csv),
+    ("select_json", select_json),
+    ("tier_segment", tier_segment),
+    ("replica_rows", replica_rows),
+    ("backup_pack", backup_pack),
 ];

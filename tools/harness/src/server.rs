@@ -3,7 +3,11 @@
 use std::{
     fs,
     io::{self, Read, Write},
-    net::{SocketAddr, TcpStream},
+    net::SocketAddr,
+    os::{
+        linux::net::SocketAddrExt,
+        unix::net::{self, UnixStream},
+    },
     process::ExitStatus,
     time::Duration,
 };
@@ -131,7 +135,9 @@ fn status_field(pid: u32, name: &str) -> Option<u64> {
 
 /// Returns the response to a GET, without spaces, if its status is 200.
 fn get(address: SocketAddr, path: &str) -> Option<String> {
-    let mut stream = TcpStream::connect(address).ok()?;
+    // The admin port trusts its local socket.
+    let socket = net::SocketAddr::from_abstract_name(format!("stria-admin-{address}")).ok()?;
+    let mut stream = UnixStream::connect_addr(&socket).ok()?;
     stream.set_read_timeout(Some(Duration::from_secs(10))).ok()?;
     let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).ok()?;

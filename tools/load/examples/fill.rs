@@ -57,7 +57,7 @@ fn main() {
     let number = |text: &str| text.parse::<u64>().unwrap_or_else(|_| panic!("{text} is no number"));
     let command = stria_config::flags_command(clap::Command::new("fill"), None);
     let flags = command.get_matches_from(std::iter::once("fill".to_owned()).chain(flags.iter().cloned()));
-    let config = stria_config::resolve(&flags, &|_| None).unwrap_or_else(|error| panic!("{error}"));
+    let config = stria_config::resolve(&flags, &Default::default()).unwrap_or_else(|error| panic!("{error}"));
     let directory = DataDir::hold(&config.data).unwrap_or_else(|error| panic!("{error}"));
     let (record, volumes) = load_store(directory.path()).unwrap_or_else(|error| panic!("{error}"));
     let meta = stria_datadir::open_meta(&directory.meta_path().expect("a new store"))

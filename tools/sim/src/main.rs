@@ -23,10 +23,11 @@ use stria_sim::{
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const HELP: &str = "\
-stria-sim [--seeds A..B] [--ops N] [--workload store|engine|cluster|erasure|hosts|outbox|sites] [--jobs N]
+stria-sim [--seeds A..B] [--ops N] [--workload store|engine|cluster|erasure|hosts|outbox|services|sites] [--jobs N] [--log]
 
 Runs seeds A to B-1 (0..100) of a workload (store and engine) with about N operations (200) on N threads (1). At the
 first broken promise it prints the last operations and the command that repeats the run, and exits with 1.
+--log prints the log of the simulated nodes on standard error.
 ";
 
 const CRASH_HELP: &str = "\
@@ -91,6 +92,7 @@ struct Options {
     ops: u64,
     workloads: Vec<Workload>,
     jobs: usize,
+    logs: bool,
 }
 
 fn parse(arguments: &[String]) -> Option<Options> {
@@ -99,9 +101,14 @@ fn parse(arguments: &[String]) -> Option<Options> {
         ops: OPS_DEFAULT,
         workloads: vec![Workload::Store, Workload::Engine],
         jobs: 1,
+        logs: false,
     };
     let mut rest = arguments.iter();
     while let Some(name) = rest.next() {
+        if name == "--log" {
+            options.logs = true;
+            continue;
+        }
         let value = rest.next()?;
         match name.as_str() {
             "--seeds" => {
@@ -137,6 +144,9 @@ fn main() -> ExitCode {
         eprint!("{HELP}{CRASH_HELP}");
         return ExitCode::from(2);
     };
+    if options.logs {
+        oplog::print_product_log();
+    }
     for workload in options.workloads {
         let start = Instant::now();
         let count = options.seeds.end.saturating_sub(options.seeds.start);

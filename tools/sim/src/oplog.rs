@@ -3,7 +3,13 @@
 //! Recording formats no text and draws no random numbers, so it does not affect the simulation.
 //! Each thread has its own log.
 
-use std::{cell::RefCell, collections::VecDeque};
+use std::{
+    cell::{Cell, RefCell},
+    collections::VecDeque,
+    fmt,
+};
+
+use tracing_subscriber::{filter::LevelFilter, fmt::format::Writer};
 
 const KEPT: usize = 60;
 
@@ -22,6 +28,26 @@ pub struct Op {
 thread_local! {
     static LAST: RefCell<VecDeque<Op>> = const { RefCell::new(VecDeque::new()) };
     static RUN: RefCell<String> = const { RefCell::new(String::new()) };
+    /// The simulated time and the host of the running task, for the product's log.
+    static CONTEXT: Cell<(u64, Option<u16>)> = const { Cell::new((0, None)) };
+}
+
+/// Prints the product's log on standard error, with the simulated time and the host of each event.
+///
+/// # Panics
+/// If it is called twice.
+pub fn print_product_log() {
+    let context: fn(&mut Writer<'_>) -> fmt::Result = |out| {
+        let (now_ns, host) = CONTEXT.get();
+        write!(out, "{now_ns:>12} ns")?;
+        host.map_or(Ok(()), |host| write!(out, " host {host}"))
+    };
+    let log = tracing_subscriber::fmt().with_timer(context).with_max_level(LevelFilter::DEBUG);
+    log.with_target(false).with_writer(std::io::stderr).init();
+}
+
+pub(crate) fn set_context(now_ns: u64, host: Option<u16>) {
+    CONTEXT.set((now_ns, host));
 }
 
 /// Records an operation.

@@ -116,7 +116,7 @@ impl SimCourier {
     async fn success(&self, delivery: &Delivery) -> JobResult {
         let Task::Replicate(task) = &delivery.job.task else { return JobResult::Done };
         let locator = ObjectLocator { pg: delivery.pg, bucket: delivery.queue.bucket, key: task.key.clone() };
-        match self.engine.version_state(&locator, task.version).await {
+        match self.engine.replication().version_state(&locator, task.version).await {
             Ok(VersionState::Present(meta)) => {
                 let revision = meta.replication.map_or(0, |it| it.revision);
                 JobResult::Sent(SentVersion { revision, ..SentVersion::default() })

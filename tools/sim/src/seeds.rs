@@ -8,7 +8,7 @@ use std::{
 };
 
 use crate::{
-    cluster::{erasure, multi_drive, notifications, workload},
+    cluster::{erasure, multi_drive, notifications, services, workload},
     engine, oplog, sites,
     store::{self, Outcome},
 };
@@ -34,14 +34,24 @@ pub enum Workload {
     Hosts,
     /// Three nodes whose writes are notified to an unreliable receiver.
     Outbox,
+    /// Three nodes on which lifecycle rules, tier collection and rewraps race with clients.
+    Services,
     /// Three sites that replicate a bucket to each other.
     Sites,
 }
 
 impl Workload {
     /// All workloads.
-    pub const ALL: [Self; 7] =
-        [Self::Store, Self::Engine, Self::Cluster, Self::Erasure, Self::Hosts, Self::Outbox, Self::Sites];
+    pub const ALL: [Self; 8] = [
+        Self::Store,
+        Self::Engine,
+        Self::Cluster,
+        Self::Erasure,
+        Self::Hosts,
+        Self::Outbox,
+        Self::Services,
+        Self::Sites,
+    ];
 
     /// The name of the workload on the command line.
     #[must_use]
@@ -53,6 +63,7 @@ impl Workload {
             Self::Erasure => "erasure",
             Self::Hosts => "hosts",
             Self::Outbox => "outbox",
+            Self::Services => "services",
             Self::Sites => "sites",
         }
     }
@@ -76,6 +87,7 @@ pub fn run_one(workload: Workload, seed: u64, ops: u64) -> Outcome {
         Workload::Erasure => erasure::run(seed, ops),
         Workload::Hosts => multi_drive::run(seed, ops),
         Workload::Outbox => notifications::run(seed, ops),
+        Workload::Services => services::run(seed, ops),
         Workload::Sites => sites::run(seed, ops),
     }
 }

@@ -106,6 +106,10 @@ const STEPS: &[Step] = &[
         let arguments = ["--workload", "outbox", "--seeds", "0..32", "--jobs", "2"];
         succeeds(&mut simulator::start(TESTED, &arguments))
     }),
+    computing("simulator, services", 20, || {
+        let arguments = ["--workload", "services", "--seeds", "0..30", "--jobs", "2"];
+        succeeds(&mut simulator::start(TESTED, &arguments))
+    }),
     step("kills", 40, || has_no_failure(&mut load::start(TESTED, "crash", &["--kills", "20"]))),
     step("cluster crashes", 70, || has_no_failure(&mut load::start(TESTED, "cluster", &["--kills", "3"]))),
     after_install("cluster partitions", 60, || {
@@ -127,7 +131,7 @@ const STEPS: &[Step] = &[
     step("raw devices", 20, || has_no_failure(&mut load::start(TESTED, "devices", &[]))),
     step("overload", 60, || has_no_failure(&mut load::start(TESTED, "overload", &["--quick"]))),
     step("configuration page", 1, config_page),
-    after_install("clients", 160, || {
+    after_install("clients", 200, || {
         let run = |more: &str| {
             let all = format!("--quick --binary {} {more}", TESTED.path("stria"));
             clients::run(&words(&all)) == ExitCode::SUCCESS

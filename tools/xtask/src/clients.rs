@@ -30,11 +30,13 @@ struct Client {
     source: Source,
     /// Whether CI tests the client. The others are tested only in the nightly tier.
     in_ci: bool,
+    /// Flags that would disturb other clients. A client that has any gets a server of its own.
+    server_flags: &'static [&'static str],
 }
 
 impl Client {
     const fn own(name: &'static str, program: Program) -> Self {
-        Self { name, program, source: Source::Program, in_ci: false }
+        Self { name, program, source: Source::Program, in_ci: false, server_flags: &[] }
     }
 
     const fn python(name: &'static str, file: &'static str) -> Self {
@@ -43,6 +45,11 @@ impl Client {
 
     const fn data(name: &'static str, file: &'static str) -> Self {
         Self::own(name, Program::Python(Environment::Data, file, None))
+    }
+
+    /// A check against one of AWS's own descriptions of S3.
+    const fn model(name: &'static str, file: &'static str) -> Self {
+        Self::own(name, Program::Python(Environment::Model, file, None))
     }
 
     /// boto3, with this proxy between it and the server, configured as
@@ -62,6 +69,11 @@ impl Client {
         self
     }
 
+    const fn with_server_flags(mut self, flags: &'static [&'static str]) -> Self {
+        self.server_flags = flags;
+        self
+    }
+
     const fn in_ci(mut self) -> Self {
         self.in_ci = true;
         self
@@ -72,6 +84,10 @@ const CLIENTS: &[Client] = &[
     Client::python("boto3", "boto.py").in_ci(),
     Client::own("boto3-when-required", Program::Python(Environment::Base, "boto.py", Some("when_required"))),
     Client::python("boto3-iam", "iam.py").in_ci(),
+    Client::model("service-model", "service_model.py").in_ci(),
+    Client::model("powertools", "powertools.py")
+        .with_server_flags(&["--lifecycle-day-seconds=2", "--outbox-limit=100", "--bucket-pgs=1"])
+        .in_ci(),
     Client::python("lock-race", "lock_race.py"),
     Client::python("protection", "protection.py"),
     Client::python("minio-py", "minio_py.py"),
@@ -221,7 +237,10 @@ fn run_clients(options: &Options) -> Result<bool, String> {
     let mut rows = Vec::new();
     for client in wanted {
         println!("== {}", client.name);
-        rows.push(run_one(client, &places, &server, options.quick));
+        rows.push(match client.server_flags {
+            [] => run_one(client, &places, &server, options.quick),
+            _ => run_with_own_server(client, &places, options)?,
+        });
     }
     let stopped = server.stop();
     table(&rows);
@@ -240,18 +259,31 @@ fn run_clients(options: &Options) -> Result<bool, String> {
 
 /// Starts the server that the options name, with its files below `folder`.
 fn start(options: &Options, folder: &Path) -> Result<Server, String> {
-    let program = match (&options.endpoint, &options.binary) {
-        (Some(endpoint), _) => return Server::running(endpoint, folder),
-        (None, Some(path)) => path.canonicalize().map_err(|error| format!("{}: {error}", path.display()))?,
-        (None, None) => {
-            Programs::build(Profile::Dev).ok_or("the server does not build")?.path("stria").into()
-        }
-    };
+    if let Some(endpoint) = &options.endpoint {
+        return Server::running(endpoint, folder);
+    }
+    let program = server_binary(options)?;
     let started = match options.cluster {
         true => Server::start_cluster(&program, folder),
-        false => Server::start(&Command::new(program), folder, options.tls),
+        false => Server::start(&Command::new(program), folder, options.tls, &[]),
     };
     started.map_err(|error| error.to_string())
+}
+
+fn server_binary(options: &Options) -> Result<PathBuf, String> {
+    match &options.binary {
+        Some(path) => path.canonicalize().map_err(|error| format!("{}: {error}", path.display())),
+        None => Ok(Programs::build(Profile::Dev).ok_or("the server does not build")?.path("stria").into()),
+    }
+}
+
+/// Tests a client against a standalone server with its flags, whichever server the others use.
+fn run_with_own_server(client: &'static Client, places: &Places, options: &Options) -> Result<Row, String> {
+    let program = Command::new(server_binary(options)?);
+    let started = Server::start(&program, &places.folder.join(client.name), false, client.server_flags);
+    let server = started.map_err(|error| error.to_string())?;
+    let row = run_one(client, places, &server, options.quick);
+    server.stop().map(|()| row)
 }
 
 fn run_one(client: &'static Client, places: &Places, server: &Server, quick: bool) -> Row {
@@ -303,7 +335,7 @@ pub fn starts_with(command: Command, line: &str) -> bool {
         let is_printed = server.log().contains(line);
         server.stop().and(if is_printed { Ok(()) } else { Err(format!("it did not print '{line}'")) })
     };
-    let started = Server::start(&command, &target().join("server"), false);
+    let started = Server::start(&command, &target().join("server"), false, &[]);
     let outcome = started.map_err(|error| error.to_string()).and_then(says);
     outcome.inspect_err(|message| println!("the server: {message}")).is_ok()
 }

@@ -57,7 +57,7 @@ S3 behavior:
                      [--core] [--binary PATH] [--topology drive|drives|hosts]
   clients            Test real S3 clients [NAME...] [--binary PATH | --endpoint URL] [--quick] [--tls]
                      [--cluster] [--install] [--write]
-  console            Test the web console in Chromium [--binary PATH] [--screenshots DIR]
+  console            Test the web console in Chromium [--binary PATH] [--screenshots DIR] [--suite logins]
   conformance        Test the documented rules of S3 [--endpoint URL --access-key K --secret-key S]
                      [--filter AREA|CASE] [--junit FILE] [--json FILE] [--binary PATH] [--list]
                      [--topology drive|drives|hosts]

@@ -194,8 +194,9 @@ impl BuildDir {
             Check::Seeds => {
                 let seeds = |workload| simulate(&simulator, workload, 0..SEEDS_MAX);
                 let again = known().get(name).and_then(|at| self.again(at));
-                if let Some(workload) =
-                    ["erasure", "hosts", "outbox", "sites"].into_iter().find(|it| name.starts_with(it))
+                if let Some(workload) = ["erasure", "hosts", "outbox", "services", "sites"]
+                    .into_iter()
+                    .find(|it| name.starts_with(it))
                 {
                     return again.or_else(|| self.tests(Some(workload))).or_else(|| seeds(workload));
                 }

@@ -28,6 +28,7 @@ sys.exit(libc.syscall(425, 8, memory) < 0 or libc.mlock(memory, ctypes.c_size_t(
 /// Each reason for `#[ignore]`, with a shell command that succeeds if the machine can run the test.
 const PROBES: &[(&str, &str)] = &[
     ("needs a mount namespace (root)", "unshare --mount true"),
+    ("needs root and python3", r#"[ "$(id -u)" = 0 ] && /usr/bin/python3 --version"#),
     ("needs python3 and ptrace", PTRACE),
     ("needs io_uring and 64 MiB of locked memory", URING),
     (
@@ -47,12 +48,16 @@ pub fn install_servers() -> bool {
     succeeds(&mut command("bash", &["tools/scripts/install-test-servers.sh"]))
 }
 
+/// Returns a `PATH` that includes the servers of [`install_servers`].
+pub fn search_path() -> String {
+    format!("{}:{}", target().join("tools/bin").display(), std::env::var("PATH").unwrap_or_default())
+}
+
 /// Runs the ignored tests of `suites` whose prerequisites this machine meets, and reports each
 /// other one as skipped. The other arguments are those of [`crate::suites::pass`].
 /// Returns whether no test failed.
 pub fn pass(suites: &[Suite], under: &[String], environment: &[(&str, &str)]) -> bool {
-    let path =
-        format!("{}:{}", target().join("tools/bin").display(), std::env::var("PATH").unwrap_or_default());
+    let path = search_path();
     let mut passed = true;
     for suite in suites {
         let Some(report) = report_of_ignored(suite) else {

@@ -333,7 +333,9 @@ fn outvote_damaged_files(
 ) -> Result<[Option<Vec<u8>>; SHARED_FILES.len()], InventoryError> {
     let mut agreed: [Option<Vec<u8>>; SHARED_FILES.len()] = Default::default();
     for (nth, name) in SHARED_FILES.into_iter().enumerate() {
-        let copy_of = |drive: &InspectedDrive| drive.formatted()?.shared_files[nth].clone();
+        let copy_of = |drive: &InspectedDrive| {
+            Some(drive.formatted()?.shared_files[nth].as_ref()?.trim_ascii_end().to_vec())
+        };
         let copies: Vec<Vec<u8>> = drives.iter().filter_map(copy_of).collect();
         let has_majority =
             |copy: &&Vec<u8>| 2 * copies.iter().filter(|other| other == copy).count() > copies.len();
@@ -482,7 +484,7 @@ mod tests {
         fs::write(folder.path().join("s/cluster.secret"), "kept").expect("written");
         assert_eq!(node_ids(&format(&config).expect("converted")), [3, 259]);
         for name in ["a/cluster.secret", "s/cluster.secret"] {
-            assert_eq!(fs::read_to_string(folder.path().join(name)).expect("readable"), "kept");
+            assert_eq!(fs::read_to_string(folder.path().join(name)).expect("readable"), "kept\n");
         }
     }
 

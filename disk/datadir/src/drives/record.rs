@@ -16,7 +16,7 @@ use stria_base::{Secret, checksum::crc32c};
 use stria_placement::NodeId;
 
 use crate::{
-    DataDir, DataDirError, NODE_FILE, SECRET_FILE,
+    DataDir, DataDirError, MINIO_DIRECTORY, NODE_FILE, PLACEHOLDERS, SECRET_FILE,
     drives::{DriveSpec, NODE_ID_STRIDE},
 };
 
@@ -26,9 +26,8 @@ pub const DRIVE_FILE: &str = "drive.json";
 pub const REMOVED_FILE: &str = "removed";
 /// Files that all nodes of a server have in common, so that a damaged copy can be outvoted.
 pub const SHARED_FILES: [&str; 3] = [SECRET_FILE, "credentials.json", "encryption.keys"];
-/// Entries that an empty file system or an interrupted formatting leaves behind.
-const LEFTOVERS: [&str; 6] =
-    ["lost+found", "lock", "reserve", SECRET_FILE, "cluster.secret.new", "drive.json.new"];
+/// Entries that an interrupted formatting leaves behind.
+const LEFTOVERS: [&str; 5] = ["lock", "reserve", SECRET_FILE, "cluster.secret.new", "drive.json.new"];
 /// A drive that takes longer to inspect counts as failed.
 const INSPECTION_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -66,7 +65,7 @@ impl DriveRecord {
     /// Formats a drive. The record is written last, so the drive is unformatted after a crash.
     pub fn write(&self, directory: &DataDir, secret: Option<&Secret>) -> Result<(), DataDirError> {
         match secret {
-            Some(secret) => directory.write_secret(SECRET_FILE, &secret.0)?,
+            Some(secret) => directory.write_cluster_secret(secret)?,
             None => directory.remove(SECRET_FILE)?,
         }
         directory.write_json(DRIVE_FILE, &DriveFile { drive: self.clone(), crc32c: self.checksum() })
@@ -174,9 +173,13 @@ fn read_contents(directory: &Path) -> io::Result<DriveContents> {
         if has_store {
             return Ok(DriveContents::Store(crate::read_node_id(directory).map_err(io::Error::other)?));
         }
+        if directory.join(MINIO_DIRECTORY).exists() {
+            let why = "it holds MinIO's data; copy that to empty drives with `stria migrate`";
+            return Ok(DriveContents::Unusable(why.to_owned()));
+        }
         for entry in if_exists(fs::read_dir(directory))?.into_iter().flatten() {
             let name = entry?.file_name();
-            if !LEFTOVERS.iter().any(|leftover| name == *leftover) {
+            if !LEFTOVERS.iter().chain(&PLACEHOLDERS).any(|leftover| name == *leftover) {
                 let name = name.display();
                 return Ok(DriveContents::Unusable(format!("it has no {DRIVE_FILE}, but contains {name}")));
             }

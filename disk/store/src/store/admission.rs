@@ -19,7 +19,7 @@ use crate::{
         superblock::HEADER_BYTES,
         volume::Volume,
     },
-    store::Store,
+    store::{Store, coded::RETIRED_KEY_PREFIX},
 };
 
 /// The number of segments that new data must leave free. They are for the log, so that deletions
@@ -204,6 +204,20 @@ impl<E: Env> Store<E> {
             1 => log.segment_bytes_left() >= segment_bytes / 2 + log.waiting_bytes(),
             _ => false,
         }
+    }
+
+    /// Refuses a primary's record that adds rows once half of the reserve is in use.
+    ///
+    /// A primary learns late that a replica is full, and ignores that of a bypassed one. If its
+    /// records took the whole reserve, a log without garbage could never store another deletion.
+    pub(crate) fn check_replicated_space(&self, changes: &[Change]) -> Result<(), StoreError> {
+        let volume = &self.0.own_volumes[0];
+        let kept = volume.reserved_segments() / 2;
+        let adds_row = |change: &Change| adds_data(change) && !change.key().starts_with(&RETIRED_KEY_PREFIX);
+        if volume.segments_for_log(kept) < kept && changes.iter().any(adds_row) {
+            return Err(self.full());
+        }
+        Ok(())
     }
 
     /// Whether the log has space for deletions in addition to the space needed to compact one

@@ -219,6 +219,7 @@ impl<E: Env> Store<E> {
             return self.begin_epoch(pg, kept, record.pg_seq).await;
         }
         self.check_replica()?;
+        self.check_replicated_space(&record.changes)?;
         let keys: Vec<&[u8]> = record.changes.iter().map(Change::key).collect();
         let _held = self.resolve(pg, &keys).await?;
         self.0.hlc.borrow_mut().observe(record.hlc);
@@ -227,8 +228,8 @@ impl<E: Env> Store<E> {
     }
 
     /// Rejects changes from recovery if they would use the space reserved for deletions and
-    /// compaction. Live replication may use that reserve, because the primary then learns that this
-    /// replica is short of space and stops accepting writes.
+    /// compaction. Live replication may use half of that reserve, because the primary then learns
+    /// that this replica is short of space and stops accepting writes.
     ///
     /// # Errors
     /// `Full`.

@@ -80,7 +80,7 @@ fn actions_and_resources_match_as_on_minio() {
         ("Allow", "Action", "s3:*", "b/*", ListBucket, "b", [NotApplicable, Allowed]),
         ("Allow", "Action", "s3:*", "b/x/*", ListBucket, "b", [NotApplicable, NotApplicable]),
         ("Allow", "Action", "s3:*", "b", GetObject, "b/a", [NotApplicable, NotApplicable]),
-        ("Allow", "Action", "s3:ListBucket", "b", ListBucketVersions, "b", [NotApplicable, Allowed]),
+        ("Allow", "Action", "s3:ListBucket", "b", ListBucketVersions, "b", [NotApplicable, NotApplicable]),
     ] {
         let statement =
             json!({ "Effect": effect, element: named, "Resource": format!("arn:aws:s3:::{pattern}") });
@@ -150,5 +150,24 @@ fn an_unknown_condition_key_is_stored_only_where_it_fails_closed() {
         let condition = json!({ operator: { "aws:Unknown": "x" } });
         let document = json!({ "Statement": { "Effect": effect, "Action": "*", "Resource": "*", "Condition": condition } });
         assert_eq!(parse(&document, Dialect::Aws).is_ok(), is_accepted, "{effect} {operator}");
+    }
+}
+
+#[test]
+fn a_misspelled_action_is_refused_where_it_would_leave_access_open() {
+    for (effect, element, action, is_valid) in [
+        ("Deny", "Action", "s3:DeleteObjects", false),
+        ("Deny", "Action", "s3:Delte*", false),
+        ("Allow", "NotAction", "s3:ListObjects", false),
+        ("Allow", "Action", "s3:ListObjects", true),
+        ("Deny", "Action", "s3:PutAccountPublicAccessBlock", true),
+        ("Deny", "Action", "s3:ForceDeleteBucket", true),
+        ("Deny", "Action", "ec2:Anything", true),
+    ] {
+        let text =
+            format!(r#"{{"Statement": {{"Effect": "{effect}", "{element}": "{action}", "Resource": "*"}}}}"#);
+        for dialect in [Dialect::Aws, Dialect::Minio] {
+            assert_eq!(Policy::parse_identity_in(text.as_bytes(), dialect).is_ok(), is_valid, "{text}");
+        }
     }
 }

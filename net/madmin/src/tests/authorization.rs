@@ -61,6 +61,7 @@ fn calls() -> Vec<(&'static str, (Method, &'static str, Value))> {
         ("ListAttachedUserPolicies", (Post, "idp/builtin/policy/detach", attachment)),
         ("ListEntitiesForPolicy", plain(Get, "idp/builtin/policy-entities")),
         ("CreateAccessKey", (Put, "add-service-account", json!({ "targetUser": "bob" }))),
+        ("CreateAccessKey", (Put, "idp/ldap/add-service-account", json!({ "targetUser": "bob" }))),
         ("ListAccessKeys", plain(Get, "info-service-account?accessKey=bobs")),
         ("ListAccessKeys", plain(Get, "list-service-accounts?user=bob")),
         ("ListAccessKeys", plain(Get, "list-access-keys-bulk?all=true")),

@@ -9,6 +9,7 @@ mod kafka;
 mod mqtt;
 mod nats;
 mod postgres;
+pub(crate) mod process;
 mod redis;
 
 use std::{sync::Arc, time::Duration};
@@ -63,8 +64,8 @@ pub(crate) struct BrokerClient {
 
 impl BrokerClient {
     pub fn new(config: RemoteConfig, endpoint: &Endpoint) -> Result<Self, RemoteError> {
-        if !config.headers.is_empty() {
-            return Err(RemoteError::invalid("only HTTP remotes have headers"));
+        if !config.headers.is_empty() || config.login.is_some() {
+            return Err(RemoteError::invalid("only HTTP remotes have headers or a login"));
         }
         let destination: Box<dyn Destination> = match endpoint.kind {
             RemoteKind::Amqp => Box::new(amqp::Exchange::parse(endpoint)?),

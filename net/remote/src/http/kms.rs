@@ -20,6 +20,15 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const TRANSIENT_ERRORS: [&str; 4] =
     ["DependencyTimeoutException", "KeyUnavailableException", "KMSInternalException", "ThrottlingException"];
 
+/// The remaining life of a Vault token.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TokenLease {
+    /// The time until the token expires.
+    pub ttl: Duration,
+    /// Whether no renewal can extend it, because it is not renewable or has reached its maximum.
+    pub is_final: bool,
+}
+
 impl HttpClient {
     pub async fn encrypt(
         &self,
@@ -72,6 +81,28 @@ impl HttpClient {
         }
     }
 
+    /// Returns the token's lease without renewing it; `None` if it never expires, for AWS KMS, and
+    /// if a login replaces it.
+    pub async fn look_up_token(&self, slot: OwnedSemaphorePermit) -> Result<Option<TokenLease>, RemoteError> {
+        if self.kind != RemoteKind::Vault || self.has_login() {
+            return Ok(None);
+        }
+        let response = self.call_vault("GET", "auth/token/lookup-self", RequestBody::Empty, slot).await?;
+        let token = &response["data"];
+        let lease = TokenLease { ttl: seconds(&token["ttl"])?, is_final: token["renewable"] != true };
+        Ok((!token["expire_time"].is_null()).then_some(lease))
+    }
+
+    /// Extends a renewable token by its original TTL.
+    pub async fn renew_token(&self, slot: OwnedSemaphorePermit) -> Result<TokenLease, RemoteError> {
+        let body = RequestBody::Bytes("{}".into());
+        let response = self.call_vault("POST", "auth/token/renew-self", body, slot).await?;
+        // Vault reports only in a warning that it has capped the TTL at the token's maximum.
+        let mut warnings = response["warnings"].as_array().into_iter().flatten().filter_map(Value::as_str);
+        let is_final = warnings.any(|warning| warning.contains("capped"));
+        Ok(TokenLease { ttl: seconds(&response["auth"]["lease_duration"])?, is_final })
+    }
+
     async fn call_transit(
         &self,
         verb: &str,
@@ -92,7 +123,7 @@ impl HttpClient {
         slot: OwnedSemaphorePermit,
     ) -> Result<Value, RemoteError> {
         let mut headers = self.common_headers();
-        headers.push(("x-vault-token".into(), self.config.secret().unwrap_or_default().into()));
+        headers.push(("x-vault-token".into(), self.credentials().await?.secret.as_bytes().into()));
         self.exchange(build(method, &format!("/v1/{path}"), headers, body)?, slot).await
     }
 
@@ -107,8 +138,11 @@ impl HttpClient {
             ("x-amz-target".into(), format!("TrentService.{action}").into()),
         ];
         let body = RequestBody::Bytes(request.to_string().into());
-        self.exchange(self.signed(HttpRequest { headers, body, ..HttpRequest::new("POST", "/") })?, slot)
-            .await
+        self.exchange(
+            self.signed(HttpRequest { headers, body, ..HttpRequest::new("POST", "/") }).await?,
+            slot,
+        )
+        .await
     }
 
     /// Sends a request. The error is `Refused` if the service denies the use of the key.
@@ -137,6 +171,10 @@ impl HttpClient {
 
 fn text(value: &Value) -> Result<&str, RemoteError> {
     value.as_str().ok_or_else(unexpected_response)
+}
+
+fn seconds(value: &Value) -> Result<Duration, RemoteError> {
+    value.as_u64().map(Duration::from_secs).ok_or_else(unexpected_response)
 }
 
 fn unexpected_response() -> RemoteError {

@@ -4,7 +4,8 @@
 //! egress rules.
 
 mod body;
-mod kms;
+pub(crate) mod kms;
+mod login;
 mod pool;
 
 use std::{sync::Arc, time::Duration};
@@ -15,10 +16,11 @@ use hyper::{
     Request,
     header::{HeaderName, HeaderValue},
 };
+use login::{Credentials, LoginClient};
 use pool::ConnectionPool;
 pub use pool::ResponseBody;
 use stria_http::percent::{Keep, encode};
-use stria_sigv4::sign::{RequestLine, Signer};
+use stria_sigv4::sign::RequestLine;
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::{
@@ -83,6 +85,13 @@ impl HttpRequest {
         let (query, headers) = (Vec::new(), Vec::new());
         Self { method, path: path.into(), query, headers, body: RequestBody::Empty, timeout: None }
     }
+
+    /// Returns a copy, unless the body is a stream.
+    #[must_use]
+    pub fn try_clone(&self) -> Option<Self> {
+        let (path, query, headers) = (self.path.clone(), self.query.clone(), self.headers.clone());
+        Some(Self { path, query, headers, body: self.body.try_clone()?, ..*self })
+    }
 }
 
 /// The response of an S3 remote.
@@ -107,7 +116,7 @@ impl HttpResponse {
     async fn finish(self) -> Option<&'static str> {
         let body =
             tokio::time::timeout(REPLY_TIMEOUT, self.body.collect(REPLY_BYTES_MAX)).await.ok()?.ok()?;
-        let (code, _) = std::str::from_utf8(&body).ok()?.split_once("<Code>")?.1.split_once("</Code>")?;
+        let code = stria_client::xml_text(&body, "Code")?;
         KNOWN_CODES.into_iter().find(|known| *known == code)
     }
 }
@@ -123,13 +132,14 @@ pub(crate) struct HttpClient {
     destination: String,
     region: String,
     pool: Arc<ConnectionPool>,
+    /// `None` if the credentials are fixed.
+    login: Option<LoginClient>,
 }
 
 impl HttpClient {
     pub fn new(config: RemoteConfig, endpoint: &Endpoint) -> Result<Self, RemoteError> {
-        let (kind, address) = (endpoint.kind, &endpoint.addresses[0]);
-        let (scheme, default_port) = if endpoint.tls { ("https", 443) } else { ("http", 80) };
-        let host = if address.port == default_port { address.host.to_string() } else { address.to_string() };
+        let (kind, host) = (endpoint.kind, host_of(endpoint));
+        let scheme = if endpoint.tls { "https" } else { "http" };
         let destination = destination(endpoint, &format!("{scheme}://{host}"))?;
         validate_headers(&config, kind)?;
         if kind == RemoteKind::Webhook && config.user.is_some() {
@@ -138,10 +148,12 @@ impl HttpClient {
                  and for a webhook, set an Authorization header",
             ));
         }
-        if kind == RemoteKind::Vault && (config.user.is_some() || config.secret.is_none()) {
+        let has_login = config.login.is_some();
+        if kind == RemoteKind::Vault && !has_login && (config.user.is_some() || config.secret.is_none()) {
             return Err(RemoteError::invalid("Vault needs a token as its secret, and no user"));
         }
         if !matches!(kind, RemoteKind::Webhook | RemoteKind::Vault)
+            && !has_login
             && (config.user.is_none() || config.secret.is_none())
         {
             return Err(RemoteError::invalid("the remote needs an access key as its user, and a secret"));
@@ -155,16 +167,49 @@ impl HttpClient {
             return Err(RemoteError::invalid("the access key or the region has an invalid character"));
         }
         let pool = Arc::new(ConnectionPool::new(Connector::new(&config, endpoint)?));
-        Ok(Self { kind, config, host, destination, region, pool })
+        let login = LoginClient::new(&config, kind, (&pool, &host), &region)?;
+        Ok(Self { kind, config, host, destination, region, pool, login })
+    }
+
+    async fn credentials(&self) -> Result<Credentials, RemoteError> {
+        match &self.login {
+            Some(login) => login.credentials().await,
+            None => Ok(Credentials::fixed(&self.config)),
+        }
+    }
+
+    /// Makes the next request log in again, because the remote may have revoked the credentials.
+    /// Returns false if that would change nothing.
+    pub async fn distrust_credentials(&self) -> bool {
+        let Some(login) = &self.login else { return false };
+        login.distrust().await
+    }
+
+    pub fn has_login(&self) -> bool {
+        self.login.is_some()
+    }
+
+    async fn send(
+        &self,
+        request: Request<RequestBody>,
+        is_repeatable: bool,
+        limit: Duration,
+        slot: OwnedSemaphorePermit,
+    ) -> Result<HttpResponse, RemoteError> {
+        let response = self.pool.send(request, is_repeatable, limit, slot).await?;
+        if matches!(response.status, 400 | 401 | 403) {
+            self.distrust_credentials().await;
+        }
+        Ok(response)
     }
 
     pub async fn publish(&self, message: &Message, slot: OwnedSemaphorePermit) -> Result<(), RemoteError> {
         let head = match self.kind {
             RemoteKind::Webhook => self.webhook_request(message)?,
-            RemoteKind::Sqs | RemoteKind::Sns => self.signed(self.queue_request(message))?,
+            RemoteKind::Sqs | RemoteKind::Sns => self.signed(self.queue_request(message)).await?,
             _ => return Err(RemoteError::invalid("the remote does not accept events")),
         };
-        let response = self.pool.send(head, true, TIMEOUT, slot).await?;
+        let response = self.send(head, true, TIMEOUT, slot).await?;
         let (status, code) = (response.status, response.finish().await);
         let is_definite = match self.kind {
             RemoteKind::Webhook => matches!(status, 400 | 413 | 422),
@@ -184,7 +229,7 @@ impl HttpClient {
         slot: OwnedSemaphorePermit,
     ) -> Result<HttpResponse, RemoteError> {
         let (is_read, limit) = (matches!(request.method, "GET" | "HEAD"), request.timeout.unwrap_or(TIMEOUT));
-        self.pool.send(self.signed(request)?, is_read, limit, slot).await
+        self.send(self.signed(request).await?, is_read, limit, slot).await
     }
 
     pub async fn check(&self, slot: OwnedSemaphorePermit) -> Result<(), RemoteError> {
@@ -240,7 +285,7 @@ impl HttpClient {
         }
     }
 
-    fn signed(&self, request: HttpRequest) -> Result<Request<RequestBody>, RemoteError> {
+    async fn signed(&self, request: HttpRequest) -> Result<Request<RequestBody>, RemoteError> {
         let path = escape(request.path.as_bytes(), Keep::Slash);
         let component = |text: &str| escape(text.as_bytes(), Keep::Unreserved);
         let pairs =
@@ -254,13 +299,8 @@ impl HttpClient {
             RequestBody::Bytes(bytes) => sha256_hex(bytes),
             RequestBody::Stream { .. } => "UNSIGNED-PAYLOAD".to_owned(),
         };
-        let signer = Signer {
-            access_key: self.config.user.as_deref().unwrap_or_default(),
-            secret: self.config.secret().unwrap_or_default(),
-            region: &self.region,
-            service: self.kind.name(),
-            session_token: None,
-        };
+        let credentials = self.credentials().await?;
+        let signer = credentials.signer(&self.region, self.kind.name());
         let line = RequestLine { method: request.method, path: &path, query: &query };
         signer.sign_headers(line, &mut headers, &hash, unix_seconds()).expect("our own escapes are valid");
         let target = if query.is_empty() { path } else { format!("{path}?{query}") };
@@ -272,6 +312,12 @@ impl HttpClient {
         let configured = configured.map(|(name, value)| (name.to_ascii_lowercase(), value.clone().into()));
         configured.chain([("host".to_owned(), self.host.clone().into())]).collect()
     }
+}
+
+/// Returns the value of the `Host` header.
+fn host_of(endpoint: &Endpoint) -> String {
+    let (address, default_port) = (&endpoint.addresses[0], if endpoint.tls { 443 } else { 80 });
+    if address.port == default_port { address.host.to_string() } else { address.to_string() }
 }
 
 /// Validates the path and query of `endpoint`, and returns [`HttpClient::destination`].

@@ -181,10 +181,16 @@ impl ResponseBody {
     /// Returns the whole body.
     ///
     /// # Errors
-    /// Those of [`ResponseBody::next`], and `Rejected` if the body exceeds `limit_bytes`.
+    /// Those of [`ResponseBody::next`], `Rejected` if the body exceeds `limit_bytes`, and
+    /// `TimedOut` if it arrives at less than 16 KiB/s.
     pub async fn collect(mut self, limit_bytes: usize) -> Result<Bytes, RemoteError> {
-        let mut body = BytesMut::new();
+        const BYTES_PER_MS_MIN: usize = 16;
+        let (mut body, started) = (BytesMut::new(), Instant::now());
         while let Some(chunk) = self.next().await? {
+            if started.elapsed() > self.limit + Duration::from_millis((body.len() / BYTES_PER_MS_MIN) as u64)
+            {
+                return Err(RemoteError::timed_out());
+            }
             if chunk.len() > limit_bytes - body.len() {
                 return Err(RemoteError::rejected(format!("the response exceeds {limit_bytes} bytes")));
             }

@@ -221,3 +221,84 @@ async fn the_check_tells_a_missing_permission_from_a_wrong_key() {
         assert_eq!(s3(port).check().await.is_ok(), is_valid, "{status} {code}");
     }
 }
+
+/// Serves one connection with `responses`. Returns each request, and then closes.
+fn script(responses: Vec<String>) -> (u16, JoinHandle<Vec<String>>) {
+    serve(move |mut stream| {
+        let exchange = |response: &String| {
+            let head = read_head(&mut stream);
+            let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+            let mut body = vec![0; length.unwrap_or(0)];
+            stream.read_exact(&mut body).expect("a body");
+            respond(&mut stream, 200, response);
+            head + &String::from_utf8_lossy(&body)
+        };
+        responses.iter().map(exchange).collect()
+    })
+}
+
+/// Sends a request with this login until it is signed with the key `SECOND`. Returns the first
+/// head.
+async fn first_request_until_renewal(login: serde_json::Value) -> String {
+    let (port, server) = serve(|mut stream| {
+        let mut heads = std::iter::repeat_with(|| (read_head(&mut stream), respond(&mut stream, 200, "")).0);
+        let first = heads.next().expect("a request");
+        assert!(heads.take(600).any(|head| head.contains("Credential=SECOND/")));
+        first
+    });
+    let (url, login) =
+        (format!("s3+http://127.0.0.1:{port}"), serde_json::from_value(login).expect("a login"));
+    let client = Client::new(RemoteConfig { url, login, ..Default::default() }).expect("valid settings");
+    while !server.is_finished() {
+        if let Ok(response) = client.request(HttpRequest::new("GET", "/b/k")).await {
+            let _ = response.body.collect(100).await;
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    server.join().expect("the key was replaced")
+}
+
+fn in_seconds(seconds: u64) -> String {
+    let now = std::time::UNIX_EPOCH.elapsed().expect("after 1970").as_secs();
+    jiff::Timestamp::from_second((now + seconds) as i64).expect("in range").to_string()
+}
+
+#[tokio::test]
+async fn credentials_of_an_instance_are_renewed_before_they_expire() {
+    let login = |key: &str, seconds| {
+        let credentials = serde_json::json!({"AccessKeyId": key, "SecretAccessKey": "s", "Token": "session", "Expiration": in_seconds(seconds)});
+        ["imds-token".to_owned(), "the-role\n".to_owned(), credentials.to_string()]
+    };
+    let (port, metadata) = script([login("FIRST", 3), login("SECOND", 3600)].concat());
+    let first = first_request_until_renewal(
+        serde_json::json!({"method": "instance", "at": format!("http://127.0.0.1:{port}")}),
+    )
+    .await;
+    assert!(
+        first.contains("Credential=FIRST/") && first.contains("x-amz-security-token: session"),
+        "{first}"
+    );
+    let requests = metadata.join().unwrap();
+    assert!(requests[0].starts_with("PUT /latest/api/token "));
+    assert!(
+        requests[2].contains("/security-credentials/the-role ") && requests[2].contains("token: imds-token")
+    );
+}
+
+#[tokio::test]
+async fn a_web_identity_is_exchanged_again_before_its_credentials_expire() {
+    let login = |key: &str, seconds| {
+        let fields = format!(
+            "<AccessKeyId>{key}</AccessKeyId><SecretAccessKey>s</SecretAccessKey><SessionToken>a&amp;b</SessionToken>"
+        );
+        format!("<R><Credentials>{fields}<Expiration>{}</Expiration></Credentials></R>", in_seconds(seconds))
+    };
+    let (port, sts) = script(vec![login("FIRST", 3), login("SECOND", 3600)]);
+    let (at, file) = (format!("http://127.0.0.1:{port}"), "/proc/sys/kernel/ostype");
+    let first = first_request_until_renewal(
+        serde_json::json!({"method": "web-identity", "role": "arn:r", "file": file, "at": at}),
+    )
+    .await;
+    assert!(first.contains("x-amz-security-token: a&b"), "{first}");
+    assert!(sts.join().unwrap()[1].contains("WebIdentityToken=Linux&"));
+}

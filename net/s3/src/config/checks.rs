@@ -9,6 +9,8 @@ use std::collections::BTreeSet;
 use stria_http::date::parse_iso;
 
 use super::{
+    destinations::{check_event, is_minio, key_filter, remote_of},
+    documents::UNIMPLEMENTED_INVENTORY_FIELDS,
     tags::{self, BUCKET_TAGS_MAX, OBJECT_TAGS_MAX},
     tree::Element,
 };
@@ -225,7 +227,7 @@ pub fn logging(document: &mut Element) -> Checked {
 }
 
 /// Checks a notification configuration: destinations look like ARNs, ids are unique, filters name
-/// prefix and suffix once each.
+/// prefix and suffix once each, and every event can occur.
 pub fn notification(document: &mut Element) -> Checked {
     let mut ids = BTreeSet::new();
     let count = document.children.len();
@@ -233,19 +235,26 @@ pub fn notification(document: &mut Element) -> Checked {
         let (target, service) = match rule.name.as_str() {
             "TopicConfiguration" => ("Topic", "arn:aws:sns:"),
             "QueueConfiguration" => ("Queue", "arn:aws:sqs:"),
-            "CloudFunctionConfiguration" => ("CloudFunction", "arn:aws:lambda:"),
             _ => continue,
         };
         let arn = rule.text_of(target).unwrap_or_default();
-        if !arn.starts_with(service) && !arn.starts_with(&service.replace("aws", "minio")) {
+        let has_service = arn.starts_with(service) || arn.starts_with(&service.replace("aws", "minio"));
+        if !has_service || remote_of(arn).is_none() {
             return Err(argument("The ARN is not well formed"));
         }
+        rule.all("Event").try_for_each(|event| check_event(&event.text))?;
         let key = rule.child("Filter").and_then(|filter| filter.child("S3Key"));
         let mut names = BTreeSet::new();
         for filter in key.into_iter().flat_map(|key| key.all("FilterRule")) {
             let name = filter.text_of("Name").unwrap_or_default().to_ascii_lowercase();
             if !["prefix", "suffix"].contains(&name.as_str()) {
                 return Err(argument("filter rule name must be either prefix or suffix"));
+            }
+            let value = filter.text_of("Value").unwrap_or_default();
+            if is_minio(arn) && key_filter(arn, name == "prefix", value).contains('*') {
+                let message =
+                    "A wildcard is implemented only at the end of a prefix and the start of a suffix.";
+                return Err(S3Error::new(ErrorCode::NotImplemented, message));
             }
             if !names.insert(name) {
                 return Err(argument("Cannot specify more than one prefix or suffix rule in a filter."));
@@ -271,13 +280,22 @@ pub fn filtered(document: &mut Element) -> Checked {
     }
 }
 
-/// Checks an inventory configuration: the bucket of its destination is an ARN.
+/// Checks an inventory configuration: the bucket of its destination is an ARN, and its fields are
+/// implemented.
 pub fn inventory(document: &mut Element) -> Checked {
     check_id_text(document)?;
     let destination = document.child("Destination").and_then(|one| one.child("S3BucketDestination"));
     let bucket = destination.and_then(|one| one.text_of("Bucket")).unwrap_or_default();
     if bucket.strip_prefix("arn:aws:s3:::").is_none_or(|name| !bucket_name::is_valid(name)) {
-        return Err(argument("Invalid bucket ARN."));
+        return Err(ErrorCode::InvalidS3DestinationBucket.into());
+    }
+    if destination.and_then(|one| one.child("Encryption")).is_some_and(|one| one.children.len() > 1) {
+        return Err(malformed());
+    }
+    let mut fields = document.all("OptionalFields").flat_map(|fields| fields.all("Field"));
+    if let Some(field) = fields.find(|field| UNIMPLEMENTED_INVENTORY_FIELDS.contains(&&*field.text)) {
+        let message = format!("The inventory field {} is not implemented.", field.text);
+        return Err(S3Error::new(ErrorCode::NotImplemented, message));
     }
     Ok(())
 }
@@ -299,6 +317,12 @@ pub fn lifecycle(document: &mut Element) -> Checked {
         check_id(rule.text_of("ID"), &mut ids)?;
     }
     for (at, rule) in document.children.iter_mut().enumerate() {
+        // `mc` omits `Days` if it is 0.
+        for action in rule.children.iter_mut().filter(|action| action.name == "Transition") {
+            if action.child("Days").or(action.child("Date")).is_none() {
+                action.children.insert(0, leaf("Days", "0".to_owned()));
+            }
+        }
         lifecycle_filter(rule)?;
         lifecycle_actions(rule)?;
         if rule.text_of("ID").is_none_or(str::is_empty) {

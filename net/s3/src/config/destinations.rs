@@ -7,13 +7,27 @@ use stria_bucket::{
     events::{EventFilter, NotificationRule},
     reports::{AccessLogging, Inventory},
 };
+use stria_http::percent::{self, Plus};
 
 use super::tree::Element;
+use crate::{ErrorCode, S3Error};
+
+/// Refuses the name of an event, or of a group of events, that never occurs here.
+///
+/// # Errors
+/// `NotImplemented`
+pub fn check_event(pattern: &str) -> Result<(), S3Error> {
+    if EventFilter::can_occur(pattern) {
+        return Ok(());
+    }
+    let message = "This type of event is not implemented.";
+    Err(S3Error::new(ErrorCode::NotImplemented, message).with("Event", pattern.as_bytes()))
+}
 
 /// The ARN of a notification rule's destination.
 #[must_use]
 pub fn arn_of(rule: &Element) -> Option<&str> {
-    ["Topic", "Queue", "CloudFunction"].into_iter().find_map(|name| rule.text_of(name))
+    ["Topic", "Queue"].into_iter().find_map(|name| rule.text_of(name))
 }
 
 /// The remote that `arn:aws:sqs|sns:REGION:ACCOUNT:NAME` or `arn:minio:sqs:REGION:NAME:TYPE` names.
@@ -23,6 +37,23 @@ pub fn remote_of(arn: &str) -> Option<&str> {
         ["arn", "aws", "sqs" | "sns", _, _, name] | ["arn", "minio", "sqs" | "sns", _, name, _] => Some(name),
         _ => None,
     }
+}
+
+/// Whether a rule with this destination has MinIO's semantics instead of those of S3.
+pub(super) fn is_minio(arn: &str) -> bool {
+    arn.starts_with("arn:minio:")
+}
+
+/// Returns the text with which keys must start or end, for a filter of a rule with this
+/// destination. MinIO takes `*` as a wildcard. S3 expects special characters in form encoding (S3
+/// user guide, "Configuring event notifications using object key name filtering").
+pub(super) fn key_filter(arn: &str, is_prefix: bool, value: &str) -> String {
+    if is_minio(arn) {
+        return if is_prefix { value.trim_end_matches('*') } else { value.trim_start_matches('*') }
+            .to_owned();
+    }
+    let decoded = percent::decode(value.as_bytes(), Plus::Space).ok();
+    decoded.and_then(|bytes| String::from_utf8(bytes.into_owned()).ok()).unwrap_or_else(|| value.to_owned())
 }
 
 pub(super) fn notifications(document: &Element) -> Vec<NotificationRule> {
@@ -37,10 +68,13 @@ fn notification(rule: &Element) -> Option<NotificationRule> {
     {
         let is_prefix = condition.text_of("Name")?.eq_ignore_ascii_case("prefix");
         *(if is_prefix { &mut filter.prefix } else { &mut filter.suffix }) =
-            condition.text_of("Value")?.to_owned();
+            key_filter(arn, is_prefix, condition.text_of("Value")?);
+    }
+    if is_minio(arn) {
+        filter.add_expirations_to_removals();
     }
     let (id, remote) = (rule.text_of("Id")?.to_owned(), remote_of(arn)?.to_owned());
-    Some(NotificationRule { id, remote, is_minio: arn.starts_with("arn:minio:"), filter })
+    Some(NotificationRule { id, remote, is_minio: is_minio(arn), filter })
 }
 
 pub(super) fn logging(document: &Element) -> Option<AccessLogging> {
@@ -82,6 +116,7 @@ pub fn inventory(document: &Element) -> Option<Inventory> {
             .collect(),
         is_parquet: destination.text_of("Format").filter(|format| *format != "ORC")? == "Parquet",
         bucket: destination.text_of("Bucket")?.strip_prefix("arn:aws:s3:::")?.to_owned(),
+        account: destination.text_of("AccountId").filter(|id| !id.is_empty()).map(str::to_owned),
         prefix: destination.text_of("Prefix").unwrap_or_default().to_owned(),
         encryption: destination.child("Encryption").and_then(encryption),
     })

@@ -7,7 +7,7 @@ use stria_bucket::Ownership;
 
 use super::schema::{
     Content::{self, Boolean, Date, Number, Of, OneOf, Text},
-    Field, MANY, many, maybe, one, some,
+    Field, MANY, many, maybe, one, refused, some,
 };
 
 pub(super) const ENABLED_DISABLED: Content = OneOf(&["Enabled", "Disabled"]);
@@ -80,12 +80,13 @@ pub const OBJECT_LOCK: Content = Of(&[
     one("ObjectLockEnabled", OneOf(&["Enabled"])),
     maybe(
         "Rule",
-        Of(&[maybe(
+        Of(&[one(
             "DefaultRetention",
             Of(&[
                 one("Mode", OneOf(&["GOVERNANCE", "COMPLIANCE"])),
                 maybe("Days", DAYS),
                 maybe("Years", DAYS),
+                refused("DefaultEventHold"),
             ]),
         )]),
     ),
@@ -177,7 +178,7 @@ pub const LOGGING: Content = Of(&[maybe(
     Of(&[
         one("TargetBucket", Text),
         one("TargetPrefix", Text),
-        maybe("TargetGrants", Of(&[many("Grant", LOG_GRANT)])),
+        maybe("TargetGrants", Of(&[refused("Grant")])),
         maybe(
             "TargetObjectKeyFormat",
             Of(&[
@@ -190,17 +191,6 @@ pub const LOGGING: Content = Of(&[maybe(
         ),
     ]),
 )]);
-
-const LOG_GRANT: Content =
-    Of(&[one("Grantee", GRANTEE), one("Permission", OneOf(&["FULL_CONTROL", "READ", "WRITE"]))]);
-
-const GRANTEE: Content = Of(&[
-    maybe("ID", Text),
-    maybe("DisplayName", Text),
-    maybe("EmailAddress", Text),
-    maybe("URI", Text),
-    maybe("Type", Text),
-]);
 
 const EVENT_FILTER: Field = maybe(
     "Filter",
@@ -217,19 +207,24 @@ pub const NOTIFICATION: Content = Of(&[
         "QueueConfiguration",
         Of(&[maybe("Id", Text), one("Queue", Text), some("Event", EVENT), EVENT_FILTER]),
     ),
-    many(
-        "CloudFunctionConfiguration",
-        Of(&[maybe("Id", Text), one("CloudFunction", Text), some("Event", EVENT), EVENT_FILTER]),
-    ),
-    maybe("EventBridgeConfiguration", Of(&[])),
+    refused("CloudFunctionConfiguration"),
+    refused("EventBridgeConfiguration"),
 ]);
 
+/// The events of S3 and MinIO. Those that never occur here are refused later, with their own error.
 const EVENT: Content = OneOf(&[
     "s3:ReducedRedundancyLostObject",
-    // MinIO's clients send these by default. They are accepted and never occur.
     "s3:ObjectAccessed:*",
     "s3:ObjectAccessed:Get",
     "s3:ObjectAccessed:Head",
+    "s3:ObjectAnnotation:*",
+    "s3:ObjectAnnotation:Put",
+    "s3:ObjectAnnotation:Delete",
+    "s3:ObjectRetention:Put",
+    "s3:MultipartUpload:*",
+    "s3:MultipartUpload:PartUploaded",
+    "s3:MultipartUpload:PartCopied",
+    "s3:MultipartUpload:Aborted",
     "s3:ObjectCreated:*",
     "s3:ObjectCreated:Put",
     "s3:ObjectCreated:Post",
@@ -348,7 +343,13 @@ const INVENTORY_FIELD: Content = OneOf(&[
     "ObjectAccessControlList",
     "ObjectOwner",
     "LifecycleExpirationDate",
+    UNIMPLEMENTED_INVENTORY_FIELDS[0],
+    UNIMPLEMENTED_INVENTORY_FIELDS[1],
+    UNIMPLEMENTED_INVENTORY_FIELDS[2],
 ]);
+
+pub(super) const UNIMPLEMENTED_INVENTORY_FIELDS: [&str; 3] =
+    ["ObjectLockEventHoldStatus", "ObjectLockEventHoldDuration", "IntelligentTieringReferenceDate"];
 
 /// Schema of the XML document `MetricsConfiguration`.
 pub const METRICS: Content = Of(&[

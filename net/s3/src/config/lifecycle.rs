@@ -185,6 +185,13 @@ mod tests {
     }
 
     #[test]
+    fn a_transition_without_days_is_due_at_once() {
+        let rules = rules(&rule("", "<Transition><StorageClass>GLACIER_IR</StorageClass></Transition>"));
+        let soon = SUBJECT.modified_ms + DAY_MS;
+        assert_eq!(at(&rules, &SUBJECT, soon), Verdict::Transition(StorageClass::GlacierIr));
+    }
+
+    #[test]
     fn uploads() {
         let action = "<AbortIncompleteMultipartUpload><DaysAfterInitiation>3</DaysAfterInitiation></AbortIncompleteMultipartUpload>";
         let rules = rules(&rule("<Prefix>logs/</Prefix>", action));

@@ -10,6 +10,8 @@ mod checks;
 mod cors;
 pub mod destinations;
 mod documents;
+#[cfg(test)]
+mod effect_tests;
 mod lifecycle;
 pub mod replication;
 pub mod schema;
@@ -67,7 +69,7 @@ const fn kind(
 }
 
 const fn by_id(kind: Kind, list: Op) -> Kind {
-    Kind { list: Some(list), ..kind }
+    Kind { list: Some(list), put_status: 204, ..kind }
 }
 
 const fn answered(kind: Kind, put_status: u16) -> Kind {
@@ -214,36 +216,30 @@ pub static KINDS: &[Kind] = &[
         Op::ListBucketIntelligentTieringConfigurations,
     ),
     by_id(
-        answered(
-            kind(
-                "inventory",
-                "InventoryConfiguration",
-                documents::INVENTORY,
-                checks::inventory,
-                (
-                    Op::PutBucketInventoryConfiguration,
-                    Op::GetBucketInventoryConfiguration,
-                    Some(Op::DeleteBucketInventoryConfiguration),
-                ),
+        kind(
+            "inventory",
+            "InventoryConfiguration",
+            documents::INVENTORY,
+            checks::inventory,
+            (
+                Op::PutBucketInventoryConfiguration,
+                Op::GetBucketInventoryConfiguration,
+                Some(Op::DeleteBucketInventoryConfiguration),
             ),
-            204,
         ),
         Op::ListBucketInventoryConfigurations,
     ),
     by_id(
-        answered(
-            kind(
-                "metrics",
-                "MetricsConfiguration",
-                documents::METRICS,
-                checks::filtered,
-                (
-                    Op::PutBucketMetricsConfiguration,
-                    Op::GetBucketMetricsConfiguration,
-                    Some(Op::DeleteBucketMetricsConfiguration),
-                ),
+        kind(
+            "metrics",
+            "MetricsConfiguration",
+            documents::METRICS,
+            checks::filtered,
+            (
+                Op::PutBucketMetricsConfiguration,
+                Op::GetBucketMetricsConfiguration,
+                Some(Op::DeleteBucketMetricsConfiguration),
             ),
-            204,
         ),
         Op::ListBucketMetricsConfigurations,
     ),
@@ -316,7 +312,10 @@ impl Kind {
         if let Some(id) = id
             && document.text_of("Id") != Some(id)
         {
-            return Err(ErrorCode::InvalidConfigurationId.into());
+            return Err(match self.name {
+                "inventory" => ErrorCode::IdMismatch.into(),
+                _ => ErrorCode::InvalidConfigurationId.into(),
+            });
         }
         Ok(document)
     }

@@ -18,7 +18,7 @@ use super::{
     documents::{ENABLED_DISABLED, TAG},
     schema::{
         Content::{self, Number, Of, OneOf, Text},
-        Field, maybe, one, some,
+        Field, maybe, one, refused, some,
     },
     tags::{self, OBJECT_TAGS_MAX},
     tree::Element,
@@ -44,7 +44,8 @@ const RULE: Content = Of(&[
         Of(&[
             maybe("Prefix", Text),
             maybe("Tag", TAG),
-            maybe("And", Of(&[maybe("Prefix", Text), some("Tag", TAG)])),
+            maybe("And", Of(&[maybe("Prefix", Text), some("Tag", TAG), refused("Not")])),
+            refused("Not"),
         ]),
     ),
     one("Status", ENABLED_DISABLED),
@@ -62,7 +63,10 @@ const DESTINATION: Content = Of(&[
     maybe("Account", Text),
     maybe("StorageClass", Text),
     maybe("AccessControlTranslation", Of(&[one("Owner", OneOf(&["Destination"]))])),
-    maybe("EncryptionConfiguration", Of(&[maybe("ReplicaKmsKeyID", Text)])),
+    maybe(
+        "EncryptionConfiguration",
+        Of(&[maybe("ReplicaKmsKeyID", Text), refused("UseSourceMultiRegionKey")]),
+    ),
     maybe("ReplicationTime", Of(&[one("Status", ENABLED_DISABLED), one("Time", REPLICATION_MINUTES)])),
     maybe("Metrics", Of(&[one("Status", ENABLED_DISABLED), maybe("EventThreshold", REPLICATION_MINUTES)])),
 ]);
@@ -144,9 +148,9 @@ fn prefix(text: &str) -> Result<(), S3Error> {
 /// Checks the destination of a rule's replicas.
 fn destination(rule: &Element) -> Result<(), S3Error> {
     let destination = rule.child("Destination").ok_or_else(malformed)?;
-    if bucket_of(destination).is_none() {
+    let Some((remote, _)) = bucket_of(destination) else {
         return Err(S3Error::new(ErrorCode::InvalidArgument, "Invalid bucket ARN."));
-    }
+    };
     let class = destination.text_of("StorageClass");
     if class.is_some_and(|class| StorageClass::from_name(class.as_bytes()).is_none()) {
         return Err(malformed());
@@ -174,6 +178,15 @@ fn destination(rule: &Element) -> Result<(), S3Error> {
     let counts = metrics.is_some_and(|one| one.text_of("Status") == Some("Enabled"));
     if in_time && !counts {
         return Err(request("Metrics must be enabled if ReplicationTime is."));
+    }
+    if in_time || counts && metrics.is_some_and(|one| one.child("EventThreshold").is_some()) {
+        let message =
+            "Replication Time Control is not implemented. Remove ReplicationTime and EventThreshold.";
+        return Err(S3Error::new(ErrorCode::NotImplemented, message));
+    }
+    if account.is_some() && !remote.is_empty() {
+        let message = "Account and AccessControlTranslation are implemented only for buckets of this store.";
+        return Err(S3Error::new(ErrorCode::NotImplemented, message));
     }
     Ok(())
 }
@@ -207,7 +220,10 @@ fn compile_rule(rule: &Element) -> Option<ReplicationRule> {
     let conditions = filter.map_or(rule, |filter| filter.child("And").unwrap_or(filter));
     let tag = |tag: &Element| Some((tag.text_of("Key")?.to_owned(), tag.text_of("Value")?.to_owned()));
     let encryption = destination.child("EncryptionConfiguration");
+    let criterion = |name| rule.child("SourceSelectionCriteria").and_then(|criteria| criteria.child(name));
     Some(ReplicationRule {
+        id: rule.text_of("ID").unwrap_or_default().to_owned(),
+        account: destination.text_of("Account").map(str::to_owned),
         remote: Some(remote.to_owned()).filter(|remote| !remote.is_empty()),
         bucket: bucket.to_owned(),
         prefix: conditions.text_of("Prefix").unwrap_or_default().to_owned(),
@@ -217,9 +233,8 @@ fn compile_rule(rule: &Element) -> Option<ReplicationRule> {
             .child("DeleteMarkerReplication")
             .map_or(filter.is_none(), |it| is_enabled(Some(it))),
         has_existing_objects: is_enabled(rule.child("ExistingObjectReplication")),
-        has_replica_modifications: is_enabled(
-            rule.child("SourceSelectionCriteria").and_then(|criteria| criteria.child("ReplicaModifications")),
-        ),
+        has_replica_modifications: is_enabled(criterion("ReplicaModifications")),
+        excludes_kms_objects: criterion("SseKmsEncryptedObjects").is_some_and(|it| !is_enabled(Some(it))),
         overrides: ReplicaOverrides {
             storage_class: destination.text_of("StorageClass").map(str::to_owned),
             kms_key: encryption.and_then(|it| it.text_of("ReplicaKmsKeyID")).map(str::to_owned),

@@ -43,6 +43,8 @@ pub enum Content {
     Number(i64, i64),
     /// A text that is a date in the form of ISO 8601.
     Date,
+    /// Nothing is allowed, because the element is not implemented.
+    NotImplemented,
 }
 
 /// A child element that occurs exactly once.
@@ -67,6 +69,12 @@ pub const fn many(name: &'static str, content: Content) -> Field {
 #[must_use]
 pub const fn some(name: &'static str, content: Content) -> Field {
     Field { name, min: 1, max: MANY, content }
+}
+
+/// A child element that S3 has, and that is refused with `NotImplemented`.
+#[must_use]
+pub const fn refused(name: &'static str) -> Field {
+    maybe(name, Content::NotImplemented)
 }
 
 /// Checks an XML element against the `content` that its schema allows, and normalises its texts.
@@ -111,6 +119,7 @@ fn normalise_text(element: &mut Element, content: Content) -> Result<(), XmlErro
         Content::Number(min, max) => text.parse().is_ok_and(|number: i64| (min..=max).contains(&number)),
         Content::Date => parse_iso(text.as_bytes()).is_some(),
         Content::Of(_) | Content::Text => true,
+        Content::NotImplemented => false,
     };
     if !good {
         return Err(XmlError::Schema);

@@ -301,7 +301,10 @@ fn replication_destinations() {
     };
     let metrics =
         "<Metrics><Status>Enabled</Status><EventThreshold><Minutes>15</Minutes></EventThreshold></Metrics>";
-    assert!(in_time(15, metrics).is_ok());
+    assert_eq!(in_time(15, metrics), Err(ErrorCode::NotImplemented));
+    assert_eq!(to(&format!("{bucket}{metrics}")), Err(ErrorCode::NotImplemented));
+    let remote = "<Bucket>arn:aws:s3:far::bkt</Bucket><Account>111122223333</Account>";
+    assert_eq!(to(remote), Err(ErrorCode::NotImplemented));
     assert_eq!(in_time(15, ""), Err(ErrorCode::InvalidRequest));
     assert_eq!(in_time(10, metrics), Err(ErrorCode::MalformedXML));
     let key = "<EncryptionConfiguration><ReplicaKmsKeyID>k</ReplicaKmsKeyID></EncryptionConfiguration>";

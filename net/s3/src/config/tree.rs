@@ -106,6 +106,9 @@ impl Builder {
         let unknown =
             || crate::minio::unsupported_element(name).map_or(XmlError::Schema, XmlError::Unsupported);
         let field: &Field = fields.iter().find(|field| field.name == name).ok_or_else(unknown)?;
+        if matches!(field.content, Content::NotImplemented) {
+            return Err(XmlError::NotImplemented(field.name));
+        }
         // Counting the children is cheap: where there is a bound, it is at most a thousand.
         let is_one_too_many = field.max != super::schema::MANY
             && element.children.len() >= usize::from(field.max)

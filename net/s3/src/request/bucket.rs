@@ -15,7 +15,7 @@ use crate::{
         TAG,
         schema::{
             Content::{self, Of, Text},
-            many, maybe,
+            many, maybe, refused,
         },
         tags::{self, BUCKET_TAGS_MAX},
         tree::Element,
@@ -40,14 +40,27 @@ pub struct CreateBucket {
 
 /// Schema of `CreateBucketConfiguration`. Elements of directory buckets are refused, because this
 /// server has no such buckets.
-const DOCUMENT: Content = Of(&[maybe("LocationConstraint", Text), maybe("Tags", Of(&[many("Tag", TAG)]))]);
+const DOCUMENT: Content = Of(&[
+    maybe("LocationConstraint", Text),
+    maybe("Tags", Of(&[many("Tag", TAG)])),
+    refused("Location"),
+    refused("Bucket"),
+]);
+
+const NAMESPACE: &str = "x-amz-bucket-namespace";
 
 impl CreateBucket {
     /// Reads the request from its head and its body, which may be empty.
     ///
     /// # Errors
-    /// `MalformedXML`, `InvalidTag`, `InvalidArgument` for an unknown ownership.
+    /// `MalformedXML`, `InvalidTag`, `InvalidArgument` for an unknown ownership, `NotImplemented`
+    /// for a directory bucket or the namespace of an account.
     pub fn parse(head: &Head, body: &[u8]) -> Result<Self, S3Error> {
+        match head.get(NAMESPACE) {
+            None | Some(b"global") => {}
+            Some(b"account-regional") => return Err(S3Error::header_not_implemented(NAMESPACE)),
+            Some(other) => return Err(S3Error::argument("Unknown bucket namespace.", NAMESPACE, other)),
+        }
         let locks = head.get("x-amz-bucket-object-lock-enabled");
         let is = |word: &str| locks.is_some_and(|value| value.eq_ignore_ascii_case(word.as_bytes()));
         let has_locks = is("true");

@@ -16,6 +16,8 @@ use crate::error::S3Error;
 use crate::range::CopyRange;
 use crate::route::Route;
 
+const ANNOTATION_DIRECTIVE: &str = "x-amz-object-annotation-directive";
+
 /// Whether the metadata or the tags of a copy come from the source or from the request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Directive {
@@ -40,6 +42,8 @@ impl Directive {
 pub struct CopyObject {
     /// The object that is copied.
     pub source: CopySource,
+    /// Whether the source is the current version of the target.
+    pub is_in_place: bool,
     /// Preconditions on the source of the copy.
     pub source_conditions: Conditions,
     /// Preconditions on the target of the copy.
@@ -68,7 +72,10 @@ fn source(head: &Head) -> Result<CopySource, S3Error> {
 }
 
 /// Reads the algorithm in `x-amz-checksum-algorithm`; `None` when the request has no such header.
-pub(super) fn checksum_algorithm(head: &Head) -> Result<Option<Algorithm>, S3Error> {
+///
+/// # Errors
+/// `InvalidRequest` for an unknown algorithm.
+pub fn checksum_algorithm(head: &Head) -> Result<Option<Algorithm>, S3Error> {
     let Some(name) = head.get("x-amz-checksum-algorithm") else {
         return Ok(None);
     };
@@ -82,11 +89,18 @@ impl CopyObject {
     /// Reads the request from its route and head.
     ///
     /// # Errors
-    /// `InvalidArgument`, `InvalidRequest` for a copy onto itself that changes nothing,
-    /// `NotImplemented`.
+    /// `InvalidArgument`, `InvalidRequest`, `NotImplemented`.
     pub fn parse(route: &Route<'_>, head: &Head) -> Result<Self, S3Error> {
         let source = source(head)?;
-        let request = Self {
+        // No object has annotations, so copying them and excluding them are the same.
+        if let Some(other) = head.get(ANNOTATION_DIRECTIVE).filter(|it| !matches!(*it, b"COPY" | b"EXCLUDE"))
+        {
+            return Err(S3Error::argument("Unknown directive.", ANNOTATION_DIRECTIVE, other));
+        }
+        Ok(Self {
+            is_in_place: source.bucket == route.bucket()
+                && source.key == route.key()
+                && source.version_id.is_none(),
             source_conditions: Conditions::of_copy_source(head),
             conditions: Conditions::of_write(head)?,
             metadata_directive: Directive::parse(head, "x-amz-metadata-directive")?,
@@ -97,20 +111,27 @@ impl CopyObject {
             encryption: Encryption::parse(head)?,
             source_key: ClientKey::of_source(head)?,
             source,
-        };
-        let onto_itself = request.source.bucket == route.bucket()
-            && request.source.key == route.key()
-            && request.source.version_id.is_none();
-        let changes = request.metadata_directive == Directive::Replace
-            || request.has_storage_class
-            || request.content.website_redirect.is_some()
-            || request.checksum_algorithm.is_some()
-            || request.encryption.is_some();
-        if onto_itself && !changes {
+        })
+    }
+
+    /// Refuses a copy onto itself that changes nothing. `changes_encryption` says whether the
+    /// encryption changes even if the request names none, which depends on the bucket and the
+    /// source.
+    ///
+    /// # Errors
+    /// `InvalidRequest`
+    pub fn check_has_effect(&self, changes_encryption: bool) -> Result<(), S3Error> {
+        let changes = changes_encryption
+            || self.metadata_directive == Directive::Replace
+            || self.has_storage_class
+            || self.content.website_redirect.is_some()
+            || self.checksum_algorithm.is_some()
+            || self.encryption.is_some();
+        if self.is_in_place && !changes {
             let message = "This copy request is illegal because it is trying to copy an object to itself without changing the object's metadata, storage class, website redirect location or encryption attributes.";
             return Err(S3Error::new(ErrorCode::InvalidRequest, message));
         }
-        Ok(request)
+        Ok(())
     }
 }
 

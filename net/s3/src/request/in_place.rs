@@ -3,7 +3,7 @@
 
 use crate::{
     code::ErrorCode,
-    config::schema::{Content, maybe, one},
+    config::schema::{Content, maybe, one, refused},
     error::S3Error,
     lock::document,
 };
@@ -27,12 +27,11 @@ impl RestoreObject {
             maybe("GlacierJobParameters", Content::Of(&[one("Tier", TIER)])),
             maybe("Tier", TIER),
             maybe("Description", Content::Text),
+            refused("Type"),
+            refused("SelectParameters"),
+            refused("OutputLocation"),
         ]);
         const DAYS_MAX: u32 = 30_000;
-        if str::from_utf8(body).is_ok_and(|text| text.contains("<SelectParameters>")) {
-            let message = "Restore the object first, and then query it with SelectObjectContent.";
-            return Err(S3Error::new(ErrorCode::NotImplemented, message));
-        }
         let request = document(body, "RestoreRequest", REQUEST)?;
         let text = request.text_of("Days").ok_or(crate::xml::XmlError::Missing("Days"))?;
         match text.parse() {

@@ -23,7 +23,7 @@ use crate::error::S3Error;
 
 pub use attributes::GetObjectAttributes;
 pub use bucket::{CreateBucket, ListBuckets};
-pub use copy::{CopyObject, Directive, UploadPartCopy};
+pub use copy::{CopyObject, Directive, UploadPartCopy, checksum_algorithm};
 pub use delete::{DeleteEntry, DeleteObject, DeleteObjects};
 pub use in_place::{RestoreObject, UpdateObjectEncryption};
 pub use list::{ContinuationToken, ListMultipartUploads, ListObjects, ListObjectsV2, ListParts};

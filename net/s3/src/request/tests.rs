@@ -210,7 +210,7 @@ fn copies() {
         parse("/src/a%20b\r\nx-amz-metadata-directive: REPLACE\r\nContent-Type: a/b\r\n").expect("good");
     assert_eq!((&*got.source.key, got.metadata_directive), ("a b", Directive::Replace));
     for (lines, code) in [
-        ("/bkt/k\r\n", ErrorCode::InvalidRequest),
+        ("/src/k\r\nx-amz-object-annotation-directive: MERGE\r\n", ErrorCode::InvalidArgument),
         ("/src/k\r\nx-amz-metadata-directive: MOVE\r\n", ErrorCode::InvalidArgument),
         ("/src/k\r\nx-amz-tagging-directive: MERGE\r\n", ErrorCode::InvalidArgument),
         ("/src/k\r\nx-amz-copy-source: /other/k\r\n", ErrorCode::InvalidArgument),

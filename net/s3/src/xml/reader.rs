@@ -28,6 +28,8 @@ pub enum XmlError {
     Missing(&'static str),
     /// The body has an extension that is not implemented; the text says what to do instead.
     Unsupported(&'static str),
+    /// The body has this element, which is valid in S3 but not implemented.
+    NotImplemented(&'static str),
 }
 
 impl From<XmlError> for S3Error {
@@ -40,6 +42,9 @@ impl From<XmlError> for S3Error {
                 Self::new(ErrorCode::MalformedXML, format!("{message}: the element {name} is required."))
             }
             XmlError::Unsupported(message) => Self::new(ErrorCode::MalformedXML, message),
+            XmlError::NotImplemented(name) => {
+                Self::new(ErrorCode::NotImplemented, format!("The element {name} is not implemented."))
+            }
             XmlError::TooDeep | XmlError::Malformed | XmlError::Schema => ErrorCode::MalformedXML.into(),
         }
     }

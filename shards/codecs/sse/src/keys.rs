@@ -5,6 +5,11 @@
 //! others by AES-256 key wrap (RFC 3394), which proves what it unwraps. Any core may use this
 //! module.
 
+use std::sync::{
+    Arc,
+    atomic::{AtomicUsize, Ordering},
+};
+
 use aws_lc_rs::{
     digest, hkdf, hmac,
     key_wrap::{AES_256, AesKek, KeyWrap},
@@ -130,9 +135,14 @@ impl std::fmt::Display for KeyId {
     }
 }
 
-/// The root keys of a store: new bodies use the last one, stored bodies may use any of them.
+/// The root keys of a store: new bodies use the last one that is not pending, and stored bodies may
+/// use any of them.
 #[derive(Clone, Default)]
-pub struct RootKeys(Vec<(KeyId, hkdf::Prk)>);
+pub struct RootKeys {
+    keys: Vec<(KeyId, hkdf::Prk)>,
+    /// The number of keys at the end that only decrypt, because they are not activated.
+    pending: Arc<AtomicUsize>,
+}
 
 impl std::fmt::Debug for RootKeys {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -157,7 +167,7 @@ impl RootKeys {
             let id = KeyId(*digest.as_ref().first_chunk().expect("SHA-256 has 32 bytes"));
             keys.push((id, extract(&key[..])));
         }
-        Ok(Self(keys))
+        Ok(Self { keys, pending: Arc::default() })
     }
 
     /// A new random root key, as a line of a text for [`RootKeys::parse`].
@@ -171,20 +181,39 @@ impl RootKeys {
 
     /// The ids of all root keys, the oldest first.
     pub fn ids(&self) -> impl Iterator<Item = KeyId> + '_ {
-        self.0.iter().map(|(id, _)| *id)
+        self.keys.iter().map(|(id, _)| *id)
     }
 
     /// Id of the root key for new bodies; `None` when the store has no root key.
     #[must_use]
     pub fn current(&self) -> Option<KeyId> {
-        self.0.last().map(|(id, _)| *id)
+        self.keys.iter().rev().nth(self.pending.load(Ordering::Relaxed)).map(|(id, _)| *id)
+    }
+
+    /// Returns the ids of the keys after the current one.
+    pub fn pending(&self) -> impl Iterator<Item = KeyId> + '_ {
+        self.ids().skip(self.keys.len() - self.pending.load(Ordering::Relaxed))
+    }
+
+    /// Makes all keys but the first pending.
+    #[must_use]
+    pub fn with_pending_keys(self) -> Self {
+        Self { pending: Arc::new(self.keys.len().saturating_sub(1).into()), ..self }
+    }
+
+    /// Makes the last pending key for which `is_ready` holds the current one.
+    pub fn activate(&self, is_ready: impl Fn(KeyId) -> bool) {
+        let mut newest_first = self.keys.iter().rev().take(self.pending.load(Ordering::Relaxed));
+        if let Some(pending) = newest_first.position(|(id, _)| is_ready(*id)) {
+            self.pending.fetch_min(pending, Ordering::Relaxed);
+        }
     }
 
     /// The key that wraps the keys of bodies for one purpose; `None` when the store does not have
     /// that root key.
     #[must_use]
     pub fn kek(&self, id: KeyId, purpose: &[&[u8]]) -> Option<Kek> {
-        let (_, root) = self.0.iter().find(|(known, _)| *known == id)?;
+        let (_, root) = self.keys.iter().find(|(known, _)| *known == id)?;
         Some(Kek::expand(root, purpose))
     }
 }

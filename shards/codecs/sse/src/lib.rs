@@ -7,9 +7,11 @@
 mod body;
 mod envelope;
 mod keys;
+mod secret;
 
 pub use self::{
     body::{CHUNK_BYTES, CorruptChunk, Decryptor, Encryptor, PLAIN_BYTES, TAG_BYTES, encrypted_bytes},
     envelope::{KeyEnvelope, Method},
     keys::{DataKey, KEY_BYTES, Kek, KeyId, RootKeys, WRAPPED_BYTES, WrongKey},
+    secret::{open_secret, seal_secret, seal_whole},
 };

@@ -67,8 +67,8 @@ impl Accounts {
             (change, Some(known)) => {
                 let mut account = Account::clone(known);
                 account.change(change)?;
-                quota::check(known, &account)?;
                 let others = || self.all().filter(|other| other.record.id != *id);
+                quota::check(known, &account, others().map(|other| &**other))?;
                 let mut made = account.keys.keys().filter(|key| !known.keys.contains_key(*key));
                 match made.find(|key| others().any(|other| other.keys.contains_key(*key))) {
                     Some(key) => return Err(key_exists(key)),
@@ -137,6 +137,11 @@ impl Account {
             }
             Change::SetTags { kind, name, tags } => {
                 change_tags(&mut self.entity_mut(*kind, name)?.tags, tags)?
+            }
+            Change::SetExternal(id, external) => {
+                let user = self.all(Kind::User).find(|user| user.id == *id && user.external.is_some());
+                let name = user.ok_or_else(|| missing("user", id))?.name.clone();
+                self.entity_mut(Kind::User, &name)?.external = Some(external.clone());
             }
             Change::SetTerms { role, terms } => {
                 self.entity_mut(Kind::Role, role)?.role = Some(terms.clone());

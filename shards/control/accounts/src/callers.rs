@@ -93,7 +93,9 @@ fn identity(
 ) -> Option<Identity> {
     let limits: Vec<_> = key.policy.iter().map(|document| vec![document.policy().clone()]).collect();
     let principal = Principal { access_key: (*key.id).into(), ..narrowed(principal, limits) };
-    let (secret_key, expires_ms) = (secrets.of(key)?, key.expires_ms);
+    let user = key.user.as_ref().and_then(|user| account.entity(Kind::User, user));
+    let valid_until_ms = user.and_then(|user| Some(user.external.as_ref()?.valid_until_ms));
+    let (secret_key, expires_ms) = (secrets.of(key)?, key.expires_ms.into_iter().chain(valid_until_ms).min());
     Some(Identity {
         principal,
         secret_key,
@@ -125,7 +127,8 @@ pub(crate) fn narrowed(principal: Principal, limits: Vec<Vec<Arc<Policy>>>) -> P
 
 /// A user or role of an account, with what its policies permit; `None` for a user that is disabled.
 pub(crate) fn entity(account: &Account, entity: &Entity) -> Option<Principal> {
-    let permissions = (!entity.is_disabled).then(|| permissions(account, entity))?;
+    let is_gone = entity.external.as_ref().is_some_and(|external| external.is_gone);
+    let permissions = (!entity.is_disabled && !is_gone).then(|| permissions(account, entity))?;
     Some(Principal {
         name: (*entity.name).into(),
         path: (*entity.path).into(),
@@ -167,7 +170,9 @@ fn permissions(account: &Account, entity: &Entity) -> Permissions {
     let grants =
         account.grants(kind, &entity.name).filter(|grant| grant.arn.is_none_or(|arn| seen.insert(arn)));
     let groups = account.groups_of(&entity.name).filter(|_| kind == Kind::User);
+    let groups = groups.chain(entity.external.iter().flat_map(|external| account.external_groups(external)));
     Permissions {
+        claims: entity.external.as_ref().map(|external| Arc::new(external.identity.clone())),
         granted: grants.map(|grant| grant.document.policy().clone()).collect(),
         groups: groups.map(|group| group.name.as_str().into()).collect(),
         boundary: entity.boundary.as_ref().map(limit),

@@ -200,6 +200,8 @@ pub enum Change {
     },
     /// Makes several changes, one after the other: all of them take effect at once, or none does.
     All(Vec<Change>),
+    /// Renews what a provider or directory says about the user with this unique id.
+    SetExternal(String, Box<crate::External>),
 }
 
 /// Why a command was refused. Nothing changed.

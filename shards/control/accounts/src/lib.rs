@@ -7,10 +7,12 @@
 //! quotas".
 
 mod apply;
+mod author;
 pub mod bearer;
 mod builtin;
 mod callers;
 mod command;
+mod external;
 mod quota;
 mod record;
 mod session;
@@ -24,9 +26,11 @@ pub use self::{
         ATTACHED_MAX, GROUPS_MAX, INLINE_BYTES_MAX, KEYS_MAX, MANAGED_BYTES_MAX, POLICIES_MAX, ROLES_MAX,
         USERS_MAX, VERSIONS_MAX,
     },
+    author::{Author, AuthorId},
     builtin::{BUILTIN_POLICIES, arn as builtin_arn},
     callers::Identity,
     command::{AccountError, Change, Command},
+    external::External,
     quota::{ACCOUNT_BYTES_MAX, GROUPS_PER_USER_MAX},
     record::{
         AccessKey, AccountRecord, Document, Entity, Kind, ManagedPolicy, PolicyVersion, Provider, Quota,

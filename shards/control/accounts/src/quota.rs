@@ -1,6 +1,6 @@
-//! The quota on the memory that the IAM state of one account takes.
+//! The quotas on the memory that the IAM state of one account, and of all, takes.
 //!
-//! Invariant: the estimate depends only on the account's records, so every replica of the state
+//! Invariant: the estimate depends only on the accounts' records, so every replica of the state
 //! machine refuses the same commands. An account above the quota still loads, and accepts every
 //! change that does not make it larger.
 
@@ -14,6 +14,10 @@ use crate::{
 
 /// Memory that the IAM state of one account may take, including compiled policies, in bytes.
 pub const ACCOUNT_BYTES_MAX: usize = 32 << 20;
+/// Memory that the IAM state of all accounts may take, in bytes.
+const STORE_BYTES_MAX: usize = 4 * ACCOUNT_BYTES_MAX;
+/// Memory that each account may take even beyond that, so that others cannot lock it out.
+const RESERVED_BYTES: usize = 1 << 20;
 /// Memory that the key policies of one user may take, in bytes. Users create their own keys, so
 /// without this limit one of them could use up the account's quota.
 const KEY_POLICY_BYTES_MAX: usize = 1 << 20;
@@ -25,8 +29,12 @@ const RECORD_BYTES: usize = 768;
 const STRING_BYTES: usize = 96;
 const IDENTITY_BYTES: usize = 1_024;
 
-/// Refuses a change that takes an account, or one of its users, further above a quota.
-pub(crate) fn check(before: &Account, after: &Account) -> Result<(), AccountError> {
+/// Refuses a change that takes an account, one of its users or the store further above a quota.
+pub(crate) fn check<'a>(
+    before: &Account,
+    after: &Account,
+    others: impl Iterator<Item = &'a Account>,
+) -> Result<(), AccountError> {
     let (of_users, known) = (key_policy_bytes(after), key_policy_bytes(before));
     let has_grown = |(user, bytes): (_, &usize)| {
         *bytes > KEY_POLICY_BYTES_MAX && known.get(user).is_none_or(|known| bytes > known)
@@ -41,6 +49,13 @@ pub(crate) fn check(before: &Account, after: &Account) -> Result<(), AccountErro
     if bytes > ACCOUNT_BYTES_MAX && bytes > before.memory_bytes() {
         let text = format!(
             "Cannot exceed quota for the compiled size of the account's users, keys and policies: {ACCOUNT_BYTES_MAX} bytes"
+        );
+        return Err(AccountError::Limit(text));
+    }
+    let of_store = || bytes + others.map(Account::memory_bytes).sum::<usize>();
+    if bytes > RESERVED_BYTES && bytes > before.memory_bytes() && of_store() > STORE_BYTES_MAX {
+        let text = format!(
+            "Cannot exceed quota for the compiled size of the IAM state of all accounts: {STORE_BYTES_MAX} bytes"
         );
         return Err(AccountError::Limit(text));
     }
@@ -76,6 +91,7 @@ fn entity_bytes(entity: &Entity) -> usize {
         + strings([&entity.name, &entity.path].into_iter().chain(&entity.boundary))
         + strings(entity.attached.iter().chain(&entity.members).chain(entity.inline.keys()))
         + tags(&entity.tags)
+        + entity.external.as_ref().map_or(0, |external| 2 * external.memory_bytes())
         + entity.inline.values().map(Document::memory_bytes).chain(role).sum::<usize>()
 }
 

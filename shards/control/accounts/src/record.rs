@@ -128,6 +128,9 @@ pub struct Entity {
     /// For a user, the quota for all buckets that it created, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota: Option<Quota>,
+    /// The origin of a user who has come from a provider or a directory.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub external: Option<Box<crate::External>>,
 }
 
 impl Entity {

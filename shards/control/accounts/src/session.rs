@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use stria_iam::{Policy, Principal, Session, WebIdentity};
+use stria_iam::{ExternalUserId, Policy, Principal, Session, WebIdentity};
 use zeroize::Zeroizing;
 
 use crate::{
@@ -30,6 +30,11 @@ pub enum SessionKind {
         id: String,
         /// Name of the session.
         session: String,
+    },
+    /// The user with this id, who has signed in through a provider or a directory.
+    Login {
+        /// Id of the user.
+        id: String,
     },
 }
 
@@ -57,6 +62,9 @@ pub struct TemporaryKey {
     /// The claims of the OIDC token that the credentials were exchanged for, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub web_identity: Option<WebIdentity>,
+    /// The user of a company login that has requested the credentials, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub external_user: Option<ExternalUserId>,
 }
 
 impl TemporaryKey {
@@ -89,6 +97,7 @@ impl TemporaryKey {
             parent: (*self.parent).into(),
             role_session,
             web_identity: self.web_identity.clone().map(Arc::new),
+            external_user: self.external_user.clone(),
         }));
         Identity {
             principal: Principal { access_key: (*self.access_key).into(), id, session, ..principal },
@@ -102,7 +111,21 @@ impl TemporaryKey {
 }
 
 impl Accounts {
-    /// The identity of a role session, or `None` if the role was deleted.
+    /// The identity of a company login, or `None` if its user was removed or disabled.
+    #[must_use]
+    pub fn of_login(&self, key: &TemporaryKey) -> Option<Identity> {
+        let account = self.account(&key.account)?;
+        let SessionKind::Login { id } = &key.of else { return None };
+        let user = account.all(Kind::User).find(|user| user.id == *id)?;
+        let expires_ms = Some(key.expires_ms.min(user.external.as_ref()?.valid_until_ms));
+        Some(Identity {
+            expires_ms,
+            ..key.identity(callers::entity(account, user)?, account.record.name.clone())
+        })
+    }
+
+    /// The identity of a role session, or `None` if the role was deleted, or if its
+    /// [external user](TemporaryKey::external_user) has no access any more.
     #[must_use]
     pub fn of_role(&self, key: &TemporaryKey) -> Option<Identity> {
         let account = self.account(&key.account)?;
@@ -111,6 +134,7 @@ impl Accounts {
         // Sessions share the rate limit of their parent key, so creating more of them gains
         // nothing.
         let rate = self.key(&key.parent).and_then(|parent| parent.rate);
-        Some(Identity { rate, ..key.identity(principal, account.record.name.clone()) })
+        let expires_ms = Some(key.expires_ms.min(self.end_of_access_ms(key.external_user.as_ref())?));
+        Some(Identity { rate, expires_ms, ..key.identity(principal, account.record.name.clone()) })
     }
 }

@@ -115,7 +115,7 @@ impl Account {
     }
 
     /// Whether the credentials of a principal are all that their holder has: permanent, without a
-    /// policy, an end or a rate of their own; or those of a role, which has no others. Only such
+    /// policy, an end or a rate of their own; or those of a role or a company login. Only such
     /// credentials may make others, or the limits would be without effect.
     #[must_use]
     pub fn is_unrestricted(&self, principal: &Principal) -> bool {
@@ -123,6 +123,7 @@ impl Account {
             |key: &Arc<AccessKey>| key.expires_ms.is_none() && key.policy.is_none() && key.rate.is_none();
         let is_permanent = principal.session.is_none();
         principal.role_session().is_some()
+            || principal.is_login() && principal.permissions.iter().all(|it| it.limits.is_empty())
             || (is_permanent && self.keys.get(&*principal.access_key).is_none_or(is_free))
     }
 
@@ -142,11 +143,17 @@ impl Account {
     pub fn grants<'a>(&'a self, kind: Kind, name: &'a str) -> impl Iterator<Item = Grant<'a>> {
         let own = self.entity(kind, name).map(|entity| (kind, entity));
         let is_user = kind == Kind::User;
+        let external = own.and_then(|(_, entity)| Some((entity, entity.external.as_deref()?)));
+        let of_claims = external.into_iter().flat_map(move |(holder, external)| {
+            let grant = move |(name, document)| Grant { kind, holder, arn: None, name, document };
+            self.external_grants(external).map(grant)
+        });
         let groups = self
             .groups_of(name)
+            .chain(external.into_iter().flat_map(|(_, external)| self.external_groups(external)))
             .filter(move |group| is_user && !group.is_disabled)
             .map(|group| (Kind::Group, group));
-        own.into_iter().chain(groups).flat_map(move |(kind, holder)| {
+        of_claims.chain(own.into_iter().chain(groups).flat_map(move |(kind, holder)| {
             let inline = holder.inline.iter().map(|(name, document)| (None, &**name, document));
             let attached = holder.attached.iter().filter_map(move |arn| {
                 let name = arn.rsplit('/').next().unwrap_or_default();
@@ -159,7 +166,7 @@ impl Account {
                 name,
                 document,
             })
-        })
+        }))
     }
 
     /// ARN of a user, group or role of this account.

@@ -101,6 +101,26 @@ pub fn decide(
     ask: &AuthzRequest<'_>,
     object: Option<ObjectAcl<'_>>,
 ) -> Decision {
+    explain(principal, bucket, ask, object).decision
+}
+
+/// A decision, and the part that access control lists have in it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ExplainedDecision {
+    /// The decision.
+    pub decision: Decision,
+    /// Whether the request is allowed by an access control list, and by no policy.
+    pub relies_on_acl: bool,
+}
+
+/// Like [`decide()`], but also tells whether the request relies on an access control list.
+#[must_use]
+pub fn explain(
+    principal: Option<&Principal>,
+    bucket: &BucketView<'_>,
+    ask: &AuthzRequest<'_>,
+    object: Option<ObjectAcl<'_>>,
+) -> ExplainedDecision {
     let asking = Authorizer { principal, bucket };
     let policy = bucket.settings.policy.as_ref();
     let needs = ask.want.needs;
@@ -114,7 +134,7 @@ pub fn decide(
     };
     if needs.is_about_object() && object.is_none() {
         let is_open = bucket.settings.ownership != Ownership::Enforced;
-        return match verdict {
+        let decision = match verdict {
             _ if references_object_keys() => Decision::NeedsObjectAcl,
             Verdict::Denied => Decision::Denied,
             verdict if !asking.is_permitted(ask, verdict) => Decision::Denied,
@@ -126,13 +146,18 @@ pub fn decide(
             Verdict::NotApplicable if !is_open && !asking.owns() => Decision::Denied,
             _ => Decision::NeedsObjectAcl,
         };
+        return ExplainedDecision { decision, relies_on_acl: false };
     }
     let may = match verdict {
         Verdict::Denied => false,
         Verdict::Allowed | Verdict::AllowedToSession | Verdict::Delegated => true,
         Verdict::NotApplicable => asking.has(needs, object.flatten()),
     };
-    if may && asking.is_permitted(ask, verdict) { Decision::Allowed } else { Decision::Denied }
+    let is_allowed = may && asking.is_permitted(ask, verdict);
+    ExplainedDecision {
+        decision: if is_allowed { Decision::Allowed } else { Decision::Denied },
+        relies_on_acl: is_allowed && verdict == Verdict::NotApplicable && asking.needs_acl(needs, list),
+    }
 }
 
 /// The verdict of `policy` on all actions of `ask`. The bucket need not have the policy yet.
@@ -244,6 +269,18 @@ impl Authorizer<'_> {
         }
     }
 
+    /// Whether a caller who fulfils `needs` does so only through an access control list.
+    fn needs_acl(&self, needs: Needs, list: ObjectAcl<'_>) -> bool {
+        match needs {
+            Needs::Nothing | Needs::BucketOwner | Needs::Upload => false,
+            Needs::Bucket(_) => !self.owns(),
+            _ if self.principal.is_some_and(|principal| principal.is_operator) => false,
+            Needs::Object(_) | Needs::ObjectOwner => {
+                !self.owns() || list.is_some_and(|list| !self.is_bucket_owners(list))
+            }
+        }
+    }
+
     /// Whether the caller's own policies permit the request, after the bucket's policy has given
     /// its verdict. A caller without such policies may do everything its account may.
     fn is_permitted(&self, ask: &AuthzRequest<'_>, verdict: Verdict) -> bool {
@@ -256,7 +293,7 @@ impl Authorizer<'_> {
         let resource = resource(self.bucket.name, ask.key);
         ask.want.actions.iter().all(|action| {
             let access_request = self.access_request(ask, *action, &resource);
-            permissions.permit_with(grant, &|policy| policy.evaluate(&access_request))
+            permissions.permit_request(grant, &access_request)
         })
     }
 

@@ -87,7 +87,41 @@ pub struct Rule {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cors(pub Vec<Rule>);
 
+/// The methods that rules may name.
+pub const METHODS: [&str; 5] = ["GET", "PUT", "HEAD", "POST", "DELETE"];
+/// The response headers that applications read, apart from those that browsers always show.
+pub const USEFUL_HEADERS: [&str; 6] =
+    ["ETag", "Accept-Ranges", "Content-Range", "Content-Disposition", "Content-Encoding", "x-amz-version-id"];
+
 impl Cors {
+    /// Returns a rule that lets these origins send any request; `None` if there are none.
+    #[must_use]
+    pub fn for_origins(origins: &[String]) -> Option<Self> {
+        let rule = Rule {
+            origins: origins.iter().map(|origin| Glob::of(origin)).collect(),
+            methods: METHODS.map(str::to_owned).into(),
+            headers: vec![Glob::of("*")],
+            expose: USEFUL_HEADERS.map(str::to_owned).into(),
+            max_age: None,
+        };
+        (!origins.is_empty()).then(|| Self(vec![rule]))
+    }
+
+    /// Returns the same rule as a document for PutBucketCors. The origins must be escaped for XML.
+    #[must_use]
+    pub fn document_for(origins: &[&str]) -> String {
+        let elements = [
+            ("AllowedOrigin", origins),
+            ("AllowedMethod", &METHODS),
+            ("AllowedHeader", &["*"]),
+            ("ExposeHeader", &USEFUL_HEADERS),
+        ];
+        let elements = elements.map(|(name, texts)| {
+            String::from_iter(texts.iter().map(|text| format!("<{name}>{text}</{name}>")))
+        });
+        format!("<CORSConfiguration><CORSRule>{}</CORSRule></CORSConfiguration>", elements.concat())
+    }
+
     /// The CORS headers that the first rule permitting the request gives; `None` when no rule does,
     /// or when it would take too many comparisons.
     #[must_use]

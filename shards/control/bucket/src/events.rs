@@ -43,6 +43,20 @@ event_names! {
     RestorePost "s3:ObjectRestore:Post"
     RestoreCompleted "s3:ObjectRestore:Completed"
     RestoreDelete "s3:ObjectRestore:Delete"
+    Get "s3:ObjectAccessed:Get"
+    Head "s3:ObjectAccessed:Head"
+}
+
+impl EventName {
+    /// The kind under which MinIO reports this event. It counts an expiration as a removal.
+    #[must_use]
+    pub fn in_minio(self) -> Self {
+        match self {
+            Self::ExpirationDelete => Self::Delete,
+            Self::ExpirationDeleteMarkerCreated => Self::DeleteMarkerCreated,
+            other => other,
+        }
+    }
 }
 
 /// Selects events by their kind and key.
@@ -60,19 +74,45 @@ impl EventFilter {
     /// Adds the events that `pattern` names: one event, or a group such as `s3:ObjectCreated:*`.
     /// Names of events that never occur here add nothing.
     pub fn add(&mut self, pattern: &str) {
-        let is_named = |name: &&EventName| match pattern.strip_suffix('*') {
+        Self::named_by(pattern).for_each(|name| self.names |= 1 << name as u32);
+    }
+
+    /// Adds the expirations that [MinIO reports](EventName::in_minio) as a selected kind.
+    pub fn add_expirations_to_removals(&mut self) {
+        for name in EventName::ALL {
+            self.names |= u32::from(self.selects(name.in_minio())) << *name as u32;
+        }
+    }
+
+    /// Whether `pattern` names an event that occurs here.
+    #[must_use]
+    pub fn can_occur(pattern: &str) -> bool {
+        Self::named_by(pattern).next().is_some()
+    }
+
+    /// Whether `pattern` names the event of a change. Only notification rules receive the others.
+    #[must_use]
+    pub fn names_change(pattern: &str) -> bool {
+        Self::named_by(pattern).any(|name| !matches!(name, EventName::Get | EventName::Head))
+    }
+
+    fn named_by(pattern: &str) -> impl Iterator<Item = EventName> {
+        EventName::ALL.iter().copied().filter(move |name| match pattern.strip_suffix('*') {
             Some(group) => name.name().starts_with(group),
             None => name.name() == pattern,
-        };
-        EventName::ALL.iter().filter(is_named).for_each(|name| self.names |= 1 << *name as u32);
+        })
+    }
+
+    /// Whether the filter selects this kind of event for some keys.
+    #[must_use]
+    pub fn selects(&self, name: EventName) -> bool {
+        self.names & 1 << name as u32 != 0
     }
 
     /// Whether the filter selects this event.
     #[must_use]
     pub fn matches(&self, name: EventName, key: &[u8]) -> bool {
-        self.names & 1 << name as u32 != 0
-            && key.starts_with(self.prefix.as_bytes())
-            && key.ends_with(self.suffix.as_bytes())
+        self.selects(name) && key.starts_with(self.prefix.as_bytes()) && key.ends_with(self.suffix.as_bytes())
     }
 }
 

@@ -8,7 +8,10 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use stria_base::{BucketId, FixedMap, SiteName, hash::hash64};
 
-use crate::{events::NotificationRule, replication::ReplicationRule};
+use crate::{
+    events::{EventName, NotificationRule},
+    replication::{ReplicationRule, VersionKind},
+};
 
 /// The rules of the buckets that have any.
 pub type OutboxRules = FixedMap<BucketId, Arc<BucketRules>>;
@@ -133,6 +136,24 @@ impl BucketRules {
         !self.notifications.is_empty() || self.change_feed.is_some()
     }
 
+    /// Whether events of this kind have a destination.
+    #[must_use]
+    pub fn has_event(&self, name: EventName) -> bool {
+        let mut rules = self.notifications.iter().flat_map(|target| &target.rules);
+        self.change_feed.is_some() || rules.any(|rule| rule.filter.selects(name))
+    }
+
+    /// The remotes that are notified of an event, each with the first of its rules that matches.
+    pub fn notifications_of(
+        &self,
+        name: EventName,
+        key: &[u8],
+    ) -> impl Iterator<Item = (&NotificationTarget, &NotificationRule)> {
+        self.notifications.iter().filter_map(move |target| {
+            Some((target, target.rules.iter().find(|rule| rule.filter.matches(name, key))?))
+        })
+    }
+
     /// Whether the bucket is replicated between sites.
     #[must_use]
     pub fn has_peer_sites(&self) -> bool {
@@ -185,10 +206,11 @@ pub struct ReplicationTarget {
 }
 
 impl ReplicationTarget {
-    /// The rule that applies to a version of `key` with the stored tags `tags`.
+    /// The rule that replicates a version of `key` with the stored tags `tags`. The matching rule
+    /// with the highest priority decides, even if it leaves the version out.
     #[must_use]
-    pub fn rule_for(&self, key: &[u8], tags: &[u8], is_delete_marker: bool) -> Option<&ReplicationRule> {
-        self.rules.iter().find(|rule| rule.matches(key, tags, is_delete_marker))
+    pub fn rule_for(&self, key: &[u8], tags: &[u8], kind: VersionKind) -> Option<&ReplicationRule> {
+        self.rules.iter().find(|rule| rule.matches(key, tags)).filter(|rule| rule.replicates(kind))
     }
 
     /// Whether the destination is another site.
@@ -201,7 +223,7 @@ impl ReplicationTarget {
 /// The metadata epochs at which scans of a bucket's versions were last requested, or zero.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScanGenerations {
-    /// Requests the replication of versions that were never sent.
+    /// Requests the replication of pending versions, and of existing ones if their rule says so.
     pub existing: u64,
     /// Requests the replication of all versions.
     pub resync: u64,

@@ -32,6 +32,8 @@ pub struct Inventory {
     pub is_parquet: bool,
     /// The bucket that receives the reports.
     pub bucket: String,
+    /// The id of the account that must own that bucket; `None` if any account may.
+    pub account: Option<String>,
     /// The first folder of the reports; may be empty.
     pub prefix: String,
     /// The encryption of the files; `None` leaves it to the destination bucket.

@@ -146,6 +146,12 @@ pub enum Conflict {
 }
 
 impl Settings {
+    /// Returns whether the bucket's policy has the semantics of MinIO.
+    #[must_use]
+    pub fn has_minio_policy(&self) -> bool {
+        self.policy.as_ref().is_some_and(|policy| policy.dialect() == stria_iam::Dialect::Minio)
+    }
+
     /// The first conflict that a change from `self` to `next` would bring. A conflict that `self`
     /// already has does not count, because stores of earlier releases may have some.
     #[must_use]

@@ -161,7 +161,8 @@ impl BucketRecord {
 
     /// Number of bytes in the bucket's configurations.
     fn config_bytes(&self) -> usize {
-        self.configs.iter().map(|(name, text)| name.len() + text.len()).sum()
+        let authors = self.services.authors.values().map(stria_accounts::Author::memory_bytes);
+        self.configs.iter().map(|(name, text)| name.len() + text.len()).chain(authors).sum()
     }
 }
 
@@ -173,6 +174,7 @@ struct BucketIdDef(u64);
 /// A change to the metadata. Timestamps and generated ids are part of the command, so that applying
 /// it is deterministic. Secrets in it are encrypted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::large_enum_variant, reason = "commands are rare and short-lived")]
 pub enum Command {
     /// Creates a bucket.
     CreateBucket {
@@ -228,6 +230,9 @@ pub enum Command {
         /// with [`MetaError::ConfigChanged`] unless that is still current.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         expected: Option<u64>,
+        /// The caller, if the configuration causes background work.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        author: Option<Box<stria_accounts::Author>>,
     },
     /// Sets or removes a bucket's quota.
     SetQuota {
@@ -278,7 +283,7 @@ pub type Buckets = RedBlackTreeMapSync<String, Arc<Bucket>>;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OwnerUsage {
     buckets: usize,
-    config_bytes: usize,
+    pub(crate) config_bytes: usize,
 }
 
 /// The state of the control plane at one epoch. Immutable; shared by all cores.
@@ -319,6 +324,7 @@ impl Snapshot {
         }
         self.check_is_primary_site()?;
         let mut next = self.apply_locally(command, compile)?;
+        crate::services::shared_size::check_shared_size(self, command, &next)?;
         next.count_shared_change();
         Ok(next)
     }
@@ -384,12 +390,12 @@ impl Snapshot {
                 );
                 next.compile_quotas();
             }
-            Command::SetConfig { bucket, id, config, value, expected } => {
+            Command::SetConfig { bucket, id, config, value, expected, author } => {
                 let current = self.bucket(bucket, *id)?;
                 if expected.is_some_and(|expected| expected != current.config_hash(config)) {
                     return Err(MetaError::ConfigChanged);
                 }
-                next.set_config((bucket, *id), config, value, compile)?;
+                next.set_config((bucket, *id), (config, value), author.as_deref(), compile)?;
             }
         }
         Ok(next)
@@ -436,8 +442,8 @@ impl Snapshot {
     fn set_config(
         &mut self,
         (bucket, id): (&str, BucketId),
-        config: &str,
-        value: &Option<String>,
+        (config, value): (&str, &Option<String>),
+        author: Option<&stria_accounts::Author>,
         compile: Compile,
     ) -> Result<(), MetaError> {
         let existing = self.bucket(bucket, id)?.clone();
@@ -446,6 +452,10 @@ impl Snapshot {
         match value {
             Some(value) => record.configs.insert(config.into(), value.clone()),
             None => record.configs.remove(config),
+        };
+        match author.filter(|_| value.is_some()) {
+            Some(author) => record.services.authors.insert(config.into(), author.clone()),
+            None => record.services.authors.remove(config),
         };
         value.as_ref().map_or(Ok(()), |_| self.check_config_limits(&record))?;
         let mut settings = existing.settings.clone();
@@ -481,7 +491,7 @@ impl Snapshot {
         existing.ok_or(MetaError::NoSuchBucket)
     }
 
-    fn usage_of(&self, owner: &str) -> OwnerUsage {
+    pub(crate) fn usage_of(&self, owner: &str) -> OwnerUsage {
         self.usage.get(owner).copied().unwrap_or_default()
     }
 

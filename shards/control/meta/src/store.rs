@@ -247,7 +247,7 @@ impl MetaStore {
     }
 
     /// Keeps a copy of a store from acting as the original towards other systems: pauses all
-    /// remotes, and leaves the sites. Returns whether there were any.
+    /// remotes and lifecycle rules, and leaves the sites and tiers. Returns whether there were any.
     ///
     /// # Errors
     /// When LMDB fails; nothing changed then.

@@ -29,7 +29,7 @@ pub use erasure::{
 pub use forecast::Forecast;
 pub use map::{
     ClusterMap, DEFAULT_WEIGHT, DELEGATED_PREFIX, MapChange, MapError, NODE_ID_STRIDE, Node, NodeId,
-    NodeLiveness, NodeState, PgMapping, ProcessId,
+    NodeKeys, NodeLiveness, NodeState, PgMapping, ProcessId, nodes_without_root_key,
 };
 pub use names::{NodeName, NodeNameError, NodeNames};
 pub use plan::{

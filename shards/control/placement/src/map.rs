@@ -14,7 +14,9 @@ use stria_base::PgId;
 use self::incarnation::{
     node_with_incarnation, register_node, replace_node, running_node, set_liveness, stop_node,
 };
-pub use self::node::{DEFAULT_WEIGHT, NODE_ID_STRIDE, Node, NodeId, NodeState, ProcessId};
+pub use self::node::{
+    DEFAULT_WEIGHT, NODE_ID_STRIDE, Node, NodeId, NodeKeys, NodeState, ProcessId, nodes_without_root_key,
+};
 use crate::{
     ClusterGeneration, ClusterVersion, ErasureChange, ErasureState, Feature, Location, NodeSpace,
     PolicyChange, PolicyError, Recovery, RecoveryPhase, StoragePolicy, SyncReport, SyncTable, VersionChange,

@@ -245,7 +245,7 @@ fn plan_with_targets(
             continue;
         }
         let Some(primary) = choose_primary(map, &mapping.acting, &target_set) else { continue };
-        if let Some(next) = without_bypassed_replicas(map, mapping) {
+        if let Some(next) = without_full_replicas(map, mapping) {
             changes.push((pg as u16, next));
             continue;
         }
@@ -286,11 +286,14 @@ fn plan_with_targets(
     changes
 }
 
-/// Returns the next epoch of a PG whose write quorum needs a bypassed replica, because others are
-/// down. That replica cannot catch up, so the PG could not even commit the deletions that would
-/// give it the space. The PG continues with the other replicas, and backfills the rest.
-fn without_bypassed_replicas(map: &ClusterMap, mapping: &PgMapping) -> Option<PgMapping> {
-    let is_usable = |id: &NodeId| is_up(map, id) && !space_of(map, *id).is_bypassed;
+/// Returns the next epoch of a PG whose write quorum needs a full replica that is behind, because
+/// others are down. That replica cannot catch up, so the PG could not even commit the deletions
+/// that would give it the space. The PG continues with the other replicas, and backfills the rest.
+fn without_full_replicas(map: &ClusterMap, mapping: &PgMapping) -> Option<PgMapping> {
+    // A node that fills up while another is down is not bypassed.
+    let is_behind = |id: &NodeId| !map.sync.is_in_sync(*id) || mapping.is_stalled && *id != mapping.primary;
+    let is_usable =
+        |id: &NodeId| is_up(map, id) && !(space_of(map, *id).fullness == Fullness::Full && is_behind(id));
     let usable = mapping.acting.iter().copied().filter(is_usable);
     let is_stuck = usable.clone().count() < quorum::write(mapping.acting.len())
         && map.count_up_nodes(&mapping.acting) < mapping.acting.len()

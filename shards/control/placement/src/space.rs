@@ -20,6 +20,12 @@ pub enum Fullness {
     Full,
 }
 
+impl std::fmt::Display for Fullness {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.serialize(f)
+    }
+}
+
 impl Fullness {
     /// Returns the fullness of a node that is `percent` full.
     #[must_use]

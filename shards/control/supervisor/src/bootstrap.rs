@@ -29,7 +29,7 @@ use std::{
 
 use stria_placement::{
     ClusterGeneration, ClusterMap, Location, MapError, Node, NodeId, NodeState, REPLICATION_FACTOR,
-    RaftPosition, VERSION_MAX,
+    RaftPosition, VERSION_MAX, nodes_without_root_key,
 };
 
 use crate::{Heartbeat, MonoTime, PeerTable, RaftStatus, reachable_peers, settled_voters};
@@ -64,9 +64,9 @@ pub enum BootstrapError {
         "node {0} has different encryption keys than this new node; delete this node's data directory (it holds no objects) and start it again. This happens if the node started before the server that holds the data, or with another cluster secret, or if --encryption-keys is set on only some nodes"
     )]
     NewNodeKeyMismatch(NodeId),
-    /// This node is a member, and its root encryption keys differ from those of its cluster.
+    /// This node is a member, and lacks the root encryption key that its cluster uses.
     #[error(
-        "this node has different encryption keys than the rest of its cluster, so other nodes could not read its data; copy encryption.keys from another node to this one. To change the keys, stop all nodes and give them the same file, including the old keys. If this node's data directory was lost, replace the node instead"
+        "this node lacks the encryption key that its cluster uses for new data; copy encryption.keys from another node to this one"
     )]
     KeyMismatch,
     /// The cluster map does not accept this data directory or incarnation for this node id.
@@ -110,6 +110,11 @@ pub struct StartingNode {
     pub bootstraps_alone: bool,
     /// When the node began to connect to its peers.
     pub started_at: MonoTime,
+}
+
+/// Returns the root keys of `peer` that all members of its cluster have, oldest first.
+fn common_root_keys(peer: &Heartbeat) -> impl Iterator<Item = &String> {
+    peer.key_ids.iter().filter(|id| nodes_without_root_key(&peer.nodes, id).next().is_none())
 }
 
 impl StartingNode {
@@ -264,9 +269,6 @@ impl StartingNode {
     /// If the data directory is another one or an outdated copy, or has other encryption keys.
     pub fn check_identity(&self, table: &PeerTable) -> Result<(), BootstrapError> {
         let heartbeats = || table.peers.values().map(|peer| &*peer.heartbeat);
-        if heartbeats().any(|peer| peer.nodes.contains_key(&self.id) && self.has_different_root_keys(peer)) {
-            return Err(BootstrapError::KeyMismatch);
-        }
         // A peer that has been down may remember only an old incarnation of this node, whose boot
         // id this node no longer keeps. Such an entry cannot be checked.
         let forgotten_up_to = self.node.incarnation.saturating_sub(self.node.boot_ids.len() as u64);
@@ -275,6 +277,11 @@ impl StartingNode {
                 Err(MapError::StaleIncarnation) if recorded.incarnation <= forgotten_up_to => {}
                 checked => checked?,
             }
+        }
+        let lacks_current_key =
+            |peer| common_root_keys(peer).last().is_some_and(|id| !self.key_ids.contains(id));
+        if heartbeats().any(|peer| peer.nodes.contains_key(&self.id) && lacks_current_key(peer)) {
+            return Err(BootstrapError::KeyMismatch);
         }
         Ok(())
     }
@@ -313,8 +320,12 @@ impl StartingNode {
         Ok(())
     }
 
-    /// Whether the peer reports root encryption keys, and they differ from this node's.
+    /// Whether this new node lacks a root key that the cluster of `peer` may have used. Before a
+    /// cluster exists, all nodes must have the same keys.
     fn has_different_root_keys(&self, peer: &Heartbeat) -> bool {
+        if !peer.nodes.is_empty() {
+            return common_root_keys(peer).any(|id| !self.key_ids.contains(id));
+        }
         !peer.key_ids.is_empty() && BTreeSet::from_iter(&peer.key_ids) != BTreeSet::from_iter(&self.key_ids)
     }
 
@@ -382,7 +393,12 @@ impl StartingNode {
     pub fn describe_wait(&self, table: &PeerTable, awaited: &[NodeId]) -> String {
         let hosts = &table.hosts;
         let with_error = |address: &String| Some(format!("{address} ({})", table.error_at(address)?));
-        let addresses = self.seeds.iter().chain(hosts.discovered.keys()).filter_map(with_error);
+        // Without seeds, the addresses come from the cluster map.
+        let of_map = hosts
+            .connection_errors
+            .keys()
+            .filter(|address| !self.seeds.contains(address) && !hosts.discovered.contains_key(*address));
+        let addresses = self.seeds.iter().chain(hosts.discovered.keys()).chain(of_map).filter_map(with_error);
         let nodes = awaited.iter().map(|id| format!("node {id}"));
         let mut missing: Vec<String> =
             hosts.discovery_error.iter().cloned().chain(nodes).chain(addresses).collect();

@@ -42,8 +42,8 @@ use crate::{
     lock::Retention,
     object::{ObjectMeta, StorageClass, Version, VersionId, VersionSelector, Versioning},
     outbox::{
-        AttributedWrite, ChangesPage, FailedJob, GetQueues, ListFailedJobs, MaintainQueue, PollWatch,
-        QueueStats, ReadChanges, WatchPage,
+        AttributedWrite, ChangesPage, FailedJob, GetQueues, Job, ListFailedJobs, ListPendingJobs,
+        MaintainQueue, PollWatch, QueueStats, ReadChanges, ReportRead, WatchPage,
     },
     precondition::WriteCondition,
     quota::{
@@ -140,7 +140,7 @@ impl CallOutput for Result<(), StoreError> {}
 /// Generates the `Call` and `Reply` enums, their conversions and the dispatch from one list. Calls
 /// that `serde` skips never leave their node.
 macro_rules! calls {
-    ($($(#[$attribute:meta])? $name:ident => $output:ty, $run:ident;)*) => {
+    ($($(#[$attribute:meta])? $name:ident => $output:ty, $first:ident $(.$method:ident)?;)*) => {
         /// Any call, as it is sent over a message ring.
         #[derive(Clone, Debug, Serialize, Deserialize)]
         pub enum Call { $($(#[$attribute])? #[doc = concat!("[`", stringify!($name), "`]")] $name($name),)* }
@@ -191,7 +191,7 @@ macro_rules! calls {
                     {
                         return answer;
                     }
-                    OutOfLine(pin!(engine.$run(self))).await
+                    OutOfLine(pin!(engine.$first $(().$method)? (self))).await
                 }
                 fn output(reply: Reply) -> Self::Output {
                     match reply {
@@ -212,7 +212,7 @@ calls! {
     DeleteObject => Result<Deleted, EngineError>, delete_object;
     PutVersion => Result<Written, EngineError>, put_version;
     DeleteVersion => Result<Deleted, EngineError>, delete_version;
-    Expire => Result<bool, EngineError>, expire;
+    Expire => Result<bool, EngineError>, expiration.expire;
     ListVersions => Result<(Vec<VersionEntry>, bool), EngineError>, list_versions;
     UpdateMetadata => Result<Option<Version>, EngineError>, update_metadata;
     CreateUpload => Result<UploadId, EngineError>, create_upload;
@@ -235,32 +235,34 @@ calls! {
     ImportRow => Result<(), EngineError>, import_row;
     WriteBatch => Result<BatchOutcome, EngineError>, write_batch;
     AttributedWrite => Result<Box<Reply>, EngineError>, attributed_write;
-    GetQueues => Result<Vec<QueueStats>, EngineError>, get_queues;
-    ListFailedJobs => Result<Vec<FailedJob>, EngineError>, list_failed_jobs;
-    MaintainQueue => Result<usize, EngineError>, maintain_queue;
-    ReadChanges => Result<Vec<ChangesPage>, EngineError>, read_changes;
-    PollWatch => Result<WatchPage, EngineError>, poll_watch;
-    PutReplica => Result<(), EngineError>, put_replica;
-    MergeReplica => Result<MergeOutcome, EngineError>, merge_replica;
-    DeleteReplica => Result<(), EngineError>, delete_replica;
-    ListConflicts => Result<Vec<Conflict>, EngineError>, list_conflicts;
-    ExpireSiteRows => Result<Option<Box<[u8]>>, EngineError>, expire_site_rows;
-    AppendEntry => Result<Written, EngineError>, append_entry;
-    CloseSegment => Result<(), EngineError>, close_segment;
-    GetLedgerHead => Result<LedgerStatus, EngineError>, get_ledger_head;
-    ReadEntries => Result<Vec<LedgerEntry>, EngineError>, read_entries;
-    ReadHashes => Result<Vec<stria_tlog::Hash>, EngineError>, read_hashes;
-    ReadSegments => Result<Vec<stria_base::ledger::LedgerSegment>, EngineError>, read_segments;
-    ScanRows => Result<RowsPage, EngineError>, scan_for_backup;
-    RestoreRows => Result<(), EngineError>, restore_rows;
-    MoveBody => Result<(), EngineError>, move_body;
-    RestoreObject => Result<RestoreOutcome, EngineError>, restore_object;
-    UpdateSegment => Result<(), EngineError>, update_segment;
-    ListSegments => Result<Vec<(SegmentKey, Segment)>, EngineError>, list_segments;
-    SumSegments => Result<BTreeMap<StorageClass, TierUsage>, EngineError>, sum_segments;
-    RunTierPass => Result<Option<PassOutcome>, EngineError>, run_tier_pass;
+    GetQueues => Result<Vec<QueueStats>, EngineError>, queues.get_queues;
+    ListFailedJobs => Result<Vec<FailedJob>, EngineError>, queues.list_failed_jobs;
+    MaintainQueue => Result<usize, EngineError>, queues.maintain_queue;
+    ReadChanges => Result<Vec<ChangesPage>, EngineError>, feeds.read_changes;
+    PollWatch => Result<WatchPage, EngineError>, feeds.poll_watch;
+    PutReplica => Result<(), EngineError>, replication.put_replica;
+    MergeReplica => Result<MergeOutcome, EngineError>, replication.merge_replica;
+    DeleteReplica => Result<(), EngineError>, replication.delete_replica;
+    ListConflicts => Result<Vec<Conflict>, EngineError>, replication.list_conflicts;
+    ExpireSiteRows => Result<Option<Box<[u8]>>, EngineError>, replication.expire_site_rows;
+    AppendEntry => Result<Written, EngineError>, ledgers.append_entry;
+    CloseSegment => Result<(), EngineError>, ledgers.close_segment;
+    GetLedgerHead => Result<LedgerStatus, EngineError>, ledgers.get_ledger_head;
+    ReadEntries => Result<Vec<LedgerEntry>, EngineError>, ledgers.read_entries;
+    ReadHashes => Result<Vec<stria_tlog::Hash>, EngineError>, ledgers.read_hashes;
+    ReadSegments => Result<Vec<stria_base::ledger::LedgerSegment>, EngineError>, ledgers.read_segments;
+    ScanRows => Result<RowsPage, EngineError>, backup.scan_for_backup;
+    RestoreRows => Result<(), EngineError>, backup.restore_rows;
+    MoveBody => Result<(), EngineError>, tiering.move_body;
+    RestoreObject => Result<RestoreOutcome, EngineError>, tiering.restore_object;
+    UpdateSegment => Result<(), EngineError>, tiering.update_segment;
+    ListSegments => Result<Vec<(SegmentKey, Segment)>, EngineError>, tiering.list_segments;
+    SumSegments => Result<BTreeMap<StorageClass, TierUsage>, EngineError>, tiering.sum_segments;
+    RunTierPass => Result<Option<PassOutcome>, EngineError>, tiering.run_tier_pass;
     SurveyRows => Result<RowSurvey, EngineError>, survey_rows;
-    RewrapRow => Result<(), EngineError>, rewrap_row;
+    RewrapRow => Result<(), EngineError>, rewrapping.rewrap_row;
+    ReportRead => Result<(), EngineError>, feeds.report_read;
+    ListPendingJobs => Result<Vec<Job>, EngineError>, queues.list_pending_jobs;
     // Node-local calls must come last, because `serde` numbers the variants as if skipped ones did
     // not exist.
     #[serde(skip)]

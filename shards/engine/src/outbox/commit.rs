@@ -6,15 +6,15 @@
 use std::pin::Pin;
 
 use serde::{Deserialize, Serialize};
-use stria_base::{BucketId, PgId};
+use stria_base::{BucketId, Hlc, PgId};
 use stria_bucket::{
     events::EventName,
-    outbox::{BucketRules, Destination, QueueId},
+    outbox::{BucketRules, Destination, QueueId, QueueKind},
 };
 use stria_env::Env;
 use stria_store::{Change, Commit, NewBody, StoreError};
 
-use super::{Cause, Job, JobOrder, ObjectEvent, Outbox, Task, job::job_key, queues::Admission};
+use super::{Cause, EventDetails, Job, JobOrder, ObjectEvent, Outbox, Task, job::job_key, queues::Admission};
 use crate::{
     calls::{Call, ObjectLocator, Reply},
     codec::encode_value,
@@ -22,6 +22,7 @@ use crate::{
     error::EngineError,
     keys::kind,
     object::{ObjectMeta, Version},
+    tier::Restore,
 };
 
 /// A write together with the request that makes it, for a bucket whose events somebody receives.
@@ -58,7 +59,8 @@ pub(crate) enum ChangeKind {
     ReplicaRemoved(Version),
     /// A replication job of the version has ended.
     ReplicationEnded {
-        has_failed: bool,
+        /// The id of the destination, if the job has failed.
+        failed: Option<u64>,
     },
     RestoreRequested,
     RestoreCompleted,
@@ -91,7 +93,7 @@ impl<'a> ObjectChange<'a> {
                 false => EventName::DeleteMarkerCreated,
             },
             Created | ReplicaCreated if self.meta.parts.is_some() => EventName::CompleteMultipartUpload,
-            Created | ReplicaCreated => cause.creation.unwrap_or(EventName::Put),
+            Created | ReplicaCreated => cause.implied_event.unwrap_or(EventName::Put),
             Removed(_) if cause.is_lifecycle => EventName::ExpirationDelete,
             Removed(_) | ReplicaRemoved(_) => EventName::Delete,
             Tags if self.meta.tags.is_empty() => EventName::TaggingDelete,
@@ -101,13 +103,39 @@ impl<'a> ObjectChange<'a> {
             RestoreRequested => EventName::RestorePost,
             RestoreCompleted => EventName::RestoreCompleted,
             RestoreExpired => EventName::RestoreDelete,
-            ReplicationEnded { has_failed: true } => EventName::ReplicationFailed,
+            ReplicationEnded { failed: Some(_) } => EventName::ReplicationFailed,
             ReplicaMerged { event, .. } => event?,
             Acl { .. } | Retention | Hold | ReplicationEnded { .. } => return None,
         })
     }
 
-    fn event(&self, cause: Cause, time_ms: u64) -> Option<ObjectEvent> {
+    fn details(&self, rules: Option<&BucketRules>) -> Option<EventDetails> {
+        let class = self.meta.storage_class;
+        match self.kind {
+            ChangeKind::Transitioned => Some(EventDetails::Transition { class }),
+            ChangeKind::RestoreCompleted => match self.meta.active_restore(0)? {
+                Restore::Done { until_ms } => Some(EventDetails::Restore { class, until_ms }),
+                Restore::Ongoing { .. } => None,
+            },
+            ChangeKind::ReplicationEnded { failed } => {
+                let target = rules?.replication.iter().find(|it| Some(it.destination.id()) == failed)?;
+                let rule = target.rule_for(&self.locator.key, &self.meta.tags, self.meta.version_kind());
+                Some(EventDetails::Replication {
+                    rule: rule.map(|rule| rule.id.clone()).unwrap_or_default(),
+                    bucket: target.rules.first()?.bucket.clone(),
+                })
+            }
+            _ => None,
+        }
+    }
+
+    fn event(
+        &self,
+        rules: Option<&BucketRules>,
+        cause: Cause,
+        time_ms: u64,
+        hlc: Hlc,
+    ) -> Option<ObjectEvent> {
         let (version, has_content) = match self.kind {
             ChangeKind::Removed(version) => (version, false),
             ChangeKind::ReplicaRemoved(version) => (Some(version), false),
@@ -115,7 +143,8 @@ impl<'a> ObjectChange<'a> {
         };
         let content = has_content.then_some((self.meta.size, self.meta.etag));
         let (name, key) = (self.event_name(&cause)?, self.locator.key.clone());
-        Some(ObjectEvent { name, key, version, content, time_ms, cause })
+        let details = self.details(rules);
+        Some(ObjectEvent { name, key, version, content, time_ms, hlc: Some(hlc), details, cause })
     }
 
     /// Whether the change may be refused because a queue is full.
@@ -228,23 +257,54 @@ impl<E: Env> Engine<E> {
         let outbox = &self.0.outbox;
         for change in described {
             if matches!(change.kind, ChangeKind::Created | ChangeKind::ReplicaCreated) {
-                self.check_key_fence(&change.meta.seal)?;
+                self.rewrapping().check_key_fence(&change.meta.seal)?;
             }
-            self.check_ledger_change(change, &changes)?;
+            self.ledgers().check_ledger_change(change, &changes)?;
             let rules = outbox.rules(change.locator.bucket);
             if outbox.has_listeners(change.locator.bucket) {
                 self.add_event_jobs(rules.as_deref(), change, &mut batch)?;
             }
             if rules.is_some() || change.meta.replication.is_some() {
-                self.add_replication_jobs(rules.as_deref(), change, &mut changes, &mut batch);
+                self.replication().add_replication_jobs(rules.as_deref(), change, &mut changes, &mut batch);
             }
         }
         self.commit_jobs(pg, changes, batch)
     }
 
+    /// Sequences the notifications for a key that DeleteObjects has not found, as S3 sends them.
+    /// Change feeds and watchers get nothing, because nothing has changed. Returns `None` if there
+    /// is nothing to send, or no room for it.
+    pub(crate) fn commit_missing_deletion(
+        &self,
+        locator: &ObjectLocator,
+    ) -> Result<Option<ChangeCommit<'_>>, EngineError> {
+        let is_reported = self.1.as_ref().is_some_and(|cause| cause.implied_event == Some(EventName::Delete));
+        if !is_reported || self.admit_row().is_err() {
+            return Ok(None);
+        }
+        let meta = ObjectMeta::new(0, [0; 16]);
+        let change = ObjectChange::new(locator, &meta, ChangeKind::Removed(None));
+        let mut batch = JobBatch::default();
+        self.add_event_jobs(self.0.outbox.rules(locator.bucket).as_deref(), &change, &mut batch)?;
+        batch.watched.clear();
+        // A record needs at least one row, and a full queue that has its gap takes none.
+        batch.jobs.retain(|(queue, _)| {
+            queue.kind == QueueKind::Event
+                && matches!(
+                    self.queues().admission(locator.pg, *queue),
+                    Admission::Open | Admission::NeedsGap
+                )
+        });
+        (!batch.jobs.is_empty()).then(|| self.commit_jobs(locator.pg, Vec::new(), batch)).transpose()
+    }
+
     /// Fails with `OutboxFull` unless `queue` takes another job.
     pub(crate) fn check_queue_is_open(&self, pg: PgId, queue: QueueId) -> Result<(), EngineError> {
-        if self.admission(pg, queue) == Admission::Open { Ok(()) } else { Err(EngineError::OutboxFull) }
+        if self.queues().admission(pg, queue) == Admission::Open {
+            Ok(())
+        } else {
+            Err(EngineError::OutboxFull)
+        }
     }
 
     fn add_event_jobs(
@@ -254,7 +314,8 @@ impl<E: Env> Engine<E> {
         batch: &mut JobBatch,
     ) -> Result<(), EngineError> {
         let (bucket, created_ms) = (change.locator.bucket, self.0.store.wall_ms());
-        let Some(event) = change.event(self.1.as_deref().cloned().unwrap_or_default(), created_ms) else {
+        let cause = self.1.as_deref().cloned().unwrap_or_default();
+        let Some(event) = change.event(rules, cause, created_ms, self.0.store.next_hlc()) else {
             return Ok(());
         };
         if self.0.outbox.watches.borrow().contains(bucket) {
@@ -262,18 +323,10 @@ impl<E: Env> Engine<E> {
         }
         let Some(rules) = rules else { return Ok(()) };
         let mut add = |destination: Destination, rule: &str, is_minio| {
-            let (owner, region) = (rules.owner.clone(), rules.region.clone());
-            let task = Task::Event { event: event.clone(), owner, region, rule: rule.to_owned(), is_minio };
-            batch.push(
-                destination.queue(bucket),
-                Job { created_ms, bucket: rules.bucket.clone(), destination, task },
-            );
+            let queue = destination.queue(bucket);
+            batch.push(queue, Job::of_event(rules, destination, rule, is_minio, event.clone()));
         };
-        for target in &rules.notifications {
-            let Some(rule) = target.rules.iter().find(|rule| rule.filter.matches(event.name, &event.key))
-            else {
-                continue;
-            };
+        for (target, rule) in rules.notifications_of(event.name, &event.key) {
             let destination = Destination::Remote(target.remote);
             if target.blocks_when_full && change.may_block() {
                 self.check_queue_is_open(change.locator.pg, destination.queue(bucket))?;
@@ -302,7 +355,7 @@ impl<E: Env> Engine<E> {
         let pg_seq = store.last_record(pg) + 1;
         let (mut added, mut dropped) = (Vec::<(QueueId, JobOrder, Job)>::new(), Vec::new());
         for (index, (queue, job)) in (1..).zip(jobs) {
-            let admission = if ignores_limit { Admission::Open } else { self.admission(pg, queue) };
+            let admission = if ignores_limit { Admission::Open } else { self.queues().admission(pg, queue) };
             if admission == Admission::Open {
                 added.push((queue, JobOrder { pg_seq, index }, job));
                 continue;
@@ -321,8 +374,10 @@ impl<E: Env> Engine<E> {
         changes.append(&mut new_rows);
         let commit = self.commit_with_layout(pg, changes)?;
         assert_eq!(commit.pg_seq(), pg_seq, "job keys contain the number of their record");
-        added.iter().for_each(|(queue, order, job)| self.count_added(pg, *queue, *order, job));
-        dropped.into_iter().for_each(|queue| self.count_totals(pg, queue, |totals| totals.dropped += 1));
+        added.iter().for_each(|(queue, order, job)| self.queues().count_added(pg, *queue, *order, job));
+        dropped
+            .into_iter()
+            .for_each(|queue| self.queues().count_totals(pg, queue, |totals| totals.dropped += 1));
         let queues = added.into_iter().map(|(queue, ..)| queue).collect();
         Ok(ChangeCommit { commit, effects: Some(Box::new(Effects { outbox, pg, queues, watched })) })
     }

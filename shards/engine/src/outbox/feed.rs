@@ -10,7 +10,7 @@ use stria_env::Env;
 use stria_store::{Change, NewBody};
 
 use super::{Job, JobOrder, PAGE_JOBS, Task, job::job_key};
-use crate::{codec::encode_value, engine::Engine, error::EngineError, keys::kind};
+use crate::{codec::encode_value, error::EngineError, facets::Feeds, keys::kind};
 
 /// The number of rows of one PG that one call examines at most.
 const EXAMINED_ROWS_MAX: usize = 16 * PAGE_JOBS;
@@ -56,11 +56,11 @@ pub struct ChangesPage {
     pub is_at_end: bool,
 }
 
-impl<E: Env> Engine<E> {
-    pub(crate) async fn read_changes(&self, call: ReadChanges) -> Result<Vec<ChangesPage>, EngineError> {
+impl<E: Env> Feeds<'_, E> {
+    pub(crate) async fn read_changes(self, call: ReadChanges) -> Result<Vec<ChangesPage>, EngineError> {
         let mut pages = Vec::new();
         for (pg, position) in &call.positions {
-            self.close_gap(*pg, call.queue);
+            self.engine.queues().close_gap(*pg, call.queue);
             let start = self.resolve_position((*pg, call.queue), *position).await?;
             pages.push(self.read_page(*pg, start, &call).await?);
         }
@@ -68,11 +68,11 @@ impl<E: Env> Engine<E> {
     }
 
     async fn resolve_position(
-        &self,
+        self,
         part: (PgId, QueueId),
         position: FeedPosition,
     ) -> Result<JobOrder, EngineError> {
-        let (store, mut start) = (&self.0.store, JobOrder::default());
+        let (store, mut start) = (&self.engine.0.store, JobOrder::default());
         let is_skipped = |job: &Job| match position {
             FeedPosition::Time(time_ms) => job.created_ms < time_ms,
             _ => job.task == Task::Gap,
@@ -86,26 +86,26 @@ impl<E: Env> Engine<E> {
                 Ok(now)
             }
             FeedPosition::Oldest | FeedPosition::Time(_) => loop {
-                let jobs = self.read_jobs(part, start, PAGE_JOBS).await?;
+                let jobs = self.engine.queues().read_jobs(part, start, PAGE_JOBS).await?;
                 let skipped = jobs.iter().take_while(|(_, job)| is_skipped(job)).count();
                 start = jobs[..skipped].last().map_or(start, |(order, _)| *order);
                 if skipped < PAGE_JOBS {
                     return Ok(start);
                 }
-                self.env().sleep(0).await;
+                self.engine.env().sleep(0).await;
             },
         }
     }
 
     async fn read_page(
-        &self,
+        self,
         pg: PgId,
         start: JobOrder,
         call: &ReadChanges,
     ) -> Result<ChangesPage, EngineError> {
         let mut page = ChangesPage { pg, start, changes: Vec::new(), end: start, is_at_end: false };
         for _ in 0..EXAMINED_ROWS_MAX / PAGE_JOBS {
-            let jobs = self.read_jobs((pg, call.queue), page.end, PAGE_JOBS).await?;
+            let jobs = self.engine.queues().read_jobs((pg, call.queue), page.end, PAGE_JOBS).await?;
             let is_last = jobs.len() < PAGE_JOBS;
             for (order, job) in jobs {
                 match job.key() {
@@ -126,16 +126,16 @@ impl<E: Env> Engine<E> {
         Ok(page)
     }
 
-    pub(super) async fn trim_feed(&self, pg: PgId, queue: QueueId) -> Result<usize, EngineError> {
-        let feed = self.0.outbox.rules(queue.bucket).and_then(|rules| rules.change_feed);
+    pub(super) async fn trim_feed(self, pg: PgId, queue: QueueId) -> Result<usize, EngineError> {
+        let feed = self.engine.0.outbox.rules(queue.bucket).and_then(|rules| rules.change_feed);
         let Some(feed) = feed.filter(|feed| feed.id == queue.destination) else { return Ok(0) };
-        let expired_ms = self.0.store.wall_ms().saturating_sub(feed.keep_ms);
-        let jobs = self.read_jobs((pg, queue), JobOrder::default(), PAGE_JOBS).await?;
+        let expired_ms = self.engine.0.store.wall_ms().saturating_sub(feed.keep_ms);
+        let jobs = self.engine.queues().read_jobs((pg, queue), JobOrder::default(), PAGE_JOBS).await?;
         let leading_gaps = jobs.iter().take_while(|(_, job)| job.task == Task::Gap).count();
-        let changes = self.pending_jobs(pg, queue).saturating_sub(leading_gaps as u64);
-        let excess = match self.0.outbox.oversized.borrow().contains(&queue) {
+        let changes = self.engine.queues().pending_jobs(pg, queue).saturating_sub(leading_gaps as u64);
+        let excess = match self.engine.0.outbox.oversized.borrow().contains(&queue) {
             true => changes,
-            false => changes.saturating_sub(self.queue_rows_max(queue)),
+            false => changes.saturating_sub(self.engine.queues().queue_rows_max(queue)),
         };
         let expired = jobs.iter().take_while(|(_, job)| job.created_ms < expired_ms).count();
         let count = expired.max(leading_gaps + excess.min(PAGE_JOBS as u64) as usize).min(jobs.len());
@@ -147,7 +147,7 @@ impl<E: Env> Engine<E> {
         let meta = encode_value(&Job { task: Task::Gap, ..job.clone() });
         let gap = Change::Put { key: job_key(kind::JOB, queue, *last), meta, body: NewBody::None };
         let older: Vec<JobOrder> = older.iter().map(|(order, _)| *order).collect();
-        self.remove_jobs(pg, queue, &older, vec![gap]).await?;
+        self.engine.queues().remove_jobs(pg, queue, &older, vec![gap]).await?;
         Ok(count)
     }
 }

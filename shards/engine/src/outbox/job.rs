@@ -6,56 +6,15 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use stria_base::BucketId;
-use stria_bucket::{
-    events::EventName,
-    outbox::{Destination, QueueId, QueueKind},
-};
+use stria_bucket::outbox::{BucketRules, Destination, QueueId, QueueKind};
 
+use super::ObjectEvent;
 use crate::{
     codec::{decode_extended_value, decode_value},
     keys::{self, RESERVED_BUCKET, kind},
-    object::{Etag, Version, VersionId},
+    object::{Version, VersionId},
     replica::{Conflict, ScanState, Tombstone},
 };
-
-/// The request that made a change.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Cause {
-    /// The event of a new object, if it is not a plain PUT or a completed upload.
-    pub creation: Option<EventName>,
-    /// The id of the caller.
-    pub principal: String,
-    /// The address of the client.
-    pub address: String,
-    /// The id of the request.
-    pub request_id: String,
-    /// Whether a lifecycle rule made the change.
-    pub is_lifecycle: bool,
-}
-
-impl Cause {
-    pub(crate) fn lifecycle() -> Self {
-        // Consumers of S3 events recognize expirations by this principal.
-        Self { principal: "s3.amazonaws.com".into(), is_lifecycle: true, ..Self::default() }
-    }
-}
-
-/// A committed change of an object, with everything that its message needs.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ObjectEvent {
-    /// The kind of the change.
-    pub name: EventName,
-    /// The object key.
-    pub key: Bytes,
-    /// The version that was created, changed or removed.
-    pub version: Option<Version>,
-    /// The object's size and ETag; `None` for removals and delete markers.
-    pub content: Option<(u64, Etag)>,
-    /// The time of the change, in milliseconds since 1970.
-    pub time_ms: u64,
-    /// The request that made the change.
-    pub cause: Cause,
-}
 
 /// The replication of one version. The job sends the state that the version has when it runs,
 /// under the rule that its queue has for the version then. Its size does not depend on that rule.
@@ -137,6 +96,21 @@ pub struct Job {
 }
 
 impl Job {
+    /// The job that delivers `event` to `destination`, for the notification rule with the id
+    /// `rule`.
+    pub(super) fn of_event(
+        rules: &BucketRules,
+        destination: Destination,
+        rule: &str,
+        is_minio: bool,
+        event: ObjectEvent,
+    ) -> Self {
+        let created_ms = event.time_ms;
+        let (owner, region) = (rules.owner.clone(), rules.region.clone());
+        let task = Task::Event { event, owner, region, rule: rule.to_owned(), is_minio };
+        Self { created_ms, bucket: rules.bucket.clone(), destination, task }
+    }
+
     /// The object key, by which jobs are ordered; `None` for a gap.
     #[must_use]
     pub fn key(&self) -> Option<&Bytes> {
@@ -306,9 +280,23 @@ mod tests {
                 b"\x01o\x01r\x01u\x01",
             ],
             "Event{event:ObjectEvent{name:Delete,key:bk,version:Some(Version{id:VersionId(9),is_null:true}),\
-             content:None,time_ms:6,cause:Cause{creation:Some(Copy),principal:p,address:h,request_id:i,\
-             is_lifecycle:true}},owner:o,region:r,rule:u,is_minio:true}",
+             content:None,time_ms:6,hlc:None,details:None,cause:Cause{implied_event:Some(Copy),principal:p,\
+             address:h,request_id:i,is_lifecycle:true}},owner:o,region:r,rule:u,is_minio:true}",
         );
+        for (details, expected) in [
+            (&b"\x00\x05"[..], "Transition{class:Glacier}"),
+            (b"\x01\x06\x08", "Restore{class:DeepArchive,until_ms:8}"),
+            (b"\x02\x01r\x01d", "Replication{rule:r,bucket:d}"),
+        ] {
+            assert_stored::<ObjectEvent>(
+                &[b"\x0b\x01k\x00", b"\x02\x00\x07\x01", details, b"\x06\x00\x00\x00\x00\x01"],
+                &format!(
+                    "ObjectEvent{{name:Transition,key:bk,version:None,content:None,time_ms:6,hlc:Some(Hlc(7)),\
+                     details:Some({expected}),cause:Cause{{implied_event:None,principal:,address:,request_id:,\
+                     is_lifecycle:true}}}}"
+                ),
+            );
+        }
     }
 
     #[test]
@@ -327,8 +315,8 @@ mod tests {
         let stamps = "Stamps{existence:VersionId(1),tags:VersionId(2),acl:VersionId(3),hold:VersionId(4),\
                       retention:VersionId(5)}";
         assert_stored::<Tombstone>(
-            &[&[9, 1, 2, 3, 4, 5]],
-            &format!("Tombstone{{stamp:VersionId(9),seen:{stamps}}}"),
+            &[&[9, 1, 2, 3, 4, 5], &[1]],
+            &format!("Tombstone{{stamp:VersionId(9),seen:{stamps},is_expiry:true}}"),
         );
         assert_stored::<Conflict>(
             &[b"\x01k\x09\x08"],

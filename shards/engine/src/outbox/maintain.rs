@@ -15,8 +15,8 @@ use super::{FailedJob, Job, JobBatch, JobOrder, PAGE_JOBS, Task, job::job_key};
 use crate::{
     calls::ObjectLocator,
     codec::{decode_value, encode_value},
-    engine::Engine,
     error::EngineError,
+    facets::Queues,
     keys::{self, kind},
 };
 
@@ -46,6 +46,8 @@ pub enum QueueAction {
     PurgeFailed,
     /// Removes pending and failed jobs, because their destination no longer exists.
     Discard,
+    /// Moves pending jobs to the failed list, at an operator's request. Gaps stay.
+    Skip,
 }
 
 /// The result of one job.
@@ -90,6 +92,17 @@ pub struct ListFailedJobs {
     pub limit: usize,
 }
 
+/// Returns the first pending jobs of a queue.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ListPendingJobs {
+    /// The PGs, all owned by the core that runs the call.
+    pub pgs: Vec<PgId>,
+    /// The queue.
+    pub queue: QueueId,
+    /// The largest number of jobs to return.
+    pub limit: usize,
+}
+
 fn delete_row(row_kind: u8, queue: QueueId, order: JobOrder) -> Change {
     Change::Delete { key: job_key(row_kind, queue, order) }
 }
@@ -108,8 +121,8 @@ fn completion_changes(queue: QueueId, job: &Job, completion: &Completion) -> Vec
     changes
 }
 
-impl<E: Env> Engine<E> {
-    pub(crate) async fn list_failed_jobs(&self, call: ListFailedJobs) -> Result<Vec<FailedJob>, EngineError> {
+impl<E: Env> Queues<'_, E> {
+    pub(crate) async fn list_failed_jobs(self, call: ListFailedJobs) -> Result<Vec<FailedJob>, EngineError> {
         let mut failed = Vec::new();
         for pg in call.pgs {
             let room = call.limit - failed.len();
@@ -119,19 +132,39 @@ impl<E: Env> Engine<E> {
         Ok(failed)
     }
 
-    pub(crate) async fn maintain_queue(&self, call: MaintainQueue) -> Result<usize, EngineError> {
+    pub(crate) async fn list_pending_jobs(self, call: ListPendingJobs) -> Result<Vec<Job>, EngineError> {
+        let mut jobs = Vec::new();
+        for pg in call.pgs {
+            let rows =
+                self.read_rows((pg, call.queue), kind::JOB, JobOrder::default(), call.limit - jobs.len());
+            jobs.extend(rows.await?.into_iter().map(|(_, job)| job));
+        }
+        Ok(jobs)
+    }
+
+    pub(crate) async fn maintain_queue(self, call: MaintainQueue) -> Result<usize, EngineError> {
         let MaintainQueue { pg, queue, action } = call;
         // Actions of one queue take turns, so each sees the committed result of the last.
         let lock_name = [&super::scan_key(queue)[..], &pg.0.to_be_bytes()].concat();
-        let _lock = self.lock_key(&lock_name).await;
+        let _lock = self.engine.lock_key(&lock_name).await;
         self.load_queues(pg).await?;
         let _running = self.pg_queues(pg).actions.clone();
         match action {
             QueueAction::Complete(completions) => self.complete_jobs(pg, queue, completions).await,
-            QueueAction::AdvanceScan => self.advance_scan(pg, queue).await,
-            QueueAction::Trim => self.trim_feed(pg, queue).await,
+            QueueAction::AdvanceScan => self.engine.replication().advance_scan(pg, queue).await,
+            QueueAction::Trim => self.engine.feeds().trim_feed(pg, queue).await,
             QueueAction::RetryFailed => self.take_failed(pg, queue, true).await,
             QueueAction::PurgeFailed => self.take_failed(pg, queue, false).await,
+            QueueAction::Skip => {
+                let jobs =
+                    self.read_rows::<Job>((pg, queue), kind::JOB, JobOrder::default(), PAGE_JOBS).await?;
+                let skip =
+                    |order| Completion { order, result: JobResult::Failed("skipped by request".into()) };
+                let orders = jobs.into_iter().map(|(order, _)| order).filter(|order| !order.is_gap());
+                let skipped = self.complete_jobs(pg, queue, orders.map(skip).collect()).await;
+                self.count_totals(pg, queue, |totals| totals.skips += 1);
+                skipped
+            }
             QueueAction::Discard => {
                 let jobs =
                     self.read_rows::<Job>((pg, queue), kind::JOB, JobOrder::default(), PAGE_JOBS).await?;
@@ -142,13 +175,13 @@ impl<E: Env> Engine<E> {
         }
     }
 
-    async fn hold_rows(&self, pg: PgId, changes: &[Change]) -> Result<Resolved<E>, EngineError> {
-        Ok(self.0.store.resolve(pg, &changes.iter().map(Change::key).collect::<Vec<_>>()).await?)
+    async fn hold_rows(self, pg: PgId, changes: &[Change]) -> Result<Resolved<E>, EngineError> {
+        Ok(self.engine.0.store.resolve(pg, &changes.iter().map(Change::key).collect::<Vec<_>>()).await?)
     }
 
     /// Deletes jobs, in one record with `more`.
     pub(super) async fn remove_jobs(
-        &self,
+        self,
         pg: PgId,
         queue: QueueId,
         orders: &[JobOrder],
@@ -160,12 +193,12 @@ impl<E: Env> Engine<E> {
         let changes: Vec<_> =
             orders.iter().map(|order| delete_row(kind::JOB, queue, *order)).chain(more).collect();
         let _held = self.hold_rows(pg, &changes).await?;
-        self.0.store.commit(pg, changes)?.wait().await?;
+        self.engine.0.store.commit(pg, changes)?.wait().await?;
         orders.iter().for_each(|order| self.count_removed(pg, queue, *order, false));
         Ok(())
     }
 
-    fn count_removed(&self, pg: PgId, queue: QueueId, order: JobOrder, has_failed: bool) {
+    fn count_removed(self, pg: PgId, queue: QueueId, order: JobOrder, has_failed: bool) {
         self.count_removal(pg, queue, |state| {
             state.stats.pending = state.stats.pending.saturating_sub(1);
             state.stats.gaps = state.stats.gaps.saturating_sub(order.is_gap().into());
@@ -174,24 +207,24 @@ impl<E: Env> Engine<E> {
         });
     }
 
-    fn count_completed(&self, pg: PgId, queue: QueueId, completion: &Completion) {
+    fn count_completed(self, pg: PgId, queue: QueueId, completion: &Completion) {
         let has_failed = matches!(completion.result, JobResult::Failed(_));
         self.count_totals(pg, queue, |totals| totals.done += u64::from(!has_failed));
         self.count_removed(pg, queue, completion.order, has_failed);
     }
 
     async fn complete_jobs(
-        &self,
+        self,
         pg: PgId,
         queue: QueueId,
         all: Vec<Completion>,
     ) -> Result<usize, EngineError> {
         let rows =
             |one: &Completion| [kind::JOB, kind::FAILED_JOB].map(|kind| job_key(kind, queue, one.order));
-        let _held = self.0.store.resolve(pg, &all.iter().flat_map(rows).collect::<Vec<_>>()).await?;
+        let _held = self.engine.0.store.resolve(pg, &all.iter().flat_map(rows).collect::<Vec<_>>()).await?;
         let stored = |completion: Completion| {
             let key = job_key(kind::JOB, queue, completion.order);
-            Some((self.0.store.newest(pg, &key, |row, _| decode_value::<Job>(row?.meta))?, completion))
+            Some((self.engine.0.store.newest(pg, &key, |row, _| decode_value::<Job>(row?.meta))?, completion))
         };
         let jobs: Vec<(Job, Completion)> = all.into_iter().filter_map(stored).collect();
         if jobs.is_empty() {
@@ -200,7 +233,7 @@ impl<E: Env> Engine<E> {
         if matches!(queue.kind, QueueKind::Event | QueueKind::Tier) {
             let changes =
                 jobs.iter().flat_map(|(job, completion)| completion_changes(queue, job, completion));
-            self.0.store.commit(pg, changes.collect())?.wait().await?;
+            self.engine.0.store.commit(pg, changes.collect())?.wait().await?;
             jobs.iter().for_each(|(_, completion)| self.count_completed(pg, queue, completion));
             return Ok(jobs.len());
         }
@@ -218,7 +251,7 @@ impl<E: Env> Engine<E> {
     }
 
     async fn complete_replication_job(
-        &self,
+        self,
         pg: PgId,
         queue: QueueId,
         job: &Job,
@@ -226,24 +259,27 @@ impl<E: Env> Engine<E> {
     ) -> Result<(), EngineError> {
         let changes = completion_changes(queue, job, completion);
         let (Task::Replicate(task) | Task::Verify(task)) = &job.task else {
-            return self.restart_scan_after_gap(pg, queue, changes).await;
+            return self.engine.replication().restart_scan_after_gap(pg, queue, changes).await;
         };
         if matches!(&completion.result, JobResult::Sent(sent) if sent.needs_verification) {
             // No gap could stand for a verification, and each takes the place of a finished job.
             let mut batch = JobBatch { ignores_limit: true, ..JobBatch::default() };
-            let created_ms = self.0.store.wall_ms();
+            let created_ms = self.engine.0.store.wall_ms();
             let verification = Job { created_ms, task: Task::Verify(task.clone()), ..job.clone() };
             batch.push(QueueId { kind: QueueKind::Verification, ..queue }, verification);
-            self.commit_jobs(pg, Vec::new(), batch)?.wait().await?;
+            self.engine.commit_jobs(pg, Vec::new(), batch)?.wait().await?;
         }
         let locator = ObjectLocator { pg, bucket: queue.bucket, key: task.key.clone() };
-        let _lock = self.lock_key(&keys::object(queue.bucket, &task.key)).await;
+        let _lock = self.engine.lock_key(&keys::object(queue.bucket, &task.key)).await;
         let result = if matches!(job.task, Task::Verify(_)) { &JobResult::Done } else { &completion.result };
-        self.record_replication_result(&locator, (task.version, queue.destination), result, changes).await
+        self.engine
+            .replication()
+            .record_replication_result(&locator, (task.version, queue.destination), result, changes)
+            .await
     }
 
     /// Removes a page of failed jobs, and adds them to the queue again if `is_retry`.
-    async fn take_failed(&self, pg: PgId, queue: QueueId, is_retry: bool) -> Result<usize, EngineError> {
+    async fn take_failed(self, pg: PgId, queue: QueueId, is_retry: bool) -> Result<usize, EngineError> {
         let failed: Vec<(JobOrder, FailedJob)> =
             self.read_rows((pg, queue), kind::FAILED_JOB, JobOrder::default(), PAGE_JOBS).await?;
         let changes: Vec<_> =
@@ -256,10 +292,10 @@ impl<E: Env> Engine<E> {
             if let Task::Replicate(task) = &mut job.task {
                 task.is_resend = true;
             }
-            batch.push(queue, Job { created_ms: self.0.store.wall_ms(), ..job });
+            batch.push(queue, Job { created_ms: self.engine.0.store.wall_ms(), ..job });
         }
         let _held = self.hold_rows(pg, &changes).await?;
-        self.commit_jobs(pg, changes, batch)?.wait().await?;
+        self.engine.commit_jobs(pg, changes, batch)?.wait().await?;
         self.count_removal(pg, queue, |state| {
             state.stats.failed = state.stats.failed.saturating_sub(count as u64)
         });

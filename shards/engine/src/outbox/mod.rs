@@ -15,10 +15,12 @@
 //! Everything here runs on the PG's owner core.
 
 mod commit;
+mod event;
 mod feed;
 mod job;
 mod maintain;
 mod queues;
+mod reads;
 mod restore;
 mod watch;
 
@@ -35,10 +37,14 @@ use stria_env::sync::{Notified, Notify, Semaphore};
 
 pub use self::{
     commit::AttributedWrite,
+    event::{Cause, EventDetails, ObjectEvent},
     feed::{ChangesPage, FeedPosition, ReadChanges},
-    job::{Cause, FailedJob, Job, JobOrder, ObjectEvent, ReplicationTask, Task, describe_row, is_decodable},
-    maintain::{Completion, JobResult, ListFailedJobs, MaintainQueue, QueueAction, SentVersion},
+    job::{FailedJob, Job, JobOrder, ReplicationTask, Task, describe_row, is_decodable},
+    maintain::{
+        Completion, JobResult, ListFailedJobs, ListPendingJobs, MaintainQueue, QueueAction, SentVersion,
+    },
     queues::{GetQueues, QueueStats, QueueTotals},
+    reads::ReportRead,
     watch::{PollWatch, WatchPage, WatchPosition},
 };
 pub(crate) use self::{

@@ -22,8 +22,8 @@ use super::{
 };
 use crate::{
     codec::{decode_extended_value, decode_value},
-    engine::Engine,
     error::EngineError,
+    facets::Queues,
     keys::{self, RESERVED_BUCKET, kind},
     replica::ScanState,
 };
@@ -110,13 +110,15 @@ pub struct QueueTotals {
     pub done: u64,
     /// The number of jobs that a gap has replaced.
     pub dropped: u64,
+    /// The number of times that jobs were taken from the queue without its workers.
+    pub skips: u64,
 }
 
 /// One PG's part of a queue.
 pub(super) struct QueueState {
     pub(super) stats: QueueStats,
     is_full: bool,
-    /// Whether the last job is a gap that nobody has seen yet, and so covers further drops.
+    /// Whether the last job is a gap that has not been read yet, and so covers further drops.
     pub(super) has_open_gap: bool,
 }
 
@@ -187,10 +189,10 @@ pub(super) enum Admission {
     Covered,
 }
 
-impl<E: Env> Engine<E> {
+impl<'a, E: Env> Queues<'a, E> {
     /// The queues of `pg` in its current epoch.
-    pub(super) fn pg_queues(&self, pg: PgId) -> RefMut<'_, PgQueues> {
-        let (epoch, horizon) = (self.0.store.next_epoch(pg), self.0.store.last_record(pg));
+    pub(super) fn pg_queues(self, pg: PgId) -> RefMut<'a, PgQueues> {
+        let (epoch, horizon) = (self.engine.0.store.next_epoch(pg), self.engine.0.store.last_record(pg));
         let fresh = || PgQueues {
             epoch,
             actions: Rc::default(),
@@ -199,7 +201,7 @@ impl<E: Env> Engine<E> {
             queues: BTreeMap::new(),
             scans: BTreeMap::new(),
         };
-        RefMut::map(self.0.outbox.pgs.borrow_mut(), |pgs| {
+        RefMut::map(self.engine.0.outbox.pgs.borrow_mut(), |pgs| {
             let state = pgs.entry(pg).or_insert_with(fresh);
             if state.epoch != epoch {
                 *state = PgQueues { actions: state.actions.clone(), ..fresh() };
@@ -209,24 +211,24 @@ impl<E: Env> Engine<E> {
     }
 
     /// The number of rows at which one PG's part of `queue` is full.
-    pub(super) fn queue_rows_max(&self, queue: QueueId) -> u64 {
-        let pgs = self.0.outbox.rules(queue.bucket).map_or(1, |rules| rules.pgs.max(1));
-        self.0.outbox.config().queue_rows_max.div_ceil(u64::from(pgs))
+    pub(super) fn queue_rows_max(self, queue: QueueId) -> u64 {
+        let pgs = self.engine.0.outbox.rules(queue.bucket).map_or(1, |rules| rules.pgs.max(1));
+        self.engine.0.outbox.config().queue_rows_max.div_ceil(u64::from(pgs))
     }
 
     /// Whether rows arrive faster than the index pages them out, so that writes will soon be
     /// refused. Replication jobs can wait for a scan instead of taking the remaining room.
-    fn is_index_nearly_full(&self) -> bool {
+    fn is_index_nearly_full(self) -> bool {
         // This must be above the seven eighths at which paging begins, or the queue stays full.
-        self.0.store.index_bytes() > self.0.index_bytes_max.get() as u64 / 16 * 15
+        self.engine.0.store.index_bytes() > self.engine.0.index_bytes_max.get() as u64 / 16 * 15
     }
 
-    pub(super) fn admission(&self, pg: PgId, queue: QueueId) -> Admission {
+    pub(super) fn admission(self, pg: PgId, queue: QueueId) -> Admission {
         // A change feed makes room by expiring its oldest rows.
         let is_limited = queue.kind != QueueKind::ChangeFeed;
-        let mut is_full = self.0.store.space_level() == SpaceLevel::Deletions
+        let mut is_full = self.engine.0.store.space_level() == SpaceLevel::Deletions
             || queue.kind == QueueKind::Replication && self.is_index_nearly_full()
-            || is_limited && self.0.outbox.oversized.borrow().contains(&queue);
+            || is_limited && self.engine.0.outbox.oversized.borrow().contains(&queue);
         let (rows_max, mut has_open_gap) = (self.queue_rows_max(queue), false);
         if let Some(state) = self.pg_queues(pg).queues.get_mut(&queue) {
             let rows = state.stats.pending + state.stats.failed;
@@ -241,7 +243,7 @@ impl<E: Env> Engine<E> {
     }
 
     /// The number of jobs that one PG's part of `queue` takes before it is full.
-    pub(crate) fn queue_room(&self, pg: PgId, queue: QueueId) -> u64 {
+    pub(crate) fn queue_room(self, pg: PgId, queue: QueueId) -> u64 {
         if self.admission(pg, queue) != Admission::Open {
             return 0;
         }
@@ -250,7 +252,7 @@ impl<E: Env> Engine<E> {
     }
 
     /// Counts a job that has just been sequenced.
-    pub(super) fn count_added(&self, pg: PgId, queue: QueueId, order: JobOrder, job: &Job) {
+    pub(super) fn count_added(self, pg: PgId, queue: QueueId, order: JobOrder, job: &Job) {
         let mut queues = self.pg_queues(pg);
         if queues.load == LoadState::Missing {
             // The state may have been created after the record, which the scan must not count too.
@@ -265,14 +267,14 @@ impl<E: Env> Engine<E> {
 
     /// Like [`Self::update_queue`], for rows that an action has removed. If a new epoch has begun
     /// during the action, the scan that is yet to come will not count them in the first place.
-    pub(super) fn count_removal(&self, pg: PgId, queue: QueueId, update: impl FnOnce(&mut QueueState)) {
+    pub(super) fn count_removal(self, pg: PgId, queue: QueueId, update: impl FnOnce(&mut QueueState)) {
         if self.pg_queues(pg).load == LoadState::Loaded {
             self.update_queue(pg, queue, update);
         }
     }
 
     /// Changes the state of a queue, and forgets it once it is empty.
-    pub(super) fn update_queue(&self, pg: PgId, queue: QueueId, update: impl FnOnce(&mut QueueState)) {
+    pub(super) fn update_queue(self, pg: PgId, queue: QueueId, update: impl FnOnce(&mut QueueState)) {
         let mut queues = self.pg_queues(pg);
         let Some(state) = queues.queues.get_mut(&queue) else { return };
         update(state);
@@ -284,25 +286,32 @@ impl<E: Env> Engine<E> {
         }
     }
 
-    pub(super) fn count_totals(&self, pg: PgId, queue: QueueId, count: impl FnOnce(&mut QueueTotals)) {
+    pub(super) fn count_totals(self, pg: PgId, queue: QueueId, count: impl FnOnce(&mut QueueTotals)) {
         let queues = self.pg_queues(pg);
         let Some(QueueState { stats, .. }) = queues.queues.get(&queue) else { return };
-        count(self.0.outbox.totals.borrow_mut().entry(queue).or_insert_with(|| QueueTotals {
+        count(self.engine.0.outbox.totals.borrow_mut().entry(queue).or_insert_with(|| QueueTotals {
             bucket: stats.bucket.clone(),
             destination: stats.destination.clone(),
             done: 0,
             dropped: 0,
+            skips: 0,
         }));
     }
 
     /// The counters of this core's queues.
     #[must_use]
-    pub fn queue_totals(&self) -> BTreeMap<QueueId, QueueTotals> {
-        self.0.outbox.totals.borrow().clone()
+    pub fn queue_totals(self) -> BTreeMap<QueueId, QueueTotals> {
+        self.engine.0.outbox.totals.borrow().clone()
+    }
+
+    /// Returns [`QueueTotals::skips`]. A worker's jobs may be gone when it changes.
+    #[must_use]
+    pub fn queue_skips(self, queue: QueueId) -> u64 {
+        self.engine.0.outbox.totals.borrow().get(&queue).map_or(0, |totals| totals.skips)
     }
 
     /// Records the runner's view of a queue for the statistics.
-    pub fn report_queue(&self, pg: PgId, queue: QueueId, oldest_ms: Option<u64>, last_error: Option<&str>) {
+    pub fn report_queue(self, pg: PgId, queue: QueueId, oldest_ms: Option<u64>, last_error: Option<&str>) {
         self.update_queue(pg, queue, |state| {
             state.stats.oldest_ms = oldest_ms.or(state.stats.oldest_ms);
             if state.stats.last_error.as_deref() != last_error {
@@ -312,15 +321,15 @@ impl<E: Env> Engine<E> {
     }
 
     /// Makes the next dropped job add a gap of its own. Call this before a gap is acted on.
-    pub fn close_gap(&self, pg: PgId, queue: QueueId) {
+    pub fn close_gap(self, pg: PgId, queue: QueueId) {
         self.update_queue(pg, queue, |state| state.has_open_gap = false);
     }
 
     /// Whether this core has outbox rows or rules. Without them the runner has nothing to do.
     #[must_use]
-    pub fn has_outbox_work(&self) -> bool {
-        let has_rows = |kind| self.0.store.usage_of_prefix(RESERVED_BUCKET.0, kind).rows > 0;
-        !self.0.outbox.rules.borrow().is_empty()
+    pub fn has_outbox_work(self) -> bool {
+        let has_rows = |kind| self.engine.0.store.usage_of_prefix(RESERVED_BUCKET.0, kind).rows > 0;
+        !self.engine.0.outbox.rules.borrow().is_empty()
             || [kind::JOB, kind::FAILED_JOB, kind::SCAN].into_iter().any(has_rows)
     }
 
@@ -329,9 +338,9 @@ impl<E: Env> Engine<E> {
     ///
     /// # Errors
     /// If a run cannot be read, or a row cannot be decoded.
-    pub async fn load_queues(&self, pg: PgId) -> Result<u64, EngineError> {
+    pub async fn load_queues(self, pg: PgId) -> Result<u64, EngineError> {
         loop {
-            let loaded = self.0.outbox.loaded.notified();
+            let loaded = self.engine.0.outbox.loaded.notified();
             let (load, epoch, horizon) = {
                 let state = self.pg_queues(pg);
                 (state.load, state.epoch, state.horizon)
@@ -342,24 +351,26 @@ impl<E: Env> Engine<E> {
                 LoadState::Missing => {
                     self.pg_queues(pg).load = LoadState::Loading;
                     // The scan has a task of its own, because the caller may be cancelled.
-                    let ((sender, result), engine) = (stria_env::sync::oneshot(), self.clone());
-                    self.env().spawn(async move { sender.send(engine.count_rows(pg, epoch, horizon).await) });
+                    let ((sender, result), engine) = (stria_env::sync::oneshot(), self.engine.clone());
+                    self.engine.env().spawn(async move {
+                        sender.send(engine.queues().count_rows(pg, epoch, horizon).await)
+                    });
                     result.await.ok_or(EngineError::Unreachable)??;
                 }
             }
         }
     }
 
-    async fn count_rows(&self, pg: PgId, epoch: u64, horizon: u64) -> Result<(), EngineError> {
+    async fn count_rows(self, pg: PgId, epoch: u64, horizon: u64) -> Result<(), EngineError> {
         // An action from an earlier epoch may still remove rows, and only the scan accounts for it.
-        let is_wanted = || self.pg_queues(pg).epoch == epoch && !self.0.store.is_failed();
+        let is_wanted = || self.pg_queues(pg).epoch == epoch && !self.engine.0.store.is_failed();
         let is_changing = || Rc::strong_count(&self.pg_queues(pg).actions) > 1;
-        while (is_changing() || self.0.store.published_seq(pg) < horizon) && is_wanted() {
-            self.env().sleep(COMMIT_POLL_NS).await;
+        while (is_changing() || self.engine.0.store.published_seq(pg) < horizon) && is_wanted() {
+            self.engine.env().sleep(COMMIT_POLL_NS).await;
         }
         let (mut rows, mut is_readable) = (LoadedRows::default(), true);
         let first = keys::start(RESERVED_BUCKET, kind::JOB, 0);
-        let scan = self.0.store.scan_rows(pg, Bound::Included(&first), |key, row| {
+        let scan = self.engine.0.store.scan_rows(pg, Bound::Included(&first), |key, row| {
             let Some(parsed) = parse_key(key) else { return ControlFlow::Break(()) };
             is_readable &= parsed.2.pg_seq > horizon || rows.add(parsed, row).is_some();
             ControlFlow::Continue(())
@@ -368,7 +379,7 @@ impl<E: Env> Engine<E> {
             Ok(()) if !is_readable => Err(EngineError::UnreadableRow),
             result => result.map_err(EngineError::from),
         };
-        self.0.outbox.loaded.notify_all();
+        self.engine.0.outbox.loaded.notify_all();
         let mut state = self.pg_queues(pg);
         if state.epoch != epoch {
             return Ok(());
@@ -386,11 +397,11 @@ impl<E: Env> Engine<E> {
     }
 
     /// The stored progress of a queue's scan. The PG must be loaded.
-    pub(crate) fn scan_state(&self, pg: PgId, queue: QueueId) -> Option<ScanState> {
+    pub(crate) fn scan_state(self, pg: PgId, queue: QueueId) -> Option<ScanState> {
         self.pg_queues(pg).scans.get(&queue).cloned()
     }
 
-    pub(crate) fn set_scan_state(&self, pg: PgId, queue: QueueId, state: Option<ScanState>) {
+    pub(crate) fn set_scan_state(self, pg: PgId, queue: QueueId, state: Option<ScanState>) {
         let scans = &mut self.pg_queues(pg).scans;
         match state {
             Some(state) => scans.insert(queue, state),
@@ -401,13 +412,13 @@ impl<E: Env> Engine<E> {
     /// The queues of a PG that have jobs, failed jobs or a scan to make. It is empty until
     /// [`Self::load_queues`] has succeeded.
     #[must_use]
-    pub fn queue_stats(&self, pg: PgId) -> Vec<QueueStats> {
+    pub fn queue_stats(self, pg: PgId) -> Vec<QueueStats> {
         let state = self.pg_queues(pg);
         if state.load != LoadState::Loaded {
             return Vec::new();
         }
         let mut parts: Vec<QueueStats> = state.queues.values().map(|queue| queue.stats.clone()).collect();
-        let (all_rules, pg_count) = (self.0.outbox.all_rules(), self.0.store.pg_count());
+        let (all_rules, pg_count) = (self.engine.0.outbox.all_rules(), self.engine.0.store.pg_count());
         for (bucket, rules) in all_rules.iter().filter(|(_, rules)| !rules.replication.is_empty()) {
             let first = stria_base::ids::pg_in_bucket(*bucket, 0, pg_count);
             if (pg.0 + pg_count - first.0) % pg_count >= rules.pgs {
@@ -428,17 +439,21 @@ impl<E: Env> Engine<E> {
 
     /// The queues of a loaded PG that have a scan row, but no rule any more.
     #[must_use]
-    pub fn obsolete_scans(&self, pg: PgId) -> Vec<QueueId> {
+    pub fn obsolete_scans(self, pg: PgId) -> Vec<QueueId> {
         let has_rule = |queue: &QueueId| {
-            self.0.outbox.rules(queue.bucket).is_some_and(|rules| rules.replication_target(*queue).is_some())
+            self.engine
+                .0
+                .outbox
+                .rules(queue.bucket)
+                .is_some_and(|rules| rules.replication_target(*queue).is_some())
         };
         self.pg_queues(pg).scans.keys().filter(|queue| !has_rule(queue)).copied().collect()
     }
 
     /// Whether [`super::QueueAction::AdvanceScan`] has something to do in a PG of the bucket.
     #[must_use]
-    pub fn has_scan(&self, pg: PgId, queue: QueueId) -> bool {
-        let (state, rules) = (self.pg_queues(pg), self.0.outbox.rules(queue.bucket));
+    pub fn has_scan(self, pg: PgId, queue: QueueId) -> bool {
+        let (state, rules) = (self.pg_queues(pg), self.engine.0.outbox.rules(queue.bucket));
         match rules.as_ref().and_then(|rules| rules.replication_target(queue)) {
             Some(target) => ScanState::is_due(state.scans.get(&queue), target.scans),
             None => state.scans.contains_key(&queue),
@@ -447,11 +462,11 @@ impl<E: Env> Engine<E> {
 
     /// The number of jobs in one PG's part of a queue.
     #[must_use]
-    pub fn pending_jobs(&self, pg: PgId, queue: QueueId) -> u64 {
+    pub fn pending_jobs(self, pg: PgId, queue: QueueId) -> u64 {
         self.pg_queues(pg).queues.get(&queue).map_or(0, |state| state.stats.pending)
     }
 
-    pub(crate) async fn get_queues(&self, call: GetQueues) -> Result<Vec<QueueStats>, EngineError> {
+    pub(crate) async fn get_queues(self, call: GetQueues) -> Result<Vec<QueueStats>, EngineError> {
         let mut parts = Vec::new();
         for pg in call.pgs.into_iter().filter(|_| self.has_outbox_work()) {
             self.load_queues(pg).await?;
@@ -461,15 +476,16 @@ impl<E: Env> Engine<E> {
     }
 
     /// Closes the longest of `queues` while the outbox exceeds its share of this core's volumes,
-    /// and ends the watches that nobody polls. The runner calls this every second.
-    pub fn enforce_outbox_bounds(&self, queues: &[QueueStats]) {
-        let outbox = &self.0.outbox;
-        outbox.watches.borrow_mut().expire(self.env().mono_ns());
+    /// and ends the watches that no client polls. The runner calls this every second.
+    pub fn enforce_outbox_bounds(self, queues: &[QueueStats]) {
+        let outbox = &self.engine.0.outbox;
+        outbox.watches.borrow_mut().expire(self.engine.env().mono_ns());
         let rows = |stats: &&QueueStats| stats.pending + stats.failed;
         let bytes = queues.iter().map(|stats| rows(&stats)).sum::<u64>() * JOB_BYTES;
         let capacity = |usage: &stria_store::VolumeUsage| usage.total_bytes + usage.growable_bytes;
         let is_oversized = bytes > 0 && {
-            let bytes_max = self.0.store.volume_usage().iter().map(capacity).sum::<u64>() / VOLUME_SHARE;
+            let bytes_max =
+                self.engine.0.store.volume_usage().iter().map(capacity).sum::<u64>() / VOLUME_SHARE;
             bytes >= if outbox.oversized.borrow().is_empty() { bytes_max } else { bytes_max / 10 * 9 }
         };
         // Closing only the very longest would let several queues take turns to grow.
@@ -483,7 +499,7 @@ impl<E: Env> Engine<E> {
     /// # Errors
     /// If a run cannot be read, or a row cannot be decoded.
     pub async fn read_jobs(
-        &self,
+        self,
         (pg, queue): (PgId, QueueId),
         after: JobOrder,
         limit: usize,
@@ -491,13 +507,13 @@ impl<E: Env> Engine<E> {
         let jobs = self.read_rows((pg, queue), kind::JOB, after, limit).await?;
         if !jobs.is_empty() {
             // Under a relaxed sync policy, a visible record could still be lost in a power cut.
-            self.0.store.flush_through(self.0.store.last_written_frame()).await?;
+            self.engine.0.store.flush_through(self.engine.0.store.last_written_frame()).await?;
         }
         Ok(jobs)
     }
 
     pub(super) async fn read_rows<T: serde::de::DeserializeOwned>(
-        &self,
+        self,
         (pg, queue): (PgId, QueueId),
         row_kind: u8,
         after: JobOrder,
@@ -505,7 +521,7 @@ impl<E: Env> Engine<E> {
     ) -> Result<Vec<(JobOrder, T)>, EngineError> {
         let (prefix, from, mut rows) =
             (queue_prefix(row_kind, queue), job_key(row_kind, queue, after), Vec::new());
-        let scan = self.0.store.scan_rows(pg, Bound::Excluded(&from), |key, row| {
+        let scan = self.engine.0.store.scan_rows(pg, Bound::Excluded(&from), |key, row| {
             if rows.len() == limit || !key.starts_with(&prefix) {
                 return ControlFlow::Break(());
             }

@@ -17,20 +17,20 @@ use super::{
 };
 use crate::{
     codec::{decode_value, encode_value},
-    engine::Engine,
     error::EngineError,
+    facets::Backup,
     keys::kind,
     replica::ScanState,
 };
 
-impl<E: Env> Engine<E> {
+impl<E: Env> Backup<'_, E> {
     /// Sequences `restored`, whose keys the caller holds. Returns `None` if no change is left.
     pub(crate) fn commit_with_restored_queues(
-        &self,
+        self,
         pg: PgId,
         restored: impl Iterator<Item = Change>,
     ) -> Result<Option<Commit>, EngineError> {
-        let pg_seq = self.0.store.last_record(pg) + 1;
+        let pg_seq = self.engine.0.store.last_record(pg) + 1;
         let (mut changes, mut jobs, mut scans) = (Vec::new(), BTreeMap::new(), Vec::new());
         for (change, index) in restored.zip(1..u16::MAX) {
             let (Change::Put { meta, .. }, Some((row_kind, queue, _))) = (&change, parse_key(change.key()))
@@ -54,15 +54,18 @@ impl<E: Env> Engine<E> {
             jobs.insert((queue, order), job);
         }
         let job_keys: Vec<_> = jobs.keys().map(|(queue, order)| job_key(kind::JOB, *queue, *order)).collect();
-        let _held = self.0.store.resolve_new(pg, &job_keys);
+        let _held = self.engine.0.store.resolve_new(pg, &job_keys);
         let put = |(key, job)| Change::Put { key, meta: encode_value(job), body: NewBody::None };
         changes.extend(job_keys.into_iter().zip(jobs.values()).map(put));
         if changes.is_empty() {
             return Ok(None);
         }
-        let commit = self.commit_with_layout(pg, changes)?;
-        jobs.iter().for_each(|((queue, order), job)| self.count_added(pg, *queue, *order, job));
-        scans.into_iter().for_each(|(queue, state)| self.set_scan_state(pg, queue, Some(state)));
+        let commit = self.engine.commit_with_layout(pg, changes)?;
+        jobs.iter()
+            .for_each(|((queue, order), job)| self.engine.queues().count_added(pg, *queue, *order, job));
+        scans
+            .into_iter()
+            .for_each(|(queue, state)| self.engine.queues().set_scan_state(pg, queue, Some(state)));
         Ok(Some(commit))
     }
 }

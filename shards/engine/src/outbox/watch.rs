@@ -10,7 +10,7 @@ use stria_base::{BucketId, PgId};
 use stria_env::Env;
 
 use super::ObjectEvent;
-use crate::{engine::Engine, error::EngineError};
+use crate::{error::EngineError, facets::Feeds};
 
 const RING_BYTES_MAX: usize = 1 << 20;
 /// The number of buckets that may be watched on one core.
@@ -88,26 +88,26 @@ impl Watches {
     }
 }
 
-impl<E: Env> Engine<E> {
-    pub(crate) async fn poll_watch(&self, call: PollWatch) -> Result<WatchPage, EngineError> {
-        let mut watches = self.0.outbox.watches.borrow_mut();
+impl<E: Env> Feeds<'_, E> {
+    pub(crate) async fn poll_watch(self, call: PollWatch) -> Result<WatchPage, EngineError> {
+        let mut watches = self.engine.0.outbox.watches.borrow_mut();
         if !watches.contains(call.bucket) && watches.0.len() >= RINGS_MAX {
             return Err(EngineError::OverBudget);
         }
         let ring = watches.0.entry(call.bucket).or_insert_with(|| EventRing {
-            id: self.env().random(),
+            id: self.engine.env().random(),
             first: 0,
             events: VecDeque::new(),
             bytes: 0,
             polled_ns: 0,
         });
-        ring.polled_ns = self.env().mono_ns();
+        ring.polled_ns = self.engine.env().mono_ns();
         let next = ring.first + ring.events.len() as u64;
         let from = call.positions.iter().find(|known| known.ring == ring.id).map_or(next, |known| known.next);
         let skipped = from.checked_sub(ring.first).ok_or(EngineError::CursorExpired)?;
         Ok(WatchPage {
             position: WatchPosition { ring: ring.id, next },
-            epochs: call.pgs.iter().map(|pg| (*pg, self.0.store.next_epoch(*pg))).collect(),
+            epochs: call.pgs.iter().map(|pg| (*pg, self.engine.0.store.next_epoch(*pg))).collect(),
             events: ring.events.iter().skip(skipped as usize).cloned().collect(),
         })
     }

@@ -8,13 +8,13 @@ use stria_store::{Change, NewBody};
 
 use super::{
     Stamp, Tombstone,
-    merge::{DeletionVerdict, is_deleted_by, judge_deletion, merge_registers, stamps_of},
+    merge::{DeletionVerdict, decide_deletion, is_deleted_by, merge_registers, stamps_of},
 };
 use crate::{
     calls::{ObjectLocator, PickedPart},
     codec::{self, encode_value},
-    engine::Engine,
     error::EngineError,
+    facets::Replication,
     keys::{self, UploadId},
     object::{ObjectMeta, PartTable, Version, VersionId, Versioning},
     outbox::{ChangeKind, ObjectChange},
@@ -94,12 +94,16 @@ fn id_of(meta: &ObjectMeta) -> Result<VersionId, EngineError> {
     meta.version.map(|version| version.id).ok_or(EngineError::NotVersioned)
 }
 
-impl<E: Env> Engine<E> {
-    fn check_replica(&self, locator: &ObjectLocator, newest: Stamp) -> Result<(), EngineError> {
-        if self.versioning(locator.bucket, Versioning::Off) != Versioning::Enabled {
+impl<E: Env> Replication<'_, E> {
+    fn check_replica(self, locator: &ObjectLocator, newest: Stamp) -> Result<(), EngineError> {
+        if self.engine.versioning(locator.bucket, Versioning::Off) != Versioning::Enabled {
             return Err(EngineError::NotVersioned);
         }
-        match newest.hlc().wall_ms().saturating_sub(self.0.outbox.site_clock_ms(self.0.store.wall_ms())) {
+        match newest
+            .hlc()
+            .wall_ms()
+            .saturating_sub(self.engine.0.outbox.site_clock_ms(self.engine.0.store.wall_ms()))
+        {
             0..=HLC_SKEW_MS_MAX => Ok(()),
             ahead_ms => Err(EngineError::ClockSkew { ahead_ms }),
         }
@@ -108,11 +112,11 @@ impl<E: Env> Engine<E> {
     /// Returns the current row of a locked key. An object from before versioning first becomes a
     /// version row, which fixes its id.
     pub(super) async fn versioned_current(
-        &self,
+        self,
         locator: &ObjectLocator,
     ) -> Result<Option<StableRow>, EngineError> {
         loop {
-            let mut current = self.current_of(locator, Versioning::Enabled).await?;
+            let mut current = self.engine.current_of(locator, Versioning::Enabled).await?;
             let Some(plain) = current.as_ref().filter(|row| row.meta.version.is_none()) else {
                 return Ok(current);
             };
@@ -120,69 +124,70 @@ impl<E: Env> Engine<E> {
                 ObjectMeta { version: Some(Version { id: plain.id(), is_null: true }), ..plain.meta.clone() };
             let key = keys::object(locator.bucket, &locator.key);
             let mut changes = vec![Change::Put { key, meta: codec::encode(&meta), body: NewBody::None }];
-            self.demote_previous_versions(locator, current.as_mut(), Versioning::Enabled, &mut changes)
+            self.engine
+                .demote_previous_versions(locator, current.as_mut(), Versioning::Enabled, &mut changes)
                 .await?;
             // The object has not changed for clients, so there is no event and no job.
-            let change =
-                ObjectChange::new(locator, &meta, ChangeKind::ReplicationEnded { has_failed: false });
-            if let Some(commit) = self.commit_on(change, current.as_ref(), changes).await? {
+            let change = ObjectChange::new(locator, &meta, ChangeKind::ReplicationEnded { failed: None });
+            if let Some(commit) = self.engine.commit_on(change, current.as_ref(), changes).await? {
                 commit.wait().await?;
             }
         }
     }
 
-    pub(crate) async fn put_replica(&self, mut call: PutReplica) -> Result<(), EngineError> {
-        let reservation = self.begin_reserved_write(call.reservation.take());
+    pub(crate) async fn put_replica(self, mut call: PutReplica) -> Result<(), EngineError> {
+        let reservation = self.engine.begin_reserved_write(call.reservation.take());
         let unused = call.body.extents().to_vec();
         let written = self.put_replica_reserved(call, &reservation).await;
-        if written.is_err() && !self.0.store.is_failed() {
-            self.0.store.release(unused);
+        if written.is_err() && !self.engine.0.store.is_failed() {
+            self.engine.0.store.release(unused);
         }
         written
     }
 
     async fn put_replica_reserved(
-        &self,
+        self,
         call: PutReplica,
         reservation: &ReservationGuard<'_, E>,
     ) -> Result<(), EngineError> {
         let PutReplica { locator, mut meta, body, upload, .. } = call;
         let (locator, id) = (&locator, id_of(&meta)?);
-        let _in_flight = self.begin_write(locator)?;
+        let _in_flight = self.engine.begin_write(locator)?;
         self.check_replica(locator, stamps_of(&meta).newest().max(id))?;
-        self.admit_row()?;
+        self.engine.admit_row()?;
         // The sender's progress towards its destinations means nothing here.
         let replication = meta.replication.get_or_insert_default();
         (replication.revision, replication.destinations) = (0, Vec::new());
         let (mut extra, mut _upload_lock) = (Vec::new(), None);
         if let Some(ReplicaUpload { id: upload, parts }) = &upload {
             let key = keys::upload(locator.bucket, &locator.key, *upload);
-            _upload_lock = Some(self.lock_key(&key).await);
-            self.drain_part_writes(*upload).await;
-            self.stable_row(locator.pg, &key).await?.ok_or(EngineError::NoSuchUpload)?;
-            let unpicked = self.check_picked(locator, *upload, parts).await?;
+            _upload_lock = Some(self.engine.lock_key(&key).await);
+            self.engine.drain_part_writes(*upload).await;
+            self.engine.stable_row(locator.pg, &key).await?.ok_or(EngineError::NoSuchUpload)?;
+            let unpicked = self.engine.check_picked(locator, *upload, parts).await?;
             let unpicked = unpicked.into_iter().map(|number| keys::part(locator.bucket, *upload, number));
             extra.extend(unpicked.chain([key]).map(|key| Change::Delete { key }));
             meta.parts = Some(PartTable::new(*upload, parts.iter().map(|part| (part.number, part.bytes))));
         }
         let current_key = keys::object(locator.bucket, &locator.key);
-        let _lock = self.lock_key(&current_key).await;
-        let _layout_held = self.hold_layout_of(locator.pg, &body).await?;
+        let _lock = self.engine.lock_key(&current_key).await;
+        let _layout_held = self.engine.hold_layout_of(locator.pg, &body).await?;
         loop {
             let current = self.versioned_current(locator).await?;
             let tombstone = self.tombstone(locator, id).await?;
-            if self.version_meta(locator, id).await?.is_some()
+            if self.engine.version_meta(locator, id).await?.is_some()
                 || tombstone.is_some_and(|tombstone| is_deleted_by(&stamps_of(&meta), &tombstone))
             {
                 return Err(EngineError::VersionExists);
             }
             if meta.version.is_some_and(|version| version.is_null)
-                && self.null_version(locator).await?.is_some()
+                && self.engine.null_version(locator).await?.is_some()
             {
                 // A key has at most one null version, so this one becomes addressable by its id.
                 meta.version = Some(Version { id, is_null: false });
             }
-            let is_newest = self.newest_version(locator, None).await?.is_none_or(|(newest, _)| newest < id);
+            let is_newest =
+                self.engine.newest_version(locator, None).await?.is_none_or(|(newest, _)| newest < id);
             reservation.claim(current.is_none() && is_newest && !meta.is_delete_marker)?;
             let (mut changes, encoded) = (extra.clone(), codec::encode(&meta));
             if is_newest && !meta.is_delete_marker {
@@ -201,23 +206,23 @@ impl<E: Env> Engine<E> {
             );
             changes.extend(self.conflict_rows(locator, id, &meta).await?);
             let change = ObjectChange::new(locator, &meta, ChangeKind::ReplicaCreated);
-            if let Some(commit) = self.commit_on(change, current.as_ref(), changes).await? {
+            if let Some(commit) = self.engine.commit_on(change, current.as_ref(), changes).await? {
                 commit.wait().await?;
-                self.emit_created(locator, &meta, id.hlc());
+                self.engine.emit_created(locator, &meta, id.hlc());
                 return Ok(());
             }
         }
     }
 
-    pub(crate) async fn merge_replica(&self, call: MergeReplica) -> Result<MergeOutcome, EngineError> {
+    pub(crate) async fn merge_replica(self, call: MergeReplica) -> Result<MergeOutcome, EngineError> {
         let (locator, incoming, id) = (&call.locator, &call.meta, id_of(&call.meta)?);
-        let _in_flight = self.begin_write(locator)?;
+        let _in_flight = self.engine.begin_write(locator)?;
         self.check_replica(locator, stamps_of(incoming).newest().max(id))?;
-        let _lock = self.lock_key(&keys::object(locator.bucket, &locator.key)).await;
+        let _lock = self.engine.lock_key(&keys::object(locator.bucket, &locator.key)).await;
         loop {
             let current = self.versioned_current(locator).await?;
             let Some(row) =
-                self.stable_row(locator.pg, &keys::version(locator.bucket, &locator.key, id)).await?
+                self.engine.stable_row(locator.pg, &keys::version(locator.bucket, &locator.key, id)).await?
             else {
                 let tombstone = self.tombstone(locator, id).await?;
                 let is_deleted =
@@ -241,8 +246,10 @@ impl<E: Env> Engine<E> {
                 is_for_peers: merged.is_for_peers || !is_from_peer,
             };
             let changes = self.rewrite_version(locator, (&row, current.as_ref()), &meta).await?;
-            if let Some(commit) =
-                self.commit_on(ObjectChange::new(locator, &meta, kind), current.as_ref(), changes).await?
+            if let Some(commit) = self
+                .engine
+                .commit_on(ObjectChange::new(locator, &meta, kind), current.as_ref(), changes)
+                .await?
             {
                 commit.wait().await?;
                 return Ok(MergeOutcome::Merged);
@@ -250,34 +257,36 @@ impl<E: Env> Engine<E> {
         }
     }
 
-    pub(crate) async fn delete_replica(&self, call: DeleteReplica) -> Result<(), EngineError> {
+    pub(crate) async fn delete_replica(self, call: DeleteReplica) -> Result<(), EngineError> {
         let DeleteReplica { locator, version: id, tombstone } = &call;
-        let _in_flight = self.begin_write(locator)?;
+        let _in_flight = self.engine.begin_write(locator)?;
         self.check_replica(locator, tombstone.stamp)?;
-        let _lock = self.lock_key(&keys::object(locator.bucket, &locator.key)).await;
+        let _lock = self.engine.lock_key(&keys::object(locator.bucket, &locator.key)).await;
         let (version_key, now_ms) =
-            (keys::version(locator.bucket, &locator.key, *id), self.0.store.wall_ms());
+            (keys::version(locator.bucket, &locator.key, *id), self.engine.0.store.wall_ms());
         let key = keys::tombstone(locator.bucket, &locator.key, *id);
         let put_tombstone = Change::Put { key, meta: encode_value(tombstone), body: NewBody::None };
         loop {
             let current = self.versioned_current(locator).await?;
-            let Some(row) = self.stable_row(locator.pg, &version_key).await? else {
+            let Some(row) = self.engine.stable_row(locator.pg, &version_key).await? else {
                 if self.tombstone(locator, *id).await?.is_none_or(|known| known.stamp < tombstone.stamp) {
-                    let _held = self.0.store.resolve(locator.pg, &[put_tombstone.key()]).await?;
-                    self.0.store.commit(locator.pg, vec![put_tombstone])?.wait().await?;
+                    let _held = self.engine.0.store.resolve(locator.pg, &[put_tombstone.key()]).await?;
+                    self.engine.0.store.commit(locator.pg, vec![put_tombstone])?.wait().await?;
                 }
                 return Ok(());
             };
-            let (mut meta, verdict) = (row.meta.clone(), judge_deletion(&row.meta, tombstone, now_ms));
+            let is_current = current.as_ref().is_some_and(|current| current.id() == *id);
+            let (mut meta, verdict) =
+                (row.meta.clone(), decide_deletion(&row.meta, is_current, tombstone, now_ms));
             let version = meta.version.ok_or(EngineError::UnreadableRow)?;
             if verdict == DeletionVerdict::Protected {
-                let stamp = self.0.outbox.next_stamp(now_ms, tombstone.stamp);
+                let stamp = self.engine.0.outbox.next_stamp(now_ms, tombstone.stamp);
                 meta.replication.get_or_insert_default().stamps.existence = stamp;
             }
             let (kind, changes) = if verdict == DeletionVerdict::Remove {
                 let mut changes = vec![Change::Delete { key: version_key.clone() }, put_tombstone.clone()];
-                if self.newest_version(locator, None).await?.is_some_and(|(newest, _)| newest == *id) {
-                    self.promote(locator, *id, current.is_some(), &mut changes).await?;
+                if self.engine.newest_version(locator, None).await?.is_some_and(|(newest, _)| newest == *id) {
+                    self.engine.promote(locator, *id, current.is_some(), &mut changes).await?;
                 }
                 (ChangeKind::ReplicaRemoved(version), changes)
             } else {
@@ -285,11 +294,13 @@ impl<E: Env> Engine<E> {
                 (ChangeKind::ReplicaMerged { event: None, is_for_peers: true }, changes)
             };
             let change = ObjectChange::new(locator, &meta, kind);
-            let Some(commit) = self.commit_on(change, current.as_ref(), changes).await? else { continue };
+            let Some(commit) = self.engine.commit_on(change, current.as_ref(), changes).await? else {
+                continue;
+            };
             commit.wait().await?;
             if verdict == DeletionVerdict::Remove {
-                self.retire_replaced(locator, Some(&meta));
-                self.emit_deleted(locator, Some(version), tombstone.stamp.hlc(), false);
+                self.engine.retire_replaced(locator, Some(&meta));
+                self.engine.emit_deleted(locator, Some(version), tombstone.stamp.hlc(), false);
             }
             return Ok(());
         }

@@ -11,9 +11,9 @@ use stria_store::{Change, NewBody, RowView};
 use super::Tombstone;
 use crate::{
     calls::ObjectLocator,
-    codec::{decode_value, encode_value},
-    engine::Engine,
+    codec::{decode_extended_value, decode_value, encode_value},
     error::EngineError,
+    facets::Replication,
     keys::{self, kind},
     object::{ObjectMeta, VersionId},
     outbox::PAGE_JOBS,
@@ -63,15 +63,15 @@ fn is_concurrent(higher: &ObjectMeta, lower: VersionId) -> bool {
     is_other_site && higher.replication.as_ref().is_some_and(|it| it.parent < Some(lower))
 }
 
-impl<E: Env> Engine<E> {
+impl<E: Env> Replication<'_, E> {
     /// The rows that record the conflicts of an arriving version with its two neighbours.
     pub(super) async fn conflict_rows(
-        &self,
+        self,
         locator: &ObjectLocator,
         id: VersionId,
         meta: &ObjectMeta,
     ) -> Result<Vec<Change>, EngineError> {
-        if !self.0.outbox.is_replicated(locator.bucket) {
+        if !self.engine.0.outbox.is_replicated(locator.bucket) {
             return Ok(Vec::new());
         }
         let (mut higher, mut lower) = (None, None);
@@ -79,11 +79,11 @@ impl<E: Env> Engine<E> {
             *(if other > id { &mut higher } else { &mut lower }) = Some(other);
             if other > id { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         };
-        self.versions(locator, visit).await?;
+        self.engine.versions(locator, visit).await?;
         let mut pairs: Vec<_> =
             lower.filter(|lower| is_concurrent(meta, *lower)).map(|it| (id, it)).into_iter().collect();
         if let Some(higher) = higher
-            && self.version_meta(locator, higher).await?.is_some_and(|meta| is_concurrent(&meta, id))
+            && self.engine.version_meta(locator, higher).await?.is_some_and(|meta| is_concurrent(&meta, id))
         {
             pairs.push((higher, id));
         }
@@ -98,11 +98,11 @@ impl<E: Env> Engine<E> {
         Ok(pairs.into_iter().map(row).collect())
     }
 
-    pub(crate) async fn list_conflicts(&self, call: ListConflicts) -> Result<Vec<Conflict>, EngineError> {
+    pub(crate) async fn list_conflicts(self, call: ListConflicts) -> Result<Vec<Conflict>, EngineError> {
         let (prefix, mut all) = (keys::start(call.bucket, kind::CONFLICT, 0), Vec::<Conflict>::new());
         for pg in call.pgs {
             let end = all.len() + call.limit;
-            let scan = self.0.store.scan_rows(pg, Bound::Included(&prefix), |key, row| {
+            let scan = self.engine.0.store.scan_rows(pg, Bound::Included(&prefix), |key, row| {
                 if all.len() == end || !key.starts_with(&prefix) {
                     return ControlFlow::Break(());
                 }
@@ -117,19 +117,19 @@ impl<E: Env> Engine<E> {
     }
 
     pub(crate) async fn expire_site_rows(
-        &self,
+        self,
         call: ExpireSiteRows,
     ) -> Result<Option<Box<[u8]>>, EngineError> {
         let is_expired = |key: &[u8], row: RowView<'_>| match keys::bucket_and_kind(key) {
             Some((_, kind::CONFLICT)) => decode_value::<Conflict>(row.meta)
                 .is_some_and(|conflict| conflict.winner.hlc().wall_ms() < call.conflicts_before_ms),
-            Some((_, kind::TOMBSTONE)) => decode_value::<Tombstone>(row.meta)
+            Some((_, kind::TOMBSTONE)) => decode_extended_value::<Tombstone>(row.meta)
                 .is_some_and(|tombstone| tombstone.stamp.hlc().wall_ms() < call.tombstones_before_ms),
             _ => false,
         };
         let from = call.cursor.clone().max(keys::start(call.bucket, kind::CONFLICT, 0).into());
         let (mut expired, mut examined, mut last) = (Vec::<Box<[u8]>>::new(), 0, None);
-        let scan = self.0.store.scan_rows(call.pg, Bound::Excluded(&from), |key, row| {
+        let scan = self.engine.0.store.scan_rows(call.pg, Bound::Excluded(&from), |key, row| {
             if examined == PAGE_JOBS || !key.starts_with(&call.bucket.0.to_be_bytes()) {
                 return ControlFlow::Break(());
             }
@@ -138,14 +138,14 @@ impl<E: Env> Engine<E> {
             ControlFlow::Continue(())
         });
         scan.await?;
-        let _held = self.0.store.resolve(call.pg, &expired).await?;
+        let _held = self.engine.0.store.resolve(call.pg, &expired).await?;
         // A newer tombstone may have replaced one of the rows meanwhile.
         expired.retain(|key| {
-            self.0.store.newest(call.pg, key, |row, _| row.is_some_and(|row| is_expired(key, row)))
+            self.engine.0.store.newest(call.pg, key, |row, _| row.is_some_and(|row| is_expired(key, row)))
         });
         if !expired.is_empty() {
             let changes = expired.into_iter().map(|key| Change::Delete { key }).collect();
-            self.0.store.commit(call.pg, changes)?.wait().await?;
+            self.engine.0.store.commit(call.pg, changes)?.wait().await?;
         }
         Ok(last.filter(|_| examined == PAGE_JOBS))
     }

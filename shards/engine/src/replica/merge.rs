@@ -68,14 +68,20 @@ pub enum DeletionVerdict {
     Remove,
     /// The version has survived this deletion already. It is sent to all sites again.
     Outdated,
-    /// A hold or retention that the author had not seen protects the version. It gets an existence
-    /// stamp above the tombstone's, and is sent to all sites again.
+    /// A hold or retention that the author had not seen protects the version, or it has expired as
+    /// noncurrent but is current here. It gets an existence stamp above the tombstone's, and is
+    /// sent to all sites again.
     Protected,
 }
 
 /// Decides whether `tombstone` removes the local version `meta`.
 #[must_use]
-pub fn judge_deletion(meta: &ObjectMeta, tombstone: &Tombstone, now_ms: u64) -> DeletionVerdict {
+pub fn decide_deletion(
+    meta: &ObjectMeta,
+    is_current: bool,
+    tombstone: &Tombstone,
+    now_ms: u64,
+) -> DeletionVerdict {
     let stamps = stamps_of(meta);
     let is_held = meta.lock.hold == Some(true) && stamps.hold > tombstone.seen.hold;
     let is_retained = meta.lock.retention.is_some_and(|retention| {
@@ -84,7 +90,7 @@ pub fn judge_deletion(meta: &ObjectMeta, tombstone: &Tombstone, now_ms: u64) -> 
     });
     match is_deleted_by(&stamps, tombstone) {
         false => DeletionVerdict::Outdated,
-        true if is_held || is_retained => DeletionVerdict::Protected,
+        true if is_held || is_retained || tombstone.is_expiry && is_current => DeletionVerdict::Protected,
         true => DeletionVerdict::Remove,
     }
 }

@@ -67,6 +67,9 @@ pub struct Tombstone {
     pub stamp: Stamp,
     /// The stamps of the version as the author of the deletion saw them.
     pub seen: Stamps,
+    /// Whether a lifecycle rule has removed the version because a newer one covered it.
+    #[serde(default)]
+    pub is_expiry: bool,
 }
 
 /// The state of a version's replication to one destination.
@@ -97,12 +100,21 @@ pub struct DestinationState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SenderId(pub [u8; 16]);
 
+impl SenderId {
+    /// Identifies the version at another store from which an import was copied. Only the lower half
+    /// of `id` counts, because the upper half depends on the other versions of the key.
+    #[must_use]
+    pub fn of_import(id: VersionId) -> Self {
+        Self(u128::from(id.0 as u64).to_be_bytes())
+    }
+}
+
 /// The receiver's own record of a replica or an import, whose sender chose its id and its dates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Arrival {
     /// The time at which the version was stored, in milliseconds since 1970.
     pub time_ms: u64,
-    /// The sender.
+    /// The sender of a replica, or [`SenderId::of_import`].
     pub sender: SenderId,
 }
 

@@ -1,6 +1,7 @@
 //! The scan that adds replication jobs for versions that exist already.
 //!
-//! A scan serves `ExistingObjectReplication`, a resync, a new site, and the gap of a full queue.
+//! A scan serves `ExistingObjectReplication`, a resync, a new site, and versions that are
+//! pending without a job: after the gap of a full queue, a reshard or a restore.
 //! It walks the bucket's rows in key order: objects from before versioning become version rows,
 //! then versions and tombstones get jobs. Its cursor is committed together with those jobs, and its
 //! first record follows every write that was sequenced before the scan was requested.
@@ -21,12 +22,13 @@ use stria_bucket::outbox::{Destination, QueueId, ReplicationTarget, ScanGenerati
 use stria_env::{Env, sync::join_all};
 use stria_store::{Change, NewBody, RowView, SpaceLevel};
 
-use super::ReplicationStatus;
+use super::{ReplicationStatus, source::is_replica};
 use crate::{
     calls::ObjectLocator,
     codec::{self, encode_value},
     engine::Engine,
     error::EngineError,
+    facets::Replication,
     keys::{self, kind},
     object::VersionId,
     outbox::{JOB_BYTES, Job, JobBatch, PAGE_JOBS, ReplicationTask, Task, scan_key},
@@ -70,7 +72,8 @@ impl ScanState {
     /// The scope of the requests in `wanted` that no scan has served yet.
     fn requested(&self, wanted: ScanGenerations) -> ScanScope {
         let ScanGenerations { existing, resync } = self.generations;
-        ScanScope { existing: wanted.existing > existing, pending: false, all: wanted.resync > resync }
+        let is_unsent = wanted.existing > existing;
+        ScanScope { existing: is_unsent, pending: is_unsent, all: wanted.resync > resync }
     }
 
     /// Starts from the first row again, with `more` added to an unfinished scan's scope.
@@ -131,43 +134,46 @@ struct PageReader<'a, E: Env> {
     tasks_max: usize,
 }
 
-impl<E: Env> Engine<E> {
+impl<E: Env> Replication<'_, E> {
     /// Commits `removal`, which ends a gap, together with the start of a scan for pending versions.
     pub(crate) async fn restart_scan_after_gap(
-        &self,
+        self,
         pg: PgId,
         queue: QueueId,
         removal: Vec<Change>,
     ) -> Result<(), EngineError> {
-        self.close_gap(pg, queue);
+        self.engine.queues().close_gap(pg, queue);
         let scope = ScanScope { pending: true, ..ScanScope::default() };
-        let state = self.scan_state(pg, queue).unwrap_or_default().restarted(scope);
+        let state = self.engine.queues().scan_state(pg, queue).unwrap_or_default().restarted(scope);
         self.commit_scan((pg, queue), Some(state), removal, JobBatch::default()).await
     }
 
     async fn commit_scan(
-        &self,
+        self,
         (pg, queue): (PgId, QueueId),
         state: Option<ScanState>,
         mut changes: Vec<Change>,
         batch: JobBatch,
     ) -> Result<(), EngineError> {
         let key = scan_key(queue);
-        let _held = self.0.store.resolve(pg, &[&key]).await?;
+        let _held = self.engine.0.store.resolve(pg, &[&key]).await?;
         changes.push(match &state {
             Some(state) => Change::Put { key, meta: encode_value(state), body: NewBody::None },
             None => Change::Delete { key },
         });
-        self.commit_jobs(pg, changes, batch)?.wait().await?;
-        self.set_scan_state(pg, queue, state);
+        self.engine.commit_jobs(pg, changes, batch)?.wait().await?;
+        self.engine.queues().set_scan_state(pg, queue, state);
         Ok(())
     }
 
     /// Takes one step of a scan. Returns 0 if it is finished or its queue is full, and otherwise 1.
-    pub(crate) async fn advance_scan(&self, pg: PgId, queue: QueueId) -> Result<usize, EngineError> {
-        let _memory = self.0.outbox.scan_memory().take(SCAN_STEP_BYTES).await;
-        let (part, stored, rules) =
-            ((pg, queue), self.scan_state(pg, queue), self.0.outbox.rules(queue.bucket));
+    pub(crate) async fn advance_scan(self, pg: PgId, queue: QueueId) -> Result<usize, EngineError> {
+        let _memory = self.engine.0.outbox.scan_memory().take(SCAN_STEP_BYTES).await;
+        let (part, stored, rules) = (
+            (pg, queue),
+            self.engine.queues().scan_state(pg, queue),
+            self.engine.0.outbox.rules(queue.bucket),
+        );
         let Some((rules, target)) = rules.as_deref().and_then(|it| Some((it, it.replication_target(queue)?)))
         else {
             if stored.is_some() {
@@ -182,32 +188,38 @@ impl<E: Env> Engine<E> {
             return self.commit_scan(part, Some(state), Vec::new(), JobBatch::default()).await.map(|()| 1);
         }
         let Some(cursor) = &state.cursor else { return Ok(0) };
-        if self.0.store.space_level() == SpaceLevel::Deletions {
+        if self.engine.0.store.space_level() == SpaceLevel::Deletions {
             return Err(EngineError::OverBudget);
         }
-        self.admit_row()?;
-        let room = self.queue_room(pg, queue);
+        self.engine.admit_row()?;
+        let room = self.engine.queues().queue_room(pg, queue);
         if room == 0 {
             return Ok(0);
         }
         // A version may take two jobs, and new writes should not find the queue full.
         let tasks_max = (room / 4).clamp(1, PAGE_JOBS as u64) as usize;
-        let reader =
-            PageReader { engine: self, pg, bucket: queue.bucket, target, scope: state.scope, tasks_max };
+        let reader = PageReader {
+            engine: self.engine,
+            pg,
+            bucket: queue.bucket,
+            target,
+            scope: state.scope,
+            tasks_max,
+        };
         let page = match keys::version_of(queue.bucket, cursor).zip(state.split_from) {
             Some(((key, _), from)) => reader.read_split_key(key.into(), from).await?,
             None => reader.read(cursor).await?,
         };
         let conversions = page.plain.iter().map(async |key| {
             let locator = ObjectLocator { pg, bucket: queue.bucket, key: key.clone() };
-            let _in_flight = self.begin_write(&locator)?;
-            let _lock = self.lock_key(&keys::object(queue.bucket, &locator.key)).await;
+            let _in_flight = self.engine.begin_write(&locator)?;
+            let _lock = self.engine.lock_key(&keys::object(queue.bucket, &locator.key)).await;
             self.versioned_current(&locator).await.map(drop)
         });
         join_all(conversions).await.into_iter().collect::<Result<(), _>>()?;
         // A gap in place of these jobs would lose them, because their versions are not pending.
         let mut batch = JobBatch { ignores_limit: true, ..JobBatch::default() };
-        let created_ms = self.0.store.wall_ms();
+        let created_ms = self.engine.0.store.wall_ms();
         for task in page.ordered_tasks(&target.destination) {
             let destination = target.destination.clone();
             batch.push(queue, Job { created_ms, bucket: rules.bucket.clone(), destination, task });
@@ -261,7 +273,8 @@ impl<E: Env> PageReader<'_, E> {
     /// Adds the work for one row to `page`. Returns the bytes that this work will write.
     fn examine(&self, row_key: &[u8], row: RowView<'_>, page: &mut ScanPage) -> usize {
         if let Some(key) = keys::object_key(self.bucket, row_key) {
-            let is_wanted = self.scope.all || self.scope.existing;
+            let has_existing = || self.target.rules.iter().any(|rule| rule.has_existing_objects);
+            let is_wanted = self.scope.all || self.scope.existing && has_existing();
             let Some(head) = codec::decode_head(row.meta).filter(|head| is_wanted && !head.is_versioned)
             else {
                 return 0;
@@ -349,9 +362,9 @@ impl<E: Env> PageReader<'_, E> {
     fn task_of_version(&self, key: Bytes, version: VersionId, row: RowView<'_>) -> Option<ReplicationTask> {
         let Self { target, scope, .. } = *self;
         let meta = codec::decode(row.meta)?;
-        let rule = target.rule_for(&key, &meta.tags, meta.is_delete_marker);
+        let rule = target.rule_for(&key, &meta.tags, meta.version_kind());
         let state = meta.replication.as_ref().and_then(|it| it.destination(target.destination.id()));
-        let is_covered = target.is_site() || rule.is_some() && !self.engine.is_replica(&meta);
+        let is_covered = target.is_site() || rule.is_some() && !is_replica(&meta);
         let is_sent = match state.map(|state| state.status) {
             Some(ReplicationStatus::Pending) if scope.pending => true,
             None if scope.existing && rule.is_some_and(|rule| rule.has_existing_objects) => is_covered,

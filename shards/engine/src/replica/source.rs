@@ -10,9 +10,9 @@ use stria_store::{Change, NewBody};
 use super::{ReplicationMeta, ReplicationStatus, Tombstone, merge::stamps_of};
 use crate::{
     calls::ObjectLocator,
-    codec::{self, decode_value, encode_value},
-    engine::Engine,
+    codec::{self, decode_extended_value, encode_value},
     error::EngineError,
+    facets::Replication,
     keys,
     object::{ObjectMeta, VersionId},
     outbox::{ChangeKind, Job, JobBatch, JobResult, ObjectChange, ReplicationTask, Task},
@@ -34,36 +34,37 @@ pub enum VersionState {
     Absent,
 }
 
-impl<E: Env> Engine<E> {
+impl<E: Env> Replication<'_, E> {
     /// Returns the id of a new version in a replicated bucket, given the key's newest version.
     pub(crate) async fn next_replicated_id(
-        &self,
+        self,
         locator: &ObjectLocator,
         newest: Option<VersionId>,
     ) -> Result<VersionId, EngineError> {
         let (from, mut deleted) = (keys::tombstone(locator.bucket, &locator.key, VersionId(u128::MAX)), None);
-        let scan = self.0.store.scan_rows(locator.pg, Bound::Included(&from), |key, _| {
+        let scan = self.engine.0.store.scan_rows(locator.pg, Bound::Included(&from), |key, _| {
             deleted = keys::tombstone_of(locator.bucket, key).filter(|(key, _)| *key == locator.key);
             ControlFlow::Break(())
         });
         scan.await?;
-        if let Some(marker) = newest.filter(|_| self.is_lifecycle()).map(|id| VersionId(id.0 + 1))
+        if let Some(marker) = newest.filter(|_| self.engine.is_lifecycle()).map(|id| VersionId(id.0 + 1))
             && self.tombstone(locator, marker).await?.is_none()
         {
             return Ok(marker);
         }
         let floor = newest.max(deleted.map(|(_, id)| id)).unwrap_or_default();
-        Ok(self.0.outbox.next_stamp(self.0.store.wall_ms(), floor))
+        Ok(self.engine.0.outbox.next_stamp(self.engine.0.store.wall_ms(), floor))
     }
 
     pub(super) async fn tombstone(
-        &self,
+        self,
         locator: &ObjectLocator,
         id: VersionId,
     ) -> Result<Option<Tombstone>, EngineError> {
         let key = keys::tombstone(locator.bucket, &locator.key, id);
-        let _held = self.0.store.resolve(locator.pg, &[&key]).await?;
-        let stored = self.0.store.row(locator.pg, &key, |row| row.map(|row| decode_value(row.meta)));
+        let _held = self.engine.0.store.resolve(locator.pg, &[&key]).await?;
+        let stored =
+            self.engine.0.store.row(locator.pg, &key, |row| row.map(|row| decode_extended_value(row.meta)));
         stored.map(|tombstone| tombstone.ok_or(EngineError::UnreadableRow)).transpose()
     }
 
@@ -72,16 +73,16 @@ impl<E: Env> Engine<E> {
     /// # Errors
     /// If a run cannot be read, or a row cannot be decoded.
     pub async fn version_state(
-        &self,
+        self,
         locator: &ObjectLocator,
         id: VersionId,
     ) -> Result<VersionState, EngineError> {
-        let _lock = self.lock_key(&keys::object(locator.bucket, &locator.key)).await;
-        let state = match self.version_meta(locator, id).await? {
+        let _lock = self.engine.lock_key(&keys::object(locator.bucket, &locator.key)).await;
+        let state = match self.engine.version_meta(locator, id).await? {
             Some(meta) => VersionState::Present(Box::new(meta)),
             None => self.tombstone(locator, id).await?.map_or(VersionState::Absent, VersionState::Deleted),
         };
-        self.0.store.flush_through(self.0.store.last_written_frame()).await?;
+        self.engine.0.store.flush_through(self.engine.0.store.last_written_frame()).await?;
         Ok(state)
     }
 
@@ -90,42 +91,79 @@ impl<E: Env> Engine<E> {
     /// # Errors
     /// As [`Self::version_state`].
     pub async fn newest_version_meta(
-        &self,
+        self,
         locator: &ObjectLocator,
     ) -> Result<Option<ObjectMeta>, EngineError> {
-        let Some((id, _)) = self.newest_version(locator, None).await? else { return Ok(None) };
-        self.version_meta(locator, id).await
+        let Some((id, _)) = self.engine.newest_version(locator, None).await? else { return Ok(None) };
+        self.engine.version_meta(locator, id).await
     }
 
     /// Whether a lifecycle rule may remove or cover a version: this is the bucket's home site, and
     /// no destination still waits for the version.
-    pub(crate) async fn replication_allows_expiration(
-        &self,
+    pub(crate) async fn allows_expiration(
+        self,
         locator: &ObjectLocator,
         id: VersionId,
     ) -> Result<bool, EngineError> {
-        let Some(rules) = self.0.outbox.rules(locator.bucket) else { return Ok(true) };
-        let replication =
-            self.version_meta(locator, id).await?.and_then(|meta| meta.replication).unwrap_or_default();
-        let is_waiting = |target: &ReplicationTarget| {
-            let state = replication.destination(target.destination.id());
-            state.is_some_and(|state| state.status != ReplicationStatus::Completed)
+        let Some(rules) = self.engine.0.outbox.rules(locator.bucket) else { return Ok(true) };
+        let is_awaited = match self.engine.version_meta(locator, id).await? {
+            Some(meta) => self.awaits_replication(locator, &meta).await?,
+            None => false,
         };
-        Ok(!rules.has_remote_home && !rules.replication.iter().any(is_waiting))
+        Ok(!rules.has_remote_home && !is_awaited)
     }
 
-    /// Whether rules must not forward a version, because it is a replica or has come back from an
-    /// S3 endpoint to which this site sent it.
-    pub(super) fn is_replica(&self, meta: &ObjectMeta) -> bool {
-        let is_own_copy = |(name, value): &(Box<[u8]>, Box<[u8]>)| {
-            **name == *SOURCE_METADATA.as_bytes()
-                && value.starts_with(format!("{}/", self.0.outbox.config().site).as_bytes())
+    /// Whether some destination still waits for a version, so that lifecycle rules must skip it.
+    pub(crate) async fn awaits_replication(
+        self,
+        locator: &ObjectLocator,
+        meta: &ObjectMeta,
+    ) -> Result<bool, EngineError> {
+        let Some(rules) = self.engine.0.outbox.rules(locator.bucket) else { return Ok(false) };
+        self.engine.queues().load_queues(locator.pg).await?;
+        let replication = meta.replication.as_deref().cloned().unwrap_or_default();
+        let is_waiting = |target: &ReplicationTarget| {
+            if let Some(state) = replication.destination(target.destination.id()) {
+                return state.status != ReplicationStatus::Completed;
+            }
+            // A scan does not mark the versions that it queues, and may not have reached this one.
+            let is_scanned = match target.rule_for(&locator.key, &meta.tags, meta.version_kind()) {
+                _ if target.is_site() => !replication.is_from_peer,
+                Some(rule) => {
+                    !replication.is_replica && (rule.has_existing_objects || target.scans.resync > 0)
+                }
+                None => false,
+            };
+            let queue = target.destination.queue(locator.bucket);
+            is_scanned
+                && (self.engine.queues().has_scan(locator.pg, queue)
+                    || self.engine.queues().pending_jobs(locator.pg, queue) > 0)
         };
-        meta.replication.as_ref().is_some_and(|it| it.is_replica) || meta.user.iter().any(is_own_copy)
+        Ok(rules.replication.iter().any(is_waiting))
+    }
+
+    /// Whether a version has come back from an S3 endpoint to which this site sent it. Any client
+    /// can write [`SOURCE_METADATA`], so the version that it names must exist and be equal.
+    ///
+    /// # Errors
+    /// As [`Self::version_state`].
+    pub async fn is_echo(self, locator: &ObjectLocator, meta: &ObjectMeta) -> Result<bool, EngineError> {
+        let source_id = |value: &[u8]| {
+            let (site, id) = str::from_utf8(value).ok()?.split_once('/')?;
+            let id = VersionId(u128::from_str_radix(id, 16).ok()?);
+            let is_earlier = meta.version.is_some_and(|own| id < own.id);
+            (is_earlier && site == self.engine.0.outbox.config().site.to_string()).then_some(id)
+        };
+        let named = meta.user.iter().find(|(name, _)| **name == *SOURCE_METADATA.as_bytes());
+        let Some(id) = named.and_then(|(_, value)| source_id(value)) else { return Ok(false) };
+        let VersionState::Present(source) = self.version_state(locator, id).await? else { return Ok(false) };
+        // Other ETags depend on the parts and the key of each copy, so they would never match.
+        let has_md5 = |meta: &ObjectMeta| meta.etag.part_count == 0 && meta.seal.is_empty();
+        Ok(source.size == meta.size && (source.etag == meta.etag || !has_md5(&source) || !has_md5(meta)))
     }
 
     /// Whether `target` receives `change`.
-    fn is_sent_to(&self, target: &ReplicationTarget, change: &ObjectChange<'_>) -> bool {
+    fn is_sent_to(self, target: &ReplicationTarget, change: &ObjectChange<'_>) -> bool {
         use ChangeKind::*;
         let ObjectChange { locator, meta, kind } = *change;
         if target.is_site() {
@@ -137,16 +175,16 @@ impl<E: Env> Engine<E> {
                 RestoreRequested | RestoreCompleted | RestoreExpired => false,
             };
         }
-        let rule = target.rule_for(&locator.key, &meta.tags, meta.is_delete_marker);
+        let rule = target.rule_for(&locator.key, &meta.tags, meta.version_kind());
         let was_sent =
             meta.replication.as_ref().is_some_and(|it| it.destination(target.destination.id()).is_some());
         match kind {
-            Created | ReplicaCreated => rule.is_some() && !self.is_replica(meta) && !self.is_lifecycle(),
-            Tags | Retention | Hold if self.is_replica(meta) => {
+            Created | ReplicaCreated => rule.is_some() && !is_replica(meta) && !self.engine.is_lifecycle(),
+            Tags | Retention | Hold if is_replica(meta) => {
                 rule.is_some_and(|it| it.has_replica_modifications)
             }
             Tags | Retention | Hold => was_sent,
-            ReplicaMerged { .. } => was_sent && !self.is_replica(meta),
+            ReplicaMerged { .. } => was_sent && !is_replica(meta),
             _ => false,
         }
     }
@@ -154,7 +192,7 @@ impl<E: Env> Engine<E> {
     /// Stamps the register that `change` writes, and adds a job for each destination that must
     /// learn of it. Updates the rows in `changes` to match.
     pub(crate) fn add_replication_jobs(
-        &self,
+        self,
         rules: Option<&BucketRules>,
         change: &ObjectChange<'_>,
         changes: &mut [Change],
@@ -163,10 +201,10 @@ impl<E: Env> Engine<E> {
         let ObjectChange { locator, meta, kind } = *change;
         let version = if let ChangeKind::Removed(version) = kind { version } else { meta.version };
         let Some(id) = version.map(|version| version.id) else { return };
-        let (created_ms, seen) = (self.0.store.wall_ms(), stamps_of(meta));
-        let stamp = || self.0.outbox.next_stamp(created_ms, seen.newest().max(id));
+        let (created_ms, seen) = (self.engine.0.store.wall_ms(), stamps_of(meta));
+        let stamp = || self.engine.0.outbox.next_stamp(created_ms, seen.newest().max(id));
         let mut state = meta.replication.as_deref().cloned().unwrap_or_default();
-        let revision = self.0.store.last_record(locator.pg) + 1;
+        let revision = self.engine.0.store.last_record(locator.pg) + 1;
         match kind {
             ChangeKind::Tags => state.stamps.tags = stamp(),
             ChangeKind::Acl { .. } => state.stamps.acl = stamp(),
@@ -174,7 +212,8 @@ impl<E: Env> Engine<E> {
             ChangeKind::Hold => state.stamps.hold = stamp(),
             ChangeKind::Removed(_) if rules.is_some_and(BucketRules::has_peer_sites) => {
                 let key = keys::tombstone(locator.bucket, &locator.key, id);
-                let meta = encode_value(&Tombstone { stamp: stamp(), seen });
+                let is_expiry = self.engine.is_lifecycle() && !meta.is_delete_marker;
+                let meta = encode_value(&Tombstone { stamp: stamp(), seen, is_expiry });
                 batch.new_rows.push(Change::Put { key, meta, body: NewBody::None });
             }
             _ => {}
@@ -201,14 +240,17 @@ impl<E: Env> Engine<E> {
     /// The changes that write `meta` over the version row `row`, and over the current row if that
     /// is the same version.
     pub(super) async fn rewrite_version(
-        &self,
+        self,
         locator: &ObjectLocator,
         (row, current): (&StableRow, Option<&StableRow>),
         meta: &ObjectMeta,
     ) -> Result<Vec<Change>, EngineError> {
         let (key, encoded) = (keys::version(locator.bucket, &locator.key, row.id()), codec::encode(meta));
-        let mut changes =
-            vec![Change::Put { key, meta: encoded.clone(), body: self.body_for_rewrite(&row.body).await? }];
+        let mut changes = vec![Change::Put {
+            key,
+            meta: encoded.clone(),
+            body: self.engine.body_for_rewrite(&row.body).await?,
+        }];
         if current.is_some_and(|current| current.id() == row.id()) {
             let key = keys::object(locator.bucket, &locator.key);
             changes.push(Change::Put { key, meta: encoded, body: NewBody::None });
@@ -219,17 +261,18 @@ impl<E: Env> Engine<E> {
     /// Commits `removal`, which ends a job, and records the job's result in its version if that
     /// still exists. The caller has locked the key and holds the rows of `removal`.
     pub(crate) async fn record_replication_result(
-        &self,
+        self,
         locator: &ObjectLocator,
         (id, destination): (VersionId, u64),
         result: &JobResult,
         removal: Vec<Change>,
     ) -> Result<(), EngineError> {
         let version_key = keys::version(locator.bucket, &locator.key, id);
-        while *result != JobResult::Done && self.bucket_state(locator.bucket) == BucketState::Open {
-            let Ok(_in_flight) = self.begin_write(locator) else { break };
-            let current = self.stable_row(locator.pg, &keys::object(locator.bucket, &locator.key)).await?;
-            let Some(row) = self.stable_row(locator.pg, &version_key).await? else { break };
+        while *result != JobResult::Done && self.engine.bucket_state(locator.bucket) == BucketState::Open {
+            let Ok(_in_flight) = self.engine.begin_write(locator) else { break };
+            let current =
+                self.engine.stable_row(locator.pg, &keys::object(locator.bucket, &locator.key)).await?;
+            let Some(row) = self.engine.stable_row(locator.pg, &version_key).await? else { break };
             let mut meta = row.meta.clone();
             let state = meta.replication.get_or_insert_default().destination_mut(destination);
             match result {
@@ -246,14 +289,20 @@ impl<E: Env> Engine<E> {
             }
             let mut changes = self.rewrite_version(locator, (&row, current.as_ref()), &meta).await?;
             changes.extend(removal.iter().cloned());
-            let kind = ChangeKind::ReplicationEnded { has_failed: matches!(result, JobResult::Failed(_)) };
+            let failed = matches!(result, JobResult::Failed(_)).then_some(destination);
+            let kind = ChangeKind::ReplicationEnded { failed };
             let change = ObjectChange::new(locator, &meta, kind);
-            if let Some(commit) = self.commit_on(change, current.as_ref(), changes).await? {
+            if let Some(commit) = self.engine.commit_on(change, current.as_ref(), changes).await? {
                 return Ok(commit.wait().await?);
             }
         }
-        Ok(self.0.store.commit(locator.pg, removal)?.wait().await.map(drop)?)
+        Ok(self.engine.0.store.commit(locator.pg, removal)?.wait().await.map(drop)?)
     }
+}
+
+/// Whether a version is a replica, which rules do not forward.
+pub(super) fn is_replica(meta: &ObjectMeta) -> bool {
+    meta.replication.as_ref().is_some_and(|it| it.is_replica)
 }
 
 /// Gives the rows in `changes` that hold `meta` the replication state `state`.

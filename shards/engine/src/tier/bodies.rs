@@ -10,8 +10,8 @@ use stria_store::NewBody;
 use super::{Restore, SegmentId, SegmentKey, SegmentState, TierPointer, segments::decode_segment};
 use crate::{
     codec::{self, RowHead},
-    engine::Engine,
     error::EngineError,
+    facets::Tiering,
     keys::{self, kind},
     large_bodies::ROWS_PER_PAGE,
     object::{ObjectMeta, StorageClass},
@@ -78,20 +78,20 @@ pub enum BodyMove {
     EndRestore(Option<u64>),
 }
 
-impl<E: Env> Engine<E> {
+impl<E: Env> Tiering<'_, E> {
     /// Returns those of the next rows in `rows` whose head `is_wanted`, and advances the range.
     /// Returns `None` at its end. The object rows of versioned keys are left out.
     ///
     /// # Errors
     /// If a run cannot be read, or a row cannot be decoded.
     pub async fn next_body_rows(
-        &self,
+        self,
         pg: PgId,
         rows: &mut Range<Box<[u8]>>,
         is_wanted: impl Fn(&RowHead) -> bool,
     ) -> Result<Option<Vec<BodyRow>>, EngineError> {
         let (after, mut page, mut examined) = (rows.start.clone(), Vec::new(), 0);
-        let scan = self.0.store.scan_rows(pg, Bound::Excluded(&after), |key, row| {
+        let scan = self.engine.0.store.scan_rows(pg, Bound::Excluded(&after), |key, row| {
             if examined == ROWS_PER_PAGE || *key >= *rows.end {
                 return ControlFlow::Break(());
             }
@@ -108,11 +108,13 @@ impl<E: Env> Engine<E> {
         (examined > 0).then(|| page.into_iter().collect()).transpose()
     }
 
-    pub(crate) async fn move_body(&self, MoveBody { row, change }: MoveBody) -> Result<(), EngineError> {
-        let engine = self.on_behalf_of(Cause::lifecycle());
+    pub(crate) async fn move_body(self, MoveBody { row, change }: MoveBody) -> Result<(), EngineError> {
+        let engine = self.engine.on_behalf_of(Cause::lifecycle());
         match change {
-            BodyMove::Archive(expected, pointer) => engine.archive_body(&row, expected, pointer).await,
-            BodyMove::Fetch(expected, body) => engine.fetch_body(&row, expected, body).await,
+            BodyMove::Archive(expected, pointer) => {
+                engine.tiering().archive_body(&row, expected, pointer).await
+            }
+            BodyMove::Fetch(expected, body) => engine.tiering().fetch_body(&row, expected, body).await,
             BodyMove::Evict => engine.rewrite_row(&row, |meta, local| self.evict(meta, local)).await,
             BodyMove::EndRestore(until_ms) => {
                 engine.rewrite_row(&row, |meta, _| end_restore(meta, until_ms)).await
@@ -121,13 +123,13 @@ impl<E: Env> Engine<E> {
     }
 
     async fn archive_body(
-        &self,
+        self,
         row: &RowLocator,
         expected: BodyIdentity,
         pointer: TierPointer,
     ) -> Result<(), EngineError> {
         let (store, segment_row) =
-            (&self.0.store, SegmentKey { bucket: row.bucket, id: pointer.segment }.row());
+            (&self.engine.0.store, SegmentKey { bucket: row.bucket, id: pointer.segment }.row());
         let _held = store.resolve(row.pg, &[&segment_row]).await?;
         let is_part = keys::bucket_and_kind(&row.row).is_some_and(|(_, of)| of == kind::PART);
         let edit = |meta: &mut ObjectMeta, local| {
@@ -145,35 +147,38 @@ impl<E: Env> Engine<E> {
             }
             Ok(edit)
         };
-        self.rewrite_row(row, edit).await
+        self.engine.rewrite_row(row, edit).await
     }
 
     async fn fetch_body(
-        &self,
+        self,
         row: &RowLocator,
         expected: BodyIdentity,
         body: NewBody,
     ) -> Result<(), EngineError> {
         let unused = body.extents().to_vec();
         let fetching = async {
-            let _layout_held = self.hold_layout_of(row.pg, &body).await?;
+            let _layout_held = self.engine.hold_layout_of(row.pg, &body).await?;
             let edit = |meta: &mut ObjectMeta, local: Option<DataId>| match (meta.pointer(), local) {
                 (Some(pointer), None) if pointer.identity() == expected => {
                     Ok(RowEdit { body: Some(body), ..RowEdit::default() })
                 }
                 _ => Err(EngineError::ConcurrentUpdate),
             };
-            self.rewrite_row(row, edit).await
+            self.engine.rewrite_row(row, edit).await
         };
         let fetched = fetching.await;
-        if fetched.is_err() && !self.0.store.is_failed() {
-            self.0.store.release(unused);
+        if fetched.is_err() && !self.engine.0.store.is_failed() {
+            self.engine.0.store.release(unused);
         }
         fetched
     }
 
-    fn evict(&self, meta: &mut ObjectMeta, local: Option<DataId>) -> Result<RowEdit, EngineError> {
-        if meta.active_restore(self.0.store.wall_ms()).is_some() {
+    fn evict(self, meta: &mut ObjectMeta, local: Option<DataId>) -> Result<RowEdit, EngineError> {
+        // A finished copy that no client has requested may be evicted at any time.
+        let is_needed =
+            |restore| meta.storage_class.is_archive() || matches!(restore, Restore::Ongoing { .. });
+        if meta.active_restore(self.engine.0.store.wall_ms()).is_some_and(is_needed) {
             return Err(EngineError::ConcurrentUpdate);
         }
         let has_expired = meta.replace_restore(None).is_some();

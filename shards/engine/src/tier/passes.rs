@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use stria_base::{BucketId, PgId};
 use stria_env::Env;
 
-use crate::{engine::Engine, error::EngineError};
+use crate::{error::EngineError, facets::Tiering};
 
 /// A request that has not been polled for this long is forgotten.
 const ABANDONED_NS: u64 = 60_000_000_000;
@@ -45,13 +45,14 @@ pub struct PassOutcome {
 #[derive(Default)]
 pub(crate) struct PassRequests(RefCell<BTreeMap<PassRequest, (Option<PassOutcome>, u64)>>);
 
-impl<E: Env> Engine<E> {
+impl<E: Env> Tiering<'_, E> {
     #[expect(clippy::unused_async, reason = "calls are awaited, whichever they are")]
     pub(crate) async fn run_tier_pass(
-        &self,
+        self,
         RunTierPass(request): RunTierPass,
     ) -> Result<Option<PassOutcome>, EngineError> {
-        let (mut requests, now_ns) = (self.0.pass_requests.0.borrow_mut(), self.env().mono_ns());
+        let (mut requests, now_ns) =
+            (self.engine.0.pass_requests.0.borrow_mut(), self.engine.env().mono_ns());
         requests.retain(|_, (_, polled_ns)| now_ns < *polled_ns + ABANDONED_NS);
         let outcome = requests.remove(&request).and_then(|(outcome, _)| outcome);
         if outcome.is_none() {
@@ -62,8 +63,9 @@ impl<E: Env> Engine<E> {
 
     /// Returns a request that waits for its pass.
     #[must_use]
-    pub fn requested_tier_pass(&self) -> Option<PassRequest> {
-        self.0
+    pub fn requested_tier_pass(self) -> Option<PassRequest> {
+        self.engine
+            .0
             .pass_requests
             .0
             .borrow()
@@ -73,8 +75,8 @@ impl<E: Env> Engine<E> {
     }
 
     /// Records the outcome of a requested pass.
-    pub fn finish_tier_pass(&self, request: PassRequest, outcome: PassOutcome) {
-        if let Some((stored, _)) = self.0.pass_requests.0.borrow_mut().get_mut(&request) {
+    pub fn finish_tier_pass(self, request: PassRequest, outcome: PassOutcome) {
+        if let Some((stored, _)) = self.engine.0.pass_requests.0.borrow_mut().get_mut(&request) {
             *stored = Some(outcome);
         }
     }

@@ -12,8 +12,8 @@ use stria_env::Env;
 use super::Restore;
 use crate::{
     calls::{Lookup, ObjectLocator},
-    engine::Engine,
     error::EngineError,
+    facets::Tiering,
     object::{ObjectMeta, VersionSelector},
     outbox::{ChangeKind, Job, Task},
     rewrite::{RowEdit, RowLocator},
@@ -87,17 +87,17 @@ impl ColdReads {
     }
 }
 
-impl<E: Env> Engine<E> {
-    pub(crate) async fn restore_object(&self, call: RestoreObject) -> Result<RestoreOutcome, EngineError> {
+impl<E: Env> Tiering<'_, E> {
+    pub(crate) async fn restore_object(self, call: RestoreObject) -> Result<RestoreOutcome, EngineError> {
         let RestoreObject { locator, bucket, version, trigger } = call;
-        let _in_flight = self.begin_write(&locator)?;
-        let found = self.lookup(Lookup { locator: locator.clone(), version, body: false }).await?.meta;
-        let (row, now_ms) = (RowLocator::of_version(&locator, &found), self.0.store.wall_ms());
+        let _in_flight = self.engine.begin_write(&locator)?;
+        let found = self.engine.lookup(Lookup { locator: locator.clone(), version, body: false }).await?.meta;
+        let (row, now_ms) = (RowLocator::of_version(&locator, &found), self.engine.0.store.wall_ms());
         let before = found.active_restore(now_ms);
         let (restore, outcome) = match (&trigger, before) {
             (_, Some(Restore::Ongoing { .. })) => return Ok(RestoreOutcome::InProgress),
             (RestoreTrigger::Read(bytes), None)
-                if self.0.cold_reads.add(
+                if self.engine.0.cold_reads.add(
                     hash64(found.modified_ms, &row.row),
                     *bytes,
                     READS_TO_RESTORE * found.size,
@@ -128,13 +128,13 @@ impl<E: Env> Engine<E> {
                 let destination = Destination::Tier(meta.storage_class.name().to_owned());
                 let queue = destination.queue(locator.bucket);
                 // No gap could stand for this job.
-                self.check_queue_is_open(locator.pg, queue)?;
+                self.engine.check_queue_is_open(locator.pg, queue)?;
                 let task = Task::Restore { key: locator.key.clone(), version: meta.version };
                 edit.jobs.push(queue, Job { created_ms: now_ms, bucket, destination, task });
             }
             Ok(edit)
         };
-        self.rewrite_row(&row, edit).await.map(|()| outcome)
+        self.engine.rewrite_row(&row, edit).await.map(|()| outcome)
     }
 }
 

@@ -15,8 +15,8 @@ use stria_store::{Change, NewBody, RowView};
 use super::SegmentId;
 use crate::{
     codec::{decode_value, encode_value},
-    engine::Engine,
     error::EngineError,
+    facets::Tiering,
     keys::{self, RESERVED_BUCKET, kind},
     object::StorageClass,
 };
@@ -66,6 +66,8 @@ pub enum SegmentState {
     },
     /// The segment is being deleted from its tier.
     Condemned,
+    /// Rows point to the segment, but the last scrub has not found it in its tier.
+    Missing,
 }
 
 /// The bodies that point into a segment.
@@ -139,7 +141,9 @@ pub struct SumSegments {
 pub struct TierUsage {
     /// The number of segments, including those that await deletion.
     pub segments: u64,
-    /// Their length in bytes.
+    /// The number of those that are [`SegmentState::Missing`].
+    pub missing_segments: u64,
+    /// The length of all segments, in bytes.
     pub stored_bytes: u64,
     /// The bodies that point into them.
     pub live: SegmentUsage,
@@ -148,6 +152,7 @@ pub struct TierUsage {
 impl AddAssign for TierUsage {
     fn add_assign(&mut self, other: Self) {
         self.segments += other.segments;
+        self.missing_segments += other.missing_segments;
         self.stored_bytes += other.stored_bytes;
         self.live += other.live;
     }
@@ -157,9 +162,9 @@ pub(super) fn decode_segment(row: Option<RowView<'_>>) -> Result<Option<Segment>
     row.map(|row| decode_value(row.meta).ok_or(EngineError::UnreadableRow)).transpose()
 }
 
-impl<E: Env> Engine<E> {
-    pub(crate) async fn update_segment(&self, call: UpdateSegment) -> Result<(), EngineError> {
-        let (store, key) = (&self.0.store, call.key.row());
+impl<E: Env> Tiering<'_, E> {
+    pub(crate) async fn update_segment(self, call: UpdateSegment) -> Result<(), EngineError> {
+        let (store, key) = (&self.engine.0.store, call.key.row());
         let _held = store.resolve(call.pg, &[&key]).await?;
         if store.newest(call.pg, &key, |row, _| decode_segment(row))? != call.expected {
             return Err(EngineError::ConcurrentUpdate);
@@ -169,19 +174,19 @@ impl<E: Env> Engine<E> {
             None => Change::Delete { key },
         };
         store.commit(call.pg, vec![change])?.wait().await?;
-        // The caller goes on to change the tier, which a power cut would not undo.
+        // The caller then changes the tier, which a power cut would not undo.
         Ok(store.flush_through(store.last_written_frame()).await?)
     }
 
     /// Calls `each` with the segment rows after `after`, until it returns `Break`.
     async fn scan_segments(
-        &self,
+        self,
         pg: PgId,
         after: SegmentKey,
         mut each: impl FnMut(SegmentKey, Segment) -> ControlFlow<()>,
     ) -> Result<(), EngineError> {
         let (from, mut is_readable) = (after.row(), true);
-        let scan = self.0.store.scan_rows(pg, Bound::Excluded(&from), |row_key, row| {
+        let scan = self.engine.0.store.scan_rows(pg, Bound::Excluded(&from), |row_key, row| {
             let Some(key) = SegmentKey::of_row(row_key) else { return ControlFlow::Break(()) };
             let segment = decode_value(row.meta);
             is_readable = segment.is_some();
@@ -192,7 +197,7 @@ impl<E: Env> Engine<E> {
     }
 
     pub(crate) async fn list_segments(
-        &self,
+        self,
         call: ListSegments,
     ) -> Result<Vec<(SegmentKey, Segment)>, EngineError> {
         let mut page = Vec::new();
@@ -205,13 +210,15 @@ impl<E: Env> Engine<E> {
     }
 
     pub(crate) async fn sum_segments(
-        &self,
+        self,
         call: SumSegments,
     ) -> Result<BTreeMap<StorageClass, TierUsage>, EngineError> {
         let mut sums = BTreeMap::<_, TierUsage>::new();
         for pg in call.pgs {
-            let add = |_, Segment { class, stored_bytes, live, .. }| {
-                *sums.entry(class).or_default() += TierUsage { segments: 1, stored_bytes, live };
+            let add = |_, Segment { class, stored_bytes, live, state, .. }| {
+                let missing_segments = u64::from(state == SegmentState::Missing);
+                *sums.entry(class).or_default() +=
+                    TierUsage { segments: 1, missing_segments, stored_bytes, live };
                 ControlFlow::Continue(())
             };
             self.scan_segments(pg, SegmentKey::first_of(BucketId(0)), add).await?;

@@ -11,6 +11,9 @@ use crate::env::LinuxEnv;
 /// Percentage of a file system that volumes leave free. A full file system slows every allocation,
 /// and the operator needs free space to recover.
 const RESERVE_PERCENT: u64 = 5;
+/// The limit of that reserve. A large file system that other programs have nearly filled would
+/// otherwise take no writes, although it has many gigabytes free.
+const RESERVE_BYTES_MAX: u64 = 2 << 30;
 
 /// The age at which a shard reads the free space of its file system again, in nanoseconds.
 const SPACE_AGE_NS_MAX: u64 = 1_000_000_000;
@@ -19,7 +22,12 @@ const SPACE_AGE_NS_MAX: u64 = 1_000_000_000;
 fn growable_bytes(file: &FileHandle) -> u64 {
     // A file system that does not report its free space counts as full.
     let (free, total) = file.file_system_bytes().unwrap_or((0, 0));
-    free.saturating_sub(total / 100 * RESERVE_PERCENT) / BLOCK_BYTES * BLOCK_BYTES
+    free.saturating_sub(reserve_bytes(total)) / BLOCK_BYTES * BLOCK_BYTES
+}
+
+/// Returns the number of bytes that volumes leave free in a file system of `total_bytes`.
+pub(super) fn reserve_bytes(total_bytes: u64) -> u64 {
+    (total_bytes / 100 * RESERVE_PERCENT).min(RESERVE_BYTES_MAX)
 }
 
 pub(super) struct FileVolume {

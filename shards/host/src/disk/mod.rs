@@ -388,6 +388,11 @@ mod tests {
     }
 
     #[test]
+    fn reserve_of_a_large_file_system_is_limited() {
+        assert_eq!([1_000 << 20, 1 << 40].map(file::reserve_bytes), [50 << 20, 2 << 30]);
+    }
+
+    #[test]
     fn growth_beyond_the_file_system_is_refused() {
         let path = scratch("full");
         on_each_backend(|env| {
@@ -399,7 +404,8 @@ mod tests {
                     &std::fs::OpenOptions::new().read(true).open(&path).expect("opened"),
                 )
                 .expect("known");
-                assert!(max <= free && max + total / 21 <= free.max(total / 21) && max % BLOCK_BYTES == 0);
+                // Other programs change the free space meanwhile.
+                assert!(max <= free.saturating_sub(file::reserve_bytes(total) / 2) && max % BLOCK_BYTES == 0);
                 // No file system is this large, so a broken check fails the test without filling
                 // the disk.
                 let error = disk.grow(1 << 60).await.expect_err("too much");

@@ -79,7 +79,7 @@ impl Shared {
     async fn authenticate(&self, stream: TcpStream) -> io::Result<Link> {
         let Some(identity) = &self.identity else { return Ok(plain(&self.env, stream)) };
         let session = UnbufferedServerConnection::new(identity.server.clone()).map_err(io::Error::other)?;
-        secure(&self.env, stream, TlsEndpoint::Server(session)).await
+        secure(&self.env, identity, stream, TlsEndpoint::Server(session)).await
     }
 
     async fn open(&self, node: SocketAddr, core: CoreId) -> io::Result<Link> {
@@ -92,7 +92,7 @@ impl Shared {
         stream.send_bytes([&preamble[..], &identity.sign_preamble(&preamble)].concat().into()).await?;
         let session =
             UnbufferedClientConnection::new(identity.client.clone(), identity::any_node_server_name());
-        secure(&self.env, stream, TlsEndpoint::Client(session.map_err(io::Error::other)?)).await
+        secure(&self.env, identity, stream, TlsEndpoint::Client(session.map_err(io::Error::other)?)).await
     }
 }
 

@@ -4,7 +4,10 @@ use std::{cell::RefCell, io, rc::Rc};
 
 use bytes::{Buf, Bytes, BytesMut};
 use stria_env::Env;
-use stria_peer::identity;
+use stria_peer::{
+    identity::{self, Identity},
+    trust::{CertificateId, TrustGrant},
+};
 use stria_rpc::{Reader, Writer};
 use stria_runtime::{SlabBuf, TcpReceiver, TcpSender, TcpStream};
 
@@ -18,8 +21,14 @@ use crate::env::LinuxEnv;
 /// covers the encrypted copy.
 const SLICE_BYTES: usize = 256 << 10;
 
-/// Performs the TLS handshake and wraps the connection for RPC.
-pub(super) async fn secure(env: &LinuxEnv, mut stream: TcpStream, endpoint: TlsEndpoint) -> io::Result<Link> {
+/// Performs the TLS handshake and wraps the connection for RPC. The peer must be trusted, and
+/// the connection fails once it no longer is.
+pub(super) async fn secure(
+    env: &LinuxEnv,
+    identity: &Identity,
+    mut stream: TcpStream,
+    endpoint: TlsEndpoint,
+) -> io::Result<Link> {
     let mut session = TlsSession::new(endpoint)?;
     loop {
         stream.send_bytes(std::mem::take(&mut session.output.sealed).into()).await?;
@@ -34,9 +43,12 @@ pub(super) async fn secure(env: &LinuxEnv, mut stream: TcpStream, endpoint: TlsE
     }
     let node = session.state().peer_certificates().and_then(identity::certified_node);
     let node = node.ok_or(io::ErrorKind::PermissionDenied)?.0;
+    let certificate = CertificateId::of(session.state().peer_certificates());
+    let grant =
+        certificate.and_then(|it| identity.trusted.grant_of(it)).ok_or(io::ErrorKind::PermissionDenied)?;
     let (sender, receiver) = stream.into_halves();
     let session = Rc::new(RefCell::new(session));
-    let reader = TlsReader { env: env.clone(), receiver, session: session.clone(), node };
+    let reader = TlsReader { env: env.clone(), receiver, session: session.clone(), node, grant };
     Ok(stria_rpc::open(env, reader, TlsWriter { sender, session }))
 }
 
@@ -45,6 +57,7 @@ struct TlsReader {
     receiver: TcpReceiver,
     session: Rc<RefCell<TlsSession>>,
     node: u16,
+    grant: TrustGrant,
 }
 
 impl TlsReader {
@@ -101,6 +114,9 @@ impl Reader<SlabBuf> for TlsReader {
     async fn read(&mut self, to: &mut BytesMut) -> io::Result<usize> {
         while self.must_receive() {
             self.receive().await?;
+        }
+        if !self.grant.is_valid() {
+            return Err(io::ErrorKind::PermissionDenied.into());
         }
         let plain = std::mem::take(&mut self.session.borrow_mut().output.plain);
         to.extend_from_slice(&plain);

@@ -78,7 +78,15 @@ impl<E: Env> ErasureMaintenance<E> {
         })?;
         client.counters.borrow_mut().repaired_bytes +=
             sealed.fragments().count() as u64 * body.fragment_bytes();
-        body.set = body.set.replaced_by(&sealed);
+        let repaired = body.set.replaced_by(&sealed);
+        let was_corrupt = |old: &Fragment| damaged.get(old) == Some(&FragmentDamage::Corrupt);
+        let is_gone = |old: &Fragment| repaired.fragments().all(|kept| kept != *old);
+        let corrupt = body.set.fragments().filter(was_corrupt).filter(is_gone).count() as u64;
+        self.shard.repairs.update(|stats| {
+            stats.bodies_repaired += corrupt;
+            stats.body_bytes_repaired += corrupt * body.fragment_bytes();
+        });
+        body.set = repaired;
         if sealed == new { Ok(()) } else { Err(EngineError::TooFewFragments) }
     }
 

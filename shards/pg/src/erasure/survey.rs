@@ -30,6 +30,8 @@ use crate::{
 
 /// Number of bodies that one core repairs at the same time. Each holds one stripe in memory.
 const CONCURRENT_REPAIRS: usize = 4;
+/// A probe that takes longer than this waits for a holder that is stalled, not busy.
+const PROBE_WORK_MAX: Duration = Duration::from_millis(100);
 
 /// The progress of one walk.
 struct Walk {
@@ -48,6 +50,8 @@ struct Walk {
     has_failed_repair: bool,
     /// Whether the findings may change although nothing happens in the cluster.
     needs_another_look: bool,
+    /// The time spent waiting for stalled holders. It does not lengthen the pause after the walk.
+    stalled: Duration,
 }
 
 /// A body that has current fragments and is not retired.
@@ -96,6 +100,7 @@ impl<E: Env> ErasureMaintenance<E> {
             tally,
             has_failed_repair,
             needs_another_look,
+            stalled: Duration::ZERO,
         };
         let unreadable = async {
             self.visit_layouts(&mut walk).await?;
@@ -145,8 +150,8 @@ impl<E: Env> ErasureMaintenance<E> {
             }
             state.is_stale |= walk.needs_another_look;
             if self.node_changes.get() == walk.node_changes {
-                state.survey_at = now
-                    + timeouts::scan_pause(if repairs.is_none() { now - started } else { Duration::ZERO });
+                let worked = if repairs.is_none() { now - started - walk.stalled } else { Duration::ZERO };
+                state.survey_at = now + timeouts::scan_pause(worked);
             }
             state.evacuated =
                 (!walk.tally.names_leaving_node).then(|| (map.topology, self.shard.store().last_record(pg)));
@@ -252,7 +257,10 @@ impl<E: Env> ErasureMaintenance<E> {
             (holder.node, self.shard.peers.call(holder, ProbeFragments(ids), timeouts::DATA_RPC).await)
         });
         walk.damaged.clear();
-        for (node, damaged) in join_all(probes).await {
+        let started = self.shard.env.now();
+        let responses = join_all(probes).await;
+        walk.stalled += (self.shard.env.now() - started).saturating_sub(PROBE_WORK_MAX);
+        for (node, damaged) in responses {
             walk.needs_another_look |= damaged.is_err();
             walk.doubtful.extend((!damaged.as_ref().is_ok_and(Vec::is_empty)).then_some(node));
             walk.damaged.extend(

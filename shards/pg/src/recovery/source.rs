@@ -143,8 +143,14 @@ impl<E: Env> RecoverySource<E> {
             return Ok(());
         }
         let (last_seq, is_first_page) = (request.last_seq, request.after.is_none());
+        // A quorum of more than three replicas may need several backfills, one after another.
+        let (following, lagging): (Vec<NodeId>, Vec<NodeId>) =
+            replica.mapping().acting.iter().partition(|node| replica.peering.progress().is_following(**node));
+        for node in following {
+            replica.reservation.remove(node);
+        }
         let is_live = |node: &&NodeId| **node != self.shard.node() && self.shard.is_reachable(**node);
-        let live_replicas = replica.mapping().acting.iter().filter(is_live).count();
+        let live_replicas = lagging.iter().filter(is_live).count();
         let now = self.shard.env.now();
         let request = BackfillRequest { node: from, last_seq, is_first_page, live_replicas, now };
         let is_admitted = replica.mapping().acting.contains(&from)

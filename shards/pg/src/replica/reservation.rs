@@ -22,7 +22,7 @@ pub(crate) struct BackfillRequest {
     /// The replica's last record, or `None` if a backfill has already begun to overwrite its rows.
     pub(crate) last_seq: Option<PgSeq>,
     pub(crate) is_first_page: bool,
-    /// Number of live replicas besides the primary. Once all have asked, no other is awaited.
+    /// Number of live replicas that may need a backfill. Once all have asked, no other is awaited.
     pub(crate) live_replicas: usize,
     pub(crate) now: Duration,
 }
@@ -91,7 +91,7 @@ impl BackfillReservation {
         }
     }
 
-    /// Forgets a node that went down.
+    /// Forgets a node that went down or needs no backfill any more.
     pub(crate) fn remove(&mut self, node: NodeId) {
         self.admitted.take_if(|admitted| admitted.node == node);
         self.candidates.remove(&node);

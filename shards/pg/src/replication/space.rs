@@ -11,7 +11,7 @@ use std::{cell::RefCell, collections::BTreeMap, rc::Rc};
 
 use stria_base::PgId;
 use stria_env::Env;
-use stria_placement::{Fullness, quorum, space_of};
+use stria_placement::{Fullness, Node, quorum, space_of};
 use stria_store::SpaceLevel;
 
 use super::Outbox;
@@ -94,11 +94,10 @@ impl<E: Env> SpaceTracker<E> {
         let is_bypassed = |node: &NodeId| space_of(&map, *node).is_bypassed;
         let live = || acting.iter().copied().filter(|node| *node != own && map.count_up_nodes(&[*node]) == 1);
         if acting.len() == 1 && map.replicas() > 1 {
-            // The PG has dropped a bypassed replica. New data must not have a single copy.
-            if let Some(bypassed) =
-                map.nodes.iter().find(|(id, node)| **id != own && node.is_up && is_bypassed(id))
-            {
-                return Some(*bypassed.0);
+            // The PG has dropped a full replica. New data must not have a single copy.
+            let is_full = |node: &Node| node.is_up && node.space.fullness == Fullness::Full;
+            if let Some((full, _)) = map.nodes.iter().find(|(id, node)| **id != own && is_full(node)) {
+                return Some(*full);
             }
         }
         let may_bypass = 1 + live().filter(|node| !is_bypassed(node)).count() >= quorum::write(acting.len());

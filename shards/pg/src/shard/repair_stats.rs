@@ -5,7 +5,7 @@ use std::cell::Cell;
 /// The repairs of one core since it started.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RepairStats {
-    /// Number of corrupt bodies that were replaced with another replica's copy.
+    /// Number of corrupt bodies and fragments that were restored from the other copies.
     pub bodies_repaired: u64,
     /// Total length of those bodies, in bytes.
     pub body_bytes_repaired: u64,

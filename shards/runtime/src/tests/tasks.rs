@@ -27,18 +27,29 @@ on_each_backend!(
 
 fn timers_fire_in_order(config: CoreConfig) {
     go(config, async |core| {
-        let fired = Rc::new(RefCell::new(Vec::new()));
-        let started = core.mono_ns();
-        for ms in [7u64, 1, 5, 3, 3, 0] {
-            let (core, fired) = (core.clone(), fired.clone());
-            core.clone().spawn(async move {
-                core.sleep(ms * MS).await;
-                assert!(core.mono_ns() - started >= ms * MS, "not before its time");
-                fired.borrow_mut().push(ms);
-            });
+        // An expired timer completes at its first poll. If the thread is preempted until then, the
+        // attempt shows nothing, and the next one allows more time.
+        for lead_ms in [10, 100, 1_000, 10_000] {
+            let fired = Rc::new(RefCell::new(Vec::new()));
+            let base = core.mono_ns() + lead_ms * MS;
+            for ms in [7u64, 1, 5, 3, 3, 0] {
+                let (core, fired) = (core.clone(), fired.clone());
+                core.clone().spawn(async move {
+                    core.sleep_until(base + ms * MS).await;
+                    assert!(core.mono_ns() >= base + ms * MS, "a timer fired early");
+                    fired.borrow_mut().push(ms);
+                });
+            }
+            core.yield_now().await;
+            let were_pending = core.mono_ns() < base;
+            while fired.borrow().len() < 6 {
+                core.sleep(10 * MS).await;
+            }
+            if were_pending {
+                return assert_eq!(*fired.borrow(), [0, 1, 3, 3, 5, 7]);
+            }
         }
-        core.sleep(50 * MS).await;
-        assert_eq!(*fired.borrow(), [0, 1, 3, 3, 5, 7]);
+        panic!("the timers expired before their first poll in every attempt");
     });
 }
 

@@ -8,6 +8,7 @@
 mod copier;
 mod lease;
 pub mod repository;
+mod selection;
 
 use std::{
     fs, io,
@@ -17,7 +18,6 @@ use std::{
 
 use stria_api::client::AdminError;
 use stria_base::units::print_size;
-use stria_config::Config;
 use stria_datadir::{
     DataDir, DataDirError, INCOMPLETE, NODE_FILE, SECRET_FILE, StoreRecord, VolumeRecord,
     drives::record::{DRIVE_FILE, REMOVED_FILE},
@@ -29,6 +29,7 @@ use stria_engine::keys;
 use stria_store::{BackupHoldError, VolumeImage, replay};
 
 use self::{copier::Copier, lease::Lease};
+use crate::target::Target;
 use crate::{
     error::OfflineError,
     info,
@@ -152,7 +153,7 @@ impl BackupReport {
             false => "WARNING         the root encryption keys (--encryption-keys) are NOT in the backup; back them up separately".to_owned(),
         });
         if self.has_suspended_services {
-            lines.push("services        in the backup, all remotes are paused and no site is linked; see `stria remote resume`".to_owned());
+            lines.push("services        in the backup, remotes and lifecycle rules are paused, tiers are read-only and no site is linked; see `stria remote resume`, `lifecycle resume` and `tier take-over`".to_owned());
         }
         let root = if self.has_credentials { "" } else { " and root's credentials" };
         lines.push(format!(
@@ -170,7 +171,7 @@ impl BackupReport {
 ///
 /// # Errors
 /// See [`BackupError`]. What was copied until then stays, with a note that it is incomplete.
-pub fn backup(config: &Config, target: &Path, rate: Option<u64>) -> Result<BackupReport, BackupError> {
+pub fn backup(config: &Target, target: &Path, rate: Option<u64>) -> Result<BackupReport, BackupError> {
     let (begun, data) = (Instant::now(), &config.data);
     if info::named_drives(config).is_some() {
         return Err(BackupError::SeveralDrives);
@@ -198,9 +199,9 @@ pub fn backup(config: &Config, target: &Path, rate: Option<u64>) -> Result<Backu
             part
         }
         Err(DataDirError::Held { .. }) => {
-            let admin = info::admin_port(config).map_err(BackupError::Refused)?;
+            let admin = config.admin().map_err(BackupError::Refused)?;
             let node = read_node_id(data)?.unwrap_or_default();
-            let (lease, images) = Lease::begin(info::connect(admin, config), node)?;
+            let (lease, images) = Lease::begin(admin, node)?;
             // Copy the metadata after taking the volume images, so that it has every bucket with
             // rows in the images, unless the bucket has been deleted since.
             let part = copy_meta(&stria_datadir::meta_path(data)?, &target)?;

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
-use stria_base::{Credentials, Secret, units::MIB};
+use stria_base::{Secret, units::MIB};
 use stria_bench::{
     Interrupt,
     http::{Endpoint, Payload},
@@ -14,11 +14,7 @@ use super::{
     flags::{duration, option, optional_size, size, value},
     session::{self, Session},
 };
-use crate::{
-    s3_access,
-    s3_access::{S3Access, normalize_url},
-    switch,
-};
+use crate::{switch, target, target::normalize_url};
 
 /// The number and the total size of the objects that are prepared for reading by default.
 const OBJECTS: u64 = 2000;
@@ -101,7 +97,7 @@ fn command<const N: usize>(
             .default_value("unsigned"),
         switch("keep", "Keep the objects after the run"),
     ];
-    let [endpoint, access @ ..] = s3_access::flags();
+    let [endpoint, access @ ..] = target::flags();
     let several = "URL of the S3 server; repeat it to spread the connections over several nodes [default: the server that uses --data, or http://127.0.0.1:9000] [env: AWS_ENDPOINT_URL]";
     let server = [endpoint.help(several).action(ArgAction::Append).value_delimiter(',')]
         .into_iter()
@@ -172,26 +168,25 @@ fn workload(name: &str, flags: &ArgMatches) -> S3Workload {
 }
 
 fn target(flags: &ArgMatches) -> Result<Target, String> {
-    let env = |name: &str| std::env::var(name).ok();
-    let access = S3Access::new(flags, &env);
+    let access = target::Target::new(flags)?;
     let urls = match flags.get_many::<String>("endpoint") {
         Some(urls) => urls.map(|url| normalize_url(url)).collect(),
-        None => vec![access.endpoint()],
+        None => vec![access.endpoint()?.url],
     };
     let endpoints = urls.iter().map(|url| Endpoint::resolve(url)).collect::<Result<_, _>>();
     let endpoints = endpoints.map_err(|error| error.to_string())?;
     let signing = access.credentials()?;
-    let region = flags.get_one("region").cloned().or_else(|| access.variable("AWS_REGION"));
+    let region = flags.get_one("region").cloned().or_else(|| target::variable("AWS_REGION"));
     let new_prefix = || {
         let now_ns = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |elapsed| elapsed.as_nanos());
         format!("bench-{now_ns:x}/")
     };
     Ok(Target {
         endpoints,
-        credentials: Credentials { access_key: signing.access_key, secret_key: signing.secret_key },
+        credentials: signing.credentials,
         session_token: signing.session_token.map(Secret),
         region: region
-            .or_else(|| access.variable("AWS_DEFAULT_REGION"))
+            .or_else(|| target::variable("AWS_DEFAULT_REGION"))
             .unwrap_or_else(|| "us-east-1".to_owned()),
         bucket: value(flags, "bucket"),
         prefix: flags.get_one("prefix").cloned().unwrap_or_else(new_prefix),

@@ -5,21 +5,17 @@ use std::time::Duration;
 
 use clap::ArgMatches;
 use serde_json::{Map, Value};
-use stria_config::tls;
+use stria_client::{Request, RequestError, Response, S3Client, retry::retry_for};
 use stria_http::percent::{Keep, encode};
-use stria_s3::{
-    checksum::{Algorithm, Hasher},
-    xml::{self, Visitor, XmlError},
-};
-use stria_sigv4::sign::{Request, Signer};
-use ureq::Agent;
+use stria_s3::xml::{self, Visitor, XmlError};
 
-use crate::s3_access::{S3Access, Signing};
+use crate::target::{S3Endpoint, Signing, Target};
 
 /// Maximum wait for a response.
 const WAIT: Duration = Duration::from_secs(30);
 /// Maximum size of a response.
 const RESPONSE_BYTES_MAX: u64 = 64 << 20;
+const FORM: &str = "application/x-www-form-urlencoded; charset=utf-8";
 /// The version of the IAM API.
 const VERSION: &str = "2010-05-08";
 
@@ -121,23 +117,36 @@ fn refused_message(code: &str, message: &str, source: &str) -> String {
 
 /// An endpoint, and the credentials for it.
 pub struct Client {
-    agent: Agent,
-    /// Address of the server, without a slash at its end.
-    pub endpoint: String,
-    signing: Signing,
+    /// The server.
+    pub server: S3Client,
+    /// Where the credentials came from.
+    origin: &'static str,
+    /// The maximum wait for a response.
+    pub timeout: Duration,
     /// Id of the account that all requests are about; `None` for that of the credentials.
     pub account: Option<String>,
 }
 
 impl Client {
-    /// Creates a client from the flags, or else the environment. Sends nothing yet.
+    /// Creates a client from the flags, or else the environment.
     ///
     /// # Errors
     /// If there are no credentials.
-    pub fn new(flags: &ArgMatches, env: &dyn Fn(&str) -> Option<String>) -> Result<Self, IamError> {
-        let access = S3Access::new(flags, env);
-        let (endpoint, signing) = (access.endpoint(), access.credentials()?);
-        Ok(Self { agent: tls::client(WAIT), endpoint, signing, account: None })
+    pub fn new(flags: &ArgMatches) -> Result<Self, IamError> {
+        Self::of_target(&Target::new(flags)?, 1)
+    }
+
+    /// Creates a client that keeps up to `connections` open.
+    ///
+    /// # Errors
+    /// If there are no credentials, or no server is found.
+    pub(crate) fn of_target(target: &Target, connections: usize) -> Result<Self, IamError> {
+        Ok(Self::of(target.credentials()?, target.endpoint()?, connections))
+    }
+
+    pub(crate) fn of(signing: Signing, endpoint: S3Endpoint, connections: usize) -> Self {
+        let origin = signing.source;
+        Self { server: signing.into_client(endpoint, connections), origin, timeout: WAIT, account: None }
     }
 
     /// Calls one API action and returns its result as JSON: elements become object fields, and
@@ -152,19 +161,10 @@ impl Client {
             form.extend_from_slice(format!("&{name}=").as_bytes());
             encode(value.as_bytes(), Keep::Unreserved, &mut form);
         }
-        let (status, body) = self.send(&form)?;
-        let answer = read(&body);
-        if status == 200 {
-            return Ok(answer
-                .map(|mut answer| take(&mut answer, &format!("{action}Result")))
-                .unwrap_or_default());
-        }
-        let mut answer = answer.unwrap_or_default();
-        // Errors of signatures have the form of S3, in which the error is the root element.
-        let error = if answer["Error"].is_object() { take(&mut answer, "Error") } else { answer };
-        let (code, message) = (text(&error, "Code"), text(&error, "Message"));
-        let message = if code.is_empty() { status.to_string() } else { message.to_owned() };
-        Err(IamError::Refused { code: code.to_owned(), message, origin: self.signing.source })
+        let mut request = Request::new("POST", "/").header("content-type", FORM).body(form);
+        request.service = "iam";
+        let answer = read(&self.send(request, Duration::ZERO)?.body);
+        Ok(answer.map(|mut answer| take(&mut answer, &format!("{action}Result"))).unwrap_or_default())
     }
 
     /// Calls a list action, following pagination. Returns the items of `list`.
@@ -187,74 +187,32 @@ impl Client {
         }
     }
 
-    /// Sends a form. Returns status and body of the response.
-    fn send(&self, form: &[u8]) -> Result<(u16, Vec<u8>), IamError> {
-        self.exchange("iam", ("POST", "/"), "application/x-www-form-urlencoded; charset=utf-8", form)
+    /// Sends a request to a route that responds with JSON.
+    ///
+    /// # Errors
+    /// As [`Self::send`].
+    pub fn json<T: serde::de::DeserializeOwned>(&self, request: Request) -> Result<T, IamError> {
+        self.send(request, Duration::ZERO)?.parse().map_err(|error| self.explain(error))
     }
 
-    /// Replaces the maximum wait for a response; `None` waits without limit.
-    pub fn set_timeout(&mut self, wait: Option<Duration>) {
-        self.agent = tls::client_config(WAIT).timeout_connect(Some(WAIT)).timeout_global(wait).build().into();
-    }
-
-    /// Calls a JSON route of the S3 port. `target` is the percent-encoded path and query, and a
-    /// null `body` is not sent.
+    /// Sends a request, and repeats it after temporary failures for up to `timeout`.
     ///
     /// # Errors
     /// If the server is unreachable or returns an error.
-    pub fn json(&self, method: &str, target: &str, body: &Value) -> Result<Value, IamError> {
-        let body = if body.is_null() { String::new() } else { body.to_string() };
-        let (status, body) = self.exchange("s3", (method, target), "application/json", body.as_bytes())?;
-        let parsed = if body.is_empty() {
-            Some(Value::Object(Map::new()))
-        } else {
-            serde_json::from_slice(&body).ok()
-        };
-        let (error, [code, message]) = match parsed {
-            Some(response) if (200..300).contains(&status) => return Ok(response),
-            Some(error) => (error, ["code", "message"]),
-            None => (read(&body).unwrap_or_default(), ["Code", "Message"]),
-        };
-        let (code, message) = (text(&error, code), text(&error, message));
-        let message = if code.is_empty() { status.to_string() } else { message.to_owned() };
-        Err(IamError::Refused { code: code.to_owned(), message, origin: self.signing.source })
+    pub fn send(&self, mut request: Request, timeout: Duration) -> Result<Response, IamError> {
+        (request.timeout, request.response_bytes_max) = (self.timeout, RESPONSE_BYTES_MAX);
+        retry_for(timeout, || self.server.fetch_once(&request)).map_err(|error| self.explain(error))
     }
 
-    /// Signs a request for `service` and sends it. Returns status and body of the response.
-    fn exchange(
-        &self,
-        service: &str,
-        (method, target): (&str, &str),
-        kind: &str,
-        body: &[u8],
-    ) -> Result<(u16, Vec<u8>), IamError> {
-        let unreachable = |error| IamError::Unreachable { endpoint: self.endpoint.clone(), error };
-        let host = self.endpoint.split("://").nth(1).unwrap_or_default();
-        let (path, query) = target.split_once('?').unwrap_or((target, ""));
-        let headers =
-            vec![("host".to_owned(), host.to_owned()), ("content-type".to_owned(), kind.to_owned())];
-        let mut signed = Request { method, path, query, headers };
-        let signer = Signer {
-            access_key: &self.signing.access_key,
-            secret: &self.signing.secret_key.0,
-            region: "us-east-1",
-            service,
-            session_token: self.signing.session_token.as_deref(),
-        };
-        let hash = Hasher::of(Algorithm::Sha256, body).digest;
-        let hash = const_hex::encode(hash.as_bytes());
-        let now = std::time::SystemTime::UNIX_EPOCH.elapsed().map_or(0, |elapsed| elapsed.as_secs());
-        signer.sign(&mut signed, &hash, now).expect("the target is percent-encoded");
-        let mut request =
-            ureq::http::Request::builder().method(method).uri(format!("{}{target}", self.endpoint));
-        for (name, value) in &signed.headers {
-            request = request.header(name.as_str(), value.as_str());
+    pub(crate) fn explain(&self, error: RequestError) -> IamError {
+        match error {
+            RequestError::Connection { endpoint, error } => IamError::Unreachable { endpoint, error },
+            RequestError::Refused { status, code, message, .. } => {
+                let message = if code.is_empty() { status.to_string() } else { message };
+                IamError::Refused { code, message, origin: self.origin }
+            }
+            RequestError::Unexpected(text) => IamError::Usage(text.to_owned()),
         }
-        let request = request.body(body).map_err(|error| unreachable(error.into()))?;
-        let mut answer = self.agent.run(request).map_err(unreachable)?;
-        let body =
-            answer.body_mut().with_config().limit(RESPONSE_BYTES_MAX).read_to_vec().map_err(unreachable)?;
-        Ok((answer.status().as_u16(), body))
     }
 }
 

@@ -2,15 +2,15 @@
 
 use clap::{Arg, ArgAction, Command, arg};
 
-use crate::s3_access;
+use crate::target;
 
 /// Names of the commands that [`super::run`] runs.
-pub const NOUNS: [&str; 6] = ["user", "group", "policy", "key", "quota", "account"];
+pub const NOUNS: [&str; 7] = ["user", "group", "role", "policy", "key", "quota", "account"];
 
 /// The commands with their verbs.
 #[must_use]
 pub fn commands() -> Vec<Command> {
-    vec![user(), group(), policy(), key(), quota(), account()]
+    vec![user(), group(), role(), policy(), key(), quota(), account()]
 }
 
 fn noun(name: &'static str, about: &'static str, verbs: Vec<Command>) -> Command {
@@ -20,7 +20,7 @@ fn noun(name: &'static str, about: &'static str, verbs: Vec<Command>) -> Command
         .subcommand_required(true)
         .arg_required_else_help(true)
         .subcommands(verbs)
-        .args(s3_access::flags().map(server))
+        .args(target::flags().map(server))
         .args(
             [
                 text("in-account", "ACCOUNT", "Act on another account, given by name or id (requires root)"),
@@ -133,6 +133,24 @@ fn group() -> Command {
     )
 }
 
+fn role() -> Command {
+    let name: fn() -> Arg = || arg!(<NAME> "Name of the role");
+    let [allow, disallow] = permission_commands(name);
+    let trust = text("trust-file", "FILE", "The policy that says who may assume the role").required(true);
+    noun(
+        "role",
+        "Manage roles, which give temporary credentials",
+        vec![
+            Command::new("add").about("Create a role").arg(name()).arg(trust).args(rights()),
+            Command::new("list").about("List all roles"),
+            Command::new("show").about("Show the trust policy and the policies of a role").arg(name()),
+            allow,
+            disallow,
+            Command::new("remove").about("Remove a role, and end its sessions").arg(name()).arg(yes()),
+        ],
+    )
+}
+
 fn policy() -> Command {
     let name = || arg!(<NAME> "Name of the policy");
     let why = Command::new("why")
@@ -163,7 +181,8 @@ fn policy() -> Command {
         vec![
             Command::new("list").about("List the policies that can be attached"),
             Command::new("show").about("Show the document of a policy").arg(name()).args(entity_flags()),
-            Command::new("put")
+            Command::new("set")
+                .alias("put")
                 .about("Create a managed policy, or update it wherever it is attached")
                 .arg(name())
                 .arg(arg!(<FILE> "The document, in the JSON of AWS")),
@@ -217,7 +236,7 @@ fn key() -> Command {
                 "NAME",
                 "List only this user's keys",
             )),
-            Command::new("remove").about("Remove an access key").arg(id()),
+            Command::new("remove").about("Remove an access key").arg(id()).arg(yes()),
             Command::new("disable").about("Disable an access key").arg(id()),
             Command::new("enable").about("Enable a disabled access key").arg(id()),
             limit,

@@ -29,7 +29,7 @@ pub fn run(client: &Client, verb: &str, flags: &ArgMatches) -> Result<Output, Ia
     match verb {
         "add" => add(client, flags),
         "list" => list(client, given(flags, "user")),
-        "remove" => remove(client, required(flags, "KEY")),
+        "remove" => remove(client, flags),
         "limit" => limit(client, flags),
         verb => set_active(client, required(flags, "KEY"), verb == "enable"),
     }
@@ -218,7 +218,10 @@ fn change(client: &Client, action: &str, id: &str, more: &[(&str, &str)]) -> Res
     client.call(action, &fields).map(drop)
 }
 
-fn remove(client: &Client, id: &str) -> Result<Output, IamError> {
+fn remove(client: &Client, flags: &ArgMatches) -> Result<Output, IamError> {
+    let id = required(flags, "KEY");
+    find(client, id)?;
+    super::confirm(flags, &format!("This removes access key {id}, and its secret cannot be recovered"))?;
     change(client, "DeleteAccessKey", id, &[])?;
     Ok(Output::new(vec![format!("Removed access key {id}.")], json!({"removed": id})))
 }

@@ -15,6 +15,7 @@ pub mod key;
 pub mod permissions;
 pub mod policy;
 pub mod quota;
+pub mod role;
 pub mod user;
 
 use std::io::{IsTerminal, Write};
@@ -37,6 +38,12 @@ impl Output {
     pub fn new(lines: Vec<String>, json: Value) -> Self {
         Self { text: lines.join("\n"), json }
     }
+
+    /// Returns what is to be printed.
+    #[must_use]
+    pub fn render(self, flags: &ArgMatches) -> String {
+        if flags.get_flag("json") { format!("{:#}", self.json) } else { self.text }
+    }
 }
 
 /// Runs a command that `flags::commands` describes; `noun` is its name, such as `user`. Returns
@@ -49,7 +56,7 @@ impl Output {
 /// When `matches` come from another command line than that of [`flags::commands`].
 pub fn run(noun: &str, matches: &ArgMatches) -> Result<String, IamError> {
     let (verb, flags) = matches.subcommand().expect("clap demands a verb");
-    let mut client = Client::new(flags, &|name| std::env::var(name).ok())?;
+    let mut client = Client::new(flags)?;
     if let Some(wanted) = given(flags, "in-account") {
         client.account = Some(account::find(&client, wanted)?.0);
     }
@@ -59,10 +66,10 @@ pub fn run(noun: &str, matches: &ArgMatches) -> Result<String, IamError> {
         "policy" => policy::run,
         "key" => key::run,
         "quota" => quota::run,
+        "role" => role::run,
         _ => account::run,
     };
-    let output = run(&client, verb, flags)?;
-    Ok(if flags.get_flag("json") { format!("{:#}", output.json) } else { output.text })
+    Ok(run(&client, verb, flags)?.render(flags))
 }
 
 /// The value of an argument that has to be there.
@@ -98,6 +105,6 @@ fn key_lines(client: &Client, key: &Value) -> Vec<String> {
         "The secret is shown only once. To use the key:".to_owned(),
         format!("  export AWS_ACCESS_KEY_ID={id}"),
         format!("  export AWS_SECRET_ACCESS_KEY={secret}"),
-        format!("  export AWS_ENDPOINT_URL={}", client.endpoint),
+        format!("  export AWS_ENDPOINT_URL={}", client.server.endpoint),
     ]
 }

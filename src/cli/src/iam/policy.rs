@@ -24,7 +24,7 @@ pub fn run(client: &Client, verb: &str, flags: &ArgMatches) -> Result<Output, Ia
     match verb {
         "list" => list(client),
         "show" => show(client, flags),
-        "put" => put(client, required(flags, "NAME"), required(flags, "FILE")),
+        "set" => set(client, required(flags, "NAME"), &read(required(flags, "FILE"))?),
         "remove" => remove(client, flags),
         "why" => why(client, flags),
         verb => set_attached(client, flags, verb == "attach"),
@@ -75,7 +75,7 @@ pub fn arn(client: &Client, name: &str) -> Result<String, IamError> {
     match found[..] {
         [arn] => Ok(arn.to_owned()),
         [] => Err(IamError::Usage(format!(
-            "there is no policy {name}\nhint: `stria policy list` shows all policies; `stria policy put {name} FILE` creates one"
+            "there is no policy {name}\nhint: `stria policy list` shows all policies; `stria policy set {name} FILE` creates one"
         ))),
         _ => Err(IamError::Usage(format!(
             "{} policies are named {name}\nhint: use an ARN instead: {}",
@@ -123,17 +123,20 @@ fn show(client: &Client, flags: &ArgMatches) -> Result<Output, IamError> {
     Ok(Output::new(vec![document.trim_end().to_owned()], json))
 }
 
-fn put(client: &Client, name: &str, file: &str) -> Result<Output, IamError> {
-    let document = read(file)?;
+/// Creates a managed policy, or gives it another document.
+///
+/// # Errors
+/// If the name is that of a built-in policy, and those of [`Client::call`].
+pub fn set(client: &Client, name: &str, document: &str) -> Result<Output, IamError> {
     let mut all = client.list("ListPolicies", &[], "Policies")?;
     all.retain(|policy| text(policy, "PolicyName").eq_ignore_ascii_case(name));
     if name.eq_ignore_ascii_case(CAN) || all.iter().any(|policy| is_built_in(text(policy, "Arn"))) {
         return Err(IamError::Usage(format!(
-            "{name} is the name of a built-in policy\nhint: choose another name, such as: stria policy put my-{name} {file}"
+            "{name} is the name of a built-in policy\nhint: choose another name, such as my-{name}"
         )));
     }
     let Some(known) = all.first() else {
-        client.call("CreatePolicy", &[("PolicyName", name), ("PolicyDocument", &document)])?;
+        client.call("CreatePolicy", &[("PolicyName", name), ("PolicyDocument", document)])?;
         let lines = vec![
             format!("Created policy {name}."),
             format!("Next, attach it: stria policy attach {name} --user NAME"),
@@ -141,9 +144,11 @@ fn put(client: &Client, name: &str, file: &str) -> Result<Output, IamError> {
         return Ok(Output::new(lines, json!({"policy": name, "is_new": true})));
     };
     let arn = text(known, "Arn");
-    prune_oldest_version(client, arn)?;
-    let fields = [("PolicyArn", arn), ("PolicyDocument", &document), ("SetAsDefault", "true")];
-    client.call("CreatePolicyVersion", &fields)?;
+    if self::document(client, arn)? != document {
+        prune_oldest_version(client, arn)?;
+        let fields = [("PolicyArn", arn), ("PolicyDocument", document), ("SetAsDefault", "true")];
+        client.call("CreatePolicyVersion", &fields)?;
+    }
     let count = text(known, "AttachmentCount");
     let line = format!("Updated policy {name}, which is attached to {count} users, groups and roles.");
     Ok(Output::new(vec![line], json!({"policy": name, "is_new": false})))

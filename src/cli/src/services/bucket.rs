@@ -1,5 +1,5 @@
-//! The commands for the background work of a bucket: `stria queue`, `changes`, `inventory` and
-//! `replication`.
+//! The commands for the background work of a bucket: `stria queue`, `changes`, `inventory`,
+//! `replication` and `lifecycle`.
 
 use std::{
     fs,
@@ -7,70 +7,93 @@ use std::{
     time::Duration,
 };
 
-use serde_json::{Value, json};
+use stria_api::{
+    remotes::{ChangeFeedSettings, QueueList},
+    routes::services::*,
+};
+use stria_client::Request;
 use stria_config::parse_duration;
 
-use super::{Invocation, escape, items, table};
+use super::Invocation;
 use crate::iam::{IamError, client::text, given, required};
 
 /// Time for which the server holds a request for changes, in seconds.
 const POLL_SECONDS: u64 = 20;
-/// Number of failures in a row, a second apart, after which `changes follow` gives up.
-const FOLLOW_FAILURES_MAX: u32 = 60;
+/// The time for which `changes follow` waits for a server that has gone away.
+const FOLLOW_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) fn queue(invocation: &Invocation<'_>, verb: &str) -> Result<(), IamError> {
-    if verb == "list" {
-        let filter = given(invocation.flags, "BUCKET").map(|bucket| format!("?bucket={}", escape(bucket)));
-        let response = invocation.call("GET", &format!("queues{}", filter.unwrap_or_default()))?;
-        let columns =
-            &["bucket", "kind", "remote", "pending", "failed", "oldest_seconds", "gaps", "last_error"];
-        let mut shown = table(&response, "queues", columns);
-        if let Some(queue) =
-            items(&response, "queues").iter().find(|queue| queue["failed"].as_u64() > Some(0))
-        {
-            let (bucket, remote) = (text(queue, "bucket"), text(queue, "remote"));
-            shown.push_str(&format!("To see failed entries: stria queue failed {bucket} --remote {remote}"));
+    let queue = &["BUCKET", "remote"];
+    match verb {
+        "list" => list_queues(invocation),
+        "pending" => {
+            let list = invocation.call::<ListPending>(queue, &())?;
+            invocation.print(&list, &table!("pending", &list.pending; key, version_id))
         }
-        invocation.print(&response, &shown);
-        return Ok(());
+        "skip" => {
+            let skipped = invocation.call::<SkipPending>(queue, &())?;
+            let shown = format!(
+                "Entries moved to the failed list: {}\nNext: `stria queue retry` or `stria queue purge`",
+                skipped.count
+            );
+            invocation.print(&skipped, &shown)
+        }
+        "failed" => {
+            let list = invocation.call::<ListFailed>(queue, &())?;
+            invocation.print(&list, &table!("failed", &list.failed; key, version_id, error))
+        }
+        "retry" => {
+            let retried = invocation.call::<RetryFailed>(queue, &())?;
+            invocation.print(&retried, &format!("Failed entries queued again: {}", retried.count))
+        }
+        _ => {
+            let failed = invocation.call::<ListFailed>(queue, &())?.failed.len();
+            if failed > 0 {
+                let count = if failed < 1000 { failed.to_string() } else { format!("at least {failed}") };
+                crate::iam::confirm(
+                    invocation.flags,
+                    &format!("The failed entries ({count}) will never be delivered"),
+                )?;
+            }
+            let purged = invocation.call::<PurgeFailed>(queue, &())?;
+            invocation.print(&purged, &format!("Failed entries discarded: {}", purged.count))
+        }
     }
-    let route = format!("queues/{}/{}/failed", invocation.name("BUCKET").1, invocation.name("remote").1);
-    let method = match verb {
-        "failed" => "GET",
-        "retry" => "POST",
-        _ => "DELETE",
-    };
-    let response = invocation.call(method, &route)?;
-    let shown = match verb {
-        "failed" => table(&response, "failed", &["key", "version_id", "error"]),
-        "retry" => format!("Failed entries queued again: {}", response["count"]),
-        _ => format!("Failed entries discarded: {}", response["count"]),
-    };
-    invocation.print(&response, &shown);
-    Ok(())
+}
+
+fn list_queues(invocation: &Invocation<'_>) -> Result<(), IamError> {
+    let request =
+        invocation.request::<ListQueues>(&[], &()).query_if("bucket", given(invocation.flags, "BUCKET"));
+    let list: QueueList = invocation.client.json(request)?;
+    let mut shown = table!("queues", &list.queues; bucket, kind, remote, pending, failed, oldest_seconds, gaps, last_error);
+    if let Some(queue) = list.queues.iter().find(|queue| queue.failed > 0) {
+        shown +=
+            &format!("To see failed entries: stria queue failed {} --remote {}", queue.bucket, queue.remote);
+    }
+    invocation.print(&list, &shown)
 }
 
 pub(super) fn changes(invocation: &Invocation<'_>, verb: &str) -> Result<(), IamError> {
-    let (bucket, escaped) = invocation.name("BUCKET");
-    let route = format!("changes/{escaped}");
+    let bucket = invocation.name("BUCKET");
     match verb {
-        "follow" => return follow(invocation, &escaped),
+        "follow" => follow(invocation, &bucket),
         "enable" => {
             let keep = required(invocation.flags, "keep");
-            let seconds = parse_duration(keep).filter(|seconds| *seconds > 0);
-            let seconds = seconds.ok_or_else(|| {
+            let seconds = parse_duration(keep).and_then(|seconds| u32::try_from(seconds).ok());
+            let seconds = seconds.filter(|seconds| *seconds > 0).ok_or_else(|| {
                 format!("invalid value '{keep}' for --keep\nhint: use a time such as 24h or 7d")
             })?;
-            let response = invocation.put(&route, &json!({"keep_seconds": seconds}))?;
+            let settings = ChangeFeedSettings { keep_seconds: Some(seconds) };
             let shown = format!(
                 "Changes of {bucket} are kept for {keep}. To read them: stria changes follow {bucket}"
             );
-            invocation.print(&response, &shown);
+            invocation.print(&invocation.call::<EnableChanges>(&["BUCKET"], &settings)?, &shown)
         }
-        _ => invocation
-            .print(&invocation.call("DELETE", &route)?, &format!("Changes of {bucket} are not recorded.")),
+        _ => {
+            let shown = format!("Changes of {bucket} are not recorded.");
+            invocation.print(&invocation.call::<DisableChanges>(&["BUCKET"], &())?, &shown)
+        }
     }
-    Ok(())
 }
 
 /// Prints changes until the output is closed. The cursor is saved after its page has been printed,
@@ -84,20 +107,16 @@ fn follow(invocation: &Invocation<'_>, bucket: &str) -> Result<(), IamError> {
         None
     };
     let mut from = saved.as_deref().map_or(required(flags, "from"), str::trim).to_owned();
-    let prefix = escape(given(flags, "prefix").unwrap_or_default());
+    let prefix = given(flags, "prefix").unwrap_or_default();
     // The first request does not wait, so that the position is fixed and saved at once.
-    let (mut wait, mut failures) = (0, 0);
+    let mut wait = 0;
     loop {
-        let target = format!("/{bucket}?changes&from={}&prefix={prefix}&wait={wait}", escape(&from));
-        let page = match invocation.client.json("GET", &target, &Value::Null) {
-            Err(error) if wait > 0 && is_transient(&error) && failures < FOLLOW_FAILURES_MAX => {
-                failures += 1;
-                std::thread::sleep(Duration::from_secs(1));
-                continue;
-            }
-            page => page?,
-        };
-        let (changes, cursor) = (items(&page, "changes"), text(&page, "cursor"));
+        let request = Request::new("GET", &format!("/{bucket}")).query("changes", "").query("from", &from);
+        let request = request.query("prefix", prefix).query("wait", &wait.to_string());
+        let page =
+            invocation.client.send(request, if wait > 0 { FOLLOW_TIMEOUT } else { Duration::ZERO })?.json();
+        let (changes, cursor) =
+            (page["changes"].as_array().map_or(&[][..], Vec::as_slice), text(&page, "cursor"));
         match changes.iter().try_for_each(|change| writeln!(io::stdout(), "{change}")) {
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(()),
             printed => printed.map_err(|error| format!("cannot print a change: {error}"))?,
@@ -111,26 +130,25 @@ fn follow(invocation: &Invocation<'_>, bucket: &str) -> Result<(), IamError> {
         if once && changes.is_empty() && (prefix.is_empty() || cursor == from) {
             return Ok(());
         }
-        (from, wait, failures) = (cursor.to_owned(), if once { 0 } else { POLL_SECONDS }, 0);
+        (from, wait) = (cursor.to_owned(), if once { 0 } else { POLL_SECONDS });
     }
 }
 
-fn is_transient(error: &IamError) -> bool {
-    matches!(error, IamError::Unreachable { .. }) || error.is("ServiceUnavailable") || error.is("SlowDown")
-}
-
 pub(super) fn run_inventory(invocation: &Invocation<'_>) -> Result<(), IamError> {
-    let route = format!("inventory/{}/{}/run", invocation.name("BUCKET").1, invocation.name("ID").1);
-    let response = invocation.call("POST", &route)?;
-    let shown = format!("Objects listed: {}\nManifest: {}", response["objects"], text(&response, "manifest"));
-    invocation.print(&response, &shown);
-    Ok(())
+    let report = invocation.call::<RunInventory>(&["BUCKET", "ID"], &())?;
+    invocation.print(&report, &format!("Objects listed: {}\nManifest: {}", report.objects, report.manifest))
 }
 
 pub(super) fn resync(invocation: &Invocation<'_>) -> Result<(), IamError> {
-    let (bucket, escaped) = invocation.name("BUCKET");
-    let response = invocation.call("POST", &format!("replication/{escaped}/resync"))?;
-    invocation
-        .print(&response, &format!("Started a resync of {bucket}. To follow it: stria queue list {bucket}"));
-    Ok(())
+    let (bucket, done) = (invocation.name("BUCKET"), invocation.call::<ResyncBucket>(&["BUCKET"], &())?);
+    invocation.print(&done, &format!("Started a resync of {bucket}. To follow it: stria queue list {bucket}"))
+}
+
+pub(super) fn lifecycle(invocation: &Invocation<'_>, verb: &str) -> Result<(), IamError> {
+    let list = match verb {
+        "list" => invocation.call::<ListLifecycle>(&[], &())?,
+        _ => invocation
+            .call::<ResumeLifecycle>(given(invocation.flags, "BUCKET").map(|_| "BUCKET").as_slice(), &())?,
+    };
+    invocation.print(&list, &table!("buckets", &list.buckets; bucket, state))
 }

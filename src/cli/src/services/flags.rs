@@ -2,11 +2,11 @@
 
 use clap::{Arg, Command, arg};
 
-use crate::{s3_access, switch};
+use crate::{switch, target};
 
 /// Names of the commands that [`super::run`] runs.
-pub const NOUNS: [&str; 8] =
-    ["remote", "queue", "changes", "inventory", "replication", "site", "kms", "tier"];
+pub const NOUNS: [&str; 9] =
+    ["remote", "queue", "changes", "inventory", "replication", "lifecycle", "site", "kms", "tier"];
 
 const REMOTE_URLS: &str = "\
 URLs:
@@ -30,17 +30,21 @@ Example:
 /// Returns the commands with their verbs.
 #[must_use]
 pub fn commands() -> Vec<Command> {
-    vec![remote(), queue(), changes(), inventory(), replication(), site(), kms(), tier()]
+    vec![remote(), queue(), changes(), inventory(), replication(), lifecycle(), site(), kms(), tier()]
 }
 
 fn noun(name: &'static str, about: &'static str, verbs: impl IntoIterator<Item = Command>) -> Command {
-    let shared = s3_access::flags().into_iter().chain([switch("json", "Print JSON")]);
-    Command::new(name)
-        .about(about)
-        .subcommand_required(true)
-        .arg_required_else_help(true)
-        .subcommands(verbs)
-        .args(shared.map(|flag| flag.global(true).help_heading("Server")))
+    let command = Command::new(name).about(about).subcommand_required(true).arg_required_else_help(true);
+    target::with_flags(command.subcommands(verbs))
+}
+
+/// The verb that lists; it was named `status`.
+fn list(about: &'static str) -> Command {
+    Command::new("list").alias("status").about(about)
+}
+
+fn yes() -> Arg {
+    switch("yes", "Do not ask for confirmation")
 }
 
 fn of_bucket(name: &'static str, about: &'static str) -> Command {
@@ -63,6 +67,11 @@ fn remote() -> Command {
         arg!(--user <USER> "Access key or user name"),
         arg!(--secret <SECRET> "Secret key or password; for a webhook, the key of its signatures"),
         secret_file(),
+        arg!(--login <METHOD> "Obtain credentials that expire, and renew them (operator only)")
+            .value_parser(["file", "approle", "kubernetes", "assume-role", "web-identity", "instance"]),
+        arg!(--"login-role" <ROLE> "Name of the Vault role, or ARN of the AWS role").requires("login"),
+        arg!(--"login-file" <PATH> "Path of the token or the credentials on every host").requires("login"),
+        arg!(--"login-at" <PLACE> "Mount of Vault's login method, or URL of STS or the metadata service").requires("login"),
         arg!(--region <REGION> "Sign S3, SQS and SNS requests for this region"),
         arg!(--header <HEADER> ... "Add a header to every request, such as 'Authorization: Bearer T'"),
         switch("tls", "Connect to a broker over TLS"),
@@ -71,9 +80,12 @@ fn remote() -> Command {
             .value_parser(["drop", "block"])
             .default_value("drop"),
         switch("shared", "Let all accounts use the remote (operator only)"),
+        arg!(--grant <GRANT> ... "Let an account replicate to buckets of a shared S3 remote: ACCOUNT:BUCKET or ACCOUNT:PREFIX*")
+            .requires("shared"),
     ]);
     let remove = named("remove", "Remove a remote")
-        .arg(switch("force", "Remove it although it is in use, and discard its queued work"));
+        .arg(switch("force", "Remove it although it is in use, and discard its queued work"))
+        .arg(yes());
     noun(
         "remote",
         "Manage the external endpoints that receive events and replicas",
@@ -99,9 +111,11 @@ fn queue() -> Command {
             Command::new("list")
                 .about("Show the backlog of each queue")
                 .arg(arg!([BUCKET] "Show only the queues of this bucket")),
+            of_queue("pending", "List the entries that are next"),
+            of_queue("skip", "Move the pending entries to the failed list"),
             of_queue("failed", "List the entries that the destination has refused"),
             of_queue("retry", "Queue the failed entries again"),
-            of_queue("purge", "Discard the failed entries"),
+            of_queue("purge", "Discard the failed entries").arg(yes()),
         ],
     )
 }
@@ -136,6 +150,14 @@ fn replication() -> Command {
     noun("replication", "Manage bucket replication", [resync])
 }
 
+fn lifecycle() -> Command {
+    let status = list("Show whether the rules of each bucket are active or paused");
+    let resume = Command::new("resume")
+        .about("Let paused rules expire and transition objects again, including those that are overdue")
+        .arg(arg!([BUCKET] "Resume only the rules of this bucket"));
+    noun("lifecycle", "Resume the lifecycle rules of a restored store (operator only)", [status, resume])
+}
+
 fn site() -> Command {
     let named = |name, about| Command::new(name).about(about).arg(arg!(<NAME> "The site's --site"));
     let add = named("add", "Link a store that has no buckets as a new site").args([
@@ -146,24 +168,26 @@ fn site() -> Command {
         ca_file(),
         switch("read-only", "Make the site refuse writes from clients"),
     ]);
-    let bucket = of_bucket("bucket", "Set where a bucket is written and stored").args([
+    let bucket = of_bucket("bucket", "Show or set where a bucket is written and stored").args([
         arg!(--mode <MODE> "active: every site writes; home: only the home site writes; local: no copy leaves the home site")
-            .value_parser(["active", "home", "local"])
-            .required(true),
-        arg!(--home <SITE> "Make this site the bucket's home"),
+            .value_parser(["active", "home", "local"]),
+        arg!(--home <SITE> "Make this site the bucket's home").requires("mode"),
     ]);
     noun(
         "site",
         "Manage replication between regions (operator only)",
         [
             add,
-            Command::new("status").about("Show the state, lag and clock offset of each site"),
+            list("Show the state, lag and clock offset of each site"),
             bucket,
             of_bucket("conflicts", "List the concurrent writes of the last 30 days"),
             Command::new("promote")
                 .about("Make this site the primary, after the present one has sent all its writes")
-                .arg(switch("force", "Do not wait for the present primary; use this if it is lost")),
-            named("remove", "Unlink a site; its data stays there"),
+                .arg(switch("force", "Do not wait for the present primary; use this if it is lost"))
+                .arg(yes()),
+            named("remove", "Unlink a site, after it has sent all its writes")
+                .arg(switch("force", "Give up its unsent writes and local buckets; use this if it is lost"))
+                .arg(yes()),
             Command::new("resync").about("Send all versions to the other sites again"),
         ],
     )
@@ -175,15 +199,21 @@ fn kms() -> Command {
     let add = named("add", "Create a key that only an external key service can decrypt").args([
         arg!(--remote <NAME> "A remote whose URL starts with vault+ or kms+").required(true),
         arg!(--key <ID> "The service's name, id or ARN of its own key").required(true),
+        arg!(--account <ACCOUNT> ... "Also let this account's buckets use the key, which may exist already"),
+        arg!(--revoke <ACCOUNT> ... "No longer let this account use the key for new objects")
+            .conflicts_with("account"),
     ]);
     let rotate = named("rotate", "Activate a new version of a key for new objects")
         .mut_arg("NAME", |name| name.required(false).required_unless_present("root"))
-        .arg(switch("root", "Activate the last line of the key file as the root key").conflicts_with("NAME"));
+        .arg(
+            switch("root", "Move the stored secrets to the last line of the key file").conflicts_with("NAME"),
+        );
     let rewrap = Command::new("rewrap")
         .about("Move all objects and stored secrets to the active versions of their keys");
     let retire = named("retire", "Destroy a version that a rewrap has left unused; NAME may be `root`")
-        .arg(arg!(<ID> "Id of the version, as `stria kms status` shows it"));
-    let status = Command::new("status").about("List the keys, their versions and the rows that use them");
+        .arg(arg!(<ID> "Id of the version, as `stria kms list` shows it"))
+        .arg(yes());
+    let status = list("List the keys, their versions and the rows that use them");
     noun(
         "kms",
         "Manage root keys, and SSE-KMS keys that Vault, OpenBao or AWS KMS protects",
@@ -208,11 +238,13 @@ fn tier() -> Command {
         [
             set,
             of_class("remove", "Remove a tier that no longer has any data"),
+            of_class("take-over", "Let a restored store change a tier in place of its original")
+                .arg(switch("force", "Confirm that no other store needs the tier")),
             of_bucket(
                 "run",
                 "Apply a bucket's lifecycle rules and move its cold objects now, and wait for that",
             ),
-            Command::new("status").about("Show the objects and bytes in each tier"),
+            list("Show the objects and bytes in each tier"),
         ],
     )
 }

@@ -4,6 +4,18 @@
 //! They call the management routes below `/-/v1/` of the S3 port. With `--json` they print the
 //! server's response unchanged.
 
+/// Formats a table of `rows`, with a column for each of the named fields.
+macro_rules! table {
+    ($name:literal, $rows:expr; $($field:ident $(.$inner:ident)?),+) => {{
+        let columns = &[$(concat!(stringify!($field) $(, ".", stringify!($inner))?)),+];
+        let mut table = $crate::table::Table::new($name, columns);
+        for row in $rows {
+            table.push(vec![$(super::cell(&row.$field $(.$inner)?)),+]);
+        }
+        table.to_text()
+    }};
+}
+
 mod bucket;
 mod flags;
 mod kms;
@@ -11,22 +23,21 @@ mod remote;
 mod site;
 mod tier;
 
-use std::io::Write;
+use std::{io::Write, time::Duration};
 
 use clap::ArgMatches;
 pub use flags::{NOUNS, commands};
 use indicatif::{ProgressBar, ProgressStyle};
-use serde_json::Value;
-use stria_http::percent::{Keep, encode};
+use serde::Serialize;
+use serde_json::{Value, json};
+use stria_api::routes::Call;
+use stria_client::Request;
 
-use super::{
-    iam::{IamError, client::Client, given, required},
-    table::Table,
-};
+use super::iam::{IamError, client::Client, confirm, given, required};
 
 /// Hints for the server's error codes.
 const HINTS: [(&str, &str); 9] = [
-    ("NoSuchTier", "`stria tier status` shows the tiers"),
+    ("NoSuchTier", "`stria tier list` shows the tiers"),
     (
         "TierInUse",
         "delete its objects or copy them to STANDARD, then run `stria tier run LOCAL_BUCKET`; \
@@ -37,7 +48,7 @@ const HINTS: [(&str, &str); 9] = [
     ("CursorExpired", "changes were missed; list the bucket, then follow it with --from now"),
     ("NoSuchConfiguration", "`aws s3api list-bucket-inventory-configurations` shows the ids"),
     ("NoSuchRemote", "`stria remote list` shows the remotes"),
-    ("NoSuchSite", "`stria site status` shows the sites"),
+    ("NoSuchSite", "`stria site list` shows the sites"),
     (
         "RemoteInUse",
         "remove the rules that name it and wait for `stria queue list` to drain, or pass --force",
@@ -59,10 +70,13 @@ struct Invocation<'a> {
 /// If `matches` do not come from [`commands`].
 pub fn run(noun: &str, matches: &ArgMatches) -> Result<(), IamError> {
     let (verb, flags) = matches.subcommand().expect("clap demands a verb");
-    let mut invocation = Invocation { client: Client::new(flags, &|name| std::env::var(name).ok())?, flags };
-    if matches!(verb, "test" | "run" | "promote" | "retry" | "purge" | "rewrap") {
+    let mut invocation = Invocation { client: Client::new(flags)?, flags };
+    if matches!(verb, "test" | "run" | "promote" | "remove" | "retry" | "purge" | "skip" | "rewrap") {
         // These take as long as a remote or a backlog needs.
-        invocation.client.set_timeout(None);
+        invocation.client.timeout = Duration::from_secs(30 * 86_400);
+    }
+    if let Some(consequence) = consequence(noun, verb, flags) {
+        confirm(flags, &consequence)?;
     }
     let outcome = match noun {
         "remote" => remote::run(&invocation, verb),
@@ -70,6 +84,7 @@ pub fn run(noun: &str, matches: &ArgMatches) -> Result<(), IamError> {
         "changes" => bucket::changes(&invocation, verb),
         "inventory" => bucket::run_inventory(&invocation),
         "replication" => bucket::resync(&invocation),
+        "lifecycle" => bucket::lifecycle(&invocation, verb),
         "kms" => kms::run(&invocation, verb),
         "tier" => tier::run(&invocation, verb),
         _ => site::run(&invocation, verb),
@@ -80,36 +95,68 @@ pub fn run(noun: &str, matches: &ArgMatches) -> Result<(), IamError> {
     })
 }
 
+/// Returns what a command would destroy, if anything.
+fn consequence(noun: &str, verb: &str, flags: &ArgMatches) -> Option<String> {
+    let is_forced = matches!(flags.try_get_one("force"), Ok(Some(true)));
+    let name = || required(flags, "NAME");
+    Some(match (noun, verb, is_forced) {
+        ("kms", "retire", _) => {
+            format!("This destroys a version of key {}, which older backups may need", name())
+        }
+        ("site", "remove", false) => {
+            format!("Site {} can rejoin only as a new store without buckets", name())
+        }
+        ("site", "remove", true) => {
+            format!("The unsent writes and local buckets of site {} are given up", name())
+        }
+        ("site", "promote", true) => "Changes that the present primary has not sent may be lost".to_owned(),
+        ("remote", "remove", true) => format!("The work that is queued for remote {} is discarded", name()),
+        _ => return None,
+    })
+}
+
 impl Invocation<'_> {
-    /// Calls a route below `/-/v1/` without a body.
-    fn call(&self, method: &str, route: &str) -> Result<Value, IamError> {
-        self.client.json(method, &format!("/-/v1/{route}"), &Value::Null)
+    /// Returns the request for the route `C`. `arguments` name the required arguments that fill its
+    /// path, and `--force` is passed on if the command has it.
+    fn request<C: Call>(&self, arguments: &[&str], body: &C::Request) -> Request {
+        let values = Vec::from_iter(arguments.iter().map(|argument| required(self.flags, argument)));
+        let is_forced = matches!(self.flags.try_get_one("force"), Ok(Some(true)));
+        let request =
+            Request::encoded(C::METHOD, &C::path(&values)).query_if("force", is_forced.then_some("true"));
+        match json!(body) {
+            Value::Null => request,
+            body => request.header("content-type", "application/json").body(body.to_string()),
+        }
     }
 
-    /// Posts to a route that takes long, and shows on a terminal that it is still at work.
-    fn call_with_spinner(&self, route: &str, activity: &str) -> Result<Value, IamError> {
+    /// Calls the route `C`; see [`Self::request`].
+    fn call<C: Call>(&self, arguments: &[&str], body: &C::Request) -> Result<C::Response, IamError> {
+        self.client.json(self.request::<C>(arguments, body))
+    }
+
+    /// Calls a route that takes long, and shows on a terminal that it is still at work.
+    fn call_with_spinner<C: Call<Request = ()>>(
+        &self,
+        arguments: &[&str],
+        activity: &str,
+    ) -> Result<C::Response, IamError> {
         let style =
             ProgressStyle::with_template("{spinner} {msg} ({elapsed})").expect("the template is valid");
         let spinner = ProgressBar::new_spinner().with_style(style).with_message(activity.to_owned());
-        spinner.enable_steady_tick(std::time::Duration::from_millis(100));
-        let response = self.call("POST", route);
+        spinner.enable_steady_tick(Duration::from_millis(100));
+        let response = self.call::<C>(arguments, &());
         spinner.finish_and_clear();
         response
     }
 
-    fn put(&self, route: &str, body: &Value) -> Result<Value, IamError> {
-        self.client.json("PUT", &format!("/-/v1/{route}"), body)
+    /// Returns a required argument.
+    fn name(&self, argument: &str) -> String {
+        required(self.flags, argument).to_owned()
     }
 
-    /// Returns a required argument, as given and percent-encoded.
-    fn name(&self, argument: &str) -> (&str, String) {
-        let name = required(self.flags, argument);
-        (name, escape(name))
-    }
-
-    /// Returns the query that `--force` stands for.
-    fn force(&self) -> &'static str {
-        if self.flags.get_flag("force") { "?force=true" } else { "" }
+    /// Returns an optional argument.
+    fn given(&self, argument: &str) -> Option<String> {
+        given(self.flags, argument).map(str::to_owned)
     }
 
     /// Returns the content of the file that a flag names.
@@ -125,41 +172,19 @@ impl Invocation<'_> {
     }
 
     /// Prints `response` with `--json`, and `text` otherwise.
-    fn print(&self, response: &Value, text: &str) {
-        let output = if self.flags.get_flag("json") { &format!("{response:#}") } else { text.trim_end() };
+    fn print(&self, response: &impl Serialize, text: &str) -> Result<(), IamError> {
+        let output =
+            if self.flags.get_flag("json") { &format!("{:#}", json!(response)) } else { text.trim_end() };
         let _ = writeln!(std::io::stdout(), "{output}");
+        Ok(())
     }
 }
 
-pub(super) fn escape(text: &str) -> String {
-    let mut escaped = Vec::new();
-    encode(text.as_bytes(), Keep::Unreserved, &mut escaped);
-    String::from_utf8(escaped).expect("escapes are ASCII")
-}
-
-/// Returns the elements of the array `name` of `response`.
-fn items<'v>(response: &'v Value, name: &str) -> &'v [Value] {
-    response[name].as_array().map_or(&[], Vec::as_slice)
-}
-
-/// Formats the array `name` of `response`. A column `a.b` shows the field `b` of the object `a`.
-fn table(response: &Value, name: &'static str, columns: &'static [&'static str]) -> String {
-    let mut table = Table::new(name, columns);
-    for item in items(response, name) {
-        let cell = |column: &&str| match column.split('.').fold(item, |value, field| &value[field]) {
-            // Keys and errors come from other parties, so they must not control the terminal.
-            Value::String(text) => text.replace(char::is_control, "\u{fffd}").into(),
-            other => other.clone(),
-        };
-        table.push(columns.iter().map(cell).collect());
+/// Converts a field to the cell of a table.
+fn cell(field: &impl Serialize) -> Value {
+    match json!(field) {
+        // Keys and errors come from other parties, so they must not control the terminal.
+        Value::String(text) => text.replace(char::is_control, "\u{fffd}").into(),
+        other => other,
     }
-    table.to_text()
-}
-
-/// Removes the null fields of an object, so that flags that were not given are not sent.
-fn without_nulls(mut object: Value) -> Value {
-    if let Value::Object(fields) = &mut object {
-        fields.retain(|_, value| !value.is_null());
-    }
-    object
 }

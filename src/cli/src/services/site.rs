@@ -1,78 +1,76 @@
 //! `stria site`: links stores in several regions, and moves the primary role between them.
 
-use serde_json::{Value, json};
-
-use super::{Invocation, items, table, without_nulls};
-use crate::{
-    iam::{IamError, client::text, given, required},
-    s3_access::normalize_url,
+use stria_api::{
+    routes::services::*,
+    sites::{BucketPlacementSettings, MeshStatus, SiteSettings},
 };
 
+use super::Invocation;
+use crate::{iam::IamError, target::normalize_url};
+
 pub(super) fn run(invocation: &Invocation<'_>, verb: &str) -> Result<(), IamError> {
-    let flags = invocation.flags;
-    let (response, shown) = match verb {
+    let (mesh, shown) = match verb {
         "add" => {
-            let (name, escaped) = invocation.name("NAME");
-            let settings = json!({
-                "url": normalize_url(required(flags, "URL")),
-                "user": required(flags, "user"),
-                "secret": invocation.secret()?,
-                "read_only": flags.get_flag("read-only"),
-                "ca_pem": invocation.file("ca-file")?,
-            });
-            let response = invocation.put(&format!("sites/{escaped}"), &without_nulls(settings))?;
-            (response, format!("Added site {name}. To see it catch up: stria site status"))
+            let settings = SiteSettings {
+                url: normalize_url(&invocation.name("URL")),
+                user: invocation.name("user"),
+                secret: invocation.secret()?.expect("clap demands it"),
+                read_only: invocation.flags.get_flag("read-only"),
+                ca_pem: invocation.file("ca-file")?,
+            };
+            let shown =
+                format!("Added site {}. To see it catch up: stria site list", invocation.name("NAME"));
+            (invocation.call::<AddSite>(&["NAME"], &settings)?, shown)
         }
-        "status" => {
-            let response = invocation.call("GET", "sites")?;
-            let shown = status(&response);
-            (response, shown)
+        "list" => {
+            let mesh = invocation.call::<GetSites>(&[], &())?;
+            let shown = status(&mesh);
+            (mesh, shown)
         }
         "bucket" => {
-            let ((bucket, escaped), mode) = (invocation.name("BUCKET"), required(flags, "mode"));
-            let settings = without_nulls(json!({"mode": mode, "home": given(flags, "home")}));
-            let response = invocation.put(&format!("site/buckets/{escaped}"), &settings)?;
-            (response, format!("Bucket {bucket} is in {mode} mode."))
+            let placed = match invocation.given("mode") {
+                Some(mode) => {
+                    let settings = BucketPlacementSettings { mode, home: invocation.given("home") };
+                    invocation.call::<PlaceBucket>(&["BUCKET"], &settings)?
+                }
+                None => invocation.call::<GetBucketPlacement>(&["BUCKET"], &())?,
+            };
+            let shown = format!(
+                "Bucket {} is in {} mode, and its home is {}.",
+                placed.bucket, placed.mode, placed.home
+            );
+            return invocation.print(&placed, &shown);
         }
         "conflicts" => {
-            let response = invocation.call("GET", &format!("conflicts/{}", invocation.name("BUCKET").1))?;
-            let columns =
-                &["time", "key", "winner.site", "winner.version_id", "loser.site", "loser.version_id"];
-            let shown = table(&response, "conflicts", columns);
-            (response, shown)
+            let list = invocation.call::<ListConflicts>(&["BUCKET"], &())?;
+            let shown = table!("conflicts", &list.conflicts; time, key, winner.site, winner.version_id, loser.site, loser.version_id);
+            return invocation.print(&list, &shown);
         }
-        "promote" => {
-            let response = invocation.call("POST", &format!("site/promote{}", invocation.force()))?;
-            (response, "This site is the primary.".to_owned())
-        }
-        "remove" => {
-            let (name, escaped) = invocation.name("NAME");
-            (invocation.call("DELETE", &format!("sites/{escaped}"))?, format!("Removed site {name}."))
-        }
+        "promote" => (invocation.call::<PromoteSite>(&[], &())?, "This site is the primary.".to_owned()),
+        "remove" => (
+            invocation.call::<RemoveSite>(&["NAME"], &())?,
+            format!("Removed site {}.", invocation.name("NAME")),
+        ),
         _ => (
-            invocation.call("POST", "site/resync")?,
-            "Started a resync. To follow it: stria site status".to_owned(),
+            invocation.call::<ResyncSites>(&[], &())?,
+            "Started a resync. To follow it: stria site list".to_owned(),
         ),
     };
-    invocation.print(&response, &shown);
+    invocation.print(&mesh, &shown)?;
+    mesh.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
     Ok(())
 }
 
-fn status(response: &Value) -> String {
-    let (site, sites) = (text(response, "site"), items(response, "sites"));
-    if sites.iter().all(|other| text(other, "name") == site) {
+fn status(MeshStatus { site, primary, term, sites, .. }: &MeshStatus) -> String {
+    if sites.iter().all(|other| other.name == *site) {
         return format!(
             "Site {site} has no peers. To add one: stria site add NAME URL --user KEY --secret SECRET"
         );
     }
-    let columns =
-        &["name", "state", "read_only", "pending", "lag_seconds", "rtt_ms", "clock_offset_ms", "url"];
-    let (primary, term) = (text(response, "primary"), &response["term"]);
     let mut shown = format!("This is site {site}. The primary is {primary} (term {term}).\n");
-    shown.push_str(&table(response, "sites", columns));
-    if sites.iter().any(|site| site["state"] == "skewed") {
-        shown
-            .push_str("Clocks differ by more than 500 ms, which delays replication. Check NTP at each site.");
+    shown += &table!("sites", sites; name, state, read_only, pending, scans, failed, lag_seconds, rtt_ms, clock_offset_ms, url);
+    if sites.iter().any(|site| site.state == "skewed") {
+        shown += "Clocks differ by more than 500 ms, which delays replication. Check NTP at each site.";
     }
     shown
 }

@@ -1,54 +1,62 @@
 //! `stria tier`: manages the S3 endpoints to which storage classes move their data.
 
-use serde_json::{Value, json};
+use stria_api::{
+    routes::services::*,
+    tiers::{TierList, TierSettings},
+};
 
-use super::{Invocation, table, without_nulls};
-use crate::iam::{IamError, given, required};
+use super::Invocation;
+use crate::iam::IamError;
 
 pub(super) fn run(invocation: &Invocation<'_>, verb: &str) -> Result<(), IamError> {
-    let flags = invocation.flags;
-    let (response, shown) = match verb {
+    let (class, tier) = (|| invocation.name("CLASS"), &["CLASS"]);
+    let (tiers, shown) = match verb {
         "set" => {
-            let ((class, escaped), bucket) = (invocation.name("CLASS"), required(flags, "bucket"));
-            let settings = json!({
-                "remote": required(flags, "remote"),
-                "bucket": bucket,
-                "prefix": given(flags, "prefix"),
-                "gzip": flags.get_one::<u32>("gzip"),
-            });
+            let settings = TierSettings {
+                remote: invocation.name("remote"),
+                bucket: invocation.name("bucket"),
+                prefix: invocation.given("prefix"),
+                gzip: invocation.flags.get_one("gzip").copied(),
+            };
             let shown = format!(
-                "Objects of class {class} now move to bucket {bucket}. \
-                 To move them at once: stria tier run LOCAL_BUCKET"
+                "Objects of class {} now move to bucket {}. To move them at once: stria tier run LOCAL_BUCKET",
+                class(),
+                settings.bucket
             );
-            (invocation.put(&format!("tiers/{escaped}"), &without_nulls(settings))?, shown)
+            (invocation.call::<SetTier>(tier, &settings)?, shown)
         }
-        "remove" => {
-            let (class, escaped) = invocation.name("CLASS");
-            (invocation.call("DELETE", &format!("tiers/{escaped}"))?, format!("Removed the tier of {class}."))
+        "remove" => (invocation.call::<RemoveTier>(tier, &())?, format!("Removed the tier of {}.", class())),
+        "take-over" => {
+            (invocation.call::<TakeOverTier>(tier, &())?, format!("This store owns the tier of {}.", class()))
         }
         "run" => {
-            let (bucket, escaped) = invocation.name("BUCKET");
-            let response = invocation
-                .call_with_spinner(&format!("tiering/{escaped}/run"), &format!("Tiering {bucket}"))?;
-            let shown = summary(&response);
-            (response, shown)
+            let activity = format!("Tiering {}", invocation.name("BUCKET"));
+            let result = invocation.call_with_spinner::<RunTiering>(&["BUCKET"], &activity)?;
+            let shown = format!(
+                "Moved {} objects and parts ({}), and deleted {} unused segments.",
+                result.moved_bodies,
+                indicatif::BinaryBytes(result.moved_bytes),
+                result.deleted_segments
+            );
+            return invocation.print(&result, &shown);
         }
         _ => {
-            let response = invocation.call("GET", "tiers")?;
-            let columns =
-                &["class", "remote", "bucket", "state", "segments", "objects", "live_bytes", "stored_bytes"];
-            let shown = table(&response, "tiers", columns);
-            (response, shown)
+            let tiers = invocation.call::<ListTiers>(&[], &())?;
+            let shown = status(&tiers);
+            (tiers, shown)
         }
     };
-    invocation.print(&response, &shown);
-    Ok(())
+    invocation.print(&tiers, &shown)
 }
 
-fn summary(response: &Value) -> String {
-    let bytes = indicatif::BinaryBytes(response["moved_bytes"].as_u64().unwrap_or(0));
-    format!(
-        "Moved {} objects and parts ({bytes}), and deleted {} unused segments.",
-        response["moved_bodies"], response["deleted_segments"]
-    )
+fn status(TierList { tiers }: &TierList) -> String {
+    let mut shown =
+        table!("tiers", tiers; class, remote, bucket, state, segments, objects, live_bytes, stored_bytes);
+    if let missing @ 1.. = tiers.iter().map(|tier| tier.missing_segments).sum::<u64>() {
+        shown += &format!(
+            "warning: {missing} segments are MISSING from their tiers, and their objects are unreadable\n\
+             hint: the log names them; put them back, or use `stria restore --bucket`"
+        );
+    }
+    shown
 }

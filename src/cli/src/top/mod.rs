@@ -7,11 +7,11 @@ mod view;
 
 use std::{thread::sleep, time::Duration};
 
-use stria_api::{histogram::Histogram, top::Sample};
-use stria_config::Config;
+use stria_api::{histogram::Histogram, routes::admin::GetTop};
 
 pub use self::view::view;
-use crate::{info, table::Table};
+use crate::table::Table;
+use crate::target::Target;
 
 /// Time between two samples.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -31,15 +31,11 @@ pub enum Form {
 ///
 /// # Errors
 /// If the server is unreachable or the terminal fails.
-pub fn top(config: &Config, form: Form) -> Result<String, String> {
-    let admin = info::admin_port(config)?;
-    let client = info::connect(admin, config);
+pub fn top(config: &Target, form: Form) -> Result<String, String> {
+    let client = config.admin()?;
     let ask = || {
-        let page = client.call("GET", "/top").map_err(|error| error.to_string())?;
-        let sample = serde_json::from_str::<Sample>(&page);
-        sample.inspect(|sample| Histogram::configure(&sample.histogram_bounds_us)).map_err(|error| {
-            format!("cannot parse the response from {admin}, which may run another release: {error}")
-        })
+        let sample = client.call::<GetTop>(&[]).map_err(|error| error.to_string());
+        sample.inspect(|sample| Histogram::configure(&sample.histogram_bounds_us))
     };
     if form == Form::Screen {
         return screen::run(&ask).map(|()| String::new());

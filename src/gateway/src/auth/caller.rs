@@ -55,60 +55,75 @@ impl<'a> CallerContext<'a> {
 
     /// Returns the values of a global condition key; none for the keys of S3.
     pub fn global_values(self, key: &Key) -> Vec<Cow<'a, str>> {
-        let Self { state, principal, .. } = self;
-        let session = principal.and_then(|principal| principal.session.as_deref());
-        let value: Option<Cow<'a, str>> = match key {
+        let value = match key {
             Key::Header(name) => self.header(name),
-            Key::SourceIp => self.peer.map(|peer| peer.to_string().into()),
             Key::SecureTransport => Some(if self.tls_version.is_some() { "true" } else { "false" }.into()),
             Key::TlsVersion => self.tls_version.map(Into::into),
             Key::ViaService => Some("false".into()),
-            Key::MfaPresent => session.map(|_| "false".into()),
-            Key::CurrentTime => Some(date(state.now_ms())),
-            Key::EpochTime => Some((state.now_ms() / 1000).to_string().into()),
-            Key::PrincipalArn => principal.map(|principal| principal.arn().into()),
-            Key::PrincipalAccount => principal.and_then(|it| it.account.as_deref()).map(Into::into),
-            // The resource belongs to the caller's account, unless the operation's context
-            // overrides this.
-            Key::ResourceAccount => principal.and_then(|it| it.account.as_deref()).map(Into::into),
-            Key::PrincipalType => Some(match principal {
-                None => "Anonymous".into(),
-                Some(principal) if principal.is_root => "Account".into(),
-                Some(principal) if principal.role_session().is_some() => "AssumedRole".into(),
-                Some(_) => "User".into(),
-            }),
-            Key::UserId => principal.map(|principal| (&*principal.id).into()),
-            Key::UserName => {
-                let user = principal.filter(|it| !it.is_root && it.role_session().is_none());
-                user.map(|user| (&*user.name).into())
-            }
-            Key::Groups => {
-                let rights = principal.and_then(|principal| principal.permissions.as_deref());
-                return rights.iter().flat_map(|it| &it.groups).map(|name| (&**name).into()).collect();
-            }
-            Key::TokenIssueTime => session.map(|session| date(session.issued_ms)),
-            Key::PrincipalTag(name) => principal.and_then(|principal| {
-                self.budget.spend(SCAN_STEPS * principal.tags.len());
-                principal.tags.iter().find(|(key, _)| key == name).map(|(_, value)| (&**value).into())
-            }),
-            Key::RequestedRegion => Some((&*state.shared.region).into()),
-            Key::Never("aws:federatedprovider") => principal.and_then(|principal| {
-                let (account, provider) = (principal.arn_account(), &principal.web_identity()?.provider);
-                Some(format!("arn:aws:iam::{account}:oidc-provider/{provider}").into())
-            }),
-            Key::Other(name) => {
-                let identity = principal.and_then(Principal::web_identity);
-                let values = identity.map_or(&[][..], |identity| identity.values(name));
-                self.budget.spend(name.len() + SCAN_STEPS * values.len());
-                return values.iter().map(Cow::from).collect();
-            }
-            _ => None,
+            _ => return caller_values(self.state, (self.principal, self.peer), self.budget, key),
         };
         if matches!(value, Some(Cow::Owned(_))) {
             self.budget.spend(FORMAT_STEPS);
         }
         value.into_iter().collect()
     }
+}
+
+/// Returns the values of the global condition keys that do not depend on a connection.
+pub(super) fn caller_values<'a>(
+    state: &'a CoreState,
+    (principal, peer): (Option<&'a Principal>, Option<IpAddr>),
+    budget: &Budget,
+    key: &Key,
+) -> Vec<Cow<'a, str>> {
+    let session = principal.and_then(|principal| principal.session.as_deref());
+    let value: Option<Cow<'a, str>> = match key {
+        Key::SourceIp => peer.map(|peer| peer.to_string().into()),
+        Key::MfaPresent => session.map(|_| "false".into()),
+        Key::CurrentTime => Some(date(state.now_ms())),
+        Key::EpochTime => Some((state.now_ms() / 1000).to_string().into()),
+        Key::PrincipalArn => principal.map(|principal| principal.arn().into()),
+        Key::PrincipalAccount => principal.and_then(|it| it.account.as_deref()).map(Into::into),
+        // The resource belongs to the caller's account, unless the operation's context
+        // overrides this.
+        Key::ResourceAccount => principal.and_then(|it| it.account.as_deref()).map(Into::into),
+        Key::PrincipalType => Some(match principal {
+            None => "Anonymous".into(),
+            Some(principal) if principal.is_root => "Account".into(),
+            Some(principal) if principal.role_session().is_some() => "AssumedRole".into(),
+            Some(_) => "User".into(),
+        }),
+        Key::UserId => principal.map(|principal| (&*principal.id).into()),
+        Key::UserName => {
+            let user = principal.filter(|it| !it.is_root && it.role_session().is_none());
+            user.map(|user| (&*user.name).into())
+        }
+        Key::Groups => {
+            let rights = principal.and_then(|principal| principal.permissions.as_deref());
+            return rights.iter().flat_map(|it| &it.groups).map(|name| (&**name).into()).collect();
+        }
+        Key::TokenIssueTime => session.map(|session| date(session.issued_ms)),
+        Key::PrincipalTag(name) => principal.and_then(|principal| {
+            budget.spend(SCAN_STEPS * principal.tags.len());
+            principal.tags.iter().find(|(key, _)| key == name).map(|(_, value)| (&**value).into())
+        }),
+        Key::RequestedRegion => Some((&*state.shared.region).into()),
+        Key::Never("aws:federatedprovider") => principal.and_then(|principal| {
+            let (account, provider) = (principal.arn_account(), &principal.web_identity()?.provider);
+            Some(format!("arn:aws:iam::{account}:oidc-provider/{provider}").into())
+        }),
+        Key::Other(name) => {
+            let identity = principal.and_then(Principal::web_identity);
+            let values = identity.map_or(&[][..], |identity| identity.values(name));
+            budget.spend(name.len() + SCAN_STEPS * values.len());
+            return values.iter().map(Cow::from).collect();
+        }
+        _ => None,
+    };
+    if matches!(value, Some(Cow::Owned(_))) {
+        budget.spend(FORMAT_STEPS);
+    }
+    value.into_iter().collect()
 }
 
 impl Context for CallerContext<'_> {

@@ -4,44 +4,20 @@
 //! data core, so that sessions, rate limits and condition keys work as on the S3 port. Only the
 //! operator's account qualifies: the cluster is shared, and a tenant writes its own policies.
 
-use stria_api::SERVICE;
-use stria_http::{Head, Method};
+use std::rc::Rc;
+
+use stria_api::{SERVICE, routes::admin::MANAGE_CLUSTER};
 use stria_iam::{Budget, Call, ImplicitGrant};
 use stria_s3::{ErrorCode, S3Error};
 use stria_sigv4::Verified;
 
-use super::{authenticate_api_call, caller::CallerContext};
+use super::{admission::admit, authenticate_api_call, caller::CallerContext};
 use crate::{
-    conn::rate_limit,
     context::{CoreState, cores::AdminRequest},
     identity::sessions::token_of,
 };
 
-/// The action that allows reading the status, metrics and usage of the whole cluster.
-const VIEW: &str = "stria:ViewCluster";
-/// The action that allows cluster commands, scrubs and profiles.
-const MANAGE: &str = "stria:ManageCluster";
 const RESOURCE: &str = "arn:stria:stria:::cluster";
-
-/// The groups of commands below `/cluster/` that [`MANAGE`] allows. Join tokens are missing because
-/// they yield the root credentials, and disaster recovery because it discards data.
-const CLUSTER_COMMANDS: [&str; 8] =
-    ["buckets", "leave", "maintenance", "nodes", "rebalance", "reshard", "settings", "upgrade"];
-
-/// Returns the action that allows a request of the admin port; `None` if no policy can allow it.
-#[must_use]
-pub fn action_of(head: &Head) -> Option<&'static str> {
-    let mut segments = str::from_utf8(head.path()).ok()?.split('/').skip(1);
-    let is_read = matches!(head.method(), Method::Get | Method::Head);
-    match (segments.next()?, segments.next().unwrap_or_default()) {
-        // Locks have their own action.
-        ("cluster", "locks") => None,
-        ("cluster" | "drives" | "health" | "metrics" | "scrub" | "top" | "usage", _) if is_read => Some(VIEW),
-        ("debug" | "scrub", _) => Some(MANAGE),
-        ("cluster", group) if CLUSTER_COMMANDS.contains(&group) => Some(MANAGE),
-        _ => None,
-    }
-}
 
 /// Verifies the signature, counts the request against its key's rate, and evaluates the caller's
 /// policies.
@@ -49,7 +25,7 @@ pub fn action_of(head: &Head) -> Option<&'static str> {
 /// # Errors
 /// S3's authentication errors, `SlowDown` or `AccessDenied`. `ServiceUnavailable` on a partitioned
 /// node, whose identities may be out of date.
-pub async fn authorize(state: &CoreState, request: &AdminRequest) -> Result<Verified, S3Error> {
+pub async fn authorize(state: &Rc<CoreState>, request: &AdminRequest) -> Result<Verified, S3Error> {
     let &AdminRequest { ref head, action, peer, tls_version } = request;
     if !state.has_lease().await {
         let text = "This node is partitioned from its cluster, and accepts only the root credentials.";
@@ -57,7 +33,7 @@ pub async fn authorize(state: &CoreState, request: &AdminRequest) -> Result<Veri
     }
     let identities = state.identities_with(token_of(head).as_deref());
     let (signer, verified) = authenticate_api_call(state, &identities, head, SERVICE)?;
-    rate_limit::count(state, signer).await?;
+    admit(state, Some(signer), None, None).await?;
     let (principal, budget) = (&signer.principal, &Budget::default());
     let client = state.shared.proxies.client_of(head, peer);
     let peer = Some(client);
@@ -73,7 +49,7 @@ pub async fn authorize(state: &CoreState, request: &AdminRequest) -> Result<Veri
         let text = format!("The caller needs {action} for {RESOURCE}, in the operator's account.");
         return Err(S3Error::new(ErrorCode::AccessDenied, text));
     }
-    if action == MANAGE {
+    if action == MANAGE_CLUSTER {
         tracing::info!(
             principal = &*principal.name,
             access_key = principal.permanent_key(),

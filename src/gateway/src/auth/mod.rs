@@ -4,7 +4,9 @@
 //! [`look_up`] checks again once the object has been found, because its ACL and tags may matter.
 //! `stria_bucket::decide` makes every decision. Runs on the accepting core.
 
+pub mod admission;
 mod authenticate;
+pub mod background;
 pub mod bearer;
 pub mod caller;
 pub mod cluster;
@@ -19,7 +21,7 @@ pub use authenticate::{authenticate, authenticate_api_call, authenticate_form, a
 use stria_base::consistency::ReadConsistency;
 use stria_bucket::{
     Acl, AuthzRequest, Decision, Needs, Ownership, RequiredAccess,
-    authorize::{decide, may},
+    authorize::{ExplainedDecision, explain, may},
 };
 use stria_engine::{
     EngineError,
@@ -81,6 +83,19 @@ pub fn object_acl(meta: &ObjectMeta) -> Option<Acl> {
 
 /// Evaluates whether the caller has the access `want` to `target`.
 fn evaluate(request: &Request<'_>, bucket: &Bucket, want: RequiredAccess, target: &Target<'_>) -> Decision {
+    let ExplainedDecision { decision, relies_on_acl } = explained(request, bucket, want, target);
+    if relies_on_acl {
+        request.to.note(|subject| subject.requires_acl(bucket));
+    }
+    decision
+}
+
+fn explained(
+    request: &Request<'_>,
+    bucket: &Bucket,
+    want: RequiredAccess,
+    target: &Target<'_>,
+) -> ExplainedDecision {
     let ask = AuthzRequest {
         want,
         key: target.key,
@@ -93,7 +108,7 @@ fn evaluate(request: &Request<'_>, bucket: &Bucket, want: RequiredAccess, target
         },
     };
     let list = target.object.map(object_acl);
-    decide(request.principal(), &bucket.view(), &ask, list.as_ref().map(Option::as_ref))
+    explain(request.principal(), &bucket.view(), &ask, list.as_ref().map(Option::as_ref))
 }
 
 /// Returns whether `want` depends on tags, a lock or a key that have not been read yet, from the
@@ -186,6 +201,7 @@ pub fn authorize(request: &Request<'_>) -> Result<(), S3Error> {
             let target = Target { version: version(), ..Target::of(request) };
             check_deletes(request, bucket, &target, request.head.get("if-match").map(Tags::parse).as_ref())?;
         }
+        Op::ListenBucketNotification | Op::ListChanges => check_events(request, bucket)?,
         _ if reads_version(op) => {
             check(
                 request,
@@ -202,6 +218,21 @@ pub fn authorize(request: &Request<'_>) -> Result<(), S3Error> {
         check(request, bucket, required_access::COMPARE, &Target::of(request))?;
     }
     check_owner_and_payer(request, bucket, "x-amz-expected-bucket-owner")
+}
+
+/// Authorizes reading the events of a bucket. They show its keys, so the caller must also be
+/// allowed to list the requested prefix.
+fn check_events(request: &Request<'_>, bucket: &Bucket) -> Result<(), S3Error> {
+    check(request, bucket, required_access::of(request.route.op()), &Target::BUCKET)?;
+    let prefix = request.route.query.get("prefix").map_err(|_| ErrorCode::InvalidURI)?;
+    let prefix = prefix.as_deref().map(String::from_utf8_lossy);
+    let value = prefix.as_deref().map(|prefix| (Key::Parameter("prefix"), prefix));
+    check(
+        request,
+        bucket,
+        required_access::LIST,
+        &Target { values: Some(value.as_slice()), ..Target::BUCKET },
+    )
 }
 
 /// Checks that the caller's identity policies allow an action. `values` is as in [`Target`].
@@ -277,7 +308,11 @@ fn reads_version(op: Op) -> bool {
 /// `AccessDenied`
 pub fn check_write(request: &Request<'_>, bucket: &Bucket) -> Result<(), S3Error> {
     let (head, target) = (request.head, Target::of(request));
-    if request.route.op() == Op::CreateMultipartUpload && request.signer.is_none() {
+    // AWS refuses anonymous uploads in parts, but MinIO does not.
+    if request.route.op() == Op::CreateMultipartUpload
+        && request.signer.is_none()
+        && !bucket.settings.has_minio_policy()
+    {
         return Err(ErrorCode::AccessDenied.into());
     }
     let has_list = || head.headers().any(|(name, _)| is_list_header(name));
@@ -384,6 +419,17 @@ pub fn check_deletes(
         Some(Tags::List(_)) => check(request, bucket, required_access::COMPARE, target),
         None | Some(Tags::Any) => Ok(()),
     }
+}
+
+/// Whether a caller who has passed [`check_deletes`] may delete only an object that its account
+/// owns. The `WRITE` grant of a bucket's ACL allows no more than that. Source: S3 user guide,
+/// "Access control list (ACL) overview".
+pub fn deletes_only_own(request: &Request<'_>, bucket: &Bucket, target: &Target<'_>) -> bool {
+    let allowed_by_policy = ExplainedDecision { decision: Decision::Allowed, relies_on_acl: false };
+    bucket.settings.acl.is_some()
+        && target.version == VersionSelector::Current
+        && !request.owns(bucket)
+        && explained(request, bucket, required_access::DELETE, target) != allowed_by_policy
 }
 
 /// Looks up an object and checks that the caller has the access `want` to it. The request head must
@@ -536,4 +582,20 @@ impl<'a> Owners<'a> {
             _ => self.bucket,
         }
     }
+}
+
+/// Whether the policy of `bucket` explicitly denies a request that is about the bucket itself.
+#[must_use]
+pub fn is_denied_by_bucket_policy(request: &Request<'_>, bucket: &Bucket) -> bool {
+    let context =
+        &ConditionContext { request, bucket: Some(bucket), target: &Target::BUCKET, has_body_values: true };
+    let ask = &AuthzRequest {
+        want: required_access::of(request.route.op()),
+        key: None,
+        is_version: false,
+        context,
+    };
+    let verdict =
+        |policy| stria_bucket::authorize::would_reveal(policy, request.principal(), &bucket.view(), ask);
+    bucket.settings.policy.as_ref().map(verdict) == Some(stria_iam::Verdict::Denied)
 }

@@ -36,11 +36,11 @@ use stria_sse::Method;
 
 use super::{
     Target,
+    background::BackgroundCaller,
     caller::date,
     conditions::{ConditionContext, remaining_days},
     request::Request,
     required_access::{self, BYPASS, DELETE, REPLICATE, REPLICATE_DELETE, REPLICATE_TAGS, WRITE, WRITE_TAGS},
-    services::{BackgroundContext, account_principal},
 };
 use crate::{conn::version_id::print_version, context::CoreState};
 
@@ -54,6 +54,10 @@ pub struct Sender<'a> {
     source: Option<&'a Bucket>,
     bucket: &'a Bucket,
     key: &'a str,
+    /// The author of that rule, who must be allowed every action too.
+    author: Option<Box<Sender<'a>>>,
+    /// The request, if there is one.
+    request: Option<&'a Request<'a>>,
 }
 
 /// A version that is about to be added.
@@ -84,15 +88,31 @@ impl<'a> Sender<'a> {
             target: &Target::BUCKET,
             has_body_values: true,
         };
-        Ok(Self { state: request.state, principal, context: Box::new(context), source: None, bucket, key })
+        Ok(Self {
+            state: request.state,
+            principal,
+            context: Box::new(context),
+            source: None,
+            bucket,
+            key,
+            author: None,
+            request: Some(request),
+        })
     }
 
-    /// A rule of `source`, which acts for the account that owns that bucket.
+    /// A rule of `source`, which acts for the account that owns that bucket, and for `author`.
     #[must_use]
-    pub fn of_rule(state: &'a CoreState, source: &'a Bucket, bucket: &'a Bucket, key: &'a str) -> Self {
-        let principal = Cow::Owned(account_principal(state, &source.owner));
-        let context = Box::<BackgroundContext>::default();
-        Self { state, principal, context, source: Some(source), bucket, key }
+    pub fn of_rule(
+        state: &'a CoreState,
+        (source, author): (&'a Bucket, BackgroundCaller<'a>),
+        bucket: &'a Bucket,
+        key: &'a str,
+    ) -> Self {
+        let sender = |caller: BackgroundCaller<'a>, author| {
+            let (principal, context) = (Cow::Owned(caller.principal.clone()), Box::new(caller));
+            Self { state, principal, context, source: Some(source), bucket, key, author, request: None }
+        };
+        sender(BackgroundCaller::owner_of(state, source), Some(Box::new(sender(author, None))))
     }
 
     /// The id that the sender's replicas record. It is the same for all keys of a user, for all
@@ -118,12 +138,20 @@ impl<'a> Sender<'a> {
     /// `AccessDenied`
     pub fn check_could_send(&self) -> Result<(), S3Error> {
         let could = |want| could(Some(&self.principal), &self.bucket.view(), want);
-        if could(REPLICATE) || could(REPLICATE_DELETE) || self.check_import(&self.unknown_effect()).is_ok() {
+        if could(REPLICATE) || could(REPLICATE_DELETE) || self.check_could_import().is_ok() {
             return Ok(());
         }
         Err(self.lacks(&format!(
             "s3:ReplicateObject in the bucket's policy to replicate, or {IMPORT_OBJECT} to migrate,"
         )))
+    }
+
+    /// Checks that the sender may import some version of the key.
+    ///
+    /// # Errors
+    /// `AccessDenied`
+    pub fn check_could_import(&self) -> Result<(), S3Error> {
+        self.check_import(&self.unknown_effect())
     }
 
     /// Checks that the author of a rule is not denied what the rule may do to a bucket of this
@@ -164,6 +192,14 @@ impl<'a> Sender<'a> {
         self.check_creation(version, effect)
     }
 
+    /// Checks that the sender may write an object as PutObject would.
+    ///
+    /// # Errors
+    /// As [`Self::check_new_replica`].
+    pub fn check_new_object(&self, version: NewVersion<'_>) -> Result<(), S3Error> {
+        self.check_creation(version, &Effect { sender: self, after: Some(version), before: None })
+    }
+
     /// Checks that the sender may send the metadata of a replica, and so learn whether it exists.
     ///
     /// # Errors
@@ -202,6 +238,9 @@ impl<'a> Sender<'a> {
         if new.retention != old.retention || retention != before.lock.retention {
             self.require(required_access::of(Op::PutObjectRetention), effect)?;
         }
+        if after.lock != before.lock {
+            self.request.inspect(|request| request.to.note(|subject| subject.is_privileged = true));
+        }
         let allows = |bypass| before.lock.allows_retention(retention, self.state.now_ms(), bypass);
         match () {
             () if allows(false) => Ok(()),
@@ -223,7 +262,7 @@ impl<'a> Sender<'a> {
             Some(source) => rule.remote.is_none() && rule.bucket == source.name,
             None => rule.remote.is_some(),
         });
-        let rule = rules.find(|rule| rule.matches(self.key.as_bytes(), &before.tags, false));
+        let rule = rules.find(|rule| rule.matches(self.key.as_bytes(), &before.tags));
         rule.is_some_and(|rule| rule.has_replica_modifications)
             && after.lock == before.lock
             && Stamps { tags: state.stamps.tags, ..stamps_of(after) } == state.stamps
@@ -288,7 +327,9 @@ impl<'a> Sender<'a> {
         if effect.before.is_some() && action.on_version() != action {
             check(action.on_version(), true)?;
         }
-        Ok(())
+        self.author
+            .as_ref()
+            .map_or(Ok(()), |author| author.require(want, &Effect { sender: author, ..*effect }))
     }
 
     fn unknown_effect(&self) -> Effect<'_> {

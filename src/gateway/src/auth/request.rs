@@ -21,6 +21,7 @@ use stria_meta::Bucket;
 use stria_s3::{ErrorCode, Op, Route, S3Error, config::tags::TagSet};
 use stria_sigv4::PayloadMode;
 
+use super::admission::Admitted;
 use crate::{
     conn::{ConnectionInput, failure::Failure, reply::ReplyTo, version_id::parse_version},
     context::{Caller, CoreState},
@@ -42,7 +43,7 @@ pub struct Request<'a> {
     /// A snapshot of all identities, taken when the request was authenticated.
     pub identities: &'a Identities,
     /// The identity that signed the request; `None` for an anonymous request.
-    pub signer: Option<&'a Identity>,
+    pub signer: Option<Admitted<'a>>,
     /// The bucket that the request names; `None` when it does not exist.
     pub named_bucket: Option<&'a Arc<Bucket>>,
     /// Tags from the request's body or from the copied object; `None` until they are known. Tags in
@@ -102,7 +103,7 @@ impl<'a> Request<'a> {
 
     /// Returns the caller, for reauthorization when a queued change starts.
     pub fn caller(&self) -> Caller<'_> {
-        Caller { holder: self.to.holder, head: self.head, signer: self.signer }
+        Caller { holder: self.to.holder, head: self.head, signer: self.signer.map(Admitted::identity) }
     }
 
     /// The identity that signed the request.
@@ -110,13 +111,13 @@ impl<'a> Request<'a> {
     /// # Errors
     /// `AccessDenied` for an anonymous request.
     pub fn signer(&self) -> Result<&Identity, S3Error> {
-        self.signer.ok_or_else(|| ErrorCode::AccessDenied.into())
+        self.signer.map(Admitted::identity).ok_or_else(|| ErrorCode::AccessDenied.into())
     }
 
     /// The request's signer as a principal of policies and access control lists; `None` for an
     /// anonymous request.
     pub fn principal(&self) -> Option<&Principal> {
-        self.signer.map(|identity| &identity.principal)
+        self.signer.map(|signer| &signer.identity().principal)
     }
 
     /// Whether the signer is the operator or belongs to the account that owns the bucket.
@@ -127,6 +128,8 @@ impl<'a> Request<'a> {
     /// Canonical id of the owner of an object that this request writes.
     pub fn writer<'b>(&'b self, bucket: &'b Bucket) -> &'b str {
         match self.principal() {
+            // MinIO has no object owners.
+            None if bucket.settings.has_minio_policy() => &bucket.owner,
             None => ANONYMOUS_ID,
             Some(principal) if principal.is_known_as(&bucket.owner) => &bucket.owner,
             Some(principal) => &principal.canonical_id,
@@ -170,9 +173,10 @@ impl<'a> Request<'a> {
             return None;
         }
         Some(Box::new(Cause {
-            creation: match self.route.op() {
+            implied_event: match self.route.op() {
                 Op::PostObject => Some(EventName::Post),
                 Op::CopyObject => Some(EventName::Copy),
+                Op::DeleteObjects => Some(EventName::Delete),
                 _ => None,
             },
             principal: self.principal().map_or("Anonymous", |principal| &principal.access_key).to_owned(),

@@ -388,7 +388,7 @@ fn record_request(record: &RequestRecord<'_>, input: &Input, status: u16, first_
         {
             to.state.counters.traffic.record(bucket, &served);
         }
-        to.state.access_logs.record(to.state, &entry, input.wire.tls_version());
+        to.state.access_logs.record(to.state, &entry, || input.wire.tls_parameters());
     }
 }
 

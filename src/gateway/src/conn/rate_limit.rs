@@ -7,54 +7,32 @@
 
 use std::{num::NonZeroU64, rc::Rc};
 
-use stria_accounts::{Identity, Rate};
+use stria_accounts::Rate;
 use stria_env::Env;
 use stria_pg::limits::{LimitRequest, LimitResponse, TokenGrant, TokenRequest};
 use stria_s3::{ErrorCode, S3Error};
 
-use crate::{
-    conn::{body::Body, failure::Failure},
-    context::CoreState,
-};
+use crate::{conn::body::Body, context::CoreState};
 
 const SECOND_NS: u64 = 1_000_000_000;
 /// All cores together prefetch `1 / PREFETCH_DIVISOR` of one second's tokens.
 const PREFETCH_DIVISOR: u64 = 16;
 
-/// Charges a request to the access key that signed it, and applies the key's bandwidth limit to its
-/// body.
+/// Charges a request to the access key `key`, and applies its bandwidth limit to `body`.
 ///
 /// # Errors
 /// `SlowDown` if the key is over its request rate, or if the first bytes would be delayed by more
 /// than a second.
-pub async fn enforce(
-    state: &Rc<CoreState>,
-    signer: Option<&Identity>,
-    body: &mut Body<'_>,
-) -> Result<(), Failure> {
-    let Some((signer, rate)) = signer.and_then(|signer| Some((signer, signer.rate?))) else { return Ok(()) };
-    Box::pin(enforce_limits(state, signer.principal.permanent_key(), rate, body)).await
-}
-
-/// Charges a request to its access key, without limiting bandwidth.
-///
-/// # Errors
-/// `SlowDown` if the key is over its request rate.
-pub async fn count(state: &CoreState, signer: &Identity) -> Result<(), S3Error> {
-    let Some(per_second) = signer.rate.and_then(|rate| rate.requests) else { return Ok(()) };
-    count_request(state, signer.principal.permanent_key(), per_second).await
-}
-
-async fn enforce_limits(
+pub(crate) async fn enforce(
     state: &Rc<CoreState>,
     key: &str,
     rate: Rate,
-    body: &mut Body<'_>,
-) -> Result<(), Failure> {
+    body: Option<&mut Body<'_>>,
+) -> Result<(), S3Error> {
     if let Some(per_second) = rate.requests {
         count_request(state, key, per_second).await?;
     }
-    if let Some(per_second) = rate.bytes {
+    if let Some((per_second, body)) = rate.bytes.zip(body) {
         let pace = BandwidthLimit { state: state.clone(), key: key.into(), per_second, moved: 0 };
         pace.refill(SECOND_NS).await.map_err(slow_down)?;
         body.apply_bandwidth_limit(pace);

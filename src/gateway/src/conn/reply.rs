@@ -6,16 +6,21 @@
 use std::{
     cell::{OnceCell, RefCell},
     rc::Rc,
+    sync::Arc,
 };
 
 use bytes::Bytes;
 use stria_base::consistency::WriteConsistency;
 use stria_bucket::cors;
 use stria_http::response::{self, FieldName, FieldValue};
+use stria_meta::Bucket;
 use stria_qos::{ConnBudget, MemoryReservation};
 
 use super::stream::ObjectStream;
-use crate::{context::CoreState, telemetry::logs::Subject};
+use crate::{
+    context::CoreState,
+    telemetry::logs::{ObjectAccess, Subject},
+};
 
 /// Typical length of a response head, in bytes.
 const HEAD_BYTES_TYPICAL: usize = 512;
@@ -106,6 +111,13 @@ impl ReplyTo<'_> {
     pub fn note(&self, note: impl FnOnce(&mut Subject)) {
         if let Some(subject) = &self.subject {
             note(&mut subject.borrow_mut());
+        }
+    }
+
+    /// Records an access to an object that the URL does not name, if `bucket` has an access log.
+    pub fn note_access(&self, bucket: &Arc<Bucket>, access: impl FnOnce() -> ObjectAccess) {
+        if bucket.settings.logging.is_some() {
+            self.note(|subject| subject.accesses.push((bucket.clone(), access())));
         }
     }
 

@@ -16,6 +16,8 @@ use stria_host::net::RECORD_BYTES;
 use stria_http::response;
 use stria_runtime::{RecvBuf, SlabBuf, TcpStream};
 
+use crate::context::access_log::TlsParameters;
+
 /// First byte of a TLS connection: a handshake record.
 const HANDSHAKE: u8 = 22;
 /// Maximum number of bytes that TLS adds to a record of 16 KiB.
@@ -61,6 +63,14 @@ impl Wire {
     pub fn tls_version(&self) -> Option<&'static str> {
         let Self::Tls(session) = self else { return None };
         Some(version_name(&session.tls))
+    }
+
+    /// The TLS version and cipher suite of the connection; `None` for plain HTTP.
+    #[must_use]
+    pub fn tls_parameters(&self) -> Option<TlsParameters> {
+        let Self::Tls(session) = self else { return None };
+        let cipher_suite = session.tls.negotiated_cipher_suite().and_then(|suite| suite.suite().as_str());
+        Some(TlsParameters { version: version_name(&session.tls), cipher_suite })
     }
 
     fn stream(&self) -> &TcpStream {

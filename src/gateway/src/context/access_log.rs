@@ -1,28 +1,45 @@
 //! Buffers the server access logs of one core, in S3's format.
 //!
+//! A request has a line in the log of its bucket, and each other object that it touches has one in
+//! the log of that object's bucket. The actions of lifecycle rules have lines too.
+//!
 //! Logs are best effort, as on S3: lines are dropped and counted if the buffers are full, and a
 //! crash loses the buffered ones. Source: S3 user guide, "Amazon S3 server access log format".
 
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,
-    fmt::Write as _,
     sync::{Arc, atomic::Ordering},
 };
 
 use stria_base::MIB;
-use stria_env::sync::Notify;
-use stria_http::percent::{Keep, encode};
+use stria_env::{Env, sync::Notify};
+use stria_http::{
+    Query, Version,
+    percent::{Keep, Plus, decode, encode},
+};
 use stria_meta::Bucket;
-use stria_s3::{Op, Scope};
+use stria_s3::{
+    Op, Scope,
+    ops::{SubResource, SubResourceSet},
+};
 
 use super::CoreState;
-use crate::telemetry::logs::Entry;
+use crate::telemetry::logs::{Entry, ObjectAccess};
 
 /// The size at which a log object is written without waiting for the interval.
 const OBJECT_BYTES: usize = 8 * MIB as usize;
 /// The memory of all buffers of a core.
 const BUFFERED_BYTES_MAX: usize = 2 * OBJECT_BYTES;
+
+/// The negotiated parameters of a TLS connection.
+#[derive(Clone, Copy)]
+pub struct TlsParameters {
+    /// The protocol version, such as `1.3`.
+    pub version: &'static str,
+    /// The name of the cipher suite in rustls.
+    pub cipher_suite: Option<&'static str>,
+}
 
 /// The lines of one source bucket that wait to be written.
 pub struct LogBuffer {
@@ -61,10 +78,30 @@ impl AccessLogs {
         self.buffers.borrow().is_empty()
     }
 
-    /// Adds the line of a finished request, if its bucket has logging enabled.
-    pub fn record(&self, state: &CoreState, entry: &Entry<'_>, tls_version: Option<&str>) {
+    /// Adds the lines of a finished request to the logs of the buckets that it has touched.
+    pub fn record(&self, state: &CoreState, entry: &Entry<'_>, tls: impl Fn() -> Option<TlsParameters>) {
         let bucket = entry.subject.bucket().filter(|_| self.is_enabled()).and_then(|name| state.bucket(name));
-        let Some(bucket) = bucket.filter(|bucket| bucket.settings.logging.is_some()) else { return };
+        if let Some(bucket) = bucket.filter(|bucket| bucket.settings.logging.is_some()) {
+            self.append(state, &bucket, LogLine::of_request(entry, &bucket, tls()));
+        }
+        for (bucket, access) in &entry.subject.accesses {
+            self.append(state, bucket, LogLine::of_request(entry, bucket, tls()).about(access));
+        }
+    }
+
+    /// Adds the line of an action that the server has taken itself, if `bucket` has a log.
+    pub fn record_own(&self, state: &CoreState, bucket: &Bucket, access: impl FnOnce() -> ObjectAccess) {
+        let current = state.bucket(&bucket.name).filter(|current| current.id == bucket.id);
+        let Some(bucket) = current.filter(|bucket| bucket.settings.logging.is_some()) else { return };
+        let line = LogLine {
+            requester: Some("AmazonS3".into()),
+            request_id: Some(format!("{:016X}", state.env.random())),
+            ..LogLine::default()
+        };
+        self.append(state, &bucket, line.about(&access()));
+    }
+
+    fn append(&self, state: &CoreState, bucket: &Arc<Bucket>, line: LogLine) {
         let (before, now_ms) = (self.bytes.get(), state.now_ms());
         if before >= BUFFERED_BYTES_MAX {
             return self.dropped.set(self.dropped.get() + 1);
@@ -73,11 +110,14 @@ impl AccessLogs {
             // A shutdown waits for this count, so the cores still accept the last log objects.
             state.shared.cores_with_access_logs.fetch_add(1, Ordering::Relaxed);
         }
-        let line = line(state, &bucket, entry, tls_version);
+        let line = line.format(state, bucket);
         self.bytes.set(before + line.len());
         let mut buffers = self.buffers.borrow_mut();
-        let buffer =
-            buffers.entry(bucket.id).or_insert(LogBuffer { bucket, first_ms: now_ms, text: String::new() });
+        let buffer = buffers.entry(bucket.id).or_insert_with(|| LogBuffer {
+            bucket: bucket.clone(),
+            first_ms: now_ms,
+            text: String::new(),
+        });
         buffer.text += &line;
         if before == 0 || self.bytes.get() >= OBJECT_BYTES {
             self.changed.notify_all();
@@ -104,9 +144,11 @@ impl AccessLogs {
 }
 
 /// The name of an operation in the log, such as `REST.GET.OBJECT`.
-fn operation_name(op: Op, method: &str) -> String {
+fn operation_name(op: Op, method: &str, is_website: bool) -> String {
     let row = op.row();
-    let resource = match (op, row.query.first().map(|one| one.name()), row.scope) {
+    let sub_resource = row.query.without(SubResourceSet::of(&[SubResource::Id])).first();
+    let resource = match (op, sub_resource.map(|one| one.name()), row.scope) {
+        _ if is_website => return format!("WEBSITE.{method}.OBJECT"),
         (Op::CopyObject, ..) => return "REST.COPY.OBJECT".into(),
         (Op::UploadPartCopy, ..) => return "REST.COPY.PART".into(),
         (Op::UploadPart, ..) => "PART".into(),
@@ -132,65 +174,152 @@ fn quoted(text: Option<&[u8]>) -> String {
     format!("\"{}\"", text.unwrap_or(b"-").iter().map(escape).collect::<String>())
 }
 
+/// Makes a client's text safe for a field without quotes; `None` if it is empty.
+fn word(text: &[u8]) -> Option<String> {
+    let mut encoded = Vec::new();
+    encode(text, Keep::Slash, &mut encoded);
+    Some(String::from_utf8_lossy(&encoded).replace("%3A", ":")).filter(|word| !word.is_empty())
+}
+
+/// Whether the value of a query parameter with this encoded name is a credential or a key.
+fn is_secret(name: &[u8]) -> bool {
+    let endings: [&[u8]; 3] = [b"signature", b"-security-token", b"-customer-key"];
+    let name = decode(name, Plus::Space).map(|name| name.to_ascii_lowercase());
+    name.ok().is_none_or(|name| endings.iter().any(|ending| name.ends_with(ending)))
+}
+
 /// The request line. The credentials of a presigned URL are masked, as on S3.
 fn request_line(entry: &Entry<'_>) -> Option<Vec<u8>> {
     let head = entry.head?;
     let mut line = [head.method_bytes(), b" ", head.path()].concat();
     for (at, pair) in head.query().split(|byte| *byte == b'&').filter(|pair| !pair.is_empty()).enumerate() {
         let name = pair.split(|byte| *byte == b'=').next().unwrap_or_default();
-        let secrets: [&[u8]; 3] = [b"x-amz-signature", b"x-amz-security-token", b"signature"];
-        let is_secret = secrets.iter().any(|secret| name.eq_ignore_ascii_case(secret));
         line.push(if at == 0 { b'?' } else { b'&' });
-        line.extend(if is_secret { [name, b"=XXXX"].concat() } else { pair.to_vec() });
+        line.extend(if is_secret(name) { [name, b"=XXXX"].concat() } else { pair.to_vec() });
     }
-    Some([&line[..], b" HTTP/1.1"].concat())
+    line.extend(if head.version() == Version::Http10 { b" HTTP/1.0" } else { b" HTTP/1.1" });
+    Some(line)
 }
 
-fn line(state: &CoreState, bucket: &Bucket, entry: &Entry<'_>, tls_version: Option<&str>) -> String {
-    let word = |text: Option<&[u8]>| {
-        let mut encoded = Vec::new();
-        encode(text.filter(|text| !text.is_empty()).unwrap_or(b"-"), Keep::Slash, &mut encoded);
-        String::from_utf8_lossy(&encoded).replace("%3A", ":")
-    };
-    let number = |number: u64| if number == 0 { "-".to_owned() } else { number.to_string() };
-    let (served, subject, header) = (entry.served, entry.subject, |name| entry.head?.get(name));
-    let date = stria_base::date::format_http(state.now_ms() / 1000);
-    let date = String::from_utf8_lossy(&date);
-    let method = word(entry.head.map(|head| head.method_bytes()));
-    let version = entry.head.and_then(|head| stria_http::Query::new(head.query()).get("versionId").ok()?);
-    let (signature, authentication) = match (subject.requester(), header("authorization")) {
-        (None, _) => ("-", "-"),
-        (Some(_), Some(_)) => ("SigV4", "AuthHeader"),
-        (Some(_), None) => ("SigV4", "QueryString"),
-    };
-    let mut line = format!(
-        "{} {} [{}:{} +0000] {} {} {} {} {} {} {} {} {} {} ",
-        bucket.owner,
-        bucket.name,
-        date[5..16].replace(' ', "/"),
-        &date[17..25],
-        entry.client.map_or("-".into(), |client| client.to_string()),
-        word(subject.requester().map(str::as_bytes)),
-        entry.request_id,
-        entry.operation.map_or("-".into(), |op| operation_name(op, &method)),
-        word(subject.key().map(str::as_bytes)),
-        quoted(request_line(entry).as_deref()),
-        served.status,
-        entry.error.map_or("-", |error| error.code.name()),
-        number(subject.response_bytes),
-        subject.object_bytes.map_or("-".into(), |bytes| bytes.to_string()),
-    );
-    let _ = writeln!(
-        line,
-        "{} {} {} {} {} {} {signature} - {authentication} {} {} - -",
-        served.timing.total_ns() / 1_000_000,
-        served.first_byte_ns.map_or("-".into(), |ns| (ns / 1_000_000).to_string()),
-        quoted(header("referer")),
-        quoted(header("user-agent")),
-        word(version.as_deref()),
-        state.shared.host_id,
-        word(entry.head.map(|head| head.host())),
-        tls_version.map_or("-".into(), |version| format!("TLSv{version}")),
-    );
-    line
+/// The fields of a line that do not follow from its bucket, escaped. `None` is printed as `-`.
+#[derive(Default)]
+struct LogLine {
+    client: Option<String>,
+    requester: Option<String>,
+    request_id: Option<String>,
+    operation: Option<String>,
+    key: Option<String>,
+    request_line: Option<Vec<u8>>,
+    status: Option<u16>,
+    error: Option<&'static str>,
+    response_bytes: Option<u64>,
+    object_bytes: Option<u64>,
+    total_ms: Option<u64>,
+    first_byte_ms: Option<u64>,
+    referer: Option<Vec<u8>>,
+    user_agent: Option<Vec<u8>>,
+    version: Option<String>,
+    signature_version: Option<&'static str>,
+    authentication: Option<&'static str>,
+    host: Option<String>,
+    tls: Option<TlsParameters>,
+    is_acl_required: bool,
+}
+
+impl LogLine {
+    fn of_request(entry: &Entry<'_>, bucket: &Bucket, tls: Option<TlsParameters>) -> Self {
+        let Entry { head, subject, served, .. } = *entry;
+        let header = |name| head?.get(name);
+        let query = Query::new(head.map(|head| head.query()).unwrap_or_default());
+        let method = head.and_then(|head| word(head.method_bytes())).unwrap_or_default();
+        let (is_v2, authentication) = match entry.operation {
+            Some(Op::PostObject) => (subject.is_v2_form, "HtmlForm"),
+            _ if header("authorization").is_some() => (false, "AuthHeader"),
+            _ => (query.contains("AWSAccessKeyId"), "QueryString"),
+        };
+        let is_signed = subject.requester().is_some();
+        Self {
+            client: entry.client.map(|client| client.to_string()),
+            requester: subject.requester().and_then(|requester| word(requester.as_bytes())),
+            request_id: Some(entry.request_id.to_owned()),
+            operation: entry.operation.map(|op| operation_name(op, &method, subject.is_website)),
+            key: subject.key().and_then(|key| word(key.as_bytes())),
+            request_line: request_line(entry),
+            status: Some(served.status),
+            error: entry.error.map(|error| error.code.name()),
+            response_bytes: Some(subject.response_bytes).filter(|bytes| *bytes > 0),
+            object_bytes: subject.object_bytes,
+            total_ms: Some(served.timing.total_ns() / 1_000_000),
+            first_byte_ms: served.first_byte_ns.map(|ns| ns / 1_000_000),
+            referer: header("referer").map(<[u8]>::to_vec),
+            user_agent: header("user-agent").map(<[u8]>::to_vec),
+            version: query.get("versionId").ok().flatten().and_then(|version| word(&version)),
+            signature_version: is_signed.then_some(if is_v2 { "SigV2" } else { "SigV4" }),
+            authentication: is_signed.then_some(authentication),
+            host: head.and_then(|head| word(head.host())),
+            tls,
+            is_acl_required: subject.is_acl_required(bucket),
+        }
+    }
+
+    /// Turns the line of a request into that of one of its accesses. The URL is left out, because
+    /// the owner of a copy's source must not learn the name of the copy.
+    fn about(self, access: &ObjectAccess) -> Self {
+        let (status, error) = match access.outcome {
+            None => (self.status, self.error),
+            Some(Ok(status)) => (Some(status), None),
+            Some(Err(code)) => (Some(code.status()), Some(code.name())),
+        };
+        Self {
+            operation: Some(access.operation.to_owned()),
+            key: word(access.key.as_bytes()),
+            request_line: None,
+            status,
+            error,
+            response_bytes: None,
+            object_bytes: access.object_bytes,
+            total_ms: None,
+            first_byte_ms: None,
+            referer: None,
+            user_agent: None,
+            version: access.version.as_ref().and_then(|version| word(version.as_bytes())),
+            ..self
+        }
+    }
+
+    fn format(self, state: &CoreState, bucket: &Bucket) -> String {
+        let date = stria_base::date::format_http(state.now_ms() / 1000);
+        let date = String::from_utf8_lossy(&date);
+        let number = |number: Option<u64>| number.map(|number| number.to_string());
+        let fields = [
+            Some(bucket.owner.clone()),
+            Some(bucket.name.clone()),
+            Some(format!("[{}:{} +0000]", date[5..16].replace(' ', "/"), &date[17..25])),
+            self.client,
+            self.requester,
+            self.request_id,
+            self.operation,
+            self.key,
+            Some(quoted(self.request_line.as_deref())),
+            number(self.status.map(u64::from)),
+            self.error.map(str::to_owned),
+            number(self.response_bytes),
+            number(self.object_bytes),
+            number(self.total_ms),
+            number(self.first_byte_ms),
+            Some(quoted(self.referer.as_deref())),
+            Some(quoted(self.user_agent.as_deref())),
+            self.version,
+            Some(state.shared.host_id.clone()),
+            self.signature_version.map(str::to_owned),
+            self.tls.and_then(|tls| tls.cipher_suite).map(|suite| suite.replace("TLS13_", "TLS_")),
+            self.authentication.map(str::to_owned),
+            self.host,
+            self.tls.map(|tls| format!("TLSv{}", tls.version)),
+            // There are no access points.
+            None,
+            self.is_acl_required.then(|| "Yes".to_owned()),
+        ];
+        fields.map(|field| field.unwrap_or_else(|| "-".to_owned())).join(" ") + "\n"
+    }
 }

@@ -3,18 +3,19 @@
 use std::sync::Arc;
 
 use hyper::StatusCode;
-use stria_accounts::Provider;
+use stria_accounts::{External, Provider};
 use stria_base::PgId;
 use stria_http::Method;
 use stria_iam_api::Claims;
+use stria_login::{
+    ldap::DirectoryError,
+    oidc::{Reachable, TokenError},
+};
 use stria_meta::{Command, ControlError, Snapshot};
 use stria_placement::{PgReport, SyncReport};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::{
-    identity::oidc::{Reachable, TokenError},
-    telemetry::metrics::{BucketsReport, CoreReport},
-};
+use crate::telemetry::metrics::{BucketsReport, CoreReport};
 
 /// Maximum number of requests of data cores that wait for the control thread.
 pub const CONTROL_QUEUE: usize = 1024;
@@ -35,6 +36,22 @@ pub enum ControlRequest {
     Progress(Vec<(PgId, u32, PgReport)>),
     /// Reports nodes that lag or have caught up to the cluster map.
     ReportSync(SyncReport),
+    /// Checks a password with the LDAP directory.
+    CheckPassword {
+        /// The login name.
+        name: String,
+        /// The password.
+        password: stria_base::Secret,
+        /// Receives the user; `None` if the name or the password is wrong.
+        reply: oneshot::Sender<Result<Result<Option<External>, DirectoryError>, ControlError>>,
+    },
+    /// Exchanges an authorization code for an ID token.
+    RedeemCode {
+        /// The code.
+        grant: stria_api::server::AuthorizationGrant,
+        /// Receives the token; `None` if the provider has refused.
+        reply: oneshot::Sender<Result<Option<String>, ControlError>>,
+    },
     /// Verifies a token from an OIDC provider.
     Verify {
         /// The provider that must have signed the token.
@@ -66,7 +83,7 @@ pub struct ServerStats {
     /// The counters of each responsive core.
     pub cores: Vec<CoreReport>,
     /// The bucket usage on each responsive core.
-    pub buckets: Vec<BucketsReport>,
+    pub buckets: Option<BucketsReport>,
     /// Seconds since the process started.
     pub uptime_s: u64,
 }

@@ -50,10 +50,11 @@ pub(super) enum QueryKind {
     PgStatus,
     Recording,
     Authorization,
+    Usage,
 }
 
 /// The most outstanding queries per core, in the order of [`QueryKind`].
-const QUERIES_MAX: [usize; 5] = [8, 64, 16, 2, 32];
+const QUERIES_MAX: [usize; 6] = [8, 64, 16, 2, 32, 8];
 
 /// Takes the response to a query, which is outstanding until this is dropped.
 pub struct Responder<T> {
@@ -150,9 +151,13 @@ impl Cores {
         self.query_all(CoreState::report).await
     }
 
-    /// Returns the bucket usage on each responsive core.
-    pub async fn buckets(&self) -> Vec<BucketsReport> {
-        self.query_all(CoreState::report_buckets).await
+    /// Returns the usage of the buckets in the whole store; nothing if the first core hangs.
+    pub async fn buckets(&self) -> Option<BucketsReport> {
+        let response = self.query(CoreId(0), QueryKind::Usage, |state, to| {
+            let core = state.clone();
+            state.env.spawn(async move { to.send(core.report_buckets().await) });
+        });
+        timeout_at(Instant::now() + QUERY_TIMEOUT, response?).await.ok()?.ok()
     }
 
     /// Returns the known corruptions of each responsive core.

@@ -10,6 +10,7 @@ use stria_bucket::DefaultEncryption;
 use stria_engine::EngineError;
 use stria_env::{Env, sync::Semaphore};
 use stria_iam::kms_key_name;
+use stria_meta::Bucket;
 use stria_meta::services::{KmsKey, KmsKeyVersion};
 use stria_remote::{RemoteError, RemoteErrorKind};
 use stria_s3::{ErrorCode, S3Error};
@@ -56,6 +57,24 @@ impl Kms<'_> {
         self.0.shared.keyring.has_kms_key(name) || self.is_external(name)
     }
 
+    /// Refuses an external key that the operator has not given to the account `owner`.
+    ///
+    /// # Errors
+    /// `AccessDenied`.
+    pub fn check_account(self, name: &str, owner: &str) -> Result<(), S3Error> {
+        let snapshot = self.0.snapshot.borrow();
+        let Some(key) = snapshot.services.kms_keys.get(kms_key_name(name)) else { return Ok(()) };
+        if key.accounts.contains(owner)
+            || self.0.identities_with(None).operator().principal.is_known_as(owner)
+        {
+            return Ok(());
+        }
+        Err(S3Error::new(
+            ErrorCode::AccessDenied,
+            format!("The operator has not given the key {name} to the bucket's account."),
+        ))
+    }
+
     fn active_version(self, name: &str) -> Option<KeyId> {
         let snapshot = self.0.snapshot.borrow();
         Some(KeyId(snapshot.services.kms_keys.get(kms_key_name(name))?.versions.last()?.id))
@@ -65,10 +84,10 @@ impl Kms<'_> {
     /// context, or empty. An external key takes precedence over a built-in one of the same name.
     ///
     /// # Errors
-    /// Those of [`Self::kek`].
+    /// `AccessDenied` if the bucket's account may not use the key, and those of [`Self::kek`].
     pub async fn current_kek(
         self,
-        bucket: BucketId,
+        bucket: &Bucket,
         encryption: &DefaultEncryption,
         context: Box<str>,
     ) -> Result<(Method, Kek), S3Error> {
@@ -77,12 +96,13 @@ impl Kms<'_> {
             DefaultEncryption::Server => Method::Bucket { root: built_in()? },
             DefaultEncryption::Kms { key, by_bucket } => {
                 let name = key.as_deref().unwrap_or(KMS_KEY_DEFAULT);
+                self.check_account(name, &bucket.owner)?;
                 let external = self.active_version(name);
                 let (root, is_external) = (external.map_or_else(built_in, Ok)?, external.is_some());
                 Method::Named { root, name: name.into(), by_bucket: *by_bucket, is_external, context }
             }
         };
-        let kek = self.kek(&method, bucket).await?;
+        let kek = self.kek(&method, bucket.bucket_id()).await?;
         Ok((method, kek))
     }
 

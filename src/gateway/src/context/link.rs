@@ -1,6 +1,6 @@
 //! The link between sites: forwards shared commands to the primary site, and fetches its state.
 //!
-//! Requests go to `/-/v1/site/` on the other site's S3 port, signed with this site's link key.
+//! Requests go to `/-/v1/site/` on the other site's S3 port, signed with their link key.
 //! `stria_meta::services` describes the shared state. Secrets in it are re-encrypted at both ends.
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -17,7 +17,7 @@ use super::{
     Changed, CoreState,
     remotes::{Lane, Remotes, local_error},
 };
-use crate::identity::transport::{TransportKey, link_access_key};
+use crate::identity::transport::TransportKey;
 
 /// The largest message between sites. The control plane accepts no larger command.
 pub const MESSAGE_BYTES_MAX: usize = 8 * MIB as usize;
@@ -78,9 +78,6 @@ fn reseal_keys(value: &mut Value, reseal: &dyn Fn(&str, &str) -> String) {
 
 fn reseal_state(state: &mut SharedState, reseal: &dyn Fn(&str, &str) -> String) {
     state.accounts.values_mut().for_each(|record| reseal_keys(record, reseal));
-    for (name, site) in &mut state.mesh.members {
-        site.sealed = reseal(&link_access_key(*name), &site.sealed);
-    }
 }
 
 /// The error for a request that needs a site which does not respond.
@@ -102,10 +99,9 @@ impl SiteLink<'_> {
     fn import_secret(self, key: &TransportKey, id: &str, sealed: &str) -> String {
         let (keyring, snapshot) = (&self.0.shared.keyring, self.0.snapshot.borrow());
         let Some(secret) = key.open(id, sealed) else { return String::new() };
-        let members = snapshot.services.sites.iter().flat_map(|sites| &sites.mesh.members);
-        let link = members.filter(|(name, _)| link_access_key(**name) == id).map(|(_, site)| &site.sealed);
-        let mut stored = snapshot.accounts.key(id).map(|key| &key.sealed).into_iter().chain(link);
-        let unchanged = stored.find(|stored| keyring.open_secret(id, stored).is_some_and(|it| it == secret));
+        let stored = snapshot.accounts.key(id).map(|key| &key.sealed);
+        let unchanged =
+            stored.filter(|stored| keyring.open_secret(id, stored).is_some_and(|it| it == secret));
         unchanged.cloned().or_else(|| keyring.seal_secret(id, &secret)).unwrap_or_default()
     }
 
@@ -159,7 +155,30 @@ impl SiteLink<'_> {
             200 => {
                 serde_json::from_slice(&response.body).map_err(|_| local_error("the response is malformed"))
             }
+            _ if response.error_code().as_deref() == Some(ErrorCode::SiteRemoved.name()) => {
+                self.note_own_removal(site).await;
+                Err(local_error("this site has been removed"))
+            }
             _ => Err(local_error(&response.describe())),
+        }
+    }
+
+    /// Makes this site refuse writes, which could no longer reach the others. If that cannot be
+    /// committed, the next poll tries again.
+    async fn note_own_removal(self, by: SiteName) {
+        let is_first = self
+            .0
+            .snapshot
+            .borrow()
+            .services
+            .sites
+            .as_ref()
+            .is_some_and(|sites| !sites.is_removed && sites.mesh.members.contains_key(&by));
+        if is_first && matches!(self.0.propose_locally(SiteChange::NoteOwnRemoval.into()).await, Ok(Ok(_))) {
+            tracing::warn!(
+                %by,
+                "this site has been removed and refuses writes; `stria site promote --force` lets it continue alone"
+            );
         }
     }
 

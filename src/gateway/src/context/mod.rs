@@ -21,6 +21,7 @@ pub mod services;
 mod shard;
 pub mod shards;
 pub mod tier;
+pub mod tier_marker;
 
 use std::{
     cell::{Cell, RefCell},
@@ -98,6 +99,14 @@ pub struct Shared {
     pub identities: Arc<StaticIdentities>,
     /// Whether new buckets have no access control lists and block public access.
     pub buckets_closed: bool,
+    /// The options of company logins.
+    pub logins: stria_config::logins::LoginConfig,
+    /// Their provider, if its tokens yield users.
+    pub login_provider: Option<Arc<stria_accounts::Provider>>,
+    /// The CORS rules of buckets that have none.
+    pub default_cors: Option<stria_bucket::cors::Cors>,
+    /// The number of the admin port, and whether it requires TLS.
+    pub admin_port: (u16, bool),
     /// Keys of encryption at rest.
     pub keyring: Arc<Keyring>,
     /// Whether the S3 port speaks TLS.
@@ -187,6 +196,8 @@ pub struct CoreState {
     pub control: ControlSender,
     /// The last snapshot of all buckets and accounts.
     pub snapshot: RefCell<Arc<Snapshot>>,
+    /// The usage of the buckets when all shards last reported it.
+    pub last_usage: RefCell<Vec<stria_engine::BucketUsage>>,
     /// The identities that may sign requests, with the accounts of that snapshot.
     pub identities: RefCell<Rc<Identities>>,
     /// Cache of decrypted session tokens.
@@ -265,6 +276,7 @@ impl CoreState {
             self.sessions.borrow_mut().clear();
         }
         self.gateway.on_map(&snapshot.cluster);
+        self.shared.keyring.activate(&snapshot);
         let previous = self.snapshot.replace(snapshot);
         self.install_services(&previous);
     }

@@ -28,7 +28,7 @@ pub struct PeerStatus {
     pub rtt_us: u64,
     /// The lead of the site's clock over ours, in milliseconds.
     pub clock_offset_ms: i64,
-    /// The age of the oldest change that it had not yet sent here, in milliseconds.
+    /// The time for which this site had lacked versions or settings of it, in milliseconds.
     pub behind_ms: u64,
 }
 

@@ -9,7 +9,7 @@ use std::{
     net::{IpAddr, Ipv6Addr, SocketAddr},
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 
@@ -23,7 +23,11 @@ use tokio::sync::{Mutex, watch};
 use zeroize::Zeroizing;
 
 use super::{CoreState, peer_health::PeerHealth};
-use crate::identity::{keyring::Keyring, transport::link_access_key};
+use crate::identity::{
+    keyring::Keyring,
+    site_key::{SITE_KEY_NAME, SiteKey},
+    transport::link_access_key,
+};
 
 /// The traffic of one client of another site. Separate clients keep bulk transfers from delaying
 /// the rest.
@@ -33,8 +37,9 @@ pub enum Lane {
     Control,
     /// Replicas.
     Replication,
-    /// The requests of clients.
-    Proxy,
+    /// The requests of the clients of one account, by the hash of its canonical id. Anonymous
+    /// requests and forms, which the other site authenticates, have the hash of an empty id.
+    Proxy(u64),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,6 +59,19 @@ pub struct Endpoint {
     /// When the endpoint last identified itself, in milliseconds since 1970, shifted left by one.
     /// The lowest bit is set if it is a Stria server.
     pub hello: AtomicU64,
+    /// The state of its Vault token.
+    pub token: TokenStatus,
+}
+
+/// The progress of a token's renewals. Times are in milliseconds since 1970.
+#[derive(Default)]
+pub struct TokenStatus {
+    /// When the next renewal is due.
+    pub renewal_ms: AtomicU64,
+    /// When the token expires; 0 if that is unknown, or if it never does.
+    pub expiry_ms: AtomicU64,
+    /// Whether the last renewal has failed.
+    pub has_failed: AtomicBool,
 }
 
 /// The parts of a remote that are stored encrypted.
@@ -63,6 +81,9 @@ pub struct RemoteSecrets {
     pub secret: Option<String>,
     /// Further HTTP headers, which often carry tokens.
     pub headers: Vec<(String, String)>,
+    /// The source of credentials that expire.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub login: Option<stria_client::Login>,
 }
 
 impl RemoteSecrets {
@@ -99,6 +120,8 @@ pub struct SharedServices {
     pub scan_memory_bytes: u64,
     /// Each core's memory for the jobs that replication workers hold, in bytes.
     pub worker_memory_bytes: u64,
+    /// The number of times that a scrub has not found a segment in its tier.
+    pub missing_segments: AtomicU64,
     /// The addresses of this machine that tenants must not reach.
     own_addresses: Vec<IpAddr>,
     endpoints: Arc<Mutex<BTreeMap<EndpointKey, Arc<Endpoint>>>>,
@@ -120,6 +143,7 @@ impl SharedServices {
             core_memory_bytes: 6 * eighth_bytes,
             scan_memory_bytes: eighth_bytes,
             worker_memory_bytes: eighth_bytes,
+            missing_segments: AtomicU64::new(0),
             own_addresses: listeners
                 .into_iter()
                 .chain(is_on_all.then(interface_addresses).into_iter().flatten())
@@ -142,12 +166,17 @@ fn interface_addresses() -> Vec<IpAddr> {
 
 /// One core's cache of clients.
 #[derive(Default)]
-pub struct Endpoints(RefCell<BTreeMap<EndpointKey, Arc<Endpoint>>>);
+pub struct Endpoints {
+    clients: RefCell<BTreeMap<EndpointKey, Arc<Endpoint>>>,
+    /// The link secrets that have been derived, by sender and receiver.
+    link_secrets: RefCell<BTreeMap<(SiteName, SiteName), Zeroizing<String>>>,
+}
 
 impl Endpoints {
     /// Forgets the clients, because their settings may have changed.
     pub(super) fn clear(&self) {
-        self.0.borrow_mut().clear();
+        self.clients.borrow_mut().clear();
+        self.link_secrets.borrow_mut().clear();
     }
 }
 
@@ -168,24 +197,26 @@ impl BufferedResponse {
         self.headers.iter().find(|(known, _)| known == name).and_then(|(_, value)| str::from_utf8(value).ok())
     }
 
-    /// The text of the first XML element with this name, which must have no markup in it.
+    /// The ETag of an uploaded part. Its caller keeps up to 10,000, so a long one is refused.
     #[must_use]
-    pub fn element(&self, name: &str) -> Option<&str> {
-        let (_, rest) = str::from_utf8(&self.body).ok()?.split_once(&format!("<{name}>"))?;
-        Some(rest.split_once('<')?.0)
+    pub fn part_etag(&self) -> Option<&str> {
+        const ETAG_BYTES_MAX: usize = 128;
+        self.header("etag").filter(|etag| etag.len() <= ETAG_BYTES_MAX)
+    }
+
+    /// The text of the first XML element with this name.
+    #[must_use]
+    pub fn element(&self, name: &str) -> Option<String> {
+        stria_client::xml_text(&self.body, name)
     }
 
     /// The code of an S3 or management API error, if it looks like one. Nothing else of a body may
     /// be shown, or tenants could read internal services.
     #[must_use]
     pub fn error_code(&self) -> Option<String> {
-        let json = || {
-            Some(serde_json::from_slice::<serde_json::Value>(&self.body).ok()?["code"].as_str()?.to_owned())
-        };
-        let is_code = |code: &String| {
-            code.len() <= 64 && code.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'.')
-        };
-        self.element("Code").map(str::to_owned).or_else(json).filter(is_code)
+        let [code, _] = stria_client::error_fields(&self.body);
+        let is_code = code.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'.');
+        (is_code && (1..=64).contains(&code.len())).then_some(code)
     }
 
     /// Describes an error response for operators.
@@ -226,7 +257,7 @@ impl Remotes<'_> {
     pub fn config_of(self, remote: &Remote) -> Result<RemoteConfig, RemoteError> {
         let (shared, snapshot) = (&self.0.shared, self.0.snapshot.borrow());
         let secrets = RemoteSecrets::open(&shared.keyring, remote);
-        let RemoteSecrets { secret, headers } =
+        let RemoteSecrets { secret, headers, login } =
             secrets.ok_or_else(|| local_error("cannot decrypt the remote's secret"))?;
         let nodes =
             snapshot.cluster.nodes.values().filter_map(|node| node.address.parse::<SocketAddr>().ok());
@@ -243,6 +274,7 @@ impl Remotes<'_> {
             secret: secret.map(Zeroizing::new),
             region: remote.region.clone(),
             headers,
+            login,
             tls: remote.tls,
             ca_pem: remote.ca_pem.clone(),
             egress: if remote.is_by_operator { Egress::Unrestricted } else { restricted },
@@ -269,11 +301,7 @@ impl Remotes<'_> {
         let config = || {
             let sites = self.0.snapshot.borrow().services.sites.clone()?;
             let (peer, access_key) = (sites.mesh.members.get(&name)?, link_access_key(sites.local));
-            let secret = self
-                .0
-                .shared
-                .keyring
-                .open_secret(&access_key, &sites.mesh.members.get(&sites.local)?.sealed)?;
+            let secret = self.link_secret(sites.local, name)?;
             Some(site_config(&peer.url, peer.ca_pem.clone(), access_key, secret))
         };
         self.endpoint(EndpointKey::Site(name, lane), || {
@@ -282,12 +310,30 @@ impl Remotes<'_> {
         .await
     }
 
+    /// Returns the secret that signs the requests of `sender` to `receiver`. One of them is this
+    /// site, and the other a member or a removed site; otherwise the result is `None`.
+    #[must_use]
+    pub fn link_secret(self, sender: SiteName, receiver: SiteName) -> Option<Zeroizing<String>> {
+        let mut secrets = self.0.endpoints.link_secrets.borrow_mut();
+        if let Some(secret) = secrets.get(&(sender, receiver)) {
+            return Some(secret.clone());
+        }
+        let sites = self.0.snapshot.borrow().services.sites.clone()?;
+        let peer = if sender == sites.local { receiver } else { sender };
+        let member = sites.peers().find(|(name, _)| *name == peer).map(|(_, site)| &site.public_key);
+        let public_key = member.or(sites.mesh.removed.get(&peer))?;
+        let key = SiteKey::parse(&self.0.shared.keyring.open_secret(SITE_KEY_NAME, &sites.sealed_key)?)?;
+        let secret = key.link_secret(public_key, sender, receiver)?;
+        secrets.insert((sender, receiver), secret.clone());
+        Some(secret)
+    }
+
     async fn endpoint(
         self,
         key: EndpointKey,
         config: impl FnOnce() -> Result<RemoteConfig, RemoteError>,
     ) -> Result<Arc<Endpoint>, RemoteError> {
-        if let Some(endpoint) = self.0.endpoints.0.borrow().get(&key) {
+        if let Some(endpoint) = self.0.endpoints.clients.borrow().get(&key) {
             return Ok(endpoint.clone());
         }
         let (config, registry) = (config()?, self.0.shared.services.endpoints.clone());
@@ -302,13 +348,14 @@ impl Remotes<'_> {
                 |key, _| !matches!(key, EndpointKey::Remote(id) if remotes.remote_by_id(*id).is_none()),
             );
             let (client, outcome) = (Client::new(config.clone())?, watch::Sender::new(None));
-            let endpoint = Arc::new(Endpoint { client, config, outcome, hello: AtomicU64::new(0) });
+            let (hello, token) = (AtomicU64::new(0), TokenStatus::default());
+            let endpoint = Arc::new(Endpoint { client, config, outcome, hello, token });
             registry.insert(key, endpoint.clone());
             Ok(endpoint)
         });
         let endpoint = endpoint.await?;
         if Arc::ptr_eq(&services, &self.0.snapshot.borrow().services) {
-            self.0.endpoints.0.borrow_mut().insert(key, endpoint.clone());
+            self.0.endpoints.clients.borrow_mut().insert(key, endpoint.clone());
         }
         Ok(endpoint)
     }
@@ -320,7 +367,19 @@ impl Remotes<'_> {
             EndpointKey::Remote(id) => Some((*id, endpoint.outcome.borrow().as_ref()?.is_ok())),
             EndpointKey::Site(..) => None,
         };
-        self.0.endpoints.0.borrow().iter().filter_map(outcome).collect()
+        self.0.endpoints.clients.borrow().iter().filter_map(outcome).collect()
+    }
+
+    /// When the tokens of the remotes that this core has used expire, in milliseconds since 1970,
+    /// by id.
+    #[must_use]
+    pub fn token_expiries(self) -> Vec<(u64, u64)> {
+        let expiry = |(key, endpoint): (&EndpointKey, &Arc<Endpoint>)| {
+            let EndpointKey::Remote(id) = key else { return None };
+            let expiry_ms = endpoint.token.expiry_ms.load(Ordering::Relaxed);
+            (expiry_ms > 0).then_some((*id, expiry_ms))
+        };
+        self.0.endpoints.clients.borrow().iter().filter_map(expiry).collect()
     }
 
     /// Sends a request and reads a response of up to `limit_bytes`.

@@ -13,14 +13,15 @@ use crate::telemetry::{
 };
 
 impl CoreState {
-    /// Says what the buckets have on this core.
-    #[must_use]
-    pub fn report_buckets(&self) -> BucketsReport {
+    /// Returns the usage of all buckets in the whole store. While a shard does not respond, it is
+    /// the last one that this core has seen.
+    pub async fn report_buckets(&self) -> BucketsReport {
         let snapshot = self.snapshot.borrow().clone();
-        BucketsReport {
-            snapshot,
-            used: self.open_shards().iter().flat_map(|shard| shard.bucket_usage()).collect(),
+        let buckets = snapshot.buckets.values().map(|bucket| bucket.bucket_id()).collect();
+        if let Some(used) = self.gateway.bucket_usage(buckets).await {
+            self.last_usage.replace(used);
         }
+        BucketsReport { snapshot, used: self.last_usage.borrow().clone() }
     }
 
     /// Returns the known corruptions of this core's shards.

@@ -177,25 +177,37 @@ impl CoreState {
         };
         let queues = shards.iter().flat_map(|shard| {
             let (router, engine) = (&shard.router, shard.router.engine());
-            let pgs =
-                engine.store().object_pgs().filter(|pg| engine.has_outbox_work() && router.is_serving(*pg));
-            pgs.flat_map(|pg| engine.queue_stats(pg))
+            let pgs = engine
+                .store()
+                .object_pgs()
+                .filter(|pg| engine.queues().has_outbox_work() && router.is_serving(*pg));
+            pgs.flat_map(|pg| engine.queues().queue_stats(pg))
         });
         for stats in self.with_idle_queues(queues) {
             let (pending, failed) = (stats.pending + stats.scans, stats.failed);
             let oldest_ms = stats.oldest_ms.map_or(0, |oldest_ms| now_ms.saturating_sub(oldest_ms));
             let metrics = QueueMetrics { pending, failed, oldest_ms, ..QueueMetrics::default() };
-            report
-                .queues
-                .extend(labels(stats.queue.kind, &stats.bucket, &stats.destination).zip(Some(metrics)));
+            let labels = labels(stats.queue.kind, &stats.bucket, &stats.destination);
+            report.errors.extend(labels.clone().zip(stats.last_error));
+            report.queues.extend(labels.zip(Some(metrics)));
         }
-        for (queue, totals) in shards.iter().flat_map(|shard| shard.router.engine().queue_totals()) {
+        for (queue, totals) in shards.iter().flat_map(|shard| shard.router.engine().queues().queue_totals()) {
             let metrics =
                 QueueMetrics { done: totals.done, dropped: totals.dropped, ..QueueMetrics::default() };
             report.queues.extend(labels(queue.kind, &totals.bucket, &totals.destination).zip(Some(metrics)));
         }
         let named = |(id, is_up)| Some((self.destination_name(&Destination::Remote(id))?, is_up));
         report.remotes = Remotes(self).outcomes().into_iter().filter_map(named).collect();
+        if stria_env::Env::core(&self.env).0 == 0 {
+            for (id, expiry_ms) in Remotes(self).token_expiries() {
+                let ttl_s = expiry_ms.saturating_sub(now_ms) / 1000;
+                report.token_ttls_s.extend(self.destination_name(&Destination::Remote(id)).zip(Some(ttl_s)));
+            }
+            let snapshot = self.snapshot.borrow();
+            let missing = self.shared.services.missing_segments.load(std::sync::atomic::Ordering::Relaxed);
+            report.missing_segments = Some(missing).filter(|_| !snapshot.services.tiers.is_empty());
+            report.remotes.extend(snapshot.rules_without_remote().map(|(_, name)| (name.to_owned(), false)));
+        }
         for (name, status) in self.peer_statuses() {
             let (is_up, clock_offset_ms) = (status.is_up(now_ms), status.clock_offset_ms);
             report.sites.push(SiteMetrics { name: name.to_string(), is_up, clock_offset_ms });

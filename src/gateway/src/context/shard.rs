@@ -2,8 +2,7 @@
 
 use std::{cell::Cell, ops::Deref, rc::Rc, sync::Arc};
 
-use stria_base::PgId;
-use stria_engine::{BucketUsage, outbox::OutboxConfig, rewrap::KeyFence};
+use stria_engine::{outbox::OutboxConfig, rewrap::KeyFence};
 use stria_env::Env;
 use stria_host::env::{LinuxEnv, Router};
 use stria_meta::Snapshot;
@@ -72,25 +71,7 @@ impl ShardState {
         });
         let old_keys = &snapshot.services.old_keys;
         let versions = old_keys.versions.keys().map(|id| id.to_be_bytes()).collect();
-        engine.set_key_fence(KeyFence { epoch: old_keys.epoch, versions });
+        engine.rewrapping().set_key_fence(KeyFence { epoch: old_keys.epoch, versions });
         engine.outbox().set_rules(&snapshot.outbox);
-    }
-
-    /// Returns this shard's part of the buckets' usage on the host. Of the drives of one host that
-    /// store a PG, only one counts it.
-    pub(super) fn bucket_usage(&self) -> Vec<BucketUsage> {
-        let (engine, map) = (self.router.engine(), self.snapshot.borrow().cluster.clone());
-        let Some(process) = self.drive.as_ref().and(map.nodes.get(&self.node)).map(|node| node.process_id)
-        else {
-            return engine.bucket_use();
-        };
-        let is_local =
-            |node: &&NodeId| map.is_participating(**node) && map.nodes[*node].process_id == process;
-        let is_counted_here = |pg: &PgId| {
-            let replicas =
-                map.mapping(*pg).into_iter().flat_map(|it| std::iter::once(&it.primary).chain(&it.acting));
-            replicas.into_iter().find(is_local) == Some(&self.node)
-        };
-        self.store().object_pgs().filter(is_counted_here).flat_map(|pg| engine.bucket_use_in(pg)).collect()
     }
 }

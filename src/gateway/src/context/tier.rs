@@ -1,16 +1,19 @@
 //! Access to the objects of cold tiers, and verified reads of the bodies in them.
 
-use std::{collections::VecDeque, io::Read, ops::Range, rc::Rc, sync::Arc, time::Duration};
+use std::{collections::VecDeque, ops::Range, rc::Rc, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use stria_base::{BucketId, DataId, checksum::crc32c, hash::hash64};
+use stria_base::{BucketId, DataId, hash::hash64};
+use stria_client::retry;
 use stria_engine::{
     EngineError,
     object::StorageClass,
     tier::{SegmentKey, TierPointer},
 };
+use stria_env::Env;
 use stria_meta::services::Tier;
-use stria_remote::{HttpRequest, RemoteError};
+use stria_remote::{HttpRequest, RemoteError, RemoteErrorKind};
+use stria_services::frames::decode_frames;
 
 use super::{
     CoreState,
@@ -23,6 +26,8 @@ pub const READ_AHEAD_FRAMES: usize = 4;
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 /// A read fails after this time without progress, so that the client gets its 503 in time.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time within which a failed request is repeated. A client may be waiting for it.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The client of one tier.
 pub struct TierClient<'a> {
@@ -49,17 +54,10 @@ impl<'a> TierClient<'a> {
         Self::new(state, state.tier(class).ok_or_else(|| local_error("the storage class has no tier"))?).await
     }
 
-    /// The object key of `name` among this store's objects in the tier.
-    #[must_use]
-    pub fn key(&self, name: &str) -> String {
-        let Tier { prefix, store, .. } = &*self.tier;
-        if prefix.is_empty() { format!("{store}/{name}") } else { format!("{prefix}/{store}/{name}") }
-    }
-
     /// The object key of a segment's data (`seg`) or index (`json`).
     #[must_use]
     pub fn segment_key(&self, segment: SegmentKey, extension: &str) -> String {
-        self.key(&format!("{}/{}.{extension}", segment.bucket.0, segment.id))
+        self.tier.key(&format!("{}/{}.{extension}", segment.bucket.0, segment.id))
     }
 
     /// Returns a request for the object `key`, or for the bucket if that is empty.
@@ -75,7 +73,7 @@ impl<'a> TierClient<'a> {
     /// If the tier does not respond, or responds with an error.
     pub async fn send(&self, request: HttpRequest) -> Result<BufferedResponse, RemoteError> {
         let is_deletion = request.method == "DELETE";
-        let response = Remotes(self.state).fetch(&self.endpoint, request, RESPONSE_BYTES_MAX).await?;
+        let response = self.fetch(request, RESPONSE_BYTES_MAX).await?;
         match response.status {
             // CompleteMultipartUpload may fail with status 200.
             200..300 if response.element("Code").is_none() => Ok(response),
@@ -84,14 +82,50 @@ impl<'a> TierClient<'a> {
         }
     }
 
+    /// Sends a request, and repeats it after failures that may pass. A POST is not repeated: it
+    /// would create a second upload, or fail on one that is complete.
+    pub(super) async fn fetch(
+        &self,
+        mut request: HttpRequest,
+        bytes_max: usize,
+    ) -> Result<BufferedResponse, RemoteError> {
+        let (env, mut pauses) = (&self.state.env, retry::pauses(RETRY_TIMEOUT));
+        let until_ns = env.mono_ns() + RETRY_TIMEOUT.as_nanos() as u64;
+        loop {
+            let copy = request.try_clone().filter(|copy| copy.method != "POST");
+            let outcome = Remotes(self.state).fetch(&self.endpoint, request, bytes_max).await;
+            let is_transient = match &outcome {
+                Ok(BufferedResponse { status: ..400, .. }) => false,
+                Ok(response) => {
+                    retry::is_transient(response.status, &response.error_code().unwrap_or_default())
+                }
+                Err(error) => error.kind == RemoteErrorKind::Unreachable,
+            };
+            match copy.zip(pauses.next()).filter(|_| is_transient && env.mono_ns() < until_ns) {
+                Some((copy, pause)) => {
+                    env.sleep(pause.as_nanos() as u64).await;
+                    request = copy;
+                }
+                None => return outcome,
+            }
+        }
+    }
+
+    /// Whether the tier has the segment, with a length of at least `bytes`.
+    ///
+    /// # Errors
+    /// If the tier does not respond, or responds with another error.
+    pub async fn has_segment(&self, segment: SegmentKey, bytes: u64) -> Result<bool, RemoteError> {
+        Ok(self.read(segment, bytes.max(1) - 1..bytes.max(1)).await?.is_some())
+    }
+
     /// Fetches a range of a segment. Returns `None` if the tier does not have those bytes.
     async fn read(&self, segment: SegmentKey, range: Range<u64>) -> Result<Option<Bytes>, RemoteError> {
         let mut request = self.request("GET", &self.segment_key(segment, "seg"), &[]);
         request.headers.push(("range".into(), format!("bytes={}-{}", range.start, range.end - 1).into()));
         request.timeout = Some(READ_TIMEOUT);
         let length = (range.end - range.start) as usize;
-        let response =
-            Remotes(self.state).fetch(&self.endpoint, request, length.max(RESPONSE_BYTES_MAX)).await?;
+        let response = self.fetch(request, length.max(RESPONSE_BYTES_MAX)).await?;
         match response.status {
             200 | 206 => Ok(Some(response.body).filter(|body| body.len() == length)),
             404 | 416 => Ok(None),
@@ -197,20 +231,4 @@ impl TierReader {
             }
         }
     }
-}
-
-/// Decompresses and verifies consecutive frames; `None` if any is corrupt.
-fn decode_frames(pointer: &TierPointer, frames: Range<usize>, mut stored: &[u8]) -> Option<Vec<Bytes>> {
-    let decode = |index| {
-        let (frame, length) = (pointer.frames[index], pointer.content_bytes(index));
-        let encoded = stored.split_off(..frame.bytes as usize)?;
-        let mut content = vec![0; length];
-        if encoded.len() == length {
-            content.copy_from_slice(encoded);
-        } else {
-            flate2::bufread::GzDecoder::new(encoded).read_exact(&mut content).ok()?;
-        }
-        (crc32c(&content).to_le_bytes() == frame.crc).then(|| content.into())
-    };
-    frames.map(decode).collect()
 }

@@ -69,6 +69,7 @@ pub async fn put_acl(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply
         acl::check_closed(request.head, &xml, &parties)?;
         return Ok(request.to.empty(200, |_| {}));
     }
+    request.to.note(|subject| subject.requires_acl(bucket));
     let Some(found) = found else {
         let acl = acl::of_put(request.head, &xml, &parties)?;
         check_public(bucket, &acl)?;
@@ -137,6 +138,11 @@ pub fn of_upload(request: &Request<'_>, bucket: &Bucket) -> Result<Box<[u8]>, S3
             Err(ErrorCode::AccessControlListNotSupported.into())
         };
     }
+    request.to.note(|subject| {
+        if !acl::is_harmless(request.head) {
+            subject.requires_acl(bucket);
+        }
+    });
     let parties = Parties { owner, bucket_owner: Some(bucket_owner), directory: identities };
     let acl = acl::from_headers(request.head, &parties)?.unwrap_or_else(|| Acl::private(owner));
     check_public(bucket, &acl)?;

@@ -5,7 +5,7 @@
 
 use std::{net::IpAddr, rc::Rc};
 
-use stria_api::SERVICE;
+use stria_api::{SERVICE, routes::admin::USE_LOCK};
 use stria_http::{Head, Query};
 use stria_iam::{Budget, Call, ImplicitGrant};
 use stria_s3::{ErrorCode, Op, S3Error};
@@ -13,9 +13,9 @@ use tokio::sync::oneshot;
 
 use super::health;
 use crate::{
-    auth::{authenticate_api_call, bearer, caller::CallerContext},
+    auth::{admission::admit, authenticate_api_call, bearer, caller::CallerContext},
     conn::{
-        ConnectionInput, Outcome, body_of, rate_limit,
+        ConnectionInput, Outcome, body_of,
         reply::{ReplyTo, field},
     },
     context::{
@@ -27,8 +27,7 @@ use crate::{
 
 /// The path of the lock API on the S3 port. No bucket can be called `-`.
 const PATH: &str = "/-/locks";
-/// The action that a policy must allow, and the start of a lock's ARN.
-const ACTION: &str = "stria:UseLock";
+/// The start of a lock's ARN.
 const RESOURCE: &str = "arn:stria:stria:::lock/";
 
 /// A lock request as it arrived on one of the ports.
@@ -55,7 +54,7 @@ pub(super) fn path_of<'h>(state: &CoreState, head: &'h Head) -> Option<&'h str> 
 /// # Errors
 /// S3's authentication errors, `SlowDown` or `AccessDenied`.
 pub async fn authorize(
-    state: &CoreState,
+    state: &Rc<CoreState>,
     received: Received<'_>,
     to: Option<&ReplyTo<'_>>,
 ) -> Result<LockRequest, S3Error> {
@@ -67,7 +66,7 @@ pub async fn authorize(
         ));
     }
     let identities = state.identities_with(token_of(head).as_deref());
-    // The admin port has no TLS, so it takes no bearer tokens.
+    // The admin port may lack TLS where the S3 port has it, so it takes no bearer tokens.
     let bearer = if to.is_some() { bearer::authenticate(state, &identities, head, peer)? } else { None };
     if bearer.is_none() && !head.contains("authorization") {
         let text = "sign the request with an access key of the cluster: signature version 4, service stria";
@@ -77,14 +76,14 @@ pub async fn authorize(
         Some(identity) => identity,
         None => authenticate_api_call(state, &identities, head, SERVICE)?.0,
     };
-    to.iter().for_each(|to| to.note(|subject| subject.signed_by(signer)));
-    rate_limit::count(state, signer).await?;
+    admit(state, Some(signer), to, None).await?;
     let (principal, budget) = (&signer.principal, &Budget::default());
     let context = CallerContext { state, head, principal: Some(principal), peer, tls_version, budget };
     let resource = format!("{RESOURCE}{}", path.split('/').nth(1).unwrap_or_default());
-    if !principal
-        .is_authorized(&Call { action: ACTION, resource: &resource, context: &context }, ImplicitGrant::None)
-    {
+    if !principal.is_authorized(
+        &Call { action: USE_LOCK, resource: &resource, context: &context },
+        ImplicitGrant::None,
+    ) {
         let text = "the caller needs stria:UseLock for arn:stria:stria:::lock/NAME";
         return Err(S3Error::new(ErrorCode::AccessDenied, text));
     }
@@ -137,8 +136,8 @@ pub async fn authorize_for_admin_port(
     state: &Rc<CoreState>,
     head: &Head,
     path: &str,
-    peer: IpAddr,
+    (peer, tls_version): (IpAddr, Option<&'static str>),
 ) -> Result<LockRequest, S3Error> {
     let peer = Some(state.shared.proxies.client_of(head, peer));
-    authorize(state, Received { head, path, peer, tls_version: None }, None).await
+    authorize(state, Received { head, path, peer, tls_version }, None).await
 }

@@ -9,8 +9,8 @@ pub mod bucket;
 mod console;
 pub mod events;
 mod explain;
-mod health;
-pub(crate) mod iam;
+pub mod health;
+pub mod iam;
 pub mod ledger;
 pub mod locks;
 pub(crate) mod multipart;
@@ -35,14 +35,13 @@ use stria_store::StoreError;
 
 use self::{object::update_encryption::update_object_encryption, site_proxy::ProxiedRequest};
 use crate::{
-    auth::{self, request::Request},
+    auth::{self, admission::admit, request::Request},
     conn::{
         ConnectionInput, Handler, Outcome,
         body::Body,
         body_of,
         error_map::store_error,
         failure::Failure,
-        rate_limit,
         reply::{Reply, ReplyTo},
     },
     context::{ConnectionCount, CoreState},
@@ -56,12 +55,11 @@ fn print_upload_id(id: UploadId) -> String {
 
 pub use object::object_meta::{stored_class, wire_class};
 
-/// Handles a request to the management API. The bytes are the part of its path after `/-/v1/`.
+/// Handles a request to the management API.
 pub type ManagementApi = for<'a> fn(
     &'a Rc<CoreState>,
     &'a mut ConnectionInput,
     &'a Head,
-    &'a [u8],
     &'a ReplyTo<'a>,
 ) -> LocalBoxFuture<'a, Outcome>;
 
@@ -97,9 +95,9 @@ impl Handler for S3Handler {
         if let Some(preflight) = console::admit(state, head, to) {
             return Outcome::Reply(preflight, body_of(state, input, head, None).drain().await);
         }
-        if let Some(path) = head.path().strip_prefix(b"/-/v1/").filter(|_| !health::is_key(state, head)) {
+        if head.path().starts_with(b"/-/v1/") && !health::is_key(state, head) {
             *operation = Some(Op::QueryApi);
-            return (self.management_api)(state, input, head, path, to).await;
+            return (self.management_api)(state, input, head, to).await;
         }
         handle(state, input, head, to, operation).await
     }
@@ -161,7 +159,7 @@ async fn handle_s3(
     to.note(|subject| subject.names(&route));
     state.counters.hot_spots.note_key(state.env.runtime().now_ns(), &route);
     let bucket = route.bucket.as_deref().and_then(|name| state.bucket(name));
-    to.set_cors(bucket::cors::of_request(bucket.as_deref(), head));
+    to.set_cors(bucket::cors::of_request(state, bucket.as_deref(), head));
     let identities = state.identities_with(token_of(sent).as_deref());
     state.env.stopwatch().enter(Phase::Auth);
     let refusal = |failure| bucket::head_bucket::with_region(failure, &route, bucket.as_deref());
@@ -173,15 +171,17 @@ async fn handle_s3(
         Ok(admitted) => admitted,
         Err(error) => return refused(&mut body_of(state, input, head, None), refusal(error.into())).await,
     };
-    signer.iter().for_each(|identity| to.note(|subject| subject.signed_by(identity)));
-    state.counters.hot_spots.note_tenant(state.env.runtime().now_ns(), signer.map(|it| &it.principal));
     let budget = &Budget::default();
     let anonymous = Request::anonymous(state, input, (head, &route), to, &identities, budget);
     let (peer, tls_version) =
         proxied.map_or((anonymous.peer, anonymous.tls_version), ProxiedRequest::connection);
-    let request = Request { payload, signer, named_bucket: bucket.as_ref(), peer, tls_version, ..anonymous };
     let mut body = body_of(state, input, head, aws);
-    match dispatch(&request, &mut body).await {
+    let signer = match admit(state, signer, Some(to), Some(&mut body)).await {
+        Ok(signer) => signer,
+        Err(error) => return refused(&mut body, refusal(error.into())).await,
+    };
+    let request = Request { payload, signer, named_bucket: bucket.as_ref(), peer, tls_version, ..anonymous };
+    match dispatch(&request, &mut body, proxied.is_some()).await {
         Ok(mut reply) => {
             reply.held = reply.held.or_else(|| body.take_held());
             let done = body.drain().await;
@@ -217,12 +217,15 @@ async fn wait_for_index(request: &Request<'_>) -> Result<(), Failure> {
     Err(store_error(&StoreError::Starting).into())
 }
 
-async fn dispatch(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failure> {
-    rate_limit::enforce(request.state, request.signer, body).await?;
+async fn dispatch(request: &Request<'_>, body: &mut Body<'_>, is_proxied: bool) -> Result<Reply, Failure> {
     // Authorize before validating, so that error messages reveal nothing to unauthorized callers.
     auth::authorize(request)?;
     request.state.env.stopwatch().enter(Phase::Work);
     stria_s3::minio::check_headers(request.head, request.route.op())?;
+    // The first site has checked the parameters, and has removed those that mark a presigned URL.
+    if !is_proxied {
+        stria_s3::parameters::check(request.head, request.route)?;
+    }
     if request.state.snapshot.borrow().services.sites.is_some()
         && let Some(reply) = Box::pin(site_proxy::route(request, body)).await?
     {
@@ -245,10 +248,22 @@ async fn dispatch(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, F
     if !pgs_at_all.is_empty() {
         Box::pin(write_all::finish(request, pgs_at_all, &mut reply)).await?;
     }
+    site_proxy::check_not_leaving(request)?;
     receipt::add(request, &mut reply);
     site_proxy::add_headers(request, &mut reply);
+    confirm_payer(request, &mut reply);
     reply.held = held;
     Ok(reply)
+}
+
+/// Tells a caller who has agreed to pay that the bucket is a Requester Pays bucket. A response that
+/// was streamed has no head left to add to.
+fn confirm_payer(request: &Request<'_>, reply: &mut Reply) {
+    let is_charged =
+        request.named_bucket.is_some_and(|bucket| bucket.settings.requester_pays && !request.owns(bucket));
+    if is_charged && request.head.contains("x-amz-request-payer") && !reply.head.is_empty() {
+        reply.add_lines(b"x-amz-request-charged: requester\r\n");
+    }
 }
 
 /// Refuses a write before its body is read, because the engine would refuse it afterwards.

@@ -1,51 +1,27 @@
 //! Adds, lists and removes remotes, for the management API and for SNS topics.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
-use serde::Deserialize;
+use stria_api::remotes::{OnFull, RemoteSettings};
 use stria_meta::{
     Command, MetaError,
-    services::{Remote, ServiceChange, ServiceError},
+    services::{BucketGrant, Remote, ServiceChange, ServiceError, Tier},
 };
 use stria_remote::{Client, RemoteError, RemoteErrorKind, RemoteKind};
-use stria_s3::{ErrorCode, S3Error};
+use stria_s3::{ErrorCode, S3Error, config::acl::Directory};
 
 use crate::{
     auth::{
         request::Request,
         services::{MANAGE_REMOTE, USE_REMOTE, check_operator, check_remote},
     },
-    context::remotes::{RemoteSecrets, Remotes},
+    context::{
+        remotes::{RemoteSecrets, Remotes, fetch, local_error},
+        tier_marker::{MARKER_BYTES_MAX, TierMarker},
+    },
 };
 
 const NAME_BYTES_MAX: usize = 128;
-
-/// The behavior of a full notification queue.
-#[derive(Clone, Copy, Default, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum OnFull {
-    /// Events are dropped, and `stria:EventsLost` says so.
-    #[default]
-    Drop,
-    /// Writes other than deletions are refused.
-    Block,
-}
-
-/// The settings of a remote, as a client sends them.
-#[derive(Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-#[expect(missing_docs, reason = "the fields are those of `Remote` and `RemoteSecrets`")]
-pub struct RemoteSettings {
-    pub url: String,
-    pub user: Option<String>,
-    pub secret: Option<String>,
-    pub region: Option<String>,
-    pub headers: Vec<(String, String)>,
-    pub tls: bool,
-    pub ca_pem: Option<String>,
-    pub on_full: OnFull,
-    pub shared: bool,
-}
 
 fn invalid(error: RemoteError) -> S3Error {
     let is_address = error.kind == RemoteErrorKind::AddressNotAllowed;
@@ -105,7 +81,8 @@ pub async fn put(
     check_remote(request, MANAGE_REMOTE, name)?;
     check_name("remote", name)?;
     let (state, owner) = (request.state, &*request.signer()?.principal.canonical_id);
-    let RemoteSettings { url, user, secret, region, headers, tls, ca_pem, on_full, shared } = settings;
+    let RemoteSettings { url, user, secret, login, region, headers, tls, ca_pem, on_full, shared, grants } =
+        settings;
     let kind = RemoteKind::of_url(&url).map_err(invalid)?;
     let is_by_operator = check_operator(request, "").is_ok();
     let existing = state.snapshot.borrow().services.own_remote(owner, name).cloned();
@@ -117,6 +94,8 @@ pub async fn put(
     {
         check_operator(request, "manage brokers, key services, shared remotes or the remotes of tiers")?;
     }
+    let mut tiers = state.snapshot.borrow().services.tiers.clone();
+    tiers.retain(|_, tier| existing.as_ref().is_some_and(|old| old.id == tier.remote) && !tier.id.is_empty());
     let old_kind = existing.and_then(|old| RemoteKind::of_url(&old.url).ok());
     if old_kind.is_some_and(|old| old != kind && !(old.accepts_events() && kind.accepts_events())) {
         let message = "Only a notification target can become a remote of another kind. Remove it first.";
@@ -125,11 +104,12 @@ pub async fn put(
     let remote = Remote {
         owner: owner.to_owned(),
         name: name.to_owned(),
-        sealed: RemoteSecrets { secret, headers }
+        sealed: RemoteSecrets { secret, headers, login }
             .seal(&state.shared.keyring, name)
             .ok_or(ErrorCode::InternalError)?,
         blocks_when_full: on_full == OnFull::Block,
         is_shared: shared,
+        grants: parse_grants(request, &grants, shared && kind == RemoteKind::S3)?,
         url,
         user,
         region,
@@ -139,9 +119,69 @@ pub async fn put(
         ..Remote::default()
     };
     let config = Remotes(state).config_of(&remote).map_err(invalid)?;
-    Remotes(state).run(async move { Client::new(config).map(drop) }).await.map_err(invalid)?;
+    Remotes(state)
+        .run(async move { check_reaches_tiers(&Client::new(config)?, &tiers).await })
+        .await
+        .map_err(invalid)?;
     change(request, ServiceChange::PutRemote(remote)).await?;
     find(request, name)
+}
+
+fn parse_grants(
+    request: &Request<'_>,
+    grants: &[String],
+    is_shared_s3: bool,
+) -> Result<Vec<BucketGrant>, S3Error> {
+    let invalid = |message: String| S3Error::new(ErrorCode::InvalidArgument, message);
+    let parse = |grant: &String| {
+        if !is_shared_s3 {
+            return Err(invalid("Only a shared S3 remote takes grants.".into()));
+        }
+        let is_pattern = |bucket: &str| bucket.ends_with('*') || stria_s3::bucket_name::is_valid(bucket);
+        let (account, bucket) =
+            grant.split_once(':').filter(|(_, bucket)| is_pattern(bucket)).ok_or_else(|| {
+                invalid(format!("The grant '{grant}' is not ACCOUNT:BUCKET or ACCOUNT:PREFIX*."))
+            })?;
+        Ok(BucketGrant { owner: canonical_id_of(request, account)?, bucket: bucket.to_owned() })
+    };
+    grants.iter().map(parse).collect()
+}
+
+/// Returns the canonical id of the account with this name, id or canonical id.
+///
+/// # Errors
+/// `InvalidArgument` if there is no such account.
+pub fn canonical_id_of(request: &Request<'_>, account: &str) -> Result<String, S3Error> {
+    let mut accounts = request.identities.accounts().all().map(|account| &account.record);
+    let found = accounts.find(|record| record.id == account || record.name == account);
+    let owner = found.map(|record| record.canonical_id.clone());
+    let owner = owner.or_else(|| request.identities.has_id(account).then(|| account.to_owned()));
+    owner.ok_or_else(|| S3Error::new(ErrorCode::InvalidArgument, format!("There is no account {account}.")))
+}
+
+/// The error for a bucket at a shared remote that is not open to an account.
+#[must_use]
+pub fn not_granted(remote: &Remote, bucket: &str) -> S3Error {
+    let message =
+        format!("The operator has not granted bucket {bucket} of remote {} to this account.", remote.name);
+    S3Error::new(ErrorCode::AccessDenied, message)
+}
+
+/// Checks that a remote with new settings still leads to the buckets of its `tiers`.
+async fn check_reaches_tiers(
+    client: &Client,
+    tiers: &BTreeMap<String, Arc<Tier>>,
+) -> Result<(), RemoteError> {
+    for (class, tier) in tiers {
+        let response = fetch(client, TierMarker::request("GET", tier, class), MARKER_BYTES_MAX).await;
+        let problem = match response.and_then(|response| TierMarker::parse(&response)) {
+            Ok(Some(marker)) if marker.tier == tier.id => continue,
+            Ok(_) => format!("bucket {} does not have its marker", tier.bucket),
+            Err(error) => error.message,
+        };
+        return Err(local_error(&format!("these settings do not lead to the tier of {class}: {problem}")));
+    }
+    Ok(())
 }
 
 /// Whether a remote receives the data of other accounts, so that only the operator may change it.

@@ -12,7 +12,11 @@ use stria_datadir::{DataDir, DataDirError};
 use stria_engine::EngineError;
 use stria_http::base64;
 use stria_iam::kms_key_name;
-use stria_meta::services::{LedgerKey, OldKeyState};
+use stria_meta::{
+    Snapshot,
+    services::{LedgerKey, OldKeyState},
+};
+use stria_placement::nodes_without_root_key;
 use stria_sse::{
     DataKey, Decryptor, Encryptor, Kek, KeyEnvelope, KeyId, Method, RootKeys, WrongKey, encrypted_bytes,
 };
@@ -37,7 +41,7 @@ pub struct Keyring {
     pub roots: RootKeys,
     /// Names of the encryption keys that requests with SSE-KMS may name, beside the default key.
     pub kms_keys: Vec<String>,
-    /// In a cluster: the key for session tokens, derived from the cluster secret.
+    /// In a cluster: the keys for session tokens, derived from the cluster secrets.
     cluster_sessions: Option<RootKeys>,
 }
 
@@ -54,11 +58,22 @@ impl Keyring {
         };
         let first = known.is_empty().then(first);
         let roots = directory.root_keys(config.encryption_keys.as_deref(), first)?;
+        let roots = roots.with_pending_keys();
         let cluster_sessions = config.cluster.as_ref().map(|cluster| {
-            RootKeys::parse(&stria_peer::secret::session_key(cluster.secret()))
+            RootKeys::parse(&stria_peer::secret::session_keys(cluster.secret()))
                 .expect("a derived key is valid")
         });
         Ok(Self { roots, kms_keys: config.kms_keys.clone(), cluster_sessions })
+    }
+
+    /// Starts to use the last root key that all nodes of the cluster have. A retired one, which an
+    /// operator may have put back to read a backup, is never used. Until the first call, the first
+    /// key is.
+    pub fn activate(&self, snapshot: &Snapshot) {
+        self.roots.activate(|id| {
+            snapshot.services.old_keys.state(id.0) != Some(OldKeyState::Retired)
+                && nodes_without_root_key(&snapshot.cluster.nodes, &id.to_string()).next().is_none()
+        });
     }
 
     /// The ids of the present root keys.
@@ -68,7 +83,7 @@ impl Keyring {
 
     /// Adds the ids of the present root keys to `known`, the ids of all root keys that may have
     /// encrypted something. Returns those ids in `known` whose keys are missing and not retired.
-    pub fn note(&self, known: &mut Vec<String>, snapshot: &stria_meta::Snapshot) -> Vec<String> {
+    pub fn note(&self, known: &mut Vec<String>, snapshot: &Snapshot) -> Vec<String> {
         let state = |id| snapshot.services.old_keys.state(const_hex::decode_to_array(id).ok()?);
         known.retain(|id| state(id.clone()) != Some(OldKeyState::Retired));
         let there = self.ids();
@@ -135,7 +150,7 @@ impl Keyring {
     /// or its lifetime exceeds the maximum.
     pub fn open_session(&self, token: &[u8]) -> Option<TemporaryKey> {
         let keys = self.session_keys();
-        if !base64::decode(token)?.starts_with(&keys.current()?.0) {
+        if self.cluster_sessions.is_none() && !base64::decode(token)?.starts_with(&keys.current()?.0) {
             return None;
         }
         let key: TemporaryKey = serde_json::from_str(&Self::open_text(keys, SESSION, token)?).ok()?;
@@ -143,31 +158,20 @@ impl Keyring {
         (key.expires_ms <= issued_ms + SESSION_MS_MAX).then_some(key)
     }
 
-    /// Returns the keys for session tokens. Only the current one is accepted: older keys are kept
-    /// to read old data, and must not remain valid for logins.
+    /// Returns the keys for session tokens. Of the root keys, only the current one is accepted:
+    /// older ones are kept to read old data, and must not remain valid for logins.
     fn session_keys(&self) -> &RootKeys {
         self.cluster_sessions.as_ref().unwrap_or(&self.roots)
     }
 
-    /// Encrypts `text` with a key derived for `purpose`. The result is the root key id, the wrapped
-    /// data key and the ciphertext, concatenated and in base64.
+    /// Returns the result of [`stria_sse::seal_secret`] in base64.
     pub(super) fn seal_text(keys: &RootKeys, purpose: &[&[u8]], text: &str) -> Option<String> {
-        let root = keys.current()?;
-        let (kek, key) = (keys.kek(root, purpose)?, DataKey::random());
-        let sealed = seal_whole(&mut Encryptor::new(&key), text.as_bytes().to_vec());
-        Some(base64::encode(&[&root.0[..], &kek.wrap(&key), &sealed].concat()))
+        Some(base64::encode(&stria_sse::seal_secret(keys, purpose, text.as_bytes())?))
     }
 
     pub(super) fn open_text(keys: &RootKeys, purpose: &[&[u8]], sealed: &[u8]) -> Option<Zeroizing<String>> {
-        let bytes = base64::decode(sealed)?;
-        let (root, rest) = bytes.split_first_chunk()?;
-        let (wrapped, body) = rest.split_first_chunk()?;
-        let key = keys.kek(KeyId(*root), purpose)?.unwrap_key(wrapped).ok()?;
-        let plain_bytes =
-            (0..=body.len()).rev().find(|plain| encrypted_bytes(*plain as u64) == body.len() as u64)?;
-        let mut out = Zeroizing::new(vec![0; plain_bytes]);
-        Decryptor::new(&key, body.len() as u64).open(0, body, &mut out).ok()?;
-        String::from_utf8(out.to_vec()).ok().map(Zeroizing::new)
+        let text = stria_sse::open_secret(keys, purpose, &base64::decode(sealed)?)?;
+        String::from_utf8(text.to_vec()).ok().map(Zeroizing::new)
     }
 
     /// Id of the root key that new bodies use; `None` when there is no root key.
@@ -219,14 +223,6 @@ impl BodyEncryption {
             Method::Named { .. } | Method::Client => self.key.blind(md5),
         }
     }
-}
-
-/// Encrypts a body that is entirely in memory.
-pub fn seal_whole(sealer: &mut Encryptor, mut bytes: Vec<u8>) -> Vec<u8> {
-    let plain = bytes.len();
-    bytes.resize(encrypted_bytes(plain as u64) as usize, 0);
-    sealer.seal(&mut bytes, plain, true);
-    bytes
 }
 
 /// The keys that decrypt the body of an object and the bodies of its parts.
@@ -316,6 +312,7 @@ mod tests {
     fn session(issued_ms: u64, expires_ms: u64) -> TemporaryKey {
         TemporaryKey {
             web_identity: None,
+            external_user: None,
             access_key: "ASIA1".into(),
             secret_key: "secret".into(),
             account: "111122223333".into(),
@@ -361,7 +358,7 @@ mod tests {
         let kek =
             |bucket| derive_kek(&keyring.roots, &method, BucketId(bucket)).expect("the root key is here");
         let sealing = BodyEncryption::new(method.clone(), &kek(1));
-        let sealed = Bytes::from(seal_whole(&mut sealing.sealer(), b"text".to_vec()));
+        let sealed = Bytes::from(stria_sse::seal_whole(&mut sealing.sealer(), b"text".to_vec()));
         let keys = BodyKeys::of(&sealing.seal, kek(1)).expect("its own");
         assert_eq!(keys.open_whole(&sealed, 4).expect("whole"), &b"text"[..]);
         assert!(keys.open_whole(&sealed, 3).is_err());

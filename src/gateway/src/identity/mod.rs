@@ -6,9 +6,9 @@
 //! such a change before it is acknowledged.
 
 pub mod keyring;
-pub mod oidc;
 pub mod owner_ids;
 pub mod sessions;
+pub mod site_key;
 pub mod transport;
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -115,13 +115,26 @@ impl StaticIdentities {
     }
 }
 
+/// Temporary credentials whose token has been decrypted.
+struct OpenSession {
+    identity: Identity,
+    token: Box<[u8]>,
+    key: TemporaryKey,
+}
+
+impl std::fmt::Debug for OpenSession {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.identity.fmt(f)
+    }
+}
+
 /// One core's current view of all identities.
 #[derive(Clone, Debug)]
 pub struct Identities {
     fixed: Arc<StaticIdentities>,
     accounts: Arc<Accounts>,
-    /// The identity of the request's temporary credentials, and their session token.
-    session: Option<Arc<(Identity, Box<[u8]>)>>,
+    /// The request's temporary credentials.
+    session: Option<Arc<OpenSession>>,
     /// Whether the request has a session token that is corrupt or from another store.
     has_invalid_token: bool,
 }
@@ -155,21 +168,32 @@ impl Identities {
                 (holder.secret_mark() == *secret_mark).then(|| key.of_holder(holder))?
             }
             SessionKind::Role { .. } => self.accounts.of_role(key)?,
+            SessionKind::Login { .. } => self.accounts.of_login(key)?,
         };
-        Some(Self { session: Some(Arc::new((identity, token.into()))), ..self.clone() })
+        let session = OpenSession { identity, token: token.into(), key: key.clone() };
+        Some(Self { session: Some(Arc::new(session)), ..self.clone() })
     }
 
-    fn of_session(&self, access_key: &str) -> Option<&(Identity, Box<[u8]>)> {
-        self.session.as_deref().filter(|(identity, _)| *identity.principal.access_key == *access_key)
+    fn of_session(&self, access_key: &str) -> Option<&OpenSession> {
+        self.session.as_deref().filter(|session| *session.identity.principal.access_key == *access_key)
+    }
+
+    /// The contents of the request's session token, if it has one.
+    #[must_use]
+    pub fn session_key(&self) -> Option<&TemporaryKey> {
+        self.session.as_ref().map(|session| &session.key)
     }
 
     /// Returns an estimate of the memory of the session's principal, claims and policies, in bytes.
     #[must_use]
     pub fn session_bytes(&self) -> usize {
-        let Some((identity, _)) = self.session.as_deref() else { return 0 };
+        let Some(OpenSession { identity, .. }) = self.session.as_deref() else { return 0 };
         let limits = identity.principal.permissions.iter().flat_map(|rights| rights.limits.iter().flatten());
         let claims = identity.principal.web_identity().map_or(0, stria_iam::WebIdentity::memory_bytes);
-        identity.principal.memory_bytes() + claims + limits.map(|policy| policy.memory_bytes()).sum::<usize>()
+        // The claims are in the principal and in the key.
+        identity.principal.memory_bytes()
+            + 2 * claims
+            + limits.map(|policy| policy.memory_bytes()).sum::<usize>()
     }
 
     /// The accounts with their users, policies and access keys.
@@ -194,7 +218,7 @@ impl Identities {
     /// used.
     #[must_use]
     pub fn by_access_key(&self, access_key: &str) -> Option<&Identity> {
-        let temporary = || self.of_session(access_key).map(|(identity, _)| identity);
+        let temporary = || self.of_session(access_key).map(|session| &session.identity);
         let user = || self.accounts.identity(access_key).map(|identity| &**identity);
         self.fixed.by_access_key(access_key).or_else(temporary).or_else(user)
     }
@@ -266,7 +290,7 @@ impl Directory for Identities {
 impl SecretSource for Identities {
     fn secret(&self, access_key: &str) -> Option<Secret<'_>> {
         let identity = self.by_access_key(access_key).filter(|identity| !identity.is_bearer())?;
-        let session_token = self.of_session(access_key).map(|(_, token)| &**token);
+        let session_token = self.of_session(access_key).map(|session| &*session.token);
         Some(Secret { key: identity.secret_key.as_bytes(), session_token })
     }
 

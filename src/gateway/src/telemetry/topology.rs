@@ -69,3 +69,15 @@ fn volumes(reports: &[CoreReport]) -> Vec<DriveStats> {
     });
     present.chain(missing).collect()
 }
+
+/// Returns the number of drives whose loss large objects survive.
+#[must_use]
+pub fn parity(map: &ClusterMap) -> usize {
+    let drives = map.storage_nodes().count();
+    if drives == 0 {
+        return 0;
+    }
+    let settings = stria_api::operations::ClusterSettings::from(map);
+    let of_profile = settings.erasure_profile.and_then(|profile| profile.split_once('+')?.1.parse().ok());
+    of_profile.unwrap_or(settings.replicas.min(drives) - 1)
+}

@@ -1,38 +1,27 @@
-//! Access control of the admin port, as axum middleware.
+//! Admits the requests of the admin port by their row in [`stria_api::routes::admin`].
 //!
-//! Requests from the server's own machine are trusted. Remote requests need the signature of root
-//! or of a user whom `auth::cluster` authorizes, except for health checks and `/metrics`. A request
-//! that a proxy has forwarded is remote, even if the proxy is local. So is a request of the web
-//! console, which acts for its signed-in user.
-//!
-//! Two checks keep web pages in a local browser out. The `Host` check defeats DNS rebinding, and
-//! [`ADMIN_HEADER`] defeats cross-site requests. Runs on the control thread.
+//! A request that a proxy has forwarded is not local, even if the proxy is. The `Host` check keeps
+//! a web page that has rebound its domain from reading the public routes. Runs on the control
+//! thread.
 
 use std::{
     collections::BTreeMap,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    net::{Ipv4Addr, Ipv6Addr},
+    rc::Rc,
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use axum::{
-    Extension,
-    extract::{Request, State},
-    http::{HeaderMap, HeaderValue, StatusCode, header},
-    middleware::Next,
+    http::{HeaderMap, HeaderValue, Request, StatusCode, header},
     response::Response,
 };
-use std::rc::Rc;
-use stria_api::ADMIN_HEADER;
+use stria_api::routes::admin::Access;
 use stria_base::{Credentials, Secret};
-use stria_config::console::CONSOLE_HEADER;
 use stria_env::Env;
-use stria_gateway::{
-    auth::cluster::action_of,
-    context::{
-        CoreState,
-        cores::{AdminRequest, Cores, Responder},
-    },
+use stria_gateway::context::{
+    CoreState,
+    cores::{AdminRequest, Cores, Responder},
 };
 use stria_s3::{ErrorCode, S3Error};
 use stria_sigv4::{OneKey, Verified};
@@ -40,50 +29,86 @@ use subtle::ConstantTimeEq;
 use tokio::sync::Mutex;
 
 use super::{
-    Shared, Signature,
+    AdminRoute, AdminState, PortSettings,
     cluster::Client,
     signature::{head_of, signer},
     text,
     transport::OverTls,
 };
 
-/// Paths that load balancers and Prometheus request.
-const PUBLIC_PATHS: [&str; 4] = ["/health", "/cluster/health", "/metrics", "/metrics/prometheus"];
 /// A signature is valid from 15 minutes before its date until 15 minutes after it.
 const SIGNATURE_LIFETIME: Duration = Duration::from_secs(30 * 60);
 
 /// The error message for a request without an authorized signature.
-pub const UNSIGNED: &str = "this request is not signed with the root credentials of this node, or by a user who may make it\nhint: sign it with SigV4 for the service `stria`, and include x-amz-content-sha256; a user needs stria:ViewCluster or stria:ManageCluster, and no policy allows join tokens, backups, drive commands or recovery\n";
+const UNSIGNED: &str = "this request is not signed with the root credentials of this node, or by a user who may make it\nhint: sign it with SigV4 for the service `stria`, and include x-amz-content-sha256; a user needs stria:ViewCluster or stria:ManageCluster, and no policy allows join tokens, backups, drive commands or recovery";
+const NOT_LOCAL: &str = "this command is not accepted over the network\nhint: run it on the server's machine or in its container, as the server's user or as root";
+const NOT_TLS: &str = "this port requires TLS\nhint: use https://, or pass --admin-tls true to the command";
+const REPLAYED: &str = "this signature was used before\nhint: sign each request separately";
+const FOREIGN_HOST: &str =
+    "unexpected Host header\nhint: use HTTPS, an IP address, localhost, or the name in --admin-listen";
 
-/// The error message for a replayed request.
-const REPLAYED: &str = "this signature was used before\nhint: sign each request separately\n";
-
-/// Applies the checks that every request must pass, and records its signature for the handlers.
-pub(super) async fn authorize(State(state): Shared, mut request: Request, next: Next) -> Response {
-    if let Some(response) = state.info.console.as_ref().and_then(|console| console.respond(&request)) {
-        return response;
+/// Checks a request against its route. Returns its authorized signature, if it has one, or else the
+/// refusal. `state` is `None` until a node serves.
+pub(super) async fn admit(
+    (settings, state): (&PortSettings, Option<&AdminState>),
+    route: &AdminRoute,
+    request: &Request<()>,
+    client: &mut Client,
+) -> Result<Option<Verified>, Response> {
+    let (access, tls) = (route.access, request.extensions().get::<OverTls>());
+    client.is_local &= !is_forwarded(request.headers());
+    if settings.requires_tls && tls.is_none() && !client.is_local && access != Access::Public {
+        return Err(text(StatusCode::UPGRADE_REQUIRED, NOT_TLS));
     }
-    let (mut signed, name) = (state.info.root.verify(&request), state.settings.name.as_deref());
-    let may_be_local = may_be_local(&request, name);
-    let client = request.extensions_mut().get_mut::<Client>().expect("`serve` adds the client");
-    client.is_local &= may_be_local;
+    let mut signed = match state {
+        Some(state) => state.info.root.verify(request),
+        None if access.admits_local_clients() => None,
+        None => settings.root_credentials().await.and_then(|root| RootAccess::new(root).verify(request)),
+    };
     client.is_delegated = signed.is_none();
-    let (is_local, peer) = (client.is_local, client.address);
-    if let Some(delegated) = signed.is_none().then(|| delegated_request(&request, peer)).flatten() {
-        match authorize_by_policy(&state.queries.cores, delegated).await {
+    let is_trusted = client.is_local && access.admits_local_clients();
+    let token = state.and_then(|state| state.info.metrics_token.as_ref());
+    let is_open =
+        access == Access::Public || access == Access::Metrics && has_token(request.headers(), token);
+    if let Some((state, action)) = state.zip(access.cluster_action()).filter(|_| signed.is_none())
+        && let Some(head) = head_of(request).filter(|_| claims_signature(request))
+    {
+        let (peer, tls_version) = (client.address, tls.map(|tls| tls.version));
+        match authorize_by_policy(&state.queries.cores, AdminRequest { action, head, peer, tls_version })
+            .await
+        {
             Ok(verified) => signed = Some(verified),
-            Err(_) if is_served_unsigned(&request, is_local) => {}
+            Err(_) if is_trusted || is_open => {}
             Err(error) => {
                 let status = StatusCode::from_u16(error.status()).unwrap_or(StatusCode::FORBIDDEN);
-                return text(status, error.message());
+                return Err(text(status, error.message()));
             }
         }
     }
-    if let Some(refusal) = refusal(&request, name, is_local || signed.is_some()) {
-        return refusal;
+    // A page that has rebound its domain has neither a signature nor our certificate.
+    let is_known = signed.is_some() || client.is_local || tls.is_some() || has_own_host(request, settings);
+    match access {
+        // A data core authorizes these, as it does on the S3 port.
+        Access::Lock => return Ok(None),
+        _ if !is_known => return Err(text(StatusCode::MISDIRECTED_REQUEST, FOREIGN_HOST)),
+        _ if signed.is_some() || is_trusted || is_open => {}
+        Access::Metrics => return Err(missing_token()),
+        _ => return Err(text(StatusCode::FORBIDDEN, UNSIGNED)),
     }
-    request.extensions_mut().insert(Signature(signed));
-    next.run(request).await
+    if access == Access::LocalRoot && !client.is_local {
+        return Err(text(StatusCode::FORBIDDEN, NOT_LOCAL));
+    }
+    let is_command = route.method != "GET" || access == Access::Maintain;
+    match state.zip(signed.as_ref()).filter(|_| is_command) {
+        Some((state, signed)) if state.info.root.is_replay(&signed.seed_signature).await => {
+            Err(text(StatusCode::CONFLICT, REPLAYED))
+        }
+        _ => Ok(signed),
+    }
+}
+
+fn claims_signature(request: &Request<()>) -> bool {
+    request.headers().get(header::AUTHORIZATION).is_some_and(|value| value.as_bytes().starts_with(b"AWS4-"))
 }
 
 /// Has a core authorize a request by its signer's policies.
@@ -97,68 +122,11 @@ async fn authorize_by_policy(cores: &Cores, request: AdminRequest) -> Result<Ver
     cores.authorize(decide).await.unwrap_or_else(|| Err(S3Error::new(ErrorCode::ServiceUnavailable, text)))
 }
 
-/// Whether a request that a policy could allow is also served without a signature.
-fn is_served_unsigned<B>(request: &Request<B>, is_local: bool) -> bool {
-    let path = request.uri().path();
-    let is_cluster_command = path.starts_with(super::cluster::PATH) && !request.method().is_safe();
-    is_public(path) || (is_local && !is_cluster_command)
-}
-
-/// Returns a request in the form in which a core authorizes it; `None` if it claims no signature,
-/// or if no policy can allow it.
-fn delegated_request<B>(request: &Request<B>, peer: IpAddr) -> Option<AdminRequest> {
-    request.headers().get(header::AUTHORIZATION).filter(|value| value.as_bytes().starts_with(b"AWS4-"))?;
-    let head = head_of(request)?;
-    let tls_version = request.extensions().get::<OverTls>().map(|tls| tls.version);
-    Some(AdminRequest { action: action_of(&head)?, head, peer, tls_version })
-}
-
-/// Returns the error response for a request that no route may see. `name` is the host in the option
-/// `admin-listen`, and `is_trusted` says whether the client is local or authorized.
-fn refusal<B>(request: &Request<B>, name: Option<&str>, is_trusted: bool) -> Option<Response> {
-    // A page that has rebound its domain has neither a signature nor our certificate.
-    if !is_trusted && request.extensions().get::<OverTls>().is_none() && !has_own_host(request, name) {
-        let message = "unexpected Host header\nhint: use HTTPS, an IP address, localhost, or the name in --admin-listen";
-        return Some(text(StatusCode::MISDIRECTED_REQUEST, message));
-    }
-    (!is_trusted && !is_public(request.uri().path())).then(|| text(StatusCode::FORBIDDEN, UNSIGNED))
-}
-
-/// Whether a request that comes from this machine is trusted as local.
-pub(crate) fn may_be_local<B>(request: &Request<B>, name: Option<&str>) -> bool {
-    let headers = request.headers();
-    has_own_host(request, name) && !is_forwarded(headers) && !headers.contains_key(CONSOLE_HEADER)
-}
-
-fn has_own_host<B>(request: &Request<B>, name: Option<&str>) -> bool {
-    request.headers().get(header::HOST).is_none_or(|host| is_own_host(host.as_bytes(), name))
-}
-
-/// Rejects a command whose signature was used before.
-pub(super) async fn reject_replay(
-    State(state): Shared,
-    Extension(Signature(signed)): Extension<Signature>,
-    request: Request,
-    next: Next,
-) -> Response {
-    if state.info.root.is_replay(signed.as_ref().map(|signed| &signed.seed_signature[..])).await {
-        return text(StatusCode::CONFLICT, REPLAYED);
-    }
-    next.run(request).await
-}
-
-/// Requires the metrics token, if one is configured, unless the request has an authorized
-/// signature.
-pub(super) async fn require_metrics_token(
-    State(state): Shared,
-    Extension(Signature(signed)): Extension<Signature>,
-    request: Request,
-    next: Next,
-) -> Response {
-    if signed.is_some() || has_token(request.headers(), state.info.metrics_token.as_ref()) {
-        return next.run(request).await;
-    }
-    missing_token()
+fn has_own_host(request: &Request<()>, settings: &PortSettings) -> bool {
+    request
+        .headers()
+        .get(header::HOST)
+        .is_none_or(|host| is_own_host(host.as_bytes(), settings.name.as_deref()))
 }
 
 fn missing_token() -> Response {
@@ -166,18 +134,6 @@ fn missing_token() -> Response {
     let mut response = text(StatusCode::UNAUTHORIZED, message);
     response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
     response
-}
-
-/// Requires [`ADMIN_HEADER`], which a web page cannot send to another origin.
-pub(super) async fn require_admin_header(request: Request, next: Next) -> Response {
-    if !request.headers().contains_key(ADMIN_HEADER) {
-        return missing_admin_header();
-    }
-    next.run(request).await
-}
-
-fn missing_admin_header() -> Response {
-    text(StatusCode::FORBIDDEN, &format!("this request needs the header {ADMIN_HEADER}"))
 }
 
 /// Whether a request has the expected bearer token, if there is one. The comparison takes constant
@@ -201,11 +157,6 @@ fn is_own_host(host: &[u8], name: Option<&str>) -> bool {
     host.parse::<Ipv4Addr>().is_ok()
         || !host.contains('.')
         || name.is_some_and(|name| name.eq_ignore_ascii_case(host))
-}
-
-/// Whether `path` may be requested from other machines without a signature.
-fn is_public(path: &str) -> bool {
-    PUBLIC_PATHS.contains(&path)
 }
 
 /// Whether the headers show that a proxy has forwarded the request.
@@ -235,10 +186,9 @@ impl RootAccess {
         signer(request, &OneKey { access_key: &self.root.access_key, secret: &self.root.secret_key.0 })
     }
 
-    /// Records a signature, and returns whether it was used before. The port accepts plain HTTP, so
-    /// requests can be captured and replayed.
-    pub async fn is_replay(&self, signature: Option<&[u8]>) -> bool {
-        let Some(signature) = signature else { return false };
+    /// Records a signature, and returns whether it was used before. The port may accept plain HTTP,
+    /// so requests can be captured and replayed.
+    pub async fn is_replay(&self, signature: &[u8]) -> bool {
         let mut used = self.used.lock().await;
         used.retain(|_, used_at| used_at.elapsed() < SIGNATURE_LIFETIME);
         used.insert(signature.to_vec(), Instant::now()).is_some()

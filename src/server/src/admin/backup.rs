@@ -6,7 +6,6 @@
 //! Runs on the control thread.
 
 use axum::{
-    extract::State,
     http::{StatusCode, Uri},
     response::Response,
 };
@@ -17,7 +16,7 @@ use stria_datadir::{
 use stria_gateway::context::shards::{BackupHoldStep, Shards};
 use stria_store::BackupHoldError;
 
-use super::{AdminState, Shared, drives::parameter, json, text};
+use super::{AdminState, drives::parameter, json, text};
 
 fn refused(why: BackupHoldError) -> Response {
     let status = match why {
@@ -42,8 +41,8 @@ fn shards_of(state: &AdminState, uri: &Uri) -> Result<Shards, Box<Response>> {
 }
 
 /// Handles `POST /backup`: begins a backup hold on every shard of a node.
-pub(super) async fn begin(State(state): Shared, uri: Uri) -> Response {
-    let shards = match shards_of(&state, &uri) {
+pub(super) async fn begin(state: &AdminState, uri: &Uri) -> Response {
+    let shards = match shards_of(state, uri) {
         Ok(shards) => shards,
         Err(response) => return *response,
     };
@@ -60,17 +59,8 @@ pub(super) async fn begin(State(state): Shared, uri: Uri) -> Response {
     json(StatusCode::OK, &BackupStarted { id, volumes })
 }
 
-/// Handles `POST /backup/renew?id=ID`.
-pub(super) async fn renew(State(state): Shared, uri: Uri) -> Response {
-    update_hold(&state, BackupHoldStep::Renew, &uri).await
-}
-
-/// Handles `POST /backup/end?id=ID`.
-pub(super) async fn end(State(state): Shared, uri: Uri) -> Response {
-    update_hold(&state, BackupHoldStep::End, &uri).await
-}
-
-async fn update_hold(state: &AdminState, step: BackupHoldStep, uri: &Uri) -> Response {
+/// Handles `POST /backup/renew?id=ID` and `POST /backup/end?id=ID`.
+pub(super) async fn update_hold(state: &AdminState, step: BackupHoldStep, uri: &Uri) -> Response {
     let Some(id) = parameter(uri, "id").and_then(|id| id.parse().ok()) else {
         return text(StatusCode::BAD_REQUEST, "expected ?id=ID, with the id that POST /backup returned");
     };

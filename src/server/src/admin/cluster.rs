@@ -1,8 +1,7 @@
 //! The `/cluster` routes of the admin port: status, admin commands and join tokens.
 //!
-//! Commands and tokens require an authorized signature, and the cluster accepts each signature only
-//! once, so a captured request cannot be replayed. Tokens are issued only to local clients,
-//! because the admin port uses plain HTTP. Runs on the control thread.
+//! The cluster accepts the signature of each command only once, so a captured request cannot be
+//! replayed on another node. Runs on the control thread.
 
 mod erasure;
 mod handle;
@@ -17,12 +16,15 @@ mod upgrade;
 
 use std::convert::identity;
 
-use hyper::{Method, Request, StatusCode};
-use serde::Serialize;
+use hyper::StatusCode;
 use serde_json::json;
 use stria_api::{
     cluster::{ClusterHealth, ClusterStatus, NodeStatus, ObjectPlacement},
-    operations::ClusterSettings,
+    operations::{ClusterSettings, MaintenanceStatus},
+    routes::{
+        Call,
+        admin::{self as api, Endpoint},
+    },
 };
 use stria_base::{date::parse_basic, ids::pg_of};
 use stria_http::Query;
@@ -31,14 +33,9 @@ use stria_peer::limiter::EvictionExemption;
 use stria_placement::{DELEGATED_PREFIX, MapChange, NodeId, NodeNames, NodeState};
 use stria_sigv4::Verified;
 
+use self::plan::PlannedChange;
 pub use self::{handle::ClusterHandle, status::cluster_status, upgrade::UpgradeHold};
-use super::{TEXT, access::UNSIGNED};
-
-/// The prefix of all routes in this module.
-pub const PATH: &str = "/cluster/";
-
-const UNKNOWN_PAGE: &str = "unknown route; available under /cluster: /status, /health, /leader, /membership, /nodes, /nodes/N, /pgs/ID, /placement?bucket=NAME&key=KEY, /maintenance, /rebalance/status, /metrics, /metrics/nodes/N, /metrics/replication, /metrics/storage, /locks, /damage, /buckets/NAME, /reshard/NAME, /recover, /settings, /upgrade, /ok-to-stop?target=HOST, /plan/add-node, /plan/remove-node?node=N, /plan/settings/NAME?value=VALUE";
-const UNKNOWN_COMMAND: &str = "unknown command; available under /cluster: POST /join, /leave?node=N, /nodes/N/drain, /nodes/N/activate, /nodes/N/out, /nodes/N/decommission, /maintenance/enable, /maintenance/disable, /rebalance, /rebalance/cancel, /settings/NAME?value=VALUE, /buckets/NAME?profile=K+M, /reshard/NAME?pgs=N, /recover?lost=IDS, /upgrade/hold, /upgrade/finalize, and DELETE /nodes/N";
+use super::{AdminCall, TEXT};
 
 /// The status, content type and body of a response.
 pub type AdminResponse = (StatusCode, &'static str, String);
@@ -46,7 +43,7 @@ pub type AdminResponse = (StatusCode, &'static str, String);
 /// The client of an admin request.
 #[derive(Clone)]
 pub struct Client {
-    /// Whether the client is on this machine.
+    /// Whether the client is the server's own user or the superuser, on the Unix socket.
     pub is_local: bool,
     /// Whether the request lacks root's signature, so that only a policy can authorize it.
     pub is_delegated: bool,
@@ -64,7 +61,7 @@ impl Client {
     }
 }
 
-pub(super) fn json_response(status: StatusCode, value: &impl Serialize) -> AdminResponse {
+pub(super) fn json_response<C: Call>(status: StatusCode, value: &C::Response) -> AdminResponse {
     (status, "application/json", serde_json::to_string(value).expect("responses encode as JSON") + "\n")
 }
 
@@ -72,75 +69,76 @@ pub(super) fn text_response(status: StatusCode, message: impl std::fmt::Display)
     (status, TEXT, format!("{message}\n"))
 }
 
-/// Handles a request whose path starts with [`PATH`]. `cluster` is `None` on a standalone server.
-///
-/// `signed` is the request's signature if it is verified and authorized. The caller has already
-/// rejected remote requests that lack a required signature.
-pub async fn handle<B>(
-    request: &Request<B>,
-    cluster: Option<&ClusterHandle>,
-    from: Client,
-    signed: Option<Verified>,
-) -> AdminResponse {
+/// Runs an admitted request below `/cluster`. `cluster` is `None` on a standalone server.
+pub(super) async fn handle(call: AdminCall<'_>, cluster: Option<&ClusterHandle>) -> AdminResponse {
     let Some(cluster) = cluster else {
         return text_response(
             StatusCode::NOT_FOUND,
             "this is a standalone server; start it with --seeds to form a cluster (see docs/tutorial/three-node-cluster.md)",
         );
     };
-    if request.uri().path().starts_with(recover::PATH) {
-        return recover::handle(request, cluster, signed).await;
+    let query = Query::new(call.request.uri().query().unwrap_or_default().as_bytes());
+    match &call.signed {
+        Some(signed) if call.route.method != "GET" => command(cluster, &call, query, signed).await,
+        _ => page(cluster, &call, query).await,
     }
-    let (route, query) = (request.uri().path().strip_prefix(PATH).unwrap_or_default(), request.uri().query());
-    let parameters = Query::new(query.unwrap_or_default().as_bytes());
-    if matches!(*request.method(), Method::GET | Method::HEAD) {
-        return page(cluster, route, parameters, signed.is_some()).await;
-    }
-    let (group, name) = route.split_once('/').unwrap_or((route, ""));
-    if request.method() == Method::POST && ["settings", "buckets", "reshard", "upgrade"].contains(&group) {
-        let Some(signed) = signed else { return (StatusCode::FORBIDDEN, TEXT, UNSIGNED.to_owned()) };
-        let signature = from.replay_key(&signed);
-        let checked = match group {
-            "settings" => settings::check(&cluster.state().cluster, name, parameters),
-            "buckets" => erasure::check_bucket_change(&cluster.state(), name, parameters),
-            "reshard" => return reshard::command(cluster, name, parameters, signature).await,
-            _ => return upgrade::command(cluster, route, signature).await,
-        };
-        return execute_checked(cluster, signature, checked).await;
-    }
-    let wants_token = request.method() == Method::POST && ["token", "join"].contains(&route);
-    let change = parse_command(request.method(), route, query);
-    if !wants_token && change.is_none() {
-        return text_response(StatusCode::NOT_FOUND, UNKNOWN_COMMAND);
-    }
-    let Some(signed) = signed else { return (StatusCode::FORBIDDEN, TEXT, UNSIGNED.to_owned()) };
-    let signature = from.replay_key(&signed);
-    let Some(change) = change else {
-        // Consume the signature of a remote request too, or it could be replayed from this machine.
-        return match cluster.consume_signature(signature).await {
-            Ok(()) => join_token(&signed, cluster, from.is_local),
-            Err(error) => text_response(StatusCode::CONFLICT, error),
-        };
-    };
-    execute_checked(cluster, signature, Ok(change)).await
 }
 
-async fn page(cluster: &ClusterHandle, route: &str, query: Query<'_>, is_signed: bool) -> AdminResponse {
-    match route.split_once('/').unwrap_or((route, "")) {
-        ("pgs", id) => pg::pg_page(cluster, id).await,
-        ("plan", change) => plan::plan_page(cluster, change, query).await,
-        ("buckets", name) => erasure::bucket_page(cluster, name).await.unwrap_or_else(identity),
-        // This page has object keys, which other users of this machine must not see.
-        ("damage", "") if !is_signed => (StatusCode::FORBIDDEN, TEXT, UNSIGNED.to_owned()),
-        ("damage", "") => erasure::damage_page(cluster).await.unwrap_or_else(identity),
-        ("reshard", name) => reshard::page(cluster, name),
-        ("membership", "") => membership::membership_page(cluster).await,
-        ("placement", "") => placement(&cluster.state(), query),
-        ("ok-to-stop", "") => plan::ok_to_stop(cluster, query),
-        ("settings", "") => json_response(StatusCode::OK, &ClusterSettings::from(&*cluster.state().cluster)),
-        ("upgrade", "") => json_response(StatusCode::OK, &upgrade::status(cluster)),
-        _ => status_page(&cluster_status(cluster), route)
-            .unwrap_or_else(|| text_response(StatusCode::NOT_FOUND, UNKNOWN_PAGE)),
+/// Commands name their target node, because a signature does not identify the node to which the
+/// request was sent.
+async fn command(
+    cluster: &ClusterHandle,
+    call: &AdminCall<'_>,
+    query: Query<'_>,
+    signed: &Verified,
+) -> AdminResponse {
+    use Endpoint::*;
+    let (path, signature) = (&call.path, call.client.replay_key(signed));
+    let set_state = |state| {
+        let node = path.optional("node").map_or_else(|| parameter(query, "node"), str::to_owned);
+        let invalid = |_| text_response(StatusCode::BAD_REQUEST, format!("invalid node id '{node}'"));
+        node.parse().map(|id| MapChange::SetState(NodeId(id), state)).map_err(invalid)
+    };
+    let checked = match call.route.endpoint {
+        DrainNode => set_state(NodeState::Drained),
+        ActivateNode => set_state(NodeState::Active),
+        MarkNodeOut => set_state(NodeState::Out),
+        RemoveNode | DecommissionNode => set_state(NodeState::Leaving),
+        PauseRebalance => Ok(MapChange::PauseRebalance(true)),
+        ResumeRebalance => Ok(MapChange::PauseRebalance(false)),
+        ChangeSetting => settings::check(&cluster.state().cluster, path.get("name"), query),
+        SetBucketErasure => erasure::check_bucket_change(&cluster.state(), path.get("bucket"), query),
+        Reshard => return reshard::command(cluster, path.get("bucket"), query, signature).await,
+        HoldUpgrade => return upgrade::command(cluster, true, signature).await,
+        FinalizeUpgrade => return upgrade::command(cluster, false, signature).await,
+        Recover => return recover::recover(cluster, query, Some(signature), true).await,
+        ResumeRecovery => return recover::resume(cluster, signature).await,
+        CreateToken => return join_token(cluster, signed, signature).await,
+        other => unreachable!("{other:?} is no command of the cluster"),
+    };
+    execute_checked(cluster, signature, checked).await
+}
+
+async fn page(cluster: &ClusterHandle, call: &AdminCall<'_>, query: Query<'_>) -> AdminResponse {
+    use Endpoint::*;
+    let (path, ok) = (&call.path, StatusCode::OK);
+    match call.route.endpoint {
+        GetPg => pg::pg_page(cluster, path.get("pg")).await,
+        PlanAddNode => plan::plan_page(cluster, PlannedChange::AddNode, query).await,
+        PlanRemoveNode => plan::plan_page(cluster, PlannedChange::RemoveNode, query).await,
+        PlanSetting => plan::plan_page(cluster, PlannedChange::Setting(path.get("name")), query).await,
+        PlanRecovery => recover::recover(cluster, query, None, call.signed.is_some()).await,
+        GetBucketErasure => erasure::bucket_page(cluster, path.get("bucket")).await.unwrap_or_else(identity),
+        GetDamage => erasure::damage_page(cluster).await.unwrap_or_else(identity),
+        GetSharding => reshard::page(cluster, path.get("bucket")),
+        GetMembership => membership::membership_page(cluster).await,
+        GetPlacement => placement(&cluster.state(), query),
+        CheckOkToStop => plan::ok_to_stop(cluster, query),
+        GetSettings => {
+            json_response::<api::GetSettings>(ok, &ClusterSettings::from(&*cluster.state().cluster))
+        }
+        GetUpgrade => json_response::<api::GetUpgrade>(ok, &upgrade::status(cluster)),
+        endpoint => status_page(&cluster_status(cluster), endpoint, path.optional("node")),
     }
 }
 
@@ -175,14 +173,13 @@ fn parameter(query: Query<'_>, name: &str) -> String {
     String::from_utf8_lossy(&query.get(name).ok().flatten().unwrap_or_default()).into_owned()
 }
 
-fn join_token(signed: &Verified, cluster: &ClusterHandle, is_local: bool) -> AdminResponse {
-    if !is_local {
-        let message = "a token would cross the network unencrypted; run `stria cluster token` on a node's machine or in its container";
-        return text_response(StatusCode::FORBIDDEN, message);
+async fn join_token(cluster: &ClusterHandle, signed: &Verified, signature: String) -> AdminResponse {
+    if let Err(error) = cluster.consume_signature(signature).await {
+        return text_response(StatusCode::CONFLICT, error);
     }
     // The token's lifetime starts at the time of the signature.
     let signed_at_s = parse_basic(&signed.amz_date).expect("a verified request has a date");
-    json_response(StatusCode::OK, &cluster.create_token(signed_at_s))
+    json_response::<api::CreateToken>(StatusCode::OK, &cluster.create_token(signed_at_s))
 }
 
 /// Reports the PG of a key and the nodes that store it. The object need not exist.
@@ -208,7 +205,7 @@ fn placement(state: &Snapshot, query: Query<'_>) -> AdminResponse {
     let (acting, learners) = (node_ids(&mapping.acting), node_ids(&mapping.learners));
     let mut names = NodeNames::of(&state.cluster);
     names.0.retain(|id, _| mapping.acting.contains(id) || mapping.learners.contains(id));
-    json_response(
+    json_response::<api::GetPlacement>(
         StatusCode::OK,
         &ObjectPlacement { pg, epoch: mapping.epoch, primary: mapping.primary.0, acting, learners, names },
     )
@@ -218,28 +215,41 @@ fn node_ids(nodes: &[NodeId]) -> Vec<u16> {
     nodes.iter().map(|id| id.0).collect()
 }
 
-/// Returns the part of the status that `route` selects, or `None` for an unknown route.
-fn status_page(status: &ClusterStatus, route: &str) -> Option<AdminResponse> {
-    let ok_if = |is_healthy| if is_healthy { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    let ok = |value| json_response(StatusCode::OK, &value);
-    Some(match route {
-        "status" => json_response(StatusCode::OK, status),
-        "nodes" | "members" => json_response(StatusCode::OK, &status.nodes),
-        "health" => json_response(ok_if(status.is_available()), &ClusterHealth::from(status)),
-        "leader" => {
-            let leader = status.nodes.iter().find(|node| node.is_leader);
-            json_response(ok_if(leader.is_some()), &leader)
+/// Returns the part of the status that `endpoint` selects. `node` is the id in the path.
+fn status_page(status: &ClusterStatus, endpoint: Endpoint, node: Option<&str>) -> AdminResponse {
+    use Endpoint::*;
+    let (ok, ok_if) =
+        (
+            StatusCode::OK,
+            |is_healthy| if is_healthy { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE },
+        );
+    let fields = |value| json_response::<api::GetClusterMetrics>(ok, &value);
+    match endpoint {
+        GetClusterStatus => json_response::<api::GetClusterStatus>(ok, status),
+        ListNodes => json_response::<api::ListNodes>(ok, &status.nodes),
+        GetNode => match node.and_then(|id| status.node(id.parse().ok()?)) {
+            Some(node) => json_response::<api::GetNode>(ok, node),
+            None => text_response(StatusCode::NOT_FOUND, "no such node"),
+        },
+        GetClusterHealth => {
+            json_response::<api::GetClusterHealth>(ok_if(status.is_available()), &ClusterHealth::from(status))
         }
-        "maintenance" | "maintenance/status" => ok(json!({ "is_enabled": status.is_rebalance_paused })),
-        "rebalance/status" => ok(rebalance_page(status)),
-        "metrics" => ok(json!({ "replication": replication_page(status), "storage": storage_page(status) })),
-        "metrics/replication" => ok(replication_page(status)),
-        "metrics/storage" => ok(storage_page(status)),
-        route => {
-            let id = route.trim_start_matches("metrics/").strip_prefix("nodes/")?.parse().ok()?;
-            json_response(StatusCode::OK, status.node(id)?)
+        GetLeader => {
+            let leader = status.nodes.iter().find(|node| node.is_leader).cloned();
+            json_response::<api::GetLeader>(ok_if(leader.is_some()), &leader)
         }
-    })
+        GetMaintenance => json_response::<api::GetMaintenance>(
+            ok,
+            &MaintenanceStatus { is_enabled: status.is_rebalance_paused },
+        ),
+        GetRebalance => fields(rebalance_page(status)),
+        GetClusterMetrics => {
+            fields(json!({ "replication": replication_page(status), "storage": storage_page(status) }))
+        }
+        GetReplicationMetrics => fields(replication_page(status)),
+        GetStorageMetrics => fields(storage_page(status)),
+        other => unreachable!("{other:?} is no page of the cluster"),
+    }
 }
 
 /// Builds a JSON object from the named fields of a struct, so that the compiler checks the names.
@@ -270,53 +280,9 @@ fn storage_page(status: &ClusterStatus) -> serde_json::Value {
     json!({ "used_bytes": used_bytes, "usable_bytes": status.usable_bytes, "nodes": status.nodes.iter().map(of_node).collect::<Vec<_>>() })
 }
 
-/// Parses an admin command. Commands name their target node explicitly, because a signature does
-/// not identify the node to which the request was sent.
-fn parse_command(method: &Method, route: &str, query: Option<&str>) -> Option<MapChange> {
-    match (method, route) {
-        (&Method::POST, "leave") => {
-            let node = query?.strip_prefix("node=")?.parse().ok()?;
-            return Some(MapChange::SetState(NodeId(node), NodeState::Leaving));
-        }
-        (&Method::POST, "maintenance/enable" | "rebalance/cancel") => {
-            return Some(MapChange::PauseRebalance(true));
-        }
-        (&Method::POST, "maintenance/disable" | "rebalance") => {
-            return Some(MapChange::PauseRebalance(false));
-        }
-        _ => {}
-    }
-    let route = route.strip_prefix("nodes/")?;
-    let (node, verb) = route.split_once('/').unwrap_or((route, ""));
-    let state = match (method, verb) {
-        (&Method::POST, "drain") => NodeState::Drained,
-        (&Method::POST, "out") => NodeState::Out,
-        (&Method::POST, "activate") => NodeState::Active,
-        (&Method::DELETE, "") | (&Method::POST, "decommission") => NodeState::Leaving,
-        _ => return None,
-    };
-    Some(MapChange::SetState(NodeId(node.parse().ok()?), state))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn commands_are_parsed_from_method_and_path() {
-        let parse = |method: &Method, route| parse_command(method, route, Some("node=2"));
-        let set_state = |node, state| Some(MapChange::SetState(NodeId(node), state));
-        assert_eq!(parse(&Method::POST, "nodes/3/drain"), set_state(3, NodeState::Drained));
-        assert_eq!(parse(&Method::POST, "nodes/3/activate"), set_state(3, NodeState::Active));
-        assert_eq!(parse(&Method::DELETE, "nodes/3"), set_state(3, NodeState::Leaving));
-        assert_eq!(parse(&Method::POST, "leave"), set_state(2, NodeState::Leaving));
-        assert_eq!(parse(&Method::POST, "maintenance/enable"), Some(MapChange::PauseRebalance(true)));
-        for (method, route) in
-            [(Method::GET, "nodes/3"), (Method::POST, "nodes/x/drain"), (Method::DELETE, "nodes/")]
-        {
-            assert_eq!(parse(&method, route), None, "{route}");
-        }
-    }
 
     #[test]
     fn parts_of_the_status_have_their_own_routes() {
@@ -330,7 +296,10 @@ mod tests {
         let mut status =
             ClusterStatus { leader: Some(2), nodes: vec![node(1), node(2)], ..ClusterStatus::default() };
         let get = |status: &ClusterStatus, route: &str| {
-            status_page(status, route).map(|(code, _, body)| (code.as_u16(), body))
+            let path = format!("/cluster/{route}");
+            let (route, parameters) = stria_api::routes::find(api::ROUTES, "GET", &path).ok()?;
+            let (code, _, body) = status_page(status, route.endpoint, parameters.optional("node"));
+            Some((code.as_u16(), body)).filter(|_| code != StatusCode::NOT_FOUND)
         };
         assert!(
             get(&status, "leader").is_some_and(|(code, body)| code == 200 && body.contains("\"node\":2"))

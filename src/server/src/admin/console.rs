@@ -13,6 +13,7 @@ use serde_json::json;
 use stria_config::{
     Config,
     console::{ConsoleConfig, host_name},
+    logins::LoginConfig,
 };
 
 use super::{access::is_forwarded, json, text, transport::OverTls};
@@ -52,6 +53,7 @@ const FILES: &[(&str, &str)] = embed![
     "lib/session.js",
     "lib/sha256.js",
     "lib/sigv4.js",
+    "lib/tar.js",
     "lib/uploads.js",
     "lib/widgets.js",
     "lib/xml.js",
@@ -59,7 +61,9 @@ const FILES: &[(&str, &str)] = embed![
     "pages/bucket-rules.js",
     "pages/bucket-settings.js",
     "pages/buckets.js",
+    "pages/folders.js",
     "pages/identities.js",
+    "pages/jobs.js",
     "pages/keys.js",
     "pages/ledgers.js",
     "pages/nodes.js",
@@ -70,12 +74,14 @@ const FILES: &[(&str, &str)] = embed![
     "pages/policies.js",
     "pages/replication.js",
     "pages/sign-in.js",
+    "pages/undo.js",
 ];
 
 /// The settings that the console's responses depend on.
 #[derive(Clone)]
 pub struct Console {
     options: ConsoleConfig,
+    logins: LoginConfig,
     region: String,
     s3_port: u16,
     has_certificate: bool,
@@ -86,7 +92,13 @@ impl Console {
     #[must_use]
     pub fn new(config: &Config, s3_port: u16) -> Option<Self> {
         let (options, region) = (config.console.clone()?, config.region.clone());
-        Some(Self { options, region, s3_port, has_certificate: config.tls.is_some() })
+        Some(Self {
+            options,
+            logins: config.logins.clone(),
+            region,
+            s3_port,
+            has_certificate: config.tls.is_some(),
+        })
     }
 
     /// Responds to a request for the console; `None` for any other request.
@@ -121,9 +133,14 @@ impl Console {
 
     fn file(&self, name: &str, s3: &str) -> Response {
         if name == "config.json" {
+            let oidc = self.logins.oidc.as_ref().map(|it| {
+                let has_secret = it.client_secret.is_some();
+                json!({ "issuer": it.issuer, "client": it.client, "scopes": it.scopes, "roles": it.roles, "hasSecret": has_secret })
+            });
+            let has_ldap = self.logins.ldap.is_some();
             return json(
                 StatusCode::OK,
-                &json!({ "s3": s3, "region": self.region, "oidc": self.options.oidc }),
+                &json!({ "s3": s3, "region": self.region, "oidc": oidc, "hasLdap": has_ldap }),
             );
         }
         let name = if name.is_empty() { "index.html" } else { name };
@@ -157,7 +174,7 @@ impl Console {
     /// no scripts, and Trusted Types without a policy keep strings from being parsed as HTML.
     fn policy(&self, s3: &str) -> String {
         let s3 = source(s3);
-        let provider = self.options.oidc.as_ref().map(|oidc| format!(" {}", source(&oidc.origin)));
+        let provider = self.logins.oidc.as_ref().map(|oidc| format!(" {}", source(&oidc.origin)));
         format!(
             "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' {s3}; media-src {s3}; \
              connect-src 'self' {s3}{}; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \

@@ -39,7 +39,7 @@ impl CoreQueries {
 
     /// Returns [`Cores::buckets`].
     pub async fn buckets(&self) -> Arc<Vec<BucketsReport>> {
-        share(&self.buckets, || self.cores.buckets()).await
+        share(&self.buckets, || async { Vec::from_iter(self.cores.buckets().await) }).await
     }
 
     /// Returns [`Cores::corruptions`].

@@ -6,18 +6,16 @@
 use std::time::{Duration, SystemTime};
 
 use axum::{
-    Extension,
-    extract::State,
     http::{StatusCode, Uri, header},
     response::{IntoResponse, Response},
 };
-use stria_api::PROFILE_SECONDS_MAX;
+use stria_api::{PROFILE_SECONDS_MAX, latency::LatencyReport, routes::admin::RecordLatencies};
 use stria_config::BuildInfo;
 use stria_gateway::telemetry::{latency, latency::Latencies};
 use stria_profiler::{ProfileError, Profiler};
 use tokio::{sync::Semaphore, task::spawn_blocking};
 
-use super::{Shared, TEXT, cluster::Client, json, text};
+use super::{AdminState, TEXT, cluster::Client, reply, text};
 
 const DEFAULT_SECONDS: u64 = 10;
 /// The name under which profiling connections are exempt from eviction.
@@ -108,13 +106,9 @@ fn download(content_type: &'static str, body: Vec<u8>) -> Response {
 
 /// `GET /debug/latency`: latency percentiles by operation and phase, of the requests that finish
 /// during the window.
-pub(super) async fn latency(
-    State(state): Shared,
-    Extension(client): Extension<Client>,
-    uri: Uri,
-) -> Result<Response, DebugError> {
+pub(super) async fn latency(state: &AdminState, client: &Client, uri: &Uri) -> Result<Response, DebugError> {
     let Parameters { duration, cores, format } =
-        Parameters::parse(&uri, state.info.cores, ["text", "json", "hlog"])?;
+        Parameters::parse(uri, state.info.cores, ["text", "json", "hlog"])?;
     let selected = match cores {
         CoreSelection::One(core) => core..core + 1,
         CoreSelection::All | CoreSelection::Each => 0..state.info.cores,
@@ -134,9 +128,9 @@ pub(super) async fn latency(
         let seconds = duration.as_secs();
         match format {
             "hlog" => download(TEXT, latencies.interval_log(started, duration)),
-            "json" => json(
+            "json" => reply::<RecordLatencies>(
                 StatusCode::OK,
-                &serde_json::json!({ "seconds": seconds, "cores_not_responding": hung, "latencies": latencies.rows() }),
+                &LatencyReport { seconds, cores_not_responding: hung, latencies: latencies.rows() },
             ),
             _ => {
                 let mut page = match latencies.rows().as_slice() {
@@ -154,13 +148,9 @@ pub(super) async fn latency(
 }
 
 /// `GET /debug/flame`: a CPU profile of one core, or of all threads.
-pub(super) async fn flame(
-    State(state): Shared,
-    Extension(client): Extension<Client>,
-    uri: Uri,
-) -> Result<Response, DebugError> {
+pub(super) async fn flame(state: &AdminState, client: &Client, uri: &Uri) -> Result<Response, DebugError> {
     let Parameters { duration, cores, format } =
-        Parameters::parse(&uri, state.info.cores, ["svg", "pprof", "folded"])?;
+        Parameters::parse(uri, state.info.cores, ["svg", "pprof", "folded"])?;
     let permit = CPU_PROFILE.try_acquire().map_err(|_| ProfileError::Busy)?;
     client.exemption.acquire(EXEMPTION_ACCOUNT);
     let start = move || Ok::<_, ProfileError>((Profiler::start(threads(cores)?, duration)?, permit));

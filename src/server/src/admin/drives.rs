@@ -1,18 +1,16 @@
 //! The `/drives` routes, and the requests with which they reach the manager of the drives.
 
 use axum::{
-    Extension,
-    extract::State,
-    http::{Request, StatusCode, Uri},
+    http::{StatusCode, Uri},
     response::Response,
 };
-use stria_api::drives::DriveStatus;
+use stria_api::{drives::DriveStatus, routes::admin::ListDrives};
 use stria_base::Credentials;
 use stria_datadir::drives::DriveSpec;
 use stria_http::Query;
 use tokio::sync::{mpsc, oneshot};
 
-use super::{Shared, Signature, access, json, text};
+use super::{PortSettings, reply, text};
 
 pub(super) const RECOVERY_HINT: &str = "hint: `stria cluster read-only on` serves reads meanwhile; if one drive of a mirror is lost, run `stria drive replace` or `remove`; if too many drives are lost for good, stop the server and run `stria cluster recover` with its options";
 
@@ -94,44 +92,14 @@ pub(super) fn parameter(uri: &Uri, name: &str) -> Option<String> {
 }
 
 /// `GET /drives`
-pub(super) async fn list(State(state): Shared) -> Response {
-    let Some(drives) = &state.settings.drives else { return has_one_drive() };
-    json(StatusCode::OK, &drives.list().await)
+pub(super) async fn list(settings: &PortSettings) -> Response {
+    let Some(drives) = &settings.drives else { return has_one_drive() };
+    reply::<ListDrives>(StatusCode::OK, &drives.list().await)
 }
 
 /// `POST /drives/add|remove|replace?drives=DIR[=DEVICE]&node=ID`
-pub(super) async fn change(
-    State(state): Shared,
-    Extension(Signature(signed)): Extension<Signature>,
-    uri: Uri,
-) -> Response {
-    let Some(drives) = &state.settings.drives else { return has_one_drive() };
-    execute(drives, &uri, signed.is_some()).await
-}
-
-/// Like [`change`], for a local client before any node serves. The survivor of a mirror cannot
-/// start without such a command.
-pub(super) async fn change_while_starting(drives: &DriveSender, request: &Request<()>) -> Response {
-    let root = drives.root_credentials().await;
-    let signed = root.and_then(|root| access::RootAccess::new(root).verify(request));
-    execute(drives, request.uri(), signed.is_some()).await
-}
-
-async fn execute(drives: &DriveSender, uri: &Uri, is_signed: bool) -> Response {
-    let change = match uri.path() {
-        "/drives/add" => DriveChange::Add,
-        "/drives/remove" => DriveChange::Remove,
-        "/drives/replace" => DriveChange::Replace,
-        _ => {
-            return text(
-                StatusCode::NOT_FOUND,
-                "unknown command; available under /drives: /add, /remove, /replace",
-            );
-        }
-    };
-    if !is_signed {
-        return text(StatusCode::FORBIDDEN, access::UNSIGNED);
-    }
+pub(super) async fn change(settings: &PortSettings, change: DriveChange, uri: &Uri) -> Response {
+    let Some(drives) = &settings.drives else { return has_one_drive() };
     let parse = |spec: String| spec.parse::<DriveSpec>().ok().filter(|_| spec.starts_with('/')).ok_or(());
     let drive = parameter(uri, "drives").filter(|spec| !spec.is_empty()).map(parse).transpose();
     let (Ok(drive), Ok(node)) = (drive, parameter(uri, "node").map(|id| id.parse()).transpose()) else {

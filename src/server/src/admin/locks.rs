@@ -2,10 +2,11 @@
 //! port.
 //!
 //! ```text
-//! POST   /cluster/locks/NAME?owner=ID[&slots=N|&parties=N][&lease=SECONDS][&wait=SECONDS]   acquire
-//! PUT    /cluster/locks/NAME/TICKET[?wait=SECONDS]                                          renew
-//! DELETE /cluster/locks/NAME/TICKET                                                         release
-//! GET    /cluster/locks[/NAME]                                                              inspect
+//! POST   /cluster/locks/NAME?owner=ID[&slots=N|&parties=N][&lease=SECONDS][&wait=SECONDS]
+//! acquire PUT    /cluster/locks/NAME/TICKET[?wait=SECONDS]
+//! renew DELETE /cluster/locks/NAME/TICKET
+//! release GET    /cluster/locks[/NAME]
+//! inspect
 //! ```
 //!
 //! Lock names are scoped to the caller's account. A data core authorizes each request against the
@@ -16,7 +17,10 @@ use std::{net::IpAddr, time::Duration};
 
 use hyper::{Request, StatusCode};
 use std::rc::Rc;
-use stria_api::cluster::{LockRequestStatus, LockStatus};
+use stria_api::{
+    cluster::{LockRequestStatus, LockStatus},
+    routes::admin::{AcquireLock, GetLock, ListLocks},
+};
 use stria_base::CoreId;
 use stria_env::Env;
 use stria_gateway::context::{control::LockRequest, cores::Cores};
@@ -45,12 +49,13 @@ const WAIT_S_MAX: u64 = 30;
 /// Maximum length of a lock name or an owner name, in bytes.
 const NAME_BYTES_MAX: usize = 128;
 
-/// Authorizes and executes a request that arrived on the admin port from `peer`.
+/// Authorizes and executes a request that arrived on the admin port. `connection` has the client's
+/// address and TLS version.
 pub(super) async fn handle<B>(
     request: &Request<B>,
     cluster: Option<&ClusterHandle>,
     cores: &Cores,
-    peer: IpAddr,
+    connection: (IpAddr, Option<&'static str>),
     exemption: &EvictionExemption,
 ) -> AdminResponse {
     let path =
@@ -58,7 +63,7 @@ pub(super) async fn handle<B>(
     let Some((head, path)) = head_of(request).zip(path) else {
         return text_response(StatusCode::BAD_REQUEST, "the request is malformed");
     };
-    match authorize(cores, head, path.to_owned(), peer).await {
+    match authorize(cores, head, path.to_owned(), connection).await {
         Ok(request) => execute(&request, cluster, exemption).await,
         Err(error) => text_response(
             StatusCode::from_u16(error.status()).unwrap_or(StatusCode::FORBIDDEN),
@@ -68,12 +73,17 @@ pub(super) async fn handle<B>(
 }
 
 /// Has the first core authorize a request. `path` is the part of its path that follows `/locks`.
-async fn authorize(cores: &Cores, head: Head, path: String, peer: IpAddr) -> Result<LockRequest, S3Error> {
+async fn authorize(
+    cores: &Cores,
+    head: Head,
+    path: String,
+    connection: (IpAddr, Option<&'static str>),
+) -> Result<LockRequest, S3Error> {
     let (reply, decision) = tokio::sync::oneshot::channel();
     let decide = move |core: &Rc<CoreState>| {
         let state = core.clone();
         core.env.spawn(async move {
-            drop(reply.send(authorize_for_admin_port(&state, &head, &path, peer).await))
+            drop(reply.send(authorize_for_admin_port(&state, &head, &path, connection).await))
         });
     };
     cores.send(CoreId(0), decide).await;
@@ -143,7 +153,7 @@ async fn execute(
         (Method::Get | Method::Head, _, None) => {
             let locks = cluster.state().locks.clone();
             match locks.get(&target.name) {
-                Some(lock) => json_response(StatusCode::OK, &lock_status(name, lock)),
+                Some(lock) => json_response::<GetLock>(StatusCode::OK, &lock_status(name, lock)),
                 None => {
                     text_response(StatusCode::NOT_FOUND, "no such lock: it is neither held nor requested")
                 }
@@ -224,7 +234,7 @@ impl LockTarget<'_> {
                 .is_none_or(|account| account == of)
                 .then(|| LockStatus { account: Some(of.into()), ..lock_status(name, lock) })
         });
-        json_response(StatusCode::OK, &of_account.collect::<Vec<_>>())
+        json_response::<ListLocks>(StatusCode::OK, &of_account.collect())
     }
 
     /// Commits a change, waits up to `wait_s` seconds for the lock to be granted, and reports the
@@ -271,7 +281,7 @@ impl LockTarget<'_> {
             Some((lock, request)) => {
                 let status =
                     if request.fencing_token.is_some() { StatusCode::OK } else { StatusCode::ACCEPTED };
-                json_response(status, &request_status(lock, request))
+                json_response::<AcquireLock>(status, &request_status(lock, request))
             }
             None => text_response(StatusCode::NOT_FOUND, stria_locks::LockError::NoSuchRequest),
         }

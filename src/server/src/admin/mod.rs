@@ -1,9 +1,8 @@
 //! The admin port: health, metrics, profiling, scrubbing, backups, cluster management and the web
 //! console. Runs on the control thread.
 //!
-//! No request to this port changes stored objects, and every change needs a signature or a local
-//! client. Every request first passes `access::authorize`, so a new command is restricted to local
-//! clients and root unless `auth::cluster` gives it an action. No handler reads a request body.
+//! No request to this port changes stored objects. Every request is admitted by its row in
+//! [`stria_api::routes::admin`] before its handler runs, and no handler reads a request body.
 
 pub mod access;
 pub mod backup;
@@ -13,6 +12,7 @@ pub mod console;
 mod core_queries;
 mod debug;
 pub mod drives;
+mod jobs;
 pub mod locks;
 pub mod period;
 mod read_only;
@@ -23,37 +23,55 @@ pub mod transport;
 pub mod volume_watch;
 
 use std::{
-    net::IpAddr,
+    io,
+    net::Ipv4Addr,
+    os::{linux::net::SocketAddrExt, unix::net},
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     time::{Duration, Instant},
 };
 
 use axum::{
-    Extension, Router,
-    extract::{Request, State},
-    http::{StatusCode, header},
-    middleware::{from_fn, from_fn_with_state},
+    http::{Request, StatusCode, header},
     response::{IntoResponse, Response},
-    routing::{MethodRouter, any, get, post},
 };
-use hyper::{body::Incoming, service::Service};
-use hyper_util::service::TowerToHyperService;
-use stria_base::Secret;
+use stria_api::{
+    routes::{
+        self as table, Audit, Call, NoRoute, PathParameters, Route,
+        admin::{Access, Endpoint, ROUTES},
+    },
+    server::ScrubSettings,
+};
+use stria_base::{Credentials, Secret};
 use stria_config::Config;
 use stria_gateway::{
-    context::{cores::Cores, lease::MetadataLease, read_only::ReadOnlySwitch},
-    telemetry::logs::Writers,
+    context::{cores::Cores, lease::MetadataLease, read_only::ReadOnlySwitch, shards::BackupHoldStep},
+    telemetry::logs::{AdminEntry, Writers},
 };
+use stria_node::Pass;
 use stria_peer::limiter::{ConnectionLimiter, EvictionExemption};
 use stria_sigv4::Verified;
-use tokio::sync::watch;
+use tokio::{
+    net::{TcpListener, UnixListener},
+    sync::watch,
+};
 
-use self::{access::RootAccess, cluster::Client, core_queries::CoreQueries, drives::DriveSender};
+use self::{
+    access::RootAccess,
+    cluster::Client,
+    core_queries::CoreQueries,
+    drives::{DriveChange, DriveSender},
+    transport::{AdminCertificate, OverTls},
+};
 pub use self::{cluster::ClusterHandle, running_node::RunningNode};
 
+type AdminRoute = Route<Endpoint, Access>;
+
+/// The pause after a failed `accept`, which usually means a lack of file descriptors. The next free
+/// one is left to the S3 port.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 const TEXT: &str = "text/plain; charset=utf-8";
 /// Time limit for a client to send a request head.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
@@ -88,9 +106,11 @@ pub struct ServerInfo {
     pub is_stopping: Arc<AtomicBool>,
     /// Whether the start is over, which with several drives includes waiting for the slower ones.
     pub is_ready: Arc<AtomicBool>,
+    /// The number of declarations that could not be applied.
+    pub setup_errors: Arc<AtomicUsize>,
     /// The lease under which the cores serve.
     pub lease: MetadataLease,
-    /// The bearer token that `/metrics`, `/top` and `/usage` require, if any.
+    /// The bearer token that `/metrics` requires, if any.
     pub metrics_token: Option<Secret>,
     /// Verifies root's signatures.
     pub root: RootAccess,
@@ -98,19 +118,6 @@ pub struct ServerInfo {
     pub logs: Writers,
     /// The nodes that are running.
     pub nodes: watch::Receiver<Vec<RunningNode>>,
-}
-
-/// The scrub options, as `GET /scrub` reports them.
-#[derive(Clone, Copy, serde::Serialize)]
-pub struct ScrubSettings {
-    /// The period of deep scrubs.
-    pub period_seconds: u64,
-    /// The period of shallow scrubs.
-    pub shallow_period_seconds: u64,
-    /// The maximum share of a drive's time.
-    pub share_percent: u32,
-    /// One in this many writes is read back; 0 disables this.
-    pub readback_one_in: u64,
 }
 
 /// The state of all handlers.
@@ -135,177 +142,249 @@ impl AdminState {
 struct PortSettings {
     /// The host in the option `admin-listen`. Requests may use it in their `Host` header.
     name: Option<String>,
+    /// Whether only health checks and local clients may use plain HTTP.
+    requires_tls: bool,
     /// Reaches the manager of the drives; `None` on a host with one drive.
     drives: Option<DriveSender>,
     read_only: ReadOnlySwitch,
     /// The root credentials of the options, and the data directory that has them otherwise.
-    given_root: Option<stria_base::Credentials>,
+    given_root: Option<Credentials>,
     data: std::path::PathBuf,
+}
+
+impl PortSettings {
+    /// Reads the root credentials, before any node serves.
+    async fn root_credentials(&self) -> Option<Credentials> {
+        if let Some(drives) = &self.drives {
+            return drives.root_credentials().await;
+        }
+        let (given, data) = (self.given_root.clone(), self.data.clone());
+        blocking::blocking(move || given.or_else(|| stria_datadir::read_credentials(&data).ok()?)).await
+    }
 }
 
 /// The admin port. It responds from the start, because a node may wait hours for its peers.
 pub struct AdminPort {
     settings: Arc<PortSettings>,
-    router: watch::Sender<Option<Router>>,
+    state: watch::Sender<Option<Arc<AdminState>>>,
 }
 
 impl AdminPort {
-    /// Serves `listener` until the process exits. Until [`Self::open`], it only serves `/drives`
-    /// and `/read-only`.
+    /// Serves `listener` and its Unix sockets until the process exits. Until [`Self::open`], it
+    /// only serves `/health`, and to local clients `/drives` and `/read-only`.
     ///
     /// # Errors
-    /// If the listener cannot be used.
+    /// If the listener cannot be used, or another process has one of the sockets.
     pub fn start(
         listener: std::net::TcpListener,
         config: &Config,
         drives: Option<DriveSender>,
         read_only: ReadOnlySwitch,
-    ) -> std::io::Result<Self> {
+    ) -> io::Result<Self> {
+        let settings = Arc::new(PortSettings {
+            name: config.admin_name.clone(),
+            requires_tls: config.admin_tls,
+            drives,
+            read_only,
+            given_root: config.given_root_credentials(),
+            data: config.data.clone(),
+        });
+        let (state, waits_until) = (watch::Sender::default(), tokio::time::Instant::now() + STARTUP_WAIT);
+        let service = AdminService { settings: settings.clone(), state: state.subscribe(), waits_until };
+        for name in stria_api::socket_names(listener.local_addr()?) {
+            let in_use =
+                |error: io::Error| io::Error::new(error.kind(), format!("the socket @{name}: {error}"));
+            let socket =
+                net::UnixListener::bind_addr(&net::SocketAddr::from_abstract_name(&name)?).map_err(in_use)?;
+            socket.set_nonblocking(true)?;
+            tokio::spawn(service.clone().serve_local(UnixListener::from_std(socket)?));
+        }
         listener.set_nonblocking(true)?;
-        let (given_root, data) = (config.given_root_credentials(), config.data.clone());
-        let settings =
-            Arc::new(PortSettings { name: config.admin_name.clone(), drives, read_only, given_root, data });
-        let (listener, router) = (tokio::net::TcpListener::from_std(listener)?, watch::Sender::default());
-        tokio::spawn(serve(
-            listener,
-            transport::AdminCertificate::new(config),
-            settings.clone(),
-            router.subscribe(),
-        ));
-        Ok(Self { settings, router })
+        tokio::spawn(service.serve_remote(TcpListener::from_std(listener)?, AdminCertificate::new(config)));
+        Ok(Self { settings, state })
     }
 
     /// Serves all routes from now on. Only the first call has an effect.
     pub fn open(&self, info: impl FnOnce() -> ServerInfo) {
-        if self.router.borrow().is_none() {
+        if self.state.borrow().is_none() {
             let (info, settings) = (info(), self.settings.clone());
             let state = AdminState { queries: CoreQueries::new(info.data_cores.clone()), info, settings };
-            self.router.send_replace(Some(router(Arc::new(state))));
+            self.state.send_replace(Some(Arc::new(state)));
         }
     }
 }
 
-type Shared = State<Arc<AdminState>>;
+/// An admitted request.
+struct AdminCall<'a> {
+    route: &'static AdminRoute,
+    path: PathParameters<'a>,
+    request: &'a Request<()>,
+    client: Client,
+    /// The signature of root, or of a user whose policies allow the request.
+    signed: Option<Verified>,
+}
 
-/// The verified signature of root, or of a user whose policies allow the request.
-/// `access::authorize` adds it to each request.
+/// The part of the port that each connection has.
 #[derive(Clone)]
-struct Signature(Option<Verified>);
-
-fn router(state: Arc<AdminState>) -> Router {
-    let admin_header = from_fn(access::require_admin_header);
-    let replay = from_fn_with_state(state.clone(), access::reject_replay);
-    let command =
-        |route: MethodRouter<_>| route.route_layer(admin_header.clone()).route_layer(replay.clone());
-    let commands = Router::new()
-        .route("/scrub/shallow", command(post(routes::start_shallow_scrub)))
-        // The former name of the route above.
-        .route("/scrub/light", command(post(routes::start_shallow_scrub)))
-        .route("/scrub/deep", command(post(routes::start_deep_scrub)))
-        .route("/backup", command(post(backup::begin)))
-        .route("/backup/renew", command(post(backup::renew)))
-        .route("/backup/end", command(post(backup::end)))
-        .route("/drives/{change}", command(post(drives::change)))
-        .route("/debug/flame", command(get(debug::flame)))
-        .route("/debug/latency", command(get(debug::latency)));
-    let statistics = Router::new()
-        .route("/top", get(routes::top).route_layer(admin_header.clone()))
-        .route("/usage", get(routes::usage).route_layer(admin_header.clone()))
-        .route("/metrics", get(routes::metrics))
-        .route("/metrics/prometheus", get(routes::metrics))
-        .route_layer(from_fn_with_state(state.clone(), access::require_metrics_token));
-    Router::new()
-        .route("/drives", get(drives::list))
-        .route("/health", get(routes::health))
-        .route("/scrub", get(routes::scrub_status))
-        .route("/wait", get(routes::wait))
-        .route("/cluster/{*route}", any(cluster_request))
-        .merge(commands)
-        .merge(statistics)
-        .fallback(async || {
-            text(
-                StatusCode::NOT_FOUND,
-                "unknown route; available: /cluster/status, /debug/flame, /debug/latency, /drives, /health, /metrics, /scrub, /wait",
-            )
-        })
-        .layer(from_fn_with_state(state.clone(), access::authorize))
-        .with_state(state)
-}
-
-async fn serve(
-    listener: tokio::net::TcpListener,
-    mut certificate: transport::AdminCertificate,
+struct AdminService {
     settings: Arc<PortSettings>,
-    router: watch::Receiver<Option<Router>>,
-) {
-    let waits_until = tokio::time::Instant::now() + STARTUP_WAIT;
-    let mut limiter = ConnectionLimiter::default();
-    loop {
-        let Ok((stream, peer)) = listener.accept().await else {
-            // `accept` usually fails for lack of file descriptors. Leave the next free one to the
-            // S3 port.
-            tokio::time::sleep(Duration::from_millis(100)).await;
-            continue;
+    state: watch::Receiver<Option<Arc<AdminState>>>,
+    waits_until: tokio::time::Instant,
+}
+
+impl AdminService {
+    async fn serve_remote(self, listener: TcpListener, mut certificate: AdminCertificate) {
+        let mut limiter = ConnectionLimiter::default();
+        loop {
+            let Ok((stream, peer)) = listener.accept().await else {
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                continue;
+            };
+            let (address, exemption) = (peer.ip().to_canonical(), EvictionExemption::default());
+            let client =
+                Client { is_local: false, is_delegated: false, address, exemption: exemption.clone() };
+            let service = self.clone();
+            let respond = move |request| service.clone().respond(request, client.clone());
+            let connection = transport::serve_remote(stream, certificate.current(), respond);
+            limiter.add(address, tokio::spawn(connection).abort_handle(), exemption);
+        }
+    }
+
+    async fn serve_local(self, listener: UnixListener) {
+        // Other users of the machine have their own limit, so that they cannot evict a command.
+        let (own_user, mut limiters) =
+            (rustix::process::geteuid().as_raw(), <[ConnectionLimiter; 2]>::default());
+        loop {
+            let Ok((stream, _)) = listener.accept().await else {
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                continue;
+            };
+            let is_local = stream.peer_cred().is_ok_and(|peer| [0, own_user].contains(&peer.uid()));
+            let (address, exemption) = (Ipv4Addr::LOCALHOST.into(), EvictionExemption::default());
+            let client = Client { is_local, is_delegated: false, address, exemption: exemption.clone() };
+            let service = self.clone();
+            let respond = move |request| service.clone().respond(request, client.clone());
+            let connection = transport::serve_local(stream, respond);
+            limiters[usize::from(is_local)].add(address, tokio::spawn(connection).abort_handle(), exemption);
+        }
+    }
+
+    /// Admits a request, runs it, and writes its audit record.
+    async fn respond(mut self, request: Request<()>, mut client: Client) -> Response {
+        let (method, uri) = (request.method().as_str(), request.uri());
+        let found = table::find(ROUTES, method, uri.path());
+        // These are the remedy for a start that does not end.
+        if !found.as_ref().is_ok_and(|(route, _)| route.access == Access::LocalRoot) {
+            drop(tokio::time::timeout_at(self.waits_until, self.state.wait_for(Option::is_some)).await);
+        }
+        let state = self.state.borrow().clone();
+        let console = state.as_ref().and_then(|state| state.info.console.as_ref()?.respond(&request));
+        let (route, path) = match (console, found) {
+            (Some(response), _) => return response,
+            (None, Ok(found)) => found,
+            (None, Err(_)) if state.is_none() => return still_starting(&self.settings),
+            (None, Err(mismatch)) => return no_route(mismatch),
         };
-        let address: IpAddr = peer.ip().to_canonical();
-        let is_local = address.is_loopback()
-            || stream.local_addr().is_ok_and(|local| local.ip().to_canonical() == address);
-        let exemption = EvictionExemption::default();
-        let client = Client { is_local, is_delegated: false, address, exemption: exemption.clone() };
-        let (settings, router) = (settings.clone(), router.clone());
-        let respond = move |mut request: Request<Incoming>| {
-            request.extensions_mut().insert(client.clone());
-            let (settings, mut router) = (settings.clone(), router.clone());
-            async move {
-                if request.uri().path().starts_with(read_only::PATH) {
-                    return read_only::handle(&settings, request.map(drop), is_local).await;
-                }
-                let opened = tokio::time::timeout_at(waits_until, router.wait_for(Option::is_some));
-                let router = opened.await.ok().and_then(|router| router.ok()?.clone());
-                match router {
-                    Some(router) => TowerToHyperService::new(router).call(request).await.into_response(),
-                    None => respond_while_starting(&settings, request.map(drop), is_local).await,
-                }
+        let is_for_a_start = route.endpoint == Endpoint::GetHealth || route.access == Access::LocalRoot;
+        if state.is_none() && !client.is_local && !is_for_a_start {
+            return still_starting(&self.settings);
+        }
+        let admitted = access::admit((&self.settings, state.as_deref()), route, &request, &mut client).await;
+        let signed = admitted.as_ref().ok().and_then(Option::as_ref);
+        let (access_key, address) = (signed.map(|signed| signed.access_key.to_string()), client.address);
+        let response = match admitted {
+            Ok(signed) => {
+                run(
+                    &self.settings,
+                    state.as_deref(),
+                    AdminCall { route, path, request: &request, client, signed },
+                )
+                .await
             }
+            Err(refusal) => refusal,
         };
-        let connection = transport::serve_connection(stream, certificate.current(), respond);
-        limiter.add(address, tokio::spawn(connection).abort_handle(), exemption);
-    }
-}
-
-/// Responds before any node serves. Only a local client can then see and change the drives.
-async fn respond_while_starting(settings: &PortSettings, request: Request<()>, is_local: bool) -> Response {
-    let is_trusted = is_local && access::may_be_local(&request, settings.name.as_deref());
-    let message = "the server is still starting; its log shows what it is waiting for";
-    match &settings.drives {
-        Some(drives) if is_trusted && request.uri().path() == "/drives" => {
-            json(StatusCode::OK, &drives.list().await)
-        }
-        Some(drives)
-            if is_trusted && request.method() == "POST" && request.uri().path().starts_with("/drives/") =>
+        let status = response.status().as_u16();
+        if let Some(state) =
+            state.filter(|_| route.audit == Audit::Always || matches!(status, 401 | 403 | 421))
         {
-            drives::change_while_starting(drives, &request).await
+            let (access_key, path) = (access_key.as_deref(), uri.path());
+            state.info.logs.audit(&AdminEntry { client: address, access_key, method, path, status });
         }
-        Some(_) => text(StatusCode::SERVICE_UNAVAILABLE, &format!("{message}\n{}", drives::RECOVERY_HINT)),
-        None => text(StatusCode::SERVICE_UNAVAILABLE, message),
+        response
     }
 }
 
-/// Handles `/cluster/...`. These routes do their own method dispatch and replay protection.
-async fn cluster_request(
-    State(state): Shared,
-    Extension(client): Extension<Client>,
-    Extension(Signature(signed)): Extension<Signature>,
-    request: Request,
-) -> Response {
+/// Runs an admitted request. `state` is `None` until a node serves.
+async fn run(settings: &PortSettings, state: Option<&AdminState>, call: AdminCall<'_>) -> Response {
+    use Endpoint::*;
+    let uri = call.request.uri();
+    match (call.route.endpoint, state) {
+        (EnableStaleReads, _) => read_only::enable(&settings.read_only),
+        (DisableStaleReads, _) => read_only::disable(&settings.read_only),
+        // The survivor of a mirror cannot start without one of these commands.
+        (ListDrives | AddDrive | RemoveDrive | ReplaceDrive, None) if settings.drives.is_none() => {
+            still_starting(settings)
+        }
+        (ListDrives, _) => drives::list(settings).await,
+        (AddDrive, _) => drives::change(settings, DriveChange::Add, uri).await,
+        (RemoveDrive, _) => drives::change(settings, DriveChange::Remove, uri).await,
+        (ReplaceDrive, _) => drives::change(settings, DriveChange::Replace, uri).await,
+        (GetHealth, None) => routes::health_while_starting(settings).await,
+        (_, None) => still_starting(settings),
+        (GetHealth, Some(state)) => routes::health(state).await,
+        (GetMetrics, Some(state)) => routes::metrics(state).await,
+        (GetUsage, Some(state)) => routes::usage(state).await,
+        (GetTop, Some(state)) => routes::top(state).await,
+        (ListJobs, Some(state)) => jobs::list(state).await,
+        (GetScrub, Some(state)) => routes::scrub_status(state).await,
+        (StartShallowScrub, Some(state)) => routes::start_scrub(state, Pass::Shallow).await,
+        (StartDeepScrub, Some(state)) => routes::start_scrub(state, Pass::Deep).await,
+        (RecordLatencies, Some(state)) => debug::latency(state, &call.client, uri).await.into_response(),
+        (RecordCpuProfile, Some(state)) => debug::flame(state, &call.client, uri).await.into_response(),
+        (WaitForWrite, Some(state)) => routes::wait(state, uri).await,
+        (BeginHold, Some(state)) => backup::begin(state, uri).await,
+        (RenewHold, Some(state)) => backup::update_hold(state, BackupHoldStep::Renew, uri).await,
+        (EndHold, Some(state)) => backup::update_hold(state, BackupHoldStep::End, uri).await,
+        (_, Some(state)) => run_on_cluster(state, call).await,
+    }
+}
+
+/// Runs a route below `/cluster` on the most responsive node.
+async fn run_on_cluster(state: &AdminState, call: AdminCall<'_>) -> Response {
     let Some(node) = state.best_node() else { return drives::none_running() };
-    let (request, cluster) = (request.map(drop), node.cluster.as_ref());
-    let (status, content_type, body) = if request.uri().path().starts_with(locks::PATH) {
-        locks::handle(&request, cluster, &state.queries.cores, client.address, &client.exemption).await
+    let (status, content_type, body) = if call.route.access == Access::Lock {
+        let tls_version = call.request.extensions().get::<OverTls>().map(|tls| tls.version);
+        let connection = (call.client.address, tls_version);
+        locks::handle(
+            call.request,
+            node.cluster.as_ref(),
+            &state.queries.cores,
+            connection,
+            &call.client.exemption,
+        )
+        .await
     } else {
-        cluster::handle(&request, cluster, client, signed).await
+        cluster::handle(call, node.cluster.as_ref()).await
     };
     (status, [(header::CONTENT_TYPE, content_type)], body).into_response()
+}
+
+fn still_starting(settings: &PortSettings) -> Response {
+    let hint = settings.drives.as_ref().map_or("", |_| drives::RECOVERY_HINT);
+    let message = format!("the server is still starting; its log shows what it is waiting for\n{hint}");
+    text(StatusCode::SERVICE_UNAVAILABLE, &message)
+}
+
+fn no_route(mismatch: NoRoute) -> Response {
+    let status =
+        if mismatch == NoRoute::Path { StatusCode::NOT_FOUND } else { StatusCode::METHOD_NOT_ALLOWED };
+    let available = ROUTES.iter().map(|route| format!("\n  {} {}", route.method, route.paths[0]));
+    text(status, &format!("unknown route; available:{}", String::from_iter(available)))
+}
+
+/// Returns the response of the route `C`.
+fn reply<C: Call>(status: StatusCode, response: &C::Response) -> Response {
+    json(status, response)
 }
 
 /// Returns a plain-text response that ends with one newline.

@@ -3,33 +3,42 @@
 use std::{collections::BTreeSet, path::PathBuf, sync::atomic::Ordering};
 
 use axum::{
-    extract::State,
     http::{StatusCode, Uri, header},
     response::{IntoResponse, Response},
 };
-use serde_json::{Value, json};
-use stria_api::drives::{DriveState, DriveStatus};
+use stria_api::{
+    drives::{DriveState, DriveStatus},
+    routes::admin::{GetHealth, GetScrub, GetTop, GetUsage},
+    server::{
+        BucketQuota, BucketUsage, DriveLabel, Health, HealthDetails, KnownCorruption, ScrubStatus,
+        ShardScrub, Usage, VolumeUsage,
+    },
+};
 use stria_gateway::{
     context::{DriveName, shards::Flushed},
     handlers::receipt::Receipt,
     telemetry::{
         metrics,
-        metrics::{CorruptionReport, Exposition, ShardReport, VolumeSpace, exposition::CONTENT_TYPE},
+        metrics::{
+            CoreReport, CorruptionReport, Exposition, ShardReport, VolumeSpace, exposition::CONTENT_TYPE,
+        },
         sample::sample,
     },
 };
 use stria_meta::Bucket;
 use stria_node::{Pass, describe};
+use stria_supervisor::{node_stats, redundancy::unavailable_pgs};
 
-use super::{AdminState, Shared, cluster, drives, json, text};
+use super::{AdminState, PortSettings, cluster, drives, reply, text};
 
 /// `GET /health`. Returns 503 during startup and shutdown, and whenever the host cannot serve or
 /// its only drive needs attention. One of several drives only degrades it. Responds within twice
 /// the timeout of a core query, even if a core hangs.
-pub(super) async fn health(State(state): Shared) -> Response {
+pub(super) async fn health(state: &AdminState) -> Response {
     let (info, reports) = (&state.info, state.queries.reports().await);
-    let cores = |test: fn(&ShardReport) -> bool| -> BTreeSet<u16> {
-        metrics::shards(&reports).filter(|shard| test(shard)).map(|shard| shard.core).collect()
+    let cores = |test: fn(&ShardReport) -> bool| {
+        let shards = metrics::shards(&reports).filter(|shard| test(shard));
+        Vec::from_iter(BTreeSet::from_iter(shards.map(|shard| shard.core)))
     };
     let hung: Vec<u16> =
         (0..info.cores).filter(|core| reports.iter().all(|report| report.core != *core)).collect();
@@ -63,38 +72,87 @@ pub(super) async fn health(State(state): Shared) -> Response {
         |states: &[(&'static str, bool)]| states.iter().find_map(|(name, applies)| applies.then_some(*name));
     let (outage, problem) =
         (first(&outages), first(&[("degraded", is_degraded), ("full", !full.is_empty())]));
-    // These concern the whole cluster, so they do not make this host fail the check.
-    let unavailable_pgs = count_unavailable_pgs(&state);
-    let mut body = json!({
-        "status": outage.or(problem).unwrap_or(if unavailable_pgs > 0 { "degraded" } else { "ok" }),
-        "version": env!("CARGO_PKG_VERSION"),
-        "pid": std::process::id(),
-        "s3": info.s3,
-        "uptime_seconds": info.started.elapsed().as_secs(),
-        "cores": info.cores,
-        "cores_not_responding": hung,
-        "cores_loading_index": loading,
-        "cores_with_failed_log": failed,
-        "cores_with_missing_volume": missing,
-        "cores_with_full_volume": full,
-        "drive_not_responding": is_drive_hung,
-        "metadata_lost": is_metadata_lost,
-        "pgs_needing_repair": needing_repair,
-        "pgs_unavailable": unavailable_pgs,
-        "root_keys_missing": info.missing_root_keys,
-        "sync": info.sync,
-    });
-    if let Some(DriveHealth { up, down }) = &drives {
-        (body["drives_up"], body["drives_down"]) = (json!(up), json!(down));
-    }
-    let is_healthy = outage.is_none() && (problem.is_none() || drives.is_some());
-    json(if is_healthy { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }, &body)
+    let findings = Findings::of(state, &reports);
+    let status =
+        outage.or(problem).unwrap_or(if findings == Findings::default() { "ok" } else { "degraded" });
+    let details = HealthDetails {
+        s3: info.s3.clone(),
+        process: info.process_id.clone(),
+        uptime_seconds: info.started.elapsed().as_secs(),
+        cores: info.cores,
+        cores_not_responding: hung,
+        cores_loading_index: loading,
+        cores_with_failed_log: failed,
+        cores_with_missing_volume: missing,
+        cores_with_full_volume: full,
+        drive_not_responding: is_drive_hung,
+        metadata_lost: is_metadata_lost,
+        pgs_needing_repair: needing_repair,
+        pgs_unavailable: findings.unavailable_pgs,
+        objects_unreadable: findings.unreadable_objects,
+        corruptions_unrepaired: findings.corruptions,
+        nodes_slow: findings.slow_nodes,
+        declarations_failed: findings.setup_errors,
+        root_keys_missing: info.missing_root_keys.clone(),
+        sync: info.sync.clone(),
+    };
+    // A restart would end the reads of a read-only host.
+    let is_healthy = outage.map_or(problem.is_none() || drives.is_some(), |outage| outage == "read-only");
+    health_response(is_healthy, status, Some(details), drives)
 }
 
-/// Counts the PGs that do not serve, as the cluster status does.
-fn count_unavailable_pgs(state: &AdminState) -> usize {
-    let map = state.best_node().and_then(|node| node.cluster).map(|it| cluster::status::current_map(&it));
-    map.map_or(0, |map| stria_supervisor::redundancy::unavailable_pgs(&map).len())
+/// `GET /health` before any node serves.
+pub(super) async fn health_while_starting(settings: &PortSettings) -> Response {
+    let mut health = None;
+    if let Some(drives) = &settings.drives {
+        let mut drives = drives.local_status().await;
+        drives.retain(|drive| drive.state != DriveState::Starting);
+        health = Some(DriveHealth::of(drives));
+    }
+    health_response(false, "starting", None, health)
+}
+
+fn health_response(
+    is_healthy: bool,
+    status: &str,
+    details: Option<HealthDetails>,
+    drives: Option<DriveHealth>,
+) -> Response {
+    let (drives_up, drives_down) = drives.map(|drives| (drives.up, drives.down)).unzip();
+    let (status, version) = (status.to_owned(), env!("CARGO_PKG_VERSION").to_owned());
+    let health = Health { status, version, pid: std::process::id(), details, drives_up, drives_down };
+    reply::<GetHealth>(if is_healthy { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }, &health)
+}
+
+/// Problems that need an operator, but that neither a restart nor another host would avoid. They do
+/// not make this host fail its health check.
+#[derive(Default, PartialEq, Eq)]
+struct Findings {
+    unavailable_pgs: usize,
+    unreadable_objects: u64,
+    corruptions: u64,
+    slow_nodes: Vec<u16>,
+    setup_errors: usize,
+}
+
+impl Findings {
+    fn of(state: &AdminState, reports: &[CoreReport]) -> Self {
+        let corruptions = metrics::shards(reports).map(|shard| shard.store.scrub.open).sum();
+        let setup_errors = state.info.setup_errors.load(Ordering::Relaxed);
+        let Some(cluster) = state.best_node().and_then(|node| node.cluster) else {
+            return Self { corruptions, setup_errors, ..Self::default() };
+        };
+        let (map, peers) = (cluster::status::current_map(&cluster), cluster.connections.table().peers);
+        let stats = node_stats(&peers, cluster.node, cluster.stats.total(), stria_peer::clock::mono_now());
+        let slow = map.storage_nodes().filter(|(_, node)| node.is_up && node.is_slow);
+        Self {
+            unavailable_pgs: unavailable_pgs(&map).len(),
+            unreadable_objects: stats.values().map(|stats| stats.erasure.unreadable_bodies).sum(),
+            corruptions,
+            setup_errors,
+            slow_nodes: slow.map(|(id, _)| id.0).collect(),
+        }
+    }
 }
 
 /// The drives of a host with several, except for those that have been removed.
@@ -112,7 +170,7 @@ impl DriveHealth {
 }
 
 /// `GET /wait?lsn=RECEIPT`: waits until the write of a receipt is durable.
-pub(super) async fn wait(State(state): Shared, uri: Uri) -> Response {
+pub(super) async fn wait(state: &AdminState, uri: &Uri) -> Response {
     let token = uri.query().and_then(|query| query.split('&').find_map(|part| part.strip_prefix("lsn=")));
     let has_our_cores = |receipt: &Receipt| receipt.frames.iter().all(|(core, _)| core.0 < state.info.cores);
     let Some(receipt) = token.and_then(Receipt::parse).filter(has_our_cores) else {
@@ -138,17 +196,8 @@ pub(super) async fn wait(State(state): Shared, uri: Uri) -> Response {
     }
 }
 
-/// `POST /scrub/shallow`
-pub(super) async fn start_shallow_scrub(State(state): Shared) -> Response {
-    start_scrub(&state, Pass::Shallow).await
-}
-
-/// `POST /scrub/deep`
-pub(super) async fn start_deep_scrub(State(state): Shared) -> Response {
-    start_scrub(&state, Pass::Deep).await
-}
-
-async fn start_scrub(state: &AdminState, pass: Pass) -> Response {
+/// `POST /scrub/shallow` and `POST /scrub/deep`
+pub(super) async fn start_scrub(state: &AdminState, pass: Pass) -> Response {
     let nodes = state.info.nodes.borrow().clone();
     for node in nodes {
         node.scrub_metadata.notify_one();
@@ -158,90 +207,84 @@ async fn start_scrub(state: &AdminState, pass: Pass) -> Response {
 }
 
 /// `GET /scrub`: the scrub options, each shard's progress, and the known corruptions.
-pub(super) async fn scrub_status(State(state): Shared) -> Response {
+pub(super) async fn scrub_status(state: &AdminState) -> Response {
     let progress = |report: &ShardReport| {
         let scrub = &report.store.scrub;
-        let fields = json!({
-            "core": report.core,
-            "bytes_verified": scrub.bytes,
-            "bytes_of_pass": scrub.pass_bytes,
-            "bytes_in_use": scrub.total_bytes,
-            "position": scrub.position(report.pg_count),
-            "deep_passes": scrub.deep_passes,
-            "shallow_passes": scrub.shallow_passes,
-            "deep_begun_ms": scrub.mark.deep_begun_ms,
-            "deep_done_ms": scrub.mark.deep_done_ms,
-            "shallow_done_ms": scrub.mark.shallow_done_ms,
-            "writes_read_back": scrub.read_back,
-            "corruptions_found": scrub.found.iter().sum::<u64>(),
-            "corruptions_unrepaired": scrub.open,
-            "read_only": report.store.needs_repair,
-        });
-        with_drive(fields, report.drive.as_deref())
+        ShardScrub {
+            label: label_of(report.drive.as_deref()),
+            core: report.core,
+            bytes_verified: scrub.bytes,
+            bytes_of_pass: scrub.pass_bytes,
+            bytes_in_use: scrub.total_bytes,
+            position: scrub.position(report.pg_count),
+            deep_passes: scrub.deep_passes,
+            shallow_passes: scrub.shallow_passes,
+            deep_begun_ms: scrub.mark.deep_begun_ms,
+            deep_done_ms: scrub.mark.deep_done_ms,
+            shallow_done_ms: scrub.mark.shallow_done_ms,
+            writes_read_back: scrub.read_back,
+            corruptions_found: scrub.found.iter().sum(),
+            corruptions_unrepaired: scrub.open,
+            read_only: report.store.needs_repair,
+        }
     };
-    let mut body = json!(state.info.scrub);
-    body["cores"] = metrics::shards(&state.queries.reports().await).map(progress).collect();
-    body["corruptions"] = state.queries.corruptions().await.iter().map(corruption_json).collect();
-    body["metadata_lost"] = state.is_metadata_lost().into();
-    json(StatusCode::OK, &body)
+    let cores = metrics::shards(&state.queries.reports().await).map(progress).collect();
+    let corruptions = state.queries.corruptions().await.iter().map(known_corruption).collect();
+    let (settings, metadata_lost) = (state.info.scrub.clone(), state.is_metadata_lost());
+    reply::<GetScrub>(StatusCode::OK, &ScrubStatus { settings, cores, corruptions, metadata_lost })
 }
 
-/// Adds the path and the node of one of several drives to a JSON object.
-fn with_drive(mut fields: Value, drive: Option<&DriveName>) -> Value {
-    if let Some(drive) = drive {
-        (fields["drive"], fields["node"]) = (json!(drive.path), json!(drive.node.0));
+fn label_of(drive: Option<&DriveName>) -> DriveLabel {
+    let (drive, node) = drive.map(|drive| (drive.path.display().to_string(), drive.node.0)).unzip();
+    DriveLabel { drive, node }
+}
+
+fn known_corruption(CorruptionReport { drive, corruption }: &CorruptionReport) -> KnownCorruption {
+    KnownCorruption {
+        label: label_of(drive.as_deref()),
+        kind: corruption.kind.name().to_owned(),
+        volume: corruption.volume.0,
+        offset: corruption.offset,
+        pg: corruption.pg.map(|pg| pg.0),
+        row: const_hex::encode(&corruption.key),
+        repaired: corruption.is_repaired,
+        found_ms: corruption.found_ms,
+        text: describe(corruption),
     }
-    fields
-}
-
-fn corruption_json(CorruptionReport { drive, corruption }: &CorruptionReport) -> Value {
-    let fields = json!({
-        "kind": corruption.kind.name(),
-        "volume": corruption.volume.0,
-        "offset": corruption.offset,
-        "pg": corruption.pg.map(|pg| pg.0),
-        "row": const_hex::encode(&corruption.key),
-        "repaired": corruption.is_repaired,
-        "found_ms": corruption.found_ms,
-        "text": describe(corruption),
-    });
-    with_drive(fields, drive.as_deref())
 }
 
 /// `GET /top`: a sample of all counters and hot keys, for `stria top`.
-pub(super) async fn top(State(state): Shared) -> Response {
+pub(super) async fn top(state: &AdminState) -> Response {
     let (reports, hot_spots) = (state.queries.reports().await, state.queries.cores.hot_spots().await);
     let uptime_s = state.info.started.elapsed().as_secs_f64();
     let drives = match &state.settings.drives {
         Some(drives) => drives.local_status().await,
         None => Vec::new(),
     };
-    json(StatusCode::OK, &sample(uptime_s, &reports, drives, hot_spots))
+    reply::<GetTop>(StatusCode::OK, &sample(uptime_s, &reports, drives, hot_spots))
 }
 
 /// `GET /usage`: the space usage of volumes and buckets.
-pub(super) async fn usage(State(state): Shared) -> Response {
+pub(super) async fn usage(state: &AdminState) -> Response {
     let (reports, buckets) = (state.queries.reports().await, state.queries.buckets().await);
-    let volume = |it: VolumeSpace| {
-        with_drive(
-            json!({ "volume": it.volume, "bytes": it.bytes, "free_bytes": it.free_bytes }),
-            it.drive.as_deref(),
-        )
+    let volume = |VolumeSpace { drive, volume, bytes, free_bytes, .. }| VolumeUsage {
+        label: label_of(drive.as_deref()),
+        volume,
+        bytes,
+        free_bytes,
     };
     let bucket = |(bucket, (objects, bytes)): (&Bucket, (u64, u64))| {
         let quota = bucket.quota.unwrap_or_default();
-        let quota = json!({ "bytes": quota.bytes, "objects": quota.objects });
-        json!({ "name": bucket.name, "objects": objects, "bytes": bytes, "quota": quota })
+        let quota = BucketQuota { bytes: quota.bytes, objects: quota.objects };
+        BucketUsage { name: bucket.name.clone(), objects, bytes, quota }
     };
-    let body = json!({
-        "volumes": metrics::volume_spaces(&reports).into_iter().map(volume).collect::<Vec<_>>(),
-        "buckets": metrics::bucket_sums(&buckets).into_iter().map(bucket).collect::<Vec<_>>(),
-    });
-    json(StatusCode::OK, &body)
+    let volumes = metrics::volume_spaces(&reports).into_iter().map(volume).collect();
+    let buckets = buckets.iter().flat_map(metrics::bucket_sums).map(bucket).collect();
+    reply::<GetUsage>(StatusCode::OK, &Usage { volumes, buckets })
 }
 
 /// `GET /metrics`
-pub(super) async fn metrics(State(state): Shared) -> Response {
+pub(super) async fn metrics(state: &AdminState) -> Response {
     let (info, reports, mut out) = (&state.info, state.queries.reports().await, Exposition::default());
     metrics::cores(&mut out, &reports);
     metrics::storage(&mut out, &reports);
@@ -271,7 +314,7 @@ pub(super) async fn metrics(State(state): Shared) -> Response {
     if reports.len() == usize::from(info.cores)
         && !metrics::shards(&reports).any(|shard| shard.store.is_starting && shard.drive.is_none())
     {
-        metrics::buckets(&mut out, &state.queries.buckets().await);
+        state.queries.buckets().await.iter().for_each(|report| metrics::buckets(&mut out, report));
     }
     ([(header::CONTENT_TYPE, CONTENT_TYPE)], out.into_text()).into_response()
 }

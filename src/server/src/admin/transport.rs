@@ -1,7 +1,7 @@
 //! Connections to the admin port, which serves HTTPS and plain HTTP side by side.
 //!
-//! The first byte tells them apart. Plain HTTP stays available for probes and for the `stria`
-//! commands, which sign their requests and send no secrets. Runs on the thread of the port.
+//! The first byte tells them apart. Plain HTTP stays available for probes, also if the port
+//! requires TLS for everything else. Runs on the thread of the port.
 
 use std::{io, sync::Arc, time::Instant};
 
@@ -19,7 +19,7 @@ use stria_config::{
 use stria_peer::limiter::WriteTimeoutStream;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    net::TcpStream,
+    net::{TcpStream, UnixStream},
     time::timeout,
 };
 use tokio_rustls::TlsAcceptor;
@@ -88,18 +88,35 @@ async fn accept(
     Ok((Box::new(WriteTimeoutStream::new(stream)), None))
 }
 
-/// Passes the requests of one connection to `respond`, until the connection closes.
-pub(crate) async fn serve_connection<F: Future<Output = Response>>(
+/// Passes the requests of a TCP connection to `respond`, until the connection closes.
+pub(crate) async fn serve_remote<F: Future<Output = Response>>(
     stream: TcpStream,
     tls: Option<Arc<ServerConfig>>,
-    respond: impl Fn(Request<Incoming>) -> F,
+    respond: impl Fn(Request<()>) -> F,
 ) {
-    let Ok(Ok((stream, over_tls))) = timeout(HEAD_TIMEOUT, accept(stream, tls)).await else { return };
+    if let Ok(Ok((stream, over_tls))) = timeout(HEAD_TIMEOUT, accept(stream, tls)).await {
+        serve(stream, over_tls, respond).await;
+    }
+}
+
+/// Does the same for a connection to the Unix socket.
+pub(crate) async fn serve_local<F: Future<Output = Response>>(
+    stream: UnixStream,
+    respond: impl Fn(Request<()>) -> F,
+) {
+    serve(Box::new(WriteTimeoutStream::new(stream)), None, respond).await;
+}
+
+async fn serve<F: Future<Output = Response>>(
+    stream: Box<dyn Stream>,
+    over_tls: Option<OverTls>,
+    respond: impl Fn(Request<()>) -> F,
+) {
     let service = service_fn(move |mut request: Request<Incoming>| {
         if let Some(over_tls) = over_tls {
             request.extensions_mut().insert(over_tls);
         }
-        let response = respond(request);
+        let response = respond(request.map(drop));
         async move {
             let mut response = response.await;
             response

@@ -25,9 +25,13 @@ use stria_datadir::{
 };
 use stria_meta::{Command, Consensus};
 use stria_placement::{MapChange, NodeId, NodeState};
-use tokio::{sync::mpsc, task::spawn_local, time::timeout};
+use tokio::{
+    sync::mpsc,
+    task::spawn_local,
+    time::{sleep, timeout},
+};
 
-use super::{DriveError, DriveManager, node::DriveNode};
+use super::{DriveError, DriveManager, START_POLL_INTERVAL, node::DriveNode};
 use crate::{
     admin::cluster::cluster_status,
     admin::{
@@ -42,6 +46,8 @@ use crate::{
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 /// The longest time for which a command, and thus every later one, waits for a new drive.
 const FORMAT_WAIT: Duration = Duration::from_secs(25);
+/// A command waits this long for the node of a new drive to serve.
+const START_WAIT: Duration = Duration::from_secs(8);
 
 pub(super) const NO_QUORUM: &str = "the cluster has no Raft quorum\nhint: bring back the drives that are down; if they are lost for good, see `stria cluster recover`";
 
@@ -325,6 +331,15 @@ impl DriveManager {
             ));
         };
         formatted.expect("a panic aborts the process")?;
+        let is_starting =
+            |node: &Rc<DriveNode>| node.id() == id && node.condition().0 == DriveState::Starting;
+        let started = async {
+            while self.nodes().iter().any(is_starting) {
+                sleep(START_POLL_INTERVAL).await;
+            }
+        };
+        // Until then, the health check counts the drive as down.
+        let _ = timeout(START_WAIT, started).await;
         let mut message = format!("{spec} is now node {id}; follow its progress with `stria cluster status`");
         if !self.config.drives.contains(&spec) {
             message += &format!(

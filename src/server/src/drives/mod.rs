@@ -110,7 +110,7 @@ impl DriveManager {
     async fn run(&self, signals: &mut StopSignals, print: &mut dyn FnMut(&str)) -> Result<(), DriveError> {
         let start = async {
             self.wait_for_start().await?;
-            self.host.set_ready();
+            self.host.finish_start().await;
             self.print_banner(print);
             std::future::pending().await
         };

@@ -28,6 +28,14 @@ pub fn check_budget(config: &Config, drives: usize) -> Result<(), ServeError> {
     }
 }
 
+/// Turns core dumps off, because they would contain the root keys. `prlimit --core` turns them on
+/// again for a running server.
+pub(super) fn disable_core_dumps() {
+    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+    // Lowering a soft limit cannot fail.
+    let _ = setrlimit(Resource::Core, Rlimit { current: Some(0), ..getrlimit(Resource::Core) });
+}
+
 /// Why io_uring is not used although the option `io-backend` allows it; `None` when it is used, or
 /// not wanted.
 pub(super) fn check_backend(config: &Config) -> Result<Option<String>, ServeError> {

@@ -1,19 +1,39 @@
-//! Creates the buckets of the option `create-bucket` that do not exist. It never changes a bucket.
+//! Creates the declared buckets that do not exist. It never changes a bucket.
 //!
-//! Runs before the node's shards start, so a ready server has these buckets.
+//! Runs before the node's shards start, so no client finds such a bucket without its encryption.
 
 use std::time::Duration;
 
-use stria_config::{BucketFeatures, Config};
+use stria_config::{BucketFeature, Config, public_policy};
 use stria_gateway::{context::services::automatic_bucket_pgs, handlers::object::object_lock};
 use stria_meta::{CLOSED_CONFIGS, Command, Consensus, ControlError, MetaError};
 use stria_peer::clock;
+use stria_s3::config::settings::POLICY;
 
 use super::{ServeError, cluster::ControlPlane};
 
 /// A cluster that cannot commit gets this many attempts. The node then starts without the buckets.
 const ATTEMPTS: u32 = 5;
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+const SSE_S3: &str = "<Rule><ApplyServerSideEncryptionByDefault><SSEAlgorithm>AES256</SSEAlgorithm></ApplyServerSideEncryptionByDefault></Rule>";
+
+/// Returns the configurations that give `bucket` its `features`, by name and in their stored form.
+fn settings_of(bucket: &str, features: &[BucketFeature]) -> Vec<(&'static str, String)> {
+    let has = |feature| features.contains(&feature);
+    let mut settings: Vec<_> = object_lock::CONFIGS
+        .into_iter()
+        .filter(|(name, _)| {
+            has(BucketFeature::Locked) || (has(BucketFeature::Versioned) && *name == "versioning")
+        })
+        .map(|(name, text)| (name, text.to_owned()))
+        .collect();
+    if has(BucketFeature::Encrypted) {
+        settings.push(("encryption", SSE_S3.to_owned()));
+    }
+    settings.extend(public_policy(bucket, features).map(|policy| (POLICY, policy)));
+    settings
+}
 
 /// Creates the missing buckets for the canonical id `owner`, in a store with `pg_count` PGs.
 pub(super) fn create(
@@ -25,31 +45,37 @@ pub(super) fn create(
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_time().build().map_err(ServeError::Reactor)?;
     let mut attempts = 0;
-    for (name, features) in &config.declared_buckets {
+    let of_tables = config.setup.bucket.iter().map(|bucket| (bucket.name.clone(), bucket.features()));
+    for (name, features) in &Vec::from_iter(of_tables.chain(config.declared_buckets.clone())) {
+        // A table is applied in full once the server runs.
+        let is_table = config.setup.bucket.iter().any(|bucket| bucket.name == *name);
         let snapshot = consensus.snapshots().borrow().clone();
-        if snapshot.buckets.contains_key(name) {
+        let declared = settings_of(name, features);
+        if is_table && (snapshot.buckets.contains_key(name) || snapshot.services.sites.is_some()) {
+            continue;
+        }
+        if let Some(bucket) = snapshot.buckets.get(name) {
+            for (setting, _) in declared.iter().filter(|(setting, _)| !bucket.configs.contains_key(*setting))
+            {
+                tracing::warn!(bucket = %name, setting, "an existing bucket lacks a declared setting; set it through S3");
+            }
             continue;
         }
         if snapshot.services.sites.is_some() {
             tracing::warn!(bucket = %name, "linked sites do not create declared buckets; use CreateBucket");
             continue;
         }
-        let defaults = if config.buckets_closed { &CLOSED_CONFIGS[..] } else { &[] };
-        let own = object_lock::CONFIGS.iter().filter(|(setting, _)| match features {
-            BucketFeatures::Plain => false,
-            BucketFeatures::Versioned => *setting == "versioning",
-            BucketFeatures::Locked => true,
-        });
+        let is_public = declared.iter().any(|(setting, _)| *setting == POLICY);
+        let defaults = CLOSED_CONFIGS
+            .into_iter()
+            .filter(|(setting, _)| config.buckets_closed && !(is_public && *setting == "publicAccessBlock"))
+            .map(|(setting, text)| (setting, text.to_owned()));
         let command = Command::CreateBucket {
             name: name.clone(),
             owner: owner.to_owned(),
             region: config.region.clone(),
             pgs: config.bucket_pgs.unwrap_or(automatic_bucket_pgs(&snapshot, config.cores)).min(pg_count),
-            configs: defaults
-                .iter()
-                .chain(own)
-                .map(|(name, text)| ((*name).to_owned(), (*text).to_owned()))
-                .collect(),
+            configs: defaults.chain(declared).map(|(setting, text)| (setting.to_owned(), text)).collect(),
             creator: None,
             now_ms: clock::now_ms(),
         };

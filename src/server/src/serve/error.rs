@@ -55,6 +55,9 @@ pub enum ServeError {
         #[source]
         error: OpenError,
     },
+    /// The admin port is to require TLS, but there is no certificate.
+    #[error("--admin-tls needs a certificate\nhint: set --tls-cert and --tls-key")]
+    AdminTls,
     /// The reactor (event loop) or the thread of a core failed.
     #[error("a core could not start: {}{}", .0, resource_hint(.0))]
     Reactor(#[source] std::io::Error),

@@ -72,15 +72,17 @@ async fn serve_directory(
     };
     // Dropping the node would wait for its drive, and unlock it while the cores may still write.
     let mut node = ManuallyDrop::new(node);
+    let start = async {
+        let ready = node.start(host).await?;
+        host.finish_start().await;
+        Ok::<_, ServeError>(ready)
+    };
     let ready = tokio::select! {
-        ready = node.start(host) => Some(ready?),
+        ready = start => Some(ready?),
         () = signals.recv() => None,
     };
     match &ready {
-        Some(ready) => {
-            host.set_ready();
-            Banner { host, ready }.print(print);
-        }
+        Some(ready) => Banner { host, ready }.print(print),
         // Without a listener, nothing has been acknowledged.
         None if host.listen_address().is_none() => return Ok(()),
         None => {}

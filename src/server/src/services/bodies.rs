@@ -24,13 +24,13 @@ use stria_gateway::{
         tier::{READ_AHEAD_FRAMES, TierReader},
     },
     handlers::quota_reservation::QuotaReservation,
-    identity::keyring::{BodyEncryption, seal_whole},
+    identity::keyring::BodyEncryption,
 };
 use stria_host::env::{LinuxEnv, PinGuard};
 use stria_meta::Bucket;
 use stria_pg::{BodySink, BodySource, FragmentsRequired, new_data_id};
 use stria_s3::{S3Error, xml::Writer};
-use stria_sse::{CHUNK_BYTES, Decryptor, Kek, Method, PLAIN_BYTES, TAG_BYTES, encrypted_bytes};
+use stria_sse::{CHUNK_BYTES, Decryptor, Kek, Method, PLAIN_BYTES, TAG_BYTES, encrypted_bytes, seal_whole};
 use stria_store::NewBody;
 
 /// The number of encryption chunks that are read or written at a time.
@@ -239,6 +239,34 @@ impl BodyFeed for BodyReader {
     }
 }
 
+/// Feeds the stored bodies of a local version to a bucket of the same store.
+pub(super) struct LocalFeed<'a> {
+    version: &'a OpenVersion,
+    index: usize,
+    reader: Option<BodyReader>,
+}
+
+impl<'a> LocalFeed<'a> {
+    pub(super) fn new(version: &'a OpenVersion) -> Self {
+        Self { version, index: 0, reader: None }
+    }
+}
+
+impl BodyFeed for LocalFeed<'_> {
+    async fn read(&mut self, bytes: usize) -> Result<Bytes, Failure> {
+        let reader = match &mut self.reader {
+            Some(reader) => reader,
+            empty => empty.insert(self.version.read(self.index, None).await?),
+        };
+        reader.read(bytes).await
+    }
+
+    async fn end_body(&mut self) -> Result<(), Failure> {
+        (self.index, self.reader) = (self.index + 1, None);
+        Ok(())
+    }
+}
+
 impl BodyFeed for Bytes {
     async fn read(&mut self, bytes: usize) -> Result<Bytes, Failure> {
         Ok(self.split_to(bytes))
@@ -319,7 +347,7 @@ pub(super) async fn current_kek(
     encryption: Option<&DefaultEncryption>,
 ) -> Result<Option<(Method, Kek)>, S3Error> {
     let Some(encryption) = encryption else { return Ok(None) };
-    Kms(state).current_kek(bucket.bucket_id(), encryption, "".into()).await.map(Some)
+    Kms(state).current_kek(bucket, encryption, "".into()).await.map(Some)
 }
 
 /// The retention that `bucket` gives a new version which has none of its own.

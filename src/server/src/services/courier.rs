@@ -107,30 +107,63 @@ fn shard_memory_bytes(state: &ShardState) -> u64 {
 /// The [`Courier`] of the server.
 pub(super) struct ServiceCourier {
     pub(super) state: Rc<ShardState>,
-    memory: Rc<Semaphore>,
-    /// Each endpoint may take only a part of `memory`, so a slow one does not stall the others.
-    endpoint_memory: RefCell<BTreeMap<u64, Rc<Semaphore>>>,
+    /// The shares of the memory for bodies in transit that are in use.
+    shares: RefCell<BTreeMap<MemoryShare, Rc<Semaphore>>>,
+}
+
+/// A part of the memory for bodies in transit. A slow endpoint holds only its own share, the
+/// endpoints of one account hold only that account's, and no account holds the memory of the sites.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum MemoryShare {
+    Endpoint(u64),
+    Account(String),
+    AllAccounts,
+    AllSites,
+}
+
+impl MemoryShare {
+    /// The size of the share, given that of the whole memory. It exceeds each share within it.
+    fn bytes(&self, total_bytes: u64) -> u64 {
+        let (eighths, transfers_min) = match self {
+            Self::Endpoint(_) => (2, 1),
+            Self::Account(_) | Self::AllSites => (3, 2),
+            Self::AllAccounts => (5, 3),
+        };
+        (total_bytes / 8 * eighths).max(transfers_min * TRANSFER_BYTES_MAX)
+    }
 }
 
 impl ServiceCourier {
     pub(super) fn new(state: Rc<ShardState>) -> Self {
-        let memory = Semaphore::new(shard_memory_bytes(&state).max(2 * TRANSFER_BYTES_MAX));
-        Self { state, memory, endpoint_memory: RefCell::default() }
+        Self { state, shares: RefCell::default() }
     }
 
-    /// Waits for the memory to transfer a version to `destination`. A version with so many parts
-    /// that it exceeds the endpoint's share takes all of that share.
-    pub(super) async fn reserve_transfer(&self, destination: &Destination, meta: &ObjectMeta) -> [Permit; 2] {
-        let share_bytes = (shard_memory_bytes(&self.state) / 4).max(TRANSFER_BYTES_MAX);
+    /// Waits for the memory to transfer a version of the account `owner` to `destination`. A
+    /// version with so many parts that it exceeds the endpoint's share takes all of that share.
+    pub(super) async fn reserve_transfer(
+        &self,
+        owner: &str,
+        destination: &Destination,
+        meta: &ObjectMeta,
+    ) -> Vec<Permit> {
         let endpoint =
             if let Destination::RemoteBucket(id, _) = destination { *id } else { destination.id() };
-        let share = {
-            let mut shares = self.endpoint_memory.borrow_mut();
-            shares.retain(|_, share| Rc::strong_count(share) > 1);
-            shares.entry(endpoint).or_insert_with(|| Semaphore::new(share_bytes)).clone()
-        };
-        let bytes = transfer_memory_bytes(meta).min(share_bytes);
-        [share.take(bytes).await, self.memory.take(bytes).await]
+        let mut wanted = vec![MemoryShare::Endpoint(endpoint)];
+        match destination {
+            Destination::Site(_) => wanted.push(MemoryShare::AllSites),
+            _ => wanted.extend([MemoryShare::Account(owner.to_owned()), MemoryShare::AllAccounts]),
+        }
+        let (total_bytes, mut permits) = (shard_memory_bytes(&self.state), Vec::new());
+        let bytes = transfer_memory_bytes(meta).min(wanted[0].bytes(total_bytes));
+        for share in wanted {
+            let memory = {
+                let (mut shares, size) = (self.shares.borrow_mut(), share.bytes(total_bytes));
+                shares.retain(|_, memory| Rc::strong_count(memory) > 1);
+                shares.entry(share).or_insert_with(|| Semaphore::new(size)).clone()
+            };
+            permits.push(memory.take(bytes).await);
+        }
+        permits
     }
 }
 
@@ -186,8 +219,14 @@ impl Courier for ServiceCourier {
             Ok(result) => Ok(result),
             Err(JobError::Permanent(message)) => Ok(JobResult::Failed(message)),
             // Sites must converge, so a site's errors are retried for as long as it is a member.
-            Err(JobError::Retry(_, message)) if matches!(delivery.job.destination, Destination::Site(_)) => {
-                Err(DeliveryError { kind: DeliveryErrorKind::Unavailable, message })
+            Err(JobError::Retry(kind, message))
+                if matches!(delivery.job.destination, Destination::Site(_)) =>
+            {
+                let kind = match kind {
+                    DeliveryErrorKind::Rejected => DeliveryErrorKind::Deferred,
+                    _ => DeliveryErrorKind::Unavailable,
+                };
+                Err(DeliveryError { kind, message })
             }
             Err(JobError::Retry(kind, message)) => Err(DeliveryError { kind, message }),
         }

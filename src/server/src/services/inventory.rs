@@ -209,6 +209,13 @@ impl<'a> InventoryRun<'a> {
         super::reports::check_stored_here(state, bucket)?;
         let destination = (&*format!("inventory/{id}"), &*inventory.bucket);
         let writer = ReportWriter::new(state, bucket, destination, inventory.encryption.as_ref())?;
+        writer.author()?.check_list(bucket, Some(&inventory.filter_prefix))?;
+        let identities = state.identities_with(None);
+        let owner = identities.account_of(&writer.destination.owner);
+        if inventory.account.as_deref().is_some_and(|account| Some(account) != owner) {
+            let message = "The AccountId of the inventory does not own the destination bucket.";
+            return Err(S3Error::new(ErrorCode::AccessDenied, message));
+        }
         let is_included = |(at, column): &(usize, &Column)| {
             *at < 2
                 || *at < 5 && inventory.has_all_versions
@@ -369,17 +376,24 @@ impl<'a> InventoryRun<'a> {
 /// Writes the scheduled reports of the buckets whose first PG this core serves.
 pub(super) struct InventoryJob {
     state: Rc<ShardState>,
-    /// The time before which each configuration needs no attention, by bucket id and its own id.
-    next_ms: BTreeMap<(u64, String), u64>,
+    /// The last attempt of each configuration, by bucket id and its own id.
+    attempts: BTreeMap<(u64, String), Attempt>,
+}
+
+/// An attempt to write a scheduled report.
+struct Attempt {
+    /// The time before which the configuration needs no attention.
+    next_ms: u64,
+    error: Option<String>,
 }
 
 impl InventoryJob {
     pub(super) fn new(state: Rc<ShardState>) -> Self {
-        Self { state, next_ms: BTreeMap::new() }
+        Self { state, attempts: BTreeMap::new() }
     }
 
-    /// Writes the report of the current period if it is missing. Returns the time of the next one.
-    async fn run_scheduled(&self, bucket: &Bucket, id: &str, period_ms: u64) -> u64 {
+    /// Writes the report of the current period if it is missing.
+    async fn run_scheduled(&self, bucket: &Bucket, id: &str, period_ms: u64) -> Attempt {
         let (now_ms, state) = (self.state.now_ms(), &self.state);
         let period_start_ms = now_ms / period_ms * period_ms;
         let writing = async {
@@ -389,9 +403,12 @@ impl InventoryJob {
             }
             Ok(())
         };
-        let Err(Failure::Error(error)) = writing.await else { return period_start_ms + period_ms };
-        tracing::warn!(bucket = %bucket.name, id, error = error.message(), "cannot write an inventory; retrying later");
-        now_ms + state.shared.services.day_ms.div_ceil(24)
+        let Err(Failure::Error(error)) = writing.await else {
+            return Attempt { next_ms: period_start_ms + period_ms, error: None };
+        };
+        let error =
+            Some(format!("cannot write inventory {id} of bucket {}: {}", bucket.name, error.message()));
+        Attempt { next_ms: now_ms + state.shared.services.day_ms.div_ceil(24), error }
     }
 }
 
@@ -419,7 +436,7 @@ impl Job for InventoryJob {
     }
 
     async fn run(&mut self) -> Result<(), JobError> {
-        let (state, mut next_ms) = (self.state.clone(), BTreeMap::new());
+        let (state, mut attempts) = (self.state.clone(), BTreeMap::new());
         let snapshot = state.snapshot.borrow().clone();
         let is_own = |bucket: &&std::sync::Arc<Bucket>| {
             snapshot.services.is_home_of(bucket)
@@ -430,17 +447,17 @@ impl Job for InventoryJob {
                 bucket.settings.inventories.iter().filter(|(_, inventory)| inventory.is_enabled)
             {
                 let key = (bucket.id, id.clone());
-                let due_ms = match self.next_ms.get(&key).filter(|due_ms| state.now_ms() < **due_ms) {
-                    Some(due_ms) => *due_ms,
+                let attempt = match self.attempts.remove(&key).filter(|last| state.now_ms() < last.next_ms) {
+                    Some(last) => last,
                     None => {
                         self.run_scheduled(bucket, id, inventory.period_days * state.shared.services.day_ms)
                             .await
                     }
                 };
-                next_ms.insert(key, due_ms);
+                attempts.insert(key, attempt);
             }
         }
-        self.next_ms = next_ms;
-        Ok(())
+        self.attempts = attempts;
+        self.attempts.values().find_map(|it| it.error.clone()).map_or(Ok(()), |error| Err(error.into()))
     }
 }

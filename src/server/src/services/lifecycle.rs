@@ -1,85 +1,103 @@
-//! The lifecycle job of one core. Once a day, and whenever rules change, it evaluates the rules for
-//! all versions and uploads in the core's placement groups, and expires or transitions those that
-//! are due.
+//! The lifecycle job of one shard. It runs a [`LifecyclePass`] for each bucket with rules in each
+//! PG that the shard serves: once a day, when the rules change, and when it begins to serve the PG.
 //!
-//! Invariant: `stria_bucket::lifecycle` makes the decision, and the engine applies it only if the
-//! version has not changed since. Once rules are removed, they are applied to no further page. The
-//! job is throttled to `--maintenance-share`.
+//! The job is throttled to `--maintenance-share`.
 
 use std::{cell::Cell, collections::BTreeMap, ops::Range, rc::Rc, sync::Arc};
 
 use stria_base::{PgId, Throttle};
-use stria_bucket::{
-    TagSet,
-    lifecycle::{Lifecycle, Subject, Verdict, VersionState},
-};
+use stria_bucket::{StorageClass, lifecycle::Lifecycle};
 use stria_engine::{
     EngineError,
-    calls::{
-        AbortUpload, ListUploads, ListVersions, Lookup, MetadataChange, ObjectLocator, UpdateMetadata,
-        UploadLocator,
-    },
-    codec::RowHead,
-    expire::{self, Expire},
-    object::{Version, VersionId, VersionSelector},
-    version_list::{VersionEntry, VersionQuery},
+    object::{Version, Versioning},
 };
-use stria_env::{Env, sync::join_all};
+use stria_env::Env;
 use stria_gateway::{
+    conn::version_id::print_version,
     context::{CoreState, ShardState},
-    handlers::{stored_class, wire_class},
-    telemetry::metrics::lifecycle::{ActionCounts, LifecycleAction},
+    telemetry::logs::ObjectAccess,
 };
-use stria_jobs::{Job, JobError, Priority, Schedule};
+use stria_jobs::{Job, JobError, Priority, Progress, Schedule};
 use stria_meta::{Bucket, Snapshot};
 use stria_peer::clock;
+use stria_services::{
+    BucketScan,
+    lifecycle::{ActionCounts, LifecycleAction, LifecycleBucket, LifecycleChange, LifecyclePass},
+};
 
 use super::tier::TierSchedule;
 
 /// Interval at which the job checks whether rules are due, in nanoseconds.
 const POLL_INTERVAL_NS: u64 = 250_000_000;
-/// The number of versions or uploads evaluated per step.
-const PAGE_ENTRIES: usize = 256;
 
-/// The rules last applied to a bucket, and the time range (in milliseconds since 1970) in which
-/// they need not be applied again.
-struct LastPass {
+/// The rules last applied to a bucket.
+struct LastPasses {
     rules: Lifecycle,
-    valid_ms: Range<u64>,
+    /// For each PG, the time in which they need not be applied again, in milliseconds since 1970.
+    valid_ms: BTreeMap<PgId, Range<u64>>,
 }
 
-/// Applies the lifecycle rules of all buckets to the placement groups of this core.
+/// The conditions under which no pass is due.
+struct IdleState {
+    snapshot: Arc<Snapshot>,
+    valid_ms: Range<u64>,
+    /// The PGs that were served; `None` if no bucket has rules.
+    served: Option<Vec<PgId>>,
+}
+
+/// Applies the lifecycle rules of all buckets to the PGs of this shard.
 pub(super) struct LifecycleJob {
     state: Rc<ShardState>,
     throttle: Throttle,
     tiering: TierSchedule,
-    /// The last pass over each bucket that has rules, by bucket id.
-    last_passes: BTreeMap<u64, LastPass>,
-    /// No bucket is due as long as the metadata is this snapshot and the time is in this range.
-    idle: Option<(Arc<Snapshot>, Range<u64>)>,
+    /// The last passes over each bucket that has rules, by bucket id.
+    last_passes: BTreeMap<u64, LastPasses>,
+    idle: Option<IdleState>,
+    /// The first failure of the present run.
+    failure: Cell<Option<String>>,
 }
 
 impl LifecycleJob {
-    /// Creates the job for the core that `state` belongs to.
+    /// Creates the job for the shard that `state` belongs to.
     #[must_use]
     pub(super) fn new(state: Rc<ShardState>, throttle: Throttle, tiering: TierSchedule) -> Self {
-        Self { state, throttle, tiering, last_passes: BTreeMap::new(), idle: None }
+        Self { state, throttle, tiering, last_passes: BTreeMap::new(), idle: None, failure: Cell::new(None) }
     }
 
-    /// Applies the rules of a bucket in the PGs that this core serves. Returns when they have to be
-    /// applied next, in milliseconds since 1970: at midnight, or sooner if something has failed.
-    async fn apply(&self, bucket: &Bucket, rules: &Lifecycle) -> u64 {
-        let (state, pass) = (&self.state, Pass::new(&self.state, bucket, rules, self.throttle));
-        for pg in state.pgs_of(bucket).filter(|pg| state.router.is_serving(*pg)) {
-            let transitions = || pass.actions.get()[LifecycleAction::Moved as usize];
+    fn served_pgs(&self) -> impl Iterator<Item = PgId> {
+        self.state.router.engine().store().object_pgs().filter(|pg| self.state.router.is_serving(*pg))
+    }
+
+    /// Makes the passes over a bucket that `valid_ms` does not cover, and returns the new times.
+    /// The next pass is due at midnight, or sooner after a failure.
+    async fn apply(
+        &self,
+        (bucket, rules): (&Bucket, &Lifecycle),
+        mut valid_ms: BTreeMap<PgId, Range<u64>>,
+    ) -> BTreeMap<PgId, Range<u64>> {
+        let (state, run) = (&self.state, BucketRun::new(&self.state, bucket, rules));
+        let (now_ms, day_ms) = (state.now_ms(), state.shared.services.day_ms);
+        valid_ms.retain(|pg, valid_ms| valid_ms.contains(&now_ms) && state.router.is_serving(*pg));
+        for pg in state.pgs_of(bucket) {
+            if valid_ms.contains_key(&pg) || !state.router.is_serving(pg) {
+                continue;
+            }
+            let transitions = || run.actions.get()[LifecycleAction::Moved as usize];
             let before = transitions();
-            pass.visit(pg).await;
+            let failure = run.visit(pg, self.throttle).await.err();
+            let is_done = failure.is_none();
+            let failure = failure.map(|error| format!("bucket {}: {error}", bucket.name));
+            self.failure.set(self.failure.take().or(failure));
+            valid_ms.insert(
+                pg,
+                now_ms..if is_done { (now_ms / day_ms + 1) * day_ms } else { now_ms + day_ms.div_ceil(24) },
+            );
             if transitions() > before {
                 self.tiering.wake(pg);
             }
         }
-        let Pass { begun_ms, day_ms, .. } = pass;
-        if pass.finish().is_ok() { (begun_ms / day_ms + 1) * day_ms } else { begun_ms + day_ms.div_ceil(24) }
+        run.log_actions();
+        valid_ms
     }
 }
 
@@ -88,12 +106,13 @@ impl LifecycleJob {
 /// # Errors
 /// The first failure of the store.
 pub(super) async fn run_now(state: &CoreState, bucket: &Bucket) -> Result<(), EngineError> {
-    let Some(rules) = &bucket.settings.lifecycle else { return Ok(()) };
-    let pass = Pass::new(state, bucket, rules, Throttle::time_share(100));
+    let Some(rules) = active_rules(bucket) else { return Ok(()) };
+    let (run, mut result) = (BucketRun::new(state, bucket, rules), Ok(()));
     for pg in state.pgs_of(bucket) {
-        pass.visit(pg).await;
+        result = result.and(run.visit(pg, Throttle::time_share(100)).await);
     }
-    pass.finish()
+    run.log_actions();
+    result
 }
 
 impl Job for LifecycleJob {
@@ -114,143 +133,102 @@ impl Job for LifecycleJob {
     }
 
     fn is_due(&self) -> bool {
-        let is_idle = self.idle.as_ref().is_some_and(|(snapshot, valid_ms)| {
-            Arc::ptr_eq(snapshot, &self.state.snapshot.borrow()) && valid_ms.contains(&self.state.now_ms())
+        let is_idle = self.idle.as_ref().is_some_and(|idle| {
+            Arc::ptr_eq(&idle.snapshot, &self.state.snapshot.borrow())
+                && idle.valid_ms.contains(&self.state.now_ms())
+                && idle.served.as_ref().is_none_or(|served| self.served_pgs().eq(served.iter().copied()))
         });
-        !is_idle && !self.state.stopping.get() && may_expire(&self.state)
+        !is_idle && may_expire(&self.state)
     }
 
-    /// Never fails: a pass logs its own errors, and only the affected bucket is retried.
+    /// Returns the first error. Only the PGs that have failed are retried.
     async fn run(&mut self) -> Result<(), JobError> {
         if !self.is_due() {
             return Ok(());
         }
-        let (now_ms, snapshot) = (self.state.now_ms(), self.state.snapshot.borrow().clone());
+        let (snapshot, served) = (self.state.snapshot.borrow().clone(), Vec::from_iter(self.served_pgs()));
         let mut passes = BTreeMap::new();
-        for bucket in snapshot.buckets.values() {
-            let Some(rules) = &bucket.settings.lifecycle else { continue };
-            let last = match self.last_passes.remove(&bucket.id) {
-                Some(last) if last.rules == *rules && last.valid_ms.contains(&now_ms) => last,
-                _ => LastPass { rules: rules.clone(), valid_ms: now_ms..self.apply(bucket, rules).await },
-            };
+        let with_rules =
+            Vec::from_iter(snapshot.buckets.values().filter_map(|it| Some((it, active_rules(it)?))));
+        for (bucket, rules) in with_rules.iter().copied() {
+            let progress =
+                Progress { done: passes.len() as u64, total: with_rules.len() as u64, unit: "buckets" };
+            self.state.maintenance.scheduler().report(self.name(), progress);
+            let last = self.last_passes.remove(&bucket.id).filter(|last| last.rules == *rules);
+            let mut last =
+                last.unwrap_or_else(|| LastPasses { rules: rules.clone(), valid_ms: BTreeMap::new() });
+            last.valid_ms = self.apply((bucket, rules), last.valid_ms).await;
             passes.insert(bucket.id, last);
         }
-        let from_ms = passes.values().map(|last| last.valid_ms.start).max().unwrap_or(0);
-        let to_ms = passes.values().map(|last| last.valid_ms.end).min().unwrap_or(u64::MAX);
-        (self.last_passes, self.idle) = (passes, Some((snapshot, from_ms..to_ms)));
-        Ok(())
+        let ranges = || passes.values().flat_map(|last| last.valid_ms.values());
+        let from_ms = ranges().map(|valid_ms| valid_ms.start).max().unwrap_or(0);
+        let to_ms = ranges().map(|valid_ms| valid_ms.end).min().unwrap_or(u64::MAX);
+        let served = Some(served).filter(|_| !passes.is_empty());
+        (self.last_passes, self.idle) =
+            (passes, Some(IdleState { snapshot, valid_ms: from_ms..to_ms, served }));
+        self.failure.take().map_or(Ok(()), |failure| Err(failure.into()))
     }
+}
+
+/// The lifecycle rules of `bucket`, unless they are paused.
+fn active_rules(bucket: &Bucket) -> Option<&Lifecycle> {
+    bucket.settings.lifecycle.as_ref().filter(|_| !bucket.services.is_lifecycle_paused)
 }
 
 /// Whether this node may act on lifecycle rules. Without its metadata lease the rules may have been
 /// removed, and a node with a wrong clock leaves expiry to the others.
 fn may_expire(state: &CoreState) -> bool {
-    state.shared.lease.allows_writes() && !clock::is_wrong()
+    state.shared.lease.allows_writes() && !clock::is_wrong() && !state.stopping.get()
 }
 
-/// A version of a key, and whether it is current, noncurrent or a delete marker without older
-/// versions.
-struct ListedVersion {
-    key: Box<[u8]>,
-    version: (VersionId, RowHead),
-    standing: VersionState,
-}
-
-/// Classifies the entries of a version listing as current, noncurrent, or a delete marker without
-/// older versions. The listing is in key order, with the newest version of each key first.
-#[derive(Default)]
-struct VersionClassifier {
-    key: Box<[u8]>,
-    /// The [`VersionEntry::stored_ms`] of the version listed just before; `None` before the
-    /// first one. If that version has the same key, it is the next newer version.
-    newer_ms: Option<u64>,
-    noncurrent: u64,
-    /// The newest version of the key, if it is a delete marker and no older version was listed yet;
-    /// else `None`.
-    marker: Option<(VersionId, RowHead)>,
-}
-
-impl VersionClassifier {
-    fn step(&mut self, entry: VersionEntry, listed: &mut Vec<ListedVersion>) {
-        let Some(version) = entry.version else { return };
-        if let Some(since_ms) = self.newer_ms.filter(|_| entry.key == self.key) {
-            self.marker = None;
-            let standing = VersionState::Noncurrent { since_ms, newer: self.noncurrent };
-            self.noncurrent += 1;
-            listed.push(ListedVersion { key: entry.key, version, standing });
-        } else {
-            self.end(listed);
-            self.key.clone_from(&entry.key);
-            self.noncurrent = 0;
-            if version.1.is_delete_marker {
-                self.marker = Some(version);
-            } else {
-                listed.push(ListedVersion { key: entry.key, version, standing: VersionState::Current });
-            }
-        }
-        self.newer_ms = Some(entry.stored_ms);
-    }
-
-    /// Ends the listing of a key that has no more versions. When its only version is a delete
-    /// marker, that is added to `listed`.
-    fn end(&mut self, listed: &mut Vec<ListedVersion>) {
-        let marker = self.marker.take();
-        listed.extend(marker.map(|version| ListedVersion {
-            key: self.key.clone(),
-            version,
-            standing: VersionState::LoneDeleteMarker,
-        }));
+/// The name of a transition to `class` in access logs. Source: S3 user guide, "Lifecycle and
+/// logging".
+fn transition_name(class: StorageClass) -> &'static str {
+    match class {
+        StorageClass::StandardIa => "S3.TRANSITION_SIA.OBJECT",
+        StorageClass::OnezoneIa => "S3.TRANSITION_ZIA.OBJECT",
+        StorageClass::IntelligentTiering => "S3.TRANSITION_INT.OBJECT",
+        StorageClass::GlacierIr => "S3.TRANSITION_GIR.OBJECT",
+        StorageClass::DeepArchive => "S3.TRANSITION_GDA.OBJECT",
+        _ => "S3.TRANSITION.OBJECT",
     }
 }
 
-/// Applies the lifecycle rules of one bucket once.
-struct Pass<'a> {
+/// The passes over the PGs of one bucket, with their metrics and logs.
+struct BucketRun<'a> {
     state: &'a CoreState,
     bucket: &'a Bucket,
     rules: &'a Lifecycle,
-    begun_ms: u64,
-    day_ms: u64,
-    throttle: Throttle,
     actions: Cell<ActionCounts>,
-    /// The first failure of the store in this pass; `None` without a failure.
-    failed: Cell<Option<EngineError>>,
 }
 
-impl<'a> Pass<'a> {
-    fn new(state: &'a CoreState, bucket: &'a Bucket, rules: &'a Lifecycle, throttle: Throttle) -> Self {
-        let (begun_ms, day_ms) = (state.now_ms(), state.shared.services.day_ms);
-        Self {
-            state,
-            bucket,
-            rules,
-            begun_ms,
-            day_ms,
-            throttle,
-            actions: Cell::default(),
-            failed: Cell::default(),
+impl<'a> BucketRun<'a> {
+    fn new(state: &'a CoreState, bucket: &'a Bucket, rules: &'a Lifecycle) -> Self {
+        Self { state, bucket, rules, actions: Cell::default() }
+    }
+
+    fn current_bucket(&self) -> Option<Arc<Bucket>> {
+        self.state.bucket(&self.bucket.name).filter(|bucket| bucket.id == self.bucket.id)
+    }
+
+    /// Ends a pass whose rules have changed, which is no failure, or may have.
+    fn check_rules(&self) -> Result<(), EngineError> {
+        match self.current_bucket().as_deref().and_then(active_rules) {
+            _ if !may_expire(self.state) => Err(EngineError::Unreachable),
+            Some(rules) if rules == self.rules => Ok(()),
+            _ => Err(EngineError::ConcurrentUpdate),
         }
     }
 
-    /// Applies the rules to all versions and uploads in `pg`.
-    async fn visit(&self, pg: PgId) {
-        let Some(prefix) = self.rules.prefix() else { return };
-        self.record_error(self.versions(pg, prefix).await);
-        if self.rules.has_uploads() {
-            self.record_error(self.uploads(pg, prefix).await);
-        }
+    async fn visit(&self, pg: PgId, throttle: Throttle) -> Result<(), EngineError> {
+        let (state, guard) = (self.state, || self.check_rules());
+        let scan = BucketScan::new(&state.gateway, (pg, self.bucket.bucket_id()), throttle, &guard);
+        let (now_ms, day_ms) = (state.now_ms(), state.shared.services.day_ms);
+        LifecyclePass { scan, bucket: self, rules: self.rules, now_ms, day_ms }.run().await
     }
 
-    fn finish(self) -> Result<(), EngineError> {
-        let failed = self.failed.take();
-        self.log_result(failed.as_ref());
-        failed.map_or(Ok(()), Err)
-    }
-
-    fn log_result(&self, failed: Option<&EngineError>) {
+    fn log_actions(&self) {
         let (core, name, actions) = (self.state.env.core().0, &self.bucket.name, self.actions.get());
-        if let Some(error) = failed.filter(|_| !self.state.stopping.get()) {
-            tracing::warn!(core, bucket = %name, %error, "lifecycle pass failed; retrying later");
-        }
         if actions != ActionCounts::default() {
             let summary = LifecycleAction::ALL.iter().zip(actions).filter(|(_, count)| *count > 0);
             let summary: Vec<String> =
@@ -258,173 +236,32 @@ impl<'a> Pass<'a> {
             tracing::info!("core {core}: lifecycle rules of bucket {name}: {}", summary.join(", "));
         }
     }
+}
 
-    /// Whether the bucket still has the lifecycle rules that this pass applies; false too when the
-    /// process is stopping. A pass that may not continue counts as failed, so that it is repeated.
-    fn may_continue(&self) -> bool {
-        if !may_expire(self.state) {
-            self.record_error(Err(EngineError::Unreachable));
-            return false;
-        }
-        let bucket = self.state.bucket(&self.bucket.name).filter(|bucket| bucket.id == self.bucket.id);
-        let rules = bucket.as_ref().and_then(|bucket| bucket.settings.lifecycle.as_ref());
-        !self.state.stopping.get() && rules == Some(self.rules)
+impl LifecycleBucket for BucketRun<'_> {
+    fn versioning(&self) -> Option<Versioning> {
+        Some(self.current_bucket()?.settings.versioning)
     }
 
-    /// Pauses after a step that started at `from_ns`, as the throttle requires.
-    async fn pause(&self, from_ns: u64) {
-        let took_ns = self.state.env.mono_ns() - from_ns;
-        self.state.env.sleep(self.throttle.pause_ns(took_ns)).await;
-    }
-
-    async fn versions(&self, pg: PgId, prefix: &str) -> Result<(), EngineError> {
-        let (mut classifier, mut after) = (VersionClassifier::default(), None);
-        while self.may_continue() {
-            let from_ns = self.state.env.mono_ns();
-            let query = VersionQuery {
-                prefix: prefix.as_bytes().into(),
-                delimiter: Box::default(),
-                after: after.take(),
-                entries_max: PAGE_ENTRIES,
-            };
-            let list = ListVersions { bucket: self.bucket.bucket_id(), pgs: vec![pg], query };
-            let (entries, more) = self.state.gateway.call(pg, list).await?;
-            let last = entries.last().filter(|_| more);
-            after = last.map(|last| (last.key.clone(), last.version.as_ref().map(|(id, _)| *id)));
-            let mut listed = Vec::with_capacity(entries.len() + 1);
-            entries.into_iter().for_each(|entry| classifier.step(entry, &mut listed));
-            if after.is_none() {
-                classifier.end(&mut listed);
-            }
-            listed.retain(|listed| self.evaluate(listed, None) != Verdict::Keep);
-            let results = join_all(listed.iter().map(|listed| self.apply_rules(pg, listed))).await;
-            results.into_iter().for_each(|outcome| self.record_error(outcome));
-            if after.is_none() {
-                return Ok(());
-            }
-            self.pause(from_ns).await;
-        }
-        Ok(())
-    }
-
-    fn evaluate(&self, listed: &ListedVersion, tags: Option<&TagSet>) -> Verdict {
-        let (none, head) = (TagSet::default(), &listed.version.1);
-        let subject = Subject {
-            key: &listed.key,
-            bytes: head.size,
-            modified_ms: head.modified_ms,
-            class: wire_class(head.storage_class),
-            standing: listed.standing,
-            tags: if head.is_delete_marker { Some(&none) } else { tags },
-        };
-        self.rules.verdict(&subject, self.begun_ms, self.day_ms)
-    }
-
-    /// Evaluates the rules for one version, and expires or transitions it if it is due.
-    async fn apply_rules(&self, pg: PgId, listed: &ListedVersion) -> Result<(), EngineError> {
-        let key = bytes::Bytes::copy_from_slice(&listed.key);
-        let locator = ObjectLocator { pg, bucket: self.bucket.bucket_id(), key };
-        let (id, head) = &listed.version;
-        let version = Version { id: *id, is_null: head.is_null };
-        let named = if version.is_null { VersionSelector::Null } else { VersionSelector::Id(*id) };
-        let mut verdict = self.evaluate(listed, None);
-        if self.rules.has_tags() && !head.is_delete_marker {
-            let found = self
-                .state
-                .gateway
-                .call(pg, Lookup { locator: locator.clone(), version: named, body: false })
-                .await?;
-            verdict = self.evaluate(listed, Some(&TagSet::decode(&found.meta.tags)));
-        }
-        match verdict {
-            // The rules may have changed while the page was listed.
-            _ if !self.may_continue() => {}
-            Verdict::Keep => {}
-            Verdict::Expire => {
-                let (standing, action) = match listed.standing {
-                    VersionState::Current => (expire::VersionState::Current, LifecycleAction::Expired),
-                    VersionState::Noncurrent { .. } => {
-                        (expire::VersionState::Noncurrent, LifecycleAction::Noncurrent)
-                    }
-                    VersionState::LoneDeleteMarker => {
-                        (expire::VersionState::LoneDeleteMarker, LifecycleAction::Marker)
-                    }
-                };
-                let mode = self.state.bucket(&self.bucket.name).map(|bucket| bucket.settings.versioning);
-                let mode = mode.ok_or(EngineError::NoSuchBucket)?;
-                if self.state.gateway.call(pg, Expire { locator, version, state: standing, mode }).await? {
-                    self.count(action);
-                }
-            }
-            Verdict::Transition(class) => {
-                let Ok(class) = stored_class(class) else { return Ok(()) };
-                let change = MetadataChange::Class { of: *id, class };
-                self.state.gateway.call(pg, UpdateMetadata { locator, version: named, change }).await?;
-                self.count(LifecycleAction::Moved);
-            }
-        }
-        Ok(())
-    }
-
-    async fn uploads(&self, pg: PgId, prefix: &str) -> Result<(), EngineError> {
-        let (bucket, mut after) = (self.bucket.bucket_id(), None);
-        while self.may_continue() {
-            let from_ns = self.state.env.mono_ns();
-            let list = ListUploads {
-                bucket,
-                pgs: vec![pg],
-                prefix: prefix.as_bytes().into(),
-                after: after.take(),
-                uploads_max: PAGE_ENTRIES,
-            };
-            let page = self.state.gateway.call(pg, list).await?;
-            let is_due = |key: &[u8], begun_ms| {
-                self.rules
-                    .abort(key, begun_ms, self.day_ms)
-                    .is_some_and(|(due_ms, _)| due_ms <= self.begun_ms)
-            };
-            let due = page
-                .uploads
-                .iter()
-                .filter(|upload| is_due(&upload.key, upload.meta.modified_ms) && self.may_continue());
-            let aborts = due.map(async |upload| {
-                let key = bytes::Bytes::copy_from_slice(&upload.key);
-                let upload = UploadLocator { locator: ObjectLocator { pg, bucket, key }, id: upload.id };
-                self.state.gateway.call(pg, AbortUpload { upload }).await?;
-                self.count(LifecycleAction::Upload);
-                Ok(())
-            });
-            join_all(aborts).await.into_iter().for_each(|outcome| self.record_error(outcome));
-            let last = page.uploads.last().filter(|_| page.more);
-            after = last.map(|last| (last.key.clone(), Some(last.id)));
-            if after.is_none() {
-                return Ok(());
-            }
-            self.pause(from_ns).await;
-        }
-        Ok(())
-    }
-
-    /// Remembers the first failure of the store. Other errors are expected: a client changed the
-    /// version first, or a lock protects it.
-    fn record_error(&self, outcome: Result<(), EngineError>) {
-        if let Err(
-            error @ (EngineError::Store(_)
-            | EngineError::OverBudget
-            | EngineError::WrongShard
-            | EngineError::Unreachable),
-        ) = outcome
-        {
-            let first = self.failed.take();
-            self.failed.set(first.or(Some(error)));
-        }
-    }
-
-    fn count(&self, action: LifecycleAction) {
-        let mut actions = self.actions.get();
-        actions[action as usize] += 1;
+    fn record(&self, change: &LifecycleChange<'_>) {
+        let (index, mut actions) = (change.action as usize, self.actions.get());
+        actions[index] += 1;
         self.actions.set(actions);
-        let counter = &self.state.counters.lifecycle[action as usize];
-        counter.set(counter.get() + 1);
+        self.state.counters.lifecycle[index].update(|count| count + 1);
+        let operation = match (change.version, change.class) {
+            (None, _) => "S3.DELETE.UPLOAD",
+            (_, Some(class)) => transition_name(class),
+            _ if change.is_covered => "S3.CREATE.DELETEMARKER",
+            _ => "S3.EXPIRE.OBJECT",
+        };
+        let id = change.version.filter(|(_, head)| !head.is_null).map(|(id, _)| *id);
+        self.state.access_logs.record_own(self.state, self.bucket, || ObjectAccess {
+            version: id.map(|id| print_version(Version { id, is_null: false })),
+            object_bytes: change
+                .version
+                .filter(|(_, head)| !head.is_delete_marker)
+                .map(|(_, head)| head.size),
+            ..ObjectAccess::new(operation, &String::from_utf8_lossy(change.key))
+        });
     }
 }

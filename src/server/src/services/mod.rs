@@ -10,21 +10,23 @@ mod courier;
 mod inventory;
 mod lifecycle;
 mod notify;
+mod object_writer;
 mod replica;
 mod reports;
 mod rewrap;
 mod sites;
-mod survey;
 mod tier;
+mod tokens;
 
 use std::rc::Rc;
 
-use stria_base::Throttle;
+use stria_base::{Throttle, reshard::ReshardPhase};
 use stria_env::Env;
 use stria_gateway::{
     context::{CoreState, ShardState},
     handlers::S3Handler,
 };
+use stria_meta::{Bucket, Snapshot};
 use stria_outbox::Runner;
 
 /// The longest pause between two pages of a lifecycle or tiering pass, in nanoseconds.
@@ -45,8 +47,11 @@ pub fn start_on_shard(state: &Rc<ShardState>, share_percent: u32) {
     state.maintenance.scheduler().add(sites::SiteRowExpiry::new(state.clone()));
 }
 
-/// Runs the services that belong to a core and not to a drive, once writes are accepted.
+/// Runs the services that belong to a core and not to a drive. Most start once writes are accepted.
 pub async fn run_on_core(state: Rc<CoreState>) {
+    if state.env.core().0 == 0 {
+        state.env.spawn(tokens::renew_tokens(state.clone()));
+    }
     state.wait_until_writable(u64::MAX).await;
     if state.env.core().0 == 0 {
         state.env.spawn(sites::poll_peers(state.clone()));
@@ -54,7 +59,14 @@ pub async fn run_on_core(state: Rc<CoreState>) {
     reports::write_access_logs(state).await;
 }
 
+/// Whether the rows of `bucket` have stayed in their PGs from its snapshot until `now`. Otherwise a
+/// survey of one PG after the other may have missed some.
+fn has_kept_its_pgs(bucket: &Bucket, now: &Snapshot) -> bool {
+    let current = now.buckets.get(&bucket.name).filter(|current| current.id == bucket.id);
+    bucket.reshard.as_ref().is_none_or(|reshard| reshard.phase == ReshardPhase::Idle)
+        && current.is_none_or(|current| current.reshard == bucket.reshard)
+}
+
 /// The handler of the S3 port, with the management API of these services.
-pub const S3_HANDLER: S3Handler = S3Handler {
-    management_api: |state, input, head, path, to| Box::pin(api::handle(state, input, head, path, to)),
-};
+pub const S3_HANDLER: S3Handler =
+    S3Handler { management_api: |state, input, head, to| Box::pin(api::handle(state, input, head, to)) };

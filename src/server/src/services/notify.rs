@@ -27,6 +27,7 @@ pub(super) async fn send(state: &CoreState, delivery: &Delivery) -> Result<JobRe
         rule: "",
         is_minio: false,
         event_id: &id,
+        host_id: &state.shared.host_id,
         pg_seq: order.pg_seq,
     };
     let (name, key, record) = match &job.task {

@@ -11,7 +11,7 @@ use stria_engine::{
 };
 use stria_env::{Env, sync::race};
 use stria_gateway::{
-    auth::{required_access, services::may_account},
+    auth::{background::BackgroundCaller, required_access},
     conn::failure::Failure,
     context::{CoreState, access_log::LogBuffer},
     handlers::{events::iso_time, quota_reservation::QuotaReservation},
@@ -40,6 +40,8 @@ pub(super) fn check_stored_here(state: &CoreState, bucket: &Bucket) -> Result<()
 pub(super) struct ReportWriter<'a> {
     state: &'a Rc<CoreState>,
     source: &'a Bucket,
+    /// The name of the configuration.
+    config: String,
     pub(super) destination: Arc<Bucket>,
     encryption: Option<DefaultEncryption>,
 }
@@ -60,7 +62,12 @@ impl<'a> ReportWriter<'a> {
             })?;
         check_stored_here(state, &destination)?;
         let encryption = encryption.or(destination.settings.encryption.as_ref()).cloned();
-        Ok(Self { state, source, destination, encryption })
+        Ok(Self { state, source, config: config.to_owned(), destination, encryption })
+    }
+
+    /// The author of the configuration, who must be allowed to list the source and write reports.
+    pub(super) fn author(&self) -> Result<BackgroundCaller<'_>, S3Error> {
+        BackgroundCaller::author_of(self.state, self.source, &self.config)
     }
 
     /// Writes one object, and returns the MD5 of its content.
@@ -71,11 +78,11 @@ impl<'a> ReportWriter<'a> {
         mut content: Bytes,
     ) -> Result<[u8; 16], Failure> {
         let Self { state, source, destination, .. } = self;
-        if destination.owner != source.owner
-            && !may_account(state, &source.owner, (destination, key), required_access::WRITE, None)
-        {
-            return Err(ErrorCode::AccessDenied.into());
+        if destination.owner != source.owner {
+            BackgroundCaller::owner_of(state, source)
+                .check_key((destination, key), required_access::WRITE)?;
         }
+        self.author()?.check_key((destination, key), required_access::WRITE)?;
         let mut hasher = Hasher::new(Algorithm::Md5);
         for slice in content.chunks(64 << 10) {
             hasher.update(slice);
@@ -132,6 +139,7 @@ async fn write_log(state: &Rc<CoreState>, buffer: LogBuffer) {
     let (key, text) = (log_key(state, &buffer, logging), Bytes::from(buffer.text));
     let writing = async {
         let writer = ReportWriter::new(state, &buffer.bucket, ("logging", &logging.bucket), None)?;
+        writer.author()?.check_list(&buffer.bucket, None)?;
         writer.put(&key, "text/plain", text.clone()).await
     };
     if let Err(Failure::Error(error)) = writing.await {

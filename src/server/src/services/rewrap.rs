@@ -1,45 +1,38 @@
 //! Wraps all data keys and stored secrets with the active versions of their keys.
 //!
-//! Old versions are fenced first, so no row can get one behind the scan. Each PG is then surveyed
-//! and rewrapped until a whole survey finds nothing, and only that survey counts as evidence. The
-//! work is idempotent, so an interrupted rewrap is simply run again. A version that its key service
-//! refuses keeps its rows and stays fenced, without holding up the others. The rewrap runs on the
-//! accepting core.
+//! Old versions are fenced first, so no row can get one behind the scan. [`stria_services::rewrap`]
+//! then works through each PG. The work is idempotent, so an interrupted rewrap is simply run
+//! again. A version that its key service refuses keeps its rows and stays fenced, without holding
+//! up the others. The rewrap runs on the accepting core.
 
 use std::{
     cell::RefCell,
     collections::{BTreeMap, BTreeSet},
 };
 
-use stria_base::{BucketId, PgId};
-use stria_engine::{
-    EngineError,
-    rewrap::{KeyVersion, RewrapRow},
-    rewrite::RowLocator,
-    survey::SealedRow,
-};
+use stria_base::{BucketId, PgId, Throttle};
+use stria_engine::{EngineError, rewrap::KeyVersion};
 use stria_env::sync::join_all;
 use stria_gateway::{
     auth::request::Request,
     conn::failure::Failure,
     context::{CoreState, kms::Kms, remotes::RemoteSecrets},
     handlers::remotes,
-    identity::{keyring::Keyring, transport::link_access_key},
+    identity::{keyring::Keyring, site_key::SITE_KEY_NAME},
 };
 use stria_meta::{
     Snapshot,
-    services::{RewrapChange, ServiceChange},
+    services::{OldKeyState, RewrapChange, ServiceChange},
 };
-use stria_placement::Feature;
+use stria_placement::{Feature, nodes_without_root_key};
 use stria_s3::{ErrorCode, S3Error};
+use stria_services::{BucketScan, rewrap::KeyService};
 use stria_sse::{KeyEnvelope, KeyId};
 
-use super::survey::{Survey, has_kept_its_pgs};
+use super::has_kept_its_pgs;
 
 /// The number of PGs that are rewrapped at the same time.
 const CONCURRENT_PGS: usize = 4;
-/// The number of surveys of one PG. Two suffice unless rows keep moving.
-const ROUNDS_MAX: usize = 8;
 /// The number of secrets in one metadata command.
 const SECRETS_PER_COMMAND: usize = 64;
 /// The number of survey pages that a status may read.
@@ -51,8 +44,25 @@ pub(super) struct Rewrapped {
     pub(super) secrets: usize,
 }
 
-/// The key versions of which a row could not be rewrapped, with the row's bucket and the cause.
-type FailedVersions = RefCell<BTreeMap<KeyVersion, (BucketId, S3Error)>>;
+/// The root keys and the external keys of the store.
+struct StoreKeys<'a> {
+    state: &'a CoreState,
+    /// The key versions of which a row could not be rewrapped, with the row's bucket and the cause.
+    failed: RefCell<BTreeMap<KeyVersion, (BucketId, S3Error)>>,
+}
+
+impl KeyService for StoreKeys<'_> {
+    async fn rewrap(&self, bucket: BucketId, version: KeyVersion, old: KeyEnvelope) -> Option<Box<[u8]>> {
+        let kms = Kms(self.state);
+        let rewrapped =
+            async { kms.rewrap(&old, bucket, &kms.renewed(old.method.clone(), bucket).await?).await };
+        rewrapped.await.map_err(|cause| self.failed.borrow_mut().insert(version, (bucket, cause))).ok()
+    }
+
+    fn has_failed(&self, version: KeyVersion) -> bool {
+        self.failed.borrow().contains_key(&version)
+    }
+}
 
 pub(super) async fn change(request: &Request<'_>, change: RewrapChange) -> Result<(), S3Error> {
     remotes::change(request, ServiceChange::Rewrap(change)).await
@@ -60,11 +70,26 @@ pub(super) async fn change(request: &Request<'_>, change: RewrapChange) -> Resul
 
 /// The root keys that this node has and no longer uses for new data.
 pub(super) fn old_roots(keyring: &Keyring) -> impl Iterator<Item = KeyVersion> {
-    keyring.roots.ids().filter(|id| Some(*id) != keyring.current()).map(|id| id.0)
+    keyring.roots.ids().take_while(|id| Some(*id) != keyring.current()).map(|id| id.0)
+}
+
+/// Refuses a step of a rotation while a new root key has not reached all nodes.
+pub(super) fn check_no_root_is_pending(state: &CoreState) -> Result<(), S3Error> {
+    let snapshot = state.snapshot.borrow().clone();
+    let is_new = |id: &KeyId| snapshot.services.old_keys.state(id.0) != Some(OldKeyState::Retired);
+    let Some(id) = state.shared.keyring.roots.pending().filter(is_new).last() else { return Ok(()) };
+    let (id, nodes) = (id.to_string(), &snapshot.cluster.nodes);
+    let describe = |node| format!("{node} ({}:{})", nodes[&node].name.host, nodes[&node].name.drive);
+    let nodes = Vec::from_iter(nodes_without_root_key(nodes, &id).map(describe)).join(", ");
+    let message = format!(
+        "The root key {id} is not in use yet, because these nodes have not started with it: {nodes}. Append it to their key files and restart them, or remove them from the cluster."
+    );
+    Err(S3Error::new(ErrorCode::InvalidRequest, message))
 }
 
 /// Runs a whole rewrap.
 pub(super) async fn run(request: &Request<'_>) -> Result<Rewrapped, Failure> {
+    check_no_root_is_pending(request.state)?;
     let (state, services) = (request.state, request.state.snapshot.borrow().services.clone());
     let external = services
         .kms_keys
@@ -78,11 +103,11 @@ pub(super) async fn run(request: &Request<'_>) -> Result<Rewrapped, Failure> {
     if snapshot.services.old_keys.versions.is_empty() {
         return Ok(Rewrapped { rows, secrets });
     }
-    let failed = FailedVersions::default();
+    let keys = StoreKeys { state, failed: RefCell::default() };
     for bucket in snapshot.buckets.values() {
         for pgs in Vec::from_iter(state.pgs_of(bucket)).chunks(CONCURRENT_PGS) {
             for result in
-                join_all(pgs.iter().map(|pg| rewrap_pg(state, *pg, bucket.bucket_id(), epoch, &failed))).await
+                join_all(pgs.iter().map(|pg| rewrap_pg(&keys, *pg, bucket.bucket_id(), epoch))).await
             {
                 rows += result?;
             }
@@ -96,7 +121,7 @@ pub(super) async fn run(request: &Request<'_>) -> Result<Rewrapped, Failure> {
             "Recovered placement groups may yet get old rows back. Finish the disaster recovery first.";
         return Err(S3Error::new(ErrorCode::OperationAborted, message).into());
     }
-    let failed = failed.into_inner();
+    let failed = keys.failed.into_inner();
     change(request, RewrapChange::Finish(epoch, failed.keys().copied().collect())).await?;
     if failed.is_empty() {
         return Ok(Rewrapped { rows, secrets });
@@ -111,65 +136,23 @@ pub(super) async fn run(request: &Request<'_>) -> Result<Rewrapped, Failure> {
     Err(S3Error::new(ErrorCode::OperationAborted, message + "All other versions are rewrapped.").into())
 }
 
+fn check_running(state: &CoreState) -> Result<(), EngineError> {
+    if state.stopping.get() { Err(EngineError::Unreachable) } else { Ok(()) }
+}
+
 /// Rewraps the rows of a bucket in one PG, and returns their number.
 async fn rewrap_pg(
-    state: &CoreState,
+    keys: &StoreKeys<'_>,
     pg: PgId,
     bucket: BucketId,
     fence_epoch: u64,
-    failed: &FailedVersions,
-) -> Result<u64, Failure> {
-    let mut rewrapped = 0;
-    for _ in 0..ROUNDS_MAX {
-        let (mut survey, mut is_clean) = (Survey::new(state, pg, bucket, fence_epoch), true);
-        while let Some(mut page) = survey.next_page().await? {
-            page.fenced.retain(|it| {
-                KeyEnvelope::key_id(&it.seal).is_none_or(|id| !failed.borrow().contains_key(&id.0))
-            });
-            is_clean &= page.fenced.is_empty();
-            // The parts of an upload precede it in the survey, and must be done before it.
-            let (parts, others): (Vec<_>, _) = page
-                .fenced
-                .into_iter()
-                .partition(|it| stria_engine::keys::part_of(bucket, &it.row).is_some());
-            for rows in [parts, others] {
-                for result in
-                    join_all(rows.into_iter().map(|row| rewrap_row(state, pg, bucket, row, failed))).await
-                {
-                    rewrapped += u64::from(result?);
-                }
-            }
-        }
-        if is_clean || state.snapshot.borrow().states.of(bucket) == stria_base::BucketState::Gone {
-            return Ok(rewrapped);
-        }
-    }
-    Err(EngineError::ConcurrentUpdate.into())
-}
-
-/// Returns false if the row has changed or is gone, or its key version has failed.
-async fn rewrap_row(
-    state: &CoreState,
-    pg: PgId,
-    bucket: BucketId,
-    SealedRow { row, seal: expected }: SealedRow,
-    failed: &FailedVersions,
-) -> Result<bool, Failure> {
-    let old = KeyEnvelope::decode(&expected).ok_or(EngineError::UnreadableRow)?;
-    let rewrapped = async {
-        Kms(state).rewrap(&old, bucket, &Kms(state).renewed(old.method.clone(), bucket).await?).await
-    };
-    let seal = match rewrapped.await {
-        Ok(seal) => seal,
-        Err(cause) => {
-            let id = KeyEnvelope::key_id(&expected).ok_or(EngineError::UnreadableRow)?;
-            failed.borrow_mut().insert(id.0, (bucket, cause));
-            return Ok(false);
-        }
-    };
-    match state.gateway.call(pg, RewrapRow { row: RowLocator { pg, bucket, row }, expected, seal }).await {
-        Err(EngineError::ConcurrentUpdate | EngineError::NoSuchBucket) => Ok(false),
-        result => Ok(result.map(|()| true)?),
+) -> Result<u64, EngineError> {
+    let (state, guard) = (keys.state, || check_running(keys.state));
+    let scan = BucketScan::new(&state.gateway, (pg, bucket), Throttle::time_share(100), &guard);
+    match stria_services::rewrap::rewrap_pg(&scan, fence_epoch, keys).await {
+        // The rows of a deleted bucket cannot be changed, and nothing reads them.
+        Err(_) if state.snapshot.borrow().states.of(bucket) == stria_base::BucketState::Gone => Ok(0),
+        result => result,
     }
 }
 
@@ -190,10 +173,10 @@ impl<'a> StoredSecret<'a> {
             .map(|key| Self::Named(key.id.clone(), &key.sealed));
         let remotes =
             services.remotes.values().map(|it| Self::Named(RemoteSecrets::secret_name(&it.name), &it.sealed));
-        let members = services.sites.iter().flat_map(|sites| &sites.mesh.members);
-        let links = members.map(|(name, site)| Self::Named(link_access_key(*name), &site.sealed));
+        let site_key =
+            services.sites.iter().map(|sites| Self::Named(SITE_KEY_NAME.into(), &sites.sealed_key));
         let ledgers = stria_meta::services::ledgers(snapshot).map(|(_, ledger)| Self::Ledger(&ledger.key));
-        keys.chain(remotes).chain(links).chain(ledgers)
+        keys.chain(remotes).chain(site_key).chain(ledgers)
     }
 
     fn sealed(&self) -> &'a str {
@@ -243,7 +226,10 @@ pub(super) async fn count_rows(state: &CoreState) -> Option<BTreeMap<KeyVersion,
     let (mut counts, mut pages_left) = (count_secrets(&snapshot), STATUS_PAGES_MAX);
     for bucket in snapshot.buckets.values() {
         for pg in state.pgs_of(bucket) {
-            let mut survey = Survey::new(state, pg, bucket.bucket_id(), 0);
+            let guard = || check_running(state);
+            let scan =
+                BucketScan::new(&state.gateway, (pg, bucket.bucket_id()), Throttle::time_share(100), &guard);
+            let mut survey = scan.survey(0);
             while let Some(page) = survey.next_page().await.ok()? {
                 page.keys.into_iter().for_each(|(id, rows)| *counts.entry(id).or_default() += rows);
                 pages_left = pages_left.checked_sub(1)?;

@@ -3,7 +3,7 @@
 use std::{cell::RefCell, collections::BTreeSet, rc::Rc};
 
 use serde::{Deserialize, Serialize};
-use stria_base::{PgId, SiteName, Throttle};
+use stria_base::{SiteName, Throttle};
 use stria_engine::replica::ExpireSiteRows;
 use stria_env::Env;
 use stria_gateway::context::{CoreState, ShardState, link::SiteLink, peer_health::PeerStatus};
@@ -27,6 +27,33 @@ pub(super) struct PollResponse {
     pub(super) held_us: u64,
     /// The age of the oldest change that it has yet to send to the caller.
     pub(super) behind_ms: u64,
+    /// Whether it owes the caller versions of unknown age, because of scans, gaps or failed jobs.
+    pub(super) is_incomplete: bool,
+}
+
+/// Measures how far this site is behind another, from the responses to its polls. Times are in
+/// milliseconds since 1970. Until a site has caught up once, its lag is unbounded.
+#[derive(Default)]
+struct LagMeter {
+    /// The last time at which the other site owed no versions of unknown age.
+    complete_ms: u64,
+    /// The oldest shared state of the other site that this one lacks, and when it was first seen.
+    awaited: Option<(SitePosition, u64)>,
+}
+
+impl LagMeter {
+    /// Returns the lag in milliseconds. `position` is that of this site's shared state.
+    fn measure(&mut self, response: &PollResponse, position: SitePosition, now_ms: u64) -> u64 {
+        if !response.is_incomplete {
+            self.complete_ms = now_ms;
+        }
+        self.awaited.take_if(|(awaited, _)| *awaited <= position);
+        if response.position > position {
+            self.awaited.get_or_insert((response.position, now_ms));
+        }
+        let current_ms = self.awaited.map_or(now_ms, |(_, since_ms)| since_ms).min(self.complete_ms);
+        response.behind_ms.max(now_ms.saturating_sub(current_ms))
+    }
 }
 
 /// Keeps one polling task running for each other site. Runs on the first core of every host.
@@ -46,8 +73,17 @@ pub(super) async fn poll_peers(state: Rc<CoreState>) {
     }
 }
 
+/// Draws whether this host fetches a newer shared state now. One host applies it for all, and
+/// applying it twice has no effect. No host is elected, because that one might be unable to reach
+/// the other site.
+fn is_turn_to_sync(state: &CoreState) -> bool {
+    let hosts: BTreeSet<_> = state.snapshot.borrow().cluster.participating_processes().collect();
+    state.env.random().is_multiple_of(hosts.len().max(1) as u64)
+}
+
 async fn poll_peer(state: &CoreState, site: SiteName) {
     let (link, mut last_error, mut is_first) = (SiteLink(state), None, true);
+    let mut lag = LagMeter::default();
     while !state.stopping.get() && state.peer_statuses().iter().any(|(name, _)| *name == site) {
         let polling = async {
             // The first poll has no position, so it returns at once and the site shows as up.
@@ -59,14 +95,11 @@ async fn poll_peer(state: &CoreState, site: SiteName) {
                 responded_ms: state.now_ms(),
                 rtt_us,
                 clock_offset_ms,
-                behind_ms: response.behind_ms,
+                behind_ms: lag.measure(&response, link.position(), state.now_ms()),
             };
             state.record_peer_status(site, status);
             match response.position > link.position() {
-                // One node of a cluster applies the state for all.
-                true if state.open_shards().iter().any(|shard| shard.router.is_serving(PgId(0))) => {
-                    link.sync_with(site).await?
-                }
+                true if is_turn_to_sync(state) => link.sync_with(site).await?,
                 true => state.env.sleep(POLL_NS / 10).await,
                 false => {}
             }
@@ -143,5 +176,34 @@ impl Job for SiteRowExpiry {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(version: u64) -> SitePosition {
+        SitePosition { version, ..SitePosition::default() }
+    }
+
+    fn response(version: u64, is_incomplete: bool) -> PollResponse {
+        PollResponse { position: at(version), time_ms: 0, held_us: 0, behind_ms: 0, is_incomplete }
+    }
+
+    #[test]
+    fn a_shared_state_that_is_not_applied_counts_as_lag() {
+        let mut lag = LagMeter::default();
+        assert_eq!(lag.measure(&response(2, false), at(1), 1_000), 0);
+        assert_eq!(lag.measure(&response(3, false), at(1), 9_000), 8_000);
+        assert_eq!(lag.measure(&response(4, false), at(3), 9_500), 0);
+    }
+
+    #[test]
+    fn scans_and_failed_jobs_count_as_lag() {
+        let mut lag = LagMeter::default();
+        assert_eq!(lag.measure(&response(1, true), at(1), 50_000), 50_000, "a new site lacks everything");
+        assert_eq!(lag.measure(&response(1, false), at(1), 51_000), 0);
+        assert_eq!(lag.measure(&response(1, true), at(1), 54_000), 3_000);
     }
 }

@@ -41,9 +41,8 @@ fn allows(operation: &str, who: Caller, list: &str) -> bool {
         | "HeadObject"
         | "SelectObjectContent"
         | "GetObjectAttributes" => reads,
-        "PutObject" | "CopyObject" | "DeleteObject" | "DeleteObjects" | "PostObject" => {
-            list == "public-read-write"
-        }
+        // DeleteObjects names a missing key. The owner's object cannot be deleted through a grant.
+        "PutObject" | "CopyObject" | "DeleteObjects" | "PostObject" => list == "public-read-write",
         // An upload must have an owner, so its request has to be signed.
         "CreateMultipartUpload" => list == "public-read-write" && who == Caller::Other,
         // Every signed caller may learn that a bucket of another owner exists, so CreateBucket is
@@ -57,7 +56,7 @@ fn allows(operation: &str, who: Caller, list: &str) -> bool {
 
 /// The kind of call to storage that the server may make before it refuses an operation, because the
 /// access control list of the object or upload decides; empty if that of the bucket decides.
-fn decided_by(row: &Operation) -> &'static str {
+fn decided_by(row: &Operation, list: &str) -> &'static str {
     match row.op.name() {
         _ if row.scope != Scope::Object || row.state == State::NotYet => "",
         "UploadPart"
@@ -65,6 +64,7 @@ fn decided_by(row: &Operation) -> &'static str {
         | "CompleteMultipartUpload"
         | "AbortMultipartUpload"
         | "ListParts" => "FindUpload",
+        "DeleteObject" if list == "public-read-write" => "Lookup",
         "PutObject" | "CopyObject" | "DeleteObject" | "CreateMultipartUpload" => "",
         _ => "Lookup",
     }
@@ -123,7 +123,7 @@ fn canned_acls_allow_exactly_their_operations() {
                 }
             }
             let mut called = requester.called_since(&before);
-            called.retain(|kind| kind != decided_by(row));
+            called.retain(|kind| kind != decided_by(row, list));
             if !called.is_empty() {
                 wrong.push(format!("{name} under {list} was refused after {}", called.join(", ")));
             }

@@ -20,9 +20,9 @@ use crate::{
 pub const BUCKET: &str = "/matrix";
 /// A key that exists, and one that does not.
 pub const KEYS: [&str; 2] = ["key", "missing"];
-/// Kinds of calls to storage that do not count, because an earlier read or scrubbing makes them,
-/// not the request.
-const BESIDE: [&str; 2] = ["Unpin", "GetReferencedSpace"];
+/// Kinds of calls to storage that do not count, because an earlier read, scrubbing or the metrics
+/// make them, not the request.
+const BESIDE: [&str; 3] = ["Unpin", "GetReferencedSpace", "GetBucketUsage"];
 
 /// The way in which a request is signed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,7 +80,7 @@ fn target(row: &Operation, key: &str, upload: &str) -> String {
             "list-type" => "list-type=2".to_owned(),
             "id" => "id=x".to_owned(),
             // With a valid interval, the response would never end.
-            "events" => "events&ping=0".to_owned(),
+            "events" => "events=s3%3AObjectCreated%3APut&ping=0".to_owned(),
             other => other.to_owned(),
         })
         .collect();

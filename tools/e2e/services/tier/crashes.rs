@@ -125,13 +125,7 @@ fn crashes_at_every_step_lose_and_leak_nothing() {
 #[test]
 #[ignore = "needs the program minio"]
 fn crashes_at_every_step_lose_and_leak_nothing_in_minio() {
-    use crate::support::server::{ACCESS_KEY, SECRET_KEY};
     let folder = tempfile::tempdir().expect("a directory");
-    let minio = ExternalServer::start(&format!(
-        "env MINIO_ROOT_USER={ACCESS_KEY} MINIO_ROOT_PASSWORD={SECRET_KEY} MINIO_BROWSER=off MINIO_UPDATE=off \
-         minio server --address 127.0.0.1:PORT {}",
-        folder.path().display()
-    ));
-    wait_for("MinIO", || (put("/cold", "").send_to(minio.port).status == 200).then_some(()));
+    let minio = ExternalServer::minio(folder.path());
     transition_restore_and_delete(Port(minio.port));
 }

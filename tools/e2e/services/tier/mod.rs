@@ -57,11 +57,12 @@ impl Port {
             .sum()
     }
 
-    /// The keys of the objects and unfinished uploads in the bucket `cold`.
+    /// The keys of the segments and unfinished uploads in the bucket `cold`.
     fn cold_keys(self) -> Vec<String> {
-        ["list-type=2", "uploads"]
-            .map(|query| elements(&self.ok(get(&format!("/cold?{query}"))).text(), "Key"))
-            .concat()
+        let list = |query| elements(&self.ok(get(&format!("/cold?{query}"))).text(), "Key");
+        let mut keys = ["list-type=2", "uploads"].map(list).concat();
+        keys.retain(|key| !key.ends_with(".owner"));
+        keys
     }
 
     fn is_restored(self, target: &str) -> bool {

@@ -6,7 +6,10 @@ use crate::{
         store::{ROOT, Store, document, enable_versioning, tagging},
         webhook::{Webhook, notification},
     },
-    support::client::*,
+    support::{
+        client::*,
+        server::{self, Server, require_mount_namespace},
+    },
 };
 
 /// Starts a store with the bucket `hot` in one PG, and the tier of `classes`.
@@ -20,10 +23,10 @@ fn start(flags: &[&str], classes: &[&str]) -> (Store, Port, Store) {
     (store, port, tier)
 }
 
-/// The local bytes of all buckets, as quotas count them. Each replica reports them.
+/// The local bytes of all buckets, as quotas count them. Each host reports them.
 fn local_bytes(store: &Store) -> u64 {
-    let replicas = store.setup.drives().len().min(3) as u64;
-    crate::support::server::metric(&store.setup, "stria_bucket_bytes", "").div_ceil(replicas)
+    let hosts = store.setup.hosts().len() as u64;
+    crate::support::server::metric(&store.setup, "stria_bucket_bytes", "").div_ceil(hosts)
 }
 
 #[test]
@@ -70,7 +73,7 @@ fn transitioned_objects_read_through_and_their_segments_are_collected() {
     store.ok(put("/hot/copy", "").with("x-amz-copy-source", "/hot/sealed"));
     assert!(store.try_run(ROOT, "tier remove STANDARD_IA").expect_err("in use").contains("still has"));
     assert!(store.try_run(ROOT, "tier set STANDARD_IA --remote far --bucket cold").is_err());
-    assert!(store.try_run(ROOT, "remote remove far --force").is_err());
+    assert!(store.try_run(ROOT, "remote remove far --force --yes").is_err());
 
     // Only a small part of the segments stays live, and is rewritten.
     ["parts", "sealed"].iter().for_each(|key| drop(store.ok(delete(&format!("/hot/{key}?versionId=null")))));
@@ -165,10 +168,31 @@ fn faulty_tier_affects_only_its_objects_and_never_their_bytes() {
     store.send(get("/hot/rare")).expect_error(503, "ServiceUnavailable");
     assert_eq!(store.ok(head("/hot/rare")).must("x-amz-storage-class"), "GLACIER_IR");
     store.ok(in_class("GLACIER_IR", put("/hot/new", body(50_000, 1))));
-    assert!(store.try_run(ROOT, "tier run hot").expect_err("it is down").contains("the tier of GLACIER_IR"));
+    assert!(store.try_run(ROOT, "tier run hot").expect_err("it is down").contains("the tier of GLACIER"));
     ["popular", "local", "new"]
         .iter()
         .for_each(|key| port.expect_content(&format!("/hot/{key}"), &body(50_000, 1)));
+}
+
+#[test]
+fn a_pass_finds_a_lost_segment_before_any_read_does() {
+    let (mut store, port, tier) = start(&[], &["GLACIER_IR"]);
+    store.ok(in_class("GLACIER_IR", put("/hot/k", body(50_000, 1))));
+    port.run_pass("hot");
+    let key = Port(tier.ports.s3).cold_keys().into_iter().find(|key| key.ends_with(".seg")).unwrap();
+    let segment = tier.ok(get(&format!("/cold/{key}"))).body;
+    tier.ok(put(&format!("/cold/{key}"), &segment[..segment.len() - 1]));
+    wait_for("the finding", || (port.tiered("missing_segments") == 1).then_some(()));
+    assert!(server::metric(&store.setup, "stria_tier_missing_segments_total", "") > 0);
+    assert!(store.try_run(ROOT, "tier run hot").expect_err("a segment is lost").contains("lacks segment"));
+    store.run("remote pause far");
+    store.restart();
+    assert!(store.run("tier status").contains("1 segments are MISSING"));
+
+    tier.ok(put(&format!("/cold/{key}"), segment));
+    store.run("remote resume far");
+    store.run("tier run hot");
+    assert_eq!(Port(store.ports.s3).tiered("missing_segments"), 0);
 }
 
 #[test]
@@ -208,7 +232,7 @@ fn restored_backup_reads_the_tier_and_never_changes_it() {
     store.ok(in_class("GLACIER_IR", put("/hot/k", body(50_000, 1))));
     port.run_pass("hot");
     let (repository, segments) = (store.folder.path().join("backups"), Port(tier.ports.s3).cold_keys());
-    store.run(&format!("backup create {}", repository.display()));
+    store.run(&format!("backup create {} --tier-pointers", repository.display()));
     let keys = format!("--encryption-keys={}", store.setup.drive(0).join("encryption.keys").display());
     let copy = Store::start(&["--tier-grace", "1s", &keys]);
     copy.run(&format!("restore {}", repository.display()));
@@ -221,6 +245,65 @@ fn restored_backup_reads_the_tier_and_never_changes_it() {
     std::thread::sleep(std::time::Duration::from_secs(1));
     copy_port.run_pass("hot");
     assert_eq!(Port(tier.ports.s3).cold_keys(), segments);
+
+    copy.run("remote resume far");
+    for _ in 0..3 {
+        assert!(copy.try_run(ROOT, "tier run hot").unwrap_err().contains("another store owns it"));
+        std::thread::sleep(std::time::Duration::from_millis(600));
+    }
+    assert_eq!(Port(tier.ports.s3).cold_keys(), segments);
+    assert!(copy.try_run(ROOT, "tier take-over GLACIER_IR").unwrap_err().contains("with --force"));
+
+    copy.run("tier take-over GLACIER_IR --force");
+    copy.run("tier run hot");
+    assert!(Port(tier.ports.s3).cold_keys().iter().all(|key| !segments.contains(key)));
+    store.ok(in_class("GLACIER_IR", put("/hot/later", "later")));
+    store.ok(delete("/hot/k"));
+    assert!(store.try_run(ROOT, "tier run hot").unwrap_err().contains("another store owns it"));
+}
+
+#[test]
+fn the_remote_of_a_tier_cannot_be_pointed_at_another_bucket() {
+    let (store, port, tier) = start(&[], &["GLACIER_IR"]);
+    store.ok(in_class("GLACIER_IR", put("/hot/k", body(50_000, 1))));
+    port.run_pass("hot");
+    let other = Store::start(&[]);
+    other.ok(put("/cold", ""));
+    let add = |to: &Store| format!("remote add far s3+{} --user {} --secret {}", to.url(), ROOT.0, ROOT.1);
+    let refusal = store.try_run(ROOT, &add(&other)).unwrap_err();
+    assert!(refusal.contains("do not lead to the tier of GLACIER_IR"), "{refusal}");
+    store.run(&add(&tier));
+    port.expect_content("/hot/k", &body(50_000, 1));
+}
+
+#[test]
+#[ignore = "needs a mount namespace (root)"]
+fn copies_of_objects_that_are_read_often_leave_the_space_to_writes() {
+    require_mount_namespace();
+    let folder = tempfile::tempdir().expect("a directory");
+    let mount = r#"mount -t tmpfs -o size=160m tmpfs "$0" && exec "$@""#;
+    let through = ["unshare", "--mount", "sh", "-c", mount, folder.path().to_str().expect("UTF-8")];
+    let flags = ["--cores", "1", "--bucket-pgs", "1"];
+    let server = Server::start_through(&through, &folder.path().join("data"), &flags);
+    let (port, tier) = (Port(server.ports.s3), Store::start(&[]));
+    port.ok(put("/hot", ""));
+    tier.ok(put("/cold", ""));
+    port.set_tier(Port(tier.ports.s3), &["GLACIER_IR"]);
+    // The volume takes about 22 of these.
+    let content = vec![7; 4 * MIB];
+    for key in 0..24 {
+        port.ok(in_class("GLACIER_IR", put(&format!("/hot/{key}"), content.clone())));
+        if key % 8 == 7 {
+            port.run_pass("hot");
+        }
+    }
+    (0..72).for_each(|nth| drop(port.ok(get(&format!("/hot/{}", nth / 3)))));
+    assert!(server::metric(server.setup(), "stria_bucket_bytes", "") > 8 * MIB as u64, "there are copies");
+    for key in 0..18 {
+        let write = put(&format!("/hot/new-{key}"), content.clone()).payload(Payload::Unsigned);
+        wait_for("space", || (write.clone().send_to(port.0).status == 200).then_some(()));
+    }
+    port.expect_content("/hot/0", &content);
 }
 
 #[test]
@@ -242,4 +325,46 @@ fn only_the_operator_manages_tiers_and_their_remotes() {
     assert!(error("tier set STANDARD --remote far --bucket cold").contains("other than STANDARD"));
     assert!(error("tier set glacier-ir --remote far --bucket cold").contains("Unknown storage class"));
     assert!(error("tier set ONEZONE_IA --remote far --bucket missing").contains("NoSuchBucket"));
+}
+
+#[test]
+fn a_tier_that_refuses_every_other_request_fails_no_pass_and_no_read() {
+    use std::{
+        io::{BufRead, BufReader, Write, copy},
+        net::{Shutdown, TcpListener, TcpStream},
+        thread,
+    };
+    let (store, tier) = (Store::start(&[]), Store::start(&[]));
+    tier.ok(put("/cold", ""));
+    let (listener, target) = (TcpListener::bind("127.0.0.1:0").expect("a port"), tier.ports.s3);
+    let proxy = Port(listener.local_addr().expect("bound").port());
+    // Each connection carries one request.
+    thread::spawn(move || {
+        for (nth, client) in listener.incoming().flatten().take(1000).enumerate() {
+            let mut reader = BufReader::new(client.try_clone().expect("a socket"));
+            let lines = (&mut reader).lines().map_while(Result::ok).take_while(|line| !line.is_empty());
+            let head = String::from_iter(lines.map(|line| line + "\r\n"));
+            match nth % 4 {
+                0 => drop(
+                    (&client).write_all(b"HTTP/1.1 503 X\r\nconnection: close\r\ncontent-length: 0\r\n\r\n"),
+                ),
+                2 => {}
+                _ => {
+                    let mut server = TcpStream::connect(("127.0.0.1", target)).expect("the tier listens");
+                    write!(server, "{head}connection: close\r\n\r\n").expect("sent");
+                    let mut upstream = server.try_clone().expect("a socket");
+                    thread::spawn(move || copy(&mut reader, &mut upstream));
+                    let _ = copy(&mut server, &mut &client);
+                }
+            }
+            let _ = client.shutdown(Shutdown::Both);
+        }
+    });
+    let port = Port(store.ports.s3);
+    port.set_tier(proxy, &["GLACIER_IR"]);
+    store.ok(put("/hot", ""));
+    store.ok(in_class("GLACIER_IR", put("/hot/k", body(50_000, 1))));
+    port.run_pass("hot");
+    assert_eq!(port.tiered("objects"), 1);
+    port.expect_content("/hot/k", &body(50_000, 1));
 }

@@ -9,13 +9,22 @@ image:
   pullPolicy: IfNotPresent
   pullSecrets: []
 
-# A Secret with the keys root-access-key and root-secret-key, and for a cluster cluster-secret. By default the
-# chart generates one. Set this if a tool renders the chart without access to the cluster, as Argo CD does,
+# A Secret with the keys root-access-key, root-secret-key and metrics-token, and for a cluster cluster-secret. By
+# default the chart generates one. Set this if a tool renders the chart without access to the cluster, as Argo CD does,
 # because each rendering would then generate new secrets.
 existingSecret: ""
 
-# Buckets to create at startup: NAME, NAME:versioned or NAME:locked.
+# Buckets to create at startup: NAME, followed by any of :versioned, :locked, :encrypted,
+# :public-read and :public-write.
 buckets: []
+
+# Buckets with their settings, users, keys, policies and remotes, as in the configuration file:
+#   setup:
+#     bucket: [{ name: uploads, public: read, lifecycle: [{ expire_after: 30d }] }]
+#     user: [{ name: app, secret_file: /secrets/app, can: "all:uploads" }]
+setup: {}
+# A Secret whose keys appear as files in /secrets.
+setupSecret: ""
 
 # Options of `stria serve`, without the dashes in front. A list repeats an option.
 options:

@@ -3,7 +3,10 @@
 use std::rc::Rc;
 
 use stria_base::PgId;
-use stria_pg::PgState;
+use stria_pg::{
+    PgState,
+    peering::{EpochHistory, Flushed, PeeringMessage, PeeringState, Role, seq_of},
+};
 use stria_placement::{MapChange, NodeId, PgMapping};
 use stria_sim::cluster::{
     Reachability, SimCluster,
@@ -65,4 +68,32 @@ fn primaries_of_different_epochs_do_not_answer_each_others_fences() {
         (1..=3).for_each(|node| nodes.set_reachability(node, Reachability::GOOD));
         assert!(nodes.wait_until_clean(30).await, "the PG recovers{}", nodes.describe());
     });
+}
+
+/// A record may have been committed by the two replicas that have not replied.
+#[test]
+fn a_promoted_learner_does_not_count_towards_its_peering_quorum() {
+    let history = EpochHistory::ending_with(seq_of(1, 5));
+    let mut learner = PeeringState::start(NodeId(4), 1, 1, history.clone());
+    let _ = learner.on_mapping(PgMapping {
+        epoch: 2,
+        primary: NodeId(4),
+        incarnation: 1,
+        acting: [4, 2, 3].map(NodeId).into(),
+        last_acting: [1, 2, 3].map(NodeId).into(),
+        ..PgMapping::default()
+    });
+    let _ = learner.on_flushed(Flushed::Promise(2));
+    let _ = learner.on_granted_leases_expired();
+    let fenced = PeeringMessage::Fenced {
+        epoch: 2,
+        history,
+        is_complete: true,
+        is_confirmed: true,
+        last_active_epoch: 0,
+    };
+    let _ = learner.on_message(NodeId(2), &fenced);
+    assert_eq!(learner.role(), Role::Peering);
+    let _ = learner.on_message(NodeId(3), &fenced);
+    assert_eq!(learner.role(), Role::Activating);
 }

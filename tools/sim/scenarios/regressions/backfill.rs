@@ -9,7 +9,7 @@ use stria_sim::{
     node::{Machine, Node},
     store::value::{fill_body, is_body},
 };
-use stria_store::{BodyRef, Change, NewBody, StoreError};
+use stria_store::{BodyRef, Change, NewBody, ReplicatedRecord, StoreError};
 
 use crate::regressions::{checkpoint, config, cut, machine, put, run, stop, up};
 
@@ -128,6 +128,31 @@ fn a_pg_stays_incomplete_across_a_clean_shutdown() {
         drop(node);
         assert!(up(&machine, 1).stores[0].is_incomplete(PG), "after {checkpoints} checkpoints and two stops");
     }
+}
+
+/// The primary keeps sending records to a replica that is full and bypassed.
+#[test]
+fn a_replica_that_its_primary_has_filled_can_delete_its_rows() {
+    let machine = machine(12);
+    let store = up(&machine, 1).stores[0].clone();
+    run(&machine, async move {
+        let key = |seq: u64| Box::<[u8]>::from(format!("{seq:020}").as_bytes());
+        let mut last = 0;
+        loop {
+            let body = NewBody::Inline { id: DataId(last.into()), bytes: vec![1; 30_000].into() };
+            let changes = vec![Change::Put { key: key(last + 1), meta: Box::default(), body }];
+            let record = ReplicatedRecord { pg_seq: last + 1, hlc: Hlc(last + 1), kept: None, changes };
+            match store.append_replicated(PG, record).await {
+                Ok(()) => last += 1,
+                Err(StoreError::Full { .. }) => break,
+                Err(error) => panic!("{error}"),
+            }
+            store.flush().await.expect("no faults");
+        }
+        store.set_incomplete(PG, None).await.expect("the mark fits");
+        let deletions = (1..=last).map(|seq| (Change::Delete { key: key(seq) }, Hlc(last + 1)));
+        store.backfill_rows(PG, last, deletions.collect()).await.expect("the deletions fit");
+    });
 }
 
 #[test]

@@ -15,7 +15,8 @@ use stria_engine::{
         UpdateMetadata,
     },
     events::CollectingSink,
-    object::VersionSelector,
+    expire::{Expire, VersionState},
+    object::{StorageClass, VersionSelector},
     outbox::{MaintainQueue, OutboxConfig, QueueAction, Task},
     precondition::WriteCondition,
 };
@@ -129,7 +130,11 @@ impl Subject {
 
     /// Returns the numbers of pending and of failed jobs.
     fn rows(&self) -> (u64, u64) {
-        self.engine.queue_stats(PG).iter().fold((0, 0), |sum, it| (sum.0 + it.pending, sum.1 + it.failed))
+        self.engine
+            .queues()
+            .queue_stats(PG)
+            .iter()
+            .fold((0, 0), |sum, it| (sum.0 + it.pending, sum.1 + it.failed))
     }
 }
 
@@ -269,6 +274,80 @@ fn a_job_fails_only_if_others_succeed_and_can_be_retried() {
     assert_eq!((subject.received().len(), subject.rows()), (15, (0, 0)));
 }
 
+/// Keys below 400 are rejected. Two jobs of each key follow one another.
+fn subject_with_rejected_head(failure: fn(&stria_outbox::Delivery) -> Option<DeliveryErrorKind>) -> Subject {
+    let subject = Subject::new(20, notifying(&[1]), 10_000);
+    subject.receiver.failure.set(failure);
+    for key in 0..420 {
+        subject.put_all(key..key + 1);
+        subject.delete(key);
+    }
+    subject.wait(30);
+    assert_eq!(subject.received(), Vec::from_iter((400..420).flat_map(|key| [Some(key); 2])));
+    subject
+}
+
+fn is_below_400(delivery: &stria_outbox::Delivery) -> bool {
+    delivery.job.key() < Some(&locator(400).key)
+}
+
+#[test]
+fn jobs_of_other_keys_overtake_rejected_ones_and_each_key_stays_in_order() {
+    let subject = subject_with_rejected_head(|it| is_below_400(it).then_some(DeliveryErrorKind::Rejected));
+    subject.receiver.set_down(false);
+    // This job must not overtake the two skipped ones of its key.
+    subject.put_all(399..400);
+    subject.wait(2 * BACKOFF_SECONDS);
+    assert_eq!((subject.received().len(), subject.rows()), (841, (0, 0)));
+    let mut last_order = std::collections::BTreeMap::new();
+    for (_, delivery) in subject.receiver.received.borrow().iter() {
+        assert!(last_order.insert(delivery.job.key().cloned(), delivery.order) < Some(delivery.order));
+    }
+}
+
+#[test]
+fn deferred_jobs_are_overtaken_and_never_given_up() {
+    let subject = subject_with_rejected_head(|it| is_below_400(it).then_some(DeliveryErrorKind::Deferred));
+    for key in 420..440 {
+        subject.put_all(key..key + 1);
+        subject.wait(2 * BACKOFF_SECONDS);
+    }
+    assert_eq!((subject.received().len(), subject.rows()), (60, (800, 0)));
+}
+
+#[test]
+fn lifecycle_rules_skip_a_version_until_its_destination_has_it() {
+    let mut rules = replicating(vec![Destination::RemoteBucket(1, "other".into())]);
+    rules.replication[0].rules[0].prefix = "none".into();
+    let subject = Subject::new(20, rules.clone(), 1_000);
+    subject.put_all(0..1);
+    cut(&subject.machine);
+    let target = &mut rules.replication[0];
+    target.rules[0] = ReplicationRule { has_existing_objects: true, ..ReplicationRule::default() };
+    target.scans.existing = 1;
+    let subject = Subject::start(subject.machine, config(1), rules, 1_000);
+    subject.receiver.set_down(true);
+    subject.put_all(1..2);
+    // The scan queues key 0 without marking it, whereas key 1 is pending.
+    subject.wait(2);
+    let apply_rules = |key| {
+        let version = subject.versions(key)[0].version.expect("it is a version");
+        let change = MetadataChange::Class { of: version.id, class: StorageClass::Glacier };
+        let transition = UpdateMetadata { locator: locator(key), version: VersionSelector::Current, change };
+        let expiry = Expire {
+            locator: locator(key),
+            version,
+            state: VersionState::Current,
+            mode: Versioning::Enabled,
+        };
+        (subject.call(transition).is_ok(), subject.call(expiry).expect("no faults"))
+    };
+    assert_eq!([0, 1].map(apply_rules), [(false, false); 2]);
+    subject.receiver.set_down(false);
+    subject.wait(BACKOFF_SECONDS);
+    assert_eq!([0, 1].map(apply_rules), [(true, true); 2]);
+}
+
 /// Recording a result rewrites the version, for which a full volume has no room. The worker used to
 /// fail there, and its successor sent the version again, every second.
 #[test]
@@ -393,8 +472,8 @@ fn delete_markers_and_their_jobs_stay_within_the_index_limit() {
         owner: Box::default(),
     };
     run(&machine, async move {
-        engine.load_queues(PG).await.expect("no faults");
-        while engine.queue_stats(PG).iter().map(|queue| queue.gaps).sum::<u64>() < 16 {
+        engine.queues().load_queues(PG).await.expect("no faults");
+        while engine.queues().queue_stats(PG).iter().map(|queue| queue.gaps).sum::<u64>() < 16 {
             marker.clone().run(&engine).await.expect("the jobs leave room for writes");
             assert!(engine.store().index_bytes() <= 1 << 20);
         }

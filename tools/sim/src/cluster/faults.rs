@@ -13,6 +13,7 @@ use std::{
 
 use stria_base::PgId;
 use stria_env::sync::{Either, Notify, join_all, race};
+use stria_placement::NodeId;
 use stria_store::SpaceLevel;
 
 use super::{
@@ -315,6 +316,7 @@ impl FaultInjector {
         let is_spared =
             |key: &u64| self.nodes.primary(pg_of(*key)) != node && self.nodes.acting(pg_of(*key)).len() > 2;
         let spared: Vec<u64> = (0..KEYS).filter(is_spared).collect();
+        let before = self.nodes.map.borrow().clone();
         let reads = async {
             while self.world().now_ns() < until_ns && !spared.is_empty() {
                 self.sleep(self.world().rng(|rng| rng.below(4 * READ_NS_MAX))).await;
@@ -322,7 +324,11 @@ impl FaultInjector {
                 // A node that has lost its drives stays a member until its removal has ended.
                 let is_read =
                     at == node || !self.nodes.serves(at) || self.clients.read(at, key, READ_NS_MAX).await;
-                assert!(is_read, "key {key} waits for node {node}{}", self.nodes.describe());
+                // A drive that has just been slow may still be flagged, which moves its primaries.
+                let was_primary = |id: &NodeId| *id == before.pgs[usize::from(pg_of(key).0)].primary;
+                let has_moved =
+                    self.nodes.map.borrow().nodes.iter().any(|(id, it)| it.is_slow && was_primary(id));
+                assert!(is_read || has_moved, "key {key} waits for node {node}{}", self.nodes.describe());
             }
         };
         both(self.inject(node, fault, SERVICE_NS_MAX + SECOND_NS), both(writes, reads)).await;

@@ -277,6 +277,7 @@ impl SimCluster {
         let period_ns = if self.scrubs.get() { 0 } else { SCRUB_NS };
         let scrubbing = ScrubConfig { deep_ns: period_ns, shallow_ns: period_ns, ..ScrubConfig::default() };
         self.receiver.borrow().iter().for_each(|receiver| receiver.attach(router));
+        router.engine().rewrapping().set_key_fence(self.key_fence.borrow().clone());
         Maintenance::new(router.clone()).start(scrubbing);
         router.env().spawn(self.clone().report(node, router.clone()));
         router.env().spawn(self.clone().report_sync(node, router.clone()));

@@ -14,6 +14,7 @@ pub mod multi_drive;
 pub mod notifications;
 mod replica_counts;
 pub mod rows;
+pub mod services;
 mod supervisor;
 pub mod wal;
 pub mod workload;
@@ -123,6 +124,8 @@ pub struct SimCluster {
     commit_delay_ns_max: Cell<u64>,
     /// The receiver of the outbox jobs of nodes that start from now on.
     receiver: RefCell<Option<Rc<crate::outbox::SimReceiver>>>,
+    /// The key fence of nodes that start from now on.
+    key_fence: RefCell<stria_engine::rewrap::KeyFence>,
     watch: InvariantChecker,
 }
 
@@ -165,6 +168,7 @@ impl SimCluster {
             log_bytes_max: Cell::new(world.rng(|rng| *rng.pick(&[4 << 10, 64 << 10, 64 << 10]))),
             erasure: Cell::default(),
             receiver: RefCell::default(),
+            key_fence: RefCell::default(),
             scrubs: Cell::new(true),
             checks_invariants: Cell::new(true),
             corrupted_node: Cell::new(None),

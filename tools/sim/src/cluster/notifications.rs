@@ -150,7 +150,12 @@ fn owner(nodes: &SimCluster, pg: PgId) -> Router<SimEnv> {
 
 async fn stored_jobs(nodes: &SimCluster, pg: PgId, destination: &Destination) -> Vec<(JobOrder, Job)> {
     let (router, part) = (owner(nodes, pg), (pg, destination.queue(BUCKET)));
-    router.engine().read_jobs(part, JobOrder::default(), usize::MAX).await.expect("the drives are intact")
+    router
+        .engine()
+        .queues()
+        .read_jobs(part, JobOrder::default(), usize::MAX)
+        .await
+        .expect("the drives are intact")
 }
 
 /// Retries the failed jobs, and waits until the queue is empty by its rows and by its counts.
@@ -245,8 +250,8 @@ impl<'a> Oracle<'a> {
             let jobs = stored_jobs(self.nodes, pg, &feed).await;
             // A primary may have moved just now, back to a node that is no longer slow.
             let router = owner(self.nodes, pg);
-            router.engine().load_queues(pg).await.expect("the cluster is clean");
-            let counted = router.engine().pending_jobs(pg, feed.queue(BUCKET));
+            router.engine().queues().load_queues(pg).await.expect("the cluster is clean");
+            let counted = router.engine().queues().pending_jobs(pg, feed.queue(BUCKET));
             assert_eq!(counted, jobs.len() as u64, "the count of {pg:?} is wrong");
             for (order, job) in jobs {
                 let Task::Event { event, .. } = job.task else { panic!("the feed has a gap") };

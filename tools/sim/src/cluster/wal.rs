@@ -52,7 +52,12 @@ pub async fn corrupt_last_frame(nodes: &SimCluster, node: u16, pg: PgId) -> bool
     let (info, map) = (head.info.expect("it has a log"), head.map.expect("it has a log"));
     let is_open = matches!(map.segments[segment as usize], Segment::Log { end: None, .. });
     let is_replayed = info.position.is_none_or(|position| frame.seq >= position.next_seq);
-    if !is_open || !is_replayed || records.iter().any(|record| record.is_relocated) {
+    // A checkpoint may also contain rows that were written after its replay position.
+    let manifest = head.manifest.unwrap_or_default();
+    let is_checkpointed = |pg, pg_seq| manifest.entry(pg).is_some_and(|entry| entry.pg_seq >= pg_seq);
+    let is_kept =
+        records.iter().any(|record| record.is_relocated || is_checkpointed(record.pg, record.pg_seq));
+    if !is_open || !is_replayed || is_kept {
         return false;
     }
     let (byte, bit) = nodes.world.rng(|rng| {

@@ -100,7 +100,8 @@ impl Courier for SiteCourier {
         let Task::Replicate(task) = &delivery.job.task else { panic!("a site got {delivery:?}") };
         let peer = (0..SITES).find(|peer| *destination == Destination::Site(name(*peer))).expect("a site");
         let (engine, locator) = (mesh.engine(self.site), locator(task.key[0]));
-        let state = engine.version_state(&locator, task.version).await.expect("the drives are intact");
+        let state =
+            engine.replication().version_state(&locator, task.version).await.expect("the drives are intact");
         let result = match &state {
             VersionState::Present(meta) => {
                 let replication = meta.replication.clone().unwrap_or_default();

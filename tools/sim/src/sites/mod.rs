@@ -170,14 +170,15 @@ impl Mesh {
     /// Heals the links, and waits until no site has anything left to send.
     async fn drain(&self) {
         self.fault_one_in.set(0);
-        let is_idle = |site| self.engine(site).queue_stats(PG).is_empty();
+        let is_idle = |site| self.engine(site).queues().queue_stats(PG).is_empty();
         for _ in 0..DRAIN_SECONDS {
             self.sleep(SECOND_NS).await;
             if Rc::strong_count(&self.in_transit) == 1 && (0..self.alive.get()).all(is_idle) {
                 return;
             }
         }
-        let queues: Vec<_> = (0..self.alive.get()).map(|site| self.engine(site).queue_stats(PG)).collect();
+        let queues: Vec<_> =
+            (0..self.alive.get()).map(|site| self.engine(site).queues().queue_stats(PG)).collect();
         panic!("the sites never fall silent: {queues:?}");
     }
 }

@@ -450,13 +450,14 @@ impl World {
             let mut tasks = self.tasks.borrow_mut();
             tasks.get_mut(index).and_then(|slot| slot.as_mut()).and_then(|slot| {
                 slot.waker.is_queued.store(false, Ordering::Relaxed);
-                slot.task.take().map(|task| (task, slot.waker.clone(), slot.is_cancelled()))
+                slot.task.take().map(|task| (task, slot.waker.clone(), slot.is_cancelled(), slot.owner))
             })
         };
-        let Some((mut task, waker, is_cancelled)) = taken else { return };
+        let Some((mut task, waker, is_cancelled, owner)) = taken else { return };
         self.steps.set(self.steps.get() + 1);
         self.note(index as u64, self.now_ns());
         self.running.set(index);
+        crate::oplog::set_context(self.now_ns(), owner.map(|(node, _)| node));
         let done =
             is_cancelled || task.as_mut().poll(&mut Context::from_waker(&Waker::from(waker))).is_ready();
         let mut tasks = self.tasks.borrow_mut();

@@ -36,6 +36,7 @@ pub enum Program {
 pub enum Environment {
     Base,
     Data,
+    Model,
     S3fs,
     S3Tests,
 }
@@ -46,6 +47,7 @@ impl Environment {
         match self {
             Self::Base => ("venv", "requirements.txt"),
             Self::Data => ("venv-data", "requirements-data.txt"),
+            Self::Model => ("venv-model", "requirements-model.txt"),
             Self::S3fs => ("venv-s3fs", "requirements-s3fs.txt"),
             Self::S3Tests => ("venv-s3-tests", "../s3-tests/requirements.txt"),
         }

@@ -50,11 +50,11 @@ impl Server {
     }
 
     /// Starts a server whose files lie below `folder`. The last word of `program` is the binary.
-    pub fn start(program: &Command, folder: &Path, tls: bool) -> io::Result<Self> {
+    pub fn start(program: &Command, folder: &Path, tls: bool, flags: &[&str]) -> io::Result<Self> {
         let words = [program.get_program()].into_iter().chain(program.get_args());
         let mut through: Vec<String> = words.map(|word| word.display().to_string()).collect();
         let binary = through.pop().expect("at least the program");
-        let mut setup = Setup { through, ..setup(binary.as_ref(), folder)? };
+        let mut setup = Setup { through, ..setup(binary.as_ref(), folder)? }.with_flags(flags);
         let certificates = top().join("tools/e2e/fixtures/tls");
         if tls {
             setup.flags.push(format!("--tls-cert={}/first.pem", certificates.display()));

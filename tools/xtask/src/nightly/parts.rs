@@ -96,6 +96,12 @@ pub const PARTS: &[Part] = &[
         ..SIMULATOR
     },
     Part {
+        name: "simulator, services",
+        seconds: 120,
+        work: Work::Alone(|unit| simulate("services", unit)),
+        ..SIMULATOR
+    },
+    Part {
         name: "simulator, sites",
         seconds: 60,
         work: Work::Alone(|unit| simulate("sites", unit)),
@@ -168,7 +174,7 @@ pub const PARTS: &[Part] = &[
     Part {
         name: "packages",
         folders: &["tools/packaging", "cluster", "Dockerfile"],
-        units: || ci::words("binary deb image chart toolchain"),
+        units: || ci::words("binary deb image compose chart toolchain"),
         seconds: 120,
         work: Work::Alone(|kind| {
             succeeds(&mut command("bash", &["tools/packaging/test.sh", &RELEASED.path("stria"), kind]))
@@ -192,6 +198,28 @@ pub const PARTS: &[Part] = &[
             succeeds(script.arg(target().join("tools")))
         }),
         sums: &["versions compare equal"],
+        ..SERVER
+    },
+    Part {
+        name: "access decisions after a migration from MinIO",
+        folders: &["tools/load/migration_access.py", "src/migrate"],
+        seconds: 300,
+        work: Work::Alone(|_| {
+            let mut script = command("python3", &["tools/load/migration_access.py", &RELEASED.path("stria")]);
+            succeeds(script.arg(target().join("tools")))
+        }),
+        sums: &["decisions compare equal"],
+        ..SERVER
+    },
+    Part {
+        name: "company logins with Keycloak and OpenLDAP",
+        folders: &["tools/console", "src/console"],
+        seconds: 300,
+        work: Work::Alone(|_| {
+            clients::console::run(
+                &["--suite", "logins", "--binary", &RELEASED.path("stria")].map(str::to_owned),
+            )
+        }),
         ..SERVER
     },
     Part {
@@ -290,7 +318,7 @@ pub const PARTS: &[Part] = &[
         name: "end-to-end tests, io_uring refused by seccomp",
         packages: &["stria"],
         folders: &["tools/e2e"],
-        seconds: 200,
+        seconds: 900,
         work: Work::Alone(|_| {
             let mut suites = suites::built();
             suites.retain(|suite| suite.name == "e2e");
@@ -298,6 +326,24 @@ pub const PARTS: &[Part] = &[
             prerequisites::install_servers()
                 & suites::pass(&suites, &under, &auto)
                 & prerequisites::pass(&suites, &under, &auto)
+        }),
+        ..SERVER
+    },
+    Part {
+        name: "disaster drill, and undo of 100,000 objects",
+        packages: &["stria"],
+        folders: &["tools/e2e"],
+        seconds: 200,
+        work: Work::Alone(|_| {
+            let mut suites = suites::built();
+            suites.retain(|suite| suite.name == "e2e");
+            let drill = |suite: &suites::Suite| {
+                let arguments = ["--ignored", "services::disaster_drill", "ops::undo"];
+                crate::run::succeeds(
+                    suite.command(&[]).args(arguments).env("PATH", prerequisites::search_path()),
+                )
+            };
+            prerequisites::install_servers() && suites.iter().all(drill)
         }),
         ..SERVER
     },

@@ -214,6 +214,7 @@ fn session(store: &Store, is_of_role: bool, rule: Option<Rule>) -> Option<Identi
     };
     let key = TemporaryKey {
         web_identity: None,
+        external_user: None,
         access_key: "ASIA".into(),
         secret_key: "secret".into(),
         account: ID.into(),

@@ -35,6 +35,19 @@ fn an_account_above_its_quota_can_only_shrink() {
 }
 
 #[test]
+fn full_accounts_leave_another_only_its_reserve() {
+    let (mut accounts, large) = (Store::new().0, large());
+    let mut full = crate::Account::clone(&accounts.accounts[ID]);
+    std::sync::Arc::make_mut(&mut full.record).id = "full".into();
+    full.policies.extend((0..400).map(|nth| (format!("p{nth}"), policy("old", large.clone()).into())));
+    accounts.accounts.insert("full".into(), full.into());
+    let create = |nth: usize| Change::CreatePolicy(policy(&format!("p{nth}"), large.clone()));
+    let accepted =
+        (0..10).take_while(|nth| apply(&accounts, create(*nth)).map(|next| accounts = next).is_ok());
+    assert!((1..=2).contains(&accepted.count()));
+}
+
+#[test]
 fn one_user_cannot_fill_the_account_with_key_policies() {
     let mut store = Store::new();
     store.run(Change::Create(Kind::User, user("ann"))).expect("new");

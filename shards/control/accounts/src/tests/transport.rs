@@ -5,7 +5,7 @@ use super::*;
 use crate::Provider;
 
 /// Number of kinds of changes.
-const KINDS: usize = 27;
+const KINDS: usize = 28;
 
 /// A number for each kind of change, below [`KINDS`].
 fn kind_of(change: &Change) -> usize {
@@ -37,6 +37,7 @@ fn kind_of(change: &Change) -> usize {
         Change::DeleteKey(_) => 22,
         Change::SetQuota { .. } => 23,
         Change::SetRate { .. } => 24,
+        Change::SetExternal(..) => 27,
         Change::All(_) => KINDS,
     }
 }
@@ -46,7 +47,19 @@ fn changes_of_entities() -> Vec<Change> {
     let read = document("s3:GetObject", "*");
     let terms = role("reader").role.expect("a role has terms");
     let tags = BTreeMap::from([("team".into(), Some("ü \"a\"\n".into()))]);
+    let external = crate::External {
+        identity: stria_iam::WebIdentity {
+            provider: "ldap".into(),
+            claims: [("user".into(), vec!["a".into()])].into(),
+        },
+        subject: "1".into(),
+        policies: ["p".into()].into(),
+        groups: ["g".into()].into(),
+        valid_until_ms: u64::MAX,
+        is_gone: true,
+    };
     vec![
+        Change::SetExternal("AIDA".into(), Box::new(external)),
         Change::Create(Kind::Role, role("reader")),
         Change::Delete(kind, name.clone()),
         Change::Rename { kind, name: name.clone(), new_name: "bea".into(), new_path: "/a/".into() },

@@ -25,9 +25,9 @@ fn expand(json: &str) -> String {
         ("$LEDGER", r#"{"key":{"origin":"o","vkey":"v","sealed":"s"},"generation":2,"is_public":true,"allows_delete":true,"segment_bytes":3,"is_frozen":true,"manifest_version":4,"segments":[$SEGMENT]}"#),
         ("$SEGMENT", r#"{"id":1,"first":2,"end":3,"bytes":4,"closed_ms":5,"root":[6,6,6,6,6,6,6,6,6,6,6,6,6,6,6,6,6,6,6,6,6,6,6,6,6,6,6,6,6,6,6,6]}"#),
         ("$SHARED", r#"{"mesh":$MESH,"buckets":[{"name":"a","created_ms":5,"owner":"c0","region":"eu","pgs":4,"configs":{"k":"v"},"creator":"AIDA1","quota":$QUOTA,"is_deleting":true,"placement":{"mode":"home","home":"eu-1"}}],"accounts":{"111122223333":{"name":"a"}}}"#),
-        ("$MESH", r#"{"position":{"term":2,"primary":"eu-1","version":3},"members":{"eu-1":$SITE,"us-1":$SITE},"resyncs":4,"operator_account":"111122223333","operator_id":"c0"}"#),
-        ("$SITE", r#"{"url":"https://s.example","ca_pem":"p","is_read_only":true,"sealed":"s"}"#),
-        ("$TIER", r#"{"remote":7,"bucket":"cold","prefix":"p","store":"eu-1","gzip_level":6,"closed_by":5}"#),
+        ("$MESH", r#"{"position":{"term":2,"primary":"eu-1","version":3},"members":{"eu-1":$SITE,"us-1":$SITE},"removed":{"ap-1":"k"},"resyncs":4,"operator_account":"111122223333","operator_id":"c0"}"#),
+        ("$SITE", r#"{"url":"https://s.example","ca_pem":"p","is_read_only":true,"is_leaving":true,"public_key":"k"}"#),
+        ("$TIER", r#"{"id":"i","owner":"o","remote":7,"bucket":"cold","prefix":"p","store":"eu-1","gzip_level":6,"closed_by":5}"#),
         ("$REMOTE", r#"{"id":7,"owner":"c0","name":"r","url":"https://r.example","user":"u","sealed":"s","region":"eu","tls":true,"ca_pem":"p","blocks_when_full":true,"is_shared":true,"is_by_operator":true,"is_paused":true}"#),
         ("$USER", r#"{"name":"ann","path":"/","id":"AIDA1","created_ms":2,"inline":{"p":$DOCUMENT},"attached":["arn:aws:iam::111122223333:policy/p"],"boundary":"arn:aws:iam::111122223333:policy/p","tags":{"k":"v"},"is_disabled":true,"quota":$QUOTA}"#),
         ("$TERMS", r#"{"trust":$TRUST,"users":{"arn:aws:iam::111122223333:user/ann":"AIDA1"},"session_s_max":3600,"description":"d"}"#),
@@ -91,7 +91,7 @@ fn service_commands_keep_their_encoding() {
         r#"{"Rewrap":{"Reseal":{"old":"new"}}}"#,
         r#"{"Rewrap":{"Finish":[5,[[1,2,3,4]]]}}"#,
         r#"{"Rewrap":{"Retire":["root",[1,2,3,4]]}}"#,
-        r#"{"Sites":{"Found":$MESH}}"#,
+        r#"{"Sites":{"Found":[$MESH,"s"]}}"#,
         r#"{"Sites":{"Add":["us-1",$SITE]}}"#,
         r#"{"Sites":{"Remove":"us-1"}}"#,
         r#"{"Sites":"Resync"}"#,
@@ -101,7 +101,10 @@ fn service_commands_keep_their_encoding() {
         r#"{"Sites":{"SetHandover":{"to":"us-1","until_ms":9}}}"#,
         r#"{"Sites":{"HandOver":"us-1"}}"#,
         r#"{"Sites":"ForcePromotion"}"#,
-        r#"{"Sites":{"Join":["us-1",$SHARED]}}"#,
+        r#"{"Sites":{"Join":["us-1",$SHARED,"s"]}}"#,
+        r#"{"Sites":{"SetLeaving":["us-1",true]}}"#,
+        r#"{"Sites":"NoteOwnRemoval"}"#,
+        r#"{"ResumeLifecycle":"a"}"#,
         r#"{"Sites":{"Sync":$SHARED}}"#,
     ] {
         assert_round_trip::<Command>(&format!(r#"{{"Service":{change}}}"#));
@@ -198,7 +201,7 @@ fn a_snapshot_loads_and_produces_the_same_records() {
             ("rest/0", "true"),
             (
                 "sites/0",
-                r#"{"local":"us-1","mesh":$MESH,"resync_epoch":6,"handover":{"to":"us-1","until_ms":9}}"#,
+                r#"{"local":"us-1","sealed_key":"s","is_removed":true,"mesh":$MESH,"resync_epoch":6,"handover":{"to":"us-1","until_ms":9}}"#,
             ),
             ("tier/GLACIER", "$TIER"),
         ],
@@ -234,7 +237,7 @@ fn a_suspended_copy_has_paused_remotes_and_no_sites() {
     for json in [
         r#"{"CreateBucket":{"name":"a","owner":"c0","region":"eu","pgs":4,"configs":{},"now_ms":5}}"#,
         r#"{"Service":{"PutRemote":$REMOTE}}"#,
-        r#"{"Service":{"Sites":{"Found":$MESH}}}"#,
+        r#"{"Service":{"Sites":{"Found":[$MESH,"s"]}}}"#,
         r#"{"Service":{"Sites":{"Place":["a",{"mode":"active","home":"us-1"}]}}}"#,
     ] {
         store.apply(&serde_json::from_str(&expand(json)).expect("decodes")).expect("commits").expect(json);

@@ -2,7 +2,7 @@
 //!
 //! Invariant: a version is never changed, and is removed only once a rewrap has found it unused.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
@@ -20,6 +20,9 @@ pub struct KmsKey {
     pub external_id: String,
     /// The versions, oldest first. New objects use the last one.
     pub versions: Vec<KmsKeyVersion>,
+    /// The canonical ids of the accounts that may use the key, besides the operator's.
+    #[serde(default)]
+    pub accounts: BTreeSet<String>,
 }
 
 /// One key-encryption key.
@@ -38,6 +41,8 @@ pub enum KmsChange {
     Add(String, KmsKey),
     /// Adds a version, which becomes the active one.
     Rotate(String, KmsKeyVersion),
+    /// Lets the first accounts use the key, and no longer the second.
+    ChangeAccounts(String, BTreeSet<String>, BTreeSet<String>),
 }
 
 impl Services {
@@ -59,6 +64,10 @@ impl Services {
                     }
                     None => drop(self.kms_keys.insert(name.clone(), Arc::new(key.clone()))),
                 }
+            }
+            KmsChange::ChangeAccounts(name, added, revoked) => {
+                let key = self.kms_keys.get_mut(name).ok_or(ServiceError::Kms("The key does not exist."))?;
+                Arc::make_mut(key).accounts = &(&key.accounts | added) - revoked;
             }
             KmsChange::Rotate(name, version) => {
                 let key = self.kms_keys.get_mut(name).ok_or(ServiceError::Kms("The key does not exist."))?;

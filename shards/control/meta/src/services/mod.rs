@@ -6,6 +6,8 @@ mod ledger;
 mod restore;
 mod rewrap;
 mod rules;
+pub(crate) mod shared_size;
+mod site_members;
 mod sites;
 mod tier;
 
@@ -22,14 +24,14 @@ pub use self::ledger::{
     Ledger, LedgerArchive, LedgerChange, LedgerKey, LedgerUpdate, MANIFEST_SEGMENTS_MAX, ledgers,
 };
 pub(crate) use self::restore::check_not_restoring;
-pub use self::restore::{METADATA_BYTES_MAX, Restore, RestoreChange, export_for_backup};
+pub use self::restore::{METADATA_BYTES_MAX, Restore, RestoreChange, export_for_backup, exported_bucket};
 pub use self::rewrap::{OldKeyState, OldKeys, ROOT_KEY_NAME, RewrapChange};
 pub use self::sites::{
     Handover, SITES_MAX, SharedBucket, SharedState, Site, SiteChange, SiteMesh, SiteMode, SitePlacement,
     SitePosition, Sites,
 };
 pub use self::tier::{Tier, TierChange};
-use crate::state::{BucketRecord, Command, Compile, MetaError, Snapshot};
+use crate::state::{Bucket, BucketRecord, Command, Compile, MetaError, Snapshot};
 
 /// The number of remotes that one account may have.
 pub const REMOTES_MAX: usize = 100;
@@ -59,10 +61,32 @@ pub struct Remote {
     pub blocks_when_full: bool,
     /// Whether all accounts may use the remote.
     pub is_shared: bool,
+    /// The buckets at a shared S3 remote to which other accounts may replicate.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub grants: Vec<BucketGrant>,
     /// Whether the operator has added it, which exempts it from the address rules.
     pub is_by_operator: bool,
     /// Whether its jobs wait.
     pub is_paused: bool,
+}
+
+impl Remote {
+    /// Whether the account with the canonical id `owner` may replicate to `bucket` at this remote.
+    #[must_use]
+    pub fn admits_replicas(&self, owner: &str, bucket: &str) -> bool {
+        let covers =
+            |pattern: &str| pattern.strip_suffix('*').map_or(pattern == bucket, |it| bucket.starts_with(it));
+        owner == self.owner || self.grants.iter().any(|grant| grant.owner == owner && covers(&grant.bucket))
+    }
+}
+
+/// Opens buckets at a shared S3 remote to one account.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BucketGrant {
+    /// The canonical id of the account.
+    pub owner: String,
+    /// The name of a bucket, or the start of names followed by `*`.
+    pub bucket: String,
 }
 
 /// The remotes, external keys, tiers and sites of a store.
@@ -130,6 +154,9 @@ pub struct BucketServices {
     /// The id that each destination bucket had when a configuration named it, by
     /// `CONFIGURATION>BUCKET`. A bucket that takes the name later receives nothing.
     pub pinned: BTreeMap<String, u64>,
+    /// The author of each configuration that causes background work.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub authors: BTreeMap<String, stria_accounts::Author>,
     /// The scans requested for the replication rules.
     pub scans: ScanGenerations,
     /// The bucket's place among the sites; `None` if only this store knows it.
@@ -138,6 +165,9 @@ pub struct BucketServices {
     pub created_epoch: u64,
     /// The epoch at which the bucket last began to be replicated between sites.
     pub replicated_epoch: u64,
+    /// Whether the lifecycle rules wait for the operator, because the bucket has been restored.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_lifecycle_paused: bool,
     /// The ledger, if the bucket is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ledger: Option<Arc<Ledger>>,
@@ -174,6 +204,8 @@ pub enum ServiceChange {
     SetChangeFeed(String, u64, Option<u64>),
     /// Replicates all versions of a bucket again.
     Resync(String, u64),
+    /// Resumes the lifecycle rules of the bucket with this name, or of all buckets.
+    ResumeLifecycle(Option<String>),
     /// Changes the sites.
     Sites(SiteChange),
     /// Creates or changes a ledger.
@@ -229,18 +261,26 @@ pub enum ServiceError {
     Conflict(&'static str),
 }
 
-/// Returns `state` with its remotes paused and without sites, or `None` if it has neither.
+/// Returns `state` as a copy of its store must have it: with remotes and lifecycle rules paused,
+/// without sites, and not as the owner of its tiers. Returns `None` if it has none of these.
 pub(crate) fn suspended(state: &Snapshot, compile: Compile) -> Option<Snapshot> {
-    if *state.services == (Services { restore: state.services.restore.clone(), ..Services::default() }) {
+    let with_rules = || state.buckets.values().filter(|bucket| bucket.configs.contains_key("lifecycle"));
+    let no_services = Services { restore: state.services.restore.clone(), ..Services::default() };
+    if *state.services == no_services && with_rules().next().is_none() {
         return None;
     }
+    let disown = |(class, tier): (&String, &Arc<Tier>)| {
+        (class.clone(), Arc::new(Tier { owner: None, ..Tier::clone(tier) }))
+    };
+    let tiers = state.services.tiers.iter().map(disown).collect();
     let pause = |(key, remote): (&String, &Arc<Remote>)| {
         (key.clone(), Arc::new(Remote { is_paused: true, ..Remote::clone(remote) }))
     };
     let remotes = state.services.remotes.iter().map(pause).collect();
-    let services = Services { remotes, sites: None, ..Services::clone(&state.services) };
+    let services = Services { remotes, tiers, sites: None, ..Services::clone(&state.services) };
     let mut next = Snapshot { services: Arc::new(services), ..state.clone() };
-    next.place_all(compile, |_| None);
+    with_rules().for_each(|bucket| next.set_lifecycle_paused(bucket, true));
+    next.place_all(compile, |placement| placement.filter(SitePlacement::is_kept_without_peers));
     next.compile_all_outbox_rules();
     Some(next)
 }
@@ -287,6 +327,7 @@ impl Snapshot {
             ServiceChange::Resync(name, id) => {
                 return self.update_bucket_services((name, *id), |services| services.scans.resync = epoch);
             }
+            ServiceChange::ResumeLifecycle(name) => return self.resume_lifecycle(name.as_deref()),
             ServiceChange::Ledger(change) => return ledger::change_ledger(self, change, compile),
             ServiceChange::Kms(change) => Arc::make_mut(&mut self.services).change_kms(change)?,
             ServiceChange::Restore(change) => restore::change_restore(self, change, compile)?,
@@ -298,6 +339,23 @@ impl Snapshot {
         }
         self.compile_all_outbox_rules();
         Ok(())
+    }
+
+    fn resume_lifecycle(&mut self, name: Option<&str>) -> Result<(), MetaError> {
+        if name.is_some_and(|name| self.buckets.get(name).is_none()) {
+            return Err(MetaError::NoSuchBucket);
+        }
+        for bucket in self.buckets.clone().values().filter(|bucket| bucket.services.is_lifecycle_paused) {
+            if name.is_none_or(|name| name == bucket.name) {
+                self.set_lifecycle_paused(bucket, false);
+            }
+        }
+        Ok(())
+    }
+
+    fn set_lifecycle_paused(&mut self, bucket: &Bucket, is_lifecycle_paused: bool) {
+        let services = BucketServices { is_lifecycle_paused, ..bucket.services.clone() };
+        self.put_bucket(bucket.with_record(BucketRecord { services, ..bucket.record().clone() }));
     }
 
     fn update_bucket_services(

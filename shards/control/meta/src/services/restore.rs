@@ -18,7 +18,7 @@ use super::{ServiceChange, Services};
 use crate::{
     database::{Table, TableWrite},
     records::{self, StateRecords},
-    state::{Command, Compile, MetaError, Snapshot},
+    state::{BucketRecord, Command, Compile, MetaError, Snapshot},
 };
 
 /// The largest exported metadata that a store can restore, in bytes.
@@ -47,7 +47,7 @@ pub enum RestoreChange {
     Begin(Restore),
     /// Stores the piece with this index of the output of [`export_for_backup`].
     Stage(usize, String),
-    /// Installs the staged metadata, with remotes paused, ledgers frozen and no sites.
+    /// Installs the staged metadata, with its services suspended and ledgers frozen.
     Finish,
 }
 
@@ -88,6 +88,14 @@ pub fn export_for_backup(state: &Snapshot) -> String {
         }
     }
     serde_json::to_string(&tables).expect("strings encode")
+}
+
+/// Returns the bucket `name` in the output of [`export_for_backup`], if that has one.
+#[must_use]
+pub fn exported_bucket(text: &str, name: &str) -> Option<BucketRecord> {
+    let tables: ExportedRecords = serde_json::from_str(text).ok()?;
+    let (_, record) = tables[Table::Buckets as usize].iter().find(|(key, _)| key == name)?;
+    serde_json::from_str(record).ok().map(BucketRecord::upgraded)
 }
 
 /// Refuses a command that could collide with the metadata that a running restore will install.
@@ -174,6 +182,10 @@ fn with_exported(state: &Snapshot, text: &str, compile: Compile) -> Option<Snaps
         // A new id makes the cursors of the original's feed invalid.
         let feed = record.services.change_feed.map(|feed| ChangeFeed { id: next.epoch, ..feed });
         (record.is_deleting, record.services.change_feed) = (false, feed);
+        // A backup reads a version and its job at different times, so it may have only the version.
+        if record.services.scans.existing > 0 || !bucket.settings.replication.is_empty() {
+            record.services.scans.existing = next.epoch;
+        }
         next.put_bucket(bucket.with_record(record));
     }
     super::freeze_ledgers(&mut next);

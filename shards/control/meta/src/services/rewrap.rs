@@ -85,8 +85,8 @@ fn reseal(state: &mut Snapshot, secrets: &BTreeMap<String, String>) {
     for remote in services.remotes.values_mut() {
         secrets.get(&remote.sealed).inspect(|new| Arc::make_mut(remote).sealed.clone_from(new));
     }
-    for site in services.sites.iter_mut().flat_map(|sites| Arc::make_mut(sites).mesh.members.values_mut()) {
-        secrets.get(&site.sealed).inspect(|new| site.sealed.clone_from(new));
+    if let Some(sites) = &mut services.sites {
+        secrets.get(&sites.sealed_key).inspect(|new| Arc::make_mut(sites).sealed_key.clone_from(new));
     }
     for (bucket, ledger) in ledgers(&state.clone()) {
         if let Some(new) = secrets.get(&ledger.key.sealed) {

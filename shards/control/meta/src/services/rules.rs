@@ -1,6 +1,6 @@
 //! Compiles the outbox rules of buckets, and pins the destinations of their configurations.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use stria_bucket::{
     Settings,
@@ -101,7 +101,26 @@ fn compile(services: &Services, bucket: &Bucket) -> Option<BucketRules> {
     })
 }
 
+impl Services {
+    /// The remotes that the rules of `bucket` name and that this store lacks. Such a rule does
+    /// nothing while this site is the bucket's home.
+    #[must_use]
+    pub fn missing_remotes<'b>(&self, bucket: &'b Bucket) -> BTreeSet<&'b str> {
+        let of_events = bucket.settings.notifications.iter().map(|rule| &*rule.remote);
+        let of_replicas = bucket.settings.replication.iter().filter_map(|rule| rule.remote.as_deref());
+        of_events.chain(of_replicas).filter(|name| self.remote(&bucket.owner, name).is_none()).collect()
+    }
+}
+
 impl Snapshot {
+    /// The buckets whose rules should run at this site, each with a remote that they lack.
+    pub fn rules_without_remote(&self) -> impl Iterator<Item = (&Bucket, &str)> {
+        let own = self.buckets.values().map(Arc::as_ref).filter(|bucket| self.services.is_home_of(bucket));
+        own.flat_map(|bucket| {
+            self.services.missing_remotes(bucket).into_iter().map(move |name| (bucket, name))
+        })
+    }
+
     /// Updates the outbox rules of one bucket.
     pub(crate) fn compile_outbox_rules(&mut self, bucket: &Bucket) {
         let (id, rules) = (bucket.bucket_id(), compile(&self.services, bucket));
@@ -136,10 +155,15 @@ impl Snapshot {
         {
             services.pinned.insert(format!("{config}>{}", bucket.name), bucket.id);
         }
+        // Putting the rules again does not resume them, because tools do that on every run.
+        services.is_lifecycle_paused &= settings.lifecycle.is_some();
         if config == "replication" {
             let has_existing = settings.replication.iter().any(|rule| rule.has_existing_objects);
-            services.scans =
-                ScanGenerations { existing: if has_existing { self.epoch } else { 0 }, resync: 0 };
+            // A bucket without rules can be resharded, which separates versions from their jobs.
+            if has_existing || settings.replication.is_empty() {
+                services.scans.existing = self.epoch;
+            }
+            services.scans.resync = 0;
         }
     }
 }
@@ -157,18 +181,17 @@ mod tests {
     /// Regression: a write that was committed before its shard had the rules was never replicated.
     #[test]
     fn a_new_bucket_of_a_site_is_scanned() {
-        let site: Site =
-            serde_json::from_str(r#"{"url":"https://s","ca_pem":"p","is_read_only":false,"sealed":"s"}"#)
-                .expect("a site");
+        let site = Site::default();
         let [east, west] = ["east", "west"].map(|name| SiteName::parse(name).expect("a valid name"));
         let mesh = SiteMesh {
             position: SitePosition { term: 1, primary: east, version: 0 },
             members: [(east, site.clone()), (west, site)].into(),
+            removed: Default::default(),
             resyncs: 0,
             operator_account: String::new(),
             operator_id: String::new(),
         };
-        let found = Command::Service(Box::new(ServiceChange::Sites(SiteChange::Found(mesh))));
+        let found = Command::Service(Box::new(ServiceChange::Sites(SiteChange::Found(mesh, String::new()))));
         let mut state = Snapshot::default();
         for command in [found, Command::create("a", "o")] {
             state = state.apply(&command, |_, _, _, _| {}).expect("a valid command");

@@ -13,7 +13,10 @@ use serde::{Deserialize, Serialize};
 use stria_accounts::{Accounts, Quota};
 use stria_base::SiteName;
 
-use super::{BucketServices, Remote, ServiceChange, ServiceError, Services};
+use super::{
+    BucketServices, Remote, ServiceChange, ServiceError, Services,
+    site_members::{add_site, force_promotion, promote, removable_site, remove_site},
+};
 use crate::state::{BUCKET_FORMAT, Bucket, BucketRecord, Command, Compile, MetaError, Snapshot};
 
 /// The largest number of sites in a mesh.
@@ -41,8 +44,16 @@ pub struct SitePlacement {
     pub home: SiteName,
 }
 
+impl SitePlacement {
+    /// Whether the placement outlasts the last link. It does if the operator has chosen its mode,
+    /// so that the next link does not copy what was to stay here.
+    pub(super) fn is_kept_without_peers(&self) -> bool {
+        self.mode != SiteMode::Active
+    }
+}
+
 /// A member of the mesh.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Site {
     /// The URL of its S3 port.
     pub url: String,
@@ -50,8 +61,10 @@ pub struct Site {
     pub ca_pem: Option<String>,
     /// Whether the site refuses the writes of clients.
     pub is_read_only: bool,
-    /// The link key with which the site signs its requests to the others, encrypted.
-    pub sealed: String,
+    /// Whether the site is being removed. It refuses the writes of clients meanwhile.
+    pub is_leaving: bool,
+    /// The public key of the site, in hexadecimal.
+    pub public_key: String,
 }
 
 /// Orders shared states. A higher term wins, then the primary's name, then its count of changes.
@@ -72,6 +85,8 @@ pub struct SiteMesh {
     pub position: SitePosition,
     /// All sites, including this one.
     pub members: BTreeMap<SiteName, Site>,
+    /// The public keys of the removed sites, so that one which returns learns of its removal.
+    pub removed: BTreeMap<SiteName, String>,
     /// Changes whenever every site must send all its versions again.
     pub resyncs: u64,
     /// The account as whose root user the operator of every site acts.
@@ -94,6 +109,10 @@ pub struct Handover {
 pub struct Sites {
     /// The name of this site.
     pub local: SiteName,
+    /// The private key of this site, encrypted.
+    pub sealed_key: String,
+    /// Whether the others have removed this site.
+    pub is_removed: bool,
     /// The membership.
     pub mesh: SiteMesh,
     /// The local epoch at which `mesh.resyncs` last changed.
@@ -108,10 +127,20 @@ impl Sites {
         self.mesh.members.iter().filter(|(name, _)| **name != self.local).map(|(name, site)| (*name, site))
     }
 
-    /// Whether this site refuses the writes of clients. The primary never does.
+    /// Whether this site refuses the writes of clients.
     #[must_use]
     pub fn is_read_only(&self) -> bool {
-        !self.is_primary() && self.mesh.members.get(&self.local).is_some_and(|site| site.is_read_only)
+        self.is_leaving() || self.as_secondary().is_some_and(|site| site.is_read_only)
+    }
+
+    /// Whether this site is being removed, or has been.
+    #[must_use]
+    pub fn is_leaving(&self) -> bool {
+        self.is_removed || self.as_secondary().is_some_and(|site| site.is_leaving)
+    }
+
+    fn as_secondary(&self) -> Option<&Site> {
+        self.mesh.members.get(&self.local).filter(|_| !self.is_primary())
     }
 
     /// Whether this site is the primary.
@@ -150,6 +179,8 @@ pub struct SharedBucket {
     /// The number of PGs for a site that does not have the bucket yet.
     pub pgs: u16,
     pub configs: BTreeMap<String, String>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub authors: BTreeMap<String, stria_accounts::Author>,
     pub creator: Option<String>,
     pub quota: Option<Quota>,
     pub is_deleting: bool,
@@ -170,10 +201,14 @@ pub struct SharedState {
 /// A change of the sites.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SiteChange {
-    /// Makes this store the primary and only member of a mesh.
-    Found(SiteMesh),
+    /// Makes this store the primary and only member of a mesh, with this encrypted private key.
+    Found(SiteMesh, String),
     /// Adds a site, or updates one.
     Add(SiteName, Site),
+    /// Starts or cancels the removal of a site.
+    SetLeaving(SiteName, bool),
+    /// Records that the others have removed this site.
+    NoteOwnRemoval,
     /// Removes a site. The primary becomes the home of its buckets.
     Remove(SiteName),
     /// Makes every site send all its versions again.
@@ -186,10 +221,12 @@ pub enum SiteChange {
     SetHandover(Option<Handover>),
     /// Ends a planned promotion by making this other site the primary.
     HandOver(SiteName),
-    /// Makes this site the primary without the consent of the present one.
+    /// Makes this site the primary without the consent of the present one. A site that was removed
+    /// continues alone.
     ForcePromotion,
-    /// Joins a mesh under this name, replacing this store's accounts.
-    Join(SiteName, SharedState),
+    /// Joins a mesh under this name, replacing this store's accounts. A new member also gets its
+    /// encrypted private key.
+    Join(SiteName, SharedState, Option<String>),
     /// Applies a state from another site, unless it is outdated.
     Sync(SharedState),
 }
@@ -217,6 +254,7 @@ impl Snapshot {
                     &**change,
                     ServiceChange::Sites(
                         SiteChange::Add(..)
+                            | SiteChange::SetLeaving(..)
                             | SiteChange::Remove(_)
                             | SiteChange::Resync
                             | SiteChange::Place(..)
@@ -247,7 +285,7 @@ impl Snapshot {
         }
     }
 
-    fn sites_mut(&mut self) -> Result<&mut Sites, ServiceError> {
+    pub(super) fn sites_mut(&mut self) -> Result<&mut Sites, ServiceError> {
         Arc::make_mut(&mut self.services).sites.as_mut().map(Arc::make_mut).ok_or(ServiceError::NoSuchSite)
     }
 
@@ -269,6 +307,7 @@ impl Snapshot {
             } = bucket.record().clone();
             let placement = bucket.services.placement?;
             Some(SharedBucket {
+                authors: bucket.services.authors.clone(),
                 name,
                 created_ms,
                 owner,
@@ -303,17 +342,24 @@ impl Snapshot {
 
     pub(super) fn change_sites(&mut self, change: &SiteChange, compile: Compile) -> Result<(), MetaError> {
         match change {
-            SiteChange::Found(mesh) if self.services.sites.is_none() => {
-                self.set_sites(mesh.position.primary, mesh)
+            SiteChange::Found(mesh, sealed_key) if self.services.sites.is_none() => {
+                let home = mesh.position.primary;
+                self.set_sites(home, mesh, sealed_key);
+                self.place_all(compile, |placement| placement.map(|it| SitePlacement { home, ..it }));
             }
-            SiteChange::Found(_) => {}
-            SiteChange::Add(name, site) => self.add_site(*name, site, compile)?,
-            SiteChange::Remove(name) => self.remove_site(*name, compile)?,
+            SiteChange::Found(..) => {}
+            SiteChange::SetLeaving(name, is_leaving) => removable_site(self, *name)?.is_leaving = *is_leaving,
+            SiteChange::NoteOwnRemoval => self.sites_mut()?.is_removed = true,
+            SiteChange::Add(name, site) => add_site(self, *name, site, compile)?,
+            SiteChange::Remove(name) => remove_site(self, *name, compile)?,
             SiteChange::Resync => self.request_site_resync()?,
             SiteChange::Place(name, placement) => {
-                self.check_member(placement.home)?;
+                if self.services.sites.is_some() {
+                    self.check_member(placement.home)?;
+                }
                 let bucket = self.buckets.get(name).cloned().ok_or(MetaError::NoSuchBucket)?;
-                self.place(&bucket, Some(*placement), compile);
+                let is_kept = self.services.linked_sites().is_some() || placement.is_kept_without_peers();
+                self.place(&bucket, is_kept.then_some(*placement), compile);
             }
             SiteChange::CreateFor(home, create) => {
                 let Command::CreateBucket { name, .. } = &**create else {
@@ -325,13 +371,11 @@ impl Snapshot {
                 self.place(&self.buckets[name].clone(), Some(placement), compile);
             }
             SiteChange::SetHandover(handover) => self.sites_mut()?.handover = *handover,
-            SiteChange::HandOver(next) => self.promote(*next, compile)?,
-            SiteChange::ForcePromotion => {
-                let local = self.sites_mut()?.local;
-                self.promote(local, compile)?;
-                self.request_site_resync()?;
+            SiteChange::HandOver(next) => promote(self, *next, compile)?,
+            SiteChange::ForcePromotion => force_promotion(self, compile)?,
+            SiteChange::Join(name, state, sealed_key) => {
+                self.join(*name, state, sealed_key.as_deref(), compile)?
             }
-            SiteChange::Join(name, state) => self.join(*name, state, compile)?,
             SiteChange::Sync(state) if state.mesh.position > self.sites_mut()?.mesh.position => {
                 self.apply_shared_state(state, compile)?;
             }
@@ -340,16 +384,17 @@ impl Snapshot {
         Ok(())
     }
 
-    fn set_sites(&mut self, local: SiteName, mesh: &SiteMesh) {
-        let sites = Sites { local, mesh: mesh.clone(), resync_epoch: 0, handover: None };
+    fn set_sites(&mut self, local: SiteName, mesh: &SiteMesh, sealed_key: &str) {
+        let (mesh, sealed_key) = (mesh.clone(), sealed_key.to_owned());
+        let sites = Sites { local, sealed_key, is_removed: false, mesh, resync_epoch: 0, handover: None };
         Arc::make_mut(&mut self.services).sites = Some(Arc::new(sites));
     }
 
-    fn check_member(&mut self, name: SiteName) -> Result<(), ServiceError> {
+    pub(super) fn check_member(&mut self, name: SiteName) -> Result<(), ServiceError> {
         self.sites_mut()?.mesh.members.get(&name).map(drop).ok_or(ServiceError::NoSuchSite)
     }
 
-    fn request_site_resync(&mut self) -> Result<(), ServiceError> {
+    pub(super) fn request_site_resync(&mut self) -> Result<(), ServiceError> {
         let (epoch, sites) = (self.epoch, self.sites_mut()?);
         (sites.mesh.resyncs, sites.resync_epoch) = (sites.mesh.resyncs + 1, epoch);
         Ok(())
@@ -384,62 +429,28 @@ impl Snapshot {
         }
     }
 
-    fn add_site(&mut self, name: SiteName, site: &Site, compile: Compile) -> Result<(), ServiceError> {
-        let sites = self.sites_mut()?;
-        let (home, was_alone) = (sites.local, sites.mesh.members.len() == 1);
-        sites.mesh.members.insert(name, site.clone());
-        if sites.mesh.members.len() > SITES_MAX {
-            return Err(ServiceError::Conflict("A mesh has at most 8 sites."));
-        }
-        if was_alone {
-            self.place_all(compile, |_| Some(SitePlacement { mode: SiteMode::Active, home }));
-        }
-        self.request_site_resync()
-    }
-
-    fn remove_site(&mut self, name: SiteName, compile: Compile) -> Result<(), ServiceError> {
-        let sites = self.sites_mut()?;
-        if name == sites.local {
-            return Err(ServiceError::Conflict(
-                "The primary site cannot be removed. Promote another one first.",
-            ));
-        }
-        sites.mesh.members.remove(&name).ok_or(ServiceError::NoSuchSite)?;
-        let (primary, is_alone) = (sites.local, sites.mesh.members.len() == 1);
-        let moved =
-            |it: SitePlacement| SitePlacement { home: if it.home == name { primary } else { it.home }, ..it };
-        self.place_all(compile, |placement| placement.filter(|_| !is_alone).map(moved));
-        // The removed site may have reached only some of the others with its last versions.
-        self.request_site_resync()
-    }
-
-    /// Makes `next` the primary, and the home of the present primary's replicated buckets.
-    fn promote(&mut self, next: SiteName, compile: Compile) -> Result<(), ServiceError> {
-        self.check_member(next)?;
-        let sites = self.sites_mut()?;
-        let SitePosition { term, primary, version } = sites.mesh.position;
-        (sites.mesh.position, sites.handover) =
-            (SitePosition { term: term + 1, primary: next, version }, None);
-        let is_moved = |it: &SitePlacement| it.home == primary && it.mode != SiteMode::Local;
-        self.place_all(compile, |it| {
-            it.map(|it| if is_moved(&it) { SitePlacement { home: next, ..it } } else { it })
-        });
-        // A deletion that the old primary began will never end.
-        let is_abandoned = |bucket: &&Arc<Bucket>| bucket.is_deleting && bucket.services.placement.is_some();
-        for bucket in self.buckets.clone().values().filter(is_abandoned) {
-            self.put_bucket(
-                bucket.with_record(BucketRecord { is_deleting: false, ..bucket.record().clone() }),
-            );
-        }
-        Ok(())
-    }
-
-    fn join(&mut self, name: SiteName, state: &SharedState, compile: Compile) -> Result<(), MetaError> {
+    fn join(
+        &mut self,
+        name: SiteName,
+        state: &SharedState,
+        sealed_key: Option<&str>,
+        compile: Compile,
+    ) -> Result<(), MetaError> {
         let is_member = self.services.linked_sites().is_some_and(|sites| {
             sites.local == name && sites.mesh.operator_account == state.mesh.operator_account
         });
-        if is_member {
-            return self.change_sites(&SiteChange::Sync(state.clone()), compile);
+        let Some(sealed_key) = sealed_key else {
+            let stranger = ServiceError::Conflict("The joining site is not a member of this mesh.");
+            return if is_member {
+                self.change_sites(&SiteChange::Sync(state.clone()), compile)
+            } else {
+                Err(stranger.into())
+            };
+        };
+        let is_repeated =
+            self.services.sites.as_ref().is_some_and(|sites| sites.mesh.position == state.mesh.position);
+        if is_member && is_repeated {
+            return Ok(());
         }
         if let Some(why) = self.reason_not_to_join() {
             return Err(ServiceError::Conflict(why).into());
@@ -448,7 +459,7 @@ impl Snapshot {
             Arc::make_mut(&mut self.services)
                 .insert_remote(Remote { owner: state.mesh.operator_id.clone(), ..Remote::clone(&remote) });
         }
-        self.set_sites(name, &state.mesh);
+        self.set_sites(name, &state.mesh, sealed_key);
         self.apply_shared_state(state, compile)
     }
 
@@ -474,6 +485,7 @@ impl Snapshot {
             sites.resync_epoch = epoch;
         }
         (sites.mesh, sites.handover) = (state.mesh.clone(), None);
+        sites.is_removed = !sites.mesh.members.contains_key(&sites.local);
         let texts: Vec<_> = state.accounts.iter().map(|(key, record)| (key, record.to_string())).collect();
         let accounts =
             self.accounts.replaced_by(texts.iter().map(|(key, text)| (key.as_str(), text.as_bytes())));
@@ -508,6 +520,7 @@ impl Snapshot {
 
     fn apply_shared_bucket(&mut self, shared: &SharedBucket, compile: Compile) -> Result<(), MetaError> {
         let SharedBucket {
+            authors,
             name,
             created_ms,
             owner,
@@ -537,7 +550,7 @@ impl Snapshot {
         };
         local.iter().for_each(|local| record.services = local.services.clone());
         let was_replicated = record.services.is_replicated_between_sites();
-        record.services.placement = Some(placement);
+        (record.services.placement, record.services.authors) = (Some(placement), authors);
         match local {
             None if !pgs.is_power_of_two() => {
                 return Err(MetaError::Invalid("a bucket has an invalid PG count"));

@@ -13,6 +13,12 @@ use super::{ServiceError, Services};
 /// The bucket at an S3 remote that holds the bodies of one storage class.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tier {
+    /// A random id, which copies of the store share. The marker in the bucket repeats it.
+    #[serde(default)]
+    pub id: String,
+    /// A random token that the marker repeats while this store owns the tier; `None` in a copy.
+    #[serde(default)]
+    pub owner: Option<String>,
     /// The id of the remote.
     pub remote: u64,
     /// The name of the bucket.
@@ -28,6 +34,13 @@ pub struct Tier {
 }
 
 impl Tier {
+    /// The object key of `name` among this store's objects in the bucket.
+    #[must_use]
+    pub fn key(&self, name: &str) -> String {
+        let Self { prefix, store, .. } = self;
+        if prefix.is_empty() { format!("{store}/{name}") } else { format!("{prefix}/{store}/{name}") }
+    }
+
     /// Whether both tiers have their segments in the same place.
     #[must_use]
     pub fn has_location_of(&self, other: &Self) -> bool {
@@ -83,7 +96,16 @@ mod tests {
         let mut services = Services::default();
         services.insert_remote(Remote { id: 1, ..Remote::default() });
         let (bucket, prefix, store) = ("cold".into(), String::new(), "eu".into());
-        let tier = Tier { remote: 1, bucket, prefix, store, gzip_level: 6, closed_by: None };
+        let tier = Tier {
+            id: String::new(),
+            owner: None,
+            remote: 1,
+            bucket,
+            prefix,
+            store,
+            gzip_level: 6,
+            closed_by: None,
+        };
         let moved = TierChange::Set(Tier { prefix: "other".into(), ..tier.clone() });
         let steps = [
             (TierChange::Set(tier.clone()), true),

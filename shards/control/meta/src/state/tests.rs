@@ -16,6 +16,7 @@ fn compile(settings: &mut Settings, _: &str, name: &str, stored: Option<&str>) {
 fn configurations_belong_to_one_bucket_id() {
     let one = Snapshot::default().apply(&Command::create("a", "root"), compile).expect("the name is free");
     let set = |id, config: &str, value: Option<&str>| Command::SetConfig {
+        author: None,
         expected: None,
         bucket: "a".into(),
         id,
@@ -52,7 +53,8 @@ fn a_change_compiles_one_document() {
     let id = state.buckets["a"].bucket_id();
     for config in ["versioning", "lock", "cors"] {
         let (bucket, config) = ("a".to_owned(), config.to_owned());
-        let set = Command::SetConfig { expected: None, bucket, id, config, value: Some("x".into()) };
+        let set =
+            Command::SetConfig { author: None, expected: None, bucket, id, config, value: Some("x".into()) };
         state = state.apply(&set, counting).expect("set");
     }
     assert_eq!(COMPILED.take(), ["a: versioning", "a: lock", "a: cors"]);
@@ -84,6 +86,7 @@ fn quotas_belong_to_an_account() {
 #[test]
 fn conflicting_settings_are_rejected() {
     let set = |config: &str, value: Option<&str>| Command::SetConfig {
+        author: None,
         expected: None,
         bucket: "a".into(),
         id: BucketId(0),

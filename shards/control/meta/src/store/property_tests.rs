@@ -148,6 +148,7 @@ fn bucket_command() -> impl Strategy<Value = Command> {
             0..3 => Command::BeginDeletion { name, id },
             3..6 => Command::EndDeletion { name, id, is_empty: flag },
             6..8 => Command::SetConfig {
+                author: None,
                 expected: None,
                 bucket: name,
                 id,

@@ -83,6 +83,7 @@ fn commands_survive_reopening() {
         let end = Command::EndDeletion { name: "a".into(), id: BucketId(0), is_empty: true };
         store.apply(&end).expect("durable").expect("accepted");
         let set = Command::SetConfig {
+            author: None,
             expected: None,
             bucket: "b".into(),
             id: BucketId(1),
@@ -250,7 +251,14 @@ fn churn(store: &mut MetaStore, step: u64) {
             let value = Some("x".repeat(bytes as usize));
             run(
                 store,
-                &Command::SetConfig { expected: None, bucket: name, id, config: "cors".into(), value },
+                &Command::SetConfig {
+                    author: None,
+                    expected: None,
+                    bucket: name,
+                    id,
+                    config: "cors".into(),
+                    value,
+                },
             );
         }
     }

@@ -1,6 +1,6 @@
 //! A node's identity, and its entry in the cluster map.
 
-use std::fmt;
+use std::{collections::BTreeMap, fmt};
 
 use serde::{Deserialize, Serialize};
 
@@ -65,6 +65,33 @@ pub enum NodeState {
     Removed,
 }
 
+/// The public identifiers of the keys with which a node has last started.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeKeys {
+    /// The node's own Ed25519 key, in base64. It never changes.
+    pub public: String,
+    /// The ids of the cluster secrets that the node has.
+    pub secrets: Vec<u32>,
+    /// The ids of the root encryption keys that the node has.
+    pub roots: Vec<String>,
+}
+
+impl NodeKeys {
+    fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// Returns the members that do not have the root key `id`. It may encrypt data once there are none.
+pub fn nodes_without_root_key<'a>(
+    nodes: &'a BTreeMap<NodeId, Node>,
+    id: &'a str,
+) -> impl Iterator<Item = NodeId> + 'a {
+    let lacks =
+        move |node: &Node| node.state != NodeState::Removed && !node.keys.roots.iter().any(|it| it == id);
+    nodes.iter().filter(move |(_, node)| lacks(node)).map(|(id, _)| *id)
+}
+
 /// A node's entry in the cluster map.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
@@ -124,6 +151,9 @@ pub struct Node {
     /// The host and the drive, as operators know them.
     #[serde(default, skip_serializing_if = "NodeName::is_empty")]
     pub name: NodeName,
+    /// The keys by which peers authenticate the node, and those that it can use.
+    #[serde(default, skip_serializing_if = "NodeKeys::is_empty")]
+    pub keys: NodeKeys,
 }
 
 impl Node {
@@ -154,7 +184,9 @@ impl Node {
     pub fn check_restart(&self, next: &Self) -> Result<(), MapError> {
         let is_known = |boot_id: &u64| next.boot_ids.contains(boot_id);
         match () {
-            () if self.store != next.store => Err(MapError::DifferentStore),
+            () if self.store != next.store || self.keys.public != next.keys.public => {
+                Err(MapError::DifferentStore)
+            }
             () if self.state == NodeState::Removed => Err(MapError::Removed),
             () if self.incarnation > next.incarnation || !self.boot_ids.last().is_none_or(is_known) => {
                 Err(MapError::StaleIncarnation)

@@ -92,6 +92,16 @@ fn a_bypassed_replica_loses_its_primaries_and_is_dropped_when_the_quorum_would_n
 }
 
 #[test]
+fn a_full_replica_that_is_not_bypassed_is_dropped_only_if_it_is_behind() {
+    let mut map = with_liveness(&with_full_nodes(&cluster(3, 1), &[2], false), 3, false);
+    let settled =
+        |map: &ClusterMap| (0..3).fold(map.clone(), |map, _| set(&map, plan(&map, RebalanceLimits::NONE)));
+    assert!(settled(&map).pgs.iter().all(|mapping| mapping.acting.len() == 3));
+    map.sync.mark_out_of_sync(NodeId(2));
+    assert!(settled(&map).pgs.iter().all(|mapping| mapping.acting == [NodeId(1)]));
+}
+
+#[test]
 fn backfill_to_a_full_node_does_not_block_others() {
     let limits = RebalanceLimits { primaries: 0, backfills: 4 };
     let mut map = with_node(&with_node(&cluster(3, 1), 4, 1), 5, 1);

@@ -178,8 +178,11 @@ pub(super) async fn set_if_unchanged(
     if value.is_none() && !bucket.configs.contains_key(&config) {
         return request.state.confirm_unchanged().await;
     }
-    let command =
-        Command::SetConfig { bucket: bucket.name.clone(), id: bucket.bucket_id(), config, value, expected };
+    let kind = config.split_once('/').map_or(&*config, |(kind, _)| kind);
+    let has_author = value.is_some() && matches!(kind, "inventory" | "logging" | "replication");
+    let author = has_author.then(|| auth::background::author_of(request)).transpose()?.map(Box::new);
+    let (name, id) = (bucket.name.clone(), bucket.bucket_id());
+    let command = Command::SetConfig { bucket: name, id, config, value, expected, author };
     request.state.change(request.caller(), command).await?.map(drop).map_err(|error| match error {
         ControlError::Refused(MetaError::TooManyConfigs) => ErrorCode::TooManyConfigurations.into(),
         ControlError::Refused(MetaError::ConfigChanged) => ErrorCode::OperationAborted.into(),

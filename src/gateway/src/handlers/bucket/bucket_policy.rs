@@ -5,20 +5,29 @@
 //! Runs on the accepting core.
 
 use stria_bucket::{AuthzRequest, authorize::would_reveal};
-use stria_iam::{Policy, PolicyError, Verdict, join_bindings, split_bindings};
+use stria_iam::{
+    Dialect, Policy, PolicyError, Verdict, join_bindings, mark_as_minio, split_bindings, statement_ranges,
+};
 use stria_meta::Bucket;
 use stria_s3::{ErrorCode, Op, S3Error, config::settings::POLICY, response::policy_status};
 
 use super::bucket_config;
 use crate::{
     auth::{Target, conditions::ConditionContext, request::Request, required_access},
-    conn::{body::Body, failure::Failure, reply::Reply},
+    conn::{
+        body::Body,
+        failure::Failure,
+        reply::{Reply, field},
+    },
     handlers::object::store_body::read_document,
 };
 
 /// A caller must send this header to store a policy that locks the caller out of further policy
 /// changes.
 const CONFIRM_HEADER: &str = "x-amz-confirm-remove-self-bucket-access";
+/// The semantics of a policy: `aws` or `minio`. Without it, a policy keeps those of its
+/// predecessor.
+const DIALECT_HEADER: &str = "x-stria-policy-dialect";
 
 /// Puts, gets or deletes the policy of the bucket, or answers whether the policy makes the bucket
 /// public.
@@ -49,12 +58,44 @@ pub async fn bucket_policy(request: &Request<'_>, body: &mut Body<'_>) -> Result
         return Ok(request.to.xml(200, out));
     }
     let text = bucket.configs.get(POLICY).map_or("", |stored| split_bindings(stored).0).to_owned();
-    Ok(request.to.bytes(200, Some("application/json"), text.into_bytes().into(), |_| {}))
+    Ok(request.to.bytes(200, Some("application/json"), text.into_bytes().into(), |out| {
+        if policy.dialect() == Dialect::Minio {
+            field(out, DIALECT_HEADER, b"minio");
+        }
+    }))
+}
+
+/// Compiles a new policy in its dialect.
+///
+/// `mc anonymous set` puts the old statements back, so a policy of MinIO has to pass its semantics
+/// on. A new denial, or a statement for particular users, would then silently not bind them.
+fn parse(request: &Request<'_>, bucket: &Bucket, document: &[u8]) -> Result<Policy, S3Error> {
+    let of_minio = || Policy::parse_minio(document).map_err(|error| malformed(&error));
+    let previous = bucket.settings.policy.as_ref().filter(|policy| policy.dialect() == Dialect::Minio);
+    match (request.head.get(DIALECT_HEADER), previous) {
+        (Some(b"aws"), _) | (None, None) => {
+            Policy::parse(document, &bucket.name).map_err(|error| malformed(&error))
+        }
+        (Some(b"minio"), _) => of_minio(),
+        (Some(_), _) => Err(S3Error::new(ErrorCode::InvalidArgument, "The dialect must be aws or minio.")
+            .with("ArgumentName", DIALECT_HEADER.as_bytes())),
+        (None, Some(previous)) => {
+            let policy = of_minio()?;
+            let written = statement_ranges(&String::from_utf8_lossy(document)).len();
+            if policy.adds_denial_to(previous) || policy.statement_count() < written {
+                let message = "The bucket's policy came from MinIO and applies only to anonymous requests, \
+                    so the new statements would not bind users. Delete the policy first to get the semantics \
+                    of AWS, or send x-stria-policy-dialect: minio.";
+                return Err(S3Error::new(ErrorCode::InvalidRequest, message));
+            }
+            Ok(policy)
+        }
+    }
 }
 
 /// Checks a new policy and returns its stored form, with the unique IDs of the principals it names.
 fn check(request: &Request<'_>, bucket: &Bucket, document: Vec<u8>) -> Result<String, S3Error> {
-    let policy = Policy::parse(&document, &bucket.name).map_err(|error| malformed(&error))?;
+    let policy = parse(request, bucket, &document)?;
     if let Some(unknown) = policy.principals().find(|principal| !request.identities.know(principal)) {
         return Err(malformed(&PolicyError::Principal(unknown.to_string().into())));
     }
@@ -81,7 +122,10 @@ fn check(request: &Request<'_>, bucket: &Bucket, document: Vec<u8>) -> Result<St
         return Err(S3Error::new(ErrorCode::InvalidRequest, message));
     }
     let text = String::from_utf8(document).map_err(|_| malformed(&PolicyError::NoJson))?;
-    Ok(join_bindings(text, &request.identities.accounts().principal_ids(&policy)))
+    Ok(match policy.dialect() {
+        Dialect::Aws => join_bindings(text, &request.identities.accounts().principal_ids(&policy)),
+        Dialect::Minio => mark_as_minio(&text),
+    })
 }
 
 fn malformed(error: &PolicyError) -> S3Error {

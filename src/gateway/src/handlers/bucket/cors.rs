@@ -4,7 +4,7 @@
 //! A response names an origin only if a rule allows it. CORS grants no access; it only lets a
 //! browser read a response that was authorized anyway. Runs on the accepting core.
 
-use stria_bucket::cors::{Allowed, CorsRequest};
+use stria_bucket::cors::{Allowed, Cors, CorsRequest, METHODS};
 use stria_http::Head;
 use stria_meta::Bucket;
 use stria_s3::{ErrorCode, S3Error};
@@ -15,11 +15,12 @@ use crate::{
         failure::Failure,
         reply::{Reply, field, write_cors},
     },
+    context::CoreState,
 };
 
 /// The CORS rule that applies to a browser's request, for the headers of its response; `None`
 /// without `Origin` or a matching rule.
-pub fn of_request(bucket: Option<&Bucket>, head: &Head) -> Option<Allowed> {
+pub fn of_request(state: &CoreState, bucket: Option<&Bucket>, head: &Head) -> Option<Allowed> {
     let origin = text(head, "origin")?;
     if head.method_bytes() == b"OPTIONS" {
         // `preflight` writes its own headers, and browsers reject repeated ones.
@@ -29,15 +30,16 @@ pub fn of_request(bucket: Option<&Bucket>, head: &Head) -> Option<Allowed> {
     // let a page set it.
     let method = head.get("access-control-request-method").unwrap_or(head.method_bytes());
     let method = std::str::from_utf8(method).ok()?;
-    bucket?.settings.cors.as_ref()?.allowed(&CorsRequest { origin, method, headers: "" })
+    rules(state, bucket?)?.allowed(&CorsRequest { origin, method, headers: "" })
 }
 
 fn text<'h>(head: &'h Head, name: &str) -> Option<&'h str> {
     head.get(name).and_then(|value| std::str::from_utf8(value).ok())
 }
 
-/// HTTP methods that CORS rules may name.
-const METHODS: [&str; 5] = ["GET", "PUT", "HEAD", "POST", "DELETE"];
+fn rules<'a>(state: &'a CoreState, bucket: &'a Bucket) -> Option<&'a Cors> {
+    bucket.settings.cors.as_ref().or(state.shared.default_cors.as_ref())
+}
 
 /// Handles a preflight request, which is unsigned, from the bucket's CORS rules alone.
 pub fn preflight(request: &Request<'_>) -> Result<Reply, Failure> {
@@ -51,7 +53,7 @@ pub fn preflight(request: &Request<'_>) -> Result<Reply, Failure> {
     if route.bucket.is_none() {
         return Err(ErrorCode::AccessForbidden.into());
     }
-    let Some(cors) = &request.bucket()?.settings.cors else {
+    let Some(cors) = rules(request.state, request.bucket()?) else {
         let message = "CORSResponse: CORS is not enabled for this bucket. Allow the origin with \
                        `mc cors set` or `aws s3api put-bucket-cors`.";
         return Err(S3Error::new(ErrorCode::AccessForbidden, message).into());

@@ -158,7 +158,7 @@ async fn recreate(
         || (wanted.has_locks && bucket.settings.lock.is_none())
         || wanted.ownership.is_some_and(|wanted| wanted != bucket.settings.ownership)
         || (!wanted.tags.is_empty() && bucket.configs.get("tagging") != Some(&stored_tagging(&wanted.tags)));
-    if request.state.shared.region != "us-east-1" || is_other {
+    if request.state.shared.region != "us-east-1" || region != "us-east-1" || is_other {
         return refused(ErrorCode::BucketAlreadyOwnedByYou);
     }
     let list = list_of(request, &bucket.owner)?;

@@ -13,6 +13,7 @@ use crate::{
     auth::request::Request,
     conn::{error_map::s3_error, failure::Failure, reply::Reply},
     context::{Changed, CoreState, link::SiteLink},
+    handlers::ledger,
 };
 
 /// Pause before another attempt to end a deletion, in nanoseconds.
@@ -26,8 +27,9 @@ pub async fn delete_bucket(request: &Request<'_>) -> Result<Reply, Failure> {
     let (state, bucket) = (request.state, request.bucket()?);
     // Check first without blocking writes, so that a failing attempt to delete a non-empty bucket
     // does not disturb writers.
-    let is_gone = is_empty_everywhere(state, bucket, false).await?
-        && state.change_by(request.caller(), delete(state, bucket)).await?;
+    let is_forced = ledger::is_forced_deletion(request)?;
+    let is_gone = (is_forced || is_empty_everywhere(state, bucket, false).await?)
+        && state.change_by(request.caller(), delete(state, bucket, is_forced)).await?;
     if !is_gone && request.head.get(minio::FORCE_DELETE).is_some_and(minio::is_enabled) {
         return Err(minio::force_delete_error().into());
     }
@@ -40,13 +42,14 @@ pub async fn delete_bucket(request: &Request<'_>) -> Result<Reply, Failure> {
     Ok(request.to.empty(204, |_| {}))
 }
 
-/// Blocks writes to the bucket on all cores, and deletes it if it is empty. Returns whether it was
-/// empty.
-async fn delete(state: &Rc<CoreState>, bucket: &Bucket) -> Result<bool, S3Error> {
+/// Blocks writes to the bucket on all cores, and deletes it if it is empty or `is_forced`. Returns
+/// whether it was deleted.
+async fn delete(state: &Rc<CoreState>, bucket: &Bucket, is_forced: bool) -> Result<bool, S3Error> {
     let (name, id, begun_ns) = (bucket.name.clone(), bucket.bucket_id(), state.env.mono_ns());
     check(state.propose(Command::BeginDeletion { name: name.clone(), id }).await?)?;
     let mut begun = PendingDeletion { state: state.clone(), name: name.clone(), id, has_ended: false };
-    let is_gone = is_empty_everywhere(state, bucket, true).await?;
+    // The check also waits for the writes in flight.
+    let is_gone = is_empty_everywhere(state, bucket, true).await? || is_forced;
     if state.env.mono_ns() - begun_ns > DELETION_NS_MAX {
         return Err(ErrorCode::ServiceUnavailable.into());
     }

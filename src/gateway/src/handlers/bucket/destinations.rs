@@ -1,7 +1,7 @@
 //! Checks the destinations of notification, replication, logging and inventory configurations.
 //!
-//! Background work runs without a caller. Whoever configures it must therefore be allowed to read
-//! the source, and to write the destination or use the remote.
+//! Background work is authorized for each object (see [`crate::auth::background`]). The checks here
+//! refuse a configuration early if its author could not run it at all.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -130,11 +130,19 @@ async fn check_replication(
                     let keys = format!("{}*", rule.prefix);
                     Sender::of_request(request, destination, &keys)?
                         .check_rule_author(rule.has_delete_markers)?;
+                    let owner = request.identities.account_of(&destination.owner);
+                    if rule.account.as_deref().is_some_and(|account| Some(account) != owner) {
+                        let message = "The Account of the destination does not own its bucket.";
+                        return Err(S3Error::new(ErrorCode::InvalidRequest, message));
+                    }
                 }
             }
             local_problem(bucket, destination.as_deref())
         } else {
             match find_remote(request, bucket, remote)? {
+                Some((remote, RemoteKind::S3)) if !remote.admits_replicas(&bucket.owner, name) => {
+                    return Err(crate::handlers::remotes::not_granted(&remote, name));
+                }
                 Some((remote, RemoteKind::S3)) => remote_problem(request, bucket, &remote, name).await,
                 _ => {
                     return Err(S3Error::argument(
@@ -191,7 +199,7 @@ async fn remote_problem(
     let versioning = get("versioning").await?;
     match versioning.status {
         404 if versioning.error_code().as_deref() == Some("NoSuchBucket") => Some(MISSING),
-        200 if versioning.element("Status") != Some("Enabled") => Some(UNVERSIONED),
+        200 if versioning.element("Status").as_deref() != Some("Enabled") => Some(UNVERSIONED),
         200 if source.settings.lock.is_some() => {
             (get("object-lock").await?.status == 404).then_some(UNLOCKED)
         }

@@ -45,10 +45,13 @@ pub async fn handle(
     *operation = Some(op);
     let route = route_of(op, &bucket, None);
     state.env.stopwatch().enter(Phase::Work);
-    to.note(|subject| subject.names(&route));
+    to.note(|subject| {
+        subject.names(&route);
+        subject.is_website = true;
+    });
     let found = state.bucket(&bucket);
     let identities = state.identities.borrow().clone();
-    to.set_cors(cors::of_request(found.as_deref(), head));
+    to.set_cors(cors::of_request(state, found.as_deref(), head));
     let request = Request {
         state,
         head,
@@ -146,9 +149,7 @@ async fn object(request: &Request<'_>, key: &str, error_status: Option<u16>) -> 
     auth::authorize(request)?;
     let bucket = request.bucket()?;
     let (found, pin) = auth::find(request, bucket, !request.to.is_head).await?;
-    if let Some(location) = found.meta.header(ContentHeader::WebsiteRedirect)
-        && error_status.is_none()
-    {
+    if let Some(location) = found.meta.header(ContentHeader::WebsiteRedirect) {
         return Ok(moved(request, &Redirect { status: MOVED_STATUS, location: location.to_vec() }));
     }
     send_object(request, &wanted, bucket, (found, pin), error_status.unwrap_or(200)).await

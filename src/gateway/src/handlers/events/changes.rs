@@ -51,15 +51,18 @@ fn start_positions(from: &str, feed: u64, pgs: usize) -> Result<Vec<FeedPosition
     Ok(vec![position; pgs])
 }
 
-fn record(bucket: &Bucket, pg: PgId, (order, job): &(JobOrder, Job)) -> Option<Value> {
+fn record(bucket: &Bucket, host_id: &str, pg: PgId, (order, job): &(JobOrder, Job)) -> Option<Value> {
     let Task::Event { event, owner, region, rule, is_minio } = &job.task else { return None };
     let event_id = &event_id(bucket.id, pg.0, (order.pg_seq, order.index), event.time_ms);
     let (is_minio, pg_seq) = (*is_minio, order.pg_seq);
-    Some(RecordContext { bucket: &job.bucket, owner, region, rule, is_minio, event_id, pg_seq }.record(event))
+    Some(
+        RecordContext { bucket: &job.bucket, owner, region, rule, is_minio, event_id, host_id, pg_seq }
+            .record(event),
+    )
 }
 
 /// Merges the pages by time. Returns up to `limit` records, and the position in each page.
-fn merge(bucket: &Bucket, pages: &[ChangesPage], limit: usize) -> (Vec<Value>, Vec<JobOrder>) {
+fn merge(bucket: &Bucket, host_id: &str, pages: &[ChangesPage], limit: usize) -> (Vec<Value>, Vec<JobOrder>) {
     let (mut taken, mut records) = (vec![0; pages.len()], Vec::new());
     for _ in 0..limit {
         let heads = pages
@@ -71,7 +74,7 @@ fn merge(bucket: &Bucket, pages: &[ChangesPage], limit: usize) -> (Vec<Value>, V
         else {
             break;
         };
-        records.extend(record(bucket, pages[at].pg, change));
+        records.extend(record(bucket, host_id, pages[at].pg, change));
         taken[at] += 1;
     }
     let position = |(page, taken): (&ChangesPage, usize)| match taken {
@@ -108,7 +111,7 @@ pub async fn list_changes(request: &Request<'_>) -> Result<Reply, Failure> {
         };
         let mut pages = state.gateway.call_each(pgs.iter().copied(), read).await?.concat();
         pages.sort_by_key(|page| pgs.iter().position(|pg| *pg == page.pg));
-        let (changes, reached) = merge(bucket, &pages, limit);
+        let (changes, reached) = merge(bucket, &state.shared.host_id, &pages, limit);
         let next: Vec<_> = reached.iter().copied().map(FeedPosition::After).collect();
         let is_at_end = pages.iter().all(|page| page.is_at_end);
         if !changes.is_empty() || is_at_end && state.env.mono_ns() >= deadline_ns || state.stopping.get() {

@@ -4,12 +4,22 @@ pub(super) mod changes;
 pub(super) mod watch;
 
 use serde_json::{Value, json};
-use stria_engine::outbox::ObjectEvent;
+use stria_base::hash::hash64;
+use stria_bucket::events::EventName;
+use stria_engine::{
+    object::ObjectMeta,
+    outbox::{Cause, EventDetails, ObjectEvent, ReportRead},
+};
 use stria_http::percent::{Keep, encode};
+use stria_meta::Bucket;
 use stria_placement::Feature;
 use stria_s3::{ErrorCode, S3Error};
 
 use crate::{auth::request::Request, conn::version_id::print_version};
+
+/// The principal and the address in the events of the server's own changes. Consumers of S3's
+/// events recognize lifecycle actions by it.
+const SERVICE: &str = "s3.amazonaws.com";
 
 /// The parts of an event's record that do not come from the event itself.
 #[derive(Clone, Copy)]
@@ -22,11 +32,13 @@ pub struct RecordContext<'a> {
     pub region: &'a str,
     /// The id of the notification rule.
     pub rule: &'a str,
-    /// Whether event names keep the prefix `s3:`, as MinIO's consumers expect.
+    /// Whether events have the names that MinIO's consumers expect, with the prefix `s3:`.
     pub is_minio: bool,
     /// The id that every delivery of the event has.
     pub event_id: &'a str,
-    /// The sequence number of the change in its PG.
+    /// The id of the server process that sends the record.
+    pub host_id: &'a str,
+    /// The sequence number of the change in its PG, which orders events without a timestamp.
     pub pg_seq: u64,
 }
 
@@ -45,16 +57,29 @@ pub fn form_encoded(key: &[u8]) -> String {
 }
 
 impl RecordContext<'_> {
-    /// The record of an event named `name` (with its service prefix) about the bucket.
+    /// The record of an event named `name` (with its service prefix) about the bucket. It has an
+    /// empty object, because typed consumers reject a record without one.
     #[must_use]
     pub fn bucket_record(&self, name: &str, time_ms: u64) -> Value {
-        json!({
+        self.common_record(name, time_ms, &Cause::default(), json!({ "key": "", "size": 0, "eTag": "" }))
+    }
+
+    fn common_record(&self, name: &str, time_ms: u64, cause: &Cause, object: Value) -> Value {
+        let or_service = |text: &str| if text.is_empty() { SERVICE } else { text }.to_owned();
+        let request_id = match &*cause.request_id {
+            "" => format!("{:016X}", hash64(0, self.event_id.as_bytes())),
+            id => id.to_owned(),
+        };
+        let mut record = json!({
             "eventVersion": "2.1",
             "eventSource": "aws:s3",
             "awsRegion": self.region,
             "eventTime": iso_time(time_ms),
             "eventName": name.strip_prefix("s3:").filter(|_| !self.is_minio).unwrap_or(name),
             "eventId": self.event_id,
+            "userIdentity": { "principalId": or_service(&cause.principal) },
+            "requestParameters": { "sourceIPAddress": or_service(&cause.address) },
+            "responseElements": { "x-amz-request-id": request_id, "x-amz-id-2": self.host_id },
             "s3": {
                 "s3SchemaVersion": "1.0",
                 "configurationId": self.rule,
@@ -64,26 +89,67 @@ impl RecordContext<'_> {
                     "arn": format!("arn:aws:s3:::{}", self.bucket),
                 },
             },
-        })
+        });
+        record["s3"]["object"] = object;
+        record
     }
 
     /// The record of an object's event. Source: S3 user guide, "Event message structure".
     #[must_use]
     pub fn record(&self, event: &ObjectEvent) -> Value {
-        let mut object =
-            json!({ "key": form_encoded(&event.key), "sequencer": format!("{:016X}", self.pg_seq) });
+        let sequencer = event.hlc.map_or(self.pg_seq, |hlc| hlc.0);
+        let mut object = json!({ "key": form_encoded(&event.key), "sequencer": format!("{sequencer:016X}") });
         if let Some((size, etag)) = event.content {
             (object["size"], object["eTag"]) = (size.into(), etag.to_string().into());
+        } else if event.name == EventName::ReplicationFailed {
+            // Consumers require both fields in this event, even for a delete marker.
+            (object["size"], object["eTag"]) = (0.into(), "".into());
         }
         if let Some(version) = event.version {
             object["versionId"] = print_version(version).into();
         }
-        let mut record = self.bucket_record(event.name.name(), event.time_ms);
-        record["userIdentity"] = json!({ "principalId": event.cause.principal });
-        record["requestParameters"] = json!({ "sourceIPAddress": event.cause.address });
-        record["responseElements"] = json!({ "x-amz-request-id": event.cause.request_id });
-        record["s3"]["object"] = object;
+        let name = if self.is_minio { event.name.in_minio() } else { event.name };
+        let mut record = self.common_record(name.name(), event.time_ms, &event.cause, object);
+        record["eventVersion"] = event_version(name).into();
+        add_details(&mut record, event);
         record
+    }
+}
+
+/// The version of the record format that has introduced this kind of event.
+fn event_version(name: EventName) -> &'static str {
+    use EventName::*;
+    match name {
+        Put | Post | Copy | CompleteMultipartUpload | Delete | DeleteMarkerCreated => "2.1",
+        RestorePost | RestoreCompleted | Get | Head => "2.1",
+        ReplicationFailed => "2.2",
+        TaggingPut | TaggingDelete | AclPut | RestoreDelete => "2.3",
+        ExpirationDelete | ExpirationDeleteMarkerCreated | Transition => "2.3",
+    }
+}
+
+fn add_details(record: &mut Value, event: &ObjectEvent) {
+    match &event.details {
+        None => {}
+        Some(EventDetails::Transition { class }) => {
+            let data = json!({ "destinationStorageClass": class.name() });
+            record["lifecycleEventData"] = json!({ "transitionEventData": data });
+        }
+        Some(EventDetails::Restore { class, until_ms }) => {
+            let data = json!({
+                "lifecycleRestorationExpiryTime": iso_time(*until_ms),
+                "lifecycleRestoreStorageClass": class.name(),
+            });
+            record["glacierEventData"] = json!({ "restoreEventData": data });
+        }
+        Some(EventDetails::Replication { rule, bucket }) => {
+            record["replicationEventData"] = json!({
+                "replicationRuleId": rule,
+                "destinationBucket": format!("arn:aws:s3:::{bucket}"),
+                "s3Operation": if event.content.is_some() { "OBJECT_PUT" } else { "OBJECT_DELETE" },
+                "requestTime": iso_time(event.time_ms),
+            });
+        }
     }
 }
 
@@ -91,6 +157,18 @@ impl RecordContext<'_> {
 #[must_use]
 pub fn event_id(bucket: u64, pg: u16, position: (u64, u16), time_ms: u64) -> String {
     format!("{time_ms:x}-{bucket:x}-{pg:x}-{:x}-{:x}", position.0, position.1)
+}
+
+/// Returns the call that queues the notifications of a successful GET or HEAD, if there are any.
+pub(super) fn read_report(request: &Request<'_>, bucket: &Bucket, meta: &ObjectMeta) -> Option<ReportRead> {
+    let rules = request.state.outbox_rules(bucket.bucket_id())?;
+    let name = if request.to.is_head { EventName::Head } else { EventName::Get };
+    rules.notifications_of(name, request.route.key().as_bytes()).next()?;
+    if request.state.shared.lease.is_read_only() {
+        return None;
+    }
+    let (locator, cause) = (request.locator(bucket), request.cause(bucket.bucket_id())?);
+    Some(ReportRead { locator, name, version: meta.version, size: meta.size, etag: meta.etag, cause })
 }
 
 fn check_supported(request: &Request<'_>) -> Result<(), S3Error> {

@@ -17,6 +17,7 @@ use stria_env::{
     sync::{Either, race},
 };
 use stria_meta::Bucket;
+use stria_s3::{ErrorCode, S3Error};
 
 use super::{RecordContext, check_supported, event_id, number, parameter, reauthorize};
 use crate::{
@@ -65,6 +66,7 @@ fn line(state: &CoreState, bucket: &Bucket, pg_seq: u64, event: &ObjectEvent) ->
         rule: "watch",
         is_minio: true,
         event_id: &event_id(bucket.id, pg.0, (pg_seq, index), event.time_ms),
+        host_id: &state.shared.host_id,
         pg_seq,
     };
     let mut record = context.record(event);
@@ -78,9 +80,15 @@ pub async fn watch(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, 
     check_supported(request)?;
     let (state, bucket, mut filter) = (request.state, request.bucket()?, EventFilter::default());
     (filter.prefix, filter.suffix) = (parameter(request, "prefix")?, parameter(request, "suffix")?);
-    for (_, pattern) in request.route.query.decoded().flatten().filter(|(name, _)| **name == *b"events") {
-        filter.add(&String::from_utf8_lossy(&pattern));
+    let parameters = request.route.query.decoded().flatten().filter(|(name, _)| **name == *b"events");
+    let patterns = Vec::from_iter(parameters.map(|(_, value)| String::from_utf8_lossy(&value).into_owned()));
+    // `mc watch` asks for reads too by default, so one event of a change is enough.
+    if !patterns.is_empty() && !patterns.iter().any(|pattern| EventFilter::names_change(pattern)) {
+        let message = "None of these events can be watched. Reads are sent only to notification rules.";
+        return Err(S3Error::new(ErrorCode::NotImplemented, message).into());
     }
+    patterns.iter().for_each(|pattern| filter.add(pattern));
+    filter.add_expirations_to_removals();
     let ping_ns = number(request, "ping", 10, 1..=3600)? * 1_000_000_000;
     let mut watcher = Watcher::default();
     watcher.poll(state, bucket).await?;

@@ -64,6 +64,9 @@ pub fn of_request(state: &CoreState, head: &Head, to: &ReplyTo<'_>) -> Option<Re
         () if store.failed => (503, "failing"),
         () if store.absent => (503, "degraded"),
         () if !state.shared.are_all_cores_writable() => (503, "starting"),
+        () if state.snapshot.borrow().services.sites.as_ref().is_some_and(|it| it.is_leaving()) => {
+            (503, "removed")
+        }
         () if is_lagging(state, head) => (503, "lagging"),
         () => {
             let map = &state.snapshot.borrow().cluster;

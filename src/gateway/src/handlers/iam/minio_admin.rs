@@ -31,7 +31,6 @@ use crate::{
         body::Body,
         body_of,
         failure::Failure,
-        rate_limit,
         reply::{Reply, ReplyTo},
     },
     context::{Caller, CoreState, control::ControlRequest},
@@ -41,7 +40,10 @@ use crate::{
         refused,
     },
     identity::{Identities, sessions::token_of},
-    telemetry::{metrics::bucket_sums, topology::topology},
+    telemetry::{
+        metrics::bucket_sums,
+        topology::{parity, topology},
+    },
 };
 
 /// The reason why a call failed.
@@ -140,8 +142,7 @@ impl AdminRequest<'_> {
         // Every signed request counts against its key's rate, also one that is then refused.
         let identities = self.state.identities_with(token_of(self.head).as_deref());
         let (signer, _) = auth::authenticate_api_call(self.state, &identities, self.head, "s3")?;
-        self.to.note(|subject| subject.signed_by(signer));
-        rate_limit::enforce(self.state, Some(signer), body).await?;
+        auth::admission::admit(self.state, Some(signer), Some(self.to), Some(body)).await?;
         drop(identities);
         let (secret, payload, needs) =
             self.admitted(|signer, payload, call| Ok((signer.secret_key.clone(), payload, call.needs())))?;
@@ -238,7 +239,6 @@ impl AdminRequest<'_> {
         let (signer, Verified { payload, .. }) = auth::authenticate_api_call(state, identities, head, "s3")?;
         let path = String::from_utf8_lossy(&head.path()[PREFIX.len()..]);
         to.note(|subject| {
-            subject.signed_by(signer);
             let name = path.split_once('/').map_or(&*path, |(_, name)| name);
             subject.calls(name, &query, head.method() == Method::Get);
         });
@@ -278,15 +278,13 @@ impl AdminRequest<'_> {
         let found =
             self.state.call_control(self.to.holder, WorkClass::Work, ControlRequest::ServerStats).await?;
         let found = found.map_err(|_| S3Error::from(ErrorCode::ServiceUnavailable))?;
-        let buckets = bucket_sums(&found.buckets).into_iter().map(|(bucket, (objects, bytes))| BucketStats {
-            name: bucket.name.clone(),
-            owner: bucket.owner.clone(),
-            objects,
-            bytes,
+        let buckets = found.buckets.iter().flat_map(bucket_sums).map(|(bucket, (objects, bytes))| {
+            BucketStats { name: bucket.name.clone(), owner: bucket.owner.clone(), objects, bytes }
         });
         let map = self.state.snapshot.borrow().cluster.clone();
         let (drives, peers) = topology(&map, self.state.shared.lease.node(), &found.cores);
         Ok(ServerStats {
+            parity: parity(&map),
             drives,
             peers,
             endpoint: String::from_utf8_lossy(self.head.host()).into_owned(),

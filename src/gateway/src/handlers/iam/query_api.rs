@@ -3,33 +3,36 @@
 //! Only authenticated callers learn which actions are implemented. A change is durable and visible
 //! on every core before the response. Runs on the accepting core.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
-use stria_accounts::{Accounts, Identity};
+use stria_accounts::{Accounts, Identity, Provider};
 use stria_datadir::random_text;
 use stria_http::Query;
 use stria_iam::Principal;
 use stria_iam_api::{
-    ApiError, Buckets, Code, KnownBucket, Response, WebIdentityLogin, is_web_identity, plan, write_error,
-    write_response,
+    ApiError, Buckets, Claims, Code, KnownBucket, Response, UserLogin, WebIdentityLogin, is_web_identity,
+    plan, write_error, write_response,
 };
+use stria_login::oidc::{Reachable, TokenError};
 use stria_meta::{Command, MetaError, Snapshot};
 use stria_qos::WorkClass;
 use stria_s3::{ErrorCode, config::settings::POLICY};
 
-use super::{quotas, topics};
+use super::{logins, quotas, topics};
 use crate::{
     auth::{self, request::Request},
-    conn::{body::Body, failure::Failure, rate_limit, reply::Reply},
+    conn::{body::Body, failure::Failure, reply::Reply},
     context::control::ControlRequest,
     handlers::object::store_body::read_form,
-    identity::{
-        oidc::{Reachable, TokenError},
-        sessions::token_of,
-    },
+    identity::sessions::token_of,
 };
 
+/// The most names of claims in a line of the log.
+const CLAIMS_LOGGED_MAX: usize = 32;
+
 /// The result of a request: a response, an IAM or STS error (inner), or an S3 error (outer).
-type Outcome = Result<Result<Response, ApiError>, Failure>;
+pub(super) type Outcome = Result<Result<Response, ApiError>, Failure>;
 
 /// Verifies the signature, then does what the request asks.
 pub async fn query_api(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failure> {
@@ -41,12 +44,19 @@ pub async fn query_api(request: &Request<'_>, body: &mut Body<'_>) -> Result<Rep
     // revoked.
     let identities = request.state.identities_with(token_of(request.head).as_deref());
     let outcome = if is_web_identity(&form) {
-        assume_role_with_web_identity(&Request { identities: &identities, ..*request }, &form).await?
+        let request = &Request { identities: &identities, ..*request };
+        match UserLogin::read(&form) {
+            Ok(Some(login)) if logins::is_offered(request, &login) => {
+                Box::pin(logins::sign_in(request, &form, &login)).await?
+            }
+            Err(error) => Err(error),
+            Ok(_) => assume_role_with_web_identity(request, &form).await?,
+        }
     } else {
         let signer = auth::authenticate_query_api(request.state, &identities, request.head, &sent_body)?;
-        request.to.note(|subject| subject.signed_by(signer));
-        rate_limit::enforce(request.state, Some(signer), body).await?;
-        let request = &Request { signer: Some(signer), identities: &identities, ..*request };
+        let signer =
+            auth::admission::admit(request.state, Some(signer), Some(request.to), Some(body)).await?;
+        let request = &Request { signer, identities: &identities, ..*request };
         if let Some(action) = topics::action_of(Query::new(&form)) {
             return Ok(Box::pin(topics::answer(request, &action, Query::new(&form))).await?);
         }
@@ -78,7 +88,7 @@ impl Buckets for BucketsNow<'_> {
 }
 
 /// Parses the request in `form` on behalf of `principal`, and passes it to `ask`.
-fn with_parsed_request<T>(
+pub(super) fn with_parsed_request<T>(
     request: &Request<'_>,
     form: &[u8],
     principal: &Principal,
@@ -89,7 +99,7 @@ fn with_parsed_request<T>(
     ask(&stria_iam_api::Request {
         form: Query::new(form),
         principal,
-        secret_mark: request.signer.map(Identity::secret_mark).unwrap_or_default(),
+        secret_mark: request.signer.as_deref().map(Identity::secret_mark).unwrap_or_default(),
         context: &auth::caller_context(request),
         accounts: identities.accounts(),
         now_ms: state.now_ms(),
@@ -142,27 +152,42 @@ async fn assume_role_with_web_identity(request: &Request<'_>, form: &[u8]) -> Ou
         true => Reachable::Anywhere,
         false => Reachable::PublicAnd(request.state.shared.oidc_networks.clone()),
     };
-    let verify = |reply| ControlRequest::Verify { provider: provider.clone(), reachable, token, reply };
+    let claims = match verify_token(request, &provider, reachable, &token).await? {
+        Ok(claims) => claims,
+        Err(error) => return Ok(Err(error)),
+    };
+    // The provider may have been slow, so check the role's current trust policy.
+    let identities = request.state.identities_with(None);
+    let request = &Request { identities: &identities, ..*request };
+    let visitor = match WebIdentityLogin::read(form, identities.accounts()) {
+        Ok(visitor) if *visitor.provider == provider => visitor,
+        Ok(_) => {
+            let text = "The provider was changed during the request.".to_owned();
+            return Ok(Err(ApiError::new(Code::IdpCommunicationError, text)));
+        }
+        Err(error) => return Ok(Err(error)),
+    };
+    let admitted =
+        with_parsed_request(request, form, &Principal::default(), |asked| visitor.admit(asked, &claims));
+    if admitted.as_ref().is_err_and(|error| error.code == Code::AccessDenied) {
+        let names = Vec::from_iter(claims.keys().take(CLAIMS_LOGGED_MAX));
+        tracing::info!(provider = provider.url, claims = ?names, "the role is missing, or does not trust the token");
+    }
+    Ok(admitted)
+}
+
+/// Returns the claims of a token that `provider` has signed.
+pub(super) async fn verify_token(
+    request: &Request<'_>,
+    provider: &Arc<Provider>,
+    reachable: Reachable,
+    token: &str,
+) -> Result<Result<Claims, ApiError>, Failure> {
+    let (provider, token) = (provider.clone(), token.to_owned());
+    let verify = |reply| ControlRequest::Verify { provider, reachable, token, reply };
     let refused = |code, text| Ok(Err(ApiError::new(code, text)));
     match request.state.call_control(request.to.holder, WorkClass::Work, verify).await? {
-        Ok(Ok(claims)) => {
-            // The provider may have been slow, so check the role's current trust policy.
-            let identities = request.state.identities_with(None);
-            let request = &Request { identities: &identities, ..*request };
-            let visitor = match WebIdentityLogin::read(form, identities.accounts()) {
-                Ok(visitor) if *visitor.provider == provider => visitor,
-                Ok(_) => {
-                    return refused(
-                        Code::IdpCommunicationError,
-                        "The provider was changed during the request.".to_owned(),
-                    );
-                }
-                Err(error) => return Ok(Err(error)),
-            };
-            Ok(with_parsed_request(request, form, &Principal::default(), |asked| {
-                visitor.admit(asked, &claims)
-            }))
-        }
+        Ok(Ok(claims)) => Ok(Ok(claims)),
         Ok(Err(TokenError::Invalid(text))) => refused(Code::InvalidIdentityToken, text),
         Ok(Err(TokenError::Expired)) => {
             refused(Code::ExpiredTokenException, "Token expired: the token is too old.".to_owned())

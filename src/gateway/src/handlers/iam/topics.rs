@@ -2,16 +2,13 @@
 //!
 //! `CreateTopic` takes the remote's URL from the attribute `push-endpoint`, as in Ceph.
 
+use stria_api::remotes::RemoteSettings;
 use stria_http::Query;
 use stria_meta::services::{Remote, ServiceChange};
 use stria_remote::RemoteKind;
 use stria_s3::{ErrorCode, S3Error, xml::Writer};
 
-use crate::{
-    auth::request::Request,
-    conn::reply::Reply,
-    handlers::remotes::{self, RemoteSettings},
-};
+use crate::{auth::request::Request, conn::reply::Reply, handlers::remotes};
 
 fn field(form: Query<'_>, name: &str) -> Option<String> {
     Some(String::from_utf8_lossy(&form.get(name).ok()??).into_owned())

@@ -14,7 +14,7 @@ use stria_tlog::{Hash, Leaf, sha256};
 
 use super::{LedgerView, json_reply, number};
 use crate::{
-    auth::{find_version, request::Request},
+    auth::{Target, find_version, request::Request},
     conn::{body::Body, failure::Failure, reply::Reply},
     context::CoreState,
     handlers::object::{delete_object::Deletion, get_object::send_object, put_object::put_object_then},
@@ -63,8 +63,8 @@ pub(super) async fn delete(request: &Request<'_>, view: LedgerView<'_>) -> Resul
             S3Error::new(ErrorCode::MethodNotAllowed, "This ledger was created without --allow-delete.");
         return Err(error.with_header("Allow", b"GET, HEAD, PUT").into());
     }
-    let target = (VersionSelector::Current, WriteCondition::Always);
-    let deletion = Deletion::new(request, view.bucket, request.locator(view.bucket), target, false);
+    let mut deletion = Deletion::new(request, view.bucket, &Target::of(request), WriteCondition::Always);
+    deletion.check_owner(request.state).await?;
     let Written { version, modified_ms, .. } = deletion.append_marker(request.state, view).await?;
     let meta = ObjectMeta { is_delete_marker: true, version, modified_ms, ..ObjectMeta::new(0, [0; 16]) };
     Ok(describe(request, &meta, sha256(&[])))

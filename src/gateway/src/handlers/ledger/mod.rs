@@ -32,7 +32,6 @@ use crate::{
         body::Body,
         body_of,
         failure::Failure,
-        rate_limit,
         reply::{Reply, ReplyTo, field},
     },
     context::CoreState,
@@ -77,14 +76,17 @@ pub(super) async fn handle(
             return Outcome::Reply(error_reply(to, &error), body_of(state, input, head, None).drain().await);
         }
     };
-    signer.iter().for_each(|identity| to.note(|subject| subject.signed_by(identity)));
     let bucket = state.bucket(route.bucket());
-    to.set_cors(super::bucket::cors::of_request(bucket.as_deref(), head));
+    to.set_cors(super::bucket::cors::of_request(state, bucket.as_deref(), head));
     let budget = &Budget::default();
     let anonymous = Request::anonymous(state, input, (head, &route), to, &identities, budget);
-    let request = Request { payload, signer, named_bucket: bucket.as_ref(), ..anonymous };
     let mut body = body_of(state, input, head, aws);
-    let reply = match run(&request, &endpoint, &mut body).await {
+    let admit_and_run = async {
+        let signer = auth::admission::admit(state, signer, Some(to), Some(&mut body)).await?;
+        run(&Request { payload, signer, named_bucket: bucket.as_ref(), ..anonymous }, &endpoint, &mut body)
+            .await
+    };
+    let reply = match admit_and_run.await {
         Ok(reply) => reply,
         Err(Failure::Gone) => return Outcome::Failed(Failure::Gone),
         Err(Failure::Error(error)) if error.code == ErrorCode::AccessDenied && signer.is_none() => {
@@ -112,10 +114,15 @@ fn authenticate<'a>(
 }
 
 async fn run(request: &Request<'_>, endpoint: &Endpoint, body: &mut Body<'_>) -> Result<Reply, Failure> {
-    rate_limit::enforce(request.state, request.signer, body).await?;
     let ledger = request.named_bucket.and_then(|bucket| bucket.services.ledger.as_deref());
     if !(matches!(endpoint, Endpoint::Tree(_)) && ledger.is_some_and(|ledger| ledger.is_public)) {
         auth::authorize(request)?;
+    } else if auth::is_denied_by_bucket_policy(request, request.bucket()?) {
+        return Err(ErrorCode::AccessDenied.into());
+    }
+    if *endpoint == Endpoint::Resume {
+        let resource = format!("arn:aws:s3:::{}", request.route.bucket());
+        auth::services::check_action(request, "stria:ResumeLedger", &resource)?;
     }
     let is_read = matches!(endpoint, Endpoint::Get(_) | Endpoint::Tree(_));
     if !is_read && request.state.snapshot.borrow().services.linked_sites().is_some_and(|it| it.is_read_only())
@@ -188,6 +195,22 @@ impl<'a> LedgerView<'a> {
     }
 }
 
+/// Whether a DeleteBucket asks to destroy a ledger with its entries, which only the operator may.
+pub(super) fn is_forced_deletion(request: &Request<'_>) -> Result<bool, S3Error> {
+    let bucket = request.bucket()?;
+    if bucket.services.ledger.is_none()
+        || Query::new(request.head.query()).get_raw("x-stria-delete-ledger").is_none()
+    {
+        return Ok(false);
+    }
+    crate::auth::services::check_operator(request, "delete a ledger that has entries")?;
+    if bucket.settings.lock.is_some() {
+        return Err(S3Error::new(ErrorCode::LedgerImmutable, "A ledger with object lock cannot be deleted."));
+    }
+    request.to.note(|subject| subject.is_privileged = true);
+    Ok(true)
+}
+
 /// Rejects an S3 operation that a ledger does not support. The engine protects the entries anyway;
 /// this makes the request fail early and plainly.
 pub(super) async fn check_s3_operation(request: &Request<'_>, view: LedgerView<'_>) -> Result<(), Failure> {
@@ -198,11 +221,12 @@ pub(super) async fn check_s3_operation(request: &Request<'_>, view: LedgerView<'
         Op::PutBucketLifecycleConfiguration => "The entries of a ledger cannot expire.",
         Op::UpdateObjectEncryption => "The key of a ledger's value cannot be changed.",
         Op::PutBucketReplication => "A ledger cannot be replicated.",
+        Op::DeleteBucket if is_forced_deletion(request)? => return Ok(()),
         Op::DeleteBucket
             if request.state.call(view.locator.pg, GetLedgerHead(view.locator)).await?.head.tree.size()
                 > 0 =>
         {
-            "A ledger that has entries cannot be deleted."
+            "A ledger that has entries can be deleted only by the operator, with `stria ledger delete`."
         }
         _ => return Ok(()),
     };

@@ -27,6 +27,7 @@ use crate::{
     handlers::{
         acl,
         object::{
+            encryption,
             new_object::CreatedObject,
             object_lock,
             object_meta::{
@@ -61,6 +62,7 @@ pub async fn complete_multipart_upload(request: &Request<'_>, body: &mut Body<'_
         Err(error) => return Err(error.into()),
     };
     check_client_upload(&page.upload)?;
+    encryption::check_upload_key(request, bucket, &page.upload).await?;
     let mut assembled = assemble(&wanted, &page.upload, &page.parts)?;
     assembled.meta.acl = acl::of_completed(bucket, &page.upload.acl);
     assembled.meta.lock = object_lock::of_new(request, bucket, assembled.meta.lock);

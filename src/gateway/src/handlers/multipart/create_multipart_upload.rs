@@ -56,7 +56,7 @@ pub async fn create_multipart_upload(request: &Request<'_>) -> Result<Reply, Fai
             field(out, "x-amz-checksum-type", kind.name().as_bytes());
         }
         lifecycle::write_abort(out, request, bucket, state.now_ms());
-        encryption::write(out, &seal, encryption::client_key(wanted.encryption.as_ref()));
+        encryption::write(out, request, &seal, encryption::client_key(wanted.encryption.as_ref()));
         encryption::write_context(out, &seal);
     }))
 }

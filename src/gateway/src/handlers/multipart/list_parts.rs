@@ -12,7 +12,7 @@ use crate::{
     handlers::{
         acl,
         object::{
-            lifecycle,
+            encryption, lifecycle,
             object_meta::{checksum_type, wire_algorithm, wire_checksum, wire_class},
         },
     },
@@ -29,6 +29,9 @@ pub async fn list_parts(request: &Request<'_>) -> Result<Reply, Failure> {
         parts_max: wanted.max_parts,
     };
     let page = request.state.call(upload.locator.pg, list).await?;
+    encryption::check_upload_key(request, bucket, &page.upload).await?;
+    // Every part has a checksum, but S3 shows it only if the upload has named an algorithm.
+    let asked = page.upload.checksum.as_ref();
     let etags: Vec<String> = page.parts.iter().map(|part| part.meta.etag.to_string()).collect();
     let parts: Vec<PartEntry<'_>> = page
         .parts
@@ -39,13 +42,15 @@ pub async fn list_parts(request: &Request<'_>) -> Result<Reply, Failure> {
             last_modified_unix_ms: part.meta.modified_ms,
             etag,
             size_bytes: part.meta.size,
-            checksum: part.meta.checksum.as_ref().and_then(wire_checksum).map(|(checksum, _)| checksum),
+            checksum: asked
+                .and(part.meta.checksum.as_ref())
+                .and_then(wire_checksum)
+                .map(|(checksum, _)| checksum),
         })
         .collect();
     // The response shows the owner that the completed object will have.
     let object_acl = acl::of_completed(bucket, &page.upload.acl);
     let owners = Owners::of(request.identities, bucket);
-    let asked = page.upload.checksum.as_ref();
     let result = ListPartsResult {
         bucket: &bucket.name,
         key: request.route.key(),

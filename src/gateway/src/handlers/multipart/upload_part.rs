@@ -39,7 +39,8 @@ pub async fn upload_part(request: &Request<'_>, body: &mut Body<'_>) -> Result<R
     let started = state.call(pg, FindUpload { upload: upload.clone() }).await?;
     check_client_upload(&started)?;
     let asked = asked_algorithm(&started);
-    check_algorithm(asked, wanted.checksums.algorithm())?;
+    let given = wanted.checksums.algorithm();
+    check_algorithm(asked, given)?;
     let default = asked.unwrap_or(Algorithm::Crc64Nvme);
     let encryption_key = encryption::of_part(request, bucket, &started, wanted.key.as_ref()).await?;
     let mut hasher = BodyHasher::new(wanted.checksums, payload_sha256(*payload), default);
@@ -59,12 +60,13 @@ pub async fn upload_part(request: &Request<'_>, body: &mut Body<'_>) -> Result<R
     let put = PutPart { upload, number: wanted.part_number, meta, body: stored.body, reservation: room };
     state.call(pg, put).await?;
     QuotaReservation::spent(stored.room);
+    to.note(|subject| subject.object_bytes = Some(length));
     Ok(to.empty(200, |out| {
         field(out, "ETag", format!("\"{etag}\"").as_bytes());
-        if let Some((checksum, _)) = checksum {
+        if let Some((checksum, _)) = asked.or(given).and(checksum) {
             field(out, checksum.algorithm.header(), checksum.to_base64().as_bytes());
         }
-        encryption::write(out, &started.seal, wanted.key.as_ref());
+        encryption::write(out, request, &started.seal, wanted.key.as_ref());
     }))
 }
 

@@ -63,16 +63,17 @@ pub async fn upload_part_copy(request: &Request<'_>) -> Result<Reply, Failure> {
     let put = PutPart { upload, number: wanted.part_number, meta, body: stored.body, reservation: room };
     let written = state.call(pg, put).await?;
     QuotaReservation::spent(stored.room);
+    to.note(|subject| subject.object_bytes = Some(bytes));
     let mut out = Vec::with_capacity(512);
     let result = CopyResult {
         etag: &etag,
         last_modified_unix_ms: written.modified_ms,
-        checksum: checksum.map(|(checksum, _)| checksum),
+        checksum: asked_algorithm(&started).and(checksum).map(|(checksum, _)| checksum),
         checksum_type: None,
     };
     copy_result(&mut out, &result, true);
     Ok(to.bytes(200, Some("application/xml"), out.into(), |out| {
         versions::write_id_as(SOURCE_VERSION_HEADER, out, &source_bucket, found.meta.version);
-        encryption::write(out, &started.seal, wanted.key.as_ref());
+        encryption::write(out, request, &started.seal, wanted.key.as_ref());
     }))
 }

@@ -10,7 +10,7 @@ use stria_engine::{
 use stria_host::env::PinGuard;
 use stria_meta::Bucket;
 use stria_s3::{
-    ErrorCode, S3Error,
+    ErrorCode, Op, S3Error,
     checksum::{Algorithm, BodyHasher, Expected, RequestChecksums},
     conditions::Conditions,
     config::tags::TagSet,
@@ -35,6 +35,7 @@ use crate::{
     },
     conn::{failure::Failure, reply::Reply, stream::ObjectStream, version_id::parse_version},
     identity::keyring::BodyKeys,
+    telemetry::logs::ObjectAccess,
 };
 
 /// Response header with the version that was copied.
@@ -50,6 +51,7 @@ pub async fn copy_object(request: &Request<'_>) -> Result<Reply, Failure> {
     let bucket = request.bucket()?;
     let (source_bucket, source_place, found, (pin, keys)) =
         find_source(request, &wanted.source, &wanted.source_conditions, wanted.source_key.as_ref()).await?;
+    wanted.check_has_effect(encryption::changes_by_default(bucket, &found.meta))?;
     let size = found.meta.size;
     if size > COPY_BYTES_MAX {
         let message = "The specified copy source is larger than the maximum allowable size for a copy source: 5368709120";
@@ -115,6 +117,11 @@ pub async fn find_source(
     key: Option<&ClientKey>,
 ) -> Result<(Arc<Bucket>, ObjectLocator, Found, Held), Failure> {
     let bucket = request.bucket_named(&source.bucket)?;
+    let is_part = request.route.op() == Op::UploadPartCopy;
+    request.to.note_access(&bucket, || ObjectAccess {
+        version: source.version_id.clone(),
+        ..ObjectAccess::new(if is_part { "REST.COPY.PART_GET" } else { "REST.COPY.OBJECT_GET" }, &source.key)
+    });
     let version = parse_version(source.version_id.as_deref())?;
     check(
         request,
@@ -133,6 +140,7 @@ pub async fn find_source(
         }
         found => found.map_err(|error| name_key(error.into(), &source.key))?,
     };
+    request.to.note(|subject| subject.found_copy_source(found.meta.size));
     let etag = found.meta.etag.to_string();
     conditions.decide_copy_source(object_state(&found.meta, &etag, request.state.now_ms())).into_result()?;
     super::restore_object::check_readable(request.state, &found.meta)?;

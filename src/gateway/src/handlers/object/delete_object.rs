@@ -4,19 +4,21 @@ use std::sync::Arc;
 
 use stria_engine::{
     EngineError,
-    calls::{self, Deleted, ObjectLocator, Written},
+    calls::{self, Deleted, Lookup, ObjectLocator, Written},
+    codec::owner_of_acl,
     object::{ObjectMeta, VersionSelector, Versioning},
     outbox::Cause,
     precondition::WriteCondition,
 };
 use stria_meta::Bucket;
-use stria_s3::{S3Error, conditions::DeleteConditions, request::DeleteObject};
+use stria_s3::{ErrorCode, S3Error, conditions::DeleteConditions, request::DeleteObject};
 use stria_store::NewBody;
 
 use super::{object_lock, object_meta::match_condition};
 use crate::{
-    auth::{Target, request::Request},
+    auth::{Target, deletes_only_own, request::Request},
     conn::{
+        error_map::s3_error,
         failure::Failure,
         reply::{Reply, field},
         version_id::{parse_version, print_version},
@@ -35,8 +37,7 @@ pub async fn delete_object(request: &Request<'_>) -> Result<Reply, Failure> {
     let version = parse_version(wanted.version_id.as_deref())?;
     let condition = condition(&wanted.conditions)?;
     let bucket = request.bucket()?;
-    let bypass = object_lock::bypasses(request, bucket, &Target { version, ..Target::of(request) });
-    let call = Deletion::new(request, bucket, request.locator(bucket), (version, condition), bypass);
+    let call = Deletion::new(request, bucket, &Target { version, ..Target::of(request) }, condition);
     let deleted = call.run(request.state).await?;
     Ok(request.to.empty(204, |out| {
         let id = deleted.version.map(print_version).or(wanted.version_id);
@@ -62,25 +63,41 @@ pub struct Deletion {
     /// The owner of the delete marker that this deletion may put, in the form of a stored access
     /// control list.
     owner: Box<[u8]>,
+    /// The canonical id of the account that must own the object; `None` if any may.
+    required_owner: Option<Box<str>>,
     /// The bucket, if it is a ledger.
     ledger: Option<Arc<Bucket>>,
     cause: Option<Box<Cause>>,
 }
 
 impl Deletion {
-    /// Prepares the deletion of the key at `locator`, or of the version of that key that `version`
-    /// names.
+    /// Prepares the authorized deletion of the key or version that `target` names.
     pub fn new(
         request: &Request<'_>,
         bucket: &Bucket,
-        locator: ObjectLocator,
-        (version, condition): (VersionSelector, WriteCondition),
-        bypass: bool,
+        target: &Target<'_>,
+        condition: WriteCondition,
     ) -> Self {
-        let owner = acl::of_marker(request, bucket);
-        let ledger = request.named_bucket.filter(|bucket| bucket.services.ledger.is_some()).cloned();
-        let cause = request.cause(locator.bucket);
-        Self { locator, version, condition, mode: bucket.settings.versioning, bypass, owner, ledger, cause }
+        let locator = request.locator_of(bucket, target.key.expect("a deletion has a key"));
+        Self {
+            version: target.version,
+            condition,
+            mode: bucket.settings.versioning,
+            bypass: object_lock::bypasses(request, bucket, target),
+            owner: acl::of_marker(request, bucket),
+            required_owner: deletes_only_own(request, bucket, target).then(|| request.writer(bucket).into()),
+            ledger: request.named_bucket.filter(|bucket| bucket.services.ledger.is_some()).cloned(),
+            cause: request.cause(locator.bucket),
+            locator,
+        }
+    }
+
+    /// Checks the owner of the object, if the caller may delete only its own.
+    pub(in crate::handlers) async fn check_owner(&mut self, state: &CoreState) -> Result<(), S3Error> {
+        if let Some(owner) = &self.required_owner {
+            self.condition = Box::pin(condition_on_own(state, &self.locator, owner, self.condition)).await?;
+        }
+        Ok(())
     }
 
     /// Appends a `delete` entry to a ledger.
@@ -102,8 +119,13 @@ impl Deletion {
     /// Runs the deletion on the owner core.
     ///
     /// # Errors
-    /// Errors of the engine.
-    pub async fn run(mut self, state: &CoreState) -> Result<Deleted, EngineError> {
+    /// `AccessDenied` for the object of another account, and errors of the engine.
+    pub async fn run(mut self, state: &CoreState) -> Result<Deleted, S3Error> {
+        self.check_owner(state).await?;
+        self.commit(state).await.map_err(s3_error)
+    }
+
+    async fn commit(mut self, state: &CoreState) -> Result<Deleted, EngineError> {
         if let Some(bucket) = self.ledger.take()
             && let Some(view) = LedgerView::of(state, &bucket)
         {
@@ -128,6 +150,33 @@ impl Deletion {
                 }
             }
         }
+    }
+}
+
+/// Checks that the key at `locator` has no object, or one of the account `owner` that fulfils
+/// `condition`. Returns a condition that fails if the key gets another object before the write.
+///
+/// # Errors
+/// `AccessDenied`, and the errors of `condition`.
+pub(super) async fn condition_on_own(
+    state: &CoreState,
+    locator: &ObjectLocator,
+    owner: &str,
+    condition: WriteCondition,
+) -> Result<WriteCondition, S3Error> {
+    let lookup = Lookup { locator: locator.clone(), version: VersionSelector::Current, body: false };
+    match state.call(locator.pg, lookup).await {
+        Ok(found) if owner_of_acl(&found.meta.acl) == owner.as_bytes() => {
+            condition.evaluate(Some(&found.meta)).map_err(s3_error)?;
+            Ok(WriteCondition::same_owner(&found.meta))
+        }
+        Ok(_) => Err(ErrorCode::AccessDenied.into()),
+        Err(error @ (EngineError::NoSuchKey | EngineError::IsDeleteMarker { .. })) => {
+            let is_marker = matches!(error, EngineError::IsDeleteMarker { .. });
+            condition.check_delete(None, is_marker).map_err(s3_error)?;
+            Ok(WriteCondition::Absent)
+        }
+        Err(error) => Err(s3_error(error)),
     }
 }
 

@@ -18,18 +18,17 @@ use stria_s3::{
 
 use super::{
     delete_object::{Deletion, condition},
-    object_lock,
     store_body::read_xml,
 };
 use crate::{
     auth::{Target, check_deletes, request::Request},
     conn::{
         body::Body,
-        error_map::s3_error,
         failure::Failure,
         reply::Reply,
         version_id::{parse_version, print_version},
     },
+    telemetry::logs::ObjectAccess,
 };
 
 /// Maximum time for which keys are checked before other tasks of the core get a turn, in
@@ -57,7 +56,8 @@ pub async fn delete_objects(request: &Request<'_>, body: &mut Body<'_>) -> Resul
     drop(xml);
     let bucket = request.bucket()?;
     let signer = signer_for_batch(request, &bucket.name, &wanted.entries);
-    let request = &Request { signer: signer.as_ref().or(request.signer), ..*request };
+    let narrowed = request.signer.zip(signer.as_ref()).map(|(whole, narrowed)| whole.narrowed(narrowed));
+    let request = &Request { signer: narrowed.or(request.signer), ..*request };
     request.budget.begin_batch();
     let rules = request.state.outbox_rules(bucket.bucket_id());
     let jobs_per_key = rules.map_or(0, |rules| rules.destinations().count() as u64).min(JOBS_IN_FLIGHT_MAX);
@@ -79,15 +79,13 @@ pub async fn delete_objects(request: &Request<'_>, body: &mut Body<'_>) -> Resul
             let if_match = entry.conditions.if_match.as_ref();
             let target = Target { key: Some(&entry.key), version, if_match, ..Target::BUCKET };
             check_deletes(request, bucket, &target, if_match)?;
-            Ok((version, condition, object_lock::bypasses(request, bucket, &target)))
+            Ok(Deletion::new(request, bucket, &target, condition))
         });
-        waiting.push(checked.map(|(version, condition, bypass)| {
-            let locator = request.locator_of(bucket, &entry.key);
-            let call = Deletion::new(request, bucket, locator, (version, condition), bypass);
+        waiting.push(checked.map(|call| {
             let (sender, receiver) = oneshot();
             let state = request.state.clone();
             request.state.env.spawn(async move {
-                sender.send(call.run(&state).await.map_err(s3_error));
+                sender.send(call.run(&state).await);
                 drop(permits);
             });
             receiver
@@ -100,6 +98,18 @@ pub async fn delete_objects(request: &Request<'_>, body: &mut Body<'_>) -> Resul
             Err(error) => Err(error),
         });
     }
+    for (entry, result) in wanted.entries.iter().zip(&results) {
+        request.to.note_access(bucket, || ObjectAccess {
+            version: entry.version_id.clone(),
+            outcome: Some(result.as_ref().map(|_| 204).map_err(|error| error.code)),
+            ..ObjectAccess::new(ObjectAccess::BATCH_DELETE, &entry.key)
+        });
+    }
+    Ok(request.to.xml(200, response_document(&wanted, &results)))
+}
+
+/// Returns the document with the result of each entry.
+fn response_document(wanted: &DeleteObjects, results: &[Result<Deleted, S3Error>]) -> Vec<u8> {
     let markers: Vec<Option<String>> = results
         .iter()
         .map(|result| {
@@ -117,7 +127,7 @@ pub async fn delete_objects(request: &Request<'_>, body: &mut Body<'_>) -> Resul
         });
     let mut out = Vec::with_capacity(64 * results.len() + 256);
     write_outcomes(&mut out, outcomes, wanted.quiet);
-    Ok(request.to.xml(200, out))
+    out
 }
 
 /// Returns the memory that a request with a document of `xml_bytes` needs in any case: for the
@@ -145,7 +155,7 @@ fn reserve_concurrency(request: &Request<'_>, keys: u64) -> (Rc<Semaphore>, Opti
 /// Returns the signer without the policies that cannot apply to any key of the batch, because all
 /// keys share one evaluation budget. Returns `None` if the signer has no policies.
 fn signer_for_batch(request: &Request<'_>, bucket: &str, entries: &[DeleteEntry]) -> Option<Identity> {
-    let (signer, first) = (request.signer?, &entries.first()?.key);
+    let (signer, first) = (request.signer?.identity(), &entries.first()?.key);
     let rights = signer.principal.permissions.as_ref()?;
     let shared = |bytes, entry: &DeleteEntry| {
         first.bytes().zip(entry.key.bytes()).take(bytes).take_while(|(one, other)| one == other).count()

@@ -12,6 +12,7 @@ use stria_engine::{
     object::ObjectMeta,
 };
 use stria_http::{base64, response};
+use stria_iam::kms_key_name;
 use stria_meta::{Bucket, services::ServiceError};
 use stria_placement::Feature;
 use stria_s3::{
@@ -64,7 +65,7 @@ pub async fn of_write(
         }
     }
     let context = context.map(|json| canonical_context(request, json)).transpose()?.unwrap_or_default();
-    let (method, kek) = kms.current_kek(bucket.bucket_id(), &encryption, context).await?;
+    let (method, kek) = kms.current_kek(bucket, &encryption, context).await?;
     Ok(Some(BodyEncryption::new(method, &kek)))
 }
 
@@ -221,8 +222,41 @@ pub fn stored(encryption_key: Option<&BodyEncryption>) -> Box<[u8]> {
     encryption_key.map(|encryption_key| encryption_key.seal.encode()).unwrap_or_default()
 }
 
+/// Whether a copy of `source` onto itself counts as a change although it names no encryption. As on
+/// S3, it does if the bucket has a default, or if the source has a KMS key or a client's key. An
+/// object under SSE-S3 is not decrypted by accident, because S3 would never do that.
+pub fn changes_by_default(bucket: &Bucket, source: &ObjectMeta) -> bool {
+    let method = KeyEnvelope::decode(&source.seal).map(|seal| seal.method);
+    bucket.settings.encryption.is_some() || matches!(method, Some(Method::Named { .. } | Method::Client))
+}
+
+/// Checks the client's key of a request about an upload that encrypts nothing, if it has one.
+///
+/// # Errors
+/// Those of [`of_part`].
+pub async fn check_upload_key(
+    request: &Request<'_>,
+    bucket: &Bucket,
+    upload: &ObjectMeta,
+) -> Result<(), Failure> {
+    if let Some(key) = ClientKey::parse(request.head)? {
+        Box::pin(of_part(request, bucket, upload, Some(&key))).await?;
+    }
+    Ok(())
+}
+
+/// The ARN of the key that a writer has named `name`. Keys belong to no region or account, so a
+/// bare name gets those of the bucket.
+fn key_arn(request: &Request<'_>, name: &str) -> String {
+    let Some(bucket) = request.named_bucket.filter(|_| !name.starts_with("arn:")) else {
+        return name.to_owned();
+    };
+    let account = request.identities.account_of(&bucket.owner).unwrap_or("000000000000");
+    format!("arn:aws:kms:{}:{account}:key/{}", bucket.region, kms_key_name(name))
+}
+
 /// Writes the headers that say how an object, an upload or a part is encrypted.
-pub fn write(head: &mut response::Head<'_>, seal: &[u8], key: Option<&ClientKey>) {
+pub fn write(head: &mut response::Head<'_>, request: &Request<'_>, seal: &[u8], key: Option<&ClientKey>) {
     if seal.is_empty() {
         return;
     }
@@ -232,7 +266,7 @@ pub fn write(head: &mut response::Head<'_>, seal: &[u8], key: Option<&ClientKey>
         }
         (Some(Method::Named { name, by_bucket, .. }), _) => {
             head.constant("x-amz-server-side-encryption", "aws:kms");
-            field(head, "x-amz-server-side-encryption-aws-kms-key-id", name.as_bytes());
+            field(head, "x-amz-server-side-encryption-aws-kms-key-id", key_arn(request, &name).as_bytes());
             if by_bucket {
                 head.constant("x-amz-server-side-encryption-bucket-key-enabled", "true");
             }

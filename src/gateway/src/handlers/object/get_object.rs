@@ -27,7 +27,7 @@ use crate::{
         reply::{Reply, ReplyBody, field},
         stream::ObjectStream,
     },
-    handlers::explain,
+    handlers::{events::read_report, explain},
     identity::keyring::BodyKeys,
 };
 
@@ -67,11 +67,7 @@ pub async fn send_object(
     let etag = etag_text(&found.meta.etag);
     let decision = wanted.conditions.decide_read(object_state(&found.meta, etag.text(), state.now_ms()));
     if decision == stria_s3::conditions::Decision::NotModified {
-        return Ok(to.empty(304, |out| {
-            field(out, "ETag", etag.quoted());
-            field(out, "Last-Modified", &stria_http::date::format_http(found.meta.modified_ms / 1000));
-            versions::write_id(out, bucket, found.meta.version);
-        }));
+        return Ok(not_modified(request, bucket, &found.meta));
     }
     decision.into_result()?;
     if !to.is_head {
@@ -95,6 +91,11 @@ pub async fn send_object(
         }
         _ => None,
     };
+    let report = read_report(request, bucket, &found.meta);
+    if let Some(queued) = report.map(|report| Box::pin(state.call(report.locator.pg, report))) {
+        // Reads continue while the store takes no writes.
+        drop(queued.await);
+    }
     let matcher = RuleMatcher::of(bucket, &found.meta);
     // `x-amz-expiration` is sent for current objects only, and a version that was requested by its
     // id may not be the current one.
@@ -110,7 +111,7 @@ pub async fn send_object(
                 field(out, "x-amz-checksum-type", checksum_type(whole.composite).name().as_bytes());
             }
         }
-        encryption::write(out, &found.meta.seal, wanted.key.as_ref());
+        encryption::write(out, request, &found.meta.seal, wanted.key.as_ref());
         restore_object::write_status(out, state, &found.meta);
         object_lock::write(out, request, bucket, &found.meta);
         versions::write_id(out, bucket, found.meta.version);
@@ -122,6 +123,14 @@ pub async fn send_object(
             out.number("x-amz-mp-parts-count", u64::from(count));
         }
     }))
+}
+
+fn not_modified(request: &Request<'_>, bucket: &Bucket, meta: &ObjectMeta) -> Reply {
+    request.to.empty(304, |out| {
+        field(out, "ETag", etag_text(&meta.etag).quoted());
+        field(out, "Last-Modified", &stria_http::date::format_http(meta.modified_ms / 1000));
+        versions::write_id(out, bucket, meta.version);
+    })
 }
 
 /// The checksum that a part was uploaded with; `None` when there is no such part or checksum.

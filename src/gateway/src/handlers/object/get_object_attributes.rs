@@ -49,7 +49,7 @@ pub async fn get_object_attributes(request: &Request<'_>) -> Result<Reply, Failu
     Ok(request.to.bytes(200, Some("application/xml"), out.into(), |out| {
         field(out, "Last-Modified", &stria_http::date::format_http(meta.modified_ms / 1000));
         versions::write_id(out, bucket, meta.version);
-        encryption::write(out, &meta.seal, wanted.key.as_ref());
+        encryption::write(out, request, &meta.seal, wanted.key.as_ref());
     }))
 }
 

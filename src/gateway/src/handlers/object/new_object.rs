@@ -25,7 +25,7 @@ use super::{
     encryption,
     lifecycle::{RuleMatcher, write_expiry},
     object_lock,
-    object_meta::{etag_text, stored_checksum},
+    object_meta::{etag_text, stored_checksum, wire_checksum},
     store_body::StoredBody,
 };
 use crate::{
@@ -139,6 +139,14 @@ impl<'r> CreatedObject<'r> {
         etag_text(&self.meta.etag)
     }
 
+    /// Writes the checksum headers of an object that was uploaded in one piece.
+    pub fn write_checksum(&self, out: &mut response::Head<'_>) {
+        if let Some((checksum, _)) = self.meta.checksum.as_ref().and_then(wire_checksum) {
+            field(out, checksum.algorithm.header(), checksum.to_base64().as_bytes());
+            field(out, "x-amz-checksum-type", ChecksumType::FullObject.name().as_bytes());
+        }
+    }
+
     /// Writes the header lines that every response about a new object has.
     pub fn write(&self, out: &mut response::Head<'_>) {
         // While versioning is suspended a write replaces the null version, and S3 does not name
@@ -147,7 +155,7 @@ impl<'r> CreatedObject<'r> {
         if let Some(version) = self.version.filter(|version| is_enabled || !version.is_null) {
             field(out, "x-amz-version-id", print_version(version).as_bytes());
         }
-        encryption::write(out, &self.meta.seal, self.key);
+        encryption::write(out, self.request, &self.meta.seal, self.key);
         encryption::write_context(out, &self.meta.seal);
         let matcher = RuleMatcher::of(self.bucket, &self.meta);
         write_expiry(out, self.request, matcher.as_ref(), self.meta.modified_ms);

@@ -82,7 +82,10 @@ pub fn of_new(request: &Request<'_>, bucket: &Bucket, asked: Lock) -> Lock {
 
 /// Whether the request asks to bypass governance retention, and its caller may do that.
 pub fn bypasses(request: &Request<'_>, bucket: &Bucket, target: &Target<'_>) -> bool {
-    requests_bypass(request.head) && check(request, bucket, required_access::BYPASS, target).is_ok()
+    let bypasses =
+        requests_bypass(request.head) && check(request, bucket, required_access::BYPASS, target).is_ok();
+    request.to.note(|subject| subject.is_privileged |= bypasses);
+    bypasses
 }
 
 /// Handles GetObjectRetention and GetObjectLegalHold.

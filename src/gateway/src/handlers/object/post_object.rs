@@ -19,6 +19,7 @@ use stria_s3::{
     content::Content,
     encryption::Encryption,
     post::{Form, FormFile, FormReader, PolicyInput, check_policy},
+    request::checksum_algorithm,
     response::post_response,
     route::check_key,
 };
@@ -33,7 +34,6 @@ use crate::{
     conn::{
         body::Body,
         failure::Failure,
-        rate_limit,
         reply::{Reply, field},
     },
 };
@@ -95,7 +95,7 @@ pub async fn post_object(request: &Request<'_>, body: &mut Body<'_>) -> Result<R
     // revoked.
     let identities = request.state.identities_with(form.get("x-amz-security-token"));
     let signer = auth::authenticate_form(request.state, &identities, &form)?;
-    rate_limit::enforce(request.state, signer, body).await?;
+    let signer = auth::admission::admit(request.state, signer, Some(request.to), Some(body)).await?;
     let bounds = bounds(request, &form, &key)?;
     let head = as_head(request.head, &form)?;
     let document = form.get("tagging");
@@ -103,7 +103,7 @@ pub async fn post_object(request: &Request<'_>, body: &mut Body<'_>) -> Result<R
     let route = Route { key: Some(Cow::Borrowed(&key)), ..request.route.clone() };
     request.to.note(|subject| {
         subject.names(&route);
-        signer.iter().for_each(|identity| subject.signed_by(identity));
+        subject.is_v2_form = head.contains("awsaccesskeyid");
     });
     // From here on `request` is the request that the fields of the form describe.
     let request = &Request {
@@ -117,6 +117,7 @@ pub async fn post_object(request: &Request<'_>, body: &mut Body<'_>) -> Result<R
     let bucket = request.bucket()?;
     auth::check_write(request, bucket)?;
     auth::check_owner_and_payer(request, bucket, "x-amz-expected-bucket-owner")?;
+    stria_s3::parameters::check_headers(&head)?;
     let mut meta = ObjectMeta::new(0, [0; 16]);
     put_content(&mut meta, &Content::parse(&head)?)?;
     if let Some(tags) = &tags {
@@ -125,13 +126,17 @@ pub async fn post_object(request: &Request<'_>, body: &mut Body<'_>) -> Result<R
     let asked = Encryption::parse(&head)?;
     let object = NewObject::begin(request, bucket, asked.as_ref(), meta).await?;
     let locator = object.locator();
-    let hasher = BodyHasher::new(RequestChecksums::parse(&head, false)?, None, Algorithm::Crc64Nvme);
+    let algorithm = checksum_algorithm(&head)?.unwrap_or(Algorithm::Crc64Nvme);
+    let hasher = BodyHasher::new(RequestChecksums::parse(&head, false)?, None, algorithm);
     let bounds = bounds.map_or((0, PUT_BYTES_MAX), |(min, max)| (min, max.min(PUT_BYTES_MAX)));
     let pieces = FilePieces { body, file, first: Some(first) };
     let to = Destination::new(request, &locator, object.encryption_key.as_ref());
     let (stored, bytes) = from_pieces(request.state, &to, pieces, hasher, bounds).await?;
     let made = object.put(locator, stored, bytes, WriteCondition::Always).await?;
-    Ok(answer(request, &form, &key, made.etag().text(), |out| made.write(out)))
+    Ok(answer(request, &form, &key, made.etag().text(), |out| {
+        made.write_checksum(out);
+        made.write(out);
+    }))
 }
 
 /// Checks the form against its policy, and returns the bounds that the policy sets for the file's

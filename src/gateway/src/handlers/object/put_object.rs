@@ -3,13 +3,13 @@
 use stria_base::consistency::WriteConsistency;
 use stria_engine::object::ObjectMeta;
 use stria_s3::{
-    checksum::{Algorithm, BodyHasher, ChecksumType},
+    checksum::{Algorithm, BodyHasher},
     request::{PutObject, stored_length},
 };
 
 use super::{
     new_object::{CreatedObject, NewObject},
-    object_meta::{put_content, wire_checksum, write_condition},
+    object_meta::{put_content, write_condition},
     store_body::{Destination, from_request, payload_sha256},
 };
 use crate::{
@@ -55,10 +55,7 @@ pub async fn put_object_then(
 fn respond(request: &Request<'_>, made: &CreatedObject<'_>) -> Reply {
     let reply = request.to.empty(200, |out| {
         field(out, "ETag", made.etag().quoted());
-        if let Some((checksum, _)) = made.meta.checksum.as_ref().and_then(wire_checksum) {
-            field(out, checksum.algorithm.header(), checksum.to_base64().as_bytes());
-            field(out, "x-amz-checksum-type", ChecksumType::FullObject.name().as_bytes());
-        }
+        made.write_checksum(out);
         made.write(out);
     });
     if made.is_early { Reply { durability: WriteConsistency::Local, ..reply } } else { reply }

@@ -66,7 +66,7 @@ pub async fn select_object_content(request: &Request<'_>, body: &mut Body<'_>) -
         .to
         .stream(body, 200, |head| {
             head.constant("Content-Type", "application/octet-stream");
-            encryption::write(head, &found.meta.seal, key.as_ref());
+            encryption::write(head, request, &found.meta.seal, key.as_ref());
             versions::write_id(head, bucket, found.meta.version);
         })
         .await?;

@@ -27,7 +27,7 @@ use crate::{
     conn::{body::Body, error_map::store_error, failure::Failure, stream::ObjectStream},
     context::CoreState,
     handlers::quota_reservation::QuotaReservation,
-    identity::keyring::{BodyEncryption, seal_whole},
+    identity::keyring::BodyEncryption,
 };
 
 /// Number of bytes that are written to disk at once.
@@ -182,7 +182,9 @@ fn inline_body(
     room: Option<QuotaReservation>,
 ) -> StoredBody {
     let bytes = match encryption_key {
-        Some(encryption_key) if !bytes.is_empty() => seal_whole(&mut encryption_key.sealer(), bytes),
+        Some(encryption_key) if !bytes.is_empty() => {
+            stria_sse::seal_whole(&mut encryption_key.sealer(), bytes)
+        }
         _ => bytes,
     };
     let id = new_data_id(&state.env);

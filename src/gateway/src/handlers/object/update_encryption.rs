@@ -50,7 +50,7 @@ pub async fn update_object_encryption(request: &Request<'_>, body: &mut Body<'_>
         return Err(S3Error::from(ErrorCode::KmsNotFoundException).with("KeyId", key.as_bytes()).into());
     }
     let new_key = kms
-        .current_kek(locator.bucket, &DefaultEncryption::Kms { key: Some(key.clone()), by_bucket }, context)
+        .current_kek(bucket, &DefaultEncryption::Kms { key: Some(key.clone()), by_bucket }, context)
         .await?;
     let rewrap = async |row: RowLocator, expected: Box<[u8]>| {
         let old = KeyEnvelope::decode(&expected).ok_or(EngineError::UnreadableRow)?;

@@ -37,6 +37,7 @@ use crate::{
     auth::{self, request::Request},
     conn::{body::Body, error_map::s3_error, failure::Failure, reply::Reply},
     handlers::quota_reservation::QuotaReservation,
+    telemetry::logs::ObjectAccess,
 };
 
 const ENTRIES_MAX: usize = 100;
@@ -97,6 +98,13 @@ fn invalid(message: impl Into<String>) -> S3Error {
 pub async fn write_batch(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failure> {
     let bucket = request.bucket()?;
     let writes = parse(&read_checked(request, body, DOCUMENT_BYTES_MAX).await?)?;
+    for write in &writes {
+        let operation = match write.method {
+            WriteMethod::Put => "BATCH.PUT.OBJECT",
+            WriteMethod::Delete => ObjectAccess::BATCH_DELETE,
+        };
+        request.to.note_access(bucket, || ObjectAccess::new(operation, &write.key));
+    }
     request.budget.begin_batch();
     let (mut entries, mut reservations, mut results) = (Vec::new(), Vec::new(), Vec::new());
     for write in &writes {
@@ -169,10 +177,12 @@ async fn prepare(
         if wanted.version_id.is_some() || !write.body.is_empty() {
             return Err(invalid("A deletion in a batch has neither a version nor a body.").into());
         }
-        return Ok((
-            BatchEntry { locator, condition: delete_object::condition(&wanted.conditions)?, object: None },
-            None,
-        ));
+        let mut condition = delete_object::condition(&wanted.conditions)?;
+        if auth::deletes_only_own(request, bucket, &auth::Target::of(request)) {
+            let owner = request.writer(bucket);
+            condition = delete_object::condition_on_own(request.state, &locator, owner, condition).await?;
+        }
+        return Ok((BatchEntry { locator, condition, object: None }, None));
     }
     let wanted = PutObject::parse(&head, false)?;
     let condition = write_condition(&wanted.conditions, &request.state.snapshot.borrow().cluster)?;

@@ -161,7 +161,9 @@ pub(super) async fn send(
     let (state, unavailable) = (request.state, |error| Failure::from(site_unavailable(site, &error)));
     let memory = state.shares.take(&state.env, request.to.holder, Pool::Buffers, 4 * CHUNK_BYTES, true).await;
     let _memory = memory.ok_or(ErrorCode::SlowDown)?;
-    let client = Remotes(state).site(site, Lane::Proxy).await.map_err(unavailable)?.client.clone();
+    let account = request.principal().map_or("", |principal| &principal.canonical_id);
+    let lane = Lane::Proxy(stria_base::hash::hash64(0, account.as_bytes()));
+    let client = Remotes(state).site(site, lane).await.map_err(unavailable)?.client.clone();
     let mut outgoing = outgoing_head(request);
     let caller = Caller::seal(request, &SiteLink(state).transport_key(site).await.map_err(unavailable)?);
     outgoing.headers.push((CALLER.to_owned(), caller.into()));

@@ -146,11 +146,22 @@ pub(super) async fn retry_miss(
     Err(failure)
 }
 
+/// Fails a write that has ended after this site began to leave, because no other site may get it.
+pub(super) fn check_not_leaving(request: &Request<'_>) -> Result<(), S3Error> {
+    let is_leaving =
+        request.state.snapshot.borrow().services.sites.as_ref().is_some_and(|it| it.is_leaving());
+    if is_leaving && receipt::written_keys(request.route.op()).is_some() {
+        return Err(S3Error::new(ErrorCode::ServiceUnavailable, "This site is being removed."));
+    }
+    Ok(())
+}
+
 /// Names this site and the bucket's home in the response to a request for a shared bucket.
 pub(super) fn add_headers(request: &Request<'_>, reply: &mut Reply) {
     // A streamed response has no head left.
     if let Some(placement) =
         request.named_bucket.and_then(|it| it.services.placement).filter(|_| !reply.head.is_empty())
+        && request.state.snapshot.borrow().services.sites.is_some()
     {
         let (site, home) = (request.state.site_name(), placement.home);
         reply.add_lines(format!("x-stria-served-by: {site}\r\nx-stria-home-region: {home}\r\n").as_bytes());

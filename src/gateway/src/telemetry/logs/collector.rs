@@ -10,7 +10,7 @@ use std::{
 };
 
 use stria_base::Secret;
-use stria_config::tls::client;
+use stria_client::agent::agent;
 use ureq::Agent;
 
 use super::writer::Target;
@@ -36,7 +36,7 @@ impl Collector {
     /// store.
     #[must_use]
     pub fn new(url: String, content_type: &'static str, headers: Vec<(String, Secret)>) -> Self {
-        Self { url, content_type, headers, agent: client(REQUEST_TIMEOUT) }
+        Self { url, content_type, headers, agent: agent(REQUEST_TIMEOUT, 1) }
     }
 
     /// Sends one batch. The outer error is retryable; the inner one is permanent.
@@ -57,6 +57,10 @@ impl Collector {
 }
 
 impl Target for Collector {
+    fn preferred_bytes(&self) -> usize {
+        512 << 10
+    }
+
     fn write(&mut self, lines: &[u8]) -> io::Result<()> {
         let (give_up, [mut pause, pause_max]) = (Instant::now() + RETRY_TIMEOUT, PAUSES);
         loop {

@@ -3,32 +3,38 @@
 //! Logging never blocks a core. Each core buffers lines in its [`CoreLogs`] and passes them to the
 //! log's writer thread. If the queue between them is full, lines are dropped and counted.
 
+mod access;
 mod collector;
 mod drive;
 mod escape;
 mod file;
 mod json;
 mod line;
+mod subject;
 mod trace;
 mod writer;
 
 use std::{cell::RefCell, net::IpAddr, path::PathBuf, rc::Rc, thread::JoinHandle};
 
-use stria_accounts::Identity;
 use stria_config::{AuditLog, Format, Rotation, TelemetryConfig};
 use stria_env::Env;
 use stria_host::{env::LinuxEnv, phases::Phase};
-use stria_http::{Head, Method, Query};
-use stria_s3::{Op, Route, S3Error, Scope};
+use stria_http::{Head, Method};
+use stria_s3::{Op, S3Error, Scope};
 
-use self::trace::{SpanExporter, TraceParent, write_span};
 pub use self::{
+    access::ObjectAccess,
     collector::Collector,
     drive::{TextFormat, drive_span},
     escape::EscapingWriter,
     file::{LogFile, Output},
     json::JsonFormat,
+    subject::Subject,
     writer::{Batch, Target, Writer},
+};
+use self::{
+    subject::{AGENT_BYTES_MAX, VALUE_BYTES_MAX},
+    trace::{SpanExporter, TraceParent, write_span},
 };
 use crate::telemetry::metrics::Served;
 
@@ -36,131 +42,6 @@ use crate::telemetry::metrics::Served;
 const GATHER_NS: u64 = 100_000_000;
 /// A core hands its lines over when it has gathered this many bytes.
 const GATHER_BYTES: usize = 32 << 10;
-
-/// Details of a request that a handler records for the logs.
-#[derive(Default)]
-pub struct Subject {
-    bucket: Option<String>,
-    key: Option<String>,
-    /// Access key and name of the identity that signed the request.
-    signer: Option<(String, String)>,
-    /// The signer's account if the signer is a root user, because all root users have the same
-    /// name.
-    account: Option<String>,
-    /// Action of IAM or STS, such as `CreateUser`.
-    action: Option<String>,
-    /// The user or group that such an action is about.
-    user: Option<String>,
-    /// Other resources that the action names: keys, policies and so on.
-    about: Option<String>,
-    /// Whether such an action only reads.
-    only_reads: bool,
-    /// The signer as access logs name it: the canonical id of a root user, or else an ARN.
-    requester: Option<String>,
-    /// The length of the response's body.
-    pub response_bytes: u64,
-    /// The size of the object that was read or written.
-    pub object_bytes: Option<u64>,
-}
-
-/// IAM and STS parameters that are not logged: documents, secrets, and response formatting.
-const NOT_SHOWN: &[&str] = &[
-    "Action",
-    "Version",
-    "PolicyDocument",
-    "AssumeRolePolicyDocument",
-    "Policy",
-    "ResourcePolicy",
-    "WebIdentityToken",
-    "WebIdentityAccessToken",
-    "Token",
-    "TokenCode",
-    "SAMLAssertion",
-    "LDAPPassword",
-    "Password",
-    "OldPassword",
-    "NewPassword",
-    "PrivateKey",
-    "push-endpoint",
-    "X-Amz-Security-Token",
-    "MaxItems",
-    "Marker",
-    "UserName",
-    "GroupName",
-];
-/// Maximum length of the `about` field, in bytes.
-const ABOUT_BYTES_MAX: usize = 512;
-
-impl Subject {
-    /// The bucket that the request names.
-    #[must_use]
-    pub fn bucket(&self) -> Option<&str> {
-        self.bucket.as_deref()
-    }
-
-    /// The key that the request names.
-    #[must_use]
-    pub fn key(&self) -> Option<&str> {
-        self.key.as_deref()
-    }
-
-    /// The signer as access logs name it.
-    #[must_use]
-    pub fn requester(&self) -> Option<&str> {
-        self.requester.as_deref()
-    }
-
-    /// Records the bucket and the key that a request names.
-    pub fn names(&mut self, route: &Route<'_>) {
-        self.bucket = route.bucket.as_deref().map(str::to_owned);
-        self.key = route.key.as_deref().map(str::to_owned);
-    }
-
-    /// Records the signer of a request.
-    pub fn signed_by(&mut self, identity: &Identity) {
-        let principal = &identity.principal;
-        self.requester =
-            Some(if principal.is_root { principal.canonical_id.to_string() } else { principal.arn() });
-        self.signer = Some((principal.access_key.to_string(), principal.name.to_string()));
-        self.account = principal.account.as_deref().filter(|_| principal.is_root).map(str::to_owned);
-    }
-
-    /// Records the action of an IAM or STS request, and the user that it applies to.
-    pub fn record_action(&mut self, form: &Query<'_>) {
-        self.action = parameter(form, "Action");
-        self.user = parameter(form, "UserName").or_else(|| parameter(form, "GroupName"));
-        self.only_reads = self.action.as_ref().is_some_and(|action| {
-            ["Get", "List", "Simulate"].iter().any(|word| action.starts_with(word))
-                && action != "GetSessionToken"
-        });
-        let mut about = String::new();
-        for (name, value) in form.decoded().flatten() {
-            let (name, value) = (String::from_utf8_lossy(&name), String::from_utf8_lossy(&value));
-            if !NOT_SHOWN.contains(&&*name) && about.len() + name.len() + value.len() < ABOUT_BYTES_MAX {
-                about += &format!("{}{name}={value}", if about.is_empty() { "" } else { " " });
-            }
-        }
-        self.about = Some(about).filter(|about| !about.is_empty());
-    }
-
-    /// Records the name of a MinIO admin call, and the user that it applies to.
-    pub fn calls(&mut self, name: &str, query: &Query<'_>, only_reads: bool) {
-        (self.action, self.only_reads) = (Some(name.to_owned()), only_reads);
-        let names = ["accessKey", "group", "userOrGroup"];
-        self.user = names.iter().find_map(|name| parameter(query, name));
-    }
-
-    /// Records the body of a MinIO admin call, which identifies its target. Bodies with secrets are
-    /// encrypted and never reach this function.
-    pub fn record_body(&mut self, body: &[u8]) {
-        self.about = Some(String::from_utf8_lossy(&body[..body.len().min(ABOUT_BYTES_MAX)]).into_owned());
-    }
-}
-
-/// The value of a parameter as a log shows it; `None` when it is missing.
-fn parameter(query: &Query<'_>, name: &str) -> Option<String> {
-    query.get(name).ok().flatten().map(|text| String::from_utf8_lossy(&text).into_owned())
-}
 
 /// A finished request, as logged.
 pub struct Entry<'a> {
@@ -201,14 +82,15 @@ impl Entry<'_> {
                 op.row().scope == Scope::Bucket && !is_read
             }
         };
-        self.served.status == 403 || self.operation.is_some_and(changes)
+        self.served.status == 403 || self.subject.is_privileged || self.operation.is_some_and(changes)
     }
 
     /// Passes the fields of the line to `put`, in order. Fields without a value are omitted.
     fn fields(&self, now_ms: u64, put: &mut dyn FnMut(&str, Value<'_>)) {
         let mut text = |name: &str, value: Option<&[u8]>| {
             if let Some(value) = value {
-                put(name, Value::Text(value));
+                let bytes_max = if name == "agent" { AGENT_BYTES_MAX } else { VALUE_BYTES_MAX };
+                put(name, Value::Text(&value[..value.len().min(bytes_max)]));
             }
         };
         let client = self.client.map(|client| client.to_string());
@@ -401,7 +283,37 @@ pub struct Writers {
     pub counts_buckets: bool,
 }
 
+/// A request on the admin port, as the audit log shows it.
+pub struct AdminEntry<'a> {
+    /// The address of the client.
+    pub client: IpAddr,
+    /// The access key of an authorized signature, if there is one.
+    pub access_key: Option<&'a str>,
+    /// The method.
+    pub method: &'a str,
+    /// The path.
+    pub path: &'a str,
+    /// The status of the response.
+    pub status: u16,
+}
+
 impl Writers {
+    /// Writes a line to the audit log, if there is one. Any thread may call it.
+    pub fn audit(&self, entry: &AdminEntry<'_>) {
+        let Some(writer) = self.audit.as_ref().filter(|writer| writer.admits(entry.status)) else { return };
+        let mut batch = Batch { bytes: Vec::new(), lines: 1 };
+        line::write(writer.format(), &mut batch.bytes, |put| {
+            put("time", Value::Text(&stria_base::date::format_iso_ms(stria_peer::clock::now_ms())));
+            put("client", Value::Text(entry.client.to_string().as_bytes()));
+            entry.access_key.inspect(|key| put("access_key", Value::Text(key.as_bytes())));
+            put("method", Value::Text(entry.method.as_bytes()));
+            put("operation", Value::Text(b"AdminPort"));
+            put("path", Value::Text(&entry.path.as_bytes()[..entry.path.len().min(VALUE_BYTES_MAX)]));
+            put("status", Value::Number(entry.status.into()));
+        });
+        writer.take(batch);
+    }
+
     /// The writers of all logs there are.
     pub fn all(&self) -> impl Iterator<Item = &Writer> {
         [&self.requests, &self.audit]
@@ -441,7 +353,11 @@ impl CoreLogs {
     /// Writes the line of a request.
     pub fn write(&self, entry: &Entry<'_>) {
         self.requests.iter().for_each(|lines| lines.write(entry));
-        self.audit.iter().filter(|_| entry.is_audited()).for_each(|lines| lines.write(entry));
+        if let Some(lines) = self.audit.as_ref().filter(|_| entry.is_audited())
+            && lines.0.writer.admits(entry.served.status)
+        {
+            lines.write(entry);
+        }
         self.traces.iter().for_each(|(spans, one_in)| spans.trace(entry, *one_in));
     }
 
@@ -458,6 +374,20 @@ mod tests {
     use stria_s3::ErrorCode;
 
     use super::*;
+
+    /// The URL of a webhook is often its secret, and was logged as the value of an attribute.
+    #[test]
+    fn only_known_parameters_are_logged() {
+        let about = |form: &str| {
+            let mut subject = Subject::default();
+            subject.record_action(&stria_http::Query::new(form.as_bytes()));
+            subject.about.unwrap_or_default()
+        };
+        let attribute = "Attributes.entry.1.key=push-endpoint&Attributes.entry.1.value=https://hook/secret";
+        assert_eq!(about(&format!("Action=CreateTopic&Name=hook&{attribute}&Url=secret")), "Name=hook");
+        let assume = "Action=AssumeRole&ExternalId=secret&X-Amz-Signature=secret&PolicyArns.member.1.arn=p";
+        assert_eq!(about(assume), "PolicyArns.member.1.arn=p");
+    }
 
     /// Log collectors parse these field names.
     #[test]

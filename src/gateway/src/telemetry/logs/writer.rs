@@ -7,7 +7,7 @@ use std::{
     io,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
         mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel},
     },
     thread::{self, JoinHandle},
@@ -59,6 +59,8 @@ pub trait Target: Send {
 #[derive(Default)]
 struct State {
     dropped: AtomicU64,
+    /// The number of batches in the queue.
+    queued: AtomicUsize,
     reopens: AtomicBool,
     ends: AtomicBool,
 }
@@ -105,9 +107,22 @@ impl Writer {
     /// Queues a batch, or drops it if the queue is full.
     pub fn take(&self, batch: Batch) {
         let lines = batch.lines;
+        self.state.queued.fetch_add(1, Ordering::Relaxed);
         if self.queue.try_send(batch).is_err() {
+            self.state.queued.fetch_sub(1, Ordering::Relaxed);
             self.state.dropped.fetch_add(lines, Ordering::Relaxed);
         }
+    }
+
+    /// Whether there is room for the audit record of a request that has ended with `status`, which
+    /// otherwise counts as dropped. Anyone can cause failures, so they get only half of the queue.
+    #[must_use]
+    pub fn admits(&self, status: u16) -> bool {
+        let has_capacity = status < 400 || self.state.queued.load(Ordering::Relaxed) < BATCHES_MAX / 2;
+        if !has_capacity {
+            self.state.dropped.fetch_add(1, Ordering::Relaxed);
+        }
+        has_capacity
     }
 
     /// Number of lines that were dropped since the start.
@@ -171,9 +186,11 @@ impl Thread {
     }
 
     fn write(&mut self, mut batch: Batch) {
+        self.state.queued.fetch_sub(1, Ordering::Relaxed);
         while batch.bytes.len() < self.target.preferred_bytes()
             && let Ok(next) = self.batches.try_recv()
         {
+            self.state.queued.fetch_sub(1, Ordering::Relaxed);
             batch.bytes.extend_from_slice(&next.bytes);
             batch.lines += next.lines;
         }
@@ -213,6 +230,21 @@ mod tests {
             }
             self.written.send(lines.to_vec()).map_err(io::Error::other)
         }
+    }
+
+    #[test]
+    fn failed_requests_leave_room_for_changes() {
+        let ((_allow, allowed), (write, _written)) = (channel(), channel());
+        let target = Box::new(Slow { allowed, written: write });
+        let (writer, _) = Writer::start("test log", Format::Json, target).expect("a thread");
+        let log =
+            |status| writer.admits(status).then(|| writer.take(Batch { bytes: "x\n".into(), lines: 1 }));
+        for _ in 0..10 * BATCHES_MAX {
+            log(403);
+        }
+        let dropped = writer.dropped();
+        assert!((0..BATCHES_MAX / 2).all(|_| log(200).is_some()));
+        assert_eq!(writer.dropped(), dropped);
     }
 
     #[test]

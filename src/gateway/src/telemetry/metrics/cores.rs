@@ -16,7 +16,7 @@ use super::{
         Value,
     },
 };
-use crate::telemetry::metrics::lifecycle::LifecycleAction;
+use stria_services::lifecycle::LifecycleAction;
 
 /// A per-core metric: its name, help text and type, and the function that reads it from a report.
 type Metric = (&'static str, &'static str, MetricType, fn(&CoreReport) -> f64);

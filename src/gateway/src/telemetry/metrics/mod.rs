@@ -7,7 +7,6 @@ mod cluster;
 mod cores;
 pub mod exposition;
 mod host;
-pub mod lifecycle;
 mod node;
 pub mod outbox;
 mod queues;
@@ -31,6 +30,7 @@ use stria_meta::Snapshot;
 use stria_pg::{RepairStats, ReplicationLag, RingStats};
 use stria_runtime::CoreStats;
 use stria_s3::Op;
+use stria_services::lifecycle::{ActionCounts, LifecycleAction};
 use stria_store::{Corruption, StoreStats, VolumeUsage};
 
 pub use self::{
@@ -45,11 +45,7 @@ pub use self::{
     usage::{VolumeSpace, bucket_sums, volume_spaces},
 };
 use crate::telemetry::DriveName;
-use crate::telemetry::{
-    hot_keys::HotSpots,
-    latency::LatencyRecorder,
-    metrics::lifecycle::{ActionCounts, LifecycleAction},
-};
+use crate::telemetry::{hot_keys::HotSpots, latency::LatencyRecorder};
 
 /// The status recorded when the client disconnects before the response, as in nginx.
 pub const STATUS_CLIENT_CLOSED: u16 = 499;
@@ -248,6 +244,6 @@ pub struct CorruptionReport {
 pub struct BucketsReport {
     /// The core's metadata snapshot, for bucket names.
     pub snapshot: Arc<Snapshot>,
-    /// The usage of each bucket that has rows on the core.
+    /// The usage of each bucket that has rows, as entries that must be summed.
     pub used: Vec<BucketUsage>,
 }

@@ -6,7 +6,6 @@ use std::path::Path;
 
 use stria_base::Amount;
 use stria_config::BuildInfo;
-use stria_meta::Snapshot;
 
 use super::{BucketsReport, Exposition, bucket_sums, usage::used};
 use crate::telemetry::{logs::Writers, process};
@@ -39,10 +38,9 @@ pub fn node(out: &mut Exposition, memory_bytes: u64, file_systems: &[(&Path, (u6
     }
 }
 
-/// Adds the usage of each bucket and quota, from the reports of all cores.
-pub fn buckets(out: &mut Exposition, reports: &[BucketsReport]) {
-    let Some(first) = reports.first() else { return };
-    let sums = bucket_sums(reports);
+/// Adds the usage of each bucket and quota in the whole store.
+pub fn buckets(out: &mut Exposition, report: &BucketsReport) {
+    let sums = bucket_sums(report);
     let metrics: [(_, _, fn((u64, u64)) -> u64); 2] = [
         ("stria_bucket_objects", "Current objects in the bucket.", |(objects, _)| objects),
         (
@@ -55,11 +53,12 @@ pub fn buckets(out: &mut Exposition, reports: &[BucketsReport]) {
         let family = out.gauge(name, help);
         sums.iter().for_each(|(bucket, sum)| family.add(&[("bucket", &bucket.name)], value(*sum)));
     }
-    quotas(out, &first.snapshot, reports);
+    quotas(out, report);
 }
 
-fn quotas(out: &mut Exposition, snapshot: &Snapshot, reports: &[BucketsReport]) {
-    let used = used(snapshot, reports.iter().flat_map(|report| &report.used));
+fn quotas(out: &mut Exposition, report: &BucketsReport) {
+    let snapshot = &report.snapshot;
+    let used = used(snapshot, report.used.iter());
     let metrics: [(_, _, fn(Amount, Amount) -> u64); 4] = [
         ("stria_quota_bytes", "Size limit of the quota.", |limit, _| limit.bytes),
         ("stria_quota_objects", "Object limit of the quota.", |limit, _| limit.objects),

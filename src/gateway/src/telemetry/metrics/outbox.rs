@@ -48,16 +48,23 @@ pub struct SiteMetrics {
 pub struct OutboxReport {
     /// The queues. Labels may repeat.
     pub queues: Vec<(QueueLabels, QueueMetrics)>,
+    /// The errors of the queues whose last attempt has failed.
+    pub errors: Vec<(QueueLabels, String)>,
     /// Whether the last request to each remote has succeeded.
     pub remotes: Vec<(String, bool)>,
+    /// The seconds until the token of each remote expires. Only the first core reports them.
+    pub token_ttls_s: Vec<(String, u64)>,
+    /// The findings of tier scrubs, if there are tiers. Only the first core reports them.
+    pub missing_segments: Option<u64>,
     /// The other sites.
     pub sites: Vec<SiteMetrics>,
     /// The number of access log lines that were never written.
     pub dropped_log_lines: u64,
 }
 
-/// Adds the metrics of all cores to `out`.
-pub fn write(out: &mut Exposition, reports: &[CoreReport]) {
+/// Adds up the parts of each queue.
+#[must_use]
+pub fn queue_sums(reports: &[CoreReport]) -> BTreeMap<&QueueLabels, QueueMetrics> {
     let mut queues: BTreeMap<&QueueLabels, QueueMetrics> = BTreeMap::new();
     for (labels, part) in reports.iter().flat_map(|report| &report.outbox.queues) {
         let sum = queues.entry(labels).or_default();
@@ -67,6 +74,12 @@ pub fn write(out: &mut Exposition, reports: &[CoreReport]) {
         sum.done += part.done;
         sum.dropped += part.dropped;
     }
+    queues
+}
+
+/// Adds the metrics of all cores to `out`.
+pub fn write(out: &mut Exposition, reports: &[CoreReport]) {
+    let queues = queue_sums(reports);
     let fill = |family: &mut Family, value: fn(&QueueMetrics) -> f64| {
         for (QueueLabels { kind, bucket, remote }, metrics) in &queues {
             family.add(&[("kind", kind), ("bucket", bucket), ("remote", remote)], value(metrics));
@@ -88,6 +101,15 @@ pub fn write(out: &mut Exposition, reports: &[CoreReport]) {
     if !remotes.is_empty() {
         let up = out.gauge("stria_remote_up", "Whether the last request to a remote has succeeded");
         remotes.iter().for_each(|(name, is_up)| up.add(&[("remote", name)], *is_up));
+    }
+    if let Some(first) = reports.first().filter(|report| !report.outbox.token_ttls_s.is_empty()) {
+        let ttl =
+            out.gauge("stria_remote_token_ttl_seconds", "Time until the Vault token of a remote expires");
+        first.outbox.token_ttls_s.iter().for_each(|(name, ttl_s)| ttl.add(&[("remote", name)], *ttl_s));
+    }
+    if let Some(missing) = reports.first().and_then(|report| report.outbox.missing_segments) {
+        out.counter("stria_tier_missing_segments_total", "Segments that scrubs have not found in their tier")
+            .add(&[], missing);
     }
     if let Some(sites) = reports.first().map(|report| &report.outbox.sites).filter(|sites| !sites.is_empty())
     {

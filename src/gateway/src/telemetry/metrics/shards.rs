@@ -35,13 +35,13 @@ const METRICS: &[Metric] = &[
     ),
     (
         "stria_repair_bodies_total",
-        "Corrupt bodies that were replaced with the copy of another replica.",
+        "Corrupt bodies and fragments that were restored from the other copies.",
         Counter,
         |r| r.repairs.bodies_repaired as f64,
     ),
     (
         "stria_repair_body_bytes_total",
-        "Length of the bodies that were replaced with the copy of another replica.",
+        "Length of the bodies and fragments that were restored from the other copies.",
         Counter,
         |r| r.repairs.body_bytes_repaired as f64,
     ),

@@ -45,16 +45,15 @@ pub fn volume_spaces(reports: &[CoreReport]) -> Vec<VolumeSpace> {
     spaces
 }
 
-/// Returns each bucket's object count and stored bytes, summed over all cores.
-pub fn bucket_sums(reports: &[BucketsReport]) -> Vec<(&Bucket, (u64, u64))> {
-    let Some(first) = reports.first() else { return Vec::new() };
+/// Returns each bucket's object count and stored bytes.
+pub fn bucket_sums(report: &BucketsReport) -> Vec<(&Bucket, (u64, u64))> {
     let mut sums = BTreeMap::<BucketId, (u64, u64)>::new();
-    for used in reports.iter().flat_map(|report| &report.used) {
+    for used in &report.used {
         let (objects, bytes) = sums.entry(used.bucket).or_default();
         (*objects, *bytes) = (*objects + used.objects, *bytes + used.body_bytes);
     }
     let sum = |bucket: &Bucket| sums.get(&bucket.bucket_id()).copied().unwrap_or_default();
-    first.snapshot.buckets.values().map(|bucket| (&**bucket, sum(bucket))).collect()
+    report.snapshot.buckets.values().map(|bucket| (&**bucket, sum(bucket))).collect()
 }
 
 /// Sums the per-core bucket usage in `used` for each quota, keyed by the quota's ARN.

@@ -1,7 +1,7 @@
 //! The handle through which the admin API reads the cluster's state and executes admin commands.
 
 use std::{
-    collections::BTreeSet,
+    collections::BTreeMap,
     net::SocketAddr,
     sync::{Arc, OnceLock},
 };
@@ -12,6 +12,7 @@ use stria_gateway::context::{lease::MetadataLease, shards::Shards};
 use stria_meta::{Command, Consensus, ControlError, MetaError, RaftNode, Snapshot};
 use stria_peer::{
     LocalStats, PeerConnections,
+    node_key::NodeKey,
     token::{self, JoinToken},
 };
 use stria_pg::PgStatus;
@@ -23,8 +24,10 @@ use stria_supervisor::RaftStatus;
 pub struct ClusterHandle {
     /// This node's id.
     pub node: NodeId,
-    /// The cluster secret, from which join tokens are derived.
+    /// The cluster secret, whose authority join tokens name.
     pub secret: Secret,
+    /// This node's key, which signs join tokens.
+    pub key: NodeKey,
     /// This node's Raft instance.
     pub raft: RaftNode,
     /// The control connections to the other nodes.
@@ -93,7 +96,8 @@ impl ClusterHandle {
     /// epoch).
     pub(super) fn create_token(&self, issued_at_s: u64) -> JoinTokenResponse {
         let (map, valid_until_s) = (self.state().cluster.clone(), issued_at_s + token::LIFETIME_S);
-        let token = JoinToken::new(&self.secret, valid_until_s, self.token_addresses(&map));
+        let (addresses, members): (_, Vec<_>) = self.token_hosts(&map).into_iter().unzip();
+        let token = JoinToken::new(&self.secret, &self.key, valid_until_s, addresses, &members);
         let token = token.to_text().to_string();
         let is_free = |id: &u16| map.nodes.keys().all(|node| !node.belongs_to(NodeId(*id)));
         let free_id = (1..=u16::MAX).find(is_free).unwrap_or(u16::MAX);
@@ -113,16 +117,19 @@ impl ClusterHandle {
         JoinTokenResponse { token, valid_until_s, command }
     }
 
-    /// Returns the addresses of some hosts that are up. A host that no other has reached yet has
-    /// registered a loopback address, which is of no use to another machine.
-    fn token_addresses(&self, map: &ClusterMap) -> Vec<String> {
+    /// Returns the address of some hosts that are up, each with the key of one of its nodes. A host
+    /// that no other has reached yet has registered a loopback address, which is of no use to
+    /// another machine.
+    fn token_hosts(&self, map: &ClusterMap) -> Vec<(String, String)> {
         let address_of = |(id, node): (&NodeId, &Node)| {
             let is_loopback = node.address.parse().is_ok_and(|it: SocketAddr| it.ip().is_loopback());
             let needs_guess = is_loopback && self.connections.is_local(*id);
             let guess = needs_guess.then(|| self.connections.guess_own_address());
-            guess.flatten().unwrap_or_else(|| node.address.clone())
+            (guess.flatten().unwrap_or_else(|| node.address.clone()), node.keys.public.clone())
         };
-        let up: BTreeSet<String> = map.nodes.iter().filter(|(_, node)| node.is_up).map(address_of).collect();
+        let stays =
+            |node: &Node| node.is_up && !matches!(node.state, NodeState::Leaving | NodeState::Removed);
+        let up: BTreeMap<_, _> = map.nodes.iter().filter(|(_, node)| stays(node)).map(address_of).collect();
         up.into_iter().take(token::NODES_MAX).collect()
     }
 
@@ -194,7 +201,7 @@ impl ClusterHandle {
                 format!("draining {}; it can be stopped once it has no primary PGs", named(node))
             }
             MapChange::SetState(node, _) => format!(
-                "removing {} once its PGs have been moved; follow the progress with `stria cluster status`. Its machine still has the cluster secret: to lock it out, change the secret (docs/how-to/manage-nodes.md)",
+                "removing {} once its PGs have been moved; follow the progress with `stria cluster status`. Its key is then revoked, and new hosts need a join token. Its drive still has the root credentials and keys: if it leaves your control, change them (docs/how-to/manage-nodes.md)",
                 named(node)
             ),
             MapChange::SetPolicy(_) => super::settings::describe(&self.state().cluster, change),

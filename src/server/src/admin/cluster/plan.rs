@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use hyper::StatusCode;
 use stria_api::operations::{ChangePlan, NodePlan};
+use stria_api::routes::admin;
 use stria_base::space::NEAR_FULL_PERCENT;
 use stria_base::units::print_size;
 use stria_http::Query;
@@ -16,7 +17,7 @@ use stria_supervisor::{NodeStats, node_stats, settled_voters, space, tolerance::
 use tokio::sync::Mutex;
 
 use super::{
-    AdminResponse, ClusterHandle, UNKNOWN_PAGE, json_response, parameter, settings,
+    AdminResponse, ClusterHandle, json_response, parameter, settings,
     status::{current_map, failures_tolerated},
     text_response,
 };
@@ -61,20 +62,34 @@ pub(super) fn ok_to_stop(cluster: &ClusterHandle, query: Query<'_>) -> AdminResp
     text_response(StatusCode::PRECONDITION_FAILED, message)
 }
 
-/// Predicts the effect of `change`, which is the rest of the path after `/cluster/plan/`.
-pub(super) async fn plan_page(cluster: &ClusterHandle, change: &str, query: Query<'_>) -> AdminResponse {
+/// A change whose effect is predicted.
+#[derive(Clone, Copy)]
+pub(super) enum PlannedChange<'a> {
+    AddNode,
+    RemoveNode,
+    /// The setting with this name.
+    Setting(&'a str),
+}
+
+/// Predicts the effect of `change`, whose details are in `query`.
+pub(super) async fn plan_page(
+    cluster: &ClusterHandle,
+    change: PlannedChange<'_>,
+    query: Query<'_>,
+) -> AdminResponse {
     let map = cluster.state().cluster.clone();
-    let changes = match change.split_once('/').unwrap_or((change, "")) {
-        ("add-node", "") => new_nodes(&map, query).map_err(|why| text_response(StatusCode::BAD_REQUEST, why)),
-        ("remove-node", "") => {
+    let changes = match change {
+        PlannedChange::AddNode => {
+            new_nodes(&map, query).map_err(|why| text_response(StatusCode::BAD_REQUEST, why))
+        }
+        PlannedChange::RemoveNode => {
             let ids = parameter(query, "node");
             let ids: Result<BTreeSet<u16>, _> = ids.split(',').map(str::parse).collect();
             let leave = |id| MapChange::SetState(NodeId(id), NodeState::Leaving);
             ids.map(|ids| ids.into_iter().map(leave).collect())
                 .map_err(|_| text_response(StatusCode::BAD_REQUEST, "expected ?node=N, or ?node=N,M"))
         }
-        ("settings", name) => settings::check(&map, name, query).map(|change| vec![change]),
-        _ => Err(text_response(StatusCode::NOT_FOUND, UNKNOWN_PAGE)),
+        PlannedChange::Setting(name) => settings::check(&map, name, query).map(|change| vec![change]),
     };
     let changes = match changes {
         Ok(changes) => changes,
@@ -85,7 +100,7 @@ pub(super) async fn plan_page(cluster: &ClusterHandle, change: &str, query: Quer
         check_space(map, &changed, stats).map(|()| predict(&changed, stats, bytes_per_s))
     };
     match compute(cluster, plan).await {
-        Ok(plan) => json_response(StatusCode::OK, &plan),
+        Ok(plan) => json_response::<admin::PlanAddNode>(StatusCode::OK, &plan),
         Err(why) => text_response(StatusCode::CONFLICT, why),
     }
 }

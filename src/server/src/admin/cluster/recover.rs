@@ -9,8 +9,9 @@ use std::{
     time::Duration,
 };
 
-use hyper::{Method, Request, StatusCode};
+use hyper::StatusCode;
 use stria_api::recovery::{PgLoss, RecoveredPg, RecoveryReport};
+use stria_api::routes::admin;
 use stria_base::PgId;
 use stria_http::Query;
 use stria_meta::{
@@ -19,17 +20,16 @@ use stria_meta::{
 };
 use stria_peer::clock;
 use stria_placement::{MapChange, NodeId, NodeState, PgSurvivor, Recovery};
-use stria_sigv4::Verified;
 use stria_supervisor::disaster::{CopyQuality, SurvivingCopy, best_survivor, has_lost_replica, keeps_quorum};
 use tokio::{
     task::JoinSet,
     time::{Instant, sleep, timeout},
 };
 
-use super::{AdminResponse, ClusterHandle, TEXT, UNSIGNED, json_response, pg::replica_status, text_response};
+use super::{
+    AdminResponse, ClusterHandle, execute_checked, json_response, pg::replica_status, text_response,
+};
 
-/// The prefix of the routes in this module.
-pub(super) const PATH: &str = "/cluster/recover";
 /// A node whose drive has just failed can look alive for several seconds, and a new Raft leader
 /// takes a few more. A request waits this long for both.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -42,38 +42,21 @@ pub struct RecoveryPlan {
     report: RecoveryReport,
 }
 
-/// Handles a request whose path starts with [`PATH`]. GET only plans, and POST needs a signature.
-pub(super) async fn handle<B>(
-    request: &Request<B>,
-    cluster: &ClusterHandle,
-    signed: Option<Verified>,
-) -> AdminResponse {
-    let query = Query::new(request.uri().query().unwrap_or_default().as_bytes());
-    let signature = signed.map(|signed| String::from_utf8_lossy(&signed.seed_signature).into_owned());
-    match (request.method(), &request.uri().path()[PATH.len()..], signature) {
-        (&Method::GET, "", signature) => recover(cluster, query, None, signature.is_some()).await,
-        (&Method::POST, _, None) => (StatusCode::FORBIDDEN, TEXT, UNSIGNED.to_owned()),
-        (&Method::POST, "", signature) => recover(cluster, query, signature, true).await,
-        (&Method::POST, "/resume", Some(signature)) if cluster.state().cluster.recovered.is_empty() => {
-            let _ = cluster.consume_signature(signature).await;
-            text_response(StatusCode::CONFLICT, "no placement group was recovered, or all have been resumed")
-        }
-        (&Method::POST, "/resume", Some(signature)) => {
-            match cluster.execute(signature, MapChange::ResumeRecovery).await {
-                Ok(description) => text_response(StatusCode::ACCEPTED, description),
-                Err(error) => text_response(StatusCode::CONFLICT, error),
-            }
-        }
-        _ => text_response(
-            StatusCode::NOT_FOUND,
-            "expected GET or POST /cluster/recover, or POST /cluster/recover/resume",
-        ),
-    }
+/// Handles `POST /cluster/recover/resume`.
+pub(super) async fn resume(cluster: &ClusterHandle, signature: String) -> AdminResponse {
+    let checked = match cluster.state().cluster.recovered.is_empty() {
+        true => Err(text_response(
+            StatusCode::CONFLICT,
+            "no placement group was recovered, or all have been resumed",
+        )),
+        false => Ok(MapChange::ResumeRecovery),
+    };
+    execute_checked(cluster, signature, checked).await
 }
 
 /// Plans a recovery, and commits it if the request has a `signature`. `shows_keys` must be false
-/// for an unsigned request, because other users of this machine must not see object keys.
-async fn recover(
+/// for an unsigned request, which must not see object keys.
+pub(super) async fn recover(
     cluster: &ClusterHandle,
     query: Query<'_>,
     signature: Option<String>,
@@ -104,7 +87,7 @@ async fn recover(
         match outcome {
             Ok(mut report) => {
                 report.damage.iter_mut().filter(|_| !shows_keys).for_each(|damage| damage.objects.clear());
-                return json_response(StatusCode::OK, &report);
+                return json_response::<admin::Recover>(StatusCode::OK, &report);
             }
             Err(RecoverError::NoQuorum | RecoverError::Alive(_) | RecoverError::Unreachable(_))
             | Err(RecoverError::Control(ControlError::Refused(_)))

@@ -2,6 +2,7 @@
 
 use hyper::StatusCode;
 use stria_api::operations::BucketSharding;
+use stria_api::routes::admin;
 use stria_base::reshard::{ReshardChange, ReshardPhase};
 use stria_http::Query;
 use stria_meta::{Bucket, Command, Consensus};
@@ -23,7 +24,7 @@ fn describe(bucket: &Bucket) -> BucketSharding {
 /// Handles `GET /cluster/reshard/NAME`.
 pub(super) fn page(cluster: &ClusterHandle, name: &str) -> AdminResponse {
     match cluster.state().buckets.get(name) {
-        Some(bucket) => json_response(StatusCode::OK, &describe(bucket)),
+        Some(bucket) => json_response::<admin::GetSharding>(StatusCode::OK, &describe(bucket)),
         None => no_such_bucket(name),
     }
 }
@@ -58,7 +59,10 @@ pub(super) async fn command(
     {
         Ok(state) => {
             tracing::info!(bucket = name, ?change, "changed the sharding of a bucket");
-            json_response(StatusCode::ACCEPTED, &state.buckets.get(name).map(|bucket| describe(bucket)))
+            json_response::<admin::Reshard>(
+                StatusCode::ACCEPTED,
+                &state.buckets.get(name).map(|bucket| describe(bucket)),
+            )
         }
         Err(error) => {
             let hint =

@@ -18,7 +18,7 @@ use stria_peer::clock::mono_now;
 use stria_placement::{MapChange, NodeName, VERSION_MAX, VersionChange};
 use stria_supervisor::upgrade::{newest_versions, nodes_to_upgrade};
 
-use super::{AdminResponse, ClusterHandle, UNKNOWN_COMMAND, execute_checked, node_ids, text_response};
+use super::{AdminResponse, ClusterHandle, execute_checked, node_ids, text_response};
 
 /// The protocol version whose automatic finalization is suspended. Clones share it.
 #[derive(Clone)]
@@ -90,24 +90,21 @@ pub(super) fn status(cluster: &ClusterHandle) -> UpgradeStatus {
 }
 
 /// Handles `POST /cluster/upgrade/hold` and `POST /cluster/upgrade/finalize`.
-pub(super) async fn command(cluster: &ClusterHandle, route: &str, signature: String) -> AdminResponse {
+pub(super) async fn command(cluster: &ClusterHandle, is_hold: bool, signature: String) -> AdminResponse {
     use UpgradePhase::{Complete, Finalizing, Ready, Upgrading};
     let UpgradeStatus { phase, waiting_for, .. } = status(cluster);
     let conflict = |why: String| Err(text_response(StatusCode::CONFLICT, why));
-    let checked = match (route, phase) {
-        ("upgrade/hold", Upgrading | Ready) => return hold(cluster, signature).await,
-        ("upgrade/hold", _) => conflict(format!(
+    let checked = match (is_hold, phase) {
+        (true, Upgrading | Ready) => return hold(cluster, signature).await,
+        (true, _) => conflict(format!(
             "version {VERSION_MAX} can no longer be held\nhint: to hold the next upgrade, run this on the first node that has the new release"
         )),
-        ("upgrade/finalize", Ready) => Ok(MapChange::Version(VersionChange::Prepare(VERSION_MAX))),
-        ("upgrade/finalize", Upgrading) => conflict(format!(
+        (false, Ready) => Ok(MapChange::Version(VersionChange::Prepare(VERSION_MAX))),
+        (false, Upgrading) => conflict(format!(
             "nodes {waiting_for:?} run an older release or are unreachable\nhint: upgrade and start them, or remove them from the cluster"
         )),
-        ("upgrade/finalize", Finalizing) => {
-            Err(text_response(StatusCode::OK, "the upgrade is being finalized"))
-        }
-        ("upgrade/finalize", Complete) => Err(text_response(StatusCode::OK, "the upgrade is complete")),
-        _ => Err(text_response(StatusCode::NOT_FOUND, UNKNOWN_COMMAND)),
+        (false, Finalizing) => Err(text_response(StatusCode::OK, "the upgrade is being finalized")),
+        (false, Complete) => Err(text_response(StatusCode::OK, "the upgrade is complete")),
     };
     execute_checked(cluster, signature, checked).await
 }

@@ -36,6 +36,9 @@ pub enum JoinError {
         "this data directory belongs to a cluster node of an incompatible release\nhint: start it with the release that wrote it, and copy its buckets to a new cluster with `stria migrate`"
     )]
     IncompatibleNode,
+    /// The cluster does not admit the new node.
+    #[error(transparent)]
+    Refused(stria_peer::trust::Distrust),
     /// The data directory is one of several drives, and is given as `--data`.
     #[error(
         "this data directory is one of the drives of a server\nhint: pass it with --drive instead of --data, and also the server's other drives"

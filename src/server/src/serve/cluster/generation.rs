@@ -7,7 +7,8 @@ use tokio::time::Instant;
 
 use crate::admin::cluster::{ClusterHandle, recover::RecoveryPlan};
 
-const LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// Longer than healthy nodes need to start, so that the log does not blame them.
+const LOG_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Returns once a peer belongs to a newer generation that excludes this node. The node must then
 /// stop, because the nodes that were given up could form a quorum and serve outdated data. On the
@@ -29,7 +30,11 @@ pub(super) async fn watch(cluster: &ClusterHandle) {
                 Ok(report) => tracing::warn!(pgs = report.pgs.len(), "completed the disaster recovery"),
                 Err(error) if logged_at.elapsed() >= LOG_INTERVAL => {
                     logged_at = Instant::now();
-                    tracing::warn!(%error, "waiting for all surviving nodes to complete the disaster recovery");
+                    let error = error.to_string().replace('\n', "; ");
+                    tracing::warn!(
+                        error,
+                        "waiting for all surviving nodes to complete the disaster recovery"
+                    );
                 }
                 Err(_) => {}
             }

@@ -10,9 +10,12 @@ use stria_base::{Credentials, Secret, hash::hash64};
 use stria_config::ClusterConfig;
 use stria_datadir::{DataDir, DataDirError, read_credentials, read_file};
 use stria_peer::{
-    Cancellation, NodePort, block_on_and_shut_down, identity::Identity, join::JoinBundle, secret,
+    Cancellation, NodePort, block_on_and_shut_down, identity::Identity, join::JoinBundle, node_key::NodeKey,
+    secret, trust::Distrust,
 };
+use stria_placement::MapError;
 use stria_sse::RootKeys;
+use stria_supervisor::bootstrap::BootstrapError;
 use tokio::{
     runtime::Builder,
     time::{Instant, sleep},
@@ -72,10 +75,11 @@ pub fn write_bundle(directory: &DataDir, bundle: &JoinBundle) -> Result<(), Data
 /// nodes. Any other node waits for a bundle, because its siblings may still be starting.
 ///
 /// # Errors
-/// If the runtime cannot be created, the port for broadcast discovery is in use, or the wait is
-/// cancelled.
+/// If the cluster refuses the node, the runtime cannot be created, the port for broadcast discovery
+/// is in use, or the wait is cancelled.
 pub fn fetch_bundle(
     config: &ClusterConfig,
+    key: &NodeKey,
     port: &NodePort,
     cancellation: &Cancellation,
 ) -> Result<Option<JoinBundle>, ServeError> {
@@ -88,10 +92,13 @@ pub fn fetch_bundle(
                 return Ok(Some(bundle));
             }
             let fetched =
-                stria_peer::join::fetch_bundle(find_hosts(config).await?, &identity, config.node).await;
-            let bundle = fetched.or_else(|| of_sibling().map(|(_, bundle)| bundle));
-            if bundle.is_some() || port.options().initial_nodes.contains(&config.node) {
+                stria_peer::join::fetch_bundle(find_hosts(config).await?, &identity, config.node, key).await;
+            let bundle = fetched.clone().unwrap_or(None).or_else(|| of_sibling().map(|(_, bundle)| bundle));
+            if bundle.is_some() {
                 return Ok(bundle);
+            }
+            if port.options().initial_nodes.contains(&config.node) {
+                return Ok(fetched.map_err(explain_refusal)?);
             }
             if logged_at.elapsed() >= LOG_INTERVAL {
                 logged_at = Instant::now();
@@ -100,6 +107,14 @@ pub fn fetch_bundle(
             sleep(RETRY_INTERVAL).await;
         }
     })
+}
+
+fn explain_refusal(refusal: Distrust) -> JoinError {
+    match refusal {
+        Distrust::Removed(_) => BootstrapError::from(MapError::Removed).into(),
+        Distrust::DifferentKey(_) => BootstrapError::from(MapError::DifferentStore).into(),
+        Distrust::NoNode | Distrust::NeedsToken(_) => JoinError::Refused(refusal),
+    }
 }
 
 /// Returns the seeds, and the addresses that one search discovers.
@@ -118,22 +133,30 @@ async fn find_hosts(config: &ClusterConfig) -> Result<Vec<String>, ServeError> {
 }
 
 /// Obtains the cluster secret and the bundle from a running sibling, or else in exchange for the
-/// configured join token. Returns `None` if the node already has the secret. A token may be
-/// redeemed any number of times until it expires.
+/// configured join token. A token may be redeemed any number of times until it expires. Returns
+/// `None` without a token, or if it fails and the node can try the secret instead.
 ///
 /// # Errors
 /// If the token is rejected, no node responds, or the wait is cancelled.
 pub fn redeem_token(
     config: &ClusterConfig,
+    key: &NodeKey,
     port: &NodePort,
     cancellation: &Cancellation,
 ) -> Result<Option<(Secret, JoinBundle)>, ServeError> {
-    let (None, Some(token)) = (&config.secret, &config.token) else { return Ok(None) };
+    let Some(token) = &config.token else { return Ok(None) };
     if let Some(admitted) = port.sibling_bundle().filter(|(secret, _)| token.matches_secret(secret)) {
         return Ok(Some(admitted));
     }
     block_on(cancellation, async {
-        Ok(Some(stria_peer::join::redeem_token(token, &config.seeds).await.map_err(JoinError::Token)?))
+        match stria_peer::join::redeem_token(token, &config.seeds, config.node, key).await {
+            Ok(redeemed) => Ok(Some(redeemed)),
+            Err(error) if config.secret.is_none() => Err(JoinError::Token(error).into()),
+            Err(error) => {
+                tracing::warn!(%error, "failed to redeem the join token; trying the cluster secret");
+                Ok(None)
+            }
+        }
     })
 }
 

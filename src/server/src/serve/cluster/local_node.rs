@@ -9,7 +9,9 @@ use std::sync::{
 use stria_base::PgId;
 use stria_meta::{Command, Snapshot, raft::LocalNodes};
 use stria_meta::{Consensus, raft::Transport};
-use stria_peer::{LocalNode, MessageKind, PeerConnections, PendingResponse, clock::mono_now};
+use stria_peer::{
+    LocalNode, MessageKind, PeerConnections, PendingResponse, clock::mono_now, node_key::NodeKey,
+};
 use stria_placement::{ClusterMap, NodeId};
 use stria_placement::{MapChange, Node, NodeState};
 use stria_supervisor::HEARTBEAT_INTERVAL;
@@ -95,6 +97,10 @@ impl LocalNode for ServerNode {
 
     fn cluster_map(&self) -> Arc<ClusterMap> {
         self.cluster.state().cluster.clone()
+    }
+
+    fn key(&self) -> &NodeKey {
+        &self.record.key
     }
 
     fn raft_status(&self) -> RaftStatus {

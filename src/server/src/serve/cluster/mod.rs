@@ -38,7 +38,7 @@ use stria_meta::{
 use stria_peer::{
     Attachment, Cancellation, LocalStats, NodePort, clock, identity::Identity, join::JoinBundle,
 };
-use stria_placement::{Node, NodeName, NodeState, ProcessId};
+use stria_placement::{Node, NodeKeys, NodeName, NodeState, ProcessId};
 use stria_supervisor::bootstrap::StartingNode;
 use tokio::sync::watch;
 use tracing::{Instrument, Span};
@@ -129,6 +129,11 @@ impl ClusterNode {
             node: Node {
                 process_id: ProcessId(options.process_id),
                 name: resources.name.clone(),
+                keys: NodeKeys {
+                    public: record.key.public(),
+                    secrets: stria_peer::secret::ids(config.secret()),
+                    roots: resources.bundle.key_ids.clone(),
+                },
                 ..cluster_map_entry(record, config, resources.shards)
             },
             host: options.host,
@@ -199,6 +204,7 @@ impl ClusterNode {
         let cluster = ClusterHandle {
             node: id,
             secret: config.secret().clone(),
+            key: record.key.clone(),
             raft,
             connections: connections.clone(),
             lease: MetadataLease::new(Some(id), read_only),

@@ -8,7 +8,7 @@
 use serde::{Deserialize, Serialize};
 use stria_config::ClusterConfig;
 use stria_datadir::{DataDir, DataDirError, NODE_FILE, drives::record::DRIVE_FILE};
-use stria_peer::secret;
+use stria_peer::{node_key::NodeKey, secret};
 use stria_placement::NodeId;
 
 use super::{JoinError, join::DerivedKeyIds};
@@ -17,7 +17,7 @@ use crate::serve::ServeError;
 /// Maximum number of boot ids that are kept for consecutive starts that never registered.
 const BOOT_IDS_MAX: usize = 1_000;
 /// The format of `node.json`. Nodes with another ran a protocol that this release does not support.
-pub(super) const NODE_FORMAT: u32 = 4;
+pub(super) const NODE_FORMAT: u32 = 5;
 
 /// The contents of `node.json`. The serialized names are part of the on-disk format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,6 +43,9 @@ pub struct NodeRecord {
     /// Identifies the keys derived from the cluster secret with which the node was last started.
     #[serde(default)]
     pub derived: DerivedKeyIds,
+    /// The key by which other hosts authenticate the node.
+    #[serde(default)]
+    pub key: NodeKey,
 }
 
 impl NodeRecord {
@@ -75,8 +78,18 @@ impl NodeRecord {
             bootstraps_alone,
             boot_ids: Vec::new(),
             derived: DerivedKeyIds::default(),
+            key: NodeKey::default(),
         })
     }
+}
+
+/// Returns the node's key, or a new one if the directory has none.
+///
+/// # Errors
+/// If the file cannot be read.
+pub fn read_or_generate_key(directory: &DataDir) -> Result<NodeKey, DataDirError> {
+    let stored: Option<NodeRecord> = stria_datadir::read_json(&directory.path().join(NODE_FILE))?;
+    Ok(stored.map_or_else(NodeKey::random, |stored| stored.key))
 }
 
 /// Durably records a new incarnation and returns it. Returns `None` for a standalone server.
@@ -86,7 +99,7 @@ impl NodeRecord {
 /// If the data directory does not match the cluster options, or on an I/O error.
 pub fn start_incarnation(
     directory: &DataDir,
-    config: Option<&ClusterConfig>,
+    member: Option<(&ClusterConfig, NodeKey)>,
     has_siblings: bool,
 ) -> Result<Option<NodeRecord>, ServeError> {
     let stored: Option<NodeRecord> = stria_datadir::read_json(&directory.path().join(NODE_FILE))?;
@@ -96,7 +109,7 @@ pub fn start_incarnation(
     if !has_siblings && directory.path().join(DRIVE_FILE).exists() {
         return Err(JoinError::DriveOfServer.into());
     }
-    let Some(config) = config else {
+    let Some((config, key)) = member else {
         return stored.map_or(Ok(None), |stored| Err(JoinError::MissingClusterOptions(stored.node).into()));
     };
     let mut record = match stored {
@@ -105,6 +118,7 @@ pub fn start_incarnation(
         Some(stored) => NodeRecord { incarnation: stored.incarnation + 1, ..stored },
         None => NodeRecord::first(directory, config)?,
     };
+    record.key = key;
     // A new node needs seeds or discovery to find its peers. A node that has served before can use
     // the addresses in its cluster map instead.
     let has_addresses = !config.seeds.is_empty() || config.search.is_some();
@@ -117,7 +131,7 @@ pub fn start_incarnation(
             previous.remove_files(directory)?;
         } else if previous != record.derived && previous.match_stored_credentials(directory)? {
             tracing::warn!(
-                "the cluster secret has changed, but the root credentials still derive from the old one; delete credentials.json on every node"
+                "the cluster secret has changed, but the root credentials still derive from the old one; replace credentials.json on every node"
             );
         }
     }
@@ -157,7 +171,7 @@ mod tests {
 
     #[test]
     fn node_json_keeps_its_stored_names() {
-        let json = r#"{"format":3,"node":2,"incarnation":3,"store":"s","founds":true,"lives":[4,5],"derived":{"access_key":"a","key_id":"k"}}"#;
+        let json = r#"{"format":3,"node":2,"incarnation":3,"store":"s","founds":true,"lives":[4,5],"derived":{"access_key":"a","key_id":"k"},"key":{"seed":"s"}}"#;
         let record: NodeRecord = serde_json::from_str(json).expect("decodes");
         assert_eq!(serde_json::to_string(&record).expect("encodes"), json);
     }

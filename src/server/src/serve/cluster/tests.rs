@@ -94,6 +94,7 @@ impl TestHost {
             bootstraps_alone: false,
             boot_ids: (1..=incarnation).collect(),
             derived: Default::default(),
+            key: stria_peer::node_key::NodeKey::from_seed(node.to_string()),
         };
         let (compile, no_keys) = (stria_s3::config::settings::compile, SecretDecryptor::new(|_| None));
         let bundle = JoinBundle {
@@ -168,8 +169,8 @@ fn a_single_host_bootstraps_restarts_and_adds_and_removes_a_drive() {
     let mut nodes = join_all(&hosts, 2);
     drop(nodes.remove(0));
     let id = NodeId(1 + NODE_ID_STRIDE * 6);
-    let bundle =
-        join::fetch_bundle(&host.config(id), &host.port, &host.cancellation).expect("a sibling runs");
+    let bundle = join::fetch_bundle(&host.config(id), &Default::default(), &host.port, &host.cancellation)
+        .expect("a sibling runs");
     assert_eq!(bundle.map(|bundle| bundle.pg_count), Some(PG_COUNT));
     let added = host.join(id, 1).expect("joins although node 1 is stopped");
     let restarted = host.join(NodeId(1), 3).expect("rejoins");
@@ -200,8 +201,9 @@ fn the_first_mappings_cover_all_drives_of_all_seed_hosts() {
 fn cancellation_ends_the_wait_for_a_missing_drive_and_detaches_the_node() {
     let host = TestHost::start(bind(), 1, 3, Vec::new());
     thread::scope(|scope| {
-        let late =
-            scope.spawn(|| join::fetch_bundle(&host.config(NodeId(769)), &host.port, &host.cancellation));
+        let late = scope.spawn(|| {
+            join::fetch_bundle(&host.config(NodeId(769)), &Default::default(), &host.port, &host.cancellation)
+        });
         let initial = scope.spawn(|| host.join(NodeId(1), 1).map(drop));
         wait_until("the node has started", || host.directory(NodeId(1)).join(stria_meta::DATA_FILE).exists());
         host.cancellation.cancel();

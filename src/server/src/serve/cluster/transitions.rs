@@ -123,13 +123,13 @@ fn log_node_changes(node: NodeId, before: &Node, after: &Node) {
             WARN,
             node,
             name,
-            ?fullness,
+            %fullness,
             is_bypassed,
             weight_cut_percent,
             "node is running out of space"
         );
     } else if before.space != after.space {
-        log_node!(INFO, node, name, ?fullness, is_bypassed, weight_cut_percent, "node's space state changed");
+        log_node!(INFO, node, name, %fullness, is_bypassed, weight_cut_percent, "node's space state changed");
     }
     match (before.has_wrong_clock, after.has_wrong_clock) {
         (false, true) => log_node!(WARN, node, name, "node has a wrong clock; moving its primaries"),

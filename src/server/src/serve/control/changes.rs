@@ -147,6 +147,11 @@ impl MetadataWriter {
         self.stopped.run(self.consensus.step_down()).await;
     }
 
+    /// Returns the newest state that the node has applied.
+    pub fn snapshot(&self) -> Arc<Snapshot> {
+        self.consensus.snapshots().borrow().clone()
+    }
+
     /// Commits a change, waits until all cores have seen it, and returns the resulting state.
     ///
     /// # Errors

@@ -5,6 +5,7 @@
 //! waits for a drive, and talks to the data cores through bounded queues.
 
 mod changes;
+mod logins;
 mod pg_reports;
 pub(super) mod signals;
 
@@ -12,7 +13,6 @@ use std::rc::Rc;
 
 use stria_gateway::{
     context::control::{ControlRequest, ServerStats},
-    identity::oidc::Verifier,
     telemetry::process,
 };
 use tokio::{
@@ -21,7 +21,7 @@ use tokio::{
 };
 
 pub(super) use self::changes::{MetadataWriter, SnapshotPublisher};
-use self::pg_reports::PendingReports;
+use self::{logins::Logins, pg_reports::PendingReports};
 use super::Host;
 use crate::admin::locks::execute_for_core;
 
@@ -34,7 +34,8 @@ static BLOCKING_TASK_LOCK: Semaphore = Semaphore::const_new(1);
 
 /// Serves the cores' requests until the process ends.
 pub(super) async fn serve_requests(host: Rc<Host>, mut requests: mpsc::Receiver<ControlRequest>) {
-    let (verifier, mut in_flight) = (Verifier::default(), JoinSet::new());
+    let (logins, mut in_flight) = (Logins::new(&host.config.logins), JoinSet::new());
+    tokio::task::spawn_local(logins.clone().keep_in_sync(host.clone()));
     let reports = PendingReports::default();
     let mut proposing = std::pin::pin!(reports.run(async |batch, sync| {
         if let Some(writer) = host.writer() {
@@ -43,7 +44,7 @@ pub(super) async fn serve_requests(host: Rc<Host>, mut requests: mpsc::Receiver<
     }));
     loop {
         tokio::select! {
-            Some(request) = requests.recv(), if in_flight.len() < CHANGES_MAX => dispatch(&host, &mut in_flight, &verifier, &reports, request),
+            Some(request) = requests.recv(), if in_flight.len() < CHANGES_MAX => dispatch(&host, &mut in_flight, &logins, &reports, request),
             Some(_) = in_flight.join_next() => {}
             never = &mut proposing => match never {},
         }
@@ -55,7 +56,7 @@ pub(super) async fn serve_requests(host: Rc<Host>, mut requests: mpsc::Receiver<
 fn dispatch(
     host: &Host,
     in_flight: &mut JoinSet<()>,
-    verifier: &Verifier,
+    logins: &std::sync::Arc<Logins>,
     reports: &PendingReports,
     request: ControlRequest,
 ) {
@@ -71,10 +72,21 @@ fn dispatch(
         ControlRequest::Progress(pgs) => reports.add(pgs),
         ControlRequest::ReportSync(report) => reports.add_sync_report(report),
         ControlRequest::Verify { provider, reachable, token, reply } => {
-            let verifier = verifier.clone();
+            let verifier = logins.verifier.clone();
             tokio::spawn(async move {
                 let _ = reply.send(Ok(verifier.verify(&provider, reachable, &token).await));
             });
+        }
+        ControlRequest::CheckPassword { name, password, reply } => {
+            let logins = logins.clone();
+            tokio::spawn(async move {
+                let Some(directory) = &logins.directory else { return };
+                let _ = reply.send(Ok(directory.find(&name, Some(&password)).await));
+            });
+        }
+        ControlRequest::RedeemCode { grant, reply } => {
+            let logins = logins.clone();
+            tokio::spawn(async move { logins.redeem(grant).await.map(|token| reply.send(Ok(token))) });
         }
         ControlRequest::RunBlocking(work) => {
             tokio::spawn(async {

@@ -4,6 +4,7 @@
 //! accept S3 connections once a node serves, and keep them while nodes come and go.
 
 mod cores;
+mod setup;
 mod shutdown;
 
 use std::{
@@ -15,7 +16,7 @@ use std::{
     rc::{Rc, Weak},
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     time::{Duration, Instant},
 };
@@ -77,7 +78,11 @@ impl Ports {
     /// See [`ServeError`].
     pub fn bind(config: &Config, drives: usize) -> Result<Self, ServeError> {
         let started = Instant::now();
+        checks::disable_core_dumps();
         checks::check_budget(config, drives)?;
+        if config.admin_tls && config.tls.is_none() {
+            return Err(ServeError::AdminTls);
+        }
         let backend_note = checks::check_backend(config)?;
         let files = config.tls.as_ref().map(|(certificate, key)| CertificateFiles::new(certificate, key));
         let tls = files.map(|mut files| files.load().map(|settings| (files, settings))).transpose()?;
@@ -154,6 +159,8 @@ pub struct Host {
     running: watch::Sender<Vec<RunningNode>>,
     admin: AdminPort,
     is_ready: Arc<AtomicBool>,
+    /// The number of declarations that could not be applied.
+    setup_errors: Arc<AtomicUsize>,
     is_stopping: Arc<AtomicBool>,
 }
 
@@ -218,8 +225,9 @@ impl Host {
             port: ports.node.map(start_port).transpose().map_err(ServeError::Reactor)?,
             siblings: drives.as_ref().map(|_| Siblings::default()),
             admin_address: ports.admin.local_addr().unwrap_or(config.admin_listen),
-            admin: AdminPort::start(ports.admin, &config, drives, read_only.clone())
-                .map_err(ServeError::Reactor)?,
+            admin: AdminPort::start(ports.admin, &config, drives, read_only.clone()).map_err(|error| {
+                ServeError::Bind { option: "admin-listen", address: config.admin_listen, error, holder: None }
+            })?,
             read_only,
             core_inputs: Cell::new(Some(CoreInputs {
                 connections,
@@ -240,6 +248,7 @@ impl Host {
             writers: RefCell::default(),
             running: watch::Sender::default(),
             is_ready: Arc::default(),
+            setup_errors: Arc::default(),
             is_stopping: Arc::default(),
         };
         let host = Rc::new(host);
@@ -283,6 +292,11 @@ impl Host {
         self.placed.borrow().len().saturating_sub(self.running.borrow().len())
     }
 
+    /// Returns the keys of the data cores, if they are running.
+    pub(super) fn keyring(&self) -> Option<Arc<stria_gateway::identity::keyring::Keyring>> {
+        self.cores.get().map(|cores| cores.identity.keyring.clone())
+    }
+
     pub(super) fn cores(&self) -> &DataCores {
         self.cores.get().expect("the first node starts the cores")
     }
@@ -291,11 +305,6 @@ impl Host {
     #[must_use]
     pub fn listen_address(&self) -> Option<SocketAddr> {
         self.listening.get().copied()
-    }
-
-    /// Makes health checks report that the start is over.
-    pub fn set_ready(&self) {
-        self.is_ready.store(true, Ordering::Relaxed);
     }
 
     /// Whether a stop signal has arrived.
@@ -460,13 +469,14 @@ impl Host {
             cores: config.cores,
             sync: config.sync.to_string(),
             memory_bytes: config.memory_bytes,
-            scrub: admin::ScrubSettings {
+            scrub: stria_api::server::ScrubSettings {
                 period_seconds: config.scrub_period_s,
                 shallow_period_seconds: config.scrub_shallow_period_s,
                 share_percent: config.scrub_share,
                 readback_one_in: config.scrub_readback,
             },
             is_ready: self.is_ready.clone(),
+            setup_errors: self.setup_errors.clone(),
             is_stopping: self.is_stopping.clone(),
             lease: shared.lease.clone(),
             metrics_token: config.telemetry.metrics_token.clone(),

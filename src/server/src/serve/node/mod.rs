@@ -116,6 +116,7 @@ impl Node {
             read_only: host.read_only.clone(),
             siblings: host.siblings.clone(),
             metadata_process,
+            keyring: host.keyring(),
         };
         match blocking(move || open::open(options, access)).await {
             Ok(opened) => Ok(Self::new(host, opened, drive, watch)),

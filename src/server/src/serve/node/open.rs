@@ -11,7 +11,7 @@ use std::{
 use stria_base::Credentials;
 use stria_config::{ClusterConfig, Config, machine};
 use stria_datadir::{
-    DataDir, DataDirError, DeviceReader, SECRET_FILE, StoreRecord,
+    DataDir, DataDirError, DeviceReader, StoreRecord,
     drives::NODE_ID_STRIDE,
     layout::wait_for_last_writes,
     volumes::{OpenError, VolumePath},
@@ -43,6 +43,8 @@ pub(super) struct HostAccess {
     pub siblings: Option<Siblings>,
     /// The process for the metadata of one of several drives.
     pub metadata_process: Option<MetadataProcess>,
+    /// The keys of the host, if its cores are running.
+    pub keyring: Option<Arc<Keyring>>,
 }
 
 /// The settings that all nodes of a cluster have in common. A host takes them from its first node.
@@ -98,14 +100,14 @@ pub(super) fn open(options: NodeOptions, host: HostAccess) -> Result<OpenedNode,
     let (mut identities, meta) = control_plane::open(&mut config, &directory, &credentials, &keyring, store)?;
     watch.waiting(|_| store_layout::wait_for_nvme_targets(&directory, &volumes));
     wait_for_last_writes(&volumes)?;
-    let bundle = cluster::join::read_bundle(&directory, record.pg_count, keyring.ids(), &credentials)?;
+    let key_ids = usable_key_ids(&keyring, host.keyring.as_deref());
+    let bundle = cluster::join::read_bundle(&directory, record.pg_count, key_ids, &credentials)?;
     let (consensus, member) = match node.zip(host.port) {
         Some((node, port)) => {
-            let upgrade_hold = UpgradeHold::load(directory.path())?;
             let resources = NodeResources {
                 name,
                 meta,
-                upgrade_hold,
+                upgrade_hold: UpgradeHold::load(directory.path())?,
                 port,
                 siblings: host.siblings,
                 shards: config.cores,
@@ -122,6 +124,7 @@ pub(super) fn open(options: NodeOptions, host: HostAccess) -> Result<OpenedNode,
         None => (control_plane::start_standalone(meta)?, None),
     };
     let map = consensus.snapshots().borrow().cluster.clone();
+    keyring.activate(&consensus.snapshots().borrow());
     cluster::upgrade::prepare_store(&directory, &mut record, &map)?;
     let operator = identities.operator().principal.canonical_id.clone();
     identities.join(&watch.waiting(|cancellation| {
@@ -142,6 +145,14 @@ pub(super) fn open(options: NodeOptions, host: HostAccess) -> Result<OpenedNode,
     };
     let nearby_cpus = numa::nearby_cpus(&volumes);
     Ok(OpenedNode { config, directory, record, volumes, nearby_cpus, identity, consensus, member })
+}
+
+/// Returns the ids of the root keys that the node can use. Cores that are `running` keep the keys
+/// with which they have started, even if the file has gained one since.
+fn usable_key_ids(keyring: &Keyring, running: Option<&Keyring>) -> Vec<String> {
+    let mut ids = keyring.ids();
+    ids.retain(|id| running.is_none_or(|running| running.ids().contains(id)));
+    ids
 }
 
 /// Returns the name by which operators know the node. The machine's host name does not become its
@@ -187,18 +198,28 @@ fn begin_as_node(
     let (Some(cluster), Some(port)) = (&mut config.cluster, port) else {
         return cluster::node_record::start_incarnation(directory, None, false);
     };
-    let admitted = watch.waiting(|cancellation| cluster::join::redeem_token(cluster, port, cancellation))?;
-    let node = cluster::node_record::start_incarnation(directory, Some(cluster), config.drives.is_some())?;
-    let mut bundle = None;
-    if let Some((secret, of_cluster)) = admitted {
-        directory.write_secret(SECRET_FILE, &secret.0)?;
-        (cluster.secret, bundle) = (Some(secret), Some(of_cluster));
+    let mut key = cluster::node_record::read_or_generate_key(directory)?;
+    let mut redeemed = None;
+    if cluster.secret.is_none() || directory.store()?.is_none() {
+        redeemed =
+            watch.waiting(|cancellation| cluster::join::redeem_token(cluster, &key, port, cancellation))?;
+    }
+    key.invitation = cluster.token.as_ref().map(|token| token.invite(cluster.node, &key)).or(key.invitation);
+    let node = cluster::node_record::start_incarnation(
+        directory,
+        Some((cluster, key.clone())),
+        config.drives.is_some(),
+    )?;
+    let (secret, mut bundle) = redeemed.unzip();
+    if let Some(secret) = secret.filter(|_| cluster.secret.is_none()) {
+        directory.write_cluster_secret(&secret)?;
+        cluster.secret = Some(secret);
     }
     let is_weak = stria_peer::secret::is_weak(cluster.secret());
     if directory.store()?.is_none() {
         if bundle.is_none() {
-            bundle =
-                watch.waiting(|cancellation| cluster::join::fetch_bundle(cluster, port, cancellation))?;
+            bundle = watch
+                .waiting(|cancellation| cluster::join::fetch_bundle(cluster, &key, port, cancellation))?;
         }
         if bundle.is_none() && is_weak {
             return Err(cluster::JoinError::WeakSecret.into());

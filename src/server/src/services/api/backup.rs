@@ -2,27 +2,31 @@
 //!
 //! They keep no state between requests, so a backup survives restarts and failovers.
 
-use std::rc::Rc;
-
-use serde_json::json;
-use stria_backup::protocol::{BucketInfo, ExportedMetadata, Frame, Message, StoreInfo, append_data};
-use stria_base::PgId;
+use stria_backup::protocol::{
+    BucketInfo, EnvelopePair, ExportedMetadata, Frame, Message, SEGMENT_PROBES_MAX, SealRequest,
+    SegmentProbe, StoreInfo, append_data,
+};
+use stria_base::{BucketId, PgId};
 use stria_engine::{
     EngineError,
     backup::{ScanRows, ScannedRow},
     calls::{FindPart, Found, FoundBody, Lookup, ObjectLocator},
     codec, keys,
     object::{ObjectMeta, VersionSelector},
+    tier::{FRAME_BYTES, SegmentId, SegmentKey, TierPointer},
 };
 use stria_env::sync::join_all;
 use stria_gateway::{
-    auth::{request::Request, services::check_operator},
+    auth::request::Request,
     conn::{body::Body, body_stream::BodyStream, failure::Failure, reply::Reply},
-    context::CoreState,
+    context::{
+        CoreState,
+        kms::Kms,
+        tier::{READ_AHEAD_FRAMES, TierClient, TierReader, offload},
+    },
     handlers::object::store_body::check_signed,
 };
 use stria_host::env::PinGuard;
-use stria_http::Method;
 use stria_meta::{
     Snapshot,
     services::{OldKeyState, ServiceError, export_for_backup},
@@ -31,8 +35,9 @@ use stria_pg::{BodySource, READ_CHUNK_BYTES};
 use stria_placement::Feature;
 use stria_qos::{MemoryReservation, Pool};
 use stria_s3::{ErrorCode, S3Error};
+use stria_sse::{KeyEnvelope, Method as Encryption};
 
-use super::no_such_route;
+use super::{SETTINGS_BYTES_MAX, read_json, tiers::unavailable};
 
 /// The largest request, which names the objects of one page.
 const REQUEST_BYTES_MAX: usize = 2 << 20;
@@ -43,9 +48,8 @@ const SEND_BYTES: usize = 60 << 10;
 /// The memory for the small bodies of one batch, or for a chunk on its way.
 const TRANSFER_BYTES: u64 = 1 << 20;
 
-/// Checks that the caller and the cluster may back up and restore.
-pub(super) fn check_allowed(request: &Request<'_>) -> Result<(), S3Error> {
-    check_operator(request, "back up or restore the store")?;
+/// Checks that all nodes can back up and restore.
+pub(super) fn check_supported(request: &Request<'_>) -> Result<(), S3Error> {
     match request.state.snapshot.borrow().cluster.allows(Feature::Backups) {
         true => Ok(()),
         false => Err(S3Error::new(ErrorCode::InvalidRequest, ServiceError::NotSupported.to_string())),
@@ -55,6 +59,11 @@ pub(super) fn check_allowed(request: &Request<'_>) -> Result<(), S3Error> {
 pub(super) fn parse_pg(state: &CoreState, text: &str) -> Result<PgId, S3Error> {
     let pg = text.parse().ok().filter(|pg| *pg < state.shared.pg_count).map(PgId);
     pg.ok_or(S3Error::new(ErrorCode::InvalidArgument, "The store has no such placement group."))
+}
+
+/// Whether the query has `name=true`.
+pub(super) fn is_set(request: &Request<'_>, name: &str) -> bool {
+    request.route.query.get_raw(name) == Some(b"true")
 }
 
 pub(super) fn malformed() -> Failure {
@@ -67,42 +76,80 @@ pub(super) async fn reserve_memory(request: &Request<'_>) -> Result<MemoryReserv
     Ok(memory.await.ok_or(ErrorCode::SlowDown)?)
 }
 
-pub(super) async fn run(
+pub(super) async fn describe(request: &Request<'_>) -> Result<StoreInfo, Failure> {
+    check_supported(request)?;
+    Ok(store_info(request, &request.state.snapshot.borrow()))
+}
+
+pub(super) async fn export_metadata(request: &Request<'_>) -> Result<Reply, Failure> {
+    check_supported(request)?;
+    let snapshot = request.state.snapshot.borrow().clone();
+    let store = store_info(request, &snapshot);
+    let encode =
+        move || serde_json::to_vec(&ExportedMetadata { store, records: export_for_backup(&snapshot) });
+    let text =
+        offload(request.state, encode).await.ok().and_then(Result::ok).ok_or(ErrorCode::InternalError)?;
+    Ok(request.to.bytes(200, Some("application/json"), text.into(), |_| {}))
+}
+
+pub(super) async fn scan_rows(
     request: &Request<'_>,
-    route: &[&str],
+    pg: &str,
     body: &mut Body<'_>,
 ) -> Result<Reply, Failure> {
-    check_allowed(request)?;
-    let (state, snapshot) = (request.state, request.state.snapshot.borrow().clone());
-    match (request.head.method(), route) {
-        (Method::Get, []) => Ok(request.to.json(200, &json!(store_info(request, &snapshot)))),
-        (Method::Get, ["metadata"]) => {
-            let store = store_info(request, &snapshot);
-            let encode = move || {
-                serde_json::to_vec(&ExportedMetadata { store, records: export_for_backup(&snapshot) })
-            };
-            let encoding = async move { tokio::task::spawn_blocking(encode).await.ok()?.ok() };
-            let text = state
-                .shared
-                .services
-                .thread
-                .spawn(encoding)
-                .await
-                .flatten()
-                .ok_or(ErrorCode::InternalError)?;
-            Ok(request.to.bytes(200, Some("application/json"), text.into(), |_| {}))
-        }
-        (Method::Post, ["rows", pg]) => {
-            let (pg, mut response) = (parse_pg(state, pg)?, Vec::new());
-            let Ok([Message::Scan(cursor)]) = <[_; 1]>::try_from(read_messages(request, body).await?) else {
-                return Err(malformed());
-            };
-            Message::Page(state.gateway.call(pg, ScanRows { pg, cursor }).await?).append_to(&mut response);
-            Ok(request.to.bytes(200, Some("application/octet-stream"), response.into(), |_| {}))
-        }
-        (Method::Post, ["objects", pg]) => send_objects(request, parse_pg(state, pg)?, body).await,
-        _ => Err(no_such_route()),
+    check_supported(request)?;
+    let (pg, mut response) = (parse_pg(request.state, pg)?, Vec::new());
+    let Ok([Message::Scan(cursor)]) = <[_; 1]>::try_from(read_messages(request, body).await?) else {
+        return Err(malformed());
+    };
+    Message::Page(request.state.gateway.call(pg, ScanRows { pg, cursor }).await?).append_to(&mut response);
+    Ok(request.to.bytes(200, Some("application/octet-stream"), response.into(), |_| {}))
+}
+
+/// Encrypts or decrypts the key of a backup. Returns `None` if the root key is missing or wrong.
+pub(super) async fn seal(
+    request: &Request<'_>,
+    encrypts: bool,
+    body: &mut Body<'_>,
+) -> Result<Option<Vec<u8>>, Failure> {
+    let asked: SealRequest = read_json(request, body, SETTINGS_BYTES_MAX).await?;
+    let roots = &request.state.shared.keyring.roots;
+    Ok(if encrypts { asked.seal(roots) } else { asked.open(roots) })
+}
+
+pub(super) async fn compare_keys(request: &Request<'_>, body: &mut Body<'_>) -> Result<Vec<bool>, Failure> {
+    let mut verdicts = Vec::new();
+    for pair in read_json::<Vec<EnvelopePair>>(request, body, REQUEST_BYTES_MAX).await? {
+        verdicts.push(have_same_key(request.state, &pair).await);
     }
+    Ok(verdicts)
+}
+
+pub(super) async fn probe_segments(request: &Request<'_>, body: &mut Body<'_>) -> Result<Vec<bool>, Failure> {
+    let probes: Vec<SegmentProbe> = read_json(request, body, SETTINGS_BYTES_MAX).await?;
+    if probes.len() > SEGMENT_PROBES_MAX {
+        return Err(ErrorCode::MaxMessageLengthExceeded.into());
+    }
+    join_all(probes.iter().map(|probe| has_segment(request.state, probe))).await.into_iter().collect()
+}
+
+/// Returns false also if either key cannot be unwrapped here.
+async fn have_same_key(state: &CoreState, pair: &EnvelopePair) -> bool {
+    let check_value = async |envelope: &[u8]| {
+        let seal = KeyEnvelope::decode(envelope).filter(|seal| seal.method != Encryption::Client)?;
+        let kek = Kms(state).kek(&seal.method, BucketId(pair.bucket)).await.ok()?;
+        Some(kek.unwrap_key(&seal.wrapped).ok()?.blind([0; 16]))
+    };
+    let old = check_value(&pair.old).await;
+    old.is_some() && old == check_value(&pair.new).await
+}
+
+async fn has_segment(state: &CoreState, probe: &SegmentProbe) -> Result<bool, Failure> {
+    let id = u128::from_str_radix(&probe.segment, 16).map_err(|_| malformed())?;
+    let key = SegmentKey { bucket: BucketId(probe.bucket), id: SegmentId(id) };
+    let Some(tier) = state.tier(probe.class) else { return Ok(false) };
+    let client = TierClient::new(state, tier).await.map_err(unavailable)?;
+    Ok(client.has_segment(key, probe.bytes).await.map_err(unavailable)?)
 }
 
 fn store_info(request: &Request<'_>, snapshot: &Snapshot) -> StoreInfo {
@@ -111,7 +158,10 @@ fn store_info(request: &Request<'_>, snapshot: &Snapshot) -> StoreInfo {
         let sharding = snapshot.states.sharding(bucket.bucket_id());
         let reshardings = sharding.map_or(0, |sharding| sharding.reshard.attempt);
         let is_resharding = sharding.is_some_and(|sharding| sharding.is_changing());
-        (bucket.id, BucketInfo { name: bucket.name.clone(), reshardings, is_resharding })
+        let is_elsewhere =
+            !bucket.services.is_replicated_between_sites() && !snapshot.services.is_home_of(bucket);
+        let only_at = bucket.services.placement.filter(|_| is_elsewhere).map(|it| it.home.to_string());
+        (bucket.id, BucketInfo { name: bucket.name.clone(), reshardings, is_resharding, only_at })
     });
     let unused_keys =
         snapshot.services.old_keys.versions.iter().filter(|(_, state)| **state != OldKeyState::Fenced);
@@ -126,7 +176,10 @@ fn store_info(request: &Request<'_>, snapshot: &Snapshot) -> StoreInfo {
     }
 }
 
-async fn read_messages(request: &Request<'_>, body: &mut Body<'_>) -> Result<Vec<Message>, Failure> {
+pub(super) async fn read_messages(
+    request: &Request<'_>,
+    body: &mut Body<'_>,
+) -> Result<Vec<Message>, Failure> {
     let bytes = body.read_all(REQUEST_BYTES_MAX, ErrorCode::MaxMessageLengthExceeded).await?;
     check_signed(request.payload, &bytes)?;
     let (mut rest, mut messages) = (&bytes[..], Vec::new());
@@ -188,7 +241,13 @@ struct PinnedObject {
 }
 
 /// Streams the rows and bodies of the objects that the request names, in their order.
-async fn send_objects(request: &Request<'_>, pg: PgId, body: &mut Body<'_>) -> Result<Reply, Failure> {
+pub(super) async fn send_objects(
+    request: &Request<'_>,
+    pg: &str,
+    body: &mut Body<'_>,
+) -> Result<Reply, Failure> {
+    check_supported(request)?;
+    let pg = parse_pg(request.state, pg)?;
     let (state, messages) = (request.state, read_messages(request, body).await?);
     let wanted: Option<Vec<_>> =
         messages.into_iter().map(|message| WantedObject::parse(pg, message)).collect();
@@ -198,7 +257,7 @@ async fn send_objects(request: &Request<'_>, pg: PgId, body: &mut Body<'_>) -> R
     let stream = request.to.stream(body, 200, |out| {
         out.constant("Content-Type", "application/octet-stream");
     });
-    let mut sender = ObjectSender { state, stream: stream.await?, frames: Vec::new() };
+    let mut sender = ObjectSender { request, stream: stream.await?, frames: Vec::new() };
     for batch in wanted.chunks(CONCURRENT_LOOKUPS) {
         for (wanted, found) in batch.iter().zip(join_all(batch.iter().map(|it| it.look_up(state))).await) {
             let sent = match found {
@@ -219,7 +278,7 @@ async fn send_objects(request: &Request<'_>, pg: PgId, body: &mut Body<'_>) -> R
 }
 
 struct ObjectSender<'a> {
-    state: &'a Rc<CoreState>,
+    request: &'a Request<'a>,
     stream: BodyStream<'a>,
     frames: Vec<u8>,
 }
@@ -243,7 +302,7 @@ impl ObjectSender<'_> {
         for number in parts.numbers() {
             let find = FindPart { locator: locator.clone(), id: parts.id, number };
             let (part, row) =
-                (self.state.gateway.call(*pg, find).await?, keys::part(*bucket, parts.id, number));
+                (self.request.state.gateway.call(*pg, find).await?, keys::part(*bucket, parts.id, number));
             self.send_row(*pg, (row.clone(), &part.meta), part.body, vec![row]).await?;
         }
         Ok(())
@@ -258,7 +317,7 @@ impl ObjectSender<'_> {
         rows: Vec<Box<[u8]>>,
     ) -> Result<(), Failure> {
         let (gateway, row) =
-            (&self.state.gateway, ScannedRow { key, meta: codec::encode(meta), body_bytes: 0 });
+            (&self.request.state.gateway, ScannedRow { key, meta: codec::encode(meta), body_bytes: 0 });
         let source = match body {
             FoundBody::Extents(body) => BodySource::new(gateway, body, pg, || rows),
             FoundBody::Coded(body, set) => BodySource::coded(gateway, body, pg, *set),
@@ -267,6 +326,9 @@ impl ObjectSender<'_> {
                     .append_to(&mut self.frames);
                 append_data(&mut self.frames, &bytes);
                 return self.flush(SEND_BYTES).await;
+            }
+            FoundBody::Tiered if !is_set(self.request, "pointers") => {
+                return self.send_tiered(row, meta.pointer().ok_or(EngineError::UnreadableRow)?).await;
             }
             FoundBody::None | FoundBody::Parts | FoundBody::Tiered | FoundBody::Bytes(_) => {
                 Message::Row(row).append_to(&mut self.frames);
@@ -277,6 +339,23 @@ impl ObjectSender<'_> {
         Message::Row(ScannedRow { body_bytes, ..row }).append_to(&mut self.frames);
         for start in (0..body_bytes).step_by(step as usize) {
             append_data(&mut self.frames, &source.read_range(start, body_bytes.min(start + step)).await?);
+            self.flush(SEND_BYTES).await?;
+        }
+        Ok(())
+    }
+
+    async fn send_tiered(&mut self, row: ScannedRow, pointer: &TierPointer) -> Result<(), Failure> {
+        let (state, (bucket, _)) =
+            (self.request.state, keys::bucket_and_kind(&row.key).ok_or_else(malformed)?);
+        // A frame exists twice while it is decoded. Reading ahead needs memory that is spare.
+        let ahead_bytes = 2 * pointer.bytes.min(READ_AHEAD_FRAMES as u64 * FRAME_BYTES);
+        let now_ns = state.env.runtime().now_ns();
+        let memory = state.shares.take_spare(self.request.to.holder, Pool::Bodies, ahead_bytes, now_ns);
+        let window = if memory.is_some() { READ_AHEAD_FRAMES } else { 1 };
+        let mut reader = TierReader::new(state, bucket, pointer);
+        Message::Row(ScannedRow { body_bytes: pointer.bytes, ..row }).append_to(&mut self.frames);
+        for frame in 0..pointer.frames.len() {
+            append_data(&mut self.frames, &reader.read(frame..frame + window).await?);
             self.flush(SEND_BYTES).await?;
         }
         Ok(())

@@ -1,14 +1,12 @@
 //! The routes below `kms`, through which the operator manages external and root keys.
 
-use serde::Deserialize;
-use serde_json::{Value, json};
+use stria_api::tiers::{KeyList, KeySettings, KeyStatus, KeyVersionStatus, RewrapResult};
 use stria_gateway::{
-    auth::{request::Request, services::check_operator},
-    conn::{body::Body, failure::Failure},
+    auth::request::Request,
+    conn::failure::Failure,
     context::kms::{Kms, service_error},
     handlers::{object::restore_object::check_tiering_is_supported, remotes},
 };
-use stria_http::Method;
 use stria_meta::services::{
     KmsChange, KmsKey, KmsKeyVersion, OldKeyState, ROOT_KEY_NAME, RewrapChange, ServiceChange,
 };
@@ -16,54 +14,45 @@ use stria_remote::RemoteKind;
 use stria_s3::{ErrorCode, S3Error};
 use stria_sse::KeyId;
 
-use super::{SETTINGS_BYTES_MAX, no_such_route, read_json};
+use super::commit;
 use crate::services::{rewrap, rewrap::Rewrapped};
 
 const EXTERNAL_ID_BYTES_MAX: usize = 2048;
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct KeySettings {
-    remote: String,
-    /// The service's name for its key.
-    key: String,
-}
-
-pub(super) async fn run(
+pub(super) async fn add(
     request: &Request<'_>,
-    route: &[&str],
-    body: &mut Body<'_>,
-) -> Result<Value, Failure> {
-    check_operator(request, "manage keys")?;
-    let change = async |change| remotes::change(request, ServiceChange::Kms(change)).await;
-    match (request.head.method(), route) {
-        (Method::Get, []) => {}
-        (Method::Put, [name]) => {
-            change(add(request, name, read_json(request, body, SETTINGS_BYTES_MAX).await?).await?).await?
-        }
-        (Method::Post, [name, "rotate"]) => {
-            let key = request.state.snapshot.borrow().services.kms_keys.get(*name).cloned();
-            match key {
-                Some(key) => {
-                    change(KmsChange::Rotate((*name).to_owned(), new_version(request, name, &key).await?))
-                        .await?
-                }
-                None if *name == ROOT_KEY_NAME => rotate_root(request).await?,
-                None => return Err(no_such_key(name).into()),
-            }
-        }
-        (Method::Post, ["rewrap"]) => {
-            check_tiering_is_supported(request.state)?;
-            let Rewrapped { rows, secrets } = rewrap::run(request).await?;
-            return Ok(json!({ "rows": rows, "secrets": secrets }));
-        }
-        (Method::Delete, [name, "versions", id]) => retire(request, name, id).await?,
-        _ => return Err(no_such_route()),
-    }
-    Ok(status(request).await)
+    name: &str,
+    settings: KeySettings,
+) -> Result<KeyList, Failure> {
+    commit(request, ServiceChange::Kms(new_key(request, name, settings).await?)).await?;
+    status(request).await
 }
 
-async fn add(request: &Request<'_>, name: &str, settings: KeySettings) -> Result<KmsChange, S3Error> {
+pub(super) async fn rotate(request: &Request<'_>, name: &str) -> Result<KeyList, Failure> {
+    let key = request.state.snapshot.borrow().services.kms_keys.get(name).cloned();
+    match key {
+        Some(key) => {
+            let change = KmsChange::Rotate(name.to_owned(), new_version(request, name, &key).await?);
+            commit(request, ServiceChange::Kms(change)).await?;
+        }
+        None if name == ROOT_KEY_NAME => rotate_root(request).await?,
+        None => return Err(no_such_key(name).into()),
+    }
+    status(request).await
+}
+
+pub(super) async fn rewrap_all(request: &Request<'_>) -> Result<RewrapResult, Failure> {
+    check_tiering_is_supported(request.state)?;
+    let Rewrapped { rows, secrets } = rewrap::run(request).await?;
+    Ok(RewrapResult { rows, secrets: secrets as u64 })
+}
+
+pub(super) async fn retire(request: &Request<'_>, name: &str, id: &str) -> Result<KeyList, Failure> {
+    retire_version(request, name, id).await?;
+    status(request).await
+}
+
+async fn new_key(request: &Request<'_>, name: &str, settings: KeySettings) -> Result<KmsChange, S3Error> {
     remotes::check_name("key", name)?;
     let invalid = |message: String| Err(S3Error::new(ErrorCode::InvalidArgument, message));
     if name == ROOT_KEY_NAME {
@@ -79,7 +68,15 @@ async fn add(request: &Request<'_>, name: &str, settings: KeySettings) -> Result
     if !(1..=EXTERNAL_ID_BYTES_MAX).contains(&settings.key.len()) {
         return invalid(format!("The id of the service's key has 1 to {EXTERNAL_ID_BYTES_MAX} bytes."));
     }
-    let mut key = KmsKey { remote: remote.id, external_id: settings.key, versions: Vec::new() };
+    let resolve = |names: &[String]| {
+        names.iter().map(|name| remotes::canonical_id_of(request, name)).collect::<Result<_, _>>()
+    };
+    let (accounts, revoked) = (resolve(&settings.accounts)?, resolve(&settings.revoked_accounts)?);
+    let known = request.state.snapshot.borrow().services.kms_keys.get(name).cloned();
+    if known.is_some_and(|known| known.remote == remote.id && known.external_id == settings.key) {
+        return Ok(KmsChange::ChangeAccounts(name.to_owned(), accounts, revoked));
+    }
+    let mut key = KmsKey { remote: remote.id, external_id: settings.key, versions: Vec::new(), accounts };
     key.versions = vec![new_version(request, name, &key).await?];
     Ok(KmsChange::Add(name.to_owned(), key))
 }
@@ -94,21 +91,21 @@ async fn new_version(request: &Request<'_>, name: &str, key: &KmsKey) -> Result<
     })
 }
 
-/// Moves the stored secrets to the newest line of the key file, which new data has had since the
-/// start. The old keys are not fenced yet, because their uploads could then not be completed.
+/// Moves the stored secrets to the newest line of the key file, which new data has had since all
+/// nodes have it. The old keys are not fenced yet, so that their uploads can be completed.
 async fn rotate_root(request: &Request<'_>) -> Result<(), S3Error> {
     check_tiering_is_supported(request.state)?;
+    rewrap::check_no_root_is_pending(request.state)?;
     let old_keys = request.state.snapshot.borrow().services.old_keys.clone();
     let old_roots = Vec::from_iter(rewrap::old_roots(&request.state.shared.keyring));
     if old_roots.iter().all(|id| old_keys.state(*id) == Some(OldKeyState::Retired)) {
-        let message =
-            "The key file has no new root key. Append the same line on every node, and restart them.";
+        let message = "The key file has no new root key. Append the same line on every node, and restart one at a time.";
         return Err(S3Error::new(ErrorCode::InvalidRequest, message));
     }
     rewrap::reseal_secrets(request).await.map(drop)
 }
 
-async fn retire(request: &Request<'_>, name: &str, id: &str) -> Result<(), S3Error> {
+async fn retire_version(request: &Request<'_>, name: &str, id: &str) -> Result<(), S3Error> {
     check_tiering_is_supported(request.state)?;
     let snapshot = request.state.snapshot.borrow().clone();
     let versions = versions_of(request, name).ok_or_else(|| no_such_key(name))?;
@@ -129,12 +126,13 @@ fn no_such_key(name: &str) -> S3Error {
     S3Error::new(ErrorCode::KmsNotFoundException, format!("There is no external key named {name}."))
 }
 
-/// The versions of an external key or the root keys, oldest first, without retired ones.
+/// Lists the versions of an external key or of the root key that are in use, oldest first.
 fn versions_of(request: &Request<'_>, name: &str) -> Option<Vec<KeyId>> {
     let (keyring, services) =
         (&request.state.shared.keyring, request.state.snapshot.borrow().services.clone());
     let is_listed = |id: &KeyId| {
-        Some(*id) == keyring.current() || services.old_keys.state(id.0) != Some(OldKeyState::Retired)
+        let is_retired = services.old_keys.state(id.0) == Some(OldKeyState::Retired);
+        Some(*id) == keyring.current() || !(is_retired || keyring.roots.pending().any(|it| it == *id))
     };
     match services.kms_keys.get(name) {
         Some(key) => Some(key.versions.iter().map(|version| KeyId(version.id)).collect()),
@@ -142,7 +140,7 @@ fn versions_of(request: &Request<'_>, name: &str) -> Option<Vec<KeyId>> {
     }
 }
 
-async fn status(request: &Request<'_>) -> Value {
+pub(super) async fn status(request: &Request<'_>) -> Result<KeyList, Failure> {
     let (counts, services) =
         (rewrap::count_rows(request.state).await, request.state.snapshot.borrow().services.clone());
     let names = services.kms_keys.keys().map(String::as_str).chain([ROOT_KEY_NAME]);
@@ -150,11 +148,24 @@ async fn status(request: &Request<'_>) -> Value {
         let (key, ids) = (services.kms_keys.get(name), versions_of(request, name).unwrap_or_default());
         let versions = ids.iter().map(|id| {
             let is_unused = services.old_keys.state(id.0) == Some(OldKeyState::Unused);
-            let rows = counts.as_ref().map(|counts| counts.get(&id.0).copied().unwrap_or(0)).or(is_unused.then_some(0));
-            json!({ "id": id.to_string(), "active": ids.last() == Some(id), "rows": rows, "retirable": is_unused })
+            let rows = counts
+                .as_ref()
+                .map(|counts| counts.get(&id.0).copied().unwrap_or(0))
+                .or(is_unused.then_some(0));
+            KeyVersionStatus {
+                id: id.to_string(),
+                active: ids.last() == Some(id),
+                rows,
+                retirable: is_unused,
+            }
         });
-        let remote = key.and_then(|key| services.remote_by_id(key.remote)).map(|remote| &remote.name);
-        json!({ "name": name, "remote": remote, "key": key.map(|key| &key.external_id), "versions": Vec::from_iter(versions) })
+        let remote = key.and_then(|key| services.remote_by_id(key.remote)).map(|remote| remote.name.clone());
+        let name_of = |owner: &String| {
+            request.identities.accounts().by_canonical_id(owner).map_or(owner, |it| &it.record.name).clone()
+        };
+        let accounts = key.iter().flat_map(|key| &key.accounts).map(name_of).collect();
+        let key = key.map(|key| key.external_id.clone());
+        KeyStatus { name: name.to_owned(), remote, key, accounts, versions: versions.collect() }
     });
-    json!({ "keys": Vec::from_iter(keys) })
+    Ok(KeyList { keys: keys.collect() })
 }

@@ -1,6 +1,5 @@
 //! The routes below `site/` that other sites call with their link key (see `context::link`).
 
-use serde_json::{Value, json};
 use stria_bucket::outbox::Destination;
 use stria_engine::outbox::QueueStats;
 use stria_env::Env;
@@ -18,53 +17,52 @@ use stria_gateway::{
 };
 use stria_meta::{
     Command, ControlError,
-    services::{Handover, ServiceChange, SiteChange, SitePosition},
+    services::{Handover, ServiceChange, SharedState, SiteChange, SitePosition},
 };
 use stria_s3::{ErrorCode, S3Error};
 
-use super::{SETTINGS_BYTES_MAX, no_such_route, read_json};
+use super::{SETTINGS_BYTES_MAX, read_json, sites::missing_remotes};
 use crate::services::sites::{POLL_NS, PollResponse};
 
-/// The time for which a primary tries to drain its queues before it gives up a handover.
-const DRAIN_MS_MAX: u64 = 25_000;
+/// The time for which a site tries to drain its queues before a handover or its removal.
+pub(super) const DRAIN_MS_MAX: u64 = 25_000;
 
-pub(super) async fn run(
+pub(super) async fn shared_state(
     request: &Request<'_>,
-    path: &str,
     site: &PeerSite,
     body: &mut Body<'_>,
-) -> Result<Value, Failure> {
+) -> Result<Option<SharedState>, Failure> {
+    let (link, known) =
+        (SiteLink(request.state), read_json::<SitePosition>(request, body, SETTINGS_BYTES_MAX).await?);
+    Ok((link.position() > known).then(|| link.export_state(&site.transport)).flatten())
+}
+
+pub(super) async fn check_empty(
+    request: &Request<'_>,
+    site: &PeerSite,
+    body: &mut Body<'_>,
+) -> Result<bool, Failure> {
     let (state, link) = (request.state, SiteLink(request.state));
-    match path {
-        "site/poll" => {
-            Ok(json!(poll(state, site, read_json(request, body, SETTINGS_BYTES_MAX).await?).await?))
-        }
-        "site/state" => {
-            let known: SitePosition = read_json(request, body, SETTINGS_BYTES_MAX).await?;
-            Ok(json!((link.position() > known).then(|| link.export_state(&site.transport))))
-        }
-        "site/command" => {
-            Ok(json!(apply_command(state, site, read_json(request, body, MESSAGE_BYTES_MAX).await?).await?))
-        }
-        "site/empty" => {
-            let query: EmptinessQuery = read_json(request, body, SETTINGS_BYTES_MAX).await?;
-            if link.position() < query.position {
-                link.sync_with(site.name).await.map_err(|error| site_unavailable(site.name, &error))?;
-            }
-            // A bucket of this site alone under the same name is a different bucket.
-            let Some(bucket) = state.bucket(&query.bucket).filter(|it| it.services.placement.is_some())
-            else {
-                return Ok(json!(true));
-            };
-            state.confirm_unchanged().await?;
-            Ok(json!(is_empty(state, bucket.bucket_id(), query.is_final).await?))
-        }
-        "site/handover" => {
-            read_json::<Value>(request, body, SETTINGS_BYTES_MAX).await?;
-            Ok(json!(hand_over(state, site).await?))
-        }
-        _ => Err(no_such_route()),
+    let query: EmptinessQuery = read_json(request, body, SETTINGS_BYTES_MAX).await?;
+    if link.position() < query.position {
+        link.sync_with(site.name).await.map_err(|error| site_unavailable(site.name, &error))?;
     }
+    // A bucket of this site alone under the same name is a different bucket.
+    let Some(bucket) = state.bucket(&query.bucket).filter(|it| it.services.placement.is_some()) else {
+        return Ok(true);
+    };
+    state.confirm_unchanged().await?;
+    Ok(is_empty(state, bucket.bucket_id(), query.is_final).await?)
+}
+
+pub(super) async fn find_missing_remotes(
+    request: &Request<'_>,
+    site: &PeerSite,
+    body: &mut Body<'_>,
+) -> Result<Vec<String>, Failure> {
+    let (state, bucket) = (request.state, read_json::<String>(request, body, SETTINGS_BYTES_MAX).await?);
+    SiteLink(state).sync_with(site.name).await.map_err(|error| site_unavailable(site.name, &error))?;
+    Ok(state.bucket(&bucket).map(|it| missing_remotes(state, &it)).unwrap_or_default())
 }
 
 /// The sum of this site's queues for another one; `None` if there are none.
@@ -74,31 +72,37 @@ pub(super) fn backlog(queues: &[QueueStats], site: stria_base::SiteName) -> Opti
     QueueStats::sum(parts.map(|stats| QueueStats { queue, ..stats.clone() })).pop()
 }
 
-async fn poll(
-    state: &CoreState,
+pub(super) async fn poll(
+    request: &Request<'_>,
     site: &PeerSite,
-    known: Option<SitePosition>,
+    body: &mut Body<'_>,
 ) -> Result<PollResponse, Failure> {
+    let (state, known) =
+        (request.state, read_json::<Option<SitePosition>>(request, body, SETTINGS_BYTES_MAX).await?);
     let (link, begun_ns) = (SiteLink(state), state.env.mono_ns());
     while known >= Some(link.position()) && state.env.mono_ns() < begun_ns + POLL_NS && !state.stopping.get()
     {
         state.env.sleep(POLL_NS / 50).await;
     }
-    let oldest_ms = backlog(&state.all_queues().await?, site.name).and_then(|stats| stats.oldest_ms);
+    let backlog = backlog(&state.all_queues().await?, site.name);
+    let oldest_ms = backlog.as_ref().and_then(|stats| stats.oldest_ms);
     Ok(PollResponse {
         position: link.position(),
         time_ms: state.site_clock_ms(),
         held_us: (state.env.mono_ns() - begun_ns) / 1000,
         behind_ms: oldest_ms.map_or(0, |oldest_ms| state.now_ms().saturating_sub(oldest_ms)),
+        is_incomplete: backlog.is_some_and(|stats| stats.scans + stats.gaps + stats.failed > 0),
     })
 }
 
 /// Applies a command that another site has authorized and forwarded.
-async fn apply_command(
-    state: &CoreState,
+pub(super) async fn apply_command(
+    request: &Request<'_>,
     site: &PeerSite,
-    forwarded: ForwardedCommand,
+    body: &mut Body<'_>,
 ) -> Result<ForwardResult, Failure> {
+    let (state, forwarded) =
+        (request.state, read_json::<ForwardedCommand>(request, body, MESSAGE_BYTES_MAX).await?);
     let command = SiteLink(state).import_command(&site.transport, forwarded.command);
     let mut command =
         command.ok_or(S3Error::new(ErrorCode::InvalidRequest, "The command is unknown to this release."))?;
@@ -126,7 +130,12 @@ fn is_forwardable(command: &Command) -> bool {
         Command::Service(change) => {
             matches!(
                 **change,
-                ServiceChange::Sites(SiteChange::Remove(_) | SiteChange::Resync | SiteChange::Place(..))
+                ServiceChange::Sites(
+                    SiteChange::SetLeaving(..)
+                        | SiteChange::Remove(_)
+                        | SiteChange::Resync
+                        | SiteChange::Place(..)
+                )
             )
         }
         _ => matches!(command, Command::Account(_) | Command::SetConfig { .. } | Command::SetQuota { .. }),
@@ -143,7 +152,13 @@ async fn commit(state: &CoreState, change: SiteChange) -> Result<(), S3Error> {
 
 /// Makes `site` the primary once it has every version that was written here before now. Writes to
 /// this site as a home pause meanwhile. Returns false if the queues did not drain in time.
-async fn hand_over(state: &CoreState, site: &PeerSite) -> Result<bool, Failure> {
+pub(super) async fn hand_over(
+    request: &Request<'_>,
+    site: &PeerSite,
+    body: &mut Body<'_>,
+) -> Result<bool, Failure> {
+    read_json::<serde::de::IgnoredAny>(request, body, SETTINGS_BYTES_MAX).await?;
+    let state = request.state;
     let until_ms = state.now_ms() + DRAIN_MS_MAX;
     commit(state, SiteChange::SetHandover(Some(Handover { to: site.name, until_ms: until_ms + 5_000 })))
         .await?;

@@ -1,43 +1,49 @@
 //! The management API below `/-/v1/` on the S3 port (docs/reference/services-api.md).
 //!
-//! Requests are signed like those of S3, by a user or by another site, or have a user's bearer
-//! token. Bodies and errors are JSON.
+//! Requests are admitted by their row in [`stria_api::routes::services`], so the handlers check
+//! only what depends on the stored state or on the body. Bodies and errors are JSON.
 
 mod backup;
 mod kms;
+mod lifecycle;
 mod link;
 mod queues;
 mod remotes;
 mod replica;
 mod restore;
+mod restore_into;
+mod revert;
+mod site_removal;
 mod sites;
 mod tiers;
 
-use std::{rc::Rc, sync::Arc};
+use std::rc::Rc;
 
-use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
+use serde::{Serialize, de::DeserializeOwned};
+use serde_json::json;
+use stria_api::routes::{
+    self, Call, Done, PathParameters,
+    services::{self as api, Endpoint},
+};
 use stria_gateway::{
-    auth,
-    auth::{Target, request::Request, required_access, services::authenticate_site},
+    auth::{admission::admit_route, request::Request, services::PeerSite},
     conn::{
         ConnectionInput, Outcome,
         body::Body,
         body_of,
         failure::Failure,
-        rate_limit,
         reply::{Reply, ReplyTo},
     },
     context::CoreState,
-    handlers::{ledger, object::store_body::check_signed},
+    handlers::{iam::logins, ledger, object::store_body::check_signed},
     identity::sessions::token_of,
 };
 use stria_http::{
-    Head, Method, Query,
+    Head, Query,
     percent::{Plus, decode},
 };
 use stria_iam::Budget;
-use stria_meta::{Bucket, services::ServiceError};
+use stria_meta::services::ServiceError;
 use stria_placement::Feature;
 use stria_s3::{ErrorCode, Op, Route, S3Error};
 
@@ -48,7 +54,6 @@ pub(super) async fn handle(
     state: &Rc<CoreState>,
     input: &mut ConnectionInput,
     head: &Head,
-    path: &[u8],
     to: &ReplyTo<'_>,
 ) -> Outcome {
     let budget = &Budget::default();
@@ -56,7 +61,7 @@ pub(super) async fn handle(
     let route = &Route { operation: Op::QueryApi.row(), bucket: None, key: None, query, virtual_host: false };
     let request = Request::anonymous(state, input, (head, route), to, identities, budget);
     let mut body = body_of(state, input, head, None);
-    let reply = match authenticate_and_run(request, path, &mut body).await {
+    let reply = match admit_and_run(request, &mut body).await {
         Ok(reply) => reply,
         Err(Failure::Gone) => return Outcome::Failed(Failure::Gone),
         Err(Failure::Error(error)) => ledger::error_reply(to, &error),
@@ -64,91 +69,155 @@ pub(super) async fn handle(
     Outcome::Reply(reply, body.drain().await)
 }
 
-async fn authenticate_and_run(
-    request: Request<'_>,
-    path: &[u8],
-    body: &mut Body<'_>,
-) -> Result<Reply, Failure> {
-    let Request { state, head, to, identities, .. } = request;
-    let path = decode(path, Plus::Literal).ok().and_then(|path| String::from_utf8(path.into_owned()).ok());
-    let path = &*path.ok_or(ErrorCode::InvalidURI)?;
-    // The audit log has the changes that users make, and not the traffic between stores.
-    let is_traffic =
-        ["replica/", "site/poll", "site/state", "site/empty"].iter().any(|it| path.starts_with(it));
-    let action = format!("{} /-/v1/{path}", String::from_utf8_lossy(head.method_bytes()));
-    to.note(|subject| subject.calls(&action, &Query::new(b""), is_traffic || head.method() == Method::Get));
-    let is_supported = state.snapshot.borrow().cluster.allows(Feature::Services);
-    if path == "hello" && is_supported {
-        return Ok(to.json(200, &json!({ "product": "stria", "protocol": 1 })));
-    }
-    let site = authenticate_site(state, head)?;
-    let (signer, payload) = match &site {
-        Some(site) => (None, site.payload),
-        None if path == "hello" => (None, request.payload),
-        None => match auth::bearer::authenticate(state, identities, head, request.peer)? {
-            None => auth::authenticate_api_call(state, identities, head, "s3")
-                .map(|(signer, verified)| (Some(signer), verified.payload))?,
-            bearer => (bearer, request.payload),
-        },
-    };
-    signer.iter().for_each(|signer| to.note(|subject| subject.signed_by(signer)));
-    rate_limit::enforce(state, signer, body).await?;
-    if !is_supported {
+async fn admit_and_run(request: Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failure> {
+    let Request { state, head, .. } = request;
+    let path =
+        decode(head.path(), Plus::Literal).ok().and_then(|path| String::from_utf8(path.into_owned()).ok());
+    let (method, path) = (String::from_utf8_lossy(head.method_bytes()), path.ok_or(ErrorCode::InvalidURI)?);
+    let no_route = |_| S3Error::new(ErrorCode::MethodNotAllowed, "The management API has no such operation.");
+    let (route, parameters) = routes::find(api::ROUTES, &method, &path).map_err(no_route)?;
+    let name = parameters.optional("bucket");
+    let (s3_route, bucket) = (
+        Route { bucket: name.map(Into::into), ..request.route.clone() },
+        name.and_then(|name| state.bucket(name)),
+    );
+    let request = Request { route: &s3_route, named_bucket: bucket.as_ref(), ..request };
+    let (request, site) = admit_route(request, (route, &parameters), body).await?;
+    if !state.snapshot.borrow().cluster.allows(Feature::Services) {
         return Err(
             S3Error::new(ErrorCode::ServiceUnavailable, ServiceError::NotSupported.to_string()).into()
         );
     }
-    if payload.is_streaming() {
+    if request.payload.is_streaming() {
         return Err(
             S3Error::new(ErrorCode::NotImplemented, "This API does not take aws-chunked bodies.").into()
         );
     }
-    if !state.wait_until_writable(30_000_000_000).await {
+    if route.endpoint != Endpoint::Hello && !state.wait_until_writable(30_000_000_000).await {
         return Err(ErrorCode::SlowDown.into());
     }
-    let request = &Request { signer, payload, ..request };
-    if let (["backup", route @ ..], None) = (&path.split('/').collect::<Vec<_>>()[..], &site) {
-        return backup::run(request, route, body).await;
-    }
-    let document = match (path.strip_prefix("replica/").and_then(|rest| rest.split_once('/')), site) {
-        (Some(object), site) if head.method() == Method::Put => {
-            replica::put(request, object, site, body).await
+    run(&request, (route.endpoint, &parameters), site, body).await
+}
+
+/// Matches on an endpoint. A `typed` handler gets the request of its route and must return its
+/// response. An `internal` one reads its own body, and a `streamed` one also builds its reply.
+macro_rules! dispatch {
+    (
+        $endpoint:ident, $request:ident, $body:ident;
+        typed { $($typed:ident $(($input:ident))? => $handler:expr,)+ }
+        internal { $($internal:ident => $internal_handler:expr,)+ }
+        streamed { $($streamed:ident => $streamed_handler:expr,)+ }
+    ) => {
+        match $endpoint {
+            $(Endpoint::$typed => {
+                $(let $input: <api::$typed as Call>::Request = read_json($request, $body, SETTINGS_BYTES_MAX).await?;)?
+                respond::<<api::$typed as Call>::Response>($request, Box::pin($handler).await)
+            })+
+            $(Endpoint::$internal => respond($request, Box::pin($internal_handler).await),)+
+            $(Endpoint::$streamed => Box::pin($streamed_handler).await,)+
         }
-        (_, Some(site)) => link::run(request, path, &site, body).await,
-        (_, None) => run(request, path, body).await,
     };
-    Ok(to.json(200, &document?))
 }
 
-/// Runs the request of a user.
-async fn run(request: &Request<'_>, path: &str, body: &mut Body<'_>) -> Result<Value, Failure> {
-    use Method::{Delete, Get, Post, Put};
-    match (request.head.method(), &path.split('/').collect::<Vec<_>>()[..]) {
-        (Get, ["remotes"]) => remotes::list(request).await,
-        (Put, ["remotes", name]) => remotes::put(request, name, body).await,
-        (Delete, ["remotes", name]) => remotes::remove(request, name).await,
-        (Post, ["remotes", name, "test"]) => remotes::test(request, name).await,
-        (Post, ["remotes", name, verb @ ("pause" | "resume")]) => {
-            remotes::pause(request, name, *verb == "pause").await
+/// Identifies the server, and tells commands where its admin port is.
+fn hello(request: &Request<'_>) -> serde_json::Value {
+    let shared = &request.state.shared;
+    let (port, tls) = shared.admin_port;
+    json!({ "product": "stria", "protocol": 1, "process": shared.host_id, "admin_port": port, "admin_tls": tls })
+}
+
+fn respond<T: Serialize>(request: &Request<'_>, outcome: Result<T, Failure>) -> Result<Reply, Failure> {
+    Ok(request.to.json(200, &outcome?))
+}
+
+/// Runs an admitted request. `site` is set if another site has signed it.
+async fn run(
+    request: &Request<'_>,
+    (endpoint, path): (Endpoint, &PathParameters<'_>),
+    site: Option<PeerSite>,
+    body: &mut Body<'_>,
+) -> Result<Reply, Failure> {
+    let (bucket, remote, peer) =
+        (|| path.get("bucket"), || path.get("remote"), || site.as_ref().expect("a site was admitted"));
+    dispatch! {
+        endpoint, request, body;
+        typed {
+            ListRemotes => remotes::list(request),
+            PutRemote(settings) => remotes::put(request, remote(), settings),
+            DeleteRemote => remotes::remove(request, remote()),
+            TestRemote => remotes::test(request, remote()),
+            PauseRemote => remotes::pause(request, remote(), true),
+            ResumeRemote => remotes::pause(request, remote(), false),
+            ListQueues => queues::list(request),
+            ListPending => queues::list_pending(request, bucket(), remote()),
+            SkipPending => queues::skip_pending(request, bucket(), remote()),
+            ListFailed => queues::list_failed(request, bucket(), remote()),
+            RetryFailed => queues::take_failed(request, bucket(), remote(), true),
+            PurgeFailed => queues::take_failed(request, bucket(), remote(), false),
+            EnableChanges(settings) => queues::set_change_feed(request, Some(settings)),
+            DisableChanges => queues::set_change_feed(request, None),
+            ResyncBucket => queues::resync(request),
+            RunInventory => queues::run_inventory(request, path.get("id")),
+            ListConflicts => sites::conflicts(request),
+            ListLifecycle => lifecycle::list(request),
+            ResumeLifecycle => lifecycle::resume(request, path.optional("bucket")),
+            GetSites => sites::status(request.state),
+            AddSite(settings) => sites::add(request, path.get("site"), settings),
+            RemoveSite => sites::remove(request, path.get("site")),
+            PromoteSite => sites::promote(request),
+            ResyncSites => sites::resync(request),
+            GetBucketPlacement => sites::placement(request, bucket()),
+            PlaceBucket(settings) => sites::place(request, bucket(), settings),
+            ListTiers => tiers::status(request.state),
+            SetTier(settings) => tiers::with(request, path, async |it| tiers::set(request, it, settings).await),
+            RemoveTier => tiers::with(request, path, async |it| tiers::remove(request, it).await),
+            TakeOverTier => tiers::with(request, path, async |it| tiers::take_over(request, it).await),
+            RedeemCode(grant) => logins::redeem_code(request, grant),
+            RevertObject => revert::revert(request, (bucket(), path.get("key"))),
+            RunTiering => tiers::run_now(request, bucket()),
+            ListKeys => kms::status(request),
+            AddKey(settings) => kms::add(request, path.get("name"), settings),
+            RotateKey => kms::rotate(request, path.get("name")),
+            Rewrap => kms::rewrap_all(request),
+            RetireKey => kms::retire(request, path.get("name"), path.get("id")),
+            BeginRestore => restore::begin(request, path.get("backup"), body),
+            StageMetadata => restore::stage(request, path.get("backup"), path.get("index"), body),
+            RestoreRows => restore::receive_rows(request, path.get("backup"), path.get("pg"), body),
+            FinishRestore => restore::finish(request, path.get("backup")),
+            JoinMesh => sites::join(request, body),
         }
-        (Get, ["queues"]) => queues::list(request).await,
-        (Get | Post | Delete, ["queues", bucket, name, "failed"]) => {
-            queues::failed(request, bucket, name).await
+        internal {
+            Hello => async { Ok(hello(request)) },
+            DescribeStore => backup::describe(request),
+            SealForBackup => backup::seal(request, true, body),
+            OpenForBackup => backup::seal(request, false, body),
+            CompareKeys => backup::compare_keys(request, body),
+            ProbeSegments => backup::probe_segments(request, body),
+            PrepareBucket => restore_into::prepare(request, bucket(), body),
+            PlanRestore => restore_into::plan(request, (bucket(), path.get("id")), body),
+            RestoreObject => restore_into::receive_object(request, (bucket(), path.get("id")), body),
+            PutReplica => replica::put(request, (bucket(), path.get("key")), site, body),
+            DescribeCandidate => async { Ok(sites::candidate(request)) },
+            PollSite => link::poll(request, peer(), body),
+            FetchSharedState => link::shared_state(request, peer(), body),
+            ApplyCommand => link::apply_command(request, peer(), body),
+            CheckEmpty => link::check_empty(request, peer(), body),
+            HandOver => link::hand_over(request, peer(), body),
+            DrainSite => site_removal::drain(request, peer().name, body),
+            FindMissingRemotes => link::find_missing_remotes(request, peer(), body),
         }
-        (Put | Delete, ["changes", bucket]) => queues::set_change_feed(request, bucket, body).await,
-        (Post, ["replication", bucket, "resync"]) => queues::resync(request, bucket).await,
-        (Post, ["inventory", bucket, id, "run"]) => queues::run_inventory(request, bucket, id).await,
-        (Get, ["conflicts", bucket]) => sites::conflicts(request, bucket).await,
-        (_, ["restore", backup, route @ ..]) => restore::run(request, backup, route, body).await,
-        (_, ["kms", route @ ..]) => kms::run(request, route, body).await,
-        (_, route @ ["tiers" | "tiering", ..]) => tiers::run(request, route, body).await,
-        (_, ["sites" | "site", ..]) => sites::run(request, path, body).await,
-        _ => Err(no_such_route()),
+        streamed {
+            ExportMetadata => backup::export_metadata(request),
+            ScanRows => backup::scan_rows(request, path.get("pg"), body),
+            ReadObjects => backup::send_objects(request, path.get("pg"), body),
+        }
     }
 }
 
-fn no_such_route() -> Failure {
-    S3Error::new(ErrorCode::MethodNotAllowed, "The management API has no such operation.").into()
+/// Commits a change on behalf of the caller.
+async fn commit(request: &Request<'_>, command: impl Into<stria_meta::Command>) -> Result<Done, Failure> {
+    stria_gateway::handlers::remotes::change(request, command).await?;
+    Ok(Done {})
 }
 
 /// Reads a JSON body of up to `bytes_max` bytes.
@@ -166,11 +235,4 @@ async fn read_json<T: DeserializeOwned>(
 
 fn is_forced(request: &Request<'_>) -> bool {
     matches!(request.route.query.get_raw("force"), Some(b"" | b"true"))
-}
-
-/// Returns a bucket on which the caller has the access that the S3 operation `op` needs.
-fn authorized_bucket(request: &Request<'_>, name: &str, op: Op) -> Result<Arc<Bucket>, S3Error> {
-    let bucket = request.bucket_named(name)?;
-    auth::check(request, &bucket, required_access::of(op), &Target::BUCKET)?;
-    Ok(bucket)
 }

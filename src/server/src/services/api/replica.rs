@@ -19,7 +19,6 @@ use crate::services::{
     bodies::{BodyFeed, parts_memory_bytes},
     replica::{
         import,
-        import::DigestingFeed,
         message::{
             BUCKET_CREATED, CHECKSUM_BYTES, MANIFEST_BYTES_MAX, MANIFEST_LENGTH, MANIFEST_SHA256, Manifest,
             Origin,
@@ -105,11 +104,13 @@ pub(super) async fn put(
             let locator = receiver.locator;
             state.gateway.call(locator.pg, DeleteReplica { locator, version, tombstone }).await?;
         }
-        Manifest::Import(_) if origin == Origin::Site => return Err(ErrorCode::AccessDenied.into()),
-        Manifest::Import(_) if length > IMPORT_MANIFEST_BYTES_MAX => {
+        Manifest::Import(_) | Manifest::Progress(_) if origin == Origin::Site => {
+            return Err(ErrorCode::AccessDenied.into());
+        }
+        Manifest::Import(_) | Manifest::Progress(_) if length > IMPORT_MANIFEST_BYTES_MAX => {
             return Err(S3Error::new(ErrorCode::InvalidRequest, "The manifest is too long.").into());
         }
-        Manifest::Import(imported) => {
+        ref manifest @ (Manifest::Import(ref imported) | Manifest::Progress(ref imported)) => {
             // Two bytes of this manifest become the row of a part. A pool grants more than its size
             // only while it is unused, so the first reservation must end before the second begins.
             if !imported.part_sizes.is_empty() {
@@ -121,8 +122,11 @@ pub(super) async fn put(
                 skips_default_retention: imported.skips_default_retention,
             };
             let receiver = Receiver { origin, ..receiver };
-            let version = import::describe(&imported, request.head, bucket)?;
-            receiver.store(version, &mut DigestingFeed::new(MessageFeed::new(body), &imported)).await?;
+            if matches!(manifest, Manifest::Progress(_)) {
+                sender.iter().try_for_each(Sender::check_could_import)?;
+                return Ok(json!(import::progress(&receiver, imported).await?));
+            }
+            import::store(&receiver, imported, request.head, MessageFeed::new(body)).await?;
         }
         Manifest::Version(manifest) => {
             let version = manifest.import(state, (bucket, &transport), origin).await?;

@@ -5,7 +5,7 @@
 
 use bytes::{Bytes, BytesMut};
 use serde::Deserialize;
-use serde_json::{Value, json};
+use stria_api::routes::Done;
 use stria_backup::protocol::{Frame, HEADER_BYTES, Message, REQUEST_FRAME_BYTES_MAX};
 use stria_base::{PgId, limits::INLINE_BYTES_MAX};
 use stria_engine::{
@@ -18,15 +18,14 @@ use stria_gateway::{
     conn::{body::Body, failure::Failure},
     handlers::remotes,
 };
-use stria_http::Method;
 use stria_meta::services::{Restore, RestoreChange};
 use stria_s3::{ErrorCode, S3Error};
 use stria_store::NewBody;
 
 use super::{
     SETTINGS_BYTES_MAX,
-    backup::{check_allowed, malformed, parse_pg, reserve_memory},
-    no_such_route, read_json,
+    backup::{check_supported, malformed, parse_pg, reserve_memory},
+    commit, read_json,
 };
 use crate::services::bodies::{BodyFeed, stored_bytes, write_body};
 
@@ -45,44 +44,30 @@ struct OriginalOperator {
     operator_id: String,
 }
 
-pub(super) async fn run(
+pub(super) async fn begin(request: &Request<'_>, backup: &str, body: &mut Body<'_>) -> Result<Done, Failure> {
+    check_supported(request)?;
+    remotes::check_name("backup", backup)?;
+    let OriginalOperator { operator_account, operator_id } =
+        read_json(request, body, SETTINGS_BYTES_MAX).await?;
+    let restore = Restore { backup: backup.to_owned(), operator_account, operator_id, staged: None };
+    commit(request, RestoreChange::Begin(restore)).await
+}
+
+pub(super) async fn stage(
     request: &Request<'_>,
     backup: &str,
-    route: &[&str],
+    index: &str,
     body: &mut Body<'_>,
-) -> Result<Value, Failure> {
-    check_allowed(request)?;
+) -> Result<Done, Failure> {
+    check_running(request, backup)?;
+    let index = index.parse().map_err(|_| ErrorCode::InvalidURI)?;
+    commit(request, RestoreChange::Stage(index, read_json(request, body, PIECE_BYTES_MAX).await?)).await
+}
+
+pub(super) async fn finish(request: &Request<'_>, backup: &str) -> Result<Done, Failure> {
     let restore = request.state.snapshot.borrow().services.restore.clone();
-    let change = match (request.head.method(), route) {
-        (Method::Put, []) => {
-            remotes::check_name("backup", backup)?;
-            let OriginalOperator { operator_account, operator_id } =
-                read_json(request, body, SETTINGS_BYTES_MAX).await?;
-            RestoreChange::Begin(Restore {
-                backup: backup.to_owned(),
-                operator_account,
-                operator_id,
-                staged: None,
-            })
-        }
-        (Method::Put, ["metadata", index]) => {
-            check_running(request, backup)?;
-            let index = index.parse().map_err(|_| no_such_route())?;
-            RestoreChange::Stage(index, read_json(request, body, PIECE_BYTES_MAX).await?)
-        }
-        (Method::Post, ["rows", pg]) => {
-            check_running(request, backup)?;
-            receive_rows(request, (backup, parse_pg(request.state, pg)?), body).await?;
-            return Ok(json!({}));
-        }
-        (Method::Post, ["finish"]) if restore.is_some_and(|restore| restore.backup == backup) => {
-            RestoreChange::Finish
-        }
-        (Method::Post, ["finish"]) => return Err(not_running().into()),
-        _ => return Err(no_such_route()),
-    };
-    remotes::change(request, change).await?;
-    Ok(json!({}))
+    restore.filter(|restore| restore.backup == backup).ok_or_else(not_running)?;
+    commit(request, RestoreChange::Finish).await
 }
 
 fn not_running() -> S3Error {
@@ -95,13 +80,17 @@ fn check_running(request: &Request<'_>, backup: &str) -> Result<(), S3Error> {
 }
 
 /// Reads the frames of a request, and feeds the bodies in them.
-struct FrameReader<'a, 'c> {
+pub(super) struct FrameReader<'a, 'c> {
     body: &'a mut Body<'c>,
     data: BytesMut,
 }
 
-impl FrameReader<'_, '_> {
-    async fn next(&mut self) -> Result<Frame, Failure> {
+impl<'a, 'c> FrameReader<'a, 'c> {
+    pub(super) fn new(body: &'a mut Body<'c>) -> Self {
+        Self { body, data: BytesMut::new() }
+    }
+
+    pub(super) async fn next(&mut self) -> Result<Frame, Failure> {
         let header = self.body.read_exact(HEADER_BYTES).await?;
         let bytes = Frame::payload_bytes(&header, REQUEST_FRAME_BYTES_MAX).ok_or_else(malformed)?;
         Ok(Frame::decode(&header, self.body.read_exact(bytes).await?).ok_or(ErrorCode::BadDigest)?)
@@ -123,11 +112,14 @@ impl BodyFeed for FrameReader<'_, '_> {
     }
 }
 
-async fn receive_rows(
+pub(super) async fn receive_rows(
     request: &Request<'_>,
-    (backup, pg): (&str, PgId),
+    backup: &str,
+    pg: &str,
     body: &mut Body<'_>,
-) -> Result<(), Failure> {
+) -> Result<Done, Failure> {
+    check_running(request, backup)?;
+    let pg = parse_pg(request.state, pg)?;
     let _memory = reserve_memory(request).await?;
     let commit = async |rows: Vec<RestoredRow>| {
         check_running(request, backup)?;
@@ -136,15 +128,14 @@ async fn receive_rows(
         }
         Ok::<(), Failure>(())
     };
-    let (mut frames, mut batch, mut batch_bytes) =
-        (FrameReader { body, data: BytesMut::new() }, Vec::new(), 0);
+    let (mut frames, mut batch, mut batch_bytes) = (FrameReader::new(body), Vec::new(), 0);
     loop {
         let row = match frames.next().await? {
             Frame::Message(Message::Row(row)) if is_restorable(&row.key, &row.meta, row.body_bytes > 0) => {
                 row
             }
             Frame::Message(Message::End) if frames.body.read_some(&mut [0; 64]).await? == 0 => {
-                return commit(batch).await;
+                return commit(batch).await.map(|()| Done {});
             }
             _ => return Err(malformed()),
         };

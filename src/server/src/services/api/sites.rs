@@ -4,13 +4,20 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
+use stria_api::{
+    routes::Done,
+    sites::{
+        BucketPlacement, BucketPlacementSettings, Conflict, ConflictList, ConflictingVersion, MeshStatus,
+        SiteSettings, SiteStatus,
+    },
+};
 use stria_base::SiteName;
 use stria_engine::{
     object::{Version, VersionId},
     replica::ListConflicts,
 };
 use stria_gateway::{
-    auth::{request::Request, services::check_operator},
+    auth::request::Request,
     conn::{body::Body, failure::Failure, version_id::print_version},
     context::{
         CoreState,
@@ -19,42 +26,26 @@ use stria_gateway::{
         remotes::Remotes,
     },
     handlers::{bucket::delete_bucket::is_empty_everywhere, events::iso_time, remotes::change},
-    identity::transport::{TransportKey, link_access_key},
+    identity::{
+        site_key::{SITE_KEY_NAME, SiteKey},
+        transport::TransportKey,
+    },
 };
-use stria_http::Method;
-use stria_meta::services::{
-    SharedState, Site, SiteChange, SiteMesh, SiteMode, SitePlacement, SitePosition, Sites,
+use stria_meta::{
+    Bucket,
+    services::{SharedState, Site, SiteChange, SiteMesh, SiteMode, SitePlacement, SitePosition, Sites},
 };
 use stria_remote::{Client, HttpRequest, RemoteConfig, RequestBody};
-use stria_s3::{ErrorCode, Op, S3Error};
+use stria_s3::{ErrorCode, S3Error};
 
-use super::{SETTINGS_BYTES_MAX, authorized_bucket, is_forced, link::backlog, no_such_route, read_json};
+use super::{SETTINGS_BYTES_MAX, is_forced, link::backlog, read_json, site_removal};
 
 /// The number of conflicts that one response lists, newest first.
 const CONFLICTS_MAX: usize = 1000;
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct SiteSettings {
-    url: String,
-    /// The root credentials of the joining site, which are used only for this request.
-    user: String,
-    secret: String,
-    #[serde(default)]
-    read_only: bool,
-    ca_pem: Option<String>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct PlacementSettings {
-    mode: SiteMode,
-    home: Option<SiteName>,
-}
-
 /// A store's description of itself to the primary that is about to add it.
 #[derive(Serialize, Deserialize)]
-struct Candidate {
+pub(super) struct Candidate {
     /// Its name, if it has been given one.
     name: Option<SiteName>,
     /// The first account of its mesh, or else its own.
@@ -63,7 +54,16 @@ struct Candidate {
     obstacle: Option<String>,
 }
 
-fn conflict(message: impl Into<std::borrow::Cow<'static, str>>) -> Failure {
+/// The primary's invitation to the site that it adds. Secrets are under the transport key.
+#[derive(Serialize, Deserialize)]
+struct Invitation {
+    name: SiteName,
+    state: SharedState,
+    /// The private key of a new member, which the primary does not keep.
+    sealed_key: Option<String>,
+}
+
+pub(super) fn conflict(message: impl Into<std::borrow::Cow<'static, str>>) -> Failure {
     S3Error::new(ErrorCode::SiteConflict, message).into()
 }
 
@@ -82,48 +82,62 @@ fn sites(state: &CoreState) -> Result<Arc<Sites>, Failure> {
         .ok_or_else(|| conflict("This store is not linked to another site."))
 }
 
-pub(super) async fn run(request: &Request<'_>, path: &str, body: &mut Body<'_>) -> Result<Value, Failure> {
-    use Method::{Delete, Get, Post, Put};
-    check_operator(request, "manage sites")?;
-    let state = request.state;
-    match (request.head.method(), &path.split('/').collect::<Vec<_>>()[..]) {
-        (Get, ["sites"]) => {}
-        (Put, ["sites", name]) => {
-            add(request, site_name(name)?, read_json(request, body, SETTINGS_BYTES_MAX).await?).await?
-        }
-        (Delete, ["sites", name]) => change(request, SiteChange::Remove(site_name(name)?)).await?,
-        (Post, ["site", "promote"]) => promote(request).await?,
-        (Post, ["site", "resync"]) => {
-            sites(state)?;
-            change(request, SiteChange::Resync).await?;
-        }
-        (Put, ["site", "buckets", bucket]) => {
-            return place(request, bucket, read_json(request, body, SETTINGS_BYTES_MAX).await?).await;
-        }
-        // The primary calls these two with the root key of the site that it adds.
-        (Get, ["site", "candidate"]) => return Ok(json!(candidate(request))),
-        (Post, ["site", "join"]) => {
-            let (name, shared): (SiteName, SharedState) = read_json(request, body, MESSAGE_BYTES_MAX).await?;
-            let shared =
-                SiteLink(state).import_state(&TransportKey::of_secret(&request.signer()?.secret_key), shared);
-            change(request, SiteChange::Join(name, shared)).await?;
-            tracing::info!(site = %name, "joined a mesh of sites");
-            return Ok(json!({}));
-        }
-        _ => return Err(no_such_route()),
-    }
-    status(state).await
+pub(super) async fn add(
+    request: &Request<'_>,
+    name: &str,
+    settings: SiteSettings,
+) -> Result<MeshStatus, Failure> {
+    link(request, site_name(name)?, settings).await?;
+    status(request.state).await
 }
 
-async fn status(state: &CoreState) -> Result<Value, Failure> {
-    let (local, now_ms) = (state.site_name(), state.now_ms());
-    let Some(sites) = state.snapshot.borrow().services.sites.clone() else {
-        return Ok(json!({ "site": local, "primary": local, "term": 0, "sites": [] }));
+pub(super) async fn remove(request: &Request<'_>, name: &str) -> Result<MeshStatus, Failure> {
+    let stranded = site_removal::remove(request, site_name(name)?).await?;
+    let mut status = status(request.state).await?;
+    status.warnings.splice(..0, stranded);
+    Ok(status)
+}
+
+pub(super) async fn promote(request: &Request<'_>) -> Result<MeshStatus, Failure> {
+    become_primary(request).await?;
+    status(request.state).await
+}
+
+pub(super) async fn resync(request: &Request<'_>) -> Result<MeshStatus, Failure> {
+    sites(request.state)?;
+    change(request, SiteChange::Resync).await?;
+    status(request.state).await
+}
+
+pub(super) async fn join(request: &Request<'_>, body: &mut Body<'_>) -> Result<Done, Failure> {
+    let invitation = read_json(request, body, MESSAGE_BYTES_MAX).await?;
+    let Invitation { name, state: shared, sealed_key } = invitation;
+    let transport = TransportKey::of_secret(&request.signer()?.secret_key);
+    let reseal = |sealed: String| {
+        let key = transport.open(SITE_KEY_NAME, &sealed).ok_or(ErrorCode::InvalidRequest)?;
+        seal_site_key(request.state, &key)
     };
+    let sealed_key = sealed_key.map(reseal).transpose()?;
+    let shared = SiteLink(request.state).import_state(&transport, shared);
+    change(request, SiteChange::Join(name, shared, sealed_key)).await?;
+    tracing::info!(site = %name, "joined a mesh of sites");
+    Ok(Done {})
+}
+
+pub(super) async fn status(state: &CoreState) -> Result<MeshStatus, Failure> {
+    let (local, now_ms, snapshot) = (state.site_name(), state.now_ms(), state.snapshot.borrow().clone());
+    let warnings = snapshot.rules_without_remote().map(|(bucket, remote)| {
+        format!("A rule of bucket {} does nothing, because this site has no remote {remote}.", bucket.name)
+    });
+    let (site, primary) = (local.to_string(), local.to_string());
+    let alone = MeshStatus { site, primary, term: 0, sites: Vec::new(), warnings: warnings.collect() };
+    let Some(sites) = &snapshot.services.sites else { return Ok(alone) };
     let (queues, statuses) = (state.all_queues().await?, BTreeMap::from_iter(state.peer_statuses()));
     let describe = |(name, site): (&SiteName, &Site)| {
         let (status, backlog) = (statuses.get(name).copied().unwrap_or_default(), backlog(&queues, *name));
         let state = match () {
+            () if *name == local && sites.is_removed => "removed",
+            () if site.is_leaving => "leaving",
             () if *name == local => "up",
             () if !status.is_up(now_ms) => "down",
             () if status.is_skewed() => "skewed",
@@ -133,24 +147,25 @@ async fn status(state: &CoreState) -> Result<Value, Failure> {
             .as_ref()
             .and_then(|it| it.oldest_ms)
             .map_or(0, |oldest_ms| now_ms.saturating_sub(oldest_ms));
-        json!({
-            "name": name,
-            "url": site.url,
-            "read_only": site.is_read_only,
-            "state": state,
-            "rtt_ms": status.rtt_us as f64 / 1e3,
-            "clock_offset_ms": status.clock_offset_ms,
-            "pending": backlog.as_ref().map_or(0, |it| it.pending + it.scans),
-            "failed": backlog.as_ref().map_or(0, |it| it.failed),
-            "lag_seconds": lag_ms as f64 / 1e3,
-        })
+        SiteStatus {
+            name: name.to_string(),
+            url: site.url.clone(),
+            read_only: site.is_read_only,
+            state: state.to_owned(),
+            rtt_ms: status.rtt_us as f64 / 1e3,
+            clock_offset_ms: status.clock_offset_ms,
+            pending: backlog.as_ref().map_or(0, |it| it.pending + it.scans),
+            scans: backlog.as_ref().map_or(0, |it| it.scans),
+            failed: backlog.as_ref().map_or(0, |it| it.failed),
+            lag_seconds: lag_ms as f64 / 1e3,
+        }
     };
     let (SitePosition { term, primary, .. }, members) =
         (sites.mesh.position, sites.mesh.members.iter().map(describe));
-    Ok(json!({ "site": local, "primary": primary, "term": term, "sites": Vec::from_iter(members) }))
+    Ok(MeshStatus { primary: primary.to_string(), term, sites: members.collect(), ..alone })
 }
 
-fn candidate(request: &Request<'_>) -> Candidate {
+pub(super) fn candidate(request: &Request<'_>) -> Candidate {
     let snapshot = request.state.snapshot.borrow();
     Candidate {
         name: request.state.shared.services.config.site.or(snapshot
@@ -187,12 +202,14 @@ async fn call_joining<T: DeserializeOwned>(
     }
 }
 
-/// A member with a new link key.
-fn new_site(state: &CoreState, name: SiteName, url: &str, ca_pem: Option<String>) -> Result<Site, S3Error> {
-    let secret = stria_sse::RootKeys::random_line();
-    let sealed =
-        state.shared.keyring.seal_secret(&link_access_key(name), &secret).ok_or(ErrorCode::InternalError)?;
-    Ok(Site { url: url.trim_end_matches('/').to_owned(), ca_pem, is_read_only: false, sealed })
+/// A member whose private key is `key`.
+fn new_site(url: &str, ca_pem: Option<String>, key: &str) -> Result<Site, S3Error> {
+    let public_key = SiteKey::parse(key).and_then(|key| key.public_key()).ok_or(ErrorCode::InternalError)?;
+    Ok(Site { url: url.trim_end_matches('/').to_owned(), ca_pem, public_key, ..Site::default() })
+}
+
+fn seal_site_key(state: &CoreState, key: &str) -> Result<String, S3Error> {
+    Ok(state.shared.keyring.seal_secret(SITE_KEY_NAME, key).ok_or(ErrorCode::InternalError)?)
 }
 
 /// Makes this store the only member of a new mesh. Its certificate is assumed to have the same CA
@@ -206,18 +223,20 @@ async fn found(request: &Request<'_>, ca_pem: Option<String>) -> Result<(), Fail
     let account = account
         .ok_or_else(|| conflict("The operator must be the root user of the store's first account."))?;
     let local = state.site_name();
+    let key = SiteKey::random_text();
     let mesh = SiteMesh {
         position: SitePosition { term: 1, primary: local, version: 0 },
-        members: [(local, new_site(state, local, url, ca_pem)?)].into(),
+        members: [(local, new_site(url, ca_pem, &key)?)].into(),
+        removed: BTreeMap::new(),
         resyncs: 0,
         operator_account: account.record.id.clone(),
         operator_id: operator.canonical_id.to_string(),
     };
-    Ok(change(request, SiteChange::Found(mesh)).await?)
+    Ok(change(request, SiteChange::Found(mesh, seal_site_key(state, &key)?)).await?)
 }
 
 /// Adds a site, or changes the URL or read-only flag of a member.
-async fn add(request: &Request<'_>, name: SiteName, settings: SiteSettings) -> Result<(), Failure> {
+async fn link(request: &Request<'_>, name: SiteName, settings: SiteSettings) -> Result<(), Failure> {
     let (state, SiteSettings { url, user, secret, read_only, ca_pem }) = (request.state, settings);
     let sites = state.snapshot.borrow().services.sites.clone();
     if let Some(sites) = sites.as_ref().filter(|sites| !sites.is_primary()) {
@@ -246,11 +265,17 @@ async fn add(request: &Request<'_>, name: SiteName, settings: SiteSettings) -> R
         _ if sites.is_none() => found(request, ca_pem.clone()).await?,
         _ => {}
     }
-    let mut site = Site { is_read_only: read_only, ..new_site(state, name, &url, ca_pem)? };
-    member.filter(|_| is_in_mesh).inspect(|member| site.sealed.clone_from(&member.sealed));
+    let key = SiteKey::random_text();
+    let mut site = Site { is_read_only: read_only, ..new_site(&url, ca_pem, &key)? };
+    let member = member.filter(|_| is_in_mesh);
+    member.inspect(|member| site.public_key.clone_from(&member.public_key));
     change(request, SiteChange::Add(name, site)).await?;
-    let message =
-        serde_json::to_vec(&(name, SiteLink(state).export_state(&transport))).expect("a state has text keys");
+    let invitation = Invitation {
+        name,
+        state: SiteLink(state).export_state(&transport).ok_or(ErrorCode::InternalError)?,
+        sealed_key: member.is_none().then(|| transport.seal(SITE_KEY_NAME, &key)),
+    };
+    let message = serde_json::to_vec(&invitation).expect("a state has text keys");
     let join = HttpRequest {
         body: RequestBody::Bytes(message.into()),
         ..HttpRequest::new("POST", "/-/v1/site/join")
@@ -259,15 +284,23 @@ async fn add(request: &Request<'_>, name: SiteName, settings: SiteSettings) -> R
     call_joining::<Value>(state, &config, join).await.map(drop)
 }
 
-async fn promote(request: &Request<'_>) -> Result<(), Failure> {
+async fn become_primary(request: &Request<'_>) -> Result<(), Failure> {
     let (link, sites) = (SiteLink(request.state), sites(request.state)?);
     let primary = sites.mesh.position.primary;
-    if sites.is_primary() {
+    if sites.is_primary() && !sites.is_removed {
         return Ok(());
     }
     if is_forced(request) {
         tracing::warn!(%primary, "taking over from the primary site by force");
         return Ok(change(request, SiteChange::ForcePromotion).await?);
+    }
+    if sites.is_leaving() {
+        return Err(conflict("This site is leaving or was removed. To keep it, promote it by force."));
+    }
+    let is_moved = |placement: SitePlacement| placement.home == primary && placement.mode != SiteMode::Local;
+    let snapshot = request.state.snapshot.borrow().clone();
+    for bucket in snapshot.buckets.values().filter(|bucket| bucket.services.placement.is_some_and(is_moved)) {
+        check_has_remotes(sites.local, bucket, &missing_remotes(request.state, bucket))?;
     }
     let unavailable = |error| {
         let message = format!(
@@ -284,15 +317,51 @@ async fn promote(request: &Request<'_>) -> Result<(), Failure> {
     Ok(link.sync_with(primary).await.map_err(|error| site_unavailable(primary, &error))?)
 }
 
-async fn place(request: &Request<'_>, bucket: &str, settings: PlacementSettings) -> Result<Value, Failure> {
+/// The remotes that this site would need as the home of `bucket`, and lacks.
+pub(super) fn missing_remotes(state: &CoreState, bucket: &Bucket) -> Vec<String> {
+    state.snapshot.borrow().services.missing_remotes(bucket).into_iter().map(str::to_owned).collect()
+}
+
+/// Refuses a new home at which the rules of `bucket` would do nothing.
+fn check_has_remotes(home: SiteName, bucket: &Bucket, missing: &[String]) -> Result<(), Failure> {
+    if missing.is_empty() {
+        return Ok(());
+    }
+    Err(conflict(format!(
+        "The rules of bucket {} need remotes that site {home} lacks: {}. Add them there first.",
+        bucket.name,
+        missing.join(", ")
+    )))
+}
+
+pub(super) async fn place(
+    request: &Request<'_>,
+    bucket: &str,
+    settings: BucketPlacementSettings,
+) -> Result<BucketPlacement, Failure> {
+    let invalid = |_| S3Error::new(ErrorCode::InvalidArgument, "The mode is active, home or local.");
+    let mode: SiteMode = serde_json::from_value(json!(settings.mode)).map_err(invalid)?;
     let (state, bucket) = (request.state, request.bucket_named(bucket)?);
-    let sites = sites(state)?;
-    let old = match bucket.services.placement {
-        Some(placement) => placement,
-        None if sites.is_primary() => SitePlacement { mode: SiteMode::Local, home: sites.local },
-        None => return Err(conflict("Only this site knows the bucket. Promote this site to share it.")),
+    let (local, sites) = (state.site_name(), sites(state).ok());
+    let old = match (bucket.services.placement, &sites) {
+        (Some(placement), Some(_)) => placement,
+        (None, Some(sites)) if !sites.is_primary() => {
+            return Err(conflict("Only this site knows the bucket. Promote this site to share it."));
+        }
+        _ => SitePlacement { mode: SiteMode::Local, home: local },
     };
-    let new = SitePlacement { mode: settings.mode, home: settings.home.unwrap_or(old.home) };
+    let new = SitePlacement { mode, home: settings.home.as_deref().map_or(Ok(old.home), site_name)? };
+    if new.home != old.home {
+        let missing = match sites.filter(|sites| sites.mesh.members.contains_key(&new.home)) {
+            None => return Err(ErrorCode::NoSuchSite.into()),
+            Some(_) if new.home == local => missing_remotes(state, &bucket),
+            Some(_) => {
+                let calling = SiteLink(state).call(new.home, "missing-remotes", &bucket.name);
+                calling.await.map_err(|error| site_unavailable(new.home, &error))?
+            }
+        };
+        check_has_remotes(new.home, &bucket, &missing)?;
+    }
     // Other sites would keep copies that nothing updates or deletes, or the new home would lack the
     // objects.
     let strands_objects = match (old.mode, new.mode) {
@@ -307,18 +376,32 @@ async fn place(request: &Request<'_>, bucket: &str, settings: PlacementSettings)
         .into());
     }
     change(request, SiteChange::Place(bucket.name.clone(), new)).await?;
-    Ok(json!({ "bucket": bucket.name, "mode": new.mode, "home": new.home }))
+    Ok(BucketPlacement { bucket: bucket.name.clone(), mode: settings.mode, home: new.home.to_string() })
 }
 
-pub(super) async fn conflicts(request: &Request<'_>, bucket: &str) -> Result<Value, Failure> {
-    let (state, bucket) = (request.state, authorized_bucket(request, bucket, Op::ListObjectVersions)?);
+/// A bucket that no other site knows is local.
+pub(super) async fn placement(request: &Request<'_>, bucket: &str) -> Result<BucketPlacement, Failure> {
+    let (state, bucket) = (request.state, request.bucket_named(bucket)?);
+    let local = SitePlacement { mode: SiteMode::Local, home: state.site_name() };
+    let SitePlacement { mode, home } = sites(state).ok().and(bucket.services.placement).unwrap_or(local);
+    let mode = json!(mode).as_str().expect("a mode is encoded as its name").to_owned();
+    Ok(BucketPlacement { bucket: bucket.name.clone(), mode, home: home.to_string() })
+}
+
+pub(super) async fn conflicts(request: &Request<'_>) -> Result<ConflictList, Failure> {
+    let (state, bucket) = (request.state, request.bucket()?);
     let list = |pgs| ListConflicts { bucket: bucket.bucket_id(), pgs, limit: CONFLICTS_MAX };
-    let mut all = state.gateway.call_each(state.pgs_of(&bucket), list).await?.concat();
+    let mut all = state.gateway.call_each(state.pgs_of(bucket), list).await?.concat();
     all.sort_by_key(|conflict| std::cmp::Reverse(conflict.winner));
-    let version = |id: VersionId| json!({ "version_id": print_version(Version { id, is_null: false }), "site": id.site().to_string() });
-    let conflicts = all.iter().take(CONFLICTS_MAX).map(|conflict| {
-        let (key, time) = (String::from_utf8_lossy(&conflict.key), iso_time(conflict.winner.hlc().wall_ms()));
-        json!({ "key": key, "time": time, "winner": version(conflict.winner), "loser": version(conflict.loser) })
+    let version = |id: VersionId| ConflictingVersion {
+        version_id: print_version(Version { id, is_null: false }),
+        site: id.site().to_string(),
+    };
+    let conflicts = all.iter().take(CONFLICTS_MAX).map(|conflict| Conflict {
+        key: String::from_utf8_lossy(&conflict.key).into_owned(),
+        time: iso_time(conflict.winner.hlc().wall_ms()),
+        winner: version(conflict.winner),
+        loser: version(conflict.loser),
     });
-    Ok(json!({ "conflicts": Vec::from_iter(conflicts) }))
+    Ok(ConflictList { conflicts: conflicts.collect() })
 }

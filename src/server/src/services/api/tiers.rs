@@ -1,57 +1,44 @@
 //! The routes below `tiers` and `tiering`, through which the operator manages cold tiers.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
-use serde::Deserialize;
-use serde_json::{Value, json};
+use stria_api::{
+    routes::PathParameters,
+    tiers::{TierList, TierSettings, TierStatus, TieringResult},
+};
 use stria_base::PgId;
 use stria_engine::{
     object::StorageClass,
-    tier::{SumSegments, TierUsage},
+    tier::{PassOutcome, SumSegments, TierUsage},
 };
-use stria_env::Env;
+use stria_env::{Env, sync::join_all};
 use stria_gateway::{
-    auth::{request::Request, services::check_operator},
-    conn::{body::Body, failure::Failure},
-    context::{CoreState, tier::TierClient},
+    auth::request::Request,
+    conn::failure::Failure,
+    context::{CoreState, tier::TierClient, tier_marker::TierMarker},
     handlers::{object::restore_object::check_tiering_is_supported, remotes},
 };
-use stria_http::Method;
 use stria_meta::services::{ServiceChange, Tier, TierChange};
 use stria_remote::{HttpRequest, RemoteError, RemoteKind, RequestBody};
 use stria_s3::{ErrorCode, S3Error};
 
-use super::{SETTINGS_BYTES_MAX, no_such_route, read_json};
+use super::is_forced;
 use crate::services::{lifecycle, tier};
+
+/// The time for which the status waits for the marker of a tier, in nanoseconds.
+const MARKER_TIMEOUT_NS: u64 = 1_000_000_000;
 
 const PREFIX_BYTES_MAX: usize = 512;
 const GZIP_LEVEL_DEFAULT: u32 = 6;
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct TierSettings {
-    remote: String,
-    bucket: String,
-    prefix: Option<String>,
-    gzip: Option<u32>,
-}
-
-pub(super) async fn run(
+/// Makes a change of the tier of the class in `path`, and returns the status of all.
+pub(super) async fn with(
     request: &Request<'_>,
-    route: &[&str],
-    body: &mut Body<'_>,
-) -> Result<Value, Failure> {
-    check_operator(request, "manage tiers")?;
+    path: &PathParameters<'_>,
+    change: impl AsyncFnOnce(StorageClass) -> Result<(), Failure>,
+) -> Result<TierList, Failure> {
     check_tiering_is_supported(request.state)?;
-    match (request.head.method(), route) {
-        (Method::Get, ["tiers"]) => {}
-        (Method::Put, ["tiers", class]) => {
-            set(request, parse_class(class)?, read_json(request, body, SETTINGS_BYTES_MAX).await?).await?
-        }
-        (Method::Delete, ["tiers", class]) => remove(request, parse_class(class)?).await?,
-        (Method::Post, ["tiering", bucket, "run"]) => return run_now(request, bucket).await,
-        _ => return Err(no_such_route()),
-    }
+    change(parse_class(path.get("class"))?).await?;
     status(request.state).await
 }
 
@@ -75,7 +62,11 @@ async fn change(request: &Request<'_>, class: StorageClass, change: TierChange) 
     remotes::change(request, ServiceChange::Tier(class.name().to_owned(), change)).await
 }
 
-async fn set(request: &Request<'_>, class: StorageClass, settings: TierSettings) -> Result<(), Failure> {
+pub(super) async fn set(
+    request: &Request<'_>,
+    class: StorageClass,
+    settings: TierSettings,
+) -> Result<(), Failure> {
     let (state, remote) = (request.state, remotes::find(request, &settings.remote)?);
     let invalid = |message: String| Err(S3Error::new(ErrorCode::InvalidArgument, message).into());
     let prefix = settings.prefix.unwrap_or_default().trim_matches('/').to_owned();
@@ -99,25 +90,77 @@ async fn set(request: &Request<'_>, class: StorageClass, settings: TierSettings)
     }
     let existing = state.tier(class);
     let store = existing.as_ref().map_or_else(|| state.site_name().to_string(), |tier| tier.store.clone());
-    let tier =
-        Tier { remote: remote.id, bucket: settings.bucket, prefix, store, gzip_level, closed_by: None };
+    let (id, owner) = (random_id(state), Some(random_id(state)));
+    let bucket = settings.bucket;
+    let tier = Tier { id, owner, remote: remote.id, bucket, prefix, store, gzip_level, closed_by: None };
     if let Err(error) = probe(state, &tier).await {
         return invalid(format!(
             "Cannot write to bucket {} of remote {}: {error}.",
             tier.bucket, remote.name
         ));
     }
-    if existing.is_some_and(|existing| !existing.has_location_of(&tier)) {
+    if let Some(old) = existing.as_ref().filter(|old| old.has_location_of(&tier)) {
+        let updated = Tier { gzip_level, closed_by: None, ..Tier::clone(old) };
+        return Ok(change(request, class, TierChange::Set(updated)).await?);
+    }
+    let client = TierClient::new(state, tier.clone().into()).await.map_err(unavailable)?;
+    if client.read_marker(class.name()).await.map_err(unavailable)?.is_some() {
+        return invalid(format!(
+            "Another store has a tier in bucket {}. Choose another prefix.",
+            tier.bucket
+        ));
+    }
+    if existing.is_some() {
         remove(request, class).await?;
     }
-    Ok(change(request, class, TierChange::Set(tier)).await?)
+    claim(request, class, &client).await
+}
+
+fn random_id(state: &CoreState) -> String {
+    format!("{:016x}{:016x}", state.env.random(), state.env.random())
+}
+
+pub(super) fn unavailable(error: RemoteError) -> S3Error {
+    S3Error::new(ErrorCode::ServiceUnavailable, format!("The tier is unavailable: {error}."))
+}
+
+fn existing_tier(state: &CoreState, class: StorageClass) -> Result<Arc<Tier>, S3Error> {
+    let missing = || S3Error::new(ErrorCode::NoSuchTier, format!("{} has no tier.", class.name()));
+    state.tier(class).ok_or_else(missing)
+}
+
+/// Stores the settings of `client`, and then its marker. If the marker cannot be written, nothing
+/// moves to the tier until it is taken over.
+async fn claim(request: &Request<'_>, class: StorageClass, client: &TierClient<'_>) -> Result<(), Failure> {
+    change(request, class, TierChange::Set(Tier::clone(&client.tier))).await?;
+    Ok(client.write_marker(class.name()).await.map_err(unavailable)?)
+}
+
+/// Makes this store the owner of a tier, in place of the store from which it was restored.
+pub(super) async fn take_over(request: &Request<'_>, class: StorageClass) -> Result<(), Failure> {
+    let (state, name) = (request.state, class.name());
+    let old = existing_tier(state, class)?;
+    let id = if old.id.is_empty() { random_id(state) } else { old.id.clone() };
+    let tier = Tier { id, owner: Some(random_id(state)), ..Tier::clone(&old) };
+    let client = TierClient::new(state, tier.into()).await.map_err(unavailable)?;
+    let refusal = match client.read_marker(name).await.map_err(unavailable)? {
+        Some(marker) if marker.tier != old.id => format!("Bucket {} holds another tier.", old.bucket),
+        Some(marker) if old.owner.as_ref() == Some(&marker.owner) => return Ok(()),
+        _ if is_forced(request) => return claim(request, class, &client).await,
+        _ => format!(
+            "Another store may have objects in the tier of {name}, and would lose those that this one deletes \
+             or rewrites. This one has {} there. If the other is gone, take the tier over with --force.",
+            usage(state).await?.get(&class).map_or(0, |usage| usage.live.objects)
+        ),
+    };
+    Err(S3Error::new(ErrorCode::InvalidRequest, refusal).into())
 }
 
 /// Checks that an object can be written, read and deleted. A tier that lacks one of these rights
 /// would otherwise fail only after the local bodies are gone.
 async fn probe(state: &CoreState, tier: &Tier) -> Result<(), RemoteError> {
     let client = TierClient::new(state, tier.clone().into()).await?;
-    let key = client.key(&format!("probe-{:016x}", state.env.random()));
+    let key = tier.key(&format!("probe-{:016x}", state.env.random()));
     client
         .send(HttpRequest { body: RequestBody::Bytes("probe".into()), ..client.request("PUT", &key, &[]) })
         .await?;
@@ -125,11 +168,9 @@ async fn probe(state: &CoreState, tier: &Tier) -> Result<(), RemoteError> {
     client.send(client.request("DELETE", &key, &[])).await.and(read).map(drop)
 }
 
-async fn remove(request: &Request<'_>, class: StorageClass) -> Result<(), Failure> {
+pub(super) async fn remove(request: &Request<'_>, class: StorageClass) -> Result<(), Failure> {
     let (state, name) = (request.state, class.name());
-    let tier = state
-        .tier(class)
-        .ok_or_else(|| S3Error::new(ErrorCode::NoSuchTier, format!("{name} has no tier.")))?;
+    let tier = existing_tier(state, class)?;
     let check_empty = async || match usage(state).await?.get(&class) {
         Some(TierUsage { segments, live, .. }) => {
             let message = format!(
@@ -147,7 +188,16 @@ async fn remove(request: &Request<'_>, class: StorageClass) -> Result<(), Failur
         change(request, class, TierChange::Set(Tier { closed_by: None, ..Tier::clone(&tier) })).await?;
         return Err(failure);
     }
-    Ok(change(request, class, TierChange::Remove(token)).await?)
+    change(request, class, TierChange::Remove(token)).await?;
+    let release = async {
+        let client = TierClient::new(state, tier.clone()).await?;
+        client.check_owner(name).await?;
+        client.send(TierMarker::request("DELETE", &tier, name)).await
+    };
+    if let Err(error) = release.await {
+        tracing::warn!(class = name, %error, "left the marker of a removed tier in its bucket");
+    }
+    Ok(())
 }
 
 /// The usage of each class that has segments, summed over the cluster.
@@ -159,9 +209,17 @@ async fn usage(state: &CoreState) -> Result<BTreeMap<StorageClass, TierUsage>, F
     Ok(sums)
 }
 
-async fn status(state: &CoreState) -> Result<Value, Failure> {
+pub(super) async fn status(state: &CoreState) -> Result<TierList, Failure> {
+    check_tiering_is_supported(state)?;
     let (usage, services) = (usage(state).await?, state.snapshot.borrow().services.clone());
-    let tiers = services.tiers.iter().map(|(class, tier)| {
+    // Another store may have taken a tier over. One that is down must not delay its own status.
+    let is_foreign = async |(class, tier): (&String, &Arc<Tier>)| {
+        let asking = async { Some(TierClient::new(state, tier.clone()).await.ok()?.is_foreign(class).await) };
+        tier.owner.is_none()
+            || state.env.runtime().timeout(MARKER_TIMEOUT_NS, asking).await.ok().flatten() == Some(true)
+    };
+    let foreign = join_all(services.tiers.iter().map(is_foreign)).await;
+    let tiers = services.tiers.iter().zip(foreign).map(|((class, tier), is_foreign)| {
         let usage = StorageClass::from_name(class.as_bytes())
             .and_then(|class| usage.get(&class))
             .copied()
@@ -170,26 +228,29 @@ async fn status(state: &CoreState) -> Result<Value, Failure> {
         let state = match (tier.closed_by, remote.is_some_and(|remote| remote.is_paused)) {
             (Some(_), _) => "closed",
             (None, true) => "paused",
+            (None, false) if is_foreign => "not owned",
             (None, false) => "open",
         };
-        json!({
-            "class": class,
-            "remote": remote.map(|remote| &remote.name),
-            "bucket": tier.bucket,
-            "prefix": tier.prefix,
-            "gzip": tier.gzip_level,
-            "state": state,
-            "segments": usage.segments,
-            "objects": usage.live.objects,
-            "live_bytes": usage.live.bytes,
-            "stored_bytes": usage.stored_bytes,
-        })
+        TierStatus {
+            class: class.clone(),
+            remote: remote.map(|remote| remote.name.clone()),
+            bucket: tier.bucket.clone(),
+            prefix: tier.prefix.clone(),
+            gzip: tier.gzip_level,
+            state: state.to_owned(),
+            segments: usage.segments,
+            missing_segments: usage.missing_segments,
+            objects: usage.live.objects,
+            live_bytes: usage.live.bytes,
+            stored_bytes: usage.stored_bytes,
+        }
     });
-    Ok(json!({ "tiers": Vec::from_iter(tiers) }))
+    Ok(TierList { tiers: tiers.collect() })
 }
 
 /// Applies the lifecycle rules of a bucket, and then waits for a tiering pass over it.
-async fn run_now(request: &Request<'_>, name: &str) -> Result<Value, Failure> {
+pub(super) async fn run_now(request: &Request<'_>, name: &str) -> Result<TieringResult, Failure> {
+    check_tiering_is_supported(request.state)?;
     let (state, bucket) = (request.state, request.bucket_named(name)?);
     lifecycle::run_now(state, &bucket).await?;
     let outcome = tier::run_now(state, &bucket).await?;
@@ -198,7 +259,6 @@ async fn run_now(request: &Request<'_>, name: &str) -> Result<Value, Failure> {
             format!("The pass has moved {} bodies, and left others: {error}.", outcome.moved_bodies);
         return Err(S3Error::new(ErrorCode::ServiceUnavailable, message).into());
     }
-    Ok(
-        json!({ "moved_bodies": outcome.moved_bodies, "moved_bytes": outcome.moved_bytes, "deleted_segments": outcome.deleted_segments }),
-    )
+    let PassOutcome { moved_bodies, moved_bytes, deleted_segments, .. } = outcome;
+    Ok(TieringResult { moved_bodies, moved_bytes, deleted_segments })
 }

@@ -8,7 +8,7 @@
 //! and ciphertext as it is stored. Only data keys are rewrapped, so SSE-C needs no key.
 
 use serde::{Deserialize, Serialize};
-use stria_base::limits::{PART_COUNT_MAX, PUT_BYTES_MAX};
+use stria_base::limits::{HEAD_BYTES_MAX, USER_METADATA_BYTES_MAX};
 use stria_bucket::{DefaultEncryption, TagSet, replication::ReplicaOverrides};
 use stria_engine::{
     codec,
@@ -28,18 +28,15 @@ use stria_s3::{
     ErrorCode, S3Error,
     config::tags::{self, OBJECT_TAGS_MAX},
 };
+pub use stria_services::replica::ReceivedVersion;
 use stria_sse::{Kek, KeyEnvelope, Method};
 
 /// The header with the creation time of a shared bucket, which tells it from a namesake.
 pub const BUCKET_CREATED: &str = "x-stria-bucket-created";
 /// The largest manifest, which fits 10,000 parts.
 pub const MANIFEST_BYTES_MAX: usize = 4 << 20;
-/// The largest encoded metadata of a version. No request can create more.
-const ROW_BYTES_MAX: usize = 48 << 10;
 /// The longest id of a rule's KMS key that is sent as it is.
 const KEY_ID_BYTES_MAX: usize = 256;
-/// The last millisecond of the year 9999, beyond which dates cannot be formatted.
-const DATE_MS_MAX: u64 = 253_402_300_799_999;
 
 /// The start of a replica message.
 #[derive(Serialize, Deserialize)]
@@ -51,6 +48,8 @@ pub enum Manifest {
     Tombstone(VersionId, Tombstone),
     /// A version from another S3 store; see [`super::import`].
     Import(ImportedVersion),
+    /// A request for how much of such a version has arrived.
+    Progress(ImportedVersion),
 }
 
 /// The metadata of a version in transit.
@@ -62,6 +61,9 @@ pub struct VersionManifest {
     parts: Vec<(u16, String)>,
     /// Whether the bodies follow. If not, the receiver merges the metadata or asks for them.
     pub has_bodies: bool,
+    /// Whether the rule has named the KMS key, which the receiver must then have.
+    #[serde(default)]
+    has_replica_key: bool,
 }
 
 /// The sender of a replica.
@@ -80,16 +82,8 @@ pub enum Origin {
     },
 }
 
-/// A version as the receiving bucket stores it.
-pub struct ReceivedVersion {
-    /// The metadata, without a part table.
-    pub meta: ObjectMeta,
-    /// The number and metadata of each part.
-    pub parts: Vec<(u16, ObjectMeta)>,
-}
-
 /// Refuses a locked version for a bucket that could not show or lift its lock.
-pub(super) fn check_lock_support(meta: &ObjectMeta, bucket: &Bucket) -> Result<(), S3Error> {
+pub fn check_lock_support(meta: &ObjectMeta, bucket: &Bucket) -> Result<(), S3Error> {
     if meta.lock != Default::default() && bucket.settings.lock.is_none() {
         return Err(S3Error::new(
             ErrorCode::InvalidBucketState,
@@ -99,8 +93,20 @@ pub(super) fn check_lock_support(meta: &ObjectMeta, bucket: &Bucket) -> Result<(
     Ok(())
 }
 
-/// Refuses tags and locks that no S3 request can set, and that policies would therefore misjudge.
+/// Refuses metadata, tags and locks that no S3 request can set. Policies would misjudge them, and
+/// listings and quotas rely on their limits.
 fn check_attributes(meta: &ObjectMeta) -> Result<(), S3Error> {
+    let user_bytes: usize = meta.user.iter().map(|(name, value)| name.len() + value.len()).sum();
+    let header_bytes: usize = meta.headers.iter().map(|(_, value)| value.len() + 1).sum();
+    if user_bytes > USER_METADATA_BYTES_MAX || header_bytes + meta.seal.len() > HEAD_BYTES_MAX {
+        return Err(ErrorCode::MetadataTooLarge.into());
+    }
+    let values = meta.user.iter().map(|(_, value)| value).chain(meta.headers.iter().map(|(_, value)| value));
+    if meta.user.iter().any(|(name, _)| name.is_empty())
+        || values.flatten().any(|byte| b"\0\r\n".contains(byte))
+    {
+        return Err(malformed("its metadata cannot stand in a header"));
+    }
     let tags = tags::checked(TagSet::decode(&meta.tags).pairs().to_vec(), OBJECT_TAGS_MAX)?;
     if tags.encode() != *meta.tags {
         return Err(malformed("its tags are unreadable"));
@@ -145,7 +151,12 @@ impl VersionManifest {
         for (number, part) in parts.into_iter().flatten() {
             encoded_parts.push((*number, encode(part.clone()).await?));
         }
-        Ok(Self { row: encode(meta).await?, parts: encoded_parts, has_bodies: parts.is_some() })
+        Ok(Self {
+            row: encode(meta).await?,
+            parts: encoded_parts,
+            has_bodies: parts.is_some(),
+            has_replica_key: overrides.kms_key.is_some(),
+        })
     }
 
     /// Validates the manifest, and converts it for `bucket`.
@@ -155,20 +166,13 @@ impl VersionManifest {
         (bucket, transport): (&Bucket, &TransportKey),
         origin: Origin,
     ) -> Result<ReceivedVersion, S3Error> {
-        let decode = |row: &String| {
-            let bytes = base64::decode(row.as_bytes()).filter(|bytes| bytes.len() <= ROW_BYTES_MAX);
-            let meta = bytes.and_then(|bytes| codec::decode(&bytes));
-            let meta = meta.filter(|meta| meta.seal.is_empty() || KeyEnvelope::decode(&meta.seal).is_some());
-            let meta = meta.ok_or_else(|| malformed("a row is unreadable"))?;
-            // Part tables and pointers would let the sender read the bodies of other objects.
-            Ok::<_, S3Error>(ObjectMeta { parts: None, tier: None, replaces_ms: None, ..meta })
-        };
-        let parts = self.parts.iter().map(|(number, row)| Ok((*number, part_fields(decode(row)?))));
+        let decode = |row: &String| base64::decode(row.as_bytes()).unwrap_or_default();
+        let parts = self.parts.iter().map(|(number, row)| (*number, decode(row)));
         let mut version =
-            ReceivedVersion { meta: decode(&self.row)?, parts: parts.collect::<Result<_, S3Error>>()? };
-        version.validate(self.has_bodies).map_err(malformed)?;
+            ReceivedVersion::decode(&decode(&self.row), parts, self.has_bodies).map_err(malformed)?;
         if let Some(seal) = KeyEnvelope::decode(&version.meta.seal)
-            && let Some((method, kek)) = receiving_kek(state, bucket, origin, seal.method).await?
+            && let Some((method, kek)) =
+                receiving_kek(state, bucket, origin, seal.method, self.has_replica_key).await?
         {
             for meta in version.parts.iter_mut().map(|(_, part)| part).chain([&mut version.meta]) {
                 let key = KeyEnvelope::decode(&meta.seal)
@@ -200,12 +204,6 @@ impl VersionManifest {
     }
 }
 
-/// Drops the fields that no part has, whose memory would otherwise be charged to nobody.
-fn part_fields(row: ObjectMeta) -> ObjectMeta {
-    let ObjectMeta { size, modified_ms, etag, storage_class, checksum, crc64nvme, seal, .. } = row;
-    ObjectMeta { modified_ms, storage_class, checksum, crc64nvme, seal, ..ObjectMeta::new(size, etag.md5) }
-}
-
 /// Reduces an overlong key id to the name that it stands for, because every part repeats it.
 fn bounded_key_id(id: &str) -> Box<str> {
     let id = if id.len() > KEY_ID_BYTES_MAX { stria_iam::kms_key_name(id) } else { id };
@@ -224,63 +222,28 @@ async fn receiving_kek(
     bucket: &Bucket,
     origin: Origin,
     sent: Method,
+    has_replica_key: bool,
 ) -> Result<Option<(Method, Kek)>, S3Error> {
     let kms = Kms(state);
+    let missing_key = |message| S3Error::new(ErrorCode::KmsNotFoundException, message);
     let (encryption, context) = match sent {
         Method::Client if origin == Origin::Rule && bucket.settings.blocks_client_keys => {
             return Err(S3Error::new(ErrorCode::InvalidRequest, "The destination bucket blocks SSE-C."));
         }
         Method::Client => return Ok(None),
         Method::Bucket { .. } => (DefaultEncryption::Server, "".into()),
-        // A built-in key would put the copy beyond the reach of a revocation.
-        Method::Named { name, is_external: true, .. }
-            if origin == Origin::Site && !kms.is_external(&name) =>
-        {
-            return Err(S3Error::new(
-                ErrorCode::KmsNotFoundException,
-                format!("This site has no external key {name}."),
-            ));
+        Method::Named { name, .. } if has_replica_key && !kms.has_key(&name) => {
+            return Err(missing_key(format!("The destination has no key {name}.")));
         }
-        // A rule's replica gets the default key if this store has no key of that name.
+        // A built-in key would put the copy beyond the reach of a revocation.
+        Method::Named { name, is_external: true, .. } if !has_replica_key && !kms.is_external(&name) => {
+            return Err(missing_key(format!("The destination has no external key {name}.")));
+        }
+        // One built-in key protects as well as another, so a rule's replica may get the default.
         Method::Named { name, by_bucket, context, .. } => {
             let is_known = origin == Origin::Site || kms.has_key(&name);
             (DefaultEncryption::Kms { key: is_known.then_some(name), by_bucket }, context)
         }
     };
-    kms.current_kek(bucket.bucket_id(), &encryption, context).await.map(Some)
-}
-
-impl ReceivedVersion {
-    /// Checks everything that readers of a row take for granted.
-    pub(super) fn validate(&self, has_bodies: bool) -> Result<(), &'static str> {
-        let Self { meta, parts } = self;
-        let method = |meta: &ObjectMeta| KeyEnvelope::decode(&meta.seal).map(|seal| seal.method);
-        let is_valid_part = |(number, part): &(u16, ObjectMeta)| {
-            (1..=PART_COUNT_MAX).contains(number)
-                && part.size <= PUT_BYTES_MAX
-                && method(part) == method(meta)
-        };
-        let dates =
-            parts.iter().map(|(_, part)| part.modified_ms).chain(meta.lock.retention.map(|it| it.until_ms));
-        match () {
-            () if meta.version.is_none() => Err("it is no version"),
-            () if dates.chain([meta.modified_ms]).any(|date_ms| date_ms > DATE_MS_MAX) => {
-                Err("a date is out of range")
-            }
-            () if meta.tags.len() > 16 << 10 => Err("its tags are too long"),
-            () if meta.is_delete_marker && (meta.size > 0 || !parts.is_empty()) => {
-                Err("a delete marker has a body")
-            }
-            () if !has_bodies => Ok(()),
-            () if usize::from(meta.etag.part_count) != parts.len() => Err("the number of parts is wrong"),
-            () if parts.is_empty() && meta.size > PUT_BYTES_MAX => Err("it is too large"),
-            () if !parts.iter().all(is_valid_part) || !parts.is_sorted_by(|a, b| a.0 < b.0) => {
-                Err("a part is invalid")
-            }
-            () if !parts.is_empty() && parts.iter().map(|(_, part)| part.size).sum::<u64>() != meta.size => {
-                Err("the sizes of the parts do not add up")
-            }
-            () => Ok(()),
-        }
-    }
+    kms.current_kek(bucket, &encryption, context).await.map(Some)
 }

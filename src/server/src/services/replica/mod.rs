@@ -18,21 +18,25 @@ use stria_bucket::{
 };
 use stria_engine::{
     EngineError,
-    calls::ObjectLocator,
-    object::ObjectMeta,
+    calls::{Lookup, ObjectLocator},
+    object::{ObjectMeta, VersionSelector},
     outbox::{JobResult, ReplicationTask, SentVersion, Task},
     replica::{DestinationState, ReplicationStatus, VersionState},
 };
+use stria_env::sync::Permit;
 use stria_gateway::{
-    auth::{required_access, services::may_account},
+    auth::background::BackgroundCaller,
+    conn::failure::Failure,
     context::{
         CoreState,
         remotes::{BufferedResponse, Endpoint, Lane, Remotes},
     },
+    handlers::remotes::not_granted,
 };
 use stria_meta::Bucket;
 use stria_outbox::Delivery;
 use stria_remote::{HttpRequest, RequestBody};
+use stria_s3::S3Error;
 use tokio::sync::mpsc;
 
 use self::stria::StriaDestination;
@@ -63,8 +67,57 @@ impl Transfer<'_> {
             return &NONE;
         };
         let by_key = || target.rules.iter().find(|rule| key.starts_with(rule.prefix.as_bytes()));
-        let rule = target.rule_for(key, &meta.tags, meta.is_delete_marker).or_else(by_key);
+        let rule = target.rule_for(key, &meta.tags, meta.version_kind()).or_else(by_key);
         rule.map_or(&NONE, |rule| &rule.overrides)
+    }
+
+    fn author(&self) -> Result<BackgroundCaller<'_>, JobError> {
+        Ok(BackgroundCaller::author_of(&self.courier.state, &self.source, "replication")
+            .map_err(Failure::from)?)
+    }
+
+    /// Checks that the rule may read a version and use its remote. A local destination checks the
+    /// write itself.
+    async fn authorize(&self, meta: &ObjectMeta) -> Result<(), JobError> {
+        let (state, author) = (&self.courier.state, self.author()?);
+        let object = (&*self.source, &*String::from_utf8_lossy(&self.task.key));
+        let denied = |error: S3Error| JobError::Permanent(error.message().to_owned());
+        let owner = stria_engine::codec::owner_of_acl(&meta.acl);
+        if !owner.is_empty() && owner != self.source.owner.as_bytes() && !meta.is_delete_marker {
+            let read = BackgroundCaller::owner_of(state, &self.source).check_read(object, meta, false);
+            read.map_err(|_| JobError::Permanent("the bucket's owner may not read this object".into()))?;
+        }
+        // A delete marker reveals only its key, whichever account has put it.
+        let marker = meta.is_delete_marker.then(|| ObjectMeta { acl: Box::default(), ..meta.clone() });
+        author.check_read(object, marker.as_ref().unwrap_or(meta), false).map_err(denied)?;
+        if let Err(error) = author.check_read(object, meta, true)
+            && !meta.is_delete_marker
+            && !self.is_current(meta).await?
+        {
+            return Err(denied(error));
+        }
+        if let Destination::RemoteBucket(id, bucket) = &self.delivery.job.destination {
+            let remote = state.snapshot.borrow().services.remote_by_id(*id).cloned();
+            let remote = remote.ok_or_else(|| JobError::unavailable("the remote was removed"))?;
+            author.check_remote(&remote.name).map_err(denied)?;
+            if !remote.admits_replicas(&self.source.owner, bucket) {
+                return Err(denied(not_granted(&remote, bucket)));
+            }
+        }
+        Ok(())
+    }
+
+    async fn is_current(&self, meta: &ObjectMeta) -> Result<bool, EngineError> {
+        let lookup = Lookup { locator: self.locator.clone(), version: VersionSelector::Current, body: false };
+        match self.courier.state.gateway.call(self.locator.pg, lookup).await {
+            Err(EngineError::NoSuchKey | EngineError::IsDeleteMarker { .. }) => Ok(false),
+            found => Ok(found?.meta.version == meta.version),
+        }
+    }
+
+    /// Waits for the memory to send a version.
+    async fn reserve_memory(&self, meta: &ObjectMeta) -> Vec<Permit> {
+        self.courier.reserve_transfer(&self.source.owner, &self.delivery.job.destination, meta).await
     }
 
     /// The recorded progress of a version towards this job's destination.
@@ -90,7 +143,7 @@ pub(super) async fn send(
     let locator = ObjectLocator { pg: delivery.pg, bucket: source.bucket_id(), key: task.key.clone() };
     let rules = state.outbox_rules(locator.bucket);
     let transfer = &Transfer { courier, delivery, task, source, rules, locator };
-    let version = state.router.engine().version_state(&transfer.locator, task.version).await?;
+    let version = state.router.engine().replication().version_state(&transfer.locator, task.version).await?;
     let is_check = matches!(delivery.job.task, Task::Verify(_));
     if let (VersionState::Present(meta), false) = (&version, is_check) {
         // An earlier job of the version has already sent its present state.
@@ -99,7 +152,13 @@ pub(super) async fn send(
         {
             return Ok(JobResult::Done);
         }
-        check_readable(transfer, meta)?;
+        let is_rule = !matches!(delivery.job.destination, Destination::Site(_));
+        if is_rule {
+            transfer.authorize(meta).await?;
+        }
+        if is_rule && state.router.engine().replication().is_echo(&transfer.locator, meta).await? {
+            return Ok(JobResult::Sent(sent(meta)));
+        }
     }
     let destination = match &delivery.job.destination {
         Destination::LocalBucket(id, name) => StriaDestination::Local(*id, name),
@@ -121,28 +180,6 @@ pub(super) async fn send(
         }
     };
     if is_check { Ok(JobResult::Done) } else { destination.send(transfer, version).await }
-}
-
-/// Refuses to copy another account's object that the bucket's owner may not read.
-fn check_readable(transfer: &Transfer<'_>, meta: &ObjectMeta) -> Result<(), JobError> {
-    let (source, key) = (&*transfer.source, &*String::from_utf8_lossy(&transfer.task.key));
-    let owner = stria_engine::codec::owner_of_acl(&meta.acl);
-    let is_exempt = owner.is_empty()
-        || owner == source.owner.as_bytes()
-        || meta.is_delete_marker
-        || matches!(transfer.delivery.job.destination, Destination::Site(_));
-    if is_exempt
-        || may_account(
-            &transfer.courier.state,
-            &source.owner,
-            (source, key),
-            required_access::READ,
-            Some(meta),
-        )
-    {
-        return Ok(());
-    }
-    Err(JobError::Permanent("the bucket's owner may not read this object".into()))
 }
 
 /// The channel through which a request's body reaches the service thread.

@@ -8,29 +8,28 @@ use stria_base::hlc::HLC_SKEW_MS_MAX;
 use stria_bucket::DefaultEncryption;
 use stria_engine::{
     EngineError,
-    calls::{AbortUpload, CreateUpload, ListParts, ObjectLocator, PickedPart, PutPart, UploadLocator},
+    calls::ObjectLocator,
     lock::Retention,
     object::ObjectMeta,
     replica::{
-        Arrival, MergeApproval, MergeOutcome, MergeReplica, PutReplica, ReplicaUpload,
+        Arrival, MergeApproval, MergeOutcome, MergeReplica, SenderId,
         merge::{merge_registers, stamps_of},
     },
 };
-use stria_env::Env;
 use stria_gateway::{
     auth::replica::{NewVersion, Sender},
     conn::failure::Failure,
     context::CoreState,
-    handlers::quota_reservation::QuotaReservation,
-    identity::keyring::BodyEncryption,
 };
 use stria_meta::Bucket;
 use stria_s3::{ErrorCode, S3Error};
-use stria_sse::{Kek, KeyEnvelope, Method};
-use stria_store::NewBody;
+use stria_sse::{KeyEnvelope, Method};
 
 use super::message::{Origin, ReceivedVersion, malformed};
-use crate::services::bodies::{BodyFeed, current_kek, default_retention, write_body};
+use crate::services::{
+    bodies::{BodyFeed, default_retention},
+    object_writer::{CommitMode, ObjectWriter},
+};
 
 /// Above this size, a receiver checks whether it has the version before it takes the bodies.
 const UNCHECKED_BYTES_MAX: u64 = 1 << 20;
@@ -125,109 +124,67 @@ impl Receiver<'_> {
         Ok(())
     }
 
-    /// Stores a version with the bodies in `feed`, or merges it if it is here already.
-    pub async fn store(&self, version: ReceivedVersion, feed: &mut impl BodyFeed) -> Result<(), Failure> {
-        let (sent, ReceivedVersion { mut meta, parts }) = (version.meta.clone(), version);
-        // A replica gets at least the protection that its bucket gives every new object.
-        let has_defaults = self.origin != Origin::Site && !meta.is_delete_marker;
+    /// Authorizes a new version, and returns its writer.
+    pub(super) async fn begin(
+        &self,
+        meta: &mut ObjectMeta,
+        mode: CommitMode,
+    ) -> Result<ObjectWriter<'_>, Failure> {
+        let writer = self.writer(meta, mode).await?;
+        self.admit(meta, writer.method())?;
+        if let Some(sender) = self.sender {
+            let sender = match (self.origin, meta.version) {
+                (Origin::Import { .. }, Some(version)) => SenderId::of_import(version.id),
+                _ => sender.id(),
+            };
+            let arrival = Arrival { time_ms: self.state.now_ms(), sender };
+            meta.replication.get_or_insert_default().arrival = Some(arrival);
+        }
+        Ok(writer)
+    }
+
+    /// Returns a writer that gives a version at least the protection of every new object.
+    pub(super) async fn writer(
+        &self,
+        meta: &ObjectMeta,
+        mode: CommitMode,
+    ) -> Result<ObjectWriter<'_>, S3Error> {
+        let has_defaults = self.origin != Origin::Site && !meta.is_delete_marker && meta.seal.is_empty();
         let required = matches!(self.origin, Origin::Import { is_encrypted: true, .. })
             .then_some(&DefaultEncryption::Server);
-        let default = self
-            .bucket
-            .settings
-            .encryption
-            .as_ref()
-            .or(required)
-            .filter(|_| has_defaults && meta.seal.is_empty());
-        let encryption = current_kek(self.state, self.bucket, default).await?;
-        self.admit(&mut meta, encryption.as_ref().map(|(method, _)| method))?;
-        if meta.size > UNCHECKED_BYTES_MAX && self.merge_admitted(&sent).await? {
-            return Ok(());
-        }
-        let put = if parts.is_empty() {
-            let (body, room) =
-                write_body(self.state, (&self.locator, false), &mut meta, encryption.as_ref(), feed).await?;
-            feed.fill_in(&mut meta);
-            self.put(meta, (body, room), None).await
-        } else {
-            self.store_parts((meta, parts), encryption.as_ref(), feed).await?
-        };
+        let default = self.bucket.settings.encryption.as_ref().or(required).filter(|_| has_defaults);
+        ObjectWriter::new(self.state, (self.bucket, &self.locator), mode, default).await
+    }
+
+    /// Returns whether a large version is here already, so that its bodies need not be read.
+    pub(super) async fn has_large(&self, sent: &ObjectMeta) -> Result<bool, Failure> {
+        Ok(sent.size > UNCHECKED_BYTES_MAX && self.merge_admitted(sent).await?)
+    }
+
+    /// Turns the refusal of a version that is here already into a merge.
+    pub(super) async fn settle(
+        &self,
+        sent: &ObjectMeta,
+        put: Result<(), EngineError>,
+    ) -> Result<(), Failure> {
         match put {
-            Err(EngineError::VersionExists) if self.merge_admitted(&sent).await? => Ok(()),
+            Err(EngineError::VersionExists) if self.merge_admitted(sent).await? => Ok(()),
             result => Ok(result?),
         }
     }
 
-    async fn put(
-        &self,
-        mut meta: ObjectMeta,
-        (body, room): (NewBody, Option<QuotaReservation>),
-        upload: Option<ReplicaUpload>,
-    ) -> Result<(), EngineError> {
-        if let Some(sender) = self.sender {
-            let arrival = Arrival { time_ms: self.state.now_ms(), sender: sender.id() };
-            meta.replication.get_or_insert_default().arrival = Some(arrival);
+    /// Stores a version with the bodies in `feed`, or merges it if it is here already.
+    pub async fn store(&self, version: ReceivedVersion, feed: &mut impl BodyFeed) -> Result<(), Failure> {
+        let (sent, ReceivedVersion { mut meta, parts }) = (version.meta.clone(), version);
+        let writer = self.begin(&mut meta, CommitMode::Replica).await?;
+        if self.has_large(&sent).await? {
+            return Ok(());
         }
-        let (locator, reservation) =
-            (self.locator.clone(), room.as_ref().map(QuotaReservation::id).transpose()?);
-        self.state.gateway.call(locator.pg, PutReplica { locator, meta, body, upload, reservation }).await?;
-        QuotaReservation::spent(room);
-        Ok(())
-    }
-
-    /// Stores the parts through an upload, which is aborted unless it becomes the version. The
-    /// inner result is that of the commit.
-    async fn store_parts(
-        &self,
-        (mut meta, parts): (ObjectMeta, Vec<(u16, ObjectMeta)>),
-        encryption: Option<&(Method, Kek)>,
-        feed: &mut impl BodyFeed,
-    ) -> Result<Result<(), EngineError>, Failure> {
-        let (gateway, locator, pg) = (&self.state.gateway, &self.locator, self.locator.pg);
-        encryption
-            .iter()
-            .for_each(|(method, kek)| meta.seal = BodyEncryption::new(method.clone(), kek).seal.encode());
-        let create = CreateUpload {
-            locator: locator.clone(),
-            random: self.state.env.random(),
-            meta: ObjectMeta::of_replica_upload(),
+        let mut parts = parts.into_iter();
+        let put = match parts.len() {
+            0 => writer.write_whole(meta, feed).await?,
+            _ => writer.write_parts(meta, feed, async |_| Ok(parts.next())).await?,
         };
-        let upload = UploadLocator { locator: locator.clone(), id: gateway.call(pg, create).await? };
-        let stored = async {
-            for (number, mut part) in parts {
-                let (body, room) =
-                    write_body(self.state, (locator, true), &mut part, encryption, feed).await?;
-                feed.fill_in(&mut part);
-                let reservation = room.as_ref().map(QuotaReservation::id).transpose()?;
-                gateway
-                    .call(pg, PutPart { upload: upload.clone(), number, meta: part, body, reservation })
-                    .await?;
-                QuotaReservation::spent(room);
-            }
-            feed.fill_in(&mut meta);
-            let listed = gateway
-                .call(pg, ListParts { upload: upload.clone(), after: 0, parts_max: usize::MAX })
-                .await?
-                .parts;
-            // A client may abort the upload at any time.
-            let is_intact = listed.len() == usize::from(meta.etag.part_count)
-                && listed.iter().map(|part| part.meta.size).sum::<u64>() == meta.size;
-            if !is_intact {
-                return Err(EngineError::ConcurrentUpdate.into());
-            }
-            let parts = listed
-                .iter()
-                .map(|it| PickedPart { number: it.number, meta_hash: it.meta_hash, bytes: it.meta.size })
-                .collect();
-            let room =
-                QuotaReservation::get(self.state, locator, stria_base::Amount { bytes: 0, objects: 1 })
-                    .await?;
-            Ok(self.put(meta, (NewBody::None, room), Some(ReplicaUpload { id: upload.id, parts })).await)
-        };
-        let stored = stored.await;
-        if !matches!(stored, Ok(Ok(()))) {
-            drop(gateway.call(pg, AbortUpload { upload }).await);
-        }
-        stored
+        self.settle(&sent, put).await
     }
 }

@@ -31,7 +31,7 @@ use stria_s3::{
 };
 use stria_sse::{Kek, KeyEnvelope, Method};
 
-use super::{BodySender, RESPONSE_BYTES_MAX, Transfer, check_readable, sent, upload};
+use super::{BodySender, RESPONSE_BYTES_MAX, Transfer, sent, upload};
 use crate::services::{
     bodies::{OpenVersion, completion_document},
     courier::JobError,
@@ -115,7 +115,9 @@ impl S3Destination<'_> {
     /// Sends our newest version of the key again, unless it is the endpoint's current one.
     async fn check_current(&self) -> Result<(), JobError> {
         let engine = self.transfer.courier.state.router.engine();
-        let Some(newest) = engine.newest_version_meta(&self.transfer.locator).await? else { return Ok(()) };
+        let Some(newest) = engine.replication().newest_version_meta(&self.transfer.locator).await? else {
+            return Ok(());
+        };
         // A pending version is on its way, and one that no rule covers stays here.
         if self
             .transfer
@@ -135,8 +137,8 @@ impl S3Destination<'_> {
                 })
             }
         };
-        if !is_current {
-            check_readable(self.transfer, &newest)?;
+        if !is_current && !engine.replication().is_echo(&self.transfer.locator, &newest).await? {
+            self.transfer.authorize(&newest).await?;
             self.create(newest).await?;
         }
         Ok(())
@@ -231,7 +233,7 @@ impl S3Destination<'_> {
 
     /// Creates a copy of a version, and returns the id that the endpoint has given it.
     async fn create(&self, meta: ObjectMeta) -> Result<Option<String>, JobError> {
-        let Transfer { courier, delivery, locator, .. } = self.transfer;
+        let Transfer { courier, locator, .. } = self.transfer;
         if meta.is_delete_marker {
             return Ok(version_id(&successful(self.fetch(self.request("DELETE", &[])).await?)?));
         }
@@ -245,7 +247,7 @@ impl S3Destination<'_> {
             }
             None => None,
         };
-        let _memory = courier.reserve_transfer(&delivery.job.destination, &meta).await;
+        let _memory = self.transfer.reserve_memory(&meta).await;
         let version = OpenVersion::open(&courier.state, locator, meta).await?;
         let headers = self.headers_of(&version.meta, method.as_ref());
         // The ETag of an object under SSE-KMS is not its MD5.
@@ -262,8 +264,9 @@ impl S3Destination<'_> {
         let created = successful(
             self.fetch(HttpRequest { headers, ..self.request("POST", &[("uploads", "")]) }).await?,
         )?;
-        let id = created
+        let id = &created
             .element("UploadId")
+            .filter(|id| id.len() <= 1024)
             .ok_or_else(|| JobError::unavailable("the response names no upload"))?;
         let completed = self.put_parts(&source, id).await;
         if completed.is_err() {
@@ -281,10 +284,11 @@ impl S3Destination<'_> {
         for (index, (number, _)) in source.version.parts.iter().enumerate() {
             let request =
                 self.request("PUT", &[("partNumber", &number.to_string()), ("uploadId", upload_id)]);
-            etags.push((
-                number,
-                self.put_body(source, index, request).await?.header("etag").unwrap_or_default().to_owned(),
-            ));
+            let response = self.put_body(source, index, request).await?;
+            let etag = response.part_etag().ok_or_else(|| {
+                JobError::Permanent("the destination has returned no valid ETag for a part".into())
+            })?;
+            etags.push((number, etag.to_owned()));
         }
         let document = completion_document(etags.into_iter().map(|(number, etag)| (*number, etag)));
         self.send_document(self.request("POST", &[("uploadId", upload_id)]), document).await

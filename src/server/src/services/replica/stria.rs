@@ -27,7 +27,7 @@ use super::{
     sent, upload,
 };
 use crate::services::{
-    bodies::{BodyFeed, BodyReader, OpenVersion, locate, stored_bytes},
+    bodies::{LocalFeed, OpenVersion, locate, stored_bytes},
     courier::JobError,
     reports::check_stored_here,
 };
@@ -37,6 +37,10 @@ const HELLO_VALID_MS: u64 = 300_000;
 
 /// Whether an S3 remote is a Stria server.
 pub(super) async fn is_stria(state: &CoreState, endpoint: &Arc<Endpoint>) -> Result<bool, RemoteError> {
+    // Exact replicas wrap their data keys with the remote's secret, which a login keeps changing.
+    if endpoint.config.login.is_some() {
+        return Ok(false);
+    }
     if let Some(is_stria) = endpoint.is_stria(state.now_ms() - HELLO_VALID_MS) {
         return Ok(is_stria);
     }
@@ -82,7 +86,7 @@ impl StriaDestination<'_> {
         if (has_changed || transfer.task.is_resend) && self.put(transfer, &meta, None).await? {
             return Ok(JobResult::Sent(sent(&meta)));
         }
-        let _memory = transfer.courier.reserve_transfer(&transfer.delivery.job.destination, &meta).await;
+        let _memory = transfer.reserve_memory(&meta).await;
         let version = OpenVersion::open(&transfer.courier.state, &transfer.locator, meta).await?;
         self.put(transfer, &version.meta, Some(&version)).await?;
         Ok(JobResult::Sent(sent(&version.meta)))
@@ -118,7 +122,7 @@ impl StriaDestination<'_> {
         let bucket =
             &*bucket.ok_or_else(|| JobError::Permanent("the destination bucket was deleted".into()))?;
         let key = &*String::from_utf8_lossy(&transfer.task.key);
-        let sender = Sender::of_rule(state, source, bucket, key);
+        let sender = Sender::of_rule(state, (source, transfer.author()?), bucket, key);
         sender.check_could_send().map_err(Failure::from)?;
         check_stored_here(state, bucket).map_err(Failure::from)?;
         let version =
@@ -131,7 +135,7 @@ impl StriaDestination<'_> {
             sender: Some(&sender),
         };
         let Some(bodies) = bodies else { return Ok(receiver.merge(&version.meta).await?) };
-        receiver.store(version, &mut LocalFeed { version: bodies, index: 0, reader: None }).await?;
+        receiver.store(version, &mut LocalFeed::new(bodies)).await?;
         Ok(true)
     }
 }
@@ -208,26 +212,4 @@ async fn send_bodies(
     }
     sender.send(joined.into()).await;
     Ok(())
-}
-
-/// Feeds the stored bodies of a local version to a bucket of the same store.
-struct LocalFeed<'a> {
-    version: &'a OpenVersion,
-    index: usize,
-    reader: Option<BodyReader>,
-}
-
-impl BodyFeed for LocalFeed<'_> {
-    async fn read(&mut self, bytes: usize) -> Result<Bytes, Failure> {
-        let reader = match &mut self.reader {
-            Some(reader) => reader,
-            empty => empty.insert(self.version.read(self.index, None).await?),
-        };
-        reader.read(bytes).await
-    }
-
-    async fn end_body(&mut self) -> Result<(), Failure> {
-        (self.index, self.reader) = (self.index + 1, None);
-        Ok(())
-    }
 }

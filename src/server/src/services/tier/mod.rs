@@ -10,22 +10,24 @@ pub(super) mod restore;
 mod segment_writer;
 
 use std::{
-    cell::RefCell,
+    cell::{Cell, RefCell},
     collections::{BTreeMap, BTreeSet},
     rc::Rc,
     sync::Arc,
 };
 
 use stria_base::{BucketId, PgId, Throttle};
+use stria_bucket::events::EventName;
 use stria_engine::{
     EngineError,
     object::StorageClass,
-    tier::{ListSegments, PassOutcome, PassRequest, RunTierPass, SegmentKey},
+    tier::{ListSegments, PassOutcome, PassRequest, RunTierPass, SegmentId, SegmentKey},
 };
 use stria_env::Env;
 use stria_gateway::context::{CoreState, ShardState};
-use stria_jobs::{Job, JobError, Priority, Schedule};
+use stria_jobs::{Job, JobError, Priority, Progress, Schedule};
 use stria_meta::{Bucket, services::Tier};
+use stria_placement::Fullness;
 use stria_remote::RemoteError;
 
 use self::pass::TierPass;
@@ -33,6 +35,13 @@ use self::pass::TierPass;
 const POLL_INTERVAL_NS: u64 = 250_000_000;
 /// The default of `--tier-grace`, in lifecycle days.
 const GRACE_DAYS: u64 = 7;
+
+/// Copies of objects that are read often may fill a shard up to this level, in percent.
+const COPIES_PERCENT_MAX: u64 = 65;
+/// A pass evicts them until the shard is below this level.
+const COPIES_KEPT_PERCENT: u64 = 75;
+/// At this level a pass starts at once.
+const EVICTION_PERCENT: u64 = 80;
 
 type BucketsById = BTreeMap<BucketId, Arc<Bucket>>;
 
@@ -43,6 +52,8 @@ enum TierError {
     Engine(#[from] EngineError),
     #[error("the tier of {}: {}", .0.name(), .1)]
     Remote(StorageClass, #[source] RemoteError),
+    #[error("the tier of {} lacks segment {}", .0.name(), .1)]
+    MissingSegment(StorageClass, SegmentId),
 }
 
 /// The time of each PG's next pass, in milliseconds since 1970. A PG without an entry is due.
@@ -63,12 +74,21 @@ fn grace_ms(state: &CoreState) -> u64 {
 }
 
 /// The tier of `class`, unless its remote is paused or this node's metadata may be stale. A
-/// restored backup has paused remotes, so it never changes the segments of its original.
+/// change also needs [`stria_gateway::context::tier::TierClient::check_owner`].
 fn writable_tier(state: &CoreState, class: StorageClass) -> Option<Arc<Tier>> {
     let is_active = |tier: &Arc<Tier>| {
         state.snapshot.borrow().services.remote_by_id(tier.remote).is_some_and(|it| !it.is_paused)
     };
     state.tier(class).filter(|tier| is_active(tier) && state.shared.lease.allows_writes())
+}
+
+/// Whether this shard stays below `percent` of its capacity with `bytes` more, and no node of the
+/// cluster is nearly full.
+fn is_below(state: &ShardState, percent: u64, bytes: u64) -> bool {
+    let usage = state.router.engine().store().space_usage();
+    let snapshot = state.snapshot.borrow();
+    usage.used_bytes + bytes < (usage.used_bytes + usage.available_bytes) / 100 * percent
+        && snapshot.cluster.storage_nodes().all(|(_, node)| node.space.fullness == Fullness::Normal)
 }
 
 /// Makes the passes of one core.
@@ -78,11 +98,19 @@ pub(super) struct TierJob {
     schedule: TierSchedule,
     /// The tiers for which `schedule` is valid.
     tiers: BTreeMap<String, Arc<Tier>>,
+    /// Whether passes have found no copy to evict, and the space has stayed short since.
+    has_no_copies: Cell<bool>,
 }
 
 impl TierJob {
     pub(super) fn new(state: Rc<ShardState>, throttle: Throttle, schedule: TierSchedule) -> Self {
-        Self { state, throttle, schedule, tiers: BTreeMap::new() }
+        Self { state, throttle, schedule, tiers: BTreeMap::new(), has_no_copies: Cell::new(false) }
+    }
+
+    /// Whether the space has become short enough to evict copies, or has stopped being short.
+    fn has_space_changed(&self) -> bool {
+        let percent = if self.has_no_copies.get() { COPIES_KEPT_PERCENT } else { EVICTION_PERCENT };
+        !self.tiers.is_empty() && is_below(&self.state, percent, 0) == self.has_no_copies.get()
     }
 
     fn has_new_tiers(&self) -> bool {
@@ -92,10 +120,20 @@ impl TierJob {
     fn is_pg_due(&self, pg: PgId) -> bool {
         let state = &self.state;
         self.schedule.0.borrow().get(&pg).is_none_or(|due_ms| *due_ms <= state.now_ms())
-            && !self.tiers.is_empty()
             && state.router.is_serving(pg)
             && !state.stopping.get()
             && !stria_peer::clock::is_wrong()
+    }
+
+    /// Whether any bucket needs passes. Without a tier, they only announce expired restores.
+    fn has_scheduled_passes(&self) -> bool {
+        let snapshot = self.state.snapshot.borrow();
+        !self.tiers.is_empty() || snapshot.outbox.values().any(|it| it.has_event(EventName::RestoreDelete))
+    }
+
+    fn needs_pass(&self, bucket: BucketId) -> bool {
+        let rules = self.state.outbox_rules(bucket);
+        !self.tiers.is_empty() || rules.is_some_and(|it| it.has_event(EventName::RestoreDelete))
     }
 
     /// Returns the buckets that have bodies or segments in `pg`.
@@ -108,6 +146,7 @@ impl TierJob {
             buckets.insert(key.bucket);
             after = SegmentKey::first_of(BucketId(key.bucket.0 + 1));
         }
+        buckets.retain(|bucket| self.needs_pass(*bucket));
         Ok(buckets)
     }
 
@@ -124,16 +163,16 @@ impl TierJob {
     /// Makes the passes that `stria tier run` waits for, at full speed.
     async fn serve_requests(&self) {
         let engine = self.state.router.engine();
-        while let Some(request) = engine.requested_tier_pass() {
+        while let Some(request) = engine.tiering().requested_tier_pass() {
             let failed_tiers = RefCell::default();
-            let pass = TierPass::new(
+            let mut pass = TierPass::new(
                 &self.state,
                 (request.pg, request.bucket),
                 &self.buckets_by_id(),
                 Throttle::time_share(100),
                 &failed_tiers,
             );
-            engine.finish_tier_pass(request, pass.run().await);
+            engine.tiering().finish_tier_pass(request, pass.run().await);
         }
     }
 
@@ -156,9 +195,9 @@ impl TierJob {
             .unwrap_or_default()
         {
             self.serve_requests().await;
-            let PassOutcome { error: failure, .. } =
-                TierPass::new(&self.state, (pg, bucket), buckets, self.throttle, failed_tiers).run().await;
-            error = error.or(failure);
+            let mut pass = TierPass::new(&self.state, (pg, bucket), buckets, self.throttle, failed_tiers);
+            error = error.or(pass.run().await.error);
+            self.has_no_copies.update(|has_none| has_none && !pass.has_evicted);
         }
         if error.is_some() || !failed_tiers.borrow().is_empty() {
             self.schedule
@@ -189,9 +228,10 @@ impl Job for TierJob {
 
     fn is_due(&self) -> bool {
         let engine = self.state.router.engine();
-        engine.requested_tier_pass().is_some()
+        engine.tiering().requested_tier_pass().is_some()
             || self.has_new_tiers()
-            || !self.tiers.is_empty() && engine.store().object_pgs().any(|pg| self.is_pg_due(pg))
+            || self.has_space_changed()
+            || self.has_scheduled_passes() && engine.store().object_pgs().any(|pg| self.is_pg_due(pg))
     }
 
     async fn run(&mut self) -> Result<(), JobError> {
@@ -199,9 +239,22 @@ impl Job for TierJob {
             self.tiers = self.state.snapshot.borrow().services.tiers.clone();
             self.schedule.0.borrow_mut().clear();
         }
+        if self.has_space_changed() {
+            // If the space is short, this stays true unless one of the following passes evicts.
+            self.has_no_copies.update(|has_none| !has_none);
+            if self.has_no_copies.get() {
+                self.schedule.0.borrow_mut().clear();
+            }
+        }
         self.serve_requests().await;
+        if !self.has_scheduled_passes() {
+            return Ok(());
+        }
         let (buckets, failed_tiers, mut result) = (self.buckets_by_id(), RefCell::default(), Ok(()));
-        for pg in Vec::from_iter(self.state.router.engine().store().object_pgs()) {
+        let pgs = Vec::from_iter(self.state.router.engine().store().object_pgs());
+        for (done, pg) in (0..).zip(pgs.iter().copied()) {
+            let progress = Progress { done, total: pgs.len() as u64, unit: "PGs" };
+            self.state.maintenance.scheduler().report(self.name(), progress);
             if self.is_pg_due(pg) {
                 result = result.and(self.visit(pg, &buckets, &failed_tiers).await);
             }

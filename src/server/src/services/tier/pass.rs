@@ -1,5 +1,5 @@
 //! One pass over the rows of a bucket in a PG: moves bodies to their tiers, rewrites sparse
-//! segments, drops expired restores, and collects garbage.
+//! segments, drops expired restores, scrubs segments and collects garbage.
 //!
 //! The pass reads the local rows, which may be outdated. Every change is a compare-and-set.
 
@@ -18,15 +18,17 @@ use stria_engine::{
     keys,
     object::{StorageClass, VersionSelector},
     rewrite::RowLocator,
-    tier::{BodyMove, BodyRow, MoveBody, PassOutcome, SegmentId},
+    tier::{BodyMove, BodyRow, MoveBody, PassOutcome, Restore, SegmentId},
 };
-use stria_env::{Env, sync::Permit};
+use stria_env::sync::Permit;
 use stria_gateway::context::{CoreState, ShardState};
 use stria_meta::Bucket;
+use stria_services::{BucketScan, garbage::GarbageCollector};
 
 use super::{
-    BucketsById, TierError,
-    garbage::GarbageCollector,
+    BucketsById, COPIES_KEPT_PERCENT, TierError,
+    garbage::BucketTiers,
+    grace_ms, is_below,
     segment_writer::{SegmentWriter, SourceBody},
     writable_tier,
 };
@@ -48,6 +50,8 @@ pub(super) struct TierPass<'a> {
     /// Held from the first body that the pass reads until it ends.
     writer_permit: Option<Permit>,
     outcome: PassOutcome,
+    /// Whether the pass has removed the local copy of a tiered body.
+    pub(super) has_evicted: bool,
 }
 
 impl<'a> TierPass<'a> {
@@ -59,14 +63,26 @@ impl<'a> TierPass<'a> {
         failed_tiers: &'a RefCell<BTreeSet<StorageClass>>,
     ) -> Self {
         let bucket = buckets.get(&bucket_id).cloned();
-        let (sparse, writers, writer_permit, outcome) = Default::default();
-        Self { state, pg, bucket_id, bucket, throttle, failed_tiers, sparse, writers, writer_permit, outcome }
+        let (sparse, writers, writer_permit, outcome, has_evicted) = Default::default();
+        Self {
+            state,
+            pg,
+            bucket_id,
+            bucket,
+            throttle,
+            failed_tiers,
+            sparse,
+            writers,
+            writer_permit,
+            outcome,
+            has_evicted,
+        }
     }
 
-    pub(super) async fn run(mut self) -> PassOutcome {
+    pub(super) async fn run(&mut self) -> PassOutcome {
         let is_deleted = self.state.snapshot.borrow().states.of(self.bucket_id) == BucketState::Gone;
         if is_deleted || self.bucket.is_some() {
-            self.collect_garbage().await;
+            self.collect_garbage(true).await;
         }
         if let Some(bucket) = self.bucket.clone() {
             let moved = self.move_bodies(&bucket).await;
@@ -78,7 +94,7 @@ impl<'a> TierPass<'a> {
         }
         if self.outcome.moved_bodies > 0 {
             // This brings the usage of the old and the new segments up to date.
-            self.collect_garbage().await;
+            self.collect_garbage(false).await;
         }
         let PassOutcome { moved_bodies, moved_bytes, deleted_segments, .. } = self.outcome;
         if moved_bodies + deleted_segments > 0 {
@@ -91,7 +107,7 @@ impl<'a> TierPass<'a> {
                 "finished a tiering pass"
             );
         }
-        self.outcome
+        std::mem::take(&mut self.outcome)
     }
 
     /// Remembers the first error, except those that say that a client has changed the object.
@@ -112,23 +128,29 @@ impl<'a> TierPass<'a> {
         }
     }
 
-    async fn collect_garbage(&mut self) {
-        let (state, bucket) = (&**self.state, self.bucket.clone());
-        let collector = GarbageCollector {
-            state,
-            pg: self.pg,
-            bucket_id: self.bucket_id,
-            bucket,
-            throttle: self.throttle,
-        };
+    async fn collect_garbage(&mut self, scrubs: bool) {
+        let state: &CoreState = self.state;
+        let tiers = &BucketTiers { state, pg: self.pg, bucket: self.bucket.clone() };
+        // Without the lease, the metadata may lack a resharding or a recovery.
+        let is_current = || state.shared.lease.allows_writes() && !state.stopping.get();
+        let guard = || is_current().then_some(()).ok_or(EngineError::Unreachable);
+        let scan = BucketScan::new(&state.gateway, (self.pg, self.bucket_id), self.throttle, &guard);
+        let collector = GarbageCollector { scan, tiers, grace_ms: grace_ms(state) };
         let segments = match collector.mark().await {
             Ok(segments) => segments,
             Err(error) => return self.record(Err(error.into())),
         };
-        for marked in segments {
+        for mut marked in segments {
+            if scrubs && !self.failed_tiers.borrow().contains(&marked.row.class) {
+                let scrubbed = collector.scrub(&mut marked).await;
+                self.record(scrubbed);
+            }
+            if marked.is_lost() {
+                self.record(Err(TierError::MissingSegment(marked.row.class, marked.key.id)));
+            }
             self.sparse.extend(marked.is_sparse().then_some(marked.key.id));
             if !self.failed_tiers.borrow().contains(&marked.row.class) {
-                let swept = collector.sweep(marked).await;
+                let swept = collector.sweep(marked, state.now_ms()).await;
                 self.outcome.deleted_segments += u64::from(matches!(swept, Ok(true)));
                 self.record(swept.map(drop));
             }
@@ -136,7 +158,7 @@ impl<'a> TierPass<'a> {
     }
 
     async fn move_bodies(&mut self, bucket: &Bucket) -> Result<(), TierError> {
-        let (state, mut rows) = (self.state, keys::objects_and_versions(self.bucket_id));
+        let (state, pg, mut rows) = (self.state, self.pg, keys::objects_and_versions(self.bucket_id));
         let archive = ledger_archive(state, bucket);
         let class_of = |class, modified_ms| match archive {
             Some((archived, before_ms)) if class == StorageClass::Standard && modified_ms <= before_ms => {
@@ -146,20 +168,22 @@ impl<'a> TierPass<'a> {
         };
         let is_cold =
             |head: &RowHead| class_of(head.storage_class, head.modified_ms) != StorageClass::Standard;
+        let is_primary = || !state.stopping.get() && state.router.is_serving(pg);
+        let guard = || is_primary().then_some(()).ok_or(EngineError::WrongShard);
+        let scan = BucketScan::new(&state.gateway, (pg, self.bucket_id), self.throttle, &guard);
         loop {
-            let begun_ns = state.env.mono_ns();
-            let Some(page) = state.router.engine().next_body_rows(self.pg, &mut rows, is_cold).await? else {
+            scan.begin_page().await?;
+            let Some(page) =
+                state.router.engine().tiering().next_body_rows(self.pg, &mut rows, is_cold).await?
+            else {
                 return Ok(());
             };
             for version in page {
-                if state.stopping.get() || !state.router.is_serving(self.pg) {
-                    return Err(EngineError::WrongShard.into());
-                }
+                guard()?;
                 let class = class_of(version.meta.storage_class, version.meta.modified_ms);
                 let placed = self.place_version(bucket, version, class).await;
                 self.record(placed);
             }
-            state.env.sleep(self.throttle.pause_ns(state.env.mono_ns() - begun_ns)).await;
         }
     }
 
@@ -172,11 +196,13 @@ impl<'a> TierPass<'a> {
     ) -> Result<(), TierError> {
         let (state, at) = (self.state, self.locate(&version));
         let (locator, mut opened) = (at.object().ok_or(EngineError::UnreadableRow)?, None);
-        let is_restored = version.meta.active_restore(state.now_ms()).is_some();
+        let is_restored = keeps_copy(state, &version);
         let mut parts = Vec::new();
         if let Some(mut rows) = version.meta.parts.as_ref().map(|table| keys::parts(self.bucket_id, table.id))
         {
-            while let Some(page) = state.router.engine().next_body_rows(self.pg, &mut rows, |_| true).await? {
+            while let Some(page) =
+                state.router.engine().tiering().next_body_rows(self.pg, &mut rows, |_| true).await?
+            {
                 parts.extend(page);
             }
         }
@@ -188,6 +214,7 @@ impl<'a> TierPass<'a> {
                     .gateway
                     .call(self.pg, MoveBody { row: self.locate(body), change: BodyMove::Evict })
                     .await?;
+                self.has_evicted = true;
             }
             let Some((expected, target)) = body.identity().zip(self.target_of(body, class, is_restored))
             else {
@@ -218,7 +245,7 @@ impl<'a> TierPass<'a> {
                 is_encrypted,
             };
             let reader = open.read(index, None).await?;
-            if self.writers.get(&target).is_some_and(|writer| !writer.has_room_for(reader.length)) {
+            if self.writers.get(&target).is_some_and(|writer| !writer.has_capacity_for(reader.length)) {
                 self.finish_segment(target).await?;
             }
             let writer = match self.writers.entry(target) {
@@ -260,6 +287,17 @@ impl<'a> TierPass<'a> {
 
     fn locate(&self, body: &BodyRow) -> RowLocator {
         RowLocator { pg: self.pg, bucket: self.bucket_id, row: body.row.clone() }
+    }
+}
+
+/// Whether the local copy of a tiered version stays. One that no client has requested yields to
+/// new data.
+fn keeps_copy(state: &ShardState, version: &BodyRow) -> bool {
+    match version.meta.active_restore(state.now_ms()) {
+        Some(Restore::Done { .. }) if !version.meta.storage_class.is_archive() => {
+            is_below(state, COPIES_KEPT_PERCENT, 0)
+        }
+        restore => restore.is_some(),
     }
 }
 

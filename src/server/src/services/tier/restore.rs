@@ -13,6 +13,7 @@ use stria_gateway::conn::failure::Failure;
 use stria_outbox::Delivery;
 use stria_s3::ErrorCode;
 
+use super::{COPIES_PERCENT_MAX, is_below};
 use crate::services::{
     bodies::{OpenVersion, locate, write_body},
     courier::{JobError, ServiceCourier},
@@ -20,8 +21,9 @@ use crate::services::{
 
 /// Makes one attempt. Each part that an attempt has fetched is kept for the next.
 ///
-/// A restore that cannot succeed is ended, so that the client can request it again. Any other error
-/// is retried without limit, because a job in the failed list would leave the restore ongoing.
+/// A restore that cannot succeed is ended, so that the client can request it again. So is
+/// the copy of an object that is read often, if space is short. Any other error is retried without
+/// limit, because a job in the failed list would leave the restore ongoing.
 pub(in crate::services) async fn run(
     courier: &ServiceCourier,
     delivery: &Delivery,
@@ -53,8 +55,13 @@ async fn restore(
     let Some(Restore::Ongoing { days }) = version.meta.active_restore(state.now_ms()) else {
         return Ok(JobResult::Done);
     };
-    let _memory = courier.reserve_transfer(&delivery.job.destination, &version.meta).await;
+    // Restores share the operator's tiers, so they count as the transfers of one account.
+    let _memory = courier.reserve_transfer("", &delivery.job.destination, &version.meta).await;
+    let is_requested = version.meta.storage_class.is_archive();
     let (until_ms, result) = match fetch_bodies(courier, &version).await {
+        Err(Failure::Error(error)) if !is_requested && error.code == ErrorCode::InsufficientStorage => {
+            (None, JobResult::Done)
+        }
         Ok(()) => {
             (Some(midnight_after(state.now_ms(), days.into(), state.shared.services.day_ms)), JobResult::Done)
         }
@@ -72,6 +79,9 @@ async fn restore(
 
 async fn fetch_bodies(courier: &ServiceCourier, version: &OpenVersion) -> Result<(), Failure> {
     let (state, locator) = (&courier.state, &version.locator);
+    if !version.meta.storage_class.is_archive() && !is_below(state, COPIES_PERCENT_MAX, version.meta.size) {
+        return Err(ErrorCode::InsufficientStorage.into());
+    }
     for (index, meta) in version.bodies().into_iter().enumerate() {
         let mut reader = version.read(index, None).await?;
         let Some(expected) = reader.tiered_identity() else { continue };

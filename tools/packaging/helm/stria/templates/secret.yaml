@@ -12,4 +12,5 @@ data:
   root-access-key: {{ get $kept "root-access-key" | default (randAlphaNum 20 | upper | b64enc) | quote }}
   root-secret-key: {{ get $kept "root-secret-key" | default (randAlphaNum 40 | b64enc) | quote }}
   cluster-secret: {{ get $kept "cluster-secret" | default (randBytes 32 | sha256sum | b64enc) | quote }}
+  metrics-token: {{ get $kept "metrics-token" | default (randAlphaNum 32 | b64enc) | quote }}
 {{- end }}

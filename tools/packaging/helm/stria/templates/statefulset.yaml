@@ -25,10 +25,11 @@ spec:
   template:
     metadata:
       labels: {{- include "stria.labels" . | nindent 8 }}
-      annotations: {{- toYaml .Values.podAnnotations | nindent 8 }}
+      {{- /* A change of the declarations restarts the pods, which apply them. */}}
+      {{- $checksum := empty .Values.setup | ternary dict (dict "stria/setup" (toJson .Values.setup | sha256sum)) }}
+      annotations: {{- merge $checksum .Values.podAnnotations | toYaml | nindent 8 }}
     spec:
       automountServiceAccountToken: false
-      # The variables of a service named stria would look like options.
       enableServiceLinks: false
       # Covers --shutdown-timeout and the final checkpoint.
       terminationGracePeriodSeconds: 90
@@ -76,6 +77,11 @@ spec:
             - name: STRIA_ROOT_SECRET_KEY
               valueFrom:
                 secretKeyRef: { name: {{ include "stria.secret" . | quote }}, key: root-secret-key }
+            {{- if not (hasKey .Values.options "metrics-token") }}
+            - name: STRIA_METRICS_TOKEN
+              valueFrom:
+                secretKeyRef: { name: {{ include "stria.secret" . | quote }}, key: metrics-token }
+            {{- end }}
             {{- if $isCluster }}
             - name: POD_NAME
               valueFrom:
@@ -88,6 +94,9 @@ spec:
             {{- end }}
             {{- with .Values.buckets }}
             - { name: STRIA_CREATE_BUCKET, value: {{ join "," . | quote }} }
+            {{- end }}
+            {{- if .Values.setup }}
+            - { name: STRIA_CONFIG, value: /setup/stria.toml }
             {{- end }}
             {{- if .Values.tlsSecret }}
             - { name: STRIA_TLS_CERT, value: /tls/tls.crt }
@@ -121,13 +130,20 @@ spec:
             capabilities: { drop: [ALL] }
           volumeMounts:
             - { name: data, mountPath: /data }
-            {{- if .Values.tlsSecret }}
-            - { name: tls, mountPath: /tls, readOnly: true }
+            {{- $secrets := dict "tls" .Values.tlsSecret "secrets" .Values.setupSecret "setup" (empty .Values.setup | ternary "" (print $name "-setup")) }}
+            {{- range $volume, $secret := $secrets }}
+            {{- if $secret }}
+            - { name: {{ $volume }}, mountPath: /{{ $volume }}, readOnly: true }
             {{- end }}
-      {{- if .Values.tlsSecret }}
+            {{- end }}
+      {{- if values $secrets | compact }}
       volumes:
-        - name: tls
-          secret: { secretName: {{ .Values.tlsSecret | quote }}, defaultMode: 288 }
+        {{- range $volume, $secret := $secrets }}
+        {{- if $secret }}
+        - name: {{ $volume }}
+          secret: { secretName: {{ $secret | quote }}, defaultMode: 288 }
+        {{- end }}
+        {{- end }}
       {{- end }}
   volumeClaimTemplates:
     - metadata:

@@ -4,7 +4,9 @@ use stria_engine::{
     calls::{FoundBody, Lookup},
     object::VersionSelector,
 };
+use stria_env::Env;
 use stria_pg::PinGuard;
+use stria_placement::{MapChange, PolicyChange};
 use stria_sim::{
     cluster::clients::{KEYS, get, locator, put},
     world::SimBuf,
@@ -91,5 +93,32 @@ fn a_thousand_stops_leak_no_task_buffer_or_shard() {
         // Periodic work has a few tasks and buffers at times, and stores keep some buffers.
         assert!(nodes.world.task_count() < idle.0 + 50, "{} tasks after {idle:?}", nodes.world.task_count());
         assert!(SimBuf::in_use() < idle.1 + 50, "{} buffers after {idle:?}", SimBuf::in_use());
+    });
+}
+
+/// A quorum of five replicas takes two backfills, which the primary admits one after the other.
+#[test]
+fn activation_admits_the_next_backfill_as_soon_as_one_has_finished() {
+    on_hosts(1, replicated(1, 6), async |nodes| {
+        nodes.change(&MapChange::SetPolicy(PolicyChange::Replicas(Some(5))));
+        assert!(nodes.wait_until_clean(60).await, "{}", nodes.describe());
+        let (primary, acting) = (nodes.primary(PG), nodes.acting(PG));
+        assert_eq!(acting.len(), 5);
+        // The first writes occupy the hung drives, so only the primary stores the last ones. After
+        // the power cut it has no log to send.
+        let replicas = || acting.iter().filter(|node| **node != primary);
+        replicas().for_each(|node| nodes.set_hung(*node, true));
+        for version in 1..=20 {
+            let writer = gateway(&nodes, primary);
+            writer.env().clone().spawn(async move { drop(put(&writer, KEY, version, 100).await) });
+            sleep(&nodes, SECOND_NS / 50).await;
+        }
+        nodes.kill(1, true);
+        replicas().for_each(|node| nodes.set_hung(*node, false));
+        for node in 1..=6 {
+            nodes.start(node).await;
+        }
+        sleep(&nodes, 15 * SECOND_NS).await;
+        assert!(nodes.is_serving(nodes.primary(PG), PG), "{}", nodes.describe());
     });
 }

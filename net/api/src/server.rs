@@ -1,0 +1,271 @@
+//! The messages of the admin routes about one server: health, scrubs, usage and background jobs.
+
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+/// The condition of a server.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Health {
+    /// `ok`, or the first problem: `stopping`, `starting`, `read-only`, `partitioned`, `wrong
+    /// clock`, `failing`, `degraded` or `full`.
+    pub status: String,
+    /// Its release.
+    pub version: String,
+    /// Its process id.
+    pub pid: u32,
+    /// The fields that are known once a node serves.
+    #[serde(flatten)]
+    pub details: Option<HealthDetails>,
+    /// The number of working drives, if it has several.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub drives_up: Option<usize>,
+    /// The other drives.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub drives_down: Option<Vec<PathBuf>>,
+}
+
+/// The causes of a server's status.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct HealthDetails {
+    /// The URL of its S3 port for local clients.
+    pub s3: String,
+    /// The random id of the process, which `/-/v1/hello` on its S3 port also has.
+    pub process: String,
+    /// The time since its start.
+    pub uptime_seconds: u64,
+    /// The number of data cores.
+    pub cores: u16,
+    /// The cores that hang.
+    pub cores_not_responding: Vec<u16>,
+    /// The cores that accept no writes yet.
+    pub cores_loading_index: Vec<u16>,
+    /// The cores whose WAL has failed.
+    pub cores_with_failed_log: Vec<u16>,
+    /// The cores that run without their volume.
+    pub cores_with_missing_volume: Vec<u16>,
+    /// The cores whose volume is full.
+    pub cores_with_full_volume: Vec<u16>,
+    /// Whether a drive hangs that cannot be left out.
+    pub drive_not_responding: bool,
+    /// Whether the metadata database is corrupt or gone.
+    pub metadata_lost: bool,
+    /// The placement groups that are read-only until a repair.
+    pub pgs_needing_repair: u64,
+    /// The placement groups of the cluster that do not serve.
+    pub pgs_unavailable: usize,
+    /// The erasure-coded objects that lack too many fragments.
+    pub objects_unreadable: u64,
+    /// The findings of scrubs that remain.
+    pub corruptions_unrepaired: u64,
+    /// The nodes that are much slower than their peers.
+    pub nodes_slow: Vec<u16>,
+    /// The declared buckets, identities and remotes that could not be applied.
+    pub declarations_failed: usize,
+    /// The ids of root keys that were in use, and that the key file lacks.
+    pub root_keys_missing: Vec<String>,
+    /// The durability policy.
+    pub sync: String,
+}
+
+/// The scrub options.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct ScrubSettings {
+    /// The period of deep scrubs.
+    pub period_seconds: u64,
+    /// The period of shallow scrubs.
+    pub shallow_period_seconds: u64,
+    /// The maximum share of a drive's time.
+    pub share_percent: u32,
+    /// One in this many writes is read back; 0 disables this.
+    pub readback_one_in: u64,
+}
+
+/// The drive of an entry, on a server that has several.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct DriveLabel {
+    /// Its path.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub drive: Option<String>,
+    /// Its node id.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<u16>,
+}
+
+/// The scrub progress of one shard. Times are in milliseconds since 1970, or 0 for never.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct ShardScrub {
+    /// Its drive.
+    #[serde(flatten)]
+    pub label: DriveLabel,
+    /// Its core.
+    pub core: u16,
+    /// The bytes verified since the start.
+    pub bytes_verified: u64,
+    /// The bytes that the running pass has verified.
+    pub bytes_of_pass: u64,
+    /// The bytes that a whole pass verifies.
+    pub bytes_in_use: u64,
+    /// The step of the running pass: 0 for the log, 1 for the index, and 2 to 3 for the rows.
+    pub position: f64,
+    /// The deep passes since the start.
+    pub deep_passes: u64,
+    /// The shallow passes since the start.
+    pub shallow_passes: u64,
+    /// The start of the running deep pass.
+    pub deep_begun_ms: u64,
+    /// The end of the last deep pass.
+    pub deep_done_ms: u64,
+    /// The end of the last shallow pass.
+    pub shallow_done_ms: u64,
+    /// The writes that were verified at once.
+    pub writes_read_back: u64,
+    /// The findings since the start.
+    pub corruptions_found: u64,
+    /// The findings that remain.
+    pub corruptions_unrepaired: u64,
+    /// The placement groups that are read-only until a repair.
+    pub read_only: u64,
+}
+
+/// One finding of a scrub or a read.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct KnownCorruption {
+    /// Its drive.
+    #[serde(flatten)]
+    pub label: DriveLabel,
+    /// The kind of structure.
+    pub kind: String,
+    /// The volume.
+    pub volume: u16,
+    /// The offset in the volume, in bytes.
+    pub offset: u64,
+    /// The placement group.
+    pub pg: Option<u16>,
+    /// The key of the row, in hex.
+    pub row: String,
+    /// Whether it has been repaired.
+    pub repaired: bool,
+    /// The time of the finding, in milliseconds since 1970.
+    pub found_ms: u64,
+    /// A description.
+    pub text: String,
+}
+
+/// The scrubs of a server.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct ScrubStatus {
+    /// The options.
+    #[serde(flatten)]
+    pub settings: ScrubSettings,
+    /// The progress of each shard.
+    pub cores: Vec<ShardScrub>,
+    /// The findings.
+    pub corruptions: Vec<KnownCorruption>,
+    /// Whether the metadata database is corrupt or gone.
+    pub metadata_lost: bool,
+}
+
+/// The space of a volume.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct VolumeUsage {
+    /// Its drive.
+    #[serde(flatten)]
+    pub label: DriveLabel,
+    /// Its number.
+    pub volume: u16,
+    /// Its size.
+    pub bytes: u64,
+    /// Its free space.
+    pub free_bytes: u64,
+}
+
+/// The limits of a bucket.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct BucketQuota {
+    /// The limit on its size.
+    pub bytes: Option<u64>,
+    /// The limit on its objects.
+    pub objects: Option<u64>,
+}
+
+/// The content of a bucket in the whole store.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct BucketUsage {
+    /// Its name.
+    pub name: String,
+    /// The number of objects.
+    pub objects: u64,
+    /// Their size.
+    pub bytes: u64,
+    /// Its limits.
+    pub quota: BucketQuota,
+}
+
+/// The space usage of a server.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Usage {
+    /// Its volumes.
+    pub volumes: Vec<VolumeUsage>,
+    /// Its buckets.
+    pub buckets: Vec<BucketUsage>,
+}
+
+/// One kind of background work.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct JobSummary {
+    /// The kind, such as `deep-scrub`, `lifecycle`, `replication` or `backfill`.
+    pub name: String,
+    /// The drive, bucket or queue that it works on.
+    pub subject: Option<String>,
+    /// `idle`, `waiting`, `running`, `failing` or `not responding`.
+    pub state: String,
+    /// The work that the present run has finished.
+    pub done: Option<u64>,
+    /// The work that is left.
+    pub remaining: Option<u64>,
+    /// The unit of both, such as `bytes` or `PGs`.
+    pub unit: Option<String>,
+    /// The error of the last run, unless a later one has succeeded.
+    pub last_error: Option<String>,
+}
+
+/// The background work of a server, and that of its whole cluster.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct JobList {
+    /// The work.
+    pub jobs: Vec<JobSummary>,
+}
+
+/// The response of an OpenID Connect provider to a sign-in, with the secret of its PKCE challenge.
+#[derive(Clone, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct AuthorizationGrant {
+    /// The authorization code.
+    pub code: String,
+    /// The URL to which the provider has sent it.
+    pub redirect_uri: String,
+    /// The code verifier (RFC 7636).
+    pub code_verifier: String,
+}
+
+/// The token for which a grant was exchanged.
+#[derive(Clone, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct IdToken {
+    /// The ID token.
+    pub id_token: String,
+}

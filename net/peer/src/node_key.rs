@@ -1,0 +1,195 @@
+//! The key of a node, and the statements that it signs.
+//!
+//! A node generates an Ed25519 key at its first start, and keeps it in its data directory. The
+//! cluster map records the public key when the node registers. Each signed message starts with its
+//! purpose, so that no signature serves as another kind.
+
+use std::fmt;
+
+use aws_lc_rs::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
+use serde::{Deserialize, Serialize};
+use stria_base::Secret;
+use stria_http::base64;
+use stria_placement::{Node, NodeId};
+use zeroize::Zeroizing;
+
+use crate::{
+    identity::KEY_BYTES,
+    secret::derive_key,
+    token::TokenError,
+    trust::{CertificateId, is_member_with},
+};
+
+/// Size of an Ed25519 signature.
+pub(crate) const SIGNATURE_BYTES: usize = 64;
+
+/// The private key of a node.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeKey {
+    seed: String,
+    /// Present if the node was started with a join token.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub invitation: Option<Invitation>,
+}
+
+impl fmt::Debug for NodeKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "NodeKey({})", self.public())
+    }
+}
+
+impl NodeKey {
+    /// Generates a key.
+    ///
+    /// # Panics
+    /// If the kernel provides no random bytes.
+    #[must_use]
+    pub fn random() -> Self {
+        let mut seed = [0; KEY_BYTES];
+        aws_lc_rs::rand::fill(&mut seed).expect("the kernel has random bytes");
+        Self::from_seed(const_hex::encode(seed))
+    }
+
+    /// Derives a key from `seed`, which must be as secret as the key.
+    #[must_use]
+    pub fn from_seed(seed: String) -> Self {
+        Self { seed, invitation: None }
+    }
+
+    fn pair(&self) -> Ed25519KeyPair {
+        let seed = derive_key(&Secret(self.seed.clone()), b"node key");
+        Ed25519KeyPair::from_seed_unchecked(&seed[..]).expect("any 32 bytes are a key")
+    }
+
+    pub(crate) fn public_bytes(&self) -> [u8; KEY_BYTES] {
+        self.pair().public_key().as_ref().try_into().expect("a key of Ed25519")
+    }
+
+    /// Returns the public key, as the cluster map records it.
+    #[must_use]
+    pub fn public(&self) -> String {
+        base64::encode(&self.public_bytes())
+    }
+
+    pub(crate) fn sign(&self, message: &[u8]) -> [u8; SIGNATURE_BYTES] {
+        self.pair().sign(message).as_ref().try_into().expect("a signature of Ed25519")
+    }
+
+    /// States that `node`, which has this key, runs in the process that has `certificate`.
+    pub(crate) fn prove(&self, node: NodeId, certificate: CertificateId) -> NodeProof {
+        let signature = base64::encode(&self.sign(&proof_message(node, certificate)));
+        NodeProof { node, key: self.public(), signature, invitation: self.invitation.clone() }
+    }
+
+    /// Derives the key of the join token that this node issues to expire at `until_s`.
+    pub(crate) fn token_seed(&self, until_s: u64) -> Zeroizing<[u8; KEY_BYTES]> {
+        derive_key(&Secret(self.seed.clone()), &[&b"token until "[..], &until_s.to_le_bytes()].concat())
+    }
+}
+
+/// The chain of signatures from a member over a join token to one new node with one key. It has no
+/// secret. Keys and signatures are in base64.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Invitation {
+    /// The end of the token, in seconds since the Unix epoch.
+    until_s: u64,
+    issuer: String,
+    issuer_signature: String,
+    token: String,
+    token_signature: String,
+}
+
+impl Invitation {
+    pub(crate) fn new(
+        token: &NodeKey,
+        until_s: u64,
+        (issuer, signature): (&[u8], &[u8]),
+        (node, key): (NodeId, &NodeKey),
+    ) -> Self {
+        Self {
+            until_s,
+            issuer: base64::encode(issuer),
+            issuer_signature: base64::encode(signature),
+            token: token.public(),
+            token_signature: base64::encode(&token.sign(&invitation_message(node, &key.public()))),
+        }
+    }
+
+    /// Whether the chain is intact, and ends at `node` with the public key `key`.
+    pub(crate) fn is_signed_for(&self, node: NodeId, key: &str) -> bool {
+        is_signature(&self.issuer, &token_message(self.until_s, &self.token), &self.issuer_signature)
+            && is_signature(&self.token, &invitation_message(node, key), &self.token_signature)
+    }
+
+    /// Checks that the issuer is a member among `nodes`, and that the token lasts beyond `now_s`.
+    pub(crate) fn check<'a>(
+        &self,
+        mut nodes: impl Iterator<Item = &'a Node>,
+        now_s: u64,
+    ) -> Result<(), TokenError> {
+        if !nodes.any(|node| is_member_with(node, &self.issuer)) {
+            return Err(TokenError::Invalid);
+        }
+        if now_s < self.until_s { Ok(()) } else { Err(TokenError::Expired) }
+    }
+}
+
+/// A node's signature on the certificate of the process in which it runs.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct NodeProof {
+    pub node: NodeId,
+    /// The node's public key.
+    pub key: String,
+    signature: String,
+    pub invitation: Option<Invitation>,
+}
+
+impl NodeProof {
+    /// Whether all signatures are valid for the process that has `certificate`. That does not say
+    /// whether their keys belong to the cluster.
+    pub fn is_valid_for(&self, certificate: CertificateId) -> bool {
+        is_signature(&self.key, &proof_message(self.node, certificate), &self.signature)
+            && self
+                .invitation
+                .as_ref()
+                .is_none_or(|invitation| invitation.is_signed_for(self.node, &self.key))
+    }
+}
+
+fn is_signature(key: &str, message: &[u8], signature: &str) -> bool {
+    let decoded = base64::decode(key.as_bytes()).zip(base64::decode(signature.as_bytes()));
+    decoded.is_some_and(|(key, signature)| {
+        UnparsedPublicKey::new(&ED25519, key).verify(message, &signature).is_ok()
+    })
+}
+
+pub(crate) fn token_message(until_s: u64, key: &str) -> Vec<u8> {
+    [&b"stria token "[..], &until_s.to_le_bytes(), key.as_bytes()].concat()
+}
+
+fn proof_message(node: NodeId, certificate: CertificateId) -> Vec<u8> {
+    [&b"stria process "[..], &node.0.to_le_bytes(), &certificate.0].concat()
+}
+
+fn invitation_message(node: NodeId, key: &str) -> Vec<u8> {
+    [&b"stria invitation "[..], &node.0.to_le_bytes(), key.as_bytes()].concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_proof_holds_only_for_its_process_its_node_and_its_invitation() {
+        let (member, mut key) = (NodeKey::random(), NodeKey::random());
+        let token = crate::token::JoinToken::new(&Secret("secret".into()), &member, 1, Vec::new(), &[]);
+        key.invitation = Some(token.invite(NodeId(4), &key));
+        let (ours, theirs) = (CertificateId([1; 32]), CertificateId([2; 32]));
+        let proof = key.prove(NodeId(4), ours);
+        assert!(proof.is_valid_for(ours) && !proof.is_valid_for(theirs));
+        assert!(!NodeProof { key: member.public(), invitation: None, ..proof }.is_valid_for(ours));
+        assert!(!key.prove(NodeId(5), ours).is_valid_for(ours), "it was invited as node 4");
+        let thief = NodeKey { invitation: key.invitation, ..NodeKey::random() };
+        assert!(!thief.prove(NodeId(4), theirs).is_valid_for(theirs));
+    }
+}

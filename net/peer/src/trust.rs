@@ -1,0 +1,218 @@
+//! Decides which other hosts this one trusts.
+//!
+//! A TLS certificate proves only the cluster secret, which a removed host still knows. Therefore
+//! each node also signs the certificate of its process with its own key ([`NodeProof`]). A process
+//! is trusted while one of its nodes is
+//!
+//! - in the cluster map with that key, and not removed; or
+//! - not in the map yet, and either invited by a member's join token that has not expired, or in
+//!   the map of a member or of the Raft leader, which may be newer than this host's; or
+//! - not in the map yet, and no removed node has had one of this host's secrets.
+//!
+//! A host without a cluster trusts all that know the secret. A process that is not trusted gets
+//! heartbeats, from which it learns why, and nothing else. The decision is made for each control
+//! request, and in each round of heartbeats for the connections of the data cores.
+
+use std::{
+    cell::RefCell,
+    collections::BTreeMap,
+    rc::Rc,
+    sync::{Arc, Weak},
+};
+
+use aws_lc_rs::digest::{SHA256, digest};
+use rustls::pki_types::CertificateDer;
+use serde::{Deserialize, Serialize};
+use stria_placement::{Node, NodeId, NodeState};
+use stria_supervisor::reachable_peers;
+use tokio::sync::watch;
+
+use crate::{
+    attached::AttachedNode,
+    clock::{self, mono_now},
+    error::PeerError,
+    node_key::{Invitation, NodeProof},
+};
+
+/// The SHA-256 of a host's certificate, which is new at every start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct CertificateId(pub(crate) [u8; 32]);
+
+impl CertificateId {
+    /// Returns the id of the first certificate of a chain.
+    #[must_use]
+    pub fn of(certificates: Option<&[CertificateDer<'_>]>) -> Option<Self> {
+        digest(&SHA256, certificates?.first()?).as_ref().try_into().ok().map(Self)
+    }
+
+    /// Returns the id that stands for a client without a certificate. It belongs to one TLS session
+    /// (RFC 8446, section 7.5), so a server cannot pass a proof for it on to another.
+    pub(crate) fn of_session<D>(session: &rustls::ConnectionCommon<D>) -> std::io::Result<Self> {
+        session.export_keying_material([0; 32], b"stria join", None).map(Self).map_err(std::io::Error::other)
+    }
+}
+
+/// The reason why a process that knows the cluster secret is not trusted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum Distrust {
+    /// The process has presented no node.
+    #[error("the peer runs no node")]
+    NoNode,
+    /// The node has been removed from the cluster.
+    #[error("node {0} has been removed from the cluster")]
+    Removed(NodeId),
+    /// The cluster map has another key for the node.
+    #[error("node {0} has lost its data directory, or belongs to another cluster with the same secret")]
+    DifferentKey(NodeId),
+    /// The node is new, and the secret no longer admits new nodes.
+    #[error(
+        "node {0} needs a join token, because a removed node knows the cluster secret\nhint: start it with --cluster-token and the output of `stria cluster token`, or change the secret"
+    )]
+    NeedsToken(NodeId),
+}
+
+/// The permission of a host to use data connections, which ends when the host loses its trust.
+#[derive(Clone)]
+pub struct TrustGrant(Weak<()>);
+
+impl TrustGrant {
+    /// Whether the host is still trusted. Reads one word, which changes only when connections open.
+    #[must_use]
+    pub fn is_valid(&self) -> bool {
+        self.0.strong_count() > 0
+    }
+}
+
+/// The trusted hosts, as the data cores look them up after a handshake. Clones share the table.
+#[derive(Clone)]
+pub struct TrustedHosts {
+    grants: watch::Sender<BTreeMap<CertificateId, TrustGrant>>,
+    _own: Arc<()>,
+}
+
+impl TrustedHosts {
+    pub(crate) fn new(own: CertificateId) -> Self {
+        let holder = Arc::new(());
+        let grants = [(own, TrustGrant(Arc::downgrade(&holder)))].into();
+        Self { grants: watch::Sender::new(grants), _own: holder }
+    }
+
+    /// Returns the grant of the host with this certificate, if it is trusted.
+    #[must_use]
+    pub fn grant_of(&self, certificate: CertificateId) -> Option<TrustGrant> {
+        self.grants.borrow().get(&certificate).filter(|grant| grant.is_valid()).cloned()
+    }
+
+    /// Trusts a host until the result is dropped.
+    fn grant(&self, certificate: CertificateId) -> Arc<()> {
+        let holder = self.grant_of(certificate).and_then(|grant| grant.0.upgrade()).unwrap_or_default();
+        self.grants.send_modify(|grants| {
+            grants.retain(|_, grant| grant.is_valid());
+            grants.insert(certificate, TrustGrant(Arc::downgrade(&holder)));
+        });
+        holder
+    }
+}
+
+/// Another process, and the nodes that have proven to run in it. Its control connections share it.
+pub(crate) struct PeerProcess {
+    pub certificate: CertificateId,
+    host: NodeId,
+    /// A node that stops keeps its entry, because its process may continue to serve clients.
+    proofs: RefCell<BTreeMap<NodeId, NodeProof>>,
+    /// Present while the process was trusted at the last check.
+    grant: RefCell<Option<Arc<()>>>,
+}
+
+impl PeerProcess {
+    /// Verifies and records the proofs of a heartbeat.
+    pub fn add_proofs(&self, proofs: &[Arc<NodeProof>]) -> Result<(), PeerError> {
+        let mut known = self.proofs.borrow_mut();
+        for proof in proofs {
+            if known.get(&proof.node) == Some(proof) {
+                continue;
+            }
+            if !proof.node.belongs_to(self.host) || !proof.is_valid_for(self.certificate) {
+                return Err(PeerError::InvalidProof(proof.node));
+            }
+            known.insert(proof.node, NodeProof::clone(proof));
+        }
+        Ok(())
+    }
+}
+
+/// The processes that have connected to this host, or it to them. Runs on the `peers` thread.
+pub(crate) struct PeerProcesses {
+    /// The ids of this host's secrets.
+    secrets: Vec<u32>,
+    trusted: TrustedHosts,
+    processes: RefCell<BTreeMap<CertificateId, Rc<PeerProcess>>>,
+}
+
+impl PeerProcesses {
+    pub fn new(secrets: Vec<u32>, trusted: TrustedHosts) -> Self {
+        Self { secrets, trusted, processes: RefCell::default() }
+    }
+
+    /// Returns the process of `host` that has `certificate`. A new one replaces those of that host
+    /// that have no control connection.
+    pub fn get(&self, host: NodeId, certificate: CertificateId) -> Rc<PeerProcess> {
+        let mut processes = self.processes.borrow_mut();
+        processes.retain(|id, it| *id == certificate || it.host != host || Rc::strong_count(it) > 1);
+        let new = || PeerProcess { certificate, host, proofs: RefCell::default(), grant: RefCell::default() };
+        processes.entry(certificate).or_insert_with(|| Rc::new(new())).clone()
+    }
+
+    /// Decides whether the cluster of `member` trusts `process`, and tells the data cores.
+    pub fn check(&self, process: &PeerProcess, member: Option<&AttachedNode>) -> Result<(), Distrust> {
+        let mut decision = member.map_or(Ok(()), |_| Err(Distrust::NoNode));
+        for proof in process.proofs.borrow().values() {
+            decision = decision.or_else(|_| member.map_or(Ok(()), |member| self.check_node(proof, member)));
+        }
+        let mut grant = process.grant.borrow_mut();
+        if grant.is_some() != decision.is_ok() {
+            *grant = decision.ok().map(|()| self.trusted.grant(process.certificate));
+        }
+        decision
+    }
+
+    /// Checks all processes again, and forgets those that are neither trusted nor connected.
+    pub fn check_all(&self, member: Option<&AttachedNode>) {
+        let mut processes = self.processes.borrow_mut();
+        processes.retain(|_, process| self.check(process, member).is_ok() || Rc::strong_count(process) > 1);
+    }
+
+    fn check_node(&self, proof: &NodeProof, member: &AttachedNode) -> Result<(), Distrust> {
+        let (id, map) = (proof.node, member.local.cluster_map());
+        let leads = |id| member.local.raft_status().leader == Some(id);
+        match map.nodes.get(&id) {
+            Some(node) if is_member_with(node, &proof.key) => return Ok(()),
+            // The leader may have to finish replicating its own removal.
+            Some(node) if node.keys.public == proof.key && leads(id) => return Ok(()),
+            Some(node) if node.state == NodeState::Removed => return Err(Distrust::Removed(id)),
+            Some(_) => return Err(Distrust::DifferentKey(id)),
+            None => {}
+        }
+        let knows_secret = |node: &Node| {
+            node.state == NodeState::Removed && node.keys.secrets.iter().any(|id| self.secrets.contains(id))
+        };
+        let is_current = |it: &Invitation| it.check(map.nodes.values(), clock::now_ms() / 1_000).is_ok();
+        let is_invited = proof.invitation.as_ref().is_some_and(is_current);
+        let is_in_newer_map = || {
+            let is_member = |id| map.nodes.get(&id).is_some_and(|node| node.state != NodeState::Removed);
+            member.connections.with_table(|table| {
+                reachable_peers(&table.peers, mono_now())
+                    .filter(|(id, _)| is_member(*id) || leads(*id))
+                    .filter_map(|(_, peer)| peer.heartbeat.nodes.get(&id))
+                    .any(|node| is_member_with(node, &proof.key))
+            })
+        };
+        let is_admitted = is_invited || !map.nodes.values().any(knows_secret) || is_in_newer_map();
+        is_admitted.then_some(()).ok_or(Distrust::NeedsToken(id))
+    }
+}
+
+/// Whether `node` belongs to the cluster, and has the public key `key`.
+pub(crate) fn is_member_with(node: &Node, key: &str) -> bool {
+    node.state != NodeState::Removed && node.keys.public == key
+}

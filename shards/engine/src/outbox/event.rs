@@ -1,0 +1,124 @@
+//! The events that notification queues, change feeds and watchers receive.
+//!
+//! The types are stored by position (docs/internals/format/rows.md): add variants at the end, and
+//! change no fields.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use stria_base::Hlc;
+use stria_bucket::events::EventName;
+
+use crate::object::{Etag, StorageClass, Version};
+
+/// The request that made a change.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cause {
+    /// The event that follows from the operation and not from its change: `Post` or `Copy` for a
+    /// new object, and `Delete` for DeleteObjects, which also reports keys that do not exist.
+    pub implied_event: Option<EventName>,
+    /// The id of the caller. This and the next two are empty for the server's own changes.
+    pub principal: String,
+    /// The address of the client.
+    pub address: String,
+    /// The id of the request.
+    pub request_id: String,
+    /// Whether a lifecycle rule made the change.
+    pub is_lifecycle: bool,
+}
+
+impl Cause {
+    pub(crate) fn lifecycle() -> Self {
+        Self { is_lifecycle: true, ..Self::default() }
+    }
+}
+
+/// A committed change of an object, with everything that its message needs.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "StoredEvent", into = "StoredEvent")]
+pub struct ObjectEvent {
+    /// The kind of the change.
+    pub name: EventName,
+    /// The object key.
+    pub key: Bytes,
+    /// The version that was created, changed or removed.
+    pub version: Option<Version>,
+    /// The object's size and ETag; `None` for removals and delete markers.
+    pub content: Option<(u64, Etag)>,
+    /// The time of the change, in milliseconds since 1970.
+    pub time_ms: u64,
+    /// Orders the events of a key; `None` in older rows. Unlike the number of a record, it also
+    /// rises in a restored store and at another site, because it follows the wall clock.
+    pub hlc: Option<Hlc>,
+    /// The facts that only some kinds of events have.
+    pub details: Option<EventDetails>,
+    /// The request that made the change.
+    pub cause: Cause,
+}
+
+/// The facts that only some kinds of events have.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum EventDetails {
+    /// A lifecycle rule has changed the storage class.
+    Transition {
+        /// The new class.
+        class: StorageClass,
+    },
+    /// A restore has completed.
+    Restore {
+        /// The class from which the object was restored.
+        class: StorageClass,
+        /// The end of the restore, in milliseconds since 1970.
+        until_ms: u64,
+    },
+    /// A replication has failed.
+    Replication {
+        /// The id of the rule; empty if no rule selects the version any more.
+        rule: String,
+        /// The destination bucket.
+        bucket: String,
+    },
+}
+
+#[derive(Serialize, Deserialize)]
+struct StoredEvent {
+    name: EventName,
+    key: Bytes,
+    version: Option<Version>,
+    facts: StoredFacts,
+    time_ms: u64,
+    cause: Cause,
+}
+
+/// Older rows have the optional content here, which is encoded like the first two variants.
+#[derive(Serialize, Deserialize)]
+enum StoredFacts {
+    Nothing,
+    Content(u64, Etag),
+    Timestamped { content: Option<(u64, Etag)>, hlc: Hlc, details: Option<EventDetails> },
+}
+
+impl From<StoredEvent> for ObjectEvent {
+    fn from(stored: StoredEvent) -> Self {
+        let StoredEvent { name, key, version, facts, time_ms, cause } = stored;
+        let event = Self { name, key, version, content: None, time_ms, hlc: None, details: None, cause };
+        match facts {
+            StoredFacts::Nothing => event,
+            StoredFacts::Content(size, etag) => Self { content: Some((size, etag)), ..event },
+            StoredFacts::Timestamped { content, hlc, details } => {
+                Self { content, hlc: Some(hlc), details, ..event }
+            }
+        }
+    }
+}
+
+impl From<ObjectEvent> for StoredEvent {
+    fn from(event: ObjectEvent) -> Self {
+        let ObjectEvent { name, key, version, content, time_ms, hlc, details, cause } = event;
+        let facts = match (hlc, content) {
+            (Some(hlc), _) => StoredFacts::Timestamped { content, hlc, details },
+            (None, Some((size, etag))) => StoredFacts::Content(size, etag),
+            (None, None) => StoredFacts::Nothing,
+        };
+        Self { name, key, version, facts, time_ms, cause }
+    }
+}

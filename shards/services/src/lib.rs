@@ -1,0 +1,20 @@
+//! The scans of buckets that delete or rewrite data: lifecycle rules, the commit and the
+//! collection of tier segments, and the rewrapping of data keys.
+//!
+//! Each reads the rows of one bucket and PG through a [`BucketScan`], and changes them only by
+//! compare-and-set. Tiers, keys and the cluster's metadata are behind a small trait for each
+//! service, so the simulator runs the code that ships.
+//!
+//! The decoders of what tiers and other stores return are here too ([`frames`], [`replica`]).
+//!
+//! Invariant: nothing is deleted on the evidence of a scan that has not run to its end.
+
+pub mod frames;
+pub mod garbage;
+pub mod lifecycle;
+pub mod replica;
+pub mod rewrap;
+mod scan;
+pub mod segment;
+
+pub use self::scan::{BucketScan, ScanGuard, Survey};

@@ -1,0 +1,83 @@
+//! Seals the reference to the root of a tree of chunks under the store's root encryption keys.
+//!
+//! The sealing key is derived from a *context*, such as the rest of a manifest, so the reference
+//! opens only if that is unchanged too.
+
+use serde::{Deserialize, Serialize};
+use stria_sse::{KeyId, RootKeys, open_secret, seal_secret};
+
+use crate::{
+    BackupError, Endpoint,
+    pack::{Chunk, encode, sha256},
+};
+
+const PURPOSE: &[u8] = b"backup";
+
+/// A request to seal or open a reference.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SealRequest {
+    /// The SHA-256 of the context.
+    context: [u8; 32],
+    /// The reference, or the sealed reference.
+    input: Vec<u8>,
+}
+
+impl SealRequest {
+    /// Returns the sealed reference, or `None` if there is no root key.
+    #[must_use]
+    pub fn seal(&self, roots: &RootKeys) -> Option<Vec<u8>> {
+        seal_secret(roots, &[PURPOSE, &self.context], &self.input)
+    }
+
+    /// Returns the reference, unless its root key is missing or it is not authentic.
+    #[must_use]
+    pub fn open(&self, roots: &RootKeys) -> Option<Vec<u8>> {
+        open_secret(roots, &[PURPOSE, &self.context], &self.input).map(|reference| reference.to_vec())
+    }
+}
+
+/// The holder of the root encryption keys.
+#[derive(Clone, Copy)]
+pub enum KeyHolder<'a> {
+    /// A running store, whose keys never leave it.
+    Server(&'a Endpoint),
+    /// This process.
+    Local(&'a RootKeys),
+}
+
+impl KeyHolder<'_> {
+    /// Returns the sealed reference, in hex digits.
+    pub(crate) fn seal(self, context: &[u8], reference: &Chunk) -> Result<String, BackupError> {
+        let request = SealRequest { context: sha256(context), input: encode(reference) };
+        let sealed = match self {
+            Self::Server(server) => server.post("backup/seal", &request)?,
+            Self::Local(roots) => request.seal(roots),
+        };
+        let missing = || BackupError::Invalid("the store has no root encryption key".into());
+        sealed.map(const_hex::encode).ok_or_else(missing)
+    }
+
+    /// Opens the sealed reference of the repository's file `name`.
+    pub(crate) fn open(self, name: &str, context: &[u8], sealed: &str) -> Result<Chunk, BackupError> {
+        let forged = || BackupError::Forged(name.to_owned());
+        let input = const_hex::decode(sealed).map_err(|_| forged())?;
+        let root = KeyId(*input.first_chunk().ok_or_else(forged)?).to_string();
+        let request = SealRequest { context: sha256(context), input };
+        let opened = match self {
+            Self::Server(server) => server.post("backup/open", &request)?,
+            Self::Local(roots) => request.open(roots),
+        };
+        match opened {
+            Some(reference) => postcard::from_bytes(&reference).map_err(|_| forged()),
+            None if self.root_ids()?.contains(&root) => Err(forged()),
+            None => Err(BackupError::MissingKey(root)),
+        }
+    }
+
+    fn root_ids(self) -> Result<Vec<String>, BackupError> {
+        match self {
+            Self::Server(server) => Ok(server.store_info()?.root_keys),
+            Self::Local(roots) => Ok(roots.ids().map(|id| id.to_string()).collect()),
+        }
+    }
+}

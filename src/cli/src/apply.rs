@@ -1,0 +1,361 @@
+//! `stria apply`: makes a running server match the declarations of a configuration file. A server
+//! does the same at every start.
+//!
+//! Each step reads before it writes where a repeated write would have an effect, so applying the
+//! same declarations again changes nothing.
+
+use std::{process::ExitCode, time::Duration};
+
+use clap::{ArgMatches, Command};
+use serde_json::{Value, json};
+use stria_api::{
+    remotes::{OnFull, RemoteSettings},
+    routes::{Call, services::PutRemote},
+};
+use stria_base::{Credentials, Secret};
+use stria_bucket::cors::Cors;
+use stria_client::{Request, RequestError, S3Client, listing::Bucket};
+use stria_config::{Config, public_policy, setup::*};
+use stria_migrate::public_access_block;
+use stria_s3::config::tree::Element;
+
+use crate::{
+    iam::{
+        IamError,
+        client::{Client, text},
+        entity::{CAN, IamEntity},
+        policy,
+    },
+    target::{self, S3Endpoint, Signing, Target},
+};
+
+/// The errors that an outage causes, or another host that applies the same declarations.
+const TRANSIENT: [&str; 7] = [
+    "ConcurrentModification",
+    "EntityAlreadyExists",
+    "InternalError",
+    "OperationAborted",
+    "ServiceUnavailable",
+    "SlowDown",
+    "Throttling",
+];
+
+/// The header that carries the semantics of a bucket policy.
+const DIALECT: &str = "x-stria-policy-dialect";
+
+type Result<T = ()> = std::result::Result<T, IamError>;
+
+pub(super) fn command() -> Command {
+    let after = "Exit codes: 0 all are applied; 1 failed; 3 some are not.\n\nExample:\n  stria apply --config stria.toml";
+    let about = "Apply the buckets, users, policies, keys and remotes that --config declares";
+    target::with_flags(Command::new("apply").about(about).after_help(after))
+}
+
+pub(super) fn run(flags: &ArgMatches) -> std::result::Result<ExitCode, String> {
+    let target = Target::new(flags)?;
+    let mut setup = target.setup.clone();
+    setup.load()?;
+    if setup.is_empty() {
+        return Err("nothing is declared\nhint: set --config to a file with tables such as [[bucket]]".into());
+    }
+    let failures = apply(&setup, &Client::of_target(&target, 1).map_err(|error| error.to_string())?);
+    if flags.get_flag("json") {
+        println!("{:#}", json!({ "failures": failures }));
+    } else if failures.is_empty() {
+        println!("The server matches the declarations.");
+    } else {
+        failures.iter().for_each(|failure| eprintln!("error: {}: {}", failure.subject, failure.error));
+    }
+    Ok(ExitCode::from(if failures.is_empty() { 0 } else { 3 }))
+}
+
+/// The [`Applier`] of a server.
+pub(super) fn at_start(config: &Config, url: &str, credentials: Credentials) -> Vec<SetupFailure> {
+    let signing = Signing { credentials, session_token: None, source: "the server's options" };
+    let mut client = Client::of(signing, S3Endpoint { url: url.to_owned(), is_local: true }, 1);
+    client.server.region.clone_from(&config.region);
+    apply(&config.setup, &client)
+}
+
+/// Applies every declaration after those that it may name.
+fn apply(setup: &Setup, client: &Client) -> Vec<SetupFailure> {
+    let mut failures = Vec::new();
+    let mut step = |kind: &str, name: &str, outcome: Result| {
+        let Err(error) = outcome else { return };
+        let is_transient =
+            matches!(error, IamError::Unreachable { .. }) || TRANSIENT.iter().any(|code| error.is(code));
+        failures.push(SetupFailure {
+            subject: format!("{kind} {name}"),
+            error: error.to_string(),
+            is_transient,
+        });
+    };
+    for DeclaredPolicy { name, document, .. } in &setup.policy {
+        step("policy", name, policy::set(client, name, document.as_deref().unwrap_or_default()).map(drop));
+    }
+    setup.user.iter().for_each(|user| step("user", &user.name, apply_user(client, user)));
+    setup.key.iter().for_each(|key| step("key", &key.name, apply_key(client, key)));
+    setup.remote.iter().for_each(|remote| step("remote", &remote.name, apply_remote(client, remote)));
+    setup.bucket.iter().for_each(|bucket| step("bucket", &bucket.name, apply_bucket(client, bucket)));
+    failures
+}
+
+fn send(client: &Client, request: Request) -> Result {
+    client.send(request, Duration::ZERO).map(drop)
+}
+
+/// Turns the error with this code into `None`.
+fn unless<T>(code: &str, outcome: Result<T>) -> Result<Option<T>> {
+    outcome.map(Some).or_else(|error| if error.is(code) { Ok(None) } else { Err(error) })
+}
+
+/// Calls MinIO's admin API, which alone lets a client choose a secret.
+fn call_admin(client: &Client, (method, call): (&'static str, &str), key: &str, body: &Value) -> Result {
+    let sealed = stria_madmin::seal(&client.server.credentials.secret_key.0, body.to_string().as_bytes());
+    send(
+        client,
+        Request::new(method, &format!("/minio/admin/v3/{call}")).query("accessKey", key).body(sealed),
+    )
+}
+
+/// The state of an access key, compared with its declaration.
+#[derive(PartialEq)]
+enum KeyState {
+    Missing,
+    /// It is disabled, so its secret cannot be tried.
+    Inactive,
+    /// It has another secret, or its user is disabled.
+    Unconfirmed,
+    Settled,
+}
+
+fn key_state(client: &Client, user: &str, key: &str, secret: &Secret) -> Result<KeyState> {
+    let keys = client.list("ListAccessKeys", &[("UserName", user)], "AccessKeyMetadata")?;
+    match keys.iter().find(|known| text(known, "AccessKeyId") == key) {
+        None => return Ok(KeyState::Missing),
+        Some(known) if text(known, "Status") != "Active" => return Ok(KeyState::Inactive),
+        Some(_) => {}
+    }
+    let holder = S3Client {
+        agent: client.server.agent.clone(),
+        endpoint: client.server.endpoint.clone(),
+        region: client.server.region.clone(),
+        credentials: Credentials { access_key: key.to_owned(), secret_key: secret.clone() },
+        session_token: None,
+    };
+    let mut request = Request::new("POST", "/")
+        .header("content-type", "application/x-www-form-urlencoded")
+        .body("Action=GetCallerIdentity&Version=2011-06-15");
+    request.service = "sts";
+    match holder.fetch(&request) {
+        Ok(_) => Ok(KeyState::Settled),
+        Err(RequestError::Refused { status: 403, .. }) => Ok(KeyState::Unconfirmed),
+        Err(error) => Err(client.explain(error)),
+    }
+}
+
+fn apply_user(client: &Client, declared: &DeclaredUser) -> Result {
+    let (name, user) = (&*declared.name, IamEntity::user(&declared.name));
+    let known = unless("NoSuchEntity", user.call(client, "Get{}", &[]))?;
+    if known.is_none() {
+        user.call(client, "Create{}", &[])?;
+    }
+    match declared.can.as_deref() {
+        None => {}
+        Some("") => {
+            drop(unless("NoSuchEntity", user.call(client, "Delete{}Policy", &[("PolicyName", CAN)]))?)
+        }
+        Some(permissions) => drop(user.allow(client, permissions, true)?),
+    }
+    if let Some(names) = &declared.policies {
+        let wanted = names.iter().map(|name| policy::arn(client, name)).collect::<Result<Vec<_>>>()?;
+        let (_, attached) = user.policies(client)?;
+        for (action, arns, others) in
+            [("Attach{}Policy", &wanted, &attached), ("Detach{}Policy", &attached, &wanted)]
+        {
+            for arn in arns.iter().filter(|arn| !others.contains(arn)) {
+                user.call(client, action, &[("PolicyArn", arn)])?;
+            }
+        }
+    }
+    let Some(secret) = &declared.secret else { return Ok(()) };
+    match key_state(client, name, name, secret)? {
+        KeyState::Settled => Ok(()),
+        // The call below would enable the key.
+        KeyState::Inactive => {
+            Err(format!("its secret is not applied while its key is disabled\nhint: stria key enable {name}")
+                .into())
+        }
+        KeyState::Missing | KeyState::Unconfirmed => {
+            let status = known.map_or("enabled", |known| crate::iam::user::state(&known["User"]));
+            call_admin(client, ("PUT", "add-user"), name, &json!({ "secretKey": secret.0, "status": status }))
+        }
+    }
+}
+
+fn apply_key(client: &Client, DeclaredKey { name, user, secret, .. }: &DeclaredKey) -> Result {
+    let secret = secret.as_ref().expect("loading checks it");
+    match key_state(client, user, name, secret)? {
+        KeyState::Settled => return Ok(()),
+        KeyState::Inactive | KeyState::Unconfirmed => {
+            let body = json!({ "newSecretKey": secret.0 });
+            return call_admin(client, ("POST", "update-service-account"), name, &body);
+        }
+        KeyState::Missing => {}
+    }
+    let body = json!({ "targetUser": user, "accessKey": name, "secretKey": secret.0 });
+    // Another host may have been faster.
+    call_admin(client, ("PUT", "add-service-account"), name, &body).or_else(|error| {
+        if key_state(client, user, name, secret)? == KeyState::Settled { Ok(()) } else { Err(error) }
+    })
+}
+
+fn apply_remote(client: &Client, remote: &DeclaredRemote) -> Result {
+    let authorization = remote.authorization.clone().map(|value| ("Authorization".to_owned(), value.0));
+    let settings = RemoteSettings {
+        url: remote.url.clone(),
+        user: remote.user.clone(),
+        secret: remote.secret.clone().map(|secret| secret.0),
+        region: remote.region.clone(),
+        headers: remote.headers.clone().into_iter().chain(authorization).collect(),
+        tls: remote.tls,
+        ca_pem: remote.ca.clone(),
+        on_full: if remote.block_when_full { OnFull::Block } else { OnFull::Drop },
+        ..RemoteSettings::default()
+    };
+    let request = Request::encoded(PutRemote::METHOD, &PutRemote::path(&[&remote.name]));
+    send(client, request.header("content-type", "application/json").body(json!(settings).to_string()))
+}
+
+fn escape(text: &str) -> String {
+    text.replace('&', "&amp;").replace('<', "&lt;")
+}
+
+fn element(name: &str, content: impl std::fmt::Display) -> String {
+    format!("<{name}>{content}</{name}>")
+}
+
+fn lifecycle(rules: &[DeclaredLifecycleRule]) -> Option<String> {
+    let rule = |(rule, number): (&DeclaredLifecycleRule, usize)| {
+        let class = element("StorageClass", escape(rule.storage_class.as_deref().unwrap_or_default()));
+        let actions = [
+            ("Expiration", "Days", rule.expire_after, ""),
+            ("Transition", "Days", rule.transition_after, &*class),
+            ("NoncurrentVersionExpiration", "NoncurrentDays", rule.expire_noncurrent_after, ""),
+            ("AbortIncompleteMultipartUpload", "DaysAfterInitiation", rule.abort_uploads_after, ""),
+        ];
+        let actions = actions
+            .into_iter()
+            .filter_map(|(action, unit, days, rest)| Some(element(action, element(unit, days?) + rest)));
+        let (id, filter) =
+            (element("ID", format!("declared-{number}")), element("Prefix", escape(&rule.prefix)));
+        element(
+            "Rule",
+            id + &element("Filter", filter) + "<Status>Enabled</Status>" + &String::from_iter(actions),
+        )
+    };
+    (!rules.is_empty())
+        .then(|| element("LifecycleConfiguration", String::from_iter(rules.iter().zip(1..).map(rule))))
+}
+
+/// Returns rules with MinIO's ARN, whose filters are literal and whose records have more fields.
+fn notifications(rules: &[DeclaredNotification]) -> String {
+    let rule = |(rule, number): (&DeclaredNotification, usize)| {
+        let filters =
+            [("prefix", &rule.prefix), ("suffix", &rule.suffix)].into_iter().filter_map(|(name, value)| {
+                Some(element(
+                    "FilterRule",
+                    element("Name", name) + &element("Value", escape(value.as_ref()?)),
+                ))
+            });
+        let filters = Some(String::from_iter(filters)).filter(|filters| !filters.is_empty());
+        let content = [
+            element("Id", format!("declared-{number}")),
+            element("Queue", format!("arn:minio:sqs::{}:webhook", escape(&rule.remote))),
+            String::from_iter(rule.events.iter().map(|event| element("Event", escape(event)))),
+            filters.map(|filters| element("Filter", element("S3Key", filters))).unwrap_or_default(),
+        ];
+        element("QueueConfiguration", content.concat())
+    };
+    element("NotificationConfiguration", String::from_iter(rules.iter().zip(1..).map(rule)))
+}
+
+/// Returns the declared settings by subresource, in order. `None` removes one.
+fn settings(bucket: &DeclaredBucket) -> Vec<(&'static str, Option<String>)> {
+    let versioning = bucket.versioning.or(bucket.object_lock.then_some(true)).map(|is_enabled| {
+        let status = element("Status", if is_enabled { "Enabled" } else { "Suspended" });
+        Some(element("VersioningConfiguration", status))
+    });
+    let encryption = bucket.encryption.or(bucket.kms_key.as_ref().map(|_| true)).map(|is_enabled| {
+        let method = match &bucket.kms_key {
+            Some(key) => element("SSEAlgorithm", "aws:kms") + &element("KMSMasterKeyID", escape(key)),
+            None => element("SSEAlgorithm", "AES256"),
+        };
+        let rule = element("Rule", element("ApplyServerSideEncryptionByDefault", method));
+        is_enabled.then(|| element("ServerSideEncryptionConfiguration", rule))
+    });
+    let cors = bucket.cors_origins.as_ref().map(|origins| {
+        let origins = Vec::from_iter(origins.iter().map(|origin| escape(origin)));
+        (!origins.is_empty()).then(|| Cors::document_for(&Vec::from_iter(origins.iter().map(String::as_str))))
+    });
+    let public = bucket.public.map(|_| public_policy(&bucket.name, &bucket.features()));
+    // ACLs must not give more than is declared.
+    let block = bucket.public.map(|public| Some(public_access_block(public == PublicAccess::None)));
+    let all = [
+        ("versioning", versioning),
+        ("encryption", encryption),
+        ("cors", cors),
+        ("lifecycle", bucket.lifecycle.as_deref().map(lifecycle)),
+        ("notification", bucket.notification.as_deref().map(|rules| Some(notifications(rules)))),
+        ("publicAccessBlock", block),
+        ("policy", bucket.policy.clone().map(Some).or(public)),
+    ];
+    all.into_iter().filter_map(|(resource, document)| Some((resource, document?))).collect()
+}
+
+fn apply_bucket(client: &Client, bucket: &DeclaredBucket) -> Result {
+    let path = &format!("/{}", bucket.name);
+    let caller = client.call("GetCallerIdentity", &[])?;
+    let owner = Some(text(&caller, "Account"));
+    let owned = Bucket { store: &client.server, name: &bucket.name, is_versioned: false, owner };
+    let request = |method, resource| owned.request(method, resource);
+    let current = |resource| client.server.fetch_optional(&request("GET", resource)).ok().flatten();
+    if client.server.fetch(&owned.request_for("HEAD", path)).is_err() {
+        unless("BucketAlreadyOwnedByYou", send(client, Request::new("PUT", path)))?;
+    }
+    for (resource, document) in settings(bucket) {
+        let Some(document) = document else {
+            send(client, request("DELETE", resource))?;
+            continue;
+        };
+        let content = |xml: &[u8]| Element::read(xml).ok().map(|root| root.children);
+        let is_settled = current(resource).is_some_and(|found| match content(&found.body) {
+            // A bucket that never had versioning need not suspend it.
+            Some(children) if children.is_empty() && document.contains(">Suspended<") => true,
+            Some(children) => Some(children) == content(document.as_bytes()),
+            None => {
+                found.body == document.as_bytes() && found.headers.get(DIALECT).is_none_or(|it| it == "aws")
+            }
+        });
+        // A remote that is down must not keep its events from being queued.
+        let put = request("PUT", resource).header("x-amz-skip-destination-validation", "true");
+        let put = put.header(DIALECT, "aws").body(document);
+        match if is_settled { Ok(()) } else { send(client, put.clone()) } {
+            Err(error) if error.to_string().contains("BlockPublicPolicy") => {
+                send(client, request("PUT", "publicAccessBlock").body(public_access_block(false)))?;
+                send(client, put)?;
+            }
+            outcome => outcome?,
+        }
+    }
+    if bucket.object_lock && current("object-lock").is_none() {
+        let enabled = element("ObjectLockConfiguration", element("ObjectLockEnabled", "Enabled"));
+        send(client, request("PUT", "object-lock").body(enabled))?;
+    }
+    let Some(bytes) = bucket.quota else { return Ok(()) };
+    let quota = json!({ "size": if bytes == u64::MAX { 0 } else { bytes } }).to_string();
+    send(
+        client,
+        Request::new("PUT", "/minio/admin/v3/set-bucket-quota").query("bucket", &bucket.name).body(quota),
+    )
+}

@@ -1,0 +1,134 @@
+//! The help of `stria` itself: one line per command, grouped by task.
+//!
+//! Commands that few people need are listed under a parent. They also work without it.
+
+use clap::Command;
+
+/// The headings, with the commands under them and their summaries.
+const GROUPS: [(&str, &[(&str, &str)]); 6] = [
+    (
+        "Run",
+        &[
+            ("serve", "Run the S3 server"),
+            ("status", "Show health, usable space and what needs attention"),
+            ("health", "Exit with 0 if the server should receive requests"),
+            ("credentials", "Print the root credentials for S3 clients"),
+            ("apply", "Apply the declarations of a configuration file"),
+        ],
+    ),
+    (
+        "Data",
+        &[
+            ("bucket", "List buckets, and manage their storage and background work"),
+            ("undo", "Roll a versioned bucket back to an earlier time"),
+            ("migrate", "Copy buckets and users from MinIO or another S3 store"),
+            ("backup", "Create, verify and prune backups"),
+            ("restore", "Restore a store, a bucket or objects from a backup"),
+            ("ledger", "Manage verifiable, append-only ledgers"),
+        ],
+    ),
+    (
+        "Access",
+        &[
+            ("user", "Manage users"),
+            ("group", "Manage groups of users"),
+            ("role", "Manage roles, which give temporary credentials"),
+            ("policy", "Manage and explain policies"),
+            ("key", "Manage access keys"),
+            ("quota", "Manage storage quotas"),
+            ("account", "Manage isolated tenants"),
+            ("kms", "Manage encryption keys"),
+        ],
+    ),
+    (
+        "Drives and hosts",
+        &[
+            ("drive", "List, add, remove and replace drives"),
+            ("cluster", "Inspect and manage the cluster"),
+            ("scrub", "Verify the data of a running server"),
+            ("fsck", "Verify and repair a stopped store"),
+        ],
+    ),
+    (
+        "Other systems",
+        &[
+            ("remote", "Manage the endpoints that receive events and replicas"),
+            ("queue", "Inspect the queues of events and replication"),
+            ("tier", "Manage cold tiers"),
+            ("site", "Manage replication between regions"),
+        ],
+    ),
+    (
+        "Observe",
+        &[
+            ("top", "Show live statistics"),
+            ("jobs", "Show background work"),
+            ("bench", "Benchmark an S3 server or a drive"),
+            ("tools", "List options and devices, profile, inspect and rebuild"),
+        ],
+    ),
+];
+
+/// The parents, with the commands that they list.
+const NESTED: [(&str, &[&str]); 3] = [
+    ("bucket", &["changes", "inventory", "lifecycle", "replication"]),
+    ("ledger", &["verify"]),
+    (
+        "tools",
+        &[
+            "info",
+            "options",
+            "devices",
+            "profile",
+            "inspect",
+            "rebuild-index",
+            "replace-volume",
+            "completions",
+            "manual",
+        ],
+    ),
+];
+
+/// Returns whether `parent` only lists the command `name`.
+pub(super) fn is_nested(parent: &str, name: &str) -> bool {
+    NESTED.iter().any(|(known, names)| *known == parent && names.contains(&name))
+}
+
+/// Moves the nested commands of `root` under their parents, and gives it the grouped help.
+pub(super) fn arrange(root: Command) -> Command {
+    let tools = Command::new("tools").about("Commands for setting up, diagnosing and repairing a store");
+    let mut root = root.subcommand(tools.subcommand_required(true).arg_required_else_help(true));
+    for (parent, names) in NESTED {
+        for name in names {
+            let command = root.find_subcommand(name).expect("the table names commands").clone();
+            root = root
+                .mut_subcommand(name, |it| it.hide(true))
+                .mut_subcommand(parent, |it| it.subcommand(command));
+        }
+    }
+    let mut help = "{about}\n\n{usage-heading} {usage}\n\n".to_owned();
+    for (heading, commands) in GROUPS {
+        help += &format!("{heading}:\n");
+        commands.iter().for_each(|(name, summary)| help += &format!("  {name:<12} {summary}\n"));
+    }
+    root.help_template(
+        help + "\n`stria COMMAND --help` describes a command, and `stria --version` prints the version.\n",
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn the_overview_names_every_command_and_fits_on_a_screen() {
+        let mut root = crate::command();
+        let visible = root.get_subcommands().filter(|it| !it.is_hide_set()).map(Command::get_name);
+        let listed = GROUPS.iter().flat_map(|(_, commands)| *commands).map(|(name, _)| *name);
+        assert_eq!(BTreeSet::from_iter(visible), BTreeSet::from_iter(listed));
+        let help = root.render_long_help().to_string();
+        assert!(help.lines().count() <= 45 && help.lines().all(|line| line.len() <= 100), "{help}");
+    }
+}

@@ -1,0 +1,227 @@
+//! `stria status` and `stria bucket list`: the state of the whole store on one screen.
+
+use std::{fmt, process::ExitCode};
+
+use clap::{ArgMatches, Command};
+use serde::Serialize;
+use serde_json::json;
+use stria_api::{
+    cluster::ClusterStatus,
+    drives::{DriveState, DriveStatus},
+    routes::admin::{GetClusterStatus, GetHealth, GetUsage, ListDrives, ListJobs},
+    server::{Health, HealthDetails, JobSummary},
+};
+use stria_base::units::print_size;
+
+use crate::{cluster, switch, table::Table, target::Target, with_server_options};
+
+/// Something that needs an operator.
+#[derive(Serialize)]
+pub(super) struct Problem {
+    problem: String,
+    remedy: String,
+}
+
+impl Problem {
+    pub fn new(problem: impl Into<String>, remedy: impl Into<String>) -> Self {
+        // Errors may come from other parties, so they must not control the terminal.
+        Self { problem: problem.into().replace(char::is_control, " "), remedy: remedy.into() }
+    }
+}
+
+impl fmt::Display for Problem {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(out, "warning: {}\nhint: {}", self.problem, self.remedy)
+    }
+}
+
+/// The output of `stria status`. The numbers are unknown while the server starts.
+#[derive(Serialize)]
+struct StoreStatus {
+    health: String,
+    version: String,
+    /// The bytes that new objects can take, after redundancy.
+    usable_bytes: Option<u64>,
+    buckets: Option<usize>,
+    objects: Option<u64>,
+    stored_bytes: Option<u64>,
+    drives_up: usize,
+    drives: usize,
+    /// The descriptions of the background work that is running.
+    running_jobs: Vec<String>,
+    problems: Vec<Problem>,
+}
+
+pub(super) fn command() -> Command {
+    let about = "Show health, usable space, and what needs attention. Exit codes: 0 nothing does; 1 failed; 3 something does";
+    with_server_options(Command::new("status").about(about)).arg(switch("json", "Print JSON"))
+}
+
+pub(super) fn list_buckets_command() -> Command {
+    with_server_options(Command::new("list").about("List the buckets with their sizes and quotas"))
+        .arg(switch("json", "Print JSON"))
+}
+
+pub(super) fn list_buckets(target: &Target, flags: &ArgMatches) -> Result<String, String> {
+    let usage = target.admin()?.call::<GetUsage>(&[]).map_err(|error| error.to_string())?;
+    let mut table = Table::new("buckets", &["name", "objects", "bytes", "quota objects", "quota bytes"]);
+    for it in usage.buckets {
+        table.push(vec![
+            json!(it.name),
+            json!(it.objects),
+            json!(it.bytes),
+            json!(it.quota.objects),
+            json!(it.quota.bytes),
+        ]);
+    }
+    Ok(if flags.get_flag("json") { format!("{:#}", table.to_json()) } else { table.to_text() })
+}
+
+pub(super) fn run(target: &Target, flags: &ArgMatches) -> Result<(String, ExitCode), String> {
+    let admin = target.admin()?;
+    let health = admin.call::<GetHealth>(&[]).map_err(|error| error.to_string())?;
+    let serves = health.details.is_some();
+    let usage = serves.then(|| admin.call::<GetUsage>(&[])).transpose().map_err(|error| error.to_string())?;
+    // A server with one directory has neither of these.
+    let cluster = admin.call::<GetClusterStatus>(&[]).ok();
+    let drives = admin.call::<ListDrives>(&[]).unwrap_or_default();
+    let jobs = admin.call::<ListJobs>(&[]).unwrap_or_default().jobs;
+
+    let mut problems = server_problems(&health, cluster.is_some());
+    problems.extend(drives.iter().filter_map(drive_problem));
+    problems.extend(cluster.iter().flat_map(|cluster| node_problems(cluster, &drives)));
+    problems.extend(cluster.iter().flat_map(cluster::problems));
+    problems.extend(jobs.iter().filter(|job| job.state == "failing").map(|job| {
+        let error = job.last_error.as_deref().unwrap_or_default();
+        Problem::new(
+            format!("{} is failing: {error}", describe(job)),
+            "`stria jobs` shows all background work",
+        )
+    }));
+    if problems.is_empty() && health.status != "ok" {
+        problems.push(Problem::new(format!("the server is {}", health.status), "its log shows the reason"));
+    }
+    let buckets = usage.as_ref().map(|usage| &usage.buckets);
+    let free_bytes = usage.as_ref().map(|usage| usage.volumes.iter().map(|volume| volume.free_bytes).sum());
+    let status = StoreStatus {
+        usable_bytes: cluster.as_ref().map(|cluster| cluster.usable_bytes).or(free_bytes),
+        buckets: buckets.map(Vec::len),
+        objects: buckets.map(|all| all.iter().map(|bucket| bucket.objects).sum()),
+        stored_bytes: buckets.map(|all| all.iter().map(|bucket| bucket.bytes).sum()),
+        drives_up: cluster
+            .as_ref()
+            .map_or(health.drives_up.unwrap_or(1), |it| it.count_nodes(|node| node.is_up)),
+        drives: cluster.as_ref().map_or(drives.len().max(1), |it| it.nodes.len()),
+        running_jobs: jobs.iter().filter(|job| job.state == "running").map(describe).collect(),
+        health: health.status,
+        version: health.version,
+        problems,
+    };
+    let text = if flags.get_flag("json") {
+        format!("{:#}", json!(status))
+    } else {
+        render(&status, cluster.as_ref())
+    };
+    Ok((text, ExitCode::from(if status.problems.is_empty() { 0 } else { 3 })))
+}
+
+fn describe(job: &JobSummary) -> String {
+    job.subject.as_ref().map_or_else(|| job.name.clone(), |subject| format!("{} of {subject}", job.name))
+}
+
+fn render(status: &StoreStatus, cluster: Option<&ClusterStatus>) -> String {
+    let StoreStatus { health, version, drives_up, drives, .. } = status;
+    let mut text = format!("health: {health} (Stria {version})\ndrives: {drives_up} of {drives} up\n");
+    text += &cluster
+        .map_or_else(|| "storage: one copy, which survives no drive failure\n".into(), cluster::redundancy);
+    if let (Some(buckets), Some(objects), Some(stored), Some(usable)) =
+        (status.buckets, status.objects, status.stored_bytes, status.usable_bytes)
+    {
+        text += &format!("data: {objects} objects in {buckets} buckets, {}\n", print_size(stored));
+        text += &format!("space: {} usable\n", print_size(usable));
+    }
+    if !status.running_jobs.is_empty() {
+        text += &format!("running: {}\n", status.running_jobs.join(", "));
+    }
+    match status.problems.is_empty() {
+        true => text + "\nNothing needs attention.",
+        false => text + "\n" + &String::from_iter(status.problems.iter().map(Problem::to_string)),
+    }
+}
+
+fn drive_problem(drive: &DriveStatus) -> Option<Problem> {
+    let path = drive.path.as_ref().map_or_else(|| "DIR".to_owned(), |path| path.display().to_string());
+    let remedy = match drive.state {
+        DriveState::Failed => {
+            format!("repair it, or mount an empty one and run `stria drive replace {path}`")
+        }
+        DriveState::Empty => format!("mount it, or run `stria drive replace {path}` to rebuild it"),
+        DriveState::Missing => "name it with --drive again, or run `stria drive remove --node ID`".to_owned(),
+        DriveState::Unavailable => "`stria drive list` shows its state".to_owned(),
+        DriveState::Starting | DriveState::Up | DriveState::Leaving | DriveState::Removed => return None,
+    };
+    let reason = drive.problem.as_ref().map(|problem| format!(": {problem}")).unwrap_or_default();
+    Some(Problem::new(format!("drive {path} is {}{reason}", drive.state), remedy))
+}
+
+/// Returns the nodes that are slow, and those of other hosts that are down.
+fn node_problems(cluster: &ClusterStatus, drives: &[DriveStatus]) -> Vec<Problem> {
+    let problem = |node: &stria_api::cluster::NodeStatus| {
+        let (name, id) = (node.describe(), node.node);
+        if !node.is_up && drives.iter().all(|drive| drive.node != Some(id)) {
+            let remedy = format!("start it; if it is lost, run `stria cluster remove-node {id}`");
+            return Some(Problem::new(format!("{name} is down"), remedy));
+        }
+        let remedy = "check the drive, and replace it with `stria drive add` and `stria drive remove`";
+        (node.is_up && node.is_slow)
+            .then(|| Problem::new(format!("{name} is much slower than its peers"), remedy))
+    };
+    cluster.nodes.iter().filter_map(problem).collect()
+}
+
+/// Returns the problems in a health check that the state of the cluster does not show.
+fn server_problems(health: &Health, is_cluster: bool) -> Vec<Problem> {
+    let Some(it): Option<&HealthDetails> = health.details.as_ref() else { return Vec::new() };
+    let is_alone = !is_cluster;
+    let all = [
+        (!it.cores_not_responding.is_empty(), "a core does not respond", "restart the server"),
+        (it.drive_not_responding, "a drive hangs that cannot be left out", "check the kernel's log"),
+        (
+            is_alone && !it.cores_with_failed_log.is_empty(),
+            "a WAL has failed",
+            "check the drive, and restart the server",
+        ),
+        (
+            is_alone && !it.cores_with_missing_volume.is_empty(),
+            "a volume is missing",
+            "put it back, or see `stria replace-volume`",
+        ),
+        (
+            is_alone && !it.cores_with_full_volume.is_empty(),
+            "the drive is full",
+            "free space on it, or delete objects and their versions",
+        ),
+        (it.metadata_lost, "the metadata database is corrupt or gone", "the server's log names the remedy"),
+        (
+            it.pgs_needing_repair > 0,
+            "some PGs are read-only until a repair",
+            "stop the server and run `stria fsck`",
+        ),
+        (it.objects_unreadable > 0, "some objects are unreadable", "`stria cluster damage` lists them"),
+        (it.corruptions_unrepaired > 0, "a scrub has found corruption", "`stria scrub` lists it"),
+        (
+            !it.root_keys_missing.is_empty(),
+            "the key file lacks a root key that was in use",
+            "put its line back, and restart",
+        ),
+        (
+            it.declarations_failed > 0,
+            "some declarations are not applied",
+            "`stria apply --config FILE` shows the reasons",
+        ),
+    ];
+    all.into_iter()
+        .filter(|(applies, ..)| *applies)
+        .map(|(_, problem, remedy)| Problem::new(problem, remedy))
+        .collect()
+}

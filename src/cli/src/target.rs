@@ -1,0 +1,439 @@
+//! Finds the server and the credentials, in the same way for every command.
+//!
+//! The server is the first of:
+//!
+//! 1. that of `--endpoint`;
+//! 2. that of `--data`, `--drive`, `--config` or `--admin-listen`;
+//! 3. that of `AWS_ENDPOINT_URL`;
+//! 4. that of the server's own variables, or of their defaults.
+//!
+//! Each port of a server tells where the other one is. The credentials are those of `--access-key`,
+//! or the root credentials of a store that a flag selects, or the `AWS_` variables, or else the
+//! root credentials of the store that was found.
+
+use std::{
+    cell::OnceCell,
+    net::{Ipv4Addr, SocketAddr, ToSocketAddrs},
+    ops::Deref,
+    os::unix::fs::MetadataExt,
+    time::Duration,
+};
+
+use clap::{Arg, ArgAction, ArgMatches, Command};
+use stria_api::{
+    client::AdminClient,
+    drives::{DriveState, DriveStatus},
+    routes::admin::{GetHealth, ListDrives},
+};
+use stria_base::{Credentials, Secret};
+use stria_client::{
+    REQUEST_TIMEOUT, Request, S3Client,
+    agent::{agent, local_agent},
+};
+use stria_config::Config;
+use stria_datadir::{DataDir, DataDirError, read_credentials};
+
+const ENDPOINT_VARIABLE: &str = "AWS_ENDPOINT_URL";
+const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
+/// The options of the server that select it.
+const SELECTORS: [&str; 3] = ["data", "drive", "admin-listen"];
+
+/// Returns the flags that name a server by its URL, and a user.
+pub(super) fn client_flags() -> [Arg; 3] {
+    [
+        (
+            "endpoint",
+            "URL",
+            "URL of the server's S3 port [default: the local server] [env: AWS_ENDPOINT_URL]",
+        ),
+        (
+            "access-key",
+            "KEY",
+            "Sign requests with this access key [default: root's] [env: AWS_ACCESS_KEY_ID]",
+        ),
+        ("secret-key", "SECRET", "Its secret [env: AWS_SECRET_ACCESS_KEY]"),
+    ]
+    .map(|(name, value, help)| Arg::new(name).long(name).value_name(value).help(help))
+}
+
+/// Returns all flags that [`Target::new`] reads, with `--endpoint` first.
+pub(super) fn flags() -> [Arg; 7] {
+    let flag = |name: &'static str, value, help| Arg::new(name).long(name).value_name(value).help(help);
+    let [endpoint, access_key, secret_key] = client_flags();
+    [
+        endpoint,
+        access_key,
+        secret_key,
+        flag("data", "DIR", "Use the local server with this data directory or drive [env: STRIA_DATA]"),
+        flag("config", "FILE", "Use the server of this configuration file [env: STRIA_CONFIG]"),
+        flag("admin-listen", "HOST:PORT", "Use the server with this admin port [env: STRIA_ADMIN_LISTEN]"),
+        flag("drive", "DIR", "Like --data").action(ArgAction::Append).hide(true),
+    ]
+}
+
+/// Adds [`flags`] and `--json` to a command and to its subcommands.
+pub(super) fn with_flags(command: Command) -> Command {
+    let shared = flags().into_iter().chain([super::switch("json", "Print JSON")]);
+    command.args(shared.map(|flag| flag.global(true).help_heading("Server")))
+}
+
+/// Credentials, and where they came from.
+pub(super) struct Signing {
+    pub credentials: Credentials,
+    pub session_token: Option<String>,
+    pub source: &'static str,
+}
+
+/// The S3 port of a server.
+pub(super) struct S3Endpoint {
+    /// The URL, without a slash at its end.
+    pub url: String,
+    /// Whether a trusted process on this machine holds the port.
+    pub is_local: bool,
+}
+
+impl Signing {
+    /// Returns a client of `endpoint` that keeps up to `connections` open.
+    pub fn into_client(self, endpoint: S3Endpoint, connections: usize) -> S3Client {
+        S3Client {
+            agent: if endpoint.is_local { local_agent } else { agent }(REQUEST_TIMEOUT, connections),
+            endpoint: endpoint.url,
+            region: "us-east-1".to_owned(),
+            credentials: self.credentials,
+            session_token: self.session_token,
+        }
+    }
+}
+
+/// The server of a command. It dereferences to the options that the command shares with it.
+pub(super) struct Target {
+    config: Config,
+    /// The URL of `--endpoint` or of the variable, and which of them it is.
+    url: Option<(String, &'static str)>,
+    /// The values of `--access-key` and `--secret-key`.
+    key_flags: [Option<String>; 2],
+    /// Whether a flag names the files of a store, or its root credentials.
+    is_store_named: bool,
+    has_admin_flag: bool,
+    admin: OnceCell<Result<AdminClient, String>>,
+}
+
+impl Deref for Target {
+    type Target = Config;
+
+    fn deref(&self) -> &Config {
+        &self.config
+    }
+}
+
+/// Returns an environment variable, unless it is empty.
+pub(super) fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+impl Target {
+    /// Reads the flags of a command that has [`flags`].
+    ///
+    /// # Errors
+    /// If an option is invalid.
+    pub fn new(flags: &ArgMatches) -> Result<Self, String> {
+        Ok(Self::of(
+            stria_config::load_selected(flags, &SELECTORS).map_err(|error| error.to_string())?,
+            flags,
+        ))
+    }
+
+    /// Reads the flags of a command that has all options of the server.
+    ///
+    /// # Errors
+    /// If an option is invalid.
+    pub fn with_options(flags: &ArgMatches) -> Result<Self, String> {
+        Ok(Self::of(stria_config::load(flags).map_err(|error| error.to_string())?, flags))
+    }
+
+    fn of(config: Config, flags: &ArgMatches) -> Self {
+        let flag = |name: &str| flags.try_get_one::<String>(name).ok().flatten().cloned();
+        let is_store_named =
+            ["data", "drive", "config", "root-access-key"].iter().any(|it| flag(it).is_some());
+        let has_admin_flag = flag("admin-listen").is_some();
+        let exported = variable(ENDPOINT_VARIABLE).filter(|_| !is_store_named && !has_admin_flag);
+        let url =
+            flag("endpoint").map(|url| (url, "--endpoint")).or(exported.map(|url| (url, ENDPOINT_VARIABLE)));
+        Self {
+            config,
+            url: url.map(|(url, source)| (normalize_url(&url), source)),
+            key_flags: ["access-key", "secret-key"].map(flag),
+            is_store_named,
+            has_admin_flag,
+            admin: OnceCell::new(),
+        }
+    }
+
+    /// Returns whether a URL names the server, which may then be on another machine.
+    pub fn has_url(&self) -> bool {
+        self.url.is_some()
+    }
+
+    /// Makes the command ignore a URL, because it works on the files of a local store.
+    pub fn local(self) -> Self {
+        Self { url: None, ..self }
+    }
+
+    /// Returns a client of the admin port, with the credentials if there are any.
+    ///
+    /// # Errors
+    /// If the selected store has no server, or another server has its admin port.
+    pub fn admin(&self) -> Result<AdminClient, String> {
+        let credentials = self.credentials().ok().map(|signing| signing.credentials);
+        Ok(AdminClient { credentials, ..self.unsigned_admin()? })
+    }
+
+    /// Returns a client of the S3 port that keeps up to `connections` open.
+    ///
+    /// # Errors
+    /// If there are no credentials, or the selected store has no server.
+    pub fn s3(&self, connections: usize) -> Result<S3Client, String> {
+        Ok(self.credentials()?.into_client(self.endpoint()?, connections))
+    }
+
+    /// Returns the S3 port.
+    ///
+    /// # Errors
+    /// If the selected store has no server.
+    pub fn endpoint(&self) -> Result<S3Endpoint, String> {
+        if let Some((url, _)) = &self.url {
+            return Ok(S3Endpoint { url: url.clone(), is_local: false });
+        }
+        let scheme = if self.tls.is_some() { "https" } else { "http" };
+        let configured =
+            S3Endpoint { url: normalize_url(&format!("{scheme}://{}", self.listen)), is_local: false };
+        let admin = match self.unsigned_admin() {
+            Ok(admin) => admin,
+            Err(_) if self.given.contains("listen") => return Ok(configured),
+            Err(error) => return Err(error),
+        };
+        // The default admin port may belong to another server than a given S3 port.
+        let is_guess = admin.address == self.admin_listen && !self.given.contains("admin-listen");
+        let health = admin.call::<GetHealth>(&[]).ok().and_then(|health| health.details);
+        let Some(url) = health.map(|details| details.s3) else { return Ok(configured) };
+        if is_guess && self.given.contains("listen") && !url.ends_with(&format!(":{}", self.listen.port())) {
+            return Ok(configured);
+        }
+        if admin.is_local() {
+            return Ok(S3Endpoint { url, is_local: true });
+        }
+        let host = self.admin_name.clone().unwrap_or_else(|| host_of(admin.address));
+        Ok(S3Endpoint { url: url.replace("127.0.0.1", &host).replace("[::1]", &host), is_local: false })
+    }
+
+    /// Returns the credentials. An incomplete pair is an error, because falling back would run the
+    /// command as root instead of as the intended user.
+    ///
+    /// # Errors
+    /// If there are none.
+    pub fn credentials(&self) -> Result<Signing, String> {
+        let root = || {
+            let credentials = self.root_credentials()?;
+            Ok(Signing { credentials, session_token: None, source: "the server's options or data directory" })
+        };
+        let [access_flag, secret_flag] = self.key_flags.clone();
+        if self.is_store_named
+            && self.key_flags == [None, None]
+            && let Ok(root) = root()
+        {
+            return Ok(root);
+        }
+        let secret = secret_flag.or_else(|| variable("AWS_SECRET_ACCESS_KEY"));
+        let (access_key, session_token, source) = match access_flag {
+            Some(access_key) => (Some(access_key), None, "--access-key"),
+            None => (
+                variable("AWS_ACCESS_KEY_ID"),
+                variable("AWS_SESSION_TOKEN"),
+                "the variable AWS_ACCESS_KEY_ID",
+            ),
+        };
+        match (access_key, secret) {
+            (Some(access_key), Some(secret)) => {
+                let credentials = Credentials { access_key, secret_key: Secret(secret) };
+                Ok(Signing { credentials, session_token, source })
+            }
+            (Some(_), None) => Err(format!(
+                "the access key from {source} has no secret key\nhint: pass --secret-key or set AWS_SECRET_ACCESS_KEY"
+            )),
+            (None, Some(_)) => Err(
+                "a secret key is set, but no access key\nhint: pass --access-key or set AWS_ACCESS_KEY_ID"
+                    .into(),
+            ),
+            (None, None) => match &self.url {
+                // The variable may be meant for other tools. Its server could replay root's
+                // requests.
+                Some((url, ENDPOINT_VARIABLE)) if !self.is_local_server(url) => Err(format!(
+                    "no credentials for {url}, from {ENDPOINT_VARIABLE}\nhint: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or pass --data to use the local server"
+                )),
+                _ => root(),
+            },
+        }
+    }
+
+    /// Returns whether a trusted process on this machine serves S3 at `url`.
+    fn is_local_server(&self, url: &str) -> bool {
+        let admin = self.unsigned_admin().ok().filter(AdminClient::is_local);
+        let details = admin.and_then(|admin| admin.call::<GetHealth>(&[]).ok()?.details);
+        details.is_some_and(|details| details.s3 == url.replace("//localhost:", "//127.0.0.1:"))
+    }
+
+    /// Returns the root credentials from the options, the data directory or a drive.
+    ///
+    /// # Errors
+    /// If none has any.
+    pub fn root_credentials(&self) -> Result<Credentials, String> {
+        if let Some(given) = self.given_root_credentials() {
+            return Ok(given);
+        }
+        let kept = read_credentials(&self.data).map_err(|error| error.to_string())?;
+        let is_running = |drive: &DriveStatus| drive.pid.is_some() || drive.state == DriveState::Starting;
+        let on_drives = || {
+            let mut running = self.served_drives().into_iter().filter(is_running);
+            running.find_map(|drive| read_credentials(&drive.path?).ok()?)
+        };
+        kept.or_else(on_drives).ok_or_else(|| {
+            format!(
+                "no credentials: {} has no credentials.json\nhint: pass --access-key and --secret-key, set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or set --data to the server's data directory",
+                self.data.display()
+            )
+        })
+    }
+
+    /// Returns the drives of the server; none if it is not local or has no `--drive`.
+    pub fn served_drives(&self) -> Vec<DriveStatus> {
+        let admin = self.unsigned_admin().ok().filter(AdminClient::is_local);
+        admin.and_then(|admin| admin.call::<ListDrives>(&[]).ok()).unwrap_or_default()
+    }
+
+    fn unsigned_admin(&self) -> Result<AdminClient, String> {
+        let local = || self.local_admin_port().map(|address| self.client_of(address));
+        let Some((url, source)) = self.url.as_ref().filter(|_| !self.has_admin_flag) else {
+            return self.admin.get_or_init(local).clone();
+        };
+        // The admin port also responds while the S3 port does not, as during a start.
+        let is_own = url.split("://").last() == normalize_url(&self.listen.to_string()).split("://").last();
+        let hint = "hint: pass --admin-listen or --data";
+        let explain = |why| format!("cannot find the admin port of {url}, from {source}: {why}\n{hint}");
+        // A server that waits for its cluster cannot tell its ports yet.
+        let starting = || {
+            let is_starting =
+                |admin: &AdminClient| admin.call::<GetHealth>(&[]).is_ok_and(|it| it.status == "starting");
+            local().ok().filter(|_| url.contains("//127.") || url.contains("//localhost")).filter(is_starting)
+        };
+        let find = || match (is_own, self.given.contains("listen")) {
+            (true, true) => local(),
+            (true, false) => self.admin_beside(url).or_else(|_| local()),
+            (false, _) => self.admin_beside(url).or_else(|why| starting().ok_or_else(|| explain(why))),
+        };
+        self.admin.get_or_init(find).clone()
+    }
+
+    /// Returns a client of the admin port at `address`, without credentials.
+    pub fn client_of(&self, address: SocketAddr) -> AdminClient {
+        let name = self.admin_name.clone().filter(|_| address == self.admin_listen);
+        let tls_name = self.admin_tls.then(|| name.unwrap_or_else(|| host_of(address)));
+        let drives = self.drives.iter().flat_map(|it| &it.drives).map(|drive| &drive.directory);
+        let owner_of = |path: &std::path::PathBuf| Some(std::fs::metadata(path.join("lock")).ok()?.uid());
+        AdminClient {
+            address,
+            tls_name,
+            credentials: None,
+            owner: [&self.data].into_iter().chain(drives).find_map(owner_of),
+        }
+    }
+
+    /// Finds the admin port of the process that serves S3 at `url`.
+    fn admin_beside(&self, url: &str) -> Result<AdminClient, String> {
+        let empty = Credentials { access_key: String::new(), secret_key: Secret(String::new()) };
+        let signing = Signing { credentials: empty, session_token: None, source: "" };
+        let server = signing.into_client(S3Endpoint { url: url.to_owned(), is_local: false }, 1);
+        let mut request = Request::new("GET", "/-/v1/hello").anonymous();
+        request.timeout = HELLO_TIMEOUT;
+        let hello = server.fetch_once(&request).map_err(|error| error.to_string())?.json();
+        let port = hello["admin_port"].as_u64().ok_or("it is no Stria server of this release")? as u16;
+        let host = stria_config::console::host_name(url.split("://").last().unwrap_or_default());
+        let addresses = format!("{host}:{port}").to_socket_addrs().into_iter().flatten();
+        // The admin port often listens only on the loopback address, and a port mapping may give
+        // its number to another server.
+        let clients = addresses.chain([(Ipv4Addr::LOCALHOST, port).into()]).map(|address| AdminClient {
+            tls_name: (hello["admin_tls"] == true).then(|| host.to_owned()),
+            ..self.client_of(address)
+        });
+        let is_same = |client: &AdminClient| {
+            let details = client.call::<GetHealth>(&[]).ok().and_then(|health| health.details);
+            details.is_some_and(|details| hello["process"] == details.process)
+        };
+        clients.into_iter().find(is_same).ok_or_else(|| format!("its port {port} is not reachable from here"))
+    }
+
+    /// Returns the admin address of the server that has locked the data directory, so that no
+    /// command reaches the wrong store. Without such a server, returns the option `admin-listen`.
+    fn local_admin_port(&self) -> Result<SocketAddr, String> {
+        // A node that waits for its cluster has no store yet.
+        let held = self.data.join("lock").exists().then(|| DataDir::hold(&self.data));
+        // The container image sets STRIA_DATA, which `stria server DIR` leaves unused.
+        let is_unused =
+            !self.is_store_named && !self.has_admin_flag && self.given.contains("data") && self.data.is_dir();
+        let only = (held.is_none() && is_unused).then(stria_api::only_local_port).flatten();
+        // Any user of the machine can create such a socket.
+        if let Some(address) = only.filter(|address| self.client_of(*address).is_local()) {
+            return Ok(address);
+        }
+        match held {
+            Some(Err(DataDirError::Held { pid, admin, .. })) => self.admin_of(pid, admin),
+            _ if self.drives.is_some() => Ok(self.admin_listen),
+            None | Some(Ok(_)) if self.given.contains("data") && !self.given.contains("admin-listen") => {
+                Err(format!(
+                    "no server is running on {}\nhint: start it, set --data to the directory of a running server, or set --admin-listen",
+                    self.data.display()
+                ))
+            }
+            _ => Ok(self.admin_listen),
+        }
+    }
+
+    /// Returns the admin address of the process `pid`, which has `noted` it in a lock file. The
+    /// flag `--admin-listen` takes precedence.
+    ///
+    /// # Errors
+    /// If a different server responds at that address.
+    pub fn admin_of(&self, pid: Option<u32>, noted: Option<SocketAddr>) -> Result<SocketAddr, String> {
+        let is_given = self.given.contains("admin-listen");
+        let noted = noted.filter(|_| !self.has_admin_flag);
+        let address = noted.unwrap_or(self.admin_listen);
+        let health = AdminClient::unsigned(address).call::<GetHealth>(&[]).ok();
+        match (health.map(|health| health.pid), pid) {
+            (Some(found), Some(pid)) if found == pid => Ok(address),
+            // A server at the default address may belong to another store.
+            (_, pid) if noted.is_none() && !is_given => {
+                let (data, pid) =
+                    (self.data.display(), pid.map_or_else(String::new, |pid| format!(" {pid}")));
+                Err(format!(
+                    "process{pid} is using {data}, but has no admin port yet\nhint: a starting server logs what it is waiting for; otherwise set --admin-listen"
+                ))
+            }
+            (Some(found), Some(pid)) => Err(format!(
+                "{address} is the admin port of another server (process {found})\nhint: omit --admin-listen to reach process {pid}"
+            )),
+            _ => Ok(address),
+        }
+    }
+}
+
+/// Returns the address as the host of a URL.
+fn host_of(address: SocketAddr) -> String {
+    if address.is_ipv6() { format!("[{}]", address.ip()) } else { address.ip().to_string() }
+}
+
+/// Adds a missing scheme, and removes a slash at the end.
+pub(super) fn normalize_url(url: &str) -> String {
+    let url = if url.contains("://") { url.to_owned() } else { format!("http://{url}") };
+    // A server that listens on all addresses is on this one, too.
+    let url = url.replace("//0.0.0.0:", "//127.0.0.1:").replace("//[::]:", "//[::1]:");
+    url.trim_end_matches('/').to_owned()
+}

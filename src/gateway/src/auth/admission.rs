@@ -1,0 +1,122 @@
+//! Admits the requests of all APIs on both ports.
+//!
+//! Each API verifies its own kind of credentials, and passes the signer to [`admit`]. Only that
+//! function yields the [`Admitted`] signer which a [`Request`] needs, so no API can authorize a
+//! caller without naming it in the logs and charging it to its rate limit.
+
+use std::{ops::Deref, rc::Rc};
+
+use stria_accounts::Identity;
+use stria_api::routes::{
+    Audit, PathParameters, Route,
+    services::{Access, Endpoint, MANAGE_REMOTE},
+};
+use stria_http::Query;
+use stria_s3::{ErrorCode, S3Error};
+
+use super::{
+    Target, authenticate_api_call, bearer,
+    request::Request,
+    required_access,
+    services::{PeerSite, authenticate_site, check_operator, check_remote},
+};
+use crate::{
+    conn::{body::Body, rate_limit, reply::ReplyTo},
+    context::CoreState,
+};
+
+/// A signer that has passed [`admit`].
+#[derive(Clone, Copy)]
+pub struct Admitted<'a>(&'a Identity);
+
+impl<'a> Admitted<'a> {
+    /// Returns the identity.
+    #[must_use]
+    pub fn identity(self) -> &'a Identity {
+        self.0
+    }
+
+    /// Substitutes a copy of the identity that has only some of its policies.
+    pub(crate) fn narrowed(self, narrowed: &Identity) -> Admitted<'_> {
+        assert_eq!(self.principal.access_key, narrowed.principal.access_key, "it is the same signer");
+        Admitted(narrowed)
+    }
+}
+
+impl Deref for Admitted<'_> {
+    type Target = Identity;
+
+    fn deref(&self) -> &Identity {
+        self.0
+    }
+}
+
+/// Records the `signer` of a request for the logs and the statistics, and charges the request to
+/// its access key and account. On the S3 port, `to` receives the record, and `body` gets the key's
+/// bandwidth limit.
+///
+/// # Errors
+/// `SlowDown`
+pub async fn admit<'a>(
+    state: &Rc<CoreState>,
+    signer: Option<&'a Identity>,
+    to: Option<&ReplyTo<'_>>,
+    body: Option<&mut Body<'_>>,
+) -> Result<Option<Admitted<'a>>, S3Error> {
+    state.counters.hot_spots.note_tenant(state.env.runtime().now_ns(), signer.map(|it| &it.principal));
+    if let Some(to) = to {
+        // The operator's own programs are told apart by their addresses.
+        let operator = &state.shared.identities.operator().principal.canonical_id;
+        let tenant = signer.map(|it| &it.principal.canonical_id).filter(|account| *account != operator);
+        state.shares.assign_to_tenant(to.holder, tenant.map(|it| stria_base::hash::hash64(0, it.as_bytes())));
+    }
+    let Some(signer) = signer else { return Ok(None) };
+    to.inspect(|to| to.note(|subject| subject.signed_by(signer)));
+    if let Some(rate) = signer.rate {
+        Box::pin(rate_limit::enforce(state, signer.principal.permanent_key(), rate, body)).await?;
+    }
+    Ok(Some(Admitted(signer)))
+}
+
+/// Authenticates, records, admits and authorizes an anonymous `request` by its row of the services
+/// API. `request` names the bucket in the path, if it exists. Returns the request with its signer,
+/// and the site that has signed it instead.
+///
+/// # Errors
+/// S3's authentication errors, `SlowDown`, `NoSuchBucket` or `AccessDenied`.
+pub async fn admit_route<'a>(
+    request: Request<'a>,
+    (route, parameters): (&Route<Endpoint, Access>, &PathParameters<'_>),
+    body: &mut Body<'_>,
+) -> Result<(Request<'a>, Option<PeerSite>), S3Error> {
+    let Request { state, head, to, identities, .. } = request;
+    to.note(|subject| {
+        let action = format!("{} {}", route.method, String::from_utf8_lossy(head.path()));
+        subject.calls(&action, &Query::new(b""), route.audit == Audit::Denials);
+    });
+    if route.access == Access::Public {
+        return Ok((request, None));
+    }
+    let site = authenticate_site(state, head)?;
+    let (signer, payload) = match &site {
+        Some(site) => (None, site.payload),
+        None => match bearer::authenticate(state, identities, head, request.peer)? {
+            None => authenticate_api_call(state, identities, head, "s3")
+                .map(|(signer, verified)| (Some(signer), verified.payload))?,
+            bearer => (bearer, request.payload),
+        },
+    };
+    let request = Request { signer: admit(state, signer, Some(to), Some(body)).await?, payload, ..request };
+    match (route.access, &site) {
+        (Access::Public, _) | (Access::Site | Access::Effects, Some(_)) => {}
+        (Access::Site, None) | (_, Some(_)) => return Err(ErrorCode::AccessDenied.into()),
+        (Access::Operator, None) => check_operator(&request, "do this")?,
+        (Access::Remote, None) => check_remote(&request, MANAGE_REMOTE, parameters.get("remote"))?,
+        (Access::Bucket(op), None) => {
+            super::check(&request, request.bucket()?, required_access::of(op), &Target::BUCKET)?;
+        }
+        // These depend on what the handler finds, or on the body.
+        (Access::EachRemote(_) | Access::Effects, None) => {}
+    }
+    Ok((request, site))
+}

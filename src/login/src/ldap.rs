@@ -1,0 +1,206 @@
+//! Finds users and their groups in an LDAP directory, and checks passwords with a bind.
+//!
+//! Each call has its own connection, so a directory that restarts needs no recovery. Runs on the
+//! control thread. Sources: RFC 4513 (authentication) and RFC 4515 (filters).
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use ldap3::{Ldap, LdapConnAsync, LdapConnSettings, Scope, SearchEntry, ldap_escape};
+use rustls::{ClientConfig, RootCertStore, crypto::aws_lc_rs};
+use stria_accounts::External;
+use stria_base::Secret;
+use stria_config::logins::LdapConfig;
+use stria_iam::{LDAP_PROVIDER, WebIdentity};
+use tokio::sync::Semaphore;
+
+/// The time for a whole login or check.
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// The most logins at a time. Anonymous callers must not flood the directory.
+const LOGINS_MAX: usize = 16;
+/// The attributes that identify an entry for its lifetime, in OpenLDAP and in Active Directory.
+const UNIQUE_IDS: [&str; 2] = ["entryUUID", "objectGUID"];
+/// The result code of a wrong password.
+const INVALID_CREDENTIALS: u32 = 49;
+
+/// The directory has given no verdict.
+#[derive(Debug, thiserror::Error)]
+pub enum DirectoryError {
+    /// A request failed.
+    #[error(transparent)]
+    Ldap(#[from] ldap3::LdapError),
+    /// It did not respond in time.
+    #[error("the directory did not respond within {TIMEOUT:?}")]
+    Timeout,
+    /// Several entries match one login name.
+    #[error("--ldap-user-filter matches several entries")]
+    Ambiguous,
+    /// Too many logins are in progress.
+    #[error("too many logins are in progress")]
+    Busy,
+}
+
+impl DirectoryError {
+    /// Returns whether the directory has responded, so that other requests may succeed.
+    #[must_use]
+    pub fn is_refusal(&self) -> bool {
+        matches!(self, Self::Ldap(ldap3::LdapError::LdapResult { .. }))
+    }
+}
+
+/// A client of the directory.
+pub struct Directory {
+    config: LdapConfig,
+    tls: Arc<ClientConfig>,
+    logins: Semaphore,
+}
+
+impl Directory {
+    /// Reads the system's trusted certificates, which blocks.
+    ///
+    /// # Panics
+    /// If the TLS library has no protocol versions.
+    #[must_use]
+    pub fn new(config: LdapConfig) -> Self {
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        let tls = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
+            .with_safe_default_protocol_versions()
+            .expect("the provider supports them");
+        let tls = Arc::new(tls.with_root_certificates(roots).with_no_client_auth());
+        Self { config, tls, logins: Semaphore::new(LOGINS_MAX) }
+    }
+
+    /// Returns the user with this login name, if there is one and `password` is its password or
+    /// `None`. Its `valid_until_ms` is 0.
+    ///
+    /// # Errors
+    /// See [`DirectoryError`].
+    pub async fn find(
+        &self,
+        name: &str,
+        password: Option<&Secret>,
+    ) -> Result<Option<External>, DirectoryError> {
+        // A bind without a password is anonymous, and succeeds for any name.
+        if password.is_some_and(|password| password.0.is_empty()) {
+            return Ok(None);
+        }
+        let _permit =
+            password.map(|_| self.logins.try_acquire()).transpose().map_err(|_| DirectoryError::Busy)?;
+        let exchange = async {
+            let settings =
+                LdapConnSettings::new().set_starttls(self.config.uses_starttls).set_config(self.tls.clone());
+            let (connection, mut ldap) = LdapConnAsync::with_settings(settings, &self.config.url).await?;
+            let name = name.trim().to_lowercase();
+            tokio::select! {
+                found = self.search_and_bind(&mut ldap, &name, password) => found,
+                ended = connection.drive() => Err(ended.err().unwrap_or(ldap3::LdapError::EndOfStream).into()),
+            }
+        };
+        tokio::time::timeout(TIMEOUT, exchange).await.unwrap_or(Err(DirectoryError::Timeout))
+    }
+
+    async fn search_and_bind(
+        &self,
+        ldap: &mut Ldap,
+        name: &str,
+        password: Option<&Secret>,
+    ) -> Result<Option<External>, DirectoryError> {
+        let config = &self.config;
+        if let Some((dn, password)) = &config.searcher {
+            ldap.simple_bind(dn, &password.0).await?.success()?;
+        }
+        let attributes = Vec::from_iter(UNIQUE_IDS.into_iter().chain(name_attributes(&config.user_filter)));
+        let users =
+            search(ldap, &config.user_bases, &fill(&config.user_filter, name, ""), &attributes).await?;
+        let user = match &users[..] {
+            [] => return Ok(None),
+            [user] => user,
+            _ => return Err(DirectoryError::Ambiguous),
+        };
+        let Some(name) = &stored_name(user, &config.user_filter, name) else { return Ok(None) };
+        let groups =
+            search(ldap, &config.group_bases, &fill(&config.group_filter, name, &user.dn), &["cn"]).await?;
+        if let Some(password) = password {
+            let bound = ldap.simple_bind(&user.dn, &password.0).await?;
+            if bound.rc == INVALID_CREDENTIALS {
+                return Ok(None);
+            }
+            bound.success()?;
+        }
+        let unique = UNIQUE_IDS.iter().flat_map(|name| values(user, name)).map(const_hex::encode).min();
+        let claims = [
+            ("user", vec![user.dn.clone()]),
+            ("username", vec![name.to_owned()]),
+            ("groups", groups.iter().map(|group| group.dn.clone()).collect()),
+        ];
+        let claims = BTreeMap::from(claims.map(|(name, values)| (name.to_owned(), values)));
+        Ok(Some(External {
+            identity: WebIdentity { provider: LDAP_PROVIDER.to_owned(), claims },
+            subject: unique.unwrap_or_else(|| user.dn.to_lowercase()),
+            policies: BTreeSet::new(),
+            groups: groups.iter().flat_map(|group| group.attrs.values().flatten()).cloned().collect(),
+            valid_until_ms: 0,
+            is_gone: false,
+        }))
+    }
+}
+
+/// Returns the entries below `bases` that match, ordered by their DNs. Referrals are not followed.
+async fn search(
+    ldap: &mut Ldap,
+    bases: &[String],
+    filter: &str,
+    attributes: &[&str],
+) -> Result<Vec<SearchEntry>, DirectoryError> {
+    let mut found = BTreeMap::new();
+    for base in bases {
+        let (entries, _) = ldap.search(base, Scope::Subtree, filter, attributes).await?.success()?;
+        let entries = entries.into_iter().filter(|entry| !entry.is_ref()).map(SearchEntry::construct);
+        found.extend(entries.map(|entry| (entry.dn.clone(), entry)));
+    }
+    Ok(found.into_values().collect())
+}
+
+/// Returns the attributes that `filter` compares with the login name, as in `(uid=%s)`.
+fn name_attributes(filter: &str) -> impl Iterator<Item = &str> {
+    filter.split(['(', ')']).filter_map(|comparison| comparison.strip_suffix("=%s"))
+}
+
+/// Returns the values of an attribute, whose name is not case-sensitive.
+fn values<'e>(entry: &'e SearchEntry, attribute: &'e str) -> impl Iterator<Item = &'e [u8]> {
+    let texts = entry.attrs.iter().filter(|(name, _)| name.eq_ignore_ascii_case(attribute));
+    let binaries = entry.bin_attrs.iter().filter(|(name, _)| name.eq_ignore_ascii_case(attribute));
+    let texts = texts.flat_map(|(_, values)| values).map(String::as_bytes);
+    texts.chain(binaries.flat_map(|(_, values)| values).map(Vec::as_slice))
+}
+
+/// Returns the login name as the directory stores it.
+///
+/// A directory matches many spellings of a name (RFC 4518), so the `typed` one could evade a policy
+/// that names its user. It counts only if the entry shows no name and it has no such variants.
+fn stored_name(user: &SearchEntry, filter: &str, typed: &str) -> Option<String> {
+    let stored = name_attributes(filter).find_map(|attribute| values(user, attribute).min());
+    let stored = stored.map(|name| String::from_utf8_lossy(name).to_lowercase());
+    stored.or_else(|| typed.bytes().all(|byte| byte.is_ascii_graphic()).then(|| typed.to_owned()))
+}
+
+/// Replaces `%s` with `name` and `%d` with `dn`. Neither can add to the filter's structure.
+fn fill(filter: &str, name: &str, dn: &str) -> String {
+    let pieces = filter.split("%s").map(|piece| piece.replace("%d", &ldap_escape(dn)));
+    pieces.collect::<Vec<_>>().join(&ldap_escape(name))
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn names_cannot_change_a_filter() {
+        assert_eq!(
+            super::fill("(|(uid=%s)(member=%d))", "*)%d", "cn=%s"),
+            r"(|(uid=\2a\29%d)(member=cn=%s))"
+        );
+    }
+}

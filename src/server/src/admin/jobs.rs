@@ -1,0 +1,143 @@
+//! `GET /jobs`: the background work of this host's shards and queues, and that of the cluster.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use axum::{http::StatusCode, response::Response};
+use stria_api::{
+    routes::admin::ListJobs,
+    server::{JobList, JobSummary},
+};
+use stria_base::reshard::ReshardPhase;
+use stria_gateway::telemetry::metrics::{self, CoreReport, outbox};
+use stria_jobs::{JobState, JobStatus, Progress};
+use stria_meta::{Snapshot, services::OldKeyState};
+use stria_node::Pass;
+use tokio::time::{Instant, timeout_at};
+
+use super::{AdminState, ClusterHandle, RunningNode, cluster::cluster_status, reply};
+
+/// The time that the shards of one drive have to respond.
+const SHARD_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub(super) async fn list(state: &AdminState) -> Response {
+    let (reports, nodes) = (state.queries.reports().await, state.info.nodes.borrow().clone());
+    let (mut jobs, mut snapshot) = (Vec::new(), None);
+    for node in &nodes {
+        let asking = node.shards.run(|shard| async move {
+            (shard.maintenance.scheduler().status(), shard.snapshot.borrow().clone())
+        });
+        let subject = node.drive.as_ref().map(|drive| drive.path.display().to_string());
+        let Ok(shards) = timeout_at(Instant::now() + SHARD_TIMEOUT, asking).await else {
+            jobs.push(JobSummary {
+                name: "all".into(),
+                subject,
+                state: "not responding".into(),
+                ..JobSummary::default()
+            });
+            continue;
+        };
+        let mut by_name = BTreeMap::<_, Vec<_>>::new();
+        for (statuses, of_shard) in shards.into_iter().flatten() {
+            statuses.into_iter().for_each(|status| by_name.entry(status.name).or_default().push(status));
+            snapshot = Some(of_shard);
+        }
+        let scrubbed = scrub_progress(node, &reports);
+        jobs.extend(
+            by_name
+                .values()
+                .map(|shards| JobSummary { subject: subject.clone(), ..summarize(shards, scrubbed) }),
+        );
+    }
+    jobs.extend(queues(&reports));
+    jobs.extend(snapshot.iter().flat_map(|snapshot| unfinished_commands(snapshot)));
+    jobs.extend(state.best_node().and_then(|node| node.cluster).iter().flat_map(recovery));
+    reply::<ListJobs>(StatusCode::OK, &JobList { jobs })
+}
+
+fn scrub_progress(node: &RunningNode, reports: &[CoreReport]) -> Progress {
+    let shards = metrics::shards(reports).filter(|shard| shard.drive == node.drive);
+    shards.fold(Progress { done: 0, total: 0, unit: "bytes" }, |sum, shard| Progress {
+        done: sum.done + shard.store.scrub.pass_bytes,
+        total: sum.total + shard.store.scrub.total_bytes,
+        ..sum
+    })
+}
+
+/// Adds up one job of the shards of a drive.
+fn summarize(shards: &[JobStatus], scrubbed: Progress) -> JobSummary {
+    let (name, is_any) = (shards[0].name, |state| shards.iter().any(|shard| shard.state == state));
+    let last_error = shards.iter().find_map(|shard| shard.last_error.clone());
+    let state = match () {
+        () if is_any(JobState::Running) => "running",
+        () if is_any(JobState::Waiting) => "waiting",
+        () if last_error.is_some() => "failing",
+        () => "idle",
+    };
+    let add = |sum: Progress, part: Progress| Progress {
+        done: sum.done + part.done,
+        total: sum.total + part.total,
+        ..sum
+    };
+    let reported = shards.iter().filter_map(|shard| shard.progress).reduce(add);
+    let progress = reported.or((name == Pass::Deep.job_name() && state == "running").then_some(scrubbed));
+    JobSummary {
+        name: name.to_owned(),
+        subject: None,
+        state: state.to_owned(),
+        done: progress.map(|progress| progress.done),
+        remaining: progress.map(|progress| progress.total.saturating_sub(progress.done)),
+        unit: progress.map(|progress| progress.unit.to_owned()),
+        last_error,
+    }
+}
+
+/// Describes work that runs for as long as any of it remains.
+fn backlog(name: &str, subject: Option<String>, remaining: u64, unit: &str) -> JobSummary {
+    let state = if remaining > 0 { "running" } else { "idle" }.to_owned();
+    let (remaining, unit) = (remaining > 0).then(|| (remaining, unit.to_owned())).unzip();
+    JobSummary { name: name.to_owned(), subject, state, done: None, remaining, unit, last_error: None }
+}
+
+fn queues(reports: &[CoreReport]) -> impl Iterator<Item = JobSummary> {
+    let errors: BTreeMap<_, _> =
+        reports.iter().flat_map(|report| report.outbox.errors.iter().cloned()).collect();
+    outbox::queue_sums(reports).into_iter().map(move |(labels, sum)| {
+        let subject = format!("{} to {}", labels.bucket, labels.remote);
+        let job = backlog(labels.kind, Some(subject), sum.pending, "entries");
+        let failed = (sum.failed > 0).then(|| format!("{} entries are in the failed list", sum.failed));
+        match errors.get(labels).cloned().or(failed) {
+            None => job,
+            last_error => JobSummary { state: "failing".to_owned(), last_error, ..job },
+        }
+    })
+}
+
+/// Returns the reshardings, and a rewrap that has begun and not finished.
+fn unfinished_commands(snapshot: &Snapshot) -> Vec<JobSummary> {
+    let reshardings = snapshot.buckets.values().filter_map(|bucket| {
+        let reshard = bucket.reshard.as_ref().filter(|reshard| reshard.phase != ReshardPhase::Idle)?;
+        Some(backlog("reshard", Some(bucket.name.clone()), reshard.pending.len() as u64, "PGs"))
+    });
+    let fenced =
+        snapshot.services.old_keys.versions.values().filter(|state| **state == OldKeyState::Fenced).count();
+    // A rewrap lasts as long as its command, so nothing here tells whether one is running.
+    let rewrap =
+        JobSummary { state: "waiting".to_owned(), ..backlog("rewrap", None, fenced as u64, "key versions") };
+    reshardings.chain((fenced > 0).then_some(rewrap)).collect()
+}
+
+/// Returns the work that restores the cluster's redundancy and balance.
+fn recovery(cluster: &ClusterHandle) -> [JobSummary; 4] {
+    let status = cluster_status(cluster);
+    let backfills = status.nodes.iter().map(|node| node.pgs_backfilling).sum();
+    let mut rebalance = backlog("rebalance", None, status.pgs_misplaced as u64, "PGs");
+    if status.is_rebalance_paused && status.pgs_misplaced > 0 {
+        rebalance.state = "waiting".to_owned();
+    }
+    [
+        backlog("backfill", None, backfills, "replicas"),
+        rebalance,
+        backlog("erasure-repair", None, status.erasure.repair_bytes, "bytes"),
+        backlog("erasure-conversion", None, status.erasure.unconverted_bytes, "bytes"),
+    ]
+}

@@ -1,0 +1,177 @@
+//! The buckets, identities and remotes that the configuration file declares.
+
+use std::fs;
+
+use serde_json::json;
+
+use crate::{
+    s3::tls::FIXTURES,
+    services::{
+        store::{ROOT, Store},
+        webhook::Webhook,
+    },
+    support::{
+        client::*,
+        server::{Topology, refused, topology},
+    },
+};
+
+const DECLARED: &str = r#"
+[[remote]]
+name = "hook"
+url = "HOOK"
+authorization_file = "FOLDER/secret"
+
+[[bucket]]
+name = "docs"
+public = "read"
+versioning = true
+encryption = true
+quota = "1M"
+cors_origins = ["https://app.example"]
+lifecycle = [{ prefix = "tmp/", expire_after = "7d", abort_uploads_after = "1d" }]
+notification = [{ remote = "hook", events = ["s3:ObjectCreated:*"], suffix = ".csv" }]
+
+[[bucket]]
+name = "vault"
+object_lock = true
+
+[[policy]]
+name = "read-vault"
+document = """{"Version": "2012-10-17", "Statement": [
+  {"Effect": "Allow", "Action": "s3:ListBucket", "Resource": "arn:aws:s3:::vault"}]}"""
+
+[[user]]
+name = "app"
+secret_file = "FOLDER/secret"
+can = "write:docs"
+policies = ["read-vault"]
+
+[[key]]
+name = "nightly"
+user = "app"
+secret_file = "FOLDER/secret"
+"#;
+
+/// Prepares a store whose configuration file has `text`.
+fn declare(store: &mut Store, text: &str, secret: &str) {
+    let folder = store.folder.path();
+    let file = folder.join("stria.toml");
+    fs::write(&file, text.replace("FOLDER", folder.to_str().expect("UTF-8"))).expect("written");
+    fs::write(folder.join("secret"), format!("{secret}\n")).expect("written");
+    store.setup = store.setup.clone().with_env("STRIA_CONFIG", file.to_str().expect("UTF-8"));
+}
+
+#[test]
+fn declarations_hold_when_the_server_is_ready_and_follow_the_file() {
+    for topology in [Topology::Drives, Topology::Hosts] {
+        let (hook, mut store) = (Webhook::start(), Store::new(topology, &[]));
+        let text = DECLARED.replace("HOOK", &hook.url);
+        declare(&mut store, &text, "first-secret");
+        store.restart();
+        let written = store.ok(put("/docs/a.csv", "text").by("app", "first-secret"));
+        assert!(
+            written.header("x-amz-server-side-encryption").and(written.header("x-amz-version-id")).is_some()
+        );
+        assert!(hook.next().head.iter().any(|line| line.ends_with(": first-secret")));
+        let read =
+            get("/docs/a.csv").with("origin", "https://app.example").send_anonymously_to(store.ports.s3);
+        assert_eq!(read.expect(200).must("access-control-allow-origin"), "https://app.example");
+        assert!(store.ok(put("/docs/tmp/a", "")).header("x-amz-expiration").is_some());
+        assert_eq!(store.json("quota show docs")[0]["max_bytes"], 1 << 20);
+        store.ok(get("/vault?object-lock"));
+        store.ok(get("/vault").by("nightly", "first-secret"));
+
+        store.run("user disable app");
+        store.restart();
+        store.send(get("/vault").by("app", "first-secret")).expect(403);
+        assert_eq!(
+            store.run("apply --json --config FILE".replace("FILE", &config_of(&store)).as_str()).trim(),
+            "{\n  \"failures\": []\n}"
+        );
+
+        let text = text.replace(r#""read""#, r#""none""#).replace(r#"["read-vault"]"#, "[]");
+        declare(&mut store, &text, "second-secret");
+        store.run("key disable nightly");
+        store.restart();
+        store.run("user enable app");
+        store.send(put("/docs/b", "").by("nightly", "second-secret")).expect(403);
+        store.run("key enable nightly");
+        for key in ["app", "nightly"] {
+            store.send(put("/docs/b", "").by(key, "first-secret")).expect(403);
+            store.ok(put("/docs/b", "").by(key, "second-secret"));
+        }
+        store.send(get("/vault").by("app", "second-secret")).expect(403);
+        get("/docs/a.csv").send_anonymously_to(store.ports.s3).expect(403);
+    }
+}
+
+#[test]
+fn a_declaration_opens_neither_an_acl_nor_the_bucket_of_a_tenant() {
+    let mut store = Store::start_in(Topology::Drive, &["--bucket-defaults=classic"]);
+    store.ok(put("/docs", "").with("x-amz-acl", "public-read-write"));
+    let tenant = store.new_key("account add tenant");
+    store.ok(put("/theirs", "").by(tenant.0, tenant.1));
+    declare(
+        &mut store,
+        "[[bucket]]\nname = 'docs'\npublic = 'read'\n[[bucket]]\nname = 'theirs'\npublic = 'read'",
+        "",
+    );
+    let error = store.try_run(ROOT, &format!("apply --config {}", config_of(&store))).unwrap_err();
+    assert!(error.contains("bucket theirs") && !error.contains("bucket docs"), "{error}");
+    get("/theirs").send_anonymously_to(store.ports.s3).expect(403);
+    get("/docs").send_anonymously_to(store.ports.s3).expect(200);
+    put("/docs/a", "").send_anonymously_to(store.ports.s3).expect(403);
+}
+
+fn config_of(store: &Store) -> String {
+    format!(
+        "{} --endpoint {} --access-key {} --secret-key {}",
+        store.folder.path().join("stria.toml").display(),
+        store.url(),
+        ROOT.0,
+        ROOT.1
+    )
+}
+
+#[test]
+fn a_refused_declaration_needs_attention_but_stops_nothing_else() {
+    let file = |suffix| format!("{FIXTURES}/first.{suffix}");
+    let mut store = Store::new(Topology::Drive, &["--tls-cert", &file("pem"), "--tls-key", &file("key")]);
+    declare(
+        &mut store,
+        "[[user]]\nname = 'app'\npolicies = ['missing']\n[[bucket]]\nname = 'docs'\nquota = '1G'",
+        "",
+    );
+    store.restart();
+    assert_eq!(store.json("quota show docs")[0]["max_bytes"], 1 << 30);
+    let status = store.command(ROOT, "status --json").output().expect("it runs");
+    assert_eq!(status.status.code(), Some(3));
+    let status: serde_json::Value = serde_json::from_slice(&status.stdout).expect("JSON");
+    assert_eq!(status["problems"][0]["problem"], json!("some declarations are not applied"));
+    let error = store.try_run(ROOT, &format!("apply --config {}", config_of(&store))).unwrap_err();
+    assert!(error.contains("user app: there is no policy missing"), "{error}");
+}
+
+#[test]
+fn a_wrong_declaration_stops_the_start() {
+    let mut store = Store::new(Topology::Drive, &[]);
+    declare(&mut store, "[[user]]\nname = 'app'\nsecret_file = 'FOLDER/missing'", "");
+    assert!(refused(&store.setup).contains("user app: cannot read"));
+}
+
+#[test]
+fn a_webhook_of_minio_becomes_a_remote() {
+    let (hook, mut store) = (Webhook::start(), Store::new(topology(), &["--create-bucket=docs"]));
+    for (name, value) in [("ENABLE", "on"), ("ENDPOINT", &*hook.url), ("AUTH_TOKEN", "token")] {
+        store.setup = store.setup.clone().with_env(&format!("MINIO_NOTIFY_WEBHOOK_{name}_PRIMARY"), value);
+    }
+    store.restart();
+    let rule = "<Queue>arn:minio:sqs::PRIMARY:webhook</Queue><Event>s3:ObjectCreated:*</Event>";
+    let rules = format!(
+        "<NotificationConfiguration><QueueConfiguration>{rule}</QueueConfiguration></NotificationConfiguration>"
+    );
+    store.ok(put("/docs?notification", rules).with("x-amz-skip-destination-validation", "true"));
+    store.ok(put("/docs/key", ""));
+    assert!(hook.next().head.iter().any(|line| line.ends_with(": Bearer token")));
+}

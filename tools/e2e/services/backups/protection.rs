@@ -1,0 +1,104 @@
+//! Encryption and authentication of repositories, and the resumption of interrupted transfers.
+
+use stria_s3::checksum::{Algorithm, Hasher};
+
+use super::*;
+
+fn written(backup: &Value) -> u64 {
+    backup["written_bytes"].as_u64().expect("a number")
+}
+
+#[test]
+fn a_repository_reveals_nothing_and_a_changed_manifest_is_refused() {
+    let store = Store::start(&["--pg-count=8"]);
+    let (port, repository) = (store.ports.s3, repository_of(&store));
+    store.ok(put("/payroll", ""));
+    store.ok(put("/payroll/salaries", "a plain body"));
+    let ann = store.new_key("user add annabel --can read:payroll");
+    store.run("remote add hook http://127.0.0.1:1/secret-path");
+    run(port, &format!("backup create {repository}"));
+    let root_keys = server::read_root_keys(&store.setup);
+    let secrets = ["payroll", "salaries", "a plain body", "annabel", "secret-path", ann.0, root_keys.trim()];
+    for content in ["packs", "backups"].iter().flat_map(|it| files(repository.as_ref(), it).into_values()) {
+        let text = String::from_utf8_lossy(&content);
+        assert_eq!(secrets.iter().find(|secret| text.contains(*secret)), None);
+    }
+
+    // The checksum needs no key, so a forger can make it match.
+    let (file, manifest) = files(repository.as_ref(), "backups").pop_first().unwrap();
+    let forged = String::from_utf8_lossy(&manifest[64..]).replace(r#""objects":1"#, r#""objects":2"#);
+    let checksum = hex(Hasher::of(Algorithm::Sha256, forged.as_bytes()).digest.as_bytes());
+    fs::write(&file, checksum + &forged).unwrap();
+    assert_eq!(run(0, &format!("backup verify {repository}"))["authenticated"], false);
+    let keys = save_keys(&store.setup.drive(0), store.folder.path());
+    expect_message(0, &format!("backup verify {repository} {keys}"), 1, "not authentic");
+    expect_message(start_with_keys_of(&store).ports.s3, &format!("restore {repository}"), 1, "not authentic");
+    expect_message(port, &format!("backup create {repository}"), 0, "copying everything");
+
+    fs::write(store.folder.path().join("keys"), "5a".repeat(32)).unwrap();
+    expect_message(0, &format!("backup verify {repository} {keys}"), 1, "cannot be read without it");
+}
+
+#[test]
+fn a_rewrap_makes_the_next_backup_copy_no_body() {
+    let mut store = Store::start(&["--pg-count=8"]);
+    let create = &format!("backup create {}", repository_of(&store));
+    store.ok(put("/docs", ""));
+    store.ok(put("/docs/k", content(7)).with("x-amz-server-side-encryption", "AES256"));
+    run(store.ports.s3, create);
+    let new_key = format!("{}\n", "5a".repeat(32));
+    server::write_root_keys(&store.setup, &(server::read_root_keys(&store.setup) + &new_key));
+    store.restart();
+    store.run("kms rotate --root");
+    store.run("kms rewrap");
+    assert!(written(&run(store.ports.s3, create)) < 20_000);
+
+    fs::write(store.folder.path().join("keys"), new_key).unwrap();
+    let keys = format!("--encryption-keys={}", store.folder.path().join("keys").display());
+    let restored = Store::start(&["--pg-count=8", &keys]);
+    run(restored.ports.s3, &format!("restore {} --accept-loss", repository_of(&store)));
+    restored.ok(get("/docs/k")).expect_body(&content(7));
+}
+
+#[test]
+fn an_interrupted_backup_and_an_interrupted_restore_are_resumed() {
+    const OBJECTS: u64 = 24;
+    const BYTES: usize = 1 << 20;
+    let store = Store::start(&["--pg-count=8", "--bucket-pgs=1"]);
+    let repository = repository_of(&store);
+    store.ok(put("/docs", ""));
+    for number in 0..OBJECTS {
+        store.ok(put(&format!("/docs/{number:02}"), body(BYTES, number)).payload(Payload::Unsigned));
+    }
+    let checkpoints = || {
+        let names = fs::read_dir(format!("{repository}/checkpoints")).into_iter().flatten().flatten();
+        names.filter(|file| file.path().extension().is_none()).count()
+    };
+    let mut first =
+        command(store.ports.s3, ROOT, &format!("backup create {repository} --rate 1M")).spawn().unwrap();
+    wait_for("a checkpoint", || (checkpoints() > 0).then_some(()));
+    first.kill().unwrap();
+    assert_eq!(first.wait().unwrap().code(), None, "the backup has ended before the interruption");
+    let backup = run(store.ports.s3, &format!("backup create {repository}"));
+    assert!(written(&backup) < OBJECTS * BYTES as u64, "{backup}");
+    assert_eq!(checkpoints(), 0);
+    run(0, &format!("backup prune {repository} --keep 1"));
+
+    let (restored, packs) = (start_with_keys_of(&store), files(repository.as_ref(), "packs"));
+    let restore = &format!("restore {repository}");
+    let damage = |(file, content): (&PathBuf, &Vec<u8>)| {
+        let at = BYTES / 2;
+        fs::write(file, [&content[..at], &[!content[at]], &content[at + 1..]].concat()).unwrap();
+    };
+    // Damage ends the first attempt, after the bodies before it have been sent.
+    let late = packs.iter().rfind(|(_, content)| content.len() > 4 * BYTES).unwrap();
+    damage(late);
+    expect_message(restored.ports.s3, restore, 1, "missing or corrupt");
+    fs::write(late.0, late.1).unwrap();
+    // The second attempt succeeds only if it does not read those bodies again.
+    damage(packs.first_key_value().unwrap());
+    run(restored.ports.s3, restore);
+    for number in 0..OBJECTS {
+        restored.ok(get(&format!("/docs/{number:02}"))).expect_body(&body(BYTES, number));
+    }
+}

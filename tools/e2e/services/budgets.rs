@@ -1,0 +1,97 @@
+//! The background work of one account leaves memory and workers to that of the others.
+
+use std::{
+    collections::BTreeSet,
+    io::{BufRead, BufReader, Read, Write},
+    net::{TcpListener, TcpStream},
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::SeqCst},
+    },
+    thread,
+    time::Duration,
+};
+
+use super::{
+    replication::{MARKERS, rule},
+    store::{Store, enable_versioning},
+    webhook::{ALL_WRITES, Webhook, notification},
+};
+use crate::support::{client::*, server::Topology};
+
+/// Refuses reads. Takes uploads, counts them, and then drips their response for two minutes.
+fn drip(stream: TcpStream, uploads: &AtomicUsize) -> std::io::Result<()> {
+    let mut reader = BufReader::new(&stream);
+    let head: Vec<String> =
+        (&mut reader).lines().map_while(Result::ok).take_while(|it| !it.is_empty()).collect();
+    let length = head.iter().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+    std::io::copy(&mut reader.take(length.unwrap_or(0)), &mut std::io::sink())?;
+    if !head.first().is_some_and(|line| line.starts_with("PUT")) {
+        return (&stream).write_all(b"HTTP/1.1 404 x\r\nconnection: close\r\ncontent-length: 0\r\n\r\n");
+    }
+    uploads.fetch_add(1, SeqCst);
+    (&stream).write_all(b"HTTP/1.1 200 x\r\ncontent-length: 1000\r\n\r\n")?;
+    for _ in 0..120 {
+        thread::sleep(Duration::from_secs(1));
+        (&stream).write_all(b" ")?;
+    }
+    Ok(())
+}
+
+#[test]
+fn slow_remotes_of_one_account_do_not_stop_the_replication_of_another() {
+    let store = Store::start_in(Topology::Drive, &["--egress-allow=127.0.0.0/8", "--pg-count=8"]);
+    let (listener, uploads) = (TcpListener::bind("127.0.0.9:0").unwrap(), Arc::new(AtomicUsize::new(0)));
+    let (address, counter) = (listener.local_addr().unwrap(), uploads.clone());
+    thread::spawn(move || {
+        for stream in listener.incoming().map_while(Result::ok).take(1000) {
+            let counter = counter.clone();
+            thread::spawn(move || drip(stream, &counter));
+        }
+    });
+    let tenant = store.new_key("account add tenant");
+    let as_tenant = |request: Request| store.ok(request.by(tenant.0, tenant.1));
+    for nth in 0..5 {
+        store
+            .try_run(tenant, &format!("remote add slow{nth} s3+http://{address} --user a --secret b"))
+            .unwrap();
+        let bucket = &format!("slow{nth}");
+        as_tenant(put(&format!("/{bucket}"), ""));
+        as_tenant(enable_versioning(bucket));
+        as_tenant(rule(bucket, &format!("{bucket}::copy"), "", MARKERS));
+        for key in 0..8 {
+            as_tenant(put(&format!("/{bucket}/{key}"), vec![0; 1 << 20]).payload(Payload::Unsigned));
+        }
+    }
+    wait_for("slow transfers", || (uploads.load(SeqCst) >= 2).then_some(()));
+    store.create_versioned("docs");
+    store.create_versioned("copy");
+    store.ok(rule("docs", "::copy", "", MARKERS));
+    (0..8).for_each(|key| {
+        drop(store.ok(put(&format!("/docs/{key}"), vec![0; 1 << 20]).payload(Payload::Unsigned)))
+    });
+    wait_for("the replicas", || (store.versions("copy").len() == 8).then_some(()));
+}
+
+/// There are more pairs of a queue and a PG than a core has workers.
+#[test]
+fn paused_queues_make_room_for_others_and_lose_nothing() {
+    const PAUSED: usize = 15;
+    const KEYS: usize = 80;
+    let (store, live, paused) =
+        (Store::start_in(Topology::Drive, &["--bucket-pgs=256"]), Webhook::start(), Webhook::start());
+    let names = Vec::from_iter((0..PAUSED).map(|nth| format!("paused{nth}")));
+    for name in &names {
+        store.ok(put(&format!("/-/v1/remotes/{name}"), serde_json::json!({ "url": paused.url }).to_string()));
+        store.ok(post(&format!("/-/v1/remotes/{name}/pause"), ""));
+    }
+    store.run(&format!("remote add live {}", live.url));
+    store.ok(put("/docs", ""));
+    let rules = Vec::from_iter(names.iter().map(|name| (&**name, ALL_WRITES)).chain([("live", ALL_WRITES)]));
+    store.ok(notification("docs", &rules));
+    (0..KEYS).for_each(|key| drop(store.ok(put(&format!("/docs/{key}"), ""))));
+    assert_eq!(BTreeSet::from_iter((0..KEYS).map(|_| live.next().summary())).len(), KEYS);
+    names.iter().for_each(|name| drop(store.ok(post(&format!("/-/v1/remotes/{name}/resume"), ""))));
+    store.drain();
+    assert_eq!(paused.accepted().len(), PAUSED * KEYS);
+}

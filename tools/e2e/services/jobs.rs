@@ -1,0 +1,94 @@
+//! `stria jobs`, the skipping of pending entries, and a broker's client that crashes.
+
+use std::{
+    io::{BufRead, BufReader, Write},
+    net::TcpListener,
+    sync::mpsc,
+    thread,
+};
+
+use super::{
+    store::Store,
+    webhook::{ALL_WRITES, Webhook, notification},
+};
+use crate::support::{
+    client::*,
+    server::{Topology, signal},
+};
+
+#[test]
+fn a_failing_queue_shows_as_a_job_and_its_entries_can_be_skipped() {
+    let (store, hook) = (Store::start_in(Topology::Drives, &["--pg-count=8"]), Webhook::start());
+    store.ok(put("/docs", ""));
+    store.run(&format!("remote add hook {}", hook.url));
+    store.ok(notification("docs", &[("hook", ALL_WRITES)]));
+    hook.respond_with(503);
+    (0..100).for_each(|key| drop(store.ok(put(&format!("/docs/{key}"), ""))));
+    let jobs = format!("jobs --admin-listen={}", store.setup.admin);
+    let is_failing = |line: &str| {
+        ["docs to hook", "failing", "100 entries left", "503"].iter().all(|it| line.contains(it))
+    };
+    wait_for("the error", || store.run(&jobs).lines().any(is_failing).then_some(()));
+    let all = store.run(&format!("{jobs} --all"));
+    for name in ["deep-scrub", "lifecycle", "tiering", "backfill", "erasure-repair"] {
+        assert!(all.contains(name), "{all}");
+    }
+
+    assert_eq!(store.json("queue pending docs --remote hook")["pending"].as_array().map(Vec::len), Some(100));
+    assert_eq!(store.json("queue skip docs --remote hook")["count"], 100);
+    assert_eq!([store.queued("pending"), store.queued("failed")], [0, 100]);
+    assert!(
+        store.try_run(super::store::ROOT, "queue purge docs --remote hook").unwrap_err().contains("(100)")
+    );
+    assert_eq!(store.json("queue purge docs --remote hook --yes")["count"], 100);
+    // The workers have noticed once they have nothing to report.
+    wait_for("idle workers", || (!store.run(&jobs).contains("failing")).then_some(()));
+    hook.respond_with(200);
+    (0..20).for_each(|key| drop(store.ok(put(&format!("/docs/new-{key}"), ""))));
+    store.drain();
+    let delivered =
+        Vec::from_iter(hook.accepted().iter().map(|event| event.field("/s3/object/key").to_owned()));
+    assert_eq!(delivered.iter().filter(|key| key.starts_with("new-")).count(), 20, "{delivered:?}");
+}
+
+/// Starts a server that acknowledges every command of Redis, and reports each line that it reads.
+fn redis() -> (u16, mpsc::Receiver<String>) {
+    let (listener, (sender, lines)) = (TcpListener::bind("127.0.0.1:0").expect("a port"), mpsc::channel());
+    let port = listener.local_addr().expect("bound").port();
+    thread::spawn(move || {
+        for stream in listener.incoming().flatten().take(8) {
+            for line in BufReader::new(&stream).lines().map_while(Result::ok) {
+                // A command is an array of strings, and the id of a new entry is a single star.
+                if line.starts_with('*') && line.len() > 1 {
+                    let _ = (&stream).write_all(b"+OK\r\n");
+                }
+                let _ = sender.send(line);
+            }
+        }
+    });
+    (port, lines)
+}
+
+#[test]
+fn a_crash_of_a_brokers_client_leaves_the_server_running() {
+    let (store, (port, lines)) = (Store::start(&[]), redis());
+    store.ok(put("/docs", ""));
+    store.run(&format!("remote add broker redis://127.0.0.1:{port}/0?stream=events"));
+    store.ok(notification("docs", &[("broker", ALL_WRITES)]));
+    let deliver = |key: &str| {
+        store.ok(put(&format!("/docs/{key}"), ""));
+        wait_for("the event", || lines.try_iter().find(|line| line.contains(key)));
+        store.drain();
+    };
+    deliver("before-the-crash");
+    let server = super::store::json_of(&get("/health").send_to(store.ports.admin))["pid"].to_string();
+    let threads = std::fs::read_dir(format!("/proc/{server}/task")).expect("it runs").flatten();
+    let children =
+        String::from_iter(threads.filter_map(|it| std::fs::read_to_string(it.path().join("children")).ok()));
+    let is_client = |pid: &&str| {
+        std::fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|it| it.contains("broker-client"))
+    };
+    let client = children.split_whitespace().find(is_client).expect("the client has its own process");
+    signal(client.parse().expect("a number"), "ABRT");
+    deliver("after-the-crash");
+}

@@ -1,0 +1,180 @@
+//! The services workload: lifecycle rules, the collection of tier segments and rewraps run on any
+//! node of a failing cluster, while clients change the same objects.
+//!
+//! Each service has a bucket and an oracle of its own, and a seed picks one.
+
+mod lifecycle;
+mod rewrap;
+mod tiers;
+
+use std::{
+    cell::{Cell, RefCell},
+    rc::Rc,
+};
+
+use bytes::Bytes;
+use stria_base::{BucketId, PgId, Throttle};
+use stria_engine::{
+    EngineError, ObjectMeta,
+    calls::{Lookup, ObjectLocator, Operation},
+    object::VersionSelector,
+};
+use stria_env::Env;
+use stria_pg::Gateway;
+use stria_services::BucketScan;
+
+use super::{
+    SimCluster,
+    clients::{Clients, PGS, Sizes},
+    erasure::sleep,
+    faults::{CLEAN_SECONDS, FaultInjector},
+    rows,
+    workload::{Topology, nodes},
+};
+use crate::{store::Outcome, world::SimEnv};
+
+const SECOND_NS: u64 = 1_000_000_000;
+/// Number of requested operations per round of faults.
+const OPS_PER_ROUND: u64 = 50;
+const BUCKET: BucketId = BucketId(8);
+const PG: PgId = PgId(0);
+const KEYS: u8 = 3;
+
+/// A service with its clients and its oracle.
+trait Scenario: 'static {
+    /// Makes one change of `key`, as a client does.
+    async fn write(self: &Rc<Self>, run: &Run, key: u8);
+
+    /// Runs the service once. Returns whether it has run to its end.
+    async fn serve(self: &Rc<Self>, run: &Run) -> bool;
+
+    /// Checks the outcome, once the cluster is clean and the clients have stopped.
+    async fn check(self: &Rc<Self>, run: &Run);
+}
+
+/// The cluster of one seed.
+struct Run {
+    nodes: Rc<SimCluster>,
+    is_over: Cell<bool>,
+    acked: Cell<u64>,
+}
+
+fn locator(key: u8) -> ObjectLocator {
+    ObjectLocator { pg: PG, bucket: BUCKET, key: Bytes::copy_from_slice(&[key]) }
+}
+
+fn scan(gateway: &Gateway<SimEnv>) -> BucketScan<'_, SimEnv> {
+    BucketScan::new(gateway, (PG, BUCKET), Throttle::time_share(50), &|| Ok(()))
+}
+
+impl Run {
+    async fn pause(&self, ns_max: u64) {
+        sleep(&self.nodes, self.nodes.world.rng(|rng| rng.below(ns_max))).await;
+    }
+
+    /// Runs `work` on a random node. Returns `None` if it fails, or the node is down or crashes.
+    async fn on_any_node<T: 'static, F: Future<Output = Result<T, EngineError>> + 'static>(
+        &self,
+        work: impl FnOnce(Gateway<SimEnv>) -> F,
+    ) -> Option<T> {
+        let node = self.nodes.world.rng(|rng| rng.between(1, 4)) as u16;
+        let router = self.nodes.routers(node).pop()?;
+        let result = Rc::new(RefCell::new(None));
+        let (slot, working) = (result.clone(), work(router.gateway()));
+        router.env().spawn(async move {
+            let value = working.await;
+            slot.replace(value.ok());
+        });
+        // A crash drops the task, and with it the other reference.
+        while Rc::strong_count(&result) > 1 {
+            sleep(&self.nodes, SECOND_NS / 50).await;
+        }
+        result.take()
+    }
+
+    async fn call<T: 'static, O>(&self, call: O) -> Option<T>
+    where
+        O: Operation<Output = Result<T, EngineError>> + 'static,
+    {
+        self.on_any_node(async move |gateway| gateway.call(PG, call).await).await
+    }
+
+    async fn look_up(&self, key: u8) -> Option<ObjectMeta> {
+        let lookup = Lookup { locator: locator(key), version: VersionSelector::Current, body: false };
+        Some(self.call(lookup).await?.meta)
+    }
+
+    /// Runs the service of a clean cluster until it has once run to its end.
+    async fn serve_to_the_end(&self, scenario: &Rc<impl Scenario>) {
+        for _ in 0..20 {
+            if scenario.serve(self).await {
+                return;
+            }
+            sleep(&self.nodes, SECOND_NS).await;
+        }
+        panic!("the service keeps failing{}", self.nodes.describe());
+    }
+}
+
+/// Runs one seed, with one round of faults per 50 of `ops`.
+///
+/// # Panics
+/// If a guarantee is violated.
+#[must_use]
+pub fn run(seed: u64, ops: u64) -> Outcome {
+    let nodes = nodes(seed, 1, Topology::Three);
+    nodes.scrubs.set(false);
+    let (world, rounds) = (nodes.world.clone(), ops.div_ceil(OPS_PER_ROUND));
+    let run = Rc::new(Run { nodes, is_over: Cell::new(false), acked: Cell::new(0) });
+    let acked = match seed % 3 {
+        0 => world.run(run_scenario(run, lifecycle::Expiry::default(), rounds)),
+        1 => world.run(run_scenario(run, tiers::Collection::default(), rounds)),
+        _ => world.run(run_scenario(run, rewrap::Rotation::default(), rounds)),
+    };
+    super::finish_run(&world, acked.expect("it ends"), rounds)
+}
+
+async fn run_scenario(run: Rc<Run>, scenario: impl Scenario, rounds: u64) -> u64 {
+    let (nodes, scenario) = (&run.nodes, Rc::new(scenario));
+    for node in 1..=3 {
+        nodes.start(node).await;
+    }
+    let tasks = Rc::new(());
+    for key in (0..KEYS).map(Some).chain([None]) {
+        let (run, scenario, running) = (run.clone(), scenario.clone(), tasks.clone());
+        nodes.world.spawn(async move {
+            while !run.is_over.get() {
+                match key {
+                    Some(key) => scenario.write(&run, key).await,
+                    None => drop(scenario.serve(&run).await),
+                }
+                run.pause(SECOND_NS).await;
+            }
+            drop(running);
+        });
+    }
+    let clients = Clients::new(nodes.clone(), Sizes { extents_one_in: 0, relayed_one_in: 0 });
+    let injector = FaultInjector::new(nodes.clone(), clients.clone(), SECOND_NS / 5);
+    for _ in 0..rounds {
+        run.pause(6 * SECOND_NS).await;
+        match nodes.world.rng(|rng| rng.below(8)) {
+            0 => injector.blackout().await,
+            1..4 => injector.burst().await,
+            _ => injector.fail_primary().await,
+        }
+    }
+    nodes.network.heal_all();
+    drop(injector);
+    run.is_over.set(true);
+    clients.stop().await;
+    let until_ns = nodes.world.now_ns() + 300 * SECOND_NS;
+    while Rc::strong_count(&tasks) > 1 {
+        assert!(nodes.world.now_ns() < until_ns, "a call never ends{}", nodes.describe());
+        sleep(nodes, SECOND_NS).await;
+    }
+    assert!(nodes.wait_until_clean(CLEAN_SECONDS).await, "the cluster is not clean{}", nodes.describe());
+    scenario.check(&run).await;
+    assert!(nodes.wait_until_clean(CLEAN_SECONDS).await, "the cluster is not clean{}", nodes.describe());
+    rows::compare(nodes, PGS).await;
+    run.acked.get()
+}

@@ -1,0 +1,98 @@
+//! The root key is rotated and rewrapped again and again, while slow clients write under whichever
+//! version they saw.
+//!
+//! No row may have a version whose rewrap has finished, and each keeps the data key of its write.
+
+use stria_engine::{
+    calls::PutObject,
+    precondition::WriteCondition,
+    rewrap::{KeyFence, KeyVersion},
+};
+use stria_services::rewrap::{KeyService, rewrap_pg};
+use stria_sse::{KeyEnvelope, KeyId, Method, WRAPPED_BYTES};
+use stria_store::NewBody;
+
+use super::*;
+
+#[derive(Default)]
+pub(super) struct Rotation {
+    /// The active version of the key.
+    active: Cell<u32>,
+    /// All versions below this one are retired.
+    retired_below: Cell<u32>,
+    last_write: Cell<u8>,
+}
+
+/// Returns an envelope whose "wrapped key" is the number of its write.
+fn envelope(version: u32, wrapped: [u8; WRAPPED_BYTES]) -> Box<[u8]> {
+    KeyEnvelope { method: Method::Bucket { root: KeyId(version.to_be_bytes()) }, wrapped }.encode()
+}
+
+struct SlowKeys(Rc<Rotation>, SimEnv);
+
+impl KeyService for SlowKeys {
+    async fn rewrap(&self, _: BucketId, _: KeyVersion, old: KeyEnvelope) -> Option<Box<[u8]>> {
+        self.1.sleep(self.1.random() % SECOND_NS).await;
+        Some(envelope(self.0.active.get(), old.wrapped))
+    }
+
+    fn has_failed(&self, _: KeyVersion) -> bool {
+        false
+    }
+}
+
+impl Rotation {
+    async fn check_key(&self, run: &Run, key: u8) {
+        let retired_below = self.retired_below.get();
+        let Some(meta) = run.look_up(key).await else { return };
+        let version = u32::from_be_bytes(KeyEnvelope::key_id(&meta.seal).expect("it is encrypted").0);
+        assert!(version >= retired_below, "key {key} has the retired version {version}");
+        let wrapped = KeyEnvelope::decode(&meta.seal).expect("it is valid").wrapped;
+        assert_eq!(wrapped[0], meta.etag.md5[0], "key {key} has the data key of another write");
+    }
+}
+
+impl Scenario for Rotation {
+    async fn write(self: &Rc<Self>, run: &Run, key: u8) {
+        self.last_write.update(|number| number.wrapping_add(1));
+        let number = self.last_write.get();
+        let seal = envelope(self.active.get(), [number; WRAPPED_BYTES]);
+        // The body arrives after the key was chosen.
+        run.pause(2 * SECOND_NS).await;
+        let put = PutObject {
+            locator: locator(key),
+            meta: ObjectMeta { seal, ..ObjectMeta::new(0, [number; 16]) },
+            body: NewBody::None,
+            condition: WriteCondition::Always,
+            reservation: None,
+        };
+        let is_acked = run.call(put).await.is_some();
+        run.acked.update(|count| count + u64::from(is_acked));
+        self.check_key(run, key).await;
+        run.pause(SECOND_NS).await;
+        self.check_key(run, key).await;
+    }
+
+    async fn serve(self: &Rc<Self>, run: &Run) -> bool {
+        run.pause(3 * SECOND_NS).await;
+        self.active.update(|version| version + 1);
+        let active = self.active.get();
+        let fence = KeyFence { epoch: active.into(), versions: (0..active).map(u32::to_be_bytes).collect() };
+        for router in (1..=3).flat_map(|node| run.nodes.routers(node)) {
+            router.engine().rewrapping().set_key_fence(fence.clone());
+        }
+        run.nodes.key_fence.replace(fence);
+        let this = self.clone();
+        let rewrap = async move |gateway: Gateway<SimEnv>| {
+            rewrap_pg(&scan(&gateway), active.into(), &SlowKeys(this, gateway.env().clone())).await
+        };
+        run.on_any_node(rewrap).await.map(|_| self.retired_below.set(active)).is_some()
+    }
+
+    async fn check(self: &Rc<Self>, run: &Run) {
+        run.serve_to_the_end(self).await;
+        for key in 0..KEYS {
+            self.check_key(run, key).await;
+        }
+    }
+}
