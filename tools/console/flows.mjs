@@ -1,7 +1,7 @@
 // The console's main flows, in headless Chromium under the server's own content security policy.
 //
 // The AWS SDK and the `stria` commands check what the console has done. The tests share a server
-// and run in order.
+// and run in order, after those of deployments.mjs.
 
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
@@ -12,6 +12,7 @@ import { join } from "node:path";
 import { after, afterEach, before, describe, it } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 
+import "./deployments.mjs";
 import { LAN_HOST, ROOT, TLS_FIXTURES, Tab, launchBrowser, scratch, startServer } from "./harness.mjs";
 import { CLIENT_ID, startProvider } from "./provider.mjs";
 
@@ -222,6 +223,16 @@ describe("console", { timeout: 600_000 }, () => {
     await root.go(objectRoute("a.svg"));
     await root.page.waitForFunction(() => document.querySelector(".preview img").naturalWidth === 9);
     assert.equal(await root.page.title(), "a.svg · Stria");
+
+    const linkTo = async (target) => (await import("/console/lib/api.js")).presignedUrl(target, 60);
+    const link = (key) => root.page.evaluate(linkTo, { bucket: Bucket, key });
+    for (const key of [name, "a.svg"]) {
+      const visit = root.page.evaluate((url) => location.assign(url), await link(key));
+      await Promise.all([root.page.waitForEvent("download"), visit]);
+    }
+    await server.s3.putObject({ Bucket, Key: "a.js", Body: "top.owned = 1", ContentType: "text/javascript" });
+    await assert.rejects(root.page.evaluate((url) => import(url), await link("a.js")));
+    assert.match(root.problems.splice(0).join(), /MIME type/);
 
     await assert.rejects(
       root.page.evaluate(() => (document.body.innerHTML = "<b>")),
@@ -515,15 +526,11 @@ describe("console", { timeout: 600_000 }, () => {
   });
 
   it("opens the S3 port and the admin API to no other site", async () => {
-    const allowedOrigin = async (origin, names) => {
-      const headers = { origin, "access-control-request-method": "GET", "access-control-request-headers": names };
-      return (await fetch(`${server.endpoint}/copy`, { method: "OPTIONS", headers })).headers.get(
-        "access-control-allow-origin",
-      );
-    };
-    assert.equal(await allowedOrigin(server.admin, "authorization,x-stria-console"), server.admin);
-    assert.equal(await allowedOrigin(server.admin, "authorization"), null);
-    assert.equal(await allowedOrigin("http://127.0.0.1.evil.example", "authorization,x-stria-console"), null);
+    const headers = { origin: server.admin, "access-control-request-method": "GET" };
+    for (const url of [`${server.endpoint}/copy`, `${server.url}s3/copy`, `${server.url}admin/health`]) {
+      const preflight = await fetch(url, { method: "OPTIONS", headers });
+      assert.equal(preflight.headers.get("access-control-allow-origin"), null, url);
+    }
     const rebound = (path) =>
       new Promise((resolve) => get(server.admin + path, { headers: { host: "evil.example" } }, resolve));
     assert.equal((await rebound("/metrics")).resume().statusCode, 421);
@@ -578,11 +585,7 @@ describe("console", { timeout: 600_000 }, () => {
     assert.equal(await root.page.evaluate(() => sessionStorage.length), 0);
 
     await server.stop();
-    const oidc = [
-      `--oidc-issuer=${issuer}`,
-      `--oidc-client=${CLIENT_ID}`,
-      `--console-oidc-role=${Role.Arn}`,
-    ];
+    const oidc = [`--oidc-issuer=${issuer}`, `--oidc-client=${CLIENT_ID}`, `--console-oidc-role=${Role.Arn}`];
     const tls = [`--tls-cert=${TLS_FIXTURES}first.pem`, `--tls-key=${TLS_FIXTURES}first.key`];
     server = await startServer({ directory: server.directory, options: () => [...oidc, ...tls] });
     assert.equal((await fetch(`${server.admin}/health`)).status, 200);
@@ -599,50 +602,6 @@ describe("console", { timeout: 600_000 }, () => {
     // Another host name may reach the port over TLS, but is not trusted as local.
     const response = await tab.page.goto(new URL("/scrub", server.url.replace("127.0.0.1", LAN_HOST)).href);
     assert.equal(response.status(), 403);
-    await tab.close();
-  });
-
-  it("reaches an S3 port on another host name only if the options name both", async () => {
-    await server.stop();
-    const options = ({ s3Port, adminPort }) => [
-      `--console-url=http://console.example:${adminPort}`,
-      `--console-s3-url=http://s3.example:${s3Port}`,
-    ];
-    server = await startServer({ directory: server.directory, options });
-    const tab = await (await Tab.open(browser, server.url)).signIn(ROOT);
-    await tab.see("http://s3.example:");
-    await tab.page.goto(server.url.replace("console.example", LAN_HOST));
-    await tab.fill({ "Access key": ROOT.accessKey, "Secret key": ROOT.secretKey });
-    await tab.click("Sign in");
-    await tab.see("This browser cannot reach the S3 port");
-    assert.match(tab.problems.splice(0).join(), /CORS/);
-    await tab.close();
-  });
-
-  it("manages the nodes of a server with several drives", async () => {
-    await server.stop();
-    server = await startServer({ name: "drives", drives: 3 });
-    const tab = await (await Tab.open(browser, server.url)).signIn(ROOT);
-    await tab.see("3 of 3");
-    await server.s3.createBucket({ Bucket });
-    for (let i = 0; i < 37; i++) await server.s3.putObject({ Bucket, Key: `key${i}`, Body: "1234567890" });
-    await tab.see("370 B", tab.card("Largest buckets"));
-    await tab.go("buckets");
-    await tab.page.getByRole("row", { name: `${Bucket} 37 370 B` }).waitFor();
-    await tab.go("jobs");
-    await tab.see("deep-scrub");
-    await tab.go("performance");
-    await tab.see("drive3", tab.card("Drives"));
-    await tab.go("nodes");
-    await tab.see("drive3", tab.card("Drives"));
-    await tab.see("drive3", tab.card("Nodes"));
-    await tab.click("Drain", tab.card("Nodes").getByRole("row").last());
-    await tab.submit();
-    await tab.see("Drained");
-    await tab.click("Pause rebalancing");
-    await tab.see("Resume rebalancing");
-    await tab.go("overview");
-    await tab.see("Rebalancing is paused.");
     await tab.close();
   });
 });

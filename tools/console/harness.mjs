@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { execFile, spawn } from "node:child_process";
+import { randomBytes } from "node:crypto";
 import { once } from "node:events";
 import { mkdirSync, readFileSync, rmSync } from "node:fs";
 import { createRequire } from "node:module";
@@ -18,7 +19,7 @@ const { chromium } = require("playwright-core");
 const TIMEOUT_MS = 30_000;
 
 /** Nodes need consecutive ports, so they get a loopback address that no other program uses. */
-const NODE_ADDRESS = `127.77.${(process.pid >> 8) & 255}.${process.pid & 255}:17000`;
+const nodeAddress = (host) => `127.77.${(process.pid >> 8) & 255}.${process.pid & 255}:${17000 + host}`;
 
 /** The browser logs error statuses that the console handles, and ignores one header on plain HTTP. */
 const EXPECTED_MESSAGES = /the server responded with a status|Opener-Policy header has been ignored/;
@@ -52,7 +53,7 @@ export async function startServer({ name, directory = scratch(name), drives = 0,
   drivePaths.forEach((path) => mkdirSync(path, { recursive: true }));
   const storage =
     drives > 0
-      ? [...drivePaths.map((path) => `--drive=${path}`), "--allow-shared-drives=true", `--node-listen=${NODE_ADDRESS}`]
+      ? [...drivePaths.map((path) => `--drive=${path}`), "--allow-shared-drives=true", `--node-listen=${nodeAddress(0)}`]
       : [`--data=${directory}`];
   const addresses = [`--listen=127.0.0.1:${s3Port}`, `--admin-listen=127.0.0.1:${adminPort}`];
   const resources = ["--cores=2", "--memory=1G", "--pin=false", "--pg-count=16"];
@@ -62,8 +63,9 @@ export async function startServer({ name, directory = scratch(name), drives = 0,
     ["serve", ...storage, ...addresses, ...resources, ...options({ s3Port, adminPort })],
     { env: { ...rootKey, ...env } },
   );
-  process.on("exit", () => child.kill("SIGKILL"));
-  const closed = once(child, "close");
+  const kill = () => child.kill("SIGKILL");
+  process.on("exit", kill);
+  const closed = once(child, "close").finally(() => process.off("exit", kill));
   let log = "";
   await new Promise((resolve, reject) => {
     const read = (chunk) => (log += chunk).includes("ready after") && resolve();
@@ -103,6 +105,14 @@ export async function startServer({ name, directory = scratch(name), drives = 0,
       assert.deepEqual(await closed, [0, null], log);
     },
   };
+}
+
+/** Starts a cluster of three hosts. */
+export function startCluster() {
+  const ids = [1, 2, 3];
+  const env = { STRIA_CLUSTER_SECRET: randomBytes(32).toString("hex") };
+  const options = (id) => [`--node-id=${id}`, `--node-listen=${nodeAddress(id)}`, `--seeds=${ids.map(nodeAddress)}`];
+  return Promise.all(ids.map((id) => startServer({ name: `host${id}`, options: () => options(id), env })));
 }
 
 export function launchBrowser() {

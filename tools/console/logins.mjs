@@ -10,6 +10,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { promisify } from "node:util";
 
 import { TLS_FIXTURES, Tab, freePorts, launchBrowser, scratch, startServer } from "./harness.mjs";
+import { mapPort } from "./proxy.mjs";
 
 const KEYCLOAK = "26.4.0";
 const CACHE = join(dirname(process.env.STRIA_CONSOLE_DIR), "logins");
@@ -161,7 +162,7 @@ describe("OpenLDAP", { timeout: 600_000 }, () => {
   });
 
   it("signs in to the console with the permissions of a group", async () => {
-    const tab = await Tab.open(browser, server.url);
+    const tab = await Tab.open(browser, await mapPort(server.admin));
     await tab.fill({ "User name": "Ann", Password: passwordOf("ann") });
     await tab.click("Sign in with your company account");
     await seesOnlyReports(tab, "ann@ldap");

@@ -14,7 +14,8 @@ export async function startProvider() {
 
   function idToken(nonce) {
     const exp = Math.floor(Date.now() / 1000) + 300;
-    const claims = { iss: issuer, aud: CLIENT_ID, sub: "1001", preferred_username: "dana", exp, nonce };
+    const user = { sub: "1001", preferred_username: "dana", policy: "readonly" };
+    const claims = { iss: issuer, aud: CLIENT_ID, ...user, exp, nonce };
     const signed = `${encode({ alg: "RS256", kid: "1" })}.${encode(claims)}`;
     return `${signed}.${sign("sha256", Buffer.from(signed), privateKey).toString("base64url")}`;
   }

@@ -19,10 +19,13 @@ const FIGURE = `<svg xmlns="http://www.w3.org/2000/svg" width="480" height="280"
 
 /** Each page is `[name, route, action before the screenshot]`. */
 const STANDALONE_PAGES = [
-  ["overview", "overview", () => sleep(4500)],
+  ["overview", "overview", (tab) => tab.see(/\d\/s$/, tab.card("Requests").locator(".legend"))],
   ["buckets", "buckets"],
   ["create-bucket", "buckets", (tab) => tab.click("Create bucket")],
   ["objects", "buckets/media?deleted=1"],
+  ["undo", "buckets/media", (tab) => tab.click("Undo changes")],
+  ["move-folder", "buckets/media", (tab) => tab.click("Move 2025")],
+  ["download-folder", "buckets/media", (tab) => tab.click("Download 2025")],
   ["object", "buckets/media/object?key=mountains.svg"],
   ["share", "buckets/media/object?key=notes.md", (tab) => tab.click("Share")],
   ["archived", "buckets/media/object?key=archive.tar"],
@@ -41,6 +44,7 @@ const STANDALONE_PAGES = [
   ["check", "check?name=ann", (tab) => tab.save("Request", { Action: "s3:GetObject", Resource: "media/notes.md" })],
   ["keys", "keys"],
   ["nodes", "nodes"],
+  ["jobs", "jobs"],
   ["performance", "performance", (tab) => tab.save("CPU profile", { Seconds: "3" })],
   [
     "upload",
@@ -53,6 +57,7 @@ const STANDALONE_PAGES = [
 const DRIVE_PAGES = [
   ["drives-overview", "overview"],
   ["drives-nodes", "nodes"],
+  ["drives-jobs", "jobs"],
 ];
 
 async function populate({ s3, cli }) {

@@ -9,6 +9,7 @@ pub mod cluster;
 pub mod drives;
 pub mod erasure;
 pub mod histogram;
+pub mod history;
 pub mod latency;
 mod local_socket;
 #[cfg(test)]

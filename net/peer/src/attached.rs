@@ -59,6 +59,9 @@ pub trait LocalNode: Send + Sync + 'static {
 
     /// Returns the encoded status of the local replica of `pg`, if it is available.
     fn replica_status(&self, pg: PgId) -> PendingResponse<'_>;
+
+    /// Returns the encoded samples of the host's load from a time slot on, if they are available.
+    fn load_samples(&self, first_slot: u64) -> Option<Vec<u8>>;
 }
 
 /// The way by which requests reach a peer.
@@ -300,9 +303,10 @@ impl AttachedNode {
         }
         let response = match kind {
             MessageKind::Raft => self.local.handle_raft_request(body),
-            MessageKind::ReplicaStatus => {
-                self.local.replica_status(PgId(u16::from_le_bytes(body.try_into().ok()?)))
-            }
+            MessageKind::Status => match body[..].try_into() {
+                Ok(pg) => self.local.replica_status(PgId(u16::from_le_bytes(pg))),
+                Err(_) => return self.local.load_samples(u64::from_le_bytes(body.try_into().ok()?)),
+            },
             MessageKind::Heartbeat | MessageKind::Join => return None,
         };
         self.connections.detached.run(response).await?

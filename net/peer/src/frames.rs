@@ -30,14 +30,15 @@ pub enum MessageKind {
     /// Requests the join bundle. On the join channel, the request carries a token, and the response
     /// also includes the cluster secret.
     Join = 3,
-    /// Requests the status of the receiver's replica of a PG. The body is the PG id, as u16
+    /// Requests a report for operators. A body of a u16 names a PG, and asks for the status of the
+    /// receiver's replica. A u64 asks for its host's load from that slot on. Both are
     /// little-endian.
-    ReplicaStatus = 4,
+    Status = 4,
 }
 
 impl MessageKind {
     fn from_wire(kind: u16) -> Option<Self> {
-        [Self::Heartbeat, Self::Raft, Self::Join, Self::ReplicaStatus]
+        [Self::Heartbeat, Self::Raft, Self::Join, Self::Status]
             .into_iter()
             .find(|known| *known as u16 == kind)
     }

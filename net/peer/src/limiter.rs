@@ -29,8 +29,9 @@ const CONNECTIONS_MAX: usize = 64;
 /// may hold half of the exemptions that other accounts do not use. That is at most 1,000, enough
 /// for the participants of the largest barrier in the lock API.
 const EXEMPT_CONNECTIONS_MAX: usize = 2_000;
-/// A connection fails if its client accepts no bytes for this long.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+/// A connection fails if its client accepts no bytes for this long. A slow download can take many
+/// seconds to make room in the socket's buffer.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Tracks the evictable connections of one port, oldest first: the client's address, the handle
 /// that aborts the connection's task, and its exemption.
@@ -106,7 +107,7 @@ impl ConnectionLimiter {
     }
 }
 
-/// A TCP stream whose writes fail if they make no progress for ten seconds.
+/// A TCP stream whose writes fail if they make no progress for a minute.
 pub struct WriteTimeoutStream<S> {
     stream: S,
     /// The timer of the currently blocked write, if there is one.

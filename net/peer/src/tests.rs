@@ -112,6 +112,10 @@ impl LocalNode for FakeNode {
     fn replica_status(&self, pg: PgId) -> PendingResponse<'_> {
         Box::pin(async move { Some(format!("{}/{}", self.id, pg.0).into_bytes()) })
     }
+
+    fn load_samples(&self, _: u64) -> Option<Vec<u8>> {
+        None
+    }
 }
 
 /// An attached [`FakeNode`].
@@ -230,7 +234,7 @@ async fn all_nodes_of_two_hosts_share_one_connection_while_they_attach_and_detac
             assert_eq!(source.call(target, b"").await, Ok(target.to_string()));
         }
     }
-    let status = second.connections.call(NodeId(258), MessageKind::ReplicaStatus, vec![7, 0]).await;
+    let status = second.connections.call(NodeId(258), MessageKind::Status, vec![7, 0]).await;
     assert_eq!(status.as_deref(), Ok(&b"258/7"[..]));
 
     let in_flight = tokio::spawn(first.call(258, HANG));

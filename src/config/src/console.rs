@@ -5,14 +5,14 @@ use super::resolve::{ConfigError, Reader};
 /// The addresses of the web console.
 #[derive(Clone, Debug)]
 pub struct ConsoleConfig {
-    /// The origin at which browsers reach the console, if it is not on the S3 port's host.
+    /// The origin at which browsers reach the admin port, if the options name it.
     pub origin: Option<String>,
-    /// The origin at which browsers reach the S3 port; `None` derives it from the console's host.
+    /// The path of the admin port at that origin. It is empty, or has a slash only at the start of
+    /// each segment.
+    pub path: String,
+    /// The origin at which clients reach the S3 port, if the options name it.
     pub s3_origin: Option<String>,
 }
-
-/// The header that marks the console's requests to the S3 port and to the admin API.
-pub const CONSOLE_HEADER: &str = "x-stria-console";
 
 /// Returns the value of a `Host` header without its port.
 #[must_use]
@@ -22,15 +22,24 @@ pub fn host_name(host: &str) -> &str {
 
 /// Returns `None` if the console is off.
 pub(super) fn read(read: &Reader<'_>) -> Result<Option<ConsoleConfig>, ConfigError> {
-    let origin = |name| match read.text(name) {
+    let url = |name, is_allowed: fn(&str) -> bool, hint: &str| match read.text(name) {
         None => Ok(None),
         Some(given) => match split_url(&given.0) {
-            Some((origin, "")) => Ok(Some(origin)),
-            _ => Reader::wrong(name, given, "use a URL without a path, such as https://example.com".into()),
+            Some((origin, path)) if is_allowed(path) => Ok(Some((origin, path.to_owned()))),
+            _ => Reader::wrong(name, given, hint.into()),
         },
     };
-    let config = ConsoleConfig { origin: origin("console-url")?, s3_origin: origin("console-s3-url")? };
+    let own = url("console-url", is_plain_path, "use a URL such as https://example.com/stria")?;
+    let s3 = url("console-s3-url", str::is_empty, "use a URL without a path, such as https://example.com")?;
+    let (origin, path) = own.unzip();
+    let config = ConsoleConfig { origin, path: path.unwrap_or_default(), s3_origin: s3.map(|(it, _)| it) };
     Ok(read.bool("console")?.then_some(config))
+}
+
+/// Whether browsers and proxies leave a path as it is.
+fn is_plain_path(path: &str) -> bool {
+    path.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/-._~".contains(&byte))
+        && path.split('/').skip(1).all(|segment| !matches!(segment, "" | "." | ".."))
 }
 
 /// Splits an HTTP or HTTPS URL into its origin, as browsers write it (RFC 6454), and its path. The
@@ -51,7 +60,15 @@ pub(super) fn split_url(url: &str) -> Option<(String, &str)> {
 
 #[cfg(test)]
 mod tests {
-    use super::split_url;
+    use super::{is_plain_path, split_url};
+
+    #[test]
+    fn the_path_of_the_console_cannot_redirect_elsewhere() {
+        assert!(["", "/stria", "/ops/s3-1.0"].into_iter().all(is_plain_path));
+        for path in ["//example.com", "/a/../b", "/a?b", "/a#b", "/a b", "/\\example.com"] {
+            assert!(!is_plain_path(path), "{path}");
+        }
+    }
 
     #[test]
     fn origins_are_normalized_as_in_browsers() {

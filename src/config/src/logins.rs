@@ -20,14 +20,14 @@ pub(super) const LOGIN_OPTIONS: &[OptionRow] = &[
         "URL",
         Kind::Text,
         "",
-        "URL at which browsers reach the admin port, if its host name differs from that of the S3 port",
+        "URL at which browsers reach the admin port through a proxy; it may have a path",
     ),
     row(
         "console-s3-url",
         "URL",
         Kind::Text,
         "",
-        "URL at which browsers reach the S3 port; by default the console's host with the port of --listen",
+        "URL at which clients reach the S3 port, for the console's share links; by default these lead through the console",
     ),
     row(
         "console-oidc-role",

@@ -1,8 +1,10 @@
 // Clients of the server's APIs. Every request is signed here, as the signed-in user.
 //
 // They use XMLHttpRequest, which reports upload progress and parses XML under Trusted Types.
+// Requests go to the console's own origin. Their signatures cover the host `server.signedHost` and
+// the API's own path, so it does not matter what a proxy makes of the URL.
 
-import { nowMs, server, session, signOut } from "./session.js";
+import { BASE_URL, nowMs, server, session, signOut } from "./session.js";
 import { hashBody, randomHex, toBase64, toBytes, toHex } from "./sha256.js";
 import { encode, encodeQuery, presign, signHeaders } from "./sigv4.js";
 import { fromXml, list, toXml } from "./xml.js";
@@ -29,22 +31,33 @@ function errorOf(xhr) {
   const json = isJson ? JSON.parse(xhr.responseText) : {};
   const field = (name) => xmlOf(xhr)?.querySelector(name)?.textContent;
   const code = field("Code") ?? json.code ?? xhr.getResponseHeader("x-minio-error-code") ?? "";
-  const message = field("Message") ?? json.message ?? xhr.responseText.trim();
+  // An HTML page comes from a proxy.
+  const text = xhr.getResponseHeader("content-type")?.includes("html") ? "" : xhr.responseText.trim();
+  const message = field("Message") ?? json.message ?? text;
   return new ApiError(xhr.status, code, message || `${xhr.status} ${xhr.statusText}`);
 }
 
-function transmit({ method, origin, path, query, signal, onProgress }, headers, body) {
+/**
+ * Returns the URL of a path of the API `s3` or `admin`. Characters that a proxy could take for
+ * syntax once it has decoded them are escaped with `~` instead of `%`, which the server reverses.
+ */
+function urlOf(api, path) {
+  const escaped = path.replaceAll("~", "%7E").replace(/(?<=\/)\//g, "%2F");
+  return `${BASE_URL}${api}${escaped.replace(/%(?!2[0146-9AC]|3[AD]|40|[89A-F])/g, "~")}`;
+}
+
+function transmit({ method, api, path, query, signal, onProgress }, headers, body) {
   return new Promise((resolve, reject) => {
     signal?.throwIfAborted();
     const xhr = new XMLHttpRequest();
     const search = encodeQuery(query);
     const abort = () => xhr.abort();
-    xhr.open(method, `${origin}${path}${search && `?${search}`}`);
+    xhr.open(method, `${urlOf(api, path)}${search && `?${search}`}`);
     for (const [name, value] of Object.entries(headers)) xhr.setRequestHeader(name, value);
     xhr.setRequestHeader("cache-control", "no-cache, no-store");
     if (onProgress) xhr.upload.onprogress = (event) => onProgress(event.loaded);
     xhr.onload = () => resolve(xhr);
-    xhr.onerror = () => reject(new ApiError(0, "Unreachable", `Cannot reach ${origin}.`));
+    xhr.onerror = () => reject(new ApiError(0, "Unreachable", `Cannot reach ${location.origin}.`));
     xhr.onabort = () => reject(signal?.reason);
     xhr.onloadend = () => signal?.removeEventListener("abort", abort);
     signal?.addEventListener("abort", abort);
@@ -64,10 +77,10 @@ function currentSigner() {
  * Statuses from 400 on are thrown as `ApiError`, unless they are in `accept`.
  */
 async function send(options) {
-  const request = { method: "GET", origin: server.s3, service: "s3", query: {}, ...options };
+  const request = { method: "GET", api: "s3", host: server.signedHost, service: "s3", query: {}, ...options };
   const body = toBytes(request.body ?? "");
   const digest = await hashBody(body);
-  let headers = { ...request.headers, "x-stria-console": "1" };
+  let headers = { ...request.headers };
   if (request.hasChecksum) headers["x-amz-checksum-sha256"] = toBase64(digest);
   if (request.signer !== null) {
     const signed = { ...request, headers, payloadHash: toHex(digest), nowMs: nowMs() };
@@ -145,10 +158,12 @@ export async function listBuckets() {
   return list((await s3("GET", {})).Buckets?.Bucket);
 }
 
-export function presignedUrl(target, seconds, parameters = {}) {
-  const query = { versionId: target.versionId, ...parameters };
-  const request = { origin: server.s3, service: "s3", path: pathOf(target), query, nowMs: nowMs() };
-  return presign(currentSigner(), request, seconds);
+/** Returns a URL that reads an object, at the S3 port `origin` or else through the console. */
+export function presignedUrl(target, seconds, parameters = {}, origin = null) {
+  const [path, query] = [pathOf(target), { versionId: target.versionId, ...parameters }];
+  const host = origin ? new URL(origin).host : server.signedHost;
+  const search = presign(currentSigner(), { host, service: "s3", path, query, nowMs: nowMs() }, seconds);
+  return `${origin ? origin + path : urlOf("s3", path)}?${search}`;
 }
 
 async function queryApi(service, version, action, parameters, signer) {
@@ -200,5 +215,5 @@ export const ledger = async (...request) => bodyOf(await ledgerRequest(...reques
  */
 export async function admin(method, route, { params, ...options } = {}) {
   const [path, headers] = [fillIn(route, params), { "x-stria-nonce": randomHex(8) }];
-  return bodyOf(await send({ ...options, method, origin: location.origin, service: "stria", path, headers }));
+  return bodyOf(await send({ ...options, method, api: "admin", service: "stria", path, headers }));
 }

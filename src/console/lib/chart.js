@@ -1,14 +1,9 @@
-// Line charts of the last two minutes, and flame graphs.
+// Line charts over time, and flame graphs.
 
 import { fill, h, svg } from "./dom.js";
 import { count, percent } from "./format.js";
 import { button, card } from "./widgets.js";
 
-/** The time axis grows with the history, within these bounds. */
-const WINDOW_SECONDS_MIN = 10;
-const WINDOW_SECONDS_MAX = 120;
-/** Samples that are further apart are not connected. */
-const GAP_SECONDS = 10;
 const WIDTH = 600;
 const HEIGHT = 100;
 
@@ -18,39 +13,41 @@ function axisMaximum(value, base) {
   return unit * [1, 2, 4, 10, 20, 40, 100, 200, 400, base].find((step) => step * unit >= value * 0.999);
 }
 
-/** Splits points into runs without gaps or absent values. */
-function runsOf(points, name) {
+/** Returns the indexes of the points that pass `test`, grouped into unbroken runs. */
+function runsOf(points, test) {
   const runs = [];
   points.forEach((point, i) => {
-    if (point[name] === null) return;
-    const previous = points[i - 1];
-    if (!previous || previous[name] === null || point.seconds - previous.seconds > GAP_SECONDS) runs.push([]);
-    runs.at(-1).push(point);
+    if (!test(point)) return;
+    if (runs.at(-1)?.at(-1) !== i - 1) runs.push([]);
+    runs.at(-1).push(i);
   });
   return runs;
 }
 
+const clockTime = ({ timeMs }) => new Date(timeMs).toLocaleTimeString(undefined, { timeStyle: "short" });
+
 /**
- * Draws `points`, which have `seconds` and a value for each `[name, label]` in `series`. The axis
- * reaches at least `floor`.
+ * Draws evenly spaced `points`, which have `timeMs`, and `values` for the `[name, label]` in `series`.
+ * Absent values leave a gap, and points with `isPartial` are shaded. The axis reaches at least `floor`.
  */
-export function lineChart({ title, series, format, floor, base = 1000 }, points) {
-  const endSeconds = points.at(-1)?.seconds;
-  const visible = points.filter((point) => point.seconds >= endSeconds - WINDOW_SECONDS_MAX);
-  const windowSeconds = Math.max(WINDOW_SECONDS_MIN, endSeconds - visible[0]?.seconds || 0);
-  const values = visible.flatMap((point) => series.map(([name]) => point[name] ?? 0));
+export function lineChart(/** @type {Options} */ { title, series, format, floor, base = 1000 }, points) {
+  const values = points.flatMap((point) => series.map(([name]) => point.values[name] ?? 0));
   const maximum = axisMaximum(Math.max(floor, ...values), base);
-  const x = (point) => WIDTH * (1 - (endSeconds - point.seconds) / windowSeconds);
-  const draw = ([name], i) =>
-    runsOf(visible, name).map((run) => {
-      const line = run.map((point) => `${x(point)},${HEIGHT * (1 - point[name] / maximum)}`).join(" ");
+  const x = (i) => (WIDTH * Math.max(i, 0)) / (points.length - 1);
+  const draw = ([name], nth) =>
+    runsOf(points, (point) => Number.isFinite(point.values[name])).map((run) => {
+      const line = run.map((i) => `${x(i)},${HEIGHT * (1 - points[i].values[name] / maximum)}`).join(" ");
       const area = `M${x(run[0])},${HEIGHT} ${line} ${x(run.at(-1))},${HEIGHT}z`;
-      return svg(`g.series-${i}`, svg("path.area", { d: area }), svg("path.line", { d: `M${line} h0` }));
+      return svg(`g.series-${nth}`, svg("path.area", { d: area }), svg("path.line", { d: `M${line} h0` }));
     });
+  const shades = runsOf(points, (point) => point.isPartial).map((run) =>
+    svg("path.partial", { d: `M${x(run[0] - 1)} 0H${x(run.at(-1))}V${HEIGHT}H${x(run[0] - 1)}z` }),
+  );
+  const times = [0, points.length >> 1, -1].map((i) => h("span", clockTime(points.at(i))));
   const grid = svg("path.grid", { d: [0, 0.5, 1].map((level) => `M0 ${level * HEIGHT}H${WIDTH}`).join("") });
   const frame = { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none", "aria-hidden": "true" };
   const legend = ([name, label], i) =>
-    h(`div.series-${i}`, h("span.muted", label), h("strong", format(visible.at(-1)?.[name])));
+    h(`div.series-${i}`, h("span.muted", label), h("strong", format(points.at(-1).values[name])));
   return card(
     { title },
     h("div.legend", series.map(legend)),
@@ -61,8 +58,8 @@ export function lineChart({ title, series, format, floor, base = 1000 }, points)
         [maximum, maximum / 2].map((value) => h("span", format(value))),
         h("span", "0"),
       ),
-      svg("svg", frame, grid, series.map(draw)),
-      h("div.x-axis", h("span", `${Math.round(windowSeconds)} s ago`), h("span", "now")),
+      svg("svg", frame, shades, grid, series.map(draw).reverse()),
+      h("div.x-axis", times),
     ),
   );
 }

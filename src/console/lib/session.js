@@ -5,13 +5,23 @@
 
 import { deriveDateKeys } from "./sigv4.js";
 
-const STORAGE_KEY = "stria.session";
+/** The console's own URL. Every request goes to a path below it. */
+export const BASE_URL = new URL("..", import.meta.url).href;
+
+/** A proxy may serve several consoles from one origin. */
+const STORAGE_KEY = `stria.session ${BASE_URL}`;
 const SESSION_MS_MAX = 12 * 3_600_000;
 /** The server's clock may be corrected by this much between two page loads. */
 const CLOCK_SLACK_MS = 900_000;
 
-/** The contents of `config.json`: `s3`, `region`, `oidc` and `hasLdap`. */
+/** The contents of `config.json`: `signedHost`, `s3Url`, `s3Port`, `adminPort`, `region`, `oidc` and `hasLdap`. */
 export const server = {};
+
+/** Returns the URL of the S3 port; null if a proxy or a port mapping hides it, and no option names it. */
+export function s3Endpoint() {
+  const isDirect = location.port === String(server.adminPort);
+  return server.s3Url ?? (isDirect ? `${location.protocol}//${location.hostname}:${server.s3Port}` : null);
+}
 
 /** The session, or null: a signer with `expiresMs`, `name`, `arn` and `access`. */
 export let session = null;

@@ -57,7 +57,7 @@ export function signHeaders(signer, request) {
     "x-amz-content-sha256": request.payloadHash,
     ...(signer.token && { "x-amz-security-token": signer.token }),
   };
-  const signed = { ...headers, host: new URL(request.origin).host };
+  const signed = { ...headers, host: request.host };
   const fields = [
     `Credential=${signer.accessKey}/${scopeOf(signer, request).join("/")}`,
     `SignedHeaders=${Object.keys(signed).sort().join(";")}`,
@@ -66,7 +66,7 @@ export function signHeaders(signer, request) {
   return { ...headers, authorization: `${ALGORITHM} ${fields.join(", ")}` };
 }
 
-/** Returns a URL with which anyone can GET the resource for `seconds`. */
+/** Returns the query string with which anyone can GET the resource for `seconds`. */
 export function presign(signer, request, seconds) {
   const query = {
     ...request.query,
@@ -77,8 +77,8 @@ export function presign(signer, request, seconds) {
     "X-Amz-Security-Token": signer.token,
     "X-Amz-SignedHeaders": "host",
   };
-  const headers = { host: new URL(request.origin).host };
+  const headers = { host: request.host };
   const signed = { ...request, method: "GET", query, headers, payloadHash: "UNSIGNED-PAYLOAD" };
   const signature = signatureOf(signer, signed);
-  return `${request.origin}${request.path}?${encodeQuery(query)}&X-Amz-Signature=${signature}`;
+  return `${encodeQuery(query)}&X-Amz-Signature=${signature}`;
 }

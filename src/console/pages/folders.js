@@ -38,7 +38,7 @@ function safePath(path, size) {
 async function fetchObject(target) {
   // The browser would decompress an object that has a content encoding.
   const url = presignedUrl(target, DOWNLOAD_SECONDS, { "response-content-encoding": "identity" });
-  const response = await fetch(url, { headers: { "x-stria-console": "1" } });
+  const response = await fetch(url);
   if (!response.ok) throw new Error(`The server has responded with ${response.status} ${response.statusText}.`);
   return response.blob();
 }

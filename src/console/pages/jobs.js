@@ -28,9 +28,10 @@ async function jobTables() {
   const { jobs } = await admin("GET", "/jobs");
   const idle = jobs.filter((job) => job.state === "idle" && !job.last_error);
   const active = jobs.filter((job) => !idle.includes(job));
+  const hasSubjects = idle.some((job) => job.subject);
   return [
     card({ title: "Active" }, table(COLUMNS, active, "No background work is in progress.")),
-    idle.length > 0 && card({ title: "Idle" }, table(COLUMNS.slice(0, 2), idle)),
+    idle.length > 0 && card({ title: "Idle" }, table(COLUMNS.slice(0, hasSubjects ? 2 : 1), idle)),
   ];
 }
 

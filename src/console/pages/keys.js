@@ -5,7 +5,7 @@ import { h } from "../lib/dom.js";
 import { confirmDialog, field, fieldRow, formDialog, openDialog } from "../lib/form.js";
 import { time } from "../lib/format.js";
 import { permissionFields, policyOf } from "../lib/permissions.js";
-import { server, session } from "../lib/session.js";
+import { s3Endpoint, session } from "../lib/session.js";
 import {
   actions,
   badge,
@@ -34,7 +34,7 @@ export function showNewKey({ AccessKeyId, SecretAccessKey }) {
     notice("warning", "Copy the secret key now. It is not shown again."),
     copyField("Access key", AccessKeyId),
     copyField("Secret key", SecretAccessKey),
-    copyField("Endpoint", server.s3),
+    s3Endpoint() && copyField("Endpoint", s3Endpoint()),
     actions(button("Done", close, { kind: "primary" })),
   ]);
 }

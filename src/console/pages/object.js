@@ -134,16 +134,17 @@ function share(target) {
   const result = h("div.panel");
   const show = (seconds) => {
     const endMs = Math.min(nowMs() + 1000 * seconds, session.token ? session.expiresMs : Infinity);
-    const url = presignedUrl(target, seconds);
+    const url = presignedUrl(target, seconds, {}, server.s3Url);
     fill(result, copyField("Link", url), muted(`Anyone who has this link can read the object until ${time(endMs)}.`));
   };
   show(3600);
-  const isLoopback = /^(localhost|127\.|\[::1\])/.test(new URL(server.s3).hostname);
+  const isLoopback = /^(localhost|127\.|\[::1\])/.test(new URL(server.s3Url ?? location.href).hostname);
   const onchange = (event) => show(Number(event.target.value));
   openDialog(`Share ${fileName(target.key)}`, () => [
     field("seconds", "Valid for", { options: LINK_LIFETIMES, value: 3600, onchange }),
     result,
     isLoopback && notice("warning", "This link works only on this machine, because it has a loopback address."),
+    !server.s3Url && muted("Recipients must be able to reach this console. They need not sign in."),
   ]);
 }
 

@@ -110,7 +110,7 @@ export async function undelete(bucket, key) {
   }
 }
 
-/** Opens a presigned URL. It is on the S3 port's origin, and gets no reference to this page. */
+/** Opens a presigned URL. The server confines it to a sandbox, and it gets no reference to this page. */
 export function openObject(target, parameters) {
   open(presignedUrl(target, DOWNLOAD_SECONDS, parameters), "_blank", "noopener");
 }

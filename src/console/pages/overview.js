@@ -1,14 +1,14 @@
-// The overview: health, capacity, live traffic, and problems that need attention.
+// The overview: health, capacity, load, and problems that need attention.
 
 import { admin, unless } from "../lib/api.js";
-import { lineChart } from "../lib/chart.js";
 import { h } from "../lib/dom.js";
 import { bytes, capitalize, count, duration, number, percent } from "../lib/format.js";
 import { sampleMetrics } from "../lib/metrics.js";
-import { server } from "../lib/session.js";
+import { s3Endpoint, server } from "../lib/session.js";
 import {
   card,
   facts,
+  failure,
   link,
   livePanel,
   meter,
@@ -19,64 +19,14 @@ import {
   table,
   tile,
 } from "../lib/widgets.js";
+import { historyCharts } from "./history.js";
 import { isNearlyFull, nodeName } from "./nodes.js";
 
 const INTERVAL_MS = 2000;
-const POINTS_MAX = 120;
 const FULL_WARNING = 0.85;
 /** The states of the server whose causes have notices of their own. */
 const EXPLAINED_STATES = ["ok", "degraded", "full", "read-only"];
 const QUEUE_AGE_WARNING_SECONDS = 300;
-
-const perSecond = (format) => (value) => (value === undefined ? format(value) : `${format(value)}/s`);
-
-const CHARTS = [
-  {
-    title: "Requests",
-    series: [
-      ["requests", "All"],
-      ["errors", "Server errors"],
-    ],
-    format: perSecond(number),
-    floor: 10,
-  },
-  {
-    title: "Throughput",
-    series: [
-      ["received", "In"],
-      ["sent", "Out"],
-    ],
-    format: perSecond(bytes),
-    floor: 1024,
-    base: 1024,
-  },
-  {
-    title: "Time to first byte",
-    series: [
-      ["median", "Median"],
-      ["tail", "99th percentile"],
-    ],
-    format: duration,
-    floor: 0.001,
-  },
-];
-
-/** The charts' history, which is kept while the user visits other pages. */
-const points = [];
-
-function record(earlier, sample) {
-  const latency = (fraction) => sample.quantile(earlier, "stria_request_first_byte_seconds", fraction);
-  points.push({
-    seconds: sample.seconds,
-    requests: sample.rate(earlier, "stria_requests_total"),
-    errors: sample.rate(earlier, "stria_requests_total", ({ outcome }) => outcome === "server_error"),
-    received: sample.rate(earlier, "stria_received_bytes_total"),
-    sent: sample.rate(earlier, "stria_sent_bytes_total"),
-    median: latency(0.5),
-    tail: latency(0.99),
-  });
-  if (points.length > POINTS_MAX) points.shift();
-}
 
 /**
  * Returns `[applies, tone, text]` for each problem of the cluster.
@@ -219,14 +169,14 @@ function largestBuckets(sample) {
  * @param {Schemas["Health"]} health
  * @param {Schemas["ClusterStatus"]} cluster
  */
-function overview(health, cluster, sample) {
+function overview(health, cluster, sample, charts) {
   const totalBytes = sample.sum("stria_volume_bytes");
   const freeBytes = sample.sum("stria_volume_free_bytes");
   const usedFraction = 1 - freeBytes / totalBytes;
   const isHealthy = health.status === "ok" && !cluster?.pgs_degraded && !cluster?.pgs_unavailable;
   const status = isHealthy ? "Healthy" : capitalize(health.status === "ok" ? "degraded" : health.status);
   const details = facts([
-    ["S3 endpoint", h("code", server.s3)],
+    ["S3 endpoint", s3Endpoint() && h("code", s3Endpoint())],
     ["Region", server.region],
     ["Version", health.version],
     ["Durability", capitalize(health.sync)],
@@ -259,28 +209,24 @@ function overview(health, cluster, sample) {
       ],
       replication: queueProblems(sample),
     }),
-    h(
-      "div.columns.three",
-      CHARTS.map((chart) => lineChart(chart, points)),
-    ),
+    charts,
     h("div.columns", card({ title: "This server" }, details), largestBuckets(sample)),
   ];
 }
 
 export function overviewPage({ signal }) {
-  let earlier = null;
+  const drawCharts = historyCharts();
   const load = async () => {
-    const [health, cluster, sample] = await Promise.all([
+    const [health, cluster, sample, charts] = await Promise.all([
       admin("GET", "/health", { accept: [503] }),
       unless([404], admin("GET", "/cluster/status")),
       sampleMetrics(),
+      drawCharts().catch(failure),
     ]);
-    if (earlier) record(earlier, sample);
-    earlier = sample;
-    return overview(health, cluster, sample);
+    return overview(health, cluster, sample, charts);
   };
   return [
-    pageHeader({ title: "Overview", subtitle: `Health and live traffic of ${location.hostname}` }),
+    pageHeader({ title: "Overview", subtitle: "Health, and the load of all hosts in the last hour" }),
     livePanel(signal, INTERVAL_MS, load),
   ];
 }

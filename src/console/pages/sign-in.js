@@ -10,12 +10,7 @@ import { notice } from "../lib/widgets.js";
 const WRONG_CREDENTIALS = ["InvalidClientTokenId", "SignatureDoesNotMatch"];
 
 function explain(error) {
-  if (WRONG_CREDENTIALS.includes(error.code)) return new Error("The access key or the secret key is wrong.");
-  if (error.status !== 0) return error;
-  return new Error(
-    `This browser cannot reach the S3 port at ${server.s3}. If that address is wrong, start the server with ` +
-      "--console-s3-url, and also with --console-url if the host names differ.",
-  );
+  return WRONG_CREDENTIALS.includes(error.code) ? new Error("The access key or the secret key is wrong.") : error;
 }
 
 async function isReadOnly(signer) {
@@ -36,7 +31,7 @@ async function identify(signer) {
       return { arn: "", name: signer.accessKey };
     }
     // STS needs a quorum, but the admin port checks the credentials too.
-    if (error.status === 0 && (await isReadOnly(signer))) return null;
+    if (error.status === 503 && (await isReadOnly(signer))) return null;
     throw explain(error);
   }
 }
@@ -52,7 +47,7 @@ async function startSession(credentials) {
   const isAllowed = (request) =>
     request.then(
       () => true,
-      (error) => ![403, 421].includes(error.status),
+      (error) => error.status !== 403,
     );
   const [operator, users, remotes] = await Promise.all([
     isAllowed(admin("GET", "/cluster/leader", { signer })),

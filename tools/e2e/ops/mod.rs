@@ -5,6 +5,7 @@ pub mod audit_log;
 pub mod backup;
 pub mod bench;
 pub mod command_line;
+pub mod console;
 pub mod declarations;
 pub mod devices;
 pub mod formats;

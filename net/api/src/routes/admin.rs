@@ -8,7 +8,9 @@ use serde_json::Value;
 
 use self::Access::{Local, LocalRoot, Lock, Maintain, Manage, Metrics, Public, Root, View, ViewKeys};
 use super::Opaque;
-use crate::{cluster::*, drives::*, erasure::*, latency::*, operations::*, recovery::*, server::*, top::*};
+use crate::{
+    cluster::*, drives::*, erasure::*, history::*, latency::*, operations::*, recovery::*, server::*, top::*,
+};
 
 /// The action that allows reading the status, metrics and usage of the whole cluster.
 pub const VIEW_CLUSTER: &str = "stria:ViewCluster";
@@ -72,6 +74,8 @@ routes! {
     GetUsage: GET "/usage", View, Denials, () => Usage;
     /// Samples all counters and hot spots.
     GetTop: GET "/top", View, Denials, () => Sample;
+    /// Shows the load of the whole cluster during the last hour.
+    GetHistory: GET "/history", View, Denials, () => LoadHistory;
     /// Lists the background work.
     ListJobs: GET "/jobs", View, Denials, () => JobList;
     /// Shows the progress and the findings of scrubs.

@@ -407,7 +407,7 @@ mod tests {
             let mut stream = core.connect(listener.local_addr().expect("bound")).await.expect("connected");
             stream.put_back(RecvBuf::owned(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n".to_vec()));
             let mut input =
-                Input::new(core.clone(), Wire::Plain(stream), shares, busy.holder.clone(), None, true);
+                Input::new(core.clone(), Wire::Plain(stream, None), shares, busy.holder.clone(), None, true);
             let head = core.timeout(1_000 * NS_PER_MS, input.head(1_000, 1_000)).await;
             assert!(matches!(head, Ok(Ok(_))), "the head is here");
         })

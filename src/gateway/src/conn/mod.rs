@@ -109,6 +109,15 @@ pub trait Handler: Copy {
     ) -> impl Future<Output = Outcome>;
 }
 
+/// The client of a connection that the admin port has forwarded.
+#[derive(Clone, Copy)]
+pub struct ForwardedClient {
+    /// The remote address of its connection to the admin port.
+    pub address: IpAddr,
+    /// The TLS version of that connection; `None` for plain HTTP.
+    pub tls_version: Option<&'static str>,
+}
+
 /// The action to take on a connection after a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Next {
@@ -128,19 +137,21 @@ pub async fn serve<H: Handler>(
     state: Rc<CoreState>,
     count: Option<ConnectionCount>,
     mut stream: TcpStream,
+    forwarded: Option<ForwardedClient>,
 ) {
     let is_late = count.is_none();
     let (runtime, settings) = (state.env.runtime().clone(), state.tls.borrow().clone());
-    let mut peer = stream.peer_addr().ok().map(|peer| peer.ip().to_canonical());
+    let direct_peer = || stream.peer_addr().ok().map(|peer| peer.ip().to_canonical());
+    let mut peer = forwarded.map(|client| client.address).or_else(direct_peer);
     let slot = state.shares.enter(peer, stream.abort_handle(), runtime.now_ns());
     let is_proxy = peer.is_some_and(|peer| state.shared.proxies.trust(peer));
-    if is_proxy {
+    if is_proxy && forwarded.is_none() {
         match Box::pin(read_proxy_header(&state, &mut stream)).await {
             Ok(client) => peer = client.or(peer),
             Err(_) => return,
         }
     }
-    let handshake = runtime.timeout(HEAD_TIMEOUT_MS * 1_000_000, Wire::accept(stream, settings));
+    let handshake = runtime.timeout(HEAD_TIMEOUT_MS * 1_000_000, Wire::accept(stream, settings, forwarded));
     let Ok(Ok(wire)) = handshake.await else {
         state.counters.handshakes_failed.set(state.counters.handshakes_failed.get() + 1);
         return;

@@ -124,7 +124,6 @@ impl ReplyTo<'_> {
     /// Adds the CORS headers to the response, even if it is an error.
     pub fn set_cors(&self, allowed: Option<cors::Allowed>) {
         if let Some(allowed) = allowed {
-            // The first value stays, so that a bucket's rule cannot restrict the web console.
             let _ = self.cors.set(allowed);
         }
     }

@@ -16,6 +16,7 @@ use stria_host::net::RECORD_BYTES;
 use stria_http::response;
 use stria_runtime::{RecvBuf, SlabBuf, TcpStream};
 
+use super::ForwardedClient;
 use crate::context::access_log::TlsParameters;
 
 /// First byte of a TLS connection: a handshake record.
@@ -29,8 +30,8 @@ const SPEAK_TLS: &str = "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n<Error><Cod
 
 /// A connection to a client.
 pub enum Wire {
-    /// A connection without TLS.
-    Plain(TcpStream),
+    /// A connection without TLS. A forwarded one has the TLS version that its client uses.
+    Plain(TcpStream, Option<&'static str>),
     /// A connection under TLS.
     Tls(Box<Session>),
 }
@@ -45,14 +46,18 @@ pub struct Session {
 }
 
 impl Wire {
-    /// Accepts a connection, with TLS when there are settings for it.
+    /// Accepts a connection, with TLS when there are settings for it and it is not forwarded.
     ///
     /// # Errors
     /// When the handshake fails, or the client does not speak TLS; such a client gets an error as
     /// plain HTTP.
-    pub async fn accept(stream: TcpStream, settings: Option<Arc<ServerConfig>>) -> io::Result<Self> {
-        match settings {
-            None => Ok(Self::Plain(stream)),
+    pub async fn accept(
+        stream: TcpStream,
+        settings: Option<Arc<ServerConfig>>,
+        forwarded: Option<ForwardedClient>,
+    ) -> io::Result<Self> {
+        match settings.filter(|_| forwarded.is_none()) {
+            None => Ok(Self::Plain(stream, forwarded.and_then(|client| client.tls_version))),
             // The handshake is boxed, so that the future of a connection without TLS does not
             // contain its state.
             Some(settings) => Ok(Self::Tls(Box::new(Box::pin(Session::accept(stream, settings)).await?))),
@@ -61,21 +66,25 @@ impl Wire {
 
     /// Returns the TLS version in the format of policy conditions; `None` for plain HTTP.
     pub fn tls_version(&self) -> Option<&'static str> {
-        let Self::Tls(session) = self else { return None };
-        Some(version_name(&session.tls))
+        match self {
+            Self::Plain(_, version) => *version,
+            Self::Tls(session) => Some(version_name(&session.tls)),
+        }
     }
 
     /// The TLS version and cipher suite of the connection; `None` for plain HTTP.
     #[must_use]
     pub fn tls_parameters(&self) -> Option<TlsParameters> {
-        let Self::Tls(session) = self else { return None };
+        let Self::Tls(session) = self else {
+            return self.tls_version().map(|version| TlsParameters { version, cipher_suite: None });
+        };
         let cipher_suite = session.tls.negotiated_cipher_suite().and_then(|suite| suite.suite().as_str());
         Some(TlsParameters { version: version_name(&session.tls), cipher_suite })
     }
 
     fn stream(&self) -> &TcpStream {
         match self {
-            Self::Plain(stream) => stream,
+            Self::Plain(stream, _) => stream,
             Self::Tls(session) => &session.stream,
         }
     }
@@ -86,7 +95,7 @@ impl Wire {
     /// Errors of the connection.
     pub async fn recv(&mut self) -> io::Result<RecvBuf> {
         match self {
-            Self::Plain(stream) => stream.recv().await,
+            Self::Plain(stream, _) => stream.recv().await,
             Self::Tls(session) => {
                 session.fill().await?;
                 Ok(RecvBuf::owned(std::mem::take(&mut session.plain)))
@@ -97,7 +106,7 @@ impl Wire {
     /// Receives into `buf[from..to]` whatever bytes arrive first, as [`TcpStream::recv_into`] does.
     pub async fn recv_into(&mut self, buf: SlabBuf, from: usize, to: usize) -> (io::Result<usize>, SlabBuf) {
         match self {
-            Self::Plain(stream) => stream.recv_into(buf, from, to, false).await,
+            Self::Plain(stream, _) => stream.recv_into(buf, from, to, false).await,
             Self::Tls(session) => session.recv_into(buf, from, to).await,
         }
     }
@@ -113,7 +122,7 @@ impl Wire {
     /// Errors of the connection.
     pub async fn send(&mut self, head: Bytes, body: Bytes) -> io::Result<()> {
         match self {
-            Self::Plain(stream) => stream.send(head, body).await,
+            Self::Plain(stream, _) => stream.send(head, body).await,
             Self::Tls(session) => {
                 session.tls.writer().write_all(&head)?;
                 // Send the body in slices, so that the encrypted copy stays small.

@@ -91,8 +91,6 @@ pub struct Caller<'a> {
 pub struct Shared {
     /// Region for which clients sign; a new bucket gets it when its creator names none.
     pub region: String,
-    /// The options of the web console; `None` if it is off.
-    pub console: Option<stria_config::console::ConsoleConfig>,
     /// Base domains of virtual-host style requests and of websites.
     pub route: RouteConfig,
     /// The identities that are fixed at startup.
@@ -115,6 +113,8 @@ pub struct Shared {
     pub refuses_v2: bool,
     /// Whether encryption keys of clients (SSE-C) are accepted over plain HTTP.
     pub ssec_over_http: bool,
+    /// The encryption of new objects in the buckets that have no default.
+    pub default_encryption: Option<stria_bucket::DefaultEncryption>,
     /// Whether bearer tokens are accepted over plain HTTP from other machines.
     pub bearer_over_http: bool,
     /// The limit on the worker processes of S3 Select.

@@ -6,7 +6,6 @@
 
 mod acl;
 pub mod bucket;
-mod console;
 pub mod events;
 mod explain;
 pub mod health;
@@ -21,7 +20,7 @@ pub mod remotes;
 mod site_proxy;
 mod write_all;
 
-use std::rc::Rc;
+use std::{rc::Rc, sync::atomic::Ordering};
 
 use stria_engine::keys::UploadId;
 use stria_env::{Env, LocalBoxFuture};
@@ -37,7 +36,7 @@ use self::{object::update_encryption::update_object_encryption, site_proxy::Prox
 use crate::{
     auth::{self, admission::admit, request::Request},
     conn::{
-        ConnectionInput, Handler, Outcome,
+        ConnectionInput, ForwardedClient, Handler, Outcome,
         body::Body,
         body_of,
         error_map::store_error,
@@ -71,11 +70,26 @@ pub struct S3Handler {
 }
 
 impl S3Handler {
-    /// Runs [`crate::conn::serve`] as a task of this core. This function is neither generic nor
-    /// inlined, so the request path is compiled in this crate alone.
+    /// Serves a connection in a task of this core, unless there are too many. Once the core is
+    /// stopping, it serves only health checks on new connections, and does not wait for those.
+    ///
+    /// This function is neither generic nor inlined, so the request path is compiled in this crate
+    /// alone.
     #[inline(never)]
-    pub fn spawn_connection(self, state: &Rc<CoreState>, count: Option<ConnectionCount>, stream: TcpStream) {
-        state.env.spawn(crate::conn::serve(self, state.clone(), count, stream));
+    pub fn accept(self, state: &Rc<CoreState>, stream: TcpStream, forwarded: Option<ForwardedClient>) {
+        let (counters, mut count) = (&state.counters, None);
+        if !state.stopping.get() {
+            counters.accepted.set(counters.accepted.get() + 1);
+            let before = state.shared.connections.fetch_add(1, Ordering::Relaxed);
+            state.connections.set(state.connections.get() + 1);
+            count = Some(ConnectionCount(state.clone()));
+            // The limit applies to all cores together, but a core evicts only its own connections.
+            if before >= state.shared.connections_max && !state.shares.shed() {
+                counters.refused.set(counters.refused.get() + 1);
+                return stream.abort();
+            }
+        }
+        state.env.spawn(crate::conn::serve(self, state.clone(), count, stream, forwarded));
     }
 }
 
@@ -92,9 +106,6 @@ impl Handler for S3Handler {
         to: &ReplyTo<'_>,
         operation: &mut Option<Op>,
     ) -> Outcome {
-        if let Some(preflight) = console::admit(state, head, to) {
-            return Outcome::Reply(preflight, body_of(state, input, head, None).drain().await);
-        }
         if head.path().starts_with(b"/-/v1/") && !health::is_key(state, head) {
             *operation = Some(Op::QueryApi);
             return (self.management_api)(state, input, head, to).await;

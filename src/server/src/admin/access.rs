@@ -31,6 +31,7 @@ use tokio::sync::Mutex;
 use super::{
     AdminRoute, AdminState, PortSettings,
     cluster::Client,
+    console::FromConsole,
     signature::{head_of, signer},
     text,
     transport::OverTls,
@@ -55,8 +56,14 @@ pub(super) async fn admit(
     request: &Request<()>,
     client: &mut Client,
 ) -> Result<Option<Verified>, Response> {
-    let (access, tls) = (route.access, request.extensions().get::<OverTls>());
-    client.is_local &= !is_forwarded(request.headers());
+    let tls = request.extensions().get::<OverTls>();
+    let is_from_console = request.extensions().get::<FromConsole>().is_some();
+    // A proxy that publishes the console must publish nothing that needs no signature.
+    let access = match route.access {
+        Access::Public | Access::Metrics if is_from_console => Access::View,
+        access => access,
+    };
+    client.is_local &= !is_from_console && !is_forwarded(request.headers());
     if settings.requires_tls && tls.is_none() && !client.is_local && access != Access::Public {
         return Err(text(StatusCode::UPGRADE_REQUIRED, NOT_TLS));
     }
@@ -90,7 +97,9 @@ pub(super) async fn admit(
     match access {
         // A data core authorizes these, as it does on the S3 port.
         Access::Lock => return Ok(None),
-        _ if !is_known => return Err(text(StatusCode::MISDIRECTED_REQUEST, FOREIGN_HOST)),
+        _ if !is_known && !is_from_console => {
+            return Err(text(StatusCode::MISDIRECTED_REQUEST, FOREIGN_HOST));
+        }
         _ if signed.is_some() || is_trusted || is_open => {}
         Access::Metrics => return Err(missing_token()),
         _ => return Err(text(StatusCode::FORBIDDEN, UNSIGNED)),
@@ -107,7 +116,8 @@ pub(super) async fn admit(
     }
 }
 
-fn claims_signature(request: &Request<()>) -> bool {
+/// Whether a request has a SigV4 header, which may be wrong.
+pub(super) fn claims_signature<B>(request: &Request<B>) -> bool {
     request.headers().get(header::AUTHORIZATION).is_some_and(|value| value.as_bytes().starts_with(b"AWS4-"))
 }
 

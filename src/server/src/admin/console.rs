@@ -1,12 +1,15 @@
-//! Serves the files of the web console, which are embedded from the folder `src/console`.
+//! Serves the web console: its files, which are embedded from the folder `src/console`, and its way
+//! to the APIs of both ports.
 //!
 //! The files and `config.json` are public and contain no secrets. The console has no API of its
-//! own: the browser signs requests to the S3 port and to the admin API, as other clients do. The
-//! content security policy confines it to those and to the identity provider. Runs on the thread of
-//! the admin port.
+//! own: the browser signs requests as other clients do, and sends them to `s3/` and `admin/` below
+//! the console's path. A proxy may change the host and the start of the path, so the signature
+//! covers [`SIGNED_HOST`] and only the rest of the path. Runs on the thread of the admin port.
+
+pub(super) mod forward;
 
 use axum::{
-    http::{Method, Request, StatusCode, header},
+    http::{HeaderValue, Method, Request, StatusCode, Uri, header},
     response::{IntoResponse, Redirect, Response},
 };
 use serde_json::json;
@@ -20,6 +23,23 @@ use super::{access::is_forwarded, json, text, transport::OverTls};
 
 /// The path of the console on the admin port.
 pub const PATH: &str = "/console/";
+/// The host that the console signs. It is reserved (RFC 2606), so it names no bucket or website.
+const SIGNED_HOST: &str = "console.invalid";
+const NOT_TLS: &str = "a server with a certificate serves S3 only over TLS\nhint: have the proxy connect to the admin port with https://";
+
+/// An extension of the console's requests to the admin API.
+#[derive(Clone, Copy)]
+pub(super) struct FromConsole;
+
+/// The part of the server that handles a request of the admin port.
+pub(super) enum Destination {
+    /// The console, which has this response.
+    Console(Response),
+    /// The admin API.
+    AdminApi,
+    /// The APIs of the S3 port.
+    S3,
+}
 
 #[cfg(debug_assertions)]
 macro_rules! embed {
@@ -62,6 +82,7 @@ const FILES: &[(&str, &str)] = embed![
     "pages/bucket-settings.js",
     "pages/buckets.js",
     "pages/folders.js",
+    "pages/history.js",
     "pages/identities.js",
     "pages/jobs.js",
     "pages/keys.js",
@@ -84,6 +105,7 @@ pub struct Console {
     logins: LoginConfig,
     region: String,
     s3_port: u16,
+    admin_port: u16,
     has_certificate: bool,
 }
 
@@ -97,52 +119,78 @@ impl Console {
             logins: config.logins.clone(),
             region,
             s3_port,
+            admin_port: config.admin_listen.port(),
             has_certificate: config.tls.is_some(),
         })
     }
 
-    /// Responds to a request for the console; `None` for any other request.
-    pub(crate) fn respond<B>(&self, request: &Request<B>) -> Option<Response> {
-        let (path, headers) = (request.uri().path(), request.headers());
-        if !matches!(*request.method(), Method::GET | Method::HEAD) {
-            return None;
-        }
-        if path == "/" || path == PATH.trim_end_matches('/') {
-            return Some(Redirect::temporary(PATH).into_response());
-        }
-        let name = path.strip_prefix(PATH)?;
-        let host = headers.get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
-        let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || b"-._:[]".contains(&byte);
-        if host.is_empty() || !host.bytes().all(is_valid) {
-            return Some(text(StatusCode::BAD_REQUEST, "the Host header is missing or malformed"));
-        }
-        // A proxy may have terminated TLS, and would be redirected forever.
-        if self.has_certificate && request.extensions().get::<OverTls>().is_none() && !is_forwarded(headers) {
-            return Some(Redirect::temporary(&format!("https://{host}{PATH}")).into_response());
-        }
-        let s3 = self.s3_origin(host);
+    /// Finds the destination of a request. A call of an API gets back the host and the path that
+    /// the browser has signed.
+    pub(super) fn route(&self, request: &mut Request<()>) -> Destination {
+        let (uri, prefix) = (request.uri().clone(), self.options.path.as_str());
+        let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
+        // A proxy may or may not remove the path of the option `console-url`.
+        let paths = || uri.path().strip_prefix(prefix).into_iter().chain([uri.path()]);
+        let Some(name) = paths().find_map(|path| path.strip_prefix(PATH)) else {
+            if !is_read || !paths().any(|path| ["", "/", PATH.trim_end_matches('/')].contains(&path)) {
+                return Destination::AdminApi;
+            }
+            // The relative form also works below a path that the server does not know.
+            let location = if prefix.is_empty() { PATH[1..].to_owned() } else { format!("{prefix}{PATH}") };
+            return Destination::Console(Redirect::temporary(&location).into_response());
+        };
+        let lacks_tls = self.has_certificate && request.extensions().get::<OverTls>().is_none();
+        let (destination, path) = match name.split_once('/') {
+            Some(("s3", _)) if lacks_tls => {
+                return Destination::Console(text(StatusCode::UPGRADE_REQUIRED, NOT_TLS));
+            }
+            Some(("s3", path)) => (Destination::S3, path),
+            Some(("admin", path)) => (Destination::AdminApi, path),
+            _ if !is_read => return Destination::AdminApi,
+            // A proxy may have terminated TLS, and would be redirected forever.
+            _ if lacks_tls && !is_forwarded(request.headers()) => {
+                return Destination::Console(redirect_to_https(request));
+            }
+            _ => return Destination::Console(self.respond(name)),
+        };
+        let Some(signed) = signed_target(path, uri.query()) else {
+            return Destination::Console(text(StatusCode::BAD_REQUEST, "the path is malformed"));
+        };
+        *request.uri_mut() = signed;
+        request.headers_mut().insert(header::HOST, HeaderValue::from_static(SIGNED_HOST));
+        request.extensions_mut().insert(FromConsole);
+        destination
+    }
+
+    fn respond(&self, name: &str) -> Response {
         let headers = [
-            ("content-security-policy", &*self.policy(&s3)),
+            ("content-security-policy", &*self.policy()),
             ("cache-control", "no-store"),
             ("cross-origin-opener-policy", "same-origin"),
             ("cross-origin-resource-policy", "same-origin"),
             ("referrer-policy", "no-referrer"),
         ];
-        Some((headers, self.file(name, &s3)).into_response())
+        (headers, if name == "config.json" { self.settings() } else { Self::file(name) }).into_response()
     }
 
-    fn file(&self, name: &str, s3: &str) -> Response {
-        if name == "config.json" {
-            let oidc = self.logins.oidc.as_ref().map(|it| {
-                let has_secret = it.client_secret.is_some();
-                json!({ "issuer": it.issuer, "client": it.client, "scopes": it.scopes, "roles": it.roles, "hasSecret": has_secret })
-            });
-            let has_ldap = self.logins.ldap.is_some();
-            return json(
-                StatusCode::OK,
-                &json!({ "s3": s3, "region": self.region, "oidc": oidc, "hasLdap": has_ldap }),
-            );
-        }
+    fn settings(&self) -> Response {
+        let oidc = self.logins.oidc.as_ref().map(|it| {
+            let has_secret = it.client_secret.is_some();
+            json!({ "issuer": it.issuer, "client": it.client, "scopes": it.scopes, "roles": it.roles, "hasSecret": has_secret })
+        });
+        let settings = json!({
+            "signedHost": SIGNED_HOST,
+            "s3Url": self.options.s3_origin,
+            "s3Port": self.s3_port,
+            "adminPort": self.admin_port,
+            "region": self.region,
+            "oidc": oidc,
+            "hasLdap": self.logins.ldap.is_some(),
+        });
+        json(StatusCode::OK, &settings)
+    }
+
+    fn file(name: &str) -> Response {
         let name = if name.is_empty() { "index.html" } else { name };
         let Some(&(_, content)) = FILES.iter().find(|(known, _)| *known == name) else {
             return text(StatusCode::NOT_FOUND, "the console has no such file");
@@ -163,25 +211,33 @@ impl Console {
         ([(header::CONTENT_TYPE, content_type)], content).into_response()
     }
 
-    /// Returns the origin of the S3 port for a browser that has reached the console at `host`.
-    fn s3_origin(&self, host: &str) -> String {
-        let scheme = if self.has_certificate { "https" } else { "http" };
-        let derived = || format!("{scheme}://{}:{}", host_name(host), self.s3_port);
-        self.options.s3_origin.clone().unwrap_or_else(derived)
-    }
-
     /// Returns the content security policy. Objects can appear only as images and media, which run
     /// no scripts, and Trusted Types without a policy keep strings from being parsed as HTML.
-    fn policy(&self, s3: &str) -> String {
-        let s3 = source(s3);
+    fn policy(&self) -> String {
         let provider = self.logins.oidc.as_ref().map(|oidc| format!(" {}", source(&oidc.origin)));
         format!(
-            "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' {s3}; media-src {s3}; \
-             connect-src 'self' {s3}{}; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
+            "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; media-src 'self'; \
+             connect-src 'self'{}; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
              require-trusted-types-for 'script'; trusted-types 'none'",
             provider.unwrap_or_default()
         )
     }
+}
+
+fn redirect_to_https(request: &Request<()>) -> Response {
+    let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
+    let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || b"-._:[]".contains(&byte);
+    if host.is_empty() || !host.bytes().all(is_valid) {
+        return text(StatusCode::BAD_REQUEST, "the Host header is missing or malformed");
+    }
+    Redirect::temporary(&format!("https://{host}{}", request.uri().path())).into_response()
+}
+
+/// Returns the target of an API call. Proxies decode paths, merge slashes and resolve dot segments,
+/// which would change keys. The console therefore writes `~` for the `%` of such characters.
+fn signed_target(path: &str, query: Option<&str>) -> Option<Uri> {
+    let query = query.map(|query| format!("?{query}")).unwrap_or_default();
+    format!("/{}{query}", path.replace('~', "%")).parse().ok()
 }
 
 /// Converts an origin to a source of a content security policy. That grammar has neither IPv6

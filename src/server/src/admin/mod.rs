@@ -1,8 +1,9 @@
 //! The admin port: health, metrics, profiling, scrubbing, backups, cluster management and the web
 //! console. Runs on the control thread.
 //!
-//! No request to this port changes stored objects. Every request is admitted by its row in
-//! [`stria_api::routes::admin`] before its handler runs, and no handler reads a request body.
+//! Every request of the admin API is admitted by its row in [`stria_api::routes::admin`] before its
+//! handler runs. No handler reads a request body or changes stored objects. The console's S3
+//! requests are passed to a data core, which authorizes them.
 
 pub mod access;
 pub mod backup;
@@ -12,6 +13,7 @@ pub mod console;
 mod core_queries;
 mod debug;
 pub mod drives;
+pub mod history;
 mod jobs;
 pub mod locks;
 pub mod period;
@@ -37,6 +39,7 @@ use axum::{
     http::{Request, StatusCode, header},
     response::{IntoResponse, Response},
 };
+use hyper::body::Incoming;
 use stria_api::{
     routes::{
         self as table, Audit, Call, NoRoute, PathParameters, Route,
@@ -61,6 +64,7 @@ use tokio::{
 use self::{
     access::RootAccess,
     cluster::Client,
+    console::Destination,
     core_queries::CoreQueries,
     drives::{DriveChange, DriveSender},
     transport::{AdminCertificate, OverTls},
@@ -86,6 +90,8 @@ pub struct ServerInfo {
     pub started: Instant,
     /// The web console; `None` if it is off.
     pub console: Option<console::Console>,
+    /// The recent load of all hosts. It stays empty if the console is off.
+    pub history: history::History,
     /// The URL of the S3 port for local clients.
     pub s3: String,
     /// The ids of the root keys that the store has used and that the key file lacks.
@@ -209,7 +215,11 @@ impl AdminPort {
         if self.state.borrow().is_none() {
             let (info, settings) = (info(), self.settings.clone());
             let state = AdminState { queries: CoreQueries::new(info.data_cores.clone()), info, settings };
-            self.state.send_replace(Some(Arc::new(state)));
+            let state = Arc::new(state);
+            if state.info.console.is_some() {
+                tokio::spawn(history::record(state.clone()));
+            }
+            self.state.send_replace(Some(state));
         }
     }
 }
@@ -269,21 +279,45 @@ impl AdminService {
         }
     }
 
-    /// Admits a request, runs it, and writes its audit record.
-    async fn respond(mut self, request: Request<()>, mut client: Client) -> Response {
-        let (method, uri) = (request.method().as_str(), request.uri());
-        let found = table::find(ROUTES, method, uri.path());
+    /// Passes a request to the console, to a data core or to the admin API.
+    async fn respond(mut self, request: Request<Incoming>, client: Client) -> Response {
+        let (head, body) = request.into_parts();
+        let mut request = Request::from_parts(head, ());
         // These are the remedy for a start that does not end.
-        if !found.as_ref().is_ok_and(|(route, _)| route.access == Access::LocalRoot) {
+        let is_remedy = table::find(ROUTES, request.method().as_str(), request.uri().path())
+            .is_ok_and(|(route, _)| route.access == Access::LocalRoot);
+        if !is_remedy {
             drop(tokio::time::timeout_at(self.waits_until, self.state.wait_for(Option::is_some)).await);
         }
         let state = self.state.borrow().clone();
-        let console = state.as_ref().and_then(|state| state.info.console.as_ref()?.respond(&request));
-        let (route, path) = match (console, found) {
-            (Some(response), _) => return response,
-            (None, Ok(found)) => found,
-            (None, Err(_)) if state.is_none() => return still_starting(&self.settings),
-            (None, Err(mismatch)) => return no_route(mismatch),
+        if let Some(state) = &state
+            && let Some(console) = &state.info.console
+        {
+            match console.route(&mut request) {
+                Destination::Console(response) => return response,
+                Destination::S3 => {
+                    let request = request.map(|()| body);
+                    return console::forward::to_core(&state.queries.cores, request, client.address).await;
+                }
+                Destination::AdminApi => {}
+            }
+        }
+        drop(body);
+        self.call(state, request, client).await
+    }
+
+    /// Admits a request of the admin API, runs it, and writes its audit record.
+    async fn call(
+        self,
+        state: Option<Arc<AdminState>>,
+        request: Request<()>,
+        mut client: Client,
+    ) -> Response {
+        let (method, uri) = (request.method().as_str(), request.uri());
+        let (route, path) = match table::find(ROUTES, method, uri.path()) {
+            Ok(found) => found,
+            Err(_) if state.is_none() => return still_starting(&self.settings),
+            Err(mismatch) => return no_route(mismatch),
         };
         let is_for_a_start = route.endpoint == Endpoint::GetHealth || route.access == Access::LocalRoot;
         if state.is_none() && !client.is_local && !is_for_a_start {
@@ -335,6 +369,7 @@ async fn run(settings: &PortSettings, state: Option<&AdminState>, call: AdminCal
         (GetMetrics, Some(state)) => routes::metrics(state).await,
         (GetUsage, Some(state)) => routes::usage(state).await,
         (GetTop, Some(state)) => routes::top(state).await,
+        (GetHistory, Some(state)) => history::get(state),
         (ListJobs, Some(state)) => jobs::list(state).await,
         (GetScrub, Some(state)) => routes::scrub_status(state).await,
         (StartShallowScrub, Some(state)) => routes::start_scrub(state, Pass::Shallow).await,

@@ -3,7 +3,11 @@
 //! The first byte tells them apart. Plain HTTP stays available for probes, also if the port
 //! requires TLS for everything else. Runs on the thread of the port.
 
-use std::{io, sync::Arc, time::Instant};
+use std::{
+    io,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use axum::{
     http::{HeaderValue, Request, header},
@@ -18,7 +22,7 @@ use stria_config::{
 };
 use stria_peer::limiter::WriteTimeoutStream;
 use tokio::{
-    io::{AsyncRead, AsyncWrite},
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, copy, sink},
     net::{TcpStream, UnixStream},
     time::timeout,
 };
@@ -28,6 +32,11 @@ use super::HEAD_TIMEOUT;
 
 /// The content type of a TLS handshake record (RFC 8446, section 5.1).
 const TLS_HANDSHAKE: u8 = 22;
+/// The most bytes that a connection buffers in each direction.
+pub(crate) const BUFFER_BYTES_MAX: usize = 64 << 10;
+/// The limits of a lingering close.
+const LINGER_TIME_MAX: Duration = Duration::from_secs(10);
+const LINGER_BYTES_MAX: u64 = 64 << 20;
 
 /// An extension of the requests that arrived over TLS.
 #[derive(Clone, Copy)]
@@ -76,6 +85,7 @@ async fn accept(
     stream: TcpStream,
     tls: Option<Arc<ServerConfig>>,
 ) -> io::Result<(Box<dyn Stream>, Option<OverTls>)> {
+    stream.set_nodelay(true)?;
     let mut first = [0];
     if let Some(tls) = tls
         && stream.peek(&mut first).await? == 1
@@ -92,7 +102,7 @@ async fn accept(
 pub(crate) async fn serve_remote<F: Future<Output = Response>>(
     stream: TcpStream,
     tls: Option<Arc<ServerConfig>>,
-    respond: impl Fn(Request<()>) -> F,
+    respond: impl Fn(Request<Incoming>) -> F,
 ) {
     if let Ok(Ok((stream, over_tls))) = timeout(HEAD_TIMEOUT, accept(stream, tls)).await {
         serve(stream, over_tls, respond).await;
@@ -102,21 +112,21 @@ pub(crate) async fn serve_remote<F: Future<Output = Response>>(
 /// Does the same for a connection to the Unix socket.
 pub(crate) async fn serve_local<F: Future<Output = Response>>(
     stream: UnixStream,
-    respond: impl Fn(Request<()>) -> F,
+    respond: impl Fn(Request<Incoming>) -> F,
 ) {
     serve(Box::new(WriteTimeoutStream::new(stream)), None, respond).await;
 }
 
 async fn serve<F: Future<Output = Response>>(
-    stream: Box<dyn Stream>,
+    mut stream: Box<dyn Stream>,
     over_tls: Option<OverTls>,
-    respond: impl Fn(Request<()>) -> F,
+    respond: impl Fn(Request<Incoming>) -> F,
 ) {
     let service = service_fn(move |mut request: Request<Incoming>| {
         if let Some(over_tls) = over_tls {
             request.extensions_mut().insert(over_tls);
         }
-        let response = respond(request.map(drop));
+        let response = respond(request);
         async move {
             let mut response = response.await;
             response
@@ -127,8 +137,12 @@ async fn serve<F: Future<Output = Response>>(
     });
     let connection = http1::Builder::new()
         .header_read_timeout(HEAD_TIMEOUT)
+        .max_buf_size(BUFFER_BYTES_MAX)
         .timer(TokioTimer::new())
-        .serve_connection(TokioIo::new(stream), service);
+        .serve_connection(TokioIo::new(&mut stream), service);
     // An error only means that the client has disconnected.
-    let _ = connection.await;
+    if connection.await.is_ok() {
+        // Closing with unread data resets the connection, which loses the refusal of an upload.
+        let _ = timeout(LINGER_TIME_MAX, copy(&mut stream.take(LINGER_BYTES_MAX), &mut sink())).await;
+    }
 }

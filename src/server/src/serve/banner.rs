@@ -143,7 +143,7 @@ fn print_addresses(config: &Config, listen: SocketAddr, print: &mut dyn FnMut(&s
     if let Some(console) = &config.console {
         let origin =
             console.origin.clone().unwrap_or_else(|| url(config, reachable_address(config.admin_listen)));
-        print(&format!("  console     {origin}{}", crate::admin::console::PATH));
+        print(&format!("  console     {origin}{}{}", console.path, crate::admin::console::PATH));
     }
     print(&format!("  admin       http://{}   /health /metrics /scrub", config.admin_listen));
     endpoint

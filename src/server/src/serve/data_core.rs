@@ -9,7 +9,7 @@ use std::{
     net::SocketAddr,
     os::fd::OwnedFd,
     rc::Rc,
-    sync::{Arc, atomic::Ordering},
+    sync::Arc,
 };
 
 use rustls::ServerConfig;
@@ -21,9 +21,7 @@ use stria_env::{
     sync::{Notify, Semaphore},
 };
 use stria_gateway::{
-    context::{
-        ConnectionCount, CoreState, Shared, control::ControlSender, cores::CoreTask, rate_tokens::RateTokens,
-    },
+    context::{CoreState, Shared, control::ControlSender, cores::CoreTask, rate_tokens::RateTokens},
     identity::Identities,
     telemetry::{logs::CoreLogs, metrics::Counters},
 };
@@ -39,9 +37,7 @@ use stria_peer::{Cancellation, identity::Identity};
 use stria_pg::{ErasureOptions, GatewayOptions, HostMessage, RouterMessage, TransportOptions};
 use stria_placement::ProcessId;
 use stria_qos::FairShare;
-use stria_runtime::{
-    Backend, Core, CoreConfig, InboxReceiver, MeshPort, SlabBuf, SlabConfig, TcpListener, TcpStream,
-};
+use stria_runtime::{Backend, Core, CoreConfig, InboxReceiver, MeshPort, SlabBuf, SlabConfig, TcpListener};
 use stria_sigv4::KeyCache;
 
 use super::{
@@ -202,29 +198,12 @@ pub(super) fn listen(state: &Rc<CoreState>, address: SocketAddr) -> io::Result<S
     Ok(address)
 }
 
-/// Accepts connections until the core ends. Once it is stopping, health checks on new connections
-/// report that, other requests get 503, and the shutdown does not wait for these connections.
+/// Accepts connections until the core ends.
 async fn accept(state: Rc<CoreState>, listener: TcpListener) {
     loop {
         match listener.accept().await {
-            Ok(stream) if state.stopping.get() => S3_HANDLER.spawn_connection(&state, None, stream),
-            Ok(stream) => admit(&state, stream),
+            Ok(stream) => S3_HANDLER.accept(&state, stream, None),
             Err(_) => state.env.sleep(ACCEPT_RETRY_NS).await,
         }
     }
-}
-
-fn admit(state: &Rc<CoreState>, stream: TcpStream) {
-    let counters = &state.counters;
-    counters.accepted.set(counters.accepted.get() + 1);
-    let before = state.shared.connections.fetch_add(1, Ordering::Relaxed);
-    state.connections.set(state.connections.get() + 1);
-    let count = ConnectionCount(state.clone());
-    // The limit applies to all cores together, but a core can only evict its own connections.
-    if before >= state.shared.connections_max && !state.shares.shed() {
-        counters.refused.set(counters.refused.get() + 1);
-        stream.abort();
-        return;
-    }
-    S3_HANDLER.spawn_connection(state, Some(count), stream);
 }

@@ -30,6 +30,7 @@ fn test(arguments: &[String]) -> Result<bool, String> {
         None => Programs::build(Profile::Dev).ok_or("the server does not build")?.path("stria"),
     };
     debian("chromium", "chromium").map_err(|_| "install Debian's package chromium")?;
+    debian("nginx", "nginx").map_err(|_| "install Debian's package nginx")?;
     if suite == "logins" {
         debian("slapd", "slapd").map_err(|_| "install Debian's package slapd")?;
         debian("ldap-utils", "ldapmodify").map_err(|_| "install Debian's package ldap-utils")?;

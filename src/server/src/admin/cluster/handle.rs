@@ -19,6 +19,8 @@ use stria_pg::PgStatus;
 use stria_placement::{ClusterMap, MapChange, MapError, Node, NodeId, NodeName, NodeState};
 use stria_supervisor::RaftStatus;
 
+use crate::admin::history::History;
+
 /// Gives any thread access to this node's Raft instance and control connections. Cheap to clone.
 #[derive(Clone)]
 pub struct ClusterHandle {
@@ -38,6 +40,8 @@ pub struct ClusterHandle {
     pub stats: LocalStats,
     /// This node's shards. The control thread sets them once they are running.
     pub shards: Arc<OnceLock<Shards>>,
+    /// The load history of this node's host. The control thread sets it together with the shards.
+    pub history: Arc<OnceLock<History>>,
     /// The operator's hold on an upgrade.
     pub upgrade_hold: super::UpgradeHold,
     /// This node's own rebalance rate, which applies unless the cluster has one.

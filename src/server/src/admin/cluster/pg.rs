@@ -56,8 +56,7 @@ pub(super) async fn replica_status(cluster: &ClusterHandle, node: NodeId, pg: Pg
     if node == cluster.node {
         return cluster.local_replica_status(pg).await;
     }
-    let response =
-        cluster.connections.call(node, MessageKind::ReplicaStatus, pg.0.to_le_bytes().into()).await;
+    let response = cluster.connections.call(node, MessageKind::Status, pg.0.to_le_bytes().into()).await;
     serde_json::from_slice(&response.ok()?).ok()
 }
 

@@ -119,6 +119,10 @@ impl LocalNode for ServerNode {
     fn replica_status(&self, pg: PgId) -> PendingResponse<'_> {
         Box::pin(async move { serde_json::to_vec(&self.cluster.local_replica_status(pg).await?).ok() })
     }
+
+    fn load_samples(&self, first_slot: u64) -> Option<Vec<u8>> {
+        Some(self.cluster.history.get()?.share(first_slot))
+    }
 }
 
 /// Carries Raft requests to siblings, and over the control connections.

@@ -210,6 +210,7 @@ impl ClusterNode {
             lease: MetadataLease::new(Some(id), read_only),
             stats,
             shards: Arc::default(),
+            history: Arc::default(),
             upgrade_hold,
             rebalance_bytes_per_s: config.rebalance_bytes_per_s,
         };

@@ -152,7 +152,6 @@ fn spawn(start: CoreStart, failures: &mpsc::UnboundedSender<ServeError>) -> Opti
 fn shared(host: &Host, config: &Config, plan: &ShardPlan, identity: &StoreIdentity, logs: Writers) -> Shared {
     Shared {
         region: config.region.clone(),
-        console: config.console.clone(),
         route: RouteConfig {
             base_domains: config.domains.iter().map(|name| name.to_lowercase()).collect(),
             website_domains: config.website_domains.iter().map(|name| name.to_lowercase()).collect(),
@@ -167,6 +166,7 @@ fn shared(host: &Host, config: &Config, plan: &ShardPlan, identity: &StoreIdenti
         is_tls: config.tls.is_some(),
         refuses_v2: !config.presigned_v2,
         ssec_over_http: config.ssec_over_http,
+        default_encryption: config.encrypt_by_default.then_some(stria_bucket::DefaultEncryption::Server),
         bearer_over_http: config.bearer_over_http,
         select_workers: stria_gateway::context::select_workers::SelectWorkers::new(config.select),
         pg_count: identity.pg_count,

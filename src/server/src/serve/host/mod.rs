@@ -52,7 +52,9 @@ use super::{
     ports::bind,
     shard::ShardPlan,
 };
-use crate::admin::{self, AdminPort, ClusterHandle, RunningNode, ServerInfo, drives::DriveSender};
+use crate::admin::{
+    self, AdminPort, ClusterHandle, RunningNode, ServerInfo, drives::DriveSender, history::History,
+};
 
 /// Maximum number of connections of other hosts that wait for a core.
 const CONNECTIONS_CAPACITY: usize = 256;
@@ -158,6 +160,7 @@ pub struct Host {
     /// The nodes of `writers`, for the admin port.
     running: watch::Sender<Vec<RunningNode>>,
     admin: AdminPort,
+    history: History,
     is_ready: Arc<AtomicBool>,
     /// The number of declarations that could not be applied.
     setup_errors: Arc<AtomicUsize>,
@@ -228,6 +231,7 @@ impl Host {
             admin: AdminPort::start(ports.admin, &config, drives, read_only.clone()).map_err(|error| {
                 ServeError::Bind { option: "admin-listen", address: config.admin_listen, error, holder: None }
             })?,
+            history: History::new(id.unwrap_or(NodeId(0))),
             read_only,
             core_inputs: Cell::new(Some(CoreInputs {
                 connections,
@@ -403,6 +407,7 @@ impl Host {
     ) -> Result<(), ServeError> {
         if let Some(cluster) = &node.cluster {
             cluster.shards.get_or_init(|| node.shards.clone());
+            cluster.history.get_or_init(|| self.history.clone());
         }
         let (host, lease) = (Rc::downgrade(self), consensus.lease());
         lease.begin_serving();
@@ -464,6 +469,7 @@ impl Host {
             s3: super::banner::local_endpoint(config, listen),
             missing_root_keys: identity.lost_keys.clone(),
             console: admin::console::Console::new(config, listen.port()),
+            history: self.history.clone(),
             process_id: shared.host_id.clone(),
             data_cores: handle.clone(),
             cores: config.cores,
