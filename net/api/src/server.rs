@@ -230,7 +230,7 @@ pub struct JobSummary {
     pub name: String,
     /// The drive, bucket or queue that it works on.
     pub subject: Option<String>,
-    /// `idle`, `waiting`, `running`, `failing` or `not responding`.
+    /// `idle`, `waiting`, `running`, `paused`, `failing` or `not responding`.
     pub state: String,
     /// The work that the present run has finished.
     pub done: Option<u64>,

@@ -41,6 +41,12 @@ pub enum Dialect {
     Minio,
 }
 
+impl Dialect {
+    /// The header that carries the semantics of a bucket policy: `aws` or `minio`. Without it, a
+    /// policy keeps those of its predecessor.
+    pub const HEADER: &str = "x-stria-policy-dialect";
+}
+
 /// An S3 request to evaluate against a policy.
 #[derive(Clone, Copy)]
 pub struct AccessRequest<'a> {

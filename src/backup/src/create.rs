@@ -109,7 +109,7 @@ pub fn create(
         finished_ms: now_ms(),
         store: metadata.store.operator_account.clone(),
         pg_count: store.pg_count,
-        root_keys: metadata.store.root_keys.clone(),
+        root_keys: metadata.store.needed_root_keys(),
         totals: transfer.totals(),
         written_bytes: sequence.written_bytes.load(Relaxed),
         unreadable: transfer.problems(),

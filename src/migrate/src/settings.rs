@@ -1,6 +1,7 @@
 //! Copies the settings of a bucket that follow its objects.
 
 use stria_bucket::cors::Cors;
+use stria_iam::Dialect;
 use stria_s3::{config::tree::Element, xml::Writer};
 
 use crate::{
@@ -22,8 +23,6 @@ const NOT_COPIED: [(&str, &str); 4] = [
     ("logging", "LoggingEnabled"),
     ("inventory", "InventoryConfiguration"),
 ];
-/// The header that carries the semantics of a bucket policy.
-const DIALECT: &str = "x-stria-policy-dialect";
 
 /// Returns a block of all public access, or else MinIO's behavior: ACLs are accepted without
 /// effect, and only the policy opens a bucket.
@@ -57,7 +56,7 @@ pub(crate) trait BucketSettings {
         let response = self.bucket().store.fetch_optional(&self.bucket().request("GET", "policy"))?;
         let response = response.filter(|it| it.body.trim_ascii_start().starts_with(b"{"));
         Ok(response.map(|it| {
-            let is_of_minio = header(&it.headers, DIALECT) == Some("minio");
+            let is_of_minio = header(&it.headers, Dialect::HEADER) == Some("minio");
             (it.body, is_of_minio)
         }))
     }
@@ -168,7 +167,7 @@ impl BucketMigration<'_> {
         let Some((document, is_of_minio)) = source.policy()? else { return Ok(()) };
         let is_of_minio = is_of_minio || self.migration.is_from_minio();
         let dialect = if is_of_minio { "minio" } else { "aws" };
-        let put = destination.request("PUT", "policy").header(DIALECT, dialect).body(document);
+        let put = destination.request("PUT", "policy").header(Dialect::HEADER, dialect).body(document);
         match destination.store.fetch(&put) {
             // New buckets block public policies, which a source without that setting allows.
             Err(error)
@@ -197,7 +196,7 @@ impl BucketMigration<'_> {
             let count = rule.children.len();
             rule.children.retain(|it| !(self.migration.is_from_minio() && it.name.ends_with("Transition")));
             if rule.children.len() < count {
-                let text = "has lost its transition, which names a tier of MinIO; see `stria tier set`";
+                let text = "has lost its transition, which names a tier of MinIO; see `stria tier add`";
                 self.migration.problem(subject(rule), text);
             }
             rule.children.iter().any(|it| !["ID", "Status", "Filter", "Prefix"].contains(&&*it.name))

@@ -17,6 +17,23 @@ use crate::support::{
 };
 
 #[test]
+fn the_queue_of_a_paused_remote_shows_as_paused_with_its_events() {
+    let store = Store::start(&["--create-bucket=docs"]);
+    store.run("remote add hook http://127.0.0.1:1/");
+    store.run("remote pause hook");
+    store.ok(notification("docs", &[("hook", ALL_WRITES)]).with("x-amz-skip-destination-validation", "true"));
+    store.ok(put("/docs/key", ""));
+    let job = wait_for("the queue's job", || {
+        store.run("jobs").lines().find(|line| line.contains("docs to hook")).map(str::to_owned)
+    });
+    assert!(job.contains("paused"), "{job}");
+    let entry = store.json("queue pending docs --remote hook")["pending"][0].take();
+    assert_eq!(entry["event"], "s3:ObjectCreated:Put");
+    let time = entry["time"].as_str().expect("a time");
+    assert!(stria_base::date::parse_iso(time.as_bytes()) > Some(1_700_000_000), "{time}");
+}
+
+#[test]
 fn a_failing_queue_shows_as_a_job_and_its_entries_can_be_skipped() {
     let (store, hook) = (Store::start_in(Topology::Drives, &["--pg-count=8"]), Webhook::start());
     store.ok(put("/docs", ""));

@@ -254,6 +254,8 @@ fn old_root_key_can_be_removed_after_a_rewrap() {
     store.restart();
     store.ok(sse_s3(put("/plain/later", "")));
     assert!(error(&store, "kms rotate --root").contains("no new root key"));
+    let backup = store.json(&format!("backup add {}", store.folder.path().join("backups").display()));
+    assert_eq!(backup["root_keys"], serde_json::json!([new]), "no backup needs a retired key");
 
     write_root_keys(&store.setup, &new_line);
     store.restart();
@@ -291,6 +293,37 @@ fn a_revoked_key_holds_up_only_its_own_rewrap() {
     assert!(store.try_run(ROOT, &format!("kms retire finance {revoked} --yes")).is_err());
     store.run(&format!("kms retire staff {other} --yes"));
     store.ok(get("/staff/k")).expect_body(b"staff");
+}
+
+#[test]
+#[ignore = "needs the program vault"]
+fn an_external_key_is_removed_only_when_nothing_uses_it() {
+    let (_vault, mut store) = store_with_vault();
+    let refusal = |store: &Store| store.try_run(ROOT, "kms remove finance --yes").expect_err("it is in use");
+    store.ok(put("/docs", ""));
+    store.ok(under("finance", put("/docs/old", "old")));
+    store.run("kms rotate finance");
+    assert!(refusal(&store).contains("in the bucket docs"));
+    store.ok(get("/docs/old")).expect_body(b"old");
+    store.ok(delete("/docs/old"));
+
+    let upload =
+        store.ok(under("finance", post("/docs/new?uploads", ""))).element("UploadId").expect("an id");
+    assert!(refusal(&store).contains("in the bucket docs"));
+    store.ok(delete(&format!("/docs/new?uploadId={upload}")));
+
+    let default = "<ServerSideEncryptionConfiguration><Rule><ApplyServerSideEncryptionByDefault>\
+        <SSEAlgorithm>aws:kms</SSEAlgorithm><KMSMasterKeyID>finance</KMSMasterKeyID>\
+        </ApplyServerSideEncryptionByDefault></Rule></ServerSideEncryptionConfiguration>";
+    store.ok(document("/docs?encryption", default));
+    assert!(refusal(&store).contains("default key"));
+    store.ok(delete("/docs?encryption"));
+
+    store.run("kms remove finance --yes");
+    store.restart();
+    assert_eq!(store.json("kms list")["keys"].as_array().map(Vec::len), Some(1));
+    store.send(under("finance", put("/docs/late", ""))).expect(400);
+    store.run("remote remove vault");
 }
 
 #[test]

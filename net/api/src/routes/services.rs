@@ -125,6 +125,8 @@ routes! {
     ListKeys: GET "/-/v1/kms", Operator, Denials, () => KeyList;
     /// Creates a key that an external service protects.
     AddKey: PUT "/-/v1/kms/{name}", Operator, Always, KeySettings => KeyList;
+    /// Destroys an external key that no object uses.
+    RemoveKey: DELETE "/-/v1/kms/{name}", Operator, Always, () => KeyList;
     /// Activates a new version of a key.
     RotateKey: POST "/-/v1/kms/{name}/rotate", Operator, Always, () => KeyList;
     /// Moves all objects and stored secrets to the active versions of their keys.

@@ -120,8 +120,10 @@ fn services(before: &Services, next: &Services) -> Vec<TableWrite> {
     let changed = names.into_iter().filter(|name| before.remotes.get(*name) != next.remotes.get(*name));
     let remotes = changed.map(|name| json(Table::Cluster, format!("{REMOTE}{name}"), next.remotes.get(name)));
     let sites = (before.sites != next.sites).then(|| json(Table::Cluster, SITES, next.sites.as_ref()));
-    let changed = next.kms_keys.iter().filter(|(name, key)| before.kms_keys.get(*name) != Some(key));
-    let kms_keys = changed.map(|(name, key)| json(Table::Cluster, format!("{KMS_KEY}{name}"), Some(key)));
+    let names: BTreeSet<_> = before.kms_keys.keys().chain(next.kms_keys.keys()).collect();
+    let changed = names.into_iter().filter(|name| before.kms_keys.get(*name) != next.kms_keys.get(*name));
+    let kms_keys =
+        changed.map(|name| json(Table::Cluster, format!("{KMS_KEY}{name}"), next.kms_keys.get(name)));
     let restore =
         (before.restore != next.restore).then(|| json(Table::Cluster, RESTORE, next.restore.as_ref()));
     let old_keys =

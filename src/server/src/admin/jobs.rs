@@ -48,7 +48,7 @@ pub(super) async fn list(state: &AdminState) -> Response {
                 .map(|shards| JobSummary { subject: subject.clone(), ..summarize(shards, scrubbed) }),
         );
     }
-    jobs.extend(queues(&reports));
+    jobs.extend(queues(&reports, snapshot.as_deref()));
     jobs.extend(snapshot.iter().flat_map(|snapshot| unfinished_commands(snapshot)));
     jobs.extend(state.best_node().and_then(|node| node.cluster).iter().flat_map(recovery));
     reply::<ListJobs>(StatusCode::OK, &JobList { jobs })
@@ -98,14 +98,19 @@ fn backlog(name: &str, subject: Option<String>, remaining: u64, unit: &str) -> J
     JobSummary { name: name.to_owned(), subject, state, done: None, remaining, unit, last_error: None }
 }
 
-fn queues(reports: &[CoreReport]) -> impl Iterator<Item = JobSummary> {
+fn queues(reports: &[CoreReport], snapshot: Option<&Snapshot>) -> impl Iterator<Item = JobSummary> {
     let errors: BTreeMap<_, _> =
         reports.iter().flat_map(|report| report.outbox.errors.iter().cloned()).collect();
     outbox::queue_sums(reports).into_iter().map(move |(labels, sum)| {
         let subject = format!("{} to {}", labels.bucket, labels.remote);
         let job = backlog(labels.kind, Some(subject), sum.pending, "entries");
         let failed = (sum.failed > 0).then(|| format!("{} entries are in the failed list", sum.failed));
+        let remote = snapshot.and_then(|snapshot| {
+            snapshot.services.remote(&snapshot.buckets.get(&labels.bucket)?.owner, &labels.remote)
+        });
+        let is_paused = sum.pending > 0 && remote.is_some_and(|remote| remote.is_paused);
         match errors.get(labels).cloned().or(failed) {
+            None if is_paused => JobSummary { state: "paused".to_owned(), ..job },
             None => job,
             last_error => JobSummary { state: "failing".to_owned(), last_error, ..job },
         }

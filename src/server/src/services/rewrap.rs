@@ -22,7 +22,7 @@ use stria_gateway::{
 };
 use stria_meta::{
     Snapshot,
-    services::{OldKeyState, RewrapChange, ServiceChange},
+    services::{KmsKey, OldKeyState, RewrapChange, ServiceChange},
 };
 use stria_placement::{Feature, nodes_without_root_key};
 use stria_s3::{ErrorCode, S3Error};
@@ -116,11 +116,7 @@ pub(super) async fn run(request: &Request<'_>) -> Result<Rewrapped, Failure> {
             return Err(EngineError::Resharding.into());
         }
     }
-    if (0..state.shared.pg_count).any(|pg| state.snapshot.borrow().cluster.is_recovered(PgId(pg))) {
-        let message =
-            "Recovered placement groups may yet get old rows back. Finish the disaster recovery first.";
-        return Err(S3Error::new(ErrorCode::OperationAborted, message).into());
-    }
+    check_no_pg_is_recovered(state)?;
     let failed = keys.failed.into_inner();
     change(request, RewrapChange::Finish(epoch, failed.keys().copied().collect())).await?;
     if failed.is_empty() {
@@ -134,6 +130,65 @@ pub(super) async fn run(request: &Request<'_>) -> Result<Rewrapped, Failure> {
         message += &format!("Cannot rewrap key version {} in the bucket {name}: {cause} ", KeyId(id));
     }
     Err(S3Error::new(ErrorCode::OperationAborted, message + "All other versions are rewrapped.").into())
+}
+
+fn check_no_pg_is_recovered(state: &CoreState) -> Result<(), S3Error> {
+    if (0..state.shared.pg_count).any(|pg| state.snapshot.borrow().cluster.is_recovered(PgId(pg))) {
+        let message =
+            "Recovered placement groups may yet get old rows back. Finish the disaster recovery first.";
+        return Err(S3Error::new(ErrorCode::OperationAborted, message));
+    }
+    Ok(())
+}
+
+/// Removes an external key, unless a row uses it.
+///
+/// Only a scan under a fence proves that none does. The fence stops writes with the key, so a scan
+/// without it comes first, and the fence is lifted if the key stays.
+pub(super) async fn remove_key(request: &Request<'_>, name: &str, key: &KmsKey) -> Result<(), Failure> {
+    let old_keys = || request.state.snapshot.borrow().services.old_keys.clone();
+    let fenced = || BTreeSet::from_iter(old_keys().versions.keys().map(|id| id.to_be_bytes()));
+    let versions = BTreeSet::from_iter(key.versions.iter().map(|version| version.id));
+    check_unused(request.state, name, &versions, 0).await?;
+    change(request, RewrapChange::Fence(&fenced() | &versions)).await?;
+    let removed = async {
+        let epoch = old_keys().epoch;
+        check_unused(request.state, name, &versions, epoch).await?;
+        change(request, RewrapChange::RemoveKey(epoch, name.to_owned())).await.map_err(Failure::from)
+    }
+    .await;
+    if removed.is_err() {
+        let active = BTreeSet::from_iter(key.versions.last().map(|version| version.id));
+        change(request, RewrapChange::Fence(&fenced() - &active)).await?;
+    }
+    removed
+}
+
+/// Fails if a row has one of the `versions` of the key `name`.
+async fn check_unused(
+    state: &CoreState,
+    name: &str,
+    versions: &BTreeSet<KeyVersion>,
+    fence_epoch: u64,
+) -> Result<(), Failure> {
+    let (snapshot, guard) = (state.snapshot.borrow().clone(), || check_running(state));
+    for bucket in snapshot.buckets.values() {
+        for pg in state.pgs_of(bucket) {
+            let scan =
+                BucketScan::new(&state.gateway, (pg, bucket.bucket_id()), Throttle::time_share(100), &guard);
+            let mut survey = scan.survey(fence_epoch);
+            while let Some(page) = survey.next_page().await? {
+                if page.keys.into_iter().any(|(id, _)| versions.contains(&id)) {
+                    let message = format!("Objects or uploads in the bucket {} use key {name}.", bucket.name);
+                    return Err(S3Error::new(ErrorCode::InvalidRequest, message).into());
+                }
+            }
+        }
+        if !has_kept_its_pgs(bucket, &state.snapshot.borrow()) {
+            return Err(EngineError::Resharding.into());
+        }
+    }
+    Ok(check_no_pg_is_recovered(state)?)
 }
 
 fn check_running(state: &CoreState) -> Result<(), EngineError> {

@@ -1,6 +1,6 @@
 //! Key-encryption keys that only an external key service can decrypt.
 //!
-//! Invariant: a version is never changed, and is removed only once a rewrap has found it unused.
+//! Invariant: a version is never changed, and is removed only once a scan has found it unused.
 
 use std::{collections::BTreeSet, sync::Arc};
 

@@ -57,6 +57,9 @@ pub enum RewrapChange {
     Finish(u64, BTreeSet<[u8; 4]>),
     /// Retires an unused version of the key with this name.
     Retire(String, [u8; 4]),
+    /// Removes the external key with this name, of which a scan that began under the fence of this
+    /// epoch has found no row.
+    RemoveKey(u64, String),
 }
 
 pub(super) fn change_rewrap(state: &mut Snapshot, change: &RewrapChange) -> Result<(), ServiceError> {
@@ -64,7 +67,9 @@ pub(super) fn change_rewrap(state: &mut Snapshot, change: &RewrapChange) -> Resu
     match change {
         RewrapChange::Fence(ids) => services.fence(ids, state.epoch),
         RewrapChange::Reseal(secrets) => reseal(state, secrets),
-        RewrapChange::Finish(epoch, _) if *epoch != services.old_keys.epoch => {
+        RewrapChange::Finish(epoch, _) | RewrapChange::RemoveKey(epoch, _)
+            if *epoch != services.old_keys.epoch =>
+        {
             return Err(ServiceError::Kms("Another rewrap has begun meanwhile."));
         }
         RewrapChange::Finish(_, still_used) => {
@@ -75,6 +80,7 @@ pub(super) fn change_rewrap(state: &mut Snapshot, change: &RewrapChange) -> Resu
             }
         }
         RewrapChange::Retire(name, id) => services.retire(name, *id)?,
+        RewrapChange::RemoveKey(_, name) => services.remove_key(name)?,
     }
     Ok(())
 }
@@ -109,6 +115,17 @@ impl Services {
         }
     }
 
+    fn remove_key(&mut self, name: &str) -> Result<(), ServiceError> {
+        let Some(key) = self.kms_keys.get(name).cloned() else { return Ok(()) };
+        if key.versions.iter().any(|version| self.old_keys.state(version.id).is_none()) {
+            return Err(ServiceError::Kms("The key has been rotated or rewrapped meanwhile. Try again."));
+        }
+        self.kms_keys.remove(name);
+        let retired = key.versions.iter().map(|it| (u32::from_be_bytes(it.id), OldKeyState::Retired));
+        self.old_keys.versions.extend(retired);
+        Ok(())
+    }
+
     fn retire(&mut self, name: &str, id: [u8; 4]) -> Result<(), ServiceError> {
         if !matches!(self.old_keys.state(id), Some(OldKeyState::Unused | OldKeyState::Retired)) {
             return Err(ServiceError::Kms(
@@ -129,6 +146,28 @@ impl Services {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::services::{KmsKey, KmsKeyVersion};
+
+    #[test]
+    fn key_is_removed_only_under_an_unchanged_fence_of_all_its_versions() {
+        let (mut state, ids) = (Snapshot::default(), [[1; 4], [2; 4]]);
+        let versions = ids.map(|id| KmsKeyVersion { id, ciphertext: String::new() }).into();
+        let key = KmsKey { remote: 1, external_id: String::new(), versions, accounts: [].into() };
+        Arc::make_mut(&mut state.services).kms_keys.insert("key".into(), Arc::new(key));
+        let remove = |epoch| RewrapChange::RemoveKey(epoch, "key".into());
+        let steps = [
+            (RewrapChange::Fence([ids[0]].into()), 1),
+            (remove(1), 1),
+            (RewrapChange::Fence(ids.into()), 1),
+            (remove(1), 1),
+            (remove(3), 0),
+        ];
+        for (epoch, (change, keys_left)) in (1..).zip(steps) {
+            state.epoch = epoch;
+            let _ = change_rewrap(&mut state, &change);
+            assert_eq!(state.services.kms_keys.len(), keys_left, "{change:?}");
+        }
+    }
 
     #[test]
     fn version_is_retired_only_after_a_scan_under_an_unchanged_fence() {

@@ -25,9 +25,6 @@ use crate::{
 /// A caller must send this header to store a policy that locks the caller out of further policy
 /// changes.
 const CONFIRM_HEADER: &str = "x-amz-confirm-remove-self-bucket-access";
-/// The semantics of a policy: `aws` or `minio`. Without it, a policy keeps those of its
-/// predecessor.
-const DIALECT_HEADER: &str = "x-stria-policy-dialect";
 
 /// Puts, gets or deletes the policy of the bucket, or answers whether the policy makes the bucket
 /// public.
@@ -60,7 +57,7 @@ pub async fn bucket_policy(request: &Request<'_>, body: &mut Body<'_>) -> Result
     let text = bucket.configs.get(POLICY).map_or("", |stored| split_bindings(stored).0).to_owned();
     Ok(request.to.bytes(200, Some("application/json"), text.into_bytes().into(), |out| {
         if policy.dialect() == Dialect::Minio {
-            field(out, DIALECT_HEADER, b"minio");
+            field(out, Dialect::HEADER, b"minio");
         }
     }))
 }
@@ -72,13 +69,13 @@ pub async fn bucket_policy(request: &Request<'_>, body: &mut Body<'_>) -> Result
 fn parse(request: &Request<'_>, bucket: &Bucket, document: &[u8]) -> Result<Policy, S3Error> {
     let of_minio = || Policy::parse_minio(document).map_err(|error| malformed(&error));
     let previous = bucket.settings.policy.as_ref().filter(|policy| policy.dialect() == Dialect::Minio);
-    match (request.head.get(DIALECT_HEADER), previous) {
+    match (request.head.get(Dialect::HEADER), previous) {
         (Some(b"aws"), _) | (None, None) => {
             Policy::parse(document, &bucket.name).map_err(|error| malformed(&error))
         }
         (Some(b"minio"), _) => of_minio(),
         (Some(_), _) => Err(S3Error::new(ErrorCode::InvalidArgument, "The dialect must be aws or minio.")
-            .with("ArgumentName", DIALECT_HEADER.as_bytes())),
+            .with("ArgumentName", Dialect::HEADER.as_bytes())),
         (None, Some(previous)) => {
             let policy = of_minio()?;
             let written = statement_ranges(&String::from_utf8_lossy(document)).len();

@@ -165,7 +165,12 @@ fn store_info(request: &Request<'_>, snapshot: &Snapshot) -> StoreInfo {
     });
     let unused_keys =
         snapshot.services.old_keys.versions.iter().filter(|(_, state)| **state != OldKeyState::Fenced);
+    let retired_roots = shared.keyring.roots.ids().filter(|id| {
+        Some(*id) != shared.keyring.current()
+            && snapshot.services.old_keys.state(id.0) == Some(OldKeyState::Retired)
+    });
     StoreInfo {
+        retired_root_keys: retired_roots.map(|id| id.to_string()).collect(),
         unused_keys: unused_keys.map(|(id, _)| *id).collect(),
         pg_count: shared.pg_count,
         operator_account: operator.account.as_deref().unwrap_or_default().to_owned(),

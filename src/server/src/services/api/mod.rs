@@ -179,6 +179,7 @@ async fn run(
             AddKey(settings) => kms::add(request, path.get("name"), settings),
             RotateKey => kms::rotate(request, path.get("name")),
             Rewrap => kms::rewrap_all(request),
+            RemoveKey => kms::remove(request, path.get("name")),
             RetireKey => kms::retire(request, path.get("name"), path.get("id")),
             BeginRestore => restore::begin(request, path.get("backup"), body),
             StageMetadata => restore::stage(request, path.get("backup"), path.get("index"), body),

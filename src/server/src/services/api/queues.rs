@@ -7,7 +7,7 @@ use stria_api::{
     },
     routes::Done,
 };
-use stria_base::{PgId, Throttle};
+use stria_base::{PgId, Throttle, date::format_iso_ms};
 use stria_bucket::outbox::{Destination, QueueId, QueueKind};
 use stria_engine::{
     object::Version,
@@ -120,7 +120,12 @@ fn describe_job(job: &Job, error: Option<String>) -> QueueEntry {
         Task::Gap => None,
     };
     let key = job.key().map(|key| String::from_utf8_lossy(key).into_owned());
-    QueueEntry { key, version_id: version.map(print_version), error }
+    let event = match &job.task {
+        Task::Event { event, .. } => Some(event.name.name().to_owned()),
+        _ => None,
+    };
+    let time = String::from_utf8_lossy(&format_iso_ms(job.created_ms)).into_owned();
+    QueueEntry { key, version_id: version.map(print_version), event, time, error }
 }
 
 /// Returns the queues of `bucket` for the destination `name`.
