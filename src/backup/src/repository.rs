@@ -182,7 +182,7 @@ impl Repository {
                     format!("the repository has no backup {id}\nhint: `stria backup list` shows the ids")
                 }
                 None => {
-                    "the repository has no backup\nhint: check its path, or run `stria backup create`".into()
+                    "the repository has no backup\nhint: check its path, or run `stria backup add`".into()
                 }
             })
         })?)

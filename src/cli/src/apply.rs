@@ -4,9 +4,8 @@
 //! Each step reads before it writes where a repeated write would have an effect, so applying the
 //! same declarations again changes nothing.
 
-use std::{process::ExitCode, time::Duration};
+use std::time::Duration;
 
-use clap::{ArgMatches, Command};
 use serde_json::{Value, json};
 use stria_api::{
     remotes::{OnFull, RemoteSettings},
@@ -16,6 +15,7 @@ use stria_base::{Credentials, Secret};
 use stria_bucket::cors::Cors;
 use stria_client::{Request, RequestError, S3Client, listing::Bucket};
 use stria_config::{Config, public_policy, setup::*};
+use stria_iam::Dialect;
 use stria_migrate::public_access_block;
 use stria_s3::config::tree::Element;
 
@@ -26,7 +26,8 @@ use crate::{
         entity::{CAN, IamEntity},
         policy,
     },
-    target::{self, S3Endpoint, Signing, Target},
+    output::{Format, Outcome, Report},
+    target::{S3Endpoint, Signing, Target},
 };
 
 /// The errors that an outage causes, or another host that applies the same declarations.
@@ -40,33 +41,23 @@ const TRANSIENT: [&str; 7] = [
     "Throttling",
 ];
 
-/// The header that carries the semantics of a bucket policy.
-const DIALECT: &str = "x-stria-policy-dialect";
+pub const NOTES: &str =
+    "Exit codes: 0 all are applied; 1 failed; 3 some are not.\n\nExample:\n  stria apply --config stria.toml";
 
 type Result<T = ()> = std::result::Result<T, IamError>;
 
-pub(super) fn command() -> Command {
-    let after = "Exit codes: 0 all are applied; 1 failed; 3 some are not.\n\nExample:\n  stria apply --config stria.toml";
-    let about = "Apply the buckets, users, policies, keys and remotes that --config declares";
-    target::with_flags(Command::new("apply").about(about).after_help(after))
-}
-
-pub(super) fn run(flags: &ArgMatches) -> std::result::Result<ExitCode, String> {
-    let target = Target::new(flags)?;
+pub(super) fn run(target: &Target, format: Format) -> Outcome {
     let mut setup = target.setup.clone();
     setup.load()?;
     if setup.is_empty() {
         return Err("nothing is declared\nhint: set --config to a file with tables such as [[bucket]]".into());
     }
-    let failures = apply(&setup, &Client::of_target(&target, 1).map_err(|error| error.to_string())?);
-    if flags.get_flag("json") {
-        println!("{:#}", json!({ "failures": failures }));
-    } else if failures.is_empty() {
-        println!("The server matches the declarations.");
-    } else {
+    let failures = apply(&setup, &Client::of_target(target)?);
+    if !format.json {
         failures.iter().for_each(|failure| eprintln!("error: {}: {}", failure.subject, failure.error));
     }
-    Ok(ExitCode::from(if failures.is_empty() { 0 } else { 3 }))
+    let text = if failures.is_empty() { "The server matches the declarations." } else { "" };
+    Ok(Report::new(text, json!({ "failures": failures })).with_problem(!failures.is_empty()))
 }
 
 /// The [`Applier`] of a server.
@@ -96,8 +87,20 @@ fn apply(setup: &Setup, client: &Client) -> Vec<SetupFailure> {
     setup.user.iter().for_each(|user| step("user", &user.name, apply_user(client, user)));
     setup.key.iter().for_each(|key| step("key", &key.name, apply_key(client, key)));
     setup.remote.iter().for_each(|remote| step("remote", &remote.name, apply_remote(client, remote)));
-    setup.bucket.iter().for_each(|bucket| step("bucket", &bucket.name, apply_bucket(client, bucket)));
+    let mut account = None;
+    for bucket in &setup.bucket {
+        let owner = own_account(client, &mut account);
+        step("bucket", &bucket.name, owner.and_then(|owner| apply_bucket(client, owner, bucket)));
+    }
     failures
+}
+
+/// Returns the id of the caller's account, and asks the server unless it is `known`.
+fn own_account<'a>(client: &Client, known: &'a mut Option<String>) -> Result<&'a str> {
+    match known {
+        Some(account) => Ok(account),
+        None => Ok(known.insert(text(&client.call("GetCallerIdentity", &[])?, "Account").to_owned())),
+    }
 }
 
 fn send(client: &Client, request: Request) -> Result {
@@ -313,11 +316,9 @@ fn settings(bucket: &DeclaredBucket) -> Vec<(&'static str, Option<String>)> {
     all.into_iter().filter_map(|(resource, document)| Some((resource, document?))).collect()
 }
 
-fn apply_bucket(client: &Client, bucket: &DeclaredBucket) -> Result {
+fn apply_bucket(client: &Client, owner: &str, bucket: &DeclaredBucket) -> Result {
     let path = &format!("/{}", bucket.name);
-    let caller = client.call("GetCallerIdentity", &[])?;
-    let owner = Some(text(&caller, "Account"));
-    let owned = Bucket { store: &client.server, name: &bucket.name, is_versioned: false, owner };
+    let owned = Bucket { store: &client.server, name: &bucket.name, is_versioned: false, owner: Some(owner) };
     let request = |method, resource| owned.request(method, resource);
     let current = |resource| client.server.fetch_optional(&request("GET", resource)).ok().flatten();
     if client.server.fetch(&owned.request_for("HEAD", path)).is_err() {
@@ -334,12 +335,13 @@ fn apply_bucket(client: &Client, bucket: &DeclaredBucket) -> Result {
             Some(children) if children.is_empty() && document.contains(">Suspended<") => true,
             Some(children) => Some(children) == content(document.as_bytes()),
             None => {
-                found.body == document.as_bytes() && found.headers.get(DIALECT).is_none_or(|it| it == "aws")
+                found.body == document.as_bytes()
+                    && found.headers.get(Dialect::HEADER).is_none_or(|it| it == "aws")
             }
         });
         // A remote that is down must not keep its events from being queued.
         let put = request("PUT", resource).header("x-amz-skip-destination-validation", "true");
-        let put = put.header(DIALECT, "aws").body(document);
+        let put = put.header(Dialect::HEADER, "aws").body(document);
         match if is_settled { Ok(()) } else { send(client, put.clone()) } {
             Err(error) if error.to_string().contains("BlockPublicPolicy") => {
                 send(client, request("PUT", "publicAccessBlock").body(public_access_block(false)))?;

@@ -1,15 +1,30 @@
-//! `stria cluster set`, `upgrade`, `ok-to-stop` and `plan`: their flags, the admin requests that
-//! they make, and the text that they print.
+//! `stria cluster`: its subcommands, the admin requests that they make, and the text of plans and
+//! upgrades.
 
 use std::{fmt::Write, time::Duration};
 
-use clap::{ArgMatches, Command, arg, value_parser};
+use clap::{Args, Subcommand};
 use serde_json::json;
-use stria_api::operations::{ChangePlan, ClusterSettings, FailuresTolerated, UpgradePhase, UpgradeStatus};
+use stria_api::{
+    cluster::{ClusterStatus, LockStatus},
+    erasure::Damage,
+    operations::{ChangePlan, ClusterSettings, FailuresTolerated, UpgradePhase, UpgradeStatus},
+};
 use stria_base::units::print_size;
-use stria_http::percent::{Keep, encode};
+use stria_placement::NodeNames;
 
-use super::{NODE_HELP, cluster::name_cell, switch, table::Table, with_server_options};
+use crate::{
+    admin::{change, escape, escape_flag, read_json, read_page, rendered, send, verbatim},
+    cluster::{self, name_cell},
+    erasure,
+    output::Outcome,
+    recover,
+    table::Table,
+    target::Target,
+};
+
+pub const NOTES: &str = "To add a node, run `stria cluster token` on an existing node, then run the command that it prints on the new machine.\n\n\
+    Set --data to the data directory of a local node: requests go to that node, signed with its root credentials.";
 
 const SETTINGS: &str = "Settings:
   erasure         auto, off, or DATA+PARITY such as 8+4; applies to new objects
@@ -18,62 +33,186 @@ const SETTINGS: &str = "Settings:
   rebalance-rate  Bytes per second that each node may receive, or auto for its --rebalance-rate
   placement       straw2, ring or modulo";
 
-fn leaf(name: &'static str, about: &'static str) -> Command {
-    with_server_options(Command::new(name).about(about))
+#[derive(Subcommand)]
+pub enum ClusterVerb {
+    /// Show the Raft leader, and the health and PG counts of each host's drives
+    #[command(visible_alias = "nodes")]
+    Status,
+    /// Create a join token that is valid for one hour, and print the command that starts a new node
+    #[command(visible_alias = "add-node")]
+    Token,
+    /// Show a placement group's state and replicas, and why it cannot serve requests
+    Pg {
+        /// Placement group id
+        id: u16,
+    },
+    /// List the erasure-coded objects that cannot be read. Exit codes: 0 none; 1 the check failed
+    /// or is incomplete; 3 some objects are unreadable
+    Damage,
+    /// Give up nodes that are lost for good together with a quorum; without --accept-loss, only
+    /// show what would be lost
+    Recover(recover::RecoverArgs),
+    /// Serve reads on this host without a quorum; objects and credentials may be stale
+    ReadOnly {
+        /// Whether to serve them
+        #[arg(value_parser = ["on", "off"])]
+        mode: String,
+    },
+    /// Move primaries off a node before stopping it; undo with `activate`
+    Drain(NodeArg),
+    /// Return a drained node to service, or cancel its removal
+    Activate(NodeArg),
+    /// Remove a node permanently, after its data has been copied to other nodes; in a three-node
+    /// cluster, add a fourth node first
+    RemoveNode(NodeArg),
+    /// Change a storage setting of the whole cluster
+    Set(SettingArgs),
+    /// Check that the cluster keeps serving without a host or node. Exit codes: 0 it does; 1 it
+    /// does not, or the check failed
+    OkToStop {
+        /// Host name, HOST:PATH, path or node id
+        #[arg(value_name = "TARGET")]
+        stopped: String,
+    },
+    /// Show what a change would move and which failures the cluster would survive, without making
+    /// it
+    #[command(subcommand)]
+    Plan(PlanVerb),
+    /// Follow and finalize a rolling upgrade
+    #[command(subcommand)]
+    Upgrade(UpgradeVerb),
+    /// List the holders and waiters of client locks
+    Locks,
+    /// Pause rebalancing (failover stays enabled)
+    Pause,
+    /// Resume rebalancing
+    #[command(visible_alias = "rebalance")]
+    Resume,
 }
 
-fn set(about: &'static str) -> Command {
-    let names = ["erasure", "ec-threshold", "replicas", "rebalance-rate", "placement"];
-    leaf("set", about).arg(arg!(<SETTING>).value_parser(names)).arg(arg!(<VALUE>)).after_help(SETTINGS)
+#[derive(Subcommand)]
+pub enum PlanVerb {
+    /// Predict the effect of adding nodes
+    AddNode {
+        /// Location of the new nodes, such as zone=a,host=h4
+        #[arg(value_name = "LOCATION")]
+        new_location: Option<String>,
+        /// Number of new nodes [default: 1]
+        #[arg(long, value_name = "N")]
+        count: Option<u16>,
+        /// Weight of each new node [default: that of the last node]
+        #[arg(long, value_name = "N")]
+        node_weight: Option<u16>,
+    },
+    /// Predict the effect of removing nodes
+    RemoveNode {
+        /// HOST:PATH, a path or host that only one node has, or a node id
+        #[arg(value_name = "NODE", required = true)]
+        leaving: Vec<String>,
+    },
+    /// Predict the effect of a setting
+    Set(SettingArgs),
 }
 
-/// Returns these subcommands of `stria cluster`.
-pub(super) fn commands() -> [Command; 4] {
-    let group =
-        |name, about| Command::new(name).about(about).subcommand_required(true).arg_required_else_help(true);
-    let json = || switch("json", "Print JSON");
-    let add_node = leaf("add-node", "Predict the effect of adding nodes")
-        .arg(arg!([LOCATION] "Location of the new nodes, such as zone=a,host=h4"))
-        .arg(arg!(--count <N> "Number of new nodes [default: 1]").value_parser(value_parser!(u16)))
-        .arg(
-            arg!(--"node-weight" <N> "Weight of each new node [default: that of the last node]")
-                .value_parser(value_parser!(u16)),
-        );
-    let remove_node =
-        leaf("remove-node", "Predict the effect of removing nodes").arg(arg!(<NODE>...).help(NODE_HELP));
-    [
-        set("Change a storage setting of the whole cluster"),
-        leaf("ok-to-stop", "Check that the cluster keeps serving without a host or node. Exit codes: 0 it does; 1 it does not, or the check failed")
-            .arg(arg!(<TARGET> "Host name, HOST:PATH, path or node id")),
-        group("plan", "Show what a change would move and which failures the cluster would survive, without making it")
-            .subcommands([add_node, remove_node, set("Predict the effect of a setting")].map(|it| it.arg(json()))),
-        group("upgrade", "Follow and finalize a rolling upgrade")
-            .subcommand(leaf("status", "Show the protocol version of the cluster and of each node").arg(json()))
-            .subcommand(leaf("hold", "Keep rollback possible: do not finalize automatically after 24 hours"))
-            .subcommand(leaf("finalize", "Enable the new release's features; this ends the possibility of a rollback")),
-    ]
+#[derive(Subcommand)]
+pub enum UpgradeVerb {
+    /// Show the protocol version of the cluster and of each node
+    Status,
+    /// Keep rollback possible: do not finalize automatically after 24 hours
+    Hold,
+    /// Enable the new release's features; this ends the possibility of a rollback
+    Finalize,
 }
 
-/// Returns the percent-encoded text of an argument, which is empty if it was not given.
-pub(super) fn encoded(flags: &ArgMatches, name: &str) -> String {
-    let given: Vec<_> = flags.get_raw(name).into_iter().flatten().map(|it| it.to_string_lossy()).collect();
-    let mut out = Vec::new();
-    encode(given.join(",").as_bytes(), Keep::Unreserved, &mut out);
-    String::from_utf8_lossy(&out).into_owned()
+#[derive(Args)]
+pub struct NodeArg {
+    /// HOST:PATH, a path or host that only one node has, or a node id
+    node: String,
 }
 
-/// Returns the route under `/cluster/` or `/cluster/plan/` for `set`, `ok-to-stop` and
-/// `add-node`.
-#[must_use]
-pub fn route(verb: &str, flags: &ArgMatches) -> String {
-    let of = |name| encoded(flags, name);
-    match verb {
-        "set" => format!("settings/{}?value={}", of("SETTING"), of("VALUE")),
-        "ok-to-stop" => format!("ok-to-stop?target={}", of("TARGET")),
-        _ => {
-            format!("add-node?count={}&location={}&weight={}", of("count"), of("LOCATION"), of("node-weight"))
-        }
+impl NodeArg {
+    fn route(self, target: &Target) -> Outcome<String> {
+        Ok(format!("/cluster/nodes/{}", node_ids(target, &[self.node])?))
     }
+}
+
+#[derive(Args)]
+#[command(after_help = SETTINGS)]
+pub struct SettingArgs {
+    #[arg(value_parser = ["erasure", "ec-threshold", "replicas", "rebalance-rate", "placement"])]
+    setting: String,
+    value: String,
+}
+
+impl SettingArgs {
+    /// Returns the route below `/cluster/` or `/cluster/plan/`.
+    fn route(&self) -> String {
+        format!("settings/{}?value={}", self.setting, escape(&self.value))
+    }
+}
+
+pub fn run(verb: ClusterVerb, target: &Target) -> Outcome {
+    match verb {
+        ClusterVerb::Status => rendered(&read_page(target, "/cluster/status")?, cluster::render_status),
+        ClusterVerb::Token => rendered(&send(target, "POST", "/cluster/token")?, cluster::render_token),
+        ClusterVerb::Pg { id } => {
+            rendered(&read_page(target, &format!("/cluster/pgs/{id}"))?, cluster::render_pg)
+        }
+        ClusterVerb::Damage => {
+            let page = send(target, "GET", "/cluster/damage")?;
+            let damage: Damage = serde_json::from_str(&page)?;
+            let report = rendered(&page, erasure::render_damage)?;
+            Ok(report
+                .with_status(u8::from(damage.pgs_unchecked > 0))
+                .with_problem(damage.unreadable_bodies > 0))
+        }
+        ClusterVerb::Recover(args) => recover::run(args, target),
+        ClusterVerb::ReadOnly { mode } => change(target, &format!("/read-only/{mode}")),
+        ClusterVerb::Drain(node) => change(target, &(node.route(target)? + "/drain")),
+        ClusterVerb::Activate(node) => change(target, &(node.route(target)? + "/activate")),
+        ClusterVerb::RemoveNode(node) => send(target, "DELETE", &node.route(target)?).map(verbatim),
+        ClusterVerb::Set(setting) => change(target, &format!("/cluster/{}", setting.route())),
+        ClusterVerb::OkToStop { stopped } => {
+            read_page(target, &format!("/cluster/ok-to-stop?target={}", escape(&stopped))).map(verbatim)
+        }
+        ClusterVerb::Plan(verb) => plan(verb, target),
+        ClusterVerb::Upgrade(UpgradeVerb::Status) => {
+            rendered(&read_page(target, "/cluster/upgrade")?, render_upgrade)
+        }
+        ClusterVerb::Upgrade(UpgradeVerb::Hold) => change(target, "/cluster/upgrade/hold"),
+        ClusterVerb::Upgrade(UpgradeVerb::Finalize) => change(target, "/cluster/upgrade/finalize"),
+        ClusterVerb::Locks => {
+            let render = |locks: &Vec<LockStatus>| cluster::render_locks(locks);
+            rendered(&send(target, "GET", "/cluster/locks")?, render)
+        }
+        ClusterVerb::Pause => change(target, "/cluster/maintenance/enable"),
+        ClusterVerb::Resume => change(target, "/cluster/maintenance/disable"),
+    }
+}
+
+fn plan(verb: PlanVerb, target: &Target) -> Outcome {
+    let route = match verb {
+        PlanVerb::AddNode { new_location, count, node_weight } => format!(
+            "add-node?count={}&location={}&weight={}",
+            escape_flag(count),
+            escape_flag(new_location),
+            escape_flag(node_weight)
+        ),
+        PlanVerb::RemoveNode { leaving } => format!("remove-node?node={}", node_ids(target, &leaving)?),
+        PlanVerb::Set(setting) => setting.route(),
+    };
+    rendered(&read_page(target, &format!("/cluster/plan/{route}"))?, render_plan)
+}
+
+/// Returns the ids of the named nodes, separated by encoded commas.
+fn node_ids(target: &Target, given: &[String]) -> Outcome<String> {
+    // A user may be allowed to run a command, but not to read the status.
+    let names = match given.iter().all(|text| text.parse::<u16>().is_ok()) {
+        true => NodeNames::default(),
+        false => read_json::<ClusterStatus>(target, "/cluster/status")?.names(),
+    };
+    let ids = given.iter().map(|text| names.find(text).map(|id| id.to_string()));
+    Ok(ids.collect::<Result<Vec<_>, _>>()?.join("%2C"))
 }
 
 /// Renders the settings and the fault tolerance, one line each. `drives` store data.

@@ -6,9 +6,10 @@
 use std::{
     fmt::Write,
     path::{Path, PathBuf},
+    process::ExitCode,
 };
 
-use clap::{ArgMatches, Command, arg};
+use clap::Args;
 use serde::Serialize;
 use stria_base::units::print_size;
 use stria_datadir::devices::{DeviceError, check_empty};
@@ -17,13 +18,15 @@ use stria_nvme::{
     sysfs::{BlockDevice, PciDevice},
 };
 
-/// Defines the command line.
-#[must_use]
-pub fn command() -> Command {
-    Command::new("devices")
-        .about("List drives with their format and SMART health, and the back ends that can use them")
-        .arg(arg!([DEVICE]... "Show only these devices; name spdk:ADDRESS to read a drive or target through SPDK"))
-        .arg(arg!(--json "Print JSON"))
+use crate::output::{Format, Outcome, Report};
+
+#[derive(Args)]
+pub struct DevicesArgs {
+    /// Show only these devices; name spdk:ADDRESS to read a drive or target through SPDK
+    #[arg(value_name = "DEVICE")]
+    paths: Vec<PathBuf>,
+    #[command(flatten)]
+    format: Format,
 }
 
 /// A drive. Properties that cannot be read are `None`.
@@ -236,21 +239,14 @@ fn all_drives() -> Vec<DriveReport> {
     blocks.iter().map(DriveReport::of_block_device).chain(controllers).collect()
 }
 
-/// Runs the command, and returns its output.
-///
 /// # Errors
 /// If a named device does not exist or cannot be attached.
-pub fn run(flags: &ArgMatches) -> Result<String, String> {
-    let drives = match flags.get_many::<String>("DEVICE") {
-        Some(paths) => {
-            paths.map(|path| DriveReport::of_argument(&PathBuf::from(path))).collect::<Result<_, _>>()?
-        }
-        None => all_drives(),
+pub fn run(args: &DevicesArgs) -> Outcome<ExitCode> {
+    let drives = match args.paths.is_empty() {
+        true => all_drives(),
+        false => args.paths.iter().map(|path| DriveReport::of_argument(path)).collect::<Result<_, _>>()?,
     };
-    if flags.get_flag("json") {
-        return serde_json::to_string_pretty(&drives).map_err(|error| error.to_string());
-    }
-    let mut text = String::new();
+    let mut text = if drives.is_empty() { "no drives found".to_owned() } else { String::new() };
     drives.iter().for_each(|drive| drive.render(&mut text));
-    Ok(if drives.is_empty() { "no drives found".to_owned() } else { text })
+    Ok(args.format.print(Report::new(text, &drives)))
 }

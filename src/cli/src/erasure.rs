@@ -1,63 +1,22 @@
-//! `stria bucket erasure`, `stria bucket reencode` and `stria cluster damage`: their flags, and the
-//! text that they and `stria cluster status` print about erasure-coded objects.
+//! The text that `stria bucket` and `stria cluster` print about erasure-coded objects.
 
 use std::{fmt::Write, time::Duration};
 
-use clap::{ArgMatches, Command, arg};
 use serde_json::json;
 use stria_api::erasure::{BucketErasureStatus, Damage, ErasureStatus, ReencodeProgress};
 use stria_base::units::print_size;
 
-use super::{cluster_operations::encoded, offline::Progress, switch, table::Table, with_server_options};
+use crate::{offline::Progress, output::Outcome, table::Table};
 
 /// Time between two requests for the progress of a re-encoding.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Returns the command `stria bucket`.
-pub(super) fn bucket_command() -> Command {
-    let of_bucket = |name, about| {
-        with_server_options(Command::new(name).about(about))
-            .arg(arg!(<BUCKET> "Name of the bucket"))
-            .arg(arg!(--profile <PROFILE> "DATA+PARITY such as 8+4, auto, off, or default for the cluster's setting"))
-            .arg(arg!(--threshold <SIZE> "Size from which objects are erasure coded, such as 4M, or default"))
-            .arg(switch("json", "Print JSON"))
-    };
-    Command::new("bucket")
-        .about("List buckets, and manage their storage and background work")
-        .subcommand_required(true)
-        .arg_required_else_help(true)
-        .subcommand(of_bucket("erasure", "Show or change the erasure coding of the bucket's new objects"))
-        .subcommand(
-            of_bucket(
-                "reencode",
-                "Rewrite the bucket's existing objects with its erasure setting, and show the progress",
-            )
-            .arg(switch("no-wait", "Return at once; the work continues in the background")),
-        )
-}
-
-/// Returns the command `stria cluster damage`.
-pub(super) fn damage_command() -> Command {
-    let about = "List the erasure-coded objects that cannot be read. Exit codes: 0 none; 1 the check failed or is incomplete; 3 some objects are unreadable";
-    with_server_options(Command::new("damage").about(about)).arg(switch("json", "Print JSON"))
-}
-
-/// Returns the admin route of the bucket in `flags`, and the query that changes its settings if the
-/// command asks for a change.
-#[must_use]
-pub fn bucket_route(verb: &str, flags: &ArgMatches) -> (String, Option<String>) {
-    let [bucket, profile, threshold] = ["BUCKET", "profile", "threshold"].map(|name| encoded(flags, name));
-    let is_change = verb == "reencode" || !profile.is_empty() || !threshold.is_empty();
-    let query = format!("profile={profile}&threshold={threshold}&reencode={}", verb == "reencode");
-    (format!("/cluster/buckets/{bucket}"), is_change.then_some(query))
-}
 
 /// Polls the state of a bucket with `read` until its re-encoding is done, and shows the progress.
 ///
 /// # Errors
 /// Those of `read`, and if the bucket's setting is changed meanwhile.
 #[expect(clippy::disallowed_methods, reason = "a command-line tool may block")]
-pub fn wait_for_reencode(read: impl Fn() -> Result<BucketErasureStatus, String>) -> Result<(), String> {
+pub fn wait_for_reencode(read: impl Fn() -> Outcome<BucketErasureStatus>) -> Outcome<()> {
     let (mut bar, mut total) = (Progress::new("re-encoding MiB", 0), 0);
     loop {
         let progress =

@@ -8,6 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use clap::Args;
 use serde_json::{Value, json};
 use stria_datadir::volumes::{OpenError, VolumePath};
 use stria_engine::{
@@ -22,15 +23,61 @@ use stria_store::{
 
 use crate::{
     error::OfflineError,
-    offline,
+    flags::invalid_value,
+    info, offline,
     offline::{Progress, name_of, on_core, open_disks, write_index},
+    output::{Format, Outcome, Report},
     table::Table,
+    target::Target,
 };
 
 /// Maximum number of corruptions that are listed individually; the rest are only counted.
 const NAMED_MAX: usize = 100;
 /// Number of bytes of a body that are read at once.
 const PIECE_BYTES: u64 = 1 << 20;
+
+#[derive(Args)]
+pub struct FsckArgs {
+    /// Check these drives [default: those of --drive, or else --data]
+    #[arg(value_name = "DIR")]
+    directories: Vec<PathBuf>,
+    /// Rewrite corrupt volume headers and index data where the correct content is known
+    #[arg(long)]
+    repair: bool,
+    /// Make this PG (or `all`) writable again although it has lost acknowledged writes; repeat for
+    /// several PGs
+    // Checked later, because the status 2 of clap's errors means a repairable store here.
+    #[arg(long, value_name = "PG")]
+    accept_loss: Vec<String>,
+}
+
+pub fn run(args: FsckArgs, target: &Target, format: Format) -> Outcome {
+    let mut options = Options { repairs: args.repair, accept_loss: Vec::new() };
+    for given in &args.accept_loss {
+        match (given.as_str(), given.parse()) {
+            ("all", _) => options.accept_loss.extend(0..=u16::MAX),
+            (_, Ok(pg)) => options.accept_loss.push(pg),
+            _ => return Err(invalid_value("accept-loss", given, "a PG number, or `all`").into()),
+        }
+    }
+    if !options.repairs && !options.accept_loss.is_empty() {
+        return Err("--accept-loss requires --repair".into());
+    }
+    let drives = match info::named_drives(target) {
+        _ if !args.directories.is_empty() => args.directories,
+        Some(of_server) => of_server.iter().map(|drive| drive.directory.clone()).collect(),
+        None => vec![target.data.clone()],
+    };
+    match &drives[..] {
+        [drive] => {
+            let found = fsck(drive, options)?;
+            Ok(Report::lines(lines(&found), json!({"drives": [found.to_json(drive)]}))
+                .with_status(found.exit_code()))
+        }
+        _ if options.accept_loss.is_empty() => Ok(fsck_drives(&drives, &options, format)),
+        _ => Err("--accept-loss applies to one drive\nhint: name only that drive".into()),
+    }
+}
 
 /// Repair options of `stria fsck`.
 #[derive(Clone, Debug, Default)]
@@ -82,6 +129,25 @@ impl Findings {
         if self.corruptions.len() < NAMED_MAX {
             self.corruptions.push(line);
         }
+    }
+
+    fn to_json(&self, drive: &Path) -> Value {
+        let [objects, versions, uploads, parts] = self.rows;
+        json!({
+            "drive": drive.display().to_string(),
+            "status": self.exit_code(),
+            "objects": objects,
+            "versions": versions,
+            "uploads": uploads,
+            "parts": parts,
+            "verified_bodies": self.bodies,
+            "verified_bytes": self.bytes,
+            "repaired": self.repaired,
+            "repairable": self.repairable,
+            "corruption_count": self.corruption_count,
+            "corruptions": self.corruptions,
+            "read_only_pgs": self.read_only,
+        })
     }
 
     /// Returns the exit code: 0 for a clean store, 2 if `--repair` can fix all corruption, 3 if it
@@ -152,11 +218,12 @@ pub fn fsck(data: &Path, mut options: Options) -> Result<Findings, OfflineError>
     Ok(findings)
 }
 
-/// Checks the drives one after the other, and prints the findings of each and then a summary. A
-/// drive that cannot be checked does not end the command. Returns the most serious exit code.
-pub fn fsck_drives(drives: &[PathBuf], options: &Options, print: impl Fn(&str)) -> u8 {
+/// Checks the drives one after the other, and prints the findings of each. A drive that cannot be
+/// checked does not end the command. Returns a summary with the most serious exit code.
+fn fsck_drives(drives: &[PathBuf], options: &Options, format: Format) -> Report {
+    let print = |line: &str| format.show_progress(line);
     let mut table = Table::new("drives", &["drive", "result", "objects", "verified bytes", "corruptions"]);
-    let mut codes = Vec::new();
+    let (mut codes, mut documents) = (Vec::new(), Vec::new());
     for drive in drives {
         print(&format!("drive           {}", drive.display()));
         let found = fsck(drive, options.clone());
@@ -168,16 +235,20 @@ pub fn fsck_drives(drives: &[PathBuf], options: &Options, print: impl Fn(&str)) 
                 lines(&found).iter().for_each(|line| print(line));
                 let corruptions = found.corruption_count + found.repairable.len() as u64;
                 row.extend([found.rows[0], found.bytes, corruptions].map(Value::from));
+                documents.push(found.to_json(drive));
             }
-            Err(error) => print(&format!("error: {error}")),
+            Err(error) => {
+                print(&format!("error: {error}"));
+                documents.push(json!({"drive": row[0], "status": code, "error": error.to_string()}));
+            }
         }
         row.resize(table.columns.len(), Value::Null);
         table.push(row);
         codes.push(code);
         print("");
     }
-    print(table.to_text().trim_end());
-    [3, 1, 2].into_iter().find(|code| codes.contains(code)).unwrap_or(0)
+    let status = [3, 1, 2].into_iter().find(|code| codes.contains(code)).unwrap_or(0);
+    Report::new(table.to_text(), json!({ "drives": documents })).with_status(status)
 }
 
 async fn repair(

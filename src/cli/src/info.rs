@@ -2,10 +2,11 @@
 //! the store.
 //!
 //! The command only reads. While a server is running, it queries the admin port instead of reading
-//! the volumes.
+//! the volumes. Each function adds lines of text, and returns the same facts as JSON.
 
 use std::{cell::RefCell, collections::BTreeMap, fmt::Write, net::SocketAddr, rc::Rc};
 
+use serde_json::{Value, json};
 use stria_api::{
     client::AdminClient,
     drives::DriveStatus,
@@ -22,51 +23,53 @@ use stria_datadir::{
     volumes::{VolumePath, open_disk},
 };
 use stria_host::env::LinuxEnv;
-use stria_runtime::{CoreConfig, run};
+use stria_runtime::CoreConfig;
 use stria_store::{VolumeHead, read_head};
 
-use crate::target::Target;
-use crate::{error::OfflineError, offline};
+use crate::{
+    error::OfflineError,
+    offline,
+    output::{Outcome, Report},
+    target::Target,
+};
 
-/// Returns the output of `stria info`.
-///
 /// # Errors
 /// If the data directory exists but cannot be read.
-pub fn info(config: &Target) -> Result<String, OfflineError> {
-    let mut out = String::new();
-    let mut line = |name: &str, value: String| {
-        let _ = writeln!(out, "{name:<15} {value}");
-    };
-    line("stria", BuildInfo::current().version.to_owned());
+pub fn run(config: &Target) -> Outcome {
+    let version = BuildInfo::current().version;
+    let mut text = format!("{:<15} {version}\n", "stria");
+    let mut json = describe(config, &mut |name, value| {
+        let _ = writeln!(text, "{name:<15} {value}");
+    })?;
+    json["version"] = version.into();
+    Ok(Report::new(text, json))
+}
+
+fn describe(config: &Target, line: &mut impl FnMut(&str, String)) -> Result<Value, OfflineError> {
     if let Some(drives) = named_drives(config) {
-        describe_drives(config, drives, &mut line);
-        return Ok(out);
+        return Ok(describe_drives(config, drives, line));
     }
     let has_store = config.data.join("store.json").exists();
     let is_served = || config.admin().is_ok_and(|admin| admin.call::<GetHealth>(&[]).is_ok());
     if config.has_url() || !has_store && is_served() {
-        describe_server(config, &mut line);
-        return Ok(out);
+        return Ok(describe_server(config, line));
     }
-    line("data directory", config.data.display().to_string());
-    if !has_store {
-        options(config, &mut line);
-        line("store", "none yet; the first `stria serve` creates it".to_owned());
-        return Ok(out);
-    }
-    match DataDir::hold(&config.data) {
-        Ok(directory) => {
-            options(config, &mut line);
-            offline(&directory, &mut line)?;
-        }
+    let path = config.data.display().to_string();
+    line("data directory", path.clone());
+    let directory = match has_store.then(|| DataDir::hold(&config.data)).transpose() {
         // A server holds the data directory. The options of this command are not shown then,
         // because the server may have others.
         Err(DataDirError::Held { pid, admin, .. }) => {
-            describe_running_server(config, (pid, admin), &mut line)
+            return Ok(describe_running_server(config, (pid, admin), line));
         }
-        Err(error) => return Err(error.into()),
+        held => held?,
+    };
+    let options = options(config, line);
+    let store = directory.map(|directory| offline(&directory, line)).transpose()?;
+    if store.is_none() {
+        line("store", "none yet; the first `stria serve` creates it".to_owned());
     }
-    Ok(out)
+    Ok(json!({"options": options, "drives": [{"path": path, "store": store}]}))
 }
 
 /// Returns the drives of `--drive`, unless `--data` selects a store. A command can thus share the
@@ -77,7 +80,7 @@ pub fn named_drives(config: &Target) -> Option<&[DriveSpec]> {
 }
 
 /// Describes the server that runs on `drives`, or else each of them.
-fn describe_drives(config: &Target, drives: &[DriveSpec], line: &mut impl FnMut(&str, String)) {
+fn describe_drives(config: &Target, drives: &[DriveSpec], line: &mut impl FnMut(&str, String)) -> Value {
     // Asking the server first avoids waiting for a drive that hangs.
     let is_given = |served: &DriveStatus| drives.iter().any(|it| served.path.as_ref() == Some(&it.directory));
     if config.served_drives().iter().any(is_given) {
@@ -92,31 +95,46 @@ fn describe_drives(config: &Target, drives: &[DriveSpec], line: &mut impl FnMut(
             return describe_running_server(config, (*pid, *admin), line);
         }
     }
-    options(config, line);
+    let (options, mut described) = (options(config, line), Vec::new());
     for (drive, directory) in drives.iter().zip(held) {
-        line("drive", drive.to_string());
+        let path = drive.to_string();
+        line("drive", path.clone());
         let mut line = |name: &str, value| line(&format!("  {name}"), value);
-        let Some(directory) = directory else {
-            line("store", "none; the drive is new or not mounted".to_owned());
-            continue;
-        };
-        if let Err(error) = directory.map_err(OfflineError::from).and_then(|it| offline(&it, &mut line)) {
-            line("ERROR", error.to_string().replace('\n', "; "));
-        }
+        let store = directory.map(|it| it.map_err(OfflineError::from).and_then(|it| offline(&it, &mut line)));
+        described.push(match store {
+            Some(Ok(store)) => json!({"path": path, "store": store}),
+            Some(Err(error)) => {
+                line("ERROR", error.to_string().replace('\n', "; "));
+                json!({"path": path, "error": error.to_string()})
+            }
+            None => {
+                line("store", "none; the drive is new or not mounted".to_owned());
+                json!({"path": path, "store": null})
+            }
+        });
     }
+    json!({"options": options, "drives": described})
 }
 
 /// Prints the options that the next `stria serve` would use.
-fn options(config: &Target, line: &mut impl FnMut(&str, String)) {
+fn options(config: &Target, line: &mut impl FnMut(&str, String)) -> Value {
     line("durability", format!("sync {}", config.sync));
     line("cores", config.cores.to_string());
     line("memory", print_size(config.memory_bytes));
     line("index memory", print_size(config.index_bytes));
-    line(
-        "io_uring",
-        stria_runtime::probe().map_or_else(|missing| format!("not usable: {missing}"), |_| "usable".into()),
-    );
+    let io_uring =
+        stria_runtime::probe().map_or_else(|missing| format!("not usable: {missing}"), |_| "usable".into());
+    line("io_uring", io_uring.clone());
     line("scrubbing", scrubbing(config));
+    json!({
+        "sync": config.sync.to_string(),
+        "cores": config.cores,
+        "memory_bytes": config.memory_bytes,
+        "index_bytes": config.index_bytes,
+        "io_uring": io_uring,
+        "scrub_period_seconds": config.scrub_period_s,
+        "scrub_shallow_period_seconds": config.scrub_shallow_period_s,
+    })
 }
 
 fn scrubbing(config: &Target) -> String {
@@ -133,7 +151,7 @@ fn scrubbing(config: &Target) -> String {
 }
 
 /// Describes a stopped store by reading its volumes.
-fn offline(directory: &DataDir, line: &mut impl FnMut(&str, String)) -> Result<(), OfflineError> {
+fn offline(directory: &DataDir, line: &mut impl FnMut(&str, String)) -> Result<Value, OfflineError> {
     let (record, paths) = load_store(directory.path())?;
     line("store", format!("{} (format {})", record.uuid, record.format));
     line("placement", format!("{} PGs on {} volumes", record.pg_count, record.volumes.len()));
@@ -163,7 +181,16 @@ fn offline(directory: &DataDir, line: &mut impl FnMut(&str, String)) -> Result<(
     for bucket in meta.snapshot().buckets.values() {
         line(&format!("  {}", bucket.name), String::new());
     }
-    Ok(())
+    let buckets = Vec::from_iter(meta.snapshot().buckets.values().map(|bucket| bucket.name.clone()));
+    Ok(json!({
+        "uuid": record.uuid,
+        "format": record.format,
+        "pg_count": record.pg_count,
+        "volumes": record.volumes,
+        "has_corrupt_headers": heads.iter().flatten().any(VolumeHead::needs_repair),
+        "read_only_pgs": read_only,
+        "buckets": buckets,
+    }))
 }
 
 /// Reads the heads (superblock, device map, manifest) of all volumes; `None` for a volume that
@@ -174,7 +201,7 @@ fn offline(directory: &DataDir, line: &mut impl FnMut(&str, String)) -> Result<(
 pub fn heads(paths: Vec<VolumePath>) -> Result<Vec<Option<VolumeHead>>, OfflineError> {
     let found = Rc::new(RefCell::new(Vec::new()));
     let result = found.clone();
-    run(CoreConfig::new(CoreId(0)), async move |core| {
+    stria_runtime::run(CoreConfig::new(CoreId(0)), async move |core| {
         let env = LinuxEnv::new(core);
         for path in &paths {
             let head = match open_disk(&env, path).await {
@@ -193,53 +220,65 @@ fn describe_running_server(
     config: &Target,
     holder: (Option<u32>, Option<SocketAddr>),
     line: &mut impl FnMut(&str, String),
-) {
+) -> Value {
     let served = holder.0.map_or_else(|| "by another process".to_owned(), |pid| format!("by process {pid}"));
     line("served", served);
     let credentials = config.credentials().ok().map(|signing| signing.credentials);
     let admin = config.admin_of(holder.0, holder.1).map(|address| config.client_of(address));
-    describe_admin_port(config, admin.map(|admin| AdminClient { credentials, ..admin }), line);
+    describe_admin_port(config, admin.map(|admin| AdminClient { credentials, ..admin }), line)
 }
 
-fn describe_server(config: &Target, line: &mut impl FnMut(&str, String)) {
-    describe_admin_port(config, config.admin(), line);
+fn describe_server(config: &Target, line: &mut impl FnMut(&str, String)) -> Value {
+    describe_admin_port(config, config.admin(), line)
 }
 
 fn describe_admin_port(
     config: &Target,
     admin: Result<AdminClient, String>,
     line: &mut impl FnMut(&str, String),
-) {
+) -> Value {
     let admin = match admin {
         Ok(admin) => admin,
-        Err(error) => return line("state", format!("not known: {error}")),
+        Err(error) => return unknown_state(error, line),
     };
     line("admin port", admin.address.to_string());
     let (health, scrub) = match (admin.call::<GetHealth>(&[]), admin.call::<GetScrub>(&[])) {
         (Ok(health), Ok(scrub)) => (health, scrub),
-        (Err(error), _) | (_, Err(error)) => return line("state", format!("not known: {error}")),
+        (Err(error), _) | (_, Err(error)) => return unknown_state(error.to_string(), line),
     };
+    let mut server = json!({"admin_port": admin.address, "health": health, "scrub": scrub});
     line("state", health.status.clone());
     causes(&health).into_iter().for_each(|cause| line("  because", cause));
     let details = health.details.unwrap_or_default();
     line("durability", format!("sync {}", details.sync));
     line("cores", details.cores.to_string());
     match admin.call::<GetUsage>(&[]) {
-        Ok(usage) => describe_usage(config, &usage, &admin.call::<ListDrives>(&[]).unwrap_or_default(), line),
+        Ok(usage) => {
+            let drives = admin.call::<ListDrives>(&[]).unwrap_or_default();
+            describe_usage(config, &usage, &drives, line);
+            server["usage"] = json!(usage);
+            server["drives"] = json!(drives);
+        }
         Err(error) => line("usage", format!("not known: {error}")),
     }
     if let read_only @ 1.. = details.pgs_needing_repair {
         line("READ-ONLY", format!("{read_only} PGs need repair; stop the server and run `stria fsck`"));
     }
     describe_scrub(&scrub, line);
+    json!({ "server": server })
+}
+
+fn unknown_state(error: String, line: &mut impl FnMut(&str, String)) -> Value {
+    line("state", format!("not known: {error}"));
+    json!({"server": {"error": error}})
 }
 
 /// Describes the problems in a health check: the flags that are set, the lists that are not empty,
 /// and the counts of what is lost.
 fn causes(health: &Health) -> Vec<String> {
-    let (fields, mut causes) = (serde_json::json!(health), Vec::new());
+    let (fields, mut causes) = (json!(health), Vec::new());
     for (name, value) in fields.as_object().into_iter().flatten() {
-        let plain = |item: &serde_json::Value| item.as_str().map_or_else(|| item.to_string(), str::to_owned);
+        let plain = |item: &Value| item.as_str().map_or_else(|| item.to_string(), str::to_owned);
         let (name, items) =
             (name.replace('_', " "), Vec::from_iter(value.as_array().into_iter().flatten().map(plain)));
         if *value == true {

@@ -3,8 +3,13 @@
 //! It never writes. If a server is running, it warns that the output may be stale. Runs on a single
 //! core.
 
-use std::{collections::BTreeMap, path::Path};
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+    process::ExitCode,
+};
 
+use clap::Args;
 use serde_json::{Value, json};
 use stria_base::{BucketId, VolumeId};
 use stria_datadir::volumes::{OpenError, VolumePath};
@@ -20,8 +25,36 @@ use crate::{
     error::OfflineError,
     offline,
     offline::{Opened, name_of, on_core, open_disks},
+    output::{Format, Outcome, Report},
     table::Table,
 };
+
+#[derive(Args)]
+pub struct InspectArgs {
+    /// Data directory, volume file or device
+    path: PathBuf,
+    /// superblock | map | log | frame N | runs | manifest | extents | key BUCKET/KEY
+    #[arg(num_args = 0..=2, action = clap::ArgAction::Set)]
+    what: Vec<String>,
+    #[command(flatten)]
+    format: Format,
+}
+
+pub fn run(args: &InspectArgs) -> Outcome<ExitCode> {
+    let what = Structure::parse(&Vec::from_iter(args.what.iter().map(String::as_str))).ok_or(
+        "unknown structure\nhint: use one of superblock, map, log, frame N, runs, manifest, extents, key BUCKET/KEY",
+    )?;
+    let (tables, is_served) = inspect(&args.path, what)?;
+    if is_served {
+        eprintln!("warning: a server is writing to this store, so the output may be stale or inconsistent");
+    }
+    // The tables can be as large as the index, so only one form is made.
+    let report = match args.format.json {
+        true => Report::new("", Value::from_iter(tables.iter().map(|table| (table.name, table.to_json())))),
+        false => Report::new(String::from_iter(tables.iter().map(Table::to_text)), ()),
+    };
+    Ok(args.format.print(report))
+}
 
 /// The structure that `stria inspect` shows.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,32 +1,26 @@
 //! `stria jobs`: shows the background work of a running server.
 
-use clap::{ArgMatches, Command};
+use clap::Args;
 use serde_json::json;
 use stria_api::{routes::admin::ListJobs, server::JobSummary};
 use stria_base::units::print_size;
 
-use super::{switch, table::Table, with_server_options};
-use crate::target::Target;
+use crate::{
+    output::{Outcome, Report},
+    table::Table,
+    target::Target,
+};
 
-pub(super) fn command() -> Command {
-    let about = "Show the background work of the running server, with its progress and last error";
-    with_server_options(Command::new("jobs").about(about))
-        .arg(switch("all", "Also show the jobs that are idle"))
-        .arg(switch("json", "Print all jobs as JSON"))
+#[derive(Args)]
+pub struct JobsArgs {
+    /// Also show the jobs that are idle, as --json does
+    #[arg(long)]
+    all: bool,
 }
 
-/// Returns the output of the command.
-///
-/// # Errors
-/// If the server is unreachable or refuses.
-pub(super) fn run(config: &Target, flags: &ArgMatches) -> Result<String, String> {
-    let list = config.admin()?.call::<ListJobs>(&[]);
-    let list = list.map_err(|error| error.to_string())?;
-    if flags.get_flag("json") {
-        return Ok(format!("{:#}", json!(list)));
-    }
-    let (shown, idle): (Vec<_>, Vec<_>) =
-        list.jobs.iter().partition(|job| flags.get_flag("all") || job.state != "idle");
+pub fn run(args: JobsArgs, target: &Target) -> Outcome {
+    let list = target.admin()?.call::<ListJobs>(&[])?;
+    let (shown, idle): (Vec<_>, Vec<_>) = list.jobs.iter().partition(|job| args.all || job.state != "idle");
     let mut table = Table::new("jobs", &["name", "subject", "state", "progress", "last_error"]);
     for job in shown {
         // Errors may come from other parties, so they must not control the terminal.
@@ -40,7 +34,7 @@ pub(super) fn run(config: &Target, flags: &ArgMatches) -> Result<String, String>
         ]);
     }
     let note = (!idle.is_empty()).then(|| format!("{} jobs are idle; --all shows them.", idle.len()));
-    Ok(table.to_text() + &note.unwrap_or_default())
+    Ok(Report::new(table.to_text() + &note.unwrap_or_default(), &list))
 }
 
 fn progress(job: &JobSummary) -> Option<String> {

@@ -5,12 +5,13 @@
 use std::{
     fs::{self, File},
     io::{self, Read, Write},
+    process::ExitCode,
     time::Duration,
 };
 
 use aws_lc_rs::digest::{Context, SHA256};
-use clap::{Arg, ArgMatches, Command, arg};
-use serde_json::Value;
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
 use stria_client::Request;
 use stria_config::{parse_duration, parse_size};
 use stria_tlog::{
@@ -18,21 +19,21 @@ use stria_tlog::{
     leaf_hash,
 };
 
-use super::{
-    iam::{IamError, client::Client, confirm, given, required},
-    switch,
+use crate::{
+    admin::escape,
+    flags::{Confirmation, OnS3, invalid_value},
+    iam::client::Client,
+    output::{Format, Outcome, Report},
     table::Table,
-    target,
+    target::{self, Target},
 };
 
+pub const VERIFY_ABOUT: &str = "Verify a ledger's proof of inclusion offline. Exit codes: 0 valid; 1 invalid";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A ledger command failed.
+/// A verification or an audit failed.
 #[derive(Debug, thiserror::Error)]
 pub enum LedgerCommandError {
-    /// The server refused to create or resume the ledger.
-    #[error(transparent)]
-    Api(#[from] IamError),
     /// A key, a checkpoint or a proof is invalid.
     #[error(transparent)]
     Verify(#[from] VerifyError),
@@ -58,93 +59,150 @@ fn status_hint(status: u16) -> &'static str {
     }
 }
 
-type Result<T> = std::result::Result<T, LedgerCommandError>;
-
-fn vkey_flag() -> Arg {
-    arg!(--vkey <VKEY> "The ledger's verifier key, as printed when it was created").required(true)
+#[derive(Subcommand)]
+pub enum LedgerVerb {
+    /// Create a ledger, and print its URL and verifier key
+    #[command(alias = "create")]
+    Add(OnS3<AddArgs>),
+    /// List the ledgers of the account
+    List(OnS3<()>),
+    /// Continue a frozen ledger under a new origin and verifier key
+    Resume(OnS3<ConfirmedArgs>),
+    /// Destroy a ledger with all its entries (operator only)
+    #[command(alias = "delete")]
+    Remove(OnS3<ConfirmedArgs>),
+    /// Replay all entries, and check that the ledger has only grown since the last audit
+    Audit(AuditArgs),
+    #[command(about = VERIFY_ABOUT)]
+    Verify(VerifyArgs),
 }
 
-pub(super) fn commands() -> [Command; 2] {
-    let on_server = |name, about| {
-        let flags = target::flags().map(|flag| flag.help_heading("Server"));
-        Command::new(name).about(about).arg(arg!(<NAME> "Name of the ledger and of its bucket")).args(flags)
-    };
-    let create = on_server("create", "Create a ledger, and print its URL and verifier key")
-        .arg(switch("public", "Let anyone read checkpoints, proofs and leaves, but not values"))
-        .arg(switch("allow-delete", "Accept deletions, which add an entry and keep the history"))
-        .arg(
-            Arg::new("segment-size")
-                .long("segment-size")
-                .value_name("SIZE")
-                .help("Close a segment at this size [default: 64M]"),
-        )
-        .arg(arg!(--archive <CLASS> "Move values to the cold tier of this storage class"))
-        .arg(arg!(--after <TIME> "Age at which values are archived [default: 30d]").requires("archive"));
-    let resume = on_server("resume", "Continue a frozen ledger under a new origin and verifier key")
-        .arg(switch("yes", "Do not ask for confirmation"));
-    let delete = on_server("delete", "Destroy a ledger with all its entries (operator only)")
-        .arg(switch("yes", "Do not ask for confirmation"));
-    let audit = Command::new("audit")
-        .about("Replay all entries, and check that the ledger has only grown since the last audit")
-        .arg(arg!(<URL> "URL of the ledger"))
-        .arg(vkey_flag())
-        .arg(arg!(--state <FILE> "File that keeps the last audited checkpoint").required(true))
-        .arg(arg!(--token <TOKEN> "Bearer token, unless the ledger is public [env: LEDGER_TOKEN]"));
-    let list = target::with_flags(Command::new("list").about("List the ledgers of the account"));
-    let ledger = Command::new("ledger")
-        .about("Manage and audit verifiable, append-only ledgers")
-        .subcommand_required(true)
-        .arg_required_else_help(true)
-        .subcommands([create, list, resume, delete, audit]);
-    let verify = Command::new("verify")
-        .about("Verify a ledger's proof of inclusion offline. Exit codes: 0 valid; 1 invalid")
-        .arg(vkey_flag())
-        .arg(arg!(--proof <FILE> "The proof, in the format tlog-proof").required(true))
-        .arg(arg!(--value <FILE> "Also check that this file is the entry's value"));
-    [ledger, verify]
+#[derive(Args)]
+pub struct AddArgs {
+    /// Name of the ledger and of its bucket
+    name: String,
+    /// Let anyone read checkpoints, proofs and leaves, but not values
+    #[arg(long)]
+    public: bool,
+    /// Accept deletions, which add an entry and keep the history
+    #[arg(long)]
+    allow_delete: bool,
+    /// Close a segment at this size [default: 64M]
+    #[arg(long, value_name = "SIZE")]
+    segment_size: Option<String>,
+    /// Move values to the cold tier of this storage class
+    #[arg(long, value_name = "CLASS")]
+    archive: Option<String>,
+    /// Age at which values are archived [default: 30d]
+    #[arg(long, value_name = "TIME", requires = "archive")]
+    after: Option<String>,
 }
 
-/// Runs a subcommand of `stria ledger`, and returns its output.
-///
-/// # Errors
-/// If the server refuses, or the audit fails.
-pub fn run(matches: &ArgMatches) -> Result<String> {
-    let (verb, flags) = matches.subcommand().expect("clap demands a verb");
-    if verb == "audit" {
-        return audit(flags);
+#[derive(Args)]
+pub struct ConfirmedArgs {
+    /// Name of the ledger and of its bucket
+    name: String,
+    #[command(flatten)]
+    confirmation: Confirmation,
+}
+
+#[derive(Args)]
+pub struct AuditArgs {
+    /// URL of the ledger
+    url: String,
+    /// The ledger's verifier key, as printed when it was created
+    #[arg(long)]
+    vkey: String,
+    /// File that keeps the last audited checkpoint
+    #[arg(long, value_name = "FILE")]
+    state: String,
+    /// Bearer token, unless the ledger is public [env: LEDGER_TOKEN]
+    #[arg(long)]
+    token: Option<String>,
+    #[command(flatten)]
+    format: Format,
+}
+
+#[derive(Args)]
+pub struct VerifyArgs {
+    /// The ledger's verifier key, as printed when it was created
+    #[arg(long)]
+    vkey: String,
+    /// The proof, in the format tlog-proof
+    #[arg(long, value_name = "FILE")]
+    proof: String,
+    /// Also check that this file is the entry's value
+    #[arg(long, value_name = "FILE")]
+    value: Option<String>,
+    #[command(flatten)]
+    format: Format,
+}
+
+impl LedgerVerb {
+    pub fn run(self) -> Outcome<ExitCode> {
+        match self {
+            Self::Add(it) => it.run(add),
+            Self::List(it) => it.run(|(), target| list(&Client::of_target(target)?)),
+            Self::Resume(it) => it.run(resume),
+            Self::Remove(it) => it.run(remove),
+            Self::Audit(args) => Ok(args.format.print(audit(&args)?)),
+            Self::Verify(args) => verify(args),
+        }
     }
-    if verb == "list" {
-        let table = list(&Client::new(flags)?)?;
-        let text = if flags.get_flag("json") { format!("{:#}", table.to_json()) } else { table.to_text() };
-        return Ok(text.trim_end().to_owned());
+}
+
+/// Returns the path of a ledger.
+fn route(name: &str) -> Outcome<String> {
+    match stria_s3::bucket_name::is_valid(name) {
+        true => Ok(format!("/-/ledger/{name}")),
+        false => Err(format!("'{name}' is not a valid bucket name").into()),
     }
-    let (name, client) = (required(flags, "NAME"), Client::new(flags)?);
-    if !stria_s3::bucket_name::is_valid(name) {
-        return Err(IamError::Usage(format!("'{name}' is not a valid bucket name")).into());
+}
+
+/// Reports the URL and the verifier key that a request returns. Their text is JSON too.
+fn describe(client: &Client, request: Request) -> Outcome {
+    let description: Value = client.json(request)?;
+    Ok(Report::new(format!("{description:#}"), &description))
+}
+
+fn add(args: AddArgs, target: &Target) -> Outcome {
+    let mut path =
+        format!("{}?public={}&allow-delete={}", route(&args.name)?, args.public, args.allow_delete);
+    if let Some(text) = &args.segment_size {
+        let bytes =
+            parse_size(text).ok_or_else(|| invalid_value("segment-size", text, "a size such as 64M"))?;
+        path += &format!("&segment-size={bytes}");
     }
-    if verb == "delete" {
-        let metrics: Value = client.json(Request::encoded("GET", &format!("/-/ledger/{name}/metrics")))?;
-        confirm(
-            flags,
-            &format!("This destroys {name} with all its entries ({}), and cannot be undone", metrics["size"]),
-        )?;
-        client.send(Request::encoded("DELETE", &format!("/{name}?x-stria-delete-ledger")), Duration::ZERO)?;
-        return Ok(format!("Deleted ledger {name}."));
+    if let Some(class) = &args.archive {
+        path += &format!("&archive={}", escape(class));
     }
-    let (method, query) = if verb == "resume" {
-        confirm(
-            flags,
-            &format!("The present key of {name} will sign nothing more, and its verifiers need the new one"),
-        )?;
-        ("POST", "resume".to_owned())
-    } else {
-        ("PUT", creation_query(flags)?)
-    };
-    Ok(format!("{:#}", client.json::<Value>(Request::encoded(method, &format!("/-/ledger/{name}?{query}")))?))
+    if let Some(text) = &args.after {
+        let seconds =
+            parse_duration(text).ok_or_else(|| invalid_value("after", text, "a time such as 30d"))?;
+        path += &format!("&after={seconds}");
+    }
+    describe(&Client::of_target(target)?, Request::encoded("PUT", &path))
+}
+
+fn resume(ConfirmedArgs { name, confirmation }: ConfirmedArgs, target: &Target) -> Outcome {
+    let (client, route) = (Client::of_target(target)?, route(&name)?);
+    confirmation.ask(&format!(
+        "The present key of {name} will sign nothing more, and its verifiers need the new one"
+    ))?;
+    describe(&client, Request::encoded("POST", &format!("{route}?resume")))
+}
+
+fn remove(ConfirmedArgs { name, confirmation }: ConfirmedArgs, target: &Target) -> Outcome {
+    let client = Client::of_target(target)?;
+    let metrics: Value = client.json(Request::encoded("GET", &format!("{}/metrics", route(&name)?)))?;
+    let size = &metrics["size"];
+    confirmation.ask(&format!("This destroys {name} with all its entries ({size}), and cannot be undone"))?;
+    client.send(Request::encoded("DELETE", &format!("/{name}?x-stria-delete-ledger")), Duration::ZERO)?;
+    Ok(Report::new(format!("Removed ledger {name}."), json!({ "removed": name })))
 }
 
 /// No API lists ledgers, so each bucket is asked whether it is one.
-fn list(client: &Client) -> std::result::Result<Table, IamError> {
+fn list(client: &Client) -> Outcome {
     let mut table = Table::new("ledgers", &["name", "entries", "bytes", "frozen"]);
     let buckets = client.send(Request::new("GET", "/"), Duration::ZERO)?.xml();
     let buckets = buckets.map_err(|error| format!("cannot read the list of buckets: {error}"))?;
@@ -155,56 +213,34 @@ fn list(client: &Client) -> std::result::Result<Table, IamError> {
                 table.push([name.into()].into_iter().chain(values).collect());
             }
             Err(error) if error.is("NoSuchBucket") => {}
-            Err(error) => return Err(error),
+            Err(error) => return Err(error.into()),
         }
     }
-    Ok(table)
-}
-
-fn creation_query(flags: &ArgMatches) -> Result<String> {
-    let mut query =
-        format!("public={}&allow-delete={}", flags.get_flag("public"), flags.get_flag("allow-delete"));
-    if let Some(text) = given(flags, "segment-size") {
-        let invalid = || {
-            IamError::Usage(format!(
-                "invalid value '{text}' for --segment-size\nhint: use a size such as 64M"
-            ))
-        };
-        query += &format!("&segment-size={}", parse_size(text).ok_or_else(invalid)?);
-    }
-    if let Some(class) = given(flags, "archive") {
-        query += &format!("&archive={}", stria_client::escape(class, stria_http::percent::Keep::Unreserved));
-    }
-    if let Some(text) = given(flags, "after") {
-        let invalid =
-            || IamError::Usage(format!("invalid value '{text}' for --after\nhint: use a time such as 30d"));
-        query += &format!("&after={}", parse_duration(text).ok_or_else(invalid)?);
-    }
-    Ok(query)
+    Ok(Report::table(&table))
 }
 
 fn in_file(path: &str) -> impl Fn(io::Error) -> LedgerCommandError + '_ {
     |error| LedgerCommandError::File(path.to_owned(), error)
 }
 
-/// Runs `stria verify`, and returns what the proof shows.
+/// Runs `stria verify`, and prints what the proof shows.
 ///
 /// # Errors
 /// If the proof is invalid, or is for another value.
-pub fn verify(flags: &ArgMatches) -> Result<String> {
-    let (key, path) = (VerifierKey::parse(required(flags, "vkey"))?, required(flags, "proof"));
-    let proof = InclusionProof::parse(&fs::read(path).map_err(in_file(path))?)?;
+pub fn verify(args: VerifyArgs) -> Outcome<ExitCode> {
+    let key = VerifierKey::parse(&args.vkey)?;
+    let proof = InclusionProof::parse(&fs::read(&args.proof).map_err(in_file(&args.proof))?)?;
     let checkpoint = proof.verify(&key)?;
     let leaf = Leaf::parse(&proof.leaf)?;
-    if let Some(path) = given(flags, "value") {
+    if let Some(path) = &args.value {
         let (size, sha256) = digest_of(path).map_err(in_file(path))?;
         if leaf.is_delete || size != leaf.size || sha256.as_ref() != leaf.sha256 {
-            return Err(LedgerCommandError::Contradiction(
-                "the file is not the value of the entry in the proof",
-            ));
+            return Err("the file is not the value of the entry in the proof".into());
         }
     }
-    Ok(format!("verified entry {} of {} in {}\n{leaf}", proof.index, checkpoint.size, key.origin()))
+    let (index, size, origin) = (proof.index, checkpoint.size, key.origin());
+    let json = json!({"index": index, "entries": size, "origin": origin, "leaf": leaf.to_string()});
+    Ok(args.format.print(Report::new(format!("verified entry {index} of {size} in {origin}\n{leaf}"), json)))
 }
 
 fn digest_of(path: &str) -> io::Result<(u64, aws_lc_rs::digest::Digest)> {
@@ -225,7 +261,7 @@ struct LedgerReader {
 }
 
 impl LedgerReader {
-    fn fetch(&self, path: &str) -> Result<Vec<u8>> {
+    fn fetch(&self, path: &str) -> Result<Vec<u8>, LedgerCommandError> {
         let url = format!("{}/{path}", self.url);
         let mut request = self.agent.get(&url);
         if let Some(token) = &self.token {
@@ -239,7 +275,7 @@ impl LedgerReader {
     }
 
     /// Recomputes the tree of `new` from its entries, and checks that it passes through `old`.
-    fn replay(&self, old: Option<Checkpoint>, new: Checkpoint) -> Result<()> {
+    fn replay(&self, old: Option<Checkpoint>, new: Checkpoint) -> Result<(), LedgerCommandError> {
         use LedgerCommandError::Contradiction;
         if old.is_some_and(|old| old.size > new.size) {
             return Err(Contradiction("the ledger has fewer entries than at the last audit"));
@@ -264,12 +300,12 @@ impl LedgerReader {
     }
 }
 
-fn audit(flags: &ArgMatches) -> Result<String> {
-    let (key, path) = (VerifierKey::parse(required(flags, "vkey"))?, required(flags, "state"));
+fn audit(args: &AuditArgs) -> Result<Report, LedgerCommandError> {
+    let (key, path) = (VerifierKey::parse(&args.vkey)?, args.state.as_str());
     let reader = LedgerReader {
         agent: stria_client::agent::agent(REQUEST_TIMEOUT, 1),
-        url: target::normalize_url(required(flags, "URL")),
-        token: given(flags, "token").map(str::to_owned).or_else(|| std::env::var("LEDGER_TOKEN").ok()),
+        url: target::normalize_url(&args.url),
+        token: args.token.clone().or_else(|| std::env::var("LEDGER_TOKEN").ok()),
     };
     let old = match fs::read_to_string(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
@@ -285,7 +321,8 @@ fn audit(flags: &ArgMatches) -> Result<String> {
     reader.replay(old, new)?;
     replace_file(path, &note).map_err(in_file(path))?;
     let added = new.size - old.map_or(0, |old| old.size);
-    Ok(format!("audited {} entries of {}; {added} are new", new.size, key.origin()))
+    let text = format!("audited {} entries of {}; {added} are new", new.size, key.origin());
+    Ok(Report::new(text, json!({"origin": key.origin(), "entries": new.size, "new_entries": added})))
 }
 
 /// Replaces a file, so that a crash leaves either its old or its new content.

@@ -1,41 +1,52 @@
-//! `stria completions` and `stria manual`, which generate their output from the command line's own
-//! definition.
+//! `stria completions`, `manual` and `options`, which generate their output from the definitions of
+//! the commands and the options.
 
-use std::{io::Write, path::PathBuf};
+use std::{io::Write, path::Path, process::ExitCode};
 
-use clap::{ArgMatches, Command, arg, value_parser};
+use clap::Args;
 use clap_complete::Shell;
+use serde_json::json;
+use stria_config::table::{OPTIONS, env_name};
 
-/// Returns both commands.
-#[must_use]
-pub fn commands() -> [Command; 2] {
-    [
-        Command::new("completions")
-            .about("Print the completion script for a shell")
-            .arg(arg!(<SHELL> "The shell").value_parser(value_parser!(Shell))),
-        Command::new("manual").about("Write a man page for each command").arg(
-            arg!(<DIR> "Directory for the pages, such as /usr/local/share/man/man1")
-                .value_parser(value_parser!(PathBuf)),
-        ),
-    ]
+use crate::output::{Format, Outcome, Report, show};
+
+#[derive(Args)]
+pub struct OptionsArgs {
+    /// Print the configuration reference as Markdown
+    #[arg(long, conflicts_with = "json")]
+    markdown: bool,
+    #[command(flatten)]
+    format: Format,
 }
 
-/// Runs the command `name`.
-///
-/// # Errors
-/// If the pages cannot be written.
-///
-/// # Panics
-/// If `flags` do not come from [`commands`].
-pub fn run(name: &str, flags: &ArgMatches) -> Result<(), String> {
-    if name == "completions" {
-        let (shell, mut script) = (*flags.get_one::<Shell>("SHELL").expect("clap demands it"), Vec::new());
-        clap_complete::generate(shell, &mut super::command(), "stria", &mut script);
-        let _ = std::io::stdout().write_all(&script);
-        return Ok(());
+pub fn options(args: &OptionsArgs) -> ExitCode {
+    if args.markdown {
+        show(&stria_config::markdown());
+        return ExitCode::SUCCESS;
     }
-    let directory = flags.get_one::<PathBuf>("DIR").expect("clap demands it");
+    let (mut text, mut rows) = (String::new(), Vec::new());
+    for option in OPTIONS {
+        let (name, value, help, variable) = (option.name, option.value, option.help, env_name(option));
+        let default = Some(option.default).filter(|default| !default.is_empty());
+        let shown = default.map(|default| format!("  [{default}]")).unwrap_or_default();
+        text += &format!("--{name} {value}{shown}  {variable}\n    {help}\n");
+        rows.push(
+            json!({"name": name, "value": value, "default": default, "variable": variable, "help": help}),
+        );
+    }
+    args.format.print(Report::new(text, rows))
+}
+
+pub fn completions(shell: Shell) -> ExitCode {
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut crate::command(), "stria", &mut script);
+    let _ = std::io::stdout().write_all(&script);
+    ExitCode::SUCCESS
+}
+
+pub fn write_pages(directory: &Path) -> Outcome<ExitCode> {
     std::fs::create_dir_all(directory)
-        .and_then(|()| clap_mangen::generate_to(super::command(), directory))
-        .map_err(|error| format!("cannot write to {}: {error}", directory.display()))
+        .and_then(|()| clap_mangen::generate_to(crate::command(), directory))
+        .map_err(|error| format!("cannot write to {}: {error}", directory.display()))?;
+    Ok(ExitCode::SUCCESS)
 }

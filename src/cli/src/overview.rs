@@ -2,7 +2,9 @@
 //!
 //! Commands that few people need are listed under a parent. They also work without it.
 
-use clap::Command;
+use clap::{Command, Subcommand};
+
+use crate::dispatch::Unlisted;
 
 /// The headings, with the commands under them and their summaries.
 const GROUPS: [(&str, &[(&str, &str)]); 6] = [
@@ -22,7 +24,7 @@ const GROUPS: [(&str, &[(&str, &str)]); 6] = [
             ("bucket", "List buckets, and manage their storage and background work"),
             ("undo", "Roll a versioned bucket back to an earlier time"),
             ("migrate", "Copy buckets and users from MinIO or another S3 store"),
-            ("backup", "Create, verify and prune backups"),
+            ("backup", "Add, verify and prune backups"),
             ("restore", "Restore a store, a bucket or objects from a backup"),
             ("ledger", "Manage verifiable, append-only ledgers"),
         ],
@@ -69,43 +71,10 @@ const GROUPS: [(&str, &[(&str, &str)]); 6] = [
     ),
 ];
 
-/// The parents, with the commands that they list.
-const NESTED: [(&str, &[&str]); 3] = [
-    ("bucket", &["changes", "inventory", "lifecycle", "replication"]),
-    ("ledger", &["verify"]),
-    (
-        "tools",
-        &[
-            "info",
-            "options",
-            "devices",
-            "profile",
-            "inspect",
-            "rebuild-index",
-            "replace-volume",
-            "completions",
-            "manual",
-        ],
-    ),
-];
-
-/// Returns whether `parent` only lists the command `name`.
-pub(super) fn is_nested(parent: &str, name: &str) -> bool {
-    NESTED.iter().any(|(known, names)| *known == parent && names.contains(&name))
-}
-
-/// Moves the nested commands of `root` under their parents, and gives it the grouped help.
+/// Hides the unlisted commands of `root`, and gives it the grouped help.
 pub(super) fn arrange(root: Command) -> Command {
-    let tools = Command::new("tools").about("Commands for setting up, diagnosing and repairing a store");
-    let mut root = root.subcommand(tools.subcommand_required(true).arg_required_else_help(true));
-    for (parent, names) in NESTED {
-        for name in names {
-            let command = root.find_subcommand(name).expect("the table names commands").clone();
-            root = root
-                .mut_subcommand(name, |it| it.hide(true))
-                .mut_subcommand(parent, |it| it.subcommand(command));
-        }
-    }
+    let root =
+        root.mut_subcommands(|it| if Unlisted::has_subcommand(it.get_name()) { it.hide(true) } else { it });
     let mut help = "{about}\n\n{usage-heading} {usage}\n\n".to_owned();
     for (heading, commands) in GROUPS {
         help += &format!("{heading}:\n");

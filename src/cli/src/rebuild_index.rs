@@ -3,30 +3,51 @@
 //! It locks the data directory. The old index stays valid until the new checkpoint is complete, so
 //! a crash changes nothing. Runs on a single core.
 
+use clap::Args;
+use serde_json::json;
 use stria_config::Config;
 use stria_store::{RebuildReport, rebuild};
 
 use crate::{
     error::OfflineError,
     offline::{freeze_ledgers, hold, on_core, open_disks, write_index},
+    output::{Outcome, Report},
+    target::Target,
 };
 
-/// Options of `stria rebuild-index`.
-#[derive(Clone, Copy, Debug)]
-pub struct Options {
-    /// Whether to use valid checkpoints; otherwise only the log is used.
-    pub trusts_runs: bool,
-    /// Whether to report the result without writing anything.
-    pub is_dry: bool,
+#[derive(Args, Clone, Copy)]
+pub struct RebuildArgs {
+    /// Ignore checkpoints and use only the log
+    #[arg(long)]
+    from_log: bool,
+    /// Report the result without writing anything
+    #[arg(long)]
+    dry_run: bool,
+}
+
+pub fn run(args: RebuildArgs, target: &Target) -> Outcome {
+    let report = rebuild_index(target, args)?;
+    let mut lines = lines(&report);
+    lines.extend(args.dry_run.then(|| "dry run: nothing was written".to_owned()));
+    let numbers = |pgs: &[stria_base::PgId]| Vec::from_iter(pgs.iter().map(|pg| pg.0));
+    let json = json!({
+        "kept_pgs": report.kept.len(),
+        "rebuilt_pgs": report.rebuilt.len(),
+        "rows": report.rows,
+        "incomplete_pgs": numbers(&report.incomplete),
+        "pgs_that_may_have_deleted_objects": numbers(&report.may_have_deleted),
+        "is_dry_run": args.dry_run,
+    });
+    Ok(Report::lines(lines, json).with_problem(!report.incomplete.is_empty()))
 }
 
 /// Rebuilds the index of the store of `config.data`.
 ///
 /// # Errors
 /// When the store cannot be read or written; its index is then as it was.
-pub fn rebuild_index(config: &Config, options: Options) -> Result<RebuildReport, OfflineError> {
+fn rebuild_index(config: &Config, args: RebuildArgs) -> Result<RebuildReport, OfflineError> {
     let opened = hold(&config.data)?;
-    if !options.is_dry {
+    if !args.dry_run {
         opened.require_all_volumes()?;
         freeze_ledgers(&config.data)?;
     }
@@ -34,8 +55,8 @@ pub fn rebuild_index(config: &Config, options: Options) -> Result<RebuildReport,
     let pg_count = opened.record.as_ref().map_or(0, |record| record.pg_count);
     let report = on_core(async move |env| {
         let disks = open_disks(&env, &paths).await?;
-        let (replayed, report) = rebuild(&env, uuid, disks.clone(), options.trusts_runs).await?;
-        if !options.is_dry {
+        let (replayed, report) = rebuild(&env, uuid, disks.clone(), !args.from_log).await?;
+        if !args.dry_run {
             write_index(&env, pg_count, disks, replayed, &[]).await?;
         }
         Ok(report)
@@ -45,8 +66,7 @@ pub fn rebuild_index(config: &Config, options: Options) -> Result<RebuildReport,
 }
 
 /// Formats the result as text.
-#[must_use]
-pub fn lines(report: &RebuildReport) -> Vec<String> {
+fn lines(report: &RebuildReport) -> Vec<String> {
     let numbers = |pgs: &[stria_base::PgId]| {
         let numbers: Vec<String> = pgs.iter().map(|pg| pg.0.to_string()).collect();
         numbers.join(", ")

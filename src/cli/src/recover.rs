@@ -1,5 +1,4 @@
-//! `stria cluster recover` gives up nodes that are lost together with a quorum, and
-//! `stria cluster read-only` serves reads until then.
+//! `stria cluster recover` gives up nodes that are lost together with a quorum.
 //!
 //! If the server runs, the command goes to its admin port. If it is stopped, the command resets the
 //! Raft voters in its data directory, and the leader recovers the PGs after the next start.
@@ -10,7 +9,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use clap::{ArgMatches, Command, arg, parser::ValuesRef};
+use clap::Args;
 use stria_api::{
     cluster::ClusterStatus,
     recovery::{PgLoss, RecoveredPg, RecoveryReport},
@@ -28,87 +27,48 @@ use stria_peer::{identity::Identity, join::fetch_heartbeats};
 use stria_placement::{ClusterMap, NodeId, NodeNames, NodeState};
 use stria_supervisor::{Heartbeat, disaster::pgs_without_quorum};
 
-use super::{switch, with_server_options};
-use crate::target::Target;
+use crate::{
+    admin,
+    output::{Outcome, Report},
+    target::Target,
+};
 
 /// Maximum number of PGs and buckets that are listed in text output.
 const LISTED_MAX: usize = 32;
 
-type Outcome<T> = Result<T, Box<dyn std::error::Error>>;
-
-/// Returns the definition of the subcommand.
-#[must_use]
-pub fn command() -> Command {
-    let about = "Give up nodes that are lost for good together with a quorum; without --accept-loss, only show what would be lost";
-    let lost = arg!(--lost <NODES> "The lost nodes, as HOST:PATH, paths or ids, separated by commas [default: all that do not respond]");
-    with_server_options(Command::new("recover").about(about))
-        .arg(lost.value_delimiter(','))
-        .arg(
-            switch(
-                "accept-loss",
-                "Remove the nodes in --lost, and accept the loss of data that only they had",
-            )
-            .requires("lost"),
-        )
-        .arg(
-            switch("resume", "Let the recovered placement groups free space again")
-                .conflicts_with_all(["lost", "accept-loss"]),
-        )
-        .arg(switch("json", "Print JSON"))
+#[derive(Args)]
+pub struct RecoverArgs {
+    /// The lost nodes, as HOST:PATH, paths or ids, separated by commas [default: all that do not
+    /// respond]
+    #[arg(long, value_name = "NODES", value_delimiter = ',')]
+    lost: Option<Vec<String>>,
+    /// Remove the nodes in --lost, and accept the loss of data that only they had
+    #[arg(long, requires = "lost")]
+    accept_loss: bool,
+    /// Let the recovered placement groups free space again
+    #[arg(long, conflicts_with_all = ["lost", "accept_loss"])]
+    resume: bool,
 }
 
-/// Returns the definition of `stria cluster read-only`.
-#[must_use]
-pub fn read_only_command() -> Command {
-    let about = "Serve reads on this host without a quorum; objects and credentials may be stale";
-    with_server_options(Command::new("read-only").about(about))
-        .arg(arg!(<MODE> "Whether to serve them").value_parser(["on", "off"]))
-}
-
-/// Runs `stria cluster read-only`, and returns its output.
-///
-/// # Errors
-/// If the server is unreachable or has its quorums.
-pub fn set_read_only(config: &Target, flags: &ArgMatches) -> Outcome<String> {
-    let mode = flags.get_one::<String>("MODE").expect("it is required");
-    request(config, "POST", &format!("/read-only/{mode}"))
-}
-
-fn request(config: &Target, method: &str, path: &str) -> Outcome<String> {
-    match config.admin()?.request_signed(method, path, &config.credentials()?.credentials)? {
-        (200..300, body) => Ok(body),
-        (_, reason) => Err(reason.trim_end().into()),
+pub fn run(args: RecoverArgs, config: &Target) -> Outcome {
+    if args.resume {
+        return admin::change(config, "/cluster/recover/resume");
     }
-}
-
-/// Runs the subcommand, and returns its output.
-///
-/// # Errors
-/// If the recovery is refused or fails.
-pub fn run(config: &Target, flags: &ArgMatches) -> Outcome<String> {
-    let request = |method, path: &str| request(config, method, path);
-    if flags.get_flag("resume") {
-        return request("POST", "/cluster/recover/resume");
-    }
-    let (commits, stopped) = (flags.get_flag("accept-loss"), stopped_nodes(config)?);
+    let request = |method, path: &str| admin::send(config, method, path);
+    let (commits, stopped) = (args.accept_loss, stopped_nodes(config)?);
     let names = match stopped.is_empty() {
         true => serde_json::from_str::<ClusterStatus>(&request("GET", "/cluster/status")?)?.names(),
         false => stored_names(&stopped),
     };
-    let find_all =
-        |given: ValuesRef<'_, String>| given.map(|text| names.find(text)).collect::<Result<_, _>>();
-    let lost: Option<Vec<NodeId>> = flags.get_many("lost").map(find_all).transpose()?;
+    let find_all = |given: Vec<String>| given.iter().map(|text| names.find(text)).collect::<Result<_, _>>();
+    let lost: Option<Vec<NodeId>> = args.lost.map(find_all).transpose()?;
     let report = if stopped.is_empty() {
         let path = format!("/cluster/recover?lost={}", join(lost.iter().flatten(), "%2C"));
         serde_json::from_str(&request(if commits { "POST" } else { "GET" }, &path)?)?
     } else {
         reset_voters(config, &stopped, lost, commits)?
     };
-    Ok(if flags.get_flag("json") {
-        format!("{:#}", serde_json::json!(report))
-    } else {
-        render(&report, &names, !stopped.is_empty())
-    })
+    Ok(Report::new(render(&report, &names, !stopped.is_empty()), &report))
 }
 
 fn join(items: impl IntoIterator<Item = impl ToString>, separator: &str) -> String {

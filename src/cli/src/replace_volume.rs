@@ -6,6 +6,8 @@
 
 use std::{collections::BTreeMap, path::PathBuf};
 
+use clap::Args;
+use serde_json::json;
 use stria_base::{CoreId, VolumeId, ids::pg_in_bucket};
 use stria_config::Config;
 use stria_datadir::{
@@ -22,10 +24,43 @@ use crate::{
     error::OfflineError,
     offline,
     offline::{name_of, on_core, open_disks},
+    output::{Outcome, Report},
+    target::Target,
 };
 
 /// Maximum number of objects that are listed by name; further ones are only counted.
 const NAMED_MAX: usize = 100;
+
+#[derive(Args)]
+pub struct ReplaceArgs {
+    /// Volume number, as shown in error messages and in the file name
+    number: u16,
+    /// Accept the data loss and replace the volume with an empty one
+    #[arg(long)]
+    accept_loss: bool,
+}
+
+pub fn run(ReplaceArgs { number, accept_loss }: ReplaceArgs, target: &Target) -> Outcome {
+    let Some(loss) = replace_volume(target, number, accept_loss)? else {
+        let text = format!("volume {number} is readable, so nothing is lost");
+        return Ok(Report::new(text, json!({"volume": number, "is_readable": true})));
+    };
+    let buckets = loss.buckets.iter().map(
+        |(name, lost, pgs, left)| json!({"name": name, "lost_pgs": lost, "pgs": pgs, "objects_left": left}),
+    );
+    let json = json!({
+        "volume": number,
+        "is_readable": false,
+        "path": loss.path.display().to_string(),
+        "error": loss.why,
+        "lost_pgs": loss.pgs,
+        "buckets": Vec::from_iter(buckets),
+        "lost_body_count": loss.bodies_count,
+        "lost_bodies": loss.bodies,
+        "replaced_by": loss.replaced_by,
+    });
+    Ok(Report::lines(lines(number, &loss), json).with_problem(loss.replaced_by.is_none()))
+}
 
 /// The data lost with a volume, as far as the other volumes reveal it.
 #[derive(Debug, Default)]

@@ -2,40 +2,44 @@
 
 use std::time::Duration;
 
-use clap::{ArgMatches, Command, arg, value_parser};
+use clap::Args;
 use stria_api::operations::BucketSharding;
 use stria_base::reshard::ReshardPhase;
 
-use super::{cluster_operations::encoded, offline::Progress, switch, with_server_options};
+use crate::{admin, offline::Progress, output::Outcome, target::Target};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Returns the command `stria bucket reshard`.
-pub(super) fn command() -> Command {
-    let about = "Spread a bucket over more placement groups, so that it can use more cores. Writes to the bucket get 503 meanwhile";
-    with_server_options(Command::new("reshard").about(about))
-        .arg(arg!(<BUCKET> "Name of the bucket"))
-        .arg(
-            arg!(--pgs <N> "New number of PGs, a power of two [default: twice as many]")
-                .value_parser(value_parser!(u16)),
-        )
-        .arg(switch("cancel", "Stop copying, and keep the old number of PGs").conflicts_with("pgs"))
-        .arg(
-            switch("status", "Show the bucket's PGs and any progress, and change nothing")
-                .conflicts_with_all(["pgs", "cancel"]),
-        )
-        .arg(switch("no-wait", "Return at once; the work continues in the background"))
-        .arg(switch("json", "Print JSON"))
+#[derive(Args)]
+pub struct ReshardArgs {
+    /// Name of the bucket
+    bucket: String,
+    /// New number of PGs, a power of two [default: twice as many]
+    #[arg(long, value_name = "N")]
+    pgs: Option<u16>,
+    /// Stop copying, and keep the old number of PGs
+    #[arg(long, conflicts_with = "pgs")]
+    cancel: bool,
+    /// Show the bucket's PGs and any progress, and change nothing
+    #[arg(long, conflicts_with_all = ["pgs", "cancel"])]
+    status: bool,
+    /// Return at once; the work continues in the background
+    #[arg(long)]
+    no_wait: bool,
 }
 
-/// Returns the admin route of the bucket in `flags`, and the query of the change, if there is one.
-#[must_use]
-pub fn route(flags: &ArgMatches) -> (String, Option<String>) {
-    let query = format!("pgs={}&cancel={}", encoded(flags, "pgs"), flags.get_flag("cancel"));
-    (
-        format!("/cluster/reshard/{}", encoded(flags, "BUCKET")),
-        Some(query).filter(|_| !flags.get_flag("status")),
-    )
+pub fn run(args: ReshardArgs, target: &Target) -> Outcome {
+    let route = format!("/cluster/reshard/{}", admin::escape(&args.bucket));
+    if !args.status {
+        admin::change(
+            target,
+            &format!("{route}?pgs={}&cancel={}", admin::escape_flag(args.pgs), args.cancel),
+        )?;
+        if !args.no_wait {
+            wait(|| admin::read_json(target, &route))?;
+        }
+    }
+    admin::rendered(&admin::read_page(target, &route)?, render)
 }
 
 /// Polls the state of a bucket with `read` until its resharding has ended, and shows the progress.
@@ -43,7 +47,7 @@ pub fn route(flags: &ArgMatches) -> (String, Option<String>) {
 /// # Errors
 /// Those of `read`.
 #[expect(clippy::disallowed_methods, reason = "a command-line tool may block")]
-pub fn wait(read: impl Fn() -> Result<BucketSharding, String>) -> Result<(), String> {
+fn wait(read: impl Fn() -> Outcome<BucketSharding>) -> Outcome<()> {
     for (phase, label) in [(ReshardPhase::Copying, "copying PGs"), (ReshardPhase::Cleaning, "cleaning PGs")] {
         let (mut bar, mut total) = (Progress::new(label, 0), 0);
         while let Some(status) = Some(read()?).filter(|status| status.phase == phase) {

@@ -2,12 +2,11 @@
 
 use std::{collections::BTreeMap, io, os::fd::AsFd};
 
-use clap::{ArgMatches, Command, arg, value_parser};
+use clap::Args;
 use rustix::process::{self, DumpableBehavior, Resource, Rlimit};
 use seccompiler::{
     BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter, SeccompRule,
 };
-use stria_config::WORKER_COMMAND;
 
 /// The niceness of a worker, so that queries take CPU time from the data cores only sparingly.
 const NICENESS: i32 = 10;
@@ -40,28 +39,27 @@ const ALLOWED_CALLS: [libc::c_long; 24] = [
     libc::SYS_exit_group,
 ];
 
-pub(super) fn command() -> Command {
-    Command::new(WORKER_COMMAND)
-        .about("Run one S3 Select query for the server, whose socket is the standard input")
-        .hide(true)
-        .arg(arg!(<MEMORY> "Memory limit in bytes").value_parser(value_parser!(u64)))
-        .arg(arg!(<CPU> "CPU time limit in seconds").value_parser(value_parser!(u64)))
+#[derive(Args)]
+pub struct WorkerArgs {
+    /// Memory limit in bytes
+    memory: u64,
+    /// CPU time limit in seconds
+    cpu: u64,
 }
 
 /// Restricts this process, and then runs the query that the server sends.
 ///
 /// # Errors
 /// If a limit cannot be set, or the server has closed the socket.
-pub fn run(flags: &ArgMatches) -> io::Result<()> {
-    let number = |name| *flags.get_one::<u64>(name).expect("clap demands it");
+pub fn run(args: &WorkerArgs) -> io::Result<()> {
     let socket = io::stdin().as_fd().try_clone_to_owned()?;
     // A core dump would contain decrypted data.
     process::set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
     // This fails only if the server already has a lower priority.
     let _ = process::setpriority_process(None, NICENESS);
     let limits = [
-        (Resource::Data, number("MEMORY")),
-        (Resource::Cpu, number("CPU")),
+        (Resource::Data, args.memory),
+        (Resource::Cpu, args.cpu),
         (Resource::Core, 0),
         (Resource::Fsize, 0),
         (Resource::Nofile, 0),

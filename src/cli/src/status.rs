@@ -1,10 +1,8 @@
-//! `stria status` and `stria bucket list`: the state of the whole store on one screen.
+//! `stria status`: the state of the whole store on one screen.
 
-use std::{fmt, process::ExitCode};
+use std::fmt;
 
-use clap::{ArgMatches, Command};
 use serde::Serialize;
-use serde_json::json;
 use stria_api::{
     cluster::ClusterStatus,
     drives::{DriveState, DriveStatus},
@@ -13,7 +11,11 @@ use stria_api::{
 };
 use stria_base::units::print_size;
 
-use crate::{cluster, switch, table::Table, target::Target, with_server_options};
+use crate::{
+    cluster,
+    output::{Outcome, Report},
+    target::Target,
+};
 
 /// Something that needs an operator.
 #[derive(Serialize)]
@@ -52,36 +54,11 @@ struct StoreStatus {
     problems: Vec<Problem>,
 }
 
-pub(super) fn command() -> Command {
-    let about = "Show health, usable space, and what needs attention. Exit codes: 0 nothing does; 1 failed; 3 something does";
-    with_server_options(Command::new("status").about(about)).arg(switch("json", "Print JSON"))
-}
-
-pub(super) fn list_buckets_command() -> Command {
-    with_server_options(Command::new("list").about("List the buckets with their sizes and quotas"))
-        .arg(switch("json", "Print JSON"))
-}
-
-pub(super) fn list_buckets(target: &Target, flags: &ArgMatches) -> Result<String, String> {
-    let usage = target.admin()?.call::<GetUsage>(&[]).map_err(|error| error.to_string())?;
-    let mut table = Table::new("buckets", &["name", "objects", "bytes", "quota objects", "quota bytes"]);
-    for it in usage.buckets {
-        table.push(vec![
-            json!(it.name),
-            json!(it.objects),
-            json!(it.bytes),
-            json!(it.quota.objects),
-            json!(it.quota.bytes),
-        ]);
-    }
-    Ok(if flags.get_flag("json") { format!("{:#}", table.to_json()) } else { table.to_text() })
-}
-
-pub(super) fn run(target: &Target, flags: &ArgMatches) -> Result<(String, ExitCode), String> {
+pub(super) fn run(target: &Target) -> Outcome {
     let admin = target.admin()?;
-    let health = admin.call::<GetHealth>(&[]).map_err(|error| error.to_string())?;
+    let health = admin.call::<GetHealth>(&[])?;
     let serves = health.details.is_some();
-    let usage = serves.then(|| admin.call::<GetUsage>(&[])).transpose().map_err(|error| error.to_string())?;
+    let usage = serves.then(|| admin.call::<GetUsage>(&[])).transpose()?;
     // A server with one directory has neither of these.
     let cluster = admin.call::<GetClusterStatus>(&[]).ok();
     let drives = admin.call::<ListDrives>(&[]).unwrap_or_default();
@@ -117,12 +94,7 @@ pub(super) fn run(target: &Target, flags: &ArgMatches) -> Result<(String, ExitCo
         version: health.version,
         problems,
     };
-    let text = if flags.get_flag("json") {
-        format!("{:#}", json!(status))
-    } else {
-        render(&status, cluster.as_ref())
-    };
-    Ok((text, ExitCode::from(if status.problems.is_empty() { 0 } else { 3 })))
+    Ok(Report::new(render(&status, cluster.as_ref()), &status).with_problem(!status.problems.is_empty()))
 }
 
 fn describe(job: &JobSummary) -> String {

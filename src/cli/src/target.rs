@@ -19,7 +19,7 @@ use std::{
     time::Duration,
 };
 
-use clap::{Arg, ArgAction, ArgMatches, Command};
+use clap::ArgMatches;
 use stria_api::{
     client::AdminClient,
     drives::{DriveState, DriveStatus},
@@ -35,47 +35,6 @@ use stria_datadir::{DataDir, DataDirError, read_credentials};
 
 const ENDPOINT_VARIABLE: &str = "AWS_ENDPOINT_URL";
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
-/// The options of the server that select it.
-const SELECTORS: [&str; 3] = ["data", "drive", "admin-listen"];
-
-/// Returns the flags that name a server by its URL, and a user.
-pub(super) fn client_flags() -> [Arg; 3] {
-    [
-        (
-            "endpoint",
-            "URL",
-            "URL of the server's S3 port [default: the local server] [env: AWS_ENDPOINT_URL]",
-        ),
-        (
-            "access-key",
-            "KEY",
-            "Sign requests with this access key [default: root's] [env: AWS_ACCESS_KEY_ID]",
-        ),
-        ("secret-key", "SECRET", "Its secret [env: AWS_SECRET_ACCESS_KEY]"),
-    ]
-    .map(|(name, value, help)| Arg::new(name).long(name).value_name(value).help(help))
-}
-
-/// Returns all flags that [`Target::new`] reads, with `--endpoint` first.
-pub(super) fn flags() -> [Arg; 7] {
-    let flag = |name: &'static str, value, help| Arg::new(name).long(name).value_name(value).help(help);
-    let [endpoint, access_key, secret_key] = client_flags();
-    [
-        endpoint,
-        access_key,
-        secret_key,
-        flag("data", "DIR", "Use the local server with this data directory or drive [env: STRIA_DATA]"),
-        flag("config", "FILE", "Use the server of this configuration file [env: STRIA_CONFIG]"),
-        flag("admin-listen", "HOST:PORT", "Use the server with this admin port [env: STRIA_ADMIN_LISTEN]"),
-        flag("drive", "DIR", "Like --data").action(ArgAction::Append).hide(true),
-    ]
-}
-
-/// Adds [`flags`] and `--json` to a command and to its subcommands.
-pub(super) fn with_flags(command: Command) -> Command {
-    let shared = flags().into_iter().chain([super::switch("json", "Print JSON")]);
-    command.args(shared.map(|flag| flag.global(true).help_heading("Server")))
-}
 
 /// Credentials, and where they came from.
 pub(super) struct Signing {
@@ -132,26 +91,8 @@ pub(super) fn variable(name: &str) -> Option<String> {
 }
 
 impl Target {
-    /// Reads the flags of a command that has [`flags`].
-    ///
-    /// # Errors
-    /// If an option is invalid.
-    pub fn new(flags: &ArgMatches) -> Result<Self, String> {
-        Ok(Self::of(
-            stria_config::load_selected(flags, &SELECTORS).map_err(|error| error.to_string())?,
-            flags,
-        ))
-    }
-
-    /// Reads the flags of a command that has all options of the server.
-    ///
-    /// # Errors
-    /// If an option is invalid.
-    pub fn with_options(flags: &ArgMatches) -> Result<Self, String> {
-        Ok(Self::of(stria_config::load(flags).map_err(|error| error.to_string())?, flags))
-    }
-
-    fn of(config: Config, flags: &ArgMatches) -> Self {
+    /// Combines the options with the other [flags](crate::flags::TargetFlags) of a command.
+    pub fn new(config: Config, flags: &ArgMatches) -> Self {
         let flag = |name: &str| flags.try_get_one::<String>(name).ok().flatten().cloned();
         let is_store_named =
             ["data", "drive", "config", "root-access-key"].iter().any(|it| flag(it).is_some());

@@ -8,12 +8,11 @@
 
 use std::{
     io::IsTerminal,
-    process::ExitCode,
     sync::{Mutex, mpsc::sync_channel},
     time::{Duration, SystemTime},
 };
 
-use clap::{ArgMatches, Args, Command, FromArgMatches};
+use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 use stria_api::{
@@ -24,7 +23,10 @@ use stria_base::date::{parse_http, parse_iso};
 use stria_client::listing::{Bucket, ListedVersion};
 use stria_client::{Request, RequestError, S3Client, retry::Transient};
 
-use crate::target::{self, Target};
+use crate::{
+    output::{Format, Outcome, Report},
+    target::Target,
+};
 
 const CONCURRENCY: usize = 16;
 /// The most failures that the report names.
@@ -32,8 +34,12 @@ const FAILURES_MAX: usize = 100;
 /// The time that the copy of the largest object may take.
 const COPY_TIMEOUT: Duration = Duration::from_secs(86_400);
 
+const NOTES: &str = "It only adds versions and delete markers, so it can itself be undone. Run it again to resume it.\n\
+    Exit codes: 0 complete; 1 failed; 3 some keys were not rolled back.";
+
 #[derive(Args)]
-struct UndoArgs {
+#[command(after_help = NOTES)]
+pub struct UndoArgs {
     /// Name of a bucket whose versioning is enabled
     bucket: String,
     /// The time, such as 2026-03-01T12:00:00Z, or how long ago it was, such as 90m
@@ -83,21 +89,15 @@ fn parse_time(text: &str) -> Result<u64, &'static str> {
     time.ok_or("use a time in the past with its zone, such as 2026-03-01T12:00:00Z, or an age such as 90m")
 }
 
-pub(super) fn command() -> Command {
-    let after = "It only adds versions and delete markers, so it can itself be undone. Run it again to resume it.\n\
-        Exit codes: 0 complete; 1 failed; 3 some keys were not rolled back.";
-    let command = UndoArgs::augment_args(Command::new("undo"));
-    target::with_flags(command.about("Roll a versioned bucket back to an earlier time").after_help(after))
-}
-
-pub(super) fn run(flags: &ArgMatches) -> Result<ExitCode, String> {
-    let args = UndoArgs::from_arg_matches(flags).map_err(|error| error.to_string())?;
-    let (server, is_json) = (Target::new(flags)?.s3(CONCURRENCY + 1)?, flags.get_flag("json"));
+pub fn run(args: UndoArgs, target: &Target, format: Format) -> Outcome {
+    let server = target.s3(CONCURRENCY + 1)?;
     let bucket = Bucket { store: &server, name: &args.bucket, is_versioned: true, owner: None };
     let unreadable = |error| format!("cannot read the versioning of {}: {error}", args.bucket);
     let versioning = server.fetch(&bucket.request("GET", "versioning")).map_err(unreadable)?;
     if versioning.xml().map_err(unreadable)?.text_of("Status") != Some("Enabled") {
-        return Err(format!("the versioning of {} is not enabled, so nothing can be undone", args.bucket));
+        return Err(
+            format!("the versioning of {} is not enabled, so nothing can be undone", args.bucket).into()
+        );
     }
     let date = versioning.headers.get("date").and_then(|date| parse_http(date.as_bytes()));
     let started_s = date.unwrap_or_else(now_s);
@@ -109,23 +109,21 @@ pub(super) fn run(flags: &ArgMatches) -> Result<ExitCode, String> {
         // The new versions must be in a later second, so that a rollback to `started_s` omits them.
         std::thread::sleep(Duration::from_secs(1));
     }
-    let report = undo(bucket, &args, args.dry_run && !is_json).map_err(|error| {
+    let report = undo(bucket, &args, args.dry_run && !format.json).map_err(|error| {
         format!("{error}\nhint: to resume, run the command again with --to {}", print_time(args.to))
     })?;
-    if is_json {
-        println!("{:#}", serde_json::json!(report));
-    } else {
-        let UndoReport { to, restored, deleted, unchanged, failed, failures } = &report;
+    let UndoReport { to, restored, deleted, unchanged, failed, failures } = &report;
+    if !format.json {
         failures.iter().for_each(|(key, error)| eprintln!("error: {}: {error}", key.escape_debug()));
-        let verb = if args.dry_run { "Would roll" } else { "Rolled" };
-        println!(
-            "{verb} back to {to}: {restored} restored, {deleted} deleted, {unchanged} unchanged, {failed} failed"
-        );
-        if !args.dry_run && restored + deleted > 0 {
-            println!("To undo that, run the command with --to {}", print_time(started_s));
-        }
     }
-    Ok(ExitCode::from(if report.failed == 0 { 0 } else { 3 }))
+    let verb = if args.dry_run { "Would roll" } else { "Rolled" };
+    let mut text = format!(
+        "{verb} back to {to}: {restored} restored, {deleted} deleted, {unchanged} unchanged, {failed} failed"
+    );
+    if !args.dry_run && restored + deleted > 0 {
+        text += &format!("\nTo undo that, run the command with --to {}", print_time(started_s));
+    }
+    Ok(Report::new(text, &report).with_problem(*failed > 0))
 }
 
 /// Walks the versions of the bucket, and hands each key to a worker. Stops at an outage.

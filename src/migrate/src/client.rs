@@ -16,7 +16,7 @@ pub(crate) fn hint(error: &RequestError) -> &'static str {
         }
         _ if error.is_transient() => "check that the store is up; running the command again resumes it",
         _ if error.is("PermanentRedirect") || error.is("AuthorizationHeaderMalformed") => {
-            "set --from and --from-region to the region of the bucket"
+            "set --from and --remote-region to the region of the bucket"
         }
         RequestError::Refused { status: 401 | 403, .. } => "check the credentials for that store",
         _ => "check the bucket names, and that --from and --endpoint are S3 ports",

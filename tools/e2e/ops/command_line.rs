@@ -1,10 +1,14 @@
-//! Every command finds the server and the credentials in the same way.
+//! Every command finds the server and the credentials in the same way, and follows the same
+//! conventions.
 
 use serde_json::Value;
 
 use crate::{
     s3::tls::FIXTURES,
-    services::{store::Store, webhook::Webhook},
+    services::{
+        store::{ROOT, Store},
+        webhook::Webhook,
+    },
     support::{
         client::*,
         server::{ACCESS_KEY, SECRET_KEY, Topology, metric, stria_command},
@@ -73,7 +77,7 @@ fn every_report_counts_each_object_of_the_store_once() {
     for topology in [Topology::Drive, Topology::Drives, Topology::Hosts] {
         let store = Store::start_in(topology, &["--create-bucket=docs"]);
         (0..40).for_each(|key| drop(store.ok(put(&format!("/docs/{key}"), body(1000, key)))));
-        let status = store.command(crate::services::store::ROOT, "status --json").output().expect("it runs");
+        let status = store.command(ROOT, "status --json").output().expect("it runs");
         let status: Value = serde_json::from_slice(&status.stdout).expect("JSON");
         assert_eq!([&status["objects"], &status["stored_bytes"]], [40, 40_000], "{status}");
         let hosts = store.setup.hosts().len() as u64;
@@ -82,4 +86,69 @@ fn every_report_counts_each_object_of_the_store_once() {
         assert_eq!([&info["objects"]["count"], &info["usage"]["size"]], [40, 40_000], "{info}");
         assert_eq!(info["backend"]["standardSCParity"] == 0, topology == Topology::Drive, "{info}");
     }
+}
+
+#[test]
+fn commands_of_running_and_stopped_stores_print_json() {
+    let mut store = Store::start_in(Topology::Drive, &["--create-bucket=docs"]);
+    store.ok(put("/docs/key", "text"));
+    let data = store.setup.data.display().to_string();
+    assert_eq!(store.json("health")["status"], "ok");
+    assert_eq!(store.json("info")["server"]["usage"]["buckets"][0]["objects"], 1);
+    assert!(
+        store.json("options").as_array().expect("a list").iter().any(|it| it["variable"] == "STRIA_DATA")
+    );
+    let root = format!("--root-access-key {ACCESS_KEY} --root-secret-key {SECRET_KEY}");
+    assert_eq!(store.json(&format!("credentials {root}"))["secret_key"], SECRET_KEY);
+    store.run("ledger add log");
+    assert_eq!(store.json("ledger remove log --yes")["removed"], "log");
+
+    store.stop();
+    let offline = |line: &str| store.json(&format!("{line} --data {data}"));
+    assert_eq!(offline("info")["drives"][0]["store"]["buckets"][0], "docs");
+    assert_eq!(offline("fsck")["drives"][0]["objects"], 1);
+    assert_eq!(offline("rebuild-index --dry-run")["is_dry_run"], true);
+    assert_eq!(offline("replace-volume 0")["is_readable"], true);
+
+    let drives = Store::start_in(Topology::Drives, &[]);
+    assert!(drives.json("cluster pause")["message"].as_str().is_some_and(|it| it.contains("paused")));
+}
+
+#[test]
+fn nothing_is_destroyed_without_confirmation() {
+    let store = Store::start(&["--create-bucket=docs"]);
+    let repository = store.folder.path().join("backups").display().to_string();
+    store.run(&format!("backup add {repository}"));
+    store.run("changes enable docs");
+    store.run("user add ann --can read:docs");
+    let prune = format!("backup prune {repository} --keep 1");
+    for line in [&prune, "changes disable docs", "policy detach can --user ann"] {
+        assert!(store.try_run(ROOT, line).expect_err(line).contains("pass --yes"), "{line}");
+    }
+    store.run("changes follow docs --once");
+    store.run("policy show can --user ann");
+    store.run("policy detach can --user ann --yes");
+}
+
+#[test]
+fn all_commands_name_another_store_in_the_same_way() {
+    let (store, other) = (Store::start(&[]), Store::start(&["--create-bucket=far"]));
+    let url = format!("s3+{}", other.url());
+    let flags = format!("--remote-access-key {ACCESS_KEY} --remote-secret-key {SECRET_KEY}");
+    let variables = [("REMOTE_ACCESS_KEY", ACCESS_KEY), ("REMOTE_SECRET_KEY", SECRET_KEY)];
+    let succeeds = |line: &str, variables: &[(&str, &str)]| {
+        store.command(ROOT, line).envs(variables.iter().copied()).output().expect("it runs").status.success()
+    };
+    for line in [format!("migrate far --from {url}"), format!("backup add {url}/far")] {
+        assert!(store.try_run(ROOT, &line).expect_err(&line).contains("REMOTE_ACCESS_KEY"), "{line}");
+        store.run(&format!("{line} {flags}"));
+        assert!(succeeds(&line, &variables), "{line}");
+    }
+    assert!(succeeds(&format!("remote add far {url}"), &variables));
+    store.run("remote test far");
+
+    // The former variables of a command take precedence.
+    let former = [("BACKUP_ACCESS_KEY_ID", ACCESS_KEY), ("BACKUP_SECRET_ACCESS_KEY", SECRET_KEY)];
+    let list = format!("backup list {}/far", other.url());
+    assert!(succeeds(&list, &[former[0], former[1], ("REMOTE_ACCESS_KEY", "wrong")]));
 }

@@ -88,7 +88,7 @@ fn the_feed_resumes_after_a_kill_without_gaps_or_duplicates() {
     );
     assert_eq!(of_key, ["ObjectCreated:Put 07", "ObjectRemoved:Delete 07"]);
     store.send(get("/docs?changes&from=nonsense")).expect(400);
-    store.run("changes disable docs");
+    store.run("changes disable docs --yes");
     store.send(get("/docs?changes&from=oldest")).expect(409);
 }
 

@@ -45,7 +45,7 @@ pub enum BackupHoldError {
     VolumeMissing,
     /// Rows of this node reference erasure-coded bodies, whose fragments are on other nodes.
     #[error(
-        "this node has erasure-coded objects, but only one fragment of each\nhint: back up the whole cluster with `stria backup create`"
+        "this node has erasure-coded objects, but only one fragment of each\nhint: back up the whole cluster with `stria backup add`"
     )]
     CodedBodies,
     /// The hold expired, because the backup did not renew it or writes needed the space.

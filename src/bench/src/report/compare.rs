@@ -5,6 +5,8 @@
 
 use std::collections::BTreeSet;
 
+use serde::Serialize;
+
 use super::{ReportError, format, table::Table};
 use crate::{Measurement, Workload, median};
 
@@ -18,7 +20,8 @@ pub struct Tolerance {
 }
 
 /// A number by which runs are compared.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
 pub(super) enum Metric {
     Throughput,
     P50,
@@ -134,7 +137,7 @@ fn differences(baseline: &Workload, current: &Workload) -> Vec<String> {
     names.into_iter().filter_map(describe).collect()
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Serialize)]
 struct Change {
     metric: Metric,
     before: f64,
@@ -144,7 +147,7 @@ struct Change {
 }
 
 /// The changes of all metrics that both sides have.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize)]
 pub struct Comparison(Vec<Change>);
 
 impl Comparison {

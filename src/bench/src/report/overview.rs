@@ -54,6 +54,27 @@ impl<'a> Overview<'a> {
         tables.chain(findings.into_iter().flatten()).collect::<Vec<_>>().join("\n")
     }
 
+    /// Returns the medians of each layout, workload and system as JSON objects.
+    #[must_use]
+    pub fn medians(&self) -> Vec<serde_json::Value> {
+        let cells = self.layouts.iter().flat_map(Matrix::cells);
+        let medians = cells.map(|(workload, label, runs)| {
+            serde_json::json!({
+                "layout": runs.first().map(|run| &run.layout),
+                "workload": workload,
+                "label": label,
+                "runs": runs.len(),
+                "per_second": Metric::Throughput.median(&runs),
+                "bytes_per_second": median(runs.iter().map(|run| run.total.bytes_per_second)),
+                "p50_us": Metric::P50.median(&runs),
+                "p99_us": Metric::P99.median(&runs),
+                "server_cpu_us": Metric::ServerCpu.median(&runs),
+                "errors": runs.iter().map(|run| run.error_count()).sum::<u64>(),
+            })
+        });
+        medians.collect()
+    }
+
     /// Returns a bar chart for each layout and metric. From the second layout on, the file names
     /// have its number.
     #[must_use]

@@ -13,9 +13,11 @@ mod selection;
 use std::{
     fs, io,
     path::{Path, PathBuf},
+    process::ExitCode,
     time::{Duration, Instant},
 };
 
+use clap::Args;
 use stria_api::client::AdminError;
 use stria_base::units::print_size;
 use stria_datadir::{
@@ -29,12 +31,50 @@ use stria_engine::keys;
 use stria_store::{BackupHoldError, VolumeImage, replay};
 
 use self::{copier::Copier, lease::Lease};
-use crate::target::Target;
 use crate::{
     error::OfflineError,
+    flags::{StoreFlags, parse_rate},
     info,
     offline::{on_core, open_disks},
+    output::{Format, Outcome, Report},
+    target::Target,
 };
+
+#[derive(Args)]
+#[command(subcommand_negates_reqs = true, args_conflicts_with_subcommands = true)]
+pub struct BackupArgs {
+    #[command(subcommand)]
+    verb: Option<repository::RepositoryVerb>,
+    /// Destination directory, with a / as in ./copy; must be new or empty
+    #[arg(required = true)]
+    folder: Option<String>,
+    /// Maximum bytes read per second, such as 100M
+    #[arg(long, value_name = "SIZE")]
+    rate: Option<String>,
+    #[command(flatten)]
+    format: Format,
+    #[command(flatten)]
+    store: StoreFlags,
+}
+
+pub fn run(args: BackupArgs) -> Outcome<ExitCode> {
+    if let Some(verb) = args.verb {
+        return Ok(args.format.print(verb.run()?));
+    }
+    let (target, folder) = (args.store.target()?, args.folder.unwrap_or_default());
+    // A mistyped subcommand must not copy the store and its keys into the working directory.
+    if !folder.contains('/') {
+        let hint =
+            format!("use add, list, verify or prune; to copy the store to a directory, write ./{folder}");
+        return Err(format!("unknown subcommand '{folder}'\nhint: {hint}").into());
+    }
+    if folder.contains("://") {
+        let problem = "is a URL, but this form of the command copies to a local directory";
+        return Err(format!("'{folder}' {problem}\nhint: use `stria backup add`").into());
+    }
+    let done = backup(&target, folder.as_ref(), args.rate.as_deref().map(parse_rate).transpose()?)?;
+    Ok(args.format.print(Report::lines(done.lines(), done.to_json()).with_problem(!done.is_complete())))
+}
 
 /// Files that are not copied verbatim. The lock belongs to the running server, the backup gets its
 /// own store.json, and a backup is not a cluster node.
@@ -53,7 +93,7 @@ pub enum BackupError {
     Refused(String),
     /// The options name several drives.
     #[error(
-        "a backup to a directory copies one drive\nhint: use `stria backup create` for the whole store, or set --data to one drive"
+        "a backup to a directory copies one drive\nhint: use `stria backup add` for the whole store, or set --data to one drive"
     )]
     SeveralDrives,
     /// The destination is not empty.

@@ -1,142 +1,188 @@
-//! `stria backup create`, `list`, `verify` and `prune`, and `stria restore`: backups of a whole
+//! `stria backup add`, `list`, `verify` and `prune`, and `stria restore`: backups of a whole
 //! store or cluster in a repository. The crate `stria-backup` does the work.
 
-use std::{fmt::Write, process::ExitCode};
+use std::fmt::Write;
 
-use clap::{Arg, ArgMatches, Command, arg, value_parser};
+use clap::{Args, Subcommand, value_parser};
 use serde_json::{Value, json};
 use stria_backup::{
-    BackupError, CreateOptions, Endpoint, KeyHolder, Manifest, Outcome, Repository, Storage, TransferOptions,
+    BackupError, CreateOptions, Endpoint, KeyHolder, Manifest, Outcome as Transferred, Repository, Storage,
+    TransferOptions,
 };
-use stria_base::{Credentials, Secret, units::print_size};
-use stria_client::{REQUEST_TIMEOUT, S3Client, agent::agent};
+use stria_base::units::print_size;
 use stria_sse::RootKeys;
 
-use super::selection;
-use crate::{switch, table::Table, target, target::Target};
+use super::selection::{self, SelectionArgs};
+use crate::{
+    flags::{Confirmation, S3Flags, parse_rate},
+    other_store::{BACKUP_VARIABLES, RemoteStore},
+    output::{Outcome, Report},
+    table::Table,
+    target::Target,
+};
 
 /// The number of idle connections that are kept, which covers any `--jobs`.
 const CONNECTIONS_MAX: usize = 256;
-/// The exit code of a command that has run to its end, but has left objects out.
-const EXIT_INCOMPLETE: u8 = 3;
 
-fn with_repository(name: &'static str, about: &'static str) -> Command {
-    let variables = "An S3 repository takes its credentials from the variables BACKUP_ACCESS_KEY_ID, BACKUP_SECRET_ACCESS_KEY and BACKUP_SESSION_TOKEN, and its region from BACKUP_REGION [default: us-east-1].";
-    Command::new(name)
-        .about(about)
-        .after_help(variables)
-        .arg(arg!(<REPOSITORY> "A directory, or s3+https://HOST/BUCKET[/PREFIX]"))
-        .arg(switch("json", "Print JSON"))
+#[derive(Subcommand)]
+pub enum RepositoryVerb {
+    /// Back up a running store or cluster into an encrypted repository, copying only what it lacks.
+    /// Exit codes: 0 complete; 1 failed; 3 some objects were unreadable
+    #[command(alias = "create")]
+    Add {
+        #[command(flatten)]
+        location: Location,
+        /// Copy everything, and share no data with earlier backups
+        #[arg(long)]
+        full: bool,
+        /// Leave the data in cold tiers out; the backup then depends on them
+        #[arg(long)]
+        tier_pointers: bool,
+        #[command(flatten)]
+        transfer: TransferArgs,
+        #[command(flatten)]
+        server: S3Flags,
+    },
+    /// List the backups in a repository
+    List(Location),
+    /// Read a whole backup and verify its checksums; with keys, authenticate it too. Exit codes: 0
+    /// intact; 1 failed; 3 objects are damaged or missing
+    Verify(VerifyArgs),
+    /// Delete old backups, and the data that only they need
+    Prune {
+        #[command(flatten)]
+        location: Location,
+        /// Keep this many complete backups, and all newer ones
+        #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
+        keep: u32,
+        /// Also count backups that lack unreadable objects
+        #[arg(long)]
+        accept_loss: bool,
+        #[command(flatten)]
+        confirmation: Confirmation,
+    },
 }
 
-fn transfer_flags() -> [Arg; 3] {
-    [
-        arg!(--jobs <N> "Work on this many placement groups at once")
-            .value_parser(value_parser!(u8).range(1..))
-            .default_value("8"),
-        arg!(--rate <SIZE> "Maximum bytes per second, such as 100M"),
-        switch("quiet", "Show no progress"),
-    ]
+#[derive(Args)]
+pub struct Location {
+    /// A directory, or s3+https://HOST/BUCKET[/PREFIX]
+    repository: String,
+    #[command(flatten)]
+    store: RemoteStore,
 }
 
-fn backup_flag() -> Arg {
-    arg!(--backup <ID> "The backup, as `stria backup list` shows it [default: the newest]")
+#[derive(Args)]
+pub struct TransferArgs {
+    /// Work on this many placement groups at once
+    #[arg(long, value_name = "N", default_value = "8", value_parser = value_parser!(u8).range(1..))]
+    jobs: u8,
+    /// Maximum bytes per second, such as 100M
+    #[arg(long, value_name = "SIZE")]
+    rate: Option<String>,
+    /// Show no progress
+    #[arg(long)]
+    quiet: bool,
 }
 
-/// Returns the subcommands of `stria backup`.
-#[must_use]
-pub fn commands() -> [Command; 4] {
-    let create = "Back up a running store or cluster into an encrypted repository, copying only what it lacks. Exit codes: 0 complete; 1 failed; 3 some objects were unreadable";
-    let verify = "Read a whole backup and verify its checksums; with keys, authenticate it too. Exit codes: 0 intact; 1 failed; 3 objects are damaged or missing";
-    [
-        with_repository("create", create)
-            .arg(switch("full", "Copy everything, and share no data with earlier backups"))
-            .arg(switch("tier-pointers", "Leave the data in cold tiers out; the backup then depends on them"))
-            .args(transfer_flags())
-            .args(target::flags()),
-        with_repository("list", "List the backups in a repository"),
-        with_repository("verify", verify)
-            .arg(backup_flag())
-            .arg(arg!(--"encryption-keys" <FILE> "Authenticate the backup with these root keys"))
-            .arg(
-                switch(
-                    "online",
-                    "Authenticate the backup through the running store, which also checks tiers",
-                )
-                .conflicts_with("encryption-keys"),
-            )
-            .args(transfer_flags())
-            .args(target::flags()),
-        with_repository("prune", "Delete old backups, and the data that only they need")
-            .arg(
-                arg!(--keep <N> "Keep this many complete backups, and all newer ones")
-                    .required(true)
-                    .value_parser(value_parser!(u32).range(1..)),
-            )
-            .arg(switch("accept-loss", "Also count backups that lack unreadable objects")),
-    ]
+#[derive(Args)]
+pub struct VerifyArgs {
+    #[command(flatten)]
+    location: Location,
+    /// The backup, as `stria backup list` shows it [default: the newest]
+    #[arg(long, value_name = "ID")]
+    backup: Option<String>,
+    /// Authenticate the backup with these root keys
+    #[arg(long, value_name = "FILE")]
+    encryption_keys: Option<String>,
+    /// Authenticate the backup through the running store, which also checks tiers
+    #[arg(long, conflicts_with = "encryption_keys")]
+    online: bool,
+    #[command(flatten)]
+    transfer: TransferArgs,
+    #[command(flatten)]
+    server: S3Flags,
 }
 
-/// Returns the definition of `stria restore`.
-#[must_use]
-pub fn restore_command() -> Command {
-    let about = "Restore a backup of `stria backup create` into a new store, or one bucket of it into any store. Exit codes: 0 complete; 1 failed, and may be run again; 3 objects were left out";
-    with_repository("restore", about)
-        .arg(backup_flag())
-        .arg(switch("accept-loss", "Leave out damaged objects, and restore even without older root keys"))
-        .args(selection::flags())
-        .args(transfer_flags())
-        .args(target::flags())
+#[derive(Args)]
+pub struct RestoreArgs {
+    #[command(flatten)]
+    location: Location,
+    /// The backup, as `stria backup list` shows it [default: the newest]
+    #[arg(long, value_name = "ID")]
+    backup: Option<String>,
+    /// Leave out damaged objects, and restore even without older root keys
+    #[arg(long)]
+    accept_loss: bool,
+    #[command(flatten)]
+    selection: SelectionArgs,
+    #[command(flatten)]
+    transfer: TransferArgs,
 }
 
-/// Runs one of these commands. Returns its output and its exit code.
-///
-/// # Errors
-/// If the arguments are invalid or the command fails.
-pub fn run(verb: &str, flags: &ArgMatches) -> Result<(String, ExitCode), BackupError> {
-    let repository = &Repository(storage(flags.get_one::<String>("REPOSITORY").map_or("", |it| it))?);
-    let chosen = || repository.find(flags.get_one::<String>("backup").map(String::as_str));
-    let output =
-        |document: Value, text: String| if flags.get_flag("json") { format!("{document:#}") } else { text };
-    let outcome = match verb {
-        "create" => {
-            let options = CreateOptions {
-                is_full: flags.get_flag("full"),
-                keeps_tier_pointers: flags.get_flag("tier-pointers"),
-                transfer: transfer_options(flags)?,
-            };
-            stria_backup::create(&server(flags)?, repository, options)?
-        }
-        "verify" => verify(repository, chosen()?, flags)?,
-        "restore" if flags.contains_id("bucket") => {
-            let (wanted, options) = (selection::parse(flags)?, transfer_options(flags)?);
-            let done =
-                stria_backup::restore_objects(&server(flags)?, repository, chosen()?, &wanted, options);
-            let (document, text, is_complete) = selection::report(&wanted, &done.map_err(advise)?);
-            return Ok((output(document, text), exit_code(is_complete)));
-        }
-        "restore" => {
-            let (accepts_loss, options) = (flags.get_flag("accept-loss"), transfer_options(flags)?);
-            stria_backup::restore(&server(flags)?, repository, chosen()?, accepts_loss, options)
-                .map_err(advise)?
-        }
-        "prune" => {
-            let keep = flags.get_one::<u32>("keep").map_or(usize::MAX, |keep| *keep as usize);
-            let pruned = repository.prune(keep, flags.get_flag("accept-loss"))?;
-            for id in &pruned.incomplete {
-                eprintln!("warning: backup {id} is incomplete, and does not count towards --keep");
+/// The work that a report describes.
+#[derive(Clone, Copy, PartialEq)]
+enum Work {
+    Backup,
+    Verification { is_authenticated: bool },
+    Restore,
+}
+
+impl RepositoryVerb {
+    pub fn run(self) -> Outcome {
+        match self {
+            Self::Add { location, full, tier_pointers, transfer, server } => {
+                let repository = location.open()?;
+                let options = CreateOptions {
+                    is_full: full,
+                    keeps_tier_pointers: tier_pointers,
+                    transfer: transfer.options()?,
+                };
+                Ok(report(
+                    Work::Backup,
+                    &stria_backup::create(&endpoint(&server.target()?)?, &repository, options)?,
+                ))
             }
-            let text = format!("deleted {} backups and {} packs", pruned.backups.len(), pruned.packs);
-            return Ok((output(json!(pruned), text), ExitCode::SUCCESS));
+            Self::List(location) => {
+                let table = list(&location.open()?)?;
+                Ok(Report::new(table.to_text(), json!({ "backups": table.to_json() })))
+            }
+            Self::Verify(args) => {
+                let is_authenticated = args.online || args.encryption_keys.is_some();
+                Ok(report(Work::Verification { is_authenticated }, &verify(args)?))
+            }
+            Self::Prune { location, keep, accept_loss, confirmation } => {
+                let repository = location.open()?;
+                confirmation
+                    .ask(&format!("This deletes the backups that precede the last {keep} complete ones"))?;
+                let pruned = repository.prune(keep as usize, accept_loss)?;
+                for id in &pruned.incomplete {
+                    eprintln!("warning: backup {id} is incomplete, and does not count towards --keep");
+                }
+                Ok(Report::new(
+                    format!("deleted {} backups and {} packs", pruned.backups.len(), pruned.packs),
+                    &pruned,
+                ))
+            }
         }
-        _ => {
-            let table = list(repository)?;
-            return Ok((output(json!({ "backups": table.to_json() }), table.to_text()), ExitCode::SUCCESS));
-        }
+    }
+}
+
+pub fn restore(args: RestoreArgs, target: &Target) -> Outcome {
+    let (repository, options) = (args.location.open()?, args.transfer.options()?);
+    let (wanted, server) = (args.selection.parse(args.accept_loss)?, endpoint(target)?);
+    let manifest = repository.find(args.backup.as_deref())?;
+    let done = match wanted {
+        Some(wanted) => stria_backup::restore_objects(&server, &repository, manifest, &wanted, options)
+            .map(|done| selection::report(&wanted, &done)),
+        None => stria_backup::restore(&server, &repository, manifest, args.accept_loss, options)
+            .map(|done| report(Work::Restore, &done)),
     };
-    let is_authenticated =
-        verb != "verify" || flags.get_flag("online") || flags.contains_id("encryption-keys");
-    let Outcome { manifest, totals, problems, buckets_elsewhere } = &outcome;
+    Ok(done.map_err(advise)?)
+}
+
+fn report(work: Work, outcome: &Transferred) -> Report {
+    let is_authenticated = work != Work::Verification { is_authenticated: false };
+    let Transferred { manifest, totals, problems, buckets_elsewhere } = outcome;
     let document = json!({
         "id": manifest.id,
         "objects": totals.objects,
@@ -149,31 +195,27 @@ pub fn run(verb: &str, flags: &ArgMatches) -> Result<(String, ExitCode), BackupE
         "buckets_elsewhere": buckets_elsewhere,
         "authenticated": is_authenticated,
     });
-    let is_complete = *problems == 0 && manifest.unreadable == 0;
-    let mut text = render(verb, &outcome);
+    let mut text = render(work, outcome);
     if !is_authenticated {
         text += "not verified    its authenticity; --encryption-keys or --online checks that, and names damaged objects\n";
     }
-    Ok((output(document, text), exit_code(is_complete)))
+    Report::new(text, document).with_problem(*problems > 0 || manifest.unreadable > 0)
 }
 
-fn exit_code(is_complete: bool) -> ExitCode {
-    if is_complete { ExitCode::SUCCESS } else { EXIT_INCOMPLETE.into() }
-}
-
-fn verify(repository: &Repository, manifest: Manifest, flags: &ArgMatches) -> Result<Outcome, BackupError> {
-    let options = transfer_options(flags)?;
-    if flags.get_flag("online") {
-        return stria_backup::verify(repository, manifest, KeyHolder::Server(&server(flags)?), options);
+fn verify(args: VerifyArgs) -> Outcome<Transferred> {
+    let repository = &args.location.open()?;
+    let (manifest, options) = (repository.find(args.backup.as_deref())?, args.transfer.options()?);
+    if args.online {
+        let server = endpoint(&args.server.target()?)?;
+        return Ok(stria_backup::verify(repository, manifest, KeyHolder::Server(&server), options)?);
     }
-    let Some(path) = flags.get_one::<String>("encryption-keys") else {
-        return stria_backup::verify_checksums(repository, manifest, options);
+    let Some(path) = &args.encryption_keys else {
+        return Ok(stria_backup::verify_checksums(repository, manifest, options)?);
     };
     let text = std::fs::read_to_string(path).map_err(|error| BackupError::File(path.into(), error))?;
-    let roots = RootKeys::parse(&text).map_err(|line| {
-        BackupError::Invalid(format!("line {line} of {path} is not a key of 64 hex digits"))
-    })?;
-    stria_backup::verify(repository, manifest, KeyHolder::Local(&roots), options)
+    let roots = RootKeys::parse(&text)
+        .map_err(|line| format!("line {line} of {path} is not a key of 64 hex digits"))?;
+    Ok(stria_backup::verify(repository, manifest, KeyHolder::Local(&roots), options)?)
 }
 
 fn advise(error: BackupError) -> BackupError {
@@ -185,49 +227,39 @@ fn advise(error: BackupError) -> BackupError {
     }
 }
 
-fn server(flags: &ArgMatches) -> Result<Endpoint, BackupError> {
-    Target::new(flags)
-        .and_then(|target| target.s3(CONNECTIONS_MAX))
-        .map(Endpoint)
-        .map_err(BackupError::Invalid)
+fn endpoint(target: &Target) -> Result<Endpoint, String> {
+    target.s3(CONNECTIONS_MAX).map(Endpoint)
 }
 
-fn storage(location: &str) -> Result<Storage, BackupError> {
-    let Some((scheme, rest)) = location.split_once("://") else {
-        return Ok(Storage::Directory(location.into()));
-    };
-    let mut parts = rest.trim_end_matches('/').splitn(3, '/');
-    let (Some(scheme @ ("http" | "https")), Some(host), Some(bucket)) =
-        (scheme.strip_prefix("s3+"), parts.next(), parts.next())
-    else {
-        let hint = "use a directory, or s3+https://HOST/BUCKET/PREFIX";
-        return Err(BackupError::Invalid(format!("invalid repository '{location}'\nhint: {hint}")));
-    };
-    let [Some(access_key), Some(secret)] =
-        ["BACKUP_ACCESS_KEY_ID", "BACKUP_SECRET_ACCESS_KEY"].map(target::variable)
-    else {
-        let hint = "set BACKUP_ACCESS_KEY_ID and BACKUP_SECRET_ACCESS_KEY";
-        return Err(BackupError::Invalid(format!("no credentials for {host}\nhint: {hint}")));
-    };
-    let endpoint = Box::new(S3Client {
-        agent: agent(REQUEST_TIMEOUT, CONNECTIONS_MAX),
-        endpoint: format!("{scheme}://{host}"),
-        credentials: Credentials { access_key, secret_key: Secret(secret) },
-        session_token: target::variable("BACKUP_SESSION_TOKEN"),
-        region: target::variable("BACKUP_REGION").unwrap_or_else(|| "us-east-1".to_owned()),
-    });
-    let prefix = parts.next().map(|prefix| format!("{prefix}/")).unwrap_or_default();
-    Ok(Storage::S3 { endpoint, bucket: bucket.to_owned(), prefix })
+impl Location {
+    fn open(&self) -> Result<Repository, String> {
+        let location = &self.repository;
+        let Some((scheme, rest)) = location.split_once("://") else {
+            if self.store.is_given() {
+                return Err(format!(
+                    "'{location}' is a directory\nhint: omit the --remote flags, or use a URL"
+                ));
+            }
+            return Ok(Repository(Storage::Directory(location.into())));
+        };
+        let mut parts = rest.trim_end_matches('/').splitn(3, '/');
+        let ("http" | "https", Some(host), Some(bucket)) =
+            (scheme.strip_prefix("s3+").unwrap_or(scheme), parts.next(), parts.next())
+        else {
+            let hint = "use a directory, or s3+https://HOST/BUCKET/PREFIX";
+            return Err(format!("invalid repository '{location}'\nhint: {hint}"));
+        };
+        let client = self.store.client(&format!("{scheme}://{host}"), &BACKUP_VARIABLES, CONNECTIONS_MAX)?;
+        let prefix = parts.next().map(|prefix| format!("{prefix}/")).unwrap_or_default();
+        Ok(Repository(Storage::S3 { endpoint: Box::new(client), bucket: bucket.to_owned(), prefix }))
+    }
 }
 
-fn transfer_options(flags: &ArgMatches) -> Result<TransferOptions, BackupError> {
-    let rate = flags.get_one::<String>("rate").map(|text| {
-        let hint = "use bytes per second, such as 100M";
-        let invalid = || BackupError::Invalid(format!("invalid value '{text}' for --rate\nhint: {hint}"));
-        stria_config::parse_size(text).filter(|rate| *rate > 0).ok_or_else(invalid)
-    });
-    let jobs = flags.get_one::<u8>("jobs").map_or(1, |jobs| usize::from(*jobs));
-    Ok(TransferOptions { jobs, rate: rate.transpose()?, shows_progress: !flags.get_flag("quiet") })
+impl TransferArgs {
+    fn options(&self) -> Result<TransferOptions, String> {
+        let rate = self.rate.as_deref().map(parse_rate).transpose()?;
+        Ok(TransferOptions { jobs: self.jobs.into(), rate, shows_progress: !self.quiet })
+    }
 }
 
 fn list(repository: &Repository) -> Result<Table, BackupError> {
@@ -249,11 +281,11 @@ fn list(repository: &Repository) -> Result<Table, BackupError> {
     Ok(table)
 }
 
-fn render(verb: &str, outcome: &Outcome) -> String {
-    let Outcome { manifest, totals, problems, buckets_elsewhere } = outcome;
+fn render(work: Work, outcome: &Transferred) -> String {
+    let Transferred { manifest, totals, problems, buckets_elsewhere } = outcome;
     let (id, size) = (&manifest.id, format!("{} objects, {}", totals.objects, print_size(totals.bytes)));
-    let mut text = match verb {
-        "create" => format!(
+    let mut text = match work {
+        Work::Backup => format!(
             "backup          {id}: {size}; {} written in {:.1} s\n\
              not included    the root encryption keys ({}); without a copy of encryption.keys, NOTHING can be restored\n\
              to restore      start a new store with those keys and --pg-count {}, then run `stria restore`\n",
@@ -262,15 +294,15 @@ fn render(verb: &str, outcome: &Outcome) -> String {
             manifest.root_keys.join(", "),
             manifest.pg_count,
         ),
-        "verify" => format!("verified        {id}: {size}\n"),
-        _ => format!(
+        Work::Verification { .. } => format!("verified        {id}: {size}\n"),
+        Work::Restore => format!(
             "restored        {id}: {size}\n\
              services        lifecycle rules and remotes are paused, ledgers are frozen, and tiers are read-only\n\
              to resume       `stria lifecycle resume`, `stria remote resume`, `stria ledger resume`, {}\n",
             if manifest.tier_pointers > 0 {
                 "`stria tier take-over`"
             } else {
-                "`stria tier set` with a new prefix"
+                "`stria tier add` with a new prefix"
             }
         ),
     };
@@ -290,7 +322,7 @@ fn render(verb: &str, outcome: &Outcome) -> String {
             "WARNING         objects are missing, damaged or unchecked; see the {problems} warnings above"
         );
     }
-    if verb != "create" && manifest.unreadable > 0 {
+    if work != Work::Backup && manifest.unreadable > 0 {
         let _ = writeln!(
             text,
             "WARNING         the backup lacks {} objects that were unreadable",

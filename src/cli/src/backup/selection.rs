@@ -2,51 +2,64 @@
 
 use std::fmt::Write;
 
-use clap::{Arg, ArgMatches, arg};
-use serde_json::{Value, json};
-use stria_backup::{BackupError, ObjectsOutcome, SelectedKeys, Selection};
+use clap::Args;
+use serde_json::json;
+use stria_backup::{ObjectsOutcome, SelectedKeys, Selection};
 use stria_base::units::print_size;
 use stria_engine::object::{VersionId, VersionSelector};
 
-use crate::switch;
+use crate::output::{Outcome, Report};
 
-pub(super) fn flags() -> [Arg; 6] {
-    [
-        arg!(--bucket <NAME> "Restore only the current objects of this bucket, as new objects"),
-        arg!(--prefix <PREFIX> "Restore only the keys with this prefix").requires("bucket"),
-        arg!(--key <KEY> "Restore only this key").requires("bucket").conflicts_with("prefix"),
-        arg!(--"version-id" <ID> "Restore this version of --key").requires("key"),
-        arg!(--into <BUCKET> "Write into this bucket, which is created if needed [default: --bucket]")
-            .requires("bucket"),
-        switch("overwrite", "Also replace objects whose content differs from the backup").requires("bucket"),
-    ]
-    .map(|flag| flag.help_heading("Restore into a store that is in use"))
+const HEADING: &str = "Restore into a store that is in use";
+
+#[derive(Args)]
+pub struct SelectionArgs {
+    /// Restore only the current objects of this bucket, as new objects
+    #[arg(long, value_name = "NAME", help_heading = HEADING)]
+    bucket: Option<String>,
+    /// Restore only the keys with this prefix
+    #[arg(long, requires = "bucket", help_heading = HEADING)]
+    prefix: Option<String>,
+    /// Restore only this key
+    #[arg(long, requires = "bucket", conflicts_with = "prefix", help_heading = HEADING)]
+    key: Option<String>,
+    /// Restore this version of --key
+    #[arg(long, value_name = "ID", requires = "key", help_heading = HEADING)]
+    version_id: Option<String>,
+    /// Write into this bucket, which is created if needed [default: --bucket]
+    #[arg(long, value_name = "BUCKET", requires = "bucket", help_heading = HEADING)]
+    into: Option<String>,
+    /// Also replace objects whose content differs from the backup
+    #[arg(long, requires = "bucket", help_heading = HEADING)]
+    overwrite: bool,
 }
 
-pub(super) fn parse(flags: &ArgMatches) -> Result<Selection, BackupError> {
-    let text = |name| flags.get_one::<String>(name).cloned();
-    let version = match text("version-id").as_deref() {
-        None => VersionSelector::Current,
-        Some("null") => VersionSelector::Null,
-        Some(id) => VersionSelector::Id(VersionId(u128::from_str_radix(id, 16).map_err(|_| {
-            BackupError::Invalid(format!("invalid version id '{id}'\nhint: use 32 hex digits, or null"))
-        })?)),
-    };
-    let bucket = text("bucket").unwrap_or_default();
-    let destination = text("into").unwrap_or_else(|| bucket.clone());
-    if !stria_s3::bucket_name::is_valid(&destination) {
-        return Err(BackupError::Invalid(format!("'{destination}' is not a valid bucket name")));
+impl SelectionArgs {
+    /// Returns the selected objects; `None` for the whole store.
+    pub fn parse(self, accepts_loss: bool) -> Outcome<Option<Selection>> {
+        let Some(bucket) = self.bucket else { return Ok(None) };
+        let version = match self.version_id.as_deref() {
+            None => VersionSelector::Current,
+            Some("null") => VersionSelector::Null,
+            Some(id) => VersionSelector::Id(VersionId(
+                u128::from_str_radix(id, 16)
+                    .map_err(|_| format!("invalid version id '{id}'\nhint: use 32 hex digits, or null"))?,
+            )),
+        };
+        let destination = self.into.unwrap_or_else(|| bucket.clone());
+        if !stria_s3::bucket_name::is_valid(&destination) {
+            return Err(format!("'{destination}' is not a valid bucket name").into());
+        }
+        let keys = match self.key {
+            Some(key) => SelectedKeys::Object(key, version),
+            None => SelectedKeys::Prefix(self.prefix.unwrap_or_default()),
+        };
+        Ok(Some(Selection { bucket, keys, destination, overwrites: self.overwrite, accepts_loss }))
     }
-    let keys = match text("key") {
-        Some(key) => SelectedKeys::Object(key, version),
-        None => SelectedKeys::Prefix(text("prefix").unwrap_or_default()),
-    };
-    let (overwrites, accepts_loss) = (flags.get_flag("overwrite"), flags.get_flag("accept-loss"));
-    Ok(Selection { bucket, keys, destination, overwrites, accepts_loss })
 }
 
-/// Returns the report as JSON and as text, and whether every selected key now has its content.
-pub(super) fn report(selection: &Selection, done: &ObjectsOutcome) -> (Value, String, bool) {
+/// Returns the report, which has a problem unless every selected key now has its content.
+pub(super) fn report(selection: &Selection, done: &ObjectsOutcome) -> Report {
     let ObjectsOutcome { outcome, unchanged, differing, destination } = done;
     let (manifest, totals, name) = (&outcome.manifest, outcome.totals, &selection.destination);
     let document = json!({
@@ -87,5 +100,5 @@ pub(super) fn report(selection: &Selection, done: &ObjectsOutcome) -> (Value, St
         unreadable > 0,
         format!("WARNING         the backup lacks {unreadable} objects that were unreadable"),
     );
-    (document, text, differing + problems + unreadable == 0)
+    Report::new(text, document).with_problem(differing + problems + unreadable > 0)
 }

@@ -13,7 +13,7 @@ use std::{
     thread,
 };
 
-use clap::{ArgMatches, Command, arg, value_parser};
+use clap::{Args, value_parser};
 use stria_base::{CoreId, MIB, units::print_size};
 use stria_bench::{Interrupt, Random, Recorder, Run, Workload};
 use stria_config::machine;
@@ -26,8 +26,8 @@ use stria_host::{
 use stria_runtime::{CHUNK_BYTES, CLASS_BYTES, Core, CoreConfig, SlabBuf, SlabConfig};
 
 use super::{
-    flags::{option, size, value},
-    session::{self, Session},
+    flags,
+    session::{IntervalFiles, Session, SessionArgs},
 };
 
 /// The bytes at each end of a device that are left alone. Random data there could look like the
@@ -38,33 +38,37 @@ const FILE_BYTES: u64 = 1024 * MIB;
 /// The most buffer memory of all cores together.
 const BUFFER_BYTES_MAX: u64 = 4096 * MIB;
 
-/// Returns the subcommand.
-pub(super) fn command() -> Command {
-    let notes = "Examples:\n  \
-                 stria bench drive /dev/ng0n1\n  \
-                 stria bench drive spdk:0000:01:00.0 --pattern write --block-size 1M --depth 8\n  \
-                 stria bench drive /srv/stria --pattern sync --depth 1";
-    let patterns = "Read or write at random or sequentially; `sync` makes each sequential write durable, as the log does";
-    let count = |name, default, max, help| {
-        option(name, "N", help).default_value(default).value_parser(value_parser!(u64).range(1..=max))
-    };
-    Command::new("drive")
-        .about("Measure a drive through Stria's own disk back ends")
-        .after_help(notes)
-        .arg(
-            arg!(<TARGET> "A block device, /dev/ngXnY, spdk:ADDRESS, or a directory for a temporary file; only an empty device is written")
-                .value_parser(value_parser!(PathBuf)),
-        )
-        .arg(
-            option("pattern", "PATTERN", patterns)
-                .value_parser(["randread", "read", "randwrite", "write", "sync"])
-                .default_value("randread"),
-        )
-        .arg(size("block-size", "4K", "Transfer this much per operation; a multiple of 4K, up to 4M"))
-        .arg(count("depth", "32", 1024, "Keep this many operations in flight on each core"))
-        .arg(count("cores", "1", 256, "Use this many cores"))
-        .arg(size("size", "0", "Use only this much of the target [default: a whole device, or 1G]").hide_default_value(true))
-        .args(session::flags())
+const NOTES: &str = "Examples:\n  \
+    stria bench drive /dev/ng0n1\n  \
+    stria bench drive spdk:0000:01:00.0 --pattern write --block-size 1M --depth 8\n  \
+    stria bench drive /srv/stria --pattern sync --depth 1";
+
+#[derive(Args)]
+#[command(after_help = NOTES)]
+pub struct DriveArgs {
+    /// A block device, /dev/ngXnY, spdk:ADDRESS, or a directory for a temporary file; only an empty
+    /// device is written
+    target: PathBuf,
+    /// Read or write at random or sequentially; `sync` makes each sequential write durable, as the
+    /// log does
+    #[arg(long, default_value = "randread", value_parser = ["randread", "read", "randwrite", "write", "sync"])]
+    pattern: String,
+    /// Transfer this much per operation; a multiple of 4K, up to 4M
+    #[arg(long = "block-size", value_name = "SIZE", default_value = "4K", value_parser = flags::size)]
+    block_bytes: u64,
+    /// Keep this many operations in flight on each core
+    #[arg(long, value_name = "N", default_value = "32", value_parser = value_parser!(u64).range(1..=1024))]
+    depth: u64,
+    /// Use this many cores
+    #[arg(long, value_name = "N", default_value = "1", value_parser = value_parser!(u64).range(1..=256))]
+    cores: u64,
+    /// Use only this much of the target [default: a whole device, or 1G]
+    #[arg(long, default_value = "0", hide_default_value = true, value_parser = flags::size)]
+    size: u64,
+    #[command(flatten)]
+    session: SessionArgs,
+    #[command(flatten)]
+    files: IntervalFiles,
 }
 
 /// The work of one core.
@@ -90,17 +94,15 @@ fn temporary_file(directory: &Path) -> io::Result<(File, PathBuf)> {
 }
 
 /// Runs the benchmark, and returns the exit status.
-pub(super) fn run(flags: &ArgMatches) -> Result<u8, String> {
-    let (target, pattern): (PathBuf, String) = (value(flags, "TARGET"), value(flags, "pattern"));
-    let [block_bytes, depth, cores, size] =
-        ["block-size", "depth", "cores", "size"].map(|name| value::<u64>(flags, name));
+pub(super) fn run(args: DriveArgs) -> Result<u8, String> {
+    let DriveArgs { target, pattern, block_bytes, depth, cores, size, session, files } = args;
     check_limits(block_bytes, depth * cores)?;
     let title = format!("{pattern} {}, queue depth {depth}, cores {cores}", print_size(block_bytes));
     let parameters = [("block-size", block_bytes), ("depth", depth), ("cores", cores), ("size", size)];
     let workload = Workload::new("drive", title).with("pattern", &pattern);
     let workload =
         parameters.into_iter().fold(workload, |workload, (name, value)| workload.with(name, value));
-    let session = Session::new(flags, &workload)?;
+    let session = Session::new(session, files, Vec::new(), &workload)?;
     let writes = match pattern.as_str() {
         "sync" => Some(Durability::Durable),
         other => other.ends_with("write").then_some(Durability::Cached),

@@ -5,66 +5,60 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
+use clap::Args;
+use serde_json::json;
 use stria_bench::report::{self, Overview};
 
-use super::{
-    EXIT_ERRORS, EXIT_REGRESSION, cannot_write,
-    flags::{self, option, path},
-    show,
-};
+use super::{EXIT_ERRORS, EXIT_REGRESSION, cannot_write, flags::Tolerances};
+use crate::output::{Format, Report};
 
-pub(super) fn command() -> Command {
-    let files = Arg::new("FILE").help("Results of --save or --json").required(true).num_args(1..);
-    Command::new("report")
-        .about("Summarize saved results by layout, workload and label, with the medians of repeated runs")
-        .arg(files.value_parser(value_parser!(PathBuf)))
-        .arg(path("plots", "DIR", "Write SVG charts into this directory"))
-        .arg(
-            path(
-                "update",
-                "FILE",
-                "Replace the marked tables and charts of this Markdown file; can be repeated",
-            )
-            .action(ArgAction::Append),
-        )
-        .arg(option(
-            "baseline",
-            "LABEL",
-            "Exit with 1 if another system is worse than the one with this label",
-        ))
-        .args(flags::tolerances("baseline"))
+#[derive(Args)]
+pub struct ReportArgs {
+    /// Results of --save or --json
+    #[arg(value_name = "FILE", required = true)]
+    files: Vec<PathBuf>,
+    /// Write SVG charts into this directory
+    #[arg(long, value_name = "DIR")]
+    plots: Option<PathBuf>,
+    /// Replace the marked tables and charts of this Markdown file; can be repeated
+    #[arg(long, value_name = "FILE")]
+    update: Vec<PathBuf>,
+    /// Exit with 1 if another system is worse than the one with this label
+    #[arg(long, value_name = "LABEL")]
+    baseline: Option<String>,
+    #[command(flatten)]
+    tolerances: Tolerances,
+    #[command(flatten)]
+    format: Format,
 }
 
 /// Runs the command, and returns the exit status.
-pub(super) fn run(flags: &ArgMatches) -> Result<u8, String> {
-    let paths = |name| flags.get_many::<PathBuf>(name).into_iter().flatten();
-    let runs = paths("FILE").map(|path| report::read(path)).collect::<Result<Vec<_>, _>>();
+pub(super) fn run(args: &ReportArgs) -> Result<u8, String> {
+    let runs = args.files.iter().map(|path| report::read(path)).collect::<Result<Vec<_>, _>>();
     let runs = runs.map_err(|error| error.to_string())?.concat();
     let overview = Overview::new(&runs);
-    show(&overview.details());
-    let charts = match flags.get_one::<PathBuf>("plots") {
+    args.format.show_progress(&overview.details());
+    let charts = match &args.plots {
         Some(directory) => write_plots(&overview, directory)?,
         None => Vec::new(),
     };
-    for page in paths("update") {
+    for page in &args.update {
         update(page, &overview, &charts)?;
     }
-    if runs.iter().any(|run| run.error_count() > 0) {
+    let has_errors = runs.iter().any(|run| run.error_count() > 0);
+    let comparisons = match args.baseline.as_ref().filter(|_| !has_errors) {
+        Some(label) => overview.compare(label, args.tolerances.get()).map_err(|error| error.to_string())?,
+        None => Vec::new(),
+    };
+    let texts = comparisons.iter().map(|(heading, it)| format!("\n{heading}\n{}", it.text().trim_end()));
+    let changes = comparisons.iter().map(|(heading, it)| json!({"title": heading, "changes": it}));
+    let json = json!({"results": overview.medians(), "comparisons": Vec::from_iter(changes)});
+    args.format.print(Report::lines(texts.collect(), json));
+    if has_errors {
         eprintln!("error: some runs had failed operations; see `errors` in their results");
         return Ok(EXIT_ERRORS);
     }
-    let Some(baseline) = flags.get_one::<String>("baseline") else { return Ok(0) };
-    let comparisons =
-        overview.compare(baseline, flags::tolerance(flags)).map_err(|error| error.to_string())?;
-    for (heading, comparison) in &comparisons {
-        show(&format!("\n{heading}\n{}", comparison.text()));
-    }
-    Ok(if comparisons.iter().any(|(_, comparison)| comparison.has_regression()) {
-        EXIT_REGRESSION
-    } else {
-        0
-    })
+    Ok(if comparisons.iter().any(|(_, it)| it.has_regression()) { EXIT_REGRESSION } else { 0 })
 }
 
 /// Returns the title and the absolute path of each chart.

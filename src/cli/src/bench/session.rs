@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use clap::{Arg, ArgAction, ArgMatches, value_parser};
+use clap::Args;
 use stria_bench::{
     Interrupt, Measurement, Plan, Workload, cpu_time,
     report::{self, Baseline, Comparison, format},
@@ -19,87 +19,100 @@ use stria_config::BuildInfo;
 
 use super::{
     EXIT_ERRORS, EXIT_REGRESSION, cannot_write,
-    flags::{self, duration, option, optional, path, value},
-    show,
+    flags::{self, OUTPUT, Tolerances},
 };
-use crate::switch;
+use crate::output::{Format, show};
 
-/// Returns the flags that [`Session`] reads.
-pub(super) fn flags() -> Vec<Arg> {
-    let run = [
-        duration("duration", "10s", Duration::from_millis(100), "Measure for this long"),
-        duration("warmup", "2s", Duration::ZERO, "Run for this long before measuring"),
-    ];
-    let output = [
-        switch("json", "Print JSON"),
-        path("save", "FILE", "Append the result to this file, as one line of JSON"),
-        path("html", "FILE", "Write a report with throughput and latency plots"),
-        path("hdr-log", "FILE", "Write the latencies of each interval as an HdrHistogram log"),
-        option("label", "NAME", "Name the measured system in reports [default: the target]"),
-        option("layout", "NAME", "Name the system's drives and hosts; reports have a table for each layout"),
-        option("condition", "NAME", "Name the state of the server, such as cached, uncached or degraded"),
-        path("compare", "FILE", "Exit with 1 if the result is worse than the same workload in this file"),
-    ];
-    let output = output.into_iter().chain(flags::tolerances("compare"));
-    run.into_iter().chain(output.map(|flag| flag.help_heading("Output"))).collect()
+/// The flags of every benchmark.
+#[derive(Args)]
+pub struct SessionArgs {
+    /// Measure for this long
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = flags::duration::<100>)]
+    duration: Duration,
+    /// Run for this long before measuring
+    #[arg(long, value_name = "TIME", default_value = "2s", value_parser = flags::duration::<0>)]
+    warmup: Duration,
+    #[command(flatten)]
+    format: Format,
+    /// Append the result to this file, as one line of JSON
+    #[arg(long, value_name = "FILE", help_heading = OUTPUT)]
+    save: Option<PathBuf>,
+    /// Name the measured system in reports [default: the target]
+    #[arg(long, value_name = "NAME", help_heading = OUTPUT)]
+    label: Option<String>,
+    /// Name the system's drives and hosts; reports have a table for each layout
+    #[arg(long, value_name = "NAME", help_heading = OUTPUT)]
+    layout: Option<String>,
+    /// Name the state of the server, such as cached, uncached or degraded
+    #[arg(long, value_name = "NAME", help_heading = OUTPUT)]
+    condition: Option<String>,
+    /// Exit with 1 if the result is worse than the same workload in this file
+    #[arg(long = "compare", value_name = "FILE", help_heading = OUTPUT)]
+    baseline: Option<PathBuf>,
+    #[command(flatten)]
+    tolerances: Tolerances,
 }
 
-/// Returns the flag `--pid`, for benchmarks of a server.
-pub(super) fn pid_flag() -> Arg {
-    option("pid", "PID", "Report the CPU time per operation of these local server processes")
-        .value_parser(value_parser!(u32))
-        .value_delimiter(',')
-        .action(ArgAction::Append)
+/// The flags of a benchmark that measures intervals.
+#[derive(Args, Default)]
+pub struct IntervalFiles {
+    /// Write a report with throughput and latency plots
+    #[arg(long, value_name = "FILE", help_heading = OUTPUT)]
+    html: Option<PathBuf>,
+    /// Write the latencies of each interval as an HdrHistogram log
+    #[arg(long, value_name = "FILE", help_heading = OUTPUT)]
+    hdr_log: Option<PathBuf>,
 }
 
 /// One invocation of a benchmark.
-pub(super) struct Session<'a> {
+pub(super) struct Session {
     /// The timing of the run. `SIGINT` and `SIGTERM` set its interrupt.
     pub plan: Plan,
-    flags: &'a ArgMatches,
+    args: SessionArgs,
+    files: IntervalFiles,
     baseline: Option<Baseline>,
 }
 
-impl<'a> Session<'a> {
+impl Session {
     /// Checks the flags and the baseline, and installs the signal handlers.
-    pub fn new(flags: &'a ArgMatches, workload: &Workload) -> Result<Self, String> {
-        let workload = &with_condition(flags, workload.clone());
-        let label = flags.get_one::<String>("label").map(String::as_str);
-        let select = |path: &PathBuf| Baseline::select(&report::read(path)?, workload, label);
-        let baseline = flags.get_one("compare").map(select).transpose().map_err(|error| error.to_string())?;
-        for path in
-            ["save", "html", "hdr-log"].into_iter().filter_map(|name| optional::<PathBuf>(flags, name))
-        {
+    pub fn new(
+        args: SessionArgs,
+        files: IntervalFiles,
+        server_pids: Vec<u32>,
+        workload: &Workload,
+    ) -> Result<Self, String> {
+        let workload = &with_condition(&args, workload.clone());
+        let select = |path: &PathBuf| Baseline::select(&report::read(path)?, workload, args.label.as_deref());
+        let baseline = args.baseline.as_ref().map(select).transpose().map_err(|error| error.to_string())?;
+        for path in [&args.save, &files.html, &files.hdr_log].into_iter().flatten() {
             check_writable(path).map_err(|error| cannot_write(path, error))?;
         }
-        let server_pids: Vec<u32> =
-            flags.try_get_many("pid").ok().flatten().into_iter().flatten().copied().collect();
         for pid in &server_pids {
             cpu_time(*pid).map_err(|error| {
                 format!("cannot read the CPU time of process {pid}: {error}\nhint: --pid needs a process on this machine")
             })?;
         }
         let plan = Plan {
-            warmup: value(flags, "warmup"),
-            duration: value(flags, "duration"),
+            warmup: args.warmup,
+            duration: args.duration,
             server_pids,
             interrupt: Interrupt::on_signal().map_err(|error| format!("cannot handle signals: {error}"))?,
             shows_progress: true,
         };
-        Ok(Self { plan, flags, baseline })
+        Ok(Self { plan, args, files, baseline })
     }
 
     /// Prints and saves the result. Returns the exit status.
     pub fn finish(self, mut measurement: Measurement) -> Result<u8, String> {
         BuildInfo::current().version.clone_into(&mut measurement.environment.version);
-        if let Some(label) = self.flags.get_one::<String>("label") {
+        if let Some(label) = &self.args.label {
             measurement.label.clone_from(label);
         }
-        measurement.layout = self.flags.get_one("layout").cloned().unwrap_or_default();
-        measurement.workload = with_condition(self.flags, measurement.workload);
+        measurement.layout = self.args.layout.clone().unwrap_or_default();
+        measurement.workload = with_condition(&self.args, measurement.workload);
         let baseline = self.baseline.as_ref().filter(|_| !measurement.interrupted);
         let comparison =
-            baseline.map(|baseline| baseline.compare(&[&measurement], flags::tolerance(self.flags)));
+            baseline.map(|baseline| baseline.compare(&[&measurement], self.args.tolerances.get()));
         self.print(&measurement, comparison.as_ref());
         self.write_files(&measurement, comparison.as_ref())?;
         Ok(if measurement.error_count() > 0 {
@@ -115,7 +128,7 @@ impl<'a> Session<'a> {
 
     fn print(&self, measurement: &Measurement, comparison: Option<&Comparison>) {
         let comparison = comparison.map(|comparison| format!("\n{}", comparison.text())).unwrap_or_default();
-        if self.flags.get_flag("json") {
+        if self.args.format.json {
             show(&serde_json::to_string_pretty(measurement).expect("all keys are strings"));
             eprint!("{comparison}");
         } else {
@@ -130,21 +143,19 @@ impl<'a> Session<'a> {
     }
 
     fn write_files(&self, measurement: &Measurement, comparison: Option<&Comparison>) -> Result<(), String> {
-        let write =
-            |flag: &str, write: &dyn Fn(&Path) -> io::Result<()>| match optional::<PathBuf>(self.flags, flag)
-            {
-                Some(path) => write(path).map_err(|error| cannot_write(path, error)),
-                None => Ok(()),
-            };
+        let write = |path: &Option<PathBuf>, write: &dyn Fn(&Path) -> io::Result<()>| match path {
+            Some(path) => write(path).map_err(|error| cannot_write(path, error)),
+            None => Ok(()),
+        };
         // A partial run would distort the medians of the file.
         if !measurement.interrupted {
-            write("save", &|path| {
+            write(&self.args.save, &|path| {
                 let line = serde_json::to_string(measurement)? + "\n";
                 OpenOptions::new().create(true).append(true).open(path)?.write_all(line.as_bytes())
             })?;
         }
-        write("html", &|path| fs::write(path, report::html(measurement, comparison)))?;
-        write("hdr-log", &|path| {
+        write(&self.files.html, &|path| fs::write(path, report::html(measurement, comparison)))?;
+        write(&self.files.hdr_log, &|path| {
             let mut log = Vec::new();
             measurement.write_hdr_log(&mut log)?;
             fs::write(path, log)
@@ -152,8 +163,8 @@ impl<'a> Session<'a> {
     }
 }
 
-fn with_condition(flags: &ArgMatches, workload: Workload) -> Workload {
-    match flags.get_one::<String>("condition") {
+fn with_condition(args: &SessionArgs, workload: Workload) -> Workload {
+    match &args.condition {
         Some(condition) => workload.with_condition(condition),
         None => workload,
     }

@@ -2,48 +2,61 @@
 //!
 //! The server removes an account only if it owns nothing.
 
-use clap::ArgMatches;
+use clap::Subcommand;
 use serde_json::{Value, json};
 
 use super::{
-    Output,
     client::{Client, IamError, text},
-    confirm, key_lines, required,
+    key_lines,
     user::date,
 };
-use crate::table::Table;
+use crate::{flags::Confirmation, output::Report, table::Table};
 
-/// Runs one subcommand.
-///
-/// # Errors
-/// The reason why the account was not created or removed.
-pub fn run(client: &Client, verb: &str, flags: &ArgMatches) -> Result<Output, IamError> {
+#[derive(Subcommand)]
+pub enum AccountVerb {
+    /// Create an account and an access key for its root user; the secret is shown only once
+    Add {
+        /// Name of the account
+        name: String,
+    },
+    /// List all accounts
+    List,
+    /// Remove an empty account
+    Remove {
+        /// Name or id of the account
+        account: String,
+        #[command(flatten)]
+        confirmation: Confirmation,
+    },
+}
+
+pub fn run(verb: AccountVerb, client: &Client) -> Result<Report, IamError> {
     match verb {
-        "add" => add(client, required(flags, "NAME")),
-        "remove" => remove(client, flags),
-        _ => list(client),
+        AccountVerb::Add { name } => add(client, &name),
+        AccountVerb::List => list(client),
+        AccountVerb::Remove { account, confirmation } => remove(client, &account, &confirmation),
     }
 }
 
-fn add(client: &Client, name: &str) -> Result<Output, IamError> {
+fn add(client: &Client, name: &str) -> Result<Report, IamError> {
     let made = client.call("CreateAccount", &[("AccountName", name)])?;
     let (id, key) = (text(&made["Account"], "Id"), &made["AccessKey"]);
     let mut lines =
         vec![format!("Created account {name} with id {id}. This is the access key of its root user.")];
     lines.extend(key_lines(client, key));
     lines.push("Next, use this key to create users: stria user add NAME --can read:BUCKET".to_owned());
-    Ok(Output::new(
+    Ok(Report::lines(
         lines,
         json!({"account": id, "name": name, "access_key": key["AccessKeyId"], "secret_key": key["SecretAccessKey"]}),
     ))
 }
 
-fn list(client: &Client) -> Result<Output, IamError> {
+fn list(client: &Client) -> Result<Report, IamError> {
     let mut table = Table::new("accounts", &["id", "name", "created"]);
     for account in client.list("ListAccounts", &[], "Accounts")? {
         table.push(vec![account["Id"].clone(), json!(text(&account, "Name")), json!(date(&account))]);
     }
-    Ok(Output::new(vec![table.to_text().trim_end().to_owned()], table.to_json()))
+    Ok(Report::table(&table))
 }
 
 /// Id and name of the account that has `wanted` as its id or name.
@@ -62,8 +75,8 @@ pub fn find(client: &Client, wanted: &str) -> Result<(String, String), IamError>
     Ok((text(found, "Id").to_owned(), text(found, "Name").to_owned()))
 }
 
-fn remove(client: &Client, flags: &ArgMatches) -> Result<Output, IamError> {
-    let (id, name) = find(client, required(flags, "ACCOUNT"))?;
+fn remove(client: &Client, wanted: &str, confirmation: &Confirmation) -> Result<Report, IamError> {
+    let (id, name) = find(client, wanted)?;
     let account = [("AccountId", id.as_str())];
     let summary = client.call("GetAccountSummary", &account)?;
     let counts = summary["SummaryMap"].as_array().into_iter().flatten();
@@ -79,7 +92,7 @@ fn remove(client: &Client, flags: &ArgMatches) -> Result<Output, IamError> {
             left.join(", ")
         )));
     }
-    confirm(flags, &format!("This removes account {name} ({id}) and the access keys of its root user"))?;
+    confirmation.ask(&format!("This removes account {name} ({id}) and the access keys of its root user"))?;
     client.call("DeleteAccount", &account)?;
-    Ok(Output::new(vec![format!("Removed account {name}.")], json!({"removed": id})))
+    Ok(Report::lines(vec![format!("Removed account {name}.")], json!({"removed": id})))
 }

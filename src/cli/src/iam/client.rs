@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use clap::ArgMatches;
 use serde_json::{Map, Value};
 use stria_client::{Request, RequestError, Response, S3Client, retry::retry_for};
 use stria_http::percent::{Keep, encode};
@@ -128,20 +127,12 @@ pub struct Client {
 }
 
 impl Client {
-    /// Creates a client from the flags, or else the environment.
-    ///
-    /// # Errors
-    /// If there are no credentials.
-    pub fn new(flags: &ArgMatches) -> Result<Self, IamError> {
-        Self::of_target(&Target::new(flags)?, 1)
-    }
-
-    /// Creates a client that keeps up to `connections` open.
+    /// Creates a client of the server that a command selects.
     ///
     /// # Errors
     /// If there are no credentials, or no server is found.
-    pub(crate) fn of_target(target: &Target, connections: usize) -> Result<Self, IamError> {
-        Ok(Self::of(target.credentials()?, target.endpoint()?, connections))
+    pub(crate) fn of_target(target: &Target) -> Result<Self, IamError> {
+        Ok(Self::of(target.credentials()?, target.endpoint()?, 1))
     }
 
     pub(crate) fn of(signing: Signing, endpoint: S3Endpoint, connections: usize) -> Self {

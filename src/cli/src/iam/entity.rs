@@ -2,20 +2,41 @@
 //!
 //! A policy document is validated before anything is changed.
 
-use clap::ArgMatches;
+use clap::Args;
 use serde_json::Value;
 use stria_http::percent::{Plus, decode};
 use stria_iam::Policy;
 
 use super::{
     client::{Client, IamError, text},
-    given,
     permissions::Allowed,
     policy,
 };
 
 /// Name of the policy that `allow` and `--can` write.
 pub const CAN: &str = "can";
+
+/// The flags that name a user, a group or a role.
+#[derive(Args)]
+pub struct EntityFlags {
+    /// Apply to this user
+    #[arg(long, value_name = "NAME")]
+    user: Option<String>,
+    /// Apply to this group
+    #[arg(long, value_name = "NAME", conflicts_with = "user")]
+    group: Option<String>,
+    /// Apply to this role
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["user", "group"])]
+    role: Option<String>,
+}
+
+impl EntityFlags {
+    /// Returns the named entity, if there is one.
+    pub fn entity(&self) -> Option<IamEntity<'_>> {
+        let user = self.user.as_deref().map(IamEntity::user);
+        user.or(self.group.as_deref().map(IamEntity::group)).or(self.role.as_deref().map(IamEntity::role))
+    }
+}
 
 /// A user, group or role.
 #[derive(Clone, Copy)]
@@ -43,14 +64,6 @@ impl<'a> IamEntity<'a> {
     #[must_use]
     pub fn role(name: &'a str) -> Self {
         Self { kind: "Role", name }
-    }
-
-    /// The user, group or role that the options name; `None` when they name none.
-    #[must_use]
-    pub fn given(flags: &'a ArgMatches) -> Option<Self> {
-        let user_or_group =
-            given(flags, "user").map(Self::user).or_else(|| given(flags, "group").map(Self::group));
-        user_or_group.or_else(|| given(flags, "role").map(Self::role))
     }
 
     /// Describes the entity: `user ann`.
@@ -176,6 +189,22 @@ pub fn plain(text: &str) -> String {
     String::from_utf8_lossy(&decoded).into_owned()
 }
 
+/// The flags that say what a new user, group or role may do.
+#[derive(Args)]
+pub struct PermissionFlags {
+    /// Permissions to grant, such as read:docs,write:docs/in. Each is read, write, delete or all,
+    /// followed by a bucket or folder. `all` covers objects, versions, uploads and tags, but not
+    /// the bucket's settings
+    #[arg(long, value_name = "PERMISSIONS")]
+    can: Vec<String>,
+    /// Attach this policy, such as readonly; `stria policy list` shows all
+    #[arg(long, value_name = "NAME")]
+    policy: Vec<String>,
+    /// Add this policy document as an inline policy
+    #[arg(long, value_name = "FILE")]
+    policy_file: Vec<String>,
+}
+
 /// The permissions from the flags of `add`, validated before the entity is created.
 pub struct InitialPermissions {
     /// ARNs of policies to attach.
@@ -191,11 +220,10 @@ impl InitialPermissions {
     ///
     /// # Errors
     /// If a permission is invalid or a policy does not exist.
-    pub fn given(client: &Client, flags: &ArgMatches) -> Result<Self, IamError> {
-        let all = |name: &str| flags.get_many::<String>(name).into_iter().flatten().map(String::as_str);
-        let attached = all("policy").map(|name| policy::arn(client, name)).collect::<Result<_, _>>()?;
+    pub fn given(client: &Client, flags: &PermissionFlags) -> Result<Self, IamError> {
+        let attached = flags.policy.iter().map(|name| policy::arn(client, name)).collect::<Result<_, _>>()?;
         let mut inline: Vec<(String, String)> = Vec::new();
-        for file in all("policy-file") {
+        for file in &flags.policy_file {
             let name = policy::name_of_file(file);
             // The second of two policies with one name would replace the first.
             let is_taken = inline.iter().any(|(known, _)| known.eq_ignore_ascii_case(&name));
@@ -206,7 +234,7 @@ impl InitialPermissions {
             }
             inline.push((name, policy::read(file)?));
         }
-        let words = all("can").collect::<Vec<_>>().join(",");
+        let words = flags.can.join(",");
         if !words.is_empty() {
             inline.push((CAN.to_owned(), Allowed::parse(&words)?.document()));
         }

@@ -3,19 +3,39 @@
 //!
 //! The server evaluates the policies; this module only formats the result.
 
-use clap::ArgMatches;
+use clap::Args;
 use serde_json::{Value, json};
 use stria_s3::Scope;
 
 use super::{
-    Output, actions,
+    actions,
     client::{Client, IamError, text},
-    entity::{CAN, IamEntity},
-    given, key,
+    entity::{CAN, EntityFlags, IamEntity},
+    key,
     permissions::{self, Permission},
-    required,
     user::{groups, state},
 };
+use crate::output::Report;
+
+#[derive(Args)]
+#[command(after_help = "Example:\n  stria policy why --user ann --action GetObject --resource docs/k")]
+pub struct WhyArgs {
+    #[command(flatten)]
+    caller: EntityFlags,
+    /// Evaluate for this access key, including its expiry and its own policy
+    #[arg(long, conflicts_with_all = ["user", "group", "role"])]
+    key: Option<String>,
+    /// S3 operation such as GetObject or HeadBucket, or an action of another service such as
+    /// iam:GetUser
+    #[arg(long)]
+    action: String,
+    /// BUCKET, BUCKET/KEY, s3://BUCKET/KEY or an ARN [default: all resources]
+    #[arg(long)]
+    resource: Option<String>,
+    /// Set a condition key, such as aws:SourceIp=192.0.2.1
+    #[arg(long, value_name = "KEY=VALUE")]
+    context: Vec<String>,
+}
 
 /// The principal whose request is simulated.
 #[derive(Default)]
@@ -36,11 +56,11 @@ struct Caller {
 
 impl Caller {
     /// Looks up the caller that the flags select.
-    fn find(client: &Client, flags: &ArgMatches) -> Result<Self, IamError> {
-        if let Some(id) = given(flags, "key") {
+    fn find(client: &Client, flags: &WhyArgs) -> Result<Self, IamError> {
+        if let Some(id) = &flags.key {
             return Self::of_key(client, id);
         }
-        let holder = IamEntity::given(flags).ok_or_else(|| {
+        let holder = flags.caller.entity().ok_or_else(|| {
             "no caller specified\nhint: pass --user NAME, --group NAME, --role NAME or --key ACCESS-KEY"
                 .to_owned()
         })?;
@@ -119,8 +139,8 @@ struct SimulatedRequest {
 }
 
 impl SimulatedRequest {
-    fn given(flags: &ArgMatches) -> Result<Self, IamError> {
-        let (action, resource) = (actions::action(required(flags, "action")), given(flags, "resource"));
+    fn given(flags: &WhyArgs) -> Result<Self, IamError> {
+        let (action, resource) = (actions::action(&flags.action), flags.resource.as_deref());
         let resource = resource.unwrap_or("*").to_owned();
         let applies_to_buckets = action.starts_with("s3:") || actions::scope(&action).is_some();
         if resource == "*" || (resource.starts_with("arn:") && !resource.starts_with("arn:aws:s3:::")) {
@@ -155,7 +175,7 @@ impl SimulatedRequest {
 ///
 /// # Errors
 /// If the caller or the resource is missing or unknown.
-pub fn why(client: &Client, flags: &ArgMatches) -> Result<Output, IamError> {
+pub fn why(client: &Client, flags: &WhyArgs) -> Result<Report, IamError> {
     let request = SimulatedRequest::given(flags)?;
     let caller = Caller::find(client, flags)?;
     let mut fields = vec![
@@ -163,7 +183,7 @@ pub fn why(client: &Client, flags: &ArgMatches) -> Result<Output, IamError> {
         ("ActionNames.member.1".to_owned(), request.action.clone()),
         ("ResourceArns.member.1".to_owned(), request.arn.clone()),
     ];
-    for (at, fact) in flags.get_many::<String>("context").into_iter().flatten().enumerate() {
+    for (at, fact) in flags.context.iter().enumerate() {
         let (key, value) =
             fact.split_once('=').ok_or_else(|| format!("--context {fact}: write KEY=VALUE"))?;
         let entry = format!("ContextEntries.member.{}", at + 1);
@@ -188,7 +208,7 @@ pub fn why(client: &Client, flags: &ArgMatches) -> Result<Output, IamError> {
         found.insert("IsAllowed".to_owned(), json!(may == "may"));
         found.insert("Obstacles".to_owned(), json!(caller.obstacles));
     }
-    Ok(Output::new(lines, found))
+    Ok(Report::lines(lines, found))
 }
 
 /// Explains which statement decides, and how to change the result.

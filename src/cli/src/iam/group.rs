@@ -1,41 +1,83 @@
 //! `stria group`: manages groups of users that share policies. Removing a group does not remove its
 //! users.
 
-use clap::ArgMatches;
+use clap::{Args, Subcommand};
 use serde_json::json;
 
 use super::{
-    Output,
     client::{Client, IamError, text},
-    confirm,
-    entity::{IamEntity, InitialPermissions},
+    entity::{IamEntity, InitialPermissions, PermissionFlags},
     policy::name_of,
-    required,
-    user::{allow, date, disallow, set_enabled, state},
+    user::{PermissionVerb, date, set_enabled, state},
 };
-use crate::table::Table;
+use crate::{flags::Confirmation, output::Report, table::Table};
 
-/// Runs one subcommand.
-///
-/// # Errors
-/// The reason why the group was not created, found or changed.
-pub fn run(client: &Client, verb: &str, flags: &ArgMatches) -> Result<Output, IamError> {
+#[derive(Subcommand)]
+pub enum GroupVerb {
+    /// Create a group
+    Add {
+        /// Name of the group
+        name: String,
+        #[command(flatten)]
+        permissions: PermissionFlags,
+    },
+    /// List all groups
+    List,
+    /// Show the users and policies of a group
+    Show {
+        /// Name of the group
+        name: String,
+    },
+    #[command(flatten)]
+    Permissions(PermissionVerb),
+    /// Add users to a group
+    Join(Members),
+    /// Remove users from a group
+    Leave(Members),
+    /// Remove a group, but not its users
+    Remove {
+        /// Name of the group
+        name: String,
+        #[command(flatten)]
+        confirmation: Confirmation,
+    },
+    /// Disable a group, so that its policies no longer apply
+    Disable {
+        /// Name of the group
+        name: String,
+    },
+    /// Enable a disabled group
+    Enable {
+        /// Name of the group
+        name: String,
+    },
+}
+
+#[derive(Args)]
+pub struct Members {
+    /// Name of the group
+    name: String,
+    /// Names of users
+    #[arg(value_name = "USER", required = true)]
+    users: Vec<String>,
+}
+
+pub fn run(verb: GroupVerb, client: &Client) -> Result<Report, IamError> {
     match verb {
-        "add" => add(client, flags),
-        "list" => list(client),
-        "show" => show(client, required(flags, "NAME")),
-        "allow" => allow(client, IamEntity::group(required(flags, "NAME")), flags),
-        "disallow" => disallow(client, IamEntity::group(required(flags, "NAME")), flags),
-        "remove" => remove(client, flags),
-        "enable" | "disable" => {
-            set_enabled(client, IamEntity::group(required(flags, "NAME")), verb == "enable")
-        }
-        verb => set_members(client, flags, verb == "join"),
+        GroupVerb::Add { name, permissions } => add(client, &name, &permissions),
+        GroupVerb::List => list(client),
+        GroupVerb::Show { name } => show(client, &name),
+        GroupVerb::Permissions(verb) => verb.run(client, "Group"),
+        GroupVerb::Join(Members { name, users }) => set_members(client, &name, &users, true),
+        GroupVerb::Leave(Members { name, users }) => set_members(client, &name, &users, false),
+        GroupVerb::Remove { name, confirmation } => remove(client, &name, &confirmation),
+        GroupVerb::Disable { name } => set_enabled(client, IamEntity::group(&name), false),
+        GroupVerb::Enable { name } => set_enabled(client, IamEntity::group(&name), true),
     }
 }
 
-fn add(client: &Client, flags: &ArgMatches) -> Result<Output, IamError> {
-    let (name, rights) = (required(flags, "NAME"), InitialPermissions::given(client, flags)?);
+fn add(client: &Client, name: &str, flags: &PermissionFlags) -> Result<Report, IamError> {
+    let rights = InitialPermissions::given(client, flags)?;
     client.call("CreateGroup", &[("GroupName", name)])?;
     if let Err(error) = rights.give(client, IamEntity::group(name)) {
         let taken = IamEntity::group(name).remove_all_policies(client);
@@ -59,10 +101,10 @@ fn add(client: &Client, flags: &ArgMatches) -> Result<Output, IamError> {
             format!("Next, add users: stria group join {name} USER"),
         ],
     };
-    Ok(Output::new(lines, json!({"group": name})))
+    Ok(Report::lines(lines, json!({"group": name})))
 }
 
-fn list(client: &Client) -> Result<Output, IamError> {
+fn list(client: &Client) -> Result<Report, IamError> {
     let mut table = Table::new("groups", &["name", "state", "created", "arn"]);
     for group in client.list("ListGroups", &[], "Groups")? {
         table.push(vec![
@@ -76,7 +118,7 @@ fn list(client: &Client) -> Result<Output, IamError> {
     if table.is_empty() {
         lines.push("To create one: stria group add NAME --can read:BUCKET".to_owned());
     }
-    Ok(Output::new(lines, table.to_json()))
+    Ok(Report::lines(lines, table.to_json()))
 }
 
 /// Names of the users of a group.
@@ -85,7 +127,7 @@ fn members(client: &Client, name: &str) -> Result<Vec<String>, IamError> {
     Ok(users.iter().map(|user| text(user, "UserName").to_owned()).collect())
 }
 
-fn show(client: &Client, name: &str) -> Result<Output, IamError> {
+fn show(client: &Client, name: &str) -> Result<Report, IamError> {
     let group = IamEntity::group(name).call(client, "Get{}", &[])?["Group"].clone();
     let (users, (inline, attached)) = (members(client, name)?, IamEntity::group(name).policies(client)?);
     let policies: Vec<String> = inline.into_iter().chain(attached.iter().map(|arn| name_of(arn))).collect();
@@ -95,19 +137,16 @@ fn show(client: &Client, name: &str) -> Result<Output, IamError> {
         format!("  users     {}", output(&users)),
         format!("  policies  {}", output(&policies)),
     ];
-    Ok(Output::new(
+    Ok(Report::lines(
         lines,
         json!({"name": name, "state": state(&group), "users": users, "policies": policies}),
     ))
 }
 
-fn set_members(client: &Client, flags: &ArgMatches, is_member: bool) -> Result<Output, IamError> {
-    let group = required(flags, "NAME");
-    let users: Vec<&str> =
-        flags.get_many::<String>("USER").into_iter().flatten().map(String::as_str).collect();
+fn set_members(client: &Client, group: &str, users: &[String], is_member: bool) -> Result<Report, IamError> {
     // All names are checked first, so that a wrong one changes nothing.
     let known = members(client, group)?;
-    for user in &users {
+    for user in users {
         if is_member {
             client.call("GetUser", &[("UserName", user)])?;
         } else if !known.iter().any(|known| known.eq_ignore_ascii_case(user)) {
@@ -116,7 +155,7 @@ fn set_members(client: &Client, flags: &ArgMatches, is_member: bool) -> Result<O
             )));
         }
     }
-    for user in &users {
+    for user in users {
         let action = if is_member { "AddUserToGroup" } else { "RemoveUserFromGroup" };
         client.call(action, &[("GroupName", group), ("UserName", user)])?;
     }
@@ -125,24 +164,23 @@ fn set_members(client: &Client, flags: &ArgMatches, is_member: bool) -> Result<O
         true => format!("Added {names} to group {group}."),
         false => format!("Removed {names} from group {group}."),
     };
-    Ok(Output::new(vec![line], json!({"group": group, "users": members(client, group)?})))
+    Ok(Report::lines(vec![line], json!({"group": group, "users": members(client, group)?})))
 }
 
-fn remove(client: &Client, flags: &ArgMatches) -> Result<Output, IamError> {
-    let name = required(flags, "NAME");
+fn remove(client: &Client, name: &str, confirmation: &Confirmation) -> Result<Report, IamError> {
     let users = members(client, name)?;
     let rest = if users.is_empty() {
         String::new()
     } else {
         format!(", and revokes its permissions from {}", users.join(", "))
     };
-    confirm(flags, &format!("This removes group {name}{rest}"))?;
+    confirmation.ask(&format!("This removes group {name}{rest}"))?;
     for user in &users {
         client.call("RemoveUserFromGroup", &[("GroupName", name), ("UserName", user)])?;
     }
     IamEntity::group(name).remove_all_policies(client)?;
     client.call("DeleteGroup", &[("GroupName", name)])?;
-    Ok(Output::new(
+    Ok(Report::lines(
         vec![format!("Removed group {name}. Its users still exist.")],
         json!({"removed": name, "users": users}),
     ))

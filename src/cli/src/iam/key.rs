@@ -5,60 +5,123 @@
 
 use std::collections::BTreeSet;
 
-use clap::ArgMatches;
+use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use stria_config::parse_duration;
 
 use super::{
-    Output,
     client::{Client, IamError, text},
-    given, key_lines,
+    key_lines,
     permissions::{Allowed, Permission},
     policy,
     quota::{count, size},
-    required,
     user::date,
 };
-use crate::table::Table;
+use crate::{
+    flags::{Confirmation, invalid_value},
+    output::Report,
+    table::Table,
+};
 
-/// Runs one subcommand.
-///
-/// # Errors
-/// The reason why the access key was not created, found or changed.
-pub fn run(client: &Client, verb: &str, flags: &ArgMatches) -> Result<Output, IamError> {
+#[derive(Subcommand)]
+pub enum KeyVerb {
+    /// Create an access key; the secret is shown only once
+    Add(AddArgs),
+    /// List access keys
+    List {
+        /// List only this user's keys
+        #[arg(long, value_name = "NAME")]
+        user: Option<String>,
+    },
+    /// Remove an access key
+    Remove {
+        /// The access key
+        key: String,
+        #[command(flatten)]
+        confirmation: Confirmation,
+    },
+    /// Disable an access key
+    Disable {
+        /// The access key
+        key: String,
+    },
+    /// Enable a disabled access key
+    Enable {
+        /// The access key
+        key: String,
+    },
+    /// Set the rate limits of an access key; omitted limits are unchanged
+    Limit {
+        /// The access key
+        key: String,
+        /// Requests per second; `none` removes the limit
+        #[arg(long, value_name = "N")]
+        requests: Option<String>,
+        /// Bytes per second, such as 10M; `none` removes the limit
+        #[arg(long, value_name = "SIZE")]
+        bytes: Option<String>,
+    },
+}
+
+#[derive(Args)]
+#[command(
+    after_help = "Example:\n  stria key add --user ann --for 30d --can read:docs --description \"nightly copy\""
+)]
+pub struct AddArgs {
+    /// Create the key for this user
+    #[arg(long, value_name = "NAME")]
+    user: Option<String>,
+    /// Create the key for the root user, which has full access to the account
+    #[arg(long, conflicts_with = "user")]
+    root: bool,
+    /// Lifetime of the key, such as 12h or 30d [default: no expiry]
+    #[arg(long = "for", value_name = "TIME")]
+    lifetime: Option<String>,
+    /// Restrict the key to these permissions of its user, such as read:docs
+    #[arg(long, value_name = "PERMISSIONS")]
+    can: Option<String>,
+    /// Restrict the key with this policy document
+    #[arg(long, value_name = "FILE", conflicts_with = "can")]
+    policy_file: Option<String>,
+    /// Create a bearer token for the APIs below /-/ instead of a secret key
+    #[arg(long)]
+    bearer: bool,
+    /// Description of the key's purpose
+    #[arg(long, value_name = "TEXT")]
+    description: Option<String>,
+}
+
+pub fn run(verb: KeyVerb, client: &Client) -> Result<Report, IamError> {
     match verb {
-        "add" => add(client, flags),
-        "list" => list(client, given(flags, "user")),
-        "remove" => remove(client, flags),
-        "limit" => limit(client, flags),
-        verb => set_active(client, required(flags, "KEY"), verb == "enable"),
+        KeyVerb::Add(args) => add(client, &args),
+        KeyVerb::List { user } => list(client, user.as_deref()),
+        KeyVerb::Remove { key, confirmation } => remove(client, &key, &confirmation),
+        KeyVerb::Disable { key } => set_active(client, &key, false),
+        KeyVerb::Enable { key } => set_active(client, &key, true),
+        KeyVerb::Limit { key, requests, bytes } => limit(client, &key, requests.as_deref(), bytes.as_deref()),
     }
 }
 
-fn add(client: &Client, flags: &ArgMatches) -> Result<Output, IamError> {
+fn add(client: &Client, args: &AddArgs) -> Result<Report, IamError> {
     let mut fields = Vec::new();
-    let life = given(flags, "for").map(|text| {
+    let life = args.lifetime.as_deref().map(|text| {
         // Require a unit: a bare number would mean seconds, but users usually mean days.
         let has_unit = text.ends_with(|letter: char| letter.is_ascii_alphabetic());
         let seconds = parse_duration(text).filter(|seconds| *seconds > 0 && has_unit);
-        seconds.ok_or_else(|| {
-            format!(
-                "invalid value '{text}' for --for\nhint: use a duration with its unit, such as 12h or 30d"
-            )
-        })
+        seconds.ok_or_else(|| invalid_value("for", text, "a duration with its unit, such as 12h or 30d"))
     });
     let seconds = life.transpose()?.map(|seconds| seconds.to_string());
-    let rights = given(flags, "can").map(Allowed::parse).transpose()?.unwrap_or_default();
-    let document = match given(flags, "policy-file") {
+    let rights = args.can.as_deref().map(Allowed::parse).transpose()?.unwrap_or_default();
+    let document = match &args.policy_file {
         Some(file) => Some(policy::read(file)?),
         None => (!rights.is_empty()).then(|| rights.document()),
     };
     for (name, value) in [
-        ("UserName", owner(client, flags)?),
+        ("UserName", owner(client, args)?),
         ("DurationSeconds", seconds.as_deref()),
         ("PolicyDocument", document.as_deref()),
-        ("Description", given(flags, "description")),
-        ("Bearer", flags.get_flag("bearer").then_some("true")),
+        ("Description", args.description.as_deref()),
+        ("Bearer", args.bearer.then_some("true")),
     ] {
         fields.extend(value.map(|value| (name, value)));
     }
@@ -85,7 +148,7 @@ fn add(client: &Client, flags: &ArgMatches) -> Result<Output, IamError> {
         ));
     }
     lines.push(format!("To revoke the key: stria key remove {id}"));
-    Ok(Output::new(
+    Ok(Report::lines(
         lines,
         json!({"access_key": id, secret_name: secret, "user": made["UserName"], "expires": made["ExpirationDate"], "without_effect": idle}),
     ))
@@ -103,12 +166,12 @@ fn secret_of<'k>(client: &Client, key: &'k Value) -> (&'static str, &'k str, Vec
 }
 
 /// Name of the user who gets a new access key; `None` for the root user.
-fn owner<'f>(client: &Client, flags: &'f ArgMatches) -> Result<Option<&'f str>, IamError> {
-    let user = given(flags, "user");
+fn owner<'f>(client: &Client, args: &'f AddArgs) -> Result<Option<&'f str>, IamError> {
+    let user = args.user.as_deref();
     if user.is_some() {
         return Ok(user);
     }
-    if !flags.get_flag("root") {
+    if !args.root {
         let text = "no owner specified for the key\nhint: pass --user NAME, or --root for the root user, which has full access to the account";
         return Err(IamError::Usage(text.to_owned()));
     }
@@ -179,13 +242,13 @@ fn key_owners(client: &Client) -> Result<Vec<String>, IamError> {
         .collect())
 }
 
-fn list(client: &Client, user: Option<&str>) -> Result<Output, IamError> {
+fn list(client: &Client, user: Option<&str>) -> Result<Report, IamError> {
     let users = match user {
         Some(name) => vec![name.to_owned()],
         None => key_owners(client)?,
     };
     let table = table(client, &users)?;
-    Ok(Output::new(vec![table.to_text().trim_end().to_owned()], table.to_json()))
+    Ok(Report::table(&table))
 }
 
 /// Returns the access keys of a user, or of the caller if the name is empty.
@@ -218,35 +281,33 @@ fn change(client: &Client, action: &str, id: &str, more: &[(&str, &str)]) -> Res
     client.call(action, &fields).map(drop)
 }
 
-fn remove(client: &Client, flags: &ArgMatches) -> Result<Output, IamError> {
-    let id = required(flags, "KEY");
+fn remove(client: &Client, id: &str, confirmation: &Confirmation) -> Result<Report, IamError> {
     find(client, id)?;
-    super::confirm(flags, &format!("This removes access key {id}, and its secret cannot be recovered"))?;
+    confirmation.ask(&format!("This removes access key {id}, and its secret cannot be recovered"))?;
     change(client, "DeleteAccessKey", id, &[])?;
-    Ok(Output::new(vec![format!("Removed access key {id}.")], json!({"removed": id})))
+    Ok(Report::lines(vec![format!("Removed access key {id}.")], json!({"removed": id})))
 }
 
-fn set_active(client: &Client, id: &str, is_active: bool) -> Result<Output, IamError> {
+fn set_active(client: &Client, id: &str, is_active: bool) -> Result<Report, IamError> {
     let status = if is_active { "Active" } else { "Inactive" };
     change(client, "UpdateAccessKey", id, &[("Status", status)])?;
     let line = match is_active {
         true => format!("Access key {id} works again."),
         false => format!("Disabled access key {id}. To undo that: stria key enable {id}"),
     };
-    Ok(Output::new(vec![line], json!({"access_key": id, "state": status.to_lowercase()})))
+    Ok(Report::lines(vec![line], json!({"access_key": id, "state": status.to_lowercase()})))
 }
 
-fn limit(client: &Client, flags: &ArgMatches) -> Result<Output, IamError> {
-    let id = required(flags, "KEY");
-    if given(flags, "requests").or_else(|| given(flags, "bytes")).is_none() {
+fn limit(client: &Client, id: &str, requests: Option<&str>, bytes: Option<&str>) -> Result<Report, IamError> {
+    if requests.or(bytes).is_none() {
         let text =
             "no limit specified\nhint: pass --requests 100, --bytes 10M or both; `none` removes a limit";
         return Err(IamError::Usage(text.to_owned()));
     }
     let key = find(client, id)?;
     let before = |name: &str| text(&key, name).parse::<u64>().ok();
-    let requests = count(flags, "requests", before("RequestsPerSecond"))?.unwrap_or(0);
-    let bytes = size(flags, "bytes", before("BytesPerSecond"))?.unwrap_or(0);
+    let requests = count("requests", requests, before("RequestsPerSecond"))?.unwrap_or(0);
+    let bytes = size("bytes", bytes, before("BytesPerSecond"))?.unwrap_or(0);
     let fields = [
         ("AccessKeyId", id),
         ("RequestsPerSecond", &requests.to_string()),
@@ -265,7 +326,7 @@ fn limit(client: &Client, flags: &ArgMatches) -> Result<Output, IamError> {
             words.join(" and ")
         ),
     };
-    Ok(Output::new(
+    Ok(Report::lines(
         vec![line],
         json!({"access_key": id, "requests_per_second": requests, "bytes_per_second": bytes}),
     ))

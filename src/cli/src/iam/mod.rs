@@ -9,7 +9,6 @@ pub mod actions;
 pub mod client;
 pub mod entity;
 pub mod explain;
-pub mod flags;
 pub mod group;
 pub mod key;
 pub mod permissions;
@@ -18,84 +17,42 @@ pub mod quota;
 pub mod role;
 pub mod user;
 
-use std::io::{IsTerminal, Write};
+use std::process::ExitCode;
 
-use clap::ArgMatches;
+use clap::{Args, Subcommand};
 use serde_json::Value;
 
 use self::client::Client;
 pub use self::client::IamError;
+use crate::{
+    flags::OnS3,
+    output::{Outcome, Report},
+};
 
-/// The output of a command, as text and as JSON.
-pub struct Output {
-    text: String,
-    json: Value,
+/// An IAM command with the verbs `V`.
+pub type IamCommand<V> = OnS3<InAccount<V>>;
+
+#[derive(Args)]
+pub struct InAccount<V: Subcommand> {
+    #[command(subcommand)]
+    verb: V,
+    /// Act on another account, given by name or id (requires root)
+    #[arg(long, global = true, value_name = "ACCOUNT", help_heading = "Server")]
+    in_account: Option<String>,
 }
 
-impl Output {
-    /// Combines the text lines and the JSON value of a command's output.
-    #[must_use]
-    pub fn new(lines: Vec<String>, json: Value) -> Self {
-        Self { text: lines.join("\n"), json }
-    }
-
-    /// Returns what is to be printed.
-    #[must_use]
-    pub fn render(self, flags: &ArgMatches) -> String {
-        if flags.get_flag("json") { format!("{:#}", self.json) } else { self.text }
-    }
-}
-
-/// Runs a command that `flags::commands` describes; `noun` is its name, such as `user`. Returns
-/// what is to be printed.
-///
-/// # Errors
-/// Why the command did not do what it was requested.
-///
-/// # Panics
-/// When `matches` come from another command line than that of [`flags::commands`].
-pub fn run(noun: &str, matches: &ArgMatches) -> Result<String, IamError> {
-    let (verb, flags) = matches.subcommand().expect("clap demands a verb");
-    let mut client = Client::new(flags)?;
-    if let Some(wanted) = given(flags, "in-account") {
-        client.account = Some(account::find(&client, wanted)?.0);
-    }
-    let run = match noun {
-        "user" => user::run,
-        "group" => group::run,
-        "policy" => policy::run,
-        "key" => key::run,
-        "quota" => quota::run,
-        "role" => role::run,
-        _ => account::run,
-    };
-    Ok(run(&client, verb, flags)?.render(flags))
-}
-
-/// The value of an argument that has to be there.
-pub(super) fn required<'f>(flags: &'f ArgMatches, name: &str) -> &'f str {
-    flags.get_one::<String>(name).map(String::as_str).expect("clap demands it")
-}
-
-/// The value of an argument; `None` when it is not given.
-pub(super) fn given<'f>(flags: &'f ArgMatches, name: &str) -> Option<&'f str> {
-    flags.get_one::<String>(name).map(String::as_str)
-}
-
-/// Prompts for confirmation of an irreversible action, unless `--yes` is set.
-pub(super) fn confirm(flags: &ArgMatches, consequence: &str) -> Result<(), IamError> {
-    if flags.get_flag("yes") {
-        return Ok(());
-    }
-    if !std::io::stdin().is_terminal() {
-        return Err(IamError::Usage(format!(
-            "{consequence}. Nothing was changed\nhint: pass --yes to confirm"
-        )));
-    }
-    let _ = write!(std::io::stderr(), "{consequence}. Continue? [y/N] ");
-    let mut answer = String::new();
-    let is_yes = std::io::stdin().read_line(&mut answer).is_ok() && answer.trim().eq_ignore_ascii_case("y");
-    if is_yes { Ok(()) } else { Err(IamError::Usage("nothing was changed".to_owned())) }
+/// Runs the verb of a command with `work`, and prints its report.
+pub fn run<V: Subcommand>(
+    command: IamCommand<V>,
+    work: fn(V, &Client) -> Result<Report, IamError>,
+) -> Outcome<ExitCode> {
+    command.run(|args, target| {
+        let mut client = Client::of_target(target)?;
+        if let Some(wanted) = &args.in_account {
+            client.account = Some(account::find(&client, wanted)?.0);
+        }
+        Ok(work(args.verb, &client)?)
+    })
 }
 
 /// Returns instructions for using a new access key. This is the only time that its secret is shown.

@@ -3,31 +3,73 @@
 
 use std::io::Read;
 
-use clap::ArgMatches;
+use clap::Subcommand;
 use serde_json::{Value, json};
 
 use super::{
-    Output,
     client::{Client, IamError, text},
-    confirm,
-    entity::{CAN, IamEntity, check, plain},
-    explain::why,
-    required,
+    entity::{CAN, EntityFlags, IamEntity, check, plain},
+    explain::{WhyArgs, why},
 };
-use crate::table::Table;
+use crate::{flags::Confirmation, output::Report, table::Table};
 
-/// Runs one subcommand.
-///
-/// # Errors
-/// The reason why the policy was not found, changed or explained.
-pub fn run(client: &Client, verb: &str, flags: &ArgMatches) -> Result<Output, IamError> {
+#[derive(Subcommand)]
+pub enum PolicyVerb {
+    /// Create a managed policy, or update it wherever it is attached
+    #[command(aliases = ["set", "put"])]
+    Add {
+        /// Name of the policy
+        name: String,
+        /// The document, in the JSON of AWS
+        file: String,
+    },
+    /// List the policies that can be attached
+    List,
+    /// Show the document of a policy
+    Show {
+        /// Name of the policy
+        name: String,
+        #[command(flatten)]
+        holder: EntityFlags,
+    },
+    /// Detach a policy everywhere and remove it
+    Remove {
+        /// Name of the policy
+        name: String,
+        #[command(flatten)]
+        confirmation: Confirmation,
+    },
+    /// Attach a policy to a user, group or role
+    Attach {
+        /// Name of the policy
+        name: String,
+        #[command(flatten)]
+        holder: EntityFlags,
+    },
+    /// Detach a policy from a user, group or role; an inline policy is deleted
+    Detach {
+        /// Name of the policy
+        name: String,
+        #[command(flatten)]
+        holder: EntityFlags,
+        #[command(flatten)]
+        confirmation: Confirmation,
+    },
+    /// Explain whether a request would be allowed, and by which policy statement
+    Why(WhyArgs),
+}
+
+pub fn run(verb: PolicyVerb, client: &Client) -> Result<Report, IamError> {
     match verb {
-        "list" => list(client),
-        "show" => show(client, flags),
-        "set" => set(client, required(flags, "NAME"), &read(required(flags, "FILE"))?),
-        "remove" => remove(client, flags),
-        "why" => why(client, flags),
-        verb => set_attached(client, flags, verb == "attach"),
+        PolicyVerb::Add { name, file } => set(client, &name, &read(&file)?),
+        PolicyVerb::List => list(client),
+        PolicyVerb::Show { name, holder } => show(client, &name, holder.entity()),
+        PolicyVerb::Remove { name, confirmation } => remove(client, &name, &confirmation),
+        PolicyVerb::Attach { name, holder } => attach(client, &name, required(&holder)?),
+        PolicyVerb::Detach { name, holder, confirmation } => {
+            detach(client, &name, required(&holder)?, &confirmation)
+        }
+        PolicyVerb::Why(args) => why(client, &args),
     }
 }
 
@@ -75,7 +117,7 @@ pub fn arn(client: &Client, name: &str) -> Result<String, IamError> {
     match found[..] {
         [arn] => Ok(arn.to_owned()),
         [] => Err(IamError::Usage(format!(
-            "there is no policy {name}\nhint: `stria policy list` shows all policies; `stria policy set {name} FILE` creates one"
+            "there is no policy {name}\nhint: `stria policy list` shows all policies; `stria policy add {name} FILE` creates one"
         ))),
         _ => Err(IamError::Usage(format!(
             "{} policies are named {name}\nhint: use an ARN instead: {}",
@@ -90,7 +132,7 @@ fn is_built_in(arn: &str) -> bool {
     arn.starts_with("arn:aws:iam::aws:")
 }
 
-fn list(client: &Client) -> Result<Output, IamError> {
+fn list(client: &Client) -> Result<Report, IamError> {
     let mut table = Table::new("policies", &["name", "attached", "from", "description"]);
     for policy in client.list("ListPolicies", &[], "Policies")? {
         let count: u64 = text(&policy, "AttachmentCount").parse().unwrap_or_default();
@@ -102,7 +144,7 @@ fn list(client: &Client) -> Result<Output, IamError> {
             json!(text(&policy, "Description")),
         ]);
     }
-    Ok(Output::new(vec![table.to_text().trim_end().to_owned()], table.to_json()))
+    Ok(Report::table(&table))
 }
 
 /// Returns the default version of a managed policy's document.
@@ -113,21 +155,20 @@ fn document(client: &Client, arn: &str) -> Result<String, IamError> {
     Ok(plain(text(&found["PolicyVersion"], "Document")))
 }
 
-fn show(client: &Client, flags: &ArgMatches) -> Result<Output, IamError> {
-    let name = required(flags, "NAME");
-    let document = match IamEntity::given(flags) {
+fn show(client: &Client, name: &str, holder: Option<IamEntity<'_>>) -> Result<Report, IamError> {
+    let document = match holder {
         Some(holder) => holder.document(client, name)?,
         None => document(client, &arn(client, name)?)?,
     };
     let json = serde_json::from_str(&document).unwrap_or_default();
-    Ok(Output::new(vec![document.trim_end().to_owned()], json))
+    Ok(Report::lines(vec![document.trim_end().to_owned()], json))
 }
 
 /// Creates a managed policy, or gives it another document.
 ///
 /// # Errors
 /// If the name is that of a built-in policy, and those of [`Client::call`].
-pub fn set(client: &Client, name: &str, document: &str) -> Result<Output, IamError> {
+pub fn set(client: &Client, name: &str, document: &str) -> Result<Report, IamError> {
     let mut all = client.list("ListPolicies", &[], "Policies")?;
     all.retain(|policy| text(policy, "PolicyName").eq_ignore_ascii_case(name));
     if name.eq_ignore_ascii_case(CAN) || all.iter().any(|policy| is_built_in(text(policy, "Arn"))) {
@@ -141,7 +182,7 @@ pub fn set(client: &Client, name: &str, document: &str) -> Result<Output, IamErr
             format!("Created policy {name}."),
             format!("Next, attach it: stria policy attach {name} --user NAME"),
         ];
-        return Ok(Output::new(lines, json!({"policy": name, "is_new": true})));
+        return Ok(Report::lines(lines, json!({"policy": name, "is_new": true})));
     };
     let arn = text(known, "Arn");
     if self::document(client, arn)? != document {
@@ -151,7 +192,7 @@ pub fn set(client: &Client, name: &str, document: &str) -> Result<Output, IamErr
     }
     let count = text(known, "AttachmentCount");
     let line = format!("Updated policy {name}, which is attached to {count} users, groups and roles.");
-    Ok(Output::new(vec![line], json!({"policy": name, "is_new": false})))
+    Ok(Report::lines(vec![line], json!({"policy": name, "is_new": false})))
 }
 
 /// Deletes the oldest version of a policy that has reached the version limit.
@@ -167,8 +208,7 @@ fn prune_oldest_version(client: &Client, arn: &str) -> Result<(), IamError> {
     Ok(())
 }
 
-fn remove(client: &Client, flags: &ArgMatches) -> Result<Output, IamError> {
-    let name = required(flags, "NAME");
+fn remove(client: &Client, name: &str, confirmation: &Confirmation) -> Result<Report, IamError> {
     let arn = arn(client, name)?;
     if is_built_in(&arn) {
         return Err(IamError::Usage(format!(
@@ -190,7 +230,7 @@ fn remove(client: &Client, flags: &ArgMatches) -> Result<Output, IamError> {
         .collect();
     let words: Vec<String> = holders.iter().map(IamEntity::words).collect();
     let rest = if words.is_empty() { String::new() } else { format!(", also from {}", words.join(", ")) };
-    confirm(flags, &format!("This removes policy {name}{rest}"))?;
+    confirmation.ask(&format!("This removes policy {name}{rest}"))?;
     for holder in holders {
         holder.call(client, "Detach{}Policy", &[("PolicyArn", &arn)])?;
     }
@@ -203,27 +243,38 @@ fn remove(client: &Client, flags: &ArgMatches) -> Result<Output, IamError> {
         }
     }
     client.call("DeletePolicy", &[("PolicyArn", &arn)])?;
-    Ok(Output::new(vec![format!("Removed policy {name}.")], json!({"removed": name, "from": words})))
+    Ok(Report::lines(vec![format!("Removed policy {name}.")], json!({"removed": name, "from": words})))
 }
 
-fn set_attached(client: &Client, flags: &ArgMatches, is_attached: bool) -> Result<Output, IamError> {
-    let name = required(flags, "NAME");
-    let holder = IamEntity::given(flags).ok_or_else(|| {
-        "no user, group or role specified\nhint: pass --user NAME, --group NAME or --role NAME".to_owned()
-    })?;
+fn required(holder: &EntityFlags) -> Result<IamEntity<'_>, String> {
+    let missing = "no user, group or role specified\nhint: pass --user NAME, --group NAME or --role NAME";
+    holder.entity().ok_or_else(|| missing.to_owned())
+}
+
+fn attach(client: &Client, name: &str, holder: IamEntity<'_>) -> Result<Report, IamError> {
+    holder.call(client, "Attach{}Policy", &[("PolicyArn", &arn(client, name)?)])?;
     let to = holder.words();
-    let line = if is_attached {
-        holder.call(client, "Attach{}Policy", &[("PolicyArn", &arn(client, name)?)])?;
-        format!("Attached policy {name} to {to}.")
-    } else if holder.policies(client)?.0.iter().any(|own| own == name) {
+    let line = format!("Attached policy {name} to {to}.");
+    Ok(Report::new(line, json!({"policy": name, "holder": to, "is_attached": true})))
+}
+
+fn detach(
+    client: &Client,
+    name: &str,
+    holder: IamEntity<'_>,
+    confirmation: &Confirmation,
+) -> Result<Report, IamError> {
+    let from = holder.words();
+    let line = if holder.policies(client)?.0.iter().any(|own| own == name) {
+        confirmation.ask(&format!("This deletes the document of the inline policy {name} of {from}"))?;
         holder.call(client, "Delete{}Policy", &[("PolicyName", name)])?;
-        format!("Removed the inline policy {name} of {to}.")
+        format!("Removed the inline policy {name} of {from}.")
     } else {
         holder.call(client, "Detach{}Policy", &[("PolicyArn", &arn(client, name)?)])?;
         format!(
-            "Detached policy {name} from {to}. To undo that: stria policy attach {name} {}",
+            "Detached policy {name} from {from}. To undo that: stria policy attach {name} {}",
             holder.option()
         )
     };
-    Ok(Output::new(vec![line], json!({"policy": name, "holder": to, "is_attached": is_attached})))
+    Ok(Report::new(line, json!({"policy": name, "holder": from, "is_attached": false})))
 }

@@ -1,37 +1,65 @@
 //! `stria quota`: manages the storage quotas of buckets, users and accounts. Setting a quota leaves
 //! omitted limits unchanged.
 
-use clap::ArgMatches;
+use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use stria_config::parse_size;
 
 use super::{
-    Output,
     client::{Client, IamError, text},
     entity::IamEntity,
-    given, permissions,
+    permissions,
 };
-use crate::table::Table;
+use crate::{flags::invalid_value, output::Report, table::Table};
 
-/// Runs one subcommand.
-///
-/// # Errors
-/// The reason why the quota was not found or changed.
-pub fn run(client: &Client, verb: &str, flags: &ArgMatches) -> Result<Output, IamError> {
-    if verb == "list" {
-        return Ok(shown(&client.list("ListQuotas", &[], "Quotas")?));
-    }
-    let target = resource(client, flags)?;
+#[derive(Subcommand)]
+pub enum QuotaVerb {
+    /// Set the quota of a bucket, a user or the account; omitted limits are unchanged
+    Set {
+        #[command(flatten)]
+        subject: Subject,
+        /// Maximum size, such as 10G; `none` removes the limit
+        #[arg(long, value_name = "SIZE")]
+        bytes: Option<String>,
+        /// Maximum number of objects, such as 1M; `none` removes the limit
+        #[arg(long, value_name = "N")]
+        objects: Option<String>,
+    },
+    /// Show a quota and its usage
+    Show(Subject),
+    /// List all quotas
+    List,
+    /// Remove a quota
+    Remove(Subject),
+}
+
+/// The bucket, user or account that a quota limits.
+#[derive(Args)]
+pub struct Subject {
+    /// Name of the bucket
+    bucket: Option<String>,
+    /// Apply to all buckets that this user created, regardless of who writes to them
+    #[arg(long, value_name = "NAME", conflicts_with = "bucket")]
+    user: Option<String>,
+    /// Apply to the entire account
+    #[arg(long, conflicts_with_all = ["bucket", "user"])]
+    account: bool,
+}
+
+pub fn run(verb: QuotaVerb, client: &Client) -> Result<Report, IamError> {
     match verb {
-        "set" => set(client, flags, &target),
-        "show" => show(client, &target),
-        _ => remove(client, &target),
+        QuotaVerb::Set { subject, bytes, objects } => {
+            set(client, &resource(client, &subject)?, bytes.as_deref(), objects.as_deref())
+        }
+        QuotaVerb::Show(subject) => show(client, &resource(client, &subject)?),
+        QuotaVerb::List => Ok(shown(&client.list("ListQuotas", &[], "Quotas")?)),
+        QuotaVerb::Remove(subject) => remove(client, &resource(client, &subject)?),
     }
 }
 
-fn remove(client: &Client, target: &str) -> Result<Output, IamError> {
+fn remove(client: &Client, target: &str) -> Result<Report, IamError> {
     client.call("DeleteQuota", &[("Resource", target)])?;
-    Ok(Output::new(vec![format!("{} no longer has a quota.", name(target))], json!({"removed": target})))
+    Ok(Report::lines(vec![format!("{} no longer has a quota.", name(target))], json!({"removed": target})))
 }
 
 /// Applies a size flag to the limit `before`: `none` removes the limit, and an omitted flag keeps
@@ -39,33 +67,31 @@ fn remove(client: &Client, target: &str) -> Result<Output, IamError> {
 ///
 /// # Errors
 /// If the value is not a size.
-pub fn size(flags: &ArgMatches, option: &str, before: Option<u64>) -> Result<Option<u64>, IamError> {
-    limit(flags, option, before, "bytes, such as 10M or 2G", &parse_size)
+pub fn size(option: &str, given: Option<&str>, before: Option<u64>) -> Result<Option<u64>, IamError> {
+    limit(option, given, before, "bytes, such as 10M or 2G", &parse_size)
 }
 
 /// Like [`size`], for a count such as `1M` (one million).
 ///
 /// # Errors
 /// If the value is not a number.
-pub fn count(flags: &ArgMatches, option: &str, before: Option<u64>) -> Result<Option<u64>, IamError> {
-    limit(flags, option, before, "a number, such as 500 or 1M", &parse_count)
+pub fn count(option: &str, given: Option<&str>, before: Option<u64>) -> Result<Option<u64>, IamError> {
+    limit(option, given, before, "a number, such as 500 or 1M", &parse_count)
 }
 
 fn limit(
-    flags: &ArgMatches,
     option: &str,
+    given: Option<&str>,
     before: Option<u64>,
     wanted: &str,
     read: &dyn Fn(&str) -> Option<u64>,
 ) -> Result<Option<u64>, IamError> {
-    match given(flags, option) {
+    match given {
         None => Ok(before),
         Some("none") => Ok(None),
         Some(text) => match read(text) {
             Some(number) => Ok(Some(number)),
-            None => Err(IamError::Usage(format!(
-                "invalid value '{text}' for --{option}\nhint: use {wanted}; `none` removes the limit"
-            ))),
+            None => Err(invalid_value(option, text, &format!("{wanted}; `none` removes the limit")).into()),
         },
     }
 }
@@ -83,18 +109,18 @@ fn parse_count(text: &str) -> Option<u64> {
 }
 
 /// ARN of what the options name.
-fn resource(client: &Client, flags: &ArgMatches) -> Result<String, IamError> {
-    if let Some(name) = given(flags, "BUCKET") {
+fn resource(client: &Client, subject: &Subject) -> Result<String, IamError> {
+    if let Some(name) = &subject.bucket {
         return match permissions::place(name)? {
             (bucket, "") => Ok(permissions::arn(bucket, "")),
             _ => Err(IamError::Usage(format!("{name} is not a bucket; quotas apply only to whole buckets"))),
         };
     }
-    if let Some(user) = given(flags, "user") {
+    if let Some(user) = &subject.user {
         let user = IamEntity::user(user).call(client, "GetUser", &[])?;
         return Ok(text(&user["User"], "Arn").to_owned());
     }
-    if !flags.get_flag("account") {
+    if !subject.account {
         return Err(IamError::Usage(
             "no quota specified\nhint: pass BUCKET, --user NAME or --account".to_owned(),
         ));
@@ -123,7 +149,7 @@ fn find(client: &Client, target: &str) -> Result<Value, IamError> {
     }
 }
 
-fn show(client: &Client, target: &str) -> Result<Output, IamError> {
+fn show(client: &Client, target: &str) -> Result<Report, IamError> {
     let found = find(client, target)?;
     if !found.is_null() {
         return Ok(shown(&[found]));
@@ -134,18 +160,23 @@ fn show(client: &Client, target: &str) -> Result<Output, IamError> {
         _ => "--account".to_owned(),
     };
     let line = format!("No quota limits {}. To set one: stria quota set {option} --bytes 10G", name(target));
-    Ok(Output::new(vec![line], json!([])))
+    Ok(Report::lines(vec![line], json!([])))
 }
 
-fn set(client: &Client, flags: &ArgMatches, target: &str) -> Result<Output, IamError> {
-    if given(flags, "bytes").or_else(|| given(flags, "objects")).is_none() {
+fn set(
+    client: &Client,
+    target: &str,
+    bytes: Option<&str>,
+    objects: Option<&str>,
+) -> Result<Report, IamError> {
+    if bytes.or(objects).is_none() {
         let text = "no limit specified\nhint: pass --bytes 10G, --objects 1M or both; `none` removes a limit";
         return Err(IamError::Usage(text.to_owned()));
     }
     let before = find(client, target)?;
     let before = |field: &str| text(&before, field).parse::<u64>().ok();
     let (bytes, objects) =
-        (size(flags, "bytes", before("MaxBytes"))?, count(flags, "objects", before("MaxObjects"))?);
+        (size("bytes", bytes, before("MaxBytes"))?, count("objects", objects, before("MaxObjects"))?);
     if bytes.is_none() && objects.is_none() {
         return remove(client, target);
     }
@@ -160,15 +191,15 @@ fn set(client: &Client, flags: &ArgMatches, target: &str) -> Result<Output, IamE
         format!("{} may hold up to {}. Existing data is kept.", name(target), most.join(" and ")),
         "To see how much is used: stria quota list".to_owned(),
     ];
-    Ok(Output::new(lines, json!({"resource": target, "bytes": bytes, "objects": objects})))
+    Ok(Report::lines(lines, json!({"resource": target, "bytes": bytes, "objects": objects})))
 }
 
-fn shown(quotas: &[Value]) -> Output {
+fn shown(quotas: &[Value]) -> Report {
     let mut table = Table::new("quotas", &["of", "used_bytes", "max_bytes", "used_objects", "max_objects"]);
     for quota in quotas {
         let number = |field: &str| json!(text(quota, field).parse::<u64>().ok());
         let numbers = ["UsedBytes", "MaxBytes", "UsedObjects", "MaxObjects"].map(number);
         table.push([json!(name(text(quota, "Resource")))].into_iter().chain(numbers).collect());
     }
-    Output::new(vec![table.to_text().trim_end().to_owned()], table.to_json())
+    Report::table(&table)
 }

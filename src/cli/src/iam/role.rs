@@ -1,60 +1,91 @@
 //! `stria role`: manages roles and their permissions.
 
-use clap::ArgMatches;
+use clap::Subcommand;
 use serde_json::{Value, json};
 
 use super::{
-    Output,
     client::{Client, IamError, text},
-    confirm,
-    entity::{IamEntity, InitialPermissions, plain},
+    entity::{IamEntity, InitialPermissions, PermissionFlags, plain},
     policy::name_of,
-    required, user,
+    user::{self, PermissionVerb},
 };
-use crate::table::Table;
+use crate::{
+    flags::{Confirmation, read_file},
+    output::Report,
+    table::Table,
+};
 
-/// Runs a verb of `stria role`.
-///
-/// # Errors
-/// If an argument is invalid, and those of [`Client::call`].
-pub fn run(client: &Client, verb: &str, flags: &ArgMatches) -> Result<Output, IamError> {
-    if verb == "list" {
-        return list(client);
-    }
-    let role = IamEntity::role(required(flags, "NAME"));
+#[derive(Subcommand)]
+pub enum RoleVerb {
+    /// Create a role
+    Add {
+        /// Name of the role
+        name: String,
+        /// The policy that says who may assume the role
+        #[arg(long, value_name = "FILE")]
+        trust_file: String,
+        #[command(flatten)]
+        permissions: PermissionFlags,
+    },
+    /// List all roles
+    List,
+    /// Show the trust policy and the policies of a role
+    Show {
+        /// Name of the role
+        name: String,
+    },
+    #[command(flatten)]
+    Permissions(PermissionVerb),
+    /// Remove a role, and end its sessions
+    Remove {
+        /// Name of the role
+        name: String,
+        #[command(flatten)]
+        confirmation: Confirmation,
+    },
+}
+
+pub fn run(verb: RoleVerb, client: &Client) -> Result<Report, IamError> {
     match verb {
-        "add" => add(client, role, flags),
-        "show" => show(client, role),
-        "allow" => user::allow(client, role, flags),
-        "disallow" => user::disallow(client, role, flags),
-        _ => {
+        RoleVerb::Add { name, trust_file, permissions } => {
+            add(client, IamEntity::role(&name), &trust_file, &permissions)
+        }
+        RoleVerb::List => list(client),
+        RoleVerb::Show { name } => show(client, IamEntity::role(&name)),
+        RoleVerb::Permissions(verb) => verb.run(client, "Role"),
+        RoleVerb::Remove { name, confirmation } => {
+            let role = IamEntity::role(&name);
             role.call(client, "Get{}", &[])?;
-            confirm(flags, &format!("This removes {} with its inline policies", role.words()))?;
+            confirmation.ask(&format!("This removes {} with its inline policies", role.words()))?;
             role.remove_all_policies(client)?;
             role.call(client, "Delete{}", &[])?;
-            Ok(Output::new(vec![format!("Removed {}.", role.words())], json!({"removed": role.name})))
+            Ok(Report::new(format!("Removed {}.", role.words()), json!({"removed": name})))
         }
     }
 }
 
-fn add(client: &Client, role: IamEntity<'_>, flags: &ArgMatches) -> Result<Output, IamError> {
-    let (file, permissions) = (required(flags, "trust-file"), InitialPermissions::given(client, flags)?);
-    let trust = std::fs::read_to_string(file).map_err(|error| format!("cannot read {file}: {error}"))?;
+fn add(
+    client: &Client,
+    role: IamEntity<'_>,
+    trust_file: &str,
+    flags: &PermissionFlags,
+) -> Result<Report, IamError> {
+    let (permissions, trust) = (InitialPermissions::given(client, flags)?, read_file(trust_file)?);
     let created = role.call(client, "Create{}", &[("AssumeRolePolicyDocument", &trust)])?;
     permissions.give(client, role)?;
     let arn = text(&created["Role"], "Arn");
-    Ok(Output::new(vec![format!("Created role {arn}.")], json!({"role": role.name, "arn": arn})))
+    Ok(Report::lines(vec![format!("Created role {arn}.")], json!({"role": role.name, "arn": arn})))
 }
 
-fn list(client: &Client) -> Result<Output, IamError> {
+fn list(client: &Client) -> Result<Report, IamError> {
     let mut table = Table::new("roles", &["name", "created", "arn"]);
     for role in client.list("ListRoles", &[], "Roles")? {
         table.push(vec![json!(text(&role, "RoleName")), json!(user::date(&role)), role["Arn"].clone()]);
     }
-    Ok(Output::new(vec![table.to_text().trim_end().to_owned()], table.to_json()))
+    Ok(Report::table(&table))
 }
 
-fn show(client: &Client, role: IamEntity<'_>) -> Result<Output, IamError> {
+fn show(client: &Client, role: IamEntity<'_>) -> Result<Report, IamError> {
     let found = role.call(client, "Get{}", &[])?["Role"].clone();
     let trust: Value =
         serde_json::from_str(&plain(text(&found, "AssumeRolePolicyDocument"))).unwrap_or_default();
@@ -66,7 +97,7 @@ fn show(client: &Client, role: IamEntity<'_>) -> Result<Output, IamError> {
         format!("  policies  {}", if policies.is_empty() { "none".to_owned() } else { policies.join(", ") }),
         format!("trust policy: {trust:#}"),
     ];
-    Ok(Output::new(
+    Ok(Report::lines(
         lines,
         json!({"name": role.name, "arn": found["Arn"], "policies": policies, "trust": trust}),
     ))

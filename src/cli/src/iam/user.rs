@@ -1,47 +1,113 @@
 //! `stria user`: manages users and their permissions. If creating a user fails halfway, it is
 //! rolled back.
 
-use clap::ArgMatches;
+use clap::Subcommand;
 use serde_json::{Value, json};
 
 use super::{
-    Output,
     client::{Client, IamError, text},
-    confirm,
-    entity::{IamEntity, InitialPermissions},
+    entity::{IamEntity, InitialPermissions, PermissionFlags},
     key_lines,
     policy::name_of,
-    required,
 };
-use crate::table::Table;
+use crate::{flags::Confirmation, output::Report, table::Table};
 
-/// Runs one subcommand.
-///
-/// # Errors
-/// The reason why the user was not created, found or changed.
-pub fn run(client: &Client, verb: &str, flags: &ArgMatches) -> Result<Output, IamError> {
-    match verb {
-        "add" => add(client, flags),
-        "list" => list(client),
-        "show" => show(client, required(flags, "NAME")),
-        "allow" => allow(client, IamEntity::user(required(flags, "NAME")), flags),
-        "disallow" => disallow(client, IamEntity::user(required(flags, "NAME")), flags),
-        "remove" => remove(client, flags),
-        verb => set_enabled(client, IamEntity::user(required(flags, "NAME")), verb == "enable"),
+#[derive(Subcommand)]
+pub enum UserVerb {
+    /// Create a user and an access key; the secret is shown only once
+    #[command(after_help = "Example:\n  stria user add ann --can read:docs,write:docs/in")]
+    Add {
+        /// Name of the user
+        name: String,
+        #[command(flatten)]
+        permissions: PermissionFlags,
+        /// Add the user to this group
+        #[arg(long, value_name = "NAME")]
+        group: Vec<String>,
+    },
+    /// List all users
+    List,
+    /// Show the groups, policies and keys of a user
+    Show {
+        /// Name of the user
+        name: String,
+    },
+    #[command(flatten)]
+    Permissions(PermissionVerb),
+    /// Remove a user with all keys and policies
+    Remove {
+        /// Name of the user
+        name: String,
+        #[command(flatten)]
+        confirmation: Confirmation,
+    },
+    /// Disable a user and reject its access keys
+    Disable {
+        /// Name of the user
+        name: String,
+    },
+    /// Enable a disabled user
+    Enable {
+        /// Name of the user
+        name: String,
+    },
+}
+
+/// The verbs that grant and revoke the permissions of a user, a group or a role.
+#[derive(Subcommand)]
+pub enum PermissionVerb {
+    /// Grant permissions on buckets or folders
+    Allow {
+        /// Name of the user, group or role
+        name: String,
+        /// Permissions, such as read:docs,write:docs/in
+        permissions: String,
+        /// Replace all permissions granted earlier by `allow` or --can
+        #[arg(long)]
+        only: bool,
+    },
+    /// Revoke permissions granted by `allow` or --can
+    Disallow {
+        /// Name of the user, group or role
+        name: String,
+        /// Permissions, such as read:docs,write:docs/in
+        permissions: String,
+    },
+}
+
+impl PermissionVerb {
+    /// Runs the verb on an entity of this [kind](IamEntity::kind).
+    pub fn run(self, client: &Client, kind: &'static str) -> Result<Report, IamError> {
+        match &self {
+            Self::Allow { name, permissions, only } => {
+                allow(client, IamEntity { kind, name }, permissions, *only)
+            }
+            Self::Disallow { name, permissions } => disallow(client, IamEntity { kind, name }, permissions),
+        }
     }
 }
 
-fn add(client: &Client, flags: &ArgMatches) -> Result<Output, IamError> {
-    let name = required(flags, "NAME");
+pub fn run(verb: UserVerb, client: &Client) -> Result<Report, IamError> {
+    match verb {
+        UserVerb::Add { name, permissions, group } => add(client, &name, &permissions, &group),
+        UserVerb::List => list(client),
+        UserVerb::Show { name } => show(client, &name),
+        UserVerb::Permissions(verb) => verb.run(client, "User"),
+        UserVerb::Remove { name, confirmation } => remove(client, &name, &confirmation),
+        UserVerb::Disable { name } => set_enabled(client, IamEntity::user(&name), false),
+        UserVerb::Enable { name } => set_enabled(client, IamEntity::user(&name), true),
+    }
+}
+
+fn add(client: &Client, name: &str, flags: &PermissionFlags, groups: &[String]) -> Result<Report, IamError> {
     let (rights, user) = (InitialPermissions::given(client, flags)?, IamEntity::user(name));
-    let groups: Vec<&String> = flags.get_many::<String>("group").into_iter().flatten().collect();
-    for group in &groups {
+    for group in groups {
         client.call("GetGroup", &[("GroupName", group), ("MaxItems", "1")])?;
     }
     client.call("CreateUser", &[("UserName", name)])?;
     let give = || {
         rights.give(client, user)?;
-        for group in &groups {
+        for group in groups {
             client.call("AddUserToGroup", &[("GroupName", group), ("UserName", name)])?;
         }
         client.call("CreateAccessKey", &[("UserName", name)])
@@ -72,13 +138,13 @@ fn add(client: &Client, flags: &ArgMatches) -> Result<Output, IamError> {
         format!("Next, check the permissions: stria policy why --user {name} --action GetObject --resource BUCKET/KEY")
     });
     lines.extend(key_lines(client, &made));
-    Ok(Output::new(
+    Ok(Report::lines(
         lines,
         json!({"user": name, "access_key": made["AccessKeyId"], "secret_key": made["SecretAccessKey"]}),
     ))
 }
 
-fn list(client: &Client) -> Result<Output, IamError> {
+fn list(client: &Client) -> Result<Report, IamError> {
     let mut table = Table::new("users", &["name", "state", "created", "arn"]);
     for user in client.list("ListUsers", &[], "Users")? {
         table.push(vec![
@@ -92,7 +158,7 @@ fn list(client: &Client) -> Result<Output, IamError> {
     if table.is_empty() {
         lines.push("To create one: stria user add NAME --can read:BUCKET".to_owned());
     }
-    Ok(Output::new(lines, table.to_json()))
+    Ok(Report::lines(lines, table.to_json()))
 }
 
 /// Whether a user or group is `enabled` or `disabled`.
@@ -110,7 +176,7 @@ pub fn groups(client: &Client, name: &str) -> Result<Vec<Value>, IamError> {
     client.list("ListGroupsForUser", &[("UserName", name)], "Groups")
 }
 
-fn show(client: &Client, name: &str) -> Result<Output, IamError> {
+fn show(client: &Client, name: &str) -> Result<Report, IamError> {
     let user = client.call("GetUser", &[("UserName", name)])?["User"].clone();
     let name = text(&user, "UserName");
     let groups = groups(client, name)?;
@@ -139,35 +205,33 @@ fn show(client: &Client, name: &str) -> Result<Output, IamError> {
         "name": name, "arn": user["Arn"], "state": state(&user), "created": user["CreateDate"], "groups": names,
         "boundary": user["PermissionsBoundary"]["PermissionsBoundaryArn"], "policies": policies.to_json(), "keys": keys.to_json(),
     });
-    Ok(Output::new(lines, json))
+    Ok(Report::lines(lines, json))
 }
 
 /// Grants permissions to a user or group.
-pub fn allow(client: &Client, holder: IamEntity<'_>, flags: &ArgMatches) -> Result<Output, IamError> {
-    let only = flags.get_flag("only");
-    let rights = holder.allow(client, required(flags, "PERMISSIONS"), only)?;
+fn allow(client: &Client, holder: IamEntity<'_>, permissions: &str, only: bool) -> Result<Report, IamError> {
+    let rights = holder.allow(client, permissions, only)?;
     let rest = if only { ", replacing what `allow` granted before" } else { "" };
     let lines = vec![
         format!("{} {} now has {rights}{rest}.", holder.kind, holder.name),
         format!("To undo that: stria {} disallow {} {rights}", holder.kind.to_lowercase(), holder.name),
     ];
-    Ok(Output::new(lines, json!({"name": holder.name, "allowed": rights})))
+    Ok(Report::lines(lines, json!({"name": holder.name, "allowed": rights})))
 }
 
 /// Revokes permissions that [`allow`] granted to a user or group.
-pub fn disallow(client: &Client, holder: IamEntity<'_>, flags: &ArgMatches) -> Result<Output, IamError> {
-    let rights = holder.disallow(client, required(flags, "PERMISSIONS"))?;
+fn disallow(client: &Client, holder: IamEntity<'_>, permissions: &str) -> Result<Report, IamError> {
+    let rights = holder.disallow(client, permissions)?;
     let line = format!(
         "{} {} no longer has {rights}, unless another policy grants it: stria {} show {1}",
         holder.kind,
         holder.name,
         holder.kind.to_lowercase()
     );
-    Ok(Output::new(vec![line], json!({"name": holder.name, "disallowed": rights})))
+    Ok(Report::lines(vec![line], json!({"name": holder.name, "disallowed": rights})))
 }
 
-fn remove(client: &Client, flags: &ArgMatches) -> Result<Output, IamError> {
-    let name = required(flags, "NAME");
+fn remove(client: &Client, name: &str, confirmation: &Confirmation) -> Result<Report, IamError> {
     let keys = client.list("ListAccessKeys", &[("UserName", name)], "AccessKeyMetadata")?;
     let (groups, (inline, attached)) = (groups(client, name)?, IamEntity::user(name).policies(client)?);
     let mut removed = vec![format!("This removes user {name}")];
@@ -176,10 +240,10 @@ fn remove(client: &Client, flags: &ArgMatches) -> Result<Output, IamError> {
     removed.extend(attached.iter().map(|arn| format!("its attachment to policy {}", name_of(arn))));
     removed
         .extend(groups.iter().map(|group| format!("its membership in group {}", text(group, "GroupName"))));
-    confirm(flags, &removed.join(", "))?;
+    confirmation.ask(&removed.join(", "))?;
     delete_with_dependents(client, name)?;
     let lines = vec![format!("Removed user {name}. Its objects belong to the account and are kept.")];
-    Ok(Output::new(
+    Ok(Report::lines(
         lines,
         json!({"removed": name, "keys": keys.iter().map(|key| &key["AccessKeyId"]).collect::<Vec<_>>()}),
     ))
@@ -200,7 +264,7 @@ fn delete_with_dependents(client: &Client, name: &str) -> Result<(), IamError> {
 }
 
 /// Disables or enables a user or group.
-pub fn set_enabled(client: &Client, holder: IamEntity<'_>, is_enabled: bool) -> Result<Output, IamError> {
+pub fn set_enabled(client: &Client, holder: IamEntity<'_>, is_enabled: bool) -> Result<Report, IamError> {
     holder.call(client, if is_enabled { "Enable{}" } else { "Disable{}" }, &[])?;
     let name = holder.name;
     let line = match (holder.kind, is_enabled) {
@@ -217,7 +281,7 @@ pub fn set_enabled(client: &Client, holder: IamEntity<'_>, is_enabled: bool) -> 
             )
         }
     };
-    Ok(Output::new(
+    Ok(Report::lines(
         vec![line],
         json!({"name": name, "state": if is_enabled { "enabled" } else { "disabled" }}),
     ))

@@ -16,24 +16,29 @@ macro_rules! table {
     }};
 }
 
-mod bucket;
-mod flags;
-mod kms;
-mod remote;
-mod site;
-mod tier;
+pub mod bucket;
+pub mod kms;
+pub mod remote;
+pub mod site;
+pub mod tier;
 
-use std::{io::Write, time::Duration};
+use std::{process::ExitCode, time::Duration};
 
-use clap::ArgMatches;
-pub use flags::{NOUNS, commands};
+use clap::Subcommand;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 use serde_json::{Value, json};
 use stria_api::routes::Call;
 use stria_client::Request;
 
-use super::iam::{IamError, client::Client, confirm, given, required};
+use crate::{
+    flags::{OnS3, Verbs},
+    iam::{IamError, client::Client},
+    output::{Outcome, Report},
+};
+
+/// The wait for a call that takes as long as a remote or a backlog needs.
+const LONG_TIMEOUT: Duration = Duration::from_secs(30 * 86_400);
 
 /// Hints for the server's error codes.
 const HINTS: [(&str, &str); 9] = [
@@ -55,129 +60,67 @@ const HINTS: [(&str, &str); 9] = [
     ),
 ];
 
-/// One run of a command.
-struct Invocation<'a> {
-    client: Client,
-    flags: &'a ArgMatches,
-}
+/// A command of this module with the verbs `V`.
+pub type ServiceCommand<V> = OnS3<Verbs<V>>;
 
-/// Runs the command `noun` and prints its result.
-///
-/// # Errors
-/// If the arguments are invalid, or the server is unreachable or refuses.
-///
-/// # Panics
-/// If `matches` do not come from [`commands`].
-pub fn run(noun: &str, matches: &ArgMatches) -> Result<(), IamError> {
-    let (verb, flags) = matches.subcommand().expect("clap demands a verb");
-    let mut invocation = Invocation { client: Client::new(flags)?, flags };
-    if matches!(verb, "test" | "run" | "promote" | "remove" | "retry" | "purge" | "skip" | "rewrap") {
-        // These take as long as a remote or a backlog needs.
-        invocation.client.timeout = Duration::from_secs(30 * 86_400);
-    }
-    if let Some(consequence) = consequence(noun, verb, flags) {
-        confirm(flags, &consequence)?;
-    }
-    let outcome = match noun {
-        "remote" => remote::run(&invocation, verb),
-        "queue" => bucket::queue(&invocation, verb),
-        "changes" => bucket::changes(&invocation, verb),
-        "inventory" => bucket::run_inventory(&invocation),
-        "replication" => bucket::resync(&invocation),
-        "lifecycle" => bucket::lifecycle(&invocation, verb),
-        "kms" => kms::run(&invocation, verb),
-        "tier" => tier::run(&invocation, verb),
-        _ => site::run(&invocation, verb),
-    };
-    outcome.map_err(|error| match HINTS.iter().find(|(code, _)| error.is(code)) {
-        Some((_, hint)) if !error.to_string().contains("hint:") => format!("{error}\nhint: {hint}").into(),
-        _ => error,
+/// Runs the verb of a command with `work`, and prints its report.
+pub fn run<V: Subcommand>(
+    command: ServiceCommand<V>,
+    work: fn(V, &mut Services) -> Result<Report, IamError>,
+) -> Outcome<ExitCode> {
+    command.run(|args, target| {
+        work(args.verb, &mut Services(Client::of_target(target)?)).map_err(|error| {
+            match HINTS.iter().find(|(code, _)| error.is(code)) {
+                Some((_, hint)) if !error.to_string().contains("hint:") => {
+                    format!("{error}\nhint: {hint}").into()
+                }
+                _ => error.into(),
+            }
+        })
     })
 }
 
-/// Returns what a command would destroy, if anything.
-fn consequence(noun: &str, verb: &str, flags: &ArgMatches) -> Option<String> {
-    let is_forced = matches!(flags.try_get_one("force"), Ok(Some(true)));
-    let name = || required(flags, "NAME");
-    Some(match (noun, verb, is_forced) {
-        ("kms", "retire", _) => {
-            format!("This destroys a version of key {}, which older backups may need", name())
-        }
-        ("site", "remove", false) => {
-            format!("Site {} can rejoin only as a new store without buckets", name())
-        }
-        ("site", "remove", true) => {
-            format!("The unsent writes and local buckets of site {} are given up", name())
-        }
-        ("site", "promote", true) => "Changes that the present primary has not sent may be lost".to_owned(),
-        ("remote", "remove", true) => format!("The work that is queued for remote {} is discarded", name()),
-        _ => return None,
-    })
-}
+/// A client of the management routes.
+pub struct Services(Client);
 
-impl Invocation<'_> {
-    /// Returns the request for the route `C`. `arguments` name the required arguments that fill its
-    /// path, and `--force` is passed on if the command has it.
-    fn request<C: Call>(&self, arguments: &[&str], body: &C::Request) -> Request {
-        let values = Vec::from_iter(arguments.iter().map(|argument| required(self.flags, argument)));
-        let is_forced = matches!(self.flags.try_get_one("force"), Ok(Some(true)));
-        let request =
-            Request::encoded(C::METHOD, &C::path(&values)).query_if("force", is_forced.then_some("true"));
+impl Services {
+    /// Returns the request for the route `C`, whose path the `values` fill.
+    fn request<C: Call>(values: &[&str], body: &C::Request) -> Request {
+        let request = Request::encoded(C::METHOD, &C::path(values));
         match json!(body) {
             Value::Null => request,
             body => request.header("content-type", "application/json").body(body.to_string()),
         }
     }
 
-    /// Calls the route `C`; see [`Self::request`].
-    fn call<C: Call>(&self, arguments: &[&str], body: &C::Request) -> Result<C::Response, IamError> {
-        self.client.json(self.request::<C>(arguments, body))
+    fn call<C: Call>(&self, values: &[&str], body: &C::Request) -> Result<C::Response, IamError> {
+        self.0.json(Self::request::<C>(values, body))
     }
 
-    /// Calls a route that takes long, and shows on a terminal that it is still at work.
-    fn call_with_spinner<C: Call<Request = ()>>(
-        &self,
-        arguments: &[&str],
-        activity: &str,
+    /// Calls a route that may take long.
+    fn wait_for<C: Call<Request = ()>>(&mut self, values: &[&str]) -> Result<C::Response, IamError> {
+        self.force_if::<C>(false, values)
+    }
+
+    /// Like [`Self::wait_for`], for a route that takes `force`.
+    fn force_if<C: Call<Request = ()>>(
+        &mut self,
+        force: bool,
+        values: &[&str],
     ) -> Result<C::Response, IamError> {
-        let style =
-            ProgressStyle::with_template("{spinner} {msg} ({elapsed})").expect("the template is valid");
-        let spinner = ProgressBar::new_spinner().with_style(style).with_message(activity.to_owned());
-        spinner.enable_steady_tick(Duration::from_millis(100));
-        let response = self.call::<C>(arguments, &());
-        spinner.finish_and_clear();
-        response
+        self.0.timeout = LONG_TIMEOUT;
+        self.0.json(Self::request::<C>(values, &()).query_if("force", force.then_some("true")))
     }
+}
 
-    /// Returns a required argument.
-    fn name(&self, argument: &str) -> String {
-        required(self.flags, argument).to_owned()
-    }
-
-    /// Returns an optional argument.
-    fn given(&self, argument: &str) -> Option<String> {
-        given(self.flags, argument).map(str::to_owned)
-    }
-
-    /// Returns the content of the file that a flag names.
-    fn file(&self, flag: &str) -> Result<Option<String>, IamError> {
-        let read =
-            |path| std::fs::read_to_string(path).map_err(|error| format!("cannot read {path}: {error}"));
-        Ok(given(self.flags, flag).map(read).transpose()?)
-    }
-
-    fn secret(&self) -> Result<Option<String>, IamError> {
-        let from_file = self.file("secret-file")?.map(|text| text.trim_end_matches(['\r', '\n']).to_owned());
-        Ok(from_file.or_else(|| given(self.flags, "secret").map(str::to_owned)))
-    }
-
-    /// Prints `response` with `--json`, and `text` otherwise.
-    fn print(&self, response: &impl Serialize, text: &str) -> Result<(), IamError> {
-        let output =
-            if self.flags.get_flag("json") { &format!("{:#}", json!(response)) } else { text.trim_end() };
-        let _ = writeln!(std::io::stdout(), "{output}");
-        Ok(())
-    }
+/// Shows on a terminal that `work` is still running.
+fn with_spinner<T>(activity: &str, work: impl FnOnce() -> T) -> T {
+    let style = ProgressStyle::with_template("{spinner} {msg} ({elapsed})").expect("the template is valid");
+    let spinner = ProgressBar::new_spinner().with_style(style).with_message(activity.to_owned());
+    spinner.enable_steady_tick(Duration::from_millis(100));
+    let result = work();
+    spinner.finish_and_clear();
+    result
 }
 
 /// Converts a field to the cell of a table.

@@ -1,70 +1,147 @@
 //! `stria site`: links stores in several regions, and moves the primary role between them.
 
+use clap::{Args, Subcommand};
 use stria_api::{
     routes::services::*,
     sites::{BucketPlacementSettings, MeshStatus, SiteSettings},
 };
 
-use super::Invocation;
-use crate::{iam::IamError, target::normalize_url};
+use super::Services;
+use crate::{
+    flags::{Confirmation, read_file},
+    iam::IamError,
+    other_store::{RemoteKey, http_url},
+    output::Report,
+};
 
-pub(super) fn run(invocation: &Invocation<'_>, verb: &str) -> Result<(), IamError> {
+#[derive(Subcommand)]
+pub enum SiteVerb {
+    /// Link a store that has no buckets as a new site, with its root key, which is used only once
+    Add(AddArgs),
+    /// Show the state, lag and clock offset of each site
+    #[command(alias = "status")]
+    List,
+    /// Show or set where a bucket is written and stored
+    Bucket {
+        /// Name of the bucket
+        bucket: String,
+        /// active: every site writes; home: only the home site writes; local: no copy leaves the
+        /// home site
+        #[arg(long, value_parser = ["active", "home", "local"])]
+        mode: Option<String>,
+        /// Make this site the bucket's home
+        #[arg(long, value_name = "SITE", requires = "mode")]
+        home: Option<String>,
+    },
+    /// List the concurrent writes of the last 30 days
+    Conflicts {
+        /// Name of the bucket
+        bucket: String,
+    },
+    /// Make this site the primary, after the present one has sent all its writes
+    Promote {
+        /// Do not wait for the present primary; use this if it is lost
+        #[arg(long)]
+        force: bool,
+        #[command(flatten)]
+        confirmation: Confirmation,
+    },
+    /// Unlink a site, after it has sent all its writes
+    Remove {
+        /// The site's --site
+        name: String,
+        /// Give up its unsent writes and local buckets; use this if it is lost
+        #[arg(long)]
+        force: bool,
+        #[command(flatten)]
+        confirmation: Confirmation,
+    },
+    /// Send all versions to the other sites again
+    Resync,
+}
+
+#[derive(Args)]
+#[command(
+    mut_arg("remote_access_key", |flag| flag.alias("user")),
+    mut_arg("remote_secret_key", |flag| flag.alias("secret")),
+    mut_arg("remote_secret_file", |flag| flag.alias("secret-file"))
+)]
+pub struct AddArgs {
+    /// The site's --site
+    name: String,
+    /// The site's S3 port, as s3+https://HOST
+    url: String,
+    #[command(flatten)]
+    key: RemoteKey,
+    /// Also trust the certificates in this PEM file
+    #[arg(long, value_name = "FILE")]
+    ca_file: Option<String>,
+    /// Make the site refuse writes from clients
+    #[arg(long)]
+    read_only: bool,
+}
+
+pub fn run(verb: SiteVerb, services: &mut Services) -> Result<Report, IamError> {
     let (mesh, shown) = match verb {
-        "add" => {
+        SiteVerb::Add(AddArgs { name, url, key, ca_file, read_only }) => {
+            let root = key.for_server()?.complete(&url)?;
             let settings = SiteSettings {
-                url: normalize_url(&invocation.name("URL")),
-                user: invocation.name("user"),
-                secret: invocation.secret()?.expect("clap demands it"),
-                read_only: invocation.flags.get_flag("read-only"),
-                ca_pem: invocation.file("ca-file")?,
+                url: http_url(&url),
+                user: root.access_key.clone(),
+                secret: root.secret_key.0.clone(),
+                read_only,
+                ca_pem: ca_file.as_deref().map(read_file).transpose()?,
             };
-            let shown =
-                format!("Added site {}. To see it catch up: stria site list", invocation.name("NAME"));
-            (invocation.call::<AddSite>(&["NAME"], &settings)?, shown)
+            let shown = format!("Added site {name}. To see it catch up: stria site list");
+            (services.call::<AddSite>(&[&name], &settings)?, shown)
         }
-        "list" => {
-            let mesh = invocation.call::<GetSites>(&[], &())?;
+        SiteVerb::List => {
+            let mesh = services.call::<GetSites>(&[], &())?;
             let shown = status(&mesh);
             (mesh, shown)
         }
-        "bucket" => {
-            let placed = match invocation.given("mode") {
+        SiteVerb::Bucket { bucket, mode, home } => {
+            let placed = match mode {
                 Some(mode) => {
-                    let settings = BucketPlacementSettings { mode, home: invocation.given("home") };
-                    invocation.call::<PlaceBucket>(&["BUCKET"], &settings)?
+                    services.call::<PlaceBucket>(&[&bucket], &BucketPlacementSettings { mode, home })?
                 }
-                None => invocation.call::<GetBucketPlacement>(&["BUCKET"], &())?,
+                None => services.call::<GetBucketPlacement>(&[&bucket], &())?,
             };
-            let shown = format!(
-                "Bucket {} is in {} mode, and its home is {}.",
-                placed.bucket, placed.mode, placed.home
-            );
-            return invocation.print(&placed, &shown);
+            let shown =
+                format!("Bucket {bucket} is in {} mode, and its home is {}.", placed.mode, placed.home);
+            return Ok(Report::new(shown, &placed));
         }
-        "conflicts" => {
-            let list = invocation.call::<ListConflicts>(&["BUCKET"], &())?;
+        SiteVerb::Conflicts { bucket } => {
+            let list = services.call::<ListConflicts>(&[&bucket], &())?;
             let shown = table!("conflicts", &list.conflicts; time, key, winner.site, winner.version_id, loser.site, loser.version_id);
-            return invocation.print(&list, &shown);
+            return Ok(Report::new(shown, &list));
         }
-        "promote" => (invocation.call::<PromoteSite>(&[], &())?, "This site is the primary.".to_owned()),
-        "remove" => (
-            invocation.call::<RemoveSite>(&["NAME"], &())?,
-            format!("Removed site {}.", invocation.name("NAME")),
-        ),
-        _ => (
-            invocation.call::<ResyncSites>(&[], &())?,
+        SiteVerb::Promote { force, confirmation } => {
+            if force {
+                confirmation.ask("Changes that the present primary has not sent may be lost")?;
+            }
+            (services.force_if::<PromoteSite>(force, &[])?, "This site is the primary.".to_owned())
+        }
+        SiteVerb::Remove { name, force, confirmation } => {
+            confirmation.ask(&match force {
+                true => format!("The unsent writes and local buckets of site {name} are given up"),
+                false => format!("Site {name} can rejoin only as a new store without buckets"),
+            })?;
+            (services.force_if::<RemoveSite>(force, &[&name])?, format!("Removed site {name}."))
+        }
+        SiteVerb::Resync => (
+            services.call::<ResyncSites>(&[], &())?,
             "Started a resync. To follow it: stria site list".to_owned(),
         ),
     };
-    invocation.print(&mesh, &shown)?;
     mesh.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
-    Ok(())
+    Ok(Report::new(shown, &mesh))
 }
 
 fn status(MeshStatus { site, primary, term, sites, .. }: &MeshStatus) -> String {
     if sites.iter().all(|other| other.name == *site) {
         return format!(
-            "Site {site} has no peers. To add one: stria site add NAME URL --user KEY --secret SECRET"
+            "Site {site} has no peers. To add one: stria site add NAME URL --remote-access-key KEY --remote-secret-file FILE"
         );
     }
     let mut shown = format!("This is site {site}. The primary is {primary} (term {term}).\n");

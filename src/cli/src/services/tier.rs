@@ -1,52 +1,91 @@
 //! `stria tier`: manages the S3 endpoints to which storage classes move their data.
 
+use clap::{Subcommand, value_parser};
 use stria_api::{
     routes::services::*,
     tiers::{TierList, TierSettings},
 };
 
-use super::Invocation;
-use crate::iam::IamError;
+use super::{Services, with_spinner};
+use crate::{iam::IamError, output::Report};
 
-pub(super) fn run(invocation: &Invocation<'_>, verb: &str) -> Result<(), IamError> {
-    let (class, tier) = (|| invocation.name("CLASS"), &["CLASS"]);
-    let (tiers, shown) = match verb {
-        "set" => {
-            let settings = TierSettings {
-                remote: invocation.name("remote"),
-                bucket: invocation.name("bucket"),
-                prefix: invocation.given("prefix"),
-                gzip: invocation.flags.get_one("gzip").copied(),
-            };
+#[derive(Subcommand)]
+pub enum TierVerb {
+    /// Store the objects of a storage class at an S3 endpoint, or change that tier's settings
+    #[command(alias = "set")]
+    Add {
+        /// A storage class, such as STANDARD_IA or GLACIER
+        class: String,
+        /// A remote whose URL starts with s3+
+        #[arg(long, value_name = "NAME")]
+        remote: String,
+        /// An existing bucket at that remote
+        #[arg(long)]
+        bucket: String,
+        /// Put all objects below this prefix
+        #[arg(long)]
+        prefix: Option<String>,
+        /// Compress at this level; 0 turns compression off [default: 6]
+        #[arg(long, value_name = "LEVEL", value_parser = value_parser!(u32).range(0..=9))]
+        gzip: Option<u32>,
+    },
+    /// Show the objects and bytes in each tier
+    #[command(alias = "status")]
+    List,
+    /// Remove a tier that no longer has any data
+    Remove {
+        /// A storage class, such as STANDARD_IA or GLACIER
+        class: String,
+    },
+    /// Let a restored store change a tier in place of its original
+    TakeOver {
+        /// A storage class, such as STANDARD_IA or GLACIER
+        class: String,
+        /// Confirm that no other store needs the tier
+        #[arg(long)]
+        force: bool,
+    },
+    /// Apply a bucket's lifecycle rules and move its cold objects now, and wait for that
+    Run {
+        /// Name of the bucket
+        bucket: String,
+    },
+}
+
+pub fn run(verb: TierVerb, services: &mut Services) -> Result<Report, IamError> {
+    Ok(match verb {
+        TierVerb::Add { class, remote, bucket, prefix, gzip } => {
             let shown = format!(
-                "Objects of class {} now move to bucket {}. To move them at once: stria tier run LOCAL_BUCKET",
-                class(),
-                settings.bucket
+                "Objects of class {class} now move to bucket {bucket}. To move them at once: stria tier run LOCAL_BUCKET"
             );
-            (invocation.call::<SetTier>(tier, &settings)?, shown)
+            Report::new(
+                shown,
+                services.call::<SetTier>(&[&class], &TierSettings { remote, bucket, prefix, gzip })?,
+            )
         }
-        "remove" => (invocation.call::<RemoveTier>(tier, &())?, format!("Removed the tier of {}.", class())),
-        "take-over" => {
-            (invocation.call::<TakeOverTier>(tier, &())?, format!("This store owns the tier of {}.", class()))
+        TierVerb::List => {
+            let tiers = services.call::<ListTiers>(&[], &())?;
+            Report::new(status(&tiers), &tiers)
         }
-        "run" => {
-            let activity = format!("Tiering {}", invocation.name("BUCKET"));
-            let result = invocation.call_with_spinner::<RunTiering>(&["BUCKET"], &activity)?;
+        TierVerb::Remove { class } => {
+            Report::new(format!("Removed the tier of {class}."), services.wait_for::<RemoveTier>(&[&class])?)
+        }
+        TierVerb::TakeOver { class, force } => Report::new(
+            format!("This store owns the tier of {class}."),
+            services.force_if::<TakeOverTier>(force, &[&class])?,
+        ),
+        TierVerb::Run { bucket } => {
+            let result =
+                with_spinner(&format!("Tiering {bucket}"), || services.wait_for::<RunTiering>(&[&bucket]))?;
             let shown = format!(
                 "Moved {} objects and parts ({}), and deleted {} unused segments.",
                 result.moved_bodies,
                 indicatif::BinaryBytes(result.moved_bytes),
                 result.deleted_segments
             );
-            return invocation.print(&result, &shown);
+            Report::new(shown, result)
         }
-        _ => {
-            let tiers = invocation.call::<ListTiers>(&[], &())?;
-            let shown = status(&tiers);
-            (tiers, shown)
-        }
-    };
-    invocation.print(&tiers, &shown)
+    })
 }
 
 fn status(TierList { tiers }: &TierList) -> String {

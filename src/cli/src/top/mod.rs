@@ -5,47 +5,42 @@
 mod screen;
 mod view;
 
-use std::{thread::sleep, time::Duration};
+use std::{io::IsTerminal, thread::sleep, time::Duration};
 
+use clap::Args;
 use stria_api::{histogram::Histogram, routes::admin::GetTop};
 
 pub use self::view::view;
-use crate::table::Table;
-use crate::target::Target;
+use crate::{
+    output::{Format, Outcome, Report},
+    table::Table,
+    target::Target,
+};
 
 /// Time between two samples.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The output format of `stria top`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Form {
-    /// An interactive view that updates until a key is pressed.
-    Screen,
-    /// One second of statistics as text.
-    Text,
-    /// One second of statistics as JSON.
-    Json,
+#[derive(Args)]
+pub struct TopArgs {
+    /// Print one second of statistics and exit, as --json does
+    #[arg(long)]
+    once: bool,
 }
 
-/// Runs the command. Returns the text to print, which is empty after the interactive view.
-///
-/// # Errors
-/// If the server is unreachable or the terminal fails.
-pub fn top(config: &Target, form: Form) -> Result<String, String> {
-    let client = config.admin()?;
+pub fn run(args: TopArgs, target: &Target, format: Format) -> Outcome {
+    let client = target.admin()?;
     let ask = || {
         let sample = client.call::<GetTop>(&[]).map_err(|error| error.to_string());
         sample.inspect(|sample| Histogram::configure(&sample.histogram_bounds_us))
     };
-    if form == Form::Screen {
-        return screen::run(&ask).map(|()| String::new());
+    if !args.once && !format.json && std::io::stdout().is_terminal() {
+        screen::run(&ask)?;
+        return Ok(Report::printed());
     }
     let before = ask()?;
     sleep(INTERVAL);
     let tables = view(&before, &ask()?);
-    if form == Form::Json {
-        let all = tables.iter().map(|table| (table.name.replace(' ', "_"), table.to_json())).collect();
-        return Ok(format!("{:#}", serde_json::Value::Object(all)));
-    }
-    Ok(tables.iter().map(Table::to_text).collect::<Vec<_>>().join("\n"))
+    let all = tables.iter().map(|table| (table.name.replace(' ', "_"), table.to_json())).collect();
+    let text = Vec::from_iter(tables.iter().map(Table::to_text)).join("\n");
+    Ok(Report::new(text, serde_json::Value::Object(all)))
 }

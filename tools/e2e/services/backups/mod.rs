@@ -16,6 +16,8 @@ use std::{
 use serde_json::Value;
 
 use super::{
+    replication::linked_pair,
+    scripted::{response, serve},
     store::{ROOT, Store, document, enable_versioning, json_of, legal_hold, tagging},
     webhook::{ALL_WRITES, Webhook, notification},
 };
@@ -288,10 +290,10 @@ fn backups_in_a_bucket_are_incremental_and_survive_pruning() {
     run(older.ports.s3, &format!("restore {repository} --backup {}", first["id"].as_str().unwrap()));
     assert_eq!(older.versions("docs"), old_versions);
     expect_message(older.ports.s3, &format!("restore {repository}"), 1, "never overwrites");
-    assert_eq!(run(0, &format!("backup prune {repository} --keep 1"))["backups"][0], first["id"]);
+    assert_eq!(run(0, &format!("backup prune {repository} --keep 1 --yes"))["backups"][0], first["id"]);
     assert_eq!(run(0, &format!("backup verify {repository}"))["objects"], 17);
     assert!(written(&run(port, &format!("{create} --full"))) > 2 << 20);
-    assert!(run(0, &format!("backup prune {repository} --keep 1"))["packs"].as_u64() > Some(0));
+    assert!(run(0, &format!("backup prune {repository} --keep 1 --yes"))["packs"].as_u64() > Some(0));
     assert_eq!(run(0, &format!("backup list {repository}"))["backups"].as_array().unwrap().len(), 1);
 
     // The new operator has another key, and still owns the buckets.
@@ -354,9 +356,12 @@ fn pruning_keeps_the_last_backup_that_has_all_objects() {
     store.restart();
     expect_message(store.ports.s3, &format!("backup create {repository} --full"), 3, "docs/fragile");
     expect_message(0, &format!("backup verify {repository}"), 3, "");
-    expect_message(0, &format!("backup prune {repository} --keep 1"), 0, "is incomplete");
+    expect_message(0, &format!("backup prune {repository} --keep 1 --yes"), 0, "is incomplete");
     run(0, &format!("backup verify {repository} --backup {}", complete.as_str().expect("an id")));
-    assert_eq!(run(0, &format!("backup prune {repository} --keep 1 --accept-loss"))["backups"][0], complete);
+    assert_eq!(
+        run(0, &format!("backup prune {repository} --keep 1 --yes --accept-loss"))["backups"][0],
+        complete
+    );
 }
 
 #[test]
@@ -480,4 +485,53 @@ fn the_sequencer_of_a_key_rises_across_a_restore() {
     restored.run("remote resume hook");
     restored.ok(put("/docs/k", ""));
     assert!(hook.next().field("/s3/object/sequencer") > before.field("/s3/object/sequencer"));
+}
+
+/// The versions are read while they are pending, and their jobs after they have ended.
+#[test]
+fn versions_that_were_replicated_during_a_backup_do_not_stay_pending() {
+    let (store, _destination) = linked_pair(&["--pg-count=8", "--bucket-pgs=1"]);
+    store.run("remote pause peer");
+    let keys = ["/docs/a", "/docs/b", "/docs/c"];
+    for key in keys {
+        store.ok(put(key, body(8 << 20, 1)).payload(Payload::Unsigned));
+    }
+    let repository = repository_of(&store);
+    let backup =
+        command(store.ports.s3, ROOT, &format!("backup create {repository} --rate 10M")).spawn().unwrap();
+    wait_for("first pack", || Path::new(&repository).join("packs").exists().then_some(()));
+    stria_harness::signal(backup.id(), "STOP").unwrap();
+    let drained = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+        store.run("remote resume peer");
+        store.drain();
+    }));
+    stria_harness::signal(backup.id(), "CONT").unwrap();
+    ended(backup.wait_with_output(), 0);
+    drained.expect("the backlog has drained");
+
+    let restored = start_with_keys_of(&store);
+    run(restored.ports.s3, &format!("restore {repository}"));
+    restored.run("remote resume peer");
+    let is_completed = |key: &&str| restored.ok(head(key)).must("x-amz-replication-status") == "COMPLETED";
+    wait_for("completed versions", || keys.iter().all(is_completed).then_some(()));
+}
+
+#[test]
+fn the_listing_of_a_repository_is_retried_and_follows_an_escaped_token() {
+    for refusals in [0, 2] {
+        let (sender, lines) = std::sync::mpsc::channel();
+        let mut refusals =
+            [response(408, "", ""), response(409, "", "<Error><Code>OperationAborted</Code></Error>")]
+                .into_iter()
+                .take(refusals);
+        let url = serve(move |line, _| {
+            let _ = sender.send(line.to_owned());
+            let next = "<NextContinuationToken>a&amp;b</NextContinuationToken>";
+            let page = format!("<R>{}</R>", if line.contains("continuation-token") { "" } else { next });
+            refusals.next().unwrap_or_else(|| response(200, "", &page))
+        });
+        run(0, &format!("backup list s3+{url}/bucket/prefix"));
+        let lines = Vec::from_iter(lines.try_iter());
+        assert!(lines.iter().any(|line| line.contains("continuation-token=a%26b")), "{lines:?}");
+    }
 }

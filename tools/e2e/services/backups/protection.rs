@@ -82,7 +82,7 @@ fn an_interrupted_backup_and_an_interrupted_restore_are_resumed() {
     let backup = run(store.ports.s3, &format!("backup create {repository}"));
     assert!(written(&backup) < OBJECTS * BYTES as u64, "{backup}");
     assert_eq!(checkpoints(), 0);
-    run(0, &format!("backup prune {repository} --keep 1"));
+    run(0, &format!("backup prune {repository} --keep 1 --yes"));
 
     let (restored, packs) = (start_with_keys_of(&store), files(repository.as_ref(), "packs"));
     let restore = &format!("restore {repository}");

@@ -226,7 +226,7 @@ pub(super) async fn check_s3_operation(request: &Request<'_>, view: LedgerView<'
             if request.state.call(view.locator.pg, GetLedgerHead(view.locator)).await?.head.tree.size()
                 > 0 =>
         {
-            "A ledger that has entries can be deleted only by the operator, with `stria ledger delete`."
+            "A ledger that has entries can be deleted only by the operator, with `stria ledger remove`."
         }
         _ => return Ok(()),
     };

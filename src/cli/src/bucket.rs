@@ -1,0 +1,104 @@
+//! `stria bucket`: lists buckets, and changes how their objects are stored.
+
+use std::process::ExitCode;
+
+use clap::{Args, Subcommand};
+use serde_json::json;
+use stria_api::routes::admin::GetUsage;
+
+use crate::{
+    admin::{self, escape, escape_flag},
+    erasure,
+    flags::OnAdmin,
+    output::{Outcome, Report},
+    reshard,
+    services::bucket::BucketService,
+    table::Table,
+    target::Target,
+};
+
+#[derive(Subcommand)]
+pub enum BucketVerb {
+    /// List the buckets with their sizes and quotas
+    List(OnAdmin<()>),
+    /// Show or change the erasure coding of the bucket's new objects
+    Erasure(OnAdmin<ErasureArgs>),
+    /// Rewrite the bucket's existing objects with its erasure setting, and show the progress
+    Reencode(OnAdmin<ReencodeArgs>),
+    /// Spread a bucket over more placement groups, so that it can use more cores. Writes to the
+    /// bucket get 503 meanwhile
+    Reshard(OnAdmin<reshard::ReshardArgs>),
+    #[command(flatten)]
+    Service(BucketService),
+}
+
+#[derive(Args)]
+pub struct ErasureArgs {
+    /// Name of the bucket
+    bucket: String,
+    /// DATA+PARITY such as 8+4, auto, off, or default for the cluster's setting
+    #[arg(long)]
+    profile: Option<String>,
+    /// Size from which objects are erasure coded, such as 4M, or default
+    #[arg(long, value_name = "SIZE")]
+    threshold: Option<String>,
+}
+
+#[derive(Args)]
+pub struct ReencodeArgs {
+    #[command(flatten)]
+    setting: ErasureArgs,
+    /// Return at once; the work continues in the background
+    #[arg(long)]
+    no_wait: bool,
+}
+
+impl BucketVerb {
+    pub fn run(self) -> Outcome<ExitCode> {
+        match self {
+            Self::List(it) => it.run(|(), target| list(target)),
+            Self::Erasure(it) => it.run(|args, target| {
+                let route = args.apply(target, false)?;
+                admin::rendered(&admin::read_page(target, &route)?, erasure::render_bucket)
+            }),
+            Self::Reencode(it) => it.run(|args, target| {
+                let route = args.setting.apply(target, true)?;
+                if !args.no_wait {
+                    erasure::wait_for_reencode(|| admin::read_json(target, &route))?;
+                }
+                admin::rendered(&admin::read_page(target, &route)?, erasure::render_bucket)
+            }),
+            Self::Reshard(it) => it.run(reshard::run),
+            Self::Service(service) => service.run(),
+        }
+    }
+}
+
+impl ErasureArgs {
+    /// Sends the change, if there is one. Returns the admin route of the bucket.
+    fn apply(self, target: &Target, reencodes: bool) -> Outcome<String> {
+        let route = format!("/cluster/buckets/{}", escape(&self.bucket));
+        let (profile, threshold) = (escape_flag(self.profile), escape_flag(self.threshold));
+        if reencodes || !profile.is_empty() || !threshold.is_empty() {
+            admin::change(
+                target,
+                &format!("{route}?profile={profile}&threshold={threshold}&reencode={reencodes}"),
+            )?;
+        }
+        Ok(route)
+    }
+}
+
+fn list(target: &Target) -> Outcome {
+    let mut table = Table::new("buckets", &["name", "objects", "bytes", "quota objects", "quota bytes"]);
+    for it in target.admin()?.call::<GetUsage>(&[])?.buckets {
+        table.push(vec![
+            json!(it.name),
+            json!(it.objects),
+            json!(it.bytes),
+            json!(it.quota.objects),
+            json!(it.quota.bytes),
+        ]);
+    }
+    Ok(Report::table(&table))
+}
