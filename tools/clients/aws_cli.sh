@@ -44,6 +44,12 @@ same "range with curl" "$dir/ranged" "$dir/ranged.expected"
 aws s3 cp --only-show-errors "s3://$bucket/large file+1" "s3://$bucket/large copy"
 aws s3 cp --only-show-errors "s3://$bucket/large copy" - | cmp - "$dir/large" || fail "a copy in parts differs"
 checks=$((checks + 1))
+# The cold tier's guide brings an object back with this command. `aws s3 cp` would copy it in parts.
+head -c 14M "$dir/large" >"$dir/report"
+aws s3 cp --only-show-errors "$dir/report" "s3://$bucket/report" --storage-class GLACIER_IR --content-type text/csv --metadata a=b
+aws s3api copy-object --bucket "$bucket" --key report --copy-source "$bucket/report" --storage-class STANDARD >/dev/null
+equal "metadata after a change of class" \
+    "$(aws s3api head-object --bucket "$bucket" --key report --query '[ContentType,Metadata.a,StorageClass]' --output text | xargs)" "text/csv b None"
 head -c 32 /dev/urandom >"$dir/key"
 for sse in "--sse AES256" "--sse aws:kms --sse-kms-key-id clients" "--sse-c AES256 --sse-c-key fileb://$dir/key"; do
     # shellcheck disable=SC2086 # options, not one word

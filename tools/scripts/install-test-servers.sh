@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs the pinned MinIO, Vault and moto below the target directory, with links in tools/bin there.
+# Installs the pinned MinIO, Vault and moto, and mc, below the target directory, with links in tools/bin there.
 # Needs micromamba and python3.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -27,5 +27,6 @@ provide() {
 }
 
 provide minio from_conda minio-server=2025.01.20.14.49.07
+provide mc from_conda minio-client
 provide vault from_conda vault=2.0.1
 provide moto_server from_pypi moto==5.2.1 flask flask-cors

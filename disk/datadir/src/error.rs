@@ -41,6 +41,11 @@ pub enum DataDirError {
         /// Path where the file of root keys was.
         path: PathBuf,
     },
+    /// The root key of the options has replaced all those that the store has used.
+    #[error(
+        "the root key is not one that this store has used\nhint: set --kms-secret-key or MINIO_KMS_SECRET_KEY to its former value, or put the former keys into encryption.keys"
+    )]
+    KeysReplaced,
     /// The directory has a store, but its metadata database is missing.
     #[error("{} is missing or empty, so no object can be reached\nhint: if it is on a separate file system, mount that; otherwise restore it from a backup", path.display())]
     MetaMissing {

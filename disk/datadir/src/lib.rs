@@ -23,6 +23,7 @@ pub mod drives;
 mod error;
 pub mod layout;
 mod reader;
+mod root_keys;
 pub mod upgrade;
 pub mod volumes;
 
@@ -40,8 +41,6 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use stria_base::{Credentials, Secret};
 use stria_meta::{MetaStore, MetaStoreError};
 use stria_placement::NodeId;
-use stria_sse::RootKeys;
-use zeroize::Zeroizing;
 
 /// Name of the marker file of an incomplete backup.
 pub const INCOMPLETE: &str = "backup-is-incomplete";
@@ -330,33 +329,6 @@ impl DataDir {
         let bytes = serde_json::to_vec_pretty(&record).expect("two strings encode");
         self.replace("credentials.json", &bytes)?;
         Ok((made, true))
-    }
-
-    /// Reads the root encryption keys from the file `given`, or else from the data directory. If
-    /// the data directory has no key file, creates one that contains the line `first`. Pass `None`
-    /// as `first` if an earlier start had keys, so that a missing file is an error.
-    ///
-    /// # Errors
-    /// If the file cannot be read or written, or contains an invalid key.
-    pub fn root_keys(
-        &self,
-        given: Option<&Path>,
-        first: Option<Zeroizing<String>>,
-    ) -> Result<RootKeys, DataDirError> {
-        let path = given.map_or_else(|| self.path.join("encryption.keys"), Path::to_owned);
-        let text = match fs::read_to_string(&path) {
-            Ok(text) => Zeroizing::new(text),
-            Err(error) if error.kind() == io::ErrorKind::NotFound && given.is_none() && first.is_none() => {
-                return Err(DataDirError::KeysMissing { path });
-            }
-            Err(error) if error.kind() == io::ErrorKind::NotFound && given.is_none() => {
-                let text = Zeroizing::new(format!("{}\n", &*first.unwrap_or_default()));
-                self.replace("encryption.keys", text.as_bytes())?;
-                text
-            }
-            Err(error) => return Err(failed("read", &path)(error)),
-        };
-        RootKeys::parse(&text).map_err(|line| DataDirError::Key { path, line })
     }
 
     /// Writes the file `name` of the data directory, durably, for its owner only.

@@ -9,10 +9,12 @@
 
 mod authorize;
 mod encrypted;
+mod entities;
 mod error;
 mod groups;
 mod import;
 mod keys;
+mod ldap;
 mod policies;
 mod quota;
 mod request;
@@ -22,10 +24,13 @@ mod stats;
 mod tests;
 mod users;
 
-use stria_accounts::{Account, Change, Command, Kind};
+use stria_accounts::{
+    Account, Change, Command, Kind,
+    directory::{DirectoryEntry, DirectoryQuery},
+};
 use stria_http::Method;
 
-use self::authorize::Target;
+use self::{authorize::Target, entities::Naming};
 pub use self::{
     encrypted::{DecryptError, open, seal},
     error::{ApiError, Code, error_body},
@@ -49,6 +54,8 @@ pub enum Needs {
     Body,
     /// A body in JSON that the client has encrypted.
     SealedBody,
+    /// An encrypted body, and the entry of the directory that [`Call::directory_query`] finds in it.
+    DirectoryEntry,
     /// A ZIP archive with secrets, for [`ImportCall`].
     Archive,
     /// The statistics of the server.
@@ -114,7 +121,12 @@ static OPERATIONS: &[Operation] = {
             |call| call.attach_policies(true)),
         op(Post, "idp/builtin/policy/detach", SealedBody, |call| call.precheck_attachments(&["Detach"]),
             |call| call.attach_policies(false)),
-        simple(Get, "idp/builtin/policy-entities", |call| call.policy_entities()),
+        simple(Get, "idp/builtin/policy-entities", |call| call.policy_entities(Naming::Builtin)),
+        op(Post, "idp/ldap/policy/attach", Needs::DirectoryEntry, |call| call.precheck_attachments(&["Attach"]),
+            |call| call.attach_to_entry(None)),
+        op(Post, "idp/ldap/policy/detach", SealedBody, |call| call.precheck_attachments(&["Detach"]),
+            |call| call.detach_from_entry()),
+        simple(Get, "idp/ldap/policy-entities", |call| call.policy_entities(Naming::Directory)),
         op(Put, "add-service-account", SealedBody, |call| call.precheck_add_key(), |call| call.add_key()),
         op(Put, "idp/ldap/add-service-account", SealedBody, |call| call.precheck_add_key(), |call| call.add_key()),
         simple(Get, "info-service-account", |call| call.key_info()),
@@ -178,6 +190,24 @@ impl<'a> Call<'a> {
     /// The errors of the operation.
     pub fn plan(&self, body: &[u8], stats: &ServerStats) -> Result<Plan, ApiError> {
         (self.operation.plan)(&ApiCall { request: self.request, account: self.account, body, stats })
+    }
+
+    /// Returns the entry to look for, if the call needs [`Needs::DirectoryEntry`].
+    ///
+    /// # Errors
+    /// `InvalidArgument` or `AccessDenied`.
+    pub fn directory_query(&self, body: &[u8]) -> Result<DirectoryQuery, ApiError> {
+        let stats = &ServerStats::default();
+        ApiCall { request: self.request, account: self.account, body, stats }.directory_query()
+    }
+
+    /// Does the same as [`Self::plan`], if the directory has the entry.
+    ///
+    /// # Errors
+    /// The errors of the operation.
+    pub fn plan_for_entry(&self, body: &[u8], entry: &DirectoryEntry) -> Result<Plan, ApiError> {
+        let stats = &ServerStats::default();
+        ApiCall { request: self.request, account: self.account, body, stats }.attach_to_entry(Some(entry))
     }
 }
 

@@ -29,18 +29,26 @@ const OF_MINIO: [&str; 5] = ["consoleAdmin", "diagnostics", "readonly", "readwri
 /// Most versions of a policy that are kept when its document is replaced.
 const VERSIONS_KEPT: usize = 4;
 
-/// The maximum number of names in one response about policy attachments.
-const NAMES_MAX: usize = 100_000;
-
-/// The body of `idp/builtin/policy/attach` and `detach`.
+/// The body of the calls that attach and detach policies.
 #[derive(Deserialize)]
-struct Association {
+pub struct Association {
     #[serde(default)]
-    policies: Vec<String>,
+    pub policies: Vec<String>,
     #[serde(default)]
     user: String,
     #[serde(default)]
     group: String,
+}
+
+impl Association {
+    /// Returns the kind and the name of the holder.
+    pub fn holder(&self) -> Result<(Kind, &str), ApiError> {
+        match (&*self.user, &*self.group) {
+            (user, "") if !user.is_empty() => Ok((Kind::User, user)),
+            ("", group) if !group.is_empty() => Ok((Kind::Group, group)),
+            _ => Err(ApiError::argument("Either a user or a group is wanted.")),
+        }
+    }
 }
 
 /// Names of the policies that are attached to a user or group.
@@ -128,14 +136,22 @@ impl ApiCall<'_> {
 
     pub fn attach_policies(&self, is_attached: bool) -> Result<Plan, ApiError> {
         let asked: Association = self.fields()?;
-        let (kind, name) = match (&*asked.user, &*asked.group) {
-            (user, "") if !user.is_empty() => (Kind::User, user),
-            ("", group) if !group.is_empty() => (Kind::Group, group),
-            _ => return Err(ApiError::argument("Either a user or a group is wanted.")),
-        };
+        let (kind, name) = asked.holder()?;
         let holder = self.holder(kind, name)?;
+        let (changes, response) = self.change_attachments(kind, holder, &asked.policies, is_attached)?;
+        Ok(self.changes(changes, response))
+    }
+
+    /// Returns the authorized changes that attach or detach `policies`, and the response.
+    pub fn change_attachments(
+        &self,
+        kind: Kind,
+        holder: &Entity,
+        policies: &[String],
+        is_attached: bool,
+    ) -> Result<(Vec<Change>, Response), ApiError> {
         let mut changed = BTreeMap::new();
-        for name in &asked.policies {
+        for name in policies {
             let arn = self.arn_of(name)?;
             if holder.attached.contains(&arn) != is_attached {
                 changed.insert(name, arn);
@@ -153,7 +169,7 @@ impl ApiCall<'_> {
             list: changed.keys().collect::<Vec<_>>(),
             "updatedAt": time(self.request.now_ms),
         });
-        Ok(self.changes(changes, Response::Sealed(response)))
+        Ok((changes, Response::Sealed(response)))
     }
 
     pub fn precheck_put_policy(&self) -> Result<(), ApiError> {
@@ -264,61 +280,5 @@ impl ApiCall<'_> {
             ]);
         }
         Ok(Response::JsonText(text + "}").into())
-    }
-
-    /// Lists the policy attachments of the requested users, groups and policies, or all attachments
-    /// if none are given.
-    pub fn policy_entities(&self) -> Result<Plan, ApiError> {
-        self.check("admin:ListUserPolicies", "iam:ListEntitiesForPolicy", Target::Account)?;
-        let [users, groups, policies] =
-            [self.all("user")?, self.all("group")?, self.all("policy")?].map(BTreeSet::from_iter);
-        let is_everything = users.is_empty() && groups.is_empty() && policies.is_empty();
-        let wants = |list: &BTreeSet<String>, name: &str| is_everything || list.contains(name);
-        let has_policies = |entity: &&Entity| !entity.attached.is_empty();
-        let of = |kind| self.account.all(kind).map(|entity| &**entity).filter(has_policies);
-        let group = |group: &Entity| json!({ "group": group.name, "policies": names(group) });
-        let user = |user: &Entity| {
-            let mut shown = json!({ "user": user.name, "policies": names(user) });
-            let groups = self.account.groups_of(&user.name).map(|it| &**it).filter(has_policies);
-            let groups: Vec<Value> = groups.map(group).collect();
-            if !groups.is_empty() {
-                shown["memberOfMappings"] = groups.into();
-            }
-            shown
-        };
-        let is_wanted_user = |user: &&Entity| wants(&users, &user.name);
-        let listed = |group: &Entity| {
-            (10 + group.attached.len()) * group.members.iter().filter(|name| wants(&users, name)).count()
-        };
-        if of(Kind::Group).map(listed).sum::<usize>() > NAMES_MAX {
-            return Err(ApiError::argument(
-                "The response would be too large. Specify users, groups or policies.",
-            ));
-        }
-        let user_rows: Vec<Value> =
-            self.account.all(Kind::User).map(|it| &**it).filter(is_wanted_user).map(user).collect();
-        let group_rows: Vec<Value> =
-            of(Kind::Group).filter(|it| wants(&groups, &it.name)).map(group).collect();
-        let mut holders: BTreeMap<&str, [Vec<&str>; 2]> = BTreeMap::new();
-        for (list, kind) in [Kind::User, Kind::Group].into_iter().enumerate() {
-            for entity in of(kind) {
-                names(entity)
-                    .into_iter()
-                    .for_each(|name| holders.entry(name).or_default()[list].push(&entity.name));
-            }
-        }
-        let wanted = holders.into_iter().filter(|(name, _)| wants(&policies, name));
-        let policy_rows: Vec<Value> = wanted
-            .map(|(name, [users, groups])| json!({ "policy": name, "users": users, "groups": groups }))
-            .collect();
-        let mut response = json!({ "timestamp": time(self.request.now_ms) });
-        for (name, rows) in
-            [("userMappings", user_rows), ("groupMappings", group_rows), ("policyMappings", policy_rows)]
-        {
-            if !rows.is_empty() {
-                response[name] = rows.into();
-            }
-        }
-        Ok(Response::Sealed(response).into())
     }
 }

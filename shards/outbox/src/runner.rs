@@ -14,7 +14,7 @@ use stria_base::PgId;
 use stria_bucket::outbox::{QueueId, QueueKind};
 use stria_engine::{
     EngineError,
-    outbox::{MaintainQueue, QueueAction, QueueStats},
+    outbox::{MaintainQueue, QueueAction},
 };
 use stria_env::{
     Env,
@@ -29,6 +29,10 @@ pub(crate) const SURVEY_INTERVAL_NS: u64 = 1_000_000_000;
 
 /// The number of workers that may exist at a time. Each holds a few jobs.
 const WORKERS_MAX: usize = 256;
+
+/// After this many pairs of a queue and a PG, a survey pauses for as long as they took. Clients
+/// choose that number, and a survey that outlasted its interval would never let requests run.
+const SURVEY_STEP_QUEUES: usize = 1024;
 
 /// The state that the workers of one queue share across the PGs of a core.
 #[derive(Default)]
@@ -99,28 +103,35 @@ impl<E: Env, C: Courier> Runner<E, C> {
     }
 
     async fn survey(self: &Rc<Self>) {
-        let (engine, mut all) = (self.router.engine(), Vec::new());
+        let (engine, mut queue_bytes) = (self.router.engine(), BTreeMap::new());
         let pgs = engine.store().object_pgs().filter(|pg| self.router.is_serving(*pg));
         let has_work = engine.queues().has_outbox_work() && !self.courier.is_restoring();
+        let env = self.router.env();
+        let (mut step_queues, mut step_begun_ns) = (0, env.mono_ns());
         for pg in if has_work { pgs.collect() } else { Vec::new() } {
+            if step_queues >= SURVEY_STEP_QUEUES {
+                env.sleep((env.mono_ns() - step_begun_ns).max(1_000_000)).await;
+                (step_queues, step_begun_ns) = (0, env.mono_ns());
+            }
             if let Err(error) = engine.queues().load_queues(pg).await {
                 tracing::warn!(pg = pg.0, %error, "cannot read the outbox; retrying");
                 continue;
             }
             for stats in engine.queues().queue_stats(pg) {
+                step_queues += 1;
                 let is_removed =
                     self.courier.readiness(stats.queue, &stats.destination) == Readiness::Removed;
                 if stats.pending + stats.scans > 0 || is_removed {
                     self.wake(pg, stats.queue, is_removed);
                 }
-                all.push(stats);
+                *queue_bytes.entry(stats.queue).or_default() +=
+                    (stats.pending + stats.failed) * engine.queues().job_bytes_max(pg, stats.queue);
             }
             engine.queues().obsolete_scans(pg).into_iter().for_each(|queue| self.wake(pg, queue, false));
         }
-        let all = QueueStats::sum(all);
         let now_ns = self.router.env().mono_ns();
         self.health.borrow_mut().retain(|_, it| Rc::strong_count(it) > 1 || it.rests_until_ns.get() > now_ns);
-        engine.queues().enforce_outbox_bounds(&all);
+        engine.queues().enforce_outbox_bounds(&queue_bytes);
     }
 
     /// Wakes the worker of a queue in `pg`, or starts one.

@@ -40,7 +40,8 @@ use crate::{
 const RUNNING_MAX: usize = 8;
 /// The size of the window while the destination is failing or paused.
 const PROBING_WINDOW: usize = 16;
-/// The memory of a full window of replication jobs with the longest keys, in bytes.
+/// The memory of a full window of replication jobs with the longest keys, in bytes. A window of
+/// larger jobs has fewer.
 const WINDOW_BYTES: u64 = PAGE_JOBS as u64 * 1536;
 /// The estimated memory of an attempt without its bodies, in bytes.
 const ATTEMPT_BYTES: u64 = 32 << 10;
@@ -252,7 +253,12 @@ impl<'a, E: Env, C: Courier> Worker<'a, E, C> {
                 self.window_memory = self.runner.window_memory.try_take(WINDOW_BYTES);
             }
         }
-        let size = if has_succeeded && self.window_memory.is_some() { PAGE_JOBS } else { PROBING_WINDOW };
+        let size = if has_succeeded && self.window_memory.is_some() {
+            let fitting = WINDOW_BYTES / engine.queues().job_bytes_max(self.pg, self.queue);
+            (fitting as usize).clamp(PROBING_WINDOW, PAGE_JOBS)
+        } else {
+            PROBING_WINDOW
+        };
         let room = size.saturating_sub(head_len);
         if room == 0 || pending <= head_len as u64 {
             return Ok(());

@@ -11,6 +11,7 @@ mod build_info;
 mod cluster;
 pub mod console;
 mod drives;
+mod encryption;
 mod environment;
 mod file;
 mod identity;
@@ -199,6 +200,10 @@ pub struct Config {
     pub presigned_v2: bool,
     /// File with the root keys of encryption; `None` for the file in the data directory.
     pub encryption_keys: Option<PathBuf>,
+    /// A root key in hex that follows those of the file, and makes the file optional.
+    pub kms_secret_key: Option<Secret>,
+    /// Whether new objects get SSE-S3 if neither their request nor their bucket names a method.
+    pub encrypt_by_default: bool,
     /// Files of the certificate and private key of the S3 port; `None` for plain HTTP.
     pub tls: Option<(PathBuf, PathBuf)>,
     /// Names of the encryption keys that requests with SSE-KMS may name, beside `aws/s3`.

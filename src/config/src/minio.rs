@@ -43,6 +43,8 @@ pub(super) const HONORED: &[(&str, Effect)] = &[
     ("MINIO_BROWSER_REDIRECT_URL", Effect::Fills("console-url")),
     ("MINIO_SERVER_URL", Effect::Fills("console-s3-url")),
     ("MINIO_API_CORS_ALLOW_ORIGIN", Effect::Fills("cors-origins")),
+    ("MINIO_KMS_AUTO_ENCRYPTION", Effect::Fills("encrypt-by-default")),
+    ("MINIO_KMS_SECRET_KEY", Effect::Fills("kms-secret-key")),
     ("MINIO_IDENTITY_OPENID_CONFIG_URL", Effect::Fills("oidc-issuer")),
     ("MINIO_IDENTITY_OPENID_CLIENT_ID", Effect::Fills("oidc-client")),
     ("MINIO_IDENTITY_OPENID_CLIENT_SECRET", Effect::Fills("oidc-client-secret")),
@@ -93,7 +95,7 @@ pub(super) const UNSUPPORTED: &[Unsupported] = &[
     refused(
         "MINIO_KMS_",
         OFF,
-        "give each bucket a default encryption, as with `--create-bucket NAME:encrypted`, and keep the keys off the drives with `--encryption-keys` or `stria kms add`",
+        "add the key service with `stria kms add`, or keep the root key off the drives with `--kms-secret-key`",
     ),
     refused("MINIO_AUDIT_", OFF, "use `--audit-log`"),
     refused("MINIO_POLICY_", OFF, "use IAM and bucket policies"),

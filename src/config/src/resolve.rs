@@ -391,7 +391,7 @@ fn build(values: &Values) -> Result<Config, ConfigError> {
     let read = Reader(values);
     let (root_access_key, root_secret_key) = root_keys(&read)?;
     let path = |name| read.text(name).map(|(path, _)| PathBuf::from(path));
-    let tls = tls_files(&read)?;
+    let (key_name, kms_secret_key) = super::encryption::secret_key(&read)?.unzip();
     let memory_bytes =
         read.size("memory")?.unwrap_or_else(|| machine::memory_budget(machine::memory_bytes()));
     let drives = drives::read(&read, sync(&read)?)?;
@@ -437,10 +437,12 @@ fn build(values: &Values) -> Result<Config, ConfigError> {
         admin_tls: read.bool("admin-tls")?,
         bearer_over_http: read.bool("bearer-over-http")?,
         presigned_v2: read.bool("presigned-v2")?,
-        tls,
+        tls: tls_files(&read)?,
         encryption_keys: path("encryption-keys"),
+        kms_secret_key,
+        encrypt_by_default: read.bool("encrypt-by-default")?,
         select: super::select::read(&read)?,
-        kms_keys: read.many("kms-key"),
+        kms_keys: read.many("kms-key").into_iter().chain(key_name).collect(),
         lifecycle_day_s: read.count("lifecycle-day-seconds")? as u32,
         domains: host_name(&read, "domain")?,
         website_domains: website_domains(&read)?,

@@ -5,6 +5,7 @@ pub use super::option_row::{
     HEADINGS, Kind, OptionRow, RENAMED, Scope, env_name, env_names, former_name, variable_of,
 };
 use super::{
+    encryption::ENCRYPTION_OPTIONS,
     logins::LOGIN_OPTIONS,
     option_row::{concat, row},
 };
@@ -17,8 +18,9 @@ const DAY_S: u64 = 86_400;
 
 /// Every option, in the order of `--help`.
 pub const OPTIONS: &[OptionRow] = &{
-    const PARTS: [&[OptionRow]; 3] = [SERVER_OPTIONS, LOGIN_OPTIONS, SERVICE_OPTIONS];
-    concat::<{ PARTS[0].len() + PARTS[1].len() + PARTS[2].len() }>(&PARTS)
+    const PARTS: [&[OptionRow]; 5] =
+        [SERVER_OPTIONS, ENCRYPTION_OPTIONS, TLS_OPTIONS, LOGIN_OPTIONS, SERVICE_OPTIONS];
+    concat::<{ PARTS[0].len() + PARTS[1].len() + PARTS[2].len() + PARTS[3].len() + PARTS[4].len() }>(&PARTS)
 };
 
 const SERVER_OPTIONS: &[OptionRow] = &[
@@ -203,27 +205,9 @@ const SERVER_OPTIONS: &[OptionRow] = &[
         "1000",
         "Read back and verify one in N writes shortly after acknowledging it; 0 disables this",
     ),
-    row(
-        "encryption-keys",
-        "FILE",
-        Kind::Path,
-        "",
-        "File of root keys for encryption at rest, one per line as 64 hex digits; new data uses the last key. By default encryption.keys in the data directory, created if missing",
-    ),
-    row(
-        "kms-key",
-        "NAME",
-        Kind::Texts,
-        "",
-        "Allow this SSE-KMS key name in addition to aws/s3; the key is derived from the root keys. Repeat for several names",
-    ),
-    row(
-        "kms-cache",
-        "TIME",
-        Kind::Duration { min_s: 1, max_s: DAY_S },
-        "5m",
-        "Time for which a key from an external key service is cached, and so the delay of its revocation",
-    ),
+];
+
+const TLS_OPTIONS: &[OptionRow] = &[
     row(
         "tls-cert",
         "FILE",

@@ -11,7 +11,10 @@ use std::{
 
 use ldap3::{Ldap, LdapConnAsync, LdapConnSettings, Scope, SearchEntry, ldap_escape};
 use rustls::{ClientConfig, RootCertStore, crypto::aws_lc_rs};
-use stria_accounts::External;
+use stria_accounts::{
+    External,
+    directory::{DirectoryEntry, DirectoryQuery, normalize},
+};
 use stria_base::Secret;
 use stria_config::logins::LdapConfig;
 use stria_iam::{LDAP_PROVIDER, WebIdentity};
@@ -25,6 +28,8 @@ const LOGINS_MAX: usize = 16;
 const UNIQUE_IDS: [&str; 2] = ["entryUUID", "objectGUID"];
 /// The result code of a wrong password.
 const INVALID_CREDENTIALS: u32 = 49;
+/// The result codes of a DN that names no entry: `noSuchObject` and `invalidDNSyntax`.
+const NO_ENTRY: [u32; 2] = [32, 34];
 
 /// The directory has given no verdict.
 #[derive(Debug, thiserror::Error)]
@@ -90,13 +95,65 @@ impl Directory {
         }
         let _permit =
             password.map(|_| self.logins.try_acquire()).transpose().map_err(|_| DirectoryError::Busy)?;
+        let name = name.trim().to_lowercase();
+        self.connected(|mut ldap| async move { self.search_and_bind(&mut ldap, &name, password).await }).await
+    }
+
+    /// Returns the entry that `query` names, if a login could lead to it.
+    ///
+    /// # Errors
+    /// See [`DirectoryError`].
+    pub async fn find_entry(&self, query: &DirectoryQuery) -> Result<Option<DirectoryEntry>, DirectoryError> {
+        match query {
+            DirectoryQuery::User(name) if !name.contains('=') => {
+                Ok(self.find(name, None).await?.map(DirectoryEntry::User))
+            }
+            DirectoryQuery::User(dn) => {
+                let Some(entry) = self.read(dn).await? else { return Ok(None) };
+                let name = stored_name(&entry, &self.config.user_filter, "").unwrap_or_default();
+                let user = self.find(&name, None).await?;
+                Ok(user.filter(|it| it.identity.values("ldap:user") == [entry.dn]).map(DirectoryEntry::User))
+            }
+            DirectoryQuery::Group(dn) => {
+                let is_searched = |entry: &SearchEntry| {
+                    let dn = format!(",{}", normalize(&entry.dn));
+                    self.config.group_bases.iter().any(|base| dn.ends_with(&format!(",{}", normalize(base))))
+                };
+                Ok(self.read(dn).await?.filter(is_searched).map(|entry| DirectoryEntry::Group(entry.dn)))
+            }
+        }
+    }
+
+    /// Returns the entry `dn` with the attributes that hold login names.
+    async fn read(&self, dn: &str) -> Result<Option<SearchEntry>, DirectoryError> {
+        let attributes = Vec::from_iter(name_attributes(&self.config.user_filter).chain(["cn"]));
+        let read = |mut ldap: Ldap| async move {
+            let result = ldap.search(dn, Scope::Base, "(objectClass=*)", attributes).await?;
+            if NO_ENTRY.contains(&result.1.rc) {
+                return Ok(None);
+            }
+            Ok(result.success()?.0.into_iter().find(|entry| !entry.is_ref()).map(SearchEntry::construct))
+        };
+        self.connected(read).await
+    }
+
+    /// Runs `work` on a new connection that is bound as the searching account.
+    async fn connected<T, F>(&self, work: impl FnOnce(Ldap) -> F) -> Result<T, DirectoryError>
+    where
+        F: Future<Output = Result<T, DirectoryError>>,
+    {
         let exchange = async {
             let settings =
                 LdapConnSettings::new().set_starttls(self.config.uses_starttls).set_config(self.tls.clone());
             let (connection, mut ldap) = LdapConnAsync::with_settings(settings, &self.config.url).await?;
-            let name = name.trim().to_lowercase();
+            let bind_and_work = async move {
+                if let Some((dn, password)) = &self.config.searcher {
+                    ldap.simple_bind(dn, &password.0).await?.success()?;
+                }
+                work(ldap).await
+            };
             tokio::select! {
-                found = self.search_and_bind(&mut ldap, &name, password) => found,
+                found = bind_and_work => found,
                 ended = connection.drive() => Err(ended.err().unwrap_or(ldap3::LdapError::EndOfStream).into()),
             }
         };
@@ -110,9 +167,6 @@ impl Directory {
         password: Option<&Secret>,
     ) -> Result<Option<External>, DirectoryError> {
         let config = &self.config;
-        if let Some((dn, password)) = &config.searcher {
-            ldap.simple_bind(dn, &password.0).await?.success()?;
-        }
         let attributes = Vec::from_iter(UNIQUE_IDS.into_iter().chain(name_attributes(&config.user_filter)));
         let users =
             search(ldap, &config.user_bases, &fill(&config.user_filter, name, ""), &attributes).await?;

@@ -23,7 +23,7 @@ fn signing_key() -> EncodingKey {
 }
 
 /// Starts a provider and returns its URL. The URL's path, `realm`, selects how it misbehaves.
-fn start_provider(realm: &str) -> String {
+pub fn start_provider(realm: &str) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let url = format!("http://{}/{realm}", listener.local_addr().expect("bound"));
     let mut jwk = Jwk::from_encoding_key(&signing_key(), Algorithm::ES256).expect("a key");
@@ -48,6 +48,11 @@ fn start_provider(realm: &str) -> String {
         }
     });
     url
+}
+
+/// Signs in at `provider` without a role, as a person who has the policy `readwrite`.
+pub fn sign_in(port: u16, provider: &str) -> Response {
+    Login { port, url: provider.to_owned(), role_arn: String::new() }.send(&json!({ "policy": "readwrite" }))
 }
 
 /// A provider with the client `app`, and a role that trusts it.

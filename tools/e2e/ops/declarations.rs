@@ -124,6 +124,25 @@ fn a_declaration_opens_neither_an_acl_nor_the_bucket_of_a_tenant() {
     put("/docs/a", "").send_anonymously_to(store.ports.s3).expect(403);
 }
 
+#[test]
+fn a_declared_policy_replaces_one_with_the_semantics_of_minio() {
+    const DIALECT: &str = "x-stria-policy-dialect";
+    let mut store = Store::start(&["--create-bucket=docs:public-read"]);
+    store.ok(put("/docs/k", ""));
+    // Only in MinIO does `s3:GetObject` cover the reading of a version.
+    let port = store.ports.s3;
+    let read_version = || get("/docs/k?versionId=null").send_anonymously_to(port).status;
+    declare(&mut store, "[[bucket]]\nname = 'docs'\npublic = 'read'", "");
+    let same = store.ok(get("/docs?policy")).text();
+    for stored in [same.replace("s3:GetBucketLocation", "s3:GetBucketPolicy"), same] {
+        store.ok(put("/docs?policy", stored).with(DIALECT, "minio"));
+        assert_eq!(read_version(), 200);
+        store.run(&format!("apply --config {}", config_of(&store)));
+        assert_eq!(read_version(), 403);
+        assert_ne!(store.ok(get("/docs?policy")).header(DIALECT), Some("minio"));
+    }
+}
+
 fn config_of(store: &Store) -> String {
     format!(
         "{} --endpoint {} --access-key {} --secret-key {}",

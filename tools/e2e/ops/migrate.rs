@@ -272,6 +272,7 @@ fn policy_of_minio_keeps_its_semantics_and_refuses_denials_that_would_not_bind()
         }
     };
     check();
+    stores.migrate(&["--delete"], 0);
     statements.push(statement("Allow", "s3:GetObject", "more/*"));
     policy(&statements).send_to(port).expect(204);
     check();

@@ -4,11 +4,15 @@ use serde_json::{Value, json};
 
 use super::{
     replication::{MARKERS, rule},
+    reports::{inventory, logging},
     store::{ROOT, Store, document, enable_versioning},
 };
 use crate::{
-    iam::users::{Key, iam},
-    support::client::*,
+    iam::{
+        oidc,
+        users::{Key, iam},
+    },
+    support::{client::*, server::metric},
 };
 
 /// Starts a store with the versioned buckets `docs` and `copy`, and the user `ann`.
@@ -108,6 +112,36 @@ fn an_inventory_lists_and_writes_only_while_its_author_may() {
         restrict(&store, &[deny(action, resource)]);
         assert!(run().expect(403).text().contains(action));
     }
+}
+
+#[test]
+fn the_rules_of_a_company_login_stop_when_it_expires() {
+    let provider = oidc::start_provider("realm");
+    let mut store =
+        Store::start(&["--oidc-issuer", &provider, "--oidc-client=app", "--access-log-interval=1s"]);
+    ["docs", "copy", "logs"].into_iter().for_each(|bucket| store.create_versioned(bucket));
+    let session = TemporaryKey::of(&oidc::sign_in(store.ports.s3, &provider).expect(200));
+    for request in
+        [rule("docs", "::copy", "", MARKERS), logging("docs", "logs"), inventory("docs", "logs", "CSV")]
+    {
+        store.ok(request.by_session(&session));
+    }
+    let run_inventory = || post("/-/v1/inventory/docs/all/run", "");
+    store.ok(run_inventory());
+    assert_eq!(replicate(&store, &["early"]), ["early"]);
+    wait_for("a log", || store.ok(get("/logs?prefix=log/")).element("Key"));
+
+    // The next login renews the user for this time only.
+    store.setup.flags.push("--login-lifetime=1s".to_owned());
+    store.restart();
+    oidc::sign_in(store.ports.s3, &provider).expect(200);
+    wait_for("the refusal", || store.send(run_inventory()).text().contains("login has ended").then_some(()));
+    store.ok(put("/docs/late", "text"));
+    wait_for("the error", || store.run("queue list").contains("login has ended").then_some(()));
+    store.send(get("/copy/late")).expect(404);
+    wait_for("a dropped line", || {
+        (metric(&store.setup, "stria_access_log_dropped_total", "") > 0).then_some(())
+    });
 }
 
 #[test]

@@ -81,6 +81,10 @@ fn each_login_to_vault_replaces_a_revoked_token() {
             .take()
     };
     store.ok(put("/docs", ""));
+    let url = format!("vault+http://127.0.0.1:{}/transit", vault.port);
+    store.run(&format!("remote add wrong {url} --login approle --user stria-id --secret expired"));
+    let error = store.try_run(ROOT, "remote test wrong").expect_err("Vault refuses it");
+    assert!(error.contains("secret id has not expired"), "{error}");
     for (mount, flags) in [
         ("approle", format!("approle --user stria-id --secret {}", secret.as_str().expect("a text"))),
         ("kubernetes", format!("kubernetes --login-role stria --login-file {}", file.display())),
@@ -125,7 +129,7 @@ fn a_remote_assumes_a_role_for_its_replicas() {
     source.ok(rule("docs", "peer::docs", "", MARKERS));
     source.ok(put("/docs/k", "text"));
     source.drain();
-    destination.ok(get("/docs/k")).expect_body(b"text");
+    destination.ok(get("/docs/k")).expect_body(b"text").must("x-amz-meta-stria-source");
 
     let tenant = source.new_key("account add tenant");
     let settings =

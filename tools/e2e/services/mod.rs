@@ -2,20 +2,26 @@
 //! tiers.
 
 mod authors;
+mod backlogs;
 mod backups;
 mod budgets;
 mod changes;
+mod directory;
 mod disaster_drill;
+mod encryption_by_default;
 mod external;
 mod jobs;
 mod kms;
 mod logins;
+mod minio_rules;
 mod notifications;
 mod remotes;
 pub mod replica_access;
 mod replication;
 mod replication_memory;
 mod reports;
+mod scripted;
+mod site_isolation;
 mod sites;
 pub mod store;
 mod tier;

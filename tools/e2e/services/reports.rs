@@ -3,14 +3,14 @@
 use super::store::{ROOT, Store, delete_keys, document, json_of};
 use crate::{s3::presigned::presign_v2, support::client::*};
 
-fn logging(bucket: &str, target: &str) -> Request {
+pub(super) fn logging(bucket: &str, target: &str) -> Request {
     let enabled = format!("<TargetBucket>{target}</TargetBucket><TargetPrefix>log/</TargetPrefix>");
     let xml =
         format!("<BucketLoggingStatus><LoggingEnabled>{enabled}</LoggingEnabled></BucketLoggingStatus>");
     document(&format!("/{bucket}?logging"), &xml)
 }
 
-fn inventory(bucket: &str, target: &str, format: &str) -> Request {
+pub(super) fn inventory(bucket: &str, target: &str, format: &str) -> Request {
     let xml = format!(
         "<InventoryConfiguration><Id>all</Id><IsEnabled>true</IsEnabled><Destination><S3BucketDestination>\
          <Bucket>arn:aws:s3:::{target}</Bucket><Format>{format}</Format></S3BucketDestination></Destination>\

@@ -10,6 +10,7 @@ use std::process::Command;
 use stria_harness::skip;
 
 use crate::{
+    clients::programs::debian,
     run::{command, output, succeeds, target},
     suites::Suite,
 };
@@ -35,6 +36,7 @@ const PROBES: &[(&str, &str)] = &[
         "needs 4 KiB pages and no file size limit",
         r#"[ "$(getconf PAGESIZE)" = 4096 ] && [ "$(ulimit -f)" = unlimited ]"#,
     ),
+    ("needs OpenLDAP and mc", "/usr/sbin/slapd -VV && ldapmodify -VV && mc --version"),
     ("needs the program minio", "minio --version"),
     ("needs the program moto_server", "moto_server --help"),
     ("needs the program vault", "vault version"),
@@ -43,8 +45,10 @@ const PROBES: &[(&str, &str)] = &[
     ("needs the program xz", "xz --version"),
 ];
 
-/// Installs MinIO, Vault and moto below the target directory, where [`pass`] finds them.
+/// Installs MinIO, `mc`, Vault and moto below the target directory, where [`pass`] finds them.
 pub fn install_servers() -> bool {
+    // Without Debian's OpenLDAP, its tests are reported as skipped.
+    let _ = debian("slapd", "slapd").and(debian("ldap-utils", "ldapmodify"));
     succeeds(&mut command("bash", &["tools/scripts/install-test-servers.sh"]))
 }
 

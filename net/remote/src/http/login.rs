@@ -21,7 +21,9 @@ use tokio::{
 use zeroize::Zeroizing;
 
 use super::{REPLY_BYTES_MAX, RequestBody, build, pool::ConnectionPool, sha256_hex, unix_seconds};
-use crate::{Egress, RemoteConfig, RemoteError, RemoteKind, config::Endpoint, connector::Connector};
+use crate::{
+    Egress, RemoteConfig, RemoteError, RemoteErrorKind, RemoteKind, config::Endpoint, connector::Connector,
+};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// The shortest time between two logins, whether they fail or their credentials are refused.
@@ -215,7 +217,7 @@ impl LoginClient {
                     *state = LoginState { session, failure: None };
                 }
                 Err(error) => {
-                    let error = RemoteError::rejected(format!("cannot log in: {error}"));
+                    let error = RemoteError::rejected(format!("cannot log in: {error}{}", self.hint(&error)));
                     state.failure = Some((Instant::now(), error));
                 }
             }
@@ -233,6 +235,21 @@ impl LoginClient {
         let mut state = self.state.lock().await;
         let old = state.session.as_mut().filter(|session| session.begun_at.elapsed() >= INTERVAL_MIN);
         old.map(|session| session.renew_at = session.begun_at).is_some()
+    }
+
+    /// Returns the advice to append to `error`, because Vault's response names no cause.
+    fn hint(&self, error: &RemoteError) -> &'static str {
+        match self.login.method {
+            _ if error.kind != RemoteErrorKind::Rejected => "",
+            LoginMethod::Approle => {
+                "; check that the user is the role id, that the secret id has not expired or been used up, and \
+                 the mount (--login-at). `stria remote add` replaces them"
+            }
+            LoginMethod::Kubernetes => {
+                "; check that the role admits this service account, and the mount (--login-at)"
+            }
+            _ => "",
+        }
     }
 
     async fn log_in(&self) -> Result<Grant, RemoteError> {

@@ -20,7 +20,7 @@ pub fn check_event(pattern: &str) -> Result<(), S3Error> {
     if EventFilter::can_occur(pattern) {
         return Ok(());
     }
-    let message = "This type of event is not implemented.";
+    let message = format!("The event {pattern} is not implemented.");
     Err(S3Error::new(ErrorCode::NotImplemented, message).with("Event", pattern.as_bytes()))
 }
 

@@ -251,6 +251,11 @@ const EVENT: Content = OneOf(&[
     "s3:ObjectTagging:*",
     "s3:ObjectTagging:Put",
     "s3:ObjectTagging:Delete",
+    "s3:ObjectTransition:*",
+    "s3:ObjectTransition:Complete",
+    "s3:ObjectTransition:Failed",
+    "s3:Scanner:ManyVersions",
+    "s3:Scanner:BigPrefix",
 ]);
 
 const FILTER_ONE_OR_AND: Content =

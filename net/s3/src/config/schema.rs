@@ -77,10 +77,22 @@ pub const fn refused(name: &'static str) -> Field {
     maybe(name, Content::NotImplemented)
 }
 
+impl Field {
+    /// Names this element in an `error` about its content that names none yet.
+    fn blame(&self, error: XmlError) -> XmlError {
+        match (error, self.content) {
+            (XmlError::Schema, Content::OneOf(words)) => XmlError::Invalid(self.name, words),
+            (XmlError::Schema, _) => XmlError::Invalid(self.name, &[]),
+            _ => error,
+        }
+    }
+}
+
 /// Checks an XML element against the `content` that its schema allows, and normalises its texts.
 ///
 /// # Errors
-/// `Schema` for anything the schema does not name, `Missing` for a required element.
+/// `Schema` or `Invalid` for anything the schema does not name, `Missing` for a required
+/// element.
 pub fn normalise(element: &mut Element, content: Content) -> Result<(), XmlError> {
     let Content::Of(fields) = content else {
         return normalise_text(element, content);
@@ -91,7 +103,7 @@ pub fn normalise(element: &mut Element, content: Content) -> Result<(), XmlError
     element.text.clear();
     for child in &mut element.children {
         let field = fields.iter().find(|field| field.name == child.name).ok_or(XmlError::Schema)?;
-        normalise(child, field.content)?;
+        normalise(child, field.content).map_err(|error| field.blame(error))?;
     }
     for field in fields {
         let count = element.all(field.name).count();

@@ -12,6 +12,8 @@ use crate::code::ErrorCode;
 use crate::error::S3Error;
 
 const ATTRIBUTES_MAX: usize = 64;
+/// The most valid texts of an element that an error message lists.
+const LISTED_WORDS_MAX: usize = 12;
 
 /// Why an XML body is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,6 +28,8 @@ pub enum XmlError {
     Schema,
     /// A required element is missing.
     Missing(&'static str),
+    /// The element with this name has an invalid text or child. The words are its possible texts.
+    Invalid(&'static str, &'static [&'static str]),
     /// The body has an extension that is not implemented; the text says what to do instead.
     Unsupported(&'static str),
     /// The body has this element, which is valid in S3 but not implemented.
@@ -34,13 +38,18 @@ pub enum XmlError {
 
 impl From<XmlError> for S3Error {
     fn from(error: XmlError) -> Self {
+        let malformed = |reason: String| {
+            let message = ErrorCode::MalformedXML.message().trim_end_matches('.');
+            Self::new(ErrorCode::MalformedXML, format!("{message}: the element {reason}."))
+        };
         match error {
             XmlError::TooLarge(bytes_max) => Self::from(ErrorCode::MaxMessageLengthExceeded)
                 .with("MaxMessageLengthBytes", bytes_max.to_string().as_bytes()),
-            XmlError::Missing(name) => {
-                let message = ErrorCode::MalformedXML.message().trim_end_matches('.');
-                Self::new(ErrorCode::MalformedXML, format!("{message}: the element {name} is required."))
+            XmlError::Missing(name) => malformed(format!("{name} is required")),
+            XmlError::Invalid(name, words @ [_, ..]) if words.len() <= LISTED_WORDS_MAX => {
+                malformed(format!("{name} must be one of {}", words.join(", ")))
             }
+            XmlError::Invalid(name, _) => malformed(format!("{name} has invalid content")),
             XmlError::Unsupported(message) => Self::new(ErrorCode::MalformedXML, message),
             XmlError::NotImplemented(name) => {
                 Self::new(ErrorCode::NotImplemented, format!("The element {name} is not implemented."))

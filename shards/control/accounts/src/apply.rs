@@ -8,6 +8,7 @@ use stria_iam::Dialect;
 use crate::{
     callers::{self, Secrets},
     command::{AccountError, Change, Command},
+    external::External,
     quota,
     record::{
         AccessKey, AccountRecord, Document, Entity, Kind, ManagedPolicy, PolicyVersion, Provider, Quota,
@@ -138,11 +139,7 @@ impl Account {
             Change::SetTags { kind, name, tags } => {
                 change_tags(&mut self.entity_mut(*kind, name)?.tags, tags)?
             }
-            Change::SetExternal(id, external) => {
-                let user = self.all(Kind::User).find(|user| user.id == *id && user.external.is_some());
-                let name = user.ok_or_else(|| missing("user", id))?.name.clone();
-                self.entity_mut(Kind::User, &name)?.external = Some(external.clone());
-            }
+            Change::SetExternal(id, external) => self.set_external(id, external)?,
             Change::SetTerms { role, terms } => {
                 self.entity_mut(Kind::Role, role)?.role = Some(terms.clone());
             }
@@ -203,6 +200,18 @@ impl Account {
         if arn.is_some_and(|arn| self.document(arn).is_none()) {
             return Err(AccountError::Missing("The permissions boundary does not exist.".to_owned()));
         }
+        Ok(())
+    }
+
+    fn set_external(&mut self, id: &str, external: &External) -> Result<(), AccountError> {
+        let known = self.entity_by_id(Kind::User, id).filter(|user| user.external.is_some());
+        let known = known.ok_or_else(|| missing("user", id))?.clone();
+        let renewed = Entity { external: Some(Box::new(external.clone())), ..Entity::clone(&known) };
+        if known.external.iter().any(|it| it.subject != external.subject) {
+            self.index.remove(Kind::User, &known);
+            self.index.insert(Kind::User, &renewed);
+        }
+        self.entities.insert((Kind::User, known.name.to_lowercase()), Arc::new(renewed));
         Ok(())
     }
 
@@ -320,7 +329,7 @@ impl Account {
             return Err(limit(what, most));
         }
         self.check_boundary(entity.boundary.as_ref())?;
-        self.entities.insert((kind, name.to_lowercase()), Arc::new(entity.clone()));
+        self.insert_entity(kind, Arc::new(entity.clone()));
         Ok(())
     }
 
@@ -340,7 +349,7 @@ impl Account {
         if let Some(reason) = in_use {
             return Err(AccountError::InUse(format!("Cannot delete entity, {reason}.")));
         }
-        self.entities.remove(&(kind, name.to_lowercase()));
+        self.remove_entity(kind, name);
         Ok(())
     }
 
@@ -351,11 +360,11 @@ impl Account {
             let text = format!("{} with name {new_name} already exists.", capital(kind));
             return Err(AccountError::Exists(text));
         }
-        let mut entity = self.entities.remove(&from).ok_or_else(|| missing(kind.name(), name))?;
+        let mut entity = self.remove_entity(kind, name).ok_or_else(|| missing(kind.name(), name))?;
         let old_name = entity.name.clone();
         let renamed = changed(&mut entity);
         (renamed.name, renamed.path) = (new_name.to_owned(), new_path.to_owned());
-        self.entities.insert(to, entity);
+        self.insert_entity(kind, entity);
         if kind == Kind::User {
             for group in self.entities.values_mut().filter(|entity| entity.members.contains(&old_name)) {
                 let members = &mut changed(group).members;

@@ -100,7 +100,7 @@ impl Author {
             AuthorId::Entity { account, id, session } => {
                 let (account, kind) =
                     (accounts.account(account)?, session.as_ref().map_or(Kind::User, |_| Kind::Role));
-                let entity = callers::entity(account, account.all(kind).find(|entity| entity.id == *id)?)?;
+                let entity = callers::entity(account, account.entity_by_id(kind, id)?)?;
                 let Some(name) = session else { return Some(self.narrow(entity)) };
                 let session = Session {
                     issued_ms: 0,

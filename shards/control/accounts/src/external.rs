@@ -19,6 +19,7 @@ use stria_iam::{ExternalUserId, LDAP_PROVIDER, WebIdentity};
 use crate::{
     builtin,
     command::Change,
+    directory,
     record::{Document, Entity, Kind},
     state::{Account, Accounts},
 };
@@ -71,7 +72,7 @@ impl Accounts {
     /// 1970: never without a user, and `None` if it is removed, disabled or gone.
     pub(crate) fn end_of_access_ms(&self, user: Option<&ExternalUserId>) -> Option<u64> {
         let Some(ExternalUserId { account, id }) = user else { return Some(u64::MAX) };
-        let user = self.account(account)?.all(Kind::User).find(|user| *user.id == **id)?;
+        let user = self.account(account)?.entity_by_id(Kind::User, id)?;
         let external = user.external.as_ref().filter(|external| !external.is_gone && !user.is_disabled)?;
         Some(external.valid_until_ms)
     }
@@ -84,7 +85,9 @@ impl Account {
         let person = |it: &External| {
             (it.subject == external.subject) && it.identity.provider == external.identity.provider
         };
-        self.all(Kind::User).find(|user| user.external.as_deref().is_some_and(person))
+        let names = self.index.candidates(Kind::User, &external.subject);
+        let mut users = names.filter_map(|name| self.entity(Kind::User, name));
+        users.find(|user| user.external.as_deref().is_some_and(person))
     }
 
     /// Returns the change that creates a user for `external`. `id` is its new unique id.
@@ -111,8 +114,14 @@ impl Account {
         self.external_policies(external).next().is_some() || self.external_groups(external).next().is_some()
     }
 
-    pub(crate) fn external_groups<'a>(&'a self, of: &'a External) -> impl Iterator<Item = &'a Arc<Entity>> {
-        of.groups.iter().filter_map(|name| self.entity(Kind::Group, name))
+    /// Returns the groups that `of` names, and those that stand for its groups in the directory.
+    pub fn external_groups<'a>(&'a self, of: &'a External) -> impl Iterator<Item = &'a Arc<Entity>> {
+        // Whoever may name a group elsewhere must not reach one that is bound to a DN.
+        let named = of.groups.iter().filter_map(|name| self.entity(Kind::Group, name));
+        let dns = of.identity.values("ldap:groups").iter();
+        named
+            .filter(|group| directory::group_dn(group).is_none())
+            .chain(dns.filter_map(|dn| self.directory_group(dn)))
     }
 
     fn external_policies<'a>(&'a self, of: &'a External) -> impl Iterator<Item = (&'a str, &'a Document)> {

@@ -116,7 +116,7 @@ impl Accounts {
     pub fn of_login(&self, key: &TemporaryKey) -> Option<Identity> {
         let account = self.account(&key.account)?;
         let SessionKind::Login { id } = &key.of else { return None };
-        let user = account.all(Kind::User).find(|user| user.id == *id)?;
+        let user = account.entity_by_id(Kind::User, id)?;
         let expires_ms = Some(key.expires_ms.min(user.external.as_ref()?.valid_until_ms));
         Some(Identity {
             expires_ms,
@@ -130,7 +130,7 @@ impl Accounts {
     pub fn of_role(&self, key: &TemporaryKey) -> Option<Identity> {
         let account = self.account(&key.account)?;
         let SessionKind::Role { id, .. } = &key.of else { return None };
-        let principal = callers::entity(account, account.all(Kind::Role).find(|role| role.id == *id)?)?;
+        let principal = callers::entity(account, account.entity_by_id(Kind::Role, id)?)?;
         // Sessions share the rate limit of their parent key, so creating more of them gains
         // nothing.
         let rate = self.key(&key.parent).and_then(|parent| parent.rate);

@@ -14,6 +14,7 @@ use zeroize::Zeroizing;
 use crate::{
     builtin,
     callers::{self, Identity, Secrets},
+    index::EntityIndex,
     record::{AccessKey, AccountRecord, Document, Entity, Kind, ManagedPolicy, Provider},
 };
 
@@ -85,6 +86,7 @@ pub struct Account {
     pub keys: BTreeMap<String, Arc<AccessKey>>,
     /// Identity provider by their names, which are addresses without the scheme.
     pub providers: BTreeMap<String, Arc<Provider>>,
+    pub(crate) index: EntityIndex,
 }
 
 impl Account {
@@ -97,6 +99,7 @@ impl Account {
             policies: BTreeMap::new(),
             keys: BTreeMap::new(),
             providers: BTreeMap::new(),
+            index: EntityIndex::default(),
         }
     }
 
@@ -104,6 +107,21 @@ impl Account {
     #[must_use]
     pub fn entity(&self, kind: Kind, name: &str) -> Option<&Arc<Entity>> {
         self.entities.get(&(kind, name.to_lowercase()))
+    }
+
+    /// Returns the user, group or role with this unique id.
+    pub(crate) fn entity_by_id(&self, kind: Kind, id: &str) -> Option<&Arc<Entity>> {
+        self.index.candidates(kind, id).filter_map(|name| self.entity(kind, name)).find(|it| it.id == id)
+    }
+
+    /// Adds an entity whose name is free.
+    pub(crate) fn insert_entity(&mut self, kind: Kind, entity: Arc<Entity>) {
+        self.index.insert(kind, &entity);
+        self.entities.insert((kind, entity.name.to_lowercase()), entity);
+    }
+
+    pub(crate) fn remove_entity(&mut self, kind: Kind, name: &str) -> Option<Arc<Entity>> {
+        self.entities.remove(&(kind, name.to_lowercase())).inspect(|entity| self.index.remove(kind, entity))
     }
 
     /// The user of this account that a principal is; `None` for root users, assumed roles and
@@ -242,7 +260,7 @@ impl Accounts {
             PrincipalPattern::Account(id) => self.account(id).is_some(),
             PrincipalPattern::User { .. } | PrincipalPattern::Role { .. } => self.resolve(pattern).is_some(),
             PrincipalPattern::Id(id) => {
-                let has_id = |account: &Arc<Account>| account.all(Kind::User).any(|user| user.id == **id);
+                let has_id = |account: &Arc<Account>| account.entity_by_id(Kind::User, id).is_some();
                 self.by_canonical_id(id).is_some() || self.all().any(has_id)
             }
             // Well-known providers, such as accounts.google.com, have no ARN.
@@ -316,7 +334,7 @@ impl Accounts {
                 "provider" => drop(account.providers.insert(name, read(text)?)),
                 _ => {
                     if let Some(kind) = Kind::ALL.into_iter().find(|kind| kind.name() == table) {
-                        account.entities.insert((kind, name), read(text)?);
+                        account.insert_entity(kind, read(text)?);
                     }
                 }
             }

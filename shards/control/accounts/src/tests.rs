@@ -1,5 +1,6 @@
 //! Commands and their refusals, what identities may do, and records that give the same state again.
 
+mod external;
 mod golden;
 mod oracle;
 mod quota;

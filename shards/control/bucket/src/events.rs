@@ -57,6 +57,12 @@ impl EventName {
             other => other,
         }
     }
+
+    /// The name of this kind in MinIO. Rules may select it by either name.
+    #[must_use]
+    pub fn minio_name(self) -> &'static str {
+        if self == Self::Transition { "s3:ObjectTransition:Complete" } else { self.name() }
+    }
 }
 
 /// Selects events by their kind and key.
@@ -97,10 +103,9 @@ impl EventFilter {
     }
 
     fn named_by(pattern: &str) -> impl Iterator<Item = EventName> {
-        EventName::ALL.iter().copied().filter(move |name| match pattern.strip_suffix('*') {
-            Some(group) => name.name().starts_with(group),
-            None => name.name() == pattern,
-        })
+        let matches =
+            move |name: &str| pattern.strip_suffix('*').map_or(name == pattern, |it| name.starts_with(it));
+        EventName::ALL.iter().copied().filter(move |name| matches(name.name()) || matches(name.minio_name()))
     }
 
     /// Whether the filter selects this kind of event for some keys.

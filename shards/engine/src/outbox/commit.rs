@@ -324,7 +324,8 @@ impl<E: Env> Engine<E> {
         let Some(rules) = rules else { return Ok(()) };
         let mut add = |destination: Destination, rule: &str, is_minio| {
             let queue = destination.queue(bucket);
-            batch.push(queue, Job::of_event(rules, destination, rule, is_minio, event.clone()));
+            let event = if is_minio { event.clone().with_metadata(change.meta) } else { event.clone() };
+            batch.push(queue, Job::of_event(rules, destination, rule, is_minio, event));
         };
         for (target, rule) in rules.notifications_of(event.name, &event.key) {
             let destination = Destination::Remote(target.remote);
@@ -365,16 +366,19 @@ impl<E: Env> Engine<E> {
             }
             dropped.push(queue);
         }
-        new_rows.extend(added.iter().map(|(queue, order, job)| Change::Put {
-            key: job_key(kind::JOB, *queue, *order),
-            meta: encode_value(job),
-            body: NewBody::None,
-        }));
+        let mut lengths = Vec::with_capacity(added.len());
+        for (queue, order, job) in &added {
+            let meta = encode_value(job);
+            lengths.push(meta.len());
+            new_rows.push(Change::Put { key: job_key(kind::JOB, *queue, *order), meta, body: NewBody::None });
+        }
         let _held = store.resolve_new(pg, &new_rows.iter().map(Change::key).collect::<Vec<_>>());
         changes.append(&mut new_rows);
         let commit = self.commit_with_layout(pg, changes)?;
         assert_eq!(commit.pg_seq(), pg_seq, "job keys contain the number of their record");
-        added.iter().for_each(|(queue, order, job)| self.queues().count_added(pg, *queue, *order, job));
+        for ((queue, order, job), length) in added.iter().zip(lengths) {
+            self.queues().count_added(pg, *queue, *order, job, length);
+        }
         dropped
             .into_iter()
             .for_each(|queue| self.queues().count_totals(pg, queue, |totals| totals.dropped += 1));

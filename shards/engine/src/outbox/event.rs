@@ -8,7 +8,10 @@ use serde::{Deserialize, Serialize};
 use stria_base::Hlc;
 use stria_bucket::events::EventName;
 
-use crate::object::{Etag, StorageClass, Version};
+use crate::object::{ContentHeader, Etag, ObjectMeta, StorageClass, Version};
+
+/// The bytes of metadata in an event, beyond which content headers are left out.
+const METADATA_BYTES_MAX: usize = 4 << 10;
 
 /// The request that made a change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,6 +80,32 @@ pub enum EventDetails {
         /// The destination bucket.
         bucket: String,
     },
+    /// The metadata of the version, which only rules with a MinIO ARN receive.
+    Metadata {
+        /// The storage class.
+        class: StorageClass,
+        /// The content headers.
+        headers: Vec<(ContentHeader, Box<[u8]>)>,
+        /// See [`ObjectMeta::user`].
+        user: Vec<(Box<[u8]>, Box<[u8]>)>,
+    },
+}
+
+impl ObjectEvent {
+    /// Adds the metadata of its version to an event that has content and no other details.
+    pub(super) fn with_metadata(mut self, meta: &ObjectMeta) -> Self {
+        if self.content.is_none() || self.details.is_some() {
+            return self;
+        }
+        let user_bytes = meta.user.iter().map(|(name, value)| name.len() + value.len()).sum();
+        let mut room = METADATA_BYTES_MAX.saturating_sub(user_bytes);
+        let mut headers = meta.headers.clone();
+        headers.sort_by_key(|(header, _)| *header != ContentHeader::ContentType);
+        headers.retain(|(_, value)| room.checked_sub(value.len()).inspect(|left| room = *left).is_some());
+        let (class, user) = (meta.storage_class, meta.user.clone());
+        self.details = Some(EventDetails::Metadata { class, headers, user });
+        self
+    }
 }
 
 #[derive(Serialize, Deserialize)]

@@ -287,6 +287,10 @@ mod tests {
             (&b"\x00\x05"[..], "Transition{class:Glacier}"),
             (b"\x01\x06\x08", "Restore{class:DeepArchive,until_ms:8}"),
             (b"\x02\x01r\x01d", "Replication{rule:r,bucket:d}"),
+            (
+                b"\x03\x05\x01\x01\x01\x07\x01\x01\x08\x01\x09",
+                "Metadata{class:Glacier,headers:[(CacheControl,[7])],user:[([8],[9])]}",
+            ),
         ] {
             assert_stored::<ObjectEvent>(
                 &[b"\x0b\x01k\x00", b"\x02\x00\x07\x01", details, b"\x06\x00\x00\x00\x00\x01"],

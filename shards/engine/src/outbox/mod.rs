@@ -90,7 +90,7 @@ pub struct Outbox {
     pgs: RefCell<BTreeMap<PgId, PgQueues>>,
     loaded: Notify,
     totals: RefCell<BTreeMap<QueueId, QueueTotals>>,
-    /// The longest queues, while the outbox takes too much of the volume.
+    /// The largest queues, while the outbox takes too much of the volume.
     oversized: RefCell<BTreeSet<QueueId>>,
     /// The queues that have got jobs since the runner last asked.
     ready: RefCell<BTreeSet<(PgId, QueueId)>>,

@@ -28,8 +28,10 @@ use crate::{
     replica::ScanState,
 };
 
-/// The estimated size of a job on the volume, in bytes.
+/// The least size that a job is assumed to have on the volume, in bytes.
 pub(crate) const JOB_BYTES: u64 = 512;
+/// The size of a job's row without its value, in bytes.
+const ROW_OVERHEAD_BYTES: u64 = 128;
 /// The outbox of a core may take one part in this many of its volumes.
 const VOLUME_SHARE: u64 = 20;
 /// The time between two checks whether a PG's rows can be counted, in nanoseconds.
@@ -118,6 +120,8 @@ pub struct QueueTotals {
 pub(super) struct QueueState {
     pub(super) stats: QueueStats,
     is_full: bool,
+    /// The length of the longest row value since the queue was last empty.
+    value_bytes_max: usize,
     /// Whether the last job is a gap that has not been read yet, and so covers further drops.
     pub(super) has_open_gap: bool,
 }
@@ -127,6 +131,7 @@ impl QueueState {
         Self {
             stats: QueueStats::empty(queue, &job.bucket, &job.destination),
             is_full: false,
+            value_bytes_max: 0,
             has_open_gap: false,
         }
     }
@@ -154,7 +159,7 @@ pub(super) struct PgQueues {
 /// The rows that a scan of a PG's outbox has found.
 #[derive(Default)]
 struct LoadedRows {
-    queues: BTreeMap<QueueId, QueueStats>,
+    queues: BTreeMap<QueueId, QueueState>,
     scans: BTreeMap<QueueId, ScanState>,
 }
 
@@ -168,10 +173,10 @@ impl LoadedRows {
             let is_pending = row_kind == kind::JOB;
             let job =
                 if is_pending { decode_value(row.meta)? } else { decode_value::<FailedJob>(row.meta)?.job };
-            let oldest_ms = is_pending.then_some(job.created_ms);
-            entry.insert(QueueStats { oldest_ms, ..QueueState::new(queue, &job).stats });
+            entry.insert(QueueState::new(queue, &job)).stats.oldest_ms = is_pending.then_some(job.created_ms);
         }
-        let stats = self.queues.get_mut(&queue)?;
+        let QueueState { stats, value_bytes_max, .. } = self.queues.get_mut(&queue)?;
+        *value_bytes_max = row.meta.len().max(*value_bytes_max);
         stats.pending += u64::from(row_kind == kind::JOB);
         stats.gaps += u64::from(row_kind == kind::JOB && order.is_gap());
         stats.failed += u64::from(row_kind == kind::FAILED_JOB);
@@ -251,14 +256,22 @@ impl<'a, E: Env> Queues<'a, E> {
         self.queue_rows_max(queue).saturating_sub(rows)
     }
 
-    /// Counts a job that has just been sequenced.
-    pub(super) fn count_added(self, pg: PgId, queue: QueueId, order: JobOrder, job: &Job) {
+    /// Returns a bound on the size of each row in one PG's part of `queue`, in bytes.
+    #[must_use]
+    pub fn job_bytes_max(self, pg: PgId, queue: QueueId) -> u64 {
+        let longest = self.pg_queues(pg).queues.get(&queue).map_or(0, |state| state.value_bytes_max);
+        JOB_BYTES.max(ROW_OVERHEAD_BYTES + longest as u64)
+    }
+
+    /// Counts a job that has just been sequenced, and whose value has `length` bytes.
+    pub(super) fn count_added(self, pg: PgId, queue: QueueId, order: JobOrder, job: &Job, length: usize) {
         let mut queues = self.pg_queues(pg);
         if queues.load == LoadState::Missing {
             // The state may have been created after the record, which the scan must not count too.
             queues.horizon = queues.horizon.min(order.pg_seq - 1);
         }
         let state = queues.queues.entry(queue).or_insert_with(|| QueueState::new(queue, job));
+        state.value_bytes_max = state.value_bytes_max.max(length);
         state.stats.pending += 1;
         state.stats.gaps += u64::from(order.is_gap());
         state.stats.oldest_ms.get_or_insert(job.created_ms);
@@ -387,11 +400,13 @@ impl<'a, E: Env> Queues<'a, E> {
         state.load = if result.is_ok() { LoadState::Loaded } else { LoadState::Missing };
         result?;
         state.scans = rows.scans;
-        for (queue, stats) in rows.queues {
-            let added = state.queues.remove(&queue);
-            let has_open_gap = added.as_ref().is_some_and(|added| added.has_open_gap);
-            let stats = QueueStats::sum(added.map(|added| added.stats).into_iter().chain([stats])).remove(0);
-            state.queues.insert(queue, QueueState { stats, is_full: false, has_open_gap });
+        for (queue, mut loaded) in rows.queues {
+            if let Some(added) = state.queues.remove(&queue) {
+                loaded.has_open_gap = added.has_open_gap;
+                loaded.value_bytes_max = loaded.value_bytes_max.max(added.value_bytes_max);
+                loaded.stats = QueueStats::sum([added.stats, loaded.stats]).remove(0);
+            }
+            state.queues.insert(queue, loaded);
         }
         Ok(())
     }
@@ -475,23 +490,22 @@ impl<'a, E: Env> Queues<'a, E> {
         Ok(QueueStats::sum(parts))
     }
 
-    /// Closes the longest of `queues` while the outbox exceeds its share of this core's volumes,
-    /// and ends the watches that no client polls. The runner calls this every second.
-    pub fn enforce_outbox_bounds(self, queues: &[QueueStats]) {
+    /// Closes the largest queues while the outbox exceeds its share of this core's volumes, and
+    /// ends the watches that no client polls. The runner calls this every second.
+    pub fn enforce_outbox_bounds(self, queue_bytes: &BTreeMap<QueueId, u64>) {
         let outbox = &self.engine.0.outbox;
         outbox.watches.borrow_mut().expire(self.engine.env().mono_ns());
-        let rows = |stats: &&QueueStats| stats.pending + stats.failed;
-        let bytes = queues.iter().map(|stats| rows(&stats)).sum::<u64>() * JOB_BYTES;
+        let bytes: u64 = queue_bytes.values().sum();
         let capacity = |usage: &stria_store::VolumeUsage| usage.total_bytes + usage.growable_bytes;
         let is_oversized = bytes > 0 && {
             let bytes_max =
                 self.engine.0.store.volume_usage().iter().map(capacity).sum::<u64>() / VOLUME_SHARE;
             bytes >= if outbox.oversized.borrow().is_empty() { bytes_max } else { bytes_max / 10 * 9 }
         };
-        // Closing only the very longest would let several queues take turns to grow.
-        let longest = queues.iter().map(|stats| rows(&stats)).max().unwrap_or(0);
-        let closed = queues.iter().filter(|stats| is_oversized && 2 * rows(stats) >= longest);
-        outbox.oversized.replace(closed.map(|stats| stats.queue).collect());
+        // Closing only the very largest would let several queues take turns to grow.
+        let largest = queue_bytes.values().copied().max().unwrap_or(0);
+        let closed = queue_bytes.iter().filter(|(_, bytes)| is_oversized && 2 * **bytes >= largest);
+        outbox.oversized.replace(closed.map(|(queue, _)| *queue).collect());
     }
 
     /// Returns up to `limit` committed jobs of a queue that follow `after`.

@@ -9,10 +9,10 @@ use stria_env::Env;
 
 use super::{Cause, Job, JobBatch, ObjectEvent};
 use crate::{
-    calls::ObjectLocator,
+    calls::{Lookup, ObjectLocator},
     error::EngineError,
     facets::Feeds,
-    object::{Etag, Version},
+    object::{Etag, ObjectMeta, Version, VersionSelector},
 };
 
 /// Queues the notifications of a successful read, and returns once they are committed.
@@ -34,6 +34,7 @@ pub struct ReportRead {
 
 impl<E: Env> Feeds<'_, E> {
     pub(crate) async fn report_read(self, call: ReportRead) -> Result<(), EngineError> {
+        let meta = self.metadata_of(&call).await;
         let ObjectLocator { bucket, pg, key, .. } = call.locator;
         let Some(rules) = self.engine.0.outbox.rules(bucket) else { return Ok(()) };
         let event = ObjectEvent {
@@ -53,7 +54,11 @@ impl<E: Env> Feeds<'_, E> {
             if self.engine.admit_row().is_ok()
                 && self.engine.queues().queue_room(pg, queue) > self.engine.queues().queue_rows_max(queue) / 2
             {
-                batch.push(queue, Job::of_event(&rules, destination, &rule.id, rule.is_minio, event.clone()));
+                let event = match &meta {
+                    Some(meta) if rule.is_minio => event.clone().with_metadata(meta),
+                    _ => event.clone(),
+                };
+                batch.push(queue, Job::of_event(&rules, destination, &rule.id, rule.is_minio, event));
             } else {
                 self.engine.queues().count_totals(pg, queue, |totals| totals.dropped += 1);
             }
@@ -62,5 +67,15 @@ impl<E: Env> Feeds<'_, E> {
             self.engine.commit_jobs(pg, Vec::new(), batch)?.wait().await?;
         }
         Ok(())
+    }
+
+    /// Returns the metadata of the version, if a rule sends it and the version is still there.
+    async fn metadata_of(self, call: &ReportRead) -> Option<Box<ObjectMeta>> {
+        let rules = self.engine.0.outbox.rules(call.locator.bucket)?;
+        rules.notifications_of(call.name, &call.locator.key).find(|(_, rule)| rule.is_minio)?;
+        let version = VersionSelector::of(call.version);
+        let lookup = Lookup { locator: call.locator.clone(), version, body: false };
+        let meta = Box::pin(self.engine.lookup(lookup)).await.ok()?.meta;
+        (meta.etag == call.etag).then(|| Box::new(meta))
     }
 }

@@ -61,8 +61,9 @@ impl<E: Env> Backup<'_, E> {
             return Ok(None);
         }
         let commit = self.engine.commit_with_layout(pg, changes)?;
-        jobs.iter()
-            .for_each(|((queue, order), job)| self.engine.queues().count_added(pg, *queue, *order, job));
+        jobs.iter().for_each(|((queue, order), job)| {
+            self.engine.queues().count_added(pg, *queue, *order, job, encode_value(job).len())
+        });
         scans
             .into_iter()
             .for_each(|(queue, state)| self.engine.queues().set_scan_state(pg, queue, Some(state)));

@@ -3,7 +3,10 @@
 use std::sync::Arc;
 
 use hyper::StatusCode;
-use stria_accounts::{External, Provider};
+use stria_accounts::{
+    External, Provider,
+    directory::{DirectoryEntry, DirectoryQuery},
+};
 use stria_base::PgId;
 use stria_http::Method;
 use stria_iam_api::Claims;
@@ -45,6 +48,11 @@ pub enum ControlRequest {
         /// Receives the user; `None` if the name or the password is wrong.
         reply: oneshot::Sender<Result<Result<Option<External>, DirectoryError>, ControlError>>,
     },
+    /// Looks for an entry of the LDAP directory.
+    FindEntry(
+        DirectoryQuery,
+        oneshot::Sender<Result<Result<Option<DirectoryEntry>, DirectoryError>, ControlError>>,
+    ),
     /// Exchanges an authorization code for an ID token.
     RedeemCode {
         /// The code.

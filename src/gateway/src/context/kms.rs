@@ -44,7 +44,7 @@ struct CachedKey {
 #[derive(Clone, Copy)]
 pub struct Kms<'a>(pub &'a CoreState);
 
-impl Kms<'_> {
+impl<'a> Kms<'a> {
     /// Whether the key `name` is held by an external service.
     #[must_use]
     pub fn is_external(self, name: &str) -> bool {
@@ -73,6 +73,12 @@ impl Kms<'_> {
             ErrorCode::AccessDenied,
             format!("The operator has not given the key {name} to the bucket's account."),
         ))
+    }
+
+    /// Returns the encryption of a new object in `bucket` whose writer has asked for none.
+    #[must_use]
+    pub fn default_of(self, bucket: &'a Bucket) -> Option<&'a DefaultEncryption> {
+        bucket.settings.encryption.as_ref().or(self.0.shared.default_encryption.as_ref())
     }
 
     fn active_version(self, name: &str) -> Option<KeyId> {

@@ -57,7 +57,11 @@ impl Keyring {
             None => RootKeys::random_line(),
         };
         let first = known.is_empty().then(first);
-        let roots = directory.root_keys(config.encryption_keys.as_deref(), first)?;
+        let last = config.kms_secret_key.as_ref().map(|key| &*key.0);
+        let roots = directory.root_keys(config.encryption_keys.as_deref(), first, last)?;
+        if last.is_some() && !known.is_empty() && !roots.ids().any(|id| known.contains(&id.to_string())) {
+            return Err(DataDirError::KeysReplaced);
+        }
         let roots = roots.with_pending_keys();
         let cluster_sessions = config.cluster.as_ref().map(|cluster| {
             RootKeys::parse(&stria_peer::secret::session_keys(cluster.secret()))

@@ -13,7 +13,7 @@ use stria_env::{Env, sync::race};
 use stria_gateway::{
     auth::{background::BackgroundCaller, required_access},
     conn::failure::Failure,
-    context::{CoreState, access_log::LogBuffer},
+    context::{CoreState, access_log::LogBuffer, kms::Kms},
     handlers::{events::iso_time, quota_reservation::QuotaReservation},
 };
 use stria_meta::Bucket;
@@ -61,7 +61,7 @@ impl<'a> ReportWriter<'a> {
                 S3Error::new(ErrorCode::InvalidBucketState, message)
             })?;
         check_stored_here(state, &destination)?;
-        let encryption = encryption.or(destination.settings.encryption.as_ref()).cloned();
+        let encryption = encryption.or(Kms(state).default_of(&destination)).cloned();
         Ok(Self { state, source, config: config.to_owned(), destination, encryption })
     }
 

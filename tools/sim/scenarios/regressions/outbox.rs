@@ -201,6 +201,36 @@ fn several_dead_destinations_stay_within_their_share_of_the_volume() {
     assert!(full < 4 * 700 && later < full + 20, "{full} rows, and then {later}");
 }
 
+/// Each row used to count as 512 bytes, whatever its size.
+#[test]
+fn events_with_metadata_count_with_their_size_also_after_a_restart() {
+    let fill = |subject: &Subject, first: u64| {
+        subject.receiver.set_down(true);
+        for round in first..first + 10 {
+            for key in 0..50 {
+                let user = vec![(b"a"[..].into(), vec![b'x'; 2000].into())];
+                let meta = ObjectMeta { user, ..ObjectMeta::new(0, [round as u8; 16]) };
+                let (locator, condition) = (locator(key), WriteCondition::Always);
+                let put = PutObject { locator, meta, body: NewBody::None, condition, reservation: None };
+                subject.call(put).expect("there is room");
+            }
+            subject.wait(2);
+        }
+        subject.rows().0
+    };
+    let mut rules = notifying(&[1, 2]);
+    rules.notifications.iter_mut().for_each(|target| target.rules[0].is_minio = true);
+    let subject = Subject::new(8, rules.clone(), u64::MAX / 10);
+    let full = fill(&subject, 0);
+    assert!(full < 700, "{full} rows");
+    cut(&subject.machine);
+    let subject = Subject::start(subject.machine, config(1), rules, u64::MAX / 10);
+    subject.receiver.set_down(true);
+    subject.wait(2);
+    let later = fill(&subject, 10);
+    assert!(later < full + 20, "{full} rows, and then {later}");
+}
+
 #[test]
 fn the_events_of_a_deleted_bucket_survive_its_purge_and_a_power_cut() {
     let subject = Subject::new(20, notifying(&[1]), 100);

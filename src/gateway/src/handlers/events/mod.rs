@@ -15,7 +15,9 @@ use stria_meta::Bucket;
 use stria_placement::Feature;
 use stria_s3::{ErrorCode, S3Error};
 
-use crate::{auth::request::Request, conn::version_id::print_version};
+use crate::{
+    auth::request::Request, conn::version_id::print_version, handlers::object::object_meta::stored_headers,
+};
 
 /// The principal and the address in the events of the server's own changes. Consumers of S3's
 /// events recognize lifecycle actions by it.
@@ -109,7 +111,8 @@ impl RecordContext<'_> {
             object["versionId"] = print_version(version).into();
         }
         let name = if self.is_minio { event.name.in_minio() } else { event.name };
-        let mut record = self.common_record(name.name(), event.time_ms, &event.cause, object);
+        let text = if self.is_minio { name.minio_name() } else { name.name() };
+        let mut record = self.common_record(text, event.time_ms, &event.cause, object);
         record["eventVersion"] = event_version(name).into();
         add_details(&mut record, event);
         record
@@ -131,6 +134,19 @@ fn event_version(name: EventName) -> &'static str {
 fn add_details(record: &mut Value, event: &ObjectEvent) {
     match &event.details {
         None => {}
+        Some(EventDetails::Metadata { class, headers, user }) => {
+            let meta =
+                ObjectMeta { headers: headers.clone(), user: user.clone(), ..ObjectMeta::new(0, [0; 16]) };
+            let mut shown = json!({ "content-type": stria_s3::content::DEFAULT_CONTENT_TYPE });
+            for (name, value) in stored_headers(&meta) {
+                shown[name] = String::from_utf8_lossy(&value).into();
+            }
+            if *class != meta.storage_class {
+                shown["x-amz-storage-class"] = class.name().into();
+            }
+            record["s3"]["object"]["contentType"] = shown["content-type"].clone();
+            record["s3"]["object"]["userMetadata"] = shown;
+        }
         Some(EventDetails::Transition { class }) => {
             let data = json!({ "destinationStorageClass": class.name() });
             record["lifecycleEventData"] = json!({ "transitionEventData": data });

@@ -6,7 +6,7 @@
 
 use std::{net::IpAddr, rc::Rc};
 
-use stria_accounts::{Identity, Quota};
+use stria_accounts::{Identity, Quota, directory::DirectoryEntry};
 use stria_bucket::authorize::owns;
 use stria_config::BuildInfo;
 use stria_datadir::random_text;
@@ -156,15 +156,17 @@ impl AdminRequest<'_> {
                 *text = read_admin_call(payload, body).await?;
                 self.to.note(|subject| subject.record_body(&text));
             }
-            Needs::SealedBody => {
+            Needs::SealedBody | Needs::DirectoryEntry => {
                 let (secret, sealed) = (secret.clone(), read_admin_call(payload, body).await?);
                 text = self.run_blocking(move || open(&secret, &sealed)).await??;
             }
         }
+        let entry = if needs == Needs::DirectoryEntry { self.find_entry(&text).await? } else { None };
         // That may have been slow, so authorize again in case the caller's key or permissions were
         // revoked.
         let (signer, Plan { command, quota, response: answer }) = self.admitted(|signer, _, call| {
-            Ok((signer.clone(), imported.map_or_else(|| call.plan(&text, &stats), Ok)?))
+            let planned = imported.map(Ok).or_else(|| Some(call.plan_for_entry(&text, &entry?)));
+            Ok((signer.clone(), planned.unwrap_or_else(|| call.plan(&text, &stats))?))
         })?;
         // Build the response before making the change, because nothing may fail after it.
         let reply = match answer {
@@ -191,6 +193,17 @@ impl AdminRequest<'_> {
             Err(MetaError::Account(refusal)) => Err(ApiError::from(refusal).into()),
             Err(why) => Err(ApiError::new(Code::Internal, why.to_string()).into()),
         }
+    }
+
+    /// Asks the LDAP directory for the entry that `body` names.
+    async fn find_entry(&self, body: &[u8]) -> Result<Option<DirectoryEntry>, Refused> {
+        let query = self.admitted(|_, _, call| call.directory_query(body))?;
+        let find = |reply| ControlRequest::FindEntry(query, reply);
+        let found = self.state.call_control(self.to.holder, WorkClass::Work, find).await?;
+        found.map_err(|_| S3Error::from(ErrorCode::ServiceUnavailable))?.map_err(|error| {
+            tracing::warn!(%error, "failed to ask the LDAP directory");
+            ApiError::new(Code::Internal, "The directory cannot be asked; the server's log says why.").into()
+        })
     }
 
     /// Reads the archive of an import, and plans the import on a blocking thread.

@@ -51,7 +51,7 @@ pub async fn copy_object(request: &Request<'_>) -> Result<Reply, Failure> {
     let bucket = request.bucket()?;
     let (source_bucket, source_place, found, (pin, keys)) =
         find_source(request, &wanted.source, &wanted.source_conditions, wanted.source_key.as_ref()).await?;
-    wanted.check_has_effect(encryption::changes_by_default(bucket, &found.meta))?;
+    wanted.check_has_effect(encryption::changes_by_default(request, bucket, &found.meta))?;
     let size = found.meta.size;
     if size > COPY_BYTES_MAX {
         let message = "The specified copy source is larger than the maximum allowable size for a copy source: 5368709120";

@@ -35,8 +35,8 @@ fn invalid(message: &'static str) -> S3Error {
     S3Error::new(ErrorCode::InvalidRequest, message)
 }
 
-/// How a new object, or an upload, is encrypted: as the request asks, or as its bucket does by
-/// default. `None` when it is not encrypted.
+/// How a new object, or an upload, is encrypted: as the request asks, or by default in its
+/// bucket. `None` when it is not encrypted.
 ///
 /// # Errors
 /// S3's errors for a key that does not exist or may not be used here.
@@ -45,7 +45,7 @@ pub async fn of_write(
     bucket: &Bucket,
     asked: Option<&Encryption>,
 ) -> Result<Option<BodyEncryption>, S3Error> {
-    let (encryption, context) = match (asked, &bucket.settings.encryption) {
+    let (encryption, context) = match (asked, Kms(request.state).default_of(bucket)) {
         (None, None) => return Ok(None),
         (None, Some(default)) => (default.clone(), None),
         (Some(Encryption::Server), _) => (DefaultEncryption::Server, None),
@@ -225,9 +225,10 @@ pub fn stored(encryption_key: Option<&BodyEncryption>) -> Box<[u8]> {
 /// Whether a copy of `source` onto itself counts as a change although it names no encryption. As on
 /// S3, it does if the bucket has a default, or if the source has a KMS key or a client's key. An
 /// object under SSE-S3 is not decrypted by accident, because S3 would never do that.
-pub fn changes_by_default(bucket: &Bucket, source: &ObjectMeta) -> bool {
+pub fn changes_by_default(request: &Request<'_>, bucket: &Bucket, source: &ObjectMeta) -> bool {
     let method = KeyEnvelope::decode(&source.seal).map(|seal| seal.method);
-    bucket.settings.encryption.is_some() || matches!(method, Some(Method::Named { .. } | Method::Client))
+    Kms(request.state).default_of(bucket).is_some()
+        || matches!(method, Some(Method::Named { .. } | Method::Client))
 }
 
 /// Checks the client's key of a request about an upload that encrypts nothing, if it has one.

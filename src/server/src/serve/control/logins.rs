@@ -2,7 +2,10 @@
 
 use std::{rc::Rc, sync::Arc, time::Duration};
 
-use stria_accounts::{Change, Entity, External, Kind};
+use stria_accounts::{
+    Change, Entity, External, Kind,
+    directory::{DirectoryEntry, DirectoryQuery},
+};
 use stria_api::server::AuthorizationGrant;
 use stria_config::logins::LoginConfig;
 use stria_iam::LDAP_PROVIDER;
@@ -43,6 +46,16 @@ impl Logins {
         let (_permit, oidc) = (self.redemptions.try_acquire().ok()?, self.config.oidc.clone()?);
         let token = tokio::task::spawn_blocking(move || redeem_code(&oidc, &grant)).await.ok()?;
         Some(token.inspect_err(|error| tracing::warn!(error, "failed to redeem an authorization code")).ok())
+    }
+
+    /// Returns the entry of the directory that `query` names. A user counts as confirmed now.
+    pub async fn find_entry(&self, query: &DirectoryQuery) -> Result<Option<DirectoryEntry>, DirectoryError> {
+        let Some(directory) = &self.directory else { return Ok(None) };
+        let mut entry = directory.find_entry(query).await?;
+        if let Some(DirectoryEntry::User(user)) = &mut entry {
+            user.valid_until_ms = clock::now_ms() + self.config.lifetime.as_millis() as u64;
+        }
+        Ok(entry)
     }
 
     /// Checks all users of the directory once per period. Returns at once if there is no directory.

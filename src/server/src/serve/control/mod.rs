@@ -84,6 +84,10 @@ fn dispatch(
                 let _ = reply.send(Ok(directory.find(&name, Some(&password)).await));
             });
         }
+        ControlRequest::FindEntry(query, reply) => {
+            let logins = logins.clone();
+            tokio::spawn(async move { drop(reply.send(Ok(logins.find_entry(&query).await))) });
+        }
         ControlRequest::RedeemCode { grant, reply } => {
             let logins = logins.clone();
             tokio::spawn(async move { logins.redeem(grant).await.map(|token| reply.send(Ok(token))) });

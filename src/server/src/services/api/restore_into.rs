@@ -246,7 +246,7 @@ pub(super) async fn receive_object(
     }
     let condition =
         if is_set(request, "overwrite") { WriteCondition::Always } else { WriteCondition::Absent };
-    let default = bucket.settings.encryption.as_ref().filter(|_| meta.seal.is_empty());
+    let default = Kms(state).default_of(bucket).filter(|_| meta.seal.is_empty());
     let writer =
         ObjectWriter::new(state, (bucket, &object.locator), CommitMode::NewObject(condition), default)
             .await?;

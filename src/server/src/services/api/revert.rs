@@ -20,6 +20,7 @@ use stria_gateway::{
         required_access::{READ, WRITE_ACL},
     },
     conn::failure::Failure,
+    context::kms::Kms,
 };
 use stria_meta::{Bucket, services::SiteMode};
 use stria_s3::{ErrorCode, S3Error};
@@ -53,7 +54,7 @@ pub(super) async fn revert(request: &Request<'_>, (name, key): (&str, &str)) -> 
     if old.meta.tier.is_some() {
         meta.storage_class = StorageClass::default();
     }
-    let default = bucket.settings.encryption.as_ref().filter(|_| meta.seal.is_empty());
+    let default = Kms(state).default_of(bucket).filter(|_| meta.seal.is_empty());
     let mode = CommitMode::NewObject(WriteCondition::Always);
     let writer = ObjectWriter::new(state, (bucket, &locator), mode, default).await?;
     let method = method_of(&meta).or(writer.method().cloned());

@@ -19,7 +19,7 @@ use stria_engine::{
 use stria_gateway::{
     auth::replica::{NewVersion, Sender},
     conn::failure::Failure,
-    context::CoreState,
+    context::{CoreState, kms::Kms},
 };
 use stria_meta::Bucket;
 use stria_s3::{ErrorCode, S3Error};
@@ -149,10 +149,14 @@ impl Receiver<'_> {
         meta: &ObjectMeta,
         mode: CommitMode,
     ) -> Result<ObjectWriter<'_>, S3Error> {
-        let has_defaults = self.origin != Origin::Site && !meta.is_delete_marker && meta.seal.is_empty();
         let required = matches!(self.origin, Origin::Import { is_encrypted: true, .. })
             .then_some(&DefaultEncryption::Server);
-        let default = self.bucket.settings.encryption.as_ref().or(required).filter(|_| has_defaults);
+        let default = match self.origin {
+            // The sender has applied the bucket's default, but its options may differ.
+            Origin::Site => self.state.shared.default_encryption.as_ref(),
+            _ => Kms(self.state).default_of(self.bucket).or(required),
+        };
+        let default = default.filter(|_| !meta.is_delete_marker && meta.seal.is_empty());
         ObjectWriter::new(self.state, (self.bucket, &self.locator), mode, default).await
     }
 

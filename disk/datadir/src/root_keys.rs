@@ -1,0 +1,43 @@
+//! The file of the root encryption keys.
+
+use std::{fs, io, path::Path};
+
+use stria_sse::RootKeys;
+use zeroize::Zeroizing;
+
+use crate::{DataDir, DataDirError, failed};
+
+impl DataDir {
+    /// Reads the root encryption keys from the file `given`, or else from the data directory. If
+    /// the data directory has no key file, creates one that contains the line `first`. Pass `None`
+    /// as `first` if an earlier start had keys, so that a missing file is an error. A key in
+    /// hex that is given as `last` follows those of the file, which is then not needed.
+    ///
+    /// # Errors
+    /// If the file cannot be read or written, or contains an invalid key.
+    pub fn root_keys(
+        &self,
+        given: Option<&Path>,
+        first: Option<Zeroizing<String>>,
+        last: Option<&str>,
+    ) -> Result<RootKeys, DataDirError> {
+        let path = given.map_or_else(|| self.path.join("encryption.keys"), Path::to_owned);
+        let mut text = match fs::read_to_string(&path) {
+            Ok(text) => Zeroizing::new(text),
+            Err(error) if error.kind() != io::ErrorKind::NotFound || given.is_some() => {
+                return Err(failed("read", &path)(error));
+            }
+            Err(_) if last.is_some() => Zeroizing::default(),
+            Err(_) => {
+                let Some(first) = first else { return Err(DataDirError::KeysMissing { path }) };
+                let text = Zeroizing::new(format!("{}\n", &*first));
+                self.replace("encryption.keys", text.as_bytes())?;
+                text
+            }
+        };
+        if let Some(last) = last.filter(|last| !text.lines().any(|it| it.trim().eq_ignore_ascii_case(last))) {
+            text.extend(["\n", last]);
+        }
+        RootKeys::parse(&text).map_err(|line| DataDirError::Key { path, line })
+    }
+}

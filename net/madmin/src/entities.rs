@@ -1,0 +1,111 @@
+//! The lists of the users and groups that policies are attached to.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::{Value, json};
+use stria_accounts::{Entity, Kind, directory};
+
+use crate::{
+    ApiCall, ApiError, Plan, authorize::Target, ldap::is_known_as, policies::names, request::time,
+    response::Response,
+};
+
+/// The maximum number of names in one response.
+const NAMES_MAX: usize = 100_000;
+
+/// The way in which a call names users and groups.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Naming {
+    /// By their names.
+    Builtin,
+    /// By their DNs. Those that are not from the directory are left out.
+    Directory,
+}
+
+impl Naming {
+    fn name_of(self, kind: Kind, entity: &Entity) -> Option<String> {
+        match (self, kind) {
+            (Self::Builtin, _) => Some(entity.name.clone()),
+            (Self::Directory, Kind::User) => directory::user_dn(entity),
+            (Self::Directory, _) => directory::group_dn(entity),
+        }
+    }
+}
+
+impl ApiCall<'_> {
+    /// Lists the policy attachments of the requested users, groups and policies, or all attachments
+    /// if none are given.
+    pub fn policy_entities(&self, naming: Naming) -> Result<Plan, ApiError> {
+        self.check("admin:ListUserPolicies", "iam:ListEntitiesForPolicy", Target::Account)?;
+        let normal =
+            |name: String| if naming == Naming::Directory { directory::normalize(&name) } else { name };
+        let [users, groups] = [self.all("user")?, self.all("group")?]
+            .map(|all| BTreeSet::from_iter(all.into_iter().map(normal)));
+        let policies = BTreeSet::from_iter(self.all("policy")?);
+        let is_everything = users.is_empty() && groups.is_empty() && policies.is_empty();
+        let named =
+            |kind| self.account.all(kind).filter_map(move |it| Some((naming.name_of(kind, it)?, &**it)));
+        let holding = |kind| named(kind).filter(|(_, entity)| !entity.attached.is_empty());
+        let is_wanted = |(name, user): &(String, &Entity)| {
+            is_everything
+                || users.contains(name)
+                || naming == Naming::Directory && is_known_as(user, |known| users.contains(known))
+        };
+        let user_rows = self.user_rows(naming, named(Kind::User).filter(is_wanted))?;
+        let group_rows: Vec<Value> = holding(Kind::Group)
+            .filter(|(name, _)| is_everything || groups.contains(name))
+            .map(|(name, group)| json!({ "group": name, "policies": names(group) }))
+            .collect();
+        let mut holders: BTreeMap<&str, [Vec<String>; 2]> = BTreeMap::new();
+        for (list, kind) in [Kind::User, Kind::Group].into_iter().enumerate() {
+            for (name, entity) in holding(kind) {
+                for policy in names(entity).into_iter().filter(|it| is_everything || policies.contains(*it)) {
+                    holders.entry(policy).or_default()[list].push(name.clone());
+                }
+            }
+        }
+        let policy_rows: Vec<Value> = holders
+            .into_iter()
+            .map(|(name, [users, groups])| json!({ "policy": name, "users": users, "groups": groups }))
+            .collect();
+        let mut response = json!({ "timestamp": time(self.request.now_ms) });
+        for (name, rows) in
+            [("userMappings", user_rows), ("groupMappings", group_rows), ("policyMappings", policy_rows)]
+        {
+            if !rows.is_empty() {
+                response[name] = rows.into();
+            }
+        }
+        Ok(Response::Sealed(response).into())
+    }
+
+    /// Describes the policies of `users`, and those of their groups.
+    fn user_rows<'e>(
+        &self,
+        naming: Naming,
+        users: impl Iterator<Item = (String, &'e Entity)>,
+    ) -> Result<Vec<Value>, ApiError> {
+        let (mut rows, mut listed) = (Vec::new(), 0);
+        for (name, user) in users {
+            let external = user.external.iter().flat_map(|it| self.account.external_groups(it));
+            let mut groups = Vec::new();
+            for group in
+                self.account.groups_of(&user.name).chain(external).filter(|it| !it.attached.is_empty())
+            {
+                listed += 10 + group.attached.len();
+                if listed > NAMES_MAX {
+                    let text = "The response would be too large. Specify users, groups or policies.";
+                    return Err(ApiError::argument(text));
+                }
+                let name = naming.name_of(Kind::Group, group).unwrap_or_else(|| group.name.clone());
+                groups.push(json!({ "group": name, "policies": names(group) }));
+            }
+            let mut row = json!({ "user": name, "policies": names(user) });
+            if !groups.is_empty() {
+                row["memberOfMappings"] = groups.into();
+            }
+            rows.push(row);
+        }
+        Ok(rows)
+    }
+}

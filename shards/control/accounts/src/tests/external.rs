@@ -1,0 +1,91 @@
+//! Users of company logins: how they are found, their groups, and the end of their rules.
+
+use stria_iam::WebIdentity;
+
+use super::*;
+use crate::{Author, External, SessionKind, TemporaryKey, directory};
+
+const END_MS: u64 = 5_000;
+
+fn person(subject: &str, group_dn: &str) -> External {
+    let claims = [("groups".to_owned(), vec![group_dn.to_owned()])].into();
+    External {
+        identity: WebIdentity { provider: "ldap".into(), claims },
+        subject: subject.into(),
+        policies: Default::default(),
+        groups: Default::default(),
+        valid_until_ms: END_MS,
+        is_gone: false,
+    }
+}
+
+fn store_with(ann: &External) -> Store {
+    let mut store = Store::new();
+    let account = store.0.account(ID).expect("it exists");
+    store.run(account.create_external(ann.clone(), "ann", "AIDAann".into(), 1)).expect("new");
+    store
+}
+
+#[test]
+fn a_person_is_found_through_renames_until_its_user_is_deleted() {
+    let (ann, other) = (person("1", ""), person("2", ""));
+    let mut store = store_with(&ann);
+    let name_of =
+        |store: &Store, external: &External| Some(store.0.account(ID)?.external_user(external)?.name.clone());
+    // The id of one user may be the subject of another.
+    store.run(Change::Create(Kind::User, Entity { id: "1".into(), ..user("a") })).expect("new");
+    let (name, new_name) = ("ann@ldap".to_owned(), "Anna".to_owned());
+    store.run(Change::Rename { kind: Kind::User, name, new_name, new_path: "/".into() }).expect("free");
+    assert_eq!([name_of(&store, &ann), name_of(&store, &other)], [Some("Anna".into()), None]);
+    store.run(Change::SetExternal("AIDAann".into(), Box::new(other.clone()))).expect("known");
+    assert_eq!([name_of(&store, &ann), name_of(&store, &other)], [None, Some("Anna".into())]);
+    store.run(Change::Delete(Kind::User, "anna".into())).expect("unused");
+    assert_eq!(name_of(&store, &other), None);
+}
+
+#[test]
+fn only_its_dn_leads_to_a_group_of_the_directory() {
+    let dn = r"CN=Sales\, A+B, OU=Köln,DC=example";
+    let group = directory::new_group(dn, "AGPA1".into(), 1);
+    assert_eq!(directory::group_dn(&group).as_deref(), Some(r"cn=sales\, a+b,ou=köln,dc=example"));
+    let mut store = Store::new();
+    store.run(Change::Create(Kind::Group, group.clone())).expect("new");
+    let account = store.0.account(ID).expect("it exists");
+    assert!(account.gives_access_to(&person("1", dn)));
+    assert!(!account.gives_access_to(&person("1", r"CN=Sales\, A+B, OU=Bonn,DC=example")));
+    assert!(!account.gives_access_to(&External { groups: [group.name].into(), ..person("1", "") }));
+    let mut of_provider = person("1", dn);
+    of_provider.identity.provider = "id.example".into();
+    assert!(!account.gives_access_to(&of_provider));
+}
+
+#[test]
+fn an_author_ends_with_its_login_also_behind_a_role() {
+    let ann = person("1", "");
+    let mut store = store_with(&ann);
+    store.run(Change::CreateKey(key("AK1", Some("ann@ldap")))).expect("new");
+    store.run(Change::Create(Kind::Role, role("writer"))).expect("new");
+    let user = store.0.identity("AK1").expect("the key works").principal.clone();
+    let session = TemporaryKey {
+        access_key: "ASIA1".into(),
+        secret_key: String::new(),
+        account: ID.into(),
+        parent: "AK1".into(),
+        of: SessionKind::Role { id: "AROAwriter".into(), session: "s".into() },
+        issued_ms: 0,
+        expires_ms: 1,
+        limits: Vec::new(),
+        web_identity: None,
+        external_user: user.external_user(),
+    };
+    let role = store.0.of_role(&session).expect("the role exists").principal;
+    let authors =
+        [Author::new(&store.0, &user, None, None), Author::new(&store.0, &role, Some(&session), None)];
+    let act = |store: &Store, now_ms| {
+        authors.each_ref().map(|it| it.principal(&store.0, now_ms, |_| None).is_some())
+    };
+    assert_eq!([act(&store, END_MS - 1), act(&store, END_MS)], [[true; 2], [false; 2]]);
+    let gone = External { is_gone: true, ..ann };
+    store.run(Change::SetExternal("AIDAann".into(), Box::new(gone))).expect("known");
+    assert_eq!(act(&store, 0), [false; 2]);
+}

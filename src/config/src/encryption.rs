@@ -1,0 +1,60 @@
+//! The options of encryption at rest.
+
+use stria_base::Secret;
+
+use super::{
+    option_row::{Kind, OptionRow, row},
+    resolve::{ConfigError, Reader},
+};
+
+const SECRET_KEY: &str = "kms-secret-key";
+
+/// Their rows of the option table.
+pub(super) const ENCRYPTION_OPTIONS: &[OptionRow] = &[
+    row(
+        "encryption-keys",
+        "FILE",
+        Kind::Path,
+        "",
+        "File of root keys for encryption at rest, one per line as 64 hex digits; new data uses the last key. By default encryption.keys in the data directory, created if missing",
+    ),
+    row(
+        "encrypt-by-default",
+        "BOOL",
+        Kind::Bool,
+        "false",
+        "Encrypt each new object with SSE-S3, unless its request or its bucket names another method",
+    ),
+    row(
+        SECRET_KEY,
+        "NAME:KEY",
+        Kind::Secret,
+        "",
+        "Root key of 32 bytes in Base64, which follows those of the key file and is never written to a drive. NAME counts as a --kms-key",
+    ),
+    row(
+        "kms-key",
+        "NAME",
+        Kind::Texts,
+        "",
+        "Allow this SSE-KMS key name in addition to aws/s3; the key is derived from the root keys. Repeat for several names",
+    ),
+    row(
+        "kms-cache",
+        "TIME",
+        Kind::Duration { min_s: 1, max_s: 86_400 },
+        "5m",
+        "Time for which a key from an external key service is cached, and so the delay of its revocation",
+    ),
+];
+
+/// Returns the name in `kms-secret-key`, and its key as a line of a key file.
+pub(super) fn secret_key(read: &Reader<'_>) -> Result<Option<(String, Secret)>, ConfigError> {
+    let Some((text, source)) = read.text(SECRET_KEY) else { return Ok(None) };
+    let (name, key) = text.split_once(':').unwrap_or_default();
+    let Some(key) = stria_http::base64::decode(key.as_bytes()).filter(|key| key.len() == 32) else {
+        let wanted = "use a name, a colon, and the output of `openssl rand -base64 32`";
+        return Reader::wrong(SECRET_KEY, ("...".to_owned(), source), wanted.to_owned());
+    };
+    Ok(Some((name.to_owned(), Secret(const_hex::encode(key)))))
+}
