@@ -141,6 +141,7 @@ test_chart() {
         helm lint --strict "$chart" --set "$values"
         helm template test "$chart" --set "$values" >"$work/chart.yaml"
         kubernetes-validate --strict "$work/chart.yaml"
+        grep -q 'name: STRIA_METRICS_TOKEN' "$work/chart.yaml"
     done
     if helm template test "$chart" --set replicas=2 >/dev/null 2>&1; then return 1; fi
 }

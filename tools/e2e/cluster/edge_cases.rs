@@ -143,3 +143,24 @@ fn node_with_a_hung_core_is_marked_down_until_the_core_runs_again() {
     wait_for("the node's return", || (node(leader, other)["is_up"] == true).then_some(()));
     get("/docs/0").send_to(servers[leader - 1].ports.s3).expect(200).expect_body(b"text");
 }
+
+/// The next pass is otherwise due at midnight, and the old primary may not have finished its own.
+#[test]
+fn lifecycle_rules_run_again_in_a_pg_whose_primary_has_changed() {
+    let nodes = Nodes::new();
+    let [one, _two, three] =
+        nodes.start_three_with(|id| nodes.start_through(&["env", "STRIA_BUCKET_PGS=32"], id));
+    let send = |request: Request| request.send_to(one.ports.s3);
+    let write = || (0..100).for_each(|key| drop(send(put(&format!("/docs/{key}"), "")).expect(200)));
+    let listed =
+        || Some(send(get("/docs"))).filter(|it| it.status == 200).map(|it| elements(&it.text(), "Key").len());
+    send(put("/docs", "")).expect(200);
+    write();
+    let rule = "<Rule><Status>Enabled</Status><Filter/><Expiration><Date>2020-01-01T00:00:00Z</Date></Expiration></Rule>";
+    let rules = format!("<LifecycleConfiguration>{rule}</LifecycleConfiguration>");
+    send(crate::services::store::document("/docs?lifecycle", &rules)).expect(200);
+    wait_for("the first pass", || listed().filter(|count| *count == 0));
+    write();
+    three.signal("KILL");
+    wait_for("a pass after the failover", || listed().filter(|count| *count < 100));
+}

@@ -73,20 +73,21 @@ fn a_removed_node_gets_no_keys() {
     assert!(
         fs::read_to_string(four.data().join("credentials.json")).expect("a member's").contains("rotated")
     );
-    assert!(cluster(&one, &["remove-node", "4"]).contains("Its key is then revoked"));
+    let notice = cluster(&one, &["remove-node", "4"]);
     wait_for("the removal", || {
         [&one, &two, &three].iter().all(|asked| node(4, asked).is_null()).then_some(())
     });
     drop(four);
-    // The removed host tries its own id, that of a member, and a new one.
+    // The removed host tries the id of a member, its own, and a new one.
     let flags_as =
         |id: u16| nodes.flags(4).map(|flag| flag.replace("--node-id=4", &format!("--node-id={id}")));
-    for (id, expected) in [(4, "removed"), (2, "data directory"), (5, "needs a join token")] {
+    for (id, expected) in [(2, "data directory"), (4, "removed"), (5, "needs a join token")] {
         let again = nodes.folder.path().join(format!("again-{id}"));
         let refusal = refused_with(&again, &flags_as(id));
+        assert!(!again.join("credentials.json").exists(), "node {id} has received the keys");
         assert!(refusal.contains(expected), "{refusal}");
-        assert!(!again.join("credentials.json").exists());
     }
+    assert!(notice.contains("Its key is then revoked"), "{notice}");
 
     let token: serde_json::Value = serde_json::from_str(&cluster(&one, &["token", "--json"])).expect("JSON");
     let token = format!("--cluster-token={}", token["token"].as_str().expect("a token"));
@@ -96,6 +97,8 @@ fn a_removed_node_gets_no_keys() {
         &Vec::from_iter(flags.iter().map(String::as_str)),
     );
     assert!(!node(5, &one).is_null());
+    let log = [&one, &two, &three].map(|server| server.running.log()).concat();
+    assert!(log.lines().any(|line| line.contains("keys to a new node") && line.contains("node=4")), "{log}");
 }
 
 #[test]

@@ -126,3 +126,16 @@ fn errors_have_the_format_that_mc_expects() {
     let host = format!("docs.{}", crate::support::server::DOMAIN);
     get("/minio/admin/v3/info").with("host", &host).send_to(port).expect_error(404, "NoSuchKey");
 }
+
+#[test]
+fn a_stolen_access_key_creates_no_further_key() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let server = Server::start(folder.path());
+    let send = |request: Request| request.send_to(server.ports.s3);
+    let key = super::cluster_access::user(&send, "ann", r#"["s3:*"]"#);
+    refused(
+        send(sealed("PUT", "add-service-account", key.1, &json!({})).by(key.0, key.1)),
+        403,
+        "AccessDenied",
+    );
+}

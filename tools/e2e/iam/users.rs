@@ -248,3 +248,16 @@ fn read_all(folder: &Path) -> Vec<u8> {
     let files = std::fs::read_dir(folder).expect("the database is there");
     files.flat_map(|file| std::fs::read(file.expect("readable").path()).expect("readable")).collect()
 }
+
+#[test]
+fn a_denial_of_a_misspelled_action_is_refused() {
+    let port = crate::support::server::shared();
+    iam("Action=CreateUser&UserName=misspelled").send_to(port).expect(200);
+    let deny = |action: &str| {
+        let policy = format!(r#"{{"Statement":{{"Effect":"Deny","Action":"{action}","Resource":"*"}}}}"#);
+        iam(&format!("Action=PutUserPolicy&UserName=misspelled&PolicyName=p&PolicyDocument={policy}"))
+            .send_to(port)
+    };
+    deny("s3:DeleteObject").expect(200);
+    deny("s3:DeleteObjects").expect_error(400, "MalformedPolicyDocument");
+}

@@ -152,3 +152,9 @@ fn token_is_refused_over_plain_http_from_other_machines() {
         unsigned(server.ports.s3, request).expect(status);
     }
 }
+
+#[test]
+fn creating_a_ledger_takes_json_like_the_other_service_commands() {
+    let created = stria(shared(), &["ledger", "create", "ledger-json", "--json"]).expect("created");
+    assert!(serde_json::from_str::<serde_json::Value>(&created).is_ok_and(|it| it.is_object()), "{created}");
+}

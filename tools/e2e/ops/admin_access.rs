@@ -14,10 +14,15 @@ use stria_base::{Credentials, Secret};
 
 use crate::{
     cluster::replication::Nodes,
+    iam::{
+        authorization::{document, encoded, statement},
+        users::iam,
+    },
+    s3::tls,
     services::store::{ROOT, Store},
     support::{
         client::*,
-        server::{ACCESS_KEY, SECRET_KEY, Server, refused_with, stria_command},
+        server::{ACCESS_KEY, SECRET_KEY, Server, Topology, refused_with, stria_command},
     },
 };
 
@@ -85,7 +90,7 @@ fn only_the_servers_user_is_trusted_on_the_socket() {
 
 #[test]
 fn a_port_that_requires_tls_refuses_plain_requests_and_commands_use_it() {
-    let file = |suffix| format!("{}/first.{suffix}", crate::s3::tls::FIXTURES);
+    let file = |suffix| format!("{}/first.{suffix}", tls::FIXTURES);
     let store = Store::start(&["--admin-tls=true", "--tls-cert", &file("pem"), "--tls-key", &file("key")]);
     let port = store.ports.admin;
     get("/health").send_to(port).expect(200);
@@ -149,4 +154,21 @@ fn join_tokens_do_not_cross_the_network() {
     let [one, _two, _three] = nodes.start_three();
     assert_eq!(command_as_root(proxy(one.ports.admin, "").0, "/cluster/token"), 403);
     assert_eq!(command_as_root(one.ports.admin, "/cluster/token"), 200);
+}
+
+#[test]
+fn the_policy_of_a_lock_request_sees_the_tls_of_the_admin_port() {
+    let file = |suffix| format!("{}/first.{suffix}", tls::FIXTURES);
+    let store = Store::start_in(Topology::Hosts, &["--tls-cert", &file("pem"), "--tls-key", &file("key")]);
+    let ann = store.new_key("user add ann");
+    let mut grant = statement("Allow", "stria:UseLock", "*");
+    grant["Condition"] = serde_json::json!({"Bool": {"aws:SecureTransport": "true"}});
+    let policy = encoded(&document(serde_json::json!([grant])));
+    store.ok(iam(&format!("Action=PutUserPolicy&UserName=ann&PolicyName=p&PolicyDocument={policy}")));
+    let status = |mut connection: Connection| {
+        connection.write(&get("/cluster/locks").by(ann.0, ann.1).for_admin().bytes());
+        connection.response("GET").status
+    };
+    wait_for("the grant", || (status(tls::connect(store.ports.admin)) == 200).then_some(()));
+    assert_eq!(status(Connection::open_to(store.ports.admin)), 403);
 }

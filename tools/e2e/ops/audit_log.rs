@@ -4,12 +4,20 @@
 use std::{
     io::{BufRead, BufReader, Read, Write},
     net::TcpListener,
+    path::Path,
 };
 
 use serde_json::Value;
+use stria_engine::{lock::Lock, object::VersionId, replica::Stamps};
 
 use crate::{
+    cluster::replication::{Nodes, cluster},
+    iam::users::iam,
     ops::request_log::{lines, read},
+    services::{
+        replica_access::{HELD, admit_own_account, present, replica, version},
+        store::Store,
+    },
     support::{client::*, server::Server},
 };
 
@@ -78,6 +86,62 @@ fn audit_log_records_privileges_and_the_admin_port_in_bounded_lines() {
         ("QueryApi", 200),
     ];
     assert_eq!(found, wanted.map(|(name, status)| (name.to_owned(), status)));
+}
+
+/// Starts a store with an audit log, and returns a function that waits for a line with some text.
+fn audited_store() -> (Store, impl Fn(&str) -> String) {
+    let folder = tempfile::tempdir().expect("a directory");
+    let store = Store::start(&[&format!("--audit-log={}", folder.path().join("audit").display())]);
+    (store, move |text: &str| line_with(&folder.path().join("audit"), text))
+}
+
+fn line_with(log: &Path, text: &str) -> String {
+    let find = |log: String| log.lines().find(|line| line.contains(text)).map(str::to_owned);
+    wait_for(text, || find(std::fs::read_to_string(log).ok()?))
+}
+
+#[test]
+fn a_client_cannot_choose_the_length_of_its_line() {
+    let (store, line_with) = audited_store();
+    store
+        .send(get("/docs/k").by("AKUNKNOWN", "wrong").unsigned("user-agent", &"x".repeat(15_000)))
+        .expect(403);
+    assert!(line_with("AKUNKNOWN").len() < 1000);
+}
+
+#[test]
+fn the_url_of_a_topic_is_not_logged() {
+    let (store, line_with) = audited_store();
+    let attribute = "Attributes.entry.1.key=push-endpoint&Attributes.entry.1.value=http://127.0.0.1:1/hidden";
+    let mut create = iam(&format!("Action=CreateTopic&Name=events&{attribute}"));
+    create.signer.service = "sns";
+    store.ok(create);
+    let line = line_with("CreateTopic");
+    assert!(line.contains("Name=events") && !line.contains("hidden"), "{line}");
+}
+
+#[test]
+fn a_change_of_the_lock_of_a_replica_is_logged() {
+    let (store, line_with) = audited_store();
+    store.ok(put("/docs", "").with("x-amz-bucket-object-lock-enabled", "true"));
+    admit_own_account(&store);
+    store.ok(replica(&version(VersionId(1), HELD), Stamps::default(), true));
+    let stamps = Stamps { hold: present(), ..Stamps::default() };
+    store.ok(replica(&version(VersionId(1), Lock::default()), stamps, false));
+    assert!(line_with("PUT /-/v1/replica/docs/k").contains(r#""status":200"#));
+}
+
+#[test]
+fn cluster_commands_and_join_tokens_are_logged() {
+    let nodes = Nodes::new();
+    let log = |id: usize| nodes.folder.path().join(format!("audit-{id}"));
+    let [one, _two, _three] = nodes.start_three_with(|id| {
+        nodes.start_through(&["env", &format!("STRIA_AUDIT_LOG={}", log(id).display())], id)
+    });
+    for (command, path) in [("pause", "/cluster/maintenance/enable"), ("token", "/cluster/token")] {
+        cluster(&one, &[command]);
+        line_with(&log(1), path);
+    }
 }
 
 /// Accepts one POST and responds with this status. Returns the request body.

@@ -219,3 +219,13 @@ fn memory_limit_rejects_requests_without_losing_data() {
         if *status == 200 { drop(got.expect(200).expect_body(&data)) } else { drop(got.expect(404)) }
     }
 }
+
+#[test]
+fn core_dumps_are_off_because_they_would_contain_the_root_keys() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let through = ["sh", "-c", r#"ulimit -S -c "$(ulimit -H -c)" && exec "$@""#, "sh"];
+    let server = Server::start_through(&through, folder.path(), &[]);
+    let limits = std::fs::read_to_string(format!("/proc/{}/limits", server.pid())).expect("it runs");
+    let limit = limits.lines().find_map(|line| line.strip_prefix("Max core file size"));
+    assert_eq!(limit.and_then(|values| values.split_whitespace().next()), Some("0"));
+}

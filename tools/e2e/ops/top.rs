@@ -63,3 +63,15 @@ fn top_reports_the_hottest_key_and_rates() {
     assert!(succeeds, "the local socket needs no token: {output}");
     request("GET", "/top").send_anonymously_to(server.ports.admin).expect(403);
 }
+
+#[test]
+fn requests_to_the_management_api_count_for_their_tenant() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let server = Server::start(folder.path());
+    wait_for("a tenant", || {
+        get("/-/v1/remotes").send_to(server.ports.s3).expect(200);
+        let sample = get("/top").for_admin().send_to(server.ports.admin).expect(200);
+        serde_json::from_slice::<Value>(&sample.body).expect("JSON")["hot_spots"]["tenants"][0]["count"]
+            .as_u64()
+    });
+}

@@ -91,6 +91,28 @@ fn listings_include_only_the_metadata_that_the_caller_may_read() {
 }
 
 #[test]
+fn a_listing_with_much_metadata_continues_on_further_pages() {
+    let (bucket, quotes) = (bucket("much-metadata"), "\"".repeat(14_000));
+    let keys = Vec::from_iter((0..50).map(|key| format!("{key:02}")));
+    for key in &keys {
+        put(&format!("{bucket}/{key}"), "").with("content-disposition", &quotes).expect(200);
+    }
+    for listing in ["marker", "list-type=2&start-after", "versions&key-marker"] {
+        let mut listed = vec!["0".to_owned()];
+        for _ in &keys {
+            let after = listed.last().expect("a marker");
+            let page = get(&format!("{bucket}?metadata=true&{listing}={after}")).expect(200);
+            assert!(page.body.len() < 2 << 20, "a page of {} bytes", page.body.len());
+            listed.extend(elements(&page.text(), "Key"));
+            if page.element("IsTruncated").as_deref() == Some("false") {
+                break;
+            }
+        }
+        assert_eq!(listed[1..], keys);
+    }
+}
+
+#[test]
 fn cluster_health_and_server_info_show_a_dead_node() {
     let status = |port, path: &str| unsigned(port, &get(&format!("/minio/health/cluster{path}"))).status;
     // Maintenance takes a whole host down.

@@ -14,10 +14,14 @@ use std::{
 
 use super::{
     replication::{MARKERS, rule},
-    store::{Store, enable_versioning},
+    scripted::{response, serve},
+    store::{Store, delete_keys, enable_versioning},
     webhook::{ALL_WRITES, Webhook, notification},
 };
-use crate::support::{client::*, server::Topology};
+use crate::support::{
+    client::*,
+    server::{Server, Topology},
+};
 
 /// Refuses reads. Takes uploads, counts them, and then drips their response for two minutes.
 fn drip(stream: TcpStream, uploads: &AtomicUsize) -> std::io::Result<()> {
@@ -94,4 +98,44 @@ fn paused_queues_make_room_for_others_and_lose_nothing() {
     names.iter().for_each(|name| drop(store.ok(post(&format!("/-/v1/remotes/{name}/resume"), ""))));
     store.drain();
     assert_eq!(paused.accepted().len(), PAUSED * KEYS);
+}
+
+#[test]
+fn paused_queues_in_many_pgs_stay_within_the_memory_budget() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let server = Server::start_with(folder.path(), &["--bucket-pgs=256"]);
+    let ok = |request: Request| request.send_to(server.ports.s3).expect(200);
+    let (hook, names) = (Webhook::start(), Vec::from_iter((0..16).map(|nth| format!("paused{nth}"))));
+    for name in &names {
+        ok(put(&format!("/-/v1/remotes/{name}"), serde_json::json!({ "url": hook.url }).to_string()));
+        ok(post(&format!("/-/v1/remotes/{name}/pause"), ""));
+    }
+    let keys = Vec::from_iter((0..400).map(|key| key.to_string()));
+    for bucket in (0..8).map(|nth| format!("docs{nth}")) {
+        ok(put(&format!("/{bucket}"), ""));
+        ok(enable_versioning(&bucket));
+        ok(notification(&bucket, &Vec::from_iter(names.iter().map(|name| (&**name, ALL_WRITES)))));
+        let deleted = ok(delete_keys(&bucket, &Vec::from_iter(keys.iter().map(String::as_str))));
+        assert_eq!(deleted.element("Error"), None);
+    }
+    let peak_kib = server.running.status_kib("VmHWM");
+    assert!(peak_kib < 256 << 10, "the server took {peak_kib} KiB");
+}
+
+/// The ETags of up to 10,000 parts are kept until their upload is completed.
+#[test]
+fn a_replica_fails_if_its_destination_returns_huge_etags() {
+    let url = serve(|line, _| match line.split(' ').next() {
+        Some("POST") => response(200, "", "<Result><UploadId>id</UploadId><ETag>e</ETag></Result>"),
+        Some("PUT") => response(200, &format!("etag: {}\r\n", "e".repeat(10_000)), ""),
+        _ => response(404, "", ""),
+    });
+    let store = Store::start(&[]);
+    store.run(&format!("remote add far s3+{url} --user a --secret b"));
+    store.create_versioned("docs");
+    store.ok(rule("docs", "far::copy", "", MARKERS));
+    store.upload_in_parts(post("/docs/k?uploads", ""));
+    store.drain();
+    assert_eq!(store.ok(head("/docs/k")).must("x-amz-replication-status"), "FAILED");
+    assert!(store.run("queue failed docs --remote far").contains("no valid ETag"));
 }

@@ -25,7 +25,7 @@ use crate::{
 const HOLD: &str = "x-amz-object-lock-legal-hold";
 const MODE: &str = "x-amz-object-lock-mode";
 const YEAR_2100_MS: u64 = 4_102_444_800_000;
-const HELD: Lock = Lock { retention: None, hold: Some(true) };
+pub const HELD: Lock = Lock { retention: None, hold: Some(true) };
 
 fn account_of(store: &Store, key: Key) -> String {
     let mut request = iam("Action=GetCallerIdentity").by(key.0, key.1);
@@ -129,7 +129,7 @@ pub fn import(id: VersionId, fields: &Value) -> Request {
     message_with_bodies(&json!({"import": version}).to_string().replace("\"ID\"", &id.0.to_string()), bodies)
 }
 
-fn version(id: VersionId, lock: Lock) -> ObjectMeta {
+pub fn version(id: VersionId, lock: Lock) -> ObjectMeta {
     ObjectMeta {
         version: Some(Version { id, is_null: false }),
         modified_ms: 1000,
@@ -138,7 +138,7 @@ fn version(id: VersionId, lock: Lock) -> ObjectMeta {
     }
 }
 
-fn replica(meta: &ObjectMeta, stamps: Stamps, has_bodies: bool) -> Request {
+pub fn replica(meta: &ObjectMeta, stamps: Stamps, has_bodies: bool) -> Request {
     // The replication state ends before the arrival, as that of an older sender does.
     let replication = Some(Box::new(ReplicationMeta { stamps, ..ReplicationMeta::default() }));
     let state = codec::encode(&ObjectMeta { replication, ..ObjectMeta::new(0, [0; 16]) });

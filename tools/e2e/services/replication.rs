@@ -34,7 +34,7 @@ fn link(source: &Store, destination: &Store) {
     source.ok(rule("docs", "peer::docs", "", MARKERS));
 }
 
-fn linked_pair(flags: &[&str]) -> (Store, Store) {
+pub(super) fn linked_pair(flags: &[&str]) -> (Store, Store) {
     let (source, destination) = (Store::start(flags), Store::start(&[]));
     source.create_versioned("docs");
     destination.create_versioned("docs");

@@ -33,7 +33,7 @@ pub(super) fn link(primary: &Store, name: &str, new: &Store) {
 }
 
 /// Starts the primary `east` and the site `west`, which share the bucket `docs`.
-fn pair(west_flags: &[&str]) -> (Store, Store) {
+pub(super) fn pair(west_flags: &[&str]) -> (Store, Store) {
     let (east, west) = (site("east", &[]), site("west", west_flags));
     east.run(&add_west(&west));
     east.ok(put("/docs", "").with("x-amz-bucket-object-lock-enabled", "true"));
@@ -59,7 +59,7 @@ fn converge(east: &Store, west: &Store, count: usize) {
 }
 
 /// Sets the mode of `bucket`, and waits until `west` knows it.
-fn set_mode(east: &Store, west: &Store, bucket: &str, mode: &str) {
+pub(super) fn set_mode(east: &Store, west: &Store, bucket: &str, mode: &str) {
     east.run(&format!("site bucket {bucket} --mode {mode}"));
     east.ok(put(&format!("/after-{bucket}-{mode}"), ""));
     until(west, head(&format!("/after-{bucket}-{mode}")), 200);
@@ -393,6 +393,20 @@ fn a_site_that_lacks_the_remote_of_a_rule_becomes_its_home_only_by_force() {
     assert!(west.run("queue list").contains("the remote does not exist"));
     west.run(&add_remote);
     assert!(!west.run("queue list").contains("the remote does not exist"));
+}
+
+#[test]
+fn a_site_that_lacks_the_remote_of_a_notification_reports_it() {
+    let ((east, west), hook) = (pair(&[]), Webhook::start());
+    east.run(&format!("remote add hook {}", hook.url));
+    east.ok(notification("docs", &[("hook", ALL_WRITES)]));
+    wait_for("the rule", || west.ok(get("/docs?notification")).element("Queue"));
+    assert!(west.try_run(ROOT, "site promote").unwrap_err().contains("site west lacks: hook"));
+    west.run("site promote --force --yes");
+    let is_down = |line: &str| line.starts_with(r#"stria_remote_up{remote="hook"} 0"#);
+    wait_for("the metric", || {
+        get("/metrics").send_to(west.ports.admin).text().lines().find(|it| is_down(it)).map(drop)
+    });
 }
 
 #[test]

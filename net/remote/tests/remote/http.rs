@@ -210,6 +210,21 @@ async fn a_silent_server_times_out_and_a_cut_body_is_an_error() {
 }
 
 #[tokio::test]
+async fn a_response_that_drips_times_out() {
+    let (port, _) = serve(|mut stream| {
+        read_head(&mut stream);
+        stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 500\r\n\r\n")?;
+        (0..500).try_for_each(|_| {
+            std::thread::sleep(Duration::from_millis(20));
+            stream.write_all(b" ")
+        })
+    });
+    let request = HttpRequest { timeout: Some(Duration::from_millis(500)), ..HttpRequest::new("GET", "/") };
+    let body = async { s3(port).request(request).await?.body.collect(999).await };
+    assert_eq!(body.await.unwrap_err().kind, RemoteErrorKind::TimedOut);
+}
+
+#[tokio::test]
 async fn the_check_tells_a_missing_permission_from_a_wrong_key() {
     for (status, code, is_valid) in
         [(403, "AccessDenied", true), (403, "InvalidAccessKeyId", false), (200, "", false)]

@@ -18,15 +18,17 @@ use stria_s3::{
     response::RestoreStatus,
 };
 
+use super::list_objects::Page;
 use crate::{
     auth::{Target, check, denied, request::Request, required_access},
     conn::failure::Failure,
     handlers::object::{encryption, object_meta::stored_headers},
 };
 
-/// Maximum number of entries on a page with metadata. Each costs a look-up and up to about 20 KiB
-/// of XML.
+/// Maximum number of entries on a page with metadata. Each costs a look-up.
 const PAGE_ENTRIES_MAX: usize = 100;
+/// A page ends once its headers and tags take this many bytes. XML can make them six times as long.
+const PAGE_BYTES_MAX: usize = 256 << 10;
 
 /// Returns the size of the page for a listing that asks for `max_keys` entries.
 pub fn page_size(request: &Request<'_>, max_keys: usize) -> usize {
@@ -54,25 +56,33 @@ fn wants_restore_status(request: &Request<'_>) -> Result<bool, S3Error> {
 }
 
 /// Returns the metadata of each entry of a page, or an empty list if the request does not ask for
-/// metadata. The caller passes `None` for a common prefix.
+/// metadata. Shortens a page that has too much of it. `listed` returns `None` for a common prefix.
 ///
 /// # Errors
 /// `InvalidArgument` for an unknown optional attribute, or errors of the engine.
-pub async fn of_page<'k>(
+pub async fn of_page<T>(
     request: &Request<'_>,
     bucket: &Bucket,
-    entries: impl Iterator<Item = Option<Listed<'k>>>,
+    (entries, is_truncated): &mut Page<T>,
+    listed: fn(&T) -> Option<Listed<'_>>,
 ) -> Result<Vec<ListedMetadata>, Failure> {
     let mut page = Vec::new();
     let wants_all = wants_metadata(request.route.query);
     if wants_restore_status(request)? || wants_all {
-        for entry in entries {
-            let entry = entry.filter(|entry| wants_all || entry.class.is_archive());
-            page.push(match entry.and_then(|entry| Some((str::from_utf8(entry.key).ok()?, entry.version))) {
-                Some((key, version)) => Box::pin(of_object(request, bucket, key, version)).await?,
-                None => ListedMetadata::default(),
-            });
+        let mut bytes = 0;
+        while page.len() < entries.len() && bytes < PAGE_BYTES_MAX {
+            let entry = listed(&entries[page.len()]).filter(|entry| wants_all || entry.class.is_archive());
+            let metadata =
+                match entry.and_then(|entry| Some((str::from_utf8(entry.key).ok()?, entry.version))) {
+                    Some((key, version)) => Box::pin(of_object(request, bucket, key, version)).await?,
+                    None => ListedMetadata::default(),
+                };
+            bytes += metadata.headers.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>();
+            bytes += metadata.tags.pairs().iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
+            page.push(metadata);
         }
+        *is_truncated |= page.len() < entries.len();
+        entries.truncate(page.len());
     }
     Ok(page)
 }

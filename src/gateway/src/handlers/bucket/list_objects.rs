@@ -44,9 +44,10 @@ pub async fn list_objects(request: &Request<'_>) -> Result<Reply, Failure> {
         }),
         entries_max: list_metadata::page_size(request, wanted.max_keys),
     };
-    let (entries, more) = entries(request, bucket, query).await?;
+    let mut page = entries(request, bucket, query).await?;
     let owners = Owners::of(request.identities, bucket);
-    let metadata = list_metadata::of_page(request, bucket, entries.iter().map(listed)).await?;
+    let metadata = list_metadata::of_page(request, bucket, &mut page, listed).await?;
+    let (entries, more) = page;
     let rows = Rows::of(&entries, Some(&owners), &metadata);
     let next = entries.last().and_then(|entry| std::str::from_utf8(&entry.key).ok());
     let mut out = Vec::with_capacity(entries.len() * ENTRY_XML_BYTES + 512);
@@ -78,8 +79,9 @@ pub async fn list_objects_v2(request: &Request<'_>) -> Result<Reply, Failure> {
         after: wanted.after().map(|after| after.as_bytes().into()),
         entries_max: list_metadata::page_size(request, wanted.max_keys),
     };
-    let (entries, more) = entries(request, bucket, query).await?;
-    let metadata = list_metadata::of_page(request, bucket, entries.iter().map(listed)).await?;
+    let mut page = entries(request, bucket, query).await?;
+    let metadata = list_metadata::of_page(request, bucket, &mut page, listed).await?;
+    let (entries, more) = page;
     let owners = Owners::of(request.identities, bucket);
     let rows = Rows::of(&entries, wanted.fetch_owner.then_some(&owners), &metadata);
     let last = entries.last().and_then(|entry| std::str::from_utf8(&entry.key).ok());

@@ -79,8 +79,8 @@ pub async fn list_object_versions(request: &Request<'_>) -> Result<Reply, Failur
     };
     let mut page = page_of_cores(request, bucket, query.entries_max, call, merge).await?;
     shorten(&mut page, |entry| &entry.key);
+    let metadata = list_metadata::of_page(request, bucket, &mut page, listed).await?;
     let (entries, more) = page;
-    let metadata = list_metadata::of_page(request, bucket, entries.iter().map(listed)).await?;
     let etags: Vec<String> = entries
         .iter()
         .map(|entry| entry.version.as_ref().map_or(String::new(), |(_, head)| head.etag.to_string()))
