@@ -141,7 +141,10 @@ fn node_with_a_hung_core_is_marked_down_until_the_core_runs_again() {
     put("/more", "").send_to(other.ports.s3).expect(200);
     drop(hung);
     wait_for("the node's return", || (node(leader, other)["is_up"] == true).then_some(()));
-    get("/docs/0").send_to(servers[leader - 1].ports.s3).expect(200).expect_body(b"text");
+    // The others see its heartbeats before it has renewed its lease with the new leader.
+    let port = servers[leader - 1].ports.s3;
+    wait_for("the node's lease", || (get("/-/health").send_to(port).status == 200).then_some(()));
+    get("/docs/0").send_to(port).expect(200).expect_body(b"text");
 }
 
 /// The next pass is otherwise due at midnight, and the old primary may not have finished its own.
