@@ -8,6 +8,8 @@
 //!   A single client thus gets nearly the entire pool, while a client that holds little can always
 //!   get some. When memory runs out, stalled connections of the largest holder are evicted.
 //!   Optional work gets less; see [`FairShare::take_spare`].
+//! - **Requests.** Each request in progress holds memory, however long it waits. A client that has
+//!   used up its share starts no more; see [`FairShare::admits_request`].
 //! - **Connections.** At the connection limit, the client with the most connections loses its
 //!   idlest ones.
 //! - **CPU time.** Active clients take turns in the event loop; see [`FairShare::step`].
@@ -66,9 +68,9 @@ pub enum Pool {
     Buffers,
     /// Request bodies that are buffered in full. Their memory is reserved before they are read.
     Bodies,
-    /// Small buffers that a client keeps alive: unread responses, incomplete heads and pipelined
-    /// bytes. They are accounted after the fact and never refused. Above the budget, the slowest
-    /// connections of the largest holder are evicted.
+    /// Small allocations that a client keeps alive: the state of its requests, unread responses,
+    /// incomplete heads and pipelined bytes. They are accounted after the fact. Above the budget,
+    /// the slowest connections of the largest holder are evicted.
     Retained,
 }
 
@@ -288,10 +290,11 @@ impl FairShare {
     }
 
     /// Assigns a connection to the tenant with this id, or with `None` back to its address.
-    pub fn assign_to_tenant(&self, holder: &Rc<ConnBudget>, tenant: Option<u64>) {
+    /// Returns whether it belonged to another client before.
+    pub fn assign_to_tenant(&self, holder: &Rc<ConnBudget>, tenant: Option<u64>) -> bool {
         let key = tenant.map_or(ClientId::Address(holder.address.get()), ClientId::Tenant);
         if holder.client.borrow().0 == key {
-            return;
+            return false;
         }
         self.leave(holder);
         let client = self.clients.borrow_mut().entry(key).or_default().clone();
@@ -302,6 +305,7 @@ impl FairShare {
         }
         holder.nth.set(client.holders.borrow().len());
         client.holders.borrow_mut().push(holder.clone());
+        true
     }
 
     /// Adds `bytes` to the usage of the pool, the connection and the client. To subtract, pass the

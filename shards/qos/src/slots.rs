@@ -12,8 +12,11 @@ use std::{
 
 use stria_env::Env;
 
-use crate::{Client, ConnBudget, EVICTION_INTERVAL_NS, FairShare, WAIT_NS_MAX};
+use crate::{Client, ConnBudget, EVICTION_INTERVAL_NS, FairShare, Pool, WAIT_NS_MAX};
 
+/// A client that holds fewer bytes of [`Pool::Retained`] may start a request even if others have
+/// filled the pool. It is enough for about eight requests.
+const RETAINED_BYTES_GUARANTEED: u64 = 256 << 10;
 /// Maximum number of requests per [`WorkClass`] that one client may have in flight from one core to
 /// the control thread.
 const IN_FLIGHT_MAX: u32 = 4;
@@ -110,6 +113,18 @@ impl Drop for Counted {
 }
 
 impl FairShare {
+    /// Whether the client may start another request, whose state will be charged to
+    /// [`Pool::Retained`]. A request that waits for the server cannot be evicted, so only a refusal
+    /// bounds their number. A refusal evicts stalled connections, to make room for the retry.
+    pub fn admits_request(&self, holder: &ConnBudget, now_ns: u64) -> bool {
+        let held = holder.client.borrow().1.held_bytes[Pool::Retained as usize].get();
+        let is_admitted = held < RETAINED_BYTES_GUARANTEED || self.may_take(holder, Pool::Retained, 0);
+        if !is_admitted {
+            self.evict_stalled(Pool::Retained, RETAINED_BYTES_GUARANTEED, now_ns);
+        }
+        is_admitted
+    }
+
     /// Whether the client may queue another bucket change. Check this before reading the request
     /// body: configuration documents are large, and rejected clients retry.
     pub fn may_change(&self, holder: &ConnBudget) -> bool {

@@ -170,3 +170,19 @@ fn stalled_connection_is_evicted_when_no_client_gets_spare_memory() {
     assert!(shares.take_spare(&other.holder, Pool::Buffers, 10, 2 * STALE_NS).is_none());
     assert_eq!(stalled.each_ref().map(is_cut), [true, false]);
 }
+
+#[test]
+fn requests_are_admitted_up_to_a_share_and_a_few_always() {
+    const REQUEST_BYTES: usize = 32 << 10;
+    let shares = FairShare::new(Budgets { buffers: 0, bodies: 0, retained: 90 * REQUEST_BYTES as u64 });
+    let start_all = |slot: &ConnSlot| -> Vec<MemoryReservation> {
+        slot.holder.works();
+        let start = || shares.charge(&slot.holder, REQUEST_BYTES, 0);
+        std::iter::from_fn(|| shares.admits_request(&slot.holder, 0).then(start)).take(1_000).collect()
+    };
+    let slots = ["192.0.2.1", "192.0.2.2", "192.0.2.3"].map(|address| enter(&shares, address, 0));
+    let requests = slots.each_ref().map(start_all);
+    assert_eq!(requests.each_ref().map(Vec::len), [81, 9, 8]);
+    drop(requests);
+    assert!(shares.admits_request(&slots[0].holder, 0));
+}

@@ -12,7 +12,10 @@ use stria_s3::checksum::{Algorithm, Hasher};
 use tempfile::TempDir;
 
 use crate::{
-    iam::users::{Key, do_all},
+    iam::{
+        cluster_access::key_in,
+        users::{Key, do_all, iam},
+    },
     s3::edge_cases::admin,
     support::{client::*, server::Server},
 };
@@ -251,6 +254,37 @@ fn bodies_read_into_memory_count_against_the_budget() {
             .with("content-md5", &Hasher::of(Algorithm::Md5, listed.as_bytes()).to_base64()),
     )
     .expect(200);
+}
+
+/// Sends `request` without the end of its body on many connections, until one is refused. The first
+/// bodies fill their pool. The other requests wait, and each holds about 45 KiB, for which a budget
+/// of 256 MiB has no room.
+fn wait_until_refused(server: &Server, request: Request) -> Vec<TcpStream> {
+    let mut waiting = stalled_readers(server, 900, &request.with("content-md5", "x").bytes()[..16_000]);
+    waiting.iter().for_each(|stream| stream.set_nonblocking(true).expect("a socket"));
+    let mut response = [0; 1024];
+    let mut is_refused = |stream: &mut TcpStream| {
+        let bytes = stream.read(&mut response).unwrap_or(0);
+        String::from_utf8_lossy(&response[..bytes]).contains("too many requests in progress")
+    };
+    wait_for("refusal", || waiting.iter_mut().any(&mut is_refused).then_some(()));
+    waiting
+}
+
+#[test]
+fn requests_that_wait_for_memory_count_against_the_budget() {
+    for is_tenant in [false, true] {
+        let (_folder, server) = start(&[]);
+        let mut request = post("/hub?delete", vec![b' '; 200_000]);
+        if is_tenant {
+            let created = iam("Action=CreateAccount&AccountName=tenant").send_to(server.ports.s3);
+            let Key(access_key, secret) = key_in(&created.expect(200));
+            put("/own", "").by(access_key, secret).send_to(server.ports.s3).expect(200);
+            request = post("/own?delete", vec![b' '; 200_000]).by(access_key, secret);
+        }
+        let _held = wait_until_refused(&server, request);
+        send_as_neighbour(&server, &put("/hub/k", "x")).expect(200);
+    }
 }
 
 #[test]

@@ -68,7 +68,13 @@ pub async fn admit<'a>(
         // The operator's own programs are told apart by their addresses.
         let operator = &state.shared.identities.operator().principal.canonical_id;
         let tenant = signer.map(|it| &it.principal.canonical_id).filter(|account| *account != operator);
-        state.shares.assign_to_tenant(to.holder, tenant.map(|it| stria_base::hash::hash64(0, it.as_bytes())));
+        let tenant = tenant.map(|it| stria_base::hash::hash64(0, it.as_bytes()));
+        // The request was admitted within the share of the connection's previous client.
+        if state.shares.assign_to_tenant(to.holder, tenant)
+            && !state.shares.admits_request(to.holder, state.env.runtime().now_ns())
+        {
+            return Err(crate::conn::too_many_requests());
+        }
     }
     let Some(signer) = signer else { return Ok(None) };
     to.inspect(|to| to.note(|subject| subject.signed_by(signer)));

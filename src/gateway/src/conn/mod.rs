@@ -68,9 +68,6 @@ const REFUSAL_NS: u64 = 1_000_000_000;
 /// this response alone.
 const SMALL_PIECE_BYTES_MAX: usize = 64 << 10;
 
-/// The approximate size of the futures and headers of a request whose response is being sent.
-const REQUEST_STATE_BYTES: usize = 24 << 10;
-
 /// How a request ended.
 pub enum Outcome {
     /// The request has a response. The flag says whether the connection can carry another request:
@@ -180,8 +177,17 @@ pub async fn serve<H: Handler>(
         }
         input.step().await;
         let timing = Timing::begun(input.head_begun_ns);
+        if !state.shares.admits_request(&slot.holder, state.env.runtime().now_ns())
+            && !head.as_ref().is_ok_and(|head| H::is_health_check(&state, head))
+        {
+            Box::pin(refuse_excess(&state, &mut input)).await;
+            return input.linger().await;
+        }
         let responding = Box::pin(respond(handler, &state, &mut input, &head, is_late));
+        let retained =
+            state.shares.charge(&slot.holder, size_of_val(&*responding), state.env.runtime().now_ns());
         let next = state.env.stopwatch().time(timing, slot.holder.worked_ns(), responding).await;
+        drop(retained);
         input.end_bandwidth_limit();
         match next {
             Next::Request => {}
@@ -249,6 +255,29 @@ fn head_error(error: &HeadError) -> S3Error {
     S3Error::new(ErrorCode::BadRequest, error.reason())
 }
 
+/// Waits for about [`REFUSAL_NS`].
+async fn delay_refusal(state: &CoreState, input: &mut Input) {
+    input.release_recv_buffer();
+    // During the delay, the connection can be evicted like that of a slow client.
+    input.holder.waits(state.env.runtime().now_ns());
+    // Add jitter: a thousand simultaneous responses would also keep the proxy busy.
+    state.env.sleep(REFUSAL_NS / 2 + state.env.random() % REFUSAL_NS).await;
+    input.holder.works();
+}
+
+/// Refuses a request of a client that has too many in progress. It holds neither the state of a
+/// request nor the received bytes, so the connection must be closed afterwards.
+async fn refuse_excess(state: &Rc<CoreState>, input: &mut Input) {
+    input.consume(input.data().len());
+    delay_refusal(state, input).await;
+    Box::pin(refuse(state, input, &too_many_requests())).await;
+}
+
+/// The error for a request that [`stria_qos::FairShare::admits_request`] refuses.
+pub(crate) fn too_many_requests() -> S3Error {
+    S3Error::new(ErrorCode::SlowDown, "This client has too many requests in progress.")
+}
+
 /// Sends an error without calling the handler, and closes the connection.
 async fn refuse(state: &Rc<CoreState>, input: &mut Input, error: &S3Error) -> Next {
     let request_id = request_id(state);
@@ -300,12 +329,7 @@ async fn serve_request<H: Handler>(
         return streamed.next;
     }
     if is_refused {
-        input.release_recv_buffer();
-        // During the delay, the connection can be evicted like that of a slow client.
-        holder.waits(state.env.runtime().now_ns());
-        // Add jitter: a thousand simultaneous responses would also keep the proxy busy.
-        state.env.sleep(REFUSAL_NS / 2 + state.env.random() % REFUSAL_NS).await;
-        holder.works();
+        delay_refusal(state, input).await;
     }
     let (mut reply, error) = match outcome {
         Outcome::Reply(reply, body_done) => {
@@ -451,7 +475,7 @@ async fn send_piece(
     // A larger chunk that has no reservation is in the body cache, which accounts for it.
     let is_small = (1..=SMALL_PIECE_BYTES_MAX).contains(&piece.len());
     let piece_bytes = if is_small && !is_counted { piece.len() } else { 0 };
-    let retained_bytes = REQUEST_STATE_BYTES + piece_bytes + input.wire.copy_bytes(piece.len());
+    let retained_bytes = piece_bytes + input.wire.copy_bytes(piece.len());
     let _retained = state.shares.charge(&holder, retained_bytes, runtime.now_ns());
     holder.waits(runtime.now_ns());
     let bytes = (head.len() + piece.len()) as u64;
