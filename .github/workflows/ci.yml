@@ -79,6 +79,7 @@ jobs:
         run: >-
           apt-get install -y --no-install-recommends busybox-static cpio default-jdk-headless docker.io
           libisal-dev linux-image-6.12-amd64 maven nginx qemu-system-x86
+      - run: rustup target add aarch64-unknown-linux-gnu
       - uses: actions/cache/restore@v4
         with:
           path: ${{ env.STATE }}

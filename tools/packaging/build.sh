@@ -1,20 +1,21 @@
 #!/usr/bin/env bash
 # Builds a package into target/package. `cargo xtask package` runs this script.
 #
-#   tools/packaging/build.sh binary|deb|image|chart|all [--binary PATH]
+#   tools/packaging/build.sh binary|deb|image|chart|all [--arch x86_64|aarch64] [--binary PATH]
 #
 # Without --binary, it builds a `dist` binary that needs only glibc 2.28, with a C toolchain from
-# conda-forge (which needs micromamba). Two more commands serve the Dockerfile and the tests:
+# conda-forge (which needs micromamba). Packages for another architecture than this machine's need
+# qemu-user, and Debian's cross libraries and binutils. Two more commands serve the Dockerfile and the
+# tests:
 #
-#   tools/packaging/build.sh rootfs --binary PATH    the files of the image
-#   tools/packaging/build.sh cargo ARGUMENT...       Cargo with that toolchain
+#   tools/packaging/build.sh rootfs --binary PATH              the files of the image
+#   tools/packaging/build.sh cargo [--arch ARCH] ARGUMENT...   Cargo with that toolchain
 set -euo pipefail
 umask 022
 
 GLIBC=2.28
 top=$(realpath "$(dirname "$0")/../..")
 arch=$(uname -m)
-triple=$arch-unknown-linux-gnu
 version=$(sed -n 's/^version = "\(.*\)"$/\1/p' "$top/Cargo.toml")
 binary=
 
@@ -27,8 +28,13 @@ need() {
     command -v "$1" >/dev/null || fail "$1 is not installed" "install $2"
 }
 
+# Runs the packaged binary, in an emulator if it is for another architecture.
+run_binary() {
+    "${emulator[@]}" "$work/stria" "$@"
+}
+
 portable_cargo() {
-    local prefix=$target/tools/portable platform=linux-${arch/x86_64/64}
+    local prefix=$target/tools/portable-$arch platform=linux-${arch/x86_64/64}
     local gcc=$prefix/bin/$arch-conda-linux-gnu-gcc name=${triple//-/_}
     if [ ! -x "$gcc" ]; then
         need micromamba "micromamba, or pass --binary"
@@ -50,22 +56,30 @@ glibc_of() {
 # Puts the binary into $work/stria. It keeps its symbols and unwind tables, which flame graphs need.
 prepare_binary() {
     [ ! -e "$work/stria" ] || return 0
-    need strip binutils
+    need "${cross}strip" "binutils${cross:+-${arch/_/-}-linux-gnu}"
+    if [ -n "$cross" ]; then
+        need "${emulator[0]}" qemu-user
+        [ -e "$libraries/lib/libgcc_s.so.1" ] ||
+            fail "$libraries has no C library" "install libc6-$machine-cross and libgcc-s1-$machine-cross"
+    fi
     if [ -z "$binary" ]; then
         portable_cargo build --profile dist --locked --bin stria
         binary=$target/portable/$triple/dist/stria
         [ "$(printf '%s\n' "$GLIBC" "$(glibc_of "$binary")" | sort -V | tail -n 1)" = "$GLIBC" ] ||
             fail "the binary needs glibc $(glibc_of "$binary")" "unset RUSTFLAGS and CFLAGS"
     fi
-    strip --strip-debug -o "$work/stria" "$binary"
-    version=$("$work/stria" --version | cut -d' ' -f2)
+    readelf --file-header "$binary" | grep -qi "Machine:.*${arch/_/-}" ||
+        fail "$binary is not for $arch" "pass its architecture with --arch"
+    "${cross}strip" --strip-debug -o "$work/stria" "$binary"
+    version=$(run_binary --version | cut -d' ' -f2)
     collect_licenses | gzip -9n >"$work/third-party-licenses.gz"
 }
 
 # Prints the license and the license files of every crate in the binary.
 collect_licenses() {
     local name number license file
-    "${CARGO:-cargo}" tree --locked --package stria --edges normal,no-proc-macro --prefix none --format '{p} {l}' |
+    "${CARGO:-cargo}" tree --locked --package stria --target "$triple" --edges normal,no-proc-macro \
+        --prefix none --format '{p} {l}' |
         grep -v '^stria' | sed 's/ (\*)$//' | sort -u | while read -r name number license; do
         printf '\n======== %s %s: %s (https://crates.io/crates/%s)\n\n' "$name" "${number#v}" "$license" "$name"
         for file in "${CARGO_HOME:-$HOME/.cargo}"/registry/src/*/"$name-${number#v}"/{LICEN[CS]E,COPYING,NOTICE}*; do
@@ -86,12 +100,12 @@ install_binary() {
 install_all() {
     install_binary "$1"
     install -D -m 644 -t "$1/share/doc/stria/examples" tools/packaging/examples/*
-    "$work/stria" manual "$1/share/man/man1"
+    run_binary manual "$1/share/man/man1"
     gzip -9n "$1"/share/man/man1/*.1
     mkdir -p "$1"/share/{bash-completion/completions,fish/vendor_completions.d,"zsh/$2"}
-    "$work/stria" completions bash >"$1/share/bash-completion/completions/stria"
-    "$work/stria" completions fish >"$1/share/fish/vendor_completions.d/stria.fish"
-    "$work/stria" completions zsh >"$1/share/zsh/$2/_stria"
+    run_binary completions bash >"$1/share/bash-completion/completions/stria"
+    run_binary completions fish >"$1/share/fish/vendor_completions.d/stria.fish"
+    run_binary completions zsh >"$1/share/zsh/$2/_stria"
 }
 
 build_binary() {
@@ -105,8 +119,7 @@ build_binary() {
 
 build_deb() {
     need dpkg-deb dpkg
-    local root=$work/deb machine
-    machine=$(dpkg --print-architecture)
+    local root=$work/deb
     install_all "$root/usr" vendor-completions
     mv "$root/usr/share/doc/stria/LICENSE" "$root/usr/share/doc/stria/copyright"
     install -D -m 644 -t "$root/lib/systemd/system" cluster/stria.service
@@ -122,16 +135,25 @@ build_deb() {
     echo "$out/stria_${version}_$machine.deb"
 }
 
+# Prints the paths of the binary's libraries and of its loader, as the binary sees them.
+needed_libraries() {
+    if [ -n "$cross" ]; then
+        "${emulator[@]}" -E LD_TRACE_LOADED_OBJECTS=1 "$work/stria"
+    else
+        ldd "$work/stria"
+    fi | grep -o '/[^ ]*'
+}
+
 # Collects the binary and this machine's copies of the libraries and CA certificates that it needs.
 build_rootfs() {
     local root=$1/rootfs library bundle libc
     rm -rf "$root"
     install_binary "$root/usr"
-    for library in $(ldd "$work/stria" | grep -o '/[^ ]*'); do install -D -m 755 "$library" "$root$library"; done
+    for library in $(needed_libraries); do install -D -m 755 "$libraries$library" "$root$library"; done
     # Before version 2.34, glibc loads its resolver at run time.
-    libc=$(ldd "$work/stria" | grep -o '/[^ ]*/libc\.so\.6')
+    libc=$(needed_libraries | grep '/libc\.so\.6$')
     for library in "${libc%/*}"/{libnss_dns,libnss_files,libresolv}.so.2; do
-        if [ -e "$library" ]; then install -D -m 755 "$library" "$root$library"; fi
+        if [ -e "$libraries$library" ]; then install -D -m 755 "$libraries$library" "$root$library"; fi
     done
     for library in libc6 libgcc-s1 ca-certificates; do
         bundle=/usr/share/doc/$library/copyright
@@ -154,9 +176,12 @@ build_image() {
     build_rootfs "$work/image/target/package"
     # The last stage of the Dockerfile, with the files of the first one in its context.
     sed -n '/^FROM scratch/,$p' Dockerfile | sed 's|--from=build ||; s| /stria/| |' >"$work/image/Dockerfile"
-    docker build --quiet --tag "stria:$version" --tag stria:latest "$work/image" >/dev/null
-    docker save "stria:$version" | gzip -n >"$out/stria-$version-image-$arch.tar.gz"
-    echo "$out/stria-$version-image-$arch.tar.gz (and stria:$version in Docker)"
+    # An image that this machine cannot run must not replace one that it can.
+    local tags=(--tag "stria:$version${cross:+-$machine}")
+    if [ -z "$cross" ]; then tags+=(--tag stria:latest); fi
+    docker build --quiet --platform "linux/$machine" "${tags[@]}" "$work/image" >/dev/null
+    docker save "${tags[1]}" | gzip -n >"$out/stria-$version-image-$arch.tar.gz"
+    echo "$out/stria-$version-image-$arch.tar.gz (and ${tags[1]} in Docker)"
 }
 
 build_chart() {
@@ -167,11 +192,31 @@ build_chart() {
 }
 
 kind=${1:-}
-if [ "$kind" != cargo ] && [ "${2:-}" = --binary ] && [ $# = 3 ]; then
-    [ -x "$3" ] || fail "$3 is not an executable" "pass the path of a stria binary"
-    binary=$(realpath "$3")
-elif [ "$kind" != cargo ] && [ $# != 1 ]; then
-    kind=
+shift || true
+while [ $# -ge 2 ]; do
+    case $1 in
+    --arch) arch=$2 ;;
+    --binary)
+        [ -x "$2" ] || fail "$2 is not an executable" "pass the path of a stria binary"
+        binary=$(realpath "$2")
+        ;;
+    *) break ;;
+    esac
+    shift 2
+done
+if [ "$kind" != cargo ] && [ $# != 0 ]; then kind=; fi
+# Debian and Docker call the architecture $machine.
+case $arch in
+x86_64) machine=amd64 ;;
+aarch64) machine=arm64 ;;
+*) fail "there are no packages for $arch" "pass --arch x86_64 or --arch aarch64" ;;
+esac
+triple=$arch-unknown-linux-gnu
+# For another architecture: the prefix of its binutils, the root of its libraries, and its emulator.
+cross='' libraries='' emulator=()
+if [ "$arch" != "$(uname -m)" ]; then
+    cross=$arch-linux-gnu- libraries=/usr/$arch-linux-gnu
+    emulator=("qemu-$arch" -L "$libraries")
 fi
 cd "$top"
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
@@ -181,7 +226,7 @@ trap 'rm -rf "$work"' EXIT
 mkdir -p "$out"
 
 case $kind in
-cargo) portable_cargo "${@:2}" ;;
+cargo) portable_cargo "$@" ;;
 rootfs) build_rootfs "$out" ;;
 binary | deb | image | chart) "build_$kind" ;;
 all)
@@ -190,7 +235,7 @@ all)
     for kind in binary deb image chart; do "build_$kind"; done
     ;;
 *)
-    echo "usage: cargo xtask package binary|deb|image|chart|all [--binary PATH]" >&2
+    echo "usage: cargo xtask package binary|deb|image|chart|all [--arch x86_64|aarch64] [--binary PATH]" >&2
     exit 2
     ;;
 esac

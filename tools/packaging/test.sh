@@ -150,9 +150,9 @@ test_chart() {
 test_toolchain() {
     local arch libraries
     arch=$(uname -m)
-    libraries=$target/tools/portable/$arch-conda-linux-gnu/sysroot/lib64
+    libraries=$target/tools/portable-$arch/$arch-conda-linux-gnu/sysroot/lib64
     tools/packaging/build.sh cargo rustc --package stria-profiler --lib --profile test -- \
-        -C "link-arg=-Wl,--dynamic-linker=$libraries/ld-2.28.so,--disable-new-dtags,-rpath,$libraries:$target/tools/portable/lib" \
+        -C "link-arg=-Wl,--dynamic-linker=$libraries/ld-2.28.so,--disable-new-dtags,-rpath,$libraries:$target/tools/portable-$arch/lib" \
         --emit "link=$work/tests"
     "$work/tests"
 }

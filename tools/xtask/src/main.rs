@@ -37,7 +37,8 @@ Tiers:
   nightly --hours N  Run the long tests, resuming the last run; results go to target/nightly
 
 Packages, which go to target/package:
-  package KIND       Build the portable binary, deb, image, chart, or all [--binary PATH]
+  package KIND       Build the portable binary, deb, image, chart, or all
+                     [--arch x86_64|aarch64] [--binary PATH]
 
 Static checks:
   tidy               Check the style guide, layers, documentation links, and that mutants still apply

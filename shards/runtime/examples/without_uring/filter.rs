@@ -1,10 +1,11 @@
 //! A seccomp filter that refuses `io_uring_setup`, as container run times install one. The filter
 //! binds the calling thread and its children, and cannot be removed.
 
-#[cfg(not(target_arch = "x86_64"))]
-compile_error!("the filter below names the x86-64 architecture");
-
-const AUDIT_ARCH_X86_64: u32 = 0xc000_003e;
+/// The architecture's number in `linux/audit.h`.
+#[cfg(target_arch = "x86_64")]
+const AUDIT_ARCH: u32 = 0xc000_003e;
+#[cfg(target_arch = "aarch64")]
+const AUDIT_ARCH: u32 = 0xc000_00b7;
 /// Offsets of the fields `nr` and `arch` in `struct seccomp_data`.
 const NUMBER_OFFSET: u32 = 0;
 const ARCH_OFFSET: u32 = 4;
@@ -23,7 +24,7 @@ pub fn refuse_uring(errno: i32) {
     let answer = libc::BPF_RET | libc::BPF_K;
     let mut program = [
         statement(load, ARCH_OFFSET),
-        jump_if_equal(AUDIT_ARCH_X86_64, 0, 3),
+        jump_if_equal(AUDIT_ARCH, 0, 3),
         statement(load, NUMBER_OFFSET),
         jump_if_equal(libc::SYS_io_uring_setup as u32, 0, 1),
         statement(answer, libc::SECCOMP_RET_ERRNO | errno as u32),

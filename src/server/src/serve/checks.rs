@@ -36,6 +36,18 @@ pub(super) fn disable_core_dumps() {
     let _ = setrlimit(Resource::Core, Rlimit { current: Some(0), ..getrlimit(Resource::Core) });
 }
 
+/// Turns transparent huge pages off if they are larger than 2 MiB, also for child processes. With
+/// pages of 16 or 64 KiB they have 32 or 512 MiB, and one for each heap and buffer pool would
+/// exceed the memory budget.
+pub(super) fn avoid_oversized_huge_pages() {
+    let size = std::fs::read_to_string("/sys/kernel/mm/transparent_hugepage/hpage_pmd_size");
+    if size.is_ok_and(|size| size.trim().parse().is_ok_and(|bytes: u64| bytes > 2 << 20))
+        && let Err(error) = rustix::thread::disable_transparent_huge_pages(true)
+    {
+        tracing::warn!(%error, "cannot disable transparent huge pages; memory may exceed the budget");
+    }
+}
+
 /// Why io_uring is not used although the option `io-backend` allows it; `None` when it is used, or
 /// not wanted.
 pub(super) fn check_backend(config: &Config) -> Result<Option<String>, ServeError> {

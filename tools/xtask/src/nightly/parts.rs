@@ -182,6 +182,17 @@ pub const PARTS: &[Part] = &[
         ..SERVER
     },
     Part {
+        name: "AArch64 under QEMU",
+        packages: &["stria", "stria-conformance"],
+        folders: &["tools/packaging", "tools/conformance/cases", "Dockerfile"],
+        units: || ci::words("packages store conformance"),
+        seconds: 900,
+        work: Work::Alone(|kind| {
+            succeeds(&mut command("bash", &["tools/packaging/aarch64.sh", &RELEASED.path("stria"), kind]))
+        }),
+        ..SERVER
+    },
+    Part {
         name: "three nodes through the scripts",
         folders: &["scripts"],
         work: Work::Alone(|_| {

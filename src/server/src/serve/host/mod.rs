@@ -81,6 +81,7 @@ impl Ports {
     pub fn bind(config: &Config, drives: usize) -> Result<Self, ServeError> {
         let started = Instant::now();
         checks::disable_core_dumps();
+        checks::avoid_oversized_huge_pages();
         checks::check_budget(config, drives)?;
         if config.admin_tls && config.tls.is_none() {
             return Err(ServeError::AdminTls);
