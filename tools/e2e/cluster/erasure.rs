@@ -96,7 +96,7 @@ fn coded_objects_outlive_a_drive_and_change_their_profile() {
         .position(|text| text.contains(" layouts") && !text.contains(" 0 layouts"))
         .expect("a replica");
     assert!(
-        server.run(&["backup", &backup, &data(&server, nth)]).expect_err("refused").contains("backup create")
+        server.run(&["backup", &backup, &data(&server, nth)]).expect_err("refused").contains("backup add")
     );
 }
 

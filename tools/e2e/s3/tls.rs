@@ -109,8 +109,10 @@ fn encrypted_copies_for_stalled_readers_count_against_the_budget() {
     };
     let _stalled = Vec::from_iter((0..200).map(stall));
     wait_for("eviction", || {
-        ask(&mut connect(server.ports.s3), &head("/hot/k")).expect(200);
-        (server::metric(server.running.setup(), "stria_connections_evicted_total", "") > 0).then_some(())
+        // The client has used up its share until then.
+        let is_served = ask(&mut connect(server.ports.s3), &head("/hot/k")).status == 200;
+        let evicted = server::metric(server.running.setup(), "stria_connections_evicted_total", "");
+        (is_served && evicted > 0).then_some(())
     });
 }
 

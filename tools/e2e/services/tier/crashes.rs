@@ -56,9 +56,9 @@ impl Tripwire {
             store.kill();
             self.budget.store(messages, SeqCst);
             store.restart();
-            if wait_for("progress", || {
-                (self.budget.load(SeqCst) < 0).then_some(false).or(is_done().then_some(true))
-            }) {
+            wait_for("progress", || (self.budget.load(SeqCst) < 0 || is_done()).then_some(()));
+            // The scrub that follows the work may have used up the messages.
+            if is_done() {
                 self.budget.store(i64::MAX, SeqCst);
                 return messages;
             }
