@@ -54,7 +54,7 @@ pub enum Needs {
     Body,
     /// A body in JSON that the client has encrypted.
     SealedBody,
-    /// An encrypted body, and the entry of the directory that [`Call::directory_query`] finds in it.
+    /// An encrypted body, and the directory entry that [`Call::directory_query`] finds in it.
     DirectoryEntry,
     /// A ZIP archive with secrets, for [`ImportCall`].
     Archive,

@@ -14,7 +14,7 @@ pub type Outcome<T = Report> = Result<T, Box<dyn std::error::Error>>;
 /// The exit status of a command that has run to its end, and has found or left a problem.
 const EXIT_PROBLEM: u8 = 3;
 
-/// What a command has done or found, as text and as JSON, and its exit status.
+/// The result of a command as text and as JSON, and its exit status.
 pub struct Report {
     text: String,
     json: Option<Value>,

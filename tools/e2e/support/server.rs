@@ -3,7 +3,7 @@
 
 use std::{
     env::{self, VarError},
-    fs, io,
+    fs,
     path::Path,
     process::{Command, ExitStatus},
     sync::OnceLock,
@@ -11,20 +11,12 @@ use std::{
 
 pub use stria_harness::{ACCESS_KEY, SECRET_KEY, Setup, Topology};
 use stria_harness::{Scratch, free_address};
+pub use stria_test_client::must;
 
 /// Domain below which the server takes the bucket from the host name (virtual-host style).
 pub const DOMAIN: &str = "s3.test";
 /// Domain below which the server serves buckets as websites.
 pub const WEBSITE_DOMAIN: &str = "web.s3.test";
-
-/// Unwraps a result of the harness, whose errors contain logs that `expect` would escape.
-#[track_caller]
-pub fn must<T>(result: io::Result<T>) -> T {
-    match result {
-        Ok(value) => value,
-        Err(error) => panic!("{error}"),
-    }
-}
 
 /// Returns a command of the tested binary that cannot reach a developer's own store.
 pub fn stria_command() -> Command {
@@ -81,7 +73,8 @@ pub fn shared() -> u16 {
     static SHARED: OnceLock<(Server, Scratch)> = OnceLock::new();
     let (server, _) = SHARED.get_or_init(|| {
         let data = must(Scratch::new());
-        (Server::start_in(topology(), data.path(), &[]), data)
+        // Each of the concurrent tests may run a query.
+        (Server::start_in(topology(), data.path(), &["--select-workers=8"]), data)
     });
     server.ports.s3
 }

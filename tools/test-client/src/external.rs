@@ -4,10 +4,7 @@ use std::{path::Path, process::Command};
 
 use stria_harness::{Process, free_address};
 
-use crate::support::{
-    client::*,
-    server::{ACCESS_KEY, SECRET_KEY, must},
-};
+use crate::{ACCESS_KEY, Request, Response, SECRET_KEY, must, post, put, wait_for};
 
 /// A server that is killed on drop.
 pub struct ExternalServer {
