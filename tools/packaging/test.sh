@@ -56,7 +56,7 @@ test_binary() {
     eventually "$work/bin/stria" health --data "$work/data"
     while "$work/bin/stria" health --data "$work/data" >/dev/null 2>&1; do :; done &
     "$work/bin/stria" profile cpu --data "$work/data" --secs 5 --output "$work/cpu.svg"
-    grep -q 'stria::server::' "$work/cpu.svg"
+    grep -q 'stria_server::' "$work/cpu.svg"
 }
 
 # Runs in a copy-on-write view of this machine.
