@@ -73,6 +73,8 @@ fetch_guest() {
 #!/bin/busybox sh
 /bin/busybox --install -s /bin
 for module in /*.ko; do insmod "$module"; done
+mkdir /proc
+mount -t proc proc /proc
 mount -t devtmpfs dev /dev
 mount -t ext4 /dev/vda /mnt
 cp -a /bin /mnt
@@ -181,7 +183,7 @@ stop
 mv d3 absent
 start
 check_objects x86
-counts decoded_bytes
+eventually counts decoded_bytes
 stop
 EOF
 
@@ -189,7 +191,7 @@ EOF
     for drive in d0 d1 d2; do debugfs -R "rdump $PWD/$drive $PWD" "$work/disk" 2>/dev/null; done
     start
     check_objects arm
-    counts decoded_bytes
+    eventually counts decoded_bytes
     stop
 )
 

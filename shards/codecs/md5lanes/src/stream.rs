@@ -46,6 +46,7 @@ macro_rules! md5_steps {
         $step!($round, 1, 2, 3, 0, $w3, $s3, $first + 3);
     };
 }
+#[cfg(target_arch = "x86_64")]
 pub(crate) use md5_steps;
 
 /// Hashes whole blocks into the MD5 state `state`.
