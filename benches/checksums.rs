@@ -1,5 +1,5 @@
 //! Measures the checksums of S3, the checksum of stored blocks, and MD5 by the number of streams
-//! hashed together. Run it with `cargo bench --bench checksums`.
+//! hashed together. Run it with `cargo bench --workspace --bench checksums`.
 
 #![expect(missing_docs, reason = "`criterion_group!` generates a public function")]
 

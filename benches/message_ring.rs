@@ -1,4 +1,4 @@
-//! Measures the queues between cores. Run it with `cargo bench --bench message_ring`.
+//! Measures the queues between cores. Run it with `cargo bench --workspace --bench message_ring`.
 //!
 //! The receivers poll, so the results show the cost of the ring and of moving cache lines between
 //! cores, without wake-ups. The round trip needs two idle CPUs.

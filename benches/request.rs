@@ -1,5 +1,5 @@
 //! Measures the fixed CPU costs of a small GET: head parsing, SigV4, policy evaluation, metrics and
-//! the request log. Run it with `cargo bench --bench request`.
+//! the request log. Run it with `cargo bench --workspace --bench request`.
 //!
 //! The benchmarks call the functions that the server calls for each request. The caller's
 //! permissions come from a group, a managed policy and an inline policy.

@@ -1,5 +1,5 @@
 //! Measures one core's storage engine: WAL appends, index lookups and listings. Run it with `cargo
-//! bench --bench storage`.
+//! bench --workspace --bench storage`.
 //!
 //! Each case gets a new store on a volume file in Cargo's target directory. The log is written but
 //! not flushed, so that the results depend more on the code than on the drive.
