@@ -158,7 +158,7 @@ describe("OpenLDAP", { timeout: 600_000 }, () => {
 
   it("takes the name from the directory, however it was typed", async () => {
     await signIn("\uff42ob", passwordOf("bob"));
-    assert.deepEqual((await server.cli("user", "list")).match(/^\S+@ldap/gm), ["bob@ldap"]);
+    assert.deepEqual((await server.cli("user", "list")).match(/(?<=^ *)\S+@ldap/gm), ["bob@ldap"]);
   });
 
   it("signs in to the console with the permissions of a group", async () => {
@@ -171,6 +171,13 @@ describe("OpenLDAP", { timeout: 600_000 }, () => {
     await tab.submit();
     await tab.see("Copy the secret key now.");
     await tab.close();
+  });
+
+  it("shows the groups that a login gives", async () => {
+    const shown = await server.cli("user", "show", "bob@ldap");
+    assert.match(shown, /groups +analysts \(from login\)[^]*can +group analysts/);
+    assert.match(await server.cli("group", "show", "analysts"), /bob@ldap \(from login\)/);
+    await assert.rejects(server.cli("group", "leave", "analysts", "bob@ldap"), /through a company login/);
   });
 
   it("lets sessions and keys follow the user's groups", async () => {
@@ -228,6 +235,9 @@ describe("OpenLDAP", { timeout: 600_000 }, () => {
     await modify(`dn: ${dnOf("ann")}\nchangetype: delete\n`);
     await eventually(() => Promise.all([session, key].map((it) => isRefused(it, "reports/q1.txt"))));
     await assert.rejects(signIn("ann"), /AccessDenied/);
+    assert.match(await server.cli("user", "list"), /ann@ldap +gone/);
+    const question = ["--user", "ann@ldap", "--action", "GetObject", "--resource", "payroll/q1.txt"];
+    assert.match(await server.cli("policy", "why", ...question), /may not perform[^]*no longer has the person/);
 
     await modify(person("ann"));
     const namesake = await signIn("ann");

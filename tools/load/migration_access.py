@@ -5,6 +5,7 @@
 Every principal sends every request to both stores, after a migration from MinIO itself and after
 one through nginx. A difference fails the check, unless the report names its bucket. A third bucket
 set covers what else clients of MinIO rely on: tiers, browsers, encryption and hidden keys.
+Finally, rights are revoked in MinIO, which the next migration must report.
 """
 
 import json
@@ -174,12 +175,29 @@ def check_behaviors(stria, old, cold, new, mc):
 
     old.call("PUT", "hiding/p", body=b"hides")
     old.call("PUT", "sealed/0", body=os.urandom(1000))
-    report = migrate(stria, old.address, new, "sealed", "hiding", "--delete")
+    report = migrate(stria, old.address, new, "sealed", "hiding", "--delete", "--yes")
     assert not report["problems"] and [it["copied"] for it in report["buckets"]] == [1, 1], report
     noted = [subject for subject, _ in report["notes"]]
     assert "sealed" in noted and not any(subject.startswith("sealed/") for subject in noted), noted
     assert new.call("GET", "sealed/0")[1] == old.call("GET", "sealed/0")[1]
     assert new.call("GET", "hiding/p/q")[1] == b"hidden"
+
+
+def check_revocations(stria, old, new, mc):
+    """Covers the rights that MinIO revokes between two migrations."""
+    mc("admin", "group", "add", "old", "ops", *USERS[:2])
+    mc("admin", "user", "svcacct", "add", "old", USERS[1], "--access-key", "job", "--secret-key", "secret-of-job")
+    assert not migrate(stria, old.address, new, "sealed", "--users")["problems"]
+    mc("admin", "policy", "detach", "old", "readwrite", "--user", USERS[1])
+    mc("admin", "group", "rm", "old", "ops", USERS[1])
+    mc("admin", "user", "svcacct", "rm", "old", "job")
+    mc("admin", "user", "rm", "old", USERS[2])
+    mc("admin", "user", "disable", "old", USERS[3])
+    left = ["key/job", f"user/{USERS[1]}/group/ops", f"user/{USERS[1]}/policy/readwrite", f"user/{USERS[2]}"]
+    report = migrate(stria, old.address, new, "sealed", "--users")
+    assert sorted(report["problems"]) == left, report
+    assert json.loads(mc("admin", "user", "info", "--json", "four", USERS[3]))["userStatus"] == "disabled"
+    assert not migrate(stria, old.address, new, "sealed", "--users", *(f"--keep={it}" for it in left))["problems"]
 
 
 def main(stria, cache, seed="1"):
@@ -217,6 +235,7 @@ def main(stria, cache, seed="1"):
         assert len(named) < len(BUCKETS) / 2, "most policies must carry over"
         total = compare(old, copies, reports)
         check_behaviors(stria, old, start_minio("cold"), copies[1], mc)
+        check_revocations(stria, old, copies[1], mc)
         print(f"{total} decisions compare equal, apart from refusals in the {len(named)} reported buckets")
     finally:
         if proxy:

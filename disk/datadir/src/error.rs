@@ -35,10 +35,10 @@ pub enum DataDirError {
         /// The other process's admin address, if it has recorded one yet.
         admin: Option<SocketAddr>,
     },
-    /// The root key file is missing, and objects may be encrypted with its keys.
-    #[error("{path} is missing, so encrypted objects cannot be read\nhint: restore it from a backup, copy it from another node of the cluster, or set --encryption-keys. To abandon those objects on a standalone server, write a new key: openssl rand -hex 32 > {path}", path = path.display())]
+    /// Neither a file nor an option gives a root key, and objects may be encrypted with one.
+    #[error("no option gives a root key and {path} is missing, so encrypted objects cannot be read\nhint: if the key came from MINIO_KMS_SECRET_KEY, --kms-secret-key or --encryption-keys, set that again. If it was in this file, restore it from a backup, or copy it from another node of the cluster. If it is permanently lost, abandon those objects on a standalone server with a new key: openssl rand -hex 32 > {path}", path = path.display())]
     KeysMissing {
-        /// Path where the file of root keys was.
+        /// The default path of the file of root keys.
         path: PathBuf,
     },
     /// The root key of the options has replaced all those that the store has used.

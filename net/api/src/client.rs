@@ -72,6 +72,10 @@ pub struct AdminClient {
     pub tls_name: Option<String>,
     /// The credentials with which requests are signed if the server demands that.
     pub credentials: Option<Credentials>,
+    /// The token that accompanies every signature, if the credentials are temporary.
+    pub session_token: Option<String>,
+    /// Whether it signs every request, so that the credentials decide even for a local client.
+    pub always_signs: bool,
     /// The id of the user that owns the server's data, if it is known.
     pub owner: Option<u32>,
 }
@@ -80,7 +84,14 @@ impl AdminClient {
     /// Returns a client without credentials or TLS.
     #[must_use]
     pub fn unsigned(address: SocketAddr) -> Self {
-        Self { address, tls_name: None, credentials: None, owner: None }
+        Self {
+            address,
+            tls_name: None,
+            credentials: None,
+            session_token: None,
+            always_signs: false,
+            owner: None,
+        }
     }
 
     /// Returns whether the server runs on this machine, and each side trusts the other.
@@ -145,6 +156,9 @@ impl AdminClient {
     /// Sends a request, and again with a signature if that is missing. Waits `extra` longer than
     /// usual for the response.
     fn exchange(&self, method: &str, path: &str, extra: Duration) -> Result<(u16, Vec<u8>), AdminError> {
+        if self.always_signs {
+            return self.send(method, path, self.credentials.as_ref(), TIMEOUT + extra);
+        }
         let response = self.send(method, path, None, TIMEOUT + extra)?;
         match (&self.credentials, response.0) {
             (Some(credentials), 401 | 403) => {
@@ -189,7 +203,8 @@ impl AdminClient {
         let (agent, scheme, authority) = self.connect(timeout);
         let request =
             ureq::http::Request::builder().method(method).uri(format!("{scheme}://{authority}{path}"));
-        let headers = credentials.map(|credentials| sign(method, path, authority, credentials));
+        let token = self.session_token.as_deref();
+        let headers = credentials.map(|credentials| sign(method, path, authority, credentials, token));
         let request =
             headers.into_iter().flatten().fold(request, |request, (name, value)| request.header(name, value));
         let request = request.header("connection", "close");
@@ -222,7 +237,13 @@ fn as_text((status, body): (u16, Vec<u8>)) -> (u16, String) {
 }
 
 /// Returns the headers of a signed request.
-fn sign(method: &str, target: &str, host: String, credentials: &Credentials) -> Vec<(String, String)> {
+fn sign(
+    method: &str,
+    target: &str,
+    host: String,
+    credentials: &Credentials,
+    session_token: Option<&str>,
+) -> Vec<(String, String)> {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     // The server accepts each signature once. Without a nonce, two equal requests in the same
     // second would have the same signature.
@@ -230,7 +251,7 @@ fn sign(method: &str, target: &str, host: String, credentials: &Credentials) -> 
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
     let mut request = Request { method, path, query, headers };
     let (access_key, secret) = (&*credentials.access_key, &*credentials.secret_key.0);
-    let signer = Signer { access_key, secret, region: "us-east-1", service: SERVICE, session_token: None };
+    let signer = Signer { access_key, secret, region: "us-east-1", service: SERVICE, session_token };
     signer.sign(&mut request, "UNSIGNED-PAYLOAD", now.as_secs()).expect("the path has no escapes");
     request.headers
 }

@@ -222,6 +222,14 @@ pub struct Usage {
     pub buckets: Vec<BucketUsage>,
 }
 
+/// The name of the job that is listed while key versions are fenced and may still have rows.
+pub const REWRAP_JOB: &str = "rewrap";
+/// The name of the job that is listed while requests to a key service or a cold tier fail. Its
+/// subject is the remote.
+pub const REMOTE_JOB: &str = "remote";
+/// The name of the job that is listed while the check of the LDAP directory's users fails.
+pub const DIRECTORY_JOB: &str = "directory-sync";
+
 /// One kind of background work.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]

@@ -119,6 +119,9 @@ pub struct KeyStatus {
 pub struct KeyList {
     /// The keys.
     pub keys: Vec<KeyStatus>,
+    /// The names for SSE-KMS whose keys are derived from the root keys.
+    #[serde(default)]
+    pub built_in: Vec<String>,
 }
 
 /// The effect of a rewrap.
@@ -129,6 +132,34 @@ pub struct RewrapResult {
     pub rows: u64,
     /// The stored secrets that it has changed.
     pub secrets: u64,
+}
+
+/// One page of the plan for rolling a bucket back to a time.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct UndoPlan {
+    /// The keys that may differ from their state at that time.
+    pub steps: Vec<UndoStep>,
+    /// The number of other keys on this page.
+    pub unchanged: u64,
+    /// The parameter `after` of the next page, if there is one.
+    pub next: Option<String>,
+}
+
+/// The rollback of one key.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct UndoStep {
+    /// The key.
+    pub key: String,
+    /// The version to revert to, if any.
+    pub version_id: Option<String>,
+    /// The size of that version, in bytes.
+    pub size: u64,
+    /// Whether the key needs a delete marker.
+    pub deletes: bool,
+    /// The reason why the result may not be the state at that time, if there is one.
+    pub doubt: Option<String>,
 }
 
 /// The result of reverting an object.

@@ -78,7 +78,7 @@ impl ApiCall<'_> {
         };
         check_new_name(kind, parameter(kind), &entity.name)?;
         self.check(&self.account.arn(kind, &entity))?;
-        let shown = response::entity(self.account, kind, &entity);
+        let shown = response::entity(self, kind, &entity);
         let name = match kind {
             Kind::User => "User",
             Kind::Group => "Group",
@@ -89,7 +89,7 @@ impl ApiCall<'_> {
 
     pub fn get_user(&self) -> Result<Plan, ApiError> {
         let user = match self.named_or_self()? {
-            Some(user) => response::entity(self.account, Kind::User, user),
+            Some(user) => response::entity(self, Kind::User, user),
             None => {
                 let record = &self.account.record;
                 Node::Fields(vec![
@@ -111,8 +111,7 @@ impl ApiCall<'_> {
             Kind::Group => "Groups",
             Kind::Role => "Roles",
         };
-        let shown =
-            all.map(|entity| (entity.name.to_lowercase(), response::entity(self.account, kind, entity)));
+        let shown = all.map(|entity| (entity.name.to_lowercase(), response::entity(self, kind, entity)));
         Ok(self.reads(Response::with(page(&self.form, list, shown)?)))
     }
 
@@ -150,9 +149,11 @@ impl ApiCall<'_> {
 
     pub fn get_group(&self) -> Result<Plan, ApiError> {
         let group = self.named(Kind::Group)?;
-        let members = group.members.iter().filter_map(|name| self.account.entity(Kind::User, name));
-        let shown = members.map(|user| (user.name.clone(), response::entity(self.account, Kind::User, user)));
-        let mut fields = vec![("Group", response::entity(self.account, Kind::Group, group))];
+        let shown = self.account.effective_members(group).map(|user| {
+            let is_from_login = !group.members.contains(&user.name);
+            (user.name.to_lowercase(), response::membership(self, Kind::User, user, is_from_login))
+        });
+        let mut fields = vec![("Group", response::entity(self, Kind::Group, group))];
         fields.extend(page(&self.form, "Users", shown)?);
         Ok(self.reads(Response::with(fields)))
     }
@@ -170,9 +171,10 @@ impl ApiCall<'_> {
 
     pub fn list_groups_for_user(&self) -> Result<Plan, ApiError> {
         let user = self.named(Kind::User)?;
-        let groups = self.account.groups_of(&user.name);
-        let shown =
-            groups.map(|it| (it.name.to_lowercase(), response::entity(self.account, Kind::Group, it)));
+        let shown = self.account.effective_groups(user).map(|group| {
+            let is_from_login = !group.members.contains(&user.name);
+            (group.name.to_lowercase(), response::membership(self, Kind::Group, group, is_from_login))
+        });
         Ok(self.reads(Response::with(page(&self.form, "Groups", shown)?)))
     }
 }

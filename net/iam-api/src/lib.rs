@@ -27,7 +27,7 @@ mod web_identity;
 
 use std::sync::Arc;
 
-use stria_accounts::{Account, Accounts, Change, Command, Entity, Kind, TemporaryKey};
+use stria_accounts::{Account, Accounts, Change, Command, Entity, Kind, LoginPolicy, TemporaryKey};
 use stria_http::Query;
 use stria_iam::{Call, Context, ImplicitGrant, Key, Principal, PrincipalPattern, ServiceContext};
 
@@ -54,6 +54,8 @@ pub struct Request<'a> {
     pub context: &'a dyn Context,
     /// All accounts as they are now.
     pub accounts: &'a Accounts,
+    /// The company logins that this host accepts.
+    pub logins: &'a LoginPolicy,
     /// The current time, in milliseconds since 1970.
     pub now_ms: u64,
     /// Gives a text of that many random letters and digits, in upper case.

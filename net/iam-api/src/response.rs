@@ -1,7 +1,8 @@
 //! Responses as trees of named values, and their text in XML.
 
-use stria_accounts::{AccessKey, Account, Document, Entity, Kind, ManagedPolicy};
+use stria_accounts::{AccessKey, Account, Document, Entity, External, Kind, ManagedPolicy};
 use stria_http::percent::{Keep, encode};
+use stria_iam::ExternalUserId;
 use stria_s3::xml::Writer;
 
 use crate::{ApiCall, tags::Tags};
@@ -153,7 +154,21 @@ pub fn caller(call_state: &ApiCall<'_>) -> Response {
 }
 
 /// A user, group or role, as responses show it.
-pub fn entity(account: &Account, kind: Kind, entity: &Entity) -> Node {
+pub fn entity(call_state: &ApiCall<'_>, kind: Kind, entity: &Entity) -> Node {
+    Node::Fields(entity_fields(call_state, kind, entity))
+}
+
+/// A member of a group, or a group of a user. `IsFromLogin` is a field of this server. It marks a
+/// membership that only a company login gives, so that RemoveUserFromGroup does not end it.
+pub fn membership(call_state: &ApiCall<'_>, kind: Kind, entity: &Entity, is_from_login: bool) -> Node {
+    let mut fields = entity_fields(call_state, kind, entity);
+    if is_from_login {
+        fields.push(("IsFromLogin", true.into()));
+    }
+    Node::Fields(fields)
+}
+
+fn entity_fields(call_state: &ApiCall<'_>, kind: Kind, entity: &Entity) -> Vec<(&'static str, Node)> {
     let (name, id) = match kind {
         Kind::User => ("UserName", "UserId"),
         Kind::Group => ("GroupName", "GroupId"),
@@ -163,7 +178,7 @@ pub fn entity(account: &Account, kind: Kind, entity: &Entity) -> Node {
         ("Path", entity.path.as_str().into()),
         (name, entity.name.as_str().into()),
         (id, entity.id.as_str().into()),
-        ("Arn", account.arn(kind, entity).into()),
+        ("Arn", call_state.account.arn(kind, entity).into()),
         ("CreateDate", Node::Time(entity.created_ms)),
     ];
     if let Some(terms) = &entity.role {
@@ -183,7 +198,30 @@ pub fn entity(account: &Account, kind: Kind, entity: &Entity) -> Node {
     if entity.is_disabled {
         fields.push(("IsDisabled", true.into()));
     }
-    Node::Fields(fields)
+    if let Some(external) = &entity.external {
+        fields.push(("Login", login(call_state, entity, external)));
+    }
+    fields
+}
+
+/// The company login of a user, which is a field of this server: its provider, whether it gives
+/// access, and the policies that it brings.
+fn login(call_state: &ApiCall<'_>, user: &Entity, external: &External) -> Node {
+    let account = call_state.account;
+    let id = ExternalUserId { account: account.record.id.as_str().into(), id: user.id.as_str().into() };
+    let request = call_state.request;
+    let state = match () {
+        () if user.is_disabled => "disabled",
+        () if external.is_gone => "gone",
+        () if request.logins.admits(request.accounts, Some(&id), request.now_ms) => "enabled",
+        () => "expired",
+    };
+    let policies = account.external_grants(external).map(|(name, _)| Node::from(name));
+    Node::Fields(vec![
+        ("Provider", external.identity.provider.as_str().into()),
+        ("State", state.into()),
+        ("PolicyNames", Node::List(policies.collect())),
+    ])
 }
 
 /// The text of a document as responses have it: percent-encoded.

@@ -58,7 +58,7 @@ impl ApiCall<'_> {
     }
 
     pub fn get_role(&self) -> Result<Plan, ApiError> {
-        let role = response::entity(self.account, Kind::Role, self.named(Kind::Role)?);
+        let role = response::entity(self, Kind::Role, self.named(Kind::Role)?);
         Ok(self.reads(Response::with(vec![("Role", role)])))
     }
 
@@ -78,7 +78,7 @@ impl ApiCall<'_> {
         let description = self.description()?.map_or_else(|| self.form.needed("Description"), Ok)?;
         let terms = RoleSettings { description, ..terms };
         let updated = Entity { role: Some(terms.clone()), ..Entity::clone(self.named(Kind::Role)?) };
-        let response = Response::with(vec![("Role", response::entity(self.account, Kind::Role, &updated))]);
+        let response = Response::with(vec![("Role", response::entity(self, Kind::Role, &updated))]);
         Ok(self.changes(Change::SetTerms { role, terms }, response))
     }
 

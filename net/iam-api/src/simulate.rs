@@ -68,8 +68,8 @@ struct Source {
     kind: &'static str,
     name: String,
     /// Kind and name of the holder: a `user`, `group`, `role`, `bucket` or access `key`, the
-    /// account whose `root` user has it, or the user or role whose `boundary` it is. `None` for a
-    /// policy that the request brings along.
+    /// account whose `root` user has it, the user or role whose `boundary` it is, or the user whose
+    /// `login` brings it. `None` for a policy that the request brings along.
     holder: Option<(&'static str, String)>,
     text: Arc<str>,
     policy: Arc<Policy>,
@@ -119,6 +119,13 @@ impl Context for SimulationContext<'_> {
             return values.iter().map(|value| Cow::Borrowed(value.as_str())).collect();
         }
         let principal = self.principal;
+        if let (Key::Other(name), Some(identity)) = (key, principal.web_identity()) {
+            let claim = identity.values(name);
+            if !claim.is_empty() {
+                self.budget.spend(SCAN_STEPS * claim.len());
+                return claim.iter().map(|value| Cow::Borrowed(value.as_str())).collect();
+            }
+        }
         let value: Cow<'_, str> = match key {
             Key::CurrentTime | Key::EpochTime | Key::RequestedRegion | Key::ViaService => {
                 return self.call_state.values(key);
@@ -187,7 +194,8 @@ impl Source {
             Some(_) => (name.clone(), "user-managed"),
         };
         let (text, policy) = (grant.document.shared_text(), grant.document.policy().clone());
-        Self { id, kind, name, holder: Some((of, holder)), text, policy }
+        let holder_kind = if grant.is_from_login { "login" } else { of };
+        Self { id, kind, name, holder: Some((holder_kind, holder)), text, policy }
     }
 
     /// The policy of an access key; `None` when the key may do everything that its user may.
@@ -442,7 +450,8 @@ impl ApiCall<'_> {
     fn boundary_of(&self, entity: &Entity) -> Option<Source> {
         let arn = entity.boundary.as_deref()?;
         let (name, document) = (arn.rsplit('/').next().unwrap_or_default(), self.account.document(arn)?);
-        let grant = Grant { kind: Kind::User, holder: entity, arn: Some(arn), name, document };
+        let grant =
+            Grant { kind: Kind::User, holder: entity, arn: Some(arn), name, document, is_from_login: false };
         Some(Source { holder: Some(("boundary", entity.name.clone())), ..Source::of(&grant) })
     }
 
@@ -462,13 +471,17 @@ impl ApiCall<'_> {
         if who.name.is_empty() && resource_policy.is_some() {
             return Err(invalid("ResourcePolicy needs a caller: give CallerArn.".to_owned()));
         }
+        let user = self.account.entity(Kind::User, &who.name);
+        let groups = user.into_iter().flat_map(|user| self.account.effective_groups(user));
+        // `CallerArn` is not authorized, so it must not reveal the claims of its user.
+        let external = self.account.user(&who).and_then(|user| user.external.as_deref());
         let permissions = Permissions {
-            claims: None,
+            claims: external.map(|external| Arc::new(external.identity.clone())),
             granted: policies.granted.iter().map(|source| source.policy.clone()).collect(),
             boundary: policies.boundary.as_ref().map(|source| source.policy.clone()),
             limits: policies.of_key.iter().map(|source| vec![source.policy.clone()]).collect(),
             is_of_role: who.role_session().is_some(),
-            groups: self.account.groups_of(&who.name).map(|group| group.name.as_str().into()).collect(),
+            groups: groups.map(|group| group.name.as_str().into()).collect(),
         };
         let principal = Principal {
             canonical_id: (*record.canonical_id).into(),

@@ -2,9 +2,9 @@
 
 use std::borrow::Cow;
 
-use stria_accounts::{Accounts, Change, Command, SecretDecryptor};
+use stria_accounts::{Accounts, Change, Command, External, LoginPolicy, SecretDecryptor};
 use stria_http::Query;
-use stria_iam::{Context, Key, Principal};
+use stria_iam::{Context, Key, Principal, WebIdentity};
 use zeroize::Zeroizing;
 
 use crate::{ApiError, Buckets, Code, KnownBucket, Request, plan, write_error, write_response};
@@ -57,6 +57,7 @@ impl Service {
             secret_mark: 0,
             context: &Nothing,
             accounts: &self.accounts,
+            logins: &LoginPolicy { providers: vec!["ldap".to_owned()], lifetime_ms: 1000 },
             now_ms: 2000,
             random: &|letters| "R".repeat(letters),
             seal: &|_, secret| Some(secret.to_owned()),
@@ -399,5 +400,72 @@ fn conditions_see_only_parameters_that_the_operation_uses() {
         "Action=TagUser&UserName=ann&Tags.member.1.Key=team&Tags.member.1.Value=a".to_owned(),
     ] {
         service.ask_as(&ann, &permitted).unwrap_or_else(|error| panic!("{permitted}: {error:?}"));
+    }
+}
+
+/// Returns a service with the group `staff` and the user `ann@ldap`, whose login names that group
+/// and the policy `writeonly`.
+fn service_with_login(confirmed_ms: u64, is_gone: bool) -> Service {
+    let mut service = Service::new();
+    service.ask("Action=CreateGroup&GroupName=staff").expect("made");
+    let claims = [("username".to_owned(), vec!["ann".to_owned()])].into();
+    let external = External {
+        identity: WebIdentity { provider: "ldap".into(), claims },
+        subject: "1".into(),
+        policies: ["writeonly".to_owned(), "unknown".to_owned()].into(),
+        groups: ["Staff".to_owned()].into(),
+        confirmed_ms,
+        issued_s: None,
+        is_gone,
+    };
+    let account = service.accounts.account(ID).expect("it exists");
+    let change = account.create_external(external, "ann", "AIDAann".into(), 1);
+    service.accounts = service.accounts.apply(&Command { account: ID.into(), change }).expect("new");
+    service
+}
+
+#[test]
+fn a_user_is_shown_with_the_groups_policies_and_state_of_its_login() {
+    let mut service = service_with_login(2000, false);
+    let user = service.ask("Action=GetUser&UserName=ann%40ldap").expect("shown");
+    assert!(user.contains("<State>enabled</State><PolicyNames><member>writeonly<"), "{user}");
+    for is_added in [false, true] {
+        if is_added {
+            service.ask("Action=AddUserToGroup&GroupName=staff&UserName=ann%40ldap").expect("added");
+        }
+        for (form, wanted) in [
+            ("Action=ListGroupsForUser&UserName=ann%40ldap", "<GroupName>staff<"),
+            ("Action=GetGroup&GroupName=staff", "<UserName>ann@ldap<"),
+        ] {
+            let listed = service.ask(form).expect("listed");
+            assert_eq!(listed.matches(wanted).count(), 1, "{listed}");
+            assert_eq!(listed.contains("<IsFromLogin>true<"), !is_added, "{listed}");
+        }
+    }
+    for (confirmed_ms, is_gone, state) in [(1000, false, "expired"), (2000, true, "gone")] {
+        let listed = service_with_login(confirmed_ms, is_gone).ask("Action=ListUsers").expect("listed");
+        assert!(listed.contains(&format!("<State>{state}<")), "{listed}");
+    }
+}
+
+#[test]
+fn simulations_use_the_claims_and_policies_of_a_login() {
+    let mut service = service_with_login(2000, false);
+    let policy = escaped(
+        r#"{"Version": "2012-10-17", "Statement": {"Effect": "Allow", "Action": "s3:GetObject",
+        "Resource": "*", "Condition": {"StringEquals": {"ldap:username": "ann"}}}}"#,
+    );
+    service
+        .ask(&format!("Action=PutGroupPolicy&GroupName=staff&PolicyName=p&PolicyDocument={policy}"))
+        .expect("put");
+    let user = escaped(&format!("arn:aws:iam::{ID}:user/external/ann@ldap"));
+    for (action, holder) in [("GetObject", "group"), ("PutObject", "login")] {
+        let form = format!(
+            "Action=SimulatePrincipalPolicy&PolicySourceArn={user}&ActionNames.member.1=s3:{action}\
+             &ResourceArns.member.1=arn:aws:s3:::docs/k"
+        );
+        let result = service.ask(&form).expect("simulated");
+        assert!(result.contains("<EvalDecision>allowed<"), "{result}");
+        assert!(result.contains(&format!("<HolderType>{holder}<")), "{result}");
     }
 }

@@ -23,7 +23,7 @@ pub enum Naming {
 }
 
 impl Naming {
-    fn name_of(self, kind: Kind, entity: &Entity) -> Option<String> {
+    pub fn name_of(self, kind: Kind, entity: &Entity) -> Option<String> {
         match (self, kind) {
             (Self::Builtin, _) => Some(entity.name.clone()),
             (Self::Directory, Kind::User) => directory::user_dn(entity),
@@ -87,11 +87,8 @@ impl ApiCall<'_> {
     ) -> Result<Vec<Value>, ApiError> {
         let (mut rows, mut listed) = (Vec::new(), 0);
         for (name, user) in users {
-            let external = user.external.iter().flat_map(|it| self.account.external_groups(it));
             let mut groups = Vec::new();
-            for group in
-                self.account.groups_of(&user.name).chain(external).filter(|it| !it.attached.is_empty())
-            {
+            for group in self.account.effective_groups(user).filter(|it| !it.attached.is_empty()) {
                 listed += 10 + group.attached.len();
                 if listed > NAMES_MAX {
                     let text = "The response would be too large. Specify users, groups or policies.";

@@ -76,10 +76,11 @@ impl ApiCall<'_> {
         let name = self.needed("group")?;
         self.check("admin:GetGroup", "iam:GetGroup", Target::Entity(Kind::Group, &name))?;
         let group = self.group(&name)?;
+        let members: Vec<&str> = self.account.effective_members(group).map(|user| &*user.name).collect();
         let shown = json!({
             "name": group.name,
             "status": if group.is_disabled { "disabled" } else { "enabled" },
-            "members": group.members,
+            "members": members,
             "policy": names(group).join(","),
         });
         Ok(Response::Json(shown).into())

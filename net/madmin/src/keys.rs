@@ -5,10 +5,12 @@ use std::{collections::BTreeMap, sync::Arc};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use stria_accounts::{AccessKey, Change, Document, Kind};
+use stria_iam::LDAP_PROVIDER;
 
 use crate::{
     ApiCall, ApiError, Code, Plan,
     authorize::Target,
+    entities::Naming,
     request::{parse_policy, parse_status, parse_time, time},
     response::Response,
     users::no_such_user,
@@ -226,6 +228,20 @@ impl ApiCall<'_> {
         let key = self.key(LIST)?;
         let mut shown = self.shown_key(key);
         shown["policy"] = key.policy.as_ref().map(Document::text).unwrap_or_default().into();
+        shown["userType"] = "Service Account".into();
+        let user = key.user.as_deref().and_then(|name| self.account.entity(Kind::User, name));
+        match user.and_then(|user| user.external.as_deref()) {
+            None => shown["userProvider"] = "builtin".into(),
+            Some(external) if external.identity.provider == LDAP_PROVIDER => {
+                let username = external.identity.values("ldap:username").concat();
+                shown["userProvider"] = "ldap".into();
+                shown["ldapSpecificInfo"] = json!({ "username": username });
+            }
+            Some(external) => {
+                shown["userProvider"] = "openid".into();
+                shown["openIDSpecificInfo"] = json!({ "userID": external.subject, "userIDClaim": "sub" });
+            }
+        }
         Ok(Response::Sealed(shown).into())
     }
 
@@ -249,17 +265,21 @@ impl ApiCall<'_> {
     }
 
     /// The access keys of several users, or of all.
-    pub fn list_keys_of_many(&self) -> Result<Plan, ApiError> {
+    pub fn list_keys_of_many(&self, naming: Naming) -> Result<Plan, ApiError> {
         let mut wanted = Vec::new();
         if self.get("all")?.as_deref() == Some("true") {
-            self.check_for_any(LIST[0], LIST[1], Kind::User)?;
+            // After exactly this message, `mc` asks for the caller's own keys instead.
+            self.check_for_any(LIST[0], LIST[1], Kind::User)
+                .map_err(|_| ApiError::new(Code::AccessDenied, "Access Denied."))?;
             let all = self.account.all(Kind::User).map(|user| Some(user.name.clone())).chain([None]);
             wanted = self.visible(all, |user| self.check_keys_of(LIST, user.as_deref()).is_ok())?;
         } else {
-            let named = self.all("users")?;
+            let is_by_dn = naming == Naming::Directory;
+            let named = self.all(if is_by_dn { "userDNs" } else { "users" })?;
             let named = if named.is_empty() { vec![String::new()] } else { named };
             for name in named {
-                let user = self.holder_of(&name, LIST)?;
+                let person = is_by_dn.then(|| self.directory_user(&name)).flatten();
+                let user = self.holder_of(person.map_or(name.as_str(), |it| it.name.as_str()), LIST)?;
                 self.check_keys_of(LIST, user.as_deref())?;
                 wanted.push(user);
             }
@@ -271,13 +291,20 @@ impl ApiCall<'_> {
         for key in self.account.keys.values().filter(|key| has_keys && key.user.as_ref() != Some(&key.id)) {
             rows.get_mut(&key.user).into_iter().for_each(|keys| keys.push(self.shown_key(key)));
         }
-        let row = |(user, keys): (Option<String>, Vec<Value>)| {
-            (
-                user.unwrap_or_else(|| self.root().to_owned()),
-                json!({ "serviceAccounts": keys, "stsKeys": [] }),
-            )
-        };
-        let all: Map<String, Value> = rows.into_iter().map(row).collect();
+        // Several users have one DN if the directory has reused it.
+        let mut by_name: BTreeMap<String, Vec<Value>> = BTreeMap::new();
+        for (user, keys) in rows {
+            let name = match user.and_then(|name| self.account.entity(Kind::User, &name)) {
+                Some(user) => naming.name_of(Kind::User, user),
+                None => (naming == Naming::Builtin).then(|| self.root().to_owned()),
+            };
+            if let Some(name) = name {
+                by_name.entry(name).or_default().extend(keys);
+            }
+        }
+        let row =
+            |(name, keys): (String, Vec<Value>)| (name, json!({ "serviceAccounts": keys, "stsKeys": [] }));
+        let all: Map<String, Value> = by_name.into_iter().map(row).collect();
         Ok(Response::Sealed(all.into()).into())
     }
 

@@ -21,6 +21,14 @@ pub fn is_known_as(user: &Entity, is_wanted: impl Fn(&str) -> bool) -> bool {
 }
 
 impl ApiCall<'_> {
+    /// Returns the user from the directory that has this DN or login name.
+    pub fn directory_user(&self, name: &str) -> Option<&Entity> {
+        let name = directory::normalize(name);
+        let users = self.account.all(Kind::User).filter(|user| is_known_as(user, |known| known == name));
+        // A person who has left may have had the same name.
+        users.min_by_key(|user| user.external.iter().any(|external| external.is_gone)).map(|user| &**user)
+    }
+
     /// Returns the entry that is to get policies, if the caller may attach any to its kind.
     pub fn directory_query(&self) -> Result<DirectoryQuery, ApiError> {
         if self.account.record.id != self.request.operator.arn_account() {

@@ -5,9 +5,9 @@ mod authorization;
 use std::borrow::Cow;
 
 use serde_json::{Value, json};
-use stria_accounts::{Accounts, Change, Command, Identity, SecretDecryptor};
+use stria_accounts::{Accounts, Change, Command, External, Identity, SecretDecryptor};
 use stria_http::{Method, Query};
-use stria_iam::{AccessRequest, Action, Context, Key, Principal};
+use stria_iam::{AccessRequest, Action, Context, Key, Principal, WebIdentity};
 use zeroize::Zeroizing;
 
 use crate::{
@@ -413,6 +413,35 @@ fn users_cannot_manage_the_keys_of_root() {
     assert_eq!(refused.code, Code::InvalidAccessKey);
     let all = service.ask_as("ann", Method::Get, "list-access-keys-bulk?all=true", Value::Null).expect("may");
     assert_eq!(all, json!({ "ann": { "serviceAccounts": [], "stsKeys": [] } }));
+}
+
+#[test]
+fn keys_of_a_user_from_the_directory_are_listed_by_its_dn() {
+    const DN: &str = "uid=ann,dc=example";
+    let mut service = Service::new();
+    service.add_user("bob");
+    let claims = [("user", DN), ("username", "ann")];
+    let claims = claims.map(|(name, value)| (name.to_owned(), vec![value.to_owned()])).into();
+    let external = External {
+        identity: WebIdentity { provider: "ldap".into(), claims },
+        subject: "1".into(),
+        policies: Default::default(),
+        groups: Default::default(),
+        confirmed_ms: NOW_MS,
+        issued_s: None,
+        is_gone: false,
+    };
+    let account = service.accounts.account(ID).expect("it exists");
+    let change = account.create_external(external, "ann", "AIDAann".into(), 1);
+    service.accounts = service.accounts.apply(&Command { account: ID.into(), change }).expect("new");
+    let key = json!({ "targetUser": "ann@ldap", "accessKey": "anns", "secretKey": "12345678" });
+    service.put("add-service-account", key);
+    for query in ["all=true", "userDNs=ann", "userDNs=UID%3Dann,dc%3Dexample"] {
+        let listed = service.get(&format!("idp/ldap/list-access-keys-bulk?{query}"));
+        assert_eq!(listed.as_object().expect("a map").len(), 1, "{listed}");
+        assert_eq!(listed[DN]["serviceAccounts"][0]["accessKey"], "anns");
+    }
+    assert_eq!(service.get("info-access-key?accessKey=anns")["ldapSpecificInfo"]["username"], "ann");
 }
 
 #[test]

@@ -94,7 +94,7 @@ impl ApiCall<'_> {
 
     fn shown_user(&self, user: &Entity) -> Value {
         let mut shown = json!({ "status": if user.is_disabled { "disabled" } else { "enabled" } });
-        let (policies, groups) = (names(user).join(","), self.account.groups_of(&user.name));
+        let (policies, groups) = (names(user).join(","), self.account.effective_groups(user));
         let groups: Vec<&str> = groups.map(|group| &*group.name).collect();
         if !policies.is_empty() {
             shown["policyName"] = policies.into();

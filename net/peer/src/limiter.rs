@@ -3,7 +3,8 @@
 //!
 //! A new connection is always accepted. If that exceeds the limit, the client with the most
 //! connections loses its oldest one, so no client can lock out the others. Authenticated long polls
-//! can be exempted from eviction. A client that does not read its response is disconnected.
+//! can be exempted from eviction. A client that does not read its response is disconnected. The
+//! connection of a trusted proxy counts against the client of its latest request.
 
 use std::{
     collections::BTreeMap,
@@ -19,6 +20,7 @@ use stria_base::client_of;
 
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
+    sync::watch,
     task::AbortHandle,
     time::{Sleep, sleep},
 };
@@ -36,7 +38,28 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Tracks the evictable connections of one port, oldest first: the client's address, the handle
 /// that aborts the connection's task, and its exemption.
 #[derive(Default)]
-pub struct ConnectionLimiter(Vec<(IpAddr, AbortHandle, EvictionExemption)>);
+pub struct ConnectionLimiter(Vec<(ClientAddress, AbortHandle, EvictionExemption)>);
+
+/// The address against which one connection counts. Clones refer to the same connection.
+#[derive(Clone)]
+pub struct ClientAddress(watch::Sender<IpAddr>);
+
+impl ClientAddress {
+    /// Counts a new connection against its remote address.
+    #[must_use]
+    pub fn new(address: IpAddr) -> Self {
+        Self(watch::Sender::new(address))
+    }
+
+    /// Counts the connection against `address` from now on.
+    pub fn set(&self, address: IpAddr) {
+        self.0.send_replace(address);
+    }
+
+    fn client(&self) -> IpAddr {
+        client_of(Some(*self.0.borrow()))
+    }
+}
 
 /// Protects one connection from eviction once it has been acquired. Clones refer to the same
 /// connection.
@@ -90,20 +113,20 @@ impl Drop for ExemptionPermit {
 
 impl ConnectionLimiter {
     /// Registers a new connection, and evicts another one if the limit is reached.
-    pub fn add(&mut self, client: IpAddr, task: AbortHandle, exemption: EvictionExemption) {
-        let client = client_of(Some(client));
+    pub fn add(&mut self, address: ClientAddress, task: AbortHandle, exemption: EvictionExemption) {
         self.0.retain(|(_, task, exemption)| !task.is_finished() && exemption.0.get().is_none());
         if self.0.len() >= CONNECTIONS_MAX {
+            let clients = Vec::from_iter(self.0.iter().map(|(address, ..)| address.client()));
             let mut counts = BTreeMap::<IpAddr, usize>::new();
-            self.0.iter().for_each(|(client, ..)| *counts.entry(*client).or_default() += 1);
+            clients.iter().for_each(|client| *counts.entry(*client).or_default() += 1);
             let most = counts.values().max().copied();
             // Evict the oldest connection among the clients with the most connections. Requests
             // take milliseconds, so an old connection is probably idle.
-            if let Some(nth) = self.0.iter().position(|(client, ..)| counts.get(client).copied() == most) {
+            if let Some(nth) = clients.iter().position(|client| counts.get(client).copied() == most) {
                 self.0.remove(nth).1.abort();
             }
         }
-        self.0.push((client, task, exemption));
+        self.0.push((address, task, exemption));
     }
 }
 
@@ -198,12 +221,12 @@ mod tests {
         let address = |last: usize| IpAddr::from([192, 0, 2, last as u8]);
         for last in (0..CONNECTIONS_MAX).chain([200, 200, 201]) {
             limiter.add(
-                address(last),
+                ClientAddress::new(address(last)),
                 tokio::spawn(std::future::pending::<()>()).abort_handle(),
                 EvictionExemption::default(),
             );
         }
-        let task: Vec<IpAddr> = limiter.0.iter().map(|(client, ..)| *client).collect();
+        let task: Vec<IpAddr> = limiter.0.iter().map(|(address, ..)| address.client()).collect();
         let expected: Vec<IpAddr> = (2..CONNECTIONS_MAX).chain([200, 201]).map(address).collect();
         assert_eq!(task, expected);
     }

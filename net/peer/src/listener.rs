@@ -31,7 +31,7 @@ use crate::{
     heartbeats::{HeartbeatCodec, HostHeartbeat},
     identity::{self, PREAMBLE_MAC_BYTES},
     join::{self, JoinBundle},
-    limiter::{ConnectionLimiter, EvictionExemption},
+    limiter::{ClientAddress, ConnectionLimiter, EvictionExemption},
     trust::{Distrust, PeerProcess},
 };
 
@@ -59,7 +59,8 @@ pub(crate) async fn accept_connections(listener: TcpListener, endpoint: Rc<Endpo
                 spawn_local(serve_control_connection(peer, stream, endpoint));
             }
         });
-        unauthenticated.add(client.ip(), handshake.abort_handle(), EvictionExemption::default());
+        let address = ClientAddress::new(client.ip());
+        unauthenticated.add(address, handshake.abort_handle(), EvictionExemption::default());
     }
 }
 

@@ -27,7 +27,7 @@ use crate::{
     protocol::{ExportedMetadata, Frame, Message, StoreInfo, unexpected_frame},
     repository::{Contents, FORMAT, StoredObject, StoredRow, describe, print_time},
     tiers::{ReferencedSegments, make_local},
-    transfer::Transfer,
+    transfer::{Transfer, show_on_stderr},
 };
 
 /// A chunk of objects ends after one key in this many. The keys decide where, so an insertion
@@ -170,9 +170,9 @@ fn previous_backup(
         }
         let contents = repository.contents(&manifest, keys);
         if let Err(BackupError::Forged(_) | BackupError::MissingKey(_)) = &contents {
-            eprintln!(
+            show_on_stderr(&format!(
                 "warning: backup {id} cannot be authenticated with the store's keys; copying everything"
-            );
+            ));
         }
         return Ok((manifest.started_ms, BackupError::unless_unusable(contents)?.unwrap_or_default()));
     }

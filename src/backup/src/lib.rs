@@ -9,6 +9,8 @@
 //! byte of a backup is restored before it has been authenticated. Except for [`protocol`], this
 //! crate blocks and never runs in a server.
 #![expect(clippy::disallowed_methods, reason = "a command-line client has its own threads, clocks and files")]
+// The printing macros of the standard library panic on a closed pipe.
+#![deny(clippy::print_stdout, clippy::print_stderr)]
 
 mod checkpoint;
 mod create;

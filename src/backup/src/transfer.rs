@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    io::IsTerminal,
+    io::{IsTerminal, Write},
     sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed},
     thread,
     time::{Duration, Instant},
@@ -15,6 +15,11 @@ use crate::{BackupError, Manifest, Totals, protocol::StoreInfo};
 
 /// The time between two lines of progress when standard error is not a terminal.
 const LINE_INTERVAL_S: u64 = 10;
+
+/// Prints a line to standard error, unless that is closed.
+pub(crate) fn show_on_stderr(line: &str) {
+    let _ = writeln!(std::io::stderr(), "{line}");
+}
 
 /// The pace and the output of a transfer.
 #[derive(Clone, Copy, Debug)]
@@ -121,7 +126,7 @@ impl Transfer {
     /// Reports something that is left out.
     pub fn problem(&self, text: &str) {
         self.problems.fetch_add(1, Relaxed);
-        self.bar.suspend(|| eprintln!("warning: {text}"));
+        self.bar.suspend(|| show_on_stderr(&format!("warning: {text}")));
     }
 
     pub fn totals(&self) -> Totals {
@@ -156,7 +161,7 @@ impl Transfer {
             && !std::io::stderr().is_terminal()
         {
             let (done, all) = (self.bar.position(), self.bar.length().unwrap_or(0));
-            eprintln!("{}: {done}/{all} {}, {}", self.bar.prefix(), self.unit, text());
+            show_on_stderr(&format!("{}: {done}/{all} {}, {}", self.bar.prefix(), self.unit, text()));
         }
     }
 }

@@ -2,20 +2,26 @@
 //! does the same at every start.
 //!
 //! Each step reads before it writes where a repeated write would have an effect, so applying the
-//! same declarations again changes nothing.
+//! same declarations again changes nothing. Each setting is a step of its own, so that a wrong one
+//! does not hold back another that takes access away.
 
 use std::time::Duration;
 
 use serde_json::{Value, json};
 use stria_api::{
-    remotes::{OnFull, RemoteSettings},
-    routes::{Call, services::PutRemote},
+    remotes::{OnFull, RemoteList, RemoteSettings},
+    routes::{
+        Call,
+        admin::{ConfirmDeclarations, GetHealth},
+        services::{ListKeys, ListRemotes, PutRemote},
+    },
+    tiers::KeyList,
 };
 use stria_base::{Credentials, Secret};
 use stria_bucket::cors::Cors;
 use stria_client::{Request, RequestError, S3Client, listing::Bucket};
 use stria_config::{Config, public_policy, setup::*};
-use stria_iam::Dialect;
+use stria_iam::{Dialect, kms_key_name};
 use stria_migrate::public_access_block;
 use stria_s3::config::tree::Element;
 
@@ -52,15 +58,32 @@ pub(super) fn run(target: &Target, format: Format) -> Outcome {
     if setup.is_empty() {
         return Err("nothing is declared\nhint: set --config to a file with tables such as [[bucket]]".into());
     }
-    let failures = apply(&setup, &Client::of_target(target)?);
+    let client = Client::of_target(target)?;
+    let mut failures = apply(&setup, &client);
+    failures.extend(check_names(&setup, &client));
     if !format.json {
         failures.iter().for_each(|failure| eprintln!("error: {}: {}", failure.subject, failure.error));
     }
-    let text = if failures.is_empty() { "The server matches the declarations." } else { "" };
+    if failures.is_empty() {
+        confirm(target);
+    }
+    let verdict = if failures.is_empty() { "matches" } else { "does not match" };
+    let text = format!("The server at {} {verdict} the declarations.", client.server.endpoint);
     Ok(Report::new(text, json!({ "failures": failures })).with_problem(!failures.is_empty()))
 }
 
-/// The [`Applier`] of a server.
+/// Tells the server to stop reporting the failures of its start. The declarations are applied even
+/// if its admin port cannot be reached from here, or refuses the caller.
+fn confirm(target: &Target) {
+    let Ok(admin) = target.admin() else { return };
+    let details = admin.call::<GetHealth>(&[]).ok().and_then(|health| health.details);
+    if details.is_some_and(|details| details.declarations_failed > 0) {
+        drop(admin.request(ConfirmDeclarations::METHOD, &ConfirmDeclarations::path(&[])));
+    }
+}
+
+/// The [`Applier`] of a server. It does not [`check_names`], because the server's jobs show a
+/// missing remote or key for just as long as it is missing.
 pub(super) fn at_start(config: &Config, url: &str, credentials: Credentials) -> Vec<SetupFailure> {
     let signing = Signing { credentials, session_token: None, source: "the server's options" };
     let mut client = Client::of(signing, S3Endpoint { url: url.to_owned(), is_local: true }, 1);
@@ -68,31 +91,82 @@ pub(super) fn at_start(config: &Config, url: &str, credentials: Credentials) -> 
     apply(&config.setup, &client)
 }
 
+fn failure(kind: &str, name: &str, error: &IamError) -> SetupFailure {
+    let is_transient =
+        matches!(error, IamError::Unreachable { .. }) || TRANSIENT.iter().any(|code| error.is(code));
+    SetupFailure { subject: format!("{kind} {name}"), error: error.to_string(), is_transient }
+}
+
 /// Applies every declaration after those that it may name.
 fn apply(setup: &Setup, client: &Client) -> Vec<SetupFailure> {
     let mut failures = Vec::new();
     let mut step = |kind: &str, name: &str, outcome: Result| {
-        let Err(error) = outcome else { return };
-        let is_transient =
-            matches!(error, IamError::Unreachable { .. }) || TRANSIENT.iter().any(|code| error.is(code));
-        failures.push(SetupFailure {
-            subject: format!("{kind} {name}"),
-            error: error.to_string(),
-            is_transient,
-        });
+        failures.extend(outcome.err().map(|error| failure(kind, name, &error)));
     };
     for DeclaredPolicy { name, document, .. } in &setup.policy {
         step("policy", name, policy::set(client, name, document.as_deref().unwrap_or_default()).map(drop));
     }
-    setup.user.iter().for_each(|user| step("user", &user.name, apply_user(client, user)));
+    for user in &setup.user {
+        for outcome in apply_user(client, user).unwrap_or_else(|error| vec![Err(error)]) {
+            step("user", &user.name, outcome);
+        }
+    }
     setup.key.iter().for_each(|key| step("key", &key.name, apply_key(client, key)));
     setup.remote.iter().for_each(|remote| step("remote", &remote.name, apply_remote(client, remote)));
     let mut account = None;
     for bucket in &setup.bucket {
-        let owner = own_account(client, &mut account);
-        step("bucket", &bucket.name, owner.and_then(|owner| apply_bucket(client, owner, bucket)));
+        let outcomes =
+            own_account(client, &mut account).and_then(|owner| apply_bucket(client, owner, bucket));
+        for outcome in outcomes.unwrap_or_else(|error| vec![Err(error)]) {
+            step("bucket", &bucket.name, outcome);
+        }
     }
     failures
+}
+
+/// Checks that the remotes and keys that buckets name exist.
+///
+/// Their settings are stored regardless. They work as soon as the name is added, and until then no
+/// object is written without its declared key.
+fn check_names(setup: &Setup, client: &Client) -> Vec<SetupFailure> {
+    let mut failures = Vec::new();
+    let mut remotes = None;
+    let mut keys = None;
+    for bucket in &setup.bucket {
+        let rules = bucket.notification.iter().flatten();
+        let of_rules = rules.map(|rule| check_remote(client, &mut remotes, &rule.remote));
+        let of_key = bucket.kms_key.as_ref().map(|key| check_key(client, &mut keys, key));
+        // Only the operator may list keys, and a policy may hide the remotes.
+        let errors = of_rules.chain(of_key).filter_map(Result::err).filter(|error| !error.is("AccessDenied"));
+        failures.extend(errors.map(|error| failure("bucket", &bucket.name, &error)));
+    }
+    failures
+}
+
+/// Returns the response of the route `C`, and asks the server unless it is `known`.
+fn listing<'a, C: Call>(client: &Client, known: &'a mut Option<C::Response>) -> Result<&'a C::Response> {
+    match known {
+        Some(list) => Ok(list),
+        None => Ok(known.insert(client.json(Request::encoded(C::METHOD, &C::path(&[])))?)),
+    }
+}
+
+fn check_remote(client: &Client, known: &mut Option<RemoteList>, name: &str) -> Result {
+    if listing::<ListRemotes>(client, known)?.remotes.iter().any(|remote| remote.name == name) {
+        return Ok(());
+    }
+    Err(format!("there is no remote {name}, so its events are dropped\nhint: declare it as a [[remote]]")
+        .into())
+}
+
+fn check_key(client: &Client, known: &mut Option<KeyList>, name: &str) -> Result {
+    let list = listing::<ListKeys>(client, known)?;
+    let external = list.keys.iter().filter(|status| status.key.is_some()).map(|status| &status.name);
+    if external.chain(&list.built_in).any(|key| kms_key_name(key) == kms_key_name(name)) {
+        return Ok(());
+    }
+    Err(format!("there is no key {name}, so writes fail\nhint: add it with `stria kms add` or --kms-key")
+        .into())
 }
 
 /// Returns the id of the caller's account, and asks the server unless it is `known`.
@@ -157,31 +231,41 @@ fn key_state(client: &Client, user: &str, key: &str, secret: &Secret) -> Result<
     }
 }
 
-fn apply_user(client: &Client, declared: &DeclaredUser) -> Result {
-    let (name, user) = (&*declared.name, IamEntity::user(&declared.name));
+/// Creates the user if it is missing. Returns the outcome of each of its settings.
+fn apply_user(client: &Client, declared: &DeclaredUser) -> Result<Vec<Result>> {
+    let user = IamEntity::user(&declared.name);
     let known = unless("NoSuchEntity", user.call(client, "Get{}", &[]))?;
     if known.is_none() {
         user.call(client, "Create{}", &[])?;
     }
-    match declared.can.as_deref() {
-        None => {}
-        Some("") => {
-            drop(unless("NoSuchEntity", user.call(client, "Delete{}Policy", &[("PolicyName", CAN)]))?)
+    let status = known.map_or("enabled", |known| crate::iam::user::state(&known["User"]));
+    let can = declared.can.as_deref().map(|permissions| match permissions {
+        "" => unless("NoSuchEntity", user.call(client, "Delete{}Policy", &[("PolicyName", CAN)])).map(drop),
+        _ => user.allow(client, permissions, true).map(drop),
+    });
+    let policies = declared.policies.as_ref().map(|names| apply_policies(client, &declared.name, names));
+    let secret = declared.secret.as_ref().map(|secret| apply_secret(client, &declared.name, secret, status));
+    Ok([can, policies, secret].into_iter().flatten().collect())
+}
+
+/// Replaces the managed policies of a user. A list with an unknown name changes nothing, because
+/// the missing policy may have the denials that restrict the others.
+fn apply_policies(client: &Client, user: &str, names: &[String]) -> Result {
+    let user = IamEntity::user(user);
+    let wanted = names.iter().map(|name| policy::arn(client, name)).collect::<Result<Vec<_>>>()?;
+    let (_, attached) = user.policies(client)?;
+    for (action, arns, others) in
+        [("Attach{}Policy", &wanted, &attached), ("Detach{}Policy", &attached, &wanted)]
+    {
+        for arn in arns.iter().filter(|arn| !others.contains(arn)) {
+            user.call(client, action, &[("PolicyArn", arn)])?;
         }
-        Some(permissions) => drop(user.allow(client, permissions, true)?),
     }
-    if let Some(names) = &declared.policies {
-        let wanted = names.iter().map(|name| policy::arn(client, name)).collect::<Result<Vec<_>>>()?;
-        let (_, attached) = user.policies(client)?;
-        for (action, arns, others) in
-            [("Attach{}Policy", &wanted, &attached), ("Detach{}Policy", &attached, &wanted)]
-        {
-            for arn in arns.iter().filter(|arn| !others.contains(arn)) {
-                user.call(client, action, &[("PolicyArn", arn)])?;
-            }
-        }
-    }
-    let Some(secret) = &declared.secret else { return Ok(()) };
+    Ok(())
+}
+
+/// Sets the secret of the key that has the user's name. `status` is the user's, which is kept.
+fn apply_secret(client: &Client, name: &str, secret: &Secret, status: &str) -> Result {
     match key_state(client, name, name, secret)? {
         KeyState::Settled => Ok(()),
         // The call below would enable the key.
@@ -190,7 +274,6 @@ fn apply_user(client: &Client, declared: &DeclaredUser) -> Result {
                 .into())
         }
         KeyState::Missing | KeyState::Unconfirmed => {
-            let status = known.map_or("enabled", |known| crate::iam::user::state(&known["User"]));
             call_admin(client, ("PUT", "add-user"), name, &json!({ "secretKey": secret.0, "status": status }))
         }
     }
@@ -285,10 +368,11 @@ fn notifications(rules: &[DeclaredNotification]) -> String {
 
 /// Returns the declared settings by subresource, in order. `None` removes one.
 fn settings(bucket: &DeclaredBucket) -> Vec<(&'static str, Option<String>)> {
-    let versioning = bucket.versioning.or(bucket.object_lock.then_some(true)).map(|is_enabled| {
-        let status = element("Status", if is_enabled { "Enabled" } else { "Suspended" });
-        Some(element("VersioningConfiguration", status))
-    });
+    let versioning =
+        bucket.versioning.or(bucket.object_lock.filter(|is_locked| *is_locked)).map(|is_enabled| {
+            let status = element("Status", if is_enabled { "Enabled" } else { "Suspended" });
+            Some(element("VersioningConfiguration", status))
+        });
     let encryption = bucket.encryption.or(bucket.kms_key.as_ref().map(|_| true)).map(|is_enabled| {
         let method = match &bucket.kms_key {
             Some(key) => element("SSEAlgorithm", "aws:kms") + &element("KMSMasterKeyID", escape(key)),
@@ -316,7 +400,8 @@ fn settings(bucket: &DeclaredBucket) -> Vec<(&'static str, Option<String>)> {
     all.into_iter().filter_map(|(resource, document)| Some((resource, document?))).collect()
 }
 
-fn apply_bucket(client: &Client, owner: &str, bucket: &DeclaredBucket) -> Result {
+/// Creates the bucket if it is missing. Returns the outcome of each of its settings.
+fn apply_bucket(client: &Client, owner: &str, bucket: &DeclaredBucket) -> Result<Vec<Result>> {
     let path = &format!("/{}", bucket.name);
     let owned = Bucket { store: &client.server, name: &bucket.name, is_versioned: false, owner: Some(owner) };
     let request = |method, resource| owned.request(method, resource);
@@ -324,9 +409,10 @@ fn apply_bucket(client: &Client, owner: &str, bucket: &DeclaredBucket) -> Result
     if client.server.fetch(&owned.request_for("HEAD", path)).is_err() {
         unless("BucketAlreadyOwnedByYou", send(client, Request::new("PUT", path)))?;
     }
+    let mut outcomes = Vec::new();
     for (resource, document) in settings(bucket) {
         let Some(document) = document else {
-            send(client, request("DELETE", resource))?;
+            outcomes.push(send(client, request("DELETE", resource)));
             continue;
         };
         let content = |xml: &[u8]| Element::read(xml).ok().map(|root| root.children);
@@ -339,25 +425,28 @@ fn apply_bucket(client: &Client, owner: &str, bucket: &DeclaredBucket) -> Result
                     && found.headers.get(Dialect::HEADER).is_none_or(|it| it == "aws")
             }
         });
-        // A remote that is down must not keep its events from being queued.
+        // A rule may name a remote that is added later.
         let put = request("PUT", resource).header("x-amz-skip-destination-validation", "true");
         let put = put.header(Dialect::HEADER, "aws").body(document);
-        match if is_settled { Ok(()) } else { send(client, put.clone()) } {
+        outcomes.push(match if is_settled { Ok(()) } else { send(client, put.clone()) } {
             Err(error) if error.to_string().contains("BlockPublicPolicy") => {
-                send(client, request("PUT", "publicAccessBlock").body(public_access_block(false)))?;
-                send(client, put)?;
+                let unblock = request("PUT", "publicAccessBlock").body(public_access_block(false));
+                send(client, unblock).and_then(|()| send(client, put))
             }
-            outcome => outcome?,
-        }
+            outcome => outcome,
+        });
     }
-    if bucket.object_lock && current("object-lock").is_none() {
+    if bucket.object_lock == Some(false) && current("object-lock").is_some() {
+        outcomes.push(Err("Object Lock is enabled, and cannot be disabled".to_owned().into()));
+    }
+    if bucket.object_lock == Some(true) && current("object-lock").is_none() {
         let enabled = element("ObjectLockConfiguration", element("ObjectLockEnabled", "Enabled"));
-        send(client, request("PUT", "object-lock").body(enabled))?;
+        outcomes.push(send(client, request("PUT", "object-lock").body(enabled)));
     }
-    let Some(bytes) = bucket.quota else { return Ok(()) };
-    let quota = json!({ "size": if bytes == u64::MAX { 0 } else { bytes } }).to_string();
-    send(
-        client,
-        Request::new("PUT", "/minio/admin/v3/set-bucket-quota").query("bucket", &bucket.name).body(quota),
-    )
+    if let Some(bytes) = bucket.quota {
+        let quota = json!({ "size": if bytes == u64::MAX { 0 } else { bytes } }).to_string();
+        let put = Request::new("PUT", "/minio/admin/v3/set-bucket-quota").query("bucket", &bucket.name);
+        outcomes.push(send(client, put.body(quota)));
+    }
+    Ok(outcomes)
 }

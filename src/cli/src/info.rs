@@ -223,9 +223,8 @@ fn describe_running_server(
 ) -> Value {
     let served = holder.0.map_or_else(|| "by another process".to_owned(), |pid| format!("by process {pid}"));
     line("served", served);
-    let credentials = config.credentials().ok().map(|signing| signing.credentials);
     let admin = config.admin_of(holder.0, holder.1).map(|address| config.client_of(address));
-    describe_admin_port(config, admin.map(|admin| AdminClient { credentials, ..admin }), line)
+    describe_admin_port(config, admin.and_then(|admin| config.with_credentials(admin)), line)
 }
 
 fn describe_server(config: &Target, line: &mut impl FnMut(&str, String)) -> Value {

@@ -4,6 +4,15 @@
 //! Server options are defined in the option table of `stria-config`, never here.
 
 #![expect(clippy::disallowed_methods, reason = "commands may block, spawn threads and read files")]
+// The printing macros of the standard library panic on a closed pipe.
+#![deny(clippy::print_stdout, clippy::print_stderr)]
+
+/// Shadows the standard macro in all modules, and ignores a closed standard error.
+macro_rules! eprintln {
+    ($($argument:tt)+) => {
+        $crate::output::show_on_stderr(format_args!($($argument)+))
+    };
+}
 
 mod admin;
 mod apply;

@@ -10,6 +10,7 @@ use stria_config::parse_size;
 use stria_migrate::{Options, Verification};
 
 use crate::{
+    flags::Confirmation,
     other_store::{MIGRATE_VARIABLES, RemoteStore},
     output::{Format, Outcome, Report},
     target::Target,
@@ -41,9 +42,14 @@ pub struct MigrateArgs {
     /// Do not copy users, keys, groups and policies
     #[arg(long, conflicts_with = "users")]
     no_users: bool,
+    /// Accept a user, key, membership or attachment that only the destination has, such as user/app
+    #[arg(long, value_name = "ITEM", conflicts_with = "no_users")]
+    keep: Vec<String>,
     /// Delete or replace objects and versions at the destination that the source does not have
     #[arg(long)]
     delete: bool,
+    #[command(flatten)]
+    confirmation: Confirmation,
     /// Compare listings, also metadata, or also every byte
     #[arg(long, value_name = "LEVEL", default_value = "metadata")]
     verify: Level,
@@ -74,6 +80,7 @@ pub fn run(args: MigrateArgs, target: &Target, format: Format) -> Outcome {
     let options = Options {
         // The users of a third party's store would get access to all buckets here.
         copies_users: args.users || !args.no_users && args.buckets.is_empty(),
+        kept: args.keep,
         buckets: args.buckets.into_iter().collect(),
         deletes: args.delete,
         is_read_only: args.verify_only,
@@ -89,6 +96,12 @@ pub fn run(args: MigrateArgs, target: &Target, format: Format) -> Outcome {
     let connections = 2 * concurrency + 2;
     let source = args.source.client(&args.from, &MIGRATE_VARIABLES, connections)?;
     let destination = target.s3(connections)?;
+    if options.deletes {
+        args.confirmation.ask(&format!(
+            "Objects and versions at {} that {} does not have will be deleted permanently",
+            destination.endpoint, source.endpoint
+        ))?;
+    }
     let activity = if options.is_read_only { "comparing" } else { "migrating" };
     eprintln!("{activity} {} to {}", source.endpoint, destination.endpoint);
     let report = stria_migrate::migrate(&source, &destination, &options, &mut |bucket| {

@@ -80,3 +80,8 @@ impl Format {
 pub fn show(text: &str) {
     let _ = writeln!(std::io::stdout(), "{}", text.trim_end());
 }
+
+/// Prints a line to standard error, unless that is closed.
+pub fn show_on_stderr(line: std::fmt::Arguments<'_>) {
+    let _ = writeln!(std::io::stderr(), "{line}");
+}

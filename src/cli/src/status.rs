@@ -7,7 +7,7 @@ use stria_api::{
     cluster::ClusterStatus,
     drives::{DriveState, DriveStatus},
     routes::admin::{GetClusterStatus, GetHealth, GetUsage, ListDrives, ListJobs},
-    server::{Health, HealthDetails, JobSummary},
+    server::{DIRECTORY_JOB, Health, HealthDetails, JobSummary, REMOTE_JOB, REWRAP_JOB},
 };
 use stria_base::units::print_size;
 
@@ -68,13 +68,7 @@ pub(super) fn run(target: &Target) -> Outcome {
     problems.extend(drives.iter().filter_map(drive_problem));
     problems.extend(cluster.iter().flat_map(|cluster| node_problems(cluster, &drives)));
     problems.extend(cluster.iter().flat_map(cluster::problems));
-    problems.extend(jobs.iter().filter(|job| job.state == "failing").map(|job| {
-        let error = job.last_error.as_deref().unwrap_or_default();
-        Problem::new(
-            format!("{} is failing: {error}", describe(job)),
-            "`stria jobs` shows all background work",
-        )
-    }));
+    problems.extend(jobs.iter().filter_map(job_problem));
     if problems.is_empty() && health.status != "ok" {
         problems.push(Problem::new(format!("the server is {}", health.status), "its log shows the reason"));
     }
@@ -101,6 +95,21 @@ fn describe(job: &JobSummary) -> String {
     job.subject.as_ref().map_or_else(|| job.name.clone(), |subject| format!("{} of {subject}", job.name))
 }
 
+fn job_remedy(job: &JobSummary) -> String {
+    // The subject of a queue is `BUCKET to REMOTE`.
+    let queue = job.subject.as_deref().and_then(|subject| subject.split_once(" to "));
+    let Some((bucket, remote)) = queue.filter(|_| matches!(job.name.as_str(), "event" | "replication"))
+    else {
+        return "`stria jobs` shows all background work".to_owned();
+    };
+    let failed = format!("`stria queue failed {bucket} --remote {remote}` lists the refused entries");
+    match job.name.as_str() {
+        "event" => format!("`stria remote test {remote}` checks the remote, and {failed}"),
+        // The destination of replicas may also be a site or a local bucket.
+        _ => format!("`stria queue list {bucket}` shows the backlog, and {failed}"),
+    }
+}
+
 fn render(status: &StoreStatus, cluster: Option<&ClusterStatus>) -> String {
     let StoreStatus { health, version, drives_up, drives, .. } = status;
     let mut text = format!("health: {health} (Stria {version})\ndrives: {drives_up} of {drives} up\n");
@@ -121,14 +130,40 @@ fn render(status: &StoreStatus, cluster: Option<&ClusterStatus>) -> String {
     }
 }
 
+fn job_problem(job: &JobSummary) -> Option<Problem> {
+    if job.name == REWRAP_JOB {
+        let problem = "a rewrap or the removal of a key is unfinished, so writes with that key may fail";
+        return Some(Problem::new(problem, "unless its command is still running, run `stria kms rewrap`"));
+    }
+    let error = job.last_error.as_deref().unwrap_or_default();
+    if let Some(remote) = job.subject.as_ref().filter(|_| job.name == REMOTE_JOB) {
+        let remedy = format!("repair it or its credentials, and run `stria remote test {remote}`");
+        return Some(Problem::new(
+            format!("the last request to remote {remote} has failed: {error}"),
+            remedy,
+        ));
+    }
+    if job.name == DIRECTORY_JOB {
+        let problem = format!("the users of the LDAP directory cannot be checked: {error}");
+        return Some(Problem::new(problem, "check the directory and the options --ldap-*"));
+    }
+    let remedy = job_remedy(job);
+    (job.state == "failing").then(|| Problem::new(format!("{} is failing: {error}", describe(job)), remedy))
+}
+
 fn drive_problem(drive: &DriveStatus) -> Option<Problem> {
-    let path = drive.path.as_ref().map_or_else(|| "DIR".to_owned(), |path| path.display().to_string());
+    let node = drive.node.unwrap_or_default();
+    // Only a missing drive can lack a path, and it always has a node.
+    let path =
+        drive.path.as_ref().map_or_else(|| format!("of node {node}"), |path| path.display().to_string());
     let remedy = match drive.state {
         DriveState::Failed => {
             format!("repair it, or mount an empty one and run `stria drive replace {path}`")
         }
         DriveState::Empty => format!("mount it, or run `stria drive replace {path}` to rebuild it"),
-        DriveState::Missing => "name it with --drive again, or run `stria drive remove --node ID`".to_owned(),
+        DriveState::Missing => {
+            format!("name it with --drive again, or run `stria drive remove --node {node}`")
+        }
         DriveState::Unavailable => "`stria drive list` shows its state".to_owned(),
         DriveState::Starting | DriveState::Up | DriveState::Leaving | DriveState::Removed => return None,
     };

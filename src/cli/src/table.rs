@@ -36,12 +36,12 @@ impl Table {
         self.rows.is_empty()
     }
 
-    /// Returns a JSON array with one object per row.
+    /// Returns a JSON array with one object per row. Spaces in the names of columns become `_`.
     #[must_use]
     pub fn to_json(&self) -> Value {
         let object = |row: &Vec<Value>| {
             let fields =
-                self.columns.iter().zip(row).map(|(name, value)| ((*name).to_owned(), value.clone()));
+                self.columns.iter().zip(row).map(|(name, value)| (name.replace(' ', "_"), value.clone()));
             Value::Object(fields.collect())
         };
         Value::Array(self.rows.iter().map(object).collect())
@@ -117,5 +117,12 @@ mod tests {
         table.push(vec![json!("long name"), json!(7)]);
         assert_eq!(table.to_text(), "sizes\n  name       bytes\n  a          2 KiB\n  long name    7 B\n");
         assert_eq!(table.to_json(), json!([{"name": "a", "bytes": 2048}, {"name": "long name", "bytes": 7}]));
+    }
+
+    #[test]
+    fn json_fields_have_no_spaces() {
+        let mut table = Table::new("buckets", &["quota bytes"]);
+        table.push(vec![json!(1)]);
+        assert_eq!(table.to_json(), json!([{"quota_bytes": 1}]));
     }
 }

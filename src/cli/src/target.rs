@@ -3,19 +3,23 @@
 //! The server is the first of:
 //!
 //! 1. that of `--endpoint`;
-//! 2. that of `--data`, `--drive`, `--config` or `--admin-listen`;
+//! 2. that of `--data`, `--drive` or `--admin-listen`, or of `--config` if the file locates one;
 //! 3. that of `AWS_ENDPOINT_URL`;
-//! 4. that of the server's own variables, or of their defaults.
+//! 4. that of the server's own variables;
+//! 5. with `--config`, the only one on this machine;
+//! 6. that of the default options.
 //!
 //! Each port of a server tells where the other one is. The credentials are those of `--access-key`,
 //! or the root credentials of a store that a flag selects, or the `AWS_` variables, or else the
-//! root credentials of the store that was found.
+//! root credentials of the store that was found. The admin port trusts local clients, so they sign
+//! every request only with credentials that are meant for this server.
 
 use std::{
     cell::OnceCell,
     net::{Ipv4Addr, SocketAddr, ToSocketAddrs},
     ops::Deref,
     os::unix::fs::MetadataExt,
+    path::Path,
     time::Duration,
 };
 
@@ -23,7 +27,10 @@ use clap::ArgMatches;
 use stria_api::{
     client::AdminClient,
     drives::{DriveState, DriveStatus},
-    routes::admin::{GetHealth, ListDrives},
+    routes::{
+        Call,
+        admin::{GetHealth, ListDrives, WaitForWrite},
+    },
 };
 use stria_base::{Credentials, Secret};
 use stria_client::{
@@ -35,6 +42,14 @@ use stria_datadir::{DataDir, DataDirError, read_credentials};
 
 const ENDPOINT_VARIABLE: &str = "AWS_ENDPOINT_URL";
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
+/// The options that locate a server, and their variables.
+const LOCATORS: [(&str, &str); 4] = [
+    ("data", "STRIA_DATA"),
+    ("drive", "STRIA_DRIVE"),
+    ("listen", "STRIA_LISTEN"),
+    ("admin-listen", "STRIA_ADMIN_LISTEN"),
+];
+const ROOT_OPTIONS_HINT: &str = "if the server gets its root credentials from options such as MINIO_ROOT_USER, set those here too, or use their values as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
 
 /// Credentials, and where they came from.
 pub(super) struct Signing {
@@ -74,6 +89,11 @@ pub(super) struct Target {
     /// Whether a flag names the files of a store, or its root credentials.
     is_store_named: bool,
     has_admin_flag: bool,
+    /// Whether `--config` is given, and no option locates a server.
+    has_unlocated_config: bool,
+    /// Whether flags give credentials, or the `AWS_` variables do for a server with a URL. Without
+    /// one, the variables may be meant for other tools.
+    has_explicit_credentials: bool,
     admin: OnceCell<Result<AdminClient, String>>,
 }
 
@@ -90,22 +110,38 @@ pub(super) fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
+/// Returns whether the configuration file locates a server, or relies on the default data
+/// directory. It does neither if its server gets drives and addresses from the command line.
+fn locates_server(config: &Config) -> bool {
+    LOCATORS.iter().any(|(option, name)| config.given.contains(option) && variable(name).is_none())
+        || config.data.join("lock").exists()
+}
+
 impl Target {
     /// Combines the options with the other [flags](crate::flags::TargetFlags) of a command.
     pub fn new(config: Config, flags: &ArgMatches) -> Self {
         let flag = |name: &str| flags.try_get_one::<String>(name).ok().flatten().cloned();
-        let is_store_named =
-            ["data", "drive", "config", "root-access-key"].iter().any(|it| flag(it).is_some());
+        let has_config = flag("config").is_some();
+        let is_store_named = ["data", "drive", "root-access-key"].iter().any(|it| flag(it).is_some())
+            || has_config && locates_server(&config);
+        let has_unlocated_config =
+            has_config && LOCATORS.iter().all(|(option, _)| !config.given.contains(option));
         let has_admin_flag = flag("admin-listen").is_some();
         let exported = variable(ENDPOINT_VARIABLE).filter(|_| !is_store_named && !has_admin_flag);
         let url =
             flag("endpoint").map(|url| (url, "--endpoint")).or(exported.map(|url| (url, ENDPOINT_VARIABLE)));
+        let has_key_flag =
+            ["access-key", "secret-key", "root-access-key"].iter().any(|it| flag(it).is_some());
+        let has_explicit_credentials =
+            has_key_flag || url.is_some() && variable("AWS_ACCESS_KEY_ID").is_some();
         Self {
             config,
             url: url.map(|(url, source)| (normalize_url(&url), source)),
             key_flags: ["access-key", "secret-key"].map(flag),
             is_store_named,
             has_admin_flag,
+            has_unlocated_config,
+            has_explicit_credentials,
             admin: OnceCell::new(),
         }
     }
@@ -125,8 +161,24 @@ impl Target {
     /// # Errors
     /// If the selected store has no server, or another server has its admin port.
     pub fn admin(&self) -> Result<AdminClient, String> {
-        let credentials = self.credentials().ok().map(|signing| signing.credentials);
-        Ok(AdminClient { credentials, ..self.unsigned_admin()? })
+        self.with_credentials(self.unsigned_admin()?)
+    }
+
+    /// Gives the credentials to a client of an admin port, if there are any.
+    ///
+    /// # Errors
+    /// If explicit credentials are incomplete.
+    pub fn with_credentials(&self, admin: AdminClient) -> Result<AdminClient, String> {
+        match self.credentials() {
+            Ok(signing) => Ok(AdminClient {
+                credentials: Some(signing.credentials),
+                session_token: signing.session_token,
+                always_signs: self.has_explicit_credentials,
+                ..admin
+            }),
+            Err(error) if self.has_explicit_credentials => Err(error),
+            Err(_) => Ok(admin),
+        }
     }
 
     /// Returns a client of the S3 port that keeps up to `connections` open.
@@ -226,7 +278,7 @@ impl Target {
     /// Returns the root credentials from the options, the data directory or a drive.
     ///
     /// # Errors
-    /// If none has any.
+    /// If none has any, or the local server refuses the stored ones.
     pub fn root_credentials(&self) -> Result<Credentials, String> {
         if let Some(given) = self.given_root_credentials() {
             return Ok(given);
@@ -237,12 +289,42 @@ impl Target {
             let mut running = self.served_drives().into_iter().filter(is_running);
             running.find_map(|drive| read_credentials(&drive.path?).ok()?)
         };
-        kept.or_else(on_drives).ok_or_else(|| {
-            format!(
-                "no credentials: {} has no credentials.json\nhint: pass --access-key and --secret-key, set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or set --data to the server's data directory",
+        match kept.or_else(on_drives) {
+            Some(kept) if self.is_refused_as_root(&kept) => Err(format!(
+                "no credentials: the server does not use the root credentials in credentials.json\nhint: {ROOT_OPTIONS_HINT}"
+            )),
+            Some(kept) => Ok(kept),
+            None => Err(self.explain_missing_credentials()),
+        }
+    }
+
+    fn explain_missing_credentials(&self) -> String {
+        let has_store = |path: &&Path| path.join("store.json").exists();
+        let served = self.served_drives().into_iter().find(|drive| drive.pid.is_some());
+        let served = served.and_then(|drive| drive.path);
+        match Some(self.data.as_path()).filter(has_store).or(served.as_deref()) {
+            Some(path) => {
+                format!(
+                    "no credentials: {} has no credentials.json\nhint: {ROOT_OPTIONS_HINT}",
+                    path.display()
+                )
+            }
+            None => format!(
+                "no credentials: {} holds no store\nhint: pass --access-key and --secret-key, set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or set --data to the server's data directory",
                 self.data.display()
-            )
-        })
+            ),
+        }
+    }
+
+    /// Returns whether a local server runs with other root credentials than `kept`, as it does if
+    /// options override the file of an earlier start.
+    fn is_refused_as_root(&self, kept: &Credentials) -> bool {
+        let Some(admin) = self.unsigned_admin().ok().filter(AdminClient::is_local) else { return false };
+        // This route accepts no other signature than root's, and does nothing without a receipt.
+        let response = admin.request_signed(WaitForWrite::METHOD, &WaitForWrite::path(&[]), kept);
+        // A machine with a wrong clock makes no valid signature at all.
+        matches!(response, Ok((403, _)))
+            && admin.call::<GetHealth>(&[]).is_ok_and(|health| health.status != "wrong clock")
     }
 
     /// Returns the drives of the server; none if it is not local or has no `--drive`.
@@ -284,6 +366,8 @@ impl Target {
             address,
             tls_name,
             credentials: None,
+            session_token: None,
+            always_signs: false,
             owner: [&self.data].into_iter().chain(drives).find_map(owner_of),
         }
     }
@@ -312,15 +396,22 @@ impl Target {
         clients.into_iter().find(is_same).ok_or_else(|| format!("its port {port} is not reachable from here"))
     }
 
-    /// Returns the admin address of the server that has locked the data directory, so that no
-    /// command reaches the wrong store. Without such a server, returns the option `admin-listen`.
+    /// Returns the admin address of the server that has locked a drive or the data directory, so
+    /// that no command reaches the wrong store. Without one, returns the option `admin-listen`.
     fn local_admin_port(&self) -> Result<SocketAddr, String> {
         // A node that waits for its cluster has no store yet.
-        let held = self.data.join("lock").exists().then(|| DataDir::hold(&self.data));
+        let hold = |path: &Path| path.join("lock").exists().then(|| DataDir::hold(path));
+        for drive in self.drives.iter().flat_map(|it| &it.drives) {
+            if let Some(Err(DataDirError::Held { pid, admin: Some(admin), .. })) = hold(&drive.directory) {
+                return self.admin_of(pid, Some(admin));
+            }
+        }
+        let held = hold(&self.data);
         // The container image sets STRIA_DATA, which `stria server DIR` leaves unused.
-        let is_unused =
-            !self.is_store_named && !self.has_admin_flag && self.given.contains("data") && self.data.is_dir();
-        let only = (held.is_none() && is_unused).then(stria_api::only_local_port).flatten();
+        let is_unused = self.given.contains("data") && self.data.is_dir();
+        let may_search =
+            !self.is_store_named && !self.has_admin_flag && (is_unused || self.has_unlocated_config);
+        let only = (held.is_none() && may_search).then(stria_api::only_local_port).flatten();
         // Any user of the machine can create such a socket.
         if let Some(address) = only.filter(|address| self.client_of(*address).is_local()) {
             return Ok(address);

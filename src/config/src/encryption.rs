@@ -30,7 +30,7 @@ pub(super) const ENCRYPTION_OPTIONS: &[OptionRow] = &[
         "NAME:KEY",
         Kind::Secret,
         "",
-        "Root key of 32 bytes in Base64, which follows those of the key file and is never written to a drive. NAME counts as a --kms-key",
+        "Root key of 32 bytes in Base64, which follows those of the key file and is never written to a drive. NAME counts as a --kms-key. A key of 64 hex digits needs no name",
     ),
     row(
         "kms-key",
@@ -48,13 +48,16 @@ pub(super) const ENCRYPTION_OPTIONS: &[OptionRow] = &[
     ),
 ];
 
-/// Returns the name in `kms-secret-key`, and its key as a line of a key file.
-pub(super) fn secret_key(read: &Reader<'_>) -> Result<Option<(String, Secret)>, ConfigError> {
+/// Returns the name in `kms-secret-key` if it has one, and its key as a line of a key file.
+pub(super) fn secret_key(read: &Reader<'_>) -> Result<Option<(Option<String>, Secret)>, ConfigError> {
     let Some((text, source)) = read.text(SECRET_KEY) else { return Ok(None) };
+    if text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        return Ok(Some((None, Secret(text))));
+    }
     let (name, key) = text.split_once(':').unwrap_or_default();
     let Some(key) = stria_http::base64::decode(key.as_bytes()).filter(|key| key.len() == 32) else {
-        let wanted = "use a name, a colon, and the output of `openssl rand -base64 32`";
+        let wanted = "use 64 hex digits, or a name, a colon, and the output of `openssl rand -base64 32`";
         return Reader::wrong(SECRET_KEY, ("...".to_owned(), source), wanted.to_owned());
     };
-    Ok(Some((name.to_owned(), Secret(const_hex::encode(key)))))
+    Ok(Some((Some(name.to_owned()), Secret(const_hex::encode(key)))))
 }

@@ -17,6 +17,8 @@ pub(super) struct FileContent {
     pub values: Values,
     pub identities: Vec<IdentityConfig>,
     pub setup: Setup,
+    /// Whether the file itself contains a secret, not only the path of one.
+    pub has_secrets: bool,
 }
 
 /// Reads the configuration file.
@@ -40,12 +42,14 @@ pub(super) fn read(path: PathBuf) -> Result<FileContent, ConfigError> {
     let (mut values, mut identities) = (Values::new(), Vec::new());
     let (declared, options): (toml::Table, toml::Table) =
         table.into_iter().partition(|(key, value)| value.is_array() && setup::TABLES.contains(&&**key));
-    let setup = declared.try_into().map_err(|error: toml::de::Error| {
+    let setup: Setup = declared.try_into().map_err(|error: toml::de::Error| {
         ConfigError::Setup(format!("{}: {}", path.display(), error.to_string().trim().replace('\n', " ")))
     })?;
+    let mut has_secrets = setup.has_secrets();
     for (key, value) in flattened(options) {
         if key == "identity" {
             identities = identity::parse(&path, &text, value)?;
+            has_secrets |= !identities.is_empty();
             continue;
         }
         let (name, line) = (option_name(&key), line_of(&text, &key));
@@ -72,9 +76,10 @@ pub(super) fn read(path: PathBuf) -> Result<FileContent, ConfigError> {
         if texts.len() > 1 && !matches!(option.kind, Kind::Paths | Kind::Texts) {
             return Reader::wrong(option.name, (texts.join(", "), source), "use a single value".to_owned());
         }
+        has_secrets |= option.kind == Kind::Secret;
         values.insert(option.name, Raw { values: texts, source });
     }
-    Ok(FileContent { values, identities, setup })
+    Ok(FileContent { values, identities, setup, has_secrets })
 }
 
 /// Advice for a line that is not valid TOML only because its value has no quotes; `None` for any

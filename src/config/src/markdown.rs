@@ -58,7 +58,8 @@ fn minio_variables() -> String {
     let mut text = String::from(
         "\n## MinIO's variables\n\n\
          Flags take precedence over these variables. Except for addresses and volumes, so do `STRIA_` variables and the file.\n\
-         The server logs a warning for each other `MINIO_` variable. Turning an unsupported feature off is accepted.\n\n\
+         The server logs a warning for each other `MINIO_` variable. Turning an unsupported feature off is accepted.\n\
+         A row with `*` covers the variables that no row above it names.\n\n\
          | variable | |\n|---|---|\n",
     );
     for (name, effect) in minio::HONORED {
@@ -73,6 +74,17 @@ fn minio_variables() -> String {
         };
         text.push_str(&format!("| `{name}` | {effect} |\n"));
     }
+    text.push_str(&format!(
+        "| `{}` | `--ldap-url` and `--ldap-starttls` |\n",
+        minio::LDAP_ADDRESS.join("`, `")
+    ));
+    text.push_str(&format!(
+        "| `{}` | declare the [[remote]] `ID`, or `_` without the suffix; every start resets it |\n",
+        minio::WEBHOOK_SETTINGS.map(|setting| format!("{}{setting}_ID", minio::WEBHOOK)).join("`, `")
+    ));
+    for (switch, _) in minio::PROVIDER_SWITCHES {
+        text.push_str(&format!("| `{switch}` | `off` skips the provider's other variables |\n"));
+    }
     for group in minio::UNSUPPORTED {
         let effect = if group.is_protection { "stops the server" } else { "no effect" };
         let more = if group.prefix.ends_with('_') { "*" } else { "" };
@@ -84,6 +96,7 @@ fn minio_variables() -> String {
 fn variables() -> String {
     let mut text = String::from(
         "\n## Other cluster variables\n\n\
+         On every server, `ENABLE_ENCRYPTION` stands for `--encrypt-by-default`. If it is set, `ENCRYPTION_KEY` stands for `--kms-secret-key`.\n\n\
          A cluster node also reads these variables, which are common in deployment templates. A value that would weaken the cluster's guarantees is an error.\n\n\
          | variable | |\n|---|---|\n",
     );

@@ -11,9 +11,10 @@ use stria_base::Secret;
 
 use super::{
     environment::{self, Environment},
-    resolve::{ConfigError, Raw, Reader, Values, flags_command, split},
+    resolve::{ConfigError, Raw, Reader, Values, flags_command, help_line, split},
     setup::DeclaredRemote,
     table::OPTIONS,
+    values::{is_one_of, parse_bool},
     variables::value_of,
 };
 
@@ -88,7 +89,7 @@ const fn refused(
     Unsupported { prefix, harmless, is_protection: true, remedy }
 }
 
-const OFF: &[&str] = &["off", "false", "no"];
+const OFF: &[&str] = &["off"];
 
 /// The groups of variables that have a replacement.
 pub(super) const UNSUPPORTED: &[Unsupported] = &[
@@ -117,6 +118,8 @@ const DIRECTORIES: &str = "DIR";
 const CERTIFICATES: &str = "certs-dir";
 const QUIET: &str = "quiet";
 const JSON: &str = "json";
+/// The address of the S3 port under `server`, unless one is given.
+const LISTEN: &str = "0.0.0.0:9000";
 
 /// Returns the subcommand `server`, which takes MinIO's arguments beside all options.
 #[must_use]
@@ -124,8 +127,10 @@ pub fn server_command() -> Command {
     let switch = |name: &'static str, help| Arg::new(name).long(name).help(help).action(ArgAction::SetTrue);
     let about = "Run the S3 server with MinIO's command line; by default it listens on all addresses";
     let command = Command::new("server").about(about).after_help("Accepts all options of `stria serve`.");
+    let listen = Reader::row("listen");
+    let listen_help = help_line(listen).replace(listen.default, LISTEN);
     flags_command(command, Some(&["listen", "admin-listen"]))
-        .mut_arg("listen", |arg| arg.visible_alias("address"))
+        .mut_arg("listen", |arg| arg.visible_alias("address").help(listen_help))
         .mut_arg("admin-listen", |arg| arg.visible_alias("console-address"))
         .arg(
             Arg::new(DIRECTORIES)
@@ -156,9 +161,10 @@ pub(super) fn read(
     env: &Environment,
 ) -> Result<Vec<String>, ConfigError> {
     let mut notes = Vec::new();
+    let env = &without_disabled_providers(values, env, &mut notes)?;
     let is_server = flags.try_contains_id(MARKER).unwrap_or(false);
     if is_server {
-        fill(values, "listen", "0.0.0.0:9000", "the default of `stria server`");
+        fill(values, "listen", LISTEN, "the default of `stria server`");
     }
     for (name, effect) in HONORED {
         let given = match effect {
@@ -166,11 +172,9 @@ pub(super) fn read(
             _ => env.get(*name).map(|text| (text.clone(), (*name).to_owned())),
         };
         let Some((text, source)) = given.filter(|(text, _)| !text.is_empty()) else { continue };
-        if let Some(winner) = apply(values, effect, &text, &source)? {
-            notes.push(format!("{source} has no effect: {winner} takes precedence"));
-        }
+        notes.extend(apply(values, effect, &text, &source)?);
     }
-    read_ldap_address(values, env);
+    read_ldap_address(values, env)?;
     if is_server {
         read_arguments(values, flags, env)?;
         fill(values, "bucket-defaults", "classic", "the default of `stria server`");
@@ -183,8 +187,46 @@ pub(super) fn read(
     Ok(notes)
 }
 
-/// Applies one variable. Returns the source of a different value that takes precedence.
-fn apply(
+/// Reads a boolean that concerns protection, so that an unknown value must not be guessed at.
+fn read_switch(env: &Environment, name: &'static str) -> Result<Option<bool>, ConfigError> {
+    let refused = || {
+        let wanted = "it is not a boolean\nhint: use on or off".to_owned();
+        ConfigError::Variable { name, value: "...".to_owned(), wanted }
+    };
+    env.get(name).filter(|text| !text.is_empty()).map(|text| parse_bool(text).ok_or_else(refused)).transpose()
+}
+
+/// The variable that turns each kind of login off, and the option that turns it on.
+pub(super) const PROVIDER_SWITCHES: [(&str, &str); 2] =
+    [("MINIO_IDENTITY_OPENID_ENABLE", "oidc-issuer"), ("MINIO_IDENTITY_LDAP_ENABLE", "ldap-url")];
+
+/// Returns `env` without the variables of the providers that are turned off, and warns of those.
+fn without_disabled_providers(
+    values: &Values,
+    env: &Environment,
+    notes: &mut Vec<String>,
+) -> Result<Environment, ConfigError> {
+    let mut rest = env.clone();
+    for (switch, option) in PROVIDER_SWITCHES {
+        rest.remove(switch);
+        if read_switch(env, switch)? != Some(false) {
+            continue;
+        }
+        let prefix = switch.trim_end_matches("ENABLE");
+        let skipped = environment::settings(&rest, prefix);
+        notes.extend(skipped.map(|(name, _)| format!("{name} has no effect: {switch} is off")));
+        notes.extend(values.get(option).map(|winner| overridden(switch, winner)));
+        rest.retain(|name, _| !name.starts_with(prefix));
+    }
+    Ok(rest)
+}
+
+fn overridden(source: &str, winner: &Raw) -> String {
+    format!("{source} has no effect: {} takes precedence", winner.source)
+}
+
+/// Applies one variable. Returns a warning if a different value takes precedence.
+pub(super) fn apply(
     values: &mut Values,
     effect: &Effect,
     text: &str,
@@ -211,7 +253,7 @@ fn apply(
         Effect::Buckets => None,
     };
     if let Some(winner) = winner {
-        return Ok((winner.values != texts).then(|| winner.source.clone()));
+        return Ok((winner.values != texts).then(|| overridden(source, winner)));
     }
     if option == "data" {
         values.remove("drive");
@@ -221,23 +263,22 @@ fn apply(
 }
 
 /// The variables that together give `ldap-url` and `ldap-starttls`.
-const LDAP_ADDRESS: [&str; 3] = [
+pub(super) const LDAP_ADDRESS: [&str; 3] = [
     "MINIO_IDENTITY_LDAP_SERVER_ADDR",
     "MINIO_IDENTITY_LDAP_SERVER_STARTTLS",
     "MINIO_IDENTITY_LDAP_SERVER_INSECURE",
 ];
 
-fn read_ldap_address(values: &mut Values, env: &Environment) {
-    let [address, starttls, insecure] =
-        LDAP_ADDRESS.map(|name| env.get(name).filter(|text| !text.is_empty()));
-    let Some(address) = address else { return };
-    let [starttls, insecure] =
-        [starttls, insecure].map(|it| it.is_some_and(|it| !OFF.contains(&&*it.to_lowercase())));
+fn read_ldap_address(values: &mut Values, env: &Environment) -> Result<(), ConfigError> {
+    let Some(address) = env.get(LDAP_ADDRESS[0]).filter(|text| !text.is_empty()) else { return Ok(()) };
+    let starttls = read_switch(env, LDAP_ADDRESS[1])?.unwrap_or(false);
+    let insecure = read_switch(env, LDAP_ADDRESS[2])?.unwrap_or(false);
     let scheme = if starttls || insecure { "ldap" } else { "ldaps" };
     fill(values, "ldap-url", &format!("{scheme}://{address}"), LDAP_ADDRESS[0]);
     if insecure && !starttls {
         fill(values, "ldap-starttls", "false", LDAP_ADDRESS[2]);
     }
+    Ok(())
 }
 
 fn fill(values: &mut Values, option: &'static str, value: &str, source: &str) {
@@ -291,8 +332,8 @@ fn read_arguments(values: &mut Values, flags: &ArgMatches, env: &Environment) ->
 }
 
 /// The start of the variables that describe a webhook. A suffix `_ID` tells several apart.
-const WEBHOOK: &str = "MINIO_NOTIFY_WEBHOOK_";
-const WEBHOOK_SETTINGS: [&str; 3] = ["ENABLE", "ENDPOINT", "AUTH_TOKEN"];
+pub(super) const WEBHOOK: &str = "MINIO_NOTIFY_WEBHOOK_";
+pub(super) const WEBHOOK_SETTINGS: [&str; 3] = ["ENABLE", "ENDPOINT", "AUTH_TOKEN"];
 
 /// Returns a remote for each webhook that is enabled. It is named as in the webhook's ARN,
 /// `arn:minio:sqs::ID:webhook`.
@@ -300,7 +341,7 @@ pub(super) fn webhooks(env: &Environment) -> Vec<DeclaredRemote> {
     let remote = |(name, url): (&str, &str)| {
         let suffix = name.strip_prefix(WEBHOOK)?.strip_prefix("ENDPOINT")?;
         let setting = |name| env.get(&format!("{WEBHOOK}{name}{suffix}")).filter(|text| !text.is_empty());
-        setting("ENABLE").filter(|text| !OFF.contains(&&*text.to_lowercase()))?;
+        setting("ENABLE").filter(|text| parse_bool(text) == Some(true))?;
         // MinIO sends a token of two words as it is.
         let header =
             |token: &String| if token.contains(' ') { token.clone() } else { format!("Bearer {token}") };
@@ -329,7 +370,7 @@ fn unsupported(env: &Environment) -> impl Iterator<Item = (&str, Option<&'static
     }
     environment::settings(env, "MINIO_").filter_map(move |(name, value)| {
         let group = UNSUPPORTED.iter().find(|group| name.starts_with(group.prefix));
-        let is_harmless = group.is_some_and(|group| group.harmless.contains(&&*value.to_lowercase()));
+        let is_harmless = group.is_some_and(|group| is_one_of(value, group.harmless));
         (!is_harmless && !known.iter().any(|known| known == name)).then_some((name, group))
     })
 }
@@ -410,6 +451,71 @@ mod tests {
             assert!(message.contains(group.prefix) && !message.contains("hunter2"), "{message}");
             assert!(group.harmless.iter().chain(&[""]).all(|value| check(value).is_ok()));
         }
+    }
+
+    #[test]
+    fn the_help_shows_the_address_that_is_used() {
+        let listen = server(&["/data"], &[]).expect("resolves").listen;
+        let command = server_command();
+        let help = command.get_arguments().find(|arg| arg.get_id() == "listen").and_then(Arg::get_help);
+        assert!(help.expect("it has one").to_string().contains(&format!("[default: {listen}]")));
+    }
+
+    #[test]
+    fn the_reference_names_the_variables_that_work_together() {
+        let page = crate::markdown();
+        assert!(LDAP_ADDRESS.iter().all(|name| page.contains(name)));
+        assert!(WEBHOOK_SETTINGS.iter().all(|setting| page.contains(&format!("{WEBHOOK}{setting}"))));
+    }
+
+    const LDAP: [(&str, &str); 2] = [
+        ("MINIO_IDENTITY_LDAP_SERVER_ADDR", "ldap.example"),
+        ("MINIO_IDENTITY_LDAP_USER_DN_SEARCH_BASE_DN", "dc=example"),
+    ];
+
+    #[test]
+    fn a_provider_that_is_turned_off_offers_no_login() {
+        let oidc = [
+            ("MINIO_IDENTITY_OPENID_CONFIG_URL", "https://id.example"),
+            ("MINIO_IDENTITY_OPENID_CLIENT_ID", "stria"),
+        ];
+        for (variables, switch) in [(oidc, PROVIDER_SWITCHES[0].0), (LDAP, PROVIDER_SWITCHES[1].0)] {
+            let with = |value| from(&[], &[variables[0], variables[1], (switch, value)]);
+            let has_login = |config: &Config| config.logins.oidc.is_some() || config.logins.ldap.is_some();
+            let on = with("on").expect("resolves");
+            assert!(has_login(&on) && on.notes.is_empty(), "{:?}", on.notes);
+            let off = with("off").expect("resolves");
+            assert!(!has_login(&off) && off.notes.len() == 2, "{:?}", off.notes);
+            assert!(with("of").expect_err("refused").to_string().contains(switch));
+        }
+    }
+
+    #[test]
+    fn every_spelling_of_a_boolean_has_the_same_effect() {
+        let url = |name, value| {
+            let config = from(&[], &[LDAP[0], LDAP[1], (name, value)]);
+            config.map(|config| config.logins.ldap.expect("configured").url)
+        };
+        let encrypts = |value| {
+            from(&[], &[("MINIO_KMS_AUTO_ENCRYPTION", value)]).map(|config| config.encrypt_by_default)
+        };
+        let has_webhook = |value| {
+            let endpoint = ("MINIO_NOTIFY_WEBHOOK_ENDPOINT", "https://hook.example");
+            !webhooks(&environment(&[endpoint, ("MINIO_NOTIFY_WEBHOOK_ENABLE", value)])).is_empty()
+        };
+        let starts = |name, value| check_protection(&environment(&[(name, value)])).is_ok();
+        for (words, is_on) in [(["0", "OFF", "f", "disabled"], false), (["1", "On", "T", "enabled"], true)] {
+            for word in words {
+                for name in [LDAP_ADDRESS[1], LDAP_ADDRESS[2]] {
+                    assert_eq!(url(name, word).expect("resolves").starts_with("ldap://"), is_on, "{word}");
+                }
+                assert_eq!([encrypts(word).expect("resolves"), has_webhook(word)], [is_on; 2], "{word}");
+                assert_eq!(starts("MINIO_API_ROOT_ACCESS", word), is_on, "{word}");
+                assert_eq!(starts("MINIO_WORM", word), !is_on, "{word}");
+            }
+        }
+        assert!(url(LDAP_ADDRESS[1], "maybe").is_err() && url(LDAP_ADDRESS[2], "maybe").is_err());
+        assert!(encrypts("maybe").is_err() && !starts("MINIO_WORM", "maybe") && !has_webhook("maybe"));
     }
 
     #[test]

@@ -18,7 +18,7 @@ use super::{
     file, identity, machine, minio,
     table::{HEADINGS, Kind, OPTIONS, OptionRow, env_names, former_name},
     telemetry,
-    values::{parse_duration, parse_size, print_duration},
+    values::{parse_bool, parse_duration, parse_size, print_duration},
 };
 
 /// The options are invalid. Where a remedy is known, the message ends with a `hint:` line.
@@ -69,7 +69,7 @@ pub enum ConfigError {
         /// Advice on what value to give instead.
         wanted: String,
     },
-    /// An environment variable requests behavior that a cluster does not support.
+    /// An environment variable requests behavior that is not supported.
     #[error("{name}={value} is not supported: {wanted}")]
     Variable {
         /// Name of the variable.
@@ -174,7 +174,7 @@ pub fn flags_command(command: Command, shown: Option<&[&str]>) -> Command {
     })
 }
 
-fn help_line(option: &OptionRow) -> String {
+pub(super) fn help_line(option: &OptionRow) -> String {
     let default = match option.default {
         "" => String::new(),
         text => format!(" [default: {text}]"),
@@ -201,12 +201,10 @@ fn resolve_selected(
     has_flag: &dyn Fn(&str) -> bool,
 ) -> Result<Config, ConfigError> {
     let file = flags.get_one::<String>("config").or_else(|| env.get("STRIA_CONFIG"));
-    let file::FileContent { mut values, identities, mut setup } = match &file {
+    let file::FileContent { mut values, identities, mut setup, has_secrets } = match &file {
         Some(path) => file::read(PathBuf::from(path))?,
         None => file::FileContent::default(),
     };
-    let is_secret = |option: &OptionRow| option.kind == Kind::Secret && values.contains_key(option.name);
-    let has_secrets = setup.has_secrets() || !identities.is_empty() || OPTIONS.iter().any(is_secret);
     let file_with_secrets = file.filter(|_| has_secrets).map(PathBuf::from);
     for option in OPTIONS {
         for variable in environment::variables_of(option) {
@@ -360,11 +358,7 @@ impl Reader<'_> {
 
     pub(super) fn bool(&self, name: &'static str) -> Result<bool, ConfigError> {
         let given = self.text(name).expect("switches have defaults");
-        match given.0.as_str() {
-            "true" | "yes" | "on" | "1" => Ok(true),
-            "false" | "no" | "off" | "0" => Ok(false),
-            _ => Self::wrong(name, given, "use true or false".to_owned()),
-        }
+        parse_bool(&given.0).map_or_else(|| Self::wrong(name, given, "use true or false".to_owned()), Ok)
     }
 }
 
@@ -442,7 +436,7 @@ fn build(values: &Values) -> Result<Config, ConfigError> {
         kms_secret_key,
         encrypt_by_default: read.bool("encrypt-by-default")?,
         select: super::select::read(&read)?,
-        kms_keys: read.many("kms-key").into_iter().chain(key_name).collect(),
+        kms_keys: read.many("kms-key").into_iter().chain(key_name.flatten()).collect(),
         lifecycle_day_s: read.count("lifecycle-day-seconds")? as u32,
         domains: host_name(&read, "domain")?,
         website_domains: website_domains(&read)?,

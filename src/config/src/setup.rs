@@ -78,8 +78,7 @@ pub struct DeclaredBucket {
     /// Whether versioning is enabled. `false` suspends it.
     pub versioning: Option<bool>,
     /// Whether Object Lock is enabled, which cannot be undone.
-    #[serde(default)]
-    pub object_lock: bool,
+    pub object_lock: Option<bool>,
     /// Whether new objects are encrypted by default.
     pub encryption: Option<bool>,
     /// The SSE-KMS key of that encryption, instead of SSE-S3.
@@ -219,8 +218,8 @@ fn secret<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Secret>, D::Error
 
 fn size<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
     let text = String::deserialize(from)?;
-    let bytes = if text == "none" { Some(u64::MAX) } else { parse_size(&text) };
-    bytes.map(Some).ok_or_else(|| D::Error::custom("use a size such as \"10G\", or \"none\""))
+    let bytes = if text == "none" { Some(u64::MAX) } else { parse_size(&text).filter(|bytes| *bytes > 0) };
+    bytes.map(Some).ok_or_else(|| D::Error::custom("use a size above 0, such as \"10G\", or \"none\""))
 }
 
 fn days<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
@@ -246,10 +245,12 @@ fn require(holds: bool, wanted: &str) -> Result<(), String> {
 }
 
 fn check_key(name: &str, secret: Option<&Secret>) -> Result<(), String> {
-    let wrong = secret.and_then(|secret| {
-        super::identity::wrong_access_key(name).or_else(|| super::identity::wrong_secret_key(&secret.0))
-    });
-    wrong.map_or(Ok(()), |wanted| Err(format!("for its name and its secret, {wanted}")))
+    let Some(secret) = secret else { return Ok(()) };
+    if let Some(wanted) = super::identity::wrong_access_key(name) {
+        return Err(format!("for its name, {wanted}"));
+    }
+    super::identity::wrong_secret_key(&secret.0)
+        .map_or(Ok(()), |wanted| Err(format!("for its secret, {wanted}")))
 }
 
 impl DeclaredBucket {
@@ -259,7 +260,7 @@ impl DeclaredBucket {
         let is_public = |kind| self.public.is_some_and(|it| it == kind || it == PublicAccess::ReadWrite);
         let features = [
             (self.versioning == Some(true), BucketFeature::Versioned),
-            (self.object_lock, BucketFeature::Locked),
+            (self.object_lock == Some(true), BucketFeature::Locked),
             (self.encryption == Some(true) || self.kms_key.is_some(), BucketFeature::Encrypted),
             (is_public(PublicAccess::Read), BucketFeature::PublicRead),
             (is_public(PublicAccess::Write), BucketFeature::PublicWrite),
@@ -271,12 +272,15 @@ impl DeclaredBucket {
         load(&mut self.policy, &mut self.policy_file, String::from)?;
         require(super::buckets::is_valid_name(&self.name), super::buckets::NAME_RULE)?;
         require(self.public.is_none() || self.policy.is_none(), "give either `public` or a policy")?;
-        require(!self.object_lock || self.versioning != Some(false), "`object_lock` needs versioning")?;
+        let is_locked = self.object_lock == Some(true);
+        require(!is_locked || self.versioning != Some(false), "`object_lock` needs versioning")?;
         require(self.kms_key.is_none() || self.encryption != Some(false), "`kms_key` needs encryption")?;
         for rule in self.lifecycle.iter().flatten() {
             let is_paired = rule.transition_after.is_some() == rule.storage_class.is_some();
             require(is_paired, "give both `transition_after` and `storage_class`")?;
         }
+        let mut events = self.notification.iter().flatten().flat_map(|rule| &rule.events);
+        require(events.all(|event| event.starts_with("s3:")), "name events like \"s3:ObjectCreated:*\"")?;
         let parse = |policy: &String| Policy::parse(policy.as_bytes(), &self.name).map(drop);
         self.policy.iter().try_for_each(parse).map_err(|error| error.to_string())
     }
@@ -302,7 +306,10 @@ impl Setup {
     pub fn load(&mut self) -> Result<(), String> {
         let mut names = std::collections::BTreeSet::new();
         let mut check = |subject: String, outcome: Result<(), String>| {
-            let is_new = require(names.insert(subject.clone()), "it is declared twice");
+            // IAM ignores case in the names of users and policies.
+            let ignores_case = subject.starts_with("user ") || subject.starts_with("policy ");
+            let name = if ignores_case { subject.to_lowercase() } else { subject.clone() };
+            let is_new = require(names.insert(name), "it is declared twice");
             outcome.and(is_new).map_err(|why| format!("{subject}: {why}"))
         };
         for bucket in &mut self.bucket {
@@ -348,8 +355,10 @@ mod tests {
             ("[[bucket]]\nname = 'abc'\nversioned = true", "unknown field `versioned`"),
             ("[[bucket]]\nname = 'abc'\nlifecycle = [{ expire_after = '36h' }]", "whole days"),
             ("[[policy]]\nname = 'p'\ndocument = '{}'", "policy p: "),
-            ("[[user]]\nname = 'ann'\nsecret = 'short'", "user ann: "),
-            ("[[user]]\nname = 'ann'\n[[user]]\nname = 'ann'", "declared twice"),
+            ("[[user]]\nname = 'ann'\nsecret = 'short'", "user ann: for its secret"),
+            ("[[bucket]]\nname = 'abc'\nnotification = [{ remote = 'r', events = ['put'] }]", "name events"),
+            ("[[user]]\nname = 'ann'\n[[user]]\nname = 'Ann'", "declared twice"),
+            ("[[bucket]]\nname = 'abc'\nquota = '0'", "above 0"),
             ("[[key]]\nname = 'k'\nuser = 'ann'\nsecret_file = '/missing'", "cannot read /missing"),
         ] {
             let loaded =

@@ -245,6 +245,10 @@ fn common_variables_of_clusters_are_options_or_refused() {
     assert_eq!(addresses, ["0.0.0.0:9001", "127.0.0.1:7001", "127.0.0.1:81"]);
     assert_eq!((config.data.to_str(), cluster.is_witness, cluster.seeds.len()), (Some("/srv/s"), true, 3));
     assert_eq!(config.notes, ["CLUSTER_NAME has no effect: a cluster is identified by its secret"]);
+    for (name, value) in [("REPLICATION_FACTOR", "2"), ("DISCOVERY_METHOD", "docker")] {
+        let notes = with(&[], &[(name, value), ("ENABLE_TLS", "on")]).expect("resolves").notes;
+        assert!(notes.concat().starts_with(&format!("{name} has no effect")), "{notes:?}");
+    }
     for (name, value) in [
         ("REPLICATION_FACTOR", "1"),
         ("REPLICATION_STRATEGY", "multi-master"),
@@ -262,6 +266,23 @@ fn common_variables_of_clusters_are_options_or_refused() {
     assert!(
         from(&[], &[("CLUSTER_ENABLED", "true")]).expect_err("invalid").to_string().contains("CLUSTER_SEEDS")
     );
+}
+
+#[test]
+fn common_variables_of_encryption_are_options_or_named() {
+    let key = "0f".repeat(32);
+    let enable = ("ENABLE_ENCRYPTION", "true");
+    let config = from(&[], &[enable, ("ENCRYPTION_KEY", &key)]).expect("resolves");
+    assert!(config.encrypt_by_default && config.kms_keys.is_empty() && config.notes.is_empty());
+    assert_eq!(config.kms_secret_key.expect("given").0, key);
+
+    let foreign = from(&[], &[("ENCRYPTION_KEY", &key)]).expect("resolves");
+    assert!(foreign.kms_secret_key.is_none());
+    assert_eq!(foreign.notes, ["ENCRYPTION_KEY has no effect: set ENABLE_ENCRYPTION too"]);
+
+    let refused = from(&[], &[enable, ("ENCRYPTION_KEY", "hunter2")]).expect_err("invalid").to_string();
+    assert!(refused.contains("ENCRYPTION_KEY") && !refused.contains("hunter2"), "{refused}");
+    assert!(from(&[], &[("ENABLE_ENCRYPTION", "maybe")]).is_err());
 }
 
 #[test]
@@ -346,4 +367,14 @@ fn replication_strategy_sets_the_consistency_levels_that_are_not_given() {
     }
     let refused = levels(&[("DEFAULT_WRITE_CONSISTENCY", "two")]).expect_err("invalid").to_string();
     assert!(refused.contains("local, replicated, quorum or all"), "{refused}");
+}
+
+#[test]
+fn a_file_that_only_refers_to_a_secret_contains_none() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let [file, token] = ["stria.toml", "token"].map(|name| directory.path().join(name));
+    std::fs::write(&token, "secret-token").expect("written");
+    std::fs::write(&file, format!("metrics-token-file = '{}'", token.display())).expect("written");
+    let config = from(&["--config", file.to_str().expect("UTF-8")], &[]).expect("resolves");
+    assert_eq!(config.file_with_secrets, None);
 }

@@ -1,4 +1,21 @@
-//! Parses and formats sizes and durations.
+//! Parses and formats booleans, sizes and durations.
+
+/// Parses a boolean, ignoring case. The words include those of MinIO's `ParseBool`.
+pub(super) fn parse_bool(text: &str) -> Option<bool> {
+    match text.to_ascii_lowercase().as_str() {
+        "true" | "t" | "yes" | "on" | "enabled" | "1" => Some(true),
+        "false" | "f" | "no" | "off" | "disabled" | "0" => Some(false),
+        _ => None,
+    }
+}
+
+/// Returns whether `text` is one of `words`, ignoring case and the spelling of a boolean.
+pub(super) fn is_one_of(text: &str, words: &[&str]) -> bool {
+    let boolean = parse_bool(text);
+    words
+        .iter()
+        .any(|word| text.eq_ignore_ascii_case(word) || (boolean.is_some() && boolean == parse_bool(word)))
+}
 
 /// Parses a size such as `64M`, `1GiB` or `4096` into bytes. All units are binary, so `64M` and
 /// `64MB` mean 64 MiB.

@@ -2,8 +2,8 @@
 //! `REPLICATION_FACTOR`.
 //!
 //! None is ignored silently. Each one sets an option, confirms fixed behavior, fails the start with
-//! a reason, or logs that it has no effect. A standalone server reads none of them, because there
-//! these names may belong to other programs.
+//! a reason, or logs that it has no effect. A standalone server reads only those of encryption,
+//! because there the other names may belong to other programs.
 
 use std::path::Path;
 
@@ -11,8 +11,10 @@ use stria_datadir::SECRET_FILE;
 
 use super::{
     environment::Environment,
+    minio,
     resolve::{ConfigError, Raw, Values},
     table::OPTIONS,
+    values::is_one_of,
 };
 
 /// The effect of a variable.
@@ -21,7 +23,7 @@ pub(super) enum Effect {
     Sets(&'static str),
     /// Sets the port of this option's address, unless a flag gives that.
     SetsPort(&'static str),
-    /// Must be one of these words, ignoring case. The text gives the reason.
+    /// Must be one of these words, in any spelling. The text gives the reason.
     Is(&'static [&'static str], &'static str),
     /// Has no effect. The text gives the reason.
     None(&'static str),
@@ -33,11 +35,16 @@ const STRATEGY: &str = "REPLICATION_STRATEGY";
 const READ_LEVEL: &str = "read-consistency";
 const WRITE_LEVEL: &str = "write-consistency";
 const DATA: &str = "STORAGE_PATH";
-const YES: &[&str] = &["true", "yes", "1"];
+const YES: &[&str] = &["true"];
+const FACTOR: &str = "REPLICATION_FACTOR";
+const REPLICAS: &str =
+    "each object has three replicas, or two if the third node is a witness; see `stria cluster set replicas`";
+const ENCRYPTS: &str = "ENABLE_ENCRYPTION";
+const ROOT_KEY: &str = "ENCRYPTION_KEY";
 const WITNESS: &str = "witness";
 const FIXED_TIMES: Effect = Effect::None("timeouts between nodes are fixed by the protocol");
 
-/// All these variables, in the order of docs/reference/configuration.md.
+/// The variables of cluster nodes, in the order of docs/reference/configuration.md.
 pub(super) const VARIABLES: &[(&str, Effect)] = &[
     (ENABLED, Effect::Is(YES, "seeds or a join token make this server a cluster node")),
     ("CLUSTER_NODES", Effect::Sets("seeds")),
@@ -52,10 +59,7 @@ pub(super) const VARIABLES: &[(&str, Effect)] = &[
             "a witness stores nothing; every other node is the primary of some placement groups",
         ),
     ),
-    (
-        "REPLICATION_FACTOR",
-        Effect::Is(&["3", "2"], "each object has three replicas, or two if the third node is a witness"),
-    ),
+    (FACTOR, Effect::Is(&["3", "2"], REPLICAS)),
     (
         STRATEGY,
         Effect::Is(
@@ -75,6 +79,7 @@ pub(super) const VARIABLES: &[(&str, Effect)] = &[
     ),
     ("METRICS_PORT", Effect::None("/metrics is served on the admin port")),
     ("CLUSTER_NAME", Effect::None("a cluster is identified by its secret")),
+    ("DISCOVERY_METHOD", Effect::None("the seeds select the method; dns:N:NAME finds a Docker service")),
     ("SYNC_INTERVAL_MS", Effect::None("every write is durable before it is acknowledged")),
     (
         "MAX_CONNECTIONS_PER_NODE",
@@ -85,15 +90,29 @@ pub(super) const VARIABLES: &[(&str, Effect)] = &[
     ("HEALTH_CHECK_INTERVAL_SECS", FIXED_TIMES),
 ];
 
-/// Applies these variables to the options of a cluster node. Returns a warning for each one that
-/// has no effect.
+/// Applies the variables of encryption. Returns a warning for each one that has no effect.
+fn read_encryption(values: &mut Values, env: &Environment) -> Result<Vec<String>, ConfigError> {
+    let given = |name: &str| env.get(name).filter(|text| !text.is_empty());
+    // By itself, the key may be that of another program, which must not become a root key.
+    if given(ENCRYPTS).is_none() && given(ROOT_KEY).is_some() {
+        return Ok(vec![format!("{ROOT_KEY} has no effect: set {ENCRYPTS} too")]);
+    }
+    let mut notes = Vec::new();
+    for (name, option) in [(ENCRYPTS, "encrypt-by-default"), (ROOT_KEY, "kms-secret-key")] {
+        let Some(text) = given(name) else { continue };
+        notes.extend(minio::apply(values, &minio::Effect::Fills(option), text, name)?);
+    }
+    Ok(notes)
+}
+
+/// Applies these variables to the options. Returns a warning for each one that has no effect.
 ///
 /// # Errors
 /// The first variable that requests unsupported behavior.
 pub(super) fn read(values: &mut Values, env: &Environment) -> Result<Vec<String>, ConfigError> {
+    let mut notes = read_encryption(values, env)?;
     let env = |name: &str| env.get(name).filter(|text| !text.is_empty()).cloned();
-    let is =
-        |name: &str, words: &[&str]| env(name).is_some_and(|text| words.contains(&&*text.to_lowercase()));
+    let is = |name: &str, words: &[&str]| env(name).is_some_and(|text| is_one_of(&text, words));
     let has_secret = |data: &str| Path::new(data).join(SECRET_FILE).exists();
     let has_joined = env(DATA).is_some_and(|data| has_secret(&data)) || has_secret(value_of(values, "data"));
     let is_led =
@@ -101,9 +120,8 @@ pub(super) fn read(values: &mut Values, env: &Environment) -> Result<Vec<String>
     let is_named = values.contains_key("node-id") && env("CLUSTER_NODES").is_some();
     if !is_led && !is_named {
         let why = "CLUSTER_ENABLED is set, but no seeds or join token\nhint: set CLUSTER_SEEDS to the addresses of all nodes, or set CLUSTER_TOKEN";
-        return if is(ENABLED, YES) { Err(ConfigError::Cluster(why)) } else { Ok(Vec::new()) };
+        return if is(ENABLED, YES) { Err(ConfigError::Cluster(why)) } else { Ok(notes) };
     }
-    let mut notes = Vec::new();
     for (name, effect) in VARIABLES {
         let Some(value) = env(name) else { continue };
         let raw = |text: String| Raw { values: vec![text], source: (*name).to_owned() };
@@ -127,6 +145,9 @@ pub(super) fn read(values: &mut Values, env: &Environment) -> Result<Vec<String>
             }
             Effect::None(why) => notes.push(format!("{name} has no effect: {why}")),
         }
+    }
+    if is(FACTOR, &["2"]) {
+        notes.push(format!("{FACTOR} has no effect: {REPLICAS}"));
     }
     if is(ROLE, &[WITNESS]) {
         values.entry(WITNESS).or_insert(Raw { values: vec!["true".to_owned()], source: ROLE.to_owned() });

@@ -6,6 +6,7 @@ import { field, fieldRow, form } from "../lib/form.js";
 import { prettyJson } from "../lib/format.js";
 import { card, codeBlock, empty, notice, pageHeader } from "../lib/widgets.js";
 import { list } from "../lib/xml.js";
+import { obstacleOf } from "./identities.js";
 
 const KINDS = ["User", "Group", "Role", "Access key"];
 const COMMON_ACTIONS = [
@@ -43,7 +44,7 @@ async function simulate({ kind, name, action, resource, context }) {
     "ResourceArns.member.1": isArn ? resource : `arn:aws:s3:::${resource.replace(/^s3:\/\//, "")}`,
     ...contextOf(context),
   });
-  return { ...list(EvaluationResults.member)[0], isDisabled: Boolean(entity?.IsDisabled) };
+  return { ...list(EvaluationResults.member)[0], obstacle: entity && obstacleOf(entity) };
 }
 
 function sourceOf({ HolderType: type, HolderName: holder, PolicyName: policy }) {
@@ -51,6 +52,7 @@ function sourceOf({ HolderType: type, HolderName: holder, PolicyName: policy }) 
     bucket: `The policy of the bucket ${holder}`,
     boundary: `The permissions boundary “${policy}” of ${holder}`,
     key: `The policy of the access key ${holder}`,
+    login: `The policy “${policy}” from the login of ${holder}`,
     root: `The root user's policy “${policy}”`,
   };
   return sources[type] ?? `The policy “${policy}” of the ${type} ${holder}`;
@@ -71,9 +73,10 @@ function reasonOfDenial(result) {
 
 function explanation({ kind, name }, result) {
   const isAllowed = result.EvalDecision === "allowed";
+  const may = isAllowed && !result.obstacle;
   const request = [
     name,
-    isAllowed ? " may perform " : " may not perform ",
+    may ? " may perform " : " may not perform ",
     h("code", result.EvalActionName),
     " on ",
     h("code", result.EvalResourceName),
@@ -85,14 +88,14 @@ function explanation({ kind, name }, result) {
     matched.Statement && codeBlock(prettyJson(matched.Statement)),
   ];
   return [
-    notice(isAllowed ? "good" : "bad", h("strong", isAllowed ? "Allowed. " : "Denied. "), request),
-    result.isDisabled &&
-      notice("warning", `The ${kind.toLowerCase()} is disabled, so its policies have no effect at present.`),
+    notice(may ? "good" : "bad", h("strong", may ? "Allowed. " : "Denied. "), request),
+    result.obstacle &&
+      notice("warning", `${result.obstacle}: the ${kind.toLowerCase()}'s policies have no effect at present.`),
     !isAllowed && h("p", reasonOfDenial(result)),
     list(result.MatchedStatements?.member).map(statement),
     missing.length > 0 &&
       notice("neutral", `The policies also depend on ${missing.join(", ")}. Enter values under Conditions.`),
-    h("small", `This covers policies, but not ACLs${kind === "Access key" ? ", nor whether the key is enabled" : ""}.`),
+    h("small", `This covers policies, but not ACLs${kind === "Access key" ? ", nor whether the key works" : ""}.`),
   ];
 }
 

@@ -21,6 +21,7 @@ import {
   table,
   toast,
 } from "../lib/widgets.js";
+import { list } from "../lib/xml.js";
 import { quotaForm } from "./bucket-settings.js";
 import { keysCard, showNewKey, suggestedBuckets } from "./keys.js";
 import { IAM_NAME, documentField, policyLink } from "./policies.js";
@@ -33,7 +34,14 @@ const DESCRIPTIONS = {
 
 const pathOf = (kind) => `${kind.toLowerCase()}s`;
 const named = (kind, name) => ({ [`${kind}Name`]: name });
-const statusBadge = (entity) => (entity.IsDisabled ? badge("Disabled", "warning") : badge("Enabled", "good"));
+
+const OBSTACLES = { disabled: "Disabled", gone: "Gone from the directory", expired: "Login expired" };
+
+/** Returns the reason why the policies of a user or group have no effect, if there is one. */
+export const obstacleOf = (entity) => OBSTACLES[entity.IsDisabled ? "disabled" : entity.Login?.State];
+
+const statusBadge = (entity) => (obstacleOf(entity) ? badge(obstacleOf(entity), "warning") : badge("Enabled", "good"));
+const leave = ({ UserName, GroupName }) => iam("RemoveUserFromGroup", { UserName, GroupName });
 
 export const identityLink = (kind, name) => namedLink(kind.toLowerCase(), name, [pathOf(kind), name]);
 
@@ -69,13 +77,13 @@ class Identity {
     return decodeURIComponent((await this.call("Get*Policy", { PolicyName })).PolicyDocument);
   }
 
-  /** Returns `{ UserName, GroupName }` for each group of a user, or each member of a group. */
+  /** Returns `{ UserName, GroupName, IsFromLogin }` for each group of a user, or each member of a group. */
   async memberships() {
     if (this.kind === "Role") return [];
     const others = await (this.kind === "User"
       ? this.list("ListGroupsForUser", "Groups")
       : this.list("GetGroup", "Users"));
-    return others.map(({ UserName = this.name, GroupName = this.name }) => ({ UserName, GroupName }));
+    return others.map((other) => ({ ...other, ...named(this.kind, this.name) }));
   }
 
   async grant(permission) {
@@ -89,7 +97,7 @@ class Identity {
     if (await unless([409], this.call("Delete*"))) return;
     for (const { PolicyArn } of await this.attachedPolicies()) await this.call("Detach*Policy", { PolicyArn });
     for (const PolicyName of await this.inlinePolicies()) await this.call("Delete*Policy", { PolicyName });
-    for (const membership of await this.memberships()) await iam("RemoveUserFromGroup", membership);
+    for (const membership of await this.memberships()) if (!membership.IsFromLogin) await leave(membership);
     const keys = this.kind === "User" ? await this.list("ListAccessKeys", "AccessKeyMetadata") : [];
     for (const { AccessKeyId } of keys) await this.call("DeleteAccessKey", { AccessKeyId });
     await this.call("Delete*");
@@ -178,7 +186,7 @@ function resourcesOf(document) {
   return [...places].filter((place) => ![...places].some((other) => other.startsWith(`${place}/`))).join(", ");
 }
 
-function policiesCard(identity) {
+function policiesCard(identity, login) {
   const content = panel(async (reload) => {
     const [attached, names] = await Promise.all([identity.attachedPolicies(), identity.inlinePolicies()]);
     const describe = async (PolicyName) => ({
@@ -193,10 +201,11 @@ function policiesCard(identity) {
             ? policyLink(policy.PolicyName, policy.PolicyArn)
             : [h("div", policy.PolicyName), h("small", policy.places)],
       ],
-      ["Type", (policy) => (policy.PolicyArn ? "Managed" : "Inline"), "optional"],
-      ["", (policy) => policyControls(identity, policy, reload), "controls"],
+      ["Type", (policy) => (policy.isFromLogin ? "From login" : policy.PolicyArn ? "Managed" : "Inline"), "optional"],
+      ["", (policy) => !policy.isFromLogin && policyControls(identity, policy, reload), "controls"],
     ];
-    return table(columns, [...attached, ...(await Promise.all(names.map(describe)))], "No policies.");
+    const ofLogin = list(login?.PolicyNames?.member).map((PolicyName) => ({ PolicyName, isFromLogin: true }));
+    return table(columns, [...ofLogin, ...attached, ...(await Promise.all(names.map(describe)))], "No policies.");
   });
   const grant = async () =>
     formDialog(
@@ -231,10 +240,10 @@ function membershipsCard(identity) {
   const key = `${other}Name`;
   const content = panel(async (reload) => {
     const remove = (membership) =>
-      iconButton(`Remove ${membership[key]}`, "close", () => iam("RemoveUserFromGroup", membership).then(reload));
+      iconButton(`Remove ${membership[key]}`, "close", () => leave(membership).then(reload));
     const columns = [
       [other, (membership) => identityLink(other, membership[key])],
-      ["", remove, "controls"],
+      ["", (membership) => (membership.IsFromLogin ? badge("From login") : remove(membership)), "controls"],
     ];
     return table(columns, await identity.memberships(), other === "Group" ? "Not in any group." : "No members.");
   });
@@ -268,6 +277,7 @@ function detailPage(identity) {
     const summary = facts([
       ["Status", kind !== "Role" && statusBadge(entity)],
       ["ARN", h("code", entity.Arn)],
+      ["Login", entity.Login?.Provider],
       ["Created", time(entity.CreateDate)],
       ["Boundary", boundary && policyLink(boundary.split("/").at(-1), boundary)],
     ]);
@@ -275,7 +285,7 @@ function detailPage(identity) {
     const quota = kind === "User" && panel((reloadQuota) => quotaForm(entity.Arn, reloadQuota));
     return [
       h("div.columns", card({ title: "Details", buttons }, summary), kind !== "Role" && membershipsCard(identity)),
-      policiesCard(identity),
+      policiesCard(identity, entity.Login),
       kind === "Role" && trustCard(identity, entity),
       kind === "User" && [
         keysCard(name),

@@ -63,20 +63,6 @@ export async function listPage(bucket, withVersions, parameters) {
   };
 }
 
-/** Yields the versions of each key below a prefix, newest first. */
-export async function* listVersions(bucket, prefix) {
-  const versions = [];
-  for (let next = {}; next;) {
-    const page = await listPage(bucket, true, { prefix, ...next });
-    for (const entry of page.entries) {
-      if (versions.length > 0 && versions[0].key !== entry.key) yield versions.splice(0);
-      versions.push(entry);
-    }
-    next = page.next;
-  }
-  if (versions.length > 0) yield versions;
-}
-
 /** Deletes `{ key, versionId }` entries, and throws if any remains. */
 export async function deleteEntries(bucket, entries) {
   for (let start = 0; start < entries.length; start += BATCH_KEYS_MAX) {

@@ -113,7 +113,7 @@ export async function signIn(root) {
       server.oidc && [h("p.divider", "or"), oidcForm(server.oidc)],
       !isSecureContext && notice("warning", unencrypted),
     );
-    const hint = h("p.muted", "The root credentials are in ", h("code", "credentials.json"), " in the data directory.");
+    const hint = h("p.muted", "Root credentials come from the options or ", h("code", "stria credentials"), ".");
     fill(root, h("main.sign-in", content, hint))
       .querySelector("input")
       .focus();

@@ -80,7 +80,7 @@ impl Directory {
     }
 
     /// Returns the user with this login name, if there is one and `password` is its password or
-    /// `None`. Its `valid_until_ms` is 0.
+    /// `None`. Its `confirmed_ms` is 0.
     ///
     /// # Errors
     /// See [`DirectoryError`].
@@ -197,7 +197,8 @@ impl Directory {
             subject: unique.unwrap_or_else(|| user.dn.to_lowercase()),
             policies: BTreeSet::new(),
             groups: groups.iter().flat_map(|group| group.attrs.values().flatten()).cloned().collect(),
-            valid_until_ms: 0,
+            confirmed_ms: 0,
+            issued_s: None,
             is_gone: false,
         }))
     }

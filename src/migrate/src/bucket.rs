@@ -17,9 +17,6 @@ use crate::{
     settings::{BucketSettings, public_access_block},
 };
 
-const SSE_S3: &str = "<ServerSideEncryptionConfiguration><Rule><ApplyServerSideEncryptionByDefault>\
-    <SSEAlgorithm>AES256</SSEAlgorithm></ApplyServerSideEncryptionByDefault></Rule></ServerSideEncryptionConfiguration>";
-
 /// The migration of one bucket.
 pub(crate) struct BucketMigration<'a> {
     pub migration: &'a Migration<'a>,
@@ -135,13 +132,7 @@ impl<'a> BucketMigration<'a> {
         if let Some(document) = object_lock {
             destination.set("object-lock", document)?;
         }
-        if !destination.mentions("encryption", "aws:kms")? && source.mentions("encryption", "SSEAlgorithm")? {
-            destination.set("encryption", SSE_S3)?;
-            if source.mentions("encryption", "aws:kms")? {
-                self.migration
-                    .note(source.name, "uses SSE-S3 instead of SSE-KMS, because keys are not copied");
-            }
-        }
+        self.copy_encryption()?;
         Ok(status.or(present))
     }
 

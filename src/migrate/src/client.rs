@@ -31,6 +31,13 @@ pub(crate) enum Product {
     Other,
 }
 
+/// The product and the identity of a store.
+pub(crate) struct StoreIdentity {
+    pub product: Product,
+    /// The id that all hosts of a Stria store report, under any of their names.
+    pub id: Option<String>,
+}
+
 /// Returns the status and headers of the response, whatever the status. Fails if the store is down.
 pub(crate) fn probe(store: &S3Client, request: &Request) -> Result<Parts, RequestError> {
     retry(|| {
@@ -55,17 +62,18 @@ pub(crate) fn is_down(store: &S3Client) -> bool {
 
 /// Finds out the product by its behavior, because proxies replace the header `Server` and may
 /// block the admin API.
-pub(crate) fn identify(store: &S3Client) -> Result<Product, RequestError> {
+pub(crate) fn identify(store: &S3Client) -> Result<StoreIdentity, RequestError> {
     let json = |path| match store.fetch_once(&Request::new("GET", path)) {
         Ok(response) => response.json(),
         Err(_) => Value::Null,
     };
     let missing = probe(store, &Request::new("HEAD", "/stria-migrate-probe/key"))?.headers;
-    if json("/-/v1/hello")["product"] == "stria" {
-        return Ok(Product::Stria);
+    let hello = json("/-/v1/hello");
+    if hello["product"] == "stria" {
+        return Ok(StoreIdentity { product: Product::Stria, id: hello["store"].as_str().map(str::to_owned) });
     }
     let is_minio = header(&missing, "server").is_some_and(|name| name.starts_with("MinIO"))
         || missing.keys().any(|name| name.as_str().starts_with("x-minio-"))
         || json("/minio/admin/v3/info").get("deploymentID").is_some();
-    Ok(if is_minio { Product::Minio } else { Product::Other })
+    Ok(StoreIdentity { product: if is_minio { Product::Minio } else { Product::Other }, id: None })
 }

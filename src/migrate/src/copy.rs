@@ -69,10 +69,7 @@ impl BucketMigration<'_> {
     pub(crate) fn copy_key(&self, state: &KeyState) -> Result<(), MigrationError> {
         let (migration, key) = (self.migration, &*state.key);
         let pairing = pair(&state.originals, &state.copies, self.destination.is_versioned);
-        // Deletions come first, because an outdated copy may occupy the id `null`.
-        for extra in pairing.extra.iter().filter(|_| migration.options.deletes) {
-            migration.tolerate(self.subject(key, extra), self.delete_extra(state, extra))?;
-        }
+        let mut is_complete = true;
         for pair in &pairing.pairs {
             let progress = state.progress.of_version(pair.original.size);
             let copy = || {
@@ -84,7 +81,16 @@ impl BucketMigration<'_> {
                 }
                 Ok(())
             };
-            migration.tolerate(self.subject(key, pair.original), copy())?;
+            let outcome = copy();
+            is_complete &= outcome.is_ok();
+            migration.tolerate(self.subject(key, pair.original), outcome)?;
+        }
+        // Nothing is deleted before its replacement is stored. While an outdated copy occupies the
+        // id `null`, the destination gives its replacement a regular id.
+        if is_complete && migration.options.deletes {
+            for extra in &pairing.extra {
+                migration.tolerate(self.subject(key, extra), self.delete_extra(state, extra))?;
+            }
         }
         Ok(())
     }

@@ -18,6 +18,7 @@ mod access;
 mod bucket;
 mod client;
 mod copy;
+mod encryption;
 pub mod import;
 mod object;
 mod pairing;
@@ -63,6 +64,9 @@ pub struct Options {
     pub buckets: Vec<String>,
     /// Whether to copy the users, groups, policies and service accounts of MinIO.
     pub copies_users: bool,
+    /// The users, keys, memberships and attachments that may exist only at the destination, by
+    /// their names in the report.
+    pub kept: Vec<String>,
     /// Whether to delete or replace objects of the destination that the source does not have.
     pub deletes: bool,
     /// Whether to compare only, and write nothing.
@@ -95,7 +99,9 @@ pub enum MigrationError {
     )]
     NotStria(String),
     /// Source and destination are the same.
-    #[error("the source and the destination are both {0}\nhint: set --endpoint to the new server")]
+    #[error(
+        "the source and the destination are both the store at {0}\nhint: set --endpoint to the new store, and --from to an address that still leads to the old one"
+    )]
     SameStore(String),
 }
 
@@ -136,7 +142,8 @@ pub fn migrate(
     if source.endpoint == destination.endpoint {
         return Err(MigrationError::SameStore(source.endpoint.clone()));
     }
-    if client::identify(destination).map_err(failed_to("reach the destination"))? != Product::Stria {
+    let destination_identity = client::identify(destination).map_err(failed_to("reach the destination"))?;
+    if destination_identity.product != Product::Stria {
         return Err(MigrationError::NotStria(destination.endpoint.clone()));
     }
     let owner = own_account(destination).map_err(failed_to("list the buckets of the destination"))?;
@@ -144,11 +151,15 @@ pub fn migrate(
         true => listing::buckets(source).map_err(failed_to("list the buckets of the source"))?,
         false => options.buckets.clone(),
     };
+    let source_identity = client::identify(source).map_err(failed_to("reach the source"))?;
+    if source_identity.id.is_some() && source_identity.id == destination_identity.id {
+        return Err(MigrationError::SameStore(destination.endpoint.clone()));
+    }
     let migration = Migration {
         source,
         destination,
         options,
-        source_product: client::identify(source).map_err(failed_to("reach the source"))?,
+        source_product: source_identity.product,
         owner,
         throttle: options.bytes_per_second.map(|rate| Mutex::new(ByteThrottle::new(rate))),
         started: Instant::now(),

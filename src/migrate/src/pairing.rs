@@ -3,6 +3,9 @@
 //! The lower half of a copy's id is a hash of the version's identity at the source, by which later
 //! runs recognize it. The upper half is the modification time, raised above that of the preceding
 //! version if necessary. This preserves the order of versions whose times are equal or reversed.
+//!
+//! A version that both stores list with the same id, ETag and time is its own copy. So it is
+//! neither copied nor deleted if they are one store, or if one has it as a replica.
 
 use std::collections::BTreeMap;
 
@@ -50,6 +53,8 @@ pub(crate) fn pair<'a>(
     let id_of = |copy: &ListedVersion| u128::from_str_radix(&copy.id, 16).ok();
     let by_identity: BTreeMap<u64, usize> =
         copies.iter().enumerate().filter_map(|(at, copy)| Some((id_of(copy)? as u64, at))).collect();
+    let by_id: BTreeMap<&str, usize> =
+        copies.iter().enumerate().map(|(at, copy)| (copy.id.as_str(), at)).collect();
     let (mut pairs, mut positions, mut next_hlc) = (Vec::new(), Vec::new(), 0);
     for original in originals {
         // A listing does not show the id behind `null`.
@@ -58,7 +63,11 @@ pub(crate) fn pair<'a>(
             copy.id == NULL && (!is_versioned || traits(copy) == traits(original))
         };
         let null_copy = || (original.id == NULL).then(|| copies.iter().position(is_null_copy)).flatten();
-        let position = by_identity.get(&identity(original)).copied().or_else(null_copy);
+        let is_shared = |at: &usize| {
+            copies[*at].etag == original.etag && copies[*at].modified_s() == original.modified_s()
+        };
+        let shared = by_id.get(original.id.as_str()).copied().filter(is_shared);
+        let position = shared.or_else(|| by_identity.get(&identity(original)).copied()).or_else(null_copy);
         let copy = position.map(|at| &copies[at]);
         let hlc = Hlc::new(original.modified_ms, 0).0.max(next_hlc);
         let id = copy.and_then(id_of).unwrap_or(u128::from(hlc) << 64 | u128::from(identity(original)));
@@ -114,6 +123,15 @@ mod tests {
         assert!(pair(&old, &old, true).pairs[0].copy.is_some());
         assert!(pair(&new, &old, true).pairs[0].copy.is_none());
         assert!(pair(&new, &copied(&old), true).pairs[0].copy.is_none());
+    }
+
+    #[test]
+    fn version_that_the_source_lists_is_never_extra() {
+        let mut versions = vec![version(NULL, 4_000), version(&format!("{:032x}", 7), 5_000)];
+        let duplicates = copied(&versions);
+        versions.extend(duplicates);
+        let Pairing { pairs, extra, .. } = pair(&versions, &versions, true);
+        assert!(extra.is_empty() && pairs.iter().all(|pair| pair.copy.is_some()));
     }
 
     #[test]

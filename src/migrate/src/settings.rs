@@ -113,7 +113,7 @@ impl BucketMigration<'_> {
         for resource in COPIED {
             let copied = match resource {
                 "policy" => self.copy_policy(),
-                "lifecycle" => self.copy_lifecycle(),
+                "lifecycle" => self.replace_lifecycle(),
                 _ => self.copy_setting(resource),
             };
             self.check(resource, copied)?;
@@ -185,11 +185,25 @@ impl BucketMigration<'_> {
         Ok(())
     }
 
+    /// Returns the name of a lifecycle rule in the report.
+    fn rule_subject(&self, rule: &Element) -> String {
+        format!("{} (lifecycle rule {})", self.source.name, rule.text_of("ID").unwrap_or_default())
+    }
+
+    /// Copies the lifecycle rules, and notes each rule of the destination that is lost by that.
+    fn replace_lifecycle(&self) -> Result<(), RequestError> {
+        let before = self.destination.setting_xml("lifecycle")?;
+        self.copy_lifecycle()?;
+        let after = self.destination.setting_xml("lifecycle")?;
+        for rule in before.all("Rule").filter(|rule| !after.children.contains(rule)) {
+            let text = "was removed or reset at the destination, because every run copies the source's rules";
+            self.migration.note(self.rule_subject(rule), text);
+        }
+        Ok(())
+    }
+
     /// Copies the lifecycle rules that mean the same at the destination.
     fn copy_lifecycle(&self) -> Result<(), RequestError> {
-        let subject = |rule: &Element| {
-            format!("{} (lifecycle rule {})", self.source.name, rule.text_of("ID").unwrap_or_default())
-        };
         let mut rules: Vec<Element> = self.source.setting_xml("lifecycle")?.all("Rule").cloned().collect();
         // MinIO reads objects from a tier of any name, such as GLACIER.
         rules.retain_mut(|rule| {
@@ -197,7 +211,7 @@ impl BucketMigration<'_> {
             rule.children.retain(|it| !(self.migration.is_from_minio() && it.name.ends_with("Transition")));
             if rule.children.len() < count {
                 let text = "has lost its transition, which names a tier of MinIO; see `stria tier add`";
-                self.migration.problem(subject(rule), text);
+                self.migration.problem(self.rule_subject(rule), text);
             }
             rule.children.iter().any(|it| !["ID", "Status", "Filter", "Prefix"].contains(&&*it.name))
         });
@@ -217,7 +231,8 @@ impl BucketMigration<'_> {
             accepted.push(rule);
             match put(&accepted) {
                 Err(error @ RequestError::Refused { status: 400 | 501, .. }) => {
-                    self.migration.problem(subject(&accepted.pop().expect("it was just added")), error);
+                    let subject = self.rule_subject(&accepted.pop().expect("it was just added"));
+                    self.migration.problem(subject, format!("must be changed at the source: {error}"));
                 }
                 outcome => outcome?,
             }

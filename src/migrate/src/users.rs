@@ -1,6 +1,7 @@
 //! Copies the users, groups, policies and service accounts of MinIO.
 //!
-//! MinIO exports them as an archive, which the destination imports in one atomic change.
+//! MinIO exports them as an archive, which the destination imports in one atomic change. It
+//! deletes no identities, but lists those that give more access than the archive does.
 
 use serde_json::Value;
 
@@ -56,6 +57,13 @@ fn transfer(migration: &Migration<'_>) -> Result<(), RequestError> {
         for failed in items("failed", list) {
             let text = |field| Value::as_str(&failed[field]).unwrap_or_default().to_owned();
             migration.problem(format!("{kind} {}", text("name")), text("reason"));
+        }
+    }
+    for item in result["surplus"].as_array().into_iter().flatten().filter_map(Value::as_str) {
+        if migration.options.kept.iter().any(|kept| kept == item) {
+            migration.note(item, "exists only at the destination, and is kept");
+        } else {
+            migration.problem(item, "exists only at the destination; remove it there, or name it in --keep");
         }
     }
     for (list, kind) in &KINDS[..4] {

@@ -44,7 +44,7 @@ pub fn run(config: Config) -> Result<ExitCode, String> {
     let Err((is_permanent, message)) = served else { return Ok(ExitCode::SUCCESS) };
     match (is_json, is_permanent) {
         (true, _) => tracing::error!("{}", message.replace('\n', "; ")),
-        (false, true) => eprintln!("error: {message}"),
+        (false, true) => complain(&format!("error: {message}")),
         (false, false) => return Err(message),
     }
     Ok(if is_permanent { ExitCode::from(EXIT_CONFIG) } else { ExitCode::FAILURE })
@@ -77,7 +77,8 @@ fn start_log(level: LogLevel, is_json: bool) {
     // openraft logs every election and unreachable node. The cluster code logs what an operator
     // needs.
     let shown = Targets::new().with_default(level).with_target("openraft", LevelFilter::OFF);
-    let log = tracing_subscriber::fmt().with_max_level(level);
+    // The report of a failed write would go to standard error too, and panic if that is closed.
+    let log = tracing_subscriber::fmt().log_internal_errors(false).with_max_level(level);
     if is_json {
         let log = log.event_format(JsonFormat).with_writer(std::io::stderr);
         return log.finish().with(shown).init();

@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path, process::Command};
 
-use stria_api::{client, drives::DriveState};
+use stria_api::{client, drives::DriveState, routes::admin::GetHealth};
 
 use crate::support::{
     client::*,
@@ -331,6 +331,28 @@ fn a_drive_that_the_options_omit_is_reported_as_down() {
     assert!(server.log().contains(&format!("WARNING     {path} is not in use")), "{}", server.log());
     assert_eq!(server.wait_for_drive(2, DriveState::Missing).node, Some(513));
     assert_eq!(server.drives_down(), [server.path(2)]);
+}
+
+#[test]
+fn a_drive_that_is_not_mounted_is_reported_once() {
+    let mut server = DriveServer::start(3, &["--pg-count=8"]);
+    wait_for_redundancy(&server);
+    server.stop();
+    fs::rename(server.path(1), server.path(1).with_extension("moved")).expect("moved");
+    server.restart();
+    assert_eq!(server.wait_for_drive(1, DriveState::Empty).node, Some(257));
+    let status = server.run(&["status"]).expect_err("it needs attention");
+    assert!(status.contains("mount it") && !status.contains("drive remove"), "{status}");
+}
+
+#[test]
+fn no_pg_is_available_while_no_drive_runs() {
+    let server = DriveServer::start(3, &["--pg-count=8"]);
+    server.destroy(&[0, 1, 2]);
+    let admin = client::AdminClient::unsigned(server.admin());
+    wait_for("the count", || {
+        admin.call::<GetHealth>(&[]).ok()?.details.filter(|details| details.pgs_unavailable == 8)
+    });
 }
 
 #[test]

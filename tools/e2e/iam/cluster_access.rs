@@ -67,17 +67,26 @@ fn policies_delegate_status_and_commands_but_not_secrets() {
     assert_eq!(send_twice(one.ports.admin, &resume), [202, 409]);
 
     // A local client is trusted to read, but its commands are authorized like remote ones.
-    let run = |key: Key, verb: &str| {
+    let command = |key: Key, verb: &str| {
         let mut command = stria_command();
         command.args(["cluster", verb, &format!("--admin-listen=127.0.0.1:{}", one.ports.admin)]);
         command.env("AWS_ACCESS_KEY_ID", key.0).env("AWS_SECRET_ACCESS_KEY", key.1);
-        command.current_dir(nodes.folder.path()).output().expect("it runs")
+        command.current_dir(nodes.folder.path());
+        command
     };
+    let run = |key: Key, verb: &str| command(key, verb).output().expect("it runs");
     assert!(String::from_utf8_lossy(&run(viewer, "pause").stderr).contains("stria:ManageCluster"));
     assert!(String::from_utf8_lossy(&run(admin, "token").stderr).contains("root credentials"));
     assert_eq!(ask(&one, "GET", "/cluster/maintenance").1["is_enabled"], false);
     assert!(run(admin, "pause").status.success());
     assert_eq!(ask(&one, "GET", "/cluster/maintenance").1["is_enabled"], true);
+
+    let mut assume = iam("Action=AssumeRole").by(admin.0, admin.1);
+    assume.signer.service = "sts";
+    let session = TemporaryKey::of(&send(assume).expect(200));
+    let mut resume = command(Key(session.access_key, session.secret), "resume");
+    let resumed = resume.env("AWS_SESSION_TOKEN", session.token).output().expect("it runs");
+    assert!(resumed.status.success(), "{}", String::from_utf8_lossy(&resumed.stderr));
 
     send(iam("Action=DeleteUserPolicy&UserName=viewer&PolicyName=p")).expect(200);
     remote(viewer, "GET", "/cluster/status").send_to(one.ports.admin).expect(403);

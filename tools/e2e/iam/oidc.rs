@@ -15,6 +15,7 @@ use crate::{
         roles::{SIGNING_KEY, account, escaped, trusting, unsigned},
         users::{Key, do_all, iam},
     },
+    services::store::Store,
     support::{client::*, server::Server},
 };
 
@@ -129,6 +130,21 @@ fn claims_are_condition_keys_and_variables_of_the_session() {
     let large = TemporaryKey::of(&login.send(&groups(200)).expect(200));
     put("/home/any/k", "x").by_session(&large).send_to(port).expect(200);
     login.send(&groups(300)).expect_error(400, "PackedPolicyTooLarge");
+}
+
+#[test]
+fn a_trust_policy_can_require_a_nested_claim() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let server = Server::start(folder.path());
+    let login = Login::new(server.ports.s3, start_provider("realm"), "web");
+    let name = login.url.trim_start_matches("http://");
+    let principal =
+        json!({ "Federated": login.role_arn.replace("role/web", &format!("oidc-provider/{name}")) });
+    let condition = json!({ "ForAnyValue:StringEquals": { format!("{name}:realm_access.roles"): "staff" } });
+    let trust = trusting(&principal.to_string(), "sts:AssumeRoleWithWebIdentity", &condition.to_string());
+    do_all(login.port, &[&format!("Action=UpdateAssumeRolePolicy&RoleName=web&PolicyDocument={trust}")]);
+    login.send(&json!({ "realm_access": { "roles": ["other", "staff"] } })).expect(200);
+    login.send(&json!({ "realm_access": { "roles": ["other"] }, "roles": ["staff"] })).expect(403);
 }
 
 #[test]
@@ -249,4 +265,42 @@ fn a_token_without_a_role_yields_a_user_whose_keys_follow_its_claims() {
     sign_in("1", "readonly").expect(403);
     assert_ne!(get("/docs/key").by_session(&session).send_to(port).status, 200);
     get("/docs/key").by(id, secret).send_to(port).expect(403);
+}
+
+#[test]
+fn an_older_token_restores_no_permission() {
+    let url = start_provider("realm");
+    let store = Store::start(&["--oidc-issuer", &url, "--oidc-client=app", "--create-bucket=docs"]);
+    let login = Login { port: store.ports.s3, url, role_arn: String::new() };
+    let older = json!({ "policy": "readwrite", "iat": now() - 60 });
+    let newer = json!({ "policy": "readonly", "iat": now() });
+    for (claims, status) in [(&older, 200), (&newer, 403), (&older, 403)] {
+        let session = TemporaryKey::of(&login.send(claims).expect(200));
+        store.send(put("/docs/key", "").by_session(&session)).expect(status);
+    }
+}
+
+#[test]
+fn keys_and_sessions_work_only_while_the_options_admit_their_login() {
+    let url = start_provider("realm");
+    let mut store = Store::new(crate::support::server::topology(), &["--create-bucket=docs"]);
+    let plain = store.setup.clone();
+    let configured = plain.clone().with_flags(&["--oidc-issuer", &url, "--oidc-client=app"]);
+    store.setup = configured.clone();
+    store.restart();
+    let session = TemporaryKey::of(&sign_in(store.ports.s3, &url).expect(200));
+    let created = store.ok(iam("Action=CreateAccessKey").by_session(&session));
+    let [id, secret] = ["AccessKeyId", "SecretAccessKey"].map(|it| &*created.element(it).expect(it).leak());
+    let other_issuer = plain.clone().with_flags(&["--oidc-issuer=https://id.example", "--oidc-client=app"]);
+    let shortened = configured.clone().with_flags(&["--login-lifetime=1s"]);
+    for (setup, expected) in
+        [(plain, [403, 400]), (other_issuer, [403, 400]), (shortened, [403, 400]), (configured, [200, 200])]
+    {
+        store.setup = setup;
+        store.restart();
+        wait_for("the new options to decide", || {
+            let requests = [get("/docs").by(id, secret), get("/docs").by_session(&session)];
+            (requests.map(|request| store.send(request).status) == expected).then_some(())
+        });
+    }
 }

@@ -15,6 +15,8 @@ use crate::{
     },
 };
 
+const MINIO_ROOT: [(&str, &str); 2] = [("MINIO_ROOT_USER", ACCESS_KEY), ("MINIO_ROOT_PASSWORD", SECRET_KEY)];
+
 /// Runs a command of each port with these flags and variables, and returns the names of the buckets
 /// that the first shows.
 fn buckets_found(flags: &[&str], variables: &[(&str, &str)]) -> Vec<String> {
@@ -39,22 +41,24 @@ fn buckets_found(flags: &[&str], variables: &[(&str, &str)]) -> Vec<String> {
 
 fn named_store(name: &str, topology: Topology, flags: &[&str]) -> Store {
     let store = Store::start_in(topology, &[&["--create-bucket", name], flags].concat());
-    store.run(&format!("user add {name}"));
+    let mut command = stria_command();
+    command.args(["user", "add", name, "--admin-listen", &store.setup.admin.to_string()]).envs(MINIO_ROOT);
+    assert!(command.output().expect("it runs").status.success());
     store
 }
 
 #[test]
 fn commands_of_both_ports_reach_the_same_store() {
-    let file = |suffix| format!("{FIXTURES}/first.{suffix}");
+    let file = |suffix| format!("{FIXTURES}/public-name.{suffix}");
     let first =
         named_store("first", Topology::Drive, &["--tls-cert", &file("pem"), "--tls-key", &file("key")]);
     let second = named_store("second", Topology::Drives, &[]);
-    let root = [("MINIO_ROOT_USER", ACCESS_KEY), ("MINIO_ROOT_PASSWORD", SECRET_KEY)];
+    let root = MINIO_ROOT;
     let user = [("AWS_ACCESS_KEY_ID", ACCESS_KEY), ("AWS_SECRET_ACCESS_KEY", SECRET_KEY)];
     let (data, drive) = (first.setup.data.display().to_string(), second.setup.drive(1).display().to_string());
     let (url, admin) = (second.url(), second.setup.admin.to_string());
 
-    // As under `docker exec`. The certificate's issuer is not trusted here.
+    // As under `docker exec`. The certificate is neither trusted here nor valid for 127.0.0.1.
     assert_eq!(buckets_found(&[], &[root[0], root[1], ("STRIA_DATA", &data)]), ["first"]);
     let of_both = [user[0], user[1], ("STRIA_DATA", &data), ("AWS_ENDPOINT_URL", &url)];
     assert_eq!(buckets_found(&[], &of_both), ["second"]);
@@ -70,6 +74,68 @@ fn commands_of_both_ports_reach_the_same_store() {
         buckets_found(&["--endpoint", &url, "--access-key", ACCESS_KEY, "--secret-key", SECRET_KEY], &[]),
         ["second"]
     );
+}
+
+#[test]
+fn the_variables_of_a_container_suffice_for_every_command() {
+    let store = Store::start_in(Topology::Drives, &["--create-bucket=docs"]);
+    let backup = format!("backup create {}", store.folder.path().join("backups").display());
+    for line in ["user add ann", "remote list", &backup, "ledger list", "tier list", "role list"] {
+        let mut command = stria_command();
+        command.args(line.split(' ')).envs(MINIO_ROOT).env("STRIA_DRIVE", store.setup.drive(0));
+        let output = command.output().expect("it runs");
+        assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
+    }
+}
+
+#[test]
+fn explicit_credentials_decide_although_the_client_is_local() {
+    let store = Store::start_in(Topology::Drive, &[]);
+    let ann = store.new_key("user add ann");
+    for words in ["status", "bucket list"] {
+        let line = format!("{words} --data {}", store.setup.data.display());
+        store.try_run(ann, &line).expect("variables without a URL may be meant for other tools");
+        store.run(&format!("{line} --access-key {ACCESS_KEY} --secret-key {SECRET_KEY}"));
+        for (key, secret) in [(ann.0, ann.1), (ACCESS_KEY, "not-the-secret")] {
+            let error = store.try_run(ROOT, &format!("{line} --access-key {key} --secret-key {secret}"));
+            assert!(error.expect_err(words).contains("stria:ViewCluster"), "{words} by {key}");
+        }
+        assert!(store.try_run(ann, words).expect_err(words).contains("stria:ViewCluster"), "{words}");
+        let incomplete = stria_command().args(line.split(' ')).args(["--access-key", ann.0]).output();
+        assert!(String::from_utf8_lossy(&incomplete.expect("it runs").stderr).contains("has no secret key"));
+    }
+}
+
+#[test]
+fn stored_root_credentials_are_used_only_if_the_server_uses_them() {
+    let store = Store::start_in(Topology::Drive, &[]);
+    let data = store.setup.data.display();
+    let refusal =
+        || store.try_run(ROOT, &format!("credentials --data {data}")).expect_err("options set them");
+    let missing = refusal();
+    assert!(missing.contains("MINIO_ROOT_USER") && !missing.contains("--data"), "{missing}");
+
+    let file = store.setup.data.join("credentials.json");
+    let write = |access_key: &str, secret_key: &str| {
+        let record = serde_json::json!({ "access_key": access_key, "secret_key": secret_key });
+        std::fs::write(&file, record.to_string()).expect("written");
+    };
+    write("earlier", "secret-of-an-earlier-start");
+    assert!(refusal().contains("does not use the root credentials in credentials.json"));
+    store.run(&format!("user list --data {data}"));
+    write(ACCESS_KEY, SECRET_KEY);
+    assert_eq!(store.json(&format!("credentials --data {data}"))["secret_key"], SECRET_KEY);
+}
+
+#[test]
+fn health_asks_the_store_that_the_aws_variables_name() {
+    let (local, mut named) = (Store::start_in(Topology::Drive, &[]), Store::start_in(Topology::Drive, &[]));
+    let mut health = stria_command();
+    health.arg("health").env("STRIA_DATA", &local.setup.data).env("AWS_ENDPOINT_URL", named.url());
+    health.env("AWS_ACCESS_KEY_ID", ACCESS_KEY).env("AWS_SECRET_ACCESS_KEY", SECRET_KEY);
+    assert!(health.output().expect("it runs").status.success());
+    named.kill();
+    assert!(!health.output().expect("it runs").status.success());
 }
 
 #[test]

@@ -100,6 +100,26 @@ fn policies_see_the_address_of_the_client() {
 }
 
 #[test]
+fn the_audit_log_has_the_client_of_a_trusted_proxy() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let log = folder.path().join("audit");
+    let flags = ["--trusted-proxies=127.0.0.9", "--audit-log", log.to_str().expect("UTF-8")];
+    let server = Server::start_with(&folder.path().join("data"), &flags);
+    for (last, path, client) in [(9, "/usage", "192.0.2.1"), (8, "/scrub", "127.0.0.8")] {
+        let connection = Connection::open_from(IpAddr::from([127, 0, 0, last]), server.ports.admin);
+        let request = get(path).by("unknown", "wrong").for_admin().unsigned("x-forwarded-for", "192.0.2.1");
+        send_on(connection, ADMIN, request).expect(403);
+        let record = wait_for("record", || {
+            let text = std::fs::read_to_string(&log).ok()?;
+            text.split_inclusive('\n')
+                .find(|line| line.contains(path) && line.ends_with('\n'))
+                .map(str::to_owned)
+        });
+        assert!(record.contains(client), "{record}");
+    }
+}
+
+#[test]
 fn policies_see_the_transport_of_the_client() {
     let deny_plain = || policy("Deny", r#","Condition":{"Bool":{"aws:SecureTransport":"false"}}"#);
     let folder = tempfile::tempdir().expect("a directory");
@@ -131,6 +151,10 @@ fn the_path_of_the_console_serves_no_data_without_a_signature() {
     get("/docs/a").send_anonymously_to(server.ports.s3).expect(200);
     assert_eq!(status(format!("{S3}/docs/a")), 403);
     assert_eq!(status(format!("{S3}/docs/a?X-Amz-Algorithm=&X-Amz-Signature=")), 400);
+    for path in ["/-/v1/hello", "/-/v1/~68ello", "/-/health", "/minio/health/live", "/minio/health/cluster"] {
+        assert_eq!(status(format!("{S3}{path}?X-Amz-Algorithm=&X-Amz-Signature=")), 403, "{path}");
+        send(&server, S3, get(path).by("unknown", "wrong")).expect(403);
+    }
     assert_eq!(status("/metrics".into()), 200);
     assert_eq!([status(format!("{ADMIN}/metrics")), status(format!("{ADMIN}/health"))], [403, 403]);
     send(&server, ADMIN, get("/health").for_admin()).expect(200);
@@ -189,6 +213,30 @@ fn stalled_transfers_are_bounded_and_keep_nobody_out() {
     drop(stalled);
     wait_for("end of the transfers", || (connections() == 0).then_some(()));
     head("/docs/never").send_to(server.ports.s3).expect(404);
+}
+
+#[test]
+fn a_transfer_survives_the_stalled_requests_of_another_client_of_its_proxy() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let server = Server::start_with(folder.path(), &["--trusted-proxies=127.0.0.9"]);
+    let content = body(32 << 20, 2);
+    put("/docs", "").send_to(server.ports.s3).expect(200);
+    put("/docs/large", content.clone()).send_to(server.ports.s3).expect(200);
+    let forward = |bytes: &[u8]| {
+        let mut connection = Connection::open_from(IpAddr::from([127, 0, 0, 9]), server.ports.admin);
+        connection.write(bytes);
+        connection
+    };
+    let mut download = forward(&below(S3, get("/docs/large").unsigned("x-forwarded-for", "192.0.2.1")));
+    download.wait_for_response();
+    let sign_in = format!(
+        "POST {S3}/ HTTP/1.1\r\nHost: proxy.example\r\nX-Forwarded-For: 192.0.2.2\r\n\
+         Content-Type: application/x-www-form-urlencoded\r\nContent-Length: 100\r\n\r\n"
+    );
+    let _stalled = Vec::from_iter((0..100).map(|_| forward(sign_in.as_bytes())));
+    // The port accepts connections in order, so it has counted all others before this one.
+    get("/health").send_to(server.ports.admin).expect(200);
+    download.response("GET").expect(200).expect_body(&content);
 }
 
 /// Waits until the history of `host` satisfies `condition`.

@@ -170,6 +170,66 @@ fn a_refused_declaration_needs_attention_but_stops_nothing_else() {
     assert_eq!(status["problems"][0]["problem"], json!("some declarations are not applied"));
     let error = store.try_run(ROOT, &format!("apply --config {}", config_of(&store))).unwrap_err();
     assert!(error.contains("user app: there is no policy missing"), "{error}");
+    assert!(store.try_run(ROOT, "status").is_err());
+
+    // The file locates no server, so the variables do.
+    declare(&mut store, "[[user]]\nname = 'app'\npolicies = ['readonly']", "");
+    let applied = store.run(&format!("apply --config {}", store.folder.path().join("stria.toml").display()));
+    assert!(applied.contains(&store.url()), "{applied}");
+    store.run("status");
+
+    store.ok(put("/vault", "").with("x-amz-bucket-object-lock-enabled", "true"));
+    declare(&mut store, "[[bucket]]\nname = 'vault'\nobject_lock = false", "");
+    let error = store.try_run(ROOT, &format!("apply --config {}", config_of(&store))).unwrap_err();
+    assert!(error.contains("cannot be disabled"), "{error}");
+}
+
+#[test]
+fn a_missing_remote_or_key_needs_attention_until_it_is_added() {
+    let mut store = Store::start_in(Topology::Drive, &[]);
+    let text = "[[bucket]]\nname = 'docs'\nkms_key = 'finance'\n\
+                notification = [{ remote = 'hook', events = ['s3:ObjectCreated:*'] }]";
+    declare(&mut store, text, "");
+    let apply = format!("apply --config {}", config_of(&store));
+    let expect_missing = |store: &Store, remote: bool| {
+        for line in [&*apply, "status"] {
+            let ended = store.command(ROOT, line).output().expect("it runs");
+            let output = String::from_utf8([ended.stdout, ended.stderr].concat()).expect("text");
+            assert_eq!(ended.status.code(), Some(3), "{output}");
+            assert_eq!(
+                [output.contains("no remote hook"), output.contains("no key finance")],
+                [remote, true],
+                "{output}"
+            );
+        }
+    };
+    expect_missing(&store, true);
+    let hook = Webhook::start();
+    store.run(&format!("remote add hook {}", hook.url));
+    expect_missing(&store, false);
+    store.setup = store.setup.clone().with_flags(&["--kms-key=finance"]);
+    store.restart();
+    store.run(&apply);
+    store.run("status");
+    store.ok(put("/docs/k", ""));
+    hook.next();
+}
+
+#[test]
+fn a_wrong_field_holds_back_no_revocation() {
+    let mut store = Store::new(Topology::Drive, &[]);
+    let text = "[[user]]\nname = 'app'\nsecret_file = 'FOLDER/secret'\npolicies = ['readwrite']\n\
+                [[bucket]]\nname = 'docs'\npublic = 'read'";
+    declare(&mut store, text, "first-secret");
+    store.restart();
+    store.ok(put("/docs/k", "").by("app", "first-secret"));
+    get("/docs/k").send_anonymously_to(store.ports.s3).expect(200);
+    let text = text.replace("'readwrite'", "'missing'").replace("'read'", "'none'\nlifecycle = [{}]");
+    declare(&mut store, &text, "second-secret");
+    let error = store.try_run(ROOT, &format!("apply --config {}", config_of(&store))).unwrap_err();
+    assert!(error.contains("user app: ") && error.contains("bucket docs: "), "{error}");
+    store.send(put("/docs/k", "").by("app", "first-secret")).expect(403);
+    get("/docs/k").send_anonymously_to(store.ports.s3).expect(403);
 }
 
 #[test]

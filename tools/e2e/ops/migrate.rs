@@ -7,9 +7,12 @@ use serde_json::{Value, json};
 use stria_migrate::import::{ImportedVersion, MANIFEST_LENGTH, MANIFEST_SHA256};
 use stria_s3::checksum::{Algorithm, Hasher};
 
-use crate::support::{
-    client::*,
-    server::{ACCESS_KEY, SECRET_KEY, Server, metric, stria_command},
+use crate::{
+    services::store::{ROOT, Store, enable_versioning},
+    support::{
+        client::*,
+        server::{ACCESS_KEY, SECRET_KEY, Server, Topology, metric, stria_command},
+    },
 };
 
 const HOLD: &str = "<LegalHold><Status>ON</Status></LegalHold>";
@@ -158,6 +161,49 @@ fn metadata_locks_and_settings_are_copied_and_kept_up_to_date() {
 }
 
 #[test]
+fn lifecycle_rule_that_a_run_removes_is_noted() {
+    let stores = Stores::start(&["docs"]);
+    let lifecycle = |id: &str| {
+        let action = "<Filter/><Status>Enabled</Status><Expiration><Days>9</Days></Expiration>";
+        let text =
+            format!("<LifecycleConfiguration><Rule><ID>{id}</ID>{action}</Rule></LifecycleConfiguration>");
+        let md5 = Hasher::of(Algorithm::Md5, text.as_bytes()).to_base64();
+        put("/docs?lifecycle", text).with("content-md5", &md5)
+    };
+    stores.write(lifecycle("copied"));
+    stores.migrate(&[], 0);
+    lifecycle("added").send_to(stores.new.ports.s3).expect(200);
+    assert_eq!(stores.migrate(&[], 0)["notes"][0][0], "docs (lifecycle rule added)");
+    assert_eq!(stores.migrate(&[], 0)["notes"], json!([]));
+}
+
+#[test]
+fn bucket_keeps_its_default_key_if_the_destination_has_it() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let old = Server::start_with(&folder.path().join("old"), &["--kms-key", "both", "--kms-key", "old"]);
+    let new = Server::start_with(&folder.path().join("new"), &["--kms-key", "both"]);
+    let stores = Stores { old, new, _folder: folder };
+    for name in ["both", "old"] {
+        let method = format!("<SSEAlgorithm>aws:kms</SSEAlgorithm><KMSMasterKeyID>{name}</KMSMasterKeyID>");
+        let rule =
+            format!("<ApplyServerSideEncryptionByDefault>{method}</ApplyServerSideEncryptionByDefault>");
+        let document = format!(
+            "<ServerSideEncryptionConfiguration><Rule>{rule}</Rule></ServerSideEncryptionConfiguration>"
+        );
+        stores.write(put(&format!("/{name}"), ""));
+        stores.write(put(&format!("/{name}?encryption"), document));
+        stores.write(put(&format!("/{name}/key"), "text"));
+    }
+    stores.migrate(&[], 0);
+    let port = stores.new.ports.s3;
+    for (name, method) in [("both", "aws:kms"), ("old", "AES256")] {
+        let copy = get(&format!("/{name}/key")).send_to(port).expect_body(b"text");
+        assert_eq!(copy.must("x-amz-server-side-encryption"), method);
+        assert_eq!(get(&format!("/{name}?uploads")).send_to(port).element("UploadId"), None);
+    }
+}
+
+#[test]
 fn locks_that_the_source_hides_are_reported_and_kept() {
     let stores = Stores::start(&["vault:locked"]);
     let locks = [
@@ -194,6 +240,8 @@ fn differences_are_reported_and_removed_only_on_request() {
     stores.write(delete("/plain/gone"));
     stores.assert_same("/plain/parts", &["last-modified", "etag"]);
     put("/plain/edited", "newer").send_to(stores.new.ports.s3).expect(200);
+    let unconfirmed = stores.command(&["--delete"]).stdin(Stdio::null()).output().expect("it runs");
+    assert!(String::from_utf8_lossy(&unconfirmed.stderr).contains("pass --yes"), "{unconfirmed:?}");
 
     let report = stores.migrate(&[], 3);
     let subjects: Vec<&String> = report["problems"].as_object().expect("a map").keys().collect();
@@ -201,9 +249,42 @@ fn differences_are_reported_and_removed_only_on_request() {
     for (key, text) in [("changed", "other"), ("edited", "newer"), ("gone", "first")] {
         get(&format!("/plain/{key}")).send_to(stores.new.ports.s3).expect_body(text.as_bytes());
     }
-    stores.migrate(&["--delete"], 0);
+    stores.migrate(&["--delete", "--yes"], 0);
     stores.assert_same("/plain?list-type=2", &["Key", "ETag", "LastModified"]);
-    assert_eq!(stores.migrate(&["--delete"], 0)["buckets"][0]["copied"], 0);
+    assert_eq!(stores.migrate(&["--delete", "--yes"], 0)["buckets"][0]["copied"], 0);
+}
+
+#[test]
+fn another_host_of_the_destination_is_refused_as_the_source() {
+    let store = Store::start_in(Topology::Hosts, &["--create-bucket=docs:versioned"]);
+    store.ok(put("/docs/k", "precious"));
+    let versions = store.versions("docs");
+    let source = store.setup.hosts()[1].endpoint();
+    let key = format!("--remote-access-key {ACCESS_KEY} --remote-secret-key {SECRET_KEY}");
+    let refusal = store.try_run(ROOT, &format!("migrate docs --from {source} {key} --delete --yes"));
+    assert!(refusal.as_ref().is_err_and(|it| it.contains("are both the store at")), "{refusal:?}");
+    assert_eq!(store.versions("docs"), versions);
+}
+
+#[test]
+fn outdated_copy_is_deleted_only_after_its_replacement_is_stored() {
+    let stores = Stores::start(&["docs"]);
+    let port = stores.new.ports.s3;
+    put("/docs", "").send_to(port).expect(200);
+    enable_versioning("docs").send_to(port).expect(200);
+    stores.write(put("/docs/k", "first"));
+    stores.migrate(&[], 0);
+    stores.write(put("/docs/k", "the second"));
+    let denial = json!({"Effect": "Deny", "Principal": "*", "Action": "s3:GetObject", "Resource": "arn:aws:s3:::docs/*"});
+    stores.write(put("/docs?policy", json!({"Statement": [denial]}).to_string()));
+    assert_eq!(stores.migrate(&["--delete", "--yes"], 3)["buckets"][0]["deleted"], 0);
+
+    // The migration has copied the policy too.
+    stores.write(delete("/docs?policy"));
+    delete("/docs?policy").send_to(port).expect(204);
+    get("/docs/k").send_to(port).expect_body(b"first");
+    assert_eq!(stores.migrate(&["--delete", "--yes"], 0)["buckets"][0]["deleted"], 1);
+    get("/docs/k").send_to(port).expect_body(b"the second");
 }
 
 #[test]
@@ -272,7 +353,7 @@ fn policy_of_minio_keeps_its_semantics_and_refuses_denials_that_would_not_bind()
         }
     };
     check();
-    stores.migrate(&["--delete"], 0);
+    stores.migrate(&["--delete", "--yes"], 0);
     statements.push(statement("Allow", "s3:GetObject", "more/*"));
     policy(&statements).send_to(port).expect(204);
     check();

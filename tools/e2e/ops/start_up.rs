@@ -2,9 +2,12 @@
 
 use std::{fs, os::unix::fs::PermissionsExt, path::Path};
 
-use crate::support::{
-    client::{body, get, put},
-    server::{Server, Setup, refused, setup},
+use crate::{
+    s3::tls::FIXTURES,
+    support::{
+        client::{body, get, put},
+        server::{Server, Setup, Topology, refused, setup, setup_in},
+    },
 };
 
 #[test]
@@ -34,6 +37,24 @@ fn a_readable_configuration_file_is_reported_if_it_has_secrets() {
             is_reported
         );
     }
+}
+
+#[test]
+fn a_host_reports_its_configuration_file_once_and_the_scheme_of_its_admin_port() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let [file, data, log] = ["stria.toml", "data", "log"].map(|name| folder.path().join(name));
+    fs::write(&file, "metrics-token = 'secret-token'").expect("written");
+    fs::set_permissions(&file, fs::Permissions::from_mode(0o644)).expect("set");
+    let [certificate, key] = ["pem", "key"].map(|suffix| format!("{FIXTURES}/first.{suffix}"));
+    let drives = setup_in(Topology::Drives, &data)
+        .with_flags(&["--config", file.to_str().expect("UTF-8")])
+        .with_flags(&["--admin-tls=true", "--tls-cert", &certificate, "--tls-key", &key]);
+    let mut server =
+        stria_harness::Server::spawn(&Setup { log: Some(log.clone()), ..drives }).expect("it starts");
+    server.wait_for_banner().expect("it serves");
+    let log = fs::read_to_string(&log).expect("a log");
+    assert_eq!(log.matches("stria.toml contains secrets").count(), 1, "{log}");
+    assert!(log.contains("admin       https://"), "{log}");
 }
 
 #[test]

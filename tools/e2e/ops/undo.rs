@@ -80,6 +80,8 @@ fn undo_restores_content_and_metadata_and_can_be_undone() {
 fn undo_needs_versioning_and_the_permissions_of_its_effects() {
     let store = Store::start(&["--create-bucket=plain", "--create-bucket=docs:versioned"]);
     assert!(store.try_run(ROOT, "undo plain --to 1h").unwrap_err().contains("not enabled"));
+    let narrow = store.new_key("user add bob --can all:docs");
+    assert!(store.try_run(narrow, "undo docs --to 1h").unwrap_err().contains("s3:GetBucketVersioning"));
     let user = store.new_key("user add ann --policy readwrite");
     let versions =
         ["open", "secret", "frozen"].map(|key| store.version_of(put(&format!("/docs/{key}"), "old")));
@@ -94,6 +96,59 @@ fn undo_needs_versioning_and_the_permissions_of_its_effects() {
     let report: Value = serde_json::from_slice(&ended.stdout).expect("JSON");
     assert_eq!((ended.status.code(), counts(&report), &report["failed"]), (Some(3), [1, 0, 0], &json!(2)));
     store.send(post(&format!("/-/v1/revert/plain/open?versionId={}", versions[0]), "")).expect(409);
+}
+
+#[test]
+fn undo_names_the_keys_whose_state_at_the_time_is_uncertain() {
+    let source = Store::start(&["--create-bucket=docs:versioned"]);
+    let store = Store::start(&["--create-bucket=docs"]);
+    source.ok(put("/docs/late", "migrated"));
+    store.ok(put("/docs/overwritten", "old"));
+    let time = mark_time();
+    store.ok(put("/docs/overwritten", "new"));
+    let key = format!("--remote-access-key {} --remote-secret-key {}", ROOT.0, ROOT.1);
+    // It enables versioning, and reports the key that the source lacks.
+    store
+        .try_run(ROOT, &format!("migrate docs --from {} {key}", source.url()))
+        .expect_err("it has a problem");
+    store.ok(get("/docs/late"));
+
+    let ended = store.command(ROOT, &format!("undo docs --to {time} --json")).output().expect("it runs");
+    let report: Value = serde_json::from_slice(&ended.stdout).expect("JSON");
+    assert_eq!((ended.status.code(), counts(&report), &report["uncertain"]), (Some(3), [0, 0, 0], &json!(2)));
+    let warnings = String::from_utf8_lossy(&ended.stderr);
+    assert!(warnings.contains("warning: late:") && warnings.contains("warning: overwritten:"), "{warnings}");
+    store.ok(get("/docs/overwritten")).expect_body(b"new");
+}
+
+#[test]
+fn undo_finds_a_version_behind_more_than_a_page_of_newer_ones() {
+    let store = Store::start(&["--create-bucket=docs:versioned"]);
+    for key in ["a", "b", "c"] {
+        store.ok(put(&format!("/docs/{key}"), "old"));
+    }
+    let time = mark_time();
+    for _ in 0..510 {
+        store.ok(put("/docs/b", "new"));
+    }
+    assert_eq!(counts(&store.json(&format!("undo docs --to {time}"))), [1, 0, 2]);
+}
+
+#[test]
+fn closed_output_does_not_change_the_exit_status() {
+    let store = Store::start(&["--create-bucket=docs:versioned"]);
+    store.ok(put("/docs/k", "new"));
+    for (line, code) in
+        [("undo docs --to 1h --dry-run", 0), ("undo docs --to 1h", 0), ("undo gone --to 1h", 1)]
+    {
+        let (reader, writer) = std::io::pipe().expect("a pipe");
+        drop(reader);
+        let mut command = store.command(ROOT, line);
+        command.stdout(writer.try_clone().expect("a descriptor")).stderr(writer);
+        let mut run = command.spawn().expect("it runs");
+        let status = wait_for("its end", || run.try_wait().expect("it is a child"));
+        assert_eq!(status.code(), Some(code), "{line}");
+    }
 }
 
 #[test]

@@ -131,10 +131,8 @@ fn the_rules_of_a_company_login_stop_when_it_expires() {
     assert_eq!(replicate(&store, &["early"]), ["early"]);
     wait_for("a log", || store.ok(get("/logs?prefix=log/")).element("Key"));
 
-    // The next login renews the user for this time only.
     store.setup.flags.push("--login-lifetime=1s".to_owned());
     store.restart();
-    oidc::sign_in(store.ports.s3, &provider).expect(200);
     wait_for("the refusal", || store.send(run_inventory()).text().contains("login has ended").then_some(()));
     store.ok(put("/docs/late", "text"));
     wait_for("the error", || store.run("queue list").contains("login has ended").then_some(()));

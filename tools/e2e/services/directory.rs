@@ -145,6 +145,20 @@ fn mc_attaches_policies_to_a_person_before_the_first_login() {
 
 #[test]
 #[ignore = "needs OpenLDAP and mc"]
+fn a_directory_that_is_down_needs_attention() {
+    let company = Company::start();
+    company.modify(&group("cn=first", "ann"));
+    company.store.run("group add first --can read:docs");
+    company.sign_in("ann").expect("her group has a policy");
+    drop(company.slapd);
+    wait_for("the warning", || {
+        let status = company.store.command(ROOT, "status").output().expect("it runs");
+        String::from_utf8_lossy(&status.stdout).contains("LDAP directory").then_some(())
+    });
+}
+
+#[test]
+#[ignore = "needs OpenLDAP and mc"]
 fn an_error_about_one_user_keeps_no_other_from_being_checked() {
     let company = Company::start();
     company.modify(&(group("cn=first", "ann") + &group("cn=second", "bob")));

@@ -52,6 +52,8 @@ fn neither_bodies_nor_the_key_reach_the_drives() {
             set_key(&mut store, "c2hvcnQ=");
             let message = refused(&store.setup);
             assert!(message.contains("MINIO_KMS_SECRET_KEY") && !message.contains("c2hvcnQ"), "{message}");
+            store.setup.env.remove("MINIO_KMS_SECRET_KEY");
+            assert!(refused(&store.setup).contains("if the key came from MINIO_KMS_SECRET_KEY"));
             set_key(&mut store, KEY);
         }
         store.restart();

@@ -46,6 +46,9 @@ fn a_failing_queue_shows_as_a_job_and_its_entries_can_be_skipped() {
         ["docs to hook", "failing", "100 entries left", "503"].iter().all(|it| line.contains(it))
     };
     wait_for("the error", || store.run(&jobs).lines().any(is_failing).then_some(()));
+    let status = store.command(super::store::ROOT, "status").output().expect("it runs").stdout;
+    assert!(String::from_utf8_lossy(&status).contains("stria queue failed docs --remote hook"));
+    assert!(store.try_run(super::store::ROOT, "queue list unknown").unwrap_err().contains("not exist"));
     let all = store.run(&format!("{jobs} --all"));
     for name in ["deep-scrub", "lifecycle", "tiering", "backfill", "erasure-repair"] {
         assert!(all.contains(name), "{all}");

@@ -6,6 +6,7 @@ use std::{
 };
 
 use serde_json::Value;
+use stria_api::{client::AdminClient, routes::admin::ListJobs, server::REWRAP_JOB};
 use stria_http::base64;
 
 use super::{
@@ -22,6 +23,10 @@ use crate::{
 
 const CONTEXT: &str = "x-amz-server-side-encryption-context";
 const KEY_ID: &str = "x-amz-server-side-encryption-aws-kms-key-id";
+const FINANCE_BY_DEFAULT: &str = "<ServerSideEncryptionConfiguration><Rule>\
+    <ApplyServerSideEncryptionByDefault><SSEAlgorithm>aws:kms</SSEAlgorithm>\
+    <KMSMasterKeyID>finance</KMSMasterKeyID>\
+    </ApplyServerSideEncryptionByDefault></Rule></ServerSideEncryptionConfiguration>";
 
 pub(super) fn under(key: &str, request: Request) -> Request {
     request.with("x-amz-server-side-encryption", "aws:kms").with(KEY_ID, key)
@@ -129,7 +134,8 @@ fn vault_decides_whether_objects_are_readable() {
     let call =
         |path: &str, body: &str| vault.post(&format!("/v1/{path}"), &[("x-vault-token", "token")], body);
     assert!(store.try_run(ROOT, "kms add finance --remote vault --key other").is_err());
-    assert!(store.try_run(ROOT, "remote remove vault --force --yes").is_err());
+    let error = store.try_run(ROOT, "remote remove vault --force --yes").expect_err("it holds a key");
+    assert!(error.contains("stria kms remove") && !error.contains("--force"), "{error}");
 
     ["source", "copy"].into_iter().for_each(|bucket| store.create_versioned(bucket));
     let rule = "<ReplicationConfiguration><Role>arn:aws:iam::111122223333:role/r</Role><Rule><Status>Enabled</Status><Prefix></Prefix>\
@@ -166,6 +172,8 @@ fn vault_decides_whether_objects_are_readable() {
 
     signal(vault.process.pid(), "KILL");
     until(&store, "/source/old", 503);
+    let status = store.command(ROOT, "status").output().expect("it runs");
+    assert!(String::from_utf8_lossy(&status.stdout).contains("stria remote test vault"), "{status:?}");
     store.ok(get("/source/plain"));
 }
 
@@ -303,7 +311,8 @@ fn an_external_key_is_removed_only_when_nothing_uses_it() {
     store.ok(put("/docs", ""));
     store.ok(under("finance", put("/docs/old", "old")));
     store.run("kms rotate finance");
-    assert!(refusal(&store).contains("in the bucket docs"));
+    assert!(refusal(&store).contains("noncurrent versions or uploads in the bucket docs"));
+    assert!(store.try_run(ROOT, "kms remove unknown").expect_err("no key").contains("no external key"));
     store.ok(get("/docs/old")).expect_body(b"old");
     store.ok(delete("/docs/old"));
 
@@ -312,10 +321,7 @@ fn an_external_key_is_removed_only_when_nothing_uses_it() {
     assert!(refusal(&store).contains("in the bucket docs"));
     store.ok(delete(&format!("/docs/new?uploadId={upload}")));
 
-    let default = "<ServerSideEncryptionConfiguration><Rule><ApplyServerSideEncryptionByDefault>\
-        <SSEAlgorithm>aws:kms</SSEAlgorithm><KMSMasterKeyID>finance</KMSMasterKeyID>\
-        </ApplyServerSideEncryptionByDefault></Rule></ServerSideEncryptionConfiguration>";
-    store.ok(document("/docs?encryption", default));
+    store.ok(document("/docs?encryption", FINANCE_BY_DEFAULT));
     assert!(refusal(&store).contains("default key"));
     store.ok(delete("/docs?encryption"));
 
@@ -324,6 +330,39 @@ fn an_external_key_is_removed_only_when_nothing_uses_it() {
     assert_eq!(store.json("kms list")["keys"].as_array().map(Vec::len), Some(1));
     store.send(under("finance", put("/docs/late", ""))).expect(400);
     store.run("remote remove vault");
+}
+
+#[test]
+#[ignore = "needs the program vault"]
+fn an_interrupted_removal_is_reported_and_a_refused_one_lifts_its_fence() {
+    let (_vault, mut store) = store_with_vault();
+    // Each bucket makes the scans longer.
+    (0..60).for_each(|nth| drop(store.ok(put(&format!("/docs-{nth}"), ""))));
+    let admin = AdminClient::unsigned(store.setup.admin);
+    let is_fenced =
+        || admin.call::<ListJobs>(&[]).is_ok_and(|list| list.jobs.iter().any(|job| job.name == REWRAP_JOB));
+    // The removal may finish before the server is killed.
+    wait_for("an interrupted removal", || {
+        store.run("kms add finance --remote vault --key master");
+        let mut removal = store.command(ROOT, "kms remove finance --yes").spawn().expect("it runs");
+        while !is_fenced() && removal.try_wait().expect("a status").is_none() {}
+        store.kill();
+        removal.kill().expect("it ends");
+        removal.wait().expect("a status");
+        store.restart();
+        is_fenced().then_some(())
+    });
+    let names_remedy = || {
+        let status = store.command(ROOT, "status").output().expect("it runs");
+        String::from_utf8_lossy(&status.stdout).contains("stria kms rewrap")
+    };
+    wait_for("the warning", || names_remedy().then_some(()));
+
+    store.ok(document("/docs-0?encryption", FINANCE_BY_DEFAULT));
+    let refusal = store.try_run(ROOT, "kms remove finance --yes").expect_err("it is in use");
+    assert!(refusal.contains("default key"), "{refusal}");
+    wait_for("a write", || (store.send(put("/docs-0/k", "text")).status == 200).then_some(()));
+    wait_for("the end of the warning", || (!names_remedy()).then_some(()));
 }
 
 #[test]

@@ -44,6 +44,8 @@ fn remotes_are_added_tested_and_removed() {
     store.drain();
     store.ok(put("/docs/k", ""));
     assert_eq!((store.json("remote list"), store.queued("pending")), (json!({"remotes": []}), 0));
+    let status = store.command(ROOT, "status").output().expect("it runs");
+    assert!(String::from_utf8_lossy(&status.stdout).contains("no remote hook"), "{status:?}");
 }
 
 #[test]

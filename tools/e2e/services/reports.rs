@@ -132,6 +132,23 @@ fn an_inventory_is_written_only_to_a_bucket_of_its_account() {
 }
 
 #[test]
+fn an_inventory_is_not_written_under_a_key_that_does_not_exist() {
+    let store = Store::start(&["--kms-key", "finance"]);
+    store.ok(put("/docs", ""));
+    store.ok(put("/reports", ""));
+    let run_under = |key: &str| {
+        let xml = String::from_utf8(inventory("docs", "reports", "CSV").body).unwrap();
+        let encryption = format!("</Format><Encryption><SSE-KMS><KeyId>{key}</KeyId></SSE-KMS></Encryption>");
+        store.ok(document("/docs?inventory&id=all", &xml.replace("</Format>", &encryption)));
+        store.try_run(ROOT, "inventory run docs all")
+    };
+    let error = run_under("absent").unwrap_err();
+    assert!(error.contains("no key absent"), "{error}");
+    assert!(store.ok(get("/reports?list-type=2")).element("Key").is_none());
+    run_under("finance").unwrap();
+}
+
+#[test]
 fn a_shutdown_writes_the_buffered_access_log() {
     let mut store = Store::start(&["--access-log-interval", "1h"]);
     for request in [put("/docs", ""), put("/logs", ""), logging("docs", "logs"), put("/docs/last", "")] {

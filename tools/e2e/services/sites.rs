@@ -3,6 +3,7 @@
 use stria_s3::checksum::Algorithm;
 
 use super::{
+    kms::under,
     replication::{MARKERS, rule},
     store::{ROOT, Store, document, legal_hold, tagging},
     webhook::{ALL_WRITES, Webhook, notification},
@@ -120,6 +121,16 @@ fn versions_tags_and_deletes_travel_in_both_directions() {
     east.run("site resync");
     east.drain();
     converge(&east, &west, 2);
+}
+
+#[test]
+fn a_replica_keeps_a_built_in_key_that_its_site_does_not_list() {
+    let (east, west) = pair(&["--kms-key=finance"]);
+    west.ok(under("finance", put("/docs/k", "text")));
+    converge(&east, &west, 1);
+    let replica = east.ok(get("/docs/k")).expect_body(b"text");
+    assert!(replica.must("x-amz-server-side-encryption-aws-kms-key-id").ends_with("/finance"));
+    east.send(under("finance", put("/docs/own", ""))).expect_error(400, "KMS.NotFoundException");
 }
 
 #[test]

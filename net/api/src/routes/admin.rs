@@ -2,7 +2,7 @@
 //!
 //! A *local* client has connected to the port's [Unix socket](crate::socket_names), as the server's
 //! own user or as the superuser. No address is trusted, because a proxy or a port forward can give
-//! one to any client.
+//! one to any client. A local client that signs a request gives up that trust.
 
 use serde_json::Value;
 
@@ -84,6 +84,8 @@ routes! {
     StartShallowScrub: POST "/scrub/shallow" | "/scrub/light", Maintain, Always, () => String;
     /// Starts a deep scrub.
     StartDeepScrub: POST "/scrub/deep", Maintain, Always, () => String;
+    /// Withdraws the failures of the start's declarations, after `stria apply` has succeeded.
+    ConfirmDeclarations: POST "/declarations/applied", Maintain, Always, () => String;
     /// Records latencies. The response is JSON with `format=json`.
     RecordLatencies: GET "/debug/latency" ? "secs" & "core" & "format",
         Maintain, Always, () => LatencyReport;

@@ -78,6 +78,9 @@ routes! {
     /// Sends all versions that match a bucket's rules again.
     ResyncBucket: POST "/-/v1/replication/{bucket}/resync",
         Bucket(Op::PutBucketReplication), Always, () => Done;
+    /// Lists the next steps of a rollback to the time `to`, in seconds since 1970.
+    PlanUndo: GET "/-/v1/undo/{bucket}" ? "to" & "prefix" & "after",
+        Bucket(Op::ListObjectVersions), Denials, () => UndoPlan;
     /// Makes a copy of a version the current object, unless that is the same already. It also needs
     /// the permissions to read the version and to write the copy.
     RevertObject: POST "/-/v1/revert/{bucket}/{key+}" ? "versionId" & "dry-run",

@@ -3,12 +3,14 @@
 //!
 //! Each item is planned as the call that would create it, on a private copy of the accounts. An
 //! item that is refused is left out and reported. Existing items of the same name are replaced.
+//! Those that the archive lacks stay, and the response lists them if they give access.
 //!
 //! Invariant: a partial import grants nobody more than the archive does. A missing policy may hold
 //! a denial, so a user is disabled unless all its policies and groups were imported. Only the
 //! account's root user may import. Planning takes too long for a data core.
 
 mod archive;
+mod surplus;
 #[cfg(test)]
 mod tests;
 mod zip;
@@ -26,7 +28,10 @@ use stria_http::{
 };
 use stria_iam::{Budget, Context, Key, Principal};
 
-use self::archive::{Archive, Mapping, ServiceAccount, is_default_policy, is_same_policy};
+use self::{
+    archive::{Archive, Mapping, ServiceAccount, is_default_policy, is_same_policy},
+    surplus::Comparison,
+};
 use crate::{
     ApiCall, ApiError, Code, Plan, Request, Response, ServerStats,
     authorize::Target,
@@ -56,15 +61,24 @@ impl ApiCall<'_> {
 
     /// Imports what it can, and responds with the outcome for each item.
     pub(crate) fn import(&self) -> Result<Plan, ApiError> {
-        let import = Import::run(self)?;
+        let archive = Archive::read(self.body)?;
+        let import = Import::run(self, &archive)?;
+        let comparison = Comparison {
+            account: import.accounts.account(&self.account.record.id).expect("an import deletes no account"),
+            archive: &archive,
+            renamed: &import.renamed,
+            own_key: &self.request.signer.principal.access_key,
+            now_ms: self.request.now_ms,
+        };
         let mut result = json!({ "added": import.added, "failed": import.failed });
+        result["surplus"] = json!(comparison.surplus());
         result["renamedPolicies"] = json!(import.renamed);
         Ok(self.changes(import.changes, Response::Json(result)))
     }
 
     /// Imports everything or nothing, because older clients take any success for a complete one.
     pub(crate) fn import_all(&self) -> Result<Plan, ApiError> {
-        let import = Import::run(self)?;
+        let import = Import::run(self, &Archive::read(self.body)?)?;
         match import.failed.values().flatten().next() {
             Some(first) => {
                 Err(ApiError::argument(format!("Cannot import {}: {}", first["name"], first["reason"])))
@@ -152,8 +166,7 @@ struct Import<'a> {
 }
 
 impl<'a> Import<'a> {
-    fn run(call: &'a ApiCall<'a>) -> Result<Self, ApiError> {
-        let archive = Archive::read(call.body)?;
+    fn run(call: &'a ApiCall<'a>, archive: &Archive) -> Result<Self, ApiError> {
         let mappings = archive.user_mappings.values().chain(archive.group_mappings.values());
         let links = mappings.map(|it| it.policy.split(',').count());
         let links = links.chain(archive.groups.values().map(|it| it.members.iter().flatten().count()));
@@ -169,7 +182,7 @@ impl<'a> Import<'a> {
             failed: BTreeMap::new(),
             renamed: BTreeMap::new(),
         };
-        let policies = import.add_policies(&archive)?;
+        let policies = import.add_policies(archive)?;
         let users = import.stage("users", &archive.users, |import, name, user| {
             let body = json!({ "secretKey": user.secret_key, "status": user.status });
             import.plan_as(("accessKey", name), &body, |call| Ok(changes_of(call.add_user()?)))
@@ -188,7 +201,7 @@ impl<'a> Import<'a> {
                 let text =
                     format!("The {} was not imported, or belongs to an identity provider.", Kind::name(kind));
                 holders.get(name).ok_or_else(|| ApiError::argument(text))?;
-                import.plan_attachments((kind, name), mapping, (&archive, &policies))
+                import.plan_attachments((kind, name), mapping, (archive, &policies))
             })?;
             let is_whole = |name: &&String| done.contains(*name) || !mappings.contains_key(*name);
             Ok::<BTreeSet<String>, ApiError>(holders.iter().filter(is_whole).cloned().collect())
@@ -211,7 +224,7 @@ impl<'a> Import<'a> {
                 "The user is disabled, because some of its policies or groups are missing.",
             );
         }
-        import.add_service_accounts(&archive, &users)?;
+        import.add_service_accounts(archive, &users)?;
         for name in archive.external_mappings.keys() {
             import.fail("stsPolicies", name, "Users of an identity provider get their policies from a role.");
         }

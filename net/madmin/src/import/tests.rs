@@ -1,7 +1,7 @@
 //! Imports of archives, without a server.
 
 use serde_json::{Value, json};
-use stria_accounts::Kind;
+use stria_accounts::{Change, Command, Document, Kind};
 
 use super::{ImportCall, zip};
 use crate::{
@@ -62,6 +62,7 @@ fn import_is_complete_and_repeatable() {
             (&result["failed"], &result["added"]["userPolicies"]),
             (&json!({}), &json!([{ "ann": ["keep"] }]))
         );
+        assert_eq!(result["surplus"], json!([]));
         let (accounts, account) = (&service.accounts, service.accounts.account(ID).unwrap());
         assert_eq!(*accounts.identity("ann").unwrap().secret_key, "secret-of-ann");
         assert!(accounts.identity("bob").is_none());
@@ -72,6 +73,60 @@ fn import_is_complete_and_repeatable() {
         assert_eq!(account.entity(Kind::Group, "staff").unwrap().members.len(), 2);
         assert_eq!(account.policies.values().map(|it| it.versions.len()).collect::<Vec<_>>(), [1]);
     }
+}
+
+#[test]
+fn access_that_the_archive_lacks_is_listed_and_kept() {
+    let mut service = Service::new();
+    let group = |members: &[&str]| json!({ "status": "enabled", "members": members });
+    let writes = json!({ "policy": "readwrite" });
+    let before = json!({
+        "users": { "ann": user("ann"), "bob": user("bob"), "eve": user("eve"), "off": user("off") },
+        "groups": { "ops": group(&["ann", "bob", "eve"]), "old": group(&["ann"]) },
+        "svcaccts": {
+            "kept": key("ann"),
+            "of-ann": key("ann"),
+            "of-bob": key("bob"),
+            "of-root": key("minioadmin"),
+            "inactive": key("ann"),
+            "own": key("minioadmin"),
+        },
+        "user_mappings": { "ann": writes, "bob": writes, "eve": writes },
+        "group_mappings": { "ops": writes, "old": writes },
+    });
+    assert_eq!(import(&mut service, "", "import-iam-v2", &before).unwrap()["failed"], json!({}));
+    let document = Document::parse(&policy("Allow", "s3:*").to_string()).unwrap();
+    let change = Change::All(vec![
+        Change::SetInline {
+            kind: Kind::User,
+            name: "ann".into(),
+            policy: "inline".into(),
+            document: Some(document),
+        },
+        Change::SetDisabled { kind: Kind::User, name: "off".into(), is_disabled: true },
+        Change::SetActive { key: "inactive".into(), is_active: false },
+    ]);
+    service.accounts = service.accounts.apply(&Command { account: ID.into(), change }).unwrap();
+    service.root.principal.access_key = "own".into();
+
+    let after = json!({
+        "users": { "ann": user("ann"), "eve": user("eve") },
+        "groups": { "ops": group(&["ann"]) },
+        "svcaccts": { "kept": key("ann") },
+        "user_mappings": { "ann": { "policy": "readonly" } },
+    });
+    let expected = [
+        "group/ops/policy/readwrite",
+        "key/of-ann",
+        "key/of-root",
+        "user/ann/group/old",
+        "user/ann/policy/inline",
+        "user/bob",
+        "user/eve/group/ops",
+        "user/eve/policy/readwrite",
+    ];
+    assert_eq!(import(&mut service, "", "import-iam-v2", &after).unwrap()["surplus"], json!(expected));
+    assert!(service.accounts.identity("bob").is_some());
 }
 
 #[test]
@@ -104,6 +159,7 @@ fn redefined_built_in_policy_keeps_its_document() {
     });
     let result = import(&mut Service::new(), "", "import-iam-v2", &files).unwrap();
     assert_eq!(result["added"]["userPolicies"], json!([{ "ann": ["readwrite-minio"] }]));
+    assert_eq!(result["surplus"], json!([]));
 }
 
 #[test]

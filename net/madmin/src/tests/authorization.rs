@@ -68,6 +68,8 @@ fn calls() -> Vec<(&'static str, (Method, &'static str, Value))> {
         ("ListAccessKeys", plain(Get, "info-service-account?accessKey=bobs")),
         ("ListAccessKeys", plain(Get, "list-service-accounts?user=bob")),
         ("ListAccessKeys", plain(Get, "list-access-keys-bulk?all=true")),
+        ("ListAccessKeys", plain(Get, "idp/ldap/list-access-keys-bulk?all=true")),
+        ("ListAccessKeys", plain(Get, "info-access-key?accessKey=bobs")),
         (
             "CreateAccessKey",
             (Post, "update-service-account?accessKey=bobs", json!({ "newSecretKey": "87654321" })),

@@ -206,6 +206,10 @@ impl Account {
     fn set_external(&mut self, id: &str, external: &External) -> Result<(), AccountError> {
         let known = self.entity_by_id(Kind::User, id).filter(|user| user.external.is_some());
         let known = known.ok_or_else(|| missing("user", id))?.clone();
+        // Concurrent logins may commit in either order.
+        if known.external.iter().any(|it| it.is_issued_after(external)) {
+            return Ok(());
+        }
         let renewed = Entity { external: Some(Box::new(external.clone())), ..Entity::clone(&known) };
         if known.external.iter().any(|it| it.subject != external.subject) {
             self.index.remove(Kind::User, &known);

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use stria_iam::{ExternalUserId, Principal, Session, WebIdentity};
 
 use crate::{
-    TemporaryKey, callers,
+    LoginPolicy, TemporaryKey, callers,
     record::{Document, Kind},
     state::Accounts,
 };
@@ -92,10 +92,13 @@ impl Author {
     pub fn principal(
         &self,
         accounts: &Accounts,
+        logins: &LoginPolicy,
         now_ms: u64,
         find_static: impl FnOnce(&AuthorId) -> Option<Principal>,
     ) -> Option<Principal> {
-        accounts.end_of_access_ms(self.external_user.as_ref()).filter(|end_ms| now_ms < *end_ms)?;
+        if !logins.admits(accounts, self.external_user.as_ref(), now_ms) {
+            return None;
+        }
         let principal = match &self.id {
             AuthorId::Entity { account, id, session } => {
                 let (account, kind) =

@@ -28,6 +28,7 @@ pub struct Identity {
     /// E-mail address by which grants may name the identity; `None` when it has none.
     pub email: Option<String>,
     /// When the access key stops to work, in milliseconds since 1970; `None` when it never does.
+    /// The [`LoginPolicy`](crate::LoginPolicy) may end it earlier.
     pub expires_ms: Option<u64>,
     /// How much the access key may be used; `None` when that is not limited.
     pub rate: Option<Rate>,
@@ -93,15 +94,12 @@ fn identity(
 ) -> Option<Identity> {
     let limits: Vec<_> = key.policy.iter().map(|document| vec![document.policy().clone()]).collect();
     let principal = Principal { access_key: (*key.id).into(), ..narrowed(principal, limits) };
-    let user = key.user.as_ref().and_then(|user| account.entity(Kind::User, user));
-    let valid_until_ms = user.and_then(|user| Some(user.external.as_ref()?.valid_until_ms));
-    let (secret_key, expires_ms) = (secrets.of(key)?, key.expires_ms.into_iter().chain(valid_until_ms).min());
     Some(Identity {
         principal,
-        secret_key,
+        secret_key: secrets.of(key)?,
         display_name: account.record.name.clone(),
         email: None,
-        expires_ms,
+        expires_ms: key.expires_ms,
         rate: key.rate,
     })
 }
@@ -169,8 +167,7 @@ fn permissions(account: &Account, entity: &Entity) -> Permissions {
     let mut seen = BTreeSet::new();
     let grants =
         account.grants(kind, &entity.name).filter(|grant| grant.arn.is_none_or(|arn| seen.insert(arn)));
-    let groups = account.groups_of(&entity.name).filter(|_| kind == Kind::User);
-    let groups = groups.chain(entity.external.iter().flat_map(|external| account.external_groups(external)));
+    let groups = account.effective_groups(entity).filter(|_| kind == Kind::User);
     Permissions {
         claims: entity.external.as_ref().map(|external| Arc::new(external.identity.clone())),
         granted: grants.map(|grant| grant.document.policy().clone()).collect(),

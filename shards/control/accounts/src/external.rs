@@ -3,9 +3,9 @@
 //! The first login creates an ordinary user with an [`External`] record, so its sessions and access
 //! keys follow the same rules as all others. Later logins and checks renew that record.
 //!
-//! Invariant: no credential, role session or rule of such a user works after `valid_until_ms`, or
-//! while `is_gone` is set. Neither deletes anything, so a directory that briefly fails to find a
-//! user destroys no key.
+//! Invariant: the credentials, role sessions and rules of such a user work only while the host's
+//! [`LoginPolicy`] admits the user and `is_gone` is not set. Nothing is deleted, so neither a host
+//! with a wrong option nor a directory that briefly fails to find a user destroys a key.
 
 use std::{
     collections::BTreeSet,
@@ -46,19 +46,50 @@ pub struct External {
     pub policies: BTreeSet<String>,
     /// The names of groups that the user belongs to, if they exist.
     pub groups: BTreeSet<String>,
-    /// The end of the user's credentials, in milliseconds since 1970.
-    pub valid_until_ms: u64,
+    /// The time of the last login or check that was stored, in milliseconds since 1970.
+    #[serde(default)]
+    pub confirmed_ms: u64,
+    /// The claim `iat` of the token that the statements come from, in seconds since 1970.
+    pub issued_s: Option<u64>,
     /// Whether the directory no longer has the user.
     pub is_gone: bool,
 }
 
-impl External {
-    /// Returns whether storing `newer` is worth a change. A renewal alone is, once a tenth of the
-    /// `lifetime_ms` has passed.
+/// The company logins that the options of one host accept. It is never stored, so hosts may differ.
+#[derive(Clone, Debug)]
+pub struct LoginPolicy {
+    /// The configured providers, by the names that [`WebIdentity::provider`] has.
+    pub providers: Vec<String>,
+    /// The time for which a confirmation of a user holds, in milliseconds.
+    pub lifetime_ms: u64,
+}
+
+impl LoginPolicy {
+    /// Returns whether the credentials and rules of `user` work at `now_ms`. Without a user, they
+    /// do not depend on a company login.
     #[must_use]
-    pub fn is_outdated_by(&self, newer: &Self, lifetime_ms: u64) -> bool {
-        self.valid_until_ms.abs_diff(newer.valid_until_ms) > lifetime_ms / 10
-            || *self != (Self { valid_until_ms: self.valid_until_ms, ..newer.clone() })
+    pub fn admits(&self, accounts: &Accounts, user: Option<&ExternalUserId>, now_ms: u64) -> bool {
+        user.is_none_or(|user| {
+            accounts.active_external(user).is_some_and(|external| {
+                self.providers.contains(&external.identity.provider)
+                    && now_ms < external.confirmed_ms.saturating_add(self.lifetime_ms)
+            })
+        })
+    }
+}
+
+impl External {
+    /// Returns whether storing `other` is worth a change. A renewal alone is, once a tenth of the
+    /// `lifetime_ms` has passed. The statements of an older token never are.
+    #[must_use]
+    pub fn is_outdated_by(&self, other: &Self, lifetime_ms: u64) -> bool {
+        let statements = Self { confirmed_ms: self.confirmed_ms, issued_s: self.issued_s, ..other.clone() };
+        let is_due = self.confirmed_ms.abs_diff(other.confirmed_ms) > lifetime_ms / 10;
+        !self.is_issued_after(other) && (is_due || *self != statements)
+    }
+
+    pub(crate) fn is_issued_after(&self, other: &Self) -> bool {
+        other.issued_s.is_some() && self.issued_s > other.issued_s
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {
@@ -68,13 +99,10 @@ impl External {
 }
 
 impl Accounts {
-    /// Returns the time at which the roles and rules of `user` stop working, in milliseconds since
-    /// 1970: never without a user, and `None` if it is removed, disabled or gone.
-    pub(crate) fn end_of_access_ms(&self, user: Option<&ExternalUserId>) -> Option<u64> {
-        let Some(ExternalUserId { account, id }) = user else { return Some(u64::MAX) };
-        let user = self.account(account)?.entity_by_id(Kind::User, id)?;
-        let external = user.external.as_ref().filter(|external| !external.is_gone && !user.is_disabled)?;
-        Some(external.valid_until_ms)
+    /// Returns the record of `user`, or `None` if it is removed, disabled or gone.
+    pub(crate) fn active_external(&self, user: &ExternalUserId) -> Option<&External> {
+        let user = self.account(&user.account)?.entity_by_id(Kind::User, &user.id)?;
+        user.external.as_deref().filter(|external| !external.is_gone && !user.is_disabled)
     }
 }
 
@@ -114,8 +142,24 @@ impl Account {
         self.external_policies(external).next().is_some() || self.external_groups(external).next().is_some()
     }
 
+    /// Returns the groups of `user` by name: those to which it was added, and those of its login.
+    pub fn effective_groups<'a>(&'a self, user: &'a Entity) -> impl Iterator<Item = &'a Arc<Entity>> {
+        let of_login = user.external.iter().flat_map(|external| self.external_groups(external));
+        let of_login: BTreeSet<&String> = of_login.map(|group| &group.name).collect();
+        self.all(Kind::Group)
+            .filter(move |group| group.members.contains(&user.name) || of_login.contains(&group.name))
+    }
+
+    /// Returns the users whose [effective groups](Self::effective_groups) include `group`, by name.
+    pub fn effective_members<'a>(&'a self, group: &'a Entity) -> impl Iterator<Item = &'a Arc<Entity>> {
+        self.all(Kind::User).filter(move |user| {
+            let mut of_login = user.external.iter().flat_map(|external| self.external_groups(external));
+            group.members.contains(&user.name) || of_login.any(|it| it.name == group.name)
+        })
+    }
+
     /// Returns the groups that `of` names, and those that stand for its groups in the directory.
-    pub fn external_groups<'a>(&'a self, of: &'a External) -> impl Iterator<Item = &'a Arc<Entity>> {
+    fn external_groups<'a>(&'a self, of: &'a External) -> impl Iterator<Item = &'a Arc<Entity>> {
         // Whoever may name a group elsewhere must not reach one that is bound to a DN.
         let named = of.groups.iter().filter_map(|name| self.entity(Kind::Group, name));
         let dns = of.identity.values("ldap:groups").iter();
@@ -132,10 +176,7 @@ impl Account {
     }
 
     /// Returns the names and documents of the policies that such a user has without an attachment.
-    pub(crate) fn external_grants<'a>(
-        &'a self,
-        of: &'a External,
-    ) -> impl Iterator<Item = (&'a str, &'a Document)> {
+    pub fn external_grants<'a>(&'a self, of: &'a External) -> impl Iterator<Item = (&'a str, &'a Document)> {
         self.external_policies(of).chain([("own-keys", &*OWN_KEYS)])
     }
 }

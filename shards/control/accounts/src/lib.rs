@@ -23,6 +23,8 @@ mod tags;
 #[cfg(test)]
 mod tests;
 
+pub use stria_iam::kms_key_name;
+
 pub use self::{
     apply::{
         ATTACHED_MAX, GROUPS_MAX, INLINE_BYTES_MAX, KEYS_MAX, MANAGED_BYTES_MAX, POLICIES_MAX, ROLES_MAX,
@@ -32,7 +34,7 @@ pub use self::{
     builtin::{BUILTIN_POLICIES, arn as builtin_arn},
     callers::Identity,
     command::{AccountError, Change, Command},
-    external::External,
+    external::{External, LoginPolicy},
     quota::{ACCOUNT_BYTES_MAX, GROUPS_PER_USER_MAX},
     record::{
         AccessKey, AccountRecord, Document, Entity, Kind, ManagedPolicy, PolicyVersion, Provider, Quota,

@@ -117,15 +117,11 @@ impl Accounts {
         let account = self.account(&key.account)?;
         let SessionKind::Login { id } = &key.of else { return None };
         let user = account.entity_by_id(Kind::User, id)?;
-        let expires_ms = Some(key.expires_ms.min(user.external.as_ref()?.valid_until_ms));
-        Some(Identity {
-            expires_ms,
-            ..key.identity(callers::entity(account, user)?, account.record.name.clone())
-        })
+        Some(key.identity(callers::entity(account, user)?, account.record.name.clone()))
     }
 
     /// The identity of a role session, or `None` if the role was deleted, or if its
-    /// [external user](TemporaryKey::external_user) has no access any more.
+    /// [external user](TemporaryKey::external_user) is removed, disabled or gone.
     #[must_use]
     pub fn of_role(&self, key: &TemporaryKey) -> Option<Identity> {
         let account = self.account(&key.account)?;
@@ -134,7 +130,7 @@ impl Accounts {
         // Sessions share the rate limit of their parent key, so creating more of them gains
         // nothing.
         let rate = self.key(&key.parent).and_then(|parent| parent.rate);
-        let expires_ms = Some(key.expires_ms.min(self.end_of_access_ms(key.external_user.as_ref())?));
-        Some(Identity { rate, expires_ms, ..key.identity(principal, account.record.name.clone()) })
+        let has_user = key.external_user.as_ref().is_none_or(|user| self.active_external(user).is_some());
+        has_user.then(|| Identity { rate, ..key.identity(principal, account.record.name.clone()) })
     }
 }

@@ -70,6 +70,8 @@ pub struct Grant<'a> {
     pub name: &'a str,
     /// The effective policy document.
     pub document: &'a Document,
+    /// Whether the user has the policy from its company login, without an attachment.
+    pub is_from_login: bool,
 }
 
 /// One account with everything in it.
@@ -151,7 +153,7 @@ impl Account {
         from_first.take_while(move |((of, _), _)| *of == kind).map(|(_, entity)| entity)
     }
 
-    /// The groups to which a user belongs.
+    /// The groups to which a user has been added. See also [`Self::effective_groups`].
     pub fn groups_of<'a>(&'a self, user: &'a str) -> impl Iterator<Item = &'a Arc<Entity>> {
         self.all(Kind::Group).filter(move |group| group.members.contains(user))
     }
@@ -160,16 +162,23 @@ impl Account {
     /// and for a user those of its groups.
     pub fn grants<'a>(&'a self, kind: Kind, name: &'a str) -> impl Iterator<Item = Grant<'a>> {
         let own = self.entity(kind, name).map(|entity| (kind, entity));
-        let is_user = kind == Kind::User;
         let external = own.and_then(|(_, entity)| Some((entity, entity.external.as_deref()?)));
         let of_claims = external.into_iter().flat_map(move |(holder, external)| {
-            let grant = move |(name, document)| Grant { kind, holder, arn: None, name, document };
+            let grant = move |(name, document)| Grant {
+                kind,
+                holder,
+                arn: None,
+                name,
+                document,
+                is_from_login: true,
+            };
             self.external_grants(external).map(grant)
         });
-        let groups = self
-            .groups_of(name)
-            .chain(external.into_iter().flat_map(|(_, external)| self.external_groups(external)))
-            .filter(move |group| is_user && !group.is_disabled)
+        let user = self.entity(kind, name).filter(|_| kind == Kind::User);
+        let groups = user
+            .into_iter()
+            .flat_map(move |user| self.effective_groups(user))
+            .filter(|group| !group.is_disabled)
             .map(|group| (Kind::Group, group));
         of_claims.chain(own.into_iter().chain(groups).flat_map(move |(kind, holder)| {
             let inline = holder.inline.iter().map(|(name, document)| (None, &**name, document));
@@ -183,6 +192,7 @@ impl Account {
                 arn,
                 name,
                 document,
+                is_from_login: false,
             })
         }))
     }

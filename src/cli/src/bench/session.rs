@@ -130,7 +130,9 @@ impl Session {
         let comparison = comparison.map(|comparison| format!("\n{}", comparison.text())).unwrap_or_default();
         if self.args.format.json {
             show(&serde_json::to_string_pretty(measurement).expect("all keys are strings"));
-            eprint!("{comparison}");
+            if !comparison.is_empty() {
+                eprintln!("{}", comparison.trim_end());
+            }
         } else {
             show(&format!("{}\n{comparison}", report::text(measurement)));
         }

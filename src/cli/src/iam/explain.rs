@@ -13,7 +13,7 @@ use super::{
     entity::{CAN, EntityFlags, IamEntity},
     key,
     permissions::{self, Permission},
-    user::{groups, state},
+    user::{ended_login, groups, state},
 };
 use crate::output::Report;
 
@@ -84,6 +84,7 @@ impl Caller {
                 ),
             });
         }
+        obstacles.extend(ended_login(&entity));
         let groups = if kind == "User" { groups(client, name)? } else { Vec::new() };
         let disabled = groups.iter().filter(|group| state(group) == "disabled");
         let notes = disabled.map(|group| off(text(group, "GroupName"))).collect();
@@ -298,6 +299,7 @@ fn source(statement: &Value) -> String {
         "bucket" => format!("The policy of bucket {holder}"),
         "boundary" => format!("The permissions boundary {name} of {holder}"),
         "key" => format!("The policy of access key {holder}"),
+        "login" => format!("The policy {name}, which the login of {holder} brings,"),
         "root" => format!("The policy {name}, which the root user always has,"),
         kind => format!("The policy {name} of {kind} {holder}"),
     }
@@ -313,6 +315,7 @@ fn remedy(caller: &Caller, statement: &Value) -> String {
             format!("aws iam delete-{kind}-permissions-boundary --{kind}-name {holder}")
         }
         "key" => format!("stria key remove {holder}, and create another with stria key add"),
+        "login" => format!("change the person's claims at the provider, or run stria user disable {holder}"),
         "root" => "use an access key of a user: stria user add NAME --can read:BUCKET".to_owned(),
         kind if name == CAN => {
             let statement = serde_json::from_str(text(statement, "Statement")).unwrap_or_default();

@@ -2,13 +2,13 @@
 //! users.
 
 use clap::{Args, Subcommand};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{
     client::{Client, IamError, text},
     entity::{IamEntity, InitialPermissions, PermissionFlags},
     policy::name_of,
-    user::{PermissionVerb, date, set_enabled, state},
+    user::{PermissionVerb, date, describe_memberships, is_from_login, set_enabled, state},
 };
 use crate::{flags::Confirmation, output::Report, table::Table};
 
@@ -121,25 +121,27 @@ fn list(client: &Client) -> Result<Report, IamError> {
     Ok(Report::lines(lines, table.to_json()))
 }
 
-/// Names of the users of a group.
-fn members(client: &Client, name: &str) -> Result<Vec<String>, IamError> {
-    let users = client.list("GetGroup", &[("GroupName", name)], "Users")?;
-    Ok(users.iter().map(|user| text(user, "UserName").to_owned()).collect())
+/// The users of a group, including those whose company login names it.
+fn members(client: &Client, name: &str) -> Result<Vec<Value>, IamError> {
+    client.list("GetGroup", &[("GroupName", name)], "Users")
+}
+
+fn names(users: &[Value]) -> Vec<&str> {
+    users.iter().map(|user| text(user, "UserName")).collect()
 }
 
 fn show(client: &Client, name: &str) -> Result<Report, IamError> {
     let group = IamEntity::group(name).call(client, "Get{}", &[])?["Group"].clone();
     let (users, (inline, attached)) = (members(client, name)?, IamEntity::group(name).policies(client)?);
     let policies: Vec<String> = inline.into_iter().chain(attached.iter().map(|arn| name_of(arn))).collect();
-    let output = |names: &[String]| if names.is_empty() { "none".to_owned() } else { names.join(", ") };
     let lines = vec![
         format!("group {name}, {}", state(&group)),
-        format!("  users     {}", output(&users)),
-        format!("  policies  {}", output(&policies)),
+        format!("  users     {}", describe_memberships(&users, "UserName")),
+        format!("  policies  {}", if policies.is_empty() { "none".to_owned() } else { policies.join(", ") }),
     ];
     Ok(Report::lines(
         lines,
-        json!({"name": name, "state": state(&group), "users": users, "policies": policies}),
+        json!({"name": name, "state": state(&group), "users": names(&users), "policies": policies}),
     ))
 }
 
@@ -149,7 +151,7 @@ fn set_members(client: &Client, group: &str, users: &[String], is_member: bool) 
     for user in users {
         if is_member {
             client.call("GetUser", &[("UserName", user)])?;
-        } else if !known.iter().any(|known| known.eq_ignore_ascii_case(user)) {
+        } else if !names(&known).iter().any(|known| known.eq_ignore_ascii_case(user)) {
             return Err(IamError::Usage(format!(
                 "{user} is not in group {group}, so nothing was changed\nhint: `stria group show {group}` lists its users"
             )));
@@ -159,12 +161,21 @@ fn set_members(client: &Client, group: &str, users: &[String], is_member: bool) 
         let action = if is_member { "AddUserToGroup" } else { "RemoveUserFromGroup" };
         client.call(action, &[("GroupName", group), ("UserName", user)])?;
     }
-    let names = users.join(", ");
+    let now = members(client, group)?;
+    let mut staying = names(&now);
+    staying.retain(|member| users.iter().any(|user| user.eq_ignore_ascii_case(member)));
+    if !is_member && !staying.is_empty() {
+        return Err(IamError::Usage(format!(
+            "group {group} keeps {} through a company login\nhint: change that in the directory or at the provider",
+            staying.join(", ")
+        )));
+    }
+    let changed = users.join(", ");
     let line = match is_member {
-        true => format!("Added {names} to group {group}."),
-        false => format!("Removed {names} from group {group}."),
+        true => format!("Added {changed} to group {group}."),
+        false => format!("Removed {changed} from group {group}."),
     };
-    Ok(Report::lines(vec![line], json!({"group": group, "users": members(client, group)?})))
+    Ok(Report::lines(vec![line], json!({"group": group, "users": names(&now)})))
 }
 
 fn remove(client: &Client, name: &str, confirmation: &Confirmation) -> Result<Report, IamError> {
@@ -172,16 +183,16 @@ fn remove(client: &Client, name: &str, confirmation: &Confirmation) -> Result<Re
     let rest = if users.is_empty() {
         String::new()
     } else {
-        format!(", and revokes its permissions from {}", users.join(", "))
+        format!(", and revokes its permissions from {}", names(&users).join(", "))
     };
     confirmation.ask(&format!("This removes group {name}{rest}"))?;
-    for user in &users {
-        client.call("RemoveUserFromGroup", &[("GroupName", name), ("UserName", user)])?;
+    for user in users.iter().filter(|user| !is_from_login(user)) {
+        client.call("RemoveUserFromGroup", &[("GroupName", name), ("UserName", text(user, "UserName"))])?;
     }
     IamEntity::group(name).remove_all_policies(client)?;
     client.call("DeleteGroup", &[("GroupName", name)])?;
     Ok(Report::lines(
         vec![format!("Removed group {name}. Its users still exist.")],
-        json!({"removed": name, "users": users}),
+        json!({"removed": name, "users": names(&users)}),
     ))
 }

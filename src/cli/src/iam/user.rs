@@ -149,7 +149,7 @@ fn list(client: &Client) -> Result<Report, IamError> {
     for user in client.list("ListUsers", &[], "Users")? {
         table.push(vec![
             json!(text(&user, "UserName")),
-            json!(state(&user)),
+            json!(access_state(&user)),
             json!(date(&user)),
             user["Arn"].clone(),
         ]);
@@ -166,12 +166,47 @@ pub fn state(entity: &Value) -> &'static str {
     if text(entity, "IsDisabled") == "true" { "disabled" } else { "enabled" }
 }
 
+/// Does the same as [`state`], but a user of a company login may also be `gone` or `expired`.
+pub fn access_state(user: &Value) -> &str {
+    user["Login"]["State"].as_str().unwrap_or(state(user))
+}
+
+/// Explains why the company login of a user no longer gives access, if that is so.
+pub fn ended_login(user: &Value) -> Option<String> {
+    let reason = match access_state(user) {
+        "gone" => "the directory no longer has the person",
+        "expired" => "its provider is not configured, or has not confirmed it within --login-lifetime",
+        _ => return None,
+    };
+    Some(format!("User {} has no access until its next login, because {reason}.", text(user, "UserName")))
+}
+
+/// Whether only a company login gives the membership of this listed user or group.
+pub fn is_from_login(membership: &Value) -> bool {
+    text(membership, "IsFromLogin") == "true"
+}
+
+/// Lists the names in `field` of some memberships, and marks those from company logins.
+pub fn describe_memberships(memberships: &[Value], field: &str) -> String {
+    let describe = |it: &Value| {
+        let name = text(it, field);
+        match (is_from_login(it), access_state(it)) {
+            (false, "enabled") => name.to_owned(),
+            (false, state) => format!("{name} ({state})"),
+            (true, "enabled") => format!("{name} (from login)"),
+            (true, state) => format!("{name} (from login, {state})"),
+        }
+    };
+    let all: Vec<String> = memberships.iter().map(describe).collect();
+    if all.is_empty() { "none".to_owned() } else { all.join(", ") }
+}
+
 /// The day on which something was created.
 pub fn date(made: &Value) -> &str {
     text(made, "CreateDate").split('T').next().unwrap_or_default()
 }
 
-/// The groups to which a user belongs.
+/// The groups to which a user belongs, including those of its company login.
 pub fn groups(client: &Client, name: &str) -> Result<Vec<Value>, IamError> {
     client.list("ListGroupsForUser", &[("UserName", name)], "Groups")
 }
@@ -182,6 +217,9 @@ fn show(client: &Client, name: &str) -> Result<Report, IamError> {
     let groups = groups(client, name)?;
     let names: Vec<&str> = groups.iter().map(|group| text(group, "GroupName")).collect();
     let mut policies = Table::new("policies", &["name", "from", "state"]);
+    for policy in user["Login"]["PolicyNames"].as_array().into_iter().flatten() {
+        policies.push(vec![policy.clone(), json!("login"), json!("enabled")]);
+    }
     let holders = groups.iter().map(|group| (IamEntity::group(text(group, "GroupName")), state(group)));
     for (holder, state) in [(IamEntity::user(name), "enabled")].into_iter().chain(holders) {
         let (inline, attached) = holder.policies(client)?;
@@ -191,9 +229,12 @@ fn show(client: &Client, name: &str) -> Result<Report, IamError> {
     }
     let keys = super::key::table(client, &[name.to_owned()])?;
     let boundary = text(&user["PermissionsBoundary"], "PermissionsBoundaryArn");
-    let mut lines = vec![format!("user {name}, {}, made {}", state(&user), date(&user))];
+    let mut lines = vec![format!("user {name}, {}, made {}", access_state(&user), date(&user))];
     lines.push(format!("  arn     {}", text(&user, "Arn")));
-    lines.push(format!("  groups  {}", if names.is_empty() { "none".to_owned() } else { names.join(", ") }));
+    if let Some(provider) = user["Login"]["Provider"].as_str() {
+        lines.push(format!("  login   {provider}"));
+    }
+    lines.push(format!("  groups  {}", describe_memberships(&groups, "GroupName")));
     if !boundary.is_empty() {
         lines.push(format!("  limit   {boundary}, the permissions boundary"));
     }
@@ -201,8 +242,10 @@ fn show(client: &Client, name: &str) -> Result<Report, IamError> {
     if policies.is_empty() {
         lines.push(format!("{name} has no permissions. To grant some: stria user allow {name} read:BUCKET"));
     }
+    lines.extend(ended_login(&user));
     let json = json!({
-        "name": name, "arn": user["Arn"], "state": state(&user), "created": user["CreateDate"], "groups": names,
+        "name": name, "arn": user["Arn"], "state": access_state(&user), "created": user["CreateDate"],
+        "login": user["Login"]["Provider"], "groups": names,
         "boundary": user["PermissionsBoundary"]["PermissionsBoundaryArn"], "policies": policies.to_json(), "keys": keys.to_json(),
     });
     Ok(Report::lines(lines, json))
@@ -254,9 +297,8 @@ fn delete_with_dependents(client: &Client, name: &str) -> Result<(), IamError> {
     for key in client.list("ListAccessKeys", &[("UserName", name)], "AccessKeyMetadata")? {
         client.call("DeleteAccessKey", &[("UserName", name), ("AccessKeyId", text(&key, "AccessKeyId"))])?;
     }
-    for group in groups(client, name)? {
-        client
-            .call("RemoveUserFromGroup", &[("UserName", name), ("GroupName", text(&group, "GroupName"))])?;
+    for group in groups(client, name)?.iter().filter(|group| !is_from_login(group)) {
+        client.call("RemoveUserFromGroup", &[("UserName", name), ("GroupName", text(group, "GroupName"))])?;
     }
     IamEntity::user(name).remove_all_policies(client)?;
     client.call("DeleteUser", &[("UserName", name)])?;

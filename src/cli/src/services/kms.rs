@@ -109,6 +109,11 @@ pub fn run(verb: KmsVerb, services: &mut Services) -> Result<Report, IamError> {
             Report::new(format!("Retired version {id} of key {name}. {next}"), keys)
         }
         KmsVerb::Remove { name, confirmation } => {
+            let known = services.wait_for::<ListKeys>(&[])?.keys;
+            if name == ROOT_KEY_NAME || known.iter().all(|key| key.name != name) {
+                let text = format!("there is no external key {name}\nhint: `stria kms list` shows the keys");
+                return Err(text.into());
+            }
             confirmation.ask(&format!("This destroys key {name}, which older backups may need"))?;
             let keys = with_spinner("Checking all objects", || services.wait_for::<RemoveKey>(&[&name]))?;
             Report::new(format!("Removed key {name}. {OLDER_BACKUPS}"), keys)

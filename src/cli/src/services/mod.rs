@@ -41,7 +41,7 @@ use crate::{
 const LONG_TIMEOUT: Duration = Duration::from_secs(30 * 86_400);
 
 /// Hints for the server's error codes.
-const HINTS: [(&str, &str); 9] = [
+const HINTS: [(&str, &str); 8] = [
     ("NoSuchTier", "`stria tier list` shows the tiers"),
     (
         "TierInUse",
@@ -54,10 +54,6 @@ const HINTS: [(&str, &str); 9] = [
     ("NoSuchConfiguration", "`aws s3api list-bucket-inventory-configurations` shows the ids"),
     ("NoSuchRemote", "`stria remote list` shows the remotes"),
     ("NoSuchSite", "`stria site list` shows the sites"),
-    (
-        "RemoteInUse",
-        "remove the rules that name it and wait for `stria queue list` to drain, or pass --force",
-    ),
 ];
 
 /// A command of this module with the verbs `V`.

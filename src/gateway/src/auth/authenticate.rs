@@ -113,7 +113,7 @@ fn signer<'a>(
     access_key: &str,
 ) -> Result<&'a Identity, S3Error> {
     let identity = identities.by_access_key(access_key).ok_or(ErrorCode::AccessDenied)?;
-    if identity.expires_ms.is_some_and(|end| end <= state.now_ms()) {
+    if state.has_expired(identity) {
         if identity.principal.session.is_some() {
             return Err(ErrorCode::ExpiredToken.into());
         }

@@ -70,7 +70,8 @@ impl<'a> BackgroundCaller<'a> {
             return Ok(Self::owner_of(state, bucket));
         };
         let identities = state.identities_with(None);
-        let principal = author.principal(identities.accounts(), state.now_ms(), |id| match id {
+        let logins = &state.shared.login_policy;
+        let principal = author.principal(identities.accounts(), logins, state.now_ms(), |id| match id {
             AuthorId::Root(owner) => Some(root_of(state, owner)),
             AuthorId::Configured(key) => Some(identities.by_access_key(key)?.principal.clone()),
             AuthorId::Entity { .. } => None,

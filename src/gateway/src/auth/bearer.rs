@@ -41,7 +41,7 @@ pub fn authenticate<'a>(
         let identity = identities.by_access_key(bearer::access_key_of(token)?)?;
         let is_right: bool =
             identity.secret_key.as_bytes().ct_eq(bearer::stored_secret(token).as_bytes()).into();
-        (is_right && identity.expires_ms.is_none_or(|end| end > state.now_ms())).then_some(identity)
+        (is_right && !state.has_expired(identity)).then_some(identity)
     };
     verify().map(Some).ok_or_else(|| unauthorized("The token is unknown, disabled or expired."))
 }

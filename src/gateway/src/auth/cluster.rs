@@ -26,7 +26,7 @@ const RESOURCE: &str = "arn:stria:stria:::cluster";
 /// S3's authentication errors, `SlowDown` or `AccessDenied`. `ServiceUnavailable` on a partitioned
 /// node, whose identities may be out of date.
 pub async fn authorize(state: &Rc<CoreState>, request: &AdminRequest) -> Result<Verified, S3Error> {
-    let &AdminRequest { ref head, action, peer, tls_version } = request;
+    let &AdminRequest { ref head, action, client, tls_version } = request;
     if !state.has_lease().await {
         let text = "This node is partitioned from its cluster, and accepts only the root credentials.";
         return Err(S3Error::new(ErrorCode::ServiceUnavailable, text));
@@ -35,7 +35,6 @@ pub async fn authorize(state: &Rc<CoreState>, request: &AdminRequest) -> Result<
     let (signer, verified) = authenticate_api_call(state, &identities, head, SERVICE)?;
     admit(state, Some(signer), None, None).await?;
     let (principal, budget) = (&signer.principal, &Budget::default());
-    let client = state.shared.proxies.client_of(head, peer);
     let peer = Some(client);
     let context = CallerContext { state, head, principal: Some(principal), peer, tls_version, budget };
     let call = Call { action, resource: RESOURCE, context: &context };

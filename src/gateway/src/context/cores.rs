@@ -30,8 +30,8 @@ pub struct AdminRequest {
     pub head: Head,
     /// The action that the caller needs.
     pub action: &'static str,
-    /// The remote address of the connection.
-    pub peer: IpAddr,
+    /// The address of the client, which a trusted proxy may have reported.
+    pub client: IpAddr,
     /// TLS version of the connection; `None` for plain HTTP.
     pub tls_version: Option<&'static str>,
 }

@@ -90,7 +90,8 @@ impl<'a> Kms<'a> {
     /// context, or empty. An external key takes precedence over a built-in one of the same name.
     ///
     /// # Errors
-    /// `AccessDenied` if the bucket's account may not use the key, and those of [`Self::kek`].
+    /// `KMS.NotFoundException` for an unknown name, `AccessDenied` if the bucket's account may not
+    /// use the key, and those of [`Self::kek`].
     pub async fn current_kek(
         self,
         bucket: &Bucket,
@@ -102,6 +103,12 @@ impl<'a> Kms<'a> {
             DefaultEncryption::Server => Method::Bucket { root: built_in()? },
             DefaultEncryption::Kms { key, by_bucket } => {
                 let name = key.as_deref().unwrap_or(KMS_KEY_DEFAULT);
+                // A key can be derived for any name, but no revocation would reach its objects.
+                if !self.has_key(name) {
+                    let message = format!("This server has no key {name}.");
+                    let error = S3Error::new(ErrorCode::KmsNotFoundException, message);
+                    return Err(error.with("KeyId", name.as_bytes()));
+                }
                 self.check_account(name, &bucket.owner)?;
                 let external = self.active_version(name);
                 let (root, is_external) = (external.map_or_else(built_in, Ok)?, external.is_some());

@@ -101,6 +101,8 @@ pub struct Shared {
     pub logins: stria_config::logins::LoginConfig,
     /// Their provider, if its tokens yield users.
     pub login_provider: Option<Arc<stria_accounts::Provider>>,
+    /// Decides whether their users still have access.
+    pub login_policy: stria_accounts::LoginPolicy,
     /// The CORS rules of buckets that have none.
     pub default_cors: Option<stria_bucket::cors::Cors>,
     /// The number of the admin port, and whether it requires TLS.
@@ -416,6 +418,15 @@ impl CoreState {
         let (reply, response) = oneshot::channel();
         self.control.try_send(request(reply)).map_err(|_| ErrorCode::SlowDown)?;
         Ok(response.await.unwrap_or(Err(ControlError::Unavailable)))
+    }
+
+    /// Whether the credentials of `identity`, or the company login behind them, have ended.
+    pub(crate) fn has_expired(&self, identity: &Identity) -> bool {
+        let user = identity.principal.external_user();
+        let logins = &self.shared.login_policy;
+        identity.expires_ms.is_some_and(|end| end <= self.now_ms())
+            || (user.is_some()
+                && !logins.admits(self.identities.borrow().accounts(), user.as_ref(), self.now_ms()))
     }
 
     /// Whether the caller's key and permissions are unchanged since the request was authorized.

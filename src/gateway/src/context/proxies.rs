@@ -23,7 +23,12 @@ impl Proxies {
     /// trusted proxy, `X-Forwarded-For` names the client.
     #[must_use]
     pub fn client_of(&self, head: &Head, from: IpAddr) -> IpAddr {
-        let lines: Vec<&[u8]> = head.get_all("x-forwarded-for").collect();
+        self.client_in(&Vec::from_iter(head.get_all("x-forwarded-for")), from)
+    }
+
+    /// Like [`Self::client_of`], for the `lines` of that header.
+    #[must_use]
+    pub fn client_in(&self, lines: &[&[u8]], from: IpAddr) -> IpAddr {
         let mut hops = lines.iter().rev().flat_map(|line| line.rsplit(|byte| *byte == b','));
         let mut client = from;
         while self.trust(client)

@@ -360,11 +360,11 @@ impl Remotes<'_> {
         Ok(endpoint)
     }
 
-    /// Whether the last request to each remote that this core has used has succeeded, by id.
+    /// The outcome of the last request to each remote that this core has used, by id.
     #[must_use]
-    pub fn outcomes(self) -> Vec<(u64, bool)> {
+    pub fn outcomes(self) -> Vec<(u64, Result<(), String>)> {
         let outcome = |(key, endpoint): (&EndpointKey, &Arc<Endpoint>)| match key {
-            EndpointKey::Remote(id) => Some((*id, endpoint.outcome.borrow().as_ref()?.is_ok())),
+            EndpointKey::Remote(id) => Some((*id, endpoint.outcome.borrow().clone()?)),
             EndpointKey::Site(..) => None,
         };
         self.0.endpoints.clients.borrow().iter().filter_map(outcome).collect()

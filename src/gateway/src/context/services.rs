@@ -196,8 +196,9 @@ impl CoreState {
                 QueueMetrics { done: totals.done, dropped: totals.dropped, ..QueueMetrics::default() };
             report.queues.extend(labels(queue.kind, &totals.bucket, &totals.destination).zip(Some(metrics)));
         }
-        let named = |(id, is_up)| Some((self.destination_name(&Destination::Remote(id))?, is_up));
-        report.remotes = Remotes(self).outcomes().into_iter().filter_map(named).collect();
+        for (id, outcome) in Remotes(self).outcomes() {
+            report.remotes.extend(self.destination_name(&Destination::Remote(id)).zip(Some(outcome.is_ok())));
+        }
         if stria_env::Env::core(&self.env).0 == 0 {
             for (id, expiry_ms) in Remotes(self).token_expiries() {
                 let ttl_s = expiry_ms.saturating_sub(now_ms) / 1000;

@@ -138,6 +138,5 @@ pub async fn authorize_for_admin_port(
     path: &str,
     (peer, tls_version): (IpAddr, Option<&'static str>),
 ) -> Result<LockRequest, S3Error> {
-    let peer = Some(state.shared.proxies.client_of(head, peer));
-    authorize(state, Received { head, path, peer, tls_version }, None).await
+    authorize(state, Received { head, path, peer: Some(peer), tls_version }, None).await
 }

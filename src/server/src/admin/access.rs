@@ -67,25 +67,26 @@ pub(super) async fn admit(
     if settings.requires_tls && tls.is_none() && !client.is_local && access != Access::Public {
         return Err(text(StatusCode::UPGRADE_REQUIRED, NOT_TLS));
     }
+    // If a local client signs, its signature alone authorizes it.
+    let needs_no_signature = access.admits_local_clients() && !claims_signature(request);
     let mut signed = match state {
         Some(state) => state.info.root.verify(request),
-        None if access.admits_local_clients() => None,
+        None if needs_no_signature || access == Access::Public => None,
         None => settings.root_credentials().await.and_then(|root| RootAccess::new(root).verify(request)),
     };
     client.is_delegated = signed.is_none();
-    let is_trusted = client.is_local && access.admits_local_clients();
+    let is_trusted = client.is_local && needs_no_signature;
     let token = state.and_then(|state| state.info.metrics_token.as_ref());
     let is_open =
         access == Access::Public || access == Access::Metrics && has_token(request.headers(), token);
     if let Some((state, action)) = state.zip(access.cluster_action()).filter(|_| signed.is_none())
         && let Some(head) = head_of(request).filter(|_| claims_signature(request))
     {
-        let (peer, tls_version) = (client.address, tls.map(|tls| tls.version));
-        match authorize_by_policy(&state.queries.cores, AdminRequest { action, head, peer, tls_version })
-            .await
-        {
+        let tls_version = tls.map(|tls| tls.version);
+        let asked = AdminRequest { action, head, client: client.address, tls_version };
+        match authorize_by_policy(&state.queries.cores, asked).await {
             Ok(verified) => signed = Some(verified),
-            Err(_) if is_trusted || is_open => {}
+            Err(_) if is_open => {}
             Err(error) => {
                 let status = StatusCode::from_u16(error.status()).unwrap_or(StatusCode::FORBIDDEN);
                 return Err(text(status, error.message()));

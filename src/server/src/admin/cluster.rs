@@ -29,7 +29,7 @@ use stria_api::{
 use stria_base::{date::parse_basic, ids::pg_of};
 use stria_http::Query;
 use stria_meta::Snapshot;
-use stria_peer::limiter::EvictionExemption;
+use stria_peer::limiter::{ClientAddress, EvictionExemption};
 use stria_placement::{DELEGATED_PREFIX, MapChange, NodeId, NodeNames, NodeState};
 use stria_sigv4::Verified;
 
@@ -47,13 +47,21 @@ pub struct Client {
     pub is_local: bool,
     /// Whether the request lacks root's signature, so that only a policy can authorize it.
     pub is_delegated: bool,
-    /// The client's IP address.
+    /// The client's IP address, which a trusted proxy may have reported.
     pub address: std::net::IpAddr,
+    /// The address against which the port's limit counts the connection.
+    pub counted_as: ClientAddress,
     /// Protects the client's connection from eviction during a long poll.
     pub exemption: EvictionExemption,
 }
 
 impl Client {
+    /// Returns the client of a new connection from `address`.
+    pub(super) fn new(address: std::net::IpAddr, is_local: bool) -> Self {
+        let (counted_as, exemption) = (ClientAddress::new(address), EvictionExemption::default());
+        Self { is_local, is_delegated: false, address, counted_as, exemption }
+    }
+
     /// Returns the form in which the cluster map records this client's signature.
     fn replay_key(&self, signed: &Verified) -> String {
         let prefix = if self.is_delegated { DELEGATED_PREFIX } else { "" };

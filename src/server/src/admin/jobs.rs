@@ -5,10 +5,16 @@ use std::{collections::BTreeMap, time::Duration};
 use axum::{http::StatusCode, response::Response};
 use stria_api::{
     routes::admin::ListJobs,
-    server::{JobList, JobSummary},
+    server::{DIRECTORY_JOB, JobList, JobSummary, REMOTE_JOB, REWRAP_JOB},
 };
 use stria_base::reshard::ReshardPhase;
-use stria_gateway::telemetry::metrics::{self, CoreReport, outbox};
+use stria_bucket::DefaultEncryption;
+use stria_gateway::{
+    context::remotes::Remotes,
+    identity::keyring::Keyring,
+    telemetry::metrics::{self, CoreReport, outbox},
+};
+use stria_iam::kms_key_name;
 use stria_jobs::{JobState, JobStatus, Progress};
 use stria_meta::{Snapshot, services::OldKeyState};
 use stria_node::Pass;
@@ -50,8 +56,29 @@ pub(super) async fn list(state: &AdminState) -> Response {
     }
     jobs.extend(queues(&reports, snapshot.as_deref()));
     jobs.extend(snapshot.iter().flat_map(|snapshot| unfinished_commands(snapshot)));
+    jobs.extend(snapshot.iter().flat_map(|snapshot| broken_settings(snapshot, &state.info.keyring)));
+    if let Some(snapshot) = &snapshot {
+        jobs.extend(failing_remotes(state, snapshot).await);
+    }
+    let directory_error = state.info.directory_error.borrow().clone();
+    jobs.extend(directory_error.map(|error| failing(DIRECTORY_JOB, None, error)));
     jobs.extend(state.best_node().and_then(|node| node.cluster).iter().flat_map(recovery));
     reply::<ListJobs>(StatusCode::OK, &JobList { jobs })
+}
+
+/// Returns the settings of buckets that name a remote or a key that does not exist.
+fn broken_settings(snapshot: &Snapshot, keyring: &Keyring) -> Vec<JobSummary> {
+    let rules = snapshot.rules_without_remote().map(|(bucket, remote)| {
+        failing("delivery", Some(&bucket.name), format!("there is no remote {remote}"))
+    });
+    let defaults = snapshot.buckets.values().filter_map(|bucket| {
+        let Some(DefaultEncryption::Kms { key: Some(key), .. }) = &bucket.settings.encryption else {
+            return None;
+        };
+        let exists = keyring.has_kms_key(key) || snapshot.services.kms_keys.contains_key(kms_key_name(key));
+        (!exists).then(|| failing("encryption", Some(&bucket.name), format!("there is no key {key}")))
+    });
+    rules.chain(defaults).collect()
 }
 
 fn scrub_progress(node: &RunningNode, reports: &[CoreReport]) -> Progress {
@@ -98,6 +125,34 @@ fn backlog(name: &str, subject: Option<String>, remaining: u64, unit: &str) -> J
     JobSummary { name: name.to_owned(), subject, state, done: None, remaining, unit, last_error: None }
 }
 
+/// Describes work that is listed only while it fails.
+fn failing(name: &str, subject: Option<&str>, error: String) -> JobSummary {
+    JobSummary {
+        name: name.to_owned(),
+        subject: subject.map(str::to_owned),
+        state: "failing".to_owned(),
+        last_error: Some(error),
+        ..JobSummary::default()
+    }
+}
+
+/// Returns the key services and cold tiers whose last request from this host has failed. The
+/// failures of other remotes show in their queues.
+async fn failing_remotes(state: &AdminState, snapshot: &Snapshot) -> Vec<JobSummary> {
+    let asking = state.queries.cores.run(|core| Remotes(core).outcomes());
+    let of_cores = timeout_at(Instant::now() + SHARD_TIMEOUT, asking).await.unwrap_or_default();
+    let services = &snapshot.services;
+    let holds_data = |id: u64| {
+        services.kms_keys.values().any(|key| key.remote == id)
+            || services.tiers.values().any(|tier| tier.remote == id)
+    };
+    let outcomes = BTreeMap::from_iter(of_cores.into_iter().flatten());
+    let jobs = outcomes.into_iter().filter(|(id, _)| holds_data(*id)).filter_map(|(id, outcome)| {
+        Some(failing(REMOTE_JOB, Some(&services.remote_by_id(id)?.name), outcome.err()?))
+    });
+    jobs.collect()
+}
+
 fn queues(reports: &[CoreReport], snapshot: Option<&Snapshot>) -> impl Iterator<Item = JobSummary> {
     let errors: BTreeMap<_, _> =
         reports.iter().flat_map(|report| report.outbox.errors.iter().cloned()).collect();
@@ -117,7 +172,7 @@ fn queues(reports: &[CoreReport], snapshot: Option<&Snapshot>) -> impl Iterator<
     })
 }
 
-/// Returns the reshardings, and a rewrap that has begun and not finished.
+/// Returns the reshardings, and a rewrap or the removal of a key that has begun and not finished.
 fn unfinished_commands(snapshot: &Snapshot) -> Vec<JobSummary> {
     let reshardings = snapshot.buckets.values().filter_map(|bucket| {
         let reshard = bucket.reshard.as_ref().filter(|reshard| reshard.phase != ReshardPhase::Idle)?;
@@ -126,8 +181,10 @@ fn unfinished_commands(snapshot: &Snapshot) -> Vec<JobSummary> {
     let fenced =
         snapshot.services.old_keys.versions.values().filter(|state| **state == OldKeyState::Fenced).count();
     // A rewrap lasts as long as its command, so nothing here tells whether one is running.
-    let rewrap =
-        JobSummary { state: "waiting".to_owned(), ..backlog("rewrap", None, fenced as u64, "key versions") };
+    let rewrap = JobSummary {
+        state: "waiting".to_owned(),
+        ..backlog(REWRAP_JOB, None, fenced as u64, "key versions")
+    };
     reshardings.chain((fenced > 0).then_some(rewrap)).collect()
 }
 

@@ -26,7 +26,7 @@ pub mod volume_watch;
 
 use std::{
     io,
-    net::Ipv4Addr,
+    net::{IpAddr, Ipv4Addr},
     os::{linux::net::SocketAddrExt, unix::net},
     sync::{
         Arc,
@@ -36,7 +36,7 @@ use std::{
 };
 
 use axum::{
-    http::{Request, StatusCode, header},
+    http::{HeaderMap, HeaderValue, Request, StatusCode, header},
     response::{IntoResponse, Response},
 };
 use hyper::body::Incoming;
@@ -50,11 +50,14 @@ use stria_api::{
 use stria_base::{Credentials, Secret};
 use stria_config::Config;
 use stria_gateway::{
-    context::{cores::Cores, lease::MetadataLease, read_only::ReadOnlySwitch, shards::BackupHoldStep},
+    context::{
+        cores::Cores, lease::MetadataLease, proxies::Proxies, read_only::ReadOnlySwitch,
+        shards::BackupHoldStep,
+    },
     telemetry::logs::{AdminEntry, Writers},
 };
 use stria_node::Pass;
-use stria_peer::limiter::{ConnectionLimiter, EvictionExemption};
+use stria_peer::limiter::ConnectionLimiter;
 use stria_sigv4::Verified;
 use tokio::{
     net::{TcpListener, UnixListener},
@@ -96,12 +99,16 @@ pub struct ServerInfo {
     pub s3: String,
     /// The ids of the root keys that the store has used and that the key file lacks.
     pub missing_root_keys: Vec<String>,
+    /// The keys of encryption at rest.
+    pub keyring: Arc<stria_gateway::identity::keyring::Keyring>,
     /// The random id of this process, with which its write receipts begin.
     pub process_id: String,
     /// The data cores.
     pub data_cores: Cores,
     /// Number of data cores.
     pub cores: u16,
+    /// Number of PGs in the store.
+    pub pg_count: u16,
     /// A description of the durability policy (option `sync`).
     pub sync: String,
     /// Memory budget of the process, in bytes.
@@ -114,6 +121,8 @@ pub struct ServerInfo {
     pub is_ready: Arc<AtomicBool>,
     /// The number of declarations that could not be applied.
     pub setup_errors: Arc<AtomicUsize>,
+    /// The error of the last check of the LDAP directory's users, if it has failed.
+    pub directory_error: watch::Receiver<Option<String>>,
     /// The lease under which the cores serve.
     pub lease: MetadataLease,
     /// The bearer token that `/metrics` requires, if any.
@@ -150,6 +159,7 @@ struct PortSettings {
     name: Option<String>,
     /// Whether only health checks and local clients may use plain HTTP.
     requires_tls: bool,
+    proxies: Proxies,
     /// Reaches the manager of the drives; `None` on a host with one drive.
     drives: Option<DriveSender>,
     read_only: ReadOnlySwitch,
@@ -159,6 +169,12 @@ struct PortSettings {
 }
 
 impl PortSettings {
+    /// Returns the address of the client of a request that came from `peer`.
+    fn client_of(&self, headers: &HeaderMap, peer: IpAddr) -> IpAddr {
+        let lines = Vec::from_iter(headers.get_all("x-forwarded-for").iter().map(HeaderValue::as_bytes));
+        self.proxies.client_in(&lines, peer)
+    }
+
     /// Reads the root credentials, before any node serves.
     async fn root_credentials(&self) -> Option<Credentials> {
         if let Some(drives) = &self.drives {
@@ -190,6 +206,7 @@ impl AdminPort {
         let settings = Arc::new(PortSettings {
             name: config.admin_name.clone(),
             requires_tls: config.admin_tls,
+            proxies: Proxies(config.trusted_proxies.clone()),
             drives,
             read_only,
             given_root: config.given_root_credentials(),
@@ -250,9 +267,8 @@ impl AdminService {
                 tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             };
-            let (address, exemption) = (peer.ip().to_canonical(), EvictionExemption::default());
-            let client =
-                Client { is_local: false, is_delegated: false, address, exemption: exemption.clone() };
+            let client = Client::new(peer.ip().to_canonical(), false);
+            let (address, exemption) = (client.counted_as.clone(), client.exemption.clone());
             let service = self.clone();
             let respond = move |request| service.clone().respond(request, client.clone());
             let connection = transport::serve_remote(stream, certificate.current(), respond);
@@ -270,8 +286,8 @@ impl AdminService {
                 continue;
             };
             let is_local = stream.peer_cred().is_ok_and(|peer| [0, own_user].contains(&peer.uid()));
-            let (address, exemption) = (Ipv4Addr::LOCALHOST.into(), EvictionExemption::default());
-            let client = Client { is_local, is_delegated: false, address, exemption: exemption.clone() };
+            let client = Client::new(Ipv4Addr::LOCALHOST.into(), is_local);
+            let (address, exemption) = (client.counted_as.clone(), client.exemption.clone());
             let service = self.clone();
             let respond = move |request| service.clone().respond(request, client.clone());
             let connection = transport::serve_local(stream, respond);
@@ -280,7 +296,10 @@ impl AdminService {
     }
 
     /// Passes a request to the console, to a data core or to the admin API.
-    async fn respond(mut self, request: Request<Incoming>, client: Client) -> Response {
+    async fn respond(mut self, request: Request<Incoming>, mut client: Client) -> Response {
+        let peer = client.address;
+        client.address = self.settings.client_of(request.headers(), peer);
+        client.counted_as.set(client.address);
         let (head, body) = request.into_parts();
         let mut request = Request::from_parts(head, ());
         // These are the remedy for a start that does not end.
@@ -297,7 +316,7 @@ impl AdminService {
                 Destination::Console(response) => return response,
                 Destination::S3 => {
                     let request = request.map(|()| body);
-                    return console::forward::to_core(&state.queries.cores, request, client.address).await;
+                    return console::forward::to_core(&state.queries.cores, request, peer).await;
                 }
                 Destination::AdminApi => {}
             }
@@ -374,6 +393,7 @@ async fn run(settings: &PortSettings, state: Option<&AdminState>, call: AdminCal
         (GetScrub, Some(state)) => routes::scrub_status(state).await,
         (StartShallowScrub, Some(state)) => routes::start_scrub(state, Pass::Shallow).await,
         (StartDeepScrub, Some(state)) => routes::start_scrub(state, Pass::Deep).await,
+        (ConfirmDeclarations, Some(state)) => routes::confirm_declarations(state),
         (RecordLatencies, Some(state)) => debug::latency(state, &call.client, uri).await.into_response(),
         (RecordCpuProfile, Some(state)) => debug::flame(state, &call.client, uri).await.into_response(),
         (WaitForWrite, Some(state)) => routes::wait(state, uri).await,

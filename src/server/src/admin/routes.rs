@@ -139,7 +139,11 @@ impl Findings {
     fn of(state: &AdminState, reports: &[CoreReport]) -> Self {
         let corruptions = metrics::shards(reports).map(|shard| shard.store.scrub.open).sum();
         let setup_errors = state.info.setup_errors.load(Ordering::Relaxed);
-        let Some(cluster) = state.best_node().and_then(|node| node.cluster) else {
+        let Some(node) = state.best_node() else {
+            let unavailable_pgs = usize::from(state.info.pg_count);
+            return Self { unavailable_pgs, corruptions, setup_errors, ..Self::default() };
+        };
+        let Some(cluster) = node.cluster else {
             return Self { corruptions, setup_errors, ..Self::default() };
         };
         let (map, peers) = (cluster::status::current_map(&cluster), cluster.connections.table().peers);
@@ -167,6 +171,13 @@ impl DriveHealth {
         let (up, down): (Vec<_>, Vec<_>) = drives.partition(|drive| drive.state.is_working());
         Self { up: up.len(), down: down.into_iter().filter_map(|drive| drive.path).collect() }
     }
+}
+
+/// `POST /declarations/applied`. The server does not apply its own declarations again, because they
+/// may be older than those of the command.
+pub(super) fn confirm_declarations(state: &AdminState) -> Response {
+    state.info.setup_errors.store(0, Ordering::Relaxed);
+    text(StatusCode::OK, "no declarations are reported as failed")
 }
 
 /// `GET /wait?lsn=RECEIPT`: waits until the write of a receipt is durable.

@@ -170,15 +170,20 @@ impl DriveManager {
         let mut drives = self.local_drives();
         let Some(map) = self.cluster().map(|cluster| cluster.state().cluster.clone()) else { return drives };
         let host = NodeId(self.nodes()[0].drive.record.server_id());
-        for (id, node) in map.nodes.iter().filter(|(id, _)| id.belongs_to(host)) {
+        // Of several nodes that were at one path, the newest comes first.
+        for (id, node) in map.nodes.iter().rev().filter(|(id, _)| id.belongs_to(host)) {
             if node.state == NodeState::Removed || drives.iter().any(|drive| drive.node == Some(id.0)) {
                 continue;
             }
             let path = PathBuf::from(&node.name.drive);
-            let (path, problem) = if drives.iter().any(|drive| drive.path.as_ref() == Some(&path)) {
-                (None, format!("it was at {}", path.display()))
-            } else {
-                (Some(path), "no --drive option names it".to_owned())
+            let (path, problem) = match drives.iter_mut().find(|drive| drive.path.as_ref() == Some(&path)) {
+                // An empty or unreadable directory cannot tell which node it has held.
+                Some(idle) if idle.node.is_none() => {
+                    idle.node = Some(id.0);
+                    continue;
+                }
+                Some(_) => (None, format!("it was at {}", path.display())),
+                None => (Some(path), "no --drive option names it".to_owned()),
             };
             let (node, state) = (Some(id.0), DriveState::Missing);
             drives.push(DriveStatus { path, node, state, problem: Some(problem), ..DriveStatus::default() });

@@ -145,7 +145,8 @@ fn print_addresses(config: &Config, listen: SocketAddr, print: &mut dyn FnMut(&s
             console.origin.clone().unwrap_or_else(|| url(config, reachable_address(config.admin_listen)));
         print(&format!("  console     {origin}{}{}", console.path, crate::admin::console::PATH));
     }
-    print(&format!("  admin       http://{}   /health /metrics /scrub", config.admin_listen));
+    let scheme = if config.admin_tls { "https" } else { "http" };
+    print(&format!("  admin       {scheme}://{}   /health /metrics /scrub", config.admin_listen));
     endpoint
 }
 

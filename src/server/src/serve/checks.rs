@@ -1,5 +1,7 @@
 //! The checks of the options and the machine that precede every write to a drive.
 
+use std::{os::unix::fs::PermissionsExt, path::Path};
+
 use stria_config::{Config, IoBackend, machine};
 
 use super::{
@@ -25,6 +27,17 @@ pub fn check_budget(config: &Config, drives: usize) -> Result<(), ServeError> {
     match stria_runtime::raise_descriptor_limit() {
         Ok(limit) if limit < needed => Err(ServeError::Descriptors { cores: config.cores, needed, limit }),
         _ => Ok(()),
+    }
+}
+
+/// Warns if others than its owner may read `path`, which contains secrets.
+pub(super) fn warn_if_accessible(path: &Path) {
+    let mode = std::fs::metadata(path).map_or(0, |found| found.permissions().mode() & 0o777);
+    if mode & 0o077 != 0 {
+        let path = path.display();
+        tracing::warn!(
+            "{path} contains secrets but is accessible to other users (mode {mode:04o}); run `chmod 600 {path}`"
+        );
     }
 }
 

@@ -22,7 +22,7 @@ use stria_gateway::{
 };
 use stria_meta::{
     Snapshot,
-    services::{KmsKey, OldKeyState, RewrapChange, ServiceChange},
+    services::{KmsKey, OldKeyState, RewrapChange, ServiceChange, check_no_bucket_names_key},
 };
 use stria_placement::{Feature, nodes_without_root_key};
 use stria_s3::{ErrorCode, S3Error};
@@ -141,25 +141,30 @@ fn check_no_pg_is_recovered(state: &CoreState) -> Result<(), S3Error> {
     Ok(())
 }
 
-/// Removes an external key, unless a row uses it.
+/// Removes an external key, unless a row or the settings of a bucket use it.
 ///
-/// Only a scan under a fence proves that none does. The fence stops writes with the key, so a scan
-/// without it comes first, and the fence is lifted if the key stays.
+/// Only a scan under a fence proves that no row does. The fence stops writes with the key, so the
+/// checks run without it first. If the key stays, the fence of its active version is lifted, also
+/// one that an interrupted removal has left.
 pub(super) async fn remove_key(request: &Request<'_>, name: &str, key: &KmsKey) -> Result<(), Failure> {
-    let old_keys = || request.state.snapshot.borrow().services.old_keys.clone();
-    let fenced = || BTreeSet::from_iter(old_keys().versions.keys().map(|id| id.to_be_bytes()));
+    let snapshot = || request.state.snapshot.borrow().clone();
+    let fenced =
+        || BTreeSet::from_iter(snapshot().services.old_keys.versions.keys().map(|id| id.to_be_bytes()));
     let versions = BTreeSet::from_iter(key.versions.iter().map(|version| version.id));
-    check_unused(request.state, name, &versions, 0).await?;
-    change(request, RewrapChange::Fence(&fenced() | &versions)).await?;
     let removed = async {
-        let epoch = old_keys().epoch;
+        check_no_bucket_names_key(&snapshot(), name).map_err(|error| remotes::refusal(&error.into()))?;
+        check_unused(request.state, name, &versions, 0).await?;
+        change(request, RewrapChange::Fence(&fenced() | &versions)).await?;
+        let epoch = snapshot().services.old_keys.epoch;
         check_unused(request.state, name, &versions, epoch).await?;
-        change(request, RewrapChange::RemoveKey(epoch, name.to_owned())).await.map_err(Failure::from)
+        change(request, RewrapChange::RemoveKey(epoch, name.to_owned(), versions))
+            .await
+            .map_err(Failure::from)
     }
     .await;
-    if removed.is_err() {
-        let active = BTreeSet::from_iter(key.versions.last().map(|version| version.id));
-        change(request, RewrapChange::Fence(&fenced() - &active)).await?;
+    let mut others = fenced();
+    if removed.is_err() && key.versions.last().is_some_and(|active| others.remove(&active.id)) {
+        change(request, RewrapChange::Fence(others)).await?;
     }
     removed
 }
@@ -179,7 +184,10 @@ async fn check_unused(
             let mut survey = scan.survey(fence_epoch);
             while let Some(page) = survey.next_page().await? {
                 if page.keys.into_iter().any(|(id, _)| versions.contains(&id)) {
-                    let message = format!("Objects or uploads in the bucket {} use key {name}.", bucket.name);
+                    let message = format!(
+                        "Objects, noncurrent versions or uploads in the bucket {} use key {name}.",
+                        bucket.name
+                    );
                     return Err(S3Error::new(ErrorCode::InvalidRequest, message).into());
                 }
             }

@@ -50,8 +50,15 @@ pub(super) async fn renew_tokens(state: Rc<CoreState>) {
 /// Renews the token of `endpoint`, if it has one. Returns the time until the next renewal.
 async fn renew(state: &CoreState, remote: &str, endpoint: &Arc<Endpoint>) -> Duration {
     let shared = endpoint.clone();
-    let renewal = async move { shared.client.renew_token().await };
     let had_failed = endpoint.token.has_failed.load(Relaxed);
+    let renewal = async move {
+        let result = shared.client.renew_token().await;
+        // A routine success must not hide that the service refuses a key.
+        if had_failed || result.is_err() {
+            shared.record(result.as_ref().map(drop).map_err(ToString::to_string));
+        }
+        result
+    };
     let result = Remotes(state).run(renewal).await;
     endpoint.token.has_failed.store(result.is_err(), Relaxed);
     match result {

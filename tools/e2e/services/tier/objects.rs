@@ -142,6 +142,29 @@ fn archived_object_is_readable_only_while_it_is_restored() {
 }
 
 #[test]
+fn archived_version_is_reverted_only_after_a_restore_and_its_copy_is_readable() {
+    let (store, port, _tier) = start(&[], &["GLACIER"]);
+    store.ok(enable_versioning("hot"));
+    let whole = body(70_000, 1);
+    store.ok(in_class("GLACIER", put("/hot/whole", whole.clone())));
+    let parts = store.upload_in_parts(post("/hot/parts?uploads", "").with("x-amz-storage-class", "GLACIER"));
+    port.run_pass("hot");
+    for (path, content) in [("/hot/whole", whole), ("/hot/parts", parts)] {
+        let version = store.version_of(head(path));
+        let revert = || post(&format!("/-/v1/revert{path}?versionId={version}"), "");
+        store.ok(put(path, "new"));
+        assert!(store.send(revert()).expect(403).text().contains("InvalidObjectState"));
+        store.ok(post(
+            &format!("{path}?restore&versionId={version}"),
+            "<RestoreRequest><Days>1</Days></RestoreRequest>",
+        ));
+        wait_for("the restore", || port.is_restored(&format!("{path}?versionId={version}")).then_some(()));
+        store.ok(revert());
+        port.expect_content(path, &content);
+    }
+}
+
+#[test]
 fn faulty_tier_affects_only_its_objects_and_never_their_bytes() {
     let (store, port, mut tier) = start(&[], &["GLACIER_IR", "GLACIER"]);
     for (key, class) in

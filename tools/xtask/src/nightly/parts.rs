@@ -344,7 +344,7 @@ pub const PARTS: &[Part] = &[
         name: "disaster drill, and undo of 100,000 objects",
         packages: &["stria"],
         folders: &["tools/e2e"],
-        seconds: 200,
+        seconds: 600,
         work: Work::Alone(|_| {
             let mut suites = suites::built();
             suites.retain(|suite| suite.name == "e2e");

@@ -3,7 +3,7 @@
 use stria_iam::WebIdentity;
 
 use super::*;
-use crate::{Author, External, SessionKind, TemporaryKey, directory};
+use crate::{Author, External, LoginPolicy, SessionKind, TemporaryKey, directory};
 
 const END_MS: u64 = 5_000;
 
@@ -14,7 +14,8 @@ fn person(subject: &str, group_dn: &str) -> External {
         subject: subject.into(),
         policies: Default::default(),
         groups: Default::default(),
-        valid_until_ms: END_MS,
+        confirmed_ms: 0,
+        issued_s: None,
         is_gone: false,
     }
 }
@@ -81,11 +82,29 @@ fn an_author_ends_with_its_login_also_behind_a_role() {
     let role = store.0.of_role(&session).expect("the role exists").principal;
     let authors =
         [Author::new(&store.0, &user, None, None), Author::new(&store.0, &role, Some(&session), None)];
-    let act = |store: &Store, now_ms| {
-        authors.each_ref().map(|it| it.principal(&store.0, now_ms, |_| None).is_some())
+    let act = |store: &Store, provider: &str, lifetime_ms, now_ms| {
+        let logins = LoginPolicy { providers: vec![provider.to_owned()], lifetime_ms };
+        authors.each_ref().map(|it| it.principal(&store.0, &logins, now_ms, |_| None).is_some())
     };
-    assert_eq!([act(&store, END_MS - 1), act(&store, END_MS)], [[true; 2], [false; 2]]);
+    assert_eq!(act(&store, "ldap", END_MS, END_MS - 1), [true; 2]);
+    assert_eq!(act(&store, "ldap", END_MS, END_MS), [false; 2]);
+    assert_eq!(act(&store, "ldap", END_MS / 2, END_MS - 1), [false; 2]);
+    assert_eq!(act(&store, "id.example", END_MS, 0), [false; 2]);
     let gone = External { is_gone: true, ..ann };
     store.run(Change::SetExternal("AIDAann".into(), Box::new(gone))).expect("known");
-    assert_eq!(act(&store, 0), [false; 2]);
+    assert_eq!(act(&store, "ldap", END_MS, 0), [false; 2]);
+}
+
+#[test]
+fn an_older_token_changes_nothing() {
+    let token = |issued_s, group_dn| External { issued_s: Some(issued_s), ..person("1", group_dn) };
+    let stored = token(2, "cn=readers");
+    let older = External { confirmed_ms: END_MS, ..token(1, "cn=admins") };
+    assert!(!stored.is_outdated_by(&older, END_MS));
+    assert!(!stored.is_outdated_by(&token(3, "cn=readers"), END_MS));
+    assert!(stored.is_outdated_by(&token(3, "cn=admins"), END_MS));
+    let mut store = store_with(&stored);
+    store.run(Change::SetExternal("AIDAann".into(), Box::new(older))).expect("known");
+    let user = store.0.account(ID).expect("it exists").external_user(&stored).expect("known");
+    assert_eq!(user.external.as_deref(), Some(&stored));
 }

@@ -47,6 +47,10 @@ fn entity_changes() -> Vec<Value> {
         json!({"SetTags": {"kind": "User", "name": "a", "tags": {"k": "v"}}}),
         json!({"SetMember": {"group": "g", "user": "a", "is_member": true}}),
         json!({"SetDisabled": {"kind": "User", "name": "a", "is_disabled": true}}),
+        json!({"SetExternal": ["AIDA1", {
+            "identity": {"provider": "id.example", "claims": {"sub": ["s"]}}, "subject": "s",
+            "policies": ["p"], "groups": ["g"], "confirmed_ms": 1, "issued_s": 2, "is_gone": true
+        }]}),
         json!({"SetTerms": {"role": "r", "terms": role_settings()}}),
     ]
 }

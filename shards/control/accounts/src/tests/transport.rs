@@ -55,7 +55,8 @@ fn changes_of_entities() -> Vec<Change> {
         subject: "1".into(),
         policies: ["p".into()].into(),
         groups: ["g".into()].into(),
-        valid_until_ms: u64::MAX,
+        confirmed_ms: u64::MAX,
+        issued_s: Some(1),
         is_gone: true,
     };
     vec![

@@ -91,6 +91,7 @@ fn service_commands_keep_their_encoding() {
         r#"{"Rewrap":{"Reseal":{"old":"new"}}}"#,
         r#"{"Rewrap":{"Finish":[5,[[1,2,3,4]]]}}"#,
         r#"{"Rewrap":{"Retire":["root",[1,2,3,4]]}}"#,
+        r#"{"Rewrap":{"RemoveKey":[5,"k",[[1,2,3,4]]]}}"#,
         r#"{"Sites":{"Found":[$MESH,"s"]}}"#,
         r#"{"Sites":{"Add":["us-1",$SITE]}}"#,
         r#"{"Sites":{"Remove":"us-1"}}"#,

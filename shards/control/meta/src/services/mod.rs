@@ -25,7 +25,7 @@ pub use self::ledger::{
 };
 pub(crate) use self::restore::check_not_restoring;
 pub use self::restore::{METADATA_BYTES_MAX, Restore, RestoreChange, export_for_backup, exported_bucket};
-pub use self::rewrap::{OldKeyState, OldKeys, ROOT_KEY_NAME, RewrapChange};
+pub use self::rewrap::{OldKeyState, OldKeys, ROOT_KEY_NAME, RewrapChange, check_no_bucket_names_key};
 pub use self::sites::{
     Handover, SITES_MAX, SharedBucket, SharedState, Site, SiteChange, SiteMesh, SiteMode, SitePlacement,
     SitePosition, Sites,
@@ -245,7 +245,7 @@ pub enum ServiceError {
     #[error("Only the primary site can make this change.")]
     NotPrimary,
     /// The remote leads to the service of an external key.
-    #[error("The remote holds keys of `stria kms`, whose objects would become unreadable.")]
+    #[error("The remote holds external keys. Remove those first with `stria kms remove`.")]
     RemoteHoldsKeys,
     /// The remote leads to a cold tier.
     #[error("The remote holds a cold tier. Remove that first with `stria tier remove`.")]
@@ -253,6 +253,9 @@ pub enum ServiceError {
     /// Another command has changed the tier since the sender saw it.
     #[error("The tier has been changed meanwhile. Try again.")]
     TierChanged,
+    /// The settings of a bucket name an external key; the text says which.
+    #[error("{0}")]
+    KeyInUse(String),
     /// An external key cannot be changed as requested; the text says why.
     #[error("{0}")]
     Kms(&'static str),

@@ -10,6 +10,8 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
+use stria_accounts::kms_key_name;
+use stria_bucket::{DefaultEncryption, Settings};
 
 use super::{Ledger, ServiceError, Services, ledger::put_ledger, ledgers};
 use crate::state::Snapshot;
@@ -57,9 +59,9 @@ pub enum RewrapChange {
     Finish(u64, BTreeSet<[u8; 4]>),
     /// Retires an unused version of the key with this name.
     Retire(String, [u8; 4]),
-    /// Removes the external key with this name, of which a scan that began under the fence of this
-    /// epoch has found no row.
-    RemoveKey(u64, String),
+    /// Removes the external key with this name. A scan that began under the fence of this epoch has
+    /// found no row under these versions.
+    RemoveKey(u64, String, #[serde(default)] BTreeSet<[u8; 4]>),
 }
 
 pub(super) fn change_rewrap(state: &mut Snapshot, change: &RewrapChange) -> Result<(), ServiceError> {
@@ -67,7 +69,7 @@ pub(super) fn change_rewrap(state: &mut Snapshot, change: &RewrapChange) -> Resu
     match change {
         RewrapChange::Fence(ids) => services.fence(ids, state.epoch),
         RewrapChange::Reseal(secrets) => reseal(state, secrets),
-        RewrapChange::Finish(epoch, _) | RewrapChange::RemoveKey(epoch, _)
+        RewrapChange::Finish(epoch, _) | RewrapChange::RemoveKey(epoch, ..)
             if *epoch != services.old_keys.epoch =>
         {
             return Err(ServiceError::Kms("Another rewrap has begun meanwhile."));
@@ -80,9 +82,46 @@ pub(super) fn change_rewrap(state: &mut Snapshot, change: &RewrapChange) -> Resu
             }
         }
         RewrapChange::Retire(name, id) => services.retire(name, *id)?,
-        RewrapChange::RemoveKey(_, name) => services.remove_key(name)?,
+        RewrapChange::RemoveKey(_, name, scanned) => {
+            check_no_bucket_names_key(state, name)?;
+            Arc::make_mut(&mut state.services).remove_key(name, scanned)?;
+        }
     }
     Ok(())
+}
+
+/// Checks that the settings of no bucket name the external key `name`.
+///
+/// # Errors
+/// [`ServiceError::KeyInUse`].
+pub fn check_no_bucket_names_key(state: &Snapshot, name: &str) -> Result<(), ServiceError> {
+    for bucket in state.buckets.values() {
+        if let Some(role) = role_of_key(&bucket.settings, name) {
+            let message = format!("Key {name} is {role} of the bucket {}.", bucket.name);
+            return Err(ServiceError::KeyInUse(message));
+        }
+    }
+    Ok(())
+}
+
+/// Describes a setting that names the key `name`, if there is one.
+fn role_of_key(settings: &Settings, name: &str) -> Option<&'static str> {
+    let is_key = |id: &str| kms_key_name(id) == name;
+    let uses_key = |encryption: &DefaultEncryption| match encryption {
+        DefaultEncryption::Kms { key, .. } => key.as_deref().is_some_and(is_key),
+        DefaultEncryption::Server => false,
+    };
+    // A rule with a remote names a key of the other store.
+    let mut local_rules = settings.replication.iter().filter(|rule| rule.remote.is_none());
+    if settings.encryption.as_ref().is_some_and(uses_key) {
+        Some("the default key")
+    } else if settings.inventories.values().any(|it| it.encryption.as_ref().is_some_and(uses_key)) {
+        Some("the key of an inventory")
+    } else if local_rules.any(|rule| rule.overrides.kms_key.as_deref().is_some_and(is_key)) {
+        Some("the key of a replication rule")
+    } else {
+        None
+    }
 }
 
 fn reseal(state: &mut Snapshot, secrets: &BTreeMap<String, String>) {
@@ -115,9 +154,10 @@ impl Services {
         }
     }
 
-    fn remove_key(&mut self, name: &str) -> Result<(), ServiceError> {
+    fn remove_key(&mut self, name: &str, scanned: &BTreeSet<[u8; 4]>) -> Result<(), ServiceError> {
         let Some(key) = self.kms_keys.get(name).cloned() else { return Ok(()) };
-        if key.versions.iter().any(|version| self.old_keys.state(version.id).is_none()) {
+        let is_unused = |id: [u8; 4]| scanned.contains(&id) && self.old_keys.state(id).is_some();
+        if !key.versions.iter().all(|version| is_unused(version.id)) {
             return Err(ServiceError::Kms("The key has been rotated or rewrapped meanwhile. Try again."));
         }
         self.kms_keys.remove(name);
@@ -145,27 +185,80 @@ impl Services {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::services::{KmsKey, KmsKeyVersion};
+    use stria_bucket::{
+        replication::{ReplicaOverrides, ReplicationRule},
+        reports::Inventory,
+    };
 
-    #[test]
-    fn key_is_removed_only_under_an_unchanged_fence_of_all_its_versions() {
-        let (mut state, ids) = (Snapshot::default(), [[1; 4], [2; 4]]);
-        let versions = ids.map(|id| KmsKeyVersion { id, ciphertext: String::new() }).into();
+    use super::*;
+    use crate::{
+        services::{KmsKey, KmsKeyVersion},
+        state::{Bucket, Command},
+    };
+
+    fn add_key(state: &mut Snapshot, ids: &[[u8; 4]]) {
+        let versions = ids.iter().map(|id| KmsKeyVersion { id: *id, ciphertext: String::new() }).collect();
         let key = KmsKey { remote: 1, external_id: String::new(), versions, accounts: [].into() };
         Arc::make_mut(&mut state.services).kms_keys.insert("key".into(), Arc::new(key));
-        let remove = |epoch| RewrapChange::RemoveKey(epoch, "key".into());
+    }
+
+    #[test]
+    fn key_is_removed_only_after_a_scan_for_all_its_versions_under_an_unchanged_fence() {
+        let (mut state, ids) = (Snapshot::default(), [[1; 4], [2; 4]]);
+        add_key(&mut state, &ids);
+        let remove = |epoch| RewrapChange::RemoveKey(epoch, "key".into(), ids.into());
         let steps = [
             (RewrapChange::Fence([ids[0]].into()), 1),
             (remove(1), 1),
             (RewrapChange::Fence(ids.into()), 1),
             (remove(1), 1),
+            (RewrapChange::RemoveKey(3, "key".into(), [ids[0]].into()), 1),
             (remove(3), 0),
         ];
         for (epoch, (change, keys_left)) in (1..).zip(steps) {
             state.epoch = epoch;
             let _ = change_rewrap(&mut state, &change);
             assert_eq!(state.services.kms_keys.len(), keys_left, "{change:?}");
+        }
+    }
+
+    #[test]
+    fn key_stays_while_the_settings_of_a_bucket_name_it() {
+        let kms = |id: &str| Some(DefaultEncryption::Kms { key: Some(id.into()), by_bucket: false });
+        let inventory = Inventory {
+            is_enabled: true,
+            period_days: 1,
+            has_all_versions: false,
+            filter_prefix: String::new(),
+            fields: Vec::new(),
+            is_parquet: false,
+            bucket: "reports".into(),
+            account: None,
+            prefix: String::new(),
+            encryption: kms("alias/key"),
+        };
+        let replicating_to = |remote: Option<&str>| {
+            let overrides = ReplicaOverrides { storage_class: None, kms_key: Some("key".into()) };
+            let rule = ReplicationRule { remote: remote.map(str::to_owned), overrides, ..Default::default() };
+            Settings { replication: vec![rule], ..Settings::default() }
+        };
+        for (settings, is_removed) in [
+            (Settings { encryption: kms("arn:aws:kms:eu:1:key/key"), ..Settings::default() }, false),
+            (Settings { encryption: kms("other"), ..Settings::default() }, true),
+            (Settings { inventories: [("all".into(), inventory)].into(), ..Settings::default() }, false),
+            (replicating_to(None), false),
+            (replicating_to(Some("far")), true),
+        ] {
+            let create = Command::create("docs", "root");
+            let mut state = Snapshot::default().apply(&create, |_, _, _, _| {}).expect("the name is free");
+            add_key(&mut state, &[[1; 4]]);
+            change_rewrap(&mut state, &RewrapChange::Fence([[1; 4]].into())).expect("fences");
+            let mut bucket = Bucket::clone(&state.buckets["docs"]);
+            bucket.settings = settings.clone();
+            state.put_bucket(bucket);
+            let remove = RewrapChange::RemoveKey(state.epoch, "key".into(), [[1; 4]].into());
+            assert_eq!(change_rewrap(&mut state, &remove).is_ok(), is_removed, "{settings:?}");
+            assert_eq!(state.services.kms_keys.is_empty(), is_removed);
         }
     }
 

@@ -220,7 +220,7 @@ fn number(
 fn reauthorize(request: &Request<'_>) -> Result<(), S3Error> {
     let (state, id) = (request.state, request.bucket()?.id);
     let bucket = state.bucket(request.route.bucket()).filter(|bucket| bucket.id == id);
-    let has_expired = request.signer.and_then(|it| it.expires_ms).is_some_and(|end| end <= state.now_ms());
+    let has_expired = request.signer.is_some_and(|signer| state.has_expired(&signer));
     if has_expired || !state.is_still_authorized(request.caller()) {
         return Err(ErrorCode::AccessDenied.into());
     }

@@ -19,13 +19,17 @@ use crate::{
 /// A name that no new bucket may have: MinIO's paths for health checks begin with it.
 pub const RESERVED_BUCKET: &str = "minio";
 
+/// Whether `path` is that of a health check, unless a bucket shadows it.
+#[must_use]
+pub fn is_health_path(path: &[u8]) -> bool {
+    matches!(path, b"/-/health" | b"/minio/health/live" | b"/minio/health/ready")
+        || minio::is_cluster_check(path)
+}
+
 /// Whether a request is a health check, which needs no metadata lease, and not one for an object.
 pub fn is_health_check(state: &CoreState, head: &Head) -> bool {
-    let is_path = match head.path() {
-        b"/-/health" => true,
-        b"/minio/health/live" | b"/minio/health/ready" => state.bucket(RESERVED_BUCKET).is_none(),
-        path => minio::is_cluster_check(path) && state.bucket(RESERVED_BUCKET).is_none(),
-    };
+    let path = head.path();
+    let is_path = is_health_path(path) && (path == b"/-/health" || state.bucket(RESERVED_BUCKET).is_none());
     is_path && matches!(head.method(), Method::Get | Method::Head) && !is_key(state, head)
 }
 

@@ -79,8 +79,8 @@ pub(super) async fn sign_in(request: &Request<'_>, form: &[u8], login: &UserLogi
         Err(error) => return Ok(Err(error)),
     };
     let state = request.state;
-    let lifetime_ms = state.shared.logins.lifetime.as_millis() as u64;
-    external.valid_until_ms = state.now_ms() + lifetime_ms;
+    let lifetime_ms = state.shared.login_policy.lifetime_ms;
+    external.confirmed_ms = state.now_ms();
     let id = request.identities.operator().principal.arn_account().to_owned();
     // A second attempt finds the user that a concurrent login has created.
     for is_last in [false, false, true] {
@@ -150,6 +150,7 @@ async fn check_token(request: &Request<'_>, token: &str) -> Person {
 }
 
 fn person_of(oidc: &OidcConfig, mut identity: WebIdentity) -> (External, String) {
+    let issued_s = identity.values("jwt:iat").first().and_then(|it| it.split('.').next()?.parse().ok());
     identity.claims.retain(|name, _| !TRANSIENT_CLAIMS.contains(&&**name));
     let values = |claim: &str| identity.claims.get(claim).into_iter().flatten();
     let first = |claim| values(claim).next().cloned();
@@ -160,7 +161,7 @@ fn person_of(oidc: &OidcConfig, mut identity: WebIdentity) -> (External, String)
     let groups: BTreeSet<String> = groups.map(|name| name.trim_start_matches('/').to_owned()).collect();
     let (subject, policies) = (first("sub").unwrap_or_default(), policies.collect());
     let name = first("preferred_username").or_else(|| first("email")).unwrap_or_else(|| subject.clone());
-    (External { identity, subject, policies, groups, valid_until_ms: 0, is_gone: false }, name)
+    (External { identity, subject, policies, groups, confirmed_ms: 0, issued_s, is_gone: false }, name)
 }
 
 /// Redeems an authorization code for the console, which cannot keep the client's secret.

@@ -102,6 +102,7 @@ pub(super) fn with_parsed_request<T>(
         secret_mark: request.signer.as_deref().map(Identity::secret_mark).unwrap_or_default(),
         context: &auth::caller_context(request),
         accounts: identities.accounts(),
+        logins: &state.shared.login_policy,
         now_ms: state.now_ms(),
         random: &random_text,
         seal: &|key, secret| state.shared.keyring.seal_secret(key, secret),

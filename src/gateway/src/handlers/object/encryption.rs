@@ -57,15 +57,11 @@ pub async fn of_write(
             return Ok(Some(BodyEncryption::new(Method::Client, &Kek::of_client(&key.key))));
         }
     };
-    let kms = Kms(request.state);
-    if let DefaultEncryption::Kms { key, .. } = &encryption {
+    if matches!(encryption, DefaultEncryption::Kms { .. }) {
         check_signed(request)?;
-        if let Some(name) = key.as_deref().filter(|name| !kms.has_key(name)) {
-            return Err(S3Error::from(ErrorCode::KmsNotFoundException).with("KeyId", name.as_bytes()));
-        }
     }
     let context = context.map(|json| canonical_context(request, json)).transpose()?.unwrap_or_default();
-    let (method, kek) = kms.current_kek(bucket, &encryption, context).await?;
+    let (method, kek) = Kms(request.state).current_kek(bucket, &encryption, context).await?;
     Ok(Some(BodyEncryption::new(method, &kek)))
 }
 

@@ -46,9 +46,6 @@ pub async fn update_object_encryption(request: &Request<'_>, body: &mut Body<'_>
         return Err(EngineError::Locked.into());
     }
     let (kms, locator) = (Kms(state), request.locator(bucket));
-    if !kms.has_key(&key) {
-        return Err(S3Error::from(ErrorCode::KmsNotFoundException).with("KeyId", key.as_bytes()).into());
-    }
     let new_key = kms
         .current_kek(bucket, &DefaultEncryption::Kms { key: Some(key.clone()), by_bucket }, context)
         .await?;

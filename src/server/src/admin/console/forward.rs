@@ -15,14 +15,19 @@ use axum::{
 };
 use hyper::{body::Incoming, client::conn::http1};
 use hyper_util::rt::TokioIo;
+use stria_api::routes::{self, services};
 use stria_gateway::{
     conn::ForwardedClient,
     context::{
         CoreState,
         cores::{Cores, Responder},
     },
+    handlers::health::is_health_path,
 };
-use stria_http::Query;
+use stria_http::{
+    Query,
+    percent::{Plus, decode},
+};
 
 use crate::{
     admin::{
@@ -59,7 +64,8 @@ pub(in crate::admin) async fn to_core(
     if !is_read && !matches!(*method, Method::PUT | Method::POST | Method::DELETE) {
         return text(StatusCode::METHOD_NOT_ALLOWED, "the console does not use this method");
     }
-    if !(is_signed || is_link || is_sign_in) {
+    let will_be_verified = (is_signed || is_link) && !is_public(method, uri.path());
+    if !will_be_verified && !is_sign_in {
         return text(StatusCode::FORBIDDEN, "this port serves no anonymous requests\nhint: use the S3 port");
     }
     let mut response = match exchange(cores, request, address).await {
@@ -77,6 +83,14 @@ pub(in crate::admin) async fn to_core(
     headers.insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static(SANDBOX));
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
     response
+}
+
+/// Whether a core serves a request without looking at its signature.
+fn is_public(method: &Method, path: &str) -> bool {
+    let decoded = decode(path.as_bytes(), Plus::Literal).unwrap_or_default();
+    let decoded = String::from_utf8_lossy(&decoded);
+    let route = routes::find(services::ROUTES, method.as_str(), &decoded);
+    is_health_path(path.as_bytes()) || route.is_ok_and(|(route, _)| route.access == services::Access::Public)
 }
 
 async fn exchange(

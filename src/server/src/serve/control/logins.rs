@@ -53,7 +53,7 @@ impl Logins {
         let Some(directory) = &self.directory else { return Ok(None) };
         let mut entry = directory.find_entry(query).await?;
         if let Some(DirectoryEntry::User(user)) = &mut entry {
-            user.valid_until_ms = clock::now_ms() + self.config.lifetime.as_millis() as u64;
+            user.confirmed_ms = clock::now_ms();
         }
         Ok(entry)
     }
@@ -65,9 +65,11 @@ impl Logins {
         };
         loop {
             tokio::time::sleep(config.sync_period).await;
-            if let Err(error) = sync(&host, directory, self.config.lifetime).await {
-                tracing::warn!(%error, "failed to check the users of the LDAP directory; they keep their groups");
+            let outcome = sync(&host, directory, self.config.lifetime).await;
+            if let Err(error) = &outcome {
+                tracing::warn!(%error, "failed to check some users of the LDAP directory; they keep their groups");
             }
+            host.directory_error.send_replace(outcome.err().map(|error| error.to_string()));
         }
     }
 }
@@ -79,6 +81,7 @@ async fn sync(host: &Host, directory: &Directory, lifetime: Duration) -> Result<
     if snapshot.services.sites.as_ref().is_some_and(|sites| !sites.is_primary()) {
         return Ok(());
     }
+    let mut outcome = Ok(());
     for account in snapshot.accounts.all() {
         for user in account.all(Kind::User) {
             let update = match check(directory, user, lifetime).await {
@@ -87,6 +90,7 @@ async fn sync(host: &Host, directory: &Directory, lifetime: Duration) -> Result<
                 // One user's entry must not keep the others from being checked.
                 Err(error) if error.is_refusal() => {
                     tracing::warn!(user = user.name, %error, "failed to check a user of the directory");
+                    outcome = Err(error);
                     continue;
                 }
                 Err(error) => return Err(error),
@@ -102,7 +106,7 @@ async fn sync(host: &Host, directory: &Directory, lifetime: Duration) -> Result<
             }
         }
     }
-    Ok(())
+    outcome
 }
 
 /// Returns the new record of a user of the directory, if it needs one.
@@ -121,7 +125,7 @@ async fn check(
     };
     let lifetime_ms = lifetime.as_millis() as u64;
     let update = match found {
-        Some(found) => External { valid_until_ms: clock::now_ms() + lifetime_ms, ..found },
+        Some(found) => External { confirmed_ms: clock::now_ms(), ..found },
         None => External { is_gone: true, ..known.clone() },
     };
     Ok(known.is_outdated_by(&update, lifetime_ms).then_some(update))

@@ -12,6 +12,7 @@ use std::{
 };
 
 use rustls::ServerConfig;
+use stria_accounts::LoginPolicy;
 use stria_base::CoreId;
 use stria_config::{
     Config, machine,
@@ -28,6 +29,7 @@ use stria_gateway::{
     },
     telemetry::logs::Writers,
 };
+use stria_iam::LDAP_PROVIDER;
 use stria_peer::Cancellation;
 use stria_placement::ProcessId;
 use stria_runtime::{InboxReceiver, inbox, mesh, ring_capacity};
@@ -150,6 +152,9 @@ fn spawn(start: CoreStart, failures: &mpsc::UnboundedSender<ServeError>) -> Opti
 }
 
 fn shared(host: &Host, config: &Config, plan: &ShardPlan, identity: &StoreIdentity, logs: Writers) -> Shared {
+    let login_provider = stria_gateway::handlers::iam::logins::provider_of(&config.logins);
+    let directory = config.logins.ldap.as_ref().map(|_| LDAP_PROVIDER);
+    let providers = login_provider.iter().map(|it| it.name()).chain(directory).map(str::to_owned).collect();
     Shared {
         region: config.region.clone(),
         route: RouteConfig {
@@ -159,7 +164,8 @@ fn shared(host: &Host, config: &Config, plan: &ShardPlan, identity: &StoreIdenti
         identities: identity.identities.clone(),
         buckets_closed: config.buckets_closed,
         logins: config.logins.clone(),
-        login_provider: stria_gateway::handlers::iam::logins::provider_of(&config.logins),
+        login_provider,
+        login_policy: LoginPolicy { providers, lifetime_ms: config.logins.lifetime.as_millis() as u64 },
         default_cors: stria_bucket::cors::Cors::for_origins(&config.cors_origins),
         admin_port: (host.admin_address.port(), config.admin_tls),
         keyring: identity.keyring.clone(),

@@ -86,6 +86,9 @@ impl Ports {
         if config.admin_tls && config.tls.is_none() {
             return Err(ServeError::AdminTls);
         }
+        for path in config.tls.iter().map(|(_, key)| key).chain(&config.file_with_secrets) {
+            checks::warn_if_accessible(path);
+        }
         let backend_note = checks::check_backend(config)?;
         let files = config.tls.as_ref().map(|(certificate, key)| CertificateFiles::new(certificate, key));
         let tls = files.map(|mut files| files.load().map(|settings| (files, settings))).transpose()?;
@@ -149,6 +152,8 @@ pub struct Host {
     pub(super) stopping_drive: Mutex<()>,
     /// The nodes that had panicked repeatedly when they were to start.
     pub(super) panicked_nodes: RefCell<BTreeSet<NodeId>>,
+    /// The error of the last check of the LDAP directory's users, if it has failed.
+    pub(super) directory_error: watch::Sender<Option<String>>,
     logs: Cell<Logs>,
     core_inputs: Cell<Option<CoreInputs>>,
     cores: OnceCell<DataCores>,
@@ -245,6 +250,7 @@ impl Host {
             backend_note: ports.backend_note,
             stopping_drive: Mutex::new(()),
             panicked_nodes: RefCell::default(),
+            directory_error: watch::Sender::default(),
             logs: Cell::new(logs),
             cores: OnceCell::new(),
             core_failures,
@@ -469,11 +475,13 @@ impl Host {
             started: self.started,
             s3: super::banner::local_endpoint(config, listen),
             missing_root_keys: identity.lost_keys.clone(),
+            keyring: shared.keyring.clone(),
             console: admin::console::Console::new(config, listen.port()),
             history: self.history.clone(),
             process_id: shared.host_id.clone(),
             data_cores: handle.clone(),
             cores: config.cores,
+            pg_count: identity.pg_count,
             sync: config.sync.to_string(),
             memory_bytes: config.memory_bytes,
             scrub: stria_api::server::ScrubSettings {
@@ -484,6 +492,7 @@ impl Host {
             },
             is_ready: self.is_ready.clone(),
             setup_errors: self.setup_errors.clone(),
+            directory_error: self.directory_error.subscribe(),
             is_stopping: self.is_stopping.clone(),
             lease: shared.lease.clone(),
             metrics_token: config.telemetry.metrics_token.clone(),

@@ -37,6 +37,7 @@ impl Host {
                 let retries = failures.iter().any(|failure| failure.is_transient);
                 for failure in failures.iter().filter(|_| !retries || delay > START_TIMEOUT / 4) {
                     let (subject, error) = (&failure.subject, &failure.error);
+                    let error = error.to_string().replace('\n', "; ");
                     tracing::error!(%subject, %error, retries, "cannot apply a declaration");
                 }
                 if !retries {

@@ -3,7 +3,6 @@
 
 use std::{
     net::SocketAddr,
-    os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -24,7 +23,7 @@ use stria_placement::NodeName;
 use super::{NodeOptions, StartWatch};
 use crate::admin::cluster::UpgradeHold;
 use crate::serve::{
-    ServeError, ShardReady,
+    ServeError, ShardReady, checks,
     cluster::{self, ClusterNode, ControlPlane, NodeResources, Siblings, node_record::NodeRecord},
     control_plane, numa,
     store_layout::{self, store_record},
@@ -239,6 +238,14 @@ fn begin_as_node(
 
 fn credentials(config: &Config, directory: &DataDir) -> Result<(Credentials, bool), ServeError> {
     if let Some(given) = config.given_root_credentials() {
+        let differs = |kept: Credentials| {
+            kept.access_key != given.access_key || kept.secret_key.0 != given.secret_key.0
+        };
+        if stria_datadir::read_credentials(directory.path()).ok().flatten().is_some_and(differs) {
+            tracing::warn!(
+                "the options override the root credentials in credentials.json; delete that file, or a start without the options makes them valid again"
+            );
+        }
         return Ok((given, false));
     }
     let of_cluster = |cluster: &ClusterConfig| stria_peer::secret::root_credentials(cluster.secret());
@@ -255,20 +262,12 @@ fn credentials(config: &Config, directory: &DataDir) -> Result<(Credentials, boo
     Ok((credentials, are_made || !has_store))
 }
 
-/// Warns of files with secrets that others than their owner may read.
+/// Warns of a node's files with secrets that others than their owner may read.
 fn warn_of_open_secrets(config: &Config, data: &Path) {
     let keys = config.encryption_keys.clone().unwrap_or_else(|| data.join("encryption.keys"));
-    let key = config.tls.as_ref().map(|(_, key)| key.clone());
     let secret = config.cluster.as_ref().and_then(|cluster| cluster.secret_file.clone());
-    let files = [key, secret, config.file_with_secrets.clone()].into_iter().flatten();
-    for path in [data.join("credentials.json"), keys].into_iter().chain(files) {
-        let mode = std::fs::metadata(&path).map_or(0, |found| found.permissions().mode() & 0o777);
-        if mode & 0o077 != 0 {
-            let path = path.display();
-            tracing::warn!(
-                "{path} contains secrets but is accessible to other users (mode {mode:04o}); run `chmod 600 {path}`"
-            );
-        }
+    for path in [data.join("credentials.json"), keys].into_iter().chain(secret) {
+        checks::warn_if_accessible(&path);
     }
 }
 

@@ -1,14 +1,13 @@
 //! The routes below `kms`, through which the operator manages external and root keys.
 
 use stria_api::tiers::{KeyList, KeySettings, KeyStatus, KeyVersionStatus, RewrapResult};
-use stria_bucket::DefaultEncryption;
 use stria_gateway::{
     auth::request::Request,
     conn::failure::Failure,
     context::kms::{Kms, service_error},
     handlers::{object::restore_object::check_tiering_is_supported, remotes},
+    identity::keyring::KMS_KEY_DEFAULT,
 };
-use stria_iam::kms_key_name;
 use stria_meta::services::{
     KmsChange, KmsKey, KmsKeyVersion, OldKeyState, ROOT_KEY_NAME, RewrapChange, ServiceChange,
 };
@@ -58,14 +57,6 @@ pub(super) async fn remove(request: &Request<'_>, name: &str) -> Result<KeyList,
     check_tiering_is_supported(request.state)?;
     let snapshot = request.state.snapshot.borrow().clone();
     let key = snapshot.services.kms_keys.get(name).ok_or_else(|| no_such_key(name))?;
-    let default_of = snapshot.buckets.values().find(|bucket| {
-        matches!(&bucket.settings.encryption,
-            Some(DefaultEncryption::Kms { key: Some(key), .. }) if kms_key_name(key) == name)
-    });
-    if let Some(bucket) = default_of {
-        let message = format!("Key {name} is the default key of the bucket {}.", bucket.name);
-        return Err(S3Error::new(ErrorCode::InvalidRequest, message).into());
-    }
     rewrap::remove_key(request, name, key).await?;
     status(request).await
 }
@@ -185,5 +176,7 @@ pub(super) async fn status(request: &Request<'_>) -> Result<KeyList, Failure> {
         let key = key.map(|key| key.external_id.clone());
         KeyStatus { name: name.to_owned(), remote, key, accounts, versions: versions.collect() }
     });
-    Ok(KeyList { keys: keys.collect() })
+    let mut built_in = request.state.shared.keyring.kms_keys.clone();
+    built_in.push(KMS_KEY_DEFAULT.to_owned());
+    Ok(KeyList { keys: keys.collect(), built_in })
 }

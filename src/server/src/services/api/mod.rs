@@ -16,6 +16,7 @@ mod revert;
 mod site_removal;
 mod sites;
 mod tiers;
+mod undo;
 
 use std::rc::Rc;
 
@@ -119,11 +120,24 @@ macro_rules! dispatch {
     };
 }
 
-/// Identifies the server, and tells commands where its admin port is.
+/// Identifies the process and its store, and tells commands where its admin port is.
 fn hello(request: &Request<'_>) -> serde_json::Value {
     let shared = &request.state.shared;
     let (port, tls) = shared.admin_port;
-    json!({ "product": "stria", "protocol": 1, "process": shared.host_id, "admin_port": port, "admin_tls": tls })
+    let snapshot = request.state.snapshot.borrow();
+    // The hosts of a cluster agree on its first node. The operator's account would not do, because
+    // other sites and restored stores share it.
+    let first_node = snapshot.cluster.nodes.values().next();
+    let store =
+        stria_base::hash::hash64(0, first_node.map_or(&shared.host_id, |node| &node.store).as_bytes());
+    json!({
+        "product": "stria",
+        "protocol": 1,
+        "process": shared.host_id,
+        "store": format!("{store:016x}"),
+        "admin_port": port,
+        "admin_tls": tls,
+    })
 }
 
 fn respond<T: Serialize>(request: &Request<'_>, outcome: Result<T, Failure>) -> Result<Reply, Failure> {
@@ -173,6 +187,7 @@ async fn run(
             RemoveTier => tiers::with(request, path, async |it| tiers::remove(request, it).await),
             TakeOverTier => tiers::with(request, path, async |it| tiers::take_over(request, it).await),
             RedeemCode(grant) => logins::redeem_code(request, grant),
+            PlanUndo => undo::plan(request),
             RevertObject => revert::revert(request, (bucket(), path.get("key"))),
             RunTiering => tiers::run_now(request, bucket()),
             ListKeys => kms::status(request),

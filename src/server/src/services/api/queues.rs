@@ -98,6 +98,12 @@ pub(super) async fn list(request: &Request<'_>) -> Result<QueueList, Failure> {
             rows.push(describe_missing_remote(&source.name, remote));
         }
     }
+    // The queues of a deleted bucket stay until they have drained.
+    let is_unknown =
+        bucket.is_some_and(|name| request.state.bucket(&String::from_utf8_lossy(&name)).is_none());
+    if rows.is_empty() && is_unknown {
+        return Err(ErrorCode::NoSuchBucket.into());
+    }
     Ok(QueueList { queues: rows })
 }
 

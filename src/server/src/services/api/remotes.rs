@@ -82,7 +82,8 @@ pub(super) async fn remove(request: &Request<'_>, name: &str) -> Result<Done, Fa
         let queues = request.state.all_queues().await?;
         if let Some(stats) = queues.iter().find(|stats| is_queue_of(stats, &remote)) {
             let message = format!(
-                "Bucket {} has rules or jobs for this remote. Removing it by force drops them.",
+                "Bucket {} has rules or jobs for this remote. Remove the rules and wait for \
+                 `stria queue list` to drain, or drop them with `stria remote remove --force`.",
                 stats.bucket
             );
             return Err(S3Error::new(ErrorCode::RemoteInUse, message).into());

@@ -21,10 +21,11 @@ use stria_gateway::{
     },
     conn::failure::Failure,
     context::kms::Kms,
+    handlers::object::restore_object::check_readable,
 };
 use stria_meta::{Bucket, services::SiteMode};
 use stria_s3::{ErrorCode, S3Error};
-use stria_sse::{KeyEnvelope, Method};
+use stria_sse::{KeyEnvelope, KeyId, Method};
 
 use super::{
     backup::{is_set, reserve_memory},
@@ -50,8 +51,8 @@ pub(super) async fn revert(request: &Request<'_>, (name, key): (&str, &str)) -> 
     let buckets = (bucket.bucket_id(), bucket);
     let mut meta = adopt(state, buckets, old.meta.clone()).await?;
     meta.lock = Lock { retention: default_retention(state, bucket), hold: None };
-    // The class of a tier may be one that cannot be read.
-    if old.meta.tier.is_some() {
+    // The copy is local, and must be readable without a restore of its own.
+    if meta.storage_class.is_archive() || old.bodies().iter().any(|body| body.tier.is_some()) {
         meta.storage_class = StorageClass::default();
     }
     let default = Kms(state).default_of(bucket).filter(|_| meta.seal.is_empty());
@@ -73,6 +74,9 @@ pub(super) async fn revert(request: &Request<'_>, (name, key): (&str, &str)) -> 
         Err(EngineError::NoSuchKey | EngineError::IsDeleteMarker { .. }) => true,
         Err(error) => return Err(error.into()),
     };
+    if is_changed {
+        check_readable(state, &old.meta)?;
+    }
     if is_changed && !is_set(request, "dry-run") {
         let (mut feed, mut parts) = (LocalFeed::new(&old), old.parts.iter());
         let next_part = async |_: &mut LocalFeed<'_>| {
@@ -88,7 +92,7 @@ pub(super) async fn revert(request: &Request<'_>, (name, key): (&str, &str)) -> 
 }
 
 /// Checks that a write at this site adds a version.
-fn check_bucket(request: &Request<'_>, bucket: &Bucket) -> Result<(), S3Error> {
+pub(super) fn check_bucket(request: &Request<'_>, bucket: &Bucket) -> Result<(), S3Error> {
     let refuse = |message| Err(S3Error::new(ErrorCode::InvalidBucketState, message));
     if bucket.settings.versioning != Versioning::Enabled {
         return refuse("The bucket's versioning is not enabled.");
@@ -109,13 +113,43 @@ fn method_of(meta: &ObjectMeta) -> Option<Method> {
     KeyEnvelope::decode(&meta.seal).map(|seal| seal.method)
 }
 
+/// Clears the version of the key, which a rotation changes and clients do not see.
+fn without_key_version(mut method: Method) -> Method {
+    if let Method::Bucket { root } | Method::Named { root, .. } = &mut method {
+        *root = KeyId([0; 4]);
+    }
+    method
+}
+
 /// Returns whether clients cannot tell `current` from a new object with `meta` and `method`.
 fn is_same(current: &ObjectMeta, meta: &ObjectMeta, method: Option<&Method>) -> bool {
     let content = |it: &ObjectMeta| (it.size, it.etag, it.checksum.clone(), it.storage_class);
     content(current) == content(meta)
         && (&current.headers, &current.user) == (&meta.headers, &meta.user)
         && (&current.tags, &current.acl) == (&meta.tags, &meta.acl)
-        && method_of(current).as_ref() == method
+        && method_of(current).map(without_key_version) == method.cloned().map(without_key_version)
         // Another client's key leaves the same method.
         && (method != Some(&Method::Client) || current.seal == meta.seal)
+}
+
+#[cfg(test)]
+mod tests {
+    use stria_sse::WRAPPED_BYTES;
+
+    use super::*;
+
+    #[test]
+    fn rotation_of_its_key_does_not_make_an_object_differ() {
+        let named = |name: &str, version: u8| Method::Named {
+            root: KeyId([version; 4]),
+            name: name.into(),
+            by_bucket: false,
+            is_external: true,
+            context: "".into(),
+        };
+        let seal = KeyEnvelope { method: named("finance", 1), wrapped: [0; WRAPPED_BYTES] }.encode();
+        let current = ObjectMeta { seal, ..ObjectMeta::new(1, [0; 16]) };
+        assert!(is_same(&current, &current, Some(&named("finance", 2))));
+        assert!(!is_same(&current, &current, Some(&named("legal", 1))));
+    }
 }

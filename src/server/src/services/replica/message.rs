@@ -225,24 +225,27 @@ async fn receiving_kek(
     has_replica_key: bool,
 ) -> Result<Option<(Method, Kek)>, S3Error> {
     let kms = Kms(state);
-    let missing_key = |message| S3Error::new(ErrorCode::KmsNotFoundException, message);
     let (encryption, context) = match sent {
         Method::Client if origin == Origin::Rule && bucket.settings.blocks_client_keys => {
             return Err(S3Error::new(ErrorCode::InvalidRequest, "The destination bucket blocks SSE-C."));
         }
         Method::Client => return Ok(None),
         Method::Bucket { .. } => (DefaultEncryption::Server, "".into()),
-        Method::Named { name, .. } if has_replica_key && !kms.has_key(&name) => {
-            return Err(missing_key(format!("The destination has no key {name}.")));
-        }
         // A built-in key would put the copy beyond the reach of a revocation.
         Method::Named { name, is_external: true, .. } if !has_replica_key && !kms.is_external(&name) => {
-            return Err(missing_key(format!("The destination has no external key {name}.")));
+            let message = format!("The destination has no external key {name}.");
+            return Err(S3Error::new(ErrorCode::KmsNotFoundException, message));
+        }
+        // A version keeps its built-in key at every site, whichever names `--kms-key` lists there.
+        Method::Named { ref name, is_external: false, .. }
+            if origin == Origin::Site && !kms.has_key(name) =>
+        {
+            return kms.renewed(sent, bucket.bucket_id()).await.map(Some);
         }
         // One built-in key protects as well as another, so a rule's replica may get the default.
         Method::Named { name, by_bucket, context, .. } => {
-            let is_known = origin == Origin::Site || kms.has_key(&name);
-            (DefaultEncryption::Kms { key: is_known.then_some(name), by_bucket }, context)
+            let keeps_name = has_replica_key || kms.has_key(&name);
+            (DefaultEncryption::Kms { key: keeps_name.then_some(name), by_bucket }, context)
         }
     };
     kms.current_kek(bucket, &encryption, context).await.map(Some)
