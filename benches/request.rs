@@ -13,16 +13,14 @@ use stria_accounts::{
 use stria_base::{CoreId, Credentials, Secret};
 use stria_bucket::{AuthzRequest, BucketView, Decision, Needs, Permission, RequiredAccess, Settings, decide};
 use stria_config::Format;
-use stria_gateway::{
-    identity::{Identities, StaticIdentities},
-    telemetry::{
-        logs::{CoreLogs, Entry, Target, Writer, Writers},
-        metrics::{Counters, Served},
-    },
+use stria_gateway::telemetry::{
+    logs::{CoreLogs, Entry, Target, Writer, Writers},
+    metrics::{Counters, Served},
 };
 use stria_host::{env::LinuxEnv, phases::Phase};
 use stria_http::Head;
 use stria_iam::{Action, Context, Key};
+use stria_identity::{Identities, StaticIdentities};
 use stria_runtime::{CoreConfig, run};
 use stria_s3::{Op, RouteConfig, checksum::Algorithm};
 use stria_sigv4::{

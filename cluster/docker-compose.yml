@@ -2,7 +2,7 @@
 # docs/how-to/deploy-docker.md. The published ports are:
 #
 #   S3     http://localhost:9000 through nginx, :9001 and :9002 directly
-#   admin  http://localhost:8001 and :8002
+#   admin  http://localhost:8080 through nginx to node 1, :8001 and :8002 directly
 
 x-node: &node
   image: stria
@@ -43,7 +43,7 @@ services:
   nginx:
     image: nginx:1.28
     restart: unless-stopped
-    ports: ["${S3_PORT:-9000}:9000"]
+    ports: ["127.0.0.1:${S3_PORT:-9000}:9000", "127.0.0.1:${ADMIN_PORT:-8080}:8080"]
     volumes: ["./nginx.conf:/etc/nginx/conf.d/default.conf:ro"]
     networks: { stria: { ipv4_address: 10.5.0.4 } }
 

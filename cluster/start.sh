@@ -3,8 +3,8 @@
 #
 #   cluster/start.sh [node1|node2|witness|nginx]...
 #
-# S3_PORT sets the port of nginx (default 9000), and STRIA_MEMORY each node's memory budget (default
-# 512M). The first start builds the image.
+# S3_PORT and ADMIN_PORT set the ports of nginx (default 9000 and 8080), and STRIA_MEMORY each node's
+# memory budget (default 512M). The first start builds the image.
 set -euo pipefail
 cd "$(dirname "$0")"
 

@@ -34,6 +34,10 @@ jobs:
         with:
           name: logs
           path: target/ci
+      - uses: actions/upload-artifact@v4
+        with:
+          name: book
+          path: target/book
 
   s3-tests:
     runs-on: ubuntu-latest

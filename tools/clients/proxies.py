@@ -1,4 +1,7 @@
-"""boto3 through a proxy of docs/how-to/tls-and-proxies.md, named by the argument, with the configuration that stands there."""
+"""boto3 through a proxy of docs/how-to/tls-and-proxies.md, named by the argument, with the configuration that stands there.
+
+nginx also runs with the configuration of the Compose cluster.
+"""
 
 import pathlib
 import re
@@ -18,6 +21,7 @@ from botocore.exceptions import ClientError
 from common import *
 
 PAGES = pathlib.Path(__file__).parents[2] / "docs" / "how-to" / "proxies"
+BALANCER = pathlib.Path(__file__).parents[2] / "cluster" / "nginx.conf"
 LARGE = (20 if QUICK else 100) * MIB
 KEYS = ["a//b", "per%2Fcent", "plus+plus", "with space", "umlaut-äöü", "dot/./dot", "trailing/"]
 
@@ -38,8 +42,20 @@ def configured(name, port):
 
 
 def nginx(folder, port):
+    return nginx_with(folder, configured("nginx.conf", port))
+
+
+def balancer(folder, port):
+    """The nginx of the Compose cluster, with the one server in place of both nodes."""
+    text = BALANCER.read_text().replace("listen 9000;", f"listen {port};").replace("listen 8080;", f"listen {free_port()};")
+    text, nodes = re.subn(r"10\.5\.0\.\d+:9000", urllib.parse.urlsplit(ENDPOINT).netloc, text)
+    check("the balancer names both nodes", nodes, 2)
+    return nginx_with(folder, text)
+
+
+def nginx_with(folder, text):
     site = folder / "site.conf"
-    site.write_text(configured("nginx.conf", port))
+    site.write_text(text)
     whole = folder / "nginx.conf"
     whole.write_text(
         f"daemon off; pid {folder}/pid; error_log {folder}/log; events {{}} http {{ access_log off;"
@@ -134,18 +150,24 @@ def rejections(name, port):
 START, VERSION = {"nginx": (nginx, "-v"), "haproxy": (haproxy, "-v"), "caddy": (caddy, "version")}[sys.argv[1]]
 
 
-def main():
+def test(start):
     port = free_port()
     with tempfile.TemporaryDirectory() as folder:
-        command = START(pathlib.Path(folder), port)
+        command = start(pathlib.Path(folder), port)
         process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
         try:
             wait_for(port, process)
-            uses(START.__name__, port)
-            rejections(START.__name__, port)
+            uses(start.__name__, port)
+            rejections(start.__name__, port)
         finally:
             process.terminate()
             process.wait()
+
+
+def main():
+    test(START)
+    if START is nginx:
+        test(balancer)
     output = subprocess.run([START.__name__, VERSION], capture_output=True, text=True)
     version = re.search(r"\d+\.\d+\.\d+", output.stdout + output.stderr)
     done(version[0], "through this proxy: bodies, metadata, odd keys, presigned URLs, parts, rejected uploads")

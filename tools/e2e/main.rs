@@ -15,4 +15,3 @@ mod ledger;
 mod ops;
 mod s3;
 mod services;
-mod support;

@@ -74,6 +74,14 @@ groups:
         annotations:
           summary: "{{ $value }} placement groups cannot serve requests"
           runbook: docs/how-to/runbook.md#striapgsunavailable
+      - alert: StriaNodeUnreachable
+        # Without a leader, nodes that have stopped are not marked down.
+        expr: max by (job, instance) (stria_unreachable_nodes) > 0 and on (job, instance) stria_cluster_has_leader == 1
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} cannot reach nodes that are up"
+          runbook: docs/how-to/runbook.md#strianodeunreachable
       - alert: StriaPgsDegraded
         expr: min by (job) (stria_cluster_pgs_degraded) > 0
         for: 30m
@@ -113,7 +121,9 @@ groups:
   - name: stria-integrity
     rules:
       - alert: StriaCorruption
-        expr: sum by (job, instance, drive) (stria_corruptions + stria_pgs_needing_repair + stria_anti_entropy_inconsistent_pgs) > 0
+        expr: >-
+          sum by (job, instance, drive) (stria_corruptions + stria_pgs_needing_repair + stria_anti_entropy_inconsistent_pgs) > 0
+          or sum by (job, instance) (stria_metadata_diverged_nodes) > 0
         for: 5m
         labels: { severity: critical }
         annotations:

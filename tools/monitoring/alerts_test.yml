@@ -36,6 +36,32 @@ tests:
         eval_time: 4h
         exp_samples: [{ labels: '{alertname="StriaLatencyAnomaly", instance="new"}', value: 1 }]
 
+  - name: diverged metadata
+    interval: 1m
+    input_series:
+      # A difference that remains, and one that a majority repairs.
+      - { series: 'stria_metadata_diverged_nodes{job="stria", instance="mirror"}', values: "1x20" }
+      - { series: 'stria_metadata_diverged_nodes{job="stria", instance="cluster"}', values: "0 1 0x18" }
+    promql_expr_test:
+      - expr: count by (alertname, instance) (count_over_time(ALERTS{alertstate="firing"}[20m]))
+        eval_time: 20m
+        exp_samples: [{ labels: '{alertname="StriaCorruption", instance="mirror"}', value: 1 }]
+
+  - name: unreachable nodes
+    interval: 1m
+    input_series:
+      # A link that stays broken, one that heals, and a host without a quorum.
+      - { series: 'stria_unreachable_nodes{job="stria", instance="broken", core="0"}', values: "1x10" }
+      - { series: 'stria_unreachable_nodes{job="stria", instance="healed", core="0"}', values: "0 1 0x8" }
+      - { series: 'stria_unreachable_nodes{job="stria", instance="alone", core="0"}', values: "2x10" }
+      - { series: 'stria_cluster_has_leader{job="stria", instance="broken"}', values: "1x10" }
+      - { series: 'stria_cluster_has_leader{job="stria", instance="healed"}', values: "1x10" }
+      - { series: 'stria_cluster_has_leader{job="stria", instance="alone"}', values: "0x10" }
+    promql_expr_test:
+      - expr: count by (alertname, instance) (count_over_time(ALERTS{alertstate="firing"}[10m]))
+        eval_time: 10m
+        exp_samples: [{ labels: '{alertname="StriaNodeUnreachable", instance="broken"}', value: 1 }]
+
   - name: saturated cores and slow nodes
     interval: 1m
     input_series:

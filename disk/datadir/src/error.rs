@@ -8,7 +8,7 @@ use std::{
 
 use stria_meta::MetaStoreError;
 
-use crate::STORE_FORMAT;
+use crate::{NODE_FILE, STORE_COPY_FILE, STORE_FILE, drives::record::DRIVE_FILE};
 
 /// The data directory cannot be used. Where a remedy is known, the message ends with a `hint:`
 /// line.
@@ -69,13 +69,49 @@ pub enum DataDirError {
         #[source]
         error: serde_json::Error,
     },
-    /// A newer release wrote store.json.
-    #[error("{} has format {found}, but this release supports up to {STORE_FORMAT}\nhint: use the newer release", path.display())]
-    NewerFormat {
+    /// A record fails its checksum.
+    #[error("{} is corrupt\nhint: {}", path.display(), record_hint(path))]
+    Checksum {
+        /// Path of the record.
+        path: PathBuf,
+    },
+    /// An older or newer build wrote a record.
+    #[error("{} has format {found}, but this release needs format {expected}\nhint: {}", path.display(), format_hint(found > expected))]
+    OtherFormat {
+        /// Path of the record.
+        path: PathBuf,
+        /// The format that the record has.
+        found: u64,
+        /// The format that this release reads.
+        expected: u64,
+    },
+    /// The node's cluster has been upgraded to a protocol version that this release lacks.
+    #[error("{} needs the cluster protocol version {found}, which this release does not support\nhint: {}", path.display(), format_hint(true))]
+    NewerProtocol {
+        /// Path of the data directory.
+        path: PathBuf,
+        /// The protocol version that the directory requires.
+        found: u16,
+    },
+    /// The directory holds a store, but not its store.json.
+    #[error("{} is missing, although the directory holds a store\nhint: {}", path.display(), record_hint(path))]
+    StoreRecordLost {
+        /// The path where store.json was.
+        path: PathBuf,
+    },
+    /// A volume has data, but store.json does not list it.
+    #[error("{} is outdated: it does not list {}, which has data\nhint: {}", path.display(), volume.display(), record_hint(path))]
+    StoreRecordOutdated {
         /// Path of store.json.
         path: PathBuf,
-        /// Version of the format that store.json has.
-        found: u32,
+        /// Path of the volume.
+        volume: PathBuf,
+    },
+    /// The metadata is that of a cluster node, but node.json is missing.
+    #[error("{} is missing, although the directory holds a node of a cluster\nhint: {}", path.display(), record_hint(path))]
+    NodeRecordLost {
+        /// The path where node.json was.
+        path: PathBuf,
     },
     /// The directory is an interrupted backup.
     #[error("{} is an incomplete backup\nhint: delete it, and run `stria backup` again", path.display())]
@@ -121,6 +157,23 @@ pub enum DataDirError {
     },
 }
 
+impl DataDirError {
+    /// Whether the directory has another format or a damaged record, which no restart changes.
+    #[must_use]
+    pub fn is_permanent(&self) -> bool {
+        matches!(
+            self,
+            Self::Record { .. }
+                | Self::Checksum { .. }
+                | Self::OtherFormat { .. }
+                | Self::NewerProtocol { .. }
+                | Self::StoreRecordLost { .. }
+                | Self::StoreRecordOutdated { .. }
+                | Self::NodeRecordLost { .. }
+        )
+    }
+}
+
 /// Returns a `hint:` line for a failed system call, or an empty string.
 fn remedy(error: &io::Error) -> &'static str {
     match error.raw_os_error() {
@@ -137,11 +190,30 @@ fn remedy(error: &io::Error) -> &'static str {
     }
 }
 
-fn record_hint(path: &Path) -> &'static str {
-    if path.ends_with("credentials.json") {
-        "delete it, and the next start creates new root credentials; buckets and objects are kept"
+fn record_hint(path: &Path) -> String {
+    const REPLACE: &str = "replace the node, with `stria drive replace` if it is a --drive";
+    match path.file_name().and_then(|name| name.to_str()) {
+        Some("credentials.json") => {
+            "delete it, and the next start creates new root credentials; buckets and objects are kept"
+                .to_owned()
+        }
+        Some(STORE_FILE) => format!(
+            "restore it with `cp {} {}`, or from a backup of this store; in a cluster, you can instead {REPLACE}",
+            path.with_file_name(STORE_COPY_FILE).display(),
+            path.display()
+        ),
+        Some(NODE_FILE | DRIVE_FILE) => {
+            format!("{REPLACE}; if it is the only one, see docs/how-to/recover-from-failures.md")
+        }
+        _ => "restore it from a backup, or set --data to another directory".to_owned(),
+    }
+}
+
+fn format_hint(is_newer: bool) -> &'static str {
+    if is_newer {
+        "use the newer release; to leave it, copy the buckets to a new store with `stria migrate`"
     } else {
-        "restore it from a backup, or set --data to another directory"
+        "serve it with the build that wrote it, and copy its buckets to a new store with `stria migrate`"
     }
 }
 

@@ -7,10 +7,10 @@ use std::{
 };
 
 use stria_base::VolumeId;
-use stria_store::{Geometry, StoreError};
+use stria_store::Geometry;
 
 use crate::{
-    DataDirError, DeviceReader, StoreRecord,
+    DataDir, DataDirError, DeviceReader, StoreRecord, check_directory,
     volumes::{OpenError, VolumePath},
 };
 
@@ -35,7 +35,7 @@ pub fn volume_paths(record: &StoreRecord, directory: &Path) -> Vec<VolumePath> {
 /// # Errors
 /// `NoStore` when there is no store, or errors of the directory.
 pub fn load_store(directory: &Path) -> Result<(StoreRecord, Vec<VolumePath>), DataDirError> {
-    let record = crate::read_store(directory)?.ok_or_else(|| DataDirError::NoStore(directory.to_owned()))?;
+    let record = check_directory(directory)?.ok_or_else(|| DataDirError::NoStore(directory.to_owned()))?;
     let paths = volume_paths(&record, directory);
     Ok((record, paths))
 }
@@ -45,31 +45,37 @@ pub fn load_store(directory: &Path) -> Result<(StoreRecord, Vec<VolumePath>), Da
 /// # Errors
 /// If no volume has a readable superblock.
 pub fn existing_geometry(kept: &[VolumePath]) -> Result<Geometry, OpenError> {
-    let geometry = |volume: &VolumePath| {
-        let start = DeviceReader::open(&volume.path)?.read_at(volume.base_bytes, 8192);
-        start.map(|start| stria_store::geometry_of(&start))
+    let geometry = |volume: &VolumePath| -> Result<Geometry, OpenError> {
+        let start = DeviceReader::open(&volume.path).and_then(|it| it.read_at(volume.base_bytes, 8192));
+        let start = start.map_err(|error| OpenError::Volume { path: volume.path.clone(), error })?;
+        Ok(stria_store::geometry_of(&start, volume.id)?)
     };
-    let mut found = kept.iter().map(|volume| (volume, geometry(volume)));
-    let known = found.clone().find_map(|(_, geometry)| geometry.ok().flatten());
-    if let Some(geometry) = known {
-        return Ok(geometry);
-    }
-    let (volume, read) = found.next().expect("a store has a volume");
-    Err(match read {
-        Err(error) => OpenError::Volume { path: volume.path.clone(), error },
-        Ok(_) => OpenError::Store(StoreError::NotAVolume { volume: volume.id }),
-    })
+    let mut found = kept.iter().map(geometry);
+    let first = found.next().expect("a store has a volume");
+    first.or_else(|error| found.find(Result::is_ok).unwrap_or(Err(error)))
 }
 
 /// Waits until the last writes of a killed process have reached the volumes, which may be after the
 /// process is reported dead. Replay must not read the volumes before, because later the space of
 /// these writes may belong to other data.
 ///
+/// An NVMe over Fabrics target shows nothing of such writes. `sleep` is then called with the time
+/// after which it has dropped the connections of that process.
+///
 /// # Errors
 /// If a volume is still in use after 30 seconds.
-pub fn wait_for_last_writes(volumes: &[VolumePath]) -> Result<(), DataDirError> {
+pub fn fence_previous_writer(
+    directory: &DataDir,
+    volumes: &[VolumePath],
+    sleep: impl FnOnce(Duration),
+) -> Result<(), DataDirError> {
     const WAIT: Duration = Duration::from_secs(30);
     const RETRY: Duration = Duration::from_millis(5);
+    let delay = volumes.iter().map(|volume| stria_nvme::spdk::fence_delay(&volume.path)).max();
+    if let Some(delay) = delay.filter(|delay| !delay.is_zero() && directory.was_left_unclean()) {
+        tracing::info!(?delay, "waiting for the NVMe target to drop the connections of the previous process");
+        sleep(delay);
+    }
     let give_up = Instant::now() + WAIT;
     for volume in volumes.iter().filter(|volume| !volume.is_new()) {
         // The owning core reports a volume that cannot be opened.

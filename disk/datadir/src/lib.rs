@@ -3,6 +3,7 @@
 //! ```text
 //! DIR/lock               held with flock while a process uses the directory
 //! DIR/store.json         store id, PG count and volumes
+//! DIR/store.json.copy    a second copy of store.json
 //! DIR/credentials.json   root access key and secret, mode 0600
 //! DIR/encryption.keys    root keys for encryption at rest, mode 0600
 //! DIR/meta/              metadata database (LMDB): buckets and accounts
@@ -23,6 +24,7 @@ pub mod drives;
 mod error;
 pub mod layout;
 mod reader;
+mod records;
 mod root_keys;
 pub mod upgrade;
 pub mod volumes;
@@ -37,10 +39,13 @@ use std::{
 
 pub use error::{DataDirError, metadata_hint};
 pub use reader::DeviceReader;
+pub use records::{
+    STORE_COPY_FILE, STORE_FILE, STORE_FORMAT, StoreRecord, VolumeRecord, check_directory, has_store,
+    read_node, read_node_id, read_store, write_store,
+};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use stria_base::{Credentials, Secret};
 use stria_meta::{MetaStore, MetaStoreError};
-use stria_placement::NodeId;
 
 /// Name of the marker file of an incomplete backup.
 pub const INCOMPLETE: &str = "backup-is-incomplete";
@@ -51,52 +56,14 @@ pub const SECRET_FILE: &str = "cluster.secret";
 pub const NODE_FILE: &str = "node.json";
 /// Name of the directory of the metadata store.
 pub const META: &str = "meta";
+/// Name of the directory of the volumes that are files.
+pub const VOLUMES: &str = "volumes";
 /// A ballast file. It is deleted to free space for another file, so that a node can start on a full
 /// file system.
 const RESERVE_FILE: &str = "reserve";
 const RESERVE_BYTES: usize = 64 << 10;
 /// Prefix of the lock file line that holds the admin address.
 const ADMIN: &str = "admin ";
-/// The newest format of store.json that this release can read. All formats have the same fields.
-/// Formats 2 to 9 mark a cluster node that may hold data of protocol versions 11 to 18.
-pub const STORE_FORMAT: u32 = 9;
-/// The format of a new store. It is raised only when the store needs a newer one.
-pub const STORE_FORMAT_INITIAL: u32 = 1;
-
-/// The content of store.json.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StoreRecord {
-    /// Version of the format of store.json.
-    pub format: u32,
-    /// Identity of the store, 32 hex digits.
-    pub uuid: String,
-    /// Number of placement groups of the store.
-    pub pg_count: u16,
-    /// The volumes of the store, in order of their ids.
-    pub volumes: Vec<VolumeRecord>,
-    /// The core count for which every core's rows are on its own volume; `None` while rows are
-    /// still migrating after a change of the core count. Starting with a missing volume is allowed
-    /// only with this core count.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub settled_cores: Option<u16>,
-    /// Ids of the root keys that may have encrypted something in this store.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub encryption_keys: Vec<String>,
-}
-
-/// One volume of the store.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct VolumeRecord {
-    /// Path of the volume: a file below the data directory, or a device.
-    pub path: PathBuf,
-    /// Offset in the file or device at which the volume begins, in bytes; above 0 only when several
-    /// volumes share a device.
-    #[serde(default)]
-    pub base_bytes: u64,
-    /// Fixed size of a volume on a device, in bytes; `None` for a file, which grows.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub bytes: Option<u64>,
-}
 
 /// The content of credentials.json.
 #[derive(Serialize, Deserialize)]
@@ -114,7 +81,7 @@ struct CredentialsRecord {
 pub fn meta_path(data: &Path) -> Result<PathBuf, DataDirError> {
     let folder = data.join(META);
     let file = folder.join(stria_meta::DATA_FILE);
-    if data.join("store.json").exists() && !file.metadata().is_ok_and(|found| found.len() > 0) {
+    if has_store(data) && !file.metadata().is_ok_and(|found| found.len() > 0) {
         return Err(DataDirError::MetaMissing { path: file });
     }
     Ok(folder)
@@ -175,19 +142,23 @@ fn failed<'a>(doing: &'static str, path: &'a Path) -> impl FnOnce(io::Error) -> 
     move |error| DataDirError::Io { doing, path: path.to_owned(), error }
 }
 
+fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
 impl DataDir {
     /// Creates the data directory if necessary, and locks it for this process.
     ///
     /// # Errors
     /// If the directory cannot be created or written, contains files that are not part of a store,
-    /// or is locked by another process.
+    /// or is locked by another process. One that fails [`check_directory`] is left unchanged.
     pub fn hold(path: &Path) -> Result<Self, DataDirError> {
         create_private_dir(path).map_err(failed("create the data directory", path))?;
         let path = path.canonicalize().map_err(failed("find the data directory", path))?;
-        if path.join(INCOMPLETE).exists() {
-            return Err(DataDirError::Incomplete { path });
-        }
-        if !path.join("store.json").exists() && !path.join("lock").exists() {
+        if !path.join("lock").exists() && check_directory(&path)?.is_none() {
             if path.join(MINIO_DIRECTORY).exists() {
                 return Err(DataDirError::OfMinio { path });
             }
@@ -220,14 +191,40 @@ impl DataDir {
                 std::fs::TryLockError::Error(error) => Err(failed("lock", &lock_path)(error)),
             };
         }
+        // A running server is reported as such, whichever release it is.
+        check_directory(&path)?;
         let (mut text, this) = (String::new(), identity(&lock).map_err(failed("read", &lock_path))?);
         lock.read_to_string(&mut text).map_err(failed("read", &lock_path))?;
         // An earlier server may have left the identity of its lock file in the text: in the line
         // after the process id, or alone.
         let unclean_lock_id = text.lines().find(|line| line.contains('-')).map(str::to_owned);
-        let holder = format!("{}\n{}", std::process::id(), unclean_lock_id.as_deref().unwrap_or_default());
-        write_lock(&lock, &holder).map_err(failed("write", &lock_path))?;
-        Ok(Self { path, lock, unclean_lock_id, this })
+        let directory = Self { path, lock, unclean_lock_id, this };
+        directory.record_holder()?;
+        Ok(directory)
+    }
+
+    fn record_holder(&self) -> Result<(), DataDirError> {
+        let unclean_lock_id = self.unclean_lock_id.as_deref().unwrap_or_default();
+        let holder = format!("{}\n{unclean_lock_id}", std::process::id());
+        write_lock(&self.lock, &holder).map_err(failed("write", &self.path.join("lock")))
+    }
+
+    /// Runs `write`, which writes to the volumes without a server. If it fails or the process is
+    /// killed, the directory is left unclean, so that the next process waits for those writes.
+    ///
+    /// # Errors
+    /// If the lock file cannot be written, or `write` fails.
+    pub fn while_writing<T, E: From<DataDirError>>(
+        &mut self,
+        write: impl FnOnce() -> Result<T, E>,
+    ) -> Result<T, E> {
+        // An earlier mark stays, because a repair does not make a copy as current as its original.
+        let before = self.unclean_lock_id.clone();
+        self.unclean_lock_id.get_or_insert_with(|| self.this.clone());
+        self.record_holder()?;
+        let written = write()?;
+        self.unclean_lock_id = before;
+        Ok(written)
     }
 
     /// Records the server's admin address in the lock file, where commands look for it.
@@ -266,7 +263,7 @@ impl DataDir {
         self.unclean_lock_id.as_ref().is_some_and(|file| *file != self.this)
     }
 
-    /// Whether the last server that wrote to this directory did not shut down cleanly.
+    /// Whether the last server or repair that wrote to this directory did not end cleanly.
     #[must_use]
     pub fn was_left_unclean(&self) -> bool {
         self.unclean_lock_id.is_some()
@@ -294,21 +291,25 @@ impl DataDir {
     /// The content of store.json; `None` when no store was created in this directory yet.
     ///
     /// # Errors
-    /// When store.json is unreadable or of a newer format.
+    /// As [`read_store`].
     pub fn store(&self) -> Result<Option<StoreRecord>, DataDirError> {
         read_store(&self.path)
     }
 
-    /// Writes store.json, durably. The store exists from then on. An unchanged record is not
-    /// written again, and so needs no space.
+    /// Writes store.json as [`write_store`] does.
     ///
     /// # Errors
     /// When store.json cannot be written.
     pub fn write_store(&self, record: &StoreRecord) -> Result<(), DataDirError> {
-        if self.store()?.as_ref() == Some(record) {
-            return Ok(());
-        }
-        self.write_json("store.json", record)
+        write_store(&self.path, record)
+    }
+
+    /// Writes node.json, durably.
+    ///
+    /// # Errors
+    /// When the file cannot be written.
+    pub fn write_node(&self, record: &impl Serialize) -> Result<(), DataDirError> {
+        records::NODE.write(&self.path, record)
     }
 
     /// Reads the root credentials from credentials.json. If the file is missing, creates it with
@@ -407,11 +408,7 @@ fn replace_file(directory: &Path, name: &str, bytes: &[u8]) -> Result<(), DataDi
 /// # Errors
 /// When the file cannot be read, or is no text.
 pub fn read_file(path: &Path) -> Result<Option<String>, DataDirError> {
-    match fs::read_to_string(path) {
-        Ok(text) => Ok(Some(text)),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(failed("read", path)(error)),
-    }
+    if_exists(fs::read_to_string(path)).map_err(failed("read", path))
 }
 
 /// Reads a JSON file; `None` when there is none.
@@ -422,26 +419,6 @@ pub fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, DataDirE
     let Some(text) = read_file(path)? else { return Ok(None) };
     let parsed = serde_json::from_str(&text).map(Some);
     parsed.map_err(|error| DataDirError::Record { path: path.to_owned(), error })
-}
-
-/// Reads store.json; `None` if there is none. This is safe while another process holds the lock,
-/// because the file is replaced atomically.
-///
-/// # Errors
-/// If store.json is unreadable or has a newer format.
-pub fn read_store(directory: &Path) -> Result<Option<StoreRecord>, DataDirError> {
-    #[derive(Deserialize)]
-    struct Version {
-        format: u32,
-    }
-    let path = directory.join("store.json");
-    let Some(text) = read_file(&path)? else { return Ok(None) };
-    let record = |error| DataDirError::Record { path: path.clone(), error };
-    let found = serde_json::from_str::<Version>(&text).map_err(record)?.format;
-    if found > STORE_FORMAT {
-        return Err(DataDirError::NewerFormat { path, found });
-    }
-    serde_json::from_str(&text).map_err(record).map(Some)
 }
 
 /// Reads the root credentials that a data directory keeps; `None` when it keeps none. Another
@@ -506,18 +483,6 @@ pub fn open_meta(path: &Path) -> Result<MetaStore, MetaStoreError> {
     MetaStore::open_to_read(path, stria_s3::config::settings::compile)
 }
 
-/// Returns the node id of the data directory at `directory`, or `None` if it is standalone.
-///
-/// # Errors
-/// If the file cannot be read.
-pub fn read_node_id(directory: &Path) -> Result<Option<NodeId>, DataDirError> {
-    #[derive(Deserialize)]
-    struct NodeFile {
-        node: NodeId,
-    }
-    Ok(read_json::<NodeFile>(&directory.join(NODE_FILE))?.map(|record| record.node))
-}
-
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::PermissionsExt;
@@ -557,19 +522,19 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_store_is_refused() {
+    fn only_an_unfinished_repair_leaves_the_directory_unclean() {
         let directory = tempfile::tempdir().expect("a temporary directory");
-        let held = DataDir::hold(directory.path()).expect("the directory is unlocked");
-        fs::write(directory.path().join("store.json"), "{\"format\": 99, \"surprise\": true}")
-            .expect("writes");
-        assert!(matches!(held.store(), Err(DataDirError::NewerFormat { found: 99, .. })));
+        let hold = || DataDir::hold(directory.path()).expect("the directory is unlocked");
+        let succeed = || Ok::<(), DataDirError>(());
+        hold().while_writing(succeed).expect("written");
+        assert!(!hold().was_left_unclean());
+        hold().while_writing(|| Err::<(), _>(DataDirError::KeysReplaced)).expect_err("it fails");
+        hold().while_writing(succeed).expect("written");
+        assert!(hold().was_left_unclean());
     }
 
     #[test]
     fn stored_json_keeps_its_names() {
-        let store = r#"{"format":1,"uuid":"55f1541d87a11953a2beac13a7c64fda","pg_count":8,"volumes":[{"path":"/dev/nvme0n1","base_bytes":4096,"bytes":8192}],"settled_cores":3,"encryption_keys":["425ed4e4"]}"#;
-        let record: StoreRecord = serde_json::from_str(store).expect("decodes");
-        assert_eq!(serde_json::to_string(&record).expect("encodes"), store);
         let credentials = r#"{"access_key":"AK","secret_key":"SK"}"#;
         let record: CredentialsRecord = serde_json::from_str(credentials).expect("decodes");
         assert_eq!(serde_json::to_string(&record).expect("encodes"), credentials);

@@ -5,38 +5,40 @@
 
 use std::path::Path;
 
-use crate::{DataDirError, StoreRecord, read_json, read_store, replace_file};
+use stria_placement::{VERSION_MIN, version_max};
+
+use crate::{DataDirError, read_json, replace_file};
 
 /// The file with the protocol version whose automatic finalization the operator has suspended.
 const HOLD_FILE: &str = "upgrade-hold";
+/// The file with the protocol version that a release must support to open the directory.
+const VERSION_FILE: &str = "protocol-version";
 
-/// Returns the format of store.json that excludes the releases without a cluster protocol version.
-#[must_use]
-pub const fn store_format_for(protocol_version: u16) -> u32 {
-    match protocol_version {
-        ..=10 => 1,
-        11 => 2,
-        12 => 3,
-        13 => 4,
-        14 => 5,
-        15 => 6,
-        16 => 7,
-        17 => 8,
-        18.. => 9,
-    }
-}
-
-/// Durably raises the format in store.json to `format`. Returns `false` if there is no store yet.
+/// Durably excludes the releases that do not support the cluster protocol `version`.
 ///
 /// # Errors
-/// If store.json cannot be read or written.
-pub fn raise_store_format(directory: &Path, format: u32) -> Result<bool, DataDirError> {
-    let Some(record) = read_store(directory)? else { return Ok(false) };
-    // The file is written even if it has the format, because an earlier attempt may have failed
+/// If the file cannot be read or written.
+pub fn require_version(directory: &Path, version: u16) -> Result<(), DataDirError> {
+    if version <= VERSION_MIN {
+        return Ok(());
+    }
+    // The file is written even if it has the version, because an earlier attempt may have failed
     // between the rename and the sync of the directory.
-    let record = StoreRecord { format: format.max(record.format), ..record };
-    let bytes = serde_json::to_vec_pretty(&record).expect("a record of plain fields encodes");
-    replace_file(directory, "store.json", &bytes).map(|()| true)
+    let version = version.max(required_version(directory)?);
+    replace_file(directory, VERSION_FILE, version.to_string().as_bytes())
+}
+
+/// Checks that this release supports the protocol version that the directory requires.
+pub(crate) fn check_version(directory: &Path) -> Result<(), DataDirError> {
+    let found = required_version(directory)?;
+    if found > version_max() {
+        return Err(DataDirError::NewerProtocol { path: directory.to_owned(), found });
+    }
+    Ok(())
+}
+
+fn required_version(directory: &Path) -> Result<u16, DataDirError> {
+    Ok(read_json(&directory.join(VERSION_FILE))?.unwrap_or(VERSION_MIN))
 }
 
 /// Returns the protocol version that is on hold, or 0 if none ever was.

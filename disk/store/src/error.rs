@@ -116,6 +116,24 @@ pub enum StoreError {
         /// Bytes of the record.
         bytes: u64,
     },
+    /// A development build from before release 0.1 wrote the volume.
+    #[error("volume {} has format {found}, which a build from before release 0.1 wrote\nhint: serve it with that build, and copy its buckets to a new store with `stria migrate`", .volume.0)]
+    OlderFormat {
+        /// The volume of the older format.
+        volume: VolumeId,
+        /// The number of the volume's format.
+        found: u32,
+    },
+    /// The volume was formatted with another PG count, so keys would map to the wrong PGs.
+    #[error("volume {} was formatted for {found} PGs, but store.json has {expected}\nhint: restore the store.json that belongs to this volume", .volume.0)]
+    WrongPgCount {
+        /// The volume.
+        volume: VolumeId,
+        /// The PG count in the volume's superblock.
+        found: u16,
+        /// The PG count with which the store was to be opened.
+        expected: u16,
+    },
 }
 
 /// The name of an operation. The alias keeps `serde` from borrowing it from a message.
@@ -178,7 +196,9 @@ impl StoreError {
             | Self::VolumeTruncated { .. } => ErrorClass::Corrupt,
             Self::NotAVolume { .. }
             | Self::NewerFormat { .. }
+            | Self::OlderFormat { .. }
             | Self::WrongVolume { .. }
+            | Self::WrongPgCount { .. }
             | Self::TooLarge { .. } => ErrorClass::Client,
         }
     }

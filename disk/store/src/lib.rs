@@ -52,13 +52,16 @@ pub use space::body::{BlockRead, BodyWriter, VolumeRange, read_blocks, read_exte
 pub use space::checksums::{BlockChecksums, ChunkCrcs};
 pub use space::map::{DeviceMap, Geometry, Segment};
 pub use space::pins::MoveGuard;
-pub use space::superblock::{COPY_OFFSETS as SUPERBLOCK_OFFSETS, ManifestRef};
+pub use space::superblock::{
+    COPY_OFFSETS as SUPERBLOCK_OFFSETS, HEADER_BYTES as VOLUME_HEADER_BYTES, ManifestRef,
+};
 pub use space::superblock::{Position, VOLUME_LABEL_BYTES, VolumeIdentity, VolumeInfo, Writers, geometry_of};
 pub use space::superblock::{ScrubProgress, ScrubStep};
 pub use space::volumes::Volumes;
 pub use start::check::RecoveredPg;
 pub use start::inspect::{
-    Copy, CopyState, LogEntry, RecordEntry, VolumeHead, each_frame, read_head, repair_header,
+    CheckpointSummary, Copy, CopyState, LogEntry, RecordEntry, VolumeHead, each_frame, read_head,
+    repair_header, summarize_checkpoint,
 };
 pub use start::open::{ExtentsInUse, format_volume, probe_volume};
 pub use start::rebuild::{RebuildReport, rebuild};

@@ -35,15 +35,13 @@ pub struct ClusterStatus {
     pub pgs_misplaced: usize,
     /// Number of PGs with too few usable replicas.
     pub pgs_degraded: u64,
-    /// Number of PGs whose primary is down, that have no quorum, or that fail to become active.
+    /// Number of PGs whose primary is down, that have no quorum, or that make no progress.
     pub pgs_unavailable: usize,
     /// Number of PGs that were restarted from a single survivor, and wait for `recover --resume`.
-    #[serde(default)]
     pub pgs_frozen: usize,
     /// Number of replicas that are down, out of sync, incomplete or corrupt.
     pub replicas_missing: u64,
     /// A lower bound of the log records that nodes which are not in sync lack.
-    #[serde(default)]
     pub records_at_risk: u64,
     /// Number of replicas with known corruption.
     pub replicas_corrupt: u64,
@@ -53,25 +51,19 @@ pub struct ClusterStatus {
     pub unavailable_buckets: Vec<String>,
     /// All nodes that have not been removed.
     pub nodes: Vec<NodeStatus>,
-    /// The storage settings; `None` in the response of a release that has none.
-    pub settings: Option<ClusterSettings>,
+    /// The storage settings.
+    pub settings: ClusterSettings,
     /// The further failures that the cluster survives now.
-    #[serde(default)]
     pub failures_tolerated: Vec<FailuresTolerated>,
     /// The state of the erasure-coded objects, summed over the reachable nodes.
-    #[serde(default)]
     pub erasure: ErasureStatus,
     /// Number of PGs that may still have fragments on nodes that are being removed.
-    #[serde(default)]
     pub pgs_unevacuated: usize,
     /// The bytes of large objects that still fit, after redundancy.
-    #[serde(default)]
     pub usable_bytes: u64,
     /// Whether the reporting host serves only reads, because it lacks a quorum.
-    #[serde(default)]
     pub is_read_only: bool,
     /// Whether the operator lets the reporting host serve reads that may be stale.
-    #[serde(default)]
     pub serves_stale_reads: bool,
 }
 
@@ -117,7 +109,6 @@ pub struct NodeStatus {
     /// Whether the node is up.
     pub is_up: bool,
     /// Whether the node has every acknowledged write that it should have.
-    #[serde(default)]
     #[cfg_attr(test, schemars(with = "String"))]
     pub sync: SyncState,
     /// Whether the node is the Raft leader.
@@ -127,20 +118,15 @@ pub struct NodeStatus {
     /// Whether the node is out of space.
     pub is_full: bool,
     /// The highest threshold that the node's usage has reached.
-    #[serde(default)]
     #[cfg_attr(test, schemars(with = "String"))]
     pub fullness: Fullness,
     /// Whether writes continue without the node, because it is full and most others are not.
-    #[serde(default)]
     pub is_bypassed: bool,
     /// The percentage by which the node's weight is lowered, because it is short of space.
-    #[serde(default)]
     pub weight_cut_percent: u8,
     /// How full the node's fullest shard is. New data is refused at 95.
-    #[serde(default)]
     pub used_percent: Option<u8>,
     /// The bytes that new data can still take on the node.
-    #[serde(default)]
     pub available_bytes: Option<u64>,
     /// Whether the node's wall clock is far from the cluster time.
     pub has_wrong_clock: bool,
@@ -153,7 +139,6 @@ pub struct NodeStatus {
     /// The node's zone; empty if none is configured.
     pub zone: String,
     /// The node's region, rack and host.
-    #[serde(default)]
     #[cfg_attr(test, schemars(with = "crate::openapi::Location"))]
     pub location: Location,
     /// The node's share of the data, relative to the weights of the other nodes.
@@ -173,7 +158,6 @@ pub struct NodeStatus {
     /// WAL flush latency of the slowest core, in milliseconds. Also `None` while the node is idle.
     pub flush_ms: Option<f64>,
     /// The coded objects whose primary is this node, and the fragments that it holds.
-    #[serde(default)]
     pub erasure: Option<ErasureStatus>,
 }
 
@@ -197,7 +181,7 @@ impl NodeStatus {
     }
 }
 
-/// A node's [`NodeState`] under its public name, which is independent of the name stored on disk.
+/// A node's [`NodeState`] in the admin API, which is independent of the stored format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
@@ -255,10 +239,8 @@ pub struct ClusterHealth {
     /// Number of PGs that cannot serve requests.
     pub pgs_unavailable: usize,
     /// The further failures that the cluster survives now.
-    #[serde(default)]
     pub failures_tolerated: Vec<FailuresTolerated>,
     /// The state of the erasure-coded objects.
-    #[serde(default)]
     pub erasure: ErasureStatus,
 }
 

@@ -44,7 +44,8 @@ pub enum DriveState {
     Starting,
     /// The node serves requests.
     Up,
-    /// The drive works, but its node reaches no Raft quorum and cannot serve.
+    /// The drive works, but its node cannot serve: it reaches no Raft quorum, or has no space for
+    /// its metadata.
     Unavailable,
     /// The node has stopped, or the drive hangs or cannot be used.
     Failed,

@@ -9,7 +9,6 @@ use stria_placement::{ErasureStats, MARGINS};
 /// node. The *margin* of an object is the number of further fragments that it can lose.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(default)]
 pub struct ErasureStatus {
     /// The lowest margin of any object; `None` if there are no coded objects.
     pub margin: Option<i8>,

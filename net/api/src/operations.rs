@@ -79,7 +79,7 @@ pub enum UpgradePhase {
     Upgrading,
     /// All nodes run the new release, and any of them can still be rolled back.
     Ready,
-    /// The nodes are raising the format of their data directories.
+    /// The nodes are recording the new version in their data directories.
     Finalizing,
     /// The newest version is active.
     Complete,
@@ -136,7 +136,6 @@ pub struct NodePlan {
     /// The estimated bytes of those and of its fragments.
     pub bytes_after: u64,
     /// How full the node would be, in percent; `None` if it does not report its space.
-    #[serde(default)]
     pub used_percent_after: Option<u8>,
 }
 

@@ -138,7 +138,6 @@ pub struct QueueEntry {
     /// The type of the event, such as `s3:ObjectCreated:Put`; null for other jobs.
     pub event: Option<String>,
     /// The time at which the job was added, in RFC 3339.
-    #[serde(default)]
     pub time: String,
     /// The reason why the job has failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]

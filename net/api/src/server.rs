@@ -48,6 +48,8 @@ pub struct HealthDetails {
     pub cores_with_missing_volume: Vec<u16>,
     /// The cores whose volume is full.
     pub cores_with_full_volume: Vec<u16>,
+    /// The cores that refuse writes, because the index has filled its memory.
+    pub cores_with_full_index: Vec<u16>,
     /// Whether a drive hangs that cannot be left out.
     pub drive_not_responding: bool,
     /// Whether the metadata database is corrupt or gone.
@@ -62,6 +64,10 @@ pub struct HealthDetails {
     pub corruptions_unrepaired: u64,
     /// The nodes that are much slower than their peers.
     pub nodes_slow: Vec<u16>,
+    /// The nodes that are up, but that this host cannot reach over its data connections.
+    pub nodes_unreachable: Vec<u16>,
+    /// The nodes whose metadata differs from that of the reporting node.
+    pub nodes_with_different_metadata: Vec<u16>,
     /// The declared buckets, identities and remotes that could not be applied.
     pub declarations_failed: usize,
     /// The ids of root keys that were in use, and that the key file lacks.
@@ -113,6 +119,8 @@ pub struct ShardScrub {
     pub bytes_in_use: u64,
     /// The step of the running pass: 0 for the log, 1 for the index, and 2 to 3 for the rows.
     pub position: f64,
+    /// Whether an operator has paused the deep pass.
+    pub is_paused: bool,
     /// The deep passes since the start.
     pub deep_passes: u64,
     /// The shallow passes since the start.
@@ -238,6 +246,10 @@ pub struct JobSummary {
     pub name: String,
     /// The drive, bucket or queue that it works on.
     pub subject: Option<String>,
+    /// The bucket of its queue, if it works on one.
+    pub bucket: Option<String>,
+    /// The destination of that queue, as the queue routes name it.
+    pub remote: Option<String>,
     /// `idle`, `waiting`, `running`, `paused`, `failing` or `not responding`.
     pub state: String,
     /// The work that the present run has finished.

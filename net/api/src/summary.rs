@@ -49,7 +49,7 @@ pub fn summarize(
         replicas_corrupt: redundancy.corrupt_replicas,
         unavailable_pgs,
         nodes: nodes.collect(),
-        settings: Some(map.into()),
+        settings: map.into(),
         erasure: (&ErasureStats::sum(stats.values().map(|stats| &stats.erasure))).into(),
         pgs_unevacuated: map.unevacuated_pgs(),
         usable_bytes: stria_supervisor::space::usable_bytes(map, stats),

@@ -35,7 +35,7 @@ pub struct TierStatus {
     pub state: String,
     /// The number of segments.
     pub segments: u64,
-    /// The segments that the last scrub has not found.
+    /// The segments that the last scrub has found missing or corrupt.
     pub missing_segments: u64,
     /// The number of bodies, as of the last pass.
     pub objects: u64,
@@ -63,6 +63,8 @@ pub struct TieringResult {
     pub moved_bytes: u64,
     /// The unused segments that it has deleted.
     pub deleted_segments: u64,
+    /// The stored bytes that have matched their checksums.
+    pub verified_bytes: u64,
 }
 
 /// The key of an external service that protects one of ours.
@@ -120,7 +122,6 @@ pub struct KeyList {
     /// The keys.
     pub keys: Vec<KeyStatus>,
     /// The names for SSE-KMS whose keys are derived from the root keys.
-    #[serde(default)]
     pub built_in: Vec<String>,
 }
 

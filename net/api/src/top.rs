@@ -16,12 +16,10 @@ pub struct Sample {
     /// The size and I/O of each volume.
     pub volumes: Vec<VolumeSample>,
     /// The drives of a host with several, including those that are out of service.
-    #[serde(default)]
     pub drives: Vec<DriveStatus>,
     /// The busiest keys, PGs and tenants.
     pub hot_spots: HotSpotReport,
     /// The upper bounds of the buckets of all histograms, in microseconds.
-    #[serde(default)]
     pub histogram_bounds_us: Vec<u64>,
 }
 

@@ -106,10 +106,7 @@ pub fn validate(action: &str, form: Form<'_>) -> Result<(), ApiError> {
             return Err(ApiError::new(Code::NotImplemented, text));
         }
         let Some((list, rest)) = member else {
-            // Earlier releases stored longer client IDs, which must stay removable.
-            if action != "RemoveClientIDFromOpenIDConnectProvider" {
-                check_value(&name, &value)?;
-            }
+            check_value(&name, &value)?;
             continue;
         };
         let (digits, field) = rest.split_at(rest.find('.').unwrap_or(rest.len()));

@@ -74,7 +74,7 @@ impl ApiCall<'_> {
             url,
             client_ids: self.form.members("ClientIDList")?.into_iter().collect(),
             thumbprints: self.thumbprints()?,
-            by_operator: Some(self.request.principal.is_operator),
+            by_operator: self.request.principal.is_operator,
             tags: self.form.tags()?,
             created_ms: self.request.now_ms,
         };

@@ -168,8 +168,6 @@ impl Principal {
     fn is_of(&self, account: &str) -> bool {
         match (self.account.as_deref(), self.tenant.as_deref()) {
             (None, None) => account.is_empty(),
-            // Policies of the first releases name the operator without an account.
-            _ if account.is_empty() => self.is_operator,
             (own, tenant) => own == Some(account) || tenant == Some(account),
         }
     }

@@ -303,10 +303,10 @@ impl AttachedNode {
         }
         let response = match kind {
             MessageKind::Raft => self.local.handle_raft_request(body),
-            MessageKind::Status => match body[..].try_into() {
-                Ok(pg) => self.local.replica_status(PgId(u16::from_le_bytes(pg))),
-                Err(_) => return self.local.load_samples(u64::from_le_bytes(body.try_into().ok()?)),
-            },
+            MessageKind::Status => self.local.replica_status(PgId(u16::from_le_bytes(body.try_into().ok()?))),
+            MessageKind::LoadSamples => {
+                return self.local.load_samples(u64::from_le_bytes(body.try_into().ok()?));
+            }
             MessageKind::Heartbeat | MessageKind::Join => return None,
         };
         self.connections.detached.run(response).await?

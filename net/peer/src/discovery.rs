@@ -4,8 +4,8 @@
 //! who is there, so a forged DNS record or a replayed datagram merely causes a failed connection.
 //!
 //! A node searches once before it creates its store. Afterwards it searches whenever it has no
-//! cluster or misses a peer, because that peer's address may have changed. Broadcasts go to the UDP
-//! port with the same number as the node port, in this format:
+//! cluster or misses a peer, because that peer's address may have changed. By default, broadcasts
+//! go to the UDP port with the same number as the node port. They have this format:
 //!
 //! ```text
 //! 0   "stria/b1"
@@ -19,7 +19,7 @@ mod srv;
 use std::{
     collections::BTreeSet,
     io,
-    net::{IpAddr, Ipv4Addr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4},
     rc::Rc,
     time::Duration,
 };
@@ -52,8 +52,9 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// A method for finding the addresses of other nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Discovery {
-    /// UDP broadcast on the local IPv4 network.
-    Broadcast,
+    /// UDP broadcast on the local IPv4 network, and the address and port to use instead of
+    /// 255.255.255.255 and the node port.
+    Broadcast(Option<SocketAddrV4>),
     /// A DNS name that resolves to the addresses of all nodes.
     Dns(String),
     /// A DNS name whose SRV records give the host and port of each node, and the name server to ask
@@ -68,15 +69,16 @@ impl Discovery {
     /// If the broadcast sockets cannot be opened. A failed DNS lookup is not an error, because the
     /// name may get its addresses only once the nodes are running.
     pub async fn search_once(&self, listen: SocketAddr, secret: &Secret) -> io::Result<Vec<String>> {
-        if *self != Self::Broadcast {
+        let Self::Broadcast(target) = self else {
             return Ok(timeout(LOOKUP_TIMEOUT, resolve(self, listen))
                 .await
                 .into_iter()
                 .flatten()
                 .flatten()
                 .collect());
-        }
-        let (beacon, mut found) = (BroadcastSockets::new(listen, secret)?, BTreeSet::new());
+        };
+        let beacon = BroadcastSockets::new(listen, *target, secret)?;
+        let mut found = BTreeSet::new();
         for _ in 0..INITIAL_PROBES {
             beacon.probe().await;
             let collect = async {
@@ -93,8 +95,8 @@ impl Discovery {
 /// Runs the configured discovery method, if any, for the lifetime of the port.
 pub(crate) async fn run(endpoint: Rc<Endpoint>) {
     match &endpoint.host.options.discovery {
-        Some(Discovery::Broadcast) => {
-            match BroadcastSockets::new(endpoint.host.listen, &endpoint.credentials.secret) {
+        Some(Discovery::Broadcast(target)) => {
+            match BroadcastSockets::new(endpoint.host.listen, *target, &endpoint.credentials.secret) {
                 Ok(beacon) => run_broadcast(&beacon, &endpoint).await,
                 Err(error) => {
                     tracing::error!(%error, "cannot start broadcast discovery; other nodes will not find this one")
@@ -181,7 +183,7 @@ async fn resolve(method: &Discovery, listen: SocketAddr) -> io::Result<Vec<Strin
     let all: Vec<SocketAddr> = match method {
         Discovery::Dns(name) => lookup_host((name.as_str(), listen.port())).await?.collect(),
         Discovery::Srv(name, server) => srv::resolve(name, *server).await?,
-        Discovery::Broadcast => Vec::new(),
+        Discovery::Broadcast(_) => Vec::new(),
     };
     // Drop addresses of the other IP version, for which bootstrap would wait forever. Only `[::]`
     // listens on both versions.
@@ -201,8 +203,10 @@ async fn resolve(method: &Discovery, listen: SocketAddr) -> io::Result<Vec<Strin
 /// The UDP sockets that send and respond to discovery broadcasts.
 struct BroadcastSockets {
     key: hmac::Key,
-    /// The number of the node port, which is also the UDP port for broadcasts.
+    /// The number of the node port.
     port: u16,
+    /// The destination of probes. All nodes listen on its port.
+    target: SocketAddrV4,
     /// Receives probes from other nodes.
     broadcast_socket: UdpSocket,
     /// Sends from the node port's IP address, and receives responses.
@@ -210,7 +214,8 @@ struct BroadcastSockets {
 }
 
 impl BroadcastSockets {
-    fn new(listen: SocketAddr, secret: &Secret) -> io::Result<Self> {
+    fn new(listen: SocketAddr, target: Option<SocketAddrV4>, secret: &Secret) -> io::Result<Self> {
+        let target = target.unwrap_or_else(|| SocketAddrV4::new(Ipv4Addr::BROADCAST, listen.port()));
         let own = match listen.ip() {
             IpAddr::V4(own) => own,
             own if own.is_unspecified() => Ipv4Addr::UNSPECIFIED,
@@ -228,7 +233,8 @@ impl BroadcastSockets {
         Ok(Self {
             key: hmac::Key::new(hmac::HMAC_SHA256, &derive_key(secret, b"broadcast")[..]),
             port: listen.port(),
-            broadcast_socket: open(Ipv4Addr::UNSPECIFIED, listen.port())?,
+            target,
+            broadcast_socket: open(Ipv4Addr::UNSPECIFIED, target.port())?,
             unicast_socket: open(own, 0)?,
         })
     }
@@ -242,7 +248,7 @@ impl BroadcastSockets {
 
     /// Broadcasts a probe, to which all nodes of this cluster on the local network respond.
     async fn probe(&self) {
-        self.send((Ipv4Addr::BROADCAST, self.port).into(), true).await;
+        self.send(self.target.into(), true).await;
     }
 
     /// Waits for a probe or a response, and returns the sender's node port address. Responds to
@@ -282,7 +288,7 @@ mod tests {
         let port = port.expect("a free port").port();
         let beacon = |last: u8, secret: &str| {
             let listen = SocketAddr::from(([127, 0, 0, last], port));
-            (listen, BroadcastSockets::new(listen, &Secret(secret.into())).expect("sockets"))
+            (listen, BroadcastSockets::new(listen, None, &Secret(secret.into())).expect("sockets"))
         };
         let ((one, prober), (two, responder), (_, foreign)) =
             (beacon(1, "ours"), beacon(2, "ours"), beacon(3, "theirs"));
@@ -295,5 +301,18 @@ mod tests {
         assert!(found.contains(&one) && found.contains(&two), "{found:?}");
         assert!(timeout(Duration::from_millis(50), foreign.next_node()).await.is_err());
         assert_eq!(responder.parse(&[&MAGIC[..], &[1, 2, 1], &[0; 32]].concat()), None);
+    }
+
+    #[tokio::test]
+    async fn nodes_with_different_ports_meet_at_a_common_target() {
+        let free = std::net::UdpSocket::bind("127.0.0.1:0").and_then(|free| free.local_addr());
+        let target = SocketAddrV4::new(Ipv4Addr::BROADCAST, free.expect("a free port").port());
+        let addresses = [7001, 7002].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
+        let [prober, responder] = addresses.map(|listen| {
+            BroadcastSockets::new(listen, Some(target), &Secret("ours".into())).expect("sockets")
+        });
+        prober.probe().await;
+        let found = timeout(Duration::from_secs(60), responder.next_node()).await;
+        assert_eq!(found.expect("in time").expect("the probe"), addresses[0]);
     }
 }

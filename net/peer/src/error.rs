@@ -22,7 +22,9 @@ pub(crate) enum PeerError {
     Disconnected,
     #[error("the peer has a different cluster secret")]
     DifferentSecret,
-    #[error("the peer runs an incompatible release; see docs/how-to/upgrade.md")]
+    #[error(
+        "the peer runs an incompatible release; install the same release on both (see docs/how-to/upgrade.md)"
+    )]
     IncompatibleRelease,
     #[error("node {0} has lost its data directory, or belongs to another cluster with the same secret")]
     DifferentCluster(NodeId),

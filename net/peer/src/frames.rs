@@ -30,15 +30,17 @@ pub enum MessageKind {
     /// Requests the join bundle. On the join channel, the request carries a token, and the response
     /// also includes the cluster secret.
     Join = 3,
-    /// Requests a report for operators. A body of a u16 names a PG, and asks for the status of the
-    /// receiver's replica. A u64 asks for its host's load from that slot on. Both are
-    /// little-endian.
+    /// Requests the status of the receiver's replica of a PG. The body is the PG's id, as a
+    /// little-endian u16.
     Status = 4,
+    /// Requests the samples of the load on the receiver's host. The body is the first time slot, as
+    /// a little-endian u64.
+    LoadSamples = 5,
 }
 
 impl MessageKind {
     fn from_wire(kind: u16) -> Option<Self> {
-        [Self::Heartbeat, Self::Raft, Self::Join, Self::Status]
+        [Self::Heartbeat, Self::Raft, Self::Join, Self::Status, Self::LoadSamples]
             .into_iter()
             .find(|known| *known as u16 == kind)
     }
@@ -163,6 +165,13 @@ mod tests {
                 assert_eq!(error.kind(), io::ErrorKind::InvalidData);
             }
         }
+    }
+
+    #[test]
+    fn message_kinds_keep_their_numbers() {
+        use MessageKind::{Heartbeat, Join, LoadSamples, Raft, Status};
+        let kinds = [1, 2, 3, 4, 5].map(MessageKind::from_wire);
+        assert_eq!(kinds, [Heartbeat, Raft, Join, Status, LoadSamples].map(Some));
     }
 
     #[tokio::test]

@@ -13,7 +13,7 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use stria_placement::{Node, NodeId, VERSION_MAX, VERSION_MIN};
+use stria_placement::{Node, NodeId, VERSION_MIN, version_max};
 use stria_supervisor::Heartbeat;
 
 use crate::{error::PeerError, frames::to_json, node_key::NodeProof};
@@ -28,8 +28,8 @@ pub(crate) struct HostHeader {
     /// The receiver checks the id against the connection's TLS certificate.
     pub id: NodeId,
     pub process_id: u64,
-    pub protocol_version: u16,
-    pub version_max: Option<u16>,
+    pub version_min: u16,
+    pub version_max: u16,
     pub clock_ms: Option<u64>,
     pub cluster_time_ms: Option<u64>,
     pub initial_nodes: Arc<BTreeSet<NodeId>>,
@@ -45,7 +45,7 @@ pub(crate) struct HostHeader {
 impl HostHeader {
     /// Returns a header with only the host's id and this binary's protocol versions.
     pub fn new(id: NodeId) -> Self {
-        Self { id, protocol_version: VERSION_MIN, version_max: Some(VERSION_MAX), ..Self::default() }
+        Self { id, version_min: VERSION_MIN, version_max: version_max(), ..Self::default() }
     }
 
     /// Copies the host's fields into the heartbeat of one of its nodes.
@@ -53,7 +53,7 @@ impl HostHeader {
         Heartbeat {
             host: self.id,
             process_id: self.process_id,
-            protocol_version: self.protocol_version,
+            version_min: self.version_min,
             version_max: self.version_max,
             clock_ms: self.clock_ms,
             cluster_time_ms: self.cluster_time_ms,
@@ -214,6 +214,12 @@ mod tests {
         let bytes = HeartbeatCodec::default().encode(&sent);
         let nodes = HeartbeatCodec::default().decode(&bytes).expect("decodes").nodes;
         assert!(Arc::ptr_eq(&nodes[0].reachable, &nodes[1].reachable));
+    }
+
+    #[test]
+    fn heartbeats_keep_their_schema() {
+        let schema = stria_schema::Schema::default().with::<EncodedHeartbeat>("heartbeat");
+        expect_test::expect_file!["heartbeats_schema.txt"].assert_eq(&schema.to_string());
     }
 
     #[test]

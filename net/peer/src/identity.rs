@@ -39,9 +39,9 @@ use crate::{
 };
 
 /// The ALPN name for control and data connections. It changes when the framing changes.
-const PROTOCOL: &[u8] = b"stria-node/4";
+const PROTOCOL: &[u8] = b"stria-node/5";
 /// The ALPN name for the join channel.
-const JOIN_PROTOCOL: &[u8] = b"stria-join/4";
+const JOIN_PROTOCOL: &[u8] = b"stria-join/5";
 /// Size of an Ed25519 key (private or public), and of every key derived from the cluster secret.
 pub const KEY_BYTES: usize = 32;
 /// Size of the HMAC that follows the preamble of a data connection.

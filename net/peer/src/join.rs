@@ -233,6 +233,15 @@ pub(crate) async fn serve_token(stream: TcpStream, endpoint: &Endpoint) -> io::R
 mod tests {
     use super::*;
 
+    #[test]
+    fn join_messages_keep_their_schema() {
+        let schema = stria_schema::Schema::default()
+            .with::<NodeProof>("request with a token")
+            .with::<TokenResponse>("response to a token")
+            .with::<Result<JoinBundle, Distrust>>("response to a member");
+        expect_test::expect_file!["join_schema.txt"].assert_eq(&schema.to_string());
+    }
+
     /// Adjacent releases exchange these messages, so this encoding must not change.
     #[test]
     fn token_responses_keep_their_encoding() {

@@ -12,7 +12,7 @@ use std::{
     io,
     net::IpAddr,
     pin::Pin,
-    sync::{Arc, MutexGuard, OnceLock},
+    sync::{Arc, MutexGuard, OnceLock, PoisonError},
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -20,7 +20,6 @@ use stria_base::client_of;
 
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
-    sync::watch,
     task::AbortHandle,
     time::{Sleep, sleep},
 };
@@ -42,22 +41,23 @@ pub struct ConnectionLimiter(Vec<(ClientAddress, AbortHandle, EvictionExemption)
 
 /// The address against which one connection counts. Clones refer to the same connection.
 #[derive(Clone)]
-pub struct ClientAddress(watch::Sender<IpAddr>);
+#[expect(clippy::disallowed_types, reason = "data cores never take this lock")]
+pub struct ClientAddress(Arc<std::sync::Mutex<IpAddr>>);
 
 impl ClientAddress {
     /// Counts a new connection against its remote address.
     #[must_use]
     pub fn new(address: IpAddr) -> Self {
-        Self(watch::Sender::new(address))
+        Self(Arc::new(address.into()))
     }
 
     /// Counts the connection against `address` from now on.
     pub fn set(&self, address: IpAddr) {
-        self.0.send_replace(address);
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = address;
     }
 
     fn client(&self) -> IpAddr {
-        client_of(Some(*self.0.borrow()))
+        client_of(Some(*self.0.lock().unwrap_or_else(PoisonError::into_inner)))
     }
 }
 

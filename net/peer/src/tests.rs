@@ -113,8 +113,8 @@ impl LocalNode for FakeNode {
         Box::pin(async move { Some(format!("{}/{}", self.id, pg.0).into_bytes()) })
     }
 
-    fn load_samples(&self, _: u64) -> Option<Vec<u8>> {
-        None
+    fn load_samples(&self, first_slot: u64) -> Option<Vec<u8>> {
+        Some(format!("from {first_slot}").into())
     }
 }
 
@@ -236,6 +236,8 @@ async fn all_nodes_of_two_hosts_share_one_connection_while_they_attach_and_detac
     }
     let status = second.connections.call(NodeId(258), MessageKind::Status, vec![7, 0]).await;
     assert_eq!(status.as_deref(), Ok(&b"258/7"[..]));
+    let samples = second.connections.call(NodeId(258), MessageKind::LoadSamples, 9_u64.to_le_bytes().into());
+    assert_eq!(samples.await.as_deref(), Ok(&b"from 9"[..]));
 
     let in_flight = tokio::spawn(first.call(258, HANG));
     wait_until("the request has arrived", || targets[1].node.hung_requests.load(SeqCst) == 1).await;

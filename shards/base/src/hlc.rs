@@ -26,12 +26,23 @@ impl Hlc {
     pub const fn counter(self) -> u16 {
         self.0 as u16
     }
+
+    /// Checks a timestamp from another site against the local clock, in milliseconds since 1970.
+    ///
+    /// # Errors
+    /// [`SkewTooLarge`] if it leads that clock by more than [`HLC_SKEW_MS_MAX`].
+    pub fn check_skew(self, clock_ms: u64) -> Result<(), SkewTooLarge> {
+        match self.wall_ms().saturating_sub(clock_ms) {
+            0..=HLC_SKEW_MS_MAX => Ok(()),
+            ahead_ms => Err(SkewTooLarge { ahead_ms }),
+        }
+    }
 }
 
-/// How far another node's timestamp may be ahead of the local wall clock, in milliseconds.
+/// How far another site's timestamp may be ahead of the local wall clock, in milliseconds.
 pub const HLC_SKEW_MS_MAX: u64 = 500;
 
-/// A timestamp of another node is too far in the future to be merged.
+/// A timestamp of another site is too far in the future to be merged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SkewTooLarge {
     /// How far the timestamp is ahead of the local wall clock, in milliseconds.
@@ -51,24 +62,9 @@ impl HlcClock {
         Hlc(self.last)
     }
 
-    /// Makes every later timestamp greater than `seen`, a timestamp that was read back from our own
-    /// disk.
+    /// Makes every later timestamp greater than `seen`.
     pub fn observe(&mut self, seen: Hlc) {
         self.last = self.last.max(seen.0);
-    }
-
-    /// Merges a timestamp from another node.
-    ///
-    /// # Errors
-    /// [`SkewTooLarge`] when the timestamp leads the wall clock by more than [`HLC_SKEW_MS_MAX`];
-    /// the clock does not change then.
-    pub fn update(&mut self, remote: Hlc, wall_ms: u64) -> Result<Hlc, SkewTooLarge> {
-        let ahead_ms = remote.wall_ms().saturating_sub(wall_ms);
-        if ahead_ms > HLC_SKEW_MS_MAX {
-            return Err(SkewTooLarge { ahead_ms });
-        }
-        self.observe(remote);
-        Ok(self.now(wall_ms))
     }
 }
 
@@ -86,11 +82,9 @@ mod tests {
     }
 
     #[test]
-    fn a_timestamp_half_a_second_ahead_is_rejected() {
-        let mut clock = HlcClock::default();
-        assert!(clock.update(Hlc::new(1_500, 0), 1_000).is_ok());
-        let before = clock.now(1_000);
-        assert_eq!(clock.update(Hlc::new(1_501, 0), 1_000), Err(SkewTooLarge { ahead_ms: 501 }));
-        assert!(clock.now(1_000).0 == before.0 + 1);
+    fn a_timestamp_more_than_half_a_second_ahead_is_rejected() {
+        assert_eq!(Hlc::new(10, 0).check_skew(1_000), Ok(()));
+        assert_eq!(Hlc::new(1_500, 7).check_skew(1_000), Ok(()));
+        assert_eq!(Hlc::new(1_501, 0).check_skew(1_000), Err(SkewTooLarge { ahead_ms: 501 }));
     }
 }

@@ -4,6 +4,8 @@
 //! their own (docs/adr/2026-12-27-backup.md):
 //!
 //! - The row of a versioned key's current version is left out. A restore derives it again.
+//! - A write replaces a `null` version with a row that sorts before the key's other versions. If
+//!   the scan may have missed both rows, it looks for the new one before it leaves the key.
 //! - The parts of an object follow its row. Unfinished uploads are left out.
 //! - A ledger's head is read first, and the rows of later entries are left out.
 //! - Tier segments are read after the objects, which may move to a new segment until they are
@@ -32,6 +34,7 @@ use crate::{
     ledger::LedgerHead,
     object::{PartTable, VersionId},
     reads::decode_row,
+    replica::merge::stamps_of,
     tier::Restore,
 };
 
@@ -59,6 +62,16 @@ pub struct ScanCursor {
     bucket: Option<BucketId>,
     /// Set if `bucket` is a ledger.
     ledger: Option<LedgerCut>,
+    /// Set if `after` is a version of a key whose `null` version the scan has not seen.
+    key_without_null: Option<VersionsCut>,
+}
+
+/// The state of a PG when the scan reached the versions of a key.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+struct VersionsCut {
+    published_seq: u64,
+    /// The key's first version or tombstone. Later writes have greater ids.
+    newest: VersionId,
 }
 
 /// The size that a ledger had when the scan reached it.
@@ -157,6 +170,16 @@ impl RestoredRow {
             self.meta = codec::encode(&meta);
         }
     }
+
+    /// The time of the last change that an object or version row records, in milliseconds since
+    /// 1970. `None` for other rows.
+    fn changed_ms(&self) -> Option<u64> {
+        let (_, kind::OBJECT | kind::VERSION) = keys::bucket_and_kind(&self.key)? else { return None };
+        let meta = codec::decode(&self.meta)?;
+        let id = meta.version.map(|version| version.id).unwrap_or_default();
+        let newest = stamps_of(&meta).newest().max(id);
+        Some(meta.modified_ms.max(newest.hlc().wall_ms()))
+    }
 }
 
 /// Whether a scan can have yielded a row with this key and metadata.
@@ -179,6 +202,8 @@ enum ScanStop {
     PageFull,
     NextBucket(BucketId),
     Parts(BucketId, PartTable),
+    /// The key that the scan is leaving may have got a `null` version above this one.
+    NullVersion(VersionId),
     Unreadable,
 }
 
@@ -201,10 +226,7 @@ impl PageBuilder {
         self.groups.push(RowGroup { rows: vec![row], is_stale: false });
     }
 
-    fn is_full_before(&self, (bucket, row_kind): (BucketId, u8), key: &[u8]) -> bool {
-        // The keys of two versions of an object differ only in their last 16 bytes.
-        let object = &key[..key.len().saturating_sub(16)];
-        let is_same_object = row_kind == kind::VERSION && self.cursor.after.starts_with(object);
+    fn is_full_before(&self, (bucket, row_kind): (BucketId, u8), is_same_object: bool) -> bool {
         let factor = if is_same_object { OVERRUN_MAX } else { 1 };
         self.examined >= factor * PAGE_ROWS
             || self.bytes >= factor * PAGE_BYTES
@@ -212,9 +234,26 @@ impl PageBuilder {
             || self.has_plain_object && (Some(bucket), row_kind) != (self.cursor.bucket, kind::OBJECT)
     }
 
-    fn examine(&mut self, key: &[u8], row: RowView<'_>) -> Option<ScanStop> {
+    /// Ends the versions of the cursor's key, at a time when the PG is at `published_seq`.
+    fn leave_key(&mut self, published_seq: u64) -> Option<ScanStop> {
+        let cut = self.cursor.key_without_null.take()?;
+        (cut.published_seq != published_seq).then_some(ScanStop::NullVersion(cut.newest))
+    }
+
+    /// Takes the next row or tombstone of a PG that is at `published_seq`.
+    fn examine(&mut self, key: &[u8], row: Option<RowView<'_>>, published_seq: u64) -> Option<ScanStop> {
         let Some((bucket, row_kind)) = keys::bucket_and_kind(key) else { return Some(ScanStop::Unreadable) };
-        if self.is_full_before((bucket, row_kind), key) {
+        let is_version = row_kind == kind::VERSION;
+        if row.is_none() && !is_version {
+            return None;
+        }
+        // The keys of two versions of an object differ only in their last 16 bytes.
+        let object = &key[..key.len().saturating_sub(16)];
+        let is_same_object = is_version && self.cursor.after.starts_with(object);
+        if !is_same_object && let Some(stop) = self.leave_key(published_seq) {
+            return Some(stop);
+        }
+        if self.is_full_before((bucket, row_kind), is_same_object) {
             return Some(ScanStop::PageFull);
         }
         self.examined += 1;
@@ -222,25 +261,41 @@ impl PageBuilder {
             return Some(ScanStop::NextBucket(bucket));
         }
         self.cursor.after = key.into();
+        if is_version && !is_same_object {
+            self.cursor.key_without_null =
+                keys::id_of_version(key).map(|newest| VersionsCut { published_seq, newest });
+        }
+        let row = row?;
         match row_kind {
             kind::UPLOAD | kind::PART | kind::LAYOUT | kind::RETIRED | kind::FRAGMENT => None,
             _ if self.cursor.ledger.is_some_and(|cut| !cut.covers(bucket, row_kind, key)) => None,
-            kind::OBJECT | kind::VERSION => {
-                let Ok(meta) = decode_row(row) else { return Some(ScanStop::Unreadable) };
-                if row_kind == kind::OBJECT && meta.version.is_some() {
-                    return None;
-                }
-                self.has_object = true;
-                self.has_plain_object |= row_kind == kind::OBJECT;
-                self.push(ScannedRow::new(key, row));
-                meta.parts.map(|parts| ScanStop::Parts(bucket, parts))
-            }
+            kind::OBJECT | kind::VERSION => self.add_object(bucket, row_kind, key, row),
             _ if row.body_bytes() > 0 => Some(ScanStop::Unreadable),
             _ => {
                 self.push(ScannedRow::new(key, row));
                 None
             }
         }
+    }
+
+    fn add_object(
+        &mut self,
+        bucket: BucketId,
+        row_kind: u8,
+        key: &[u8],
+        row: RowView<'_>,
+    ) -> Option<ScanStop> {
+        let Ok(meta) = decode_row(row) else { return Some(ScanStop::Unreadable) };
+        if row_kind == kind::OBJECT && meta.version.is_some() {
+            return None;
+        }
+        if meta.version.is_some_and(|version| version.is_null) {
+            self.cursor.key_without_null = None;
+        }
+        self.has_object = true;
+        self.has_plain_object |= row_kind == kind::OBJECT;
+        self.push(ScannedRow::new(key, row));
+        meta.parts.map(|parts| ScanStop::Parts(bucket, parts))
     }
 }
 
@@ -252,14 +307,15 @@ impl<E: Env> Backup<'_, E> {
 
     async fn next_backup_page(self, ScanRows { pg, cursor }: ScanRows) -> Result<RowsPage, EngineError> {
         let mut page = PageBuilder { cursor, ..PageBuilder::default() };
+        let store = &self.engine.0.store;
         loop {
             let (after, mut stop) = (page.cursor.after.clone(), None);
-            let scan = self.engine.0.store.scan_rows(pg, Bound::Excluded(&after), |key, row| {
-                stop = page.examine(key, row);
+            let scan = store.scan_rows_and_tombstones(pg, Bound::Excluded(&after), |key, row| {
+                stop = page.examine(key, row, store.published_seq(pg));
                 if stop.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             });
             scan.await?;
-            match stop {
+            match stop.or_else(|| page.leave_key(store.published_seq(pg))) {
                 None if !page.has_object => return Ok(RowsPage { groups: page.groups, next: None }),
                 None | Some(ScanStop::PageFull) => {
                     return Ok(RowsPage { groups: page.groups, next: Some(page.cursor) });
@@ -267,7 +323,33 @@ impl<E: Env> Backup<'_, E> {
                 Some(ScanStop::Unreadable) => return Err(EngineError::UnreadableRow),
                 Some(ScanStop::NextBucket(bucket)) => self.enter_bucket(pg, bucket, &mut page).await?,
                 Some(ScanStop::Parts(bucket, parts)) => self.add_parts(pg, bucket, &parts, &mut page).await?,
+                Some(ScanStop::NullVersion(floor)) => self.add_null_version(pg, floor, &mut page).await?,
             }
+        }
+    }
+
+    /// Adds the `null` version of the cursor's key, if it has one that is newer than `floor`.
+    async fn add_null_version(
+        self,
+        pg: PgId,
+        floor: VersionId,
+        page: &mut PageBuilder,
+    ) -> Result<(), EngineError> {
+        let Some(bucket) = page.cursor.bucket else { return Ok(()) };
+        let Some((key, _)) = keys::version_of(bucket, &page.cursor.after) else { return Ok(()) };
+        let locator = ObjectLocator { pg, bucket, key: key.into() };
+        let current_key = keys::object(bucket, &locator.key);
+        let lock = self.engine.lock_key(&current_key).await;
+        let Some(id) = self.engine.null_version_above(&locator, Some(floor)).await? else { return Ok(()) };
+        let row_key = keys::version(bucket, &locator.key, id);
+        let store = &self.engine.0.store;
+        let _held = store.resolve(pg, &[&row_key]).await?;
+        let stop = store.row(pg, &row_key, |row| page.add_object(bucket, kind::VERSION, &row_key, row?));
+        drop(lock);
+        match stop {
+            None => Ok(()),
+            Some(ScanStop::Parts(bucket, parts)) => self.add_parts(pg, bucket, &parts, page).await,
+            Some(_) => Err(EngineError::UnreadableRow),
         }
     }
 
@@ -325,8 +407,11 @@ impl<E: Env> Backup<'_, E> {
         self,
         RestoreRows { pg, mut rows }: RestoreRows,
     ) -> Result<(), EngineError> {
-        self.engine.admit_row()?;
+        self.engine.check_index_budget()?;
         rows.iter_mut().for_each(RestoredRow::cancel_ongoing_restore);
+        for changed_ms in rows.iter().filter_map(RestoredRow::changed_ms) {
+            self.engine.observe_foreign_change(changed_ms);
+        }
         let _layout_held =
             self.engine.hold_layout_of(pg, rows.first().map_or(&NewBody::None, |row| &row.body)).await?;
         let current_rows = self.current_rows(pg, &rows).await?;

@@ -53,7 +53,9 @@ impl<E: Env> Engine<E> {
         let _in_flight = self.begin_write(&first)?;
         // A batch that was routed before a resharding may have its first key in the right PG.
         entries.iter().try_for_each(|entry| self.check_routing(&entry.locator))?;
-        self.admit_row()?;
+        if entries.iter().any(|entry| entry.object.is_some()) {
+            self.admit_row(first.bucket)?;
+        }
         let rows: Vec<_> =
             entries.iter().map(|entry| keys::object(first.bucket, &entry.locator.key)).collect();
         let _held = self.0.store.resolve(first.pg, &rows).await?;

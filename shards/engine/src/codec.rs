@@ -143,11 +143,6 @@ pub(crate) fn decode_value<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Opti
     rest.is_empty().then_some(value)
 }
 
-/// Like [`decode_value`], for a type whose last field is an `Option` that older rows lack.
-pub(crate) fn decode_extended_value<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Option<T> {
-    decode_value(bytes).or_else(|| decode_value(&[bytes, &[0]].concat()))
-}
-
 fn flags(meta: &ObjectMeta) -> u8 {
     let mut flags = 0;
     if meta.is_delete_marker {
@@ -224,7 +219,7 @@ pub fn decode_owner(bytes: &[u8]) -> &[u8] {
 /// The arrival in a row's replication state, without decoding the other fields.
 pub(crate) fn decode_arrival(bytes: &[u8]) -> Option<Arrival> {
     let (_, value) = fields(bytes).find(|(tag, _)| *tag == tag::REPLICATION)?;
-    decode_extended_value::<ReplicationMeta>(value)?.arrival
+    decode_value::<ReplicationMeta>(value)?.arrival
 }
 
 /// The tag and value of each field of a row, up to the first that is truncated.
@@ -298,7 +293,7 @@ fn decode_field(meta: &mut ObjectMeta, tag: u8, value: &[u8]) -> Option<()> {
         tag::LOCK => meta.lock = Lock::decode(value)?,
         tag::REPLACES => meta.replaces_ms = Some(u64::from_le_bytes(value.try_into().ok()?)),
         tag::CRC64NVME => meta.crc64nvme = Some(value.try_into().ok()?),
-        tag::REPLICATION => meta.replication = Some(decode_extended_value(value)?),
+        tag::REPLICATION => meta.replication = Some(decode_value(value)?),
         tag::TIER => meta.tier = Some(Box::new(decode_value(value).filter(is_valid_tier_state)?)),
         tag::USER => {
             let (name_bytes, rest) = value.split_first_chunk::<2>()?;
@@ -342,7 +337,7 @@ fn decode_parts(value: &[u8]) -> Option<PartTable> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
     use crate::tier::{Frame, Restore, SegmentId, TierPointer};
     use proptest::prelude::*;
@@ -361,7 +356,8 @@ mod tests {
         assert_eq!([0, 11, 0x7f].map(ChecksumAlgorithm::from_stored), [None; 3]);
     }
 
-    fn sample() -> ObjectMeta {
+    /// Returns metadata with every tag. Its encoding is frozen in `golden.txt`.
+    pub(crate) fn sample() -> ObjectMeta {
         ObjectMeta {
             size: 12_345,
             modified_ms: 1_700_000_000_123,

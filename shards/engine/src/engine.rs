@@ -20,6 +20,7 @@ use crate::{
     calls::ObjectLocator,
     error::EngineError,
     events::{EventKind, EventSink, StorageEvent},
+    index_shares::IndexShares,
     keys::{self, UploadId},
     layouts::LayoutObserver,
     object::PartTable,
@@ -102,6 +103,7 @@ pub(crate) struct Inner<E: Env> {
     cache: Rc<RefCell<BodyCache>>,
     /// The current value of [`EngineConfig::index_bytes_max`].
     pub(crate) index_bytes_max: Cell<usize>,
+    pub(crate) index_shares: RefCell<IndexShares>,
     pub(crate) bucket_states: RefCell<Arc<BucketStates>>,
     in_flight: RefCell<FixedMap<BucketId, u32>>,
     part_writes: RefCell<FixedMap<UploadId, u32>>,
@@ -151,6 +153,7 @@ impl<E: Env> Engine<E> {
             volumes,
             cache: config.cache,
             index_bytes_max: Cell::new(config.index_bytes_max),
+            index_shares: RefCell::default(),
             bucket_states: RefCell::default(),
             in_flight: RefCell::default(),
             part_writes: RefCell::default(),
@@ -266,14 +269,6 @@ impl<E: Env> Engine<E> {
             }
             drained.await;
         }
-    }
-
-    /// Refuses writes that add rows when the rows fill their share of the memory budget.
-    pub(crate) fn admit_row(&self) -> Result<(), EngineError> {
-        if self.0.store.index_bytes() as usize > self.0.index_bytes_max.get() {
-            return Err(EngineError::OverBudget);
-        }
-        Ok(())
     }
 
     /// Applies the bucket states of a new metadata snapshot. Returns the newly deleted buckets,

@@ -62,7 +62,7 @@ pub enum EngineError {
         /// Number of the part.
         number: u16,
     },
-    /// The write adds a row, but the rows already fill their share of the memory budget.
+    /// The write adds a row, but the index or the account's share of it is full.
     #[error("the index has reached its memory budget")]
     OverBudget,
     /// A row passed its checksum but cannot be decoded: a newer release wrote it, or this one has a

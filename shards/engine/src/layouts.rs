@@ -130,7 +130,7 @@ impl<E: Env> Engine<E> {
         let _retired_held = self.0.store.resolve(locator.pg, &[&retired]).await?;
         let (_held, old) = self.hold_layout(locator).await?;
         let is_expected = match (&old, &expected) {
-            (None, None) => self.admit_row().map(|()| pending.set.is_valid())?,
+            (None, None) => self.admit_row(bucket).map(|()| pending.set.is_valid())?,
             (Some(Layout { current: Some(current), .. }), Some(expected)) => {
                 current == expected && is_valid_replacement(current, &pending.set)
             }

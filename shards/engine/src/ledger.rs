@@ -250,7 +250,7 @@ impl<E: Env> Ledgers<'_, E> {
         let AppendEntry { ledger, put: PutVersion { locator, mut meta, body, condition, .. }, sha256 } = call;
         let (store, LedgerLocator { pg, bucket, .. }) = (&self.engine.0.store, ledger);
         let _in_flight = self.engine.begin_write(&locator)?;
-        self.engine.admit_row()?;
+        self.engine.admit_row(bucket)?;
         let current_key = keys::object(bucket, &locator.key);
         let _lock = self.engine.lock_key(&current_key).await;
         let _layout_held = self.engine.hold_layout_of(pg, &body).await?;

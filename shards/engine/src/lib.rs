@@ -15,6 +15,9 @@ pub mod error;
 pub mod events;
 pub mod expire;
 pub mod facets;
+#[cfg(test)]
+mod golden;
+mod index_shares;
 pub mod keys;
 pub mod large_bodies;
 pub mod layout;

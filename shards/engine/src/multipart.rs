@@ -27,7 +27,7 @@ impl<E: Env> Engine<E> {
     pub(crate) async fn create_upload(&self, call: CreateUpload) -> Result<UploadId, EngineError> {
         let CreateUpload { locator, random, mut meta } = call;
         let _in_flight = self.begin_write(&locator)?;
-        self.admit_row()?;
+        self.admit_row(locator.bucket)?;
         // An upload's id begins with a timestamp, so ids sort by the time at which the uploads
         // began: listings show them in this order.
         let id = UploadId(u128::from(self.0.store.next_hlc().0) << 64 | u128::from(random));
@@ -79,7 +79,7 @@ impl<E: Env> Engine<E> {
         // No part write begins while the upload is being completed or aborted.
         self.unlocked(&upload_key).await;
         let _in_flight = self.begin_part_write(&upload.locator, upload.id)?;
-        self.admit_row()?;
+        self.admit_row(upload.locator.bucket)?;
         let _layout_held = self.hold_layout_of(upload.locator.pg, &body).await?;
         let _held = self.0.store.resolve(upload.locator.pg, &[&upload_key, &key]).await?;
         if self.newest(upload.locator.pg, &upload_key)?.meta.is_none() {

@@ -3,7 +3,7 @@
 //! Invariant: a value of these types survives `codec` unchanged. Plain values on any core; rows
 //! keep the encoded form only.
 
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 pub use stria_base::Versioning;
 use stria_base::{Hlc, SiteName};
 use stria_bucket::replication::VersionKind;
@@ -375,7 +375,6 @@ impl VersionSelector {
 /// Everything about an object but its bytes. The metadata of uploads (with size 0) and of parts has
 /// this type, too.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(remote = "Self")]
 pub struct ObjectMeta {
     /// Size of the object in bytes.
     pub size: u64,
@@ -416,45 +415,9 @@ pub struct ObjectMeta {
     /// versioning: its one row carries the body.
     pub version: Option<Version>,
     /// Whether this version is a delete marker.
-    #[serde(skip)]
     pub is_delete_marker: bool,
     /// The pointer and the restore of a row in a cold tier; `None` for any other row.
-    #[serde(skip)]
     pub tier: Option<Box<TierState>>,
-}
-
-/// The end of an [`ObjectMeta`] in messages. The first two variants are encoded like the flag that
-/// ended it before protocol version 13, so older nodes understand all rows without a tier state.
-#[derive(Serialize, Deserialize)]
-enum MetaTail<T> {
-    Object,
-    DeleteMarker,
-    Tiered(T),
-}
-
-impl Serialize for ObjectMeta {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        #[derive(Serialize)]
-        struct Fields<'a>(#[serde(serialize_with = "ObjectMeta::serialize")] &'a ObjectMeta);
-        let tail = match &self.tier {
-            _ if self.is_delete_marker => MetaTail::DeleteMarker,
-            Some(tier) => MetaTail::Tiered(tier),
-            None => MetaTail::Object,
-        };
-        (Fields(self), tail).serialize(to)
-    }
-}
-
-impl<'de> Deserialize<'de> for ObjectMeta {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        #[derive(Deserialize)]
-        struct Fields(#[serde(deserialize_with = "ObjectMeta::deserialize")] ObjectMeta);
-        Ok(match Deserialize::deserialize(from)? {
-            (Fields(meta), MetaTail::Object) => meta,
-            (Fields(meta), MetaTail::DeleteMarker) => Self { is_delete_marker: true, ..meta },
-            (Fields(meta), MetaTail::Tiered(tier)) => Self { tier: Some(tier), ..meta },
-        })
-    }
 }
 
 impl ObjectMeta {
@@ -524,6 +487,15 @@ impl ObjectMeta {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_later_version_wins_and_the_site_breaks_a_tie() {
+        let [east, west] = ["east", "west"].map(|name| SiteName::parse(name).expect("a name"));
+        let tied = [east, west].map(|site| VersionId::at_site(Hlc::new(1_000, 0), site));
+        assert!(tied[0] < tied[1]);
+        assert!(tied[1] < VersionId::at_site(Hlc::new(1_000, 1), east));
+        assert!(tied.map(VersionId::site) == [east, west]);
+    }
 
     #[test]
     fn part_table_finds_parts_by_offset_and_by_ordinal() {

@@ -23,7 +23,6 @@ pub enum WriteCondition {
     /// `If-Match: "etag"`; `None` stands for an ETag that no stored object can have.
     Matches(Option<Etag>),
     /// `If-None-Match: "etag"`: the key has no object with this ETag. `None` is as in `Matches`.
-    /// Needs protocol version 14.
     Differs(Option<Etag>),
     /// The key has an object with this ETag, and its owner has this hash; see [`Self::same_owner`].
     MatchesOwned(Etag, u64),
@@ -76,8 +75,7 @@ impl WriteCondition {
     /// Evaluates the condition of a CompleteMultipartUpload against both the key's newest object
     /// and the object that it had when the upload began. A client that checked the key before
     /// uploading its parts must learn of any write or deletion since. An object that was created
-    /// and deleted in between goes unnoticed. Uploads started by an earlier release skip the second
-    /// check, because they did not record the key's state.
+    /// and deleted in between goes unnoticed.
     ///
     /// # Errors
     /// The errors of [`WriteCondition::evaluate`]; `ChangedDuringUpload` when the key was written
@@ -94,12 +92,10 @@ impl WriteCondition {
             Self::Present | Self::Matches(_) | Self::MatchesOwned(..) => "If-Match",
         };
         let newest_ms = newest.map_or(0, |meta| meta.modified_ms);
-        match upload.replaces_ms {
-            Some(replaces_ms) if replaces_ms != newest_ms => {
-                Err(EngineError::ChangedDuringUpload { condition })
-            }
-            _ => Ok(()),
+        if upload.replaces_ms != Some(newest_ms) {
+            return Err(EngineError::ChangedDuringUpload { condition });
         }
+        Ok(())
     }
 }
 

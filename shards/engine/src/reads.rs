@@ -132,6 +132,26 @@ impl<E: Env> Engine<E> {
         self.read_row(locator.pg, &row_key).await?.ok_or(EngineError::NoSuchVersion)
     }
 
+    /// The version row of a key's `null` version. In a paged PG, a write may replace it during the
+    /// search, with a row at a place that the search has passed.
+    async fn read_null_version(&self, locator: &ObjectLocator) -> Result<RowSnapshot, EngineError> {
+        let seq = self.0.store.published_seq(locator.pg);
+        let newest = self.newest_version(locator, None).await?.map(|(id, _)| id);
+        if let Some(id) = self.null_version(locator).await? {
+            match self.read_version_row(locator, id).await {
+                Err(EngineError::NoSuchVersion) => {}
+                found => return found,
+            }
+        }
+        if self.0.store.published_seq(locator.pg) == seq {
+            return Err(EngineError::NoSuchVersion);
+        }
+        let row_key = keys::object(locator.bucket, &locator.key);
+        let _lock = self.lock_key(&row_key).await;
+        let id = self.null_version_above(locator, newest).await?.ok_or(EngineError::NoSuchVersion)?;
+        self.read_version_row(locator, id).await
+    }
+
     /// The row of a key's current version. `with_body` asks for the row that carries the body.
     async fn read_current(
         &self,
@@ -171,10 +191,7 @@ impl<E: Env> Engine<E> {
                 let current = self.read_row(locator.pg, &keys::object(locator.bucket, &locator.key)).await?;
                 match current.filter(|seen| seen.meta.version.is_none()) {
                     Some(seen) => seen,
-                    None => {
-                        let id = self.null_version(locator).await?.ok_or(EngineError::NoSuchVersion)?;
-                        self.read_version_row(locator, id).await?
-                    }
+                    None => Box::pin(self.read_null_version(locator)).await?,
                 }
             }
             VersionSelector::Id(id) => self.read_version_row(locator, id).await?,

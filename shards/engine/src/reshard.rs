@@ -168,7 +168,7 @@ impl<E: Env> Engine<E> {
         let ImportRow { locator, attempt, row: key, meta, body } = call;
         let unused = body.extents().to_vec();
         let imported = async {
-            self.admit_row()?;
+            self.admit_row(locator.bucket)?;
             let _layout_held = self.hold_layout_of(locator.pg, &body).await?;
             let _held = self.0.store.resolve(locator.pg, &[&key]).await?;
             if !self.is_resharding(locator.bucket, attempt, ReshardPhase::Copying) {

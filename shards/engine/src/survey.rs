@@ -6,7 +6,7 @@
 //! an upload row to an object row, which the [key fence](crate::rewrap) prevents.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     ops::{Bound, ControlFlow},
 };
 
@@ -23,7 +23,7 @@ use crate::{
     large_bodies::ROWS_PER_PAGE,
     reads::decode_row,
     rewrap::{KeyFence, KeyVersion},
-    tier::{SegmentId, SegmentUsage},
+    tier::{SegmentId, SegmentUsage, TierPointer},
 };
 
 /// The kinds of rows in the order of the survey. A rewrap must change the parts of an upload before
@@ -43,6 +43,8 @@ pub struct SurveyRows {
     pub cursor: Box<[u8]>,
     /// The call fails if the primary's [`KeyFence::epoch`] is below this.
     pub fence_epoch: u64,
+    /// The segments whose pointers are returned.
+    pub pointers_into: BTreeSet<SegmentId>,
 }
 
 /// The result of [`SurveyRows`].
@@ -50,6 +52,8 @@ pub struct SurveyRows {
 pub struct RowSurvey {
     /// The bodies that point into each segment.
     pub segments: BTreeMap<SegmentId, SegmentUsage>,
+    /// The pointers into the segments of [`SurveyRows::pointers_into`].
+    pub pointers: Vec<TierPointer>,
     /// The number of rows whose data key each key version wraps.
     pub keys: BTreeMap<KeyVersion, u64>,
     /// The rows under fenced key versions.
@@ -75,6 +79,7 @@ impl RowSurvey {
         row: RowView<'_>,
         bucket: BucketId,
         fence: &KeyFence,
+        pointers_into: &BTreeSet<SegmentId>,
     ) -> Result<(), EngineError> {
         let meta = decode_row(row)?;
         if meta.version.is_some() && keys::object_key(bucket, key).is_some() {
@@ -87,6 +92,9 @@ impl RowSurvey {
             let usage =
                 SegmentUsage { objects, bytes: pointer.bytes, stored_bytes: stored.end - stored.start };
             *self.segments.entry(pointer.segment).or_default() += usage;
+            if pointers_into.contains(&pointer.segment) {
+                self.pointers.push(pointer.clone());
+            }
         }
         if let Some(id) = KeyEnvelope::key_id(&meta.seal) {
             *self.keys.entry(id.0).or_default() += 1;
@@ -100,7 +108,7 @@ impl RowSurvey {
 
 impl<E: Env> Engine<E> {
     pub(crate) async fn survey_rows(&self, call: SurveyRows) -> Result<RowSurvey, EngineError> {
-        let SurveyRows { pg, bucket, mut cursor, fence_epoch } = call;
+        let SurveyRows { pg, bucket, mut cursor, fence_epoch, pointers_into } = call;
         let (store, fence) = (&self.0.store, self.0.key_fence.borrow().clone());
         if fence.epoch < fence_epoch {
             return Err(EngineError::WrongShard);
@@ -121,7 +129,7 @@ impl<E: Env> Engine<E> {
                 if examined == ROWS_PER_PAGE || !key.starts_with(&prefix) || counted.is_err() {
                     return ControlFlow::Break(());
                 }
-                counted = survey.add((&cursor, key), row, bucket, &fence);
+                counted = survey.add((&cursor, key), row, bucket, &fence, &pointers_into);
                 (examined, cursor) = (examined + 1, key.into());
                 ControlFlow::Continue(())
             });

@@ -205,8 +205,20 @@ impl<E: Env> Engine<E> {
         &self,
         locator: &ObjectLocator,
     ) -> Result<Option<VersionId>, EngineError> {
+        self.null_version_above(locator, None).await
+    }
+
+    /// Like [`Engine::null_version`], among the versions that are newer than `floor`.
+    pub(crate) async fn null_version_above(
+        &self,
+        locator: &ObjectLocator,
+        floor: Option<VersionId>,
+    ) -> Result<Option<VersionId>, EngineError> {
         let mut found = None;
-        let look = |id, head: codec::RowHead| {
+        let look = |id: VersionId, head: codec::RowHead| {
+            if Some(id) <= floor {
+                return ControlFlow::Break(());
+            }
             if head.is_null {
                 found = Some(id);
                 return ControlFlow::Break(());
@@ -345,7 +357,7 @@ impl<E: Env> Engine<E> {
         reservation: &ReservationGuard<'_, E>,
     ) -> Result<Written, EngineError> {
         let _in_flight = self.begin_write(locator)?;
-        self.admit_row()?;
+        self.admit_row(locator.bucket)?;
         let row_key = keys::object(locator.bucket, &locator.key);
         let _lock = self.lock_key(&row_key).await;
         let _layout_held = self.hold_layout_of(locator.pg, &body).await?;
@@ -433,7 +445,7 @@ impl<E: Env> Engine<E> {
         let existed = current.is_some();
         // A marker adds a row and frees nothing, unless it replaces the null version.
         if mode == Versioning::Enabled || !existed {
-            self.admit_row()?;
+            self.admit_row(locator.bucket)?;
         }
         let mut meta =
             ObjectMeta { is_delete_marker: true, acl: owner.into(), ..ObjectMeta::new(0, [0; 16]) };

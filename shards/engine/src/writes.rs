@@ -47,6 +47,19 @@ impl<E: Env> Engine<E> {
         if hlc.wall_ms() <= now_ms + AHEAD_MS_MAX { hlc.wall_ms() } else { now_ms }
     }
 
+    /// Orders the later events of this core after a change that another store made at `changed_ms`,
+    /// in milliseconds since 1970. Does nothing unless the local wall clock is behind that time.
+    pub(crate) fn observe_foreign_change(&self, changed_ms: u64) {
+        /// The event of a change gets its timestamp a moment after the change does.
+        const EVENT_DELAY_MS: u64 = 100;
+        /// A later time comes from no clock, and could make the timestamps overflow.
+        const CHANGED_MS_MAX: u64 = 1 << 47;
+        let store = &self.0.store;
+        if changed_ms > store.wall_ms() && changed_ms <= CHANGED_MS_MAX {
+            store.observe_hlc(Hlc::new(changed_ms + EVENT_DELAY_MS, 0));
+        }
+    }
+
     /// Dates a new object of a bucket without versions. An import keeps the time of its original.
     pub(crate) fn date_object(&self, meta: &mut ObjectMeta, hlc: Hlc) {
         if meta.import_source().is_none() {
@@ -116,7 +129,7 @@ impl<E: Env> Engine<E> {
         on_durable: Option<Sender<WrittenEarly>>,
     ) -> Result<Written, EngineError> {
         let _in_flight = self.begin_write(locator)?;
-        self.admit_row()?;
+        self.admit_row(locator.bucket)?;
         let row_key = keys::object(locator.bucket, &locator.key);
         let _layout_held = self.hold_layout_of(locator.pg, &body).await?;
         let _held = self.0.store.resolve(locator.pg, &[&row_key]).await?;
@@ -205,7 +218,7 @@ impl<E: Env> Engine<E> {
     }
 
     pub(crate) async fn allocate(&self, call: Allocate) -> Result<Allocation, EngineError> {
-        self.admit_row()?;
+        self.check_index_budget()?;
         Ok(self.0.store.allocate(call.bytes).await?)
     }
 

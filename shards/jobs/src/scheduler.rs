@@ -156,6 +156,7 @@ impl<E: Env> Scheduler<E> {
             let core = self.env.core().0;
             tracing::warn!(core, job = status.name, %error, "background job failed; retrying");
         }
+        tracing::trace!(core = self.env.core().0, job = status.name, "background job has run");
         status.state = JobState::Idle;
         status.progress = None;
         status.runs += 1;

@@ -13,15 +13,25 @@ use stria_store::{Store, StoreError};
 
 use crate::maintenance::POLL_INTERVAL_NS;
 
+/// Shortest time between two warnings that the index is full, in nanoseconds.
+const FULL_INDEX_WARNING_NS: u64 = 60_000_000_000;
+
 pub(crate) struct HousekeepingJob<E: Env> {
     router: Router<E>,
     reported_log_state: (u64, bool),
     full_volumes: FullVolumes,
+    /// The time before which a full index is not logged again, in monotonic nanoseconds.
+    next_index_warning_ns: u64,
 }
 
 impl<E: Env> HousekeepingJob<E> {
     pub(crate) fn new(router: Router<E>) -> Self {
-        Self { router, reported_log_state: (0, false), full_volumes: FullVolumes::default() }
+        Self {
+            router,
+            reported_log_state: (0, false),
+            full_volumes: FullVolumes::default(),
+            next_index_warning_ns: 0,
+        }
     }
 }
 
@@ -52,6 +62,14 @@ impl<E: Env> Job for HousekeepingJob<E> {
         }
         store.retry_growth().await;
         log_full_volumes(store, env.mono_ns(), &mut self.full_volumes);
+        if self.router.engine().is_index_full() && env.mono_ns() >= self.next_index_warning_ns {
+            self.next_index_warning_ns = env.mono_ns() + FULL_INDEX_WARNING_NS;
+            tracing::warn!(
+                core,
+                index_bytes = store.index_bytes(),
+                "the index has filled its memory; refusing writes that add rows. If this lasts, delete objects, or raise --memory and --index-memory"
+            );
+        }
         if let Some(pg) = store.page_in_candidate()
             && let Err(error) = store.page_in(pg).await
         {

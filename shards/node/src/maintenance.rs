@@ -80,6 +80,12 @@ impl<E: Env> Maintenance<E> {
         }
     }
 
+    /// Pauses or resumes the deep scrub. [`Maintenance::request_scrub`] of a deep pass resumes it
+    /// too.
+    pub fn pause_scrub(&self, is_paused: bool) {
+        self.store().pause_scrub(is_paused);
+    }
+
     pub(crate) fn store(&self) -> &Store<E> {
         self.router.engine().store()
     }

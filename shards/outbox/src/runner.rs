@@ -2,7 +2,7 @@
 //!
 //! Each queue has a worker in each PG where it has jobs, up to [`WORKERS_MAX`] in all. Further ones
 //! wait in line. While any does, a worker ends as soon as it is blocked or has had its time slice,
-//! so dead destinations cannot keep the others waiting.
+//! so dead destinations cannot keep the others waiting. No worker is started for a paused queue.
 
 use std::{
     cell::{Cell, RefCell},
@@ -10,7 +10,7 @@ use std::{
     rc::Rc,
 };
 
-use stria_base::PgId;
+use stria_base::{PgId, Throttle};
 use stria_bucket::outbox::{QueueId, QueueKind};
 use stria_engine::{
     EngineError,
@@ -30,9 +30,11 @@ pub(crate) const SURVEY_INTERVAL_NS: u64 = 1_000_000_000;
 /// The number of workers that may exist at a time. Each holds a few jobs.
 const WORKERS_MAX: usize = 256;
 
-/// After this many pairs of a queue and a PG, a survey pauses for as long as they took. Clients
-/// choose that number, and a survey that outlasted its interval would never let requests run.
-const SURVEY_STEP_QUEUES: usize = 1024;
+/// The share of a core that surveys may take. Clients choose the number of queues and rules, and a
+/// survey that outlasted its interval would never let requests run.
+const SURVEY_THROTTLE: Throttle = Throttle::time_share(10);
+/// The work after which a survey pauses, in nanoseconds.
+const SURVEY_STEP_NS: u64 = 1_000_000;
 
 /// The state that the workers of one queue share across the PGs of a core.
 #[derive(Default)]
@@ -92,13 +94,36 @@ impl<E: Env, C: Courier> Runner<E, C> {
                 surveyed_rules = rules;
                 self.survey().await;
             }
-            for (pg, queue) in engine.outbox().take_ready() {
-                // The survey trims change feeds, so their commits need no attention.
-                if queue.kind != QueueKind::ChangeFeed {
-                    self.wake(pg, queue, false);
-                }
-            }
+            self.wake_ready();
             is_due = matches!(race(next_survey.as_mut(), changed).await, Either::First(()));
+        }
+    }
+
+    /// Wakes the workers of the queues that have got jobs.
+    fn wake_ready(self: &Rc<Self>) {
+        for (pg, queue) in self.router.engine().outbox().take_ready() {
+            // The survey trims change feeds, so their commits need no attention.
+            if queue.kind != QueueKind::ChangeFeed && self.readiness(pg, queue) != Readiness::Paused {
+                self.wake(pg, queue, false);
+            }
+        }
+    }
+
+    /// The readiness of a queue. One that is unknown counts as ready, so that its worker finds out.
+    fn readiness(&self, pg: PgId, queue: QueueId) -> Readiness {
+        let destination = self.router.engine().queues().destination(pg, queue);
+        destination.map_or(Readiness::Ready, |destination| self.courier.readiness(queue, &destination))
+    }
+
+    /// Pauses a survey. New jobs do not wait for it.
+    async fn pause_survey(self: &Rc<Self>, pause_ns: u64) {
+        let mut pause = std::pin::pin!(self.router.env().sleep(pause_ns));
+        loop {
+            let changed = self.router.engine().outbox().changed();
+            self.wake_ready();
+            if matches!(race(pause.as_mut(), changed).await, Either::First(())) {
+                return;
+            }
         }
     }
 
@@ -107,31 +132,44 @@ impl<E: Env, C: Courier> Runner<E, C> {
         let pgs = engine.store().object_pgs().filter(|pg| self.router.is_serving(*pg));
         let has_work = engine.queues().has_outbox_work() && !self.courier.is_restoring();
         let env = self.router.env();
-        let (mut step_queues, mut step_begun_ns) = (0, env.mono_ns());
+        let mut step_ns = 0;
         for pg in if has_work { pgs.collect() } else { Vec::new() } {
-            if step_queues >= SURVEY_STEP_QUEUES {
-                env.sleep((env.mono_ns() - step_begun_ns).max(1_000_000)).await;
-                (step_queues, step_begun_ns) = (0, env.mono_ns());
-            }
             if let Err(error) = engine.queues().load_queues(pg).await {
                 tracing::warn!(pg = pg.0, %error, "cannot read the outbox; retrying");
                 continue;
             }
-            for stats in engine.queues().queue_stats(pg) {
-                step_queues += 1;
-                let is_removed =
-                    self.courier.readiness(stats.queue, &stats.destination) == Readiness::Removed;
-                if stats.pending + stats.scans > 0 || is_removed {
-                    self.wake(pg, stats.queue, is_removed);
-                }
-                *queue_bytes.entry(stats.queue).or_default() +=
-                    (stats.pending + stats.failed) * engine.queues().job_bytes_max(pg, stats.queue);
+            let begun_ns = env.mono_ns();
+            self.survey_pg(pg, &mut queue_bytes);
+            step_ns += env.mono_ns() - begun_ns;
+            if step_ns >= SURVEY_STEP_NS {
+                self.pause_survey(SURVEY_THROTTLE.pause_ns(step_ns)).await;
+                step_ns = 0;
             }
-            engine.queues().obsolete_scans(pg).into_iter().for_each(|queue| self.wake(pg, queue, false));
         }
         let now_ns = self.router.env().mono_ns();
         self.health.borrow_mut().retain(|_, it| Rc::strong_count(it) > 1 || it.rests_until_ns.get() > now_ns);
         engine.queues().enforce_outbox_bounds(&queue_bytes);
+    }
+
+    /// Wakes the workers of a loaded PG, and adds the sizes of its queues to `queue_bytes`.
+    fn survey_pg(self: &Rc<Self>, pg: PgId, queue_bytes: &mut BTreeMap<QueueId, u64>) {
+        let engine = self.router.engine();
+        let mut due = BTreeMap::new();
+        engine.queues().visit_queues(pg, |part| {
+            *queue_bytes.entry(part.queue).or_default() += part.bytes;
+            let readiness = self.courier.readiness(part.queue, part.destination);
+            if readiness == Readiness::Removed || readiness == Readiness::Ready && part.has_work {
+                due.insert(part.queue, readiness);
+            }
+        });
+        for (queue, readiness) in due {
+            self.wake(pg, queue, readiness == Readiness::Removed);
+        }
+        for queue in engine.queues().obsolete_scans(pg) {
+            if self.readiness(pg, queue) != Readiness::Paused {
+                self.wake(pg, queue, false);
+            }
+        }
     }
 
     /// Wakes the worker of a queue in `pg`, or starts one.
@@ -175,10 +213,10 @@ impl<E: Env, C: Courier> Runner<E, C> {
             let Some((pg, queue)) = self.waiting.borrow_mut().line.pop_front() else { return };
             self.waiting.borrow_mut().members.remove(&(pg, queue));
             if self.router.is_serving(pg) && !self.router.engine().store().is_stopping() {
-                let stats =
-                    self.router.engine().queues().queue_stats(pg).into_iter().find(|it| it.queue == queue);
-                let readiness = stats.map(|stats| self.courier.readiness(queue, &stats.destination));
-                self.wake(pg, queue, readiness == Some(Readiness::Removed));
+                match self.readiness(pg, queue) {
+                    Readiness::Paused => {}
+                    readiness => self.wake(pg, queue, readiness == Readiness::Removed),
+                }
             }
         }
     }

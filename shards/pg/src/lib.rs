@@ -51,5 +51,5 @@ pub use fragments::{ErasureOptions, new_data_id};
 pub use replica::{PgBlocker, PgState, PgStatus, ReplicaStatus};
 pub use reshard::ReshardTask;
 pub use router::{Gateway, GatewayOptions, Levels, PinGuard, QuotaShard, RingStats, Router, RouterMessage};
-pub use rpc::{ErasureReport, HostMessage, PROTOCOL_VERSION, Transport, TransportOptions, UnreadableObject};
+pub use rpc::{ErasureReport, HostMessage, Transport, TransportOptions, UnreadableObject};
 pub use shard::{ClusterOptions, DegradedReads, RepairStats};

@@ -42,6 +42,8 @@ pub(crate) const FAST_RPC: Duration = ms(1_500);
 pub(crate) const DATA_RPC: Duration = secs(10);
 /// Timeout of remote body reads and of requests about pins.
 pub(crate) const BODY_READ_RPC: Duration = secs(30);
+/// Pause before each probe of a node to which a request has failed.
+pub(crate) const PEER_PROBE: Duration = secs(1);
 
 // Leases.
 
@@ -96,6 +98,18 @@ pub(crate) const DOWN_REPLICA_WAIT_DEGRADED: Duration = secs(60);
 /// A primary reports its PG as stalled if that is not active after this long. It is well above
 /// [`LEASE_WAIT`].
 pub(crate) const PEERING_STALL: Duration = secs(8);
+/// An active primary reports its PG as stalled after this long without progress. Calls time out.
+pub(crate) const PROGRESS_STALL: Duration = secs(30);
+/// A peer counts as unreachable for this long after a failed lease request. It is longer than the
+/// time between two such failures.
+pub(crate) const FAILED_RENEWAL: Duration = secs(4);
+/// How long requests fail before that is reported: as a stalled PG, or as an unreachable node.
+pub(crate) const CUT_OFF: Duration = secs(8);
+/// How long a primary reaches no quorum before another replica tries: if it is active, and if not.
+/// The former exceeds [`CUT_OFF`] by several ticks of the supervisor, which must see the stall to
+/// hold the node down. The latter limits the rate of epochs while no replica reaches a quorum.
+pub(crate) const CUT_OFF_WHILE_ACTIVE: Duration = secs(9);
+pub(crate) const CUT_OFF_WHILE_PEERING: Duration = secs(30);
 /// Longest time that new records are batched while the previous batch is unacknowledged.
 pub(crate) const APPEND_BATCHING: Duration = ms(10);
 /// Delay before messages are sent again after a connection failed.

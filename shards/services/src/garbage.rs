@@ -2,19 +2,25 @@
 //!
 //! [`stria_engine::tier`] describes the protocol.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use stria_base::PgId;
 use stria_engine::{
     EngineError,
     object::StorageClass,
-    tier::{ListSegments, Segment, SegmentId, SegmentKey, SegmentState, SegmentUsage, UpdateSegment},
+    survey::RowSurvey,
+    tier::{
+        ListSegments, Segment, SegmentId, SegmentKey, SegmentState, SegmentUsage, TierPointer, UpdateSegment,
+    },
 };
 use stria_env::Env;
 
-use crate::BucketScan;
+use crate::{BucketScan, scrub::FrameBatch};
 
 const PAGE_SEGMENTS: usize = 1024;
+/// The number of segments for one call of [`GarbageCollector::plan_verification`], which holds all
+/// their pointers in memory.
+pub const VERIFIED_SEGMENTS_MAX: usize = 32;
 
 /// The cold tiers, and the metadata that says whether a scan has seen every pointer into them.
 pub trait Tiers {
@@ -38,6 +44,13 @@ pub trait Tiers {
     /// Returns whether the tier has the segment, with its whole length.
     fn has_segment(&self, marked: &MarkedSegment) -> impl Future<Output = Result<bool, Self::Error>>;
 
+    /// Reads some frames of the segment, and returns whether they match their checksums.
+    fn has_frames(
+        &self,
+        marked: &MarkedSegment,
+        batch: FrameBatch,
+    ) -> impl Future<Output = Result<bool, Self::Error>>;
+
     /// Deletes the segment from its tier. It may be absent, and so may the tier.
     fn delete_segment(&self, marked: &MarkedSegment) -> impl Future<Output = Result<(), Self::Error>>;
 }
@@ -50,7 +63,7 @@ pub struct MarkedSegment {
     pub row: Segment,
     /// The bodies that point into the segment.
     pub live: SegmentUsage,
-    /// Whether the last scrub has not found the segment.
+    /// Whether the last scrub has found the segment missing or corrupt.
     is_missing: bool,
 }
 
@@ -61,7 +74,7 @@ impl MarkedSegment {
         2 * self.live.stored_bytes < self.row.stored_bytes && !self.is_missing
     }
 
-    /// Whether rows point to the segment although its tier lacks it.
+    /// Whether rows point to the segment although it is missing or corrupt.
     #[must_use]
     pub fn is_lost(&self) -> bool {
         self.is_missing && self.live.stored_bytes > 0
@@ -100,16 +113,11 @@ impl<E: Env, T: Tiers> GarbageCollector<'_, E, T> {
         let Some(bucket_pgs) = segments.iter().map(|(_, row)| row.bucket_pgs).min() else {
             return Ok(Vec::new());
         };
-        let (pgs, mut live) =
-            (self.tiers.pgs_with_pointers(bucket_pgs), BTreeMap::<SegmentId, SegmentUsage>::new());
-        for scan in pgs.iter().map(|pg| self.scan.in_pg(*pg)) {
-            let mut survey = scan.survey(0);
-            while let Some(page) = survey.next_page().await? {
-                page.segments.into_iter().for_each(|(id, usage)| *live.entry(id).or_default() += usage);
-            }
-        }
-        self.scan.check()?;
-        if !self.tiers.is_scan_complete(&pgs)? {
+        let mut live = BTreeMap::<SegmentId, SegmentUsage>::new();
+        let count = |page: RowSurvey| {
+            page.segments.into_iter().for_each(|(id, usage)| *live.entry(id).or_default() += usage);
+        };
+        if !self.survey(bucket_pgs, BTreeSet::new(), count).await? {
             return Ok(Vec::new());
         }
         let mark = |(key, row): (SegmentKey, Segment)| MarkedSegment {
@@ -119,6 +127,25 @@ impl<E: Env, T: Tiers> GarbageCollector<'_, E, T> {
             is_missing: row.state == SegmentState::Missing,
         };
         Ok(segments.into_iter().map(mark).collect())
+    }
+
+    /// Passes to `each` the pages of all PGs that may point into segments from the time when the
+    /// bucket had `bucket_pgs`. Returns whether they are complete evidence.
+    async fn survey(
+        &self,
+        bucket_pgs: u16,
+        pointers_into: BTreeSet<SegmentId>,
+        mut each: impl FnMut(RowSurvey),
+    ) -> Result<bool, EngineError> {
+        let pgs = self.tiers.pgs_with_pointers(bucket_pgs);
+        for scan in pgs.iter().map(|pg| self.scan.in_pg(*pg)) {
+            let mut survey = scan.survey_with_pointers(0, pointers_into.clone());
+            while let Some(page) = survey.next_page().await? {
+                each(page);
+            }
+        }
+        self.scan.check()?;
+        self.tiers.is_scan_complete(&pgs)
     }
 
     async fn list_segments(&self) -> Result<Vec<(SegmentKey, Segment)>, EngineError> {
@@ -135,17 +162,57 @@ impl<E: Env, T: Tiers> GarbageCollector<'_, E, T> {
         }
     }
 
-    /// Checks that the tier has a segment to which rows point.
+    /// Checks that the tier has a segment to which rows point. Returns whether it was found, and
+    /// can thus be verified. A lost segment stays lost until it passes [`Self::verify`].
     ///
     /// # Errors
     /// If the tier fails.
-    pub async fn scrub(&self, marked: &mut MarkedSegment) -> Result<(), T::Error> {
-        if marked.live.stored_bytes > 0
-            && marked.row.stored_bytes > 0
-            && !self.tiers.is_paused(marked.row.class)
+    pub async fn scrub(&self, marked: &mut MarkedSegment) -> Result<bool, T::Error> {
+        if marked.live.stored_bytes == 0
+            || marked.row.stored_bytes == 0
+            || self.tiers.is_paused(marked.row.class)
         {
-            marked.is_missing = !self.tiers.has_segment(marked).await?;
+            return Ok(false);
         }
+        let exists = self.tiers.has_segment(marked).await?;
+        marked.is_missing |= !exists;
+        Ok(exists)
+    }
+
+    /// Returns the requests that verify each of `segments`, in their order. It surveys the rows
+    /// again, because only their pointers have the checksums.
+    ///
+    /// # Errors
+    /// Those of [`Self::mark`], and `Unreachable` if the survey is no complete evidence.
+    pub async fn plan_verification(
+        &self,
+        segments: &[MarkedSegment],
+    ) -> Result<Vec<Vec<FrameBatch>>, EngineError> {
+        let bucket_pgs = segments.iter().map(|marked| marked.row.bucket_pgs).min().unwrap_or(1);
+        let ids = segments.iter().map(|marked| marked.key.id).collect();
+        let mut pointers = Vec::<TierPointer>::new();
+        if !self.survey(bucket_pgs, ids, |page| pointers.extend(page.pointers)).await? {
+            return Err(EngineError::Unreachable);
+        }
+        let batches_of = |marked: &MarkedSegment| {
+            FrameBatch::of_bodies(pointers.iter().filter(|it| it.segment == marked.key.id).collect())
+        };
+        Ok(segments.iter().map(batches_of).collect())
+    }
+
+    /// Reads the `batches` of a segment, up to the first that does not match its checksums.
+    ///
+    /// # Errors
+    /// If the tier fails, and that of the scan's guard. The segment then keeps its state.
+    pub async fn verify(&self, marked: &mut MarkedSegment, batches: Vec<FrameBatch>) -> Result<(), T::Error> {
+        for batch in batches {
+            self.scan.check()?;
+            if !self.tiers.has_frames(marked, batch).await? {
+                marked.is_missing = true;
+                return Ok(());
+            }
+        }
+        marked.is_missing = false;
         Ok(())
     }
 

@@ -15,6 +15,7 @@ pub mod lifecycle;
 pub mod replica;
 pub mod rewrap;
 mod scan;
+pub mod scrub;
 pub mod segment;
 
 pub use self::scan::{BucketScan, ScanGuard, Survey};

@@ -1,12 +1,13 @@
 //! Reads the rows of one bucket in one PG, a page at a time.
 
-use std::{cell::Cell, task::Poll};
+use std::{cell::Cell, collections::BTreeSet, task::Poll};
 
 use stria_base::{BucketId, PgId, Throttle};
 use stria_engine::{
     EngineError,
     calls::Operation,
     survey::{RowSurvey, SurveyRows},
+    tier::SegmentId,
 };
 use stria_env::Env;
 use stria_pg::Gateway;
@@ -86,7 +87,22 @@ impl<'a, E: Env> BucketScan<'a, E> {
     /// `fence_epoch`.
     #[must_use]
     pub fn survey(&self, fence_epoch: u64) -> Survey<'_, 'a, E> {
-        let first = SurveyRows { pg: self.pg, bucket: self.bucket, cursor: Box::default(), fence_epoch };
+        self.survey_with_pointers(fence_epoch, BTreeSet::new())
+    }
+
+    /// Starts a survey that also returns the pointers into some segments.
+    pub(crate) fn survey_with_pointers(
+        &self,
+        fence_epoch: u64,
+        pointers_into: BTreeSet<SegmentId>,
+    ) -> Survey<'_, 'a, E> {
+        let first = SurveyRows {
+            pg: self.pg,
+            bucket: self.bucket,
+            cursor: Box::default(),
+            fence_epoch,
+            pointers_into,
+        };
         Survey { scan: self, next: Some(first) }
     }
 }

@@ -26,7 +26,9 @@ use crate::{
 
 const BACKUPS: &str = "backups";
 /// The version of the repository's format.
-pub(crate) const FORMAT: u32 = 2;
+pub(crate) const FORMAT: u32 = 3;
+/// The format of release 0.1. Lower numbers belong to builds that were never released.
+const FORMAT_MIN: u32 = 3;
 const MANIFEST_BYTES_MAX: u64 = 64 << 10;
 
 /// The size of a backup or of a part of it.
@@ -144,6 +146,20 @@ pub(crate) fn print_time(time_ms: u64) -> String {
     humantime::format_rfc3339_millis(time).to_string()
 }
 
+/// Refuses the backup `id` if this release cannot read its format. The error is not `Damaged`,
+/// which a new backup would pass over.
+fn check_format(id: &str, found: u64) -> Result<(), BackupError> {
+    let advice = if found < u64::from(FORMAT_MIN) {
+        "a build from before release 0.1 wrote\nhint: restore it with that build, and copy its buckets to a \
+         new store with `stria migrate`; use a new repository for new backups"
+    } else if found > u64::from(FORMAT) {
+        "a newer release wrote\nhint: use that release"
+    } else {
+        return Ok(());
+    };
+    Err(BackupError::Invalid(format!("backup {id} has format {found}, which {advice}")))
+}
+
 /// The result of [`Repository::prune`].
 #[derive(Debug, Serialize)]
 pub struct Pruned {
@@ -199,13 +215,7 @@ impl Repository {
         let (sum, text) = file.split_at_checked(64).ok_or_else(damaged)?;
         let json = serde_json::from_slice::<serde_json::Value>(text).ok();
         let json = json.filter(|_| const_hex::encode(sha256(text)).as_bytes() == sum).ok_or_else(damaged)?;
-        if json["format"] != FORMAT {
-            let (found, hint) =
-                (&json["format"], "use the release that wrote it, and a new repository for this one");
-            return Err(BackupError::Invalid(format!(
-                "backup {id} has format {found}, and this release needs format {FORMAT}\nhint: {hint}"
-            )));
-        }
+        check_format(id, json["format"].as_u64().ok_or_else(damaged)?)?;
         // A renamed manifest would pass an old backup off as a new one.
         serde_json::from_value::<Manifest>(json).ok().filter(|manifest| manifest.id == id).ok_or_else(damaged)
     }

@@ -38,8 +38,7 @@ pub fn render_status(status: &ClusterStatus) -> String {
 /// Renders how objects are stored, and which failures they survive.
 pub(super) fn redundancy(status: &ClusterStatus) -> String {
     let drives = status.count_nodes(|node| !matches!(node.state, NodeRole::Witness | NodeRole::Removed));
-    let render = |settings| render_redundancy(settings, drives, &status.failures_tolerated);
-    status.settings.as_ref().map(render).unwrap_or_default()
+    render_redundancy(&status.settings, drives, &status.failures_tolerated)
 }
 
 /// Returns the problems of the cluster that need an operator.

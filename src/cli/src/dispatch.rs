@@ -73,7 +73,7 @@ pub enum Task {
     /// Inspect and manage the cluster of the running server
     #[command(after_help = cluster_operations::NOTES)]
     Cluster(OnAdmin<Verbs<cluster_operations::ClusterVerb>>),
-    /// Show scrub progress of the running server, or start a scrub
+    /// Show scrub progress of the running server, or start or pause a scrub
     Scrub(OnAdmin<scrub::ScrubArgs>),
     /// Verify the index, data and checksums of a stopped store. Exit codes: 0 clean; 1 the check
     /// failed to run; 2 corruption that --repair can fix; 3 corruption that it cannot fix

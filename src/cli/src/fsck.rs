@@ -25,7 +25,7 @@ use crate::{
     error::OfflineError,
     flags::invalid_value,
     info, offline,
-    offline::{Progress, name_of, on_core, open_disks, write_index},
+    offline::{Progress, name_of, open_disks, write_index},
     output::{Format, Outcome, Report},
     table::Table,
     target::Target,
@@ -201,7 +201,7 @@ pub fn fsck(data: &Path, mut options: Options) -> Result<Findings, OfflineError>
         paths: std::mem::take(&mut opened.paths),
         buckets,
     };
-    let mut findings = on_core(async move |env| {
+    let mut findings = opened.on_core(options.repairs, async move |env| {
         let found = check(&env, &store, &options).await?;
         if !options.repairs || found.repairable.is_empty() {
             return Ok(found);

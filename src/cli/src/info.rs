@@ -4,7 +4,7 @@
 //! The command only reads. While a server is running, it queries the admin port instead of reading
 //! the volumes. Each function adds lines of text, and returns the same facts as JSON.
 
-use std::{cell::RefCell, collections::BTreeMap, fmt::Write, net::SocketAddr, rc::Rc};
+use std::{collections::BTreeMap, fmt::Write, net::SocketAddr};
 
 use serde_json::{Value, json};
 use stria_api::{
@@ -13,17 +13,15 @@ use stria_api::{
     routes::admin::{GetHealth, GetScrub, GetUsage, ListDrives},
     server::{Health, ScrubStatus, ShardScrub, Usage},
 };
-use stria_base::{CoreId, units::print_size};
+use stria_base::units::print_size;
 use stria_config::{BuildInfo, print_duration};
 use stria_datadir::{
-    DataDir, DataDirError,
+    DataDir, DataDirError, STORE_FORMAT,
     drives::DriveSpec,
     layout::load_store,
     open_meta,
     volumes::{VolumePath, open_disk},
 };
-use stria_host::env::LinuxEnv;
-use stria_runtime::CoreConfig;
 use stria_store::{VolumeHead, read_head};
 
 use crate::{
@@ -49,7 +47,7 @@ fn describe(config: &Target, line: &mut impl FnMut(&str, String)) -> Result<Valu
     if let Some(drives) = named_drives(config) {
         return Ok(describe_drives(config, drives, line));
     }
-    let has_store = config.data.join("store.json").exists();
+    let has_store = stria_datadir::has_store(&config.data);
     let is_served = || config.admin().is_ok_and(|admin| admin.call::<GetHealth>(&[]).is_ok());
     if config.has_url() || !has_store && is_served() {
         return Ok(describe_server(config, line));
@@ -75,7 +73,7 @@ fn describe(config: &Target, line: &mut impl FnMut(&str, String)) -> Result<Valu
 /// Returns the drives of `--drive`, unless `--data` selects a store. A command can thus share the
 /// server's configuration file, and still be applied to one drive.
 pub fn named_drives(config: &Target) -> Option<&[DriveSpec]> {
-    let selects_store = config.given.contains("data") && config.data.join("store.json").exists();
+    let selects_store = config.given.contains("data") && stria_datadir::has_store(&config.data);
     config.drives.as_ref().filter(|_| !selects_store).map(|options| &options.drives[..])
 }
 
@@ -87,7 +85,7 @@ fn describe_drives(config: &Target, drives: &[DriveSpec], line: &mut impl FnMut(
         return describe_server(config, line);
     }
     let hold = |drive: &DriveSpec| {
-        drive.directory.join("store.json").exists().then(|| DataDir::hold(&drive.directory))
+        stria_datadir::has_store(&drive.directory).then(|| DataDir::hold(&drive.directory))
     };
     let held: Vec<_> = drives.iter().map(hold).collect();
     for directory in &held {
@@ -153,7 +151,7 @@ fn scrubbing(config: &Target) -> String {
 /// Describes a stopped store by reading its volumes.
 fn offline(directory: &DataDir, line: &mut impl FnMut(&str, String)) -> Result<Value, OfflineError> {
     let (record, paths) = load_store(directory.path())?;
-    line("store", format!("{} (format {})", record.uuid, record.format));
+    line("store", format!("{} (format {STORE_FORMAT})", record.uuid));
     line("placement", format!("{} PGs on {} volumes", record.pg_count, record.volumes.len()));
     for path in &paths {
         let bytes = path.bytes.or_else(|| std::fs::metadata(&path.path).ok().map(|m| m.len())).unwrap_or(0);
@@ -184,7 +182,7 @@ fn offline(directory: &DataDir, line: &mut impl FnMut(&str, String)) -> Result<V
     let buckets = Vec::from_iter(meta.snapshot().buckets.values().map(|bucket| bucket.name.clone()));
     Ok(json!({
         "uuid": record.uuid,
-        "format": record.format,
+        "format": STORE_FORMAT,
         "pg_count": record.pg_count,
         "volumes": record.volumes,
         "has_corrupt_headers": heads.iter().flatten().any(VolumeHead::needs_repair),
@@ -197,22 +195,18 @@ fn offline(directory: &DataDir, line: &mut impl FnMut(&str, String)) -> Result<V
 /// cannot be read.
 ///
 /// # Errors
-/// When the reactor cannot start.
+/// When a volume has another format, or the reactor cannot start.
 pub fn heads(paths: Vec<VolumePath>) -> Result<Vec<Option<VolumeHead>>, OfflineError> {
-    let found = Rc::new(RefCell::new(Vec::new()));
-    let result = found.clone();
-    stria_runtime::run(CoreConfig::new(CoreId(0)), async move |core| {
-        let env = LinuxEnv::new(core);
+    offline::on_core(async move |env| {
+        let mut heads = Vec::new();
         for path in &paths {
-            let head = match open_disk(&env, path).await {
-                Ok(disk) => read_head(&env, &disk).await.ok(),
+            heads.push(match open_disk(&env, path).await {
+                Ok(disk) => Some(read_head(&env, &disk).await?),
                 Err(_) => None,
-            };
-            result.borrow_mut().push(head);
+            });
         }
+        Ok(heads)
     })
-    .map_err(OfflineError::Reactor)?;
-    Ok(found.take())
 }
 
 /// Describes the running server that has locked a data directory.
@@ -362,15 +356,21 @@ fn describe_scrub(scrub: &ScrubStatus, line: &mut impl FnMut(&str, String)) {
             0 => String::new(),
             count => format!(", corruptions found: {count}"),
         };
+        let state = if shards.iter().any(|shard| shard.is_paused) {
+            ", deep scrub PAUSED"
+        } else if values(|it| it.deep_begun_ms).any(|ms| ms > 0) {
+            ", deep scrub in progress"
+        } else {
+            ""
+        };
         line(
             &core.map_or_else(|| "scrub".to_owned(), |core| format!("  scrub core {core}")),
             format!(
-                "{}last deep {}, last shallow {}; {} verified since startup{found}{}",
+                "{}last deep {}, last shallow {}; {} verified since startup{found}{state}",
                 drive_prefix(drive),
                 ago(values(|it| it.deep_done_ms).min().unwrap_or(0)),
                 ago(values(|it| it.shallow_done_ms).min().unwrap_or(0)),
                 print_size(values(|it| it.bytes_verified).sum()),
-                if values(|it| it.deep_begun_ms).any(|ms| ms > 0) { ", deep scrub in progress" } else { "" }
             ),
         );
     }

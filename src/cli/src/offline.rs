@@ -15,14 +15,15 @@ use std::{
 
 use stria_base::{BucketId, CoreId, PgId, VolumeId};
 use stria_datadir::{
-    DataDir, DataDirError, INCOMPLETE, StoreRecord,
-    layout::load_store,
+    DataDir, DataDirError, NODE_FILE, StoreRecord, check_directory,
+    layout::{fence_previous_writer, load_store},
     open_meta, read_node_id,
     volumes::{OpenError, VolumePath, open_disk},
 };
 use stria_engine::keys;
 use stria_host::{disk::LinuxDisk, env::LinuxEnv};
 use stria_meta::MetaStore;
+use stria_placement::NodeId;
 use stria_runtime::{CoreConfig, SlabConfig, run};
 use stria_store::{
     FlushMethod, MigrationPhase, PgState, Replayed, Store, StoreConfig, StoreError, SyncPolicy, Volumes,
@@ -73,6 +74,22 @@ impl Opened {
             _ => Ok(()),
         }
     }
+
+    /// Runs `work` as [`on_core`] does. If it `may_write` to the volumes and does not finish, the
+    /// next process waits for its last writes.
+    ///
+    /// # Errors
+    /// As [`on_core`], or if the lock file cannot be written.
+    pub fn on_core<T: 'static, F: Future<Output = Result<T, OpenError>> + 'static>(
+        &mut self,
+        may_write: bool,
+        work: impl FnOnce(LinuxEnv) -> F + 'static,
+    ) -> Result<T, OfflineError> {
+        match &mut self.directory {
+            Some(directory) if may_write => directory.while_writing(|| on_core(work)),
+            _ => on_core(work),
+        }
+    }
 }
 
 /// Locks a data directory, to read and write its store.
@@ -101,16 +118,12 @@ pub fn verified_buckets(data: &Path) -> Result<BTreeMap<u64, String>, OfflineErr
 /// # Errors
 /// As [`hold`].
 pub fn hold_volumes(data: &Path) -> Result<Opened, OfflineError> {
-    if data.join(INCOMPLETE).exists() {
-        return Err(DataDirError::Incomplete { path: data.to_owned() }.into());
-    }
     // This is checked before `DataDir::hold` is called, because that makes the data directory when
     // it is missing.
-    if !data.join("store.json").exists() {
-        return Err(DataDirError::NoStore(data.to_owned()).into());
-    }
+    load_store(data)?;
     let directory = DataDir::hold(data)?;
     let (record, paths) = load_store(directory.path())?;
+    fence_previous_writer(&directory, &paths, std::thread::sleep)?;
     let buckets = BTreeMap::new();
     Ok(Opened { directory: Some(directory), record: Some(record), paths, buckets, served_by: None })
 }
@@ -132,7 +145,7 @@ pub fn open_read_only(path: &Path) -> Result<Opened, OfflineError> {
             served_by: None,
         });
     }
-    if !path.join("store.json").exists() {
+    if check_directory(path)?.is_none() {
         return Err(OfflineError::NothingThere(path.to_owned()));
     }
     match hold(path) {
@@ -150,13 +163,26 @@ fn buckets(meta: &Path) -> Result<BTreeMap<u64, String>, OfflineError> {
     Ok(meta.snapshot().buckets.values().map(|bucket| (bucket.id, bucket.name.clone())).collect())
 }
 
+/// Returns the node id of a data directory that is about to be repaired, or `None` if it has no
+/// peers. A node that has lost node.json is refused, because it is not standalone.
+fn node_to_repair(data: &Path) -> Result<Option<NodeId>, OfflineError> {
+    if let Some(node) = read_node_id(data)? {
+        return Ok(Some(node));
+    }
+    let state = open_meta(&stria_datadir::meta_path(data)?)?.snapshot();
+    if state.cluster.has_mappings() && state.cluster.nodes.len() > 1 {
+        return Err(DataDirError::NodeRecordLost { path: data.join(NODE_FILE) }.into());
+    }
+    Ok(None)
+}
+
 /// Freezes the ledgers of a standalone store that this process holds, before a repair that may lose
 /// entries. A node of a cluster recovers them from its peers instead.
 ///
 /// # Errors
 /// If the metadata store cannot be written.
 pub fn freeze_ledgers(data: &Path) -> Result<(), OfflineError> {
-    if read_node_id(data)?.is_none() {
+    if node_to_repair(data)?.is_none() {
         for name in open_meta(&stria_datadir::meta_path(data)?)?.freeze_ledgers()? {
             eprintln!(
                 "warning: the ledger {name} is now frozen\nhint: continue it with `stria ledger resume {name}`"
@@ -343,7 +369,7 @@ impl Progress {
 /// # Errors
 /// If there is none, or if the cluster has a ledger, which one node cannot freeze.
 pub fn select_pgs_to_give_up(directory: &Path, wanted: &[u16]) -> Result<Vec<u16>, OfflineError> {
-    let Some(node) = read_node_id(directory)? else { return Ok(wanted.to_vec()) };
+    let Some(node) = node_to_repair(directory)? else { return Ok(wanted.to_vec()) };
     let state = open_meta(&stria_datadir::meta_path(directory)?)?.snapshot();
     let is_only_replica = |pg: &u16| {
         let mapping = state.cluster.mapping(PgId(*pg));
@@ -360,5 +386,5 @@ pub fn select_pgs_to_give_up(directory: &Path, wanted: &[u16]) -> Result<Vec<u16
 /// If the directory belongs to a cluster node. Its peers would treat the missing objects as
 /// deleted.
 pub fn check_may_discard_data(directory: &Path) -> Result<(), OfflineError> {
-    read_node_id(directory)?.map_or(Ok(()), |node| Err(OfflineError::WouldLoseAcknowledgedData(node)))
+    node_to_repair(directory)?.map_or(Ok(()), |node| Err(OfflineError::WouldLoseAcknowledgedData(node)))
 }

@@ -10,7 +10,7 @@ use stria_store::{RebuildReport, rebuild};
 
 use crate::{
     error::OfflineError,
-    offline::{freeze_ledgers, hold, on_core, open_disks, write_index},
+    offline::{freeze_ledgers, hold, open_disks, write_index},
     output::{Outcome, Report},
     target::Target,
 };
@@ -46,23 +46,21 @@ pub fn run(args: RebuildArgs, target: &Target) -> Outcome {
 /// # Errors
 /// When the store cannot be read or written; its index is then as it was.
 fn rebuild_index(config: &Config, args: RebuildArgs) -> Result<RebuildReport, OfflineError> {
-    let opened = hold(&config.data)?;
+    let mut opened = hold(&config.data)?;
     if !args.dry_run {
         opened.require_all_volumes()?;
         freeze_ledgers(&config.data)?;
     }
     let (uuid, paths) = (opened.uuid(), opened.paths.clone());
     let pg_count = opened.record.as_ref().map_or(0, |record| record.pg_count);
-    let report = on_core(async move |env| {
+    opened.on_core(!args.dry_run, async move |env| {
         let disks = open_disks(&env, &paths).await?;
         let (replayed, report) = rebuild(&env, uuid, disks.clone(), !args.from_log).await?;
         if !args.dry_run {
             write_index(&env, pg_count, disks, replayed, &[]).await?;
         }
         Ok(report)
-    });
-    drop(opened);
-    report
+    })
 }
 
 /// Formats the result as text.

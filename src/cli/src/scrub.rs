@@ -1,4 +1,4 @@
-//! `stria scrub`: starts a scrub of a running server, or shows its progress.
+//! `stria scrub`: starts or pauses a scrub of a running server, or shows its progress.
 
 use std::time::Duration;
 
@@ -19,15 +19,26 @@ pub struct ScrubArgs {
     /// Start a deep scrub: read and verify all data, as fast as --scrub-share allows
     #[arg(long)]
     deep: bool,
+    /// Pause the deep scrub until --resume, --deep or a restart
+    #[arg(long, conflicts_with_all = ["deep", "resume"])]
+    pause: bool,
+    /// Resume the deep scrub
+    #[arg(long)]
+    resume: bool,
 }
 
-pub fn run(ScrubArgs { shallow, deep }: ScrubArgs, target: &Target) -> Outcome {
+pub fn run(ScrubArgs { shallow, deep, pause, resume }: ScrubArgs, target: &Target) -> Outcome {
     let admin = target.admin()?;
     for pass in [shallow.then_some("shallow"), deep.then_some("deep")].into_iter().flatten() {
         let text = admin.download("POST", &format!("/scrub/{pass}"), Duration::ZERO)?;
         eprintln!("{pass} scrub {}", String::from_utf8_lossy(&text).trim_end());
     }
+    if let Some(verb) = pause.then_some("pause").or(resume.then_some("resume")) {
+        let text = admin.download("POST", &format!("/scrub/{verb}"), Duration::ZERO)?;
+        eprintln!("deep scrub {}", String::from_utf8_lossy(&text).trim_end());
+    }
     let status = admin.call::<GetScrub>(&[])?;
     let is_corrupt = status.metadata_lost || status.corruptions.iter().any(|found| !found.repaired);
-    Ok(Report::new(info::scrub_text(&status), &status).with_problem(is_corrupt && !shallow && !deep))
+    let is_query = !(shallow || deep || pause || resume);
+    Ok(Report::new(info::scrub_text(&status), &status).with_problem(is_corrupt && is_query))
 }

@@ -65,6 +65,7 @@ pub(super) fn run(target: &Target) -> Outcome {
     let jobs = admin.call::<ListJobs>(&[]).unwrap_or_default().jobs;
 
     let mut problems = server_problems(&health, cluster.is_some());
+    problems.extend(health.details.as_ref().and_then(network_problem));
     problems.extend(drives.iter().filter_map(drive_problem));
     problems.extend(cluster.iter().flat_map(|cluster| node_problems(cluster, &drives)));
     problems.extend(cluster.iter().flat_map(cluster::problems));
@@ -96,8 +97,7 @@ fn describe(job: &JobSummary) -> String {
 }
 
 fn job_remedy(job: &JobSummary) -> String {
-    // The subject of a queue is `BUCKET to REMOTE`.
-    let queue = job.subject.as_deref().and_then(|subject| subject.split_once(" to "));
+    let queue = job.bucket.as_ref().zip(job.remote.as_ref());
     let Some((bucket, remote)) = queue.filter(|_| matches!(job.name.as_str(), "event" | "replication"))
     else {
         return "`stria jobs` shows all background work".to_owned();
@@ -186,6 +186,14 @@ fn node_problems(cluster: &ClusterStatus, drives: &[DriveStatus]) -> Vec<Problem
     cluster.nodes.iter().filter_map(problem).collect()
 }
 
+/// Returns the problem of a host that cannot reach nodes which are up.
+fn network_problem(health: &HealthDetails) -> Option<Problem> {
+    let nodes = Vec::from_iter(health.nodes_unreachable.iter().map(u16::to_string));
+    let problem = format!("this host cannot reach nodes that are up: {}", nodes.join(", "));
+    let remedy = "check the network and its MTU; if the other hosts reach them, take this one out of the load balancer";
+    (!nodes.is_empty()).then(|| Problem::new(problem, remedy))
+}
+
 /// Returns the problems in a health check that the state of the cluster does not show.
 fn server_problems(health: &Health, is_cluster: bool) -> Vec<Problem> {
     let Some(it): Option<&HealthDetails> = health.details.as_ref() else { return Vec::new() };
@@ -208,7 +216,17 @@ fn server_problems(health: &Health, is_cluster: bool) -> Vec<Problem> {
             "the drive is full",
             "free space on it, or delete objects and their versions",
         ),
+        (
+            !it.cores_with_full_index.is_empty(),
+            "the index has filled its memory",
+            "delete objects, or raise `--memory` and `--index-memory`",
+        ),
         (it.metadata_lost, "the metadata database is corrupt or gone", "the server's log names the remedy"),
+        (
+            !it.nodes_with_different_metadata.is_empty(),
+            "the nodes have different metadata",
+            "the server's log names the remedy",
+        ),
         (
             it.pgs_needing_repair > 0,
             "some PGs are read-only until a repair",
@@ -231,4 +249,22 @@ fn server_problems(health: &Health, is_cluster: bool) -> Vec<Problem> {
         .filter(|(applies, ..)| *applies)
         .map(|(_, problem, remedy)| Problem::new(problem, remedy))
         .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unreachable_nodes_are_named() {
+        let problem_with = |nodes_unreachable| {
+            network_problem(&HealthDetails { nodes_unreachable, ..HealthDetails::default() })
+                .map(|it| it.problem)
+        };
+        assert_eq!(problem_with(Vec::new()), None);
+        assert_eq!(
+            problem_with(vec![2, 3]).as_deref(),
+            Some("this host cannot reach nodes that are up: 2, 3")
+        );
+    }
 }

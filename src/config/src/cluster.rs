@@ -4,7 +4,7 @@
 
 use std::{
     collections::BTreeSet,
-    net::SocketAddr,
+    net::{SocketAddr, SocketAddrV4},
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -278,7 +278,7 @@ fn listen(
     const NAME: &str = "node-listen";
     let address = read.address(NAME)?;
     let given = read.text(NAME).expect("it has a default");
-    let broadcasts = search.is_some_and(|search| search.method == Discovery::Broadcast);
+    let broadcasts = search.is_some_and(|search| matches!(search.method, Discovery::Broadcast(_)));
     if broadcasts && address.is_ipv6() && !address.ip().is_unspecified() {
         return Reader::wrong(NAME, given, "use an IPv4 address, because IPv6 has no broadcast".to_owned());
     }
@@ -316,17 +316,21 @@ fn search(read: &Reader<'_>) -> Result<Option<Search>, ConfigError> {
         }
         _ => {
             let wanted = format!(
-                "use {BROADCAST}:3, {DNS}:3:NAME or {SRV}:3:NAME[@IP:PORT] as the only seed, where 3 (at least {NODES_MIN}) is the number of nodes that bootstrap the cluster; without SRV records, the port is taken from node-listen"
+                "use {BROADCAST}:3[:IP:PORT], {DNS}:3:NAME or {SRV}:3:NAME[@IP:PORT] as the only seed, where 3 (at least {NODES_MIN}) is the number of nodes that bootstrap the cluster; without SRV records, the port is taken from node-listen"
             );
             Reader::wrong("seeds", (seeds.join(","), source), wanted)
         }
     }
 }
 
-/// Reads `broadcast:N`, `dns:N:NAME` or `srv:N:NAME[@SERVER]`.
+/// Reads `broadcast:N[:IP:PORT]`, `dns:N:NAME` or `srv:N:NAME[@SERVER]`.
 fn parse_search(seed: &str) -> Option<Search> {
     let (initial_nodes, method) = match seed.splitn(3, ':').collect::<Vec<_>>()[..] {
-        [BROADCAST, initial_nodes] => (initial_nodes, Discovery::Broadcast),
+        [BROADCAST, initial_nodes] => (initial_nodes, Discovery::Broadcast(None)),
+        [BROADCAST, initial_nodes, target] => {
+            let target = target.parse::<SocketAddrV4>().ok().filter(|target| target.port() != 0)?;
+            (initial_nodes, Discovery::Broadcast(Some(target)))
+        }
         [DNS, initial_nodes, name] if !name.is_empty() && !name.contains(':') => {
             (initial_nodes, Discovery::Dns(name.into()))
         }

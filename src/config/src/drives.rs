@@ -101,6 +101,7 @@ pub(super) fn read(read: &Reader<'_>, sync: Sync) -> Result<Option<DrivesConfig>
         may_share_file_system: read.bool("allow-shared-drives")?,
         server_id: server_id.transpose()?,
         joins_other_servers: joins_other_servers(read),
+        has_root_credentials: read.text("root-access-key").is_some(),
     }))
 }
 

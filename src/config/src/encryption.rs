@@ -9,6 +9,15 @@ use super::{
 
 const SECRET_KEY: &str = "kms-secret-key";
 
+/// The keys of the table `[storage.encryption]`, and the options that they stand for.
+pub(super) const NESTED_KEYS: [(&str, &str); 2] =
+    [("storage.encryption.enabled", "encrypt-by-default"), ("storage.encryption.master_key", SECRET_KEY)];
+
+/// Returns the variable of one of [`NESTED_KEYS`], such as `STRIA__STORAGE__ENCRYPTION__ENABLED`.
+pub(super) fn nested_variable(key: &str) -> String {
+    format!("STRIA__{}", key.to_uppercase().replace('.', "__"))
+}
+
 /// Their rows of the option table.
 pub(super) const ENCRYPTION_OPTIONS: &[OptionRow] = &[
     row(

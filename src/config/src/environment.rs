@@ -6,6 +6,7 @@ use std::{
 };
 
 use super::{
+    encryption::{NESTED_KEYS, nested_variable},
     resolve::{ConfigError, nearest},
     table::{Kind, OPTIONS, OptionRow, env_name, former_name, variable_of},
 };
@@ -29,7 +30,9 @@ pub(super) fn is_credential(option: &OptionRow) -> bool {
 /// Returns the variables that set `option`, in their order of precedence.
 pub(super) fn variables_of(option: &OptionRow) -> impl Iterator<Item = String> {
     let former = former_name(option).map(variable_of).unwrap_or_default();
-    [env_name(option), former, option.alias.to_owned()].into_iter().filter(|name| !name.is_empty())
+    let nested = NESTED_KEYS.iter().find(|(_, name)| *name == option.name);
+    let nested = nested.map(|(key, _)| nested_variable(key)).unwrap_or_default();
+    [env_name(option), former, nested, option.alias.to_owned()].into_iter().filter(|name| !name.is_empty())
 }
 
 /// Returns the variable that names a file with the value of `variable`, if `option` has one.
@@ -107,10 +110,15 @@ pub(super) fn misspellings(env: &Environment) -> Vec<String> {
     let names_of = |option| variables_of(option).flat_map(move |variable| names_for(option, &variable));
     let known: Vec<String> = OPTIONS.iter().flat_map(names_of).chain(["STRIA_CONFIG".to_owned()]).collect();
     let warning = |name: &str| {
+        // With any prefix, such a variable may have been meant to turn encryption on.
+        if name.contains("__STORAGE__ENCRYPTION__") {
+            let [enabled, key] = NESTED_KEYS.map(|(key, _)| nested_variable(key));
+            return Some(format!("{name} has no effect; did you mean {enabled} or {key}?"));
+        }
         let option = nearest(&name.strip_prefix("STRIA_")?.to_ascii_lowercase().replace('_', "-"))?;
         Some(format!("{name} has no effect; did you mean {}?", env_name(option)))
     };
-    let unknown = settings(env, "STRIA_").filter(|(name, _)| !known.iter().any(|known| known == name));
+    let unknown = settings(env, "").filter(|(name, _)| !known.iter().any(|known| known == name));
     unknown.filter_map(|(name, _)| warning(name)).collect()
 }
 

@@ -5,7 +5,9 @@
 use std::path::PathBuf;
 
 use super::{
-    IdentityConfig, environment, identity,
+    IdentityConfig,
+    encryption::NESTED_KEYS,
+    environment, identity,
     resolve::{ConfigError, Raw, Reader, Values, nearest},
     setup::{self, Setup},
     table::{Kind, OPTIONS, OptionRow, former_name},
@@ -126,18 +128,26 @@ fn line_of(text: &str, key: &str) -> usize {
 
 /// The keys and values of a configuration file. A key inside a table gets the table's name in
 /// front: `s3.region`.
-fn flattened(table: toml::Table) -> impl Iterator<Item = (String, toml::Value)> {
-    table.into_iter().flat_map(|(key, value)| match value {
-        toml::Value::Table(inner) if key != "identity" => {
-            inner.into_iter().map(|(name, value)| (format!("{key}.{name}"), value)).collect()
+fn flattened(table: toml::Table) -> Vec<(String, toml::Value)> {
+    let mut entries = Vec::new();
+    for (key, value) in table {
+        match value {
+            toml::Value::Table(inner) if key != "identity" => {
+                let qualified = |(name, value): (String, toml::Value)| (format!("{key}.{name}"), value);
+                entries.extend(flattened(inner).into_iter().map(qualified));
+            }
+            value => entries.push((key, value)),
         }
-        value => vec![(key, value)],
-    })
+    }
+    entries
 }
 
 /// Name of the option that a key of the configuration file means: `_` and `.` become `-`, and the
 /// table name `s3` is left out.
 fn option_name(key: &str) -> String {
+    if let Some((_, option)) = NESTED_KEYS.into_iter().find(|(nested, _)| *nested == key) {
+        return option.to_owned();
+    }
     key.strip_prefix("s3.").unwrap_or(key).replace(['_', '.'], "-")
 }
 

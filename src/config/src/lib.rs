@@ -121,6 +121,8 @@ pub enum LogLevel {
     Info,
     /// Also messages for developers.
     Debug,
+    /// Also routine steps, such as each run of a background job.
+    Trace,
 }
 
 /// The values of all options, parsed and checked.
@@ -149,6 +151,8 @@ pub struct Config {
     pub console: Option<console::ConsoleConfig>,
     /// Number of data cores.
     pub cores: u16,
+    /// Whether the options leave the number of cores to the server.
+    pub are_cores_automatic: bool,
     /// Whether the thread of each core is pinned to a CPU.
     pub pin: bool,
     /// Memory budget of the process, in bytes.

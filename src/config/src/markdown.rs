@@ -15,7 +15,7 @@ pub fn markdown() -> String {
          Generated from `src/config/src/table.rs` by `stria options --markdown`; do not edit.\n\n\
          Every option is a flag (`--name VALUE`), an environment variable and a key of the TOML file given by\n\
          `--config FILE` (or `STRIA_CONFIG`). A flag wins over the environment, the environment over the file.\n\
-         Sizes take the binary units K, M, G or T; durations take s, m, h or d. Options of scope *store* are fixed when the store is created; all others\n\
+         Sizes take the binary units K, M, G or T; durations take s, m, h, d or w. Options of scope *store* are fixed when the store is created; all others\n\
          are read at each start. In the file, `_` may replace `-`, S3 options may be in an `[s3]` table (`s3.region`), and\n\
          `[lifecycle]` `day_seconds` is `lifecycle-day-seconds`.\n\n\
          To read a secret or the root access key from a file, append `_FILE` to its variable, as in `STRIA_ROOT_SECRET_KEY_FILE`.\n\n\
@@ -96,7 +96,9 @@ fn minio_variables() -> String {
 fn variables() -> String {
     let mut text = String::from(
         "\n## Other cluster variables\n\n\
-         On every server, `ENABLE_ENCRYPTION` stands for `--encrypt-by-default`. If it is set, `ENCRYPTION_KEY` stands for `--kms-secret-key`.\n\n\
+         On every server, `ENABLE_ENCRYPTION` stands for `--encrypt-by-default`. If it is set, `ENCRYPTION_KEY` stands for `--kms-secret-key`.\n\
+         The keys `enabled` and `master_key` of the file's table `[storage.encryption]` stand for the same two options, and so do\n\
+         `STRIA__STORAGE__ENCRYPTION__ENABLED` and `STRIA__STORAGE__ENCRYPTION__MASTER_KEY`.\n\n\
          A cluster node also reads these variables, which are common in deployment templates. A value that would weaken the cluster's guarantees is an error.\n\n\
          | variable | |\n|---|---|\n",
     );

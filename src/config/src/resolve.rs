@@ -371,7 +371,8 @@ fn default_index_bytes(memory_bytes: u64, is_in_cluster: bool) -> u64 {
 /// The private memory of the metadata process of one drive, in bytes.
 const METADATA_PROCESS_BYTES: u64 = 5 << 20;
 
-const LOG_LEVELS: [LogLevel; 4] = [LogLevel::Error, LogLevel::Warn, LogLevel::Info, LogLevel::Debug];
+const LOG_LEVELS: [LogLevel; 5] =
+    [LogLevel::Error, LogLevel::Warn, LogLevel::Info, LogLevel::Debug, LogLevel::Trace];
 
 /// Returns the paths of the S3 port's certificate and key.
 fn tls_files(read: &Reader<'_>) -> Result<Option<(PathBuf, PathBuf)>, ConfigError> {
@@ -404,6 +405,7 @@ fn build(values: &Values) -> Result<Config, ConfigError> {
         admin_name: read.text("admin-listen").and_then(|(text, _)| Some(text.rsplit_once(':')?.0.to_owned())),
         console: super::console::read(&read)?,
         cores: cores(&read)?,
+        are_cores_automatic: read.count("cores")? == 0,
         pin: read.bool("pin")?,
         memory_bytes,
         index_bytes: read.size("index-memory")?.unwrap_or(index_bytes).min(process_memory_bytes / 2),

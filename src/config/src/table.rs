@@ -396,7 +396,7 @@ const SERVICE_OPTIONS: &[OptionRow] = &[
             "HOST:PORT,...",
             Kind::Texts,
             "",
-            "Peer addresses of all nodes, including this one. Use broadcast:N to discover nodes 1 to N on the local network, or dns:N:NAME or srv:N:NAME to discover them by the address or SRV records of a DNS name. Without seeds the server runs standalone",
+            "Peer addresses of all nodes, including this one. Use broadcast:N[:IP:PORT] to discover nodes 1 to N on the local network, or dns:N:NAME or srv:N:NAME to discover them by the address or SRV records of a DNS name. Without seeds the server runs standalone",
         )
     },
     row(
@@ -475,7 +475,7 @@ const SERVICE_OPTIONS: &[OptionRow] = &[
         "N",
         Kind::Count { min: 300, max: 1_500 },
         "800",
-        "Shortest Raft election timeout in milliseconds; the longest is twice as long. Use the same on all nodes",
+        "Shortest Raft election timeout in milliseconds; a silent leader is replaced after three to four times as long. Use the same on all nodes",
     ),
     row("raft-batch", "N", Kind::Count { min: 1, max: 16 }, "16", "Maximum Raft log entries per message"),
     row("node-listen", "ADDR", Kind::Address, "127.0.0.1:7000", "Address for connections from other nodes"),
@@ -529,7 +529,7 @@ const SERVICE_OPTIONS: &[OptionRow] = &[
     row(
         "log-level",
         "LEVEL",
-        Kind::Choice(&["error", "warn", "info", "debug"]),
+        Kind::Choice(&["error", "warn", "info", "debug", "trace"]),
         "info",
         "Minimum severity of log messages",
     ),

@@ -32,6 +32,7 @@ fn flags_win_over_environment_and_environment_over_file() {
 #[test]
 fn a_preset_only_fills_in_for_sync() {
     assert_eq!(from(&[], &[]).expect("resolves").sync, Sync::Always);
+    assert_eq!(from(&["--preset", "balanced"], &[]).expect("resolves").sync, Sync::Periodic { ms: 100 });
     assert_eq!(from(&["--preset", "performance"], &[]).expect("resolves").sync, Sync::None);
     assert_eq!(
         from(&["--preset", "performance", "--sync", "always"], &[]).expect("resolves").sync,
@@ -283,6 +284,63 @@ fn common_variables_of_encryption_are_options_or_named() {
     let refused = from(&[], &[enable, ("ENCRYPTION_KEY", "hunter2")]).expect_err("invalid").to_string();
     assert!(refused.contains("ENCRYPTION_KEY") && !refused.contains("hunter2"), "{refused}");
     assert!(from(&[], &[("ENABLE_ENCRYPTION", "maybe")]).is_err());
+}
+
+#[test]
+fn encryption_is_configured_by_a_nested_table_or_its_variables() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let file = directory.path().join("stria.toml");
+    let flags = ["--config", file.to_str().expect("UTF-8")];
+    let key = "0f".repeat(32);
+    std::fs::write(&file, format!("[storage.encryption]\nenabled = true\nmaster_key = '{key}'\n"))
+        .expect("written");
+    let variables = [
+        ("STRIA__STORAGE__ENCRYPTION__ENABLED", "true"),
+        ("STRIA__STORAGE__ENCRYPTION__MASTER_KEY", key.as_str()),
+    ];
+    for config in [from(&flags, &[]), from(&[], &variables)] {
+        let config = config.expect("resolves");
+        assert!(config.encrypt_by_default && config.notes.is_empty(), "{:?}", config.notes);
+        assert_eq!(config.kms_secret_key.expect("given").0, key);
+    }
+    assert!(!from(&flags, &[(variables[0].0, "false")]).expect("resolves").encrypt_by_default);
+    assert!(from(&[], &[(variables[1].0, "0f")]).is_err());
+    for name in ["OTHER__STORAGE__ENCRYPTION__ENABLED", "STRIA__STORAGE__ENCRYPTION__KEY"] {
+        let notes = from(&[], &[(name, "true")]).expect("resolves").notes;
+        assert!(notes.concat().starts_with(&format!("{name} has no effect")), "{notes:?}");
+    }
+}
+
+#[test]
+fn every_log_level_is_accepted() {
+    for name in ["error", "warn", "info", "debug", "trace"] {
+        let level = from(&["--log-level", name], &[]).expect("resolves").log_level;
+        assert_eq!(format!("{level:?}").to_lowercase(), name);
+    }
+}
+
+#[test]
+fn raft_and_broadcasts_are_tuned_by_flags() {
+    let with = |flags: &[&str]| {
+        let node = [
+            ("NODE_ID", "1"),
+            ("CLUSTER_SEEDS", "a:1,b:1,c:1"),
+            ("CLUSTER_SECRET", "0123456789abcdef0123456789abcdef"),
+            ("STRIA_NODE_LISTEN", "0.0.0.0:7000"),
+        ];
+        from(flags, &node).map(|config| config.cluster.expect("is one"))
+    };
+    let flags = ["--raft-heartbeat-ms=100", "--raft-election-ms=400", "--raft-batch=2"];
+    let raft = with(&flags).expect("resolves").raft;
+    assert_eq!((raft.heartbeat_ms, raft.election_ms, raft.batch_entries), (100, 400, 2));
+    assert!(with(&["--raft-heartbeat-ms=300"]).is_err(), "one late heartbeat would cause an election");
+
+    let search = with(&["--seeds=broadcast:3:10.0.0.255:7100"]).expect("resolves").search;
+    let target = "10.0.0.255:7100".parse().expect("an address");
+    assert_eq!(search.expect("given").method, stria_peer::Discovery::Broadcast(Some(target)));
+    for seeds in ["broadcast:3:10.0.0.255", "broadcast:3:10.0.0.255:0"] {
+        assert!(with(&["--seeds", seeds]).is_err(), "{seeds}");
+    }
 }
 
 #[test]

@@ -26,7 +26,7 @@ function xmlOf(xhr) {
   return xhr.responseText.startsWith("<") ? xhr.responseXML?.documentElement : undefined;
 }
 
-function errorOf(xhr) {
+function errorOf(xhr, status = xhr.status) {
   const isJson = xhr.getResponseHeader("content-type")?.includes("json") && xhr.responseText;
   const json = isJson ? JSON.parse(xhr.responseText) : {};
   const field = (name) => xmlOf(xhr)?.querySelector(name)?.textContent;
@@ -34,7 +34,7 @@ function errorOf(xhr) {
   // An HTML page comes from a proxy.
   const text = xhr.getResponseHeader("content-type")?.includes("html") ? "" : xhr.responseText.trim();
   const message = field("Message") ?? json.message ?? text;
-  return new ApiError(xhr.status, code, message || `${xhr.status} ${xhr.statusText}`);
+  return new ApiError(status, code, message || `${xhr.status} ${xhr.statusText}`);
 }
 
 /**
@@ -134,7 +134,10 @@ export async function s3Request(method, target, options = {}) {
 /** Sends an S3 request and returns its XML. `xml` is the body, as `[root element, content]`. */
 export async function s3(method, target, /** @type {Options} */ { xml, ...options } = {}) {
   if (xml) options = { hasChecksum: true, ...options, body: toXml(...xml) };
-  const root = xmlOf(await s3Request(method, target, options));
+  const xhr = await s3Request(method, target, options);
+  const root = xmlOf(xhr);
+  // A slow copy or completion can fail after its status has been sent.
+  if (root?.localName === "Error") throw errorOf(xhr, 500);
   return (root && fromXml(root)) || {};
 }
 

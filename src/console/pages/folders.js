@@ -73,8 +73,7 @@ async function moveObject(bucket, key, newKey) {
   const copy = await s3("PUT", { bucket, key: newKey }, { headers }).catch((error) => {
     throw error.status === 412 ? new Error(`${newKey} exists already, or the object has just changed.`) : error;
   });
-  // A copy can fail after its status has been sent.
-  if (!copy.ETag) throw new Error(copy.Message ?? "The copy has failed.");
+  if (!copy.ETag) throw new Error("The copy has failed.");
   await s3("DELETE", { bucket, key }, { headers: { "if-match": source.etag } });
 }
 

@@ -69,6 +69,8 @@ function serverProblems(health, sample) {
     [!EXPLAINED_STATES.includes(health.status), "warning", `The server reports the state “${health.status}”.`],
     [health.drive_not_responding, "bad", "A drive that the server needs does not respond."],
     [health.metadata_lost, "bad", "The metadata database is corrupt or missing."],
+    [health.nodes_with_different_metadata?.length, "bad", "The nodes have different metadata; see the server's log."],
+    [health.nodes_unreachable?.length, "bad", "This server cannot reach some nodes that are up; check the network."],
     [health.root_keys_missing?.length, "bad", "A root key is missing from the key file; its objects cannot be read."],
     cores("cores_not_responding", "A core does not respond"),
     cores("cores_with_failed_log", "A write-ahead log has failed"),

@@ -9,7 +9,6 @@
 //! | [`auth`] | authentication and authorization of requests |
 //! | [`conn`] | client connections: accepting, TLS, request and response bodies |
 //! | [`context`] | the per-core state that requests use |
-//! | [`identity`] | credentials, session tokens and encryption keys |
 //! | [`telemetry`] | metrics, logs and the audit log |
 
 #![expect(
@@ -21,5 +20,4 @@ pub mod auth;
 pub mod conn;
 pub mod context;
 pub mod handlers;
-pub mod identity;
 pub mod telemetry;

@@ -29,6 +29,10 @@ pub fn run(config: Config) -> Result<ExitCode, String> {
     Histogram::configure(&config.telemetry.histogram_bounds_us);
     abort_on_panic();
     config.notes.iter().for_each(|note| tracing::warn!("{note}"));
+    if stria_placement::acts_as_next_release() {
+        let (variable, _) = stria_placement::TEST_NEXT_RELEASE;
+        tracing::warn!(variable, "acting as a release that does not exist; use this only for testing");
+    }
     // Keep standard output machine-readable if the request log goes there.
     let mut say = match () {
         () if is_json && !std::io::stdout().is_terminal() => log_line,
@@ -73,10 +77,14 @@ fn start_log(level: LogLevel, is_json: bool) {
         LogLevel::Warn => tracing::Level::WARN,
         LogLevel::Info => tracing::Level::INFO,
         LogLevel::Debug => tracing::Level::DEBUG,
+        LogLevel::Trace => tracing::Level::TRACE,
     };
     // openraft logs every election and unreachable node. The cluster code logs what an operator
-    // needs.
-    let shown = Targets::new().with_default(level).with_target("openraft", LevelFilter::OFF);
+    // needs. The trace events of other libraries may contain messages with credentials.
+    let shown = Targets::new()
+        .with_default(level.min(tracing::Level::DEBUG))
+        .with_target("stria", level)
+        .with_target("openraft", LevelFilter::OFF);
     // The report of a failed write would go to standard error too, and panic if that is closed.
     let log = tracing_subscriber::fmt().log_internal_errors(false).with_max_level(level);
     if is_json {

@@ -1,22 +1,14 @@
 //! One node with corrupt metadata, stale settings, a wrong clock or a full disk must not harm the
 //! rest.
 
-use std::{
-    fs,
-    os::unix::fs::FileExt,
-    path::{Path, PathBuf},
-    process::Command,
-    thread,
-};
+use std::{fs, os::unix::fs::FileExt, path::Path, thread};
 
-use crate::{
-    cluster::replication::{Nodes, ask, cluster, node},
-    iam::users::iam,
-    s3::edge_cases::admin,
-    support::{
-        client::*,
-        server::{Server, refused_with, stria_command},
-    },
+use stria_test_client::{
+    faults::ShiftedClock,
+    iam::iam,
+    nodes::{Nodes, ask, cluster, node},
+    server::{Server, admin, metric, refused_with, stria_command},
+    *,
 };
 
 const KEYS: u32 = 24;
@@ -98,6 +90,8 @@ fn a_node_with_corrupt_metadata_recovers_it_from_the_others() {
         (node(3, &two)["incarnation"] == 2 && node(3, &two)["is_up"] == true).then_some(())
     });
     assert!(three.data().join("meta/data.mdb.corrupt").exists());
+    let repairs = |server: &Server| metric(server.setup(), "stria_metadata_repairs_total", "");
+    assert_eq!([&one, &two].map(repairs), [1, 0]);
 
     // The two recovered nodes are a quorum.
     wait_for("backfill", || cluster(&one, &["status"]).contains("all replicas complete").then_some(()));
@@ -266,6 +260,7 @@ fn single_node_cluster_repairs_its_metadata_from_memory() {
     corrupt_bucket_id(&data);
     start_scrub(&server);
     wait_for("repair", || fs::read_to_string(&log).expect("a log").contains("from memory").then_some(()));
+    assert_eq!(metric(server.setup(), "stria_metadata_repairs_total", ""), 1);
     server.stop();
     expect_keys("photos", &Server::start_with(&data, &flags));
 }
@@ -278,34 +273,6 @@ fn a_name_that_cannot_be_stored_stops_no_node() {
     assert_eq!(ask(&servers[0], "POST", &path).0, 400);
     for (nth, server) in servers.iter().enumerate() {
         put(&format!("/bucket-{nth}"), "").send_to(server.ports.s3).expect(200);
-    }
-}
-
-/// A wall clock that differs from the machine's, for the servers that are started through it.
-struct ShiftedClock {
-    library: PathBuf,
-    shift: PathBuf,
-}
-
-impl ShiftedClock {
-    fn new(folder: &Path) -> Self {
-        let clock = Self { library: folder.join("shifted_clock.so"), shift: folder.join("shift") };
-        let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tools/e2e/fixtures/shifted_clock.c");
-        let built =
-            Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&clock.library, &source]).status();
-        assert!(built.expect("a C compiler").success());
-        fs::write(&clock.shift, 0_i64.to_ne_bytes()).expect("written");
-        clock
-    }
-
-    fn set(&self, seconds: i64) {
-        let file = fs::File::options().write(true).open(&self.shift).expect("writable");
-        file.write_all_at(&seconds.to_ne_bytes(), 0).expect("written");
-    }
-
-    fn start(&self, nodes: &Nodes, id: usize) -> Server {
-        let library = format!("LD_PRELOAD={}", self.library.display());
-        nodes.start_through(&["env", &library, &format!("CLOCK_SHIFT_FILE={}", self.shift.display())], id)
     }
 }
 
@@ -373,7 +340,7 @@ fn a_wrong_clock_on_one_node_expires_nothing_and_releases_no_lock() {
 #[test]
 #[ignore = "needs a mount namespace (root)"]
 fn a_full_file_system_gives_507_and_stops_no_node() {
-    crate::support::server::require_mount_namespace();
+    stria_test_client::server::require_mount_namespace();
     let nodes = Nodes::new();
     let meta = nodes.folder.path().join("3/meta");
     fs::create_dir_all(&meta).and_then(|()| fs::write(meta.with_file_name("lock"), "")).expect("created");

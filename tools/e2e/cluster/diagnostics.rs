@@ -1,11 +1,10 @@
 //! Diagnosing a cluster: `stria cluster pg` and the log of node transitions.
 
 use stria_api::cluster::{ObjectPlacement, PgDetail};
-
-use crate::{
-    cluster::replication::{Nodes, cluster},
-    s3::edge_cases::admin,
-    support::{client::*, server::Server},
+use stria_test_client::{
+    nodes::{Nodes, cluster},
+    server::{Server, admin},
+    *,
 };
 
 #[test]

@@ -1,14 +1,11 @@
 //! `stria cluster recover`, after nodes were lost together with a quorum.
 
 use stria_api::{client, cluster::ObjectPlacement};
-
-use crate::{
-    cluster::replication::{Nodes, cluster, node},
-    support::{
-        client::*,
-        drives::DriveServer,
-        server::{refused_with, stria_command},
-    },
+use stria_test_client::{
+    drives::DriveServer,
+    nodes::{Nodes, cluster, node},
+    server::{refused_with, stria_command},
+    *,
 };
 
 const KEYS: u64 = 32;

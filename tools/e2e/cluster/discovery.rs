@@ -1,32 +1,15 @@
 //! Peer discovery without a list of addresses. Each node has its own loopback address, and all use
 //! the same port.
 
-use std::{
-    io,
-    net::{Shutdown, TcpListener, TcpStream},
-    path::Path,
-    thread,
-    time::Duration,
-};
+use std::{path::Path, thread, time::Duration};
 
-use crate::{
-    cluster::replication::{SECRET, node},
-    support::{
-        client::*,
-        server::{Ports, Server, setup},
-    },
+use stria_test_client::{
+    discovery::{FakeDns, flags},
+    nodes::node,
+    relay::relay,
+    server::{Ports, Server, setup},
+    *,
 };
-
-/// The options of a node that takes links on `127.0.0.last:port`.
-fn flags(id: usize, (last, port): (usize, u16), seeds: &str) -> [String; 5] {
-    [
-        format!("--node-id={id}"),
-        format!("--node-listen=127.0.0.{last}:{port}"),
-        format!("--seeds={seeds}"),
-        format!("--cluster-secret={SECRET}"),
-        "--pg-count=64".to_owned(),
-    ]
-}
 
 /// Starts four nodes with these seeds, by `start`: they have to form one cluster, into which a node
 /// returns.
@@ -61,59 +44,6 @@ fn nodes_find_each_other_by_broadcast() {
     form_a_cluster("broadcast:3", Server::start_with);
 }
 
-/// Nodes with mounts of their own, in which files of the test stand for DNS: it has the name `all`.
-struct FakeDns {
-    folder: tempfile::TempDir,
-    port: u16,
-}
-
-impl FakeDns {
-    fn new() -> Self {
-        crate::support::server::require_mount_namespace();
-        Self { folder: tempfile::tempdir().expect("a directory"), port: Ports::free().s3 }
-    }
-
-    /// Makes the name resolve to the addresses `127.0.0.N` for all nodes that use the hosts file
-    /// `view`.
-    fn show(&self, view: &str, addresses: &[usize]) {
-        let lines: String = addresses.iter().map(|last| format!("127.0.0.{last} all\n")).collect();
-        std::fs::write(self.folder.path().join(view), lines + "::1 all\n").expect("written");
-    }
-
-    fn start_with(&self, view: &str, data: &Path, flags: &[&str]) -> Server {
-        let mount = r#"mount --bind "$0" /etc/hosts && RESOLV_MULTI=on exec "$@""#;
-        let hosts = self.folder.path().join(view);
-        Server::start_through(
-            &["unshare", "--mount", "sh", "-c", mount, hosts.to_str().expect("UTF-8")],
-            data,
-            flags,
-        )
-    }
-
-    /// Starts nodes at the same time, each by its number, address and view, and waits until they
-    /// serve. `meanwhile` is called when they have looked for each other for some seconds.
-    fn start<const N: usize>(
-        &self,
-        nodes: [(usize, usize, &str); N],
-        meanwhile: impl FnOnce(),
-    ) -> [Server; N] {
-        let start = |(id, last, view): (usize, usize, &str)| {
-            let flags = flags(id, (last, self.port), "dns:3:all");
-            self.start_with(
-                view,
-                &self.folder.path().join(id.to_string()),
-                &flags.each_ref().map(String::as_str),
-            )
-        };
-        thread::scope(|scope| {
-            let starting = nodes.map(|node| scope.spawn(move || start(node)));
-            thread::sleep(Duration::from_secs(4));
-            meanwhile();
-            starting.map(|started| started.join().expect("a node"))
-        })
-    }
-}
-
 /// The name does not have the address of the fourth node.
 #[test]
 #[ignore = "needs a mount namespace (root)"]
@@ -121,21 +51,6 @@ fn nodes_find_each_other_by_dns() {
     let names = FakeDns::new();
     names.show("dns", &[1, 2, 3]);
     form_a_cluster("dns:3:all", |data, flags| names.start_with("dns", data, flags));
-}
-
-/// Passes connections on for as long as the tests run.
-fn relay(from: (&str, u16), to: (String, u16)) {
-    let listener = TcpListener::bind(from).expect("a free port");
-    let pass = |mut from: TcpStream, mut to: TcpStream| {
-        thread::spawn(move || (io::copy(&mut from, &mut to), to.shutdown(Shutdown::Both)))
-    };
-    thread::spawn(move || {
-        for near in listener.incoming().flatten() {
-            let Ok(far) = TcpStream::connect(&to) else { continue };
-            pass(near.try_clone().expect("a descriptor"), far.try_clone().expect("a descriptor"));
-            pass(far, near);
-        }
-    });
 }
 
 #[test]

@@ -3,11 +3,10 @@
 use std::{fs, path::Path, process::Command};
 
 use stria_api::{client, drives::DriveState, routes::admin::GetHealth};
-
-use crate::support::{
-    client::*,
+use stria_test_client::{
     drives::DriveServer,
     server::{metric, signal, stria_command},
+    *,
 };
 
 const KEYS: u64 = 12;
@@ -282,7 +281,7 @@ fn create_fifo(path: &Path) {
 fn a_drive_that_hangs_while_it_starts_is_left_out_until_it_responds() {
     let mut server = start_with_objects(3, &[]);
     server.stop();
-    let (file, saved) = (server.path(0).join("node.json"), server.path(0).with_extension("saved"));
+    let (file, saved) = (server.path(0).join("owners.json"), server.path(0).with_extension("saved"));
     fs::rename(&file, &saved).expect("moved");
     create_fifo(&file);
     server.restart();
@@ -331,6 +330,18 @@ fn a_drive_that_the_options_omit_is_reported_as_down() {
     assert!(server.log().contains(&format!("WARNING     {path} is not in use")), "{}", server.log());
     assert_eq!(server.wait_for_drive(2, DriveState::Missing).node, Some(513));
     assert_eq!(server.drives_down(), [server.path(2)]);
+}
+
+#[test]
+fn a_start_with_fewer_drives_adds_no_shards() {
+    let mut server = DriveServer::start(4, &["--pg-count=8"]);
+    wait_for_redundancy(&server);
+    server.stop();
+    server.setup.drive_count = 3;
+    server.restart();
+    server.wait_for_drive(0, DriveState::Up);
+    let volumes = server.path(0).join("volumes");
+    assert!(volumes.join("0000").exists() && !volumes.join("0001").exists());
 }
 
 #[test]

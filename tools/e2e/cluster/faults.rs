@@ -3,14 +3,10 @@
 use std::{fs::File, os::unix::fs::FileExt, path::Path, thread};
 
 use serde_json::{Value, json};
-
-use crate::{
-    cluster::replication::{Nodes, SECRET, cluster, node},
-    s3::edge_cases::admin,
-    support::{
-        client::*,
-        server::{Ports, Server},
-    },
+use stria_test_client::{
+    nodes::{Nodes, SECRET, cluster, node},
+    server::{Ports, Server, admin},
+    *,
 };
 
 fn status(asked: &Server) -> Value {

@@ -10,13 +10,13 @@ use std::{
 };
 
 use stria_api::cluster::ClusterStatus;
-
-use super::drives::crash_and_restart;
-use crate::support::{
-    client::*,
+use stria_test_client::{
     drives::DriveServer,
     server::{Setup, Topology, refused},
+    *,
 };
+
+use super::drives::crash_and_restart;
 
 /// The client's pause between two objects, which keeps its load low.
 const PAUSE: Duration = Duration::from_millis(100);

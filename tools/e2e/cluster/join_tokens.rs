@@ -19,13 +19,10 @@ use stria_peer::{
     token::JoinToken,
 };
 use stria_rpc::frame::{Head, preamble};
-
-use crate::{
-    cluster::replication::{Nodes, SECRET, cluster, node},
-    support::{
-        client::*,
-        server::{Server, refused_with},
-    },
+use stria_test_client::{
+    nodes::{Nodes, SECRET, cluster, node},
+    server::{Server, refused_with},
+    *,
 };
 
 fn now_s() -> u64 {
@@ -162,7 +159,7 @@ fn token_opens_only_the_join_channel_and_expires_after_an_hour() {
     }
     // Peer connections need a node certificate, whichever protocol the client speaks.
     let mut link = ClientConfig::clone(&join_config);
-    link.alpn_protocols = vec![b"stria-node/4".to_vec()];
+    link.alpn_protocols = vec![b"stria-node/5".to_vec()];
     for settings in [join_config, Arc::new(link)] {
         for core in [0, u16::MAX] {
             for (kind, body) in

@@ -5,14 +5,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::{
-    cluster::replication::Nodes,
-    iam::{
-        quotas::{is_accepted, send_with_retries, used},
-        users::{Key, do_all, iam},
-    },
-    support::client::*,
+use stria_test_client::{
+    iam::{Key, do_all, iam},
+    nodes::Nodes,
+    *,
 };
+
+use crate::iam::quotas::{is_accepted, send_with_retries, used};
 
 #[test]
 fn writers_on_all_nodes_fill_one_quota() {

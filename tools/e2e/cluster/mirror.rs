@@ -4,11 +4,10 @@ use std::fs;
 
 use stria_api::{client, drives::DriveState};
 use stria_harness::Server;
-
-use crate::support::{
-    client::*,
+use stria_test_client::{
     drives::DriveServer,
     server::{must, stria_command},
+    *,
 };
 
 const KEYS: u64 = 12;
@@ -47,6 +46,7 @@ fn either_drive_of_a_running_mirror_is_replaced_with_one_command() {
         server.wait_for_drive(survivor, DriveState::Unavailable);
         assert_eq!(server.drives_down(), [server.path(lost)]);
         put("/kept/refused", "").send_to(server.ports.s3).expect(503);
+        expect_objects(&server);
         let refusal = change(&server, "remove", survivor).expect_err("it is the last drive");
         assert!(refusal.contains("no other drive works"), "{refusal}");
 

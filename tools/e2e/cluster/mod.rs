@@ -24,3 +24,4 @@ pub mod settings;
 pub mod srv;
 mod tags;
 mod topologies;
+mod upgrade;

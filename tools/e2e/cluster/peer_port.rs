@@ -12,13 +12,11 @@ use stria_base::{CoreId, Secret};
 use stria_env::net::Frame;
 use stria_peer::MessageKind;
 use stria_peer::identity::{Identity, any_node_server_name, authority_key, join_client_config};
-use stria_pg::PROTOCOL_VERSION;
-use stria_placement::NodeId;
+use stria_placement::{NodeId, VERSION_MIN};
 use stria_rpc::frame::{Head, preamble};
-
-use crate::{
-    cluster::replication::{Nodes, SECRET},
-    support::client::*,
+use stria_test_client::{
+    nodes::{Nodes, SECRET},
+    *,
 };
 
 /// Sends `clear` and then, under TLS if there are settings, `hidden`. Returns whether the server
@@ -56,7 +54,7 @@ fn the_secret_opens_only_heartbeats_and_only_under_the_id_of_the_certificate() {
         );
         // A handshake, and a lease renewal for no PGs from that node to shard 0 of node 1.
         let request = [0, claimed_id as u8, 1, 0, 1, 0];
-        let renewal = [frame(1, PROTOCOL_VERSION, 0, b""), frame(2, 0, 1, &request)].concat();
+        let renewal = [frame(1, VERSION_MIN, 0, b""), frame(2, 0, 1, &request)].concat();
         let to_core = [&preamble(CoreId(0))[..], &two.sign_preamble(&preamble(CoreId(0)))].concat();
         [(preamble(CoreId(u16::MAX)).to_vec(), heartbeat), (to_core, renewal)]
             .map(|(clear, hidden)| gets_response(port, &clear, Some((settings, &hidden))))

@@ -3,9 +3,9 @@
 use std::fs;
 
 use stria_api::drives::DriveState;
+use stria_test_client::{drives::DriveServer, server::signal, *};
 
 use super::drives::{expect_objects, start_with_objects, wait_for_redundancy, write_objects};
-use crate::support::{client::*, drives::DriveServer, server::signal};
 
 /// Takes the first two drives away, as if they were unplugged.
 fn unplug(server: &DriveServer) {

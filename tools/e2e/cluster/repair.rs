@@ -2,15 +2,12 @@
 
 use std::path::Path;
 
-use crate::{
-    cluster::replication::{Nodes, ask},
-    ops::scrub::{flip_at, places},
-    s3::edge_cases::admin,
-    support::{
-        client::*,
-        drives::DriveServer,
-        server::{Server, Setup, Topology, stria_command},
-    },
+use stria_test_client::{
+    drives::DriveServer,
+    nodes::{Nodes, ask},
+    server::{Server, Setup, Topology, admin, stria_command},
+    volumes::{flip_at, places},
+    *,
 };
 
 /// The name and size of each object. The size is also the seed of the content.
@@ -92,11 +89,7 @@ fn corrupt_bodies_rows_and_wal_are_repaired_from_other_replicas() {
     let data = nodes.folder.path().join(primary.to_string());
     stop_and_check([one, two, three]);
     corrupt(&data, b"loses-its-row");
-    let (record, hidden) = (data.join("node.json"), nodes.folder.path().join("node.json"));
-    std::fs::rename(&record, &hidden).expect("renamed");
-    let (is_clean, output) = fsck(&data, &["--repair", "--accept-loss", "all"]);
-    assert!(is_clean && output.contains("3 objects"), "{output}");
-    std::fs::rename(&hidden, &record).expect("renamed");
+    accept_loss_as_standalone(&data, nodes.folder.path());
     let all = nodes.start_three_with(start);
     let odd = &all[primary as usize - 1];
     wait_for("the resync", || {
@@ -105,6 +98,28 @@ fn corrupt_bodies_rows_and_wal_are_repaired_from_other_replicas() {
     });
     all.iter().for_each(read_all);
     stop_and_check(all);
+}
+
+/// Accepts the loss of a row on a node, whose identity and cluster map are in `away` meanwhile.
+fn accept_loss_as_standalone(data: &Path, away: &Path) {
+    let accept = || fsck(data, &["--repair", "--accept-loss", "all"]);
+    std::fs::rename(data.join("node.json"), away.join("node.json")).expect("renamed");
+    assert!(!accept().0, "a node without node.json is not standalone");
+    let mut replace = stria_command();
+    let replaced = replace.args(["replace-volume", "0", "--data"]).arg(data).output().expect("it runs");
+    assert!(String::from_utf8_lossy(&replaced.stderr).contains("node.json is missing"), "{replaced:?}");
+
+    let meta = data.join("meta");
+    std::fs::rename(&meta, away.join("meta")).expect("renamed");
+    std::fs::create_dir(&meta).expect("created");
+    std::fs::copy(away.join("meta/data.mdb"), meta.join("data.mdb")).expect("copied");
+    stria_datadir::open_meta(&meta).expect("opens").leave_cluster().expect("written");
+    let (is_clean, output) = accept();
+    assert!(is_clean && output.contains("3 objects"), "{output}");
+    std::fs::remove_dir_all(&meta).expect("removed");
+    for name in ["node.json", "meta"] {
+        std::fs::rename(away.join(name), data.join(name)).expect("renamed");
+    }
 }
 
 #[test]

@@ -1,75 +1,13 @@
-//! Replication and failover in a three-node cluster, and the helpers that start such a cluster.
+//! Replication and failover in a three-node cluster.
 
 use std::{process::Command, thread};
 
-use stria_api::client;
-use stria_base::{Credentials, Secret};
-pub use stria_harness::CLUSTER_SECRET as SECRET;
-
-use crate::{
-    s3::edge_cases::admin,
-    support::{
-        client::*,
-        server::{ACCESS_KEY, Ports, SECRET_KEY, Server, refused_with, stria_command},
-    },
+use stria_test_client::{
+    multipart::complete,
+    nodes::{Nodes, ask, cluster, node},
+    server::{Server, refused_with, stria_command},
+    *,
 };
-
-/// The data directories of up to four nodes, and the ports of their links.
-pub struct Nodes {
-    pub folder: tempfile::TempDir,
-    pub links: [u16; 4],
-}
-
-impl Nodes {
-    pub fn new() -> Self {
-        let links = [(); 4].map(|()| Ports::free().s3);
-        Self { folder: tempfile::tempdir().expect("a directory"), links }
-    }
-
-    /// Starts a node, and waits until it serves.
-    pub fn start(&self, id: usize) -> Server {
-        let flags = self.flags(id);
-        let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
-        Server::start_with(&self.folder.path().join(id.to_string()), &flags)
-    }
-
-    /// Starts the first three nodes, and waits until they serve.
-    pub fn start_three(&self) -> [Server; 3] {
-        self.start_three_with(|id| self.start(id))
-    }
-
-    /// Starts a node through a command that becomes the server after it has prepared its process.
-    pub fn start_through(&self, through: &[&str], id: usize) -> Server {
-        let flags = self.flags(id);
-        let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
-        Server::start_through(through, &self.folder.path().join(id.to_string()), &flags)
-    }
-
-    /// Starts the first three nodes at the same time, each by calling `start` with its id.
-    pub fn start_three_with(&self, start: impl Fn(usize) -> Server + Sync) -> [Server; 3] {
-        thread::scope(|scope| {
-            let start = &start;
-            let starting = [1, 2, 3].map(|id| scope.spawn(move || start(id)));
-            starting.map(|started| started.join().expect("a node"))
-        })
-    }
-
-    /// The first three nodes bootstrap the cluster. Any other node lists itself and the nodes it
-    /// knows.
-    pub fn flags(&self, id: usize) -> [String; 5] {
-        let peers = self.links.map(|port| ([127, 0, 0, 1], port).into());
-        let [name, listen, seeds, secret] = stria_harness::cluster_flags(id, &peers[..id.max(3)], SECRET);
-        [name, listen, seeds, secret, "--pg-count=64".to_owned()]
-    }
-}
-
-/// Returns the status of node `id` as reported by `asked`; null if it is not in the cluster.
-pub fn node(id: usize, asked: &Server) -> serde_json::Value {
-    let status: serde_json::Value =
-        serde_json::from_str(&admin(asked.ports, "/cluster/status").expect(200).text()).expect("JSON");
-    let nodes = status["nodes"].as_array().expect("a list");
-    nodes.iter().find(|node| node["node"] == id).cloned().unwrap_or_default()
-}
 
 /// Whether the node `id` is up, and how many PGs it is primary of, as `asked` sees it.
 fn state_of(id: usize, asked: &Server) -> (bool, u64) {
@@ -84,12 +22,25 @@ fn primary_of(key: u32, asked: &Server) -> u64 {
     place(&format!("bucket=made-0&key={key}")).1["primary"].as_u64().expect("a number")
 }
 
-/// Runs `stria cluster` on the data directory of a running server. Returns its output.
-pub fn cluster(of: &Server, words: &[&str]) -> String {
-    let mut command = stria_command();
-    command.env("STRIA_ROOT_ACCESS_KEY", ACCESS_KEY).env("STRIA_ROOT_SECRET_KEY", SECRET_KEY);
-    let ended = command.arg("cluster").args(words).arg("--data").arg(of.data()).output().expect("it runs");
-    String::from_utf8([ended.stdout, ended.stderr].concat()).expect("text")
+/// Begins an upload of two parts, each through another node. Returns its id.
+fn begin_upload(target: &str, nodes: [&Server; 2]) -> String {
+    let begun = post(&format!("{target}?uploads"), "").send_to(nodes[0].ports.s3).expect(200);
+    let id = begun.element("UploadId").expect("an id");
+    for (number, node) in (1..).zip(nodes) {
+        let part = put(&format!("{target}?partNumber={number}&uploadId={id}"), body(40_000, number));
+        part.send_to(node.ports.s3).expect(200);
+    }
+    id
+}
+
+/// Lists the parts of [`begin_upload`], and completes the upload with the second.
+fn finish_upload(target: &str, id: &str, node: &Server) {
+    let listed = get(&format!("{target}?uploadId={id}")).send_to(node.ports.s3).expect(200).text();
+    assert_eq!(elements(&listed, "PartNumber"), ["1", "2"]);
+    let content = body(40_000, 2);
+    let etag = format!("\"{}\"", md5_hex(&content));
+    complete(target, id, &[(2, &etag)]).send_to(node.ports.s3).expect(200);
+    get(target).send_to(node.ports.s3).expect(200).expect_body(&content);
 }
 
 #[test]
@@ -107,6 +58,7 @@ fn any_two_of_three_nodes_keep_serving() {
     put("/made-0/large", large.as_str()).send_to(two.ports.s3).expect(200);
     assert!(matches!(state_of(2, &one), (true, 10..)));
     let of_two = (0..100).find(|key| primary_of(*key, &one) == 2).expect("each node answers for some keys");
+    let upload = begin_upload(&format!("/made-0/{of_two}"), [&one, &two]);
     two.signal("KILL");
     drop(two);
     for node in [&one, &three] {
@@ -120,6 +72,7 @@ fn any_two_of_three_nodes_keep_serving() {
     head("/without-two").send_to(one.ports.s3).expect(200);
     wait_for("other primaries", || (state_of(2, &one) == (false, 0)).then_some(()));
     assert_ne!(primary_of(of_two, &one), 2);
+    finish_upload(&format!("/made-0/{of_two}"), &upload, &three);
     let output = cluster(&one, &["status"]);
     assert!(output.contains("2 of 3 nodes are up") && output.contains("DOWN"), "{output}");
 
@@ -242,15 +195,6 @@ fn a_store_with_objects_becomes_a_cluster() {
     head("/after").send_to(three.ports.s3).expect(200);
 }
 
-/// Sends a request to a node's admin port as root. Returns the status and the JSON body.
-pub fn ask(node: &Server, method: &str, path: &str) -> (u16, serde_json::Value) {
-    let root = Credentials { access_key: ACCESS_KEY.into(), secret_key: Secret(SECRET_KEY.into()) };
-    let address = ([127, 0, 0, 1], node.ports.admin).into();
-    let (status, text) =
-        client::AdminClient::unsigned(address).request_signed(method, path, &root).expect("an answer");
-    (status, serde_json::from_str(&text).unwrap_or_else(|_| text.into()))
-}
-
 #[test]
 fn locks_survive_the_failure_of_a_holder_or_node() {
     let nodes = Nodes::new();
@@ -328,14 +272,19 @@ fn copy_of_a_node_cannot_rejoin_but_serves_standalone() {
 fn store_cannot_switch_between_cluster_and_standalone() {
     let (nodes, folder) = (Nodes::new(), tempfile::tempdir().expect("a directory"));
     let data = folder.path().join("alone");
-    Server::start(&data).stop();
     let flags = nodes.flags(1);
+    Server::start_with(&data, &[flags[4].as_str()]).stop();
     assert!(refused_with(&data, &flags).contains("belongs to a standalone server"));
-    let data = folder.path().join("node");
-    std::fs::create_dir(&data).expect("made");
-    std::fs::write(data.join("lock"), "").expect("written");
-    std::fs::write(data.join("node.json"), r#"{"format": 5, "node": 2, "incarnation": 3, "store": "0a"}"#)
-        .expect("written");
+    let bootstrap = Vec::from_iter(flags.iter().map(String::as_str).chain(["--bootstrap=true"]));
+    Server::start_with(&data, &bootstrap).stop();
     assert!(refused_with(&data, &[]).contains("--seeds"));
-    assert!(refused_with(&data, &flags).contains("--node-id 2"));
+    assert!(refused_with(&data, &nodes.flags(2)).contains("--node-id 1"));
+
+    std::fs::remove_file(data.join("node.json")).expect("removed");
+    let refusal = refused_with(&data, &[]);
+    assert!(refusal.contains("node.json is missing"), "{refusal}");
+    let backup = folder.path().join("backup");
+    let saved = stria_command().arg("backup").arg(&backup).arg("--data").arg(&data).output();
+    assert!(saved.expect("it runs").status.success());
+    Server::start(&backup).stop();
 }

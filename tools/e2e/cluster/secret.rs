@@ -3,14 +3,11 @@
 use std::{fs, thread};
 
 use stria_meta::services::ROOT_KEY_NAME;
-
-use crate::{
-    cluster::replication::{Nodes, SECRET, cluster, node},
-    iam::users::iam,
-    support::{
-        client::*,
-        server::{Server, refused_with},
-    },
+use stria_test_client::{
+    iam::iam,
+    nodes::{Nodes, SECRET, cluster, node},
+    server::{Server, refused_with},
+    *,
 };
 
 const OTHER_SECRET: &str = "Zk3vQ8pLr1Xw9TnB5cYh2JdGm7sUa0EiOq4fNx6RbWo=";
@@ -69,7 +66,7 @@ fn a_removed_node_gets_no_keys() {
     }
     let [one, two, three] = nodes.start_three();
     cluster(&one, &["pause"]);
-    let four = nodes.start(4);
+    let mut four = nodes.start(4);
     assert!(
         fs::read_to_string(four.data().join("credentials.json")).expect("a member's").contains("rotated")
     );
@@ -77,6 +74,7 @@ fn a_removed_node_gets_no_keys() {
     wait_for("the removal", || {
         [&one, &two, &three].iter().all(|asked| node(4, asked).is_null()).then_some(())
     });
+    assert!(four.wait().success(), "a requested removal is not an error");
     drop(four);
     // The removed host tries the id of a member, its own, and a new one.
     let flags_as =

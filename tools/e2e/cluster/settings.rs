@@ -1,14 +1,11 @@
 //! The protocol version, locations and storage settings of a cluster, and the commands that report
 //! and predict its fault tolerance.
 
-use std::fs;
-
-use serde_json::{Value, json};
-
-use crate::{
-    cluster::replication::{Nodes, ask, cluster},
-    s3::edge_cases::admin,
-    support::{client::*, server::Server},
+use serde_json::json;
+use stria_test_client::{
+    nodes::{Nodes, ask, cluster, node},
+    server::{Server, admin},
+    *,
 };
 
 fn expect_output(server: &Server, words: &[&str], expected: &str) {
@@ -31,9 +28,6 @@ fn a_new_cluster_has_the_newest_version_and_changes_its_replica_count() {
     });
     expect_output(&one, &["upgrade", "status"], "nothing is left to finalize");
     expect_output(&one, &["upgrade", "hold"], "can no longer be held");
-    let store: Value =
-        serde_json::from_slice(&fs::read(two.data().join("store.json")).expect("exists")).expect("JSON");
-    assert_eq!(store["format"], 9, "older releases must refuse the directory");
 
     wait_for_output(&one, &["status"], "service 1 drive or 1 host; data 2 drives or 2 hosts");
     expect_output(&one, &["status"], "rack=r\n  h3 ");
@@ -42,6 +36,10 @@ fn a_new_cluster_has_the_newest_version_and_changes_its_replica_count() {
     assert!(
         metrics.contains("\nstria_cluster_raft_applied_index ") && !metrics.contains("_applied_index 0\n")
     );
+    assert!(metrics.contains("\nstria_cluster_raft_applied_term ") && !metrics.contains("_applied_term 0\n"));
+    for name in ["stria_anti_entropy_inconsistent_pgs{", "stria_cluster_node_primaries{"] {
+        assert!(metrics.contains(name), "{name} in {metrics}");
+    }
     wait_for_output(&one, &["ok-to-stop", "h2"], ") can be stopped");
     expect_output(&one, &["ok-to-stop", "h2"], "node 2 (h2:/");
     expect_output(&one, &["ok-to-stop", "h4"], "no host or node is named 'h4'");
@@ -65,6 +63,43 @@ fn a_new_cluster_has_the_newest_version_and_changes_its_replica_count() {
     drop(three);
     wait_for_output(&one, &["ok-to-stop", "2"], "only 1 of the 3 Raft voters would remain");
     wait_for("failover", || (get("/kept/key").send_to(one.ports.s3).status == 200).then_some(()));
+}
+
+#[test]
+fn aliases_of_routes_and_commands_do_what_their_originals_do() {
+    let nodes = Nodes::new();
+    let [one, _two, _three] = nodes.start_three();
+    let accept = |path: &str| {
+        let (status, text) = ask(&one, "POST", path);
+        assert_eq!(status, 202, "{path}: {text}");
+    };
+    let wait_for_pause = |is_paused: bool| {
+        let status = || ask(&one, "GET", "/cluster/rebalance/status").1;
+        wait_for("the switch", || (status()["is_rebalance_paused"] == is_paused).then_some(()));
+    };
+    let wait_for_state = |state: &str| wait_for(state, || (node(3, &one)["state"] == state).then_some(()));
+    wait_for_output(&one, &["nodes"], "3 of 3 nodes are up");
+    for path in ["/cluster/nodes", "/cluster/members"] {
+        assert_eq!(ask(&one, "GET", path).1.as_array().map(Vec::len), Some(3), "{path}");
+    }
+    assert!(ask(&one, "POST", "/cluster/join").1["token"].is_string());
+    expect_output(&one, &["add-node"], "This token is valid for one hour");
+
+    accept("/cluster/rebalance/cancel");
+    wait_for_pause(true);
+    // The node cannot finish leaving, because no other can take its replicas.
+    for path in ["/cluster/nodes/3/decommission", "/cluster/leave?node=3"] {
+        accept(path);
+        wait_for_state("leaving");
+        accept("/cluster/nodes/3/activate");
+        wait_for_state("active");
+    }
+    accept("/cluster/rebalance");
+    wait_for_pause(false);
+    accept("/cluster/maintenance/enable");
+    wait_for_pause(true);
+    cluster(&one, &["rebalance"]);
+    wait_for_pause(false);
 }
 
 /// Each core is first asked for its share of a page. That is too little if all cores have the same

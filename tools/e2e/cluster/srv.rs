@@ -6,9 +6,9 @@ use std::{
     thread,
 };
 
-use crate::{
-    cluster::replication::{Nodes, SECRET, node},
-    support::server::Server,
+use stria_test_client::{
+    nodes::{Nodes, SECRET, node},
+    server::Server,
 };
 
 const NAME: &[u8] = b"\x05stria\x07service\x06consul\0";

@@ -2,9 +2,10 @@
 
 use std::thread;
 
-use crate::{
-    iam::{roles::account, users::iam},
-    support::{client::*, drives::DriveServer},
+use stria_test_client::{
+    drives::DriveServer,
+    iam::{account, iam},
+    *,
 };
 
 const CLIENTS: usize = 8;

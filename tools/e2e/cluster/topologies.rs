@@ -1,13 +1,9 @@
 //! The harness's topologies are what the tests that run in them assume.
 
 use stria_api::cluster::ClusterStatus;
-
-use crate::{
-    s3::edge_cases::admin,
-    support::{
-        client::*,
-        server::{Server, Topology},
-    },
+use stria_test_client::{
+    server::{Server, Topology, admin},
+    *,
 };
 
 #[test]

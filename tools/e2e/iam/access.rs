@@ -1,11 +1,13 @@
 //! Regression tests for access control bypasses. In most of them, the value that was authorized was
 //! not the value that was used.
 
-use crate::{
-    iam::acls::{self, alice, bob, unsigned},
-    s3::post_object::{BOUNDARY, Form},
-    support::{client::*, server::Server},
+use stria_test_client::{
+    form::{BOUNDARY, Form},
+    server::Server,
+    *,
 };
+
+use crate::iam::acls::{self, alice, bob};
 
 /// The canonical id under which unsigned requests own objects, as a grantee.
 const ANONYMOUS_ID: &str = "id=65a011a29cdf8ec533ec3d1ccaae921c";
@@ -39,13 +41,15 @@ fn grant_to_the_anonymous_id_counts_as_public() {
     // request wrote.
     alice(delete("/bkt?publicAccessBlock")).send_to(port).expect(204);
     alice(put("/bkt?acl", "").with("x-amz-acl", "public-read-write")).send_to(port).expect(200);
-    unsigned(port, &put("/bkt/theirs", "x")).expect(200);
-    unsigned(port, &get("/bkt/theirs")).expect(200);
-    unsigned(port, &post("/bkt/theirs?uploads", "")).expect_error(403, "AccessDenied");
+    put("/bkt/theirs", "x").send_anonymously_to(port).expect(200);
+    get("/bkt/theirs").send_anonymously_to(port).expect(200);
+    post("/bkt/theirs?uploads", "").send_anonymously_to(port).expect_error(403, "AccessDenied");
     let on = "<PublicAccessBlockConfiguration><IgnorePublicAcls>true</IgnorePublicAcls></PublicAccessBlockConfiguration>";
     alice(put("/bkt?publicAccessBlock", on)).send_to(port).expect(200);
-    unsigned(port, &get("/bkt/theirs")).expect_error(403, "AccessDenied");
-    unsigned(port, &put("/bkt/theirs?acl", "").with("x-amz-acl", "private"))
+    get("/bkt/theirs").send_anonymously_to(port).expect_error(403, "AccessDenied");
+    put("/bkt/theirs?acl", "")
+        .with("x-amz-acl", "private")
+        .send_anonymously_to(port)
         .expect_error(403, "AccessDenied");
 }
 
@@ -175,12 +179,12 @@ fn document_is_authorized_before_it_is_parsed() {
     alice(put("/bkt", "")).send_to(port).expect(200);
     let nonsense = "<a>".repeat(300_000);
     for target in ["/bkt?delete", "/bkt/k?uploadId=x", "/bkt/k?select&select-type=2"] {
-        unsigned(port, &post(target, nonsense.clone())).expect_error(403, "AccessDenied");
+        post(target, nonsense.clone()).send_anonymously_to(port).expect_error(403, "AccessDenied");
         bob(post(target, nonsense.clone())).send_to(port).expect_error(403, "AccessDenied");
     }
     for target in ["/bkt?policy", "/bkt?cors", "/bkt?website", "/bkt?lifecycle", "/bkt?acl", "/bkt/k?tagging"]
     {
-        unsigned(port, &put(target, nonsense.clone())).expect_error(403, "AccessDenied");
+        put(target, nonsense.clone()).send_anonymously_to(port).expect_error(403, "AccessDenied");
         bob(put(target, nonsense.clone())).send_to(port).expect_error(403, "AccessDenied");
     }
 }
@@ -209,7 +213,7 @@ fn new_tags_are_authorized_after_the_body_is_read() {
         who(tags("open")).send_to(port).expect(200);
         who(tags("secret")).send_to(port).expect_error(403, "AccessDenied");
     }
-    unsigned(port, &tags("open")).expect_error(403, "AccessDenied");
+    tags("open").send_anonymously_to(port).expect_error(403, "AccessDenied");
     assert_eq!(alice(get("/bkt/k?tagging")).send_to(port).element("Value").as_deref(), Some("open"));
     // Regression: CopyObject evaluated the policy before the tags inherited from the source were
     // known.
@@ -241,13 +245,13 @@ fn requester_pays_needs_the_payer_header() {
     for request in [get("/bkt/k"), get("/bkt"), copy()] {
         bob(request.clone()).send_to(port).expect_error(403, "AccessDenied");
         let agreed = request.with("x-amz-request-payer", "requester");
-        unsigned(port, &agreed).expect_error(403, "AccessDenied");
+        agreed.send_anonymously_to(port).expect_error(403, "AccessDenied");
         bob(agreed).send_to(port).expect(200);
     }
     alice(get("/bkt/k")).send_to(port).expect(200);
     let form = Form::by(&alice(get("/")).signer, "2099-01-01T00:00:00Z", "/bkt", "formed", "").file("x");
     let kind = format!("multipart/form-data; boundary={BOUNDARY}");
-    unsigned(port, &post("/bkt", form.bytes()).with("content-type", &kind)).expect(204);
+    post("/bkt", form.bytes()).with("content-type", &kind).send_anonymously_to(port).expect(204);
 }
 
 /// A copy needs the permission to read its source, in whatever way the request names the source,
@@ -273,13 +277,13 @@ fn copy_needs_read_permission_on_the_source() {
         for target in ["/bobs/copy", &part] {
             let request = bob(put(target, "").with("x-amz-copy-source", source));
             request.send_to(port).expect_error(403, "AccessDenied");
-            unsigned(port, &request.presigned()).expect_error(403, "AccessDenied");
+            request.presigned().send_anonymously_to(port).expect_error(403, "AccessDenied");
             let mark = if target.contains('?') { '&' } else { '?' };
             let source = source.replace('%', "%25").replace('?', "%3F").replace('=', "%3D");
             let named = bob(put(&format!("{target}{mark}x-amz-copy-source={source}"), "")).presigned();
-            unsigned(port, &named).expect_error(403, "AccessDenied");
+            named.send_anonymously_to(port).expect_error(403, "AccessDenied");
             let twice = named.with("x-amz-copy-source", "/bobs/own");
-            assert!(unsigned(port, &twice).status >= 400, "a header that is not signed");
+            assert!(twice.send_anonymously_to(port).status >= 400, "a header that is not signed");
         }
     }
     assert_eq!(elements(&bob(get("/bobs")).send_to(port).expect(200).text(), "Key"), ["own"]);

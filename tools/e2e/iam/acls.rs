@@ -1,8 +1,7 @@
 //! Access control lists, the public access block, and what unsigned requests may do.
 
 use stria_s3::checksum::{Algorithm, Hasher};
-
-use crate::support::{client::*, server::Server};
+use stria_test_client::{server::Server, *};
 
 pub const FILE: &str = r#"
 [[identity]]
@@ -34,15 +33,6 @@ pub fn alice(request: Request) -> Request {
 
 pub fn bob(request: Request) -> Request {
     request.by("AKBOB", "secret-of-bob")
-}
-
-/// Sends an anonymous request.
-pub fn unsigned(port: u16, request: &Request) -> Response {
-    let (head, body) = request.unsigned_parts();
-    let mut connection = Connection::open_to(port);
-    connection.write(&head);
-    connection.write(&body);
-    connection.response(request.method)
 }
 
 fn policy(owner: &str, grants: &[(&str, &str)]) -> String {
@@ -116,10 +106,10 @@ fn writes_accept_acl_headers() {
     assert_eq!(grants("/bkt"), "READ WRITE FULL_CONTROL");
     alice(put("/bkt/k", "x").with("x-amz-acl", "public-read")).send_to(port).expect(200);
     assert_eq!(grants("/bkt/k"), "READ FULL_CONTROL");
-    unsigned(port, &get("/bkt/k")).expect(200).expect_body(b"x");
+    get("/bkt/k").send_anonymously_to(port).expect(200).expect_body(b"x");
     alice(put("/bkt/copy", "").with("x-amz-copy-source", "/bkt/k")).send_to(port).expect(200);
     assert_eq!(grants("/bkt/copy"), "FULL_CONTROL", "a list is not copied");
-    unsigned(port, &get("/bkt/copy")).expect_error(403, "AccessDenied");
+    get("/bkt/copy").send_anonymously_to(port).expect_error(403, "AccessDenied");
     let copy = put("/bkt/copy", "").with("x-amz-copy-source", "/bkt/k").with("x-amz-grant-read", "id=b0b");
     alice(copy).send_to(port).expect(200);
     bob(get("/bkt/copy")).send_to(port).expect(200);
@@ -141,7 +131,7 @@ fn writes_accept_acl_headers() {
         .send_to(port)
         .expect_error(403, "AccessDenied");
     alice(post(&format!("/bkt/up?uploadId={id}"), list)).send_to(port).expect(200);
-    unsigned(port, &get("/bkt/up")).expect(200).expect_body(b"part");
+    get("/bkt/up").send_anonymously_to(port).expect(200).expect_body(b"part");
 
     // Each version has an access control list of its own.
     let enabled = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
@@ -151,14 +141,14 @@ fn writes_accept_acl_headers() {
         written.must("x-amz-version-id").to_owned()
     };
     let (old, new) = (version("private"), version("public-read"));
-    let read = |id: &str| unsigned(port, &get(&format!("/bkt/v?versionId={id}"))).status;
-    assert_eq!((read(&old), read(&new), unsigned(port, &get("/bkt/v")).status), (403, 200, 200));
+    let read = |id: &str| get(&format!("/bkt/v?versionId={id}")).send_anonymously_to(port).status;
+    assert_eq!((read(&old), read(&new), get("/bkt/v").send_anonymously_to(port).status), (403, 200, 200));
     let change = |id: &str, acl: &str| {
         alice(put(&format!("/bkt/v?acl&versionId={id}"), "").with("x-amz-acl", acl)).send_to(port).expect(200)
     };
     assert_eq!(change(&old, "public-read").must("x-amz-version-id"), old);
     change(&new, "private");
-    assert_eq!((read(&old), read(&new), unsigned(port, &get("/bkt/v")).status), (200, 403, 403));
+    assert_eq!((read(&old), read(&new), get("/bkt/v").send_anonymously_to(port).status), (200, 403, 403));
     bob(delete(&format!("/bkt/v?versionId={old}"))).send_to(port).expect_error(403, "AccessDenied");
     bob(delete("/bkt/v")).send_to(port).expect_error(403, "AccessDenied");
 }
@@ -258,7 +248,7 @@ fn public_access_block_overrides_acls() {
         alice(put("/bkt?publicAccessBlock", document)).send_to(port).expect(200);
     };
     block("BlockPublicAcls");
-    unsigned(port, &get("/bkt/k")).expect(200);
+    get("/bkt/k").send_anonymously_to(port).expect(200);
     for acl in ["public-read", "public-read-write", "authenticated-read"] {
         for request in [put("/bkt?acl", ""), put("/bkt/k?acl", ""), put("/bkt/new", "x")] {
             alice(request.with("x-amz-acl", acl)).send_to(port).expect_error(403, "AccessDenied");
@@ -266,11 +256,11 @@ fn public_access_block_overrides_acls() {
     }
     alice(put("/bkt/new", "x").with("x-amz-grant-read", "id=b0b")).send_to(port).expect(200);
     block("IgnorePublicAcls");
-    unsigned(port, &get("/bkt/k")).expect_error(403, "AccessDenied");
+    get("/bkt/k").send_anonymously_to(port).expect_error(403, "AccessDenied");
     bob(get("/bkt/k")).send_to(port).expect_error(403, "AccessDenied");
     bob(get("/bkt/new")).send_to(port).expect(200);
     alice(delete("/bkt?publicAccessBlock")).send_to(port).expect(204);
-    unsigned(port, &get("/bkt/k")).expect(200);
+    get("/bkt/k").send_anonymously_to(port).expect(200);
 }
 
 #[test]
@@ -280,15 +270,17 @@ fn missing_keys_are_hidden_without_list_permission() {
     let port = server.ports.s3;
     alice(put("/bkt", "")).send_to(port).expect(200);
     alice(put("/bkt/k", "x").with("x-amz-acl", "public-read")).send_to(port).expect(200);
-    unsigned(port, &get("/bkt/k")).expect(200);
-    unsigned(port, &get("/bkt/k?response-content-type=text/html")).expect_error(400, "InvalidRequest");
-    unsigned(port, &get("/bkt/missing")).expect_error(403, "AccessDenied");
+    get("/bkt/k").send_anonymously_to(port).expect(200);
+    get("/bkt/k?response-content-type=text/html")
+        .send_anonymously_to(port)
+        .expect_error(400, "InvalidRequest");
+    get("/bkt/missing").send_anonymously_to(port).expect_error(403, "AccessDenied");
     alice(put("/bkt?acl", "").with("x-amz-acl", "public-read")).send_to(port).expect(200);
-    unsigned(port, &get("/bkt/missing")).expect_error(404, "NoSuchKey");
-    unsigned(port, &get("/no-such-bucket/k")).expect_error(404, "NoSuchBucket");
-    unsigned(port, &get("/")).expect_error(403, "AccessDenied");
-    unsigned(port, &put("/new-bucket", "")).expect_error(403, "AccessDenied");
-    unsigned(port, &put("/bkt/k", "y")).expect_error(403, "AccessDenied");
+    get("/bkt/missing").send_anonymously_to(port).expect_error(404, "NoSuchKey");
+    get("/no-such-bucket/k").send_anonymously_to(port).expect_error(404, "NoSuchBucket");
+    get("/").send_anonymously_to(port).expect_error(403, "AccessDenied");
+    put("/new-bucket", "").send_anonymously_to(port).expect_error(403, "AccessDenied");
+    put("/bkt/k", "y").send_anonymously_to(port).expect_error(403, "AccessDenied");
     alice(put("/ckt", "")).send_to(port).expect(200);
     alice(put("/ckt/secret", "x")).send_to(port).expect(200);
     bob(put("/dkt", "")).send_to(port).expect(200);
@@ -299,9 +291,9 @@ fn missing_keys_are_hidden_without_list_permission() {
     // An unsigned form can upload only into a publicly writable bucket.
     let form = "--x\r\nContent-Disposition: form-data; name=\"key\"\r\n\r\nformed\r\n--x\r\nContent-Disposition: form-data; name=\"acl\"\r\n\r\npublic-read\r\n--x\r\nContent-Disposition: form-data; name=\"file\"; filename=\"f\"\r\n\r\nbody\r\n--x--\r\n";
     let form = || post("/ckt", form).with("content-type", "multipart/form-data; boundary=x");
-    unsigned(port, &form()).expect_error(403, "AccessDenied");
+    form().send_anonymously_to(port).expect_error(403, "AccessDenied");
     alice(put("/ckt?acl", "").with("x-amz-acl", "public-read-write")).send_to(port).expect(200);
-    unsigned(port, &form()).expect(204);
+    form().send_anonymously_to(port).expect(204);
     bob(get("/ckt/formed")).send_to(port).expect(200).expect_body(b"body");
 }
 
@@ -320,5 +312,5 @@ fn new_buckets_are_private_by_default() {
     let owned = get("/owned?ownershipControls").expect(200);
     assert_eq!(owned.element("ObjectOwnership").as_deref(), Some("BucketOwnerPreferred"));
     put("/mine", "").with("x-amz-object-ownership", "Mine").expect_error(400, "InvalidArgument");
-    unsigned(crate::support::server::shared(), &get(&bucket)).expect_error(403, "AccessDenied");
+    get(&bucket).send_anonymously_to(stria_test_client::server::shared()).expect_error(403, "AccessDenied");
 }

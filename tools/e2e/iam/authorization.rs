@@ -1,17 +1,12 @@
 //! One authorization path for all APIs, and policies that keep MinIO's semantics.
 
 use serde_json::{Value, json};
-
-use crate::{
-    cluster::replication::Nodes,
-    iam::{
-        minio_admin::{call, sealed},
-        users::{Key, do_all, iam},
-    },
-    support::{
-        client::*,
-        server::{SECRET_KEY, Server},
-    },
+use stria_test_client::{
+    iam::{Key, create_ann, do_all, document, encoded, iam, statement},
+    minio_admin::{call, sealed},
+    nodes::Nodes,
+    server::{SECRET_KEY, Server},
+    *,
 };
 
 pub fn start() -> (tempfile::TempDir, Server) {
@@ -19,19 +14,6 @@ pub fn start() -> (tempfile::TempDir, Server) {
     let server = Server::start(folder.path());
     put("/docs", "").send_to(server.ports.s3).expect(200);
     (folder, server)
-}
-
-pub fn document(statements: Value) -> String {
-    json!({ "Version": "2012-10-17", "Statement": statements }).to_string()
-}
-
-/// Percent-encodes a value for a form.
-pub fn encoded(text: &str) -> String {
-    let escape = |byte: u8| match byte {
-        b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'*' | b':' | b',' => char::from(byte).to_string(),
-        _ => format!("%{byte:02X}"),
-    };
-    text.bytes().map(escape).collect()
 }
 
 /// Gives the user `ann` an inline policy through IAM's API.
@@ -50,15 +32,6 @@ fn attach(port: u16, policies: &str) {
     call("PUT", &format!("set-user-or-group-policy?policyName={policies}&userOrGroup=ann"), "")
         .send_to(port)
         .expect(200);
-}
-
-pub fn create_ann(port: u16) -> Key {
-    do_all(port, &["Action=CreateUser&UserName=ann"]);
-    Key::of(port, "ann")
-}
-
-pub fn statement(effect: &str, action: &str, resource: &str) -> Value {
-    json!({ "Effect": effect, "Action": action, "Resource": resource })
 }
 
 fn limit_to_one_request_a_second(port: u16, key: Key) {

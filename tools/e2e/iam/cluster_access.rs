@@ -1,24 +1,12 @@
 //! Policies that delegate the admin port to users of the operator's account.
 
-use crate::{
-    cluster::replication::{Nodes, ask},
-    iam::users::{Key, allowing, iam},
-    support::{client::*, drives::DriveServer, server::stria_command},
+use stria_test_client::{
+    drives::DriveServer,
+    iam::{Key, iam, key_in, user},
+    nodes::{Nodes, ask},
+    server::stria_command,
+    *,
 };
-
-/// Creates a user whose policy allows `actions`, through `send`.
-pub fn user(send: &dyn Fn(Request) -> Response, name: &str, actions: &str) -> Key {
-    let policy = allowing(actions, r#"["*"]"#);
-    let call = |action: &str| send(iam(&format!("Action={action}&UserName={name}"))).expect(200);
-    call("CreateUser");
-    call(&format!("PutUserPolicy&PolicyName=p&PolicyDocument={policy}"));
-    key_in(&call("CreateAccessKey"))
-}
-
-pub fn key_in(response: &Response) -> Key {
-    let part = |name| &*response.element(name).expect("the response has it").leak();
-    Key(part("AccessKeyId"), part("SecretAccessKey"))
-}
 
 fn remote(key: Key, method: &'static str, path: &str) -> Request {
     request(method, path).by(key.0, key.1).for_admin()

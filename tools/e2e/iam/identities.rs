@@ -1,8 +1,8 @@
 //! Several accounts in one namespace of buckets.
 
-use crate::support::{
-    client::*,
+use stria_test_client::{
     server::{Server, refused_with},
+    *,
 };
 
 const FILE: &str = r#"

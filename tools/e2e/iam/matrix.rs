@@ -8,14 +8,15 @@
 //! the server.
 
 mod lists;
-mod requester;
 
 use std::path::Path;
 
 use stria_s3::ops::{OPERATIONS, Operation, Scope, State};
-
-use self::requester::{BUCKET, KEYS, Requester, SigningMode, request_of, summary};
-use crate::support::{client::*, server::Server};
+use stria_test_client::{
+    requester::{BUCKET, KEYS, Requester, SigningMode, request_of, summary},
+    server::Server,
+    *,
+};
 
 /// Operations that are not tested here, because S3's permissions do not apply to them: the
 /// preflight requests of browsers, and requests to IAM, STS and SNS. The writes of a batch are

@@ -2,30 +2,12 @@
 //! program itself.
 
 use serde_json::{Value, json};
-
-use crate::{
-    iam::users::iam,
-    support::{
-        client::*,
-        server::{SECRET_KEY, Server},
-    },
+use stria_test_client::{
+    iam::iam,
+    minio_admin::{call, opened, sealed},
+    server::{SECRET_KEY, Server},
+    *,
 };
-
-/// A call of the admin API.
-pub fn call(method: &'static str, target: &str, body: &str) -> Request {
-    request(method, &format!("/minio/admin/v3/{target}")).body(body)
-}
-
-/// A call whose body is encrypted for the caller's secret key.
-pub fn sealed(method: &'static str, target: &str, secret: &str, body: &Value) -> Request {
-    request(method, &format!("/minio/admin/v3/{target}"))
-        .body(stria_madmin::seal(secret, body.to_string().as_bytes()))
-}
-
-fn opened(response: &Response, secret: &str) -> Value {
-    let text = stria_madmin::open(secret, &response.body).expect("encrypted for the caller");
-    serde_json::from_slice(&text).expect("JSON")
-}
 
 fn refused(response: Response, status: u16, code: &str) {
     let response = response.expect(status);
@@ -123,7 +105,7 @@ fn errors_have_the_format_that_mc_expects() {
     set(0);
     put("/docs/large", vec![b'x'; 1_001]).send_to(port).expect(200);
     // In virtual-host style such a path is a key.
-    let host = format!("docs.{}", crate::support::server::DOMAIN);
+    let host = format!("docs.{}", stria_test_client::server::DOMAIN);
     get("/minio/admin/v3/info").with("host", &host).send_to(port).expect_error(404, "NoSuchKey");
 }
 
@@ -132,7 +114,7 @@ fn a_stolen_access_key_creates_no_further_key() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start(folder.path());
     let send = |request: Request| request.send_to(server.ports.s3);
-    let key = super::cluster_access::user(&send, "ann", r#"["s3:*"]"#);
+    let key = stria_test_client::iam::user(&send, "ann", r#"["s3:*"]"#);
     refused(
         send(sealed("PUT", "add-service-account", key.1, &json!({})).by(key.0, key.1)),
         403,

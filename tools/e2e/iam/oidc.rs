@@ -1,101 +1,15 @@
 //! OpenID Connect logins: claims in policies, request forms, and the limits on fetching keys.
 
-use std::{
-    io::{BufRead, BufReader, Write},
-    net::TcpListener,
-    thread,
-    time::Duration,
-};
+use std::{net::TcpListener, thread, time::Duration};
 
-use jsonwebtoken::{Algorithm, EncodingKey, Header, encode, jwk::Jwk};
 use serde_json::{Value, json};
-
-use crate::{
-    iam::{
-        roles::{SIGNING_KEY, account, escaped, trusting, unsigned},
-        users::{Key, do_all, iam},
-    },
-    services::store::Store,
-    support::{client::*, server::Server},
+use stria_test_client::{
+    iam::{Key, do_all, escaped, iam, trusting},
+    oidc::{Login, sign_in, start_provider},
+    server::Server,
+    store::Store,
+    *,
 };
-
-fn signing_key() -> EncodingKey {
-    EncodingKey::from_ec_der(&stria_http::base64::decode(SIGNING_KEY.as_bytes()).expect("base64"))
-}
-
-/// Starts a provider and returns its URL. The URL's path, `realm`, selects how it misbehaves.
-pub fn start_provider(realm: &str) -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-    let url = format!("http://{}/{realm}", listener.local_addr().expect("bound"));
-    let mut jwk = Jwk::from_encoding_key(&signing_key(), Algorithm::ES256).expect("a key");
-    jwk.common.key_id = Some("first".to_owned());
-    let keys = json!({ "keys": vec![jwk; if realm == "many-keys" { 101 } else { 1 }] }).to_string();
-    let issuer = if realm == "forger" { "x\nERROR forged" } else { &url };
-    let discovery = json!({ "issuer": issuer, "jwks_uri": format!("{url}/keys") }).to_string();
-    thread::spawn(move || {
-        for stream in listener.incoming().flatten() {
-            let mut lines = BufReader::new(&stream).lines().map_while(Result::ok);
-            let first = lines.next().unwrap_or_default();
-            lines.take_while(|line| !line.is_empty()).for_each(drop);
-            let (status, body) = match first {
-                line if line.contains("/redirect/keys") => ("302 Found\r\nlocation: /keys", ""),
-                line if line.contains("/keys") => ("200 OK", &*keys),
-                _ => ("200 OK", &*discovery),
-            };
-            let length = body.len();
-            let response =
-                format!("HTTP/1.1 {status}\r\ncontent-length: {length}\r\nconnection: close\r\n\r\n{body}");
-            let _ = (&stream).write_all(response.as_bytes());
-        }
-    });
-    url
-}
-
-/// Signs in at `provider` without a role, as a person who has the policy `readwrite`.
-pub fn sign_in(port: u16, provider: &str) -> Response {
-    Login { port, url: provider.to_owned(), role_arn: String::new() }.send(&json!({ "policy": "readwrite" }))
-}
-
-/// A provider with the client `app`, and a role that trusts it.
-struct Login {
-    port: u16,
-    url: String,
-    role_arn: String,
-}
-
-impl Login {
-    fn new(port: u16, url: String, role: &str) -> Self {
-        let (account, name) = (account(port), url.split_once("://").expect("a URL").1);
-        let principal = format!(r#"{{"Federated":"arn:aws:iam::{account}:oidc-provider/{name}"}}"#);
-        let trust = trusting(
-            &principal,
-            "sts:AssumeRoleWithWebIdentity",
-            &format!(r#"{{"StringEquals":{{"{name}:aud":"app"}}}}"#),
-        );
-        let provider = format!("Action=CreateOpenIDConnectProvider&Url={url}&ClientIDList.member.1=app");
-        do_all(
-            port,
-            &[&provider, &format!("Action=CreateRole&RoleName={role}&AssumeRolePolicyDocument={trust}")],
-        );
-        Self { port, url, role_arn: format!("arn:aws:iam::{account}:role/{role}") }
-    }
-
-    /// The parameters of a login with a token that has `claims` in addition to the usual ones.
-    fn form(&self, claims: &Value) -> String {
-        let mut all = json!({ "iss": self.url, "sub": "ann", "aud": "app", "exp": now() + 600 });
-        all.as_object_mut().expect("an object").extend(claims.as_object().expect("an object").clone());
-        let header = Header { kid: Some("first".to_owned()), ..Header::new(Algorithm::ES256) };
-        let token = encode(&header, &all, &signing_key()).expect("a signature");
-        format!(
-            "Action=AssumeRoleWithWebIdentity&RoleArn={}&RoleSessionName=app&WebIdentityToken={token}",
-            self.role_arn
-        )
-    }
-
-    fn send(&self, claims: &Value) -> Response {
-        unsigned(self.port, &iam(&self.form(claims)))
-    }
-}
 
 #[test]
 fn claims_are_condition_keys_and_variables_of_the_session() {
@@ -154,7 +68,7 @@ fn logins_of_other_clients_are_accepted_and_reveal_no_roles() {
     let port = server.ports.s3;
     let login = Login::new(port, start_provider("realm"), "web");
     for method in ["POST", "GET"] {
-        unsigned(port, &request(method, &format!("/?{}", login.form(&json!({}))))).expect(200);
+        request(method, &format!("/?{}", login.form(&json!({})))).send_anonymously_to(port).expect(200);
         let mut signed = request(method, "/?Action=GetCallerIdentity");
         signed.signer.service = "sts";
         assert!(signed.send_to(port).expect(200).element("Arn").is_some());
@@ -166,7 +80,7 @@ fn logins_of_other_clients_are_accepted_and_reveal_no_roles() {
     for claims in [json!({ "iss": "https://unknown.example" }), json!({ "aud": "other" })] {
         let form = login.form(&claims);
         let [existing, missing] = [form.clone(), form.replace("role/web", "role/none")].map(|form| {
-            let response = unsigned(port, &iam(&form));
+            let response = iam(&form).send_anonymously_to(port);
             (response.status, response.element("Message"))
         });
         assert_eq!(existing, missing);
@@ -235,7 +149,7 @@ fn a_token_without_a_role_yields_a_user_whose_keys_follow_its_claims() {
     let (folder, url) = (tempfile::tempdir().expect("a directory"), start_provider("realm"));
     let flags = ["--oidc-issuer", &url, "--oidc-client=app", "--oidc-policy-claim=realm_access.roles"];
     let flags = [&flags[..], &["--create-bucket=docs", "--login-lifetime=1h"]].concat();
-    let server = Server::start_in(crate::support::server::topology(), folder.path(), &flags);
+    let server = Server::start_in(stria_test_client::server::topology(), folder.path(), &flags);
     let port = server.ports.s3;
     let login = Login { port, url, role_arn: String::new() };
     let sign_in = |subject: &str, role: &str| {
@@ -272,10 +186,16 @@ fn an_older_token_restores_no_permission() {
     let url = start_provider("realm");
     let store = Store::start(&["--oidc-issuer", &url, "--oidc-client=app", "--create-bucket=docs"]);
     let login = Login { port: store.ports.s3, url, role_arn: String::new() };
-    let older = json!({ "policy": "readwrite", "iat": now() - 60 });
-    let newer = json!({ "policy": "readonly", "iat": now() });
-    for (claims, status) in [(&older, 200), (&newer, 403), (&older, 403)] {
-        let session = TemporaryKey::of(&login.send(claims).expect(200));
+    for (policy, age_s, status) in [
+        ("readwrite", 400, 200),
+        ("readonly", 300, 403),
+        ("readwrite", 400, 403),
+        // The claims of this token are stored already.
+        ("readonly", 0, 403),
+        ("readwrite", 100, 403),
+    ] {
+        let claims = json!({ "policy": policy, "iat": now() - age_s });
+        let session = TemporaryKey::of(&login.send(&claims).expect(200));
         store.send(put("/docs/key", "").by_session(&session)).expect(status);
     }
 }
@@ -283,7 +203,7 @@ fn an_older_token_restores_no_permission() {
 #[test]
 fn keys_and_sessions_work_only_while_the_options_admit_their_login() {
     let url = start_provider("realm");
-    let mut store = Store::new(crate::support::server::topology(), &["--create-bucket=docs"]);
+    let mut store = Store::new(stria_test_client::server::topology(), &["--create-bucket=docs"]);
     let plain = store.setup.clone();
     let configured = plain.clone().with_flags(&["--oidc-issuer", &url, "--oidc-client=app"]);
     store.setup = configured.clone();

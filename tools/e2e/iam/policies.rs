@@ -1,13 +1,7 @@
 //! Bucket policies: principals, persistence across restarts, and protection of owners against
 //! locking themselves out.
 
-use crate::{
-    iam::acls::unsigned,
-    support::{
-        client::{Request, delete, elements, get, post, put},
-        server::Server,
-    },
-};
+use stria_test_client::{Request, delete, elements, get, post, put, server::Server};
 
 /// An account with a root user and a member, and a user of another account.
 const FILE: &str = r#"
@@ -72,7 +66,7 @@ fn policy_survives_a_restart_and_matches_principals() {
         owner(policy("Allow", &principal, "s3:GetObject", "")).send_to(port).expect(204);
         guest(get("/bkt/k")).send_to(port).expect(200).expect_body(b"x");
         guest(put("/bkt/k", "y")).send_to(port).expect_error(403, "AccessDenied");
-        unsigned(port, &get("/bkt/k")).expect_error(403, "AccessDenied");
+        get("/bkt/k").send_anonymously_to(port).expect_error(403, "AccessDenied");
     }
     // An ARN without an account number names an identity without an account, and not every identity
     // called `guest`.
@@ -176,10 +170,10 @@ fn forms_are_authorized_by_their_fields() {
         body += "--xx\r\ncontent-disposition: form-data; name=\"file\"\r\n\r\nbytes\r\n--xx--\r\n";
         post("/bkt", body).with("content-type", "multipart/form-data; boundary=xx")
     };
-    let form = |key: &str, class: &str| unsigned(port, &request(key, class));
+    let form = |key: &str, class: &str| request(key, class).send_anonymously_to(port);
     form("in/k", "STANDARD").expect(204);
     let others = request("in/k", "STANDARD").with("x-amz-expected-bucket-owner", "444455556666");
-    unsigned(port, &others).expect_error(403, "AccessDenied");
+    others.send_anonymously_to(port).expect_error(403, "AccessDenied");
     form("in/k", "STANDARD_IA").expect_error(403, "AccessDenied");
     form("out/k", "STANDARD").expect_error(403, "AccessDenied");
     owner(get("/bkt/in/k")).send_to(port).expect(200).expect_body(b"bytes");

@@ -3,15 +3,14 @@
 
 use serde_json::{Value, json};
 use stria_s3::checksum::{Algorithm, Hasher};
-
-use crate::{
-    iam::{
-        authorization::{create_ann, document, encoded, start, statement},
-        minio_admin::call,
-        users::{do_all, iam},
-    },
-    support::{client::*, server::Server},
+use stria_test_client::{
+    iam::{create_ann, do_all, document, encoded, iam, statement},
+    minio_admin::call,
+    server::Server,
+    *,
 };
+
+use crate::iam::authorization::start;
 
 const EXHAUSTED: &str = "exceeds the work limit of one request";
 

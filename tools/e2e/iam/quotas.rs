@@ -6,10 +6,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::{
-    iam::users::{Key, do_all, iam},
-    s3::{edge_cases::admin, post_object::Form},
-    support::{client::*, server::Server},
+use stria_test_client::{
+    form::Form,
+    iam::{Key, do_all, iam},
+    server::{Server, admin},
+    *,
 };
 
 const WRITERS: u64 = 64;

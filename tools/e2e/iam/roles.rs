@@ -1,43 +1,16 @@
 //! Roles, temporary credentials and accounts through the APIs of IAM and STS.
 
 use std::{
-    io::{BufRead, BufReader, Write},
-    net::TcpListener,
     thread,
     time::{Duration, Instant},
 };
 
-use jsonwebtoken::{Algorithm, EncodingKey, Header, encode, jwk::Jwk};
-use serde_json::json;
-
-use crate::{
-    iam::users::{Key, allowing, do_all, iam},
-    support::{client::*, server::Server},
+use stria_test_client::{
+    iam::{Key, account, allowing, do_all, iam, trusting},
+    oidc::WebRole,
+    server::Server,
+    *,
 };
-
-pub fn escaped(text: &str) -> String {
-    text.bytes().map(|byte| format!("%{byte:02X}")).collect()
-}
-
-/// The percent-encoded trust policy that lets `principal`, in JSON, do `action`, under conditions
-/// in JSON.
-pub fn trusting(principal: &str, action: &str, conditions: &str) -> String {
-    escaped(&format!(
-        r#"{{"Version":"2012-10-17","Statement":[{{"Effect":"Allow","Principal":{principal},"Action":"{action}","Condition":{conditions}}}]}}"#
-    ))
-}
-
-/// Sends a request without a signature in its head.
-pub fn unsigned(port: u16, request: &Request) -> Response {
-    let (head, body) = request.unsigned_parts();
-    let mut connection = Connection::open_to(port);
-    connection.write(&[head, body].concat());
-    connection.response(request.method)
-}
-
-pub fn account(port: u16) -> String {
-    iam("Action=GetCallerIdentity").send_to(port).expect(200).element("Account").expect("an account")
-}
 
 #[test]
 fn role_is_assumed_restricted_and_revoked() {
@@ -108,7 +81,7 @@ fn session_has_the_permissions_of_its_user() {
     assert!(end_s.is_some_and(|end_s| end_s <= now() + 3_600), "root's sessions last an hour at most");
     let root = TemporaryKey::of(&made);
     put("/docs/k", "text").by_session(&root).send_to(port).expect(200);
-    unsigned(port, &get("/docs/k").by_session(&root).presigned()).expect(200);
+    get("/docs/k").by_session(&root).presigned().send_anonymously_to(port).expect(200);
     do_all(port, &["Action=CreateUser&UserName=ann"]);
     let ann = Key::of(port, "ann");
     let session = TemporaryKey::of(&ann.send(port, iam("Action=GetSessionToken")).expect(200));
@@ -130,6 +103,17 @@ fn session_has_the_permissions_of_its_user() {
     // Clients that know MinIO ask for a role without naming one.
     let own = TemporaryKey::of(&ann.send(port, iam("Action=AssumeRole&DurationSeconds=900")).expect(200));
     get("/docs/k").by_session(&own).send_to(port).expect(200);
+
+    // On a busy machine, a key may expire before it has begun a session.
+    let brief = wait_for("a brief session", || {
+        let made = iam("Action=CreateAccessKey&UserName=ann&DurationSeconds=3").send_to(port).expect(200);
+        let part = |name| &*made.element(name).expect("the response has it").leak();
+        let made =
+            Key(part("AccessKeyId"), part("SecretAccessKey")).send(port, iam("Action=GetSessionToken"));
+        (made.status == 200).then(|| TemporaryKey::of(&made))
+    });
+    let read = || get("/docs/k").by_session(&brief).send_to(port);
+    wait_for("its expiry", || Some(read()).filter(|it| it.status != 200)).expect_error(400, "ExpiredToken");
 }
 
 #[test]
@@ -183,89 +167,6 @@ fn cross_account_access_needs_both_accounts_to_allow_it() {
     root.send(port, delete("/second")).expect(204);
     iam(&remove).send_to(port).expect(200);
     root.send(port, get("/")).expect_error(403, "InvalidAccessKeyId");
-}
-
-/// A key of the curve P-256 for these tests (PKCS#8).
-pub const SIGNING_KEY: &str = "MIGHAgEAMBMGByqGSM49AgEGCCqGSM49AwEHBG0wawIBAQQg/1r9hDKuIsORMsk1IvXnPabsG3LSoYvdSHxIFKqSQB2hRANCAASSdbO/fJYlRcamHs8e0EOqlNV/t3Lg4jaOx5vVmwJPBn6m3ceiyMAHKnIKMqu7Inftf6mSO6f7MluBrCL6H209";
-
-/// Runs an identity provider until the test ends, and returns its address. Calls `asked` before it
-/// serves its keys.
-fn provider(key: &EncodingKey, asked: impl Fn() + Send + 'static) -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-    let url = format!("http://{}/realm", listener.local_addr().expect("bound"));
-    let mut jwk = Jwk::from_encoding_key(key, Algorithm::ES256).expect("a key");
-    jwk.common.key_id = Some("first".to_owned());
-    let keys = json!({ "keys": [jwk] }).to_string();
-    let about = json!({ "issuer": url, "jwks_uri": format!("{url}/keys") }).to_string();
-    thread::spawn(move || {
-        for stream in listener.incoming().flatten() {
-            let mut lines = BufReader::new(&stream).lines().map_while(Result::ok);
-            let first = lines.next().unwrap_or_default();
-            lines.take_while(|line| !line.is_empty()).for_each(drop);
-            let asks_keys = first.contains("/realm/keys");
-            if asks_keys {
-                asked();
-            }
-            let body = if asks_keys { &keys } else { &about };
-            let head =
-                format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\nconnection: close\r\n\r\n", body.len());
-            (&stream).write_all(format!("{head}{body}").as_bytes()).expect("the server reads");
-        }
-    });
-    url
-}
-
-/// A role that trusts users of a provider of identities.
-struct WebRole {
-    port: u16,
-    account: String,
-    /// The provider's address, and the key that it signs with.
-    provider: (String, EncodingKey),
-}
-
-impl WebRole {
-    /// Describes a role that is not made yet. The provider calls `asked` before it gives its keys.
-    fn new(port: u16, asked: impl Fn() + Send + 'static) -> Self {
-        let der = stria_http::base64::decode(SIGNING_KEY.as_bytes()).expect("base64");
-        let key = EncodingKey::from_ec_der(&der);
-        Self { port, account: account(port), provider: (provider(&key, asked), key) }
-    }
-
-    /// The form that makes the role, for the user `ann` of the provider.
-    fn create(&self) -> String {
-        let name = self.provider.0.trim_start_matches("http://");
-        let trust = trusting(
-            &format!(r#"{{"Federated":"arn:aws:iam::{}:oidc-provider/{name}"}}"#, self.account),
-            "sts:AssumeRoleWithWebIdentity",
-            &format!(r#"{{"StringEquals":{{"{name}:sub":"ann"}}}}"#),
-        );
-        format!("Action=CreateRole&RoleName=web&AssumeRolePolicyDocument={trust}")
-    }
-
-    /// Makes the provider known, and then the role.
-    fn make(&self) {
-        let url = &self.provider.0;
-        let know = format!("Action=CreateOpenIDConnectProvider&Url={url}&ClientIDList.member.1=app");
-        do_all(self.port, &[&know, &self.create()]);
-    }
-
-    /// A token of the provider that is good for `seconds` from now on.
-    fn token(&self, subject: &str, client: &str, seconds: i64) -> String {
-        let (url, key) = &self.provider;
-        let header = Header { kid: Some("first".to_owned()), ..Header::new(Algorithm::ES256) };
-        let ends_s = now().saturating_add_signed(seconds);
-        let claims = json!({ "iss": url, "sub": subject, "aud": client, "exp": ends_s, "iat": now() });
-        encode(&header, &claims, key).expect("a signature")
-    }
-
-    /// Asks for credentials of the role with this token.
-    fn ask(&self, token: &str) -> Response {
-        let role = format!("arn:aws:iam::{}:role/web", self.account);
-        let form = format!(
-            "Action=AssumeRoleWithWebIdentity&RoleArn={role}&RoleSessionName=app&WebIdentityToken={token}"
-        );
-        unsigned(self.port, &iam(&form))
-    }
 }
 
 #[test]

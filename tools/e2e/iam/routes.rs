@@ -4,18 +4,14 @@
 use std::collections::BTreeSet;
 
 use stria_api::routes::{Audit, Route, admin, services};
+use stria_test_client::{
+    iam::{Key, iam, key_in, user},
+    server::Topology,
+    store::{ROOT, Store},
+    *,
+};
 
-use super::{
-    cluster_access::{key_in, user},
-    users::{Key, iam},
-};
-use crate::{
-    services::{
-        replica_access::{import, present},
-        store::{ROOT, Store},
-    },
-    support::{client::*, server::Topology},
-};
+use crate::services::replica_access::{import, present};
 
 /// One path of one route, with an existing bucket and remote in its parameters.
 struct Case {

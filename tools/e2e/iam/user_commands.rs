@@ -7,9 +7,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::support::{
-    client::*,
+use stria_test_client::{
     server::{ACCESS_KEY, SECRET_KEY, Server, stria_command},
+    *,
 };
 
 /// A server, and a shell in which root's credentials are set.
@@ -115,6 +115,10 @@ fn user_can_be_limited_to_reading_one_bucket() {
         "{output}"
     );
     shell.send(ann, put("/docs/in/new", "x")).expect_error(403, "AccessDenied");
+
+    shell.run(&["user", "allow", "ann", "delete:docs"]);
+    shell.send(ann, delete("/docs/k")).expect(204);
+    shell.send(ann, delete("/docs")).expect_error(403, "AccessDenied");
 }
 
 #[test]

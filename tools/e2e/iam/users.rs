@@ -8,48 +8,11 @@ use std::{
 };
 
 use stria_s3::checksum::{Algorithm, Hasher};
-
-use crate::support::{client::*, server::Server};
-
-/// A request to IAM or STS with these parameters.
-pub fn iam(form: &str) -> Request {
-    let kind = "application/x-www-form-urlencoded; charset=utf-8";
-    let mut request = post("/", form).with("content-type", kind);
-    request.signer.service = "iam";
-    request
-}
-
-/// The percent-encoded document of a policy that allows `actions` on `resources`, both lists in
-/// JSON.
-pub fn allowing(actions: &str, resources: &str) -> String {
-    let text = format!(
-        r#"{{"Version":"2012-10-17","Statement":[{{"Effect":"Allow","Action":{actions},"Resource":{resources}}}]}}"#
-    );
-    text.bytes().map(|byte| format!("%{byte:02X}")).collect()
-}
-
-/// An access key with its secret. Both live as long as the tests, because requests borrow them.
-#[derive(Clone, Copy)]
-pub struct Key(pub &'static str, pub &'static str);
-
-impl Key {
-    /// Makes an access key for a user.
-    pub fn of(port: u16, user: &str) -> Self {
-        let made = iam(&format!("Action=CreateAccessKey&UserName={user}")).send_to(port).expect(200);
-        let part = |name| &*made.element(name).expect("the response has it").leak();
-        Self(part("AccessKeyId"), part("SecretAccessKey"))
-    }
-
-    pub fn send(self, port: u16, request: Request) -> Response {
-        request.by(self.0, self.1).send_to(port)
-    }
-}
-
-pub fn do_all(port: u16, forms: &[&str]) {
-    for form in forms {
-        iam(form).send_to(port).expect(200);
-    }
-}
+use stria_test_client::{
+    iam::{Key, allowing, do_all, iam},
+    server::Server,
+    *,
+};
 
 #[test]
 fn user_policies_apply_immediately_on_every_core() {
@@ -251,7 +214,7 @@ fn read_all(folder: &Path) -> Vec<u8> {
 
 #[test]
 fn a_denial_of_a_misspelled_action_is_refused() {
-    let port = crate::support::server::shared();
+    let port = stria_test_client::server::shared();
     iam("Action=CreateUser&UserName=misspelled").send_to(port).expect(200);
     let deny = |action: &str| {
         let policy = format!(r#"{{"Statement":{{"Effect":"Deny","Action":"{action}","Resource":"*"}}}}"#);

@@ -1,12 +1,9 @@
 //! The ledger API, and S3 operations on a ledger.
 
 use serde_json::json;
+use stria_test_client::{form::Form, ledger::Ledger, server::shared, *};
 
-use super::{Ledger, expect_code, json};
-use crate::{
-    s3::post_object::Form,
-    support::{client::*, server::shared},
-};
+use super::{expect_code, json};
 
 #[test]
 fn every_value_of_a_key_stays_readable_and_provable() {
@@ -118,7 +115,7 @@ fn deletion_is_an_entry_that_keeps_the_history() {
 #[test]
 fn entries_cause_events_that_name_their_request() {
     let ledger = Ledger::create(shared(), "ledger-events", &[]);
-    super::stria(shared(), &["changes", "enable", "ledger-events"]).unwrap();
+    stria_test_client::ledger::stria(shared(), &["changes", "enable", "ledger-events"]).unwrap();
     ledger.put("k", "v").expect(200);
     put("/ledger-events/copy", "").with("x-amz-copy-source", "/ledger-events/k").expect(200);
     let changes = get("/ledger-events?changes&from=oldest").expect(200).text();

@@ -7,14 +7,15 @@ use std::{
     sync::atomic::{AtomicBool, AtomicU16, Ordering::Relaxed},
 };
 
+use stria_test_client::{
+    ledger::{Ledger, stria},
+    nodes::Nodes,
+    server::{Server, admin},
+    *,
+};
 use stria_tlog::{Frontier, TILE_WIDTH, Tile, VerifierKey, decode_bundle, leaf_hash};
 
-use super::{Ledger, expect_code, json, stria};
-use crate::{
-    cluster::replication::Nodes,
-    s3::edge_cases::admin,
-    support::{client::*, server::Server},
-};
+use super::{expect_code, json};
 
 #[track_caller]
 fn expect_frozen(ledger: &Ledger) {
@@ -162,6 +163,11 @@ fn checkpoints_stay_consistent_across_failovers() {
         assert_eq!(roots[checkpoint.size as usize], checkpoint.root, "size {}", checkpoint.size);
     }
     assert!(checkpoints.len() >= 20 * kills);
+    let segments = ports.each_ref().map(|port| {
+        let manifest = || try_send(port.load(Relaxed), &get("/-/ledger/log/manifest")).map(json);
+        wait_for("the manifest", || manifest()?["entries"].get(0).cloned())
+    });
+    assert!(segments.iter().all(|segment| *segment == segments[0]), "{segments:?}");
     println!("{kills} kills, {} entries, {} checkpoints", leaves.len(), checkpoints.len());
 }
 

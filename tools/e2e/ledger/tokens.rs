@@ -1,12 +1,13 @@
 //! Bearer tokens, and who may use which routes of a ledger.
 
 use serde_json::Value;
-
-use super::{Ledger, expect_code, stria};
-use crate::support::{
-    client::*,
+use stria_test_client::{
+    ledger::{Ledger, stria},
     server::{Server, shared},
+    *,
 };
+
+use super::expect_code;
 
 /// Creates a user with these permissions. Returns the access key and the token of its bearer key.
 fn token_for(port: u16, user: &str, can: &str) -> (String, String) {
@@ -79,9 +80,9 @@ fn a_denial_closes_a_public_ledger_and_resuming_has_its_own_action() {
     let (port, name) = (shared(), "ledger-denied");
     let ledger = Ledger::create(port, name, &["--public"]);
     let (_, token) = token_for(port, "ledger-owner", &format!("all:{name}"));
-    let policy = crate::iam::users::allowing(r#""s3:*""#, r#""*""#);
+    let policy = stria_test_client::iam::allowing(r#""s3:*""#, r#""*""#);
     let attach = format!("Action=PutUserPolicy&UserName=ledger-owner&PolicyName=s3&PolicyDocument={policy}");
-    crate::iam::users::do_all(port, &[&attach]);
+    stria_test_client::iam::do_all(port, &[&attach]);
     let resume = post(&format!("{}?resume", ledger.path), "").with("x-api-key", &token);
     assert!(unsigned(port, resume).expect(403).text().contains("stria:ResumeLedger"));
 
@@ -98,7 +99,7 @@ fn only_the_operator_deletes_a_ledger_that_has_entries() {
     let (port, name) = (shared(), "ledger-deleted");
     Ledger::create(port, name, &[]);
     put(&format!("/{name}/k"), body(200_000, 1)).send_to(port).expect(200);
-    let key = crate::iam::cluster_access::user(
+    let key = stria_test_client::iam::user(
         &|request: Request| request.send_to(port),
         "ledger-deleter",
         r#"["s3:*"]"#,

@@ -1,48 +1,23 @@
 //! Access to the admin port over TCP, TLS and its Unix socket.
 
 use std::{
-    io::{BufRead, BufReader, Write, copy},
+    io::copy,
     net::{TcpListener, TcpStream},
     os::unix::process::CommandExt,
     process::Command,
-    sync::mpsc,
     thread,
 };
 
 use stria_api::client;
 use stria_base::{Credentials, Secret};
-
-use crate::{
-    cluster::replication::Nodes,
-    iam::{
-        authorization::{document, encoded, statement},
-        users::iam,
-    },
-    s3::tls,
-    services::store::{ROOT, Store},
-    support::{
-        client::*,
-        server::{ACCESS_KEY, SECRET_KEY, Server, Topology, refused_with, stria_command},
-    },
+use stria_test_client::{
+    iam::{document, encoded, iam, statement},
+    nodes::Nodes,
+    relay::proxy,
+    server::{ACCESS_KEY, SECRET_KEY, Server, Topology, refused_with, stria_command},
+    store::{ROOT, Store},
+    tls, *,
 };
-
-/// Forwards up to 32 requests to `port` and adds `header` to each. Returns the proxy's port, and
-/// the requests as it received them.
-pub fn proxy(port: u16, header: &'static str) -> (u16, mpsc::Receiver<String>) {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let (own_port, (overheard, requests)) = (listener.local_addr().expect("bound").port(), mpsc::channel());
-    thread::spawn(move || {
-        for mut client in listener.incoming().flatten().take(32) {
-            let lines = BufReader::new(&client).lines().map_while(Result::ok);
-            let head: String = lines.take_while(|line| !line.is_empty()).map(|line| line + "\r\n").collect();
-            let _ = overheard.send(format!("{head}\r\n"));
-            let mut server = TcpStream::connect(("127.0.0.1", port)).expect("the server listens");
-            write!(server, "{head}{header}\r\n").expect("sent");
-            let _ = copy(&mut server, &mut client);
-        }
-    });
-    (own_port, requests)
-}
 
 fn send(port: u16, request: &str) -> u16 {
     let mut connection = Connection::open_to(port);

@@ -9,16 +9,17 @@ use std::{
 
 use serde_json::Value;
 use stria_engine::{lock::Lock, object::VersionId, replica::Stamps};
+use stria_test_client::{
+    iam::iam,
+    nodes::{Nodes, cluster},
+    server::Server,
+    store::Store,
+    *,
+};
 
 use crate::{
-    cluster::replication::{Nodes, cluster},
-    iam::users::iam,
     ops::request_log::{lines, read},
-    services::{
-        replica_access::{HELD, admit_own_account, present, replica, version},
-        store::Store,
-    },
-    support::{client::*, server::Server},
+    services::replica_access::{HELD, admit_own_account, present, replica, version},
 };
 
 fn names(lines: &[Value]) -> Vec<(String, u64)> {

@@ -11,9 +11,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::support::{
-    client::*,
+use stria_test_client::{
     server::{Server, refused, setup, stria_command},
+    *,
 };
 
 const LARGE: usize = 40;
@@ -88,8 +88,9 @@ fn online_backup_is_consistent_under_writes() {
     let (code, output) = run(&mut stria(&["fsck"], &copy));
     assert_eq!(code, 0, "{output}");
     let has_holes = || {
-        let volumes =
-            crate::ops::scrub::volumes(&copy).into_iter().map(|path| path.metadata().expect("a volume"));
+        let volumes = stria_test_client::volumes::volumes(&copy)
+            .into_iter()
+            .map(|path| path.metadata().expect("a volume"));
         volumes.filter(|volume| volume.blocks() * 512 < volume.len()).count() > 0
     };
     assert!(has_holes(), "free space is not copied");

@@ -6,10 +6,9 @@ use std::{
 };
 
 use serde_json::Value;
-
-use crate::support::{
-    client::*,
+use stria_test_client::{
     server::{self, ACCESS_KEY, SECRET_KEY, Server, stria_command},
+    *,
 };
 
 /// Returns `stria bench` with the words of `arguments` and the credentials of root.

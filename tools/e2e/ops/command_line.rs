@@ -2,17 +2,12 @@
 //! conventions.
 
 use serde_json::Value;
-
-use crate::{
-    s3::tls::FIXTURES,
-    services::{
-        store::{ROOT, Store},
-        webhook::Webhook,
-    },
-    support::{
-        client::*,
-        server::{ACCESS_KEY, SECRET_KEY, Topology, metric, stria_command},
-    },
+use stria_test_client::{
+    server::{ACCESS_KEY, SECRET_KEY, Topology, metric, stria_command},
+    store::{ROOT, Store},
+    tls::FIXTURES,
+    webhook::Webhook,
+    *,
 };
 
 const MINIO_ROOT: [(&str, &str); 2] = [("MINIO_ROOT_USER", ACCESS_KEY), ("MINIO_ROOT_PASSWORD", SECRET_KEY)];

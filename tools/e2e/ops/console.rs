@@ -8,13 +8,9 @@ use stria_api::{
     routes::admin::GetHistory,
 };
 use stria_harness::{Setup, Topology};
-
-use crate::{
-    s3::tls,
-    support::{
-        client::*,
-        server::{Server, metric, must, setup_in},
-    },
+use stria_test_client::{
+    server::{Server, metric, must, setup_in},
+    tls, *,
 };
 
 const S3: &str = "/console/s3";

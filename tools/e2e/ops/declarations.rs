@@ -3,17 +3,12 @@
 use std::fs;
 
 use serde_json::json;
-
-use crate::{
-    s3::tls::FIXTURES,
-    services::{
-        store::{ROOT, Store},
-        webhook::Webhook,
-    },
-    support::{
-        client::*,
-        server::{Topology, refused, topology},
-    },
+use stria_test_client::{
+    server::{Topology, refused, topology},
+    store::{ROOT, Store},
+    tls::FIXTURES,
+    webhook::Webhook,
+    *,
 };
 
 const DECLARED: &str = r#"

@@ -2,8 +2,7 @@
 //! `cargo xtask nvme` tests the back ends themselves.
 
 use serde_json::Value;
-
-use crate::support::server::{refused_with, stria_command};
+use stria_test_client::server::{refused_with, stria_command};
 
 /// Runs `stria`, and returns its exit code, standard output and standard error.
 fn stria(args: &[&str]) -> (i32, String, String) {

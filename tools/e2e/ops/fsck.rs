@@ -8,9 +8,9 @@ use std::{
     path::Path,
 };
 
-use crate::support::{
-    client::*,
+use stria_test_client::{
     server::{Server, stria_command},
+    *,
 };
 
 /// Runs `stria fsck`. Returns whether its exit code was 0, and what it printed.

@@ -9,9 +9,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::support::{
-    client::*,
+use stria_test_client::{
     server::{Ports, Server},
+    *,
 };
 
 const KEYS: usize = 40;
@@ -21,7 +21,7 @@ const DETECTION_TIMEOUT: Duration = Duration::from_secs(15);
 fn wait_for(ports: Ports, words: &str) {
     let begun = Instant::now();
     loop {
-        let response = crate::s3::edge_cases::admin(ports, "/health");
+        let response = stria_test_client::server::admin(ports, "/health");
         let health = String::from_utf8_lossy(&response.body).into_owned();
         if health.contains(words) {
             drop(response.expect(503));

@@ -4,13 +4,9 @@
 use std::{thread::sleep, time::Duration};
 
 use stria_host::phases::Phase;
-
-use crate::{
-    s3::edge_cases::admin,
-    support::{
-        client::*,
-        server::{Ports, Server},
-    },
+use stria_test_client::{
+    server::{Ports, Server, admin},
+    *,
 };
 
 /// The sum of all series whose line begins with `start`, a metric's name and perhaps some of its

@@ -6,13 +6,10 @@ use std::process::{Command, Stdio};
 use serde_json::{Value, json};
 use stria_migrate::import::{ImportedVersion, MANIFEST_LENGTH, MANIFEST_SHA256};
 use stria_s3::checksum::{Algorithm, Hasher};
-
-use crate::{
-    services::store::{ROOT, Store, enable_versioning},
-    support::{
-        client::*,
-        server::{ACCESS_KEY, SECRET_KEY, Server, Topology, metric, stria_command},
-    },
+use stria_test_client::{
+    server::{ACCESS_KEY, SECRET_KEY, Server, Topology, metric, stria_command},
+    store::{ROOT, Store, enable_versioning},
+    *,
 };
 
 const HOLD: &str = "<LegalHold><Status>ON</Status></LegalHold>";

@@ -7,16 +7,13 @@ use std::{
 
 use serde_json::json;
 use stria_harness::Process;
-
-use crate::{
-    services::store::{Store, json_of},
-    support::{
-        client::*,
-        server::{
-            ACCESS_KEY, Ports, SECRET_KEY, Server, Topology, must, refused, setup, setup_in, stria_command,
-            topology,
-        },
+use stria_test_client::{
+    server::{
+        ACCESS_KEY, Ports, SECRET_KEY, Server, Topology, must, refused, setup, setup_in, stria_command,
+        topology,
     },
+    store::{Store, json_of},
+    *,
 };
 
 #[test]

@@ -2,9 +2,9 @@
 
 use std::{fs, path::Path};
 
-use crate::support::{
-    client::*,
+use stria_test_client::{
     server::{Server, Setup, refused, setup, stria_command},
+    *,
 };
 
 const KEYS: usize = 40;
@@ -70,7 +70,7 @@ fn missing_volume_affects_only_its_own_keys() {
     // Objects of the bucket may be on the missing volume, so the server cannot know whether the
     // bucket is empty.
     delete("/half-empty").send_to(port).expect(503);
-    let health = crate::s3::edge_cases::admin(server.ports, "/health").expect(503);
+    let health = stria_test_client::server::admin(server.ports, "/health").expect(503);
     let health = String::from_utf8_lossy(&health.body).into_owned();
     assert!(health.contains("\"cores_with_missing_volume\":[1]"), "{health}");
     server.stop();
@@ -146,6 +146,45 @@ fn killed_start_with_more_cores_leaves_the_store_unchanged() {
     let server = Server::start(folder.path());
     assert_eq!(readable(server.ports.s3), KEYS);
     server.stop();
+}
+
+/// Regression: the start took the directory for a new one, and formatted its volumes.
+#[test]
+fn a_lost_store_record_stops_the_start_until_it_is_restored() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let server = Server::start(folder.path());
+    put("/half", "").send_to(server.ports.s3).expect(200);
+    assert_eq!(put_all(server.ports.s3), (KEYS, 0));
+    server.stop();
+    let [record, copy, saved] =
+        ["store.json", "store.json.copy", "saved"].map(|name| folder.path().join(name));
+    fs::remove_file(&record).expect("removed");
+    fs::rename(&copy, &saved).expect("moved away");
+    let output = refused(&setup(folder.path()));
+    assert!(output.contains("store.json is missing") && output.contains("store.json.copy"), "{output}");
+    fs::rename(&saved, &record).expect("restored");
+    let server = Server::start(folder.path());
+    assert_eq!(readable(server.ports.s3), KEYS);
+    server.stop();
+    assert!(copy.exists());
+}
+
+/// Regression: the shards could write to new volumes before `store.json` listed them, and the next
+/// start then formatted those again.
+#[test]
+fn new_volumes_get_no_data_before_the_store_record_lists_them() {
+    let folder = tempfile::tempdir().expect("a directory");
+    fs::write(folder.path().join("lock"), "").expect("written");
+    // A folder in the place of the temporary file makes the write of the record fail.
+    let obstacle = folder.path().join("store.json.new");
+    fs::create_dir(&obstacle).expect("in the way");
+    let output = refused(&setup(folder.path()));
+    assert!(output.contains("store.json"), "{output}");
+    for volume in stria_test_client::volumes::volumes(folder.path()) {
+        assert_eq!(fs::metadata(volume).expect("formatted").len(), 4 << 20, "only the header");
+    }
+    fs::remove_dir(&obstacle).expect("out of the way");
+    Server::start(folder.path()).stop();
 }
 
 /// Runs `stria replace-volume 1`. Returns its exit code and what it printed.

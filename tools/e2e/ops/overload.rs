@@ -9,16 +9,12 @@ use std::{
 };
 
 use stria_s3::checksum::{Algorithm, Hasher};
-use tempfile::TempDir;
-
-use crate::{
-    iam::{
-        cluster_access::key_in,
-        users::{Key, do_all, iam},
-    },
-    s3::edge_cases::admin,
-    support::{client::*, server::Server},
+use stria_test_client::{
+    iam::{Key, do_all, iam, key_in},
+    server::{Server, admin},
+    *,
 };
+use tempfile::TempDir;
 
 /// A test fails when a well-behaved client waits longer than this for a response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);

@@ -1,7 +1,12 @@
 //! More keys than the index has memory for: objects are found, listed, overwritten and deleted as
 //! in any other store.
 
-use crate::support::{client::*, server::Server};
+use std::{fs, path::Path};
+
+use stria_test_client::{
+    server::{Server, refused, setup},
+    *,
+};
 
 /// Rows of so many keys take several times the memory the index gets.
 const KEYS: usize = 7_000;
@@ -62,6 +67,27 @@ fn check(server: &Server, gone: usize) {
     requests(port, missing, "GET", 404);
 }
 
+/// Checks that a stopped store with two shards keeps them, because its index exceeds its budget.
+fn expect_no_migration(data: &Path) {
+    let record = || fs::read(data.join("store.json")).expect("a store");
+    let before = record();
+    for flag in ["--cores=1", "--cores=3"] {
+        let output = refused(&setup(data).with_flags(&FLAGS).with_flags(&[flag]));
+        assert!(output.contains("hint: set --cores 2"), "{output}");
+    }
+    assert_eq!(record(), before);
+
+    let status = fs::read_to_string("/proc/self/status").expect("a status");
+    let cpus = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:")).expect("a list");
+    let cpu = cpus.trim().split([',', '-']).next().expect("a CPU");
+    let flags = [&FLAGS[..], &["--cores=0"]].concat();
+    let server = Server::start_through(&["taskset", "-c", cpu], data, &flags);
+    let log = server.running.log();
+    assert!(log.contains("keeping the number of shards"), "{log}");
+    server.stop();
+    assert!(String::from_utf8_lossy(&record()).contains("settled_cores"), "no migration has begun");
+}
+
 #[test]
 fn index_serves_more_keys_than_fit_in_memory() {
     let folder = tempfile::tempdir().expect("a directory");
@@ -80,6 +106,7 @@ fn index_serves_more_keys_than_fit_in_memory() {
     requests(port, (0..100).map(|nth| delete(&format!("/many/{}", name(nth)))), "DELETE", 204);
     check(&server, 100);
     server.stop();
+    expect_no_migration(folder.path());
     let mut server = Server::start_with(folder.path(), &FLAGS);
     check(&server, 100);
     assert!(metric(&server, "stria_pgs_paged") > 0.0, "a start keeps to the budget");
@@ -88,8 +115,9 @@ fn index_serves_more_keys_than_fit_in_memory() {
     server.signal("KILL");
     server.wait();
     check(&Server::start_with(folder.path(), &FLAGS), 200);
-    // A server with enough memory holds all rows in memory again.
-    let server = Server::start(folder.path());
+    // A server with enough memory holds all rows in memory again, and may have more cores.
+    let server = Server::start_on_cores(folder.path(), "3");
+    assert!(folder.path().join("volumes/0002").exists());
     check(&server, 200);
     assert_eq!(metric(&server, "stria_pgs_paged") as usize, 0);
 }

@@ -3,13 +3,12 @@
 
 use std::path::Path;
 
-use crate::{
-    ops::operator::half_sent,
-    support::{
-        client::*,
-        server::{Server, refused, setup},
-    },
+use stria_test_client::{
+    server::{Server, refused, setup},
+    *,
 };
+
+use crate::ops::operator::half_sent;
 
 const SIZES: [usize; 6] = [0, 10, 32 << 10, (32 << 10) + 1, 300_000, 6 << 20];
 
@@ -62,7 +61,7 @@ fn acknowledged_writes_survive_a_kill() {
         put(&format!("/kept/multi?partNumber=1&uploadId={id}"), body(100_000, 9)).send_to(port).expect(200);
     drop(server);
     let server = Server::start(folder.path());
-    let complete = crate::s3::multipart::complete("/kept/multi", &id, &[(1, part.must("etag"))]);
+    let complete = stria_test_client::multipart::complete("/kept/multi", &id, &[(1, part.must("etag"))]);
     complete.send_to(server.ports.s3).expect(200);
     get("/kept/multi").send_to(server.ports.s3).expect(200).expect_body(&body(100_000, 9));
 }
@@ -228,4 +227,31 @@ fn core_dumps_are_off_because_they_would_contain_the_root_keys() {
     let limits = std::fs::read_to_string(format!("/proc/{}/limits", server.pid())).expect("it runs");
     let limit = limits.lines().find_map(|line| line.strip_prefix("Max core file size"));
     assert_eq!(limit.and_then(|values| values.split_whitespace().next()), Some("0"));
+}
+
+#[test]
+fn data_cores_are_pinned_to_different_cpus() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let server = Server::start_with(folder.path(), &["--pin=true"]);
+    let tasks = std::fs::read_dir(format!("/proc/{}/task", server.pid())).expect("threads").flatten();
+    let statuses =
+        Vec::from_iter(tasks.filter_map(|it| std::fs::read_to_string(it.path().join("status")).ok()));
+    let cpus = [0, 1].map(|core| {
+        let status = statuses.iter().find(|status| status.starts_with(&format!("Name:\tcore-{core}\n")));
+        let list =
+            status.expect("its thread").lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:"));
+        list.expect("its CPUs").trim().parse::<usize>().expect("a single CPU")
+    });
+    let has_one_cpu = std::thread::available_parallelism().is_ok_and(|count| count.get() == 1);
+    assert!(cpus[0] != cpus[1] || has_one_cpu, "{cpus:?}");
+}
+
+#[test]
+fn the_level_trace_logs_background_jobs() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let log = folder.path().join("log");
+    let _server = Server::start_logged_with(&folder.path().join("data"), &log, &["--log-level=trace"]);
+    let is_logged =
+        || std::fs::read_to_string(&log).is_ok_and(|text| text.contains("background job has run"));
+    wait_for("a trace event", || is_logged().then_some(()));
 }

@@ -9,13 +9,10 @@ use std::{
 
 use hdrhistogram::serialization::interval_log::{IntervalLogIterator, LogEntry};
 use stria_api::latency::LatencyRow;
-
-use crate::{
-    ops::admin_access::proxy,
-    support::{
-        client::*,
-        server::{ACCESS_KEY, Ports, SECRET_KEY, Server, stria_command},
-    },
+use stria_test_client::{
+    relay::proxy,
+    server::{ACCESS_KEY, Ports, SECRET_KEY, Server, stria_command},
+    *,
 };
 
 /// Sends a request to a debug route without waiting for the response.

@@ -1,14 +1,12 @@
 //! Repair of a stopped store with corrupt superblocks, runs, manifests or log frames, and
 //! `stria inspect`, which shows what is in a store.
 
-use std::path::Path;
+use std::{path::Path, process::Stdio};
 
-use crate::{
-    ops::scrub::{flip_at, places, volumes},
-    support::{
-        client::*,
-        server::{Server, stria_command},
-    },
+use stria_test_client::{
+    server::{Server, stria_command},
+    volumes::{flip_at, places, volumes},
+    *,
 };
 
 /// Runs a command of `stria` on a data directory. Returns its exit code and what it printed.
@@ -184,6 +182,29 @@ fn every_structure_can_be_inspected() {
     let (_, warned) = inspect(folder.path(), &["superblock"]);
     assert!(warned.contains("a server is writing"), "{warned}");
     check(server.ports.s3, "looked");
+}
+
+#[test]
+fn repair_waits_for_the_last_writes_of_a_killed_process() {
+    let folder = stopped("fenced");
+    let [first, second] = [0, 1].map(|nth| volumes(folder.path()).swap_remove(nth));
+    flip_at(&first, 40);
+    // The writes that a killed process still has in flight keep this lock.
+    let in_flight = std::fs::File::open(&second).expect("a volume");
+    in_flight.lock_shared().expect("locked");
+    let mut command = stria_command();
+    command.args(["fsck", "--repair", "--data"]).arg(folder.path()).stdout(Stdio::null());
+    let mut repair = command.spawn().expect("runs");
+    let descriptors = format!("/proc/{}/fd", repair.id());
+    let is_open = |volume: &Path| {
+        let volume = volume.canonicalize().expect("a volume");
+        let mut entries = std::fs::read_dir(&descriptors).into_iter().flatten().flatten();
+        entries.any(|entry| std::fs::read_link(entry.path()).is_ok_and(|target| target == volume))
+    };
+    wait_for("the second volume", || is_open(&second).then_some(()));
+    assert!(!is_open(&first), "the repair has begun");
+    drop(in_flight);
+    assert!(repair.wait().expect("it ends").success());
 }
 
 #[test]

@@ -1,60 +1,16 @@
 //! Scrubbing: bits flipped under a running server are found, repaired where another copy exists,
 //! reported where none does, and never served.
 
-use std::{
-    fs::{self, OpenOptions},
-    os::unix::fs::FileExt,
-    path::{Path, PathBuf},
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
-use crate::support::{
-    client::*,
+use stria_test_client::{
     server::{Server, stria_command},
+    volumes::{flip_at, places, volumes},
+    *,
 };
 
 const FAST: [&str; 6] = ["--scrub-period", "1s", "--scrub-shallow-period", "1s", "--scrub-share", "100"];
 const FOUND_SECONDS_MAX: u64 = 120;
-
-/// The volumes of a data directory.
-pub fn volumes(data: &Path) -> Vec<PathBuf> {
-    let mut paths: Vec<_> = fs::read_dir(data.join("volumes"))
-        .expect("volumes")
-        .map(|entry| entry.expect("one").path())
-        .collect();
-    paths.sort();
-    paths
-}
-
-/// Flips one bit of the volume's byte at offset `at`, also while a server has the volume open.
-pub fn flip_at(volume: &Path, at: u64) {
-    let file = OpenOptions::new().read(true).write(true).open(volume).expect("a volume");
-    let mut byte = [0u8];
-    file.read_exact_at(&mut byte, at).expect("read");
-    file.write_all_at(&[byte[0] ^ 4], at).expect("written");
-    file.sync_all().expect("synced");
-}
-
-/// All places where `bytes` lie: volume and offset. Blocks of zeros are skipped, because volumes
-/// consist mostly of them.
-pub fn places(data: &Path, bytes: &[u8]) -> Vec<(PathBuf, u64)> {
-    const BLOCK_BYTES: usize = 4096;
-    let (zeros, mut found) = ([0u8; BLOCK_BYTES], Vec::new());
-    for volume in volumes(data) {
-        let content = fs::read(&volume).expect("a volume");
-        for start in (0..content.len()).step_by(BLOCK_BYTES) {
-            if content[start..].starts_with(&zeros) {
-                continue;
-            }
-            let end = (start + BLOCK_BYTES + bytes.len() - 1).min(content.len());
-            let here = content[start..end].windows(bytes.len());
-            let at = |(at, window): (usize, &[u8])| (window == bytes).then_some((start + at) as u64);
-            found.extend(here.enumerate().filter_map(at).map(|at| (volume.clone(), at)));
-        }
-    }
-    assert!(!found.is_empty(), "the bytes are in no volume");
-    found
-}
 
 fn stria(args: &[&str]) -> String {
     let out = stria_command().args(args).output().expect("runs");
@@ -189,4 +145,18 @@ fn only_trusted_requests_start_a_scrub() {
     post("/scrub/deep", "").send_anonymously_to(server.ports.admin).expect(403);
     get("/scrub/deep").send_to(server.ports.admin).expect(405);
     post("/scrub/deep", "").for_admin().send_to(server.ports.admin).expect(202);
+}
+
+#[test]
+fn a_deep_scrub_is_paused_and_resumed() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let server = Server::start(folder.path());
+    let admin = format!("--admin-listen=127.0.0.1:{}", server.ports.admin);
+    post("/scrub/pause", "").send_anonymously_to(server.ports.admin).expect(403);
+    let output = stria(&["scrub", "--pause", &admin]);
+    assert!(output.contains("deep scrub PAUSED"), "{output}");
+    let jobs = get("/jobs").for_admin().send_to(server.ports.admin).expect(200).text();
+    assert!(jobs.contains(r#""state":"paused""#), "{jobs}");
+    let output = stria(&["scrub", "--resume", &admin]);
+    assert!(output.contains("deep scrub resumed") && !output.contains("PAUSED"), "{output}");
 }

@@ -2,12 +2,10 @@
 
 use std::{fs, os::unix::fs::PermissionsExt, path::Path};
 
-use crate::{
-    s3::tls::FIXTURES,
-    support::{
-        client::{body, get, put},
-        server::{Server, Setup, Topology, refused, setup, setup_in},
-    },
+use stria_test_client::{
+    body, get, put,
+    server::{Server, Setup, Topology, refused, setup, setup_in},
+    tls::FIXTURES,
 };
 
 #[test]

@@ -4,14 +4,10 @@
 use std::fs;
 
 use serde_json::Value;
-
-use crate::{
-    s3::edge_cases::admin,
-    services::webhook::Webhook,
-    support::{
-        client::*,
-        server::{self, Server},
-    },
+use stria_test_client::{
+    server::{self, Server, admin},
+    webhook::Webhook,
+    *,
 };
 
 #[test]
@@ -71,6 +67,9 @@ fn buckets_are_counted_while_they_exist_and_histograms_have_the_chosen_bounds() 
         "stria_bucket_requests_total{bucket=\"counted\",outcome=\"client_error\"} 1\n",
         "stria_request_duration_seconds_bucket{operation=\"GetObject\",le=\"3600\"} 2\n",
         "stria_core_cpu_seconds_total{core=\"1\"} ",
+        "stria_cache_hits_total{",
+        "stria_cache_misses_total{",
+        "stria_connections{",
         "stria_host_cpu_seconds_total{mode=\"idle\"} ",
         "stria_host_memory_available_bytes ",
         "stria_host_network_sent_bytes_total{device=\"lo\"} ",

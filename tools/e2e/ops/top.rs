@@ -6,10 +6,9 @@ use std::{
 };
 
 use serde_json::Value;
-
-use crate::support::{
-    client::*,
+use stria_test_client::{
     server::{Server, stria_command},
+    *,
 };
 
 fn top(args: &[&str]) -> (bool, String) {

@@ -3,10 +3,10 @@
 use std::{collections::BTreeMap, process::Stdio, thread};
 
 use serde_json::{Value, json};
-
-use crate::{
-    services::store::{ROOT, Store, tagging},
-    support::{client::*, server::Topology},
+use stria_test_client::{
+    server::Topology,
+    store::{ROOT, Store, tagging},
+    *,
 };
 
 /// Returns the present second, once it is over.
@@ -40,7 +40,7 @@ fn counts(report: &Value) -> [u64; 3] {
 fn undo_restores_content_and_metadata_and_can_be_undone() {
     let store = Store::start(&["--create-bucket=docs"]);
     store.ok(put("/docs/a/from-before-versioning", "old"));
-    store.ok(crate::services::store::enable_versioning("docs"));
+    store.ok(stria_test_client::store::enable_versioning("docs"));
     for key in ["a/deleted", "a/kept", "a/relabeled", "a/was-deleted", "b/outside"] {
         store.ok(put(&format!("/docs/{key}"), "old")
             .with("x-amz-meta-a", "old")

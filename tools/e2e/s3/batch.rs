@@ -1,13 +1,10 @@
 //! Atomic batches of puts and deletes.
 
 use serde_json::{Value, json};
-
-use crate::{
-    iam::users::{Key, do_all},
-    support::{
-        client::*,
-        server::{Server, topology},
-    },
+use stria_test_client::{
+    iam::{Key, do_all},
+    server::{Server, topology},
+    *,
 };
 
 fn batch(bucket: &str, writes: Value) -> Request {

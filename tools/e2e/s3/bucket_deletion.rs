@@ -9,9 +9,9 @@ use std::{
     time::Duration,
 };
 
-use crate::support::{
-    client::*,
+use stria_test_client::{
     server::{Server, Topology, topology},
+    *,
 };
 
 /// An acknowledged write is never lost to a DeleteBucket that began while the bucket was empty,

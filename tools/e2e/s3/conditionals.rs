@@ -2,7 +2,7 @@
 
 use std::thread;
 
-use crate::support::client::*;
+use stria_test_client::*;
 
 #[test]
 fn reads_honour_preconditions() {

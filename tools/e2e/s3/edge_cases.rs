@@ -3,13 +3,14 @@
 
 use std::{
     io::{BufRead, BufReader},
-    process::{Child, Command, Stdio},
+    process::Stdio,
     time::{Duration, Instant},
 };
 
-use crate::support::{
-    client::*,
-    server::{self, Ports, Server, Setup, Topology, setup_in, topology},
+use stria_test_client::{
+    faults::HungCore,
+    server::{self, Server, Setup, Topology, admin, setup_in, topology},
+    *,
 };
 
 /// Size in bytes of a body that is too large for the server to read it only to keep the connection:
@@ -93,56 +94,6 @@ fn pipelined_requests_after_an_error_are_served_or_dropped() {
         let response = connection.response("PUT");
         assert_eq!((response.status, response.must("connection")), (status, "close"));
         assert!(connection.is_closed(), "a request after a closing error was served");
-    }
-}
-
-pub fn admin(ports: Ports, path: &str) -> Response {
-    get(path).for_admin().send_to(ports.admin)
-}
-
-/// A Python program that stops one thread of another process, as a debugger does, until its own
-/// standard input ends. It is in Python because ptrace needs unsafe code in Rust.
-const STOP_THREAD: &str = r#"
-import ctypes, sys
-ptrace = ctypes.CDLL(None, use_errno=True).ptrace
-ptrace.argtypes = [ctypes.c_long, ctypes.c_long, ctypes.c_void_p, ctypes.c_void_p]
-tid = int(sys.argv[1])
-SEIZE, INTERRUPT = 0x4206, 0x4207
-if ptrace(SEIZE, tid, None, None) or ptrace(INTERRUPT, tid, None, None):
-    print("refused", flush=True)
-else:
-    print("stopped", flush=True)
-sys.stdin.read()
-"#;
-
-/// Keeps one thread of the server stopped until this value is dropped.
-pub struct HungCore(Child);
-
-impl HungCore {
-    /// Stops the thread of a core. Returns `None` when the kernel does not allow it to this user,
-    /// or there is no Python.
-    pub fn core(server: &Server, core: u16) -> Option<Self> {
-        let name = format!("core-{core}\n");
-        let tasks = std::fs::read_dir(format!("/proc/{}/task", server.pid())).expect("threads").flatten();
-        let thread = tasks
-            .map(|task| task.path())
-            .find(|task| std::fs::read_to_string(task.join("comm")).is_ok_and(|comm| comm == name))
-            .expect("a thread per core");
-        let mut start = Command::new("python3");
-        start.args(["-c", STOP_THREAD]).arg(thread.file_name().expect("a number"));
-        let mut child = start.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().ok()?;
-        let mut line = String::new();
-        BufReader::new(child.stdout.as_mut().expect("piped")).read_line(&mut line).expect("a line");
-        let hung = Self(child);
-        (line.trim() == "stopped").then_some(hung)
-    }
-}
-
-impl Drop for HungCore {
-    fn drop(&mut self) {
-        // The Python program exits when its stdin closes, and the kernel then resumes the thread.
-        drop(self.0.stdin.take());
-        let _ = self.0.wait();
     }
 }
 

@@ -1,9 +1,9 @@
 //! Encryption at rest: with every method, objects come back as they were written and cannot be read
 //! on the drive; keys that clients provide (SSE-C) are demanded wherever they are needed.
 
-use crate::support::{
-    client::*,
+use stria_test_client::{
     server::{Server, read_root_keys, refused, setup_in, topology, write_root_keys},
+    *,
 };
 
 const KEY: &str = "MzJieXRlc2xvbmdzZWNyZXRrZXltdXN0cHJvdmlkZWQ=";

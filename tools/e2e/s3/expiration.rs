@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::{
-    client::*,
+use stria_test_client::{
     server::{Server, metric, topology},
+    *,
 };
 
 /// A test fails when a rule has not taken effect after this time.

@@ -1,10 +1,9 @@
 //! Bodies of several pages: the cache, read-ahead, and aws-chunked uploads.
 
 use stria_s3::checksum::Algorithm;
-
-use crate::support::{
-    client::*,
+use stria_test_client::{
     server::{Server, metric, topology},
+    *,
 };
 
 const MIB: usize = 1 << 20;

@@ -1,17 +1,11 @@
 //! MinIO's extensions of the S3 API: each either works or is refused with a reason.
 
 use serde_json::Value;
-
-use crate::{
-    cluster::replication::Nodes,
-    iam::{
-        roles::unsigned,
-        users::{Key, allowing, do_all},
-    },
-    support::{
-        client::*,
-        server::{Server, Topology, shared, topology},
-    },
+use stria_test_client::{
+    iam::{Key, allowing, do_all},
+    nodes::Nodes,
+    server::{Server, Topology, shared, topology},
+    *,
 };
 
 #[test]
@@ -32,7 +26,7 @@ fn unsupported_extensions_are_refused_and_change_nothing() {
         request.expect_error(501, "NotImplemented");
     }
     let scrape = get("/minio/v2/metrics/cluster").with("authorization", "Bearer x");
-    unsigned(shared(), &scrape).expect_error(501, "NotImplemented");
+    scrape.send_anonymously_to(shared()).expect_error(501, "NotImplemented");
     get(&object).with("x-minio-extract", "false").expect(200).expect_body(b"text");
     delete(&object).expect(204);
     delete(&bucket).with("x-minio-force-delete", "true").expect(204);
@@ -114,7 +108,8 @@ fn a_listing_with_much_metadata_continues_on_further_pages() {
 
 #[test]
 fn cluster_health_and_server_info_show_a_dead_node() {
-    let status = |port, path: &str| unsigned(port, &get(&format!("/minio/health/cluster{path}"))).status;
+    let status =
+        |port, path: &str| get(&format!("/minio/health/cluster{path}")).send_anonymously_to(port).status;
     // Maintenance takes a whole host down.
     let maintenance = if topology() == Topology::Hosts { 200 } else { 412 };
     assert_eq!(

@@ -3,10 +3,9 @@
 
 use stria_s3::checksum::{Algorithm, Hasher, base64_encode};
 use stria_sigv4::sign::Request as Signable;
-
-use crate::support::{
-    client::*,
+use stria_test_client::{
     server::{ACCESS_KEY, SECRET_KEY},
+    *,
 };
 
 fn presign(method: &'static str, target: &str, expires_s: u64, unix_s: u64) -> String {

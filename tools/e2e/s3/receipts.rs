@@ -1,8 +1,8 @@
 //! Durability receipts in write responses, and waiting on the admin port until a write is durable.
 
-use crate::support::{
-    client::*,
+use stria_test_client::{
     server::{Server, Topology, topology},
+    *,
 };
 
 fn wait(server: &Server, query: &str) -> Response {
@@ -37,6 +37,17 @@ fn write_response_reports_durability() {
     put("/kept/0", "x").with("if-none-match", "*").send_to(port).expect_error(412, "PreconditionFailed");
     assert_eq!(delete("/kept/0").send_to(port).expect(204).must("x-stria-durable"), durable);
     server.stop();
+}
+
+#[test]
+fn threshold_and_periodic_syncs_flush_without_a_request() {
+    for mode in ["--sync=threshold", "--sync=periodic"] {
+        let folder = tempfile::tempdir().expect("a directory");
+        let server = Server::start_in(Topology::Drive, folder.path(), &[mode, "--sync-bytes=16K"]);
+        put("/kept", "").send_to(server.ports.s3).expect(200);
+        put("/kept/key", body(32 << 10, 1)).send_to(server.ports.s3).expect(200);
+        wait_for("a flush", || (unflushed_bytes(&server) < 32 << 10).then_some(()));
+    }
 }
 
 #[test]

@@ -2,72 +2,19 @@
 
 use std::{fs, io::Read};
 
-use stria_s3::checksum::{Algorithm, Hasher};
 use stria_select::{Cell, ColumnType, ParquetWriter};
-
-use super::{encryption, multipart};
-use crate::support::{
-    client::*,
+use stria_test_client::{
+    multipart,
+    select::{messages, outcome, select, select_with},
     server::{Server, Topology, topology},
+    store::Store,
+    *,
 };
+
+use super::encryption;
 
 const CSV: &str = "<CSV/>";
 const GZIP: &str = "<CompressionType>GZIP</CompressionType><CSV/>";
-
-fn select_with(target: &str, sql: &str, input: &str, more: &str) -> Request {
-    let xml = format!(
-        "<SelectObjectContentRequest><Expression>{sql}</Expression><ExpressionType>SQL</ExpressionType>\
-         <InputSerialization>{input}</InputSerialization><OutputSerialization><CSV/></OutputSerialization>\
-         {more}</SelectObjectContentRequest>"
-    );
-    post(&format!("{target}?select&select-type=2"), xml)
-}
-
-fn select(target: &str, sql: &str, input: &str) -> Request {
-    select_with(target, sql, input, "")
-}
-
-/// Decodes an event stream and verifies its checksums. Returns the event type or error code of each
-/// message, with its payload.
-fn messages(mut stream: &[u8]) -> Vec<(String, String)> {
-    let number = |bytes: &[u8]| bytes.iter().fold(0, |sum, byte| sum << 8 | usize::from(*byte));
-    let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).expect("UTF-8");
-    let mut messages = Vec::new();
-    while !stream.is_empty() {
-        let message;
-        (message, stream) = stream.split_at(number(&stream[..4]));
-        for end in [8, message.len() - 4] {
-            assert_eq!(
-                Hasher::of(Algorithm::Crc32, &message[..end]).digest.as_bytes(),
-                &message[end..end + 4]
-            );
-        }
-        let (mut headers, payload) = message[12..message.len() - 4].split_at(number(&message[4..8]));
-        while let [length, rest @ ..] = headers {
-            let (name, rest) = rest.split_at(usize::from(*length));
-            let value;
-            (value, headers) = rest[3..].split_at(number(&rest[1..3]));
-            if name == b":event-type" || name == b":error-code" {
-                messages.push((text(value), text(payload)));
-            }
-        }
-    }
-    messages
-}
-
-/// Returns the records of a query that succeeded, or the error code of one that failed, however
-/// late.
-#[track_caller]
-fn outcome(response: &Response) -> Result<String, String> {
-    if response.status != 200 {
-        assert_eq!(response.status, 400, "{}", response.text());
-        return Err(response.element("Code").expect("an error"));
-    }
-    let messages = messages(&response.body);
-    let (last, _) = messages.last().expect("a message");
-    let records = messages.iter().filter(|(kind, _)| kind == "Records").map(|(_, payload)| payload.as_str());
-    if last == "End" { Ok(records.collect()) } else { Err(last.clone()) }
-}
 
 fn numbered_rows(count: usize) -> String {
     (0..count).map(|n| format!("{n},{n:0>90}\n")).collect()
@@ -233,6 +180,25 @@ fn worker_is_confined_and_is_killed_when_its_client_leaves() {
     drop(leaving);
     // The waiting query would get 503 if the only worker stayed busy.
     assert_eq!(outcome(&waiting.response("POST")).as_deref(), Ok("a\n"));
+}
+
+#[test]
+fn an_account_that_does_not_read_its_results_cannot_keep_all_workers() {
+    let store = Store::start_in(Topology::Drive, &["--select-workers=2"]);
+    let tenant = store.new_key("account add tenant");
+    store.ok(put("/theirs", "").by(tenant.0, tenant.1));
+    store.ok(put("/theirs/small", "a\n").by(tenant.0, tenant.1));
+    store.ok(put("/bkt", ""));
+    store.ok(put("/bkt/rows", numbered_rows(10_000)));
+    let sql = format!("SELECT _1{} FROM S3Object", ", _2".repeat(100));
+    let _stalled = [(); 2].map(|()| {
+        let mut connection = Connection::open_to(store.ports.s3);
+        connection.write(&select("/bkt/rows", &sql, CSV).bytes());
+        connection.wait_for_response();
+        connection
+    });
+    let response = store.send(select("/theirs/small", "SELECT * FROM S3Object", CSV).by(tenant.0, tenant.1));
+    assert_eq!(outcome(&response).as_deref(), Ok("a\n"));
 }
 
 /// Regression: LMDB opens the metadata without `O_CLOEXEC`, so workers inherited it.

@@ -1,6 +1,6 @@
 //! Tags, attributes and access control lists of objects.
 
-use crate::support::client::*;
+use stria_test_client::*;
 
 fn tagging(pairs: &[(&str, &str)]) -> String {
     let tags: String = pairs

@@ -1,24 +1,16 @@
 //! HTTPS: the same responses under TLS, certificates that change while the server runs, and the
 //! error that a client of plain HTTP gets.
 
-use std::{path::Path, sync::Arc, time::Duration};
+use std::{path::Path, time::Duration};
 
-use rustls::{
-    ClientConfig, ClientConnection, RootCertStore,
-    pki_types::{CertificateDer, ServerName, pem::PemObject},
+use rustls::pki_types::{CertificateDer, pem::PemObject};
+use stria_test_client::{
+    iam::{document, statement},
+    server::{self, Server, topology},
+    tls::{FIXTURES, connect},
+    *,
 };
 use tempfile::TempDir;
-
-use crate::{
-    iam::authorization::{document, statement},
-    support::{
-        client::*,
-        server,
-        server::{Server, topology},
-    },
-};
-
-pub const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tools/e2e/fixtures/tls");
 
 /// Puts a certificate and its key where the server looks.
 fn install(folder: &Path, name: &str) {
@@ -41,18 +33,6 @@ fn start() -> (TempDir, Server) {
     flags.extend(["--ssec-over-http", "false"]);
     let server = Server::start_in(topology(), &folder.path().join("data"), &flags);
     (folder, server)
-}
-
-pub fn connect(port: u16) -> Connection {
-    let mut roots = RootCertStore::empty();
-    let authority =
-        CertificateDer::from_pem_file(format!("{FIXTURES}/authority.pem")).expect("a certificate");
-    roots.add(authority).expect("an authority");
-    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    let config = builder.expect("versions").with_root_certificates(roots).with_no_client_auth();
-    let name = ServerName::try_from("localhost").expect("a name");
-    Connection::open_tls(port, ClientConnection::new(Arc::new(config), name).expect("a configuration"))
 }
 
 fn ask(connection: &mut Connection, request: &Request) -> Response {

@@ -2,10 +2,9 @@
 //! version by its id, listings.
 
 use stria_s3::checksum::{Algorithm, Hasher};
-
-use crate::support::{
-    client::*,
+use stria_test_client::{
     server::{Server, topology},
+    *,
 };
 
 fn set(bucket: &str, status: &str) {

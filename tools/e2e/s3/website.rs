@@ -1,8 +1,8 @@
 //! Websites of buckets: pages, redirects, errors as HTML, seen as a browser sees them.
 
-use crate::support::{
-    client::*,
+use stria_test_client::{
     server::{self, WEBSITE_DOMAIN},
+    *,
 };
 
 /// Creates a bucket with this website. Its listing is public, and its objects may be made public.

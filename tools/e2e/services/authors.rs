@@ -1,18 +1,17 @@
 //! Background work has the permissions of the author of its configuration, for each object.
 
 use serde_json::{Value, json};
+use stria_test_client::{
+    iam::{Key, iam},
+    oidc,
+    server::metric,
+    store::{ROOT, Store, document, enable_versioning},
+    *,
+};
 
 use super::{
     replication::{MARKERS, rule},
     reports::{inventory, logging},
-    store::{ROOT, Store, document, enable_versioning},
-};
-use crate::{
-    iam::{
-        oidc,
-        users::{Key, iam},
-    },
-    support::{client::*, server::metric},
 };
 
 /// Starts a store with the versioned buckets `docs` and `copy`, and the user `ann`.

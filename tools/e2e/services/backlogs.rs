@@ -3,20 +3,17 @@
 use std::{thread, time::Duration};
 
 use serde_json::json;
+use stria_test_client::{
+    iam::{encoded, iam, statement},
+    sites::{add_west, pair, site, until},
+    store::{ROOT, Store, delete_keys, document},
+    *,
+};
 
 use super::{
     kms::{store_with_vault, under, with_vault},
     replica_access::admit_own_account,
     replication::{MARKERS, linked_pair, rule},
-    sites::{add_west, pair, site, until},
-    store::{ROOT, Store, delete_keys, document},
-};
-use crate::{
-    iam::{
-        authorization::{self, encoded, statement},
-        users::iam,
-    },
-    support::client::*,
 };
 
 /// Returns a lifecycle configuration for `docs` with one action for all objects.
@@ -30,7 +27,7 @@ fn new_objects_overtake_delete_markers_that_the_destination_denies() {
     let (source, destination) = linked_pair(&["--bucket-pgs=1"]);
     let key = destination.new_key("user add sender");
     let statements = json!([statement("Allow", "s3:*", "*"), statement("Deny", "s3:ReplicateDelete", "*")]);
-    let policy = encoded(&authorization::document(statements));
+    let policy = encoded(&iam::document(statements));
     destination
         .ok(iam(&format!("Action=PutUserPolicy&UserName=sender&PolicyName=p&PolicyDocument={policy}")));
     source.run(&format!("remote add peer s3+{} --user {} --secret {}", destination.url(), key.0, key.1));
@@ -101,11 +98,12 @@ fn an_existing_object_does_not_expire_before_its_rule_has_copied_it() {
 
 #[test]
 fn a_new_site_is_unhealthy_while_existing_objects_are_being_copied() {
-    let east = site("east", &["--bucket-pgs=1", "--outbox-limit=100"]);
+    let east = site("east", &["--bucket-pgs=1"]);
     // This site refuses all versions, because they are from its future.
     let west = site("west", &["--clock-offset-ms=-3600000"]);
     east.create_versioned("docs");
-    (0..200).for_each(|key| drop(east.ok(put(&format!("/docs/{key}"), ""))));
+    // The scan ends at once, and leaves only jobs that look new.
+    (0..5).for_each(|key| drop(east.ok(put(&format!("/docs/{key}"), ""))));
     east.run(&add_west(&west));
     wait_for("a poll", || west.run("site status").contains("skewed").then_some(()));
     assert!(west.versions("docs").is_empty());

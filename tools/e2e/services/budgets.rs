@@ -12,16 +12,15 @@ use std::{
     time::Duration,
 };
 
-use super::{
-    replication::{MARKERS, rule},
+use stria_test_client::{
     scripted::{response, serve},
+    server::{Server, Topology},
     store::{Store, delete_keys, enable_versioning},
     webhook::{ALL_WRITES, Webhook, notification},
+    *,
 };
-use crate::support::{
-    client::*,
-    server::{Server, Topology},
-};
+
+use super::replication::{MARKERS, rule};
 
 /// Refuses reads. Takes uploads, counts them, and then drips their response for two minutes.
 fn drip(stream: TcpStream, uploads: &AtomicUsize) -> std::io::Result<()> {

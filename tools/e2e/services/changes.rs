@@ -7,14 +7,10 @@ use std::{
 };
 
 use serde_json::{Value, json};
-
-use super::store::{ROOT, Store, json_of};
-use crate::{
-    iam::{
-        authorization::{document, encoded, statement},
-        users::iam,
-    },
-    support::client::*,
+use stria_test_client::{
+    iam::{document, encoded, iam, statement},
+    store::{ROOT, Store, json_of},
+    *,
 };
 
 /// Returns the name and the key of an event record.

@@ -3,16 +3,13 @@
 use std::{fs, process::Command};
 
 use serde_json::{Value, json};
-use tempfile::TempDir;
-
-use super::{
+use stria_test_client::{
     external::ExternalServer,
+    iam::iam,
     store::{ROOT, Store},
+    *,
 };
-use crate::{
-    iam::{roles::unsigned, users::iam},
-    support::client::*,
-};
+use tempfile::TempDir;
 
 const SUFFIX: &str = "dc=example";
 
@@ -68,7 +65,7 @@ impl Company {
 
     fn sign_in(&self, name: &str) -> Option<TemporaryKey> {
         let form = format!("Action=AssumeRoleWithLDAPIdentity&LDAPUsername={name}&LDAPPassword={name}");
-        let response = unsigned(self.store.ports.s3, &iam(&form));
+        let response = iam(&form).send_anonymously_to(self.store.ports.s3);
         (response.status != 403).then(|| TemporaryKey::of(&response.expect(200)))
     }
 

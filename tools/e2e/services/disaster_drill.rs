@@ -11,14 +11,16 @@ use std::{
     thread,
 };
 
-use super::{
+use stria_test_client::{
     external::ExternalServer,
-    kms::{add_finance_key, under, with_vault},
+    server::Topology,
     sites::{link, site_in},
     store::{ROOT, Store},
     webhook::{ALL_WRITES, Webhook, notification},
+    *,
 };
-use crate::support::{client::*, server::Topology};
+
+use super::kms::{add_finance_key, under, with_vault};
 
 /// The sizes of objects: empty, inline, in extents, and erasure coded. Their number is coprime to
 /// those of the other properties, so that all combinations occur.

@@ -7,13 +7,11 @@ use std::{
     thread,
 };
 
-use super::{
+use stria_test_client::{
+    server::{Topology, signal},
     store::Store,
     webhook::{ALL_WRITES, Webhook, notification},
-};
-use crate::support::{
-    client::*,
-    server::{Topology, signal},
+    *,
 };
 
 #[test]
@@ -46,9 +44,14 @@ fn a_failing_queue_shows_as_a_job_and_its_entries_can_be_skipped() {
         ["docs to hook", "failing", "100 entries left", "503"].iter().all(|it| line.contains(it))
     };
     wait_for("the error", || store.run(&jobs).lines().any(is_failing).then_some(()));
-    let status = store.command(super::store::ROOT, "status").output().expect("it runs").stdout;
+    let status = store.command(stria_test_client::store::ROOT, "status").output().expect("it runs").stdout;
     assert!(String::from_utf8_lossy(&status).contains("stria queue failed docs --remote hook"));
-    assert!(store.try_run(super::store::ROOT, "queue list unknown").unwrap_err().contains("not exist"));
+    assert!(
+        store
+            .try_run(stria_test_client::store::ROOT, "queue list unknown")
+            .unwrap_err()
+            .contains("not exist")
+    );
     let all = store.run(&format!("{jobs} --all"));
     for name in ["deep-scrub", "lifecycle", "tiering", "backfill", "erasure-repair"] {
         assert!(all.contains(name), "{all}");
@@ -58,7 +61,10 @@ fn a_failing_queue_shows_as_a_job_and_its_entries_can_be_skipped() {
     assert_eq!(store.json("queue skip docs --remote hook")["count"], 100);
     assert_eq!([store.queued("pending"), store.queued("failed")], [0, 100]);
     assert!(
-        store.try_run(super::store::ROOT, "queue purge docs --remote hook").unwrap_err().contains("(100)")
+        store
+            .try_run(stria_test_client::store::ROOT, "queue purge docs --remote hook")
+            .unwrap_err()
+            .contains("(100)")
     );
     assert_eq!(store.json("queue purge docs --remote hook --yes")["count"], 100);
     // The workers have noticed once they have nothing to report.
@@ -101,7 +107,8 @@ fn a_crash_of_a_brokers_client_leaves_the_server_running() {
         store.drain();
     };
     deliver("before-the-crash");
-    let server = super::store::json_of(&get("/health").send_to(store.ports.admin))["pid"].to_string();
+    let server =
+        stria_test_client::store::json_of(&get("/health").send_to(store.ports.admin))["pid"].to_string();
     let threads = std::fs::read_dir(format!("/proc/{server}/task")).expect("it runs").flatten();
     let children =
         String::from_iter(threads.filter_map(|it| std::fs::read_to_string(it.path().join("children")).ok()));

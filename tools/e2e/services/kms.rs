@@ -8,17 +8,12 @@ use std::{
 use serde_json::Value;
 use stria_api::{client::AdminClient, routes::admin::ListJobs, server::REWRAP_JOB};
 use stria_http::base64;
-
-use super::{
+use stria_test_client::{
     external::ExternalServer,
+    nodes::{Nodes, node},
+    server::{metric, read_root_keys, signal, write_root_keys},
     store::{ROOT, Store, document, json_of},
-};
-use crate::{
-    cluster::replication::{Nodes, node},
-    support::{
-        client::*,
-        server::{metric, read_root_keys, signal, write_root_keys},
-    },
+    *,
 };
 
 const CONTEXT: &str = "x-amz-server-side-encryption-context";
@@ -249,7 +244,7 @@ fn old_root_key_can_be_removed_after_a_rewrap() {
     assert_eq!(*rows, 14, "4 versions, 4 parts, 2 uploads and 4 secrets");
     store.run("kms rotate --root");
     let listed = store.ok(get(&format!("/plain/early?uploadId={early}"))).element("ETag").expect("an ETag");
-    store.ok(crate::s3::multipart::complete("/plain/early", &early, &[(1, &listed)]));
+    store.ok(stria_test_client::multipart::complete("/plain/early", &early, &[(1, &listed)]));
     assert!(error(&store, &format!("kms retire root {old} --yes")).contains("rewrap"));
     assert_eq!(store.json("kms rewrap")["rows"], 10);
     assert_eq!(versions(&store, "root"), [(old.clone(), 0), (new.clone(), 14)]);
@@ -267,7 +262,7 @@ fn old_root_key_can_be_removed_after_a_rewrap() {
 
     write_root_keys(&store.setup, &new_line);
     store.restart();
-    store.ok(crate::s3::multipart::complete("/plain/open", &upload, &[(1, &etag)]));
+    store.ok(stria_test_client::multipart::complete("/plain/open", &upload, &[(1, &etag)]));
     for (target, data) in
         objects.into_iter().chain([("/versioned/parts", parts), ("/plain/open", "part".into())])
     {

@@ -8,16 +8,16 @@ use std::{
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use serde_json::{Value, json};
+use stria_test_client::{
+    external::ExternalServer,
+    iam::{allowing, iam},
+    store::{ROOT, Store, json_of},
+    *,
+};
 
 use super::{
-    external::ExternalServer,
     kms::{store_with_vault, under},
     replication::{MARKERS, rule},
-    store::{ROOT, Store, json_of},
-};
-use crate::{
-    iam::users::{allowing, iam},
-    support::client::*,
 };
 
 fn call(vault: &ExternalServer, path: &str, body: Value) -> Value {
@@ -65,7 +65,7 @@ fn each_login_to_vault_replaces_a_revoked_token() {
     }
     call(&vault, "auth/approle/role/stria", json!({"token_policies": "transit", "role_id": "stria-id"}));
     let secret = call(&vault, "auth/approle/role/stria/secret-id", json!({}))["data"]["secret_id"].take();
-    let certificate = std::fs::read_to_string(super::store::authority()).expect("a certificate");
+    let certificate = std::fs::read_to_string(stria_test_client::store::authority()).expect("a certificate");
     call(
         &vault,
         "auth/kubernetes/config",

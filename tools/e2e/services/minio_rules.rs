@@ -1,13 +1,13 @@
 //! Notification, lifecycle and replication rules as MinIO's users write them.
 
 use serde_json::{Value, json};
-
-use super::{
-    replication::{MARKERS, rule},
+use stria_test_client::{
     store::{ROOT, Store, document},
     webhook::Webhook,
+    *,
 };
-use crate::support::client::*;
+
+use super::replication::{MARKERS, rule};
 
 /// Sends `events` of `docs` to the remote `minio` under a MinIO ARN, and reads and writes to `aws`.
 fn notifying(events: &[&str]) -> Request {

@@ -21,8 +21,4 @@ mod replication_memory;
 mod reports;
 mod site_isolation;
 mod sites;
-pub mod store;
 mod tier;
-pub mod webhook;
-
-pub use stria_test_client::{external, scripted};

@@ -4,14 +4,12 @@
 use std::collections::BTreeSet;
 
 use aws_lc_rs::hmac;
-
-use super::{
+use stria_test_client::{
+    nodes::Nodes,
+    server::metric,
     store::{Store, delete_keys, json_of, tagging},
     webhook::{ALL_WRITES, Delivery, SILENT, Webhook, notification},
-};
-use crate::{
-    cluster::replication::Nodes,
-    support::{client::*, server::metric},
+    *,
 };
 
 /// Starts a server whose bucket `docs` sends its writes to the remote `hook`.
@@ -118,7 +116,7 @@ fn a_rule_has_the_semantics_of_the_system_that_its_arn_names() {
     let configure = |suffix: &str| {
         let rules = rule("arn:aws:sqs:us-east-1:000000000000:hook", "prefix", "day%3D1/")
             + &rule("arn:minio:sqs::minio:webhook", "suffix", suffix);
-        crate::services::store::document(
+        stria_test_client::store::document(
             "/plain?notification",
             &format!("<NotificationConfiguration>{rules}</NotificationConfiguration>"),
         )
@@ -129,7 +127,7 @@ fn a_rule_has_the_semantics_of_the_system_that_its_arn_names() {
     store.ok(put("/plain/day=1/a.csv", ""));
     store.ok(put("/plain/other", ""));
     let expiry = "<Rule><Filter/><Status>Enabled</Status><Expiration><Days>1</Days></Expiration></Rule>";
-    store.ok(crate::services::store::document(
+    store.ok(stria_test_client::store::document(
         "/plain?lifecycle",
         &format!("<LifecycleConfiguration>{expiry}</LifecycleConfiguration>"),
     ));

@@ -1,14 +1,11 @@
 //! The registry of remotes: its commands, its permissions, and the rules against SSRF.
 
 use serde_json::json;
-
-use super::{
+use stria_test_client::{
+    server::Topology,
     store::{ROOT, Store, json_of},
     webhook::{ALL_WRITES, Webhook, notification},
-};
-use crate::{
-    iam::acls::unsigned,
-    support::{client::*, server::Topology},
+    *,
 };
 
 #[test]
@@ -134,7 +131,7 @@ fn remotes_and_queues_belong_to_their_account() {
         let shown = store.try_run(tenant, line).unwrap_or_default();
         assert!(!shown.contains("private") && !shown.contains("/events"), "{line}: {shown}");
     }
-    unsigned(store.ports.s3, &get("/-/v1/remotes")).expect(403);
+    get("/-/v1/remotes").send_anonymously_to(store.ports.s3).expect(403);
     store.send(get("/-/v1/remotes").by(ROOT.0, "wrong")).expect(403);
 
     let as_tenant = |request: Request| store.send(request.by(tenant.0, tenant.1));

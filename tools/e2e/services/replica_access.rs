@@ -12,15 +12,13 @@ use stria_engine::{
 use stria_http::base64;
 use stria_migrate::import::{MANIFEST_LENGTH, MANIFEST_SHA256};
 use stria_s3::checksum::{Algorithm, Hasher};
-
-use super::{
-    replication::{MARKERS, rule},
+use stria_test_client::{
+    iam::{Key, iam},
     store::{ROOT, Store, document, legal_hold, tagging},
+    *,
 };
-use crate::{
-    iam::users::{Key, iam},
-    support::client::*,
-};
+
+use super::replication::{MARKERS, rule};
 
 const HOLD: &str = "x-amz-object-lock-legal-hold";
 const MODE: &str = "x-amz-object-lock-mode";
@@ -139,13 +137,11 @@ pub fn version(id: VersionId, lock: Lock) -> ObjectMeta {
 }
 
 pub fn replica(meta: &ObjectMeta, stamps: Stamps, has_bodies: bool) -> Request {
-    // The replication state ends before the arrival, as that of an older sender does.
     let replication = Some(Box::new(ReplicationMeta { stamps, ..ReplicationMeta::default() }));
     let state = codec::encode(&ObjectMeta { replication, ..ObjectMeta::new(0, [0; 16]) });
-    let mut field = state[codec::HEAD_BYTES..state.len() - 1].to_vec();
-    field[1] -= 1;
-    let row = base64::encode(&[&codec::encode(meta)[..], &field].concat());
-    message(&json!({"version": {"row": row, "parts": [], "has_bodies": has_bodies}}).to_string())
+    let row = base64::encode(&[&codec::encode(meta)[..], &state[codec::HEAD_BYTES..]].concat());
+    let version = json!({"row": row, "parts": [], "has_bodies": has_bodies, "has_replica_key": false});
+    message(&json!({ "version": version }).to_string())
 }
 
 fn new_replica(meta: &ObjectMeta) -> Request {

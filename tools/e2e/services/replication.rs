@@ -1,13 +1,13 @@
 //! Bucket replication within one store and to a second Stria.
 
-use super::{
-    replica_access::admit_own_account,
+use stria_test_client::{
+    server::Topology,
     store::{ROOT, Store, authority, document, enable_versioning, legal_hold, tagging},
+    *,
 };
-use crate::{
-    s3::encryption::with_key,
-    support::{client::*, server::Topology},
-};
+
+use super::replica_access::admit_own_account;
+use crate::s3::encryption::with_key;
 
 const STATUS: &str = "x-amz-replication-status";
 pub const MARKERS: &str = "<DeleteMarkerReplication><Status>Enabled</Status></DeleteMarkerReplication>";

@@ -1,12 +1,13 @@
 //! The memory of replication under rules with large values and many destinations.
 
 use stria_s3::checksum::{Algorithm, Hasher};
-
-use super::{
-    replication::MARKERS,
+use stria_test_client::{
+    server::Server,
     store::{document, enable_versioning},
+    *,
 };
-use crate::support::{client::*, server::Server};
+
+use super::replication::MARKERS;
 
 const DESTINATIONS: usize = 16;
 /// The `--memory` of a test server.

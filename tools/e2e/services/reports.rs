@@ -1,7 +1,12 @@
 //! Server access logs and inventory reports.
 
-use super::store::{ROOT, Store, delete_keys, document, json_of};
-use crate::{s3::presigned::presign_v2, support::client::*};
+use stria_test_client::{
+    select::{outcome, select},
+    store::{ROOT, Store, delete_keys, document, json_of},
+    *,
+};
+
+use crate::s3::presigned::presign_v2;
 
 pub(super) fn logging(bucket: &str, target: &str) -> Request {
     let enabled = format!("<TargetBucket>{target}</TargetBucket><TargetPrefix>log/</TargetPrefix>");
@@ -193,6 +198,17 @@ fn an_inventory_equals_the_listing() {
     listed.sort();
     reported.sort();
     assert_eq!((reported, run["objects"].as_u64()), (listed, Some(61)));
+
+    store.ok(inventory("docs", "reports", "Parquet"));
+    let run = store.json("inventory run docs all");
+    let manifest = json_of(&store.ok(get(&format!("/reports/{}", run["manifest"].as_str().unwrap()))));
+    assert_eq!(manifest["fileFormat"], "Parquet");
+    let rows = manifest["files"].as_array().unwrap().iter().map(|file| {
+        let target = format!("/reports/{}", file["key"].as_str().unwrap());
+        outcome(&store.send(select(&target, "SELECT * FROM S3Object", "<Parquet/>"))).unwrap()
+    });
+    let rows = String::from_iter(rows);
+    assert_eq!(rows.lines().filter(|row| row.starts_with("docs,")).count(), 61, "{rows}");
 }
 
 #[test]

@@ -14,19 +14,16 @@ use std::{
 
 use serde_json::{Value, json};
 use stria_base::SiteName;
-use stria_gateway::identity::{
+use stria_identity::{
     site_key::{SITE_KEY_NAME, SiteKey},
     transport::{TransportKey, link_access_key},
 };
-
-use super::{
+use stria_test_client::{
+    form::{BOUNDARY, Form},
     scripted::{response, serve},
     sites::{pair, set_mode, site, until},
     store::ROOT,
-};
-use crate::{
-    s3::post_object::{BOUNDARY, Form},
-    support::client::*,
+    *,
 };
 
 fn texts(value: &Value) -> Vec<&str> {
@@ -139,4 +136,17 @@ fn endless_forms_do_not_hold_up_the_proxied_writes_of_an_account() {
     (0..8).for_each(|_| drop(west.ok(put("/theirs/k", "text").by(tenant.0, tenant.1))));
     drop(is_running);
     trickle.join().expect("it ends");
+}
+
+#[test]
+fn the_name_of_a_ledger_is_taken_at_every_site() {
+    let (east, west) = pair(&[]);
+    for (home, other, name) in [(&east, &west, "eastern"), (&west, &east, "western")] {
+        let bucket = put(&format!("/{name}"), "");
+        home.run(&format!("ledger create {name}"));
+        other.send(bucket.clone()).expect_error(409, "BucketAlreadyExists");
+        other.send(put(&format!("/-/ledger/{name}"), "")).expect(409);
+        home.run(&format!("ledger remove {name} --yes"));
+        other.ok(bucket);
+    }
 }

@@ -1,54 +1,21 @@
 //! Two sites: shared buckets and identities, bucket modes, conflicts, clock skew and failover.
 
+use std::fs;
+
 use stria_s3::checksum::Algorithm;
+use stria_test_client::{
+    iam::iam,
+    server::Topology,
+    sites::{add_west, link, pair, set_mode, site, site_in, until},
+    store::{ROOT, Store, document, legal_hold, tagging},
+    webhook::{ALL_WRITES, Webhook, notification},
+    *,
+};
 
 use super::{
     kms::under,
     replication::{MARKERS, rule},
-    store::{ROOT, Store, document, legal_hold, tagging},
-    webhook::{ALL_WRITES, Webhook, notification},
 };
-use crate::support::{
-    client::*,
-    server::{Topology, topology},
-};
-
-pub(super) fn site(name: &str, flags: &[&str]) -> Store {
-    site_in(topology(), name, flags)
-}
-
-pub(super) fn site_in(topology: Topology, name: &str, flags: &[&str]) -> Store {
-    let mut site = Store::new(topology, flags);
-    site.setup.flags.extend([format!("--site={name}"), format!("--site-url={}", site.url())]);
-    site.restart();
-    site
-}
-
-pub(super) fn add_west(west: &Store) -> String {
-    format!("site add west {} --user {} --secret {}", west.url(), ROOT.0, ROOT.1)
-}
-
-/// Adds the site `new` to the sites of `primary`.
-pub(super) fn link(primary: &Store, name: &str, new: &Store) {
-    primary.run(&format!("site add {name} {} --user {} --secret {}", new.url(), ROOT.0, ROOT.1));
-}
-
-/// Starts the primary `east` and the site `west`, which share the bucket `docs`.
-pub(super) fn pair(west_flags: &[&str]) -> (Store, Store) {
-    let (east, west) = (site("east", &[]), site("west", west_flags));
-    east.run(&add_west(&west));
-    east.ok(put("/docs", "").with("x-amz-bucket-object-lock-enabled", "true"));
-    until(&west, head("/docs"), 200);
-    (east, west)
-}
-
-/// Repeats `request` until the response has `status`.
-#[track_caller]
-pub(super) fn until(store: &Store, request: Request, status: u16) -> Response {
-    wait_for(&format!("{status} for {}", request.path), || {
-        Some(store.send(request.clone())).filter(|response| response.status == status)
-    })
-}
 
 /// Waits until both sites list the same `count` versions of `docs`.
 #[track_caller]
@@ -57,13 +24,6 @@ fn converge(east: &Store, west: &Store, count: usize) {
         let versions = east.versions("docs");
         (versions.len() == count && versions == west.versions("docs")).then_some(())
     });
-}
-
-/// Sets the mode of `bucket`, and waits until `west` knows it.
-pub(super) fn set_mode(east: &Store, west: &Store, bucket: &str, mode: &str) {
-    east.run(&format!("site bucket {bucket} --mode {mode}"));
-    east.ok(put(&format!("/after-{bucket}-{mode}"), ""));
-    until(west, head(&format!("/after-{bucket}-{mode}")), 200);
 }
 
 #[test]
@@ -131,6 +91,18 @@ fn a_replica_keeps_a_built_in_key_that_its_site_does_not_list() {
     let replica = east.ok(get("/docs/k")).expect_body(b"text");
     assert!(replica.must("x-amz-server-side-encryption-aws-kms-key-id").ends_with("/finance"));
     east.send(under("finance", put("/docs/own", ""))).expect_error(400, "KMS.NotFoundException");
+}
+
+#[test]
+fn the_key_of_an_object_is_not_changed_at_one_site_alone() {
+    let (east, west) = pair(&[]);
+    east.ok(put("/resident", ""));
+    set_mode(&east, &west, "resident", "local");
+    let xml = "<ObjectEncryption><SSE-KMS><KMSKeyArn>e2e</KMSKeyArn></SSE-KMS></ObjectEncryption>";
+    for (object, status) in [("/docs/k", 501), ("/resident/k", 200)] {
+        east.ok(put(object, "text").with("x-amz-server-side-encryption", "AES256"));
+        east.send(document(&format!("{object}?encryption"), xml)).expect(status);
+    }
 }
 
 #[test]
@@ -288,7 +260,12 @@ fn the_sequencer_of_a_key_rises_across_a_promotion() {
 #[test]
 fn after_a_forced_failover_the_old_primary_steps_down_and_merges() {
     let (mut east, mut west) = pair(&[]);
+    let ann = east.new_key("user add ann --can read:docs");
+    east.ok(put("/seen", ""));
+    until(&west, head("/seen"), 200);
     west.kill();
+    east.ok(iam(&format!("Action=DeleteAccessKey&UserName=ann&AccessKeyId={}", ann.0)));
+    east.ok(delete("/docs?publicAccessBlock"));
     east.ok(put("/docs/unsent", ""));
     east.ok(put("/unseen", ""));
     east.ok(put("/unseen/k", "kept"));
@@ -298,11 +275,19 @@ fn after_a_forced_failover_the_old_primary_steps_down_and_merges() {
     west.run("site promote --force --yes");
     west.ok(put("/created-later", ""));
     west.ok(put("/docs/later", ""));
+    let logs = tempfile::tempdir().expect("a directory");
+    east.setup.log = Some(logs.path().join("east.log"));
     east.restart();
     until(&east, head("/created-later"), 200);
     assert_eq!(east.json("site status")["primary"], "west");
     converge(&east, &west, 2);
     east.ok(get("/unseen/k")).expect_body(b"kept");
+    wait_for("the log of the discarded changes", || {
+        let files = fs::read_dir(logs.path()).expect("it exists").flatten();
+        let log: String = files.filter_map(|file| fs::read_to_string(file.path()).ok()).collect();
+        let is_logged = |name: &str| log.lines().any(|it| it.contains("has replaced") && it.contains(name));
+        (is_logged(ann.0) && is_logged("publicAccessBlock")).then_some(())
+    });
 }
 
 #[test]

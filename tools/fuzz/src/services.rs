@@ -89,7 +89,7 @@ pub fn backup_pack(bytes: &[u8]) {
     let [offset, length] =
         [0, 4].map(|at| u32::from_le_bytes(*alteration[at..].first_chunk().expect("4 bytes")));
     let manifest = json!({
-        "format": 2, "id": ID, "started_ms": 5, "finished_ms": 6, "store": "", "pg_count": 1, "root_keys": [],
+        "format": 3, "id": ID, "started_ms": 5, "finished_ms": 6, "store": "", "pg_count": 1, "root_keys": [],
         "totals": {"objects": 0, "bytes": 0}, "written_bytes": 0, "unreadable": 0, "tier_pointers": 0, "contents": "",
         "packs": {"pack": {"started_ms": 5, "number": 0}, "offset": offset, "bytes": length ^ list.len() as u32, "key": vec![0; 32]},
     })

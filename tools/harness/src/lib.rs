@@ -19,6 +19,6 @@ pub use self::{
     cleanup::Scratch,
     ports::free_address,
     process::{Process, isolated_command, signal},
-    server::Server,
+    server::{Server, status_field},
     setup::{ACCESS_KEY, CLUSTER_SECRET, SECRET_KEY, Setup, Topology, cluster_flags},
 };

@@ -127,7 +127,7 @@ impl Server {
 }
 
 /// Returns a numeric field of /proc/PID/status.
-fn status_field(pid: u32, name: &str) -> Option<u64> {
+pub fn status_field(pid: u32, name: &str) -> Option<u64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let value = status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
     value.split_whitespace().next()?.parse().ok()

@@ -13,7 +13,7 @@ use std::{
 use stria_base::{Credentials, Secret};
 pub use stria_bench::http::{Response, elements};
 use stria_bench::{
-    http::{Connection, Request},
+    http::{BodySink, Connection, Request},
     s3::Target,
 };
 pub use stria_harness::{ACCESS_KEY, SECRET_KEY};
@@ -107,19 +107,27 @@ impl Client {
         target: &str,
         body: &[u8],
     ) -> io::Result<Response> {
-        let runtime = match &mut self.runtime {
-            Some(runtime) => runtime,
-            none => none.insert(tokio::runtime::Builder::new_current_thread().enable_all().build()?),
-        };
         // Objects can be larger than the bodies that the connection collects itself.
         let mut received = Vec::new();
         let mut collect = |data: &[u8]| received.extend_from_slice(data);
-        let request = Request { method, target, header, body: &[body] };
-        let mut response = runtime.block_on(self.connection.send(&request, Some(&mut collect)))?.clone();
+        let request = Request { method, target, headers: header.as_slice(), body: &[body] };
+        let mut response = self.send(&request, Some(&mut collect))?;
         if response.is_success() {
             response.body = received;
         }
         Ok(response)
+    }
+
+    /// Sends a request. The body of a successful response goes to `sink`, if there is one.
+    ///
+    /// # Errors
+    /// As `request`.
+    pub fn send(&mut self, request: &Request<'_>, sink: Option<BodySink<'_>>) -> io::Result<Response> {
+        let runtime = match &mut self.runtime {
+            Some(runtime) => runtime,
+            none => none.insert(tokio::runtime::Builder::new_current_thread().enable_all().build()?),
+        };
+        runtime.block_on(self.connection.send(request, sink)).cloned()
     }
 
     /// The bytes of a signed request with the checksum of its body, which operations on many
@@ -129,7 +137,7 @@ impl Client {
     /// When the target cannot be decoded.
     pub fn signed_request(&mut self, method: &str, target: &str, body: &[u8]) -> io::Result<Vec<u8>> {
         let sum = base64::encode(aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, body).as_ref());
-        let request = Request { method, target, header: Some(("x-amz-checksum-sha256", &sum)), body: &[] };
+        let request = Request { method, target, headers: &[("x-amz-checksum-sha256", &sum)], body: &[] };
         Ok([self.connection.signed_head(&request, body.len())?, body].concat())
     }
 

@@ -7,17 +7,20 @@
 
 pub mod erasure;
 pub mod faults;
+mod footprint;
 pub mod large_host;
 pub mod matrix;
 mod mounted;
+pub mod soak;
 
 use std::{
     fs, io,
     net::SocketAddr,
+    os::unix::fs::FileExt,
     path::{Path, PathBuf},
     sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
     thread,
-    time::{Duration, Instant},
+    time::{Duration, Instant, SystemTime},
 };
 
 use stria_api::{
@@ -32,7 +35,7 @@ use crate::{
     client::Client,
     faults::ensure,
     options::Options,
-    server::{Server, Setup, launch},
+    server::{Metrics, Server, Setup, launch},
 };
 
 const DRIVES: usize = 4;
@@ -57,6 +60,26 @@ fn content(key: u64) -> Vec<u8> {
 
 fn volume_files(drive: &Path) -> io::Result<Vec<PathBuf>> {
     fs::read_dir(drive.join("volumes"))?.map(|entry| Ok(entry?.path())).collect()
+}
+
+/// Flips a random bit of the byte at `offset` of a file.
+fn flip_bit(path: &Path, offset: u64, random: &mut Random) -> io::Result<()> {
+    let file = fs::OpenOptions::new().read(true).write(true).open(path)?;
+    let mut byte = [0];
+    file.read_exact_at(&mut byte, offset)?;
+    file.write_all_at(&[byte[0] ^ (1 << random.below(8))], offset)?;
+    file.sync_all()
+}
+
+/// Starts a deep scrub on these hosts. The result tells from a host's metrics whether it has ended,
+/// and all that it has found is repaired.
+fn start_scrub(hosts: &[Setup]) -> io::Result<impl Fn(&Metrics) -> bool + use<>> {
+    let now = SystemTime::UNIX_EPOCH.elapsed().map_err(io::Error::other)?.as_secs() as f64;
+    hosts.iter().try_for_each(|host| host.run(&["scrub", "--deep"]).map(drop))?;
+    Ok(move |metrics: &Metrics| {
+        metrics.values("stria_scrub_deep_done_timestamp_seconds").all(|done| done >= now)
+            && metrics.sum("stria_corruptions") == 0.0
+    })
 }
 
 fn wait_for<T>(what: &str, found: impl FnMut() -> Option<T>) -> io::Result<T> {
@@ -153,29 +176,35 @@ impl Subject {
         wait_for(&format!("drive {nth} that is {state}"), find)
     }
 
-    fn wait_for_redundancy(&self) -> io::Result<()> {
+    fn is_redundant(&self, status: &ClusterStatus) -> bool {
         let count = self.drives.len();
-        let is_settled = |status: &ClusterStatus| {
-            (status.nodes.len(), status.count_nodes(|node| node.is_up)) == (count, count)
-                && status.replicas_missing + status.erasure.degraded_bytes == 0
-                && status.pgs_misplaced + status.pgs_unavailable == 0
-        };
-        self.status("full redundancy", is_settled).map(drop)
+        (status.nodes.len(), status.count_nodes(|node| node.is_up)) == (count, count)
+            && status.replicas_missing + status.erasure.degraded_bytes == 0
+            && status.pgs_misplaced + status.pgs_unavailable == 0
+    }
+
+    fn wait_for_redundancy(&self) -> io::Result<()> {
+        self.status("full redundancy", |status| self.is_redundant(status)).map(drop)
     }
 
     /// Stops the metadata process of a drive, and waits until the server has restarted the drive.
-    fn hang(&self) -> io::Result<()> {
-        let (pid, begun) = (self.wait_for_drive(0, DriveState::Up)?.pid, Instant::now());
-        signal(pid.ok_or_else(|| io::Error::other("the drive has no metadata process"))?, "STOP")?;
+    fn hang(&self, nth: usize) -> io::Result<()> {
+        let (pid, begun) = (self.wait_for_drive(nth, DriveState::Up)?.pid, Instant::now());
+        let stopped = pid.ok_or_else(|| io::Error::other("the drive has no metadata process"))?;
+        signal(stopped, "STOP")?;
         // Only a change of the metadata accesses it.
         let mut client = Client::new(self.setup.listen);
-        wait_for("new bucket", || client.request("PUT", "/other", b"").ok().filter(|it| it.is_success()))?;
-        wait_for("restart", || self.wait_for_drive(0, DriveState::Up).ok().filter(|drive| drive.pid != pid))?;
+        let bucket = format!("/other-{stopped}");
+        wait_for("new bucket", || client.request("PUT", &bucket, b"").ok().filter(|it| it.is_success()))?;
+        wait_for("restart", || {
+            self.wait_for_drive(nth, DriveState::Up).ok().filter(|drive| drive.pid != pid)
+        })?;
         println!("hung drive    restarted after {:.1?}", begun.elapsed());
-        self.wait_for_redundancy()
+        Ok(())
     }
 
-    /// Deletes a drive's files under its running node, and replaces the drive.
+    /// Deletes a drive's files under its running node, and replaces the drive. Its replicas are
+    /// not rebuilt yet when this returns.
     fn destroy_and_replace(&self, nth: usize) -> io::Result<()> {
         let (path, begun) = (&self.drives[nth], Instant::now());
         wait_for("removal of the files", || fs::remove_dir_all(path).ok())?;
@@ -184,11 +213,7 @@ impl Subject {
         let failed = begun.elapsed();
         wait_for("replacement", || self.setup.run(&["drive", "replace", &path.display().to_string()]).ok())?;
         self.wait_for_drive(nth, DriveState::Up)?;
-        self.wait_for_redundancy()?;
-        println!(
-            "drive {nth}       failed after {failed:.1?}; replaced and redundant after {:.1?}",
-            begun.elapsed()
-        );
+        println!("drive {nth}       failed after {failed:.1?}; replaced after {:.1?}", begun.elapsed());
         Ok(())
     }
 }
@@ -205,8 +230,9 @@ pub fn run(options: &Options) -> io::Result<bool> {
     let (outcome, written) = thread::scope(|scope| {
         let writers: Vec<_> =
             (0..WRITERS).map(|_| scope.spawn(|| write(address, &next_key, &stop))).collect();
-        let outcome =
-            subject.hang().and_then(|()| (0..DRIVES).try_for_each(|nth| subject.destroy_and_replace(nth)));
+        let recover = |fault: io::Result<()>| fault.and_then(|()| subject.wait_for_redundancy());
+        let outcome = recover(subject.hang(0))
+            .and_then(|()| (0..DRIVES).try_for_each(|nth| recover(subject.destroy_and_replace(nth))));
         stop.store(true, SeqCst);
         (outcome, Vec::from_iter(writers.into_iter().map(|writer| writer.join().expect("no panic"))))
     });

@@ -55,8 +55,9 @@ stria-load COMMAND [--binary PATH] [--data DIR] [--seed S]
                       or hung
   large-host          serve with 64 cores and 24 drives under a limit of 8,192 descriptors
   erasure             on twelve drives with 8+4: measure space, re-encode, destroy four drives, recover, rebuild
-  upgrade --from PATH [--nodes N]
-                      under load, upgrade a cluster from that binary, roll it back, upgrade again and finalize
+  upgrade [--from PATH] [--nodes N]
+                      under load, upgrade a cluster from that binary, roll it back, upgrade again and finalize;
+                      by default from this release to a next one that exists only for tests
   services [--only PART] [--kills N]
                       check that no event or replica is lost. PART: kills (of three nodes), minio, sites, or a
                       broker that is restarted: amqp, aws, jetstream, kafka, mqtt, nats, postgres, redis
@@ -67,6 +68,8 @@ stria-load COMMAND [--binary PATH] [--data DIR] [--seed S]
                       measure start time and CPU per operation of the store in --data, filled by examples/fill.rs
   churn [--seconds N] [--rate OPS]
                       overwrite and delete at 80 % full; measure space, write amplification and latency
+  soak [--seconds N] [--objects N] [--large-bytes SIZE] [--fault-interval SECONDS] [--rate OPS] [--memory SIZE]
+       [--output DIR] verify mixed load on six drives through faults; plot memory, descriptors, space and p99
   limits              check memory use under load and with 10,000 idle connections
   container [--seconds N]
                       run with default options in a cgroup of 512 MiB, with objects of 1 MB (needs root)
@@ -87,7 +90,7 @@ fn main() -> ExitCode {
         return ExitCode::from(2);
     };
     let seed = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64);
-    let options = match options::Options::parse(rest, seed) {
+    let options = match options::Options::parse(command, rest, seed) {
         Ok(options) => options,
         Err(message) => {
             eprintln!("{message}\n\n{HELP}");
@@ -114,6 +117,7 @@ fn main() -> ExitCode {
         "fault-matrix" => drives::matrix::run(&options),
         "large-host" => drives::large_host::run(&options),
         "erasure" => drives::erasure::run(&options),
+        "soak" => drives::soak::run(&options),
         "fault-disk" => faults::run(&options),
         other => {
             eprintln!("unknown command '{other}'\n\n{HELP}");

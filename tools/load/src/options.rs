@@ -4,6 +4,8 @@
 
 use std::path::PathBuf;
 
+use stria_base::GIB;
+
 use crate::cluster::services::PARTS;
 
 /// The options of the command line.
@@ -14,12 +16,18 @@ pub struct Options {
     /// An earlier `stria` program, with which `index` compares `binary`, and from which `upgrade`
     /// starts.
     pub before: Option<PathBuf>,
-    /// Number of objects in the store of `index` or `scale`, and in that which `cluster --grow`
-    /// begins with.
+    /// Number of objects in the store of `index`, `scale` or `soak`, and in that which
+    /// `cluster --grow` begins with.
     pub objects: u64,
     /// Size of the objects of `scale`, in bytes.
     pub object_bytes: u64,
-    /// Memory that `scale` gives to its server.
+    /// Size of the multipart object of `soak`, in bytes.
+    pub large_bytes: u64,
+    /// Seconds between the recovery from one fault of `soak` and the next fault.
+    pub fault_interval: u64,
+    /// Folder for the samples and plots of `soak`; `None` for `soak` in the data folder.
+    pub output: Option<PathBuf>,
+    /// Memory that `scale` and `soak` give to their server.
     pub memory: String,
     /// Memory that `scale` gives to the server's index; `None` leaves it to the server.
     pub index_memory: Option<String>,
@@ -41,9 +49,9 @@ pub struct Options {
     pub measures_cost: bool,
     /// Whether `cluster` measures write latency with network delay between the nodes.
     pub is_far: bool,
-    /// How long `churn` and `container` put load on the server.
+    /// How long `churn`, `container` and `soak` put load on the server.
     pub seconds: u64,
-    /// Requests a second that `churn` sends.
+    /// Requests a second that `churn` sends, and mixed operations a second of `soak`.
     pub rate: u64,
     /// Seed of all random choices.
     pub seed: u64,
@@ -70,16 +78,16 @@ fn is_part(name: &str) -> bool {
 }
 
 impl Options {
-    /// Parses the words that follow the command.
-    ///
-    /// # Errors
-    /// An option that is not known, or its missing or wrong value.
-    pub fn parse(words: &[String], seed: u64) -> Result<Self, String> {
-        let mut options = Self {
+    /// Returns the defaults, with those options of `words` that take no value.
+    fn with_flags(words: &[String], seed: u64) -> Self {
+        Self {
             binary: "stria".into(),
             before: None,
             objects: 1_000_000,
             object_bytes: 1024,
+            large_bytes: 10 * GIB,
+            fault_interval: 180,
+            output: None,
             memory: "8G".to_owned(),
             index_memory: None,
             kills: 20,
@@ -100,7 +108,19 @@ impl Options {
             is_quick: words.iter().any(|word| word == "--quick"),
             is_gate: words.iter().any(|word| word == "--nightly"),
             is_behind_nginx: words.iter().any(|word| word == "--nginx"),
-        };
+        }
+    }
+
+    /// Parses the words that follow `command`.
+    ///
+    /// # Errors
+    /// An option that is not known, or its missing or wrong value.
+    pub fn parse(command: &str, words: &[String], seed: u64) -> Result<Self, String> {
+        let mut options = Self::with_flags(words, seed);
+        if command == "soak" {
+            options =
+                Self { objects: 5_000_000, memory: "1G".to_owned(), seconds: 7200, rate: 200, ..options };
+        }
         const FLAGS: [&str; 8] =
             ["--quick", "--nightly", "--nginx", "--slow", "--small", "--grow", "--cost", "--far"];
         let is_pair = |word: &&String| !FLAGS.contains(&word.as_str());
@@ -112,6 +132,12 @@ impl Options {
                 "--binary" => options.binary = value.into(),
                 "--before" | "--from" => options.before = Some(value.into()),
                 "--object-bytes" => options.object_bytes = number()?,
+                "--large-bytes" => {
+                    let bytes = stria_config::parse_size(value).filter(|bytes| *bytes > 0);
+                    options.large_bytes = bytes.ok_or_else(|| format!("{name} {value}: a size is needed"))?;
+                }
+                "--fault-interval" => options.fault_interval = number()?,
+                "--output" => options.output = Some(value.into()),
                 "--memory" => options.memory.clone_from(value),
                 "--index-memory" => options.index_memory = Some(value.clone()),
                 "--rebalance-rate" => options.rebalance_rate = Some(value.clone()),

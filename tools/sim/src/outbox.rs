@@ -71,6 +71,8 @@ pub struct SimReceiver {
     pub(crate) fault_one_in: Cell<u64>,
     /// Returns the error with which an attempt fails before it takes effect.
     pub failure: Cell<fn(&Delivery) -> Option<DeliveryErrorKind>>,
+    /// The readiness of all destinations.
+    pub readiness: Cell<Readiness>,
 }
 
 impl SimReceiver {
@@ -86,6 +88,7 @@ impl SimReceiver {
             refused,
             fault_one_in,
             failure: failure.into(),
+            readiness: Cell::new(Readiness::Ready),
         })
     }
 
@@ -128,7 +131,7 @@ impl SimCourier {
 
 impl Courier for SimCourier {
     fn readiness(&self, _: QueueId, _: &Destination) -> Readiness {
-        Readiness::Ready
+        self.receiver.readiness.get()
     }
 
     async fn deliver(&self, delivery: &Delivery) -> Result<JobResult, DeliveryError> {

@@ -1,13 +1,36 @@
-//! An S3 client that can also send malformed requests, and parses responses strictly.
+//! An S3 client that can also send malformed requests, and parses responses strictly. The modules
+//! hold the other support code of the end-to-end tests: servers under test, requests and fakes.
 //!
 //! Invariant: a response is complete or the test fails, and no read outlasts its timeout.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a tool is no data core")]
 #![allow(missing_docs, clippy::pedantic, reason = "test support, which reports a fault by panicking")]
+#![allow(clippy::new_without_default, reason = "these constructors reserve ports and directories")]
 
+pub mod discovery;
+pub mod drives;
 pub mod external;
+pub mod faults;
+pub mod form;
+pub mod iam;
+pub mod ledger;
+pub mod minio_admin;
+pub mod multipart;
+pub mod nodes;
+pub mod oidc;
+pub mod relay;
+pub mod requester;
 pub mod scripted;
+pub mod select;
+pub mod server;
+mod shared;
+pub mod sites;
+pub mod store;
+pub mod tier;
+pub mod tls;
 pub mod tripwire;
+pub mod volumes;
+pub mod webhook;
 
 use std::{
     io::{self, Read, Write},
@@ -19,6 +42,8 @@ use rustls::ClientConnection;
 use stria_harness::{ACCESS_KEY, SECRET_KEY};
 use stria_s3::checksum::{Algorithm, Hasher};
 use stria_sigv4::sign::{Request as Signable, Seed, Signer, StreamEncoder};
+
+pub use self::shared::{OpenToShared, SendToShared, bucket, still_serves};
 
 const TIMEOUT: Duration = Duration::from_secs(90);
 /// Size of the chunks of `aws-chunked` bodies.

@@ -15,7 +15,7 @@ use std::{
 };
 
 use crate::{
-    check, clients, conformance, load,
+    check, clients, conformance, docs, load,
     outcome::{Outcome, describe_skips},
     prerequisites,
     run::{
@@ -131,6 +131,8 @@ const STEPS: &[Step] = &[
     step("raw devices", 20, || has_no_failure(&mut load::start(TESTED, "devices", &[]))),
     step("overload", 60, || has_no_failure(&mut load::start(TESTED, "overload", &["--quick"]))),
     step("configuration page", 1, config_page),
+    Step { after: &[INSTALL], ..computing("book", 10, docs::book) },
+    after_install("tutorials", 50, || docs::tutorials(&["--binary".into(), TESTED.path("stria")])),
     after_install("clients", 200, || {
         let run = |more: &str| {
             let all = format!("--quick --binary {} {more}", TESTED.path("stria"));
@@ -152,9 +154,14 @@ pub fn words(text: &str) -> Vec<String> {
 /// Installs the programs that other steps need. Debian packages need root.
 fn install() -> bool {
     let mut passed = true;
-    for (package, program) in
-        [("chromium", "chromium"), ("iproute2", "ip"), ("nftables", "nft"), ("xz-utils", "xz")]
-    {
+    for (package, program) in [
+        ("chromium", "chromium"),
+        ("curl", "curl"),
+        ("iproute2", "ip"),
+        ("jq", "jq"),
+        ("nftables", "nft"),
+        ("xz-utils", "xz"),
+    ] {
         if clients::programs::debian(package, program).is_err() {
             println!("cannot install {program}\nhint: run `apt-get install {package}` as root");
             passed = false;

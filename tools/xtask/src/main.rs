@@ -12,6 +12,7 @@ mod clients;
 mod conformance;
 mod copies;
 mod coverage;
+mod docs;
 mod load;
 mod loom;
 mod mutate_sim;
@@ -42,6 +43,11 @@ Packages, which go to target/package:
 
 Static checks:
   tidy               Check the style guide, layers, documentation links, and that mutants still apply
+
+Documentation:
+  docs               Build the documentation as a searchable book in target/book, and check its links
+  tutorials          Run the commands of the tutorials and of the README [--binary PATH] [PAGE...]
+                     (needs root)
 
 Coverage:
   coverage [CRATE]   Report the lines that the tests of all crates, or of the named ones, execute
@@ -74,12 +80,15 @@ A real server under load (all take --binary PATH):
   large-host         Serve with 64 cores and 24 drives
   erasure            On twelve drives with 8+4: measure space, re-encode, lose four drives, rebuild
   upgrade            Upgrade a cluster node by node, roll it back, upgrade again and finalize
-                     --from BINARY [--nodes N]
+                     [--from BINARY] [--nodes N]
   services           Check that no event or replica is lost: with nodes killed, brokers restarted, MinIO
                      as the destination, and three partitioned sites [--only PART] [--kills N]
   restart            Time the replay of 1 GiB of WAL (use a release build)
   index              Time the start of a store with 1,000,000 objects [--objects N]
   churn              Overwrite and delete at 80% full for 30 minutes [--seconds N] [--rate OPS]
+  soak               Verify two hours of mixed load on six drives through faults, and plot the resources
+                     (use a release build) [--seconds N] [--objects N] [--large-bytes SIZE] [--rate OPS]
+                     [--fault-interval SECONDS] [--memory SIZE] [--seed S] [--data DIR] [--output DIR]
   limits             Measure memory under load and with 10,000 idle connections
   overload           Check that a client is served beside hostile ones [--quick] [--nightly] [--nginx]
   container          Run with default options in 512 MiB [--seconds N] (needs root)
@@ -113,6 +122,8 @@ fn dispatch() -> ExitCode {
         "crash-states" => simulator::crash_states(rest),
         "loom" => loom::run(rest),
         "tidy" => tidy::run(),
+        "docs" => run::exit(docs::book()),
+        "tutorials" => run::exit(docs::tutorials(rest)),
         "package" => run::exit(run::succeeds(
             std::process::Command::new(run::top().join("tools/packaging/build.sh")).args(rest),
         )),
@@ -123,7 +134,7 @@ fn dispatch() -> ExitCode {
         "conformance" => conformance::run(rest),
         "crash" | "restart" | "index" | "overload" | "limits" | "container" | "devices" | "churn"
         | "fault-disk" | "nvme" | "upgrade" | "drives" | "drive-faults" | "large-host" | "erasure"
-        | "fault-matrix" | "services" => load::run(command, rest),
+        | "fault-matrix" | "soak" | "services" => load::run(command, rest),
         "help" | "--help" | "-h" => {
             print!("{HELP}");
             ExitCode::SUCCESS

@@ -42,17 +42,21 @@ const PROBES: &[(&str, &str)] = &[
     ("needs the program vault", "vault version"),
     ("needs the program patch", "patch --version"),
     ("needs the program script", "script --version"),
-    ("needs the program xz", "xz --version"),
 ];
 
 /// Installs MinIO, `mc`, Vault and moto below the target directory, where [`pass`] finds them.
 pub fn install_servers() -> bool {
     // Without Debian's OpenLDAP, its tests are reported as skipped.
     let _ = debian("slapd", "slapd").and(debian("ldap-utils", "ldapmodify"));
-    succeeds(&mut command("bash", &["tools/scripts/install-test-servers.sh"]))
+    install(&[])
 }
 
-/// Returns a `PATH` that includes the servers of [`install_servers`].
+/// Installs the named programs below the target directory. Without names, it installs all.
+pub fn install(programs: &[&str]) -> bool {
+    succeeds(command("bash", &["tools/scripts/install-test-servers.sh"]).args(programs))
+}
+
+/// Returns a `PATH` that includes the programs of [`install`].
 pub fn search_path() -> String {
     format!("{}:{}", target().join("tools/bin").display(), std::env::var("PATH").unwrap_or_default())
 }
@@ -105,11 +109,11 @@ fn report_of_ignored(suite: &Suite) -> Option<String> {
 }
 
 /// Returns the name and the reason of each test in `report` that is ignored, except those of the
-/// nightly tier.
+/// nightly tier and those that are only run by hand.
 fn with_prerequisites(report: &str) -> impl Iterator<Item = (&str, &str)> {
     let ignored = report.lines().filter_map(|line| line.strip_prefix("test ")?.split_once(" ... ignored"));
     let ignored = ignored.map(|(test, reason)| (test, reason.trim_start_matches(", ")));
-    ignored.filter(|(_, reason)| !reason.starts_with("nightly:"))
+    ignored.filter(|(_, reason)| !reason.starts_with("nightly:") && !reason.starts_with("manual:"))
 }
 
 #[cfg(test)]

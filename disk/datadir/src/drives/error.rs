@@ -50,6 +50,9 @@ pub enum InventoryError {
         "{} belongs to another server or cluster than {}\nhint: remove it from --drive, or erase it and run `stria drive add`", .0.display(), .1.display()
     )]
     Foreign(PathBuf, PathBuf),
+    /// An older or newer build has written a drive; the text has the reason and a hint.
+    #[error("{0}; or omit this directory from --drive")]
+    OtherFormat(String),
     /// Two drives claim the same node.
     #[error("{} is a copy of {}\nhint: remove the copy from --drive", .0.display(), .1.display())]
     Copied(PathBuf, PathBuf),

@@ -16,7 +16,7 @@ use stria_placement::NodeId;
 
 use super::{
     InventoryError,
-    record::{DriveContents, DriveRecord, InspectedDrive, SHARED_FILES, inspect_all},
+    record::{DriveContents, DriveRecord, FormattedDrive, InspectedDrive, SHARED_FILES, inspect_all},
 };
 use crate::{
     DataDir, SECRET_FILE, devices,
@@ -26,8 +26,8 @@ use crate::{
 
 /// The smallest number of drives whose data survives the loss of one.
 const DRIVES_MIN: usize = 2;
-/// The problem of a `--data` directory among the drives of an existing server.
-pub const HAS_OWN_STORE: &str = "it holds the store of a server with --data";
+/// The problem of a store without a drive's record among the drives of an existing server.
+pub const HAS_OWN_STORE: &str = "it holds the store of a server with --data, or it has lost drive.json and must be replaced with `stria drive replace`";
 
 /// A drive that holds a node.
 #[derive(Clone, Debug)]
@@ -96,7 +96,7 @@ fn check_formattable(config: &DrivesConfig, drives: &[InspectedDrive]) -> Result
     }
     for drive in drives {
         match &drive.contents {
-            DriveContents::Unusable(problem) => {
+            DriveContents::Unusable(problem) | DriveContents::OtherFormat(problem) => {
                 return Err(InventoryError::NotEmpty {
                     path: drive.spec.directory.clone(),
                     problem: problem.clone(),
@@ -128,6 +128,7 @@ pub fn check_addable(
         }
         DriveContents::Formatted(_) => "it belongs to another server or cluster".to_owned(),
         DriveContents::Store(_) => HAS_OWN_STORE.to_owned(),
+        DriveContents::OtherFormat(_) => "it holds a store of another release".to_owned(),
         DriveContents::Empty | DriveContents::Unusable(_) => {
             check_independent(config, &inspected[0], running)?;
             return check_formattable(config, &inspected);
@@ -196,7 +197,7 @@ impl Inventory {
             DriveContents::Store(node) => Some(node),
             _ => None,
         };
-        if formatted().any(|drive| drive.has_started) {
+        if formatted().any(|drive| drive.has_started) || drives.iter().any(InspectedDrive::has_other_format) {
             return Self::read(config, drives);
         }
         let mut stores = drives.iter().enumerate().filter_map(|(at, drive)| Some((at, store_of(drive)?)));
@@ -259,11 +260,19 @@ impl Inventory {
         Ok(Self { nodes, idle: Vec::new() })
     }
 
-    /// Sorts the drives of an existing server. A drive that is empty or damaged stays idle.
+    /// Sorts the drives of an existing server. A drive that is empty or damaged stays idle. So do
+    /// drives of another format, if more have served in the present one. Otherwise they are an
+    /// error, because the wrong binary is running.
     pub fn read(config: &DrivesConfig, mut drives: Vec<InspectedDrive>) -> Result<Self, InventoryError> {
+        let started = drives.iter().filter_map(InspectedDrive::formatted).filter(|drive| drive.has_started);
+        let is_right_release =
+            started.count() > drives.iter().filter(|drive| drive.has_other_format()).count();
         set_aside_unfinished_additions(&mut drives);
         check_one_server(config, &drives)?;
         outvote_damaged_files(&mut drives)?;
+        if !config.has_root_credentials {
+            set_aside_drives_without_credentials(&mut drives);
+        }
         let (mut nodes, mut idle) = (Vec::new(), Vec::new());
         for InspectedDrive { spec, contents, .. } in drives {
             match contents {
@@ -280,6 +289,14 @@ impl Inventory {
                 DriveContents::Unusable(problem) => {
                     idle.push(IdleDrive { spec, state: DriveState::Failed, problem })
                 }
+                DriveContents::OtherFormat(error) if is_right_release => {
+                    idle.push(IdleDrive {
+                        spec,
+                        state: DriveState::Failed,
+                        problem: error.replace('\n', "; "),
+                    });
+                }
+                DriveContents::OtherFormat(error) => return Err(InventoryError::OtherFormat(error)),
             }
         }
         nodes.sort_by_key(|node| node.record.node);
@@ -296,6 +313,26 @@ fn set_aside_unfinished_additions(drives: &mut [InspectedDrive]) {
         let unstarted = drive.formatted().filter(|drive| !drive.has_started).map(|drive| &drive.record);
         if unstarted.is_some_and(|record| started.contains(&(record.server.clone(), record.node))) {
             let problem = "its addition was interrupted; erase it, and run `stria drive add`";
+            drive.contents = DriveContents::Unusable(problem.to_owned());
+        }
+    }
+}
+
+/// Marks a drive as unusable if it has lost the root credentials that at least half of the drives
+/// have. Its node would create new ones, and the server would adopt them if that node happened to
+/// start first.
+fn set_aside_drives_without_credentials(drives: &mut [InspectedDrive]) {
+    let has_credentials = |drive: &FormattedDrive| {
+        let [_, credentials, _] = &drive.shared_files;
+        credentials.is_some()
+    };
+    let stores = || drives.iter().filter_map(InspectedDrive::formatted).filter(|drive| drive.has_store);
+    if 2 * stores().filter(|drive| has_credentials(drive)).count() < stores().count() {
+        return;
+    }
+    for drive in drives {
+        if drive.formatted().is_some_and(|drive| drive.has_store && !has_credentials(drive)) {
+            let problem = "it lacks the credentials.json of the other drives; copy it from one of them";
             drive.contents = DriveContents::Unusable(problem.to_owned());
         }
     }
@@ -367,6 +404,7 @@ mod tests {
             may_share_file_system: true,
             server_id: None,
             joins_other_servers: false,
+            has_root_credentials: false,
         }
     }
 
@@ -416,7 +454,6 @@ mod tests {
 
     fn create_store(directory: &Path) {
         let record = crate::StoreRecord {
-            format: crate::STORE_FORMAT_INITIAL,
             uuid: "0".repeat(32),
             pg_count: 8,
             volumes: Vec::new(),
@@ -426,6 +463,79 @@ mod tests {
         DataDir::hold(directory).and_then(|directory| directory.write_store(&record)).expect("written");
     }
 
+    fn create_node(directory: &Path, id: u16) {
+        let record = serde_json::json!({ "node": id });
+        DataDir::hold(directory).and_then(|directory| directory.write_node(&record)).expect("written");
+    }
+
+    #[test]
+    fn a_lost_or_corrupt_record_idles_only_its_drive() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let config = config(folder.path(), "abcdef");
+        for node in format(&config).expect("formatted").nodes {
+            create_node(&node.spec.directory, node.record.node);
+            create_store(&node.spec.directory);
+            fs::write(node.spec.directory.join("credentials.json"), "{}").expect("written");
+        }
+        for name in ["a/store.json", "b/drive.json", "c/credentials.json"] {
+            fs::remove_file(folder.path().join(name)).expect("removed");
+        }
+        fs::write(folder.path().join("d/node.json"), [0; 100]).expect("written");
+        let inventory = format(&config).expect("readable");
+        assert_eq!(node_ids(&inventory), [1025, 1281]);
+        let remedies = ["store.json.copy", "stria drive replace", "copy it from", "stria drive replace"];
+        for (idle, remedy) in inventory.idle.iter().zip(remedies) {
+            assert!(idle.problem.contains(remedy), "{}", idle.problem);
+        }
+    }
+
+    #[test]
+    fn one_drive_with_credentials_does_not_idle_the_others() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let of = |names| config(folder.path(), names);
+        for node in format(&of("abc")).expect("formatted").nodes {
+            create_store(&node.spec.directory);
+        }
+        fs::write(folder.path().join("a/credentials.json"), "{}").expect("written");
+        assert!(format(&of("abc")).expect("readable").idle.is_empty());
+        assert_eq!(format(&of("ab")).expect("readable").idle.len(), 1);
+        let given = DrivesConfig { has_root_credentials: true, ..of("ab") };
+        assert!(format(&given).expect("readable").idle.is_empty());
+    }
+
+    #[test]
+    fn a_corrupt_version_number_idles_only_its_drive() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let of = |names| config(folder.path(), names);
+        for node in format(&of("abcd")).expect("formatted").nodes {
+            create_store(&node.spec.directory);
+        }
+        let record = folder.path().join("c/drive.json");
+        let text = fs::read_to_string(&record).expect("readable");
+        fs::write(&record, text.replace(r#""format": "#, r#""format": 1"#)).expect("written");
+        assert_eq!(node_ids(&format(&of("ac")).expect("readable")), [1]);
+        fs::write(folder.path().join("d/protocol-version"), "99").expect("written");
+        assert_eq!(node_ids(&format(&of("abcd")).expect("readable")), [1, 257]);
+        assert!(matches!(format(&of("ad")), Err(InventoryError::OtherFormat(_))));
+    }
+
+    #[test]
+    fn a_drive_of_another_format_stops_the_start_and_nothing_is_formatted() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let of = |names| config(folder.path(), names);
+        fs::create_dir(folder.path().join("o")).expect("created");
+        fs::write(folder.path().join("o/drive.json"), r#"{"drive":{"node":1},"crc32c":7}"#).expect("written");
+        assert!(matches!(format(&of("ao")), Err(InventoryError::OtherFormat(_))));
+        assert!(!folder.path().join("a").exists());
+
+        format(&of("ab")).expect("formatted");
+        create_store(&folder.path().join("a"));
+        assert!(matches!(format(&of("abo")), Err(InventoryError::OtherFormat(_))));
+        let added = check_addable(&of("ab"), "server", &of("o").drives[0], &[]);
+        assert!(matches!(added, Err(InventoryError::NotEmpty { .. })), "{added:?}");
+        assert_eq!(fs::read_dir(folder.path().join("o")).expect("readable").count(), 1);
+    }
+
     #[test]
     fn an_interrupted_addition_does_not_displace_the_drive_that_got_its_id() {
         let folder = tempfile::tempdir().expect("a folder");
@@ -433,7 +543,7 @@ mod tests {
         let formatted = format(&of("ab")).expect("formatted");
         let interrupted = NodeDrive { spec: of("c").drives.remove(0), ..formatted.nodes[1].clone() };
         write_records(&[interrupted], None).expect("written");
-        fs::write(folder.path().join("b").join(crate::NODE_FILE), "").expect("as if it had started");
+        create_node(&folder.path().join("b"), 257);
         let inventory = read(&of("acb")).expect("readable");
         assert_eq!((&inventory.nodes[1].spec, inventory.idle.len()), (&of("b").drives[0], 1));
     }
@@ -479,7 +589,7 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         let config = config(folder.path(), "as");
         create_store(&folder.path().join("s"));
-        fs::write(folder.path().join("s/node.json"), r#"{"node":3}"#).expect("written");
+        create_node(&folder.path().join("s"), 3);
         assert!(matches!(format(&config), Err(InventoryError::NoSecret(_))));
         fs::write(folder.path().join("s/cluster.secret"), "kept").expect("written");
         assert_eq!(node_ids(&format(&config).expect("converted")), [3, 259]);

@@ -53,6 +53,8 @@ pub struct DrivesConfig {
     pub server_id: Option<u16>,
     /// Whether the options name other servers, through seeds or a join token.
     pub joins_other_servers: bool,
+    /// Whether the options give the root credentials, so that no drive needs credentials.json.
+    pub has_root_credentials: bool,
 }
 
 /// Returns the data directories of the nodes that the server would start.

@@ -12,12 +12,13 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use stria_base::{Secret, checksum::crc32c};
+use stria_base::Secret;
 use stria_placement::NodeId;
 
 use crate::{
-    DataDir, DataDirError, MINIO_DIRECTORY, NODE_FILE, PLACEHOLDERS, SECRET_FILE,
+    DataDir, DataDirError, MINIO_DIRECTORY, PLACEHOLDERS, SECRET_FILE, check_directory,
     drives::{DriveSpec, NODE_ID_STRIDE},
+    failed, if_exists, read_node_id, records,
 };
 
 /// The file that makes a data directory one of the drives of a server.
@@ -45,21 +46,10 @@ pub struct DriveRecord {
     pub replaces: Option<u16>,
 }
 
-/// The contents of `drive.json`. The checksum tells a damaged record from that of another server.
-#[derive(Serialize, Deserialize)]
-struct DriveFile {
-    drive: DriveRecord,
-    crc32c: u32,
-}
-
 impl DriveRecord {
     /// The `--node-id` of the drive's server.
     pub fn server_id(&self) -> u16 {
         self.node % NODE_ID_STRIDE
-    }
-
-    fn checksum(&self) -> u32 {
-        crc32c(&serde_json::to_vec(self).expect("a record of plain fields encodes"))
     }
 
     /// Formats a drive. The record is written last, so the drive is unformatted after a crash.
@@ -68,7 +58,7 @@ impl DriveRecord {
             Some(secret) => directory.write_cluster_secret(secret)?,
             None => directory.remove(SECRET_FILE)?,
         }
-        directory.write_json(DRIVE_FILE, &DriveFile { drive: self.clone(), crc32c: self.checksum() })
+        records::DRIVE.write(directory.path(), self)
     }
 }
 
@@ -92,6 +82,8 @@ pub struct FormattedDrive {
     pub record: DriveRecord,
     /// Whether a node has ever started on this drive, or it has a store from before its formatting.
     pub has_started: bool,
+    /// Whether the drive has a store, and so has received all files that it shares with the others.
+    pub has_store: bool,
     /// The contents of each of [`SHARED_FILES`] that exists.
     pub shared_files: [Option<Vec<u8>>; SHARED_FILES.len()],
 }
@@ -108,6 +100,8 @@ pub enum DriveContents {
     Store(Option<NodeId>),
     /// The drive must be neither used nor formatted, for this reason.
     Unusable(String),
+    /// An older or newer build has written the drive. The text is the error, with its hint.
+    OtherFormat(String),
 }
 
 /// The result of inspecting a drive.
@@ -126,8 +120,13 @@ impl InspectedDrive {
     pub fn formatted(&self) -> Option<&FormattedDrive> {
         match &self.contents {
             DriveContents::Formatted(formatted) => Some(formatted),
-            DriveContents::Empty | DriveContents::Store(_) | DriveContents::Unusable(_) => None,
+            _ => None,
         }
+    }
+
+    /// Whether an older or newer build has written the drive.
+    pub fn has_other_format(&self) -> bool {
+        matches!(self.contents, DriveContents::OtherFormat(_))
     }
 }
 
@@ -154,51 +153,51 @@ pub fn inspect_all(drives: &[DriveSpec]) -> Vec<InspectedDrive> {
 /// Inspects one drive, without writing to it.
 pub fn inspect(spec: DriveSpec) -> InspectedDrive {
     let existing = spec.directory.ancestors().find_map(|path| fs::metadata(path).ok());
-    let contents =
-        read_contents(&spec.directory).unwrap_or_else(|error| DriveContents::Unusable(error.to_string()));
+    let contents = match read_contents(&spec.directory) {
+        Ok(contents) => contents,
+        Err(error @ (DataDirError::OtherFormat { .. } | DataDirError::NewerProtocol { .. })) => {
+            DriveContents::OtherFormat(error.to_string())
+        }
+        Err(error) => DriveContents::Unusable(error.to_string().replace('\n', "; ")),
+    };
     InspectedDrive { spec, file_system: existing.map(|found| found.dev()), contents }
 }
 
-fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        result => result.map(Some),
-    }
-}
-
-fn read_contents(directory: &Path) -> io::Result<DriveContents> {
-    let read = |name: &str| if_exists(fs::read(directory.join(name)));
-    let has_store = crate::read_store(directory).map_err(io::Error::other)?.is_some();
-    let Some(bytes) = read(DRIVE_FILE)? else {
+fn read_contents(directory: &Path) -> Result<DriveContents, DataDirError> {
+    let has_store = check_directory(directory)?.is_some();
+    let node = read_node_id(directory)?;
+    let Some(record) = records::DRIVE.read::<DriveRecord>(directory)? else {
         if has_store {
-            return Ok(DriveContents::Store(crate::read_node_id(directory).map_err(io::Error::other)?));
+            return Ok(DriveContents::Store(node));
         }
-        if directory.join(MINIO_DIRECTORY).exists() {
-            let why = "it holds MinIO's data; copy that to empty drives with `stria migrate`";
-            return Ok(DriveContents::Unusable(why.to_owned()));
-        }
-        for entry in if_exists(fs::read_dir(directory))?.into_iter().flatten() {
-            let name = entry?.file_name();
-            if !LEFTOVERS.iter().chain(&PLACEHOLDERS).any(|leftover| name == *leftover) {
-                let name = name.display();
-                return Ok(DriveContents::Unusable(format!("it has no {DRIVE_FILE}, but contains {name}")));
-            }
-        }
-        return Ok(DriveContents::Empty);
+        return read_unformatted(directory).map_err(failed("read", directory));
     };
-    if serde_json::from_slice::<serde_json::Value>(&bytes).is_ok_and(|it| it["drive"]["position"].is_u64()) {
-        return Ok(DriveContents::Unusable("an earlier, incompatible version has formatted it".to_owned()));
-    }
-    let file = serde_json::from_slice::<DriveFile>(&bytes).ok();
-    let Some(file) = file.filter(|file| file.crc32c == file.drive.checksum()) else {
-        return Ok(DriveContents::Unusable(format!("its {DRIVE_FILE} is corrupt")));
-    };
-    let [secret, credentials, keys] = SHARED_FILES.map(read);
+    let [secret, credentials, keys] = SHARED_FILES.map(|name| {
+        let path = directory.join(name);
+        if_exists(fs::read(&path)).map_err(failed("read", &path))
+    });
     Ok(DriveContents::Formatted(FormattedDrive {
-        record: file.drive,
-        has_started: has_store || directory.join(NODE_FILE).try_exists()?,
+        record,
+        has_started: has_store || node.is_some(),
+        has_store,
         shared_files: [secret?, credentials?, keys?],
     }))
+}
+
+/// Classifies a directory that has neither a drive's record nor a store.
+fn read_unformatted(directory: &Path) -> io::Result<DriveContents> {
+    if directory.join(MINIO_DIRECTORY).exists() {
+        let why = "it holds MinIO's data; copy that to empty drives with `stria migrate`";
+        return Ok(DriveContents::Unusable(why.to_owned()));
+    }
+    for entry in if_exists(fs::read_dir(directory))?.into_iter().flatten() {
+        let name = entry?.file_name();
+        if !LEFTOVERS.iter().chain(&PLACEHOLDERS).any(|leftover| name == *leftover) {
+            let name = name.display();
+            return Ok(DriveContents::Unusable(format!("it has no {DRIVE_FILE}, but contains {name}")));
+        }
+    }
+    Ok(DriveContents::Empty)
 }
 
 #[cfg(test)]
@@ -207,8 +206,8 @@ mod tests {
 
     #[test]
     fn drive_json_keeps_its_stored_names() {
-        let json = r#"{"drive":{"server":"ab","node":257,"initial_nodes":[1,257],"replaces":1},"crc32c":7}"#;
-        let file: DriveFile = serde_json::from_str(json).expect("decodes");
-        assert_eq!(serde_json::to_string(&file).expect("encodes"), json);
+        let json = r#"{"server":"ab","node":257,"initial_nodes":[1,257],"replaces":1}"#;
+        let record: DriveRecord = serde_json::from_str(json).expect("decodes");
+        assert_eq!(serde_json::to_string(&record).expect("encodes"), json);
     }
 }

@@ -159,6 +159,11 @@ impl Pg {
         self.index.bytes() + marks.sum::<u64>() + views.sum::<u64>()
     }
 
+    /// Whether the PG has changes that no checkpoint has taken yet.
+    pub(crate) fn has_changes(&self) -> bool {
+        self.changed.as_ref().map_or(self.seq > 0, |changed| !changed.is_empty())
+    }
+
     /// Discards the durable but uncommitted records above sequence number `kept`. Returns the
     /// bodies that are no longer referenced.
     pub(crate) fn discard_above(&mut self, kept: u64) -> Vec<(DataId, Vec<Extent>)> {

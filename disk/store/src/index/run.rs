@@ -17,13 +17,8 @@ use crate::{
 };
 
 pub(crate) const MAGIC: [u8; 8] = *b"STRIARUN";
-/// The format version of new runs.
-const FORMAT: u32 = 2;
-/// The format versions of runs that can be read; runs of version 1 have no Bloom filter for their
-/// keys.
-pub(crate) const FORMATS: std::ops::RangeInclusive<u32> = 1..=FORMAT;
-/// The value of the index's `filter` field if the run has a Bloom filter.
-const FILTER_BLOOM: u32 = 1;
+/// The version of the run format.
+pub(crate) const FORMAT: u32 = 3;
 pub(crate) const INDEX_HEADER_BYTES: usize = 64;
 pub(crate) const ENTRY_HEADER_BYTES: usize = 16;
 pub(crate) const ROW_HEADER_BYTES: usize = 40;
@@ -32,6 +27,11 @@ pub(crate) const BODY_INLINE: u8 = 1;
 pub(crate) const BODY_EXTENTS: u8 = 2;
 pub(crate) const BODY_CODED: u8 = 3;
 pub(crate) const TOMBSTONE: u8 = 4;
+
+/// The bytes of separators, which stay in memory, that each row of a run may cause.
+const SEPARATOR_BYTES_PER_ROW: usize = 32;
+/// A block of this size ends however long the next separator is, because a lookup reads all of it.
+const LARGE_BLOCK_BYTES: usize = 256 << 10;
 
 const _: () = assert!(ROW_HEADER_BYTES + INLINE_BYTES < BLOCK_BYTES as usize);
 
@@ -107,7 +107,7 @@ pub struct RunBuilder {
     blocks: Vec<u8>,
     open: Vec<u8>,
     open_rows: u32,
-    open_first: Box<[u8]>,
+    open_separator: Box<[u8]>,
     last_key: Vec<u8>,
     entries: Vec<u8>,
     block_count: u32,
@@ -125,7 +125,7 @@ impl RunBuilder {
             blocks: Vec::new(),
             open: Vec::with_capacity(BLOCK_BYTES as usize),
             open_rows: 0,
-            open_first: Box::default(),
+            open_separator: Box::default(),
             last_key: Vec::new(),
             entries: Vec::new(),
             block_count: 0,
@@ -157,13 +157,15 @@ impl RunBuilder {
         assert!(self.rows == 0 || key > &self.last_key[..], "the rows of a run must be in key order");
         let described = row.map(|row| encode_body(&row)).unwrap_or_default();
         let meta = row.map_or(&[][..], |row| row.meta);
-        let most = ROW_HEADER_BYTES + key.len() + meta.len() + described.len();
-        if self.open_rows > 0 && self.open.len() + most > BLOCK_BYTES as usize {
+        let mut shared = shared_bytes(&self.last_key, key);
+        let row_bytes = ROW_HEADER_BYTES + key.len() - shared + meta.len() + described.len();
+        if self.rows == 0 {
+            self.open_separator = key.into();
+        } else if self.ends_block(row_bytes, shared + 1) {
             self.close_block();
-        }
-        let shared = if self.open_rows == 0 { 0 } else { shared_bytes(&self.last_key, key) };
-        if self.open_rows == 0 {
-            self.open_first = key.into();
+            // The shortest key that is above the previous block, as in LevelDB.
+            self.open_separator = key[..=shared].into();
+            shared = 0;
         }
         let location =
             row.map_or(LogLocation { volume: VolumeId(0), segment: 0, bytes: 0 }, |row| row.location);
@@ -187,6 +189,14 @@ impl RunBuilder {
         self.last_key.extend_from_slice(key);
     }
 
+    /// Whether the open block ends before a row of `row_bytes`, with which the next block would get
+    /// a separator of `separator_bytes`.
+    fn ends_block(&self, row_bytes: usize, separator_bytes: usize) -> bool {
+        let padded = align_up(self.open.len() as u64, BLOCK_BYTES) as usize;
+        let has_enough_rows = separator_bytes <= SEPARATOR_BYTES_PER_ROW * self.open_rows as usize;
+        self.open.len() + row_bytes > padded && (has_enough_rows || padded >= LARGE_BLOCK_BYTES)
+    }
+
     fn close_block(&mut self) {
         let padded = align_up(self.open.len() as u64, BLOCK_BYTES) as usize;
         self.open.resize(padded, 0);
@@ -194,9 +204,9 @@ impl RunBuilder {
         self.entries.extend_from_slice(&(padded as u32).to_le_bytes());
         self.entries.extend_from_slice(&self.open_rows.to_le_bytes());
         self.entries.extend_from_slice(&crc.to_le_bytes());
-        self.entries.extend_from_slice(&(self.open_first.len() as u16).to_le_bytes());
+        self.entries.extend_from_slice(&(self.open_separator.len() as u16).to_le_bytes());
         self.entries.extend_from_slice(&[0; 2]);
-        self.entries.extend_from_slice(&self.open_first);
+        self.entries.extend_from_slice(&self.open_separator);
         self.blocks.append(&mut self.open);
         self.block_count += 1;
         self.open_rows = 0;
@@ -216,7 +226,6 @@ impl RunBuilder {
         index[24..32].copy_from_slice(&self.rows.to_le_bytes());
         index[32..36].copy_from_slice(&self.block_count.to_le_bytes());
         let mut filter = build_filter(&self.hashes);
-        index[36..40].copy_from_slice(&FILTER_BLOOM.to_le_bytes());
         index[40..44].copy_from_slice(&(self.entries.len() as u32).to_le_bytes());
         index[44..48].copy_from_slice(&(filter.len() as u32).to_le_bytes());
         index.append(&mut self.entries);
@@ -410,9 +419,68 @@ mod tests {
         let (bytes, index_bytes, index_hash) = builder.finish();
         let run =
             Run { id: 44, rows: 2, bytes: bytes.len() as u64, index_bytes, index_hash, extents: Vec::new() };
-        assert_eq!(run.bytes, 4 * 4096 + 4096, "12 KiB, 4 KiB, the index");
+        assert_eq!(run.bytes, 3 * 4096 + 4096, "12 KiB for both rows, and the index");
         let decoded = decode(9, PgId(3), &run, &bytes);
         assert!(!decoded.is_corrupt && decoded.rows.len() == 2);
+    }
+
+    /// Returns the index of a run with these ascending keys, after checking that it finds each.
+    fn view_of(keys: &[Vec<u8>], meta_bytes: usize) -> RunView {
+        let mut builder = RunBuilder::new(9, PgId(3), 44);
+        let made = Row { meta: vec![1; meta_bytes].into(), ..row(1, BodyRef::None) };
+        for key in keys {
+            builder.push(key, 1, Hlc(1), Some(made.view()));
+        }
+        let rows = builder.rows();
+        let (bytes, index_bytes, index_hash) = builder.finish();
+        let run =
+            Run { id: 44, rows, bytes: bytes.len() as u64, index_bytes, index_hash, extents: Vec::new() };
+        let decoded = decode(9, PgId(3), &run, &bytes);
+        assert!(decoded.rows.iter().map(|found| &*found.key).eq(keys.iter().map(Vec::as_slice)));
+        let index = &bytes[bytes.len() - index_bytes as usize..];
+        let view = RunView::parse(9, PgId(3), &run, index).expect("it was just built");
+        let blocks = (0..view.blocks())
+            .flat_map(|number| std::iter::repeat_n(number, view.block(number).rows as usize));
+        for (key, number) in keys.iter().zip(blocks) {
+            assert_eq!(view.block_of(key), Some(number));
+        }
+        view
+    }
+
+    /// Returns 1,000 keys of 1 KiB that differ only in the four bytes from `at` on.
+    fn long_keys(at: usize) -> Vec<Vec<u8>> {
+        let key = |number: u32| {
+            let mut key = vec![b'k'; 1024];
+            key[at..at + 4].copy_from_slice(&number.to_be_bytes());
+            key
+        };
+        (0..1_000).map(key).collect()
+    }
+
+    #[test]
+    fn long_keys_take_little_memory_wherever_they_differ() {
+        for at in [0, 500, 1020] {
+            for meta_bytes in [0, 300, 4_000] {
+                let bytes = view_of(&long_keys(at), meta_bytes).bytes();
+                assert!(bytes < 40 * 1_000, "{bytes} bytes; keys differ at {at}, {meta_bytes} of metadata");
+            }
+        }
+    }
+
+    #[test]
+    fn large_rows_with_long_keys_do_not_make_huge_blocks() {
+        let view = view_of(&long_keys(1020)[..40], 100_000);
+        assert!((0..view.blocks()).all(|number| view.block(number).bytes < 400_000));
+    }
+
+    proptest! {
+        #[test]
+        fn each_key_is_in_the_block_that_the_separators_name(
+            keys in prop::collection::btree_set(prop::collection::vec(0u8..2, 0..8), 1..40),
+            meta_bytes in 0usize..3_000,
+        ) {
+            view_of(&Vec::from_iter(keys), meta_bytes);
+        }
     }
 
     #[test]

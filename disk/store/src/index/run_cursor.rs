@@ -7,6 +7,7 @@
 use std::{ops::Range, rc::Rc};
 
 use stria_base::DataId;
+use stria_env::disk::BLOCK_BYTES;
 
 use crate::{
     error::StoreError,
@@ -44,17 +45,21 @@ impl RunCursor {
         row.map_err(|_| self.corrupt())
     }
 
-    /// The first key of the run's first block that was not read; `None` when all blocks were read.
+    /// A lower bound of the keys in the blocks that were not read; `None` when all were read.
     pub(crate) fn unread_key(&self) -> Option<&[u8]> {
-        (self.ahead.end < self.view.blocks()).then(|| self.view.first_key(self.ahead.end))
+        (self.ahead.end < self.view.blocks()).then(|| self.view.separator(self.ahead.end))
     }
 
-    /// The next blocks to read, at most `most`. Returns `None` if the cursor is still at a row or
-    /// all blocks have been read.
-    pub(crate) fn unread(&self, most: usize) -> Option<Range<usize>> {
+    /// The next blocks to read: those that begin within `pages` of 4 KiB, and at least one. Returns
+    /// `None` if the cursor is still at a row or all blocks have been read.
+    pub(crate) fn unread(&self, pages: usize) -> Option<Range<usize>> {
         let first = self.ahead.end;
         let is_referenced = !self.has_row && first < self.view.blocks();
-        is_referenced.then(|| first..self.view.blocks().min(first + most))
+        is_referenced.then(|| {
+            let end_at = self.view.block(first).at + pages as u64 * BLOCK_BYTES;
+            let beyond = (first + 1..self.view.blocks()).find(|number| self.view.block(*number).at >= end_at);
+            first..beyond.unwrap_or(self.view.blocks())
+        })
     }
 
     /// Supplies the run's next blocks, up to but excluding block `end`. The cursor must have

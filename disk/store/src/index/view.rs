@@ -11,7 +11,7 @@ use crate::{
     index::{
         packed::RowView,
         run::{
-            BODY_CODED, BODY_EXTENTS, BODY_INLINE, ENTRY_HEADER_BYTES, FORMATS, INDEX_HEADER_BYTES,
+            BODY_CODED, BODY_EXTENTS, BODY_INLINE, ENTRY_HEADER_BYTES, FORMAT, INDEX_HEADER_BYTES,
             INLINE_BYTES, MAGIC, ROW_HEADER_BYTES, Run, TOMBSTONE, block_seed,
         },
     },
@@ -67,18 +67,18 @@ pub(crate) struct BlockAt {
     pub(crate) bytes: u32,
     pub(crate) rows: u32,
     crc: u32,
-    /// Where the first key of the block ends in `first_keys`, the first keys of all blocks.
+    /// Where the separator of the block ends in `separators`, those of all blocks.
     key_end: u32,
 }
 
-/// The in-memory index of a run: the location and first key of each block, and the Bloom filter.
+/// The in-memory index of a run: the location and separator of each block, and the Bloom filter.
 #[derive(Debug)]
 pub(crate) struct RunView {
     pub(crate) run: Run,
     uuid: u128,
     blocks: Vec<BlockAt>,
-    first_keys: Vec<u8>,
-    /// The Bloom filter for the keys of the run; empty in a run of format 1.
+    separators: Vec<u8>,
+    /// The Bloom filter for the keys of the run. It is never empty.
     filter: Vec<u8>,
 }
 
@@ -98,30 +98,30 @@ impl RunView {
     pub(crate) fn parse_verified(uuid: u128, pg: PgId, run: &Run, index: &[u8]) -> Option<Self> {
         let head = index.first_chunk::<INDEX_HEADER_BYTES>()?;
         let is_ours = head[..8] == MAGIC && u16_at(head, 12) == pg.0 && u64_at(head, 16) == run.id;
-        if !is_ours || !FORMATS.contains(&u32_at(head, 8)) {
+        if !is_ours || u32_at(head, 8) != FORMAT || u32_at(head, 44) == 0 {
             return None;
         }
         let (mut entries, rest) = index[INDEX_HEADER_BYTES..].split_at_checked(u32_at(head, 40) as usize)?;
         let filter = rest.get(..u32_at(head, 44) as usize)?.to_vec();
-        let (mut blocks, mut first_keys, mut at) = (Vec::new(), Vec::new(), 0u64);
+        let (mut blocks, mut separators, mut at) = (Vec::new(), Vec::new(), 0u64);
         for _ in 0..u32_at(head, 32) {
             let entry = entries.first_chunk::<ENTRY_HEADER_BYTES>()?;
             let (bytes, rows, crc) = (u32_at(entry, 0), u32_at(entry, 4), u32_at(entry, 8));
             let (key, after) =
                 entries[ENTRY_HEADER_BYTES..].split_at_checked(usize::from(u16_at(entry, 12)))?;
-            first_keys.extend_from_slice(key);
-            blocks.push(BlockAt { at, bytes, rows, crc, key_end: u32::try_from(first_keys.len()).ok()? });
+            separators.extend_from_slice(key);
+            blocks.push(BlockAt { at, bytes, rows, crc, key_end: u32::try_from(separators.len()).ok()? });
             at = at.checked_add(u64::from(bytes))?;
             entries = after;
         }
         blocks.shrink_to_fit();
-        first_keys.shrink_to_fit();
-        Some(Self { run: run.clone(), uuid, blocks, first_keys, filter })
+        separators.shrink_to_fit();
+        Some(Self { run: run.clone(), uuid, blocks, separators, filter })
     }
 
     /// The memory used by the view of the run, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
-        (size_of_val(&*self.blocks) + self.first_keys.len() + self.filter.len()) as u64
+        (size_of_val(&*self.blocks) + self.separators.len() + self.filter.len()) as u64
     }
 
     /// The number of blocks in the run.
@@ -134,10 +134,10 @@ impl RunView {
         self.blocks[number]
     }
 
-    /// The key of the first row in block `number` of the run.
-    pub(crate) fn first_key(&self, number: usize) -> &[u8] {
+    /// The separator of block `number`: none of its keys is lower, and all of earlier blocks are.
+    pub(crate) fn separator(&self, number: usize) -> &[u8] {
         let start = number.checked_sub(1).map_or(0, |before| self.blocks[before].key_end);
-        &self.first_keys[start as usize..self.blocks[number].key_end as usize]
+        &self.separators[start as usize..self.blocks[number].key_end as usize]
     }
 
     /// The number of the only block that can hold `key`; `None` when the key is below all keys of
@@ -146,7 +146,7 @@ impl RunView {
         let (mut low, mut high) = (0, self.blocks.len());
         while low < high {
             let middle = low.midpoint(high);
-            if self.first_key(middle) <= key {
+            if self.separator(middle) <= key {
                 low = middle + 1;
             } else {
                 high = middle;
@@ -158,7 +158,7 @@ impl RunView {
     /// Whether the run can have a row or tombstone of `key`.
     pub(crate) fn may_hold(&self, key: &[u8]) -> bool {
         let set = |bit: u64| self.filter[(bit / 8) as usize] & (1 << (bit % 8)) != 0;
-        self.filter.is_empty() || probes(filter_hash(self.run.id, key), self.filter.len()).all(set)
+        probes(filter_hash(self.run.id, key), self.filter.len()).all(set)
     }
 
     /// Whether `bytes` have the length and checksum of block `number`.
@@ -193,7 +193,7 @@ pub(crate) fn fuzz_decode(bytes: &[u8]) {
     };
     let Some(view) = RunView::parse_verified(0, PgId(u16_at(head, 12)), &run, bytes) else { return };
     for number in 0..view.blocks() {
-        let key = view.first_key(number);
+        let key = view.separator(number);
         let _ = (view.block_of(key), view.may_hold(key), view.verifies(number, bytes));
     }
 }

@@ -84,7 +84,7 @@ impl<E: Env> Store<E> {
             MigrationPhase::Covered => can_move,
             MigrationPhase::Moved => false,
         };
-        let is_referenced = state.wanted.get() || state.wanted_for_memory.get();
+        let is_referenced = state.wanted.get() || state.wanted_for_memory.get() || self.has_overdue_changes();
         next || (is_referenced && can_move) || self.log_bytes_behind() > self.0.config.checkpoint_log_bytes
     }
 
@@ -232,10 +232,7 @@ impl<E: Env> Store<E> {
     }
 
     fn has_changes(&self, begin: &CheckpointPlan) -> bool {
-        let changed = |pg: &PgCell| {
-            let pg = pg.borrow();
-            pg.changed.as_ref().map_or(pg.seq > 0, |changed| !changed.is_empty())
-        };
+        let changed = |pg: &PgCell| pg.borrow().has_changes();
         let next = if begin.moves { MigrationPhase::Moved } else { MigrationPhase::Covered };
         begin.position != self.0.own_volumes[0].info().position
             || self.0.checkpoints.progress.get() < next

@@ -38,10 +38,27 @@ impl<E: Env> Store<E> {
     }
 
     /// If `is_expedited`, a deep pass runs as fast as its throttle allows. Otherwise it is spread
-    /// over its period.
+    /// over its period. Expediting ends a pause, because a repair may depend on the pass.
     pub fn expedite_scrub(&self, is_expedited: bool) {
         self.0.scrub.is_expedited.set(is_expedited);
         self.0.scrub.expedited.notify_all();
+        if is_expedited {
+            self.pause_scrub(false);
+        }
+    }
+
+    /// Pauses the deep pass before its next log segment, PG or body, or resumes it. The pause is
+    /// not stored, so a restart ends it.
+    pub fn pause_scrub(&self, is_paused: bool) {
+        self.0.scrub.update(|stats| stats.is_paused = is_paused);
+        self.0.scrub.resumed.notify_all();
+    }
+
+    /// Waits until the deep pass is not paused.
+    pub(crate) async fn wait_until_scrub_resumes(&self) {
+        while self.0.scrub.stats.get().is_paused {
+            self.0.scrub.resumed.notified().await;
+        }
     }
 
     /// Statistics of this core's scrubbing.

@@ -43,6 +43,7 @@ impl<E: Env> Store<E> {
         }
         state.update(|stats| stats.pass_bytes = 0);
         loop {
+            self.wait_until_scrub_resumes().await;
             self.check_running()?;
             let next = match state.mark.get().next {
                 ScrubStep::Log { nth, generation } => self.scrub_log(nth, generation).await?,
@@ -259,8 +260,9 @@ impl<E: Env> Store<E> {
             let Some((key, _)) = rows.last() else { break };
             last = Some(key.clone());
             for (key, body) in &rows {
+                self.wait_until_scrub_resumes().await;
                 self.check_running()?;
-                if let Some((volume, offset)) = self.verify_body(pg, key, body).await? {
+                if let Some((volume, offset)) = self.verify_body(pg, key, body, true).await? {
                     let corruption = self.corruption_at(CorruptionKind::Body, volume, offset);
                     self.record_corruption(Corruption { pg: Some(pg), key: key.clone(), ..corruption });
                 }
@@ -287,12 +289,13 @@ impl<E: Env> Store<E> {
     }
 
     /// The volume and offset at which a body is corrupt. Returns `None` if it is valid or its row
-    /// no longer references it.
+    /// no longer references it. Only reads with `is_deep` are spread over the deep pass's period.
     pub(crate) async fn verify_body(
         &self,
         pg: PgId,
         key: &[u8],
         body: &BodyRef,
+        is_deep: bool,
     ) -> Result<Option<(VolumeId, u64)>, StoreError> {
         let mut bad = None;
         for _ in 0..BLOCK_READS_MAX {
@@ -303,10 +306,10 @@ impl<E: Env> Store<E> {
                     let begun_ns = self.0.env.mono_ns();
                     let read = self.retry_on_no_buffer(|| self.read_inline(inline)).await;
                     let took_ns = self.0.env.mono_ns() - begun_ns;
-                    self.throttle_scrub(u64::from(inline.bytes), took_ns, true).await;
+                    self.throttle_scrub(u64::from(inline.bytes), took_ns, is_deep).await;
                     read.err().map(|_| (inline.volume, inline.offset))
                 }
-                BodyRef::Extents(extents) => self.verify_extents(extents).await,
+                BodyRef::Extents(extents) => self.verify_extents(extents, is_deep).await,
             };
             if bad.is_none() {
                 return Ok(None);
@@ -320,7 +323,7 @@ impl<E: Env> Store<E> {
     /// Returns the first location in a body that fails verification. A pass may pause for days, so
     /// the space may have been reused meanwhile; the caller detects that because no row references
     /// it any more.
-    async fn verify_extents(&self, body: &ExtentBody) -> Option<(VolumeId, u64)> {
+    async fn verify_extents(&self, body: &ExtentBody, is_deep: bool) -> Option<(VolumeId, u64)> {
         let (mut offset, mut bad) = (0, None);
         while offset < body.bytes && bad.is_none() {
             let begun_ns = self.0.env.mono_ns();
@@ -329,7 +332,7 @@ impl<E: Env> Store<E> {
                     let bytes = piece.len() as u64;
                     drop(piece);
                     offset += bytes;
-                    self.throttle_scrub(bytes, self.0.env.mono_ns() - begun_ns, true).await;
+                    self.throttle_scrub(bytes, self.0.env.mono_ns() - begun_ns, is_deep).await;
                 }
                 Err(error) => bad = Some(locate_in_body(body, &error, offset)),
             }

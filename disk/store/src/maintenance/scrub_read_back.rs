@@ -96,7 +96,7 @@ impl<E: Env> Store<E> {
             };
             self.throttle_scrub(window.data().len() as u64, self.0.env.mono_ns() - begun_ns, false).await;
             if frame.is_some() {
-                return self.verify_body(fresh.pg, &fresh.key, &fresh.body).await;
+                return self.verify_body(fresh.pg, &fresh.key, &fresh.body, false).await;
             }
         }
         let is_there = self.0.own_volumes[0].has_log(segment_id.segment, segment_id.generation);

@@ -3,11 +3,12 @@
 
 use stria_base::{Hlc, PgId, VolumeId, checksum::crc32c, hash::hash64};
 
-use crate::{row::Extent, space::map::Geometry};
+use crate::{error::StoreError, row::Extent, space::map::Geometry};
 
-/// Version of the volume format that this release writes. Format 1 had zeros in place of position
-/// and manifest, which means that there are none.
-pub const FORMAT: u32 = 2;
+/// Version of the volume format that this release writes.
+pub const FORMAT: u32 = 3;
+/// The format of release 0.1. Lower numbers belong to builds that were never released.
+const FORMAT_MIN: u32 = 3;
 /// Bytes of one copy of the superblock.
 pub const SUPERBLOCK_BYTES: usize = 4096;
 /// Byte offsets of the superblock's copies in the volume; two copies are written and flushed, then
@@ -231,16 +232,40 @@ pub enum BadCopy {
     NoMagic,
     /// The copy fails verification.
     Corrupt,
-    /// A newer release wrote the copy, in this format version.
-    Newer(u32),
+    /// The copy is intact, but this release cannot read its format.
+    OtherFormat {
+        /// The id of the volume.
+        volume: VolumeId,
+        /// The version of the format.
+        found: u32,
+    },
+}
+
+/// Refuses a volume of another format, so that it is never taken for a corrupt or an empty one.
+/// One intact copy of that format is enough, unless two copies of a readable format agree.
+pub fn check_format(copies: &[Result<VolumeInfo, BadCopy>]) -> Result<(), StoreError> {
+    let other = copies.iter().find_map(|copy| match *copy {
+        Err(BadCopy::OtherFormat { volume, found }) => Some((volume, found)),
+        _ => None,
+    });
+    match other.filter(|_| elect(copies).is_err()) {
+        Some((volume, found)) if found > FORMAT => Err(StoreError::NewerFormat { volume, found }),
+        Some((volume, found)) => Err(StoreError::OlderFormat { volume, found }),
+        None => Ok(()),
+    }
 }
 
 /// Reads the geometry from the first 8 KiB of a volume. It never changes, so either of the two
-/// superblock copies there will do. Returns `None` if neither is valid.
-#[must_use]
-pub fn geometry_of(start: &[u8]) -> Option<Geometry> {
-    let mut copies = start.chunks(SUPERBLOCK_BYTES).zip(0..2);
-    copies.find_map(|(bytes, copy)| decode(bytes, copy).ok()).map(|info| info.geometry)
+/// superblock copies there will do.
+///
+/// # Errors
+/// `OlderFormat`, `NewerFormat`, or `NotAVolume` if neither copy is valid.
+pub fn geometry_of(start: &[u8], volume: VolumeId) -> Result<Geometry, StoreError> {
+    let copies: Vec<_> =
+        start.chunks(SUPERBLOCK_BYTES).zip(0..2).map(|(bytes, copy)| decode(bytes, copy)).collect();
+    check_format(&copies)?;
+    let info = copies.into_iter().find_map(Result::ok);
+    info.map(|info| info.geometry).ok_or(StoreError::NotAVolume { volume })
 }
 
 /// Decodes copy number `copy` of the superblock.
@@ -256,8 +281,8 @@ pub fn decode(bytes: &[u8], copy: u32) -> Result<VolumeInfo, BadCopy> {
     if u32_at(CRC_AT) != crc32c(&bytes[..CRC_AT]) || u64_at(HASH_AT) != hash64(epoch, &bytes[..HASH_AT]) {
         return Err(BadCopy::Corrupt);
     }
-    if u32_at(8) > FORMAT {
-        return Err(BadCopy::Newer(u32_at(8)));
+    if !(FORMAT_MIN..=FORMAT).contains(&u32_at(8)) {
+        return Err(BadCopy::OtherFormat { volume: VolumeId(u16_at(32)), found: u32_at(8) });
     }
     if u32_at(12) != copy {
         return Err(BadCopy::Corrupt);
@@ -391,24 +416,15 @@ mod tests {
         }
     }
 
-    fn seal(bytes: &mut [u8; SUPERBLOCK_BYTES], epoch: u64) {
-        let hash = hash64(epoch, &bytes[..HASH_AT]);
+    /// Returns an intact first copy of another format.
+    fn of_format(format: u32) -> [u8; SUPERBLOCK_BYTES] {
+        let mut bytes = encode(&info(9), 0);
+        bytes[8..12].copy_from_slice(&format.to_le_bytes());
+        let hash = hash64(9, &bytes[..HASH_AT]);
         bytes[HASH_AT..HASH_AT + 8].copy_from_slice(&hash.to_le_bytes());
         let crc = crc32c(&bytes[..CRC_AT]);
         bytes[CRC_AT..].copy_from_slice(&crc.to_le_bytes());
-    }
-
-    #[test]
-    fn format_1_has_neither_position_nor_manifest() {
-        let mut bytes = encode(&info(9), 0);
-        bytes[8..12].copy_from_slice(&1u32.to_le_bytes());
-        bytes[62..HASH_AT].fill(0);
-        seal(&mut bytes, 9);
-        let (scrub, lost, discarded_tail) = (ScrubProgress::default(), Writers::None, Writers::None);
-        assert_eq!(
-            decode(&bytes, 0),
-            Ok(VolumeInfo { position: None, manifest: None, lost, discarded_tail, scrub, ..info(9) })
-        );
+        bytes
     }
 
     #[test]
@@ -424,11 +440,19 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_format_is_distinguished_from_corruption() {
-        let mut bytes = encode(&info(9), 0);
-        bytes[8..12].copy_from_slice(&(FORMAT + 1).to_le_bytes());
-        seal(&mut bytes, 9);
-        assert_eq!(decode(&bytes, 0), Err(BadCopy::Newer(FORMAT + 1)));
+    fn another_format_is_neither_corruption_nor_a_lost_drive() {
+        for (format, advice) in [(1, "stria migrate"), (2, "stria migrate"), (FORMAT + 1, "a newer release")]
+        {
+            let other = decode(&of_format(format), 0);
+            assert_eq!(other, Err(BadCopy::OtherFormat { volume: VolumeId(3), found: format }));
+            // A repair would rewrite all copies from the single readable one.
+            let copies = [Err(BadCopy::NoMagic), Err(BadCopy::Corrupt), Ok(info(9)), other];
+            let error = check_format(&copies).expect_err("refused");
+            assert!(!error.is_drive_fault() && error.to_string().contains(advice), "{error}");
+            let error = geometry_of(&of_format(format), VolumeId(3)).expect_err("refused");
+            assert!(error.to_string().contains(advice), "{error}");
+            assert!(check_format(&[Ok(info(9)), Ok(info(9)), other, other]).is_ok());
+        }
     }
 
     #[test]

@@ -15,7 +15,7 @@ use crate::{
     space::{
         io::{read_padded, superblock_copies},
         map::{DeviceMap, SLOT_BYTES_MAX, SLOT_OFFSETS},
-        superblock::{self, COPY_OFFSETS, SUPERBLOCK_BYTES, VolumeInfo},
+        superblock::{self, COPY_OFFSETS, SUPERBLOCK_BYTES, VolumeInfo, Writers},
         volumes::Volumes,
     },
     store::scrub_state::CorruptionKind,
@@ -68,11 +68,12 @@ pub struct VolumeHead {
 /// Reads superblock, device map and manifest of a volume, with all their copies.
 ///
 /// # Errors
-/// Device errors when it fails as a whole, `NoBuffer`.
+/// `OlderFormat`, `NewerFormat`, `NoBuffer`, or device errors when it fails as a whole.
 pub async fn read_head<E: Env>(env: &E, disk: &E::Disk) -> Result<VolumeHead, StoreError> {
     let mut head =
         VolumeHead { info: None, lacks_agreement: false, map: None, manifest: None, copies: Vec::new() };
     let found = superblock_copies(env, disk).await;
+    superblock::check_format(&found)?;
     head.info = superblock::elect(&found).ok();
     if head.info.is_none() {
         head.info = found.iter().filter_map(|copy| copy.ok()).max_by_key(|info| info.epoch);
@@ -131,6 +132,34 @@ async fn read_manifests<E: Env>(
         head.manifest = head.manifest.take().or(found);
     }
     Ok(())
+}
+
+/// The last checkpoint of a volume.
+#[derive(Clone, Copy, Debug)]
+pub struct CheckpointSummary {
+    /// The number of cores that wrote the checkpoint and the log after it.
+    pub writers: Writers,
+    /// Bytes of its runs without parity; 0 when there is no valid manifest.
+    pub run_bytes: u64,
+}
+
+/// Reads the superblock and the manifest of a volume on a thread that has no reactor. `read` takes
+/// an offset and a length in bytes. Returns `None` when no two copies of the superblock agree.
+pub fn summarize_checkpoint(read: impl Fn(u64, usize) -> Option<Vec<u8>>) -> Option<CheckpointSummary> {
+    let decode = |(offset, copy): (u64, u32)| {
+        superblock::decode(&read(offset, SUPERBLOCK_BYTES).unwrap_or_default(), copy)
+    };
+    let copies: Vec<_> = COPY_OFFSETS.into_iter().zip(0..).map(decode).collect();
+    let info = superblock::elect(&copies).ok()?;
+    let found = info.manifest.and_then(|named| {
+        named.offsets.into_iter().find_map(|offset| {
+            let bytes = read(offset, named.bytes as usize)?;
+            let is_intact = manifest::hash(info.identity.store_uuid, &bytes) == named.hash;
+            is_intact.then(|| Manifest::decode(&bytes, info.identity.volume)).flatten()
+        })
+    });
+    let run_bytes = found.iter().flat_map(Manifest::runs).map(|run| run.bytes).sum();
+    Some(CheckpointSummary { writers: info.writers, run_bytes })
 }
 
 fn state_of<T: PartialEq>(copy: Option<&T>, counts: Option<&T>) -> CopyState {

@@ -1,7 +1,7 @@
 //! Formats volumes and opens stores.
 //!
 //! Invariant: nothing is guessed. A volume is rejected if it belongs to another store, has the
-//! wrong id or a newer format, or has no two matching superblock copies. Used only at startup, on
+//! wrong id or another format, or has no two matching superblock copies. Used only at startup, on
 //! the core that owns the volume.
 
 use std::{
@@ -80,7 +80,7 @@ pub async fn format_volume<E: Env>(
 /// Reads the superblock, which says which volume of which store this disk is.
 ///
 /// # Errors
-/// `NotAVolume`, `NoSuperblock`, `NewerFormat`, or device errors.
+/// `NotAVolume`, `NoSuperblock`, `OlderFormat`, `NewerFormat`, or device errors.
 pub async fn probe_volume<E: Env>(
     env: &E,
     disk: &E::Disk,
@@ -90,15 +90,9 @@ pub async fn probe_volume<E: Env>(
         return Err(StoreError::NotAVolume { volume: expected });
     }
     let copies = superblock_copies(env, disk).await;
-    let newer = copies.iter().find_map(|copy| match copy {
-        Err(BadCopy::Newer(found)) => Some(*found),
-        _ => None,
-    });
+    superblock::check_format(&copies)?;
     match superblock::elect(&copies) {
         Ok(info) => Ok(info),
-        Err(_) if newer.is_some() => {
-            Err(StoreError::NewerFormat { volume: expected, found: newer.unwrap_or_default() })
-        }
         Err(0) if copies.iter().all(|copy| *copy == Err(BadCopy::NoMagic)) => {
             Err(StoreError::NotAVolume { volume: expected })
         }
@@ -156,6 +150,16 @@ pub struct ExtentsInUse {
     pub suspect: Vec<Extent>,
 }
 
+/// Checks that the `volumes` were formatted for `expected` PGs.
+fn check_pg_count(volumes: &[VolumeReplay], expected: u16) -> Result<(), StoreError> {
+    match volumes.iter().map(|volume| volume.info.identity).find(|found| found.pg_count != expected) {
+        Some(found) => {
+            Err(StoreError::WrongPgCount { volume: found.volume, found: found.pg_count, expected })
+        }
+        None => Ok(()),
+    }
+}
+
 /// The rows that replay found, by PG number; `None` for PGs of other cores.
 fn rows_by_pg(config: &StoreConfig, core: CoreId, rows: Vec<PgRows>) -> Vec<Option<PgRows>> {
     let mut pgs: Vec<Option<PgRows>> = (0..total_pg_count(config.pg_count))
@@ -177,7 +181,7 @@ impl<E: Env> Store<E> {
     /// then [`Store::adopt`] with the extents of every core, then [`Store::start`].
     ///
     /// # Errors
-    /// Device errors; `Corrupt` when runs share space.
+    /// Device errors; `WrongPgCount`; `Corrupt` when runs share space.
     ///
     /// # Panics
     /// When `own_volumes` is empty or `rows` has a PG of another core.
@@ -189,6 +193,7 @@ impl<E: Env> Store<E> {
         rows: Vec<PgRows>,
         rows_are_local: bool,
     ) -> Result<Self, StoreError> {
+        check_pg_count(&own_volumes, config.pg_count)?;
         let core = env.core();
         let has_discarded_tail = rows.iter().any(|rows| rows.has_discarded_tail);
         let mut pgs = rows_by_pg(&config, core, rows);

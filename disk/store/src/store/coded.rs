@@ -3,7 +3,7 @@
 //! **Local PGs** hold the fragments that this node stores. They are numbered after the replicated
 //! PGs and are never replicated, but otherwise they are ordinary PGs: replay, checkpoints,
 //! compaction and scrubbing cover them. A local PG leaves no trace on disk until it is first
-//! written, so a release without local PGs can open a store that has no fragments.
+//! written.
 //!
 //! A **retired row** says that no row references a coded body any more, so its fragments may be
 //! deleted. [`Store::commit`] adds it to the record that removes the last reference. No overwrite,

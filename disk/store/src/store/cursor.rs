@@ -25,8 +25,8 @@ use crate::{
 
 /// At most this many rows are shown in one step of a scan.
 const SCAN_ROWS: usize = 256;
-/// The maximum read-ahead per run, in blocks. Only a long scan reaches it.
-const BLOCKS_AHEAD_MAX: usize = 16;
+/// The maximum read-ahead per run, in pages of 4 KiB. Only a long scan reaches it.
+const PAGES_AHEAD_MAX: usize = 16;
 
 /// Which rows of a PG a cursor shows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -110,7 +110,7 @@ impl<E: Env> Cursor<E> {
             };
             // A long scan reads more blocks at once with each step; a page of a listing needs a
             // block or two of each run.
-            self.ahead = (self.ahead * 2).min(BLOCKS_AHEAD_MAX);
+            self.ahead = (self.ahead * 2).min(PAGES_AHEAD_MAX);
             if is_end || shown > 0 {
                 return Ok(!is_end && !is_over);
             }
@@ -192,7 +192,7 @@ impl<E: Env> Cursor<E> {
 }
 
 impl<E: Env> Store<E> {
-    /// Advances a run's cursor to the first key at or above `from`, reading `ahead` blocks at a
+    /// Advances a run's cursor to the first key at or above `from`, reading `ahead` pages at a
     /// time.
     async fn read_more(&self, run: &mut RunCursor, from: &[u8], ahead: usize) -> Result<(), StoreError> {
         while let Some(numbers) = run.unread(ahead) {
@@ -231,6 +231,27 @@ impl<E: Env> Store<E> {
             Some(row) => each(key, row),
             None => ControlFlow::Continue(()),
         };
+        while cursor.next(SCAN_ROWS, &mut show).await? {}
+        Ok(())
+    }
+
+    /// Like [`Store::scan_rows`], but also shows the tombstones of a paged PG, as `None`. The
+    /// caller thus sees every key at which the scan can pause while the PG changes.
+    ///
+    /// # Errors
+    /// As [`Store::scan_rows`].
+    pub async fn scan_rows_and_tombstones(
+        &self,
+        pg: PgId,
+        from: Bound<&[u8]>,
+        mut each: impl FnMut(&[u8], Option<RowView<'_>>) -> ControlFlow<()>,
+    ) -> Result<(), StoreError> {
+        if self.is_resident(pg) {
+            self.scan(pg, from, |key, row| each(key, Some(row)));
+            return Ok(());
+        }
+        let mut cursor = Cursor::new(self, pg, from, CursorMode::Newest(usize::MAX));
+        let mut show = |key: &[u8], found: RunRowView<'_>| each(key, found.row);
         while cursor.next(SCAN_ROWS, &mut show).await? {}
         Ok(())
     }

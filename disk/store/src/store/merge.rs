@@ -12,6 +12,8 @@ use stria_env::Env;
 use crate::{
     index::{
         manifest::{Entry, MANIFEST_BYTES_MAX, Manifest, stored_bytes},
+        memory::Changed,
+        pg::Pg,
         run::Run,
     },
     store::Store,
@@ -19,6 +21,8 @@ use crate::{
 
 /// When a PG has this many runs, some or all of them are merged.
 const RUNS_MAX: usize = 6;
+/// Fewer obsolete rows than this take too little memory to merge all runs of a PG for it.
+const OBSOLETE_ROWS_MIN: u64 = 256;
 
 impl<E: Env> Store<E> {
     /// Requests a checkpoint that replaces a run whose corrupt page can be restored from parity.
@@ -43,6 +47,7 @@ impl<E: Env> Store<E> {
         let half = MANIFEST_BYTES_MAX.min(volume.geometry.segment_bytes() / 2) / 2;
         let bytes: u64 = manifest.entries.iter().map(Entry::stored_bytes).sum();
         let share = if bytes > half { half / manifest.entries.len() as u64 } else { u64::MAX };
+        let is_memory_short = self.run_index_bytes() > self.0.index_bytes_max.get() / 2;
         let mut worn: Vec<(&Vec<Run>, PgId, usize)> = Vec::new();
         for entry in &manifest.entries {
             let Some(Some(pg)) = self.0.pgs.get(usize::from(entry.pg.0)) else { continue };
@@ -56,7 +61,9 @@ impl<E: Env> Store<E> {
             // part of it, every checkpoint would merge the PG again to no effect.
             let newer_bytes = entry.runs.split_last().map_or(0, |(_, newer)| stored_bytes(newer));
             let is_long = entry.stored_bytes() > share && 4 * newer_bytes > entry.stored_bytes();
-            let count = if is_in_the_way || is_long || self.has_corrupt_run(entry) {
+            let frees_memory =
+                is_memory_short && is_paged && has_many_obsolete_rows(&pg.borrow(), &entry.runs);
+            let count = if is_in_the_way || is_long || frees_memory || self.has_corrupt_run(entry) {
                 entry.runs.len()
             } else if is_paged {
                 count_of_paged(&entry.runs)
@@ -80,6 +87,19 @@ impl<E: Env> Store<E> {
         }
         merges
     }
+
+    /// The memory of the block indexes and Bloom filters of all runs, which paging cannot evict.
+    fn run_index_bytes(&self) -> u64 {
+        let of_pg = |pg: &Pg| pg.pages.views.iter().map(|view| view.bytes()).sum::<u64>();
+        self.0.pgs.iter().flatten().map(|pg| of_pg(&pg.borrow())).sum()
+    }
+}
+
+/// Whether a quarter of the rows in `runs` and in a run of the PG's changes would be tombstones, or
+/// rows that have been deleted or replaced. Only a merge of all runs drops them all.
+fn has_many_obsolete_rows(pg: &Pg, runs: &[Run]) -> bool {
+    let stored = runs.iter().map(|run| run.rows).sum::<u64>() + pg.changed.as_ref().map_or(0, Changed::len);
+    stored.saturating_sub(pg.rows) >= OBSOLETE_ROWS_MIN.max(stored / 4)
 }
 
 /// How many runs are merged of a PG whose rows are in memory: all when there are many, or when the

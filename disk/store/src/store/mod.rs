@@ -223,6 +223,11 @@ impl<E: Env> Store<E> {
         self.0.hlc.borrow_mut().now(self.0.env.wall_ms())
     }
 
+    /// Makes every later timestamp greater than `seen`. The next record makes that durable.
+    pub fn observe_hlc(&self, seen: Hlc) {
+        self.0.hlc.borrow_mut().observe(seen);
+    }
+
     /// Calls `f` with the visible row of a key, or with `None` if there is none.
     ///
     /// # Panics

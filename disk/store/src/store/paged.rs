@@ -17,7 +17,7 @@ use stria_env::{Env, IoBuf, disk::BLOCK_BYTES};
 use crate::{
     error::StoreError,
     index::{
-        memory::{IndexBuilder, MetaIndex},
+        memory::{Changed, IndexBuilder, MetaIndex},
         packed::RowView,
         parity::restore_blocks,
         pg::{Pg, PgState},
@@ -39,6 +39,13 @@ use crate::{
 const PAGE_IN_DELAY_NS: u64 = 600_000_000_000;
 /// At most this many rows are read in one step when a PG comes back into memory.
 const PAGE_IN_ROWS_PER_STEP: usize = 1024;
+/// Blocks are read through I/O buffers of at most this many bytes.
+const READ_BYTES_MAX: u64 = 256 << 10;
+/// While paging cannot bring the index within its budget, a checkpoint is due once the changes take
+/// one part in this many of the budget. That is less than a single account must leave free.
+const CHANGES_SHARE: u64 = 64;
+/// Fewer changes wait until the last checkpoint is this many nanoseconds old.
+const CHANGES_DELAY_NS: u64 = 10_000_000_000;
 
 /// Keys whose rows stay in memory until this value is dropped.
 pub struct Resolved<E: Env> {
@@ -238,7 +245,7 @@ impl<E: Env> Store<E> {
         let (first, last) = (view.block(numbers.start), view.block(numbers.end - 1));
         let bytes = last.at + u64::from(last.bytes) - first.at;
         let mut read = Vec::with_capacity(bytes as usize);
-        for (volume, offset, bytes) in pieces(&view.run.extents, first.at, bytes, bytes) {
+        for (volume, offset, bytes) in pieces(&view.run.extents, first.at, bytes, READ_BYTES_MAX) {
             let mut attempt = 1;
             let buf = loop {
                 let buf = self.0.env.buf(bytes as usize).ok_or(StoreError::NoBuffer)?;
@@ -273,8 +280,8 @@ impl<E: Env> Store<E> {
         }
     }
 
-    /// Pages PGs out while the index exceeds its budget. Requests a checkpoint if much of the index
-    /// consists of changed rows, which can be evicted only once they are in runs.
+    /// Pages PGs out while the index exceeds its budget. Changes can be evicted only once they are
+    /// in runs, so a checkpoint is requested if they are much of the index, or nothing else helps.
     pub(crate) fn trim(&self) {
         let most = self.0.index_bytes_max.get();
         if self.index_bytes() <= most {
@@ -295,9 +302,22 @@ impl<E: Env> Store<E> {
         cache.shrink(cached.saturating_sub(beyond));
         drop(cache);
         let changed: u64 = self.0.pgs.iter().flatten().map(|pg| changed_bytes(&pg.borrow())).sum();
-        if changed > most / 4 {
+        if changed > most / 4 || self.index_bytes() > most && self.unwritten_bytes() > most / CHANGES_SHARE {
             self.0.checkpoints.wanted_for_memory.set(true);
         }
+    }
+
+    /// Whether the index exceeds its budget, and changes have waited long enough for a checkpoint.
+    pub(crate) fn has_overdue_changes(&self) -> bool {
+        self.index_bytes() > self.0.index_bytes_max.get()
+            && self.0.env.mono_ns() >= self.0.checkpoints.begun_ns.get() + CHANGES_DELAY_NS
+            && self.0.pgs.iter().flatten().any(|pg| pg.borrow().has_changes())
+    }
+
+    /// The memory of the changed rows and of the changed and deleted keys, in bytes.
+    fn unwritten_bytes(&self) -> u64 {
+        let pgs = self.0.pgs.iter().flatten().map(|pg| pg.borrow()).filter(|pg| pg.has_changes());
+        pgs.map(|pg| changed_bytes(&pg) + pg.changed.as_ref().map_or(0, Changed::bytes)).sum()
     }
 
     /// The resident PG whose page-out would free the most memory.
@@ -397,7 +417,6 @@ fn changed_bytes(pg: &Pg) -> u64 {
     if pg.pages.is_paged || pg.changed.is_none() {
         return pg.index.bytes();
     }
-    let share =
-        |changed: &crate::index::memory::Changed| changed.len() * pg.index.bytes() / pg.index.rows().max(1);
+    let share = |changed: &Changed| changed.len() * pg.index.bytes() / pg.index.rows().max(1);
     [&pg.changed, &pg.taken].into_iter().flatten().map(share).sum()
 }

@@ -161,6 +161,8 @@ pub struct ScrubStats {
     pub total_bytes: u64,
     /// The progress of the scrub passes.
     pub mark: ScrubProgress,
+    /// Whether an operator has paused the deep pass.
+    pub is_paused: bool,
 }
 
 impl ScrubStats {
@@ -199,6 +201,7 @@ pub(crate) struct ScrubState {
     pub(crate) fresh: ReadBackQueue,
     pub(crate) is_expedited: Cell<bool>,
     pub(crate) expedited: Notify,
+    pub(crate) resumed: Notify,
     pub(crate) progress_saved_ns: Cell<u64>,
 }
 

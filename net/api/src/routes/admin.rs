@@ -84,6 +84,10 @@ routes! {
     StartShallowScrub: POST "/scrub/shallow" | "/scrub/light", Maintain, Always, () => String;
     /// Starts a deep scrub.
     StartDeepScrub: POST "/scrub/deep", Maintain, Always, () => String;
+    /// Pauses the deep scrub.
+    PauseScrub: POST "/scrub/pause", Maintain, Always, () => String;
+    /// Resumes the deep scrub.
+    ResumeScrub: POST "/scrub/resume", Maintain, Always, () => String;
     /// Withdraws the failures of the start's declarations, after `stria apply` has succeeded.
     ConfirmDeclarations: POST "/declarations/applied", Maintain, Always, () => String;
     /// Records latencies. The response is JSON with `format=json`.

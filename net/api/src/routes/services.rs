@@ -121,8 +121,8 @@ routes! {
     RemoveTier: DELETE "/-/v1/tiers/{class}", Operator, Always, () => TierList;
     /// Makes this store the owner of a tier.
     TakeOverTier: POST "/-/v1/tiers/{class}/take-over" ? "force", Operator, Always, () => TierList;
-    /// Applies a bucket's lifecycle rules, and makes a tiering pass.
-    RunTiering: POST "/-/v1/tiering/{bucket}/run", Operator, Always, () => TieringResult;
+    /// Applies a bucket's lifecycle rules, and makes a tiering pass. `verify` reads all segments.
+    RunTiering: POST "/-/v1/tiering/{bucket}/run" ? "verify", Operator, Always, () => TieringResult;
 
     /// Lists the encryption keys.
     ListKeys: GET "/-/v1/kms", Operator, Denials, () => KeyList;

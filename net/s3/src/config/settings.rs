@@ -92,7 +92,7 @@ pub fn compile(settings: &mut Settings, bucket: &str, name: &str, stored: Option
 fn consistency(tagging: &Element) -> BucketConsistency {
     let mut settings = BucketConsistency::default();
     for (key, value) in tags::of(tagging, usize::MAX).unwrap_or_default().pairs() {
-        // Only an earlier release can have stored an invalid value, and it had no meaning there.
+        // An invalid value has been refused when the tags were put.
         let _ = settings.apply_tag(key, value);
     }
     settings

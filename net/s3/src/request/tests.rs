@@ -181,6 +181,7 @@ fn listings() {
         show(&format!("GET /bkt?list-type=2&{query}"), "", |route, _| ListObjectsV2::parse(route))
     };
     let token = ContinuationToken { after: "a/ü\u{1}".into() }.encode();
+    assert_eq!(token, "ATP371VhL8O8AQ==", "a listing continues across an upgrade");
     let escaped = token.replace('+', "%2B").replace('/', "%2F").replace('=', "%3D");
     let got = v2(&format!("continuation-token={escaped}&start-after=z&fetch-owner=true")).expect("good");
     assert_eq!((got.after(), got.fetch_owner), (Some("a/ü\u{1}"), true));

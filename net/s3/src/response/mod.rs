@@ -4,6 +4,7 @@
 //! requested it, and nothing else. Runs on the accepting core.
 
 mod attributes;
+mod early;
 mod html;
 mod list;
 mod multipart;
@@ -18,6 +19,7 @@ use crate::ops::{Operation, State};
 use crate::xml::Writer;
 
 pub use attributes::{ObjectAttributes, PartAttributes, PartsAttributes, object_attributes};
+pub use early::after_early_status;
 pub use html::{ErrorPage, error_page};
 pub use list::{
     Contents, ListObjectsResult, ListObjectsV2Result, ListUploadsResult, RestoreStatus, UploadEntry,

@@ -32,10 +32,9 @@ pub struct CompleteResult<'a> {
     pub checksum: Option<(Checksum, ChecksumType, usize)>,
 }
 
-/// Writes the response to CompleteMultipartUpload. `has_declaration` says that the XML declaration
-/// was sent before, followed by white space that kept the connection alive.
-pub fn complete_upload(out: &mut Vec<u8>, result: &CompleteResult<'_>, has_declaration: bool) {
-    let mut xml = if has_declaration { Writer::fragment(out) } else { Writer::document(out) };
+/// Writes the response to CompleteMultipartUpload.
+pub fn complete_upload(out: &mut Vec<u8>, result: &CompleteResult<'_>) {
+    let mut xml = Writer::document(out);
     xml.open_root("CompleteMultipartUploadResult");
     xml.text("Location", result.location);
     xml.text("Bucket", result.bucket);

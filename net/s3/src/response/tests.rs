@@ -182,7 +182,7 @@ fn multipart_uploads() {
         checksum: Some((checksum, ChecksumType::Composite, 2)),
     };
     check(
-        |out| complete_upload(out, &result, false),
+        |out| complete_upload(out, &result),
         expect_test::expect![[r#"
         <CompleteMultipartUploadResult xmlns="http://s3.amazonaws.com/doc/2006-03-01/">
         <Location>http://h/bkt/k</Location>

@@ -8,4 +8,4 @@ mod reader;
 mod writer;
 
 pub use reader::{Path, Visitor, XmlError, read, read_up_to};
-pub use writer::{S3_NAMESPACE, Writer};
+pub use writer::{DECLARATION, S3_NAMESPACE, Writer};

@@ -5,6 +5,8 @@
 
 /// The XML namespace of S3's documents.
 pub const S3_NAMESPACE: &str = "http://s3.amazonaws.com/doc/2006-03-01/";
+/// The first line of every document.
+pub const DECLARATION: &[u8] = b"<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n";
 
 /// Writes an XML document into an output buffer.
 pub struct Writer<'o> {
@@ -14,7 +16,7 @@ pub struct Writer<'o> {
 impl<'o> Writer<'o> {
     /// Starts an XML document at the end of `out`.
     pub fn document(out: &'o mut Vec<u8>) -> Self {
-        out.extend_from_slice(b"<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n");
+        out.extend_from_slice(DECLARATION);
         Self { out }
     }
 

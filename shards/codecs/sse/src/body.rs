@@ -164,6 +164,21 @@ mod tests {
         }
     }
 
+    /// The expected bytes come from another implementation of RFC 3394 and AES-GCM. They are the
+    /// tag of the first chunk, and the whole last chunk.
+    #[test]
+    fn wrapped_keys_and_chunks_keep_their_encoding() {
+        let wrapped = "51d52c1e0a892f08af914003a87898a1305461ba6518e7324f7a6a63749752b480eb1ffcbc55dcbb";
+        let wrapped: [u8; crate::WRAPPED_BYTES] =
+            const_hex::decode(wrapped).expect("hex").try_into().expect("a wrapped key");
+        let key = crate::Kek::of_client(&[0x42; 32]).unwrap_key(&wrapped).expect("the right key");
+        let stored = sealed(&key, &vec![0; PLAIN_BYTES + 5], 2);
+        assert_eq!(
+            const_hex::encode(&stored[PLAIN_BYTES..]),
+            "2b5a93b3466965ed7ea8b47fffbbfb7cdb50c90821446a5e431f9c2a745f1ae4ad101876c2"
+        );
+    }
+
     #[test]
     fn a_chunk_opens_by_itself() {
         let (key, plain) = (DataKey::random(), text(3 * PLAIN_BYTES + 5));

@@ -41,12 +41,9 @@ pub struct KeyEnvelope {
 }
 
 const BUCKET: u8 = 1;
+/// The root is followed by flags, the name, a zero byte and the context.
 const NAMED: u8 = 2;
-const NAMED_BY_BUCKET: u8 = 3;
-const CLIENT: u8 = 4;
-/// A named key that is external or has a context. The root is followed by flags, the name, a zero
-/// byte and the context.
-const NAMED_EXTENDED: u8 = 5;
+const CLIENT: u8 = 3;
 const FLAG_BY_BUCKET: u8 = 1;
 const FLAG_EXTERNAL: u8 = 2;
 
@@ -54,25 +51,17 @@ impl KeyEnvelope {
     /// The bytes that a row stores to say how its body is encrypted.
     #[must_use]
     pub fn encode(&self) -> Box<[u8]> {
-        let (kind, root, name) = match &self.method {
-            Method::Bucket { root } => (BUCKET, Some(root), ""),
-            Method::Named { root, name, by_bucket, is_external, context }
-                if *is_external || !context.is_empty() =>
-            {
+        let bytes = match &self.method {
+            Method::Bucket { root } => [&[BUCKET][..], &self.wrapped, &root.0].concat(),
+            Method::Named { root, name, by_bucket, is_external, context } => {
                 let flags =
                     (u8::from(*by_bucket) * FLAG_BY_BUCKET) | (u8::from(*is_external) * FLAG_EXTERNAL);
-                let (name, context) = (name.as_bytes(), context.as_bytes());
-                return [&[NAMED_EXTENDED][..], &self.wrapped, &root.0, &[flags], name, &[0], context]
+                [&[NAMED][..], &self.wrapped, &root.0, &[flags], name.as_bytes(), &[0], context.as_bytes()]
                     .concat()
-                    .into();
             }
-            Method::Named { root, name, by_bucket, .. } => {
-                (if *by_bucket { NAMED_BY_BUCKET } else { NAMED }, Some(root), &**name)
-            }
-            Method::Client => (CLIENT, None, ""),
+            Method::Client => [&[CLIENT][..], &self.wrapped].concat(),
         };
-        let root = root.map_or(&[][..], |root| &root.0);
-        [&[kind][..], &self.wrapped, root, name.as_bytes()].concat().into()
+        bytes.into()
     }
 
     /// The root key or external key version of an encoded envelope; `None` for an empty one, and if
@@ -89,22 +78,9 @@ impl KeyEnvelope {
         let (wrapped, rest) = rest.split_first_chunk()?;
         let method = match (*kind, rest.split_first_chunk().map(|(root, name)| (KeyId(*root), name))) {
             (BUCKET, Some((root, []))) => Method::Bucket { root },
-            (NAMED | NAMED_BY_BUCKET, Some((root, name))) => {
-                let name = std::str::from_utf8(name).ok()?.into();
-                Method::Named {
-                    root,
-                    name,
-                    by_bucket: *kind == NAMED_BY_BUCKET,
-                    is_external: false,
-                    context: "".into(),
-                }
-            }
-            (NAMED_EXTENDED, Some((root, [flags @ 0..4, text @ ..]))) => {
+            (NAMED, Some((root, [flags @ 0..4, text @ ..]))) => {
                 let (name, context) = std::str::from_utf8(text).ok()?.rsplit_once('\0')?;
                 let (by_bucket, is_external) = (flags & FLAG_BY_BUCKET != 0, flags & FLAG_EXTERNAL != 0);
-                if !is_external && context.is_empty() {
-                    return None;
-                }
                 Method::Named { root, name: name.into(), by_bucket, is_external, context: context.into() }
             }
             (CLIENT, None) if rest.is_empty() => Method::Client,
@@ -120,7 +96,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn survives_encoding() {
+    fn envelopes_keep_their_encoding() {
         let root = KeyId([1, 2, 3, 4]);
         let named = |name: &str, by_bucket, is_external, context: &str| Method::Named {
             root,
@@ -129,17 +105,19 @@ mod tests {
             is_external,
             context: context.into(),
         };
-        let methods = [
-            Method::Bucket { root },
-            named("k", true, false, ""),
-            named("", false, false, ""),
-            named("k", false, true, ""),
-            named("k", true, false, "{}"),
-            Method::Client,
+        let methods: [(Method, u8, &[u8]); 6] = [
+            (Method::Bucket { root }, 1, b"\x01\x02\x03\x04"),
+            (named("k", true, false, ""), 2, b"\x01\x02\x03\x04\x01k\x00"),
+            (named("", false, false, ""), 2, b"\x01\x02\x03\x04\x00\x00"),
+            (named("k", false, true, ""), 2, b"\x01\x02\x03\x04\x02k\x00"),
+            (named("k", true, false, "{}"), 2, b"\x01\x02\x03\x04\x01k\x00{}"),
+            (Method::Client, 3, b""),
         ];
-        for method in methods {
+        for (method, kind, rest) in methods {
             let seal = KeyEnvelope { method, wrapped: [9; WRAPPED_BYTES] };
-            assert_eq!(KeyEnvelope::decode(&seal.encode()), Some(seal));
+            let stored = [&[kind][..], &seal.wrapped, rest].concat();
+            assert_eq!(&*seal.encode(), &stored[..]);
+            assert_eq!(KeyEnvelope::decode(&stored), Some(seal));
         }
     }
 

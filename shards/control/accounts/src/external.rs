@@ -27,6 +27,10 @@ use crate::{
 /// The longest part of a user's name that comes from its login name.
 const NAME_LETTERS_MAX: usize = 48;
 
+/// The time by which the stored `iat` may trail that of the newest token seen, in seconds. A client
+/// that gets a token for every request thus causes one change per minute.
+const ISSUED_LAG_S_MAX: u64 = 60;
+
 /// Lets a user manage its own access keys.
 static OWN_KEYS: LazyLock<Document> = LazyLock::new(|| {
     let text = r#"{"Version": "2012-10-17", "Statement": {"Effect": "Allow",
@@ -47,7 +51,6 @@ pub struct External {
     /// The names of groups that the user belongs to, if they exist.
     pub groups: BTreeSet<String>,
     /// The time of the last login or check that was stored, in milliseconds since 1970.
-    #[serde(default)]
     pub confirmed_ms: u64,
     /// The claim `iat` of the token that the statements come from, in seconds since 1970.
     pub issued_s: Option<u64>,
@@ -86,6 +89,13 @@ impl External {
         let statements = Self { confirmed_ms: self.confirmed_ms, issued_s: self.issued_s, ..other.clone() };
         let is_due = self.confirmed_ms.abs_diff(other.confirmed_ms) > lifetime_ms / 10;
         !self.is_issued_after(other) && (is_due || *self != statements)
+    }
+
+    /// Returns whether `other` comes from a much newer token. It should then be stored even if its
+    /// statements are the same, because a token from between the two could otherwise replace them.
+    #[must_use]
+    pub fn is_issued_long_before(&self, other: &Self) -> bool {
+        self.issued_s.map(|issued_s| issued_s.saturating_add(ISSUED_LAG_S_MAX)) < other.issued_s
     }
 
     pub(crate) fn is_issued_after(&self, other: &Self) -> bool {

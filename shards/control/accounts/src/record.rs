@@ -184,9 +184,7 @@ pub struct Provider {
     /// When the provider was made known, in milliseconds since 1970.
     pub created_ms: u64,
     /// Whether the operator registered the provider. Only then may it be on any private network.
-    /// `None` in records from before this field; the provider's account then decides.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub by_operator: Option<bool>,
+    pub by_operator: bool,
     /// The provider's tags.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub tags: BTreeMap<String, String>,

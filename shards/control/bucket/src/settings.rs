@@ -153,7 +153,7 @@ impl Settings {
     }
 
     /// The first conflict that a change from `self` to `next` would bring. A conflict that `self`
-    /// already has does not count, because stores of earlier releases may have some.
+    /// already has does not count, so that it cannot block an unrelated change.
     #[must_use]
     pub fn conflict_with(&self, next: &Self) -> Option<Conflict> {
         let lacks_versions = next.versioning != Versioning::Enabled;

@@ -24,10 +24,8 @@ pub const REQUESTS_MAX: usize = 1_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LockKind {
     /// A semaphore with this many slots. One slot makes it a mutex.
-    #[serde(rename = "slots")]
     Semaphore(u16),
     /// A barrier, which grants requests together once this many parties are waiting.
-    #[serde(rename = "parties")]
     Barrier(u16),
 }
 
@@ -45,7 +43,6 @@ pub struct LockRequest {
     pub renewals: u64,
     /// The fencing token, set once the request is granted. It increases from holder to holder, so a
     /// protected resource can reject earlier holders.
-    #[serde(rename = "fence")]
     pub fencing_token: Option<u64>,
 }
 
@@ -53,10 +50,8 @@ pub struct LockRequest {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lock {
     /// Whether this is a semaphore or a barrier, and its size.
-    #[serde(rename = "rule")]
     pub kind: LockKind,
     /// All granted and waiting requests, in ticket order.
-    #[serde(rename = "claims")]
     pub requests: Vec<LockRequest>,
 }
 
@@ -98,10 +93,8 @@ impl Lock {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LockChange {
     /// Requests the lock. A repeated request of the same owner renews its lease.
-    #[serde(rename = "Claim")]
     Acquire {
         /// The kind of lock. It must match that of existing requests.
-        #[serde(rename = "rule")]
         kind: LockKind,
         /// The name of the requesting task.
         owner: String,

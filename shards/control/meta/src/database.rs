@@ -98,7 +98,7 @@ impl TableScan {
 pub(crate) struct StoredState {
     /// The records of each table of [`Table::STATE`].
     pub tables: [Vec<TableRecord>; Table::STATE.len()],
-    /// Whether checksums are stored. A new database has none, nor has one of an earlier release.
+    /// Whether checksums are stored. A new database has none.
     pub has_checksums: bool,
 }
 

@@ -88,6 +88,7 @@ mod tests {
         assert_eq!((again.states.of(id), &again.buckets), (BucketState::Open, &open.buckets));
         let gone = run(&deleting, &end(id, true)).expect("it is being deleted");
         assert_eq!((gone.states.of(id), gone.buckets.size()), (BucketState::Gone, 0));
+        assert!(again.owners.contains_key(&id) && gone.owners.is_empty());
 
         let next = run(&gone, &create).expect("the name is free again");
         assert_ne!(next.buckets["a"].bucket_id(), id, "ids are not reused");

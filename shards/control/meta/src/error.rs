@@ -33,9 +33,14 @@ pub enum MetaStoreError {
     /// A stored record cannot be decoded.
     #[error("the metadata store is corrupt: cannot decode a record: {0}")]
     Record(#[from] serde_json::Error),
+    /// A development build from before the first release wrote a record.
+    #[error(
+        "the metadata has format {0}, which a build from before release 0.1 wrote\nhint: start that build, and copy its buckets to a new store with `stria migrate`"
+    )]
+    OlderFormat(u16),
     /// A newer release wrote a record.
     #[error(
-        "the metadata has format {found}, but this release supports only up to {newest}; run the newer release"
+        "the metadata has format {found}, but this release supports only up to {newest}\nhint: use the newer release"
     )]
     NewerFormat {
         /// The format version of the record.
@@ -60,7 +65,7 @@ impl MetaStoreError {
             | Self::Remote(_)
             | Self::ProcessExited => ErrorClass::Retry,
             Self::Corrupt(_) | Self::Record(_) | Self::Raft(_) => ErrorClass::Corrupt,
-            Self::NewerFormat { .. } => ErrorClass::Client,
+            Self::OlderFormat(_) | Self::NewerFormat { .. } => ErrorClass::Client,
         }
     }
 

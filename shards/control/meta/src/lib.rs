@@ -18,6 +18,7 @@ mod quotas;
 pub mod raft;
 mod records;
 pub mod recovery;
+pub mod repairs;
 pub mod services;
 mod single_node;
 pub mod state;

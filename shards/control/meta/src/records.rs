@@ -4,14 +4,16 @@
 //! header     header, deleted/FIRST-BUCKET-ID (the value is the last id of the range), proposals
 //! buckets    NAME
 //! accounts   ACCOUNT, ACCOUNT/KIND/NAME
-//! cluster    node/ID, pg/NUMBER, lock/NAME, rest/0, orders/0, version/0, policy/0, topology/0,
-//!            recovered/0, generation/0, erasure/0, remote/OWNER/NAME, sites/0, restore/0
+//! cluster    node/ID, pg/NUMBER, lock/NAME, paused/0, signatures/0, version/0, policy/0,
+//!            topology/0, recovered/0, generation/0, erasure/0, primaries/0, sync/0,
+//!            remote/OWNER/NAME, kms/NAME, old-keys/0, tier/CLASS, sites/0, restore/0
 //! ```
 //!
 //! A command writes only the records that it changed. Nodes compare a digest of these records, so
 //! the same commands must produce the same bytes on every node.
 
 use std::{
+    cmp::Ordering,
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
 };
@@ -29,9 +31,8 @@ use crate::{
     state::{BUCKET_FORMAT, Bucket, BucketRecord, Command, Compile, Snapshot},
 };
 
-/// The store's format version. Version 5 added checksums and tombstones. Earlier releases would not
-/// maintain them, and reject this version.
-pub(crate) const FORMAT: u16 = 5;
+/// The store's format version.
+pub(crate) const FORMAT: u16 = 6;
 pub(crate) const HEADER_KEY: &str = "header";
 const TOMBSTONES: &str = "deleted/";
 const LOCK: &str = "lock/";
@@ -46,7 +47,7 @@ const RESTORE: &str = "restore/0";
 pub(crate) type StateRecords<'r> = [Vec<(&'r str, &'r [u8])>; Table::STATE.len()];
 
 /// The record that holds the store's format version and counters.
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Serialize, Deserialize)]
 pub(crate) struct StoreHeader {
     pub format: u16,
     pub epoch: u64,
@@ -189,12 +190,11 @@ fn cluster_map(before: &ClusterMap, next: &ClusterMap) -> Vec<TableWrite> {
     writes.extend(nodes.map(|(id, node)| json(Table::Cluster, format!("node/{id}"), Some(node))));
     writes.extend(pgs.map(|(pg, entry)| json(Table::Cluster, format!("pg/{pg}"), Some(entry))));
     if before.rebalance_paused != next.rebalance_paused {
-        writes.push(json(Table::Cluster, "rest/0", Some(&next.rebalance_paused)));
+        writes.push(json(Table::Cluster, "paused/0", Some(&next.rebalance_paused)));
     }
     if before.admin_signatures != next.admin_signatures {
-        writes.push(json(Table::Cluster, "orders/0", Some(&next.admin_signatures)));
+        writes.push(json(Table::Cluster, "signatures/0", Some(&next.admin_signatures)));
     }
-    // These keep their defaults in version 10, whose binaries reject the records.
     if before.version != next.version {
         writes.push(json(Table::Cluster, "version/0", Some(&next.version)));
     }
@@ -225,19 +225,18 @@ fn cluster_map(before: &ClusterMap, next: &ClusterMap) -> Vec<TableWrite> {
     writes
 }
 
-/// Finds the header among the records; an empty store has the default one.
-pub(crate) fn read_header(records: &StateRecords<'_>) -> Result<StoreHeader, MetaStoreError> {
+/// Finds the header among the records; an empty store has none yet.
+fn read_header(records: &StateRecords<'_>) -> Result<StoreHeader, MetaStoreError> {
     let header = records[Table::Header as usize].iter().find(|(key, _)| *key == HEADER_KEY);
-    Ok(header.map(|(_, value)| serde_json::from_slice(value)).transpose()?.unwrap_or_default())
+    let header = header.map(|(_, value)| serde_json::from_slice(value)).transpose()?;
+    Ok(header.unwrap_or(StoreHeader { format: FORMAT, epoch: 0, next_bucket_id: 0 }))
 }
 
-/// Builds the state from its records. `owner_of` maps the owner in a bucket record to a canonical
-/// id.
+/// Builds the state from its records.
 pub(crate) fn load(
     records: &StateRecords<'_>,
     compile: Compile,
     opener: SecretDecryptor,
-    owner_of: &dyn Fn(&str) -> Option<String>,
 ) -> Result<Snapshot, MetaStoreError> {
     let header = read_header(records)?;
     check_format(header.format, FORMAT)?;
@@ -258,7 +257,7 @@ pub(crate) fn load(
             Arc::make_mut(&mut state.states).add_tombstones(ids);
         }
     }
-    // Stores of earlier releases have no checksums, so check the ids to detect corruption.
+    // The records may come from a backup, and buckets with the same id would share their rows.
     let mut names_by_id = BTreeMap::new();
     for (name, value) in buckets {
         let record: BucketRecord = serde_json::from_slice(value)?;
@@ -266,8 +265,6 @@ pub(crate) fn load(
         if record.id >= header.next_bucket_id || names_by_id.insert(record.id, name).is_some() {
             return Err(MetaStoreError::Corrupt(format!("bucket {name} has an invalid id")));
         }
-        let mut record = record.upgraded();
-        record.owner = owner_of(&record.owner).unwrap_or(record.owner);
         state.put_bucket(Bucket::new(record, compile));
     }
     state.compile_quotas();
@@ -287,7 +284,7 @@ fn load_cluster(records: &[(&str, &[u8])]) -> Result<(ClusterMap, Locks), MetaSt
                 map.pgs.resize_with(map.pgs.len().max(pg + 1), Arc::default);
                 map.pgs[pg] = serde_json::from_slice(value)?;
             }
-            Some(("orders", _)) => map.admin_signatures = serde_json::from_slice(value)?,
+            Some(("signatures", _)) => map.admin_signatures = serde_json::from_slice(value)?,
             Some(("version", _)) => map.version = serde_json::from_slice(value)?,
             Some(("policy", _)) => map.policy = serde_json::from_slice(value)?,
             Some(("primaries", _)) => map.preferred_primaries = serde_json::from_slice(value)?,
@@ -297,7 +294,7 @@ fn load_cluster(records: &[(&str, &[u8])]) -> Result<(ClusterMap, Locks), MetaSt
             Some(("recovered", _)) => map.recovered = serde_json::from_slice(value)?,
             Some(("generation", _)) => map.generation = serde_json::from_slice(value)?,
             Some(("kms" | "old-keys" | "remote" | "restore" | "sites" | "tier", _)) => {}
-            Some(("rest", _)) => map.rebalance_paused = serde_json::from_slice(value)?,
+            Some(("paused", _)) => map.rebalance_paused = serde_json::from_slice(value)?,
             _ => return Err(MetaStoreError::Corrupt(format!("unknown cluster record {key:?}"))),
         }
     }
@@ -305,5 +302,9 @@ fn load_cluster(records: &[(&str, &[u8])]) -> Result<(ClusterMap, Locks), MetaSt
 }
 
 fn check_format(found: u16, newest: u16) -> Result<(), MetaStoreError> {
-    if found > newest { Err(MetaStoreError::NewerFormat { found, newest }) } else { Ok(()) }
+    match found.cmp(&newest) {
+        Ordering::Less => Err(MetaStoreError::OlderFormat(found)),
+        Ordering::Equal => Ok(()),
+        Ordering::Greater => Err(MetaStoreError::NewerFormat { found, newest }),
+    }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use stria_base::ids::pg_in_bucket;
-use stria_placement::{ClusterMap, Feature, NodeId};
+use stria_placement::{ClusterMap, NodeId};
 
 use crate::{ControlError, Snapshot};
 
@@ -18,11 +18,6 @@ pub enum RecoverError {
         "the cluster has no Raft quorum\nhint: if a majority of the voters is lost for good, stop one surviving server and run this command with its --data or --drive options"
     )]
     NoQuorum,
-    /// The cluster's protocol version is too old.
-    #[error(
-        "the cluster's upgrade has not been finalized, so it cannot record a recovery\nhint: see docs/how-to/recover-from-disaster.md"
-    )]
-    Unsupported,
     /// A node that was declared lost does not exist.
     #[error("node {0} does not exist\nhint: `stria cluster status` lists the nodes")]
     NoSuchNode(NodeId),
@@ -43,11 +38,8 @@ pub enum RecoverError {
 /// Returns the map with the `lost` nodes removed.
 ///
 /// # Errors
-/// If a node does not exist, or the cluster cannot record a recovery.
+/// If a node does not exist.
 pub fn without_lost_nodes(map: &ClusterMap, lost: &[NodeId]) -> Result<ClusterMap, RecoverError> {
-    if !map.supports(Feature::DisasterRecovery) {
-        return Err(RecoverError::Unsupported);
-    }
     let unknown = lost.iter().find(|id| !map.nodes.contains_key(id)).copied().unwrap_or_default();
     map.without_lost_nodes(lost).map_err(|_| RecoverError::NoSuchNode(unknown))
 }

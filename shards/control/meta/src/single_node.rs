@@ -127,7 +127,7 @@ mod tests {
     use crate::MetaError;
 
     fn open(directory: &std::path::Path) -> MetaStore {
-        MetaStore::open(directory, |_, _, _, _| {}, &|_| None, SecretDecryptor::default()).expect("opens")
+        MetaStore::open(directory, |_, _, _, _| {}, SecretDecryptor::default()).expect("opens")
     }
 
     #[tokio::test]

@@ -23,12 +23,8 @@ use crate::{
 };
 
 /// The format version of stored bucket records.
-pub const BUCKET_FORMAT: u16 = 3;
-/// The first format in which a bucket record stores its own ownership controls and public access
-/// block.
-pub const BUCKET_FORMAT_WITH_ACLS: u16 = 3;
-/// Configurations that disable ACLs and public access. They are S3's default for new buckets, and
-/// are implied for buckets of earlier formats.
+pub const BUCKET_FORMAT: u16 = 4;
+/// Configurations that disable ACLs and public access. They are S3's default for new buckets.
 pub const CLOSED_CONFIGS: [(&str, &str); 2] = [
     ("ownershipControls", "<Rule><ObjectOwnership>BucketOwnerEnforced</ObjectOwnership></Rule>"),
     (
@@ -84,7 +80,7 @@ impl Bucket {
 
     /// Returns a copy with a new record, which must have the same configurations.
     pub(crate) fn with_record(&self, record: BucketRecord) -> Self {
-        Self { record: BucketRecord { format: BUCKET_FORMAT, ..record }, settings: self.settings.clone() }
+        Self { record, settings: self.settings.clone() }
     }
 
     /// The stored record of the bucket.
@@ -113,19 +109,18 @@ pub struct BucketRecord {
     pub id: u64,
     /// Creation time, in milliseconds since the Unix epoch.
     pub created_ms: u64,
-    /// Canonical id of the owning account. The earliest releases stored the account's access key
-    /// instead.
+    /// Canonical id of the owning account.
     pub owner: String,
     /// The bucket's `LocationConstraint`; empty means us-east-1.
     pub region: String,
     /// Number of PGs over which the bucket spreads: a power of two.
     pub pgs: u16,
     /// Configurations by kind, or kind and id (`inventory/weekly`): the content of the document's
-    /// root element, checked and escaped (`stria_s3::config`). Since format 2.
+    /// root element, checked and escaped (`stria_s3::config`).
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub configs: BTreeMap<String, String>,
     /// Id of the IAM user that created the bucket; `None` if it was not created by an IAM user.
-    #[serde(default, skip_serializing_if = "Option::is_none", rename = "maker")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub creator: Option<String>,
     /// The bucket's quota; `None` means unlimited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -142,17 +137,6 @@ pub struct BucketRecord {
 }
 
 impl BucketRecord {
-    /// Upgrades a stored record by adding the configurations that its older format implied.
-    #[must_use]
-    pub fn upgraded(mut self) -> Self {
-        if self.format < BUCKET_FORMAT_WITH_ACLS {
-            for (name, stored) in CLOSED_CONFIGS {
-                self.configs.entry(name.to_owned()).or_insert_with(|| stored.to_owned());
-            }
-        }
-        self
-    }
-
     /// The bucket's unique id. A bucket that is recreated under the same name gets a new id.
     #[must_use]
     pub fn bucket_id(&self) -> BucketId {
@@ -189,7 +173,6 @@ pub enum Command {
         /// The bucket's initial configurations.
         configs: BTreeMap<String, String>,
         /// Id of the IAM user that creates the bucket; `None` if the caller is not an IAM user.
-        #[serde(rename = "maker")]
         creator: Option<String>,
         /// The current time, in milliseconds since 1970.
         now_ms: u64,
@@ -212,7 +195,6 @@ pub enum Command {
         id: BucketId,
         /// `true` deletes the bucket, because it was empty on every shard. `false` reopens it for
         /// writes.
-        #[serde(rename = "is_gone")]
         is_empty: bool,
     },
     /// Sets or removes a configuration of a bucket.
@@ -262,7 +244,7 @@ pub enum Command {
         /// The change.
         change: stria_locks::LockChange,
     },
-    /// Takes a step in resharding a bucket. It needs `Feature::Resharding`.
+    /// Takes a step in resharding a bucket.
     Reshard {
         /// The bucket's name.
         bucket: String,
@@ -272,7 +254,7 @@ pub enum Command {
         /// The step.
         change: ReshardChange,
     },
-    /// Changes a remote, a change feed or the sites. It needs `Feature::Services`.
+    /// Changes a remote, a change feed or the sites.
     Service(Box<ServiceChange>),
 }
 
@@ -297,6 +279,8 @@ pub struct Snapshot {
     pub buckets: Buckets,
     /// The usage of each canonical id that owns buckets.
     pub usage: RedBlackTreeMapSync<String, OwnerUsage>,
+    /// The canonical id of each bucket's owner.
+    pub owners: RedBlackTreeMapSync<BucketId, Arc<str>>,
     /// The write state (open, deleting or deleted) and versioning mode of each bucket id.
     pub states: Arc<BucketStates>,
     /// All accounts with their users, policies and access keys.
@@ -363,6 +347,7 @@ impl Snapshot {
                     quota: None,
                 };
                 next.create_bucket(self.with_site_defaults(record), compile)?;
+                crate::services::check_name_is_not_reserved(self, name)?;
             }
             Command::SkipBucketIds { last } => {
                 next.next_bucket_id = self.next_bucket_id.max(id_after(*last)?)
@@ -448,7 +433,6 @@ impl Snapshot {
     ) -> Result<(), MetaError> {
         let existing = self.bucket(bucket, id)?.clone();
         let mut record = existing.record.clone();
-        record.format = BUCKET_FORMAT;
         match value {
             Some(value) => record.configs.insert(config.into(), value.clone()),
             None => record.configs.remove(config),
@@ -502,6 +486,7 @@ impl Snapshot {
         usage.buckets += 1;
         usage.config_bytes += bucket.config_bytes();
         self.usage.insert_mut(bucket.owner.clone(), usage);
+        self.owners.insert_mut(bucket.bucket_id(), bucket.owner.as_str().into());
         let (id, versioning) = (bucket.bucket_id(), bucket.settings.versioning);
         let state = if bucket.is_deleting { BucketState::Deleting } else { BucketState::Open };
         if (self.states.of(id), self.states.versioning(id)) != (state, versioning) {
@@ -523,6 +508,7 @@ impl Snapshot {
     pub(crate) fn remove_bucket(&mut self, name: &str) {
         let Some(bucket) = self.buckets.get(name).cloned() else { return };
         self.buckets.remove_mut(name);
+        self.owners.remove_mut(&bucket.bucket_id());
         let mut usage = self.usage_of(&bucket.owner);
         usage.buckets -= 1;
         usage.config_bytes -= bucket.config_bytes();

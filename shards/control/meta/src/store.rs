@@ -13,7 +13,6 @@ use std::{
 use flate2::{Compression, read::GzDecoder, write::GzEncoder};
 use serde::{Deserialize, Serialize};
 use stria_accounts::SecretDecryptor;
-use stria_placement::Feature;
 
 use crate::{
     MetaStoreError, MetadataProcess,
@@ -27,8 +26,6 @@ pub(crate) type CommandOutcome = Result<Arc<Snapshot>, MetaError>;
 
 /// Key of the [`StoreOwner`] in the table of Raft's records, which is not replicated.
 const OWNER_KEY: &str = "owner";
-/// The first bytes of a gzip stream (RFC 1952), with which no JSON text begins.
-const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 
 /// The data directory to which a metadata store belongs. With the metadata of another directory,
 /// bucket ids and tombstones would refer to the wrong objects.
@@ -59,21 +56,16 @@ pub struct MetaStore {
 
 impl MetaStore {
     /// Opens or creates the store in `directory` for a process that holds the data directory.
-    /// Verifies all of it, and adds checksums to a store of an earlier release.
+    /// Verifies all of it.
     ///
-    /// `compile` interprets bucket configurations, `owner_of` maps the owner in a bucket record to
-    /// a canonical id, and `opener` decrypts the secrets of access keys.
+    /// `compile` interprets bucket configurations, and `opener` decrypts the secrets of access
+    /// keys.
     ///
     /// # Errors
-    /// If the store is corrupt, locked or of a newer format, or on an I/O error.
-    pub fn open(
-        directory: &Path,
-        compile: Compile,
-        owner_of: &dyn Fn(&str) -> Option<String>,
-        opener: SecretDecryptor,
-    ) -> Result<Self, MetaStoreError> {
+    /// If the store is corrupt, locked or of another format, or on an I/O error.
+    pub fn open(directory: &Path, compile: Compile, opener: SecretDecryptor) -> Result<Self, MetaStoreError> {
         let database = LmdbDatabase::open(Arc::new(DirectoryLock::acquire(directory)?))?;
-        Self::load_and_upgrade(Arc::new(database), compile, owner_of, opener)
+        Self::load_or_create(Arc::new(database), compile, opener)
     }
 
     /// Like [`Self::open`], but only `process` accesses `directory`. After an error, or once the
@@ -88,30 +80,19 @@ impl MetaStore {
         process: &MetadataProcess,
         directory: &Path,
         compile: Compile,
-        owner_of: &dyn Fn(&str) -> Option<String>,
         opener: SecretDecryptor,
     ) -> Result<Self, MetaStoreError> {
-        Self::load_and_upgrade(process.open(directory)?, compile, owner_of, opener)
+        Self::load_or_create(process.open(directory)?, compile, opener)
     }
 
-    fn load_and_upgrade(
+    fn load_or_create(
         database: Arc<dyn Database>,
         compile: Compile,
-        owner_of: &dyn Fn(&str) -> Option<String>,
         opener: SecretDecryptor,
     ) -> Result<Self, MetaStoreError> {
-        let (store, has_checksums) = Self::load(database, compile, owner_of, opener)?;
-        let state = &store.current;
-        // This server may later bootstrap a cluster, so its records must match those that other
-        // nodes would write. Early releases identified owners in a way that only this node can
-        // resolve.
-        if !has_checksums || state.cluster.nodes.is_empty() {
-            let mut writes = vec![records::header(state)];
-            writes.extend(state.buckets.keys().map(|name| records::bucket(state, name)));
-            let writes = store.without_unchanged(writes)?;
-            if !writes.is_empty() {
-                store.database.write(&writes)?;
-            }
+        let (store, is_new) = Self::load(database, compile, opener)?;
+        if is_new {
+            store.database.write(&[records::header(&store.current)])?;
         }
         Ok(store)
     }
@@ -123,7 +104,7 @@ impl MetaStore {
     /// As [`Self::open`].
     pub fn open_to_read(directory: &Path, compile: Compile) -> Result<Self, MetaStoreError> {
         let database = Arc::new(LmdbDatabase::open_unverified(directory)?);
-        Ok(Self::load(database, compile, &|_| None, SecretDecryptor::default())?.0)
+        Ok(Self::load(database, compile, SecretDecryptor::default())?.0)
     }
 
     /// Like [`Self::open_to_read`], but `process` locks, verifies and opens the database.
@@ -135,7 +116,7 @@ impl MetaStore {
         directory: &Path,
         compile: Compile,
     ) -> Result<Self, MetaStoreError> {
-        Ok(Self::load(process.open(directory)?, compile, &|_| None, SecretDecryptor::default())?.0)
+        Ok(Self::load(process.open(directory)?, compile, SecretDecryptor::default())?.0)
     }
 
     /// Verifies the page structure of the store in `directory`, if there is one.
@@ -150,33 +131,21 @@ impl MetaStore {
         LmdbDatabase::verify_pages_in(&DirectoryLock::acquire(directory)?)
     }
 
-    /// Loads the state. Also returns whether the store has checksums.
+    /// Loads the state. Also returns whether the store is new.
     fn load(
         database: Arc<dyn Database>,
         compile: Compile,
-        owner_of: &dyn Fn(&str) -> Option<String>,
         opener: SecretDecryptor,
     ) -> Result<(Self, bool), MetaStoreError> {
         let stored = database.read_state()?;
-        let (records, has_checksums) = (state_records(&stored)?, stored.has_checksums);
-        if !has_checksums && records::read_header(&records)?.format == records::FORMAT {
+        let current = Arc::new(records::load(&state_records(&stored)?, compile, opener.clone())?);
+        let is_new = !stored.has_checksums;
+        if is_new && stored.tables.iter().any(|table| !table.is_empty()) {
             return Err(database::checksums_missing());
         }
-        let current = Arc::new(records::load(&records, compile, opener.clone(), owner_of)?);
         let owner = database.get(Table::Raft, OWNER_KEY.as_bytes())?;
         let owner = owner.as_deref().map(serde_json::from_slice).transpose()?;
-        Ok((Self { database, current, compile, opener, owner }, has_checksums))
-    }
-
-    fn without_unchanged(&self, writes: Vec<TableWrite>) -> Result<Vec<TableWrite>, MetaStoreError> {
-        let mut changed = Vec::new();
-        for write in writes {
-            match &write {
-                TableWrite::Record(table, key, value) if self.database.get(*table, key)? == *value => {}
-                _ => changed.push(write),
-            }
-        }
-        Ok(changed)
+        Ok((Self { database, current, compile, opener, owner }, is_new))
     }
 
     /// The state as of the last durable command.
@@ -185,8 +154,7 @@ impl MetaStore {
         self.current.clone()
     }
 
-    /// The data directory that last opened this store; `None` if it is new or of an earlier
-    /// release.
+    /// The data directory that last opened this store; `None` if it is new.
     #[must_use]
     pub fn owner(&self) -> Option<&StoreOwner> {
         self.owner.as_ref()
@@ -264,7 +232,11 @@ impl MetaStore {
     pub(crate) fn scrub(&mut self) -> Result<Option<MetaStoreError>, MetaStoreError> {
         self.database.verify_pages()?;
         match self.database.verify() {
-            Err(error) if error.is_corruption() => self.rewrite(self.current.clone()).map(|()| Some(error)),
+            Err(error) if error.is_corruption() => {
+                self.rewrite(self.current.clone())?;
+                crate::repairs::record();
+                Ok(Some(error))
+            }
             verified => verified.map(|()| None),
         }
     }
@@ -325,8 +297,8 @@ impl MetaStore {
         Ok(())
     }
 
-    /// Verifies the store, and encodes all records of the state for another node: as JSON, which is
-    /// compressed once the cluster supports that.
+    /// Verifies the store, and encodes all records of the state for another node: as JSON in a gzip
+    /// stream.
     ///
     /// # Errors
     /// When the store is corrupt or LMDB fails.
@@ -340,9 +312,6 @@ impl MetaStore {
             table.iter().map(|(key, value)| ((*key).into(), String::from_utf8_lossy(value).into())).collect()
         };
         let json = serde_json::to_vec(&state_records(&stored)?.map(as_text))?;
-        if !self.snapshot().cluster.supports(Feature::CompressedSnapshots) {
-            return Ok(json);
-        }
         let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
         encoder.write_all(&json)?;
         Ok(encoder.finish()?)
@@ -354,18 +323,13 @@ impl MetaStore {
     /// # Errors
     /// If the records cannot be decoded.
     pub(crate) fn import(&self, exported: &[u8]) -> Result<Transaction, MetaStoreError> {
-        let mut decompressed = Vec::new();
-        let json = if exported.starts_with(&GZIP_MAGIC) {
-            GzDecoder::new(exported).read_to_end(&mut decompressed)?;
-            &decompressed
-        } else {
-            exported
-        };
-        let tables: [Vec<(String, String)>; Table::STATE.len()] = serde_json::from_slice(json)?;
+        let mut json = Vec::new();
+        GzDecoder::new(exported).read_to_end(&mut json)?;
+        let tables: [Vec<(String, String)>; Table::STATE.len()] = serde_json::from_slice(&json)?;
         let records: StateRecords<'_> = tables
             .each_ref()
             .map(|table| table.iter().map(|(key, value)| (&**key, value.as_bytes())).collect());
-        let state = Arc::new(records::load(&records, self.compile, self.opener.clone(), &|_| None)?);
+        let state = Arc::new(records::load(&records, self.compile, self.opener.clone())?);
         let mut writes = Vec::from(Table::STATE.map(TableWrite::Clear));
         for (table, records) in Table::STATE.into_iter().zip(tables) {
             let record =

@@ -13,13 +13,12 @@ use serde::{Deserialize, Serialize};
 use stria_base::BucketId;
 
 use crate::{
-    ClusterMap, ERASURE_THRESHOLD_MIN, ErasureProfile, ErasureSetting, FailureDomains, Feature, NodeId,
-    NodeState, PolicyError,
+    ClusterMap, ERASURE_THRESHOLD_MIN, ErasureProfile, ErasureSetting, FailureDomains, NodeId, NodeState,
+    PolicyError,
 };
 
 /// The erasure state of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct ErasureState {
     /// The buckets that have settings of their own, by id.
     pub buckets: BTreeMap<u64, BucketErasure>,
@@ -29,7 +28,6 @@ pub struct ErasureState {
 
 /// The erasure settings of one bucket. `None` stands for the cluster's setting.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct BucketErasure {
     /// The erasure coding of new bodies.
     pub erasure: Option<ErasureSetting>,
@@ -146,9 +144,6 @@ impl ClusterMap {
     }
 
     pub(crate) fn change_erasure(&mut self, change: &ErasureChange) -> Result<(), PolicyError> {
-        if !self.supports(Feature::ErasureCoding) {
-            return Err(PolicyError::NotFinalized);
-        }
         match *change {
             ErasureChange::SetBucket { threshold: Some(..ERASURE_THRESHOLD_MIN), .. } => {
                 return Err(PolicyError::ThresholdTooLow);
@@ -179,7 +174,7 @@ impl ClusterMap {
     pub(crate) fn update_evacuation(&mut self, before: &Self) {
         let mut leaving = self.nodes.iter().filter(|(_, node)| node.state == NodeState::Leaving).peekable();
         let is_new = |id| before.nodes.get(id).is_none_or(|node| node.state != NodeState::Leaving);
-        if leaving.peek().is_none() || !self.supports(Feature::ErasureCoding) {
+        if leaving.peek().is_none() {
             self.erasure.evacuation = None;
         } else if leaving.any(|(id, _)| is_new(id)) {
             self.erasure.evacuation = Some(Evacuation { topology: self.topology, pgs: BTreeSet::new() });

@@ -1,14 +1,14 @@
 //! Golden tests of the JSON that the Raft log and the metadata store hold for the cluster map.
 //!
-//! Most fields have a default, so a renamed field would load silently with the wrong value. Each
+//! Some fields have a default, so a renamed one would load silently with the wrong value. Each
 //! fixture therefore sets every field to another value and must survive a round trip unchanged.
 
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{ClusterVersion, ErasureState, MapChange, Node, NodeState, StoragePolicy};
 
-const NODE: &str = r#"{"address":"h:1","cores":2,"store":"a","incarnation":5,"is_up":true,"is_slow":true,"has_wrong_clock":true,"ends":true,"has_stopped":true,"duty":"removed","zone":"z","weight":7,"lives":[8,9]}"#;
-const MAPPING: &str = r#"{"epoch":3,"primary":1,"incarnation":5,"members":[1,2],"served":[2,3],"learners":[4],"heir":2,"is_blocked":true,"stopped_epoch":2}"#;
+const NODE: &str = r#"{"address":"h:1","cores":2,"store":"a","incarnation":5,"is_up":true,"is_slow":true,"has_wrong_clock":true,"is_stopping":true,"has_stopped":true,"state":"removed","zone":"z","weight":7,"boot_ids":[8,9]}"#;
+const MAPPING: &str = r#"{"epoch":3,"primary":1,"incarnation":5,"acting":[1,2],"last_acting":[2,3],"learners":[4],"transfer_target":2,"is_blocked":true,"stopped_epoch":2}"#;
 
 fn round_trip<T: Serialize + DeserializeOwned>(json: &str) -> T {
     let value = serde_json::from_str(json).expect(json);
@@ -19,28 +19,28 @@ fn round_trip<T: Serialize + DeserializeOwned>(json: &str) -> T {
 #[test]
 fn map_changes_keep_their_stored_names() {
     for json in [
-        &format!(r#"{{"Greet":[2,{NODE}]}}"#),
-        r#"{"Hear":{"node":2,"incarnation":5,"is_up":true}}"#,
-        r#"{"End":{"node":2,"incarnation":5}}"#,
+        &format!(r#"{{"RegisterNode":[2,{NODE}]}}"#),
+        r#"{"SetLiveness":{"node":2,"incarnation":5,"is_up":true}}"#,
+        r#"{"Shutdown":{"node":2,"incarnation":5}}"#,
+        r#"{"SetLivenessOfNodes":[{"node":2,"incarnation":5,"is_up":true}]}"#,
         r#"{"Stopped":{"node":2,"incarnation":5,"active":[[9,3]]}}"#,
-        r#"{"Slow":{"node":2,"incarnation":5,"is_slow":true}}"#,
-        r#"{"Clock":{"node":2,"incarnation":5,"is_wrong":true}}"#,
-        r#"{"Order":["signature",{"Rest":true}]}"#,
-        r#"{"Assign":[2,"leaving"]}"#,
-        &format!(r#"{{"SetEntries":[[9,{MAPPING}]]}}"#),
+        r#"{"SetSlow":{"node":2,"incarnation":5,"is_slow":true}}"#,
+        r#"{"SetWrongClock":{"node":2,"incarnation":5,"is_wrong":true}}"#,
+        r#"{"Admin":["signature",{"PauseRebalance":true}]}"#,
+        r#"{"SetState":[2,"leaving"]}"#,
+        &format!(r#"{{"SetMappings":[[9,{MAPPING}]]}}"#),
     ] {
         round_trip::<MapChange>(json);
     }
 }
 
 #[test]
-fn version_11_keeps_its_stored_names() {
+fn versions_and_policies_keep_their_stored_names() {
     for json in [
-        r#"{"Version":{"Initialize":11}}"#,
-        r#"{"Version":{"Prepare":11}}"#,
-        r#"{"Version":{"Prepared":[2,11]}}"#,
-        r#"{"Version":{"Activate":11}}"#,
-        r#"{"SetLocation":[2,{"region":"e","rack":"r","host":"h"}]}"#,
+        r#"{"Version":{"Initialize":20}}"#,
+        r#"{"Version":{"Prepare":20}}"#,
+        r#"{"Version":{"Prepared":[2,20]}}"#,
+        r#"{"Version":{"Activate":20}}"#,
         r#"{"SetPolicy":{"Replicas":5}}"#,
         r#"{"SetPolicy":{"Erasure":"auto"}}"#,
         r#"{"SetPolicy":{"Erasure":"off"}}"#,
@@ -56,7 +56,7 @@ fn version_11_keeps_its_stored_names() {
     }
     round_trip::<Node>(&NODE.replace('}', r#","location":{"region":"e","rack":"r","host":"h"}}"#));
     round_trip::<Node>(&NODE.replace('}', r#","name":{"host":"h","drive":"/d"}}"#));
-    round_trip::<ClusterVersion>(r#"{"active":10,"required":11,"prepared":[2]}"#);
+    round_trip::<ClusterVersion>(r#"{"active":19,"required":20,"prepared":[2]}"#);
     round_trip::<ErasureState>(concat!(
         r#"{"buckets":{"1":{"erasure":"auto","threshold":2,"reencode":{"profile":{"data":4,"parity":2},"#,
         r#""threshold":3}}},"evacuation":{"topology":4,"pgs":[5]}}"#,
@@ -69,17 +69,12 @@ fn version_11_keeps_its_stored_names() {
 }
 
 #[test]
-fn version_16_keeps_its_stored_names() {
-    round_trip::<MapChange>(r#"{"SetLivenessOfNodes":[{"node":2,"incarnation":5,"is_up":true}]}"#);
-}
-
-#[test]
 fn node_states_keep_their_stored_names() {
     for (name, state) in [
         ("active", NodeState::Active),
         ("drained", NodeState::Drained),
         ("witness", NodeState::Witness),
-        ("absent", NodeState::Out),
+        ("out", NodeState::Out),
         ("leaving", NodeState::Leaving),
         ("removed", NodeState::Removed),
     ] {

@@ -5,7 +5,8 @@
 //! supervisor on the Raft leader calls [`plan_changes`] to fail over and rebalance, and primaries
 //! report their progress through [`apply_report`].
 //!
-//! Everything here is a value or a pure function: there is no I/O and no clock.
+//! Everything here is a value or a pure function: there is no I/O and no clock. Only
+//! [`version_max`] depends on the environment of the process, and no change of the map does.
 
 mod erasure;
 mod forecast;
@@ -44,5 +45,7 @@ pub use position::{DurablePosition, RecordedPosition};
 pub use recovery::{ClusterGeneration, PgSurvivor, RaftPosition, Recovery, RecoveryPhase};
 pub use space::{Fullness, NodeSpace, space_of};
 pub use sync::{Rejoin, RejoinConfirmation, SyncReport, SyncState, SyncTable, is_up_and_in_sync};
-pub use topology::{DomainLevel, FailureDomains, InvalidLocation, Location, choose};
-pub use version::{ClusterVersion, Feature, VERSION_MAX, VERSION_MIN, VersionChange};
+pub use topology::{DomainLevel, FailureDomains, InvalidLocation, Location, choose, shared_levels};
+pub use version::{
+    ClusterVersion, Feature, TEST_NEXT_RELEASE, VERSION_MIN, VersionChange, acts_as_next_release, version_max,
+};

@@ -1,7 +1,7 @@
 //! The cluster map: all nodes, and the mapping of each PG to nodes.
 //!
-//! Raft stores these types as JSON. The `serde` names are part of the on-disk format and must not
-//! change; `golden.rs` checks them.
+//! Raft stores these types as JSON. The names of fields and variants are part of the on-disk format
+//! and must not change; `golden.rs` checks them.
 
 mod incarnation;
 mod node;
@@ -18,9 +18,8 @@ pub use self::node::{
     DEFAULT_WEIGHT, NODE_ID_STRIDE, Node, NodeId, NodeKeys, NodeState, ProcessId, nodes_without_root_key,
 };
 use crate::{
-    ClusterGeneration, ClusterVersion, ErasureChange, ErasureState, Feature, Location, NodeSpace,
-    PolicyChange, PolicyError, Recovery, RecoveryPhase, StoragePolicy, SyncReport, SyncTable, VersionChange,
-    quorum, sync,
+    ClusterGeneration, ClusterVersion, ErasureChange, ErasureState, NodeSpace, PolicyChange, PolicyError,
+    Recovery, RecoveryPhase, StoragePolicy, SyncReport, SyncTable, VersionChange, quorum, sync,
 };
 
 /// The nodes that store a PG in one epoch.
@@ -35,25 +34,21 @@ pub struct PgMapping {
     /// again.
     pub incarnation: u64,
     /// The acting set: the replicas that form the write quorum in this epoch.
-    #[serde(rename = "members")]
     pub acting: Vec<NodeId>,
     /// The last acting set that was activated. A quorum of it holds every committed record, so a
     /// new primary peers with it. It is set to `acting` when the primary activates the epoch.
-    #[serde(rename = "served")]
     pub last_acting: Vec<NodeId>,
     /// Nodes that are being backfilled in order to join the acting set. They receive records but do
     /// not count towards a quorum.
-    #[serde(default)]
     pub learners: Vec<NodeId>,
     /// The replica that becomes primary as soon as it has caught up.
-    #[serde(default, rename = "heir")]
     pub transfer_target: Option<NodeId>,
     /// Whether the primary has reported that it cannot finish peering although a quorum of replicas
     /// has responded. Cleared by the primary, and with each new epoch.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_blocked: bool,
-    /// Whether a primary has reported that the PG has not become active for several seconds. It
-    /// lasts until one is active, and only informs operators.
+    /// Whether a primary has reported that the PG has not become active, or has made no progress,
+    /// for several seconds. It lasts until an active primary makes progress.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_stalled: bool,
     /// The last epoch whose primary was active when its node [stopped](MapChange::Stopped), or 0.
@@ -97,8 +92,7 @@ pub struct ClusterMap {
     /// The replica count, erasure coding and placement.
     pub policy: StoragePolicy,
     /// Counts the changes of the policy, of the set of nodes, and of their states, weights, cores
-    /// and locations. Liveness is not among them. It is 0 until the cluster supports
-    /// [`Feature::Locations`].
+    /// and locations. Liveness is not among them.
     pub topology: u64,
     /// The PGs that a disaster recovery has restarted from a single survivor, by PG id.
     pub recovered: BTreeMap<u16, RecoveryPhase>,
@@ -128,8 +122,7 @@ fn has_seen_signature(map: &ClusterMap, signature: &str) -> bool {
 
 /// Adds a signature to the replay cache, and evicts the oldest of its class if that is full.
 fn record_signature(map: &mut ClusterMap, signature: &str) {
-    let has_classes = map.supports(Feature::DelegatedCommands);
-    let is_delegated = |signature: &str| has_classes && signature.starts_with(DELEGATED_PREFIX);
+    let is_delegated = |signature: &str| signature.starts_with(DELEGATED_PREFIX);
     let is_same_class = |seen: &String| is_delegated(seen) == is_delegated(signature);
     let cache = &mut map.admin_signatures;
     if cache.iter().filter(|seen| is_same_class(seen)).count() >= REPLAY_CACHE_ENTRIES_MAX {
@@ -154,10 +147,8 @@ pub struct NodeLiveness {
 #[expect(clippy::large_enum_variant, reason = "changes are rare and short-lived")]
 pub enum MapChange {
     /// Adds a node, or records its restart.
-    #[serde(rename = "Greet")]
     RegisterNode(NodeId, Node),
     /// Marks a node up or down.
-    #[serde(rename = "Hear")]
     SetLiveness {
         /// The node.
         node: NodeId,
@@ -168,7 +159,6 @@ pub enum MapChange {
         is_up: bool,
     },
     /// Announces the graceful shutdown of a node, so that its PGs fail over at once.
-    #[serde(rename = "End")]
     Shutdown {
         /// The node.
         node: NodeId,
@@ -186,7 +176,6 @@ pub enum MapChange {
         active: Vec<(PgId, u32)>,
     },
     /// Sets or clears [`Node::is_slow`].
-    #[serde(rename = "Slow")]
     SetSlow {
         /// The node.
         node: NodeId,
@@ -197,7 +186,6 @@ pub enum MapChange {
         is_slow: bool,
     },
     /// Sets or clears [`Node::has_wrong_clock`].
-    #[serde(rename = "Clock")]
     SetWrongClock {
         /// The node.
         node: NodeId,
@@ -207,23 +195,19 @@ pub enum MapChange {
         is_wrong: bool,
     },
     /// A change requested by an operator, with the request's signature to reject replays.
-    #[serde(rename = "Order")]
     Admin(String, Box<MapChange>),
     /// Pauses (`true`) or resumes rebalancing.
-    #[serde(rename = "Rest")]
     PauseRebalance(bool),
     /// Sets the administrative state of a node.
-    #[serde(rename = "Assign")]
     SetState(NodeId, NodeState),
     /// Updates the mappings of PGs, given by PG id. An update that was computed from an outdated
     /// map is skipped.
-    #[serde(rename = "SetEntries")]
     SetMappings(Vec<(u16, PgMapping)>),
-    /// Takes a step towards a new protocol version. Binaries of version 10 cannot decode this.
+    /// Takes a step towards a new protocol version.
     Version(VersionChange),
-    /// Changes the storage policy. It may be proposed only with [`Feature::StoragePolicy`].
+    /// Changes the storage policy.
     SetPolicy(PolicyChange),
-    /// Gives up lost nodes. This and the next three need [`Feature::DisasterRecovery`].
+    /// Gives up lost nodes.
     Recover(Recovery),
     /// Starts a generation without these nodes. It is applied offline, by a reset of the voters.
     StartGeneration(ClusterGeneration, Vec<NodeId>),
@@ -231,11 +215,9 @@ pub enum MapChange {
     ResumeRecovery,
     /// Clears the recovery state of those of these PGs that are [`RecoveryPhase::Resuming`].
     FinishRecovery(Vec<u16>),
-    /// Sets the location of a node that registered before the map could record it.
-    SetLocation(NodeId, Location),
-    /// Changes the erasure state. It may be proposed only with [`Feature::ErasureCoding`].
+    /// Changes the erasure state.
     Erasure(ErasureChange),
-    /// Prefers a node as the primary of a PG. It needs [`Feature::LoadBalancing`].
+    /// Prefers a node as the primary of a PG.
     PreferPrimary(u16, NodeId),
     /// Marks several nodes up or down at once, such as the drives of one host. A node that has
     /// stopped or restarted since it was observed is skipped, so that it does not delay the others.
@@ -302,7 +284,7 @@ pub enum MapError {
         "rejected a replayed admin request: its signature was already used; sign each request separately"
     )]
     Replayed,
-    /// Some node has not raised its data directory to the version that is to be activated.
+    /// Some node has not recorded the version that is to be activated in its data directory.
     #[error("not all nodes have prepared for the new protocol version")]
     NotPrepared,
     /// A setting of the storage policy is impossible.
@@ -383,8 +365,7 @@ impl ClusterMap {
     /// See [`MapError`].
     pub fn apply(&self, change: &MapChange) -> Result<Self, MapError> {
         let mut next = self.with_change(change)?;
-        let is_same = self.has_topology_of(&next) && self.version.active == next.version.active;
-        if next.supports(Feature::Locations) && (!is_same || crate::policy::can_widen_since(&next, self)) {
+        if !self.has_topology_of(&next) || crate::policy::can_widen_since(&next, self) {
             next.topology += 1;
             next.update_automatic_settings();
             next.update_evacuation(self);
@@ -444,9 +425,6 @@ impl ClusterMap {
             MapChange::SetSpace(changes) => crate::space::set_space(&mut next, changes),
             MapChange::Replace { old, new } => replace_node(&mut next, *old, *new)?,
             MapChange::SetState(id, state) => next.set_state(*id, *state)?,
-            MapChange::SetLocation(id, location) => {
-                next.nodes.get_mut(id).ok_or(MapError::NoSuchNode)?.location = location.clone();
-            }
             MapChange::Version(change) => next.change_version(*change)?,
             MapChange::SetPolicy(change) => next.change_policy(*change)?,
             MapChange::Recover(recovery) => next.recover(recovery)?,

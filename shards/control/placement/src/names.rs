@@ -10,7 +10,6 @@ use crate::{ClusterMap, NodeId, NodeState};
 
 /// The name of a node, which it registers at each start. Displayed as `HOST:PATH`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct NodeName {
     /// The host of the node's location if it has one, and otherwise the machine's host name.
     pub host: String,

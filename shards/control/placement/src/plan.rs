@@ -13,7 +13,7 @@
 //! Only the supervisor on the Raft leader calls [`plan_changes`]. A plan made from an outdated map
 //! is harmless, because the map accepts only the next epoch of each PG.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use stria_base::PgId;
 
@@ -86,7 +86,6 @@ pub struct TargetSetCache {
 
 impl TargetSetCache {
     fn refresh(&mut self, map: &ClusterMap) {
-        // This compares the maps themselves, because version 10 does not count topology changes.
         if self.staying.len() != map.pgs.len() || !self.topology.has_topology_of(map) {
             self.topology =
                 ClusterMap { nodes: map.nodes.clone(), policy: map.policy, ..ClusterMap::default() };
@@ -94,11 +93,17 @@ impl TargetSetCache {
         }
     }
 
-    /// As [`plan_changes`], without ranking the nodes again.
+    /// As [`plan_changes`], without ranking the nodes again. A node in `held_down` keeps its
+    /// primaries, but gets further ones only if no other replica is as suitable.
     #[must_use]
-    pub fn plan_changes(&mut self, map: &ClusterMap, limits: RebalanceLimits) -> Vec<(u16, PgMapping)> {
+    pub fn plan_changes(
+        &mut self,
+        map: &ClusterMap,
+        limits: RebalanceLimits,
+        held_down: &BTreeSet<NodeId>,
+    ) -> Vec<(u16, PgMapping)> {
         self.refresh(map);
-        plan_with_targets(map, limits, &self.staying)
+        plan_with_targets(map, limits, held_down, &self.staying)
     }
 }
 
@@ -141,6 +146,21 @@ fn choose_primary(map: &ClusterMap, acting: &[NodeId], target_set: &[NodeId]) ->
     let live =
         || target_set.iter().filter(|id| acting.contains(id)).chain(acting).filter(|id| is_up(map, id));
     live().find(|id| map.nodes[*id].is_preferred_primary()).or_else(|| live().next()).copied()
+}
+
+/// Returns `target_set` in the order in which its nodes should be primary. If the first choice is
+/// held down, the current primary takes its place, and the nodes that are held down come last.
+fn primary_preference(
+    map: &ClusterMap,
+    mapping: &PgMapping,
+    target_set: &[NodeId],
+    held_down: &BTreeSet<NodeId>,
+) -> Vec<NodeId> {
+    let mut preference = target_set.to_vec();
+    if choose_primary(map, &mapping.acting, target_set).is_some_and(|id| held_down.contains(&id)) {
+        preference.sort_by_key(|id| (*id != mapping.primary, held_down.contains(id)));
+    }
+    preference
 }
 
 /// Returns the mapping of the next epoch, with the same acting set and the given primary.
@@ -189,7 +209,7 @@ pub fn initial_mappings(map: &ClusterMap, pg_count: u16) -> Vec<(u16, PgMapping)
 /// backfills that wait for such a node do not count against the limits.
 #[must_use]
 pub fn plan_changes(map: &ClusterMap, limits: RebalanceLimits) -> Vec<(u16, PgMapping)> {
-    TargetSetCache::default().plan_changes(map, limits)
+    TargetSetCache::default().plan_changes(map, limits, &BTreeSet::new())
 }
 
 /// The moves that are in flight, counted against their limits.
@@ -235,16 +255,18 @@ impl MoveBudget {
 fn plan_with_targets(
     map: &ClusterMap,
     limits: RebalanceLimits,
+    held_down: &BTreeSet<NodeId>,
     staying: &[Vec<NodeId>],
 ) -> Vec<(u16, PgMapping)> {
     let (mut changes, mut budget) = (Vec::new(), MoveBudget::new(map, limits));
     for (pg, mapping) in least_redundant_first(map) {
         let target_set = complete_target_set(map, pg as u16, &mapping.acting, &staying[pg]);
-        if let Some(next) = fail_over(map, mapping, &target_set) {
+        let preference = primary_preference(map, mapping, &target_set, held_down);
+        if let Some(next) = fail_over(map, mapping, &preference) {
             changes.push((pg as u16, next));
             continue;
         }
-        let Some(primary) = choose_primary(map, &mapping.acting, &target_set) else { continue };
+        let Some(primary) = choose_primary(map, &mapping.acting, &preference) else { continue };
         if let Some(next) = without_full_replicas(map, mapping) {
             changes.push((pg as u16, next));
             continue;
@@ -417,7 +439,7 @@ pub enum PgReport {
     SteppedDown(Option<NodeId>),
     /// Whether peering is blocked although a quorum has responded.
     Blocked(bool),
-    /// Whether the PG has not become active in time, for whatever reason.
+    /// Whether the PG has not become active in time or makes no progress, for whatever reason.
     Stalled(bool),
     /// A replica's WAL is damaged, so the acknowledgements that it sent in this epoch are void. Or
     /// the primary has been unable to commit for long.

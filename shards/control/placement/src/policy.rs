@@ -130,7 +130,6 @@ impl FromStr for PlacementAlgorithm {
 
 /// The settings that decide how the cluster stores data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct StoragePolicy {
     /// Number of replicas of each PG, if the cluster has that many storage nodes.
     pub replicas: u8,
@@ -182,11 +181,6 @@ pub enum PolicyChange {
 /// The reason why a setting is impossible.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PolicyError {
-    /// The active protocol version has no storage policy.
-    #[error(
-        "the cluster still runs the previous protocol version\nhint: upgrade all nodes, then run `stria cluster upgrade finalize`"
-    )]
-    NotFinalized,
     /// The profile is malformed or out of range.
     #[error(
         "invalid erasure profile\nhint: write DATA+PARITY, such as 8+4, with at least 2 data fragments, at least 1 parity fragment and at most {FRAGMENTS_MAX} in all"
@@ -244,7 +238,6 @@ impl ClusterMap {
     #[must_use]
     pub fn resolve_erasure(&self, setting: ErasureSetting) -> Option<ErasureProfile> {
         match setting {
-            _ if !self.supports(Feature::ErasureCoding) => None,
             ErasureSetting::Auto => self.policy.auto_profile,
             ErasureSetting::Off => None,
             ErasureSetting::Fixed(profile) => Some(profile),
@@ -255,11 +248,8 @@ impl ClusterMap {
     /// of any failure domain. Nodes that are down count.
     ///
     /// # Errors
-    /// If the profile is invalid, does not fit, or is not supported by the active version.
+    /// If the profile is invalid or does not fit.
     pub fn check_profile(&self, profile: ErasureProfile) -> Result<(), PolicyError> {
-        if !self.supports(Feature::ErasureCoding) {
-            return Err(PolicyError::NotFinalized);
-        }
         check_node_count(self, profile.check_shape()?.fragments())?;
         let domains = FailureDomains::of(self);
         if domains.capacity(profile.parity.into()) < profile.fragments() {
@@ -269,9 +259,7 @@ impl ClusterMap {
     }
 
     pub(crate) fn change_policy(&mut self, change: PolicyChange) -> Result<(), PolicyError> {
-        if !self.supports(Feature::StoragePolicy) {
-            return Err(PolicyError::NotFinalized);
-        }
+        let rate_min = if self.supports(Feature::TestOnly) { MIB / 2 } else { MIB };
         match change {
             PolicyChange::Replicas(None) => {
                 (self.policy.replicas, self.policy.are_replicas_fixed) = (REPLICATION_FACTOR as u8, false);
@@ -291,7 +279,9 @@ impl ClusterMap {
                 return Err(PolicyError::ThresholdTooLow);
             }
             PolicyChange::ErasureThreshold(bytes) => self.policy.erasure_threshold = bytes,
-            PolicyChange::RebalanceRate(Some(..MIB)) => return Err(PolicyError::RateTooLow),
+            PolicyChange::RebalanceRate(Some(rate)) if rate < rate_min => {
+                return Err(PolicyError::RateTooLow);
+            }
             PolicyChange::RebalanceRate(rate) => self.policy.rebalance_bytes_per_s = rate,
             PolicyChange::Placement(algorithm) => self.policy.placement = algorithm,
         }
@@ -320,7 +310,7 @@ fn check_node_count(map: &ClusterMap, needed: usize) -> Result<(), PolicyError> 
 fn best_auto_profile(map: &ClusterMap) -> Option<ErasureProfile> {
     let all = FailureDomains::of(map);
     let up = all.restricted_to(map.storage_nodes().filter(|(_, node)| node.is_up).map(|(id, _)| id));
-    let mut is_widening = map.has_mappings() && map.supports(Feature::WideningByLiveNodes);
+    let mut is_widening = map.has_mappings();
     let mut profiles = AUTO_PROFILES.into_iter().map(|(data, parity)| ErasureProfile { data, parity });
     profiles.find(|profile| {
         is_widening &= Some(*profile) != map.policy.auto_profile;

@@ -135,7 +135,7 @@ mod tests {
     /// Returns a map of two PGs on three nodes, of which only the first is up.
     fn after_a_disaster() -> ClusterMap {
         let node = |id| (NodeId(id), Node { is_up: id == 1, incarnation: 4, ..Node::default() });
-        let map = ClusterMap { nodes: (1..=3).map(node).collect(), ..ClusterMap::at_newest_version() };
+        let map = ClusterMap { nodes: (1..=3).map(node).collect(), ..ClusterMap::default() };
         map.apply(&MapChange::SetMappings(initial_mappings(&map, 2))).expect("accepted")
     }
 

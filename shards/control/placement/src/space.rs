@@ -41,7 +41,6 @@ impl Fullness {
 
 /// The supervisor's decisions about the space of one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct NodeSpace {
     /// The node's fullness.
     pub fullness: Fullness,

@@ -19,7 +19,6 @@ const RING_POINTS_MAX: u32 = 128;
 
 /// The place of a node in the hierarchy, apart from [`Node::zone`]. An empty name is unknown.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct Location {
     /// The region, which contains zones.
     pub region: String,
@@ -104,6 +103,16 @@ fn domain_key(id: NodeId, node: &Node, level: DomainLevel) -> DomainKey<'_> {
         }
         None => DomainKey::Single(id),
     }
+}
+
+/// Returns the number of levels, from region to host, at which two nodes are in the same domain.
+/// The higher it is, the closer they are.
+#[must_use]
+pub fn shared_levels(map: &ClusterMap, one: NodeId, other: NodeId) -> usize {
+    let key = |id: NodeId, level: DomainLevel| map.nodes.get(&id).map(|node| domain_key(id, node, level));
+    let is_shared =
+        |level: &DomainLevel| key(one, *level).is_some() && key(one, *level) == key(other, *level);
+    DomainLevel::NAMED.into_iter().filter(is_shared).count()
 }
 
 /// A partition of the nodes of a map into the failure domains of one level.

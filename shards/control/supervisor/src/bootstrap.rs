@@ -29,7 +29,7 @@ use std::{
 
 use stria_placement::{
     ClusterGeneration, ClusterMap, Location, MapError, Node, NodeId, NodeState, REPLICATION_FACTOR,
-    RaftPosition, VERSION_MAX, nodes_without_root_key,
+    RaftPosition, nodes_without_root_key, version_max,
 };
 
 use crate::{Heartbeat, MonoTime, PeerTable, RaftStatus, reachable_peers, settled_voters};
@@ -256,9 +256,9 @@ impl StartingNode {
         let initial = self.initial_nodes(table, now).unwrap_or_default();
         let responded = initial.keys().filter(|id| table.peers.contains_key(id));
         let mut others = voters.iter().chain(responded).filter(|id| **id != self.id);
-        let version = others.try_fold(VERSION_MAX, |version, id| {
+        let version = others.try_fold(version_max(), |version, id| {
             let peer = table.peers.get(id).filter(|peer| peer.heartbeat.nodes.is_empty())?;
-            Some(version.min(peer.heartbeat.newest_version()))
+            Some(version.min(peer.heartbeat.version_max))
         });
         version.filter(|_| voters.contains(&self.id))
     }

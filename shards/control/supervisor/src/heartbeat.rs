@@ -10,7 +10,8 @@
 //! A node checks in each heartbeat that the peer has a compatible protocol version and belongs to
 //! the same cluster. Heartbeats also carry the inputs of failure detection, clock checks and
 //! metadata integrity checks, so none of these needs a message of its own. They are sent as JSON
-//! and are never stored.
+//! and are never stored. Unknown fields are ignored and missing ones get their default, so that
+//! adjacent releases can exchange heartbeats before they know each other's versions.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,7 +23,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use stria_base::SpaceUsage;
 use stria_placement::{
-    ClusterGeneration, DurablePosition, ErasureStats, Node, NodeId, RaftPosition, VERSION_MAX,
+    ClusterGeneration, DurablePosition, ErasureStats, Node, NodeId, RaftPosition, version_max,
 };
 
 use crate::{CallLoad, MonoTime, StateDigests, clock::ClockOffset};
@@ -48,7 +49,10 @@ pub struct Heartbeat {
     pub initial_nodes: Arc<BTreeSet<NodeId>>,
     /// The oldest cluster protocol version that the sender supports.
     #[serde(skip)]
-    pub protocol_version: u16,
+    pub version_min: u16,
+    /// The newest cluster protocol version that the sender supports.
+    #[serde(skip)]
+    pub version_max: u16,
     /// A random id of the sending process, by which a host recognizes a connection to itself.
     #[serde(skip)]
     pub process_id: u64,
@@ -86,9 +90,6 @@ pub struct Heartbeat {
     /// The nodes in the sender's copy of the cluster map.
     #[serde(skip)]
     pub nodes: Arc<BTreeMap<NodeId, Node>>,
-    /// The newest protocol version that the sender supports; `None` means `protocol_version`.
-    #[serde(skip)]
-    pub version_max: Option<u16>,
     /// The sender's generation of the cluster; `None` for the first.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub generation: Option<ClusterGeneration>,
@@ -101,16 +102,10 @@ pub struct Heartbeat {
 }
 
 impl Heartbeat {
-    /// Returns the newest protocol version that the sender supports.
-    #[must_use]
-    pub fn newest_version(&self) -> u16 {
-        self.version_max.unwrap_or(self.protocol_version)
-    }
-
     /// Whether this binary can work with the sender in a cluster that requires version `required`.
     #[must_use]
     pub fn is_compatible(&self, required: u16) -> bool {
-        self.protocol_version <= VERSION_MAX && self.newest_version() >= required
+        self.version_min <= version_max() && self.version_max >= required
     }
 
     /// Whether `nodes` associates the sender's id with another data directory than the sender's.
@@ -305,18 +300,16 @@ mod tests {
 
     #[test]
     fn a_peer_needs_the_required_version_and_one_of_ours() {
-        let peer = |protocol_version, version_max| Heartbeat {
-            protocol_version,
-            version_max,
-            ..Heartbeat::default()
-        };
-        for (peer, with_10, with_11) in [
-            (peer(9, None), false, false),
-            (peer(10, None), true, false),
-            (peer(10, Some(11)), true, true),
-            (peer(VERSION_MAX + 1, None), false, false),
+        let ours = version_max();
+        for (versions, before_upgrade, after_upgrade) in [
+            ((ours - 1, ours - 1), false, false),
+            ((ours, ours), true, false),
+            ((ours, ours + 1), true, true),
+            ((ours + 1, ours + 1), false, false),
         ] {
-            assert_eq!((peer.is_compatible(10), peer.is_compatible(11)), (with_10, with_11), "{peer:?}");
+            let peer = Heartbeat { version_min: versions.0, version_max: versions.1, ..Heartbeat::default() };
+            assert_eq!(peer.is_compatible(ours), before_upgrade, "{versions:?}");
+            assert_eq!(peer.is_compatible(ours + 1), after_upgrade, "{versions:?}");
         }
     }
 

@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use serde::{Deserialize, Serialize};
-use stria_placement::{ClusterMap, Feature, MapChange, NodeId};
+use stria_placement::{ClusterMap, MapChange, NodeId};
 
 use crate::{MonoTime, NodeStats};
 
@@ -73,7 +73,7 @@ impl HotSpotDetector {
     ) -> Option<MapChange> {
         let cores: u64 = map.storage_nodes().map(|(_, node)| u64::from(node.cores)).sum();
         let mean = stats.values().map(|stats| stats.load.total).sum::<u64>() / cores.max(1);
-        let is_enabled = map.supports(Feature::LoadBalancing) && !map.rebalance_paused;
+        let is_enabled = !map.rebalance_paused;
         let hot =
             stats.iter().filter(|(_, it)| is_enabled && it.load.busiest_core > CALLS_PER_S_MIN.max(2 * mean));
         self.hot_since = hot.map(|(id, _)| (*id, self.hot_since.get(id).copied().unwrap_or(now))).collect();
@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     fn cluster() -> ClusterMap {
-        let mut map = ClusterMap::at_newest_version();
+        let mut map = ClusterMap::default();
         for id in 1..=3 {
             let node = Node { is_up: true, cores: 1, ..Node::default() };
             map = map.apply(&MapChange::RegisterNode(NodeId(id), node)).expect("new");

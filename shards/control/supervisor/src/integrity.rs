@@ -7,6 +7,7 @@
 //!
 //! A node discards its state only if a majority of the voters agree on one other digest. With a
 //! weaker rule, several nodes could discard their state at once and leave no copy to recover from.
+//! Without such a majority, the nodes report the difference to the operator.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,8 +20,19 @@ use crate::StateDigests;
 pub struct DigestComparison {
     /// The peers that have a different digest at the same log index.
     pub differing: BTreeSet<NodeId>,
+    /// The peers that have the same digest at the latest log index that can be compared.
+    pub agreeing: BTreeSet<NodeId>,
     /// Whether more than half of the voters agree on a digest that differs from this node's.
     pub is_outvoted: bool,
+}
+
+impl DigestComparison {
+    /// Returns the peers whose state has diverged, given those of the previous comparison. A peer
+    /// that is at another log index cannot be compared, and keeps its verdict.
+    #[must_use]
+    pub fn diverged(&self, before: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+        before.union(&self.differing).filter(|node| !self.agreeing.contains(*node)).copied().collect()
+    }
 }
 
 /// Compares this node's digests with those of its peers, wherever the log indexes match.
@@ -31,16 +43,26 @@ pub fn compare_digests(
     voters: &BTreeSet<NodeId>,
 ) -> DigestComparison {
     let mut by_digest: BTreeMap<_, BTreeSet<NodeId>> = BTreeMap::new();
+    let mut agreeing = BTreeSet::new();
     for (node, digests) in peers {
+        // The later digest comes last, and so decides whether the peer agrees.
         for theirs in digests.iter().flatten() {
-            if own.iter().flatten().any(|own| own.index == theirs.index && own.hash != theirs.hash) {
-                by_digest.entry(*theirs).or_default().insert(*node);
+            match own.iter().flatten().find(|own| own.index == theirs.index) {
+                Some(own) if own.hash == theirs.hash => {
+                    agreeing.insert(*node);
+                }
+                Some(_) => {
+                    agreeing.remove(node);
+                    by_digest.entry(*theirs).or_default().insert(*node);
+                }
+                None => {}
             }
         }
     }
     DigestComparison {
         is_outvoted: by_digest.values().any(|nodes| 2 * nodes.intersection(voters).count() > voters.len()),
         differing: by_digest.into_values().flatten().collect(),
+        agreeing,
     }
 }
 
@@ -60,5 +82,22 @@ mod tests {
         assert!(!outvoted(at(9, 2), at(9, 1)), "only node 2 differs, and node 4 is not a voter");
         assert!(!outvoted(at(9, 2), at(9, 3)), "if all three recovered, no state would be left");
         assert!(!outvoted(at(10, 2), at(10, 2)), "the others are ahead");
+    }
+
+    #[test]
+    fn a_peer_counts_as_diverged_until_its_latest_digest_agrees() {
+        let at = |index, hash| Some(StateDigest { index, hash });
+        let voters = BTreeSet::from([NodeId(1), NodeId(2)]);
+        let mut diverged = BTreeSet::new();
+        for (theirs, is_diverged) in [
+            ([None, at(71, 9)], false),
+            ([at(64, 1), at(70, 9)], true),
+            ([None, at(71, 9)], true),
+            ([at(64, 9), at(70, 2)], false),
+        ] {
+            let comparison = compare_digests([at(64, 1), at(70, 2)], &[(NodeId(2), theirs)].into(), &voters);
+            diverged = comparison.diverged(&diverged);
+            assert_eq!(diverged.contains(&NodeId(2)), is_diverged, "{theirs:?}");
+        }
     }
 }

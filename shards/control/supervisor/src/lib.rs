@@ -13,6 +13,7 @@ pub mod bootstrap;
 pub mod clock;
 pub mod disaster;
 mod heartbeat;
+mod hold_down;
 mod hot_spots;
 pub mod integrity;
 mod lock_leases;

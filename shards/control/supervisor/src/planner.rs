@@ -1,13 +1,16 @@
 //! The leader's scans over all PGs. Each result is kept until one of its inputs changes, so an idle
 //! cluster costs a comparison of the map per tick.
 
-use stria_placement::{ClusterMap, PgMapping, RebalanceLimits, TargetSetCache};
+use std::collections::BTreeSet;
+
+use stria_placement::{ClusterMap, NodeId, PgMapping, RebalanceLimits, TargetSetCache};
 
 use crate::redundancy::unavailable_pgs;
 
-/// The planned mappings, with the limits under which they were planned.
+/// The planned mappings, with the limits and hold-downs under which they were planned.
 struct Plan {
     limits: RebalanceLimits,
+    held_down: BTreeSet<NodeId>,
     mappings: Vec<(u16, PgMapping)>,
 }
 
@@ -24,13 +27,19 @@ pub(crate) struct Planner {
 }
 
 impl Planner {
-    /// As [`stria_placement::plan_changes`].
-    pub(crate) fn plan_changes(&mut self, map: &ClusterMap, limits: RebalanceLimits) -> &[(u16, PgMapping)] {
+    /// As [`TargetSetCache::plan_changes`].
+    pub(crate) fn plan_changes(
+        &mut self,
+        map: &ClusterMap,
+        limits: RebalanceLimits,
+        held_down: BTreeSet<NodeId>,
+    ) -> &[(u16, PgMapping)] {
         self.set_map(map);
-        self.plan.take_if(|plan| plan.limits != limits);
+        self.plan.take_if(|plan| plan.limits != limits || plan.held_down != held_down);
         let plan = self.plan.get_or_insert_with(|| {
             self.scans += 1;
-            Plan { limits, mappings: self.target_sets.plan_changes(map, limits) }
+            let mappings = self.target_sets.plan_changes(map, limits, &held_down);
+            Plan { limits, held_down, mappings }
         });
         &plan.mappings
     }

@@ -208,7 +208,7 @@ mod tests {
             map.apply(&MapChange::RegisterNode(NodeId(id), Node { is_up: true, ..Node::default() }))
                 .expect("new")
         };
-        let map = (1..=nodes).fold(ClusterMap::at_newest_version(), register);
+        let map = (1..=nodes).fold(ClusterMap::default(), register);
         map.apply(&MapChange::SetMappings(initial_mappings(&map, 64))).expect("accepted")
     }
 

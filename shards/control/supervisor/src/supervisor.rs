@@ -12,7 +12,8 @@
 //!    is hung, or it was chosen to resolve a partial partition.
 //! 4. Record how full the nodes are.
 //! 5. Remap PGs. Failover happens at once. Rebalancing waits until the set of nodes that are up has
-//!    been stable for [`SupervisorConfig::rebalance_delay`].
+//!    been stable for [`SupervisorConfig::rebalance_delay`]. It returns no primary to a node
+//!    that has recently stepped down for a stall.
 //! 6. Let nodes that are out of sync rejoin.
 //! 7. Mark a leaving node as removed, once it stores nothing and does not vote.
 //! 8. Mark a node out after it has been down for [`SupervisorConfig::down_out_interval`], so that
@@ -39,6 +40,7 @@ use stria_placement::{
 
 use crate::{
     HEARTBEAT_TIMEOUT, MembershipChange, MonoTime, NodeStats, Peer, Peers, RaftFailure, RaftStatus, clock,
+    hold_down::HoldDownTracker,
     hot_spots::HotSpotDetector,
     lock_leases::LockLeaseTable,
     node_stats,
@@ -77,6 +79,9 @@ pub struct SupervisorConfig {
     pub rebalance_delay: Duration,
     /// Limits on the number of concurrent primary transfers and backfills during rebalancing.
     pub rebalance_limits: RebalanceLimits,
+    /// A node that has stepped down for a stall gets no primaries back for this long. The time
+    /// grows if its stalls recur.
+    pub hold_down: Duration,
     /// A node that stays down for this long is marked out, and its replicas are rebuilt elsewhere.
     pub down_out_interval: Duration,
     /// The suspicion level of the phi accrual detector at which a silent node is marked down.
@@ -93,6 +98,7 @@ impl SupervisorConfig {
             pg_count,
             rebalance_delay: Duration::from_secs(10),
             rebalance_limits: RebalanceLimits { primaries: 64, backfills: 16 },
+            hold_down: Duration::from_secs(30),
             down_out_interval: Duration::from_secs(1_800),
             phi_threshold: 8,
         }
@@ -171,6 +177,13 @@ pub enum SupervisorEvent {
         /// The median latency of the other nodes.
         typical_latency: Duration,
     },
+    /// A node has stepped down for a stall, and gets no primaries back for a while.
+    HoldingDown {
+        /// The affected node.
+        node: NodeId,
+        /// The length of the hold-down.
+        duration: Duration,
+    },
     /// The set of PGs that remain unavailable after failover has changed. It may now be empty.
     UnavailablePgs(Vec<u16>),
 }
@@ -184,6 +197,9 @@ pub enum DownReason {
     /// A WAL flush on the node does not complete.
     #[error("hung drive")]
     HungDrive,
+    /// The node cannot write its metadata, because the file system and its reserve are full.
+    #[error("the file system with its metadata is full")]
+    MetadataFull,
     /// A data core of the node does not run.
     #[error("hung core")]
     HungCore,
@@ -236,6 +252,7 @@ struct LeaderTimers {
     lock_leases: LockLeaseTable,
     slow_nodes: SlowNodeDetector,
     hot_spots: HotSpotDetector,
+    hold_downs: HoldDownTracker,
     rejoins: RejoinScheduler,
     space: SpaceMonitor,
     positions: PositionRecorder,
@@ -321,6 +338,8 @@ impl Supervisor {
         commands
             .extend(next_membership_change(map, raft, peers, now).map(SupervisorCommand::ChangeMembership));
         commands.extend(self.availability_change(map, now).map(SupervisorCommand::Log));
+        let hold_downs = self.timers.hold_downs.observe(map, self.config.hold_down, now);
+        commands.extend(hold_downs.into_iter().map(SupervisorCommand::Log));
         if let Some((change, events)) = self.next_map_change(observed, now) {
             commands.extend(events.into_iter().map(SupervisorCommand::Log));
             commands.push(SupervisorCommand::ChangeMap(change));
@@ -342,6 +361,12 @@ impl Supervisor {
         let latencies = write_latencies(&stats);
         let slow = self.timers.slow_nodes.detect(map, &latencies, now);
         let mut impaired = hung_nodes(map, &stats);
+        // A node that has used up its metadata reserve reports a flush that does not complete.
+        for (id, reason) in &mut impaired {
+            if *reason == DownReason::HungDrive && is_metadata_full(observed, self.config.node, *id) {
+                *reason = DownReason::MetadataFull;
+            }
+        }
         if impaired.is_empty() {
             let connectivity = connectivity(observed.peers, self.config.node, now);
             let cut_off = self.timers.partial_partitions.detect(map, &connectivity, &stats, now);
@@ -462,7 +487,7 @@ impl Supervisor {
         }
         let may_rebalance = !map.rebalance_paused && self.is_membership_stable(now);
         let limits = if may_rebalance { self.config.rebalance_limits } else { RebalanceLimits::NONE };
-        let mappings = self.planner.plan_changes(map, limits);
+        let mappings = self.planner.plan_changes(map, limits, self.timers.hold_downs.held_down(now));
         (!mappings.is_empty()).then(|| MapChange::SetMappings(mappings.to_vec()))
     }
 
@@ -546,6 +571,14 @@ fn address_correction(map: &ClusterMap, local: NodeId, external: Option<SocketAd
 fn is_reached_by_a_peer(peers: &Peers, local: NodeId, now: MonoTime) -> bool {
     reachable_peers(peers, now)
         .any(|(_, peer)| !peer.is_sibling() && peer.heartbeat.reachable.contains(&local))
+}
+
+/// Whether the file system with the metadata of `node` is full.
+fn is_metadata_full(observed: &Observations<'_>, local: NodeId, node: NodeId) -> bool {
+    if node == local {
+        return observed.raft.is_stalled;
+    }
+    observed.peers.get(&node).is_some_and(|peer| peer.heartbeat.is_metadata_full)
 }
 
 /// Whether `node` runs in the process of `local`.

@@ -158,7 +158,7 @@ mod tests {
 
     /// Each letter is the host of one node. A capital is a witness.
     fn cluster(hosts: &str) -> ClusterMap {
-        let mut map = ClusterMap::at_newest_version();
+        let mut map = ClusterMap::default();
         for (id, host) in (1..).map(NodeId).zip(hosts.chars()) {
             let state = if host.is_uppercase() { NodeState::Witness } else { NodeState::Active };
             let location = Location { host: host.into(), ..Location::default() };

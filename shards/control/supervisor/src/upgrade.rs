@@ -2,13 +2,12 @@
 //!
 //! Finalization begins on the operator's command, or by itself once all nodes have supported a
 //! newer version for [`AUTO_FINALIZE_DELAY`]. The operator can suspend the latter with a *hold*.
-//! The Raft log cannot record a hold, because older binaries would fail to decode it. Each node
-//! therefore keeps it in its data directory and in its heartbeats, and adopts that of any peer.
+//! Each node keeps the hold in its data directory and in its heartbeats, and adopts that of a peer.
 //! Finalization needs a current heartbeat of every node, so it cannot overlook a hold.
 
 use std::{collections::BTreeMap, time::Duration};
 
-use stria_placement::{ClusterMap, Location, MapChange, NodeId, NodeState, VERSION_MAX, VersionChange};
+use stria_placement::{ClusterMap, NodeId, NodeState, VersionChange};
 
 use crate::{MonoTime, Peers};
 
@@ -16,12 +15,13 @@ use crate::{MonoTime, Peers};
 pub const AUTO_FINALIZE_DELAY: Duration = Duration::from_secs(24 * 3_600);
 
 /// Returns the newest protocol version of every node that is not removed. It is `None` for a node
-/// whose current process has not sent a recent heartbeat.
+/// whose current process has not sent a recent heartbeat. `local` supports `local_version`.
 #[must_use]
 pub fn newest_versions(
     map: &ClusterMap,
     peers: &Peers,
     local: NodeId,
+    local_version: u16,
     now: MonoTime,
 ) -> BTreeMap<NodeId, Option<u16>> {
     let members = map.nodes.iter().filter(|(_, node)| node.state != NodeState::Removed);
@@ -29,46 +29,39 @@ pub fn newest_versions(
         let peer = peers
             .get(id)
             .filter(|peer| peer.is_reachable(now) && peer.heartbeat.incarnation == node.incarnation);
-        (*id, if *id == local { Some(VERSION_MAX) } else { peer.map(|peer| peer.heartbeat.newest_version()) })
+        (*id, if *id == local { Some(local_version) } else { peer.map(|peer| peer.heartbeat.version_max) })
     });
     versions.collect()
-}
-
-/// Returns the nodes that are not known to support this binary's newest version.
-#[must_use]
-pub fn nodes_to_upgrade(map: &ClusterMap, peers: &Peers, local: NodeId, now: MonoTime) -> Vec<NodeId> {
-    let versions = newest_versions(map, peers, local, now).into_iter();
-    versions.filter(|(_, version)| *version < Some(VERSION_MAX)).map(|(id, _)| id).collect()
 }
 
 /// An action that the caller of [`Finalizer::next_step`] must perform. It is returned again if it
 /// fails.
 #[derive(Debug, PartialEq, Eq)]
-#[expect(clippy::large_enum_variant, reason = "a step is executed at once, and never stored")]
 pub enum UpgradeStep {
     /// Durably record that this version is on hold.
     Hold(u16),
-    /// Raise the data directory to this version, and then propose [`VersionChange::Prepared`].
+    /// Record this version in the data directory, and then propose [`VersionChange::Prepared`].
     Prepare(u16),
-    /// Propose a change of the cluster map.
-    Propose(MapChange),
+    /// Propose this change of the cluster map.
+    Propose(VersionChange),
 }
 
 /// Decides one node's part in the finalization of an upgrade. Every node runs one, so that a change
 /// of the Raft leader does not restart the delay.
 pub struct Finalizer {
     node: NodeId,
-    location: Location,
+    /// The newest protocol version that the node supports.
+    version: u16,
     /// Since when no node has been seen with an older binary, starting from a moment at which all
     /// had the new one.
     upgraded_since: Option<MonoTime>,
 }
 
 impl Finalizer {
-    /// Creates the finalizer of a node that is configured with `location`.
+    /// Creates the finalizer of a node that supports the protocol versions up to `version`.
     #[must_use]
-    pub fn new(node: NodeId, location: Location) -> Self {
-        Self { node, location, upgraded_since: None }
+    pub fn new(node: NodeId, version: u16) -> Self {
+        Self { node, version, upgraded_since: None }
     }
 
     /// Returns the next step, if any. `hold` is the version that is on hold on this node.
@@ -79,25 +72,27 @@ impl Finalizer {
         hold: Option<u16>,
         now: MonoTime,
     ) -> Option<UpgradeStep> {
-        let propose = |change| Some(UpgradeStep::Propose(MapChange::Version(change)));
-        let (required, unprepared) = (map.version.required, map.unprepared_nodes());
-        if map.records_locations() && map.nodes.get(&self.node)?.location != self.location {
-            return Some(UpgradeStep::Propose(MapChange::SetLocation(self.node, self.location.clone())));
+        let propose = |change| Some(UpgradeStep::Propose(change));
+        let required = map.version.required;
+        // A node that was rolled back just before the finalization began must not confirm it.
+        if required > self.version {
+            return None;
         }
+        let unprepared = map.unprepared_nodes();
         if unprepared.contains(&self.node) {
             return Some(UpgradeStep::Prepare(required));
         }
         if required > map.version.active {
             return propose(VersionChange::Activate(required)).filter(|_| unprepared.is_empty());
         }
-        if required >= VERSION_MAX || hold >= Some(VERSION_MAX) {
+        if required == self.version || hold >= Some(self.version) {
             return None;
         }
-        if peers.values().any(|peer| peer.heartbeat.upgrade_hold == Some(VERSION_MAX)) {
-            return Some(UpgradeStep::Hold(VERSION_MAX));
+        if peers.values().any(|peer| peer.heartbeat.upgrade_hold == Some(self.version)) {
+            return Some(UpgradeStep::Hold(self.version));
         }
-        let versions = newest_versions(map, peers, self.node, now);
-        if versions.values().flatten().any(|version| *version < VERSION_MAX) {
+        let versions = newest_versions(map, peers, self.node, self.version, now);
+        if versions.values().flatten().any(|version| *version < self.version) {
             self.upgraded_since = None;
             return None;
         }
@@ -105,23 +100,24 @@ impl Finalizer {
             return None;
         }
         let waited = now.duration_since(*self.upgraded_since.get_or_insert(now));
-        propose(VersionChange::Prepare(VERSION_MAX)).filter(|_| waited >= AUTO_FINALIZE_DELAY)
+        propose(VersionChange::Prepare(self.version)).filter(|_| waited >= AUTO_FINALIZE_DELAY)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use stria_placement::{ClusterVersion, Node, VERSION_MIN};
+    use stria_placement::{ClusterVersion, MapChange, Node, VERSION_MIN};
 
     use super::*;
     use crate::{Heartbeat, Peer};
 
-    const PREPARE: UpgradeStep =
-        UpgradeStep::Propose(MapChange::Version(VersionChange::Prepare(VERSION_MAX)));
+    const OLD: u16 = VERSION_MIN;
+    const NEW: u16 = VERSION_MIN + 1;
+    const PREPARE: UpgradeStep = UpgradeStep::Propose(VersionChange::Prepare(NEW));
 
     fn two_nodes() -> ClusterMap {
         let nodes = [1, 2].map(|id| (NodeId(id), Node::default())).into();
-        ClusterMap { nodes, version: ClusterVersion::at(VERSION_MIN), ..ClusterMap::default() }
+        ClusterMap { nodes, version: ClusterVersion::at(OLD), ..ClusterMap::default() }
     }
 
     /// Asks node 1 at `hour`. `peer` is the version and hold of node 2, or `None` if it is down.
@@ -132,48 +128,49 @@ mod tests {
         hold: Option<u16>,
     ) -> Option<UpgradeStep> {
         let now = MonoTime::default() + Duration::from_secs(hour * 3_600);
-        let peer = peer.map(|(version, upgrade_hold)| {
-            let heartbeat = Heartbeat { version_max: Some(version), upgrade_hold, ..Heartbeat::default() };
+        let peer = peer.map(|(version_max, upgrade_hold)| {
+            let heartbeat = Heartbeat { version_max, upgrade_hold, ..Heartbeat::default() };
             (NodeId(2), Peer::new(heartbeat, now, now))
         });
         finalizer.next_step(&two_nodes(), &peer.into_iter().collect(), hold, now)
     }
 
+    /// Lets two nodes that support `versions` take all their steps of a finalization.
+    fn finalize(versions: [u16; 2]) -> ClusterMap {
+        let prepare = MapChange::Version(VersionChange::Prepare(NEW));
+        let mut map = two_nodes().apply(&prepare).expect("accepted");
+        for id in [1, 1, 2, 2, 1] {
+            let mut finalizer = Finalizer::new(NodeId(id), versions[usize::from(id) - 1]);
+            let change = match finalizer.next_step(&map, &Peers::new(), None, MonoTime::default()) {
+                Some(UpgradeStep::Propose(change)) => change,
+                Some(UpgradeStep::Prepare(version)) => VersionChange::Prepared(NodeId(id), version),
+                _ => continue,
+            };
+            map = map.apply(&MapChange::Version(change)).expect("accepted");
+        }
+        map
+    }
+
     #[test]
     fn finalization_waits_a_day_after_the_last_upgrade_and_for_all_nodes() {
-        let (old, new) = (Some((VERSION_MIN, None)), Some((VERSION_MAX, None)));
-        let mut finalizer = Finalizer::new(NodeId(1), Location::default());
+        let old = Some((OLD, None));
+        let new = Some((NEW, None));
+        let mut finalizer = Finalizer::new(NodeId(1), NEW);
         for (hour, peer) in [(0, old), (30, old), (31, new), (50, old), (60, new), (83, new), (84, None)] {
             assert_eq!(step(&mut finalizer, hour, peer, None), None, "hour {hour}");
         }
         assert_eq!(step(&mut finalizer, 85, new, None), Some(PREPARE));
-        let held = Some(VERSION_MAX);
-        assert_eq!(
-            step(&mut finalizer, 86, Some((VERSION_MAX, held)), None),
-            Some(UpgradeStep::Hold(VERSION_MAX))
-        );
+        let held = Some(NEW);
+        assert_eq!(step(&mut finalizer, 86, Some((NEW, held)), None), Some(UpgradeStep::Hold(NEW)));
         assert_eq!(step(&mut finalizer, 87, new, held), None);
-        assert_eq!(step(&mut finalizer, 88, new, Some(VERSION_MIN)), Some(PREPARE), "that hold is over");
+        assert_eq!(step(&mut finalizer, 88, new, Some(OLD)), Some(PREPARE), "that hold is over");
     }
 
     #[test]
-    fn locations_are_recorded_before_the_version_is_activated() {
-        let location = Location { host: "h".into(), ..Location::default() };
-        let mut map =
-            two_nodes().apply(&MapChange::Version(VersionChange::Prepare(VERSION_MAX))).expect("accepted");
-        let mut finalizers = [1, 2].map(|id| Finalizer::new(NodeId(id), location.clone()));
-        for turn in [0, 0, 0, 1, 1, 0] {
-            assert_eq!(map.version.active, VERSION_MIN);
-            let change = match finalizers[turn].next_step(&map, &Peers::new(), None, MonoTime::default()) {
-                Some(UpgradeStep::Propose(change)) => change,
-                Some(UpgradeStep::Prepare(version)) => {
-                    MapChange::Version(VersionChange::Prepared(finalizers[turn].node, version))
-                }
-                _ => continue,
-            };
-            map = map.apply(&change).expect("accepted");
-        }
-        assert_eq!(map.version, ClusterVersion::at(VERSION_MAX));
-        assert!(map.nodes.values().all(|node| node.location == location));
+    fn a_version_is_activated_only_if_every_node_supports_it() {
+        assert_eq!(finalize([NEW, NEW]).version, ClusterVersion::at(NEW));
+        let rolled_back = finalize([NEW, OLD]);
+        assert_eq!(rolled_back.version.active, OLD);
+        assert_eq!(rolled_back.unprepared_nodes(), [NodeId(2)]);
     }
 }

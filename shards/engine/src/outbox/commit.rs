@@ -144,7 +144,7 @@ impl<'a> ObjectChange<'a> {
         let content = has_content.then_some((self.meta.size, self.meta.etag));
         let (name, key) = (self.event_name(&cause)?, self.locator.key.clone());
         let details = self.details(rules);
-        Some(ObjectEvent { name, key, version, content, time_ms, hlc: Some(hlc), details, cause })
+        Some(ObjectEvent { name, key, version, content, time_ms, hlc, details, cause })
     }
 
     /// Whether the change may be refused because a queue is full.
@@ -279,7 +279,7 @@ impl<E: Env> Engine<E> {
         locator: &ObjectLocator,
     ) -> Result<Option<ChangeCommit<'_>>, EngineError> {
         let is_reported = self.1.as_ref().is_some_and(|cause| cause.implied_event == Some(EventName::Delete));
-        if !is_reported || self.admit_row().is_err() {
+        if !is_reported || self.admit_row(locator.bucket).is_err() {
             return Ok(None);
         }
         let meta = ObjectMeta::new(0, [0; 16]);

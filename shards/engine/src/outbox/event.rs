@@ -37,7 +37,6 @@ impl Cause {
 
 /// A committed change of an object, with everything that its message needs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "StoredEvent", into = "StoredEvent")]
 pub struct ObjectEvent {
     /// The kind of the change.
     pub name: EventName,
@@ -49,9 +48,9 @@ pub struct ObjectEvent {
     pub content: Option<(u64, Etag)>,
     /// The time of the change, in milliseconds since 1970.
     pub time_ms: u64,
-    /// Orders the events of a key; `None` in older rows. Unlike the number of a record, it also
-    /// rises in a restored store and at another site, because it follows the wall clock.
-    pub hlc: Option<Hlc>,
+    /// Orders the events of a key. Unlike the number of a record, it also rises in a restored store
+    /// and at another site, because it follows the wall clock and the changes that arrive there.
+    pub hlc: Hlc,
     /// The facts that only some kinds of events have.
     pub details: Option<EventDetails>,
     /// The request that made the change.
@@ -105,49 +104,5 @@ impl ObjectEvent {
         let (class, user) = (meta.storage_class, meta.user.clone());
         self.details = Some(EventDetails::Metadata { class, headers, user });
         self
-    }
-}
-
-#[derive(Serialize, Deserialize)]
-struct StoredEvent {
-    name: EventName,
-    key: Bytes,
-    version: Option<Version>,
-    facts: StoredFacts,
-    time_ms: u64,
-    cause: Cause,
-}
-
-/// Older rows have the optional content here, which is encoded like the first two variants.
-#[derive(Serialize, Deserialize)]
-enum StoredFacts {
-    Nothing,
-    Content(u64, Etag),
-    Timestamped { content: Option<(u64, Etag)>, hlc: Hlc, details: Option<EventDetails> },
-}
-
-impl From<StoredEvent> for ObjectEvent {
-    fn from(stored: StoredEvent) -> Self {
-        let StoredEvent { name, key, version, facts, time_ms, cause } = stored;
-        let event = Self { name, key, version, content: None, time_ms, hlc: None, details: None, cause };
-        match facts {
-            StoredFacts::Nothing => event,
-            StoredFacts::Content(size, etag) => Self { content: Some((size, etag)), ..event },
-            StoredFacts::Timestamped { content, hlc, details } => {
-                Self { content, hlc: Some(hlc), details, ..event }
-            }
-        }
-    }
-}
-
-impl From<ObjectEvent> for StoredEvent {
-    fn from(event: ObjectEvent) -> Self {
-        let ObjectEvent { name, key, version, content, time_ms, hlc, details, cause } = event;
-        let facts = match (hlc, content) {
-            (Some(hlc), _) => StoredFacts::Timestamped { content, hlc, details },
-            (None, Some((size, etag))) => StoredFacts::Content(size, etag),
-            (None, None) => StoredFacts::Nothing,
-        };
-        Self { name, key, version, facts, time_ms, cause }
     }
 }

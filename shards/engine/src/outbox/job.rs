@@ -10,7 +10,7 @@ use stria_bucket::outbox::{BucketRules, Destination, QueueId, QueueKind};
 
 use super::ObjectEvent;
 use crate::{
-    codec::{decode_extended_value, decode_value},
+    codec::decode_value,
     keys::{self, RESERVED_BUCKET, kind},
     object::{Version, VersionId},
     replica::{Conflict, ScanState, Tombstone},
@@ -19,7 +19,6 @@ use crate::{
 /// The replication of one version. The job sends the state that the version has when it runs,
 /// under the rule that its queue has for the version then. Its size does not depend on that rule.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "StoredReplicationTask", into = "StoredReplicationTask")]
 pub struct ReplicationTask {
     /// The object key.
     pub key: Bytes,
@@ -27,27 +26,6 @@ pub struct ReplicationTask {
     pub version: VersionId,
     /// Whether the version is sent even if it is recorded as replicated.
     pub is_resend: bool,
-}
-
-#[derive(Serialize, Deserialize)]
-struct StoredReplicationTask {
-    key: Bytes,
-    version: VersionId,
-    /// Older rows have values of their rule here.
-    _unused: [Option<String>; 2],
-    is_resend: bool,
-}
-
-impl From<StoredReplicationTask> for ReplicationTask {
-    fn from(stored: StoredReplicationTask) -> Self {
-        Self { key: stored.key, version: stored.version, is_resend: stored.is_resend }
-    }
-}
-
-impl From<ReplicationTask> for StoredReplicationTask {
-    fn from(task: ReplicationTask) -> Self {
-        Self { key: task.key, version: task.version, _unused: [None, None], is_resend: task.is_resend }
-    }
 }
 
 /// The work of a [`Job`].
@@ -221,7 +199,7 @@ pub fn is_decodable(row_key: &[u8], value: &[u8]) -> Option<bool> {
     Some(match keys::bucket_and_kind(row_key)?.1 {
         kind::JOB => decode_value::<Job>(value).is_some(),
         kind::FAILED_JOB => decode_value::<FailedJob>(value).is_some(),
-        kind::SCAN => decode_extended_value::<ScanState>(value).is_some(),
+        kind::SCAN => decode_value::<ScanState>(value).is_some(),
         kind::TOMBSTONE => decode_value::<Tombstone>(value).is_some(),
         kind::CONFLICT => decode_value::<Conflict>(value).is_some(),
         kind::SEGMENT => decode_value::<crate::tier::Segment>(value).is_some(),
@@ -268,19 +246,19 @@ mod tests {
             "FailedJob{job:Job{created_ms:5,bucket:a,destination:Site(eu),task:Gap},error:e}",
         );
         assert_stored::<Job>(
-            &[b"\x05\x01a", b"\x02\x07\x01d", b"\x02\x01k\x09\x00\x00\x01"],
+            &[b"\x05\x01a", b"\x02\x07\x01d", b"\x02\x01k\x09\x01"],
             "Job{created_ms:5,bucket:a,destination:RemoteBucket(7,d),task:Replicate(ReplicationTask{key:bk,\
              version:VersionId(9),is_resend:true})}",
         );
         assert_stored::<Task>(
             &[
                 b"\x01",
-                b"\x04\x01k\x01\x09\x01\x00\x06",
+                b"\x04\x01k\x01\x09\x01\x00\x06\x07\x00",
                 b"\x01\x02\x01p\x01h\x01i\x01",
                 b"\x01o\x01r\x01u\x01",
             ],
             "Event{event:ObjectEvent{name:Delete,key:bk,version:Some(Version{id:VersionId(9),is_null:true}),\
-             content:None,time_ms:6,hlc:None,details:None,cause:Cause{implied_event:Some(Copy),principal:p,\
+             content:None,time_ms:6,hlc:Hlc(7),details:None,cause:Cause{implied_event:Some(Copy),principal:p,\
              address:h,request_id:i,is_lifecycle:true}},owner:o,region:r,rule:u,is_minio:true}",
         );
         for (details, expected) in [
@@ -293,25 +271,14 @@ mod tests {
             ),
         ] {
             assert_stored::<ObjectEvent>(
-                &[b"\x0b\x01k\x00", b"\x02\x00\x07\x01", details, b"\x06\x00\x00\x00\x00\x01"],
+                &[b"\x0b\x01k\x00", b"\x00\x06\x07\x01", details, b"\x00\x00\x00\x00\x01"],
                 &format!(
-                    "ObjectEvent{{name:Transition,key:bk,version:None,content:None,time_ms:6,hlc:Some(Hlc(7)),\
+                    "ObjectEvent{{name:Transition,key:bk,version:None,content:None,time_ms:6,hlc:Hlc(7),\
                      details:Some({expected}),cause:Cause{{implied_event:None,principal:,address:,request_id:,\
                      is_lifecycle:true}}}}"
                 ),
             );
         }
-    }
-
-    #[test]
-    fn earlier_encodings_stay_readable() {
-        let task = ReplicationTask { key: "k".into(), version: VersionId(9), is_resend: true };
-        assert_eq!(decode_value(b"\x01\x02\x01k\x09\x01\x01c\x01\x01m\x01"), Some(Task::Replicate(task)));
-        let scan: ScanState = decode_extended_value(&[1, 3, 4, 1, 0, 1, 1, 1, 7]).expect("it decodes");
-        assert_eq!(*encode_value(&scan), [1, 3, 4, 1, 0, 1, 1, 1, 7, 0]);
-        let stored = b"\x01\x00\x01\x01\x09\x01\x02\x03\x04\x05\x08\x01\x07\x02\x06\x01\x01v";
-        let state: ReplicationMeta = decode_extended_value(stored).expect("it decodes");
-        assert_eq!(*encode_value(&state), [&stored[..], &[0]].concat());
     }
 
     #[test]

@@ -43,7 +43,7 @@ pub use self::{
     maintain::{
         Completion, JobResult, ListFailedJobs, ListPendingJobs, MaintainQueue, QueueAction, SentVersion,
     },
-    queues::{GetQueues, QueueStats, QueueTotals},
+    queues::{GetQueues, QueuePart, QueueStats, QueueTotals},
     reads::ReportRead,
     watch::{PollWatch, WatchPage, WatchPosition},
 };

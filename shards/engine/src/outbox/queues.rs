@@ -11,7 +11,7 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use stria_base::PgId;
+use stria_base::{BucketId, PgId};
 use stria_bucket::outbox::{Destination, QueueId, QueueKind};
 use stria_env::Env;
 use stria_store::{RowView, SpaceLevel};
@@ -21,7 +21,7 @@ use super::{
     job::{job_key, parse_key, queue_prefix},
 };
 use crate::{
-    codec::{decode_extended_value, decode_value},
+    codec::decode_value,
     error::EngineError,
     facets::Queues,
     keys::{self, RESERVED_BUCKET, kind},
@@ -101,6 +101,18 @@ impl QueueStats {
     }
 }
 
+/// One PG's rows of a queue, or a scan that the PG has to make for it.
+pub struct QueuePart<'a> {
+    /// The queue.
+    pub queue: QueueId,
+    /// Its receiver.
+    pub destination: &'a Destination,
+    /// Whether the part is more than a failed list.
+    pub has_work: bool,
+    /// A bound on the size of its rows, in bytes.
+    pub bytes: u64,
+}
+
 /// The counters of a queue on one core since the process started.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueueTotals {
@@ -135,6 +147,10 @@ impl QueueState {
             has_open_gap: false,
         }
     }
+
+    fn job_bytes_max(&self) -> u64 {
+        JOB_BYTES.max(ROW_OVERHEAD_BYTES + self.value_bytes_max as u64)
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -166,7 +182,7 @@ struct LoadedRows {
 impl LoadedRows {
     fn add(&mut self, (row_kind, queue, order): (u8, QueueId, JobOrder), row: RowView<'_>) -> Option<()> {
         if row_kind == kind::SCAN {
-            self.scans.insert(queue, decode_extended_value(row.meta)?);
+            self.scans.insert(queue, decode_value(row.meta)?);
             return Some(());
         }
         if let btree_map::Entry::Vacant(entry) = self.queues.entry(queue) {
@@ -221,18 +237,20 @@ impl<'a, E: Env> Queues<'a, E> {
         self.engine.0.outbox.config().queue_rows_max.div_ceil(u64::from(pgs))
     }
 
-    /// Whether rows arrive faster than the index pages them out, so that writes will soon be
-    /// refused. Replication jobs can wait for a scan instead of taking the remaining room.
-    fn is_index_nearly_full(self) -> bool {
-        // This must be above the seven eighths at which paging begins, or the queue stays full.
-        self.engine.0.store.index_bytes() > self.engine.0.index_bytes_max.get() as u64 / 16 * 15
+    /// Calls `visit` with the bucket and the number of rows of each PG's part of each queue.
+    pub(crate) fn visit_job_counts(self, mut visit: impl FnMut(BucketId, u64)) {
+        let pgs = self.engine.0.outbox.pgs.borrow();
+        let current = pgs.iter().filter(|(pg, state)| state.epoch == self.engine.0.store.next_epoch(**pg));
+        for (queue, part) in current.flat_map(|(_, state)| &state.queues) {
+            visit(queue.bucket, part.stats.pending + part.stats.failed);
+        }
     }
 
     pub(super) fn admission(self, pg: PgId, queue: QueueId) -> Admission {
         // A change feed makes room by expiring its oldest rows.
         let is_limited = queue.kind != QueueKind::ChangeFeed;
         let mut is_full = self.engine.0.store.space_level() == SpaceLevel::Deletions
-            || queue.kind == QueueKind::Replication && self.is_index_nearly_full()
+            || queue.kind == QueueKind::Replication && self.engine.is_index_nearly_full(queue.bucket)
             || is_limited && self.engine.0.outbox.oversized.borrow().contains(&queue);
         let (rows_max, mut has_open_gap) = (self.queue_rows_max(queue), false);
         if let Some(state) = self.pg_queues(pg).queues.get_mut(&queue) {
@@ -259,8 +277,7 @@ impl<'a, E: Env> Queues<'a, E> {
     /// Returns a bound on the size of each row in one PG's part of `queue`, in bytes.
     #[must_use]
     pub fn job_bytes_max(self, pg: PgId, queue: QueueId) -> u64 {
-        let longest = self.pg_queues(pg).queues.get(&queue).map_or(0, |state| state.value_bytes_max);
-        JOB_BYTES.max(ROW_OVERHEAD_BYTES + longest as u64)
+        self.pg_queues(pg).queues.get(&queue).map_or(JOB_BYTES, QueueState::job_bytes_max)
     }
 
     /// Counts a job that has just been sequenced, and whose value has `length` bytes.
@@ -433,6 +450,45 @@ impl<'a, E: Env> Queues<'a, E> {
             return Vec::new();
         }
         let mut parts: Vec<QueueStats> = state.queues.values().map(|queue| queue.stats.clone()).collect();
+        self.visit_due_scans(pg, &state, |queue, bucket, destination| {
+            parts.push(QueueStats { scans: 1, ..QueueStats::empty(queue, bucket, destination) });
+        });
+        QueueStats::sum(parts)
+    }
+
+    /// Calls `visit` with the parts that [`Self::queue_stats`] adds up, without copying them.
+    /// `visit` must not use the queues.
+    pub fn visit_queues(self, pg: PgId, mut visit: impl FnMut(QueuePart<'_>)) {
+        let state = self.pg_queues(pg);
+        if state.load != LoadState::Loaded {
+            return;
+        }
+        for (queue, part) in &state.queues {
+            let QueueStats { destination, pending, failed, .. } = &part.stats;
+            let bytes = (pending + failed) * part.job_bytes_max();
+            visit(QueuePart { queue: *queue, destination, has_work: *pending > 0, bytes });
+        }
+        self.visit_due_scans(pg, &state, |queue, _, destination| {
+            visit(QueuePart { queue, destination, has_work: true, bytes: 0 });
+        });
+    }
+
+    /// The receiver of a queue that has rows or a rule; `None` unless the PG is loaded.
+    #[must_use]
+    pub fn destination(self, pg: PgId, queue: QueueId) -> Option<Destination> {
+        let state = self.pg_queues(pg);
+        if state.load != LoadState::Loaded {
+            return None;
+        }
+        if let Some(part) = state.queues.get(&queue) {
+            return Some(part.stats.destination.clone());
+        }
+        let rules = self.engine.0.outbox.rules(queue.bucket)?;
+        rules.replication_target(queue).map(|target| target.destination.clone())
+    }
+
+    /// Calls `visit` with the queue, bucket name and receiver of each scan that `pg` has to make.
+    fn visit_due_scans(self, pg: PgId, state: &PgQueues, mut visit: impl FnMut(QueueId, &str, &Destination)) {
         let (all_rules, pg_count) = (self.engine.0.outbox.all_rules(), self.engine.0.store.pg_count());
         for (bucket, rules) in all_rules.iter().filter(|(_, rules)| !rules.replication.is_empty()) {
             let first = stria_base::ids::pg_in_bucket(*bucket, 0, pg_count);
@@ -442,14 +498,10 @@ impl<'a, E: Env> Queues<'a, E> {
             for target in &rules.replication {
                 let queue = target.destination.queue(*bucket);
                 if ScanState::is_due(state.scans.get(&queue), target.scans) {
-                    parts.push(QueueStats {
-                        scans: 1,
-                        ..QueueStats::empty(queue, &rules.bucket, &target.destination)
-                    });
+                    visit(queue, &rules.bucket, &target.destination);
                 }
             }
         }
-        QueueStats::sum(parts)
     }
 
     /// The queues of a loaded PG that have a scan row, but no rule any more.

@@ -43,7 +43,7 @@ impl<E: Env> Feeds<'_, E> {
             version: call.version,
             content: Some((call.size, call.etag)),
             time_ms: self.engine.0.store.wall_ms(),
-            hlc: Some(self.engine.0.store.next_hlc()),
+            hlc: self.engine.0.store.next_hlc(),
             details: None,
             cause: *call.cause,
         };
@@ -51,7 +51,7 @@ impl<E: Env> Feeds<'_, E> {
         for (target, rule) in rules.notifications_of(event.name, &event.key) {
             let destination = Destination::Remote(target.remote);
             let queue = destination.queue(bucket);
-            if self.engine.admit_row().is_ok()
+            if self.engine.admit_row(bucket).is_ok()
                 && self.engine.queues().queue_room(pg, queue) > self.engine.queues().queue_rows_max(queue) / 2
             {
                 let event = match &meta {

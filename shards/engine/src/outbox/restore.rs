@@ -49,6 +49,9 @@ impl<E: Env> Backup<'_, E> {
                 _ => decode_value(meta),
             };
             let job = job.ok_or(EngineError::UnreadableRow)?;
+            if let Task::Event { event, .. } = &job.task {
+                self.engine.observe_foreign_change(event.hlc.wall_ms());
+            }
             let order =
                 if job.task == Task::Gap { JobOrder::end_of(pg_seq) } else { JobOrder { pg_seq, index } };
             jobs.insert((queue, order), job);

@@ -1,7 +1,6 @@
 //! The receiving side: applies versions and tombstones from another bucket or site.
 
 use serde::{Deserialize, Serialize};
-use stria_base::hlc::HLC_SKEW_MS_MAX;
 use stria_bucket::events::EventName;
 use stria_env::Env;
 use stria_store::{Change, NewBody};
@@ -95,18 +94,16 @@ fn id_of(meta: &ObjectMeta) -> Result<VersionId, EngineError> {
 }
 
 impl<E: Env> Replication<'_, E> {
-    fn check_replica(self, locator: &ObjectLocator, newest: Stamp) -> Result<(), EngineError> {
+    /// Checks a change whose highest stamp is `newest`, and orders later events after it.
+    fn admit_replica(self, locator: &ObjectLocator, newest: Stamp) -> Result<(), EngineError> {
         if self.engine.versioning(locator.bucket, Versioning::Off) != Versioning::Enabled {
             return Err(EngineError::NotVersioned);
         }
-        match newest
-            .hlc()
-            .wall_ms()
-            .saturating_sub(self.engine.0.outbox.site_clock_ms(self.engine.0.store.wall_ms()))
-        {
-            0..=HLC_SKEW_MS_MAX => Ok(()),
-            ahead_ms => Err(EngineError::ClockSkew { ahead_ms }),
-        }
+        let clock_ms = self.engine.0.outbox.site_clock_ms(self.engine.0.store.wall_ms());
+        let hlc = newest.hlc();
+        hlc.check_skew(clock_ms).map_err(|skew| EngineError::ClockSkew { ahead_ms: skew.ahead_ms })?;
+        self.engine.observe_foreign_change(hlc.wall_ms());
+        Ok(())
     }
 
     /// Returns the current row of a locked key. An object from before versioning first becomes a
@@ -153,8 +150,8 @@ impl<E: Env> Replication<'_, E> {
         let PutReplica { locator, mut meta, body, upload, .. } = call;
         let (locator, id) = (&locator, id_of(&meta)?);
         let _in_flight = self.engine.begin_write(locator)?;
-        self.check_replica(locator, stamps_of(&meta).newest().max(id))?;
-        self.engine.admit_row()?;
+        self.admit_replica(locator, stamps_of(&meta).newest().max(id))?;
+        self.engine.admit_row(locator.bucket)?;
         // The sender's progress towards its destinations means nothing here.
         let replication = meta.replication.get_or_insert_default();
         (replication.revision, replication.destinations) = (0, Vec::new());
@@ -217,7 +214,7 @@ impl<E: Env> Replication<'_, E> {
     pub(crate) async fn merge_replica(self, call: MergeReplica) -> Result<MergeOutcome, EngineError> {
         let (locator, incoming, id) = (&call.locator, &call.meta, id_of(&call.meta)?);
         let _in_flight = self.engine.begin_write(locator)?;
-        self.check_replica(locator, stamps_of(incoming).newest().max(id))?;
+        self.admit_replica(locator, stamps_of(incoming).newest().max(id))?;
         let _lock = self.engine.lock_key(&keys::object(locator.bucket, &locator.key)).await;
         loop {
             let current = self.versioned_current(locator).await?;
@@ -260,7 +257,7 @@ impl<E: Env> Replication<'_, E> {
     pub(crate) async fn delete_replica(self, call: DeleteReplica) -> Result<(), EngineError> {
         let DeleteReplica { locator, version: id, tombstone } = &call;
         let _in_flight = self.engine.begin_write(locator)?;
-        self.check_replica(locator, tombstone.stamp)?;
+        self.admit_replica(locator, tombstone.stamp)?;
         let _lock = self.engine.lock_key(&keys::object(locator.bucket, &locator.key)).await;
         let (version_key, now_ms) =
             (keys::version(locator.bucket, &locator.key, *id), self.engine.0.store.wall_ms());

@@ -11,7 +11,7 @@ use stria_store::{Change, NewBody, RowView};
 use super::Tombstone;
 use crate::{
     calls::ObjectLocator,
-    codec::{decode_extended_value, decode_value, encode_value},
+    codec::{decode_value, encode_value},
     error::EngineError,
     facets::Replication,
     keys::{self, kind},
@@ -123,7 +123,7 @@ impl<E: Env> Replication<'_, E> {
         let is_expired = |key: &[u8], row: RowView<'_>| match keys::bucket_and_kind(key) {
             Some((_, kind::CONFLICT)) => decode_value::<Conflict>(row.meta)
                 .is_some_and(|conflict| conflict.winner.hlc().wall_ms() < call.conflicts_before_ms),
-            Some((_, kind::TOMBSTONE)) => decode_extended_value::<Tombstone>(row.meta)
+            Some((_, kind::TOMBSTONE)) => decode_value::<Tombstone>(row.meta)
                 .is_some_and(|tombstone| tombstone.stamp.hlc().wall_ms() < call.tombstones_before_ms),
             _ => false,
         };

@@ -68,7 +68,6 @@ pub struct Tombstone {
     /// The stamps of the version as the author of the deletion saw them.
     pub seen: Stamps,
     /// Whether a lifecycle rule has removed the version because a newer one covered it.
-    #[serde(default)]
     pub is_expiry: bool,
 }
 

@@ -191,7 +191,7 @@ impl<E: Env> Replication<'_, E> {
         if self.engine.0.store.space_level() == SpaceLevel::Deletions {
             return Err(EngineError::OverBudget);
         }
-        self.engine.admit_row()?;
+        self.engine.admit_row(queue.bucket)?;
         let room = self.engine.queues().queue_room(pg, queue);
         if room == 0 {
             return Ok(0);

@@ -10,7 +10,7 @@ use stria_store::{Change, NewBody};
 use super::{ReplicationMeta, ReplicationStatus, Tombstone, merge::stamps_of};
 use crate::{
     calls::ObjectLocator,
-    codec::{self, decode_extended_value, encode_value},
+    codec::{self, decode_value, encode_value},
     error::EngineError,
     facets::Replication,
     keys,
@@ -63,8 +63,7 @@ impl<E: Env> Replication<'_, E> {
     ) -> Result<Option<Tombstone>, EngineError> {
         let key = keys::tombstone(locator.bucket, &locator.key, id);
         let _held = self.engine.0.store.resolve(locator.pg, &[&key]).await?;
-        let stored =
-            self.engine.0.store.row(locator.pg, &key, |row| row.map(|row| decode_extended_value(row.meta)));
+        let stored = self.engine.0.store.row(locator.pg, &key, |row| row.map(|row| decode_value(row.meta)));
         stored.map(|tombstone| tombstone.ok_or(EngineError::UnreadableRow)).transpose()
     }
 

@@ -26,6 +26,8 @@ pub struct PassRequest {
     pub bucket: BucketId,
     /// A random number, which is the same in every poll.
     pub token: u64,
+    /// Whether the pass verifies the bytes of all segments, and not only of those that are due.
+    pub verifies_all: bool,
 }
 
 /// The work that a pass has done.
@@ -37,6 +39,8 @@ pub struct PassOutcome {
     pub moved_bytes: u64,
     /// The number of segments that were deleted from tiers.
     pub deleted_segments: u64,
+    /// The stored bytes that have matched their checksums.
+    pub verified_bytes: u64,
     /// The first error, which has left work undone.
     pub error: Option<String>,
 }

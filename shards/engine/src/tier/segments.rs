@@ -37,7 +37,7 @@ impl SegmentKey {
         Self { bucket, id: SegmentId(0) }
     }
 
-    pub(super) fn row(self) -> Box<[u8]> {
+    pub(crate) fn row(self) -> Box<[u8]> {
         let mut row = keys::start(RESERVED_BUCKET, kind::SEGMENT, 24);
         row.extend_from_slice(&self.bucket.0.to_be_bytes());
         row.extend_from_slice(&self.id.0.to_be_bytes());
@@ -66,7 +66,7 @@ pub enum SegmentState {
     },
     /// The segment is being deleted from its tier.
     Condemned,
-    /// Rows point to the segment, but the last scrub has not found it in its tier.
+    /// Rows point to the segment, but the last scrub has found it missing or corrupt.
     Missing,
 }
 

@@ -84,7 +84,7 @@ impl Backend {
 }
 
 /// Takes the lock that tells a later process that our writes may still be in flight (see
-/// `stria_datadir::layout::wait_for_last_writes`). A file system without `flock` has no such
+/// `stria_datadir::layout::fence_previous_writer`). A file system without `flock` has no such
 /// protection.
 fn lock_for_writing(file: &FileHandle) -> io::Result<()> {
     match file.lock_shared() {

@@ -1,9 +1,10 @@
 //! Chooses the replica from which a large body is read, and switches to another after an error.
 //!
-//! A copy on this host is preferred, then the primary's, then any other. The reader pins
-//! only the primary's copy and that of its own node. That is safe because block checksums include
-//! the body's id, so reused extents fail verification instead of returning wrong bytes. The blocks
-//! are verified once, on the reader's core.
+//! A copy on this host is preferred, then one in a closer rack, zone or region than the primary's,
+//! then the primary's, then any other. The reader pins only the primary's copy and that of its own
+//! node. That is safe because block checksums include the body's id, so reused extents fail
+//! verification instead of returning wrong bytes. The blocks are verified once, on the reader's
+//! core.
 
 use std::{cell::RefCell, collections::BTreeSet, rc::Rc, sync::Arc, time::Duration};
 
@@ -11,7 +12,7 @@ use bytes::Bytes;
 use stria_base::PgId;
 use stria_engine::calls::{FindCopy, Pin, RequestBodyCheck};
 use stria_env::Env;
-use stria_placement::{Feature, NodeId};
+use stria_placement::NodeId;
 use stria_store::{BlockRead, ExtentBody, StoreError, read_extents};
 
 use crate::{
@@ -115,7 +116,7 @@ impl<E: Env> ReplicaSelector<E> {
                 (BodyLocation::Local, Some(router)) => {
                     let _ = router.run_on(router.owner(pg), RequestBodyCheck { pg, rows: keys }).await;
                 }
-                (BodyLocation::Remote(node), _) if view.map().supports(Feature::Repair) => {
+                (BodyLocation::Remote(node), _) => {
                     drop(view.call(node, pg, CheckBody { pg, keys }).await);
                 }
                 _ => {}
@@ -192,6 +193,12 @@ impl<E: Env> ReplicaSelector<E> {
         };
         if near.is_some() {
             return near;
+        }
+        if let BodyLocation::Remote(primary) = BodyLocation::of(&self.primary_copy)
+            && let Some(node) = self.view.replica_closer_than(self.pg, primary)
+            && let Some(copy) = self.copy_on(node).await
+        {
+            return Some(copy);
         }
         if !self.has_failed(BodyLocation::of(&self.primary_copy)) {
             return Some(SelectedCopy { body: self.primary_copy.clone(), _pin: None });

@@ -5,6 +5,7 @@ use std::{rc::Rc, sync::Arc};
 use stria_env::Env;
 use stria_placement::ClusterMap;
 
+use super::peer_monitor::PeerMonitor;
 use crate::{
     backend::replicated::HeldPins,
     fragments::FragmentClient,
@@ -17,12 +18,18 @@ pub(crate) struct ClusterClient<E: Env> {
     pub(crate) view: Rc<ClusterView<E>>,
     pub(crate) fragments: Rc<FragmentClient<E>>,
     pub(crate) pins: Rc<HeldPins<E>>,
+    pub(crate) monitor: Rc<PeerMonitor<E>>,
 }
 
 impl<E: Env> ClusterClient<E> {
     pub(crate) fn new(fragments: Rc<FragmentClient<E>>) -> Self {
         let view = fragments.view.clone();
-        Self { pins: HeldPins::start(view.clone()), view, fragments }
+        Self {
+            pins: HeldPins::start(view.clone()),
+            monitor: PeerMonitor::start(view.clone()),
+            view,
+            fragments,
+        }
     }
 
     /// Applies a new cluster map to a gateway's view.

@@ -1,6 +1,7 @@
 //! Connects the components of one core's data plane, and feeds them the cluster map.
 
 mod client;
+mod peer_monitor;
 mod server;
 mod ticks;
 
@@ -16,7 +17,7 @@ use bytes::Bytes;
 use stria_base::PgId;
 use stria_engine::Engine;
 use stria_env::{Env, sync::race};
-use stria_placement::{ClusterMap, Feature, NodeId, PgReport, SyncReport};
+use stria_placement::{ClusterMap, NodeId, PgReport, SyncReport};
 use stria_store::Replicator;
 
 pub(crate) use self::client::ClusterClient;
@@ -26,7 +27,7 @@ use crate::{
         replicated::{BodyStaging, ReplicaReads},
     },
     fragments::{FragmentClient, FragmentCollector, FragmentHolder, LayoutTracker},
-    limits::{self, ClusterLimits},
+    limits::ClusterLimits,
     peering::{Epoch, PeeringState, PgSeq, Role},
     recovery::{DiscardedTailRecovery, Recovery, RecoverySource, StrayRemover},
     repair::{self, AntiEntropy, BodyRepairer},
@@ -228,8 +229,7 @@ impl<E: Env> Cluster<E> {
         self.0.client.pins.hold_standby_pins();
         self.0.collector.on_map(&before, &map);
         // The coordinators of quotas do not take back the credit of a node that is down.
-        let had_credit = before.supports(Feature::ClusterLimits) && before.is_participating(shard.node());
-        if limits::are_shared(shard) && !had_credit {
+        if !before.is_participating(shard.node()) {
             shard.engine.reset_quota_credit();
         }
         for (pg, replica) in shard.replicas().filter(|_| shard.is_registered()) {

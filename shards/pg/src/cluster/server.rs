@@ -18,9 +18,9 @@ use crate::{
     replica::SentAppend,
     rpc::{
         AbortBody, Append, Attachment, AwaitInSync, BeginRelay, BeginUpload, CheckBody, CheckFragments,
-        CheckLayouts, ChunkRead, CompareReplicas, DigestRows, ExecuteCall, FetchLog, FetchRows, FinishBody,
-        FreezeCredit, GetErasureReport, GetLogEnds, GetUsage, GrantCredit, HoldStandbyPins, IsClean,
-        ListKeys, LocateBody, Origin, PgMessage, ProbeFragments, PullBody, ReadBlocks, ReadBody,
+        CheckLayouts, ChunkRead, CompareReplicas, DigestRows, Echo, ExecuteCall, FetchLog, FetchRows,
+        FinishBody, FreezeCredit, GetErasureReport, GetLogEnds, GetUsage, GrantCredit, HoldStandbyPins,
+        IsClean, ListKeys, LocateBody, Origin, PgMessage, ProbeFragments, PullBody, ReadBlocks, ReadBody,
         ReadFragment, ReadWithoutQuorum, ReleaseFragments, ReleasePins, RenewLeases, RenewPins,
         ReportFragmentDamage, Request, RequestLimit, ReserveRebuildRate, Response, Resync, RunOnShard,
         SealFragment, Service, UploadBody, Verification, WriteChunk, WriteFragment, reject, respond,
@@ -159,6 +159,7 @@ async fn on_client_request<E: Env>(plane: &DataPlane<E>, from: Origin, request: 
         Request::RequestLimit(RequestLimit(request)) => {
             respond::<RequestLimit>(Ok(plane.limits.coordinate(request).await))
         }
+        Request::Echo(Echo(padding)) => respond::<Echo>(Ok(padding)),
         Request::GetUsage(request) => respond::<GetUsage>(Ok(plane.limits.report_usage(request))),
         Request::RunOnShard(RunOnShard { incarnation, call }) => {
             let is_own_gateway = from == Origin::Gateway(plane.shard.peers.transport().process());

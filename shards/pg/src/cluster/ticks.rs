@@ -11,10 +11,12 @@ use stria_env::{
     Env,
     sync::{Either, race},
 };
+use stria_placement::{Fullness, NodeId, quorum, space_of};
 
 use super::DataPlane;
 use crate::{
     peering::Role,
+    replica::QuorumContact,
     timeouts::{self, Clock},
 };
 
@@ -45,6 +47,7 @@ impl<E: Env> DataPlane<E> {
             self.outbox.resend_after_reconnects();
             for pg in activity.unsettled() {
                 self.tick_pg(pg, now, should_probe);
+                self.detect_stall(pg, now);
                 if self.is_settled(pg) {
                     activity.mark_settled(pg);
                 }
@@ -65,6 +68,41 @@ impl<E: Env> DataPlane<E> {
         let replica = self.shard.replica(pg);
         for node in replica.sent.peers_with_stale_commit_point(&replica.peering) {
             self.outbox.schedule_for_peer(pg, node);
+        }
+    }
+
+    /// Tracks the progress of a primary. One that is cut off steps down once the map shows the
+    /// stall, provided that a quorum is up without it.
+    fn detect_stall(&self, pg: PgId, now: Duration) {
+        let shard = &self.shard;
+        let mut guard = shard.replica_mut(pg);
+        let replica = &mut *guard;
+        if replica.peering.role() == Role::Replica {
+            return;
+        }
+        let (map, mapping) = (shard.map().clone(), replica.mapping());
+        let needed = quorum::write(mapping.acting.len());
+        let is_other_up = |node: &NodeId| *node != shard.node() && map.count_up_nodes(&[*node]) == 1;
+        let others = mapping.acting.iter().copied().filter(is_other_up);
+        let may_fail_over = mapping.is_stalled && others.clone().count() >= needed;
+        let reachable = 1 + others.filter(|node| !self.leases.is_failing(*node, pg, now)).count();
+        // The planner would take a stall as a sign that the full replica is behind, and drop it.
+        let depends_on_full_replica = map.count_up_nodes(&mapping.acting) < mapping.acting.len()
+            && mapping.acting.iter().any(|node| space_of(&map, *node).fullness == Fullness::Full);
+        let contact = if !map.has_quorum(mapping) || depends_on_full_replica {
+            QuorumContact::NotExpected
+        } else if reachable < needed {
+            QuorumContact::Failing
+        } else {
+            QuorumContact::Reachable
+        };
+        // This drops the leases that have expired.
+        replica.may_serve(now);
+        replica.stall.observe(&replica.peering, contact, now);
+        let must_step_down = may_fail_over && replica.stall.needs_failover(replica.peering.role());
+        drop(guard);
+        if must_step_down {
+            shard.step_down(pg, None);
         }
     }
 

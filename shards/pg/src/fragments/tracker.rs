@@ -14,7 +14,7 @@ use stria_engine::{
     layout::{Fragment, FragmentSet, Layout, PendingSet},
 };
 use stria_env::{Env, sync::join_all};
-use stria_placement::{ErasureStats, Feature, Node, NodeId, NodeState, ProcessId};
+use stria_placement::{ErasureStats, Node, NodeId, NodeState, ProcessId};
 
 use super::{
     group_by_holder,
@@ -212,8 +212,7 @@ impl<E: Env> LayoutTracker<E> {
 
 impl<E: Env> LayoutObserver for LayoutTracker<E> {
     fn accepts_fragments(&self, node: u16) -> bool {
-        let map = self.shard.map();
-        map.supports(Feature::ErasureCoding) && map.nodes.get(&NodeId(node)).is_some_and(is_storage_node)
+        self.shard.map().nodes.get(&NodeId(node)).is_some_and(is_storage_node)
     }
 
     fn is_writer_alive(&self, pending: &PendingSet) -> bool {

@@ -25,7 +25,7 @@ use stria_engine::{
     quota::{FreezeAllotment, QuotaShortage, SetAllotment},
 };
 use stria_env::{Env, sync::join_all};
-use stria_placement::{Feature, NodeId};
+use stria_placement::NodeId;
 
 use super::{LimitCoordinator, LimitRequest, LimitResponse, QuotaOutcome, QuotaRequest};
 use crate::{
@@ -105,7 +105,7 @@ impl<E: Env> ClusterLimits<E> {
             let known = ballots.entry(quota.clone()).or_default();
             std::mem::replace(known, ballot.max(*known))
         };
-        if highest >= ballot || !are_shared(&self.shard) {
+        if highest >= ballot {
             return Err(highest);
         }
         FreezeAllotment { quota, limit }.run(&self.shard.engine).await.ok_or(highest)
@@ -132,11 +132,6 @@ impl<E: Env> ClusterLimits<E> {
         }
         report
     }
-}
-
-/// Whether the cluster's protocol version shares limits. Otherwise each node has its own.
-pub(crate) fn are_shared<E: Env>(view: &ClusterView<E>) -> bool {
-    view.map().supports(Feature::ClusterLimits)
 }
 
 /// Sends a request to the coordinator of its limit among the nodes that `is_eligible`. Returns

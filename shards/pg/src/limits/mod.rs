@@ -11,7 +11,7 @@ mod rates;
 
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::cluster::{ClusterLimits, are_shared, cluster_usage, request_share};
+pub(crate) use self::cluster::{ClusterLimits, cluster_usage, request_share};
 pub use self::{
     quotas::{QuotaOutcome, QuotaRequest},
     rates::{KEYS_MAX, TokenGrant, TokenRequest},

@@ -27,7 +27,6 @@ use stria_env::{
     Env,
     sync::{Notify, race},
 };
-use stria_placement::Feature;
 
 use super::row_digests::{Key, Page, reaches, root_of};
 use crate::{
@@ -117,7 +116,7 @@ impl<E: Env> AntiEntropy<E> {
                 remote.entry(peer).or_default().push(pg);
             }
         }
-        for (peer, pgs) in remote.into_iter().filter(|_| self.shard.map().supports(Feature::Repair)) {
+        for (peer, pgs) in remote {
             let shard = self.shard.clone();
             // A primary that does not get the request compares its PGs within a day anyway.
             self.shard.env.spawn(async move {
@@ -168,10 +167,7 @@ impl<E: Env> AntiEntropy<E> {
             match first {
                 Some((due, pg)) if due <= env.now() => {
                     self.due.borrow_mut().remove(&pg);
-                    if self.is_primary(pg)
-                        && self.shard.map().supports(Feature::Repair)
-                        && !self.compare_and_repair(pg).await
-                    {
+                    if self.is_primary(pg) && !self.compare_and_repair(pg).await {
                         self.schedule(pg, timeouts::COMPARISON_RETRY);
                     }
                 }

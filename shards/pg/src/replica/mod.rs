@@ -14,6 +14,7 @@
 
 mod reservation;
 mod send_state;
+mod stall;
 mod status;
 
 use std::{
@@ -29,6 +30,7 @@ pub use self::status::{PgBlocker, PgState, PgStatus, ReplicaStatus};
 pub(crate) use self::{
     reservation::{BackfillRequest, BackfillReservation},
     send_state::{SendState, SentAppend},
+    stall::{QuorumContact, StallDetector},
 };
 use crate::{
     peering::{
@@ -111,6 +113,8 @@ pub(crate) struct PgReplica {
     pub(crate) sent: SendState,
     /// On a new primary that is not active yet: admits replicas to backfill one at a time.
     pub(crate) reservation: BackfillReservation,
+    /// On the primary: for how long it has made no progress in this epoch.
+    pub(crate) stall: StallDetector,
     node: NodeId,
     queue: VecDeque<QueuedWrite>,
     writer: WriterState,
@@ -155,6 +159,7 @@ impl PgReplica {
             peering,
             sent: SendState::default(),
             reservation: BackfillReservation::default(),
+            stall: StallDetector::default(),
             node,
             queue: VecDeque::new(),
             writer: WriterState::Idle,
@@ -212,6 +217,7 @@ impl PgReplica {
         if mapping.epoch > self.epoch() {
             self.sent = SendState::default();
             self.reservation = BackfillReservation::default();
+            self.stall = StallDetector::default();
             self.lease_expiry.clear();
             self.catch_up_goal = None;
         }
@@ -418,7 +424,7 @@ impl PgReplica {
     /// Returns the report that corrects [`PgMapping::is_stalled`], if that is wrong.
     fn stall_report(&self) -> Option<PgReport> {
         let is_stalled = match self.peering.role() {
-            Role::Active => false,
+            Role::Active => self.stall.is_stalled(),
             Role::Replica => return None,
             _ if self.inactivity?.1 < timeouts::PEERING_STALL => return None,
             Role::Peering | Role::Activating => true,
@@ -483,6 +489,7 @@ impl PgReplica {
             Role::Peering | Role::Activating => false,
             Role::Active => {
                 is_intact
+                    && !self.stall.is_stuck()
                     && mapping.learners.is_empty()
                     && mapping.transfer_target.is_none()
                     && mapping.acting.iter().all(|node| progress.matched(*node) == peering.history().last())

@@ -6,7 +6,7 @@
 //!
 //! One request covers all PGs that two cores share, and also serves as their heartbeat: without a
 //! response, the connections to the node are closed. An idle core renews less often, but never lets
-//! its leases lapse.
+//! its leases lapse. Failing requests are also the evidence that a primary is cut off.
 
 use std::{
     cell::RefCell,
@@ -20,9 +20,10 @@ use stria_env::{Env, sync::race};
 
 use super::SpaceTracker;
 use crate::{
-    peering::{Epoch, NodeId},
+    error::RpcError,
+    peering::{Epoch, NodeId, Role},
     rpc::{LeasesGranted, PeerShard, RenewLeases},
-    shard::Shard,
+    shard::{RetriedOperation, Shard},
     timeouts::{self, Clock},
 };
 
@@ -35,6 +36,19 @@ struct NeededLeases {
     by_peer: BTreeMap<PeerShard, Vec<(PgId, Epoch)>>,
 }
 
+/// The first and the last of a peer's failed requests, which have followed each other closely.
+#[derive(Clone, Copy)]
+struct FailedRenewals {
+    first_at: Duration,
+    last_at: Duration,
+}
+
+impl FailedRenewals {
+    fn is_recent(self, now: Duration) -> bool {
+        now < self.last_at + timeouts::FAILED_RENEWAL
+    }
+}
+
 /// Renews the read leases of one core's primaries, and grants leases to primaries on other nodes.
 pub(crate) struct LeaseRenewer<E: Env> {
     shard: Rc<Shard<E>>,
@@ -42,11 +56,21 @@ pub(crate) struct LeaseRenewer<E: Env> {
     /// The peers with a request in flight. Each peer is renewed independently, so that an
     /// unresponsive one does not let the leases of the others expire.
     in_flight: RefCell<BTreeSet<PeerShard>>,
+    /// The peers whose requests have failed although they were up. A success removes no entry,
+    /// because a path that drops large packets passes the first request of each connection.
+    failures: RefCell<BTreeMap<PeerShard, FailedRenewals>>,
 }
 
 impl<E: Env> LeaseRenewer<E> {
     pub(crate) fn new(shard: Rc<Shard<E>>, space: Rc<SpaceTracker<E>>) -> Self {
-        Self { shard, space, in_flight: RefCell::default() }
+        Self { shard, space, in_flight: RefCell::default(), failures: RefCell::default() }
+    }
+
+    /// Whether a request to the core that owns `pg` on `node` has failed recently.
+    pub(crate) fn is_failing(&self, node: NodeId, pg: PgId, now: Duration) -> bool {
+        let failures = self.failures.borrow();
+        let failed = self.shard.peer(node, pg).and_then(|peer| failures.get(&peer));
+        failed.is_some_and(|failed| failed.is_recent(now))
     }
 
     /// Handles [`RenewLeases`] from `primary`.
@@ -100,13 +124,17 @@ impl<E: Env> LeaseRenewer<E> {
         let mut needed = NeededLeases { roles_version, ..NeededLeases::default() };
         for (pg, replica) in self.shard.replicas() {
             let replica = replica.borrow();
-            if !replica.peering.role().is_replicating() {
+            let is_replicating = replica.peering.role().is_replicating();
+            // A primary that is peering must not request leases, so it probes with empty requests.
+            let is_probing = replica.peering.role() == Role::Peering && replica.mapping().is_stalled;
+            if !is_replicating && !is_probing {
                 continue;
             }
-            needed.primaries.push(pg);
+            needed.primaries.extend(is_replicating.then_some(pg));
             let others = replica.mapping().acting.iter().filter(|node| **node != self.shard.node());
             for peer in others.filter_map(|node| self.shard.peer(*node, pg)) {
-                needed.by_peer.entry(peer).or_default().push((pg, replica.epoch()));
+                let epochs = needed.by_peer.entry(peer).or_default();
+                epochs.extend(is_replicating.then_some((pg, replica.epoch())));
             }
         }
         needed
@@ -122,9 +150,38 @@ impl<E: Env> LeaseRenewer<E> {
                     shard.replica_mut(pg).on_lease_granted(peer.node, epoch, sent_at + timeouts::LEASE);
                 }
             }
-            Err(_) => shard.peers.disconnect_unresponsive(peer, sent_at),
+            Err(error) => {
+                shard.peers.disconnect_unresponsive(peer, sent_at);
+                self.on_failure(peer, &epochs, &error);
+            }
         }
         self.in_flight.borrow_mut().remove(&peer);
         shard.signals.changed.notify_all();
+    }
+
+    /// Records a failed request, unless the map explains it, and has the ticks check its PGs.
+    fn on_failure(&self, peer: PeerShard, epochs: &[(PgId, Epoch)], error: &RpcError) {
+        let (shard, now) = (&self.shard, self.shard.env.now());
+        if shard.map().count_up_nodes(&[peer.node]) == 0 {
+            return;
+        }
+        let mut by_peer = self.failures.borrow_mut();
+        by_peer.retain(|_, failed| failed.is_recent(now));
+        let first_at = by_peer.get(&peer).map_or(now, |failed| failed.first_at);
+        by_peer.insert(peer, FailedRenewals { first_at, last_at: now });
+        drop(by_peer);
+        for (pg, _) in epochs {
+            shard.activity.mark_unsettled(*pg);
+        }
+        if now >= first_at + timeouts::CUT_OFF
+            && let Some(failures) = shard.failures_to_log(RetriedOperation::LeaseRenewal, peer.node)
+        {
+            tracing::warn!(
+                peer = %peer.node,
+                failures,
+                %error,
+                "lease requests keep failing for a node that is marked up; if it runs, check the network, its MTU, and the limits of open files and tracked connections"
+            );
+        }
     }
 }

@@ -195,10 +195,8 @@ impl<E: Env> Outbox<E> {
         let mut replica = self.shard.replica_mut(pg);
         let message = replica.peering.message_for(to)?;
         let PeeringMessage::Append { epoch, mut history, committed } = message else {
-            let is_understood = !matches!(message, PeeringMessage::Abstain { .. })
-                || self.shard.map().supports(stria_placement::Feature::Repair);
             let is_new = replica.sent.record_message(to, &message);
-            return (is_new && is_understood).then_some(PgMessage::Peering(message));
+            return is_new.then_some(PgMessage::Peering(message));
         };
         if replica.mapping().learners.contains(&to) && self.shard.needs_repair(pg) {
             return None;

@@ -9,7 +9,7 @@ use stria_engine::{
     precondition::WriteCondition,
 };
 use stria_env::Env;
-use stria_placement::{Feature, min_replicas};
+use stria_placement::min_replicas;
 use stria_store::NewBody;
 
 use super::Gateway;
@@ -23,19 +23,13 @@ use crate::{
 pub struct Levels<'a, E: Env>(pub &'a Gateway<E>);
 
 impl<E: Env> Levels<'_, E> {
-    /// Whether this host is in a cluster whose protocol version has consistency levels.
-    #[must_use]
-    pub fn are_supported(&self) -> bool {
-        self.0.client().is_some_and(|client| client.view.map().supports(Feature::ConsistencyLevels))
-    }
-
     /// Looks up the current version of an object on a replica of this host. Returns `None` if the
     /// primary must be asked, which is always so for an object that the replica does not have.
     pub async fn lookup_on_replica(&self, lookup: &Lookup) -> Option<Found> {
         let (view, pg) = (&self.0.client()?.view, lookup.locator.pg);
         let mapping = view.map().mapping(pg)?.clone();
         let is_primary_near = view.is_on_this_host(mapping.primary);
-        if is_primary_near || lookup.version != VersionSelector::Current || !self.are_supported() {
+        if is_primary_near || lookup.version != VersionSelector::Current {
             return None;
         }
         let call = LookupOnReplica(lookup.clone()).into();
@@ -66,7 +60,7 @@ impl<E: Env> Levels<'_, E> {
             && put.meta.lock == Default::default()
             && matches!(put.body, NewBody::None | NewBody::Inline { .. } | NewBody::Extents(_));
         let pg = put.locator.pg;
-        if level < WriteConsistency::Quorum && is_plain && self.are_supported() {
+        if level < WriteConsistency::Quorum && is_plain && self.0.client().is_some() {
             return self.0.call(pg, PutObjectEarly { put, level }).await;
         }
         Ok(WrittenEarly { written: self.0.call(pg, put).await?, uncommitted: None })
@@ -83,8 +77,8 @@ impl<E: Env> Levels<'_, E> {
         })
     }
 
-    /// Waits until every replica of `pgs` has all writes that have been committed so far. The
-    /// levels must be [supported](Self::are_supported).
+    /// Waits until every replica of `pgs` has all writes that have been committed so far. This
+    /// host must be in a cluster.
     ///
     /// # Errors
     /// `Unreachable` or `WrongShard` if a replica does not catch up within about ten seconds.

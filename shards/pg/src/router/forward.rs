@@ -1,6 +1,8 @@
 //! Forwards a call to the primary of its PGs, on this node or another, and retries across
 //! failovers.
 
+use std::time::Duration;
+
 use stria_base::{CoreId, PgId};
 use stria_engine::{
     Call, Reply,
@@ -14,7 +16,7 @@ use crate::{
     backend::BodyLocation,
     error::{DeliveryFailure, PgError, RpcError},
     rpc::{ExecuteCall, Origin, PeerShard},
-    shard::ClusterView,
+    shard::{ClusterView, RetriedOperation},
     timeouts::{self, Clock},
 };
 
@@ -82,7 +84,9 @@ impl<E: Env> CallForwarder<'_, E> {
                 (Some(PrimaryLocation::Local(core)), Some(router)) => {
                     router.call_primary(core, pgs, call.clone()).await
                 }
-                (Some(PrimaryLocation::Remote(peer)), _) => self.call_remote(peer, pgs, &call).await,
+                (Some(PrimaryLocation::Remote(peer)), _) => {
+                    self.call_remote(peer, pgs, &call, deadline).await
+                }
                 _ => Err(DeliveryFailure::WrongShard),
             };
             let is_undelivered = matches!(outcome, Err(DeliveryFailure::WrongShard));
@@ -115,24 +119,43 @@ impl<E: Env> CallForwarder<'_, E> {
         }
     }
 
+    /// Makes one attempt of a call that is retried until `deadline` while it has had no effect.
     async fn call_remote(
         &self,
         peer: PeerShard,
         pgs: &[PgId],
         call: &Call,
+        deadline: Duration,
     ) -> Result<Reply, DeliveryFailure> {
         let mut call = Box::new(call.clone());
         // Do not send the quota reservation, which is valid only on the shard that made it.
         call.take_reservation();
         let timeout = timeouts::call(call.extent_body_mut().map_or(0, |body| body.bytes));
         let is_read_only = call.is_read_only();
-        match self.view.peers.call(peer, ExecuteCall { pgs: pgs.to_vec(), call }, timeout).await {
-            Ok(reply) => Ok(*reply),
-            Err(RpcError::NotSent | RpcError::Rejected(PgError::NotPrimary | PgError::SenderExcluded)) => {
-                Err(DeliveryFailure::WrongShard)
+        let error = match self.view.peers.call(peer, ExecuteCall { pgs: pgs.to_vec(), call }, timeout).await {
+            Ok(reply) => return Ok(*reply),
+            Err(error) => error,
+        };
+        let failure = match error {
+            RpcError::NotSent | RpcError::Rejected(PgError::NotPrimary | PgError::SenderExcluded) => {
+                DeliveryFailure::WrongShard
             }
-            Err(RpcError::NoResponse) if is_read_only => Err(DeliveryFailure::WrongShard),
-            Err(RpcError::NoResponse | RpcError::Rejected(_)) => Err(DeliveryFailure::Unreachable),
+            RpcError::NoResponse if is_read_only => DeliveryFailure::WrongShard,
+            RpcError::NoResponse | RpcError::Rejected(_) => DeliveryFailure::Unreachable,
+        };
+        let is_final = failure == DeliveryFailure::Unreachable || self.view.env.now() >= deadline;
+        if is_final
+            && matches!(error, RpcError::NotSent | RpcError::NoResponse)
+            && let Some(failures) = self.view.failures_to_log(RetriedOperation::Call, peer.node)
+        {
+            tracing::warn!(
+                peer = %peer.node,
+                pg = pgs[0].0,
+                failures,
+                %error,
+                "cannot reach the primary of a placement group; if its node is up, check the data connections to it"
+            );
         }
+        Err(failure)
     }
 }

@@ -5,7 +5,13 @@
 //! several drives, the gateway treats every node as remote. It then holds no reference to a shard,
 //! so it keeps serving when a drive stops.
 
-use std::{cell::RefCell, collections::BTreeMap, pin::pin, rc::Rc, sync::Arc};
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet},
+    pin::pin,
+    rc::Rc,
+    sync::Arc,
+};
 
 use stria_base::PgId;
 use stria_engine::{
@@ -15,7 +21,7 @@ use stria_engine::{
     layout::FragmentSet,
 };
 use stria_env::{Env, OutOfLine, sync::join_all};
-use stria_placement::ClusterMap;
+use stria_placement::{ClusterMap, NodeId};
 
 use super::{
     RingStats, Router,
@@ -144,6 +150,13 @@ impl<E: Env> Gateway<E> {
             GatewayKind::Shard(router) => router.ring_stats(),
             GatewayKind::Host(host) => host.transport.ring_stats(),
         }
+    }
+
+    /// Returns the nodes that the map shows as up, but that this gateway has been unable to reach
+    /// for several seconds. A node leaves the set once it responds to the gateway's own probes.
+    #[must_use]
+    pub fn unreachable_nodes(&self) -> BTreeSet<NodeId> {
+        self.client().map(|client| client.monitor.unreachable_nodes()).unwrap_or_default()
     }
 
     /// Moves the count of the bytes that this gateway has decoded to a shard of the same core,

@@ -35,9 +35,9 @@ impl QuotaShard {
 }
 
 impl<E: Env> Gateway<E> {
-    /// Returns the view of a cluster whose protocol version shares limits among all nodes.
+    /// Returns the view of the cluster whose nodes share the limits; `None` on a standalone server.
     fn shared_limits(&self) -> Option<&ClusterView<E>> {
-        Some(&*self.client()?.view).filter(|view| self.router().is_none() || limits::are_shared(view))
+        Some(&*self.client()?.view)
     }
 
     /// Returns the number of shards that share each limit.

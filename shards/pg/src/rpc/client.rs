@@ -4,7 +4,13 @@
 //! concerns only one sender and one node: failing the calls to a node that is down, and noticing
 //! that messages to it may have been lost.
 
-use std::{cell::RefCell, collections::BTreeMap, pin::pin, rc::Rc, time::Duration};
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet},
+    pin::pin,
+    rc::Rc,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use stria_base::{MIB, PgId};
@@ -55,12 +61,16 @@ pub(crate) struct PeerClient<E: Env> {
     reconnected: RefCell<Vec<PeerShard>>,
     /// When each node was last disconnected.
     disconnected_at: RefCell<BTreeMap<NodeId, Duration>>,
+    /// The nodes of other hosts that have not responded since the last [`Self::next_failed_nodes`].
+    failed: RefCell<BTreeSet<NodeId>>,
+    /// Notified when `failed` grows.
+    failure: Notify,
 }
 
 impl<E: Env> PeerClient<E> {
     pub(crate) fn new(env: E, transport: Transport<E>, origin: Origin) -> Self {
-        let (links, reconnected, disconnected_at) = Default::default();
-        Self { env, transport, origin, links, reconnected, disconnected_at }
+        let (links, reconnected, disconnected_at, failed, failure) = Default::default();
+        Self { env, transport, origin, links, reconnected, disconnected_at, failed, failure }
     }
 
     pub(crate) fn transport(&self) -> &Transport<E> {
@@ -138,7 +148,8 @@ impl<E: Env> PeerClient<E> {
             false => Wait::Replication,
         };
         let call = self.call_untyped(peer, Traffic::Messages, request, Attachment::default(), timeout);
-        Ok(wait::on(cause, pin!(call)).await?.into_typed::<R>()?.0)
+        let response = wait::on(cause, pin!(call)).await.inspect_err(|_| self.record_failure(&peer))?;
+        Ok(response.into_typed::<R>()?.0)
     }
 
     /// Like [`Self::call`], for a request or response with an attachment of up to 1 MiB. It may
@@ -152,7 +163,7 @@ impl<E: Env> PeerClient<E> {
     ) -> Result<(R::Response, Attachment<E::Buf>), RpcError> {
         let call = self.call_untyped(peer, Traffic::Bulk, request.into(), attachment, timeout);
         let cause = if self.is_on_this_host(&peer) { Wait::Disk } else { Wait::Replication };
-        wait::on(cause, pin!(call)).await?.into_typed::<R>()
+        wait::on(cause, pin!(call)).await.inspect_err(|_| self.record_failure(&peer))?.into_typed::<R>()
     }
 
     /// Fails this sender's pending requests and messages to a node.
@@ -182,6 +193,20 @@ impl<E: Env> PeerClient<E> {
     /// them on an earlier one may have been lost.
     pub(crate) fn take_reconnected_peers(&self) -> Vec<PeerShard> {
         self.reconnected.take()
+    }
+
+    /// Waits until requests to nodes of other hosts have had no response, and returns those nodes.
+    pub(crate) async fn next_failed_nodes(&self) -> BTreeSet<NodeId> {
+        if self.failed.borrow().is_empty() {
+            self.failure.notified().await;
+        }
+        self.failed.take()
+    }
+
+    fn record_failure(&self, peer: &PeerShard) {
+        if !self.is_on_this_host(peer) && self.failed.borrow_mut().insert(peer.node) {
+            self.failure.notify_all();
+        }
     }
 
     fn link(&self, node: NodeId) -> Rc<Link> {

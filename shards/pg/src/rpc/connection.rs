@@ -22,10 +22,10 @@ use stria_env::{
     net::{Frame, LinkReceiver, LinkSender, Received},
     sync::{Either, Notify, Semaphore, Sender, oneshot, race},
 };
+use stria_placement::{VERSION_MIN, version_max};
 
 use super::{
-    Attachment, AttachmentBudget, Envelope, HostAddress, MessageBatch, Origin, PROTOCOL_VERSION, Transport,
-    decode, encode,
+    Attachment, AttachmentBudget, Envelope, HostAddress, MessageBatch, Origin, Transport, decode, encode,
 };
 use crate::{
     error::RpcError,
@@ -34,7 +34,7 @@ use crate::{
 };
 
 /// Frame kind of the handshake that opens a connection. The frame's `flags` are the client's
-/// [`PROTOCOL_VERSION`].
+/// [`VERSION_MIN`].
 const HELLO: u16 = 1;
 const REQUEST: u16 = 2;
 const RESPONSE: u16 = 3;
@@ -250,7 +250,7 @@ impl<E: Env> Connections<E> {
         }
         // Between equal hosts with one drive each, the core of the same number owns the same PGs.
         let (sender, receiver) = self.net.connect(host.socket, self.env.core()).await.ok()?;
-        sender.send(Frame { kind: HELLO, flags: PROTOCOL_VERSION, ..Frame::default() }).await.ok()?;
+        sender.send(Frame { kind: HELLO, flags: VERSION_MIN, ..Frame::default() }).await.ok()?;
         self.last_id.update(|id| id + 1);
         let connection = Rc::new(Connection {
             id: self.last_id.get(),
@@ -305,8 +305,9 @@ impl<E: Env> AcceptedConnection<E> {
         let env = &self.transport.0.env;
         let mut reassembly = Reassembly::new(self.transport.0.attachments.clone());
         let hello = receiver.recv().await.ok().filter(|hello| hello.kind == HELLO)?;
-        // A host with an outdated binary gets no further than its control connections.
-        if !(PROTOCOL_VERSION..=stria_placement::VERSION_MAX).contains(&hello.flags) {
+        // The previous release supports older versions too. The heartbeats on the control
+        // connections decide whether its nodes may take part.
+        if hello.flags > version_max() {
             return None;
         }
         drop(hello);

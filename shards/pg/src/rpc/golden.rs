@@ -102,9 +102,9 @@ fn messages(text: &mut String) {
 }
 
 #[test]
-fn wire_encoding_matches_the_protocol_version() {
+fn requests_and_messages_keep_their_encoding() {
     use PgError::*;
-    let mut text = format!("protocol version {PROTOCOL_VERSION}\n");
+    let mut text = String::new();
     requests(&mut text);
     messages(&mut text);
     let errors = [SenderExcluded, NotPrimary, WrongShard, EpochMismatch, Incomplete, Busy, LogTrimmed];
@@ -190,6 +190,16 @@ fn limit_requests_keep_their_encoding() {
         UsageReport { serving: vec![PG], usage: vec![(PG, BucketId(8), amount)] },
     );
     expect_file!["golden_limits.txt"].assert_eq(&text);
+}
+
+#[test]
+fn all_messages_keep_their_schema() {
+    let schema = stria_schema::Schema::default()
+        .with::<Envelope>("request")
+        .with::<MessageBatch>("one-way messages")
+        .with::<PgError>("rejection")
+        .with::<crate::PgStatus>("status of a replica");
+    expect_file!["schema.txt"].assert_eq(&with_responses(schema).to_string());
 }
 
 fn layout_calls() -> [Call; 5] {

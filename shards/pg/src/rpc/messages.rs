@@ -60,6 +60,11 @@ macro_rules! rpcs {
             }
             impl Rpc for $request { type Response = $response; }
         )*
+        /// Adds the response to each request.
+        #[cfg(test)]
+        pub(crate) fn with_responses(schema: stria_schema::Schema) -> stria_schema::Schema {
+            schema$(.with::<$response>(concat!("response to ", stringify!($request))))*
+        }
     };
 }
 
@@ -105,6 +110,7 @@ rpcs! {
     LocateBody => Option<Box<ExtentBody>>,
     AwaitInSync => (),
     ReadWithoutQuorum => Box<Reply>,
+    Echo => Bytes,
 }
 
 /// Executes a client's call on the primary of `pgs`.
@@ -321,6 +327,10 @@ pub(crate) struct ReleasePins {
     pub(crate) incarnation: u64,
     pub(crate) pins: Vec<Pin>,
 }
+
+/// Tests the path to a node, which responds with the same bytes.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Echo(pub(crate) Bytes);
 
 /// Extends the lifetime of pins whose bodies the sender is still reading.
 #[derive(Debug, Serialize, Deserialize)]

@@ -47,10 +47,6 @@ pub use self::{
 };
 use crate::error::{PgError, RpcError};
 
-/// The protocol version with which a connection opens: the oldest one whose binaries can exchange
-/// rows with this one. Version 17 adds standby pins and in-sync replicas, without a gate.
-pub const PROTOCOL_VERSION: u16 = 17;
-
 /// The sender of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Origin {

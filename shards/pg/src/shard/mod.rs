@@ -19,9 +19,9 @@ use stria_engine::Engine;
 use stria_env::{Env, sync::Notify};
 use stria_store::Store;
 
+use self::activity::PgActivity;
 pub use self::repair_stats::RepairStats;
 pub use self::view::DegradedReads;
-use self::{activity::PgActivity, retry_log::RetryLog};
 pub(crate) use self::{
     pg_log::PgLog,
     repair_stats::RepairCounters,
@@ -93,7 +93,6 @@ pub(crate) struct Shard<E: Env> {
     replicas: Vec<(PgId, RefCell<PgReplica>)>,
     /// The position of each PG in `replicas`.
     positions: FixedMap<PgId, usize>,
-    retry_log: RefCell<RetryLog>,
 }
 
 impl<E: Env> Deref for Shard<E> {
@@ -142,7 +141,6 @@ impl<E: Env> Shard<E> {
             view,
             activity: PgActivity::default(),
             repairs: RepairCounters::default(),
-            retry_log: RefCell::default(),
             is_registered: false.into(),
         }
     }
@@ -244,11 +242,5 @@ impl<E: Env> Shard<E> {
     /// Whether this core is the serving primary of `pg` and holds a quorum of leases right now.
     pub(crate) fn may_serve(&self, pg: PgId) -> bool {
         self.replica_mut(pg).may_serve(self.env.now())
-    }
-
-    /// Counts a failure of a retried operation. If it should be logged, returns the number of
-    /// failures since the last log message.
-    pub(crate) fn failures_to_log(&self, operation: RetriedOperation, peer: NodeId) -> Option<u64> {
-        self.retry_log.borrow_mut().failed(operation, peer, self.env.now())
     }
 }

@@ -8,6 +8,9 @@ use crate::{peering::NodeId, timeouts::RETRY_LOG_INTERVAL};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum RetriedOperation {
     Backfill,
+    /// The call of a client, which retries after its 503.
+    Call,
+    LeaseRenewal,
     Replication,
     StrayRemoval,
 }

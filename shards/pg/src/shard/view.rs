@@ -10,12 +10,13 @@ use std::{
 
 use stria_base::{CoreId, PgId};
 use stria_env::{Env, sync::Notify};
-use stria_placement::{ClusterMap, FailureDomains, Node, NodeId, NodeState, ProcessId};
+use stria_placement::{ClusterMap, FailureDomains, Node, NodeId, NodeState, ProcessId, shared_levels};
 
+use super::retry_log::{RetriedOperation, RetryLog};
 use crate::{
     error::RpcError,
     rpc::{Attachment, HostAddress, Origin, PeerClient, PeerShard, Rpc, Transport},
-    timeouts,
+    timeouts::{self, Clock},
 };
 
 /// The reads that a host serves from PGs without a quorum.
@@ -45,6 +46,7 @@ pub(crate) struct ClusterView<E: Env> {
     processes: RefCell<BTreeSet<ProcessId>>,
     /// The failure domains of the last topology for which they were needed.
     domains: RefCell<Option<(u64, Rc<FailureDomains>)>>,
+    retry_log: RefCell<RetryLog>,
 }
 
 fn host_of(node: &Node) -> Option<HostAddress> {
@@ -66,6 +68,7 @@ impl<E: Env> ClusterView<E> {
             addresses,
             processes,
             domains,
+            retry_log: RefCell::default(),
         }
     }
 
@@ -124,6 +127,21 @@ impl<E: Env> ClusterView<E> {
         near.min_by_key(|peer| !self.peers.is_on_this_core(peer))
     }
 
+    /// Returns the healthy replica of `pg` on another host that is closest to this host by region,
+    /// zone and rack, if it is closer than `primary`.
+    pub(crate) fn replica_closer_than(&self, pg: PgId, primary: NodeId) -> Option<NodeId> {
+        let map = self.map();
+        let own = match self.origin {
+            Origin::Node(own) => own,
+            Origin::Gateway(process) => *map.nodes.iter().find(|(_, node)| node.process_id == process)?.0,
+        };
+        let closeness = |node: NodeId| shared_levels(&map, own, node);
+        let is_usable =
+            |node: &NodeId| *node != own && self.is_healthy(*node) && !self.is_on_this_host(*node);
+        let usable = map.mapping(pg)?.acting.iter().copied().filter(is_usable);
+        usable.max_by_key(|node| closeness(*node)).filter(|node| closeness(*node) > closeness(primary))
+    }
+
     /// Whether `node` is up or shutting down gracefully, and so should respond to requests.
     pub(crate) fn is_reachable(&self, node: NodeId) -> bool {
         self.map().is_participating(node)
@@ -164,6 +182,12 @@ impl<E: Env> ClusterView<E> {
     pub(crate) fn peer(&self, node: NodeId, pg: PgId) -> Option<PeerShard> {
         let (host, shards) = *self.addresses.borrow().get(&node)?;
         Some(PeerShard { node, host, shard: pg.owner(shards) })
+    }
+
+    /// Counts a failure of a retried operation. If it should be logged, returns the number of
+    /// failures since the last log message.
+    pub(crate) fn failures_to_log(&self, operation: RetriedOperation, peer: NodeId) -> Option<u64> {
+        self.retry_log.borrow_mut().failed(operation, peer, self.env.now())
     }
 
     /// Sends a request to the core that owns `pg` on `node`, with the default timeout.

@@ -40,8 +40,8 @@ pub struct Request<'a> {
     pub method: &'a str,
     /// The path and query, percent-encoded.
     pub target: &'a str,
-    /// An additional signed header; its name is in lower case.
-    pub header: Option<(&'a str, &'a str)>,
+    /// Up to three additional signed headers, with names in lower case.
+    pub headers: &'a [(&'a str, &'a str)],
     /// The pieces of the body.
     pub body: &'a [&'a [u8]],
 }
@@ -100,8 +100,9 @@ impl Connection {
         for text in [request.method, " ", request.target, " HTTP/1.1\r\n"] {
             self.head.extend_from_slice(text.as_bytes());
         }
-        let headers = [("host", self.endpoint.authority()), request.header.unwrap_or_default()];
-        let headers = &headers[..1 + usize::from(request.header.is_some())];
+        let mut headers = [("host", self.endpoint.authority()); 4];
+        let headers = &mut headers[..=request.headers.len()];
+        headers[1..].copy_from_slice(request.headers);
         let unix_s = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |elapsed| elapsed.as_secs());
         self.signer
             .write_headers((request.method, request.target), headers, payload_hash, unix_s, &mut self.head)

@@ -70,6 +70,7 @@ fn throughput_plot(run: &Measurement) -> String {
     let seconds = |value: &f64| format!("{}", (value * 1e3).round() / 1e3);
     plot::lines(
         &lines(run, |operation| operation.timeline.iter().enumerate().map(point).collect()),
+        &[],
         &Axis {
             title: "Seconds after the warm-up",
             end: Some(run.seconds.max(interval)),
@@ -97,6 +98,7 @@ fn latency_plot(run: &Measurement) -> String {
     };
     plot::lines(
         &lines,
+        &[],
         &Axis { title: "Percentile", end: Some(nines), ticks: nines as usize + 1, format: &percentile },
         &Axis { title: "Latency", end: None, ticks: 8, format: &|value| format::time(*value) },
     )

@@ -6,7 +6,7 @@ pub mod format;
 mod html;
 mod matrix;
 mod overview;
-mod plot;
+pub mod plot;
 mod table;
 mod text;
 

@@ -18,24 +18,37 @@ const COLORS: [RGBColor; 6] = [
     RGBColor(213, 94, 0),
 ];
 const TEXT: RGBColor = RGBColor(40, 44, 52);
+const MARKER: RGBColor = RGBColor(150, 154, 162);
 const GRID: RGBColor = RGBColor(226, 229, 234);
 
 type Canvas<'a> = DrawingArea<SVGBackend<'a>, Shift>;
 type Drawn = Result<(), DrawingAreaErrorKind<std::io::Error>>;
 
 /// A named line.
-pub(super) struct Line<'a> {
+pub struct Line<'a> {
+    /// The name in the legend.
     pub name: &'a str,
+    /// The points, as x and y.
     pub points: Vec<(f64, f64)>,
 }
 
+/// An event, drawn as a vertical line.
+pub struct Marker<'a> {
+    /// A short label at the top of the line.
+    pub label: &'a str,
+    /// The position on the x axis.
+    pub x: f64,
+}
+
 /// An axis that starts at zero.
-pub(super) struct Axis<'a> {
+pub struct Axis<'a> {
+    /// The text beside the axis.
     pub title: &'a str,
     /// The end of the axis; `None` fits it to the data.
     pub end: Option<f64>,
     /// The largest number of tick labels.
     pub ticks: usize,
+    /// Formats a tick label.
     pub format: &'a dyn Fn(&f64) -> String,
 }
 
@@ -76,7 +89,8 @@ fn legend<'a>(canvas: &Canvas<'_>, names: impl Iterator<Item = &'a str>, (mut x,
 }
 
 /// Draws a line chart.
-pub(super) fn lines(lines: &[Line<'_>], x: &Axis<'_>, y: &Axis<'_>) -> String {
+#[must_use]
+pub fn lines(lines: &[Line<'_>], markers: &[Marker<'_>], x: &Axis<'_>, y: &Axis<'_>) -> String {
     let largest = |coordinate: fn(&(f64, f64)) -> f64| {
         let largest = lines.iter().flat_map(|line| &line.points).map(coordinate).fold(0.0, f64::max);
         if largest > 0.0 { largest } else { 1.0 }
@@ -104,6 +118,11 @@ pub(super) fn lines(lines: &[Line<'_>], x: &Axis<'_>, y: &Axis<'_>) -> String {
             .y_labels(y.ticks)
             .y_label_formatter(y.format)
             .draw()?;
+        for marker in markers {
+            let ends = [(marker.x, 0.0), (marker.x, 0.94 * y_end)];
+            chart.draw_series(LineSeries::new(ends, MARKER.stroke_width(1)))?;
+            label(canvas, marker.label, HPos::Center, chart.backend_coord(&(marker.x, 0.97 * y_end)))?;
+        }
         for (series, line) in lines.iter().enumerate() {
             chart.draw_series(LineSeries::new(line.points.iter().copied(), color(series).stroke_width(2)))?;
         }

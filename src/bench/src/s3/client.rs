@@ -145,7 +145,7 @@ impl Client {
     }
 
     async fn send(&mut self, method: &str, body: &[&[u8]]) -> io::Result<&Response> {
-        self.connection.send(&Request { method, target: &self.target, header: None, body }, None).await
+        self.connection.send(&Request { method, target: &self.target, headers: &[], body }, None).await
     }
 
     pub async fn put(&mut self, object: u64) -> Result<(), RequestError> {
@@ -180,7 +180,7 @@ impl Client {
             received += data.len() as u64;
         };
         let header = range.map(|range| ("range", range));
-        let request = Request { method: "GET", target: &self.target, header, ..Request::default() };
+        let request = Request { method: "GET", target: &self.target, headers: header.as_slice(), body: &[] };
         success(self.connection.send(&request, Some(&mut verify)).await?)?;
         Self::check_size(key, Some(received), expected_bytes)?;
         if is_equal { Ok(()) } else { Err(RequestError::Wrong(format!("wrong bytes in {key}"))) }
@@ -244,8 +244,8 @@ impl Client {
         let xml = format!("<Delete><Quiet>true</Quiet>{keys}</Delete>");
         let md5 = base64::encode(&Md5::of(xml.as_bytes()));
         self.address(format_args!("?delete="));
-        let (header, body) = (Some(("content-md5", md5.as_str())), [xml.as_bytes()]);
-        let request = Request { method: "POST", target: &self.target, header, body: &body };
+        let (headers, body) = ([("content-md5", md5.as_str())], [xml.as_bytes()]);
+        let request = Request { method: "POST", target: &self.target, headers: &headers, body: &body };
         document(self.connection.send(&request, None).await?).map(drop)
     }
 

@@ -54,11 +54,6 @@ impl Lease {
                     }
                     thread::sleep(RETRY_PAUSE);
                 }
-                (404, _) => {
-                    let why =
-                        "the server runs an older release\nhint: restart it with this release, or stop it";
-                    return Err(BackupError::Refused(why.to_owned()));
-                }
                 (_, why) => return Err(BackupError::Refused(why)),
             }
         };

@@ -21,9 +21,10 @@ use clap::Args;
 use stria_api::client::AdminError;
 use stria_base::units::print_size;
 use stria_datadir::{
-    DataDir, DataDirError, INCOMPLETE, NODE_FILE, SECRET_FILE, StoreRecord, VolumeRecord,
+    DataDir, DataDirError, INCOMPLETE, NODE_FILE, SECRET_FILE, STORE_COPY_FILE, STORE_FILE, StoreRecord,
+    VolumeRecord,
     drives::record::{DRIVE_FILE, REMOVED_FILE},
-    layout::{load_store, wait_for_last_writes},
+    layout::{fence_previous_writer, load_store},
     open_meta, read_node_id,
     volumes::VolumePath,
 };
@@ -78,7 +79,8 @@ pub fn run(args: BackupArgs) -> Outcome<ExitCode> {
 
 /// Files that are not copied verbatim. The lock belongs to the running server, the backup gets its
 /// own store.json, and a backup is not a cluster node.
-const NOT_COPIED: [&str; 6] = ["lock", "store.json", NODE_FILE, SECRET_FILE, DRIVE_FILE, REMOVED_FILE];
+const NOT_COPIED: [&str; 7] =
+    ["lock", STORE_FILE, STORE_COPY_FILE, NODE_FILE, SECRET_FILE, DRIVE_FILE, REMOVED_FILE];
 /// A backup failed. Where a remedy is known, the message ends with a `hint:` line.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
@@ -216,9 +218,8 @@ pub fn backup(config: &Target, target: &Path, rate: Option<u64>) -> Result<Backu
     if info::named_drives(config).is_some() {
         return Err(BackupError::SeveralDrives);
     }
-    if !data.join("store.json").exists() {
-        return Err(DataDirError::NoStore(data.clone()).into());
-    }
+    // A store that cannot be copied is refused before the destination is created.
+    load_store(data)?;
     let inside = std::path::absolute(target).and_then(|path| Ok(path.starts_with(data.canonicalize()?)));
     if inside.is_ok_and(|inside| inside) {
         return Err(BackupError::Inside(target.to_owned()));
@@ -228,12 +229,13 @@ pub fn backup(config: &Target, target: &Path, rate: Option<u64>) -> Result<Backu
     let part = match DataDir::hold(data) {
         Ok(directory) => {
             let (record, paths) = load_store(directory.path())?;
-            wait_for_last_writes(&paths)?;
-            if data.join(NODE_FILE).exists() && has_coded_bodies(&record, &paths)? {
-                return Err(BackupError::Refused(BackupHoldError::CodedBodies.to_string()));
-            }
+            fence_previous_writer(&directory, &paths, std::thread::sleep)?;
             crate::offline::verified_buckets(data)?;
             let part = copy_meta(&directory.meta_path()?, &target)?;
+            let is_node = part.is_some() || data.join(NODE_FILE).exists();
+            if is_node && has_coded_bodies(&record, &paths)? {
+                return Err(BackupError::Refused(BackupHoldError::CodedBodies.to_string()));
+            }
             let images = images(&paths)?;
             copy(data, &target, &images, &mut copier, None)?;
             part
@@ -275,8 +277,12 @@ fn copy_meta(from: &Path, target: &Path) -> Result<Option<(usize, usize)>, Backu
     // The original may sign entries that the backup lacks.
     copy.freeze_ledgers()?;
     let map = copy.snapshot().cluster.clone();
-    let node = read_node_id(from.parent().unwrap_or(from))?.filter(|_| map.has_mappings());
-    let Some(node) = node else { return Ok(None) };
+    if !map.has_mappings() {
+        return Ok(None);
+    }
+    // Without node.json, no PG is known to be current, unless the cluster has only one node.
+    let only_node = map.nodes.keys().next().copied().filter(|_| map.nodes.len() == 1);
+    let node = read_node_id(from.parent().unwrap_or(from))?.or(only_node).unwrap_or_default();
     if copy.snapshot().states.reshardings().next().is_some() {
         return Err(BackupError::Refused(
             "a bucket is being resharded\nhint: wait until that has ended".to_owned(),
@@ -368,13 +374,7 @@ fn volume_record(number: u16) -> VolumeRecord {
 fn finish(data: &Path, target: &Path) -> Result<(), BackupError> {
     let record = stria_datadir::read_store(data)?.ok_or_else(|| DataDirError::NoStore(data.to_owned()))?;
     let volumes = (0..record.volumes.len()).map(|number| volume_record(number as u16)).collect();
-    let bytes = serde_json::to_vec_pretty(&StoreRecord { volumes, ..record }).expect("plain fields encode");
-    let sync = |path: &Path| fs::File::open(path).and_then(|file| file.sync_all()).map_err(of(path));
-    let path = target.join("store.json");
-    fs::write(&path, bytes).map_err(of(&path))?;
-    for path in [path, target.join("volumes"), target.join("meta"), target.to_owned()] {
-        sync(&path)?;
-    }
+    stria_datadir::write_store(target, &StoreRecord { volumes, ..record })?;
     fs::remove_file(target.join(INCOMPLETE)).map_err(of(target))?;
-    sync(target)
+    fs::File::open(target).and_then(|folder| folder.sync_all()).map_err(of(target))
 }

@@ -104,8 +104,18 @@ impl Services {
         force: bool,
         values: &[&str],
     ) -> Result<C::Response, IamError> {
+        self.wait_with_flag::<C>("force", force, values)
+    }
+
+    /// Like [`Self::wait_for`], for a route that takes the query parameter `flag`.
+    fn wait_with_flag<C: Call<Request = ()>>(
+        &mut self,
+        flag: &str,
+        is_set: bool,
+        values: &[&str],
+    ) -> Result<C::Response, IamError> {
         self.0.timeout = LONG_TIMEOUT;
-        self.0.json(Self::request::<C>(values, &()).query_if("force", force.then_some("true")))
+        self.0.json(Self::request::<C>(values, &()).query_if(flag, is_set.then_some("true")))
     }
 }
 

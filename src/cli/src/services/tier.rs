@@ -49,6 +49,9 @@ pub enum TierVerb {
     Run {
         /// Name of the bucket
         bucket: String,
+        /// Also read all of the bucket's data in the tiers, and verify its checksums
+        #[arg(long)]
+        verify: bool,
     },
 }
 
@@ -74,14 +77,16 @@ pub fn run(verb: TierVerb, services: &mut Services) -> Result<Report, IamError> 
             format!("This store owns the tier of {class}."),
             services.force_if::<TakeOverTier>(force, &[&class])?,
         ),
-        TierVerb::Run { bucket } => {
-            let result =
-                with_spinner(&format!("Tiering {bucket}"), || services.wait_for::<RunTiering>(&[&bucket]))?;
+        TierVerb::Run { bucket, verify } => {
+            let result = with_spinner(&format!("Tiering {bucket}"), || {
+                services.wait_with_flag::<RunTiering>("verify", verify, &[&bucket])
+            })?;
             let shown = format!(
-                "Moved {} objects and parts ({}), and deleted {} unused segments.",
+                "Moved {} objects and parts ({}), deleted {} unused segments, and verified {}.",
                 result.moved_bodies,
                 indicatif::BinaryBytes(result.moved_bytes),
-                result.deleted_segments
+                result.deleted_segments,
+                indicatif::BinaryBytes(result.verified_bytes)
             );
             Report::new(shown, result)
         }
@@ -93,7 +98,7 @@ fn status(TierList { tiers }: &TierList) -> String {
         table!("tiers", tiers; class, remote, bucket, state, segments, objects, live_bytes, stored_bytes);
     if let missing @ 1.. = tiers.iter().map(|tier| tier.missing_segments).sum::<u64>() {
         shown += &format!(
-            "warning: {missing} segments are MISSING from their tiers, and their objects are unreadable\n\
+            "warning: {missing} segments are MISSING or corrupt, and objects in them are unreadable\n\
              hint: the log names them; put them back, or use `stria restore --bucket`"
         );
     }

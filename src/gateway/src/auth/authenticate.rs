@@ -8,6 +8,7 @@ use std::rc::Rc;
 
 use stria_accounts::Identity;
 use stria_http::Head;
+use stria_identity::Identities;
 use stria_s3::{
     ErrorCode, Op, Route, S3Error, State,
     checksum::base64_decode,
@@ -19,7 +20,7 @@ use stria_sigv4::{
     is_signed_in_v2, verify, verify_form, verify_query_api,
 };
 
-use crate::{conn::failure::named, context::CoreState, identity::Identities};
+use crate::{conn::failure::named, context::CoreState};
 
 /// The signer (`None` if anonymous), the payload signing mode, and the decoder for an aws-chunked
 /// body.

@@ -7,10 +7,11 @@ use std::net::IpAddr;
 
 use stria_accounts::{Identity, bearer};
 use stria_http::Head;
+use stria_identity::Identities;
 use stria_s3::{ErrorCode, S3Error};
 use subtle::ConstantTimeEq;
 
-use crate::{context::CoreState, identity::Identities};
+use crate::context::CoreState;
 
 /// Returns the error for a request that has no valid credentials.
 pub fn unauthorized(message: &'static str) -> S3Error {

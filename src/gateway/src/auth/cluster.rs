@@ -8,14 +8,12 @@ use std::rc::Rc;
 
 use stria_api::{SERVICE, routes::admin::MANAGE_CLUSTER};
 use stria_iam::{Budget, Call, ImplicitGrant};
+use stria_identity::sessions::token_of;
 use stria_s3::{ErrorCode, S3Error};
 use stria_sigv4::Verified;
 
 use super::{admission::admit, authenticate_api_call, caller::CallerContext};
-use crate::{
-    context::{CoreState, cores::AdminRequest},
-    identity::sessions::token_of,
-};
+use crate::context::{CoreState, cores::AdminRequest};
 
 const RESOURCE: &str = "arn:stria:stria:::cluster";
 

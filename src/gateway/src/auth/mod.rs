@@ -37,6 +37,7 @@ use stria_iam::{
     },
     Dialect, Key, Verdict,
 };
+use stria_identity::Identities;
 use stria_meta::Bucket;
 use stria_s3::{ErrorCode, Op, S3Error, Scope, conditions::Tags, response::Owner};
 
@@ -44,7 +45,6 @@ use self::{caller::CallerContext, conditions::ConditionContext};
 use crate::{
     auth::request::{Request, name_key, requested_version},
     conn::failure::Failure,
-    identity::Identities,
 };
 
 /// The resource within a bucket that a request accesses.

@@ -17,6 +17,7 @@ use stria_http::{
     percent::{Keep, encode},
 };
 use stria_iam::{Budget, Principal};
+use stria_identity::Identities;
 use stria_meta::Bucket;
 use stria_s3::{ErrorCode, Op, Route, S3Error, config::tags::TagSet};
 use stria_sigv4::PayloadMode;
@@ -25,7 +26,6 @@ use super::admission::Admitted;
 use crate::{
     conn::{ConnectionInput, failure::Failure, reply::ReplyTo, version_id::parse_version},
     context::{Caller, CoreState},
-    identity::Identities,
 };
 
 /// A request as its handler sees it.

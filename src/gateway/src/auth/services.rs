@@ -4,6 +4,7 @@ pub use stria_api::routes::services::{MANAGE_REMOTE, USE_REMOTE};
 use stria_base::SiteName;
 use stria_http::Head;
 use stria_iam::{Call, ImplicitGrant};
+use stria_identity::transport::{TransportKey, link_access_key, site_of_access_key};
 use stria_s3::{ErrorCode, S3Error};
 use stria_sigv4::{Authenticated, PayloadMode, Secret, SecretSource, verify};
 use zeroize::Zeroizing;
@@ -13,10 +14,7 @@ use super::{
     caller_context,
     request::Request,
 };
-use crate::{
-    context::{CoreState, remotes::Remotes},
-    identity::transport::{TransportKey, link_access_key, site_of_access_key},
-};
+use crate::context::{CoreState, remotes::Remotes};
 
 /// Another site that has signed a request with its link key.
 pub struct PeerSite {

@@ -23,7 +23,7 @@ use crate::context::CoreState;
 
 /// Largest chunk, in bytes. Chunks of this size are charged to the client while it reads them.
 const CHUNK_BYTES_MAX: usize = 60 << 10;
-const LAST_CHUNK: &[u8] = b"0\r\n\r\n";
+pub(super) const LAST_CHUNK: &[u8] = b"0\r\n\r\n";
 
 /// The outcome of a response that its handler has sent itself.
 #[derive(Clone, Copy)]
@@ -31,6 +31,8 @@ pub(super) struct StreamedResponse {
     pub(super) status: u16,
     pub(super) first_byte_ns: u64,
     pub(super) next: Next,
+    /// Whether the handler's result or error remains to be sent, as the end of the body.
+    pub(super) is_early: bool,
 }
 
 /// The body of a response whose head has been sent.
@@ -39,7 +41,7 @@ pub struct BodyStream<'a> {
     input: &'a mut Input,
     is_chunked: bool,
     /// The outcome if the body is completed.
-    completed: StreamedResponse,
+    pub(super) completed: StreamedResponse,
 }
 
 impl ReplyTo<'_> {
@@ -89,7 +91,7 @@ impl ReplyTo<'_> {
         if let Some(path) = self.path.take() {
             reply.add_lines(explanation(&path, &timing).as_bytes());
         }
-        let completed = StreamedResponse { status, first_byte_ns: timing.total_ns(), next };
+        let completed = StreamedResponse { status, first_byte_ns: timing.total_ns(), next, is_early: false };
         let input = body.input();
         input.release_recv_buffer();
         input.streamed = Some(StreamedResponse { next: Next::Close, ..completed });
@@ -106,10 +108,7 @@ impl BodyStream<'_> {
     /// [`Failure::Gone`] if the client has disconnected or is too slow.
     pub async fn send(&mut self, bytes: &[u8]) -> Result<(), Failure> {
         for piece in bytes.chunks(CHUNK_BYTES_MAX) {
-            let framed = match self.is_chunked {
-                true => [format!("{:x}\r\n", piece.len()).as_bytes(), piece, b"\r\n"].concat(),
-                false => piece.to_vec(),
-            };
+            let framed = if self.is_chunked { chunk(piece) } else { piece.to_vec() };
             self.input.step().await;
             self.write(framed.into()).await?;
         }
@@ -133,11 +132,16 @@ impl BodyStream<'_> {
         Ok(without_body(self.completed.status, Vec::new()))
     }
 
-    async fn write(&mut self, bytes: Bytes) -> Result<(), Failure> {
+    pub(super) async fn write(&mut self, bytes: Bytes) -> Result<(), Failure> {
         let _send = self.state.env.stopwatch().during(Phase::Send);
         let is_sent = send_piece(self.state, self.input, Bytes::new(), bytes, false).await;
         if is_sent { Ok(()) } else { Err(Failure::Gone) }
     }
+}
+
+/// Frames `bytes`, which must not be empty, as one chunk.
+pub(super) fn chunk(bytes: &[u8]) -> Vec<u8> {
+    [format!("{:x}\r\n", bytes.len()).as_bytes(), bytes, b"\r\n"].concat()
 }
 
 fn without_body(status: u16, head: Vec<u8>) -> Reply {

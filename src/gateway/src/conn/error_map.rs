@@ -56,7 +56,9 @@ pub fn s3_error(error: EngineError) -> S3Error {
         EngineError::InvalidPart { number } => {
             S3Error::from(ErrorCode::InvalidPart).with("PartNumber", number.to_string().as_bytes())
         }
-        EngineError::OverBudget => ErrorCode::SlowDown.into(),
+        EngineError::OverBudget => slow_down(
+            "The server is short of memory. If this lasts, the operator should raise `--index-memory`.",
+        ),
         EngineError::WrongShard | EngineError::Unreachable | EngineError::LayoutChanged => {
             ErrorCode::ServiceUnavailable.into()
         }
@@ -127,6 +129,8 @@ pub fn store_error(error: &StoreError) -> S3Error {
         | StoreError::NoMap { .. }
         | StoreError::VolumeTruncated { .. }
         | StoreError::NewerFormat { .. }
+        | StoreError::OlderFormat { .. }
+        | StoreError::WrongPgCount { .. }
         | StoreError::WrongVolume { .. } => {
             tracing::error!("{error}");
             ErrorCode::InternalError.into()

@@ -7,6 +7,7 @@
 pub mod body;
 mod body_reader;
 pub mod body_stream;
+pub mod early_response;
 pub mod error_map;
 pub mod failure;
 mod input;
@@ -322,7 +323,10 @@ async fn serve_request<H: Handler>(
     let mut operation = None;
     let outcome = handler.handle(state, input, head, &to, &mut operation).await;
     let is_refused = holder.take_refusal();
-    if let Some(streamed) = input.streamed.take() {
+    if let Some(mut streamed) = input.streamed.take() {
+        if streamed.is_early {
+            streamed = Box::pin(early_response::finish(&to, input, head, &outcome, streamed)).await;
+        }
         let error = outcome.error();
         let record = RequestRecord { to: &to, head: Some(head), operation, error };
         record_request(&record, input, streamed.status, Some(streamed.first_byte_ns));

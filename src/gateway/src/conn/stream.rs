@@ -16,6 +16,7 @@ use stria_host::{
     env::{LinuxEnv, PinGuard},
     phases::Phase,
 };
+use stria_identity::keyring::BodyKeys;
 use stria_pg::{BodySource, READ_CHUNK_BYTES};
 use stria_qos::ConnBudget;
 
@@ -23,10 +24,7 @@ use super::{
     body_reader::{BodyReader, Consumer},
     tiered_body::TieredBody,
 };
-use crate::{
-    context::{CoreState, kms::Kms},
-    identity::keyring::BodyKeys,
-};
+use crate::context::{CoreState, kms::Kms};
 
 /// The source of the next bytes: memory, or a large body on drives.
 enum Source {

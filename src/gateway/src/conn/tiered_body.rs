@@ -5,16 +5,14 @@ use std::{ops::Range, rc::Rc};
 use bytes::Bytes;
 use stria_base::BucketId;
 use stria_engine::{EngineError, object::ObjectMeta, tier::FRAME_BYTES};
+use stria_identity::keyring::BodyKeys;
 use stria_qos::{ConnBudget, MemoryReservation, Pool};
 use stria_sse::{CHUNK_BYTES, Decryptor, PLAIN_BYTES, encrypted_bytes};
 use stria_store::StoreError;
 
-use crate::{
-    context::{
-        CoreState,
-        tier::{READ_AHEAD_FRAMES, TierReader},
-    },
-    identity::keyring::BodyKeys,
+use crate::context::{
+    CoreState,
+    tier::{READ_AHEAD_FRAMES, TierReader},
 };
 
 /// The number of encryption chunks in a frame.

@@ -10,6 +10,7 @@ use stria_bucket::DefaultEncryption;
 use stria_engine::EngineError;
 use stria_env::{Env, sync::Semaphore};
 use stria_iam::kms_key_name;
+use stria_identity::keyring::{BodyKeys, KMS_KEY_DEFAULT, derive_kek};
 use stria_meta::Bucket;
 use stria_meta::services::{KmsKey, KmsKeyVersion};
 use stria_remote::{RemoteError, RemoteErrorKind};
@@ -20,7 +21,6 @@ use super::{
     CoreState,
     remotes::{Remotes, local_error},
 };
-use crate::identity::keyring::{BodyKeys, KMS_KEY_DEFAULT, derive_kek};
 
 /// The time for which a failure is cached, so that a burst of requests asks the service once.
 const FAILURE_NS: u64 = 1_000_000_000;

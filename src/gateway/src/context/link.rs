@@ -6,6 +6,7 @@
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 use stria_base::{MIB, SiteName};
+use stria_identity::transport::TransportKey;
 use stria_meta::{
     Command, ControlError, Snapshot,
     services::{SharedState, SiteChange, SitePosition, Sites},
@@ -17,7 +18,6 @@ use super::{
     Changed, CoreState,
     remotes::{Lane, Remotes, local_error},
 };
-use crate::identity::transport::TransportKey;
 
 /// The largest message between sites. The control plane accepts no larger command.
 pub const MESSAGE_BYTES_MAX: usize = 8 * MIB as usize;

@@ -45,6 +45,11 @@ use stria_host::{
     phases::Phase,
 };
 use stria_http::{Head, date::DateCache};
+use stria_identity::{
+    Identities, StaticIdentities,
+    keyring::Keyring,
+    sessions::{Sessions, token_of},
+};
 use stria_md5lanes::Md5Lanes;
 use stria_meta::{
     Bucket, Command, ControlError, MetaError, MetaStoreError, Snapshot, services::ServiceError,
@@ -64,11 +69,6 @@ use crate::{
         lease::MetadataLease,
         proxies::Proxies,
         rate_tokens::RateTokens,
-    },
-    identity::{
-        Identities, StaticIdentities,
-        keyring::Keyring,
-        sessions::{Sessions, token_of},
     },
     telemetry::{
         logs::{CoreLogs, Writers},

@@ -17,17 +17,17 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use stria_base::SiteName;
 use stria_config::{Config, ServicesConfig};
+use stria_identity::{
+    keyring::Keyring,
+    site_key::{SITE_KEY_NAME, SiteKey},
+    transport::link_access_key,
+};
 use stria_meta::services::{Remote, SITES_MAX};
 use stria_remote::{Client, Egress, HttpRequest, RemoteConfig, RemoteError, RemoteErrorKind, ServiceThread};
 use tokio::sync::{Mutex, watch};
 use zeroize::Zeroizing;
 
 use super::{CoreState, peer_health::PeerHealth};
-use crate::identity::{
-    keyring::Keyring,
-    site_key::{SITE_KEY_NAME, SiteKey},
-    transport::link_access_key,
-};
 
 /// The traffic of one client of another site. Separate clients keep bulk transfers from delaying
 /// the rest.
@@ -120,7 +120,7 @@ pub struct SharedServices {
     pub scan_memory_bytes: u64,
     /// Each core's memory for the jobs that replication workers hold, in bytes.
     pub worker_memory_bytes: u64,
-    /// The number of times that a scrub has not found a segment in its tier.
+    /// The number of times that a scrub has found a segment missing or corrupt.
     pub missing_segments: AtomicU64,
     /// The addresses of this machine that tenants must not reach.
     own_addresses: Vec<IpAddr>,

@@ -1,10 +1,11 @@
 //! Copies a core's counters for the control thread.
 
-use std::{rc::Rc, time::Duration};
+use std::{collections::BTreeSet, rc::Rc, time::Duration};
 
 use stria_env::{Env, sync::race};
 use stria_host::io_queue::IoStats;
 use stria_pg::Cluster;
+use stria_placement::NodeId;
 
 use super::{CoreState, ShardState, cores::Responder};
 use crate::telemetry::{
@@ -41,6 +42,13 @@ impl CoreState {
         reply.send(latencies);
     }
 
+    /// Returns the nodes that are up, but that this core's gateway or shards cannot reach.
+    pub(crate) fn unreachable_nodes(&self) -> BTreeSet<NodeId> {
+        let shards = self.open_shards();
+        let of_shards = shards.iter().flat_map(|shard| shard.router.gateway().unreachable_nodes());
+        of_shards.chain(self.gateway.unreachable_nodes()).collect()
+    }
+
     /// Copies this core's counters.
     #[must_use]
     pub fn report(&self) -> CoreReport {
@@ -71,6 +79,7 @@ impl CoreState {
             runtime: runtime.stats(),
             shards: self.open_shards().iter().map(|shard| shard.report()).collect(),
             rings: self.gateway.ring_stats(),
+            unreachable_nodes: self.unreachable_nodes(),
             outbox: self.report_outbox(),
             uring: !matches!(runtime.backend(), stria_runtime::ActiveBackend::Epoll),
         }
@@ -86,6 +95,7 @@ impl ShardState {
             drive: self.drive.clone(),
             pg_count: self.shared.pg_count,
             store: self.store().stats(),
+            is_index_full: self.router.engine().is_index_full(),
             lag: self.router.cluster().map(Cluster::lag).unwrap_or_default(),
             lag_by_node: lag_by_node.into_iter().map(|(node, records)| (node.0, records)).collect(),
             replica_reads: self.router.cluster().map_or(0, Cluster::replica_reads),

@@ -2,6 +2,9 @@
 //!
 //! Creating a process and waiting for one both block, so the control thread supervises each worker
 //! on behalf of a data core. The core only exchanges bytes with it over a socket.
+//!
+//! A client that reads slowly uses no CPU time, and could hold a worker for hours. An account that
+//! has no worker therefore preempts a query of another, and gets its slot directly.
 
 use std::{
     collections::BTreeMap,
@@ -18,19 +21,42 @@ use std::{
 use stria_config::{SelectConfig, WORKER_COMMAND};
 use stria_s3::{ErrorCode, S3Error};
 use tokio::{
-    sync::{Mutex, Semaphore, SemaphorePermit, oneshot},
+    sync::{Mutex, OwnedSemaphorePermit, Semaphore, oneshot},
     task::spawn_blocking,
-    time::timeout,
+    time::{Instant, sleep, timeout},
 };
 
 /// Maximum wait for one of the running workers to end.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The wait after which a query preempts another.
+const PREEMPTION_DELAY: Duration = Duration::from_secs(5);
+/// The pause before a waiting query looks again for one to preempt.
+const PREEMPTION_RETRY: Duration = Duration::from_secs(1);
+
+/// Passes the slot of a preempted query to the one that waits for it.
+type Successor = oneshot::Sender<OwnedSemaphorePermit>;
+
+/// The right to run one worker.
+struct WorkerSlot {
+    permit: OwnedSemaphorePermit,
+    preempted: oneshot::Receiver<Successor>,
+}
+
+/// The query that has a [`WorkerSlot`].
+struct SlotHolder {
+    account: Box<str>,
+    since: Instant,
+    /// Closed once the query has ended.
+    preempt: oneshot::Sender<Successor>,
+}
 
 /// The limit on this node's workers.
 pub struct SelectWorkers {
     /// The options.
     pub config: SelectConfig,
-    slots: Semaphore,
+    slots: Arc<Semaphore>,
+    /// The queries that can be preempted, oldest first. Only the control thread locks this.
+    holders: Mutex<Vec<SlotHolder>>,
     /// Only one query of each account waits for a slot, so accounts take turns. Only the control
     /// thread locks this.
     turns: Mutex<BTreeMap<Box<str>, Arc<Mutex<()>>>>,
@@ -42,20 +68,23 @@ pub struct WorkerRequest {
     account: Box<str>,
     socket: oneshot::Sender<Result<OwnedFd, S3Error>>,
     released: oneshot::Receiver<()>,
-    exited: oneshot::Sender<ExitStatus>,
+    exited: oneshot::Sender<Result<ExitStatus, S3Error>>,
 }
 
 /// A data core's claim on a worker. Dropping it kills the worker, or withdraws the request for one.
 pub struct WorkerLease {
     release: oneshot::Sender<()>,
-    exited: oneshot::Receiver<ExitStatus>,
+    exited: oneshot::Receiver<Result<ExitStatus, S3Error>>,
 }
 
 impl WorkerLease {
     /// Kills the worker unless it has already ended, and returns its exit status.
-    pub async fn reap(self) -> Option<ExitStatus> {
+    ///
+    /// # Errors
+    /// `SlowDown` if the query was preempted.
+    pub async fn reap(self) -> Result<Option<ExitStatus>, S3Error> {
         drop(self.release);
-        self.exited.await.ok()
+        self.exited.await.ok().transpose()
     }
 }
 
@@ -63,7 +92,8 @@ impl SelectWorkers {
     /// Creates the limit. No process runs until there is a query.
     #[must_use]
     pub fn new(config: SelectConfig) -> Arc<Self> {
-        Arc::new(Self { config, slots: Semaphore::new(config.workers), turns: Mutex::default() })
+        let slots = Arc::new(Semaphore::new(config.workers));
+        Arc::new(Self { config, slots, holders: Mutex::default(), turns: Mutex::default() })
     }
 
     /// Returns a request for the control thread, the lease on its worker, and the receiver of the
@@ -84,25 +114,67 @@ impl SelectWorkers {
         (request, WorkerLease { release, exited }, connected)
     }
 
-    async fn acquire(&self, account: &str) -> Option<SemaphorePermit<'_>> {
+    async fn acquire(&self, account: &str) -> Option<WorkerSlot> {
         let turn = {
             let mut turns = self.turns.lock().await;
             turns.retain(|_, turn| Arc::strong_count(turn) > 1);
             turns.entry(account.into()).or_default().clone()
         };
         let _turn = turn.lock().await;
-        self.slots.acquire().await.ok()
+        let preempting = async {
+            sleep(PREEMPTION_DELAY).await;
+            self.preempt_for(account).await
+        };
+        let permit = tokio::select! {
+            permit = self.slots.clone().acquire_owned() => permit.ok()?,
+            permit = preempting => permit,
+        };
+        let (preempt, preempted) = oneshot::channel();
+        let mut holders = self.holders.lock().await;
+        holders.retain(|holder| !holder.preempt.is_closed());
+        holders.push(SlotHolder { account: account.into(), since: Instant::now(), preempt });
+        Some(WorkerSlot { permit, preempted })
+    }
+
+    /// Waits until `account` may preempt a query, and returns the slot of that query.
+    async fn preempt_for(&self, account: &str) -> OwnedSemaphorePermit {
+        loop {
+            if let Some(victim) = self.take_victim(account).await {
+                let (successor, passed) = oneshot::channel();
+                let _ = victim.preempt.send(successor);
+                if let Ok(permit) = passed.await {
+                    return permit;
+                }
+            }
+            sleep(PREEMPTION_RETRY).await;
+        }
+    }
+
+    /// Chooses a query to preempt, if `account` has no worker: the newest of an account that has
+    /// several, or else the oldest, if it has run for longer than the limit of CPU time.
+    async fn take_victim(&self, account: &str) -> Option<SlotHolder> {
+        let mut holders = self.holders.lock().await;
+        holders.retain(|holder| !holder.preempt.is_closed());
+        let count = |name: &str| holders.iter().filter(|holder| &*holder.account == name).count();
+        if count(account) > 0 {
+            return None;
+        }
+        let limit = Duration::from_secs(self.config.cpu_s);
+        let surplus = holders.iter().rposition(|holder| count(&holder.account) > 1);
+        let index = surplus.or_else(|| holders.iter().position(|holder| holder.since.elapsed() >= limit))?;
+        Some(holders.remove(index))
     }
 }
 
 impl WorkerRequest {
-    /// Starts a worker when a slot is free, and kills it when its lease ends. Runs on tokio.
+    /// Starts a worker when a slot is free, and kills it when its lease ends or it is preempted.
+    /// Runs on tokio.
     pub async fn supervise(mut self) {
         let slot = tokio::select! {
             slot = timeout(QUEUE_TIMEOUT, self.workers.acquire(&self.account)) => slot,
             _ = &mut self.released => return,
         };
-        let Ok(Some(_slot)) = slot else {
+        let Ok(Some(WorkerSlot { permit, preempted })) = slot else {
             let busy = S3Error::new(ErrorCode::SlowDown, "All S3 Select workers are busy. Try again later.");
             return drop(self.socket.send(Err(busy)));
         };
@@ -113,10 +185,18 @@ impl WorkerRequest {
             Err(_) => return,
         };
         let _ = self.socket.send(Ok(socket));
-        let _ = self.released.await;
+        let successor = tokio::select! {
+            successor = preempted => successor.ok(),
+            _ = &mut self.released => None,
+        };
         let _ = child.kill();
-        if let Ok(Ok(status)) = spawn_blocking(move || child.wait()).await {
-            let _ = self.exited.send(status);
+        let status = spawn_blocking(move || child.wait()).await;
+        if let Some(successor) = successor {
+            let _ = successor.send(permit);
+            let message = "The query had to give its worker to another account. Try again later.";
+            let _ = self.exited.send(Err(S3Error::new(ErrorCode::SlowDown, message)));
+        } else if let Ok(Ok(status)) = status {
+            let _ = self.exited.send(Ok(status));
         }
     }
 }
@@ -160,5 +240,25 @@ mod tests {
         };
         tokio::join!(biased; query("a"), query("a"), query("a"), query("a"), query("b"));
         assert_eq!(served.take(), "aabaa");
+    }
+
+    #[tokio::test]
+    async fn an_account_without_a_worker_preempts_a_surplus_or_overdue_query() {
+        for (running, cpu_s, waiting, expected) in [
+            (["a", "a", "b"], 3600, "c", Some(1)),
+            (["a", "a", "b"], 0, "b", None),
+            (["a", "b", "c"], 3600, "d", None),
+            (["a", "b", "c"], 0, "d", Some(0)),
+        ] {
+            let workers = SelectWorkers::new(SelectConfig { workers: 3, memory_bytes: 0, cpu_s });
+            let mut slots = Vec::new();
+            for account in running {
+                slots.push(workers.acquire(account).await.expect("a slot is free"));
+            }
+            if let Some(victim) = workers.take_victim(waiting).await {
+                assert!(victim.preempt.send(oneshot::channel().0).is_ok());
+            }
+            assert_eq!(slots.iter_mut().position(|slot| slot.preempted.try_recv().is_ok()), expected);
+        }
     }
 }

@@ -8,14 +8,11 @@ use stria_engine::{
     EngineError, Operation,
     outbox::{AttributedWrite, Cause, GetQueues, QueueStats},
 };
+use stria_identity::Identities;
 use stria_meta::{Bucket, Snapshot};
-use stria_placement::Feature;
 
 use super::{CoreState, ShardState, remotes::Remotes};
-use crate::{
-    identity::Identities,
-    telemetry::metrics::outbox::{OutboxReport, QueueLabels, QueueMetrics, SiteMetrics},
-};
+use crate::telemetry::metrics::outbox::{OutboxReport, QueueLabels, QueueMetrics, SiteMetrics};
 
 /// The number of PGs of a new bucket unless an option sets it. `local_cores` are this node's.
 #[must_use]
@@ -128,9 +125,6 @@ impl CoreState {
     /// # Errors
     /// If a PG is unavailable.
     pub async fn all_queues(&self) -> Result<Vec<QueueStats>, EngineError> {
-        if !self.snapshot.borrow().cluster.allows(Feature::Services) {
-            return Ok(Vec::new());
-        }
         let parts =
             self.gateway.call_each((0..self.shared.pg_count).map(PgId), |pgs| GetQueues { pgs }).await?;
         Ok(self.with_idle_queues(parts.into_iter().flatten()))

@@ -55,6 +55,8 @@ impl ShardState {
     pub fn install_durable_snapshot(&self, snapshot: &Snapshot) {
         let (engine, services) = (self.router.engine(), &self.shared.services);
         engine.set_quotas(&snapshot.quotas);
+        let owners = snapshot.owners.clone();
+        engine.set_bucket_owners(move |bucket| owners.get(&bucket).cloned());
         for bucket in engine.set_bucket_states(&snapshot.states) {
             let engine = engine.clone();
             // If an error or a crash interrupts the purge, the next start drops the remaining rows.

@@ -13,7 +13,7 @@ use stria_engine::{
 use stria_env::Env;
 use stria_meta::services::Tier;
 use stria_remote::{HttpRequest, RemoteError, RemoteErrorKind};
-use stria_services::frames::decode_frames;
+use stria_services::{frames::decode_frames, scrub::FrameBatch};
 
 use super::{
     CoreState,
@@ -117,6 +117,15 @@ impl<'a> TierClient<'a> {
     /// If the tier does not respond, or responds with another error.
     pub async fn has_segment(&self, segment: SegmentKey, bytes: u64) -> Result<bool, RemoteError> {
         Ok(self.read(segment, bytes.max(1) - 1..bytes.max(1)).await?.is_some())
+    }
+
+    /// Whether the tier has these frames of the segment, and they match their checksums.
+    ///
+    /// # Errors
+    /// As [`Self::has_segment`].
+    pub async fn has_frames(&self, segment: SegmentKey, batch: FrameBatch) -> Result<bool, RemoteError> {
+        let Some(stored) = self.read(segment, batch.range.clone()).await? else { return Ok(false) };
+        offload(self.state, move || batch.is_intact(&stored)).await
     }
 
     /// Fetches a range of a segment. Returns `None` if the tier does not have those bytes.

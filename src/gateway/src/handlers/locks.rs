@@ -8,6 +8,7 @@ use std::{net::IpAddr, rc::Rc};
 use stria_api::{SERVICE, routes::admin::USE_LOCK};
 use stria_http::{Head, Query};
 use stria_iam::{Budget, Call, ImplicitGrant};
+use stria_identity::sessions::token_of;
 use stria_s3::{ErrorCode, Op, S3Error};
 use tokio::sync::oneshot;
 
@@ -22,7 +23,6 @@ use crate::{
         CoreState,
         control::{ControlRequest, LockRequest},
     },
-    identity::sessions::token_of,
 };
 
 /// The path of the lock API on the S3 port. No bucket can be called `-`.

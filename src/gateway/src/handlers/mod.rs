@@ -20,13 +20,15 @@ pub mod remotes;
 mod site_proxy;
 mod write_all;
 
-use std::{rc::Rc, sync::atomic::Ordering};
+use std::{pin::Pin, rc::Rc, sync::atomic::Ordering};
 
+use stria_base::Versioning;
 use stria_engine::keys::UploadId;
 use stria_env::{Env, LocalBoxFuture};
 use stria_host::phases::Phase;
-use stria_http::{Head, Method};
+use stria_http::{Head, Method, response};
 use stria_iam::Budget;
+use stria_identity::sessions::token_of;
 use stria_qos::{MemoryReservation, Pool};
 use stria_runtime::TcpStream;
 use stria_s3::{ErrorCode, Op, S3Error, State};
@@ -38,13 +40,12 @@ use crate::{
     conn::{
         ConnectionInput, ForwardedClient, Handler, Outcome,
         body::Body,
-        body_of,
+        body_of, early_response,
         error_map::store_error,
         failure::Failure,
         reply::{Reply, ReplyTo},
     },
     context::{ConnectionCount, CoreState},
-    identity::sessions::token_of,
 };
 
 /// An upload id as clients see it: 32 hex digits.
@@ -270,11 +271,35 @@ async fn dispatch(request: &Request<'_>, body: &mut Body<'_>, is_proxied: bool) 
 /// Tells a caller who has agreed to pay that the bucket is a Requester Pays bucket. A response that
 /// was streamed has no head left to add to.
 fn confirm_payer(request: &Request<'_>, reply: &mut Reply) {
-    let is_charged =
-        request.named_bucket.is_some_and(|bucket| bucket.settings.requester_pays && !request.owns(bucket));
-    if is_charged && request.head.contains("x-amz-request-payer") && !reply.head.is_empty() {
+    if is_charged(request) && !reply.head.is_empty() {
         reply.add_lines(b"x-amz-request-charged: requester\r\n");
     }
+}
+
+fn is_charged(request: &Request<'_>) -> bool {
+    request.named_bucket.is_some_and(|bucket| bucket.settings.requester_pays && !request.owns(bucket))
+        && request.head.contains("x-amz-request-payer")
+}
+
+/// Awaits the slow step of a copy or a completion, and responds early if it takes long. `fields`
+/// adds the header lines that do not depend on that step.
+async fn keep_alive<F: Future>(
+    request: &Request<'_>,
+    body: &mut Body<'_>,
+    fields: impl FnOnce(&mut response::Head<'_>),
+    work: Pin<&mut F>,
+) -> F::Output {
+    // A version's id is the timestamp of its commit, so an early head lacks it. Such a request
+    // therefore waits longer, but less than the 30 s after which the first SDKs give up.
+    let is_versioned = request.named_bucket.is_some_and(|it| it.settings.versioning == Versioning::Enabled);
+    let delay_s = if is_versioned && request.route.op() != Op::UploadPartCopy { 20 } else { 5 };
+    let known = |out: &mut response::Head<'_>| {
+        fields(out);
+        if is_charged(request) {
+            out.constant("x-amz-request-charged", "requester");
+        }
+    };
+    early_response::keep_alive(request.to, body, delay_s * 1_000_000_000, known, work).await
 }
 
 /// Refuses a write before its body is read, because the engine would refuse it afterwards.
@@ -346,8 +371,8 @@ async fn run(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failur
             multipart::complete_multipart_upload::complete_multipart_upload(request, body).await
         }
         Op::AbortMultipartUpload => multipart::abort_multipart_upload::abort_multipart_upload(request).await,
-        Op::CopyObject => object::copy_object::copy_object(request).await,
-        Op::UploadPartCopy => multipart::upload_part_copy::upload_part_copy(request).await,
+        Op::CopyObject => object::copy_object::copy_object(request, body).await,
+        Op::UploadPartCopy => multipart::upload_part_copy::upload_part_copy(request, body).await,
         Op::WriteBatch => Box::pin(object::write_batch::write_batch(request, body)).await,
         Op::DeleteObjects => object::delete_objects::delete_objects(request, body).await,
         Op::ListParts => multipart::list_parts::list_parts(request).await,

@@ -26,11 +26,6 @@ pub fn begin(request: &Request<'_>) -> Result<Vec<PgId>, S3Error> {
         return Ok(Vec::new());
     }
     let (levels, pg_count) = (Levels(&request.state.gateway), request.state.shared.pg_count);
-    if !levels.are_supported() {
-        let message =
-            "The consistency level `all` needs a finalized upgrade: run `stria cluster upgrade finalize`.";
-        return Err(S3Error::new(ErrorCode::InvalidRequest, message));
-    }
     let pgs: Vec<PgId> = match keys {
         WrittenKeys::Named => vec![request.locator(bucket).pg],
         WrittenKeys::InBody => {

@@ -213,7 +213,7 @@ mod tests {
     use super::*;
 
     fn provider() -> Arc<Provider> {
-        let record = r#"{"url":"https://id.example","client_ids":[],"created_ms":1}"#;
+        let record = r#"{"url":"https://id.example","client_ids":[],"created_ms":1,"by_operator":false}"#;
         Arc::new(serde_json::from_str(record).expect("a provider"))
     }
 

@@ -316,6 +316,19 @@ mod tests {
         assert_eq!((get(&status, "nodes/7"), get(&status, "x")), (None, None));
         assert_eq!(get(&status, "metrics/nodes/1"), get(&status, "nodes/1"));
         assert!(get(&status, "metrics/storage").is_some_and(|(_, body)| body.contains("\"used_bytes\":30")));
+        assert_eq!(get(&status, "members"), get(&status, "nodes"));
+        status.is_rebalance_paused = true;
+        for (route, field) in [
+            ("nodes", r#""node":2"#),
+            ("metrics/replication", r#""replicas_missing":0"#),
+            ("metrics/replication", r#""lag_records":"#),
+            ("metrics", r#""replication":{"#),
+            ("metrics", r#""storage":{"#),
+            ("rebalance/status", r#""is_rebalance_paused":true"#),
+            ("maintenance/status", r#""is_enabled":true"#),
+        ] {
+            assert!(get(&status, route).is_some_and(|(_, body)| body.contains(field)), "{route}: {field}");
+        }
         assert_eq!(get(&status, "health").map(|(code, _)| code), Some(200));
         status.pgs_unavailable = 3;
         assert_eq!(get(&status, "health").map(|(code, _)| code), Some(503));

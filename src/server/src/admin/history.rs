@@ -45,7 +45,6 @@ const PEER_WAIT: Duration = Duration::from_secs(2);
 
 /// Counters since a start, or their increase.
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
-#[serde(default)]
 struct Activity {
     requests: u64,
     errors: u64,
@@ -153,7 +152,8 @@ impl History {
     async fn fetch(self, cluster: ClusterHandle, host: NodeId, node: NodeId) -> Option<()> {
         let last_slot = self.samples.borrow().get(&host).and_then(|known| known.keys().next_back().copied());
         let request = last_slot.map_or(0, |slot| slot + 1).to_le_bytes().into();
-        let response = timeout(PEER_WAIT, cluster.connections.call(node, MessageKind::Status, request)).await;
+        let call = cluster.connections.call(node, MessageKind::LoadSamples, request);
+        let response = timeout(PEER_WAIT, call).await;
         let mut shared: SharedSamples = serde_json::from_slice(&response.ok()?.ok()?).ok()?;
         if shared.histogram_bounds_us != Histogram::bounds_us() {
             shared.samples.values_mut().for_each(|sample| sample.activity.first_bytes = Histogram::default());
@@ -268,6 +268,12 @@ pub(super) fn get(state: &AdminState) -> Response {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn load_samples_keep_their_schema() {
+        let schema = stria_schema::Schema::default().with::<SharedSamples>("load samples");
+        expect_test::expect_file!["history_schema.txt"].assert_eq(&schema.to_string());
+    }
 
     fn samples(slots: impl IntoIterator<Item = u64>, requests: u64, elapsed_ms: u64) -> HostSamples {
         let sample = HostSample { activity: Activity { requests, ..Activity::default() }, elapsed_ms };

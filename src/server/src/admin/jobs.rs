@@ -11,10 +11,10 @@ use stria_base::reshard::ReshardPhase;
 use stria_bucket::DefaultEncryption;
 use stria_gateway::{
     context::remotes::Remotes,
-    identity::keyring::Keyring,
     telemetry::metrics::{self, CoreReport, outbox},
 };
 use stria_iam::kms_key_name;
+use stria_identity::keyring::Keyring;
 use stria_jobs::{JobState, JobStatus, Progress};
 use stria_meta::{Snapshot, services::OldKeyState};
 use stria_node::Pass;
@@ -48,11 +48,15 @@ pub(super) async fn list(state: &AdminState) -> Response {
             snapshot = Some(of_shard);
         }
         let scrubbed = scrub_progress(node, &reports);
-        jobs.extend(
-            by_name
-                .values()
-                .map(|shards| JobSummary { subject: subject.clone(), ..summarize(shards, scrubbed) }),
-        );
+        let is_scrub_paused =
+            metrics::shards(&reports).any(|shard| shard.drive == node.drive && shard.store.scrub.is_paused);
+        for shards in by_name.values() {
+            let mut job = JobSummary { subject: subject.clone(), ..summarize(shards, scrubbed) };
+            if is_scrub_paused && job.name == Pass::Deep.job_name() {
+                job.state = "paused".into();
+            }
+            jobs.push(job);
+        }
     }
     jobs.extend(queues(&reports, snapshot.as_deref()));
     jobs.extend(snapshot.iter().flat_map(|snapshot| unfinished_commands(snapshot)));
@@ -109,12 +113,12 @@ fn summarize(shards: &[JobStatus], scrubbed: Progress) -> JobSummary {
     let progress = reported.or((name == Pass::Deep.job_name() && state == "running").then_some(scrubbed));
     JobSummary {
         name: name.to_owned(),
-        subject: None,
         state: state.to_owned(),
         done: progress.map(|progress| progress.done),
         remaining: progress.map(|progress| progress.total.saturating_sub(progress.done)),
         unit: progress.map(|progress| progress.unit.to_owned()),
         last_error,
+        ..JobSummary::default()
     }
 }
 
@@ -122,7 +126,7 @@ fn summarize(shards: &[JobStatus], scrubbed: Progress) -> JobSummary {
 fn backlog(name: &str, subject: Option<String>, remaining: u64, unit: &str) -> JobSummary {
     let state = if remaining > 0 { "running" } else { "idle" }.to_owned();
     let (remaining, unit) = (remaining > 0).then(|| (remaining, unit.to_owned())).unzip();
-    JobSummary { name: name.to_owned(), subject, state, done: None, remaining, unit, last_error: None }
+    JobSummary { name: name.to_owned(), subject, state, remaining, unit, ..JobSummary::default() }
 }
 
 /// Describes work that is listed only while it fails.
@@ -158,7 +162,11 @@ fn queues(reports: &[CoreReport], snapshot: Option<&Snapshot>) -> impl Iterator<
         reports.iter().flat_map(|report| report.outbox.errors.iter().cloned()).collect();
     outbox::queue_sums(reports).into_iter().map(move |(labels, sum)| {
         let subject = format!("{} to {}", labels.bucket, labels.remote);
-        let job = backlog(labels.kind, Some(subject), sum.pending, "entries");
+        let job = JobSummary {
+            bucket: Some(labels.bucket.clone()),
+            remote: Some(labels.remote.clone()),
+            ..backlog(labels.kind, Some(subject), sum.pending, "entries")
+        };
         let failed = (sum.failed > 0).then(|| format!("{} entries are in the failed list", sum.failed));
         let remote = snapshot.and_then(|snapshot| {
             snapshot.services.remote(&snapshot.buckets.get(&labels.bucket)?.owner, &labels.remote)

@@ -100,7 +100,7 @@ pub struct ServerInfo {
     /// The ids of the root keys that the store has used and that the key file lacks.
     pub missing_root_keys: Vec<String>,
     /// The keys of encryption at rest.
-    pub keyring: Arc<stria_gateway::identity::keyring::Keyring>,
+    pub keyring: Arc<stria_identity::keyring::Keyring>,
     /// The random id of this process, with which its write receipts begin.
     pub process_id: String,
     /// The data cores.
@@ -393,6 +393,8 @@ async fn run(settings: &PortSettings, state: Option<&AdminState>, call: AdminCal
         (GetScrub, Some(state)) => routes::scrub_status(state).await,
         (StartShallowScrub, Some(state)) => routes::start_scrub(state, Pass::Shallow).await,
         (StartDeepScrub, Some(state)) => routes::start_scrub(state, Pass::Deep).await,
+        (PauseScrub, Some(state)) => routes::pause_scrub(state, true).await,
+        (ResumeScrub, Some(state)) => routes::pause_scrub(state, false).await,
         (ConfirmDeclarations, Some(state)) => routes::confirm_declarations(state),
         (RecordLatencies, Some(state)) => debug::latency(state, &call.client, uri).await.into_response(),
         (RecordCpuProfile, Some(state)) => debug::flame(state, &call.client, uri).await.into_response(),

@@ -40,8 +40,7 @@ pub(super) async fn health(state: &AdminState) -> Response {
         let shards = metrics::shards(&reports).filter(|shard| test(shard));
         Vec::from_iter(BTreeSet::from_iter(shards.map(|shard| shard.core)))
     };
-    let hung: Vec<u16> =
-        (0..info.cores).filter(|core| reports.iter().all(|report| report.core != *core)).collect();
+    let hung = Vec::from_iter((0..info.cores).filter(|core| reports.iter().all(|it| it.core != *core)));
     let failed = cores(|shard| shard.store.failed);
     let missing = cores(|shard| shard.store.absent);
     let loading = cores(|shard| shard.store.is_starting && shard.drive.is_none());
@@ -73,8 +72,9 @@ pub(super) async fn health(state: &AdminState) -> Response {
     let (outage, problem) =
         (first(&outages), first(&[("degraded", is_degraded), ("full", !full.is_empty())]));
     let findings = Findings::of(state, &reports);
-    let status =
-        outage.or(problem).unwrap_or(if findings == Findings::default() { "ok" } else { "degraded" });
+    let full_index = cores(|shard| shard.is_index_full);
+    let is_ok = findings == Findings::default() && full_index.is_empty();
+    let status = outage.or(problem).unwrap_or(if is_ok { "ok" } else { "degraded" });
     let details = HealthDetails {
         s3: info.s3.clone(),
         process: info.process_id.clone(),
@@ -85,6 +85,7 @@ pub(super) async fn health(state: &AdminState) -> Response {
         cores_with_failed_log: failed,
         cores_with_missing_volume: missing,
         cores_with_full_volume: full,
+        cores_with_full_index: full_index,
         drive_not_responding: is_drive_hung,
         metadata_lost: is_metadata_lost,
         pgs_needing_repair: needing_repair,
@@ -92,6 +93,8 @@ pub(super) async fn health(state: &AdminState) -> Response {
         objects_unreadable: findings.unreadable_objects,
         corruptions_unrepaired: findings.corruptions,
         nodes_slow: findings.slow_nodes,
+        nodes_unreachable: findings.unreachable_nodes,
+        nodes_with_different_metadata: findings.diverged_nodes,
         declarations_failed: findings.setup_errors,
         root_keys_missing: info.missing_root_keys.clone(),
         sync: info.sync.clone(),
@@ -124,14 +127,16 @@ fn health_response(
     reply::<GetHealth>(if is_healthy { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }, &health)
 }
 
-/// Problems that need an operator, but that neither a restart nor another host would avoid. They do
-/// not make this host fail its health check.
+/// Problems that need an operator, but that a restart would not solve and that all hosts may have
+/// at once. They do not make this host fail its health check.
 #[derive(Default, PartialEq, Eq)]
 struct Findings {
     unavailable_pgs: usize,
     unreadable_objects: u64,
     corruptions: u64,
     slow_nodes: Vec<u16>,
+    unreachable_nodes: Vec<u16>,
+    diverged_nodes: Vec<u16>,
     setup_errors: usize,
 }
 
@@ -149,12 +154,18 @@ impl Findings {
         let (map, peers) = (cluster::status::current_map(&cluster), cluster.connections.table().peers);
         let stats = node_stats(&peers, cluster.node, cluster.stats.total(), stria_peer::clock::mono_now());
         let slow = map.storage_nodes().filter(|(_, node)| node.is_up && node.is_slow);
+        let unreachable = reports.iter().flat_map(|report| report.unreachable_nodes.iter().copied());
+        // Without a quorum, only this map shows which nodes are down.
+        let unreachable: BTreeSet<_> = unreachable.filter(|id| map.count_up_nodes(&[*id]) == 1).collect();
+        let diverged_nodes = cluster.diverged_peers.borrow().iter().map(|id| id.0).collect();
         Self {
             unavailable_pgs: unavailable_pgs(&map).len(),
             unreadable_objects: stats.values().map(|stats| stats.erasure.unreadable_bodies).sum(),
             corruptions,
             setup_errors,
             slow_nodes: slow.map(|(id, _)| id.0).collect(),
+            unreachable_nodes: unreachable.iter().map(|id| id.0).collect(),
+            diverged_nodes,
         }
     }
 }
@@ -217,6 +228,17 @@ pub(super) async fn start_scrub(state: &AdminState, pass: Pass) -> Response {
     text(StatusCode::ACCEPTED, "started; `stria scrub` shows its progress")
 }
 
+/// `POST /scrub/pause` and `POST /scrub/resume`
+pub(super) async fn pause_scrub(state: &AdminState, is_paused: bool) -> Response {
+    let nodes = state.info.nodes.borrow().clone();
+    for node in nodes {
+        node.shards.run(move |shard| async move { shard.maintenance.pause_scrub(is_paused) }).await;
+    }
+    let message = if is_paused { "paused until `stria scrub --resume` or a restart" } else { "resumed" };
+    tracing::info!("deep scrub {message}");
+    text(StatusCode::ACCEPTED, message)
+}
+
 /// `GET /scrub`: the scrub options, each shard's progress, and the known corruptions.
 pub(super) async fn scrub_status(state: &AdminState) -> Response {
     let progress = |report: &ShardReport| {
@@ -228,6 +250,7 @@ pub(super) async fn scrub_status(state: &AdminState) -> Response {
             bytes_of_pass: scrub.pass_bytes,
             bytes_in_use: scrub.total_bytes,
             position: scrub.position(report.pg_count),
+            is_paused: scrub.is_paused,
             deep_passes: scrub.deep_passes,
             shallow_passes: scrub.shallow_passes,
             deep_begun_ms: scrub.mark.deep_begun_ms,
@@ -320,7 +343,12 @@ pub(super) async fn metrics(state: &AdminState) -> Response {
     }
     if let Some(cluster) = &state.best_node().and_then(|node| node.cluster) {
         metrics::cluster(&mut out, &cluster::cluster_status(cluster), cluster.raft.applied());
+        let help = "Nodes whose metadata differs from that of the reporting node.";
+        let diverged = cluster.diverged_peers.borrow().len();
+        out.gauge("stria_metadata_diverged_nodes", help).add(&[], diverged as u64);
     }
+    let help = "Corrupt or lost metadata stores that were replaced from the other nodes or from memory.";
+    out.counter("stria_metadata_repairs_total", help).add(&[], stria_meta::repairs::count());
     // Bucket usage is correct only if every core has responded and has loaded its entire index.
     if reports.len() == usize::from(info.cores)
         && !metrics::shards(&reports).any(|shard| shard.store.is_starting && shard.drive.is_none())

@@ -37,8 +37,10 @@ impl DriveError {
     #[must_use]
     pub fn is_permanent(&self) -> bool {
         match self {
+            // One of several drives is tried again, so that it returns once it is repaired.
+            Self::Serve(ServeError::DataDir(_)) => false,
             Self::Serve(error) => error.is_permanent(),
-            other => matches!(other, Self::AllRejected),
+            other => matches!(other, Self::AllRejected | Self::Inventory(InventoryError::OtherFormat(_))),
         }
     }
 }

@@ -17,6 +17,7 @@ mod error;
 mod idle;
 mod mirror;
 mod node;
+mod shards;
 
 use std::{
     cell::RefCell,
@@ -70,13 +71,18 @@ struct DriveManager {
 ///
 /// # Errors
 /// See [`DriveError`].
-pub fn serve(config: Config, drives: DrivesConfig, print: &mut dyn FnMut(&str)) -> Result<(), DriveError> {
+pub fn serve(
+    mut config: Config,
+    drives: DrivesConfig,
+    print: &mut dyn FnMut(&str),
+) -> Result<(), DriveError> {
     let ports = Ports::bind(&config, drives.drives.len())?;
     let has_secret = config.cluster.as_ref().is_some_and(|cluster| cluster.secret.is_some());
     let Inventory { nodes, idle } = Inventory::prepare(&drives, has_secret)?;
     for IdleDrive { spec, problem, .. } in &idle {
         tracing::warn!(drive = %spec, problem, "starting without this drive");
     }
+    shards::ensure_cores(&mut config, drives.drives.len(), &nodes)?;
     let (first, (sender, requests)) =
         (&nodes.first().ok_or(DriveError::AllFailed)?.record, mpsc::channel(REQUESTS_MAX));
     let layout = HostLayout::Drives {

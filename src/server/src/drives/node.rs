@@ -25,11 +25,11 @@ use tokio::{
 };
 use tracing::Instrument;
 
-use super::DriveError;
+use super::{DriveError, shards};
 use crate::serve::{
     Host, Node, NodeFault, NodeOptions, ServeError, ShardReady, StartWatch, blocking,
     cluster::{JoinError, NodeFailure, integrity},
-    panics, shards_per_drive,
+    panics,
 };
 
 /// A node that has run for this long resets the count of consecutive failures.
@@ -135,12 +135,17 @@ impl DriveNode {
         let state = self.state.borrow();
         let running = self.host.running_nodes().into_iter().find(|node| node.shards.node.0 == self.id());
         let is_hung = running.as_ref().is_some_and(|node| node.is_hung.load(Ordering::Relaxed));
-        let is_partitioned = running.and_then(|node| node.cluster).is_some_and(|it| it.is_partitioned());
+        let cluster = running.and_then(|node| node.cluster);
+        let is_metadata_full = cluster.as_ref().is_some_and(|it| it.raft_status().is_stalled);
+        let is_partitioned = cluster.is_some_and(|it| it.is_partitioned());
         match state.phase {
             _ if state.is_removed => (DriveState::Removed, None),
             NodePhase::Starting => (DriveState::Starting, None),
             NodePhase::Running if is_hung => {
                 (DriveState::Failed, Some("it does not respond, but a quorum needs it".to_owned()))
+            }
+            NodePhase::Running if is_metadata_full => {
+                (DriveState::Unavailable, Some("its file system is full; free space on it".to_owned()))
             }
             NodePhase::Running if is_partitioned => {
                 (DriveState::Unavailable, Some("it works, but reaches no Raft quorum".to_owned()))
@@ -337,7 +342,9 @@ fn node_options(
         DriveContents::Formatted(_) => Err(DriveError::Refused("it holds another node".to_owned())),
         DriveContents::Empty => Err(DriveError::Refused("it is empty or not mounted".to_owned())),
         DriveContents::Store(_) => Err(DriveError::Refused(HAS_OWN_STORE.to_owned())),
-        DriveContents::Unusable(problem) => Err(DriveError::Refused(problem)),
+        DriveContents::Unusable(problem) | DriveContents::OtherFormat(problem) => {
+            Err(DriveError::Refused(problem))
+        }
     }?;
     let (node, path) = (NodeId(drive.record.node), drive.spec.directory.clone());
     let directory = DataDir::hold(&path)?;
@@ -345,12 +352,7 @@ fn node_options(
     config.cluster = Some(cluster.for_drive(&drive.record, &path).map_err(ServeError::from)?);
     config.devices = Vec::from_iter(drive.spec.device.clone());
     config.data = path.clone();
-    // Fewer shards would move rows between volumes, and a raw device cannot get more volumes.
-    let volumes = directory.store()?.map(|store| store.volumes.len() as u16);
-    config.cores = match volumes {
-        Some(volumes) if drive.spec.device.is_some() => volumes,
-        volumes => shards_per_drive(config.cores, drives).max(volumes.unwrap_or(0)),
-    }
-    .min(config.cores);
+    let store = directory.store()?;
+    config.cores = shards::choose_count(&config, drives, drive, store.as_ref()).map_err(ServeError::from)?;
     Ok(NodeOptions { config, directory, drive: Some(Arc::new(DriveName { node, path })), watch })
 }

@@ -8,8 +8,8 @@ use std::{path::Path, sync::Arc, time::Duration};
 use stria_accounts::{Change, SecretDecryptor};
 use stria_base::Credentials;
 use stria_config::Config;
-use stria_datadir::{DataDir, StoreRecord};
-use stria_gateway::identity::{StaticIdentities, keyring::Keyring, owner_ids};
+use stria_datadir::{DataDir, DataDirError, NODE_FILE, StoreRecord};
+use stria_identity::{StaticIdentities, keyring::Keyring, owner_ids};
 use stria_meta::{
     Command, Consensus, ControlError, MetaStore, MetaStoreError, MetadataProcess, RaftNode, SingleNode,
     Snapshot, StoreOwner,
@@ -49,13 +49,12 @@ pub(super) fn open(
         StaticIdentities::new(credentials, root_id, &config.identities, config.owner_display_name);
     let keyring = keyring.clone();
     let opener = SecretDecryptor::new(move |key| keyring.open_secret(&key.id, &key.sealed));
-    let owner_of = |owner: &str| identities.canonical_owner(owner);
     let has_served = directory.store()?.is_some();
     // A node that opens an older state than it joined with has forgotten what it promised in Raft.
     let open = |path: &Path, incarnation_min: u64| {
         let meta = match process {
-            Some(process) => MetaStore::open_in(process, path, compile, &owner_of, opener.clone())?,
-            None => MetaStore::open(path, compile, &owner_of, opener.clone())?,
+            Some(process) => MetaStore::open_in(process, path, compile, opener.clone())?,
+            None => MetaStore::open(path, compile, opener.clone())?,
         };
         let problem = match meta.owner().filter(|_| has_served) {
             Some(owner) if owner.uuid != store.uuid => "it belongs to another data directory",
@@ -64,7 +63,14 @@ pub(super) fn open(
         };
         Err(MetaStoreError::Corrupt(problem.into()))
     };
-    let open_existing = || Ok::<_, ServeError>(open(&directory.meta_path()?, 0)?);
+    let open_existing = || -> Result<MetaStore, ServeError> {
+        let meta = open(&directory.meta_path()?, 0)?;
+        // Without its cluster, the node would serve and change an outdated part of the data.
+        if has_served && meta.snapshot().cluster.has_mappings() {
+            return Err(DataDirError::NodeRecordLost { path: directory.path().join(NODE_FILE) }.into());
+        }
+        Ok(meta)
+    };
     let mut meta = match node {
         // A standalone store that is about to bootstrap a cluster has no peer to recover from.
         Some(node) if node.bootstraps_alone && node.incarnation == 1 => {

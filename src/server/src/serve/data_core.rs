@@ -22,7 +22,6 @@ use stria_env::{
 };
 use stria_gateway::{
     context::{CoreState, Shared, control::ControlSender, cores::CoreTask, rate_tokens::RateTokens},
-    identity::Identities,
     telemetry::{logs::CoreLogs, metrics::Counters},
 };
 use stria_host::{
@@ -31,6 +30,7 @@ use stria_host::{
     net::TcpNet,
 };
 use stria_http::date::DateCache;
+use stria_identity::Identities;
 use stria_md5lanes::Md5Lanes;
 use stria_meta::Snapshot;
 use stria_peer::{Cancellation, identity::Identity};

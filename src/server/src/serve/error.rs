@@ -18,6 +18,7 @@ use stria_supervisor::{ExitReason, bootstrap::BootstrapError};
 use crate::serve::{
     cluster::{JoinError, NodeFailure},
     ports::ListeningProcess,
+    shard_count::OversizedIndex,
 };
 
 /// The server cannot start or had to stop. Where a remedy is known, the message ends with a `hint:`
@@ -78,6 +79,9 @@ pub enum ServeError {
         /// The number of cores that fit in the budget.
         cores_max: u16,
     },
+    /// The store cannot start with this number of cores.
+    #[error(transparent)]
+    OversizedIndex(#[from] OversizedIndex),
     /// The open file limit is too low for the cores.
     #[error(
         "{cores} cores need at least {needed} file descriptors, but the open file limit is {limit}\nhint: raise the limit with `ulimit -n` or LimitNOFILE, or lower --cores"
@@ -113,9 +117,7 @@ pub enum NodeFault {
     #[error("the log of core {} has failed; stopping so that the other nodes take over", .0.0)]
     LogFailed(CoreId),
     /// The cluster map shows the node as removed.
-    #[error(
-        "this node has been removed from the cluster; the other nodes have all its objects\nhint: its data directory can be deleted"
-    )]
+    #[error("{}", ExitReason::Removed)]
     Removed,
     /// One of several drives makes no progress.
     #[error("it does not respond")]
@@ -126,8 +128,17 @@ pub enum NodeFault {
 }
 
 impl ServeError {
-    /// Whether a restart would fail in the same way, because the cluster rejects this node or their
-    /// settings do not match.
+    /// Whether the node has learned that it was removed, from its cluster map or from its peers.
+    pub(super) fn is_removal(&self) -> bool {
+        matches!(
+            self,
+            Self::Fault(NodeFault::Removed)
+                | Self::Join(JoinError::Failed(NodeFailure::Exit(ExitReason::Removed)))
+        )
+    }
+
+    /// Whether a restart would fail in the same way, because the data directory is refused, the
+    /// cluster rejects this node, or their settings do not match.
     #[must_use]
     pub fn is_permanent(&self) -> bool {
         // A node that started before its cluster was bootstrapped adopts the cluster's keys at its
@@ -144,7 +155,12 @@ impl ServeError {
                     | JoinError::Bootstrap(BootstrapError::PgCountMismatch { .. })
             )
         };
-        matches!(self, Self::Join(error) if !may_pass(error))
+        match self {
+            Self::DataDir(error) => error.is_permanent(),
+            Self::Join(error) => !may_pass(error),
+            Self::OversizedIndex(_) => true,
+            _ => false,
+        }
     }
 }
 

@@ -21,6 +21,7 @@ pub(crate) mod panics;
 mod ports;
 mod process;
 mod shard;
+mod shard_count;
 mod store_layout;
 
 use std::{mem::ManuallyDrop, rc::Rc};
@@ -38,16 +39,22 @@ pub use self::{
     node::{Node, NodeOptions, StartWatch, blocking, end_process},
     process::EXIT_CONFIG,
     shard::ShardReady,
+    shard_count::{OversizedIndex, check_shard_change, shards_of_existing_drive},
 };
 
-/// Serves one data directory until a signal stops the process. `print` outputs one line for the
-/// operator.
+/// Serves one data directory until a signal stops the process, or its node is removed from the
+/// cluster. `print` outputs one line for the operator.
 ///
 /// # Errors
 /// See [`ServeError`].
-pub fn serve(config: Config, print: &mut dyn FnMut(&str)) -> Result<(), ServeError> {
+pub fn serve(mut config: Config, print: &mut dyn FnMut(&str)) -> Result<(), ServeError> {
     let ports = Ports::bind(&config, 1)?;
     let directory = DataDir::hold(&config.data)?;
+    if let Some(record) = directory.store()?
+        && let Err(index) = check_shard_change(&config, 1, directory.path(), &record, config.cores)
+    {
+        index.keep_cores(&mut config, 1)?;
+    }
     let meta_path = directory.path().join(stria_datadir::META);
     let served = Host::run(config, ports, HostLayout::OneDirectory, async |host, signals| {
         serve_directory(host, directory, signals, print).await
@@ -94,7 +101,14 @@ async fn serve_directory(
         host.shut_down(signals, print).await
     };
     tokio::select! {
-        error = node.wait_for_fault(host) => return Err(error),
+        error = node.wait_for_fault(host) => {
+            if !error.is_removal() {
+                return Err(error);
+            }
+            // The operator has asked for this. Only a later start of the node is an error.
+            tracing::info!("{error}");
+            return Ok(());
+        }
         stopped = serve => stopped?,
     }
     host.end_cores().await;

@@ -2,6 +2,8 @@
 
 use std::{os::unix::process::CommandExt, path::Path, process::Command};
 
+use stria_supervisor::ExitReason;
+
 use super::cluster::{NodeFailure, integrity};
 
 /// The exit status for errors that a restart cannot fix (`EX_CONFIG` in sysexits.h). systemd
@@ -18,7 +20,8 @@ pub(super) fn end_after(failure: &NodeFailure, meta_path: &Path) -> ! {
     } else {
         tracing::error!("{failure}");
     }
-    std::process::exit(if *failure == NodeFailure::Superseded { EXIT_CONFIG.into() } else { 1 })
+    let is_excluded = matches!(failure, NodeFailure::Superseded | NodeFailure::Exit(ExitReason::Removed));
+    std::process::exit(if is_excluded { EXIT_CONFIG.into() } else { 1 })
 }
 
 /// Returns a command that runs this program with the arguments of this process.

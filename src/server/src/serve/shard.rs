@@ -8,7 +8,7 @@ use std::{
     rc::Rc,
     sync::{
         Arc,
-        atomic::{AtomicU16, AtomicU32, Ordering},
+        atomic::{AtomicBool, AtomicU16, AtomicU32, Ordering},
     },
     time::Duration,
 };
@@ -66,6 +66,9 @@ pub(super) struct ShardPlan {
     /// The state that is durable on the drive when the shards start.
     pub snapshot: Arc<Snapshot>,
     pub shares: ShardShares,
+    /// Whether store.json lists all volumes. Until then, the next start would format the new ones
+    /// again, so no shard may write data.
+    pub are_volumes_listed: AtomicBool,
     /// Number of shards that accept writes.
     pub writable: Arc<AtomicU16>,
     /// For each shard, the number of consecutive checks at which its I/O has made no progress.
@@ -83,6 +86,8 @@ impl ShardPlan {
 
 /// A shard sends at most one event of each kind to the control thread.
 pub(super) enum ShardEvent {
+    /// All new volumes are formatted. Only the first shard sends this, and only if there are any.
+    Formatted,
     Ready(ShardReady),
     Failed(ServeError),
 }
@@ -185,6 +190,7 @@ pub(super) fn fence(core: &CoreState, node: NodeId) -> Vec<(PgId, u32)> {
 async fn open(shard: &ShardState, plan: &ShardPlan) -> Result<(), OpenError> {
     let opened =
         plan.files.open(&shard.router, plan.config.store_options(plan.shares.store_index_bytes())).await?;
+    wait_until_volumes_are_listed(shard, plan).await;
     let mut ready = ShardReady {
         report: opened.report,
         disk_backend: opened.volumes.disk(VolumeId(shard.env.core().0)).ok().map(LinuxDisk::describe),
@@ -210,6 +216,18 @@ async fn open(shard: &ShardState, plan: &ShardPlan) -> Result<(), OpenError> {
         log_index_load(shard, &loading.await?);
     }
     Ok(())
+}
+
+/// Has the control thread add the new volumes to store.json, and waits for that. No shard opens its
+/// store before all have formatted their volumes.
+async fn wait_until_volumes_are_listed(shard: &ShardState, plan: &ShardPlan) {
+    let are_listed = || plan.are_volumes_listed.load(Ordering::Acquire);
+    if shard.env.core().0 == 0 && !are_listed() {
+        let _ = plan.events.send(ShardEvent::Formatted);
+    }
+    while !are_listed() {
+        shard.env.sleep(WRITABLE_POLL_NS).await;
+    }
 }
 
 /// Reads the runs that are still unread, joins the cluster, and removes the rows of buckets whose

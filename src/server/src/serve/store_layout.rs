@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, path::Path};
 use stria_base::CoreId;
 use stria_config::Config;
 use stria_datadir::{
-    DataDir, DataDirError, STORE_FORMAT_INITIAL, StoreRecord, VolumeRecord, devices,
+    DataDir, DataDirError, StoreRecord, VOLUMES, VolumeRecord, devices,
     layout::{existing_geometry, volume_paths},
     volumes::VolumePath,
 };
@@ -22,17 +22,8 @@ fn geometry_for_new(paths: &[VolumePath], folder: &Path) -> Geometry {
     paths[0].bytes.or_else(of_file_system).map_or_else(Geometry::default, Geometry::for_room)
 }
 
-/// Waits until no NVMe over Fabrics target can still execute a write of a crashed process.
-pub(super) fn wait_for_nvme_targets(directory: &DataDir, volumes: &[VolumePath]) {
-    let delay = volumes.iter().map(|volume| stria_nvme::spdk::fence_delay(&volume.path)).max();
-    if let Some(delay) = delay.filter(|delay| !delay.is_zero() && directory.was_left_unclean()) {
-        tracing::info!(?delay, "waiting for the NVMe target to drop the connections of the previous process");
-        std::thread::sleep(delay);
-    }
-}
-
 /// The record of the store, with volumes added for cores that have none, and how every volume is
-/// opened.
+/// opened. `DataDir::hold` has checked that no file with data is in the place of a new volume.
 pub(super) fn store_record(
     config: &Config,
     directory: &DataDir,
@@ -46,7 +37,6 @@ pub(super) fn store_record(
             record
         }
         None => StoreRecord {
-            format: STORE_FORMAT_INITIAL,
             uuid: node
                 .map_or_else(|| format!("{:032x}", stria_datadir::random_uuid()), |node| node.store.clone()),
             pg_count: config.pg_count,
@@ -64,10 +54,10 @@ pub(super) fn store_record(
             }
             .into());
         }
-        let path = Path::new("volumes").join(format!("{:04}", record.volumes.len()));
+        let path = Path::new(VOLUMES).join(format!("{:04}", record.volumes.len()));
         record.volumes.push(VolumeRecord { path, base_bytes: 0, bytes: None });
     }
-    let folder = directory.path().join("volumes");
+    let folder = directory.path().join(VOLUMES);
     for path in [folder.clone(), directory.path().join(stria_datadir::META)] {
         stria_datadir::create_private_dir(&path).map_err(|error| DataDirError::Io {
             doing: "create the directory",

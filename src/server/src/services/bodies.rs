@@ -24,9 +24,9 @@ use stria_gateway::{
         tier::{READ_AHEAD_FRAMES, TierReader},
     },
     handlers::quota_reservation::QuotaReservation,
-    identity::keyring::BodyEncryption,
 };
 use stria_host::env::{LinuxEnv, PinGuard};
+use stria_identity::keyring::BodyEncryption;
 use stria_meta::Bucket;
 use stria_pg::{BodySink, BodySource, FragmentsRequired, new_data_id};
 use stria_s3::{S3Error, xml::Writer};

@@ -4,6 +4,7 @@
 //! Everything here runs on the data cores. Sockets to other systems and compression belong to the
 //! service thread.
 
+mod abandoned;
 mod api;
 mod bodies;
 mod courier;
@@ -55,6 +56,7 @@ pub async fn run_on_core(state: Rc<CoreState>) {
     state.wait_until_writable(u64::MAX).await;
     if state.env.core().0 == 0 {
         state.env.spawn(sites::poll_peers(state.clone()));
+        state.env.spawn(abandoned::repair_periodically(state.clone()));
     }
     reports::write_access_logs(state).await;
 }

@@ -28,7 +28,6 @@ pub(super) async fn send(state: &CoreState, delivery: &Delivery) -> Result<JobRe
         is_minio: false,
         event_id: &id,
         host_id: &state.shared.host_id,
-        pg_seq: order.pg_seq,
     };
     let (name, key, record) = match &job.task {
         Task::Event { event, owner, region, rule, is_minio } => {

@@ -17,8 +17,8 @@ use stria_engine::{
 use stria_env::Env;
 use stria_gateway::{
     conn::failure::Failure, context::CoreState, handlers::quota_reservation::QuotaReservation,
-    identity::keyring::BodyEncryption,
 };
+use stria_identity::keyring::BodyEncryption;
 use stria_meta::Bucket;
 use stria_s3::S3Error;
 use stria_sse::{Kek, Method};

@@ -8,28 +8,32 @@
 use std::{
     cell::RefCell,
     collections::{BTreeMap, BTreeSet},
+    convert::Infallible,
 };
 
 use stria_base::{BucketId, PgId, Throttle};
 use stria_engine::{EngineError, rewrap::KeyVersion};
-use stria_env::sync::join_all;
+use stria_env::{
+    Env,
+    sync::{Either, join_all, race},
+};
 use stria_gateway::{
     auth::request::Request,
     conn::failure::Failure,
     context::{CoreState, kms::Kms, remotes::RemoteSecrets},
     handlers::remotes,
-    identity::{keyring::Keyring, site_key::SITE_KEY_NAME},
 };
+use stria_identity::{keyring::Keyring, site_key::SITE_KEY_NAME};
 use stria_meta::{
     Snapshot,
     services::{KmsKey, OldKeyState, RewrapChange, ServiceChange, check_no_bucket_names_key},
 };
-use stria_placement::{Feature, nodes_without_root_key};
+use stria_placement::nodes_without_root_key;
 use stria_s3::{ErrorCode, S3Error};
 use stria_services::{BucketScan, rewrap::KeyService};
 use stria_sse::{KeyEnvelope, KeyId};
 
-use super::has_kept_its_pgs;
+use super::{abandoned::ABANDONED_AFTER_NS, has_kept_its_pgs};
 
 /// The number of PGs that are rewrapped at the same time.
 const CONCURRENT_PGS: usize = 4;
@@ -156,7 +160,10 @@ pub(super) async fn remove_key(request: &Request<'_>, name: &str, key: &KmsKey) 
         check_unused(request.state, name, &versions, 0).await?;
         change(request, RewrapChange::Fence(&fenced() | &versions)).await?;
         let epoch = snapshot().services.old_keys.epoch;
-        check_unused(request.state, name, &versions, epoch).await?;
+        match race(check_unused(request.state, name, &versions, epoch), renew_fence(request.state)).await {
+            Either::First(checked) => checked?,
+            Either::Second(never) => match never {},
+        }
         change(request, RewrapChange::RemoveKey(epoch, name.to_owned(), versions))
             .await
             .map_err(Failure::from)
@@ -167,6 +174,15 @@ pub(super) async fn remove_key(request: &Request<'_>, name: &str, key: &KmsKey) 
         change(request, RewrapChange::Fence(others)).await?;
     }
     removed
+}
+
+/// Keeps the fence of a removal from being lifted as abandoned, until it is dropped.
+async fn renew_fence(state: &CoreState) -> Infallible {
+    loop {
+        // If too many renewals fail, the fence is lifted, and the removal fails at its end.
+        let _ = state.propose(ServiceChange::Rewrap(RewrapChange::Renew).into()).await;
+        state.env.sleep(ABANDONED_AFTER_NS / 6).await;
+    }
 }
 
 /// Fails if a row has one of the `versions` of the key `name`.
@@ -285,7 +301,7 @@ pub(super) fn count_secrets(snapshot: &Snapshot) -> BTreeMap<KeyVersion, u64> {
 /// The number of rows and secrets under each key version; `None` if the store is too large to count
 /// them for a status, or a PG is unavailable.
 pub(super) async fn count_rows(state: &CoreState) -> Option<BTreeMap<KeyVersion, u64>> {
-    let snapshot = Some(state.snapshot.borrow().clone()).filter(|it| it.cluster.allows(Feature::Tiering))?;
+    let snapshot = state.snapshot.borrow().clone();
     let (mut counts, mut pages_left) = (count_secrets(&snapshot), STATUS_PAGES_MAX);
     for bucket in snapshot.buckets.values() {
         for pg in state.pgs_of(bucket) {

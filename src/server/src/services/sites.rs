@@ -31,10 +31,37 @@ pub(super) struct PollResponse {
     pub(super) is_incomplete: bool,
 }
 
+/// Decides from repeated looks at a site's backlog when it has no versions of unknown age left.
+///
+/// The jobs that a scan or a retry adds have the time of that moment, however old their versions
+/// are. All jobs that exist when the last scan, gap or failed job disappears must be sent as well.
+#[derive(Default)]
+pub(super) struct CatchUp {
+    /// The time of the first look since which there were no scans, gaps or failed jobs.
+    all_queued_ms: Option<u64>,
+    /// Whether the jobs of that time have been sent. It stays set if the sender's clock steps back.
+    has_caught_up: bool,
+}
+
+impl CatchUp {
+    /// Takes a look that has ended at `now_ms`. `is_incomplete` is as in a [`PollResponse`], and
+    /// `oldest_ms` is the time of the oldest job. Both times are by the clock of the sending site.
+    pub(super) fn is_done(&mut self, is_incomplete: bool, oldest_ms: Option<u64>, now_ms: u64) -> bool {
+        if is_incomplete {
+            *self = Self::default();
+            return false;
+        }
+        let all_queued_ms = *self.all_queued_ms.get_or_insert(now_ms);
+        self.has_caught_up |= oldest_ms.is_none_or(|oldest_ms| oldest_ms > all_queued_ms);
+        self.has_caught_up
+    }
+}
+
 /// Measures how far this site is behind another, from the responses to its polls. Times are in
 /// milliseconds since 1970. Until a site has caught up once, its lag is unbounded.
 #[derive(Default)]
 struct LagMeter {
+    catch_up: CatchUp,
     /// The last time at which the other site owed no versions of unknown age.
     complete_ms: u64,
     /// The oldest shared state of the other site that this one lacks, and when it was first seen.
@@ -44,7 +71,8 @@ struct LagMeter {
 impl LagMeter {
     /// Returns the lag in milliseconds. `position` is that of this site's shared state.
     fn measure(&mut self, response: &PollResponse, position: SitePosition, now_ms: u64) -> u64 {
-        if !response.is_incomplete {
+        let oldest_ms = (response.behind_ms > 0).then(|| response.time_ms.saturating_sub(response.behind_ms));
+        if self.catch_up.is_done(response.is_incomplete, oldest_ms, response.time_ms) {
             self.complete_ms = now_ms;
         }
         self.awaited.take_if(|(awaited, _)| *awaited <= position);
@@ -205,5 +233,34 @@ mod tests {
         assert_eq!(lag.measure(&response(1, true), at(1), 50_000), 50_000, "a new site lacks everything");
         assert_eq!(lag.measure(&response(1, false), at(1), 51_000), 0);
         assert_eq!(lag.measure(&response(1, true), at(1), 54_000), 3_000);
+    }
+
+    #[test]
+    fn the_last_jobs_of_a_scan_count_as_lag_until_they_are_sent() {
+        let mut lag = LagMeter::default();
+        let mut measure = |time_ms, behind_ms| {
+            lag.measure(&PollResponse { time_ms, behind_ms, ..response(1, false) }, at(1), time_ms)
+        };
+        assert_eq!(measure(50_000, 10), 50_000);
+        assert_eq!(measure(52_000, 2_010), 52_000);
+        assert_eq!(measure(53_000, 500), 500);
+    }
+
+    #[test]
+    fn a_site_stays_caught_up_when_the_clock_of_the_sender_steps_back() {
+        let mut catch_up = CatchUp::default();
+        assert!(catch_up.is_done(false, None, 9_000));
+        assert!(catch_up.is_done(false, Some(1_000), 1_010));
+        assert!(!catch_up.is_done(true, None, 1_020));
+        assert!(!catch_up.is_done(false, Some(1_025), 1_030));
+    }
+
+    #[test]
+    fn a_handover_waits_for_the_jobs_that_a_scan_has_added_since_its_start() {
+        let mut catch_up = CatchUp::default();
+        assert!(!catch_up.is_done(false, Some(900), 1_000));
+        assert!(!catch_up.is_done(true, None, 1_100));
+        assert!(!catch_up.is_done(false, Some(1_150), 1_200));
+        assert!(catch_up.is_done(false, Some(1_250), 1_300));
     }
 }

@@ -4,12 +4,13 @@
 //! Invariant: operations that [`allows`] does not name are allowed to the owner only.
 
 use stria_s3::ops::{OPERATIONS, Operation, Scope, State};
-
-use super::{
-    ASK_NOTHING,
+use stria_test_client::{
     requester::{BUCKET, KEYS, Requester, SigningMode, request_of},
+    *,
 };
-use crate::{iam::acls, support::client::*};
+
+use super::ASK_NOTHING;
+use crate::iam::acls;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Caller {

@@ -14,22 +14,20 @@ use std::{
 };
 
 use serde_json::Value;
-
-use super::{
-    replication::linked_pair,
+use stria_test_client::{
+    drives::DriveServer,
+    iam::Key,
+    multipart::{PART_BYTES, complete},
     scripted::{response, serve},
+    server,
     store::{ROOT, Store, document, enable_versioning, json_of, legal_hold, tagging},
+    volumes::{flip_at, places},
     webhook::{ALL_WRITES, Webhook, notification},
+    *,
 };
-use crate::{
-    iam::users::Key,
-    ops::scrub::{flip_at, places},
-    s3::{
-        encryption::{with_key, with_other},
-        multipart::{PART_BYTES, complete},
-    },
-    support::{client::*, drives::DriveServer, server},
-};
+
+use super::replication::linked_pair;
+use crate::s3::encryption::{with_key, with_other};
 
 /// The sizes of the objects that the load writes: empty, inline, in extents, and erasure coded.
 const SIZES: [usize; 8] = [0, 1, 900, 20_000, 32_769, 200_000, 77, (1 << 20) + 5];
@@ -470,10 +468,13 @@ fn only_the_operator_may_call_the_routes_and_bad_frames_are_refused() {
 /// The sequencer was the number of a PG's record, which starts again in a restored store.
 #[test]
 fn the_sequencer_of_a_key_rises_across_a_restore() {
-    let (store, hook) = (Store::start(&["--pg-count=8"]), super::webhook::Webhook::start());
+    let (store, hook) = (Store::start(&["--pg-count=8"]), stria_test_client::webhook::Webhook::start());
     store.run(&format!("remote add hook {}", hook.url));
     store.ok(put("/docs", ""));
-    store.ok(super::webhook::notification("docs", &[("hook", super::webhook::ALL_WRITES)]));
+    store.ok(stria_test_client::webhook::notification(
+        "docs",
+        &[("hook", stria_test_client::webhook::ALL_WRITES)],
+    ));
     (0..20).for_each(|_| drop(store.ok(put("/docs/k", ""))));
     store.drain();
     let before = hook.accepted().pop().unwrap();

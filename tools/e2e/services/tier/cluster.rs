@@ -1,10 +1,13 @@
 //! Tiers of a cluster, whose bodies are erasure coded and whose rows move between PGs.
 
-use super::{MIB, Port, in_class, restore};
-use crate::{
-    services::store::Store,
-    support::{client::*, drives::DriveServer},
+use stria_test_client::{
+    drives::DriveServer,
+    store::Store,
+    tier::{Port, in_class, restore},
+    *,
 };
+
+use super::MIB;
 
 #[test]
 fn segments_outlive_a_resharding_and_a_lost_drive() {

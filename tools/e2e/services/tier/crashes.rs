@@ -2,13 +2,15 @@
 
 use std::sync::atomic::Ordering::SeqCst;
 
-use stria_test_client::tripwire::Tripwire;
-
-use super::{MIB, Port, in_class, restore, text};
-use crate::{
-    services::{external::ExternalServer, store::Store},
-    support::client::*,
+use stria_test_client::{
+    external::ExternalServer,
+    store::Store,
+    tier::{Port, in_class, restore},
+    tripwire::Tripwire,
+    *,
 };
+
+use super::{MIB, text};
 
 /// Lets the store get one message further in each life, until it is `done`. Returns the number
 /// of kills. `between` runs after each, while the tier is unreachable.

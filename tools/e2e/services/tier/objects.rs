@@ -1,16 +1,14 @@
 //! The behavior of tiered and archived objects on one server, with a second one as the tier.
 
-use super::{MIB, Port, in_class, restore, text};
-use crate::{
-    services::{
-        store::{ROOT, Store, document, enable_versioning, tagging},
-        webhook::{Webhook, notification},
-    },
-    support::{
-        client::*,
-        server::{self, Server, require_mount_namespace},
-    },
+use stria_test_client::{
+    server::{self, Server, require_mount_namespace},
+    store::{ROOT, Store, document, enable_versioning, tagging},
+    tier::{Port, in_class, restore},
+    webhook::{Webhook, notification},
+    *,
 };
+
+use super::{MIB, text};
 
 /// Starts a store with the bucket `hot` in one PG, and the tier of `classes`.
 fn start(flags: &[&str], classes: &[&str]) -> (Store, Port, Store) {
@@ -26,7 +24,7 @@ fn start(flags: &[&str], classes: &[&str]) -> (Store, Port, Store) {
 /// The local bytes of all buckets, as quotas count them. Each host reports them.
 fn local_bytes(store: &Store) -> u64 {
     let hosts = store.setup.hosts().len() as u64;
-    crate::support::server::metric(&store.setup, "stria_bucket_bytes", "").div_ceil(hosts)
+    stria_test_client::server::metric(&store.setup, "stria_bucket_bytes", "").div_ceil(hosts)
 }
 
 #[test]
@@ -219,6 +217,31 @@ fn a_pass_finds_a_lost_segment_before_any_read_does() {
 }
 
 #[test]
+fn a_corrupt_segment_is_found_by_verification_and_reported_until_it_is_replaced() {
+    let (store, port, tier) = start(&[], &["GLACIER_IR"]);
+    store.ok(in_class("GLACIER_IR", put("/hot/k", body(50_000, 1))));
+    port.run_pass("hot");
+    let key = Port(tier.ports.s3).cold_keys().into_iter().find(|key| key.ends_with(".seg")).unwrap();
+    let segment = tier.ok(get(&format!("/cold/{key}"))).body;
+    assert_eq!(store.json("tier run hot --verify")["verified_bytes"], segment.len());
+
+    let mut corrupt = segment.clone();
+    corrupt[segment.len() / 2] ^= 1;
+    tier.ok(put(&format!("/cold/{key}"), corrupt));
+    for line in ["tier run hot --verify", "tier run hot"] {
+        assert!(store.try_run(ROOT, line).expect_err("a segment is corrupt").contains("corrupted"));
+        assert_eq!(port.tiered("missing_segments"), 1);
+    }
+    assert!(server::metric(&store.setup, "stria_tier_missing_segments_total", "") > 0);
+
+    tier.ok(put(&format!("/cold/{key}"), segment));
+    store.run("tier run hot");
+    assert_eq!(port.tiered("missing_segments"), 0);
+    store.run("remote pause far");
+    assert!(store.try_run(ROOT, "tier run hot --verify").expect_err("it is paused").contains("not verified"));
+}
+
+#[test]
 fn replica_of_a_tiered_version_gets_its_bytes() {
     let (store, port, mut tier) = start(&[], &["STANDARD_IA"]);
     store.ok(enable_versioning("hot"));
@@ -243,6 +266,13 @@ fn ledger_archives_its_values_and_proves_them_without_the_tier() {
     let checkpoint = store.ok(get("/-/ledger/books/checkpoint")).body;
     wait_for("archival", || (port.tiered("objects") == 2).then_some(()));
     store.ok(get("/-/ledger/books/k?index=0")).expect_body(b"first");
+    let cold = Port(tier.ports.s3);
+    let index = wait_for("an index", || cold.cold_keys().into_iter().find(|key| key.ends_with(".json")));
+    assert!(cold.ok(get(&format!("/cold/{index}"))).text().contains(r#""books""#));
+    cold.ok(head(&format!("/cold/{}", index.replace(".json", ".seg"))));
+    let refusal =
+        store.try_run(ROOT, "tier set GLACIER_IR --remote far --bucket cold --gzip 10").unwrap_err();
+    assert!(refusal.contains('9'), "{refusal}");
     tier.kill();
     store.send(get("/-/ledger/books/k")).expect(503);
     store.ok(get("/-/ledger/books/verify/k"));

@@ -129,6 +129,13 @@ impl Nodes {
         self.wait(nth)
     }
 
+    /// Sets or removes an environment variable for the next start of a node.
+    pub fn set_env(&mut self, nth: usize, name: &str, value: Option<&str>) {
+        let env = &mut self.nodes[nth].setup.env;
+        env.remove(name);
+        env.extend(value.map(|value| (name.to_owned(), value.to_owned())));
+    }
+
     /// Sets the data directory of the first node.
     pub fn move_first(&mut self, data: PathBuf) {
         self.nodes[0].setup.data = data;

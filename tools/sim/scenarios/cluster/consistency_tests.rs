@@ -171,6 +171,23 @@ fn weak_write_is_answered_before_the_replicas_have_it_and_reads_wait_for_it() {
 }
 
 #[test]
+fn the_primary_reports_the_lag_of_each_replica() {
+    with_one_write(1, async |nodes| {
+        let [primary, second, third] = roles(&nodes);
+        let lag_of = |node: u16| {
+            let routers = nodes.routers(primary);
+            let lags = routers.iter().flat_map(|router| router.cluster().expect("it joined").lag_by_node());
+            lags.filter(|(id, _)| id.0 == node).map(|(_, records)| records).sum::<u64>()
+        };
+        nodes.network.set_distance(50 * MS);
+        assert!(put_at(&nodes, primary, 2, Local).await);
+        assert!(lag_of(second) > 0 && lag_of(third) > 0);
+        sleep_ms(&nodes, 5_000).await;
+        assert_eq!([second, third].map(lag_of), [0, 0]);
+    });
+}
+
+#[test]
 fn replicated_falls_back_to_quorum_when_the_replicas_lag() {
     with_one_write(1, async |nodes| {
         let [primary, second, third] = roles(&nodes);

@@ -2,6 +2,7 @@
 
 mod consistency_tests;
 mod correlated_tests;
+mod data_link_tests;
 mod disaster_tests;
 mod erasure_tests;
 mod host_tests;

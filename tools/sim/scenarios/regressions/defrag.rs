@@ -138,6 +138,56 @@ fn a_paused_scrub_pins_no_space() {
     assert_eq!(space::used_bytes(&node, machine.segment_log2), 0);
 }
 
+#[test]
+fn a_deep_scrub_reads_nothing_until_its_pause_ends() {
+    for is_expedited in [false, true] {
+        let machine = machine(20);
+        let node = up(&machine, 1);
+        put_large(&machine, &node, 1).expect("there is space");
+        let store = node.stores[0].clone();
+        let wait_an_hour = || {
+            let env = node.envs[0].clone();
+            run(&machine, async move { env.sleep(DAY_NS / 24).await });
+        };
+        store.pause_scrub(true);
+        let scrubbing = store.clone();
+        node.envs[0].spawn(async move { scrubbing.scrub_deep().await.expect("no faults") });
+        wait_an_hour();
+        assert_eq!((store.scrub_stats().bytes, store.scrub_stats().deep_passes), (0, 0));
+        if is_expedited {
+            store.expedite_scrub(true);
+        } else {
+            store.pause_scrub(false);
+        }
+        wait_an_hour();
+        assert!(store.scrub_stats().bytes > 0 && store.scrub_stats().deep_passes == 1);
+    }
+}
+
+/// Regression: reading a body back was paced like a deep scrub. On a small store, one sample held
+/// up all later ones for days.
+#[test]
+fn a_read_back_is_not_spread_over_the_scrub_period() {
+    let machine = machine(20);
+    let node = up(&machine, 1);
+    let store = node.stores[0].clone();
+    let env = node.envs[0].clone();
+    store.configure_scrub(ScrubConfig {
+        deep_ns: 30 * DAY_NS,
+        read_back_one_in: 1,
+        ..ScrubConfig::default()
+    });
+    put_large(&machine, &node, 1).expect("there is space");
+    let reading = store.clone();
+    let read_later = async move {
+        env.sleep(DAY_NS / 24).await;
+        reading.read_back().await
+    };
+    run(&machine, read_later).expect("no faults");
+    assert!(store.scrub_stats().read_back > 0);
+    assert_eq!(store.scrub_stats().pass_bytes, 0, "the deep pass has paced it");
+}
+
 /// Regression: a deep scrub is paced by the space used on the core's own volumes. After a restart
 /// with more cores, a new core's volume is nearly empty and all its bodies are elsewhere, so its
 /// first pass took years.

@@ -10,6 +10,8 @@ mod defrag;
 mod discard;
 mod early_reads;
 mod expiration;
+mod index_shares;
+mod null_version;
 mod outbox;
 mod paging;
 mod router;

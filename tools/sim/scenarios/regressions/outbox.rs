@@ -1,5 +1,7 @@
 //! The outbox of a standalone store: its bounds, a full volume, a deleted bucket, and failing jobs.
 
+mod sequencer;
+
 use std::{rc::Rc, sync::Arc};
 
 use bytes::Bytes;
@@ -20,7 +22,7 @@ use stria_engine::{
     outbox::{MaintainQueue, OutboxConfig, QueueAction, Task},
     precondition::WriteCondition,
 };
-use stria_outbox::DeliveryErrorKind;
+use stria_outbox::{DeliveryErrorKind, Readiness};
 use stria_sim::{
     node::{self, Machine},
     outbox::{SimReceiver, notification_target, rules_of, versions},
@@ -270,6 +272,22 @@ fn a_write_is_durable_before_it_is_delivered_whatever_the_sync_policy() {
 }
 
 #[test]
+fn paused_queues_get_no_workers_until_they_are_resumed() {
+    const QUEUES: usize = 16;
+    let subject = Subject::new(20, notifying(&Vec::from_iter(1..=QUEUES as u64)), 1000);
+    subject.receiver.readiness.set(Readiness::Paused);
+    subject.wait(2);
+    let idle_tasks = subject.machine.world.task_count();
+    subject.put_all(0..1);
+    subject.wait(10);
+    assert_eq!(subject.rows(), (QUEUES as u64, 0));
+    assert!(subject.machine.world.task_count() < idle_tasks + QUEUES / 2);
+    subject.receiver.readiness.set(Readiness::Ready);
+    subject.wait(3);
+    assert_eq!(subject.received(), [Some(0); QUEUES]);
+}
+
+#[test]
 fn a_dead_destination_delays_no_other() {
     let subject = Subject::new(20, notifying(&[1, 2]), 1_000);
     subject.receiver.failure.set(|it| (it.queue.destination == 1).then_some(DeliveryErrorKind::Unavailable));
@@ -486,7 +504,7 @@ fn a_scan_splits_a_key_within_the_queue_limit_and_resumes_oldest_first_after_a_p
 fn delete_markers_and_their_jobs_stay_within_the_index_limit() {
     let machine = machine(40);
     let node = super::up(&machine, 1);
-    let config = EngineConfig::new(0, 1 << 20);
+    let config = EngineConfig::new(0, 2 << 20);
     let sink = Box::new(CollectingSink::default());
     let engine = Engine::new(node.stores[0].clone(), node.volumes[0].clone(), config, sink);
     let destinations = (0..16).map(|id| Destination::RemoteBucket(id, "other".into()));
@@ -505,11 +523,12 @@ fn delete_markers_and_their_jobs_stay_within_the_index_limit() {
         engine.queues().load_queues(PG).await.expect("no faults");
         while engine.queues().queue_stats(PG).iter().map(|queue| queue.gaps).sum::<u64>() < 16 {
             marker.clone().run(&engine).await.expect("the jobs leave room for writes");
-            assert!(engine.store().index_bytes() <= 1 << 20);
+            assert!(engine.store().index_bytes() <= 2 << 20);
         }
         let mut newest = None;
-        while engine.store().index_bytes() <= 1 << 20 {
-            newest = marker.clone().run(&engine).await.expect("below the limit").version;
+        while let Ok(deleted) = marker.clone().run(&engine).await {
+            newest = deleted.version;
+            assert!(engine.store().index_bytes() <= 2 << 20);
         }
         assert!(matches!(marker.clone().run(&engine).await, Err(EngineError::OverBudget)));
         let version = VersionSelector::Id(newest.expect("a marker").id);

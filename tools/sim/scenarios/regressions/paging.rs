@@ -2,7 +2,7 @@
 
 use stria_base::PgId;
 use stria_env::Env;
-use stria_sim::node::{self, Node};
+use stria_sim::node::{self, Machine, Node};
 use stria_store::{Change, NewBody, StoreConfig, StoreError};
 
 use crate::regressions::{checkpoint, config, machine, run};
@@ -19,7 +19,15 @@ async fn change(
     numbers: std::ops::Range<u32>,
     meta: Option<&'static [u8]>,
 ) -> Result<(), StoreError> {
-    let (store, keys) = (&node.stores[0], numbers.map(key).collect::<Vec<_>>());
+    change_keys(node, numbers.map(key).collect(), meta).await
+}
+
+async fn change_keys(
+    node: Node,
+    keys: Vec<Box<[u8]>>,
+    meta: Option<&'static [u8]>,
+) -> Result<(), StoreError> {
+    let store = &node.stores[0];
     let _held = store.resolve(PG, &keys).await?;
     let change = |key| match meta {
         Some(meta) => Change::Put { key, meta: meta.into(), body: NewBody::None },
@@ -27,6 +35,15 @@ async fn change(
     };
     store.commit(PG, keys.into_iter().map(change).collect())?.wait().await?;
     Ok(())
+}
+
+/// Changes the first `count` of many long keys that differ only at their ends.
+fn change_long_keys(machine: &Machine, node: &Node, count: u32, meta: Option<&'static [u8]>) {
+    for first in (0..count).step_by(100) {
+        let long_key = |number| [&[b'k'; 1020][..], &key(number)[..]].concat().into_boxed_slice();
+        let keys = (first..first + 100).map(long_key).collect();
+        run(machine, change_keys(node.clone(), keys, meta)).expect("no faults");
+    }
 }
 
 /// Regression: when the index had outgrown its memory once, placement groups that were paged out
@@ -70,4 +87,52 @@ fn a_paged_pg_is_paged_in_when_memory_is_available() {
         [Some(b'a'), Some(b'b'), None, Some(7), None, Some(b'c')]
     );
     assert_eq!(store.stats().rows, 100);
+}
+
+/// Regression: once the indexes of the runs had filled the budget, deletions caused no checkpoint
+/// and no merge. The index stayed full, so the engine refused all other writes.
+#[test]
+fn deleting_long_keys_frees_the_memory_of_their_runs() {
+    const BUDGET: u64 = 60_000;
+    let machine = machine(100);
+    let config = StoreConfig { index_bytes_max: BUDGET, checkpoint_log_bytes: 1 << 30, ..config(1) };
+    let node = run(&machine, node::open(machine.clone(), config)).expect("the node starts");
+    let store = &node.stores[0];
+    change_long_keys(&machine, &node, 3_000, Some(&[7; 300]));
+    checkpoint(&machine, &node);
+    assert!(!store.is_resident(PG) && !store.checkpoint_due());
+    assert!((BUDGET..40 * 3_000).contains(&store.index_bytes()), "{} bytes", store.index_bytes());
+    change_long_keys(&machine, &node, 2_000, None);
+    assert!(store.checkpoint_due());
+    checkpoint(&machine, &node);
+    assert!(store.index_bytes() <= BUDGET, "{} bytes", store.index_bytes());
+    assert_eq!(store.stats().rows, 1_000);
+}
+
+/// Regression: once the indexes of the runs had filled the budget, any change made a checkpoint due
+/// at once.
+#[test]
+fn few_changes_to_a_full_index_wait_for_their_checkpoint() {
+    const BUDGET: u64 = 60_000;
+    let machine = machine(100);
+    let config = StoreConfig { index_bytes_max: BUDGET, checkpoint_log_bytes: 1 << 30, ..config(1) };
+    let node = run(&machine, node::open(machine.clone(), config)).expect("the node starts");
+    let store = &node.stores[0];
+    let wait = || {
+        let env = node.envs[0].clone();
+        run(&machine, async move { env.sleep(11_000_000_000).await });
+    };
+    change_long_keys(&machine, &node, 3_000, Some(&[7; 300]));
+    checkpoint(&machine, &node);
+    run(&machine, change(node.clone(), 0..1, Some(b"a"))).expect("no faults");
+    assert!(store.index_bytes() > BUDGET && !store.checkpoint_due());
+    wait();
+    assert!(store.checkpoint_due());
+    checkpoint(&machine, &node);
+    wait();
+    assert!(store.index_bytes() > BUDGET && !store.checkpoint_due(), "nothing has changed");
+    run(&machine, change(node.clone(), 1..2, Some(b"a"))).expect("no faults");
+    checkpoint(&machine, &node);
+    run(&machine, change(node.clone(), 2..20, Some(&[7; 300]))).expect("no faults");
+    assert!(store.checkpoint_due(), "many changes do not wait");
 }

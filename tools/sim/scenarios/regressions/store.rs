@@ -13,6 +13,14 @@ use stria_store::{BodyRef, Change, FlushMethod, LogSegment, NewBody, StoreConfig
 
 use super::{body_of, checkpoint, config, cut, is_there, machine, machine_of, put, put_large, run, stop, up};
 
+#[test]
+fn a_store_does_not_open_with_another_pg_count() {
+    let machine = machine(6);
+    stop(&machine, &up(&machine, 1));
+    let opened = run(&machine, node::open(machine.clone(), StoreConfig { pg_count: 8, ..config(1) }));
+    assert!(matches!(opened, Err(StoreError::WrongPgCount { found: 4, expected: 8, .. })));
+}
+
 /// Regression: a start took a segment for the log before it knew which extents are in use. On a
 /// full volume, that segment was full of bodies.
 #[test]
@@ -198,25 +206,24 @@ fn reformat(machine: &Machine, volume: usize, format: u32) {
     }
 }
 
-/// A store of format 1, from before there were checkpoints, opens, and its log is replayed from the
-/// beginning once. A store of a newer format is refused.
+/// A volume of another format is refused and left unchanged.
 #[test]
-fn a_store_of_format_1_opens_and_one_of_a_newer_format_does_not() {
+fn a_volume_of_another_format_is_refused_and_left_unchanged() {
     let machine = machine(100);
     let node = up(&machine, 1);
     put(&machine, &node, 0, b"k", 1).expect("no faults");
     cut(&machine);
-    reformat(&machine, 0, 1);
-    let node = up(&machine, 1);
-    assert!(is_there(&node, 0, b"k") && node.report.frames > 0);
-    assert_eq!(machine.disks[0].peek(8, 1), [2], "opening raises the format");
-    stop(&machine, &node);
-    let node = up(&machine, 1);
-    assert!(is_there(&node, 0, b"k") && node.report.frames == 0);
-    cut(&machine);
+    for (format, advice) in [(1, "stria migrate"), (2, "stria migrate"), (4, "a newer release")] {
+        reformat(&machine, 0, format);
+        let header = machine.disks[0].peek(0, 4 << 20);
+        let opened = run(&machine, node::open(machine.clone(), config(1)));
+        let Err(error) = opened else { panic!("format {format} was opened") };
+        assert!(!error.is_drive_fault() && error.to_string().contains(advice), "{error}");
+        assert!(machine.disks[0].peek(0, 4 << 20) == header, "format {format} was written to");
+        cut(&machine);
+    }
     reformat(&machine, 0, 3);
-    let opened = run(&machine, node::open(machine.clone(), config(1)));
-    assert!(matches!(opened, Err(StoreError::NewerFormat { found: 3, .. })));
+    assert!(is_there(&up(&machine, 1), 0, b"k"));
 }
 
 /// Regression: one write error ended the log permanently, although the rest of the drive was sound.

@@ -24,6 +24,7 @@ use std::{
     net::SocketAddr,
     rc::Rc,
     sync::Arc,
+    time::Duration,
 };
 
 use stria_base::{PgId, VolumeId};
@@ -120,6 +121,10 @@ pub struct SimCluster {
     /// Whether heartbeats include the WAL flush latency, from which the supervisor detects slow and
     /// hung drives.
     pub reports_flush_latency: Cell<bool>,
+    /// Whether a cut in the network also stops heartbeats, and not only the data connections.
+    pub cuts_heartbeats: Cell<bool>,
+    /// The supervisor's first hold-down after a stall. It must be set before the world runs.
+    pub hold_down: Cell<Duration>,
     /// Longest delay until a map change is committed, in nanoseconds.
     commit_delay_ns_max: Cell<u64>,
     /// The receiver of the outbox jobs of nodes that start from now on.
@@ -154,7 +159,7 @@ impl SimCluster {
         states: &[NodeState],
     ) -> Rc<Self> {
         let (world, hosts) = (machines[0].world.clone(), SimHost::all(layouts));
-        let mut map = ClusterMap::at_newest_version();
+        let mut map = ClusterMap::default();
         let drives = hosts.iter().flat_map(|host| host.nodes.clone().map(move |node| (host, node)));
         for ((host, node), state) in drives.zip(states) {
             let new = host.new_node(node, machines[usize::from(node) - 1].cores(), *state);
@@ -173,6 +178,8 @@ impl SimCluster {
             checks_invariants: Cell::new(true),
             corrupted_node: Cell::new(None),
             reports_flush_latency: Cell::new(true),
+            cuts_heartbeats: Cell::new(true),
+            hold_down: Cell::default(),
             commit_delay_ns_max: Cell::new(COMMIT_DELAY_NS_MAX),
             watch: InvariantChecker::new(machines.len(), config.pg_count),
             world,

@@ -28,6 +28,7 @@ impl SimCluster {
         let config = SupervisorConfig {
             rebalance_delay: Duration::ZERO,
             rebalance_limits: REBALANCE_LIMITS,
+            hold_down: self.hold_down.get(),
             ..SupervisorConfig::new(RAFT_LEADER, 0, self.config.pg_count)
         };
         let raft =
@@ -62,7 +63,9 @@ impl SimCluster {
     /// at which each pair of nodes could last exchange a heartbeat.
     fn receive_heartbeats(&self, peers: &mut Peers, connected_at: &mut BTreeMap<(u16, u16), MonoTime>) {
         let now = MonoTime::from_nanos(self.world.now_ns());
-        let is_cut = |from, to| self.network.is_cut(self.address(from), self.address(to));
+        let is_cut = |from, to| {
+            self.cuts_heartbeats.get() && self.network.is_cut(self.address(from), self.address(to))
+        };
         for (index, node) in (1..=self.count()).enumerate() {
             let reaches = |other: &u16| {
                 let at = connected_at.entry((node, *other)).or_insert(now);

@@ -163,6 +163,15 @@ pub const PARTS: &[Part] = &[
         ..SERVER
     },
     Part {
+        name: "soak test, short form",
+        seconds: 1600,
+        work: Work::Alone(|_| {
+            let sizes = "--seconds 1200 --objects 500000 --large-bytes 1G --fault-interval 60";
+            load_test("soak", &Vec::from_iter(sizes.split(' ')))
+        }),
+        ..SERVER
+    },
+    Part {
         name: "events, replication and sites",
         folders: &["tools/load/servers.py"],
         units: || ci::words("kills minio sites amqp aws jetstream kafka mqtt nats postgres redis"),
@@ -287,6 +296,12 @@ pub const PARTS: &[Part] = &[
         name: "cluster growth and shrinking",
         seconds: 300,
         work: Work::Alone(|_| load_test("cluster", &["--grow", "--objects", "100000"])),
+        ..SERVER
+    },
+    Part {
+        name: "rolling upgrade",
+        seconds: 180,
+        work: Work::Alone(|_| load_test("upgrade", &[])),
         ..SERVER
     },
     Part {

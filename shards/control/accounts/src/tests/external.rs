@@ -103,6 +103,7 @@ fn an_older_token_changes_nothing() {
     assert!(!stored.is_outdated_by(&older, END_MS));
     assert!(!stored.is_outdated_by(&token(3, "cn=readers"), END_MS));
     assert!(stored.is_outdated_by(&token(3, "cn=admins"), END_MS));
+    assert_eq!([62, 63].map(|at_s| stored.is_issued_long_before(&token(at_s, "cn=readers"))), [false, true]);
     let mut store = store_with(&stored);
     store.run(Change::SetExternal("AIDAann".into(), Box::new(older))).expect("known");
     let user = store.0.account(ID).expect("it exists").external_user(&stored).expect("known");

@@ -27,7 +27,7 @@ fn an_account_above_its_quota_can_only_shrink() {
     assert!(matches!(refused, Some(AccountError::Limit(_))), "{refused:?}");
     assert!(accounts.accounts[ID].memory_bytes() <= ACCOUNT_BYTES_MAX);
 
-    // State from before the quota existed may be above it.
+    // Loaded state is not checked against the quota, so it may be above it.
     let account = std::sync::Arc::make_mut(accounts.accounts.get_mut(ID).expect("there"));
     account.policies.extend((100..110).map(|nth| (format!("p{nth}"), policy("old", large.clone()).into())));
     apply(&accounts, Change::Create(Kind::User, user("ann"))).expect_err("it grows");

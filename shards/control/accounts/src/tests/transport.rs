@@ -78,7 +78,7 @@ fn changes_of_entities() -> Vec<Change> {
 fn changes_of_accounts() -> Vec<Change> {
     let root_key = Some(key("AKROOT", None));
     let provider = Provider {
-        by_operator: Some(true),
+        by_operator: true,
         tags: [("team".to_owned(), "storage".to_owned())].into(),
         url: "https://id.example".into(),
         client_ids: ["web".to_owned()].into(),

@@ -132,10 +132,7 @@ impl LmdbDatabase {
 
     fn commit(&self, writes: &[TableWrite]) -> Result<(), MetaStoreError> {
         let mut txn = self.env.write_txn()?;
-        let mut sums = match self.stored_checksums(&txn)? {
-            Some(sums) => sums,
-            None => self.compute_checksums(&txn)?,
-        };
+        let mut sums = self.stored_checksums(&txn)?.unwrap_or_default();
         for write in writes {
             self.apply(&mut txn, write, &mut sums)?;
         }
@@ -179,7 +176,7 @@ impl LmdbDatabase {
         Ok(())
     }
 
-    /// The stored checksums; `None` in a new environment and in one of an earlier release.
+    /// The stored checksums; `None` in a new environment.
     fn stored_checksums(&self, txn: &RoTxn<'_, AnyTls>) -> Result<Option<Checksums>, MetaStoreError> {
         let Some(bytes) = self.checksums.get(txn, CHECKSUMS.as_bytes())? else { return Ok(None) };
         let words = <&[[u8; 8]; Table::ALL.len()]>::try_from(bytes.as_chunks().0);
@@ -281,7 +278,7 @@ impl LmdbDatabase {
         txn.commit().expect("committed");
     }
 
-    /// Removes the checksums, which earlier releases did not write.
+    /// Removes the checksums, as corruption would.
     pub fn remove_checksums(&self) {
         let mut txn = self.env.write_txn().expect("a transaction");
         self.checksums.clear(&mut txn).expect("cleared");

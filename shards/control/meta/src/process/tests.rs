@@ -21,7 +21,7 @@ pub(crate) fn spawn() -> (MetadataProcess, MetadataProcessControl) {
 }
 
 pub(crate) fn open(process: &MetadataProcess, directory: &Path) -> Result<MetaStore, MetaStoreError> {
-    MetaStore::open_in(process, directory, |_, _, _, _| {}, &|_| None, SecretDecryptor::default())
+    MetaStore::open_in(process, directory, |_, _, _, _| {}, SecretDecryptor::default())
 }
 
 fn pid(control: &MetadataProcessControl) -> Pid {

@@ -43,15 +43,15 @@ type Entry = openraft::Entry<RaftTypes>;
 #[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
 pub struct Proposal {
     /// The node that proposed the command, and the incarnation of its process.
-    #[serde(rename = "start")]
     proposer: (NodeId, u64),
     /// Sequence number, unique within the proposer's incarnation.
-    #[serde(rename = "number")]
     sequence: u64,
     command: Command,
 }
 
 #[cfg(test)]
 mod golden_tests;
+#[cfg(test)]
+mod schema_tests;
 #[cfg(test)]
 mod tests;

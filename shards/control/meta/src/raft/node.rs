@@ -130,6 +130,7 @@ impl RaftNode {
     /// # Errors
     /// When the mark cannot be written.
     pub fn prepare_recovery(store: &MetaStore) -> Result<(), MetaStoreError> {
+        crate::repairs::record();
         MetadataRecovery::begin(store)
     }
 

@@ -11,6 +11,15 @@
 //! 3. Once it has applied the barrier, it has everything that it could have acknowledged before,
 //!    and votes again.
 //!
+//! A paused candidate may still count a vote that the node has forgotten. That is harmless, because
+//! the quorum that elects it shares another node with the quorum of the barrier:
+//!
+//! - If that node voted first, the barrier is from this candidate or a later leader. The recovering
+//!   node follows no earlier leader, which is what its vote promised. For this, the leader that has
+//!   appended the barrier must also be the one that commits it.
+//! - If it stored the barrier first, it refuses its vote. The candidate's log is from before the
+//!   barrier, and has no entry of a later leader, whose voters would have rejected the barrier.
+//!
 //! A durable flag makes a node that restarts during recovery begin again at step 1.
 
 use std::cell::Cell;

@@ -1,5 +1,6 @@
 //! Tests of three Raft nodes in one process, connected by channels that can be partitioned.
 
+mod forgotten_vote;
 mod one_host;
 
 use std::{
@@ -31,6 +32,8 @@ const NODES: [u16; 3] = [1, 2, 3];
 struct Net {
     nodes: BTreeMap<NodeId, RaftNode>,
     partitioned: Option<NodeId>,
+    /// The node whose requests arrive, but get no responses.
+    without_responses: Option<NodeId>,
     /// How many of the next forwarded proposals get lost, as in a restart of the leader.
     proposals_to_lose: u32,
     /// Whether `AppendEntries` requests without entries get lost.
@@ -41,6 +44,8 @@ struct Net {
     local_nodes: LocalNodes,
     /// The number of requests that were sent.
     requests: u64,
+    /// Whether a snapshot has been sent in more than one chunk.
+    has_split_snapshot: bool,
 }
 
 /// One node's connections to the test network.
@@ -64,12 +69,16 @@ impl Transport for TestTransport {
             return Err(TransportError::NoResponse);
         }
         self.net.send_modify(|net| net.requests += 1);
+        if let Ok(RaftRequest::InstallSnapshot(chunk)) = serde_json::from_slice(&request) {
+            self.net.send_modify(|net| net.has_split_snapshot |= chunk.offset > 0);
+        }
         let is_heartbeat = || matches!(serde_json::from_slice(&request), Ok(RaftRequest::AppendEntries(append)) if append.entries.is_empty());
         if self.net.borrow().loses_heartbeats && is_heartbeat() {
             return Err(TransportError::NoResponse);
         }
         let response = self.reach(node).ok_or(TransportError::NotSent)?.handle_request(request).await;
-        response.filter(|_| self.reach(node).is_some()).ok_or(TransportError::NoResponse)
+        let is_lost = self.net.borrow().without_responses == Some(self.from);
+        response.filter(|_| !is_lost && self.reach(node).is_some()).ok_or(TransportError::NoResponse)
     }
 
     fn peers(&self) -> Vec<NodeId> {
@@ -135,7 +144,7 @@ impl Cluster {
             self.processes.insert(id, control);
             process::tests::open(&process, path)
         } else {
-            MetaStore::open(path, |_, _, _, _| {}, &|_| None, SecretDecryptor::default())
+            MetaStore::open(path, |_, _, _, _| {}, SecretDecryptor::default())
         };
         let links = TestTransport { from: NodeId(id), net: self.net.clone() };
         let tuning = self.net.borrow().tuning;
@@ -224,6 +233,7 @@ async fn the_cluster_survives_a_leader_failure_and_the_old_leader_catches_up() {
         let mark_up = MapChange::SetLiveness { node: NodeId(dead), incarnation: 1, is_up: true };
         node.propose(Command::Cluster(mark_up)).await.expect("it is there");
     }
+    assert!(cluster.net.borrow().has_split_snapshot);
     let before = cluster.create(1, "last").await.expect("made");
     NODES.into_iter().for_each(|id| cluster.stop(id));
     for id in NODES {
@@ -313,7 +323,7 @@ async fn a_store_that_left_its_cluster_can_bootstrap_another() {
     cluster.create(1, "a").await.expect("made");
     NODES.into_iter().for_each(|id| cluster.stop(id));
     let decode_record =
-        MetaStore::open(cluster.folders[&1].path(), |_, _, _, _| {}, &|_| None, SecretDecryptor::default());
+        MetaStore::open(cluster.folders[&1].path(), |_, _, _, _| {}, SecretDecryptor::default());
     decode_record.expect("opens").leave_cluster().expect("it is written");
     cluster.incarnation = 0;
     cluster.start(1);
@@ -398,8 +408,7 @@ async fn a_node_that_lost_its_state_votes_only_after_it_has_recovered() {
     let made = cluster.create(1, "a").await.expect("two of three are a majority");
     [1, 2].into_iter().for_each(|id| cluster.stop(id));
     cluster.folders.insert(2, tempfile::tempdir().expect("a temporary directory"));
-    let empty =
-        MetaStore::open(cluster.folders[&2].path(), |_, _, _, _| {}, &|_| None, SecretDecryptor::default());
+    let empty = MetaStore::open(cluster.folders[&2].path(), |_, _, _, _| {}, SecretDecryptor::default());
     RaftNode::prepare_recovery(&empty.expect("opens")).expect("written");
     [2, 3].into_iter().for_each(|id| cluster.start(id));
     assert!(cluster.create(3, "b").await.is_err(), "a quorum without the command has committed another");

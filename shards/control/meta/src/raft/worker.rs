@@ -31,7 +31,7 @@ use crate::{Command, ControlError, MetaStore, MetaStoreError, Snapshot};
 /// Timeout for sending one snapshot chunk, and for installing the snapshot after the last one.
 const SNAPSHOT_CHUNK_TIMEOUT_MS: u64 = 10_000;
 /// Size of a snapshot chunk. Its JSON encoding is up to four times as large.
-const SNAPSHOT_CHUNK_BYTES: u64 = 512 << 10;
+const SNAPSHOT_CHUNK_BYTES: u64 = if cfg!(test) { 256 } else { 512 << 10 };
 /// Entries between log compactions. A follower more than [`ENTRIES_KEPT`] behind gets a snapshot.
 const ENTRIES_UNTIL_SNAPSHOT: u64 = if cfg!(test) { 40 } else { 1_000 };
 const ENTRIES_KEPT: u64 = if cfg!(test) { 5 } else { 200 };
@@ -294,6 +294,7 @@ impl<T: Transport + Sync> RaftWorker<T> {
         // A sole voter has no quorum to recover from. Its memory is the only good copy.
         if self.status.borrow().voters.iter().eq([&self.proposer.0]) {
             self.machine.rewrite()?;
+            crate::repairs::record();
             tracing::warn!(%error, "rewrote the corrupt metadata store from memory; check the drive");
             return Ok(());
         }
@@ -534,7 +535,10 @@ impl<T: Transport + Sync> RaftWorker<T> {
             sequence: self.machine.register_proposal().0,
             command: no_op(),
         };
-        Some(self.raft.client_write(proposal).await.ok()?.log_id)
+        let barrier = self.raft.client_write(proposal).await.ok()?.log_id;
+        // The write also succeeds if a later leader has committed it.
+        let vote = self.raft.with_raft_state(|state| *state.vote_ref()).await.ok()?;
+        (vote.leader_id == barrier.leader_id).then_some(barrier)
     }
 
     /// Recovers this node's state from the leader; see `recovery`.

@@ -21,7 +21,6 @@ pub struct KmsKey {
     /// The versions, oldest first. New objects use the last one.
     pub versions: Vec<KmsKeyVersion>,
     /// The canonical ids of the accounts that may use the key, besides the operator's.
-    #[serde(default)]
     pub accounts: BTreeSet<String>,
 }
 

@@ -80,7 +80,7 @@ impl Ledger {
 /// A change of a ledger.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LedgerChange {
-    /// Applies this `CreateBucket`, and makes the bucket a ledger. Other sites do not learn of it.
+    /// Applies this `CreateBucket`, and makes the bucket a ledger. Other sites know only its name.
     Create(Box<Command>, Ledger),
     /// Updates a ledger, unless it has been resumed since its sender saw it.
     Update {
@@ -196,7 +196,8 @@ fn create_ledger(
         configs,
         creator,
     };
-    state.create_bucket(record, compile)
+    state.create_bucket(record.clone(), compile)?;
+    Ok(super::ledger_names::check_has_reservation(state, &record)?)
 }
 
 #[cfg(test)]

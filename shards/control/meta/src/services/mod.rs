@@ -3,6 +3,7 @@
 
 mod kms;
 mod ledger;
+mod ledger_names;
 mod restore;
 mod rewrap;
 mod rules;
@@ -16,16 +17,19 @@ use std::{collections::BTreeMap, sync::Arc};
 use serde::{Deserialize, Serialize};
 use stria_base::BucketId;
 use stria_bucket::outbox::{ChangeFeed, ScanGenerations};
-use stria_placement::Feature;
 
 pub use self::kms::{KMS_KEYS_MAX, KmsChange, KmsKey, KmsKeyVersion};
 pub(crate) use self::ledger::freeze_ledgers;
 pub use self::ledger::{
     Ledger, LedgerArchive, LedgerChange, LedgerKey, LedgerUpdate, MANIFEST_SEGMENTS_MAX, ledgers,
 };
+pub(crate) use self::ledger_names::check_name_is_not_reserved;
+pub use self::ledger_names::{LedgerReservation, ledger_name_release, ledger_name_repairs};
 pub(crate) use self::restore::check_not_restoring;
 pub use self::restore::{METADATA_BYTES_MAX, Restore, RestoreChange, export_for_backup, exported_bucket};
-pub use self::rewrap::{OldKeyState, OldKeys, ROOT_KEY_NAME, RewrapChange, check_no_bucket_names_key};
+pub use self::rewrap::{
+    OldKeyState, OldKeys, ROOT_KEY_NAME, RewrapChange, check_no_bucket_names_key, removal_fence_lift,
+};
 pub use self::sites::{
     Handover, SITES_MAX, SharedBucket, SharedState, Site, SiteChange, SiteMesh, SiteMode, SitePlacement,
     SitePosition, Sites,
@@ -212,7 +216,7 @@ pub enum ServiceChange {
     Ledger(LedgerChange),
     /// Creates or rotates an external key.
     Kms(KmsChange),
-    /// Takes a step in restoring a backup. It needs `Feature::Backups`.
+    /// Takes a step in restoring a backup.
     Restore(RestoreChange),
     /// Takes a step towards the retirement of key versions.
     Rewrap(RewrapChange),
@@ -229,9 +233,6 @@ impl From<ServiceChange> for Command {
 /// The reason why a [`ServiceChange`] was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ServiceError {
-    /// The cluster still runs a protocol version without services.
-    #[error("This needs a finalized upgrade: run `stria cluster upgrade finalize`.")]
-    NotSupported,
     /// The remote does not exist.
     #[error("The remote does not exist.")]
     NoSuchRemote,
@@ -244,6 +245,9 @@ pub enum ServiceError {
     /// Only the primary site changes shared state.
     #[error("Only the primary site can make this change.")]
     NotPrimary,
+    /// One of the sites has a ledger of that name, or is creating one.
+    #[error("The name is reserved for a ledger.")]
+    NameReserved,
     /// The remote leads to the service of an external key.
     #[error("The remote holds external keys. Remove those first with `stria kms remove`.")]
     RemoteHoldsKeys,
@@ -294,13 +298,6 @@ impl Snapshot {
         change: &ServiceChange,
         compile: Compile,
     ) -> Result<(), MetaError> {
-        let needs_tiering = match change {
-            ServiceChange::Ledger(LedgerChange::Create(_, ledger)) => ledger.archive.is_some(),
-            change => matches!(change, ServiceChange::Rewrap(_) | ServiceChange::Tier(..)),
-        };
-        if !self.cluster.allows(if needs_tiering { Feature::Tiering } else { Feature::Services }) {
-            return Err(ServiceError::NotSupported.into());
-        }
         let epoch = self.epoch;
         match change {
             ServiceChange::PutRemote(remote) => {

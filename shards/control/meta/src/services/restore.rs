@@ -12,13 +12,12 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use stria_accounts::SecretDecryptor;
 use stria_bucket::outbox::ChangeFeed;
-use stria_placement::Feature;
 
 use super::{ServiceChange, Services};
 use crate::{
     database::{Table, TableWrite},
     records::{self, StateRecords},
-    state::{BucketRecord, Command, Compile, MetaError, Snapshot},
+    state::{BUCKET_FORMAT, BucketRecord, Command, Compile, MetaError, Snapshot},
 };
 
 /// The largest exported metadata that a store can restore, in bytes.
@@ -95,7 +94,7 @@ pub fn export_for_backup(state: &Snapshot) -> String {
 pub fn exported_bucket(text: &str, name: &str) -> Option<BucketRecord> {
     let tables: ExportedRecords = serde_json::from_str(text).ok()?;
     let (_, record) = tables[Table::Buckets as usize].iter().find(|(key, _)| key == name)?;
-    serde_json::from_str(record).ok().map(BucketRecord::upgraded)
+    serde_json::from_str(record).ok().filter(|record: &BucketRecord| record.format == BUCKET_FORMAT)
 }
 
 /// Refuses a command that could collide with the metadata that a running restore will install.
@@ -125,7 +124,6 @@ pub(super) fn change_restore(
     compile: Compile,
 ) -> Result<(), MetaError> {
     let mut restore = match (change, state.services.restore.as_deref()) {
-        _ if !state.cluster.allows(Feature::Backups) => return Err(super::ServiceError::NotSupported.into()),
         (RestoreChange::Begin(new), _) if is_unused(state) => {
             Restore { staged: Some(Vec::new()), ..new.clone() }
         }
@@ -151,7 +149,7 @@ pub(super) fn change_restore(
         (RestoreChange::Stage(..), _) => return Err(MetaError::Invalid("The piece is out of order.")),
         (RestoreChange::Finish, staged @ Some(_)) => {
             let text = staged.take().unwrap_or_default().concat();
-            let unreadable = MetaError::Invalid("The backup's metadata is invalid, or from a newer release.");
+            let unreadable = MetaError::Invalid("The backup's metadata is invalid, or from another release.");
             *state = with_exported(state, &text, compile).ok_or(unreadable)?;
         }
         (RestoreChange::Begin(_) | RestoreChange::Finish, _) => {}
@@ -165,7 +163,7 @@ fn with_exported(state: &Snapshot, text: &str, compile: Compile) -> Option<Snaps
     let tables: ExportedRecords = serde_json::from_str(text).ok()?;
     let records: StateRecords<'_> =
         tables.each_ref().map(|table| table.iter().map(|(key, value)| (&**key, value.as_bytes())).collect());
-    let loaded = records::load(&records, compile, SecretDecryptor::default(), &|_| None).ok()?;
+    let loaded = records::load(&records, compile, SecretDecryptor::default()).ok()?;
     let mut next = Snapshot {
         // Ids of remotes and change feeds are epochs, which must not be used again.
         epoch: state.epoch.max(Some(loaded.epoch).filter(|epoch| *epoch < u64::MAX / 2)? + 1),

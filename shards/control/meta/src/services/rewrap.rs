@@ -3,6 +3,10 @@
 //! A rewrap first *fences* every version that is not active: primaries then refuse new rows under
 //! it. A version of which a complete scan has found no row since then is *unused*, and only an
 //! unused version can be retired. Root keys take the same steps as versions of external keys.
+//!
+//! The removal of a key also fences its active version, which stops all writes with the key. The
+//! removal therefore renews the fence while it runs, and any host lifts one that is not renewed.
+//! That is always safe, because the removal succeeds only under an unchanged fence.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -35,6 +39,8 @@ pub enum OldKeyState {
 pub struct OldKeys {
     /// The epoch at which the set of versions last changed.
     pub epoch: u64,
+    /// The epoch at which the set last changed or was renewed.
+    pub renewed_epoch: u64,
     /// The versions, by their ids as big-endian numbers.
     pub versions: BTreeMap<u32, OldKeyState>,
 }
@@ -52,6 +58,11 @@ impl OldKeys {
 pub enum RewrapChange {
     /// Fences these versions, and no others but retired ones.
     Fence(BTreeSet<[u8; 4]>),
+    /// Records that the removal of a key is still running.
+    Renew,
+    /// Lifts the fence of all active versions, unless it has changed or been renewed since this
+    /// epoch.
+    Lift(u64),
     /// Replaces stored secrets, given by their present ciphertexts.
     Reseal(BTreeMap<String, String>),
     /// Records that a scan which began under the fence of this epoch has found no fenced row,
@@ -61,18 +72,27 @@ pub enum RewrapChange {
     Retire(String, [u8; 4]),
     /// Removes the external key with this name. A scan that began under the fence of this epoch has
     /// found no row under these versions.
-    RemoveKey(u64, String, #[serde(default)] BTreeSet<[u8; 4]>),
+    RemoveKey(u64, String, BTreeSet<[u8; 4]>),
 }
 
 pub(super) fn change_rewrap(state: &mut Snapshot, change: &RewrapChange) -> Result<(), ServiceError> {
     let services = Arc::make_mut(&mut state.services);
     match change {
         RewrapChange::Fence(ids) => services.fence(ids, state.epoch),
+        RewrapChange::Renew => services.old_keys.renewed_epoch = state.epoch,
+        RewrapChange::Lift(epoch) if *epoch == services.old_keys.renewed_epoch => {
+            let mut ids = BTreeSet::from_iter(services.old_keys.versions.keys().map(|id| id.to_be_bytes()));
+            for id in services.active_versions() {
+                ids.remove(&id);
+            }
+            services.fence(&ids, state.epoch);
+        }
+        RewrapChange::Lift(_) => {}
         RewrapChange::Reseal(secrets) => reseal(state, secrets),
         RewrapChange::Finish(epoch, _) | RewrapChange::RemoveKey(epoch, ..)
             if *epoch != services.old_keys.epoch =>
         {
-            return Err(ServiceError::Kms("Another rewrap has begun meanwhile."));
+            return Err(ServiceError::Kms("The fence of the keys has changed meanwhile. Try again."));
         }
         RewrapChange::Finish(_, still_used) => {
             for (id, state) in &mut services.old_keys.versions {
@@ -88,6 +108,14 @@ pub(super) fn change_rewrap(state: &mut Snapshot, change: &RewrapChange) -> Resu
         }
     }
     Ok(())
+}
+
+/// Returns the change that ends the removal of a key, if one has fenced an active version. It is
+/// the same for as long as the removal does not renew the fence.
+#[must_use]
+pub fn removal_fence_lift(services: &Services) -> Option<RewrapChange> {
+    let is_fenced = services.active_versions().any(|id| services.old_keys.state(id).is_some());
+    is_fenced.then_some(RewrapChange::Lift(services.old_keys.renewed_epoch))
 }
 
 /// Checks that the settings of no bucket name the external key `name`.
@@ -143,6 +171,11 @@ fn reseal(state: &mut Snapshot, secrets: &BTreeMap<String, String>) {
 }
 
 impl Services {
+    /// The active version of each external key.
+    fn active_versions(&self) -> impl Iterator<Item = [u8; 4]> {
+        self.kms_keys.values().filter_map(|key| Some(key.versions.last()?.id))
+    }
+
     fn fence(&mut self, ids: &BTreeSet<[u8; 4]>, epoch: u64) {
         let (old, mut versions) = (&self.old_keys, self.old_keys.versions.clone());
         versions.retain(|_, state| *state == OldKeyState::Retired);
@@ -150,7 +183,7 @@ impl Services {
             ids.iter().map(|id| (u32::from_be_bytes(*id), old.state(*id).unwrap_or(OldKeyState::Fenced))),
         );
         if versions != old.versions {
-            self.old_keys = OldKeys { epoch, versions };
+            self.old_keys = OldKeys { epoch, renewed_epoch: epoch, versions };
         }
     }
 
@@ -220,6 +253,26 @@ mod tests {
             let _ = change_rewrap(&mut state, &change);
             assert_eq!(state.services.kms_keys.len(), keys_left, "{change:?}");
         }
+    }
+
+    #[test]
+    fn fence_of_a_removal_is_lifted_unless_it_is_renewed() {
+        let (mut state, ids) = (Snapshot::default(), [[1; 4], [2; 4]]);
+        add_key(&mut state, &ids);
+        let steps = [
+            (RewrapChange::Fence([ids[0]].into()), None),
+            (RewrapChange::Fence(ids.into()), Some(RewrapChange::Lift(2))),
+            (RewrapChange::Renew, Some(RewrapChange::Lift(3))),
+            (RewrapChange::Lift(2), Some(RewrapChange::Lift(3))),
+            (RewrapChange::Lift(3), None),
+        ];
+        for (epoch, (change, lift)) in (1..).zip(steps) {
+            state.epoch = epoch;
+            change_rewrap(&mut state, &change).expect("it is never refused");
+            assert_eq!(removal_fence_lift(&state.services), lift, "{change:?}");
+        }
+        assert_eq!(ids.map(|id| state.services.old_keys.state(id)), [Some(OldKeyState::Fenced), None]);
+        assert!(change_rewrap(&mut state, &RewrapChange::RemoveKey(2, "key".into(), ids.into())).is_err());
     }
 
     #[test]

@@ -7,7 +7,6 @@ use stria_bucket::{
     outbox::{BucketRules, Destination, NotificationTarget, ReplicationTarget, ScanGenerations},
     replication::ReplicationRule,
 };
-use stria_placement::Feature;
 
 use super::{BucketServices, Services};
 use crate::state::{Bucket, Snapshot};
@@ -145,10 +144,6 @@ impl Snapshot {
         settings: &Settings,
         config: &str,
     ) {
-        // Nodes of an earlier version would not store these fields.
-        if !self.cluster.allows(Feature::Services) {
-            return;
-        }
         services.pinned.retain(|key, _| key.split_once('>').is_none_or(|(of, _)| of != config));
         for bucket in
             local_destinations(settings, config).into_iter().filter_map(|name| self.buckets.get(name))
@@ -187,6 +182,7 @@ mod tests {
             position: SitePosition { term: 1, primary: east, version: 0 },
             members: [(east, site.clone()), (west, site)].into(),
             removed: Default::default(),
+            ledgers: Default::default(),
             resyncs: 0,
             operator_account: String::new(),
             operator_id: String::new(),

@@ -5,6 +5,7 @@
 
 use stria_accounts::AccountError;
 
+use super::{ServiceChange, SiteChange};
 use crate::{Command, MetaError, Snapshot};
 
 /// The largest shared state, as JSON. A command may have 7 MiB.
@@ -24,6 +25,16 @@ pub(crate) fn check_shared_size(
     command: &Command,
     next: &Snapshot,
 ) -> Result<(), MetaError> {
+    if let Command::Service(change) = command {
+        return match &**change {
+            ServiceChange::Sites(SiteChange::CreateFor(_, create)) => check_shared_size(before, create, next),
+            // The primary does not know how much the owner of another site's ledgers has.
+            ServiceChange::Sites(SiteChange::ReserveName(..)) if shared_bytes(next) > CROWDED_BYTES => {
+                Err(MetaError::TooManyConfigs)
+            }
+            _ => Ok(()),
+        };
+    }
     let owner = match command {
         _ if !command.may_add_state() => None,
         Command::CreateBucket { owner, .. } => Some(owner),

@@ -1,10 +1,10 @@
 //! Changes of a mesh's membership and of its primary site.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use stria_base::SiteName;
 
-use super::{SITES_MAX, ServiceError, Site, SiteMode, SitePlacement, SitePosition};
+use super::{SITES_MAX, ServiceError, Site, SiteMode, SitePlacement, SitePosition, ledger_names};
 use crate::state::{Bucket, BucketRecord, Compile, Snapshot};
 
 pub(super) fn add_site(
@@ -21,6 +21,8 @@ pub(super) fn add_site(
         return Err(ServiceError::Conflict("A mesh has at most 8 sites."));
     }
     if was_alone {
+        let ledgers = ledger_names::needed_reservations(state);
+        state.sites_mut()?.mesh.ledgers = ledgers;
         state.place_all(compile, |placement| {
             placement.or(Some(SitePlacement { mode: SiteMode::Active, home }))
         });
@@ -46,6 +48,7 @@ pub(super) fn remove_site(
     sites.mesh.members.remove(&name);
     sites.mesh.removed.insert(name, public_key);
     let (primary, is_alone) = (sites.local, sites.mesh.members.len() == 1);
+    sites.mesh.ledgers.retain(|_, reservation| !is_alone && reservation.site != name);
     let moved =
         |it: SitePlacement| SitePlacement { home: if it.home == name { primary } else { it.home }, ..it };
     state.place_all(compile, |placement| {
@@ -86,4 +89,24 @@ pub(super) fn force_promotion(state: &mut Snapshot, compile: Compile) -> Result<
         state.sites_mut()?.mesh.removed.clear();
     }
     state.request_site_resync()
+}
+
+/// Logs the records that a primary site has lost when it stepped down after a forced promotion, so
+/// that the operator can repeat its changes. They cannot be told from those of the new primary.
+pub(super) fn log_replaced_records(before: &Snapshot, after: &Snapshot) {
+    // In a planned promotion, the primary has given up its role before it gets another's state.
+    if !before.services.sites.iter().any(|sites| sites.is_primary()) {
+        return;
+    }
+    for (record, _) in after.accounts.changed_since(&before.accounts) {
+        tracing::warn!(%record, "the new primary site has replaced an IAM record");
+    }
+    for old in before.buckets.values() {
+        let Some(new) = after.buckets.get(&old.name) else { continue };
+        let names = BTreeSet::from_iter(old.configs.keys().chain(new.configs.keys()).map(String::as_str));
+        let configs = names.into_iter().filter(|name| old.configs.get(*name) != new.configs.get(*name));
+        for setting in configs.chain((old.quota != new.quota).then_some("quota")) {
+            tracing::warn!(bucket = %old.name, %setting, "the new primary site has replaced a setting");
+        }
+    }
 }

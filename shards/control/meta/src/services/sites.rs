@@ -14,8 +14,8 @@ use stria_accounts::{Accounts, Quota};
 use stria_base::SiteName;
 
 use super::{
-    BucketServices, Remote, ServiceChange, ServiceError, Services,
-    site_members::{add_site, force_promotion, promote, removable_site, remove_site},
+    BucketServices, LedgerReservation, Remote, ServiceChange, ServiceError, Services, ledger_names,
+    site_members::{add_site, force_promotion, log_replaced_records, promote, removable_site, remove_site},
 };
 use crate::state::{BUCKET_FORMAT, Bucket, BucketRecord, Command, Compile, MetaError, Snapshot};
 
@@ -87,6 +87,8 @@ pub struct SiteMesh {
     pub members: BTreeMap<SiteName, Site>,
     /// The public keys of the removed sites, so that one which returns learns of its removal.
     pub removed: BTreeMap<SiteName, String>,
+    /// The names that the ledgers of all sites have reserved.
+    pub ledgers: BTreeMap<String, LedgerReservation>,
     /// Changes whenever every site must send all its versions again.
     pub resyncs: u64,
     /// The account as whose root user the operator of every site acts.
@@ -217,6 +219,10 @@ pub enum SiteChange {
     Place(String, SitePlacement),
     /// Applies a `CreateBucket` that this other site has forwarded, and makes that site the home.
     CreateFor(SiteName, Box<Command>),
+    /// Reserves a name for a ledger, unless a bucket or another ledger has it.
+    ReserveName(String, LedgerReservation),
+    /// Frees a name, if it still has this reservation.
+    ReleaseName(String, LedgerReservation),
     /// Starts or cancels the preparation of a planned promotion.
     SetHandover(Option<Handover>),
     /// Ends a planned promotion by making this other site the primary.
@@ -259,6 +265,8 @@ impl Snapshot {
                             | SiteChange::Resync
                             | SiteChange::Place(..)
                             | SiteChange::CreateFor(..)
+                            | SiteChange::ReserveName(..)
+                            | SiteChange::ReleaseName(..)
                             | SiteChange::SetHandover(_)
                             | SiteChange::HandOver(_)
                     )
@@ -370,6 +378,8 @@ impl Snapshot {
                 let placement = SitePlacement { mode: SiteMode::Active, home: *home };
                 self.place(&self.buckets[name].clone(), Some(placement), compile);
             }
+            SiteChange::ReserveName(name, reservation) => ledger_names::reserve(self, name, *reservation)?,
+            SiteChange::ReleaseName(name, reservation) => ledger_names::release(self, name, *reservation)?,
             SiteChange::SetHandover(handover) => self.sites_mut()?.handover = *handover,
             SiteChange::HandOver(next) => promote(self, *next, compile)?,
             SiteChange::ForcePromotion => force_promotion(self, compile)?,
@@ -377,7 +387,9 @@ impl Snapshot {
                 self.join(*name, state, sealed_key.as_deref(), compile)?
             }
             SiteChange::Sync(state) if state.mesh.position > self.sites_mut()?.mesh.position => {
+                let before = self.clone();
                 self.apply_shared_state(state, compile)?;
+                log_replaced_records(&before, self);
             }
             SiteChange::Sync(_) => {}
         }
@@ -406,7 +418,7 @@ impl Snapshot {
         if bucket.services.ledger.is_some() {
             return;
         }
-        let mut record = BucketRecord { format: BUCKET_FORMAT, ..bucket.record().clone() };
+        let mut record = bucket.record().clone();
         record.services.placement = placement;
         if record.services.is_replicated_between_sites() && !bucket.services.is_replicated_between_sites() {
             record.configs.insert(VERSIONING_ENABLED.0.into(), VERSIONING_ENABLED.1.into());

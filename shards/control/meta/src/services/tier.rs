@@ -14,10 +14,8 @@ use super::{ServiceError, Services};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tier {
     /// A random id, which copies of the store share. The marker in the bucket repeats it.
-    #[serde(default)]
     pub id: String,
     /// A random token that the marker repeats while this store owns the tier; `None` in a copy.
-    #[serde(default)]
     pub owner: Option<String>,
     /// The id of the remote.
     pub remote: u64,

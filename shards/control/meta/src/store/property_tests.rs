@@ -53,7 +53,7 @@ fn account_change_of(variant: u8, arguments: Arguments) -> Change {
         arguments;
     let (document, version) = (Document::parse(POLICY).expect("valid"), number as u32);
     let arn = format!("arn:aws:iam::a:policy/{other}");
-    let provider = json!({ "url": name, "client_ids": [], "created_ms": 0 });
+    let provider = json!({ "url": name, "client_ids": [], "created_ms": 0, "by_operator": false });
     let policy = json!({
         "name": name, "path": "/", "id": "ANPA", "description": "", "created_ms": 0, "default": version,
         "next": next as u32, "versions": { "1": { "document": document, "created_ms": 0 } },
@@ -105,7 +105,7 @@ fn account_change() -> impl Strategy<Value = Change> {
 }
 
 fn map_change() -> impl Strategy<Value = stria_placement::MapChange> {
-    use stria_placement::{MapChange::*, PolicyChange, VersionChange};
+    use stria_placement::{MapChange::*, PolicyChange, VERSION_MIN, VersionChange};
     let change = |(variant, node, incarnation, flag, text): (u16, u16, u64, bool, String)| {
         let node = NodeId(node);
         let entry = PgMapping {
@@ -122,7 +122,7 @@ fn map_change() -> impl Strategy<Value = stria_placement::MapChange> {
             5 => SetWrongClock { node, incarnation, is_wrong: flag },
             6 => Admin(text, PauseRebalance(flag).into()),
             7 => SetState(node, if flag { NodeState::Leaving } else { NodeState::Removed }),
-            8 => Version(VersionChange::Initialize(11)),
+            8 => Version(VersionChange::Initialize(VERSION_MIN + 1)),
             9 => SetPolicy(PolicyChange::Replicas(flag.then_some(1))),
             pg => SetMappings(vec![(pg, entry)]),
         }

@@ -1,22 +1,22 @@
-//! Tests of the metadata store: persistence, upgrades, and the detection of corruption.
+//! Tests of the metadata store: persistence, formats, and the detection of corruption.
 
 #![expect(clippy::disallowed_methods, reason = "the tests corrupt files directly")]
 
 use std::{any::Any, fs::File, ops::Bound, os::unix::fs::FileExt};
 
-use stria_base::{BucketId, BucketState};
-use stria_placement::{ClusterMap, MapChange, Node, NodeId, PgMapping, VersionChange};
+use stria_base::BucketId;
+use stria_placement::{ClusterMap, MapChange, Node, NodeId, PgMapping};
 use tempfile::TempDir;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::*;
 use crate::{
     database::{DATA_FILE, TableRecord, TableScan},
-    state::{BUCKET_FORMAT, BUCKET_FORMAT_WITH_ACLS, BucketRecord, CLOSED_CONFIGS},
+    state::{BUCKET_FORMAT, BucketRecord},
 };
 
 pub(super) fn open(directory: &Path) -> Result<MetaStore, MetaStoreError> {
-    MetaStore::open(directory, |_, _, _, _| {}, &|_| None, SecretDecryptor::default())
+    MetaStore::open(directory, |_, _, _, _| {}, SecretDecryptor::default())
 }
 
 /// A directory in memory if there is one, because these tests sync thousands of times.
@@ -45,17 +45,6 @@ fn corrupt_bucket(store: &MetaStore, name: &str, change: impl FnOnce(&mut Bucket
     let mut record = store.current.buckets[name].record().clone();
     change(&mut record);
     lmdb(&store.database).corrupt(Table::Buckets, name, Some(&serde_json::to_vec(&record).expect("encodes")));
-}
-
-/// Turns a store into one of the release before checksums.
-fn downgrade(store: MetaStore) {
-    let Snapshot { epoch, next_bucket_id, .. } = *store.current;
-    let header = records::StoreHeader { format: BUCKET_FORMAT, epoch, next_bucket_id };
-    store
-        .database
-        .write(&[records::json(Table::Header, records::HEADER_KEY, Some(&header))])
-        .expect("written");
-    lmdb(&store.database).remove_checksums();
 }
 
 fn with_buckets(directory: &TempDir, names: &[&str]) -> MetaStore {
@@ -142,25 +131,35 @@ fn the_map_survives_reopening_and_stays_the_same_for_other_commands() {
     assert_eq!((before.nodes.len(), before.pgs.len(), before.pgs[10].epoch), (2, 12, 2));
 }
 
-#[test]
-fn a_record_of_a_newer_release_is_refused() {
+/// Opens a store with these formats. Checks that this fails and changes no record.
+fn refusal(format: u16, bucket_format: u16) -> MetaStoreError {
     let directory = scratch();
     let store = with_buckets(&directory, &["a"]);
-    corrupt_bucket(&store, "a", |record| record.format = BUCKET_FORMAT + 1);
-    downgrade(store);
-    let opened = open(directory.path());
-    assert!(matches!(opened, Err(MetaStoreError::NewerFormat { found, .. }) if found == BUCKET_FORMAT + 1));
+    let header = records::StoreHeader { format, epoch: 1, next_bucket_id: 1 };
+    let bucket = BucketRecord { format: bucket_format, ..store.current.buckets["a"].record().clone() };
+    let writes = [
+        records::json(Table::Header, records::HEADER_KEY, Some(&header)),
+        records::json(Table::Buckets, "a", Some(&bucket)),
+    ];
+    store.database.write(&writes).expect("written");
+    let digest = store.database.digest().expect("readable");
+    drop(store);
+    let error = open(directory.path()).map(drop).expect_err("refused");
+    let database = LmdbDatabase::open_unverified(directory.path()).expect("opens");
+    assert_eq!(database.digest().expect("readable"), digest);
+    assert!(!error.is_corruption(), "a node would replace a corrupt store");
+    error
 }
 
 #[test]
-fn a_bucket_from_before_access_control_lists_stays_closed() {
-    let directory = scratch();
-    let store = with_buckets(&directory, &["a"]);
-    corrupt_bucket(&store, "a", |record| record.format = BUCKET_FORMAT_WITH_ACLS - 1);
-    downgrade(store);
-    let configs = open(directory.path()).expect("opens").snapshot().buckets["a"].configs.clone();
-    assert_eq!(configs.len(), CLOSED_CONFIGS.len());
-    assert!(configs["ownershipControls"].contains("BucketOwnerEnforced"));
+fn records_of_other_formats_are_refused_untouched() {
+    let format = records::FORMAT;
+    for older in [refusal(format - 1, BUCKET_FORMAT), refusal(format, BUCKET_FORMAT - 1)] {
+        assert!(older.to_string().contains("stria migrate"), "{older}");
+    }
+    for newer in [refusal(format + 1, BUCKET_FORMAT), refusal(format, BUCKET_FORMAT + 1)] {
+        assert!(newer.to_string().contains("use the newer release"), "{newer}");
+    }
 }
 
 #[test]
@@ -195,19 +194,6 @@ fn a_scrub_rewrites_corrupt_records_from_memory() {
 }
 
 #[test]
-fn an_upgrade_makes_no_tombstone_of_a_missing_record() {
-    let directory = scratch();
-    let store = with_buckets(&directory, &["a", "b"]);
-    lmdb(&store.database).corrupt(Table::Buckets, "a", None);
-    downgrade(store);
-    let store = open(directory.path()).expect("nothing shows the loss");
-    assert_eq!(store.snapshot().states.of(BucketId(0)), BucketState::Open);
-    corrupt_bucket(&store, "b", |record| record.pgs = 8);
-    drop(store);
-    assert!(is_corrupt(&directory), "the upgrade added checksums");
-}
-
-#[test]
 fn nodes_with_the_same_state_have_the_same_digest() {
     let (one, other) = (scratch(), scratch());
     let (mut leader, mut follower) = (with_buckets(&one, &["a", "b"]), with_buckets(&other, &["x"]));
@@ -221,19 +207,13 @@ fn nodes_with_the_same_state_have_the_same_digest() {
 }
 
 #[test]
-fn snapshots_are_compressed_once_all_nodes_can_read_that() {
-    let (one, other) = (scratch(), scratch());
-    let (mut leader, mut follower) = (with_buckets(&one, &["a", "b", "c"]), with_buckets(&other, &["x"]));
-    let plain = leader.export().expect("sound");
-    assert!(plain.starts_with(b"["));
-    run(&mut leader, &Command::Cluster(MapChange::Version(VersionChange::Initialize(13))));
-    let mut compressed = leader.export().expect("sound");
-    assert!(compressed.len() < plain.len());
-    let imported = follower.import(&compressed).expect("decodes");
-    follower.commit(&imported).expect("written");
-    assert_eq!(follower.snapshot(), leader.snapshot());
+fn a_truncated_snapshot_is_refused() {
+    let directory = scratch();
+    let store = with_buckets(&directory, &["a", "b", "c"]);
+    let mut compressed = store.export().expect("sound");
+    assert!(store.import(&compressed).is_ok());
     compressed.pop();
-    assert!(follower.import(&compressed).is_err());
+    assert!(store.import(&compressed).is_err());
 }
 
 fn random(counter: u64, bound: u64) -> u64 {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use stria_base::PgId;
 
 use super::{ClusterMap, MapError, Node, NodeId, NodeLiveness, NodeState};
-use crate::{Location, plan::fail_over};
+use crate::plan::fail_over;
 
 /// Applies [`MapChange::RegisterNode`](super::MapChange::RegisterNode).
 pub(super) fn register_node(map: &mut ClusterMap, id: NodeId, node: &Node) -> Result<(), MapError> {
@@ -27,10 +27,8 @@ pub(super) fn register_node(map: &mut ClusterMap, id: NodeId, node: &Node) -> Re
     if map.sync.rejoin(id).is_some() && known.is_some_and(|known| known.incarnation != node.incarnation) {
         map.sync.mark_out_of_sync(id);
     }
-    // Binaries of version 10 drop the location, and all nodes must store the same.
-    let location = if map.records_locations() { node.location.clone() } else { Location::default() };
     let Node { placement_id, space, position, .. } = map.nodes.remove(&id).unwrap_or_default();
-    let entry = Node { state, location, placement_id, space, position, has_stopped: false, ..node.clone() };
+    let entry = Node { state, placement_id, space, position, has_stopped: false, ..node.clone() };
     map.nodes.insert(id, entry);
     Ok(())
 }

@@ -57,7 +57,6 @@ pub enum NodeState {
     Witness,
     /// The node has been down for so long that its PGs are backfilled to other nodes, if there are
     /// enough. It becomes active again when it comes back up.
-    #[serde(rename = "absent")]
     Out,
     /// The node is being decommissioned: its PGs are moving to other nodes.
     Leaving,
@@ -110,7 +109,6 @@ pub struct Node {
     pub is_up: bool,
     /// Whether the node's drives are much slower than those of its peers. A slow node keeps its
     /// PGs, but is primary only if no other replica is up. A restart clears the flag.
-    #[serde(default)]
     pub is_slow: bool,
     /// Whether the node's wall clock is far from that of the majority. Such a node is treated like
     /// a slow one.
@@ -118,19 +116,15 @@ pub struct Node {
     pub has_wrong_clock: bool,
     /// Whether the node is shutting down gracefully. Its PGs fail over, and it keeps forwarding
     /// client requests to the new primaries.
-    #[serde(default, rename = "ends")]
     pub is_stopping: bool,
     /// Whether [`Stopped`](super::MapChange::Stopped) has permanently ended this incarnation.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_stopped: bool,
     /// The administrative state.
-    #[serde(default, rename = "duty")]
     pub state: NodeState,
     /// The zone, between the region and the rack of `location`. Empty if none was configured.
-    #[serde(default)]
     pub zone: String,
     /// Relative share of PGs that the node stores. 0 means [`DEFAULT_WEIGHT`].
-    #[serde(default)]
     pub weight: u16,
     /// The node whose place in every ranking this one has inherited by replacing it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -143,9 +137,8 @@ pub struct Node {
     pub position: RecordedPosition,
     /// Random ids of the node's recent boots, oldest first. They reveal a data directory that was
     /// restored from an old copy: it lacks the last boot id that the cluster has seen.
-    #[serde(default, rename = "lives")]
     pub boot_ids: Vec<u64>,
-    /// The region, rack and host. Empty until [`super::ClusterMap::records_locations`].
+    /// The region, rack and host.
     #[serde(default, skip_serializing_if = "Location::is_empty")]
     pub location: Location,
     /// The host and the drive, as operators know them.

@@ -36,9 +36,6 @@ fn restart_clears_the_slow_flag() {
     assert!(map.nodes[&NodeId(2)].is_slow);
     let map = map.apply(&MapChange::RegisterNode(NodeId(2), node("a", 6))).expect("restarted");
     assert!(!map.nodes[&NodeId(2)].is_slow);
-    // A record from before `is_slow` was added.
-    let old = r#"{"address":"h:1","cores":2,"store":"a","incarnation":5,"is_up":true}"#;
-    assert!(!serde_json::from_str::<Node>(old).expect("decodes").is_slow);
 }
 
 #[test]
@@ -156,7 +153,7 @@ fn admin_command_is_not_replayed() {
 fn delegated_commands_do_not_evict_the_signatures_of_root() {
     let signed = |signature: String| MapChange::Admin(signature, Box::new(MapChange::PauseRebalance(true)));
     let delegated = |nth: usize| signed(format!("{DELEGATED_PREFIX}{nth}"));
-    let mut map = ClusterMap::at_newest_version().apply(&signed("root".into())).expect("new");
+    let mut map = ClusterMap::default().apply(&signed("root".into())).expect("new");
     for nth in 0..=REPLAY_CACHE_ENTRIES_MAX {
         map = map.apply(&delegated(nth)).expect("new");
     }

@@ -20,7 +20,8 @@ fn with_replicas(map: &ClusterMap, count: u8) -> ClusterMap {
 fn settle(mut map: ClusterMap, cache: &mut TargetSetCache) -> ClusterMap {
     for _ in 0..1_000 {
         let before = map.clone();
-        map = map.apply(&MapChange::SetMappings(cache.plan_changes(&map, LIMITS))).expect("accepted");
+        let planned = cache.plan_changes(&map, LIMITS, &std::collections::BTreeSet::new());
+        map = map.apply(&MapChange::SetMappings(planned)).expect("accepted");
         for report in [PgReport::CaughtUp(map.nodes.keys().copied().collect()), PgReport::Activated] {
             let pgs = (0..).map(PgId).zip(&map.pgs);
             let mappings =

@@ -3,12 +3,18 @@
 use std::collections::BTreeMap;
 
 use super::*;
-use crate::{MapChange, Node};
+use crate::{ErasureChange, ErasureSetting, MapChange, Node, StoragePolicy};
 
 const ALL: RebalanceLimits = RebalanceLimits { primaries: usize::MAX, backfills: usize::MAX };
 
 fn plan(map: &ClusterMap, limits: RebalanceLimits) -> Vec<(u16, PgMapping)> {
     plan_changes(map, limits)
+}
+
+/// Returns an empty map without erasure coding, whose PGs have three replicas at any size.
+fn replicated() -> ClusterMap {
+    let policy = StoragePolicy { erasure: ErasureSetting::Off, ..StoragePolicy::default() };
+    ClusterMap { policy, ..ClusterMap::default() }
 }
 
 fn with_node(map: &ClusterMap, id: u16, cores: u16) -> ClusterMap {
@@ -17,7 +23,7 @@ fn with_node(map: &ClusterMap, id: u16, cores: u16) -> ClusterMap {
 }
 
 fn cluster(nodes: u16, cores: u16) -> ClusterMap {
-    let map = (1..=nodes).fold(ClusterMap::default(), |map, id| with_node(&map, id, cores));
+    let map = (1..=nodes).fold(replicated(), |map, id| with_node(&map, id, cores));
     set(&map, initial_mappings(&map, 1024))
 }
 
@@ -220,7 +226,7 @@ fn restarted_primary_gets_a_new_epoch() {
 
 #[test]
 fn survivor_of_two_continues_alone_and_backfills_the_other() {
-    let mut map = with_node(&with_node(&ClusterMap::default(), 1, 2), 2, 2);
+    let mut map = with_node(&with_node(&replicated(), 1, 2), 2, 2);
     let witness = Node { state: NodeState::Witness, incarnation: 1, is_up: true, ..Node::default() };
     map = map.apply(&MapChange::RegisterNode(NodeId(3), witness)).expect("new");
     let map = set(&map, initial_mappings(&map, 64));
@@ -235,7 +241,7 @@ fn survivor_of_two_continues_alone_and_backfills_the_other() {
 
 #[test]
 fn beside_a_witness_a_third_node_can_leave() {
-    let map = (1..=3).fold(ClusterMap::default(), |map, id| with_node(&map, id, 2));
+    let map = (1..=3).fold(replicated(), |map, id| with_node(&map, id, 2));
     let witness = Node { state: NodeState::Witness, incarnation: 1, is_up: true, ..Node::default() };
     let map = map.apply(&MapChange::RegisterNode(NodeId(4), witness)).expect("new");
     let map = set(&map, initial_mappings(&map, 64));
@@ -295,7 +301,7 @@ fn copies_are_in_different_zones_and_a_heavier_node_has_more() {
         ..Node::default()
     };
     let of = |nodes: &[(u16, &str, u16)]| {
-        let map = nodes.iter().fold(ClusterMap::default(), |map, (id, zone, weight)| {
+        let map = nodes.iter().fold(replicated(), |map, (id, zone, weight)| {
             map.apply(&MapChange::RegisterNode(NodeId(*id), node(*id, zone, *weight))).expect("new")
         });
         set(&map, initial_mappings(&map, 1024))
@@ -371,6 +377,9 @@ fn a_node_leaves_when_another_takes_its_place() {
     assert_eq!(stored_by(&alone, 2), 1024, "no spare node");
     let replaced = converged(with_node(&alone, 4, 2));
     assert_eq!([2, 4].map(|node| stored_by(&replaced, node)), [0, 1024]);
+    let topology = replaced.erasure.evacuation.as_ref().expect("a node is leaving").topology;
+    let evacuated = ErasureChange::Evacuated { topology, pgs: (0..1024).collect() };
+    let replaced = replaced.apply(&MapChange::Erasure(evacuated)).expect("accepted");
     replaced.apply(&MapChange::SetState(NodeId(2), NodeState::Removed)).expect("it stores nothing");
     let drained = cluster(3, 2).apply(&MapChange::SetState(NodeId(2), NodeState::Drained)).expect("known");
     let drained = converged(drained);

@@ -5,7 +5,7 @@ use crate::{MapChange, PolicyChange};
 
 /// Returns a new cluster with one node per `region/zone/rack/host`.
 pub(crate) fn cluster<S: AsRef<str>>(paths: impl IntoIterator<Item = S>) -> ClusterMap {
-    (1..).zip(paths).fold(ClusterMap::at_newest_version(), |map, (id, path)| {
+    (1..).zip(paths).fold(ClusterMap::default(), |map, (id, path)| {
         let mut names = path.as_ref().split('/').map(String::from);
         let [region, zone, rack, host] = [(); 4].map(|()| names.next().unwrap_or_default());
         let node = Node { zone, location: Location { region, rack, host }, is_up: true, ..Node::default() };
@@ -47,6 +47,14 @@ fn the_failure_domain_is_the_highest_level_that_differs() {
 }
 
 #[test]
+fn closer_nodes_share_more_levels() {
+    let map = cluster(["eu/a/1/h", "eu/a/1/h", "eu/a/1/i", "eu/a/2/j", "eu/b/1/k", "us/a/1/l", "", ""]);
+    let levels = [2, 3, 4, 5, 6, 7].map(|id| shared_levels(&map, NodeId(1), NodeId(id)));
+    assert_eq!(levels, [4, 3, 2, 1, 0, 0]);
+    assert_eq!(shared_levels(&map, NodeId(7), NodeId(8)), 0, "nodes without a location are apart");
+}
+
+#[test]
 fn picks_are_spread_evenly_at_every_level() {
     let map = cluster((0..24).map(|at| format!("/z{}/r{}/h{}", at / 12, at / 6 % 2, at / 2 % 3)));
     for seed in 0..200 {
@@ -62,9 +70,8 @@ fn picks_are_spread_evenly_at_every_level() {
     assert_eq!(choose(&map, b"", 5, &[NodeId(9)], |id, _| id.0 == 1 || id.0 == 9), [NodeId(9), NodeId(1)]);
 }
 
-/// Version 10 took the best node of each zone, and then the best of the rest.
 #[test]
-fn zones_alone_give_the_placement_of_version_10() {
+fn zones_alone_give_the_best_node_of_each_zone_and_then_the_best_of_the_rest() {
     for zones in ["-----", "aaabc", "aaabb", "aaaa", "aa--b", "abcabcabc", "ab"] {
         let map = cluster(zones.chars().map(|zone| format!("/{zone}").replace('-', "")));
         for pg in 0..500_u16 {

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use stria_placement::{Location, PgMapping};
+use stria_base::PgId;
+use stria_placement::{Location, PgMapping, PgReport, apply_report};
 
 use super::*;
 use crate::{Heartbeat, Peer};
@@ -92,6 +93,32 @@ impl TestCluster {
         all
     }
 
+    /// Applies a report of the primary of PG 0.
+    fn report(&mut self, report: PgReport) {
+        let mapping = apply_report(&self.map, (PgId(0), self.map.pgs[0].epoch, report)).expect("a change");
+        self.map = self.map.apply(&MapChange::SetMappings(vec![mapping])).expect("accepted");
+    }
+
+    /// Has the primary of PG 0 step down for a stall, which ends before the next tick.
+    fn step_down_for_stall(&mut self) {
+        self.report(PgReport::Stalled(true));
+        self.run(1);
+        self.report(PgReport::SteppedDown(None));
+        self.report(PgReport::Stalled(false));
+    }
+
+    /// Runs until the transfer of PG 0 begins, completes it, and returns the seconds until then.
+    fn seconds_until_transfer(&mut self) -> u32 {
+        for seconds in 0..4_000 {
+            self.run(1);
+            if let Some(target) = self.map.pgs[0].transfer_target {
+                self.report(PgReport::CaughtUp(vec![target]));
+                return seconds;
+            }
+        }
+        panic!("no transfer begins");
+    }
+
     fn heartbeat(&mut self, id: u16) -> &mut Heartbeat {
         self.running.get_mut(&NodeId(id)).expect("the node is running")
     }
@@ -128,7 +155,6 @@ fn pgs_are_mapped_only_after_all_initial_nodes_have_registered() {
 fn new_hosts(hosts: u16, drives: u16) -> TestCluster {
     let ids = (0..drives).flat_map(|slot| (1..=hosts).map(move |host| NodeId(host + 256 * slot)));
     let mut cluster = TestCluster::unregistered(ids.clone().collect(), 1_024);
-    cluster.map = ClusterMap::at_newest_version();
     for id in ids {
         assert_eq!(cluster.run(1), [], "node {id} has not registered");
         let location = Location { host: format!("host-{}", id.0 % 256), ..Location::default() };
@@ -182,6 +208,41 @@ fn failover_is_immediate_and_rebalancing_waits_for_stable_membership() {
 }
 
 #[test]
+fn the_hold_down_grows_while_stalls_recur_and_starts_over_after_a_quiet_hour() {
+    let mut cluster = TestCluster::new(3);
+    let primary = cluster.map.pgs[0].primary;
+    let hold_down_after = |quiet_seconds| {
+        cluster.run(quiet_seconds);
+        cluster.step_down_for_stall();
+        let seconds = cluster.seconds_until_transfer();
+        assert_eq!(cluster.map.pgs[0].primary, primary);
+        seconds
+    };
+    assert_eq!([20, 5, 5, 5, 5, 3_600].map(hold_down_after), [30, 120, 480, 1_920, 3_600, 30]);
+}
+
+#[test]
+fn a_step_down_without_a_stall_causes_no_hold_down() {
+    let mut cluster = TestCluster::new(3);
+    cluster.run(20);
+    cluster.report(PgReport::SteppedDown(None));
+    assert_eq!(cluster.seconds_until_transfer(), 0);
+}
+
+#[test]
+fn a_drained_successor_hands_over_to_a_node_that_is_not_held_down() {
+    let mut cluster = TestCluster::new(3);
+    cluster.run(20);
+    let held_down = cluster.map.pgs[0].primary;
+    cluster.step_down_for_stall();
+    let successor = cluster.map.pgs[0].primary;
+    let drain = MapChange::SetState(successor, NodeState::Drained);
+    cluster.map = cluster.map.apply(&drain).expect("the node exists");
+    assert_eq!(cluster.seconds_until_transfer(), 0);
+    assert!(![held_down, successor].contains(&cluster.map.pgs[0].primary));
+}
+
+#[test]
 fn a_stopped_node_stays_down_despite_its_heartbeats() {
     let mut cluster = TestCluster::new(3);
     let stopped = MapChange::Stopped { node: NodeId(2), incarnation: 1, active: Vec::new() };
@@ -215,6 +276,14 @@ fn a_node_is_marked_out_after_the_interval_if_enough_nodes_remain() {
         cluster.run(20);
         assert_eq!(cluster.node(2).state, expected, "{count} nodes");
     }
+}
+
+#[test]
+fn an_exhausted_metadata_reserve_is_not_reported_as_a_hung_drive() {
+    let mut cluster = TestCluster::new(3);
+    cluster.heartbeat(3).stats.flush_us = Some(12_000_000);
+    cluster.heartbeat(3).is_metadata_full = true;
+    assert!(cluster.run(1).contains(&marking_down(3, DownReason::MetadataFull)));
 }
 
 #[test]

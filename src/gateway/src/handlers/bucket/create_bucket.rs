@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use stria_bucket::{Ownership, Settings};
 use stria_engine::events::{EventKind, EventSink};
-use stria_meta::{Bucket, CLOSED_CONFIGS, Command, ControlError, MetaError};
+use stria_meta::{Bucket, CLOSED_CONFIGS, Command, ControlError, MetaError, services::ServiceError};
 use stria_s3::{
     ErrorCode, Op, S3Error,
     config::{
@@ -173,6 +173,9 @@ fn refusal(name: &str, error: &ControlError) -> S3Error {
     let code = match error {
         ControlError::Refused(MetaError::TooManyBuckets) => ErrorCode::TooManyBuckets,
         ControlError::Refused(MetaError::TooManyConfigs) => ErrorCode::TooManyConfigurations,
+        ControlError::Refused(MetaError::Service(ServiceError::NameReserved)) => {
+            ErrorCode::BucketAlreadyExists
+        }
         ControlError::Refused(_) => ErrorCode::NoSuchBucket,
         ControlError::Store(_) | ControlError::Unavailable | ControlError::OutcomeUnknown => {
             ErrorCode::ServiceUnavailable

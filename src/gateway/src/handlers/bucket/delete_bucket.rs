@@ -6,7 +6,7 @@ use stria_base::{BucketId, PgId};
 use stria_engine::calls::IsEmpty;
 use stria_engine::events::{EventKind, EventSink};
 use stria_env::Env;
-use stria_meta::{Bucket, Command, ControlError, MetaError};
+use stria_meta::{Bucket, Command, ControlError, MetaError, services::ledger_name_release};
 use stria_s3::{ErrorCode, S3Error, minio};
 
 use crate::{
@@ -39,6 +39,11 @@ pub async fn delete_bucket(request: &Request<'_>) -> Result<Reply, Failure> {
             .into());
     }
     state.events.note(EventKind::BucketDeleted);
+    let release = ledger_name_release(&state.snapshot.borrow(), bucket);
+    if let Some(release) = release {
+        // If this fails, the name is released in the background.
+        let _ = state.propose(release).await;
+    }
     Ok(request.to.empty(204, |_| {}))
 }
 

@@ -7,11 +7,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use stria_base::Versioning;
 use stria_bucket::RequiredAccess;
-use stria_meta::{
-    Bucket,
-    services::{Remote, ServiceError},
-};
-use stria_placement::Feature;
+use stria_meta::{Bucket, services::Remote};
 use stria_remote::{HttpRequest, RemoteKind};
 use stria_s3::{
     ErrorCode, S3Error,
@@ -42,9 +38,6 @@ pub(super) async fn check(
     let has_destination = matches!(name, "notification" | "replication" | "logging" | "inventory");
     if !has_destination || document.children.is_empty() {
         return Ok(());
-    }
-    if !request.state.snapshot.borrow().cluster.allows(Feature::Services) {
-        return Err(S3Error::new(ErrorCode::InvalidRequest, ServiceError::NotSupported.to_string()));
     }
     match name {
         "notification" => check_notification(request, bucket, document),

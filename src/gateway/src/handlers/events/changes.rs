@@ -11,7 +11,7 @@ use stria_env::Env;
 use stria_meta::Bucket;
 use stria_s3::{ErrorCode, S3Error};
 
-use super::{RecordContext, check_supported, event_id, number, parameter, reauthorize};
+use super::{RecordContext, event_id, number, parameter, reauthorize};
 use crate::{
     auth::request::Request,
     conn::{failure::Failure, reply::Reply},
@@ -54,11 +54,9 @@ fn start_positions(from: &str, feed: u64, pgs: usize) -> Result<Vec<FeedPosition
 fn record(bucket: &Bucket, host_id: &str, pg: PgId, (order, job): &(JobOrder, Job)) -> Option<Value> {
     let Task::Event { event, owner, region, rule, is_minio } = &job.task else { return None };
     let event_id = &event_id(bucket.id, pg.0, (order.pg_seq, order.index), event.time_ms);
-    let (is_minio, pg_seq) = (*is_minio, order.pg_seq);
-    Some(
-        RecordContext { bucket: &job.bucket, owner, region, rule, is_minio, event_id, host_id, pg_seq }
-            .record(event),
-    )
+    let is_minio = *is_minio;
+    let context = RecordContext { bucket: &job.bucket, owner, region, rule, is_minio, event_id, host_id };
+    Some(context.record(event))
 }
 
 /// Merges the pages by time. Returns up to `limit` records, and the position in each page.
@@ -87,7 +85,6 @@ fn merge(bucket: &Bucket, host_id: &str, pages: &[ChangesPage], limit: usize) ->
 
 /// Returns the next changes, waiting for the first one for up to `wait` seconds.
 pub async fn list_changes(request: &Request<'_>) -> Result<Reply, Failure> {
-    check_supported(request)?;
     let (state, bucket) = (request.state, request.bucket()?);
     let feed = bucket.services.change_feed.ok_or(ErrorCode::ChangesNotEnabled)?.id;
     let (queue, pgs) =

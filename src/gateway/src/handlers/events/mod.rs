@@ -12,7 +12,6 @@ use stria_engine::{
 };
 use stria_http::percent::{Keep, encode};
 use stria_meta::Bucket;
-use stria_placement::Feature;
 use stria_s3::{ErrorCode, S3Error};
 
 use crate::{
@@ -40,8 +39,6 @@ pub struct RecordContext<'a> {
     pub event_id: &'a str,
     /// The id of the server process that sends the record.
     pub host_id: &'a str,
-    /// The sequence number of the change in its PG, which orders events without a timestamp.
-    pub pg_seq: u64,
 }
 
 /// Formats a time as in event records.
@@ -99,7 +96,7 @@ impl RecordContext<'_> {
     /// The record of an object's event. Source: S3 user guide, "Event message structure".
     #[must_use]
     pub fn record(&self, event: &ObjectEvent) -> Value {
-        let sequencer = event.hlc.map_or(self.pg_seq, |hlc| hlc.0);
+        let sequencer = event.hlc.0;
         let mut object = json!({ "key": form_encoded(&event.key), "sequencer": format!("{sequencer:016X}") });
         if let Some((size, etag)) = event.content {
             (object["size"], object["eTag"]) = (size.into(), etag.to_string().into());
@@ -185,12 +182,6 @@ pub(super) fn read_report(request: &Request<'_>, bucket: &Bucket, meta: &ObjectM
     }
     let (locator, cause) = (request.locator(bucket), request.cause(bucket.bucket_id())?);
     Some(ReportRead { locator, name, version: meta.version, size: meta.size, etag: meta.etag, cause })
-}
-
-fn check_supported(request: &Request<'_>) -> Result<(), S3Error> {
-    let text = stria_meta::services::ServiceError::NotSupported.to_string();
-    let is_supported = request.state.snapshot.borrow().cluster.allows(Feature::Services);
-    is_supported.then_some(()).ok_or_else(|| S3Error::new(ErrorCode::InvalidRequest, text))
 }
 
 /// A query parameter as text; empty if it is missing.

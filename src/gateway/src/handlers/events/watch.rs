@@ -19,7 +19,7 @@ use stria_env::{
 use stria_meta::Bucket;
 use stria_s3::{ErrorCode, S3Error};
 
-use super::{RecordContext, check_supported, event_id, number, parameter, reauthorize};
+use super::{RecordContext, event_id, number, parameter, reauthorize};
 use crate::{
     auth::request::Request,
     conn::{body::Body, failure::Failure, reply::Reply},
@@ -67,7 +67,6 @@ fn line(state: &CoreState, bucket: &Bucket, pg_seq: u64, event: &ObjectEvent) ->
         is_minio: true,
         event_id: &event_id(bucket.id, pg.0, (pg_seq, index), event.time_ms),
         host_id: &state.shared.host_id,
-        pg_seq,
     };
     let mut record = context.record(event);
     record["s3"]["object"]["key"] = String::from_utf8_lossy(&event.key).into();
@@ -77,7 +76,6 @@ fn line(state: &CoreState, bucket: &Bucket, pg_seq: u64, event: &ObjectEvent) ->
 
 /// Streams the bucket's events until the client leaves, loses its rights or falls behind.
 pub async fn watch(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failure> {
-    check_supported(request)?;
     let (state, bucket, mut filter) = (request.state, request.bucket()?, EventFilter::default());
     (filter.prefix, filter.suffix) = (parameter(request, "prefix")?, parameter(request, "suffix")?);
     let parameters = request.route.query.decoded().flatten().filter(|(name, _)| **name == *b"events");

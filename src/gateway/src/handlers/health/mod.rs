@@ -28,9 +28,7 @@ pub fn is_health_path(path: &[u8]) -> bool {
 
 /// Whether a request is a health check, which needs no metadata lease, and not one for an object.
 pub fn is_health_check(state: &CoreState, head: &Head) -> bool {
-    let path = head.path();
-    let is_path = is_health_path(path) && (path == b"/-/health" || state.bucket(RESERVED_BUCKET).is_none());
-    is_path && matches!(head.method(), Method::Get | Method::Head) && !is_key(state, head)
+    is_health_path(head.path()) && matches!(head.method(), Method::Get | Method::Head) && !is_key(state, head)
 }
 
 /// Whether the path of a request is a key of the bucket in its host name (virtual-host style),
@@ -75,7 +73,9 @@ pub fn of_request(state: &CoreState, head: &Head, to: &ReplyTo<'_>) -> Option<Re
         () => {
             let map = &state.snapshot.borrow().cluster;
             // Every node would fail alike, and a load balancer would cut off the other PGs too.
-            let word = if map.pgs.iter().all(|pg| pg.is_available(map)) { "ok" } else { "degraded" };
+            // That includes an unreachable node: the fault may be at its end, and affect all hosts.
+            let is_ok = map.pgs.iter().all(|pg| pg.is_available(map)) && state.unreachable_nodes().is_empty();
+            let word = if is_ok { "ok" } else { "degraded" };
             minio::cluster_failure(map, state.shared.lease.node(), head).unwrap_or((200, word))
         }
     };

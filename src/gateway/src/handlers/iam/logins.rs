@@ -51,7 +51,7 @@ pub fn provider_of(logins: &LoginConfig) -> Option<Arc<Provider>> {
         client_ids: [oidc.client.clone()].into(),
         thumbprints: Vec::new(),
         created_ms: 0,
-        by_operator: Some(true),
+        by_operator: true,
         tags: Default::default(),
     }))
 }
@@ -82,6 +82,10 @@ pub(super) async fn sign_in(request: &Request<'_>, form: &[u8], login: &UserLogi
     let lifetime_ms = state.shared.login_policy.lifetime_ms;
     external.confirmed_ms = state.now_ms();
     let id = request.identities.operator().principal.arn_account().to_owned();
+    let store = |update| {
+        let command = stria_accounts::Command { account: id.clone(), change: update };
+        Command::Account(command.into())
+    };
     // A second attempt finds the user that a concurrent login has created.
     for is_last in [false, false, true] {
         let identities = state.identities_with(None);
@@ -91,6 +95,11 @@ pub(super) async fn sign_in(request: &Request<'_>, form: &[u8], login: &UserLogi
         let update = match known {
             Some(user) if user.is_disabled => return Ok(Err(denied("The user is disabled."))),
             Some(user) if !user.external.iter().any(|it| it.is_outdated_by(&external, lifetime_ms)) => {
+                if user.external.iter().any(|it| it.is_issued_long_before(&external)) {
+                    // The stored claims are right, so the login works even if this fails.
+                    let update = Change::SetExternal(user.id.clone(), Box::new(external.clone()));
+                    let _ = change(request, store(update)).await;
+                }
                 let admit = |asked: &stria_iam_api::Request<'_>| login.admit(asked, account, user);
                 return Ok(with_parsed_request(request, form, &Principal::default(), admit));
             }
@@ -113,8 +122,7 @@ pub(super) async fn sign_in(request: &Request<'_>, form: &[u8], login: &UserLogi
                 return Ok(Err(denied("None of the user's policies and groups exists on this server.")));
             }
         };
-        let command = stria_accounts::Command { account: id.clone(), change: update };
-        match change(request, Command::Account(command.into())).await? {
+        match change(request, store(update)).await? {
             Err(error) if error.code != Code::EntityAlreadyExists => return Ok(Err(error)),
             _ => {}
         }

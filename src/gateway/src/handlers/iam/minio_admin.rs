@@ -13,6 +13,7 @@ use stria_datadir::random_text;
 use stria_host::phases::Phase;
 use stria_http::{Head, Method, Query};
 use stria_iam::Budget;
+use stria_identity::{Identities, sessions::token_of};
 use stria_madmin::{
     ARCHIVE_BYTES_MAX, ApiError, BucketQuota, BucketStats, Call, Code, DecryptError, ImportCall, Needs,
     PREFIX, Plan, Response, ServerStats, open, seal,
@@ -24,8 +25,7 @@ use stria_sigv4::{PayloadMode, Verified};
 use zeroize::Zeroizing;
 
 use crate::{
-    auth,
-    auth::caller::CallerContext,
+    auth::{self, caller::CallerContext},
     conn::{
         ConnectionInput, Outcome,
         body::Body,
@@ -39,7 +39,6 @@ use crate::{
         object::store_body::{read_admin_call, read_signed},
         refused,
     },
-    identity::{Identities, sessions::token_of},
     telemetry::{
         metrics::bucket_sums,
         topology::{parity, topology},
@@ -79,12 +78,9 @@ impl From<DecryptError> for Refused {
     }
 }
 
-/// Whether a request is an admin API call. If a bucket named `minio` predates the reservation of
-/// that name, its keys take precedence.
+/// Whether a request is an admin API call.
 pub fn is_call(state: &CoreState, head: &Head) -> bool {
-    head.path().starts_with(PREFIX.as_bytes())
-        && state.bucket(health::RESERVED_BUCKET).is_none()
-        && !health::is_key(state, head)
+    head.path().starts_with(PREFIX.as_bytes()) && !health::is_key(state, head)
 }
 
 /// Rejects a request to MinIO's metrics or KMS API.
@@ -100,7 +96,7 @@ pub fn check_supported(state: &CoreState, head: &Head) -> Result<(), S3Error> {
         Some(b"kms") => "MinIO's KMS API is not implemented.",
         _ => return Ok(()),
     };
-    let is_object = state.bucket(health::RESERVED_BUCKET).is_some() || health::is_key(state, head);
+    let is_object = health::is_key(state, head);
     if is_object { Ok(()) } else { Err(S3Error::new(ErrorCode::NotImplemented, message)) }
 }
 

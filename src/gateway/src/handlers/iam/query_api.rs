@@ -14,6 +14,7 @@ use stria_iam_api::{
     ApiError, Buckets, Claims, Code, KnownBucket, Response, UserLogin, WebIdentityLogin, is_web_identity,
     plan, write_error, write_response,
 };
+use stria_identity::sessions::token_of;
 use stria_login::oidc::{Reachable, TokenError};
 use stria_meta::{Command, MetaError, Snapshot};
 use stria_qos::WorkClass;
@@ -25,7 +26,6 @@ use crate::{
     conn::{body::Body, failure::Failure, reply::Reply},
     context::control::ControlRequest,
     handlers::object::store_body::read_form,
-    identity::sessions::token_of,
 };
 
 /// The most names of claims in a line of the log.
@@ -147,9 +147,7 @@ async fn assume_role_with_web_identity(request: &Request<'_>, form: &[u8]) -> Ou
         Err(error) => return Ok(Err(error)),
     };
     let (provider, token) = (visitor.provider.clone(), visitor.token.clone());
-    let operator_account = request.identities.operator().principal.account.as_deref();
-    let reachable = match provider.by_operator.unwrap_or(operator_account == Some(&visitor.account.record.id))
-    {
+    let reachable = match provider.by_operator {
         true => Reachable::Anywhere,
         false => Reachable::PublicAnd(request.state.shared.oidc_networks.clone()),
     };

@@ -7,9 +7,12 @@ use stria_http::Query;
 use stria_iam::Action;
 use stria_meta::{
     CLOSED_CONFIGS, Command, MetaError,
-    services::{Ledger, LedgerArchive, LedgerChange, LedgerKey, LedgerUpdate},
+    services::{
+        Ledger, LedgerArchive, LedgerChange, LedgerKey, LedgerReservation, LedgerUpdate, ServiceError,
+        SiteChange,
+    },
 };
-use stria_s3::{ErrorCode, S3Error};
+use stria_s3::{ErrorCode, S3Error, config::settings::compile};
 
 use super::{LedgerView, PREFIX, json_reply, number};
 use crate::{
@@ -48,6 +51,7 @@ pub(super) async fn create(request: &Request<'_>) -> Result<Reply, Failure> {
         archive: archive(request)?,
         ..Ledger::default()
     };
+    let now_ms = state.now_ms();
     let bucket = Command::CreateBucket {
         name: name.to_owned(),
         owner: request.signer()?.principal.canonical_id.to_string(),
@@ -55,8 +59,16 @@ pub(super) async fn create(request: &Request<'_>) -> Result<Reply, Failure> {
         pgs: 1,
         configs: CLOSED_CONFIGS.into_iter().map(|(name, text)| (name.to_owned(), text.to_owned())).collect(),
         creator: maker(request),
-        now_ms: state.now_ms(),
+        now_ms,
     };
+    let snapshot = state.snapshot.borrow().clone();
+    if let Some(sites) = snapshot.services.linked_sites() {
+        // A creation that is bound to be refused must not hold the name.
+        snapshot.apply_locally(&bucket, compile).map_err(refusal)?;
+        let reservation = LedgerReservation { site: sites.local, created_ms: now_ms };
+        let reserve = SiteChange::ReserveName(name.to_owned(), reservation);
+        state.change_meta(request.caller(), reserve.into()).await?.map_err(refusal)?;
+    }
     let key = ledger.key.clone();
     apply(request, LedgerChange::Create(Box::new(bucket), ledger).into(), &key).await
 }
@@ -90,13 +102,19 @@ fn new_key(request: &Request<'_>) -> Result<LedgerKey, S3Error> {
 
 /// Commits a command that gives the request's ledger the key `key`, and describes the ledger.
 async fn apply(request: &Request<'_>, command: Command, key: &LedgerKey) -> Result<Reply, Failure> {
-    request.state.change_meta(request.caller(), command).await?.map_err(|refusal| match refusal {
-        MetaError::BucketExists { .. } => ErrorCode::BucketAlreadyExists.into(),
-        MetaError::TooManyBuckets => ErrorCode::TooManyBuckets.into(),
-        MetaError::NoSuchBucket => ErrorCode::NoSuchBucket.into(),
-        other => S3Error::new(ErrorCode::InvalidRequest, other.to_string()),
-    })?;
+    request.state.change_meta(request.caller(), command).await?.map_err(refusal)?;
     let (name, host) = (request.route.bucket(), String::from_utf8_lossy(request.head.host()));
     let url = format!("{}://{host}{PREFIX}{name}", request.scheme());
     Ok(json_reply(request.to, &json!({"name": name, "origin": key.origin, "vkey": key.vkey, "url": url})))
+}
+
+fn refusal(error: MetaError) -> S3Error {
+    match error {
+        MetaError::BucketExists { .. } | MetaError::Service(ServiceError::NameReserved) => {
+            ErrorCode::BucketAlreadyExists.into()
+        }
+        MetaError::TooManyBuckets => ErrorCode::TooManyBuckets.into(),
+        MetaError::NoSuchBucket => ErrorCode::NoSuchBucket.into(),
+        other => S3Error::new(ErrorCode::InvalidRequest, other.to_string()),
+    }
 }

@@ -18,6 +18,7 @@ use stria_base::ids::pg_in_bucket;
 use stria_engine::ledger::{GetLedgerHead, LedgerLocator};
 use stria_http::{Head, Query};
 use stria_iam::Budget;
+use stria_identity::{Identities, sessions::token_of};
 use stria_meta::{Bucket, services::Ledger};
 use stria_s3::{ErrorCode, Op, Route, S3Error};
 use stria_sigv4::PayloadMode;
@@ -35,7 +36,6 @@ use crate::{
         reply::{Reply, ReplyTo, field},
     },
     context::CoreState,
-    identity::{Identities, sessions::token_of},
 };
 
 /// The path of the API. No bucket can be called `-`.

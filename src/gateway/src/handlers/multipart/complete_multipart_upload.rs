@@ -1,5 +1,7 @@
 //! The S3 operation CompleteMultipartUpload.
 
+use std::pin::pin;
+
 use stria_base::{
     Amount,
     limits::{PART_BYTES_MIN, PART_COUNT_MAX},
@@ -9,6 +11,7 @@ use stria_engine::{
     calls::{CompleteUpload, ListParts, Lookup, PartEntry, PickedPart, UploadLocator, Written},
     object::{Etag, ObjectMeta, VersionSelector},
 };
+use stria_http::response;
 use stria_meta::Bucket;
 use stria_s3::{
     ErrorCode, S3Error,
@@ -25,7 +28,7 @@ use crate::{
     },
     conn::{body::Body, failure::Failure, reply::Reply},
     handlers::{
-        acl,
+        acl, keep_alive,
         object::{
             encryption,
             new_object::CreatedObject,
@@ -53,7 +56,7 @@ pub async fn complete_multipart_upload(request: &Request<'_>, body: &mut Body<'_
     let upload = request.upload(bucket, &upload_id(route.query)?).await?;
     let xml = read_xml(request, body, CompleteMultipartUpload::BODY_BYTES_MAX).await?;
     let wanted = CompleteMultipartUpload::parse(route, head, &xml)?;
-    let condition = write_condition(&wanted.conditions, &state.snapshot.borrow().cluster)?;
+    let condition = write_condition(&wanted.conditions);
     let pg = upload.locator.pg;
     let list = ListParts { upload: upload.clone(), after: 0, parts_max: usize::from(PART_COUNT_MAX) };
     let page = match state.call(pg, list).await {
@@ -77,7 +80,13 @@ pub async fn complete_multipart_upload(request: &Request<'_>, body: &mut Body<'_
         mode: bucket.settings.versioning,
         reservation: room.as_ref().map(QuotaReservation::id).transpose()?,
     };
-    match state.write(pg, request.cause(bucket.bucket_id()), complete).await {
+    let known = |out: &mut response::Head<'_>| {
+        encryption::write(out, request, &meta.seal, None);
+        encryption::write_context(out, &meta.seal);
+    };
+    let writing = state.write(pg, request.cause(bucket.bucket_id()), complete);
+    let written = keep_alive(request, body, known, pin!(writing)).await;
+    match written {
         Ok(written) => {
             QuotaReservation::spent(room);
             Ok(answer(&CreatedObject::new(request, bucket, meta, &written, None), request))
@@ -100,7 +109,7 @@ fn answer(made: &CreatedObject<'_>, request: &Request<'_>) -> Reply {
         checksum: checksum.map(|(checksum, kind)| (checksum, kind, usize::from(made.meta.etag.part_count))),
     };
     let mut out = Vec::with_capacity(512);
-    complete_upload(&mut out, &result, false);
+    complete_upload(&mut out, &result);
     request.to.bytes(200, Some("application/xml"), out.into(), |out| made.write(out))
 }
 
@@ -206,8 +215,7 @@ fn part_checksum(part: &ObjectMeta, algorithm: Algorithm) -> Option<Checksum> {
 }
 
 /// The checksum of a completed object: of the algorithm and type that its upload was started with,
-/// by default CRC64NVME over the whole object. `None` when a part lacks this checksum, because an
-/// earlier release stored the part with another one.
+/// by default CRC64NVME over the whole object. `None` when a part lacks this checksum.
 fn object_checksum(
     wanted: &CompleteMultipartUpload,
     upload: &ObjectMeta,

@@ -1,10 +1,13 @@
 //! The S3 operation UploadPartCopy.
 
+use std::pin::pin;
+
 use stria_base::limits::PUT_BYTES_MAX;
 use stria_engine::{
     calls::{FindUpload, PutPart},
     object::ObjectMeta,
 };
+use stria_http::response;
 use stria_s3::{
     ErrorCode, S3Error,
     checksum::{Algorithm, ChecksumType},
@@ -15,8 +18,9 @@ use stria_s3::{
 use super::upload_part::{asked_algorithm, check_client_upload};
 use crate::{
     auth::request::Request,
-    conn::{failure::Failure, reply::Reply, stream::ObjectStream},
+    conn::{body::Body, failure::Failure, reply::Reply, stream::ObjectStream},
     handlers::{
+        keep_alive,
         object::{
             copy_object::{SOURCE_VERSION_HEADER, find_source, plain_hasher},
             encryption,
@@ -29,7 +33,7 @@ use crate::{
 };
 
 /// Copies a range of an object into a part.
-pub async fn upload_part_copy(request: &Request<'_>) -> Result<Reply, Failure> {
+pub async fn upload_part_copy(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failure> {
     let Request { state, head, route, to, .. } = request;
     let wanted = UploadPartCopy::parse(route, head)?;
     let bucket = request.bucket()?;
@@ -54,7 +58,12 @@ pub async fn upload_part_copy(request: &Request<'_>) -> Result<Reply, Failure> {
     let mut source = ObjectStream::new(state, to.holder, &source_place, &found, start..end, pin, keys);
     let (hasher, bytes) = (plain_hasher(algorithm), end - start);
     let destination = Destination::new(request, &upload.locator, encryption_key.as_ref());
-    let stored = from_object(state, &destination, &mut source, hasher, bytes).await?;
+    let fields = |out: &mut response::Head<'_>| {
+        versions::write_id_as(SOURCE_VERSION_HEADER, out, &source_bucket, found.meta.version);
+        encryption::write(out, request, &started.seal, wanted.key.as_ref());
+    };
+    let copying = from_object(state, &destination, &mut source, hasher, bytes);
+    let stored = keep_alive(request, body, fields, pin!(copying)).await?;
     let mut meta = ObjectMeta::new(end - start, stored.digests.md5);
     meta.seal = encryption::stored(encryption_key.as_ref());
     meta.checksum = Some(stored_checksum(&stored.digests.checksum, ChecksumType::FullObject));
@@ -72,8 +81,5 @@ pub async fn upload_part_copy(request: &Request<'_>) -> Result<Reply, Failure> {
         checksum_type: None,
     };
     copy_result(&mut out, &result, true);
-    Ok(to.bytes(200, Some("application/xml"), out.into(), |out| {
-        versions::write_id_as(SOURCE_VERSION_HEADER, out, &source_bucket, found.meta.version);
-        encryption::write(out, request, &started.seal, wanted.key.as_ref());
-    }))
+    Ok(to.bytes(200, Some("application/xml"), out.into(), fields))
 }

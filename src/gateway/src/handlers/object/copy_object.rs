@@ -1,6 +1,6 @@
 //! The S3 operation CopyObject.
 
-use std::sync::Arc;
+use std::{pin::pin, sync::Arc};
 
 use stria_engine::{
     EngineError,
@@ -8,6 +8,8 @@ use stria_engine::{
     object::ObjectMeta,
 };
 use stria_host::env::PinGuard;
+use stria_http::response;
+use stria_identity::keyring::BodyKeys;
 use stria_meta::Bucket;
 use stria_s3::{
     ErrorCode, Op, S3Error,
@@ -33,8 +35,8 @@ use crate::{
         request::{Request, name_key},
         required_access,
     },
-    conn::{failure::Failure, reply::Reply, stream::ObjectStream, version_id::parse_version},
-    identity::keyring::BodyKeys,
+    conn::{body::Body, failure::Failure, reply::Reply, stream::ObjectStream, version_id::parse_version},
+    handlers::keep_alive,
     telemetry::logs::ObjectAccess,
 };
 
@@ -44,10 +46,10 @@ pub const SOURCE_VERSION_HEADER: &str = "x-amz-copy-source-version-id";
 const COPY_BYTES_MAX: u64 = stria_base::limits::PUT_BYTES_MAX;
 
 /// Copies an object: reads the source through this core and stores it as a new object.
-pub async fn copy_object(request: &Request<'_>) -> Result<Reply, Failure> {
+pub async fn copy_object(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failure> {
     let Request { state, head, to, .. } = request;
     let wanted = CopyObject::parse(request.route, head)?;
-    let condition = write_condition(&wanted.conditions, &state.snapshot.borrow().cluster)?;
+    let condition = write_condition(&wanted.conditions);
     let bucket = request.bucket()?;
     let (source_bucket, source_place, found, (pin, keys)) =
         find_source(request, &wanted.source, &wanted.source_conditions, wanted.source_key.as_ref()).await?;
@@ -75,7 +77,12 @@ pub async fn copy_object(request: &Request<'_>) -> Result<Reply, Failure> {
     let mut source = ObjectStream::new(state, to.holder, &source_place, &found, 0..size, pin, keys);
     let hasher = plain_hasher(algorithm);
     let destination = Destination::new(request, &locator, object.encryption_key.as_ref());
-    let stored = from_object(state, &destination, &mut source, hasher, size).await?;
+    let known = |out: &mut response::Head<'_>| {
+        versions::write_id_as(SOURCE_VERSION_HEADER, out, &source_bucket, found.meta.version);
+        object.write_encryption(out);
+    };
+    let copying = from_object(state, &destination, &mut source, hasher, size);
+    let stored = keep_alive(request, body, known, pin!(copying)).await?;
     let made = object.put(locator, stored, size, condition).await?;
     let checksum = made.meta.checksum.as_ref().and_then(wire_checksum);
     let (etag, mut out) = (made.etag(), Vec::with_capacity(512));

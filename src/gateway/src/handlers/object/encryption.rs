@@ -13,8 +13,8 @@ use stria_engine::{
 };
 use stria_http::{base64, response};
 use stria_iam::kms_key_name;
-use stria_meta::{Bucket, services::ServiceError};
-use stria_placement::Feature;
+use stria_identity::keyring::{BodyEncryption, BodyKeys};
+use stria_meta::Bucket;
 use stria_s3::{
     ErrorCode, S3Error,
     encryption::{ClientKey, Encryption, KMS_CONTEXT},
@@ -25,7 +25,6 @@ use crate::{
     auth::request::Request,
     conn::{failure::Failure, reply::field},
     context::kms::Kms,
-    identity::keyring::{BodyEncryption, BodyKeys},
 };
 
 /// The largest encryption context, as JSON.
@@ -60,21 +59,18 @@ pub async fn of_write(
     if matches!(encryption, DefaultEncryption::Kms { .. }) {
         check_signed(request)?;
     }
-    let context = context.map(|json| canonical_context(request, json)).transpose()?.unwrap_or_default();
+    let context = context.map(canonical_context).transpose()?.unwrap_or_default();
     let (method, kek) = Kms(request.state).current_kek(bucket, &encryption, context).await?;
     Ok(Some(BodyEncryption::new(method, &kek)))
 }
 
 /// Validates an encryption context, and returns it as compact JSON with sorted names.
-fn canonical_context(request: &Request<'_>, json: &[u8]) -> Result<Box<str>, S3Error> {
+fn canonical_context(json: &[u8]) -> Result<Box<str>, S3Error> {
     let pairs = serde_json::from_slice::<BTreeMap<String, String>>(json).ok();
     let Some(pairs) = pairs.filter(|_| json.len() <= CONTEXT_BYTES_MAX) else {
         let message = "The encryption context must be a JSON object of strings, of at most 2048 bytes.";
         return Err(S3Error::argument(message, KMS_CONTEXT, b"***"));
     };
-    if !request.state.snapshot.borrow().cluster.allows(Feature::Services) {
-        return Err(S3Error::new(ErrorCode::InvalidRequest, ServiceError::NotSupported.to_string()));
-    }
     Ok(serde_json::to_string(&pairs).expect("the names are strings").into())
 }
 

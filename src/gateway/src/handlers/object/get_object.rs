@@ -5,6 +5,7 @@ use stria_engine::{
     object::{ObjectMeta, PartTable},
 };
 use stria_host::env::PinGuard;
+use stria_identity::keyring::BodyKeys;
 use stria_meta::Bucket;
 use stria_s3::{
     ErrorCode, S3Error,
@@ -28,7 +29,6 @@ use crate::{
         stream::ObjectStream,
     },
     handlers::{events::read_report, explain},
-    identity::keyring::BodyKeys,
 };
 
 /// The range `start..end` of the object that is sent, and how the response describes it.

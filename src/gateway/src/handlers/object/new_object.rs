@@ -13,6 +13,7 @@ use stria_engine::{
 };
 use stria_host::phases::Phase;
 use stria_http::response;
+use stria_identity::keyring::BodyEncryption;
 use stria_meta::Bucket;
 use stria_pg::Levels;
 use stria_s3::{
@@ -39,7 +40,6 @@ use crate::{
         ledger::{self, LedgerView},
         quota_reservation::QuotaReservation,
     },
-    identity::keyring::BodyEncryption,
 };
 
 /// An object that is being created: everything except its data.
@@ -88,6 +88,12 @@ impl<'r> NewObject<'r> {
     /// Placement group, bucket and key of the object.
     pub fn locator(&self) -> ObjectLocator {
         self.request.locator(self.bucket)
+    }
+
+    /// Writes the header lines about the object's encryption.
+    pub fn write_encryption(&self, out: &mut response::Head<'_>) {
+        encryption::write(out, self.request, &self.meta.seal, self.key);
+        encryption::write_context(out, &self.meta.seal);
     }
 
     /// Returns the metadata of the object with its stored body of `bytes`.

@@ -11,7 +11,6 @@ use stria_engine::{
     precondition::WriteCondition,
 };
 use stria_http::response;
-use stria_placement::{ClusterMap, Feature};
 use stria_s3::{
     ErrorCode, S3Error,
     checksum::{Algorithm, Checksum, ChecksumType, Digest, EtagText},
@@ -141,19 +140,14 @@ pub fn parse_etag(text: &str) -> Option<Etag> {
 }
 
 /// Converts the headers If-Match and If-None-Match of a write to the engine's form.
-///
-/// # Errors
-/// `NotImplemented` for an ETag in If-None-Match, while some node may be too old to evaluate it.
-pub fn write_condition(conditions: &Conditions, cluster: &ClusterMap) -> Result<WriteCondition, S3Error> {
-    Ok(match (&conditions.if_none_match, &conditions.if_match) {
+#[must_use]
+pub fn write_condition(conditions: &Conditions) -> WriteCondition {
+    match (&conditions.if_none_match, &conditions.if_match) {
         (Some(Tags::Any), _) => WriteCondition::Absent,
-        (Some(_), _) if !cluster.allows(Feature::EtagExclusion) => {
-            return Err(S3Error::header_not_implemented("If-None-Match"));
-        }
         (Some(Tags::List(tags)), _) => WriteCondition::Differs(tags.iter().find_map(|tag| parse_etag(tag))),
         (None, Some(tags)) => match_condition(tags),
         (None, None) => WriteCondition::Always,
-    })
+    }
 }
 
 /// Converts the header If-Match to the engine's form.
@@ -262,19 +256,6 @@ mod tests {
                 let stored = stored_checksum(&checksum, kind);
                 assert_eq!(wire_checksum(&stored), Some((checksum, kind)));
             }
-        }
-    }
-
-    #[test]
-    fn an_etag_in_if_none_match_waits_for_the_upgrade() {
-        use stria_placement::{ClusterVersion, MapChange, Node, NodeId};
-        let conditions = Conditions { if_none_match: Some(Tags::parse(b"x")), ..Conditions::default() };
-        let register = MapChange::RegisterNode(NodeId(1), Node::default());
-        let mut cluster = ClusterMap::default().apply(&register).expect("a new node");
-        for (version, want) in [(13, Err(ErrorCode::NotImplemented)), (14, Ok(WriteCondition::Differs(None)))]
-        {
-            cluster.version = ClusterVersion::at(version);
-            assert_eq!(write_condition(&conditions, &cluster).map_err(|error| error.code), want);
         }
     }
 

@@ -38,7 +38,7 @@ pub async fn put_object_then(
 ) -> Result<Reply, Failure> {
     let Request { state, head, payload, .. } = request;
     let wanted = PutObject::parse(head, payload.has_trailer())?;
-    let condition = write_condition(&wanted.conditions, &state.snapshot.borrow().cluster)?;
+    let condition = write_condition(&wanted.conditions);
     let length = stored_length(head.framing(), body.decoded())?;
     let mut meta = ObjectMeta::new(length, [0; 16]);
     put_content(&mut meta, &wanted.content)?;

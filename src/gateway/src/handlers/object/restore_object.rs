@@ -10,8 +10,7 @@ use stria_engine::{
 };
 use stria_env::Env;
 use stria_http::{date::format_http, response};
-use stria_meta::{Bucket, services::ServiceError};
-use stria_placement::Feature;
+use stria_meta::Bucket;
 use stria_s3::{ErrorCode, S3Error};
 
 use super::{store_body::read_document, versions};
@@ -28,23 +27,11 @@ use crate::{
     context::CoreState,
 };
 
-/// Refuses an operation that needs protocol version 13 in a cluster that does not run it yet.
-///
-/// # Errors
-/// `ServiceUnavailable`.
-pub fn check_tiering_is_supported(state: &CoreState) -> Result<(), S3Error> {
-    match state.snapshot.borrow().cluster.allows(Feature::Tiering) {
-        true => Ok(()),
-        false => Err(S3Error::new(ErrorCode::ServiceUnavailable, ServiceError::NotSupported.to_string())),
-    }
-}
-
 /// Starts the restore of an archived version, or changes when it expires.
 pub async fn restore_object(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failure> {
     let (state, bucket, version) = (request.state, request.bucket()?, requested_version(request)?);
     let (found, _) = find_version(request, bucket, version, false).await?;
     let days = stria_s3::request::RestoreObject::parse(&read_document(request, body).await?)?.days;
-    check_tiering_is_supported(state)?;
     let until_ms = midnight_after(state.now_ms(), days.into(), state.shared.services.day_ms);
     let trigger = RestoreTrigger::Request { authorized_acl: found.meta.acl, days, until_ms };
     let locator = request.locator(bucket);
@@ -75,9 +62,7 @@ fn not_archived() -> S3Error {
 /// `InvalidObjectState`.
 pub fn check_readable(state: &CoreState, meta: &ObjectMeta) -> Result<(), S3Error> {
     let is_readable = !meta.storage_class.is_archive()
-        || matches!(meta.active_restore(state.now_ms()), Some(Restore::Done { .. }))
-        // Nothing can be restored until the upgrade is finalized.
-        || !state.snapshot.borrow().cluster.allows(Feature::Tiering);
+        || matches!(meta.active_restore(state.now_ms()), Some(Restore::Done { .. }));
     if is_readable {
         return Ok(());
     }

@@ -12,6 +12,7 @@ use stria_env::{
     Env,
     sync::{Either, race},
 };
+use stria_identity::keyring::BodyKeys;
 use stria_runtime::TcpStream;
 use stria_s3::{
     ErrorCode, S3Error,
@@ -28,7 +29,6 @@ use crate::{
     auth::{find, request::Request},
     conn::{body::Body, failure::Failure, reply::Reply, stream::ObjectStream},
     context::{control::ControlRequest, select_workers::WorkerLease},
-    identity::keyring::BodyKeys,
 };
 
 /// Longest silence before a Cont message, in nanoseconds.
@@ -121,7 +121,11 @@ async fn start_worker(request: &Request<'_>, job: Job) -> Result<(TcpStream, Wor
 
 /// Returns the error for a worker that has ended early or violated the protocol.
 async fn cause_of_exit(lease: Option<WorkerLease>) -> Failure {
-    let status = if let Some(lease) = lease { lease.reap().await } else { None };
+    let reaped = if let Some(lease) = lease { lease.reap().await } else { Ok(None) };
+    let status = match reaped {
+        Ok(status) => status,
+        Err(preempted) => return preempted.into(),
+    };
     let message = match status.and_then(|status| status.signal()) {
         Some(libc::SIGXCPU) => "The query exceeded the server's limit of CPU time.",
         // A process aborts when an allocation fails.

@@ -11,6 +11,7 @@ use stria_base::{Amount, KIB, consistency::WriteConsistency, limits::INLINE_BYTE
 use stria_engine::calls::ObjectLocator;
 use stria_env::Env;
 use stria_host::{env::LinuxEnv, phases::Phase};
+use stria_identity::keyring::BodyEncryption;
 use stria_pg::{BodySink, FragmentsRequired, new_data_id};
 use stria_qos::{ConnBudget, MemoryReservation, Pool};
 use stria_runtime::SlabBuf;
@@ -27,7 +28,6 @@ use crate::{
     conn::{body::Body, error_map::store_error, failure::Failure, stream::ObjectStream},
     context::CoreState,
     handlers::quota_reservation::QuotaReservation,
-    identity::keyring::BodyEncryption,
 };
 
 /// Number of bytes that are written to disk at once.

@@ -9,7 +9,7 @@ use stria_iam::{Key, kms_key_name};
 use stria_s3::{ErrorCode, Op, S3Error, request::UpdateObjectEncryption};
 use stria_sse::{KeyEnvelope, Method};
 
-use super::{restore_object::check_tiering_is_supported, store_body::read_document, versions};
+use super::{store_body::read_document, versions};
 use crate::{
     auth::{
         Target, check, find_version,
@@ -31,7 +31,10 @@ pub async fn update_object_encryption(request: &Request<'_>, body: &mut Body<'_>
     let target = Target { version, object: Some(&meta), values: Some(&values), ..Target::of(request) };
     check(request, bucket, required_access::of(Op::UpdateObjectEncryption), &target)?;
     request.signer()?;
-    check_tiering_is_supported(state)?;
+    if bucket.services.is_replicated_between_sites() {
+        let message = "The other sites would keep the old key. Copy the object onto itself instead.";
+        return Err(S3Error::new(ErrorCode::NotImplemented, message).into());
+    }
     let context = match KeyEnvelope::decode(&meta.seal).map(|seal| seal.method) {
         Some(Method::Bucket { .. }) => Box::default(),
         Some(Method::Named { context, .. }) => context,

@@ -20,7 +20,6 @@ use stria_engine::{
 };
 use stria_http::Head;
 use stria_meta::Bucket;
-use stria_placement::Feature;
 use stria_s3::{
     ErrorCode, Op, Route, S3Error,
     checksum::{Algorithm, BodyHasher},
@@ -115,7 +114,7 @@ pub async fn write_batch(request: &Request<'_>, body: &mut Body<'_>) -> Result<R
         reservations.push(reservation);
         request.state.env.runtime().yield_now().await;
     }
-    check_bucket(request, bucket)?;
+    check_bucket(bucket)?;
     match request
         .state
         .write(entries[0].locator.pg, request.cause(entries[0].locator.bucket), WriteBatch(entries))
@@ -147,15 +146,11 @@ fn parse(document: &[u8]) -> Result<Vec<Write>, S3Error> {
     Ok(document.writes)
 }
 
-fn check_bucket(request: &Request<'_>, bucket: &Bucket) -> Result<(), S3Error> {
+fn check_bucket(bucket: &Bucket) -> Result<(), S3Error> {
     if bucket.pgs != 1 || bucket.settings.versioning != Versioning::Off {
         return Err(invalid(
             "A batch needs a bucket without versioning that was created with the header x-stria-pgs: 1.",
         ));
-    }
-    let state = request.state;
-    if state.gateway.is_in_cluster() && !state.snapshot.borrow().cluster.supports(Feature::AtomicBatches) {
-        return Err(invalid("Batches need a finalized upgrade: run `stria cluster upgrade finalize`."));
     }
     Ok(())
 }
@@ -185,7 +180,7 @@ async fn prepare(
         return Ok((BatchEntry { locator, condition, object: None }, None));
     }
     let wanted = PutObject::parse(&head, false)?;
-    let condition = write_condition(&wanted.conditions, &request.state.snapshot.borrow().cluster)?;
+    let condition = write_condition(&wanted.conditions);
     let bytes =
         STANDARD.decode(&write.body).map_err(|_| invalid("The body of a write is not valid base64."))?;
     let (length, mut meta) = (bytes.len() as u64, ObjectMeta::new(0, [0; 16]));

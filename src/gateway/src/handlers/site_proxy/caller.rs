@@ -5,13 +5,13 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 use stria_accounts::{Identity, TemporaryKey};
 use stria_http::Head;
+use stria_identity::{Identities, sessions::token_of, transport::TransportKey};
 use stria_s3::{ErrorCode, S3Error};
 use stria_sigv4::PayloadMode;
 
 use crate::{
     auth::{request::Request, services::authenticate_site},
     context::CoreState,
-    identity::{Identities, sessions::token_of, transport::TransportKey},
 };
 
 /// The header with the encrypted [`Caller`]. A request that has it must be signed by a site.
@@ -116,5 +116,14 @@ impl ProxiedRequest {
         let tls_version =
             self.caller.tls_version.as_deref().map(|it| if it == "1.2" { "1.2" } else { "1.3" });
         (self.caller.address, tls_version)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_proxied_caller_keeps_its_schema() {
+        let schema = stria_schema::Schema::default().with::<super::Caller>(super::CALLER);
+        expect_test::expect_file!["caller_schema.txt"].assert_eq(&schema.to_string());
     }
 }

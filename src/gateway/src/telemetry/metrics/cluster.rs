@@ -75,7 +75,7 @@ pub fn cluster(out: &mut Exposition, status: &ClusterStatus, applied: RaftPositi
         ),
         (
             "stria_cluster_pgs_unavailable",
-            "Placement groups whose primary is down, that have no quorum, or that fail to become active.",
+            "Placement groups whose primary is down, that have no quorum, or that make no progress.",
             status.pgs_unavailable as u64,
         ),
         (

@@ -49,6 +49,9 @@ const METRICS: &[Metric] = &[
         Counter,
         |r| r.bucket_changes as f64,
     ),
+    ("stria_unreachable_nodes", "Nodes that are up, but that the core cannot reach.", Gauge, |r| {
+        r.unreachable_nodes.len() as f64
+    }),
     ("stria_cache_bytes", "Size of the object data cache.", Gauge, |r| r.cache.0 as f64),
     ("stria_cache_hits_total", "Object data cache hits.", Counter, |r| r.cache.1 as f64),
     ("stria_cache_misses_total", "Object data cache misses.", Counter, |r| r.cache.2 as f64),

@@ -16,7 +16,7 @@ pub mod usage;
 
 use std::{
     cell::{Cell, RefCell},
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::Arc,
 };
 
@@ -28,6 +28,7 @@ use stria_engine::{BucketUsage, events::EventKind};
 use stria_host::{io_queue::IoStats, phases::Timing};
 use stria_meta::Snapshot;
 use stria_pg::{RepairStats, ReplicationLag, RingStats};
+use stria_placement::NodeId;
 use stria_runtime::CoreStats;
 use stria_s3::Op;
 use stria_services::lifecycle::{ActionCounts, LifecycleAction};
@@ -194,6 +195,8 @@ pub struct CoreReport {
     pub shards: Vec<ShardReport>,
     /// The rings from the core to all cores.
     pub rings: RingStats,
+    /// The nodes that are up, but that the core cannot reach.
+    pub unreachable_nodes: BTreeSet<NodeId>,
     /// The queues, remotes and sites as the core sees them.
     pub outbox: outbox::OutboxReport,
     /// Whether I/O goes through io_uring.
@@ -209,6 +212,8 @@ pub struct ShardReport {
     pub drive: Option<Arc<DriveName>>,
     /// Counters and sizes of the shard's store.
     pub store: StoreStats,
+    /// Whether writes that add rows are refused for lack of memory.
+    pub is_index_full: bool,
     /// Replication lag in the shard's PGs.
     pub lag: ReplicationLag,
     /// The records that each other node lacks, by node id.

@@ -108,8 +108,11 @@ pub fn write(out: &mut Exposition, reports: &[CoreReport]) {
         first.outbox.token_ttls_s.iter().for_each(|(name, ttl_s)| ttl.add(&[("remote", name)], *ttl_s));
     }
     if let Some(missing) = reports.first().and_then(|report| report.outbox.missing_segments) {
-        out.counter("stria_tier_missing_segments_total", "Segments that scrubs have not found in their tier")
-            .add(&[], missing);
+        out.counter(
+            "stria_tier_missing_segments_total",
+            "Segments that scrubs have found missing or corrupt",
+        )
+        .add(&[], missing);
     }
     if let Some(sites) = reports.first().map(|report| &report.outbox.sites).filter(|sites| !sites.is_empty())
     {

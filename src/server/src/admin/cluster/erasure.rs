@@ -27,11 +27,6 @@ async fn report(cluster: &ClusterHandle) -> Result<(ErasureReport, usize), Admin
     Ok((report, unchecked))
 }
 
-fn check_supported(state: &Snapshot) -> Result<(), AdminResponse> {
-    let is_supported = state.cluster.supports(stria_placement::Feature::ErasureCoding);
-    if is_supported { Ok(()) } else { Err(text_response(StatusCode::CONFLICT, PolicyError::NotFinalized)) }
-}
-
 /// Handles `GET /cluster/damage`.
 pub(super) async fn damage_page(cluster: &ClusterHandle) -> Result<AdminResponse, AdminResponse> {
     Ok(json_response::<admin::GetDamage>(StatusCode::OK, &damage(cluster).await?))
@@ -39,7 +34,6 @@ pub(super) async fn damage_page(cluster: &ClusterHandle) -> Result<AdminResponse
 
 /// Returns the coded objects that are unreadable now.
 pub(super) async fn damage(cluster: &ClusterHandle) -> Result<Damage, AdminResponse> {
-    check_supported(&cluster.state())?;
     let ((report, pgs_unchecked), state) = (report(cluster).await?, cluster.state());
     let names: BTreeMap<u64, &str> =
         state.buckets.values().map(|bucket| (bucket.bucket_id().0, &*bucket.name)).collect();
@@ -94,7 +88,6 @@ pub(super) fn check_bucket_change(
     name: &str,
     query: Query<'_>,
 ) -> Result<MapChange, AdminResponse> {
-    check_supported(state)?;
     let (id, map) = (find_bucket(state, name)?, &state.cluster);
     let own = map.erasure.buckets.get(&id.0).copied().unwrap_or_default();
     let invalid = |why: String| text_response(StatusCode::BAD_REQUEST, why);

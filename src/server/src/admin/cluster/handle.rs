@@ -1,7 +1,7 @@
 //! The handle through which the admin API reads the cluster's state and executes admin commands.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     sync::{Arc, OnceLock},
 };
@@ -18,6 +18,7 @@ use stria_peer::{
 use stria_pg::PgStatus;
 use stria_placement::{ClusterMap, MapChange, MapError, Node, NodeId, NodeName, NodeState};
 use stria_supervisor::RaftStatus;
+use tokio::sync::watch;
 
 use crate::admin::history::History;
 
@@ -36,6 +37,8 @@ pub struct ClusterHandle {
     pub connections: PeerConnections,
     /// The lease without which this node's metadata may be stale.
     pub lease: MetadataLease,
+    /// The peers whose metadata differs from this node's at the same log index.
+    pub diverged_peers: watch::Sender<BTreeSet<NodeId>>,
     /// The statistics of this node's data cores.
     pub stats: LocalStats,
     /// This node's shards. The control thread sets them once they are running.

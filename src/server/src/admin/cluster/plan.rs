@@ -234,7 +234,7 @@ mod tests {
         let add = |map: &ClusterMap, query: &str| {
             apply(map, &new_nodes(map, Query::new(query.as_bytes())).expect("valid")).expect("possible")
         };
-        let three = add(&ClusterMap::at_newest_version(), "count=3");
+        let three = add(&ClusterMap::default(), "count=3");
         let three = three.apply(&MapChange::SetMappings(initial_mappings(&three, 1_000))).expect("accepted");
         let space = Some(stria_base::SpaceUsage { used_bytes: 1_000_000, available_bytes: 0 });
         let full = NodeStats { space, ..NodeStats::default() };

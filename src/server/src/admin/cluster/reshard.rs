@@ -6,7 +6,6 @@ use stria_api::routes::admin;
 use stria_base::reshard::{ReshardChange, ReshardPhase};
 use stria_http::Query;
 use stria_meta::{Bucket, Command, Consensus};
-use stria_placement::{Feature, PolicyError};
 
 use super::{AdminResponse, ClusterHandle, erasure::no_such_bucket, json_response, parameter, text_response};
 
@@ -42,9 +41,6 @@ pub(super) async fn command(
     }
     let state = cluster.state();
     let Some(bucket) = state.buckets.get(name) else { return no_such_bucket(name) };
-    if !state.cluster.supports(Feature::Resharding) {
-        return text_response(StatusCode::CONFLICT, PolicyError::NotFinalized);
-    }
     let pgs = parameter(query, "pgs");
     let change = match pgs.parse() {
         _ if parameter(query, "cancel") == "true" => ReshardChange::Cancel,

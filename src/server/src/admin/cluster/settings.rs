@@ -29,8 +29,7 @@ fn parse(name: &str, value: &str) -> Result<PolicyChange, String> {
     })
 }
 
-/// Parses a new setting and tries it on `map`. This also keeps the change out of the Raft log of a
-/// cluster whose older nodes could not decode it.
+/// Parses a new setting and tries it on `map`.
 pub(super) fn check(map: &ClusterMap, name: &str, query: Query<'_>) -> Result<MapChange, AdminResponse> {
     let change = parse(name, &parameter(query, "value"));
     let change = MapChange::SetPolicy(change.map_err(|why| text_response(StatusCode::BAD_REQUEST, why))?);

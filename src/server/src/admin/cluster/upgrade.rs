@@ -15,8 +15,8 @@ use stria_datadir::{
     upgrade::{read_hold, write_hold},
 };
 use stria_peer::clock::mono_now;
-use stria_placement::{MapChange, NodeName, VERSION_MAX, VersionChange};
-use stria_supervisor::upgrade::{newest_versions, nodes_to_upgrade};
+use stria_placement::{MapChange, NodeName, VersionChange, version_max};
+use stria_supervisor::upgrade::newest_versions;
 
 use super::{AdminResponse, ClusterHandle, execute_checked, node_ids, text_response};
 
@@ -65,21 +65,24 @@ impl UpgradeHold {
 /// Returns the progress of the upgrade to this binary's newest version.
 pub(super) fn status(cluster: &ClusterHandle) -> UpgradeStatus {
     let (map, peers, now) = (cluster.state().cluster.clone(), cluster.connections.table().peers, mono_now());
-    let outdated = nodes_to_upgrade(&map, &peers, cluster.node, now);
+    let newest = version_max();
+    let versions = newest_versions(&map, &peers, cluster.node, newest, now);
+    let outdated = versions.iter().filter(|(_, version)| **version < Some(newest));
+    let outdated = Vec::from_iter(outdated.map(|(id, _)| *id));
     let (phase, waiting_for) = match () {
-        () if map.version.active >= VERSION_MAX => (UpgradePhase::Complete, Vec::new()),
+        () if map.version.active >= newest => (UpgradePhase::Complete, Vec::new()),
         () if map.version.required > map.version.active => (UpgradePhase::Finalizing, map.unprepared_nodes()),
         () if outdated.is_empty() => (UpgradePhase::Ready, outdated),
         () => (UpgradePhase::Upgrading, outdated),
     };
-    let versions = newest_versions(&map, &peers, cluster.node, now).into_iter();
     UpgradeStatus {
         active_version: map.version.active,
-        newest_version: VERSION_MAX,
+        newest_version: newest,
         phase,
         is_held: cluster.upgrade_hold.version() > Some(map.version.required),
         waiting_for: node_ids(&waiting_for),
         nodes: versions
+            .into_iter()
             .map(|(id, newest_version)| NodeVersion {
                 node: id.0,
                 name: NodeName::of(&map, id),
@@ -92,14 +95,14 @@ pub(super) fn status(cluster: &ClusterHandle) -> UpgradeStatus {
 /// Handles `POST /cluster/upgrade/hold` and `POST /cluster/upgrade/finalize`.
 pub(super) async fn command(cluster: &ClusterHandle, is_hold: bool, signature: String) -> AdminResponse {
     use UpgradePhase::{Complete, Finalizing, Ready, Upgrading};
-    let UpgradeStatus { phase, waiting_for, .. } = status(cluster);
+    let UpgradeStatus { phase, waiting_for, newest_version, .. } = status(cluster);
     let conflict = |why: String| Err(text_response(StatusCode::CONFLICT, why));
     let checked = match (is_hold, phase) {
         (true, Upgrading | Ready) => return hold(cluster, signature).await,
         (true, _) => conflict(format!(
-            "version {VERSION_MAX} can no longer be held\nhint: to hold the next upgrade, run this on the first node that has the new release"
+            "version {newest_version} can no longer be held\nhint: to hold the next upgrade, run this on the first node that has the new release"
         )),
-        (false, Ready) => Ok(MapChange::Version(VersionChange::Prepare(VERSION_MAX))),
+        (false, Ready) => Ok(MapChange::Version(VersionChange::Prepare(newest_version))),
         (false, Upgrading) => conflict(format!(
             "nodes {waiting_for:?} run an older release or are unreachable\nhint: upgrade and start them, or remove them from the cluster"
         )),
@@ -113,7 +116,7 @@ async fn hold(cluster: &ClusterHandle, signature: String) -> AdminResponse {
     if let Err(error) = cluster.consume_signature(signature).await {
         return text_response(StatusCode::CONFLICT, error);
     }
-    match cluster.upgrade_hold.set(VERSION_MAX) {
+    match cluster.upgrade_hold.set(version_max()) {
         Ok(()) => text_response(
             StatusCode::ACCEPTED,
             "the upgrade is on hold until `stria cluster upgrade finalize`",

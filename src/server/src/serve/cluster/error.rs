@@ -28,14 +28,9 @@ pub enum NodeFailure {
 pub enum JoinError {
     /// The data directory belongs to a standalone server, and `--bootstrap` is not set.
     #[error(
-        "this data directory belongs to a standalone server; pass --bootstrap true to start a cluster with its objects, or use an empty --data directory to join one"
+        "this data directory belongs to a standalone server; pass --bootstrap true to start a cluster with its objects, or use an empty --data directory to join one. If it was a node of a cluster, it has lost node.json; replace the node, with `stria drive replace` if it is a --drive"
     )]
     StandaloneStore,
-    /// The data directory belongs to a node of a release with another cluster protocol.
-    #[error(
-        "this data directory belongs to a cluster node of an incompatible release\nhint: start it with the release that wrote it, and copy its buckets to a new cluster with `stria migrate`"
-    )]
-    IncompatibleNode,
     /// The cluster does not admit the new node.
     #[error(transparent)]
     Refused(stria_peer::trust::Distrust),

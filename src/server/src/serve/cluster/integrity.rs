@@ -4,10 +4,13 @@
 //! diverged although its checksums are valid (see `stria_supervisor::integrity`). In both cases the
 //! node stops, and its metadata store is renamed. It then starts with an empty store, which Raft
 //! fills using the recovery protocol in `stria_meta`. The node's objects are not affected.
+//!
+//! A difference that no majority decides remains, and is reported in `/health` and the metrics.
 
 use std::{collections::BTreeSet, fs, io, path::Path};
 
 use stria_meta::DATA_FILE;
+use stria_placement::{NodeId, NodeState};
 use stria_supervisor::{RaftFailure, integrity::compare_digests};
 
 use crate::admin::cluster::ClusterHandle;
@@ -18,7 +21,6 @@ const CORRUPT_FILE: &str = "data.mdb.corrupt";
 /// Compares metadata digests with the peers. Returns a description of the problem once this node's
 /// metadata is found to be corrupt.
 pub(super) async fn monitor(cluster: &ClusterHandle) -> String {
-    let mut reported = BTreeSet::new();
     loop {
         cluster.connections.next_tick().await;
         let raft = cluster.raft_status();
@@ -32,9 +34,29 @@ pub(super) async fn monitor(cluster: &ClusterHandle) -> String {
         if comparison.is_outvoted {
             return "its digest differs from that of a majority of the nodes".to_owned();
         }
-        for node in comparison.differing.into_iter().filter(|node| reported.insert(*node)) {
-            tracing::warn!(%node, "a peer has different metadata; the node that disagrees with the majority will recover automatically");
+        let before = cluster.diverged_peers.borrow().clone();
+        let mut diverged = comparison.diverged(&before);
+        diverged.retain(|id| {
+            cluster.state().cluster.nodes.get(id).is_some_and(|node| node.state != NodeState::Removed)
+        });
+        if diverged != before {
+            log_divergence(&diverged, &raft.voters);
+            cluster.diverged_peers.send_replace(diverged);
         }
+    }
+}
+
+fn log_divergence(diverged: &BTreeSet<NodeId>, voters: &BTreeSet<NodeId>) {
+    let nodes = Vec::from_iter(diverged.iter().map(|node| node.0));
+    if diverged.is_empty() {
+        tracing::info!("all peers have the same metadata again");
+    } else if 2 * voters.difference(diverged).count() > voters.len() {
+        tracing::warn!(?nodes, "peers have different metadata; a node that a majority outvotes recovers it");
+    } else {
+        tracing::error!(
+            ?nodes,
+            "peers have different metadata, and no majority can repair it; see \"Corrupt metadata\" in docs/how-to/recover-from-failures.md"
+        );
     }
 }
 

@@ -22,7 +22,7 @@ pub mod node_record;
 mod startup;
 mod supervisor;
 mod transitions;
-pub mod upgrade;
+mod upgrade;
 
 use std::{
     convert::Infallible,
@@ -208,6 +208,7 @@ impl ClusterNode {
             raft,
             connections: connections.clone(),
             lease: MetadataLease::new(Some(id), read_only),
+            diverged_peers: watch::Sender::default(),
             stats,
             shards: Arc::default(),
             history: Arc::default(),
@@ -219,8 +220,9 @@ impl ClusterNode {
         let attachment = Arc::new(attachment.map_err(JoinError::Attach)?);
         attachment.spawn(move || transitions::log_transitions(cluster, siblings.unwrap_or_default().logger));
         let (writer, upgrade_writers) = mpsc::channel();
-        let (upgrading, location, span) = (local.clone(), config.location.clone(), Span::current());
-        attachment.spawn(move || upgrade::run(upgrading, location, writer).instrument(span));
+        let upgrading = local.clone();
+        let span = Span::current();
+        attachment.spawn(move || upgrade::run(upgrading, writer).instrument(span));
         let failure = watch::Sender::default();
         let (supervised, phi_threshold) = (local.clone(), config.phi_threshold);
         let (to_detach, to_report) = (attachment.clone(), failure.clone());
@@ -275,7 +277,7 @@ impl ClusterNode {
 impl Drop for ClusterNode {
     fn drop(&mut self) {
         self.detach();
-        // A late write of store.json must not overtake the next incarnation's.
+        // A late write of an upgrade step must not overtake the next incarnation's.
         let _ = self.upgrade_writers.recv();
     }
 }

@@ -7,7 +7,7 @@
 
 use serde::{Deserialize, Serialize};
 use stria_config::ClusterConfig;
-use stria_datadir::{DataDir, DataDirError, NODE_FILE, drives::record::DRIVE_FILE};
+use stria_datadir::{DataDir, DataDirError, NODE_FILE, drives::record::DRIVE_FILE, read_node};
 use stria_peer::{node_key::NodeKey, secret};
 use stria_placement::NodeId;
 
@@ -16,15 +16,10 @@ use crate::serve::ServeError;
 
 /// Maximum number of boot ids that are kept for consecutive starts that never registered.
 const BOOT_IDS_MAX: usize = 1_000;
-/// The format of `node.json`. Nodes with another ran a protocol that this release does not support.
-pub(super) const NODE_FORMAT: u32 = 5;
 
 /// The contents of `node.json`. The serialized names are part of the on-disk format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRecord {
-    /// The format of the file; 0 if it has none.
-    #[serde(default)]
-    pub format: u32,
     /// The node's id.
     pub node: NodeId,
     /// The number of the latest start, counting from 1.
@@ -34,17 +29,13 @@ pub struct NodeRecord {
     pub store: String,
     /// Whether this was a standalone server with data, which has yet to bootstrap its cluster as
     /// the only voter.
-    #[serde(default, rename = "founds")]
     pub bootstraps_alone: bool,
     /// One random id per start, oldest first. The list begins with the last start that is
     /// known to be recorded in the cluster map, and ends with the current one.
-    #[serde(default, rename = "lives")]
     pub boot_ids: Vec<u64>,
     /// Identifies the keys derived from the cluster secret with which the node was last started.
-    #[serde(default)]
     pub derived: DerivedKeyIds,
     /// The key by which other hosts authenticate the node.
-    #[serde(default)]
     pub key: NodeKey,
 }
 
@@ -71,7 +62,6 @@ impl NodeRecord {
         // node.
         let store = format!("{:032x}", stria_datadir::random_uuid());
         Ok(Self {
-            format: NODE_FORMAT,
             node: config.node,
             incarnation: 1,
             store,
@@ -88,7 +78,7 @@ impl NodeRecord {
 /// # Errors
 /// If the file cannot be read.
 pub fn read_or_generate_key(directory: &DataDir) -> Result<NodeKey, DataDirError> {
-    let stored: Option<NodeRecord> = stria_datadir::read_json(&directory.path().join(NODE_FILE))?;
+    let stored: Option<NodeRecord> = read_node(directory.path())?;
     Ok(stored.map_or_else(NodeKey::random, |stored| stored.key))
 }
 
@@ -102,10 +92,7 @@ pub fn start_incarnation(
     member: Option<(&ClusterConfig, NodeKey)>,
     has_siblings: bool,
 ) -> Result<Option<NodeRecord>, ServeError> {
-    let stored: Option<NodeRecord> = stria_datadir::read_json(&directory.path().join(NODE_FILE))?;
-    if stored.as_ref().is_some_and(|stored| stored.format != NODE_FORMAT) {
-        return Err(JoinError::IncompatibleNode.into());
-    }
+    let stored: Option<NodeRecord> = read_node(directory.path())?;
     if !has_siblings && directory.path().join(DRIVE_FILE).exists() {
         return Err(JoinError::DriveOfServer.into());
     }
@@ -141,7 +128,7 @@ pub fn start_incarnation(
         record.boot_ids.remove(1);
     }
     record.boot_ids.push(stria_datadir::random_uuid() as u64);
-    directory.write_json(NODE_FILE, &record)?;
+    directory.write_node(&record)?;
     Ok(Some(record))
 }
 
@@ -154,7 +141,7 @@ pub fn start_incarnation(
 pub fn record_joined(directory: &DataDir, mut record: NodeRecord) -> Result<(), DataDirError> {
     record.bootstraps_alone = false;
     record.boot_ids.drain(..record.boot_ids.len() - 1);
-    directory.write_json(NODE_FILE, &record)
+    directory.write_node(&record)
 }
 
 /// Makes a data directory standalone again after it failed to bootstrap a cluster.
@@ -171,7 +158,7 @@ mod tests {
 
     #[test]
     fn node_json_keeps_its_stored_names() {
-        let json = r#"{"format":3,"node":2,"incarnation":3,"store":"s","founds":true,"lives":[4,5],"derived":{"access_key":"a","key_id":"k"},"key":{"seed":"s"}}"#;
+        let json = r#"{"node":2,"incarnation":3,"store":"s","bootstraps_alone":true,"boot_ids":[4,5],"derived":{"access_key":"a","key_id":"k"},"key":{"seed":"s"}}"#;
         let record: NodeRecord = serde_json::from_str(json).expect("decodes");
         assert_eq!(serde_json::to_string(&record).expect("encodes"), json);
     }

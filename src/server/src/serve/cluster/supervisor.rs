@@ -97,6 +97,16 @@ fn log(event: &SupervisorEvent, state: &Snapshot) {
             let NodeName { host, drive } = NodeName::of(&state.cluster, *node);
             tracing::info!(%node, %host, %drive, ?latency, ?typical_latency, "{message}");
         }
+        SupervisorEvent::HoldingDown { node, duration } => {
+            let NodeName { host, drive } = NodeName::of(&state.cluster, *node);
+            tracing::warn!(
+                %node,
+                %host,
+                %drive,
+                ?duration,
+                "a stalled primary has stepped down; holding its node down; check its network and MTU"
+            );
+        }
         SupervisorEvent::UnavailablePgs(pgs) if pgs.is_empty() => {
             tracing::info!("all placement groups are available again")
         }

@@ -87,7 +87,6 @@ impl TestHost {
     fn join(&self, node: NodeId, incarnation: u64) -> Result<ClusterNode, ServeError> {
         let (config, directory) = (self.config(node), self.directory(node));
         let record = NodeRecord {
-            format: node_record::NODE_FORMAT,
             node,
             incarnation,
             store: format!("{:032x}", node.0),
@@ -106,7 +105,7 @@ impl TestHost {
         let resources = NodeResources {
             read_only: Default::default(),
             name: NodeName::default(),
-            meta: MetaStore::open(&directory, compile, &|_| None, no_keys)?,
+            meta: MetaStore::open(&directory, compile, no_keys)?,
             upgrade_hold: UpgradeHold::load(&directory)?,
             port: self.port.clone(),
             siblings: Some(self.siblings.clone()),
@@ -184,6 +183,23 @@ fn a_single_host_bootstraps_restarts_and_adds_and_removes_a_drive() {
     });
     assert_eq!(failure.expect("it fails in time"), NodeFailure::Exit(ExitReason::Removed));
     assert!(!restarted.local.cluster.connections.table().reachable(clock::mono_now()).contains(&id));
+}
+
+#[test]
+fn a_mirror_reports_diverged_metadata() {
+    let hosts = [TestHost::start(bind(), 1, 2, Vec::new())];
+    drop(join_all(&hosts, 1));
+    // The change has valid checksums, as after an error in memory.
+    let directory = hosts[0].directory(NodeId(1));
+    let no_keys = SecretDecryptor::new(|_| None);
+    let opened = MetaStore::open(&directory, stria_s3::config::settings::compile, no_keys);
+    let mut meta = opened.expect("opens");
+    meta.apply(&Command::Cluster(MapChange::PauseRebalance(true))).expect("durable").expect("accepted");
+    drop(meta);
+
+    for node in &join_all(&hosts, 2) {
+        wait_until("it reports the other", || node.local.cluster.diverged_peers.borrow().len() == 1);
+    }
 }
 
 #[test]

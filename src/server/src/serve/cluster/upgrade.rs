@@ -2,13 +2,10 @@
 
 use std::{convert::Infallible, sync::mpsc, time::Duration};
 
-use stria_datadir::{
-    DataDir, DataDirError, StoreRecord,
-    upgrade::{raise_store_format, store_format_for},
-};
+use stria_datadir::upgrade::require_version;
 use stria_meta::{Command, Consensus};
 use stria_peer::clock::mono_now;
-use stria_placement::{ClusterMap, Location, MapChange, VersionChange};
+use stria_placement::{MapChange, VersionChange, version_max};
 use stria_supervisor::upgrade::{Finalizer, UpgradeStep};
 use tokio::{task::spawn_blocking, time::sleep};
 
@@ -17,32 +14,14 @@ use super::local_node::ServerNode;
 /// Pause after the data directory could not be written.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Raises the format of a starting node's store to the version that its cluster requires. This
-/// must precede the start of the data cores, which may at once receive records of that version.
-///
-/// # Errors
-/// If store.json cannot be written.
-pub fn prepare_store(
-    directory: &DataDir,
-    record: &mut StoreRecord,
-    map: &ClusterMap,
-) -> Result<(), DataDirError> {
-    let format = store_format_for(map.version.required);
-    if record.format < format {
-        record.format = format;
-        raise_store_format(directory.path(), format)?;
-    }
-    Ok(())
-}
-
 /// Takes the steps of an upgrade as they become due. Runs on the `peers` thread and never returns.
 /// Each write to the data directory holds a clone of `writer` until it has ended.
-pub(super) async fn run(local: ServerNode, location: Location, writer: mpsc::Sender<Infallible>) {
+pub(super) async fn run(local: ServerNode, writer: mpsc::Sender<Infallible>) {
     let (cluster, hold) = (&local.cluster, &local.cluster.upgrade_hold);
-    let mut finalizer = Finalizer::new(cluster.node, location);
+    let mut finalizer = Finalizer::new(cluster.node, version_max());
     loop {
         cluster.connections.next_tick().await;
-        // Until the node serves, its drive's thread may still replace store.json.
+        // Until the node serves, its drive's thread may still record the version.
         if !local.is_serving() {
             continue;
         }
@@ -54,10 +33,8 @@ pub(super) async fn run(local: ServerNode, location: Location, writer: mpsc::Sen
         let (node, hold) = (cluster.node, hold.clone());
         let write = move || match step {
             UpgradeStep::Hold(version) => hold.set(version).map(|()| None),
-            UpgradeStep::Prepare(version) => raise_store_format(hold.directory(), store_format_for(version))
-                .map(|is_raised| {
-                    is_raised.then_some(MapChange::Version(VersionChange::Prepared(node, version)))
-                }),
+            UpgradeStep::Prepare(version) => require_version(hold.directory(), version)
+                .map(|()| Some(VersionChange::Prepared(node, version))),
             UpgradeStep::Propose(change) => Ok(Some(change)),
         };
         let writer = writer.clone();
@@ -67,7 +44,9 @@ pub(super) async fn run(local: ServerNode, location: Location, writer: mpsc::Sen
         });
         match written.await {
             // A proposal that fails is due again at the next step.
-            Ok(Ok(Some(change))) => drop(cluster.raft.propose(Command::Cluster(change)).await),
+            Ok(Ok(Some(change))) => {
+                drop(cluster.raft.propose(Command::Cluster(MapChange::Version(change))).await);
+            }
             Ok(Err(error)) => {
                 tracing::error!(%error, "cannot record the upgrade in the data directory; retrying");
                 sleep(RETRY_INTERVAL).await;

@@ -304,7 +304,7 @@ impl Host {
     }
 
     /// Returns the keys of the data cores, if they are running.
-    pub(super) fn keyring(&self) -> Option<Arc<stria_gateway::identity::keyring::Keyring>> {
+    pub(super) fn keyring(&self) -> Option<Arc<stria_identity::keyring::Keyring>> {
         self.cores.get().map(|cores| cores.identity.keyring.clone())
     }
 

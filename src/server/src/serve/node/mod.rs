@@ -139,6 +139,7 @@ impl Node {
         let plan = Arc::new(ShardPlan {
             node: config.cluster.as_ref().map(|cluster| cluster.node).unwrap_or_default(),
             drive,
+            are_volumes_listed: (!volumes.iter().any(VolumePath::is_new)).into(),
             files: store_files(&config, &record, volumes),
             cluster: member.as_ref().map(|member| member.shard_handle().clone()),
             snapshot: consensus.snapshots().borrow().clone(),
@@ -183,7 +184,10 @@ impl Node {
         }
         let mut ready = Vec::new();
         while ready.len() < self.shards.placement.len() {
-            ready.push(self.next_event().await?);
+            match self.next_event().await? {
+                Some(report) => ready.push(report),
+                None => self.list_new_volumes().await?,
+            }
         }
         open::note_settled(&ready, &mut self.record, self.plan.config.cores)?;
         let (directory, record, volumes) =
@@ -210,6 +214,17 @@ impl Node {
         Ok(ready)
     }
 
+    /// Writes store.json with the volumes that were just formatted, and lets the shards use them.
+    async fn list_new_volumes(&self) -> Result<(), ServeError> {
+        let directory = self.files.directory.clone();
+        let record = self.record.clone();
+        self.start_watch.is_waiting.store(false, Ordering::Relaxed);
+        blocking(move || directory.write_store(&record)).await?;
+        self.start_watch.is_waiting.store(true, Ordering::Relaxed);
+        self.plan.are_volumes_listed.store(true, Ordering::Release);
+        Ok(())
+    }
+
     async fn start_isolated_shards(&mut self, host: &Host) -> Result<(), ServeError> {
         let (thread, drained) = DriveThread::start().map_err(ServeError::Reactor)?;
         self.drained = Some(Box::pin(drained));
@@ -224,8 +239,8 @@ impl Node {
         Ok(())
     }
 
-    /// Waits until a shard is ready, or the node fails.
-    async fn next_event(&mut self) -> Result<ShardReady, ServeError> {
+    /// Waits until a shard is ready, the new volumes are formatted (`None`), or the node fails.
+    async fn next_event(&mut self) -> Result<Option<ShardReady>, ServeError> {
         next_event(&mut self.events, self.files.member.as_ref()).await
     }
 
@@ -280,12 +295,13 @@ impl Node {
 async fn next_event(
     events: &mut mpsc::UnboundedReceiver<ShardEvent>,
     member: Option<&ClusterNode>,
-) -> Result<ShardReady, ServeError> {
+) -> Result<Option<ShardReady>, ServeError> {
     let failure = async { Some(member?.failure().await) };
     tokio::select! {
         Some(failure) = failure => Err(JoinError::Failed(failure).into()),
         event = events.recv() => match event.expect("the node's plan has a sender") {
-            ShardEvent::Ready(ready) => Ok(ready),
+            ShardEvent::Formatted => Ok(None),
+            ShardEvent::Ready(ready) => Ok(Some(ready)),
             ShardEvent::Failed(error) => Err(error),
         },
     }

@@ -12,10 +12,10 @@ use stria_config::{ClusterConfig, Config, machine};
 use stria_datadir::{
     DataDir, DataDirError, DeviceReader, StoreRecord,
     drives::NODE_ID_STRIDE,
-    layout::wait_for_last_writes,
+    layout::fence_previous_writer,
     volumes::{OpenError, VolumePath},
 };
-use stria_gateway::identity::{StaticIdentities, keyring::Keyring};
+use stria_identity::{StaticIdentities, keyring::Keyring};
 use stria_meta::{Consensus, MetadataProcess};
 use stria_peer::NodePort;
 use stria_placement::NodeName;
@@ -26,7 +26,7 @@ use crate::serve::{
     ServeError, ShardReady, checks,
     cluster::{self, ClusterNode, ControlPlane, NodeResources, Siblings, node_record::NodeRecord},
     control_plane, numa,
-    store_layout::{self, store_record},
+    store_layout::store_record,
 };
 
 /// One of several drives gets one unit of placement weight for each of these.
@@ -97,8 +97,7 @@ pub(super) fn open(options: NodeOptions, host: HostAccess) -> Result<OpenedNode,
         process: host.metadata_process.as_ref(),
     };
     let (mut identities, meta) = control_plane::open(&mut config, &directory, &credentials, &keyring, store)?;
-    watch.waiting(|_| store_layout::wait_for_nvme_targets(&directory, &volumes));
-    wait_for_last_writes(&volumes)?;
+    fence_previous_writer(&directory, &volumes, |delay| watch.waiting(|_| std::thread::sleep(delay)))?;
     let key_ids = usable_key_ids(&keyring, host.keyring.as_deref());
     let bundle = cluster::join::read_bundle(&directory, record.pg_count, key_ids, &credentials)?;
     let (consensus, member) = match node.zip(host.port) {
@@ -122,9 +121,10 @@ pub(super) fn open(options: NodeOptions, host: HostAccess) -> Result<OpenedNode,
         }
         None => (control_plane::start_standalone(meta)?, None),
     };
-    let map = consensus.snapshots().borrow().cluster.clone();
+    let required_version = consensus.snapshots().borrow().cluster.version.required;
     keyring.activate(&consensus.snapshots().borrow());
-    cluster::upgrade::prepare_store(&directory, &mut record, &map)?;
+    // The data cores may receive records of this version as soon as they start.
+    stria_datadir::upgrade::require_version(directory.path(), required_version)?;
     let operator = identities.operator().principal.canonical_id.clone();
     identities.join(&watch.waiting(|cancellation| {
         control_plane::populate(&config, &consensus, &operator, record.pg_count, cancellation)

@@ -29,10 +29,9 @@ use stria_gateway::{
 use stria_host::env::PinGuard;
 use stria_meta::{
     Snapshot,
-    services::{OldKeyState, ServiceError, export_for_backup},
+    services::{OldKeyState, export_for_backup},
 };
 use stria_pg::{BodySource, READ_CHUNK_BYTES};
-use stria_placement::Feature;
 use stria_qos::{MemoryReservation, Pool};
 use stria_s3::{ErrorCode, S3Error};
 use stria_sse::{KeyEnvelope, Method as Encryption};
@@ -47,14 +46,6 @@ const CONCURRENT_LOOKUPS: usize = 16;
 const SEND_BYTES: usize = 60 << 10;
 /// The memory for the small bodies of one batch, or for a chunk on its way.
 const TRANSFER_BYTES: u64 = 1 << 20;
-
-/// Checks that all nodes can back up and restore.
-pub(super) fn check_supported(request: &Request<'_>) -> Result<(), S3Error> {
-    match request.state.snapshot.borrow().cluster.allows(Feature::Backups) {
-        true => Ok(()),
-        false => Err(S3Error::new(ErrorCode::InvalidRequest, ServiceError::NotSupported.to_string())),
-    }
-}
 
 pub(super) fn parse_pg(state: &CoreState, text: &str) -> Result<PgId, S3Error> {
     let pg = text.parse().ok().filter(|pg| *pg < state.shared.pg_count).map(PgId);
@@ -77,12 +68,10 @@ pub(super) async fn reserve_memory(request: &Request<'_>) -> Result<MemoryReserv
 }
 
 pub(super) async fn describe(request: &Request<'_>) -> Result<StoreInfo, Failure> {
-    check_supported(request)?;
     Ok(store_info(request, &request.state.snapshot.borrow()))
 }
 
 pub(super) async fn export_metadata(request: &Request<'_>) -> Result<Reply, Failure> {
-    check_supported(request)?;
     let snapshot = request.state.snapshot.borrow().clone();
     let store = store_info(request, &snapshot);
     let encode =
@@ -97,7 +86,6 @@ pub(super) async fn scan_rows(
     pg: &str,
     body: &mut Body<'_>,
 ) -> Result<Reply, Failure> {
-    check_supported(request)?;
     let (pg, mut response) = (parse_pg(request.state, pg)?, Vec::new());
     let Ok([Message::Scan(cursor)]) = <[_; 1]>::try_from(read_messages(request, body).await?) else {
         return Err(malformed());
@@ -251,7 +239,6 @@ pub(super) async fn send_objects(
     pg: &str,
     body: &mut Body<'_>,
 ) -> Result<Reply, Failure> {
-    check_supported(request)?;
     let pg = parse_pg(request.state, pg)?;
     let (state, messages) = (request.state, read_messages(request, body).await?);
     let wanted: Option<Vec<_>> =

@@ -5,9 +5,9 @@ use stria_gateway::{
     auth::request::Request,
     conn::failure::Failure,
     context::kms::{Kms, service_error},
-    handlers::{object::restore_object::check_tiering_is_supported, remotes},
-    identity::keyring::KMS_KEY_DEFAULT,
+    handlers::remotes,
 };
+use stria_identity::keyring::KMS_KEY_DEFAULT;
 use stria_meta::services::{
     KmsChange, KmsKey, KmsKeyVersion, OldKeyState, ROOT_KEY_NAME, RewrapChange, ServiceChange,
 };
@@ -43,7 +43,6 @@ pub(super) async fn rotate(request: &Request<'_>, name: &str) -> Result<KeyList,
 }
 
 pub(super) async fn rewrap_all(request: &Request<'_>) -> Result<RewrapResult, Failure> {
-    check_tiering_is_supported(request.state)?;
     let Rewrapped { rows, secrets } = rewrap::run(request).await?;
     Ok(RewrapResult { rows, secrets: secrets as u64 })
 }
@@ -54,7 +53,6 @@ pub(super) async fn retire(request: &Request<'_>, name: &str, id: &str) -> Resul
 }
 
 pub(super) async fn remove(request: &Request<'_>, name: &str) -> Result<KeyList, Failure> {
-    check_tiering_is_supported(request.state)?;
     let snapshot = request.state.snapshot.borrow().clone();
     let key = snapshot.services.kms_keys.get(name).ok_or_else(|| no_such_key(name))?;
     rewrap::remove_key(request, name, key).await?;
@@ -103,7 +101,6 @@ async fn new_version(request: &Request<'_>, name: &str, key: &KmsKey) -> Result<
 /// Moves the stored secrets to the newest line of the key file, which new data has had since all
 /// nodes have it. The old keys are not fenced yet, so that their uploads can be completed.
 async fn rotate_root(request: &Request<'_>) -> Result<(), S3Error> {
-    check_tiering_is_supported(request.state)?;
     rewrap::check_no_root_is_pending(request.state)?;
     let old_keys = request.state.snapshot.borrow().services.old_keys.clone();
     let old_roots = Vec::from_iter(rewrap::old_roots(&request.state.shared.keyring));
@@ -115,7 +112,6 @@ async fn rotate_root(request: &Request<'_>) -> Result<(), S3Error> {
 }
 
 async fn retire_version(request: &Request<'_>, name: &str, id: &str) -> Result<(), S3Error> {
-    check_tiering_is_supported(request.state)?;
     let snapshot = request.state.snapshot.borrow().clone();
     let versions = versions_of(request, name).ok_or_else(|| no_such_key(name))?;
     let refuse = |message: String| Err(S3Error::new(ErrorCode::InvalidRequest, message));

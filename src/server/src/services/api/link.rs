@@ -22,7 +22,7 @@ use stria_meta::{
 use stria_s3::{ErrorCode, S3Error};
 
 use super::{SETTINGS_BYTES_MAX, read_json, sites::missing_remotes};
-use crate::services::sites::{POLL_NS, PollResponse};
+use crate::services::sites::{CatchUp, POLL_NS, PollResponse};
 
 /// The time for which a site tries to drain its queues before a handover or its removal.
 pub(super) const DRAIN_MS_MAX: u64 = 25_000;
@@ -72,6 +72,11 @@ pub(super) fn backlog(queues: &[QueueStats], site: stria_base::SiteName) -> Opti
     QueueStats::sum(parts.map(|stats| QueueStats { queue, ..stats.clone() })).pop()
 }
 
+/// Whether a backlog stands for versions that have no job in its queues.
+fn is_incomplete(backlog: &QueueStats) -> bool {
+    backlog.scans + backlog.gaps + backlog.failed > 0
+}
+
 pub(super) async fn poll(
     request: &Request<'_>,
     site: &PeerSite,
@@ -91,7 +96,7 @@ pub(super) async fn poll(
         time_ms: state.site_clock_ms(),
         held_us: (state.env.mono_ns() - begun_ns) / 1000,
         behind_ms: oldest_ms.map_or(0, |oldest_ms| state.now_ms().saturating_sub(oldest_ms)),
-        is_incomplete: backlog.is_some_and(|stats| stats.scans + stats.gaps + stats.failed > 0),
+        is_incomplete: backlog.as_ref().is_some_and(is_incomplete),
     })
 }
 
@@ -135,6 +140,8 @@ fn is_forwardable(command: &Command) -> bool {
                         | SiteChange::Remove(_)
                         | SiteChange::Resync
                         | SiteChange::Place(..)
+                        | SiteChange::ReserveName(..)
+                        | SiteChange::ReleaseName(..)
                 )
             )
         }
@@ -162,14 +169,14 @@ pub(super) async fn hand_over(
     let until_ms = state.now_ms() + DRAIN_MS_MAX;
     commit(state, SiteChange::SetHandover(Some(Handover { to: site.name, until_ms: until_ms + 5_000 })))
         .await?;
-    let begun_ms = state.now_ms();
+    let mut catch_up = CatchUp::default();
     while state.now_ms() < until_ms && !state.stopping.get() {
         state.env.sleep(POLL_NS / 10).await;
+        let Ok(queues) = state.all_queues().await else { continue };
+        let backlog = backlog(&queues, site.name);
+        let oldest_ms = backlog.as_ref().and_then(|stats| stats.oldest_ms);
         // Writes to buckets in active mode continue, so the queues need not become empty.
-        let is_drained = |it: QueueStats| {
-            it.scans + it.gaps + it.failed == 0 && it.oldest_ms.is_none_or(|ms| ms > begun_ms)
-        };
-        if state.all_queues().await.is_ok_and(|queues| backlog(&queues, site.name).is_none_or(is_drained)) {
+        if catch_up.is_done(backlog.as_ref().is_some_and(is_incomplete), oldest_ms, state.now_ms()) {
             commit(state, SiteChange::HandOver(site.name)).await?;
             tracing::info!(site = %site.name, "handed the primary role to another site");
             return Ok(true);

@@ -37,15 +37,13 @@ use stria_gateway::{
     },
     context::CoreState,
     handlers::{iam::logins, ledger, object::store_body::check_signed},
-    identity::sessions::token_of,
 };
 use stria_http::{
     Head, Query,
     percent::{Plus, decode},
 };
 use stria_iam::Budget;
-use stria_meta::services::ServiceError;
-use stria_placement::Feature;
+use stria_identity::sessions::token_of;
 use stria_s3::{ErrorCode, Op, Route, S3Error};
 
 /// The largest body of a user's request, which may contain certificates.
@@ -84,11 +82,6 @@ async fn admit_and_run(request: Request<'_>, body: &mut Body<'_>) -> Result<Repl
     );
     let request = Request { route: &s3_route, named_bucket: bucket.as_ref(), ..request };
     let (request, site) = admit_route(request, (route, &parameters), body).await?;
-    if !state.snapshot.borrow().cluster.allows(Feature::Services) {
-        return Err(
-            S3Error::new(ErrorCode::ServiceUnavailable, ServiceError::NotSupported.to_string()).into()
-        );
-    }
     if request.payload.is_streaming() {
         return Err(
             S3Error::new(ErrorCode::NotImplemented, "This API does not take aws-chunked bodies.").into()
@@ -250,5 +243,9 @@ async fn read_json<T: DeserializeOwned>(
 }
 
 fn is_forced(request: &Request<'_>) -> bool {
-    matches!(request.route.query.get_raw("force"), Some(b"" | b"true"))
+    has_flag(request, "force")
+}
+
+fn has_flag(request: &Request<'_>, name: &str) -> bool {
+    matches!(request.route.query.get_raw(name), Some(b"" | b"true"))
 }

@@ -4,11 +4,10 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 use stria_engine::replica::DeleteReplica;
 use stria_gateway::{
-    auth,
-    auth::{replica::Sender, request::Request, services::PeerSite},
+    auth::{self, replica::Sender, request::Request, services::PeerSite},
     conn::{body::Body, failure::Failure},
-    identity::transport::TransportKey,
 };
+use stria_identity::transport::TransportKey;
 use stria_qos::Pool;
 use stria_s3::{
     ErrorCode, S3Error,

@@ -24,7 +24,7 @@ use stria_store::NewBody;
 
 use super::{
     SETTINGS_BYTES_MAX,
-    backup::{check_supported, malformed, parse_pg, reserve_memory},
+    backup::{malformed, parse_pg, reserve_memory},
     commit, read_json,
 };
 use crate::services::bodies::{BodyFeed, stored_bytes, write_body};
@@ -45,7 +45,6 @@ struct OriginalOperator {
 }
 
 pub(super) async fn begin(request: &Request<'_>, backup: &str, body: &mut Body<'_>) -> Result<Done, Failure> {
-    check_supported(request)?;
     remotes::check_name("backup", backup)?;
     let OriginalOperator { operator_account, operator_id } =
         read_json(request, body, SETTINGS_BYTES_MAX).await?;

@@ -35,7 +35,7 @@ use stria_s3::{
 use stria_sse::{KeyEnvelope, Method as Encryption};
 
 use super::{
-    backup::{check_supported, is_set, malformed, read_messages, reserve_memory},
+    backup::{is_set, malformed, read_messages, reserve_memory},
     read_json,
     restore::FrameReader,
 };
@@ -71,7 +71,6 @@ pub(super) async fn plan(
 
 /// Returns the bucket that `prepare` has returned, and not a namesake that has replaced it.
 fn destination(request: &Request<'_>, name: &str, id: &str) -> Result<Arc<Bucket>, S3Error> {
-    check_supported(request)?;
     let bucket = request.bucket_named(name)?;
     if id.parse() != Ok(bucket.id) {
         return Err(ErrorCode::NoSuchBucket.into());
@@ -91,7 +90,6 @@ pub(super) async fn prepare(
     name: &str,
     body: &mut Body<'_>,
 ) -> Result<DestinationBucket, Failure> {
-    check_supported(request)?;
     let PrepareBucket { original } = read_json(request, body, RECORD_BYTES_MAX).await?;
     let operator = &*request.identities.operator().principal.canonical_id;
     let (is_created, mut omitted_configs) = (request.state.bucket(name).is_none(), Vec::new());

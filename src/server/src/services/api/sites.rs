@@ -22,14 +22,13 @@ use stria_gateway::{
     context::{
         CoreState,
         link::{MESSAGE_BYTES_MAX, SiteLink, site_unavailable},
-        remotes,
-        remotes::Remotes,
+        remotes::{self, Remotes},
     },
     handlers::{bucket::delete_bucket::is_empty_everywhere, events::iso_time, remotes::change},
-    identity::{
-        site_key::{SITE_KEY_NAME, SiteKey},
-        transport::TransportKey,
-    },
+};
+use stria_identity::{
+    site_key::{SITE_KEY_NAME, SiteKey},
+    transport::TransportKey,
 };
 use stria_meta::{
     Bucket,
@@ -228,6 +227,7 @@ async fn found(request: &Request<'_>, ca_pem: Option<String>) -> Result<(), Fail
         position: SitePosition { term: 1, primary: local, version: 0 },
         members: [(local, new_site(url, ca_pem, &key)?)].into(),
         removed: BTreeMap::new(),
+        ledgers: BTreeMap::new(),
         resyncs: 0,
         operator_account: account.record.id.clone(),
         operator_id: operator.canonical_id.to_string(),
@@ -404,4 +404,27 @@ pub(super) async fn conflicts(request: &Request<'_>) -> Result<ConflictList, Fai
         loser: version(conflict.loser),
     });
     Ok(ConflictList { conflicts: conflicts.collect() })
+}
+
+#[cfg(test)]
+mod tests {
+    use stria_gateway::context::link::{EmptinessQuery, ForwardResult, ForwardedCommand};
+
+    use super::{Candidate, Invitation, site_removal::StrandedData};
+    use crate::services::{replica::message::Manifest, sites::PollResponse};
+
+    /// The schema of a forwarded command is that of the Raft log.
+    #[test]
+    fn messages_between_sites_keep_their_schema() {
+        let schema = stria_schema::Schema::default()
+            .with::<Candidate>("response of site/candidate")
+            .with::<Invitation>("request of site/join")
+            .with::<PollResponse>("response of site/poll")
+            .with::<ForwardedCommand>("request of site/command")
+            .with::<ForwardResult>("response of site/command")
+            .with::<EmptinessQuery>("request of site/empty")
+            .with::<StrandedData>("response of site/drain")
+            .with::<Manifest>("manifest of a replica");
+        expect_test::expect_file!["sites_schema.txt"].assert_eq(&schema.to_string());
+    }
 }

@@ -16,13 +16,13 @@ use stria_gateway::{
     auth::request::Request,
     conn::failure::Failure,
     context::{CoreState, tier::TierClient, tier_marker::TierMarker},
-    handlers::{object::restore_object::check_tiering_is_supported, remotes},
+    handlers::remotes,
 };
 use stria_meta::services::{ServiceChange, Tier, TierChange};
 use stria_remote::{HttpRequest, RemoteError, RemoteKind, RequestBody};
 use stria_s3::{ErrorCode, S3Error};
 
-use super::is_forced;
+use super::{has_flag, is_forced};
 use crate::services::{lifecycle, tier};
 
 /// The time for which the status waits for the marker of a tier, in nanoseconds.
@@ -37,7 +37,6 @@ pub(super) async fn with(
     path: &PathParameters<'_>,
     change: impl AsyncFnOnce(StorageClass) -> Result<(), Failure>,
 ) -> Result<TierList, Failure> {
-    check_tiering_is_supported(request.state)?;
     change(parse_class(path.get("class"))?).await?;
     status(request.state).await
 }
@@ -210,7 +209,6 @@ async fn usage(state: &CoreState) -> Result<BTreeMap<StorageClass, TierUsage>, F
 }
 
 pub(super) async fn status(state: &CoreState) -> Result<TierList, Failure> {
-    check_tiering_is_supported(state)?;
     let (usage, services) = (usage(state).await?, state.snapshot.borrow().services.clone());
     // Another store may have taken a tier over. One that is down must not delay its own status.
     let is_foreign = async |(class, tier): (&String, &Arc<Tier>)| {
@@ -250,15 +248,14 @@ pub(super) async fn status(state: &CoreState) -> Result<TierList, Failure> {
 
 /// Applies the lifecycle rules of a bucket, and then waits for a tiering pass over it.
 pub(super) async fn run_now(request: &Request<'_>, name: &str) -> Result<TieringResult, Failure> {
-    check_tiering_is_supported(request.state)?;
     let (state, bucket) = (request.state, request.bucket_named(name)?);
     lifecycle::run_now(state, &bucket).await?;
-    let outcome = tier::run_now(state, &bucket).await?;
+    let outcome = tier::run_now(state, &bucket, has_flag(request, "verify")).await?;
     if let Some(error) = outcome.error {
         let message =
             format!("The pass has moved {} bodies, and left others: {error}.", outcome.moved_bodies);
         return Err(S3Error::new(ErrorCode::ServiceUnavailable, message).into());
     }
-    let PassOutcome { moved_bodies, moved_bytes, deleted_segments, .. } = outcome;
-    Ok(TieringResult { moved_bodies, moved_bytes, deleted_segments })
+    let PassOutcome { moved_bodies, moved_bytes, deleted_segments, verified_bytes, .. } = outcome;
+    Ok(TieringResult { moved_bodies, moved_bytes, deleted_segments, verified_bytes })
 }

@@ -18,9 +18,9 @@ use stria_engine::{
 use stria_gateway::{
     conn::failure::Failure,
     context::{CoreState, kms::Kms},
-    identity::transport::TransportKey,
 };
 use stria_http::base64;
+use stria_identity::transport::TransportKey;
 use stria_meta::Bucket;
 use stria_migrate::import::ImportedVersion;
 pub use stria_migrate::import::{CHECKSUM_BYTES, MANIFEST_LENGTH, MANIFEST_SHA256};
@@ -62,7 +62,6 @@ pub struct VersionManifest {
     /// Whether the bodies follow. If not, the receiver merges the metadata or asks for them.
     pub has_bodies: bool,
     /// Whether the rule has named the KMS key, which the receiver must then have.
-    #[serde(default)]
     has_replica_key: bool,
 }
 

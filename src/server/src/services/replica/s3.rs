@@ -55,7 +55,9 @@ fn successful(response: BufferedResponse) -> Result<BufferedResponse, JobError> 
 }
 
 fn version_id(response: &BufferedResponse) -> Option<String> {
-    response.header("x-amz-version-id").filter(|id| id.len() <= 1024).map(str::to_owned)
+    // Stria has the id of a slow completion in the document.
+    let id = response.header("x-amz-version-id").map(str::to_owned).or_else(|| response.element("VersionId"));
+    id.filter(|id| id.len() <= 1024)
 }
 
 fn lock_mode(is_compliance: bool) -> &'static str {

@@ -12,8 +12,8 @@ use stria_gateway::{
         CoreState,
         remotes::{BufferedResponse, Endpoint, Remotes, local_error},
     },
-    identity::transport::TransportKey,
 };
+use stria_identity::transport::TransportKey;
 use stria_outbox::DeliveryErrorKind;
 use stria_remote::{HttpRequest, RemoteError};
 use stria_s3::checksum::{Algorithm, Hasher};

@@ -11,7 +11,10 @@ use stria_engine::{
 use stria_gateway::context::{CoreState, tier::TierClient};
 use stria_meta::Bucket;
 use stria_remote::RemoteError;
-use stria_services::garbage::{MarkedSegment, Tiers};
+use stria_services::{
+    garbage::{MarkedSegment, Tiers},
+    scrub::FrameBatch,
+};
 
 use super::{TierError, writable_tier};
 use crate::services::has_kept_its_pgs;
@@ -22,6 +25,19 @@ pub(super) struct BucketTiers<'a> {
     pub(super) pg: PgId,
     /// `None` if the bucket has a tombstone.
     pub(super) bucket: Option<Arc<Bucket>>,
+}
+
+impl BucketTiers<'_> {
+    fn report_loss(&self, marked: &MarkedSegment, fault: &str) {
+        self.state.shared.services.missing_segments.fetch_add(1, Relaxed);
+        tracing::error!(
+            class = marked.row.class.name(),
+            bucket_id = marked.key.bucket.0,
+            segment = %marked.key.id,
+            objects = marked.live.objects,
+            "a segment of a cold tier is {fault}"
+        );
+    }
 }
 
 impl Tiers for BucketTiers<'_> {
@@ -55,10 +71,20 @@ impl Tiers for BucketTiers<'_> {
             async { TierClient::of_class(self.state, class).await?.has_segment(key, stored_bytes).await };
         let exists = probing.await.map_err(|error| TierError::Remote(class, error))?;
         if !exists {
-            self.state.shared.services.missing_segments.fetch_add(1, Relaxed);
-            tracing::error!(class = class.name(), bucket_id = key.bucket.0, segment = %key.id, objects = marked.live.objects, "a segment is missing from its cold tier, or is truncated");
+            self.report_loss(marked, "missing or truncated");
         }
         Ok(exists)
+    }
+
+    async fn has_frames(&self, marked: &MarkedSegment, batch: FrameBatch) -> Result<bool, TierError> {
+        let class = marked.row.class;
+        let reading =
+            async { TierClient::of_class(self.state, class).await?.has_frames(marked.key, batch).await };
+        let is_intact = reading.await.map_err(|error| TierError::Remote(class, error))?;
+        if !is_intact {
+            self.report_loss(marked, "corrupt");
+        }
+        Ok(is_intact)
     }
 
     async fn delete_segment(&self, MarkedSegment { key, row, .. }: &MarkedSegment) -> Result<(), TierError> {

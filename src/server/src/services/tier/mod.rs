@@ -29,6 +29,7 @@ use stria_jobs::{Job, JobError, Priority, Progress, Schedule};
 use stria_meta::{Bucket, services::Tier};
 use stria_placement::Fullness;
 use stria_remote::RemoteError;
+use stria_services::scrub::ScrubRotation;
 
 use self::pass::TierPass;
 
@@ -52,8 +53,10 @@ enum TierError {
     Engine(#[from] EngineError),
     #[error("the tier of {}: {}", .0.name(), .1)]
     Remote(StorageClass, #[source] RemoteError),
-    #[error("the tier of {} lacks segment {}", .0.name(), .1)]
+    #[error("the tier of {} lacks segment {}, or has corrupted it", .0.name(), .1)]
     MissingSegment(StorageClass, SegmentId),
+    #[error("the tier of {} is paused, and was not verified", .0.name())]
+    Paused(StorageClass),
 }
 
 /// The time of each PG's next pass, in milliseconds since 1970. A PG without an entry is due.
@@ -100,11 +103,13 @@ pub(super) struct TierJob {
     tiers: BTreeMap<String, Arc<Tier>>,
     /// Whether passes have found no copy to evict, and the space has stayed short since.
     has_no_copies: Cell<bool>,
+    rotation: ScrubRotation,
 }
 
 impl TierJob {
     pub(super) fn new(state: Rc<ShardState>, throttle: Throttle, schedule: TierSchedule) -> Self {
-        Self { state, throttle, schedule, tiers: BTreeMap::new(), has_no_copies: Cell::new(false) }
+        let rotation = ScrubRotation::default();
+        Self { state, throttle, schedule, tiers: BTreeMap::new(), has_no_copies: Cell::new(false), rotation }
     }
 
     /// Whether the space has become short enough to evict copies, or has stopped being short.
@@ -171,7 +176,9 @@ impl TierJob {
                 &self.buckets_by_id(),
                 Throttle::time_share(100),
                 &failed_tiers,
+                &self.rotation,
             );
+            pass.verifies_all = request.verifies_all;
             engine.tiering().finish_tier_pass(request, pass.run().await);
         }
     }
@@ -195,7 +202,14 @@ impl TierJob {
             .unwrap_or_default()
         {
             self.serve_requests().await;
-            let mut pass = TierPass::new(&self.state, (pg, bucket), buckets, self.throttle, failed_tiers);
+            let mut pass = TierPass::new(
+                &self.state,
+                (pg, bucket),
+                buckets,
+                self.throttle,
+                failed_tiers,
+                &self.rotation,
+            );
             error = error.or(pass.run().await.error);
             self.has_no_copies.update(|has_none| has_none && !pass.has_evicted);
         }
@@ -263,14 +277,19 @@ impl Job for TierJob {
     }
 }
 
-/// Asks the primaries of `bucket` for a pass, and waits for them.
+/// Asks the primaries of `bucket` for a pass, and waits for them. With `verifies_all`, the pass
+/// verifies the bytes of every segment.
 ///
 /// # Errors
 /// If a PG is unavailable.
-pub(super) async fn run_now(state: &CoreState, bucket: &Bucket) -> Result<PassOutcome, EngineError> {
+pub(super) async fn run_now(
+    state: &CoreState,
+    bucket: &Bucket,
+    verifies_all: bool,
+) -> Result<PassOutcome, EngineError> {
     let (token, mut total) = (state.env.random(), PassOutcome::default());
-    let mut waiting =
-        Vec::from_iter(state.pgs_of(bucket).map(|pg| PassRequest { pg, bucket: bucket.bucket_id(), token }));
+    let request_to = |pg| PassRequest { pg, bucket: bucket.bucket_id(), token, verifies_all };
+    let mut waiting = Vec::from_iter(state.pgs_of(bucket).map(request_to));
     while !waiting.is_empty() {
         for request in std::mem::take(&mut waiting) {
             let Some(outcome) = state.gateway.call(request.pg, RunTierPass(request)).await? else {
@@ -280,6 +299,7 @@ pub(super) async fn run_now(state: &CoreState, bucket: &Bucket) -> Result<PassOu
             total.moved_bodies += outcome.moved_bodies;
             total.moved_bytes += outcome.moved_bytes;
             total.deleted_segments += outcome.deleted_segments;
+            total.verified_bytes += outcome.verified_bytes;
             total.error = total.error.or(outcome.error);
         }
         if state.stopping.get() {

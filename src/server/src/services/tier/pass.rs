@@ -20,10 +20,14 @@ use stria_engine::{
     rewrite::RowLocator,
     tier::{BodyMove, BodyRow, MoveBody, PassOutcome, Restore, SegmentId},
 };
-use stria_env::sync::Permit;
+use stria_env::{Env, sync::Permit};
 use stria_gateway::context::{CoreState, ShardState};
 use stria_meta::Bucket;
-use stria_services::{BucketScan, garbage::GarbageCollector};
+use stria_services::{
+    BucketScan,
+    garbage::{GarbageCollector, MarkedSegment, Tiers, VERIFIED_SEGMENTS_MAX},
+    scrub::ScrubRotation,
+};
 
 use super::{
     BucketsById, COPIES_KEPT_PERCENT, TierError,
@@ -43,6 +47,10 @@ pub(super) struct TierPass<'a> {
     throttle: Throttle,
     /// The tiers that have failed. They get no further request, each of which could take a timeout.
     failed_tiers: &'a RefCell<BTreeSet<StorageClass>>,
+    /// Chooses the segments whose bytes are verified.
+    rotation: &'a ScrubRotation,
+    /// Whether the other segments are verified too.
+    pub(super) verifies_all: bool,
     /// The segments that are less than half live.
     sparse: BTreeSet<SegmentId>,
     /// The segment that is being written to each tier.
@@ -61,6 +69,7 @@ impl<'a> TierPass<'a> {
         buckets: &BucketsById,
         throttle: Throttle,
         failed_tiers: &'a RefCell<BTreeSet<StorageClass>>,
+        rotation: &'a ScrubRotation,
     ) -> Self {
         let bucket = buckets.get(&bucket_id).cloned();
         let (sparse, writers, writer_permit, outcome, has_evicted) = Default::default();
@@ -71,6 +80,8 @@ impl<'a> TierPass<'a> {
             bucket,
             throttle,
             failed_tiers,
+            rotation,
+            verifies_all: false,
             sparse,
             writers,
             writer_permit,
@@ -140,20 +151,76 @@ impl<'a> TierPass<'a> {
             Ok(segments) => segments,
             Err(error) => return self.record(Err(error.into())),
         };
+        let day = state.now_ms() / state.shared.services.day_ms;
+        let mut due = Vec::new();
         for mut marked in segments {
-            if scrubs && !self.failed_tiers.borrow().contains(&marked.row.class) {
+            let class = marked.row.class;
+            let mut exists = false;
+            if scrubs && !self.has_failed(class) {
                 let scrubbed = collector.scrub(&mut marked).await;
-                self.record(scrubbed);
+                exists = matches!(scrubbed, Ok(true));
+                self.record(scrubbed.map(drop));
             }
-            if marked.is_lost() {
-                self.record(Err(TierError::MissingSegment(marked.row.class, marked.key.id)));
+            if self.verifies_all && tiers.is_paused(class) {
+                self.record(Err(TierError::Paused(class)));
             }
-            self.sparse.extend(marked.is_sparse().then_some(marked.key.id));
-            if !self.failed_tiers.borrow().contains(&marked.row.class) {
-                let swept = collector.sweep(marked, state.now_ms()).await;
-                self.outcome.deleted_segments += u64::from(matches!(swept, Ok(true)));
-                self.record(swept.map(drop));
+            if exists && (self.verifies_all || marked.is_lost() || self.rotation.is_due(marked.key.id, day)) {
+                due.push(marked);
+            } else {
+                self.sweep(&collector, marked).await;
             }
+        }
+        while !due.is_empty() {
+            let mut group = due.split_off(due.len().saturating_sub(VERIFIED_SEGMENTS_MAX));
+            self.verify(&collector, &mut group, day).await;
+            for marked in group {
+                self.sweep(&collector, marked).await;
+            }
+        }
+    }
+
+    fn has_failed(&self, class: StorageClass) -> bool {
+        self.failed_tiers.borrow().contains(&class)
+    }
+
+    /// Verifies the live bytes of `segments` by their checksums.
+    async fn verify<E: Env>(
+        &mut self,
+        collector: &GarbageCollector<'_, E, BucketTiers<'_>>,
+        segments: &mut [MarkedSegment],
+        day: u64,
+    ) {
+        let plans = match collector.plan_verification(segments).await {
+            Ok(plans) => plans,
+            Err(error) => return self.record(Err(error.into())),
+        };
+        for (marked, batches) in segments.iter_mut().zip(plans) {
+            if self.has_failed(marked.row.class) {
+                continue;
+            }
+            let verified = collector.verify(marked, batches).await;
+            if verified.is_ok() && !marked.is_lost() {
+                self.rotation.record(marked.key.id, day);
+                self.outcome.verified_bytes += marked.live.stored_bytes;
+            }
+            self.record(verified);
+        }
+    }
+
+    /// Reports and records the findings for a segment, and deletes it if it is condemned.
+    async fn sweep<E: Env>(
+        &mut self,
+        collector: &GarbageCollector<'_, E, BucketTiers<'_>>,
+        marked: MarkedSegment,
+    ) {
+        if marked.is_lost() {
+            self.record(Err(TierError::MissingSegment(marked.row.class, marked.key.id)));
+        }
+        self.sparse.extend(marked.is_sparse().then_some(marked.key.id));
+        if !self.has_failed(marked.row.class) {
+            let swept = collector.sweep(marked, self.state.now_ms()).await;
+            self.outcome.deleted_segments += u64::from(matches!(swept, Ok(true)));
+            self.record(swept.map(drop));
         }
     }
 
@@ -276,7 +343,7 @@ impl<'a> TierPass<'a> {
             _ => class,
         };
         let is_open = writable_tier(self.state, target).is_some_and(|tier| tier.closed_by.is_none());
-        let has_failed = |class| self.failed_tiers.borrow().contains(&class);
+        let has_failed = |class| self.has_failed(class);
         (is_open && !has_failed(target) && !source_tier(body).is_some_and(has_failed)).then_some(target)
     }
 

@@ -1,19 +1,13 @@
 //! The cells in which drives return other bytes than were written.
 
-use std::{
-    fs, io,
-    os::unix::fs::FileExt,
-    path::Path,
-    thread,
-    time::{Duration, SystemTime},
-};
+use std::{fs, io, path::Path, thread, time::Duration};
 
 use stria_api::drives::DriveState;
 use stria_bench::Random;
 
 use crate::{
     client::Client,
-    drives::{content, faults::Rig, volume_files, wait_for},
+    drives::{content, faults::Rig, flip_bit, start_scrub, volume_files, wait_for},
     faults::ensure,
     server::{Metrics, Server},
 };
@@ -51,25 +45,17 @@ fn flip_bits(drive: &Path, keys: &[u64], random: &mut Random) -> io::Result<usiz
     aimed.sort();
     aimed.dedup();
     for (path, offset) in &aimed {
-        let (file, mut byte) = (fs::OpenOptions::new().read(true).write(true).open(path)?, [0]);
-        file.read_exact_at(&mut byte, *offset as u64)?;
-        file.write_all_at(&[byte[0] ^ (1 << random.below(8))], *offset as u64)?;
-        file.sync_all()?;
+        flip_bit(path, *offset as u64, random)?;
     }
     Ok(aimed.len())
 }
 
 /// Runs a deep scrub on every host, and waits until all that it has found is repaired.
 fn scrub(rig: &Rig) -> io::Result<()> {
-    let now = SystemTime::UNIX_EPOCH.elapsed().map_err(io::Error::other)?.as_secs() as f64;
     let hosts = rig.subject.setup.hosts();
-    hosts.iter().try_for_each(|host| host.run(&["scrub", "--deep"]).map(drop))?;
-    let is_clean = |metrics: &Metrics| {
-        metrics.values("stria_scrub_deep_done_timestamp_seconds").all(|done| done >= now)
-            && metrics.sum("stria_corruptions") == 0.0
-    };
+    let is_clean = start_scrub(&hosts)?;
     for host in &hosts {
-        wait_for("clean scrub", || Metrics::read(host).ok().filter(is_clean))?;
+        wait_for("clean scrub", || Metrics::read(host).ok().filter(&is_clean))?;
     }
     rig.subject.wait_for_redundancy()
 }

@@ -1,9 +1,7 @@
 //! The cells in which drives fill up, and the space that objects take.
 
 use std::{
-    fs, io,
-    os::unix::fs::{FileExt, MetadataExt},
-    thread,
+    io, thread,
     time::{Duration, Instant},
 };
 
@@ -13,7 +11,7 @@ use stria_bench::Random;
 
 use crate::{
     client::Client,
-    drives::{faults::Rig, get, mounted::DriveFault, volume_files, wait_for, wait_until},
+    drives::{faults::Rig, footprint::Footprint, get, mounted::DriveFault, wait_for, wait_until},
     faults::ensure,
     server::Metrics,
 };
@@ -30,8 +28,6 @@ const FOOTPRINT_BYTES: u64 = 768 * MIB;
 const FOOTPRINT_MAX: f64 = 1.7;
 /// The time within which deleted objects must have returned their space.
 const RELEASE_TIME: Duration = Duration::from_secs(600);
-/// The offset of `segment_log2` in a volume's superblock.
-const SEGMENT_LOG2_OFFSET: u64 = 56;
 
 /// Sends a request until it gets another response than 503, and returns that status.
 fn send(client: &mut Client, method: &str, key: &str, body: &[u8]) -> io::Result<u16> {
@@ -106,42 +102,14 @@ pub(super) fn full_store_loses_a_drive(rig: &mut Rig) -> io::Result<String> {
     Ok(format!("{effect}; the space was free after {freed:.0?}"))
 }
 
-/// The bytes that the volumes take in their file systems.
-#[derive(Clone, Copy)]
-struct Footprint {
-    /// The WAL segments.
-    wal: u64,
-    /// The bodies, the index and the headers.
-    data: u64,
-    /// The space that is allocated but free: reserves, and what has not been returned yet.
-    reserves: u64,
-}
-
-impl Footprint {
-    fn measure(rig: &Rig) -> io::Result<Self> {
-        let (mut total, mut segment_log2) = (0, [0]);
-        for drive in &rig.subject.drives {
-            for path in volume_files(drive)? {
-                let file = fs::File::open(path)?;
-                file.read_exact_at(&mut segment_log2, SEGMENT_LOG2_OFFSET)?;
-                total += file.metadata()?.blocks() * 512;
-            }
-        }
-        let metrics = Metrics::read(&rig.subject.setup)?;
-        let wal = (metrics.sum("stria_log_segments") as u64) << segment_log2[0];
-        let in_use = (metrics.sum("stria_volume_bytes") - metrics.sum("stria_volume_free_bytes")) as u64;
-        Ok(Self { wal, data: in_use.saturating_sub(wal), reserves: total.saturating_sub(in_use) })
-    }
-
-    fn without_wal(self) -> u64 {
-        self.data + self.reserves
-    }
+fn measure(rig: &Rig) -> io::Result<Footprint> {
+    Footprint::measure(&rig.subject.drives, &Metrics::read(&rig.subject.setup)?)
 }
 
 /// Measures the space that objects of each size take, and that their deletion returns.
 pub(super) fn footprint(rig: &mut Rig) -> io::Result<String> {
     rig.write(1)?;
-    let (mut client, empty) = (Client::new(rig.subject.setup.listen), Footprint::measure(rig)?);
+    let (mut client, empty) = (Client::new(rig.subject.setup.listen), measure(rig)?);
     let (mut keys, mut ratios, mut before) = (Vec::new(), Vec::new(), empty);
     for size in FOOTPRINT_SIZES {
         let (body, count) = (Random::new(size).bytes(size as usize), FOOTPRINT_BYTES / size);
@@ -150,7 +118,7 @@ pub(super) fn footprint(rig: &mut Rig) -> io::Result<String> {
             ensure(status == 200, || format!("PUT of {key} got {status}"))?;
             keys.push(key);
         }
-        let after = Footprint::measure(rig)?;
+        let after = measure(rig)?;
         let ratio = after.data.saturating_sub(before.data) as f64 / (count * size) as f64;
         ensure(ratio <= FOOTPRINT_MAX, || format!("objects of {size} bytes take {ratio:.2} times that"))?;
         ratios.push(format!("{ratio:.2} at {} KiB", size / KIB));
@@ -159,7 +127,7 @@ pub(super) fn footprint(rig: &mut Rig) -> io::Result<String> {
     delete(rig, &keys)?;
     let (begun, taken) = (Instant::now(), before.without_wal() - empty.without_wal());
     let is_returned = |now: &Footprint| now.without_wal().saturating_sub(empty.without_wal()) <= taken / 10;
-    wait_until("returned space", RELEASE_TIME, || Footprint::measure(rig).ok().filter(is_returned))?;
+    wait_until("returned space", RELEASE_TIME, || measure(rig).ok().filter(is_returned))?;
     Ok(format!(
         "objects take {} times their size, beside {} MiB of WAL and {} MiB of reserves ({} when empty); \
          90 % was back {:.0?} after their deletion",

@@ -1,5 +1,7 @@
 //! Downloads that outlive both their object and the primary that has pinned it.
 
+use std::cell::Cell;
+
 use stria_engine::{
     EngineError, ObjectMeta,
     calls::{
@@ -96,6 +98,35 @@ fn a_download_of_an_overwritten_object_survives_a_failover() {
 #[test]
 fn a_download_survives_an_overwrite_after_a_failover() {
     download_across_failover(false);
+}
+
+/// The replicas have the record of the write, but have not been told that it is committed.
+#[test]
+fn a_download_survives_a_crash_of_the_primary_right_after_the_write() {
+    for is_multipart in [false, true] {
+        let was_uncommitted = Rc::new(Cell::new(false));
+        for seed in 1..=3 {
+            let was_uncommitted = was_uncommitted.clone();
+            on_hosts(seed, replicated(3, 2), async move |nodes| {
+                let primary = nodes.primary(PG);
+                let replicas = Vec::from_iter(nodes.acting(PG).into_iter().filter(|node| *node != primary));
+                let gateway = gateway(&nodes, replicas[0]);
+                let written = match is_multipart {
+                    true => put_multipart(&gateway).await,
+                    false => put(&gateway, KEY, 1, LARGE_BYTES).await,
+                };
+                written.expect("all nodes are up");
+                let (found, _pin) = look_up(&gateway).await;
+                let source = source_of(&gateway, &found).await.expect("all nodes are up");
+                nodes.kill(primary, true);
+                let read = source.read_range(0, LARGE_BYTES).await.expect("the replicas have the body");
+                assert!(read == content(1, LARGE_BYTES));
+                let store = nodes.node(replicas[0]).store_of(PG).clone();
+                was_uncommitted.update(|was| was || store.published_seq(PG) < store.last_record(PG));
+            });
+        }
+        assert!(was_uncommitted.get(), "multipart: {is_multipart}");
+    }
 }
 
 #[test]

@@ -9,6 +9,7 @@ use stria_pg::{
     QuotaShard,
     limits::{LimitResponse, QuotaOutcome},
 };
+use stria_placement::{ClusterMap, MapChange, PolicyChange};
 use stria_sim::cluster::{
     Reachability,
     clients::{BUCKET, KEYS, PGS, get, locator, pg_of, put},
@@ -19,19 +20,57 @@ use stria_store::BodyRef;
 
 use super::*;
 
+/// Stores a large object with three replicas, so that none of several hosts has two of them.
+async fn put_three_replicas(nodes: &Rc<SimCluster>) {
+    nodes.change(&MapChange::SetPolicy(PolicyChange::Replicas(Some(3))));
+    sleep(nodes, 5 * SECOND_NS).await;
+    put(&gateway(nodes, 1), KEY, 1, LARGE_BYTES).await.expect("all nodes are up");
+    assert!(nodes.wait_until_clean(10).await);
+    assert_eq!(nodes.acting(PG).len(), 3);
+}
+
 #[test]
 fn a_corrupt_replica_is_detected_avoided_and_repaired() {
     for (layout, is_primary) in
         [(replicated(1, 4), true), (replicated(3, 2), true), (replicated(3, 2), false)]
     {
         on_hosts(1, layout, async move |nodes| {
-            put(&gateway(&nodes, 1), KEY, 1, LARGE_BYTES).await.expect("all nodes are up");
-            assert!(nodes.wait_until_clean(10).await);
+            put_three_replicas(&nodes).await;
             // A gateway prefers the copy on its own host.
             let has_role = |node: &u16| (*node == nodes.primary(PG)) == is_primary;
             let corrupt = nodes.acting(PG).into_iter().find(has_role).expect("there are three");
             assert_eq!(rows::corrupt_bodies(&nodes, corrupt, PGS).await, 1);
             assert_eq!(get(&gateway(&nodes, corrupt), KEY).await.expect("two copies are intact"), 1);
+            sleep(&nodes, 5 * SECOND_NS).await;
+            rows::compare(&nodes, PGS).await;
+        });
+    }
+}
+
+/// Only a read finds the corruption, so its repair shows which replica was read.
+#[test]
+fn a_host_without_a_replica_reads_from_the_one_in_its_zone() {
+    for layout in [replicated(4, 1), replicated(4, 2)] {
+        on_hosts(1, layout, async |nodes| {
+            put_three_replicas(&nodes).await;
+            let acting = nodes.acting(PG);
+            let is_apart = |node: &u16| !nodes.nodes_on_host(*node).contains(&nodes.primary(PG));
+            let near = acting.iter().copied().find(is_apart).expect("the replicas are spread");
+            let has_none = |node: &u16| !nodes.nodes_on_host(*node).any(|drive| acting.contains(&drive));
+            let reader = (1..=nodes.count()).find(has_none).expect("there are four hosts");
+            let mut map = ClusterMap::clone(&nodes.map.borrow());
+            for (id, node) in &mut map.nodes {
+                if [near, reader].into_iter().any(|host| nodes.nodes_on_host(host).contains(&id.0)) {
+                    node.zone = "near".into();
+                }
+            }
+            nodes.map.replace(Arc::new(map));
+            // The change delivers the new map, and keeps the replicas where they are.
+            nodes.change(&MapChange::PauseRebalance(true));
+            sleep(&nodes, 5 * SECOND_NS).await;
+
+            assert_eq!(rows::corrupt_bodies(&nodes, near, PGS).await, 1);
+            assert_eq!(get(&gateway(&nodes, reader), KEY).await.expect("two copies are intact"), 1);
             sleep(&nodes, 5 * SECOND_NS).await;
             rows::compare(&nodes, PGS).await;
         });

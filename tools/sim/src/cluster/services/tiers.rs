@@ -15,6 +15,7 @@ use stria_engine::{
 };
 use stria_services::{
     garbage::{GarbageCollector, MarkedSegment, Tiers},
+    scrub::FrameBatch,
     segment::{ArchivedBody, OpenSegment},
 };
 use stria_store::NewBody;
@@ -50,6 +51,10 @@ impl Tiers for Collection {
 
     async fn has_segment(&self, marked: &MarkedSegment) -> Result<bool, EngineError> {
         Ok(self.stored.borrow().contains(&marked.key.id))
+    }
+
+    async fn has_frames(&self, marked: &MarkedSegment, _: FrameBatch) -> Result<bool, EngineError> {
+        self.has_segment(marked).await
     }
 
     async fn delete_segment(&self, marked: &MarkedSegment) -> Result<(), EngineError> {

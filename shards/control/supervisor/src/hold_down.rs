@@ -1,0 +1,96 @@
+//! Keeps primaries from returning to a node that has stepped down for a stall.
+//!
+//! A node with a lasting fault, such as a wrong MTU, may acknowledge small records and so look fit
+//! to be a primary, until the next large write stalls its PG again. Such a node is therefore *held
+//! down*, for a time that grows while the stalls recur.
+//!
+//! The leader infers the step-down from the map: a stalled PG gets another primary, although the
+//! former one is up and has not restarted. A new leader knows of no hold-down, which costs only
+//! further stalls. A restart of the node ends its hold-down.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use stria_placement::{ClusterMap, NodeId, PgMapping};
+
+use crate::{MonoTime, SupervisorEvent};
+
+/// Each hold-down of a node is this many times as long as its last.
+const BACKOFF_FACTOR: u32 = 4;
+/// The longest hold-down. The backoff also starts over this long after a hold-down has ended.
+const DURATION_MAX: Duration = Duration::from_secs(3_600);
+
+/// The last hold-down of one incarnation of a node.
+#[derive(Clone, Copy)]
+struct HoldDown {
+    incarnation: u64,
+    duration: Duration,
+    /// Each further step-down before this time restarts `duration`.
+    until: MonoTime,
+}
+
+/// Tracks the hold-downs of all nodes.
+#[derive(Default)]
+pub(crate) struct HoldDownTracker {
+    /// The mappings at the last tick.
+    mappings: Vec<Arc<PgMapping>>,
+    nodes: BTreeMap<NodeId, HoldDown>,
+}
+
+impl HoldDownTracker {
+    /// Looks for step-downs since the last call, and returns an event for each hold-down that
+    /// begins. `first` is the duration of a node's first one.
+    pub(crate) fn observe(
+        &mut self,
+        map: &ClusterMap,
+        first: Duration,
+        now: MonoTime,
+    ) -> Vec<SupervisorEvent> {
+        self.nodes
+            .retain(|id, last| is_current(map, *id, last.incarnation) && now < last.until + DURATION_MAX);
+        let mut events = Vec::new();
+        // Mappings that have not changed are compared by their addresses.
+        if self.mappings == map.pgs {
+            return events;
+        }
+        let previous = std::mem::replace(&mut self.mappings, map.pgs.clone());
+        for (before, after) in previous.iter().zip(&map.pgs) {
+            if !has_stepped_down_for_stall(map, before, after) {
+                continue;
+            }
+            let node = before.primary;
+            let duration = match self.nodes.get(&node) {
+                Some(current) if now < current.until => current.duration,
+                last => {
+                    let duration = last.map_or(first, |it| (BACKOFF_FACTOR * it.duration).min(DURATION_MAX));
+                    events.push(SupervisorEvent::HoldingDown { node, duration });
+                    duration
+                }
+            };
+            self.nodes
+                .insert(node, HoldDown { incarnation: before.incarnation, duration, until: now + duration });
+        }
+        events
+    }
+
+    /// Returns the nodes that are held down at `now`.
+    pub(crate) fn held_down(&self, now: MonoTime) -> BTreeSet<NodeId> {
+        self.nodes.iter().filter(|(_, last)| now < last.until).map(|(id, _)| *id).collect()
+    }
+}
+
+/// Whether `incarnation` is the latest one of `node`.
+fn is_current(map: &ClusterMap, node: NodeId, incarnation: u64) -> bool {
+    map.nodes.get(&node).is_some_and(|it| it.incarnation == incarnation)
+}
+
+fn has_stepped_down_for_stall(map: &ClusterMap, before: &PgMapping, after: &PgMapping) -> bool {
+    before.is_stalled
+        && after.primary != before.primary
+        && after.acting == before.acting
+        && map.count_up_nodes(&[before.primary]) == 1
+        && is_current(map, before.primary, before.incarnation)
+}

@@ -1,0 +1,80 @@
+//! Chooses the number of shards of each drive, and gives the host enough cores for them.
+
+use std::{
+    sync::mpsc,
+    thread,
+    time::{Duration, Instant},
+};
+
+use stria_config::Config;
+use stria_datadir::{StoreRecord, drives::inventory::NodeDrive, layout::load_store};
+
+use crate::serve::{
+    OversizedIndex, ServeError, check_shard_change, shards_of_existing_drive, shards_per_drive,
+};
+
+/// The time for which the start waits to learn how many cores the drives need.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Returns the number of shards of a drive with the store `record`, on a host with the options
+/// `config` and `drives` drives. Blocks while the drive hangs.
+///
+/// # Errors
+/// If the drive has to keep more shards than the host has cores.
+pub(super) fn choose_count(
+    config: &Config,
+    drives: usize,
+    drive: &NodeDrive,
+    record: Option<&StoreRecord>,
+) -> Result<u16, OversizedIndex> {
+    let Some(record) = record else { return Ok(shards_per_drive(config.cores, drives)) };
+    let volumes = record.volumes.len() as u16;
+    let wanted = match drive.spec.device {
+        // A raw device cannot get more volumes.
+        Some(_) => volumes.min(config.cores),
+        None => shards_of_existing_drive(config.cores, drives, volumes),
+    };
+    match check_shard_change(config, drives, &drive.spec.directory, record, wanted) {
+        Ok(()) => Ok(wanted),
+        Err(index) if index.shards > config.cores => Err(index),
+        Err(index) => {
+            index.log();
+            Ok(index.shards)
+        }
+    }
+}
+
+/// Raises the number of cores if one of the `nodes` cannot reduce its shards to it. A drive that
+/// does not respond in time is checked when its node starts.
+///
+/// # Errors
+/// See [`OversizedIndex::keep_cores`].
+pub(super) fn ensure_cores(
+    config: &mut Config,
+    drives: usize,
+    nodes: &[NodeDrive],
+) -> Result<(), ServeError> {
+    let (sender, oversized) = mpsc::channel::<OversizedIndex>();
+    for drive in nodes {
+        let directory = drive.spec.directory.clone();
+        let config = config.clone();
+        let sender = sender.clone();
+        let check = move || {
+            // The drive's node reports a store that cannot be read.
+            let Ok((record, volumes)) = load_store(&directory) else { return };
+            if volumes.len() > usize::from(config.cores)
+                && let Err(index) = check_shard_change(&config, drives, &directory, &record, config.cores)
+            {
+                let _ = sender.send(index);
+            }
+        };
+        thread::Builder::new().spawn(check).map_err(ServeError::Reactor)?;
+    }
+    drop(sender);
+    let deadline = Instant::now() + CHECK_TIMEOUT;
+    let receive = || oversized.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok();
+    match std::iter::from_fn(receive).max_by_key(|index| index.shards) {
+        Some(index) if index.shards > config.cores => index.keep_cores(config, drives),
+        _ => Ok(()),
+    }
+}

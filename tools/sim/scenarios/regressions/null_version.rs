@@ -1,0 +1,130 @@
+//! Scans and lookups during which a `null` version is replaced by one that sorts before it.
+
+use bytes::Bytes;
+use stria_base::{BucketId, PgId};
+use stria_engine::{
+    Engine, EngineConfig, ObjectMeta,
+    backup::{RowsPage, ScanCursor, ScanRows},
+    calls::{Lookup, ObjectLocator, Operation, PutVersion},
+    codec,
+    events::CollectingSink,
+    keys,
+    object::{VersionSelector, Versioning},
+    precondition::WriteCondition,
+};
+use stria_env::sync::race;
+use stria_sim::{
+    node::{Machine, Node},
+    world::SimEnv,
+};
+use stria_store::{Change, NewBody};
+
+use crate::regressions::{checkpoint, machine, run, up};
+
+const PG: PgId = PgId(0);
+const BUCKET: BucketId = BucketId(7);
+/// More versions than fit into a page of a backup.
+const VERSIONS: usize = 2_100;
+
+fn locator() -> ObjectLocator {
+    ObjectLocator { pg: PG, bucket: BUCKET, key: Bytes::from_static(b"key") }
+}
+
+/// Puts a version, and returns the key of its row.
+async fn put(engine: &Engine<SimEnv>, mode: Versioning) -> Box<[u8]> {
+    let put = PutVersion {
+        locator: locator(),
+        meta: ObjectMeta::new(0, [0; 16]),
+        body: NewBody::None,
+        condition: WriteCondition::Always,
+        mode,
+        reservation: None,
+    };
+    let version = put.run(engine).await.expect("no faults").version.expect("the bucket has versions");
+    keys::version(BUCKET, b"key", version.id)
+}
+
+/// Starts a node with a `null` version below `count` others. Also returns the row keys of those.
+fn with_versions(machine: &Machine, count: usize) -> (Node, Engine<SimEnv>, Vec<Box<[u8]>>) {
+    let node = up(machine, 1);
+    let config = EngineConfig::new(0, 1 << 30);
+    let sink = Box::new(CollectingSink::default());
+    let engine = Engine::new(node.stores[0].clone(), node.volumes[0].clone(), config, sink);
+    let writer = engine.clone();
+    let rows = run(machine, async move {
+        put(&writer, Versioning::Suspended).await;
+        let mut rows = Vec::new();
+        for _ in 0..count {
+            rows.push(put(&writer, Versioning::Enabled).await);
+        }
+        rows
+    });
+    (node, engine, rows)
+}
+
+fn page_out(machine: &Machine, node: &Node) {
+    checkpoint(machine, node);
+    node.stores[0].set_index_bytes_max(0);
+    assert!(!node.stores[0].is_resident(PG));
+}
+
+fn null_versions(page: &RowsPage) -> usize {
+    let heads = page.groups.iter().filter_map(|group| codec::decode_head(&group.rows[0].meta));
+    heads.filter(|head| head.is_null).count()
+}
+
+/// Scans one page, replaces the `null` version, and finishes the scan.
+async fn scan_across_overwrite(engine: Engine<SimEnv>) {
+    let first = ScanRows { pg: PG, cursor: ScanCursor::default() }.run(&engine).await.expect("no faults");
+    assert_eq!(null_versions(&first), 0, "the page ends above the old version");
+    put(&engine, Versioning::Suspended).await;
+    let mut next = first.next;
+    let mut found = 0;
+    while let Some(cursor) = next {
+        let page = ScanRows { pg: PG, cursor }.run(&engine).await.expect("no faults");
+        found += null_versions(&page);
+        next = page.next;
+    }
+    assert_eq!(found, 1);
+}
+
+#[test]
+fn a_backup_has_a_null_version_that_is_replaced_between_two_pages() {
+    let machine = machine(100);
+    let (_node, engine, _) = with_versions(&machine, VERSIONS);
+    run(&machine, scan_across_overwrite(engine));
+}
+
+#[test]
+fn a_backup_has_a_null_version_that_is_replaced_while_it_passes_tombstones() {
+    let machine = machine(100);
+    let (node, engine, rows) = with_versions(&machine, VERSIONS);
+    page_out(&machine, &node);
+    run(&machine, async move {
+        let held = engine.store().resolve(PG, &rows).await.expect("no faults");
+        let deletions = rows.into_iter().map(|key| Change::Delete { key }).collect();
+        engine.store().commit(PG, deletions).expect("no faults").wait().await.expect("no faults");
+        drop(held);
+        scan_across_overwrite(engine).await;
+    });
+}
+
+#[test]
+fn a_lookup_in_a_paged_pg_finds_a_null_version_that_is_being_replaced() {
+    let machine = machine(100);
+    let (node, engine, _) = with_versions(&machine, 500);
+    page_out(&machine, &node);
+    run(&machine, async move {
+        let read = async {
+            for _ in 0..20 {
+                let lookup = Lookup { locator: locator(), version: VersionSelector::Null, body: false };
+                lookup.run(&engine).await.expect("the key always has a null version");
+            }
+        };
+        let write = async {
+            put(&engine, Versioning::Suspended).await;
+            std::future::pending::<()>().await;
+        };
+        race(Box::pin(write), Box::pin(read)).await;
+    });
+}
