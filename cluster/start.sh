@@ -23,6 +23,8 @@ $compose up -d "$@"
 for _ in $(seq 60); do
     if ./health.sh >/dev/null 2>&1; then
         ./health.sh
+        admin=$($compose port nginx 8080)
+        echo "the admin API and the console are at http://127.0.0.1:${admin##*:}"
         echo "root credentials:  (cd cluster && $compose exec -T node1 stria credentials)"
         exit 0
     fi

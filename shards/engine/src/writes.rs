@@ -173,7 +173,12 @@ impl<E: Env> Engine<E> {
         }
     }
 
+    /// Emits the event of a new version. A delete marker counts as a deletion.
     pub(crate) fn emit_created(&self, locator: &ObjectLocator, meta: &ObjectMeta, hlc: Hlc) {
+        if meta.is_delete_marker {
+            self.emit_deleted(locator, meta.version, hlc, true);
+            return;
+        }
         self.emit(EventKind::ObjectCreated, || StorageEvent::ObjectCreated {
             bucket: locator.bucket,
             key: locator.key.as_ref().into(),

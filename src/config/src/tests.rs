@@ -210,6 +210,7 @@ fn options_that_weaken_a_cluster_are_rejected() {
         (&["--node-id", "4", "--seeds", "broadcast:3", "--bootstrap", "true"], &[secret], "--node-id 1"),
         (&["--bootstrap", "true"], &[secret], "--bootstrap is set, but no seeds"),
         (&["--node-id", "2", "--sync", "periodic"], &[secret, seeds], "sync = always"),
+        (&["--drive", "/d{1...4}", "--preset", "balanced"], &[], "remove --sync and --preset"),
     ] {
         let text = refused(flags, env);
         assert!(text.contains(wanted) && !text.contains("too short"), "{text}");

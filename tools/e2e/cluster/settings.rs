@@ -40,6 +40,10 @@ fn a_new_cluster_has_the_newest_version_and_changes_its_replica_count() {
     for name in ["stria_anti_entropy_inconsistent_pgs{", "stria_cluster_node_primaries{"] {
         assert!(metrics.contains(name), "{name} in {metrics}");
     }
+    wait_for("the used space of every node", || {
+        let page = admin(one.ports, "/metrics").text();
+        (page.matches("\nstria_cluster_node_used_ratio{").count() == 3).then_some(())
+    });
     wait_for_output(&one, &["ok-to-stop", "h2"], ") can be stopped");
     expect_output(&one, &["ok-to-stop", "h2"], "node 2 (h2:/");
     expect_output(&one, &["ok-to-stop", "h4"], "no host or node is named 'h4'");

@@ -21,6 +21,8 @@ fn every_value_of_a_key_stays_readable_and_provable() {
 
     assert_eq!(ledger.get(key).expect(200).expect_body(&large).must("x-stria-ledger-index"), "2");
     ledger.get(&format!("{key}?index=0")).expect(200).expect_body(b"hello");
+    assert_eq!(ledger.get(key).must("content-type"), "binary/octet-stream");
+    assert_eq!(ledger.get("health").expect(200).text().trim(), "ok");
     for missing in
         ["never", "other?index=0", "other?index=3", "verify/never", "verify/other?size=1", "tile/0/000"]
     {

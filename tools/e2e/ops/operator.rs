@@ -62,6 +62,7 @@ fn shutdown_reports_progress_and_fails_health_checks() {
     let folder = tempfile::tempdir().expect("a directory");
     let log = folder.path().join("log");
     let mut server = Server::start_logged(&folder.path().join("data"), &log);
+    wait_for(&log, concat!("stria ", env!("CARGO_PKG_VERSION"), " is serving S3"));
     put("/kept", "").send_to(server.ports.s3).expect(200);
     let (mut slow, rest) = half_sent(&server, &put("/kept/slow", body(200_000, 1)));
     server.signal("INT");

@@ -33,6 +33,35 @@ fn every_payload_mode_works_at_every_size() {
 }
 
 #[test]
+fn streaming_payloads_need_no_content_length() {
+    let target = bucket("chunked-transfer") + "/key";
+    let payloads = [
+        Payload::Chunks,
+        Payload::ChunksTrailer(Algorithm::Crc32),
+        Payload::UnsignedChunksTrailer(Algorithm::Crc32),
+    ];
+    for payload in payloads {
+        for size in [100, 300_000] {
+            let data = body(size, 7);
+            let request =
+                put(&target, data.clone()).payload(payload).unsigned("transfer-encoding", "chunked");
+            let (mut bytes, framed) = Request { send_length: false, ..request }.parts();
+            // The chunks of HTTP do not line up with those of aws-chunked.
+            for chunk in framed.chunks(50_000) {
+                bytes.extend_from_slice(format!("{:x}\r\n", chunk.len()).as_bytes());
+                bytes.extend_from_slice(chunk);
+                bytes.extend_from_slice(b"\r\n");
+            }
+            bytes.extend_from_slice(b"0\r\n\r\n");
+            let mut connection = Connection::open();
+            connection.write(&bytes);
+            connection.response("PUT").expect(200);
+            get(&target).expect(200).expect_body(&data);
+        }
+    }
+}
+
+#[test]
 fn every_algorithm_works_as_header_and_trailer() {
     let target = bucket("algorithms") + "/key";
     for size in [1000, 100_000] {
@@ -43,6 +72,7 @@ fn every_algorithm_works_as_header_and_trailer() {
             let trailers = [Payload::ChunksTrailer(algorithm), Payload::UnsignedChunksTrailer(algorithm)]
                 .map(|payload| put(&target, data.clone()).payload(payload));
             for request in [vec![header], trailers.to_vec()].concat() {
+                let request = request.with("x-amz-sdk-checksum-algorithm", algorithm.name());
                 assert_eq!(request.expect(200).must(algorithm.header()), value);
                 let response =
                     get(&target).with("x-amz-checksum-mode", "ENABLED").expect(200).expect_body(&data);
@@ -157,6 +187,8 @@ fn multipart_objects_have_checksums() {
         let second =
             head(&format!("{target}?partNumber=2")).with("x-amz-checksum-mode", "ENABLED").expect(206);
         assert_eq!(second.must(algorithm.header()), Hasher::of(algorithm, &data[PART_BYTES..]).to_base64());
+        let range = get(&target).with("range", "bytes=0-9").with("x-amz-checksum-mode", "ENABLED");
+        assert_eq!(range.expect(206).header(algorithm.header()), None, "a range has no checksum");
         let response = head(&target).with("x-amz-checksum-mode", "ENABLED").expect(200);
         assert_eq!(response.must("x-amz-checksum-type"), kind);
         let found = response.must(algorithm.header());

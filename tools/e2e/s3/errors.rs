@@ -7,8 +7,8 @@ use stria_test_client::*;
 fn errors_have_the_s3_xml_format() {
     let response = get("/no-such-bucket/key").expect_error(404, "NoSuchBucket");
     assert_eq!(response.must("content-type"), "application/xml");
-    assert_eq!(response.element("RequestId").as_deref(), response.header("x-amz-request-id"));
-    assert_eq!(response.element("HostId").as_deref(), response.header("x-amz-id-2"));
+    assert_eq!(response.element("RequestId").as_deref(), Some(response.must("x-amz-request-id")));
+    assert_eq!(response.element("HostId").as_deref(), Some(response.must("x-amz-id-2")));
     assert_eq!(response.element("Resource").as_deref(), Some("/no-such-bucket/key"));
     assert!(response.element("Message").is_some_and(|message| !message.is_empty()));
 }

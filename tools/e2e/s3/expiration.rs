@@ -104,7 +104,10 @@ fn expiration_handles_versions_delete_markers_and_locks() {
         written.with("x-amz-object-lock-legal-hold", held).send_to(port).expect(200);
     }
     let noncurrent = "<NoncurrentVersionExpiration><NoncurrentDays>1</NoncurrentDays><NewerNoncurrentVersions>1</NewerNoncurrentVersions></NoncurrentVersionExpiration>";
-    set_rules(port, "kept", &rule("old", "", noncurrent));
+    // This delete marker has no version below it, so the first rule removes it.
+    delete("/kept/lone").send_to(port).expect(204).must("x-amz-delete-marker");
+    let markers = "<Expiration><ExpiredObjectDeleteMarker>true</ExpiredObjectDeleteMarker></Expiration>";
+    set_rules(port, "kept", &rule("old", "", &format!("{markers}{noncurrent}")));
     let entry = |key: &str, is_marker| (key.to_owned(), is_marker);
     let (a, locked) = (entry("a", false), entry("locked", false));
     until(&vec![a.clone(), a.clone(), locked.clone(), locked.clone()], || versions(port, "kept"));

@@ -195,6 +195,11 @@ fn a_suspended_bucket_replaces_its_null_version() {
     delete(&format!("{target}?versionId=null")).expect(204);
     assert_eq!(list(&bucket, "").0.len(), 2);
     get(&format!("{target}?versionId={kept}")).expect(200).expect_body(b"kept");
+    set(&bucket, "Suspended");
+    put(&target, "null 3").expect(200);
+    delete(&format!("{target}?versionId=null")).expect(204);
+    assert_eq!(list(&bucket, "").0.len(), 2, "a deletion by id leaves no marker");
+    get(&target).expect(200).expect_body(b"again");
 }
 
 #[test]

@@ -165,6 +165,19 @@ fn a_shutdown_writes_the_buffered_access_log() {
 }
 
 #[test]
+fn an_inventory_is_written_on_its_schedule() {
+    let store = Store::start(&["--lifecycle-day-seconds", "1"]);
+    store.ok(put("/docs", ""));
+    store.ok(put("/docs/k", "text"));
+    store.ok(put("/reports", ""));
+    store.ok(inventory("docs", "reports", "CSV"));
+    let listing = wait_for("report", || {
+        Some(store.ok(get("/reports?list-type=2")).text()).filter(|text| text.contains("manifest.checksum"))
+    });
+    assert!(listing.contains("<Key>docs/all/data/"), "{listing}");
+}
+
+#[test]
 fn an_inventory_equals_the_listing() {
     let store = Store::start(&[]);
     store.create_versioned("docs");

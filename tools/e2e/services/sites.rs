@@ -5,7 +5,7 @@ use std::fs;
 use stria_s3::checksum::Algorithm;
 use stria_test_client::{
     iam::iam,
-    server::Topology,
+    server::{Topology, metric},
     sites::{add_west, link, pair, set_mode, site, site_in, until},
     store::{ROOT, Store, document, legal_hold, tagging},
     webhook::{ALL_WRITES, Webhook, notification},
@@ -75,6 +75,8 @@ fn versions_tags_and_deletes_travel_in_both_directions() {
     wait_for("the tag", || east.ok(get("/docs/k?tagging")).text().contains("seen").then_some(()));
     west.ok(delete("/docs/k"));
     converge(&east, &west, 3);
+    let deletions = || metric(&east.setup, "stria_events_total", "object_deleted");
+    wait_for("the event of the delete marker", || (deletions() == 1).then_some(()));
     west.ok(delete(&format!("/docs/k?versionId={first}")));
     converge(&east, &west, 2);
     // A resync must not bring the deleted version back.

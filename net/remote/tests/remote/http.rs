@@ -60,7 +60,11 @@ fn config(url: String) -> RemoteConfig {
 }
 
 fn s3(port: u16) -> Client {
-    let config = RemoteConfig { user: Some("key".into()), ..config(format!("s3+http://127.0.0.1:{port}")) };
+    let config = RemoteConfig {
+        user: Some("key".into()),
+        region: Some("eu-north-1".into()),
+        ..config(format!("s3+http://127.0.0.1:{port}"))
+    };
     Client::new(config).expect("valid settings")
 }
 
@@ -161,6 +165,7 @@ async fn paths_are_not_normalized_and_all_headers_are_signed() {
     let head = server.join().unwrap();
     assert!(head.starts_with("GET /b/../a%20b//./%C3%BC%2B%25?versionId=a%2Fb&tagging= "), "{head}");
     assert!(head.contains("SignedHeaders=host;x-amz-content-sha256;x-amz-date;x-amz-meta-raw,"), "{head}");
+    assert!(head.contains("/eu-north-1/s3/aws4_request"), "{head}");
 }
 
 #[tokio::test]

@@ -164,6 +164,11 @@ mod tests {
         assert_eq!(header(&format!("{}=v", "k".repeat(129))), Err(ErrorCode::InvalidTag));
         assert!(header(&format!("k={}", "v".repeat(256))).is_ok());
         assert_eq!(header(&format!("k={}", "v".repeat(257))), Err(ErrorCode::InvalidTag));
+        let of_bucket = |count: usize| {
+            checked((0..count).map(|nth| (format!("k{nth}"), String::new())).collect(), BUCKET_TAGS_MAX)
+        };
+        assert!(of_bucket(50).is_ok());
+        assert!(of_bucket(51).is_err());
     }
 
     #[test]

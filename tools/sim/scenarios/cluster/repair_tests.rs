@@ -20,6 +20,8 @@ use stria_wal::FRAME_HEADER_BYTES;
 use super::tests::on_three;
 
 const KEY: u64 = 0;
+/// A key in the PG of [`KEY`], to which [`put_objects`] gives a large body.
+const LARGE_KEY: u64 = KEY + 2 * PGS as u64;
 const OBJECTS: u64 = 24;
 
 /// Returns a cluster that scrubs only when it is asked to.
@@ -75,6 +77,12 @@ async fn body_of(nodes: &SimCluster, node: u16, key: u64) -> BodyRef {
     let (store, row_key) = (nodes.node(node).store_of(pg_of(key)).clone(), row_key(key));
     let _held = store.resolve(pg_of(key), &[&row_key]).await.expect("the drives work");
     store.row(pg_of(key), &row_key, |row| row.expect("the object exists").body())
+}
+
+/// Returns the offset of a large body in its volume.
+async fn offset_of(nodes: &SimCluster, node: u16, key: u64) -> u64 {
+    let BodyRef::Extents(body) = body_of(nodes, node, key).await else { panic!("a large body") };
+    body.extents[0].offset
 }
 
 pub(super) fn flip(nodes: &SimCluster, node: u16, volume: VolumeId, offset: u64) {
@@ -339,12 +347,15 @@ fn row_removed_from_one_replica_comes_back() {
         on_three(quiet_nodes(u64::from(odd), 2), async move |nodes| {
             put_objects(&nodes).await;
             let is_primary = nodes.primary(pg_of(KEY)) == odd;
+            let intact_offset = offset_of(&nodes, odd, LARGE_KEY).await;
             remove_row(&nodes, odd, KEY).await;
             assert_eq!(get(&nodes.routers(1)[0], KEY).await.ok(), Some(u64::from(!is_primary)));
             compare_replicas(&nodes, 2);
             sleep_ms(&nodes, 10_000).await;
             assert!(nodes.wait_until_clean(30).await, "{}", nodes.describe());
             assert_eq!(total(&nodes, odd, |stats| stats.resyncs), 1);
+            let offset = offset_of(&nodes, odd, LARGE_KEY).await;
+            assert_eq!(offset, intact_offset, "an intact row is not copied again");
             read_objects(&nodes, 1).await;
             rows::compare(&nodes, PGS).await;
         });

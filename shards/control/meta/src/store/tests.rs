@@ -211,6 +211,7 @@ fn a_truncated_snapshot_is_refused() {
     let directory = scratch();
     let store = with_buckets(&directory, &["a", "b", "c"]);
     let mut compressed = store.export().expect("sound");
+    assert!(compressed.starts_with(&[0x1f, 0x8b]), "a snapshot is a gzip stream");
     assert!(store.import(&compressed).is_ok());
     compressed.pop();
     assert!(store.import(&compressed).is_err());

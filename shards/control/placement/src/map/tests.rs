@@ -15,7 +15,9 @@ fn a_node_id_belongs_to_one_store_and_to_its_newest_start() {
     assert_eq!(map.apply(&MapChange::RegisterNode(id, node("a", 4))), Err(MapError::StaleIncarnation));
     let down = MapChange::SetLiveness { node: id, incarnation: 5, is_up: false };
     assert!(!map.apply(&down).expect("known").nodes[&id].is_up);
-    let map = map.apply(&MapChange::RegisterNode(id, node("a", 6))).expect("restarted");
+    let moved = Node { address: "127.0.0.2:7001".into(), ..node("a", 6) };
+    let map = map.apply(&MapChange::RegisterNode(id, moved)).expect("restarted");
+    assert_eq!(map.nodes[&id].address, "127.0.0.2:7001");
     assert_eq!(
         map.apply(&down),
         Err(MapError::NoSuchNode),
