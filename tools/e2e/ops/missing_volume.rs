@@ -1,6 +1,6 @@
 //! When a drive is missing at start-up, only the keys stored on it are unavailable.
 
-use std::{fs, path::Path};
+use std::{fs, path::Path, process::Command, thread, time::Duration};
 
 use stria_test_client::{
     server::{Server, Setup, refused, setup, stria_command},
@@ -175,15 +175,19 @@ fn a_lost_store_record_stops_the_start_until_it_is_restored() {
 fn new_volumes_get_no_data_before_the_store_record_lists_them() {
     let folder = tempfile::tempdir().expect("a directory");
     fs::write(folder.path().join("lock"), "").expect("written");
-    // A folder in the place of the temporary file makes the write of the record fail.
+    // A FIFO in the place of the temporary file blocks the write of the record.
     let obstacle = folder.path().join("store.json.new");
-    fs::create_dir(&obstacle).expect("in the way");
-    let output = refused(&setup(folder.path()));
-    assert!(output.contains("store.json"), "{output}");
-    for volume in stria_test_client::volumes::volumes(folder.path()) {
-        assert_eq!(fs::metadata(volume).expect("formatted").len(), 4 << 20, "only the header");
+    assert!(Command::new("mkfifo").arg(&obstacle).status().expect("mkfifo runs").success());
+    let server = stria_harness::Server::spawn(&setup(folder.path())).expect("it starts");
+    let length = |name: &str| Some(fs::metadata(folder.path().join("volumes").join(name)).ok()?.len());
+    wait_for("the volumes", || length("0001").filter(|bytes| *bytes > 0));
+    // A shard that did not wait would open its WAL meanwhile.
+    thread::sleep(Duration::from_secs(2));
+    for name in ["0000", "0001"] {
+        assert!(length(name) <= Some(4 << 20), "volume {name} has more than its header");
     }
-    fs::remove_dir(&obstacle).expect("out of the way");
+    server.kill().expect("it ends");
+    fs::remove_file(&obstacle).expect("out of the way");
     Server::start(folder.path()).stop();
 }
 
