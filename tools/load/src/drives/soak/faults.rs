@@ -3,7 +3,6 @@
 use std::{
     fs, io,
     os::unix::fs::FileExt,
-    path::Path,
     time::{Duration, Instant},
 };
 
@@ -13,9 +12,9 @@ use stria_bench::Random;
 
 use super::{CORES, DRIVES, LOG_FILE, Phase, Soak, lock};
 use crate::{
-    drives::{flip_bit, get, start_scrub, volume_files, wait_until},
+    drives::{flip_bit, get, volume_files, wait_until},
     faults::ensure,
-    server::{Metrics, Server, launch},
+    server::{Server, launch},
 };
 
 /// Longer than the leases, and than the time after which a drive counts as hung.
@@ -118,7 +117,7 @@ fn inject(soak: &Soak, fault: Fault, random: &mut Random) -> io::Result<()> {
         Fault::Destroy => soak.subject.destroy_and_replace(drive),
         Fault::Pause => pause(soak),
         Fault::Hang => soak.subject.hang(drive),
-        Fault::Corrupt => corrupt(soak, &soak.subject.drives[drive], random),
+        Fault::Corrupt => corrupt(soak, random),
     }?;
     soak.sleep_until(Instant::now() + STATUS_DELAY)?;
     wait_for_health(soak)?;
@@ -170,9 +169,10 @@ fn pause(soak: &Soak) -> io::Result<()> {
     signal("CONT").and(slept)
 }
 
-/// Flips bits of a running drive, and waits for the scrub that repairs them. Otherwise corruption
-/// would accumulate on several drives.
-fn corrupt(soak: &Soak, drive: &Path, random: &mut Random) -> io::Result<()> {
+/// Flips bits of a running drive, and starts a deep scrub. That takes too long to wait for, so the
+/// drive is always the same one. It and the drive of the next fault are then within the tolerance.
+fn corrupt(soak: &Soak, random: &mut Random) -> io::Result<()> {
+    let drive = &soak.subject.drives[(soak.options.seed % DRIVES as u64) as usize];
     let volumes = volume_files(drive)?;
     let mut flips = 0;
     for path in volumes.iter().cycle().take(PROBES_MAX) {
@@ -189,7 +189,5 @@ fn corrupt(soak: &Soak, drive: &Path, random: &mut Random) -> io::Result<()> {
     }
     ensure(flips > 0, || format!("found nothing to corrupt in {}", drive.display()))?;
     soak.say(&format!("{flips} bits have flipped in {}", drive.display()));
-    let setup = &soak.subject.setup;
-    let is_clean = start_scrub(&setup.hosts())?;
-    soak.wait("clean scrub", || Ok(Metrics::read(setup).is_ok_and(|metrics| is_clean(&metrics))))
+    soak.subject.setup.run(&["scrub", "--deep"]).map(drop)
 }

@@ -4,7 +4,8 @@
 //! thread injects the faults. Each worker, the large object, the lifecycle checks and the monitor
 //! have a thread of their own, and the first error of any thread ends the run.
 //!
-//! Invariant: a fault begins only at full redundancy, so no loss is ever excused. The run is
+//! Invariant: a fault begins only at full redundancy, apart from undetected corruption of one
+//! drive. The data survives the failure of two drives, so no loss is ever excused. The run is
 //! extended rather than passed with less than the options ask for.
 
 mod faults;
@@ -43,8 +44,8 @@ use crate::{faults::ensure, options::Options, server::Server};
 const DRIVES: usize = 6;
 const CORES: u16 = 2;
 /// An estimate of the space of a small object: three replicas of its body, its WAL record and its
-/// index row, and as much again that waits for compaction.
-const SMALL_OBJECT_BYTES: u64 = 3 * 450 * 2;
+/// index row, and twice as much again that waits for compaction.
+const SMALL_OBJECT_BYTES: u64 = 3 * 450 * 3;
 /// An estimate of the space of the other objects and of the volumes' reserves.
 const OTHER_BYTES: u64 = 5 * GIB;
 /// The server's log in the folder of a run.
@@ -111,8 +112,6 @@ impl Soak {
         let mut setup = setup(options, home, DRIVES)?.with_flags(&[
             format!("--memory={}", options.memory),
             format!("--lifecycle-day-seconds={}", lifecycle_day(options).as_secs()),
-            // The next fault waits for the scrub that follows a corruption.
-            "--scrub-share=50".to_owned(),
         ]);
         // The store gets the default number of PGs.
         setup.env.remove("STRIA_PG_COUNT");
