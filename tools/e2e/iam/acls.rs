@@ -206,7 +206,9 @@ fn multipart_upload_into_another_accounts_bucket() {
         assert_eq!(elements(&listed, "ID"), ["b0b", owner], "initiator and owner with {acl}");
         let part = format!("<Part><PartNumber>1</PartNumber><ETag>{}</ETag></Part>", part.must("etag"));
         let list = format!("<CompleteMultipartUpload>{part}</CompleteMultipartUpload>");
-        bob(post(&upload, list)).send_to(port).expect(200);
+        let completed = bob(post(&upload, list.clone())).send_to(port).expect(200).text();
+        let repeated = bob(post(&upload, list)).send_to(port).expect(200).text();
+        assert_eq!(repeated, completed, "with {acl}");
         assert_eq!(alice(get("/bkt/k?acl")).send_to(port).status, if owner == "b0b" { 403 } else { 200 });
     }
 }

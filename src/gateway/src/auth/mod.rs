@@ -545,10 +545,16 @@ pub async fn check_upload(
     }
 }
 
-/// Whether the caller may use an upload, or the object that the upload has become.
-pub fn may_use_upload(request: &Request<'_>, bucket: &Bucket, meta: &ObjectMeta) -> bool {
-    check(request, bucket, upload_want(request), &Target { object: Some(meta), ..Target::of(request) })
-        .is_ok()
+/// Whether a caller who has passed [`check_upload`] may repeat the completion that made an object.
+///
+/// An object that has passed to the bucket's owner no longer names the initiator of its upload. Any
+/// signed writer may then repeat it, as may every writer that a policy allows.
+pub fn may_repeat_completion(request: &Request<'_>, bucket: &Bucket, meta: &ObjectMeta) -> bool {
+    let is_initiator_unknown = bucket.settings.ownership == Ownership::Preferred
+        && Acl::decode(&meta.acl).is_none_or(|acl| *acl.owner == *bucket.owner);
+    let is_any_writer_allowed = is_initiator_unknown && request.principal().is_some();
+    let want = if is_any_writer_allowed { required_access::WRITE } else { upload_want(request) };
+    check(request, bucket, want, &Target { object: Some(meta), ..Target::of(request) }).is_ok()
 }
 
 fn upload_want(request: &Request<'_>) -> RequiredAccess {

@@ -23,7 +23,7 @@ use stria_s3::{
 use super::upload_part::{check_algorithm, check_client_upload};
 use crate::{
     auth::{
-        may_use_upload,
+        may_repeat_completion,
         request::{Request, name_key},
     },
     conn::{body::Body, failure::Failure, reply::Reply},
@@ -132,7 +132,7 @@ async fn completed_before(
     })?;
     let is_same = found.meta.parts.as_ref().is_some_and(|parts| parts.id == upload.id)
         && object_etag(wanted) == Some(found.meta.etag);
-    if !is_same || !may_use_upload(request, bucket, &found.meta) {
+    if !is_same || !may_repeat_completion(request, bucket, &found.meta) {
         return Err(missing().into());
     }
     let (version, modified_ms) = (found.meta.version, found.meta.modified_ms);
