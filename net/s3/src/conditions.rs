@@ -186,8 +186,16 @@ impl Conditions {
     }
 }
 
+/// Refuses the preconditions of an operation that evaluates none.
+///
+/// # Errors
+/// `NotImplemented` if the request has a precondition header.
+pub fn refuse_preconditions(head: &Head) -> Result<(), S3Error> {
+    refuse_any(head, &["If-Match", "If-None-Match", "If-Modified-Since", "If-Unmodified-Since"])
+}
+
 /// Fails with `NotImplemented` if the request has one of the headers `names`.
-pub(crate) fn refuse_any(head: &Head, names: &[&'static str]) -> Result<(), S3Error> {
+fn refuse_any(head: &Head, names: &[&'static str]) -> Result<(), S3Error> {
     let found = names.iter().find(|name| head.contains(name));
     found.map_or(Ok(()), |name| Err(S3Error::header_not_implemented(name)))
 }

@@ -81,8 +81,7 @@ impl DeleteObjects {
         has_trailer: bool,
         trailer: &dyn Fn(&str) -> Option<&'t [u8]>,
     ) -> Result<Self, S3Error> {
-        let preconditions = ["If-Match", "If-None-Match", "If-Modified-Since", "If-Unmodified-Since"];
-        crate::conditions::refuse_any(head, &preconditions)?;
+        crate::conditions::refuse_preconditions(head)?;
         let checksums = RequestChecksums::parse(head, has_trailer)?;
         if checksums.content_md5.is_none() && checksums.expected == Expected::Nothing {
             let message = "Missing required header for this request: Content-MD5";

@@ -15,6 +15,7 @@ use stria_qos::ConnBudget;
 use stria_s3::{
     ErrorCode, Route, S3Error,
     checksum::{Algorithm, BodyHasher, RequestChecksums},
+    conditions::refuse_preconditions,
     config::tags::{OBJECT_TAGS_MAX, parse_document},
     content::Content,
     encryption::Encryption,
@@ -88,10 +89,7 @@ impl Pieces for FilePieces<'_, '_> {
 
 /// Stores the file of a form whose policy allows it.
 pub async fn post_object(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failure> {
-    let preconditions = ["If-Match", "If-None-Match", "If-Modified-Since", "If-Unmodified-Since"];
-    if let Some(name) = preconditions.into_iter().find(|name| request.head.contains(name)) {
-        return Err(S3Error::header_not_implemented(name).into());
-    }
+    refuse_preconditions(request.head)?;
     let (form, file, first) = read_fields(request, body).await?;
     let key = key_of(&form)?;
     check_key(Some(&key))?;
