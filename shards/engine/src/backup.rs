@@ -66,6 +66,17 @@ pub struct ScanCursor {
     key_without_null: Option<VersionsCut>,
 }
 
+impl ScanCursor {
+    /// Returns the position from which a page begins with the version `id` of `key`, if that
+    /// exists. The bucket must not be a ledger.
+    #[must_use]
+    pub fn at_version(bucket: BucketId, key: &[u8], id: VersionId) -> Self {
+        // Newer versions come first.
+        let after = keys::version(bucket, key, VersionId(id.0.saturating_add(1)));
+        Self { after, bucket: Some(bucket), ..Self::default() }
+    }
+}
+
 /// The state of a PG when the scan reached the versions of a key.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct VersionsCut {

@@ -35,7 +35,7 @@ fn scan_markers(store: &Store, pg: u16) -> Vec<ScannedRow> {
 }
 
 #[test]
-fn a_fetched_delete_marker_tells_whether_a_lifecycle_rule_has_added_it() {
+fn a_fetched_delete_marker_equals_the_scanned_one() {
     let store = Store::start(&["--pg-count=8"]);
     store.create_versioned("docs");
     store.ok(put("/docs/key", "deleted"));
@@ -50,9 +50,9 @@ fn a_fetched_delete_marker_tells_whether_a_lifecycle_rule_has_added_it() {
     for pg in 0..8 {
         for row in scan_markers(&store, pg) {
             let scanned = codec::decode_head(&row.meta).expect("a head");
-            let response = exchange(&store, &format!("objects/{pg}"), &Message::Row(row));
+            let response = exchange(&store, &format!("objects/{pg}"), &Message::Row(row.clone()));
             let Message::Row(fetched) = response else { panic!("no row") };
-            assert_eq!(codec::decode_head(&fetched.meta), Some(scanned));
+            assert_eq!(fetched.meta, row.meta);
             is_by_rule.push(scanned.etag.md5 != [0; 16]);
         }
     }

@@ -9,12 +9,11 @@ use stria_backup::protocol::{
 use stria_base::{BucketId, PgId};
 use stria_engine::{
     EngineError,
-    backup::{ScanRows, ScannedRow},
-    calls::{FindPart, Found, FoundBody, ListVersions, Lookup, ObjectLocator},
+    backup::{ScanCursor, ScanRows, ScannedRow},
+    calls::{FindPart, Found, FoundBody, Lookup, ObjectLocator},
     codec, keys,
-    object::{ObjectMeta, Version, VersionId, VersionSelector},
+    object::{ObjectMeta, VersionId, VersionSelector},
     tier::{FRAME_BYTES, SegmentId, SegmentKey, TierPointer},
-    version_list::VersionQuery,
 };
 use stria_env::sync::join_all;
 use stria_gateway::{
@@ -221,7 +220,7 @@ impl WantedObject {
                 PinnedObject { meta, body, _pin }
             }
             Err(EngineError::IsDeleteMarker { version, .. }) => {
-                let meta = self.read_marker(state, version).await?;
+                let meta = self.read_marker(state, version.id).await?;
                 PinnedObject { meta, body: FoundBody::None, _pin: None }
             }
             Err(EngineError::NoSuchKey | EngineError::NoSuchVersion) => return Ok(None),
@@ -230,23 +229,16 @@ impl WantedObject {
         Ok(Some(object).filter(|object| object.meta.version.is_none() == self.is_plain))
     }
 
-    /// Rebuilds a delete marker from its listing, whose ETag tells whether a lifecycle rule has
-    /// added it. Fails if it has just been replaced, so that the backup asks again.
-    async fn read_marker(&self, state: &CoreState, version: Version) -> Result<ObjectMeta, EngineError> {
+    /// Reads the row of a delete marker, which a lookup does not return. Fails if it has just been
+    /// replaced, so that the backup asks again.
+    async fn read_marker(&self, state: &CoreState, id: VersionId) -> Result<ObjectMeta, EngineError> {
         let ObjectLocator { pg, bucket, .. } = self.locator;
-        let key = Box::<[u8]>::from(&self.locator.key[..]);
-        let after = Some((key.clone(), Some(VersionId(version.id.0.saturating_add(1)))));
-        let query = VersionQuery { prefix: key.clone(), after, entries_max: 1, ..VersionQuery::default() };
-        let (entries, _) = state.gateway.call(pg, ListVersions { bucket, pgs: vec![pg], query }).await?;
-        let listed = entries.first().filter(|entry| entry.key == key).and_then(|entry| entry.version);
-        let (_, head) = listed.filter(|(id, _)| *id == version.id).ok_or(EngineError::ConcurrentUpdate)?;
-        let empty = ObjectMeta::new(0, head.etag.md5);
-        Ok(ObjectMeta {
-            version: Some(version),
-            modified_ms: head.modified_ms,
-            is_delete_marker: true,
-            ..empty
-        })
+        let cursor = ScanCursor::at_version(bucket, &self.locator.key, id);
+        let page = state.gateway.call(pg, ScanRows { pg, cursor }).await?;
+        let row_key = keys::version(bucket, &self.locator.key, id);
+        let first = page.groups.first().and_then(|group| group.rows.first());
+        let row = first.filter(|row| row.key == row_key).ok_or(EngineError::ConcurrentUpdate)?;
+        codec::decode(&row.meta).ok_or(EngineError::UnreadableRow)
     }
 }
 
