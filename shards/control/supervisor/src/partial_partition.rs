@@ -20,7 +20,7 @@ use std::{
     sync::Arc,
 };
 
-use stria_placement::{ClusterMap, ErasureStats, NodeId, ProcessId};
+use stria_placement::{ClusterMap, ErasureStats, NODE_ID_STRIDE, NodeId, ProcessId};
 
 use crate::{
     HEARTBEAT_TIMEOUT, MonoTime, NodeStats, Peers, reachable_peers, slow_nodes::is_storage_node,
@@ -80,8 +80,10 @@ fn may_exclude(
     host: ProcessId,
     nodes: &BTreeSet<NodeId>,
 ) -> bool {
-    let are_others_up =
-        map.nodes.values().all(|node| node.process_id == host || !is_storage_node(node) || node.is_up);
+    // A drive that has been down since before its host restarted still names the former process.
+    let is_sibling = |id: &NodeId| nodes.iter().any(|own| id.belongs_to(NodeId(own.0 % NODE_ID_STRIDE)));
+    let mut down = map.nodes.iter().filter(|(_, node)| is_storage_node(node) && !node.is_up);
+    let are_others_up = down.all(|(id, node)| node.process_id == host || is_sibling(id));
     let remains = |id: &&NodeId| !nodes.contains(*id) && map.count_up_nodes(&[**id]) == 1;
     let mut quorums = map.pgs.iter().flat_map(|mapping| pg_quorums(mapping));
     are_others_up

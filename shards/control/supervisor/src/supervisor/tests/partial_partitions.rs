@@ -77,6 +77,19 @@ fn an_excluded_host_stays_down_under_a_new_leader_and_when_its_drives_fail() {
 }
 
 #[test]
+fn a_host_that_has_restarted_with_a_dead_drive_is_excluded() {
+    let mut cluster = three_hosts();
+    cluster.running.remove(&NodeId(515));
+    cluster.run(10);
+    assert_eq!(cluster.down_nodes(), [515]);
+    let dead = cluster.map.nodes.get_mut(&NodeId(515)).expect("a member");
+    dead.process_id = stria_placement::ProcessId(99);
+    cut(&mut cluster, 2, 3);
+    cluster.run(3);
+    assert_eq!(cluster.down_nodes(), HOST_3);
+}
+
+#[test]
 fn a_drive_that_alone_reaches_no_peer_leaves_its_siblings_up() {
     let mut cluster = three_hosts();
     cluster.heartbeat(258).reachable = Arc::default();
