@@ -136,6 +136,11 @@ impl Keyring {
         lost
     }
 
+    /// Returns those ids of `missing` root keys that the operator has not declared lost.
+    pub fn without_declared_losses(&self, missing: &[String]) -> Vec<String> {
+        missing.iter().filter(|id| !self.declared_lost.contains(id)).cloned().collect()
+    }
+
     /// Whether requests with SSE-KMS may name the key `key`.
     pub fn has_kms_key(&self, key: &str) -> bool {
         let name = kms_key_name(key);

@@ -2,7 +2,7 @@
 //! on the drive; keys that clients provide (SSE-C) are demanded wherever they are needed.
 
 use stria_test_client::{
-    server::{Server, read_root_keys, refused, setup_in, topology, write_root_keys},
+    server::{Server, admin, read_root_keys, refused, setup_in, topology, write_root_keys},
     *,
 };
 
@@ -294,6 +294,9 @@ fn keys_survive_restart_and_rotation_and_their_loss_is_detected() {
     let server = Server::start_in(topology(), &data, &[]);
     read(&server, "first").expect_error(500, "InternalError");
     read(&server, "second").expect(200).expect_body(b"second");
+    let reports_missing_key =
+        |server: &Server| !admin(server.ports, "/health").text().contains("\"root_keys_missing\":[]");
+    assert!(reports_missing_key(&server));
     server.stop();
 
     // A damaged key is still a valid one, so only the operator can say that the old ones are lost.
@@ -311,6 +314,7 @@ fn keys_survive_restart_and_rotation_and_their_loss_is_detected() {
     read(&server, "plain").expect(200).expect_body(b"plain");
     read(&server, "second").expect_error(500, "InternalError");
     written(&server, "third");
+    assert!(!reports_missing_key(&server), "nothing is left to do about a declared loss");
     server.stop();
     write_root_keys(&setup, "not a key\n");
     assert!(refused(&setup).contains("line 1 of"));

@@ -98,7 +98,7 @@ pub struct ServerInfo {
     pub history: history::History,
     /// The URL of the S3 port for local clients.
     pub s3: String,
-    /// The ids of the root keys that the store has used and that the key file lacks.
+    /// The ids of the used root keys that the key file lacks, and does not declare lost.
     pub missing_root_keys: Vec<String>,
     /// The keys of encryption at rest.
     pub keyring: Arc<stria_identity::keyring::Keyring>,

@@ -474,7 +474,7 @@ impl Host {
         ServerInfo {
             started: self.started,
             s3: super::banner::local_endpoint(config, listen),
-            missing_root_keys: identity.lost_keys.clone(),
+            missing_root_keys: identity.keyring.without_declared_losses(&identity.lost_keys),
             keyring: shared.keyring.clone(),
             console: admin::console::Console::new(config, listen.port()),
             history: self.history.clone(),
