@@ -36,10 +36,11 @@ fn scan_markers(store: &Store, pg: u16) -> Vec<ScannedRow> {
 
 #[test]
 fn a_fetched_delete_marker_equals_the_scanned_one() {
-    let store = Store::start(&["--pg-count=8"]);
+    let store = Store::start(&["--pg-count=8", "--bucket-defaults=classic"]);
     store.create_versioned("docs");
-    store.ok(put("/docs/key", "deleted"));
-    store.ok(delete("/docs/key"));
+    // This marker has another owner than the bucket.
+    store.ok(put("/docs?acl", "").with("x-amz-acl", "public-read-write"));
+    delete("/docs/key").send_anonymously_to(store.ports.s3).expect(204);
     store.ok(put("/docs/key", "expired"));
     let rule = "<LifecycleConfiguration><Rule><Status>Enabled</Status><Filter/>\
         <Expiration><Date>2020-01-01T00:00:00Z</Date></Expiration></Rule></LifecycleConfiguration>";
@@ -47,14 +48,17 @@ fn a_fetched_delete_marker_equals_the_scanned_one() {
     store.run("tier run docs");
 
     let mut is_by_rule = Vec::new();
+    let mut has_owner = Vec::new();
     for pg in 0..8 {
         for row in scan_markers(&store, pg) {
-            let scanned = codec::decode_head(&row.meta).expect("a head");
+            let scanned = codec::decode(&row.meta).expect("metadata");
             let response = exchange(&store, &format!("objects/{pg}"), &Message::Row(row.clone()));
             let Message::Row(fetched) = response else { panic!("no row") };
             assert_eq!(fetched.meta, row.meta);
             is_by_rule.push(scanned.etag.md5 != [0; 16]);
+            has_owner.push(!scanned.acl.is_empty());
         }
     }
     assert_eq!(is_by_rule, [true, false]);
+    assert_eq!(has_owner, [false, true]);
 }
