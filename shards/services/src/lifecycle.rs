@@ -96,6 +96,25 @@ struct ListedVersion {
     standing: VersionState,
 }
 
+impl ListedVersion {
+    fn selector(&self) -> VersionSelector {
+        let (id, head) = &self.version;
+        if head.is_null { VersionSelector::Null } else { VersionSelector::Id(*id) }
+    }
+
+    fn subject<'a>(&'a self, tags: Option<&'a TagSet>) -> Subject<'a> {
+        let head = &self.version.1;
+        Subject {
+            key: &self.key,
+            bytes: head.size,
+            modified_ms: head.modified_ms,
+            class: StorageClass::from_name(head.storage_class.name().as_bytes()).unwrap_or_default(),
+            standing: self.standing,
+            tags,
+        }
+    }
+}
+
 /// Classifies the entries of a version listing as current, noncurrent, or a delete marker without
 /// older versions. The listing is in key order, with the newest version of each key first.
 #[derive(Default)]
@@ -218,45 +237,43 @@ impl<E: Env, B: LifecycleBucket> LifecyclePass<'_, E, B> {
     }
 
     fn evaluate(&self, listed: &ListedVersion, tags: Option<&TagSet>) -> Verdict {
-        let (none, head) = (TagSet::default(), &listed.version.1);
-        let subject = Subject {
-            key: &listed.key,
-            bytes: head.size,
-            modified_ms: head.modified_ms,
-            class: StorageClass::from_name(head.storage_class.name().as_bytes()).unwrap_or_default(),
-            standing: listed.standing,
-            tags: if head.is_delete_marker { Some(&none) } else { tags },
-        };
-        self.rules.verdict(&subject, self.now_ms, self.day_ms)
+        let none = TagSet::default();
+        let tags = if listed.version.1.is_delete_marker { Some(&none) } else { tags };
+        self.rules.verdict(&listed.subject(tags), self.now_ms, self.day_ms)
     }
 
     /// Evaluates the rules for one version, and expires or transitions it if it is due.
     async fn apply_rules(&self, listed: &ListedVersion) -> Result<(), EngineError> {
-        let (locator, (id, head)) = (self.locate(&listed.key), &listed.version);
-        let named = if head.is_null { VersionSelector::Null } else { VersionSelector::Id(*id) };
-        let mut verdict = self.evaluate(listed, None);
-        if self.rules.has_tags() && !head.is_delete_marker {
-            let found =
-                self.scan.call(Lookup { locator: locator.clone(), version: named, body: false }).await?;
-            verdict = self.evaluate(listed, Some(&TagSet::decode(&found.meta.tags)));
+        let locator = self.locate(&listed.key);
+        let mut tags = None;
+        if self.rules.has_tags() && !listed.version.1.is_delete_marker {
+            let lookup = Lookup { locator: locator.clone(), version: listed.selector(), body: false };
+            tags = Some(TagSet::decode(&self.scan.call(lookup).await?.meta.tags));
         }
         // The rules may have changed while the page was listed.
         self.scan.check()?;
-        match verdict {
-            Verdict::Keep => Ok(()),
-            Verdict::Expire => self.expire(locator, listed).await,
-            Verdict::Transition(class) => {
-                let Some(stored) = object::StorageClass::from_name(class.name().as_bytes()) else {
-                    return Ok(());
-                };
-                let change = MetadataChange::Class { of: *id, class: stored };
-                self.scan.call(UpdateMetadata { locator, version: named, change }).await?;
-                let (key, version, class) = (&listed.key, Some(&listed.version), Some(class));
-                let action = LifecycleAction::Moved;
-                self.bucket.record(&LifecycleChange { action, key, version, class, is_covered: false });
-                Ok(())
-            }
-        }
+        let class = match self.evaluate(listed, tags.as_ref()) {
+            Verdict::Keep => None,
+            Verdict::Transition(class) => Some(class),
+            Verdict::Expire => match self.expire(locator.clone(), listed).await {
+                // A lock may outlast the expiration by years, and does not forbid transitions.
+                Err(EngineError::Locked) => {
+                    self.scan.check()?;
+                    self.rules.due_transition(&listed.subject(tags.as_ref()), self.now_ms, self.day_ms)
+                }
+                outcome => return outcome,
+            },
+        };
+        let Some(stored) = class.and_then(|class| object::StorageClass::from_name(class.name().as_bytes()))
+        else {
+            return Ok(());
+        };
+        let change = MetadataChange::Class { of: listed.version.0, class: stored };
+        self.scan.call(UpdateMetadata { locator, version: listed.selector(), change }).await?;
+        let (key, version) = (&listed.key, Some(&listed.version));
+        let action = LifecycleAction::Moved;
+        self.bucket.record(&LifecycleChange { action, key, version, class, is_covered: false });
+        Ok(())
     }
 
     async fn expire(&self, locator: ObjectLocator, listed: &ListedVersion) -> Result<(), EngineError> {

@@ -120,6 +120,27 @@ fn expiration_handles_versions_delete_markers_and_locks() {
 }
 
 #[test]
+fn a_locked_version_that_cannot_expire_changes_its_storage_class() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let server = start(folder.path());
+    let port = server.ports.s3;
+    put("/kept", "").with("x-amz-bucket-object-lock-enabled", "true").send_to(port).expect(200);
+    let held = put("/kept/k", body(200_000, 1)).with("x-amz-object-lock-legal-hold", "ON").send_to(port);
+    let version = format!("/kept/k?versionId={}", held.expect(200).must("x-amz-version-id"));
+    put("/kept/k", "newer").send_to(port).expect(200);
+    // Both actions become due at the same time.
+    let days = "<NoncurrentDays>1</NoncurrentDays>";
+    let expires = format!("<NoncurrentVersionExpiration>{days}</NoncurrentVersionExpiration>");
+    let moves = format!(
+        "<NoncurrentVersionTransition>{days}<StorageClass>GLACIER_IR</StorageClass></NoncurrentVersionTransition>"
+    );
+    set_rules(port, "kept", &(rule("expires", "", &expires) + &rule("moves", "", &moves)));
+    until(&Some("GLACIER_IR".to_owned()), || {
+        head(&version).send_to(port).expect(200).header("x-amz-storage-class").map(str::to_owned)
+    });
+}
+
+#[test]
 fn uploads_are_aborted_and_storage_classes_change() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = start(folder.path());

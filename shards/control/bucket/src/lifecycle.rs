@@ -218,15 +218,18 @@ impl Lifecycle {
     /// milliseconds. Expiration takes precedence over a transition.
     #[must_use]
     pub fn verdict(&self, subject: &Subject<'_>, now_ms: u64, day_ms: u64) -> Verdict {
-        let covering = || self.0.iter().filter(|rule| rule.covers(subject));
-        if covering().any(|rule| rule.removes(subject, (now_ms, day_ms))) {
+        if self.0.iter().any(|rule| rule.covers(subject) && rule.removes(subject, (now_ms, day_ms))) {
             return Verdict::Expire;
         }
-        let classes = covering().filter_map(|rule| rule.class(subject, (now_ms, day_ms)));
-        match classes.max_by_key(|class| step(*class)) {
-            Some(class) if step(class) > step(subject.class) => Verdict::Transition(class),
-            _ => Verdict::Keep,
-        }
+        self.due_transition(subject, now_ms, day_ms).map_or(Verdict::Keep, Verdict::Transition)
+    }
+
+    /// The class to which the rules move a version that does not expire, if it is not there yet.
+    #[must_use]
+    pub fn due_transition(&self, subject: &Subject<'_>, now_ms: u64, day_ms: u64) -> Option<StorageClass> {
+        let covering = self.0.iter().filter(|rule| rule.covers(subject));
+        let classes = covering.filter_map(|rule| rule.class(subject, (now_ms, day_ms)));
+        classes.max_by_key(|class| step(*class)).filter(|class| step(*class) > step(subject.class))
     }
 
     /// When a current object expires, in milliseconds since 1970, and the id of the rule that says
