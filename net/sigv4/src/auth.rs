@@ -265,7 +265,10 @@ fn parse_header<'h>(head: &'h Head, value: &'h [u8]) -> Result<SignedRequest<'h>
 
 /// The date of a request in seconds since 1970: from `x-amz-date`, else from `Date` in any of its
 /// forms.
-fn request_date(head: &Head) -> Result<u64, AuthError> {
+///
+/// # Errors
+/// [`AuthError::MissingDate`] if the header is absent, repeated or malformed.
+pub fn request_date(head: &Head) -> Result<u64, AuthError> {
     let single = |name| head.get_single(name).map_err(|_| AuthError::MissingDate);
     let parsed = match single("x-amz-date")? {
         Some(text) => any_date(text),

@@ -234,7 +234,9 @@ impl Fault {
             Self::Signature => "The Signature must be 64 hex digits",
             Self::Date => "The date must be in the ISO 8601 basic format \"yyyyMMdd'T'HHmmss'Z'\"",
             Self::ScopeDate => "The date of the Credential is not the same as X-Amz-Date",
-            Self::Service => "Incorrect service in the Credential. This endpoint belongs to \"s3\".",
+            Self::Service => {
+                "Incorrect service in the Credential. S3 requests need \"s3\", and those of the admin port \"stria\"."
+            }
             Self::Algorithm => "X-Amz-Algorithm only supports \"AWS4-HMAC-SHA256\"",
             Self::ExpiresNumber => "X-Amz-Expires should be a number",
             Self::ExpiresNegative => "X-Amz-Expires must be non-negative",

@@ -26,6 +26,7 @@ use crate::{
     keys::{self, kind},
     object::{Version, VersionId},
     outbox::{ChangeKind, ObjectChange},
+    precondition::WriteCondition,
     quota::ReservationGuard,
 };
 
@@ -259,7 +260,11 @@ impl<E: Env> Ledgers<'_, E> {
             return Err(EngineError::LedgerFrozen);
         }
         let current = self.engine.stable_row(pg, &current_key).await?;
-        condition.evaluate(current.as_ref().map(|row| &row.meta))?;
+        let covers_marker = meta.is_delete_marker
+            && current.is_none()
+            && condition != WriteCondition::Always
+            && matches!(self.engine.no_current_error(&locator).await?, EngineError::IsDeleteMarker { .. });
+        condition.check_delete(current.as_ref().map(|row| &row.meta), covers_marker)?;
         if !meta.is_delete_marker {
             reservation.claim(current.is_none())?;
         }

@@ -178,3 +178,52 @@ fn forms_are_authorized_by_their_fields() {
     form("out/k", "STANDARD").expect_error(403, "AccessDenied");
     owner(get("/bkt/in/k")).send_to(port).expect(200).expect_body(b"bytes");
 }
+
+#[test]
+fn parts_and_completions_satisfy_conditions_through_their_upload() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let server = start(folder.path());
+    let send = |request: Request| request.send_to(server.ports.s3);
+    send(owner(put("/bkt", ""))).expect(200);
+    let begin = |request: Request| {
+        format!("/bkt/k?uploadId={}", send(request).expect(200).element("UploadId").expect("an id"))
+    };
+    let part = |upload: &str| put(&format!("{upload}&partNumber=1"), "part");
+    let plain = begin(owner(post("/bkt/k?uploads", "")));
+    let etag = send(owner(part(&plain))).expect(200).must("etag").to_owned();
+    let list = format!("<Part><PartNumber>1</PartNumber><ETag>{etag}</ETag></Part>");
+    let complete =
+        |upload: &str| post(upload, format!("<CompleteMultipartUpload>{list}</CompleteMultipartUpload>"));
+    for (header, sent, key, value) in [
+        ("x-amz-server-side-encryption", "AES256", "s3:x-amz-server-side-encryption", "AES256"),
+        ("x-amz-storage-class", "STANDARD_IA", "s3:x-amz-storage-class", "STANDARD_IA"),
+        ("x-amz-storage-class", "STANDARD", "s3:x-amz-storage-class", "STANDARD"),
+        ("x-amz-acl", "private", "s3:x-amz-acl", "private"),
+        ("x-amz-tagging", "team=a", "s3:RequestObjectTag/team", "a"),
+        ("x-amz-acl", "bucket-owner-full-control", "s3:x-amz-acl", "bucket-owner-full-control"),
+    ] {
+        for (effect, test, account) in
+            [("Deny", "StringNotEquals", 111_122_223_333_u64), ("Allow", "StringEquals", 444_455_556_666)]
+        {
+            // Without ACLs, another account cannot keep an object to itself.
+            if (effect, sent) == ("Allow", "private") {
+                continue;
+            }
+            let caller = if effect == "Deny" { owner } else { guest };
+            let condition = format!(r#", "Condition": {{"{test}": {{"{key}": "{value}"}}}}"#);
+            send(owner(policy(effect, &format!(r#"{{"AWS": "{account}"}}"#), "s3:PutObject", &condition)))
+                .expect(204);
+            send(caller(post("/bkt/k?uploads", ""))).expect(403);
+            // The plain upload has the default ACL and storage class too.
+            if header != "x-amz-acl" && sent != "STANDARD" {
+                send(caller(complete(&plain).with(header, sent))).expect(403);
+                send(caller(part(&plain))).expect(403);
+                send(caller(complete(&plain))).expect(403);
+            }
+            let upload = begin(caller(post("/bkt/k?uploads", "").with(header, sent)));
+            send(caller(part(&upload))).expect(200);
+            send(caller(complete(&upload))).expect(200);
+            send(caller(complete(&upload))).expect(200);
+        }
+    }
+}

@@ -100,6 +100,20 @@ fn s3_writes_become_entries_and_nothing_removes_one() {
 }
 
 #[test]
+fn deletion_evaluates_its_precondition() {
+    let ledger = Ledger::create(shared(), "ledger-if-match", &["--allow-delete"]);
+    let etag = put("/ledger-if-match/k", "v").expect(200).must("etag").to_owned();
+    let delete_if = |name, value| delete("/-/ledger/ledger-if-match/k").with(name, value).send();
+    let other = format!("\"{}\"", "0".repeat(32));
+    expect_code(delete_if("if-match", &other), 412, "PreconditionFailed");
+    expect_code(delete_if("if-none-match", "*"), 501, "NotImplemented");
+    ledger.get("k").expect(200);
+    delete_if("if-match", &etag).expect(200);
+    ledger.get("k").expect(404);
+    expect_code(delete_if("if-match", "*"), 412, "PreconditionFailed");
+}
+
+#[test]
 fn deletion_is_an_entry_that_keeps_the_history() {
     let ledger = Ledger::create(shared(), "ledger-delete", &["--allow-delete"]);
     let version = put("/ledger-delete/k", "v").expect(200).must("x-amz-version-id").to_owned();
@@ -151,4 +165,14 @@ fn concurrent_writes_get_consecutive_indexes_and_fill_the_manifest() {
         json(ledger.get(&format!("verify/{first_key}?index=0&size=200")))["root"],
         second["merkle_root"]
     );
+}
+
+#[test]
+fn a_write_cannot_pose_as_a_copy() {
+    Ledger::create(shared(), "ledger-copies", &[]);
+    let only_copies = r#"{"Statement": {"Effect": "Deny", "Principal": "*", "Action": "s3:PutObject",
+        "Resource": "arn:aws:s3:::ledger-copies/*", "Condition": {"Null": {"s3:x-amz-copy-source": "true"}}}}"#;
+    put("/ledger-copies?policy", only_copies).expect(204);
+    let posing = put("/-/ledger/ledger-copies/k", "own bytes").with("x-amz-copy-source", "approved/k");
+    expect_code(posing.send(), 403, "AccessDenied");
 }

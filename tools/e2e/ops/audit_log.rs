@@ -9,6 +9,7 @@ use std::{
 
 use serde_json::Value;
 use stria_engine::{lock::Lock, object::VersionId, replica::Stamps};
+use stria_s3::checksum::{Algorithm, Hasher};
 use stria_test_client::{
     iam::iam,
     nodes::{Nodes, cluster},
@@ -55,6 +56,29 @@ fn audit_log_records_only_denials_and_changes() {
         [("CreateBucket", 200), ("PutBucketTagging", 204), ("GetObject", 403), ("DeleteBucket", 204)];
     assert_eq!(names(&all), wanted.map(|(name, status)| (name.to_owned(), status)));
     assert_eq!(all[2]["access_key"], "AKUNKNOWN");
+}
+
+#[test]
+fn audit_log_records_denials_with_other_statuses_than_403() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let log = folder.path().join("audit");
+    let flags = ["--audit-log", log.to_str().expect("UTF-8"), "--create-bucket=kept"];
+    let server = Server::start_with(&folder.path().join("data"), &flags);
+    let port = server.ports.s3;
+    let deny = r#"{"Statement": {"Effect": "Deny", "Principal": "*", "Action": "s3:DeleteObject",
+        "Resource": "arn:aws:s3:::kept/denied"}}"#;
+    put("/kept?policy", deny).send_to(port).expect(204);
+    for key in ["allowed", "denied"] {
+        let list = format!("<Delete><Object><Key>{key}</Key></Object></Delete>");
+        let md5 = Hasher::of(Algorithm::Md5, list.as_bytes()).to_base64();
+        post("/kept?delete", list).with("content-md5", &md5).send_to(port).expect(200);
+    }
+    get("/-/ledger/kept/k").send_anonymously_to(port).expect(401);
+    get("/kept/k").with("x-amz-security-token", "guess").send_to(port).expect_error(400, "InvalidToken");
+    let mut found = names(&read(&lines(&log, 4)));
+    found.sort();
+    let wanted = [("DeleteObjects", 200), ("GetObject", 400), ("GetObject", 401), ("PutBucketPolicy", 204)];
+    assert_eq!(found, wanted.map(|(name, status)| (name.to_owned(), status)));
 }
 
 #[test]

@@ -99,6 +99,28 @@ fn undo_needs_versioning_and_the_permissions_of_its_effects() {
 }
 
 #[test]
+fn conditions_see_the_acl_that_a_reversion_restores() {
+    let store = Store::start(&["--bucket-defaults=classic"]);
+    store.create_versioned("docs");
+    let everyone = "uri=http://acs.amazonaws.com/groups/global/AllUsers";
+    for (header, value) in [("x-amz-acl", "public-read"), ("x-amz-grant-read-acp", everyone)] {
+        let version = store.version_of(put("/docs/k", "old").with(header, value));
+        store.ok(put("/docs/k", "new"));
+        let revert = || post(&format!("/-/v1/revert/docs/k?versionId={version}"), "");
+        for action in ["s3:PutObject", "s3:PutObjectAcl"] {
+            let deny = json!({
+                "Effect": "Deny", "Principal": "*", "Action": action, "Resource": "arn:aws:s3:::docs/*",
+                "Condition": {"StringEquals": {format!("s3:{header}"): value}},
+            });
+            store.ok(put("/docs?policy", json!({ "Statement": deny }).to_string()));
+            store.send(revert()).expect(403);
+        }
+        store.ok(delete("/docs?policy"));
+        store.ok(revert());
+    }
+}
+
+#[test]
 fn undo_names_the_keys_whose_state_at_the_time_is_uncertain() {
     let source = Store::start(&["--create-bucket=docs:versioned"]);
     let store = Store::start(&["--create-bucket=docs"]);

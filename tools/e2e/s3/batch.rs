@@ -77,6 +77,7 @@ fn batches_that_cannot_be_atomic_are_refused() {
         (batch("spread", json!([plain()])), "InvalidRequest"),
         (batch("atomic", json!([])), "InvalidRequest"),
         (batch("atomic", json!([plain(), plain()])), "InvalidRequest"),
+        (batch("atomic", json!([plain()])).with("x-amz-tagging", "a=b"), "InvalidRequest"),
         (batch("atomic", many), "InvalidRequest"),
         (batch("atomic", json!([{ "method": "GET", "key": "key" }])), "InvalidRequest"),
         (batch("atomic", json!([large])), "EntityTooLarge"),

@@ -25,7 +25,8 @@ fn reads_honour_preconditions() {
         (vec![("if-match", etag.as_str()), ("if-unmodified-since", past)], 200),
         (vec![("if-none-match", other), ("if-modified-since", modified.as_str())], 200),
     ] {
-        for request in [get(&target), head(&target)] {
+        let attributes = get(&format!("{target}?attributes")).with("x-amz-object-attributes", "ETag");
+        for request in [get(&target), head(&target), attributes] {
             let request = conditions.iter().fold(request, |request, (name, value)| request.with(name, value));
             let response = request.send();
             assert_eq!(response.status, status, "{} {conditions:?}", request.method);

@@ -27,6 +27,14 @@ fn head_errors_have_no_body() {
 }
 
 #[test]
+fn a_malformed_head_request_gets_no_body() {
+    let mut connection = Connection::open();
+    connection.write(b"HEAD /bucket/key HTTP/1.1\r\n\r\n");
+    connection.response("HEAD").expect(400);
+    assert!(connection.is_closed());
+}
+
+#[test]
 fn unset_sub_resources_return_404() {
     let bucket = bucket("unset");
     for (query, code) in [

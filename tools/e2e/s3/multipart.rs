@@ -1,6 +1,7 @@
 //! Multipart uploads: parts come in any order, their numbers and sizes have the limits of S3, and
 //! CompleteMultipartUpload makes the whole object at once or nothing.
 
+use stria_s3::checksum::{Algorithm, Hasher};
 use stria_test_client::{
     multipart::{PART_BYTES, complete, create, part},
     *,
@@ -202,4 +203,21 @@ fn the_largest_legal_batch_delete_is_parsed() {
     let xml = format!("<Delete><Quiet>true</Quiet>{}</Delete>", entry.repeat(1000));
     let md5 = stria_s3::checksum::Hasher::of(stria_s3::checksum::Algorithm::Md5, xml.as_bytes()).to_base64();
     post(&format!("{}?delete", bucket("largest-batch")), xml).with("content-md5", md5.as_ref()).expect(200);
+}
+
+#[test]
+fn a_completion_and_its_repetition_verify_their_checksums() {
+    let target = bucket("complete-checksums") + "/key";
+    let id = post(&format!("{target}?uploads"), "").expect(200).element("UploadId").expect("an id");
+    let upload = format!("{target}?uploadId={id}");
+    let etag = put(&format!("{upload}&partNumber=1"), "part").expect(200).must("etag").to_owned();
+    let part = format!("<Part><PartNumber>1</PartNumber><ETag>{etag}</ETag></Part>");
+    let list = format!("<CompleteMultipartUpload>{part}</CompleteMultipartUpload>");
+    let complete = |name: &str, algorithm, of: &str| {
+        post(&upload, list.clone()).with(name, &Hasher::of(algorithm, of.as_bytes()).to_base64()).send()
+    };
+    complete("content-md5", Algorithm::Md5, "other").expect_error(400, "BadDigest");
+    complete("content-md5", Algorithm::Md5, &list).expect(200);
+    complete("x-amz-checksum-crc64nvme", Algorithm::Crc64Nvme, "other").expect_error(400, "BadDigest");
+    complete("x-amz-checksum-crc64nvme", Algorithm::Crc64Nvme, "part").expect(200);
 }

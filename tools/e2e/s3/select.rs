@@ -56,6 +56,14 @@ fn response_is_an_event_stream_on_a_reusable_connection() {
 }
 
 #[test]
+fn preconditions_are_refused() {
+    let target = &(bucket("select-conditions") + "/k");
+    put(target, "1,a\n").expect(200);
+    let query = select_with(target, "SELECT * FROM S3Object", CSV, "");
+    query.with("if-none-match", "*").send().expect_error(501, "NotImplemented");
+}
+
+#[test]
 fn http_1_0_response_ends_with_the_connection() {
     let target = &(bucket("select-old-http") + "/k");
     put(target, "a\n").expect(200);

@@ -141,7 +141,15 @@ fn bucket_modes_decide_where_requests_are_served() {
     assert_eq!(served_by(put("/docs/k", "")), "west");
     assert_eq!(served_by(put("/docs/lock", "").with("if-none-match", "*")), "east");
     west.send(put("/docs/lock", "").with("if-none-match", "*")).expect(412);
-    assert_eq!(served_by(get("/docs/lock").with("x-stria-consistency", "strong")), "east");
+    for level in ["strong", "STRONG"] {
+        assert_eq!(served_by(get("/docs/lock").with("x-stria-consistency", level)), "east");
+    }
+    assert_eq!(served_by(get("/docs?uploads").with("x-stria-consistency", "strong")), "west");
+    assert_eq!(west.ok(head("/docs/k")).must("x-stria-home-region"), "east");
+    let listed = "<Delete><Object><Key>k</Key><ETag>*</ETag></Object></Delete>";
+    let md5 = stria_s3::checksum::Hasher::of(Algorithm::Md5, listed.as_bytes()).to_base64();
+    let conditional = west.ok(post("/docs?delete", listed).with("content-md5", &md5));
+    assert_eq!(conditional.element("Code").as_deref(), Some("NotImplemented"), "this copy may be stale");
     set_mode(&east, &west, "docs", "home");
     assert_eq!(served_by(put("/docs/k", body(3 << 20, 1)).payload(Payload::Chunks)), "east");
     let summed = Payload::UnsignedChunksTrailer(Algorithm::Crc32c);
@@ -155,11 +163,30 @@ fn bucket_modes_decide_where_requests_are_served() {
     assert_eq!(served_by(put("/resident/k", "stays")), "east");
     west.ok(get("/resident/k")).expect_body(b"stays");
     west.send(get("/resident/k").by(ann.0, ann.1)).expect_error(403, "AccessDenied");
+    let website =
+        "<WebsiteConfiguration><IndexDocument><Suffix>k</Suffix></IndexDocument></WebsiteConfiguration>";
+    west.ok(put("/resident?website", website));
+    until(&west, get("/").with("host", &format!("resident.{}", server::WEBSITE_DOMAIN)), 501);
     east.drain();
     east.kill();
     west.send(get("/resident/k")).expect(503);
     west.send(put("/docs/k", "")).expect(503);
     west.ok(get("/docs/k")).expect_body(&body(3 << 20, 1));
+}
+
+#[test]
+fn the_home_site_sees_how_a_proxied_request_was_signed() {
+    let (east, west) = pair(&[]);
+    set_mode(&east, &west, "docs", "home");
+    // Only the home site can decide this for a part, because it has the upload.
+    let deny = r#"{"Statement": {"Effect": "Deny", "Principal": "*", "Action": "s3:PutObject",
+        "Resource": "arn:aws:s3:::docs/*", "Condition": {"StringEquals": {"s3:authType": "REST-QUERY-STRING"},
+        "Null": {"s3:x-amz-server-side-encryption": "true"}}}}"#;
+    west.ok(put("/docs?policy", deny));
+    let id = west.ok(post("/docs/k?uploads", "")).element("UploadId").expect("an id");
+    let part = || put(&format!("/docs/k?partNumber=1&uploadId={id}"), "part");
+    west.ok(part());
+    part().presigned().send_anonymously_to(west.ports.s3).expect_error(403, "AccessDenied");
 }
 
 #[test]

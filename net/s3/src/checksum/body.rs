@@ -37,6 +37,18 @@ const OTHER_CHECKSUM_HEADERS: [&str; 3] =
     ["x-amz-checksum-algorithm", "x-amz-checksum-mode", "x-amz-checksum-type"];
 
 impl RequestChecksums {
+    /// Reads only Content-MD5, for a request whose other checksums do not describe its body.
+    ///
+    /// # Errors
+    /// `InvalidDigest` if the header is repeated or malformed.
+    pub fn only_md5(head: &Head) -> Result<Self, S3Error> {
+        let content_md5 = match head.get_single("content-md5").map_err(|_| ErrorCode::InvalidDigest)? {
+            None => None,
+            Some(text) => Some(Checksum::parse(Algorithm::Md5, text).ok_or(ErrorCode::InvalidDigest)?),
+        };
+        Ok(Self { content_md5, expected: Expected::Nothing })
+    }
+
     /// Reads the checksum headers of a request. `has_trailer` says whether a trailer section
     /// follows the body.
     ///
@@ -44,10 +56,7 @@ impl RequestChecksums {
     /// `InvalidDigest` for a malformed Content-MD5, `InvalidRequest` for the other headers,
     /// `NotImplemented` for an algorithm that this server does not know.
     pub fn parse(head: &Head, has_trailer: bool) -> Result<Self, S3Error> {
-        let content_md5 = match head.get_single("content-md5").map_err(|_| ErrorCode::InvalidDigest)? {
-            None => None,
-            Some(text) => Some(Checksum::parse(Algorithm::Md5, text).ok_or(ErrorCode::InvalidDigest)?),
-        };
+        let content_md5 = Self::only_md5(head)?.content_md5;
         let expected = match (in_header(head)?, in_trailer(head, has_trailer)?) {
             (Some(_), Some(_)) => return Err(S3Error::new(ErrorCode::InvalidRequest, MULTIPLE)),
             (Some(checksum), None) => Expected::Value(checksum),

@@ -150,6 +150,34 @@ impl Acl {
         })
     }
 
+    /// Returns the header `name` of a request that would give an object this list: `x-amz-acl` if a
+    /// canned ACL equals it, and otherwise `x-amz-grant-*`. A private list needs no header.
+    #[must_use]
+    pub fn request_header(&self, name: &str, bucket_owner: &str) -> Option<String> {
+        let others = self.grants.iter().filter(|grant| grant.grantee.sign() != &*self.owner);
+        let others = Vec::from_iter(others.map(|grant| (&grant.grantee, grant.permission)));
+        let canned = match others[..] {
+            [(Grantee::AllUsers, Permission::Read)] => "public-read",
+            [(Grantee::AllUsers, Permission::Read), (Grantee::AllUsers, Permission::Write)] => {
+                "public-read-write"
+            }
+            [(Grantee::AuthenticatedUsers, Permission::Read)] => "authenticated-read",
+            [(Grantee::Id(id), Permission::Read)] if **id == *bucket_owner => "bucket-owner-read",
+            [(Grantee::Id(id), Permission::FullControl)] if **id == *bucket_owner => {
+                "bucket-owner-full-control"
+            }
+            _ => {
+                let granted = others.iter().filter(|(_, permission)| permission.row().2 == name);
+                let grantees = Vec::from_iter(granted.map(|(grantee, _)| match grantee.uri() {
+                    Some(uri) => format!("uri={uri}"),
+                    None => format!("id={}", grantee.sign()),
+                }));
+                return (!grantees.is_empty()).then(|| grantees.join(","));
+            }
+        };
+        (name == "x-amz-acl").then(|| canned.to_owned())
+    }
+
     /// The stored form of the access control list: the owner, then a line for each grant, which
     /// begins with the letter of its permission.
     #[must_use]

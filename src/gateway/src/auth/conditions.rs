@@ -6,7 +6,8 @@
 
 use std::borrow::Cow;
 
-use stria_engine::object::{Version, VersionSelector};
+use serde::{Deserialize, Serialize};
+use stria_engine::object::{ContentHeader, ObjectMeta, StorageClass, Version, VersionSelector};
 use stria_http::{Query, date::parse_iso_ms};
 use stria_iam::{Action, Budget, Context, Key, kms_key_name};
 use stria_meta::Bucket;
@@ -17,8 +18,13 @@ use stria_s3::{
     copy_source::CopySource,
 };
 use stria_sigv4::PayloadMode;
+use stria_sse::Method;
 
-use super::{Target, caller::CallerContext};
+use super::{
+    Target,
+    caller::CallerContext,
+    upload::{continues_upload, is_set_by_upload},
+};
 use crate::{auth::request::Request, conn::version_id::print_version};
 
 /// Evaluation budget charged for each parsed byte of tags or of a copy source, and for each tag.
@@ -29,6 +35,66 @@ const DAY_MS: u64 = 86_400_000;
 /// Returns the value of `s3:object-lock-remaining-retention-days` for a retention.
 pub fn remaining_days(until_ms: u64, now_ms: u64) -> String {
     until_ms.saturating_sub(now_ms).div_ceil(DAY_MS).to_string()
+}
+
+/// Returns the header `name` of a request that would write an object with `meta` and `encryption`.
+pub(super) fn object_header<'a>(
+    bucket: &Bucket,
+    meta: &'a ObjectMeta,
+    encryption: Option<&Method>,
+    name: &str,
+) -> Option<Cow<'a, str>> {
+    let value = match (name, encryption) {
+        ("x-amz-server-side-encryption", Some(Method::Named { .. })) => "aws:kms",
+        ("x-amz-server-side-encryption", Some(Method::Bucket { .. }))
+        | ("x-amz-server-side-encryption-customer-algorithm", Some(Method::Client)) => "AES256",
+        ("x-amz-storage-class", _) if meta.storage_class != StorageClass::Standard => {
+            meta.storage_class.name()
+        }
+        ("x-amz-website-redirect-location", _) => {
+            return meta.header(ContentHeader::WebsiteRedirect).map(String::from_utf8_lossy);
+        }
+        _ => return super::object_acl(meta)?.request_header(name, &bucket.owner).map(Into::into),
+    };
+    Some(value.into())
+}
+
+/// The condition keys that describe a client's signature. A proxied request carries them, because
+/// the site that forwards it replaces the signature.
+#[derive(Serialize, Deserialize)]
+pub struct SignatureKeys {
+    auth_type: Option<String>,
+    version: Option<String>,
+    age_ms: Option<String>,
+    content_sha256: Option<String>,
+}
+
+impl SignatureKeys {
+    /// Returns `None` for an anonymous request, and for a form whose fields have not been read.
+    pub(crate) fn of(request: &Request<'_>) -> Option<Self> {
+        request.signer?;
+        let context =
+            ConditionContext { request, bucket: None, target: &Target::BUCKET, has_body_values: true };
+        let value = |key| context.values(&key).pop().map(Cow::into_owned);
+        Some(Self {
+            auth_type: value(Key::AuthType),
+            version: value(Key::SignatureVersion),
+            age_ms: value(Key::SignatureAge),
+            content_sha256: value(Key::Header("x-amz-content-sha256")),
+        })
+    }
+
+    /// Returns the values of `key`, or `None` if it does not describe the signature.
+    fn values(&self, key: &Key) -> Option<Vec<Cow<'_, str>>> {
+        let value = match key {
+            Key::AuthType => &self.auth_type,
+            Key::SignatureVersion => &self.version,
+            Key::SignatureAge => &self.age_ms,
+            Key::Header("x-amz-content-sha256") => &self.content_sha256,
+            _ => return None,
+        };
+        Some(value.iter().map(Cow::from).collect())
+    }
 }
 
 /// The values of the policy condition keys for one request.
@@ -87,7 +153,9 @@ impl<'a> ConditionContext<'a> {
     /// Returns the tags that the request sets on an object: from its body, the copy source, or its
     /// header.
     fn tags(&self) -> Vec<(String, String)> {
-        let from_header = || parse_header(self.parsed_header("x-amz-tagging")?.as_bytes()).ok();
+        let header =
+            || self.parsed_header("x-amz-tagging").filter(|_| !continues_upload(self.request.route.op()));
+        let from_header = || parse_header(header()?.as_bytes()).ok();
         self.pairs(self.request.tags.cloned().or_else(from_header))
     }
 
@@ -133,14 +201,10 @@ impl<'a> ConditionContext<'a> {
     /// Milliseconds since the request was signed, by the date that the signature covers; `None` for
     /// an anonymous request.
     fn signature_age_ms(&self) -> Option<String> {
-        let signed = match self.auth_type()? {
-            "REST-QUERY-STRING" => {
-                let date = self.query().get("X-Amz-Date").ok()??;
-                String::from_utf8_lossy(&date).into_owned().into()
-            }
-            _ => self.header("x-amz-date")?,
+        let signed_unix_s = match self.auth_type()? {
+            "REST-QUERY-STRING" => stria_http::date::parse_basic(&self.query().get("X-Amz-Date").ok()??)?,
+            _ => stria_sigv4::auth::request_date(self.request.head).ok()?,
         };
-        let signed_unix_s = stria_http::date::parse_basic(signed.as_bytes())?;
         Some(self.request.state.now_ms().saturating_sub(signed_unix_s * 1000).to_string())
     }
 }
@@ -164,6 +228,10 @@ impl Context for ConditionContext<'_> {
         self.has_body_values
     }
 
+    fn has_object_headers(&self) -> bool {
+        self.has_body_values || !continues_upload(self.request.route.op())
+    }
+
     fn enclosing_action(&self, action: Action) -> Option<Action> {
         match (action, self.request.route.op()) {
             (Action::PutObjectTagging, op) if op != Op::PutObjectTagging => Some(Action::PutObject),
@@ -182,6 +250,9 @@ impl Context for ConditionContext<'_> {
         if let Some((_, value)) = self.target.values.into_iter().flatten().find(|(known, _)| known == key) {
             return vec![(*value).into()];
         }
+        if let Some(values) = self.request.proxied_signature.and_then(|signature| signature.values(key)) {
+            return values;
+        }
         let Request { state, route, payload, .. } = self.request;
         let principal = self.request.principal();
         let value_of = |tags: Vec<(String, String)>, name: &str| {
@@ -192,6 +263,7 @@ impl Context for ConditionContext<'_> {
             Key::Header("x-amz-content-sha256") if *payload == PayloadMode::Unsigned => {
                 Some("UNSIGNED-PAYLOAD".into())
             }
+            key if continues_upload(route.op()) && is_set_by_upload(key) => None,
             Key::Header("if-match") if self.target.if_match.is_some() => {
                 self.target.if_match.map(|tags| tags.to_string().into())
             }
@@ -208,6 +280,8 @@ impl Context for ConditionContext<'_> {
             }
             Key::LegalHold => self.lock_header("x-amz-object-lock-legal-hold"),
             Key::Parameter(name) => self.parameter(name),
+            // Other writes ignore the header, and store the caller's own bytes.
+            Key::CopySource if !matches!(route.op(), Op::CopyObject | Op::UploadPartCopy) => None,
             Key::CopySource => {
                 let source = self
                     .parsed_header("x-amz-copy-source")

@@ -11,6 +11,11 @@ use super::request::Request;
 
 const HEADER: &str = "x-stria-consistency";
 
+/// Whether a request asks to be served by the bucket's home site.
+pub(crate) fn is_strong_read(request: &Request<'_>) -> bool {
+    request.head.get(HEADER).is_some_and(|level| level.eq_ignore_ascii_case(b"strong"))
+}
+
 /// Returns the level of a GetObject or HeadObject request.
 ///
 /// # Errors
@@ -18,7 +23,7 @@ const HEADER: &str = "x-stria-consistency";
 pub fn read_level(request: &Request<'_>, bucket: &Bucket) -> Result<ReadConsistency, S3Error> {
     let default = bucket.settings.consistency.read.unwrap_or(request.state.shared.consistency.read);
     // `strong` chooses the home site, and within it the primary.
-    if request.head.get(HEADER) == Some(b"strong") {
+    if is_strong_read(request) {
         return Ok(ReadConsistency::default());
     }
     level(request, bucket, default, (ReadConsistency::parse, ReadConsistency::NAMES))

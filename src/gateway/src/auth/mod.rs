@@ -16,6 +16,7 @@ pub mod replica;
 pub mod request;
 pub mod required_access;
 pub mod services;
+mod upload;
 
 pub use authenticate::{authenticate, authenticate_api_call, authenticate_form, authenticate_query_api};
 use stria_base::consistency::ReadConsistency;
@@ -25,7 +26,7 @@ use stria_bucket::{
 };
 use stria_engine::{
     EngineError,
-    calls::{FindUpload, Found, Lookup, UploadLocator},
+    calls::{Found, Lookup},
     object::{ObjectMeta, VersionSelector},
 };
 use stria_host::{env::PinGuard, phases::Phase};
@@ -40,6 +41,7 @@ use stria_iam::{
 use stria_identity::Identities;
 use stria_meta::Bucket;
 use stria_s3::{ErrorCode, Op, S3Error, Scope, conditions::Tags, response::Owner};
+pub use upload::{check_upload, may_repeat_completion};
 
 use self::{caller::CallerContext, conditions::ConditionContext};
 use crate::{
@@ -112,7 +114,7 @@ fn explained(
 }
 
 /// Returns whether `want` depends on tags, a lock or a key that have not been read yet, from the
-/// request body or the copy source. The handler authorizes the request again once it has them.
+/// request body, the copy source or the upload. The request is authorized again once they are.
 fn awaits_body(request: &Request<'_>, want: RequiredAccess, target: &Target<'_>) -> bool {
     let gives_tags = || want.actions.iter().any(|action| [PutObject, PutObjectTagging].contains(action));
     match request.route.op() {
@@ -121,6 +123,7 @@ fn awaits_body(request: &Request<'_>, want: RequiredAccess, target: &Target<'_>)
         op @ (Op::PutObjectRetention | Op::PutObjectLegalHold | Op::UpdateObjectEncryption) => {
             target.values.is_none() && want.actions == required_access::of(op).actions
         }
+        op if upload::continues_upload(op) => target.values.is_none() && want.actions == [PutObject],
         _ => false,
     }
 }
@@ -514,51 +517,6 @@ pub async fn find_version(
 
 fn is_about_marker(op: Op) -> bool {
     matches!(op, Op::GetObjectTagging | Op::PutObjectTagging | Op::DeleteObjectTagging | Op::PutObjectAcl)
-}
-
-/// Checks that the caller may use a multipart upload. The bucket owner, the account that started
-/// the upload, and callers allowed by the policy may.
-///
-/// # Errors
-/// `AccessDenied`; `NoSuchUpload` if the upload does not exist and the caller may write to the
-/// bucket.
-pub async fn check_upload(
-    request: &Request<'_>,
-    bucket: &Bucket,
-    upload: &UploadLocator,
-) -> Result<(), Failure> {
-    let want = upload_want(request);
-    let target = Target::of(request);
-    match evaluate(request, bucket, want, &target) {
-        Decision::Allowed => return Ok(()),
-        Decision::Denied => return Err(ErrorCode::AccessDenied.into()),
-        Decision::NeedsObjectAcl => {}
-    }
-    match request.state.call(upload.locator.pg, FindUpload { upload: upload.clone() }).await {
-        Ok(meta) => Ok(check(request, bucket, want, &Target { object: Some(&meta), ..target })?),
-        Err(error @ EngineError::NoSuchUpload) => {
-            check(request, bucket, required_access::WRITE, &target)?;
-            // A retried CompleteMultipartUpload is served from the completed object.
-            if request.route.op() == Op::CompleteMultipartUpload { Ok(()) } else { Err(error.into()) }
-        }
-        Err(error) => Err(error.into()),
-    }
-}
-
-/// Whether a caller who has passed [`check_upload`] may repeat the completion that made an object.
-///
-/// An object that has passed to the bucket's owner no longer names the initiator of its upload. Any
-/// signed writer may then repeat it, as may every writer that a policy allows.
-pub fn may_repeat_completion(request: &Request<'_>, bucket: &Bucket, meta: &ObjectMeta) -> bool {
-    let is_initiator_unknown = bucket.settings.ownership == Ownership::Preferred
-        && Acl::decode(&meta.acl).is_none_or(|acl| *acl.owner == *bucket.owner);
-    let is_any_writer_allowed = is_initiator_unknown && request.principal().is_some();
-    let want = if is_any_writer_allowed { required_access::WRITE } else { upload_want(request) };
-    check(request, bucket, want, &Target { object: Some(meta), ..Target::of(request) }).is_ok()
-}
-
-fn upload_want(request: &Request<'_>) -> RequiredAccess {
-    RequiredAccess { needs: Needs::Upload, ..required_access::of(request.route.op()) }
 }
 
 /// The owners that listings of a bucket show for its objects.

@@ -20,7 +20,7 @@ use stria_bucket::{
 };
 use stria_engine::{
     lock::Retention,
-    object::{ContentHeader, ObjectMeta, StorageClass},
+    object::ObjectMeta,
     replica::{SenderId, Stamps, merge::stamps_of},
 };
 use stria_iam::{
@@ -38,7 +38,7 @@ use super::{
     Target,
     background::BackgroundCaller,
     caller::date,
-    conditions::{ConditionContext, remaining_days},
+    conditions::{ConditionContext, object_header, remaining_days},
     request::Request,
     required_access::{self, BYPASS, DELETE, REPLICATE, REPLICATE_DELETE, REPLICATE_TAGS, WRITE, WRITE_TAGS},
 };
@@ -197,7 +197,9 @@ impl<'a> Sender<'a> {
     /// # Errors
     /// As [`Self::check_new_replica`].
     pub fn check_new_object(&self, version: NewVersion<'_>) -> Result<(), S3Error> {
-        self.check_creation(version, &Effect { sender: self, after: Some(version), before: None })
+        let effect = &Effect { sender: self, after: Some(version), before: None };
+        self.check_creation(version, effect)?;
+        if version.meta.acl.is_empty() { Ok(()) } else { self.require(required_access::WRITE_ACL, effect) }
     }
 
     /// Checks that the sender may send the metadata of a replica, and so learn whether it exists.
@@ -369,21 +371,12 @@ impl Effect<'_> {
 
     fn header(&self, name: &str) -> Option<Cow<'_, str>> {
         let NewVersion { meta, encryption, .. } = self.after?;
-        let value = match (name, encryption) {
-            ("x-amz-server-side-encryption", Some(Method::Named { .. })) => "aws:kms",
-            ("x-amz-server-side-encryption", Some(Method::Bucket { .. }))
-            | ("x-amz-server-side-encryption-customer-algorithm", Some(Method::Client)) => "AES256",
-            ("x-amz-storage-class", _) if meta.storage_class != StorageClass::Standard => {
-                meta.storage_class.name()
-            }
-            // The signature covers the manifest, but not the bodies.
-            ("x-amz-content-sha256", _) => "UNSIGNED-PAYLOAD",
-            ("x-amz-website-redirect-location", _) => {
-                return meta.header(ContentHeader::WebsiteRedirect).map(String::from_utf8_lossy);
-            }
-            _ => return None,
-        };
-        Some(value.into())
+        // The signature covers the manifest, but not the bodies.
+        if name == "x-amz-content-sha256" {
+            return Some("UNSIGNED-PAYLOAD".into());
+        }
+        self.budget().spend(4 * meta.acl.len());
+        object_header(self.sender.bucket, meta, encryption, name)
     }
 }
 
@@ -401,7 +394,14 @@ impl Context for Effect<'_> {
     }
 
     fn enclosing_action(&self, action: Action) -> Option<Action> {
-        (action == Action::PutObjectTagging && self.before.is_none()).then_some(Action::PutObject)
+        let is_shared = || {
+            let acl = self.after.and_then(|version| super::object_acl(version.meta));
+            acl.is_some_and(|acl| !acl.is_private_of(&acl.owner))
+                && !self.header("x-amz-acl").is_some_and(|canned| canned.starts_with("bucket-owner-"))
+        };
+        let is_enclosed =
+            action == Action::PutObjectTagging || action == Action::PutObjectAcl && !is_shared();
+        (is_enclosed && self.before.is_none()).then_some(Action::PutObject)
     }
 
     fn values(&self, key: &Key) -> Vec<Cow<'_, str>> {

@@ -22,7 +22,7 @@ use stria_meta::Bucket;
 use stria_s3::{ErrorCode, Op, Route, S3Error, config::tags::TagSet};
 use stria_sigv4::PayloadMode;
 
-use super::admission::Admitted;
+use super::{admission::Admitted, conditions::SignatureKeys};
 use crate::{
     conn::{ConnectionInput, failure::Failure, reply::ReplyTo, version_id::parse_version},
     context::{Caller, CoreState},
@@ -53,6 +53,8 @@ pub struct Request<'a> {
     pub peer: Option<IpAddr>,
     /// TLS version of the connection; `None` for plain HTTP.
     pub tls_version: Option<&'static str>,
+    /// The client's signature, if another site has verified it and passed the request on.
+    pub proxied_signature: Option<&'a SignatureKeys>,
     /// The budget that all policy evaluations of the request share.
     pub budget: &'a Budget,
 }
@@ -81,6 +83,7 @@ impl<'a> Request<'a> {
             tags,
             peer,
             tls_version,
+            proxied_signature: None,
             budget,
         }
     }

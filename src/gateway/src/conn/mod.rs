@@ -181,7 +181,7 @@ pub async fn serve<H: Handler>(
         if !state.shares.admits_request(&slot.holder, state.env.runtime().now_ns())
             && !head.as_ref().is_ok_and(|head| H::is_health_check(&state, head))
         {
-            Box::pin(refuse_excess(&state, &mut input)).await;
+            Box::pin(refuse_excess(&state, &mut input, &head)).await;
             return input.linger().await;
         }
         let responding = Box::pin(respond(handler, &state, &mut input, &head, is_late));
@@ -235,7 +235,13 @@ async fn respond<H: Handler>(
         Err(HeadReadError::TimedOut) => ErrorCode::RequestTimeout.into(),
         Err(HeadReadError::Malformed(error)) => head_error(error),
     };
-    refuse(state, input, &error).await
+    let is_head = is_head_request(input, head);
+    refuse(state, input, &error, is_head).await
+}
+
+/// Whether the method is HEAD. A head that could not be read is still in `input`.
+fn is_head_request(input: &Input, head: &Result<Head, HeadReadError>) -> bool {
+    head.as_ref().map_or_else(|_| input.data().starts_with(b"HEAD "), |head| head.method() == Method::Head)
 }
 
 /// Whether the core's metadata is recent enough for a request. A host without a quorum may still
@@ -268,10 +274,11 @@ async fn delay_refusal(state: &CoreState, input: &mut Input) {
 
 /// Refuses a request of a client that has too many in progress. It holds neither the state of a
 /// request nor the received bytes, so the connection must be closed afterwards.
-async fn refuse_excess(state: &Rc<CoreState>, input: &mut Input) {
+async fn refuse_excess(state: &Rc<CoreState>, input: &mut Input, head: &Result<Head, HeadReadError>) {
+    let is_head = is_head_request(input, head);
     input.consume(input.data().len());
     delay_refusal(state, input).await;
-    Box::pin(refuse(state, input, &too_many_requests())).await;
+    Box::pin(refuse(state, input, &too_many_requests(), is_head)).await;
 }
 
 /// The error for a request that [`stria_qos::FairShare::admits_request`] refuses.
@@ -280,14 +287,14 @@ pub(crate) fn too_many_requests() -> S3Error {
 }
 
 /// Sends an error without calling the handler, and closes the connection.
-async fn refuse(state: &Rc<CoreState>, input: &mut Input, error: &S3Error) -> Next {
+async fn refuse(state: &Rc<CoreState>, input: &mut Input, error: &S3Error, is_head: bool) -> Next {
     let request_id = request_id(state);
     let holder = &input.holder.clone();
     let to = ReplyTo {
         state,
         holder,
         request_id: request_id.text(),
-        is_head: false,
+        is_head,
         close: true,
         cors: OnceCell::new(),
         path: RefCell::new(None),

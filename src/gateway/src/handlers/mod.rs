@@ -192,7 +192,16 @@ async fn handle_s3(
         Ok(signer) => signer,
         Err(error) => return refused(&mut body, refusal(error.into())).await,
     };
-    let request = Request { payload, signer, named_bucket: bucket.as_ref(), peer, tls_version, ..anonymous };
+    let proxied_signature = proxied.and_then(ProxiedRequest::signature);
+    let request = Request {
+        payload,
+        signer,
+        named_bucket: bucket.as_ref(),
+        peer,
+        tls_version,
+        proxied_signature,
+        ..anonymous
+    };
     match dispatch(&request, &mut body, proxied.is_some()).await {
         Ok(mut reply) => {
             reply.held = reply.held.or_else(|| body.take_held());

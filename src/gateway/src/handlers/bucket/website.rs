@@ -18,7 +18,6 @@ use stria_s3::{
     response::{ErrorPage, error_page as error_page_html},
     route::check_key,
 };
-use stria_sigv4::PayloadMode;
 
 use super::cors;
 use crate::{
@@ -29,7 +28,7 @@ use crate::{
         reply::{Reply, ReplyTo, field},
     },
     context::CoreState,
-    handlers::{object::get_object::send_object, refused},
+    handlers::{object::get_object::send_object, refused, site_proxy::check_is_home},
 };
 
 /// Handles one visit to a website and returns its response.
@@ -52,20 +51,9 @@ pub async fn handle(
     let found = state.bucket(&bucket);
     let identities = state.identities.borrow().clone();
     to.set_cors(cors::of_request(state, found.as_deref(), head));
-    let request = Request {
-        state,
-        head,
-        route: &route,
-        payload: PayloadMode::Unsigned,
-        to,
-        identities: &identities,
-        signer: None,
-        named_bucket: found.as_ref(),
-        tags: None,
-        peer: input.peer(),
-        tls_version: input.wire.tls_version(),
-        budget: &stria_iam::Budget::default(),
-    };
+    let budget = &stria_iam::Budget::default();
+    let anonymous = Request::anonymous(state, input, (head, &route), to, &identities, budget);
+    let request = Request { named_bucket: found.as_ref(), ..anonymous };
     let answered = visit(&request).await;
     let mut body = body_of(state, input, head, None);
     match answered {
@@ -128,6 +116,9 @@ fn website_of<'r>(request: &'r Request<'_>) -> Result<(&'r Website, String), S3E
     let missing =
         || S3Error::from(ErrorCode::NoSuchWebsiteConfiguration).with("BucketName", bucket.name.as_bytes());
     let website = bucket.settings.website.as_ref().ok_or_else(missing)?;
+    if !bucket.services.is_replicated_between_sites() {
+        check_is_home(request, bucket, "A request for a website cannot be proxied.")?;
+    }
     let path = head.path().strip_prefix(b"/").ok_or(ErrorCode::InvalidURI)?;
     let key = decode(path, Plus::Literal).map_err(|_| ErrorCode::InvalidURI)?.into_owned();
     let key = String::from_utf8(key).map_err(|_| ErrorCode::InvalidURI)?;

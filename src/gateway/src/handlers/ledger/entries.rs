@@ -7,9 +7,8 @@ use stria_engine::{
     ledger::{AppendEntry, GetLedgerHead, LedgerEntry, ReadEntries},
     object::{ObjectMeta, VersionSelector},
     outbox::Cause,
-    precondition::WriteCondition,
 };
-use stria_s3::{ErrorCode, S3Error, request::GetObject};
+use stria_s3::{ErrorCode, S3Error, conditions::DeleteConditions, request::GetObject};
 use stria_tlog::{Hash, Leaf, sha256};
 
 use super::{LedgerView, json_reply, number};
@@ -17,7 +16,11 @@ use crate::{
     auth::{Target, find_version, request::Request},
     conn::{body::Body, failure::Failure, reply::Reply},
     context::CoreState,
-    handlers::object::{delete_object::Deletion, get_object::send_object, put_object::put_object_then},
+    handlers::object::{
+        delete_object::{self, Deletion},
+        get_object::send_object,
+        put_object::put_object_then,
+    },
 };
 
 /// Appends a version, whose value has the digest `sha256`, to a ledger.
@@ -63,7 +66,8 @@ pub(super) async fn delete(request: &Request<'_>, view: LedgerView<'_>) -> Resul
             S3Error::new(ErrorCode::MethodNotAllowed, "This ledger was created without --allow-delete.");
         return Err(error.with_header("Allow", b"GET, HEAD, PUT").into());
     }
-    let mut deletion = Deletion::new(request, view.bucket, &Target::of(request), WriteCondition::Always);
+    let condition = delete_object::condition(&DeleteConditions::parse(request.head)?)?;
+    let mut deletion = Deletion::new(request, view.bucket, &Target::of(request), condition);
     deletion.check_owner(request.state).await?;
     let Written { version, modified_ms, .. } = deletion.append_marker(request.state, view).await?;
     let meta = ObjectMeta { is_delete_marker: true, version, modified_ms, ..ObjectMeta::new(0, [0; 16]) };

@@ -2,7 +2,10 @@
 
 use serde_json::json;
 use stria_base::MIB;
-use stria_engine::object::StorageClass;
+use stria_engine::{
+    events::{EventKind, EventSink},
+    object::StorageClass,
+};
 use stria_http::Query;
 use stria_iam::Action;
 use stria_meta::{
@@ -70,7 +73,9 @@ pub(super) async fn create(request: &Request<'_>) -> Result<Reply, Failure> {
         state.change_meta(request.caller(), reserve.into()).await?.map_err(refusal)?;
     }
     let key = ledger.key.clone();
-    apply(request, LedgerChange::Create(Box::new(bucket), ledger).into(), &key).await
+    let reply = apply(request, LedgerChange::Create(Box::new(bucket), ledger).into(), &key).await?;
+    state.events.note(EventKind::BucketCreated);
+    Ok(reply)
 }
 
 fn archive(request: &Request<'_>) -> Result<Option<LedgerArchive>, S3Error> {

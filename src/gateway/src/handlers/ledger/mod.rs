@@ -121,6 +121,7 @@ async fn run(request: &Request<'_>, endpoint: &Endpoint, body: &mut Body<'_>) ->
         return Err(ErrorCode::AccessDenied.into());
     }
     if *endpoint == Endpoint::Resume {
+        request.to.note(|subject| subject.action = Some("ResumeLedger".to_owned()));
         let resource = format!("arn:aws:s3:::{}", request.route.bucket());
         auth::services::check_action(request, "stria:ResumeLedger", &resource)?;
     }

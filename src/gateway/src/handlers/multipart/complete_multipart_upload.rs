@@ -11,11 +11,14 @@ use stria_engine::{
     calls::{CompleteUpload, ListParts, Lookup, PartEntry, PickedPart, UploadLocator, Written},
     object::{Etag, ObjectMeta, VersionSelector},
 };
-use stria_http::response;
+use stria_http::{Head, response};
 use stria_meta::Bucket;
 use stria_s3::{
     ErrorCode, S3Error,
-    checksum::{Algorithm, Checksum, ChecksumType, Digest, Hasher, combine_full_object, composite},
+    checksum::{
+        Algorithm, BodyHasher, Checksum, ChecksumType, Digest, Hasher, RequestChecksums, combine_full_object,
+        composite,
+    },
     request::{CompleteMultipartUpload, CompletePart, upload_id},
     response::{CompleteResult, complete_upload},
 };
@@ -55,6 +58,7 @@ pub async fn complete_multipart_upload(request: &Request<'_>, body: &mut Body<'_
     let bucket = request.bucket()?;
     let upload = request.upload(bucket, &upload_id(route.query)?).await?;
     let xml = read_xml(request, body, CompleteMultipartUpload::BODY_BYTES_MAX).await?;
+    check_content_md5(head, &xml)?;
     let wanted = CompleteMultipartUpload::parse(route, head, &xml)?;
     let condition = write_condition(&wanted.conditions);
     let pg = upload.locator.pg;
@@ -97,6 +101,13 @@ pub async fn complete_multipart_upload(request: &Request<'_>, body: &mut Body<'_
     }
 }
 
+/// Verifies the document. The request's other checksums describe the object.
+fn check_content_md5(head: &Head, xml: &[u8]) -> Result<(), S3Error> {
+    let mut hasher = BodyHasher::new(RequestChecksums::only_md5(head)?, None, Algorithm::Md5);
+    hasher.update(xml);
+    hasher.finish(&|_| None).map(drop)
+}
+
 fn answer(made: &CreatedObject<'_>, request: &Request<'_>) -> Reply {
     let (bucket, key) = (request.route.bucket(), request.route.key());
     let (location, etag) = (request.location_of(key), made.etag());
@@ -134,6 +145,14 @@ async fn completed_before(
         && object_etag(wanted) == Some(found.meta.etag);
     if !is_same || !may_repeat_completion(request, bucket, &found.meta) {
         return Err(missing().into());
+    }
+    let stored = found.meta.checksum.as_ref().and_then(wire_checksum).map(|(checksum, _)| checksum);
+    if wanted
+        .checksum
+        .zip(stored)
+        .is_some_and(|(given, stored)| given.algorithm == stored.algorithm && given != stored)
+    {
+        return Err(checksum_mismatch().into());
     }
     let (version, modified_ms) = (found.meta.version, found.meta.modified_ms);
     let written = Written { hlc: found.hlc, modified_ms, version };
@@ -246,10 +265,13 @@ fn object_checksum(
     if let Some(given) = &wanted.checksum
         && of_whole(given.algorithm, kind, parts).as_ref() != Some(given)
     {
-        let message = "The checksum of the object does not match the one given.";
-        return Err(S3Error::new(ErrorCode::BadDigest, message));
+        return Err(checksum_mismatch());
     }
     Ok(of_whole(algorithm, kind, parts).map(|checksum| (checksum, kind)))
+}
+
+fn checksum_mismatch() -> S3Error {
+    S3Error::new(ErrorCode::BadDigest, "The checksum of the object does not match the one given.")
 }
 
 /// The checksum of the object that parts make; `None` when it does not follow from what is known of

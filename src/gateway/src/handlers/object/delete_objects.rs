@@ -28,6 +28,7 @@ use crate::{
         reply::Reply,
         version_id::{parse_version, print_version},
     },
+    handlers::site_proxy::check_conditional_entry,
     telemetry::logs::ObjectAccess,
 };
 
@@ -79,6 +80,9 @@ pub async fn delete_objects(request: &Request<'_>, body: &mut Body<'_>) -> Resul
             let if_match = entry.conditions.if_match.as_ref();
             let target = Target { key: Some(&entry.key), version, if_match, ..Target::BUCKET };
             check_deletes(request, bucket, &target, if_match)?;
+            if if_match.is_some() {
+                check_conditional_entry(request, bucket)?;
+            }
             Ok(Deletion::new(request, bucket, &target, condition))
         });
         waiting.push(checked.map(|call| {
@@ -105,6 +109,10 @@ pub async fn delete_objects(request: &Request<'_>, body: &mut Body<'_>) -> Resul
             ..ObjectAccess::new(ObjectAccess::BATCH_DELETE, &entry.key)
         });
     }
+    request.to.note(|subject| {
+        let mut errors = results.iter().filter_map(|result| result.as_ref().err());
+        subject.has_denied_entry = errors.any(|error| error.status() == 403);
+    });
     Ok(request.to.xml(200, response_document(&wanted, &results)))
 }
 

@@ -125,7 +125,7 @@ pub async fn send_object(
     }))
 }
 
-fn not_modified(request: &Request<'_>, bucket: &Bucket, meta: &ObjectMeta) -> Reply {
+pub(super) fn not_modified(request: &Request<'_>, bucket: &Bucket, meta: &ObjectMeta) -> Reply {
     request.to.empty(304, |out| {
         field(out, "ETag", etag_text(&meta.etag).quoted());
         field(out, "Last-Modified", &stria_http::date::format_http(meta.modified_ms / 1000));

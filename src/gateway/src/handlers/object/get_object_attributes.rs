@@ -6,13 +6,15 @@ use stria_engine::{
 };
 use stria_s3::{
     checksum::{Algorithm, ChecksumType},
+    conditions::{Conditions, Decision},
     request::GetObjectAttributes,
     response::{ObjectAttributes, PartAttributes, PartsAttributes, object_attributes},
 };
 
 use super::{
     encryption,
-    object_meta::{wire_checksum, wire_class},
+    get_object::not_modified,
+    object_meta::{object_state, wire_checksum, wire_class},
     versions,
 };
 use crate::{
@@ -34,6 +36,11 @@ pub async fn get_object_attributes(request: &Request<'_>) -> Result<Reply, Failu
     let locator = request.locator(bucket);
     let meta = &found.meta;
     let etag = meta.etag.to_string();
+    let object = object_state(meta, &etag, request.state.now_ms());
+    match Conditions::of_read(request.head).decide_read(object) {
+        Decision::NotModified => return Ok(not_modified(request, bucket, meta)),
+        decision => decision.into_result()?,
+    }
     let attributes = ObjectAttributes {
         etag: wanted.etag.then_some(etag.as_str()),
         checksum: meta.checksum.as_ref().filter(|_| wanted.checksum).and_then(wire_checksum),

@@ -133,7 +133,7 @@ pub async fn put(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Fa
             });
             let values = values.as_ref().map_or(&[][..], |values| values);
             check_with(values)?;
-            let bypass = bypasses(request, bucket, &Target { values: Some(values), ..Target::of(request) });
+            let bypass = bypasses(request, bucket, &Target { values: Some(values), ..target });
             MetadataChange::Retention { authorized_acl, retention: retention.map(stored), bypass }
         }
         _ => {

@@ -100,6 +100,11 @@ pub async fn post_object(request: &Request<'_>, body: &mut Body<'_>) -> Result<R
     let signer = auth::admission::admit(request.state, signer, Some(request.to), Some(body)).await?;
     let bounds = bounds(request, &form, &key)?;
     let head = as_head(request.head, &form)?;
+    refuse_preconditions(&head)?;
+    if form.get("x-amz-tagging").is_some() {
+        let message = "The tags of a form belong in the field named 'tagging'.";
+        return Err(S3Error::argument(message, "field", b"x-amz-tagging").into());
+    }
     let document = form.get("tagging");
     let tags = document.map(|document| parse_document(document, OBJECT_TAGS_MAX)).transpose()?;
     let route = Route { key: Some(Cow::Borrowed(&key)), ..request.route.clone() };
@@ -187,6 +192,7 @@ fn as_head(own: &Head, form: &Form) -> Result<Head, S3Error> {
     }
     for (name, value) in &form.fields {
         let is_header = HEADER_FIELDS.contains(&name.as_str())
+            || name.starts_with("if-")
             || name.starts_with("x-amz-meta-")
             || name.starts_with("x-amz-checksum-")
             || name.starts_with("x-amz-grant-")
@@ -240,8 +246,9 @@ fn answer(
             query.push(b'=');
             encode(value.as_bytes(), Keep::Unreserved, &mut query);
         }
+        let (url, fragment) = url.split_at(url.find('#').unwrap_or(url.len()));
         let mark = if url.contains('?') { '&' } else { '?' };
-        let target = format!("{url}{mark}{}", String::from_utf8_lossy(&query));
+        let target = format!("{url}{mark}{}{fragment}", String::from_utf8_lossy(&query));
         return to.empty(303, |out| {
             field(out, "Location", target.as_bytes());
             field(out, "ETag", quoted.as_bytes());

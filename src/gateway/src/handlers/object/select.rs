@@ -16,6 +16,7 @@ use stria_identity::keyring::BodyKeys;
 use stria_runtime::TcpStream;
 use stria_s3::{
     ErrorCode, S3Error,
+    conditions::refuse_preconditions,
     encryption::{ClientKey, check_not_requested},
 };
 use stria_select::{
@@ -39,6 +40,7 @@ const PROGRESS_INTERVAL_NS: u64 = 2_000_000_000;
 /// Runs an SQL query on an object, and streams the result.
 pub async fn select_object_content(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failure> {
     check_not_requested(request.head)?;
+    refuse_preconditions(request.head)?;
     let key = ClientKey::parse(request.head)?;
     let bucket = request.bucket()?;
     let (mut found, _pin) = find(request, bucket, true).await?;

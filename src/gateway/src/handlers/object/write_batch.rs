@@ -199,8 +199,8 @@ fn head_of(batch: &Head, write: &Write) -> Result<Head, S3Error> {
     let mut text = b"POST / HTTP/1.1\r\n".to_vec();
     for (name, value) in batch.headers() {
         let name = String::from_utf8_lossy(name).to_ascii_lowercase();
-        if name.starts_with("if-") {
-            return Err(invalid("Conditions belong in the headers of the single writes."));
+        if ["if-", "x-amz-meta-", "x-amz-tagging"].iter().any(|start| name.starts_with(start)) {
+            return Err(invalid("Conditions, metadata and tags belong in the headers of the single writes."));
         } else if !is_own(&name) && !BODY_HEADERS.iter().any(|start| name.starts_with(start)) {
             text.extend([name.as_bytes(), b": ", value, b"\r\n"].concat());
         }

@@ -10,7 +10,7 @@ use stria_s3::{ErrorCode, S3Error};
 use stria_sigv4::PayloadMode;
 
 use crate::{
-    auth::{request::Request, services::authenticate_site},
+    auth::{conditions::SignatureKeys, request::Request, services::authenticate_site},
     context::CoreState,
 };
 
@@ -32,6 +32,7 @@ pub(super) struct Caller {
     tls_version: Option<String>,
     /// The value of `x-amz-content-sha256` for the forwarded body.
     payload: String,
+    signature: Option<SignatureKeys>,
 }
 
 impl Caller {
@@ -50,6 +51,7 @@ impl Caller {
                 PayloadMode::Unsigned => "UNSIGNED-PAYLOAD".into(),
                 _ => "STREAMING-UNSIGNED-PAYLOAD-TRAILER".into(),
             },
+            signature: SignatureKeys::of(request),
         };
         key.seal(CALLER, &serde_json::to_string(&caller).expect("a caller has text keys"))
     }
@@ -108,6 +110,12 @@ impl ProxiedRequest {
     pub fn signer<'i>(&self, identities: &'i Identities) -> Result<Option<&'i Identity>, S3Error> {
         let known = |key: &String| identities.by_access_key(key).ok_or(ErrorCode::InvalidAccessKeyId.into());
         self.caller.access_key.as_ref().map(known).transpose()
+    }
+
+    /// The condition keys of the client's signature, if the first site has verified one.
+    #[must_use]
+    pub fn signature(&self) -> Option<&SignatureKeys> {
+        self.caller.signature.as_ref()
     }
 
     /// The client's address and TLS version.

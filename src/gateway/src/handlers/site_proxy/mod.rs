@@ -17,15 +17,10 @@ use stria_s3::{ErrorCode, Op, S3Error, Scope, copy_source::CopySource};
 pub(super) use self::caller::{CALLER, ProxiedRequest};
 use super::receipt;
 use crate::{
-    auth::request::Request,
+    auth::{consistency::is_strong_read, request::Request},
     conn::{body::Body, failure::Failure, reply::Reply},
     context::link::{SiteLink, site_unavailable},
 };
-
-/// Whether a request asks to be served by the bucket's home site.
-fn is_strong_read(request: &Request<'_>) -> bool {
-    request.head.get("x-stria-consistency") == Some(b"strong")
-}
 
 /// Whether an operation needs the bucket's objects, as opposed to its settings.
 fn is_about_objects(op: Op) -> bool {
@@ -41,8 +36,7 @@ fn serving_site(request: &Request<'_>, sites: &Sites, placement: SitePlacement) 
     let (op, head, SitePlacement { mode, home }) = (request.route.op(), request.head, placement);
     let is_write = receipt::written_keys(op).is_some();
     let is_conditional = is_write && (head.contains("if-match") || head.contains("if-none-match"));
-    let refused =
-        |code, what: &str| Err(S3Error::new(code, format!("{what} Send it to the home site, {home}.")));
+    let refused = |code, what| Err(only_at_home(code, what, home));
     let is_for_home = match (op, mode) {
         (Op::DeleteBucket, _) => return Ok(sites.mesh.position.primary),
         // These name remotes, which only the site that runs the rules knows.
@@ -55,14 +49,46 @@ fn serving_site(request: &Request<'_>, sites: &Sites, placement: SitePlacement) 
         }
         _ if !is_about_objects(op) => false,
         (_, SiteMode::Local) | (Op::ListParts | Op::ListMultipartUploads, SiteMode::Home) => true,
+        // An upload exists only at the site where it began.
+        (Op::ListParts | Op::ListMultipartUploads, SiteMode::Active) => false,
         (_, SiteMode::Home) if is_write => true,
         _ => is_conditional || !is_write && is_strong_read(request),
     };
-    let is_handing_over = sites.handover.is_some_and(|handover| request.state.now_ms() < handover.until_ms);
-    if is_for_home && is_write && is_handing_over && home == sites.local && mode != SiteMode::Local {
-        return Err(S3Error::new(ErrorCode::SlowDown, "Another site is taking over this bucket. Try again."));
+    if is_for_home && is_write && home == sites.local && mode != SiteMode::Local {
+        check_no_handover(request, sites)?;
     }
     Ok(if is_for_home { home } else { sites.local })
+}
+
+fn check_no_handover(request: &Request<'_>, sites: &Sites) -> Result<(), S3Error> {
+    if sites.handover.is_some_and(|handover| request.state.now_ms() < handover.until_ms) {
+        return Err(S3Error::new(ErrorCode::SlowDown, "Another site is taking over this bucket. Try again."));
+    }
+    Ok(())
+}
+
+/// Refuses a conditional entry of DeleteObjects, unless this site decides the bucket's conditions.
+/// [`route`] cannot see such an entry, because it is in the body.
+pub(super) fn check_conditional_entry(request: &Request<'_>, bucket: &Bucket) -> Result<(), S3Error> {
+    check_is_home(request, bucket, "A conditional entry of DeleteObjects cannot be proxied.")?;
+    let snapshot = request.state.snapshot.borrow();
+    let sites = snapshot.services.linked_sites().filter(|_| bucket.services.is_replicated_between_sites());
+    sites.map_or(Ok(()), |sites| check_no_handover(request, sites))
+}
+
+fn only_at_home(code: ErrorCode, what: &str, home: SiteName) -> S3Error {
+    S3Error::new(code, format!("{what} Send it to the home site, {home}."))
+}
+
+/// Refuses a request that only the home site of `bucket` may serve, and that cannot be proxied.
+/// `what` is a sentence that says so.
+pub(super) fn check_is_home(request: &Request<'_>, bucket: &Bucket, what: &str) -> Result<(), S3Error> {
+    match bucket.services.placement {
+        Some(placement) if !request.state.snapshot.borrow().services.is_home_of(bucket) => {
+            Err(only_at_home(ErrorCode::NotImplemented, what, placement.home))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Refuses a copy whose source has its objects only at another site.

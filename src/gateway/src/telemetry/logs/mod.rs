@@ -20,7 +20,7 @@ use stria_config::{AuditLog, Format, Rotation, TelemetryConfig};
 use stria_env::Env;
 use stria_host::{env::LinuxEnv, phases::Phase};
 use stria_http::{Head, Method};
-use stria_s3::{Op, S3Error, Scope};
+use stria_s3::{ErrorCode, Op, S3Error, Scope};
 
 pub use self::{
     access::ObjectAccess,
@@ -76,13 +76,34 @@ impl Entry<'_> {
         let changes = |op: Op| match op {
             Op::DeleteObjects | Op::PostObject | Op::WriteBatch => false,
             Op::QueryApi => !self.subject.only_reads,
-            Op::PutObjectAcl | Op::PutObjectRetention | Op::PutObjectLegalHold => true,
+            Op::PutObjectAcl
+            | Op::PutObjectRetention
+            | Op::PutObjectLegalHold
+            | Op::UpdateObjectEncryption => true,
             _ => {
                 let is_read = matches!(op.row().method, Method::Get | Method::Head | Method::Options);
                 op.row().scope == Scope::Bucket && !is_read
             }
         };
-        self.served.status == 403 || self.subject.is_privileged || self.operation.is_some_and(changes)
+        self.is_denied() || self.subject.is_privileged || self.operation.is_some_and(changes)
+    }
+
+    fn is_denied(&self) -> bool {
+        matches!(self.served.status, 401 | 403)
+            || self.subject.has_denied_entry
+            || matches!(self.code(), Some(ErrorCode::InvalidToken | ErrorCode::ExpiredToken))
+    }
+
+    /// The error of the request, or the denial of one of its entries.
+    fn code(&self) -> Option<ErrorCode> {
+        self.error
+            .map(|error| error.code)
+            .or(self.subject.has_denied_entry.then_some(ErrorCode::AccessDenied))
+    }
+
+    /// The status by which the audit log admits the request. Anyone can cause a denied entry.
+    fn admission_status(&self) -> u16 {
+        if self.subject.has_denied_entry && !self.subject.is_privileged { 403 } else { self.served.status }
     }
 
     /// Passes the fields of the line to `put`, in order. Fields without a value are omitted.
@@ -118,7 +139,7 @@ impl Entry<'_> {
         text("path", self.head.filter(|_| self.operation.is_none()).map(Head::path));
         text("bucket", self.subject.bucket.as_deref().map(str::as_bytes));
         text("key", self.subject.key.as_deref().map(str::as_bytes));
-        text("code", self.error.map(|error| error.code.name().as_bytes()));
+        text("code", self.code().map(|code| code.name().as_bytes()));
         text("agent", self.head.and_then(|head| head.get("user-agent")));
         let timing = &self.served.timing;
         let numbers = [
@@ -354,7 +375,7 @@ impl CoreLogs {
     pub fn write(&self, entry: &Entry<'_>) {
         self.requests.iter().for_each(|lines| lines.write(entry));
         if let Some(lines) = self.audit.as_ref().filter(|_| entry.is_audited())
-            && lines.0.writer.admits(entry.served.status)
+            && lines.0.writer.admits(entry.admission_status())
         {
             lines.write(entry);
         }

@@ -20,7 +20,7 @@ pub struct Subject {
     /// name.
     pub(super) account: Option<String>,
     /// Action of IAM or STS, such as `CreateUser`.
-    pub(super) action: Option<String>,
+    pub(crate) action: Option<String>,
     /// The user or group that such an action is about.
     pub(super) user: Option<String>,
     /// Other resources that the action names: keys, policies and so on.
@@ -41,6 +41,8 @@ pub struct Subject {
     /// Whether the request has used a privilege that belongs in the audit log, whatever its
     /// operation: it has bypassed a lock, or changed that of a replica.
     pub is_privileged: bool,
+    /// Whether a key of a DeleteObjects request was denied.
+    pub has_denied_entry: bool,
     /// Whether the request is a visit to a website.
     pub is_website: bool,
     /// Whether the request is a form with a signature of version 2.

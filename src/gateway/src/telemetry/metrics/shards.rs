@@ -23,7 +23,7 @@ const METRICS: &[Metric] = &[
     }),
     (
         "stria_replication_lag_records",
-        "Log records that replicas are missing, in PGs whose primary is this node.",
+        "Log records of the current epoch that replicas are missing, in PGs whose primary is this node.",
         Gauge,
         |r| r.lag.records as f64,
     ),
@@ -246,7 +246,7 @@ pub fn storage(out: &mut Exposition, reports: &[CoreReport]) {
     }
     let lag = out.gauge(
         "stria_replica_lag_records",
-        "Log records that a replica on this node is missing, in PGs whose primary is the reporting node.",
+        "Log records of the current epoch that a replica on this node is missing, in PGs whose primary is the reporting node.",
     );
     for shard in shards(reports) {
         for (node, records) in &shard.lag_by_node {

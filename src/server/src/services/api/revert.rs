@@ -17,7 +17,7 @@ use stria_gateway::{
         self, Target,
         replica::{NewVersion, Sender},
         request::{Request, requested_version},
-        required_access::{READ, WRITE_ACL},
+        required_access::READ,
     },
     conn::failure::Failure,
     context::kms::Kms,
@@ -61,11 +61,9 @@ pub(super) async fn revert(request: &Request<'_>, (name, key): (&str, &str)) -> 
     let method = method_of(&meta).or(writer.method().cloned());
     let copy = NewVersion { meta: &meta, encryption: method.as_ref(), retention: None };
     Sender::of_request(request, bucket, key)?.check_new_object(copy)?;
-    if let Some(acl) = auth::object_acl(&meta) {
-        auth::check(request, bucket, WRITE_ACL, &Target { key: Some(key), ..Target::BUCKET })?;
-        if acl.is_public() && bucket.settings.public_access.block_public_acls {
-            return Err(ErrorCode::AccessDenied.into());
-        }
+    let is_public = auth::object_acl(&meta).is_some_and(|acl| acl.is_public());
+    if is_public && bucket.settings.public_access.block_public_acls {
+        return Err(ErrorCode::AccessDenied.into());
     }
 
     let lookup = Lookup { locator: locator.clone(), version: VersionSelector::Current, body: false };
